@@ -69,6 +69,7 @@ const (
 	codeInvalidStatementName  = "26000"
 	codeInvalidAuthorization  = "28000"
 	codeInvalidPassword       = "28P01"
+	codeDependentObjects      = "2BP01"
 	codeInvalidCatalogName    = "3D000"
 	codeSerializationFailure  = "40001"
 	codeCompletionUnknown     = "40003"

@@ -17,6 +17,7 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 )
 
 //go:embed migrations functions
@@ -174,12 +175,15 @@ func quoteLiteral(s string) string {
 
 // wrapMigrationError adds a remedy to a migration error.
 func wrapMigrationError(schema string, err error) error {
+	var pgErr *pgconn.PgError
 	switch {
 	case hasCode(err, codeInsufficientPrivilege):
 		return fmt.Errorf("permission denied to create or change the schema; migrate as its owner, or run as the database's owner: "+
 			"CREATE SCHEMA %s AUTHORIZATION <role>: %w", pgx.Identifier{schema}.Sanitize(), err)
 	case hasCode(err, codeLockNotAvailable):
 		return fmt.Errorf("schema is locked by another migration or transaction; end it and retry: %w", err)
+	case errors.As(err, &pgErr) && pgErr.Code == codeDependentObjects:
+		return fmt.Errorf("%s; drop the dependent objects and recreate them after the migration: %w", pgErr.Detail, err)
 	}
 	return err
 }

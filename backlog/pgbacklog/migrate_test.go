@@ -80,7 +80,7 @@ func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
 	execute(t, upgraded, "create table fanfare.extra (); create view dependent as select * from fanfare.publish('c', 's', 'x')")
 	next := futureScript(t, "create table future ()")
 	_, err := pgtest.Dial(t, upgraded).Exec(t.Context(), next)
-	require.True(t, hasCode(err, "2BP01"), "want dependent_objects_still_exist, got %v", err)
+	require.ErrorContains(t, wrapMigrationError(DefaultSchema, err), "view public.dependent")
 
 	last := futureScript(t, "create table future ()", "drop table future")
 	execute(t, upgraded, "drop view dependent;"+next+last)

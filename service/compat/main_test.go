@@ -1,7 +1,7 @@
 //go:build compat
 
-// Package compat tests Fanfare with third-party SQL drivers and connection poolers.
-// "make test-compat" installs them and runs the tests.
+// Package compat tests Fanfare with third-party SQL drivers, connection poolers and its
+// own earlier versions. "make test-compat" installs them and runs the tests.
 package compat
 
 import (

@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
@@ -38,7 +40,10 @@ type Traffic struct {
 
 	// followers[i] holds the followers of stream i.
 	followers                     [trafficStreams][]*Follower
-	publishing, following         errgroup.Group
+	publishers                    []*trafficPublisher
+	publishCtx                    context.Context
+	publishing                    sync.WaitGroup
+	following                     errgroup.Group
 	stopPublishing, stopFollowing context.CancelFunc
 }
 
@@ -48,26 +53,61 @@ type Traffic struct {
 func StartTraffic(t testing.TB, client func() fanfarev1.FanfareServiceClient) *Traffic {
 	t.Helper()
 	tr := &Traffic{t: t, recorder: NewRecorder(), client: client}
-	var publishCtx, followCtx context.Context
-	publishCtx, tr.stopPublishing = context.WithCancel(context.Background())
+	var followCtx context.Context
+	tr.publishCtx, tr.stopPublishing = context.WithCancel(context.Background())
 	followCtx, tr.stopFollowing = context.WithCancel(context.Background())
 	t.Cleanup(func() {
 		tr.stopPublishing()
 		tr.stopFollowing()
-		_ = tr.publishing.Wait() // Finish reports errors
-		_ = tr.following.Wait()
+		tr.publishing.Wait()
+		_ = tr.following.Wait() // Finish reports errors
 	})
 	for i := range trafficStreams {
 		tr.follow(followCtx, i, "steady", 0)
 		tr.follow(followCtx, i, "reconnecting", 200*time.Millisecond)
 	}
 	for i := range trafficPublishers {
-		unary := tr.newPublisher(fmt.Sprint("unary ", i))
-		tr.publishing.Go(func() error { return unary.publishEach(publishCtx) })
-		pipeline := tr.newPublisher(fmt.Sprint("pipeline ", i))
-		tr.publishing.Go(func() error { return pipeline.publishBursts(publishCtx) })
+		tr.startPublisher(fmt.Sprint("unary ", i), (*trafficPublisher).publishKeyed)
+		tr.startPublisher(fmt.Sprint("pipeline ", i), (*trafficPublisher).publishPipelined)
 	}
 	return tr
+}
+
+// AddUnkeyedPublishers adds one publisher that calls Publish and one that calls
+// PublishBatch. Neither uses idempotency keys or retries.
+func (tr *Traffic) AddUnkeyedPublishers() {
+	tr.startPublisher("unkeyed", func(p *trafficPublisher, ctx context.Context) error {
+		_, err := p.Publish(ctx, p.nextFrame())
+		return ignoreTransient(ctx, err)
+	})
+	tr.startPublisher("batch", func(p *trafficPublisher, ctx context.Context) error {
+		return ignoreTransient(ctx, p.PublishBatch(ctx, []*fanfarev1.FrameInput{p.nextFrame(), p.nextFrame(), p.nextFrame()}))
+	})
+}
+
+// AddSQLPublisher adds a publisher that commits and rolls back transactions on conn. Any
+// SQL error fails the test. Open conn before StartTraffic, so that it is closed after the
+// traffic has stopped.
+func (tr *Traffic) AddSQLPublisher(conn *pgx.Conn) {
+	tr.startPublisher(fmt.Sprint("SQL ", len(tr.publishers)), func(p *trafficPublisher, ctx context.Context) error {
+		// Pausing leaves the streams unlocked often enough for group commits to use them.
+		sleep(ctx, rand.N(5*time.Millisecond))
+		return p.PublishInTransaction(context.WithoutCancel(ctx), conn, []*fanfarev1.FrameInput{p.nextFrame()}, 0, rand.N(8) != 0)
+	})
+}
+
+// startPublisher calls publish repeatedly until it fails or the traffic stops.
+func (tr *Traffic) startPublisher(name string, publish func(*trafficPublisher, context.Context) error) {
+	p := tr.newPublisher(name)
+	tr.publishers = append(tr.publishers, p)
+	tr.publishing.Go(func() {
+		for tr.publishCtx.Err() == nil {
+			if err := publish(p, tr.publishCtx); err != nil && tr.publishCtx.Err() == nil {
+				tr.t.Errorf("publisher %s: %v", name, err)
+				return
+			}
+		}
+	})
 }
 
 func trafficStream(i int) backlog.StreamName {
@@ -91,12 +131,24 @@ func (tr *Traffic) AwaitAcknowledged(n int64) {
 	testenv.Eventually(tr.t, "more acknowledged frames", func() bool { return tr.Acknowledged() >= want })
 }
 
+// AwaitEachPublisher waits until n more frames of every publisher have been acknowledged.
+func (tr *Traffic) AwaitEachPublisher(n int64) {
+	tr.t.Helper()
+	want := map[*trafficPublisher]int64{}
+	for _, p := range tr.publishers {
+		want[p] = p.acknowledged.Load() + n
+	}
+	for p, count := range want {
+		testenv.Eventually(tr.t, "more frames from publisher "+p.Name, func() bool { return p.acknowledged.Load() >= count })
+	}
+}
+
 // Finish stops the traffic, replays each stream to a new follower, and checks all
 // guarantees including Gapless. The test must have stopped injecting faults.
 func (tr *Traffic) Finish() {
 	tr.t.Helper()
 	tr.stopPublishing()
-	require.NoError(tr.t, tr.publishing.Wait())
+	tr.publishing.Wait()
 	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	defer cancel()
 	for i := range trafficStreams {
@@ -126,16 +178,18 @@ func (tr *Traffic) deliverFinalFrame(ctx context.Context, i int) {
 
 type trafficPublisher struct {
 	Publisher
-	sent int
+	sent         int
+	acknowledged atomic.Int64
 }
 
 func (tr *Traffic) newPublisher(name string) *trafficPublisher {
-	return &trafficPublisher{Publisher: Publisher{
-		Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout, OnConfirmed: tr.acknowledge,
-	}}
+	p := &trafficPublisher{Publisher: Publisher{Name: name, Recorder: tr.recorder, Client: tr.client, Timeout: testenv.Timeout}}
+	p.OnConfirmed = func() {
+		p.acknowledged.Add(1)
+		tr.acknowledged.Add(1)
+	}
+	return p
 }
-
-func (tr *Traffic) acknowledge() { tr.acknowledged.Add(1) }
 
 // nextFrame returns a frame of random size. Some are too large to fit in a NOTIFY payload.
 func (p *trafficPublisher) nextFrame() *fanfarev1.FrameInput {
@@ -152,33 +206,29 @@ func (p *trafficPublisher) nextFrame() *fanfarev1.FrameInput {
 	}
 }
 
-// publishEach publishes frames one at a time, with retries, until ctx is done.
-func (p *trafficPublisher) publishEach(ctx context.Context) error {
-	for ctx.Err() == nil {
-		f := p.nextFrame()
-		f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)
-		if _, err := p.PublishWithRetry(ctx, f); err != nil && ctx.Err() == nil {
-			return fmt.Errorf("%s: %w", p.Name, err)
-		}
-	}
-	return nil
+// publishKeyed publishes one frame with an idempotency key and retries.
+func (p *trafficPublisher) publishKeyed(ctx context.Context) error {
+	f := p.nextFrame()
+	f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)
+	_, err := p.PublishWithRetry(ctx, f)
+	return err
 }
 
-// publishBursts publishes through PublishStream, without retries, until ctx is done.
-func (p *trafficPublisher) publishBursts(ctx context.Context) error {
-	for ctx.Err() == nil {
-		frames := make([]*fanfarev1.FrameInput, trafficBurst)
-		for i := range frames {
-			frames[i] = p.nextFrame()
-			frames[i].Ephemeral = rand.N(8) == 0
-		}
-		err := p.PublishBurst(ctx, frames)
-		if !IsTransient(err) && ctx.Err() == nil {
-			return fmt.Errorf("%s: %w", p.Name, err)
-		}
-		if err != nil {
-			sleep(ctx, rand.N(10*time.Millisecond))
-		}
+// publishPipelined publishes frames through one PublishStream call, without retries.
+func (p *trafficPublisher) publishPipelined(ctx context.Context) error {
+	frames := make([]*fanfarev1.FrameInput, trafficBurst)
+	for i := range frames {
+		frames[i] = p.nextFrame()
+		frames[i].Ephemeral = rand.N(8) == 0
 	}
+	return ignoreTransient(ctx, p.PublishBurst(ctx, frames))
+}
+
+// ignoreTransient pauses and returns nil if err is transient. Otherwise it returns err.
+func ignoreTransient(ctx context.Context, err error) error {
+	if err == nil || !IsTransient(err) {
+		return err
+	}
+	sleep(ctx, rand.N(10*time.Millisecond))
 	return nil
 }

@@ -1,0 +1,180 @@
+//go:build compat
+
+package compat
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// TestRollingUpgrade follows the upgrade steps in docs/operations/deployment.md under load.
+// The old binary is built from the git history.
+func TestRollingUpgrade(t *testing.T) {
+	const framesPerStep = 40
+	newBinary := testenv.Build(t, "cmd/fanfare")
+	server := pgtest.Start(t)
+	fresh, upgraded := server.NewDatabase(t), server.NewDatabase(t)
+	pgtest.Exec(t, pgtest.Dial(t, fresh), "create role shop")
+	installSchema(t, newBinary, fresh)
+	oldBinary := buildRevision(t, oldRevision(t, schemaVersion(t, fresh)))
+	installSchema(t, oldBinary, upgraded)
+	require.Less(t, schemaVersion(t, upgraded), schemaVersion(t, fresh), "FROM must predate the newest migration")
+
+	replicas := &replicaPair{t: t, url: upgraded}
+	replicas.replace(0, oldBinary)
+	replicas.replace(1, oldBinary)
+	owner, shop := pgtest.Dial(t, upgraded), pgtest.Dial(t, upgraded)
+	pgtest.Exec(t, shop, "set role shop")
+	traffic := servicetest.StartTraffic(t, replicas.client)
+	traffic.AddUnkeyedPublishers()
+	traffic.AddSQLPublisher(owner)
+	traffic.AddSQLPublisher(shop)
+	traffic.AwaitEachPublisher(framesPerStep)
+
+	for _, step := range []struct {
+		name string
+		run  func()
+	}{
+		{"migrate", func() { commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", upgraded)) }},
+		{"upgrade the first replica", func() { replicas.replace(0, newBinary) }},
+		{"restart the old binary on the new schema", func() { replicas.replace(1, oldBinary) }},
+		{"upgrade the second replica", func() { replicas.replace(1, newBinary) }},
+	} {
+		t.Logf("after %d frames: %s", traffic.Acknowledged(), step.name)
+		step.run()
+		traffic.AwaitEachPublisher(framesPerStep)
+	}
+	traffic.Finish()
+	replicas.stop(0)
+	replicas.stop(1)
+	require.Equal(t, dumpSchema(t, server, fresh), dumpSchema(t, server, upgraded))
+}
+
+// oldRevision returns FANFARE_TEST_UPGRADE_FROM, or else the last commit without the
+// migration to the given version.
+func oldRevision(t *testing.T, version int) string {
+	if revision := os.Getenv("FANFARE_TEST_UPGRADE_FROM"); revision != "" {
+		return revision
+	}
+	require.Equal(t, "false", git(t, "rev-parse", "--is-shallow-repository"), "the history is incomplete; run git fetch --unshallow")
+	commits := strings.Fields(git(t, "rev-list", "--reverse", "HEAD", "--", fmt.Sprintf("backlog/pgbacklog/migrations/%04d*", version)))
+	if len(commits) == 0 {
+		return "HEAD" // The migration has not been committed yet.
+	}
+	return commits[0] + "^"
+}
+
+// buildRevision returns the path of a fanfare binary built from a git revision.
+func buildRevision(t *testing.T, revision string) string {
+	t.Log("upgrading from", git(t, "log", "-1", "--oneline", revision, "--"))
+	dir := t.TempDir()
+	archive, binary := filepath.Join(dir, "source.tar"), filepath.Join(dir, "fanfare-old")
+	git(t, "archive", "--output", archive, revision)
+	commandOutput(t, exec.Command("tar", "-xf", archive, "-C", dir))
+	// With -trimpath, the build cache is shared between directories.
+	commandOutput(t, exec.Command("go", "build", "-C", dir, "-trimpath", "-ldflags=-s -w", "-o", binary, "./cmd/fanfare"))
+	return binary
+}
+
+func git(t *testing.T, args ...string) string {
+	t.Helper()
+	return commandOutput(t, exec.Command("git", append([]string{"-C", testenv.Root(t)}, args...)...))
+}
+
+func commandOutput(t *testing.T, cmd *exec.Cmd) string {
+	t.Helper()
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	stdout, err := cmd.Output()
+	require.NoError(t, err, "%s: %s", cmd, stderr.String())
+	return strings.TrimSpace(string(stdout))
+}
+
+// fanfareCommand returns a command that inherits no settings from the environment.
+func fanfareCommand(binary string, args ...string) *exec.Cmd {
+	cmd := exec.Command(binary, args...)
+	cmd.Env = []string{}
+	return cmd
+}
+
+// installSchema migrates an empty database and allows the role shop to publish.
+func installSchema(t *testing.T, binary, url string) {
+	commandOutput(t, fanfareCommand(binary, "migrate", "--store", url))
+	pgtest.Exec(t, pgtest.Dial(t, url), `grant usage on schema fanfare to shop;
+		grant execute on function fanfare.publish, fanfare.publish_bytes to shop`)
+}
+
+func schemaVersion(t *testing.T, url string) int {
+	return pgtest.Query[int](t, pgtest.Dial(t, url), "select version from fanfare.fanfare_version")
+}
+
+// dumpSchema returns all definitions, owners and privileges. It first drops the obsolete
+// functions that an upgrade keeps for running calls.
+func dumpSchema(t *testing.T, server *pgtest.Server, url string) string {
+	conn := pgtest.Dial(t, url)
+	for _, function := range pgtest.Query[[]string](t, conn, "select array(select oid::regprocedure::text from pg_proc where proname ~ '_obsolete$')") {
+		pgtest.Exec(t, conn, "drop function "+function)
+	}
+	version := pgtest.Query[string](t, conn, `select concat_ws(E'\n', version, oldest_binary, settings, relations,
+		array(select f from unnest(functions) f where f not like '%_obsolete(%')) from fanfare.fanfare_version, fanfare.settings`)
+	file := filepath.Join(t.TempDir(), "schema.sql")
+	server.RunClient(t, "pg_dump", "--schema-only", "--exclude-table", "fanfare.fanfare_version", "--file", file, url)
+	dump, err := os.ReadFile(file)
+	require.NoError(t, err)
+	// The \restrict and \unrestrict commands contain a random key.
+	return regexp.MustCompile(`(?m)^\\(un)?restrict .*$`).ReplaceAllString(string(dump), "") + version
+}
+
+// replicaPair runs two server processes on one database.
+type replicaPair struct {
+	t         *testing.T
+	url       string
+	processes [2]*servicetest.Process
+	conns     [2]atomic.Pointer[grpc.ClientConn]
+}
+
+// client returns a client of a random replica, which may be draining or stopped.
+func (r *replicaPair) client() fanfarev1.FanfareServiceClient {
+	return fanfarev1.NewFanfareServiceClient(r.conns[rand.N(len(r.conns))].Load())
+}
+
+// replace stops replica i if it is running, and starts binary in its place.
+func (r *replicaPair) replace(i int, binary string) {
+	if r.processes[i] != nil {
+		r.stop(i)
+	}
+	r.processes[i] = servicetest.Launch(r.t, fanfareCommand(binary, "serve", "--store", r.url, "--migrate", "off",
+		"--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "0", "--backlog", "1000000000"))
+	address, err := r.processes[i].AwaitReady(r.t.Context())
+	require.NoError(r.t, err)
+	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	require.NoError(r.t, err)
+	r.t.Cleanup(func() { conn.Close() })
+	r.conns[i].Store(conn)
+}
+
+// stop drains replica i and checks that it logged no errors.
+func (r *replicaPair) stop(i int) {
+	p := r.processes[i]
+	require.NoError(r.t, p.Signal(syscall.SIGTERM))
+	require.NoError(r.t, p.AwaitExit(r.t.Context()))
+	assert.Empty(r.t, p.Stderr.Lines("level=ERROR"))
+}
