@@ -67,7 +67,7 @@ func (p *Publication) Validate(maxFrameBytes int) error {
 			return &LimitError{"expected_epoch", "must be below 2^63"}
 		}
 	}
-	return checkHeaders(p.Headers)
+	return ValidateHeaders(p.Headers)
 }
 
 // checkEphemeral rejects options that require a stored frame.
@@ -187,7 +187,8 @@ func checkName(field, s string, maxBytes int) error {
 	return nil
 }
 
-func checkHeaders(headers map[string]string) error {
+// ValidateHeaders checks the headers of a frame or task. The error is a *LimitError.
+func ValidateHeaders(headers map[string]string) error {
 	if len(headers) > MaxHeaders {
 		return &LimitError{"headers", fmt.Sprintf("has %d entries, the limit is %d", len(headers), MaxHeaders)}
 	}

@@ -41,8 +41,9 @@
 // # Telemetry
 //
 // [WithTracerProvider] records a producer span for each publish, including its retries.
-// [WithPropagator] adds the trace context to frame headers, and [Client.FrameContext]
-// extracts it. [WithMeterProvider] enables these instruments:
+// [WithPropagator] adds the trace context to the headers of frames and tasks. Task handlers
+// receive it in their context, and [Client.FrameContext] extracts it from a frame.
+// [WithMeterProvider] enables these instruments:
 //
 //   - messaging.client.operation.duration: histogram of publish latency in seconds.
 //     error.type is the error reason or the gRPC code.

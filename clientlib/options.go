@@ -135,10 +135,11 @@ func WithMeterProvider(p metric.MeterProvider) Option {
 	}
 }
 
-// WithPropagator adds the trace context to the headers of published frames. It skips
-// frames that would exceed the header limits, and frames with a caller-supplied
-// idempotency key, whose content must be identical on every retry. By default no context
-// is propagated.
+// WithPropagator adds the trace context to the headers of frames and tasks, unless they
+// would exceed the header limits, and passes a task's trace context to its handler. A frame
+// with a caller-supplied idempotency key gets only traceparent, tracestate and baggage,
+// because its other headers must be identical on every retry. By default no context is
+// propagated.
 func WithPropagator(p propagation.TextMapPropagator) Option {
 	return func(c *config) { c.propagator = p }
 }

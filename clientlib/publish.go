@@ -97,7 +97,7 @@ func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepar
 	if e := f.validateUTF8(path); e != nil {
 		return preparedFrame{frame: f.proto()}, e
 	}
-	c.telemetry.inject(ctx, &f)
+	f.Headers = c.telemetry.inject(ctx, f.Headers, f.IdempotencyKey)
 	generate := f.IdempotencyKey == "" && !f.Ephemeral && !c.noIdempotencyKeys
 	if generate {
 		f.IdempotencyKey = rand.Text()

@@ -86,7 +86,7 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 		return Enqueued{}, e
 	}
 	response, err := callUnary(ctx, c, c.workStub.Enqueue, &fanfarev1.EnqueueRequest{
-		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: options.Headers,
+		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, options.Headers, ""),
 		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey,
 	})
 	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err

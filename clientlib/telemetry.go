@@ -116,40 +116,47 @@ func errorType(err error) string {
 	return e.Code.String()
 }
 
-// inject adds the trace context to a copy of f's headers, unless the headers already
-// contain a trace context or would exceed the limits. It also skips frames with a
-// caller-supplied idempotency key: the server requires frames with the same key to have
-// the same headers, so a retry from another trace would conflict.
-func (t *telemetry) inject(ctx context.Context, f *FrameInput) {
-	if t.propagator == nil || f.IdempotencyKey != "" {
-		return
+// inject returns a copy of headers with the trace context, unless they already contain a
+// trace context or would exceed the limits. If the caller supplied an idempotency key, it
+// adds only the W3C headers, which the server ignores when it compares a retry with the
+// original frame.
+func (t *telemetry) inject(ctx context.Context, headers map[string]string, idempotencyKey string) map[string]string {
+	if t.propagator == nil {
+		return headers
 	}
 	added := propagation.MapCarrier{}
 	t.propagator.Inject(ctx, added)
+	if idempotencyKey != "" {
+		maps.DeleteFunc(added, func(name, _ string) bool { return name != "traceparent" && name != "tracestate" && name != "baggage" })
+	}
 	bytes := 0
-	for name, value := range f.Headers {
+	for name, value := range headers {
 		if _, has := added[name]; has {
-			return
+			return headers
 		}
 		bytes += len(name) + len(value)
 	}
 	for name, value := range added {
 		bytes += len(name) + len(value)
 	}
-	if len(added) == 0 || len(f.Headers)+len(added) > maxHeaders || bytes > maxHeaderBytes {
-		return
+	if len(added) == 0 || len(headers)+len(added) > maxHeaders || bytes > maxHeaderBytes {
+		return headers
 	}
-	maps.Copy(added, f.Headers)
-	f.Headers = added
+	maps.Copy(added, headers)
+	return added
+}
+
+func (t *telemetry) extract(ctx context.Context, headers map[string]string) context.Context {
+	if t.propagator == nil {
+		return ctx
+	}
+	return t.propagator.Extract(ctx, propagation.MapCarrier(headers))
 }
 
 // FrameContext returns ctx with the publisher's trace context, extracted from the
 // frame's headers. Without [WithPropagator] it returns ctx unchanged.
 func (c *Client) FrameContext(ctx context.Context, frame *Frame) context.Context {
-	if c.telemetry.propagator == nil {
-		return ctx
-	}
-	return c.telemetry.propagator.Extract(ctx, propagation.MapCarrier(frame.Headers))
+	return c.telemetry.extract(ctx, frame.Headers)
 }
 
 func (t *telemetry) recordInterruption(e *Error) {

@@ -94,7 +94,7 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 		"existing trace":         {headers: map[string]string{"traceparent": "caller-trace"}},
 		"header count at limit":  {headers: fullHeaders},
 		"header size near limit": {headers: map[string]string{"a": strings.Repeat("x", 8180)}},
-		"caller's key":           {key: "caller-key"},
+		"caller's key":           {key: "caller-key", added: true},
 	} {
 		f := frame("s", "")
 		f.Headers, f.IdempotencyKey = maps.Clone(test.headers), test.key
@@ -110,6 +110,24 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 		require.True(t, maps.Equal(want, got), "%s: sent headers %v", name, got)
 		require.Equal(t, test.headers, f.Headers, "%s: the caller's map was modified", name)
 	}
+}
+
+type vendorPropagator struct{ propagation.TraceContext }
+
+func (vendorPropagator) Inject(_ context.Context, carrier propagation.TextMapCarrier) {
+	carrier.Set("b3", "1")
+}
+
+func TestTelemetry_CallerKeyOmitsVendorHeaders(t *testing.T) {
+	t.Parallel()
+	server := &fakeServer{}
+	c, f := server.client(t, clientlib.WithPropagator(vendorPropagator{})), frame("s", "")
+	for _, f.IdempotencyKey = range []string{"", "caller-key"} {
+		_, err := c.Publish(t.Context(), f)
+		require.NoError(t, err)
+	}
+	require.Contains(t, server.frames()[0].GetHeaders(), "b3")
+	require.Empty(t, server.frames()[1].GetHeaders())
 }
 
 func TestTelemetry_Metrics(t *testing.T) {

@@ -391,7 +391,7 @@ func (w *worker) runHandler(ctx context.Context, c *claim, task *Task) {
 		defer w.mu.Unlock()
 		w.finishLocked(c, failure)
 	}()
-	err = w.handler(ctx, task)
+	err = w.handler(w.client.telemetry.extract(ctx, task.Headers), task)
 }
 
 // finishLocked frees the claim's slot and queues its result. It does so even after the

@@ -121,6 +121,17 @@ $(TOOLS)/conda/%:
 export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
 COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))
 
+# The OpenTelemetry SDKs for the examples in docs/operations/tracing.md.
+export FANFARE_TEST_OTEL_PYTHON := $(TOOLS)/otel-python-1.46.2/packages
+export FANFARE_TEST_OTEL_NODE := $(TOOLS)/otel-node-2.12.2/node_modules
+COMPAT_TOOLS += $(FANFARE_TEST_OTEL_PYTHON) $(FANFARE_TEST_OTEL_NODE)
+
+$(TOOLS)/otel-python-%/packages:
+	clientlib/python/python.sh -m pip install --quiet --disable-pip-version-check --target '$@' opentelemetry-sdk==$*
+
+$(TOOLS)/otel-node-%/node_modules:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' @opentelemetry/sdk-trace-node@$*
+
 DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)

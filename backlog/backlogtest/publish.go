@@ -326,6 +326,7 @@ func testOverlappingBatches(h *harness) {
 var idempotencyTests = []test{
 	{"KnownKeyIsADuplicate", testDuplicate},
 	{"DifferentContentConflicts", testConflict},
+	{"TraceContextIsNotContent", testDuplicateInOtherTrace},
 	{"KeysBelongToAStream", testKeysPerStream},
 	{"ClosedStreamStaysClosed", testDuplicateOnClosed},
 	{"TrimmedFrame", testDuplicateOfTrimmed},
@@ -359,6 +360,18 @@ func testDuplicate(h *harness) {
 	equal(h, "first position", h.expectDuplicate(p), first)
 	equal(h, "first position in a batch", h.publishBatch([]backlog.Publication{p})[0], backlog.Outcome{Position: first, Duplicate: true})
 	equal(h, "head", h.state(stream).Head.Sequence, 3)
+}
+
+func testDuplicateInOtherTrace(h *harness) {
+	p := keyed(streamName("traced"), "key", "once")
+	p.Headers = map[string]string{"traceparent": "first"}
+	first := h.publish(p)
+	for _, p.Headers = range []map[string]string{nil, {"traceparent": "second", "tracestate": "a=b", "baggage": "c=d"}} {
+		equal(h, "first position", h.expectDuplicate(p), first)
+		equal(h, "first position in a batch", h.publishBatch([]backlog.Publication{p})[0], backlog.Outcome{Position: first, Duplicate: true})
+	}
+	p.Headers["other"] = "content"
+	h.expectConflict(p, first)
 }
 
 func testConflict(h *harness) {

@@ -128,9 +128,14 @@ func newPublication(p backlog.Publication) publication {
 // types and event types cannot contain line breaks. Digests are stored, so the format
 // must not change.
 func (p *publication) newDigest() []byte {
+	// A retry may belong to another trace, so the W3C context is not part of the content.
+	headers := maps.Clone(p.Headers)
+	for _, name := range []string{"traceparent", "tracestate", "baggage"} {
+		delete(headers, name)
+	}
 	payload := sha256.Sum256(p.Payload)
 	content := payload[:]
-	for _, part := range []string{p.ContentType, "\n", p.EventType, "\n", p.headers} {
+	for _, part := range []string{p.ContentType, "\n", p.EventType, "\n", encodeHeaders(headers)} {
 		content = append(content, part...)
 	}
 	digest := sha256.Sum256(content)

@@ -18,6 +18,14 @@ groups:
           summary: A Fanfare process is not ready.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarenotready
 
+      - alert: FanfareCertificateExpiring
+        expr: fanfare_tls_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.usage }} TLS certificate expires within 7 days, or has expired.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfarecertificateexpiring
+
       - alert: FanfareStoreDown
         expr: fanfare_store_up == 0
         for: 1m

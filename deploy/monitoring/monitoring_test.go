@@ -22,6 +22,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
@@ -44,7 +45,8 @@ func TestQueriesReturnData(t *testing.T) {
 	edge := servicetest.Launch(t, command("edge --http 127.0.0.1:0"))
 	const banner = `health on http://(\S+)/healthz`
 	serverHTTP, edgeHTTP := await(t, server, banner), await(t, edge, banner)
-	prometheus := startPrometheus(t, serverHTTP, edgeHTTP)
+	secure, _ := servicetest.Serve(t, append(tlstest.New(t).ServerFlags(), "--store", "sqlite::memory:", "--metrics-addr", "127.0.0.1:0")...)
+	prometheus := startPrometheus(t, serverHTTP, edgeHTTP, await(t, secure, `"serving metrics" address=(\S+) `))
 
 	servicetest.Launch(t, command("bench fanout 1000-fixed-rate --subscribers 100 --rate 20 --time 1m"))
 	servicetest.Launch(t, command("work run c g -- sh"))
@@ -53,7 +55,7 @@ func TestQueriesReturnData(t *testing.T) {
 	get(t, "http://"+edgeHTTP+"/v1/streams?channel=c&scope=s")
 
 	queries := append(findAll(t, "alerts.yml", `(fanfare_\w+(?:\{.*?\})?)`),
-		"sum(fanfare_ready) == 2", "fanfare_delivered_frames_total > 1000", "fanfare_sse_delivered_frames_total > 0",
+		"sum(fanfare_ready) == 3", "fanfare_delivered_frames_total > 1000", "fanfare_sse_delivered_frames_total > 0",
 		`fanfare_task_events_total{event="claimed"} == 2`, `fanfare_task_events_total{event="completed"} == 1`,
 		`fanfare_task_events_total{event="failed"} == 1`, "fanfare_task_last_dead_timestamp_seconds > 0")
 	variables := strings.NewReplacer("$job", "fanfare", "$instance", ".+", "$__rate_interval", "1m")

@@ -88,6 +88,11 @@ var importBans = []struct {
 		forbidden: "github.com/prometheus/...",
 	},
 	{
+		reason:    "libraries use the OpenTelemetry API, and only the binary links exporters",
+		packages:  "./backlog/... ./listener ./service/... ./clientlib/...",
+		forbidden: "go.opentelemetry.io/otel/exporters/...",
+	},
+	{
 		reason:    "only the CLI parses flags",
 		packages:  "./service/... ./clientlib/... ./cmd/fanfare/internal/app/...",
 		forbidden: cobra,

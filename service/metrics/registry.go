@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
@@ -89,6 +90,18 @@ func (r *Registry) AddRejections(recorder *limits.Recorder) {
 	r.add(func(s scrape) {
 		for limit, n := range recorder.Counts() {
 			s.counter("fanfare_rejections_total", "Requests and connections rejected because of a limit.", n, "limit", string(limit))
+		}
+	})
+}
+
+// AddCertificates exports when the process's TLS certificates expire. Each function returns
+// the zero time if there is no such certificate.
+func (r *Registry) AddCertificates(server, client func() time.Time) {
+	r.add(func(s scrape) {
+		for usage, expiry := range map[string]time.Time{"server": server(), "client": client()} {
+			if !expiry.IsZero() {
+				s.gauge("fanfare_tls_certificate_expiry_timestamp_seconds", "Earliest expiry in the certificate chain in use.", float64(expiry.Unix()), "usage", usage)
+			}
 		}
 	})
 }

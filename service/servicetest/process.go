@@ -33,11 +33,11 @@ type Process struct {
 }
 
 // Command builds the fanfare binary and returns a command that runs it. The command does
-// not inherit FANFARE_* environment variables.
+// not inherit FANFARE_* and OTEL_* environment variables.
 func Command(t testing.TB, args ...string) *exec.Cmd {
 	t.Helper()
 	cmd := exec.Command(testenv.Build(t, "cmd/fanfare"), args...)
-	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "FANFARE_") })
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "FANFARE_") || strings.HasPrefix(v, "OTEL_") })
 	return cmd
 }
 

@@ -193,8 +193,10 @@ begin
       -- Check the key first, so that a retry gets its original result even after a
       -- close.
       if p_key[i] is not null then
+        -- A retry may belong to another trace, so the W3C context is not part of the content.
         v_digest := sha256(sha256(p_payload[i]) || convert_to(
-          p_content_type[i] || E'\n' || p_event_type[i] || E'\n' || coalesce(p_headers[i]::jsonb::text, ''), 'UTF8'));
+          p_content_type[i] || E'\n' || p_event_type[i] || E'\n' ||
+          coalesce(nullif(p_headers[i]::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}')::text, ''), 'UTF8'));
         select * into v_key from idempotency_keys k where k.channel = p_channel[i] and k.scope = p_scope[i] and k.key = p_key[i];
         if found then
           status[i] := case when v_key.digest = v_digest then 1 else 2 end;

@@ -32,13 +32,16 @@ func New(t testing.TB) Files {
 }
 
 // Rotate replaces the CA, the certificate and the key.
-func (f Files) Rotate(t testing.TB) {
+func (f Files) Rotate(t testing.TB) { f.RotateWithExpiry(t, time.Now().Add(24*time.Hour)) }
+
+// RotateWithExpiry is like Rotate, and sets when the new certificates expire.
+func (f Files) RotateWithExpiry(t testing.TB, expiry time.Time) {
 	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
 	leaf := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
 	caKey, key := newKey(t), newKey(t)
 	issue := func(path string, template *x509.Certificate, key *ecdsa.PrivateKey) {
 		template.Subject = pkix.Name{CommonName: filepath.Base(path)}
-		template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(24*time.Hour)
+		template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), expiry
 		der, err := x509.CreateCertificate(rand.Reader, template, ca, key.Public(), caKey)
 		require.NoError(t, err)
 		writePEM(t, path, "CERTIFICATE", der)

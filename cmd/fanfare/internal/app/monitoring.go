@@ -10,16 +10,19 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/service/gateway"
+	"github.com/fanfare-io/fanfare/service/metrics"
 	"github.com/fanfare-io/fanfare/service/replica"
 )
 
-// MonitoringConfig configures the private address for metrics, probes and profiles.
+// MonitoringConfig configures metrics, and the private address for metrics, probes and profiles.
 type MonitoringConfig struct {
 	// Address is HOST:PORT or unix:///PATH. It has neither TLS nor authentication. If it
 	// is empty, the gateway serves /metrics.
 	Address string
 	// Pprof serves /debug/pprof/ on Address.
 	Pprof bool
+	// ServerCertificates and ClientCertificates, if not nil, have their expiry exported as a metric.
+	ServerCertificates, ClientCertificates *Certificates
 }
 
 // publicHandler returns the gateway's handler for /metrics, or nil if metrics are private.
@@ -30,8 +33,10 @@ func (c MonitoringConfig) publicHandler(metrics http.Handler) http.Handler {
 	return metrics
 }
 
-// start serves the private address, if there is one, until lifecycle stops.
-func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycle, metrics, health http.Handler, logger *slog.Logger) error {
+// start registers the certificate metrics and serves the private address, if there is one,
+// until lifecycle stops.
+func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycle, registry *metrics.Registry, health http.Handler, logger *slog.Logger) error {
+	registry.AddCertificates(c.ServerCertificates.expiry, c.ClientCertificates.expiry)
 	if c.Address == "" {
 		return nil
 	}
@@ -41,7 +46,7 @@ func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycl
 	}
 	logger.Info("serving metrics", "address", dialAddress(lis), "pprof", c.Pprof)
 	server := &http.Server{
-		Handler:      c.routes(metrics, health),
+		Handler:      c.routes(registry, health),
 		ReadTimeout:  10 * time.Second,
 		WriteTimeout: 30 * time.Second, // pprof adds the duration of a profile
 		IdleTimeout:  90 * time.Second,

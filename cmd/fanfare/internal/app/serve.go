@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
+	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/test/bufconn"
@@ -30,6 +31,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/metrics"
 	"github.com/fanfare-io/fanfare/service/replica"
+	"github.com/fanfare-io/fanfare/service/tracing"
 	"github.com/fanfare-io/fanfare/service/work"
 )
 
@@ -56,6 +58,9 @@ type ServeConfig struct {
 	Work       work.Config
 	Gateway    gateway.Config
 	Monitoring MonitoringConfig
+	// TraceProtocol is TraceProtocolGRPC, TraceProtocolHTTP, or empty to disable tracing. The
+	// OpenTelemetry SDK reads its other settings from the process's OTEL_* variables.
+	TraceProtocol string
 	// Quota is the default quota of each identity.
 	Quota limits.Quota
 
@@ -106,11 +111,15 @@ type server struct {
 	replica   *replica.Replica
 	gateway   *gateway.Gateway // nil if HTTP is disabled
 	metrics   *metrics.Server
+	traces    trace.TracerProvider // nil if tracing is disabled
 	// service is a placeholder until the replica has started.
 	service atomic.Pointer[service.Server]
 }
 
 func (s *server) start(ctx context.Context) error {
+	if err := s.startTracing(ctx); err != nil {
+		return err
+	}
 	var store *replica.Store
 	if s.cfg.SQLite != nil {
 		// Open the file before the sockets, so that a second server on the same file reports
@@ -135,7 +144,7 @@ func (s *server) start(ctx context.Context) error {
 	s.addresses.GRPC = dialAddress(lis)
 	warnIfExposed(lis.Addr(), s.cfg.Service.Verifier != nil, s.cfg.Service.Credentials != nil, s.cfg.Logger)
 	health := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.service.Load().HTTPHandler().ServeHTTP(w, r) })
-	if err := s.cfg.Monitoring.start(ctx, s.lifecycle, s.metrics, health, s.cfg.Logger); err != nil {
+	if err := s.cfg.Monitoring.start(ctx, s.lifecycle, s.metrics.Registry, health, s.cfg.Logger); err != nil {
 		return err
 	}
 	if err := s.startGateway(ctx); err != nil {
@@ -148,6 +157,9 @@ func (s *server) start(ctx context.Context) error {
 	}
 
 	s.metrics.InstrumentStore(store)
+	if s.traces != nil {
+		store.Backend = tracing.WrapBackend(store.Backend, s.traces)
+	}
 	s.replica = replica.Start(store, replica.Config{Service: s.cfg.Service, Work: s.cfg.Work, Logger: s.cfg.Logger})
 	s.lifecycle.OnStop(s.replica.Stop)
 	s.service.Store(s.replica.Server)

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc/credentials"
 
@@ -104,6 +105,20 @@ func (c *Certificates) current() tlsMaterial {
 		c.logger.Warn("TLS reload failed; using the previous certificates", "error", err)
 	}
 	return c.loaded
+}
+
+// expiry returns the earliest expiry in the chain that the next handshake would present, or
+// the zero time if c is nil or has no certificate.
+func (c *Certificates) expiry() (earliest time.Time) {
+	if c == nil || c.files.Cert == "" {
+		return earliest
+	}
+	for _, der := range c.current().certificates[0].Certificate {
+		if cert, err := x509.ParseCertificate(der); err == nil && (earliest.IsZero() || cert.NotAfter.Before(earliest)) {
+			earliest = cert.NotAfter
+		}
+	}
+	return earliest
 }
 
 // ServerConfig returns settings that offer HTTP/2 and HTTP/1.1. With a CA file, they

@@ -101,6 +101,7 @@ func (p *program) runEdge(ctx context.Context, o *edgeOptions) error {
 		if err != nil {
 			return err
 		}
+		o.monitoring.ClientCertificates = o.upstreamTLS.certificates
 		return app.Edge(ctx, app.EdgeConfig{
 			Servers:     o.servers,
 			Credentials: creds,

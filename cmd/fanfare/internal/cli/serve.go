@@ -88,6 +88,9 @@ socket's file permissions control access.
 If your database or pooler does not support LISTEN, use --poll-interval. Frames
 are then delayed by up to that interval, and ephemeral frames are rejected.
 
+Set OTEL_EXPORTER_OTLP_ENDPOINT to export OpenTelemetry traces. The other standard
+OTEL_* variables select the protocol, sampler and service name.
+
 On SIGTERM or SIGINT, the server reports NOT_SERVING, keeps serving for
 --drain-delay, sends each subscriber its resume position, and exits with code 0.
 A second signal exits immediately.`,
@@ -242,12 +245,17 @@ func (o *serveOptions) checkAddresses(ctx context.Context) error {
 }
 
 func (p *program) serve(ctx context.Context, o *serveOptions) error {
+	protocol, err := traceProtocol(p.env)
+	if err != nil {
+		return err
+	}
 	return p.runServer(ctx, &o.serverOptions, func(logger *slog.Logger, verifier *auth.Verifier) error {
 		if err := o.createDataDir(); err != nil {
 			return err
 		}
 		cfg := o.config(logger, verifier)
 		cfg.Service.Version = p.version
+		cfg.TraceProtocol = protocol
 		cfg.OnReady = func(addresses app.Addresses) { fmt.Fprint(p.stdout, o.banner(addresses)) }
 		err := app.Serve(ctx, cfg)
 		if errors.Is(err, app.ErrOpenSQLite) {

@@ -144,6 +144,7 @@ func (p *program) runServer(ctx context.Context, o *serverOptions, run func(*slo
 	if err := o.tls.load(logger); err != nil {
 		return err
 	}
+	o.monitoring.ServerCertificates = o.tls.certificates
 	verifier, err := o.auth.newVerifier(ctx, logger)
 	if err != nil {
 		return err

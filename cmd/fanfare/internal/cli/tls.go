@@ -15,8 +15,9 @@ import (
 // serverTLS holds the flags that secure the ports of serve and edge.
 type serverTLS struct {
 	files app.TLSFiles
-	// config is set by load. It is nil if TLS is disabled.
-	config *tls.Config
+	// certificates and config are set by load. They are nil if TLS is disabled.
+	certificates *app.Certificates
+	config       *tls.Config
 }
 
 func (o *serverTLS) addFlags(f *pflag.FlagSet) {
@@ -36,7 +37,7 @@ func (o *serverTLS) load(logger *slog.Logger) error {
 	if err != nil {
 		return usagef("%v", err)
 	}
-	o.config = certificates.ServerConfig()
+	o.certificates, o.config = certificates, certificates.ServerConfig()
 	return nil
 }
 
@@ -46,6 +47,8 @@ type clientTLS struct {
 	enabled    bool
 	files      app.TLSFiles
 	serverName string
+	// certificates is set by credentials if TLS is in use.
+	certificates *app.Certificates
 }
 
 func (o *clientTLS) addFlags(f *pflag.FlagSet) {
@@ -74,6 +77,7 @@ func (o *clientTLS) credentials(logger *slog.Logger, servers ...string) (credent
 	if err != nil {
 		return nil, usagef("%v", err)
 	}
+	o.certificates = certificates
 	return certificates.ClientCredentials(o.serverName), nil
 }
 

@@ -6,8 +6,10 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"net/http"
+	"os"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
@@ -179,4 +181,28 @@ func TestTLS_EdgeReloadsBothSides(t *testing.T) {
 	proxy.Cut()
 	s.withTLS(internal).mustRun("publish c s --data x")
 	events.await("^data: x$")
+}
+
+func TestTLS_ExpiryMetric(t *testing.T) {
+	t.Parallel()
+	const metric = "fanfare_tls_certificate_expiry_timestamp_seconds"
+	f, intermediate := tlstest.New(t), tlstest.New(t)
+	f.RotateWithExpiry(t, time.Unix(5e9, 0))
+	s := startServer(t, append(f.ServerFlags(), "--metrics-addr", "127.0.0.1:0")...)
+	edge := s.withTLS(f).start(edgeOnFreePort).url()
+	require.NotContains(t, awaitMetrics(t, edge, metric+`{usage="client"} 5e+09`), `usage="server"`)
+
+	f.RotateWithExpiry(t, time.Unix(6e9, 0))
+	awaitMetrics(t, s.metricsURL(), metric+`{usage="server"} 6e+09`)
+
+	intermediate.RotateWithExpiry(t, time.Unix(4e9, 0))
+	leaf, err := os.ReadFile(f.Cert)
+	require.NoError(t, err)
+	issuer, err := os.ReadFile(intermediate.CA)
+	require.NoError(t, err)
+	replaceFile(t, f.Cert, string(leaf)+string(issuer))
+	awaitMetrics(t, s.metricsURL(), metric+`{usage="server"} 4e+09`)
+
+	replaceFile(t, f.Cert, "half written")
+	awaitMetrics(t, s.metricsURL(), metric+`{usage="server"} 4e+09`)
 }

@@ -1,0 +1,1 @@
+-- Only functions change: idempotency keys ignore the trace headers.

@@ -1,0 +1,187 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"os/exec"
+	"sync"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/trace"
+	collectorv1 "go.opentelemetry.io/proto/otlp/collector/trace/v1"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// otlpReceiver accepts spans over gRPC and HTTP on one port.
+type otlpReceiver struct {
+	collectorv1.UnimplementedTraceServiceServer
+	url string
+
+	mu    sync.Mutex
+	spans map[string]receivedSpan // by traceparent
+}
+
+type receivedSpan struct{ name, parent string }
+
+func startOTLPReceiver(t *testing.T) *otlpReceiver {
+	r, rpcs, mux := &otlpReceiver{spans: map[string]receivedSpan{}}, grpc.NewServer(), http.NewServeMux()
+	collectorv1.RegisterTraceServiceServer(rpcs, r)
+	mux.Handle("/", rpcs)
+	mux.HandleFunc("POST /v1/traces", func(_ http.ResponseWriter, req *http.Request) {
+		var export collectorv1.ExportTraceServiceRequest
+		if body, err := io.ReadAll(req.Body); err == nil && assert.NoError(t, proto.Unmarshal(body, &export)) {
+			r.record("http/protobuf", &export)
+		}
+	})
+	server := httptest.NewUnstartedServer(mux)
+	server.Config.Protocols = new(http.Protocols)
+	server.Config.Protocols.SetHTTP1(true)
+	server.Config.Protocols.SetUnencryptedHTTP2(true)
+	server.Start()
+	t.Cleanup(server.Close)
+	r.url = server.URL
+	return r
+}
+
+func (r *otlpReceiver) Export(_ context.Context, req *collectorv1.ExportTraceServiceRequest) (*collectorv1.ExportTraceServiceResponse, error) {
+	r.record("grpc", req)
+	return &collectorv1.ExportTraceServiceResponse{}, nil
+}
+
+func (r *otlpReceiver) record(protocol string, req *collectorv1.ExportTraceServiceRequest) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, resource := range req.GetResourceSpans() {
+		for _, scope := range resource.GetScopeSpans() {
+			for _, s := range scope.GetSpans() {
+				format := func(id []byte) string { return fmt.Sprintf("00-%x-%x-01", s.GetTraceId(), id) }
+				r.spans[format(s.GetSpanId())] = receivedSpan{protocol + " " + s.GetName(), format(s.GetParentSpanId())}
+			}
+		}
+	}
+}
+
+func (r *otlpReceiver) snapshot() map[string]receivedSpan {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return maps.Clone(r.spans)
+}
+
+// awaitDescendant waits for a chain of spans below parent and returns the last one's traceparent.
+func (r *otlpReceiver) awaitDescendant(t *testing.T, parent string, names ...string) string {
+	t.Helper()
+	for _, name := range names {
+		testenv.Eventually(t, name+" is exported below "+parent, func() bool {
+			for id, span := range r.snapshot() {
+				if span == (receivedSpan{name, parent}) {
+					parent = id
+					return true
+				}
+			}
+			return false
+		})
+	}
+	return parent
+}
+
+func serveWithTracing(t *testing.T, store, endpoint, protocol string) (p *servicetest.Process, address string) {
+	cmd := command(t, "serve --grpc 127.0.0.1:0 --http 127.0.0.1:0 --store", store)
+	cmd.Env = append(cmd.Env, "OTEL_EXPORTER_OTLP_ENDPOINT="+endpoint, "OTEL_EXPORTER_OTLP_PROTOCOL="+protocol, "OTEL_BSP_SCHEDULE_DELAY=20")
+	p = servicetest.Launch(t, cmd)
+	return p, awaitReady(t, p)
+}
+
+func traceparent(n int) string { return fmt.Sprintf("00-%032x-%016x-01", n, n) }
+
+func withTrace(ctx context.Context, n int) context.Context {
+	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{"traceparent": traceparent(n)})
+}
+
+func TestTracing_AcrossReplicas(t *testing.T) {
+	t.Parallel()
+	store, receiver := pgtest.NewDatabase(t), startOTLPReceiver(t)
+	_, first := serveWithTracing(t, store, receiver.url, "grpc")
+	second, address := serveWithTracing(t, store, receiver.url, "http/protobuf")
+	subscriber := servicetest.Launch(t, command(t, "subscribe c s --json --server", address))
+	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, second)+"/v1/streams/c/s?format=json"))
+	await(t, browser, "caught_up")
+	awaitDelivery := func(header string) {
+		await(t, subscriber, header)
+		await(t, browser, header)
+	}
+	const publish = "fanfare.v1.FanfareService/Publish"
+
+	// A plain stub publishes, and then retries from another trace.
+	for n := 1; n <= 2; n++ {
+		response, err := dialWithFastReconnect(t, first).Publish(metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(n)),
+			&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: "s", IdempotencyKey: "k"}}, grpc.WaitForReady(true))
+		require.NoError(t, err)
+		require.Equal(t, n == 2, response.GetDuplicate())
+	}
+	awaitDelivery(receiver.awaitDescendant(t, traceparent(1), "grpc "+publish, "grpc store frame"))
+
+	output(t, exec.Command("curl", "-sf", httpURL(t, second)+"/v1/publish", "-H", "traceparent: "+traceparent(3),
+		"-H", "Content-Type: application/json", "-d", `{"frame": {"channel": "c", "scope": "s"}}`))
+	awaitDelivery(receiver.awaitDescendant(t, traceparent(3), "http/protobuf "+publish, "http/protobuf store frame"))
+
+	_, err := pgtest.Dial(t, store).Exec(t.Context(), `select fanfare.publish('c', 's', 'x', headers => jsonb_build_object('traceparent', $1::text))`, traceparent(4))
+	require.NoError(t, err)
+	awaitDelivery(traceparent(4))
+
+	publisher := clienttest.New(t, first, clientlib.WithPropagator(propagation.TraceContext{})).NewPublisher(t.Context())
+	_, err = publisher.Publish(withTrace(t.Context(), 5), clientlib.FrameInput{Stream: clientlib.Stream{Channel: "c", Scope: "s"}})
+	require.NoError(t, err)
+	require.NoError(t, publisher.Close())
+	awaitDelivery(traceparent(5))
+	receiver.awaitDescendant(t, traceparent(5), "grpc store frame")
+
+	require.Len(t, receiver.snapshot(), 7, "only publishes may create spans")
+}
+
+func TestTracing_Tasks(t *testing.T) {
+	t.Parallel()
+	receiver := startOTLPReceiver(t)
+	_, address := serveWithTracing(t, "sqlite::memory:", receiver.url, "grpc")
+	client := clienttest.New(t, address, clientlib.WithPropagator(propagation.TraceContext{}))
+	// The client adds the first task's context, and the server adds the second's.
+	for i, caller := range []context.Context{withTrace(t.Context(), 1), metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(2))} {
+		group := fmt.Sprint(i)
+		_, err := client.Enqueue(caller, "c", group, nil, clientlib.EnqueueOptions{})
+		require.NoError(t, err)
+		var got trace.TraceID
+		ctx, stop := context.WithCancel(clienttest.Context(t))
+		require.NoError(t, client.Work(ctx, "c", group, func(ctx context.Context, _ *clientlib.Task) error {
+			got = trace.SpanContextFromContext(ctx).TraceID()
+			stop()
+			return nil
+		}, clientlib.WorkOptions{}))
+		require.Contains(t, traceparent(i+1), got.String())
+	}
+	receiver.awaitDescendant(t, traceparent(1), "grpc store task")
+	receiver.awaitDescendant(t, traceparent(2), "grpc fanfare.v1.WorkService/Enqueue", "grpc store task")
+}
+
+func TestTracing_LogsExportFailure(t *testing.T) {
+	t.Parallel()
+	server, address := serveWithTracing(t, "sqlite::memory:", startOTLPReceiver(t).url+"/wrong", "http/protobuf")
+	output(t, command(t, "publish c s --data x --server", address))
+	await(t, server, `level=WARN msg="tracing error"`)
+}

@@ -1,0 +1,76 @@
+package app
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/go-logr/logr"
+	"go.opentelemetry.io/otel"
+	"go.opentelemetry.io/otel/exporters/otlp/otlptrace"
+	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc"
+	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracehttp"
+	"go.opentelemetry.io/otel/sdk/resource"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	semconv "go.opentelemetry.io/otel/semconv/v1.43.0"
+
+	"github.com/fanfare-io/fanfare/service/logsample"
+	"github.com/fanfare-io/fanfare/service/tracing"
+)
+
+// Values of [ServeConfig.TraceProtocol].
+const (
+	TraceProtocolGRPC = "grpc"
+	TraceProtocolHTTP = "http/protobuf"
+)
+
+// traceFlushTimeout fits between the service's grace period and shutdownTimeout.
+const traceFlushTimeout = 4 * time.Second
+
+// startTracing exports spans, if tracing is enabled, until the lifecycle stops.
+func (s *server) startTracing(ctx context.Context) error {
+	if s.cfg.TraceProtocol == "" {
+		return nil
+	}
+	logTracingErrors(s.cfg.Logger)
+	exporter, err := newTraceExporter(ctx, s.cfg.TraceProtocol)
+	if err != nil {
+		return fmt.Errorf("cannot create trace exporter: %w", err)
+	}
+	process, err := resource.New(ctx, resource.WithTelemetrySDK(),
+		resource.WithAttributes(semconv.ServiceName("fanfare"), semconv.ServiceVersion(s.cfg.Service.Version), semconv.ServiceInstanceID(s.cfg.Service.Instance)),
+		resource.WithFromEnv())
+	if err != nil {
+		otel.Handle(err) // the valid attributes are still used
+	}
+	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(process))
+	s.lifecycle.OnStop(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), traceFlushTimeout)
+		defer cancel()
+		if err := provider.Shutdown(ctx); err != nil {
+			s.cfg.Logger.Warn("cannot export the remaining spans", "error", err)
+		}
+	})
+	s.traces = provider
+	s.cfg.Service.UnaryInterceptors = append(slices.Clip(s.cfg.Service.UnaryInterceptors), tracing.UnaryInterceptor(provider))
+	s.cfg.Logger.Info("exporting traces", "protocol", s.cfg.TraceProtocol)
+	return nil
+}
+
+func newTraceExporter(ctx context.Context, protocol string) (*otlptrace.Exporter, error) {
+	if protocol == TraceProtocolGRPC {
+		return otlptracegrpc.New(ctx)
+	}
+	return otlptracehttp.New(ctx)
+}
+
+// logTracingErrors redirects the SDK's messages, which would otherwise ignore the log format.
+func logTracingErrors(logger *slog.Logger) {
+	sampler := &logsample.Sampler{Interval: time.Minute, Burst: 3}
+	otel.SetLogger(logr.FromSlogHandler(logger.Handler()))
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) {
+		sampler.Log(context.Background(), logger, slog.LevelWarn, "tracing error", "error", err)
+	}))
+}

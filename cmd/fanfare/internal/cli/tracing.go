@@ -1,0 +1,41 @@
+package cli
+
+import (
+	"cmp"
+	"net/url"
+	"strings"
+
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+)
+
+// traceProtocol returns the OTLP protocol that the environment selects, or "" if tracing is
+// off. It covers the standard variables that the OpenTelemetry SDK leaves to applications.
+func traceProtocol(env map[string]string) (string, error) {
+	exporter := strings.ToLower(env["OTEL_TRACES_EXPORTER"])
+	endpointVar, endpoint := otlpSetting(env, "ENDPOINT")
+	protocolVar, protocol := otlpSetting(env, "PROTOCOL")
+	protocol = cmp.Or(strings.ToLower(protocol), app.TraceProtocolHTTP)
+	switch {
+	case strings.EqualFold(env["OTEL_SDK_DISABLED"], "true"), exporter == "none", exporter == "" && endpoint == "":
+		return "", nil
+	case exporter != "" && exporter != "otlp":
+		return "", usagef(`OTEL_TRACES_EXPORTER must be "otlp" or "none", got %q`, exporter)
+	case protocol != app.TraceProtocolHTTP && protocol != app.TraceProtocolGRPC:
+		return "", usagef("%s must be %q or %q, got %q", protocolVar, app.TraceProtocolHTTP, app.TraceProtocolGRPC, protocol)
+	case endpoint == "":
+		return protocol, nil
+	}
+	// The SDK would accept HOST:PORT and then fail to export. The value may contain a password.
+	if u, err := url.Parse(endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
+		return "", usagef("%s must be an http or https URL, such as http://localhost:4318", endpointVar)
+	}
+	return protocol, nil
+}
+
+// otlpSetting returns the variable for traces if it is set, or else the one for all signals.
+func otlpSetting(env map[string]string, suffix string) (name, value string) {
+	if name = "OTEL_EXPORTER_OTLP_TRACES_" + suffix; env[name] == "" {
+		name = "OTEL_EXPORTER_OTLP_" + suffix
+	}
+	return name, strings.TrimSpace(env[name])
+}

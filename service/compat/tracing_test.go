@@ -1,0 +1,40 @@
+//go:build compat
+
+package compat
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+func TestTracing_GuideExamples(t *testing.T) {
+	t.Parallel()
+	root := testenv.Root(t)
+	_, address := servicetest.Serve(t, "--store", "sqlite::memory:")
+	guide, err := os.ReadFile(filepath.Join(root, "docs/operations/tracing.md"))
+	require.NoError(t, err)
+	// The scripts run in an empty directory, with the client's directory in $0.
+	for language, script := range map[string]string{
+		"python": `cd "${FANFARE_TEST_OTEL_PYTHON:?}"; "$0/python.sh" -`,
+		"typescript": `"$0/setup.sh" </dev/null; mkdir -p node_modules/@fanfare; ln -s "$0" node_modules/@fanfare/client
+			ln -s "${FANFARE_TEST_OTEL_NODE:?}/@opentelemetry" node_modules; node --input-type=module`,
+	} {
+		example := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(guide))
+		require.NotNil(t, example, language)
+		cmd := exec.Command("sh", "-ec", script, filepath.Join(root, "clientlib", language))
+		cmd.Dir, cmd.Stdin = t.TempDir(), strings.NewReader(strings.ReplaceAll(example[1], "127.0.0.1:7420", address))
+		traceIDs := regexp.MustCompile(`(?m)^[0-9a-f]{32}$`).FindAllString(requireSuccess(t, cmd), -1)
+		require.Len(t, traceIDs, 2, language)
+		require.NotEqual(t, strings.Repeat("0", 32), traceIDs[0], language)
+		require.Equal(t, traceIDs[0], traceIDs[1], language)
+	}
+}

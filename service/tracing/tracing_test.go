@@ -1,0 +1,113 @@
+package tracing
+
+import (
+	"context"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.opentelemetry.io/otel/codes"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/replica"
+)
+
+const (
+	traceID   = "11111111111111111111111111111111"
+	sampled   = "00-" + traceID + "-1111111111111111-01"
+	unsampled = "00-" + traceID + "-1111111111111111-00"
+	other     = "00-22222222222222222222222222222222-2222222222222222-01"
+)
+
+type fakeBackend struct {
+	replica.Backend
+	stored []backlog.Publication
+}
+
+func (b *fakeBackend) PublishBatch(_ context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
+	b.stored = batch
+	return nil, backlog.ValidateBatch(batch, backlog.MaxBatchBytes)
+}
+
+func TestPropagation(t *testing.T) {
+	full := map[string]string{}
+	for i := range backlog.MaxHeaders {
+		full[strconv.Itoa(i)] = ""
+	}
+	for name, test := range map[string]struct {
+		metadata     string
+		headers      map[string]string
+		payloadBytes int
+		added        string // a pattern for the added traceparent; empty if the headers must not change
+		spans, links int
+	}{
+		"metadata":           {metadata: sampled, headers: map[string]string{"a": "b"}, added: traceID + "-.*-01", spans: 2},
+		"unsampled caller":   {metadata: unsampled, added: traceID + "-.*-00"},
+		"unsampled root":     {},
+		"header":             {headers: map[string]string{traceparent: sampled}, spans: 1},
+		"different traces":   {metadata: sampled, headers: map[string]string{traceparent: other}, spans: 2, links: 1},
+		"malformed header":   {metadata: sampled, headers: map[string]string{traceparent: "x"}, spans: 2},
+		"header count limit": {metadata: sampled, headers: full, spans: 2},
+		"header size limit":  {metadata: sampled, headers: map[string]string{"a": strings.Repeat("x", backlog.MaxHeaderBytes-1)}, spans: 2},
+		"batch size limit":   {metadata: sampled, payloadBytes: backlog.MaxBatchBytes - 1, spans: 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			spans, backend := tracetest.NewSpanRecorder(), &fakeBackend{}
+			provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans), sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.NeverSample())))
+			ctx := t.Context()
+			if test.metadata != "" {
+				ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(traceparent, test.metadata, "tracestate", "k=v", "baggage", "user=1"))
+			}
+			batch := []backlog.Publication{{Stream: backlog.StreamName{Channel: "c"}, Headers: test.headers, Payload: make([]byte, test.payloadBytes)}}
+			_, err := UnaryInterceptor(provider)(ctx, nil, &grpc.UnaryServerInfo{FullMethod: fanfarev1.FanfareService_PublishBatch_FullMethodName},
+				func(ctx context.Context, _ any) (any, error) {
+					return WrapBackend(backend, provider).PublishBatch(ctx, batch)
+				})
+			require.NoError(t, err)
+
+			if got := backend.stored[0].Headers; test.added == "" {
+				require.Equal(t, test.headers, got)
+			} else {
+				require.Regexp(t, test.added, got[traceparent])
+				require.Equal(t, "k=v", got["tracestate"])
+				require.Len(t, got, len(test.headers)+2)
+			}
+			require.Len(t, spans.Ended(), test.spans)
+			links := 0
+			for _, span := range spans.Ended() {
+				require.Equal(t, traceID, span.SpanContext().TraceID().String())
+				links += len(span.Links())
+			}
+			require.Equal(t, test.links, links)
+		})
+	}
+}
+
+func TestUnaryInterceptor_SelectsCallsAndRecordsErrors(t *testing.T) {
+	spans := tracetest.NewSpanRecorder()
+	provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
+	traced := metadata.NewIncomingContext(t.Context(), metadata.Pairs(traceparent, sampled))
+	call := func(ctx context.Context, method string) {
+		_, err := UnaryInterceptor(provider)(ctx, nil, &grpc.UnaryServerInfo{FullMethod: method},
+			func(context.Context, any) (any, error) { return nil, backlog.ErrUnavailable })
+		require.ErrorIs(t, err, backlog.ErrUnavailable)
+	}
+	call(traced, grpc_health_v1.Health_Check_FullMethodName)
+	call(t.Context(), fanfarev1.FanfareService_GetStream_FullMethodName)
+	require.Empty(t, spans.Ended())
+
+	call(traced, fanfarev1.FanfareService_GetStream_FullMethodName)
+	_, err := WrapBackend(&fakeBackend{}, provider).PublishBatch(t.Context(), nil)
+	require.Error(t, err)
+	require.Len(t, spans.Ended(), 2)
+	for _, span := range spans.Ended() {
+		require.Equal(t, codes.Error, span.Status().Code)
+	}
+}
