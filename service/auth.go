@@ -70,6 +70,10 @@ func (s *Server) authenticate(ctx context.Context, method string) (context.Conte
 	if !m.anyToken && !caller.AllowsAny(m.action) {
 		return ctx, permissionDeniedError(m.action, "for "+method)
 	}
+	owner := caller.Caller()
+	if err := grpcsend.Admit(ctx, owner.ID, s.cfg.Quotas.MaxConns(owner, s.cfg.MaxConnections)); err != nil {
+		return ctx, err
+	}
 	return s.acquireQuota(auth.NewContext(ctx, caller), method)
 }
 

@@ -336,7 +336,7 @@ func serveOn(t testing.TB, s *Server, listener net.Listener, extra ...grpc.Serve
 	served := make(chan struct{})
 	go func() {
 		defer close(served)
-		_ = g.Serve(listener) // fails if Stop runs first
+		_ = g.Serve(s.LimitListener(listener)) // fails if Stop runs first
 	}()
 	t.Cleanup(func() {
 		g.Stop()

@@ -2,16 +2,20 @@ package service
 
 import (
 	"context"
+	"net"
 	"slices"
 	"time"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/interceptors/recovery"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding"
 	_ "google.golang.org/grpc/encoding/gzip" // accept compressed requests
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -23,27 +27,60 @@ const (
 	// framingBytes is an upper bound on the protobuf overhead of a batch: the tags and
 	// lengths of 1,000 frames with 32 headers each.
 	framingBytes = 1 << 20
-	// Fixed HTTP/2 receive windows. grpc-go's dynamic windows grow to 16 MiB per stream
-	// and cost a ping round trip for nearly every request. A single request may still
-	// exceed the window. At 100 ms round-trip time, the fixed windows limit a
-	// PublishStream to 2.5 MB/s.
-	streamWindow     = 256 << 10
-	connectionWindow = 1 << 20
 )
 
 // ServerOptions returns the required options for the grpc.Server that serves s:
 // credentials, codec, limits, keepalive and interceptors.
 //
-// Callers may append options, except for a codec, grpc.InTapHandle and grpc.Creds (use
-// [Config.Credentials]). Appended interceptor chains run after authentication.
+// Callers may append options, except for a codec, window and buffer sizes,
+// grpc.InTapHandle and grpc.Creds (use [Config.Credentials]). Appended interceptor chains
+// run after authentication. Pass each listener through [Server.LimitListener].
 func (s *Server) ServerOptions() []grpc.ServerOption {
-	return append(grpcsend.ServerOptions(s.cfg.Credentials),
+	return append(s.transportOptions(),
+		grpc.ChainUnaryInterceptor(s.unaryInterceptors()...),
+		grpc.ChainStreamInterceptor(s.streamInterceptors()...),
+	)
+}
+
+// LimitListener wraps a listener of the grpc.Server that serves s, to limit the connections
+// that have not presented a token. All listeners of s share the limit.
+func (s *Server) LimitListener(lis net.Listener) net.Listener { return s.limiter.Listener(lis) }
+
+// NewHealthOnlyServer returns a gRPC server with the credentials and limits of s that
+// serves health and passes all other calls to reject. It uses neither the store nor the hub.
+func (s *Server) NewHealthOnlyServer(health grpc_health_v1.HealthServer, reject grpc.StreamHandler) *grpc.Server {
+	g := grpc.NewServer(append(s.transportOptions(),
+		grpc.ChainUnaryInterceptor(grpcsend.LimitUnary, grpcsend.ReadRequest, disableCompressionUnary),
+		grpc.ChainStreamInterceptor(grpcsend.LimitStream, disableCompressionStream),
+		grpc.UnknownServiceHandler(reject),
+	)...)
+	grpc_health_v1.RegisterHealthServer(grpcsend.DeferReads(g), health)
+	return g
+}
+
+func (s *Server) newLimiter() *grpcsend.Limiter {
+	return grpcsend.NewLimiter(grpcsend.LimiterConfig{
+		MaxConns:        s.cfg.MaxConnections,
+		MaxRequestBytes: maxRequestBytes(s.cfg.MaxFrameBytes),
+		Authenticates:   s.cfg.Verifier != nil,
+		Public:          func(method string) bool { return methods[method].Public },
+		Rejections:      s.cfg.Rejections,
+		NewError: func(method, message string, started bool) error {
+			err := &rpcError{code: codes.ResourceExhausted, reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, message: message, retryIn: limitRetryDelay}
+			if started && methods[method].Publishes { // unacknowledged frames may have been stored
+				err.code, err.reason = codes.Unknown, fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN
+			}
+			s.callLog.report(err.reason)
+			return err
+		},
+	})
+}
+
+func (s *Server) transportOptions() []grpc.ServerOption {
+	return append(grpcsend.ServerOptions(s.cfg.Credentials, s.limiter),
 		grpc.MaxConcurrentStreams(s.cfg.MaxConcurrentStreams),
-		grpc.MaxRecvMsgSize(maxRequestBytes(s.cfg.MaxFrameBytes)),
 		grpc.MaxHeaderListSize(maxHeaderListBytes),
 		grpc.ConnectionTimeout(connectionTimeout),
-		grpc.StaticStreamWindowSize(streamWindow),
-		grpc.StaticConnWindowSize(connectionWindow),
 		// Pings detect clients that disappeared without closing their connection.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: s.cfg.Keepalive, Timeout: s.cfg.KeepaliveTimeout}),
 		// Subscribers can be idle for long periods, so let clients ping too. By default,
@@ -51,8 +88,6 @@ func (s *Server) ServerOptions() []grpc.ServerOption {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 10 * time.Second, PermitWithoutStream: true}),
 		// Make Stop wait for handlers, so that the store is not closed while in use.
 		grpc.WaitForHandlers(true),
-		grpc.ChainUnaryInterceptor(s.unaryInterceptors()...),
-		grpc.ChainStreamInterceptor(s.streamInterceptors()...),
 	)
 }
 
@@ -67,29 +102,32 @@ func maxRequestBytes(maxFrameBytes int) int {
 // first:
 //
 //  1. Interceptors from Config, which see every call, including rejected ones.
-//  2. Logging, which sees recovered panics and authentication failures.
+//  2. Transport limits, then logging, which sees recovered panics and authentication failures.
 //  3. Panic recovery.
 //  4. Authentication and quotas, if enabled.
 //  5. Streaming only: closing on drain or token expiry, which needs the caller's
 //     identity.
-//  6. Unary only: reading the request. Earlier interceptors see an empty message, and
+//  6. Unary only: the limit on unread responses. It follows the quotas, because
+//     identities can share a connection.
+//  7. Unary only: reading the request. Earlier interceptors see an empty message, and
 //     can delay or reject a call while most of a large request is still with the client.
-//  7. Unary only: the publish rate and the limit on unread responses. The latter follows
-//     the quotas, because identities can share a connection.
-//  8. Disabling response compression.
+//  8. Unary only: the publish rate.
+//  9. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
+		grpcsend.LimitUnary,
 		s.callLog.interceptUnary,
 		recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(handlePanic)),
 	)
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
-	return append(interceptors, grpcsend.ReadRequest, throttlePublishes, limitUnreadResponses, disableCompressionUnary)
+	return append(interceptors, limitUnreadResponses, grpcsend.ReadRequest, throttlePublishes, disableCompressionUnary)
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.StreamInterceptors),
+		grpcsend.LimitStream,
 		s.callLog.interceptStream,
 		recovery.StreamServerInterceptor(recovery.WithRecoveryHandler(handlePanic)),
 	)

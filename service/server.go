@@ -26,6 +26,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/work"
 )
 
+// SpareConnections is the default allowance for connections without a streaming call.
+const SpareConnections = 10_000
+
 // Config configures a Server. Zero values select the defaults.
 type Config struct {
 	// Logger receives one record per finished call, including error details that are
@@ -49,6 +52,10 @@ type Config struct {
 	// MaxConcurrentStreams limits the concurrent calls per connection. gRPC clients
 	// silently queue additional calls. Default: 10,000.
 	MaxConcurrentStreams uint32
+	// MaxConnections limits the connections on all listeners, except in-process ones. It
+	// should fit the open file limit. At the limit, new connections replace idle ones.
+	// Default: MaxSubscriptions plus [SpareConnections].
+	MaxConnections int
 	// MaxSubscriptions limits the server's total of Subscribe, PublishStream, Work and
 	// Session calls plus session subscriptions. Additional ones fail with LIMIT_REACHED. Health
 	// checks do not count. Default: 100,000.
@@ -126,6 +133,7 @@ func (c Config) withDefaults() Config {
 	c.Keepalive = cmp.Or(c.Keepalive, 30*time.Second)
 	c.KeepaliveTimeout = cmp.Or(c.KeepaliveTimeout, 10*time.Second)
 	c.MaxSubscriptions = cmp.Or(c.MaxSubscriptions, 100_000)
+	c.MaxConnections = cmp.Or(c.MaxConnections, c.MaxSubscriptions+SpareConnections)
 	c.MaxSessionSubscriptions = cmp.Or(c.MaxSessionSubscriptions, 100_000)
 	c.DrainDelay = max(0, cmp.Or(c.DrainDelay, 5*time.Second))
 	c.DrainGrace = cmp.Or(c.DrainGrace, 15*time.Second)
@@ -152,6 +160,7 @@ type Server struct {
 	logger  *slog.Logger
 	callLog *callLog
 	health  *healthService
+	limiter *grpcsend.Limiter
 
 	// closing is closed when Drain starts to close streaming calls.
 	closing     chan struct{}
@@ -188,6 +197,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 		listSem:  semaphore.NewWeighted(maxConcurrentListScans),
 		sendPool: grpcsend.Pool{IdleInterval: cfg.Heartbeat},
 	}
+	s.limiter = s.newLimiter()
 	s.health = newHealthService(store.Ping, bus, cfg.BusKind, cfg.Logger)
 	return s
 }

@@ -134,6 +134,19 @@ func (q *Quotas) Throttled() uint64 {
 	return q.throttled.Load()
 }
 
+// MaxConns returns how many of a server's total connections the caller may hold: one for
+// each subscription and call in its quota. The defaults alone never grant more than half.
+func (q *Quotas) MaxConns(caller Caller, total int) int {
+	if q == nil {
+		return total
+	}
+	allowed := func(quota Quota) int { return min(quota.Subscriptions, total) + min(quota.Calls, total) }
+	if raised := caller.Quota.Max(q.defaults); allowed(raised) > allowed(q.defaults) {
+		return allowed(raised)
+	}
+	return min(allowed(q.defaults), total/2)
+}
+
 // sweepLocked removes idle accounts whenever the map has doubled. An account stays until
 // its token bucket is full, so that reconnecting does not reset the rate.
 func (q *Quotas) sweepLocked() {

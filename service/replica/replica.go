@@ -101,7 +101,7 @@ func Start(store *Store, cfg Config) *Replica {
 // A replica can serve several listeners. Errors are reported through Failed.
 func (r *Replica) Serve(lis net.Listener) {
 	r.serving.Go(func() {
-		if err := r.GRPC.Serve(lis); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
+		if err := r.GRPC.Serve(r.Server.LimitListener(lis)); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 			r.lifecycle.fail(fmt.Errorf("serve on %s: %w", lis.Addr(), err))
 		}
 	})

@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"runtime"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,9 +14,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
+	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
@@ -31,8 +34,6 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const (
 	// clientWindow is the client's HTTP/2 receive window for each stream.
 	clientWindow = 64 << 10
-	// grpcHeaderBytes is the size of the prefix that gRPC adds to each message.
-	grpcHeaderBytes = 5
 )
 
 // testCall gives a test both ends of a streaming call.
@@ -50,7 +51,7 @@ type testCall struct {
 // startServer returns a function that starts calls on one connection to a new server.
 func startServer(t *testing.T) (startCall func() *testCall) {
 	calls := make(chan *testCall)
-	server := grpc.NewServer(append(ServerOptions(insecure.NewCredentials()),
+	server := grpc.NewServer(append(ServerOptions(insecure.NewCredentials(), newTestLimiter(100)),
 		grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 			c := &testCall{t: t, server: stream, finish: make(chan struct{})}
 			calls <- c
@@ -230,4 +231,71 @@ func TestGRPC_Codec(t *testing.T) {
 			require.True(t, proto.Equal(want, got))
 		}
 	})
+}
+
+func TestGRPC_FrameOrder(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c := s.dialWithoutReading("a")
+		var batch bytes.Buffer
+		c.framer = http2.NewFramer(&batch, nil)
+		ids := []uint32{c.open(unaryMethod), c.open(unaryMethod), c.open("malformed"), c.open(unaryMethod, "grpc-encoding", "unknown")}
+		c.open(unaryMethod, "grpc-timeout", "1S")
+		for _, id := range ids {
+			c.send(id, request(2*freeCallBytes), true)
+		}
+		_, err := c.Write(batch.Bytes())
+		require.NoError(t, err)
+		synctest.Wait()
+		require.Positive(t, s.charged())
+		time.Sleep(2 * time.Second)
+		require.Zero(t, s.charged())
+	})
+}
+
+func TestGRPC_DeferredReads(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c := s.dial("paced")
+		require.False(t, c.windowExtended(c.send(c.open(unaryMethod), request(1 << 20)[:streamWindow], false)))
+		// grpc-go must not withhold so much of the window that a small request cannot arrive.
+		c.token = "a"
+		require.True(t, c.windowExtended(c.send(c.open(streamMethod), request(streamWindow-maxSmallRequestBytes-100), false)))
+	})
+}
+
+func TestGRPC_Status(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startServer(t)()
+		received := make(chan error)
+		go func() { received <- c.server.RecvMsg(&wrapperspb.BytesValue{}) }()
+		synctest.Wait()
+		stream := grpc.ServerTransportStreamFromContext(c.server.Context()).(transportStream)
+		require.NoError(t, stream.WriteStatus(status.New(codes.ResourceExhausted, "")))
+		require.Error(t, <-received)
+		require.Equal(t, codes.ResourceExhausted, status.Code(c.receive()))
+	})
+}
+
+func TestGRPC_Flushing(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		s.responses.size = minBudgetBytes
+		c := s.dialWithoutReading("a")
+		c.call(unaryMethod)
+		for range 20 { // each error response quotes the header
+			c.open(unaryMethod, "grpc-timeout", strings.Repeat("x", 8000))
+		}
+		_, err := io.CopyN(io.Discard, c, 2*writeBufferBytes)
+		require.NoError(t, err)
+		synctest.Wait()
+		require.Positive(t, s.charged(), "responses are still queued")
+		go func() { _, _ = io.Copy(io.Discard, c) }()
+		synctest.Wait()
+		require.Zero(t, s.charged())
+	})
+}
+
+func TestGRPC_ReceiveBuffers(t *testing.T) {
+	require.True(t, mem.IsBelowBufferPoolingThreshold(1<<10))
+	for _, length := range []int{1<<10 + 1, 4 << 10, 4<<10 + 1, 16 << 10} {
+		require.Equal(t, bufferBytes(length), cap(*mem.DefaultBufferPool().Get(length)))
+	}
 }

@@ -101,12 +101,17 @@ const InvalidText = "\x00invalid UTF-8"
 // grpc-go then ends the call with INTERNAL. Unmarshal substitutes [InvalidText] instead,
 // so that validation can report the field and a streaming call can continue.
 func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
-	err := c.CodecV2.Unmarshal(data, v)
-	if err == nil {
-		return nil
-	}
 	message, ok := v.(proto.Message)
-	if !ok {
+	if ok && data.Len() > 2*maxRequestFields { // a field has at least two bytes
+		// The protobuf codec does not copy a single buffer again.
+		data = mem.BufferSlice{data.MaterializeToBuffer(mem.DefaultBufferPool())}
+		defer data.Free()
+		if countFields(data[0].ReadOnlyData(), message.ProtoReflect().Descriptor(), 0) > maxRequestFields {
+			return errTooManyFields
+		}
+	}
+	err := c.CodecV2.Unmarshal(data, v)
+	if err == nil || !ok {
 		return err
 	}
 	marked, found := markInvalidText(data.Materialize(), message.ProtoReflect().Descriptor())
@@ -114,6 +119,31 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		return err
 	}
 	return proto.Unmarshal(marked, message)
+}
+
+// maxRequestFields exceeds the fields of the largest valid batch. An empty frame has two
+// bytes on the wire and about a hundred times that in memory.
+const maxRequestFields = 128_000
+
+var errTooManyFields = fmt.Errorf("request has more than %d fields", maxRequestFields)
+
+// countFields adds the fields of an encoded message, including nested ones, to count. It
+// stops at malformed data or beyond maxRequestFields.
+func countFields(b []byte, message protoreflect.MessageDescriptor, count int) int {
+	for count <= maxRequestFields {
+		number, wireType, length := protowire.ConsumeField(b)
+		if length < 0 {
+			break
+		}
+		count++
+		if field := message.Fields().ByNumber(number); field != nil && field.Message() != nil && wireType == protowire.BytesType {
+			_, _, tagLength := protowire.ConsumeTag(b)
+			value, _ := protowire.ConsumeBytes(b[tagLength:])
+			count = countFields(value, field.Message(), count)
+		}
+		b = b[length:]
+	}
+	return count
 }
 
 // markInvalidText copies an encoded message, replacing invalid strings with InvalidText.

@@ -1,6 +1,7 @@
 package grpcsend
 
 import (
+	"bytes"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -29,4 +30,9 @@ func FuzzMarkInvalidText(f *testing.F) {
 			require.False(t, foundAgain, "%x", marked)
 		}
 	})
+}
+
+func TestCodec_LimitsFields(t *testing.T) {
+	emptyFrames := bytes.Repeat([]byte{0x0a, 0}, maxRequestFields+1)
+	require.ErrorIs(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(emptyFrames)}, &fanfarev1.PublishBatchRequest{}), errTooManyFields)
 }

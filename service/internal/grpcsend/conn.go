@@ -1,6 +1,7 @@
 package grpcsend
 
 import (
+	"bufio"
 	"context"
 	"io"
 	"net"
@@ -24,6 +25,18 @@ import (
 // not read.
 const MaxUnreadResponses = 32
 
+const (
+	// Fixed HTTP/2 receive windows. grpc-go's dynamic windows grow to 16 MiB per stream
+	// and cost a ping round trip for nearly every request. A single request may still
+	// exceed the window. At 100 ms round-trip time, the fixed windows limit a
+	// PublishStream to 2.5 MB/s.
+	streamWindow     = 256 << 10
+	connectionWindow = 1 << 20
+	// maxHandshakeBytes limits what a client sends during the TLS handshake. crypto/tls
+	// would buffer a certificate chain of 256 KiB.
+	maxHandshakeBytes = 32 << 10
+)
+
 // ErrNoConn is the INTERNAL status for a call that has no [Conn]. Serving such a call
 // would bypass the per-connection memory limits.
 var ErrNoConn = status.Error(codes.Internal,
@@ -32,9 +45,14 @@ var ErrNoConn = status.Error(codes.Internal,
 // ServerOptions returns the options that this package needs on a grpc.Server. Connections
 // are secured with creds, except on Unix sockets and in-process listeners. If a later
 // grpc.Creds option replaces them, every call fails with [ErrNoConn].
-func ServerOptions(creds credentials.TransportCredentials) []grpc.ServerOption {
+func ServerOptions(creds credentials.TransportCredentials, limiter *Limiter) []grpc.ServerOption {
 	return []grpc.ServerOption{
-		grpc.Creds(trackingCredentials{creds}),
+		grpc.Creds(trackingCredentials{creds, limiter}),
+		grpc.MaxRecvMsgSize(limiter.config.MaxRequestBytes),
+		grpc.StaticStreamWindowSize(streamWindow),
+		grpc.StaticConnWindowSize(connectionWindow),
+		grpc.ReadBufferSize(0), // ServerHandshake adds a buffer
+		grpc.WriteBufferSize(writeBufferBytes),
 		grpc.InTapHandle(attachConn),
 		grpc.ForceServerCodecV2(NewCodec()),
 	}
@@ -120,23 +138,32 @@ func FromContext(ctx context.Context) (*Conn, error) {
 // in grpc-go that both sees the net.Conn and can pass a value to its calls.
 type trackingCredentials struct {
 	credentials.TransportCredentials
+	limiter *Limiter
 }
 
 func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	creds := c.TransportCredentials
-	if network := raw.LocalAddr().Network(); network == "unix" || network == "bufconn" {
+	if raw.LocalAddr().Network() == "unix" || isInProcess(raw) {
 		creds = insecure.NewCredentials()
 	}
-	secured, info, err := creds.ServerHandshake(raw)
+	limited := &readerConn{raw, io.LimitReader(raw, maxHandshakeBytes)}
+	secured, info, err := creds.ServerHandshake(limited)
 	if err != nil {
+		c.limiter.anonymousConns.Remove(raw)
 		return nil, nil, err
+	}
+	limited.reader = raw
+	if isInProcess(raw) {
+		secured = &readerConn{secured, bufio.NewReaderSize(secured, readBufferBytes)}
+	} else {
+		secured = newMeteredConn(c.limiter, raw, secured)
 	}
 	conn := NewConn(secured)
 	return &trackedConn{secured, conn}, connAuthInfo{info, conn}, nil
 }
 
 func (c trackingCredentials) Clone() credentials.TransportCredentials {
-	return trackingCredentials{c.TransportCredentials.Clone()}
+	return trackingCredentials{c.TransportCredentials.Clone(), c.limiter}
 }
 
 // trackedConn notifies a Conn when grpc-go closes the connection.
@@ -155,11 +182,14 @@ type connAuthInfo struct {
 
 // attachConn moves the Conn into the call's context and restores the original AuthInfo,
 // so that interceptors and handlers can assert it to credentials.TLSInfo.
-func attachConn(ctx context.Context, _ *tap.Info) (context.Context, error) {
+func attachConn(ctx context.Context, request *tap.Info) (context.Context, error) {
 	if p, ok := peer.FromContext(ctx); ok {
 		if info, ok := p.AuthInfo.(connAuthInfo); ok {
 			original := *p // p is shared by all calls on the connection
 			original.AuthInfo = info.AuthInfo
+			if metered, ok := info.conn.transport.(*meteredConn); ok {
+				ctx = context.WithValue(ctx, callKey{}, metered.newCall(request))
+			}
 			return NewContext(peer.NewContext(ctx, &original), info.conn), nil
 		}
 	}

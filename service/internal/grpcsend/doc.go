@@ -7,6 +7,10 @@
 // messages that grpc-go still holds. A [Stream] uses that count to avoid sends that would
 // block, so a small [Pool] of goroutines can serve all streams.
 //
+// In the other direction, a [Limiter] bounds connections and the memory that clients can
+// make grpc-go hold. It observes each connection's HTTP/2 frames and charges every call to
+// one of three budgets: anonymous calls, unread requests or unwritten responses.
+//
 // # Assumptions about grpc-go
 //
 // assumptions_test.go checks each of these against a real server. If one of those tests
@@ -25,6 +29,13 @@
 //     calls, and grpc-go closes it when the client disconnects.
 //  6. Codec: grpc-go passes messages to the server's codec unchanged, and sends the
 //     returned buffers in order without modifying them.
+//  7. Frame order: the tap handle runs on the reader goroutine before the next frame is
+//     read, and every stream ends with trailers or a reset.
+//  8. Deferred reads: a call receives one stream window until its handler reads, and a
+//     request of half that size needs no read.
+//  9. Status: the transport stream's WriteStatus method ends a call and interrupts RecvMsg.
+//  10. Flushing: grpc-go writes less than a full buffer only when its queue is empty.
+//  11. Receive buffers: pooled buffers for DATA frames have 4 KiB or 16 KiB.
 //
 // Assumption 2 holds only for uncompressed responses, because compression copies the
 // message. Callers must disable it with grpc.SetSendCompressor.

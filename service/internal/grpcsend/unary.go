@@ -33,12 +33,20 @@ func (r deferringRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 }
 
 // ReadRequest is the interceptor that reads the request of a method registered through
-// [DeferReads]. It has no effect on other methods.
+// [DeferReads]. grpc-go has already read the requests of other methods.
 func ReadRequest(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if decode, ok := ctx.Value(decodeKey{}).(func(any) error); ok {
-		if err := decode(req); err != nil {
-			return nil, err
-		}
+	decode, deferred := ctx.Value(decodeKey{}).(func(any) error)
+	if !deferred {
+		decode = func(any) error { return nil }
+	}
+	var err error
+	if c := callFromContext(ctx); c != nil {
+		err = c.receive(ctx, req, decode)
+	} else {
+		err = decode(req)
+	}
+	if err != nil {
+		return nil, err
 	}
 	return handler(ctx, req)
 }

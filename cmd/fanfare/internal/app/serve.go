@@ -88,6 +88,9 @@ func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
 	cfg.Service.Quotas, cfg.Service.Rejections = limits.NewQuotas(cfg.Quota), limits.NewRecorder(cfg.Logger)
 	cfg.Gateway.Quotas, cfg.Gateway.Rejections = cfg.Service.Quotas, cfg.Service.Rejections
+	if files, known := openFileLimit(); known {
+		cfg.Service.MaxConnections = cfg.maxGRPCConnections(files)
+	}
 	s := &server{cfg: cfg, lifecycle: replica.NewLifecycle()}
 	s.service.Store(s.placeholderService())
 	s.instrument()
@@ -102,6 +105,16 @@ func runServe(ctx context.Context, cfg ServeConfig) error {
 		s.lifecycle.Stop()
 	}
 	return err
+}
+
+// maxGRPCConnections returns the file descriptors that remain after the HTTP port's streams
+// and a reserve for the store, other HTTP connections and files.
+func (cfg ServeConfig) maxGRPCConnections(files int) int {
+	available := files - min(files/3, 512)
+	if cfg.HTTPAddress != "" {
+		available -= min(cmp.Or(cfg.Gateway.MaxConnections, gateway.DefaultMaxConnections), files/2)
+	}
+	return min(available, cfg.Service.MaxSubscriptions+service.SpareConnections)
 }
 
 type server struct {
@@ -235,7 +248,7 @@ func (s *server) placeholderService() *service.Server {
 // awaitPostgreSQL opens the store, retrying for as long as the database is unreachable.
 // Meanwhile a startupServer serves lis. Other errors are not retried.
 func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Store, error) {
-	startup := serveStartup(lis, s.cfg.Service.Credentials)
+	startup := serveStartup(lis, s.service.Load())
 	store, err := backoff.Retry(ctx,
 		func() (*replica.Store, error) {
 			store, err := s.openPostgreSQL(ctx)

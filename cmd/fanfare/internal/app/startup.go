@@ -8,7 +8,6 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
@@ -27,24 +26,20 @@ type startupServer struct {
 }
 
 // serveStartup starts a startupServer on s. Stopping it leaves s open.
-func serveStartup(s socket, creds credentials.TransportCredentials) *startupServer {
-	if s.Addr().Network() == "unix" {
-		creds = nil // plaintext, like the real server
-	}
+func serveStartup(s socket, placeholder *service.Server) *startupServer {
 	states := health.NewServer()
 	states.SetServingStatus("", healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
 	states.SetServingStatus(service.LivenessService, healthgrpc.HealthCheckResponse_SERVING)
 	w := &startupServer{
-		grpc: grpc.NewServer(grpc.Creds(creds), grpc.UnknownServiceHandler(rejectDuringStartup)),
+		grpc: placeholder.NewHealthOnlyServer(states, rejectDuringStartup),
 		done: make(chan struct{}),
 	}
-	healthgrpc.RegisterHealthServer(w.grpc, states)
 	go func() {
 		defer close(w.done)
 		// If the socket itself is broken, the real server reports it.
-		_ = w.grpc.Serve(&borrowedSocket{socket: s})
+		_ = w.grpc.Serve(placeholder.LimitListener(&borrowedSocket{socket: s}))
 	}()
 	return w
 }

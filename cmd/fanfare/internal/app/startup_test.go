@@ -20,7 +20,8 @@ func TestStartupServer_TLS(t *testing.T) {
 	lis, err := listen(t.Context(), "grpc", "127.0.0.1:0", logger)
 	require.NoError(t, err)
 	defer lis.Close()
-	defer serveStartup(lis, credentials.NewTLS(certificates.ServerConfig())).stop()
+	s := &server{cfg: ServeConfig{Service: service.Config{Credentials: credentials.NewTLS(certificates.ServerConfig())}}}
+	defer serveStartup(lis, s.placeholderService()).stop()
 	conn, err := Dial([]string{dialAddress(lis)}, certificates.ClientCredentials(""))
 	require.NoError(t, err)
 	defer conn.Close()

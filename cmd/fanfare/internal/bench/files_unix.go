@@ -9,8 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// spareFiles allows for open files other than the benchmark's connections.
-const spareFiles = 200
+// spareFiles allows for open files other than the benchmark's connections, and for those
+// that the server reserves.
+const spareFiles = 900
 
 // checkFileLimit verifies that RLIMIT_NOFILE allows the given number of connections.
 func checkFileLimit(connections int) error {

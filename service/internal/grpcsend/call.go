@@ -1,0 +1,445 @@
+package grpcsend
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"time"
+
+	"golang.org/x/net/http2"
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/service/limits"
+)
+
+const (
+	// grpcHeaderBytes is the size of the prefix that gRPC adds to each message.
+	grpcHeaderBytes = 5
+	// maxSmallRequestBytes is a size that always fits the stream window, so that the
+	// request arrives in full before RecvMsg is called.
+	maxSmallRequestBytes = streamWindow / 2
+	// maxPublicRequestBytes limits requests that need no token, both compressed and decoded.
+	maxPublicRequestBytes = 512
+	// requestTimeout limits how long the server waits for the rest of a request. It does
+	// not include time during which the server holds the request back.
+	requestTimeout = time.Minute
+
+	// handlerBytes estimates the goroutines and state of a call.
+	handlerBytes = 20 << 10
+	// freeCallBytes is not charged, so that idle streaming calls are never evicted.
+	freeCallBytes = 4 << 10
+)
+
+// errAborted makes the handler of an aborted call return. The client has the real status.
+var errAborted = status.Error(codes.Canceled, "call canceled")
+
+type callKind uint8
+
+const (
+	unaryCall callKind = iota + 1
+	serverStreamingCall
+	clientStreamingCall
+)
+
+// transportStream holds undocumented methods of grpc-go's grpc.ServerTransportStream.
+type transportStream interface {
+	WriteStatus(*status.Status) error
+	RecvCompress() string
+}
+
+// call accounts for the memory of one HTTP/2 stream, which can outlive its handler.
+type call struct {
+	conn        *meteredConn
+	method      string
+	id          uint32
+	public      bool
+	headerBytes int
+
+	// conn.mu guards the fields below. kind and stream do not change after begin.
+
+	kind     callKind
+	stream   transportStream
+	requests requestQueue
+	// arrived is not nil while the handler waits for data.
+	arrived  chan struct{}
+	admitted bool
+	started  bool // the handler has received a request
+	finished bool // the handler has returned or the call was aborted
+	returned bool // the handler has returned
+	removed  bool // grpc-go has dropped the stream
+	abortErr error
+	// responseBytes is the size of a finished call's response.
+	responseBytes int
+	charge        charge
+}
+
+type callKey struct{}
+
+// callFromContext returns nil for an in-process call.
+func callFromContext(ctx context.Context) *call {
+	c, _ := ctx.Value(callKey{}).(*call)
+	return c
+}
+
+// newCall creates the call for the HEADERS frame that grpc-go has just read.
+func (m *meteredConn) newCall(info *tap.Info) *call {
+	c := &call{conn: m, id: m.headers.streamID(), method: info.FullMethodName, public: m.limiter.config.Public(info.FullMethodName)}
+	c.requests.ended, m.headers = m.headers.has(http2.FlagHeadersEndStream), frameHeader{}
+	c.headerBytes = len(c.method)
+	for key, values := range info.Header {
+		for _, value := range values {
+			c.headerBytes += len(key) + len(value) + frameOverheadBytes
+		}
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if c.removed = m.closed; c.removed {
+		return c
+	}
+	m.calls[c.id] = c
+	if !m.admitted {
+		m.unverified = c
+	}
+	c.chargeLocked()
+	return c
+}
+
+// chargeLocked updates the charge after a change to the call.
+func (c *call) chargeLocked() {
+	m, l := c.conn, c.conn.limiter
+	bytes := c.requests.bytes - freeCallBytes
+	switch {
+	case c.removed:
+		c.charge.clear()
+	case !m.admitted || c.public && !c.finished:
+		if m.freeCall = cmp.Or(m.freeCall, c); m.freeCall != c {
+			bytes += handlerBytes + freeCallBytes
+		}
+		c.charge.set(&l.anonymous, bytes+c.headerBytes, c)
+	case c.finished:
+		if c.kind == unaryCall || c.public { // the subscription limit does not count these
+			bytes += freeCallBytes
+		}
+		c.charge.set(&l.responses, bytes+c.headerBytes+c.responseBytes, c)
+	case c.stream == nil:
+		c.charge.set(&l.requests, bytes+c.headerBytes, c)
+	case !c.started && (c.kind == unaryCall || c.kind == serverStreamingCall && c.arrived != nil):
+		c.charge.set(&l.requests, bytes+c.headerBytes+handlerBytes, c)
+	default:
+		c.charge.set(&l.requests, bytes, c)
+	}
+}
+
+func (c *call) addDataLocked(header *frameHeader, payload []byte) {
+	c.requests.add(header, payload)
+	if c.arrived != nil {
+		close(c.arrived)
+		c.arrived = nil
+	}
+	c.chargeLocked()
+}
+
+func (c *call) removeLocked() {
+	m := c.conn
+	c.removed = true
+	c.charge.clear()
+	delete(m.calls, c.id)
+	if c.stream == nil || c.returned { // otherwise a token may still be under verification
+		m.resumeLocked(c)
+	}
+	if m.freeCall == c {
+		m.freeCall = nil
+	}
+	if c.admitted {
+		if m.admittedCalls--; m.admittedCalls == 0 {
+			m.unpin()
+		}
+	}
+}
+
+// begin runs when the call reaches its handler's goroutine.
+func (c *call) begin(ctx context.Context, kind callKind) error {
+	stream, ok := grpc.ServerTransportStreamFromContext(ctx).(transportStream)
+	if !ok {
+		return status.Error(codes.Internal, "server misconfigured: unsupported gRPC transport stream")
+	}
+	m := c.conn
+	m.mu.Lock()
+	c.stream, c.kind = stream, kind
+	c.chargeLocked()
+	if c.public {
+		m.resumeLocked(c)
+	}
+	ended := c.finished || c.removed
+	m.mu.Unlock()
+	switch {
+	case ended:
+		return errAborted
+	case c.public || m.limiter.config.Authenticates:
+		return nil
+	default:
+		return c.admit("", 0)
+	}
+}
+
+func (c *call) admit(identity string, maxConns int) error {
+	m := c.conn
+	if !m.admit(identity, maxConns) {
+		return c.abort(limitIdentityConns, fmt.Sprintf("limit of %d connections for identity %q reached; reuse connections, or raise quota.calls in the token", maxConns, identity))
+	}
+	if !c.pin() {
+		return c.abort(limitConns, m.limiter.connLimitMessage())
+	}
+	return nil
+}
+
+// pin protects the connection from eviction until the call is removed.
+func (c *call) pin() (ok bool) {
+	m := c.conn
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.resumeLocked(c)
+	if c.removed {
+		return true
+	}
+	if m.admittedCalls == 0 {
+		if m.unpin, ok = m.limiter.admittedConns.Pin(m.raw); !ok {
+			return false
+		}
+	}
+	m.admittedCalls++
+	c.admitted = true
+	if m.freeCall == c {
+		m.freeCall = nil
+	}
+	c.chargeLocked()
+	return true
+}
+
+// finish runs when the handler returns err. It returns the call's final error.
+func (c *call) finish(responseBytes int, err error) error {
+	m := c.conn
+	defer m.limiter.enforce()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	c.finished, c.returned, c.responseBytes = true, true, responseBytes
+	c.chargeLocked()
+	if c.removed {
+		m.resumeLocked(c)
+	}
+	return cmp.Or(c.abortErr, err)
+}
+
+func (c *call) evict(b *budget) {
+	m := c.conn
+	m.mu.Lock()
+	switch {
+	case c.charge.budget != b: // freed in the meantime
+		m.mu.Unlock()
+	case c.finished || !m.admitted:
+		m.mu.Unlock()
+		m.evict(b)
+	default:
+		c.abortAndUnlock(b.limit, fmt.Sprintf("server limit of %d MiB for unfinished requests reached; retry with fewer concurrent requests or on another replica", b.size>>20))
+	}
+}
+
+// abort ends the call because of a limit and returns errAborted.
+func (c *call) abort(limit limits.Limit, message string) error {
+	c.conn.mu.Lock()
+	c.abortAndUnlock(limit, message)
+	return errAborted
+}
+
+func (c *call) abortAndUnlock(limit limits.Limit, message string) {
+	m := c.conn
+	if c.finished || c.removed {
+		m.mu.Unlock()
+		return
+	}
+	stream, err := c.stream, m.limiter.config.NewError(c.method, message, c.started)
+	c.finished, c.abortErr = true, err
+	c.chargeLocked()
+	m.mu.Unlock()
+	m.limiter.record(limit, m.raw, message)
+	if stream != nil {
+		// Canceling a context would also interrupt RecvMsg, but the client would get CANCELED.
+		_ = stream.WriteStatus(status.Convert(err))
+	}
+}
+
+func (c *call) startTimeout() *time.Timer {
+	return time.AfterFunc(requestTimeout, func() {
+		_ = c.abort(limitRequestTimeout, fmt.Sprintf("request not received within %s; retry with fewer or smaller requests", requestTimeout))
+	})
+}
+
+// receive calls recv, which is grpc-go's RecvMsg, within the limits.
+func (c *call) receive(ctx context.Context, request any, recv func(any) error) error {
+	large, err := c.awaitRequest(ctx)
+	if err != nil {
+		return err
+	}
+	if large && c.public {
+		return c.abortPublic()
+	}
+	for _, slots := range c.requiredSlots(large) {
+		if err := slots.Acquire(ctx, 1); err != nil {
+			return status.FromContextError(err).Err()
+		}
+		defer slots.Release(1)
+	}
+	if large {
+		defer c.startTimeout().Stop()
+	}
+	if err := recv(request); err != nil {
+		return err
+	}
+	if c.public && proto.Size(request.(proto.Message)) > maxPublicRequestBytes {
+		return c.abortPublic()
+	}
+	c.conn.mu.Lock()
+	defer c.conn.mu.Unlock()
+	c.requests.pop()
+	c.started = true
+	c.charge.clear() // progress makes the charge the newest
+	c.chargeLocked()
+	if c.abortErr != nil {
+		return errAborted // the client was told that the request was not processed
+	}
+	return nil
+}
+
+func (c *call) abortPublic() error {
+	return c.abort(limitAnonymousMemory, fmt.Sprintf("request exceeds the limit of %d bytes for methods that need no token", maxPublicRequestBytes))
+}
+
+func (c *call) requiredSlots(large bool) []*semaphore.Weighted {
+	compressed := cmp.Or(c.stream.RecvCompress(), encoding.Identity) != encoding.Identity
+	switch {
+	case large && compressed:
+		return []*semaphore.Weighted{c.conn.uploads, c.conn.limiter.compressedUploads}
+	case large:
+		return []*semaphore.Weighted{c.conn.uploads}
+	case compressed:
+		return []*semaphore.Weighted{c.conn.limiter.decompressions}
+	default:
+		return nil
+	}
+}
+
+// awaitRequest waits until RecvMsg would not block, or until the next request turns out to
+// be large. A large request arrives only when RecvMsg extends the stream window.
+func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
+	var timeout *time.Timer
+	for {
+		large, partial, arrived := c.poll()
+		if arrived == nil {
+			return large, nil
+		}
+		if partial && timeout == nil {
+			timeout = c.startTimeout()
+			defer timeout.Stop()
+		}
+		select {
+		case <-arrived:
+		case <-ctx.Done():
+			return false, status.FromContextError(ctx.Err()).Err()
+		}
+	}
+}
+
+// poll returns a channel if awaitRequest must wait. partial is false if the client may
+// stay idle.
+func (c *call) poll() (large, partial bool, arrived <-chan struct{}) {
+	c.conn.mu.Lock()
+	defer c.conn.mu.Unlock()
+	q, streaming := &c.requests, c.kind == clientStreamingCall
+	switch {
+	case c.public && (q.size > maxPublicRequestBytes || len(q.complete) > 1):
+		return true, false, nil
+	case q.ended || streaming && len(q.complete) > 0:
+		return false, false, nil
+	case q.size > maxSmallRequestBytes:
+		return true, false, nil
+	}
+	c.arrived = make(chan struct{})
+	c.chargeLocked()
+	return false, !streaming || q.prefixFilled > 0, c.arrived
+}
+
+// requestQueue tracks the messages that have arrived for a call and are not yet decoded.
+type requestQueue struct {
+	// bytes is the memory of all messages, complete that of each complete message, and
+	// partial that of the incomplete one.
+	bytes, partial int
+	complete       []int
+	// size is the declared size of the latest message, of which missing bytes are to come.
+	size, missing int
+	prefixFilled  int
+	prefix        [grpcHeaderBytes]byte
+	ended         bool // the client has closed its side of the stream
+}
+
+// add records a DATA frame. Its buffer is charged to the last message that uses it.
+func (q *requestQueue) add(header *frameHeader, data []byte) {
+	q.ended = q.ended || header.has(http2.FlagDataEndStream)
+	if header.has(http2.FlagDataPadded) && len(data) > 0 {
+		data = data[1:max(1, len(data)-int(data[0]))]
+	}
+	for len(data) > 0 {
+		data = q.consume(data)
+		cost := 16 // an entry in complete, with spare capacity
+		if len(data) == 0 {
+			cost = frameOverheadBytes + bufferBytes(header.length())
+		}
+		q.bytes += cost
+		q.partial += cost
+		if q.prefixFilled == grpcHeaderBytes && q.missing == 0 {
+			q.complete = append(q.complete, q.partial)
+			q.partial, q.prefixFilled = 0, 0
+		}
+	}
+}
+
+// consume returns the data that follows the current message.
+func (q *requestQueue) consume(data []byte) []byte {
+	n := copy(q.prefix[q.prefixFilled:], data)
+	if q.prefixFilled += n; n > 0 && q.prefixFilled == grpcHeaderBytes {
+		q.size = int(min(binary.BigEndian.Uint32(q.prefix[1:]), math.MaxInt32))
+		q.missing = q.size
+	}
+	body := min(q.missing, len(data)-n)
+	q.missing -= body
+	return data[n+body:]
+}
+
+func (q *requestQueue) pop() {
+	if len(q.complete) > 0 {
+		q.bytes -= q.complete[0]
+		q.complete = q.complete[1:]
+	}
+	if len(q.complete) == 0 && q.missing == 0 {
+		q.complete, q.size = nil, 0
+	}
+}
+
+// bufferBytes returns the capacity of the buffer that grpc-go uses for a DATA frame.
+func bufferBytes(length int) int {
+	switch {
+	case length <= 1<<10:
+		return length
+	case length <= 4<<10:
+		return 4 << 10
+	default:
+		return 16 << 10
+	}
+}

@@ -1,0 +1,221 @@
+package grpcsend
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/fanfare-io/fanfare/service/limits"
+)
+
+// Names of the limits in logs and metrics.
+const (
+	limitConns           limits.Limit = "grpc_connections"
+	limitIdentityConns   limits.Limit = "grpc_identity_connections"
+	limitAnonymousConns  limits.Limit = "grpc_anonymous_connections"
+	limitAnonymousMemory limits.Limit = "grpc_anonymous_memory"
+	limitRequestMemory   limits.Limit = "grpc_request_memory"
+	limitResponseMemory  limits.Limit = "grpc_response_memory"
+	limitRequestTimeout  limits.Limit = "grpc_request_timeout"
+)
+
+const (
+	// maxAnonymousConns limits the connections that have not presented a valid token. Each
+	// can hold about 200 KiB in TLS and HTTP/2 buffers.
+	maxAnonymousConns = 256
+	// During a flood, evictionGrace lets a probe pass a full accept queue of 4,096
+	// connections within a second. Otherwise clients have handshakeGrace in addition.
+	evictionGrace  = 50 * time.Millisecond
+	handshakeGrace = 2 * time.Second
+
+	anonymousBudgetBytes = 8 << 20
+	minBudgetBytes       = 256 << 20
+	// maxDecompressions limits the requests that are being decompressed, because a few
+	// kilobytes can expand to the maximum request size.
+	maxDecompressions = 8
+)
+
+// LimiterConfig configures a [Limiter]. All fields are required.
+type LimiterConfig struct {
+	// MaxConns limits all connections. Values below 8 mean 8.
+	MaxConns int
+	// MaxRequestBytes is the size limit of one request message.
+	MaxRequestBytes int
+	// Authenticates is true if the server calls [Admit] after it verifies a token. If it is
+	// false, connections are anonymous only during their handshake.
+	Authenticates bool
+	// Public reports whether a method needs no token.
+	Public func(method string) bool
+	// NewError returns the status for a call that a limit ends. started is true if the
+	// handler has already received a request.
+	NewError   func(method, message string, started bool) error
+	Rejections *limits.Recorder
+}
+
+// Limiter bounds the connections of a server and the memory that grpc-go holds for them.
+// It exempts in-process connections, whose clients enforce their own limits.
+//
+// A server needs [ServerOptions], [Limiter.Listener], [DeferReads] and the interceptors
+// [LimitUnary], [LimitStream] and [ReadRequest].
+type Limiter struct {
+	config LimiterConfig
+	// A connection moves from anonymousConns to admittedConns, so anonymous clients can
+	// evict only each other. An admitted connection is pinned while it has admitted calls.
+	anonymousConns, admittedConns  *limits.ConnLimiter
+	anonymous, requests, responses budget
+	// Large compressed requests have their own slots, because they keep the slot while
+	// they arrive.
+	decompressions, compressedUploads *semaphore.Weighted
+
+	// metered maps each accepted net.Conn to its *meteredConn.
+	metered sync.Map
+
+	mu            sync.Mutex
+	identityConns map[string]int
+}
+
+// NewLimiter returns a Limiter.
+func NewLimiter(config LimiterConfig) *Limiter {
+	config.MaxConns = max(config.MaxConns, 8)
+	config.Rejections.Declare(limitConns, limitIdentityConns, limitAnonymousConns, limitAnonymousMemory,
+		limitRequestMemory, limitResponseMemory, limitRequestTimeout)
+	size := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
+	l := &Limiter{
+		config:            config,
+		anonymous:         budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
+		requests:          budget{limit: limitRequestMemory, size: size},
+		responses:         budget{limit: limitResponseMemory, size: size},
+		decompressions:    semaphore.NewWeighted(maxDecompressions),
+		compressedUploads: semaphore.NewWeighted(maxDecompressions),
+		identityConns:     make(map[string]int),
+	}
+	anonymous := min(maxAnonymousConns, config.MaxConns/4)
+	l.anonymousConns = limits.NewConnLimiter(limits.ConnConfig{
+		MaxConns: anonymous, Grace: evictionGrace, ExtraGrace: handshakeGrace,
+		OnEvict: func(conn net.Conn) {
+			if m, ok := l.metered.Load(conn); ok {
+				m.(*meteredConn).release() // a paused reader would not notice the close
+			}
+			l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymous))
+		},
+	})
+	admitted := config.MaxConns - anonymous
+	l.admittedConns = limits.NewConnLimiter(limits.ConnConfig{
+		MaxConns: admitted, MaxPins: admitted - anonymous/2, Grace: evictionGrace,
+		OnEvict: func(conn net.Conn) { l.record(limitConns, conn, l.connLimitMessage()) },
+	})
+	return l
+}
+
+func (l *Limiter) connLimitMessage() string {
+	return fmt.Sprintf("server limit of %d gRPC connections reached; retry on another replica, or raise the server's open file limit", l.config.MaxConns)
+}
+
+func (l *Limiter) record(limit limits.Limit, conn net.Conn, message string) {
+	l.config.Rejections.Record(context.Background(), limit, "peer.address", fmt.Sprint(conn.RemoteAddr()), "error", message)
+}
+
+// enforce applies the budgets. Evicted calls move to the response budget, so it is last.
+func (l *Limiter) enforce() {
+	l.anonymous.enforce()
+	l.requests.enforce()
+	l.responses.enforce()
+}
+
+// acquireIdentity counts one connection of an identity. The empty identity is exempt.
+func (l *Limiter) acquireIdentity(identity string, maxConns int) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if identity != "" && l.identityConns[identity] >= maxConns {
+		return false
+	}
+	l.identityConns[identity]++
+	return true
+}
+
+func (l *Limiter) releaseIdentity(identity string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.identityConns[identity]--; l.identityConns[identity] == 0 {
+		delete(l.identityConns, identity)
+	}
+}
+
+// Listener returns a listener that applies the limit on anonymous connections.
+func (l *Limiter) Listener(lis net.Listener) net.Listener { return limitedListener{lis, l} }
+
+type limitedListener struct {
+	net.Listener
+	limiter *Limiter
+}
+
+// Accept does not wrap the connection, because grpc-go sets the TCP user timeout only on a
+// *net.TCPConn.
+func (l limitedListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err == nil && !isInProcess(conn) {
+		l.limiter.anonymousConns.Add(conn)
+	}
+	return conn, err
+}
+
+func isInProcess(conn net.Conn) bool { return conn.LocalAddr().Network() == "bufconn" }
+
+// Admit reports that the call has a valid token. The first such call assigns the connection
+// to identity, which may have maxConns connections unless it is empty. If a limit is
+// reached, Admit ends the call and returns an error.
+//
+// An anonymous connection is not read until its latest call is admitted or has ended, so
+// nothing but token verification may block before Admit.
+func Admit(ctx context.Context, identity string, maxConns int) error {
+	if c := callFromContext(ctx); c != nil {
+		return c.admit(identity, maxConns)
+	}
+	return nil
+}
+
+// LimitUnary is the interceptor that lets a [Limiter] end unary calls. It must precede any
+// interceptor that blocks.
+func LimitUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (response any, err error) {
+	c := callFromContext(ctx)
+	if c == nil {
+		return handler(ctx, req)
+	}
+	if err = c.begin(ctx, unaryCall); err == nil {
+		response, err = handler(ctx, req)
+	}
+	message, _ := response.(proto.Message)
+	return response, c.finish(proto.Size(message), err)
+}
+
+// LimitStream is the equivalent of [LimitUnary] and [ReadRequest] for streaming calls.
+func LimitStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	c := callFromContext(stream.Context())
+	if c == nil {
+		return handler(srv, stream)
+	}
+	kind := serverStreamingCall
+	if info.IsClientStream {
+		kind = clientStreamingCall
+	}
+	err := c.begin(stream.Context(), kind)
+	if err == nil {
+		err = handler(srv, &limitedStream{stream, c})
+	}
+	return c.finish(0, err)
+}
+
+type limitedStream struct {
+	grpc.ServerStream
+	call *call
+}
+
+func (s *limitedStream) RecvMsg(m any) error {
+	return s.call.receive(s.Context(), m, s.ServerStream.RecvMsg)
+}

@@ -1,0 +1,389 @@
+package grpcsend
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"encoding/binary"
+	"io"
+	"log/slog"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	_ "google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/health"
+	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/fanfare-io/fanfare/service/limits"
+)
+
+const (
+	checkMethod = healthgrpc.Health_Check_FullMethodName
+	watchMethod = healthgrpc.Health_Watch_FullMethodName
+	// In these tests, unaryMethod and streamMethod need a token, which is the identity's name.
+	unaryMethod  = healthgrpc.Health_List_FullMethodName
+	streamMethod = "/test.Service/Method"
+	// stillOpen is the result of a call without a status.
+	stillOpen codes.Code = 99
+)
+
+func newTestLimiter(maxConns int) *Limiter {
+	return NewLimiter(LimiterConfig{
+		MaxConns: maxConns, MaxRequestBytes: 4 << 20, Authenticates: true,
+		Public:     func(method string) bool { return method == checkMethod || method == watchMethod },
+		NewError:   func(_, message string, _ bool) error { return status.Error(codes.ResourceExhausted, message) },
+		Rejections: limits.NewRecorder(slog.New(slog.DiscardHandler)),
+	})
+}
+
+// networkListener makes in-memory connections look like TCP, so that the limits apply.
+type networkListener struct{ net.Listener }
+
+func (l networkListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	return networkConn{conn}, err
+}
+
+type networkConn struct{ net.Conn }
+
+func (networkConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
+
+type limitedServer struct {
+	*Limiter
+	t        *testing.T
+	listener *bufconn.Listener
+}
+
+// authenticate blocks before Admit for the token "slow", and after it for "paced".
+func authenticate(ctx context.Context) error {
+	token := metadata.ValueFromIncomingContext(ctx, "token")[0]
+	if callFromContext(ctx).public {
+		return nil
+	}
+	if token != "slow" {
+		if err := Admit(ctx, token, 2); err != nil || token != "paced" {
+			return err
+		}
+	}
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+// withLimitedServer runs test against a server for 2 anonymous and 6 admitted connections.
+func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &limitedServer{newTestLimiter(8), t, bufconn.Listen(4 << 10)}
+		s.anonymous.size, s.requests.size, s.responses.size = 128<<10, 1<<20, 1<<20
+		server := grpc.NewServer(append(ServerOptions(insecure.NewCredentials(), s.Limiter),
+			grpc.ChainUnaryInterceptor(LimitUnary, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+				if err := authenticate(ctx); err != nil {
+					return nil, err
+				}
+				return handler(ctx, req)
+			}, ReadRequest),
+			grpc.StreamInterceptor(LimitStream),
+			grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) (err error) {
+				for err = authenticate(stream.Context()); err == nil; {
+					err = stream.RecvMsg(&wrapperspb.StringValue{})
+				}
+				return err
+			}))...)
+		healthgrpc.RegisterHealthServer(DeferReads(server), health.NewServer())
+		go func() { _ = server.Serve(s.Listener(networkListener{s.listener})) }()
+		defer server.Stop()
+		test(t, s)
+		server.Stop()
+		synctest.Wait()
+		require.Zero(t, s.charged())
+		require.Empty(t, s.identityConns)
+	})
+}
+
+func (s *limitedServer) charged() int64 {
+	return s.anonymous.used.Load() + s.requests.used.Load() + s.responses.used.Load()
+}
+
+func (s *limitedServer) rejections(limit limits.Limit) int {
+	return int(s.config.Rejections.Counts()[limit])
+}
+
+// rawClient speaks HTTP/2 without obeying flow control. Its methods return when the server
+// is idle, and ignore write errors.
+type rawClient struct {
+	net.Conn
+	framer *http2.Framer
+	token  string
+	calls  uint32
+	// results and windows map stream IDs to the status code and the last window update.
+	results, windows sync.Map
+}
+
+func (s *limitedServer) dialWithoutReading(token string, settings ...http2.Setting) *rawClient {
+	conn, err := s.listener.Dial()
+	require.NoError(s.t, err)
+	c := &rawClient{Conn: conn, framer: http2.NewFramer(conn, conn), token: token}
+	c.framer.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
+	_, _ = io.WriteString(conn, http2.ClientPreface)
+	_ = c.framer.WriteSettings(settings...)
+	time.Sleep(2 * handshakeGrace)
+	return c
+}
+
+func (s *limitedServer) dial(token string, settings ...http2.Setting) *rawClient {
+	c := s.dialWithoutReading(token, settings...)
+	go func() {
+		for frame, err := c.framer.ReadFrame(); err == nil; frame, err = c.framer.ReadFrame() {
+			c.record(frame)
+		}
+	}()
+	return c
+}
+
+func (c *rawClient) record(frame http2.Frame) {
+	switch frame := frame.(type) {
+	case *http2.WindowUpdateFrame:
+		c.windows.Store(frame.StreamID, frame.Increment)
+	case *http2.MetaHeadersFrame:
+		for _, field := range frame.Fields {
+			if code, _ := strconv.Atoi(field.Value); field.Name == "grpc-status" {
+				c.results.Store(frame.StreamID, codes.Code(code))
+			}
+		}
+	}
+}
+
+func (c *rawClient) open(method string, headers ...string) (id uint32) {
+	var block bytes.Buffer
+	headers = append([]string{":method", "POST", ":authority", "test", ":path", method, "content-type", "application/grpc", "token", c.token}, headers...)
+	for i := 0; i < len(headers); i += 2 {
+		_ = hpack.NewEncoder(&block).WriteField(hpack.HeaderField{Name: headers[i], Value: headers[i+1]})
+	}
+	c.calls++
+	id = 2*c.calls - 1
+	_ = c.framer.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block.Bytes(), EndHeaders: true})
+	synctest.Wait()
+	return id
+}
+
+func (c *rawClient) send(id uint32, data []byte, end bool) uint32 {
+	for len(data) > 0 {
+		n := min(len(data), 16<<10)
+		_ = c.framer.WriteData(id, end && n == len(data), data[:n])
+		data = data[n:]
+		synctest.Wait()
+	}
+	return id
+}
+
+func (c *rawClient) call(method string) codes.Code {
+	return c.result(c.send(c.open(method), request(0), true))
+}
+
+func (c *rawClient) result(id uint32) codes.Code {
+	synctest.Wait()
+	code, _ := c.results.LoadOrStore(id, stillOpen)
+	return code.(codes.Code)
+}
+
+func (c *rawClient) windowExtended(id uint32) bool {
+	_, ok := c.windows.Load(id)
+	return ok
+}
+
+func (c *rawClient) closed() bool {
+	synctest.Wait()
+	return c.framer.WriteSettingsAck() != nil
+}
+
+// request returns a message with its gRPC prefix and a string of the given size.
+func request(size int) []byte {
+	body, _ := proto.Marshal(wrapperspb.String(strings.Repeat("x", size)))
+	return append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(body))), body...)
+}
+
+func compressedRequest(size int) []byte {
+	var body bytes.Buffer
+	w := gzip.NewWriter(&body)
+	_, _ = w.Write(request(size)[grpcHeaderBytes:])
+	_ = w.Close()
+	return append(binary.BigEndian.AppendUint32([]byte{1}, uint32(body.Len())), body.Bytes()...)
+}
+
+func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
+	for token, size := range map[string]int{"paced": 250 << 10, "reading": 400 << 10} {
+		for _, method := range []string{unaryMethod, streamMethod} {
+			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+				c := s.dial(token)
+				idle := c.open(streamMethod)
+				var ids []uint32
+				for range 6 {
+					ids = append(ids, c.send(c.open(method), request(size)[:size], false))
+				}
+				require.LessOrEqual(t, s.charged(), s.requests.size)
+				require.Equal(t, codes.ResourceExhausted, c.result(ids[0]))
+				require.Equal(t, stillOpen, c.result(ids[5]))
+				require.Equal(t, stillOpen, c.result(idle))
+				require.Positive(t, s.rejections(limitRequestMemory))
+
+				other := s.dial("other")
+				require.Equal(t, codes.OK, other.result(other.send(other.open(unaryMethod), request(500<<10), true)))
+			})
+		}
+	}
+}
+
+func TestLimiter_RequestTimeout(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c, large := s.dial("a"), request(200<<10)
+		stalled := []uint32{
+			c.open(unaryMethod), c.open(watchMethod),
+			c.send(c.open(unaryMethod), request(1), false),
+			c.send(c.open(streamMethod), append(request(1), 0), false),
+			c.send(c.open(streamMethod), large[:100], false),
+		}
+		healthy := []uint32{c.open(streamMethod), c.send(c.open(streamMethod), large, false), c.send(c.open(watchMethod), request(0), true)}
+		c.token = "paced"
+		healthy = append(healthy, c.send(c.open(unaryMethod), large[:100], false))
+		time.Sleep(requestTimeout)
+		for _, id := range stalled {
+			require.Equal(t, codes.ResourceExhausted, c.result(id), "stream %d", id)
+		}
+		for _, id := range healthy {
+			require.Equal(t, stillOpen, c.result(id), "stream %d", id)
+		}
+		require.Equal(t, len(stalled), s.rejections(limitRequestTimeout))
+	})
+}
+
+func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
+	for compression, slots := range map[string]int{"identity": maxUploads, "gzip": maxDecompressions} {
+		withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+			c, prefix := s.dial("a"), request(1 << 20)[:grpcHeaderBytes]
+			var last uint32
+			for i := range slots + 1 {
+				last = c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)
+				require.Equal(t, i < slots, c.windowExtended(last))
+			}
+			require.True(t, s.decompressions.TryAcquire(maxDecompressions))
+			small := c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)
+			require.Equal(t, stillOpen, c.result(small))
+			s.decompressions.Release(1)
+			require.Equal(t, codes.OK, c.result(small))
+
+			require.NoError(t, c.framer.WriteRSTStream(1, http2.ErrCodeCancel))
+			synctest.Wait()
+			require.True(t, c.windowExtended(last))
+		})
+	}
+}
+
+func TestLimiter_PublicRequestSize(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c := s.dial("")
+		for _, data := range [][]byte{request(1000)[:10], compressedRequest(100_000), append(request(0), request(0)...)} {
+			require.Equal(t, codes.ResourceExhausted, c.result(c.send(c.open(watchMethod, "grpc-encoding", "gzip"), data, true)))
+		}
+	})
+}
+
+func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
+	for name, attack := range map[string]func(*rawClient){
+		"watches":          func(c *rawClient) { c.call(watchMethod) },
+		"unread responses": func(c *rawClient) { c.send(c.open(checkMethod, "x", strings.Repeat("x", 4000)), request(0), true) },
+		"invalid headers":  func(c *rawClient) { c.open(checkMethod, "grpc-timeout", "x") },
+		"settings":         func(c *rawClient) { _ = c.framer.WriteSettings(make([]http2.Setting, 200)...) },
+	} {
+		for _, limit := range []limits.Limit{limitAnonymousMemory, limitResponseMemory} {
+			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+				probe, c := s.dial(""), s.dialWithoutReading("a", http2.Setting{ID: http2.SettingInitialWindowSize})
+				check := probe.open(checkMethod)
+				if limit == limitResponseMemory {
+					c.call(unaryMethod)
+				}
+				for i := 0; !c.closed(); i++ {
+					require.Less(t, i, 2000, "%s, %s", name, limit)
+					attack(c)
+				}
+				require.Equal(t, 1, s.rejections(limit), name)
+				require.Equal(t, codes.OK, probe.result(probe.send(check, request(0), true)), name)
+			})
+		}
+	}
+}
+
+func TestLimiter_AnonymousConnections(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		admitted, verifying := s.dial("a"), s.dial("slow")
+		require.Equal(t, codes.OK, admitted.call(unaryMethod))
+		verifying.open(unaryMethod, "x", strings.Repeat("x", 2*freeCallBytes))
+		require.Equal(t, stillOpen, verifying.call(checkMethod), "reading must pause during verification")
+		silent, err := s.listener.Dial()
+		require.NoError(t, err)
+		defer silent.Close()
+		for range 10 {
+			require.Equal(t, codes.OK, s.dial("").call(checkMethod))
+		}
+		require.Equal(t, 10, s.rejections(limitAnonymousConns))
+		require.Zero(t, s.charged(), "eviction must interrupt the verification")
+		require.False(t, admitted.closed())
+	})
+}
+
+func TestLimiter_AdmittedConnections(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		first, idle := s.dial("a"), s.dial("a")
+		first.open(streamMethod)
+		require.Equal(t, codes.OK, idle.call(unaryMethod))
+		third := s.dial("a")
+		require.Equal(t, codes.ResourceExhausted, third.call(unaryMethod))
+		require.Equal(t, 1, s.rejections(limitIdentityConns))
+
+		for i := range 4 {
+			c := s.dial(strconv.Itoa(i))
+			require.Equal(t, stillOpen, c.result(c.open(streamMethod)))
+		}
+		last := s.dial("last")
+		require.Equal(t, codes.ResourceExhausted, last.call(unaryMethod))
+		require.Equal(t, codes.OK, last.call(checkMethod))
+		require.True(t, idle.closed())
+		require.False(t, first.closed())
+
+		require.NoError(t, first.Close())
+		synctest.Wait()
+		require.Equal(t, codes.OK, third.call(unaryMethod))
+	})
+}
+
+func TestRequestQueue_AnyFrameBoundaries(t *testing.T) {
+	data := bytes.Join([][]byte{request(0), request(20), request(0), request(3)}, nil)
+	for size := 1; size <= len(data); size++ {
+		var q requestQueue
+		for chunk := range slices.Chunk(data, size) {
+			var frame bytes.Buffer
+			require.NoError(t, http2.NewFramer(&frame, nil).WriteDataPadded(1, false, chunk, make([]byte, size%3)))
+			q.add((*frameHeader)(frame.Next(frameHeaderBytes)), frame.Bytes())
+		}
+		require.Len(t, q.complete, 4)
+		for range 4 {
+			q.pop()
+		}
+		require.Zero(t, q.bytes)
+	}
+}

@@ -1,0 +1,262 @@
+package grpcsend
+
+import (
+	"bufio"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+
+	"golang.org/x/net/http2"
+	"golang.org/x/sync/semaphore"
+)
+
+const (
+	frameHeaderBytes = 9
+	// readBufferBytes exceeds the largest frame that grpc-go accepts, which is 16 KiB.
+	readBufferBytes  = 20 << 10
+	writeBufferBytes = 32 << 10
+	// frameOverheadBytes estimates what grpc-go needs to queue one frame.
+	frameOverheadBytes = 80
+	// rejectedHeadersBytes bounds the queued response to invalid headers, which quotes them.
+	rejectedHeadersBytes = 64 << 10
+	freeControlBytes     = 4 << 10
+	// maxUploads limits the large requests that one connection sends at a time. The others
+	// wait, with at most one stream window on the server.
+	maxUploads = 16
+)
+
+// frameHeader is the header of an HTTP/2 frame (RFC 9113, section 4.1).
+type frameHeader [frameHeaderBytes]byte
+
+func (h *frameHeader) length() int                { return int(binary.BigEndian.Uint32(h[:]) >> 8) }
+func (h *frameHeader) kind() http2.FrameType      { return http2.FrameType(h[3]) }
+func (h *frameHeader) has(flags http2.Flags) bool { return http2.Flags(h[4]).Has(flags) }
+func (h *frameHeader) streamID() uint32           { return binary.BigEndian.Uint32(h[5:]) &^ (1 << 31) }
+
+// meteredConn observes the HTTP/2 frames of a connection, without changing them, to learn
+// how much memory grpc-go holds. grpc-go has no API for that, and its connection window
+// bounds nothing, because it is replenished as soon as data arrives.
+type meteredConn struct {
+	net.Conn // above TLS
+	raw      net.Conn
+	limiter  *Limiter
+	uploads  *semaphore.Weighted
+
+	// Only grpc-go's reader goroutine uses these fields.
+	reader *bufio.Reader
+	unread int // bytes left in the current frame
+	// headers is the latest HEADERS frame, until it becomes a call.
+	headers frameHeader
+	// trusted admits the connection at its first frame.
+	trusted bool
+
+	// Only grpc-go's writer goroutine uses these fields.
+	out       frameHeader
+	outFilled int // bytes of out seen so far
+	unwritten int // bytes left in the current frame
+
+	mu    sync.Mutex // guards the fields below and the connection's calls
+	calls map[uint32]*call
+	// unverified is the call for which reading is paused. resumed signals its removal.
+	unverified *call
+	resumed    sync.Cond
+	// freeCall is the one call that the anonymous budget discounts, so that a flood cannot
+	// evict a probe.
+	freeCall         *call
+	admitted, closed bool
+	identity         string
+	admittedCalls    int
+	unpin            func()
+	// controlBytes estimates the size of the queue of grpc-go's writer.
+	controlBytes int
+	control      charge
+}
+
+func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
+	m := &meteredConn{
+		Conn: secured, raw: raw, limiter: l,
+		uploads: semaphore.NewWeighted(maxUploads),
+		reader:  bufio.NewReaderSize(secured, readBufferBytes),
+		unread:  len(http2.ClientPreface),
+		trusted: !l.config.Authenticates || raw.LocalAddr().Network() == "unix",
+		calls:   make(map[uint32]*call),
+	}
+	m.resumed.L = &m.mu
+	l.metered.Store(raw, m)
+	return m
+}
+
+// Read never crosses a frame boundary, so grpc-go has handled one frame before the next
+// one is observed.
+func (m *meteredConn) Read(p []byte) (int, error) {
+	if m.unread == 0 {
+		if err := m.nextFrame(); err != nil {
+			return 0, err
+		}
+	}
+	n, err := m.reader.Read(p[:min(len(p), m.unread)])
+	m.unread -= n
+	return n, err
+}
+
+func (m *meteredConn) nextFrame() error {
+	m.limiter.enforce()
+	frame, err := m.reader.Peek(frameHeaderBytes)
+	if err != nil {
+		return err
+	}
+	header := frameHeader(frame)
+	if frame, err = m.reader.Peek(frameHeaderBytes + header.length()); err != nil {
+		return err
+	}
+	if m.trusted {
+		m.trusted = false
+		m.admit("", 0)
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for m.unverified != nil {
+		m.resumed.Wait()
+	}
+	if m.closed {
+		return net.ErrClosed
+	}
+	m.unread = len(frame)
+	m.chargeControlLocked(&header)
+	switch c := m.calls[header.streamID()]; {
+	case header.kind() == http2.FrameHeaders:
+		m.headers = header
+	case c != nil && header.kind() == http2.FrameData:
+		c.addDataLocked(&header, frame[frameHeaderBytes:])
+	case c != nil && header.kind() == http2.FrameRSTStream:
+		c.removeLocked()
+	}
+	return nil
+}
+
+// chargeControlLocked accounts for the work that a frame queues for grpc-go's writer, which
+// is blocked if the client does not read. grpc-go allows 10,000 items of any size. Small
+// items are free on an admitted connection, whose writer may legitimately never be idle.
+func (m *meteredConn) chargeControlLocked(header *frameHeader) {
+	if m.headers.kind() == http2.FrameHeaders && header.kind() != http2.FrameContinuation {
+		m.headers = frameHeader{}
+		m.controlBytes += rejectedHeadersBytes
+	}
+	if header.kind() == http2.FrameSettings {
+		m.controlBytes += 2 * header.length()
+	}
+	b := &m.limiter.responses
+	if !m.admitted {
+		b = &m.limiter.anonymous
+		m.controlBytes += frameOverheadBytes
+	}
+	m.control.set(b, m.controlBytes-freeControlBytes, m)
+}
+
+func (m *meteredConn) Write(p []byte) (int, error) {
+	m.observeWrite(p)
+	n, err := m.Conn.Write(p)
+	if err != nil {
+		m.release() // grpc-go waits for the reader to fail, but the reader may be paused
+	}
+	return n, err
+}
+
+func (m *meteredConn) observeWrite(p []byte) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if len(p) < writeBufferBytes { // the writer has emptied its queue
+		m.controlBytes = 0
+		m.control.clear()
+	}
+	for len(p) > m.unwritten {
+		n := copy(m.out[m.outFilled:], p[m.unwritten:])
+		p, m.unwritten = p[m.unwritten+n:], 0
+		if m.outFilled += n; m.outFilled < frameHeaderBytes {
+			return
+		}
+		m.outFilled, m.unwritten = 0, m.out.length()
+		if kind := m.out.kind(); kind == http2.FrameRSTStream || kind == http2.FrameHeaders && m.out.has(http2.FlagHeadersEndStream) {
+			if c := m.calls[m.out.streamID()]; c != nil {
+				c.removeLocked()
+			}
+		}
+	}
+	m.unwritten -= len(p)
+}
+
+// admit ends the connection's anonymous phase, unless identity has too many connections.
+// Only one goroutine at a time finds the connection anonymous, because reading is paused.
+func (m *meteredConn) admit(identity string, maxConns int) bool {
+	l := m.limiter
+	m.mu.Lock()
+	done := m.admitted || m.closed
+	m.mu.Unlock()
+	if done || !l.acquireIdentity(identity, maxConns) {
+		return done
+	}
+	l.admittedConns.Add(m.raw)
+	l.anonymousConns.Promote(m.raw)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.closed {
+		l.admittedConns.Remove(m.raw)
+		l.releaseIdentity(identity)
+	}
+	m.admitted, m.identity = true, identity
+	return true
+}
+
+// evict closes the connection, which is the only way to discard unwritten responses.
+func (m *meteredConn) evict(b *budget) {
+	_ = m.raw.Close()
+	if m.release() {
+		m.limiter.record(b.limit, m.raw, fmt.Sprintf("memory limit of %d MiB reached; closed the connection", b.size>>20))
+	}
+}
+
+func (m *meteredConn) Close() error {
+	err := m.Conn.Close() // can block under TLS, so the connection stays evictable until then
+	m.release()
+	m.limiter.anonymousConns.Remove(m.raw)
+	m.limiter.admittedConns.Remove(m.raw)
+	return err
+}
+
+// release makes Read fail and frees all charges. It returns true the first time.
+func (m *meteredConn) release() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.closed {
+		return false
+	}
+	m.closed = true
+	m.limiter.metered.Delete(m.raw)
+	m.control.clear()
+	for _, c := range m.calls {
+		c.removeLocked()
+	}
+	m.resumeLocked(m.unverified)
+	if m.admitted {
+		m.limiter.releaseIdentity(m.identity)
+	}
+	return true
+}
+
+// resumeLocked resumes reading if it is paused for c.
+func (m *meteredConn) resumeLocked(c *call) {
+	if m.unverified == c {
+		m.unverified = nil
+		m.resumed.Signal()
+	}
+}
+
+// readerConn is a connection whose reads go through a reader.
+type readerConn struct {
+	net.Conn
+	reader io.Reader
+}
+
+func (c *readerConn) Read(p []byte) (int, error) { return c.reader.Read(p) }
