@@ -32,7 +32,8 @@ const (
 	// not include time during which the server holds the request back.
 	requestTimeout = time.Minute
 
-	// handlerBytes estimates the goroutines and state of a call.
+	// streamBytes estimates grpc-go's state for a call. handlerBytes adds its goroutines.
+	streamBytes  = 4 << 10
 	handlerBytes = 20 << 10
 	// freeCallBytes is not charged, so that idle streaming calls are never evicted.
 	freeCallBytes = 4 << 10
@@ -126,7 +127,7 @@ func (c *call) chargeLocked() {
 		c.charge.set(&l.anonymous, bytes+c.headerBytes, c)
 	case c.finished:
 		if c.kind == unaryCall || c.public { // the subscription limit does not count these
-			bytes += freeCallBytes
+			bytes += freeCallBytes + streamBytes
 		}
 		c.charge.set(&l.responses, bytes+c.headerBytes+c.responseBytes, c)
 	case c.stream == nil:

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -33,6 +34,11 @@ const (
 	// connections within a second. Otherwise clients have handshakeGrace in addition.
 	evictionGrace  = 50 * time.Millisecond
 	handshakeGrace = 2 * time.Second
+
+	// anonymousReadRate limits, in bytes per second, what anonymous connections send beyond
+	// freeAnonymousBytes each. A flood would otherwise outrun the garbage collector.
+	anonymousReadRate  = 8 << 20
+	freeAnonymousBytes = 12 << 10
 
 	anonymousBudgetBytes = 8 << 20
 	minBudgetBytes       = 256 << 20
@@ -73,6 +79,11 @@ type Limiter struct {
 	// they arrive.
 	decompressions, compressedUploads *semaphore.Weighted
 
+	// Connections queue on anonymousTurn, because a canceled wait on anonymousRate would
+	// not return its reservation in full.
+	anonymousTurn *semaphore.Weighted
+	anonymousRate *rate.Limiter
+
 	// metered maps each accepted net.Conn to its *meteredConn.
 	metered sync.Map
 
@@ -93,6 +104,8 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		responses:         budget{limit: limitResponseMemory, size: size},
 		decompressions:    semaphore.NewWeighted(maxDecompressions),
 		compressedUploads: semaphore.NewWeighted(maxDecompressions),
+		anonymousTurn:     semaphore.NewWeighted(1),
+		anonymousRate:     rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
 		identityConns:     make(map[string]int),
 	}
 	anonymous := min(maxAnonymousConns, config.MaxConns/4)

@@ -346,6 +346,16 @@ func TestLimiter_AnonymousConnections(t *testing.T) {
 	})
 }
 
+func TestLimiter_ThrottlesAnonymousConnections(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c, probe := s.dial(""), s.dial("")
+		start := time.Now()
+		c.send(1, make([]byte, anonymousReadRate/4), false)
+		require.Greater(t, time.Since(start), 100*time.Millisecond)
+		require.Equal(t, codes.OK, probe.call(checkMethod))
+	})
+}
+
 func TestLimiter_AdmittedConnections(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		first, idle := s.dial("a"), s.dial("a")

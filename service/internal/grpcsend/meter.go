@@ -2,6 +2,7 @@ package grpcsend
 
 import (
 	"bufio"
+	"context"
 	"encoding/binary"
 	"fmt"
 	"io"
@@ -43,12 +44,17 @@ type meteredConn struct {
 	raw      net.Conn
 	limiter  *Limiter
 	uploads  *semaphore.Weighted
+	// ctx ends when the connection is released.
+	ctx    context.Context
+	cancel context.CancelFunc
 
 	// Only grpc-go's reader goroutine uses these fields.
 	reader *bufio.Reader
 	unread int // bytes left in the current frame
 	// headers is the latest HEADERS frame, until it becomes a call.
 	headers frameHeader
+	// anonymousBytes is the cost of the frames read before admission.
+	anonymousBytes int64
 	// trusted admits the connection at its first frame.
 	trusted bool
 
@@ -83,6 +89,7 @@ func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
 		trusted: !l.config.Authenticates || raw.LocalAddr().Network() == "unix",
 		calls:   make(map[uint32]*call),
 	}
+	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.resumed.L = &m.mu
 	l.metered.Store(raw, m)
 	return m
@@ -120,6 +127,11 @@ func (m *meteredConn) nextFrame() error {
 	for m.unverified != nil {
 		m.resumed.Wait()
 	}
+	if !m.admitted {
+		m.mu.Unlock()
+		m.throttle(&header)
+		m.mu.Lock()
+	}
 	if m.closed {
 		return net.ErrClosed
 	}
@@ -134,6 +146,18 @@ func (m *meteredConn) nextFrame() error {
 		c.removeLocked()
 	}
 	return nil
+}
+
+// throttle waits until an anonymous connection may deliver a frame, or is released.
+func (m *meteredConn) throttle(header *frameHeader) {
+	l, cost := m.limiter, frameOverheadBytes+header.length()
+	if header.kind() == http2.FrameHeaders {
+		cost += streamBytes
+	}
+	if m.anonymousBytes += int64(cost); m.anonymousBytes > freeAnonymousBytes && l.anonymousTurn.Acquire(m.ctx, 1) == nil {
+		_ = l.anonymousRate.WaitN(m.ctx, cost)
+		l.anonymousTurn.Release(1)
+	}
 }
 
 // chargeControlLocked accounts for the work that a frame queues for grpc-go's writer, which
@@ -233,6 +257,7 @@ func (m *meteredConn) release() bool {
 		return false
 	}
 	m.closed = true
+	m.cancel()
 	m.limiter.metered.Delete(m.raw)
 	m.control.clear()
 	for _, c := range m.calls {
