@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
@@ -222,4 +223,20 @@ func TestServerOptions_MissingConnectionIsAnError(t *testing.T) {
 	require.ErrorIs(t, err, grpcsend.ErrNoConn)
 	_, err = limitUnreadResponses(t.Context(), nil, &grpc.UnaryServerInfo{FullMethod: fanfarev1.FanfareService_ReadFrames_FullMethodName}, nil)
 	require.ErrorIs(t, err, grpcsend.ErrNoConn)
+}
+
+func TestServerOptions_OneIdentityGetsHalfOfTheConnections(t *testing.T) {
+	t.Parallel()
+	const total = 8
+	_, conn, _ := serve(t, configuredServer(nil, Config{Verifier: testVerifier(t), MaxConnections: total}))
+	connect := func(subject string) error {
+		ctx := metadata.AppendToOutgoingContext(t.Context(), authorizationKey, "Bearer "+signToken(t, subscribeGrant(subject, "chat")))
+		_, err := fanfarev1.NewFanfareServiceClient(dial(t, conn.Target())).ListStreams(ctx, &fanfarev1.ListStreamsRequest{})
+		return err
+	}
+	for range total / 2 {
+		require.NoError(t, connect("alice"))
+	}
+	requireReason(t, connect("alice"), "LIMIT_REACHED")
+	require.NoError(t, connect("bob"))
 }

@@ -14,8 +14,11 @@ const (
 	evictionPoll = 2 * time.Millisecond
 	// evictionCandidates bounds the search for a connection to evict.
 	evictionCandidates = 256
-	// graceSteps is the number of evictions that reduce the grace period to its minimum.
-	graceSteps = 256
+	// The extra grace period halves after every evictionsPerHalving evictions, at most
+	// maxHalvings times. With a steeper decline, one slow group of legitimate clients would
+	// get all following groups evicted.
+	evictionsPerHalving = 256
+	maxHalvings         = 8
 	// graceReset is the time without evictions that restores the full grace period.
 	graceReset = time.Minute
 )
@@ -30,8 +33,8 @@ type ConnConfig struct {
 	// the limiter admits MaxConns connections per Grace, less the pinned ones.
 	Grace time.Duration
 	// ExtraGrace extends Grace, so that a burst of legitimate clients waits instead of
-	// evicting each other. Each eviction reduces it and each Promote restores some of it,
-	// so a flood quickly brings it to zero.
+	// evicting each other. Evictions reduce it and calls to Promote restore it, so it
+	// becomes negligible during a flood.
 	ExtraGrace time.Duration
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
@@ -52,7 +55,7 @@ type ConnLimiter struct {
 	evictable list.List
 	bySource  map[netip.Prefix]int
 	pins      int
-	// recentEvictions is between 0 and graceSteps.
+	// recentEvictions is between 0 and maxHalvings*evictionsPerHalving.
 	recentEvictions int
 	lastEviction    time.Time
 }
@@ -107,12 +110,12 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 		if time.Since(l.lastEviction) > graceReset {
 			l.recentEvictions = 0
 		}
-		grace := l.config.Grace + l.config.ExtraGrace*time.Duration(graceSteps-l.recentEvictions)/graceSteps
+		grace := l.config.Grace + l.config.ExtraGrace>>(l.recentEvictions/evictionsPerHalving)
 		victim := l.victimLocked()
 		if time.Since(victim.lastActive) < grace {
 			return nil, false
 		}
-		l.recentEvictions, l.lastEviction = min(l.recentEvictions+1, graceSteps), time.Now()
+		l.recentEvictions, l.lastEviction = min(l.recentEvictions+1, maxHalvings*evictionsPerHalving), time.Now()
 		evicted = victim.conn
 		l.removeLocked(evicted)
 	}

@@ -120,7 +120,7 @@ func TestConnLimiter_EvictsFromBusiestSource(t *testing.T) {
 
 func TestConnLimiter_ExtraGrace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const size, grace = graceSteps, 50 * time.Millisecond
+		const size, grace = evictionsPerHalving, 50 * time.Millisecond
 		evictions := 0
 		limiter := NewConnLimiter(ConnConfig{MaxConns: size, Grace: grace, ExtraGrace: 2 * time.Second, OnEvict: func(net.Conn) { evictions++ }})
 		for range 4 * size {
@@ -132,12 +132,12 @@ func TestConnLimiter_ExtraGrace(t *testing.T) {
 
 		flood := func() time.Duration {
 			start := time.Now()
-			for range 2 * size {
+			for range maxHalvings * size {
 				limiter.Add(&fakeConn{})
 			}
 			return time.Since(start)
 		}
 		flood()
-		require.Equal(t, 2*grace, flood())
+		require.Less(t, flood(), maxHalvings*2*grace)
 	})
 }

@@ -156,6 +156,7 @@ func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 	if isInProcess(raw) {
 		secured = &readerConn{secured, bufio.NewReaderSize(secured, readBufferBytes)}
 	} else {
+		c.limiter.anonymousConns.Touch(raw)
 		secured = newMeteredConn(c.limiter, raw, secured)
 	}
 	conn := NewConn(secured)
