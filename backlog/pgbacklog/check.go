@@ -225,9 +225,8 @@ const objectsSQL = `
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
-	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int)',
-	                      '_batch_frame(text,text,bytea,text,text,text,uuid,int)',
-	                      '_batch_frames(text[],text[],int[],bigint[],uuid[],int[],int[],uuid[],text[],text[],bytea[],text[],text[],text[],int)',
+	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int,boolean[],boolean[])',
+	                      '_publish_one(text,text,bytea,text,text,text,text,bigint,bigint,boolean,text,int,boolean)',
 	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
 	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)',
 	                      '_enqueue_tasks(text[],text[],bytea[],text[],text[],interval[],int[],text[])', '_claim_tasks(text,text,int,int,interval)',

@@ -91,10 +91,10 @@ type committer struct {
 	// runTx is runPublish, except in tests.
 	runTx txFunc
 	// Schema-qualified statements.
-	publishSQL, batchFrameSQL, batchFramesSQL, closeSQL, awaitStreamSQL, firstLockedSQL, setPolicySQL string
-	// fastPathDisabled disables the fast path once the role's default isolation level has
-	// turned out not to be READ COMMITTED.
-	fastPathDisabled atomic.Bool
+	publishSQL, publishOneSQL, closeSQL, awaitStreamSQL, firstLockedSQL, setPolicySQL string
+	// needsBegin is set once the role's default isolation level has turned out not to be
+	// READ COMMITTED.
+	needsBegin atomic.Bool
 	// lockTimeout is the maximum wait for one lock, as a time.Duration. prepare sets it.
 	lockTimeout atomic.Int64
 	// failing is set by a failed transaction and cleared by a successful one, so that an
@@ -132,8 +132,7 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		pool:           pool,
 		logger:         logger,
 		publishSQL:     "select status, epoch, sequence from " + schema + publishCall,
-		batchFrameSQL:  "select " + schema + batchFrameCall,
-		batchFramesSQL: "select epoch, previous_head, status, fallback_epoch, fallback_sequence from " + schema + batchFramesCall,
+		publishOneSQL:  "select status, epoch, sequence from " + schema + publishOneCall,
 		closeSQL:       "select outcome, epoch, sequence from " + schema + closeCall,
 		setPolicySQL:   "select " + schema + setPolicyCall,
 		awaitStreamSQL: "select " + schema + awaitStreamCall,

@@ -37,12 +37,14 @@ type janitorStatements struct {
 const janitorLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 3))`
 
 // sweepKeysSQL deletes up to $1 expired idempotency keys. Cutoffs use now() because the
-// volatile clock_timestamp() cannot bound an index scan.
+// volatile clock_timestamp() cannot bound an index scan. Generated keys are backdated; see
+// migrations/0003_generated_keys.sql.
 const sweepKeysSQL = `
 delete from fanfare.idempotency_keys
  where ctid = any (array(
    select k.ctid from fanfare.idempotency_keys k
-    where k.created < now() - (select idempotency_window from fanfare.settings) order by k.created limit $1::int))`
+    where k.created < now() - (select idempotency_window from fanfare.settings) and (k.keep_until is null or k.keep_until < now())
+    order by k.created limit $1::int))`
 
 // sweepLateCommitsSQL deletes up to $1 expired rows of late_commits. That table records
 // long application transactions, so that the grace period of their frames can start at

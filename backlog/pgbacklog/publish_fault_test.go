@@ -248,10 +248,12 @@ func TestPublish_StaleStatements(t *testing.T) {
 	changeResultType := func(from, to string) {
 		t.Helper()
 		execute(t, s.url, `do $do$
-			declare v_definition text := pg_get_functiondef((select p.oid from pg_proc p where p.proname = '_publish'));
+			declare
+			  v_function regprocedure := (select p.oid from pg_proc p where p.proname = '_publish_one' and p.prosecdef);
+			  v_definition text := pg_get_functiondef(v_function);
 			begin
-			  drop function fanfare._publish;
-			  execute replace(replace(v_definition, 'OUT status `+from+`[]', 'OUT status `+to+`[]'), '_raise_if_rejected(status,', '_raise_if_rejected(status::smallint[],');
+			  execute 'drop function ' || v_function;
+			  execute replace(v_definition, 'OUT status `+from+`', 'OUT status `+to+`');
 			end $do$`)
 	}
 	changeResultType("smallint", "integer")

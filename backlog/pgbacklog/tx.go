@@ -1,7 +1,9 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"time"
@@ -21,7 +23,8 @@ const (
 )
 
 const (
-	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int)"
+	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int, $13::boolean[], null)"
+	publishOneCall  = "._publish_one($1::text, $2::text, $3::bytea, $4::text, $5::text, $6::text, $7::text, $8::bigint, $9::bigint, $10::boolean, $11::text, $12::int, $13::boolean)"
 	closeCall       = "._close($1::text, $2::text, $3::bigint, $4::int)"
 	awaitStreamCall = "._await_stream($1::text, $2::text, $3::int)"
 	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
@@ -122,8 +125,6 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	timeouts := lockTimeouts{limit: limit}
 	if mode == modeLane {
 		timeouts.rowLock = c.laneTimeout()
-	} else if limit == 0 {
-		return c.publishFromSharedQueue(ctx, conn, items)
 	}
 	return c.publish(ctx, conn, mode, items, timeouts)
 }
@@ -195,12 +196,15 @@ func (c *committer) rowLockTimeoutMillis(timeouts lockTimeouts) int32 {
 
 // publish runs one transaction with items.
 func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string, items []*item, timeouts lockTimeouts) ([]result, error) {
+	if len(items) == 1 && mode != modeAtomic {
+		return c.publishOne(ctx, conn, mode, items[0], timeouts)
+	}
 	p := newPublishParams(items)
 	var status []int16
 	var epoch, sequence []pgtype.Int8 // null for items without a position
-	err := c.transact(ctx, conn, timeouts, []any{&status, &epoch, &sequence}, c.publishSQL,
+	err := c.commitPublish(ctx, conn, mode, timeouts, []any{&status, &epoch, &sequence}, c.publishSQL,
 		p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, p.key, p.expected, p.expectedEpoch, p.ephemeral,
-		mode, c.rowLockTimeoutMillis(timeouts))
+		mode, c.rowLockTimeoutMillis(timeouts), p.generatedKey)
 	if err != nil {
 		return nil, err
 	}
@@ -214,6 +218,32 @@ func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string
 	return results, nil
 }
 
+// publishOne is the fast path of publish for a single item.
+func (c *committer) publishOne(ctx context.Context, conn *pgxpool.Conn, mode string, it *item, timeouts lockTimeouts) ([]result, error) {
+	p := &it.publication
+	var status int16
+	var epoch, sequence pgtype.Int8
+	err := c.commitPublish(ctx, conn, mode, timeouts, []any{&status, &epoch, &sequence}, c.publishOneSQL,
+		p.Stream.Channel, p.Stream.Scope, it.payload(), p.ContentType, p.EventType, it.headers, it.key(), it.expected, it.expectedEpoch, p.Ephemeral,
+		mode, c.rowLockTimeoutMillis(timeouts), p.GeneratedKey)
+	if err != nil {
+		return nil, err
+	}
+	return []result{{status, position(epoch.Int64, sequence.Int64)}}, nil
+}
+
+// commitPublish is like transact, but omits BEGIN and COMMIT for an ordinary group commit.
+func (c *committer) commitPublish(ctx context.Context, conn *pgxpool.Conn, mode string, timeouts lockTimeouts, row []any, sql string, args ...any) error {
+	if mode == modeBatch && timeouts == (lockTimeouts{}) && !c.needsBegin.Load() {
+		err := c.autocommit(ctx, conn, row, sql, args...)
+		if !hasCode(err, codeSerializationFailure) {
+			return err
+		}
+		c.needsBegin.Store(true)
+	}
+	return c.transact(ctx, conn, timeouts, row, sql, args...)
+}
+
 func position(epoch, sequence int64) backlog.Position {
 	return backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}
 }
@@ -222,9 +252,10 @@ func position(epoch, sequence int64) backlog.Position {
 type publishParams struct {
 	channel, scope, contentType, eventType []string
 	payload                                [][]byte
-	headers, key                           []*string
-	expected, expectedEpoch                []*int64
-	ephemeral                              []bool // nil if all are durable
+	// These are nil if no item uses them.
+	headers, key            []*string
+	expected, expectedEpoch []*int64
+	ephemeral, generatedKey []bool
 }
 
 func newPublishParams(items []*item) publishParams {
@@ -232,23 +263,59 @@ func newPublishParams(items []*item) publishParams {
 	p := publishParams{
 		channel: make([]string, n), scope: make([]string, n), contentType: make([]string, n), eventType: make([]string, n),
 		payload: make([][]byte, n),
-		headers: make([]*string, n), key: make([]*string, n),
-		expected: make([]*int64, n), expectedEpoch: make([]*int64, n),
 	}
 	for i, it := range items {
 		pub := &it.publication
 		p.channel[i], p.scope[i], p.contentType[i], p.eventType[i] = pub.Stream.Channel, pub.Stream.Scope, pub.ContentType, pub.EventType
 		p.payload[i] = it.payload()
-		p.headers[i], p.key[i], p.expected[i], p.expectedEpoch[i] = it.headers, it.key(), it.expected, it.expectedEpoch
-		if pub.Ephemeral {
-			if p.ephemeral == nil {
-				p.ephemeral = make([]bool, n)
-			}
-			p.ephemeral[i] = true
-		}
+		setOptional(&p.headers, n, i, it.headers)
+		setOptional(&p.key, n, i, it.key())
+		setOptional(&p.expected, n, i, it.expected)
+		setOptional(&p.expectedEpoch, n, i, it.expectedEpoch)
+		setOptional(&p.ephemeral, n, i, pub.Ephemeral)
+		setOptional(&p.generatedKey, n, i, pub.GeneratedKey)
 	}
 	return p
 }
+
+// setOptional sets element i of an n-element array, which stays nil while all values are zero.
+func setOptional[T comparable](array *[]T, n, i int, value T) {
+	var zero T
+	if value == zero {
+		return
+	}
+	if *array == nil {
+		*array = make([]T, n)
+	}
+	(*array)[i] = value
+}
+
+// autocommit runs a single-row statement in an implicit transaction. A nil error means
+// that it committed. Use classifyTxError to interpret any other result.
+func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []any, sql string, args ...any) error {
+	return c.withConnRecovery(ctx, conn, func() error {
+		rows, err := conn.Query(ctx, sql, args...)
+		if err != nil {
+			return err
+		}
+		defer rows.Close()
+		if !rows.Next() {
+			rows.Close()
+			return cmp.Or(rows.Err(), errNoRow)
+		}
+		if err := rows.Scan(row...); err != nil {
+			return err
+		}
+		rows.Close()
+		// PostgreSQL commits after it returns the row, so this error comes from the commit.
+		if err := rows.Err(); err != nil {
+			return &commitError{err}
+		}
+		return nil
+	})
+}
+
+var errNoRow = errors.New("query returned no row")
 
 // transact runs a single-row statement between BEGIN and COMMIT in one round trip. It
 // enforces timeouts.limit, failing with errStatementTimeout, but the caller must pass the row

@@ -20,13 +20,10 @@ import (
 // disableAnnouncements makes the database store frames without sending NOTIFY.
 func (fx *fixture) disableAnnouncements() (restore func()) {
 	conn := fx.dialSQL()
-	pgtest.Exec(fx.t, conn, `alter function fanfare._announce(text[], bigint) rename to _announce_muted;
-		create function fanfare._announce(p_entries text[], p_origin bigint) returns int language sql as 'select 0';
-		delete from fanfare.announcement_config -- disables the fast path, which does not call _announce`)
+	pgtest.Exec(fx.t, conn, `alter function fanfare._send_envelope rename to _send_envelope_muted;
+		create function fanfare._send_envelope(fanfare.announcement_config, bigint, text) returns void language plpgsql as 'begin end'`)
 	return func() {
-		pgtest.Exec(fx.t, conn, `drop function fanfare._announce(text[], bigint);
-			alter function fanfare._announce_muted(text[], bigint) rename to _announce;
-			update fanfare.settings set inline_bytes = inline_bytes; -- a trigger refills announcement_config`)
+		pgtest.Exec(fx.t, conn, `drop function fanfare._send_envelope; alter function fanfare._send_envelope_muted rename to _send_envelope`)
 	}
 }
 

@@ -1,58 +1,53 @@
 -- Signed announcements, sent with NOTIFY.
 
--- Packs entries (announcements, encoded as one line each) into envelopes (signed NOTIFY
--- payloads), in order, and sends them with NOTIFY. Oversized entries are split. Each
--- envelope has an index within the transaction, which lets listeners detect replays and
--- stops PostgreSQL from deduplicating equal payloads. Returns the number of
--- notifications. See listener.Envelope for the format.
+-- Returns the number of envelopes that this transaction has sent.
+create or replace function _envelope_count() returns bigint language sql volatile as $$
+  select coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint
+$$;
+
+-- Sends entries (announcements, encoded as one line each) in one envelope (a signed NOTIFY
+-- payload). The envelope's index within the transaction lets listeners detect replays and
+-- stops PostgreSQL from deduplicating equal payloads. See listener.Envelope for the format.
+create or replace function _send_envelope(c announcement_config, p_origin bigint, p_entries text) returns void
+language plpgsql volatile as $$
+declare
+  v_index   text := set_config('fanfare.envelopes', (_envelope_count() + 1)::text, true);
+  v_body    text := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), v_index) || E'\n' || p_entries;
+  v_ignored text;
+begin
+  v_ignored := pg_notify(c.notify_channel,
+    c.prefix || encode(sha256(c.outer_pad || sha256(c.inner_prefix || convert_to(v_body, 'UTF8'))), 'hex') || E'\t' || v_body);
+end $$;
+
+-- Packs entries into envelopes and sends them in order. Oversized entries are split.
+-- Returns the number of envelopes.
 create or replace function _announce(p_entries text[], p_origin bigint) returns int
 language plpgsql volatile as $$
 declare
-  v_channel text;
-  v_prefix  text;
-  v_inner   bytea;
-  v_outer   bytea;
-  v_index   bigint;
-  v_header  text; -- header fields after the digest
-  v_space   int;  -- bytes available for entries and their separators
-  v_longest int;
+  c_space   constant int := 7830; -- NOTIFY's 7,999 bytes, less the longest header
+  v_config  announcement_config;
+  v_pending text[];
+  v_bytes   int := 0; -- the size of the pending entries and their separators
   v_sent    int := 0;
-  v_from    int := 1;
   v_ignored text;
 begin
   if p_entries is null then return 0; end if;
-  select a.notify_channel, a.prefix, a.inner_prefix, a.outer_pad, (select max(octet_length(e.entry)) + 1 from unnest(p_entries) e(entry))
-    into v_channel, v_prefix, v_inner, v_outer, v_longest from announcement_config a
-   where a.only_row; -- indexed, so that the cached plan suits callers with and without enable_seqscan
+  -- The condition is indexed, so that the cached plan suits callers with and without enable_seqscan.
+  select * into v_config from announcement_config where only_row;
   if not found then perform _raise_needs_repair(); end if;
-  v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
-  v_header := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), '');
-  -- The digest and its tab take 65 bytes.
-  v_space := 7999 - 65 - octet_length(v_prefix) - octet_length(v_header) - length((v_index + cardinality(p_entries))::text);
-  if v_longest > v_space then
-    for i in 1 .. cardinality(p_entries) loop
-      if octet_length(p_entries[i]) >= v_space then
-        v_sent := v_sent + _announce(nullif(p_entries[v_from:i - 1], '{}'), p_origin);
-        v_index := coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint;
-        v_sent := v_sent + _announce_parts(p_entries[i], p_origin, v_index + 1);
-        v_from := i + 1;
-      end if;
-    end loop;
-    return v_sent + _announce(nullif(p_entries[v_from:], '{}'), p_origin);
-  end if;
-  -- Entries are grouped by their starting offset. Reserving space for the longest entry
-  -- guarantees that each group fits.
-  v_space := v_space - v_longest + 1;
-  select count(pg_notify(v_channel,
-           v_prefix || encode(sha256(v_outer || sha256(v_inner || convert_to(n.body, 'UTF8'))), 'hex') || E'\t' || n.body))
-    into v_sent
-    from (select concat(v_header, v_index + row_number() over (order by e.envelope), E'\n', string_agg(e.entry, E'\n' order by e.ord)) as body
-            from (select u.entry, u.ord, (sum(octet_length(u.entry) + 1) over (order by u.ord rows unbounded preceding) - octet_length(u.entry) - 1) / v_space as envelope
-                    from unnest(p_entries) with ordinality u(entry, ord)) e
-           group by e.envelope
-           order by e.envelope
-          offset 0) n; -- optimization fence, so that body is computed once
-  v_ignored := set_config('fanfare.envelopes', (v_index + v_sent)::text, true);
+  for i in 1 .. cardinality(p_entries) loop
+    v_pending := v_pending || p_entries[i];
+    v_bytes := v_bytes + octet_length(p_entries[i]) + 1;
+    continue when v_bytes + octet_length(p_entries[i + 1]) < c_space; -- there is a next entry, and it fits
+    if v_bytes > c_space then
+      v_sent := v_sent + _announce_parts(p_entries[i], p_origin, _envelope_count() + 1);
+    else
+      v_ignored := _send_envelope(v_config, p_origin, array_to_string(v_pending, E'\n'));
+      v_sent := v_sent + 1;
+    end if;
+    v_pending := null;
+    v_bytes := 0;
+  end loop;
   return v_sent;
 end $$;
 
@@ -68,7 +63,6 @@ declare
   v_from    int := 0;
   v_to      int;
   v_parts   text[] := '{}';
-  v_ignored text;
 begin
   while v_from < v_length loop
     v_to := least(v_from + 7500, v_length);
@@ -78,7 +72,6 @@ begin
     v_parts := v_parts || convert_from(substr(v_entry, v_from + 1, v_to - v_from), 'UTF8');
     v_from := v_to;
   end loop;
-  v_ignored := set_config('fanfare.envelopes', (p_index - 1)::text, true);
   for i in 1 .. cardinality(v_parts) loop
     perform _announce(array[E'S\t' || p_index || E'\t' || i || E'\t' || cardinality(v_parts) || E'\t' || v_parts[i]], p_origin);
   end loop;
@@ -98,13 +91,22 @@ create or replace function _entry(p_channel text, p_scope text, p_epoch bigint, 
            replace(encode(p_payload, 'base64'), E'\n', '')) end
 $$;
 
--- Returns the pointer entry for a stored frame, or null if the row does not exist.
+-- Returns a time in Unix microseconds.
+create or replace function _micros(p_time timestamptz) returns bigint language sql stable as $$
+  select (extract(epoch from p_time) * 1000000)::bigint
+$$;
+
+-- Returns a new frame's row ID. Deriving it from the primary key is cheaper than
+-- gen_random_uuid(), and saves _pointer a lookup.
+create or replace function _frame_id(p_stream bigint, p_sequence bigint) returns uuid language sql immutable as $$
+  select encode(int8send(p_stream) || int8send(p_sequence), 'hex')::uuid
+$$;
+
+-- Returns the pointer entry for a new frame.
 create or replace function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint, p_sequence bigint) returns text
-language plpgsql stable as $$
-begin
-  return (select concat_ws(E'\t', 'P', p_channel, p_scope, p_epoch, p_sequence, f.id)
-            from channel_frames f where f.stream_id = p_stream and f.sequence = p_sequence);
-end $$;
+language sql stable as $$
+  select concat_ws(E'\t', 'P', p_channel, p_scope, p_epoch, p_sequence, _frame_id(p_stream, p_sequence))
+$$;
 
 -- Returns the entry for an ephemeral frame. It always includes the payload, which is
 -- stored nowhere else. p_epoch is the stream epoch; p_sequence and p_head_origin

@@ -4,6 +4,17 @@
 -- writes. Such streams are retained this much longer to compensate.
 create or replace function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
 
+-- Reports whether an ephemeral frame requires an update of an open stream's row.
+create or replace function _must_record_ephemeral(s streams, p_now timestamptz) returns boolean language sql stable as $$
+  select not s.ephemeral or s.updated < p_now - _last_used_update_interval()
+$$;
+
+-- Publishers trim a stream once per 64 frames. Trimming on every publish would keep
+-- rescanning recently deleted index entries.
+create or replace function _trim_is_due(p_old_head bigint, p_new_head bigint) returns boolean language sql immutable as $$
+  select p_old_head / 64 <> p_new_head / 64
+$$;
+
 -- Returns a channel's effective policy. Each field comes from the most specific policy
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
 -- retention_age means unlimited.
@@ -39,8 +50,7 @@ begin
   end if;
   return null;
 end $$;
--- The SQL API sets streams.closed on every durable publish and close, which fires this
--- trigger. The group commit's fast path does not, and so skips even the WHEN clause.
+-- Every durable publish and close sets streams.closed, which fires this trigger.
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'streams'::regclass and tgname = 'fanfare_late_commit') then
     create constraint trigger fanfare_late_commit after update of closed on streams initially deferred for each row

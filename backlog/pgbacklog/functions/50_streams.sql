@@ -2,7 +2,7 @@
 
 -- Returns 62 random bits. The planner inlines this function.
 create or replace function _random() returns bigint language sql volatile as $$
-  select ('x' || substr(replace(gen_random_uuid()::text, '-', ''), 17, 16))::bit(64)::bigint & 4611686018427387903
+  select uuid_hash_extended(gen_random_uuid(), 0) & 4611686018427387903
 $$;
 
 -- Forces synchronous commit and sets lock_timeout for the rest of the transaction. A
@@ -50,6 +50,78 @@ begin
   end loop;
   r := v.r;
   row_tid := v.row_tid;
+end $$;
+
+-- Locks the streams of a batch, creating them as needed, and returns their rows and ctids.
+-- frame_stream has each frame's index into "rows". Unless p_wait is true, a stream that
+-- another transaction has locked is skipped, and its frames have a null index.
+create or replace function _lock_streams(p_channel text[], p_scope text[], p_wait boolean, p_origin bigint,
+  out rows streams[], out tids tid[], out frame_stream int[])
+language plpgsql volatile as $$
+declare
+  v_wanted  int;
+  v_created record;
+begin
+  if p_wait then
+    -- Locking in sorted order prevents deadlocks.
+    select array_agg(l.r), array_agg(l.row_tid) into rows, tids
+      from (select distinct p_channel[i] collate "C", p_scope[i] collate "C" from generate_subscripts(p_channel, 1) i order by 1, 2) n(channel, scope)
+     cross join lateral _lock_stream(n.channel, n.scope, p_origin) l;
+  else
+    select array_agg(l.r) filter (where l.ctid is not null), array_agg(l.ctid) filter (where l.ctid is not null), count(*) into rows, tids, v_wanted
+      from (select distinct p_channel[i], p_scope[i] from generate_subscripts(p_channel, 1) i) n(channel, scope)
+      left join lateral (select t as r, t.ctid from streams t where t.channel = n.channel and t.scope = n.scope for no key update skip locked) l on true;
+    if cardinality(tids) is distinct from v_wanted then
+      v_created := _create_streams(p_channel, p_scope, p_origin);
+      rows := rows || v_created.new_rows;
+      tids := tids || v_created.tids;
+    end if;
+  end if;
+  -- Unlike a left join, a full join cannot be planned as a quadratic nested loop.
+  frame_stream := array(
+    select n from generate_subscripts(p_channel, 1) i
+      full join generate_subscripts(tids, 1) n on rows[n].channel = p_channel[i] and rows[n].scope = p_scope[i]
+     order by i);
+end $$;
+
+-- Writes the changed rows of a batch's locked streams, retires the epochs of those that
+-- were reopened, and trims those that are due. The arrays have one element per stream.
+create or replace function _save_streams(p_old streams[], p_new streams[], p_tids tid[], p_changed boolean[], p_now timestamptz) returns void
+language plpgsql volatile as $$
+declare
+  v_changed int[] := array_positions(p_changed, true);
+  v_updated int;
+  n         int;
+begin
+  update streams t
+     set stream_id = s.stream_id, epoch = s.epoch, previous_epoch = s.previous_epoch, head = s.head, head_origin = s.head_origin,
+         floor = s.floor, floor_origin = s.floor_origin, stored_bytes = s.stored_bytes, ephemeral = s.ephemeral,
+         updated = p_now, closed = false, closed_at = null
+    from unnest(p_new) with ordinality s
+   where p_changed[s.ordinality] and t.ctid = p_tids[s.ordinality];
+  get diagnostics v_updated = row_count;
+  if v_updated <> cardinality(v_changed) then perform _raise_row_not_updated(); end if;
+
+  foreach n in array v_changed loop
+    if p_old[n].closed then
+      insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
+      select s.stream_id, s.channel, s.scope, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.created, p_now
+        from unnest(array[p_old[n]]) s;
+    elsif _trim_is_due(p_old[n].head, p_new[n].head) then
+      perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel) p where p_new[n].head - p.backlog > p_new[n].floor;
+    end if;
+  end loop;
+end $$;
+
+-- Reports whether a row exists only because this transaction inserted it as a lock.
+create or replace function _is_unused(s streams) returns boolean language sql immutable as $$
+  select s.head = 0 and not s.ephemeral and not s.closed
+$$;
+
+-- Undoes the creation of streams whose frames were all rejected.
+create or replace function _delete_unused_streams(p_rows streams[], p_tids tid[]) returns void language plpgsql volatile as $$
+begin
+  delete from streams where ctid = any (array(select p_tids[n] from generate_subscripts(p_tids, 1) n where _is_unused(p_rows[n])));
 end $$;
 
 -- Raises XX000 when an update by ctid matched no row. Continuing would store a frame
@@ -160,7 +232,7 @@ declare
 begin
   perform _pin_settings(p_lock_timeout_ms);
   s := (_lock_stream(p_channel, p_scope, _server_origin())).r;
-  if s.head = 0 and not s.ephemeral and not s.closed then
+  if _is_unused(s) then
     -- The row was inserted only to wait for any transaction that is creating the stream.
     delete from streams t where t.channel = p_channel and t.scope = p_scope;
     outcome := 1;

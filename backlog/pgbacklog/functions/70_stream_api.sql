@@ -80,13 +80,13 @@ declare
   r record;
 begin
   perform _check_frame(channel, scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
-  r := _publish(array[channel], array[scope], array[payload], array[content_type], array[event_type],
-      array[nullif(headers, '{}')::text], array[idempotency_key], array[expected_sequence], array[expected_epoch], null, 'lane', null);
-  epoch := r.epoch[1];
-  sequence := r.sequence[1];
-  duplicate := r.status[1] = 1;
-  if r.status[1] > 1 then
-    perform _raise_status(0, r.status[1], epoch, sequence);
+  r := _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text,
+    idempotency_key, expected_sequence, expected_epoch, false, 'lane', null, false);
+  epoch := r.epoch;
+  sequence := r.sequence;
+  duplicate := r.status = 1;
+  if r.status > 1 then
+    perform _raise_status(0, r.status, epoch, sequence);
   end if;
 end $$;
 
@@ -97,8 +97,7 @@ create or replace function publish_ephemeral_bytes(channel text, scope text, pay
 language plpgsql volatile security definer set search_path from current as $$
 begin
   perform _check_frame(channel, scope, payload, content_type, event_type, headers, null, null, null);
-  perform _publish(array[channel], array[scope], array[payload], array[content_type], array[event_type],
-    array[nullif(headers, '{}')::text], null, null, null, array[true], 'lane', null);
+  perform _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text, null, null, null, true, 'lane', null, false);
 end $$;
 
 -- Publishes up to 1,000 frames atomically in the caller's transaction. Streams are
@@ -149,7 +148,7 @@ begin
   select array_agg(nullif(h.h, '{}')::text order by h.n) into v_headers from unnest(headers) with ordinality h(h, n);
   select * into strict r
     from _publish(channels, scopes, payloads, content_types, event_types, v_headers,
-      idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null);
+      idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null, null, null);
   return query
     select u.epoch, u.sequence, u.status = 1
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);

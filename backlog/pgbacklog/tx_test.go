@@ -14,8 +14,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// publishFast runs one fast-path transaction and returns the results by payload.
-func publishFast(t *testing.T, s *Store, publications ...backlog.Publication) map[string]result {
+// groupCommit runs one group commit and returns the results by payload.
+func groupCommit(t *testing.T, s *Store, publications ...backlog.Publication) map[string]result {
 	t.Helper()
 	var items []*item
 	for _, p := range publications {
@@ -24,9 +24,9 @@ func publishFast(t *testing.T, s *Store, publications ...backlog.Publication) ma
 	conn, err := s.committer.acquire(t.Context())
 	require.NoError(t, err)
 	defer conn.Release()
-	results, err := s.committer.publishFromSharedQueue(t.Context(), conn, items)
+	results, err := s.committer.publish(t.Context(), conn, modeBatch, items, lockTimeouts{})
 	require.NoError(t, err)
-	assert.False(t, s.committer.fastPathDisabled.Load())
+	assert.False(t, s.committer.needsBegin.Load())
 	byPayload := make(map[string]result)
 	for i, r := range results {
 		byPayload[string(publications[i].Payload)] = r
@@ -36,7 +36,7 @@ func publishFast(t *testing.T, s *Store, publications ...backlog.Publication) ma
 
 // One batch mixes ordinary, new, locked, closed and exhausted streams. Each frame must
 // get the result that it would get alone, and announcements must match the results.
-func TestFastPath_MixedStreamStates(t *testing.T) {
+func TestGroupCommit_MixedStreamStates(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, external, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
@@ -51,7 +51,7 @@ func TestFastPath_MixedStreamStates(t *testing.T) {
 	large := publication("plain", "large"+strings.Repeat("x", 5000))
 	withHeaders := publication("new", "new 1")
 	withHeaders.ContentType, withHeaders.EventType, withHeaders.Headers = "text/plain", "e", map[string]string{"k": "\t\n\"é"}
-	got := publishFast(t, s,
+	got := groupCommit(t, s,
 		publication("plain", "plain 1"), publication("exhausted", "exhausted 1"), withHeaders, publication("locked", "locked 1"), large,
 		publication("closed", "closed 1"), publication("creating", "creating 1"), publication("exhausted", "exhausted 2"),
 		publication("plain", "plain 2"), publication("closed", "closed 2"), publication("new", "new 2"), publication("locked", "locked 2"))
@@ -108,7 +108,7 @@ func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
 	assert.Empty(t, inconsistent)
 }
 
-func TestFastPath_SingleFrame(t *testing.T) {
+func TestGroupCommit_SingleFrame(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, external, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
@@ -131,7 +131,7 @@ func TestFastPath_SingleFrame(t *testing.T) {
 		{"locked", "1", statusBusy, 0},
 		{"creating", "1", statusBusy, 0},
 	} {
-		r := publishFast(t, s, publication(c.scope, c.payload))[c.payload]
+		r := groupCommit(t, s, publication(c.scope, c.payload))[c.payload]
 		require.Equal(t, c.status, r.status, c.scope)
 		require.Equal(t, c.sequence, r.position.Sequence, c.scope)
 		if c.status != statusStored {
@@ -146,7 +146,7 @@ func TestFastPath_SingleFrame(t *testing.T) {
 }
 
 // Publishing trims a stream at every 64th frame.
-func TestFastPath_Trims(t *testing.T) {
+func TestGroupCommit_Trims(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
@@ -159,10 +159,10 @@ func TestFastPath_Trims(t *testing.T) {
 			from fanfare.streams s join fanfare.channel_frames f using (stream_id), generate_series(2, 62) n where s.scope = $1`, scope)
 		publications := []backlog.Publication{publication(scope, "63"), publication(scope, "64")}
 		if many {
-			publishFast(t, s, publications...)
+			groupCommit(t, s, publications...)
 		} else {
-			publishFast(t, s, publications[0])
-			publishFast(t, s, publications[1])
+			groupCommit(t, s, publications[0])
+			groupCommit(t, s, publications[1])
 		}
 		require.EqualValues(t, 54, pgtest.Query[int64](t, admin, `select floor from fanfare.streams where scope = $1`, scope))
 	}
@@ -178,8 +178,8 @@ func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
 	publish := func(prefix, kind string) {
 		t.Helper()
-		publishFast(t, s, publication("s", "one"))
-		publishFast(t, s, publication("s", "a"), publication("t", "b"))
+		groupCommit(t, s, publication("s", "one"))
+		groupCommit(t, s, publication("s", "a"), publication("t", "b"))
 		pgtest.Exec(t, admin, `select fanfare.publish('c', 's', 'sql')`)
 		for _, payload := range readNotifications(t, listener, 4) {
 			require.Regexp(t, "^"+prefix, payload)

@@ -1,0 +1,27 @@
+-- Idempotency keys. A stream's row lock also protects its keys.
+
+-- Returns the digest that distinguishes a retry from different content under the same key.
+-- A retry may belong to another trace, so the W3C context is not part of the content.
+create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text) returns bytea
+language sql stable as $$
+  select sha256(sha256(p_payload) || convert_to(concat(p_content_type, E'\n', p_event_type, E'\n',
+    nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}')), 'UTF8'))
+$$;
+
+-- Returns the expiry time of a key that a client generated, or null for any other key.
+create or replace function _keep_until(p_generated boolean, p_now timestamptz) returns timestamptz language sql stable as $$
+  select case when p_generated then p_now + interval '15 minutes' end
+$$;
+
+-- Looks up the keys of a batch. For each frame, "known" has the key's row if there is one,
+-- and last_use has the index of the batch's last frame with the same stream and key.
+create or replace function _find_keys(p_channel text[], p_scope text[], p_key text[], p_stream int[],
+  out known idempotency_keys[], out last_use int[])
+language plpgsql volatile as $$
+begin
+  select array_agg((select k from idempotency_keys k where k.channel = p_channel[i] and k.scope = p_scope[i] and k.key = p_key[i])),
+         array_agg(f.last_use)
+    into known, last_use
+    from (select i, max(i) over (partition by p_stream[i], p_key[i] collate "C") as last_use
+            from generate_subscripts(p_key, 1) i order by i) f;
+end $$;

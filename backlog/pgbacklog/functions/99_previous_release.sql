@@ -1,0 +1,35 @@
+-- Functions that only binaries built for schema version 2 use. Delete this file when
+-- oldestCompatibleBinary reaches 3.
+
+create or replace function _publish(
+  p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
+  p_key text[], p_expected bigint[], p_expected_epoch bigint[], p_ephemeral boolean[], p_mode text, p_lock_timeout_ms int,
+  out status smallint[], out epoch bigint[], out sequence bigint[])
+language sql volatile security definer set search_path from current as $$
+  select * from _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers,
+    p_key, p_expected, p_expected_epoch, p_ephemeral, p_mode, p_lock_timeout_ms, null, null)
+$$;
+
+create or replace function _batch_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
+  p_id uuid, p_lock_timeout_ms int) returns bigint[]
+language sql volatile security definer set search_path from current as $$
+  select array[status, epoch, sequence] from _publish_one(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers,
+    null, null, null, false, 'batch', p_lock_timeout_ms, false)
+$$;
+
+-- A null previous_head tells the caller to read a stream's results from the last three arrays.
+create or replace function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_new_stream_seed uuid[],
+  p_stream int[], p_ordinal_in_stream int[], p_id uuid[],
+  p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[], p_lock_timeout_ms int,
+  out epoch bigint[], out previous_head bigint[], out status smallint[], out fallback_epoch bigint[], out fallback_sequence bigint[])
+language sql volatile security definer set search_path from current as $$
+  select unset, unset, r.*
+    from array_fill(null::bigint, array[cardinality(p_count)]) unset,
+         _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null, null, 'batch', p_lock_timeout_ms, null, null) r
+$$;
+
+-- Version 2's _publish calls this if it is still running when the upgrade commits. A null
+-- status tells it to store the frame itself.
+create or replace function _publish_one(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
+  p_ephemeral boolean, p_mode text, p_origin bigint, out status smallint, out epoch bigint, out sequence bigint)
+language sql volatile as $$ select null::smallint, null::bigint, null::bigint $$;
