@@ -153,6 +153,10 @@ const (
 	// keepaliveTime must exceed the server's minimum ping interval of 10 s.
 	keepaliveTime    = 20 * time.Second
 	keepaliveTimeout = 10 * time.Second
+	// grpc-go's dynamic flow control sends a ping and a window update after nearly every
+	// message on a quiet connection, and the server has to process both.
+	streamWindowBytes = 1 << 20
+	connWindowBytes   = 16 << 20
 )
 
 // DialOptions returns the recommended options for a [Client]'s connection, without
@@ -160,13 +164,18 @@ const (
 //
 //   - Keepalive pings detect a dead connection within 30 s. Servers disconnect clients
 //     that ping more often than every 10 s.
-//   - Calls are balanced round-robin across the target's addresses.
+//   - Publishes prefer one of the target's addresses, and other calls are balanced
+//     round-robin; see [BalancerName] and [WithoutPublishAffinity].
+//   - Flow-control windows are static, which saves server CPU. Each RPC receives at most
+//     1 MiB per round trip; raise that with grpc.WithStaticStreamWindowSize.
 //   - Reconnects back off from 100 ms to 5 s.
 //
 // Options appended to the result take precedence.
 func DialOptions() []grpc.DialOption {
 	return []grpc.DialOption{
-		grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`),
+		withBalancer(BalancerName),
+		grpc.WithStaticStreamWindowSize(streamWindowBytes),
+		grpc.WithStaticConnWindowSize(connWindowBytes),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout, PermitWithoutStream: true}),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: defaultMinBackoff, Multiplier: 1.6, Jitter: 0.5, MaxDelay: defaultMaxBackoff},
@@ -180,8 +189,9 @@ func DialOptions() []grpc.DialOption {
 // followed by options, which must include transport credentials. The caller closes the
 // connection.
 //
-// Each replica's TLS certificate must be valid for the host in its address. If one DNS
-// name resolves to all replicas, grpc.NewClient works equally well.
+// Each replica's TLS certificate must be valid for the host in its address. Each address
+// counts as one replica. If one DNS name resolves to all replicas, pass that name and
+// [DialOptions] to grpc.NewClient instead.
 func Connect(addresses []string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	var replicas resolver.State
 	for _, a := range addresses {

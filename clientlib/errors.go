@@ -53,6 +53,10 @@ var (
 	// returns it when an attempt times out, and a [Publisher] stops with it after one
 	// retry.
 	ErrStreamLimit = errors.New("HTTP/2 concurrent stream limit reached on the connection; use clientlib.WithSession, or raise the limit of the proxy or server")
+	// ErrRetryTimeout means that a frame with a generated idempotency key was not
+	// acknowledged within 10 minutes, including any time that the system was suspended.
+	// The error also matches [ErrOutcomeUnknown] if an attempt may have stored the frame.
+	ErrRetryTimeout = errors.New("publish retries timed out after 10 minutes; set IdempotencyKey to retry for longer")
 	// ErrClosed means that the client or publisher has been closed.
 	ErrClosed = errors.New("client or publisher is closed")
 	// ErrTaskNotOpen means that a task has finished or is not leased to the caller.

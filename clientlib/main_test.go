@@ -196,8 +196,7 @@ type fakeServer struct {
 	received []*fanfarev1.FrameInput
 }
 
-// client starts the server and returns a client of it.
-func (s *fakeServer) client(t *testing.T, options ...clientlib.Option) *clientlib.Client {
+func (s *fakeServer) start(t *testing.T) *bufconn.Listener {
 	s.t, s.calls = t, make(chan any, 100)
 	listener := bufconn.Listen(64 << 10)
 	server := grpc.NewServer(s.serverOptions...)
@@ -205,7 +204,12 @@ func (s *fakeServer) client(t *testing.T, options ...clientlib.Option) *clientli
 	fanfarev1.RegisterWorkServiceServer(server, s)
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
-	conn := clienttest.Connect(t, []string{"fake"}, append(clienttest.InMemory(listener), s.dialOptions...)...)
+	return listener
+}
+
+// client starts the server and returns a client of it.
+func (s *fakeServer) client(t *testing.T, options ...clientlib.Option) *clientlib.Client {
+	conn := clienttest.Connect(t, []string{"fake"}, append(clienttest.InMemory(s.start(t)), s.dialOptions...)...)
 	return clienttest.FromConn(t, conn, options...)
 }
 

@@ -55,6 +55,7 @@ type config struct {
 	meters            metric.MeterProvider
 	propagator        propagation.TextMapPropagator
 	logger            *slog.Logger
+	wallClock         func() time.Time
 }
 
 func newConfig(options []Option) config {
@@ -66,6 +67,7 @@ func newConfig(options []Option) config {
 		tracers:        tracenoop.NewTracerProvider(),
 		meters:         metricnoop.NewMeterProvider(),
 		logger:         slog.New(slog.DiscardHandler),
+		wallClock:      time.Now,
 	}
 	for _, o := range options {
 		o(&c)

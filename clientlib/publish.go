@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"slices"
 	"strconv"
 	"time"
 
@@ -26,6 +27,7 @@ import (
 // Retries follow [WithBackoff] and continue until ctx is done, so give ctx a deadline.
 // When ctx ends the retries, the error wraps both the context's cause and the last
 // *[Error]. [Client.Close] stops retries with [ErrClosed] once the current attempt ends.
+// With a generated key, retries stop after 10 minutes with [ErrRetryTimeout].
 //
 // Permanent server errors (*[Error]) and token source errors are returned immediately.
 // If the error matches [ErrOutcomeUnknown], the frame may have been published.
@@ -34,7 +36,7 @@ func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, erro
 	var result Published
 	p, err := c.prepare(ctx, "frame", frame)
 	if err == nil {
-		err = c.retry(ctx, p.idempotent(), func(ctx context.Context, options ...grpc.CallOption) error {
+		err = c.retryPublish(ctx, []preparedFrame{p}, func(ctx context.Context, options ...grpc.CallOption) error {
 			response, err := c.stub.Publish(ctx, &fanfarev1.PublishRequest{Frame: p.frame}, options...)
 			result = p.toPublished(response)
 			return err
@@ -69,7 +71,7 @@ func (c *Client) sendBatch(ctx context.Context, frames []FrameInput) ([]Publishe
 		batch[i], request.Frames[i] = p, p.frame
 	}
 	results := make([]Published, len(frames))
-	err := c.retry(ctx, batchIdempotent(batch), func(ctx context.Context, options ...grpc.CallOption) error {
+	err := c.retryPublish(ctx, batch, func(ctx context.Context, options ...grpc.CallOption) error {
 		response, err := c.stub.PublishBatch(ctx, request, options...)
 		for i, result := range response.GetResults() {
 			if i < len(results) {
@@ -87,9 +89,22 @@ func (c *Client) sendBatch(ctx context.Context, frames []FrameInput) ([]Publishe
 // preparedFrame is a frame in wire form, reused for every attempt.
 type preparedFrame struct {
 	frame *fanfarev1.FrameInput
-	// generatedKey is true if the client generated the idempotency key.
-	generatedKey bool
+	// preparedAt and preparedAtWall are readings of the monotonic and the wall clock.
+	preparedAt, preparedAtWall time.Time
 }
+
+// generatedKeyLifetime is how long a generated idempotency key may be sent. The server
+// keeps such a key for 15 minutes, after which a retry could store the frame again.
+const generatedKeyLifetime = 10 * time.Minute
+
+// keyExpired reports whether p has a generated key that must no longer be sent. It checks
+// both clocks: the monotonic clock stops while the system is suspended, and the wall clock
+// can be set back.
+func (c *Client) keyExpired(p preparedFrame) bool {
+	return p.hasGeneratedKey() && max(time.Since(p.preparedAt), c.wallClock().Sub(p.preparedAtWall)) >= generatedKeyLifetime
+}
+
+func (p preparedFrame) hasGeneratedKey() bool { return p.frame.GetGeneratedKey() }
 
 // prepare validates f and adds its idempotency key and trace context. path locates the
 // frame in its request, for error messages.
@@ -98,11 +113,11 @@ func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepar
 		return preparedFrame{frame: f.proto()}, e
 	}
 	f.Headers = c.telemetry.inject(ctx, f.Headers, f.IdempotencyKey)
-	generate := f.IdempotencyKey == "" && !f.Ephemeral && !c.noIdempotencyKeys
-	if generate {
-		f.IdempotencyKey = rand.Text()
+	frame := f.proto()
+	if f.IdempotencyKey == "" && !f.Ephemeral && !c.noIdempotencyKeys {
+		frame.IdempotencyKey, frame.GeneratedKey = rand.Text(), true
 	}
-	return preparedFrame{frame: f.proto(), generatedKey: generate}, nil
+	return preparedFrame{frame: frame, preparedAt: time.Now(), preparedAtWall: c.wallClock().Round(0)}, nil
 }
 
 // idempotent reports whether the frame can be resent even if it may have been stored.
@@ -131,8 +146,43 @@ func batchIdempotent(batch []preparedFrame) bool {
 func (p preparedFrame) toPublished(response *fanfarev1.PublishResponse) Published {
 	return Published{
 		Position:  positionFromProto(response.GetPosition()),
-		Duplicate: response.GetDuplicate() && !p.generatedKey,
+		Duplicate: response.GetDuplicate() && !p.hasGeneratedKey(),
 	}
+}
+
+// retryPublish is like retry, but also stops when the batch's oldest generated key expires.
+func (c *Client) retryPublish(ctx context.Context, batch []preparedFrame, try func(context.Context, ...grpc.CallOption) error) error {
+	oldest := slices.IndexFunc(batch, preparedFrame.hasGeneratedKey)
+	if oldest < 0 {
+		return c.retry(ctx, batchIdempotent(batch), try)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer time.AfterFunc(generatedKeyLifetime, func() { cancel(ErrRetryTimeout) }).Stop()
+	checkKey := func() error {
+		if !c.keyExpired(batch[oldest]) {
+			return nil
+		}
+		cancel(ErrRetryTimeout)
+		return &Error{Code: codes.Unavailable, Message: "the generated idempotency key has expired", unsent: true}
+	}
+	return c.retry(ctx, true, func(ctx context.Context, options ...grpc.CallOption) error {
+		if err := checkKey(); err != nil {
+			return err
+		}
+		// The system can also be suspended while the attempt waits for a connection.
+		var expired error
+		sent := false
+		err := try(ctx, append(options, beforeSend(func() error {
+			expired = checkKey()
+			sent = sent || expired == nil // an interceptor may send more than once
+			return expired
+		}))...)
+		if expired != nil && !sent {
+			return expired
+		}
+		return err
+	})
 }
 
 // retry repeats a unary RPC until it succeeds or fails permanently, ctx is done, or the
@@ -206,7 +256,10 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 			}
 		})
 		defer timer.Stop()
-		options = append(options, grpc.ForceCodecV2(timerStoppingCodec{encoding.GetCodecV2("proto"), timer}))
+		options = append(options, beforeSend(func() error {
+			timer.Stop()
+			return nil
+		}))
 	}
 	if err = try(ctx, options...); err == nil {
 		return nil, nil
@@ -219,15 +272,25 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	return e, nil
 }
 
-// timerStoppingCodec stops a timer when the request is marshaled. grpc-go marshals a unary
-// request only after it has an HTTP/2 stream, and offers no other per-call hook for that.
-type timerStoppingCodec struct {
-	encoding.CodecV2
-	timer *time.Timer
+// beforeSend calls hook when the request is marshaled, and aborts the RPC if hook fails.
+// grpc-go marshals a unary request only after it has an HTTP/2 stream, and offers no other
+// per-call hook for that.
+func beforeSend(hook func() error) grpc.CallOption {
+	return grpc.ForceCodecV2(hookCodec{encoding.GetCodecV2("proto"), hook})
 }
 
-func (c timerStoppingCodec) Marshal(v any) (mem.BufferSlice, error) {
-	c.timer.Stop()
+type hookCodec struct {
+	encoding.CodecV2
+	hook func() error
+}
+
+// Name is empty so that the content type stays application/grpc.
+func (hookCodec) Name() string { return "" }
+
+func (c hookCodec) Marshal(v any) (mem.BufferSlice, error) {
+	if err := c.hook(); err != nil {
+		return nil, err
+	}
 	return c.CodecV2.Marshal(v)
 }
 
@@ -244,10 +307,13 @@ func publishCallOptions(server *peer.Peer) []grpc.CallOption {
 }
 
 // publishError converts err and marks it unsent if grpc-go recorded no peer address for
-// the RPC. Only *grpc.ClientConn is known to report the peer.
+// the RPC. Only *grpc.ClientConn is known to report the peer. A failover.Conn marks its
+// unsent calls itself.
 func (c *Client) publishError(err error, server *peer.Peer) *Error {
 	e := toError(err)
-	if _, reportsPeer := c.conn.(*grpc.ClientConn); reportsPeer && server.Addr == nil && e.Reason == "" {
+	_, reportsPeer := c.conn.(*grpc.ClientConn)
+	var marked interface{ Unsent() }
+	if (reportsPeer && server.Addr == nil || errors.As(err, &marked)) && e.Reason == "" {
 		switch e.Code {
 		case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled,
 			codes.Internal: // for example, headers above the server's size limit

@@ -2,7 +2,10 @@ package clientlib_test
 
 import (
 	"context"
+	"errors"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,6 +17,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
@@ -275,3 +279,116 @@ func TestPublishBatch_RetriesOnlyWhenSafe(t *testing.T) {
 		})
 	}
 }
+
+// publishMethods holds every way to publish a frame and wait for the result.
+var publishMethods = map[string]func(context.Context, *clientlib.Client, clientlib.FrameInput) error{
+	"unary": func(ctx context.Context, c *clientlib.Client, f clientlib.FrameInput) error {
+		_, err := c.Publish(ctx, f)
+		return err
+	},
+	"batch": func(ctx context.Context, c *clientlib.Client, f clientlib.FrameInput) error {
+		_, err := c.PublishBatch(ctx, []clientlib.FrameInput{f, ephemeral("s", "")})
+		return err
+	},
+	"publisher": func(ctx context.Context, c *clientlib.Client, f clientlib.FrameInput) error {
+		pending, err := c.NewPublisher(ctx).Publish(ctx, f)
+		if err == nil {
+			_, err = pending.Wait(ctx)
+		}
+		return err
+	},
+}
+
+// publishViaUnary makes the server handle each PublishStream request like a Publish call.
+// An error ends the RPC.
+func (s *fakeServer) publishViaUnary(_ any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, _ grpc.StreamHandler) error {
+	var r fanfarev1.PublishStreamRequest
+	if err := stream.RecvMsg(&r); err != nil {
+		return err
+	}
+	if _, err := s.Publish(stream.Context(), &fanfarev1.PublishRequest{Frame: r.GetFrame()}); err != nil {
+		return err
+	}
+	return stream.SendMsg(&fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId()})
+}
+
+func TestPublish_LongOutage(t *testing.T) {
+	rejected, lost := serverError(codes.Unavailable, "STORE_UNAVAILABLE", 10*time.Second), plainError(codes.Unavailable)
+	for name, test := range map[string]struct {
+		key                      string
+		first                    error
+		outage, suspend          time.Duration
+		stall, timesOut, unknown bool
+	}{
+		"nine minutes":   {first: lost, outage: 9 * time.Minute},
+		"caller's key":   {key: "k", first: lost, outage: 20 * time.Minute},
+		"never stored":   {first: rejected, outage: 11 * time.Minute, timesOut: true},
+		"response lost":  {first: lost, outage: 11 * time.Minute, timesOut: true, unknown: true},
+		"retry stalls":   {first: lost, stall: true, timesOut: true, unknown: true},
+		"suspended":      {first: lost, suspend: time.Hour, timesOut: true, unknown: true},
+		"clock set back": {first: rejected, outage: 11 * time.Minute, suspend: -time.Hour, timesOut: true},
+	} {
+		for method, publish := range publishMethods {
+			runSynctest(t, name+"/"+method, func(t *testing.T) {
+				var clock wallClock
+				start := time.Now()
+				server := &fakeServer{onPublish: func(ctx context.Context, attempt int) error {
+					switch {
+					case attempt == 1:
+						clock.suspend(test.suspend)
+						return test.first
+					case test.stall:
+						<-ctx.Done()
+					case time.Since(start) < test.outage:
+						return rejected
+					}
+					return ctx.Err()
+				}}
+				server.serverOptions = []grpc.ServerOption{grpc.StreamInterceptor(server.publishViaUnary)}
+				client := server.client(t, clientlib.WithWallClock(clock.now), clientlib.WithAttemptTimeout(time.Hour), clientlib.WithIdleTimeout(time.Hour))
+				err := publish(t.Context(), client, clientlib.FrameInput{Stream: clienttest.Stream("s"), IdempotencyKey: test.key})
+				require.Equal(t, test.key == "", server.frames()[0].GetGeneratedKey())
+				if !test.timesOut {
+					require.NoError(t, err)
+					return
+				}
+				require.ErrorIs(t, err, clientlib.ErrRetryTimeout)
+				require.Equal(t, test.unknown, errors.Is(err, clientlib.ErrOutcomeUnknown), err)
+				require.Less(t, time.Since(start), 11*time.Minute)
+			})
+		}
+	}
+}
+
+func TestPublish_KeyExpiresWhileWaitingForConnection(t *testing.T) {
+	for method, publish := range publishMethods {
+		for name, suspended := range map[string]bool{"unreachable": false, "suspended": true} {
+			runSynctest(t, name+"/"+method, func(t *testing.T) {
+				var clock wallClock
+				server := &fakeServer{}
+				listener := server.start(t)
+				conn := clienttest.Connect(t, []string{"fake"}, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)),
+					grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+						if !suspended {
+							return nil, errors.New("connection refused")
+						}
+						clock.suspend(time.Hour)
+						return listener.DialContext(ctx)
+					}))
+				ctx, cancel := context.WithTimeout(t.Context(), 11*time.Minute)
+				defer cancel()
+				client := clienttest.FromConn(t, conn, clientlib.WithWallClock(clock.now), clientlib.WithAttemptTimeout(time.Hour))
+				err := publish(ctx, client, frame("s", ""))
+				require.ErrorIs(t, err, clientlib.ErrRetryTimeout)
+				require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
+				require.Empty(t, server.frames())
+			})
+		}
+	}
+}
+
+// wallClock is a clock that can advance without firing timers.
+type wallClock struct{ offset atomic.Int64 }
+
+func (c *wallClock) suspend(d time.Duration) { c.offset.Add(int64(d)) }
+func (c *wallClock) now() time.Time          { return time.Now().Add(time.Duration(c.offset.Load())) }

@@ -30,7 +30,8 @@ const (
 // If the RPC fails or exceeds [WithIdleTimeout], the publisher reconnects and resends
 // unacknowledged frames. Frames of one stream are stored in the order of the Publish
 // calls. To preserve that order, a transiently rejected frame is retried only if no
-// later frame of its stream was stored; otherwise [Pending.Wait] returns the error.
+// later frame of its stream was stored; otherwise [Pending.Wait] returns the error. A
+// frame with a generated idempotency key fails with [ErrRetryTimeout] after 10 minutes.
 //
 // A frame above the server's gRPC message limit fails without affecting other frames.
 // Avoid client-side limits such as grpc.MaxCallSendMsgSize or a rejecting interceptor:
@@ -43,7 +44,8 @@ type Publisher struct {
 	cfg         publisherConfig
 	cancel      context.CancelCauseFunc
 	// done is closed when the publisher's goroutines have exited.
-	done chan struct{}
+	done  chan struct{}
+	route publishRoute
 
 	mu sync.Mutex // guards pipeline
 	pipeline
@@ -165,7 +167,8 @@ func (p *Pending) Wait(ctx context.Context) (Published, error) {
 }
 
 // Frame returns the frame with its final headers and idempotency key, so that the caller
-// can safely republish it after a failure.
+// can safely republish it after a failure. A generated key protects against duplicates
+// only for 15 minutes after [Publisher.Publish].
 func (p *Pending) Frame() FrameInput {
 	f := p.input
 	f.Headers, f.IdempotencyKey = p.frame.GetHeaders(), p.frame.GetIdempotencyKey()
@@ -176,7 +179,14 @@ func (p *Pending) Frame() FrameInput {
 // until the publisher stops.
 func (p *Publisher) run(ctx context.Context) {
 	defer close(p.done)
+	var expiry sync.WaitGroup
+	defer expiry.Wait()
 	defer p.cancel(nil)
+	expiry.Go(func() {
+		for sleep(ctx, expiryInterval) {
+			p.expireFrames()
+		}
+	})
 	r := p.client.newRetryPolicy()
 	for p.awaitWork(ctx) {
 		e := p.runCall(ctx, &r)
@@ -216,7 +226,7 @@ func (p *Publisher) awaitWork(ctx context.Context) bool {
 }
 
 // runCall runs one PublishStream RPC. It returns nil if the publisher is closed and
-// drained.
+// drained, or if it should continue on another replica.
 func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -226,12 +236,15 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 	server := &peer.Peer{}
 	call, err := openStream(ctx, cancel, p.client, func() (fanfarev1.FanfareService_PublishStreamClient, error) {
-		return p.client.stub.PublishStream(ctx, publishCallOptions(server)...)
+		return p.client.stub.PublishStream(context.WithValue(ctx, routeKey{}, &p.route), publishCallOptions(server)...)
 	})
 	if err != nil {
 		return p.client.publishError(err, server)
 	}
-	idle := p.newIdleTimer(func() { cancel(errIdle) })
+	idle := p.newIdleTimer(func() {
+		p.route.recordError(&Error{Code: codes.DeadlineExceeded})
+		cancel(errIdle)
+	})
 	defer idle.stop()
 	sendErr := make(chan *Error, 1)
 	go func() {
@@ -243,20 +256,27 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}()
 	err = p.receive(call, r)
 	cancel(nil)
-	if e := <-sendErr; e != nil {
-		return e
-	}
-	if errors.Is(err, io.EOF) && p.finished() {
+	switch e := <-sendErr; {
+	case e == errReplicaChanged:
 		return nil
+	case e != nil:
+		return e
+	case errors.Is(err, io.EOF) && p.finished():
+		return nil
+	default:
+		return p.client.publishError(recvError(ctx, err), server)
 	}
-	return p.client.publishError(recvError(ctx, err), server)
 }
+
+// errReplicaChanged ends an RPC that has no frames in flight.
+var errReplicaChanged = &Error{Code: codes.Canceled, Message: "the preferred replica has changed"}
 
 // newIdleTimer installs a stopped watchdog for a new RPC. It runs only while frames are
 // in flight.
 func (p *Publisher) newIdleTimer(onTimeout func()) watchdog {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.timeOutCall = onTimeout
 	p.idleTimer = newWatchdog(p.client.idleTimeout, onTimeout)
 	p.idleTimer.stop()
 	return p.idleTimer
@@ -273,6 +293,9 @@ func unsentError(err error) *Error {
 // only client-side errors; receive reports the RPC's status.
 func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]) *Error {
 	for {
+		if p.route.stale() {
+			return p.leaveReplica(ctx)
+		}
 		f, finished := p.next()
 		switch {
 		case finished:
@@ -296,6 +319,25 @@ func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanf
 	}
 }
 
+// leaveReplica returns errReplicaChanged once no frame is in flight, so that frames on the
+// next RPC cannot overtake any. It returns nil if the RPC ends first.
+func (p *Publisher) leaveReplica(ctx context.Context) *Error {
+	for p.hasInFlight() {
+		select {
+		case <-p.work:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+	return errReplicaChanged
+}
+
+func (p *Publisher) hasInFlight() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.inFlight) > 0
+}
+
 func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse], r *retryPolicy) error {
 	for {
 		response, err := call.Recv()
@@ -304,6 +346,9 @@ func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishStrea
 		}
 		r.onAccepted()
 		r.onProgress()
+		if e := response.GetError(); e != nil {
+			p.route.recordError(errorFromProto(e))
+		}
 		p.handleResponse(response)
 	}
 }
@@ -339,6 +384,10 @@ type pipeline struct {
 	poisonAttempts int
 	// idleTimer cancels the current RPC if acknowledgments stop.
 	idleTimer watchdog
+	// timeOutCall cancels the current RPC as idleTimer would.
+	timeOutCall func()
+	// callError is the error of the previous RPC, until the server responds again.
+	callError *Error
 	backoff   retryBackoff
 	closed    bool
 	// work wakes the sender.
@@ -411,6 +460,9 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 		}
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
+		if p.expireLocked(f) {
+			continue
+		}
 		state := p.streams[f.input.Stream]
 		if state == nil {
 			state = &streamState{}
@@ -428,6 +480,33 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 		return f, false
 	}
 	return nil, p.closed && p.unresolved == 0
+}
+
+// expiryInterval is how often a publisher looks for frames whose generated keys expired.
+const expiryInterval = 5 * time.Second
+
+// expireFrames fails the expired frames that are waiting for a connection. It also cancels
+// an RPC that is still resending an expired frame, which may be blocked by flow control.
+func (p *Publisher) expireFrames() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.queue = slices.DeleteFunc(p.queue, p.expireLocked)
+	for _, f := range p.inFlight {
+		if f.maybeStored && p.client.keyExpired(f.preparedFrame) {
+			p.timeOutCall()
+			return
+		}
+	}
+}
+
+// expireLocked fails f and returns true if its generated key has expired.
+func (p *Publisher) expireLocked(f *Pending) bool {
+	if !p.client.keyExpired(f.preparedFrame) {
+		return false
+	}
+	last := cmp.Or(p.callError, f.rejection, &Error{Code: codes.Unavailable, Message: "the frame is waiting to be sent"})
+	p.resolveLocked(f, Published{}, withLastError(ErrRetryTimeout, f.abortError(last)))
+	return true
 }
 
 func (p *Publisher) idle() bool {
@@ -451,7 +530,7 @@ func (p *Publisher) handleResponse(r *fanfarev1.PublishStreamResponse) {
 		return
 	}
 	delete(p.inFlight, f.id)
-	p.poisonAttempts = 0
+	p.poisonAttempts, p.callError = 0, nil
 	p.idleTimer.start()
 	if len(p.inFlight) == 0 {
 		p.idleTimer.stop()
@@ -535,6 +614,7 @@ func byRequestID(a, b *Pending) int { return cmp.Compare(a.id, b.id) }
 func (p *Publisher) handleCallError(e *Error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.callError = e
 	if e.maybePoisonFrame() {
 		p.isolatePoisonLocked(e)
 	} else {

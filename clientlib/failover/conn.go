@@ -137,7 +137,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts 
 	for retried := false; ; retried = true {
 		call, err := c.startCall(ctx, cancel, true)
 		if err != nil {
-			return err
+			return unsentError{err}
 		}
 		var server peer.Peer
 		options := append([]grpc.CallOption{grpc.Peer(&server)}, c.callOptions(call.route, opts)...)
@@ -151,9 +151,19 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts 
 		}
 		err = c.handleError(ctx, call.route, err)
 		call.end()
+		if err != nil && server.Addr == nil {
+			return unsentError{err}
+		}
 		return err
 	}
 }
+
+// unsentError tells clientlib that a unary call reached no server, so it had no effect.
+type unsentError struct{ error }
+
+func (unsentError) Unsent()                      {}
+func (e unsentError) Unwrap() error              { return e.error }
+func (e unsentError) GRPCStatus() *status.Status { return status.Convert(e.error) }
 
 // NewStream implements grpc.ClientConnInterface.
 func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {

@@ -1,0 +1,156 @@
+package clientlib
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/balancer"
+	"google.golang.org/grpc/balancer/endpointsharding"
+	"google.golang.org/grpc/balancer/roundrobin"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+// BalancerName names the gRPC load-balancing policy that [DialOptions] selects, for use in
+// a custom service config. The policy sends publishes to the connected replica whose
+// address sorts first as text, and balances all other calls round-robin. Independent
+// processes therefore publish through the same replica, which commits their frames in
+// larger batches. Publishes avoid a replica for 30 s after it was unavailable, draining,
+// overloaded or too slow.
+const BalancerName = "fanfare_publish_affinity"
+
+// replicaCooldown is how long publishes avoid a replica after a failure.
+const replicaCooldown = 30 * time.Second
+
+// WithoutPublishAffinity balances publishes round-robin like all other calls. Pass it to
+// [Connect] or append it to [DialOptions]. It helps only if one replica's CPU or network,
+// rather than the database, limits publishing.
+func WithoutPublishAffinity() grpc.DialOption { return withBalancer(roundrobin.Name) }
+
+func withBalancer(name string) grpc.DialOption {
+	return grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"` + name + `": {}}]}`)
+}
+
+func init() { balancer.Register(affinityBuilder{}) }
+
+type affinityBuilder struct{}
+
+func (affinityBuilder) Name() string { return BalancerName }
+
+func (affinityBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
+	return balancer.Get(roundrobin.Name).Build(&affinity{ClientConn: cc, failedAt: map[string]time.Time{}}, options)
+}
+
+// affinity wraps the pickers of gRPC's round_robin balancer, which manages the connections.
+type affinity struct {
+	balancer.ClientConn
+
+	mu    sync.Mutex // guards the fields below
+	ready []readyReplica
+	// failedAt holds the time of the latest failure of each address that is cooling down.
+	failedAt map[string]time.Time
+}
+
+type readyReplica struct {
+	affinity *affinity
+	address  string
+	picker   balancer.Picker
+}
+
+func (a *affinity) UpdateState(state balancer.State) {
+	var ready []readyReplica
+	for _, child := range endpointsharding.ChildStatesFromPicker(state.Picker) {
+		if child.State.ConnectivityState == connectivity.Ready {
+			ready = append(ready, readyReplica{a, child.Endpoint.Addresses[0].Addr, child.State.Picker})
+		}
+	}
+	a.mu.Lock()
+	a.ready = ready
+	a.mu.Unlock()
+	state.Picker = &affinityPicker{affinity: a, roundRobin: state.Picker}
+	a.ClientConn.UpdateState(state)
+}
+
+// preferred returns the replica for publishes, or false if none is connected. If all are
+// cooling down, it returns the one that failed longest ago.
+func (a *affinity) preferred() (readyReplica, bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if len(a.ready) == 0 {
+		return readyReplica{}, false
+	}
+	maps.DeleteFunc(a.failedAt, func(_ string, t time.Time) bool { return time.Since(t) >= replicaCooldown })
+	return slices.MinFunc(a.ready, func(x, y readyReplica) int {
+		return cmp.Or(a.failedAt[x.address].Compare(a.failedAt[y.address]), cmp.Compare(x.address, y.address))
+	}), true
+}
+
+// recordError starts the replica's cooldown if another replica might have succeeded.
+func (r readyReplica) recordError(e *Error) {
+	unavailable := e.Code == codes.Unavailable && e.Reason != ReasonMaxStreamAge
+	if unavailable || e.mayHaveStored() && e.Code != codes.Canceled || e.Reason == ReasonPublishQueueFull {
+		r.affinity.mu.Lock()
+		defer r.affinity.mu.Unlock()
+		r.affinity.failedAt[r.address] = time.Now()
+	}
+}
+
+type affinityPicker struct {
+	affinity   *affinity
+	roundRobin balancer.Picker
+}
+
+func (p *affinityPicker) Pick(info balancer.PickInfo) (balancer.PickResult, error) {
+	switch info.FullMethodName {
+	case fanfarev1.FanfareService_Publish_FullMethodName,
+		fanfarev1.FanfareService_PublishBatch_FullMethodName,
+		fanfarev1.FanfareService_PublishStream_FullMethodName:
+		if replica, ok := p.affinity.preferred(); ok {
+			return replica.pick(info)
+		}
+	}
+	return p.roundRobin.Pick(info)
+}
+
+func (r readyReplica) pick(info balancer.PickInfo) (balancer.PickResult, error) {
+	if route, ok := info.Ctx.Value(routeKey{}).(*publishRoute); ok {
+		route.replica.Store(&r)
+	}
+	result, err := r.picker.Pick(info) // pick_first sets no Done callback
+	result.Done = func(done balancer.DoneInfo) {
+		if done.Err != nil {
+			r.recordError(toError(done.Err))
+		}
+	}
+	return result, err
+}
+
+// publishRoute links a Publisher to the balancer, which can neither see the errors inside
+// a streaming RPC nor move it. The picker finds it in the RPC's context under routeKey.
+// With any other balancer, its methods have no effect.
+type publishRoute struct{ replica atomic.Pointer[readyReplica] }
+
+type routeKey struct{}
+
+func (p *publishRoute) recordError(e *Error) {
+	if r := p.replica.Load(); r != nil {
+		r.recordError(e)
+	}
+}
+
+// stale reports whether a new RPC would go to a different replica.
+func (p *publishRoute) stale() bool {
+	r := p.replica.Load()
+	if r == nil {
+		return false
+	}
+	preferred, ok := r.affinity.preferred()
+	return ok && preferred.address != r.address
+}

@@ -1,0 +1,105 @@
+package clientlib_test
+
+import (
+	"context"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+)
+
+// fakeCluster has replicas at the addresses "a", "b" and "c". Others are unreachable.
+type fakeCluster struct {
+	a, b, c   fakeServer
+	listeners map[string]*bufconn.Listener
+}
+
+func (f *fakeCluster) client(t *testing.T, addresses []string, options ...grpc.DialOption) *clientlib.Client {
+	if f.listeners == nil {
+		f.listeners = map[string]*bufconn.Listener{"a": f.a.start(t), "b": f.b.start(t), "c": f.c.start(t)}
+	}
+	options = append(options, grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+		if listener := f.listeners[address]; listener != nil {
+			return listener.DialContext(ctx)
+		}
+		return nil, net.ErrClosed
+	}))
+	conn := clienttest.Connect(t, addresses, append(clienttest.InMemory(nil), options...)...)
+	conn.Connect()
+	synctest.Wait()
+	return clienttest.FromConn(t, conn)
+}
+
+// publish publishes three frames and returns each replica's total number of attempts.
+func (f *fakeCluster) publish(t *testing.T, client *clientlib.Client) []int {
+	for _, method := range []string{"unary", "batch", "unary"} {
+		require.NoError(t, publishMethods[method](t.Context(), client, frame("s", "")))
+	}
+	return []int{len(f.a.frames()), len(f.b.frames()), len(f.c.frames())}
+}
+
+func TestBalancer_SharesReplicaOnlyForPublishes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var f fakeCluster
+		client := f.client(t, []string{"c", "b", "a"})
+		require.Equal(t, []int{3, 0, 0}, f.publish(t, client))
+		require.Equal(t, []int{6, 0, 0}, f.publish(t, f.client(t, []string{"b", "0", "a", "c"})))
+		require.Equal(t, []int{7, 1, 1}, f.publish(t, f.client(t, []string{"a", "b", "c"}, clientlib.WithoutPublishAffinity())))
+		for range 3 {
+			subscribe(t, client, "s", clientlib.Oldest())
+		}
+		synctest.Wait()
+		require.Equal(t, []int{1, 1, 1}, []int{len(f.a.calls), len(f.b.calls), len(f.c.calls)})
+	})
+}
+
+func TestBalancer_FailsOverAndReturns(t *testing.T) {
+	for name, test := range map[string]struct {
+		err      error
+		onSecond int
+	}{
+		"draining":    {serverError(codes.Unavailable, clientlib.ReasonDraining, 0), 3},
+		"unavailable": {plainError(codes.Unavailable), 3},
+		"timeout":     {plainError(codes.DeadlineExceeded), 3},
+		"queue full":  {serverError(codes.ResourceExhausted, clientlib.ReasonPublishQueueFull, time.Second), 3},
+		"quota":       {serverError(codes.ResourceExhausted, clientlib.ReasonLimitReached, time.Second), 0},
+	} {
+		runSynctest(t, name, func(t *testing.T) {
+			var f fakeCluster
+			f.a.onPublish = func(_ context.Context, attempt int) error { return map[int]error{1: test.err}[attempt] }
+			client := f.client(t, []string{"c", "a", "b"})
+			require.Equal(t, []int{4 - test.onSecond, test.onSecond, 0}, f.publish(t, client))
+			time.Sleep(30 * time.Second)
+			require.Equal(t, []int{7 - test.onSecond, test.onSecond, 0}, f.publish(t, client))
+		})
+	}
+}
+
+func TestBalancer_MovesPublisherInOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var f fakeCluster
+		p := f.client(t, []string{"c", "b", "a"}).NewPublisher(t.Context())
+		pending := enqueue(t, p, "s", "1")
+		call := f.a.acceptPublishStream()
+		call.expect("1")
+		call.reject("1", queueFull)
+		call = f.b.acceptPublishStream()
+		call.expect("1")
+
+		time.Sleep(30 * time.Second)
+		pending = append(pending, enqueue(t, p, "s", "2")...)
+		synctest.Wait()
+		require.Empty(t, f.a.calls, "the publisher moved with a frame in flight")
+		call.ack("1")
+		f.a.acceptPublishStream().expectAndAck("2")
+		requirePublished(t, pending...)
+	})
+}
