@@ -112,7 +112,8 @@ func validateFrame(f *fanfarev1.FrameInput) error {
 	if f.GetChannel() == "" {
 		return status.Error(codes.InvalidArgument, "frame.channel is empty")
 	}
-	if f.GetEphemeral() || f.GetIdempotencyKey() != "" || f.ExpectedSequence != nil || f.ExpectedEpoch != nil {
+	// Generated keys are ignored, because the benchmark never retries.
+	if f.GetEphemeral() || f.GetIdempotencyKey() != "" && !f.GetGeneratedKey() || f.ExpectedSequence != nil || f.ExpectedEpoch != nil {
 		return status.Error(codes.Unimplemented, "ephemeral frames, idempotency keys and expected positions are not supported")
 	}
 	return nil

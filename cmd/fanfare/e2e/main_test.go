@@ -30,7 +30,7 @@ type withPostgreSQL struct{ m *testing.M }
 func (w withPostgreSQL) Run() int { return pgtest.Run(w.m) }
 
 // command returns a fanfare command. line is split on spaces, and args are literal.
-func command(t *testing.T, line string, args ...string) *exec.Cmd {
+func command(t testing.TB, line string, args ...string) *exec.Cmd {
 	t.Helper()
 	return servicetest.Command(t, append(strings.Fields(line), args...)...)
 }
@@ -43,14 +43,14 @@ func output(t *testing.T, cmd *exec.Cmd) string {
 	return p.Stdout.String()
 }
 
-func await(t *testing.T, p *servicetest.Process, pattern string) []string {
+func await(t testing.TB, p *servicetest.Process, pattern string) []string {
 	t.Helper()
 	match, err := p.AwaitOutput(t.Context(), pattern)
 	require.NoError(t, err)
 	return match
 }
 
-func awaitReady(t *testing.T, p *servicetest.Process) (address string) {
+func awaitReady(t testing.TB, p *servicetest.Process) (address string) {
 	t.Helper()
 	address, err := p.AwaitReady(t.Context())
 	require.NoError(t, err)
@@ -62,7 +62,7 @@ func httpURL(t *testing.T, p *servicetest.Process) string {
 	return await(t, p, `health on (http://\S+)/healthz\n`)[1]
 }
 
-func serveInMemory(t *testing.T, flags ...string) (p *servicetest.Process, address string) {
+func serveInMemory(t testing.TB, flags ...string) (p *servicetest.Process, address string) {
 	t.Helper()
 	return servicetest.Serve(t, append(flags, "--store", "sqlite::memory:")...)
 }

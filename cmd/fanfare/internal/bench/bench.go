@@ -93,6 +93,8 @@ type Config struct {
 	Time time.Duration
 	// Sizes override the cases' defaults.
 	Sizes Sizes
+	// Unkeyed omits the idempotency keys that the client libraries generate by default.
+	Unkeyed bool
 	// Report, if set, receives each result.
 	Report func(Line)
 	// Note, if set, receives caveats about the results.

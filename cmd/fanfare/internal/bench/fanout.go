@@ -209,7 +209,8 @@ func (o workloadConfig) open(ctx context.Context, r *Run, server *Server) (*work
 	return &workload{
 		duration: r.Time, server: server, pool: pool,
 		publisher: &publisher{
-			conn: conn, pool: pool, channel: o.channel, payload: make([]byte, r.Sizes.Bytes),
+			unkeyed: r.Unkeyed,
+			conn:    conn, pool: pool, channel: o.channel, payload: make([]byte, r.Sizes.Bytes),
 			rate: o.rate,
 		},
 	}, nil

@@ -2,6 +2,7 @@ package bench
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"math"
 	"slices"
@@ -168,6 +169,7 @@ type publisherPool struct {
 	callers int
 	channel string
 	payload []byte
+	unkeyed bool
 	// streams is empty if every frame goes to a new stream.
 	streams []sequenceChecker
 	// nextStream generates the stream numbers when every frame goes to a new stream.
@@ -175,7 +177,7 @@ type publisherPool struct {
 }
 
 func newPublisherPool(ctx context.Context, r *Run, server *Server) (*publisherPool, error) {
-	p := &publisherPool{server: server, callers: r.Sizes.Callers, payload: make([]byte, r.Sizes.Bytes), streams: make([]sequenceChecker, r.Sizes.Streams)}
+	p := &publisherPool{server: server, unkeyed: r.Unkeyed, callers: r.Sizes.Callers, payload: make([]byte, r.Sizes.Bytes), streams: make([]sequenceChecker, r.Sizes.Streams)}
 	var err error
 	if p.channel, err = server.NewChannel(ctx, r, 0); err != nil {
 		return nil, err
@@ -199,7 +201,17 @@ func (p *publisherPool) close() {
 
 // encodeRequest encodes a publish to stream i.
 func (p *publisherPool) encodeRequest(i int) ([]byte, error) {
-	return proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: p.channel, Scope: strconv.Itoa(i), Payload: p.payload}})
+	return proto.Marshal(&fanfarev1.PublishRequest{Frame: newFrame(p.channel, strconv.Itoa(i), p.payload, p.unkeyed)})
+}
+
+// newFrame returns a frame as the client libraries send it: with a generated idempotency
+// key, unless unkeyed is set.
+func newFrame(channel, scope string, payload []byte, unkeyed bool) *fanfarev1.FrameInput {
+	frame := &fanfarev1.FrameInput{Channel: channel, Scope: scope, Payload: payload}
+	if !unkeyed {
+		frame.IdempotencyKey, frame.GeneratedKey = rand.Text(), true
+	}
+	return frame
 }
 
 // run publishes for the given duration. It waits for outstanding responses even after

@@ -78,6 +78,7 @@ type publisher struct {
 	pool    *subscriberPool
 	channel string
 	payload []byte
+	unkeyed bool
 	// rate is in calls per second. Zero means as fast as the limiter allows.
 	rate int
 
@@ -220,7 +221,7 @@ func (p *publisher) publishBatch(ctx context.Context) error {
 }
 
 func (p *publisher) frame() *fanfarev1.FrameInput {
-	return &fanfarev1.FrameInput{Channel: p.channel, Scope: "0", Payload: p.payload}
+	return newFrame(p.channel, "0", p.payload, p.unkeyed)
 }
 
 // resetCalls discards the recorded call times.

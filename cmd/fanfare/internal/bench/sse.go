@@ -161,7 +161,7 @@ func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *wor
 	r.Cleanup(func(context.Context) error { return conn.Close() })
 	return &workload{
 		duration: r.Time, server: edge, pool: readers.pool,
-		publisher: &publisher{conn: conn, pool: readers.pool, channel: channel, rate: r.Sizes.Rate},
+		publisher: &publisher{conn: conn, pool: readers.pool, channel: channel, rate: r.Sizes.Rate, unkeyed: r.Unkeyed},
 	}, float64(after-before) / float64(r.Sizes.Subscribers), nil
 }
 

@@ -32,6 +32,7 @@ type benchOptions struct {
 	rounds    int
 	time      time.Duration
 	sizes     bench.Sizes
+	unkeyed   bool
 	json      bool
 }
 
@@ -101,6 +102,7 @@ only to a case's default workload, and a missed target does not fail the command
 	for _, size := range o.benchSizes() {
 		f.IntVar(size.value, size.flag, 0, size.usage+" (default: set by the case)")
 	}
+	f.BoolVar(&o.unkeyed, "unkeyed", false, "publish without the idempotency keys that client libraries generate by default")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per result")
 	return cmd
 }
@@ -211,7 +213,7 @@ func (o *benchOptions) check(withToken bool) error {
 func (o *benchOptions) config(ctx context.Context, report func(bench.Line)) (bench.Config, error) {
 	config := bench.Config{
 		Database: o.database, Reference: o.reference, Rounds: o.rounds, Time: o.time, Sizes: o.sizes,
-		Report: report,
+		Unkeyed: o.unkeyed, Report: report,
 	}
 	if o.startsServer() {
 		var err error

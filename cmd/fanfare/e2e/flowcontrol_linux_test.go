@@ -1,0 +1,67 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+)
+
+// BenchmarkFlowControl compares the server's CPU time per delivery with the client's static
+// windows and with grpc-go's dynamic ones. Each subscriber has its own connection.
+func BenchmarkFlowControl(b *testing.B) {
+	const subscribers, frames = 200, 20
+	server, address := serveInMemory(b)
+	variants := map[string][]grpc.DialOption{"static": clientlib.DialOptions(), "dynamic": nil}
+	subscriptions := map[string][]*clientlib.Subscription{}
+	for name, options := range variants {
+		for range subscribers {
+			conn, err := grpc.NewClient(address, append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+			require.NoError(b, err)
+			b.Cleanup(func() { _ = conn.Close() })
+			s := clienttest.FromConn(b, conn).Subscribe(b.Context(), clienttest.Stream(name), clientlib.Oldest())
+			awaitEvent[*clientlib.CaughtUp](b, s)
+			subscriptions[name] = append(subscriptions[name], s)
+		}
+	}
+	serverCPU := func() time.Duration {
+		usage, err := bench.ReadUsage(server.PID())
+		require.NoError(b, err)
+		return usage.CPU
+	}
+	publisher, cpu := clienttest.New(b, address), map[string]time.Duration{}
+	for b.Loop() {
+		for name := range variants {
+			before := serverCPU()
+			for range frames {
+				_, err := publisher.Publish(b.Context(), clientlib.FrameInput{Stream: clienttest.Stream(name), Payload: make([]byte, 200)})
+				require.NoError(b, err)
+				awaitEvent[*clientlib.Frame](b, subscriptions[name]...)
+			}
+			cpu[name] += serverCPU() - before
+		}
+	}
+	for name, total := range cpu {
+		b.ReportMetric(float64(total.Microseconds())/float64(b.N*subscribers*frames), name+"-µs/delivery")
+	}
+	b.ReportMetric(float64(cpu["static"])/float64(cpu["dynamic"]), "static/dynamic")
+}
+
+// awaitEvent skips to the next event of type E on each subscription.
+func awaitEvent[E clientlib.Event](b *testing.B, subscriptions ...*clientlib.Subscription) {
+	for _, s := range subscriptions {
+		for found := false; !found; {
+			event, err := s.Next(b.Context())
+			require.NoError(b, err)
+			_, found = event.(E)
+		}
+	}
+}
