@@ -233,7 +233,7 @@ export interface FrameInput {
   headers?: Record<string, string>;
   /** Delivers the frame to current subscribers without storing it. */
   ephemeral?: boolean;
-  /** Makes retries safe. Use `''` for no key. Default: a random key for a durable frame. */
+  /** Makes retries safe. Use `''` for no key. Default: a random key for a durable frame, retried for at most 10 minutes. */
   idempotencyKey?: string;
   /** Publishes only if the stream's head has this sequence and, if given, this epoch. */
   expected?: { sequence: bigint | number; epoch?: bigint };

@@ -56,6 +56,10 @@ const idleGraceMs = 500;
 // Initial and maximum upper bound of the retry delay, in milliseconds.
 const [minBackoffMs, maxBackoffMs] = [100, 5_000];
 
+// The server keeps a generated idempotency key for 15 minutes, after which a retry could
+// store the frame again.
+const generatedKeyMs = 600_000;
+
 // The subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
 
@@ -570,6 +574,7 @@ export async function publish(frame, options = {}, env = browser) {
   const controller = new AbortController();
   const abort = () => controller.abort();
   const timer = env.setTimeout(abort, Math.min(timeout, maxTimerMs));
+  const keyExpiry = body.frame.generatedKey && watchKeyExpiry(env, abort);
   signal?.addEventListener('abort', abort, { once: true });
   if (signal?.aborted) {
     abort();
@@ -584,10 +589,17 @@ export async function publish(frame, options = {}, env = browser) {
       try {
         controller.signal.throwIfAborted();
         const credential = token && (await abortable(controller.signal, token({ refresh })));
+        keyExpiry?.check();
+        controller.signal.throwIfAborted();
         sent = true;
         return await post(env, body, credential, options, controller.signal);
       } catch (error) {
         failure = FanfareError.from(error);
+      }
+      if (body.frame.generatedKey && failure.status === 400 && failure.message.includes('generatedKey')) {
+        // Older servers reject the field, and may still be running during an upgrade.
+        delete body.frame.generatedKey;
+        continue;
       }
       const renew = failure.status === 401 && token && !refresh;
       // Any reason not listed here guarantees that nothing was stored.
@@ -604,8 +616,27 @@ export async function publish(frame, options = {}, env = browser) {
     }
   } finally {
     env.clearTimeout(timer);
+    keyExpiry?.stop();
     signal?.removeEventListener('abort', abort);
   }
+}
+
+// Calls abort once a key generated now must no longer be sent. It polls both clocks, because
+// timers and the monotonic clock stop while the device sleeps.
+function watchKeyExpiry(env, abort) {
+  const [now, date] = [env.now(), env.date()];
+  let timer;
+  const stop = () => env.clearTimeout(timer);
+  const check = () => {
+    stop();
+    if (Math.max(env.now() - now, env.date() - date) >= generatedKeyMs) {
+      abort();
+    } else {
+      timer = env.setTimeout(check, 1000);
+    }
+  };
+  check();
+  return { check, stop };
 }
 
 // Returns the error to throw after the last attempt. KEY_CONFLICT or EXPECTATION_FAILED
@@ -657,7 +688,11 @@ function buildPublishRequest({ channel, scope = '', payload, json, contentType, 
     throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use the "json" field for other values');
   }
   const frame = { channel, scope, payload: encodeBase64(bytes), contentType, eventType, headers, ephemeral };
-  frame.idempotencyKey = idempotencyKey ?? (ephemeral ? undefined : randomKey());
+  frame.idempotencyKey = idempotencyKey ?? undefined;
+  if (frame.idempotencyKey === undefined && !ephemeral) {
+    frame.idempotencyKey = randomKey();
+    frame.generatedKey = true;
+  }
   if (expected !== undefined) {
     frame.expectedSequence = String(expected.sequence);
     frame.expectedEpoch = expected.epoch === undefined ? undefined : String(expected.epoch);

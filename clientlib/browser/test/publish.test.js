@@ -36,6 +36,7 @@ test('posts the frame and returns its exact position', async () => {
     eventType: 'said',
     headers: { by: 'ann' },
     ephemeral: false,
+    generatedKey: true,
     expectedSequence: '9007199254740993',
     expectedEpoch: '7',
   });
@@ -239,4 +240,36 @@ test('honors the server prefix and credentials', async () => {
   const { env } = await startPublish(frame, { server: 'https://edge.example/fanfare', credentials: 'include' });
   assert.deepEqual([env.lastRequest(1).url.href, env.lastRequest().credentials], ['https://edge.example/fanfare/v1/publish', 'include']);
   await env.lastRequest().respond(200, stored);
+});
+
+test('does not resend a generated key after a long sleep or freeze', async () => {
+  for (const pause of ['sleep', 'suspend']) {
+    for (const [reason, code] of [['STORE_UNAVAILABLE', 'DEADLINE_EXCEEDED'], ['', 'UNKNOWN']]) {
+      const { env, outcome } = await startPublish(frame, { timeout: Infinity });
+      await env.lastRequest(1).respond(503, { code: 'unavailable', message: 'unavailable', reason });
+      env[pause](600_000);
+      await env.advance(100);
+      assert.deepEqual([outcome().error.code, env.requests.length, env.pendingTimers], [code, 1, 0]);
+    }
+  }
+});
+
+test('aborts a pending request after 10 minutes only if its key is generated', async () => {
+  for (const idempotencyKey of [undefined, 'k']) {
+    const { env, pending } = await startPublish({ ...frame, idempotencyKey }, { timeout: Infinity });
+    env.sleep(598_000);
+    await env.advance(1000);
+    assert.ok(pending());
+    await env.advance(1000);
+    assert.equal(pending(), idempotencyKey === 'k');
+  }
+});
+
+test('omits generatedKey for an older server', async () => {
+  const { env, outcome } = await startPublish(frame);
+  const { generatedKey, ...unmarked } = sentFrame(env.lastRequest(1));
+  await env.lastRequest().respond(400, { code: 'invalid_argument', message: 'unknown field "generatedKey"' });
+  assert.deepEqual(sentFrame(env.lastRequest(2)), unmarked);
+  await env.lastRequest().respond(200, stored);
+  assert.ok(outcome().value);
 });

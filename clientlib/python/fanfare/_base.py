@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Callable, Generic, Optional, TypeVar, Union
 
 import grpc
 
 from ._auth import AuthState, TokenCache
-from ._requests import check_stream
+from ._requests import check_stream, request_frames
 from ._resumption import Received, Resumption, SequenceError
 from ._retry import Backoff, RetryState
 from .errors import FanfareError, should_fail_over
@@ -47,15 +48,29 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
 # HTTP/2 streams for publishes.
 MAX_SUBSCRIPTIONS_PER_CONNECTION = 90
 
+# How long publishes avoid a target after a failure.
+COOLDOWN_SECONDS = 30.0
+
 Connection = TypeVar("Connection")
 
 
 class Stub(FanfareServiceStub, WorkServiceStub):
-    """The RPCs of both services."""
+    """The RPCs of both services, and a health check that serves to open the connection."""
 
     def __init__(self, channel: Any) -> None:
         FanfareServiceStub.__init__(self, channel)
         WorkServiceStub.__init__(self, channel)
+        self.check_health = channel.unary_unary("/grpc.health.v1.Health/Check")
+
+
+@contextlib.contextmanager
+def only_connection_errors() -> Iterator[None]:
+    """Ignores other RPC errors, since a proxy need not route the health check."""
+    try:
+        yield
+    except grpc.RpcError as error:
+        if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+            raise
 
 
 class ClientClosed(ValueError):
@@ -68,13 +83,16 @@ class ClientClosed(ValueError):
 class Targets(Generic[Connection]):
     """A thread-safe set of lazily created connections, one per target and group.
 
-    All calls use the current target until it fails. The initial target is chosen at
-    random to spread load. A group is a set of subscriptions that share a connection.
+    Calls use the current target until it fails. The initial target is chosen at random to
+    spread load. Publishes instead prefer the target that sorts first, so that one replica
+    can commit the frames of all clients in large batches.
+
+    A group is a set of subscriptions that share a connection.
     Unary calls use the connection of group 0.
     """
 
     def __init__(self, targets: Union[str, Sequence[str]], connect: Callable[[str], Connection]) -> None:
-        self._targets = [targets] if isinstance(targets, str) else list(targets)
+        self._targets = [targets] if isinstance(targets, str) else sorted(targets)
         if not self._targets:
             raise ValueError("a client needs at least one target, as in Client('127.0.0.1:7420')")
         self._connect = connect
@@ -83,6 +101,7 @@ class Targets(Generic[Connection]):
         self._groups: list[weakref.WeakSet[object]] = [weakref.WeakSet()]
         self._closed = False
         self._current = random.randrange(len(self._targets))
+        self._avoid_until = [float("-inf")] * len(self._targets)
 
     def join(self, subscription: object) -> int:
         """Adds a subscription to the first group that has room, and returns the group."""
@@ -110,20 +129,29 @@ class Targets(Generic[Connection]):
             f" HTTP/2 streams (subscriptions: {count}); allow at least 100",
         )
 
-    def current(self, group: int = 0) -> tuple[int, Connection]:
-        """Returns the current target's index and connection."""
+    def current(self, group: int = 0, affinity: bool = False) -> tuple[int, Connection]:
+        """Returns the current target's index and connection.
+
+        With ``affinity``, the target is the first that has not failed recently or, if all
+        have, the one that failed longest ago.
+        """
         with self._lock:
             if self._closed:
                 raise ClientClosed
             index = self._current
+            if affinity:
+                now = time.monotonic()
+                index = min(range(len(self._targets)), key=lambda i: max(now, self._avoid_until[i]))
             if (index, group) not in self._connections:
                 self._connections[index, group] = self._connect(self._targets[index])
             return index, self._connections[index, group]
 
-    def fail_over(self, index: int) -> None:
+    def fail_over(self, index: int, affinity: bool = False) -> None:
         """Moves to the next target, unless another call already did."""
         with self._lock:
-            if index == self._current:
+            if affinity:
+                self._avoid_until[index] = time.monotonic() + COOLDOWN_SECONDS
+            elif index == self._current:
                 self._current = (index + 1) % len(self._targets)
 
     def close(self) -> list[Connection]:
@@ -147,6 +175,7 @@ class ClientBase(Generic[Connection]):
         idle_timeout: float,
         backoff: tuple[float, float],
         has_token: bool,
+        publish_affinity: bool,
     ) -> None:
         Backoff(*backoff)  # validates the bounds
         for name, seconds in (
@@ -160,17 +189,22 @@ class ClientBase(Generic[Connection]):
         self._attempt_timeout = attempt_timeout
         self._idle_timeout = idle_timeout
         self._backoff = backoff
+        self._publish_affinity = publish_affinity
         self._has_token = has_token
         self._token_cache = TokenCache()
 
     def _new_auth_state(self) -> AuthState:
         return AuthState(self._has_token)
 
-    def _new_retry_state(self, idempotent: bool, timeout: Optional[float]) -> RetryState:
+    def _has_affinity(self, request: object) -> bool:
+        return self._publish_affinity and bool(request_frames(request))
+
+    def _new_retry_state(self, request: object, idempotent: bool, timeout: Optional[float]) -> RetryState:
         if timeout is None:
             timeout = self._timeout
         check_seconds("timeout", timeout)
-        return RetryState(idempotent, timeout, self._attempt_timeout, Backoff(*self._backoff))
+        generated = any(frame.generated_key for frame in request_frames(request))
+        return RetryState(idempotent, timeout, self._attempt_timeout, Backoff(*self._backoff), generated_key=generated)
 
     def _new_resumption(self, channel: str, scope: str, start: Start) -> Resumption:
         if not isinstance(start, Start):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Optional
 
 import grpc
@@ -37,6 +37,13 @@ def batch_request(frames: Iterable[FrameInput]) -> tuple[pb.PublishBatchRequest,
     return pb.PublishBatchRequest(frames=messages), idempotent
 
 
+def request_frames(request: object) -> Sequence[pb.FrameInput]:
+    """Returns the frames that a request publishes, if any."""
+    if isinstance(request, pb.PublishRequest):
+        return [request.frame]
+    return request.frames if isinstance(request, pb.PublishBatchRequest) else []
+
+
 def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
     _check_frame(path, frame)
     key = frame.idempotency_key
@@ -50,6 +57,7 @@ def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
         event_type=frame.event_type,
         headers=frame.headers,
         idempotency_key=key,
+        generated_key=frame.idempotency_key is None and not frame.ephemeral,
         expected_sequence=frame.expected_sequence,
         expected_epoch=frame.expected_epoch,
         ephemeral=frame.ephemeral,

@@ -10,6 +10,10 @@ import grpc
 
 from .errors import FanfareError, OutcomeUnknown, never_sent, outcome_unknown
 
+# The server keeps a generated idempotency key for 15 minutes, after which a retry could
+# store the frame again.
+GENERATED_KEY_SECONDS = 600.0
+
 
 class Backoff:
     """Exponential backoff with full jitter, so that clients do not reconnect in lockstep.
@@ -70,7 +74,8 @@ class RetryState:
 
     An idempotent call is retried on any transient error, and each attempt is limited to
     ``attempt_timeout`` seconds. Other calls are retried only if they definitely had no
-    effect; otherwise they fail with `OutcomeUnknown`.
+    effect; otherwise they fail with `OutcomeUnknown`. A call with a ``generated_key`` stops
+    after 10 minutes at the latest, including any time that the system was suspended.
     """
 
     def __init__(
@@ -80,7 +85,13 @@ class RetryState:
         attempt_timeout: float,
         backoff: Backoff,
         clock: Callable[[], float] = time.monotonic,
+        generated_key: bool = False,
     ) -> None:
+        if generated_key:
+            timeout = min(timeout, GENERATED_KEY_SECONDS)
+        self._generated_key = generated_key
+        self._started = clock()
+        self._started_wall = time.time()  # unlike clock, this advances during a suspend
         self._idempotent = idempotent
         self._attempt_timeout = attempt_timeout if idempotent else timeout
         self._backoff = backoff
@@ -88,9 +99,27 @@ class RetryState:
         self._deadline = clock() + timeout
         self._maybe_executed = False
 
+    @property
+    def connect_first(self) -> bool:
+        """Whether to connect before the next attempt.
+
+        grpc would send a request that waits for a connection even if the system was
+        suspended meanwhile and the request's key has expired.
+        """
+        return self._generated_key and self._maybe_executed
+
     def timeout(self) -> float:
-        """Returns how many seconds the next attempt may take."""
-        return min(self._attempt_timeout, max(0.0, self._deadline - self._clock()))
+        """Returns how many seconds the next attempt may take, or raises if its key has expired."""
+        seconds = min(self._attempt_timeout, max(0.0, self._deadline - self._clock()))
+        if not self._generated_key:
+            return seconds
+        remaining = GENERATED_KEY_SECONDS - max(self._clock() - self._started, time.time() - self._started_wall)
+        if remaining <= 0:
+            raise FanfareError(
+                grpc.StatusCode.DEADLINE_EXCEEDED,
+                "publish retries timed out after 10 minutes; set idempotency_key to retry for longer",
+            )
+        return min(seconds, remaining)
 
     def record_failure(self, error: FanfareError) -> float:
         """Returns the seconds to wait before retrying, or raises the call's final error."""

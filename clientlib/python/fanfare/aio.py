@@ -28,7 +28,7 @@ import grpc
 import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, only_connection_errors
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -75,6 +75,7 @@ class Client(ClientBase[_Connection]):
         idle_timeout: float = 60.0,
         backoff: tuple[float, float] = (0.1, 5.0),
         token: Optional[Callable[[bool], Union[str, Awaitable[str]]]] = None,
+        publish_affinity: bool = True,
     ) -> None:
         all_options = (*options, *CHANNEL_OPTIONS)
 
@@ -85,7 +86,9 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.aio.secure_channel(target, credentials, all_options)
             return _Connection(channel, Stub(channel))
 
-        super().__init__(targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None)
+        super().__init__(
+            targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None, publish_affinity
+        )
         self._token = token
         # Serializes token callbacks. Created lazily so that it binds to the running
         # loop.
@@ -247,16 +250,20 @@ class Client(ClientBase[_Connection]):
         await self.close()
 
     async def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
-        retries, auth = self._new_retry_state(idempotent, timeout), self._new_auth_state()
+        retries, auth = self._new_retry_state(request, idempotent, timeout), self._new_auth_state()
+        affinity = self._has_affinity(request)
         error: Optional[FanfareError] = None
         while True:
             try:
                 metadata = await self._auth_metadata(auth)
-                index, connection = self._targets.current()
+                index, connection = self._targets.current(affinity=affinity)
+                if retries.connect_first:
+                    with only_connection_errors():
+                        await _await_response(connection.stub.check_health(b"", timeout=retries.timeout()))
                 call = getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
                 return await _await_response(call)
-            except FanfareError as token_failure:
-                raise retries.final_error(token_failure)
+            except FanfareError as unsent:
+                raise retries.final_error(unsent)
             except grpc.RpcError as rpc_error:
                 error = from_rpc_error(rpc_error)
                 if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -271,7 +278,7 @@ class Client(ClientBase[_Connection]):
             if auth.try_refresh(error):
                 continue
             if should_fail_over(error):
-                self._targets.fail_over(index)
+                self._targets.fail_over(index, affinity)
             await asyncio.sleep(retries.record_failure(error))
 
     async def _auth_metadata(self, auth: AuthState) -> Metadata:

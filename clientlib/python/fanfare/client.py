@@ -15,7 +15,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, only_connection_errors
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -52,9 +52,8 @@ def _keep_reconnecting(connection: _Connection) -> Iterator[None]:
     RPCs fail immediately in the meantime. A health check provides that pending RPC; its
     result is ignored.
     """
-    check = connection.channel.unary_unary("/grpc.health.v1.Health/Check")
     try:
-        call = check.future(b"", wait_for_ready=True)
+        call = connection.stub.check_health.future(b"", wait_for_ready=True)
     except ValueError:  # the client was closed concurrently
         call = None
     try:
@@ -72,7 +71,8 @@ class Client(ClientBase[_Connection]):
             target until it fails, then move to the next.
         credentials: Enables TLS, for example ``grpc.ssl_channel_credentials()``.
         options: gRPC channel options. They take precedence over the client's defaults.
-        timeout: Seconds allowed for a unary call, including retries.
+        timeout: Seconds allowed for a unary call, including retries. A publish with a
+            generated idempotency key stops after 10 minutes at the latest.
         attempt_timeout: Seconds allowed for each attempt of an idempotent call.
         idle_timeout: Seconds a subscription waits for a message before it reconnects.
             Servers send a heartbeat every 15 seconds.
@@ -82,6 +82,9 @@ class Client(ClientBase[_Connection]):
             server rejected the last one, or it is a JWT that expires within 10 seconds.
             If the new token is also rejected, the call fails. If the callback raises an
             exception, a publish fails, whereas a subscription retries.
+        publish_affinity: Publishes use the target that sorts first, and avoid a target for
+            30 seconds after it fails. One replica can then commit the frames of all clients
+            in large batches. If false, publishes use the same target as other calls.
     """
 
     def __init__(
@@ -95,6 +98,7 @@ class Client(ClientBase[_Connection]):
         idle_timeout: float = 60.0,
         backoff: tuple[float, float] = (0.1, 5.0),
         token: Optional[Callable[[bool], str]] = None,
+        publish_affinity: bool = True,
     ) -> None:
         all_options = (*options, *CHANNEL_OPTIONS)
 
@@ -105,7 +109,9 @@ class Client(ClientBase[_Connection]):
                 channel = grpc.secure_channel(target, credentials, all_options)
             return _Connection(channel, Stub(channel))
 
-        super().__init__(targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None)
+        super().__init__(
+            targets, connect, timeout, attempt_timeout, idle_timeout, backoff, token is not None, publish_affinity
+        )
         self._token = token
         self._token_lock = threading.Lock()  # serializes token callbacks
         self._watchdog = _IdleWatchdog(idle_timeout)
@@ -325,15 +331,19 @@ class Client(ClientBase[_Connection]):
         self.close()
 
     def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
-        retries, auth = self._new_retry_state(idempotent, timeout), self._new_auth_state()
+        retries, auth = self._new_retry_state(request, idempotent, timeout), self._new_auth_state()
+        affinity = self._has_affinity(request)
         error: Optional[FanfareError] = None
         while True:
             try:
                 metadata = self._auth_metadata(auth)
-                index, connection = self._targets.current()
+                index, connection = self._targets.current(affinity=affinity)
+                if retries.connect_first:
+                    with only_connection_errors():
+                        connection.stub.check_health(b"", timeout=retries.timeout())
                 return getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
-            except FanfareError as token_failure:
-                raise retries.final_error(token_failure)
+            except FanfareError as unsent:
+                raise retries.final_error(unsent)
             except grpc.RpcError as rpc_error:
                 error = from_rpc_error(rpc_error)
                 if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -346,14 +356,14 @@ class Client(ClientBase[_Connection]):
             if auth.try_refresh(error):
                 continue
             if should_fail_over(error):
-                self._targets.fail_over(index)
-            self._wait_for_retry(retries.record_failure(error))
+                self._targets.fail_over(index, affinity)
+            self._wait_for_retry(retries.record_failure(error), affinity)
             if self._closing.is_set():
                 raise retries.final_error(error)
 
-    def _wait_for_retry(self, seconds: float) -> None:
+    def _wait_for_retry(self, seconds: float, affinity: bool) -> None:
         """Waits before the next attempt, unless the client is closed."""
-        with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current()[1]):
+        with contextlib.suppress(ClientClosed), _keep_reconnecting(self._targets.current(affinity=affinity)[1]):
             self._closing.wait(seconds)
 
     def _auth_metadata(self, auth: AuthState) -> Metadata:

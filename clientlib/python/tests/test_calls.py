@@ -90,6 +90,18 @@ class RetryStateTest(unittest.TestCase):
         self.now += 24.0
         self.assertEqual(retries.timeout(), 0.0)
 
+    def test_generated_key_is_retried_for_ten_minutes(self) -> None:
+        for first, unknown in ((NEVER_SENT, False), (DISCONNECTED, True)):
+            self.now = 0.0
+            retries = RetryState(True, 3600.0, 3600.0, Backoff(), clock=lambda: self.now, generated_key=True)
+            retries.record_failure(first)
+            with self.assertRaises(FanfareError) as raised:
+                while True:
+                    self.assertLess(self.now + retries.timeout(), 600.001)
+                    self.now += retries.record_failure(STORE_DOWN)
+            self.assertGreater(self.now, 590)
+            self.assertEqual(isinstance(raised.exception, OutcomeUnknown), unknown)
+
     def test_non_idempotent_call_gets_full_timeout(self) -> None:
         self.assertEqual(self.new_retry_state(idempotent=False).timeout(), 30.0)
 

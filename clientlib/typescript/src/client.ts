@@ -22,6 +22,12 @@ export interface ClientOptions {
    * `'dns:///fanfare:7420'` or `'unix:///run/fanfare.sock'`.
    */
   targets: string | readonly string[];
+  /**
+   * Publishes use the target that sorts first, and avoid a target for 30 s after it fails.
+   * One replica can then commit the frames of all clients in large batches. If false,
+   * publishes use the same target as other calls. Default true.
+   */
+  publishAffinity?: boolean | undefined;
   /** Transport credentials. Default: plaintext. */
   credentials?: ChannelCredentials | undefined;
   /** Backoff for retries and reconnects. */
@@ -82,6 +88,7 @@ export class Client {
   readonly #groups: [Replicas, ...Replicas[]];
   readonly #newGroup: () => Replicas;
   readonly #backoff: BackoffOptions | undefined;
+  readonly #publishAffinity: boolean;
   readonly #timeout: number;
   readonly #attemptTimeout: number;
   readonly #tokens: TokenCache | undefined;
@@ -109,6 +116,7 @@ export class Client {
     );
     this.#groups = [this.#newGroup()];
     this.#backoff = options.backoff;
+    this.#publishAffinity = options.publishAffinity ?? true;
     this.#timeout = options.timeout ?? 30_000;
     this.#attemptTimeout = options.attemptTimeout ?? 10_000;
     this.#tokens = options.token && new TokenCache(options.token);
@@ -126,7 +134,7 @@ export class Client {
    */
   async publish(frame: FrameInput, options: PublishOptions = {}): Promise<Published> {
     const wire = frameToProto(frame);
-    const response = await this.#callWithRetries(FanfareService.method.publish, { frame: wire }, isIdempotent([wire]), options);
+    const response = await this.#callWithRetries(FanfareService.method.publish, { frame: wire }, isIdempotent([wire]), options, [wire]);
     return publishedFromProto(response);
   }
 
@@ -137,7 +145,7 @@ export class Client {
    */
   async publishBatch(frames: readonly FrameInput[], options: PublishOptions = {}): Promise<Published[]> {
     const wire = frames.map((frame, i) => frameToProto(frame, `frames[${i}]`));
-    const response = await this.#callWithRetries(FanfareService.method.publishBatch, { frames: wire }, isIdempotent(wire), options);
+    const response = await this.#callWithRetries(FanfareService.method.publishBatch, { frames: wire }, isIdempotent(wire), options, wire);
     return response.results.map(publishedFromProto);
   }
 
@@ -250,18 +258,20 @@ export class Client {
     request: MessageInitShape<I>,
     idempotent: boolean,
     options: PublishOptions,
+    frames: readonly { generatedKey: boolean }[] = [],
   ): Promise<MessageShape<O>> {
     const encoded = encode(method.input, create(method.input, request));
     checkDurations({ timeout: options.timeout });
     const auth = new AuthState(this.#tokens);
     const timeout = idempotent ? this.#attemptTimeout : Infinity;
     const [group] = this.#groups;
+    const affinity = this.#publishAffinity && frames.length > 0;
     const attempt: Attempt<MessageShape<O>> = async (signal, markSent) => {
       const metadata = await auth.metadata(signal);
-      const replica = await group.pickReady(signal);
+      const replica = await group.pickReady(signal, affinity);
       markSent();
       return callUnary(replica.client, method, encoded, { metadata, signal }, timeout).catch((thrown: unknown) => {
-        const error = this.#recordFailure(group, replica, thrown);
+        const error = this.#recordFailure(group, replica, thrown, affinity);
         const canceled = options.signal?.aborted || this.#closed.signal.aborted;
         const timedOut = error.code === 'DEADLINE_EXCEEDED' || (error.code === 'CANCELLED' && signal.aborted && !canceled);
         throw timedOut && group.subscriptions > 0 ? new FanfareError(error.code, `${error.message}; ${streamLimitHint}`, { cause: error }) : error;
@@ -269,6 +279,7 @@ export class Client {
     };
     return withRetries(attempt, {
       idempotent,
+      generatedKey: frames.some(({ generatedKey }) => generatedKey),
       tryRefresh: (error) => auth.tryRefresh(error),
       backoff: new Backoff(this.#backoff),
       timeout: options.timeout ?? this.#timeout,
@@ -307,10 +318,10 @@ export class Client {
   }
 
   /** Converts an error, and fails over if the replica may be at fault. */
-  #recordFailure(group: Replicas, replica: Replica, thrown: unknown): FanfareError {
+  #recordFailure(group: Replicas, replica: Replica, thrown: unknown, affinity = false): FanfareError {
     const error = toFanfareError(thrown);
     if (!isPermanent(error) && error.code !== 'CANCELLED' && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER') {
-      group.failOver(replica);
+      group.failOver(replica, affinity);
     }
     return error;
   }

@@ -24,7 +24,7 @@ export interface FrameInput {
   /**
    * Makes retries safe: a repeated key returns the original frame's position. Set it to
    * deduplicate across processes, or to `''` for at-most-once publishing. Default: a
-   * random key for each durable frame.
+   * random key for each durable frame, which is retried for at most 10 minutes.
    */
   idempotencyKey?: string | undefined;
   /**
@@ -71,6 +71,7 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
     eventType: frame.eventType ?? '',
     headers: { ...frame.headers },
     idempotencyKey: frame.idempotencyKey ?? (frame.ephemeral ? '' : randomUUID()),
+    generatedKey: frame.idempotencyKey == null && !frame.ephemeral,
     ephemeral: frame.ephemeral ?? false,
   };
   if (frame.expected !== undefined) {

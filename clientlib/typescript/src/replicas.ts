@@ -9,46 +9,65 @@ export interface Replica {
   readonly client: Client;
 }
 
-/** A client's targets. All calls use the current one until it fails. */
+/** How long publishes avoid a target after a failure. */
+const cooldownMs = 30_000;
+
+/**
+ * A client's targets. Calls use the current one until it fails. Calls with affinity prefer
+ * the target that sorts first, so that all clients publish through the same replica.
+ */
 export class Replicas {
   /** The number of Subscribe and Work calls that use these connections. */
   subscriptions = 0;
   readonly #replicas: readonly Replica[];
   readonly #connectTimeout: number;
+  /** The replicas that calls with affinity avoid, in the order of their latest failures. */
+  readonly #failedAt = new Map<Replica, number>();
   #current: number;
 
   /** Starts with a random target to spread load across replicas. */
   constructor(targets: readonly string[], credentials: ChannelCredentials, options: ChannelOptions, connectTimeout: number) {
-    this.#replicas = targets.map((target) => ({ target, client: new Client(target, credentials, options) }));
+    this.#replicas = [...targets].sort().map((target) => ({ target, client: new Client(target, credentials, options) }));
     this.#connectTimeout = connectTimeout;
     this.#current = Math.floor(Math.random() * targets.length);
   }
 
   /**
-   * Returns the first reachable replica, starting from the current one. Rejects with
+   * Returns the first reachable replica in order of preference. Rejects with
    * UNAVAILABLE if there is none, or CANCELLED if the signal is aborted.
    */
-  async pickReady(signal: AbortSignal): Promise<Replica> {
-    const first = this.#current;
-    for (let i = 0; i < this.#replicas.length; i++) {
-      const index = (first + i) % this.#replicas.length;
-      const replica = this.#replicas[index]!;
+  async pickReady(signal: AbortSignal, affinity = false): Promise<Replica> {
+    const order = affinity ? this.#affinityOrder() : [...this.#replicas.slice(this.#current), ...this.#replicas.slice(0, this.#current)];
+    for (const replica of order) {
       const ready = await connect(replica.client.getChannel(), this.#connectTimeout, signal);
       if (signal.aborted) {
         throw new FanfareError('CANCELLED', 'the call was canceled');
       }
       if (ready) {
-        this.#current = index;
         return replica;
       }
+      this.failOver(replica, affinity);
     }
     throw new FanfareError('UNAVAILABLE', `no connection to ${this.#replicas.map(({ target }) => target).join(', ')}`);
   }
 
+  #affinityOrder(): Replica[] {
+    for (const [replica, failedAt] of this.#failedAt) {
+      // Reconnect in the background, so that an unreachable host does not delay calls again.
+      if (performance.now() - failedAt >= cooldownMs && replica.client.getChannel().getConnectivityState(true) === connectivityState.READY) {
+        this.#failedAt.delete(replica);
+      }
+    }
+    return [...this.#replicas.filter((replica) => !this.#failedAt.has(replica)), ...this.#failedAt.keys()];
+  }
+
   /** Fails over to the next target. */
-  failOver(replica: Replica): void {
-    // Advance only once when many calls fail together.
-    if (this.#replicas[this.#current] === replica) {
+  failOver(replica: Replica, affinity = false): void {
+    if (affinity) {
+      this.#failedAt.delete(replica);
+      this.#failedAt.set(replica, performance.now());
+    } else if (this.#replicas[this.#current] === replica) {
+      // Advance only once when many calls fail together.
       this.#current = (this.#current + 1) % this.#replicas.length;
     }
   }

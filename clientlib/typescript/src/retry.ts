@@ -87,13 +87,33 @@ export function sleep(milliseconds: number, signal: AbortSignal): Promise<void> 
   });
 }
 
-/** One attempt of a call. It must call markSent before sending the request. */
+// The server keeps a generated idempotency key for 15 minutes, after which a retry could
+// store the frame again.
+const generatedKeyMs = 600_000;
+
+/** Returns a function that throws once a key generated now must no longer be sent. */
+function keyExpiryCheck(): () => void {
+  // The monotonic clock stops during a system suspend, and the wall clock can be set back.
+  const [monotonic, wall] = [performance.now(), Date.now()];
+  return () => {
+    if (Math.max(performance.now() - monotonic, Date.now() - wall) >= generatedKeyMs) {
+      throw new FanfareError('DEADLINE_EXCEEDED', 'publish retries timed out after 10 minutes; set idempotencyKey to retry for longer');
+    }
+  };
+}
+
+/**
+ * One attempt of a call. Once connected, it must call markSent just before sending the
+ * request. markSent throws if the request's generated key has expired.
+ */
 export type Attempt<T> = (signal: AbortSignal, markSent: () => void) => Promise<T>;
 
 /** How to retry; see {@link withRetries}. */
 export interface RetryOptions {
   /** Whether to retry a call that may already have taken effect. */
   idempotent: boolean;
+  /** Whether the request has a generated idempotency key, which limits retries to 10 minutes. */
+  generatedKey?: boolean;
   /** Reports whether to retry immediately with a new token. */
   tryRefresh?: (error: FanfareError) => boolean;
   backoff: Backoff;
@@ -108,10 +128,11 @@ export interface RetryOptions {
  * may have taken effect, the error is UNKNOWN with reason OUTCOME_UNKNOWN. It is never
  * UNAVAILABLE in that case, because that code tells callers that nothing happened.
  */
-export async function withRetries<T>(attempt: Attempt<T>, { idempotent, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
+export async function withRetries<T>(attempt: Attempt<T>, { idempotent, generatedKey, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort();
-  const timer = setTimeout(abort, Math.min(timeout, maxTimerMs));
+  const timer = setTimeout(abort, Math.min(timeout, generatedKey ? generatedKeyMs : maxTimerMs));
+  const checkKey = generatedKey ? keyExpiryCheck() : undefined;
   const cleanups = signals.map((signal) => onAbort(signal, abort));
   let maybeExecuted = false;
   try {
@@ -119,7 +140,11 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, tryRefre
       let sent = false;
       let failure: FanfareError;
       try {
-        return await attempt(controller.signal, () => (sent = true));
+        checkKey?.();
+        return await attempt(controller.signal, () => {
+          checkKey?.();
+          sent = true;
+        });
       } catch (thrown) {
         failure = toFanfareError(thrown);
       }

@@ -11,6 +11,9 @@ function subscribe(client: ReturnType<typeof newClient>) {
   return client.subscribe({ channel: 'c', scope: 's' });
 }
 
+/** Returns an equivalent target that sorts after plain addresses. */
+const sortLast = (address: string) => `ipv4:${address}`;
+
 // The server keeps sending on an abandoned call until the client cancels it.
 test('cancels the call after a skipped frame', async (t) => {
   const calls: SubscribeCall[] = [];
@@ -49,8 +52,7 @@ test('fails over after the attempt timeout', async (t) => {
   let attempts = 0;
   const unresponsive = await serve(t, { publish: () => attempts++ });
   const server = await serve(t, { publish: ackPublish });
-  t.mock.method(Math, 'random', () => 0); // start with the first target
-  const client = newClient(t, [unresponsive, server], { attemptTimeout: 500 });
+  const client = newClient(t, [unresponsive, sortLast(server)], { attemptTimeout: 500 });
   assert.equal((await client.publish({ channel: 'c' })).position!.sequence, 1n);
   assert.ok(attempts > 0);
 });
@@ -63,8 +65,7 @@ test('does not retry a publish that has no idempotency key and gets no response'
     setTimeout(() => controller.abort(), 300); // well after attemptTimeout
   } });
   const server = await serve(t, { publish: ackPublish });
-  t.mock.method(Math, 'random', () => 0); // start with the first target
-  const client = newClient(t, [unresponsive, server], { attemptTimeout: 100 });
+  const client = newClient(t, [unresponsive, sortLast(server)], { attemptTimeout: 100 });
   await assert.rejects(client.publish({ channel: 'c', idempotencyKey: '' }, { signal: controller.signal }), { reason: 'OUTCOME_UNKNOWN' });
   assert.equal(attempts, 1);
 });
@@ -123,4 +124,34 @@ test('timeout errors mention the HTTP/2 stream limit', async (t) => {
   assert.ok(value?.type === 'interrupted');
   assert.match(value.error.message, /HTTP\/2/);
   await assert.rejects(client.publish({ channel: 'c', payload: 'x' }, { timeout: 200 }), /HTTP\/2/);
+});
+
+test('publishes prefer one replica, fail over and return', async (t) => {
+  let attempts = '';
+  const start = (name: string) => serve(t, { publish(call, done) {
+    attempts += name;
+    return attempts === 'baaa' ? done({ code: status.UNAVAILABLE }) : ackPublish(call, done);
+  } });
+  const [a, b] = [await start('a'), sortLast(await start('b'))];
+  let now = 0;
+  t.mock.method(performance, 'now', () => now);
+  t.mock.method(Math, 'random', () => 0.9); // other calls start with b
+  await newClient(t, [a, b], { publishAffinity: false }).publish({ channel: 'c' });
+  await newClient(t, [a, b]).publish({ channel: 'c' });
+  const client = newClient(t, [b, a]);
+  for (const [time, want] of [[0, 'baa'], [0, 'baaab'], [29_999, 'baaabb'], [30_000, 'baaabba']] as const) {
+    now = time;
+    await client.publish({ channel: 'c' });
+    assert.equal(attempts, want);
+  }
+});
+
+test("after 10 minutes, resends only the caller's key", async (t) => {
+  const generated: boolean[] = [];
+  const client = newClient(t, await serve(t, { publish: (call, done) =>
+    generated.push(call.request.frame!.generatedKey) < 3 ? done({ code: status.UNAVAILABLE }) : ackPublish(call, done) }));
+  t.mock.method(performance, 'now', () => 600_000 * generated.length);
+  await assert.rejects(client.publish({ channel: 'c' }), { reason: 'OUTCOME_UNKNOWN' });
+  await client.publish({ channel: 'c', idempotencyKey: 'k' });
+  assert.deepEqual(generated, [true, false, false]);
 });

@@ -109,8 +109,8 @@ test('fails over to another target', async (t) => {
   const server = await Server.start(t);
   const proxy = await Proxy.start(t, server.address);
   proxy.close();
-  t.mock.method(Math, 'random', () => 0); // start with the first target
-  for (const targets of [[proxy.address, server.address], [server.address, proxy.address]]) {
+  // A target with a scheme sorts last.
+  for (const targets of [[proxy.address, `ipv4:${server.address}`], [server.address, `ipv4:${proxy.address}`]]) {
     await newClient(t, targets).publish({ channel: 'c', scope: 's' });
   }
 });

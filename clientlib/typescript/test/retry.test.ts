@@ -166,3 +166,12 @@ test('stops when a signal is aborted before or during the call', async () => {
   }, { idempotent: true, backoff: new Backoff(), timeout: 10_000, signals: [AbortSignal.abort()] }), { code: 'CANCELLED' });
   assert.ok(aborted);
 });
+
+test('does not send a generated key after a suspend while connecting', async (t) => {
+  let now = 0;
+  t.mock.method(Date, 'now', () => now);
+  await assert.rejects(withRetries(async (_, markSent) => {
+    now += 600_000;
+    markSent();
+  }, { idempotent: true, generatedKey: true, backoff: new Backoff(), timeout: Infinity, signals: [] }), { code: 'DEADLINE_EXCEEDED', reason: '' });
+});

@@ -1,0 +1,80 @@
+"""Tests of replica choice and key expiry, against fake servers."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import unittest
+from typing import Any
+from unittest import mock
+
+import grpc
+
+from fanfare import Client, FanfareError, OutcomeUnknown, aio
+from fanfare.v1 import fanfare_pb2 as pb
+from fanfare.v1 import fanfare_pb2_grpc as rpc
+
+from .helpers import reject, serve
+
+
+class Replica(rpc.FanfareServiceServicer):
+    """Records publishes, and rejects one with each of ``reasons``."""
+
+    def __init__(self, test: unittest.TestCase, *reasons: str) -> None:
+        self.frames: list[pb.FrameInput] = []
+        self.reasons = list(reasons)
+        self.target = serve(test, self)
+
+    def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
+        self.frames.append(request.frame)
+        if self.reasons:
+            reject(context, grpc.StatusCode.UNAVAILABLE, self.reasons.pop())
+        return pb.PublishResponse()
+
+
+def publish_sync(targets: list[str], key: Any = None, **options: Any) -> None:
+    with Client(targets, **options) as client:
+        client.publish("c", idempotency_key=key)
+
+
+def publish_async(targets: list[str], key: Any = None, **options: Any) -> None:
+    async def run() -> None:
+        async with aio.Client(targets, **options) as client:
+            await client.publish("c", idempotency_key=key)
+
+    asyncio.run(run())
+
+
+class PublishTest(unittest.TestCase):
+    def replicas(self) -> list[Replica]:
+        return sorted((Replica(self), Replica(self)), key=lambda replica: replica.target)
+
+    def test_clients_prefer_the_same_replica(self) -> None:
+        for publish in (publish_sync, publish_async):
+            first, second = self.replicas()
+            with mock.patch("random.randrange", return_value=1):
+                publish([first.target, second.target])
+                publish([second.target, first.target])
+                publish([first.target, second.target], publish_affinity=False)
+            self.assertEqual((len(first.frames), len(second.frames)), (2, 1))
+
+    def test_fails_over_and_returns(self) -> None:
+        first, second = self.replicas()
+        first.reasons.append("DRAINING")
+        with Client([first.target, second.target]) as client, mock.patch("fanfare._base.time") as clock:
+            for now, attempts in ((0, (1, 1)), (29, (1, 2)), (30, (2, 2))):
+                clock.monotonic.return_value = now
+                client.publish("c")
+                self.assertEqual((len(first.frames), len(second.frames)), attempts)
+
+    def test_resends_only_the_callers_key_after_suspend(self) -> None:
+        for publish in (publish_sync, publish_async):
+            for reason, expected in (("", OutcomeUnknown), ("DRAINING", FanfareError)):
+                replica = Replica(self, reason, reason)
+                with mock.patch("fanfare._retry.time") as clock:
+                    clock.time = lambda: time.time() + 600 * len(replica.frames)
+                    with self.assertRaises(FanfareError) as raised:
+                        publish([replica.target])
+                    publish([replica.target], "k")
+                self.assertIs(type(raised.exception), expected)
+                self.assertEqual([frame.generated_key for frame in replica.frames], [True, False, False])
