@@ -47,7 +47,7 @@ type Publication struct {
 	// same stream with the same key returns the original frame's position.
 	IdempotencyKey string
 	// GeneratedKey marks an IdempotencyKey that a client generated only for its own retries.
-	// Such a key is kept for 15 minutes. It is ignored without a key.
+	// Such a key is kept for GeneratedKeyWindow. It is ignored without a key.
 	GeneratedKey bool
 	// Expected, if not nil, makes the publish conditional on the stream's head.
 	Expected *Expectation

@@ -3,6 +3,7 @@ package backlog
 import (
 	"fmt"
 	"strings"
+	"time"
 	"unicode/utf8"
 )
 
@@ -20,6 +21,9 @@ const (
 	// ReservedEventTypePrefix is reserved for events that Fanfare itself generates.
 	ReservedEventTypePrefix = "fanfare."
 )
+
+// GeneratedKeyWindow is how long a store keeps a key marked with Publication.GeneratedKey.
+const GeneratedKeyWindow = 15 * time.Minute
 
 // Validate checks a stream's name. The error is a *LimitError.
 func (n StreamName) Validate() error {

@@ -333,6 +333,7 @@ var idempotencyTests = []test{
 	{"CheckedBeforeExpectation", testDuplicateBeforeExpectation},
 	{"Race", testKeyRace},
 	{"KeysExpire", testKeyWindow},
+	{"GeneratedKeysExpireSooner", testGeneratedKeyWindow},
 }
 
 // expectDuplicate republishes p and returns the original frame's position.
@@ -476,6 +477,26 @@ func testKeyWindow(h *harness) {
 	h.hooks.Age(h.T, h.Store, stream, IdempotencyWindow)
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "sequence after the window", h.publish(keyed(stream, "key", "x")).Sequence, 2)
+}
+
+func testGeneratedKeyWindow(h *harness) {
+	stream := streamName("generated")
+	single, batched, own := keyed(stream, "single", "x"), keyed(stream, "batched", "x"), keyed(stream, "own", "x")
+	single.GeneratedKey, batched.GeneratedKey = true, true
+	h.publish(single)
+	_, err := h.Store.PublishBatch(h.Context(), []backlog.Publication{batched, own})
+	require.NoError(h, err)
+
+	h.hooks.Age(h.T, h.Store, stream, backlog.GeneratedKeyWindow-2*time.Minute)
+	h.hooks.Sweep(h.T, h.Store)
+	h.expectDuplicate(single)
+	h.expectDuplicate(keyed(stream, "batched", "x")) // a retry need not carry the mark
+
+	h.hooks.Age(h.T, h.Store, stream, 3*time.Minute)
+	h.hooks.Sweep(h.T, h.Store)
+	h.expectDuplicate(own)
+	equal(h, "sequence after the window", h.publish(single).Sequence, 4)
+	equal(h, "sequence after the window", h.publish(batched).Sequence, 5)
 }
 
 var expectationTests = []test{

@@ -25,7 +25,8 @@ const (
 )
 
 // idleRatio is the minimum ratio of idle time to sweep time. It keeps the janitor's duty
-// cycle under 5% regardless of the number of streams.
+// cycle under 5% regardless of the number of streams. Idempotency keys are exempt, because
+// they must be deleted as fast as publishers add them.
 const idleRatio = 20
 
 type janitorStatements struct {
@@ -36,15 +37,20 @@ type janitorStatements struct {
 // from the schema's other advisory locks.
 const janitorLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 3))`
 
-// sweepKeysSQL deletes up to $1 expired idempotency keys. Cutoffs use now() because the
-// volatile clock_timestamp() cannot bound an index scan. Generated keys are backdated; see
-// migrations/0003_generated_keys.sql.
+// sweepKeysSQL deletes up to $1 expired idempotency keys created at or after $2, and returns
+// their number and the next $2. That bound skips the dead index entries of earlier batches.
+// Generated keys are backdated; see migrations/0003_generated_keys.sql. Cutoffs use now()
+// because the volatile clock_timestamp() cannot bound an index scan.
 const sweepKeysSQL = `
-delete from fanfare.idempotency_keys
- where ctid = any (array(
-   select k.ctid from fanfare.idempotency_keys k
-    where k.created < now() - (select idempotency_window from fanfare.settings) and (k.keep_until is null or k.keep_until < now())
-    order by k.created limit $1::int))`
+with deleted as (
+  delete from fanfare.idempotency_keys
+   where ctid = any (array(
+     select k.ctid from fanfare.idempotency_keys k
+      where k.created >= $2::timestamptz and k.created < now() - (select idempotency_window from fanfare.settings)
+        and (k.keep_until is null or k.keep_until < now())
+      order by k.created limit $1::int))
+  returning created)
+select count(*), coalesce(max(created), $2) from deleted`
 
 // sweepLateCommitsSQL deletes up to $1 expired rows of late_commits. That table records
 // long application transactions, so that the grace period of their frames can start at
@@ -161,12 +167,15 @@ func (j *janitor) run(ctx context.Context) error {
 	// Jitter keeps replicas that start together from sweeping together.
 	delay := rand.N(j.interval)
 	failed := false
-	for {
-		if !sleep(ctx, delay) {
-			return nil
+	var idleUntil time.Time
+	for ; sleep(ctx, delay); delay = j.interval {
+		err := j.sweepKeys(ctx)
+		if start := time.Now(); start.After(idleUntil) {
+			err = j.sweep(ctx)
+			idleUntil = time.Now().Add(idleRatio * time.Since(start))
+		} else if err == nil || errors.Is(err, errOtherJanitor) {
+			continue // only a full sweep ends an outage
 		}
-		start := time.Now()
-		err := j.sweep(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -175,8 +184,8 @@ func (j *janitor) run(ctx context.Context) error {
 			j.logger.Warn("failed to remove expired frames and keys; will retry", "schema", j.schema, "error", err)
 		}
 		failed = err != nil
-		delay = max(j.interval, idleRatio*time.Since(start))
 	}
+	return nil
 }
 
 // sleep waits for d. It returns false if ctx ends first.
@@ -200,7 +209,7 @@ func (j *janitor) sweep(ctx context.Context) error {
 		label string
 		do    func(context.Context) error
 	}{
-		{"remove idempotency keys", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.keys) }},
+		{"remove idempotency keys", j.sweepKeys},
 		{"remove expired records of long transactions", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.lateCommits) }},
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
@@ -215,6 +224,15 @@ func (j *janitor) sweep(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+func (j *janitor) sweepKeys(ctx context.Context) error {
+	var from time.Time
+	return j.repeatInTx(ctx, func(tx pgx.Tx) (bool, error) {
+		var deleted int
+		err := tx.QueryRow(ctx, j.sql.keys, sweepDeleteBatch, from).Scan(&deleted, &from)
+		return deleted == sweepDeleteBatch, err
+	})
 }
 
 func (j *janitor) deleteInBatches(ctx context.Context, sql string, args ...any) error {

@@ -219,3 +219,14 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 		})
 	}
 }
+
+func TestJanitor_ShorterWindowKeepsGeneratedKeys(t *testing.T) {
+	t.Parallel()
+	s := openStoreOn(t, Config{URL: newSchema(t)})
+	p := keyed(publication("s", "x"), "key")
+	p.GeneratedKey = true
+	mustPublish(t, s.Store, p)
+	s.execute(t, `update fanfare.settings set idempotency_window = '1 hour'`)
+	s.sweep(t)
+	require.True(t, mustPublish(t, s.Store, p).Duplicate)
+}

@@ -5,6 +5,7 @@ import (
 	"math"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
@@ -93,6 +94,44 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 		}
 	}
 	requireConsistentStreams(t, admin)
+}
+
+// A frame sees the keys and the head that earlier frames of its transaction left.
+func TestGroupCommit_KeysAndExpectations(t *testing.T) {
+	t.Parallel()
+	url := newSchema(t)
+	s := startStore(t, url)
+	mustPublish(t, s, keyed(publication("a", "x"), "old"))
+	cases := []struct {
+		scope, key, payload string
+		expected            *backlog.Expectation
+		status              int16
+		sequence            uint64
+	}{
+		{"a", "new", "x", &backlog.Expectation{Sequence: 7}, statusExpectationFailed, 1},
+		{"a", "old", "x", nil, statusDuplicate, 1},
+		{"a", "", "x", nil, statusStored, 2},
+		{"a", "new", "y", &backlog.Expectation{Sequence: 2}, statusStored, 3},
+		{"b", "new", "y", nil, statusStored, 1},
+		{"a", "new", "x", nil, statusConflict, 3},
+		{"a", "new", "y", nil, statusDuplicate, 3},
+		{"a", "old", "y", nil, statusConflict, 1},
+		{"a", "", "x", nil, statusStored, 4},
+		{"unused", "new", "x", &backlog.Expectation{Sequence: 7}, statusExpectationFailed, 0},
+	}
+	var items []*item
+	for _, c := range cases {
+		p := keyed(publication(c.scope, c.payload), c.key)
+		p.Expected = c.expected
+		items = append(items, newItem(p, nil))
+	}
+	results, err := s.committer.runPublish(t.Context(), modeBatch, func() ([]*item, time.Duration) { return items, 0 })
+	require.NoError(t, err)
+	for i, c := range cases {
+		assert.Equal(t, c.status, results[i].status, "frame %d", i)
+		assert.Equal(t, c.sequence, results[i].position.Sequence, "frame %d", i)
+	}
+	requireConsistentStreams(t, pgtest.Dial(t, url))
 }
 
 // requireConsistentStreams checks each stream's counters against its frames.

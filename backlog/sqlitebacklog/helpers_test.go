@@ -144,6 +144,7 @@ func query[T any](t *testing.T, s *runningStore, statement string, args ...any) 
 func (s *runningStore) sweep(t *testing.T) {
 	t.Helper()
 	j := &janitor{store: s.Store, sleep: func(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }}
+	require.NoError(t, j.sweepKeys(t.Context()))
 	require.NoError(t, j.sweep(t.Context()))
 }
 

@@ -13,7 +13,7 @@ import (
 // Batch sizes keep each janitor transaction, which blocks publishers, to a few
 // milliseconds.
 const (
-	keyBatchSize    = 500
+	keyBatchSize    = 1024 // more than a publish transaction adds
 	taskBatchSize   = 500
 	trimBatchSize   = 16 // streams or retired epochs
 	removeBatchSize = 128
@@ -23,7 +23,7 @@ const (
 // sweepBudget caps the frames deleted per janitor transaction.
 var sweepBudget = trimBudget{frames: 256, bytes: 8 << 20}
 
-// The janitor works for at most 1/throttleFactor of the time.
+// The janitor works for at most 1/throttleFactor of the time, except on idempotency keys.
 const throttleFactor = 20
 
 const (
@@ -68,12 +68,12 @@ type janitor struct {
 	sleep func(ctx context.Context, d time.Duration) bool
 }
 
-// runJanitor sweeps periodically until ctx ends, then returns nil.
-func (s *Store) runJanitor(ctx context.Context) error {
+// runJanitor calls sweep periodically until ctx ends, then returns nil.
+func (s *Store) runJanitor(ctx context.Context, sweep func(*janitor, context.Context) error) error {
 	j := &janitor{store: s, sleep: sleep}
 	failed := false
 	for j.sleep(ctx, s.cfg.JanitorInterval) {
-		err := j.sweep(ctx)
+		err := sweep(j, ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -98,13 +98,12 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// sweep runs one complete retention pass.
+// sweep runs one retention pass over everything but idempotency keys.
 func (j *janitor) sweep(ctx context.Context) error {
 	for _, part := range []struct {
 		name string
 		do   func(context.Context) error
 	}{
-		{"remove idempotency keys", j.sweepKeys},
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
 		{"remove finished tasks", j.sweepTasks},
@@ -144,19 +143,27 @@ func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keys, grace int6
 	return j.store.clock.cutoff(microseconds(window)), j.store.clock.cutoff(microseconds(graceMicroseconds)), err
 }
 
+// sweepKeys must delete keys as fast as publishers add them. It therefore takes turns with
+// the publishers without throttling, and does not wait for the other sweeps.
 func (j *janitor) sweepKeys(ctx context.Context) error {
-	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
-		cutoff, _, err := j.cutoffs(ctx, conn)
+	for deleted := int64(keyBatchSize); deleted == keyBatchSize; {
+		err := j.store.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
+			cutoff, _, err := j.cutoffs(ctx, conn)
+			if err != nil {
+				return err
+			}
+			result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, keyBatchSize)
+			if err != nil {
+				return err
+			}
+			deleted, err = result.RowsAffected()
+			return err
+		})
 		if err != nil {
-			return false, err
+			return fmt.Errorf("remove idempotency keys: %w", err)
 		}
-		result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, keyBatchSize)
-		if err != nil {
-			return false, err
-		}
-		deleted, err := result.RowsAffected()
-		return deleted == keyBatchSize, err
-	})
+	}
+	return nil
 }
 
 // sweepTasks computes its cutoffs once, so that it ends even while tasks keep expiring.

@@ -163,7 +163,7 @@ func TestJanitor_RetriesAndLogsOnce(t *testing.T) {
 	s := openRunning(t, cfg)
 	s.execute(t, "alter table idempotency_keys rename to hidden")
 	s.execute(t, "insert into hidden values ('c', '', 'old', x'', 1, 1, 0)")
-	const message = "failed to remove"
+	const message = "remove idempotency keys"
 	testenv.Eventually(t, "the failure is logged", func() bool { return strings.Contains(log.String(), message) })
 	s.execute(t, "alter table hidden rename to idempotency_keys")
 	testenv.Eventually(t, "the key is removed", func() bool { return s.count(t, "idempotency_keys") == 0 })

@@ -19,8 +19,11 @@ const (
 	advanceStreamSQL = `update streams set head = ?, head_origin = ?, stored_bytes = ?, updated = ? where channel = ? and scope = ?`
 	insertFrameSQL   = `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, headers, payload)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?)`
-	selectKeySQL     = `select digest, epoch, sequence from idempotency_keys where channel = ? and scope = ? and key = ?`
-	insertKeySQL     = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, created) values (?, ?, ?, ?, ?, ?, ?)`
+	selectKeySQL = `select digest, epoch, sequence from idempotency_keys where channel = ? and scope = ? and key = ?`
+	// insertKeySQL backdates a key that has a lifetime of its own (?8), so that one index and
+	// one cutoff expire all keys.
+	insertKeySQL = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, created)
+		values (?1, ?2, ?3, ?4, ?5, ?6, ?7 + coalesce(?8 - (select idempotency_window from settings), 0))`
 	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 )
@@ -63,11 +66,13 @@ func (s *statements) prepare(ctx context.Context, conn any) error {
 	}
 	*s = statements{conn: conn, cache: map[string]driver.Stmt{}}
 	for _, p := range s.all() {
-		var err error
-		if *p.statement, err = preparer.PrepareContext(ctx, p.sql); err != nil {
+		// On error, the driver returns a nil pointer in a non-nil interface.
+		statement, err := preparer.PrepareContext(ctx, p.sql)
+		if err != nil {
 			s.close(conn)
 			return err
 		}
+		*p.statement = statement
 	}
 	return nil
 }

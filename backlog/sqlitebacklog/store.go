@@ -72,7 +72,8 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.runCommitter(ctx) })
-	g.Go(func() error { return s.runJanitor(ctx) })
+	g.Go(func() error { return s.runJanitor(ctx, (*janitor).sweep) })
+	g.Go(func() error { return s.runJanitor(ctx, (*janitor).sweepKeys) })
 	return g.Wait()
 }
 

@@ -52,8 +52,9 @@ type keyName struct {
 
 // keyRow is a row of idempotency_keys.
 type keyRow struct {
-	digest   []byte
-	position backlog.Position
+	digest    []byte
+	position  backlog.Position
+	generated bool // set only for new rows
 }
 
 // trimEvery is the number of frames between trims of a stream, which amortizes the cost
@@ -149,7 +150,7 @@ func (t *transaction) appendFrame(row *streamRow, p *publication) {
 	t.frames = append(t.frames, pendingFrame{publication: p, streamID: row.streamID, sequence: row.head, created: created})
 	if p.digest != nil {
 		name := keyName{p.Stream, p.IdempotencyKey}
-		t.keys[name] = keyRow{p.digest, p.outcome.Position}
+		t.keys[name] = keyRow{p.digest, p.outcome.Position, p.GeneratedKey}
 		t.newKeys = append(t.newKeys, name)
 	}
 	t.announce(backlog.AnnounceFrame, row, p, created)
@@ -306,7 +307,7 @@ func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, erro
 	if !ok || !ok1 || !ok2 {
 		return keyRow{}, fmt.Errorf("idempotency_keys row has unexpected types %T, %T and %T", values[0], values[1], values[2])
 	}
-	known := keyRow{digest, backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}}
+	known := keyRow{digest: digest, position: backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}}
 	t.keys[name] = known
 	return known, nil
 }
@@ -332,8 +333,12 @@ func (t *transaction) write(ctx context.Context) error {
 	}
 	for _, k := range t.newKeys {
 		known := t.keys[k]
+		var lifetime driver.Value
+		if known.generated {
+			lifetime = backlog.GeneratedKeyWindow.Microseconds()
+		}
 		if err := s.exec(ctx, s.insertKey, k.Channel, k.Scope, k.key, known.digest,
-			int64(known.position.Epoch), int64(known.position.Sequence), t.now); err != nil {
+			int64(known.position.Epoch), int64(known.position.Sequence), t.now, lifetime); err != nil {
 			return err
 		}
 	}
