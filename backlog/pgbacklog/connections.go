@@ -17,8 +17,8 @@ import (
 // listenerConns is the number of connections a replica uses outside the store's pools.
 const listenerConns = 1
 
-// sharedPublishConns are reserved for the janitor, Ping and Notify, so that they do not
-// wait behind blocked lanes.
+// sharedPublishConns are reserved for the janitor, the sequencer, Ping and Notify, so that
+// they do not wait behind blocked lanes.
 const sharedPublishConns = 2
 
 // policyConns is 1 because the schema serializes policy changes anyway.

@@ -30,7 +30,7 @@ const (
 const idleRatio = 20
 
 type janitorStatements struct {
-	lock, keys, lateCommits, retired, candidates, trim, removeStreams, tasks string
+	lock, keys, lateCommits, retired, candidates, trim, removeStreams, tasks, deadLetters string
 }
 
 // janitorLockSQL allows one janitor per schema at a time. The seed 3 distinguishes it
@@ -139,6 +139,13 @@ delete from fanfare.tasks
     where t.state in ('completed', 'dead', 'canceled') and t.state = $2::text and t.finished < now() - $3::interval
     order by t.finished limit $1::int for update skip locked))`
 
+// sweepDeadLettersSQL deletes up to $1 expired dead letters.
+const sweepDeadLettersSQL = `
+delete from fanfare.dead_letters
+ where ctid = any (array(
+   select d.ctid from fanfare.dead_letters d
+    where d.rejected < now() - interval '14 days' order by d.rejected limit $1::int for update skip locked))`
+
 // A janitor deletes expired idempotency keys, frames, epochs, tasks and empty streams.
 // It complements the trimming that publishes do on busy streams, and never waits for a
 // row lock. Frames are kept for at least the grace period (settings.grace), so that
@@ -214,6 +221,7 @@ func (j *janitor) sweep(ctx context.Context) error {
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
 		{"remove finished tasks", j.sweepTasks},
+		{"remove dead letters", func(ctx context.Context) error { return j.deleteInBatches(ctx, j.sql.deadLetters) }},
 	} {
 		err := step.do(ctx)
 		if errors.Is(err, errOtherJanitor) {

@@ -421,6 +421,7 @@ func newStatements(schema string) statements {
 			trim:          qualified(trimSQL),
 			removeStreams: qualified(removeStreamsSQL),
 			tasks:         qualified(sweepTasksSQL),
+			deadLetters:   qualified(sweepDeadLettersSQL),
 		},
 	}
 }

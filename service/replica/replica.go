@@ -90,6 +90,9 @@ func Start(store *Store, cfg Config) *Replica {
 	if store.Listener != nil {
 		r.lifecycle.Start("listener", store.Listener.Run)
 	}
+	if store.runSequencer != nil {
+		r.lifecycle.Start("sequencer", store.runSequencer)
+	}
 	r.lifecycle.Start("hub", r.Hub.Run)
 	r.lifecycle.Start("bus", func(ctx context.Context) error { return store.Bus.Run(ctx, r.Hub) })
 	r.lifecycle.OnStop(r.Tasks.Close)

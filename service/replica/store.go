@@ -41,6 +41,8 @@ type Store struct {
 	pollInterval time.Duration
 	// listenForTasks is nil unless the store uses task notifications.
 	listenForTasks func(wake func(group string)) (stop func(), err error)
+	// runSequencer is nil for embedded stores, which have no outbox.
+	runSequencer func(context.Context) error
 }
 
 // NewEmbeddedStore returns the Store for a backend with an in-process bus, such as SQLite.
@@ -58,6 +60,9 @@ type PostgreSQLConfig struct {
 	// PollInterval, if positive, selects poll mode, for databases where LISTEN is
 	// unavailable. Streams are then reread at this interval and Listener is ignored.
 	PollInterval time.Duration
+	// OutboxPollInterval is the time between checks of an empty outbox. The default is
+	// PollInterval in poll mode, and otherwise 1 s.
+	OutboxPollInterval time.Duration
 }
 
 // NewPostgreSQLStore opens a Store on a schema that has already been migrated. The error
@@ -71,7 +76,10 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	if cfg.PollInterval > 0 {
 		poll := listener.NewPoll(listener.PollConfig{Origin: originLoader(backend), Interval: cfg.PollInterval, Logger: logger})
 		backend.SetListener(poll)
-		return &Store{Backend: backend, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval}, nil
+		runSequencer := func(ctx context.Context) error {
+			return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{PollInterval: cmp.Or(cfg.OutboxPollInterval, cfg.PollInterval)})
+		}
+		return &Store{Backend: backend, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval, runSequencer: runSequencer}, nil
 	}
 	cfg.Listener.URL = cmp.Or(cfg.Listener.URL, cfg.Store.URL)
 	cfg.Listener.Instance, cfg.Listener.Logger = cfg.Store.Instance, logger
@@ -84,21 +92,38 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	backend.SetListener(l)
 	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
 	store := &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}
+	store.runSequencer = func(ctx context.Context) error { return runListeningSequencer(ctx, backend, l, cfg.OutboxPollInterval) }
 	if !cfg.Store.DisableTaskNotify {
 		store.listenForTasks = func(wake func(string)) (func(), error) {
-			return l.Attach(backend.TaskNotifyChannel(), taskConsumer(wake))
+			return l.Attach(backend.TaskNotifyChannel(), wakeConsumer(wake))
 		}
 	}
 	return store, nil
 }
 
-// taskConsumer turns task notifications into wake-ups. They need no signature, because a
-// forged one only causes an extra claim query.
-type taskConsumer func(group string)
+// runListeningSequencer runs the outbox sequencer with wake-ups from l.
+func runListeningSequencer(ctx context.Context, backend *pgbacklog.Store, l *listener.Listener, pollInterval time.Duration) error {
+	wake := make(chan struct{}, 1)
+	detach, err := l.Attach(backend.OutboxNotifyChannel(), wakeConsumer(func(string) {
+		select {
+		case wake <- struct{}{}:
+		default:
+		}
+	}))
+	if err != nil {
+		return err
+	}
+	defer detach()
+	return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{Wake: wake, PollInterval: pollInterval})
+}
 
-func (wake taskConsumer) OnListen(listener.Connected)      { wake("") }
-func (wake taskConsumer) OnNotify(n listener.Notification) { wake(n.Payload) }
-func (taskConsumer) OnDisconnect(error)                    {}
+// wakeConsumer turns task and outbox notifications into wake-ups. They need no signature,
+// because a forged one only causes an extra query.
+type wakeConsumer func(payload string)
+
+func (wake wakeConsumer) OnListen(listener.Connected)      { wake("") }
+func (wake wakeConsumer) OnNotify(n listener.Notification) { wake(n.Payload) }
+func (wakeConsumer) OnDisconnect(error)                    {}
 
 // originLoader returns a function that reads the primary server's origin, an ID that
 // changes when the database restarts, fails over or is restored.

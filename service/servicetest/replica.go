@@ -45,6 +45,8 @@ type Config struct {
 	ListenURL, MigrateURL string
 	// PollInterval, if positive, makes a PostgreSQL replica poll instead of using LISTEN.
 	PollInterval time.Duration
+	// OutboxPollInterval is the time between checks of an empty outbox.
+	OutboxPollInterval time.Duration
 
 	Hub        hub.Config
 	Service    service.Config
@@ -125,7 +127,7 @@ func openStore(ctx context.Context, url, instance string, cfg Config) (*replica.
 		return nil, err
 	}
 	cfg.Listener.URL = cfg.ListenURL
-	return replica.NewPostgreSQLStore(ctx, replica.PostgreSQLConfig{Store: pg, Listener: cfg.Listener, PollInterval: cfg.PollInterval})
+	return replica.NewPostgreSQLStore(ctx, replica.PostgreSQLConfig{Store: pg, Listener: cfg.Listener, PollInterval: cfg.PollInterval, OutboxPollInterval: cfg.OutboxPollInterval})
 }
 
 // Connect returns a new connection to the replica. The caller must close it.

@@ -109,7 +109,7 @@ begin
    where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_limit and f.created >= v_grace_cutoff
    order by f.sequence limit 1;
   v_new_floor := greatest(coalesce(v_sequence - 1, v_limit), v_limit - g.grace_rows);
-  if s.stored_bytes > g.grace_bytes and v_new_floor < v_limit then
+  if s.stored_bytes > g.grace_bytes and v_new_floor < least(v_limit, s.floor + 4096) then
     select max(w.sequence) into v_sequence
       from (select f.sequence, sum(f.size) over (order by f.sequence desc) as bytes
               from channel_frames f

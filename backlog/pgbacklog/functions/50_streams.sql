@@ -232,6 +232,9 @@ declare
 begin
   perform _pin_settings(p_lock_timeout_ms);
   s := (_lock_stream(p_channel, p_scope, _server_origin())).r;
+  if _flush_outbox(p_channel, p_scope, p_lock_timeout_ms) then
+    s := (_lock_stream(p_channel, p_scope, _server_origin())).r;
+  end if;
   if _is_unused(s) then
     -- The row was inserted only to wait for any transaction that is creating the stream.
     delete from streams t where t.channel = p_channel and t.scope = p_scope;

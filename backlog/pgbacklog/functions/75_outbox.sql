@@ -1,0 +1,294 @@
+-- The outbox: send inserts rows, and the sequencer moves them into streams.
+--
+-- Senders notify only while a sequencer is idle, because notifying transactions commit one
+-- at a time. A sender that does not notify holds the sender lock, in shared mode, until its
+-- transaction ends. The sequencer becomes idle only after it has requested notifications,
+-- obtained the sender lock and then emptied the outbox, so no wake-up is lost. The request
+-- expires unless it is renewed, so senders do not notify while no replica is running.
+
+-- Returns the advisory lock key of the sender lock. The planner inlines this function and
+-- the next two.
+create or replace function _sender_lock() returns bigint language sql stable as $$
+  select hashtextextended(current_schema(), 11)
+$$;
+
+create or replace function _wake_requested() returns boolean language sql volatile as $$
+  select coalesce(pg_sequence_last_value('outbox_notify_until') > date_part('epoch', clock_timestamp()) * 1000, false)
+$$;
+
+create or replace function _wake_sequencer() returns text language sql volatile as $$
+  select pg_notify('fanfare_' || current_schema()::text || '_send', '')::text
+$$;
+
+-- PostgreSQL cannot prepare a transaction that has notified. On servers that allow prepared
+-- transactions, this deferred trigger notifies once it is known how the transaction ends.
+-- The sequencer finds the rows of a prepared transaction by polling.
+create or replace function _wake_unless_preparing() returns trigger
+language plpgsql security definer set search_path from current as $$
+begin
+  if (current_query() collate "C" ~* '\mprepare\s+transaction\M') is not true then perform _wake_sequencer(); end if;
+  return null;
+end $$;
+do $$ begin
+  if not exists (select from pg_trigger where tgrelid = 'outbox'::regclass and tgname = 'fanfare_wake') then
+    create constraint trigger fanfare_wake after update on outbox initially deferred for each row execute function _wake_unless_preparing();
+    alter table outbox enable always trigger fanfare_wake;
+  end if;
+end $$;
+
+-- Schedules the trigger fanfare_wake by updating the caller's new row. Any scan other than
+-- by ctid would make SERIALIZABLE senders conflict with each other.
+create or replace function _wake_at_commit(p_row tid) returns void
+language plpgsql volatile set enable_seqscan = off as $$
+begin
+  set constraints fanfare_wake deferred; -- overrides SET CONSTRAINTS ALL IMMEDIATE
+  update outbox set created = created where ctid = p_row;
+  perform set_config('fanfare.wake_scheduled', current_schema(), true);
+end $$;
+
+-- Implements send. It runs once per row in triggers, so the usual call executes one
+-- statement, and only arguments that might be invalid go through _check_frame.
+create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb, p_by_pointer boolean)
+returns void language plpgsql volatile as $$
+declare
+  v_names   text collate "C" := p_channel || p_scope || p_content_type || p_event_type;
+  v_row     tid;
+  v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
+begin
+  if (p_headers is null and octet_length(p_channel) > 0 and octet_length(v_names) <= 255 and v_names !~ '[^ -~]'
+      and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
+    v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
+  end if;
+  loop
+    insert into outbox (xid, created, by_pointer, channel, scope, content_type, event_type, headers, payload)
+    select pg_current_xact_id(), clock_timestamp(), p_by_pointer, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
+      from settings g where octet_length(p_payload) <= g.max_frame_bytes
+    returning ctid into v_row;
+    exit when found;
+    -- This raises an error unless the limit has just been increased.
+    v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
+  end loop;
+  -- The second check detects a sequencer that became idle just before the lock was taken.
+  if (case when _wake_requested() then true when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested() else true end) then
+    if current_setting('max_prepared_transactions') = '0' then
+      v_ignored := _wake_sequencer();
+    elsif current_setting('fanfare.wake_scheduled', true) is distinct from current_schema() then
+      v_ignored := _wake_at_commit(v_row);
+    end if;
+  end if;
+end $$;
+
+-- Queues a durable frame, which a replica publishes after the caller's transaction commits.
+-- It never waits for another transaction. Error: 22023 invalid argument.
+create or replace function send(channel text, scope text, payload text, content_type text default '', event_type text default '',
+  headers jsonb default null) returns void
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  v_ignored text;
+begin
+  v_ignored := _send(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, false);
+end $$;
+
+create or replace function send_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
+  headers jsonb default null) returns void
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  v_ignored text;
+begin
+  v_ignored := _send(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, false);
+end $$;
+
+create or replace function send_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
+  headers jsonb default null) returns void
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  v_ignored text;
+begin
+  v_ignored := _send(channel, scope, payload, content_type, event_type, headers, false);
+end $$;
+
+-- Moves a dead letter to the end of the outbox. Error: 22023 if it does not exist.
+create or replace function resend(dead_letter_id bigint) returns void
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  d dead_letters;
+begin
+  delete from dead_letters where id = dead_letter_id returning * into d;
+  if not found then
+    raise exception using errcode = '22023', message = format('fanfare: dead letter %s does not exist', coalesce(dead_letter_id::text, 'null'));
+  end if;
+  perform _send(d.channel, d.scope, d.payload, d.content_type, d.event_type, d.headers, d.by_pointer);
+end $$;
+
+-- The maximum rows per batch. It matches a group commit, which may have to wait for one.
+create or replace function _outbox_batch_rows() returns int language sql immutable as $$ select 512 $$;
+
+-- Moves an outbox row to dead_letters.
+create or replace function _dead_letter(p_id bigint, p_reason text) returns void
+language plpgsql volatile as $$
+begin
+  with o as (delete from outbox where id = p_id returning *)
+  insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, headers, payload)
+  select created, clock_timestamp(), p_reason, by_pointer, channel, scope, content_type, event_type, headers, payload from o;
+end $$;
+
+-- Publishes and deletes the first of the outbox rows p_ids, which ascend: at least one row,
+-- and up to about 1 MiB. p_mode is as for _publish. last_id is the last row handled. locked
+-- maps "CHANNEL<tab>SCOPE" to the first row left behind for each locked stream, or is null.
+--
+-- If a row's content causes an error, the batch is halved until it excludes that row or
+-- consists of it. Other errors, such as lock timeouts, are not a row's fault and propagate.
+create or replace function _publish_outbox(p_ids bigint[], p_mode text, p_lock_timeout_ms int, out last_id bigint, out locked jsonb)
+language plpgsql volatile as $$
+declare
+  b         record;
+  v_status  smallint[];
+  v_deleted int;
+begin
+  loop
+    select array_agg(o.id) as id, array_agg(o.channel) as channel, array_agg(o.scope) as scope, array_agg(o.payload) as payload,
+           array_agg(o.content_type) as content_type, array_agg(o.event_type) as event_type,
+           array_agg(nullif(o.headers, '{}')::text) as headers, array_agg(o.by_pointer) as by_pointer
+      into b
+      from (select *, sum(octet_length(payload)) over (order by id rows unbounded preceding) - octet_length(payload) as preceding_bytes
+              from outbox where id = any (p_ids) order by id) o
+     where o.preceding_bytes < 1048576;
+    last_id := coalesce(b.id[cardinality(b.id)], p_ids[cardinality(p_ids)]);
+    if b.id is null then return; end if;
+    begin
+      v_status := (_publish(b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers, null, null, null, null, p_mode, p_lock_timeout_ms, null, b.by_pointer)).status;
+      exit;
+    exception when data_exception or integrity_constraint_violation or raise_exception then
+      if cardinality(b.id) = 1 then
+        perform _dead_letter(last_id, format('%s (SQLSTATE %s)', sqlerrm, sqlstate));
+        return;
+      end if;
+      p_ids := b.id[:cardinality(b.id) / 2];
+    end;
+  end loop;
+
+  if 0 <> any (v_status) then
+    perform _dead_letter(u.id, case u.status when 4 then 'sequence numbers exhausted' else 'publish status ' || u.status end)
+       from unnest(b.id, v_status) u(id, status) where u.status not in (0, 5);
+    select jsonb_object_agg(s.name, s.id) into locked
+      from (select u.channel || E'\t' || u.scope as name, min(u.id) as id
+              from unnest(b.id, b.channel, b.scope, v_status) u(id, channel, scope, status) where u.status = 5 group by 1) s;
+    b.id := array(select u.id from unnest(b.id, v_status) u(id, status) where u.status = 0);
+  end if;
+  if cardinality(p_ids) >= _outbox_batch_rows() or last_id < p_ids[cardinality(p_ids)] then
+    -- A bulk send can be published faster than subscribers read. Exempt its frames from
+    -- grace_rows and grace_bytes, like those of a long transaction that called publish.
+    insert into late_commits (channel, scope, committed, started)
+    select u.channel, u.scope, date_trunc('second', now()) + '1 second', date_trunc('second', now())
+      from unnest(b.channel, b.scope, v_status) u(channel, scope, status) where u.status = 0
+     group by 1, 2 having count(*) * 64 >= cardinality(v_status) -- streams with a smaller share grow slowly
+    on conflict do nothing;
+  end if;
+  -- The sequencer read the rows before it locked their streams, so a close may have
+  -- published some of them in between.
+  delete from outbox where id = any (b.id);
+  get diagnostics v_deleted = row_count;
+  if v_deleted <> cardinality(b.id) then
+    raise serialization_failure using message = 'fanfare: outbox rows were removed by a concurrent transaction';
+  end if;
+end $$;
+
+-- Publishes a stream's outbox rows that are visible to the caller, which has locked the
+-- stream. Returns whether there were any.
+create or replace function _flush_outbox(p_channel text, p_scope text, p_lock_timeout_ms int) returns boolean
+language plpgsql volatile as $$
+declare
+  v_ids   bigint[];
+  v_batch bigint[];
+  v_next  int := 1;
+begin
+  -- OFFSET 0 keeps the planner from scanning the whole primary key to avoid the sort.
+  v_ids := array(select o.id from (select id from outbox where channel = p_channel and scope = p_scope offset 0) o order by o.id);
+  while v_next <= cardinality(v_ids) loop
+    v_batch := v_ids[v_next:v_next + _outbox_batch_rows() - 1];
+    v_next := v_next + array_position(v_batch, (_publish_outbox(v_batch, 'lane', p_lock_timeout_ms)).last_id);
+  end loop;
+  return v_next > 1;
+end $$;
+
+-- Returns the IDs of the next batch of outbox rows, given the fields of a cursor (see
+-- _sequence), and the cursor's new snapshot and locked streams. The function is STABLE so
+-- that all its statements use that one snapshot.
+create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, inout locked jsonb, out snapshot pg_snapshot, out ids bigint[])
+language plpgsql stable as $$
+begin
+  snapshot := pg_current_snapshot();
+  -- Go back to the first row of the transactions that have committed since p_snapshot.
+  -- "+ 0" keeps the planner from finding the minimum by scanning the primary key.
+  select least(p_next, min(o.id + 0)) into p_next
+    from (select id from outbox where xid >= pg_snapshot_xmax(p_snapshot) and xid < pg_snapshot_xmax(snapshot)
+          union all
+          select id from outbox where xid = any (array(select x from pg_snapshot_xip(p_snapshot) x where pg_visible_in_snapshot(x, snapshot)))) o;
+  if locked <> '{}' then
+    -- A stream is tried again if the scan includes its first row.
+    select coalesce(jsonb_object_agg(l.key, l.value), '{}') into locked from jsonb_each(locked) l where l.value::bigint < p_next;
+  end if;
+  ids := array(select id from outbox where id >= p_next and not locked ? (channel || E'\t' || scope) order by id limit _outbox_batch_rows());
+end $$;
+
+-- Runs one round of the sequencer, alone in a READ COMMITTED transaction. Unless the round
+-- is busy, it requests notifications for p_notify_ms; 0 means that the caller is not
+-- listening. state tells the caller when to run the next round:
+--   'more'     at once, because rows remain
+--   'busy'     soon, because senders are not notifying
+--   'waiting'  before long, because a locked stream or an open transaction will not notify
+--   'idle'     after a notification; if another replica is in a round, that one takes over
+--
+-- The caller passes each round's cursor to the next, starting with null. The cursor lets the
+-- scan skip deleted rows, which VACUUM cannot remove while an old snapshot exists. Whatever
+-- other replicas do, every remaining row satisfies one of these conditions:
+--   - Its ID is at least cursor.next.
+--   - Its transaction is not visible in cursor.snapshot.
+--   - Its ID is at least its stream's entry in cursor.locked.
+create or replace function _sequence(inout cursor jsonb, p_notify_ms bigint, p_lock_timeout_ms int, out state text)
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+declare
+  v_origin   bigint;
+  v_next     bigint;
+  v_may_idle boolean;
+  s          record;
+  r          record;
+  v_ignored  text;
+begin
+  state := 'idle';
+  if not pg_try_advisory_xact_lock(hashtextextended(current_schema(), 10)) then return; end if;
+  v_ignored := set_config('lock_timeout', p_lock_timeout_ms::text, true);
+  lock table outbox in access share mode; -- wait for a restore before reading the origin
+  v_origin := _server_origin();
+  if (cursor->'origin')::bigint is distinct from v_origin then
+    cursor := '{"next": 0, "locked": {}}'; -- IDs can repeat after a restore or failover
+  end if;
+  v_next := cursor->'next';
+  if cursor->'locked' <> '{}' then
+    -- Go back to the rows of streams that have been unlocked. A sample bounds the cost, and
+    -- is enough because going back also retries all streams with later rows.
+    select least(v_next, min(l.value::bigint)) into v_next
+      from (select * from jsonb_each(cursor->'locked') order by random() limit 16) l
+     where _first_locked_stream(array[split_part(l.key, E'\t', 1)], array[split_part(l.key, E'\t', 2)]) = 0;
+  end if;
+
+  v_may_idle := case when p_notify_ms = 0 then true when _wake_requested() then pg_try_advisory_xact_lock(_sender_lock()) else false end;
+  s := _scan_outbox(v_next, (cursor->>'snapshot')::pg_snapshot, cursor->'locked');
+  v_next := coalesce(pg_sequence_last_value('outbox_id_seq'), 0) + 1;
+  if s.ids <> '{}' then
+    r := _publish_outbox(s.ids, 'batch', p_lock_timeout_ms);
+    s.locked := s.locked || coalesce(r.locked, '{}');
+    if cardinality(s.ids) = _outbox_batch_rows() or r.last_id < s.ids[cardinality(s.ids)] then
+      state := 'more';
+      v_next := r.last_id + 1;
+    elsif cardinality(s.ids) > 1 then
+      state := 'busy';
+    end if;
+  end if;
+  if p_notify_ms > 0 then
+    v_ignored := setval('outbox_notify_until', case state when 'idle' then (date_part('epoch', clock_timestamp()) * 1000)::bigint + p_notify_ms else 0 end);
+  end if;
+  if state = 'idle' and (not v_may_idle or s.locked <> '{}') then state := 'waiting'; end if;
+  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', s.snapshot, 'locked', s.locked);
+end $$;

@@ -1,0 +1,41 @@
+-- Version 3 adds the outbox. See functions/75_outbox.sql.
+
+-- Frames from send that are not yet in a stream. With a larger sequence cache, IDs would
+-- not follow the order of calls in different sessions. Truncation by VACUUM is off because
+-- its exclusive lock would block senders.
+create table outbox (
+  id           bigint  generated always as identity (cache 1) primary key,
+  xid          xid8    not null, -- the sender's top-level transaction
+  created      timestamptz not null,
+  by_pointer   boolean not null, -- keeps the payload out of the notification
+  channel      text    collate "C" not null,
+  scope        text    collate "C" not null,
+  content_type text    collate "C" not null,
+  event_type   text    collate "C" not null,
+  headers      jsonb,
+  payload      bytea   not null
+) with (vacuum_truncate = false, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000,
+        toast.vacuum_truncate = false, toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 2000);
+alter table outbox alter column payload set storage external;
+create index outbox_xid on outbox (xid);               -- for _scan_outbox
+create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
+
+-- Senders notify the sequencer until this time, in Unix milliseconds. Unlike a row, a
+-- sequence shows its current value to every snapshot and leaves no dead versions.
+create unlogged sequence outbox_notify_until minvalue 0;
+
+-- Outbox rows that could not be published.
+create table dead_letters (
+  id           bigint  generated always as identity primary key,
+  created      timestamptz not null,
+  rejected     timestamptz not null,
+  reason       text    not null,
+  by_pointer   boolean not null,
+  channel      text    collate "C" not null,
+  scope        text    collate "C" not null,
+  content_type text    collate "C" not null,
+  event_type   text    collate "C" not null,
+  headers      jsonb,
+  payload      bytea   not null
+);
+create index dead_letters_rejected on dead_letters (rejected);

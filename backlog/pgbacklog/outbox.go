@@ -1,0 +1,177 @@
+package pgbacklog
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// DefaultOutboxPollInterval is the default of [SequencerConfig.PollInterval].
+const DefaultOutboxPollInterval = time.Second
+
+const (
+	// busyDelay is the time between rounds while senders are active and do not notify.
+	busyDelay = 5 * time.Millisecond
+	// maxWaitingDelay limits the backoff while the sequencer waits for another transaction.
+	maxWaitingDelay = 100 * time.Millisecond
+	// notifyIntervals is the number of poll intervals for which a round requests
+	// notifications.
+	notifyIntervals = 3
+
+	// The sequencer discards its cursor periodically, to find rows that were restored
+	// without a change of origin. The following scan visits all dead rows, so the interval
+	// is at least rescanIdleRatio times as long as that scan.
+	minRescanInterval = time.Minute
+	rescanIdleRatio   = 1000
+)
+
+// States that the SQL function _sequence returns.
+const (
+	sequencerMore    = "more"
+	sequencerBusy    = "busy"
+	sequencerWaiting = "waiting"
+	sequencerIdle    = "idle"
+)
+
+// sequenceSQL is sent as one simple query, which the server runs and commits without
+// further input. A replica that loses its network therefore cannot keep any locks.
+const sequenceSQL = `set transaction isolation level read committed; set local statement_timeout = %d;
+select cursor, state from %s._sequence(nullif(%s, '')::jsonb, %d, %d)`
+
+// SequencerConfig configures [Store.RunSequencer].
+type SequencerConfig struct {
+	// Wake must receive a value after each notification on [Store.OutboxNotifyChannel] and
+	// whenever LISTEN starts. Values may be coalesced. If Wake is nil, the sequencer only
+	// polls and does not ask senders to notify.
+	Wake <-chan struct{}
+	// PollInterval is the time between queries while the outbox is empty; default 1 s.
+	PollInterval time.Duration
+}
+
+// OutboxNotifyChannel is the notify channel on which the SQL function send wakes an idle
+// sequencer.
+func (s *Store) OutboxNotifyChannel() string { return s.notifyChannel + "_send" }
+
+// RunSequencer publishes the frames that the SQL function send has stored in the outbox.
+// Any number of replicas may run it; they take turns. It logs and retries failures, and
+// returns nil once ctx has ended.
+func (s *Store) RunSequencer(ctx context.Context, cfg SequencerConfig) error {
+	setDefault(&cfg.PollInterval, DefaultOutboxPollInterval)
+	q := sequencer{store: s, cfg: cfg}
+	for ctx.Err() == nil {
+		state, err := q.round(ctx)
+		if ctx.Err() != nil {
+			break
+		}
+		q.logFailure(err)
+		wake := cfg.Wake
+		if state == sequencerBusy || err != nil {
+			wake = nil // notifications must not shorten these delays
+		}
+		select {
+		case <-ctx.Done():
+		case <-wake:
+		case <-time.After(q.delayAfter(state)):
+		}
+	}
+	return nil
+}
+
+// sequencer holds the state of RunSequencer between rounds.
+type sequencer struct {
+	store *Store
+	cfg   SequencerConfig
+
+	cursor   string // from _sequence; empty to scan the whole outbox
+	rescanAt time.Time
+	backoff  time.Duration
+	failing  bool
+}
+
+// round calls _sequence and returns its state, which is empty after an error. The previous
+// cursor remains valid whether or not a failed round committed.
+func (q *sequencer) round(ctx context.Context) (state string, err error) {
+	c := q.store.committer
+	conn, err := c.acquire(ctx)
+	if err != nil {
+		return "", err
+	}
+	defer conn.Release()
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.TxTimeout)
+	defer cancel()
+
+	cursor, start := q.cursor, time.Now()
+	if start.After(q.rescanAt) {
+		cursor = ""
+		defer func() { q.rescanAt = start.Add(max(minRescanInterval, rescanIdleRatio*time.Since(start))) }()
+	}
+	var notifyFor time.Duration
+	if q.cfg.Wake != nil {
+		notifyFor = notifyIntervals * q.cfg.PollInterval
+	}
+	sql := fmt.Sprintf(sequenceSQL, c.cfg.TxTimeout.Milliseconds(), pgx.Identifier{q.store.cfg.Schema}.Sanitize(),
+		quoteLiteral(cursor), notifyFor.Milliseconds(), c.lockTimeoutMillis(0))
+	err = c.withConnRecovery(ctx, conn, func() error {
+		results, err := conn.Conn().PgConn().Exec(ctx, sql).ReadAll()
+		if err == nil {
+			row := results[len(results)-1].Rows[0]
+			q.cursor, state = string(row[0]), string(row[1])
+		}
+		return err
+	})
+	return state, err
+}
+
+// delayAfter returns the time to wait after a round that returned state.
+func (q *sequencer) delayAfter(state string) time.Duration {
+	backoff := max(2*q.backoff, time.Millisecond)
+	q.backoff = 0
+	switch state {
+	case sequencerMore:
+		return 0
+	case sequencerBusy:
+		return busyDelay
+	case sequencerIdle:
+		return q.cfg.PollInterval
+	case sequencerWaiting:
+		q.backoff = min(backoff, maxWaitingDelay)
+	default:
+		q.backoff = min(backoff, DefaultOutboxPollInterval)
+	}
+	return q.backoff
+}
+
+// logFailure logs the first error of an outage. A conflict with a close is not an outage.
+func (q *sequencer) logFailure(err error) {
+	failing := err != nil && !hasCode(err, codeSerializationFailure)
+	if failing && !q.failing {
+		q.store.logger.Warn("failed to publish frames from the outbox; will retry", "schema", q.store.cfg.Schema, "error", err)
+	}
+	q.failing = failing
+}
+
+// OutboxStats describes a schema's outbox. All replicas report the same values.
+type OutboxStats struct {
+	// Pending is the number of committed sends that have not been published yet.
+	Pending int64
+	// Lag is the time since the oldest pending send was called, or 0 if there is none.
+	Lag time.Duration
+	// DeadLetters is the number of rows in the table dead_letters.
+	DeadLetters int64
+}
+
+const outboxStatsSQL = `
+select count(*), greatest(clock_timestamp() - min(created), '0'), (select count(*) from fanfare.dead_letters)
+  from fanfare.outbox where id > 0`
+
+// OutboxStats queries the state of the outbox. Its cost grows with the size of the outbox.
+func (s *Store) OutboxStats(ctx context.Context) (OutboxStats, error) {
+	var stats OutboxStats
+	err := s.read(ctx, s.pagePool, 0, "read outbox statistics", qualify(s.cfg.Schema, outboxStatsSQL), nil, func(rows pgx.Rows) (_ serverIdentity, err error) {
+		stats, err = pgx.CollectOneRow(rows, pgx.RowToStructByPos[OutboxStats])
+		return serverIdentity{}, err
+	})
+	return stats, err
+}

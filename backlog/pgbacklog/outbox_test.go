@@ -1,0 +1,312 @@
+package pgbacklog
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// outboxFixture has a sequencer whose rounds the test runs one at a time.
+type outboxFixture struct {
+	*testStore
+	t         *testing.T
+	conn      *pgx.Conn
+	sequencer sequencer
+}
+
+func newOutboxFixture(t *testing.T, url string) *outboxFixture {
+	s := openStoreOn(t, Config{URL: url})
+	return &outboxFixture{testStore: s, t: t, conn: pgtest.Dial(t, url), sequencer: sequencer{
+		store: s.Store, cfg: SequencerConfig{Wake: make(chan struct{}), PollInterval: time.Hour}, rescanAt: time.Now().Add(time.Hour),
+	}}
+}
+
+// round retries after a lock timeout, because other tests share the server's NOTIFY lock.
+func (fx *outboxFixture) round() (state string) {
+	fx.t.Helper()
+	var err error
+	testenv.Eventually(fx.t, "a round without a lock timeout", func() bool {
+		state, err = fx.sequencer.round(fx.t.Context())
+		return !hasCode(err, codeLockNotAvailable)
+	})
+	require.NoError(fx.t, err)
+	return state
+}
+
+func (fx *outboxFixture) runUntil(state string) {
+	fx.t.Helper()
+	testenv.Eventually(fx.t, "sequencer state "+state, func() bool { return fx.round() == state })
+}
+
+// runUntilStored runs rounds until a stream has len(want) frames, and compares them.
+func (fx *outboxFixture) runUntilStored(scope string, want ...string) {
+	fx.t.Helper()
+	testenv.Eventually(fx.t, "frames in "+scope, func() bool {
+		fx.round()
+		return len(storedPayloads(fx.t, fx.conn, scope)) >= len(want)
+	})
+	require.Equal(fx.t, want, storedPayloads(fx.t, fx.conn, scope))
+}
+
+// begin opens a transaction on a new connection and takes its snapshot.
+func (fx *outboxFixture) begin(isolation string) *pgx.Conn {
+	conn := pgtest.Dial(fx.t, fx.url)
+	pgtest.Exec(fx.t, conn, "begin isolation level "+isolation+"; select 1")
+	return conn
+}
+
+func (fx *outboxFixture) send(conn *pgx.Conn, scope string, payloads ...string) {
+	fx.t.Helper()
+	pgtest.Exec(fx.t, conn, "select fanfare.send('c', $1, p) from unnest($2::text[]) p", scope, payloads)
+}
+
+// sendNotifies commits a send and reports whether it notified.
+func (fx *outboxFixture) sendNotifies() bool {
+	conn := pgtest.Dial(fx.t, fx.url)
+	pgtest.Exec(fx.t, conn, "listen "+fx.OutboxNotifyChannel())
+	fx.send(conn, "wake", "x")
+	pgtest.Exec(fx.t, conn, "notify "+fx.OutboxNotifyChannel()+", 'marker'")
+	n, err := conn.WaitForNotification(fx.t.Context())
+	require.NoError(fx.t, err)
+	return n.Payload != "marker"
+}
+
+func (fx *outboxFixture) stats() OutboxStats {
+	stats, err := fx.OutboxStats(fx.t.Context())
+	require.NoError(fx.t, err)
+	return stats
+}
+
+func numberedPayloads(n int) (payloads []string) {
+	for i := range n {
+		payloads = append(payloads, strconv.Itoa(i))
+	}
+	return payloads
+}
+
+func TestSend_ArgumentsAndPrivileges(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	app := dialAsApp(t, fx.testStore)
+	_, err := app.Exec(t.Context(), "select fanfare.send('c', '', '')")
+	requireCode(t, err, codeInsufficientPrivilege)
+	fx.execute(t, fmt.Sprintf(`revoke all on all functions in schema fanfare from %[1]s;
+		grant execute on function fanfare.send, fanfare.send_json, fanfare.send_bytes to %[1]s`, app.Config().User))
+	fx.runUntil(sequencerIdle)
+
+	for _, args := range []string{
+		`'', '', ''`, `'c', null, ''`, `'c', '', null`, `repeat('c', 256), '', ''`, `'c', E'\t', ''`, `'c', '', '', chr(133)`,
+		`'c', '', '', '', 'fanfare.x'`, `'c', '', repeat('x', 1048577)`, `'c', '', '', headers => '{"a": 1}'`,
+	} {
+		_, err := app.Exec(t.Context(), "select fanfare.send("+args+")")
+		requireCode(t, err, "22023")
+	}
+	pgtest.Exec(t, app, `select fanfare.send('c', 'é', 'C:\new', 'text/plain', 'e', '{"a": "b"}'),
+		fanfare.send_json('c', 'é', '[1,2]', headers => '{}'), fanfare.send_bytes('c', 'é', '\x41')`)
+	require.EqualValues(t, 3, fx.stats().Pending)
+	require.Positive(t, fx.stats().Lag)
+	fx.runUntilStored("é", `C:\new`, "[1, 2]", "A")
+	require.Equal(t, []string{`text/plain|e|{"a": "b"}`, "application/json|", "|"}, pgtest.Query[[]string](t, fx.conn,
+		"select array_agg(concat_ws('|', content_type, event_type, headers) order by sequence) from fanfare.channel_frames"))
+	require.Zero(t, fx.stats())
+}
+
+func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	require.False(t, fx.sendNotifies(), "before any sequencer has run")
+	fx.runUntil(sequencerIdle)
+	require.True(t, fx.sendNotifies())
+	require.True(t, fx.sendNotifies())
+	require.Equal(t, sequencerBusy, fx.round())
+	require.False(t, fx.sendNotifies())
+
+	silent := fx.begin("read committed")
+	fx.send(silent, "a", "1")
+	for range 3 {
+		require.Equal(t, sequencerWaiting, fx.round(), "the open transaction will not notify")
+	}
+	pgtest.Exec(t, silent, "commit")
+	fx.runUntil(sequencerIdle)
+	require.Zero(t, fx.stats())
+
+	fx.sequencer.cfg.PollInterval = time.Millisecond
+	fx.round()
+	testenv.Eventually(t, "a stopped sequencer's request to expire", func() bool { return !fx.sendNotifies() })
+}
+
+func TestSend_PreparedTransactions(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, migrateDefaultSchema(t, pgtest.Start(t, "max_prepared_transactions=2").URL("postgres")))
+	fx.runUntil(sequencerIdle)
+	conns := []*pgx.Conn{fx.begin("serializable"), fx.begin("serializable")}
+	for i := range 4 {
+		pgtest.Exec(t, conns[i%2], "set constraints all "+[]string{"immediate", "deferred"}[i/2])
+		fx.send(conns[i%2], "a", strconv.Itoa(i))
+	}
+	pgtest.Exec(t, conns[0], "PREPARE TRANSACTION 'first'")
+	pgtest.Exec(t, conns[1], "prepare transaction 'second'")
+	require.True(t, fx.sendNotifies(), "an ordinary commit")
+	fx.runUntil(sequencerIdle)
+	pgtest.Exec(t, fx.conn, "commit prepared 'second'")
+	fx.runUntilStored("a", "1", "3")
+	pgtest.Exec(t, fx.conn, "commit prepared 'first'")
+	fx.runUntilStored("a", "1", "3", "0", "2")
+}
+
+func TestSequencer_LateCommits(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	for _, isolation := range []string{"read committed", "repeatable read", "serializable"} {
+		late, rolledBack, oldSnapshot := fx.begin(isolation), fx.begin(isolation), fx.begin(isolation)
+		pgtest.Exec(t, late, "savepoint s")
+		fx.send(late, isolation, "late")
+		fx.send(rolledBack, isolation, "rolled back")
+		fx.send(fx.conn, isolation, "first")
+		fx.runUntilStored(isolation, "first")
+		fx.send(oldSnapshot, isolation, "old snapshot")
+		fx.send(late, isolation, "late again")
+		fx.round()
+		pgtest.Exec(t, oldSnapshot, "commit")
+		fx.runUntilStored(isolation, "first", "old snapshot")
+		pgtest.Exec(t, rolledBack, "rollback")
+		pgtest.Exec(t, late, "commit")
+		fx.send(fx.conn, isolation, "last")
+		fx.runUntilStored(isolation, "first", "old snapshot", "late", "late again", "last")
+	}
+}
+
+func TestSequencer_SkipsLockedStreams(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	mustPublish(t, fx.Store, publication("existing", "old"))
+	locker, creator, late := pgtest.Dial(t, fx.url), pgtest.Dial(t, fx.url), fx.begin("read committed")
+	lockStreams(t, locker, "existing")
+	lockStreams(t, creator, "new")
+	fx.send(late, "existing", "late")
+	fx.send(fx.conn, "existing", numberedPayloads(600)...)
+	fx.send(fx.conn, "new", "1")
+	fx.send(fx.conn, "free", "1")
+	fx.runUntilStored("free", "1")
+	pgtest.Exec(t, late, "commit")
+	fx.runUntil(sequencerWaiting)
+	require.Equal(t, sequencerWaiting, fx.round())
+
+	pgtest.Exec(t, creator, "rollback")
+	fx.send(fx.conn, "new", "2")
+	fx.runUntilStored("new", "1", "2")
+	pgtest.Exec(t, locker, "commit")
+	fx.runUntilStored("existing", append([]string{"old", "external", "late"}, numberedPayloads(600)...)...)
+	fx.runUntil(sequencerIdle)
+}
+
+// Bounded rounds let other publishers in, and trimming spares the frames of a bulk send.
+func TestSequencer_BulkSend(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	fx.execute(t, "update fanfare.settings set grace_rows = 1, grace = '1 hour'; select fanfare.set_policy('c', backlog => 1)")
+	mustPublish(t, fx.Store, publication("a", "first"))
+	fx.send(fx.conn, "a", numberedPayloads(1100)...)
+	require.Equal(t, sequencerMore, fx.round())
+	require.EqualValues(t, 514, mustPublish(t, fx.Store, publication("a", "between rounds")).Position.Sequence)
+	fx.runUntil(sequencerIdle)
+	require.Equal(t, 1101, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.channel_frames where sequence > 1"))
+
+	large := strings.Repeat("x", 600<<10)
+	fx.send(fx.conn, "a", large, large, large)
+	require.Equal(t, sequencerMore, fx.round())
+	require.EqualValues(t, 1, fx.stats().Pending)
+	fx.round()
+	require.Zero(t, fx.stats())
+}
+
+func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	old := fx.begin("repeatable read")
+	fx.send(old, "a", "uncommitted")
+	pgtest.Exec(t, old, "select fanfare.publish('c', 'locked', '')")
+	fx.send(fx.conn, "locked", "skipped")
+	fx.send(fx.conn, "a", numberedPayloads(600)...)
+	fx.runUntilStored("a", numberedPayloads(600)...)
+
+	fx.send(fx.conn, "a", "next")
+	conn := fx.begin("read committed")
+	pgtest.Exec(t, conn, "select fanfare._sequence($1, 0, 0)", fx.sequencer.cursor)
+	require.Len(t, storedPayloads(t, conn, "a"), 601)
+	require.InDelta(t, 10, pgtest.Query[int](t, conn,
+		"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 9, "rows and index entries read")
+}
+
+func TestSequencer_FindsRestoredRows(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	const restore = `insert into fanfare.outbox (id, xid, created, by_pointer, channel, scope, content_type, event_type, payload)
+		overriding system value values (1, $1::text::xid8, now(), false, 'c', 'a', '', '', $2)`
+	fx.send(fx.conn, "a", "sent")
+	fx.runUntil(sequencerIdle)
+	fx.execute(t, restore, "99999999999", []byte("new origin"))
+	fx.execute(t, "select fanfare.rotate_origin()")
+	fx.runUntilStored("a", "sent", "new origin")
+	fx.execute(t, restore, "3", []byte("same origin"))
+	fx.sequencer.rescanAt = time.Time{}
+	fx.runUntilStored("a", "sent", "new origin", "same origin")
+}
+
+func TestSequencer_DeadLetters(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	mustPublish(t, fx.Store, publication("full", ""))
+	fx.execute(t, `update fanfare.streams set head = 9223372036854775807, floor = 9223372036854775807;
+		alter table fanfare.channel_frames add constraint no_poison check (payload <> 'poison')`)
+	fx.send(fx.conn, "full", "rejected")
+	fx.send(fx.conn, "a", "1", "2", "poison", "3")
+	fx.runUntilStored("a", "1", "2", "3")
+	require.Equal(t, OutboxStats{DeadLetters: 2}, fx.stats())
+
+	fx.execute(t, "alter table fanfare.channel_frames drop constraint no_poison")
+	fx.execute(t, "select fanfare.resend(id) from fanfare.dead_letters where reason like '%23514%' order by id")
+	fx.runUntilStored("a", "1", "2", "3", "poison")
+	_, err := fx.conn.Exec(t.Context(), "select fanfare.resend(0)")
+	requireCode(t, err, "22023")
+
+	for _, want := range []int64{1, 0} {
+		fx.execute(t, "update fanfare.dead_letters set rejected = rejected - interval '8 days'")
+		fx.sweep(t)
+		require.Equal(t, OutboxStats{DeadLetters: want}, fx.stats())
+	}
+}
+
+func TestClose_FlushesOutbox(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	fx.send(fx.conn, "sql", numberedPayloads(600)...)
+	fx.send(fx.conn, "rpc", "1")
+	pgtest.Exec(t, fx.conn, "select fanfare.send('c', 'sql', 'own'), fanfare.close_stream('c', 'sql')")
+	require.Equal(t, append(numberedPayloads(600), "own"), storedPayloads(t, fx.conn, "sql"))
+	require.NoError(t, closeStream(t.Context(), fx.Store, "rpc"))
+	require.Equal(t, []string{"1"}, storedPayloads(t, fx.conn, "rpc"))
+	require.Zero(t, fx.stats())
+
+	// The round reads a row and waits for the batch lock, while a close publishes that row.
+	fx.send(fx.conn, "race", "1")
+	closer, conn := fx.begin("read committed"), pgtest.Dial(t, fx.url)
+	pgtest.Exec(t, closer, "select pg_advisory_xact_lock(hashtextextended('fanfare', 0))")
+	pid := conn.PgConn().PID()
+	round := runConcurrently(1, func(int) error {
+		_, err := conn.Exec(t.Context(), "select fanfare._sequence(null, 0, 0)")
+		return err
+	})
+	testenv.Eventually(t, "the round to wait", func() bool { return pgtest.Query[bool](t, fx.conn, "select pg_blocking_pids($1) <> '{}'", pid) })
+	pgtest.Exec(t, closer, "select fanfare.close_stream('c', 'race'); commit")
+	requireCode(t, <-round, codeSerializationFailure)
+	require.Equal(t, 3, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.streams where closed"))
+}
