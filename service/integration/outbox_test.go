@@ -1,0 +1,58 @@
+package integration
+
+import (
+	"math/rand/v2"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+// noOutboxPoll disables the sequencer's periodic check, which would hide a lost wake-up.
+func noOutboxPoll(c *servicetest.Config) { c.OutboxPollInterval = 10_000 * time.Hour }
+
+// Nothing is sent after a burst until all its frames have arrived. The random delays move
+// the sends and commits across the sequencer's transition from busy to idle.
+func TestSend_LosesNoWakeUp(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, postgres(t), noOutboxPoll, noResync)
+	sub := fx.subscribe(live(testStream))
+	conns := generate(3, func(int) *pgx.Conn { return fx.dialSQL() })
+	for range testenv.Scale(50, 1000) {
+		senders, frames := 1+rand.N(len(conns)), 1+rand.N(2)
+		concurrently(t, senders, func(i int) error {
+			time.Sleep(rand.N(10 * time.Millisecond))
+			_, err := conns[i].Exec(fx.ctx, "select fanfare.send($1, $2, ''), pg_sleep(random() * 0.004 - 0.002) from generate_series(1, $3::int)",
+				testStream.Channel, testStream.Scope, frames)
+			return err
+		})
+		sub.next(senders * frames)
+	}
+	fx.requireMarkerNext(testStream, sub)
+}
+
+func TestSend_PollMode(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.PollInterval = 100 * time.Millisecond })
+	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
+	pgtest.Exec(t, conn, "select fanfare.send($1, $2, 'polled')", testStream.Channel, testStream.Scope)
+	sub.requirePayloads("polled")
+	require.False(t, pgtest.Query[bool](t, conn, "select is_called from fanfare.outbox_notify_until"), "notifications were requested")
+}
+
+// The frames exceed the default backlog and grace_rows, and are announced by pointer.
+func TestSend_LiveSubscriberReceivesBulkSend(t *testing.T) {
+	parallel(t)
+	fx := newCluster(t, postgres(t), func(c *servicetest.Config) { c.Backlog = nil })
+	sub, conn, n := fx.subscribe(live(testStream)), fx.dialSQL(), testenv.Scale(3000, 50_000)
+	pgtest.Exec(t, conn, "update fanfare.settings set inline_bytes = 0, grace_rows = least(grace_rows, $1)", n/3)
+	pgtest.Exec(t, conn, "select fanfare.send($1, $2, rpad(i::text, 200)) from generate_series(0, $3 - 1) i", testStream.Channel, testStream.Scope, n)
+	sub.requirePayloads(generate(n, strconv.Itoa)...)
+	require.Empty(t, sub.gaps())
+}
