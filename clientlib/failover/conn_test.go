@@ -2,6 +2,7 @@ package failover_test
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net"
 	"net/url"
@@ -28,6 +29,7 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -118,6 +120,24 @@ func TestConn_HubAndDatabaseUnavailable(t *testing.T) {
 	for _, w := range workers {
 		w.publish("b")
 		w.requireOnHub()
+	}
+}
+
+func TestConn_UnsentPublishHasKnownOutcome(t *testing.T) {
+	fx := newFixture(t)
+	for _, mode := range []failover.Mode{failover.HubOnly, failover.Automatic} {
+		w := fx.newWorker(failover.Config{Mode: mode, Database: "postgres://postgres@127.0.0.1:1/db"})
+		// The token source ends the retries after one attempt.
+		attempts, stop := 0, errors.New("stop")
+		client := clienttest.FromConn(t, w, clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
+			if attempts++; attempts > 1 {
+				return "", stop
+			}
+			return "token", nil
+		}))
+		_, err := client.Publish(fx.ctx, clienttest.Frame("s", "a"))
+		require.ErrorIs(t, err, stop)
+		require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
 	}
 }
 

@@ -60,9 +60,9 @@ class CloseTest(unittest.TestCase):
         client = Client(f"127.0.0.1:{free_port()}")
         in_backoff, wait = threading.Event(), client._wait_for_retry
 
-        def wait_long(seconds: float) -> None:
+        def wait_long(seconds: float, affinity: bool) -> None:
             in_backoff.set()
-            wait(10 * TIMEOUT)
+            wait(10 * TIMEOUT, affinity)
 
         client._wait_for_retry = wait_long  # type: ignore[method-assign]
         errors: list[BaseException] = []
