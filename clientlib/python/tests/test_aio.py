@@ -181,7 +181,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
     async def test_uses_another_target_when_one_is_dead(self) -> None:
         dead = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         for _ in range(3):  # the first target is random
-            client = self.new_client(*dead, self.server.target)
+            client = self.new_client(*dead, f"ipv4:{self.server.target}")  # sorts last
             await client.publish("c", "s", ephemeral=True)
             subscription = self.new_client(*dead, self.server.target).subscribe("c", "s", Start.live())
             await next_event(subscription, Subscribed)

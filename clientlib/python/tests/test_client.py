@@ -230,7 +230,7 @@ class ClientTest(unittest.TestCase):
     def test_uses_another_target_when_one_is_dead(self) -> None:
         dead = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         for _ in range(5):  # the first target is random
-            client = self.new_client(*dead, self.server.target)
+            client = self.new_client(*dead, f"ipv4:{self.server.target}")  # sorts last
             client.publish("c", self.scope, ephemeral=True)
             next_event(self.new_client(*dead, self.server.target).subscribe("c", self.scope), Subscribed)
 
