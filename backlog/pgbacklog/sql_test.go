@@ -331,7 +331,7 @@ func TestSQL_RestrictRoleToChannels(t *testing.T) {
 	execute(t, url, strings.ReplaceAll(recipe[1], "to billing;", "to "+role+";"))
 
 	app := pgtest.Dial(t, withUser(t, url, role, "x"))
-	pgtest.Exec(t, app, `select billing_api.publish('invoices', '1', 'x'), billing_api.publish('billing/eu', '', 'x'), billing_api.enqueue('emails', 'x')`)
+	pgtest.Exec(t, app, `select billing_api.publish('invoices', '1', 'x'), billing_api.publish('billing/eu', '', 'x'), billing_api.enqueue('emails', 'x'), billing_api.send('1', 'x')`)
 	for _, sql := range []string{
 		`select billing_api.publish('orders', '', 'x')`,
 		`select billing_api.publish('invoices2', '', 'x')`,
@@ -342,6 +342,7 @@ func TestSQL_RestrictRoleToChannels(t *testing.T) {
 		`create collation own.nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
 		 select billing_api.publish('INVOICES' collate own.nocase, '', 'x')`,
 		`select fanfare.publish('orders', '', 'x')`,
+		`select fanfare.send('orders', '', 'x')`,
 		`select fanfare.enqueue('orders', 'emails', 'x')`,
 		`select from fanfare.channel_frames`,
 	} {

@@ -86,12 +86,14 @@ func payloadCalls() []call {
 		}
 	}
 	add("publish", "bytes", true, `\074`, "a\x00b", "\xff")
-	for _, function := range []string{"publish", "publish_ephemeral", "publish_batch", "enqueue"} {
+	add("publish_json", "json", false, documents...)
+	// Sends come last, because a later publish could overtake them.
+	for _, function := range []string{"publish", "publish_ephemeral", "publish_batch", "enqueue", "send"} {
 		add(function, "text", true, "a\x00b")
 		add(function, "text", false, texts...)
 		add(function+"_bytes", "bytes", false, append(texts, string(everyByte))...)
 	}
-	add("publish_json", "json", false, documents...)
+	add("send_json", "json", false, documents...)
 	add("enqueue_json", "json", false, documents...)
 	return calls
 }

@@ -1,0 +1,111 @@
+-- Streaming a table: the row trigger, and the position from which to follow a snapshot.
+
+-- Returns the given keys of a JSON object, ignoring missing ones, or null if p_row is not
+-- an object.
+create or replace function _pick_keys(p_row jsonb, p_keys text[]) returns jsonb language sql immutable as $$
+  select case jsonb_typeof(p_row) when 'object' then p_row - array(select jsonb_object_keys(p_row - p_keys)) end
+$$;
+
+-- The part of send_row that needs the owner's privileges. Its name has no underscore because
+-- it is granted to applications.
+--
+-- A row's values must not make that row impossible to write. A change over the frame limit is
+-- therefore reduced to the primary key of source, and one that still cannot be sent, such as
+-- a change with an invalid scope, becomes a dead letter. Error: 22023 invalid channel.
+create or replace function send_change(channel text, scope text, change jsonb, source regclass) returns void
+language plpgsql volatile strict security definer set search_path from current as $$
+declare
+  v_payload bytea := convert_to(change::text, 'UTF8');
+  v_max     int;
+  v_key     text[];
+  v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
+begin
+  select g.max_frame_bytes into v_max from settings g;
+  if octet_length(v_payload) > v_max then
+    v_key := array(select a.attname from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
+                    where c.conrelid = source and c.contype = 'p');
+    change := change || jsonb_build_object('new', _pick_keys(change->'new', v_key), 'old', _pick_keys(change->'old', v_key), 'truncated', true);
+    v_payload := convert_to(change::text, 'UTF8');
+  end if;
+  -- The exception block is slow, so only changes that might be invalid enter it.
+  if octet_length(v_payload) > v_max or octet_length(scope) > 255 or scope collate "C" ~ '[^ -~]' then
+    v_ignored := _check_text('channel', channel, 1, 255);
+    begin
+      v_ignored := _check_frame(channel, scope, v_payload, '', '', null, null, null, null);
+    exception when invalid_parameter_value then
+      insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
+      values (clock_timestamp(), clock_timestamp(), sqlerrm, true, channel, scope, 'application/json', '', v_payload);
+      return;
+    end;
+  end if;
+  -- Any role can LISTEN, so the row stays out of the notification.
+  v_ignored := _send(channel, scope, v_payload, 'application/json', '', null, true);
+end $$;
+
+-- An AFTER ROW trigger function with the arguments (channel [, scope_column [, column ...]]).
+-- It sends {op, table, new, old}. Errors: 39P01 wrong kind of trigger, 22023 invalid channel,
+-- 42703 unknown column.
+--
+-- It must not be SECURITY DEFINER, because to_jsonb runs casts that the table's owner defines.
+-- As a result, it cannot call internal functions.
+create or replace function send_row() returns trigger
+language plpgsql volatile security invoker set search_path from current as $$
+declare
+  v_scope_column text := nullif(tg_argv[1], '');
+  v_table        text := tg_table_name;
+  v_new          jsonb;
+  v_old          jsonb;
+  v_new_scope    text;
+  v_old_scope    text;
+  v_listed_new   jsonb;
+  v_listed_old   jsonb;
+  v_ignored      text;
+begin
+  if tg_when <> 'AFTER' or tg_level <> 'ROW' then
+    raise exception using errcode = '39P01', message = format('fanfare: trigger %I on %I must be AFTER ... FOR EACH ROW to use send_row', tg_name, tg_table_name);
+  elsif tg_nargs = 0 then
+    raise exception using errcode = '22023', message = format('fanfare: trigger %I on %I must pass a channel to send_row', tg_name, tg_table_name);
+  elsif to_regproc('send_change') is null then
+    -- PostgreSQL skips such a schema in search_path, and would report a missing function.
+    raise exception using errcode = '42501', message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
+  end if;
+  if pg_partition_root(tg_relid) is not null then
+    v_table := (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2];
+  end if;
+  v_new := to_jsonb(new);
+  v_old := to_jsonb(old);
+  v_new_scope := coalesce(coalesce(v_new, v_old)->>v_scope_column, '');
+  v_old_scope := coalesce(coalesce(v_old, v_new)->>v_scope_column, '');
+
+  for i in (case when v_scope_column is null then 2 else 1 end) .. tg_nargs - 1 loop
+    if not coalesce(v_new, v_old) ? tg_argv[i] then
+      raise exception using errcode = '42703', message = format('fanfare: trigger %I on %I names column "%s", which does not exist', tg_name, tg_table_name, tg_argv[i]);
+    end if;
+    continue when i = 1;
+    -- jsonb_set returns null if there is no such row version.
+    v_listed_new := jsonb_set(coalesce(v_listed_new, '{}'), tg_argv[i:i], v_new->tg_argv[i]);
+    v_listed_old := jsonb_set(coalesce(v_listed_old, '{}'), tg_argv[i:i], v_old->tg_argv[i]);
+  end loop;
+  if tg_nargs > 2 then
+    v_new := v_listed_new;
+    v_old := v_listed_old;
+  end if;
+
+  if v_new_scope = v_old_scope then
+    v_ignored := send_change(tg_argv[0], v_new_scope, jsonb_build_object('op', lower(tg_op collate "C"), 'table', v_table, 'new', v_new, 'old', v_old), tg_relid);
+  else
+    v_ignored := send_change(tg_argv[0], v_old_scope, jsonb_build_object('op', 'delete', 'table', v_table, 'new', null, 'old', v_old), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_new_scope, jsonb_build_object('op', 'insert', 'table', v_table, 'new', v_new, 'old', null), tg_relid);
+  end if;
+  return null;
+end $$;
+
+-- Returns a stream's newest position, which is 0-0 if the stream does not exist. STABLE makes
+-- it use the snapshot of the calling statement. Error: 22023 invalid argument.
+create or replace function head(channel text, scope text) returns text
+language plpgsql stable security definer set search_path from current set enable_seqscan = off as $$
+begin
+  perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
+  return coalesce((select format('%s-%s', s.epoch # s.head_origin, s.head) from streams s
+                    where s.channel = head.channel collate "C" and s.scope = head.scope collate "C"), '0-0');
+end $$;

@@ -1,0 +1,160 @@
+package pgbacklog
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+)
+
+func sendRowTrigger(arguments string) string {
+	return "create trigger send after insert or update or delete on t for each row execute function fanfare.send_row(" + arguments + ");"
+}
+
+func TestSendRow_Frames(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newSchema(t))
+	pgtest.Exec(t, conn, "update fanfare.settings set max_frame_bytes = 1000")
+	const (
+		plain       = "(id int primary key, s text)"
+		partitioned = plain + " partition by list (id); create table t1 partition of t for values in (1); create table t2 partition of t default"
+		large       = "insert into t values (1, repeat('x', 1000));"
+		// Each frame is shown as [SCOPE] OP OLD NEW OTHER_FIELDS, without quotes.
+		framesSQL = `select array(
+			select replace(format('[%s] %s %s %s %s', scope, j->'op', j->'old', j->'new', j - '{op,old,new}'::text[]), '"', '')
+			  from fanfare.outbox, cast(convert_from(payload, 'UTF8') as jsonb) j
+			 where by_pointer and channel = 'c' and content_type = 'application/json' order by id)
+			|| array(select reason from fanfare.dead_letters order by id)`
+	)
+	for _, tt := range []struct {
+		name, table, arguments, sql string
+		want                        []string
+	}{
+		{"whole table", plain, "c", "insert into t values (1, 'a'); update t set s = null; delete from t", []string{
+			"[] insert null {s: a, id: 1} {table: t}", "[] update {s: a, id: 1} {s: null, id: 1} {table: t}", "[] delete {s: null, id: 1} null {table: t}"}},
+		{"columns without a scope", plain, "c, '', s", "insert into t values (1, null)", []string{"[] insert null {s: null} {table: t}"}},
+		{"scope change", plain, "c, s, id", "insert into t values (1, 'é'); update t set s = null; update t set s = ''", []string{
+			"[é] insert null {id: 1} {table: t}", "[é] delete {id: 1} null {table: t}", "[] insert null {id: 1} {table: t}", "[] update {id: 1} {id: 1} {table: t}"}},
+		{"large row", "(id int, s text, k int default 7, primary key (id, k))", "c", large + "update t set id = 2", []string{
+			"[] insert null {k: 7, id: 1} {table: t, truncated: true}", "[] update {k: 7, id: 1} {k: 7, id: 2} {table: t, truncated: true}"}},
+		{"large unlisted column", plain, "c, id, id", large, []string{"[1] insert null {id: 1} {table: t}"}},
+		{"unlisted key stays private", plain, "c, '', s", large, []string{"[] insert null {} {table: t, truncated: true}"}},
+		{"no primary key", "(id int, s text)", "c", large, []string{"[] insert null {} {table: t, truncated: true}"}},
+		{"large key", "(id int, s text primary key)", "c", large, []string{"fanfare: payload has 1080 bytes, the limit is 1000"}},
+		{"partitions", partitioned, "c", large + "update t set id = 2, s = 'a'", []string{
+			"[] insert null {id: 1} {table: t, truncated: true}", "[] delete {id: 1} null {table: t, truncated: true}", "[] insert null {s: a, id: 2} {table: t}"}},
+		{"long scope", plain, "c, s", "insert into t values (1, repeat('x', 256))", []string{"fanfare: scope has 256 bytes, the limit is 255"}},
+		{"invalid scope is corrected", plain, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
+			"[a] insert null {id: 1} {table: t}", "fanfare: scope contains a control character", "fanfare: scope contains a control character"}},
+	} {
+		pgtest.Exec(t, conn, "begin; create table t "+tt.table+";"+sendRowTrigger(tt.arguments)+tt.sql)
+		var got []string
+		require.NoError(t, conn.QueryRow(t.Context(), framesSQL).Scan(&got))
+		assert.Equal(t, tt.want, got, tt.name)
+		pgtest.Exec(t, conn, "rollback")
+	}
+
+	for trigger, code := range map[string]string{
+		strings.Replace(sendRowTrigger("c"), "after", "before", 1):  "39P01",
+		strings.Replace(sendRowTrigger("c"), "row", "statement", 1): "39P01",
+		sendRowTrigger(""):               "22023",
+		sendRowTrigger("''"):             "22023",
+		sendRowTrigger("'', s"):          "22023",
+		sendRowTrigger("c, missing"):     "42703",
+		sendRowTrigger("c, '', id, 'S'"): "42703",
+	} {
+		_, err := conn.Exec(t.Context(), "create table t "+plain+";"+trigger+`insert into t values (1, E'\n')`)
+		requireCode(t, err, code)
+	}
+}
+
+func TestSendRow_RunsWithWritersPrivileges(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s)
+	role := app.Config().User
+	s.execute(t, `
+		create type probe as enum ('x');
+		create function probe_json(probe) returns json language sql return to_json(current_user::text);
+		create cast (probe as json) with function probe_json;
+		create table t (p probe, s text);`+sendRowTrigger("c, p")+`grant insert on t to `+role)
+	const insert = "insert into t values ('x', repeat('x', 1 << 20))"
+	_, err := app.Exec(t.Context(), insert)
+	requireCode(t, err, codeInsufficientPrivilege)
+
+	s.execute(t, "grant execute on function fanfare.send_change, fanfare.head to "+role)
+	pgtest.Exec(t, app, insert+"; select fanfare.head('c', '')")
+	require.Equal(t, role, query[string](t, s.url, "select scope from fanfare.outbox"))
+
+	s.execute(t, "revoke usage on schema fanfare from "+role)
+	_, err = app.Exec(t.Context(), insert)
+	requireCode(t, err, codeInsufficientPrivilege)
+}
+
+func TestHead(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	head := func() string { return query[string](t, s.url, "select fanfare.head('c', 's')") }
+	require.Equal(t, "0-0", head())
+	first := mustPublish(t, s.Store, publication("s", "x")).Position.String()
+	s.execute(t, "select fanfare.rotate_origin()")
+	require.Equal(t, first, head())
+	require.Equal(t, first, query[string](t, s.url, "select fanfare.head('c', 's') from fanfare.publish('c', 's', 'after the snapshot')"))
+
+	last := mustPublish(t, s.Store, publication("s", "x")).Position.String()
+	require.NoError(t, closeStream(t.Context(), s.Store, "s"))
+	require.Equal(t, last, head())
+	reopened := mustPublish(t, s.Store, publication("s", "x")).Position.String()
+	require.Equal(t, reopened, head())
+
+	_, err := pgtest.Dial(t, s.url).Exec(t.Context(), "select fanfare.head('c', null)")
+	requireCode(t, err, "22023")
+}
+
+// BenchmarkSendRow compares a bulk UPDATE under send_row with one under a trigger that inserts
+// the same JSON into a plain table. It reports the median of interleaved rounds.
+func BenchmarkSendRow(b *testing.B) {
+	conn := pgtest.Dial(b, newSchema(b))
+	pgtest.Exec(b, conn, `
+		create table plain_outbox (id bigint generated always as identity primary key, channel text, scope text, payload jsonb);
+		create function plain_send() returns trigger language plpgsql as $$ begin
+		  insert into plain_outbox (channel, scope, payload)
+		  values ('c', new.id, jsonb_build_object('op', tg_op, 'table', tg_table_name, 'new', new, 'old', old));
+		  return null;
+		end $$`)
+	for _, rows := range []int{5000, 50_000} {
+		b.Run(fmt.Sprint("rows=", rows), func(b *testing.B) {
+			samples := map[string][]float64{}
+			for b.Loop() {
+				plain := timeBulkUpdate(b, conn, rows, "plain_send()")
+				one := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c)")
+				each := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c, id)")
+				for unit, value := range map[string]float64{"one-stream/plain": one / plain, "stream-each/plain": each / plain, "µs/row": one * 1e6 / float64(rows)} {
+					samples[unit] = append(samples[unit], value)
+				}
+			}
+			for unit, values := range samples {
+				slices.Sort(values)
+				b.ReportMetric(values[len(values)/2], unit)
+			}
+		})
+	}
+}
+
+func timeBulkUpdate(b *testing.B, conn *pgx.Conn, rows int, function string) (seconds float64) {
+	pgtest.Exec(b, conn, fmt.Sprintf(`
+		drop table if exists t; truncate plain_outbox, fanfare.outbox;
+		create table t (id int primary key, status text, cents int);
+		insert into t select n, 'placed', n from generate_series(1, %d) n;
+		create trigger send after update on t for each row execute function %s`, rows, function))
+	start := time.Now()
+	pgtest.Exec(b, conn, "update t set status = 'paid'")
+	return time.Since(start).Seconds()
+}
