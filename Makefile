@@ -14,7 +14,7 @@ help: ## List the targets
 
 include deploy/tools.mk
 
-.PHONY: build run chat approvals clean
+.PHONY: build run chat orders approvals clean
 
 build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
@@ -25,6 +25,10 @@ run: build ## Serve on the embedded store; pass server flags in FLAGS
 chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on three replicas behind nginx; pass flags in CHAT
 	$(BUILD) -o '$(BIN)/chat' ./examples/chat
 	@deploy/postgres.sh run '$(BIN)/chat' demo --fanfare '$(BIN)/fanfare' $(CHAT)
+
+orders: build ## Run examples/orders, a live dashboard of a table; pass flags in FLAGS
+	$(BUILD) -o '$(BIN)/orders' ./examples/orders
+	@deploy/postgres.sh run '$(BIN)/orders' --fanfare '$(BIN)/fanfare' $(FLAGS)
 
 approvals: build ## Run examples/approvals on three replicas
 	$(BUILD) -o '$(BIN)/approvals' ./examples/approvals

@@ -1,0 +1,42 @@
+const maxCards = 50; // per column
+const dollars = new Intl.NumberFormat('en-US', { style: 'currency', currency: 'USD' });
+const cards = new WeakMap();
+let pendingDraw;
+
+// Draws at most once per animation frame, however many changes arrive.
+export function render(orders) {
+  cancelAnimationFrame(pendingDraw);
+  pendingDraw = requestAnimationFrame(() => {
+    const newestFirst = [...orders.values()].sort((a, b) => b.id - a.id);
+    for (const column of document.querySelectorAll('section')) {
+      const rows = newestFirst.filter((order) => order.status === column.id);
+      column.querySelector('.count').textContent = rows.length.toLocaleString('en-US');
+      column.querySelector('.total').textContent = dollars.format(rows.reduce((sum, order) => sum + order.cents, 0) / 100);
+      column.querySelector('ul').replaceChildren(...rows.slice(0, maxCards).map(cardFor));
+    }
+  });
+}
+
+// Each version of an order gets a new card, which is highlighted briefly.
+function cardFor(order) {
+  if (!cards.has(order)) {
+    const card = document.importNode(document.querySelector('#card').content.firstElementChild, true);
+    const [item, price, details] = card.children;
+    item.textContent = order.item;
+    price.textContent = dollars.format(order.cents / 100);
+    details.textContent = `#${order.id} · ${order.customer}`;
+    card.animate([{ borderColor: 'var(--accent)', offset: 0 }], 1500);
+    cards.set(order, card);
+  }
+  return cards.get(order);
+}
+
+export function showConnection(live) {
+  const badge = document.querySelector('#connection');
+  badge.textContent = live ? 'Live' : 'Connecting';
+  badge.classList.toggle('live', live);
+}
+
+export function showFrame(frame) {
+  document.querySelector('#frame').textContent = frame.text;
+}
