@@ -29,6 +29,7 @@ var Checks = []Guarantee{
 	{"Resumable", "A subscription resumes at the requested position or reports a Gap, and delivers every confirmed frame after that position.", checkResumable},
 	{"Explicit", "A Gap precedes every jump in position, and every call ends with a reason.", checkExplicit},
 	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
+	{"Sent", "Every committed send is delivered, after the earlier sends of its transaction and those committed before the call.", checkSent},
 	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
 	{"Bounded", "No replica exceeds its memory limit.", checkBounded},
 	{"Frugal", "No replica has more than one LISTEN connection.", checkFrugal},
@@ -177,6 +178,9 @@ func confirmedByStream(run Run) map[backlog.StreamName][]Publish {
 // isStored reports whether p is a confirmed durable publish.
 func (p *Publish) isStored() bool { return p.Result == Confirmed && !p.Ephemeral }
 
+// hasPosition reports whether p is stored at a position that the publisher knows.
+func (p *Publish) hasPosition() bool { return p.isStored() && p.SendTransaction == 0 }
+
 func receivedContents(s Subscriber) map[Content]bool {
 	out := make(map[Content]bool, len(s.Events))
 	for _, e := range s.Events {
@@ -198,7 +202,7 @@ func checkOnce(run Run) []string {
 		at[key] = p
 	}
 	for _, p := range run.Publishes {
-		if p.isStored() {
+		if p.hasPosition() {
 			recordPosition(p.Publisher, p.Stream, p.Content, p.Position)
 		}
 	}
@@ -255,7 +259,7 @@ func checkGapless(run Run, mayHaveGaps func(backlog.StreamName) bool) []string {
 }
 
 func checkOrdered(run Run) []string {
-	return slices.Concat(checkAscending(run), checkAgreement(run), checkSendOrder(run))
+	return slices.Concat(checkAscending(run), checkAgreement(run), checkPublisherOrder(run))
 }
 
 // checkAscending verifies that sequence numbers increase unless a notice resets the
@@ -292,7 +296,7 @@ func checkAgreement(run Run) []string {
 		contentAt[key] = c
 	}
 	for _, p := range run.Publishes {
-		if p.isStored() {
+		if p.hasPosition() {
 			checkContent(p.Publisher, p.Stream, p.Position, p.Content)
 		}
 	}
@@ -300,9 +304,9 @@ func checkAgreement(run Run) []string {
 	return v
 }
 
-// checkSendOrder verifies that streams preserve each publisher's order. A closed stream
+// checkPublisherOrder verifies that streams preserve each publisher's order. A closed stream
 // restarts at sequence 1, so its positions are only compared within an epoch.
-func checkSendOrder(run Run) []string {
+func checkPublisherOrder(run Run) []string {
 	type source struct {
 		publisher string
 		stream    backlog.StreamName
@@ -311,7 +315,7 @@ func checkSendOrder(run Run) []string {
 	var v violations
 	last := map[source]backlog.Position{}
 	for _, p := range run.Publishes {
-		if !p.isStored() || p.Duplicate {
+		if !p.hasPosition() || p.Duplicate {
 			continue
 		}
 		from := source{p.Publisher, p.Stream}
@@ -375,18 +379,11 @@ func checkResumePositions(s Subscriber) []string {
 // position. It skips subscribers that stopped early or had a gap in durable frames. The
 // stream must not have been closed.
 func checkNoneMissing(s Subscriber, published []Publish) []string {
-	// Skip any calls that failed before the first Subscribed.
-	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == EventSubscribed })
-	if !s.Complete || first < 0 {
+	from, ok := uninterruptedFrom(s)
+	if !ok {
 		return nil
 	}
-	for _, e := range s.Events {
-		if e.isDurableGap() {
-			return nil
-		}
-	}
 	var v violations
-	from := s.Events[first].Position.Sequence
 	got := receivedContents(s)
 	for _, p := range published {
 		if p.Position.Sequence > from && !got[p.Content] {
@@ -394,6 +391,17 @@ func checkNoneMissing(s Subscriber, published []Publish) []string {
 		}
 	}
 	return v
+}
+
+// uninterruptedFrom returns the sequence after which s started, or false if s stopped early
+// or had a gap in durable frames.
+func uninterruptedFrom(s Subscriber) (uint64, bool) {
+	// Skip any calls that failed before the first Subscribed.
+	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == EventSubscribed })
+	if !s.Complete || first < 0 || slices.ContainsFunc(s.Events, func(e Event) bool { return e.isDurableGap() }) {
+		return 0, false
+	}
+	return s.Events[first].Position.Sequence, true
 }
 
 func checkExplicit(run Run) []string {
@@ -415,6 +423,53 @@ func checkExplicit(run Run) []string {
 				}
 			}
 		}
+	}
+	return v
+}
+
+// checkSent verifies the order and delivery of sends, which have no known position. The
+// Atomic and Once checks cover rolled-back and repeated sends.
+func checkSent(run Run) []string {
+	sends := map[backlog.StreamName]map[Content]Publish{}
+	for _, p := range run.Publishes {
+		if p.SendTransaction == 0 {
+			continue
+		}
+		if sends[p.Stream] == nil {
+			sends[p.Stream] = map[Content]Publish{}
+		}
+		sends[p.Stream][p.Content] = p
+	}
+	var v violations
+	closed := closedStreams(run)
+	for _, s := range run.Subscribers {
+		v = append(v, checkSendOrder(s, sends[s.Stream])...)
+		if from, ok := uninterruptedFrom(s); !ok || from > 0 || closed[s.Stream] {
+			continue
+		}
+		got := receivedContents(s)
+		for content, p := range sends[s.Stream] {
+			if p.Result == Confirmed && !got[content] {
+				v.add("%s on %s missed the frame that %s sent at tick %d", s.Name, s.Stream, p.Publisher, p.Started)
+			}
+		}
+	}
+	return v
+}
+
+func checkSendOrder(s Subscriber, sends map[Content]Publish) []string {
+	var v violations
+	var latest Tick             // the latest Started of the received sends
+	previous := map[Tick]Tick{} // Started of the last received send, by transaction
+	for _, e := range s.Events {
+		p, ok := sends[e.Content]
+		if !ok || e.Kind != EventFrame {
+			continue
+		}
+		if p.Started < previous[p.SendTransaction] || p.Result == Confirmed && p.Ended < latest {
+			v.add("%s on %s: a later send overtook %s, which %s sent at tick %d", s.Name, s.Stream, e.Position, p.Publisher, p.Started)
+		}
+		latest, previous[p.SendTransaction] = max(latest, p.Started), p.Started
 	}
 	return v
 }
@@ -566,15 +621,17 @@ func checkIsolated(run Run) []string {
 	for _, w := range run.IsolationWindows {
 		stored := map[backlog.StreamName][]Publish{}
 		for _, p := range run.Publishes {
-			if p.StartedAt < w.From || p.StartedAt > w.To-isolationMaxLatency || slices.Contains(w.Locked, p.Stream) {
+			// A lock may delay the delivery of a send, but not its transaction.
+			locked := slices.Contains(w.Locked, p.Stream)
+			if p.StartedAt < w.From || p.StartedAt > w.To-isolationMaxLatency || locked && p.SendTransaction == 0 {
 				continue
 			}
 			switch elapsed := p.EndedAt - p.StartedAt; {
 			case p.Result == Unknown || p.Result == Rejected:
-				v.add("%s failed to publish to unlocked stream %s at %s", p.Publisher, p.Stream, p.StartedAt)
+				v.add("%s failed to publish to stream %s at %s", p.Publisher, p.Stream, p.StartedAt)
 			case elapsed > isolationMaxLatency:
-				v.add("%s took %s to publish to unlocked stream %s at %s", p.Publisher, elapsed, p.Stream, p.StartedAt)
-			case p.isStored() && !p.Duplicate && p.EndedAt <= w.To-isolationMaxLatency:
+				v.add("%s took %s to publish to stream %s at %s", p.Publisher, elapsed, p.Stream, p.StartedAt)
+			case p.isStored() && !p.Duplicate && !locked && p.EndedAt <= w.To-isolationMaxLatency:
 				stored[p.Stream] = append(stored[p.Stream], p)
 			}
 		}

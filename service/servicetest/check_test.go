@@ -367,3 +367,41 @@ func TestCheck_Isolated(t *testing.T) {
 		assert.Len(t, checkIsolated(run), test.violations, name)
 	}
 }
+
+func TestCheck_Sends(t *testing.T) {
+	sends := []Publish{
+		{SendTransaction: 1, Started: 2, Ended: 20, Result: Confirmed}, // commits late
+		{SendTransaction: 3, Started: 4, Ended: 6, Result: Confirmed},
+		{SendTransaction: 3, Started: 5, Ended: 7, Result: Confirmed},
+		{SendTransaction: 8, Started: 9, Ended: 10, Result: Confirmed},
+		{SendTransaction: 11, Started: 12, Result: Unknown},
+		{SendTransaction: 13, Started: 14, Ended: 15, Result: RolledBack},
+	}
+	for i := range sends {
+		sends[i].Stream, sends[i].Content = testStream, contentNumber(uint64(i))
+	}
+	for name, test := range map[string]struct {
+		received []uint64 // indexes into sends
+		violated []string
+	}{
+		"call order":                    {[]uint64{0, 1, 2, 3}, nil},
+		"commit order":                  {[]uint64{1, 2, 3, 4, 0}, nil},
+		"late commit lost":              {[]uint64{1, 2, 3}, []string{"Sent"}},
+		"reordered in a transaction":    {[]uint64{0, 2, 1, 3}, []string{"Sent"}},
+		"reordered across transactions": {[]uint64{0, 1, 3, 2}, []string{"Sent"}},
+		"repeated":                      {[]uint64{0, 1, 2, 3, 3}, []string{"Once"}},
+		"rolled back":                   {[]uint64{0, 1, 2, 3, 5}, []string{"Atomic"}},
+	} {
+		s := Subscriber{Stream: testStream, Complete: true, Events: []Event{{Tick: 30, Kind: EventSubscribed, Start: StartOldest}}}
+		for i, n := range test.received {
+			s.Events = append(s.Events, Event{Kind: EventFrame, Position: positionAt(uint64(i + 1)), Content: contentNumber(n)})
+		}
+		var violated []string
+		for _, result := range Validate(Run{Publishes: sends, Subscribers: []Subscriber{s}}) {
+			if len(result.Violations) > 0 {
+				violated = append(violated, result.Name)
+			}
+		}
+		assert.Equal(t, test.violated, violated, name)
+	}
+}

@@ -24,6 +24,8 @@ type Publisher struct {
 	Client func() fanfarev1.FanfareServiceClient
 	// Timeout bounds each call and transaction.
 	Timeout time.Duration
+	// UseSend makes PublishInTransaction call fanfare.send. The frames must be durable.
+	UseSend bool
 	// OnConfirmed, if not nil, is called for each confirmed frame.
 	OnConfirmed func()
 }
@@ -151,12 +153,19 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 
 // publishBySQL stops at the first error, such as a deadlock or a lost connection.
 func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.FrameInput) (attempts []*Attempt, positions []backlog.Position, err error) {
+	var sendTransaction Tick
+	if p.UseSend {
+		sendTransaction = p.Recorder.nextTick()
+	}
 	for _, f := range frames {
-		attempts = append(attempts, p.Recorder.BeginPublish(p.Name, f))
+		attempts = append(attempts, p.Recorder.begin(p.Name, f, sendTransaction))
 		var position backlog.Position
-		if f.GetEphemeral() {
+		switch {
+		case p.UseSend:
+			_, err = tx.Exec(ctx, "select fanfare.send_bytes($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload())
+		case f.GetEphemeral():
 			_, err = tx.Exec(ctx, "select fanfare.publish_ephemeral_bytes($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload())
-		} else {
+		default:
 			err = tx.QueryRow(ctx, "select epoch, sequence from fanfare.publish_bytes($1, $2, $3)", f.GetChannel(), f.GetScope(), f.GetPayload()).
 				Scan(&position.Epoch, &position.Sequence)
 		}

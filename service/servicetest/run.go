@@ -57,6 +57,9 @@ type Publish struct {
 	Publisher string
 	Stream    backlog.StreamName
 	Ephemeral bool
+	// SendTransaction identifies the transaction of a fanfare.send call, and is 0 for other
+	// publishes. A send has no Position.
+	SendTransaction Tick
 	// Content is unique within a run, except among retries of the same frame.
 	Content Content
 	Started Tick // recorded before the request is sent
@@ -207,11 +210,16 @@ type Attempt struct {
 
 // BeginPublish records that a publisher is about to send a frame.
 func (r *Recorder) BeginPublish(publisher string, f *fanfarev1.FrameInput) *Attempt {
+	return r.begin(publisher, f, 0)
+}
+
+func (r *Recorder) begin(publisher string, f *fanfarev1.FrameInput, sendTransaction Tick) *Attempt {
 	p := &Publish{
-		Publisher: publisher,
-		Stream:    backlog.StreamName{Channel: f.GetChannel(), Scope: f.GetScope()},
-		Ephemeral: f.GetEphemeral(),
-		Content:   ContentOf(f),
+		SendTransaction: sendTransaction,
+		Publisher:       publisher,
+		Stream:          backlog.StreamName{Channel: f.GetChannel(), Scope: f.GetScope()},
+		Ephemeral:       f.GetEphemeral(),
+		Content:         ContentOf(f),
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -220,7 +228,7 @@ func (r *Recorder) BeginPublish(publisher string, f *fanfarev1.FrameInput) *Atte
 	return &Attempt{recorder: r, publish: p}
 }
 
-// Confirmed records a successful publish. p is zero for an ephemeral frame.
+// Confirmed records a successful publish. p is zero for an ephemeral frame or a send.
 func (a *Attempt) Confirmed(p backlog.Position, duplicate bool) {
 	a.end(Confirmed, p, duplicate)
 }

@@ -8,10 +8,12 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
@@ -140,6 +142,7 @@ func TestPlanChaos(t *testing.T) {
 func faultKinds() []faultKind {
 	const instant = time.Millisecond
 	server := []string{resourceDatabase}
+	everything := []string{resourceDatabase, replicaResource(resourceProcess, 0), replicaResource(resourceProcess, 1)}
 	kinds := []faultKind{
 		{name: "listener backend killed", resources: server, inject: (*campaign).killListener},
 		{name: "pool backends killed", resources: server, inject: (*campaign).killPool},
@@ -154,7 +157,8 @@ func faultKinds() []faultKind {
 		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, resources: server, inject: (*campaign).holdNotifyLock},
 		{name: "stream closed", resources: []string{"closing"}, inject: (*campaign).closeStream},
 		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, resources: []string{"policy"}, inject: (*campaign).shrinkBacklog},
-		{name: "database clock stepped", resources: []string{resourceDatabase, replicaResource(resourceProcess, 0), replicaResource(resourceProcess, 1)}, inject: (*campaign).stepClock},
+		{name: "database clock stepped", resources: everything, inject: (*campaign).stepClock},
+		{name: "sequencing replica killed", minDuration: instant, maxDuration: time.Second, resources: everything, inject: (*campaign).killSequencer},
 	}
 	kinds = append(kinds, isolationKinds()...)
 	for _, p := range []struct{ name, part string }{
@@ -266,6 +270,38 @@ func (c *campaign) killReplica(f chaosFault) error {
 	r.kill(c.t)
 	c.sleep(f.duration)
 	return r.start(c.ctx, c.t)
+}
+
+// killSequencer kills the replica that is publishing outbox rows. A table lock stops the
+// sequencer in the middle of its transaction until then.
+func (c *campaign) killSequencer(f chaosFault) error {
+	const blockedSQL = `select application_name from pg_stat_activity where wait_event_type = 'Lock' and query ~ '\._sequence\('`
+	var victim *chaosReplica
+	attempt := func(ctx context.Context, conn *pgx.Conn) error {
+		_, err := conn.Exec(ctx, "begin; set local lock_timeout = '200ms'; lock fanfare.channel_frames in share mode; select pg_sleep(0.2)")
+		if err != nil {
+			return err
+		}
+		var session string
+		err = conn.QueryRow(ctx, blockedSQL).Scan(&session)
+		for _, r := range c.replicas {
+			if strings.Contains(session, "/"+r.name+"-") {
+				victim = r
+				r.kill(c.t)
+			}
+		}
+		return err
+	}
+	var lastErr error
+	err := c.await("a sequencer to kill", func() bool {
+		lastErr = c.db.Retry(c.ctx, "block the sequencer", attempt)
+		return victim != nil
+	})
+	if err != nil {
+		return errors.Join(err, lastErr)
+	}
+	c.sleep(f.duration)
+	return victim.start(c.ctx, c.t)
 }
 
 func (c *campaign) drainReplica(f chaosFault) error {

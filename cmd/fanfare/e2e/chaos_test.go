@@ -20,6 +20,7 @@ import (
 	"text/tabwriter"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
@@ -253,6 +254,10 @@ func (c *campaign) finish() {
 	if err := c.traffic.Wait(); err != nil {
 		c.t.Errorf("publish: %v", err)
 	}
+	// The last frames could otherwise overtake sends.
+	assert.NoError(c.t, c.db.Retry(c.ctx, "wait for an empty outbox", func(ctx context.Context, conn *pgx.Conn) error {
+		return conn.QueryRow(ctx, "select where not exists (select from fanfare.outbox)").Scan()
+	}))
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
 	for _, s := range chaosStreams() {
@@ -553,8 +558,14 @@ func sentTally(run servicetest.Run) (rows tally) {
 			rows.add(kinds[ephemeral]+", "+results[result], 0)
 		}
 	}
+	rows.add("send, confirmed", 0)
+	rows.add("send, rolled back", 0)
 	for _, p := range run.Publishes {
-		rows.add(kinds[p.Ephemeral]+", "+results[p.Result], 1)
+		kind := kinds[p.Ephemeral]
+		if p.SendTransaction != 0 {
+			kind = "send"
+		}
+		rows.add(kind+", "+results[p.Result], 1)
 	}
 	return rows
 }

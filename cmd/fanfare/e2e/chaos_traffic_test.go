@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -83,6 +84,7 @@ func (c *campaign) startTraffic() {
 		c.startPublisher("unary", i, (*chaosPublisher).publishUnary)
 		c.startPublisher("idempotent", i, (*chaosPublisher).publishIdempotent)
 		c.startPublisher("sql", i, (*chaosPublisher).publishSQL)
+		c.startPublisher("send", i, (*chaosPublisher).sendSQL)
 		c.startPublisher("locked", i, (*chaosPublisher).publishToLockedStream)
 	}
 	c.startPublisher("burst", 0, (*chaosPublisher).publishStreaming)
@@ -243,11 +245,8 @@ func (p *chaosPublisher) publishToLockedStream(ctx context.Context) error {
 // publishSQL publishes in an application transaction. It locks streams in sorted order,
 // as applications should, and rolls back one time in five.
 func (p *chaosPublisher) publishSQL(ctx context.Context) error {
-	if p.conn == nil || p.conn.IsClosed() {
-		var err error
-		if p.conn, err = pgx.Connect(ctx, p.run.db.URL); err != nil {
-			return nil // PostgreSQL is down
-		}
+	if !p.connect(ctx) {
+		return nil
 	}
 	frames := p.randomFrames(4)
 	slices.SortStableFunc(frames, func(a, b *fanfarev1.FrameInput) int {
@@ -257,6 +256,39 @@ func (p *chaosPublisher) publishSQL(ctx context.Context) error {
 	// records the outcome for later validation.
 	_ = p.PublishInTransaction(ctx, p.conn, frames, p.randomDelay(20*time.Millisecond), p.rng.IntN(5) > 0)
 	return nil
+}
+
+// sendSQL calls fanfare.send on streams in any order, including locked ones. One transaction
+// in five rolls back, and one in ten ends late, after newer sends have been published.
+func (p *chaosPublisher) sendSQL(ctx context.Context) error {
+	if !p.connect(ctx) {
+		return nil
+	}
+	frames := append(p.randomFrames(3), p.frame(chaosStream("locked", p.rng.IntN(lockedStreams)), false))
+	frames = slices.DeleteFunc(frames, (*fanfarev1.FrameInput).GetEphemeral)
+	// A second frame for the first stream exercises the order within a transaction.
+	frames = append(frames, p.frame(backlog.StreamName{Channel: frames[0].GetChannel(), Scope: frames[0].GetScope()}, false))
+	holdTime := p.randomDelay(100 * time.Millisecond)
+	if p.rng.IntN(10) == 0 {
+		holdTime += 700 * time.Millisecond
+	}
+	p.UseSend = true
+	err := p.PublishInTransaction(ctx, p.conn, frames, holdTime, p.rng.IntN(5) > 0)
+	// Faults end sessions, but must not make a send fail in any other way.
+	var failure *pgconn.PgError
+	if errors.As(err, &failure) && failure.Severity == "ERROR" {
+		return err
+	}
+	return nil
+}
+
+// connect opens p.conn if necessary. It returns false while PostgreSQL is down.
+func (p *chaosPublisher) connect(ctx context.Context) bool {
+	var err error
+	if p.conn == nil || p.conn.IsClosed() {
+		p.conn, err = pgx.Connect(ctx, p.run.db.URL)
+	}
+	return err == nil
 }
 
 func (p *chaosPublisher) disconnect() {
