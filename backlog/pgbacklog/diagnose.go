@@ -126,6 +126,8 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"notification-queue", "primary", d.notificationQueue},
 		{"snapshots", "primary", d.snapshots},
 		{"bloat", "primary", d.bloat},
+		{"outbox", "privileges", d.outbox},
+		{"dead-letters", "privileges", d.deadLetters},
 		{"payload-visibility", "privileges", d.payloadVisibility},
 	} {
 		var f Finding
@@ -413,6 +415,35 @@ func (d *diagnosis) bloat(ctx context.Context) (Finding, error) {
 	err = d.pool.QueryRow(ctx, `select coalesce(sum(n_dead_tup), 0)::bigint, coalesce(sum(n_live_tup), 0)::bigint from pg_stat_user_tables where schemaname = $1`,
 		d.cfg.Store.Schema).Scan(&dead, &live)
 	return observed("autovacuum is on; the tables have about %d dead and %d live rows", dead, live), err
+}
+
+// maxOutboxLag matches the alert FanfareOutboxDelayed.
+const maxOutboxLag = time.Minute
+
+func (d *diagnosis) outbox(ctx context.Context) (Finding, error) {
+	var channel, scope string
+	var lag time.Duration
+	err := d.pool.QueryRow(ctx, qualify(d.cfg.Store.Schema, `select channel, scope, greatest(now() - created, '0') from fanfare.outbox order by id limit 1`)).
+		Scan(&channel, &scope, &lag)
+	if errors.Is(err, pgx.ErrNoRows) {
+		return observed("no send is waiting to be published"), nil
+	}
+	f := observed("the oldest unpublished send is %s old, for channel %q and scope %q", lag.Round(time.Millisecond), channel, scope)
+	if lag > maxOutboxLag {
+		f = f.warn("make sure that a replica is running, check its log, and end any open transaction that has published to this stream or closed it")
+	}
+	return f, err
+}
+
+func (d *diagnosis) deadLetters(ctx context.Context) (Finding, error) {
+	schema := d.cfg.Store.Schema
+	counts, err := d.queryList(ctx, qualify(schema, `
+		select format('%s in channel %L (%s)', count(*), channel, reason) from fanfare.dead_letters group by channel, reason order by count(*) desc, 1`))
+	if counts == "" {
+		return observed("there are no dead letters"), err
+	}
+	return observed("sends could not be published: %s", counts).
+		warn(qualify(schema, "fix the cause, then call fanfare.resend(id) for the rows of fanfare.dead_letters, or delete them")), err
 }
 
 // listenOnlyRolesSQL lists the roles that can connect, and therefore LISTEN, but cannot

@@ -46,6 +46,8 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 		{"select fanfare.publish_ephemeral('c', '', 'x')", "payload-visibility", VerdictWarn, "ephemeral"},
 		{"revoke connect on database postgres from public; grant connect on database postgres to server", "payload-visibility", VerdictOK, "only roles"},
 		{"alter table fanfare.tasks set (autovacuum_enabled = off)", "bloat", VerdictWarn, "off for tasks"},
+		{"select fanfare.send('c', 's', 'x'); update fanfare.outbox set created = now() - '1 hour'::interval", "outbox", VerdictWarn, `scope "s"`},
+		{"select fanfare.send_change('c', chr(10), '{}', 0)", "dead-letters", VerdictWarn, "1 in channel 'c'"},
 		{"begin; prepare transaction 'forgotten'", "snapshots", VerdictWarn, "forgotten"},
 		{"grant pg_read_all_stats to server; delete from fanfare.settings", "schema", VerdictFail, "needs repair"},
 		{"begin isolation level repeatable read; select", "snapshots", VerdictWarn, fmt.Sprint("session ", admin.PgConn().PID())},

@@ -127,3 +127,18 @@ groups:
         annotations:
           summary: A task failed permanently in the last hour.
           runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfaretasksdead
+
+      - alert: FanfareOutboxDelayed
+        expr: max by (job) (fanfare_outbox_lag_seconds) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Frames sent from SQL wait over a minute to be published.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfareoutboxdelayed
+
+      - alert: FanfareDeadLetters
+        expr: max by (job) (fanfare_outbox_dead_letters) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Frames sent from SQL could not be published.
+          runbook_url: https://github.com/fanfare-io/fanfare/blob/main/docs/operations/runbook.md#fanfaredeadletters

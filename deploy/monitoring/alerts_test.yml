@@ -41,6 +41,10 @@ tests:
       - {series: 'fanfare_task_last_dead_timestamp_seconds{job="fanfare-good",instance="13"}', values: 0+0x30}
       - {series: 'fanfare_rejections_total{job="fanfare-bad",instance="14",limit="quota_calls"}', values: 0+60x30}
       - {series: 'fanfare_rejections_total{job="fanfare-good",instance="14",limit="quota_calls"}', values: 0+1x30}
+      - {series: 'fanfare_outbox_lag_seconds{job="fanfare-bad",instance="15"}', values: 0+60x30}
+      - {series: 'fanfare_outbox_lag_seconds{job="fanfare-good",instance="15"}', values: 5+0x30}
+      - {series: 'fanfare_outbox_dead_letters{job="fanfare-bad",instance="15"}', values: 1+0x30}
+      - {series: 'fanfare_outbox_dead_letters{job="fanfare-good",instance="15"}', values: 0+0x30}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 25m
@@ -61,3 +65,5 @@ tests:
           - {labels: '{alertname="FanfareGaps",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareTasksDelayed",job="fanfare-bad"}', value: 1}
           - {labels: '{alertname="FanfareTasksDead",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareOutboxDelayed",job="fanfare-bad"}', value: 1}
+          - {labels: '{alertname="FanfareDeadLetters",job="fanfare-bad"}', value: 1}

@@ -36,7 +36,11 @@ func TestAlerts(t *testing.T) {
 }
 
 func TestQueriesReturnData(t *testing.T) {
-	server, address := servicetest.Serve(t, "--store", pgtest.NewDatabase(t))
+	database := pgtest.NewDatabase(t)
+	server, address := servicetest.Serve(t, "--store", database)
+	// Two sends wait for a locked stream, and one has an invalid scope.
+	pgtest.Exec(t, pgtest.Dial(t, database), "begin; select fanfare.publish('c', 'locked', '')")
+	pgtest.Exec(t, pgtest.Dial(t, database), "select fanfare.send_change('c', unnest(array['locked', 'locked', chr(10)]), '{}', 0)")
 	command := func(line string) *exec.Cmd {
 		cmd := servicetest.Command(t, strings.Fields(line)...)
 		cmd.Env = append(cmd.Env, "FANFARE_SERVER="+address)
@@ -55,6 +59,7 @@ func TestQueriesReturnData(t *testing.T) {
 	get(t, "http://"+edgeHTTP+"/v1/streams?channel=c&scope=s")
 
 	queries := append(findAll(t, "alerts.yml", `(fanfare_\w+(?:\{.*?\})?)`),
+		"fanfare_outbox_pending_frames == 2", "fanfare_outbox_lag_seconds > 0", "fanfare_outbox_dead_letters == 1",
 		"sum(fanfare_ready) == 3", "fanfare_delivered_frames_total > 1000", "fanfare_sse_delivered_frames_total > 0",
 		`fanfare_task_events_total{event="claimed"} == 2`, `fanfare_task_events_total{event="completed"} == 1`,
 		`fanfare_task_events_total{event="failed"} == 1`, "fanfare_task_last_dead_timestamp_seconds > 0")

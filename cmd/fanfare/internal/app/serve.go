@@ -169,6 +169,7 @@ func (s *server) start(ctx context.Context) error {
 		}
 	}
 
+	postgres, hasOutbox := store.Backend.(*pgbacklog.Store)
 	s.metrics.InstrumentStore(store)
 	if s.traces != nil {
 		store.Backend = tracing.WrapBackend(store.Backend, s.traces)
@@ -178,6 +179,9 @@ func (s *server) start(ctx context.Context) error {
 	s.service.Store(s.replica.Server)
 	s.metrics.AddReplica(s.replica)
 	s.lifecycle.Start("task metrics", s.metrics.AddTaskSummary(store, s.cfg.Logger).Run)
+	if hasOutbox {
+		s.lifecycle.Start("outbox metrics", s.metrics.AddOutbox(postgres, s.cfg.Logger).Run)
+	}
 	if s.gateway != nil {
 		err := s.gateway.AttachServer(gateway.Backend{
 			Service:       s.replica.Server,
