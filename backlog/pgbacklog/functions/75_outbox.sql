@@ -47,9 +47,10 @@ begin
 end $$;
 
 -- Implements send. It runs once per row in triggers, so the usual call executes one
--- statement, and only arguments that might be invalid go through _check_frame.
-create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb, p_by_pointer boolean)
-returns void language plpgsql volatile as $$
+-- statement, and only arguments that might be invalid go through _check_frame. A payload
+-- over the limit is an error, unless p_only_if_fits is set; the result is then false.
+create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb, p_by_pointer boolean,
+  p_only_if_fits boolean default false) returns boolean language plpgsql volatile as $$
 declare
   v_names   text collate "C" := p_channel || p_scope || p_content_type || p_event_type;
   v_row     tid;
@@ -57,7 +58,7 @@ declare
 begin
   if (p_headers is null and octet_length(p_channel) > 0 and octet_length(v_names) <= 255 and v_names !~ '[^ -~]'
       and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
-    v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
+    v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers, null, null, null);
   end if;
   loop
     insert into outbox (xid, created, by_pointer, channel, scope, content_type, event_type, headers, payload)
@@ -65,6 +66,7 @@ begin
       from settings g where octet_length(p_payload) <= g.max_frame_bytes
     returning ctid into v_row;
     exit when found;
+    if p_only_if_fits then return false; end if;
     -- This raises an error unless the limit has just been increased.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
   end loop;
@@ -76,6 +78,7 @@ begin
       v_ignored := _wake_at_commit(v_row);
     end if;
   end if;
+  return true;
 end $$;
 
 -- Queues a durable frame, which a replica publishes after the caller's transaction commits.

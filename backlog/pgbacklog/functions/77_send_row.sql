@@ -12,34 +12,36 @@ $$;
 -- A row's values must not make that row impossible to write. A change over the frame limit is
 -- therefore reduced to the primary key of source, and one that still cannot be sent, such as
 -- a change with an invalid scope, becomes a dead letter. Error: 22023 invalid channel.
-create or replace function send_change(channel text, scope text, change jsonb, source regclass) returns void
+--
+-- Frames are announced by pointer, because any role can LISTEN.
+create or replace function send_change(channel text, scope text, change text, source regclass) returns void
 language plpgsql volatile strict security definer set search_path from current as $$
 declare
-  v_payload bytea := convert_to(change::text, 'UTF8');
-  v_max     int;
+  v_payload bytea := convert_to(change, 'UTF8');
+  v_change  jsonb;
   v_key     text[];
-  v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
-  select g.max_frame_bytes into v_max from settings g;
-  if octet_length(v_payload) > v_max then
+  -- The usual change needs one statement and no exception block.
+  if octet_length(scope) <= 255 and scope collate "C" !~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
+    if _send(channel, scope, v_payload, 'application/json', '', null, true, p_only_if_fits => true) then return; end if;
+  end if;
+  perform _check_text('channel', channel, 1, 255);
+  if octet_length(v_payload) > (select g.max_frame_bytes from settings g) then
     v_key := array(select a.attname from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
                     where c.conrelid = source and c.contype = 'p');
-    change := change || jsonb_build_object('new', _pick_keys(change->'new', v_key), 'old', _pick_keys(change->'old', v_key), 'truncated', true);
-    v_payload := convert_to(change::text, 'UTF8');
+    v_change := change::jsonb;
+    v_change := v_change || jsonb_build_object('new', _pick_keys(v_change->'new', v_key), 'old', _pick_keys(v_change->'old', v_key), 'truncated', true);
+    v_payload := convert_to(v_change::text, 'UTF8');
   end if;
-  -- The exception block is slow, so only changes that might be invalid enter it.
-  if octet_length(v_payload) > v_max or octet_length(scope) > 255 or scope collate "C" ~ '[^ -~]' then
-    v_ignored := _check_text('channel', channel, 1, 255);
-    begin
-      v_ignored := _check_frame(channel, scope, v_payload, '', '', null, null, null, null);
-    exception when invalid_parameter_value then
-      insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
-      values (clock_timestamp(), clock_timestamp(), sqlerrm, true, channel, scope, 'application/json', '', v_payload);
-      return;
-    end;
-  end if;
-  -- Any role can LISTEN, so the row stays out of the notification.
-  v_ignored := _send(channel, scope, v_payload, 'application/json', '', null, true);
+  begin
+    perform _check_frame(channel, scope, v_payload, '', '', null, null, null, null);
+  exception when invalid_parameter_value then
+    insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
+    values (clock_timestamp(), clock_timestamp(), sqlerrm, true, channel, scope, 'application/json', '', v_payload);
+    return;
+  end;
+  -- A write inside the exception block would consume a subtransaction ID for each row.
+  perform _send(channel, scope, v_payload, 'application/json', '', null, true);
 end $$;
 
 -- An AFTER ROW trigger function with the arguments (channel [, scope_column [, column ...]]).
@@ -51,6 +53,7 @@ end $$;
 create or replace function send_row() returns trigger
 language plpgsql volatile security invoker set search_path from current as $$
 declare
+  c_change       constant text := '{"op": "%s", "table": %s, "old": %s, "new": %s}'; -- faster than building jsonb
   v_scope_column text := nullif(tg_argv[1], '');
   v_table        text := tg_table_name;
   v_new          jsonb;
@@ -59,7 +62,7 @@ declare
   v_old_scope    text;
   v_listed_new   jsonb;
   v_listed_old   jsonb;
-  v_ignored      text;
+  v_ignored      text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
   if tg_when <> 'AFTER' or tg_level <> 'ROW' then
     raise exception using errcode = '39P01', message = format('fanfare: trigger %I on %I must be AFTER ... FOR EACH ROW to use send_row', tg_name, tg_table_name);
@@ -92,10 +95,11 @@ begin
   end if;
 
   if v_new_scope = v_old_scope then
-    v_ignored := send_change(tg_argv[0], v_new_scope, jsonb_build_object('op', lower(tg_op collate "C"), 'table', v_table, 'new', v_new, 'old', v_old), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_new_scope,
+      format(c_change, lower(tg_op collate "C"), to_json(v_table), coalesce(v_old, 'null'), coalesce(v_new, 'null')), tg_relid);
   else
-    v_ignored := send_change(tg_argv[0], v_old_scope, jsonb_build_object('op', 'delete', 'table', v_table, 'new', null, 'old', v_old), tg_relid);
-    v_ignored := send_change(tg_argv[0], v_new_scope, jsonb_build_object('op', 'insert', 'table', v_table, 'new', v_new, 'old', null), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_old_scope, format(c_change, 'delete', to_json(v_table), v_old, 'null'), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_new_scope, format(c_change, 'insert', to_json(v_table), 'null', v_new), tg_relid);
   end if;
   return null;
 end $$;
