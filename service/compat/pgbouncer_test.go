@@ -67,7 +67,7 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 }
 
 // requireDeliveryAndReplay runs one replica that migrates and delivers live frames, and then another
-// that replays them from the table.
+// that replays them from the table. flags must start with --store URL.
 func requireDeliveryAndReplay(t *testing.T, flags []string, withTraffic bool) {
 	start := time.Now()
 	frame := clienttest.Frame("é", "\x00\xff\\074")
@@ -83,6 +83,10 @@ func requireDeliveryAndReplay(t *testing.T, flags []string, withTraffic bool) {
 		require.Equal(t, frame.Payload, got.Payload)
 		require.Equal(t, frame.Headers, got.Headers)
 		require.WithinRange(t, got.Created, start, time.Now())
+		if i == 1 {
+			pgtest.Exec(t, pgtest.Dial(t, flags[1]), "select fanfare.send('outbox', '', 'sent')")
+			require.Equal(t, "sent", string(next[*clientlib.Frame](t, subscribe(t, client, clientlib.Stream{Channel: "outbox"})).Payload))
+		}
 		if i == 1 && withTraffic {
 			stub := fanfarev1.NewFanfareServiceClient(clienttest.Connect(t, []string{addr}))
 			traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return stub })

@@ -53,16 +53,20 @@ func (s *sendBench) awaitSequenced() {
 	}
 }
 
-// rate repeats fn on each connection for half a second and returns the calls per second,
-// including the time to empty the outbox.
+// rate repeats fn on each connection and returns the sustained calls per second, including
+// the time to empty the outbox. The warm-up excludes each client's first send, which finds
+// the sequencer idle and notifies it.
 func (s *sendBench) rate(conns []*pgx.Conn, fn func(*pgx.Conn) error) float64 {
+	const warmUp, duration = 400 * time.Millisecond, 600 * time.Millisecond
 	var g errgroup.Group
 	var calls atomic.Int64
-	start := time.Now()
+	start := time.Now().Add(warmUp)
 	for _, conn := range conns {
 		g.Go(func() (err error) {
-			for ; err == nil && time.Since(start) < 500*time.Millisecond; calls.Add(1) {
-				err = fn(conn)
+			for err == nil && time.Since(start) < duration {
+				if err = fn(conn); time.Now().After(start) {
+					calls.Add(1)
+				}
 			}
 			return err
 		})

@@ -3,7 +3,7 @@
 -- Senders notify only while a sequencer is idle, because notifying transactions commit one
 -- at a time. A sender that does not notify holds the sender lock, in shared mode, until its
 -- transaction ends. The sequencer becomes idle only after it has requested notifications,
--- obtained the sender lock and then emptied the outbox, so no wake-up is lost. The request
+-- found the sender lock free and then emptied the outbox, so no wake-up is lost. The request
 -- expires unless it is renewed, so senders do not notify while no replica is running.
 
 -- Returns the advisory lock key of the sender lock. The planner inlines this function and
@@ -19,6 +19,16 @@ $$;
 create or replace function _wake_sequencer() returns text language sql volatile as $$
   select pg_notify('fanfare_' || current_schema()::text || '_send', '')::text
 $$;
+
+-- Returns whether no sender holds the sender lock. Senders notify while the sequencer holds
+-- the lock, so a rollback releases it at once.
+create or replace function _sender_lock_is_free() returns boolean language plpgsql volatile as $$
+begin
+  if not pg_try_advisory_xact_lock(_sender_lock()) then return false; end if;
+  raise no_data_found;
+exception when no_data_found then
+  return true;
+end $$;
 
 -- PostgreSQL cannot prepare a transaction that has notified. On servers that allow prepared
 -- transactions, this deferred trigger notifies once it is known how the transaction ends.
@@ -255,6 +265,7 @@ declare
   v_origin   bigint;
   v_next     bigint;
   v_may_idle boolean;
+  v_busy     int; -- remaining rounds without notifications
   s          record;
   r          record;
   v_ignored  text;
@@ -276,22 +287,25 @@ begin
      where _first_locked_stream(array[split_part(l.key, E'\t', 1)], array[split_part(l.key, E'\t', 2)]) = 0;
   end if;
 
-  v_may_idle := case when p_notify_ms = 0 then true when _wake_requested() then pg_try_advisory_xact_lock(_sender_lock()) else false end;
+  v_may_idle := case when p_notify_ms = 0 then true when _wake_requested() then _sender_lock_is_free() else false end;
   s := _scan_outbox(v_next, (cursor->>'snapshot')::pg_snapshot, cursor->'locked');
   v_next := coalesce(pg_sequence_last_value('outbox_id_seq'), 0) + 1;
+  -- Sends after the batch's first row, committed or not, show that senders are active. The
+  -- more there are, the longer polling continues, so that a brief stall does not make them
+  -- all notify.
+  v_busy := greatest((cursor->'busy')::int - 1, least(coalesce(ceil((v_next - 1 - s.ids[1]) / 4.0), 0), 20));
+  if v_busy > 0 then state := 'busy'; end if;
   if s.ids <> '{}' then
     r := _publish_outbox(s.ids, 'batch', p_lock_timeout_ms);
     s.locked := s.locked || coalesce(r.locked, '{}');
     if cardinality(s.ids) = _outbox_batch_rows() or r.last_id < s.ids[cardinality(s.ids)] then
       state := 'more';
       v_next := r.last_id + 1;
-    elsif cardinality(s.ids) > 1 then
-      state := 'busy';
     end if;
   end if;
   if p_notify_ms > 0 then
     v_ignored := setval('outbox_notify_until', case state when 'idle' then (date_part('epoch', clock_timestamp()) * 1000)::bigint + p_notify_ms else 0 end);
   end if;
   if state = 'idle' and (not v_may_idle or s.locked <> '{}') then state := 'waiting'; end if;
-  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', s.snapshot, 'locked', s.locked);
+  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', s.snapshot, 'locked', s.locked, 'busy', v_busy);
 end $$;
