@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
@@ -17,7 +19,11 @@ const (
 	limitAnonymousMemory limits.Limit = "http_anonymous_memory"
 
 	maxAnonymousConns  = 512
-	maxAnonymousMemory = 24 << 20
+	maxAnonymousMemory = 16 << 20
+	// anonymousInputRate limits, in bytes per second, what all connections send beyond
+	// unthrottledBytes each, which fits a TLS handshake and a typical header.
+	anonymousInputRate = 1 << 20
+	unthrottledBytes   = 7 << 10
 
 	// The remaining constants estimate the memory that net/http holds for a client, which
 	// a handler can neither measure nor free.
@@ -26,9 +32,9 @@ const (
 	// response that the client does not read.
 	requestCost = 128 << 10
 	// freeInputBytes fits a TLS handshake or a probe. maxAnonymousConns bounds the total.
-	freeInputBytes = 2 << 10
+	freeInputBytes = 2500
 	// headerExpansion is the memory per byte of an HTTP/1.1 header with many tiny fields.
-	headerExpansion = 24
+	headerExpansion = 40
 )
 
 // anonymousListener limits the number and the memory of connections that have not yet
@@ -38,6 +44,7 @@ type anonymousListener struct {
 	net.Listener
 	limiter    *limits.ConnLimiter
 	rejections *limits.Recorder
+	inputRate  *rate.Limiter
 
 	mu sync.Mutex // guards the fields below
 	// conns holds the connections that are open and anonymous.
@@ -52,14 +59,18 @@ type anonymousUsage struct {
 }
 
 func (u *anonymousUsage) memory() int {
-	input := max(0, u.inputBytes-freeInputBytes)
-	return u.requests*requestCost + input + min(input, maxHeaderBytes)*headerExpansion
+	memory := u.requests * requestCost
+	if u.inputBytes > freeInputBytes {
+		memory += u.inputBytes + min(u.inputBytes, maxHeaderBytes)*headerExpansion
+	}
+	return memory
 }
 
 func newAnonymousListener(lis net.Listener, rejections *limits.Recorder) *anonymousListener {
 	rejections.Declare(limitAnonymousConns, limitAnonymousMemory)
 	return &anonymousListener{
 		Listener: lis, rejections: rejections, conns: make(map[*clientConn]*anonymousUsage),
+		inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
 		limiter: limits.NewConnLimiter(limits.ConnConfig{
 			MaxConns: maxAnonymousConns, Grace: 100 * time.Millisecond, ExtraGrace: 2 * time.Second,
 			OnEvict: func(conn net.Conn) { recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn) },
@@ -134,8 +145,8 @@ func (l *anonymousListener) removeLocked(c *clientConn) {
 // clientConn is a connection accepted by an anonymousListener, below TLS.
 type clientConn struct {
 	net.Conn
-	listener      *anonymousListener
-	authenticated atomic.Bool
+	listener              *anonymousListener
+	authenticated, closed atomic.Bool
 }
 
 // anonymousConn returns the clientConn under conn. It returns nil if conn has presented a
@@ -152,13 +163,26 @@ func anonymousConn(conn net.Conn) *clientConn {
 
 func (c *clientConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if n > 0 && !c.authenticated.Load() {
-		c.update(func(u *anonymousUsage) { u.inputBytes, u.lastReadBytes = u.inputBytes+n, n })
+	if n == 0 || c.authenticated.Load() {
+		return n, err
+	}
+	var throttled bool
+	c.update(func(u *anonymousUsage) {
+		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
+		throttled = u.inputBytes > unthrottledBytes
+	})
+	// Poll instead of reserving, so that evicted connections use none of the rate.
+	for throttled && !c.closed.Load() && !c.authenticated.Load() && !c.listener.inputRate.AllowN(time.Now(), n) {
+		time.Sleep(10 * time.Millisecond)
+	}
+	if c.closed.Load() {
+		return 0, net.ErrClosed
 	}
 	return n, err
 }
 
 func (c *clientConn) Close() error {
+	c.closed.Store(true)
 	c.listener.limiter.Remove(c)
 	c.listener.remove(c)
 	return c.Conn.Close()
@@ -166,8 +190,8 @@ func (c *clientConn) Close() error {
 
 func (c *clientConn) update(change func(*anonymousUsage)) {
 	for _, evicted := range c.listener.update(c, change) {
-		recordEviction(c.listener.rejections, limitAnonymousMemory, maxAnonymousMemory, evicted)
 		_ = evicted.Close()
+		recordEviction(c.listener.rejections, limitAnonymousMemory, maxAnonymousMemory, evicted)
 	}
 }
 
@@ -175,6 +199,9 @@ func (c *clientConn) update(change func(*anonymousUsage)) {
 // is not enough, because net/http then still waits for the client to read the response.
 func (c *clientConn) onRequest() {
 	c.update(func(u *anonymousUsage) { u.requests++ })
+	if c.closed.Load() {
+		panic(http.ErrAbortHandler) // net/http still starts the requests that it has buffered
+	}
 }
 
 // onIdle releases all charges except the last read, which may hold the next request.

@@ -2,9 +2,15 @@ package app
 
 import (
 	"context"
+	"log/slog"
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 const (
@@ -15,7 +21,47 @@ const (
 	// maxGCPercent limits the overshoot if the heap grows suddenly, before the
 	// percentage is next adjusted.
 	maxGCPercent = 800
+	// floodCooldown is how long tuning stays off after anonymous clients reach a limit.
+	floodCooldown = 10 * time.Second
 )
+
+// gcState is global because GOGC is.
+var gcState struct {
+	sync.Mutex
+	raised    bool
+	lastFlood time.Time
+}
+
+// setGCPercent sets GOGC to percent, or to the default during a flood.
+func setGCPercent(percent int) {
+	gcState.Lock()
+	defer gcState.Unlock()
+	if time.Since(gcState.lastFlood) < floodCooldown {
+		percent = defaultGCPercent
+	}
+	gcState.raised = percent > defaultGCPercent
+	debug.SetGCPercent(percent)
+}
+
+// newRecorder returns a recorder that suspends [TuneGC] while anonymous clients exceed their
+// limits. A flood grows the heap faster than the tuning reacts, so a high GOGC would
+// multiply the memory that those limits allow.
+func newRecorder(logger *slog.Logger) *limits.Recorder {
+	recorder := limits.NewRecorder(logger)
+	recorder.OnRecord = func(limit limits.Limit) {
+		if !strings.Contains(string(limit), "anonymous") {
+			return
+		}
+		gcState.Lock()
+		defer gcState.Unlock()
+		gcState.lastFlood = time.Now()
+		if gcState.raised {
+			gcState.raised = false
+			debug.SetGCPercent(defaultGCPercent)
+		}
+	}
+	return recorder
+}
 
 // TuneGC adjusts GOGC after each collection so that about 64 MiB is allocated before the
 // next one. By default Go collects when the heap doubles. A server's live heap is often
@@ -28,9 +74,9 @@ func TuneGC() (stop func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		defer debug.SetGCPercent(defaultGCPercent)
+		defer setGCPercent(defaultGCPercent)
 		for awaitCollection(ctx) {
-			debug.SetGCPercent(gcPercent(liveBytes()))
+			setGCPercent(gcPercent(liveBytes()))
 		}
 	}()
 	return func() {
