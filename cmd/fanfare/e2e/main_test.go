@@ -36,7 +36,7 @@ func command(t testing.TB, line string, args ...string) *exec.Cmd {
 }
 
 // output runs a command that must succeed and returns its standard output.
-func output(t *testing.T, cmd *exec.Cmd) string {
+func output(t testing.TB, cmd *exec.Cmd) string {
 	t.Helper()
 	p := servicetest.Launch(t, cmd)
 	require.NoError(t, p.AwaitExit(t.Context()))
@@ -57,9 +57,9 @@ func awaitReady(t testing.TB, p *servicetest.Process) (address string) {
 	return address
 }
 
-func httpURL(t *testing.T, p *servicetest.Process) string {
+func httpURL(t testing.TB, p *servicetest.Process) string {
 	t.Helper()
-	return await(t, p, `health on (http://\S+)/healthz\n`)[1]
+	return await(t, p, `health on (https?://\S+)/healthz\n`)[1]
 }
 
 func serveInMemory(t testing.TB, flags ...string) (p *servicetest.Process, address string) {

@@ -1,0 +1,301 @@
+//go:build e2e
+
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const maxAnonymousMiB = 128
+
+type attack struct {
+	name               string
+	port               port
+	tls, authenticated bool
+	// start begins the attack in the background, with n connections, calls or subscriptions.
+	start func(d *deployment, n int)
+	// size is just enough to reach the limit.
+	size, fullSize int
+	// limit is the expected label of fanfare_rejections_total. It is empty for an attack
+	// that is throttled instead of rejected.
+	limit string
+}
+
+var attacks = []attack{
+	{name: "partial_messages", port: grpcPort, start: sendPartialMessages, size: 500, fullSize: 500, limit: "grpc_anonymous_memory"},
+	{name: "idle_connections", port: grpcPort, start: openIdleConns, size: 300, fullSize: 4000, limit: "grpc_anonymous_connections"},
+	{name: "subscriptions", port: grpcPort, start: fillSession, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
+	{name: "large_publishes", port: grpcPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
+
+	{name: "idle_connections", port: httpPort, start: openIdleConns, size: 550, fullSize: 4000, limit: "http_anonymous_connections"},
+	{name: "partial_headers", port: httpPort, start: sendPartialHeaders, size: 100, fullSize: 2000, limit: "http_anonymous_memory"},
+	{name: "partial_bodies_tls", port: httpPort, tls: true, start: stallRequests("POST", healthCheckPath), size: 4, fullSize: 100, limit: "http_anonymous_memory"},
+	{name: "unread_metrics", port: httpPort, start: stallRequests("GET", "/metrics"), size: 4, fullSize: 100, limit: "http_anonymous_memory"},
+	{name: "subscriptions", port: httpPort, start: openEventStreams, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
+	{name: "large_publishes", port: httpPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
+	{name: "partial_publishes", port: httpPort, start: sendPartialPublishes, authenticated: true, size: 300, fullSize: 500, limit: "quota_calls"},
+
+	{name: "idle_connections", port: edgePort, start: openIdleConns, size: 550, fullSize: 4000, limit: "http_anonymous_connections"},
+	{name: "unread_responses", port: edgePort, start: stallRequests("GET", "/fanfare.js"), size: 4, fullSize: 100, limit: "http_anonymous_memory"},
+	{name: "subscriptions", port: edgePort, start: openEventStreams, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
+}
+
+func TestAttack_OtherClientsAreServed(t *testing.T) {
+	t.Parallel()
+	for _, a := range attacks {
+		t.Run(string(a.port)+"/"+a.name, func(t *testing.T) {
+			if !testenv.Long() {
+				t.Parallel()
+			}
+			d := deploy(t, a, "sqlite::memory:")
+			before := d.memoryMiB("VmRSS")
+			a.run(d, testenv.Scale(a.size, a.fullSize))
+			if !a.authenticated {
+				require.Less(t, d.memoryMiB("VmHWM")-before, float64(maxAnonymousMiB))
+			}
+		})
+	}
+}
+
+// BenchmarkAttack runs each attack at full size. It reports the peak memory that the attack
+// adds, another tenant's time from publish to delivery, and the time that probes take.
+func BenchmarkAttack(b *testing.B) {
+	for _, store := range []string{"sqlite", "postgresql"} {
+		for _, a := range attacks {
+			b.Run(store+"/"+string(a.port)+"/"+a.name, func(b *testing.B) {
+				url := "sqlite:" + filepath.Join(b.TempDir(), "fanfare.db")
+				if store == "postgresql" {
+					url = pgtest.NewDatabase(b)
+				}
+				a.measure(b, deploy(b, a, url))
+			})
+		}
+	}
+}
+
+func (a attack) measure(b *testing.B, d *deployment) {
+	roundTrip, err := d.connectVictim()
+	require.NoError(b, err)
+	medianMillis := func(more func() bool) float64 {
+		var samples []float64
+		for more() {
+			start := time.Now()
+			require.NoError(b, roundTrip())
+			samples = append(samples, time.Since(start).Seconds()*1000)
+			time.Sleep(10 * time.Millisecond)
+		}
+		slices.Sort(samples)
+		return samples[len(samples)/2]
+	}
+	remaining := 50
+	idle := medianMillis(func() bool { remaining--; return remaining >= 0 })
+	before := d.memoryMiB("VmRSS")
+	a.run(d, a.fullSize)
+	attacked := medianMillis(b.Loop)
+	start := time.Now()
+	d.retry("probes succeed", d.probe)
+
+	b.ReportMetric(0, "ns/op")
+	b.ReportMetric(time.Since(start).Seconds()*1000, "probes-ms")
+	b.ReportMetric(d.memoryMiB("VmHWM")-before, "added-MiB")
+	b.ReportMetric(idle, "idle-p50-ms")
+	b.ReportMetric(attacked, "p50-ms")
+	b.ReportMetric(attacked/idle, "x-idle")
+	b.ReportMetric(float64(d.retries), "retries")
+}
+
+// run starts the attack, waits until the target reports it, and checks that new clients
+// are served. The attack continues until the test ends.
+func (a attack) run(d *deployment, size int) {
+	a.start(d, size)
+	if a.limit != "" {
+		await(d.t, d.target, `limit reached.*limit\W+`+a.limit)
+		d.awaitMetric(`fanfare_rejections_total{limit="` + a.limit + `"}`)
+	} else if size == a.fullSize { // a busy CI machine may never reach the publish rate
+		d.awaitMetric("fanfare_throttled_publishes_total")
+	}
+	d.retry("probes succeed", d.probe)
+	d.retry("another tenant publishes and subscribes", func() error {
+		roundTrip, err := d.connectVictim()
+		if err != nil {
+			return err
+		}
+		return roundTrip()
+	})
+}
+
+func (d *deployment) awaitMetric(metric string) {
+	client, nonzero := d.newHTTPClient(), regexp.MustCompile(regexp.QuoteMeta(metric)+` [1-9]`)
+	testenv.Eventually(d.t, metric+" increases", func() bool {
+		text, err := readBody(d.request(client, "/metrics", "", nil))
+		return err == nil && nonzero.Match(text)
+	})
+}
+
+// repeat runs action on n goroutines until the test ends, with a pause after each run.
+func (d *deployment) repeat(n int, action func()) {
+	for range n {
+		d.attackers.Go(func() {
+			for d.ctx.Err() == nil {
+				action()
+				select {
+				case <-d.ctx.Done():
+				case <-time.After(time.Second):
+				}
+			}
+		})
+	}
+}
+
+// holdConns opens n connections that send data and then stall. They reconnect when closed.
+func (d *deployment) holdConns(n int, data []byte) {
+	d.repeat(n, func() {
+		raw, err := new(net.Dialer).DialContext(d.ctx, "tcp", d.attackedAddress())
+		if err != nil {
+			return
+		}
+		defer raw.Close()
+		defer context.AfterFunc(d.ctx, func() { _ = raw.Close() })()
+		_ = raw.(*net.TCPConn).SetLinger(0) // TIME_WAIT would use up the ports of other tests
+		conn := raw
+		if d.tls != nil {
+			conn = tls.Client(raw, d.tls)
+		}
+		_, _ = conn.Write(data)
+		_, _ = io.Copy(io.Discard, conn)
+	})
+}
+
+// startHTTP2 returns a connection preface that lets the server send no response bodies,
+// and a framer that appends to it.
+func startHTTP2() (*bytes.Buffer, *http2.Framer) {
+	data := bytes.NewBufferString(http2.ClientPreface)
+	framer := http2.NewFramer(data, nil)
+	_ = framer.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 0})
+	return data, framer
+}
+
+func openIdleConns(d *deployment, n int) {
+	preface, _ := startHTTP2()
+	d.holdConns(n, preface.Bytes())
+}
+
+// sendPartialHeaders uses tiny fields, which take the most memory per byte.
+func sendPartialHeaders(d *deployment, n int) {
+	data := []byte("GET /livez HTTP/1.1\r\n")
+	for i := range int64(3900) {
+		data = append(strconv.AppendInt(data, i, 36), ":\n"...)
+	}
+	d.holdConns(n, data)
+}
+
+// stallRequests returns an attack in which each connection starts 100 HTTP/2 requests, and
+// neither completes them nor accepts their responses.
+func stallRequests(method, path string) func(*deployment, int) {
+	return func(d *deployment, n int) {
+		data, framer := startHTTP2()
+		var header bytes.Buffer
+		encoder := hpack.NewEncoder(&header)
+		for i := range uint32(100) {
+			header.Reset()
+			for _, field := range [][2]string{{":method", method}, {":scheme", "https"}, {":authority", "localhost"}, {":path", path}, {"content-type", "application/json"}} {
+				require.NoError(d.t, encoder.WriteField(hpack.HeaderField{Name: field[0], Value: field[1]}))
+			}
+			require.NoError(d.t, framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: header.Bytes(), EndHeaders: true}))
+			require.NoError(d.t, framer.WriteData(2*i+1, false, []byte("{")))
+		}
+		d.holdConns(n, data.Bytes())
+	}
+}
+
+// holdPosts starts n HTTP/2 requests whose bodies stall after data.
+func (d *deployment) holdPosts(n int, path string, header http.Header, data []byte) {
+	transport := &http.Transport{Protocols: new(http.Protocols), MaxConnsPerHost: 1}
+	transport.Protocols.SetUnencryptedHTTP2(true)
+	d.repeat(n, func() {
+		stalled, _ := io.Pipe()
+		defer context.AfterFunc(d.ctx, func() { _ = stalled.Close() })()
+		request, _ := http.NewRequestWithContext(d.ctx, http.MethodPost, "http://"+d.attackedAddress()+path, struct {
+			io.Reader
+			io.Closer
+		}{io.MultiReader(bytes.NewReader(data), stalled), stalled})
+		request.Header = header
+		_, _ = readBody(transport.RoundTrip(request))
+	})
+}
+
+const healthCheckPath = "/grpc.health.v1.Health/Check"
+
+func sendPartialMessages(d *deployment, n int) {
+	const size = 4_000_000
+	data := append(binary.BigEndian.AppendUint32([]byte{0}, size), make([]byte, size-1)...)
+	d.holdPosts(n, healthCheckPath, http.Header{"Content-Type": {"application/grpc"}}, data)
+}
+
+func sendPartialPublishes(d *deployment, n int) {
+	header := http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + d.attackerToken}}
+	d.holdPosts(n, "/v1/publish", header, bytes.Repeat([]byte(" "), 4_000_000))
+}
+
+func fillSession(d *deployment, n int) {
+	session, err := fanfarev1.NewFanfareServiceClient(d.newGRPCConn()).Session(d.withToken(d.attackerToken))
+	require.NoError(d.t, err)
+	d.attackers.Go(func() {
+		for id := range uint32(n) {
+			subscribe := &fanfarev1.SessionSubscribe{SubscriptionId: id + 1, Request: &fanfarev1.SubscribeRequest{Channel: "attacker"}}
+			if session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: subscribe}}) != nil {
+				return
+			}
+		}
+	})
+	d.attackers.Go(func() {
+		for err == nil {
+			_, err = session.Recv()
+		}
+	})
+}
+
+func openEventStreams(d *deployment, n int) {
+	const streamsPerRequest = 50
+	for i := range n / streamsPerRequest {
+		var query strings.Builder
+		for j := range streamsPerRequest {
+			fmt.Fprintf(&query, "&stream=attacker/%d-%d", i, j)
+		}
+		d.holdConns(1, fmt.Appendf(nil, "GET /v1/streams?from=live%s HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\n\r\n", &query, d.attackerToken))
+	}
+}
+
+func publishLargeFrames(d *deployment, n int) {
+	publish := d.newPublisher(d.attackerToken, "attacker", make([]byte, 1_000_000))
+	var published atomic.Int64
+	d.repeat(n, func() {
+		for publish() == nil {
+			published.Add(1)
+		}
+	})
+	testenv.Eventually(d.t, "the attacker exceeds its burst size", func() bool { return published.Load() >= 10 })
+}
