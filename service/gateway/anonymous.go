@@ -24,6 +24,10 @@ const (
 	// unthrottledBytes each, which fits a TLS handshake and a typical header.
 	anonymousInputRate = 1 << 20
 	unthrottledBytes   = 7 << 10
+	// Concurrent requests beyond unthrottledRequests on one connection count as
+	// throttledRequestBytes of input, because HTTP/2 compresses a request to a few bytes.
+	unthrottledRequests   = 8
+	throttledRequestBytes = 2 << 10
 
 	// The remaining constants estimate the memory that net/http holds for a client, which
 	// a handler can neither measure nor free.
@@ -171,14 +175,21 @@ func (c *clientConn) Read(p []byte) (int, error) {
 		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
 		throttled = u.inputBytes > unthrottledBytes
 	})
-	// Poll instead of reserving, so that evicted connections use none of the rate.
-	for throttled && !c.closed.Load() && !c.authenticated.Load() && !c.listener.inputRate.AllowN(time.Now(), n) {
-		time.Sleep(10 * time.Millisecond)
+	if throttled {
+		c.throttle(n)
 	}
 	if c.closed.Load() {
 		return 0, net.ErrClosed
 	}
 	return n, err
+}
+
+// throttle waits until the input rate allows n bytes or c is no longer anonymous. It polls
+// instead of reserving, so that evicted connections use none of the rate.
+func (c *clientConn) throttle(n int) {
+	for !c.closed.Load() && !c.authenticated.Load() && !c.listener.inputRate.AllowN(time.Now(), n) {
+		time.Sleep(10 * time.Millisecond)
+	}
 }
 
 func (c *clientConn) Close() error {
@@ -198,7 +209,14 @@ func (c *clientConn) update(change func(*anonymousUsage)) {
 // onRequest charges for a request until the connection is idle. Returning from the handler
 // is not enough, because net/http then still waits for the client to read the response.
 func (c *clientConn) onRequest() {
-	c.update(func(u *anonymousUsage) { u.requests++ })
+	var throttled bool
+	c.update(func(u *anonymousUsage) {
+		u.requests++
+		throttled = u.requests > unthrottledRequests
+	})
+	if throttled {
+		c.throttle(throttledRequestBytes)
+	}
 	if c.closed.Load() {
 		panic(http.ErrAbortHandler) // net/http still starts the requests that it has buffered
 	}
