@@ -40,7 +40,7 @@ func TestBench_RunningServer(t *testing.T) {
 		require.Positive(t, results[0]["value"], args)
 	}
 
-	interrupted := sh.start("bench publish one-stream --time 1h")
+	interrupted := sh.start("bench publish one-stream --callers 4 --connections 2 --time 1h")
 	testenv.Eventually(t, "benchmark opens its stream", func() bool { return openStreams() == 2 })
 	interrupted.stop().expectError(exitFailed, "interrupted")
 
