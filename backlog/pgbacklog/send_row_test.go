@@ -123,6 +123,7 @@ func TestHead(t *testing.T) {
 func BenchmarkSendRow(b *testing.B) {
 	conn := pgtest.Dial(b, newSchema(b))
 	pgtest.Exec(b, conn, `
+		select setval('fanfare.outbox_notify_until', 1e15::bigint); -- as if a sequencer were idle
 		create table plain_outbox (id bigint generated always as identity primary key, channel text, scope text, payload jsonb);
 		create function plain_send() returns trigger language plpgsql as $$ begin
 		  insert into plain_outbox (channel, scope, payload)
