@@ -135,7 +135,7 @@ func (a attack) run(d *deployment, size int) {
 		await(d.t, d.target, `limit reached.*limit\W+`+a.limit)
 		d.awaitMetric(`fanfare_rejections_total{limit="` + a.limit + `"}`)
 	} else if size == a.fullSize { // a busy CI machine may never reach the publish rate
-		d.awaitMetric("fanfare_throttled_publishes_total")
+		d.awaitMetric(`fanfare_(throttled_publishes_total|rejections_total{limit="http_uploads"})`)
 	}
 	d.retry("probes succeed", d.probe)
 	d.retry("another tenant publishes and subscribes", func() error {
@@ -147,8 +147,9 @@ func (a attack) run(d *deployment, size int) {
 	})
 }
 
+// awaitMetric waits until a series that matches the regular expression is nonzero.
 func (d *deployment) awaitMetric(metric string) {
-	client, nonzero := d.newHTTPClient(), regexp.MustCompile(regexp.QuoteMeta(metric)+` [1-9]`)
+	client, nonzero := d.newHTTPClient(), regexp.MustCompile(metric+` [1-9]`)
 	testenv.Eventually(d.t, metric+" increases", func() bool {
 		text, err := readBody(d.request(client, "/metrics", "", nil))
 		return err == nil && nonzero.Match(text)
