@@ -3,6 +3,7 @@ package clientlib
 import (
 	"cmp"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/balancer"
 	"google.golang.org/grpc/balancer/endpointsharding"
+	"google.golang.org/grpc/balancer/pickfirst"
 	"google.golang.org/grpc/balancer/roundrobin"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
@@ -23,11 +25,18 @@ import (
 // address sorts first as text, and balances all other calls round-robin. Independent
 // processes therefore publish through the same replica, which commits their frames in
 // larger batches. Publishes avoid a replica for 30 s after it was unavailable, draining,
-// overloaded or too slow.
+// overloaded or too slow. While any replica is connected, the policy waits up to a minute
+// before it reconnects to one that keeps closing the connection.
 const BalancerName = "fanfare_publish_affinity"
 
 // replicaCooldown is how long publishes avoid a replica after a failure.
 const replicaCooldown = 30 * time.Second
+
+// Bounds on the delay before reconnecting to a replica that closed its connection again.
+const (
+	minReconnectDelay = 100 * time.Millisecond
+	maxReconnectDelay = time.Minute
+)
 
 // WithoutPublishAffinity balances publishes round-robin like all other calls. Pass it to
 // [Connect] or append it to [DialOptions]. It helps only if one replica's CPU or network,
@@ -45,17 +54,52 @@ type affinityBuilder struct{}
 func (affinityBuilder) Name() string { return BalancerName }
 
 func (affinityBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
-	return balancer.Get(roundrobin.Name).Build(&affinity{ClientConn: cc, failedAt: map[string]time.Time{}}, options)
+	a := &affinity{ClientConn: cc, failedAt: map[string]time.Time{}}
+	return healthChecked{endpointsharding.NewBalancer(a, options, balancer.Get(pickfirst.Name).Build, endpointsharding.Options{DisableAutoReconnect: true})}
 }
 
-// affinity wraps the pickers of gRPC's round_robin balancer, which manages the connections.
+// healthChecked makes a balancer honor the healthCheckConfig of a service config.
+type healthChecked struct{ balancer.Balancer }
+
+func (b healthChecked) UpdateClientConnState(state balancer.ClientConnState) error {
+	return b.Balancer.UpdateClientConnState(balancer.ClientConnState{ResolverState: pickfirst.EnableHealthListener(state.ResolverState)})
+}
+
+// affinity wraps the round-robin pickers of gRPC's endpointsharding balancer, which manages
+// the connections.
 type affinity struct {
 	balancer.ClientConn
 
 	mu    sync.Mutex // guards the fields below
 	ready []readyReplica
 	// failedAt holds the time of the latest failure of each address that is cooling down.
-	failedAt map[string]time.Time
+	failedAt   map[string]time.Time
+	reconnects map[string]reconnectState
+}
+
+// reconnectState paces the connections to one address. A busy server closes connections that
+// have not carried a token, such as those to the replicas that a client does not use. gRPC
+// would reconnect without delay, so a few hundred clients would flood the server.
+type reconnectState struct {
+	idle  bool
+	at    time.Time     // of the latest scheduled attempt
+	delay time.Duration // before the following attempt
+}
+
+func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool) {
+	wasIdle := r.idle
+	r.idle = child.State.ConnectivityState == connectivity.Idle
+	switch {
+	case r.idle && !anyReady:
+		child.ExitIdle()
+	case r.idle && !wasIdle:
+		if time.Since(r.at) > maxReconnectDelay {
+			r.delay = 0
+		}
+		wait := r.delay - rand.N(r.delay/2+1)
+		time.AfterFunc(wait, child.ExitIdle) // has no effect once the balancer is closed
+		r.at, r.delay = time.Now().Add(wait), min(max(2*r.delay, minReconnectDelay), maxReconnectDelay)
+	}
 }
 
 type readyReplica struct {
@@ -66,13 +110,21 @@ type readyReplica struct {
 
 func (a *affinity) UpdateState(state balancer.State) {
 	var ready []readyReplica
+	reconnects := map[string]reconnectState{}
+	a.mu.Lock()
 	for _, child := range endpointsharding.ChildStatesFromPicker(state.Picker) {
+		if len(child.Endpoint.Addresses) == 0 {
+			continue
+		}
+		address := child.Endpoint.Addresses[0].Addr
+		reconnect := a.reconnects[address]
+		reconnect.update(child, state.ConnectivityState == connectivity.Ready)
+		reconnects[address] = reconnect
 		if child.State.ConnectivityState == connectivity.Ready {
-			ready = append(ready, readyReplica{a, child.Endpoint.Addresses[0].Addr, child.State.Picker})
+			ready = append(ready, readyReplica{a, address, child.State.Picker})
 		}
 	}
-	a.mu.Lock()
-	a.ready = ready
+	a.ready, a.reconnects = ready, reconnects
 	a.mu.Unlock()
 	state.Picker = &affinityPicker{affinity: a, roundRobin: state.Picker}
 	a.ClientConn.UpdateState(state)

@@ -3,6 +3,7 @@ package clientlib_test
 import (
 	"context"
 	"net"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -20,6 +21,7 @@ import (
 type fakeCluster struct {
 	a, b, c   fakeServer
 	listeners map[string]*bufconn.Listener
+	onDial    func(address string, conn net.Conn)
 }
 
 func (f *fakeCluster) client(t *testing.T, addresses []string, options ...grpc.DialOption) *clientlib.Client {
@@ -28,7 +30,11 @@ func (f *fakeCluster) client(t *testing.T, addresses []string, options ...grpc.D
 	}
 	options = append(options, grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 		if listener := f.listeners[address]; listener != nil {
-			return listener.DialContext(ctx)
+			conn, err := listener.DialContext(ctx)
+			if err == nil && f.onDial != nil {
+				f.onDial(address, conn)
+			}
+			return conn, err
 		}
 		return nil, net.ErrClosed
 	}))
@@ -81,6 +87,30 @@ func TestBalancer_FailsOverAndReturns(t *testing.T) {
 			require.Equal(t, []int{7 - test.onSecond, test.onSecond, 0}, f.publish(t, client))
 		})
 	}
+}
+
+func TestBalancer_BacksOffFromEvictionsUnlessDisconnected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const outage = 3 * time.Minute
+		var evictions atomic.Int64
+		f := fakeCluster{onDial: func(address string, conn net.Conn) {
+			lifetime := outage
+			if address == "b" {
+				lifetime = 50 * time.Millisecond
+				evictions.Add(1)
+			}
+			time.AfterFunc(lifetime, func() { _ = conn.Close() })
+		}}
+		client := f.client(t, []string{"a", "b"})
+		require.NoError(t, f.listeners["a"].Close())
+		time.Sleep(outage - time.Second)
+		require.InDelta(t, 14, evictions.Load(), 4)
+		time.Sleep(time.Second)
+		synctest.Wait()
+		start := time.Now()
+		require.Equal(t, []int{0, 3, 0}, f.publish(t, client))
+		require.Zero(t, time.Since(start))
+	})
 }
 
 func TestBalancer_MovesPublisherInOrder(t *testing.T) {
