@@ -76,7 +76,7 @@ func newAnonymousListener(lis net.Listener, rejections *limits.Recorder) *anonym
 		Listener: lis, rejections: rejections, conns: make(map[*clientConn]*anonymousUsage),
 		inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
 		limiter: limits.NewConnLimiter(limits.ConnConfig{
-			MaxConns: maxAnonymousConns, Grace: 100 * time.Millisecond, ExtraGrace: 2 * time.Second,
+			MaxConns: maxAnonymousConns, Grace: 80 * time.Millisecond, LongGrace: 2 * time.Second, BurstWait: 250 * time.Millisecond,
 			OnEvict: func(conn net.Conn) { recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn) },
 		}),
 	}

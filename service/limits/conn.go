@@ -14,13 +14,9 @@ const (
 	evictionPoll = 2 * time.Millisecond
 	// evictionCandidates bounds the search for a connection to evict.
 	evictionCandidates = 256
-	// The extra grace period halves after every evictionsPerHalving evictions, at most
-	// maxHalvings times. With a steeper decline, one slow group of legitimate clients would
-	// get all following groups evicted.
-	evictionsPerHalving = 256
-	maxHalvings         = 8
-	// graceReset is the time without evictions that restores the full grace period.
-	graceReset = time.Minute
+	// One in protectedShare connections keeps its long grace period during a flood. Slow
+	// clients that retry could otherwise evict each other forever.
+	protectedShare = 8
 )
 
 // ConnConfig configures a [ConnLimiter].
@@ -30,12 +26,13 @@ type ConnConfig struct {
 	// MaxPins limits the pins on all connections together.
 	MaxPins int
 	// Grace protects a connection from eviction after its last activity. During a flood,
-	// the limiter admits MaxConns connections per Grace, less the pinned ones.
+	// the limiter admits MaxConns connections per Grace, less pinned and protected ones.
 	Grace time.Duration
-	// ExtraGrace extends Grace, so that a burst of legitimate clients waits instead of
-	// evicting each other. Evictions reduce it and calls to Promote restore it, so it
-	// becomes negligible during a flood.
-	ExtraGrace time.Duration
+	// LongGrace replaces Grace while a burst of clients makes progress, so that legitimate
+	// clients wait instead of evicting each other. It applies for the first BurstWait of a
+	// burst, and each call to Promote adds LongGrace/MaxConns to that time. A flood therefore
+	// stalls Add only for BurstWait.
+	LongGrace, BurstWait time.Duration
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
 }
@@ -55,9 +52,11 @@ type ConnLimiter struct {
 	evictable list.List
 	bySource  map[netip.Prefix]int
 	pins      int
-	// recentEvictions is between 0 and maxHalvings*evictionsPerHalving.
-	recentEvictions int
-	lastEviction    time.Time
+	protected int
+	// lastBurst is when Add last found no connection older than LongGrace to evict.
+	lastBurst time.Time
+	// longGraceUntil is when LongGrace stops applying to unprotected connections.
+	longGraceUntil time.Time
 }
 
 type trackedConn struct {
@@ -65,6 +64,7 @@ type trackedConn struct {
 	source     netip.Prefix
 	lastActive time.Time
 	pins       int
+	protected  bool // see protectedShare
 	// element is the entry in ConnLimiter.evictable. It is valid only while pins is 0.
 	element *list.Element
 }
@@ -107,21 +107,44 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if len(l.conns) >= l.config.MaxConns {
-		if time.Since(l.lastEviction) > graceReset {
-			l.recentEvictions = 0
-		}
-		grace := l.config.Grace + l.config.ExtraGrace>>(l.recentEvictions/evictionsPerHalving)
 		victim := l.victimLocked()
-		if time.Since(victim.lastActive) < grace {
+		if !l.mayEvictLocked(victim) {
 			return nil, false
 		}
-		l.recentEvictions, l.lastEviction = min(l.recentEvictions+1, maxHalvings*evictionsPerHalving), time.Now()
 		evicted = victim.conn
 		l.removeLocked(evicted)
+	}
+	if l.config.LongGrace > 0 && l.protected < min(l.config.MaxConns-l.config.MaxPins, evictionCandidates)/protectedShare {
+		c.protected = true
+		l.protected++
 	}
 	l.conns[c.conn] = c
 	l.listLocked(c)
 	return evicted, true
+}
+
+func (l *ConnLimiter) mayEvictLocked(c *trackedConn) bool {
+	now, idle := time.Now(), time.Since(c.lastActive)
+	if idle >= max(l.config.Grace, l.config.LongGrace) {
+		return true
+	}
+	if now.Sub(l.lastBurst) > l.config.LongGrace {
+		l.extendLongGraceLocked(l.config.BurstWait)
+	}
+	l.lastBurst = now
+	return idle >= l.config.Grace && !now.Before(l.longGraceUntil)
+}
+
+func (l *ConnLimiter) extendLongGraceLocked(d time.Duration) {
+	remaining := max(time.Until(l.longGraceUntil), 0)
+	l.longGraceUntil = time.Now().Add(min(remaining+d, l.config.LongGrace))
+}
+
+func (l *ConnLimiter) unprotectLocked(c *trackedConn) {
+	if c.protected {
+		c.protected = false
+		l.protected--
+	}
 }
 
 // victimLocked always finds a connection in a full limiter, because MaxPins < MaxConns.
@@ -129,7 +152,10 @@ func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
 	most := 0
 	for i, e := 0, l.evictable.Front(); i < evictionCandidates && e != nil; i, e = i+1, e.Next() {
 		c := e.Value.(*trackedConn)
-		if n := l.bySource[c.source]; n > most {
+		if c.protected && time.Since(c.lastActive) >= l.config.LongGrace {
+			l.unprotectLocked(c)
+		}
+		if n := l.bySource[c.source]; n > most && !c.protected {
 			victim, most = c, n
 		}
 	}
@@ -142,6 +168,7 @@ func (l *ConnLimiter) listLocked(c *trackedConn) {
 }
 
 func (l *ConnLimiter) unlistLocked(c *trackedConn) {
+	l.unprotectLocked(c)
 	l.evictable.Remove(c.element)
 	if l.bySource[c.source]--; l.bySource[c.source] == 0 {
 		delete(l.bySource, c.source)
@@ -165,12 +192,12 @@ func (l *ConnLimiter) Remove(conn net.Conn) {
 	l.removeLocked(conn)
 }
 
-// Promote unregisters a connection that has proved legitimate; see [ConnConfig.ExtraGrace].
+// Promote unregisters a connection that has proved legitimate; see [ConnConfig.LongGrace].
 func (l *ConnLimiter) Promote(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.removeLocked(conn)
-	l.recentEvictions = max(l.recentEvictions-1, 0)
+	l.extendLongGraceLocked(l.config.LongGrace / time.Duration(l.config.MaxConns))
 }
 
 func (l *ConnLimiter) removeLocked(conn net.Conn) {

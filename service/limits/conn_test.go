@@ -118,26 +118,34 @@ func TestConnLimiter_EvictsFromBusiestSource(t *testing.T) {
 	}
 }
 
-func TestConnLimiter_ExtraGrace(t *testing.T) {
+var burstConfig = ConnConfig{MaxConns: 256, Grace: 40 * time.Millisecond, LongGrace: 2 * time.Second, BurstWait: 250 * time.Millisecond}
+
+func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const size, grace = evictionsPerHalving, 50 * time.Millisecond
-		evictions := 0
-		limiter := NewConnLimiter(ConnConfig{MaxConns: size, Grace: grace, ExtraGrace: 2 * time.Second, OnEvict: func(net.Conn) { evictions++ }})
-		for range 4 * size {
+		config := burstConfig
+		config.OnEvict = func(net.Conn) { t.Fatal("a legitimate client was evicted") }
+		limiter := NewConnLimiter(config)
+		for i := range 4 * config.MaxConns {
 			conn := &fakeConn{}
 			limiter.Add(conn)
-			time.AfterFunc(time.Second, func() { limiter.Promote(conn) })
+			time.AfterFunc(time.Duration(2+i%10)*100*time.Millisecond, func() { limiter.Promote(conn) })
 		}
-		require.Zero(t, evictions, "slow legitimate clients must wait for each other")
+	})
+}
 
-		flood := func() time.Duration {
-			start := time.Now()
-			for range maxHalvings * size {
-				limiter.Add(&fakeConn{})
-			}
-			return time.Since(start)
+func TestConnLimiter_FloodDelaysProbeLessThanOneSecond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limiter := NewConnLimiter(burstConfig)
+		slow, start := &fakeConn{}, time.Now()
+		limiter.Add(slow)
+		for range 4096 { // a full accept queue on Linux
+			limiter.Add(&fakeConn{})
 		}
-		flood()
-		require.Less(t, flood(), maxHalvings*2*grace)
+		require.Less(t, time.Since(start), time.Second)
+		require.False(t, slow.closed, "some slow clients must survive a flood")
+		time.Sleep(burstConfig.LongGrace)
+		limiter.Add(&fakeConn{})
+		require.True(t, slow.closed)
+		require.Equal(t, 1, limiter.protected)
 	})
 }

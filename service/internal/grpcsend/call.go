@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"golang.org/x/net/http2"
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding"
@@ -28,8 +27,8 @@ const (
 	maxSmallRequestBytes = streamWindow / 2
 	// maxPublicRequestBytes limits requests that need no token, both compressed and decoded.
 	maxPublicRequestBytes = 512
-	// requestTimeout limits how long the server waits for the rest of a request. It does
-	// not include time during which the server holds the request back.
+	// requestTimeout limits how long the server waits for the rest of a request, or for its
+	// next streamWindow bytes. It excludes time during which the server holds the request back.
 	requestTimeout = time.Minute
 
 	// streamBytes estimates grpc-go's state for a call. handlerBytes adds its goroutines.
@@ -63,6 +62,7 @@ type call struct {
 	id          uint32
 	public      bool
 	headerBytes int
+	identity    string // set by admit, before any request is received
 
 	// conn.mu guards the fields below. kind and stream do not change after begin.
 
@@ -70,13 +70,14 @@ type call struct {
 	stream   transportStream
 	requests requestQueue
 	// arrived is not nil while the handler waits for data.
-	arrived  chan struct{}
-	admitted bool
-	started  bool // the handler has received a request
-	finished bool // the handler has returned or the call was aborted
-	returned bool // the handler has returned
-	removed  bool // grpc-go has dropped the stream
-	abortErr error
+	arrived       chan struct{}
+	uploadTimeout *time.Timer // not nil while a large request arrives
+	admitted      bool
+	started       bool // the handler has received a request
+	finished      bool // the handler has returned or the call was aborted
+	returned      bool // the handler has returned
+	removed       bool // grpc-go has dropped the stream
+	abortErr      error
 	// responseBytes is the size of a finished call's response.
 	responseBytes int
 	charge        charge
@@ -140,7 +141,11 @@ func (c *call) chargeLocked() {
 }
 
 func (c *call) addDataLocked(header *frameHeader, payload []byte) {
+	windows := c.requests.missing / streamWindow
 	c.requests.add(header, payload)
+	if c.uploadTimeout != nil && c.requests.missing/streamWindow < windows {
+		c.uploadTimeout.Reset(requestTimeout)
+	}
 	if c.arrived != nil {
 		close(c.arrived)
 		c.arrived = nil
@@ -193,6 +198,7 @@ func (c *call) begin(ctx context.Context, kind callKind) error {
 
 func (c *call) admit(identity string, maxConns int) error {
 	m := c.conn
+	c.identity = identity
 	if !m.admit(identity, maxConns) {
 		return c.abort(limitIdentityConns, fmt.Sprintf("limit of %d connections for identity %q reached; reuse connections, or raise quota.calls in the token", maxConns, identity))
 	}
@@ -279,7 +285,7 @@ func (c *call) abortAndUnlock(limit limits.Limit, message string) {
 
 func (c *call) startTimeout() *time.Timer {
 	return time.AfterFunc(requestTimeout, func() {
-		_ = c.abort(limitRequestTimeout, fmt.Sprintf("request not received within %s; retry with fewer or smaller requests", requestTimeout))
+		_ = c.abort(limitRequestTimeout, fmt.Sprintf("request stalled: less than %d KiB received in %s; retry with fewer or smaller requests", streamWindow>>10, requestTimeout))
 	})
 }
 
@@ -292,16 +298,7 @@ func (c *call) receive(ctx context.Context, request any, recv func(any) error) e
 	if large && c.public {
 		return c.abortPublic()
 	}
-	for _, slots := range c.requiredSlots(large) {
-		if err := slots.Acquire(ctx, 1); err != nil {
-			return status.FromContextError(err).Err()
-		}
-		defer slots.Release(1)
-	}
-	if large {
-		defer c.startTimeout().Stop()
-	}
-	if err := recv(request); err != nil {
+	if err := c.withSlots(ctx, large, func() error { return recv(request) }); err != nil {
 		return err
 	}
 	if c.public && proto.Size(request.(proto.Message)) > maxPublicRequestBytes {
@@ -323,18 +320,38 @@ func (c *call) abortPublic() error {
 	return c.abort(limitAnonymousMemory, fmt.Sprintf("request exceeds the limit of %d bytes for methods that need no token", maxPublicRequestBytes))
 }
 
-func (c *call) requiredSlots(large bool) []*semaphore.Weighted {
+// withSlots calls read when the request may be uploaded and decompressed.
+func (c *call) withSlots(ctx context.Context, large bool, read func() error) error {
+	l, upload := c.conn.limiter, func() error { return c.upload(read) }
 	compressed := cmp.Or(c.stream.RecvCompress(), encoding.Identity) != encoding.Identity
 	switch {
 	case large && compressed:
-		return []*semaphore.Weighted{c.conn.uploads, c.conn.limiter.compressedUploads}
+		owner := slotOwner{identity: c.identity}
+		if c.identity == "" {
+			owner.conn = c.conn
+		}
+		return l.identityCompressedUploads.run(ctx, owner, func() error { return l.compressedUploads.run(ctx, slotOwner{}, upload) })
 	case large:
-		return []*semaphore.Weighted{c.conn.uploads}
+		return l.uploads.run(ctx, slotOwner{c.conn, c.identity}, upload)
 	case compressed:
-		return []*semaphore.Weighted{c.conn.limiter.decompressions}
+		return l.decompressions.run(ctx, slotOwner{}, read)
 	default:
-		return nil
+		return read()
 	}
+}
+
+// upload calls read with a timeout that progress extends.
+func (c *call) upload(read func() error) error {
+	c.conn.mu.Lock()
+	c.uploadTimeout = c.startTimeout()
+	c.conn.mu.Unlock()
+	defer func() {
+		c.conn.mu.Lock()
+		defer c.conn.mu.Unlock()
+		c.uploadTimeout.Stop()
+		c.uploadTimeout = nil
+	}()
+	return read()
 }
 
 // awaitRequest waits until RecvMsg would not block, or until the next request turns out to

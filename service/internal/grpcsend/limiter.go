@@ -30,9 +30,10 @@ const (
 	// maxAnonymousConns limits the connections that have not presented a valid token. Each
 	// can hold about 200 KiB in TLS and HTTP/2 buffers.
 	maxAnonymousConns = 256
-	// During a flood, evictionGrace lets a probe pass a full accept queue of 4,096
-	// connections within a second. Otherwise clients have handshakeGrace in addition.
-	evictionGrace  = 50 * time.Millisecond
+	// During a flood, evictionGrace and burstWait let a probe pass a full accept queue of
+	// 4,096 connections within a second. Otherwise clients have handshakeGrace.
+	evictionGrace  = 40 * time.Millisecond
+	burstWait      = 250 * time.Millisecond
 	handshakeGrace = 2 * time.Second
 
 	// anonymousReadRate limits, in bytes per second, what anonymous connections send beyond
@@ -45,6 +46,13 @@ const (
 	// maxDecompressions limits the requests that are being decompressed, because a few
 	// kilobytes can expand to the maximum request size.
 	maxDecompressions = 8
+	// maxUploads limits the large requests that one identity sends on one connection at a
+	// time. The others wait, with at most one stream window on the server.
+	maxUploads = 16
+	// A large compressed request holds its slot while it arrives, so one identity gets
+	// only a few of the slots.
+	maxCompressedUploads            = 32
+	maxCompressedUploadsPerIdentity = 4
 )
 
 // LimiterConfig configures a [Limiter]. All fields are required.
@@ -73,11 +81,9 @@ type Limiter struct {
 	config LimiterConfig
 	// A connection moves from anonymousConns to admittedConns, so anonymous clients can
 	// evict only each other. An admitted connection is pinned while it has admitted calls.
-	anonymousConns, admittedConns  *limits.ConnLimiter
-	anonymous, requests, responses budget
-	// Large compressed requests have their own slots, because they keep the slot while
-	// they arrive.
-	decompressions, compressedUploads *semaphore.Weighted
+	anonymousConns, admittedConns                                         *limits.ConnLimiter
+	anonymous, requests, responses                                        budget
+	decompressions, compressedUploads, identityCompressedUploads, uploads slots
 
 	// Connections queue on anonymousTurn, because a canceled wait on anonymousRate would
 	// not return its reservation in full.
@@ -98,19 +104,25 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		limitRequestMemory, limitResponseMemory, limitRequestTimeout)
 	size := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
-		config:            config,
-		anonymous:         budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
-		requests:          budget{limit: limitRequestMemory, size: size},
-		responses:         budget{limit: limitResponseMemory, size: size},
-		decompressions:    semaphore.NewWeighted(maxDecompressions),
-		compressedUploads: semaphore.NewWeighted(maxDecompressions),
-		anonymousTurn:     semaphore.NewWeighted(1),
-		anonymousRate:     rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
-		identityConns:     make(map[string]int),
+		config:                    config,
+		anonymous:                 budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
+		requests:                  budget{limit: limitRequestMemory, size: size},
+		responses:                 budget{limit: limitResponseMemory, size: size},
+		decompressions:            slots{size: maxDecompressions},
+		compressedUploads:         slots{size: maxCompressedUploads},
+		identityCompressedUploads: slots{size: maxCompressedUploadsPerIdentity},
+		uploads:                   slots{size: maxUploads},
+		anonymousTurn:             semaphore.NewWeighted(1),
+		anonymousRate:             rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
+		identityConns:             make(map[string]int),
+	}
+	wait := burstWait
+	if !config.Authenticates { // every client is trusted, including a proxy with many health watches
+		wait, l.anonymous.size = handshakeGrace, size
 	}
 	anonymous := min(maxAnonymousConns, config.MaxConns/4)
 	l.anonymousConns = limits.NewConnLimiter(limits.ConnConfig{
-		MaxConns: anonymous, Grace: evictionGrace, ExtraGrace: handshakeGrace,
+		MaxConns: anonymous, Grace: evictionGrace, LongGrace: handshakeGrace, BurstWait: wait,
 		OnEvict: func(conn net.Conn) {
 			if m, ok := l.metered.Load(conn); ok {
 				m.(*meteredConn).release() // a paused reader would not notice the close

@@ -113,6 +113,8 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 		synctest.Wait()
 		require.Zero(t, s.charged())
 		require.Empty(t, s.identityConns)
+		require.Empty(t, s.uploads.owners)
+		require.Empty(t, s.identityCompressedUploads.owners)
 	})
 }
 
@@ -272,8 +274,20 @@ func TestLimiter_RequestTimeout(t *testing.T) {
 	})
 }
 
+func TestLimiter_SlowUploadSucceeds(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c, data := s.dial("a"), request(3*streamWindow)
+		id := c.open(unaryMethod)
+		for ; len(data) > streamWindow; data = data[streamWindow:] {
+			c.send(id, data[:streamWindow], false)
+			time.Sleep(requestTimeout - time.Second)
+		}
+		require.Equal(t, codes.OK, c.result(c.send(id, data, true)))
+	})
+}
+
 func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
-	for compression, slots := range map[string]int{"identity": maxUploads, "gzip": maxDecompressions} {
+	for compression, slots := range map[string]int{"identity": maxUploads, "gzip": maxCompressedUploadsPerIdentity} {
 		withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 			c, prefix := s.dial("a"), request(1 << 20)[:grpcHeaderBytes]
 			var last uint32
@@ -281,10 +295,14 @@ func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
 				last = c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)
 				require.Equal(t, i < slots, c.windowExtended(last))
 			}
-			require.True(t, s.decompressions.TryAcquire(maxDecompressions))
+			c.token = "b"
+			require.True(t, c.windowExtended(c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)), "another identity must not wait")
+
+			decompressions := s.decompressions.addUsers(slotOwner{}, 1)
+			require.True(t, decompressions.TryAcquire(maxDecompressions))
 			small := c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)
 			require.Equal(t, stillOpen, c.result(small))
-			s.decompressions.Release(1)
+			decompressions.Release(1)
 			require.Equal(t, codes.OK, c.result(small))
 
 			require.NoError(t, c.framer.WriteRSTStream(1, http2.ErrCodeCancel))

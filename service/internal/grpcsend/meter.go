@@ -10,7 +10,6 @@ import (
 	"sync"
 
 	"golang.org/x/net/http2"
-	"golang.org/x/sync/semaphore"
 )
 
 const (
@@ -23,9 +22,6 @@ const (
 	// rejectedHeadersBytes bounds the queued response to invalid headers, which quotes them.
 	rejectedHeadersBytes = 64 << 10
 	freeControlBytes     = 4 << 10
-	// maxUploads limits the large requests that one connection sends at a time. The others
-	// wait, with at most one stream window on the server.
-	maxUploads = 16
 )
 
 // frameHeader is the header of an HTTP/2 frame (RFC 9113, section 4.1).
@@ -43,7 +39,6 @@ type meteredConn struct {
 	net.Conn // above TLS
 	raw      net.Conn
 	limiter  *Limiter
-	uploads  *semaphore.Weighted
 	// ctx ends when the connection is released.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -83,7 +78,6 @@ type meteredConn struct {
 func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
 	m := &meteredConn{
 		Conn: secured, raw: raw, limiter: l,
-		uploads: semaphore.NewWeighted(maxUploads),
 		reader:  bufio.NewReaderSize(secured, readBufferBytes),
 		unread:  len(http2.ClientPreface),
 		trusted: !l.config.Authenticates || raw.LocalAddr().Network() == "unix",

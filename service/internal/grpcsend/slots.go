@@ -1,0 +1,56 @@
+package grpcsend
+
+import (
+	"context"
+	"sync"
+
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc/status"
+)
+
+// slots is a set of semaphores of equal size, one for each owner that is using it.
+type slots struct {
+	size int64
+
+	mu     sync.Mutex
+	owners map[slotOwner]*ownerSlots
+}
+
+// slotOwner selects a semaphore. The zero value stands for the whole server.
+type slotOwner struct {
+	conn     *meteredConn
+	identity string
+}
+
+type ownerSlots struct {
+	*semaphore.Weighted
+	users int // holding or awaiting a slot
+}
+
+// run calls fn while holding one of owner's slots. It returns a status if ctx ends first.
+func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error {
+	owned := s.addUsers(owner, 1)
+	defer s.addUsers(owner, -1)
+	if err := owned.Acquire(ctx, 1); err != nil {
+		return status.FromContextError(err).Err()
+	}
+	defer owned.Release(1)
+	return fn()
+}
+
+func (s *slots) addUsers(owner slotOwner, n int) *ownerSlots {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.owners == nil {
+		s.owners = make(map[slotOwner]*ownerSlots)
+	}
+	owned := s.owners[owner]
+	if owned == nil {
+		owned = &ownerSlots{Weighted: semaphore.NewWeighted(s.size)}
+		s.owners[owner] = owned
+	}
+	if owned.users += n; owned.users == 0 {
+		delete(s.owners, owner)
+	}
+	return owned
+}
