@@ -63,6 +63,7 @@ func (s *Server) newLimiter() *grpcsend.Limiter {
 		MaxConns:        s.cfg.MaxConnections,
 		MaxRequestBytes: maxRequestBytes(s.cfg.MaxFrameBytes),
 		Authenticates:   s.cfg.Verifier != nil,
+		TLS:             s.cfg.Credentials.Info().SecurityProtocol != "insecure",
 		Public:          func(method string) bool { return methods[method].Public },
 		Rejections:      s.cfg.Rejections,
 		NewError: func(method, message string, started bool) error {

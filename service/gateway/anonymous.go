@@ -70,15 +70,14 @@ func (u *anonymousUsage) memory() int {
 	return memory
 }
 
-func newAnonymousListener(lis net.Listener, rejections *limits.Recorder) *anonymousListener {
+func newAnonymousListener(lis net.Listener, usesTLS bool, rejections *limits.Recorder) *anonymousListener {
 	rejections.Declare(limitAnonymousConns, limitAnonymousMemory)
 	return &anonymousListener{
 		Listener: lis, rejections: rejections, conns: make(map[*clientConn]*anonymousUsage),
 		inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
-		limiter: limits.NewConnLimiter(limits.ConnConfig{
-			MaxConns: maxAnonymousConns, Grace: 80 * time.Millisecond, LongGrace: 2 * time.Second, BurstWait: 250 * time.Millisecond,
-			OnEvict: func(conn net.Conn) { recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn) },
-		}),
+		limiter: limits.NewConnLimiter(limits.AnonymousConnConfig(maxAnonymousConns, usesTLS, func(conn net.Conn) {
+			recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn)
+		})),
 	}
 }
 

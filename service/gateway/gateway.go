@@ -152,7 +152,7 @@ func New(lis net.Listener, config Config) *Gateway {
 	}
 	config.Rejections.Declare(limitConns, limitStreams, limitRelays)
 	if config.Verifier != nil || config.Signer != nil {
-		g.lis = newAnonymousListener(g.lis, config.Rejections)
+		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
 	}
 	if config.TLS != nil {
 		g.lis = tls.NewListener(g.lis, config.TLS)

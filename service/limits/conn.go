@@ -37,6 +37,22 @@ type ConnConfig struct {
 	OnEvict func(net.Conn)
 }
 
+// AnonymousConnConfig returns the settings for maxConns connections that have not presented a
+// token. Without TLS, a probe passes a flood that fills Linux's accept queue of 4,096
+// connections within a second. With TLS, a burst of handshakes can take seconds of CPU time
+// before the first client authenticates, so probes should use another port.
+func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) ConnConfig {
+	const floodConnsPerSecond, minGrace = 6400, 40 * time.Millisecond
+	config := ConnConfig{
+		MaxConns: maxConns, Grace: max(minGrace, time.Duration(maxConns)*time.Second/floodConnsPerSecond),
+		LongGrace: 2 * time.Second, BurstWait: 250 * time.Millisecond, OnEvict: onEvict,
+	}
+	if usesTLS {
+		config.LongGrace, config.BurstWait = 4*time.Second, 4*time.Second
+	}
+	return config
+}
+
 // ConnLimiter caps concurrent connections. At the cap, a new connection evicts an unpinned
 // one: the longest-idle connection of the address that has the most. Waiting instead would
 // let idle clients block health probes and get a healthy server restarted.

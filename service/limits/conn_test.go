@@ -118,7 +118,7 @@ func TestConnLimiter_EvictsFromBusiestSource(t *testing.T) {
 	}
 }
 
-var burstConfig = ConnConfig{MaxConns: 256, Grace: 40 * time.Millisecond, LongGrace: 2 * time.Second, BurstWait: 250 * time.Millisecond}
+var burstConfig = AnonymousConnConfig(256, false, nil)
 
 func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -30,11 +30,8 @@ const (
 	// maxAnonymousConns limits the connections that have not presented a valid token. Each
 	// can hold about 200 KiB in TLS and HTTP/2 buffers.
 	maxAnonymousConns = 256
-	// During a flood, evictionGrace and burstWait let a probe pass a full accept queue of
-	// 4,096 connections within a second. Otherwise clients have handshakeGrace.
-	evictionGrace  = 40 * time.Millisecond
-	burstWait      = 250 * time.Millisecond
-	handshakeGrace = 2 * time.Second
+	// evictionGrace protects an admitted connection from eviction after its last call.
+	evictionGrace = 50 * time.Millisecond
 
 	// anonymousReadRate limits, in bytes per second, what anonymous connections send beyond
 	// freeAnonymousBytes each. A flood would otherwise outrun the garbage collector.
@@ -64,6 +61,8 @@ type LimiterConfig struct {
 	// Authenticates is true if the server calls [Admit] after it verifies a token. If it is
 	// false, connections are anonymous only during their handshake.
 	Authenticates bool
+	// TLS is true if network connections begin with a TLS handshake.
+	TLS bool
 	// Public reports whether a method needs no token.
 	Public func(method string) bool
 	// NewError returns the status for a call that a limit ends. started is true if the
@@ -116,20 +115,17 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		anonymousRate:             rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
 		identityConns:             make(map[string]int),
 	}
-	wait := burstWait
-	if !config.Authenticates { // every client is trusted, including a proxy with many health watches
-		wait, l.anonymous.size = handshakeGrace, size
-	}
 	anonymous := min(maxAnonymousConns, config.MaxConns/4)
-	l.anonymousConns = limits.NewConnLimiter(limits.ConnConfig{
-		MaxConns: anonymous, Grace: evictionGrace, LongGrace: handshakeGrace, BurstWait: wait,
-		OnEvict: func(conn net.Conn) {
-			if m, ok := l.metered.Load(conn); ok {
-				m.(*meteredConn).release() // a paused reader would not notice the close
-			}
-			l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymous))
-		},
+	anonymousConfig := limits.AnonymousConnConfig(anonymous, config.TLS, func(conn net.Conn) {
+		if m, ok := l.metered.Load(conn); ok {
+			m.(*meteredConn).release() // a paused reader would not notice the close
+		}
+		l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymous))
 	})
+	if !config.Authenticates { // every client is trusted, including a proxy with many health watches
+		anonymousConfig.BurstWait, l.anonymous.size = anonymousConfig.LongGrace, size
+	}
+	l.anonymousConns = limits.NewConnLimiter(anonymousConfig)
 	admitted := config.MaxConns - anonymous
 	l.admittedConns = limits.NewConnLimiter(limits.ConnConfig{
 		MaxConns: admitted, MaxPins: admitted - anonymous/2, Grace: evictionGrace,

@@ -144,7 +144,7 @@ func (s *limitedServer) dialWithoutReading(token string, settings ...http2.Setti
 	c.framer.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
 	_, _ = io.WriteString(conn, http2.ClientPreface)
 	_ = c.framer.WriteSettings(settings...)
-	time.Sleep(2 * handshakeGrace)
+	time.Sleep(4 * time.Second) // outlasts the grace period of anonymous connections
 	return c
 }
 
