@@ -137,10 +137,14 @@ func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 	pgtest.Exec(t, silent, "commit")
 	fx.runUntil(sequencerIdle)
 	require.Zero(t, fx.stats())
+	require.Equal(t, time.Hour, fx.sequencer.delayAfter(fx.round()), "an idle sequencer runs one round per poll interval")
 
 	fx.sequencer.cfg.PollInterval = time.Millisecond
 	fx.round()
-	testenv.Eventually(t, "a stopped sequencer's request to expire", func() bool { return !fx.sendNotifies() })
+	testenv.Eventually(t, "a stopped sequencer's request to expire", func() bool {
+		return !pgtest.Query[bool](t, fx.conn, "select last_value > extract(epoch from now()) from fanfare.outbox_notify_until")
+	})
+	require.False(t, fx.sendNotifies())
 }
 
 func TestSend_PreparedTransactions(t *testing.T) {

@@ -9,11 +9,11 @@
 -- Returns the advisory lock key of the sender lock. The planner inlines this function and
 -- the next two.
 create or replace function _sender_lock() returns bigint language sql stable as $$
-  select hashtextextended(current_schema(), 11)
+  select hashint8extended('outbox'::regclass::bigint, 11) -- a constant in cached plans
 $$;
 
 create or replace function _wake_requested() returns boolean language sql volatile as $$
-  select coalesce(pg_sequence_last_value('outbox_notify_until') > date_part('epoch', clock_timestamp()) * 1000, false)
+  select coalesce(pg_sequence_last_value('outbox_notify_until') > date_part('epoch', clock_timestamp()), false)
 $$;
 
 create or replace function _wake_sequencer() returns text language sql volatile as $$
@@ -304,7 +304,7 @@ begin
     end if;
   end if;
   if p_notify_ms > 0 then
-    v_ignored := setval('outbox_notify_until', case state when 'idle' then (date_part('epoch', clock_timestamp()) * 1000)::bigint + p_notify_ms else 0 end);
+    v_ignored := setval('outbox_notify_until', case state when 'idle' then ceil(date_part('epoch', clock_timestamp()) + p_notify_ms / 1000.0)::bigint else 0 end);
   end if;
   if state = 'idle' and (not v_may_idle or s.locked <> '{}') then state := 'waiting'; end if;
   cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', s.snapshot, 'locked', s.locked, 'busy', v_busy);

@@ -20,7 +20,7 @@ alter table outbox alter column payload set storage external;
 create index outbox_xid on outbox (xid);               -- for _scan_outbox
 create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
 
--- Senders notify the sequencer until this time, in Unix milliseconds. Unlike a row, a
+-- Senders notify the sequencer until this time, in Unix seconds. Unlike a row, a
 -- sequence shows its current value to every snapshot and leaves no dead versions.
 create unlogged sequence outbox_notify_until minvalue 0;
 
