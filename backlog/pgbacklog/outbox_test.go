@@ -131,6 +131,7 @@ func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 
 	silent := fx.begin("read committed")
 	fx.send(silent, "a", "1")
+	fx.runUntil(sequencerWaiting)
 	for range 3 {
 		require.Equal(t, sequencerWaiting, fx.round(), "the open transaction will not notify")
 	}

@@ -1,6 +1,7 @@
 package integration
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -194,6 +196,10 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 
 	fx.db.Server.Stop("fast")
 	fx.awaitListening(false)
+	// A publish on a dead connection that is still in the pool has an unknown outcome.
+	testenv.Eventually(t, "the pool to discard its connections", func() bool {
+		return errors.As(fx.replicaA.Store.Ping(fx.ctx), new(*pgconn.ConnectError))
+	})
 	for range testenv.Scale(3, 60) {
 		requireRetryable(t, fx.subscribeError(live(testStream)))
 		for _, result := range generate(50, func(i int) <-chan error {
