@@ -1,0 +1,176 @@
+package integration
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest"
+)
+
+const (
+	benchCallers = 64
+	benchClients = 8 // connections that the callers share
+	benchStreams = 1000
+	benchRound   = 500 * time.Millisecond
+)
+
+var benchPayload = make([]byte, 200)
+
+// BenchmarkReplicas compares the publish throughput of 3 and 16 replicas with that of one,
+// on a slow disk. Each iteration measures every cluster once, so use -benchtime 7x.
+func BenchmarkReplicas(b *testing.B) {
+	b.Run("stubs", func(b *testing.B) { benchmarkReplicas(b, roundRobinStubs) })
+	b.Run("clients", func(b *testing.B) { benchmarkReplicas(b, goClients) })
+}
+
+func benchmarkReplicas(b *testing.B, connect func(*testing.B, []string) publishFunc) {
+	server := startSlowPostgres(b)
+	sizes := []int{1, 3, 16}
+	clusters := make([]publishFunc, len(sizes))
+	for i, n := range sizes {
+		clusters[i] = connect(b, startCluster(b, server.NewDatabase(b), n))
+		measureRates(b, clusters[i]) // warm up
+	}
+	results := medians{}
+	for b.Loop() {
+		single := measureRates(b, clusters[0])[0]
+		results.add("publishes/s@1", single)
+		for i := 1; i < len(sizes); i++ {
+			results.add(fmt.Sprintf("ratio@%d", sizes[i]), measureRates(b, clusters[i])[0]/single)
+		}
+	}
+	results.report(b)
+}
+
+// BenchmarkPublishDuringSQL measures RPC publishers on a slow disk while application
+// connections call a SQL function on other streams. The ratio compares them with the same
+// publishers on an idle database.
+func BenchmarkPublishDuringSQL(b *testing.B) {
+	for _, function := range []string{"publish", "send"} {
+		b.Run(function, func(b *testing.B) {
+			url := startSlowPostgres(b).NewDatabase(b)
+			rpc, sql := goClients(b, startCluster(b, url, 1)), sqlClients(b, url, function)
+			measureRates(b, rpc, sql) // warm up
+			results := medians{}
+			for b.Loop() {
+				measureRates(b, rpc) // lets the outbox drain
+				alone, together := measureRates(b, rpc), measureRates(b, rpc, sql)
+				results.add("rpc-alone/s", alone[0])
+				results.add("rpc/s", together[0])
+				results.add("sql/s", together[1])
+				results.add("ratio", together[0]/alone[0])
+			}
+			results.report(b)
+		})
+	}
+}
+
+// startSlowPostgres starts a server that adds 2 ms to each WAL flush.
+func startSlowPostgres(b *testing.B) *pgtest.Server {
+	return pgtest.Start(b, "commit_delay=2000", "commit_siblings=0", "shared_buffers=512MB")
+}
+
+func startCluster(b *testing.B, url string, replicas int) (addresses []string) {
+	for range replicas {
+		addresses = append(addresses, servicetest.Start(b, url).Addr)
+	}
+	return addresses
+}
+
+// A publishFunc publishes one frame for a caller, numbered from 0.
+type publishFunc func(ctx context.Context, caller int, scope string) error
+
+func dialCluster(b *testing.B, addresses []string, options ...grpc.DialOption) *grpc.ClientConn {
+	conn, err := clientlib.Connect(addresses, append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	require.NoError(b, err)
+	b.Cleanup(func() { _ = conn.Close() })
+	return conn
+}
+
+func roundRobinStubs(b *testing.B, addresses []string) publishFunc {
+	var stubs [benchClients]fanfarev1.FanfareServiceClient
+	for i := range stubs {
+		stubs[i] = fanfarev1.NewFanfareServiceClient(dialCluster(b, addresses, grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`)))
+	}
+	return func(ctx context.Context, caller int, scope string) error {
+		_, err := stubs[caller%benchClients].Publish(ctx, &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "rpc", Scope: scope, Payload: benchPayload}})
+		return err
+	}
+}
+
+func goClients(b *testing.B, addresses []string) publishFunc {
+	var clients [benchClients]*clientlib.Client
+	for i := range clients {
+		// DNS gives each client the addresses in a different order.
+		rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
+		clients[i] = clientlib.New(dialCluster(b, addresses))
+		b.Cleanup(func() { clients[i].Close() })
+	}
+	return func(ctx context.Context, caller int, scope string) error {
+		_, err := clients[caller%benchClients].Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "rpc", Scope: scope}, Payload: benchPayload})
+		return err
+	}
+}
+
+func sqlClients(b *testing.B, url, function string) publishFunc {
+	var conns [benchCallers]*pgx.Conn
+	for i := range conns {
+		conns[i] = pgtest.Dial(b, url)
+	}
+	return func(ctx context.Context, caller int, scope string) error {
+		_, err := conns[caller].Exec(ctx, "select fanfare."+function+"('sql', $1::text, $2::bytea)", scope, benchPayload)
+		return err
+	}
+}
+
+// measureRates runs the workloads together for one round, each with benchCallers callers,
+// and returns their calls per second.
+func measureRates(b *testing.B, workloads ...publishFunc) (rates []float64) {
+	var group errgroup.Group
+	calls := make([]atomic.Int64, len(workloads))
+	start := time.Now()
+	for i, publish := range workloads {
+		for caller := range benchCallers {
+			group.Go(func() (err error) {
+				for err == nil && time.Since(start) < benchRound {
+					err = publish(b.Context(), caller, strconv.Itoa(rand.IntN(benchStreams)))
+					calls[i].Add(1)
+				}
+				return err
+			})
+		}
+	}
+	require.NoError(b, group.Wait())
+	for i := range calls {
+		rates = append(rates, float64(calls[i].Load())/time.Since(start).Seconds())
+	}
+	return rates
+}
+
+// medians collects one value per round for each unit, and reports their medians.
+type medians map[string][]float64
+
+func (m medians) add(unit string, value float64) { m[unit] = append(m[unit], value) }
+
+func (m medians) report(b *testing.B) {
+	b.ReportMetric(0, "ns/op")
+	for unit, values := range m {
+		slices.Sort(values)
+		b.ReportMetric(values[len(values)/2], unit)
+	}
+}
