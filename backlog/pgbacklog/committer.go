@@ -68,8 +68,8 @@ func (c *committerConfig) queueShare(n int) commitqueue.Size {
 //
 // PostgreSQL serializes commits that NOTIFY, including their WAL flush, so one
 // transaction per frame would not scale. Publications accumulate while a transaction is
-// in flight, and the next one carries them all. There is no batching timer, so an idle
-// committer adds no latency.
+// in flight, and the next one carries them all. An idle committer adds no latency. One
+// that competes with other replicas delays its next batch; see nextBatchDelayLocked.
 //
 // A stream's items are either in the shared queue or in the stream's lane. Transactions
 // of the shared queue skip streams that another transaction has locked. Skipped items,
@@ -105,6 +105,10 @@ type committer struct {
 	// policySlot limits concurrent policy changes. It is separate from operationSlots
 	// because one open set_policy transaction blocks all policy changes.
 	policySlot slots
+	// lockWaitMicros is the time that the last group commit waited for the schema lock.
+	lockWaitMicros atomic.Int64
+	// sequencerRan is set when a round of this replica's sequencer ends.
+	sequencerRan atomic.Bool
 
 	// items bounds and cancels all unfinished items. Its Waiting list is the shared queue.
 	items *commitqueue.Queue[*item]
@@ -115,6 +119,7 @@ type committer struct {
 	inLanes    commitqueue.Size // capacity used by items in lanes
 	operations commitqueue.Size // capacity used by operations
 	shared     queue            // items of streams that have no lane
+	batchDelay time.Duration    // see nextBatchDelayLocked
 	// inFlight holds the shared queue's current batch until its retries are requeued.
 	inFlight []*item
 	lanes    map[backlog.StreamName]*lane
@@ -131,8 +136,8 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		cfg:            cfg,
 		pool:           pool,
 		logger:         logger,
-		publishSQL:     "select status, epoch, sequence from " + schema + publishCall,
-		publishOneSQL:  "select status, epoch, sequence from " + schema + publishOneCall,
+		publishSQL:     publishSelect + schema + publishCall,
+		publishOneSQL:  publishSelect + schema + publishOneCall,
 		closeSQL:       "select outcome, epoch, sequence from " + schema + closeCall,
 		setPolicySQL:   "select " + schema + setPolicyCall,
 		awaitStreamSQL: "select " + schema + awaitStreamCall,
@@ -255,7 +260,36 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 		retry = nil // retried in the shared queue
 	}
 	c.finishBatchLocked(retry)
+	if outcome == txCommitted {
+		return c.nextBatchDelayLocked()
+	}
 	return wait
+}
+
+// maxBatchDelay limits the latency that one long lock wait adds to the following batches.
+const maxBatchDelay = 20 * time.Millisecond
+
+// nextBatchDelayLocked returns the time to collect frames after a commit.
+//
+// Replicas commit one at a time under the schema lock, and a batch cannot grow while it
+// waits for that lock. The committer therefore spends four fifths of the expected wait
+// before it forms the batch. The rest absorbs jitter, so that the lock stays busy.
+// Forming the batch while holding the lock is no faster, and would let a paused replica
+// block all the others.
+func (c *committer) nextBatchDelayLocked() time.Duration {
+	lockWait := time.Duration(c.lockWaitMicros.Swap(0)) * time.Microsecond
+	if c.sequencerRan.Swap(false) {
+		lockWait = 0 // the sequencer takes the same lock, but too irregularly to predict
+	}
+	target := min((c.batchDelay+lockWait)*4/5, maxBatchDelay)
+	c.batchDelay += (target - c.batchDelay) / 3 // a moving average, because commit times vary
+	if c.shared.waiting.Len() >= c.cfg.MaxBatchFrames || c.items.Used.Bytes-c.inLanes.Bytes >= c.cfg.MaxBatchBytes {
+		c.batchDelay = 0 // the batch is full
+	}
+	if c.batchDelay < time.Millisecond {
+		return 0 // an idle Go process would round the sleep up to a millisecond
+	}
+	return c.batchDelay
 }
 
 // dequeueBatch returns the next batch and its lock timeout. Callers' deadlines shorten

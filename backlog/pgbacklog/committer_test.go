@@ -34,6 +34,49 @@ func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 	})
 }
 
+func TestCommitter_DelaysBatchAfterLockWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})
+		p := newCaller(t, c)
+		p.publish(t.Context(), "a0")
+		tx := f.next()
+		const ms = time.Millisecond
+		for i, step := range []struct {
+			lockWait, wantDelay time.Duration
+			queued              []string
+		}{
+			{0, 0, []string{"a1"}},
+			{time.Second, maxBatchDelay / 3, []string{"a2"}},
+			{time.Second, 0, []string{"c2", "c3", "c4"}}, // a full batch cannot grow
+			{45 * ms / 4, 3 * ms, []string{"a3"}},
+			{3 * ms / 4, 3 * ms, []string{"a4"}}, // steady state
+			{0, 28 * ms / 10, []string{"a5"}},
+			{time.Second, 0, []string{strings.Repeat("a1", 50)}},
+		} {
+			want := step.queued
+			p.publish(t.Context(), want...)
+			c.lockWaitMicros.Store(step.lockWait.Microseconds())
+			tx.commit()
+			if step.wantDelay > 0 {
+				time.Sleep(step.wantDelay - 1)
+				late := fmt.Sprint("b", i)
+				p.publish(t.Context(), late)
+				want = append(want, late)
+				f.requireIdle()
+				time.Sleep(time.Nanosecond)
+			}
+			tx = f.next().expect(t, "batch: "+strings.Join(want, " "))
+		}
+
+		// A wait for the replica's own sequencer causes no delay.
+		p.publish(t.Context(), "c1")
+		c.lockWaitMicros.Store(time.Second.Microseconds())
+		c.sequencerRan.Store(true)
+		tx.commit()
+		f.next().expect(t, "batch: c1").commit()
+	})
+}
+
 func TestCommitter_BatchLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})

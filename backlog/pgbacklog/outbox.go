@@ -99,6 +99,7 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 		return "", err
 	}
 	defer conn.Release()
+	defer c.sequencerRan.Store(true)
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.TxTimeout)
 	defer cancel()
 

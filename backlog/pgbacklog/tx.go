@@ -30,6 +30,9 @@ const (
 	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
 )
 
+// publishSelect precedes publishCall and publishOneCall. See _begin_publish for the last column.
+const publishSelect = "select status, epoch, sequence, nullif(current_setting('fanfare.lock_wait', true), '')::bigint from "
+
 // beginSQL pins the isolation level that the functions rely on, whatever the
 // role's default is.
 const beginSQL = "begin isolation level read committed"
@@ -233,7 +236,13 @@ func (c *committer) publishOne(ctx context.Context, conn *pgxpool.Conn, mode str
 }
 
 // commitPublish is like transact, but omits BEGIN and COMMIT for an ordinary group commit.
+// It also records a group commit's wait for the schema lock.
 func (c *committer) commitPublish(ctx context.Context, conn *pgxpool.Conn, mode string, timeouts lockTimeouts, row []any, sql string, args ...any) error {
+	var waitMicros pgtype.Int8
+	row = append(row, &waitMicros)
+	if mode == modeBatch {
+		defer func() { c.lockWaitMicros.Store(waitMicros.Int64) }()
+	}
 	if mode == modeBatch && timeouts == (lockTimeouts{}) && !c.needsBegin.Load() {
 		err := c.autocommit(ctx, conn, row, sql, args...)
 		if !hasCode(err, codeSerializationFailure) {

@@ -3,6 +3,7 @@ package pgbacklog
 import (
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // groupCommit runs one group commit and returns the results by payload.
@@ -33,6 +35,34 @@ func groupCommit(t *testing.T, s *Store, publications ...backlog.Publication) ma
 		byPayload[string(publications[i].Payload)] = r
 	}
 	return byPayload
+}
+
+func TestGroupCommit_ReportsLockWait(t *testing.T) {
+	t.Parallel()
+	url := newSchema(t)
+	s, other := startStore(t, url), pgtest.Dial(t, url)
+	c := s.committer
+	conn, err := c.acquire(t.Context())
+	require.NoError(t, err)
+	defer conn.Release()
+	c.lockTimeout.Store(int64(testenv.Timeout))
+	for _, frames := range []int{1, 2} {
+		publish := func(int) error {
+			_, err := c.publish(t.Context(), conn, modeBatch, slices.Repeat([]*item{newItem(publication("s", "x"), nil)}, frames), lockTimeouts{})
+			return err
+		}
+		pgtest.Exec(t, other, `begin; select pg_advisory_xact_lock(hashtextextended('fanfare', 0))`)
+		done := runConcurrently(1, publish)
+		testenv.Eventually(t, "the batch to wait for the lock", func() bool {
+			return query[bool](t, url, `select pg_blocking_pids($1) @> array[$2::int]`, conn.Conn().PgConn().PID(), other.PgConn().PID())
+		})
+		pgtest.Exec(t, other, `commit`)
+		require.NoError(t, <-done)
+		assert.Positive(t, c.lockWaitMicros.Load())
+
+		require.NoError(t, publish(0))
+		assert.Zero(t, c.lockWaitMicros.Load())
+	}
 }
 
 // One batch mixes ordinary, new, locked, closed and exhausted streams. Each frame must

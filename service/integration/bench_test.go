@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -133,7 +134,7 @@ func sqlClients(b *testing.B, url, function string) publishFunc {
 		conns[i] = pgtest.Dial(b, url)
 	}
 	return func(ctx context.Context, caller int, scope string) error {
-		_, err := conns[caller].Exec(ctx, "select fanfare."+function+"('sql', $1::text, $2::bytea)", scope, benchPayload)
+		_, err := conns[caller].Exec(ctx, "select fanfare."+function+"('sql', $1::text, $2::text)", scope, strings.Repeat("x", len(benchPayload)))
 		return err
 	}
 }

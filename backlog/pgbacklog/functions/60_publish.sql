@@ -235,17 +235,22 @@ begin
 end $$;
 
 -- Prepares the transaction for a publish. 'batch' mode raises 40001 unless the isolation
--- level is READ COMMITTED.
+-- level is READ COMMITTED. If it has to wait for another batch, it sets fanfare.lock_wait
+-- to the microseconds waited, which the replica uses to time its next batch.
 create or replace function _begin_publish(p_mode text, p_lock_timeout_ms int) returns void language plpgsql volatile as $$
 declare
   v_ignored text := _pin_settings(p_lock_timeout_ms);
+  v_start   timestamptz;
 begin
   if p_mode <> 'batch' then return; end if;
   if current_setting('transaction_isolation') <> 'read committed' then
     raise exception using errcode = '40001', message = 'fanfare: a batch needs an isolation level of READ COMMITTED';
   end if;
   -- Serialize batches per schema, or replicas would skip each other's streams as busy.
+  if pg_try_advisory_xact_lock(hashtextextended(current_schema(), 0)) then return; end if;
+  v_start := clock_timestamp();
   v_ignored := pg_advisory_xact_lock(hashtextextended(current_schema(), 0));
+  v_ignored := set_config('fanfare.lock_wait', (_micros(clock_timestamp()) - _micros(v_start))::text, true);
 end $$;
 
 -- Raises FN001, FN002 or FN004 for a rejected frame's status. DETAIL is a JSON object
