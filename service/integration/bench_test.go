@@ -62,15 +62,19 @@ func benchmarkReplicas(b *testing.B, connect func(*testing.B, []string) publishF
 // connections call a SQL function on other streams. The ratio compares them with the same
 // publishers on an idle database.
 func BenchmarkPublishDuringSQL(b *testing.B) {
-	for _, function := range []string{"publish", "send"} {
-		b.Run(function, func(b *testing.B) {
+	for _, load := range []struct {
+		name, function string
+		pause          time.Duration
+	}{{"publish", "publish", 0}, {"send", "send", 0}, {"send-paced", "send", 60 * time.Millisecond}} {
+		b.Run(load.name, func(b *testing.B) {
 			url := startSlowPostgres(b).NewDatabase(b)
-			rpc, sql := goClients(b, startCluster(b, url, 1)), sqlClients(b, url, function)
-			measureRates(b, rpc, sql) // warm up
+			rpc, sql := goClients(b, startCluster(b, url, 1)), sqlClients(b, url, load.function, load.pause)
 			results := medians{}
 			for b.Loop() {
 				measureRates(b, rpc) // lets the outbox drain
-				alone, together := measureRates(b, rpc), measureRates(b, rpc, sql)
+				alone := measureRates(b, rpc)
+				measureRates(b, rpc, sql) // wakes the sequencer
+				together := measureRates(b, rpc, sql)
 				results.add("rpc-alone/s", alone[0])
 				results.add("rpc/s", together[0])
 				results.add("sql/s", together[1])
@@ -128,12 +132,14 @@ func goClients(b *testing.B, addresses []string) publishFunc {
 	}
 }
 
-func sqlClients(b *testing.B, url, function string) publishFunc {
+// sqlClients call a SQL function after a random pause with the given mean.
+func sqlClients(b *testing.B, url, function string, pause time.Duration) publishFunc {
 	var conns [benchCallers]*pgx.Conn
 	for i := range conns {
 		conns[i] = pgtest.Dial(b, url)
 	}
 	return func(ctx context.Context, caller int, scope string) error {
+		time.Sleep(rand.N(2*pause + 1))
 		_, err := conns[caller].Exec(ctx, "select fanfare."+function+"('sql', $1::text, $2::text)", scope, strings.Repeat("x", len(benchPayload)))
 		return err
 	}
