@@ -59,29 +59,32 @@ create or replace function _lock_streams(p_channel text[], p_scope text[], p_wai
   out rows streams[], out tids tid[], out frame_stream int[])
 language plpgsql volatile as $$
 declare
-  v_wanted  int;
-  v_created record;
+  v_locked record;
+  v_frame  int;
+  n        int := 0;
 begin
   if p_wait then
     -- Locking in sorted order prevents deadlocks.
-    select array_agg(l.r), array_agg(l.row_tid) into rows, tids
-      from (select distinct p_channel[i] collate "C", p_scope[i] collate "C" from generate_subscripts(p_channel, 1) i order by 1, 2) n(channel, scope)
-     cross join lateral _lock_stream(n.channel, n.scope, p_origin) l;
-  else
-    select array_agg(l.r) filter (where l.ctid is not null), array_agg(l.ctid) filter (where l.ctid is not null), count(*) into rows, tids, v_wanted
-      from (select distinct p_channel[i], p_scope[i] from generate_subscripts(p_channel, 1) i) n(channel, scope)
-      left join lateral (select t as r, t.ctid from streams t where t.channel = n.channel and t.scope = n.scope for no key update skip locked) l on true;
-    if cardinality(tids) is distinct from v_wanted then
-      v_created := _create_streams(p_channel, p_scope, p_origin);
-      rows := rows || v_created.new_rows;
-      tids := tids || v_created.tids;
-    end if;
+    perform _lock_stream(s.channel, s.scope, p_origin)
+       from (select distinct f.channel collate "C", f.scope collate "C" from unnest(p_channel, p_scope) f(channel, scope) order by 1, 2) s;
   end if;
-  -- Unlike a left join, a full join cannot be planned as a quadratic nested loop.
-  frame_stream := array(
-    select n from generate_subscripts(p_channel, 1) i
-      full join generate_subscripts(tids, 1) n on rows[n].channel = p_channel[i] and rows[n].scope = p_scope[i]
-     order by i);
+  frame_stream := array_fill(null::int, array[cardinality(p_channel)]);
+  for v_pass in 1 .. 2 loop -- the second pass finds the new streams
+    for v_locked in
+      select l.r, l.ctid, s.frames
+        from (select f.channel collate "C", f.scope collate "C", array_agg(f.i::int) as frames
+                from unnest(p_channel, p_scope, frame_stream) with ordinality f(channel, scope, stream, i)
+               where f.stream is null group by 1, 2) s
+       cross join lateral (select t as r, t.ctid from streams t where t.channel = s.channel and t.scope = s.scope for no key update skip locked) l
+    loop
+      n := n + 1;
+      rows[n] := v_locked.r;
+      tids[n] := v_locked.ctid;
+      foreach v_frame in array v_locked.frames loop frame_stream[v_frame] := n; end loop;
+    end loop;
+    exit when v_pass = 2 or array_position(frame_stream, null) is null;
+    perform _create_streams(p_channel, p_scope, p_origin);
+  end loop;
 end $$;
 
 -- Writes the changed rows of a batch's locked streams, retires the epochs of those that
