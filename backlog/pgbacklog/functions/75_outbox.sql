@@ -53,7 +53,6 @@ language plpgsql volatile set enable_seqscan = off as $$
 begin
   set constraints fanfare_wake deferred; -- overrides SET CONSTRAINTS ALL IMMEDIATE
   update outbox set created = created where ctid = p_row;
-  perform set_config('fanfare.wake_scheduled', current_schema(), true);
 end $$;
 
 -- Implements send. It runs once per row in triggers, so the usual call executes one
@@ -80,13 +79,16 @@ begin
     -- This raises an error unless the limit has just been increased.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
   end loop;
+  -- One notification covers the transaction. A rollback to a savepoint undoes both it and this setting.
+  if current_setting('fanfare.wake_scheduled', true) = current_setting('search_path') then return true; end if;
   -- The second check detects a sequencer that became idle just before the lock was taken.
   if (case when _wake_requested() then true when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested() else true end) then
     if current_setting('max_prepared_transactions') = '0' then
       v_ignored := _wake_sequencer();
-    elsif current_setting('fanfare.wake_scheduled', true) is distinct from current_schema() then
+    else
       v_ignored := _wake_at_commit(v_row);
     end if;
+    v_ignored := set_config('fanfare.wake_scheduled', current_setting('search_path'), true); -- identifies the schema
   end if;
   return true;
 end $$;
