@@ -2,6 +2,7 @@ package pgbacklog
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"slices"
 	"sync"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -236,5 +238,36 @@ func BenchmarkLoadWithPolicies(b *testing.B) {
 				}
 			}
 		})
+	}
+}
+
+// BenchmarkSweepKeys measures how fast the janitor deletes the oldest fifth of 500,000 keys
+// while 512 callers add more. Run it with -benchtime 1x.
+func BenchmarkSweepKeys(b *testing.B) {
+	const keys, expired = 500_000, 100_000
+	for b.Loop() {
+		url := newSchema(b)
+		pgtest.Exec(b, pgtest.Dial(b, url), `insert into fanfare.idempotency_keys
+			select 'bench', i % 1000, upper(md5(i::text)), sha256(''), 1, i, clock_timestamp() - (i <= $2::int)::int * interval '2 days'
+			  from generate_series(1, $1::int) i`, keys, expired)
+		s := startStore(b, url)
+		swept := make(chan time.Duration, 1)
+		go func() {
+			start := time.Now()
+			assert.NoError(b, s.janitor.sweepKeys(b.Context()))
+			swept <- time.Since(start)
+		}()
+		var next atomic.Int64
+		var rates []float64
+		for len(rates) == 0 || len(swept) == 0 {
+			rates = append(rates, measureRate(b, 512, time.Second/4, func(ctx context.Context) error {
+				_, err := backlog.Publish(ctx, s, backlog.Publication{
+					Stream: backlog.StreamName{Channel: "bench", Scope: fmt.Sprint(next.Add(1) % 1000)}, IdempotencyKey: rand.Text(), GeneratedKey: true,
+				})
+				return err
+			}))
+		}
+		b.ReportMetric(expired/(<-swept).Seconds(), "deleted/s")
+		b.ReportMetric(median(rates), "added/s")
 	}
 }

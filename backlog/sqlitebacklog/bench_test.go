@@ -2,6 +2,7 @@ package sqlitebacklog
 
 import (
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"fmt"
 	"log/slog"
@@ -14,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -226,5 +228,36 @@ func BenchmarkLoad(b *testing.B) {
 				}
 			}
 		})
+	}
+}
+
+// BenchmarkSweepKeys measures how fast the janitor deletes the oldest fifth of 500,000 keys
+// while 512 callers add more. Run it with -benchtime 1x.
+func BenchmarkSweepKeys(b *testing.B) {
+	const keys, expired = 500_000, 100_000
+	for b.Loop() {
+		s := startStore(b, Config{Path: filepath.Join(b.TempDir(), "fanfare.db"), JanitorInterval: time.Hour})
+		_, err := s.writer.ExecContext(b.Context(), `insert into idempotency_keys
+			with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
+			select 'bench', i % 1000, hex(randomblob(13)), zeroblob(32), 1, i, i + (i > ?2) * ?3 from n order by 2, 3`, keys, expired, time.Now().UnixMicro())
+		require.NoError(b, err)
+		swept := make(chan time.Duration, 1)
+		go func() {
+			start := time.Now()
+			assert.NoError(b, (&janitor{store: s}).sweepKeys(b.Context()))
+			swept <- time.Since(start)
+		}()
+		var next atomic.Int64
+		var rates []float64
+		for len(rates) == 0 || len(swept) == 0 {
+			rates = append(rates, measureRate(b, 512, func(ctx context.Context, _ int) error {
+				_, err := backlog.Publish(ctx, s, backlog.Publication{
+					Stream: backlog.StreamName{Channel: "bench", Scope: fmt.Sprint(next.Add(1) % 1000)}, IdempotencyKey: rand.Text(), GeneratedKey: true,
+				})
+				return err
+			}))
+		}
+		b.ReportMetric(expired/(<-swept).Seconds(), "deleted/s")
+		b.ReportMetric(median(rates), "added/s")
 	}
 }

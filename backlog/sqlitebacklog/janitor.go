@@ -10,8 +10,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Batch sizes keep each janitor transaction, which blocks publishers, to a few
-// milliseconds.
+// Batch sizes keep janitor transactions short, because they block publishers.
 const (
 	keyBatchSize    = 1024 // more than a publish transaction adds
 	taskBatchSize   = 500

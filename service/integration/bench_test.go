@@ -45,14 +45,14 @@ func benchmarkReplicas(b *testing.B, connect func(*testing.B, []string) publishF
 	clusters := make([]publishFunc, len(sizes))
 	for i, n := range sizes {
 		clusters[i] = connect(b, startCluster(b, server.NewDatabase(b), n))
-		measureRates(b, clusters[i]) // warm up
+		measureRates(b, benchCallers, clusters[i]) // warm up
 	}
 	results := medians{}
 	for b.Loop() {
-		single := measureRates(b, clusters[0])[0]
+		single := measureRates(b, benchCallers, clusters[0])[0]
 		results.add("publishes/s@1", single)
 		for i := 1; i < len(sizes); i++ {
-			results.add(fmt.Sprintf("ratio@%d", sizes[i]), measureRates(b, clusters[i])[0]/single)
+			results.add(fmt.Sprintf("ratio@%d", sizes[i]), measureRates(b, benchCallers, clusters[i])[0]/single)
 		}
 	}
 	results.report(b)
@@ -71,14 +71,34 @@ func BenchmarkPublishDuringSQL(b *testing.B) {
 			rpc, sql := goClients(b, startCluster(b, url, 1)), sqlClients(b, url, load.function, load.pause)
 			results := medians{}
 			for b.Loop() {
-				measureRates(b, rpc) // lets the outbox drain
-				alone := measureRates(b, rpc)
-				measureRates(b, rpc, sql) // wakes the sequencer
-				together := measureRates(b, rpc, sql)
+				measureRates(b, benchCallers, rpc) // lets the outbox drain
+				alone := measureRates(b, benchCallers, rpc)
+				measureRates(b, benchCallers, rpc, sql) // wakes the sequencer
+				together := measureRates(b, benchCallers, rpc, sql)
 				results.add("rpc-alone/s", alone[0])
 				results.add("rpc/s", together[0])
 				results.add("sql/s", together[1])
 				results.add("ratio", together[0]/alone[0])
+			}
+			results.report(b)
+		})
+	}
+}
+
+// BenchmarkKeys compares the Go client's publish throughput with and without its generated
+// idempotency keys. Use -benchtime 11x.
+func BenchmarkKeys(b *testing.B) {
+	for _, callers := range []int{1, 512} {
+		b.Run(fmt.Sprint("callers=", callers), func(b *testing.B) {
+			addresses := startCluster(b, pgtest.Start(b, "fsync=on", "shared_buffers=512MB").NewDatabase(b), 1)
+			keyed, unkeyed := goClients(b, addresses), goClientsWith(b, addresses, clientlib.WithoutIdempotencyKeys())
+			measureRates(b, 512, keyed, unkeyed) // creates the streams
+			results := medians{}
+			for b.Loop() {
+				with, without := measureRates(b, callers, keyed)[0], measureRates(b, callers, unkeyed)[0]
+				results.add("keyed/s", with)
+				results.add("unkeyed/s", without)
+				results.add("ratio", with/without)
 			}
 			results.report(b)
 		})
@@ -118,12 +138,14 @@ func roundRobinStubs(b *testing.B, addresses []string) publishFunc {
 	}
 }
 
-func goClients(b *testing.B, addresses []string) publishFunc {
+func goClients(b *testing.B, addresses []string) publishFunc { return goClientsWith(b, addresses) }
+
+func goClientsWith(b *testing.B, addresses []string, options ...clientlib.Option) publishFunc {
 	var clients [benchClients]*clientlib.Client
 	for i := range clients {
 		// DNS gives each client the addresses in a different order.
 		rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
-		clients[i] = clientlib.New(dialCluster(b, addresses))
+		clients[i] = clientlib.New(dialCluster(b, addresses), options...)
 		b.Cleanup(func() { clients[i].Close() })
 	}
 	return func(ctx context.Context, caller int, scope string) error {
@@ -145,14 +167,14 @@ func sqlClients(b *testing.B, url, function string, pause time.Duration) publish
 	}
 }
 
-// measureRates runs the workloads together for one round, each with benchCallers callers,
+// measureRates runs the workloads together for one round, each with that many callers,
 // and returns their calls per second.
-func measureRates(b *testing.B, workloads ...publishFunc) (rates []float64) {
+func measureRates(b *testing.B, callers int, workloads ...publishFunc) (rates []float64) {
 	var group errgroup.Group
 	calls := make([]atomic.Int64, len(workloads))
 	start := time.Now()
 	for i, publish := range workloads {
-		for caller := range benchCallers {
+		for caller := range callers {
 			group.Go(func() (err error) {
 				for err == nil && time.Since(start) < benchRound {
 					err = publish(b.Context(), caller, strconv.Itoa(rand.IntN(benchStreams)))

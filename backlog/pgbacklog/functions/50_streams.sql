@@ -185,8 +185,9 @@ begin
     begin
       with n as (
         insert into streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
-        select m.channel, m.scope, _random(), _random() | 4611686018427387904, p_origin, p_origin, v_now, v_now
-          from unnest(p_channel[:v_count], p_scope[:v_count]) m(channel, scope)
+        -- The streams share two calls of _random, which is slow.
+        select m.channel, m.scope, (select _random()) # m.i, ((select _random()) # m.i) | 4611686018427387904, p_origin, p_origin, v_now, v_now
+          from unnest(p_channel[:v_count], p_scope[:v_count]) with ordinality m(channel, scope, i)
         returning streams as r, streams.ctid as row_tid)
       select array_agg(n.r), array_agg(n.row_tid) into v_rows, v_tids from n;
     exception when lock_not_available or unique_violation then
