@@ -21,6 +21,9 @@ const (
 	AnnounceClosed
 	// AnnounceEphemeral carries a complete ephemeral frame.
 	AnnounceEphemeral
+	// AnnounceSealed reports that the stream was sealed after Frame.Position. It follows
+	// the announcement of a frame published with Seal.
+	AnnounceSealed
 )
 
 // Announcement notifies every replica of a committed change to one stream.

@@ -29,6 +29,8 @@ var (
 	// ErrPartlyDuplicate means only some frames of a batch have an idempotency key that
 	// was already used.
 	ErrPartlyDuplicate = errors.New("batch mixes duplicate and new frames; nothing was stored")
+	// ErrStreamSealed means a publish was rejected because its stream is sealed.
+	ErrStreamSealed = errors.New("stream is sealed; publish to another stream, or close this one to discard its frames")
 	// ErrSequenceExhausted means the stream's head has reached MaxPositionValue.
 	ErrSequenceExhausted = errors.New("stream sequence numbers exhausted; close the stream to start a new epoch")
 	// ErrOriginMismatch means a read reached a server that has an unexpected origin or

@@ -37,7 +37,7 @@ type Frame struct {
 type Publication struct {
 	Stream StreamName
 	// Ephemeral announces the frame without storing it. It cannot be combined with
-	// IdempotencyKey or Expected.
+	// IdempotencyKey, Expected or Seal.
 	Ephemeral   bool
 	Payload     []byte
 	ContentType string
@@ -51,6 +51,9 @@ type Publication struct {
 	GeneratedKey bool
 	// Expected, if not nil, makes the publish conditional on the stream's head.
 	Expected *Expectation
+	// Seal seals the stream atomically with this frame. It is part of the content that an
+	// idempotency key identifies.
+	Seal bool
 }
 
 // Expectation is a precondition on a stream's head, checked atomically with the publish.

@@ -83,6 +83,8 @@ func (p *Publication) checkEphemeral() error {
 		return &LimitError{"idempotency_key", "must be empty for an ephemeral frame, which is not stored"}
 	case p.Expected != nil:
 		return &LimitError{"expected_sequence", "must not be set for an ephemeral frame, which is not numbered"}
+	case p.Seal:
+		return &LimitError{"seal", "must not be set for an ephemeral frame; seal the stream separately"}
 	default:
 		return nil
 	}

@@ -26,7 +26,7 @@ type Store interface {
 	// retrying slightly before the deadline.
 	//
 	// Any other error means nothing was stored: *LimitError, *KeyConflictError,
-	// *ExpectationError, ErrSequenceExhausted, ErrPublishQueueFull,
+	// *ExpectationError, ErrStreamSealed, ErrSequenceExhausted, ErrPublishQueueFull,
 	// ErrNotificationQueueFull, ErrDiskFull or ErrUnavailable.
 	Submit(ctx context.Context, p Publication, done func(Outcome, error))
 
@@ -113,6 +113,9 @@ type StreamState struct {
 	Floor uint64
 	// Closed is true from a close until the next publish, which starts a new epoch.
 	Closed bool
+	// Sealed is true if the stream is complete and rejects publishes. It is never true
+	// together with Closed.
+	Sealed bool
 	// EverClosed is true if the stream has been closed at least once. Position 0-0 then
 	// belongs to an earlier epoch.
 	EverClosed bool
@@ -143,7 +146,7 @@ func (s *StreamState) ChangedFrom(known *StreamState) bool {
 		replayBase = max(replayBase, s.Head.Sequence-s.Backlog)
 	}
 	return s.StreamEpoch != known.StreamEpoch || s.Head != known.Head || s.Floor > replayBase ||
-		s.Closed != known.Closed || s.EverClosed != known.EverClosed || s.Ephemeral != known.Ephemeral ||
+		s.Closed != known.Closed || s.Sealed != known.Sealed || s.EverClosed != known.EverClosed || s.Ephemeral != known.Ephemeral ||
 		s.Backlog != known.Backlog || s.RetentionAge != known.RetentionAge
 }
 
@@ -213,6 +216,14 @@ type CloseOutcome struct {
 	Last Position
 	// AlreadyClosed is true if the stream was already closed or does not exist.
 	AlreadyClosed bool
+}
+
+// SealOutcome is the result of SealStream.
+type SealOutcome struct {
+	// Last is the stream's final position. Its sequence is 0 if the stream is empty.
+	Last Position
+	// AlreadySealed is true if the call had no effect.
+	AlreadySealed bool
 }
 
 // Publish calls Submit and waits for its result.

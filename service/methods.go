@@ -48,6 +48,7 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_GetStream_FullMethodName:     {action: auth.Subscribe},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:   {action: auth.Subscribe, largeResponse: true},
 	fanfarev1.FanfareService_CloseStream_FullMethodName:   {action: auth.Admin},
+	fanfarev1.FanfareService_SealStream_FullMethodName:    {action: auth.Seal},
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:     {action: auth.Admin},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName:  {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:     {action: auth.Admin},

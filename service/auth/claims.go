@@ -54,7 +54,7 @@ func (c *claims) callerID() string {
 	id := "sub:" + url.PathEscape(c.Subject)
 	if c.Subject == "" {
 		var grants []string
-		for action, list := range [][]Permission{c.Fanfare.Subscribe, c.Fanfare.Publish, c.Fanfare.Work} {
+		for action, list := range [][]Permission{c.Fanfare.Subscribe, c.Fanfare.Publish, c.Fanfare.Work, c.Fanfare.Seal} {
 			for _, p := range list {
 				grants = append(grants, fmt.Sprintf("%d%q%q", action, p.Channel, p.Scope))
 			}
@@ -93,7 +93,7 @@ func (p *Permissions) UnmarshalJSON(text []byte) error {
 }
 
 func (p *Permissions) fields() map[string]any {
-	return map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "work": &p.Work, "admin": &p.Admin, "quota": (*quotaDecoder)(&p.Quota)}
+	return map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "seal": &p.Seal, "work": &p.Work, "admin": &p.Admin, "quota": (*quotaDecoder)(&p.Quota)}
 }
 
 type quotaDecoder limits.Quota

@@ -20,6 +20,8 @@ const (
 	Work
 	// Admin permits closing streams and managing policies and tasks.
 	Admin
+	// Seal permits sealing a stream.
+	Seal
 )
 
 // Permission matches streams by channel and scope. Each pattern is an exact name or a
@@ -37,6 +39,7 @@ type Permission struct {
 type Permissions struct {
 	Subscribe []Permission `json:"subscribe,omitempty"`
 	Publish   []Permission `json:"publish,omitempty"`
+	Seal      []Permission `json:"seal,omitempty"`
 	Work      []Permission `json:"work,omitempty"`
 	Admin     bool         `json:"admin,omitempty"`
 	// Quota raises the server's default quotas.
@@ -45,7 +48,7 @@ type Permissions struct {
 
 func allPermissions() Permissions {
 	all := []Permission{{Channel: "*", Scope: "*"}}
-	return Permissions{Subscribe: all, Publish: all, Work: all, Admin: true}
+	return Permissions{Subscribe: all, Publish: all, Seal: all, Work: all, Admin: true}
 }
 
 // Identity is an authenticated caller and its permissions. It must not be modified. A
@@ -133,6 +136,8 @@ func (i *Identity) patternsFor(a Action) []Permission {
 		return i.permissions.Subscribe
 	case Publish:
 		return i.permissions.Publish
+	case Seal:
+		return i.permissions.Seal
 	case Work:
 		return i.permissions.Work
 	default:

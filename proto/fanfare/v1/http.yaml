@@ -20,6 +20,9 @@ http:
     - selector: fanfare.v1.FanfareService.CloseStream
       post: /v1/close
       body: "*"
+    - selector: fanfare.v1.FanfareService.SealStream
+      post: /v1/seal
+      body: "*"
     - selector: fanfare.v1.FanfareService.GetPolicy
       get: /v1/policy
     - selector: fanfare.v1.FanfareService.ListPolicies

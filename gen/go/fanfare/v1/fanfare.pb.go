@@ -106,6 +106,9 @@ const (
 	// FAILED_PRECONDITION: the task is neither dead nor canceled, or an unfinished task has
 	// the same unique key.
 	ErrorReason_ERROR_REASON_TASK_NOT_REQUEUEABLE ErrorReason = 24
+	// FAILED_PRECONDITION: the stream is sealed. Nothing was published. Use another stream,
+	// or close this one to discard its frames.
+	ErrorReason_ERROR_REASON_STREAM_SEALED ErrorReason = 25
 )
 
 // Enum value maps for ErrorReason.
@@ -136,6 +139,7 @@ var (
 		22: "ERROR_REASON_TASK_NOT_OPEN",
 		23: "ERROR_REASON_TASK_NOT_FOUND",
 		24: "ERROR_REASON_TASK_NOT_REQUEUEABLE",
+		25: "ERROR_REASON_STREAM_SEALED",
 	}
 	ErrorReason_value = map[string]int32{
 		"ERROR_REASON_UNSPECIFIED":             0,
@@ -163,6 +167,7 @@ var (
 		"ERROR_REASON_TASK_NOT_OPEN":           22,
 		"ERROR_REASON_TASK_NOT_FOUND":          23,
 		"ERROR_REASON_TASK_NOT_REQUEUEABLE":    24,
+		"ERROR_REASON_STREAM_SEALED":           25,
 	}
 )
 
@@ -442,6 +447,8 @@ type FrameInput struct {
 	// Makes retries safe. If the key was already used on this stream, nothing is stored
 	// and the response has the original position and duplicate = true. Reusing a key with
 	// different content fails with ALREADY_EXISTS. Keys are kept for 24 hours by default.
+	// The comparison includes seal, and ignores the trace headers traceparent and tracestate,
+	// so a retry may belong to a different trace.
 	// 0 to 255 bytes of UTF-8 without control characters; empty means no key.
 	IdempotencyKey string `protobuf:"bytes,7,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// If set, the frame is stored only if the stream's head has this sequence number. 0
@@ -457,13 +464,16 @@ type FrameInput struct {
 	// sent either receives the frame once, receives a Gap with reason
 	// EPHEMERAL_MAYBE_MISSED, or ends with an error status.
 	//
-	// Cannot be combined with idempotency_key, expected_sequence or expected_epoch, so a
+	// Cannot be combined with idempotency_key, expected_sequence, expected_epoch or seal. A
 	// retry may deliver the frame twice.
 	Ephemeral bool `protobuf:"varint,10,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
 	// True if the client generated idempotency_key only for its own retries. The server then
 	// keeps the key for 15 minutes, so the client must stop resending the frame 10 minutes
 	// after its first attempt. Ignored if idempotency_key is empty.
-	GeneratedKey  bool `protobuf:"varint,11,opt,name=generated_key,json=generatedKey,proto3" json:"generated_key,omitempty"`
+	GeneratedKey bool `protobuf:"varint,11,opt,name=generated_key,json=generatedKey,proto3" json:"generated_key,omitempty"`
+	// If true, this is the stream's last frame: the same transaction seals the stream, as
+	// SealStream does. Requires a durable frame, and both the publish and seal permissions.
+	Seal          bool `protobuf:"varint,12,opt,name=seal,proto3" json:"seal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -571,6 +581,13 @@ func (x *FrameInput) GetEphemeral() bool {
 func (x *FrameInput) GetGeneratedKey() bool {
 	if x != nil {
 		return x.GeneratedKey
+	}
+	return false
+}
+
+func (x *FrameInput) GetSeal() bool {
+	if x != nil {
+		return x.Seal
 	}
 	return false
 }
@@ -1314,7 +1331,7 @@ type SubscribeResponse_Status struct {
 }
 
 type SubscribeResponse_Closed struct {
-	// The stream was closed. The call then ends with OK.
+	// The stream was closed or sealed. The call then ends with OK.
 	Closed *Closed `protobuf:"bytes,7,opt,name=closed,proto3,oneof"`
 }
 
@@ -1344,7 +1361,7 @@ type Subscribed struct {
 	// The stream's newest position; 0-0 if it does not exist.
 	Head *Position `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
 	// The oldest sequence number available for replay, or head + 1 if the backlog is
-	// empty.
+	// empty. A value above 1 means that earlier frames are no longer available.
 	Oldest uint64 `protobuf:"varint,2,opt,name=oldest,proto3" json:"oldest,omitempty"`
 	// Delivery starts after this position, unless a Gap follows.
 	ResumeAfter *Position `protobuf:"bytes,3,opt,name=resume_after,json=resumeAfter,proto3" json:"resume_after,omitempty"`
@@ -1352,7 +1369,12 @@ type Subscribed struct {
 	Resumed bool `protobuf:"varint,4,opt,name=resumed,proto3" json:"resumed,omitempty"`
 	// True if the stream has ever carried an ephemeral frame. If so, a reconnecting client
 	// may have missed ephemeral frames while it was disconnected.
-	Ephemeral     bool `protobuf:"varint,5,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
+	Ephemeral bool `protobuf:"varint,5,opt,name=ephemeral,proto3" json:"ephemeral,omitempty"`
+	// True if the stream is currently closed. The next publish reopens it.
+	Closed bool `protobuf:"varint,6,opt,name=closed,proto3" json:"closed,omitempty"`
+	// True if the stream is sealed, so Closed follows the replay. A stream is never both
+	// closed and sealed.
+	Sealed        bool `protobuf:"varint,7,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1418,6 +1440,20 @@ func (x *Subscribed) GetResumed() bool {
 func (x *Subscribed) GetEphemeral() bool {
 	if x != nil {
 		return x.Ephemeral
+	}
+	return false
+}
+
+func (x *Subscribed) GetClosed() bool {
+	if x != nil {
+		return x.Closed
+	}
+	return false
+}
+
+func (x *Subscribed) GetSealed() bool {
+	if x != nil {
+		return x.Sealed
 	}
 	return false
 }
@@ -1647,11 +1683,13 @@ func (x *Status) GetListening() bool {
 	return false
 }
 
-// Closed reports that the stream was closed.
+// Closed reports that the stream was closed or sealed.
 type Closed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The stream's final position before it was closed.
-	Last          *Position `protobuf:"bytes,1,opt,name=last,proto3" json:"last,omitempty"`
+	// The stream's final position.
+	Last *Position `protobuf:"bytes,1,opt,name=last,proto3" json:"last,omitempty"`
+	// True if the stream is sealed: it is complete, and the client should not resubscribe.
+	Sealed        bool `protobuf:"varint,2,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1691,6 +1729,13 @@ func (x *Closed) GetLast() *Position {
 		return x.Last
 	}
 	return nil
+}
+
+func (x *Closed) GetSealed() bool {
+	if x != nil {
+		return x.Sealed
+	}
+	return false
 }
 
 // Closing warns that the server is about to end the call. The gRPC status that follows
@@ -2290,7 +2335,7 @@ type SessionResponse_Status struct {
 }
 
 type SessionResponse_Closed struct {
-	// The stream was closed, and the subscription has ended.
+	// The stream was closed or sealed, and the subscription has ended.
 	Closed *Closed `protobuf:"bytes,7,opt,name=closed,proto3,oneof"`
 }
 
@@ -2551,7 +2596,9 @@ type ReadFramesResponse struct {
 	// The stream's newest position; 0-0 if it does not exist.
 	Head *Position `protobuf:"bytes,4,opt,name=head,proto3" json:"head,omitempty"`
 	// True if the stream is closed.
-	Closed        bool `protobuf:"varint,5,opt,name=closed,proto3" json:"closed,omitempty"`
+	Closed bool `protobuf:"varint,5,opt,name=closed,proto3" json:"closed,omitempty"`
+	// True if the stream is sealed, so head is its final position.
+	Sealed        bool `protobuf:"varint,6,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2617,6 +2664,13 @@ func (x *ReadFramesResponse) GetHead() *Position {
 func (x *ReadFramesResponse) GetClosed() bool {
 	if x != nil {
 		return x.Closed
+	}
+	return false
+}
+
+func (x *ReadFramesResponse) GetSealed() bool {
+	if x != nil {
+		return x.Sealed
 	}
 	return false
 }
@@ -2744,7 +2798,9 @@ type Stream struct {
 	Updated *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=updated,proto3" json:"updated,omitempty"`
 	// The lag of the slowest subscriber on this replica, in durable frames. 0 if there are
 	// no subscribers.
-	Behind        uint64 `protobuf:"varint,9,opt,name=behind,proto3" json:"behind,omitempty"`
+	Behind uint64 `protobuf:"varint,9,opt,name=behind,proto3" json:"behind,omitempty"`
+	// True if the stream is sealed. A stream is never both closed and sealed.
+	Sealed        bool `protobuf:"varint,10,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2840,6 +2896,13 @@ func (x *Stream) GetBehind() uint64 {
 		return x.Behind
 	}
 	return 0
+}
+
+func (x *Stream) GetSealed() bool {
+	if x != nil {
+		return x.Sealed
+	}
+	return false
 }
 
 // ListStreamsRequest is the request for ListStreams.
@@ -3081,6 +3144,116 @@ func (x *CloseStreamResponse) GetAlreadyClosed() bool {
 	return false
 }
 
+// SealStreamRequest is the request for SealStream.
+type SealStreamRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 255 bytes of UTF-8 without control characters.
+	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
+	// 0 to 255 bytes of UTF-8 without control characters.
+	Scope         string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SealStreamRequest) Reset() {
+	*x = SealStreamRequest{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SealStreamRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SealStreamRequest) ProtoMessage() {}
+
+func (x *SealStreamRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SealStreamRequest.ProtoReflect.Descriptor instead.
+func (*SealStreamRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *SealStreamRequest) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *SealStreamRequest) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+// SealStreamResponse is the response from SealStream.
+type SealStreamResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The stream's final position. Its sequence is 0 if the stream is empty.
+	Last *Position `protobuf:"bytes,1,opt,name=last,proto3" json:"last,omitempty"`
+	// True if the stream was already sealed.
+	AlreadySealed bool `protobuf:"varint,2,opt,name=already_sealed,json=alreadySealed,proto3" json:"already_sealed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SealStreamResponse) Reset() {
+	*x = SealStreamResponse{}
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SealStreamResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SealStreamResponse) ProtoMessage() {}
+
+func (x *SealStreamResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SealStreamResponse.ProtoReflect.Descriptor instead.
+func (*SealStreamResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *SealStreamResponse) GetLast() *Position {
+	if x != nil {
+		return x.Last
+	}
+	return nil
+}
+
+func (x *SealStreamResponse) GetAlreadySealed() bool {
+	if x != nil {
+		return x.AlreadySealed
+	}
+	return false
+}
+
 // Policy sets retention limits for the streams of a channel or channel prefix.
 //
 // Each limit comes from the most specific policy that sets it: first the exact channel,
@@ -3098,8 +3271,8 @@ type Policy struct {
 	// The maximum age of replayable frames, in whole microseconds, up to 876,000 hours. 0
 	// means no limit.
 	RetentionAge *durationpb.Duration `protobuf:"bytes,4,opt,name=retention_age,json=retentionAge,proto3" json:"retention_age,omitempty"`
-	// How long a closed or empty stream is kept. Must be positive, in whole microseconds,
-	// up to 876,000 hours.
+	// How long a closed, sealed or empty stream is kept. Must be positive, in whole
+	// microseconds, up to 876,000 hours.
 	StreamRetention *durationpb.Duration `protobuf:"bytes,5,opt,name=stream_retention,json=streamRetention,proto3" json:"stream_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -3107,7 +3280,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3119,7 +3292,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[37]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3132,7 +3305,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{37}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Policy) GetChannel() string {
@@ -3177,7 +3350,7 @@ type Bounds struct {
 	Backlog uint64 `protobuf:"varint,1,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	// The maximum age of replayable frames. 0 means no limit.
 	RetentionAge *durationpb.Duration `protobuf:"bytes,2,opt,name=retention_age,json=retentionAge,proto3" json:"retention_age,omitempty"`
-	// How long a closed or empty stream is kept.
+	// How long a closed, sealed or empty stream is kept.
 	StreamRetention *durationpb.Duration `protobuf:"bytes,3,opt,name=stream_retention,json=streamRetention,proto3" json:"stream_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -3185,7 +3358,7 @@ type Bounds struct {
 
 func (x *Bounds) Reset() {
 	*x = Bounds{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3197,7 +3370,7 @@ func (x *Bounds) String() string {
 func (*Bounds) ProtoMessage() {}
 
 func (x *Bounds) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[38]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3210,7 +3383,7 @@ func (x *Bounds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bounds.ProtoReflect.Descriptor instead.
 func (*Bounds) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{38}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Bounds) GetBacklog() uint64 {
@@ -3247,7 +3420,7 @@ type GetPolicyRequest struct {
 
 func (x *GetPolicyRequest) Reset() {
 	*x = GetPolicyRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3259,7 +3432,7 @@ func (x *GetPolicyRequest) String() string {
 func (*GetPolicyRequest) ProtoMessage() {}
 
 func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[39]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3272,7 +3445,7 @@ func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{39}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetPolicyRequest) GetChannel() string {
@@ -3304,7 +3477,7 @@ type GetPolicyResponse struct {
 
 func (x *GetPolicyResponse) Reset() {
 	*x = GetPolicyResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3316,7 +3489,7 @@ func (x *GetPolicyResponse) String() string {
 func (*GetPolicyResponse) ProtoMessage() {}
 
 func (x *GetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[40]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3329,7 +3502,7 @@ func (x *GetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*GetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{40}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *GetPolicyResponse) GetPolicy() *Policy {
@@ -3355,7 +3528,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3367,7 +3540,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[41]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3380,7 +3553,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{41}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{43}
 }
 
 // ListPoliciesResponse is the response from ListPolicies.
@@ -3397,7 +3570,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3409,7 +3582,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[42]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3422,7 +3595,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{42}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -3450,7 +3623,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3462,7 +3635,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[43]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3475,7 +3648,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{43}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SetPolicyRequest) GetPolicy() *Policy {
@@ -3496,7 +3669,7 @@ type SetPolicyResponse struct {
 
 func (x *SetPolicyResponse) Reset() {
 	*x = SetPolicyResponse{}
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3508,7 +3681,7 @@ func (x *SetPolicyResponse) String() string {
 func (*SetPolicyResponse) ProtoMessage() {}
 
 func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_fanfare_proto_msgTypes[44]
+	mi := &file_fanfare_v1_fanfare_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3521,7 +3694,7 @@ func (x *SetPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyResponse.ProtoReflect.Descriptor instead.
 func (*SetPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{44}
+	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetPolicyResponse) GetEffective() *Bounds {
@@ -3551,7 +3724,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\tephemeral\x18\a \x01(\bR\tephemeral\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x86\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9a\x04\n" +
 	"\n" +
 	"FrameInput\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
@@ -3566,7 +3739,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x0eexpected_epoch\x18\t \x01(\x06H\x01R\rexpectedEpoch\x88\x01\x01\x12\x1c\n" +
 	"\tephemeral\x18\n" +
 	" \x01(\bR\tephemeral\x12#\n" +
-	"\rgenerated_key\x18\v \x01(\bR\fgeneratedKey\x1a:\n" +
+	"\rgenerated_key\x18\v \x01(\bR\fgeneratedKey\x12\x12\n" +
+	"\x04seal\x18\f \x01(\bR\x04seal\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x14\n" +
@@ -3617,14 +3791,16 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x06status\x18\x06 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06status\x12,\n" +
 	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x12/\n" +
 	"\aclosing\x18\b \x01(\v2\x13.fanfare.v1.ClosingH\x00R\aclosingB\b\n" +
-	"\x06notice\"\xbf\x01\n" +
+	"\x06notice\"\xef\x01\n" +
 	"\n" +
 	"Subscribed\x12(\n" +
 	"\x04head\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04head\x12\x16\n" +
 	"\x06oldest\x18\x02 \x01(\x04R\x06oldest\x127\n" +
 	"\fresume_after\x18\x03 \x01(\v2\x14.fanfare.v1.PositionR\vresumeAfter\x12\x18\n" +
 	"\aresumed\x18\x04 \x01(\bR\aresumed\x12\x1c\n" +
-	"\tephemeral\x18\x05 \x01(\bR\tephemeral\"<\n" +
+	"\tephemeral\x18\x05 \x01(\bR\tephemeral\x12\x16\n" +
+	"\x06closed\x18\x06 \x01(\bR\x06closed\x12\x16\n" +
+	"\x06sealed\x18\a \x01(\bR\x06sealed\"<\n" +
 	"\bCaughtUp\x120\n" +
 	"\bposition\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\bposition\"\xe3\x01\n" +
 	"\x03Gap\x12-\n" +
@@ -3636,9 +3812,10 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\bProgress\x120\n" +
 	"\bposition\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\bposition\"&\n" +
 	"\x06Status\x12\x1c\n" +
-	"\tlistening\x18\x01 \x01(\bR\tlistening\"2\n" +
+	"\tlistening\x18\x01 \x01(\bR\tlistening\"J\n" +
 	"\x06Closed\x12(\n" +
-	"\x04last\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04last\"x\n" +
+	"\x04last\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04last\x12\x16\n" +
+	"\x06sealed\x18\x02 \x01(\bR\x06sealed\"x\n" +
 	"\aClosing\x127\n" +
 	"\fresume_after\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\vresumeAfter\x124\n" +
 	"\bretry_in\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\x99\x02\n" +
@@ -3686,18 +3863,19 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\x12*\n" +
 	"\x05after\x18\x03 \x01(\v2\x14.fanfare.v1.PositionR\x05after\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\"\xce\x01\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\"\xe6\x01\n" +
 	"\x12ReadFramesResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x12!\n" +
 	"\x03gap\x18\x02 \x01(\v2\x0f.fanfare.v1.GapR\x03gap\x12(\n" +
 	"\x04next\x18\x03 \x01(\v2\x14.fanfare.v1.PositionR\x04next\x12(\n" +
 	"\x04head\x18\x04 \x01(\v2\x14.fanfare.v1.PositionR\x04head\x12\x16\n" +
-	"\x06closed\x18\x05 \x01(\bR\x06closed\"B\n" +
+	"\x06closed\x18\x05 \x01(\bR\x06closed\x12\x16\n" +
+	"\x06sealed\x18\x06 \x01(\bR\x06sealed\"B\n" +
 	"\x10GetStreamRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\"?\n" +
 	"\x11GetStreamResponse\x12*\n" +
-	"\x06stream\x18\x01 \x01(\v2\x12.fanfare.v1.StreamR\x06stream\"\xb8\x02\n" +
+	"\x06stream\x18\x01 \x01(\v2\x12.fanfare.v1.StreamR\x06stream\"\xd0\x02\n" +
 	"\x06Stream\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05scope\x18\x02 \x01(\tR\x05scope\x12(\n" +
@@ -3707,7 +3885,9 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\vsubscribers\x18\x06 \x01(\rR\vsubscribers\x124\n" +
 	"\acreated\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\acreated\x124\n" +
 	"\aupdated\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12\x16\n" +
-	"\x06behind\x18\t \x01(\x04R\x06behind\"j\n" +
+	"\x06behind\x18\t \x01(\x04R\x06behind\x12\x16\n" +
+	"\x06sealed\x18\n" +
+	" \x01(\bR\x06sealed\"j\n" +
 	"\x12ListStreamsRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -3723,7 +3903,13 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x0f_expected_epoch\"f\n" +
 	"\x13CloseStreamResponse\x12(\n" +
 	"\x04last\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04last\x12%\n" +
-	"\x0ealready_closed\x18\x02 \x01(\bR\ralreadyClosed\"\xeb\x01\n" +
+	"\x0ealready_closed\x18\x02 \x01(\bR\ralreadyClosed\"C\n" +
+	"\x11SealStreamRequest\x12\x18\n" +
+	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
+	"\x05scope\x18\x02 \x01(\tR\x05scope\"e\n" +
+	"\x12SealStreamResponse\x12(\n" +
+	"\x04last\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04last\x12%\n" +
+	"\x0ealready_sealed\x18\x02 \x01(\bR\ralreadySealed\"\xeb\x01\n" +
 	"\x06Policy\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\bR\x06prefix\x12\x1d\n" +
@@ -3749,7 +3935,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x10SetPolicyRequest\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.fanfare.v1.PolicyR\x06policy\"E\n" +
 	"\x11SetPolicyResponse\x120\n" +
-	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xda\x06\n" +
+	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xfa\x06\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1d\n" +
@@ -3776,13 +3962,14 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x1eERROR_REASON_PERMISSION_DENIED\x10\x15\x12\x1e\n" +
 	"\x1aERROR_REASON_TASK_NOT_OPEN\x10\x16\x12\x1f\n" +
 	"\x1bERROR_REASON_TASK_NOT_FOUND\x10\x17\x12%\n" +
-	"!ERROR_REASON_TASK_NOT_REQUEUEABLE\x10\x18*\x9a\x01\n" +
+	"!ERROR_REASON_TASK_NOT_REQUEUEABLE\x10\x18\x12\x1e\n" +
+	"\x1aERROR_REASON_STREAM_SEALED\x10\x19*\x9a\x01\n" +
 	"\tGapReason\x12\x1a\n" +
 	"\x16GAP_REASON_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +
 	"\x18GAP_REASON_EPOCH_CHANGED\x10\x02\x12\x14\n" +
 	"\x10GAP_REASON_AHEAD\x10\x03\x12%\n" +
-	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\xb3\a\n" +
+	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\x80\b\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
 	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12X\n" +
@@ -3793,7 +3980,9 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"ReadFrames\x12\x1d.fanfare.v1.ReadFramesRequest\x1a\x1e.fanfare.v1.ReadFramesResponse\x12H\n" +
 	"\tGetStream\x12\x1c.fanfare.v1.GetStreamRequest\x1a\x1d.fanfare.v1.GetStreamResponse\x12N\n" +
 	"\vListStreams\x12\x1e.fanfare.v1.ListStreamsRequest\x1a\x1f.fanfare.v1.ListStreamsResponse\x12N\n" +
-	"\vCloseStream\x12\x1e.fanfare.v1.CloseStreamRequest\x1a\x1f.fanfare.v1.CloseStreamResponse\x12H\n" +
+	"\vCloseStream\x12\x1e.fanfare.v1.CloseStreamRequest\x1a\x1f.fanfare.v1.CloseStreamResponse\x12K\n" +
+	"\n" +
+	"SealStream\x12\x1d.fanfare.v1.SealStreamRequest\x1a\x1e.fanfare.v1.SealStreamResponse\x12H\n" +
 	"\tGetPolicy\x12\x1c.fanfare.v1.GetPolicyRequest\x1a\x1d.fanfare.v1.GetPolicyResponse\x12Q\n" +
 	"\fListPolicies\x12\x1f.fanfare.v1.ListPoliciesRequest\x1a .fanfare.v1.ListPoliciesResponse\x12H\n" +
 	"\tSetPolicy\x12\x1c.fanfare.v1.SetPolicyRequest\x1a\x1d.fanfare.v1.SetPolicyResponseBg\n" +
@@ -3813,7 +4002,7 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 }
 
 var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(ErrorReason)(0),              // 0: fanfare.v1.ErrorReason
 	(GapReason)(0),                // 1: fanfare.v1.GapReason
@@ -3854,24 +4043,26 @@ var file_fanfare_v1_fanfare_proto_goTypes = []any{
 	(*ListStreamsResponse)(nil),   // 36: fanfare.v1.ListStreamsResponse
 	(*CloseStreamRequest)(nil),    // 37: fanfare.v1.CloseStreamRequest
 	(*CloseStreamResponse)(nil),   // 38: fanfare.v1.CloseStreamResponse
-	(*Policy)(nil),                // 39: fanfare.v1.Policy
-	(*Bounds)(nil),                // 40: fanfare.v1.Bounds
-	(*GetPolicyRequest)(nil),      // 41: fanfare.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),     // 42: fanfare.v1.GetPolicyResponse
-	(*ListPoliciesRequest)(nil),   // 43: fanfare.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),  // 44: fanfare.v1.ListPoliciesResponse
-	(*SetPolicyRequest)(nil),      // 45: fanfare.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),     // 46: fanfare.v1.SetPolicyResponse
-	nil,                           // 47: fanfare.v1.Frame.HeadersEntry
-	nil,                           // 48: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil), // 49: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 50: google.protobuf.Duration
+	(*SealStreamRequest)(nil),     // 39: fanfare.v1.SealStreamRequest
+	(*SealStreamResponse)(nil),    // 40: fanfare.v1.SealStreamResponse
+	(*Policy)(nil),                // 41: fanfare.v1.Policy
+	(*Bounds)(nil),                // 42: fanfare.v1.Bounds
+	(*GetPolicyRequest)(nil),      // 43: fanfare.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),     // 44: fanfare.v1.GetPolicyResponse
+	(*ListPoliciesRequest)(nil),   // 45: fanfare.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),  // 46: fanfare.v1.ListPoliciesResponse
+	(*SetPolicyRequest)(nil),      // 47: fanfare.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),     // 48: fanfare.v1.SetPolicyResponse
+	nil,                           // 49: fanfare.v1.Frame.HeadersEntry
+	nil,                           // 50: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil), // 51: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 52: google.protobuf.Duration
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
-	47, // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
-	49, // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
-	48, // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
+	49, // 1: fanfare.v1.Frame.headers:type_name -> fanfare.v1.Frame.HeadersEntry
+	51, // 2: fanfare.v1.Frame.created:type_name -> google.protobuf.Timestamp
+	50, // 3: fanfare.v1.FrameInput.headers:type_name -> fanfare.v1.FrameInput.HeadersEntry
 	4,  // 4: fanfare.v1.PublishRequest.frame:type_name -> fanfare.v1.FrameInput
 	2,  // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
 	4,  // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
@@ -3881,7 +4072,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	11, // 10: fanfare.v1.PublishStreamResponse.error:type_name -> fanfare.v1.Error
 	0,  // 11: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
 	2,  // 12: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
-	50, // 13: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
+	52, // 13: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
 	2,  // 14: fanfare.v1.SubscribeRequest.after:type_name -> fanfare.v1.Position
 	3,  // 15: fanfare.v1.SubscribeResponse.frames:type_name -> fanfare.v1.Frame
 	14, // 16: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
@@ -3901,7 +4092,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 30: fanfare.v1.Progress.position:type_name -> fanfare.v1.Position
 	2,  // 31: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
 	2,  // 32: fanfare.v1.Closing.resume_after:type_name -> fanfare.v1.Position
-	50, // 33: fanfare.v1.Closing.retry_in:type_name -> google.protobuf.Duration
+	52, // 33: fanfare.v1.Closing.retry_in:type_name -> google.protobuf.Duration
 	22, // 34: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
 	23, // 35: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
 	24, // 36: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
@@ -3918,7 +4109,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	27, // 47: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
 	29, // 48: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
 	28, // 49: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
-	49, // 50: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
+	51, // 50: fanfare.v1.Authenticated.expires:type_name -> google.protobuf.Timestamp
 	11, // 51: fanfare.v1.Ended.error:type_name -> fanfare.v1.Error
 	2,  // 52: fanfare.v1.ReadFramesRequest.after:type_name -> fanfare.v1.Position
 	3,  // 53: fanfare.v1.ReadFramesResponse.frames:type_name -> fanfare.v1.Frame
@@ -3927,49 +4118,52 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 56: fanfare.v1.ReadFramesResponse.head:type_name -> fanfare.v1.Position
 	34, // 57: fanfare.v1.GetStreamResponse.stream:type_name -> fanfare.v1.Stream
 	2,  // 58: fanfare.v1.Stream.head:type_name -> fanfare.v1.Position
-	49, // 59: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
-	49, // 60: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
+	51, // 59: fanfare.v1.Stream.created:type_name -> google.protobuf.Timestamp
+	51, // 60: fanfare.v1.Stream.updated:type_name -> google.protobuf.Timestamp
 	34, // 61: fanfare.v1.ListStreamsResponse.streams:type_name -> fanfare.v1.Stream
 	2,  // 62: fanfare.v1.CloseStreamResponse.last:type_name -> fanfare.v1.Position
-	50, // 63: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
-	50, // 64: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
-	50, // 65: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
-	50, // 66: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
-	39, // 67: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
-	40, // 68: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	39, // 69: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
-	40, // 70: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
-	39, // 71: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
-	40, // 72: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
-	5,  // 73: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
-	7,  // 74: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,  // 75: fanfare.v1.FanfareService.PublishStream:input_type -> fanfare.v1.PublishStreamRequest
-	12, // 76: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
-	21, // 77: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
-	30, // 78: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
-	32, // 79: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
-	35, // 80: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
-	37, // 81: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
-	41, // 82: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
-	43, // 83: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
-	45, // 84: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
-	6,  // 85: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
-	8,  // 86: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10, // 87: fanfare.v1.FanfareService.PublishStream:output_type -> fanfare.v1.PublishStreamResponse
-	13, // 88: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
-	26, // 89: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
-	31, // 90: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
-	33, // 91: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
-	36, // 92: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
-	38, // 93: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
-	42, // 94: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
-	44, // 95: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
-	46, // 96: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
-	85, // [85:97] is the sub-list for method output_type
-	73, // [73:85] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	2,  // 63: fanfare.v1.SealStreamResponse.last:type_name -> fanfare.v1.Position
+	52, // 64: fanfare.v1.Policy.retention_age:type_name -> google.protobuf.Duration
+	52, // 65: fanfare.v1.Policy.stream_retention:type_name -> google.protobuf.Duration
+	52, // 66: fanfare.v1.Bounds.retention_age:type_name -> google.protobuf.Duration
+	52, // 67: fanfare.v1.Bounds.stream_retention:type_name -> google.protobuf.Duration
+	41, // 68: fanfare.v1.GetPolicyResponse.policy:type_name -> fanfare.v1.Policy
+	42, // 69: fanfare.v1.GetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	41, // 70: fanfare.v1.ListPoliciesResponse.policies:type_name -> fanfare.v1.Policy
+	42, // 71: fanfare.v1.ListPoliciesResponse.built_in:type_name -> fanfare.v1.Bounds
+	41, // 72: fanfare.v1.SetPolicyRequest.policy:type_name -> fanfare.v1.Policy
+	42, // 73: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
+	5,  // 74: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
+	7,  // 75: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
+	9,  // 76: fanfare.v1.FanfareService.PublishStream:input_type -> fanfare.v1.PublishStreamRequest
+	12, // 77: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
+	21, // 78: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
+	30, // 79: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
+	32, // 80: fanfare.v1.FanfareService.GetStream:input_type -> fanfare.v1.GetStreamRequest
+	35, // 81: fanfare.v1.FanfareService.ListStreams:input_type -> fanfare.v1.ListStreamsRequest
+	37, // 82: fanfare.v1.FanfareService.CloseStream:input_type -> fanfare.v1.CloseStreamRequest
+	39, // 83: fanfare.v1.FanfareService.SealStream:input_type -> fanfare.v1.SealStreamRequest
+	43, // 84: fanfare.v1.FanfareService.GetPolicy:input_type -> fanfare.v1.GetPolicyRequest
+	45, // 85: fanfare.v1.FanfareService.ListPolicies:input_type -> fanfare.v1.ListPoliciesRequest
+	47, // 86: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
+	6,  // 87: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
+	8,  // 88: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
+	10, // 89: fanfare.v1.FanfareService.PublishStream:output_type -> fanfare.v1.PublishStreamResponse
+	13, // 90: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
+	26, // 91: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
+	31, // 92: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
+	33, // 93: fanfare.v1.FanfareService.GetStream:output_type -> fanfare.v1.GetStreamResponse
+	36, // 94: fanfare.v1.FanfareService.ListStreams:output_type -> fanfare.v1.ListStreamsResponse
+	38, // 95: fanfare.v1.FanfareService.CloseStream:output_type -> fanfare.v1.CloseStreamResponse
+	40, // 96: fanfare.v1.FanfareService.SealStream:output_type -> fanfare.v1.SealStreamResponse
+	44, // 97: fanfare.v1.FanfareService.GetPolicy:output_type -> fanfare.v1.GetPolicyResponse
+	46, // 98: fanfare.v1.FanfareService.ListPolicies:output_type -> fanfare.v1.ListPoliciesResponse
+	48, // 99: fanfare.v1.FanfareService.SetPolicy:output_type -> fanfare.v1.SetPolicyResponse
+	87, // [87:100] is the sub-list for method output_type
+	74, // [74:87] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_fanfare_proto_init() }
@@ -4017,14 +4211,14 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SessionResponse_Authenticated)(nil),
 	}
 	file_fanfare_v1_fanfare_proto_msgTypes[35].OneofWrappers = []any{}
-	file_fanfare_v1_fanfare_proto_msgTypes[37].OneofWrappers = []any{}
+	file_fanfare_v1_fanfare_proto_msgTypes[39].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_fanfare_proto_rawDesc), len(file_fanfare_v1_fanfare_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   47,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,6 +31,7 @@ const (
 	FanfareService_GetStream_FullMethodName     = "/fanfare.v1.FanfareService/GetStream"
 	FanfareService_ListStreams_FullMethodName   = "/fanfare.v1.FanfareService/ListStreams"
 	FanfareService_CloseStream_FullMethodName   = "/fanfare.v1.FanfareService/CloseStream"
+	FanfareService_SealStream_FullMethodName    = "/fanfare.v1.FanfareService/SealStream"
 	FanfareService_GetPolicy_FullMethodName     = "/fanfare.v1.FanfareService/GetPolicy"
 	FanfareService_ListPolicies_FullMethodName  = "/fanfare.v1.FanfareService/ListPolicies"
 	FanfareService_SetPolicy_FullMethodName     = "/fanfare.v1.FanfareService/SetPolicy"
@@ -66,6 +67,7 @@ type FanfareServiceClient interface {
 	//   - INVALID_ARGUMENT: a field is invalid.
 	//   - ALREADY_EXISTS: the idempotency key was used with different content.
 	//   - ABORTED: the head does not match expected_sequence or expected_epoch.
+	//   - FAILED_PRECONDITION (STREAM_SEALED): the stream is sealed.
 	//   - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
 	//     frames.
 	//   - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
@@ -98,8 +100,8 @@ type FanfareServiceClient interface {
 	// replay are delivered after it.
 	//
 	// The first response is always Subscribed. Every frame committed after that reaches
-	// the subscription. The call lasts until the client cancels it, the stream is closed
-	// (Closed, then status OK), or the server ends it with an error status.
+	// the subscription. The call lasts until the client cancels it, the stream is closed or
+	// sealed (Closed, then status OK), or the server ends it with an error status.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
@@ -151,11 +153,25 @@ type FanfareServiceClient interface {
 	// ListStreams returns one page of streams, sorted bytewise by channel and scope.
 	ListStreams(ctx context.Context, in *ListStreamsRequest, opts ...grpc.CallOption) (*ListStreamsResponse, error)
 	// CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
-	// The next publish reopens the stream with a new epoch.
+	// The backlog is discarded, even if the stream is sealed, and the next publish reopens
+	// the stream with a new epoch.
 	//
 	// Closing a closed or nonexistent stream succeeds and has no effect. The call fails
 	// with ABORTED (EXPECTATION_FAILED) if the head does not match expected_epoch.
 	CloseStream(ctx context.Context, in *CloseStreamRequest, opts ...grpc.CallOption) (*CloseStreamResponse, error)
+	// SealStream marks a stream as complete and keeps its backlog. Current and future
+	// subscribers receive the retained frames and then Closed with sealed = true. Publishes
+	// fail with STREAM_SEALED, except for retries under a known idempotency key.
+	//
+	// The backlog and age limits still apply. The stream and its frames are deleted when the
+	// stream retention has passed since the seal. The name is then unused.
+	//
+	// Sealing a sealed stream has no effect. Sealing a closed or nonexistent stream creates
+	// an empty sealed stream with a new epoch. The call requires the seal permission.
+	//
+	// Errors: INVALID_ARGUMENT, RESOURCE_EXHAUSTED, UNAVAILABLE, and UNKNOWN
+	// (OUTCOME_UNKNOWN), after which a retry is safe.
+	SealStream(ctx context.Context, in *SealStreamRequest, opts ...grpc.CallOption) (*SealStreamResponse, error)
 	// GetPolicy returns the policy for a channel or prefix, and the effective limits.
 	//
 	// It succeeds even if no policy is set. Errors: INVALID_ARGUMENT, UNAVAILABLE.
@@ -290,6 +306,16 @@ func (c *fanfareServiceClient) CloseStream(ctx context.Context, in *CloseStreamR
 	return out, nil
 }
 
+func (c *fanfareServiceClient) SealStream(ctx context.Context, in *SealStreamRequest, opts ...grpc.CallOption) (*SealStreamResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SealStreamResponse)
+	err := c.cc.Invoke(ctx, FanfareService_SealStream_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *fanfareServiceClient) GetPolicy(ctx context.Context, in *GetPolicyRequest, opts ...grpc.CallOption) (*GetPolicyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetPolicyResponse)
@@ -350,6 +376,7 @@ type FanfareServiceServer interface {
 	//   - INVALID_ARGUMENT: a field is invalid.
 	//   - ALREADY_EXISTS: the idempotency key was used with different content.
 	//   - ABORTED: the head does not match expected_sequence or expected_epoch.
+	//   - FAILED_PRECONDITION (STREAM_SEALED): the stream is sealed.
 	//   - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
 	//     frames.
 	//   - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
@@ -382,8 +409,8 @@ type FanfareServiceServer interface {
 	// replay are delivered after it.
 	//
 	// The first response is always Subscribed. Every frame committed after that reaches
-	// the subscription. The call lasts until the client cancels it, the stream is closed
-	// (Closed, then status OK), or the server ends it with an error status.
+	// the subscription. The call lasts until the client cancels it, the stream is closed or
+	// sealed (Closed, then status OK), or the server ends it with an error status.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
 	// (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
@@ -435,11 +462,25 @@ type FanfareServiceServer interface {
 	// ListStreams returns one page of streams, sorted bytewise by channel and scope.
 	ListStreams(context.Context, *ListStreamsRequest) (*ListStreamsResponse, error)
 	// CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
-	// The next publish reopens the stream with a new epoch.
+	// The backlog is discarded, even if the stream is sealed, and the next publish reopens
+	// the stream with a new epoch.
 	//
 	// Closing a closed or nonexistent stream succeeds and has no effect. The call fails
 	// with ABORTED (EXPECTATION_FAILED) if the head does not match expected_epoch.
 	CloseStream(context.Context, *CloseStreamRequest) (*CloseStreamResponse, error)
+	// SealStream marks a stream as complete and keeps its backlog. Current and future
+	// subscribers receive the retained frames and then Closed with sealed = true. Publishes
+	// fail with STREAM_SEALED, except for retries under a known idempotency key.
+	//
+	// The backlog and age limits still apply. The stream and its frames are deleted when the
+	// stream retention has passed since the seal. The name is then unused.
+	//
+	// Sealing a sealed stream has no effect. Sealing a closed or nonexistent stream creates
+	// an empty sealed stream with a new epoch. The call requires the seal permission.
+	//
+	// Errors: INVALID_ARGUMENT, RESOURCE_EXHAUSTED, UNAVAILABLE, and UNKNOWN
+	// (OUTCOME_UNKNOWN), after which a retry is safe.
+	SealStream(context.Context, *SealStreamRequest) (*SealStreamResponse, error)
 	// GetPolicy returns the policy for a channel or prefix, and the effective limits.
 	//
 	// It succeeds even if no policy is set. Errors: INVALID_ARGUMENT, UNAVAILABLE.
@@ -495,6 +536,9 @@ func (UnimplementedFanfareServiceServer) ListStreams(context.Context, *ListStrea
 }
 func (UnimplementedFanfareServiceServer) CloseStream(context.Context, *CloseStreamRequest) (*CloseStreamResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CloseStream not implemented")
+}
+func (UnimplementedFanfareServiceServer) SealStream(context.Context, *SealStreamRequest) (*SealStreamResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SealStream not implemented")
 }
 func (UnimplementedFanfareServiceServer) GetPolicy(context.Context, *GetPolicyRequest) (*GetPolicyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPolicy not implemented")
@@ -659,6 +703,24 @@ func _FanfareService_CloseStream_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _FanfareService_SealStream_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SealStreamRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FanfareServiceServer).SealStream(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FanfareService_SealStream_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FanfareServiceServer).SealStream(ctx, req.(*SealStreamRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _FanfareService_GetPolicy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetPolicyRequest)
 	if err := dec(in); err != nil {
@@ -743,6 +805,10 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CloseStream",
 			Handler:    _FanfareService_CloseStream_Handler,
+		},
+		{
+			MethodName: "SealStream",
+			Handler:    _FanfareService_SealStream_Handler,
 		},
 		{
 			MethodName: "GetPolicy",

@@ -26,6 +26,7 @@ ERROR_REASON_SEQUENCE_EXHAUSTED: ErrorReason
 ERROR_REASON_SLOW_SUBSCRIBER: ErrorReason
 ERROR_REASON_STORE_UNAVAILABLE: ErrorReason
 ERROR_REASON_STREAM_NOT_FOUND: ErrorReason
+ERROR_REASON_STREAM_SEALED: ErrorReason
 ERROR_REASON_TASK_NOT_FOUND: ErrorReason
 ERROR_REASON_TASK_NOT_OPEN: ErrorReason
 ERROR_REASON_TASK_NOT_REQUEUEABLE: ErrorReason
@@ -79,10 +80,12 @@ class CloseStreamResponse(_message.Message):
     def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., already_closed: bool = ...) -> None: ...
 
 class Closed(_message.Message):
-    __slots__ = ["last"]
+    __slots__ = ["last", "sealed"]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
     last: Position
-    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+    sealed: bool
+    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., sealed: bool = ...) -> None: ...
 
 class Closing(_message.Message):
     __slots__ = ["resume_after", "retry_in"]
@@ -140,7 +143,7 @@ class Frame(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., created: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., ephemeral: bool = ...) -> None: ...
 
 class FrameInput(_message.Message):
-    __slots__ = ["channel", "content_type", "ephemeral", "event_type", "expected_epoch", "expected_sequence", "generated_key", "headers", "idempotency_key", "payload", "scope"]
+    __slots__ = ["channel", "content_type", "ephemeral", "event_type", "expected_epoch", "expected_sequence", "generated_key", "headers", "idempotency_key", "payload", "scope", "seal"]
     class HeadersEntry(_message.Message):
         __slots__ = ["key", "value"]
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +162,7 @@ class FrameInput(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
+    SEAL_FIELD_NUMBER: _ClassVar[int]
     channel: str
     content_type: str
     ephemeral: bool
@@ -170,7 +174,8 @@ class FrameInput(_message.Message):
     idempotency_key: str
     payload: bytes
     scope: str
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: bool = ..., generated_key: bool = ...) -> None: ...
+    seal: bool
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., event_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., idempotency_key: _Optional[str] = ..., expected_sequence: _Optional[int] = ..., expected_epoch: _Optional[int] = ..., ephemeral: bool = ..., generated_key: bool = ..., seal: bool = ...) -> None: ...
 
 class Gap(_message.Message):
     __slots__ = ["head", "oldest", "reason", "requested", "resume_after"]
@@ -331,18 +336,36 @@ class ReadFramesRequest(_message.Message):
     def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class ReadFramesResponse(_message.Message):
-    __slots__ = ["closed", "frames", "gap", "head", "next"]
+    __slots__ = ["closed", "frames", "gap", "head", "next", "sealed"]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     FRAMES_FIELD_NUMBER: _ClassVar[int]
     GAP_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
     closed: bool
     frames: _containers.RepeatedCompositeFieldContainer[Frame]
     gap: Gap
     head: Position
     next: Position
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., next: _Optional[_Union[Position, _Mapping]] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., closed: bool = ...) -> None: ...
+    sealed: bool
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., next: _Optional[_Union[Position, _Mapping]] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., closed: bool = ..., sealed: bool = ...) -> None: ...
+
+class SealStreamRequest(_message.Message):
+    __slots__ = ["channel", "scope"]
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    channel: str
+    scope: str
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ...) -> None: ...
+
+class SealStreamResponse(_message.Message):
+    __slots__ = ["already_sealed", "last"]
+    ALREADY_SEALED_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    already_sealed: bool
+    last: Position
+    def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., already_sealed: bool = ...) -> None: ...
 
 class SessionAuthenticate(_message.Message):
     __slots__ = ["token"]
@@ -433,7 +456,7 @@ class Status(_message.Message):
     def __init__(self, listening: bool = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ["behind", "channel", "closed", "created", "head", "oldest", "scope", "subscribers", "updated"]
+    __slots__ = ["behind", "channel", "closed", "created", "head", "oldest", "scope", "sealed", "subscribers", "updated"]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
@@ -441,6 +464,7 @@ class Stream(_message.Message):
     HEAD_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     SCOPE_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBERS_FIELD_NUMBER: _ClassVar[int]
     UPDATED_FIELD_NUMBER: _ClassVar[int]
     behind: int
@@ -450,9 +474,10 @@ class Stream(_message.Message):
     head: Position
     oldest: int
     scope: str
+    sealed: bool
     subscribers: int
     updated: _timestamp_pb2.Timestamp
-    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., closed: bool = ..., subscribers: _Optional[int] = ..., created: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., updated: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., behind: _Optional[int] = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., closed: bool = ..., subscribers: _Optional[int] = ..., created: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., updated: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., behind: _Optional[int] = ..., sealed: bool = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
     __slots__ = ["after", "channel", "last", "live", "oldest", "scope"]
@@ -491,18 +516,22 @@ class SubscribeResponse(_message.Message):
     def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., closing: _Optional[_Union[Closing, _Mapping]] = ...) -> None: ...
 
 class Subscribed(_message.Message):
-    __slots__ = ["ephemeral", "head", "oldest", "resume_after", "resumed"]
+    __slots__ = ["closed", "ephemeral", "head", "oldest", "resume_after", "resumed", "sealed"]
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
     EPHEMERAL_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     RESUMED_FIELD_NUMBER: _ClassVar[int]
     RESUME_AFTER_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
+    closed: bool
     ephemeral: bool
     head: Position
     oldest: int
     resume_after: Position
     resumed: bool
-    def __init__(self, head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., resume_after: _Optional[_Union[Position, _Mapping]] = ..., resumed: bool = ..., ephemeral: bool = ...) -> None: ...
+    sealed: bool
+    def __init__(self, head: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., resume_after: _Optional[_Union[Position, _Mapping]] = ..., resumed: bool = ..., ephemeral: bool = ..., closed: bool = ..., sealed: bool = ...) -> None: ...
 
 class Unsubscribed(_message.Message):
     __slots__ = []

@@ -77,6 +77,11 @@ class FanfareServiceStub(object):
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.CloseStreamRequest.SerializeToString,
                 response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.CloseStreamResponse.FromString,
                 )
+        self.SealStream = channel.unary_unary(
+                '/fanfare.v1.FanfareService/SealStream',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.SealStreamRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.SealStreamResponse.FromString,
+                )
         self.GetPolicy = channel.unary_unary(
                 '/fanfare.v1.FanfareService/GetPolicy',
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.GetPolicyRequest.SerializeToString,
@@ -123,6 +128,7 @@ class FanfareServiceServicer(object):
         - INVALID_ARGUMENT: a field is invalid.
         - ALREADY_EXISTS: the idempotency key was used with different content.
         - ABORTED: the head does not match expected_sequence or expected_epoch.
+        - FAILED_PRECONDITION (STREAM_SEALED): the stream is sealed.
         - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
         frames.
         - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
@@ -170,8 +176,8 @@ class FanfareServiceServicer(object):
         replay are delivered after it.
 
         The first response is always Subscribed. Every frame committed after that reaches
-        the subscription. The call lasts until the client cancels it, the stream is closed
-        (Closed, then status OK), or the server ends it with an error status.
+        the subscription. The call lasts until the client cancels it, the stream is closed or
+        sealed (Closed, then status OK), or the server ends it with an error status.
 
         When the server shuts down (DRAINING) or the call reaches its maximum age
         (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
@@ -248,10 +254,29 @@ class FanfareServiceServicer(object):
 
     def CloseStream(self, request, context):
         """CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
-        The next publish reopens the stream with a new epoch.
+        The backlog is discarded, even if the stream is sealed, and the next publish reopens
+        the stream with a new epoch.
 
         Closing a closed or nonexistent stream succeeds and has no effect. The call fails
         with ABORTED (EXPECTATION_FAILED) if the head does not match expected_epoch.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SealStream(self, request, context):
+        """SealStream marks a stream as complete and keeps its backlog. Current and future
+        subscribers receive the retained frames and then Closed with sealed = true. Publishes
+        fail with STREAM_SEALED, except for retries under a known idempotency key.
+
+        The backlog and age limits still apply. The stream and its frames are deleted when the
+        stream retention has passed since the seal. The name is then unused.
+
+        Sealing a sealed stream has no effect. Sealing a closed or nonexistent stream creates
+        an empty sealed stream with a new epoch. The call requires the seal permission.
+
+        Errors: INVALID_ARGUMENT, RESOURCE_EXHAUSTED, UNAVAILABLE, and UNKNOWN
+        (OUTCOME_UNKNOWN), after which a retry is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -338,6 +363,11 @@ def add_FanfareServiceServicer_to_server(servicer, server):
                     servicer.CloseStream,
                     request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.CloseStreamRequest.FromString,
                     response_serializer=fanfare_dot_v1_dot_fanfare__pb2.CloseStreamResponse.SerializeToString,
+            ),
+            'SealStream': grpc.unary_unary_rpc_method_handler(
+                    servicer.SealStream,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.SealStreamRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.SealStreamResponse.SerializeToString,
             ),
             'GetPolicy': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPolicy,
@@ -532,6 +562,23 @@ class FanfareService(object):
         return grpc.experimental.unary_unary(request, target, '/fanfare.v1.FanfareService/CloseStream',
             fanfare_dot_v1_dot_fanfare__pb2.CloseStreamRequest.SerializeToString,
             fanfare_dot_v1_dot_fanfare__pb2.CloseStreamResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def SealStream(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/fanfare.v1.FanfareService/SealStream',
+            fanfare_dot_v1_dot_fanfare__pb2.SealStreamRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.SealStreamResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

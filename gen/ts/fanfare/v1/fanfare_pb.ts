@@ -15,7 +15,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file fanfare/v1/fanfare.proto.
  */
 export const file_fanfare_v1_fanfare: GenFile = /*@__PURE__*/
-  fileDesc("ChhmYW5mYXJlL3YxL2ZhbmZhcmUucHJvdG8SCmZhbmZhcmUudjEiKwoIUG9zaXRpb24SDQoFZXBvY2gYASABKAYSEAoIc2VxdWVuY2UYAiABKAQiiwIKBUZyYW1lEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdwYXlsb2FkGAIgASgMEhQKDGNvbnRlbnRfdHlwZRgDIAEoCRISCgpldmVudF90eXBlGAQgASgJEi8KB2hlYWRlcnMYBSADKAsyHi5mYW5mYXJlLnYxLkZyYW1lLkhlYWRlcnNFbnRyeRIrCgdjcmVhdGVkGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCgllcGhlbWVyYWwYByABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEi9gIKCkZyYW1lSW5wdXQSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRISCgpldmVudF90eXBlGAUgASgJEjQKB2hlYWRlcnMYBiADKAsyIy5mYW5mYXJlLnYxLkZyYW1lSW5wdXQuSGVhZGVyc0VudHJ5EhcKD2lkZW1wb3RlbmN5X2tleRgHIAEoCRIeChFleHBlY3RlZF9zZXF1ZW5jZRgIIAEoBEgAiAEBEhsKDmV4cGVjdGVkX2Vwb2NoGAkgASgGSAGIAQESEQoJZXBoZW1lcmFsGAogASgIEhUKDWdlbmVyYXRlZF9rZXkYCyABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAFCFAoSX2V4cGVjdGVkX3NlcXVlbmNlQhEKD19leHBlY3RlZF9lcG9jaCI3Cg5QdWJsaXNoUmVxdWVzdBIlCgVmcmFtZRgBIAEoCzIWLmZhbmZhcmUudjEuRnJhbWVJbnB1dCJMCg9QdWJsaXNoUmVzcG9uc2USJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhEKCWR1cGxpY2F0ZRgCIAEoCCI9ChNQdWJsaXNoQmF0Y2hSZXF1ZXN0EiYKBmZyYW1lcxgBIAMoCzIWLmZhbmZhcmUudjEuRnJhbWVJbnB1dCJEChRQdWJsaXNoQmF0Y2hSZXNwb25zZRIsCgdyZXN1bHRzGAEgAygLMhsuZmFuZmFyZS52MS5QdWJsaXNoUmVzcG9uc2UiUQoUUHVibGlzaFN0cmVhbVJlcXVlc3QSEgoKcmVxdWVzdF9pZBgBIAEoBBIlCgVmcmFtZRgCIAEoCzIWLmZhbmZhcmUudjEuRnJhbWVJbnB1dCKMAQoVUHVibGlzaFN0cmVhbVJlc3BvbnNlEhIKCnJlcXVlc3RfaWQYASABKAQSMAoJcHVibGlzaGVkGAIgASgLMhsuZmFuZmFyZS52MS5QdWJsaXNoUmVzcG9uc2VIABIiCgVlcnJvchgDIAEoCzIRLmZhbmZhcmUudjEuRXJyb3JIAEIJCgdvdXRjb21lIrMBCgVFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSJwoGcmVhc29uGAMgASgOMhcuZmFuZmFyZS52MS5FcnJvclJlYXNvbhINCgVmaWVsZBgEIAEoCRImCghwb3NpdGlvbhgFIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKwoIcmV0cnlfaW4YBiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24ilAEKEFN1YnNjcmliZVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIQCgZvbGRlc3QYAyABKAhIABIOCgRsaXZlGAQgASgISAASJQoFYWZ0ZXIYBSABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uSAASDgoEbGFzdBgGIAEoBEgAQgcKBXN0YXJ0ItcCChFTdWJzY3JpYmVSZXNwb25zZRIhCgZmcmFtZXMYASADKAsyES5mYW5mYXJlLnYxLkZyYW1lEiwKCnN1YnNjcmliZWQYAiABKAsyFi5mYW5mYXJlLnYxLlN1YnNjcmliZWRIABIpCgljYXVnaHRfdXAYAyABKAsyFC5mYW5mYXJlLnYxLkNhdWdodFVwSAASHgoDZ2FwGAQgASgLMg8uZmFuZmFyZS52MS5HYXBIABIoCghwcm9ncmVzcxgFIAEoCzIULmZhbmZhcmUudjEuUHJvZ3Jlc3NIABIkCgZzdGF0dXMYBiABKAsyEi5mYW5mYXJlLnYxLlN0YXR1c0gAEiQKBmNsb3NlZBgHIAEoCzISLmZhbmZhcmUudjEuQ2xvc2VkSAASJgoHY2xvc2luZxgIIAEoCzITLmZhbmZhcmUudjEuQ2xvc2luZ0gAQggKBm5vdGljZSKQAQoKU3Vic2NyaWJlZBIiCgRoZWFkGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZvbGRlc3QYAiABKAQSKgoMcmVzdW1lX2FmdGVyGAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdyZXN1bWVkGAQgASgIEhEKCWVwaGVtZXJhbBgFIAEoCCIyCghDYXVnaHRVcBImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24itQEKA0dhcBIlCgZyZWFzb24YASABKA4yFS5mYW5mYXJlLnYxLkdhcFJlYXNvbhInCglyZXF1ZXN0ZWQYAiABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBm9sZGVzdBgDIAEoBBIiCgRoZWFkGAQgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIqCgxyZXN1bWVfYWZ0ZXIYBSABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIjIKCFByb2dyZXNzEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiIbCgZTdGF0dXMSEQoJbGlzdGVuaW5nGAEgASgIIiwKBkNsb3NlZBIiCgRsYXN0GAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiJiCgdDbG9zaW5nEioKDHJlc3VtZV9hZnRlchgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKwoIcmV0cnlfaW4YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24i6wEKDlNlc3Npb25SZXF1ZXN0EjEKCXN1YnNjcmliZRgBIAEoCzIcLmZhbmZhcmUudjEuU2Vzc2lvblN1YnNjcmliZUgAEjUKC3Vuc3Vic2NyaWJlGAIgASgLMh4uZmFuZmFyZS52MS5TZXNzaW9uVW5zdWJzY3JpYmVIABIrCgZjcmVkaXQYAyABKAsyGS5mYW5mYXJlLnYxLlNlc3Npb25DcmVkaXRIABI3CgxhdXRoZW50aWNhdGUYBCABKAsyHy5mYW5mYXJlLnYxLlNlc3Npb25BdXRoZW50aWNhdGVIAEIJCgdyZXF1ZXN0InoKEFNlc3Npb25TdWJzY3JpYmUSFwoPc3Vic2NyaXB0aW9uX2lkGAEgASgNEi0KB3JlcXVlc3QYAiABKAsyHC5mYW5mYXJlLnYxLlN1YnNjcmliZVJlcXVlc3QSEwoGY3JlZGl0GAMgASgESACIAQFCCQoHX2NyZWRpdCItChJTZXNzaW9uVW5zdWJzY3JpYmUSFwoPc3Vic2NyaXB0aW9uX2lkGAEgASgNIjcKDVNlc3Npb25DcmVkaXQSFwoPc3Vic2NyaXB0aW9uX2lkGAEgASgNEg0KBWJ5dGVzGAIgASgEIiQKE1Nlc3Npb25BdXRoZW50aWNhdGUSDQoFdG9rZW4YASABKAki+QMKD1Nlc3Npb25SZXNwb25zZRIhCgZmcmFtZXMYASADKAsyES5mYW5mYXJlLnYxLkZyYW1lEiwKCnN1YnNjcmliZWQYAiABKAsyFi5mYW5mYXJlLnYxLlN1YnNjcmliZWRIABIpCgljYXVnaHRfdXAYAyABKAsyFC5mYW5mYXJlLnYxLkNhdWdodFVwSAASHgoDZ2FwGAQgASgLMg8uZmFuZmFyZS52MS5HYXBIABIoCghwcm9ncmVzcxgFIAEoCzIULmZhbmZhcmUudjEuUHJvZ3Jlc3NIABIkCgZzdGF0dXMYBiABKAsyEi5mYW5mYXJlLnYxLlN0YXR1c0gAEiQKBmNsb3NlZBgHIAEoCzISLmZhbmZhcmUudjEuQ2xvc2VkSAASJgoHY2xvc2luZxgIIAEoCzITLmZhbmZhcmUudjEuQ2xvc2luZ0gAEjAKDHVuc3Vic2NyaWJlZBgJIAEoCzIYLmZhbmZhcmUudjEuVW5zdWJzY3JpYmVkSAASIgoFZW5kZWQYCiABKAsyES5mYW5mYXJlLnYxLkVuZGVkSAASMgoNYXV0aGVudGljYXRlZBgLIAEoCzIZLmZhbmZhcmUudjEuQXV0aGVudGljYXRlZEgAEhgKEHN1YnNjcmlwdGlvbl9pZHMYDyADKA1CCAoGbm90aWNlIg4KDFVuc3Vic2NyaWJlZCI8Cg1BdXRoZW50aWNhdGVkEisKB2V4cGlyZXMYASABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIikKBUVuZGVkEiAKBWVycm9yGAEgASgLMhEuZmFuZmFyZS52MS5FcnJvciJnChFSZWFkRnJhbWVzUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEiMKBWFmdGVyGAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhINCgVsaW1pdBgEIAEoDSKtAQoSUmVhZEZyYW1lc1Jlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSHAoDZ2FwGAIgASgLMg8uZmFuZmFyZS52MS5HYXASIgoEbmV4dBgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SIgoEaGVhZBgEIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGY2xvc2VkGAUgASgIIjIKEEdldFN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCSI3ChFHZXRTdHJlYW1SZXNwb25zZRIiCgZzdHJlYW0YASABKAsyEi5mYW5mYXJlLnYxLlN0cmVhbSLrAQoGU3RyZWFtEg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIgoEaGVhZBgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGb2xkZXN0GAQgASgEEg4KBmNsb3NlZBgFIAEoCBITCgtzdWJzY3JpYmVycxgGIAEoDRIrCgdjcmVhdGVkGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIrCgd1cGRhdGVkGAggASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZiZWhpbmQYCSABKAQiTAoSTGlzdFN0cmVhbXNSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSEQoJcGFnZV9zaXplGAIgASgNEhIKCnBhZ2VfdG9rZW4YAyABKAkiUwoTTGlzdFN0cmVhbXNSZXNwb25zZRIjCgdzdHJlYW1zGAEgAygLMhIuZmFuZmFyZS52MS5TdHJlYW0SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJImQKEkNsb3NlU3RyZWFtUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEhsKDmV4cGVjdGVkX2Vwb2NoGAMgASgGSACIAQFCEQoPX2V4cGVjdGVkX2Vwb2NoIlEKE0Nsb3NlU3RyZWFtUmVzcG9uc2USIgoEbGFzdBgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SFgoOYWxyZWFkeV9jbG9zZWQYAiABKAgisgEKBlBvbGljeRIPCgdjaGFubmVsGAEgASgJEg4KBnByZWZpeBgCIAEoCBIUCgdiYWNrbG9nGAMgASgESACIAQESMAoNcmV0ZW50aW9uX2FnZRgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIzChBzdHJlYW1fcmV0ZW50aW9uGAUgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uQgoKCF9iYWNrbG9nIoABCgZCb3VuZHMSDwoHYmFja2xvZxgBIAEoBBIwCg1yZXRlbnRpb25fYWdlGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjMKEHN0cmVhbV9yZXRlbnRpb24YAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iMwoQR2V0UG9saWN5UmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg4KBnByZWZpeBgCIAEoCCJeChFHZXRQb2xpY3lSZXNwb25zZRIiCgZwb2xpY3kYASABKAsyEi5mYW5mYXJlLnYxLlBvbGljeRIlCgllZmZlY3RpdmUYAiABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyIVChNMaXN0UG9saWNpZXNSZXF1ZXN0ImIKFExpc3RQb2xpY2llc1Jlc3BvbnNlEiQKCHBvbGljaWVzGAEgAygLMhIuZmFuZmFyZS52MS5Qb2xpY3kSJAoIYnVpbHRfaW4YAiABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyI2ChBTZXRQb2xpY3lSZXF1ZXN0EiIKBnBvbGljeRgBIAEoCzISLmZhbmZhcmUudjEuUG9saWN5IjoKEVNldFBvbGljeVJlc3BvbnNlEiUKCWVmZmVjdGl2ZRgBIAEoCzISLmZhbmZhcmUudjEuQm91bmRzKtoGCgtFcnJvclJlYXNvbhIcChhFUlJPUl9SRUFTT05fVU5TUEVDSUZJRUQQABIeChpFUlJPUl9SRUFTT05fSU5WQUxJRF9GSUVMRBABEh0KGUVSUk9SX1JFQVNPTl9LRVlfQ09ORkxJQ1QQAhIjCh9FUlJPUl9SRUFTT05fRVhQRUNUQVRJT05fRkFJTEVEEAMSIAocRVJST1JfUkVBU09OX09VVENPTUVfVU5LTk9XThAEEiIKHkVSUk9SX1JFQVNPTl9TVE9SRV9VTkFWQUlMQUJMRRAFEh4KGkVSUk9SX1JFQVNPTl9OT1RfTElTVEVOSU5HEAYSIwofRVJST1JfUkVBU09OX1BVQkxJU0hfUVVFVUVfRlVMTBAHEigKJEVSUk9SX1JFQVNPTl9OT1RJRklDQVRJT05fUVVFVUVfRlVMTBAIEiEKHUVSUk9SX1JFQVNPTl9QQVJUTFlfRFVQTElDQVRFEAkSIAocRVJST1JfUkVBU09OX1NMT1dfU1VCU0NSSUJFUhAKEhkKFUVSUk9SX1JFQVNPTl9EUkFJTklORxALEiEKHUVSUk9SX1JFQVNPTl9TVFJFQU1fTk9UX0ZPVU5EEAwSIwofRVJST1JfUkVBU09OX1NFUVVFTkNFX0VYSEFVU1RFRBANEhkKFUVSUk9SX1JFQVNPTl9JTlRFUk5BTBAOEh4KGkVSUk9SX1JFQVNPTl9MSU1JVF9SRUFDSEVEEA8SGgoWRVJST1JfUkVBU09OX0RJU0tfRlVMTBAQEh8KG0VSUk9SX1JFQVNPTl9NQVhfU1RSRUFNX0FHRRAREiYKIkVSUk9SX1JFQVNPTl9FUEhFTUVSQUxfVU5BVkFJTEFCTEUQEhIgChxFUlJPUl9SRUFTT05fVU5BVVRIRU5USUNBVEVEEBMSHgoaRVJST1JfUkVBU09OX1RPS0VOX0VYUElSRUQQFBIiCh5FUlJPUl9SRUFTT05fUEVSTUlTU0lPTl9ERU5JRUQQFRIeChpFUlJPUl9SRUFTT05fVEFTS19OT1RfT1BFThAWEh8KG0VSUk9SX1JFQVNPTl9UQVNLX05PVF9GT1VORBAXEiUKIUVSUk9SX1JFQVNPTl9UQVNLX05PVF9SRVFVRVVFQUJMRRAYKpoBCglHYXBSZWFzb24SGgoWR0FQX1JFQVNPTl9VTlNQRUNJRklFRBAAEhYKEkdBUF9SRUFTT05fVFJJTU1FRBABEhwKGEdBUF9SRUFTT05fRVBPQ0hfQ0hBTkdFRBACEhQKEEdBUF9SRUFTT05fQUhFQUQQAxIlCiFHQVBfUkVBU09OX0VQSEVNRVJBTF9NQVlCRV9NSVNTRUQQBDKzBwoORmFuZmFyZVNlcnZpY2USQgoHUHVibGlzaBIaLmZhbmZhcmUudjEuUHVibGlzaFJlcXVlc3QaGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZRJRCgxQdWJsaXNoQmF0Y2gSHy5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlcXVlc3QaIC5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlc3BvbnNlElgKDVB1Ymxpc2hTdHJlYW0SIC5mYW5mYXJlLnYxLlB1Ymxpc2hTdHJlYW1SZXF1ZXN0GiEuZmFuZmFyZS52MS5QdWJsaXNoU3RyZWFtUmVzcG9uc2UoATABEkoKCVN1YnNjcmliZRIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBodLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVzcG9uc2UwARJGCgdTZXNzaW9uEhouZmFuZmFyZS52MS5TZXNzaW9uUmVxdWVzdBobLmZhbmZhcmUudjEuU2Vzc2lvblJlc3BvbnNlKAEwARJLCgpSZWFkRnJhbWVzEh0uZmFuZmFyZS52MS5SZWFkRnJhbWVzUmVxdWVzdBoeLmZhbmZhcmUudjEuUmVhZEZyYW1lc1Jlc3BvbnNlEkgKCUdldFN0cmVhbRIcLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVxdWVzdBodLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVzcG9uc2USTgoLTGlzdFN0cmVhbXMSHi5mYW5mYXJlLnYxLkxpc3RTdHJlYW1zUmVxdWVzdBofLmZhbmZhcmUudjEuTGlzdFN0cmVhbXNSZXNwb25zZRJOCgtDbG9zZVN0cmVhbRIeLmZhbmZhcmUudjEuQ2xvc2VTdHJlYW1SZXF1ZXN0Gh8uZmFuZmFyZS52MS5DbG9zZVN0cmVhbVJlc3BvbnNlEkgKCUdldFBvbGljeRIcLmZhbmZhcmUudjEuR2V0UG9saWN5UmVxdWVzdBodLmZhbmZhcmUudjEuR2V0UG9saWN5UmVzcG9uc2USUQoMTGlzdFBvbGljaWVzEh8uZmFuZmFyZS52MS5MaXN0UG9saWNpZXNSZXF1ZXN0GiAuZmFuZmFyZS52MS5MaXN0UG9saWNpZXNSZXNwb25zZRJICglTZXRQb2xpY3kSHC5mYW5mYXJlLnYxLlNldFBvbGljeVJlcXVlc3QaHS5mYW5mYXJlLnYxLlNldFBvbGljeVJlc3BvbnNlQmcKDWlvLmZhbmZhcmUudjFCDEZhbmZhcmVQcm90b1ABWjlnaXRodWIuY29tL2ZhbmZhcmUtaW8vZmFuZmFyZS9nZW4vZ28vZmFuZmFyZS92MTtmYW5mYXJldjGqAgpGYW5mYXJlLlYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChhmYW5mYXJlL3YxL2ZhbmZhcmUucHJvdG8SCmZhbmZhcmUudjEiKwoIUG9zaXRpb24SDQoFZXBvY2gYASABKAYSEAoIc2VxdWVuY2UYAiABKAQiiwIKBUZyYW1lEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdwYXlsb2FkGAIgASgMEhQKDGNvbnRlbnRfdHlwZRgDIAEoCRISCgpldmVudF90eXBlGAQgASgJEi8KB2hlYWRlcnMYBSADKAsyHi5mYW5mYXJlLnYxLkZyYW1lLkhlYWRlcnNFbnRyeRIrCgdjcmVhdGVkGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCgllcGhlbWVyYWwYByABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEihAMKCkZyYW1lSW5wdXQSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRISCgpldmVudF90eXBlGAUgASgJEjQKB2hlYWRlcnMYBiADKAsyIy5mYW5mYXJlLnYxLkZyYW1lSW5wdXQuSGVhZGVyc0VudHJ5EhcKD2lkZW1wb3RlbmN5X2tleRgHIAEoCRIeChFleHBlY3RlZF9zZXF1ZW5jZRgIIAEoBEgAiAEBEhsKDmV4cGVjdGVkX2Vwb2NoGAkgASgGSAGIAQESEQoJZXBoZW1lcmFsGAogASgIEhUKDWdlbmVyYXRlZF9rZXkYCyABKAgSDAoEc2VhbBgMIAEoCBouCgxIZWFkZXJzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4AUIUChJfZXhwZWN0ZWRfc2VxdWVuY2VCEQoPX2V4cGVjdGVkX2Vwb2NoIjcKDlB1Ymxpc2hSZXF1ZXN0EiUKBWZyYW1lGAEgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkwKD1B1Ymxpc2hSZXNwb25zZRImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SEQoJZHVwbGljYXRlGAIgASgIIj0KE1B1Ymxpc2hCYXRjaFJlcXVlc3QSJgoGZnJhbWVzGAEgAygLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkQKFFB1Ymxpc2hCYXRjaFJlc3BvbnNlEiwKB3Jlc3VsdHMYASADKAsyGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZSJRChRQdWJsaXNoU3RyZWFtUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgEEiUKBWZyYW1lGAIgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IowBChVQdWJsaXNoU3RyZWFtUmVzcG9uc2USEgoKcmVxdWVzdF9pZBgBIAEoBBIwCglwdWJsaXNoZWQYAiABKAsyGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZUgAEiIKBWVycm9yGAMgASgLMhEuZmFuZmFyZS52MS5FcnJvckgAQgkKB291dGNvbWUiswEKBUVycm9yEgwKBGNvZGUYASABKAUSDwoHbWVzc2FnZRgCIAEoCRInCgZyZWFzb24YAyABKA4yFy5mYW5mYXJlLnYxLkVycm9yUmVhc29uEg0KBWZpZWxkGAQgASgJEiYKCHBvc2l0aW9uGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiKUAQoQU3Vic2NyaWJlUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEhAKBm9sZGVzdBgDIAEoCEgAEg4KBGxpdmUYBCABKAhIABIlCgVhZnRlchgFIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb25IABIOCgRsYXN0GAYgASgESABCBwoFc3RhcnQi1wIKEVN1YnNjcmliZVJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEigKCHByb2dyZXNzGAUgASgLMhQuZmFuZmFyZS52MS5Qcm9ncmVzc0gAEiQKBnN0YXR1cxgGIAEoCzISLmZhbmZhcmUudjEuU3RhdHVzSAASJAoGY2xvc2VkGAcgASgLMhIuZmFuZmFyZS52MS5DbG9zZWRIABImCgdjbG9zaW5nGAggASgLMhMuZmFuZmFyZS52MS5DbG9zaW5nSABCCAoGbm90aWNlIrABCgpTdWJzY3JpYmVkEiIKBGhlYWQYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBm9sZGVzdBgCIAEoBBIqCgxyZXN1bWVfYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg8KB3Jlc3VtZWQYBCABKAgSEQoJZXBoZW1lcmFsGAUgASgIEg4KBmNsb3NlZBgGIAEoCBIOCgZzZWFsZWQYByABKAgiMgoIQ2F1Z2h0VXASJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIrUBCgNHYXASJQoGcmVhc29uGAEgASgOMhUuZmFuZmFyZS52MS5HYXBSZWFzb24SJwoJcmVxdWVzdGVkGAIgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZvbGRlc3QYAyABKAQSIgoEaGVhZBgEIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKgoMcmVzdW1lX2FmdGVyGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiIyCghQcm9ncmVzcxImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24iGwoGU3RhdHVzEhEKCWxpc3RlbmluZxgBIAEoCCI8CgZDbG9zZWQSIgoEbGFzdBgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGc2VhbGVkGAIgASgIImIKB0Nsb3NpbmcSKgoMcmVzdW1lX2FmdGVyGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLrAQoOU2Vzc2lvblJlcXVlc3QSMQoJc3Vic2NyaWJlGAEgASgLMhwuZmFuZmFyZS52MS5TZXNzaW9uU3Vic2NyaWJlSAASNQoLdW5zdWJzY3JpYmUYAiABKAsyHi5mYW5mYXJlLnYxLlNlc3Npb25VbnN1YnNjcmliZUgAEisKBmNyZWRpdBgDIAEoCzIZLmZhbmZhcmUudjEuU2Vzc2lvbkNyZWRpdEgAEjcKDGF1dGhlbnRpY2F0ZRgEIAEoCzIfLmZhbmZhcmUudjEuU2Vzc2lvbkF1dGhlbnRpY2F0ZUgAQgkKB3JlcXVlc3QiegoQU2Vzc2lvblN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SLQoHcmVxdWVzdBgCIAEoCzIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBITCgZjcmVkaXQYAyABKARIAIgBAUIJCgdfY3JlZGl0Ii0KElNlc3Npb25VbnN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0iNwoNU2Vzc2lvbkNyZWRpdBIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SDQoFYnl0ZXMYAiABKAQiJAoTU2Vzc2lvbkF1dGhlbnRpY2F0ZRINCgV0b2tlbhgBIAEoCSL5AwoPU2Vzc2lvblJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEigKCHByb2dyZXNzGAUgASgLMhQuZmFuZmFyZS52MS5Qcm9ncmVzc0gAEiQKBnN0YXR1cxgGIAEoCzISLmZhbmZhcmUudjEuU3RhdHVzSAASJAoGY2xvc2VkGAcgASgLMhIuZmFuZmFyZS52MS5DbG9zZWRIABImCgdjbG9zaW5nGAggASgLMhMuZmFuZmFyZS52MS5DbG9zaW5nSAASMAoMdW5zdWJzY3JpYmVkGAkgASgLMhguZmFuZmFyZS52MS5VbnN1YnNjcmliZWRIABIiCgVlbmRlZBgKIAEoCzIRLmZhbmZhcmUudjEuRW5kZWRIABIyCg1hdXRoZW50aWNhdGVkGAsgASgLMhkuZmFuZmFyZS52MS5BdXRoZW50aWNhdGVkSAASGAoQc3Vic2NyaXB0aW9uX2lkcxgPIAMoDUIICgZub3RpY2UiDgoMVW5zdWJzY3JpYmVkIjwKDUF1dGhlbnRpY2F0ZWQSKwoHZXhwaXJlcxgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiKQoFRW5kZWQSIAoFZXJyb3IYASABKAsyES5mYW5mYXJlLnYxLkVycm9yImcKEVJlYWRGcmFtZXNSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIwoFYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg0KBWxpbWl0GAQgASgNIr0BChJSZWFkRnJhbWVzUmVzcG9uc2USIQoGZnJhbWVzGAEgAygLMhEuZmFuZmFyZS52MS5GcmFtZRIcCgNnYXAYAiABKAsyDy5mYW5mYXJlLnYxLkdhcBIiCgRuZXh0GAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIiCgRoZWFkGAQgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZjbG9zZWQYBSABKAgSDgoGc2VhbGVkGAYgASgIIjIKEEdldFN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCSI3ChFHZXRTdHJlYW1SZXNwb25zZRIiCgZzdHJlYW0YASABKAsyEi5mYW5mYXJlLnYxLlN0cmVhbSL7AQoGU3RyZWFtEg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIgoEaGVhZBgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGb2xkZXN0GAQgASgEEg4KBmNsb3NlZBgFIAEoCBITCgtzdWJzY3JpYmVycxgGIAEoDRIrCgdjcmVhdGVkGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIrCgd1cGRhdGVkGAggASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZiZWhpbmQYCSABKAQSDgoGc2VhbGVkGAogASgIIkwKEkxpc3RTdHJlYW1zUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIlMKE0xpc3RTdHJlYW1zUmVzcG9uc2USIwoHc3RyZWFtcxgBIAMoCzISLmZhbmZhcmUudjEuU3RyZWFtEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJkChJDbG9zZVN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIbCg5leHBlY3RlZF9lcG9jaBgDIAEoBkgAiAEBQhEKD19leHBlY3RlZF9lcG9jaCJRChNDbG9zZVN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfY2xvc2VkGAIgASgIIjMKEVNlYWxTdHJlYW1SZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkiUAoSU2VhbFN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfc2VhbGVkGAIgASgIIrIBCgZQb2xpY3kSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgSFAoHYmFja2xvZxgDIAEoBEgAiAEBEjAKDXJldGVudGlvbl9hZ2UYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMwoQc3RyZWFtX3JldGVudGlvbhgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbkIKCghfYmFja2xvZyKAAQoGQm91bmRzEg8KB2JhY2tsb2cYASABKAQSMAoNcmV0ZW50aW9uX2FnZRgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIzChBzdHJlYW1fcmV0ZW50aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjMKEEdldFBvbGljeVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgiXgoRR2V0UG9saWN5UmVzcG9uc2USIgoGcG9saWN5GAEgASgLMhIuZmFuZmFyZS52MS5Qb2xpY3kSJQoJZWZmZWN0aXZlGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiFQoTTGlzdFBvbGljaWVzUmVxdWVzdCJiChRMaXN0UG9saWNpZXNSZXNwb25zZRIkCghwb2xpY2llcxgBIAMoCzISLmZhbmZhcmUudjEuUG9saWN5EiQKCGJ1aWx0X2luGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiNgoQU2V0UG9saWN5UmVxdWVzdBIiCgZwb2xpY3kYASABKAsyEi5mYW5mYXJlLnYxLlBvbGljeSI6ChFTZXRQb2xpY3lSZXNwb25zZRIlCgllZmZlY3RpdmUYASABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyr6BgoLRXJyb3JSZWFzb24SHAoYRVJST1JfUkVBU09OX1VOU1BFQ0lGSUVEEAASHgoaRVJST1JfUkVBU09OX0lOVkFMSURfRklFTEQQARIdChlFUlJPUl9SRUFTT05fS0VZX0NPTkZMSUNUEAISIwofRVJST1JfUkVBU09OX0VYUEVDVEFUSU9OX0ZBSUxFRBADEiAKHEVSUk9SX1JFQVNPTl9PVVRDT01FX1VOS05PV04QBBIiCh5FUlJPUl9SRUFTT05fU1RPUkVfVU5BVkFJTEFCTEUQBRIeChpFUlJPUl9SRUFTT05fTk9UX0xJU1RFTklORxAGEiMKH0VSUk9SX1JFQVNPTl9QVUJMSVNIX1FVRVVFX0ZVTEwQBxIoCiRFUlJPUl9SRUFTT05fTk9USUZJQ0FUSU9OX1FVRVVFX0ZVTEwQCBIhCh1FUlJPUl9SRUFTT05fUEFSVExZX0RVUExJQ0FURRAJEiAKHEVSUk9SX1JFQVNPTl9TTE9XX1NVQlNDUklCRVIQChIZChVFUlJPUl9SRUFTT05fRFJBSU5JTkcQCxIhCh1FUlJPUl9SRUFTT05fU1RSRUFNX05PVF9GT1VORBAMEiMKH0VSUk9SX1JFQVNPTl9TRVFVRU5DRV9FWEhBVVNURUQQDRIZChVFUlJPUl9SRUFTT05fSU5URVJOQUwQDhIeChpFUlJPUl9SRUFTT05fTElNSVRfUkVBQ0hFRBAPEhoKFkVSUk9SX1JFQVNPTl9ESVNLX0ZVTEwQEBIfChtFUlJPUl9SRUFTT05fTUFYX1NUUkVBTV9BR0UQERImCiJFUlJPUl9SRUFTT05fRVBIRU1FUkFMX1VOQVZBSUxBQkxFEBISIAocRVJST1JfUkVBU09OX1VOQVVUSEVOVElDQVRFRBATEh4KGkVSUk9SX1JFQVNPTl9UT0tFTl9FWFBJUkVEEBQSIgoeRVJST1JfUkVBU09OX1BFUk1JU1NJT05fREVOSUVEEBUSHgoaRVJST1JfUkVBU09OX1RBU0tfTk9UX09QRU4QFhIfChtFUlJPUl9SRUFTT05fVEFTS19OT1RfRk9VTkQQFxIlCiFFUlJPUl9SRUFTT05fVEFTS19OT1RfUkVRVUVVRUFCTEUQGBIeChpFUlJPUl9SRUFTT05fU1RSRUFNX1NFQUxFRBAZKpoBCglHYXBSZWFzb24SGgoWR0FQX1JFQVNPTl9VTlNQRUNJRklFRBAAEhYKEkdBUF9SRUFTT05fVFJJTU1FRBABEhwKGEdBUF9SRUFTT05fRVBPQ0hfQ0hBTkdFRBACEhQKEEdBUF9SRUFTT05fQUhFQUQQAxIlCiFHQVBfUkVBU09OX0VQSEVNRVJBTF9NQVlCRV9NSVNTRUQQBDKACAoORmFuZmFyZVNlcnZpY2USQgoHUHVibGlzaBIaLmZhbmZhcmUudjEuUHVibGlzaFJlcXVlc3QaGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZRJRCgxQdWJsaXNoQmF0Y2gSHy5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlcXVlc3QaIC5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlc3BvbnNlElgKDVB1Ymxpc2hTdHJlYW0SIC5mYW5mYXJlLnYxLlB1Ymxpc2hTdHJlYW1SZXF1ZXN0GiEuZmFuZmFyZS52MS5QdWJsaXNoU3RyZWFtUmVzcG9uc2UoATABEkoKCVN1YnNjcmliZRIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBodLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVzcG9uc2UwARJGCgdTZXNzaW9uEhouZmFuZmFyZS52MS5TZXNzaW9uUmVxdWVzdBobLmZhbmZhcmUudjEuU2Vzc2lvblJlc3BvbnNlKAEwARJLCgpSZWFkRnJhbWVzEh0uZmFuZmFyZS52MS5SZWFkRnJhbWVzUmVxdWVzdBoeLmZhbmZhcmUudjEuUmVhZEZyYW1lc1Jlc3BvbnNlEkgKCUdldFN0cmVhbRIcLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVxdWVzdBodLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVzcG9uc2USTgoLTGlzdFN0cmVhbXMSHi5mYW5mYXJlLnYxLkxpc3RTdHJlYW1zUmVxdWVzdBofLmZhbmZhcmUudjEuTGlzdFN0cmVhbXNSZXNwb25zZRJOCgtDbG9zZVN0cmVhbRIeLmZhbmZhcmUudjEuQ2xvc2VTdHJlYW1SZXF1ZXN0Gh8uZmFuZmFyZS52MS5DbG9zZVN0cmVhbVJlc3BvbnNlEksKClNlYWxTdHJlYW0SHS5mYW5mYXJlLnYxLlNlYWxTdHJlYW1SZXF1ZXN0Gh4uZmFuZmFyZS52MS5TZWFsU3RyZWFtUmVzcG9uc2USSAoJR2V0UG9saWN5EhwuZmFuZmFyZS52MS5HZXRQb2xpY3lSZXF1ZXN0Gh0uZmFuZmFyZS52MS5HZXRQb2xpY3lSZXNwb25zZRJRCgxMaXN0UG9saWNpZXMSHy5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1JlcXVlc3QaIC5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1Jlc3BvbnNlEkgKCVNldFBvbGljeRIcLmZhbmZhcmUudjEuU2V0UG9saWN5UmVxdWVzdBodLmZhbmZhcmUudjEuU2V0UG9saWN5UmVzcG9uc2VCZwoNaW8uZmFuZmFyZS52MUIMRmFuZmFyZVByb3RvUAFaOWdpdGh1Yi5jb20vZmFuZmFyZS1pby9mYW5mYXJlL2dlbi9nby9mYW5mYXJlL3YxO2ZhbmZhcmV2MaoCCkZhbmZhcmUuVjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * Position identifies a point in a stream. Resuming from a position starts with the next
@@ -172,6 +172,8 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
    * Makes retries safe. If the key was already used on this stream, nothing is stored
    * and the response has the original position and duplicate = true. Reusing a key with
    * different content fails with ALREADY_EXISTS. Keys are kept for 24 hours by default.
+   * The comparison includes seal, and ignores the trace headers traceparent and tracestate,
+   * so a retry may belong to a different trace.
    * 0 to 255 bytes of UTF-8 without control characters; empty means no key.
    *
    * @generated from field: string idempotency_key = 7;
@@ -202,7 +204,7 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
    * sent either receives the frame once, receives a Gap with reason
    * EPHEMERAL_MAYBE_MISSED, or ends with an error status.
    *
-   * Cannot be combined with idempotency_key, expected_sequence or expected_epoch, so a
+   * Cannot be combined with idempotency_key, expected_sequence, expected_epoch or seal. A
    * retry may deliver the frame twice.
    *
    * @generated from field: bool ephemeral = 10;
@@ -217,6 +219,14 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
    * @generated from field: bool generated_key = 11;
    */
   generatedKey: boolean;
+
+  /**
+   * If true, this is the stream's last frame: the same transaction seals the stream, as
+   * SealStream does. Requires a durable frame, and both the publish and seal permissions.
+   *
+   * @generated from field: bool seal = 12;
+   */
+  seal: boolean;
 };
 
 /**
@@ -579,7 +589,7 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "status";
   } | {
     /**
-     * The stream was closed. The call then ends with OK.
+     * The stream was closed or sealed. The call then ends with OK.
      *
      * @generated from field: fanfare.v1.Closed closed = 7;
      */
@@ -619,7 +629,7 @@ export type Subscribed = Message<"fanfare.v1.Subscribed"> & {
 
   /**
    * The oldest sequence number available for replay, or head + 1 if the backlog is
-   * empty.
+   * empty. A value above 1 means that earlier frames are no longer available.
    *
    * @generated from field: uint64 oldest = 2;
    */
@@ -646,6 +656,21 @@ export type Subscribed = Message<"fanfare.v1.Subscribed"> & {
    * @generated from field: bool ephemeral = 5;
    */
   ephemeral: boolean;
+
+  /**
+   * True if the stream is currently closed. The next publish reopens it.
+   *
+   * @generated from field: bool closed = 6;
+   */
+  closed: boolean;
+
+  /**
+   * True if the stream is sealed, so Closed follows the replay. A stream is never both
+   * closed and sealed.
+   *
+   * @generated from field: bool sealed = 7;
+   */
+  sealed: boolean;
 };
 
 /**
@@ -773,17 +798,24 @@ export const StatusSchema: GenMessage<Status> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 16);
 
 /**
- * Closed reports that the stream was closed.
+ * Closed reports that the stream was closed or sealed.
  *
  * @generated from message fanfare.v1.Closed
  */
 export type Closed = Message<"fanfare.v1.Closed"> & {
   /**
-   * The stream's final position before it was closed.
+   * The stream's final position.
    *
    * @generated from field: fanfare.v1.Position last = 1;
    */
   last?: Position | undefined;
+
+  /**
+   * True if the stream is sealed: it is complete, and the client should not resubscribe.
+   *
+   * @generated from field: bool sealed = 2;
+   */
+  sealed: boolean;
 };
 
 /**
@@ -1051,7 +1083,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "status";
   } | {
     /**
-     * The stream was closed, and the subscription has ended.
+     * The stream was closed or sealed, and the subscription has ended.
      *
      * @generated from field: fanfare.v1.Closed closed = 7;
      */
@@ -1249,6 +1281,13 @@ export type ReadFramesResponse = Message<"fanfare.v1.ReadFramesResponse"> & {
    * @generated from field: bool closed = 5;
    */
   closed: boolean;
+
+  /**
+   * True if the stream is sealed, so head is its final position.
+   *
+   * @generated from field: bool sealed = 6;
+   */
+  sealed: boolean;
 };
 
 /**
@@ -1377,6 +1416,13 @@ export type Stream = Message<"fanfare.v1.Stream"> & {
    * @generated from field: uint64 behind = 9;
    */
   behind: bigint;
+
+  /**
+   * True if the stream is sealed. A stream is never both closed and sealed.
+   *
+   * @generated from field: bool sealed = 10;
+   */
+  sealed: boolean;
 };
 
 /**
@@ -1514,6 +1560,62 @@ export const CloseStreamResponseSchema: GenMessage<CloseStreamResponse> = /*@__P
   messageDesc(file_fanfare_v1_fanfare, 36);
 
 /**
+ * SealStreamRequest is the request for SealStream.
+ *
+ * @generated from message fanfare.v1.SealStreamRequest
+ */
+export type SealStreamRequest = Message<"fanfare.v1.SealStreamRequest"> & {
+  /**
+   * 1 to 255 bytes of UTF-8 without control characters.
+   *
+   * @generated from field: string channel = 1;
+   */
+  channel: string;
+
+  /**
+   * 0 to 255 bytes of UTF-8 without control characters.
+   *
+   * @generated from field: string scope = 2;
+   */
+  scope: string;
+};
+
+/**
+ * Describes the message fanfare.v1.SealStreamRequest.
+ * Use `create(SealStreamRequestSchema)` to create a new message.
+ */
+export const SealStreamRequestSchema: GenMessage<SealStreamRequest> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 37);
+
+/**
+ * SealStreamResponse is the response from SealStream.
+ *
+ * @generated from message fanfare.v1.SealStreamResponse
+ */
+export type SealStreamResponse = Message<"fanfare.v1.SealStreamResponse"> & {
+  /**
+   * The stream's final position. Its sequence is 0 if the stream is empty.
+   *
+   * @generated from field: fanfare.v1.Position last = 1;
+   */
+  last?: Position | undefined;
+
+  /**
+   * True if the stream was already sealed.
+   *
+   * @generated from field: bool already_sealed = 2;
+   */
+  alreadySealed: boolean;
+};
+
+/**
+ * Describes the message fanfare.v1.SealStreamResponse.
+ * Use `create(SealStreamResponseSchema)` to create a new message.
+ */
+export const SealStreamResponseSchema: GenMessage<SealStreamResponse> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_fanfare, 38);
+
+/**
  * Policy sets retention limits for the streams of a channel or channel prefix.
  *
  * Each limit comes from the most specific policy that sets it: first the exact channel,
@@ -1554,8 +1656,8 @@ export type Policy = Message<"fanfare.v1.Policy"> & {
   retentionAge?: Duration | undefined;
 
   /**
-   * How long a closed or empty stream is kept. Must be positive, in whole microseconds,
-   * up to 876,000 hours.
+   * How long a closed, sealed or empty stream is kept. Must be positive, in whole
+   * microseconds, up to 876,000 hours.
    *
    * @generated from field: google.protobuf.Duration stream_retention = 5;
    */
@@ -1567,7 +1669,7 @@ export type Policy = Message<"fanfare.v1.Policy"> & {
  * Use `create(PolicySchema)` to create a new message.
  */
 export const PolicySchema: GenMessage<Policy> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 37);
+  messageDesc(file_fanfare_v1_fanfare, 39);
 
 /**
  * Bounds are the effective retention limits after combining all matching policies.
@@ -1590,7 +1692,7 @@ export type Bounds = Message<"fanfare.v1.Bounds"> & {
   retentionAge?: Duration | undefined;
 
   /**
-   * How long a closed or empty stream is kept.
+   * How long a closed, sealed or empty stream is kept.
    *
    * @generated from field: google.protobuf.Duration stream_retention = 3;
    */
@@ -1602,7 +1704,7 @@ export type Bounds = Message<"fanfare.v1.Bounds"> & {
  * Use `create(BoundsSchema)` to create a new message.
  */
 export const BoundsSchema: GenMessage<Bounds> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 38);
+  messageDesc(file_fanfare_v1_fanfare, 40);
 
 /**
  * GetPolicyRequest is the request for GetPolicy.
@@ -1630,7 +1732,7 @@ export type GetPolicyRequest = Message<"fanfare.v1.GetPolicyRequest"> & {
  * Use `create(GetPolicyRequestSchema)` to create a new message.
  */
 export const GetPolicyRequestSchema: GenMessage<GetPolicyRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 39);
+  messageDesc(file_fanfare_v1_fanfare, 41);
 
 /**
  * GetPolicyResponse is the response from GetPolicy.
@@ -1660,7 +1762,7 @@ export type GetPolicyResponse = Message<"fanfare.v1.GetPolicyResponse"> & {
  * Use `create(GetPolicyResponseSchema)` to create a new message.
  */
 export const GetPolicyResponseSchema: GenMessage<GetPolicyResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 40);
+  messageDesc(file_fanfare_v1_fanfare, 42);
 
 /**
  * ListPoliciesRequest is the request for ListPolicies.
@@ -1675,7 +1777,7 @@ export type ListPoliciesRequest = Message<"fanfare.v1.ListPoliciesRequest"> & {
  * Use `create(ListPoliciesRequestSchema)` to create a new message.
  */
 export const ListPoliciesRequestSchema: GenMessage<ListPoliciesRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 41);
+  messageDesc(file_fanfare_v1_fanfare, 43);
 
 /**
  * ListPoliciesResponse is the response from ListPolicies.
@@ -1704,7 +1806,7 @@ export type ListPoliciesResponse = Message<"fanfare.v1.ListPoliciesResponse"> & 
  * Use `create(ListPoliciesResponseSchema)` to create a new message.
  */
 export const ListPoliciesResponseSchema: GenMessage<ListPoliciesResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 42);
+  messageDesc(file_fanfare_v1_fanfare, 44);
 
 /**
  * SetPolicyRequest is the request for SetPolicy.
@@ -1725,7 +1827,7 @@ export type SetPolicyRequest = Message<"fanfare.v1.SetPolicyRequest"> & {
  * Use `create(SetPolicyRequestSchema)` to create a new message.
  */
 export const SetPolicyRequestSchema: GenMessage<SetPolicyRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 43);
+  messageDesc(file_fanfare_v1_fanfare, 45);
 
 /**
  * SetPolicyResponse is the response from SetPolicy.
@@ -1746,7 +1848,7 @@ export type SetPolicyResponse = Message<"fanfare.v1.SetPolicyResponse"> & {
  * Use `create(SetPolicyResponseSchema)` to create a new message.
  */
 export const SetPolicyResponseSchema: GenMessage<SetPolicyResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_fanfare, 44);
+  messageDesc(file_fanfare_v1_fanfare, 46);
 
 /**
  * ErrorReason identifies the cause of an error. google.rpc.ErrorInfo carries the name
@@ -1954,6 +2056,14 @@ export enum ErrorReason {
    * @generated from enum value: ERROR_REASON_TASK_NOT_REQUEUEABLE = 24;
    */
   TASK_NOT_REQUEUEABLE = 24,
+
+  /**
+   * FAILED_PRECONDITION: the stream is sealed. Nothing was published. Use another stream,
+   * or close this one to discard its frames.
+   *
+   * @generated from enum value: ERROR_REASON_STREAM_SEALED = 25;
+   */
+  STREAM_SEALED = 25,
 }
 
 /**
@@ -2044,6 +2154,7 @@ export const FanfareService: GenService<{
    *   - INVALID_ARGUMENT: a field is invalid.
    *   - ALREADY_EXISTS: the idempotency key was used with different content.
    *   - ABORTED: the head does not match expected_sequence or expected_epoch.
+   *   - FAILED_PRECONDITION (STREAM_SEALED): the stream is sealed.
    *   - FAILED_PRECONDITION (EPHEMERAL_UNAVAILABLE): the server accepts only durable
    *     frames.
    *   - RESOURCE_EXHAUSTED: a queue or the store's disk is full.
@@ -2100,8 +2211,8 @@ export const FanfareService: GenService<{
    * replay are delivered after it.
    *
    * The first response is always Subscribed. Every frame committed after that reaches
-   * the subscription. The call lasts until the client cancels it, the stream is closed
-   * (Closed, then status OK), or the server ends it with an error status.
+   * the subscription. The call lasts until the client cancels it, the stream is closed or
+   * sealed (Closed, then status OK), or the server ends it with an error status.
    *
    * When the server shuts down (DRAINING) or the call reaches its maximum age
    * (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
@@ -2193,7 +2304,8 @@ export const FanfareService: GenService<{
   },
   /**
    * CloseStream ends a stream. Subscribers receive the remaining frames and then Closed.
-   * The next publish reopens the stream with a new epoch.
+   * The backlog is discarded, even if the stream is sealed, and the next publish reopens
+   * the stream with a new epoch.
    *
    * Closing a closed or nonexistent stream succeeds and has no effect. The call fails
    * with ABORTED (EXPECTATION_FAILED) if the head does not match expected_epoch.
@@ -2204,6 +2316,27 @@ export const FanfareService: GenService<{
     methodKind: "unary";
     input: typeof CloseStreamRequestSchema;
     output: typeof CloseStreamResponseSchema;
+  },
+  /**
+   * SealStream marks a stream as complete and keeps its backlog. Current and future
+   * subscribers receive the retained frames and then Closed with sealed = true. Publishes
+   * fail with STREAM_SEALED, except for retries under a known idempotency key.
+   *
+   * The backlog and age limits still apply. The stream and its frames are deleted when the
+   * stream retention has passed since the seal. The name is then unused.
+   *
+   * Sealing a sealed stream has no effect. Sealing a closed or nonexistent stream creates
+   * an empty sealed stream with a new epoch. The call requires the seal permission.
+   *
+   * Errors: INVALID_ARGUMENT, RESOURCE_EXHAUSTED, UNAVAILABLE, and UNKNOWN
+   * (OUTCOME_UNKNOWN), after which a retry is safe.
+   *
+   * @generated from rpc fanfare.v1.FanfareService.SealStream
+   */
+  sealStream: {
+    methodKind: "unary";
+    input: typeof SealStreamRequestSchema;
+    output: typeof SealStreamResponseSchema;
   },
   /**
    * GetPolicy returns the policy for a channel or prefix, and the effective limits.
