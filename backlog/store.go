@@ -45,6 +45,12 @@ type Store interface {
 	// epoch, it returns an *ExpectationError. It waits for locks like PublishBatch.
 	CloseStream(ctx context.Context, stream StreamName, epoch *uint64) (CloseOutcome, error)
 
+	// SealStream seals a stream and announces the seal. The stream keeps its frames and
+	// rejects publishes until it is closed or its stream retention ends. A closed or
+	// nonexistent stream becomes an empty sealed stream in a new epoch. SealStream does
+	// nothing if the stream is already sealed. It waits for locks like PublishBatch.
+	SealStream(ctx context.Context, stream StreamName) (SealOutcome, error)
+
 	// SetPolicy replaces the policy for p's channel or prefix, or removes it if p sets
 	// no bounds. The new bounds apply to replay immediately; frames outside them are
 	// deleted after the store's grace period, which lets running subscriptions finish

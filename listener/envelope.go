@@ -35,6 +35,7 @@ const versionPrefix = "F1\t"
 //	D CHANNEL SCOPE STREAMEPOCH SEQUENCE CONTENT             durable frame
 //	P CHANNEL SCOPE STREAMEPOCH SEQUENCE ROWID               pointer to a large durable frame
 //	C CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN          stream closed
+//	L CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN          stream sealed
 //	E CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN CONTENT  ephemeral frame
 //	H                                                        resync after a policy change
 //	S ID PART PARTS CHUNK                                    part of a split entry
@@ -177,7 +178,7 @@ func (h *header) decode(isResident func(backlog.StreamName) bool) (Envelope, err
 // streamOf extracts an entry's stream name without allocating. ok is false for unknown
 // kinds and for entries that have no stream.
 func streamOf(entry string) (stream backlog.StreamName, ok bool) {
-	if len(entry) < 2 || entry[1] != '\t' || strings.IndexByte("DPCE", entry[0]) < 0 {
+	if len(entry) < 2 || entry[1] != '\t' || strings.IndexByte("DPCLE", entry[0]) < 0 {
 		return stream, false
 	}
 	var rest string
@@ -218,7 +219,7 @@ func kindOf(entry string) string {
 	return kind
 }
 
-// parseEntry parses a D, E, P or C entry. It copies the strings, so that a retained
+// parseEntry parses a D, E, P, C or L entry. It copies the strings, so that a retained
 // frame does not keep the entire envelope in memory.
 func parseEntry(entry string, origin uint64) (backlog.Announcement, error) {
 	switch kind := kindOf(entry); kind {
@@ -226,7 +227,7 @@ func parseEntry(entry string, origin uint64) (backlog.Announcement, error) {
 		return parseFrame(entry, origin)
 	case "E":
 		return parseEphemeral(entry, origin)
-	case "P", "C":
+	case "P", "C", "L":
 		fields := strings.Split(strings.Clone(entry), "\t")
 		if len(fields) < 6 {
 			return backlog.Announcement{}, ErrUnreadable
@@ -238,6 +239,9 @@ func parseEntry(entry string, origin uint64) (backlog.Announcement, error) {
 		headOrigin := n.parse(fields[5], 63)
 		if n.failed {
 			return backlog.Announcement{}, ErrUnreadable
+		}
+		if kind == "L" {
+			return parseCommon(backlog.AnnounceSealed, fields, headOrigin, "")
 		}
 		return parseCommon(backlog.AnnounceClosed, fields, headOrigin, "")
 	}
@@ -477,6 +481,8 @@ func encodeEntry(a backlog.Announcement) string {
 		return "P" + common + a.RowID
 	case backlog.AnnounceClosed:
 		return "C" + common + strconv.FormatUint(a.Origin, 10)
+	case backlog.AnnounceSealed:
+		return "L" + common + strconv.FormatUint(a.Origin, 10)
 	case backlog.AnnounceEphemeral:
 		headOrigin := strconv.FormatUint(a.StreamEpoch^a.Frame.Position.Epoch, 10)
 		return "E" + common + headOrigin + "\t" + encodeContent(&a.Frame)

@@ -62,6 +62,7 @@ func sampleEnvelope() Envelope {
 			}),
 			announcement(backlog.AnnounceClosed, 9, 3, func(*backlog.Announcement) {}),
 			ephemeral(0, allBytes),
+			announcement(backlog.AnnounceSealed, 9, 3, func(*backlog.Announcement) {}),
 		},
 		Parts: []Part{
 			{Offset: 0, ID: 1<<64 - 1, Number: 1, Total: 1<<32 - 1, Chunk: "E\tä\t\t"},

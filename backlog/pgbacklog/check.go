@@ -218,15 +218,15 @@ func incompatibleSchemaError(schema string, missing []string) error {
 const objectsSQL = `
 	with object as (
 	  select c.oid, v.name, string_to_array(v.privileges, ' ') as privileges
-	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select update delete'),
+	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select insert update delete'),
 	                 ('idempotency_keys', 'select delete'), ('late_commits', 'select delete'), ('policies', 'select'), ('settings', 'select'),
 	                 ('announcement_keys', 'select'), ('announcement_config', 'select'), ('stream_states', 'select'),
 	                 ('tasks', 'select update delete'), ('outbox', 'select'), ('dead_letters', 'select update delete')) v(name, privileges)
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
-	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int,boolean[],boolean[])',
-	                      '_publish_one(text,text,bytea,text,text,text,text,bigint,bigint,boolean,text,int,boolean)',
+	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int,boolean[],boolean[],boolean[])',
+	                      '_publish_one(text,text,bytea,text,text,text,text,bigint,bigint,boolean,text,int,boolean,boolean)', '_seal(text,text,int)',
 	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
 	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)', '_sequence(jsonb,bigint,int)',
 	                      '_enqueue_tasks(text[],text[],bytea[],text[],text[],interval[],int[],text[])', '_claim_tasks(text,text,int,int,interval)',

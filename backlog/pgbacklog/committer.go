@@ -26,7 +26,7 @@ type committerConfig struct {
 	// flight. Defaults: 10,000 frames, 64 MiB. To keep locked streams from starving the
 	// rest, one lane may use a quarter of each limit. All lanes together may use half,
 	// as may all operations together. An item is a queued publication or operation. An
-	// operation (an atomic batch or a close) counts as one frame.
+	// operation (an atomic batch, close or seal) counts as one frame.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 	// Lanes is the number of lane workers, each using one connection; default 8.
@@ -77,7 +77,7 @@ func (c *committerConfig) queueShare(n int) commitqueue.Size {
 // their stream. A lane's transactions cover only that stream and wait for its lock. Once
 // one succeeds and no outcome is unknown, the stream returns to the shared queue.
 //
-// Atomic batches and closes (see [operation]) also move to a lane when a stream is
+// Atomic batches, closes and seals (see [operation]) also move to a lane when a stream is
 // locked, so long waits never occupy the connections that other streams need.
 //
 // Three invariants preserve each stream's order:
@@ -91,7 +91,7 @@ type committer struct {
 	// runTx is runPublish, except in tests.
 	runTx txFunc
 	// Schema-qualified statements.
-	publishSQL, publishOneSQL, closeSQL, awaitStreamSQL, firstLockedSQL, setPolicySQL string
+	publishSQL, publishOneSQL, closeSQL, sealSQL, awaitStreamSQL, firstLockedSQL, setPolicySQL string
 	// needsBegin is set once the role's default isolation level has turned out not to be
 	// READ COMMITTED.
 	needsBegin atomic.Bool
@@ -139,6 +139,7 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		publishSQL:     publishSelect + schema + publishCall,
 		publishOneSQL:  publishSelect + schema + publishOneCall,
 		closeSQL:       "select outcome, epoch, sequence from " + schema + closeCall,
+		sealSQL:        "select epoch, sequence, already_sealed from " + schema + sealCall,
 		setPolicySQL:   "select " + schema + setPolicyCall,
 		awaitStreamSQL: "select " + schema + awaitStreamCall,
 		firstLockedSQL: "select " + schema + firstLockedCall,

@@ -85,10 +85,15 @@ removed as (
   delete from fanfare.retired_streams t using retired r where t.stream_id = r.stream_id and r.floor + 1000 >= r.head)
 select count(*) from retired`
 
+// streamExpired is true if stream s is sealed or empty, and has been idle for the stream
+// retention of policy p.
+const streamExpired = `(s.sealed or s.floor = s.head) and coalesce(s.closed_at, s.updated) < clock_timestamp() - p.stream_retention
+  - case when s.ephemeral and not s.sealed then fanfare._last_used_update_interval() else '0' end`
+
 // sweepCandidatesSQL scans a page of streams in primary key order and labels each:
+//   - 'remove' if it has expired
 //   - 'trim' if its oldest frame is past the grace period and is outside the backlog,
 //     too old or in a closed stream
-//   - 'remove' if it is empty and has been closed or idle for its stream retention
 //   - 'none' otherwise
 //
 // IS TRUE keeps a null closed_at from causing a frame lookup for every open stream.
@@ -98,14 +103,14 @@ with page as materialized (
    where (s.channel, s.scope) > ($1::text, $2::text)
    order by s.channel, s.scope limit $3::int)
 select s.channel, s.scope,
-       case when s.floor < s.head
+       case when ` + streamExpired + ` then 'remove'
+            when s.floor < s.head
              and (s.head - p.backlog > s.floor or s.closed_at < t.now - (select grace from fanfare.settings) or p.retention_age is not null) is true
              and (select f.created < t.now - (select grace from fanfare.settings)
                          and (s.head - p.backlog > s.floor or s.closed_at < t.now - (select grace from fanfare.settings) or f.created < t.now - p.retention_age)
                     from fanfare.channel_frames f
                    where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1)
             then 'trim'
-            when s.floor = s.head and coalesce(s.closed_at, s.updated) < t.now - p.stream_retention - case when s.ephemeral then fanfare._last_used_update_interval() else '0' end then 'remove'
             else 'none' end
   from page s cross join (select clock_timestamp() as now) t
   cross join lateral fanfare._policy(s.channel) p
@@ -118,17 +123,21 @@ select coalesce(sum(fanfare._trim(c.channel, c.scope)), 0)::bigint
   from unnest($1::text[], $2::text[]) c(channel, scope)
  cross join lateral (select from fanfare.streams s where s.channel = c.channel and s.scope = c.scope for no key update skip locked) l`
 
-// removeStreamsSQL deletes the given streams if they are unlocked and still expired.
+// removeStreamsSQL deletes the given streams if they are unlocked and still expired. It leaves
+// the frames of sealed streams to sweepRetired, so that readers never see a partly deleted stream.
 const removeStreamsSQL = `
-delete from fanfare.streams
- where ctid = any (array(
+with removed as (
+ delete from fanfare.streams
+  where ctid = any (array(
    select l.ctid from unnest($1::text[], $2::text[]) c(channel, scope)
     cross join lateral fanfare._policy(c.channel) p
     cross join lateral (
       select s.ctid from fanfare.streams s
-       where s.channel = c.channel and s.scope = c.scope and s.floor = s.head
-         and coalesce(s.closed_at, s.updated) < clock_timestamp() - p.stream_retention - case when s.ephemeral then fanfare._last_used_update_interval() else '0' end
-         for update skip locked) l))`
+       where s.channel = c.channel and s.scope = c.scope and ` + streamExpired + `
+         for update skip locked) l))
+ returning *)
+insert into fanfare.retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
+select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, now() from removed where floor < head`
 
 // sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than $3. The
 // list of states selects a partial index.

@@ -10,7 +10,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// An operation is an atomic batch, close or policy change, and has its own transaction.
+// An operation is an atomic batch, close, seal or policy change, and has its own transaction.
 // It first runs outside the queues, with a short lock timeout and a semaphore that limits
 // concurrency. If a stream is locked, the operation moves to that stream's lane, as do
 // later operations on that stream.

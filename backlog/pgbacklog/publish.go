@@ -42,12 +42,36 @@ func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoc
 	return s.committer.closeStream(ctx, stream, epoch)
 }
 
+// SealStream implements backlog.Store. It waits as PublishBatch does. It does not retry
+// after an unknown outcome, because the stream may have been closed and reopened in between.
+func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (backlog.SealOutcome, error) {
+	if err := stream.Validate(); err != nil {
+		return backlog.SealOutcome{}, err
+	}
+	c := s.committer
+	var epoch, sequence int64
+	var alreadySealed bool
+	err := c.runOperation(ctx, &operation{
+		streams: []backlog.StreamName{stream},
+		size:    itemOverheadBytes,
+		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
+			return c.transact(ctx, conn, timeouts, []any{&epoch, &sequence, &alreadySealed}, c.sealSQL,
+				stream.Channel, stream.Scope, c.rowLockTimeoutMillis(timeouts))
+		},
+	})
+	if err != nil {
+		return backlog.SealOutcome{}, err
+	}
+	return backlog.SealOutcome{Last: position(epoch, sequence), AlreadySealed: alreadySealed}, nil
+}
+
 // Errors that _publish raises for an atomic batch.
 const (
 	codeKeyConflict       = "FN001"
 	codeExpectationFailed = "FN002"
 	codePartlyDuplicate   = "FN003"
 	codeExhausted         = "FN004"
+	codeSealed            = "FN007"
 )
 
 // publishAtomic publishes a batch atomically. After an unknown outcome it retries only if
@@ -98,7 +122,7 @@ type rejectedError struct{ err error }
 
 func (e *rejectedError) Error() string { return e.err.Error() }
 
-// batchRejection converts _publish's custom SQLSTATEs (FN001 to FN004) to a
+// batchRejection converts _publish's custom SQLSTATEs to a
 // *rejectedError and returns other errors unchanged.
 func batchRejection(err error) error {
 	var pg *pgconn.PgError
@@ -108,7 +132,7 @@ func batchRejection(err error) error {
 	switch pg.Code {
 	case codePartlyDuplicate:
 		return &rejectedError{backlog.ErrPartlyDuplicate}
-	case codeKeyConflict, codeExpectationFailed, codeExhausted:
+	case codeKeyConflict, codeExpectationFailed, codeExhausted, codeSealed:
 		var detail struct {
 			Index    int
 			Status   int16

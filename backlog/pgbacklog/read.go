@@ -17,7 +17,7 @@ import (
 // stateColumns selects from stream_states, aliased s, for row.state. The integers share
 // one array because every frame row in the UNION must carry the same columns.
 const stateColumns = `s.channel, s.scope, s.created, s.updated, array[s.epoch, s.head, s.head_origin, s.floor, s.closed::int, s.ever_closed::int,
-	s.previous_epoch, s.ephemeral::int, s.backlog, (extract(epoch from s.retention_age) * 1000000)::bigint, s.base, s.base_origin]`
+	s.previous_epoch, s.ephemeral::int, s.backlog, (extract(epoch from s.retention_age) * 1000000)::bigint, s.base, s.base_origin, s.sealed::int]`
 
 // serverRow selects the server's origin, recovery state and clock. It is part of each
 // read statement, so it describes the server that returned the data.
@@ -109,6 +109,7 @@ const (
 	stateRetentionMicroseconds
 	stateBase
 	stateBaseOrigin
+	stateSealed
 	stateFieldCount
 )
 
@@ -133,6 +134,7 @@ func (r *row) state(first int) backlog.StreamState {
 		Base:                backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateBaseOrigin)), Sequence: uint64(n(stateBase))},
 		Floor:               uint64(n(stateFloor)),
 		Closed:              n(stateClosed) == 1,
+		Sealed:              n(stateSealed) == 1,
 		EverClosed:          n(stateEverClosed) == 1,
 		PreviousStreamEpoch: uint64(n(statePreviousEpoch)),
 		Ephemeral:           n(stateEphemeral) == 1,
@@ -294,12 +296,12 @@ func sortFrames(frames []backlog.Frame) {
 const pageSQL = `
 with stream as materialized (
   select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
-         s.stored_bytes, s.backlog, s.retention_age, s.base, s.base_origin, s.created, s.updated
+         s.stored_bytes, s.backlog, s.retention_age, s.base, s.base_origin, s.created, s.updated, s.sealed
     from fanfare.stream_states s
    where s.channel = $1::text and s.scope = $2::text and ($3::bigint = 0 or s.epoch = $3::bigint)
   union all
   select r.channel, r.scope, r.stream_id, r.epoch, r.head, r.head_origin, r.floor, r.floor_origin, true, true, null, false,
-         null, 0, null, r.floor, r.floor_origin, r.created, r.retired
+         null, 0, null, r.floor, r.floor_origin, r.created, r.retired, false
     from fanfare.retired_streams r
    where r.channel = $1::text and r.scope = $2::text and r.epoch = $3::bigint)
 ` + serverRow + `
@@ -394,7 +396,7 @@ select 1, k.ord, null, null
   left join lateral (select * from fanfare.streams s where s.channel = k.channel and s.scope = k.scope offset 0) s on true
  where case when s.channel is null then k.epoch <> 0
        else k.epoch <> s.epoch or k.head <> s.head or k.head_epoch <> (s.epoch # s.head_origin)
-         or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int
+         or k.flags <> s.closed::int + 2 * s.ever_closed::int + 4 * s.ephemeral::int + 8 * s.sealed::int
          or k.backlog <> b.backlogs[k.channel_index] or k.age <> b.ages[k.channel_index]
          or s.floor > greatest(k.base, s.head - b.backlogs[k.channel_index]) end`
 
@@ -446,7 +448,7 @@ func changedArguments(known []backlog.StreamState) []any {
 		}
 		for j, number := range [...]int64{
 			bigint(k.StreamEpoch), bigint(k.Head.Sequence), bigint(k.Head.Epoch),
-			boolToInt(k.Closed) + 2*boolToInt(k.EverClosed) + 4*boolToInt(k.Ephemeral),
+			boolToInt(k.Closed) + 2*boolToInt(k.EverClosed) + 4*boolToInt(k.Ephemeral) + 8*boolToInt(k.Sealed),
 			bigint(k.Backlog), k.RetentionAge.Microseconds(), bigint(k.Base.Sequence),
 		} {
 			numbers[j+1][i] = number

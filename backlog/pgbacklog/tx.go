@@ -23,9 +23,10 @@ const (
 )
 
 const (
-	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int, $13::boolean[], null)"
-	publishOneCall  = "._publish_one($1::text, $2::text, $3::bytea, $4::text, $5::text, $6::text, $7::text, $8::bigint, $9::bigint, $10::boolean, $11::text, $12::int, $13::boolean)"
+	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int, $13::boolean[], null, $14::boolean[])"
+	publishOneCall  = "._publish_one($1::text, $2::text, $3::bytea, $4::text, $5::text, $6::text, $7::text, $8::bigint, $9::bigint, $10::boolean, $11::text, $12::int, $13::boolean, $14::boolean)"
 	closeCall       = "._close($1::text, $2::text, $3::bigint, $4::int)"
+	sealCall        = "._seal($1::text, $2::text, $3::int)"
 	awaitStreamCall = "._await_stream($1::text, $2::text, $3::int)"
 	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
 )
@@ -74,6 +75,7 @@ const (
 	statusExhausted         = 4 // no sequence numbers left
 	statusBusy              = 5 // another transaction has locked the stream
 	statusEphemeral         = 6
+	statusSealed            = 7
 )
 
 // result is one item's result from a committed transaction.
@@ -101,6 +103,8 @@ func statusError(status int16, position backlog.Position) error {
 		return &backlog.KeyConflictError{Position: position}
 	case statusExpectationFailed:
 		return &backlog.ExpectationError{Head: position}
+	case statusSealed:
+		return backlog.ErrStreamSealed
 	case statusExhausted:
 		return backlog.ErrSequenceExhausted
 	default:
@@ -207,7 +211,7 @@ func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string
 	var epoch, sequence []pgtype.Int8 // null for items without a position
 	err := c.commitPublish(ctx, conn, mode, timeouts, []any{&status, &epoch, &sequence}, c.publishSQL,
 		p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, p.key, p.expected, p.expectedEpoch, p.ephemeral,
-		mode, c.rowLockTimeoutMillis(timeouts), p.generatedKey)
+		mode, c.rowLockTimeoutMillis(timeouts), p.generatedKey, p.seal)
 	if err != nil {
 		return nil, err
 	}
@@ -228,7 +232,7 @@ func (c *committer) publishOne(ctx context.Context, conn *pgxpool.Conn, mode str
 	var epoch, sequence pgtype.Int8
 	err := c.commitPublish(ctx, conn, mode, timeouts, []any{&status, &epoch, &sequence}, c.publishOneSQL,
 		p.Stream.Channel, p.Stream.Scope, it.payload(), p.ContentType, p.EventType, it.headers, it.key(), it.expected, it.expectedEpoch, p.Ephemeral,
-		mode, c.rowLockTimeoutMillis(timeouts), p.GeneratedKey)
+		mode, c.rowLockTimeoutMillis(timeouts), p.GeneratedKey, p.Seal)
 	if err != nil {
 		return nil, err
 	}
@@ -262,9 +266,9 @@ type publishParams struct {
 	channel, scope, contentType, eventType []string
 	payload                                [][]byte
 	// These are nil if no item uses them.
-	headers, key            []*string
-	expected, expectedEpoch []*int64
-	ephemeral, generatedKey []bool
+	headers, key                  []*string
+	expected, expectedEpoch       []*int64
+	ephemeral, generatedKey, seal []bool
 }
 
 func newPublishParams(items []*item) publishParams {
@@ -283,6 +287,7 @@ func newPublishParams(items []*item) publishParams {
 		setOptional(&p.expectedEpoch, n, i, it.expectedEpoch)
 		setOptional(&p.ephemeral, n, i, pub.Ephemeral)
 		setOptional(&p.generatedKey, n, i, pub.GeneratedKey)
+		setOptional(&p.seal, n, i, pub.Seal)
 	}
 	return p
 }

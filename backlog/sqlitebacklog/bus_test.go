@@ -268,7 +268,7 @@ func TestBus_AnnouncementContent(t *testing.T) {
 	drain := collectAnnouncements(t, s.Store)
 	require.Equal(t, backlog.ListenSession{ID: 1, Origin: s.origin}, s.bus.Current())
 	stream := backlog.StreamName{Channel: "c", Scope: "s"}
-	p := backlog.Publication{Stream: stream, Payload: make([]byte, 100<<10), ContentType: "t", EventType: "e", Headers: map[string]string{"a": "1"}}
+	p := backlog.Publication{Stream: stream, Payload: make([]byte, 100<<10), ContentType: "t", EventType: "e", Headers: map[string]string{"a": "1"}, Seal: true}
 	outcome, err := backlog.Publish(t.Context(), s, p)
 	require.NoError(t, err)
 	closed, err := s.CloseStream(t.Context(), stream, nil)
@@ -280,6 +280,7 @@ func TestBus_AnnouncementContent(t *testing.T) {
 	require.Equal(t, outcome.Position, stored.Position)
 	require.Equal(t, []backlog.Announcement{
 		{Kind: backlog.AnnounceFrame, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: stored},
+		{Kind: backlog.AnnounceSealed, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: backlog.Frame{Position: closed.Last}},
 		{Kind: backlog.AnnounceClosed, Stream: stream, StreamEpoch: state.StreamEpoch, Origin: s.origin, Frame: backlog.Frame{Position: closed.Last}},
 	}, drain())
 }

@@ -48,13 +48,18 @@ const (
 	removeRetiredSQL = `delete from retired_streams where stream_id = ?1`
 
 	// sweepCandidatesSQL scans a page of streams in primary key order.
-	sweepCandidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral,
+	sweepCandidatesSQL = `select s.channel, s.scope, s.head, s.floor, s.closed_at, s.updated, s.ephemeral, s.sealed,
 		case when s.floor < s.head then (select f.created from channel_frames f
 			where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1) end
 		from streams s where (s.channel, s.scope) > (?1, ?2) order by s.channel, s.scope limit ?3`
 
-	removeStreamSQL = `delete from streams
-		where channel = ?1 and scope = ?2 and floor = head and coalesce(closed_at, updated) + ephemeral * ?4 < ?3`
+	fromExpiredStream = ` from streams where channel = ?1 and scope = ?2 and (floor = head or sealed)
+		and coalesce(closed_at, updated) + (ephemeral and not sealed) * ?4 < ?3`
+	// retireStreamSQL leaves the frames of an expired sealed stream to sweepRetired, so that
+	// readers never see a partly deleted stream.
+	retireStreamSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
+		select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, ?5` + fromExpiredStream + ` and floor < head`
+	removeStreamSQL = `delete` + fromExpiredStream
 )
 
 // janitor enforces retention. It deletes expired idempotency keys, tasks, frames, empty
@@ -276,7 +281,7 @@ type candidate struct {
 	head, floor             int64 // newest sequence, and highest deleted sequence
 	closedAt, oldestCreated sql.NullInt64
 	updated                 int64
-	ephemeral               bool
+	ephemeral, sealed       bool
 }
 
 // scanCandidates scans the next page of streams for ones to trim or remove.
@@ -290,7 +295,7 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 		}
 		graceCutoff := j.store.clock.cutoff(microseconds(grace))
 		var c candidate
-		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.oldestCreated}
+		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.sealed, &c.oldestCreated}
 		return snap.each(ctx, snap.statements.sweepCandidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
 			page.add(&c, j.store, graceCutoff)
 			return nil
@@ -300,15 +305,13 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 }
 
 // add marks a stream for trimming if its oldest frame is past the grace period and no
-// longer replayable, or for removal if it is empty and past its StreamRetention.
+// longer replayable, or for removal if it is empty or sealed, and past its StreamRetention.
 func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
 	p.count++
 	p.last = c.name
 	bounds := s.bounds(c.name.Channel)
-	if c.floor == c.head {
-		if c.idleSince() < s.clock.cutoff(bounds.StreamRetention) {
-			p.remove = append(p.remove, c.name)
-		}
+	if (c.floor == c.head || c.sealed) && c.idleSince() < s.clock.cutoff(bounds.StreamRetention) {
+		p.remove = append(p.remove, c.name)
 		return
 	}
 	if !c.oldestCreated.Valid || c.oldestCreated.Int64 >= graceCutoff {
@@ -326,7 +329,7 @@ func (c *candidate) idleSince() int64 {
 	if c.closedAt.Valid {
 		since = c.closedAt.Int64
 	}
-	if c.ephemeral {
+	if c.ephemeral && !c.sealed {
 		since += backlog.LastUsedUpdateInterval.Microseconds()
 	}
 	return since
@@ -352,7 +355,7 @@ func (j *janitor) trim(ctx context.Context, names []backlog.StreamName) error {
 	})
 }
 
-// remove deletes those of the streams that are still empty and expired.
+// remove deletes those of the streams that are still expired.
 func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error {
 	if len(names) == 0 {
 		return nil
@@ -360,12 +363,23 @@ func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error 
 	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
 		n := min(len(names), removeBatchSize)
 		for _, name := range names[:n] {
-			since := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
-			if _, err := conn.ExecContext(ctx, removeStreamSQL, name.Channel, name.Scope, since, backlog.LastUsedUpdateInterval.Microseconds()); err != nil {
+			if err := j.removeStream(ctx, conn, name); err != nil {
 				return false, err
 			}
 		}
 		names = names[n:]
 		return len(names) > 0, nil
+	})
+}
+
+func (j *janitor) removeStream(ctx context.Context, conn *sql.Conn, name backlog.StreamName) error {
+	since := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
+	lag := backlog.LastUsedUpdateInterval.Microseconds()
+	return j.store.withStatements(ctx, conn, func(prepared *statements) error {
+		_, err := prepared.execSQL(ctx, retireStreamSQL, name.Channel, name.Scope, since, lag, j.store.clock.now().UnixMicro())
+		if err == nil {
+			_, err = prepared.execSQL(ctx, removeStreamSQL, name.Channel, name.Scope, since, lag)
+		}
+		return err
 	})
 }

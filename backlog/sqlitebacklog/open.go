@@ -447,7 +447,7 @@ var migrationFiles embed.FS
 
 // schemaVersion is the version that this binary creates. It can also use a newer schema
 // if settings.oldest_binary allows it.
-const schemaVersion = 2
+const schemaVersion = 3
 
 // migrate creates or upgrades the schema. A compatible newer schema is left unchanged.
 func (s *Store) migrate(ctx context.Context) error {

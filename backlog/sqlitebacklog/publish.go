@@ -74,12 +74,26 @@ func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoc
 	return c.outcome, nil
 }
 
-// item is a queued request: a publication, an atomic batch, a stream close or a task change.
+// SealStream implements backlog.Store. The seal is queued behind earlier publications.
+func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (backlog.SealOutcome, error) {
+	if err := stream.Validate(); err != nil {
+		return backlog.SealOutcome{}, err
+	}
+	it := &item{seal: &sealRequest{stream: stream}}
+	it.Bytes = int64(len(stream.Channel) + len(stream.Scope))
+	if err := s.submitAndWait(ctx, it); err != nil {
+		return backlog.SealOutcome{}, err
+	}
+	return it.seal.outcome, nil
+}
+
+// item is a queued request: a publication, an atomic batch, a close, a seal or a task change.
 type item struct {
 	commitqueue.Entry[*item]
 	publications []publication
 	atomic       bool
 	close        *closeRequest
+	seal         *sealRequest
 	task         taskFunc
 	// done may read the item's outcomes only if the error is nil.
 	done func(*item, error)
@@ -102,6 +116,11 @@ type closeRequest struct {
 	stream  backlog.StreamName
 	epoch   *uint64 // expected epoch of the head; nil accepts any
 	outcome backlog.CloseOutcome
+}
+
+type sealRequest struct {
+	stream  backlog.StreamName
+	outcome backlog.SealOutcome
 }
 
 // newPublication deep-copies p. A canceled caller may reuse its buffers while the frame
@@ -137,6 +156,9 @@ func (p *publication) newDigest() []byte {
 	content := payload[:]
 	for _, part := range []string{p.ContentType, "\n", p.EventType, "\n", encodeHeaders(headers)} {
 		content = append(content, part...)
+	}
+	if p.Seal {
+		content = append(content, "\nseal"...)
 	}
 	digest := sha256.Sum256(content)
 	return digest[:]

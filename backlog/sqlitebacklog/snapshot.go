@@ -186,7 +186,7 @@ func (l semaphore) release() { <-l }
 
 // streamColumns matches epochRow.columns, for table alias s.
 const streamColumns = `s.channel, s.scope, s.stream_id, s.epoch, s.previous_epoch, s.head, s.head_origin, s.floor, s.floor_origin,
-	s.closed, s.ever_closed, s.ephemeral, s.stored_bytes, s.created, s.updated`
+	s.closed, s.sealed, s.ever_closed, s.ephemeral, s.stored_bytes, s.created, s.updated`
 
 // Stream queries. Those with json_each take a queryBatch. CROSS JOIN makes the batch the
 // outer loop, so each tuple is one lookup in the primary key or channel_frames_position.
@@ -197,7 +197,7 @@ const (
 	// retiredSQL reads a retired epoch in the shape of streamColumns. Its size is
 	// unknown, so stored_bytes is the maximum.
 	retiredSQL = `select r.channel, r.scope, r.stream_id, r.epoch, null, r.head, r.head_origin, r.floor, r.floor_origin,
-		1, 1, 0, 9223372036854775807, r.created, r.retired
+		1, 0, 1, 0, 9223372036854775807, r.created, r.retired
 		from retired_streams r where r.channel = ?1 and r.scope = ?2 and r.epoch = ?3`
 	// unexpiredSQL takes [stream_id, after, cutoff] tuples and finds the first frame
 	// created at or after cutoff. Timestamps never decrease within a stream.
@@ -213,22 +213,23 @@ const (
 // latter table holds the earlier epochs of reopened streams. floor is the highest deleted
 // sequence, and base is the position before the oldest replayable frame.
 type epochRow struct {
-	exists                        bool
-	name                          backlog.StreamName
-	id, epoch                     int64
-	previousEpoch                 sql.NullInt64
-	head, headOrigin              int64
-	floor, floorOrigin            int64
-	closed, everClosed, ephemeral bool
-	storedBytes                   int64
-	created, updated              int64 // microseconds since 1970
-	bounds                        backlog.Bounds
-	base                          backlog.Position
+	exists                bool
+	name                  backlog.StreamName
+	id, epoch             int64
+	previousEpoch         sql.NullInt64
+	head, headOrigin      int64
+	floor, floorOrigin    int64
+	closed, sealed        bool
+	everClosed, ephemeral bool
+	storedBytes           int64
+	created, updated      int64 // microseconds since 1970
+	bounds                backlog.Bounds
+	base                  backlog.Position
 }
 
 func (r *epochRow) columns() []any {
 	return []any{&r.name.Channel, &r.name.Scope, &r.id, &r.epoch, &r.previousEpoch, &r.head, &r.headOrigin, &r.floor, &r.floorOrigin,
-		&r.closed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated}
+		&r.closed, &r.sealed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated}
 }
 
 // state converts the row. The caller must first set bounds and, if needed, base.
@@ -244,6 +245,7 @@ func (r *epochRow) state() backlog.StreamState {
 		Base:                r.base,
 		Floor:               uint64(r.floor),
 		Closed:              r.closed,
+		Sealed:              r.sealed,
 		EverClosed:          r.everClosed,
 		PreviousStreamEpoch: uint64(r.previousEpoch.Int64),
 		Ephemeral:           r.ephemeral,

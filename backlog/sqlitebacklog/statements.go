@@ -10,11 +10,13 @@ import (
 
 const (
 	selectStreamSQL = `select stream_id, epoch, previous_epoch, head, head_origin, floor, floor_origin, closed, ever_closed, ephemeral,
-		stored_bytes, created, updated, closed_at from streams where channel = ? and scope = ?`
+		stored_bytes, created, updated, closed_at, sealed from streams where channel = ? and scope = ?`
 	insertStreamSQL = `insert into streams (stream_id, epoch, previous_epoch, head, head_origin, floor, floor_origin, closed, ever_closed, ephemeral,
-		stored_bytes, created, updated, closed_at, channel, scope) values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
+		stored_bytes, created, updated, closed_at, sealed, channel, scope) values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 	updateStreamSQL = `update streams set stream_id = ?, epoch = ?, previous_epoch = ?, head = ?, head_origin = ?, floor = ?, floor_origin = ?,
-		closed = ?, ever_closed = ?, ephemeral = ?, stored_bytes = ?, created = ?, updated = ?, closed_at = ? where channel = ? and scope = ?`
+		closed = ?, ever_closed = ?, ephemeral = ?, stored_bytes = ?, created = ?, updated = ?, closed_at = ?, sealed = ? where channel = ? and scope = ?`
+	// requireSealSupportSQL locks out older binaries, which would publish to sealed streams.
+	requireSealSupportSQL = `update settings set oldest_binary = 3 where oldest_binary < 3`
 	// advanceStreamSQL covers the common case of only appending frames.
 	advanceStreamSQL = `update streams set head = ?, head_origin = ?, stored_bytes = ?, updated = ? where channel = ? and scope = ?`
 	insertFrameSQL   = `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, headers, payload)
@@ -38,7 +40,7 @@ type statements struct {
 	// cache holds statements prepared on demand, keyed by SQL text.
 	cache map[string]driver.Stmt
 
-	args [16]driver.NamedValue // reused by every call
+	args [17]driver.NamedValue // reused by every call
 	row  [16]driver.Value
 }
 

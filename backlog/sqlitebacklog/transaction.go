@@ -12,11 +12,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// transaction applies items (publishes, atomic batches and closes) in memory, in
+// transaction applies items (publishes, atomic batches, closes and seals) in memory, in
 // submission order, and then writes the result. Each stream's row is read once and
 // written once. A rejected atomic batch is undone in memory before anything is written.
 //
-// The rules mirror pgbacklog's SQL functions _publish and _close.
+// The rules mirror pgbacklog's SQL functions _publish, _close and _seal.
 type transaction struct {
 	store      *Store
 	statements *statements
@@ -94,6 +94,8 @@ func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 		t.changedTasks = t.changedTasks || it.Err == nil
 	case it.close != nil:
 		it.Err, err = t.applyClose(ctx, it.close)
+	case it.seal != nil:
+		err = t.applySeal(ctx, it.seal)
 	case it.atomic:
 		it.Err, err = t.applyBatch(ctx, it.publications)
 	default:
@@ -103,18 +105,14 @@ func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 }
 
 // applyPublication applies one frame. A non-nil rejection fails only that frame, whereas
-// err fails the transaction. Ephemeral frames are never rejected.
+// err fails the transaction.
 func (t *transaction) applyPublication(ctx context.Context, p *publication) (rejection, err error) {
 	row, err := t.loadRow(ctx, p.Stream)
 	if err != nil {
 		return nil, err
 	}
-	if p.Ephemeral {
-		t.applyEphemeral(row, p)
-		return nil, nil
-	}
 	// Check the key first: a retry gets its original result even if the stream has
-	// advanced or closed.
+	// advanced or ended.
 	if p.digest != nil {
 		known, err := t.lookupKey(ctx, keyName{p.Stream, p.IdempotencyKey})
 		switch {
@@ -126,6 +124,13 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 			p.outcome = backlog.Outcome{Position: known.position, Duplicate: true}
 			return nil, nil
 		}
+	}
+	if row.sealed {
+		return backlog.ErrStreamSealed, nil
+	}
+	if p.Ephemeral {
+		t.applyEphemeral(row, p)
+		return nil, nil
 	}
 	head := row.expectedHead()
 	if e := p.Expected; e != nil && (e.Sequence != head.Sequence || e.Epoch != nil && *e.Epoch != head.Epoch) {
@@ -154,6 +159,9 @@ func (t *transaction) appendFrame(row *streamRow, p *publication) {
 		t.newKeys = append(t.newKeys, name)
 	}
 	t.announce(backlog.AnnounceFrame, row, p, created)
+	if p.Seal {
+		t.seal(row)
+	}
 }
 
 // applyEphemeral announces an ephemeral frame at the stream's current head. It changes
@@ -197,32 +205,34 @@ func (t *transaction) announce(kind backlog.AnnouncementKind, row *streamRow, p 
 }
 
 // applyBatch applies all of a batch or none of it. If its durable frames are all
-// duplicates it succeeds without republishing its ephemeral frames.
+// duplicates it succeeds without republishing its ephemeral frames, even if their streams
+// have been sealed since.
 func (t *transaction) applyBatch(ctx context.Context, batch []publication) (rejection, err error) {
 	before := t.savepoint()
 	t.atomic = true
 	defer func() { t.atomic, t.undo = false, t.undo[:0] }()
 	durable, duplicates := 0, 0
 	for i := range batch {
-		rejection, err = t.applyPublication(ctx, &batch[i])
+		rejected, err := t.applyPublication(ctx, &batch[i])
 		if err != nil {
 			return nil, err
 		}
-		if rejection != nil {
-			rejection = &backlog.BatchError{Index: i, Err: rejection}
-			break
+		if rejected != nil && rejection == nil {
+			rejection = &backlog.BatchError{Index: i, Err: rejected}
 		}
 		if !batch[i].Ephemeral {
 			durable++
 		}
-		if batch[i].outcome.Duplicate {
+		if rejected == nil && batch[i].outcome.Duplicate {
 			duplicates++
 		}
 	}
-	if rejection == nil && duplicates == 0 {
+	switch {
+	case rejection == nil && duplicates == 0:
 		return nil, nil
-	}
-	if rejection == nil && duplicates < durable {
+	case duplicates > 0 && duplicates == durable:
+		rejection = nil
+	case rejection == nil:
 		rejection = backlog.ErrPartlyDuplicate
 	}
 	t.rollbackTo(before)
@@ -270,11 +280,37 @@ func (t *transaction) applyClose(ctx context.Context, c *closeRequest) (rejectio
 	}
 	row.close(t.now)
 	c.outcome = backlog.CloseOutcome{Last: last}
-	t.announcements = append(t.announcements, backlog.Announcement{
-		Kind: backlog.AnnounceClosed, Stream: c.stream, StreamEpoch: uint64(row.epoch), Origin: uint64(row.headOrigin),
-		Frame: backlog.Frame{Position: last},
-	})
+	t.announceEnd(backlog.AnnounceClosed, row)
 	return nil, nil
+}
+
+func (t *transaction) applySeal(ctx context.Context, request *sealRequest) error {
+	row, err := t.loadRow(ctx, request.stream)
+	if err != nil {
+		return err
+	}
+	request.outcome.AlreadySealed = row.sealed
+	if !row.sealed {
+		t.open(row)
+		t.seal(row)
+	}
+	request.outcome.Last = row.position()
+	return nil
+}
+
+// seal seals an open stream.
+func (t *transaction) seal(row *streamRow) {
+	row.sealed, row.fullUpdate = true, true
+	row.touch(t.now)
+	t.announceEnd(backlog.AnnounceSealed, row)
+}
+
+// announceEnd queues an announcement of a close or seal at the stream's head.
+func (t *transaction) announceEnd(kind backlog.AnnouncementKind, row *streamRow) {
+	t.announcements = append(t.announcements, backlog.Announcement{
+		Kind: kind, Stream: row.name, StreamEpoch: uint64(row.epoch), Origin: uint64(row.headOrigin),
+		Frame: backlog.Frame{Position: row.position()},
+	})
 }
 
 // loadRow returns the stream's working copy, reading it on first use.
@@ -384,7 +420,7 @@ type streamRow struct {
 	head, headOrigin               int64
 	floor, floorOrigin             int64 // floor is the highest deleted sequence
 	closed, everClosed, ephemeral  bool
-	hasPrevious                    bool
+	sealed, hasPrevious            bool
 	storedBytes                    int64
 	created, updated, closedAt     int64 // closedAt is null unless closed
 
@@ -396,7 +432,7 @@ type streamRow struct {
 }
 
 // selectStreamColumns is how many columns selectStreamSQL has.
-const selectStreamColumns = 14
+const selectStreamColumns = 15
 
 // readRow reads a stream's row. If there is none, the result's "exists" field is false.
 func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*streamRow, error) {
@@ -415,7 +451,7 @@ func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*stre
 	r.exists, r.stored = true, true
 	r.streamID, r.epoch, r.previousEpoch, r.hasPrevious = n[0], n[1], n[2], values[2] != nil
 	r.head, r.headOrigin, r.floor, r.floorOrigin, r.initialHead = n[3], n[4], n[5], n[6], n[3]
-	r.closed, r.everClosed, r.ephemeral = n[7] != 0, n[8] != 0, n[9] != 0
+	r.closed, r.everClosed, r.ephemeral, r.sealed = n[7] != 0, n[8] != 0, n[9] != 0, n[14] != 0
 	r.storedBytes, r.created, r.updated, r.closedAt = n[10], n[11], n[12], n[13]
 	return r, nil
 }
@@ -423,6 +459,11 @@ func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*stre
 func (r *streamRow) write(ctx context.Context, s *statements) error {
 	if r.stored && !r.fullUpdate {
 		return s.exec(ctx, s.advanceStream, r.head, r.headOrigin, r.storedBytes, r.updated, r.name.Channel, r.name.Scope)
+	}
+	if r.sealed {
+		if _, err := s.execSQL(ctx, requireSealSupportSQL); err != nil {
+			return err
+		}
 	}
 	statement := s.updateStream
 	if !r.stored {
@@ -436,7 +477,7 @@ func (r *streamRow) write(ctx context.Context, s *statements) error {
 		closedAt = r.closedAt
 	}
 	return s.exec(ctx, statement, r.streamID, r.epoch, previous, r.head, r.headOrigin, r.floor, r.floorOrigin,
-		r.closed, r.everClosed, r.ephemeral, r.storedBytes, r.created, r.updated, closedAt, r.name.Channel, r.name.Scope)
+		r.closed, r.everClosed, r.ephemeral, r.storedBytes, r.created, r.updated, closedAt, r.sealed, r.name.Channel, r.name.Scope)
 }
 
 // position returns the head's position.
@@ -478,6 +519,7 @@ func (r *streamRow) startEpoch(origin int64) {
 
 func (r *streamRow) close(now int64) {
 	r.closed, r.everClosed, r.fullUpdate = true, true, true
+	r.sealed = false
 	r.closedAt = r.touch(now)
 }
 

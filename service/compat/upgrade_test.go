@@ -17,7 +17,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -56,6 +58,7 @@ func TestRollingUpgrade(t *testing.T) {
 		{"migrate", func() { commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", upgraded)) }},
 		{"upgrade the first replica", func() { replicas.replace(0, newBinary) }},
 		{"restart the old binary on the new schema", func() { replicas.replace(1, oldBinary) }},
+		{"publish to a sealed stream through the old binary", func() { replicas.requireSealEnforced(1) }},
 		{"upgrade the second replica", func() { replicas.replace(1, newBinary) }},
 	} {
 		t.Logf("after %d frames: %s", traffic.Acknowledged(), step.name)
@@ -169,6 +172,19 @@ func (r *replicaPair) replace(i int, binary string) {
 	require.NoError(r.t, err)
 	r.t.Cleanup(func() { conn.Close() })
 	r.conns[i].Store(conn)
+}
+
+// requireSealEnforced checks that replica i gives a definitive error for a sealed stream.
+func (r *replicaPair) requireSealEnforced(i int) {
+	pgtest.Exec(r.t, pgtest.Dial(r.t, r.url), "select fanfare.seal_stream('sealed', '')")
+	client := fanfarev1.NewFanfareServiceClient(r.conns[i].Load())
+	rejected := []codes.Code{codes.Aborted, codes.FailedPrecondition}
+	for _, frame := range []*fanfarev1.FrameInput{{Channel: "sealed"}, {Channel: "sealed", IdempotencyKey: "key"}} {
+		_, err := client.Publish(r.t.Context(), &fanfarev1.PublishRequest{Frame: frame})
+		require.Contains(r.t, rejected, status.Code(err), err)
+		_, err = client.PublishBatch(r.t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame}})
+		require.Contains(r.t, rejected, status.Code(err), err)
+	}
 }
 
 // stop drains replica i and checks that it logged no errors.

@@ -116,3 +116,8 @@ create or replace function _ephemeral_entry(p_channel text, p_scope text, p_epoc
   select concat_ws(E'\t', 'E', p_channel, p_scope, p_epoch, p_sequence, p_head_origin, p_micros, p_content_type, p_event_type, coalesce(p_headers, ''),
            replace(encode(p_payload, 'base64'), E'\n', ''))
 $$;
+
+-- Returns the entry that announces a stream's seal.
+create or replace function _seal_entry(s streams) returns text language sql stable as $$
+  select concat_ws(E'\t', 'L', s.channel, s.scope, s.epoch, s.head, s.head_origin)
+$$;

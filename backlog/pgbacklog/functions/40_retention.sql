@@ -196,7 +196,8 @@ select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor,
        s.stored_bytes, s.created, s.updated, p.backlog, p.retention_age, b.base,
        case when b.base = s.head then s.head_origin
             when b.base = s.floor then s.floor_origin
-            else (select f.origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin
+            else (select f.origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin,
+       s.sealed
   from streams s
   cross join lateral _policy(s.channel) p
   cross join lateral (

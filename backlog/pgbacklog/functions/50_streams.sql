@@ -1,4 +1,4 @@
--- Locking, creating, reopening and closing streams.
+-- Locking, creating, reopening, closing and sealing streams.
 
 -- Returns 62 random bits. The planner inlines this function.
 create or replace function _random() returns bigint language sql volatile as $$
@@ -99,7 +99,7 @@ begin
   update streams t
      set stream_id = s.stream_id, epoch = s.epoch, previous_epoch = s.previous_epoch, head = s.head, head_origin = s.head_origin,
          floor = s.floor, floor_origin = s.floor_origin, stored_bytes = s.stored_bytes, ephemeral = s.ephemeral,
-         updated = p_now, closed = false, closed_at = null
+         updated = p_now, sealed = s.sealed, closed = false, closed_at = null
     from unnest(p_new) with ordinality s
    where p_changed[s.ordinality] and t.ctid = p_tids[s.ordinality];
   get diagnostics v_updated = row_count;
@@ -118,7 +118,7 @@ end $$;
 
 -- Reports whether a row exists only because this transaction inserted it as a lock.
 create or replace function _is_unused(s streams) returns boolean language sql immutable as $$
-  select s.head = 0 and not s.ephemeral and not s.closed
+  select s.head = 0 and not s.ephemeral and not s.closed and not s.sealed
 $$;
 
 -- Undoes the creation of streams whose frames were all rejected.
@@ -224,6 +224,57 @@ begin
   return p_row;
 end $$;
 
+-- Like _lock_stream, but also publishes the stream's pending sends, which must precede a
+-- close or seal.
+create or replace function _lock_and_flush(p_channel text, p_scope text, p_lock_timeout_ms int, out r streams, out row_tid tid)
+language plpgsql volatile as $$
+declare
+  v record := _lock_stream(p_channel, p_scope, _lock_origin());
+begin
+  if _flush_outbox(p_channel, p_scope, p_lock_timeout_ms) then
+    v := _lock_stream(p_channel, p_scope, _server_origin());
+  end if;
+  r := v.r;
+  row_tid := v.row_tid;
+end $$;
+
+-- Publishes the pending sends of the locked streams that a batch will seal. It takes the
+-- result of _lock_streams and returns it updated.
+create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[], p_seal boolean[], p_lock_timeout_ms int)
+language plpgsql volatile as $$
+declare
+  v record;
+  n int;
+begin
+  for n in select distinct f.stream from unnest(frame_stream, p_seal) f(stream, seal) where f.seal and f.stream is not null loop
+    v := _lock_and_flush(rows[n].channel, rows[n].scope, p_lock_timeout_ms);
+    rows[n] := v.r;
+    tids[n] := v.row_tid;
+  end loop;
+end $$;
+
+-- Seals a stream, creating or reopening it as needed, and returns its head position.
+create or replace function _seal(p_channel text, p_scope text, p_lock_timeout_ms int, out epoch bigint, out sequence bigint, out already_sealed boolean)
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+declare
+  v_locked record;
+  s        streams;
+begin
+  perform _pin_settings(p_lock_timeout_ms);
+  v_locked := _lock_and_flush(p_channel, p_scope, p_lock_timeout_ms);
+  s := v_locked.r;
+  already_sealed := s.sealed;
+  if not already_sealed then
+    if s.closed then s := _reopened(s, _server_origin()); end if;
+    s.sealed := true;
+    perform _save_streams(array[v_locked.r], array[s], array[v_locked.row_tid], array[true], clock_timestamp());
+    perform _announce(array[_seal_entry(s)], _server_origin());
+  end if;
+  epoch := s.epoch # s.head_origin;
+  sequence := s.head;
+end $$;
+
 -- Closes a stream. outcome is 0 (closed), 1 (already closed or nonexistent) or 3 (epoch
 -- mismatch). epoch and sequence are the head position, or 0 for a nonexistent stream.
 create or replace function _close(p_channel text, p_scope text, p_expected_epoch bigint, p_lock_timeout_ms int,
@@ -235,10 +286,7 @@ declare
   v_now timestamptz;
 begin
   perform _pin_settings(p_lock_timeout_ms);
-  s := (_lock_stream(p_channel, p_scope, _server_origin())).r;
-  if _flush_outbox(p_channel, p_scope, p_lock_timeout_ms) then
-    s := (_lock_stream(p_channel, p_scope, _server_origin())).r;
-  end if;
+  s := (_lock_and_flush(p_channel, p_scope, p_lock_timeout_ms)).r;
   if _is_unused(s) then
     -- The row was inserted only to wait for any transaction that is creating the stream.
     delete from streams t where t.channel = p_channel and t.scope = p_scope;
@@ -256,7 +304,7 @@ begin
   else
     outcome := 0;
     v_now := clock_timestamp();
-    update streams t set closed = true, ever_closed = true, closed_at = v_now, updated = v_now
+    update streams t set closed = true, sealed = false, ever_closed = true, closed_at = v_now, updated = v_now
      where t.channel = p_channel and t.scope = p_scope;
     perform _announce(array[concat_ws(E'\t', 'C', p_channel, p_scope, s.epoch, s.head, s.head_origin)], _server_origin());
   end if;

@@ -2,10 +2,10 @@
 
 -- Returns the digest that distinguishes a retry from different content under the same key.
 -- A retry may belong to another trace, so the W3C context is not part of the content.
-create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text) returns bytea
+create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_seal boolean) returns bytea
 language sql stable as $$
   select sha256(sha256(p_payload) || convert_to(concat(p_content_type, E'\n', p_event_type, E'\n',
-    nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}')), 'UTF8'))
+    nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}'), case when p_seal then E'\nseal' end), 'UTF8'))
 $$;
 
 -- Returns the expiry time of a key that a client generated, or null for any other key.

@@ -12,12 +12,13 @@
 --
 -- Ephemeral frames have no key or expectation. They create or reopen a stream and are
 -- ordered like durable frames, but are not stored and do not advance the head.
--- p_by_pointer keeps a durable frame's content out of its announcement.
+-- p_by_pointer keeps a durable frame's content out of its announcement. Only the outbox
+-- passes it. p_seal seals the stream after a durable frame.
 --
 -- p_mode is one of:
 --   - 'batch': skip locked streams, returning status 5 for their frames
 --   - 'lane': wait for locks
---   - 'atomic': wait for locks, and raise FN001 to FN004 if any frame is rejected
+--   - 'atomic': wait for locks, and raise an error if any frame is rejected
 --
 -- Each frame gets a status and, as noted, a position in epoch and sequence:
 --   0 stored (its position)
@@ -27,6 +28,7 @@
 --   4 sequence numbers exhausted
 --   5 stream busy
 --   6 ephemeral: announced now, or earlier if the batch is a duplicate (the head)
+--   7 stream sealed (the head)
 --
 -- The planner settings force index lookups. Otherwise a sequential scan planned while a
 -- table was small would stay cached until the next ANALYZE. A custom plan would turn the
@@ -34,7 +36,7 @@
 create or replace function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
   p_key text[], p_expected bigint[], p_expected_epoch bigint[], p_ephemeral boolean[], p_mode text, p_lock_timeout_ms int,
-  p_generated_key boolean[], p_by_pointer boolean[], out status smallint[], out epoch bigint[], out sequence bigint[])
+  p_generated_key boolean[], p_by_pointer boolean[], p_seal boolean[], out status smallint[], out epoch bigint[], out sequence bigint[])
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
 declare
@@ -50,20 +52,28 @@ declare
   v_rows     streams[];
   r          record;
 begin
+  if true = any (p_seal) and p_by_pointer is null then -- the outbox already publishes its rows in order
+    v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_stream, p_seal, p_lock_timeout_ms);
+    v_now := clock_timestamp();
+    v_micros := _micros(v_now);
+  end if;
   if array_remove(p_key, null) <> '{}' then
     select k.known, k.last_use,
-           array(select case when p_key[i] is not null then _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i]) end
+           array(select case when p_key[i] is not null then _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i], p_seal[i]) end
                    from generate_subscripts(p_key, 1) i)
       into v_known, v_last_use, v_digest from _find_keys(p_channel, p_scope, p_key, v_stream) k;
   end if;
-  r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_expected, p_expected_epoch, v_digest, v_known, v_last_use, v_origin, v_now);
+  r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_seal, p_expected, p_expected_epoch, v_digest, v_known, v_last_use, v_origin, v_now);
   status := r.status;
   epoch := r.epoch;
   sequence := r.sequence;
   v_rows := r.rows;
 
-  if status && '{1,2,3,4}' then
+  if status && '{1,2,3,4,7}' then
     if p_mode = 'atomic' then
+      if (select bool_and(f.code = 1) from unnest(status, p_ephemeral) f(code, ephemeral) where f.ephemeral is not true) then
+        status := array_replace(status, 7::smallint, 6::smallint); -- a duplicate batch announced its ephemeral frames before the seal
+      end if;
       perform _raise_if_rejected(status, epoch, sequence);
       perform _delete_unused_streams(v_locked.rows, v_locked.tids);
       return; -- the batch is a duplicate
@@ -91,13 +101,16 @@ begin
       else _ephemeral_entry(p_channel[i], p_scope[i], v_rows[v_stream[i]].epoch, sequence[i], v_rows[v_stream[i]].epoch # epoch[i], v_micros,
                             p_content_type[i], p_event_type[i], p_headers[i], p_payload[i]) end), v_origin)
      from generate_subscripts(status, 1) i where status[i] in (0, 6);
+  if true = any (p_seal) then
+    perform _announce(array_agg(_seal_entry(v_rows[v_stream[i]])), v_origin) from generate_subscripts(status, 1) i where status[i] = 0 and p_seal[i];
+  end if;
 end $$;
 
 -- Decides the status and position of each frame, in order, without accessing any table.
 -- "rows" holds the locked streams, and is returned in its new state. changed[n] is true if
 -- rows[n] must be saved. See _lock_streams for p_stream, and _find_keys for p_known and
 -- p_last_use.
-create or replace function _number_frames(inout rows streams[], p_stream int[], p_payload bytea[], p_ephemeral boolean[],
+create or replace function _number_frames(inout rows streams[], p_stream int[], p_payload bytea[], p_ephemeral boolean[], p_seal boolean[],
   p_expected bigint[], p_expected_epoch bigint[], p_digest bytea[], p_known idempotency_keys[], p_last_use int[], p_origin bigint, p_now timestamptz,
   out changed boolean[], out status smallint[], out epoch bigint[], out sequence bigint[])
 language plpgsql volatile as $$
@@ -114,7 +127,7 @@ begin
       status[i] := 5;
       continue;
     end if;
-    -- The key comes first, so that a retry gets its original result even after a close.
+    -- The key comes first, so that a retry gets its original result even after a close or seal.
     if p_known[p_last_use[i]].digest is not null then
       k := p_known[p_last_use[i]];
       status[i] := case when k.digest = p_digest[i] then 1 else 2 end;
@@ -124,11 +137,11 @@ begin
     end if;
 
     s := rows[p_stream[i]];
-    if p_expected[i] is not null then
+    if s.sealed or p_expected[i] is not null then
       epoch[i] := case when s.closed or _is_unused(s) then 0 else s.epoch # s.head_origin end;
       sequence[i] := case when s.closed then 0 else s.head end;
-      if p_expected[i] <> sequence[i] or p_expected_epoch[i] <> epoch[i] then
-        status[i] := 3;
+      if s.sealed or p_expected[i] <> sequence[i] or p_expected_epoch[i] <> epoch[i] then
+        status[i] := case when s.sealed then 7 else 3 end;
         continue;
       end if;
     end if;
@@ -149,6 +162,7 @@ begin
       s.head := s.head + 1;
       s.head_origin := p_origin;
       s.stored_bytes := s.stored_bytes + octet_length(p_payload[i]);
+      if p_seal[i] then s.sealed := true; end if;
     end if;
     rows[p_stream[i]] := s;
     epoch[i] := s.epoch # s.head_origin;
@@ -169,7 +183,7 @@ end $$;
 create or replace function _publish_one(
   p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_key text, p_expected bigint, p_expected_epoch bigint, p_ephemeral boolean, p_mode text, p_lock_timeout_ms int,
-  p_generated_key boolean, out status smallint, out epoch bigint, out sequence bigint)
+  p_generated_key boolean, p_seal boolean, out status smallint, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
@@ -191,7 +205,7 @@ begin
 
   <<fast_path>>
   begin
-    exit fast_path when s.closed is not false or s.head = 9223372036854775807 or p_expected is not null;
+    exit fast_path when s.closed is not false or s.sealed or p_seal or s.head = 9223372036854775807 or p_expected is not null;
     if p_ephemeral then
       exit fast_path when _must_record_ephemeral(s, v_now);
       status := 6;
@@ -207,7 +221,7 @@ begin
     sequence := s.head + 1;
     if p_key is not null then
       insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, keep_until, created)
-      values (p_channel, p_scope, p_key, _digest(p_payload, p_content_type, p_event_type, p_headers), epoch, sequence, _keep_until(p_generated_key, v_now),
+      values (p_channel, p_scope, p_key, _digest(p_payload, p_content_type, p_event_type, p_headers, false), epoch, sequence, _keep_until(p_generated_key, v_now),
               coalesce(_keep_until(p_generated_key, v_now) - (select idempotency_window from settings), v_now))
       on conflict do nothing;
       exit fast_path when not found;
@@ -231,7 +245,7 @@ begin
 
   select r.status[1], r.epoch[1], r.sequence[1] into status, epoch, sequence
     from _publish(array[p_channel], array[p_scope], array[p_payload], array[p_content_type], array[p_event_type], array[p_headers],
-      array[p_key], array[p_expected], array[p_expected_epoch], array[p_ephemeral], p_mode, p_lock_timeout_ms, array[p_generated_key], null) r;
+      array[p_key], array[p_expected], array[p_expected_epoch], array[p_ephemeral], p_mode, p_lock_timeout_ms, array[p_generated_key], null, array[p_seal]) r;
 end $$;
 
 -- Prepares the transaction for a publish. 'batch' mode raises 40001 unless the isolation
@@ -253,7 +267,7 @@ begin
   v_ignored := set_config('fanfare.lock_wait', (_micros(clock_timestamp()) - _micros(v_start))::text, true);
 end $$;
 
--- Raises FN001, FN002 or FN004 for a rejected frame's status. DETAIL is a JSON object
+-- Raises FN001, FN002, FN004 or FN007 for a rejected frame's status. DETAIL is a JSON object
 -- with the frame's 0-based index, the status and the position.
 create or replace function _raise_status(p_index int, p_status smallint, p_epoch bigint, p_sequence bigint) returns void
 language plpgsql immutable as $$
@@ -267,6 +281,8 @@ begin
       message = format('fanfare: expected position mismatch: stream head is %s-%s', p_epoch, p_sequence);
     when 4 then raise exception using errcode = 'FN004', detail = v_detail,
       message = 'fanfare: sequence numbers exhausted; close the stream to start a new epoch';
+    when 7 then raise exception using errcode = 'FN007', detail = v_detail,
+      message = format('fanfare: stream is sealed at %s-%s and accepts no more frames', p_epoch, p_sequence);
   end case;
 end $$;
 
@@ -276,7 +292,7 @@ create or replace function _raise_if_rejected(p_status smallint[], p_epoch bigin
 language plpgsql immutable as $$
 begin
   for i in 1 .. cardinality(p_status) loop
-    if p_status[i] between 2 and 4 then
+    if p_status[i] in (2, 3, 4, 7) then
       perform _raise_status(i - 1, p_status[i], p_epoch[i], p_sequence[i]);
     end if;
   end loop;

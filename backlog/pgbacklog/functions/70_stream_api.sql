@@ -67,21 +67,39 @@ begin
   end if;
 end $$;
 
+-- Checks a seal argument that is not false, so that permission to publish does not imply
+-- permission to seal. A SECURITY DEFINER function cannot identify its direct caller, so
+-- this checks the session's role.
+create or replace function _check_seal(p_seal boolean) returns void
+language plpgsql stable as $$
+declare
+  v_role name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+begin
+  if p_seal is null then
+    raise exception using errcode = '22023', message = 'fanfare: seal must not be null';
+  elsif not has_function_privilege(v_role, 'seal_stream(text, text)', 'execute') then
+    raise exception using errcode = '42501', message = format('fanfare: permission denied: role %I needs EXECUTE on seal_stream to use the seal option', v_role),
+      hint = 'In a SECURITY DEFINER function, call seal_stream instead.';
+  end if;
+end $$;
+
 -- Publishes a durable frame in the caller's transaction, with the same guarantees as the
 -- Publish RPC. Call it last: the stream stays locked until the transaction ends.
 --
 -- Errors: 22023 invalid argument, FN001 idempotency key conflict, FN002 expected
--- position mismatch, FN004 sequence numbers exhausted.
+-- position mismatch, FN004 sequence numbers exhausted, FN007 stream sealed, 42501 not
+-- allowed to seal.
 create or replace function publish_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
-  out epoch bigint, out sequence bigint, out duplicate boolean)
+  seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
   r record;
 begin
   perform _check_frame(channel, scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+  if seal is not false then perform _check_seal(seal); end if;
   r := _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text,
-    idempotency_key, expected_sequence, expected_epoch, false, 'lane', null, false);
+    idempotency_key, expected_sequence, expected_epoch, false, 'lane', null, false, seal);
   epoch := r.epoch;
   sequence := r.sequence;
   duplicate := r.status = 1;
@@ -91,13 +109,18 @@ begin
 end $$;
 
 -- Like publish_bytes, for an ephemeral frame. The frame is announced at commit, in stream
--- order, but is neither numbered nor stored. Error: 22023 invalid argument.
+-- order, but is neither numbered nor stored. Errors: 22023 invalid argument, FN007 stream sealed.
 create or replace function publish_ephemeral_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
+declare
+  r record;
 begin
   perform _check_frame(channel, scope, payload, content_type, event_type, headers, null, null, null);
-  perform _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text, null, null, null, true, 'lane', null, false);
+  r := _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text, null, null, null, true, 'lane', null, false, false);
+  if r.status <> 6 then
+    perform _raise_status(0, r.status, r.epoch, r.sequence);
+  end if;
 end $$;
 
 -- Publishes up to 1,000 frames atomically in the caller's transaction. Streams are
@@ -105,7 +128,8 @@ end $$;
 -- element per frame; optional arrays may be null. Errors are those of publish, with the
 -- 0-based frame index in DETAIL, and FN003 if only some frames are duplicates.
 create or replace function publish_batch_bytes(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
-  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
+  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
+  seals boolean[] default null)
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
@@ -119,14 +143,16 @@ begin
   end if;
   if cardinality(scopes) is distinct from v_frame_count or cardinality(payloads) is distinct from v_frame_count
      or cardinality(content_types) <> v_frame_count or cardinality(event_types) <> v_frame_count or cardinality(headers) <> v_frame_count
-     or cardinality(idempotency_keys) <> v_frame_count or cardinality(expected_sequences) <> v_frame_count or cardinality(expected_epochs) <> v_frame_count then
+     or cardinality(idempotency_keys) <> v_frame_count or cardinality(expected_sequences) <> v_frame_count or cardinality(expected_epochs) <> v_frame_count
+     or cardinality(seals) <> v_frame_count then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must have the same length';
   end if;
   -- Other subscripts would pair a key or an expectation with the wrong frame, or drop it.
   if format('[1:%s]', v_frame_count) <> any (array[array_dims(channels), array_dims(scopes), array_dims(payloads), array_dims(content_types), array_dims(event_types),
-       array_dims(headers), array_dims(idempotency_keys), array_dims(expected_sequences), array_dims(expected_epochs)]) then
+       array_dims(headers), array_dims(idempotency_keys), array_dims(expected_sequences), array_dims(expected_epochs), array_dims(seals)]) then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must be one-dimensional and start at subscript 1';
   end if;
+  if true = any (seals) then perform _check_seal(true); end if;
   content_types := coalesce(content_types, array_fill(''::text, array[v_frame_count]));
   event_types := coalesce(event_types, array_fill(''::text, array[v_frame_count]));
   headers := coalesce(headers, array_fill(null::jsonb, array[v_frame_count]));
@@ -148,7 +174,7 @@ begin
   select array_agg(nullif(h.h, '{}')::text order by h.n) into v_headers from unnest(headers) with ordinality h(h, n);
   select * into strict r
     from _publish(channels, scopes, payloads, content_types, event_types, v_headers,
-      idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null, null, null);
+      idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null, null, null, seals);
   return query
     select u.epoch, u.sequence, u.status = 1
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);
@@ -160,20 +186,20 @@ end $$;
 -- granted on its own.
 create or replace function publish(channel text, scope text, payload text, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
-  out epoch bigint, out sequence bigint, out duplicate boolean)
+  seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   select * into epoch, sequence, duplicate
-    from publish_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+    from publish_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch, seal);
 end $$;
 
 create or replace function publish_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
-  out epoch bigint, out sequence bigint, out duplicate boolean)
+  seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   select * into epoch, sequence, duplicate
-    from publish_bytes(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+    from publish_bytes(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch, seal);
 end $$;
 
 create or replace function publish_ephemeral(channel text, scope text, payload text, content_type text default '', event_type text default '',
@@ -184,13 +210,14 @@ begin
 end $$;
 
 create or replace function publish_batch(channels text[], scopes text[], payloads text[], content_types text[] default null, event_types text[] default null,
-  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null)
+  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
+  seals boolean[] default null)
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   return query select * from publish_batch_bytes(channels, scopes,
     array(select convert_to(p.payload, 'UTF8') from unnest(payloads) with ordinality p(payload, n) order by p.n),
-    content_types, event_types, headers, idempotency_keys, expected_sequences, expected_epochs);
+    content_types, event_types, headers, idempotency_keys, expected_sequences, expected_epochs, seals);
 end $$;
 
 -- Closes a stream in the caller's transaction. Subscribers receive the remaining frames
@@ -213,6 +240,15 @@ begin
   end if;
 end $$;
 
+-- Seals a stream in the caller's transaction, after its pending sends. The stream keeps its
+-- frames and accepts no more. Returns the last position. Error: 22023 invalid argument.
+create or replace function seal_stream(channel text, scope text, out epoch bigint, out sequence bigint, out already_sealed boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
+  select * into epoch, sequence, already_sealed from _seal(channel, scope, null);
+end $$;
+
 -- Raises 22023 for an interval outside the range that policies allow.
 create or replace function _check_age(p_field text, p_age interval) returns void
 language plpgsql immutable as $$
@@ -225,7 +261,7 @@ begin
 end $$;
 
 -- Sets the retention policy of a channel or channel prefix, replacing any previous one.
--- backlog and retention_age limit replay; stream_retention is how long an empty, idle
+-- backlog and retention_age limit replay; stream_retention is how long a sealed or empty, idle
 -- stream is kept. Null fields are inherited. If all three are null, the policy is
 -- removed. Errors: 22023 invalid argument, FN005 too many policies.
 create or replace function set_policy(channel text, prefix boolean default false, backlog bigint default null,

@@ -59,19 +59,20 @@ end $$;
 -- statement, and only arguments that might be invalid go through _check_frame. A payload
 -- over the limit is an error, unless p_only_if_fits is set; the result is then false.
 create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb, p_by_pointer boolean,
-  p_only_if_fits boolean default false) returns boolean language plpgsql volatile as $$
+  p_seal boolean default false, p_only_if_fits boolean default false) returns boolean language plpgsql volatile as $$
 declare
   v_names   text collate "C" := p_channel || p_scope || p_content_type || p_event_type;
   v_row     tid;
   v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
-  if (p_headers is null and octet_length(p_channel) > 0 and octet_length(v_names) <= 255 and v_names !~ '[^ -~]'
+  if (p_headers is null and not p_seal and octet_length(p_channel) > 0 and octet_length(v_names) <= 255 and v_names !~ '[^ -~]'
       and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
     v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers, null, null, null);
+    if p_seal is not false then v_ignored := _check_seal(p_seal); end if;
   end if;
   loop
-    insert into outbox (xid, created, by_pointer, channel, scope, content_type, event_type, headers, payload)
-    select pg_current_xact_id(), clock_timestamp(), p_by_pointer, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
+    insert into outbox (xid, created, by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
+    select pg_current_xact_id(), clock_timestamp(), p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
       from settings g where octet_length(p_payload) <= g.max_frame_bytes
     returning ctid into v_row;
     exit when found;
@@ -94,32 +95,33 @@ begin
 end $$;
 
 -- Queues a durable frame, which a replica publishes after the caller's transaction commits.
--- It never waits for another transaction. Error: 22023 invalid argument.
+-- It never waits for another transaction. Errors: 22023 invalid argument, 42501 not allowed
+-- to seal.
 create or replace function send(channel text, scope text, payload text, content_type text default '', event_type text default '',
-  headers jsonb default null) returns void
+  headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored text;
 begin
-  v_ignored := _send(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, false);
+  v_ignored := _send(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, false, seal);
 end $$;
 
 create or replace function send_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
-  headers jsonb default null) returns void
+  headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored text;
 begin
-  v_ignored := _send(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, false);
+  v_ignored := _send(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, false, seal);
 end $$;
 
 create or replace function send_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
-  headers jsonb default null) returns void
+  headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored text;
 begin
-  v_ignored := _send(channel, scope, payload, content_type, event_type, headers, false);
+  v_ignored := _send(channel, scope, payload, content_type, event_type, headers, false, seal);
 end $$;
 
 -- Moves a dead letter to the end of the outbox. Error: 22023 if it does not exist.
@@ -132,7 +134,7 @@ begin
   if not found then
     raise exception using errcode = '22023', message = format('fanfare: dead letter %s does not exist', coalesce(dead_letter_id::text, 'null'));
   end if;
-  perform _send(d.channel, d.scope, d.payload, d.content_type, d.event_type, d.headers, d.by_pointer);
+  perform _send(d.channel, d.scope, d.payload, d.content_type, d.event_type, d.headers, d.by_pointer, d.seal);
 end $$;
 
 -- The maximum rows per batch. It matches a group commit, which may have to wait for one.
@@ -143,8 +145,8 @@ create or replace function _dead_letter(p_id bigint, p_reason text) returns void
 language plpgsql volatile as $$
 begin
   with o as (delete from outbox where id = p_id returning *)
-  insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, headers, payload)
-  select created, clock_timestamp(), p_reason, by_pointer, channel, scope, content_type, event_type, headers, payload from o;
+  insert into dead_letters (created, rejected, reason, by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
+  select created, clock_timestamp(), p_reason, by_pointer, seal, channel, scope, content_type, event_type, headers, payload from o;
 end $$;
 
 -- Publishes and deletes the first of the outbox rows p_ids, which ascend: at least one row,
@@ -163,7 +165,7 @@ begin
   loop
     select array_agg(o.id) as id, array_agg(o.channel) as channel, array_agg(o.scope) as scope, array_agg(o.payload) as payload,
            array_agg(o.content_type) as content_type, array_agg(o.event_type) as event_type,
-           array_agg(nullif(o.headers, '{}')::text) as headers, array_agg(o.by_pointer) as by_pointer
+           array_agg(nullif(o.headers, '{}')::text) as headers, array_agg(o.by_pointer) as by_pointer, array_agg(o.seal) as seal
       into b
       from (select *, sum(octet_length(payload)) over (order by id rows unbounded preceding) - octet_length(payload) as preceding_bytes
               from outbox where id = any (p_ids) order by id) o
@@ -171,7 +173,7 @@ begin
     last_id := coalesce(b.id[cardinality(b.id)], p_ids[cardinality(p_ids)]);
     if b.id is null then return; end if;
     begin
-      v_status := (_publish(b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers, null, null, null, null, p_mode, p_lock_timeout_ms, null, b.by_pointer)).status;
+      v_status := (_publish(b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers, null, null, null, null, p_mode, p_lock_timeout_ms, null, b.by_pointer, b.seal)).status;
       exit;
     exception when data_exception or integrity_constraint_violation or raise_exception then
       if cardinality(b.id) = 1 then
@@ -183,7 +185,7 @@ begin
   end loop;
 
   if 0 <> any (v_status) then
-    perform _dead_letter(u.id, case u.status when 4 then 'sequence numbers exhausted' else 'publish status ' || u.status end)
+    perform _dead_letter(u.id, case u.status when 4 then 'sequence numbers exhausted' when 7 then 'stream is sealed' else 'publish status ' || u.status end)
        from unnest(b.id, v_status) u(id, status) where u.status not in (0, 5);
     select jsonb_object_agg(s.name, s.id) into locked
       from (select u.channel || E'\t' || u.scope as name, min(u.id) as id
@@ -199,7 +201,7 @@ begin
      group by 1, 2 having count(*) * 64 >= cardinality(v_status) -- streams with a smaller share grow slowly
     on conflict do nothing;
   end if;
-  -- The sequencer read the rows before it locked their streams, so a close may have
+  -- The sequencer read the rows before it locked their streams, so a close or seal may have
   -- published some of them in between.
   delete from outbox where id = any (b.id);
   get diagnostics v_deleted = row_count;

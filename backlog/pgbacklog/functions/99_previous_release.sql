@@ -1,20 +1,30 @@
 -- Functions that only binaries built for schema version 2 use. Delete this file when
 -- oldestCompatibleBinary reaches 3.
+--
+-- Those binaries do not know status 7 (stream sealed). They get status 3 (expectation
+-- failed), which also tells their clients that nothing was stored.
 
 create or replace function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
   p_key text[], p_expected bigint[], p_expected_epoch bigint[], p_ephemeral boolean[], p_mode text, p_lock_timeout_ms int,
   out status smallint[], out epoch bigint[], out sequence bigint[])
-language sql volatile security definer set search_path from current as $$
-  select * from _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers,
-    p_key, p_expected, p_expected_epoch, p_ephemeral, p_mode, p_lock_timeout_ms, null, null)
-$$;
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  v_detail text;
+begin
+  select array_replace(r.status, 7::smallint, 3::smallint), r.epoch, r.sequence into status, epoch, sequence
+    from _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers,
+      p_key, p_expected, p_expected_epoch, p_ephemeral, p_mode, p_lock_timeout_ms, null, null, null) r;
+exception when sqlstate 'FN007' then
+  get stacked diagnostics v_detail = pg_exception_detail;
+  raise exception using errcode = 'FN002', message = sqlerrm, detail = v_detail::jsonb || '{"status": 3}';
+end $$;
 
 create or replace function _batch_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_id uuid, p_lock_timeout_ms int) returns bigint[]
 language sql volatile security definer set search_path from current as $$
-  select array[status, epoch, sequence] from _publish_one(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers,
-    null, null, null, false, 'batch', p_lock_timeout_ms, false)
+  select array[case status when 7 then 3 else status end, epoch, sequence] from _publish_one(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers,
+    null, null, null, false, 'batch', p_lock_timeout_ms, false, false)
 $$;
 
 -- A null previous_head tells the caller to read a stream's results from the last three arrays.
@@ -25,7 +35,7 @@ create or replace function _batch_frames(p_stream_channel text[], p_stream_scope
 language sql volatile security definer set search_path from current as $$
   select unset, unset, r.*
     from array_fill(null::bigint, array[cardinality(p_count)]) unset,
-         _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null, null, 'batch', p_lock_timeout_ms, null, null) r
+         _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null, null, 'batch', p_lock_timeout_ms) r
 $$;
 
 -- Version 2's _publish calls this if it is still running when the upgrade commits. A null

@@ -8,6 +8,7 @@ create table outbox (
   xid          xid8    not null, -- the sender's top-level transaction
   created      timestamptz not null,
   by_pointer   boolean not null, -- keeps the payload out of the notification
+  seal         boolean not null default false,
   channel      text    collate "C" not null,
   scope        text    collate "C" not null,
   content_type text    collate "C" not null,
@@ -31,6 +32,7 @@ create table dead_letters (
   rejected     timestamptz not null,
   reason       text    not null,
   by_pointer   boolean not null,
+  seal         boolean not null default false,
   channel      text    collate "C" not null,
   scope        text    collate "C" not null,
   content_type text    collate "C" not null,

@@ -1,0 +1,81 @@
+package pgbacklog
+
+import (
+	"crypto/sha256"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
+)
+
+// Each way of sealing needs the same privilege, follows pending sends, and is announced.
+func TestSeal_SQL(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	app, notifications := dialAsApp(t, fx.testStore), listen(t, fx.Store, fx.url)
+	role := app.Config().User
+	fx.execute(t, "grant execute on all functions in schema fanfare to "+role)
+	for scope, call := range map[string]string{
+		"seal_stream":   "send('c', $1, '2'), fanfare.seal_stream('c', $1)",
+		"publish":       "publish('c', $1, '2', seal => true)",
+		"publish_json":  "publish_json('c', $1, '2', seal => true)",
+		"publish_batch": "publish_batch('{c}', array[$1], '{2}', seals => '{t}')",
+		"send":          "send('c', $1, '2', seal => true)",
+		"send_json":     "send_json('c', $1, '2', seal => true)",
+		"send_bytes":    "send_bytes('c', $1, '2', seal => true)",
+	} {
+		pgtest.Exec(t, fx.conn, "revoke execute on function fanfare.seal_stream from "+role)
+		fx.send(app, scope, "1")
+		_, err := app.Exec(t.Context(), "select fanfare."+call, scope)
+		requireCode(t, err, codeInsufficientPrivilege)
+
+		pgtest.Exec(t, fx.conn, "grant execute on function fanfare.seal_stream to "+role)
+		pgtest.Exec(t, app, "select fanfare."+call, scope)
+		fx.runUntilStored(scope, "1", "2")
+		all := readAnnouncements(t, notifications, 3)
+		require.Equal(t, backlog.AnnounceSealed, all[2].Kind, scope)
+		require.Equal(t, all[1].Frame.Position, all[2].Frame.Position, scope)
+	}
+
+	pgtest.Exec(t, fx.conn, "revoke execute on function fanfare.seal_stream from "+role+"; set role "+role)
+	for call, code := range map[string]string{
+		"publish('c', 'send', '')":              codeSealed,
+		"publish_ephemeral('c', 'send', '')":    codeSealed,
+		"publish_batch('{c}', '{send}', '{x}')": codeSealed,
+		"publish('c', '', '', seal => null)":    "22023",
+		"send('c', '', '', seal => null)":       "22023",
+		"send('c', '', '', seal => true)":       codeInsufficientPrivilege,
+	} {
+		_, err := fx.conn.Exec(t.Context(), "select fanfare."+call)
+		requireCode(t, err, code)
+	}
+}
+
+func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newSchema(t))
+	pgtest.Exec(t, fx.conn, "select fanfare.send('c', 'a', i::text, seal => i % 2 = 0) from generate_series(1, 4) i")
+	fx.runUntilStored("a", "1", "2")
+	require.Equal(t, OutboxStats{DeadLetters: 2}, fx.stats())
+
+	pgtest.Exec(t, fx.conn, `update fanfare.dead_letters set scope = 'b';
+		select fanfare.resend(id) from fanfare.dead_letters where reason = 'stream is sealed' order by id`)
+	// The group commit first publishes the pending sends, which seal the stream.
+	last := publication("b", "5")
+	last.Seal = true
+	_, err := backlog.Publish(t.Context(), fx.Store, last)
+	require.ErrorIs(t, err, backlog.ErrStreamSealed)
+	require.Equal(t, []string{"3", "4"}, storedPayloads(t, fx.conn, "b"))
+}
+
+// Stored digests must still match after an upgrade.
+func TestDigest_FormatWithoutSeal(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newSchema(t))
+	pgtest.Exec(t, conn, `select fanfare.publish('c', '', 'x', 't', 'e', '{"a": "b"}', 'key')`)
+	payload := sha256.Sum256([]byte("x"))
+	want := sha256.Sum256(append(payload[:], "t\ne\n"+`{"a": "b"}`...))
+	require.Equal(t, want[:], pgtest.Query[[]byte](t, conn, "select digest from fanfare.idempotency_keys"))
+}
