@@ -113,7 +113,7 @@ func (s *stream) cachedState(sessionID uint64) (known backlog.StreamState, ok bo
 		}
 	}
 	known = s.state
-	known.Stream, known.Ephemeral = s.name, s.hasEphemerals
+	known.Stream, known.Ephemeral, known.Sealed = s.name, s.hasEphemerals, t.isSealed()
 	if t.streamEpoch != 0 {
 		known.StreamEpoch, known.Head, known.Base.Sequence = t.streamEpoch, t.head, t.backlogBase
 	}

@@ -37,6 +37,8 @@ type Subscribed struct {
 	Resumed bool
 	// Ephemeral is true if the stream has ever carried an ephemeral frame.
 	Ephemeral bool
+	// Closed and Sealed are the stream's state at the start. At most one is true.
+	Closed, Sealed bool
 }
 
 // GapReason is the cause of a [Gap].
@@ -92,10 +94,12 @@ type CaughtUp struct {
 	Position backlog.Position
 }
 
-// Closed reports that the stream was closed. The next read returns io.EOF.
+// Closed reports that the stream was closed or sealed. The next read returns io.EOF.
 type Closed struct {
 	// Last is the stream's final position.
 	Last backlog.Position
+	// Sealed is true if the stream was sealed.
+	Sealed bool
 }
 
 func (Subscribed) notice() {}

@@ -41,7 +41,7 @@
 //     because a frame with the next sequence would hide the loss.
 //  4. Every start is resolved by a load that started after the call to Subscribe. The
 //     tail may lag the store, so it supplies frames but never decides where the head is,
-//     whether a position is valid, or whether the stream is closed.
+//     whether a position is valid, or whether the stream is closed or sealed.
 //  5. Ephemeral frames are never lost silently. The subscriber gets a [Gap] or
 //     [ErrSlowSubscriber].
 //  6. Memory for frames is bounded whatever clients do. There are limits on each tail,
@@ -77,8 +77,8 @@
 //
 // A read can overtake announcements and return a durable frame while an earlier
 // ephemeral frame is still in transit. To preserve commit order, a stream with ephemeral
-// frames withholds unannounced frames and closes until their announcements arrive. If
-// they do not arrive within about a second, or the listen session changes, the hub
+// frames withholds unannounced frames, closes and seals until they are announced. If
+// the announcements do not arrive within about a second, or the listen session changes, the hub
 // reports an outage and applies the complete read.
 //
 // # Tail states
@@ -88,6 +88,7 @@
 //
 //	waiting   the stream does not exist or is closed; sequence 1 comes next
 //	active    frames of one stream epoch are being appended
+//	sealed    subscriptions end at the head, and new ones may still start
 //	closing   a read showed the epoch's end; the close is not announced yet
 //	draining  the epoch was replaced; its remaining rows are being read
 //	closed    subscriptions get the remaining frames, Closed and io.EOF

@@ -47,6 +47,7 @@ type fakeEpoch struct {
 	floor       uint64
 	floorOrigin uint64
 	closed      bool
+	sealed      bool
 }
 
 func newFakeStore() *fakeStore {
@@ -121,11 +122,22 @@ func (f *fakeStore) close(name backlog.StreamName) (a backlog.Announcement, ok b
 		return a, false
 	}
 	n := s.current
-	n.closed, s.everClosed = true, true
+	n.closed, n.sealed, s.everClosed = true, false, true
 	return backlog.Announcement{
 		Kind: backlog.AnnounceClosed, Stream: name, StreamEpoch: n.streamEpoch, Origin: n.headOrigin,
 		Frame: backlog.Frame{Position: n.headPosition()},
 	}, true
+}
+
+func (f *fakeStore) seal(name backlog.StreamName) backlog.Announcement {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	_, n := f.openLocked(name)
+	n.sealed = true
+	return backlog.Announcement{
+		Kind: backlog.AnnounceSealed, Stream: name, StreamEpoch: n.streamEpoch, Origin: n.headOrigin,
+		Frame: backlog.Frame{Position: n.headPosition()},
+	}
 }
 
 // trim deletes the current epoch's oldest rows until at most keepRows remain.
@@ -160,13 +172,14 @@ func (f *fakeStore) restart() {
 }
 
 // loseCommits simulates failover to a lagging standby: it changes the origin and drops
-// the stream's newest n frames.
+// the stream's seal and newest n frames.
 func (f *fakeStore) loseCommits(name backlog.StreamName, n int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	current := f.streams[name].current
 	current.rows = slices.Clone(current.rows[:len(current.rows)-n])
 	current.head -= uint64(n)
+	current.sealed = false
 	current.headOrigin = current.floorOrigin
 	if k := len(current.rows); k > 0 {
 		current.headOrigin = current.rows[k-1].Position.Epoch ^ current.streamEpoch
@@ -224,7 +237,7 @@ func (f *fakeStore) stateLocked(name backlog.StreamName) backlog.StreamState {
 	return backlog.StreamState{
 		Stream: name, Exists: true, StreamEpoch: n.streamEpoch, Head: n.headPosition(), Base: n.position(base), Floor: n.floor,
 		Closed: n.closed, EverClosed: s.everClosed, PreviousStreamEpoch: s.previousEpoch(), Backlog: f.backlogLimit, RetentionAge: f.retentionAge,
-		Ephemeral: s.ephemeral,
+		Ephemeral: s.ephemeral, Sealed: n.sealed,
 	}
 }
 
@@ -606,6 +619,11 @@ func (b *fakeBus) close(name backlog.StreamName) backlog.Position {
 		return []backlog.Announcement{a}
 	})
 	return p
+}
+
+func (b *fakeBus) seal(name backlog.StreamName) backlog.Position {
+	b.commit(func() []backlog.Announcement { return []backlog.Announcement{b.store.seal(name)} })
+	return b.store.head(name)
 }
 
 func (b *fakeBus) resync() {

@@ -109,7 +109,7 @@ func (h *heldQueue) takeAll() []heldAnnouncement {
 func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.lossUnreported }
 
 // findEpochStart returns the earliest announcement that starts a wanted stream epoch, or
-// nil. An epoch starts with frame 1 or with an ephemeral frame before it.
+// nil. An epoch starts with frame 1, or with an ephemeral frame or a seal at sequence 0.
 func (h *heldQueue) findEpochStart(wanted func(streamEpoch uint64) bool) *backlog.Announcement {
 	for i := range h.list {
 		a := &h.list[i]
@@ -124,7 +124,7 @@ func (a *heldAnnouncement) startsEpoch() bool {
 	switch a.Kind {
 	case backlog.AnnounceClosed:
 		return false
-	case backlog.AnnounceEphemeral:
+	case backlog.AnnounceEphemeral, backlog.AnnounceSealed:
 		return a.Frame.Position.Sequence == 0
 	default:
 		return a.Frame.Position.Sequence == 1
@@ -196,12 +196,15 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin
 }
 
 // applyHeldLocked applies a held announcement that is still needed after a read: an
-// ephemeral frame, or the close that the tail of an earlier stream epoch is waiting for.
+// ephemeral frame, or the close or seal that a tail is waiting for.
 // It reports whether it applied an ephemeral frame.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
 		s.announceFormerLocked(t, &a.Announcement, a.frame, at, hooks)
 		return a.frame != nil
+	}
+	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.seal.readAt.IsZero() {
+		t.sealAt(t.head, hooks)
 	}
 	if a.frame == nil || s.current.streamEpoch == 0 || s.current.streamEpoch != a.StreamEpoch {
 		return false
@@ -215,7 +218,7 @@ func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHoo
 func (s *stream) logDroppedLocked(a *backlog.Announcement) {
 	t := s.current
 	current := a.StreamEpoch == t.streamEpoch || (t.streamEpoch == 0 && !s.isPastEpochLocked(a.StreamEpoch))
-	if a.Kind == backlog.AnnounceClosed || !current || a.Frame.Position.Sequence <= t.head.Sequence {
+	if a.Kind == backlog.AnnounceClosed || a.Kind == backlog.AnnounceSealed || !current || a.Frame.Position.Sequence <= t.head.Sequence {
 		return
 	}
 	t.busSequence = 0 // it may have come from this invalid announcement

@@ -268,6 +268,8 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 		Oldest:      oldestReplayable(state, res.WaitsForEpoch),
 		ResumeAfter: res.After,
 		Resumed:     res.Resumed,
+		Closed:      state.Closed,
+		Sealed:      state.Sealed,
 	}
 	if res.Gap != nil {
 		target.subscribed.ResumeAfter = res.Gap.Requested

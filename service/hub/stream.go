@@ -109,6 +109,8 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 		s.holdAndRefreshLocked(a, frame, at)
 	case a.Kind == backlog.AnnounceClosed:
 		s.announceClosedLocked(a, at, hooks)
+	case a.Kind == backlog.AnnounceSealed:
+		s.announceSealedLocked(a, at, hooks)
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.announceEphemeralLocked(t, a, frame, at, hooks)
 	case a.Origin != at.origin:
@@ -209,6 +211,7 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
 // when the close is announced.
 func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
+	t.seal = sealState{}
 	s.releaseClosedLocked()
 	s.closedTail = t
 	s.current = newWaitingTail(t.streamEpoch)
@@ -391,6 +394,7 @@ type readSnapshot struct {
 	ephemeralID uint64 // ID of the tail's newest ephemeral item
 	outages     uint64 // Hub.outages
 	announced   uint64 // highest announced sequence
+	sealKnown   bool   // the tail's seal had been read or announced
 	startedAt   time.Time
 }
 
@@ -399,7 +403,7 @@ func (s *stream) snapshotLocked() readSnapshot {
 	snap := readSnapshot{tail: s.current, heldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
 	if t := s.current; t != nil {
 		snap.streamEpoch, snap.base, snap.head, snap.ephemeralID = t.streamEpoch, t.base, t.head, t.ephemerals.lastID
-		snap.announced = t.maxAnnouncedSequence()
+		snap.announced, snap.sealKnown = t.maxAnnouncedSequence(), t.seal != sealState{}
 	}
 	return snap
 }
@@ -422,6 +426,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		s.outages = snap.outages
 		s.openLocked(loaded, newEntries, hooks)
 		s.setStateLocked(loaded)
+		s.applySealLocked(snap, loaded.State, false, hooks)
 		return true
 	}
 	// Report outages before the loaded frames, because the missed ephemeral frames could
@@ -436,6 +441,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	}
 	s.setStateLocked(l)
 	s.awaitWithheldLocked(loaded)
+	s.applySealLocked(snap, loaded.State, outageReported, hooks)
 	return true
 }
 
@@ -616,7 +622,7 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 		return true
 	}
 	end := endedDiverged
-	if t.closesWhenDrained || (t.head == t.closePosition && t.streamEpoch != 0) {
+	if t.closesWhenDrained || t.isSealed() || (t.head == t.closePosition && t.streamEpoch != 0) {
 		end = endedClosed
 	}
 	s.endTailLocked(t, end, hooks)

@@ -336,13 +336,13 @@ func (s *Subscription) nextPageLocked() {
 
 // handleEndOfTailLocked handles a cursor at the tail's head.
 func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
-	switch t := s.tail; t.end {
-	case endedClosed:
+	switch t := s.tail; {
+	case t.end == endedClosed, t.end == 0 && t.isSealed():
 		s.err = io.EOF
 		s.cursor = t.head // the cursor is still zero if the epoch had no durable frames
 		s.leaveTailLocked()
-		return Delivery{Last: t.head, Notice: Closed{Last: t.head}}, stepDelivered
-	case endedDiverged:
+		return Delivery{Last: t.head, Notice: Closed{Last: t.head, Sealed: t.isSealed()}}, stepDelivered
+	case t.end == endedDiverged:
 		s.queueDivergenceGapLocked()
 		return Delivery{}, stepContinue
 	default:
@@ -354,7 +354,7 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 // waitAtEndLocked arms the wake hook and returns true if nothing is left to deliver.
 func (s *Subscription) waitAtEndLocked() bool {
 	t := s.tail
-	if t == nil || s.cursor.Sequence != t.head.Sequence || t.end != 0 || s.ephemeralID != t.ephemerals.lastID ||
+	if t == nil || s.cursor.Sequence != t.head.Sequence || t.end != 0 || t.isSealed() || s.ephemeralID != t.ephemerals.lastID ||
 		s.subscribed != nil || !s.caughtUp || s.pendingGap != nil || s.repositioning || s.page != nil {
 		return false
 	}

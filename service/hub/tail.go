@@ -50,6 +50,7 @@ type tail struct {
 	base       backlog.Position
 	entries    []*entry
 	head       backlog.Position
+	seal       sealState
 	ephemerals ephemeralQueue
 	// bytes is the size of entries and ephemerals.
 	bytes int

@@ -7,7 +7,7 @@ import (
 )
 
 // announceGracePeriod is how long a stream with ephemeral frames waits for the
-// announcement of a frame or close that it has already read.
+// announcement of a frame, close or seal that it has already read.
 const announceGracePeriod = time.Second
 
 // unannouncedRange records frames read from the store before their announcements
@@ -141,7 +141,7 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 
 // truncateLoad returns the load as it would have been when head was the newest position.
 func truncateLoad(l backlog.Loaded, head backlog.Position) backlog.Loaded {
-	l.State.Head, l.State.Closed = head, false
+	l.State.Head, l.State.Closed, l.State.Sealed = head, false, false
 	if l.State.Base.Sequence > head.Sequence {
 		l.State.Base = head
 	}
@@ -195,8 +195,8 @@ func (s *stream) checkGracePeriods(now time.Time) (waiting, overdue bool) {
 	defer s.mu.Unlock()
 	if t := s.current; t != nil && !s.removed {
 		t.unannounced.prune(t.maxAnnouncedSequence())
-		waiting = len(t.unannounced) > 0 || !t.closeReadAt.IsZero()
-		overdue = t.unannounced.overdue(now) || isOverdue(t.closeReadAt, now)
+		waiting = len(t.unannounced) > 0 || !t.closeReadAt.IsZero() || !t.seal.readAt.IsZero()
+		overdue = t.unannounced.overdue(now) || isOverdue(t.closeReadAt, now) || isOverdue(t.seal.readAt, now)
 		for _, f := range s.formerTails {
 			waiting = waiting || !f.closingSince.IsZero()
 			overdue = overdue || isOverdue(f.closingSince, now)

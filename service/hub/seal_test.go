@@ -1,0 +1,174 @@
+package hub
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+)
+
+// expectSealed requires that the subscription ends with a seal at the given position.
+func (s *subscriber) expectSealed(last backlog.Position) {
+	s.t.Helper()
+	s.expectClosed()
+	require.Equal(s.t, Closed{Last: last, Sealed: true}, s.notices[len(s.notices)-1])
+}
+
+func (fx *fixture) subscribeAndCatchUp(start Start) *subscriber {
+	fx.t.Helper()
+	s := fx.subscribe(orders, start)
+	s.expectCaughtUp()
+	return s
+}
+
+func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
+	for name, c := range map[string]struct {
+		prepare func(fx *fixture)
+		want    []string
+	}{
+		"unused name":   {func(*fixture) {}, nil},
+		"closed stream": {func(fx *fixture) { fx.bus.publish(orders, "old"); fx.bus.close(orders) }, nil},
+		"paged backlog": {func(fx *fixture) { fx.publishMany(orders, 0, 20) }, durablePayloads(0, 20)},
+	} {
+		for _, mode := range []string{"announced", "lost", "polling"} {
+			t.Run(name+"/"+mode, func(t *testing.T) {
+				withHub(t, Config{TailFrames: 4, ResyncInterval: time.Second, PollOnly: mode == "polling"}, func(t *testing.T, fx *fixture) {
+					fx.bus.setDropAll(mode != "announced")
+					c.prepare(fx)
+					live, start := fx.subscribeAndCatchUp(Live()), time.Now()
+					last := fx.bus.seal(orders)
+					live.expectSealed(last)
+					require.Equal(t, mode == "announced", time.Since(start) == 0)
+
+					for _, replica := range []*fixture{fx, newFixtureOn(t, fx.store, Config{})} {
+						for start, want := range map[Start][]string{Oldest(): c.want, Live(): nil, After(last): nil} {
+							s := replica.subscribeAndCatchUp(start)
+							require.True(t, s.subscribed.Sealed)
+							s.expectSealed(last)
+							require.Equal(t, want, s.durable)
+						}
+					}
+					loads := fx.store.loadCount()
+					time.Sleep(3 * time.Second)
+					require.Equal(t, loads, fx.store.loadCount(), "checks must find the stream unchanged")
+				})
+			})
+		}
+	}
+}
+
+func TestSeal_FollowsEphemeralFrames(t *testing.T) {
+	for name, frames := range map[string]int{"ephemeral last": 1, "inline last": 2, "pointer last": 5} {
+		for _, mode := range []string{"prompt", "late", "lost", "disconnected"} {
+			t.Run(name+"/"+mode, func(t *testing.T) {
+				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+					fx.bus.publish(orders, "first")
+					s := fx.subscribeAndCatchUp(Live())
+					fx.bus.hold()
+					want := fx.publishMixed(orders, 2, frames)
+					last := fx.bus.seal(orders)
+					if mode != "prompt" {
+						fx.bus.resync()
+						synctest.Wait()
+						s.expectIdle()
+					}
+					if mode == "disconnected" {
+						fx.bus.disconnect()
+						fx.bus.listen()
+					}
+					if mode == "prompt" || mode == "late" {
+						fx.bus.release(false)
+					} else {
+						s.expectGap(GapEphemeralMaybeMissed)
+						want = durableOnly(want)
+					}
+					s.expectSealed(last)
+					expectPayloads(t, s.all, want)
+				})
+			})
+		}
+	}
+}
+
+func TestSeal_SurvivesOlderRead(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		last := fx.bus.publish(orders, "0")
+		s := fx.subscribeAndCatchUp(Live())
+		fx.store.afterRead = func(string) {
+			fx.bus.seal(orders)
+			fx.store.setReadError(backlog.ErrUnavailable)
+		}
+		fx.bus.resync()
+		synctest.Wait()
+		s.expectSealed(last)
+	})
+}
+
+func TestSeal_LostInFailover(t *testing.T) {
+	for lostFrames := range 2 {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.publishMany(orders, 0, 2)
+			slow := fx.subscribeAndCatchUp(Oldest())
+			fx.bus.seal(orders)
+			fx.bus.disconnect()
+			fx.store.loseCommits(orders, lostFrames)
+			fx.bus.listen()
+
+			s := fx.subscribeAndCatchUp(Live())
+			require.False(t, s.subscribed.Sealed)
+			s.expectIdle()
+			if lostFrames > 0 {
+				slow.expectGap(GapAhead)
+				slow.expectCaughtUp()
+			}
+			slow.expectIdle()
+			fx.bus.publish(orders, "more")
+			last := fx.bus.seal(orders)
+			s.expectSealed(last)
+			slow.expectSealed(last)
+		})
+	}
+}
+
+func TestSeal_NameExpiresAndIsReused(t *testing.T) {
+	for frames := range 3 {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.bus.publish(orders, "old")
+			slow := fx.subscribeAndCatchUp(Oldest())
+			last := fx.bus.seal(orders)
+			fx.store.remove(orders)
+			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, frames) })
+
+			s := fx.subscribeAndCatchUp(Oldest())
+			require.False(t, s.subscribed.Sealed)
+			fx.publishMany(orders, frames, 1)
+			require.Equal(t, durablePayloads(0, frames+1), s.readFrames(frames+1))
+			synctest.Wait()
+			s.expectIdle()
+			slow.expectSealed(last)
+		})
+	}
+}
+
+func TestSeal_ThenClose(t *testing.T) {
+	for _, lost := range []bool{false, true} {
+		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+			fx.bus.publish(orders, "old")
+			last := fx.bus.seal(orders)
+			fx.subscribe(orders, Live()) // makes the stream resident
+			fx.bus.setDropAll(lost)
+			fx.bus.close(orders)
+			fx.bus.setDropAll(false)
+
+			require.Equal(t, Closed{Last: last}, fx.subscribeAndCatchUp(After(last)).nextNotice())
+			s := fx.subscribeAndCatchUp(Oldest())
+			require.Equal(t, Subscribed{Head: last, Oldest: 2, Closed: true}, s.subscribed)
+			fx.bus.publish(orders, "new")
+			require.Equal(t, []string{"new"}, s.readFrames(1))
+			s.expectIdle()
+		})
+	}
+}
