@@ -136,6 +136,15 @@ func authorize(caller *auth.Identity, a auth.Action, stream backlog.StreamName) 
 	}
 }
 
+// authorizePublish requires the publish permission and, if p seals its stream, the seal
+// permission.
+func authorizePublish(caller *auth.Identity, p *backlog.Publication) error {
+	if err := authorize(caller, auth.Publish, p.Stream); err != nil || !p.Seal {
+		return err
+	}
+	return authorize(caller, auth.Seal, p.Stream)
+}
+
 // toAuthError converts a verification error. It reveals only whether the token is
 // missing, invalid or expired; the details go to the log.
 func toAuthError(err error) *rpcError {
@@ -175,7 +184,7 @@ func tokenExpiredError() *rpcError {
 }
 
 // permissionNames holds each action's name in token claims.
-var permissionNames = map[auth.Action]string{auth.Subscribe: "subscribe", auth.Publish: "publish", auth.Work: "work", auth.Admin: "admin"}
+var permissionNames = map[auth.Action]string{auth.Subscribe: "subscribe", auth.Publish: "publish", auth.Seal: "seal", auth.Work: "work", auth.Admin: "admin"}
 
 func streamDeniedError(a auth.Action, stream backlog.StreamName) *rpcError {
 	return permissionDeniedError(a, fmt.Sprintf("on channel %q, scope %q", stream.Channel, stream.Scope))

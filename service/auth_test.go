@@ -87,6 +87,7 @@ var validRequests = map[string]proto.Message{
 	fanfarev1.FanfareService_GetStream_FullMethodName:    &fanfarev1.GetStreamRequest{Channel: "chat", Scope: "lobby"},
 	fanfarev1.FanfareService_ListStreams_FullMethodName:  &fanfarev1.ListStreamsRequest{},
 	fanfarev1.FanfareService_CloseStream_FullMethodName:  &fanfarev1.CloseStreamRequest{Channel: "chat", Scope: "lobby"},
+	fanfarev1.FanfareService_SealStream_FullMethodName:   &fanfarev1.SealStreamRequest{Channel: "chat", Scope: "lobby"},
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:    &fanfarev1.GetPolicyRequest{Channel: "chat"},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName: &fanfarev1.ListPoliciesRequest{},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:    &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: "chat"}},
@@ -145,7 +146,12 @@ func (fx *authFixture) call(ctx context.Context, method string, request proto.Me
 // the call, frame or subscription was rejected.
 func (fx *authFixture) callOutcome(t *testing.T, ctx context.Context, method string) string {
 	t.Helper()
-	response, err := fx.call(ctx, method, validRequests[method])
+	return fx.requestOutcome(t, ctx, method, validRequests[method])
+}
+
+func (fx *authFixture) requestOutcome(t *testing.T, ctx context.Context, method string, request proto.Message) string {
+	t.Helper()
+	response, err := fx.call(ctx, method, request)
 	if err != nil {
 		return reasonOf(err)
 	}
@@ -200,7 +206,7 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 		"expired token":   {[]string{"Bearer " + expiredToken(t)}, "TOKEN_EXPIRED"},
 		"no permissions":  {[]string{"Bearer " + signToken(t, subscribeGrant("alice"))}, "PERMISSION_DENIED"},
 		"other streams only": {[]string{"Bearer " + signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{
-			Subscribe: otherStreams, Publish: otherStreams, Work: otherStreams,
+			Subscribe: otherStreams, Publish: otherStreams, Seal: otherStreams, Work: otherStreams,
 		}})}, "PERMISSION_DENIED"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -233,8 +239,8 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"Check": "public", "List": "public", "Watch": "public", "ServerReflectionInfo": "any token",
 		"Publish": "publish", "PublishBatch": "publish", "PublishStream": "publish",
 		"Subscribe": "read", "Session": "read", "ReadFrames": "read", "GetStream": "read",
-		"ListStreams": "list",
-		"Enqueue":     "publish", "Work": "work", "Claim": "work", "Complete": "work", "Fail": "work", "Extend": "work",
+		"ListStreams": "list", "SealStream": "seal",
+		"Enqueue": "publish", "Work": "work", "Claim": "work", "Complete": "work", "Fail": "work", "Extend": "work",
 	}
 	permit := func(channel, scope string) []auth.Permission {
 		return []auth.Permission{{Channel: channel, Scope: scope}}
@@ -249,6 +255,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"publish":                   {auth.Permissions{Publish: permit("chat", "lobby")}, "publish"},
 		"subscribe":                 {auth.Permissions{Subscribe: permit("chat", "lobby")}, "read list"},
 		"work":                      {auth.Permissions{Work: permit("chat", "lobby")}, "work"},
+		"seal":                      {auth.Permissions{Seal: permit("chat", "lobby")}, "seal"},
 		"work on every group":       {auth.Permissions{Work: permit("ch*", "*")}, "work"},
 		"work on another group":     {auth.Permissions{Work: permit("chat", "kitchen")}, ""},
 		"work on another channel":   {auth.Permissions{Work: permit("orders", "lobby")}, ""},
@@ -277,6 +284,26 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 				assert.Equal(t, want, fx.callOutcome(t, ctx, m), m)
 			}
 		})
+	}
+}
+
+func TestAuth_SealingFrameNeedsBothPermissions(t *testing.T) {
+	t.Parallel()
+	fx := newAuthFixture(t)
+	frame := &fanfarev1.FrameInput{Channel: "chat", Scope: "lobby", Seal: true}
+	for _, c := range []struct{ publish, seal, want string }{
+		{"lobby", "lobby", "ok"}, {"lobby", "kitchen", "PERMISSION_DENIED"}, {"kitchen", "lobby", "PERMISSION_DENIED"},
+	} {
+		ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{
+			Publish: []auth.Permission{{Channel: "chat", Scope: c.publish}}, Seal: []auth.Permission{{Channel: "chat", Scope: c.seal}},
+		}}))
+		for method, request := range map[string]proto.Message{
+			fanfarev1.FanfareService_Publish_FullMethodName:       &fanfarev1.PublishRequest{Frame: frame},
+			fanfarev1.FanfareService_PublishBatch_FullMethodName:  &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), frame}},
+			fanfarev1.FanfareService_PublishStream_FullMethodName: &fanfarev1.PublishStreamRequest{Frame: frame},
+		} {
+			assert.Equal(t, c.want, fx.requestOutcome(t, ctx, method, request), "%s: %+v", method, c)
+		}
 	}
 }
 

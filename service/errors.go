@@ -261,6 +261,10 @@ var storeErrors = []struct {
 		reason: fanfarev1.ErrorReason_ERROR_REASON_PARTLY_DUPLICATE, omitCause: true,
 	},
 	{
+		sentinel: backlog.ErrStreamSealed, code: codes.FailedPrecondition,
+		reason: fanfarev1.ErrorReason_ERROR_REASON_STREAM_SEALED, omitCause: true,
+	},
+	{
 		sentinel: backlog.ErrSequenceExhausted, code: codes.FailedPrecondition,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_SEQUENCE_EXHAUSTED, omitCause: true,
 	},

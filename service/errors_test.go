@@ -45,6 +45,7 @@ func TestRPCError_Mapping(t *testing.T) {
 		"invalid field in a batch": {err: &backlog.BatchError{Index: 2, Err: &backlog.LimitError{Field: "payload", Message: "is too large"}}, code: codes.InvalidArgument,
 			reason: "INVALID_FIELD", field: "frames[2].payload"},
 		"partly duplicate":   {err: backlog.ErrPartlyDuplicate, code: codes.FailedPrecondition, reason: "PARTLY_DUPLICATE"},
+		"sealed":             {err: backlog.ErrStreamSealed, code: codes.FailedPrecondition, reason: "STREAM_SEALED"},
 		"sequence exhausted": {err: backlog.ErrSequenceExhausted, code: codes.FailedPrecondition, reason: "SEQUENCE_EXHAUSTED"},
 		"outcome unknown":    {err: withDriverError(backlog.ErrOutcomeUnknown), code: codes.Unknown, reason: "OUTCOME_UNKNOWN", retry: true},
 		"unavailable":        {err: withDriverError(backlog.ErrUnavailable), code: codes.Unavailable, reason: "STORE_UNAVAILABLE", retry: true},

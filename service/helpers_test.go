@@ -99,6 +99,12 @@ func (s *fakeStore) CloseStream(context.Context, backlog.StreamName, *uint64) (b
 	return backlog.CloseOutcome{AlreadyClosed: true}, s.err
 }
 
+func (s *fakeStore) SealStream(context.Context, backlog.StreamName) (backlog.SealOutcome, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return backlog.SealOutcome{}, s.err
+}
+
 func (s *fakeStore) Load(_ context.Context, _ uint64, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

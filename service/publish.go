@@ -15,7 +15,7 @@ func (s *Server) Publish(ctx context.Context, req *fanfarev1.PublishRequest) (*f
 	if err != nil {
 		return nil, toRPCError(err)
 	}
-	if err := s.authorize(ctx, auth.Publish, p.Stream); err != nil {
+	if err := authorizePublish(s.caller(ctx), &p); err != nil {
 		return nil, err
 	}
 	outcome, err := backlog.Publish(ctx, s.store, p)
@@ -32,7 +32,7 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 		return nil, toRPCError(err)
 	}
 	for i, p := range batch {
-		if err := s.authorize(ctx, auth.Publish, p.Stream); err != nil {
+		if err := authorizePublish(s.caller(ctx), &p); err != nil {
 			return nil, batchError(&backlog.BatchError{Index: i, Err: err})
 		}
 	}
@@ -86,6 +86,23 @@ func (s *Server) CloseStream(ctx context.Context, req *fanfarev1.CloseStreamRequ
 func toCloseError(err error) *rpcError {
 	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 		"outcome unknown: the stream may or may not have been closed; retrying with expected_epoch is safe")
+}
+
+// SealStream implements FanfareService.
+func (s *Server) SealStream(ctx context.Context, req *fanfarev1.SealStreamRequest) (*fanfarev1.SealStreamResponse, error) {
+	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
+	if err != nil {
+		return nil, toRPCError(err)
+	}
+	if err := s.authorize(ctx, auth.Seal, stream); err != nil {
+		return nil, err
+	}
+	outcome, err := s.store.SealStream(ctx, stream)
+	if err != nil {
+		return nil, toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+			"outcome unknown: the stream may or may not have been sealed; retrying is safe")
+	}
+	return &fanfarev1.SealStreamResponse{Last: positionProto(outcome.Last), AlreadySealed: outcome.AlreadySealed}, nil
 }
 
 // recordPublish counts a successful publish and returns its response. Only ephemeral

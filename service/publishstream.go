@@ -14,7 +14,6 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -153,7 +152,7 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 	case caller.Expired(time.Now()):
 		return tokenExpiredError() // ends the call, so that the client resends the frame with a new token
 	case rejectErr == nil:
-		rejectErr = authorize(caller, auth.Publish, publication.Stream)
+		rejectErr = authorizePublish(caller, &publication)
 	}
 	weight := min(int64(publication.Size()), maxPipelinedBytes)
 	if err := p.byteBudget.Acquire(ctx, weight); err != nil {

@@ -25,7 +25,7 @@ func newQuotaFixture(t *testing.T, quota limits.Quota) *authFixture {
 // tenantContext returns a context whose token has all permissions.
 func tenantContext(t *testing.T, subject string) context.Context {
 	g := subscribeGrant(subject, "*")
-	g.Permissions = auth.Permissions{Subscribe: g.Permissions.Subscribe, Publish: g.Permissions.Subscribe, Work: g.Permissions.Subscribe, Admin: true}
+	g.Permissions = auth.Permissions{Subscribe: g.Permissions.Subscribe, Publish: g.Permissions.Subscribe, Seal: g.Permissions.Subscribe, Work: g.Permissions.Subscribe, Admin: true}
 	return withAuthorization(t.Context(), "Bearer "+signToken(t, g))
 }
 

@@ -132,6 +132,7 @@ func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfa
 		Next:   positionProto(resolved.After),
 		Head:   positionProto(state.Head),
 		Closed: state.Closed,
+		Sealed: state.Sealed,
 	}
 	if resolved.Gap != nil {
 		response.Gap = gapProto(*resolved.Gap)

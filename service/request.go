@@ -81,6 +81,7 @@ func (s *Server) parseFrame(path string, f *fanfarev1.FrameInput) (backlog.Publi
 		Headers:        f.GetHeaders(),
 		IdempotencyKey: f.GetIdempotencyKey(),
 		GeneratedKey:   f.GetGeneratedKey(),
+		Seal:           f.GetSeal(),
 	}
 	if f.ExpectedSequence != nil {
 		p.Expected = &backlog.Expectation{Sequence: f.GetExpectedSequence(), Epoch: f.ExpectedEpoch}

@@ -52,6 +52,7 @@ func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 		Head:        positionProto(state.Head),
 		Oldest:      oldest,
 		Closed:      state.Closed,
+		Sealed:      state.Sealed,
 		Subscribers: uint32(s.hub.Subscribers(state.Stream)),
 		Created:     timestampProto(state.Created),
 		Updated:     timestampProto(state.Updated),
@@ -77,7 +78,7 @@ func noticeProto(n hub.Notice) *fanfarev1.SubscribeResponse {
 		}}
 	case hub.Closed:
 		return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{
-			Closed: &fanfarev1.Closed{Last: positionProto(n.Last)},
+			Closed: &fanfarev1.Closed{Last: positionProto(n.Last), Sealed: n.Sealed},
 		}}
 	default:
 		panic(fmt.Sprintf("unexpected notice type %T", n))
@@ -91,6 +92,8 @@ func subscribedProto(n hub.Subscribed) *fanfarev1.SubscribeResponse {
 		ResumeAfter: positionProto(n.ResumeAfter),
 		Resumed:     n.Resumed,
 		Ephemeral:   n.Ephemeral,
+		Closed:      n.Closed,
+		Sealed:      n.Sealed,
 	}}}
 }
 

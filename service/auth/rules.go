@@ -58,7 +58,7 @@ func (r *Rule) parse(text []byte) error {
 	if err := decodeObjectStrict(text, fields); err != nil {
 		return err
 	}
-	for _, p := range slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Work) {
+	for _, p := range slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Seal, r.grant.Work) {
 		if p.Channel == "" {
 			return errors.New(`"channel" is required`)
 		}
@@ -95,7 +95,7 @@ func (r *Rule) apply(payload []byte, to *Permissions) error {
 	}
 	to.Admin = to.Admin || r.grant.Admin
 	to.Quota = to.Quota.Max(r.grant.Quota)
-	for dest, templates := range map[*[]Permission][]Permission{&to.Subscribe: r.grant.Subscribe, &to.Publish: r.grant.Publish, &to.Work: r.grant.Work} {
+	for dest, templates := range map[*[]Permission][]Permission{&to.Subscribe: r.grant.Subscribe, &to.Publish: r.grant.Publish, &to.Seal: r.grant.Seal, &to.Work: r.grant.Work} {
 		for _, template := range templates {
 			granted, err := expand(template, payload)
 			if err != nil {

@@ -286,13 +286,13 @@ func checkToken(source, token string) (string, error) {
 
 // tokenOptions are the flags of fanfare token.
 type tokenOptions struct {
-	secretFiles              []string
-	subscribe, publish, work []string
-	admin                    bool
-	subject                  string
-	issuer, audience         string
-	expiresIn                time.Duration
-	quota                    limits.Quota
+	secretFiles                    []string
+	subscribe, publish, seal, work []string
+	admin                          bool
+	subject                        string
+	issuer, audience               string
+	expiresIn                      time.Duration
+	quota                          limits.Quota
 }
 
 func (p *program) tokenCommand() *cobra.Command {
@@ -304,7 +304,7 @@ func (p *program) tokenCommand() *cobra.Command {
 permissions given by the flags until it expires. In production, issue tokens with
 the same claims from your own identity service.
 
---subscribe and --publish accept CHANNEL=SCOPE, or CHANNEL for all of its scopes.
+--subscribe, --publish and --seal accept CHANNEL=SCOPE, or CHANNEL for all scopes.
 For tasks, --publish and --work accept CHANNEL=GROUP in the same way.
 A trailing "*" matches any suffix. Names that contain "=" are not supported here.`,
 		Example: `  head -c 32 /dev/urandom | base64 > secret
@@ -330,6 +330,7 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in the file `[KID=]PATH`; if repeated, only the first file is used")
 	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing and enqueuing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.seal, "seal", nil, "allow sealing `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.work, "work", nil, "allow claiming and completing the tasks of `CHANNEL[=GROUP]` (repeatable)")
 	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies and tasks")
 	f.StringVar(&o.subject, "subject", "", "value of the \"sub\" claim")
@@ -339,7 +340,7 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions and event streams to `N`")
 	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of other concurrent calls to `N`")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", 0, "raise the quota for publishing and enqueuing to `BYTES` per second")
-	markCommandLineOnly(cmd, "subscribe", "publish", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
+	markCommandLineOnly(cmd, "subscribe", "publish", "seal", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
 	return cmd
 }
 
@@ -359,7 +360,8 @@ func (o *tokenOptions) sign() (string, error) {
 		patterns []string
 		dest     *[]auth.Permission
 	}{
-		{"subscribe", o.subscribe, &granted.Subscribe}, {"publish", o.publish, &granted.Publish}, {"work", o.work, &granted.Work},
+		{"subscribe", o.subscribe, &granted.Subscribe}, {"publish", o.publish, &granted.Publish},
+		{"seal", o.seal, &granted.Seal}, {"work", o.work, &granted.Work},
 	} {
 		var err error
 		if *grant.dest, err = parsePermissions(grant.flag, grant.patterns); err != nil {
