@@ -12,7 +12,7 @@ import (
 
 // Batch sizes keep janitor transactions short, because they block publishers.
 const (
-	keyBatchSize    = 1024 // more than a publish transaction adds
+	minKeyBatchSize = 32
 	taskBatchSize   = 500
 	trimBatchSize   = 16 // streams or retired epochs
 	removeBatchSize = 128
@@ -148,19 +148,24 @@ func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keys, grace int6
 }
 
 // sweepKeys must delete keys as fast as publishers add them. It therefore takes turns with
-// the publishers without throttling, and does not wait for the other sweeps.
+// the publishers without throttling, and does not wait for the other sweeps. A batch
+// grows with the keys added since the previous one, so under a light load publishers wait
+// only briefly.
 func (j *janitor) sweepKeys(ctx context.Context) error {
-	for deleted := int64(keyBatchSize); deleted == keyBatchSize; {
+	j.store.keysAdded.Store(0)
+	for more := true; more; {
 		err := j.store.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
 			cutoff, _, err := j.cutoffs(ctx, conn)
 			if err != nil {
 				return err
 			}
-			result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, keyBatchSize)
+			limit := minKeyBatchSize + 2*j.store.keysAdded.Swap(0)
+			result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, limit)
 			if err != nil {
 				return err
 			}
-			deleted, err = result.RowsAffected()
+			deleted, err := result.RowsAffected()
+			more = deleted == limit
 			return err
 		})
 		if err != nil {

@@ -50,7 +50,7 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 	s.publishTo(t, "long", 1, 2*int(sweepBudget.frames)+5)
 	now := time.Now().UnixMicro()
 	s.execute(t, `insert into idempotency_keys with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-		select 'c', '', i, x'', 1, i, ?2 from n`, 2*keyBatchSize+5, now-(48*time.Hour).Microseconds())
+		select 'c', '', i, x'', 1, i, ?2 from n`, 2*minKeyBatchSize+5, now-(48*time.Hour).Microseconds())
 	s.execute(t, `insert into idempotency_keys values ('c', '', 'fresh', x'', 1, 1, ?)`, now)
 
 	// Reopening retires an epoch; one of these needs several transactions to delete.

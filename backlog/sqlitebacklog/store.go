@@ -42,6 +42,8 @@ type Store struct {
 	committer   *committer
 	checkpoints checkpointSchedule
 	reads       readState
+	// keysAdded counts the idempotency keys inserted since the janitor's last batch.
+	keysAdded atomic.Int64
 	// corruption is the first corruption error detected.
 	corruption atomic.Pointer[error]
 	// locked is true while another process's lock is blocking writes.

@@ -367,6 +367,7 @@ func (t *transaction) write(ctx context.Context) error {
 			return err
 		}
 	}
+	t.store.keysAdded.Add(int64(len(t.newKeys)))
 	for _, k := range t.newKeys {
 		known := t.keys[k]
 		var lifetime driver.Value
