@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/assert"
@@ -17,6 +16,21 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// commitItems runs one group commit. It retries after a lock timeout, because other tests
+// share the server's NOTIFY lock.
+func commitItems(t *testing.T, s *Store, items []*item) (results []result) {
+	t.Helper()
+	conn, err := s.committer.acquire(t.Context())
+	require.NoError(t, err)
+	defer conn.Release()
+	testenv.Eventually(t, "a commit without a lock timeout", func() bool {
+		results, err = s.committer.publish(t.Context(), conn, modeBatch, items, lockTimeouts{})
+		return !hasCode(err, codeLockNotAvailable)
+	})
+	require.NoError(t, err)
+	return results
+}
+
 // groupCommit runs one group commit and returns the results by payload.
 func groupCommit(t *testing.T, s *Store, publications ...backlog.Publication) map[string]result {
 	t.Helper()
@@ -24,11 +38,7 @@ func groupCommit(t *testing.T, s *Store, publications ...backlog.Publication) ma
 	for _, p := range publications {
 		items = append(items, newItem(p, nil))
 	}
-	conn, err := s.committer.acquire(t.Context())
-	require.NoError(t, err)
-	defer conn.Release()
-	results, err := s.committer.publish(t.Context(), conn, modeBatch, items, lockTimeouts{})
-	require.NoError(t, err)
+	results := commitItems(t, s, items)
 	assert.False(t, s.committer.needsBegin.Load())
 	byPayload := make(map[string]result)
 	for i, r := range results {
@@ -155,8 +165,7 @@ func TestGroupCommit_KeysAndExpectations(t *testing.T) {
 		p.Expected = c.expected
 		items = append(items, newItem(p, nil))
 	}
-	results, err := s.committer.runPublish(t.Context(), modeBatch, func() ([]*item, time.Duration) { return items, 0 })
-	require.NoError(t, err)
+	results := commitItems(t, s, items)
 	for i, c := range cases {
 		assert.Equal(t, c.status, results[i].status, "frame %d", i)
 		assert.Equal(t, c.sequence, results[i].position.Sequence, "frame %d", i)
