@@ -25,6 +25,7 @@ func TestSendRow_Frames(t *testing.T) {
 	const (
 		plain       = "(id int primary key, s text)"
 		partitioned = plain + " partition by list (id); create table t1 partition of t for values in (1); create table t2 partition of t default"
+		withJSON    = `(id int primary key, s text, "J" json)`
 		large       = "insert into t values (1, repeat('x', 1000));"
 		// Each frame is shown as [SCOPE] OP OLD NEW OTHER_FIELDS, without quotes.
 		framesSQL = `select array(
@@ -50,6 +51,10 @@ func TestSendRow_Frames(t *testing.T) {
 		{"large key", "(id int, s text primary key)", "c", large, []string{"fanfare: payload has 1080 bytes, the limit is 1000"}},
 		{"partitions", partitioned, "c", large + "update t set id = 2, s = 'a'", []string{
 			"[] insert null {id: 1} {table: t, truncated: true}", "[] delete {id: 1} null {table: t, truncated: true}", "[] insert null {s: a, id: 2} {table: t}"}},
+		{"values that jsonb rejects", withJSON, "c, s", `insert into t values (1, 'a', '"\u0000"'); update t set "J" = '1e999999'; delete from t`, []string{
+			"[a] insert null {id: 1} {table: t, truncated: true}", "[a] update {id: 1} {id: 1} {table: t, truncated: true}", "[a] delete {id: 1} null {table: t, truncated: true}"}},
+		{"listed value that jsonb rejects", withJSON, "c, '', id, 'J'", `insert into t values (1, 'a', '"\ud800"')`, []string{"[] insert null {id: 1} {table: t, truncated: true}"}},
+		{"unlisted scope that jsonb rejects", withJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"[1e999999] insert null {s: a, id: 1} {table: t}"}},
 		{"long scope", plain, "c, s", "insert into t values (1, repeat('x', 256))", []string{"fanfare: scope has 256 bytes, the limit is 255"}},
 		{"invalid scope is corrected", plain, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
 			"[a] insert null {id: 1} {table: t}", "fanfare: scope contains a control character", "fanfare: scope contains a control character"}},

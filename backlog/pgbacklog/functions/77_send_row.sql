@@ -13,20 +13,23 @@ $$;
 -- therefore reduced to the primary key of source, and one that still cannot be sent, such as
 -- a change with an invalid scope, becomes a dead letter. Error: 22023 invalid channel.
 --
+-- A change whose first field is "truncated" is reduced whatever its size.
+--
 -- Frames are announced by pointer, because any role can LISTEN.
 create or replace function send_change(channel text, scope text, change text, source regclass) returns void
 language plpgsql volatile strict security definer set search_path from current as $$
 declare
   v_payload bytea := convert_to(change, 'UTF8');
+  v_reduce  boolean := starts_with(change collate "C", '{"truncated"');
   v_change  jsonb;
   v_key     text[];
 begin
   -- The usual change needs one statement and no exception block.
-  if octet_length(scope) <= 255 and scope collate "C" !~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
+  if not v_reduce and octet_length(scope) <= 255 and scope collate "C" !~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
     if _send(channel, scope, v_payload, 'application/json', '', null, true, p_only_if_fits => true) then return; end if;
   end if;
   perform _check_text('channel', channel, 1, 255);
-  if octet_length(v_payload) > (select g.max_frame_bytes from settings g) then
+  if v_reduce or octet_length(v_payload) > (select g.max_frame_bytes from settings g) then
     v_key := array(select a.attname from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
                     where c.conrelid = source and c.contype = 'p');
     v_change := change::jsonb;
@@ -53,7 +56,7 @@ end $$;
 create or replace function send_row() returns trigger
 language plpgsql volatile security invoker set search_path from current as $$
 declare
-  c_change       constant text := '{"op": "%s", "table": %s, "old": %s, "new": %s}'; -- faster than building jsonb
+  v_template     text := '{"op": "%s", "table": %s, "old": %s, "new": %s}'; -- faster than building jsonb
   v_scope_column text := nullif(tg_argv[1], '');
   v_table        text := tg_table_name;
   v_new          jsonb;
@@ -62,6 +65,7 @@ declare
   v_old_scope    text;
   v_listed_new   jsonb;
   v_listed_old   jsonb;
+  v_column       text;
   v_ignored      text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
   if tg_when <> 'AFTER' or tg_level <> 'ROW' then
@@ -75,8 +79,28 @@ begin
   if pg_partition_root(tg_relid) is not null then
     v_table := (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2];
   end if;
-  v_new := to_jsonb(new);
-  v_old := to_jsonb(old);
+  begin
+    v_new := to_jsonb(new);
+    v_old := to_jsonb(old);
+  exception when data_exception then
+    -- The json type accepts values that jsonb rejects, such as "\u0000". Convert one column at
+    -- a time, and truncate the frame if it would include such a value.
+    v_new := case when tg_op <> 'DELETE' then '{}' end;
+    v_old := case when tg_op <> 'INSERT' then '{}' end;
+    for v_column in select attname from pg_attribute where attrelid = tg_relid and attnum > 0 and not attisdropped loop
+      begin
+        execute format('select $1 || jsonb_build_object(%1$L, ($2).%1$I), $3 || jsonb_build_object(%1$L, ($4).%1$I)', v_column)
+           into v_new, v_old using v_new, new, v_old, old;
+      exception when data_exception then
+        -- Keep the value as text, since it may be the scope.
+        execute format('select $1 || jsonb_build_object(%1$L, ($2).%1$I::text), $3 || jsonb_build_object(%1$L, ($4).%1$I::text)', v_column)
+           into v_new, v_old using v_new, new, v_old, old;
+        if tg_nargs <= 2 or v_column = any (tg_argv[2:]) then
+          v_template := '{"truncated": true, "op": "%s", "table": %s, "old": %s, "new": %s}';
+        end if;
+      end;
+    end loop;
+  end;
   v_new_scope := coalesce(coalesce(v_new, v_old)->>v_scope_column, '');
   v_old_scope := coalesce(coalesce(v_old, v_new)->>v_scope_column, '');
 
@@ -96,10 +120,10 @@ begin
 
   if v_new_scope = v_old_scope then
     v_ignored := send_change(tg_argv[0], v_new_scope,
-      format(c_change, lower(tg_op collate "C"), to_json(v_table), coalesce(v_old, 'null'), coalesce(v_new, 'null')), tg_relid);
+      format(v_template, lower(tg_op collate "C"), to_json(v_table), coalesce(v_old, 'null'), coalesce(v_new, 'null')), tg_relid);
   else
-    v_ignored := send_change(tg_argv[0], v_old_scope, format(c_change, 'delete', to_json(v_table), v_old, 'null'), tg_relid);
-    v_ignored := send_change(tg_argv[0], v_new_scope, format(c_change, 'insert', to_json(v_table), 'null', v_new), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_old_scope, format(v_template, 'delete', to_json(v_table), v_old, 'null'), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_new_scope, format(v_template, 'insert', to_json(v_table), 'null', v_new), tg_relid);
   end if;
   return null;
 end $$;
