@@ -106,7 +106,13 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 	cursor, start := q.cursor, time.Now()
 	if start.After(q.rescanAt) {
 		cursor = ""
-		defer func() { q.rescanAt = start.Add(max(minRescanInterval, rescanIdleRatio*time.Since(start))) }()
+		defer func() {
+			interval := minRescanInterval
+			if err == nil { // a timeout would postpone the next scan by hours
+				interval = max(interval, rescanIdleRatio*time.Since(start))
+			}
+			q.rescanAt = time.Now().Add(interval)
+		}()
 	}
 	var notifyFor time.Duration
 	if q.cfg.Wake != nil {

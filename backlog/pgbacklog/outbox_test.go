@@ -262,8 +262,21 @@ func TestSequencer_FindsRestoredRows(t *testing.T) {
 	fx.execute(t, "select fanfare.rotate_origin()")
 	fx.runUntilStored("a", "sent", "new origin")
 	fx.execute(t, restore, "3", []byte("same origin"))
+
+	restorer := fx.begin("read committed")
+	pgtest.Exec(t, restorer, "lock table fanfare.outbox")
 	fx.sequencer.rescanAt = time.Time{}
-	fx.runUntilStored("a", "sent", "new origin", "same origin")
+	_, err := fx.sequencer.round(t.Context())
+	requireCode(t, err, codeLockNotAvailable)
+	require.LessOrEqual(t, time.Until(fx.sequencer.rescanAt), minRescanInterval)
+	pgtest.Exec(t, restorer, "commit")
+
+	testenv.Eventually(t, "a successful rescan", func() bool {
+		fx.sequencer.rescanAt = time.Time{}
+		fx.round()
+		return fx.stats().Pending == 0
+	})
+	require.Equal(t, []string{"sent", "new origin", "same origin"}, storedPayloads(t, fx.conn, "a"))
 }
 
 func TestSequencer_DeadLetters(t *testing.T) {
