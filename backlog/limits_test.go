@@ -43,6 +43,7 @@ func TestPublication_Validate(t *testing.T) {
 		{"headers", func(p *Publication) { p.Headers = map[string]string{"n": "é"} }, func(p *Publication) { p.Headers = map[string]string{"n": "\xc3"} }},
 		{"expected_sequence", func(p *Publication) { p.Expected = &Expectation{Sequence: MaxPositionValue} }, func(p *Publication) { p.Expected = &Expectation{Sequence: tooLarge} }},
 		{"idempotency_key", func(p *Publication) { p.Ephemeral = true }, func(p *Publication) { p.Ephemeral, p.IdempotencyKey = true, "k" }},
+		{"seal", func(p *Publication) { p.Seal = true }, func(p *Publication) { p.Ephemeral, p.Seal = true, true }},
 		{"expected_sequence", func(p *Publication) { p.Ephemeral = true }, func(p *Publication) { p.Ephemeral, p.Expected = true, &Expectation{} }},
 		{"expected_epoch", func(p *Publication) { p.Expected = &Expectation{Epoch: new(uint64)} }, func(p *Publication) { p.Expected = &Expectation{Epoch: &tooLarge} }},
 	} {

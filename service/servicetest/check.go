@@ -30,6 +30,7 @@ var Checks = []Guarantee{
 	{"Explicit", "A Gap precedes every jump in position, and every call ends with a reason.", checkExplicit},
 	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
 	{"Sent", "Every committed send is delivered, after the earlier sends of its transaction and those committed before the call.", checkSent},
+	{"Sealed", "A sealed stream accepts no more frames, and its subscriptions end with the seal after the last frame.", checkSealed},
 	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
 	{"Bounded", "No replica exceeds its memory limit.", checkBounded},
 	{"Frugal", "No replica has more than one LISTEN connection.", checkFrugal},
@@ -335,7 +336,7 @@ func closedStreams(run Run) map[backlog.StreamName]bool {
 	for _, s := range run.Subscribers {
 		for _, e := range s.Events {
 			changed := e.Kind == EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
-			closed[s.Stream] = closed[s.Stream] || e.Kind == EventClosed || changed
+			closed[s.Stream] = closed[s.Stream] || e.Kind == EventClosed && !e.Sealed || changed
 		}
 	}
 	return closed
@@ -627,7 +628,7 @@ func checkIsolated(run Run) []string {
 				continue
 			}
 			switch elapsed := p.EndedAt - p.StartedAt; {
-			case p.Result == Unknown || p.Result == Rejected:
+			case p.Result == Unknown || p.Result == Rejected && !run.RejectedBySeal(p):
 				v.add("%s failed to publish to stream %s at %s", p.Publisher, p.Stream, p.StartedAt)
 			case elapsed > isolationMaxLatency:
 				v.add("%s took %s to publish to stream %s at %s", p.Publisher, elapsed, p.Stream, p.StartedAt)

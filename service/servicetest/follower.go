@@ -171,14 +171,14 @@ func (f *Follower) recordResponse(request *fanfarev1.SubscribeRequest, response 
 	switch n := response.GetNotice().(type) {
 	case *fanfarev1.SubscribeResponse_Subscribed:
 		e := startEvent(request)
-		e.Kind, e.Resumed = EventSubscribed, n.Subscribed.GetResumed()
+		e.Kind, e.Resumed, e.Sealed = EventSubscribed, n.Subscribed.GetResumed(), n.Subscribed.GetSealed()
 		f.record(e, n.Subscribed.GetResumeAfter())
 	case *fanfarev1.SubscribeResponse_Gap:
 		f.record(Event{Kind: EventGap, Reason: n.Gap.GetReason()}, n.Gap.GetResumeAfter())
 	case *fanfarev1.SubscribeResponse_CaughtUp:
 		f.record(Event{Kind: EventCaughtUp}, n.CaughtUp.GetPosition())
 	case *fanfarev1.SubscribeResponse_Closed:
-		f.record(Event{Kind: EventClosed}, n.Closed.GetLast())
+		f.record(Event{Kind: EventClosed, Sealed: n.Closed.GetSealed()}, n.Closed.GetLast())
 	}
 }
 
@@ -275,6 +275,13 @@ func (f *Follower) markCompleteIf(done bool) {
 // closed, because their sequence numbers restart.
 func (f *Follower) AwaitFinalFrame(ctx context.Context, c Content) error {
 	err := f.AwaitFrame(ctx, c)
+	f.markCompleteIf(err == nil)
+	return err
+}
+
+// AwaitClosed waits for Closed and sets [Subscriber.Complete].
+func (f *Follower) AwaitClosed(ctx context.Context) error {
+	err := f.Await(ctx, "Closed", func(e Event) bool { return e.Kind == EventClosed })
 	f.markCompleteIf(err == nil)
 	return err
 }

@@ -48,8 +48,12 @@ func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.FrameInput) (*fanf
 // PublishWithRetry retries transient errors with backoff until ctx is done. The frame
 // should have an idempotency key.
 func (p *Publisher) PublishWithRetry(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
+	return retryTransient(ctx, func() (*fanfarev1.PublishResponse, error) { return p.Publish(ctx, f) })
+}
+
+func retryTransient[T any](ctx context.Context, call func() (T, error)) (T, error) {
 	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, 200*time.Millisecond) {
-		response, err := p.Publish(ctx, f)
+		response, err := call()
 		if err == nil || ctx.Err() != nil || !IsTransient(err) {
 			return response, err
 		}

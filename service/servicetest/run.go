@@ -16,6 +16,7 @@ import (
 // Run is the recorded history of a test, the input to [Check].
 type Run struct {
 	Publishes       []Publish
+	Seals           map[backlog.StreamName]Seal
 	Subscribers     []Subscriber
 	ListenerSamples []ListenerSample
 	// IsolationWindows are the periods in which the Isolated guarantee is checked.
@@ -115,6 +116,8 @@ type Event struct {
 	Start     StartKind
 	Requested backlog.Position
 	Resumed   bool
+	// Sealed is set for EventSubscribed and EventClosed.
+	Sealed bool
 	// Reason is set for EventGap.
 	Reason fanfarev1.GapReason
 	// The remaining fields are set for EventEnd.
@@ -187,6 +190,7 @@ type Recorder struct {
 
 	mu              sync.Mutex // guards the fields below
 	publishes       []*Publish
+	seals           map[backlog.StreamName]Seal
 	followers       []*Follower
 	listenerSamples []ListenerSample
 	windows         []IsolationWindow
@@ -194,7 +198,9 @@ type Recorder struct {
 }
 
 // NewRecorder returns an empty recorder.
-func NewRecorder() *Recorder { return &Recorder{start: time.Now()} }
+func NewRecorder() *Recorder {
+	return &Recorder{start: time.Now(), seals: map[backlog.StreamName]Seal{}}
+}
 
 // Elapsed returns the time since the recorder was created.
 func (r *Recorder) Elapsed() time.Duration { return time.Since(r.start) }
@@ -272,7 +278,7 @@ func (r *Recorder) RecordIsolationWindow(w IsolationWindow) {
 func (r *Recorder) Run() Run {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	run := Run{ListenerSamples: r.listenerSamples, IsolationWindows: r.windows, Memory: r.memory}
+	run := Run{Seals: maps.Clone(r.seals), ListenerSamples: r.listenerSamples, IsolationWindows: r.windows, Memory: r.memory}
 	for _, p := range r.publishes {
 		run.Publishes = append(run.Publishes, *p)
 	}

@@ -565,6 +565,9 @@ func sentTally(run servicetest.Run) (rows tally) {
 		if p.SendTransaction != 0 {
 			kind = "send"
 		}
+		if run.RejectedBySeal(p) {
+			kind = "after a seal"
+		}
 		rows.add(kind+", "+results[p.Result], 1)
 	}
 	return rows
@@ -572,7 +575,7 @@ func sentTally(run servicetest.Run) (rows tally) {
 
 func seenTally(run servicetest.Run) (rows tally) {
 	rows.add("subscribers", len(run.Subscribers))
-	for _, name := range []string{"durable frames", "ephemeral frames", "subscriptions", "streams closed"} {
+	for _, name := range []string{"durable frames", "ephemeral frames", "subscriptions", "streams closed", "streams sealed"} {
 		rows.add(name, 0)
 	}
 	for _, s := range run.Subscribers {
@@ -585,7 +588,7 @@ func seenTally(run servicetest.Run) (rows tally) {
 			case servicetest.EventSubscribed:
 				rows.add("subscriptions", 1)
 			case servicetest.EventClosed:
-				rows.add("streams closed", 1)
+				rows.add(map[bool]string{false: "streams closed", true: "streams sealed"}[e.Sealed], 1)
 			case servicetest.EventEnd:
 				rows.add("ended "+e.EndReason, 1)
 			case servicetest.EventGap:
@@ -629,7 +632,7 @@ func (c *campaign) checkCoverage(run servicetest.Run) {
 		}
 	}
 	seen, sent := seenTally(run), sentTally(run)
-	for _, name := range []string{"durable frames", "ephemeral frames", "streams closed", "gap TRIMMED", "gap EPOCH_CHANGED", "gap EPHEMERAL_MAYBE_MISSED"} {
+	for _, name := range []string{"durable frames", "ephemeral frames", "streams closed", "streams sealed", "gap TRIMMED", "gap EPOCH_CHANGED", "gap EPHEMERAL_MAYBE_MISSED"} {
 		if seen.counts[name] == 0 {
 			c.t.Errorf("no subscriber saw: %s", name)
 		}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/stretchr/testify/assert"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -90,6 +91,7 @@ func (c *campaign) startTraffic() {
 	c.startPublisher("burst", 0, (*chaosPublisher).publishStreaming)
 	c.startPublisher("batch", 0, (*chaosPublisher).publishBatch)
 	c.startPublisher("new-stream", 0, (*chaosPublisher).publishNewStream)
+	c.startPublisher("finite", 0, (*chaosPublisher).publishFiniteStream)
 	c.startPublisher("bulk", 0, (*chaosPublisher).publishBulk)
 	c.startPublisher("reader", 0, (*chaosPublisher).readBulk)
 }
@@ -353,6 +355,42 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 		return err
 	})
 	sleepContext(ctx, p.randomDelay(time.Second))
+	return err
+}
+
+// publishFiniteStream writes and seals a new stream, which one follower reads live and
+// another afterward. It ignores the end of traffic, so that a missed seal is a timeout.
+func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
+	ctx, cancel := context.WithTimeout(p.run.ctx, chaosTimeout)
+	defer cancel()
+	s := chaosStream("finite", p.sent)
+	err := p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error {
+		if err := errors.Join(f.AwaitSubscribed(ctx), p.publishAndSeal(ctx, s)); err != nil {
+			return err
+		}
+		return f.AwaitClosed(ctx)
+	})
+	if err == nil {
+		err = p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error { return f.AwaitClosed(ctx) })
+	}
+	assert.NoError(p.run.t, err, s) // startPublisher ignores errors after the end of traffic
+	sleepContext(trafficCtx, p.randomDelay(300*time.Millisecond))
+	return err
+}
+
+func (p *chaosPublisher) publishAndSeal(ctx context.Context, s backlog.StreamName) error {
+	for range p.rng.IntN(5) {
+		if _, err := p.Publish(ctx, p.frame(s, p.rng.IntN(4) == 0)); !servicetest.IsTransient(err) {
+			return err
+		}
+	}
+	var last *fanfarev1.FrameInput
+	if p.rng.IntN(2) == 0 {
+		last = p.frame(s, false)
+		last.IdempotencyKey = "last"
+	}
+	err := p.Seal(ctx, s, last)
+	_, _ = p.Publish(ctx, p.frame(s, p.rng.IntN(2) == 0)) // the Sealed check fails if this succeeds
 	return err
 }
 

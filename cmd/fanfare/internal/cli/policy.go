@@ -30,7 +30,7 @@ or as the default for all channels. There are three limits:
 
   backlog            number of frames kept for replay per stream
   retention-age      maximum age of those frames ("any" means no age limit)
-  stream-retention   how long a closed or empty stream is kept
+  stream-retention   how long a closed, sealed or empty stream is kept
 
 Each limit comes from the first of these that sets it: the channel's policy, the
 matching prefix policies (longest first), the default policy, the built-in value.
@@ -282,7 +282,7 @@ func (b *limitFlags) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&b.backlog, "backlog", "", "keep the newest `N` frames of each stream for replay; 0 keeps none, and \"inherit\" uses the inherited limit")
 	f.StringVar(&b.retentionAge, "retention-age", "", "delete frames older than `DURATION`, such as 90m or 7d; \"any\" means no age limit, and \"inherit\" uses the inherited limit")
-	f.StringVar(&b.streamRetention, "stream-retention", "", "keep a closed or empty stream for `DURATION`; \"inherit\" uses the inherited limit")
+	f.StringVar(&b.streamRetention, "stream-retention", "", "keep a closed, sealed or empty stream for `DURATION`; \"inherit\" uses the inherited limit")
 	// FANFARE_BACKLOG configures fanfare serve and must not leak into policies.
 	markCommandLineOnly(cmd, "backlog", "retention-age", "stream-retention")
 }
