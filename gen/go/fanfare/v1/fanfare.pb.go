@@ -447,8 +447,8 @@ type FrameInput struct {
 	// Makes retries safe. If the key was already used on this stream, nothing is stored
 	// and the response has the original position and duplicate = true. Reusing a key with
 	// different content fails with ALREADY_EXISTS. Keys are kept for 24 hours by default.
-	// The comparison includes seal, and ignores the trace headers traceparent and tracestate,
-	// so a retry may belong to a different trace.
+	// The comparison includes seal, and ignores the trace headers traceparent, tracestate
+	// and baggage, so a retry may belong to a different trace.
 	// 0 to 255 bytes of UTF-8 without control characters; empty means no key.
 	IdempotencyKey string `protobuf:"bytes,7,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// If set, the frame is stored only if the stream's head has this sequence number. 0
