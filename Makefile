@@ -68,11 +68,15 @@ test-stubs: $(BUF) $(WITH_JAVA_CPP) ## Check that generated Java and C++ stubs c
 test-metrics: $(WITH_PROMETHEUS) ## Test the metrics, alert rules and dashboard with Prometheus
 	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
 
+.PHONY: test-sse-clients
+test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) ## Test third-party SSE clients over interrupted connections
+	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
+
 .PHONY: test-upgrade
 test-upgrade: ## Test a rolling upgrade from the git ref FROM (default: before the newest migration)
 	FANFARE_TEST_UPGRADE_FROM='$(FROM)' $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
-test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics ## Test upgrades, Prometheus, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
+test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients ## Test upgrades, Prometheus, SSE clients, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -skip '^TestRollingUpgrade$$' ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \

@@ -132,6 +132,18 @@ $(TOOLS)/otel-python-%/packages:
 $(TOOLS)/otel-node-%/node_modules:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' @opentelemetry/sdk-trace-node@$*
 
+# The clients in docs/guides/sse-clients.md. The directory name is a checksum of the versions.
+SSE_NPM := eventsource@4.1.1 event-source-polyfill@1.0.31 @microsoft/fetch-event-source@2.0.1 @hotwired/turbo@8.0.23 \
+	htmx.org@4.0.1 htmx2@npm:htmx.org@2.0.11 htmx-ext-sse@2.2.4 esbuild@0.28.2
+SSE_PYPI := httpx==0.29.0 httpx-sse==0.4.3
+export FANFARE_TEST_SSE_CLIENTS := $(TOOLS)/sse-clients-$(firstword $(shell echo $(SSE_NPM) $(SSE_PYPI) | cksum))
+
+$(FANFARE_TEST_SSE_CLIENTS)/installed:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(SSE_NPM)
+	python3 -m venv '$(@D)'
+	'$(@D)/bin/pip' install --quiet --disable-pip-version-check $(SSE_PYPI)
+	touch '$@'
+
 DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)

@@ -12,12 +12,14 @@ import (
 )
 
 //go:embed fanfare.js
-var module []byte
+var source []byte
 
-// Handler serves the module at whatever path it is mounted on, such as /fanfare.js, to
-// any origin. Browsers revalidate it by ETag on every load, so server upgrades take
-// effect immediately. Methods other than GET and HEAD get status 405.
+// Handler serves the module to any origin. Mount it beside the API: by default, a module
+// loaded from PREFIX/fanfare.js connects to PREFIX/v1 on the same host. Browsers revalidate
+// it by ETag on every load, so server upgrades take effect immediately. Methods other than
+// GET and HEAD get status 405.
 func Handler() http.Handler {
+	module := bytes.Replace(source, []byte("moduleURL = undefined"), []byte("moduleURL = import.meta.url"), 1)
 	sum := sha256.Sum256(module)
 	etag := `"` + hex.EncodeToString(sum[:16]) + `"`
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -11,6 +11,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httputil"
 	"net/url"
 	"os"
 	"regexp"
@@ -490,6 +491,24 @@ func TestPublish_CrossOrigin(t *testing.T) {
 	got := browsertest.Eval[string](page, `JSON.stringify([published[1].duplicate, published[1].position === published[0].position, published[2].position ?? null,
 		published[0].position === positions[0], published[3].position === positions[2], published[4], published[5]])`)
 	require.JSONEq(t, `[true,true,null,true,true,"ABORTED EXPECTATION_FAILED true","frame.channel"]`, got)
+}
+
+func TestModule_ConnectsToItsOwnServerBehindPrefix(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil) // serves only the page
+	replica := startReplica(t, "sqlite::memory:", f.url)
+	proxy := httptest.NewServer(http.StripPrefix("/live", httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: replica.httpAddr})))
+	t.Cleanup(proxy.Close)
+	page := openPage(t, f.url)
+	page.Run(fmt.Sprintf(`import("%s/live/fanfare.js").then((module) => {
+		window.remote = module;
+		return remote.publish({...%s, payload: "last", seal: true});
+	})`, proxy.URL, lobbyJS))
+	for _, source := range []string{lobbyJS, `{url: () => "` + lobbyURL + `"}`, `{url: () => "/live` + lobbyURL + `"}`} {
+		page.Run(`got = []; subscription = remote.subscribe(` + source + `, {onframe: ({text}) => got.push(text), onclosed: ({sealed}) => got.push(sealed)})`)
+		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "got")
+		require.Equal(t, []any{"last", true}, browsertest.Eval[[]any](page, "got"), source)
+	}
 }
 
 func TestSubscribe_RefreshesExpiredToken(t *testing.T) {

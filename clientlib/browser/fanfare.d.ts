@@ -35,7 +35,8 @@ export type Source =
 export interface ConnectionOptions {
   /**
    * The server's origin and optional path prefix, such as `https://edge.example.com`.
-   * Ignored if the source is a URL. Default: the page's origin.
+   * Also applies to a stream URL that starts with a slash. Default: the Fanfare server that
+   * served this module, or the page's origin for a packaged copy.
    */
   server?: string;
   /**
@@ -63,14 +64,20 @@ export interface SubscribeOptions extends ConnectionOptions {
   /** Starts with the oldest retained frame (the default) or the next frame published. */
   from?: 'oldest' | 'live';
 
+  /**
+   * Called once per stream and connection, before its frames. `trimmed` is true if the
+   * stream's first frames are no longer retained. `resumed` is true if delivery continues
+   * from a position without a gap.
+   */
+  onsubscribed?: (subscribed: { readonly stream: Stream; readonly resumed: boolean; readonly trimmed: boolean }, subscription: Subscription) => void;
   /** Receives each frame. Durable frames arrive once, in order. */
   onframe?: (frame: Frame, subscription: Subscription) => void;
   /** Called when frames were missed. */
   ongap?: (gap: Gap, subscription: Subscription) => void;
   /** Called when the backlog replay is complete, once per stream and connection. */
   oncaughtup?: (caughtUp: { readonly stream: Stream; readonly position: string }, subscription: Subscription) => void;
-  /** Called when a stream is closed, with its final position if known. */
-  onclosed?: (closed: { readonly stream: Stream; readonly last: string | undefined }, subscription: Subscription) => void;
+  /** Called when a stream is closed or sealed, with its final position if known. */
+  onclosed?: (closed: { readonly stream: Stream; readonly last: string | undefined; readonly sealed: boolean }, subscription: Subscription) => void;
   /** Called when the state changes or a connection attempt fails. */
   onstatus?: (status: SubscriptionStatus, subscription: Subscription) => void;
   /** Called when the subscription fails permanently. No callback follows. */
@@ -233,6 +240,8 @@ export interface FrameInput {
   headers?: Record<string, string>;
   /** Delivers the frame to current subscribers without storing it. */
   ephemeral?: boolean;
+  /** Seals the stream with this durable frame as its last. Needs the seal permission. */
+  seal?: boolean;
   /** Makes retries safe. Use `''` for no key. Default: a random key for a durable frame, retried for at most 10 minutes. */
   idempotencyKey?: string;
   /** Publishes only if the stream's head has this sequence and, if given, this epoch. */

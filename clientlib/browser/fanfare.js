@@ -16,8 +16,13 @@ export function subscribe(source, options = {}) {
   return new Subscription(source, options);
 }
 
+// A Fanfare server sets this to import.meta.url when it serves the module. The location of
+// a packaged or bundled copy says nothing about the server's.
+const moduleURL = undefined;
+
 /** The browser APIs that this module uses. Tests substitute fakes. */
 const browser = {
+  server: moduleURL && new URL('.', moduleURL).href,
   fetch: (...args) => fetch(...args),
   get EventSource() {
     return globalThis.EventSource;
@@ -104,7 +109,7 @@ export class Subscription {
   constructor(source, options, env = browser) {
     this.#env = env;
     this.#options = checkOptions(options);
-    this.#source = normalizeSource(source, options, env.base);
+    this.#source = normalizeSource(source, options, env);
     // EventSource cannot set headers, change its URL or omit same-origin cookies.
     const { token, transport, credentials } = options;
     this.#useFetch = Boolean(token || this.#source.renewable || transport || credentials === 'omit' || !env.EventSource);
@@ -286,7 +291,7 @@ export class Subscription {
       headers.Authorization = `Bearer ${token}`;
     }
     if (resumes) {
-      headers['Last-Event-ID'] = this.#tracker.position;
+      headers['Last-Event-ID'] = this.#tracker.eventId;
     }
     this.#conn?.close();
     this.#conn = conn;
@@ -373,7 +378,11 @@ export class Subscription {
     }
     if (type === 'fanfare.reconnect') {
       this.#conn.error = new FanfareError(`the server requested a reconnect: ${body.reason}`, { reason: body.reason });
+      this.#handleId(lastEventId);
       return;
+    }
+    if (type === 'fanfare.subscribed') {
+      this.#handleId(lastEventId); // callbacks may read the start position
     }
     this.#markOpen(this.#conn);
     if (!this.#conn) {
@@ -385,7 +394,7 @@ export class Subscription {
     } else {
       this.#handleStreamEvent(this.#tracker.find(body.stream), type, body);
     }
-    // A gap event still carries the ID from before the gap.
+    // An older server's gap event carries the ID from before the gap.
     if (this.#conn && type !== 'fanfare.gap') {
       this.#handleId(lastEventId);
     }
@@ -402,6 +411,9 @@ export class Subscription {
           this.#emit('onframe', new Frame(body));
         }
         break;
+      case 'fanfare.subscribed':
+        this.#emit('onsubscribed', body);
+        break;
       case 'fanfare.gap':
         if (tracker.applyGap(stream, body)) {
           this.#emit('ongap', parseGap(body));
@@ -416,18 +428,18 @@ export class Subscription {
         break;
       case 'fanfare.closed':
         tracker.checkNotAhead(stream, body.last, type);
-        this.#handleClosed(stream, body.last);
+        this.#handleClosed(stream, body.last, body.sealed);
         break;
     }
   }
 
-  #handleClosed(stream, last) {
+  #handleClosed(stream, last, sealed = false) {
     if (!this.#conn) {
       return; // a callback has closed the subscription
     }
-    if (!stream.closed) {
-      stream.closed = true;
-      this.#emit('onclosed', { stream: { channel: stream.channel, scope: stream.scope }, last });
+    if (!stream.closed || (sealed && !stream.sealed)) {
+      Object.assign(stream, { closed: true, sealed });
+      this.#emit('onclosed', { stream: { channel: stream.channel, scope: stream.scope }, last, sealed });
     }
     if (this.#tracker.streams.every(({ closed }) => closed)) {
       this.#finish();
@@ -518,7 +530,7 @@ export class Subscription {
   }
 }
 
-const controlEvents = ['fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.heartbeat', 'fanfare.reconnect'];
+const controlEvents = ['fanfare.subscribed', 'fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.heartbeat', 'fanfare.reconnect'];
 
 // openEventSource and openFetch report to the same set of handlers, `on`.
 
@@ -654,7 +666,7 @@ function finalError(failure, maybePublished, timedOut) {
   return failure;
 }
 
-async function post(env, body, token, { server, credentials = 'same-origin' }, signal) {
+async function post(env, body, token, { server = env.server, credentials = 'same-origin' }, signal) {
   const headers = { 'Content-Type': 'application/json' };
   if (token !== undefined) {
     headers.Authorization = `Bearer ${token}`;
@@ -671,7 +683,7 @@ async function post(env, body, token, { server, credentials = 'same-origin' }, s
   return { position: position ? `${position.epoch}-${position.sequence}` : undefined, duplicate: Boolean(duplicate) };
 }
 
-function buildPublishRequest({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, idempotencyKey, expected }) {
+function buildPublishRequest({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, seal, idempotencyKey, expected }) {
   if (payload !== undefined && json !== undefined) {
     throw new TypeError('"payload" and "json" are mutually exclusive');
   }
@@ -687,7 +699,7 @@ function buildPublishRequest({ channel, scope = '', payload, json, contentType, 
   } else if (!(bytes instanceof Uint8Array)) {
     throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use the "json" field for other values');
   }
-  const frame = { channel, scope, payload: encodeBase64(bytes), contentType, eventType, headers, ephemeral };
+  const frame = { channel, scope, payload: encodeBase64(bytes), contentType, eventType, headers, ephemeral, seal: seal || undefined };
   frame.idempotencyKey = idempotencyKey ?? undefined;
   if (frame.idempotencyKey === undefined && !ephemeral) {
     frame.idempotencyKey = randomKey();
@@ -731,10 +743,12 @@ async function abortable(signal, promise) {
   }
 }
 
+const sealedSuffix = '.sealed';
+
 /** Tracks each stream's position, to drop duplicates and detect skipped frames. */
 class PositionTracker {
   constructor(streams, after) {
-    this.streams = streams.map(({ channel, scope }) => ({ channel, scope, position: undefined, closedHead: undefined, closed: false }));
+    this.streams = streams.map(({ channel, scope }) => ({ channel, scope, position: undefined, closedHead: undefined, closed: false, sealed: false }));
     if (after !== undefined) {
       this.applyId(after);
     }
@@ -749,6 +763,11 @@ class PositionTracker {
     return this.known ? this.streams.map(({ position }) => position.text).join(',') : undefined;
   }
 
+  /** The position, with a suffix on each sealed stream so that the server omits it. */
+  get eventId() {
+    return this.streams.map(({ position, sealed }) => position.text + (sealed ? sealedSuffix : '')).join(',');
+  }
+
   find(name) {
     const stream = this.streams.find(({ channel, scope }) => channel === name.channel && scope === name.scope);
     if (!stream) {
@@ -760,7 +779,7 @@ class PositionTracker {
   // An event ID sets unknown positions and may update an epoch. It never advances a
   // sequence, because that could hide a skipped frame.
   applyId(text) {
-    const parts = text.split(',').map(Position.parse);
+    const parts = text.replaceAll(sealedSuffix, '').split(',').map(Position.parse);
     if (parts.length !== this.streams.length) {
       return;
     }
@@ -974,15 +993,24 @@ function startParams({ after, last, from }) {
 }
 
 // Normalizes a URL, a URL callback or stream names to one form.
-function normalizeSource(source, options, base) {
+function normalizeSource(source, options, env) {
+  const resolve = (address) => resolveURL(String(address), options.server ?? env.server, env.base);
   const start = startParams(options);
   if (typeof source?.url === 'function') {
-    return { start, renewable: true, url: async (request) => new URL(await source.url(request), base).href };
+    return { start, renewable: true, url: async (request) => resolve(await source.url(request)) };
   }
-  const address = typeof source === 'string' || source instanceof URL ? source : joinURL(options.server, streamsPath(source));
-  const { href } = new URL(address, base);
+  const href = resolve(typeof source === 'string' || source instanceof URL ? source : streamsPath(source));
   parseStreams(href);
   return { start, renewable: false, url: () => href };
+}
+
+// Resolves an absolute path against the server, and any other address against the page. A
+// server behind a proxy may not know its path prefix, so its signed URLs can lack it.
+function resolveURL(address, server = '', base) {
+  if (address.startsWith('/v1/streams')) {
+    return new URL(joinURL(server, address), base).href;
+  }
+  return new URL(address, address.startsWith('/') ? new URL(server, base) : base).href;
 }
 
 // Appends a path to a server URL that may end in a slash.

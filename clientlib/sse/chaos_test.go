@@ -163,7 +163,6 @@ type eventStream struct {
 	response *http.Response
 	parser   *parser
 	after    *fanfarev1.Position
-	started  bool
 }
 
 func (s *eventStream) Recv() (*fanfarev1.SubscribeResponse, error) {
@@ -176,7 +175,7 @@ func (s *eventStream) Recv() (*fanfarev1.SubscribeResponse, error) {
 
 func (s *eventStream) recv() (*fanfarev1.SubscribeResponse, error) {
 	for {
-		e, dispatched, err := s.parser.readBlock()
+		e, err := s.parser.next()
 		switch {
 		case errors.Is(err, errMalformed):
 			return nil, status.Error(codes.Internal, err.Error())
@@ -184,19 +183,12 @@ func (s *eventStream) recv() (*fanfarev1.SubscribeResponse, error) {
 			return nil, status.FromContextError(s.ctx.Err()).Err()
 		case err != nil:
 			return nil, status.Error(codes.Unavailable, err.Error())
-		case !s.started:
-			s.started = true
-			p, err := parsePosition(s.parser.lastEventID)
-			if err != nil && !dispatched {
-				return nil, status.Errorf(codes.Internal, "response has no initial id: %v", err)
-			}
-			if !dispatched {
-				return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{
-					Subscribed: &fanfarev1.Subscribed{ResumeAfter: p, Resumed: s.after != nil},
-				}}, nil
-			}
-			fallthrough // the server sent fanfare.reconnect instead of subscribing
-		case dispatched:
+		case e.kind == "fanfare.subscribed":
+			p, err := parsePosition(e.id)
+			return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{
+				Subscribed: &fanfarev1.Subscribed{ResumeAfter: p, Resumed: s.after != nil},
+			}}, err
+		default:
 			response, err := s.toResponse(e)
 			if response != nil || err != nil {
 				return response, err

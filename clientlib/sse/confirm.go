@@ -54,6 +54,8 @@ func (r *relay) runConfirmations(ctx context.Context) {
 		case err != nil:
 			r.handler.logError(ctx, slog.LevelWarn, "SSE stream state check failed", err, "stream", r.stream.String())
 			delay = min(relayLagTimeout, r.handler.config.SubscribeTimeout) - time.Since(start)
+		case r.expireIfUnsealed(state):
+			return // the waiting cursors move to a new relay
 		case r.epoch() != epoch && !r.hasReached(state):
 			// The relay's epoch changed during the fetch, so the fetched head may be
 			// stale. Fetch it again instead of waiting.
@@ -147,6 +149,8 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 	switch head := state.Head; {
 	case !r.started:
 		return false
+	case r.sealedLocked() && state.Sealed:
+		return r.closedEvent.after == head
 	case head.IsZero(): // the stream does not exist
 		return r.position.IsZero()
 	case state.ResumeAfter.IsZero(): // the stream is closed

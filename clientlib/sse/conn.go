@@ -43,9 +43,8 @@ type conn struct {
 	http2   bool
 	wakeup  chan struct{}
 	cursors []*cursor
-	// positions holds each stream's last written position. Together they form the SSE
-	// id.
-	positions []clientlib.Position
+	// id is the current event ID, with one element per requested stream.
+	id        []streamProgress
 	lastWrite time.Time
 	// heartbeat is the encoded heartbeat event, or nil if heartbeats are only comments.
 	heartbeat     []byte
@@ -63,9 +62,13 @@ type conn struct {
 }
 
 func (h *Handler) newConn(w http.ResponseWriter, r *http.Request, req streamRequest, g Grant) *conn {
+	id := make([]streamProgress, len(req.starts))
+	for i, s := range req.starts {
+		id[i] = streamProgress{s.position, s.kind == afterSeal}
+	}
 	return &conn{
 		handler: h, request: req, grant: g, writer: w, control: http.NewResponseController(w),
-		http2: r.ProtoMajor > 1, wakeup: make(chan struct{}, 1),
+		http2: r.ProtoMajor > 1, wakeup: make(chan struct{}, 1), id: id,
 	}
 }
 
@@ -131,7 +134,7 @@ func (c *conn) begin(ctx context.Context) bool {
 }
 
 // attach creates a cursor on each requested stream's relay (its shared upstream
-// subscription).
+// subscription). It skips the streams whose seal the client has already received.
 func (c *conn) attach() error {
 	encoding := formatPlain
 	if c.request.json {
@@ -139,6 +142,9 @@ func (c *conn) attach() error {
 	}
 	requestNumber := c.handler.requests.Load()
 	for i, s := range c.request.streams {
+		if c.id[i].sealed {
+			continue
+		}
 		r, err := c.handler.acquire(s)
 		if err != nil {
 			return err
@@ -184,13 +190,14 @@ func (c *conn) resolveStarts() (ready bool, err error) {
 	return ready, nil
 }
 
-// open writes the headers, retry delay and initial id. If all streams are closed and
-// fully delivered it responds 204 instead, which stops EventSource from reconnecting.
+// open writes the headers, retry delay and fanfare.subscribed events. If all streams have
+// ended and are fully delivered it responds 204 instead, which stops EventSource from
+// reconnecting.
 func (c *conn) open() bool {
 	done := true
 	for _, cursor := range c.cursors {
 		done = done && cursor.onlyCloseRemains()
-		c.positions = append(c.positions, cursor.position)
+		c.id[cursor.index].position = cursor.position
 	}
 	if done {
 		c.writer.WriteHeader(http.StatusNoContent)
@@ -199,7 +206,12 @@ func (c *conn) open() bool {
 	c.writeHeader()
 	retry := c.handler.retryDelay()
 	b := appendRetry(nil, retry)
-	b = append(appendID(b, c.positions), '\n')
+	for i, cursor := range c.cursors {
+		b = append(b, subscribedBlock(cursor.relay.stream, cursor.resumed(), cursor.trimmed)...)
+		if i == 0 {
+			b = insertID(b, c.id)
+		}
+	}
 	if c.request.heartbeatEvents {
 		c.heartbeat = heartbeatBlock(c.handler.config.Heartbeat, retry)
 		b = append(b, c.heartbeat...)
@@ -227,15 +239,11 @@ func (c *conn) respondWithReconnect(reason string) { c.respondWithReconnectMessa
 func (c *conn) respondWithReconnectMessage(reason, message string) {
 	c.handler.toldToReconnect.Add(1)
 	c.writeHeader()
-	var b []byte
+	b := appendReconnect(nil, reason, message, c.handler.retryDelay())
 	if c.request.resuming {
-		var positions []clientlib.Position
-		for _, s := range c.request.starts {
-			positions = append(positions, s.position)
-		}
-		b = append(appendID(b, positions), '\n')
+		b = insertID(b, c.id)
 	}
-	_ = c.write(appendReconnect(b, reason, message, c.handler.retryDelay())) && c.flush()
+	_ = c.write(b) && c.flush()
 }
 
 func (c *conn) handleSubscribeError(ctx context.Context, err error) {
@@ -301,7 +309,8 @@ func (c *conn) heartbeatIfDue() bool {
 	if now.Before(c.nextHeartbeat()) {
 		return true
 	}
-	b := append(appendID([]byte(":\n"), c.positions), '\n')
+	// No blank line follows the comment, because some clients would report an empty event.
+	b := []byte(":\n")
 	if c.heartbeat != nil {
 		b = append(b, c.heartbeat...)
 		c.lastHeartbeat = now
@@ -341,8 +350,8 @@ func (c *conn) expired() bool {
 
 // sendReconnect writes a final fanfare.reconnect event. It always returns false.
 func (c *conn) sendReconnect(reason string) bool {
-	b := append(appendID(nil, c.positions), '\n')
-	_ = c.write(appendReconnect(b, reason, "", c.handler.retryDelay())) && c.flush()
+	b := appendReconnect(nil, reason, "", c.handler.retryDelay())
+	_ = c.write(insertID(b, c.id)) && c.flush()
 	return false
 }
 
@@ -353,28 +362,23 @@ func (c *conn) writeBatch(b *batch) bool {
 	b.buf = b.buf[:0]
 	frames := uint64(0)
 	for _, o := range b.events {
-		c.positions[o.stream] = o.after
+		c.id[o.stream] = streamProgress{o.after, o.kind == outSealed}
 		switch o.kind {
-		case outFrame:
-			b.buf = appendID(b.buf, c.positions)
+		case outFrame, outEphemeral:
 			frames++
-		case outEphemeral:
-			frames++
+		case outGap, outEphemeralGap:
+			c.handler.gaps.Add(1)
 		}
 		if len(o.block) > batchBytes { // write large events without copying
-			if !c.write(b.buf) || !c.write(o.block) {
+			if !c.write(b.buf) || !c.write(o.block[:len(o.block)-1]) {
 				return false
 			}
-			b.buf = b.buf[:0]
+			b.buf = append(b.buf[:0], '\n')
 		} else {
 			b.buf = append(b.buf, o.block...)
 		}
-		switch o.kind {
-		case outGap:
-			b.buf = append(appendID(b.buf, c.positions), '\n')
-			c.handler.gaps.Add(1)
-		case outEphemeralGap:
-			c.handler.gaps.Add(1)
+		if o.kind == outFrame || o.kind == outGap || o.kind == outSealed {
+			b.buf = insertID(b.buf, c.id)
 		}
 	}
 	c.handler.frames.Add(frames)
@@ -455,7 +459,8 @@ const (
 	outFrame        outKind = iota // durable frame; carries the new id
 	outEphemeral                   // ephemeral frame; no id
 	outNotice                      // control event; no id
-	outGap                         // moves the position; followed by an id-only block
+	outGap                         // moves the position; carries the new id
+	outSealed                      // ends a sealed stream; carries the new id
 	outEphemeralGap                // ephemeral frames may be missing; no id
 )
 

@@ -61,7 +61,7 @@ func TestConn_ReplayLiveAndClose(t *testing.T) {
 	}
 	clienttest.CloseStream(t, f.replica, "1")
 	for _, b := range browsers {
-		b.expect(fmt.Sprintf(`fanfare.closed {"stream":{"channel":"orders","scope":"1"},"last":%q}`, last))
+		b.expect(fmt.Sprintf(`fanfare.closed {"stream":{"channel":"orders","scope":"1"},"last":%q,"sealed":false}`, last))
 		b.expectEnd()
 	}
 	require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", last.String()))
@@ -164,15 +164,9 @@ func TestConn_HeartbeatsOutliveServerTimeouts(t *testing.T) {
 		})
 		b := f.openCaughtUp(streamPath)
 		for n := 1; n <= 3; n++ {
-			u.publish(1)
-			id := fmt.Sprint("1-", n)
-			b.expect(id)
-			b.parser.idBuffer = "" // the heartbeat must repeat the id
-			_, dispatched, err := b.parser.readBlock()
-			require.NoError(t, err)
-			require.False(t, dispatched)
+			time.AfterFunc(4*time.Second, func() { u.publish(1) })
+			b.expect(fmt.Sprint("1-", n))
 			require.Equal(t, n, b.parser.comments)
-			require.Equal(t, id, b.id())
 		}
 	})
 }

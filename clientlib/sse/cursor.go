@@ -44,6 +44,8 @@ type cursor struct {
 	ephemeralFrom uint64
 	// started is true once the start has been resolved to a position.
 	started bool
+	// trimmed is true if the stream's first frames were no longer retained at the start.
+	trimmed bool
 	// verified is true if a server has accepted position as a valid resume point.
 	verified bool
 	// position is the stream's position after the last emitted event.
@@ -129,7 +131,7 @@ func (c *cursor) resolveStartInRing() (found, ready bool) {
 			return false, true
 		}
 	}
-	c.position, c.started = position, true
+	c.position, c.started, c.trimmed = position, true, r.confirmedState.Trimmed
 	c.seekLocked(index)
 	return true, true
 }
@@ -247,10 +249,7 @@ func (c *cursor) emitPage(b *batch) {
 		if !b.hasSpace() {
 			return
 		}
-		e := c.page.entries[c.pageIndex]
-		c.emit(b, e)
-		if e.kind == kindClosed {
-			c.done = true
+		if c.emit(b, c.page.entries[c.pageIndex]); c.done {
 			return
 		}
 	}
@@ -272,7 +271,11 @@ func (c *cursor) emit(b *batch, e *entry) {
 	case kindGap:
 		c.position, c.caughtUp = e.after, false
 		b.add(c, outGap, e.blocks[c.format])
+	case kindSealed:
+		c.position, c.done = e.after, true
+		b.add(c, outSealed, e.blocks[c.format])
 	case kindClosed:
+		c.done = true
 		b.add(c, outNotice, e.blocks[c.format])
 	case kindEphemeral:
 		b.add(c, outEphemeral, e.blocks[c.format])
@@ -323,11 +326,11 @@ func (c *cursor) emitRing(b *batch) bool {
 		c.caughtUp = true
 		b.add(c, outNotice, caughtUpBlock(r.stream, c.position))
 	}
-	if c.nextIndex < r.ring.end || !r.ended || !b.hasSpace() {
+	if c.nextIndex < r.ring.end || !r.ended && !r.sealedLocked() || !b.hasSpace() {
 		return false
 	}
 	if c.fail(r.err); r.err == nil {
-		b.add(c, outNotice, r.closedEvent)
+		c.emit(b, r.closedEvent)
 	}
 	return false
 }
@@ -425,7 +428,7 @@ func (c *cursor) finishRead() bool {
 		return false
 	}
 	if !c.started {
-		c.started, c.position = true, read.resumeAfter
+		c.started, c.position, c.trimmed = true, read.resumeAfter, read.trimmed
 		if c.start.kind == fromAfter {
 			c.position = c.start.position
 		}
@@ -439,6 +442,13 @@ func (c *cursor) finishRead() bool {
 
 // replaying reports whether the cursor holds or awaits a page.
 func (c *cursor) replaying() bool { return c.page != nil || c.pendingRead != nil }
+
+// resumed reports whether a newly started cursor continues from the client's position
+// without a gap.
+func (c *cursor) resumed() bool {
+	startsWithGap := c.page != nil && len(c.page.entries) > 0 && c.page.entries[0].kind == kindGap
+	return c.start.kind == fromAfter && !startsWithGap
+}
 
 // onlyCloseRemains reports whether the first page contains only the stream's close.
 func (c *cursor) onlyCloseRemains() bool {

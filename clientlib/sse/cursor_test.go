@@ -34,6 +34,8 @@ func TestCursor_Starts(t *testing.T) {
 		{"?after=" + head.String(), "", ""},
 		{"?after=" + second, head.String(), ""},
 		{"?from=live", second, "c d e"},
+		{"?from=live&_=1&padding=true&lastEventId=" + second, "", "c d e"},
+		{"?lastEventId=" + second, head.String(), ""},
 		{"?last=1", second, "c d e"},
 	} {
 		f.open(streamPath+c.query, "Last-Event-ID", c.lastEventID).expect(append(strings.Fields(c.want), caughtUpEvent(head))...)
@@ -107,7 +109,7 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 			u.holdSubscribes(false)
 		})
 		b := f.open(streamPath + "?after=1-4")
-		_, _, err := b.parser.readBlock()
+		_, err := b.parser.next()
 		require.NoError(t, err)
 		require.Equal(t, "1-4", b.id())
 		u.publishEphemeral()
@@ -232,4 +234,16 @@ func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
 	u.publishEphemeral()
 	b.await("4 after")
 	require.Equal(t, 2, b.ephemeralGaps())
+}
+
+func TestCursor_ReportsTrimmedStart(t *testing.T) {
+	for _, relayBytes := range []int{0, 1} { // from the cache and from the backlog
+		f, u := newFakeFixture(t, sse.Config{RelayBytes: relayBytes})
+		u.publish(5)
+		require.Contains(t, f.openCaughtUp(streamPath).subscribed[0], `"resumed":false,"trimmed":false`)
+		u.trim(3)
+		require.Contains(t, f.openCaughtUp(streamPath).subscribed[0], `"resumed":false,"trimmed":true`)
+		require.Contains(t, f.openCaughtUp(streamPath + "?after=1-3").subscribed[0], `"resumed":true,"trimmed":true`)
+		require.Contains(t, f.openCaughtUp(streamPath + "?after=9-3").subscribed[0], `"resumed":false,"trimmed":true`)
+	}
 }

@@ -12,8 +12,8 @@
 //
 //	'stream=' + encodeURIComponent(encodeURIComponent(channel) + '/' + encodeURIComponent(scope))
 //
-// Delivery resumes after the Last-Event-ID header if it is present. Otherwise at most
-// one of these parameters selects the start:
+// Delivery resumes after the Last-Event-ID header or the lastEventId parameter. Otherwise
+// at most one of these parameters selects the start:
 //
 //	after=POSITION   after the given position
 //	last=N           up to N of each stream's newest frames
@@ -28,17 +28,17 @@
 // # The event stream
 //
 // The response starts only when all streams are subscribed, so every frame committed
-// after its first byte is delivered. It opens with a retry: field and an id-only block
-// (an id: field and a blank line), which sets lastEventId without dispatching an event.
+// after its first byte is delivered. It opens with a retry: field and one
+// fanfare.subscribed event per stream. The first of them carries the initial id.
 //
 // Each frame is one event. A durable frame's id is the position to resume from. An
 // ephemeral frame has no id and leaves lastEventId unchanged.
 //
 // With format=plain, the default for one stream, the event type is the frame's event
-// type (or "message") and the data is the payload. A frame that SSE cannot carry
-// unchanged is sent as JSON in a fanfare.frame event. That applies if:
+// type (or "message") and the data is the payload, with CRLF and CR converted to LF. A
+// frame that SSE cannot carry is sent as JSON in a fanfare.frame event. That applies if:
 //
-//   - the payload is not UTF-8, or contains a carriage return or U+0000; or
+//   - the payload is not UTF-8, or contains U+0000; or
 //   - the event type contains a line break or U+0000, starts with "fanfare.", or is
 //     "open" or "error", which EventSource reserves.
 //
@@ -53,30 +53,36 @@
 // is sent as payload_base64 (RFC 4648, section 4, padded). Empty fields other than the
 // payload are omitted.
 //
-// Control events have JSON data and no id. Positions and sequence numbers are strings.
+// Control events have JSON data. Positions and sequence numbers are strings.
 //
+//	fanfare.subscribed {"stream", "resumed", "trimmed"}
+//	                   resumed is true if delivery continues from a position without a
+//	                   gap. trimmed is true if the stream's first frames are gone.
 //	fanfare.gap        {"stream", "reason", "requested", "oldest", "head", "resume_after"}
 //	                   Frames are missing. reason is TRIMMED, EPOCH_CHANGED, AHEAD or
-//	                   EPHEMERAL_MAYBE_MISSED; treat other values as data loss. An
-//	                   id-only block follows if the position changed.
+//	                   EPHEMERAL_MAYBE_MISSED; treat other values as data loss. The
+//	                   event has an id if the position changed.
 //	fanfare.caught_up  {"stream", "position"}
 //	                   The backlog has been replayed.
 //	fanfare.status     {"stream", "listening"}
 //	                   While listening is false, durable frames are delayed and
 //	                   ephemeral frames may be missed.
-//	fanfare.closed     {"stream", "last"}
-//	                   The stream was closed. The response ends once all are closed.
+//	fanfare.closed     {"stream", "last", "sealed"}
+//	                   The stream was closed or sealed. The response ends once all its
+//	                   streams have ended. For a seal, the event's id has ".sealed" after
+//	                   the stream's position, and a reconnect with that id omits the
+//	                   stream.
 //	fanfare.heartbeat  {"interval_ms", "retry_in_ms"}
 //	                   Sent only with heartbeat=event.
 //	fanfare.reconnect  {"reason", "retry_in_ms"}
 //	                   The response ends and EventSource will reconnect. reason is
 //	                   DRAINING, TOKEN_EXPIRED, LIMIT_REACHED or UNAVAILABLE; treat other
-//	                   values the same way. An id-only block precedes the event.
+//	                   values the same way.
 //
 // # Heartbeats
 //
-// By default (heartbeat=comment), an idle connection gets a comment and its current id
-// at each heartbeat interval. EventSource hides comments, so a script cannot tell an
+// By default (heartbeat=comment), an idle connection gets a comment at each heartbeat
+// interval. EventSource hides comments, so a script cannot tell an
 // idle connection from a dead one.
 //
 // With heartbeat=event, fanfare.heartbeat is sent at the start and then at every
@@ -90,7 +96,7 @@
 // therefore gets a short 200 response with the request's Last-Event-ID, a retry: field
 // and a fanfare.reconnect event. These responses are final:
 //
-//	204       all streams are closed and the client has received all their frames
+//	204       all streams have ended, and the client has every frame and seal
 //	400       invalid field or unknown query parameter
 //	401       reason TOKEN_EXPIRED if a fresh token would work, else UNAUTHENTICATED
 //	403       permission denied

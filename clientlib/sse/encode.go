@@ -22,13 +22,14 @@ const (
 
 // Event types reserved by this package.
 const (
-	eventFrame     = "fanfare.frame"
-	eventGap       = "fanfare.gap"
-	eventCaughtUp  = "fanfare.caught_up"
-	eventStatus    = "fanfare.status"
-	eventClosed    = "fanfare.closed"
-	eventReconnect = "fanfare.reconnect"
-	eventHeartbeat = "fanfare.heartbeat"
+	eventFrame      = "fanfare.frame"
+	eventSubscribed = "fanfare.subscribed"
+	eventGap        = "fanfare.gap"
+	eventCaughtUp   = "fanfare.caught_up"
+	eventStatus     = "fanfare.status"
+	eventClosed     = "fanfare.closed"
+	eventReconnect  = "fanfare.reconnect"
+	eventHeartbeat  = "fanfare.heartbeat"
 
 	controlPrefix = "fanfare."
 )
@@ -40,17 +41,26 @@ func frameBlock(stream clientlib.Stream, f *clientlib.Frame, encoding format) []
 	case encoding == formatJSON:
 		return encodeEvent("", frameJSON(stream, f))
 	case isPlain(f):
-		return encodeEvent(f.EventType, f.Payload)
+		return encodeEvent(f.EventType, normalizeLineEndings(f.Payload))
 	default:
 		return encodeEvent(eventFrame, frameJSON(stream, f))
 	}
 }
 
-// isPlain reports whether the payload and event type survive SSE parsing unchanged and
-// cannot be mistaken for a reserved event. A parser turns a carriage return into a line
-// feed.
+// normalizeLineEndings converts CRLF and CR to LF, the only line ending that SSE data can
+// contain.
+func normalizeLineEndings(text []byte) []byte {
+	if bytes.IndexByte(text, '\r') < 0 {
+		return text
+	}
+	text = bytes.ReplaceAll(text, []byte("\r\n"), []byte("\n"))
+	return bytes.ReplaceAll(text, []byte("\r"), []byte("\n"))
+}
+
+// isPlain reports whether the payload is text, and the event type survives SSE parsing
+// and cannot be mistaken for a reserved event.
 func isPlain(f *clientlib.Frame) bool {
-	if !utf8.Valid(f.Payload) || bytes.ContainsAny(f.Payload, "\r\x00") {
+	if !utf8.Valid(f.Payload) || bytes.IndexByte(f.Payload, 0) >= 0 {
 		return false
 	}
 	t := f.EventType
@@ -125,6 +135,14 @@ func jsonLine(v any) []byte {
 	return bytes.TrimSuffix(b.Bytes(), []byte{'\n'})
 }
 
+func subscribedBlock(stream clientlib.Stream, resumed, trimmed bool) []byte {
+	return encodeEvent(eventSubscribed, jsonLine(struct {
+		Stream  streamJSON `json:"stream"`
+		Resumed bool       `json:"resumed"`
+		Trimmed bool       `json:"trimmed"`
+	}{streamJSON(stream), resumed, trimmed}))
+}
+
 func gapBlock(stream clientlib.Stream, g *clientlib.Gap) []byte {
 	return encodeEvent(eventGap, jsonLine(struct {
 		Stream      streamJSON         `json:"stream"`
@@ -150,11 +168,12 @@ func statusBlock(stream clientlib.Stream, listening bool) []byte {
 	}{streamJSON(stream), listening}))
 }
 
-func closedBlock(stream clientlib.Stream, last clientlib.Position) []byte {
+func closedBlock(stream clientlib.Stream, closed *clientlib.Closed) []byte {
 	return encodeEvent(eventClosed, jsonLine(struct {
 		Stream streamJSON         `json:"stream"`
 		Last   clientlib.Position `json:"last"`
-	}{streamJSON(stream), last}))
+		Sealed bool               `json:"sealed"`
+	}{streamJSON(stream), closed.Last, closed.Sealed}))
 }
 
 func heartbeatBlock(interval, retry time.Duration) []byte {
@@ -177,16 +196,32 @@ func appendRetry(b []byte, retry time.Duration) []byte {
 	return append(strconv.AppendInt(append(b, "retry: "...), retry.Milliseconds(), 10), '\n')
 }
 
-// appendID appends an id field with the comma-separated positions.
-func appendID(b []byte, positions []clientlib.Position) []byte {
-	b = append(b, "id: "...)
-	for i, p := range positions {
+// sealedSuffix follows a position in an event ID once fanfare.closed has reported the
+// seal. The position alone cannot show whether a client received that event or was
+// disconnected right after the last frame.
+const sealedSuffix = ".sealed"
+
+// streamProgress is one stream's part of an event ID.
+type streamProgress struct {
+	position clientlib.Position
+	sealed   bool
+}
+
+// insertID adds an id field before the blank line at the end of b. The field comes last
+// because some clients store an ID as soon as they parse it, and would skip an event that
+// was cut off after its ID.
+func insertID(b []byte, id []streamProgress) []byte {
+	b = append(b[:len(b)-1], "id: "...)
+	for i, p := range id {
 		if i > 0 {
 			b = append(b, ',')
 		}
-		b = strconv.AppendUint(b, p.Epoch, 10)
+		b = strconv.AppendUint(b, p.position.Epoch, 10)
 		b = append(b, '-')
-		b = strconv.AppendUint(b, p.Sequence, 10)
+		b = strconv.AppendUint(b, p.position.Sequence, 10)
+		if p.sealed {
+			b = append(b, sealedSuffix...)
+		}
 	}
-	return append(b, '\n')
+	return append(b, "\n\n"...)
 }

@@ -61,6 +61,8 @@ func Example() {
 	streams.Drain(ctx)
 	fmt.Println("connections left:", streams.Stats().Connections)
 	// Output:
+	// event is fanfare.subscribed
+	// data is {"stream":{"channel":"chat","scope":"room-1"}
 	// event is chat
 	// data is hello
 	// data is world

@@ -8,9 +8,9 @@ func FrameBlock(s clientlib.Stream, f *clientlib.Frame, json bool) []byte {
 	if json {
 		encoding = formatJSON
 	}
-	var id []byte
-	if !f.Ephemeral {
-		id = appendID(nil, []clientlib.Position{f.Position})
+	block := frameBlock(s, f, encoding)
+	if f.Ephemeral {
+		return block
 	}
-	return append(id, frameBlock(s, f, encoding)...)
+	return insertID(block, []streamProgress{{position: f.Position}})
 }

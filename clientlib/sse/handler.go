@@ -379,9 +379,12 @@ func withCORS(allowed []string, next http.Handler) http.Handler {
 		return next
 	}
 	return cors.New(cors.Options{
-		AllowedOrigins:   allowed,
-		AllowedMethods:   []string{http.MethodGet, http.MethodHead},
-		AllowedHeaders:   []string{"Accept", "Authorization", "Cache-Control", "Last-Event-ID"},
+		AllowedOrigins: allowed,
+		AllowedMethods: []string{http.MethodGet, http.MethodHead},
+		AllowedHeaders: []string{
+			"Accept", "Authorization", "Cache-Control", "Last-Event-ID",
+			"HX-Current-URL", "HX-Request", "HX-Request-Type", "HX-Source", "HX-Target", // sent by htmx
+		},
 		AllowCredentials: !slices.Contains(allowed, "*"),
 		MaxAge:           preflightSeconds,
 	}).Handler(next)

@@ -180,7 +180,8 @@ type browser struct {
 	response   *http.Response
 	parser     *parser
 	disconnect context.CancelFunc
-	seen       []string // all events read
+	seen       []string // all events that next has returned
+	subscribed []string // the data of the fanfare.subscribed events, which next skips
 }
 
 func (f *fixture) get(target string, headers ...string) *browser {
@@ -224,6 +225,10 @@ func (b *browser) next() event {
 	b.t.Helper()
 	e, err := b.parser.next()
 	require.NoError(b.t, err, "events so far: %.200q", b.seen)
+	if e.kind == "fanfare.subscribed" {
+		b.subscribed = append(b.subscribed, e.data)
+		return b.next()
+	}
 	b.seen = append(b.seen, e.String())
 	return e
 }

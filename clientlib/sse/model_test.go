@@ -92,11 +92,11 @@ func (b *modelBrowser) connect(ctx context.Context) {
 }
 
 func (b *modelBrowser) read(p *parser, id string) {
-	e, dispatched, err := p.readBlock()
+	e, err := p.next()
 	switch {
 	case err != nil:
 		return
-	case dispatched:
+	case e.kind != "fanfare.subscribed":
 		if e.kind != "fanfare.reconnect" {
 			b.errorf("response started with event %s", e)
 		}
@@ -118,23 +118,19 @@ func (b *modelBrowser) read(p *parser, id string) {
 	b.mu.Unlock()
 	ephemeralAtConnect, first := b.lastEphemeral, true
 	for {
-		e, dispatched, err := p.readBlock()
+		e, err := p.next()
 		if err != nil {
 			if errors.Is(err, errMalformed) {
 				b.errorf("%v", err)
 			}
 			return
 		}
-		if dispatched {
-			b.logf("%s", e)
-			b.check(e, ephemeralAtConnect, &first)
-		} else {
-			b.logf("id %s", p.lastEventID)
-		}
+		b.logf("%s", e)
+		b.check(e, ephemeralAtConnect, &first)
 		b.mu.Lock()
 		b.lastEventID = p.lastEventID
 		b.mu.Unlock()
-		if got := p.lastEventID; got != b.position.String() && e.kind != "fanfare.gap" {
+		if got := p.lastEventID; got != b.position.String() {
 			b.errorf("id is %s, want %s", got, b.position)
 		}
 	}

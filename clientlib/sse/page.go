@@ -25,6 +25,8 @@ const (
 type page struct {
 	// resumeAfter is the start position as resolved by the server.
 	resumeAfter clientlib.Position
+	// trimmed is true if the stream's first frames are no longer retained.
+	trimmed bool
 	// entries holds durable frames, gaps that move the position, and the stream's close.
 	entries []*entry
 	// nextFrame, if not zero, is the position of the first frame after the page. That
@@ -243,7 +245,7 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 			p.add(newNotice(kindGap, e.ResumeAfter, gapBlock(r.stream, e)))
 		}
 	case *clientlib.Closed:
-		p.add(newNotice(kindClosed, e.Last, closedBlock(r.stream, e.Last)))
+		p.add(newClosedEntry(r.stream, e))
 		return true
 	case *clientlib.CaughtUp:
 		p.page.caughtUp = true
@@ -271,7 +273,8 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	if p.page.bytes > 0 {
 		return true // the subscription reconnected mid-page
 	}
-	p.page.resumeAfter = e.ResumeAfter
+	p.relay.expireIfUnsealed(e)
+	p.page.resumeAfter, p.page.trimmed = e.ResumeAfter, e.Trimmed
 	continues := p.from.kind != fromAfter || e.Resumed
 	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && p.relay.closedAt(e.Head)
 	return continues && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter)

@@ -30,7 +30,7 @@ func (e event) String() string {
 
 // parser implements WHATWG HTML section 9.2.6, but is stricter than a browser. It
 // rejects lines without a colon, unknown fields, truncated blocks, invalid UTF-8 and
-// control events with an id.
+// blocks without an event, which some clients ignore and others report as empty events.
 type parser struct {
 	source io.Reader
 	// rest is the unparsed input.
@@ -41,14 +41,12 @@ type parser struct {
 	// searched is the length of the prefix of rest known to have no line ending.
 	searched int
 
-	data, kind     strings.Builder
-	idBuffer       string
-	lastEventID    string
-	retry          time.Duration
-	nonEventBlocks int // number of blocks that dispatched no event
-	comments       int // number of comment lines
-	inBlock        bool
-	hasID          bool
+	data, kind  strings.Builder
+	idBuffer    string
+	lastEventID string
+	retry       time.Duration
+	comments    int // number of comment lines
+	inBlock     bool
 }
 
 func newParser(source io.Reader) *parser { return &parser{source: source} }
@@ -56,34 +54,15 @@ func newParser(source io.Reader) *parser { return &parser{source: source} }
 // next returns the next event that a browser would dispatch.
 func (p *parser) next() (event, error) {
 	for {
-		if e, dispatched, err := p.readBlock(); dispatched || err != nil {
-			return e, err
-		}
-	}
-}
-
-// readBlock reads the next block, which dispatches an event or only updates lastEventID.
-func (p *parser) readBlock() (e event, dispatched bool, err error) {
-	for {
 		line, err := p.readLine()
 		if err != nil {
-			return event{}, false, err
+			return event{}, err
 		}
 		if line == "" {
-			p.inBlock = false
-			e, dispatched = p.dispatch()
-			if p.hasID && dispatched && strings.HasPrefix(e.kind, "fanfare.") && e.kind != "fanfare.frame" {
-				return event{}, false, fmt.Errorf("%w: control event %s has id %s", errMalformed, e, e.id)
-			}
-			p.hasID = false
-			if !dispatched {
-				p.nonEventBlocks++
-			}
-			return e, dispatched, nil
+			return p.dispatch()
 		}
-		p.inBlock = true
 		if err := p.parseField(line); err != nil {
-			return event{}, false, err
+			return event{}, err
 		}
 	}
 }
@@ -134,6 +113,7 @@ func (p *parser) parseField(line string) error {
 		p.comments++
 		return nil
 	}
+	p.inBlock = true
 	name, value, found := strings.Cut(line, ":")
 	if !found {
 		return fmt.Errorf("%w: no colon in %.80q", errMalformed, line)
@@ -147,7 +127,6 @@ func (p *parser) parseField(line string) error {
 		p.data.WriteString(value)
 		p.data.WriteByte('\n')
 	case "id":
-		p.hasID = true
 		if !strings.Contains(value, "\x00") {
 			p.idBuffer = value
 		}
@@ -163,16 +142,17 @@ func (p *parser) parseField(line string) error {
 	return nil
 }
 
-func (p *parser) dispatch() (event, bool) {
+func (p *parser) dispatch() (event, error) {
+	p.inBlock = false
 	p.lastEventID = p.idBuffer
 	data, kind := p.data.String(), p.kind.String()
 	p.data.Reset()
 	p.kind.Reset()
 	if data == "" {
-		return event{}, false
+		return event{}, fmt.Errorf("%w: block without data", errMalformed)
 	}
 	if kind == "" {
 		kind = "message"
 	}
-	return event{kind: kind, data: strings.TrimSuffix(data, "\n"), id: p.lastEventID}, true
+	return event{kind: kind, data: strings.TrimSuffix(data, "\n"), id: p.lastEventID}, nil
 }

@@ -61,10 +61,10 @@ type relay struct {
 	// frames. During those reconnects, the relay may have missed ephemeral frames
 	// without clientlib reporting a Gap.
 	resubscribes int
-	// ended is true after the subscription ends.
+	// ended is true once run has finished.
 	ended bool
-	// closedEvent is the encoded fanfare.closed event, if the stream was closed.
-	closedEvent []byte
+	// closedEvent is the fanfare.closed event, if the stream was closed or sealed.
+	closedEvent *entry
 	// err is the error that ended the subscription, if it failed.
 	err       error
 	reads     map[start]*readQueue
@@ -85,7 +85,8 @@ type relay struct {
 	watchers   []*cursor
 }
 
-// run feeds the ring until the subscription ends or ctx is done.
+// run feeds the ring until the subscription ends or ctx is done. A sealed stream's relay
+// outlives its subscription, so that later clients share its cache.
 func (r *relay) run(ctx context.Context) {
 	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayPreloadFrames), clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
@@ -98,7 +99,33 @@ func (r *relay) run(ctx context.Context) {
 		r.handle(e)
 		r.wake()
 		r.handler.evictRings()
+		if closed, ok := e.(*clientlib.Closed); ok && closed.Sealed {
+			<-ctx.Done()
+			r.end(ctx, io.EOF)
+			return
+		}
 	}
+}
+
+func (r *relay) sealedLocked() bool { return r.closedEvent != nil && r.closedEvent.kind == kindSealed }
+
+// expireIfUnsealed stops a sealed stream's relay if a server reports any other state, and
+// returns true in that case. Such a relay has no subscription, so it is not notified when
+// the stream is closed or removed.
+func (r *relay) expireIfUnsealed(state *clientlib.Subscribed) bool {
+	r.mu.RLock()
+	stale := r.sealedLocked() && (!state.Sealed || state.Head != r.closedEvent.after)
+	r.mu.RUnlock()
+	if !stale {
+		return false
+	}
+	h := r.handler
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.relays[r.stream] == r {
+		h.expireLocked(r)
+	}
+	return true
 }
 
 func (r *relay) end(ctx context.Context, err error) {
@@ -135,7 +162,10 @@ func (r *relay) handle(event clientlib.Event) {
 		r.subscribed, r.caughtUp = false, false
 		r.setListeningLocked(false)
 	case *clientlib.Closed:
-		r.closedEvent = closedBlock(r.stream, e.Last)
+		r.closedEvent = newClosedEntry(r.stream, e)
+		if e.Sealed { // the ring is complete, whatever the last status was
+			r.caughtUp, r.listening = true, true
+		}
 	}
 }
 

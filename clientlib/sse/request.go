@@ -57,6 +57,8 @@ const (
 	fromLive
 	fromAfter
 	fromLast
+	// afterSeal means that the client has received the end of a sealed stream.
+	afterSeal
 )
 
 func startAfter(p clientlib.Position) start { return start{kind: fromAfter, position: p} }
@@ -94,20 +96,40 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	if req.heartbeatEvents, err = wantsHeartbeatEvents(query); err != nil {
 		return streamRequest{}, err
 	}
-	req.starts, req.resuming, err = parseStarts(r.Header.Values("Last-Event-ID"), query, len(req.streams))
+	req.starts, req.resuming, err = parseStarts(lastEventIDs(r.Header, query), query, len(req.streams))
 	return req, err
 }
 
 // parameters lists the known query parameters, apart from those of signed URLs.
 var parameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat"}
 
+// lastEventIDParameters replace the Last-Event-ID header in EventSource polyfills.
+var lastEventIDParameters = []string{"lastEventId", "lastEventID", "evs_last_event_id"}
+
+// ignoredParameters are added by client libraries, mostly to bypass caches or to request
+// padding for old browsers.
+var ignoredParameters = []string{"r", "t", "padding", "evs_preamble", "evs_buffer_size_limit", "datastar", "org.htmx.cache-buster"}
+
+var acceptedParameters = slices.Concat(parameters, signedURLFields, lastEventIDParameters, ignoredParameters)
+
+// lastEventIDs returns the values of the Last-Event-ID header or, if there is none, of an
+// equivalent query parameter.
+func lastEventIDs(header http.Header, query url.Values) []string {
+	for _, name := range lastEventIDParameters {
+		if query.Has(name) && header.Get("Last-Event-ID") == "" {
+			return query[name]
+		}
+	}
+	return header.Values("Last-Event-ID")
+}
+
 // checkParameters rejects unknown parameters. A misspelled one would otherwise silently
 // select the wrong stream.
 func checkParameters(query url.Values, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
-		if !slices.Contains(signedURLFields, name) && !slices.Contains(parameters, name) && !slices.Contains(extra, name) {
+		if !strings.HasPrefix(name, "_") && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
 			known := strings.Join(append(slices.Clone(parameters), extra...), ", ")
-			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q; valid parameters are %s", name, known)}
+			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q; valid parameters are %s; names that start with an underscore are ignored", name, known)}
 		}
 	}
 	return nil
@@ -288,11 +310,15 @@ func parsePositions(field, text string, streams int) ([]start, error) {
 	}
 	starts := make([]start, streams)
 	for i, part := range parts {
+		part, sealed := strings.CutSuffix(part, sealedSuffix)
 		p, err := clientlib.ParsePosition(part)
 		if err != nil {
 			return nil, &fieldError{field, field + ": " + err.Error()}
 		}
 		starts[i] = startAfter(p)
+		if sealed {
+			starts[i].kind = afterSeal
+		}
 	}
 	return starts, nil
 }

@@ -16,15 +16,16 @@ const (
 	// kindEphemeralGap is an EPHEMERAL_MAYBE_MISSED gap.
 	kindEphemeralGap
 	kindStatus
-	// kindClosed occurs only in replay pages (chunks of the backlog read from a server).
-	// Cursors on the ring use relay.closedEvent.
+	// kindClosed and kindSealed end a stream. They are never in the ring; cursors on the
+	// ring use relay.closedEvent.
 	kindClosed
+	kindSealed
 )
 
-// replayable reports whether entries of this kind can also appear in a replay page. They
-// are delivered according to the cursor's position. Other entries go to every client that
+// replayable reports whether ring entries of this kind can also appear in a replay page.
+// They are delivered according to the cursor's position. Other entries go to every client that
 // was subscribed when they arrived.
-func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap || k == kindClosed }
+func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap }
 
 // entry is an event encoded once for all clients. It is immutable once shared, except
 // that formats may be added under the relay's mutex.
@@ -64,6 +65,14 @@ func newEntry(stream clientlib.Stream, f *clientlib.Frame, after clientlib.Posit
 // newNotice returns an entry for a control event, which is the same in all formats.
 func newNotice(k entryKind, after clientlib.Position, block []byte) *entry {
 	return &entry{kind: k, after: after, blocks: [numFormats][]byte{block, block}, size: entryOverhead + len(block)}
+}
+
+func newClosedEntry(stream clientlib.Stream, closed *clientlib.Closed) *entry {
+	kind := kindClosed
+	if closed.Sealed {
+		kind = kindSealed
+	}
+	return newNotice(kind, closed.Last, closedBlock(stream, closed))
 }
 
 // encode adds a format and returns the number of bytes added.

@@ -67,7 +67,7 @@ paths:
             text/event-stream:
               schema: {type: string}
         '204':
-          description: The stream is closed and the client has all its frames. Do not reconnect.
+          description: The stream is closed or sealed and the client has read it to the end. Do not reconnect.
         default:
           $ref: '#/components/responses/Problem'
   /v1/streams:

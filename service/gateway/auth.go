@@ -9,6 +9,7 @@ import (
 	"mime"
 	"net/http"
 	"net/url"
+	"path"
 	"strings"
 	"time"
 
@@ -211,6 +212,9 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
 		return
 	}
+	// The header needs no trust, because it affects only the caller's own response. Join
+	// collapses leading slashes, so the URL cannot name another host.
+	signed.Path = path.Join("/", r.Header.Get("X-Forwarded-Prefix"), signed.Path)
 	w.Header().Set("Content-Type", "application/json")
 	encoder := json.NewEncoder(w)
 	encoder.SetEscapeHTML(false) // keep & literal, so that the URL can be copied

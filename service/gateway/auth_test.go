@@ -239,6 +239,18 @@ func testStreamsEndWhenTokenExpires(t *testing.T) {
 	require.Equal(t, "after", resumed.nextFrame())
 }
 
+func TestSignedURL_KeepsProxyPrefix(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	f.publishAsWriter(t, "hello")
+	for header, want := range map[string]string{"/live": "/live", "/a/b/": "/a/b", "//evil.example": "/evil.example", `/\evil.example`: "/%5Cevil.example"} {
+		signed := send(t, f.url+signPath, signBody, withToken(f.readerToken), withHeader("X-Forwarded-Prefix", header)).field(t, "url").(string)
+		stripped, found := strings.CutPrefix(signed, want)
+		require.True(t, found, signed)
+		require.Equal(t, "hello", openEventStream(t, http1Client, f.url+stripped).nextFrame())
+	}
+}
+
 // While JWKS refreshes are rate limited, an unknown key may simply be new.
 func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 	t.Parallel()

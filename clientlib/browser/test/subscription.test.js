@@ -174,6 +174,27 @@ test('ends when the stream is closed', async () => {
   assert.equal(env.requests.length, 1);
 });
 
+test('reports a trimmed start, and does not resume a sealed stream', async () => {
+  const seen = [];
+  const record = (event, { position }) => seen.push({ ...event, position });
+  const users = { channel: 'users', scope: '' };
+  const { env, subscription } = await subscribe({ streams: [stream, users] }, { ...viaFetch, onsubscribed: record, onclosed: record });
+  await env.lastRequest(1).open('id: 7-2,8-3\n' + sseBlock.event('fanfare.subscribed', { resumed: false, trimmed: true }));
+  await env.lastRequest().send('id: 7-2.sealed,8-3\n' + sseBlock.event('fanfare.closed', { last: '7-2', sealed: true }));
+  assert.equal(subscription.status.state, 'open');
+  await env.lastRequest().disconnect();
+  await env.advance(200);
+  assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-2.sealed,8-3');
+  await env.lastRequest().respond(204);
+  const position = '7-2,8-3';
+  assert.deepEqual(seen, [
+    { stream, resumed: false, trimmed: true, position },
+    { stream, last: '7-2', sealed: true, position },
+    { stream: users, last: '8-3', sealed: false, position },
+  ]);
+  assert.equal(subscription.status.state, 'ended');
+});
+
 test('treats 204 as a closed stream', async () => {
   const { env, drainEvents } = await subscribe(stream, { ...viaFetch, after: '7-2' });
   await env.lastRequest(1).respond(204);

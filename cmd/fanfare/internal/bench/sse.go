@@ -247,7 +247,7 @@ func (pc *poolConn) handleEvent(block []byte, at time.Time, subscribed *bool) er
 	case bytes.Contains(block, []byte("event: fanfare.caught_up")):
 		s.Notice(load.CaughtUp, at)
 		return nil
-	case bytes.Contains(block, []byte("event: fanfare.")):
+	case bytes.Contains(block, []byte("event: fanfare.")) && !bytes.Contains(block, []byte("event: fanfare.subscribed")):
 		return fmt.Errorf("unexpected event %q", block)
 	case *subscribed && !bytes.Contains(block, []byte("\ndata: ")):
 		return nil // a heartbeat
@@ -267,7 +267,7 @@ func (pc *poolConn) handleEvent(block []byte, at time.Time, subscribed *bool) er
 
 // eventSequence parses the sequence from a block's "id: EPOCH-SEQUENCE" field.
 func eventSequence(block []byte) (uint64, error) {
-	_, id, _ := bytes.Cut(block, []byte("id: ")) // no earlier header or field contains this
+	_, id, _ := bytes.Cut(block, []byte("\nid: "))
 	id, _, _ = bytes.Cut(id, []byte("\n"))
 	_, sequence, _ := bytes.Cut(id, []byte("-"))
 	n, err := strconv.ParseUint(string(sequence), 10, 64)

@@ -1,0 +1,192 @@
+//go:build e2e && compat
+
+package browser_test
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const (
+	newsPath = "/v1/streams/news/sport"
+	newsText = "one\ntwo\nlines\nthree\nfour\n"
+)
+
+// thirdPartyClient describes how to run a snippet from the guide.
+type thirdPartyClient struct {
+	// command runs the snippet from standard input. If it is empty, the snippet runs in Chromium.
+	command []string
+	// scripts are the files that an HTML snippet needs. Other snippets are bundled.
+	scripts []string
+	// payload is the format string for a frame's payload. Default: "%s".
+	payload string
+	// closesItself is true if the client stops on fanfare.closed rather than on status 204.
+	closesItself bool
+}
+
+func TestThirdPartyClients(t *testing.T) {
+	require.NotEmpty(t, clientsDir(), "run make test-sse-clients")
+	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
+	require.NoError(t, err)
+	clients := map[string]thirdPartyClient{
+		"EventSource":             {},
+		"eventsource for Node.js": {command: []string{"node", "--input-type=module"}},
+		"event-source-polyfill":   {},
+		"fetch-event-source":      {closesItself: true},
+		"htmx 4":                  {scripts: []string{"htmx.org/dist/htmx.js", "htmx.org/dist/ext/hx-sse.js"}, payload: "<p>%s\r\n</p>", closesItself: true},
+		"htmx 2":                  {scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}, payload: "<p>%s\r\n</p>", closesItself: true},
+		"Turbo": {
+			scripts: []string{"@hotwired/turbo/dist/turbo.es2017-umd.js"},
+			payload: "<turbo-stream action=append target=news><template><p>%s\r\n</p></template></turbo-stream>",
+		},
+		"httpx-sse": {command: []string{"bin/python", "-"}},
+	}
+	sections := regexp.MustCompile("(?s)\n## (.*?)\n.*?```\\w+\n(.*?)```").FindAllStringSubmatch(string(guide), -1)
+	require.Len(t, sections, len(clients))
+	for _, section := range sections {
+		t.Run(section[1], func(t *testing.T) {
+			t.Parallel()
+			require.Contains(t, clients, section[1])
+			clients[section[1]].check(t, section[2])
+		})
+	}
+}
+
+func clientsDir() string { return os.Getenv("FANFARE_TEST_SSE_CLIENTS") }
+
+func (c thirdPartyClient) check(t *testing.T, snippet string) {
+	f := newFixture(t, func(o *options) { o.events.Heartbeat = 50 * time.Millisecond })
+	stream := &interruptedStream{fixture: f, payload: cmp.Or(c.payload, "%s")}
+	f.mux.Handle(newsPath, stream)
+	// With from=live, a client that forgets its initial position loses frames.
+	snippet = strings.NewReplacer("http://127.0.0.1:7480", f.url, newsPath, newsPath+"?from=live").Replace(snippet)
+	requests := int64(len(interruptions) + 1)
+	if !c.closesItself {
+		requests++
+	}
+	if c.command != nil {
+		require.Equal(t, newsText, runWithInput(t, snippet, c.command...))
+	} else {
+		page := c.open(t, f, snippet)
+		page.Wait("the last frame", `news.textContent.includes("four")`, "news.textContent")
+		testenv.Eventually(t, "the last request", func() bool { return stream.requests.Load() >= requests })
+		time.Sleep(3 * time.Second) // longer than any client's reconnect delay
+		require.Equal(t, newsText, browsertest.Eval[string](page, "news.textContent"))
+	}
+	require.Equal(t, requests, stream.requests.Load())
+}
+
+func (c thirdPartyClient) open(t *testing.T, f *fixture, snippet string) *browsertest.Page {
+	html := `<!doctype html><meta charset="utf-8"><link rel="icon" href="data:,">`
+	for _, script := range c.scripts {
+		html += `<script src="/node_modules/` + script + `"></script>`
+	}
+	if c.scripts == nil {
+		bundle := runWithInput(t, snippet, "node_modules/.bin/esbuild", "--bundle")
+		snippet = `<div id="news"></div><script>show = (text) => news.append(text + "\n");` + bundle + `</script>`
+	}
+	f.mux.Handle("/node_modules/", http.FileServer(http.Dir(clientsDir())))
+	f.mux.HandleFunc("/client", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, html, snippet) })
+	page := browsertest.Start(t).Open(f.url + "/client")
+	page.Allow(disconnectErrors)
+	return page
+}
+
+func runWithInput(t *testing.T, input string, command ...string) string {
+	cmd := exec.CommandContext(clienttest.Context(t), command[0], command[1:]...)
+	cmd.Dir, cmd.Stdin, cmd.Stderr = clientsDir(), strings.NewReader(input), t.Output()
+	output, err := cmd.Output()
+	require.NoError(t, err, "output: %s", output)
+	return string(output)
+}
+
+// interruptions lists where successive responses end.
+var interruptions = []struct {
+	before string
+	// clean ends the response properly instead of breaking the connection.
+	clean bool
+}{
+	{before: "event: fanfare.subscribed"},
+	{before: "event: fanfare.caught_up"},
+	{before: "lines"},
+	{before: "event: fanfare.caught_up", clean: true},
+	{before: "event: fanfare.closed"},
+}
+
+// interruptedStream serves an event stream with interruptions, and publishes frames while
+// the client is disconnected.
+type interruptedStream struct {
+	*fixture
+	payload  string
+	requests atomic.Int64
+}
+
+func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	n := int(s.requests.Add(1)) - 1
+	if n >= len(interruptions) {
+		s.events.ServeHTTP(w, r)
+		return
+	}
+	writer := &cutWriter{ResponseWriter: w, before: interruptions[n].before}
+	switch n {
+	case 2:
+		for _, text := range []string{"one", "two\r\nlines", "three"} {
+			s.send(text, false)
+		}
+	case 4: // the client must not mistake a heartbeat for a frame
+		writer.onHeartbeat = sync.OnceFunc(func() { s.send("four", true) })
+	}
+	s.events.ServeHTTP(writer, r)
+	_ = http.NewResponseController(w).Flush()
+	if !interruptions[n].clean {
+		// Stall first, because fetch discards unread data when a connection fails.
+		time.Sleep(time.Second)
+		panic(http.ErrAbortHandler)
+	}
+}
+
+func (s *interruptedStream) send(text string, seal bool) {
+	frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news", Scope: "sport"}, Payload: fmt.Appendf(nil, s.payload, text), Seal: seal}
+	_, err := s.client.Publish(s.t.Context(), frame)
+	assert.NoError(s.t, err)
+}
+
+// cutWriter fails just before it would write the given text.
+type cutWriter struct {
+	http.ResponseWriter
+	before      string
+	onHeartbeat func()
+}
+
+func (w *cutWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+func (w *cutWriter) Write(p []byte) (int, error) {
+	if w.onHeartbeat != nil && bytes.HasPrefix(p, []byte(":")) {
+		w.onHeartbeat()
+	}
+	p, _, cut := bytes.Cut(p, []byte(w.before))
+	n, err := w.ResponseWriter.Write(p)
+	if cut {
+		return n, io.ErrClosedPipe
+	}
+	return n, err
+}

@@ -1,0 +1,129 @@
+package sse_test
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+)
+
+func (f *fixture) seal(scope string) clientlib.Position {
+	f.t.Helper()
+	sealed, err := f.client.SealStream(clienttest.Context(f.t), clienttest.Stream(scope))
+	require.NoError(f.t, err)
+	return sealed.Last
+}
+
+// expectSealed asserts that the rest of the response has exactly the given frames and ends
+// with a seal.
+func (b *browser) expectSealed(last clientlib.Position, payloads ...string) {
+	b.t.Helper()
+	var got []string
+	e := b.next()
+	for ; e.kind != "fanfare.closed"; e = b.next() {
+		if e.kind == "message" {
+			got = append(got, e.data)
+		}
+	}
+	require.Equal(b.t, payloads, got)
+	require.Contains(b.t, e.data, fmt.Sprintf(`"last":%q,"sealed":true`, last))
+	require.Equal(b.t, last.String()+".sealed", e.id)
+	b.expectEnd()
+}
+
+func TestSeal_EveryStartReachesTheEnd(t *testing.T) {
+	t.Parallel()
+	for _, config := range []sse.Config{{}, {RelayBytes: 1}, {MaxRelayBytes: 1}} {
+		f := newFixture(t, config)
+		live := f.openCaughtUp(streamPath)
+		first := f.publish("1", "a")
+		f.publish("1", "b", "c")
+		last := f.seal("1")
+		live.expectSealed(last, "a", "b", "c")
+		for query, want := range map[string][]string{
+			"":                              {"a", "b", "c"},
+			"?after=1-1":                    {"a", "b", "c"},
+			"?after=" + first.String():      {"b", "c"},
+			"?last=1":                       {"c"},
+			"?from=live":                    nil,
+			"?lastEventId=" + last.String(): nil, // disconnected just before fanfare.closed
+		} {
+			f.open(streamPath+query).expectSealed(last, want...)
+			serveOn(t, newPipeListener(), f.client, config).open(streamPath+query).expectSealed(last, want...)
+		}
+		require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", live.id()))
+	}
+}
+
+func TestSeal_EmptyStream(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	for range 2 { // an unused name, then a closed stream
+		waiting := f.openCaughtUp(streamPath)
+		last := f.seal("1")
+		waiting.expectSealed(last)
+		for _, query := range []string{"", "?from=live", "?last=1", "?after=0-0", "?after=1-1", "?after=" + last.String()} {
+			f.open(streamPath + query).expectSealed(last)
+			serveOn(t, newPipeListener(), f.client, sse.Config{}).open(streamPath + query).expectSealed(last)
+		}
+		clienttest.CloseStream(t, f.replica, "1")
+	}
+}
+
+func TestSeal_MultipleStreams(t *testing.T) {
+	t.Parallel()
+	const target = "/v1/streams?stream=orders/1&stream=orders/2"
+	f := newFixture(t, sse.Config{})
+	first := f.seal("1")
+	b := f.open(target)
+	b.await(`"sealed":true`)
+	second := f.publish("2", "still open")
+	require.Equal(t, fmt.Sprintf("%s.sealed,%s", first, second), b.await("still open").id)
+	b.disconnect()
+
+	clienttest.CloseStream(t, f.replica, "1")
+	f.publish("1", "the name is reused")
+	f.seal("2")
+	b = f.open(target, "Last-Event-ID", b.id())
+	b.await(`"sealed":true`)
+	b.expectEnd()
+	require.NotContains(t, fmt.Sprint(b.subscribed, b.seen), `"scope":"1"`)
+	require.Equal(t, http.StatusNoContent, f.status(target, "Last-Event-ID", b.id()))
+}
+
+func TestSeal_CacheIsSharedUntilStreamIsDiscarded(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{Linger: time.Hour})
+	for _, payload := range []string{"old", "new"} {
+		f.publish("1", payload)
+		last := f.seal("1")
+		for range 2 {
+			f.open(streamPath).expectSealed(last, payload)
+			require.Equal(t, 1, f.Stats().Streams)
+		}
+		clienttest.CloseStream(t, f.replica, "1")
+	}
+	require.Zero(t, f.Stats().Pages)
+}
+
+func TestSeal_StreamIsReplacedDuringReplay(t *testing.T) {
+	t.Parallel()
+	f := serveOn(t, newPipeListener(), newFixture(t, sse.Config{}).client, sse.Config{RelayBytes: 1})
+	large := strings.Repeat("x", 64<<10)
+	f.publish("1", large, large, large, large)
+	f.open(streamPath + "?from=live").expectSealed(f.seal("1"))
+	stalled := f.open(streamPath)
+	_, err := f.client.CloseStream(clienttest.Context(t), clienttest.Stream("1"))
+	require.NoError(t, err)
+	f.publish("1", "new")
+	last := f.seal("1")
+	stalled.await("fanfare.gap")
+	stalled.expectSealed(last, "new")
+}
