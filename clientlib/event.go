@@ -48,6 +48,10 @@ type Subscribed struct {
 	// Ephemeral is true if the stream has ever carried an ephemeral frame. After a
 	// reconnect to such a stream, a Gap with the reason [EphemeralMaybeMissed] follows.
 	Ephemeral bool
+	// Trimmed is true if the stream's first frames are no longer available (Oldest > 1).
+	Trimmed bool
+	// Sealed is true if the stream is sealed, so [Closed] follows the replay.
+	Sealed bool
 }
 
 // CaughtUp reports that the backlog has been replayed. It occurs once after each
@@ -108,6 +112,8 @@ type Status struct {
 type Closed struct {
 	// Last is the stream's final position.
 	Last Position
+	// Sealed is true if the stream is complete and keeps its backlog.
+	Sealed bool
 }
 
 // Interrupted reports that the RPC failed and that the subscription will reconnect

@@ -352,6 +352,9 @@ type FrameInput struct {
 	// Ephemeral sends the frame to current subscribers without storing it. The frame has
 	// no position, is never replayed, and may arrive twice if the caller retries.
 	Ephemeral bool
+	// Seal seals the stream atomically with this frame, which must be durable. It needs
+	// the seal permission.
+	Seal bool
 }
 
 // Expected is a precondition on a stream's head. On a mismatch the publish fails with
@@ -398,6 +401,7 @@ func (f *FrameInput) proto() *fanfarev1.FrameInput {
 		ContentType:    f.ContentType,
 		EventType:      f.EventType,
 		Headers:        f.Headers,
+		Seal:           f.Seal,
 		IdempotencyKey: f.IdempotencyKey,
 		Ephemeral:      f.Ephemeral,
 	}

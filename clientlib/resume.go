@@ -149,7 +149,7 @@ func (s *resumeState) handleNotice(r subscriptionResponse) error {
 			return err
 		}
 		s.closed = true
-		s.add(&Closed{Last: positionFromProto(r.GetClosed().GetLast())})
+		s.add(&Closed{Last: positionFromProto(r.GetClosed().GetLast()), Sealed: r.GetClosed().GetSealed()})
 	}
 	return nil
 }
@@ -168,7 +168,10 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 		s.setPosition(after, head)
 	}
 	s.ephemeral = s.ephemeral || n.GetEphemeral()
-	s.add(&Subscribed{Head: head, Oldest: n.GetOldest(), ResumeAfter: after, Resumed: n.GetResumed(), Ephemeral: n.GetEphemeral()})
+	s.add(&Subscribed{
+		Head: head, Oldest: n.GetOldest(), ResumeAfter: after, Resumed: n.GetResumed(), Ephemeral: n.GetEphemeral(),
+		Trimmed: n.GetOldest() > 1, Sealed: n.GetSealed(),
+	})
 	if reconnected && s.ephemeral {
 		s.add(&Gap{Reason: EphemeralMaybeMissed, Requested: after, Oldest: n.GetOldest(), Head: head, ResumeAfter: after})
 	}
