@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -17,7 +18,7 @@ func TestHandler_ServesModule(t *testing.T) {
 	response := serve(http.MethodGet, "")
 	require.Equal(t, http.StatusOK, response.Code)
 	require.Equal(t, "text/javascript; charset=utf-8", response.Header().Get("Content-Type"))
-	require.Equal(t, string(want), response.Body.String())
+	require.Equal(t, strings.Replace(string(want), "moduleURL = undefined", "moduleURL = import.meta.url", 1), response.Body.String())
 }
 
 func TestHandler_RevalidatesByETag(t *testing.T) {

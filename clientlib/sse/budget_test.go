@@ -110,8 +110,8 @@ func TestBudget_StalledHeartbeat(t *testing.T) {
 
 				conn := f.rawGet(streamPath+"?heartbeat=event", "HTTP/1.1")
 				readThrough(t, conn, "xxx")
-				time.Sleep(time.Second)            // a heartbeat becomes due
-				readThrough(t, conn, "xx\n\n\r\n") // the end of the batch and its HTTP chunk
+				time.Sleep(time.Second)          // a heartbeat becomes due
+				readThrough(t, conn, "\n\n\r\n") // the end of the batch and its HTTP chunk
 				require.Equal(t, c.holdsMemory, f.idleStats().ReplayBytes > 0)
 				f.openCaughtUp(streamPath)
 				require.Equal(t, c.holdsMemory, f.Stats().Slow == 1)

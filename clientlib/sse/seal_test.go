@@ -11,14 +11,15 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
 func (f *fixture) seal(scope string) clientlib.Position {
 	f.t.Helper()
-	sealed, err := f.client.SealStream(clienttest.Context(f.t), clienttest.Stream(scope))
+	sealed, err := f.replica.Client.SealStream(clienttest.Context(f.t), &fanfarev1.SealStreamRequest{Channel: "orders", Scope: scope})
 	require.NoError(f.t, err)
-	return sealed.Last
+	return clientlib.Position{Epoch: sealed.GetLast().GetEpoch(), Sequence: sealed.GetLast().GetSequence()}
 }
 
 // expectSealed asserts that the rest of the response has exactly the given frames and ends
@@ -115,13 +116,13 @@ func TestSeal_CacheIsSharedUntilStreamIsDiscarded(t *testing.T) {
 
 func TestSeal_StreamIsReplacedDuringReplay(t *testing.T) {
 	t.Parallel()
-	f := serveOn(t, newPipeListener(), newFixture(t, sse.Config{}).client, sse.Config{RelayBytes: 1})
+	f := newFixture(t, sse.Config{})
+	unbuffered := serveOn(t, newPipeListener(), f.client, sse.Config{RelayBytes: 1})
 	large := strings.Repeat("x", 64<<10)
 	f.publish("1", large, large, large, large)
-	f.open(streamPath + "?from=live").expectSealed(f.seal("1"))
-	stalled := f.open(streamPath)
-	_, err := f.client.CloseStream(clienttest.Context(t), clienttest.Stream("1"))
-	require.NoError(t, err)
+	unbuffered.open(streamPath + "?from=live").expectSealed(f.seal("1"))
+	stalled := unbuffered.open(streamPath)
+	clienttest.CloseStream(t, f.replica, "1")
 	f.publish("1", "new")
 	last := f.seal("1")
 	stalled.await("fanfare.gap")

@@ -189,15 +189,13 @@ func (s *eventStream) readUntil(prefix string) (string, bool) {
 // expect reads up to the frame with the given payload and returns its position.
 func (s *eventStream) expect(payload string) string {
 	s.t.Helper()
-	for position := ""; ; {
+	for previous := ""; ; {
 		line, ok := s.readUntil("")
 		require.True(s.t, ok, "stream ended before %q", payload)
-		if id, found := strings.CutPrefix(line, "id: "); found {
-			position = id
+		if previous == "data: "+payload {
+			return strings.TrimPrefix(line, "id: ")
 		}
-		if line == "data: "+payload {
-			return position
-		}
+		previous = line
 	}
 }
 
