@@ -129,7 +129,7 @@ func checkParameters(query url.Values, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		if !strings.HasPrefix(name, "_") && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
 			known := strings.Join(append(slices.Clone(parameters), extra...), ", ")
-			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q; valid parameters are %s; names that start with an underscore are ignored", name, known)}
+			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, known)}
 		}
 	}
 	return nil
