@@ -17,6 +17,9 @@ const (
 	// One in protectedShare connections keeps its long grace period during a flood. Slow
 	// clients that retry could otherwise evict each other forever.
 	protectedShare = 8
+	// waitRefillDivisor limits the share of time for which clients that never authenticate can
+	// stall Add, so that repeated floods cannot fail consecutive probes.
+	waitRefillDivisor = 60
 )
 
 // ConnConfig configures a [ConnLimiter].
@@ -28,27 +31,26 @@ type ConnConfig struct {
 	// Grace protects a connection from eviction after its last activity. During a flood,
 	// the limiter admits MaxConns connections per Grace, less pinned and protected ones.
 	Grace time.Duration
-	// LongGrace replaces Grace while a burst of clients makes progress, so that legitimate
-	// clients wait instead of evicting each other. It applies for the first BurstWait of a
-	// burst, and each call to Promote adds LongGrace/MaxConns to that time. A flood therefore
-	// stalls Add only for BurstWait.
-	LongGrace, BurstWait time.Duration
+	// LongGrace replaces Grace during a burst, so that legitimate clients wait instead of
+	// evicting each other. Waiting uses up a budget of LongGrace, which MaxConns calls to
+	// Promote refill. Time refills it only slowly, so a flood stalls Add only when it begins.
+	LongGrace time.Duration
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
 }
 
 // AnonymousConnConfig returns the settings for maxConns connections that have not presented a
-// token. Without TLS, a probe passes a flood that fills Linux's accept queue of 4,096
+// token. Once a flood has used up the wait budget, a probe passes Linux's accept queue of 4,096
 // connections within a second. With TLS, a burst of handshakes can take seconds of CPU time
-// before the first client authenticates, so probes should use another port.
+// before the first client authenticates, so the budget is larger.
 func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) ConnConfig {
 	const floodConnsPerSecond, minGrace = 6400, 40 * time.Millisecond
 	config := ConnConfig{
 		MaxConns: maxConns, Grace: max(minGrace, time.Duration(maxConns)*time.Second/floodConnsPerSecond),
-		LongGrace: 2 * time.Second, BurstWait: 250 * time.Millisecond, OnEvict: onEvict,
+		LongGrace: 2 * time.Second, OnEvict: onEvict,
 	}
 	if usesTLS {
-		config.LongGrace, config.BurstWait = 4*time.Second, 4*time.Second
+		config.LongGrace = 4 * time.Second
 	}
 	return config
 }
@@ -69,10 +71,9 @@ type ConnLimiter struct {
 	bySource  map[netip.Prefix]int
 	pins      int
 	protected int
-	// lastBurst is when Add last found no connection older than LongGrace to evict.
-	lastBurst time.Time
-	// longGraceUntil is when LongGrace stops applying to unprotected connections.
-	longGraceUntil time.Time
+	// waited is the used part of the wait budget as of lastRefill; see ConnConfig.LongGrace.
+	waited     time.Duration
+	lastRefill time.Time
 }
 
 type trackedConn struct {
@@ -97,7 +98,7 @@ func (l *ConnLimiter) Add(conn net.Conn) {
 	c := &trackedConn{conn: conn, source: sourceOf(conn)}
 	evicted, added := l.tryAdd(c)
 	for ; !added; evicted, added = l.tryAdd(c) {
-		time.Sleep(evictionPoll)
+		l.wait()
 	}
 	if evicted == nil {
 		return
@@ -110,6 +111,15 @@ func (l *ConnLimiter) Add(conn net.Conn) {
 	if l.config.OnEvict != nil {
 		l.config.OnEvict(evicted)
 	}
+}
+
+// wait sleeps for one polling interval and charges the time to the wait budget.
+func (l *ConnLimiter) wait() {
+	start := time.Now()
+	time.Sleep(evictionPoll)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.waited = min(l.waited+time.Since(start), l.config.LongGrace)
 }
 
 // sourceOf returns the client's IPv4 address or IPv6 /64 network, if it has one.
@@ -141,20 +151,15 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 
 func (l *ConnLimiter) mayEvictLocked(c *trackedConn) bool {
 	now, idle := time.Now(), time.Since(c.lastActive)
-	if idle >= max(l.config.Grace, l.config.LongGrace) {
-		return true
+	l.refillLocked(now.Sub(l.lastRefill) / waitRefillDivisor)
+	l.lastRefill = now
+	if l.config.LongGrace-l.waited >= evictionPoll {
+		return idle >= max(l.config.Grace, l.config.LongGrace)
 	}
-	if now.Sub(l.lastBurst) > l.config.LongGrace {
-		l.extendLongGraceLocked(l.config.BurstWait)
-	}
-	l.lastBurst = now
-	return idle >= l.config.Grace && !now.Before(l.longGraceUntil)
+	return idle >= l.config.Grace
 }
 
-func (l *ConnLimiter) extendLongGraceLocked(d time.Duration) {
-	remaining := max(time.Until(l.longGraceUntil), 0)
-	l.longGraceUntil = time.Now().Add(min(remaining+d, l.config.LongGrace))
-}
+func (l *ConnLimiter) refillLocked(d time.Duration) { l.waited = max(l.waited-d, 0) }
 
 func (l *ConnLimiter) unprotectLocked(c *trackedConn) {
 	if c.protected {
@@ -213,7 +218,7 @@ func (l *ConnLimiter) Promote(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.removeLocked(conn)
-	l.extendLongGraceLocked(l.config.LongGrace / time.Duration(l.config.MaxConns))
+	l.refillLocked(l.config.LongGrace / time.Duration(l.config.MaxConns))
 }
 
 func (l *ConnLimiter) removeLocked(conn net.Conn) {

@@ -125,23 +125,46 @@ func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
 		config := burstConfig
 		config.OnEvict = func(net.Conn) { t.Fatal("a legitimate client was evicted") }
 		limiter := NewConnLimiter(config)
-		for i := range 4 * config.MaxConns {
-			conn := &fakeConn{}
-			limiter.Add(conn)
-			time.AfterFunc(time.Duration(2+i%10)*100*time.Millisecond, func() { limiter.Promote(conn) })
+		for range 3 { // a rolling restart causes several bursts
+			for range 4 * config.MaxConns {
+				conn := &fakeConn{}
+				limiter.Add(conn)
+				time.AfterFunc(1500*time.Millisecond, func() { limiter.Promote(conn) })
+			}
+			time.Sleep(5 * time.Second)
 		}
 	})
 }
 
-func TestConnLimiter_FloodDelaysProbeLessThanOneSecond(t *testing.T) {
+// flood adds as many connections as Linux's accept queue holds, and returns the time taken.
+func flood(limiter *ConnLimiter) time.Duration {
+	start := time.Now()
+	for range 4096 {
+		limiter.Add(&fakeConn{})
+	}
+	return time.Since(start)
+}
+
+func TestConnLimiter_RepeatedFloodsStallOnlyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limiter := NewConnLimiter(burstConfig)
-		slow, start := &fakeConn{}, time.Now()
-		limiter.Add(slow)
-		for range 4096 { // a full accept queue on Linux
-			limiter.Add(&fakeConn{})
+		require.Less(t, flood(limiter), 3*time.Second)
+		for _, pause := range []time.Duration{0, 3 * time.Second, 10 * time.Second} {
+			time.Sleep(pause)
+			require.Less(t, flood(limiter), time.Second)
 		}
-		require.Less(t, time.Since(start), time.Second)
+		time.Sleep(waitRefillDivisor * burstConfig.LongGrace)
+		require.Greater(t, flood(limiter), burstConfig.LongGrace, "the wait budget must recover")
+	})
+}
+
+func TestConnLimiter_FloodSparesSomeSlowClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limiter := NewConnLimiter(burstConfig)
+		limiter.waited, limiter.lastRefill = burstConfig.LongGrace, time.Now()
+		slow := &fakeConn{}
+		limiter.Add(slow)
+		flood(limiter)
 		require.False(t, slow.closed, "some slow clients must survive a flood")
 		time.Sleep(burstConfig.LongGrace)
 		limiter.Add(&fakeConn{})

@@ -123,7 +123,7 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymous))
 	})
 	if !config.Authenticates { // every client is trusted, including a proxy with many health watches
-		anonymousConfig.BurstWait, l.anonymous.size = anonymousConfig.LongGrace, size
+		l.anonymous.size = size
 	}
 	l.anonymousConns = limits.NewConnLimiter(anonymousConfig)
 	admitted := config.MaxConns - anonymous
