@@ -228,7 +228,11 @@ func (c *clientConn) onIdle() {
 
 // markAuthenticated exempts r's connection from the anonymous limits for good. A proxy
 // shares a connection among many users, and one of them must not get it closed.
-func markAuthenticated(r *http.Request) {
+// It also counts the connection toward caller, so it must precede the response.
+func markAuthenticated(r *http.Request, caller limits.Caller) {
+	if limit, ok := r.Context().Value(keepAliveKey{}).(func(limits.Caller)); ok {
+		limit(caller)
+	}
 	if c := anonymousConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
 		c.listener.limiter.Promote(c)
 		c.listener.remove(c)

@@ -53,8 +53,9 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 		if grant, err = a.signer.Verify(r, streams); err != nil {
 			return grant, caller, err
 		}
-		markAuthenticated(r)
-		return grant, signedURLCaller(r.URL.Query()), nil
+		caller = signedURLCaller(r.URL.Query())
+		markAuthenticated(r, caller)
+		return grant, caller, nil
 	}
 	identity, err := a.authenticate(r)
 	if errors.Is(err, auth.ErrUnknownKey) {
@@ -90,7 +91,7 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 	for _, token := range tokens {
 		identity, err := a.verify(r.Context(), token)
 		if err == nil {
-			markAuthenticated(r)
+			markAuthenticated(r, identity.Caller())
 			return identity, nil
 		}
 		// Prefer a transient or expiry error to "invalid token": the client can recover

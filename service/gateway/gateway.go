@@ -124,6 +124,8 @@ type Gateway struct {
 	limiter *limits.ConnLimiter
 	handler atomic.Pointer[http.Handler]
 
+	identityConns identityConns
+
 	// Set by AttachServer and AttachEdge.
 	health http.Handler
 	events *sse.Handler
@@ -150,7 +152,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitConns, limitStreams, limitRelays)
+	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreams, limitRelays)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
 	}
@@ -170,7 +172,7 @@ func New(lis net.Listener, config Config) *Gateway {
 				config.Metrics.ServeHTTP(response, request)
 				return
 			}
-			(*g.handler.Load()).ServeHTTP(response, request)
+			(*g.handler.Load()).ServeHTTP(response, g.withKeepAliveLimit(response, request))
 		}), logger),
 		Protocols: &protocols,
 		HTTP2: &http.HTTP2Config{
@@ -230,6 +232,7 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
 		g.limiter.Add(conn)
+		g.identityConns.add(conn)
 	case http.StateActive, http.StateIdle:
 		g.limiter.Touch(conn)
 		if c := anonymousConn(conn); c != nil && state == http.StateIdle {
@@ -237,6 +240,7 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 		}
 	case http.StateClosed, http.StateHijacked:
 		g.limiter.Remove(conn)
+		g.identityConns.remove(conn)
 	}
 }
 
@@ -383,7 +387,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 		Authorize: func(r *http.Request) (limits.Caller, error) {
 			identity, err := backend.Service.Authenticate(r.Context(), r.Header.Values("Authorization")...)
 			if err == nil {
-				markAuthenticated(r)
+				markAuthenticated(r, identity.Caller())
 			}
 			return identity.Caller(), err
 		},
