@@ -25,6 +25,12 @@
 // This gives at-least-once processing, or exactly-once processing if the position is
 // saved in the same transaction as the frame's effects.
 //
+// # Finite streams and history
+//
+// [Client.SealStream] or [FrameInput.Seal] ends a stream and keeps its frames, whereas
+// [Client.CloseStream] discards them. [Client.GetStream] and [Client.ReadFrames] read a
+// stream's state and backlog without subscribing.
+//
 // # Tasks
 //
 // [Client.Enqueue] stores a task for one worker of a group, and [Client.Work] runs a

@@ -29,6 +29,8 @@ var (
 	ReasonDraining          = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING)
 	ReasonLimitReached      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED)
 	ReasonMaxStreamAge      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE)
+	ReasonStreamSealed      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_STREAM_SEALED)
+	ReasonStreamNotFound    = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_STREAM_NOT_FOUND)
 	ReasonTaskNotOpen       = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN)
 	ReasonTaskNotFound      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND)
 )
@@ -59,6 +61,10 @@ var (
 	ErrRetryTimeout = errors.New("publish retries timed out after 10 minutes; set IdempotencyKey to retry for longer")
 	// ErrClosed means that the client or publisher has been closed.
 	ErrClosed = errors.New("client or publisher is closed")
+	// ErrStreamSealed means that a frame was rejected because its stream is sealed.
+	ErrStreamSealed = errors.New("stream is sealed")
+	// ErrStreamNotFound means that a stream was never used or has been deleted.
+	ErrStreamNotFound = errors.New("stream not found")
 	// ErrTaskNotOpen means that a task has finished or is not leased to the caller.
 	ErrTaskNotOpen = errors.New("task not open")
 	// ErrLeaseLost is the cause of a handler's cancellation when its lease could not be
@@ -99,9 +105,12 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("%s (%s): %s", e.Code, e.Reason, e.Message)
 }
 
-// Is supports errors.Is with [ErrOutcomeUnknown] and [ErrTaskNotOpen].
+// Is supports errors.Is with [ErrOutcomeUnknown], [ErrStreamSealed], [ErrStreamNotFound]
+// and [ErrTaskNotOpen].
 func (e *Error) Is(target error) bool {
 	return target == ErrOutcomeUnknown && e.Reason == ReasonOutcomeUnknown ||
+		target == ErrStreamSealed && e.Reason == ReasonStreamSealed ||
+		target == ErrStreamNotFound && e.Reason == ReasonStreamNotFound ||
 		target == ErrTaskNotOpen && e.Reason == ReasonTaskNotOpen
 }
 

@@ -48,9 +48,12 @@ type Subscribed struct {
 	// Ephemeral is true if the stream has ever carried an ephemeral frame. After a
 	// reconnect to such a stream, a Gap with the reason [EphemeralMaybeMissed] follows.
 	Ephemeral bool
-	// Trimmed is true if the stream's first frames are no longer available (Oldest > 1).
+	// Trimmed is true if the stream's first frames are no longer retained, so a replay from
+	// [Oldest] is incomplete.
 	Trimmed bool
-	// Sealed is true if the stream is sealed, so [Closed] follows the replay.
+	// Closed is true if the stream is currently closed. The next publish reopens it.
+	Closed bool
+	// Sealed is true if the stream is sealed, so a Closed event follows the replay.
 	Sealed bool
 }
 
@@ -108,11 +111,12 @@ type Status struct {
 	Listening bool
 }
 
-// Closed reports that the stream was closed. It is the last event; io.EOF follows.
+// Closed reports that the stream was closed or sealed. It is the last event; io.EOF
+// follows.
 type Closed struct {
 	// Last is the stream's final position.
 	Last Position
-	// Sealed is true if the stream is complete and keeps its backlog.
+	// Sealed is true if the stream is complete and its frames remain readable.
 	Sealed bool
 }
 
@@ -147,4 +151,14 @@ func frameFromProto(f *fanfarev1.Frame) *Frame {
 		frame.Created = created.AsTime()
 	}
 	return frame
+}
+
+func gapFromProto(n *fanfarev1.Gap) *Gap {
+	return &Gap{
+		Reason:      GapReason(n.GetReason()),
+		Requested:   positionFromProto(n.GetRequested()),
+		Oldest:      n.GetOldest(),
+		Head:        positionFromProto(n.GetHead()),
+		ResumeAfter: positionFromProto(n.GetResumeAfter()),
+	}
 }

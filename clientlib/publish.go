@@ -154,7 +154,10 @@ func (p preparedFrame) toPublished(response *fanfarev1.PublishResponse) Publishe
 func (c *Client) retryPublish(ctx context.Context, batch []preparedFrame, try func(context.Context, ...grpc.CallOption) error) error {
 	oldest := slices.IndexFunc(batch, preparedFrame.hasGeneratedKey)
 	if oldest < 0 {
-		return c.retry(ctx, batchIdempotent(batch), try)
+		if batchIdempotent(batch) {
+			return c.retry(ctx, idempotentCall, try)
+		}
+		return c.retry(ctx, nonIdempotentCall, try)
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -166,7 +169,7 @@ func (c *Client) retryPublish(ctx context.Context, batch []preparedFrame, try fu
 		cancel(ErrRetryTimeout)
 		return &Error{Code: codes.Unavailable, Message: "the generated idempotency key has expired", unsent: true}
 	}
-	return c.retry(ctx, true, func(ctx context.Context, options ...grpc.CallOption) error {
+	return c.retry(ctx, idempotentCall, func(ctx context.Context, options ...grpc.CallOption) error {
 		if err := checkKey(); err != nil {
 			return err
 		}
@@ -185,14 +188,32 @@ func (c *Client) retryPublish(ctx context.Context, batch []preparedFrame, try fu
 	})
 }
 
+// callKind determines how a call is handled when its response is lost.
+type callKind uint8
+
+const (
+	nonIdempotentCall callKind = iota // fails with ErrOutcomeUnknown
+	idempotentCall                    // is retried, and fails with ErrOutcomeUnknown if retries stop
+	readOnlyCall                      // is retried, and never fails with ErrOutcomeUnknown
+)
+
+// callUnary calls an RPC with retries.
+func callUnary[Request, Response any](ctx context.Context, c *Client, kind callKind, rpc func(context.Context, Request, ...grpc.CallOption) (Response, error), request Request) (response Response, err error) {
+	err = c.retry(ctx, kind, func(ctx context.Context, options ...grpc.CallOption) (err error) {
+		response, err = rpc(ctx, request, options...)
+		return err
+	})
+	return response, err
+}
+
 // retry repeats a unary RPC until it succeeds or fails permanently, ctx is done, or the
 // client is closed.
-func (c *Client) retry(ctx context.Context, idempotent bool, try func(context.Context, ...grpc.CallOption) error) error {
+func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Context, ...grpc.CallOption) error) error {
 	if c.isClosed() {
 		return ErrClosed
 	}
 	auth, backoff := authState{tokens: &c.tokenCache}, c.newBackoff()
-	maybeStored := false
+	idempotent, maybeStored := kind != nonIdempotentCall, false
 	for {
 		e, err := c.attempt(ctx, idempotent, &auth, try)
 		if e == nil && err != nil && maybeStored {
@@ -201,7 +222,7 @@ func (c *Client) retry(ctx context.Context, idempotent bool, try func(context.Co
 		if e == nil {
 			return err
 		}
-		maybeStored = maybeStored || e.mayHaveStored()
+		maybeStored = maybeStored || kind != readOnlyCall && e.mayHaveStored()
 		lastErr := e
 		if maybeStored && !e.provesNotStored() {
 			lastErr = e.outcomeUnknown()
@@ -352,8 +373,8 @@ type FrameInput struct {
 	// Ephemeral sends the frame to current subscribers without storing it. The frame has
 	// no position, is never replayed, and may arrive twice if the caller retries.
 	Ephemeral bool
-	// Seal seals the stream atomically with this frame, which must be durable. It needs
-	// the seal permission.
+	// Seal makes this the stream's last frame: the same transaction seals the stream, as
+	// [Client.SealStream] does. It is not allowed on ephemeral frames.
 	Seal bool
 }
 
@@ -401,9 +422,9 @@ func (f *FrameInput) proto() *fanfarev1.FrameInput {
 		ContentType:    f.ContentType,
 		EventType:      f.EventType,
 		Headers:        f.Headers,
-		Seal:           f.Seal,
 		IdempotencyKey: f.IdempotencyKey,
 		Ephemeral:      f.Ephemeral,
+		Seal:           f.Seal,
 	}
 	if f.Expected != nil {
 		frame.ExpectedSequence = &f.Expected.Sequence

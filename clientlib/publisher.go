@@ -33,6 +33,9 @@ const (
 // later frame of its stream was stored; otherwise [Pending.Wait] returns the error. A
 // frame with a generated idempotency key fails with [ErrRetryTimeout] after 10 minutes.
 //
+// A failed frame does not stop later frames, including one with [FrameInput.Seal]. To seal
+// only a complete stream, check the earlier results first.
+//
 // A frame above the server's gRPC message limit fails without affecting other frames.
 // Avoid client-side limits such as grpc.MaxCallSendMsgSize or a rejecting interceptor:
 // they abort the RPC, and the outcome of any in-flight frame that has no idempotency key
@@ -403,7 +406,8 @@ type streamState struct {
 	inFlight int
 	// rejected holds the frames awaiting a retry.
 	rejected []*Pending
-	// blocked holds later frames, which must not overtake the rejected ones.
+	// blocked holds later frames, which must not overtake the rejected ones, and a sealing
+	// frame that waits for the frames in flight.
 	blocked []*Pending
 	// retryScheduled is true while a timer is set to requeue the held frames.
 	retryScheduled bool
@@ -468,7 +472,8 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 			state = &streamState{}
 			p.streams[f.input.Stream] = state
 		}
-		if len(state.rejected) > 0 {
+		// A seal waits for the stream's earlier frames, which could not be retried after it.
+		if len(state.rejected) > 0 || len(state.blocked) > 0 || f.input.Seal && state.inFlight > 0 {
 			state.blocked = append(state.blocked, f)
 			continue
 		}

@@ -476,3 +476,18 @@ func TestPublisher_Shutdown(t *testing.T) {
 		require.ErrorIs(t, err, clientlib.ErrClosed)
 	})
 }
+
+func TestPublisher_SealWaitsForEarlierFrames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, p := newFakePublisher(t)
+		last := frame("a", "last")
+		last.Seal = true
+		pending := append(enqueue(t, p, "a", "first"), enqueueFrame(t, p, last), enqueueFrame(t, p, frame("b", "other")))
+		call := server.acceptPublishStream()
+		call.expect("first")
+		call.expectAndAck("other")
+		call.reject("first", queueFull)
+		call.expectAndAck("first", "last")
+		requirePublished(t, pending...)
+	})
+}

@@ -170,7 +170,7 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 	s.ephemeral = s.ephemeral || n.GetEphemeral()
 	s.add(&Subscribed{
 		Head: head, Oldest: n.GetOldest(), ResumeAfter: after, Resumed: n.GetResumed(), Ephemeral: n.GetEphemeral(),
-		Trimmed: n.GetOldest() > 1, Sealed: n.GetSealed(),
+		Trimmed: n.GetOldest() > 1, Closed: n.GetClosed(), Sealed: n.GetSealed(),
 	})
 	if reconnected && s.ephemeral {
 		s.add(&Gap{Reason: EphemeralMaybeMissed, Requested: after, Oldest: n.GetOldest(), Head: head, ResumeAfter: after})
@@ -179,13 +179,7 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 }
 
 func (s *resumeState) handleGap(n *fanfarev1.Gap) {
-	g := &Gap{
-		Reason:      GapReason(n.GetReason()),
-		Requested:   positionFromProto(n.GetRequested()),
-		Oldest:      n.GetOldest(),
-		Head:        positionFromProto(n.GetHead()),
-		ResumeAfter: positionFromProto(n.GetResumeAfter()),
-	}
+	g := gapFromProto(n)
 	if g.Reason == EphemeralMaybeMissed {
 		s.ephemeral = true
 		s.add(g)

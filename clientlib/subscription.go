@@ -56,7 +56,7 @@ func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, opti
 		done:   make(chan struct{}),
 	}
 	ctx, s.cancel = context.WithCancelCause(ctx)
-	if e := validateUTF8("", stringField{"channel", stream.Channel}, stringField{"scope", stream.Scope}); e != nil {
+	if e := stream.validateUTF8(); e != nil {
 		s.abort(e)
 		return s
 	}

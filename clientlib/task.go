@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -85,7 +84,7 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 	if e := validateUTF8("", fields...); e != nil {
 		return Enqueued{}, e
 	}
-	response, err := callUnary(ctx, c, c.workStub.Enqueue, &fanfarev1.EnqueueRequest{
+	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Enqueue, &fanfarev1.EnqueueRequest{
 		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, options.Headers, ""),
 		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey,
 	})
@@ -96,7 +95,7 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 // 30 s. The lease is not extended automatically. The error matches [ErrTaskNotOpen] if the
 // task has finished or has an unexpired lease. Retries work as in [Client.Enqueue].
 func (c *Client) Claim(ctx context.Context, id int64, lease time.Duration) (*Task, error) {
-	response, err := callUnary(ctx, c, c.workStub.Claim, &fanfarev1.ClaimRequest{TaskId: id, Lease: durationpb.New(lease)})
+	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Claim, &fanfarev1.ClaimRequest{TaskId: id, Lease: durationpb.New(lease)})
 	if err != nil {
 		return nil, err
 	}
@@ -106,7 +105,7 @@ func (c *Client) Claim(ctx context.Context, id int64, lease time.Duration) (*Tas
 // Complete marks a claimed task as completed. The error matches [ErrTaskNotOpen] if the
 // lease token is stale. Retries work as in [Client.Enqueue].
 func (c *Client) Complete(ctx context.Context, id int64, leaseToken string) error {
-	_, err := callUnary(ctx, c, c.workStub.Complete, &fanfarev1.CompleteRequest{TaskId: id, LeaseToken: leaseToken})
+	_, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Complete, &fanfarev1.CompleteRequest{TaskId: id, LeaseToken: leaseToken})
 	return err
 }
 
@@ -114,27 +113,18 @@ func (c *Client) Complete(ctx context.Context, id int64, leaseToken string) erro
 // with backoff unless cause comes from [Permanent] or [RetryAfter]. Errors and retries
 // work as in [Client.Complete].
 func (c *Client) Fail(ctx context.Context, id int64, leaseToken string, cause error) error {
-	_, err := callUnary(ctx, c, c.workStub.Fail, newFailRequest(id, leaseToken, cause))
+	_, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Fail, newFailRequest(id, leaseToken, cause))
 	return err
 }
 
 // Extend renews a lease from now and returns its expiry time by the store's clock. lease
 // is 100 ms to 24 hours; 0 means 30 s. Errors and retries work as in [Client.Complete].
 func (c *Client) Extend(ctx context.Context, id int64, leaseToken string, lease time.Duration) (time.Time, error) {
-	response, err := callUnary(ctx, c, c.workStub.Extend, &fanfarev1.ExtendRequest{TaskId: id, LeaseToken: leaseToken, Lease: durationpb.New(lease)})
+	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Extend, &fanfarev1.ExtendRequest{TaskId: id, LeaseToken: leaseToken, Lease: durationpb.New(lease)})
 	if err != nil {
 		return time.Time{}, err
 	}
 	return response.GetExpires().AsTime(), nil
-}
-
-// callUnary calls an RPC, and retries it only if it definitely had no effect.
-func callUnary[Request, Response any](ctx context.Context, c *Client, rpc func(context.Context, Request, ...grpc.CallOption) (Response, error), request Request) (response Response, err error) {
-	err = c.retry(ctx, false, func(ctx context.Context, options ...grpc.CallOption) (err error) {
-		response, err = rpc(ctx, request, options...)
-		return err
-	})
-	return response, err
 }
 
 // Permanent wraps err so that the task becomes dead even if it has attempts left. It

@@ -1,0 +1,41 @@
+package clientlib_test
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/codes"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
+)
+
+func TestStreamCalls_Errors(t *testing.T) {
+	t.Parallel()
+	c, ctx, stream := newFixture(t).direct, clienttest.Context(t), clienttest.Stream("s")
+	_, err := c.GetStream(ctx, stream)
+	require.ErrorIs(t, err, clientlib.ErrStreamNotFound)
+	last, err := c.SealStream(ctx, stream)
+	require.NoError(t, err)
+	_, err = c.Publish(ctx, frame("s", "late"))
+	require.ErrorIs(t, err, clientlib.ErrStreamSealed)
+	_, err = c.CloseStream(ctx, stream, clientlib.CloseOptions{ExpectedEpoch: last.Epoch ^ 1})
+	requireCode(t, err, codes.Aborted)
+	_, err = c.ReadFrames(ctx, clienttest.Stream("\xff"), clientlib.ReadOptions{})
+	require.Equal(t, "scope", errorWithCode(t, err, codes.InvalidArgument).Field)
+}
+
+func (*fakeServer) GetStream(context.Context, *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {
+	return nil, plainError(codes.Unavailable)
+}
+
+func TestGetStream_RetriesWithoutUnknownOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, err := new(fakeServer).client(t).GetStream(clienttest.Context(t), clienttest.Stream("s"))
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
+	})
+}
