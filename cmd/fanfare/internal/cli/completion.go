@@ -59,7 +59,7 @@ var (
 func (p *program) addCompletion(root *cobra.Command) {
 	for _, command := range root.Commands() {
 		switch command.Name() {
-		case "publish", "subscribe", "close":
+		case "publish", "subscribe", "seal", "close":
 			command.ValidArgsFunction = p.completeStream
 		case "health":
 			command.ValidArgsFunction = cobra.FixedCompletions([]cobra.Completion{"liveness", fanfarev1.FanfareService_ServiceDesc.ServiceName}, cobra.ShellCompDirectiveNoFileComp)

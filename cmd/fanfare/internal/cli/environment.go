@@ -21,7 +21,7 @@ var ignoredPrefixes = []string{environmentPrefix + "SERVICE_", environmentPrefix
 var exclusiveFlags = [][2]string{
 	{"data", "file"}, {"data", "lines"}, {"file", "lines"},
 	{"lines", "key"}, {"lines", "expected"},
-	{"ephemeral", "key"}, {"ephemeral", "expected"},
+	{"ephemeral", "key"}, {"ephemeral", "expected"}, {"ephemeral", "seal"},
 	{"from", "last"},
 	{"prefix", "default"},
 	{"self", "server"}, {"database", "server"},

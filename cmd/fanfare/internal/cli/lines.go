@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
@@ -105,6 +106,18 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 		fmt.Fprintf(p.stderr, "%s published in %s (%.0f/s)\n", pluralize(int(sent.count), "line"), elapsed.Round(10*time.Millisecond), float64(sent.count)/elapsed.Seconds())
 	}
 	return err
+}
+
+// publishLinesAndSeal seals with a separate call. Sealing with the last frame would delay
+// each line until the next is read, and could seal a stream that lacks a rejected line.
+func (p *program) publishLinesAndSeal(ctx context.Context, o *publishOptions, template *fanfarev1.FrameInput) error {
+	if err := p.publishLines(ctx, o, template); err != nil {
+		return fmt.Errorf("--seal skipped: %w", err)
+	}
+	if _, err := o.sealStream(ctx, backlog.StreamName{Channel: template.GetChannel(), Scope: template.GetScope()}); err != nil {
+		return fmt.Errorf("sealing the stream: %w; every line was stored, so retry with \"fanfare seal\"", err)
+	}
+	return nil
 }
 
 // startProgress starts bar and reports whether it counts bytes, which is possible only

@@ -32,7 +32,7 @@ type publishOptions struct {
 	headers                []string
 	key                    string
 	expected               uint64
-	ephemeral              bool
+	ephemeral, seal        bool
 	json                   bool
 }
 
@@ -58,12 +58,16 @@ Sending stops at the first failure, but lines already in flight may still be
 stored. The error lists which lines were stored, which were not, and which have
 an unknown outcome.
 
+With --seal, the frame is the stream's last; see "fanfare seal". With --lines, the
+stream is sealed at the end of the input, and only if every line was stored.
+
 With --ephemeral, the frame is delivered to current subscribers but not stored.
 It has no position, so none is printed (null with --json).`,
 		Example: `  fanfare publish chat/messages lobby --data 'hello'
   fanfare publish images plan-7 --file plan.png --content-type image/png
   fanfare publish import run-12 --lines < rows.jsonl > positions
   jq -c '.[]' rows.json | fanfare publish import run-12 --lines
+  make 2>&1 | fanfare publish builds/log 42 --lines --seal
   fanfare publish orders 4711 --data paid --key payment-99       # safe to retry
   fanfare publish orders 4711 --data paid --expected 3           # fails unless the newest sequence number is 3
   fanfare publish chat/typing lobby --data ann --ephemeral       # not stored`,
@@ -75,6 +79,9 @@ It has no position, so none is printed (null with --json).`,
 			}
 			// Survive a closed output pipe, so that the error can report which frames were stored.
 			signal.Ignore(syscall.SIGPIPE)
+			if o.lines && o.seal {
+				return p.publishLinesAndSeal(cmd.Context(), &o, frame)
+			}
 			if o.lines {
 				return p.publishLines(cmd.Context(), &o, frame)
 			}
@@ -93,6 +100,7 @@ It has no position, so none is printed (null with --json).`,
 	f.StringVar(&o.key, "key", "", "idempotency key; a retry with the same key stores nothing and prints the original position")
 	f.Uint64Var(&o.expected, "expected", 0, "publish only if the stream's newest sequence number is `N` (0 for an empty stream)")
 	f.BoolVar(&o.ephemeral, "ephemeral", false, "deliver without storing (not with --key or --expected)")
+	f.BoolVar(&o.seal, "seal", false, "seal the stream after the last frame (not with --ephemeral)")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per published frame")
 	return cmd
 }
@@ -107,6 +115,7 @@ func (o *publishOptions) buildFrame(cmd *cobra.Command, args []string) (*fanfare
 		EventType:      o.eventType,
 		IdempotencyKey: o.key,
 		Ephemeral:      o.ephemeral,
+		Seal:           o.seal && !o.lines,
 	}
 	if cmd.Flags().Changed("expected") {
 		frame.ExpectedSequence = &o.expected

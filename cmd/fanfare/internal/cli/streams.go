@@ -103,6 +103,8 @@ func streamCells(s *fanfarev1.Stream, d term.Display) []term.Cell {
 	state := term.Cell{Text: "open"}
 	if s.GetClosed() {
 		state = term.Cell{Text: "closed", Style: term.Dim}
+	} else if s.GetSealed() {
+		state.Text = "sealed"
 	}
 	subscribers := term.Cell{Text: fmt.Sprint(s.GetSubscribers())}
 	if s.GetSubscribers() > 0 {
@@ -136,6 +138,7 @@ type streamJSON struct {
 	Head        string    `json:"head"`
 	Oldest      uint64    `json:"oldest"`
 	Closed      bool      `json:"closed"`
+	Sealed      bool      `json:"sealed"`
 	Subscribers uint32    `json:"subscribers"`
 	Created     time.Time `json:"created"`
 	Updated     time.Time `json:"updated"`
@@ -148,10 +151,51 @@ func newStreamJSON(s *fanfarev1.Stream) streamJSON {
 		Head:        formatPosition(s.GetHead()),
 		Oldest:      s.GetOldest(),
 		Closed:      s.GetClosed(),
+		Sealed:      s.GetSealed(),
 		Subscribers: s.GetSubscribers(),
 		Created:     s.GetCreated().AsTime(),
 		Updated:     s.GetUpdated().AsTime(),
 	}
+}
+
+func (p *program) sealCommand() *cobra.Command {
+	var c connection
+	cmd := &cobra.Command{
+		Use:   "seal CHANNEL SCOPE",
+		Short: "Mark a stream as complete and keep its frames",
+		Long: `Seal a stream and print its final position. Current and future subscribers receive
+the retained frames, and then their subscriptions end. Publishing fails until the
+stream is closed or its retention ends; see "fanfare policy".
+
+Sealing a sealed stream is not an error. A stream that is closed or does not exist
+becomes an empty sealed stream.`,
+		Example: `  fanfare seal builds/log 42`,
+		Args:    validateStreamArgs,
+		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+			response, err := c.sealStream(cmd.Context(), streamFromArgs(args))
+			if err != nil {
+				return withRetryAdvice(err, "the stream may have been sealed; it is safe to retry")
+			}
+			if response.GetAlreadySealed() {
+				fmt.Fprintln(p.stderr, "stream is already sealed")
+			}
+			if _, err := fmt.Fprintln(p.stdout, formatPosition(response.GetLast())); err != nil {
+				return fmt.Errorf("%w; the stream was sealed", &outputError{err})
+			}
+			return nil
+		}),
+	}
+	c.addFlags(cmd)
+	c.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
+	return cmd
+}
+
+func (c *connection) sealStream(ctx context.Context, stream backlog.StreamName) (response *fanfarev1.SealStreamResponse, err error) {
+	err = c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+		response, err = fanfarev1.NewFanfareServiceClient(conn).SealStream(ctx, &fanfarev1.SealStreamRequest{Channel: stream.Channel, Scope: stream.Scope})
+		return err
+	})
+	return response, err
 }
 
 func (p *program) closeCommand() *cobra.Command {
@@ -161,7 +205,8 @@ func (p *program) closeCommand() *cobra.Command {
 		Short: "Close a stream and end its subscriptions",
 		Long: `Close a stream and print its last position. Current subscribers receive every
 frame up to that position, and then their subscriptions end. Publishing again
-reopens the stream with a new epoch, starting at sequence 1.
+reopens the stream with a new epoch, starting at sequence 1. Closing discards the
+stored frames; to keep them, use "fanfare seal".
 
 Closing a stream that is already closed or does not exist is not an error.`,
 		Example: `  fanfare close orders 4711`,

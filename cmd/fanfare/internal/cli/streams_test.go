@@ -26,6 +26,24 @@ func TestStreams_ListAndClose(t *testing.T) {
 	require.Subset(t, streams[1], object{"closed": true, "head": strings.TrimSpace(last)})
 }
 
+func TestSeal(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "--max-frame-bytes", "10")
+	last := s.mustRun("publish c one --data a --seal")
+	require.Equal(t, last, s.run("seal c one").expect(exitOK, "already sealed").stdout)
+	s.run("publish c one --data b").expect(exitFailed, "STREAM_SEALED")
+	s.mustRun("seal c unused")
+	s.mustRun("publish c empty --lines --seal")
+	s.withInput("a\nb\n").mustRun("publish c lines --lines --seal")
+	for scope, want := range map[string]string{"one": "a\n", "unused": "", "empty": "", "lines": "a\nb\n"} {
+		require.Equal(t, want, s.run("subscribe c", scope).expect(exitOK, "stream sealed at").stdout)
+	}
+
+	s.withInput("a\nmore than ten bytes\nc\n").run("publish d failed --lines --seal").expect(exitFailed, "--seal skipped")
+	require.Regexp(t, `^CHANNEL.*\n(c .* sealed .*\n){4}d .* open .*\n$`, s.mustRun("streams"))
+	require.Equal(t, []any{true, true, true, true, false}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "sealed"))
+}
+
 // listStreams returns a handler that lists one stream per page. Each name is used as both
 // channel and scope.
 func listStreams(names ...string) func(*fakeCall) error {

@@ -45,9 +45,10 @@ func (p *program) subscribeCommand() *cobra.Command {
 		Use:   "subscribe CHANNEL SCOPE",
 		Short: "Print a stream's frames as they are published",
 		Long: `Print a stream's stored frames, then each new frame as it is published. The command
-exits on Ctrl-C, after --count frames, or when the stream or the output pipe is
-closed. If the stream is already closed, the command waits for a publish to reopen
-it. To read a closed stream's frames, pass one of its positions to --from.
+exits on Ctrl-C, after --count frames, at the end of a sealed stream, or when the
+stream or the output pipe is closed. If the stream is already closed, the command
+waits for a publish to reopen it. To read a closed stream's frames, pass one of its
+positions to --from.
 
 Payloads go to standard output, each followed by a newline, and status messages go
 to standard error. On a terminal, control characters in payloads are shown as
@@ -58,12 +59,13 @@ With --json, every event is one JSON object on standard output. Its "type" is
 To resume after an event, pass its "position" to --from. Ephemeral frames have no
 position. The other fields depend on the type:
 
-  subscribed   head, oldest, resumed
+  subscribed   head, oldest, resumed, trimmed, closed, sealed
   frame        data (data_base64 if not UTF-8), created, and, if set,
                content_type, event_type, headers, ephemeral
   gap          reason, requested, oldest, head
   status       listening
   interrupted  error, retry_in_ms
+  closed       sealed
 
 The command fails if the first attempt to subscribe fails. After that, it
 reconnects automatically and resumes without skipping or repeating stored frames.
@@ -291,6 +293,13 @@ type (
 		Head    clientlib.Position `json:"head"`
 		Oldest  uint64             `json:"oldest"`
 		Resumed bool               `json:"resumed"`
+		Trimmed bool               `json:"trimmed"`
+		Closed  bool               `json:"closed"`
+		Sealed  bool               `json:"sealed"`
+	}
+	closedJSON struct {
+		eventJSON
+		Sealed bool `json:"sealed"`
 	}
 	gapJSON struct {
 		eventJSON
@@ -344,10 +353,7 @@ func newNotice(event clientlib.Event, position clientlib.Position) *notice {
 	at := position.String()
 	switch e := event.(type) {
 	case *clientlib.Subscribed:
-		return &notice{
-			object: subscribedJSON{eventJSON{"subscribed", at}, e.Head, e.Oldest, e.Resumed},
-			text:   fmt.Sprintf("subscribed after %s; newest position is %s", at, e.Head),
-		}
+		return subscribedNotice(e, position)
 	case *clientlib.CaughtUp:
 		return &notice{object: eventJSON{"caught_up", at}, text: "caught up at " + at}
 	case *clientlib.Gap:
@@ -374,10 +380,30 @@ func newNotice(event clientlib.Event, position clientlib.Position) *notice {
 			warning: true,
 		}
 	case *clientlib.Closed:
-		return &notice{object: eventJSON{"closed", e.Last.String()}, text: "stream closed at " + e.Last.String()}
+		text := "stream closed at "
+		if e.Sealed {
+			text = "stream sealed at "
+		}
+		return &notice{object: closedJSON{eventJSON{"closed", e.Last.String()}, e.Sealed}, text: text + e.Last.String()}
 	default:
 		return nil
 	}
+}
+
+func subscribedNotice(e *clientlib.Subscribed, position clientlib.Position) *notice {
+	n := &notice{
+		object: subscribedJSON{eventJSON{"subscribed", position.String()}, e.Head, e.Oldest, e.Resumed, e.Trimmed, e.Closed, e.Sealed},
+		text:   fmt.Sprintf("subscribed after %s; newest position is %s", position, e.Head),
+	}
+	switch {
+	case e.Resumed:
+	case e.Closed:
+		n.text += "; the stream is closed, waiting for a publish to reopen it"
+	case e.Trimmed && position.Sequence+1 == e.Oldest:
+		n.text += fmt.Sprintf("; frames before sequence %d were trimmed", e.Oldest)
+		n.detail, n.warning = gapDetails[clientlib.Trimmed], true
+	}
+	return n
 }
 
 // interruptionCause describes err without gRPC's transport details.

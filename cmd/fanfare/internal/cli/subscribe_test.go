@@ -144,7 +144,9 @@ func TestNewNotice(t *testing.T) {
 	at := func(sequence uint64) clientlib.Position { return clientlib.Position{Epoch: 7, Sequence: sequence} }
 	var out strings.Builder
 	for _, event := range []clientlib.Event{
-		&clientlib.Subscribed{Head: at(9), Oldest: 5, Resumed: true},
+		&clientlib.Subscribed{Head: at(9), Oldest: 5, Resumed: true, Trimmed: true},
+		&clientlib.Subscribed{Head: at(9), Oldest: 5, Trimmed: true, Sealed: true},
+		&clientlib.Subscribed{Head: at(9), Oldest: 10, Trimmed: true, Closed: true},
 		&clientlib.CaughtUp{},
 		&clientlib.Gap{Reason: clientlib.Trimmed, Requested: at(2), Oldest: 5, Head: at(9)},
 		&clientlib.Gap{Reason: clientlib.EphemeralMaybeMissed, Requested: at(4), Oldest: 5, Head: at(9)},
@@ -157,6 +159,7 @@ func TestNewNotice(t *testing.T) {
 			Message: `connection error: desc = "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused"`,
 		}, RetryIn: time.Second},
 		&clientlib.Closed{Last: at(4)},
+		&clientlib.Closed{Last: at(4), Sealed: true},
 	} {
 		n := newNotice(event, at(4))
 		fmt.Fprintln(&out, n.text)
