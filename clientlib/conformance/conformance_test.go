@@ -12,7 +12,9 @@ import (
 	"fmt"
 	"maps"
 	"os"
+	"os/exec"
 	"path"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -102,8 +104,17 @@ func agents(t *testing.T) map[string][]string {
 		"go":             {testenv.Build(t, "clientlib/conformance/goagent")},
 		"python":         {"../python/agent.sh"},
 		"python asyncio": {"../python/agent.sh", "asyncio"},
-		"typescript":     {"../typescript/agent.sh"},
+		"typescript":     installTypeScriptAgent(t),
 	}
+}
+
+// installTypeScriptAgent installs the npm tarball into an empty project and returns the
+// command of the agent that uses it.
+func installTypeScriptAgent(t *testing.T) []string {
+	project := t.TempDir()
+	output, err := exec.CommandContext(t.Context(), "../typescript/install-agent.sh", project).CombinedOutput()
+	require.NoError(t, err, "%s", output)
+	return []string{"node", filepath.Join(project, "agent.mjs")}
 }
 
 //go:embed cases/*.json
@@ -122,6 +133,8 @@ type testCase struct {
 type step struct {
 	Publish      *publishStep   `json:"publish,omitempty"`
 	PublishBatch *batchStep     `json:"publish_batch,omitempty"`
+	Pipeline     *pipelineStep  `json:"pipeline,omitempty"`
+	Call         *callStep      `json:"call,omitempty"`
 	Load         *loadStep      `json:"load,omitempty"`
 	AwaitLoad    bool           `json:"await_load,omitempty"`
 	Close        *scopeStep     `json:"close,omitempty"`
@@ -144,6 +157,7 @@ type publishStep struct {
 	Key         string            `json:"idempotency_key"`
 	Expected    *string           `json:"expected_sequence"`
 	Ephemeral   bool              `json:"ephemeral"`
+	Seal        bool              `json:"seal"`
 	// Error is the expected CODE/REASON, if any.
 	Error string `json:"error"`
 	// DuplicateOf is the number of the earlier frame with the same key, if any.
@@ -153,6 +167,27 @@ type publishStep struct {
 type batchStep struct {
 	Frames []publishStep `json:"frames"`
 	Error  string        `json:"error"`
+}
+
+// pipelineStep publishes frames through the agent's ordered publisher. The last frame seals
+// the stream.
+type pipelineStep struct {
+	Scope  string `json:"scope"`
+	Frames int    `json:"frames"`
+	// KillAfter, if not zero, kills the preferred replica after that many frames were sent.
+	KillAfter int `json:"kill_after"`
+}
+
+// callStep makes the agent seal, close, inspect or read a stream.
+type callStep struct {
+	Op    string `json:"op"`
+	Scope string `json:"scope"`
+	After string `json:"after"`
+	Limit int    `json:"limit"`
+	// Result, Frames and Error describe the expected response.
+	Result map[string]any `json:"result"`
+	Frames string         `json:"frames"`
+	Error  string         `json:"error"`
 }
 
 // loadStep publishes frames directly to a replica, bypassing the client under test.
@@ -203,6 +238,7 @@ type expectation struct {
 	CaughtUp string         `json:"caught_up,omitempty"`
 	Gap      map[string]any `json:"gap,omitempty"`
 	Closed   string         `json:"closed,omitempty"`
+	Sealed   string         `json:"sealed,omitempty"`
 	Ended    bool           `json:"ended,omitempty"`
 	Error    string         `json:"error,omitempty"`
 }

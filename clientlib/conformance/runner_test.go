@@ -48,6 +48,7 @@ type runner struct {
 	closed                 map[string]bool   // scopes that were closed after their newest frame
 	disconnected           map[string]bool   // subscriptions that may report further interruptions
 	lastCommandID          int
+	lastPosition           string // the "last" field of the newest call result
 }
 
 func (r *runner) runStep(s step) {
@@ -57,6 +58,10 @@ func (r *runner) runStep(s step) {
 		r.publish(*s.Publish)
 	case s.PublishBatch != nil:
 		r.publishBatch(*s.PublishBatch)
+	case s.Pipeline != nil:
+		r.pipeline(*s.Pipeline)
+	case s.Call != nil:
+		r.call(*s.Call)
 	case s.Load != nil:
 		r.generateLoad(*s.Load)
 	case s.AwaitLoad:
@@ -66,9 +71,7 @@ func (r *runner) runStep(s step) {
 			_, err := c.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: r.channel, Scope: s.Close.Scope})
 			return err
 		})
-		r.mu.Lock()
-		r.closed[s.Close.Scope] = true
-		r.mu.Unlock()
+		r.markClosed(s.Close.Scope)
 	case s.Backlog != nil:
 		r.setBacklog(s.Backlog.Frames)
 	case s.Subscribe != nil:
@@ -124,7 +127,7 @@ func (r *runner) encodeFrame(p publishStep) message {
 	m := message{
 		"channel": r.channel, "scope": p.Scope, "payload": base64.StdEncoding.EncodeToString(p.Payload),
 		"content_type": p.ContentType, "event_type": p.EventType, "headers": p.Headers,
-		"idempotency_key": p.Key, "ephemeral": p.Ephemeral,
+		"idempotency_key": p.Key, "ephemeral": p.Ephemeral, "seal": p.Seal,
 	}
 	if p.Headers == nil {
 		m["headers"] = map[string]string{}
@@ -172,6 +175,65 @@ func (r *runner) publishBatch(b batchStep) {
 		result, _ := results[i].(map[string]any)
 		r.record(f, result)
 	}
+}
+
+func (r *runner) pipeline(p pipelineStep) {
+	r.t.Helper()
+	var pending []func()
+	for n := 1; n <= p.Frames; n++ {
+		pending = append(pending, r.sendPipelined(publishStep{Scope: p.Scope, Payload: payload(strconv.Itoa(n)), Seal: n == p.Frames}))
+		if n == p.KillAfter {
+			pending[0]() // the publisher is now connected and busy
+			pending = pending[1:]
+			preferred := slices.MinFunc(r.cluster.running(), func(a, b *replica) int { return strings.Compare(a.address, b.address) })
+			r.cluster.kill([]*replica{preferred})
+		}
+	}
+	for _, wait := range pending {
+		wait()
+	}
+}
+
+// sendPipelined queues a frame and returns a function that waits for its result.
+func (r *runner) sendPipelined(p publishStep) (wait func()) {
+	m := r.encodeFrame(p)
+	m["op"], m["id"] = "publish_pipelined", r.nextCommandID()
+	r.agent.send(m)
+	return func() {
+		response := r.agent.next(m.text("id"))
+		require.Equal(r.t, "published", response.text("event"), response)
+		r.add(p.Scope, frameRecord{position: response.text("position"), payload: p.Payload})
+	}
+}
+
+func (r *runner) call(c callStep) {
+	r.t.Helper()
+	command := message{"op": c.Op, "id": r.nextCommandID(), "channel": r.channel, "scope": c.Scope}
+	if c.After != "" {
+		command["after"] = r.resolvePosition(c.Scope, c.After)
+	}
+	if c.Limit > 0 {
+		command["limit"] = c.Limit
+	}
+	r.agent.send(command)
+	response := r.agent.next(command.text("id"))
+	if r.checkError(response, c.Error) {
+		return
+	}
+	require.Equal(r.t, "result", response.text("event"), response)
+	m := &matcher{runner: r, id: c.Op, scope: c.Scope}
+	m.checkFields(response, c.Result)
+	m.checkPage(response, c.Frames)
+	r.lastPosition = response.text("last")
+	if c.Op == "close_stream" {
+		r.markClosed(c.Scope)
+	}
+}
+
+func (r *runner) markClosed(scope string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.closed[scope] = true
 }
 
 // checkError asserts that the response is the expected error. It returns false if no
@@ -325,9 +387,12 @@ func (r *runner) newestPosition(scope string) string {
 	return ""
 }
 
-// resolvePosition resolves @N, the position of frame N of a scope.
+// resolvePosition resolves @N, the position of frame N of a scope, and @last.
 func (r *runner) resolvePosition(scope, text string) string {
 	r.t.Helper()
+	if text == "@last" {
+		return r.lastPosition
+	}
 	number, ok := strings.CutPrefix(text, "@")
 	if !ok {
 		return text
@@ -375,7 +440,9 @@ func (m *matcher) expect(want expectation) {
 	case want.Gap != nil:
 		m.checkFields(m.next("gap"), want.Gap)
 	case want.Closed != "":
-		m.checkFields(m.next("closed"), map[string]any{"last": want.Closed})
+		m.checkFields(m.next("closed"), map[string]any{"last": want.Closed, "sealed": false})
+	case want.Sealed != "":
+		m.checkFields(m.next("closed"), map[string]any{"last": want.Sealed, "sealed": true})
 	case want.Ended:
 		m.next("ended")
 	case want.Interrupted:
@@ -436,6 +503,22 @@ func (m *matcher) checkFields(msg message, want map[string]any) {
 			value = m.runner.resolvePosition(m.scope, text)
 		}
 		require.Equal(m.runner.t, value, msg[name], "%s: field %s of %v", m.id, name, msg)
+	}
+}
+
+// checkPage checks that a result has exactly the frames in the range want, which may be empty.
+func (m *matcher) checkPage(result message, want string) {
+	m.runner.t.Helper()
+	frames, _ := result["frames"].([]any)
+	if want == "" {
+		require.Empty(m.runner.t, frames)
+		return
+	}
+	from, to := parseRange(want)
+	require.Len(m.runner.t, frames, to-from+1)
+	for i, f := range frames {
+		frame, _ := f.(map[string]any)
+		m.checkFrame(frame, from+i)
 	}
 }
 

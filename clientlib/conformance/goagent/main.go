@@ -42,9 +42,10 @@ func run(ctx context.Context, stdin io.Reader, stdout, stderr io.Writer) int {
 }
 
 type agent struct {
-	conn   *grpc.ClientConn
-	client *clientlib.Client
-	tasks  sync.WaitGroup
+	conn      *grpc.ClientConn
+	client    *clientlib.Client
+	publisher *clientlib.Publisher
+	tasks     sync.WaitGroup
 	// subscriptions is keyed by ID and used only by the serve goroutine.
 	subscriptions map[string]*clientlib.Subscription
 
@@ -76,13 +77,21 @@ func (a *agent) serve(ctx context.Context, stdin io.Reader) error {
 func (a *agent) execute(ctx context.Context, c command) error {
 	switch c.Op {
 	case "connect":
-		return a.connect(c)
+		return a.connect(ctx, c)
 	case "tokens":
 		a.mu.Lock()
 		a.tokens = c.Tokens.values
 		a.mu.Unlock()
 	case "publish":
 		a.tasks.Go(func() { a.publish(ctx, c) })
+	case "publish_pipelined":
+		a.publishPipelined(ctx, c)
+	case "seal_stream", "close_stream", "get_stream", "read_frames":
+		a.tasks.Go(func() {
+			result, err := a.call(ctx, c)
+			result["event"], result["id"] = "result", c.ID
+			a.respond(c.ID, result, err)
+		})
 	case "publish_batch":
 		a.tasks.Go(func() { a.publishBatch(ctx, c) })
 	case "subscribe":
@@ -104,7 +113,7 @@ func (a *agent) execute(ctx context.Context, c command) error {
 	return nil
 }
 
-func (a *agent) connect(c command) (err error) {
+func (a *agent) connect(ctx context.Context, c command) (err error) {
 	if a.client != nil {
 		return errors.New("already connected")
 	}
@@ -120,6 +129,7 @@ func (a *agent) connect(c command) (err error) {
 		options = append(options, clientlib.WithTokenSource(a.token))
 	}
 	a.client = clientlib.New(a.conn, options...)
+	a.publisher = a.client.NewPublisher(ctx)
 	a.emit(map[string]any{"event": "connected", "language": "go", "features": []string{"session"}})
 	return nil
 }
@@ -148,11 +158,46 @@ func (a *agent) close() {
 
 func (a *agent) publish(ctx context.Context, c command) {
 	result, err := a.client.Publish(ctx, c.frameInput())
+	a.respond(c.ID, encodePublished(c.ID, result), err)
+}
+
+// publishPipelined queues the frame before it returns, to preserve the order of commands.
+func (a *agent) publishPipelined(ctx context.Context, c command) {
+	pending, err := a.publisher.Publish(ctx, c.frameInput())
 	if err != nil {
 		a.emit(encodeFailure(c.ID, err))
 		return
 	}
-	a.emit(encodePublished(c.ID, result))
+	a.tasks.Go(func() {
+		result, err := pending.Wait(ctx)
+		a.respond(c.ID, encodePublished(c.ID, result), err)
+	})
+}
+
+// call runs a stream command and returns the fields of its result, which are never nil.
+func (a *agent) call(ctx context.Context, c command) (map[string]any, error) {
+	switch c.Op {
+	case "seal_stream":
+		last, err := a.client.SealStream(ctx, c.stream())
+		return map[string]any{"last": last}, err
+	case "close_stream":
+		last, err := a.client.CloseStream(ctx, c.stream(), clientlib.CloseOptions{})
+		return map[string]any{"last": last}, err
+	case "get_stream":
+		s, err := a.client.GetStream(ctx, c.stream())
+		return map[string]any{"head": s.Head, "oldest": strconv.FormatUint(s.Oldest, 10), "closed": s.Closed, "sealed": s.Sealed}, err
+	default:
+		page, err := a.client.ReadFrames(ctx, c.stream(), clientlib.ReadOptions{After: c.After, Limit: c.Limit})
+		return encodePage(c.ID, page), err
+	}
+}
+
+// respond emits event, or an error event if err is not nil.
+func (a *agent) respond(id string, event any, err error) {
+	if err != nil {
+		event = encodeFailure(id, err)
+	}
+	a.emit(event)
 }
 
 func (a *agent) publishBatch(ctx context.Context, c command) {
@@ -207,6 +252,9 @@ type command struct {
 	Start   start     `json:"start"`
 	Frames  []command `json:"frames"`
 
+	After *clientlib.Position `json:"after"`
+	Limit uint32              `json:"limit"`
+
 	Channel          string            `json:"channel"`
 	Scope            string            `json:"scope"`
 	Payload          []byte            `json:"payload"`
@@ -216,6 +264,7 @@ type command struct {
 	IdempotencyKey   string            `json:"idempotency_key"`
 	ExpectedSequence *uint64           `json:"expected_sequence,string"`
 	Ephemeral        bool              `json:"ephemeral"`
+	Seal             bool              `json:"seal"`
 }
 
 // tokens holds the "tokens" field, which is a boolean in the "connect" command and a
@@ -245,6 +294,7 @@ func (c *command) frameInput() clientlib.FrameInput {
 		Headers:        c.Headers,
 		IdempotencyKey: c.IdempotencyKey,
 		Ephemeral:      c.Ephemeral,
+		Seal:           c.Seal,
 	}
 	if c.ExpectedSequence != nil {
 		f.Expected = &clientlib.Expected{Sequence: *c.ExpectedSequence}
@@ -334,6 +384,17 @@ type publishedBatch struct {
 	Results []result `json:"results"`
 }
 
+func encodePage(id string, p clientlib.Page) map[string]any {
+	frames, gap := []any{}, ""
+	for _, f := range p.Frames {
+		frames = append(frames, encodeEvent(id, f))
+	}
+	if p.Gap != nil {
+		gap = p.Gap.Reason.String()
+	}
+	return map[string]any{"frames": frames, "gap": gap, "trimmed": p.Trimmed, "next": p.Next, "head": p.Head, "closed": p.Closed, "sealed": p.Sealed}
+}
+
 // encodeEvent converts a subscription event to its JSON fields.
 func encodeEvent(id string, e clientlib.Event) map[string]any {
 	fields := map[string]any{"id": id}
@@ -355,6 +416,7 @@ func encodeEvent(id string, e clientlib.Event) map[string]any {
 	case *clientlib.Subscribed:
 		return add("subscribed", map[string]any{
 			"head": e.Head, "oldest": strconv.FormatUint(e.Oldest, 10), "resume_after": e.ResumeAfter, "resumed": e.Resumed,
+			"trimmed": e.Trimmed, "closed": e.Closed, "sealed": e.Sealed,
 		})
 	case *clientlib.CaughtUp:
 		return add("caught_up", map[string]any{"position": e.Position})
@@ -366,7 +428,7 @@ func encodeEvent(id string, e clientlib.Event) map[string]any {
 	case *clientlib.Status:
 		return add("status", map[string]any{"listening": e.Listening})
 	case *clientlib.Closed:
-		return add("closed", map[string]any{"last": e.Last})
+		return add("closed", map[string]any{"last": e.Last, "sealed": e.Sealed})
 	case *clientlib.Interrupted:
 		return add("interrupted", nil)
 	default:

@@ -2,7 +2,7 @@
 // protocol. It uses only the client's public API.
 import { createInterface } from 'node:readline';
 
-import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Start, type Subscription } from '@fanfare/client';
+import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Publisher, type Start, type Subscription } from '@fanfare/client';
 
 interface FrameCommand {
   channel: string;
@@ -14,6 +14,7 @@ interface FrameCommand {
   idempotency_key?: string;
   expected_sequence?: string;
   ephemeral?: boolean;
+  seal?: boolean;
 }
 
 interface Command extends FrameCommand {
@@ -22,10 +23,13 @@ interface Command extends FrameCommand {
   targets: string[];
   tokens?: boolean | string[];
   frames: FrameCommand[];
+  after?: string;
+  limit?: number;
   start: { oldest?: boolean; live?: boolean; after?: string; last?: string };
 }
 
 let client: Client | undefined;
+let publisher: Publisher | undefined;
 /** The tokens supplied by the test, in order of use. */
 let tokens: string[] = [];
 const subscriptions = new Map<string, Subscription>();
@@ -63,6 +67,26 @@ async function run(command: Command): Promise<void> {
     case 'publish_batch': {
       const results = await requireClient().publishBatch(command.frames.map(parseFrame));
       emit('published_batch', command.id, { results: results.map(encodeResult) });
+      break;
+    }
+    case 'publish_pipelined':
+      publisher ??= requireClient().publisher();
+      emit('published', command.id, encodeResult(await publisher.publish(parseFrame(command))));
+      break;
+    case 'seal_stream':
+      emit('result', command.id, { last: await requireClient().sealStream(command) });
+      break;
+    case 'close_stream':
+      emit('result', command.id, { last: await requireClient().closeStream(command) });
+      break;
+    case 'get_stream': {
+      const state = await requireClient().getStream(command);
+      emit('result', command.id, { ...state, oldest: String(state.oldest) });
+      break;
+    }
+    case 'read_frames': {
+      const page = await requireClient().readFrames(command);
+      emit('result', command.id, { ...page, frames: page.frames.map(encodeEvent), gap: page.gap?.reason ?? '' });
       break;
     }
     case 'subscribe':
@@ -114,7 +138,10 @@ function encodeEvent(event: Event): Record<string, unknown> & { name: string } {
         ephemeral: event.ephemeral,
       };
     case 'subscribed':
-      return { name: 'subscribed', head: event.head, oldest: String(event.oldest), resume_after: event.resumeAfter, resumed: event.resumed };
+      return {
+        name: 'subscribed', head: event.head, oldest: String(event.oldest), resume_after: event.resumeAfter, resumed: event.resumed,
+        trimmed: event.trimmed, closed: event.closed, sealed: event.sealed,
+      };
     case 'caughtUp':
       return { name: 'caught_up', position: event.position };
     case 'gap':
@@ -122,7 +149,7 @@ function encodeEvent(event: Event): Record<string, unknown> & { name: string } {
     case 'status':
       return { name: 'status', listening: event.listening };
     case 'closed':
-      return { name: 'closed', last: event.last };
+      return { name: 'closed', last: event.last, sealed: event.sealed };
     case 'interrupted':
       console.error(`${event.error.code} ${event.error.reason}: ${event.error.message}; retrying in ${Math.round(event.retryIn)} ms`);
       return { name: 'interrupted' };
@@ -140,6 +167,7 @@ function parseFrame(command: FrameCommand): FrameInput {
     idempotencyKey: command.idempotency_key || undefined,
     expected: command.expected_sequence === undefined ? undefined : { sequence: BigInt(command.expected_sequence) },
     ephemeral: command.ephemeral,
+    seal: command.seal,
   };
 }
 

@@ -3,14 +3,16 @@ import { credentials as grpcCredentials, type ChannelCredentials, type ChannelOp
 
 import { AuthState, TokenCache, type TokenSource } from './auth.js';
 import { callBidiStreaming, callServerStreaming, callUnary, encode, streamLimitHint, type CallOptions } from './calls.js';
-import { checkText, toFanfareError, FanfareError } from './errors.js';
+import { toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
-import { CloseStreamRequestSchema, FanfareService, SubscribeRequestSchema } from './gen/fanfare/v1/fanfare_pb.js';
+import { FanfareService, SubscribeRequestSchema, type FrameInput as WireFrameInput } from './gen/fanfare/v1/fanfare_pb.js';
 import { WorkService } from './gen/fanfare/v1/work_pb.js';
-import type { Position } from './position.js';
+import { Position } from './position.js';
 import { isIdempotent, frameToProto, publishedFromProto, type FrameInput, type Published, type PublishOptions } from './publish.js';
+import { Publisher } from './publisher.js';
 import { Replicas, type Replica } from './replicas.js';
 import { Backoff, isPermanent, withRetries, type Attempt, type BackoffOptions } from './retry.js';
+import { pageFromProto, stateFromProto, streamToProto, type Page, type PageRequest, type StreamName, type StreamState } from './streams.js';
 import { Subscription, type SubscribeOptions } from './subscription.js';
 import { enqueueRequest, failRequest, leaseToProto, taskFromProto, toDuration, type Enqueued, type EnqueueOptions, type FailOptions, type LeaseOptions, type Task, type TaskLease } from './tasks.js';
 import { Worker, type TaskHandler, type WorkOptions } from './worker.js';
@@ -126,7 +128,8 @@ export class Client {
   /**
    * Publishes a frame and resolves once it is committed. A frame with an idempotency key
    * (the default for durable frames) is retried on any transient error. Other frames are
-   * retried only if they were definitely not published.
+   * retried only if they were definitely not published. Concurrent calls may be stored in
+   * any order; use {@link publisher} to keep their order.
    *
    * Rejects with a {@link FanfareError}. Its reason is `OUTCOME_UNKNOWN` if the frame
    * may have been published, and `EXPECTATION_FAILED` if {@link FrameInput.expected} is
@@ -144,9 +147,39 @@ export class Client {
    * `PARTLY_DUPLICATE` if only some of the frames were already published.
    */
   async publishBatch(frames: readonly FrameInput[], options: PublishOptions = {}): Promise<Published[]> {
-    const wire = frames.map((frame, i) => frameToProto(frame, `frames[${i}]`));
-    const response = await this.#callWithRetries(FanfareService.method.publishBatch, { frames: wire }, isIdempotent(wire), options, wire);
-    return response.results.map(publishedFromProto);
+    return this.#sendBatch(frames.map((frame, i) => frameToProto(frame, `frames[${i}]`)), options);
+  }
+
+  /** Returns a publisher that keeps frames in order. The options apply to each of its requests. */
+  publisher(options: PublishOptions = {}): Publisher {
+    checkDurations({ timeout: options.timeout });
+    return new Publisher((frames) => this.#sendBatch(frames, options));
+  }
+
+  /** Returns a stream's state. Rejects with `STREAM_NOT_FOUND` if it does not exist. */
+  async getStream(stream: StreamName, options: PublishOptions = {}): Promise<StreamState> {
+    const response = await this.#callWithRetries(FanfareService.method.getStream, streamToProto(stream), true, { ...options, readOnly: true });
+    return stateFromProto(response.stream!);
+  }
+
+  /**
+   * Returns one page of a stream's backlog: up to 1 MiB, or a single larger frame. Rejects
+   * with a SyntaxError if `after` is a malformed position string.
+   */
+  async readFrames(request: PageRequest, options: PublishOptions = {}): Promise<Page> {
+    const after = typeof request.after === 'string' ? Position.parse(request.after) : request.after;
+    const wire = { ...streamToProto(request), limit: request.limit ?? 0, ...(after && { after: { epoch: after.epoch, sequence: after.sequence } }) };
+    return pageFromProto(await this.#callWithRetries(FanfareService.method.readFrames, wire, true, { ...options, readOnly: true }), after);
+  }
+
+  /**
+   * Marks a stream as complete and returns its final position. Current and future subscribers
+   * receive the retained frames, then `closed`, and publishes reject with `STREAM_SEALED`.
+   * The call is idempotent and requires the seal permission.
+   */
+  async sealStream(stream: StreamName, options: PublishOptions = {}): Promise<Position> {
+    const response = await this.#callWithRetries(FanfareService.method.sealStream, streamToProto(stream), true, options);
+    return positionFromProto(response.last);
   }
 
   /**
@@ -154,11 +187,9 @@ export class Client {
    * frames, then `closed`. The next publish starts a new epoch. With `expectedEpoch` the
    * call is idempotent, and rejects with `EXPECTATION_FAILED` if the epoch differs.
    */
-  async closeStream(stream: { channel: string; scope?: string | undefined; expectedEpoch?: bigint | undefined }, options: PublishOptions = {}): Promise<Position> {
-    const { channel, scope = '', expectedEpoch } = stream;
-    checkText('channel', channel);
-    checkText('scope', scope);
-    const wire = create(CloseStreamRequestSchema, { channel, scope, ...(expectedEpoch !== undefined && { expectedEpoch }) });
+  async closeStream(stream: StreamName & { expectedEpoch?: bigint | undefined }, options: PublishOptions = {}): Promise<Position> {
+    const { expectedEpoch } = stream;
+    const wire = { ...streamToProto(stream), ...(expectedEpoch !== undefined && { expectedEpoch }) };
     const response = await this.#callWithRetries(FanfareService.method.closeStream, wire, expectedEpoch !== undefined, options);
     return positionFromProto(response.last);
   }
@@ -253,11 +284,16 @@ export class Client {
     this.#groups.forEach((group) => group.close());
   }
 
+  async #sendBatch(frames: WireFrameInput[], options: PublishOptions): Promise<Published[]> {
+    const response = await this.#callWithRetries(FanfareService.method.publishBatch, { frames }, isIdempotent(frames), options, frames);
+    return response.results.map(publishedFromProto);
+  }
+
   async #callWithRetries<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
     idempotent: boolean,
-    options: PublishOptions,
+    options: PublishOptions & { readOnly?: boolean },
     frames: readonly { generatedKey: boolean }[] = [],
   ): Promise<MessageShape<O>> {
     const encoded = encode(method.input, create(method.input, request));
@@ -279,6 +315,7 @@ export class Client {
     };
     return withRetries(attempt, {
       idempotent,
+      readOnly: options.readOnly ?? false,
       generatedKey: frames.some(({ generatedKey }) => generatedKey),
       tryRefresh: (error) => auth.tryRefresh(error),
       backoff: new Backoff(this.#backoff),

@@ -52,6 +52,12 @@ export interface Subscribed {
   readonly resumed: boolean;
   /** Whether the stream has ever carried an ephemeral frame. */
   readonly ephemeral: boolean;
+  /** True if the stream's first frames are no longer retained, so a replay from `'oldest'` is incomplete. */
+  readonly trimmed: boolean;
+  /** True if the stream is currently closed. The next publish reopens it. */
+  readonly closed: boolean;
+  /** True if the stream is sealed, so a `closed` event follows the replay. */
+  readonly sealed: boolean;
 }
 
 /** All frames stored before the subscription began have been delivered. */
@@ -96,11 +102,13 @@ export interface Status {
   readonly listening: boolean;
 }
 
-/** The stream was closed. This is the subscription's last event. */
+/** The stream was closed or sealed. This is the subscription's last event. */
 export interface Closed {
   readonly type: 'closed';
   /** The stream's final position. */
   readonly last: Position;
+  /** True if the stream is complete and its frames remain readable. */
+  readonly sealed: boolean;
 }
 
 /**
@@ -145,6 +153,9 @@ export function subscribedFromProto(wire: WireSubscribed): Subscribed {
     resumeAfter: positionFromProto(wire.resumeAfter),
     resumed: wire.resumed,
     ephemeral: wire.ephemeral,
+    trimmed: wire.oldest > 1n,
+    closed: wire.closed,
+    sealed: wire.sealed,
   };
 }
 

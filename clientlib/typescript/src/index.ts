@@ -9,7 +9,9 @@ export { FanfareError, type Code, type ErrorDetails, type Reason } from './error
 export type { CaughtUp, Closed, DurableFrame, EphemeralFrame, Event, Frame, FrameContent, Gap, GapReason, Interrupted, Status, Subscribed } from './events.js';
 export { Position } from './position.js';
 export type { FrameInput, Published, PublishOptions } from './publish.js';
+export { Publisher } from './publisher.js';
 export type { BackoffOptions } from './retry.js';
+export type { Page, PageRequest, StreamName, StreamState } from './streams.js';
 export { Subscription, type Start, type SubscribeOptions } from './subscription.js';
 export { PermanentFailure, RetryAfter, type Enqueued, type EnqueueOptions, type FailOptions, type LeaseOptions, type Task, type TaskLease } from './tasks.js';
 export type { TaskHandler, WorkOptions } from './worker.js';

@@ -34,6 +34,8 @@ export interface FrameInput {
   expected?: { readonly sequence: bigint; readonly epoch?: bigint | undefined } | undefined;
   /** Delivers the frame to current subscribers without storing it. */
   ephemeral?: boolean | undefined;
+  /** Atomically seals the stream after this durable frame; see {@link Client.sealStream}. */
+  seal?: boolean | undefined;
 }
 
 /** The result of publishing a frame. */
@@ -73,6 +75,7 @@ export function frameToProto(frame: FrameInput, path = 'frame'): WireFrameInput 
     idempotencyKey: frame.idempotencyKey ?? (frame.ephemeral ? '' : randomUUID()),
     generatedKey: frame.idempotencyKey == null && !frame.ephemeral,
     ephemeral: frame.ephemeral ?? false,
+    seal: frame.seal ?? false,
   };
   if (frame.expected !== undefined) {
     wire.expectedSequence = frame.expected.sequence;

@@ -112,6 +112,8 @@ export type Attempt<T> = (signal: AbortSignal, markSent: () => void) => Promise<
 export interface RetryOptions {
   /** Whether to retry a call that may already have taken effect. */
   idempotent: boolean;
+  /** Whether the call changes nothing, so that it never fails with OUTCOME_UNKNOWN. */
+  readOnly?: boolean;
   /** Whether the request has a generated idempotency key, which limits retries to 10 minutes. */
   generatedKey?: boolean;
   /** Reports whether to retry immediately with a new token. */
@@ -128,7 +130,7 @@ export interface RetryOptions {
  * may have taken effect, the error is UNKNOWN with reason OUTCOME_UNKNOWN. It is never
  * UNAVAILABLE in that case, because that code tells callers that nothing happened.
  */
-export async function withRetries<T>(attempt: Attempt<T>, { idempotent, generatedKey, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
+export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly, generatedKey, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort();
   const timer = setTimeout(abort, Math.min(timeout, generatedKey ? generatedKeyMs : maxTimerMs));
@@ -152,7 +154,7 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, generate
         continue;
       }
       const ambiguous = sent && isAmbiguous(failure);
-      maybeExecuted ||= ambiguous;
+      maybeExecuted ||= ambiguous && !readOnly;
       if (ambiguous ? idempotent : isRetryableWithoutEffect(failure, sent)) {
         await sleep(backoff.next(failure.retryIn), controller.signal);
         if (!controller.signal.aborted) {

@@ -275,7 +275,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
       case 'closed': {
         const last = positionFromProto(notice.value.last);
         this.#checkNotAhead(last);
-        yield { type: 'closed', last };
+        yield { type: 'closed', last, sealed: notice.value.sealed };
         break;
       }
       case 'closing':

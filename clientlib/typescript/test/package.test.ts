@@ -51,6 +51,9 @@ test('the examples publish and resume', async (t) => {
   const example = (name: string, ...args: string[]) =>
     spawn(process.execPath, [join(root, 'build/js/example', name), server.address, 'lobby', ...args], { stdio: ['pipe', 'pipe', 'inherit'] });
 
+  const answer = await run(process.execPath, [join(root, 'build/js/example/answer.js'), server.address]);
+  assert.equal(answer.stdout, 'One word at a time.\n');
+
   // The subscriber must tolerate payloads that are not UTF-8.
   await newClient(t, server.address).publish({ channel: 'chat/messages', scope: 'lobby', payload: new Uint8Array([0x7b, 0xff]) });
   const backlog = ['{\ufffd'];

@@ -175,3 +175,29 @@ test('rejects non-positive durations', async (t) => {
 test('rejects an empty target list', () => {
   assert.throws(() => new Client({ targets: [] }), TypeError);
 });
+
+test('a publisher splits batches and stops at the first failure', async (t) => {
+  const client = newClient(t, (await Server.start(t)).address);
+
+  // The server rejects the first event type, and the client rejects the second.
+  for (const [scope, eventType] of [['server', 'fanfare.reserved'], ['client', '\ud800']]) {
+    const stream = { channel: 'c', scope };
+    const publisher = client.publisher();
+    const results = [{}, {}, {}, { eventType }, { seal: true }].map((frame) => publisher.publish({ ...stream, ...frame }));
+    await assert.rejects(publisher.flush(), { reason: 'INVALID_FIELD' });
+    await assert.rejects(results[3]!, { reason: 'INVALID_FIELD' });
+    await assert.rejects(results[4]!, { code: 'ABORTED' });
+    const state = await client.getStream(stream);
+    assert.deepEqual([state.head.sequence, state.sealed, publisher.pending], [3n, false, 0]);
+  }
+
+  const publisher = client.publisher();
+  const keyed = await Promise.all([...'abacc'].map((idempotencyKey) => publisher.publish({ channel: 'keys', idempotencyKey })));
+  assert.deepEqual(keyed.map(({ position }) => position!.sequence), [1n, 2n, 1n, 3n, 3n]);
+
+  for (let i = 0; i < 1100; i++) {
+    publisher.publish({ channel: 'large', payload: new Uint8Array(i < 6 ? 1 << 20 : 1) });
+  }
+  await publisher.flush();
+  assert.equal((await client.getStream({ channel: 'large' })).head.sequence, 1100n);
+});

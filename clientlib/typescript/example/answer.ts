@@ -1,0 +1,16 @@
+// Publishes a finite stream in order, and reads it back.
+import { Client } from '@fanfare/client';
+
+const client = new Client({ targets: process.argv[2] ?? '127.0.0.1:7420' });
+const stream = { channel: 'answers', scope: String(Date.now()) };
+const publisher = client.publisher();
+for (const word of ['One', ' word', ' at', ' a', ' time']) {
+  publisher.publish({ ...stream, payload: word });
+  if (publisher.pending >= 1000) await publisher.flush(); // limits memory
+}
+publisher.publish({ ...stream, payload: '.', seal: true });
+await publisher.flush();
+
+const { frames } = await client.readFrames(stream);
+console.log(Buffer.concat(frames.map(({ payload }) => payload)).toString());
+client.close();

@@ -1,0 +1,14 @@
+#!/usr/bin/env bash
+# Installs the npm tarball and the conformance agent into an empty directory, so that the
+# conformance suite tests the package as users get it. Run it with: node DIRECTORY/agent.mjs
+set -euo pipefail
+project=$(cd "${1:?usage: install-agent.sh DIRECTORY}" && pwd)
+cd "$(dirname "${BASH_SOURCE[0]}")"
+./setup.sh
+npm pack --ignore-scripts --loglevel=error --pack-destination "$project"
+cp build/js/agent/agent.js "$project/agent.mjs"
+# The lock file only pins versions: npm omits the packages that the tarball does not need.
+cp package-lock.json "$project"
+cd "$project"
+echo '{}' >package.json
+npm install --prefer-offline --no-audit --no-fund --ignore-scripts --loglevel=error ./*.tgz
