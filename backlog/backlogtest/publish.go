@@ -484,7 +484,7 @@ func testGeneratedKeyWindow(h *harness) {
 	single, batched, own := keyed(stream, "single", "x"), keyed(stream, "batched", "x"), keyed(stream, "own", "x")
 	single.GeneratedKey, batched.GeneratedKey = true, true
 	h.publish(single)
-	_, err := h.Store.PublishBatch(h.Context(), []backlog.Publication{batched, own})
+	_, err := h.PublishBatch(h.Context(), []backlog.Publication{batched, own})
 	require.NoError(h, err)
 
 	h.hooks.Age(h.T, h.Store, stream, backlog.GeneratedKeyWindow-2*time.Minute)
