@@ -108,6 +108,7 @@ func (c thirdPartyClient) open(t *testing.T, f *fixture, snippet string) *browse
 	f.mux.HandleFunc("/client", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, html, snippet) })
 	page := browsertest.Start(t).Open(f.url + "/client")
 	page.Allow(disconnectErrors)
+	page.Allow(`TypeError: network error|\[object Event\]|status 204`) // the libraries log each disconnect
 	return page
 }
 
