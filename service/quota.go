@@ -13,18 +13,19 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// callQuota is the part of its identity's quota that one call holds. The zero value belongs
-// to an exempt caller.
+// callQuota is the share of an identity's quota that one call holds. The zero value
+// represents a caller that is exempt from quotas.
 type callQuota struct {
 	account *limits.Account
 	limit   limits.Limit
-	// releaseSlot frees the read or upload slot of a unary call. It may be nil.
+	// releaseSlot releases the semaphore that a unary call acquired with Account.Read or
+	// Account.Upload. It may be nil.
 	releaseSlot func()
 }
 
 type callQuotaKey struct{}
 
-// exemptCall is never modified.
+// exemptCall is shared by all calls that are exempt from quotas. It is never modified.
 var exemptCall callQuota
 
 func quotaFromContext(ctx context.Context) *callQuota {
@@ -77,7 +78,8 @@ func (q *callQuota) freeSlot() {
 	}
 }
 
-// retainQuota keeps a call counted after it ends, while its responses are unread.
+// retainQuota counts a call against its quota until release is called. It is for calls that
+// end before the client has read their responses.
 func retainQuota(ctx context.Context) (release func()) {
 	q := quotaFromContext(ctx)
 	q.account.Retain(q.limit)
@@ -99,7 +101,8 @@ func throttlePublishes(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	return handler(ctx, req)
 }
 
-// waitToPublish is [limits.Account.Publish] for a request.
+// waitToPublish waits until the identity's publish rate allows the request. Call done when
+// the store has finished; see [limits.Account.Publish].
 func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (done func(), err error) {
 	if q.account == nil {
 		return func() {}, nil
@@ -107,7 +110,7 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 	return q.account.Publish(ctx, proto.Size(request))
 }
 
-// quotaError converts an exhausted quota. It returns nil for other errors.
+// quotaError converts a [*limits.Error] to an RPC error. It returns nil for other errors.
 func quotaError(err error) *rpcError {
 	exhausted, ok := errors.AsType[*limits.Error](err)
 	if !ok {

@@ -38,7 +38,7 @@ func TestRollingUpgrade(t *testing.T) {
 	installSchema(t, newBinary, fresh)
 	oldBinary := buildRevision(t, oldRevision(t, schemaVersion(t, fresh)))
 	installSchema(t, oldBinary, upgraded)
-	require.Less(t, schemaVersion(t, upgraded), schemaVersion(t, fresh), "FROM must predate the newest migration")
+	require.Less(t, schemaVersion(t, upgraded), schemaVersion(t, fresh), "FANFARE_TEST_UPGRADE_FROM must predate the newest migration")
 
 	replicas := &replicaPair{t: t, url: upgraded}
 	replicas.replace(0, oldBinary)
@@ -118,7 +118,7 @@ func fanfareCommand(binary string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// installSchema migrates an empty database and allows the role shop to publish.
+// installSchema migrates an empty database and allows the application role "shop" to publish.
 func installSchema(t *testing.T, binary, url string) {
 	commandOutput(t, fanfareCommand(binary, "migrate", "--store", url))
 	pgtest.Exec(t, pgtest.Dial(t, url), `grant usage on schema fanfare to shop;
@@ -174,7 +174,7 @@ func (r *replicaPair) replace(i int, binary string) {
 	r.conns[i].Store(conn)
 }
 
-// requireSealEnforced checks that replica i gives a definitive error for a sealed stream.
+// requireSealEnforced checks that replica i rejects publishes to a sealed stream.
 func (r *replicaPair) requireSealEnforced(i int) {
 	pgtest.Exec(r.t, pgtest.Dial(r.t, r.url), "select fanfare.seal_stream('sealed', '')")
 	client := fanfarev1.NewFanfareServiceClient(r.conns[i].Load())

@@ -20,8 +20,9 @@ const (
 
 	maxAnonymousConns  = 512
 	maxAnonymousMemory = 16 << 20
-	// anonymousInputRate limits, in bytes per second, what all connections send beyond
-	// unthrottledBytes each, which fits a TLS handshake and a typical header.
+	// anonymousInputRate limits the combined input of all unauthenticated connections, in bytes
+	// per second. The first unthrottledBytes of each connection are exempt, which is enough for
+	// a TLS handshake and a typical header.
 	anonymousInputRate = 1 << 20
 	unthrottledBytes   = 7 << 10
 	// Concurrent requests beyond unthrottledRequests on one connection count as
@@ -35,8 +36,9 @@ const (
 	// requestCost covers a request's goroutines, its decompressed HTTP/2 header and a
 	// response that the client does not read.
 	requestCost = 128 << 10
-	// freeInputBytes fits a TLS handshake or a probe. maxAnonymousConns bounds the total.
-	freeInputBytes = 2500
+	// Input of up to unchargedInputBytes, enough for a TLS handshake or a health probe, does
+	// not count toward maxAnonymousMemory. maxAnonymousConns bounds the total of such input.
+	unchargedInputBytes = 2500
 	// headerExpansion is the memory per byte of an HTTP/1.1 header with many tiny fields.
 	headerExpansion = 40
 )
@@ -64,7 +66,7 @@ type anonymousUsage struct {
 
 func (u *anonymousUsage) memory() int {
 	memory := u.requests * requestCost
-	if u.inputBytes > freeInputBytes {
+	if u.inputBytes > unchargedInputBytes {
 		memory += u.inputBytes + min(u.inputBytes, maxHeaderBytes)*headerExpansion
 	}
 	return memory
@@ -120,8 +122,9 @@ func (l *anonymousListener) update(c *clientConn, change func(*anonymousUsage)) 
 	return evicted
 }
 
-// costliestLocked returns the connection with the largest product of memory and age.
-// Attackers could stay below a legitimate request in either one, but hardly in both.
+// costliestLocked returns the connection with the largest product of memory and age. An
+// attacker's connections can be smaller or newer than a legitimate one, but can hardly be
+// both and still exhaust the memory limit.
 func (l *anonymousListener) costliestLocked() (costliest *clientConn) {
 	now, highest := time.Now(), 0.0
 	for c, usage := range l.conns {
@@ -205,8 +208,9 @@ func (c *clientConn) update(change func(*anonymousUsage)) {
 	}
 }
 
-// onRequest charges for a request until the connection is idle. Returning from the handler
-// is not enough, because net/http then still waits for the client to read the response.
+// onRequest adds a request to c's memory estimate. The request counts until the connection
+// is idle, because net/http waits for the client to read the response even after the handler
+// has returned.
 func (c *clientConn) onRequest() {
 	var throttled bool
 	c.update(func(u *anonymousUsage) {
@@ -221,14 +225,17 @@ func (c *clientConn) onRequest() {
 	}
 }
 
-// onIdle releases all charges except the last read, which may hold the next request.
+// onIdle resets c's memory estimate. The bytes of the last read still count, because they
+// may contain the next request.
 func (c *clientConn) onIdle() {
 	c.update(func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
 }
 
-// markAuthenticated exempts r's connection from the anonymous limits for good. A proxy
-// shares a connection among many users, and one of them must not get it closed.
-// It also counts the connection toward caller, so it must precede the response.
+// markAuthenticated permanently exempts r's connection from the anonymous limits. A proxy
+// shares a connection among many users, and one user must not cause its eviction.
+//
+// markAuthenticated also applies caller's connection limit, which may set a response header,
+// so call it before writing the response.
 func markAuthenticated(r *http.Request, caller limits.Caller) {
 	if limit, ok := r.Context().Value(keepAliveKey{}).(func(limits.Caller)); ok {
 		limit(caller)

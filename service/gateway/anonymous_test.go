@@ -26,7 +26,7 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 				f := newAuthFixtureOn(t, listenInMemory(t))
 				events := openEventStream(t, http1Client, f.url+"/v1/streams/c/room-1", withToken(f.readerToken))
 				oldest := dialRaw(t, f.url, attack.data)
-				time.Sleep(2 * time.Second) // the long grace period
+				time.Sleep(2 * time.Second) // new connections are protected from eviction for this long
 				for range attack.conns {
 					dialRaw(t, f.url, attack.data)
 				}

@@ -15,7 +15,7 @@ const limitIdentityConns limits.Limit = "http_identity_connections"
 // toward its first caller. The zero value is ready to use.
 type identityConns struct {
 	mu sync.Mutex
-	// owners has an entry for each open connection, which is empty until it is counted.
+	// owners maps each open connection to its identity, or to "" before assign is called.
 	owners map[net.Conn]string
 	counts map[string]int
 }
@@ -29,7 +29,8 @@ func (c *identityConns) add(conn net.Conn) {
 	c.owners[conn] = ""
 }
 
-// assign returns false if conn has no owner yet and identity already has maxConns.
+// assign counts conn toward identity, unless conn already has an owner. It returns false if
+// identity would exceed maxConns connections.
 func (c *identityConns) assign(conn net.Conn, identity string, maxConns int) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -55,12 +56,14 @@ func (c *identityConns) remove(conn net.Conn) {
 	delete(c.owners, conn)
 }
 
-// keepAliveKey is the context key for the function that markAuthenticated calls.
+// keepAliveKey is the context key for a function that applies the per-identity connection
+// limit. markAuthenticated calls the function once the caller is known.
 type keepAliveKey struct{}
 
 // withKeepAliveLimit returns a request whose connection closes after the response if the
-// caller has too many. The request is still served, because a proxy may have chosen the
-// connection. On HTTP/2, net/http sends GOAWAY and lets the other requests finish.
+// caller has too many connections. The request is still served, because a caller behind a
+// proxy does not control which connection is used. On HTTP/2, net/http sends GOAWAY and lets
+// the other requests finish.
 func (g *Gateway) withKeepAliveLimit(w http.ResponseWriter, r *http.Request) *http.Request {
 	return r.WithContext(context.WithValue(r.Context(), keepAliveKey{}, func(caller limits.Caller) {
 		maxConns := g.config.Quotas.MaxConns(caller, g.config.MaxConnections)

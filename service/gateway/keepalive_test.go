@@ -23,7 +23,7 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 			return !r.Close
 		}
 		var last *http.Client
-		for range 40 { // the sum of the fixture's quotas
+		for range 40 { // the connection limit: the fixture's quota of 20 subscriptions plus 20 calls
 			last = newClient()
 			require.True(t, keptAlive(last))
 		}

@@ -29,7 +29,7 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 		prepare func(fx *fixture)
 		want    []string
 	}{
-		"unused name":   {func(*fixture) {}, nil},
+		"new stream":    {func(*fixture) {}, nil},
 		"closed stream": {func(fx *fixture) { fx.bus.publish(orders, "old"); fx.bus.close(orders) }, nil},
 		"paged backlog": {func(fx *fixture) { fx.publishMany(orders, 0, 20) }, durablePayloads(0, 20)},
 	} {
@@ -53,13 +53,15 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 					}
 					loads := fx.store.loadCount()
 					time.Sleep(3 * time.Second)
-					require.Equal(t, loads, fx.store.loadCount(), "checks must find the stream unchanged")
+					require.Equal(t, loads, fx.store.loadCount(), "periodic resyncs must not reload a sealed stream")
 				})
 			})
 		}
 	}
 }
 
+// A seal must not overtake ephemeral frames. The cases vary the kind of the last frame
+// before the seal, and whether and when the announcements arrive.
 func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 	for name, frames := range map[string]int{"ephemeral last": 1, "inline last": 2, "pointer last": 5} {
 		for _, mode := range []string{"prompt", "late", "lost", "disconnected"} {
@@ -93,6 +95,7 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 	}
 }
 
+// The result of a store read that began before the seal must not unseal the stream.
 func TestSeal_SurvivesOlderRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		last := fx.bus.publish(orders, "0")

@@ -58,9 +58,9 @@ func benchmarkReplicas(b *testing.B, connect func(*testing.B, []string) publishF
 	results.report(b)
 }
 
-// BenchmarkPublishDuringSQL measures RPC publishers on a slow disk while application
-// connections call a SQL function on other streams. The ratio compares them with the same
-// publishers on an idle database.
+// BenchmarkPublishDuringSQL measures RPC publish throughput on a slow disk while application
+// connections call a SQL function on other streams. The reported ratio is relative to the
+// throughput without the SQL calls.
 func BenchmarkPublishDuringSQL(b *testing.B) {
 	for _, load := range []struct {
 		name, function string
@@ -154,7 +154,8 @@ func goClientsWith(b *testing.B, addresses []string, options ...clientlib.Option
 	}
 }
 
-// sqlClients call a SQL function after a random pause with the given mean.
+// sqlClients returns a publishFunc that sleeps for a random time, averaging pause, and then
+// calls the named SQL function.
 func sqlClients(b *testing.B, url, function string, pause time.Duration) publishFunc {
 	var conns [benchCallers]*pgx.Conn
 	for i := range conns {
@@ -167,8 +168,8 @@ func sqlClients(b *testing.B, url, function string, pause time.Duration) publish
 	}
 }
 
-// measureRates runs the workloads together for one round, each with that many callers,
-// and returns their calls per second.
+// measureRates runs the workloads concurrently for benchRound, each with the given number of
+// callers, and returns each workload's calls per second.
 func measureRates(b *testing.B, callers int, workloads ...publishFunc) (rates []float64) {
 	var group errgroup.Group
 	calls := make([]atomic.Int64, len(workloads))

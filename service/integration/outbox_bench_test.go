@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	// slowDisk is the time added to each WAL flush to simulate network storage.
-	slowDisk = 2 * time.Millisecond
+	// slowFlushDelay is the time added to each WAL flush to simulate network storage.
+	slowFlushDelay = 2 * time.Millisecond
 
 	benchSendSQL   = "select fanfare.send('c', $1, $2)"
 	benchInsertSQL = "insert into plain_outbox (channel, scope, payload) values ('c', $1, $2)"
@@ -109,13 +109,13 @@ func (s *sendBench) compare(unit string, measure func() float64, baselineUnit st
 
 func medianOf(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }
 
-// BenchmarkSendThroughput compares send with a plain insert, with 64 clients on a slow
-// disk. Run it with -benchtime 7x.
+// BenchmarkSendThroughput compares fanfare.send with a plain insert, using 64 clients and a
+// slow disk. Run it with -benchtime 7x.
 func BenchmarkSendThroughput(b *testing.B) {
 	for _, withUpdate := range []bool{true, false} {
 		for _, streams := range []int{1000, 1} {
 			b.Run(fmt.Sprintf("update=%t/streams=%d", withUpdate, streams), func(b *testing.B) {
-				s := newSendBench(b, slowDisk)
+				s := newSendBench(b, slowFlushDelay)
 				conns := generate(64, func(int) *pgx.Conn { return pgtest.Dial(b, s.url) })
 				s.compare("sends/s", func() float64 { return s.rate(conns, s.write(benchSendSQL, streams, withUpdate)) },
 					"inserts/s", func() float64 { return s.rate(conns, s.write(benchInsertSQL, streams, withUpdate)) })
@@ -127,7 +127,7 @@ func BenchmarkSendThroughput(b *testing.B) {
 // BenchmarkSendLatency compares the time from a send's commit to its delivery with the time
 // from the start of a Publish call to its delivery. Run it with -benchtime 200x.
 func BenchmarkSendLatency(b *testing.B) {
-	for _, flushDelay := range []time.Duration{0, slowDisk} {
+	for _, flushDelay := range []time.Duration{0, slowFlushDelay} {
 		b.Run(fmt.Sprint("flush=", flushDelay), func(b *testing.B) {
 			s := newSendBench(b, flushDelay)
 			sub, err := s.client.Subscribe(b.Context(), fromOldest(testStream))
@@ -164,13 +164,13 @@ func (s *sendBench) sendBulk(frames, streams int) {
 }
 
 // BenchmarkSendOldSnapshot sends 5,000 frames a second while an old snapshot prevents
-// cleanup, and reports the sequencer's speed in the first and last tenth of the run. Run it
+// VACUUM, and reports the sequencer's speed in the first and last tenth of the run. Run it
 // with -benchtime 120x.
 func BenchmarkSendOldSnapshot(b *testing.B) {
 	const frames = 5000
 	for _, streams := range []int{1000, 1} {
 		b.Run(fmt.Sprint("streams=", streams), func(b *testing.B) {
-			s := newSendBench(b, slowDisk)
+			s := newSendBench(b, slowFlushDelay)
 			pgtest.Exec(b, pgtest.Dial(b, s.url), "begin isolation level repeatable read; select pg_current_xact_id()")
 			var rates []float64
 			for tick := time.Tick(time.Second); b.Loop(); {
@@ -187,13 +187,13 @@ func BenchmarkSendOldSnapshot(b *testing.B) {
 	}
 }
 
-// BenchmarkSendBacklog measures Publish calls while the sequencer works through a backlog
-// on another stream. Run it with -benchtime 100x.
+// BenchmarkSendBacklog measures Publish calls while the sequencer drains a large number of
+// outbox rows into another stream. Run it with -benchtime 100x.
 func BenchmarkSendBacklog(b *testing.B) {
-	s := newSendBench(b, slowDisk)
+	s := newSendBench(b, slowFlushDelay)
 	s.sendBulk(100_000, 1)
 	for b.Loop() {
 		require.NoError(b, s.publish())
 	}
-	require.Positive(b, pgtest.Query[int](b, s.conn, "select count(*) from fanfare.outbox"), "the backlog ran out")
+	require.Positive(b, pgtest.Query[int](b, s.conn, "select count(*) from fanfare.outbox"), "the outbox drained before the benchmark ended")
 }

@@ -17,8 +17,8 @@ import (
 // noOutboxPoll disables the sequencer's periodic check, which would hide a lost wake-up.
 func noOutboxPoll(c *servicetest.Config) { c.OutboxPollInterval = 10_000 * time.Hour }
 
-// Nothing is sent after a burst until all its frames have arrived. The random delays move
-// the sends and commits across the sequencer's transition from busy to idle.
+// Each round waits for all its frames, because a later send would hide a lost wake-up. The
+// random delays make sends and commits race with the sequencer becoming idle.
 func TestSend_LosesNoWakeUp(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), noOutboxPoll, noResync)
@@ -46,7 +46,9 @@ func TestSend_PollMode(t *testing.T) {
 	require.False(t, pgtest.Query[bool](t, conn, "select is_called from fanfare.outbox_notify_until"), "notifications were requested")
 }
 
-// The frames exceed the default backlog and grace_rows, and are announced by pointer.
+// One transaction sends more frames than the stream retains, even with the extra rows that
+// the grace_rows setting allows. With inline_bytes = 0, notifications carry no payloads, so
+// the replica must read each frame from the table before it is trimmed.
 func TestSend_LiveSubscriberReceivesBulkSend(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), func(c *servicetest.Config) { c.Backlog = nil })

@@ -11,7 +11,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// watchTable creates the table t with a send_row trigger, and subscribes after its head.
+// watchTable creates the table t with a send_row trigger, and subscribes to its future
+// changes.
 func (fx *fixture) watchTable(rows int) *subscription {
 	conn := fx.dialSQL()
 	pgtest.Exec(fx.t, conn, "create table t (id int primary key, version int default 0)")
@@ -38,7 +39,8 @@ func requireRowChanges(t *testing.T, sub *subscription, n int) map[int]int {
 	return versions
 }
 
-// With publish in the trigger, B would hold row 2 and wait for the stream, which A holds.
+// Transaction A updates rows 1 and 2, and transaction B updates row 2. A trigger that called
+// fanfare.publish would deadlock: B would lock row 2 and wait for A's lock on the stream.
 func TestTrigger_InterleavedTransactionsDoNotDeadlock(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))

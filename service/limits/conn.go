@@ -14,11 +14,13 @@ const (
 	evictionPoll = 2 * time.Millisecond
 	// evictionCandidates bounds the search for a connection to evict.
 	evictionCandidates = 256
-	// One in protectedShare connections keeps its long grace period during a flood. Slow
-	// clients that retry could otherwise evict each other forever.
+	// One in every protectedShare connections is protected from eviction for
+	// ConnConfig.LongGrace even during a flood. Slow clients that retry could otherwise evict
+	// each other forever.
 	protectedShare = 8
-	// waitRefillDivisor limits the share of time for which clients that never authenticate can
-	// stall Add, so that repeated floods cannot fail consecutive probes.
+	// The wait budget (see ConnConfig.LongGrace) regains one second every waitRefillDivisor
+	// seconds. The slow refill keeps repeated floods from stalling Add often enough to fail
+	// consecutive health probes.
 	waitRefillDivisor = 60
 )
 
@@ -26,23 +28,29 @@ const (
 type ConnConfig struct {
 	// MaxConns limits the connections. It must be greater than MaxPins.
 	MaxConns int
-	// MaxPins limits the pins on all connections together.
+	// MaxPins limits the unreleased [ConnLimiter.Pin] calls across all connections. A pinned
+	// connection cannot be evicted.
 	MaxPins int
-	// Grace protects a connection from eviction after its last activity. During a flood,
-	// the limiter admits MaxConns connections per Grace, less pinned and protected ones.
+	// Grace is how long a connection is protected from eviction after its last activity. During
+	// a flood, the limiter therefore accepts at most MaxConns connections per Grace.
 	Grace time.Duration
 	// LongGrace replaces Grace during a burst, so that legitimate clients wait instead of
-	// evicting each other. Waiting uses up a budget of LongGrace, which MaxConns calls to
-	// Promote refill. Time refills it only slowly, so a flood stalls Add only when it begins.
+	// evicting each other.
+	//
+	// LongGrace is also the size of the wait budget: the total time for which Add may block
+	// before the limiter falls back to Grace. Each call to Promote restores 1/MaxConns of the
+	// budget. Otherwise the budget refills slowly, so a flood of clients that never
+	// authenticate stalls Add only at the start.
 	LongGrace time.Duration
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
 }
 
-// AnonymousConnConfig returns the settings for maxConns connections that have not presented a
-// token. Once a flood has used up the wait budget, a probe passes Linux's accept queue of 4,096
-// connections within a second. With TLS, a burst of handshakes can take seconds of CPU time
-// before the first client authenticates, so the budget is larger.
+// AnonymousConnConfig returns the settings for maxConns connections that have not presented
+// a token. Grace is short enough that, during a sustained flood, a health probe gets through
+// Linux's accept queue of 4,096 connections within a second. LongGrace is longer with TLS,
+// because a burst of handshakes can take seconds of CPU time before the first client
+// authenticates.
 func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) ConnConfig {
 	const floodConnsPerSecond, minGrace = 6400, 40 * time.Millisecond
 	config := ConnConfig{
@@ -56,8 +64,8 @@ func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) Con
 }
 
 // ConnLimiter caps concurrent connections. At the cap, a new connection evicts an unpinned
-// one: the longest-idle connection of the address that has the most. Waiting instead would
-// let idle clients block health probes and get a healthy server restarted.
+// one: the longest-idle connection of the address with the most connections. Waiting instead
+// would let idle clients block health probes and get a healthy server restarted.
 //
 // It is safe for concurrent use. Methods ignore connections that have been evicted.
 type ConnLimiter struct {
@@ -145,7 +153,7 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 		l.protected++
 	}
 	l.conns[c.conn] = c
-	l.listLocked(c)
+	l.addEvictableLocked(c)
 	return evicted, true
 }
 
@@ -168,7 +176,8 @@ func (l *ConnLimiter) unprotectLocked(c *trackedConn) {
 	}
 }
 
-// victimLocked always finds a connection in a full limiter, because MaxPins < MaxConns.
+// victimLocked returns the next connection to evict. A full limiter always has one, because
+// MaxPins < MaxConns.
 func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
 	most := 0
 	for i, e := 0, l.evictable.Front(); i < evictionCandidates && e != nil; i, e = i+1, e.Next() {
@@ -183,12 +192,12 @@ func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
 	return victim
 }
 
-func (l *ConnLimiter) listLocked(c *trackedConn) {
+func (l *ConnLimiter) addEvictableLocked(c *trackedConn) {
 	c.lastActive, c.element = time.Now(), l.evictable.PushBack(c)
 	l.bySource[c.source]++
 }
 
-func (l *ConnLimiter) unlistLocked(c *trackedConn) {
+func (l *ConnLimiter) removeEvictableLocked(c *trackedConn) {
 	l.unprotectLocked(c)
 	l.evictable.Remove(c.element)
 	if l.bySource[c.source]--; l.bySource[c.source] == 0 {
@@ -213,7 +222,8 @@ func (l *ConnLimiter) Remove(conn net.Conn) {
 	l.removeLocked(conn)
 }
 
-// Promote unregisters a connection that has proved legitimate; see [ConnConfig.LongGrace].
+// Promote unregisters a connection that has authenticated, and restores part of the wait
+// budget described at [ConnConfig.LongGrace].
 func (l *ConnLimiter) Promote(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -223,7 +233,7 @@ func (l *ConnLimiter) Promote(conn net.Conn) {
 
 func (l *ConnLimiter) removeLocked(conn net.Conn) {
 	if c := l.conns[conn]; c != nil && c.pins == 0 {
-		l.unlistLocked(c)
+		l.removeEvictableLocked(c)
 	}
 	delete(l.conns, conn)
 }
@@ -239,7 +249,7 @@ func (l *ConnLimiter) Pin(conn net.Conn) (release func(), ok bool) {
 	}
 	l.pins++
 	if c.pins++; c.pins == 1 {
-		l.unlistLocked(c)
+		l.removeEvictableLocked(c)
 	}
 	return func() { l.unpin(c) }, true
 }
@@ -249,6 +259,6 @@ func (l *ConnLimiter) unpin(c *trackedConn) {
 	defer l.mu.Unlock()
 	l.pins--
 	if c.pins--; c.pins == 0 && l.conns[c.conn] == c {
-		l.listLocked(c)
+		l.addEvictableLocked(c)
 	}
 }

@@ -105,6 +105,8 @@ func TestConnLimiter_NeverEvictsPinned(t *testing.T) {
 }
 
 func TestConnLimiter_EvictsFromBusiestSource(t *testing.T) {
+	// Each format yields a single source: one IPv4 address (%.0s prints nothing) or one IPv6
+	// /64.
 	for _, format := range []string{"192.0.2.%.0s1", "2001:db8::%s"} {
 		evictions := 0
 		limiter := NewConnLimiter(ConnConfig{MaxConns: 3, OnEvict: func(net.Conn) { evictions++ }})
@@ -154,7 +156,7 @@ func TestConnLimiter_RepeatedFloodsStallOnlyOnce(t *testing.T) {
 			require.Less(t, flood(limiter), time.Second)
 		}
 		time.Sleep(waitRefillDivisor * burstConfig.LongGrace)
-		require.Greater(t, flood(limiter), burstConfig.LongGrace, "the wait budget must recover")
+		require.Greater(t, flood(limiter), burstConfig.LongGrace, "LongGrace must apply again after a quiet period")
 	})
 }
 

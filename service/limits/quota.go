@@ -22,22 +22,23 @@ const (
 )
 
 const (
-	// callsPerRead and callsPerUpload derive the concurrency of expensive work from
-	// Quota.Calls. minConcurrency is the lower bound for both.
+	// An identity may run Quota.Calls/callsPerRead large queries and upload
+	// Quota.Calls/callsPerUpload publish requests at a time, but at least minConcurrency of
+	// each.
 	callsPerRead   = 128
 	callsPerUpload = 64
 	minConcurrency = 2
 	// minPublishBytes is the minimum charge for a request, because small frames cost the
 	// store more than their size suggests.
 	minPublishBytes = 256
-	// minWaitingBytes is the lower bound on the received requests that may wait in
-	// Account.Publish.
+	// The requests waiting in Account.Publish may total minWaitingBytes or Quota.PublishRate
+	// bytes, whichever is larger.
 	minWaitingBytes = 64 << 20
 	// minSweepSize is the number of accounts below which idle ones are kept.
 	minSweepSize = 1024
 )
 
-// Quota is what one identity may use in one process.
+// Quota holds the resource limits of one identity in one process.
 type Quota struct {
 	// Subscriptions limits the total of Subscribe and Session calls, session subscriptions
 	// and event streams.
@@ -135,7 +136,8 @@ func (q *Quotas) Throttled() uint64 {
 }
 
 // MaxConns returns how many of a server's total connections the caller may hold: one for
-// each subscription and call in its quota. The defaults alone never grant more than half.
+// each subscription and call in its quota. A caller with the default quota gets at most half
+// of total.
 func (q *Quotas) MaxConns(caller Caller, total int) int {
 	if q == nil {
 		return total
@@ -218,7 +220,8 @@ func (a *Account) Read(ctx context.Context) (done func(), err error) {
 }
 
 // Upload waits until the server may read another publish request from the identity. Call
-// done after Publish has returned, so that requests beyond the rate stay with the client.
+// done after Publish has returned, so that the server does not buffer more requests while
+// the identity is being throttled.
 func (a *Account) Upload(ctx context.Context) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
@@ -252,7 +255,7 @@ func (a *Account) Publish(ctx context.Context, size int) (done func(), err error
 	return acquire(ctx, a.uncommittedBytes, int64(min(size, perSecond)))
 }
 
-// waitForRate charges size bytes and waits until the rate covers them. The server has
+// waitForRate charges size bytes and waits until the rate limit allows them. The server has
 // already received the bytes, so canceling ctx does not refund them.
 func (a *Account) waitForRate(ctx context.Context, size int) error {
 	now, burst := time.Now(), a.caller.Quota.PublishRate
@@ -267,8 +270,8 @@ func (a *Account) waitForRate(ctx context.Context, size int) error {
 	return sleep(ctx, delay)
 }
 
-// Ready waits until the rate covers all earlier requests, including canceled ones. Call it
-// before reading the first request of a streaming call.
+// Ready waits until the rate-limit delay of all earlier requests, including canceled ones,
+// has passed. Call it before reading the first request of a streaming call.
 func (a *Account) Ready(ctx context.Context) error {
 	if a == nil {
 		return nil

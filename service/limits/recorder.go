@@ -43,8 +43,8 @@ func NewRecorder(logger *slog.Logger) *Recorder {
 	return r
 }
 
-// Declare makes Counts report limits before their first rejection, which a monitoring
-// system could otherwise not see as an increase. Components call it when they are created.
+// Declare starts the counts of the given limits at zero, so that a monitoring system sees
+// the first rejection as an increase. Components call it when they are created.
 func (r *Recorder) Declare(limits ...Limit) {
 	if r == nil {
 		return

@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	// minSummaryInterval keeps frequent scrapes from loading the database.
-	minSummaryInterval = 5 * time.Second
-	summaryTimeout     = 10 * time.Second
+	// minQueryInterval keeps frequent scrapes from loading the database.
+	minQueryInterval = 5 * time.Second
+	queryTimeout     = 10 * time.Second
 )
 
 // Query exports metrics that need a database query. A scrape reports the previous result
@@ -77,7 +77,7 @@ func (q *Query) Run(ctx context.Context) error {
 		}
 		q.latest.Store(q.query(ctx))
 		select {
-		case <-time.After(minSummaryInterval):
+		case <-time.After(minQueryInterval):
 		case <-ctx.Done():
 			return nil
 		}
@@ -85,7 +85,7 @@ func (q *Query) Run(ctx context.Context) error {
 }
 
 func (q *Query) query(ctx context.Context) *collector {
-	queryCtx, cancel := context.WithTimeout(ctx, summaryTimeout)
+	queryCtx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	result, err := q.read(queryCtx)
 	if err == nil {

@@ -43,10 +43,10 @@ func TestTaskSummary_ScrapesNeitherWaitForNorOverloadStore(t *testing.T) {
 		assert.Contains(t, get(), "fanfare_task_last_dead_timestamp_seconds 0\n")
 		assert.EqualValues(t, 1, store.queries.Load())
 
-		time.Sleep(minSummaryInterval + time.Second)
+		time.Sleep(minQueryInterval + time.Second)
 		assert.EqualValues(t, 2, store.queries.Load())
 		assert.Contains(t, get(), "fanfare_task_oldest_due_age_seconds 60\n", "while the query hangs")
-		time.Sleep(summaryTimeout)
+		time.Sleep(queryTimeout)
 		assert.NotContains(t, get(), "fanfare_task_", "after the query has failed")
 	})
 }

@@ -7,17 +7,18 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Seal is the sealing of one stream, including retries. [Check] assumes that the stream is
-// never closed and does not expire.
+// Seal records one call to [Publisher.Seal], including its retries. [Check] assumes that the
+// stream is never closed and does not expire.
 type Seal struct {
-	// Ended and Last are zero if the outcome is unknown.
+	// Started and Ended are logical timestamps, and Last is the stream's final position. Ended
+	// and Last are zero if the outcome is unknown.
 	Started, Ended Tick
 	Last           backlog.Position
 }
 
 // Seal seals a stream and retries transient errors until ctx is done. If lastFrame is not
-// nil, Seal sets its seal option and publishes it; it needs an idempotency key. Call Seal
-// at most once per stream.
+// nil, it must have an idempotency key, and Seal publishes it with the seal option set. Call
+// Seal at most once per stream.
 func (p *Publisher) Seal(ctx context.Context, s backlog.StreamName, lastFrame *fanfarev1.FrameInput) error {
 	r := p.Recorder
 	seal := Seal{Started: r.nextTick()}
@@ -47,6 +48,8 @@ func (r *Run) RejectedBySeal(p Publish) bool {
 	return p.Result == Rejected && sealed != 0 && p.Started > sealed
 }
 
+// checkSealed verifies that no publish succeeds after a seal, and that subscriptions end at
+// the sealed stream's last frame.
 func checkSealed(run Run) []string {
 	var v violations
 	for _, p := range run.Publishes {

@@ -38,7 +38,7 @@ func (b *tracedBackend) Submit(ctx context.Context, p backlog.Publication, done 
 		if span.IsRecording() && !outcome.Position.IsZero() {
 			span.SetAttributes(semconv.MessagingMessageID(outcome.Position.String()), duplicateKey.Bool(outcome.Duplicate))
 		}
-		end(span, err)
+		endSpan(span, err)
 		done(outcome, err)
 	})
 }
@@ -58,7 +58,7 @@ func (b *tracedBackend) PublishBatch(ctx context.Context, batch []backlog.Public
 		batch = traced
 	}
 	outcomes, err := b.Backend.PublishBatch(ctx, batch)
-	end(span, err)
+	endSpan(span, err)
 	return outcomes, err
 }
 
@@ -70,12 +70,13 @@ func (b *tracedBackend) Enqueue(ctx context.Context, task backlog.NewTask) (back
 	if err == nil {
 		span.SetAttributes(semconv.MessagingMessageID(strconv.FormatInt(result.ID, 10)), duplicateKey.Bool(result.Duplicate))
 	}
-	end(span, err)
+	endSpan(span, err)
 	return result, err
 }
 
-// start begins a child of the RPC's span, or else of the context in headers. A PublishStream
-// call can last for days, so it has no span and each of its frames can have its own trace.
+// start begins a span. Its parent is the RPC's span if there is one, or else the trace
+// context in headers. A PublishStream call can last for days, so it has no span and each of
+// its frames can have its own trace.
 func (b *tracedBackend) start(ctx context.Context, name string, headers map[string]string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
 	if !trace.SpanContextFromContext(ctx).IsValid() {
 		ctx = extract(ctx, headers)
@@ -84,15 +85,16 @@ func (b *tracedBackend) start(ctx context.Context, name string, headers map[stri
 		trace.WithAttributes(append(attributes, semconv.MessagingSystemKey.String("fanfare"))...))
 }
 
-func end(span trace.Span, err error) {
+func endSpan(span trace.Span, err error) {
 	if err != nil {
 		span.SetStatus(codes.Error, err.Error())
 	}
 	span.End()
 }
 
-// propagate returns a copy of headers with the trace context of ctx. If headers already have
-// a context, it returns them unchanged and links the span to any other trace that they name.
+// propagate returns a copy of headers with the trace context of ctx. Headers that already
+// have a trace context are returned unchanged. If they belong to a different trace, the
+// current span gets a link to that trace.
 func propagate(ctx context.Context, headers map[string]string) map[string]string {
 	span := trace.SpanFromContext(ctx)
 	if _, ok := headers[traceparent]; ok {

@@ -25,8 +25,9 @@ const traceparent = "traceparent"
 var propagator propagation.TraceContext
 
 // UnaryInterceptor records a span for each RPC with a trace context in its metadata, except
-// for health checks. Other RPCs get none: a publish may have its context in the frame, and
-// browsers cause reads whenever they subscribe.
+// for health checks. It never starts a new trace: a publish may already carry a trace
+// context in its frame's headers, and the read RPCs made for each browser subscription would
+// add noise.
 func UnaryInterceptor(provider trace.TracerProvider) grpc.UnaryServerInterceptor {
 	// Installing the handler with grpc.StatsHandler would make grpc-go allocate an event for
 	// every message to every subscriber, even if a filter excluded those RPCs.

@@ -20,10 +20,10 @@ import (
 )
 
 const (
-	traceID   = "11111111111111111111111111111111"
-	sampled   = "00-" + traceID + "-1111111111111111-01"
-	unsampled = "00-" + traceID + "-1111111111111111-00"
-	other     = "00-22222222222222222222222222222222-2222222222222222-01"
+	traceID    = "11111111111111111111111111111111"
+	sampled    = "00-" + traceID + "-1111111111111111-01"
+	unsampled  = "00-" + traceID + "-1111111111111111-00"
+	otherTrace = "00-22222222222222222222222222222222-2222222222222222-01"
 )
 
 type fakeBackend struct {
@@ -52,7 +52,7 @@ func TestPropagation(t *testing.T) {
 		"unsampled caller":   {metadata: unsampled, added: traceID + "-.*-00"},
 		"unsampled root":     {},
 		"header":             {headers: map[string]string{traceparent: sampled}, spans: 1},
-		"different traces":   {metadata: sampled, headers: map[string]string{traceparent: other}, spans: 2, links: 1},
+		"different traces":   {metadata: sampled, headers: map[string]string{traceparent: otherTrace}, spans: 2, links: 1},
 		"malformed header":   {metadata: sampled, headers: map[string]string{traceparent: "x"}, spans: 2},
 		"header count limit": {metadata: sampled, headers: full, spans: 2},
 		"header size limit":  {metadata: sampled, headers: map[string]string{"a": strings.Repeat("x", backlog.MaxHeaderBytes-1)}, spans: 2},

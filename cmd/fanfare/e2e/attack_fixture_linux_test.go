@@ -181,7 +181,8 @@ func (d *deployment) probe() error {
 	return err
 }
 
-// newPublisher publishes through the attacked port, or over gRPC if that port is an edge's.
+// newPublisher returns a function that publishes through the attacked port. An edge accepts
+// no publishes, so in that case the function calls the server over gRPC.
 func (d *deployment) newPublisher(token, channel string, payload []byte) (publish func() error) {
 	request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: channel, Payload: payload}}
 	if d.port == httpPort {
@@ -198,8 +199,8 @@ func (d *deployment) newPublisher(token, channel string, payload []byte) (publis
 	}
 }
 
-// connectVictim subscribes through the attacked port. roundTrip publishes a frame and waits
-// for its delivery.
+// connectVictim subscribes through the attacked port as a legitimate client. roundTrip
+// publishes a frame and waits for its delivery.
 func (d *deployment) connectVictim() (roundTrip func() error, err error) {
 	subscribe := d.subscribeSSE
 	if d.port == grpcPort {

@@ -29,6 +29,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// maxAnonymousMiB is the most memory that an attacker without a token may make the target
+// use.
 const maxAnonymousMiB = 128
 
 type attack struct {
@@ -37,7 +39,8 @@ type attack struct {
 	tls, authenticated bool
 	// start begins the attack in the background, with n connections, calls or subscriptions.
 	start func(d *deployment, n int)
-	// size is just enough to reach the limit.
+	// size and fullSize are values for n. size is just enough to reach the limit. Long test
+	// runs and benchmarks use fullSize.
 	size, fullSize int
 	// limit is the expected label of fanfare_rejections_total. It is empty for an attack
 	// that is throttled instead of rejected.
@@ -81,7 +84,7 @@ func TestAttack_OtherClientsAreServed(t *testing.T) {
 }
 
 // BenchmarkAttack runs each attack at full size. It reports the peak memory that the attack
-// adds, another tenant's time from publish to delivery, and the time that probes take.
+// adds, another tenant's time from publish to delivery, and the duration of health checks.
 func BenchmarkAttack(b *testing.B) {
 	for _, store := range []string{"sqlite", "postgresql"} {
 		for _, a := range attacks {
@@ -190,8 +193,9 @@ func (d *deployment) holdConns(n int, data []byte) {
 	})
 }
 
-// startHTTP2 returns a connection preface that lets the server send no response bodies,
-// and a framer that appends to it.
+// startHTTP2 returns a buffer with a connection preface, and a framer that appends to the
+// buffer. The preface sets a zero flow-control window, so the server cannot send response
+// bodies.
 func startHTTP2() (*bytes.Buffer, *http2.Framer) {
 	data := bytes.NewBufferString(http2.ClientPreface)
 	framer := http2.NewFramer(data, nil)

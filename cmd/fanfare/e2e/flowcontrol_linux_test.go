@@ -15,8 +15,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// BenchmarkFlowControl compares the server's CPU time per delivery with the client's static
-// windows and with grpc-go's dynamic ones. Each subscriber has its own connection.
+// BenchmarkFlowControl measures the server's CPU time per delivery for two kinds of HTTP/2
+// flow-control window: clientlib's static windows and grpc-go's dynamic windows. Each
+// subscriber has its own connection.
 func BenchmarkFlowControl(b *testing.B) {
 	const subscribers, frames = 200, 20
 	server, address := serveInMemory(b)

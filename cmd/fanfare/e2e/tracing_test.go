@@ -129,7 +129,7 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 	}
 	const publish = "fanfare.v1.FanfareService/Publish"
 
-	// A plain stub publishes, and then retries from another trace.
+	// A generated gRPC client publishes a frame, and then retries it in a different trace.
 	for n := 1; n <= 2; n++ {
 		response, err := dialWithFastReconnect(t, first).Publish(metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(n)),
 			&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: "s", IdempotencyKey: "k"}}, grpc.WaitForReady(true))
@@ -161,7 +161,8 @@ func TestTracing_Tasks(t *testing.T) {
 	receiver := startOTLPReceiver(t)
 	_, address := serveWithTracing(t, "sqlite::memory:", receiver.url, "grpc")
 	client := clienttest.New(t, address, clientlib.WithPropagator(propagation.TraceContext{}))
-	// The client adds the first task's context, and the server adds the second's.
+	// The client library stores the trace context in the first task's headers. For the second
+	// task, the server takes the trace context from the gRPC metadata.
 	for i, caller := range []context.Context{withTrace(t.Context(), 1), metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(2))} {
 		group := fmt.Sprint(i)
 		_, err := client.Enqueue(caller, "c", group, nil, clientlib.EnqueueOptions{})

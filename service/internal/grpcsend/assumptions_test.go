@@ -241,14 +241,14 @@ func TestGRPC_FrameOrder(t *testing.T) {
 		ids := []uint32{c.open(unaryMethod), c.open(unaryMethod), c.open("malformed"), c.open(unaryMethod, "grpc-encoding", "unknown")}
 		c.open(unaryMethod, "grpc-timeout", "1S")
 		for _, id := range ids {
-			c.send(id, request(2*freeCallBytes), true)
+			c.send(id, request(2*unchargedCallBytes), true)
 		}
 		_, err := c.Write(batch.Bytes())
 		require.NoError(t, err)
 		synctest.Wait()
-		require.Positive(t, s.charged())
+		require.Positive(t, s.chargedBytes())
 		time.Sleep(2 * time.Second)
-		require.Zero(t, s.charged())
+		require.Zero(t, s.chargedBytes())
 	})
 }
 
@@ -286,10 +286,10 @@ func TestGRPC_Flushing(t *testing.T) {
 		_, err := io.CopyN(io.Discard, c, 2*writeBufferBytes)
 		require.NoError(t, err)
 		synctest.Wait()
-		require.Positive(t, s.charged(), "responses are still queued")
+		require.Positive(t, s.chargedBytes(), "responses are still queued")
 		go func() { _, _ = io.Copy(io.Discard, c) }()
 		synctest.Wait()
-		require.Zero(t, s.charged())
+		require.Zero(t, s.chargedBytes())
 	})
 }
 

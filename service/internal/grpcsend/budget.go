@@ -8,9 +8,10 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// budget bounds memory that clients make grpc-go hold. When it is exceeded, the oldest
-// charge is evicted. Rejecting the newest instead would let stalled clients lock out
-// healthy ones, whose charges are short-lived.
+// budget limits the memory that grpc-go holds for clients. Each call or connection records
+// its usage as a charge. When the total exceeds size, the owner of the oldest charge is
+// evicted. Rejecting the newest instead would let stalled clients lock out healthy ones,
+// whose charges are short-lived.
 type budget struct {
 	limit limits.Limit
 	size  int64
@@ -20,8 +21,9 @@ type budget struct {
 	charges list.List // of evictor, oldest first
 }
 
+// evictor is the owner of a charge: a call or a connection.
 type evictor interface {
-	// evict must remove or renew the owner's charge against b. It must not block.
+	// evict must remove the owner's charge from the front of b.charges, without blocking.
 	evict(b *budget)
 }
 
@@ -32,8 +34,8 @@ type charge struct {
 	element *list.Element
 }
 
-// set changes the charge. It keeps its age unless it moves to another budget or bytes is
-// not positive.
+// set changes the size of the charge, or clears the charge if bytes is not positive. The
+// charge keeps its place in the eviction order unless it moves to another budget.
 func (c *charge) set(b *budget, bytes int, owner evictor) {
 	if bytes <= 0 || c.budget != b {
 		c.clear()

@@ -28,17 +28,21 @@ const (
 	// maxPublicRequestBytes limits requests that need no token, both compressed and decoded.
 	maxPublicRequestBytes = 512
 	// requestTimeout limits how long the server waits for the rest of a request, or for its
-	// next streamWindow bytes. It excludes time during which the server holds the request back.
+	// next streamWindow bytes. Time during which the server itself delays reading does not
+	// count.
 	requestTimeout = time.Minute
 
-	// streamBytes estimates grpc-go's state for a call. handlerBytes adds its goroutines.
+	// streamBytes estimates the memory of grpc-go's state for a call. handlerBytes is the
+	// estimate including the call's goroutines.
 	streamBytes  = 4 << 10
 	handlerBytes = 20 << 10
-	// freeCallBytes is not charged, so that idle streaming calls are never evicted.
-	freeCallBytes = 4 << 10
+	// The first unchargedCallBytes of a call do not count toward a memory budget, so that idle
+	// streaming calls are never evicted.
+	unchargedCallBytes = 4 << 10
 )
 
-// errAborted makes the handler of an aborted call return. The client has the real status.
+// errAborted makes the handler of an aborted call return. The client never sees this error,
+// because abort has already sent a status.
 var errAborted = status.Error(codes.Canceled, "call canceled")
 
 type callKind uint8
@@ -55,12 +59,13 @@ type transportStream interface {
 	RecvCompress() string
 }
 
-// call accounts for the memory of one HTTP/2 stream, which can outlive its handler.
+// call tracks the memory of one HTTP/2 stream, which can outlive its handler. The memory is
+// charged to one of the Limiter's budgets, which evicts its oldest calls when it is full.
 type call struct {
 	conn        *meteredConn
 	method      string
 	id          uint32
-	public      bool
+	public      bool // the method needs no token
 	headerBytes int
 	identity    string // set by admit, before any request is received
 
@@ -69,14 +74,14 @@ type call struct {
 	kind     callKind
 	stream   transportStream
 	requests requestQueue
-	// arrived is not nil while the handler waits for data.
+	// arrived is closed when data arrives. It is nil unless the handler is waiting.
 	arrived       chan struct{}
 	uploadTimeout *time.Timer // not nil while a large request arrives
-	admitted      bool
-	started       bool // the handler has received a request
-	finished      bool // the handler has returned or the call was aborted
-	returned      bool // the handler has returned
-	removed       bool // grpc-go has dropped the stream
+	admitted      bool        // the call has passed authentication and the connection limits
+	started       bool        // the handler has received a request
+	finished      bool        // the handler has returned or the call was aborted
+	returned      bool        // the handler has returned
+	removed       bool        // grpc-go has dropped the stream
 	abortErr      error
 	// responseBytes is the size of a finished call's response.
 	responseBytes int
@@ -114,21 +119,22 @@ func (m *meteredConn) newCall(info *tap.Info) *call {
 	return c
 }
 
-// chargeLocked updates the charge after a change to the call.
+// chargeLocked estimates the call's memory and charges it to the budget for the call's
+// current state.
 func (c *call) chargeLocked() {
 	m, l := c.conn, c.conn.limiter
-	bytes := c.requests.bytes - freeCallBytes
+	bytes := c.requests.bytes - unchargedCallBytes
 	switch {
 	case c.removed:
 		c.charge.clear()
 	case !m.admitted || c.public && !c.finished:
-		if m.freeCall = cmp.Or(m.freeCall, c); m.freeCall != c {
-			bytes += handlerBytes + freeCallBytes
+		if m.exemptCall = cmp.Or(m.exemptCall, c); m.exemptCall != c {
+			bytes += handlerBytes + unchargedCallBytes
 		}
 		c.charge.set(&l.anonymous, bytes+c.headerBytes, c)
 	case c.finished:
-		if c.kind == unaryCall || c.public { // the subscription limit does not count these
-			bytes += freeCallBytes + streamBytes
+		if c.kind == unaryCall || c.public { // the subscription limit does not cover these calls
+			bytes += unchargedCallBytes + streamBytes
 		}
 		c.charge.set(&l.responses, bytes+c.headerBytes+c.responseBytes, c)
 	case c.stream == nil:
@@ -161,8 +167,8 @@ func (c *call) removeLocked() {
 	if c.stream == nil || c.returned { // otherwise a token may still be under verification
 		m.resumeLocked(c)
 	}
-	if m.freeCall == c {
-		m.freeCall = nil
+	if m.exemptCall == c {
+		m.exemptCall = nil
 	}
 	if c.admitted {
 		if m.admittedCalls--; m.admittedCalls == 0 {
@@ -196,6 +202,8 @@ func (c *call) begin(ctx context.Context, kind callKind) error {
 	}
 }
 
+// admit applies the connection limits to an authenticated call, and aborts the call if a
+// limit is reached.
 func (c *call) admit(identity string, maxConns int) error {
 	m := c.conn
 	c.identity = identity
@@ -224,8 +232,8 @@ func (c *call) pin() (ok bool) {
 	}
 	m.admittedCalls++
 	c.admitted = true
-	if m.freeCall == c {
-		m.freeCall = nil
+	if m.exemptCall == c {
+		m.exemptCall = nil
 	}
 	c.chargeLocked()
 	return true
@@ -289,26 +297,26 @@ func (c *call) startTimeout() *time.Timer {
 	})
 }
 
-// receive calls recv, which is grpc-go's RecvMsg, within the limits.
+// receive calls recv, which is grpc-go's RecvMsg, subject to size, time and concurrency limits.
 func (c *call) receive(ctx context.Context, request any, recv func(any) error) error {
 	large, err := c.awaitRequest(ctx)
 	if err != nil {
 		return err
 	}
 	if large && c.public {
-		return c.abortPublic()
+		return c.abortOversizedPublicRequest()
 	}
 	if err := c.withSlots(ctx, large, func() error { return recv(request) }); err != nil {
 		return err
 	}
 	if c.public && proto.Size(request.(proto.Message)) > maxPublicRequestBytes {
-		return c.abortPublic()
+		return c.abortOversizedPublicRequest()
 	}
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	c.requests.pop()
 	c.started = true
-	c.charge.clear() // progress makes the charge the newest
+	c.charge.clear() // moves the call to the end of the eviction order
 	c.chargeLocked()
 	if c.abortErr != nil {
 		return errAborted // the client was told that the request was not processed
@@ -316,11 +324,12 @@ func (c *call) receive(ctx context.Context, request any, recv func(any) error) e
 	return nil
 }
 
-func (c *call) abortPublic() error {
+func (c *call) abortOversizedPublicRequest() error {
 	return c.abort(limitAnonymousMemory, fmt.Sprintf("request exceeds the limit of %d bytes for methods that need no token", maxPublicRequestBytes))
 }
 
-// withSlots calls read when the request may be uploaded and decompressed.
+// withSlots calls read while holding the semaphores that limit concurrent large uploads and
+// decompressions.
 func (c *call) withSlots(ctx context.Context, large bool, read func() error) error {
 	l, upload := c.conn.limiter, func() error { return c.upload(read) }
 	compressed := cmp.Or(c.stream.RecvCompress(), encoding.Identity) != encoding.Identity
@@ -340,7 +349,7 @@ func (c *call) withSlots(ctx context.Context, large bool, read func() error) err
 	}
 }
 
-// upload calls read with a timeout that progress extends.
+// upload calls read, and aborts the call if the request stalls for requestTimeout.
 func (c *call) upload(read func() error) error {
 	c.conn.mu.Lock()
 	c.uploadTimeout = c.startTimeout()
@@ -375,8 +384,9 @@ func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
 	}
 }
 
-// poll returns a channel if awaitRequest must wait. partial is false if the client may
-// stay idle.
+// poll checks the state of the next request. If awaitRequest must wait, arrived is a channel
+// that is closed when more data arrives. partial reports that a request is incomplete, so
+// that requestTimeout applies; it is false between the requests of a client stream.
 func (c *call) poll() (large, partial bool, arrived <-chan struct{}) {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
@@ -396,11 +406,12 @@ func (c *call) poll() (large, partial bool, arrived <-chan struct{}) {
 
 // requestQueue tracks the messages that have arrived for a call and are not yet decoded.
 type requestQueue struct {
-	// bytes is the memory of all messages, complete that of each complete message, and
-	// partial that of the incomplete one.
+	// These fields hold memory estimates: bytes for all queued messages, partial for the
+	// incomplete message, and complete for each complete message.
 	bytes, partial int
 	complete       []int
-	// size is the declared size of the latest message, of which missing bytes are to come.
+	// size is the declared size of the latest message. missing is the number of its bytes that
+	// have not arrived.
 	size, missing int
 	prefixFilled  int
 	prefix        [grpcHeaderBytes]byte

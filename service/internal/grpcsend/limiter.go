@@ -30,24 +30,26 @@ const (
 	// maxAnonymousConns limits the connections that have not presented a valid token. Each
 	// can hold about 200 KiB in TLS and HTTP/2 buffers.
 	maxAnonymousConns = 256
-	// evictionGrace protects an admitted connection from eviction after its last call.
+	// evictionGrace is how long an authenticated connection is protected from eviction after
+	// its last call.
 	evictionGrace = 50 * time.Millisecond
 
-	// anonymousReadRate limits, in bytes per second, what anonymous connections send beyond
-	// freeAnonymousBytes each. A flood would otherwise outrun the garbage collector.
-	anonymousReadRate  = 8 << 20
-	freeAnonymousBytes = 12 << 10
+	// anonymousReadRate limits the combined input of all anonymous connections, in bytes per
+	// second. The first unthrottledBytes of each connection are exempt. Without the limit, a
+	// flood would allocate memory faster than the garbage collector frees it.
+	anonymousReadRate = 8 << 20
+	unthrottledBytes  = 12 << 10
 
 	anonymousBudgetBytes = 8 << 20
 	minBudgetBytes       = 256 << 20
 	// maxDecompressions limits the requests that are being decompressed, because a few
 	// kilobytes can expand to the maximum request size.
 	maxDecompressions = 8
-	// maxUploads limits the large requests that one identity sends on one connection at a
-	// time. The others wait, with at most one stream window on the server.
+	// maxUploads limits the large requests that one identity sends on one connection at a time.
+	// Further requests wait, and the server buffers at most one flow-control window for each.
 	maxUploads = 16
-	// A large compressed request holds its slot while it arrives, so one identity gets
-	// only a few of the slots.
+	// A large compressed request counts toward maxCompressedUploads for its entire upload, so a
+	// lower limit per identity keeps one slow client from blocking all others.
 	maxCompressedUploads            = 32
 	maxCompressedUploadsPerIdentity = 4
 )
@@ -78,16 +80,17 @@ type LimiterConfig struct {
 // [LimitUnary], [LimitStream] and [ReadRequest].
 type Limiter struct {
 	config LimiterConfig
-	// A connection moves from anonymousConns to admittedConns, so anonymous clients can
-	// evict only each other. An admitted connection is pinned while it has admitted calls.
+	// A connection moves from anonymousConns to admittedConns when it authenticates (see
+	// Admit), so anonymous clients can evict only each other. A connection cannot be evicted
+	// from admittedConns while it has authenticated calls.
 	anonymousConns, admittedConns                                         *limits.ConnLimiter
 	anonymous, requests, responses                                        budget
 	decompressions, compressedUploads, identityCompressedUploads, uploads slots
 
-	// Connections queue on anonymousTurn, because a canceled wait on anonymousRate would
-	// not return its reservation in full.
-	anonymousTurn *semaphore.Weighted
-	anonymousRate *rate.Limiter
+	// anonymousRateLock lets only one connection at a time wait on anonymousRate. With several
+	// waiters, a canceled wait would not return all of its reserved tokens.
+	anonymousRateLock *semaphore.Weighted
+	anonymousRate     *rate.Limiter
 
 	// metered maps each accepted net.Conn to its *meteredConn.
 	metered sync.Map
@@ -111,7 +114,7 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		compressedUploads:         slots{size: maxCompressedUploads},
 		identityCompressedUploads: slots{size: maxCompressedUploadsPerIdentity},
 		uploads:                   slots{size: maxUploads},
-		anonymousTurn:             semaphore.NewWeighted(1),
+		anonymousRateLock:         semaphore.NewWeighted(1),
 		anonymousRate:             rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
 		identityConns:             make(map[string]int),
 	}
@@ -142,7 +145,8 @@ func (l *Limiter) record(limit limits.Limit, conn net.Conn, message string) {
 	l.config.Rejections.Record(context.Background(), limit, "peer.address", fmt.Sprint(conn.RemoteAddr()), "error", message)
 }
 
-// enforce applies the budgets. Evicted calls move to the response budget, so it is last.
+// enforce evicts calls and connections until every memory budget is met. The response budget
+// comes last, because calls evicted from the other budgets are charged to it.
 func (l *Limiter) enforce() {
 	l.anonymous.enforce()
 	l.requests.enforce()
@@ -189,7 +193,7 @@ func (l limitedListener) Accept() (net.Conn, error) {
 func isInProcess(conn net.Conn) bool { return conn.LocalAddr().Network() == "bufconn" }
 
 // Admit reports that the call has a valid token. The first such call assigns the connection
-// to identity, which may have maxConns connections unless it is empty. If a limit is
+// to identity, which is limited to maxConns connections ("" is unlimited). If a limit is
 // reached, Admit ends the call and returns an error.
 //
 // An anonymous connection is not read until its latest call is admitted or has ended, so

@@ -71,14 +71,15 @@ type limitedServer struct {
 	listener *bufconn.Listener
 }
 
-// authenticate blocks before Admit for the token "slow", and after it for "paced".
+// authenticate accepts any token as an identity. Two tokens block until the call ends:
+// "unverified" blocks before Admit, and "throttled" blocks after Admit.
 func authenticate(ctx context.Context) error {
 	token := metadata.ValueFromIncomingContext(ctx, "token")[0]
 	if callFromContext(ctx).public {
 		return nil
 	}
-	if token != "slow" {
-		if err := Admit(ctx, token, 2); err != nil || token != "paced" {
+	if token != "unverified" {
+		if err := Admit(ctx, token, 2); err != nil || token != "throttled" {
 			return err
 		}
 	}
@@ -86,7 +87,8 @@ func authenticate(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// withLimitedServer runs test against a server for 2 anonymous and 6 admitted connections.
+// withLimitedServer runs test against a server that allows 2 anonymous and 6 authenticated
+// connections.
 func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &limitedServer{newTestLimiter(8), t, bufconn.Listen(4 << 10)}
@@ -111,14 +113,15 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 		test(t, s)
 		server.Stop()
 		synctest.Wait()
-		require.Zero(t, s.charged())
+		require.Zero(t, s.chargedBytes())
 		require.Empty(t, s.identityConns)
 		require.Empty(t, s.uploads.owners)
 		require.Empty(t, s.identityCompressedUploads.owners)
 	})
 }
 
-func (s *limitedServer) charged() int64 {
+// chargedBytes returns the total usage of the server's memory budgets.
+func (s *limitedServer) chargedBytes() int64 {
 	return s.anonymous.used.Load() + s.requests.used.Load() + s.responses.used.Load()
 }
 
@@ -229,7 +232,7 @@ func compressedRequest(size int) []byte {
 }
 
 func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
-	for token, size := range map[string]int{"paced": 250 << 10, "reading": 400 << 10} {
+	for token, size := range map[string]int{"throttled": 250 << 10, "reading": 400 << 10} {
 		for _, method := range []string{unaryMethod, streamMethod} {
 			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 				c := s.dial(token)
@@ -238,7 +241,7 @@ func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
 				for range 6 {
 					ids = append(ids, c.send(c.open(method), request(size)[:size], false))
 				}
-				require.LessOrEqual(t, s.charged(), s.requests.size)
+				require.LessOrEqual(t, s.chargedBytes(), s.requests.size)
 				require.Equal(t, codes.ResourceExhausted, c.result(ids[0]))
 				require.Equal(t, stillOpen, c.result(ids[5]))
 				require.Equal(t, stillOpen, c.result(idle))
@@ -261,7 +264,7 @@ func TestLimiter_RequestTimeout(t *testing.T) {
 			c.send(c.open(streamMethod), large[:100], false),
 		}
 		healthy := []uint32{c.open(streamMethod), c.send(c.open(streamMethod), large, false), c.send(c.open(watchMethod), request(0), true)}
-		c.token = "paced"
+		c.token = "throttled"
 		healthy = append(healthy, c.send(c.open(unaryMethod), large[:100], false))
 		time.Sleep(requestTimeout)
 		for _, id := range stalled {
@@ -348,9 +351,9 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 
 func TestLimiter_AnonymousConnections(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		admitted, verifying := s.dial("a"), s.dial("slow")
+		admitted, verifying := s.dial("a"), s.dial("unverified")
 		require.Equal(t, codes.OK, admitted.call(unaryMethod))
-		verifying.open(unaryMethod, "x", strings.Repeat("x", 2*freeCallBytes))
+		verifying.open(unaryMethod, "x", strings.Repeat("x", 2*unchargedCallBytes))
 		require.Equal(t, stillOpen, verifying.call(checkMethod), "reading must pause during verification")
 		silent, err := s.listener.Dial()
 		require.NoError(t, err)
@@ -359,7 +362,7 @@ func TestLimiter_AnonymousConnections(t *testing.T) {
 			require.Equal(t, codes.OK, s.dial("").call(checkMethod))
 		}
 		require.Equal(t, 10, s.rejections(limitAnonymousConns))
-		require.Zero(t, s.charged(), "eviction must interrupt the verification")
+		require.Zero(t, s.chargedBytes(), "eviction must interrupt the verification")
 		require.False(t, admitted.closed())
 	})
 }

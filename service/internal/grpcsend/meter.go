@@ -17,11 +17,14 @@ const (
 	// readBufferBytes exceeds the largest frame that grpc-go accepts, which is 16 KiB.
 	readBufferBytes  = 20 << 10
 	writeBufferBytes = 32 << 10
-	// frameOverheadBytes estimates what grpc-go needs to queue one frame.
+	// frameOverheadBytes estimates the memory that grpc-go needs to queue one frame.
 	frameOverheadBytes = 80
-	// rejectedHeadersBytes bounds the queued response to invalid headers, which quotes them.
+	// rejectedHeadersBytes is the largest error response that grpc-go queues for invalid
+	// headers. The response is large because it quotes the headers.
 	rejectedHeadersBytes = 64 << 10
-	freeControlBytes     = 4 << 10
+	// The first unchargedControlBytes of grpc-go's write queue do not count toward a memory
+	// budget.
+	unchargedControlBytes = 4 << 10
 )
 
 // frameHeader is the header of an HTTP/2 frame (RFC 9113, section 4.1).
@@ -35,6 +38,9 @@ func (h *frameHeader) streamID() uint32           { return binary.BigEndian.Uint
 // meteredConn observes the HTTP/2 frames of a connection, without changing them, to learn
 // how much memory grpc-go holds. grpc-go has no API for that, and its connection window
 // bounds nothing, because it is replenished as soon as data arrives.
+//
+// The memory is charged to the Limiter's budgets. A connection is anonymous, with stricter
+// limits, until it is admitted, which normally happens when it presents a valid token.
 type meteredConn struct {
 	net.Conn // above TLS
 	raw      net.Conn
@@ -50,7 +56,7 @@ type meteredConn struct {
 	headers frameHeader
 	// anonymousBytes is the cost of the frames read before admission.
 	anonymousBytes int64
-	// trusted admits the connection at its first frame.
+	// trusted is true if the connection needs no token and is admitted at its first frame.
 	trusted bool
 
 	// Only grpc-go's writer goroutine uses these fields.
@@ -60,12 +66,13 @@ type meteredConn struct {
 
 	mu    sync.Mutex // guards the fields below and the connection's calls
 	calls map[uint32]*call
-	// unverified is the call for which reading is paused. resumed signals its removal.
+	// unverified is the call whose token is awaiting verification. Reading is paused until
+	// unverified is nil again, which resumed signals.
 	unverified *call
 	resumed    sync.Cond
-	// freeCall is the one call that the anonymous budget discounts, so that a flood cannot
-	// evict a probe.
-	freeCall         *call
+	// exemptCall is the one call whose fixed overhead is not charged to the anonymous budget,
+	// so that a flood cannot evict a health probe.
+	exemptCall       *call
 	admitted, closed bool
 	identity         string
 	admittedCalls    int
@@ -148,15 +155,16 @@ func (m *meteredConn) throttle(header *frameHeader) {
 	if header.kind() == http2.FrameHeaders {
 		cost += streamBytes
 	}
-	if m.anonymousBytes += int64(cost); m.anonymousBytes > freeAnonymousBytes && l.anonymousTurn.Acquire(m.ctx, 1) == nil {
+	if m.anonymousBytes += int64(cost); m.anonymousBytes > unthrottledBytes && l.anonymousRateLock.Acquire(m.ctx, 1) == nil {
 		_ = l.anonymousRate.WaitN(m.ctx, cost)
-		l.anonymousTurn.Release(1)
+		l.anonymousRateLock.Release(1)
 	}
 }
 
-// chargeControlLocked accounts for the work that a frame queues for grpc-go's writer, which
-// is blocked if the client does not read. grpc-go allows 10,000 items of any size. Small
-// items are free on an admitted connection, whose writer may legitimately never be idle.
+// chargeControlLocked accounts for the replies that a frame adds to grpc-go's write queue.
+// If the client does not read, the queue can grow to 10,000 items of any size. Small items
+// are not counted on an admitted connection, where normal traffic may keep the queue from
+// ever emptying.
 func (m *meteredConn) chargeControlLocked(header *frameHeader) {
 	if m.headers.kind() == http2.FrameHeaders && header.kind() != http2.FrameContinuation {
 		m.headers = frameHeader{}
@@ -170,7 +178,7 @@ func (m *meteredConn) chargeControlLocked(header *frameHeader) {
 		b = &m.limiter.anonymous
 		m.controlBytes += frameOverheadBytes
 	}
-	m.control.set(b, m.controlBytes-freeControlBytes, m)
+	m.control.set(b, m.controlBytes-unchargedControlBytes, m)
 }
 
 func (m *meteredConn) Write(p []byte) (int, error) {

@@ -8,7 +8,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// slots is a set of semaphores of equal size, one for each owner that is using it.
+// slots limits concurrent operations per owner. Each owner has a semaphore of the given
+// size, which exists only while it is in use.
 type slots struct {
 	size int64
 
@@ -24,10 +25,10 @@ type slotOwner struct {
 
 type ownerSlots struct {
 	*semaphore.Weighted
-	users int // holding or awaiting a slot
+	users int // goroutines holding or awaiting a slot
 }
 
-// run calls fn while holding one of owner's slots. It returns a status if ctx ends first.
+// run calls fn while holding one of owner's slots. It returns a gRPC error if ctx ends first.
 func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error {
 	owned := s.addUsers(owner, 1)
 	defer s.addUsers(owner, -1)
@@ -38,6 +39,7 @@ func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error
 	return fn()
 }
 
+// addUsers adds n to the reference count of owner's semaphore and returns the semaphore.
 func (s *slots) addUsers(owner slotOwner, n int) *ownerSlots {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -10,8 +10,8 @@ import (
 type decodeKey struct{}
 
 // DeferReads returns a registrar whose unary methods run their interceptors before the
-// request is read. grpc-go would otherwise buffer and decode it for any caller. The
-// request is an empty message until the [ReadRequest] interceptor has run.
+// request is read. grpc-go would otherwise buffer and decode requests before authentication.
+// The request is an empty message until the [ReadRequest] interceptor has run.
 func DeferReads(registrar grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 	return deferringRegistrar{registrar}
 }
@@ -24,7 +24,7 @@ func (r deferringRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	for i, method := range desc.Methods {
 		deferred.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
 			if _, err := FromContext(ctx); err != nil {
-				return nil, err // without the server's options, nothing would read the request
+				return nil, err // the server is misconfigured and would never read the request
 			}
 			return method.Handler(srv, context.WithValue(ctx, decodeKey{}, decode), func(any) error { return nil }, chain)
 		}

@@ -26,10 +26,11 @@ const (
 	TraceProtocolHTTP = "http/protobuf"
 )
 
-// traceFlushTimeout fits between the service's grace period and shutdownTimeout.
+// traceFlushTimeout limits the final export of spans. The export must fit in the part of
+// shutdownTimeout that remains after the service's 15 s grace period.
 const traceFlushTimeout = 4 * time.Second
 
-// startTracing exports spans, if tracing is enabled, until the lifecycle stops.
+// startTracing starts exporting spans if tracing is enabled. Exporting stops at shutdown.
 func (s *server) startTracing(ctx context.Context) error {
 	if s.cfg.TraceProtocol == "" {
 		return nil

@@ -25,14 +25,16 @@ func traceProtocol(env map[string]string) (string, error) {
 	case endpoint == "":
 		return protocol, nil
 	}
-	// The SDK would accept HOST:PORT and then fail to export. The value may contain a password.
+	// The SDK would accept HOST:PORT and then fail to export. The error omits the endpoint,
+	// which may contain a password.
 	if u, err := url.Parse(endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
 		return "", usagef("%s must be an http or https URL, such as http://localhost:4318", endpointVar)
 	}
 	return protocol, nil
 }
 
-// otlpSetting returns the variable for traces if it is set, or else the one for all signals.
+// otlpSetting returns the variable OTEL_EXPORTER_OTLP_TRACES_<suffix> if it is set, or else
+// OTEL_EXPORTER_OTLP_<suffix>.
 func otlpSetting(env map[string]string, suffix string) (name, value string) {
 	if name = "OTEL_EXPORTER_OTLP_TRACES_" + suffix; env[name] == "" {
 		name = "OTEL_EXPORTER_OTLP_" + suffix
