@@ -82,8 +82,8 @@ type affinity struct {
 // would reconnect without delay, so a few hundred clients would flood the server.
 type reconnectState struct {
 	idle  bool
-	at    time.Time     // of the latest scheduled attempt
-	delay time.Duration // before the following attempt
+	at    time.Time     // time of the latest scheduled attempt
+	delay time.Duration // backoff before the following attempt
 }
 
 func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool) {
@@ -185,8 +185,8 @@ func (r readyReplica) pick(info balancer.PickInfo) (balancer.PickResult, error) 
 }
 
 // publishRoute links a Publisher to the balancer, which can neither see the errors inside
-// a streaming RPC nor move it. The picker finds it in the RPC's context under routeKey.
-// With any other balancer, its methods have no effect.
+// a streaming RPC nor move that RPC to another replica. The picker finds the publishRoute in
+// the RPC's context under routeKey. With any other balancer, its methods have no effect.
 type publishRoute struct{ replica atomic.Pointer[readyReplica] }
 
 type routeKey struct{}

@@ -69,8 +69,8 @@ func TestBalancer_SharesReplicaOnlyForPublishes(t *testing.T) {
 
 func TestBalancer_FailsOverAndReturns(t *testing.T) {
 	for name, test := range map[string]struct {
-		err      error
-		onSecond int
+		err         error
+		attemptsOnB int
 	}{
 		"draining":    {serverError(codes.Unavailable, clientlib.ReasonDraining, 0), 3},
 		"unavailable": {plainError(codes.Unavailable), 3},
@@ -82,29 +82,29 @@ func TestBalancer_FailsOverAndReturns(t *testing.T) {
 			var f fakeCluster
 			f.a.onPublish = func(_ context.Context, attempt int) error { return map[int]error{1: test.err}[attempt] }
 			client := f.client(t, []string{"c", "a", "b"})
-			require.Equal(t, []int{4 - test.onSecond, test.onSecond, 0}, f.publish(t, client))
+			require.Equal(t, []int{4 - test.attemptsOnB, test.attemptsOnB, 0}, f.publish(t, client))
 			time.Sleep(30 * time.Second)
-			require.Equal(t, []int{7 - test.onSecond, test.onSecond, 0}, f.publish(t, client))
+			require.Equal(t, []int{7 - test.attemptsOnB, test.attemptsOnB, 0}, f.publish(t, client))
 		})
 	}
 }
 
-func TestBalancer_BacksOffFromEvictionsUnlessDisconnected(t *testing.T) {
+func TestBalancer_DelaysReconnectsWhileAnotherReplicaIsReady(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const outage = 3 * time.Minute
-		var evictions atomic.Int64
+		const lifetimeOfA = 3 * time.Minute
+		var dialsToB atomic.Int64
 		f := fakeCluster{onDial: func(address string, conn net.Conn) {
-			lifetime := outage
+			lifetime := lifetimeOfA
 			if address == "b" {
 				lifetime = 50 * time.Millisecond
-				evictions.Add(1)
+				dialsToB.Add(1)
 			}
 			time.AfterFunc(lifetime, func() { _ = conn.Close() })
 		}}
 		client := f.client(t, []string{"a", "b"})
 		require.NoError(t, f.listeners["a"].Close())
-		time.Sleep(outage - time.Second)
-		require.InDelta(t, 14, evictions.Load(), 4)
+		time.Sleep(lifetimeOfA - time.Second)
+		require.InDelta(t, 14, dialsToB.Load(), 4)
 		time.Sleep(time.Second)
 		synctest.Wait()
 		start := time.Now()

@@ -8,6 +8,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
+// sealingTests cover sealed streams, which keep their frames but accept no new ones.
 var sealingTests = []test{
 	{"KeepsFramesUntilClosed", testSeal},
 	{"UnusedAndClosedStreams", testSealEmpty},
@@ -119,14 +120,14 @@ func testSealWithFrame(h *harness) {
 
 func testSealInBatch(h *harness) {
 	stream, other := streamName("batch"), streamName("other")
-	last, typing := withSeal(keyed(stream, "k", "x")), backlog.Publication{Stream: stream, Ephemeral: true}
-	for _, late := range []backlog.Publication{durable(stream, "late"), typing} {
+	last, ephemeralFrame := withSeal(keyed(stream, "k", "x")), backlog.Publication{Stream: stream, Ephemeral: true}
+	for _, late := range []backlog.Publication{durable(stream, "late"), ephemeralFrame} {
 		_, err := h.PublishBatch(h.context(), []backlog.Publication{last, late, durable(other, "x")})
 		require.ErrorIs(h, err, backlog.ErrStreamSealed)
 		equal(h, "index", asError[*backlog.BatchError](h, "frame after the seal", err).Index, 1)
 		equal(h, "exists", h.state(stream).Exists || h.state(other).Exists, false)
 	}
-	batch := []backlog.Publication{typing, last, keyed(other, "k", "x")}
+	batch := []backlog.Publication{ephemeralFrame, last, keyed(other, "k", "x")}
 	p := positions(h.publishBatch(batch))
 	expectSealed(h, stream, p[1])
 	equal(h, "other stream sealed", h.state(other).Sealed, false)
@@ -143,7 +144,7 @@ func testSealedRetention(h *harness) {
 	}
 	h.setBounds(backlog.Bounds{Backlog: 2, StreamRetention: time.Hour})
 	p := h.publishMany(stream, 3)
-	rest := asEstablished(pageAfter(stream, p[0]), h.state(stream).StreamEpoch)
+	remainingPage := asEstablished(pageAfter(stream, p[0]), h.state(stream).StreamEpoch)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
 	h.seal(stream)
 	sweepAfter(40 * time.Minute)
@@ -152,9 +153,9 @@ func testSealedRetention(h *harness) {
 	expectSealed(h, stream, p[2]) // must not extend the retention
 	sweepAfter(40 * time.Minute)
 	equal(h, "exists after the retention", h.state(stream).Exists, false)
-	equalAll(h, "frames of an established subscription", framePositions(h.page(rest).Frames), p[1:])
+	equalAll(h, "frames of an established subscription", framePositions(h.page(remainingPage).Frames), p[1:])
 	h.hooks.Sweep(h.T, h.Store)
-	_, err := h.ReadPage(h.context(), 0, rest)
+	_, err := h.ReadPage(h.context(), 0, remainingPage)
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "after the grace period")
 	equal(h, "sequence of the reused name", h.publish(durable(stream, "x")).Sequence, 1)
 }

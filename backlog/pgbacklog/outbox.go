@@ -12,7 +12,8 @@ import (
 const DefaultOutboxPollInterval = time.Second
 
 const (
-	// busyDelay is the time between rounds while senders are active and do not notify.
+	// busyDelay is the time between rounds (calls of the SQL function _sequence) while
+	// applications are writing to the outbox. They skip NOTIFY during that time.
 	busyDelay = 5 * time.Millisecond
 	// maxWaitingDelay limits the backoff while the sequencer waits for another transaction.
 	maxWaitingDelay = 100 * time.Millisecond
@@ -20,9 +21,9 @@ const (
 	// notifications.
 	notifyIntervals = 3
 
-	// The sequencer discards its cursor periodically, to find rows that were restored
-	// without a change of origin. The following scan visits all dead rows, so the interval
-	// is at least rescanIdleRatio times as long as that scan.
+	// The sequencer discards its cursor periodically, to find rows from a database restore that
+	// went undetected. The following scan visits all dead rows, so the interval is at least
+	// rescanIdleRatio times as long as that scan.
 	minRescanInterval = time.Minute
 	rescanIdleRatio   = 1000
 )
@@ -150,7 +151,8 @@ func (q *sequencer) delayAfter(state string) time.Duration {
 	return q.backoff
 }
 
-// logFailure logs the first error of an outage. A conflict with a close is not an outage.
+// logFailure logs the first error of an outage. A serialization failure is not an outage: it
+// means that closing or sealing a stream published the same rows first.
 func (q *sequencer) logFailure(err error) {
 	failing := err != nil && !hasCode(err, codeSerializationFailure)
 	if failing && !q.failing {

@@ -14,7 +14,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// outboxFixture has a sequencer whose rounds the test runs one at a time.
+// outboxFixture has a sequencer, which moves frames from the outbox table into streams. The
+// test runs its rounds (one transaction each) manually.
 type outboxFixture struct {
 	*testStore
 	t         *testing.T
@@ -129,13 +130,13 @@ func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 	require.Equal(t, sequencerBusy, fx.round())
 	require.False(t, fx.sendNotifies())
 
-	silent := fx.begin("read committed")
-	fx.send(silent, "a", "1")
+	nonNotifying := fx.begin("read committed")
+	fx.send(nonNotifying, "a", "1")
 	fx.runUntil(sequencerWaiting)
 	for range 3 {
 		require.Equal(t, sequencerWaiting, fx.round(), "the open transaction will not notify")
 	}
-	pgtest.Exec(t, silent, "commit")
+	pgtest.Exec(t, nonNotifying, "commit")
 	fx.runUntil(sequencerIdle)
 	require.Zero(t, fx.stats())
 	require.Equal(t, time.Hour, fx.sequencer.delayAfter(fx.round()), "an idle sequencer runs one round per poll interval")
@@ -213,7 +214,8 @@ func TestSequencer_SkipsLockedStreams(t *testing.T) {
 	fx.runUntil(sequencerIdle)
 }
 
-// Bounded rounds let other publishers in, and trimming spares the frames of a bulk send.
+// A bulk send is split into rounds so that other publishers can run in between. Its frames
+// are not trimmed during the grace period.
 func TestSequencer_BulkSend(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))

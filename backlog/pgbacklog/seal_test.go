@@ -10,7 +10,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// Each way of sealing needs the same privilege, follows pending sends, and is announced.
+// Each way of sealing needs the same privilege, takes effect after the frames in the outbox,
+// and sends a notification.
 func TestSeal_SQL(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
@@ -70,7 +71,7 @@ func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 	require.Equal(t, []string{"3", "4"}, storedPayloads(t, fx.conn, "b"))
 }
 
-// Stored digests must still match after an upgrade.
+// The content digests stored with idempotency keys must still match after an upgrade.
 func TestDigest_FormatWithoutSeal(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newSchema(t))

@@ -31,7 +31,7 @@ const (
 	newsText = "one\ntwo\nlines\nthree\nfour\n"
 )
 
-// thirdPartyClient describes how to run a snippet from the guide.
+// thirdPartyClient describes how to run a snippet from docs/guides/sse-clients.md.
 type thirdPartyClient struct {
 	// command runs the snippet from standard input. If it is empty, the snippet runs in Chromium.
 	command []string
@@ -122,6 +122,7 @@ func runWithInput(t *testing.T, input string, command ...string) string {
 
 // interruptions lists where successive responses end.
 var interruptions = []struct {
+	// before is the text at which the response is cut off.
 	before string
 	// clean ends the response properly instead of breaking the connection.
 	clean bool

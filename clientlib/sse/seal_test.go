@@ -39,7 +39,7 @@ func (b *browser) expectSealed(last clientlib.Position, payloads ...string) {
 	b.expectEnd()
 }
 
-func TestSeal_EveryStartReachesTheEnd(t *testing.T) {
+func TestSeal_EndsResponseForEveryStartPosition(t *testing.T) {
 	t.Parallel()
 	for _, config := range []sse.Config{{}, {RelayBytes: 1}, {MaxRelayBytes: 1}} {
 		f := newFixture(t, config)

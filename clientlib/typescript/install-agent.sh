@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Installs the npm tarball and the conformance agent into an empty directory, so that the
-# conformance suite tests the package as users get it. Run it with: node DIRECTORY/agent.mjs
+# Installs the npm tarball and the conformance agent (the client program that the tests
+# control) into an empty directory, so that the conformance suite tests the package as users
+# get it. Run the agent with: node DIRECTORY/agent.mjs
 set -euo pipefail
 project=$(cd "${1:?usage: install-agent.sh DIRECTORY}" && pwd)
 cd "$(dirname "${BASH_SOURCE[0]}")"

@@ -1,6 +1,7 @@
 -- Signing keys and the cached notification settings.
 
--- Adds a random key, which signs all later announcements.
+-- Adds a random key, which signs all later announcements (NOTIFY payloads). The inner and
+-- outer pads of HMAC-SHA256 (RFC 2104) are precomputed.
 create or replace function _add_announcement_key() returns void language plpgsql volatile as $$
 declare
   v_key bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
@@ -14,6 +15,8 @@ begin
   insert into announcement_keys (key, inner_pad, outer_pad) values (v_key, v_inner, v_outer);
 end $$;
 
+-- Copies the settings and the newest key into announcement_config, so that a publish reads
+-- only one row. "F1" is the version of the NOTIFY payload format.
 create or replace function _refresh_announcement_config() returns trigger
 language plpgsql security definer set search_path from current as $$
 begin

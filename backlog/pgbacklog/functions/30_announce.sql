@@ -1,13 +1,16 @@
--- Signed announcements, sent with NOTIFY.
+-- Signed announcements, sent with NOTIFY, tell replicas about frames, closes and seals. An
+-- entry is one announcement encoded as a line. An envelope is a signed NOTIFY payload that
+-- holds entries. An origin identifies the database history, and changes after a restart,
+-- failover or restore.
 
 -- Returns the number of envelopes that this transaction has sent.
 create or replace function _envelope_count() returns bigint language sql volatile as $$
   select coalesce(nullif(current_setting('fanfare.envelopes', true), ''), '0')::bigint
 $$;
 
--- Sends entries (announcements, encoded as one line each) in one envelope (a signed NOTIFY
--- payload). The envelope's index within the transaction lets listeners detect replays and
--- stops PostgreSQL from deduplicating equal payloads. See listener.Envelope for the format.
+-- Sends entries in one envelope. The envelope's index within the transaction lets listeners
+-- detect replays and stops PostgreSQL from deduplicating equal payloads. See
+-- listener.Envelope for the format.
 create or replace function _send_envelope(c announcement_config, p_origin bigint, p_entries text) returns void
 language plpgsql volatile as $$
 declare
@@ -102,7 +105,7 @@ create or replace function _frame_id(p_stream bigint, p_sequence bigint) returns
   select encode(int8send(p_stream) || int8send(p_sequence), 'hex')::uuid
 $$;
 
--- Returns the pointer entry for a new frame.
+-- Returns an entry without the frame's content, which replicas then read from the table.
 create or replace function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint, p_sequence bigint) returns text
 language sql stable as $$
   select concat_ws(E'\t', 'P', p_channel, p_scope, p_epoch, p_sequence, _frame_id(p_stream, p_sequence))

@@ -1,4 +1,7 @@
--- Locking, creating, reopening, closing and sealing streams.
+-- Locking, creating, reopening, closing and sealing streams. A stream's head is its newest
+-- sequence number, and its floor is the newest one that has been trimmed. The origin
+-- identifies the database history. The epoch in a position is the stream's epoch XOR (#) the
+-- origin.
 
 -- Returns 62 random bits. The planner inlines this function.
 create or replace function _random() returns bigint language sql volatile as $$
@@ -87,8 +90,9 @@ begin
   end loop;
 end $$;
 
--- Writes the changed rows of a batch's locked streams, retires the epochs of those that
--- were reopened, and trims those that are due. The arrays have one element per stream.
+-- Writes the changed rows of a batch's locked streams, records the previous epoch of each
+-- reopened stream in retired_streams, and trims old frames when a trim is due. The arrays
+-- have one element per stream.
 create or replace function _save_streams(p_old streams[], p_new streams[], p_tids tid[], p_changed boolean[], p_now timestamptz) returns void
 language plpgsql volatile as $$
 declare
@@ -168,7 +172,7 @@ end $$;
 --
 -- INSERT has no SKIP LOCKED, so this uses the shortest lock timeout and bisects after a
 -- conflict. To limit the delay of a group commit, it skips all remaining streams after 32
--- conflicts. Their lanes then create them.
+-- conflicts. The replica then retries each skipped stream in a separate transaction.
 create or replace function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out new_rows streams[], out tids tid[])
 language plpgsql volatile set lock_timeout = '1ms' as $$
 declare
@@ -224,7 +228,7 @@ begin
   return p_row;
 end $$;
 
--- Like _lock_stream, but also publishes the stream's pending sends, which must precede a
+-- Like _lock_stream, but also publishes the stream's frames from the outbox, which must precede a
 -- close or seal.
 create or replace function _lock_and_flush(p_channel text, p_scope text, p_lock_timeout_ms int, out r streams, out row_tid tid)
 language plpgsql volatile as $$
@@ -238,7 +242,7 @@ begin
   row_tid := v.row_tid;
 end $$;
 
--- Publishes the pending sends of the locked streams that a batch will seal. It takes the
+-- Publishes the outbox frames of the locked streams that a batch will seal. It takes the
 -- result of _lock_streams and returns it updated.
 create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[], p_seal boolean[], p_lock_timeout_ms int)
 language plpgsql volatile as $$

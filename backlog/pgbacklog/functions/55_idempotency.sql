@@ -1,14 +1,14 @@
 -- Idempotency keys. A stream's row lock also protects its keys.
 
 -- Returns the digest that distinguishes a retry from different content under the same key.
--- A retry may belong to another trace, so the W3C context is not part of the content.
+-- A retry may belong to another trace, so the W3C trace headers are not part of the content.
 create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_seal boolean) returns bytea
 language sql stable as $$
   select sha256(sha256(p_payload) || convert_to(concat(p_content_type, E'\n', p_event_type, E'\n',
     nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}'), case when p_seal then E'\nseal' end), 'UTF8'))
 $$;
 
--- Returns the expiry time of a key that a client generated, or null for any other key.
+-- Returns the expiry time of a key that a client library generated, or null for any other key.
 create or replace function _keep_until(p_generated boolean, p_now timestamptz) returns timestamptz language sql stable as $$
   select case when p_generated then p_now + interval '15 minutes' end
 $$;

@@ -5,28 +5,31 @@
 -- Later statements see the previous lock holder's changes, because each takes a new
 -- snapshot (READ COMMITTED, VOLATILE).
 --
+-- The origin identifies the database history, and changes after a restart, failover or
+-- restore. The epoch in a position is the stream's epoch XOR (#) the origin.
+--
 -- Results are assigned to v_ignored because PERFORM would start an executor.
 
 -- Publishes frames that the caller has validated. Each array has one element per frame.
 -- p_headers and the arrays after it may be null.
 --
--- Ephemeral frames have no key or expectation. They create or reopen a stream and are
--- ordered like durable frames, but are not stored and do not advance the head.
--- p_by_pointer keeps a durable frame's content out of its announcement. Only the outbox
--- passes it. p_seal seals the stream after a durable frame.
+-- Ephemeral frames have no idempotency key or expected position. They create or reopen a
+-- stream and are ordered like durable frames, but are not stored and do not advance the
+-- head. p_by_pointer keeps a durable frame's content out of its announcement. Only the
+-- outbox passes it. p_seal seals the stream after a durable frame.
 --
 -- p_mode is one of:
 --   - 'batch': skip locked streams, returning status 5 for their frames
---   - 'lane': wait for locks
+--   - 'lane': wait for locks (used to retry a stream that 'batch' skipped)
 --   - 'atomic': wait for locks, and raise an error if any frame is rejected
 --
 -- Each frame gets a status and, as noted, a position in epoch and sequence:
 --   0 stored (its position)
 --   1 duplicate (the original's position)
 --   2 key reused with different content (the original's position)
---   3 expectation failed (the head)
+--   3 expected position mismatch (the head)
 --   4 sequence numbers exhausted
---   5 stream busy
+--   5 stream locked by another transaction
 --   6 ephemeral: announced now, or earlier if the batch is a duplicate (the head)
 --   7 stream sealed (the head)
 --
@@ -127,7 +130,8 @@ begin
       status[i] := 5;
       continue;
     end if;
-    -- The key comes first, so that a retry gets its original result even after a close or seal.
+    -- The idempotency key is checked first, so that a retry gets its original result even
+    -- after a close or seal.
     if p_known[p_last_use[i]].digest is not null then
       k := p_known[p_last_use[i]];
       status[i] := case when k.digest = p_digest[i] then 1 else 2 end;
@@ -178,8 +182,8 @@ begin
 end $$;
 
 -- Like _publish for one frame, in 'batch' or 'lane' mode. Starting the set-based statements
--- costs more than storing a frame, so this function handles the common case with simple
--- ones. It leaves all other cases to _publish.
+-- costs more than storing a frame, so this function handles the common case with single-row
+-- statements. It leaves all other cases to _publish.
 create or replace function _publish_one(
   p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_key text, p_expected bigint, p_expected_epoch bigint, p_ephemeral boolean, p_mode text, p_lock_timeout_ms int,
@@ -230,7 +234,7 @@ begin
     values (s.stream_id, sequence, _frame_id(s.stream_id, sequence), p_payload, octet_length(p_payload), p_content_type, p_event_type, p_headers::jsonb, v_origin, v_now);
     update streams t
        set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = v_now,
-           closed = false -- fires fanfare_late_commit
+           closed = false -- fires the trigger that records long transactions
      where t.ctid = v_locked.row_tid;
     if not found then perform _raise_row_not_updated(); end if;
     if _trim_is_due(s.head, sequence) then perform _trim(p_channel, p_scope); end if;

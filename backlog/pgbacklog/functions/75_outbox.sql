@@ -1,10 +1,12 @@
--- The outbox: send inserts rows, and the sequencer moves them into streams.
+-- The outbox: application transactions (senders) insert rows by calling send. The sequencer,
+-- a background loop that runs on one replica at a time, moves the rows into streams.
 --
 -- Senders notify only while a sequencer is idle, because notifying transactions commit one
--- at a time. A sender that does not notify holds the sender lock, in shared mode, until its
--- transaction ends. The sequencer becomes idle only after it has requested notifications,
--- found the sender lock free and then emptied the outbox, so no wake-up is lost. The request
--- expires unless it is renewed, so senders do not notify while no replica is running.
+-- at a time. A sender that does not notify holds an advisory lock (the sender lock), in
+-- shared mode, until its transaction ends. The sequencer becomes idle only after it has
+-- requested notifications, found the sender lock free and then emptied the outbox, so no
+-- wake-up is lost. The request expires unless it is renewed, so senders do not notify while
+-- no replica is running.
 
 -- Returns the advisory lock key of the sender lock. The planner inlines this function and
 -- the next two.
@@ -21,7 +23,7 @@ create or replace function _wake_sequencer() returns text language sql volatile 
 $$;
 
 -- Returns whether no sender holds the sender lock. Senders notify while the sequencer holds
--- the lock, so a rollback releases it at once.
+-- the lock, so this function releases it at once by rolling back a subtransaction.
 create or replace function _sender_lock_is_free() returns boolean language plpgsql volatile as $$
 begin
   if not pg_try_advisory_xact_lock(_sender_lock()) then return false; end if;
@@ -80,7 +82,8 @@ begin
     -- This raises an error unless the limit has just been increased.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
   end loop;
-  -- One notification covers the transaction. A rollback to a savepoint undoes both it and this setting.
+  -- One notification covers the transaction. A rollback to a savepoint undoes both the
+  -- notification and this setting.
   if current_setting('fanfare.wake_scheduled', true) = current_setting('search_path') then return true; end if;
   -- The second check detects a sequencer that became idle just before the lock was taken.
   if (case when _wake_requested() then true when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested() else true end) then
@@ -137,7 +140,8 @@ begin
   perform _send(d.channel, d.scope, d.payload, d.content_type, d.event_type, d.headers, d.by_pointer, d.seal);
 end $$;
 
--- The maximum rows per batch. It matches a group commit, which may have to wait for one.
+-- The maximum rows per batch. It equals the size limit of a replica's group commit, which
+-- may have to wait for an outbox batch to finish.
 create or replace function _outbox_batch_rows() returns int language sql immutable as $$ select 512 $$;
 
 -- Moves an outbox row to dead_letters.
@@ -149,9 +153,10 @@ begin
   select created, clock_timestamp(), p_reason, by_pointer, seal, channel, scope, content_type, event_type, headers, payload from o;
 end $$;
 
--- Publishes and deletes the first of the outbox rows p_ids, which ascend: at least one row,
--- and up to about 1 MiB. p_mode is as for _publish. last_id is the last row handled. locked
--- maps "CHANNEL<tab>SCOPE" to the first row left behind for each locked stream, or is null.
+-- Publishes and deletes outbox rows from the start of p_ids, which must be in ascending
+-- order. It handles at least one row, and up to about 1 MiB. p_mode is as for _publish.
+-- last_id is the last row handled. locked maps "CHANNEL<tab>SCOPE" to the first row left
+-- behind for each locked stream, or is null.
 --
 -- If a row's content causes an error, the batch is halved until it excludes that row or
 -- consists of it. Other errors, such as lock timeouts, are not a row's fault and propagate.
@@ -194,7 +199,8 @@ begin
   end if;
   if cardinality(p_ids) >= _outbox_batch_rows() or last_id < p_ids[cardinality(p_ids)] then
     -- A bulk send can be published faster than subscribers read. Exempt its frames from
-    -- grace_rows and grace_bytes, like those of a long transaction that called publish.
+    -- early trimming (settings.grace_rows and grace_bytes), like the frames of a long
+    -- transaction that called publish.
     insert into late_commits (channel, scope, committed, started)
     select u.channel, u.scope, date_trunc('second', now()) + '1 second', date_trunc('second', now())
       from unnest(b.channel, b.scope, v_status) u(channel, scope, status) where u.status = 0
@@ -252,9 +258,9 @@ end $$;
 -- is busy, it requests notifications for p_notify_ms; 0 means that the caller is not
 -- listening. state tells the caller when to run the next round:
 --   'more'     at once, because rows remain
---   'busy'     soon, because senders are not notifying
---   'waiting'  before long, because a locked stream or an open transaction will not notify
---   'idle'     after a notification; if another replica is in a round, that one takes over
+--   'busy'     after a short fixed delay, because senders are not notifying
+--   'waiting'  with backoff, because a locked stream or an open transaction will not notify
+--   'idle'     after a notification; if another replica is in a round, that replica takes over
 --
 -- The caller passes each round's cursor to the next, starting with null. The cursor lets the
 -- scan skip deleted rows, which VACUUM cannot remove while an old snapshot exists. Whatever
@@ -295,8 +301,8 @@ begin
   s := _scan_outbox(v_next, (cursor->>'snapshot')::pg_snapshot, cursor->'locked');
   v_next := coalesce(pg_sequence_last_value('outbox_id_seq'), 0) + 1;
   -- Sends after the batch's first row, committed or not, show that senders are active. The
-  -- more there are, the longer polling continues, so that a brief stall does not make them
-  -- all notify.
+  -- more there are, the longer polling continues, so that a brief stall does not make every
+  -- sender notify.
   v_busy := greatest((cursor->'busy')::int - 1, least(coalesce(ceil((v_next - 1 - s.ids[1]) / 4.0), 0), 20));
   if v_busy > 0 then state := 'busy'; end if;
   if s.ids <> '{}' then

@@ -1,4 +1,5 @@
--- Streaming a table: the row trigger, and the position from which to follow a snapshot.
+-- Streaming a table's changes. send_row is the row trigger, and head returns the position at
+-- which to subscribe after reading the table.
 
 -- Returns the given keys of a JSON object, ignoring missing ones, or null if p_row is not
 -- an object.
@@ -10,12 +11,13 @@ $$;
 -- it is granted to applications.
 --
 -- A row's values must not make that row impossible to write. A change over the frame limit is
--- therefore reduced to the primary key of source, and one that still cannot be sent, such as
--- a change with an invalid scope, becomes a dead letter. Error: 22023 invalid channel.
+-- therefore reduced to the primary key of the source table. A change that still cannot be
+-- sent, such as one with an invalid scope, is stored in dead_letters. Error: 22023 invalid
+-- channel.
 --
 -- A change whose first field is "truncated" is reduced whatever its size.
 --
--- Frames are announced by pointer, because any role can LISTEN.
+-- The row's values are left out of the NOTIFY payload (by_pointer), because any role can LISTEN.
 create or replace function send_change(channel text, scope text, change text, source regclass) returns void
 language plpgsql volatile strict security definer set search_path from current as $$
 declare
@@ -73,7 +75,8 @@ begin
   elsif tg_nargs = 0 then
     raise exception using errcode = '22023', message = format('fanfare: trigger %I on %I must pass a channel to send_row', tg_name, tg_table_name);
   elsif to_regproc('send_change') is null then
-    -- PostgreSQL skips such a schema in search_path, and would report a missing function.
+    -- PostgreSQL skips a search_path schema on which the role lacks USAGE, and would report
+    -- a missing function.
     raise exception using errcode = '42501', message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
   end if;
   if pg_partition_root(tg_relid) is not null then
@@ -84,7 +87,7 @@ begin
     v_old := to_jsonb(old);
   exception when data_exception then
     -- The json type accepts values that jsonb rejects, such as "\u0000". Convert one column at
-    -- a time, and truncate the frame if it would include such a value.
+    -- a time, and reduce the change to its primary key if it would include such a value.
     v_new := case when tg_op <> 'DELETE' then '{}' end;
     v_old := case when tg_op <> 'INSERT' then '{}' end;
     for v_column in select attname from pg_attribute where attrelid = tg_relid and attnum > 0 and not attisdropped loop
@@ -109,7 +112,7 @@ begin
       raise exception using errcode = '42703', message = format('fanfare: trigger %I on %I names column "%s", which does not exist', tg_name, tg_table_name, tg_argv[i]);
     end if;
     continue when i = 1;
-    -- jsonb_set returns null if there is no such row version.
+    -- jsonb_set returns null for the old row of an INSERT and the new row of a DELETE.
     v_listed_new := jsonb_set(coalesce(v_listed_new, '{}'), tg_argv[i:i], v_new->tg_argv[i]);
     v_listed_old := jsonb_set(coalesce(v_listed_old, '{}'), tg_argv[i:i], v_old->tg_argv[i]);
   end loop;

@@ -1,8 +1,8 @@
 -- Functions that only binaries built for schema version 2 use. Delete this file when
 -- oldestCompatibleBinary reaches 3.
 --
--- Those binaries do not know status 7 (stream sealed). They get status 3 (expectation
--- failed), which also tells their clients that nothing was stored.
+-- Those binaries do not know status 7 (stream sealed). They get status 3 (expected position
+-- mismatch), which also tells their clients that nothing was stored.
 
 create or replace function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
@@ -38,8 +38,8 @@ language sql volatile security definer set search_path from current as $$
          _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null, null, 'batch', p_lock_timeout_ms) r
 $$;
 
--- Version 2's _publish calls this if it is still running when the upgrade commits. A null
--- status tells it to store the frame itself.
+-- A call of version 2's _publish that is still running when the upgrade commits uses this
+-- function. A null status tells that caller to store the frame itself.
 create or replace function _publish_one(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_ephemeral boolean, p_mode text, p_origin bigint, out status smallint, out epoch bigint, out sequence bigint)
 language sql volatile as $$ select null::smallint, null::bigint, null::bigint $$;

@@ -1,5 +1,6 @@
--- Version 3 adds sealed streams. This file sorts first within the version, because streams
--- must be locked before other tables.
+-- Version 3 adds sealed streams, which keep their frames but accept no new ones. This file
+-- sorts first within the version, because the streams table must be locked before other tables.
 
--- A sealed stream is never closed, and its "updated" column holds the time of the seal.
+-- "sealed" and "closed" are never both true. A sealed stream's "updated" column holds the
+-- time of the seal.
 alter table streams add column sealed boolean not null default false;

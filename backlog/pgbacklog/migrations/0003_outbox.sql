@@ -1,6 +1,6 @@
 -- Version 3 adds the outbox. See functions/75_outbox.sql.
 
--- Frames from send that are not yet in a stream. With a larger sequence cache, IDs would
+-- Frames from fanfare.send that are not yet in a stream. With a larger sequence cache, IDs would
 -- not follow the order of calls in different sessions. Truncation by VACUUM is off because
 -- its exclusive lock would block senders.
 create table outbox (
@@ -21,8 +21,9 @@ alter table outbox alter column payload set storage external;
 create index outbox_xid on outbox (xid);               -- for _scan_outbox
 create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
 
--- Senders notify the sequencer until this time, in Unix seconds. Unlike a row, a
--- sequence shows its current value to every snapshot and leaves no dead versions.
+-- Until this time, in Unix seconds, fanfare.send notifies the replicas that read the outbox.
+-- Unlike a row, a sequence shows its current value to every snapshot and leaves no dead
+-- versions.
 create unlogged sequence outbox_notify_until minvalue 0;
 
 -- Outbox rows that could not be published.

@@ -1,1 +1,2 @@
--- Only functions change: idempotency keys ignore the trace headers.
+-- From version 3, a retry with the same idempotency key may have different trace headers. No
+-- table changes; see _digest in functions/55_idempotency.sql.

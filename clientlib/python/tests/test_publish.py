@@ -1,4 +1,4 @@
-"""Tests of replica choice and key expiry, against fake servers."""
+"""Tests of replica choice and idempotency key expiry, against fake servers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .helpers import reject, serve
 
 
 class Replica(rpc.FanfareServiceServicer):
-    """Records publishes, and rejects one with each of ``reasons``."""
+    """Records publishes, and rejects one publish for each entry in ``reasons``."""
 
     def __init__(self, test: unittest.TestCase, *reasons: str) -> None:
         self.frames: list[pb.FrameInput] = []

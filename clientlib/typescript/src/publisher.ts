@@ -105,8 +105,9 @@ export class Publisher {
   }
 
   /**
-   * Frames with and without keys go in separate batches. A durable frame without a key would
-   * prevent retries, and the server skips the ephemeral frames in a batch of duplicates.
+   * Frames with and without idempotency keys go in separate batches. A durable frame without
+   * a key would prevent retries, and the server skips a batch's ephemeral frames if its
+   * durable frames are duplicates.
    */
   #nextBatch(limit: number): WireFrameInput[] {
     const batch: WireFrameInput[] = [];

@@ -13,7 +13,7 @@ export interface StreamName {
   scope?: string | undefined;
 }
 
-/** The state of a stream. It is never both closed and sealed. */
+/** The state of a stream. Closing discards its frames and sealing keeps them; at most one applies. */
 export interface StreamState {
   /** The stream's newest position. */
   readonly head: Position;

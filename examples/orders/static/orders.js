@@ -14,6 +14,7 @@ async function load() {
     after: snapshot.position,
     onframe(frame) {
       const change = frame.json();
+      // A truncated change has only the primary key. Closing makes onstatus load a new snapshot.
       if (change.truncated) return subscription.close();
       // The snapshot may already contain this change. Applying it again is harmless.
       if (change.old) orders.delete(change.old.id);
