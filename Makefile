@@ -35,7 +35,7 @@ approvals: build ## Run examples/approvals on three replicas
 	@deploy/postgres.sh run '$(BIN)/approvals' --fanfare '$(BIN)/fanfare'
 
 clean: ## Remove binaries and downloaded tools
-	rm -rf bin .tools
+	rm -rf bin .tools examples/java/target
 
 # Most tests wait on I/O, so run more of them at once than there are cores.
 GO_TEST := go test -parallel 8 $(TESTFLAGS)
@@ -43,7 +43,7 @@ WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))
 TIME ?= 10m
 
-.PHONY: test-unit test test-e2e test-clients test-stubs test-compat test-long test-caddy test-deploy chaos chaos-tasks bench bench-tasks bench-go
+.PHONY: test-unit test test-e2e test-clients test-compat test-long test-caddy test-deploy chaos chaos-tasks bench bench-tasks bench-go
 
 test-unit: ## Run the unit tests (needs only Go)
 	$(GO_TEST) -short ./...
@@ -51,7 +51,7 @@ test-unit: ## Run the unit tests (needs only Go)
 test: ## Run the unit and PostgreSQL integration tests; pass go test flags in TESTFLAGS
 	$(WITH_POSTGRES) $(GO_TEST) ./...
 
-test-e2e: $(E2E_TOOLS) test-clients test-stubs ## Run the browser, proxy, client and short chaos tests
+test-e2e: $(E2E_TOOLS) test-clients ## Run the browser, proxy, client and short chaos tests
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e $(E2E_PACKAGES)
 
 test-clients: build ## Run the Python, TypeScript and fanfare.js tests
@@ -59,10 +59,10 @@ test-clients: build ## Run the Python, TypeScript and fanfare.js tests
 	FANFARE_BIN='$(abspath $(BIN))/fanfare' clientlib/typescript/test.sh
 	cd clientlib/browser && node --test --test-reporter="$${FANFARE_TEST_REPORTER:-dot}" test/*.test.js
 
-test-stubs: $(BUF) $(WITH_JAVA_CPP) ## Check that generated Java and C++ stubs compile
-	$(WITH_JAVA_CPP) $(BUF) generate --template proto/buf.gen.java-cpp.yaml --output '$(BIN)/stubs'
-	cd '$(BIN)/stubs/java' && $(WITH_JAVA_CPP) javac -nowarn -proc:none -d ../classes io/fanfare/v1/*.java
-	cd '$(BIN)/stubs/cpp' && $(WITH_JAVA_CPP) g++ -fsyntax-only -I. fanfare/v1/*.cc
+.PHONY: test-java
+test-java: $(MAVEN) ## Build examples/java and run it against a server
+	'$(MAVEN)' --batch-mode --quiet --file examples/java package
+	$(GO_TEST) -tags compat -count 1 ./examples/java
 
 .PHONY: test-metrics
 test-metrics: $(WITH_PROMETHEUS) ## Test the metrics, alert rules and dashboard with Prometheus
@@ -76,7 +76,7 @@ test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FA
 test-upgrade: ## Test a rolling upgrade from the git ref FROM (default: before the newest migration)
 	FANFARE_TEST_UPGRADE_FROM='$(FROM)' $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
-test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients ## Test upgrades, Prometheus, SSE clients, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
+test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java ## Test upgrades, Prometheus, SSE clients, Java, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -skip '^TestRollingUpgrade$$' ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \

@@ -84,10 +84,8 @@ libraries=("$here"/usr/lib/*-linux-gnu* "$here"/lib/*-linux-gnu* "$here"/usr/lib
 export PATH="$here/usr/bin:$PATH"
 if [ ${#libraries[@]} -gt 0 ]; then
 	export LD_LIBRARY_PATH="$(join "${libraries[@]}")${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
-	export LIBRARY_PATH="$(join "${libraries[@]}")${LIBRARY_PATH:+:$LIBRARY_PATH}"
 fi
 export CLASSPATH="$here/usr/share/java/*:/usr/share/java/*${CLASSPATH:+:$CLASSPATH}"
-export CPATH="$here/usr/include${CPATH:+:$CPATH}"
 exec "$@"
 RUN
 chmod 755 "$tmp/root" "$tmp/root/run"

@@ -42,17 +42,11 @@ $(TOOLS)/protoc-gen-es-%/node_modules/.bin/protoc-gen-es:
 # The protoc and gRPC plugin versions in Debian 12 and 13 and Ubuntu 24.04.
 PROTOC_VERSION := 3.21.12
 PROTOC_GRPC_VERSION := 1.51.1
-# These wrappers run a command with the unpacked packages on its search paths.
+# This wrapper runs a command with the unpacked packages on its search paths.
 WITH_PROTOC := $(TOOLS)/protoc-$(PROTOC_VERSION)/run
-WITH_JAVA_CPP := $(TOOLS)/java-cpp-$(PROTOC_VERSION)/run
 
 $(WITH_PROTOC):
 	deploy/debian.sh '$(@D)' protobuf-compiler=$(PROTOC_VERSION) protobuf-compiler-grpc=$(PROTOC_GRPC_VERSION)
-
-$(WITH_JAVA_CPP):
-	deploy/debian.sh '$(@D)' protobuf-compiler=$(PROTOC_VERSION) \
-		libprotobuf-java=$(PROTOC_VERSION) protobuf-compiler-grpc-java-plugin libgrpc-java libguava-java libgeronimo-annotation-1.3-spec-java \
-		libprotobuf-dev=$(PROTOC_VERSION) protobuf-compiler-grpc=$(PROTOC_GRPC_VERSION) libgrpc++-dev=$(PROTOC_GRPC_VERSION)
 
 PLUGINS := $(PROTOC_GEN_GO) $(PROTOC_GEN_GO_GRPC) $(PROTOC_GEN_ES) $(PROTOC_GEN_OPENAPIV2)
 GENERATORS := $(BUF) $(WITH_PROTOC) $(PLUGINS)
@@ -117,6 +111,8 @@ $(TOOLS)/conda/%:
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || \
 		{ echo '$(@F) not found; put it on PATH, for example with: conda install -c conda-forge $(package)' >&2; exit 1; }; \
 	[ -x '$@' ] || "$$conda" create --yes --quiet --prefix '$(TOOLS)/conda/$(package)' --override-channels --channel conda-forge '$(package)'
+
+MAVEN := $(call prebuilt,maven,mvn)
 
 export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
 COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))

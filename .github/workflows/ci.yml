@@ -15,13 +15,13 @@ concurrency:
 jobs:
   make:
     name: make ${{ matrix.target }}
-    # This image includes PostgreSQL, Chrome, nginx, Node.js, Python, Java and g++.
+    # This image includes PostgreSQL, Chrome, nginx, Node.js, Python, Java and Maven.
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test-unit, test TESTFLAGS=-race, test-e2e]
+        target: [lint, test-unit, test TESTFLAGS=-race, test-e2e, test-java]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6

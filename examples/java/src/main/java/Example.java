@@ -1,0 +1,140 @@
+import com.google.protobuf.ByteString;
+import io.fanfare.v1.FanfareServiceGrpc;
+import io.fanfare.v1.FanfareServiceGrpc.FanfareServiceBlockingStub;
+import io.fanfare.v1.Frame;
+import io.fanfare.v1.FrameInput;
+import io.fanfare.v1.Position;
+import io.fanfare.v1.PublishRequest;
+import io.fanfare.v1.SubscribeRequest;
+import io.fanfare.v1.SubscribeResponse;
+import io.grpc.ManagedChannelBuilder;
+import io.grpc.StatusRuntimeException;
+import java.util.UUID;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+
+/** Publishes to and subscribes to a Fanfare stream with the generated gRPC stubs. */
+public final class Example {
+  private static final String USAGE = """
+      usage: java -jar example.jar publish CHANNEL SCOPE TEXT
+             java -jar example.jar subscribe CHANNEL SCOPE [POSITION]""";
+  private static final int PUBLISH_ATTEMPTS = 10;
+
+  public static void main(String[] args) throws InterruptedException {
+    String server = System.getenv().getOrDefault("FANFARE_SERVER", "127.0.0.1:7420");
+    var connection = ManagedChannelBuilder.forTarget(server)
+        .usePlaintext()
+        .keepAliveTime(30, TimeUnit.SECONDS) // Detects a server that vanishes without closing.
+        .maxInboundMessageSize(8 << 20) // The largest frame exceeds gRPC's default of 4 MiB.
+        .build();
+    try {
+      run(FanfareServiceGrpc.newBlockingStub(connection), args);
+    } catch (StatusRuntimeException | IllegalArgumentException e) {
+      System.err.println(e.getMessage());
+      System.exit(1);
+    } finally {
+      connection.shutdownNow();
+    }
+  }
+
+  private static void run(FanfareServiceBlockingStub stub, String[] args)
+      throws InterruptedException {
+    if (args.length == 4 && args[0].equals("publish")) {
+      System.out.println(format(publish(stub, args[1], args[2], args[3])));
+    } else if ((args.length == 3 || args.length == 4) && args[0].equals("subscribe")) {
+      var request = SubscribeRequest.newBuilder().setChannel(args[1]).setScope(args[2]);
+      if (args.length == 4) {
+        request.setAfter(parse(args[3]));
+      }
+      subscribe(stub, request);
+    } else {
+      throw new IllegalArgumentException(USAGE);
+    }
+  }
+
+  /** Publishes one frame. All attempts share an idempotency key, so it is stored only once. */
+  private static Position publish(
+      FanfareServiceBlockingStub stub, String channel, String scope, String text)
+      throws InterruptedException {
+    var frame = FrameInput.newBuilder()
+        .setChannel(channel)
+        .setScope(scope)
+        .setPayload(ByteString.copyFromUtf8(text))
+        .setIdempotencyKey(UUID.randomUUID().toString())
+        .setGeneratedKey(true);
+    var request = PublishRequest.newBuilder().setFrame(frame).build();
+    for (int attempt = 1; ; attempt++) {
+      try {
+        return stub.withDeadlineAfter(30, TimeUnit.SECONDS).publish(request).getPosition();
+      } catch (StatusRuntimeException e) {
+        if (attempt == PUBLISH_ATTEMPTS) {
+          throw e;
+        }
+        waitOrRethrow(e);
+      }
+    }
+  }
+
+  /** Prints frames until the stream is closed or sealed, resuming after temporary errors. */
+  private static void subscribe(FanfareServiceBlockingStub stub, SubscribeRequest.Builder request)
+      throws InterruptedException {
+    while (true) {
+      try {
+        stub.subscribe(request.build()).forEachRemaining(response -> handle(response, request));
+        return;
+      } catch (StatusRuntimeException e) {
+        waitOrRethrow(e);
+      }
+    }
+  }
+
+  /** Prints a response and records the position to resume from in the next request. */
+  private static void handle(SubscribeResponse response, SubscribeRequest.Builder next) {
+    for (Frame frame : response.getFramesList()) {
+      String label = frame.getEphemeral() ? "ephemeral" : format(frame.getPosition());
+      System.out.println(label + " " + frame.getPayload().toStringUtf8());
+      if (!frame.getEphemeral()) {
+        next.setAfter(frame.getPosition());
+      }
+    }
+    if (response.hasSubscribed() && !next.hasAfter()) {
+      next.setAfter(response.getSubscribed().getResumeAfter());
+      if (response.getSubscribed().getOldest() > 1) {
+        System.out.println("earlier frames were trimmed");
+      }
+    } else if (response.hasGap()) {
+      // Frames are missing. An application would reload its state here.
+      System.out.println("gap: " + response.getGap().getReason());
+      next.setAfter(response.getGap().getResumeAfter());
+    } else if (response.hasClosed()) {
+      System.out.println(response.getClosed().getSealed() ? "sealed" : "closed");
+    }
+  }
+
+  /** Waits after a temporary error and rethrows any other. Jitter spreads out reconnects. */
+  private static void waitOrRethrow(StatusRuntimeException e) throws InterruptedException {
+    switch (e.getStatus().getCode()) {
+      case UNAVAILABLE, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED -> {
+        System.err.println("retrying after " + e.getMessage());
+        Thread.sleep(ThreadLocalRandom.current().nextLong(500, 1500));
+      }
+      default -> throw e;
+    }
+  }
+
+  private static String format(Position position) {
+    return position.getEpoch() + "-" + position.getSequence();
+  }
+
+  private static Position parse(String text) {
+    String[] parts = text.split("-", 2);
+    try {
+      return Position.newBuilder()
+          .setEpoch(Long.parseLong(parts[0]))
+          .setSequence(Long.parseLong(parts.length == 2 ? parts[1] : ""))
+          .build();
+    } catch (NumberFormatException e) {
+      throw new IllegalArgumentException("invalid position " + text + ": use EPOCH-SEQUENCE", e);
+    }
+  }
+}
