@@ -493,6 +493,22 @@ func TestPublish_CrossOrigin(t *testing.T) {
 	require.JSONEq(t, `[true,true,null,true,true,"ABORTED EXPECTATION_FAILED true","frame.channel"]`, got)
 }
 
+func TestRawPublish_RejectsCrossSiteForm(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, nil) // serves only the page
+	target := "http://" + startReplica(t, "sqlite::memory:", f.url).httpAddr + lobbyURL
+	// localhost is another site than 127.0.0.1, but it passes the server's loopback check.
+	attacker := openPage(t, strings.Replace(f.url, "127.0.0.1", "localhost", 1))
+	attacker.Allow("the server responded with a status of 4")
+	attacker.Run(`document.body.innerHTML = '<form method="post" action="` + target + `"><button name="forged">Send</button></form>'`)
+	attacker.Click("button")
+	attacker.Wait("the rejection", `document.body.innerText.includes("forbidden cross-origin request")`, "document.body.innerText")
+
+	position := browsertest.Eval[string](openPage(t, f.url), `fetch("`+target+`", {method: "POST", body: "x", headers: {"Idempotency-Key": "k"}})
+		.then((response) => response.json()).then(({position}) => position)`)
+	require.Regexp(t, "-1$", position, "only the allowed origin may have published")
+}
+
 func TestModule_ConnectsToItsOwnServerBehindPrefix(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil) // serves only the page

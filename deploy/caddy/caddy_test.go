@@ -308,6 +308,8 @@ func TestCaddy_AllReplicasDown(t *testing.T) {
 		}
 	}
 	require.Greater(t, len(retries), 1, "retry delay is not randomized")
+	status, _ := p.request(http.MethodPost, "/v1/streams/orders/1", "x")
+	require.GreaterOrEqual(t, status, http.StatusBadGateway, "a failed publish must not look successful")
 	for path, want := range map[string]int{
 		"/v1/stream?channel=orders": http.StatusBadGateway,
 		"/healthz":                  http.StatusNotFound,

@@ -327,6 +327,29 @@ func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
 	require.Equal(t, http.StatusBadGateway, response.StatusCode)
 }
 
+func TestProxy_RawPublish(t *testing.T) {
+	t.Parallel()
+	replica := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		size, _ := io.Copy(io.Discard, r.Body)
+		w.Header().Set("Received", fmt.Sprintf("%s %s %d", r.Method, r.RequestURI, size))
+	}))
+	defer replica.Close()
+	up := upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}}
+	full, down := startNginx(t, up), startNginx(t, upstreams{})
+	readOnly := startNginx(t, up, "snippets/fanfare-locations.conf;", "snippets/fanfare-streams.conf;")
+	for _, path := range []string{"/v1/streams/a%2Fb/s?seal=true", "/v1/streams?channel=c"} {
+		post := func(nginx *proxy) *http.Response {
+			response, err := httpClient.Post("http://"+nginx.http+path, "text/plain", strings.NewReader("hello"))
+			require.NoError(t, err)
+			response.Body.Close()
+			return response
+		}
+		require.Equal(t, "POST "+path+" 5", post(full).Header.Get("Received"))
+		require.Equal(t, http.StatusBadGateway, post(down).StatusCode)
+		require.Equal(t, http.StatusForbidden, post(readOnly).StatusCode)
+	}
+}
+
 func TestSSE_ForwardsRejection(t *testing.T) {
 	t.Parallel()
 	server := newSSEServer(t, newReplica(t), sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) {

@@ -9,7 +9,7 @@ info:
     Bodies use the protobuf JSON mapping: field names are lowerCamelCase, bytes (such as a
     frame's payload) are Base64, and 64-bit integers (epochs, sequence numbers and task IDs) are
     strings. Requests may also use the snake_case proto names. Unknown fields are rejected.
-    Requests with a body need Content-Type: application/json. In a query string, write
+    RPC requests with a body need Content-Type: application/json. In a query string, write
     positions as EPOCH-SEQUENCE and pass each RPC parameter at most once.
 
     The same port serves the Connect protocol and gRPC-Web at
@@ -70,6 +70,40 @@ paths:
           description: The stream is closed or sealed and the client has read it to the end. Do not reconnect.
         default:
           $ref: '#/components/responses/Problem'
+    post:
+      operationId: PublishRaw
+      tags: [Event streams]
+      summary: Publishes the request body as one frame.
+      description: Browsers may call this only from the server's own origin or one listed in --http-allowed-origin.
+      parameters:
+        - {name: channel, in: path, required: true, schema: {type: string}}
+        - {name: scope, in: path, required: true, schema: {type: string}}
+        - $ref: '#/components/parameters/eventType'
+        - $ref: '#/components/parameters/seal'
+        - $ref: '#/components/parameters/ephemeral'
+        - $ref: '#/components/parameters/idempotencyKey'
+      requestBody: &rawBody
+        description: The payload, up to 1 MiB by default. Content-Type becomes the frame's content type.
+        content:
+          '*/*':
+            schema: {type: string, format: binary}
+      responses: &published
+        '200':
+          description: The frame was published.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [duplicate]
+                properties:
+                  position:
+                    type: string
+                    description: EPOCH-SEQUENCE. Absent for an ephemeral frame.
+                  duplicate:
+                    type: boolean
+                    description: True if the idempotency key was already used and nothing was stored.
+        default:
+          $ref: '#/components/responses/Problem'
   /v1/streams:
     get:
       operationId: SubscribeManyEvents
@@ -104,6 +138,19 @@ paths:
         - $ref: '#/components/parameters/lastEventID'
       security: *subscriberSecurity
       responses: *events
+    post:
+      operationId: PublishRawByQuery
+      tags: [Event streams]
+      summary: Publishes the request body to the stream named in the query.
+      parameters:
+        - {name: channel, in: query, required: true, schema: {type: string}}
+        - {name: scope, in: query, schema: {type: string}}
+        - $ref: '#/components/parameters/eventType'
+        - $ref: '#/components/parameters/seal'
+        - $ref: '#/components/parameters/ephemeral'
+        - $ref: '#/components/parameters/idempotencyKey'
+      requestBody: *rawBody
+      responses: *published
   /v1/signed-url:
     post:
       operationId: SignURL
@@ -220,6 +267,26 @@ components:
         heartbeat and M is the value of the SSE retry field. Treat the connection as dead
         after two or three missed heartbeats.
       schema: {type: string, enum: [comment, event], default: comment}
+    eventType:
+      name: event_type
+      in: query
+      description: The frame's event type.
+      schema: {type: string}
+    seal:
+      name: seal
+      in: query
+      description: Seal the stream after this frame. Requires the seal permission.
+      schema: {type: boolean}
+    ephemeral:
+      name: ephemeral
+      in: query
+      description: Deliver the frame without storing it.
+      schema: {type: boolean}
+    idempotencyKey:
+      name: Idempotency-Key
+      in: header
+      description: Up to 255 bytes. A retry with the same key returns the original position.
+      schema: {type: string}
     lastEventID:
       name: Last-Event-ID
       in: header

@@ -2,6 +2,7 @@ package gateway
 
 import (
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
@@ -53,7 +54,7 @@ func withSecurityAndRecovery(next http.Handler, logger *slog.Logger) http.Handle
 }
 
 func isEventStream(r *http.Request) bool {
-	return r.URL.Path == streamsPath || strings.HasPrefix(r.URL.Path, streamsPath+"/")
+	return r.Method != http.MethodPost && (r.URL.Path == streamsPath || strings.HasPrefix(r.URL.Path, streamsPath+"/"))
 }
 
 // trackingWriter records whether the response has started.
@@ -109,7 +110,7 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 		AllowedOrigins: allowed,
 		AllowedMethods: []string{http.MethodGet, http.MethodPost, http.MethodPut},
 		AllowedHeaders: []string{
-			"Authorization", "Content-Type", "Content-Encoding", "X-Server-Timeout", "Traceparent", "Tracestate",
+			"Authorization", "Content-Type", "Content-Encoding", "Idempotency-Key", "X-Server-Timeout", "Traceparent", "Tracestate",
 			"Connect-Protocol-Version", "Connect-Timeout-Ms", "Connect-Content-Encoding", "Connect-Accept-Encoding",
 			"Grpc-Timeout", "X-Grpc-Web", "X-User-Agent",
 		},
@@ -117,6 +118,19 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 		AllowCredentials: allowCookies && !slices.Contains(allowed, "*"),
 		MaxAge:           600,
 	}).Handler
+}
+
+// rejectUnlistedOrigins rejects cross-origin writes by browsers unless the origin is
+// allowed. CORS is not enough, because a browser submits a form without a preflight.
+func rejectUnlistedOrigins(next http.Handler, allowed []string) http.Handler {
+	protection, isAllowed := http.NewCrossOriginProtection(), originMatcher(allowed)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if origin := r.Header.Get("Origin"); protection.Check(r) != nil && (isAllowed == nil || !isAllowed(origin)) {
+			transcode.Reject(w, http.StatusForbidden, fmt.Sprintf("forbidden cross-origin request from %.100q; allow the origin with --http-allowed-origin", origin))
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
 }
 
 // LoopbackOnly protects an unauthenticated loopback server from remote web pages by

@@ -39,8 +39,7 @@ func (routes *router) handler() http.Handler {
 	mux.Handle("/healthz", routes.health)
 	mux.Handle("/livez", routes.health)
 	mux.Handle("/fanfare.js", browser.Handler())
-	mux.Handle(streamsPath, routes.events)
-	mux.Handle(streamsPath+"/", routes.events)
+	handleStreams(mux, routes.events, routes.rawPublishHandler())
 	mux.Handle(signPath, corsMiddleware(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
 	notFound := "path not found; an edge serves only event streams, so use the HTTP port of \"fanfare serve\" for other requests"
 	if routes.transcoder != nil {
@@ -56,6 +55,30 @@ func (routes *router) handler() http.Handler {
 	}
 	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { transcode.Reject(w, http.StatusNotFound, notFound) })
 	return mux
+}
+
+// handleStreams routes stream URLs. POST requests and their CORS preflights go to publish.
+func handleStreams(mux *http.ServeMux, events, publish http.Handler) {
+	route := func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost || r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") == http.MethodPost {
+			publish.ServeHTTP(w, r)
+		} else {
+			events.ServeHTTP(w, r)
+		}
+	}
+	mux.HandleFunc(streamsPath, route)
+	mux.HandleFunc(streamsPath+"/", route)
+}
+
+func (routes *router) rawPublishHandler() http.Handler {
+	if routes.transcoder == nil {
+		return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Allow", http.MethodGet)
+			transcode.Reject(w, http.StatusMethodNotAllowed, "method not allowed; an edge cannot publish, so use the HTTP port of \"fanfare serve\"")
+		})
+	}
+	publish := requireMethod(http.MethodPost, routes.transcoder.ServeRawPublish)
+	return corsMiddleware(routes.origins, false)(rejectUnlistedOrigins(publish, routes.origins))
 }
 
 // requireMethod rejects all other HTTP methods with 405.
@@ -99,16 +122,15 @@ func unavailableHandler(health http.Handler, events sse.Config, problem transcod
 	mux := http.NewServeMux()
 	mux.Handle("/healthz", health)
 	mux.Handle("/livez", health)
-	streams := sse.New(nil, events)
-	mux.Handle(streamsPath, streams)
-	mux.Handle(streamsPath+"/", streams)
-	mux.Handle("/", corsMiddleware(events.AllowedOrigins, true)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	reject := corsMiddleware(events.AllowedOrigins, true)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		header := w.Header()
 		header.Set("Retry-After", "1")
 		header.Set("Content-Type", "application/json")
 		header.Set("Cache-Control", "no-store")
 		w.WriteHeader(http.StatusServiceUnavailable)
 		_, _ = w.Write(body)
-	})))
+	}))
+	mux.Handle("/", reject)
+	handleStreams(mux, sse.New(nil, events), reject)
 	return mux
 }

@@ -57,6 +57,66 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Equal(t, "2", closed.field(t, "last", "sequence"))
 }
 
+func TestRawPublish_StoresBodyUnchanged(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, Config{})
+	const payload = "scope=other&a+b%\r\n\xff\x00"
+	path, query := f.url+"/v1/streams/a%2Fb/", f.url+"/v1/streams?channel=a/b"
+	for i, contentType := range []string{"application/x-www-form-urlencoded", "text/plain; charset=latin1", "application/json", "application/grpc", ""} {
+		options := []requestOption{withHeader("Content-Type", contentType), withHeader("Idempotency-Key", fmt.Sprint(i))}
+		first, retry := send(t, path+"?event_type=e", payload, options...), send(t, query+"&event_type=e", payload, options...)
+		page, err := fanfarev1.NewFanfareServiceClient(f.conn).ReadFrames(t.Context(), &fanfarev1.ReadFramesRequest{Channel: "a/b"})
+		require.NoError(t, err)
+		require.Len(t, page.GetFrames(), i+1, first.body)
+		frame := page.GetFrames()[i]
+		require.Equal(t, []string{payload, contentType, "e"}, []string{string(frame.GetPayload()), frame.GetContentType(), frame.GetEventType()})
+		position := fmt.Sprintf("%d-%d", frame.GetPosition().GetEpoch(), i+1)
+		require.Equal(t, map[string]any{"position": position, "duplicate": false}, first.field(t))
+		require.Equal(t, map[string]any{"position": position, "duplicate": true}, retry.field(t))
+		require.Equal(t, "application/json", first.header.Get("Content-Type"))
+	}
+	require.JSONEq(t, `{"duplicate": false}`, send(t, path+"?ephemeral=true", "x").body)
+	require.Equal(t, 200, send(t, path, strings.Repeat("x", 1<<20)).status)
+	send(t, path, strings.Repeat("x", 1<<20+1)).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
+	send(t, path, "x", withHeader("Content-Encoding", "br")).requireJSONError(t, 415, "invalid_argument", "INVALID_FIELD")
+	send(t, f.startEdge(t, Config{})+"/v1/streams/c/s", "x").requireJSONError(t, 405, "unimplemented", "")
+	require.Regexp(t, "-7$", send(t, path+"?seal=true", "", withMethod(http.MethodPost)).field(t, "position"))
+	send(t, path, "x").requireJSONError(t, 400, "failed_precondition", "STREAM_SEALED")
+}
+
+func TestRawPublish_RequiresBearerToken(t *testing.T) {
+	t.Parallel()
+	f := newAuthFixture(t)
+	url, writer := f.url+"/v1/streams/c/room-1", withToken(f.writerToken)
+	signed := send(t, f.url+signPath, signBody, withToken(f.readerToken)).field(t, "url").(string)
+	assert.Equal(t, 401, send(t, f.url+signed, "x").status)
+	assert.Equal(t, 401, send(t, url, "x", withCookies(f.writerToken)).status)
+	assert.Equal(t, 403, send(t, url, "x", withToken(f.readerToken)).status)
+	assert.Equal(t, 403, send(t, url+"?seal=true", "x", writer).status)
+	assert.Equal(t, 403, send(t, url, "x", writer, withHeader("Origin", "https://attacker.example")).status)
+	assert.Regexp(t, "-1$", send(t, url, "x", writer).field(t, "position"))
+}
+
+func TestRawPublish_RejectsUnlistedOrigins(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, Config{AllowedOrigins: []string{"https://*.example.com"}})
+	for _, tc := range []struct {
+		origin, site string
+		status       int
+	}{
+		{f.url, "", 200},
+		{"https://proxy.example", "same-origin", 200},
+		{"https://app.example.com", "cross-site", 200},
+		{"https://attacker.example", "", 403},
+		{"http://127.0.0.1:1", "same-site", 403},
+		{"null", "", 403},
+		{"", "cross-site", 403},
+	} {
+		r := send(t, f.url+"/v1/streams/c/s", "x", withHeader("Origin", tc.origin), withHeader("Sec-Fetch-Site", tc.site))
+		assert.Equal(t, tc.status, r.status, "%+v", tc)
+	}
+}
+
 func TestREST_ServesTasks(t *testing.T) {
 	t.Parallel()
 	api := newFixture(t, Config{}).url + "/v1"
@@ -102,6 +162,13 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"duplicate parameter", "/v1/frames?channel=c&limit=1&limit=2", "", "limit", ""},
 		{"parameter in both spellings", "/v1/list-streams?page_size=1&pageSize=2", "", "page_size", ""},
 		{"invalid escape", "/v1/stream?channel=c%zz", "", "", "%zz"},
+		{"raw without channel", "/v1/streams", "x", "frame.channel", ""},
+		{"raw without scope", "/v1/streams/c", "x", "path", "CHANNEL/SCOPE"},
+		{"raw with both forms", "/v1/streams/c/s?scope=t", "x", "scope", "not both"},
+		{"raw with unknown parameter", "/v1/streams/c/s?event=e", "x", "event", "event_type"},
+		{"raw with duplicate parameter", "/v1/streams?channel=c&channel=d", "x", "channel", ""},
+		{"raw with invalid boolean", "/v1/streams/c/s?seal", "x", "seal", "true or false"},
+		{"raw with invalid UTF-8", "/v1/streams/c/%ff", "x", "", "scope"},
 		{"invalid enum", "/v1/tasks?state=dead", "", "state", "TASK_STATE_DEAD"},
 		{"invalid number", "/v1/frames?channel=c&limit=many", "", "limit", "limit"},
 	} {
@@ -371,6 +438,7 @@ func TestUnavailableHandler(t *testing.T) {
 		require.Equal(t, "starting", problem.Message)
 		require.Equal(t, 1.0, problem.RetryIn)
 		require.Equal(t, "1", r.header.Get("Retry-After"))
+		send(t, server.URL+"/v1/streams/c/s", "x").requireJSONError(t, 503, "unavailable", "STORE_UNAVAILABLE")
 	})
 	t.Run("event streams reconnect at the same position", func(t *testing.T) {
 		r := get(t, server.URL+"/v1/streams?channel=c", withHeader("Last-Event-ID", "1-7"))
@@ -381,7 +449,6 @@ func TestUnavailableHandler(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, "1-7", event.LastEventID)
 		}
-		require.Equal(t, 405, send(t, server.URL+"/v1/streams", "{}").status)
 	})
 	t.Run("responses carry CORS headers", func(t *testing.T) {
 		for _, path := range []string{"/v1/streams?channel=c", "/v1/streams/c/s", "/v1/publish"} {

@@ -457,6 +457,8 @@ func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.Re
 		limit = maxPublicBodyBytes
 	} else if method.Streaming {
 		limit = maxSmallBodyBytes
+	} else if strings.HasPrefix(r.URL.Path, streamsPath) {
+		limit = int64(h.config.MaxFrameBytes) // the body is the payload
 	}
 	in := http.MaxBytesReader(w, r.Body, limit)
 	if r.Header.Get("Content-Encoding") == "gzip" && !isEnveloped(r) {

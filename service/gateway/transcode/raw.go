@@ -1,0 +1,127 @@
+package transcode
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+)
+
+const streamsPath = "/v1/streams"
+
+// rawParameters lists the query parameters of a raw publish. Each is a FrameInput field.
+var rawParameters = []string{"channel", "scope", "event_type", "seal", "ephemeral"}
+
+// ServeRawPublish publishes the body of a POST to /v1/streams/CHANNEL/SCOPE or
+// /v1/streams?channel=CHANNEL&scope=SCOPE, with the credentials, limits and errors of
+// Publish. It accepts any Content-Type, so the caller must prevent cross-site request
+// forgery.
+func (h *Handler) ServeRawPublish(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Cache-Control", "no-store")
+	h.serveCall(w, r, Method{}, http.HandlerFunc(h.publishRaw))
+}
+
+// publishRaw converts an authorized and buffered request to POST /v1/publish.
+func (h *Handler) publishRaw(w http.ResponseWriter, r *http.Request) {
+	query, field, err := parseRawURL(r.URL)
+	if err != nil {
+		RejectField(w, field, err.Error())
+		return
+	}
+	payload, _ := io.ReadAll(r.Body) // reads from memory
+	body, err := protojson.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
+		Channel: query.Get("channel"), Scope: query.Get("scope"), Payload: payload,
+		ContentType: r.Header.Get("Content-Type"), IdempotencyKey: r.Header.Get("Idempotency-Key"),
+		EventType: query.Get("event_type"), Seal: query.Get("seal") == "true", Ephemeral: query.Get("ephemeral") == "true",
+	}})
+	if err != nil {
+		RejectField(w, "", malformedRequest(err).Message()) // names the field with invalid UTF-8
+		return
+	}
+	r = r.Clone(r.Context())
+	r.URL = &url.URL{Path: "/v1/publish"}
+	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
+	r.Header.Set("Content-Type", "application/json")
+	r.Header.Del("Accept-Encoding")
+	r.Header.Del("Connect-Protocol-Version")
+	callStateFrom(r.Context()).needsValidation = false
+	response := &bufferedResponse{header: w.Header(), status: http.StatusOK}
+	h.rest.ServeHTTP(response, r)
+	writeRawResponse(w, response)
+}
+
+// parseRawURL returns the query, including any channel and scope from the path. On failure
+// it returns the invalid field.
+func parseRawURL(u *url.URL) (query url.Values, field string, err error) {
+	if query, err = url.ParseQuery(u.RawQuery); err != nil {
+		return nil, "query", fmt.Errorf("malformed query: %w", err)
+	}
+	if field, message := findDuplicate(query); field != "" {
+		return nil, field, errors.New(message)
+	}
+	for _, name := range slices.Sorted(maps.Keys(query)) {
+		if !slices.Contains(rawParameters, name) {
+			return nil, name, fmt.Errorf("unknown query parameter %.64q; valid parameters are %s", name, strings.Join(rawParameters, ", "))
+		}
+		if err := checkParameter(new(fanfarev1.FrameInput).ProtoReflect().Descriptor(), name, query.Get(name)); err != nil {
+			return nil, name, err
+		}
+	}
+	rest, inPath := strings.CutPrefix(u.EscapedPath(), streamsPath+"/")
+	if !inPath {
+		return query, "", nil
+	}
+	segments := strings.Split(rest, "/")
+	if len(segments) != 2 {
+		return nil, "path", errors.New("path must be CHANNEL/SCOPE; encode a slash within a name as %2F")
+	}
+	for i, name := range []string{"channel", "scope"} {
+		if query.Has(name) {
+			return nil, name, errors.New("specify the stream in either the path or the query, not both")
+		}
+		value, _ := url.PathUnescape(segments[i]) // EscapedPath returns a valid encoding
+		query.Set(name, value)
+	}
+	return query, "", nil
+}
+
+// writeRawResponse writes the response of Publish with the position as EPOCH-SEQUENCE.
+// Errors are unchanged.
+func writeRawResponse(w http.ResponseWriter, response *bufferedResponse) {
+	var published fanfarev1.PublishResponse
+	if response.status != http.StatusOK || protojson.Unmarshal(response.Bytes(), &published) != nil {
+		w.WriteHeader(response.status)
+		_, _ = response.WriteTo(w)
+		return
+	}
+	var position string
+	if p := published.GetPosition(); p != nil {
+		position = backlog.Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}.String()
+	}
+	w.Header().Del("Content-Length")
+	_ = json.NewEncoder(w).Encode(struct {
+		Position  string `json:"position,omitempty"`
+		Duplicate bool   `json:"duplicate"`
+	}{position, published.GetDuplicate()})
+}
+
+// bufferedResponse is an http.ResponseWriter that keeps the response in memory.
+type bufferedResponse struct {
+	bytes.Buffer
+	header http.Header
+	status int
+}
+
+func (b *bufferedResponse) Header() http.Header    { return b.header }
+func (b *bufferedResponse) WriteHeader(status int) { b.status = status }
