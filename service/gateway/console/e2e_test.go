@@ -59,7 +59,7 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 	page := s.openConsole(browser, "")
 	page.Wait("the ready state", hasText(".state", "ready"))
 	page.Wait("the welcome screen", hasText(".welcome", "No streams yet"))
-	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/publish'", "curl -N '" + s.url + "/v1/streams?"} {
+	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/streams?", "curl -N '" + s.url + "/v1/streams?"} {
 		page.Wait("the example command", hasText(".welcome", command), "document.querySelector('.welcome').innerText")
 	}
 	fill(page, "[name=payload]", "hello from the form")
@@ -206,6 +206,29 @@ func TestConsole_CloseStreamNeedsConfirmation(t *testing.T) {
 	page.Wait("the closed notice to disappear", "!"+hasText(".stream-head", "The stream is closed."))
 	require.True(t, browsertest.Eval[bool](page, `!document.querySelector("dialog")`), "the close button must do nothing on a closed stream")
 	require.Contains(t, page.Text(".tail-list"), "before")
+}
+
+func TestConsole_SealTrimmedStream(t *testing.T) {
+	t.Parallel()
+	s := serve(t, memoryStore, "--backlog", "1")
+	s.publish(textFrame("c", "s", "first payload"))
+	s.publish(textFrame("c", "s", "last payload"))
+	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
+	page.Wait("the trimmed entry in the tail", hasText(".tail-list", "were trimmed"))
+	page.Click("[name=seal][aria-disabled=false]")
+	page.Click("dialog .danger")
+	page.Wait("the sealed entry in the tail", hasText(".tail-list > li", "The stream was sealed after"))
+
+	page.Reload()
+	page.Wait("the sealed notice", hasText(".stream-head", "The stream is sealed."))
+	page.Wait("the replayed frame", hasText(".tail-list", "last payload"))
+	page.Wait("the tail to end", hasText(".tail-state", "Ended."))
+
+	page.Click(".stream-head .danger")
+	page.Click("dialog .danger")
+	page.Wait("the close to finish", `!document.querySelector("dialog")`)
+	s.publish(textFrame("c", "s", "opened again"))
+	page.Wait("a frame of the new epoch", hasText(".tail-list > li", "opened again"))
 }
 
 func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {

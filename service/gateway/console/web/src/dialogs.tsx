@@ -1,7 +1,7 @@
 import { useState } from 'preact/hooks';
 import { tokenDialogOpen, errorMessage, setToken, tokenPrompt } from './api';
 import { Dialog, Notice } from './components';
-import { closeStream, formatPosition, type Stream } from './protocol';
+import { closeStream, formatPosition, sealStream, streamName, type Stream } from './protocol';
 import { StreamText, Text } from './text';
 
 function dismiss() {
@@ -22,8 +22,8 @@ export function TokenDialog() {
       <form onSubmit={submit}>
         <p role="alert">{tokenPrompt.value}</p>
         <p>
-          The token needs <i>subscribe</i> permission to view streams, <i>publish</i> to publish and <i>admin</i> to
-          close streams. It is stored only until you close this tab.
+          The token needs <i>subscribe</i> permission to view streams, <i>publish</i> to publish, <i>seal</i> to seal
+          streams and <i>admin</i> to close them. It is stored only until you close this tab.
         </p>
         <div class="field">
           <label for="token">Token</label>
@@ -42,41 +42,59 @@ export function TokenDialog() {
   );
 }
 
-export function CloseDialog({ stream, onDone }: { stream: Stream; onDone: (closed: boolean) => void }) {
+const endActions = {
+  close: {
+    label: 'Close',
+    busyLabel: 'Closing…',
+    effect: 'The backlog can no longer be replayed, and the next publish reopens the stream at sequence 1.',
+    run: (stream: Stream) => closeStream(streamName(stream), stream.head?.epoch ?? '0'),
+  },
+  seal: {
+    label: 'Seal',
+    busyLabel: 'Sealing…',
+    effect: 'The backlog can still be replayed, but publishing will fail. This cannot be undone.',
+    run: (stream: Stream) => sealStream(streamName(stream)),
+  },
+};
+
+export type EndAction = keyof typeof endActions;
+
+/** Asks for confirmation, then closes or seals a stream. */
+export function EndStreamDialog({ action, stream, onDone }: { action: EndAction; stream: Stream; onDone: () => void }) {
+  const { label, busyLabel, effect, run } = endActions[action];
   const [error, setError] = useState('');
   const [busy, setBusy] = useState(false);
-  const close = async () => {
+  const confirm = async () => {
     setBusy(true);
     setError('');
     try {
-      await closeStream({ channel: stream.channel, scope: stream.scope ?? '' }, stream.head?.epoch ?? '0');
-      onDone(true);
+      await run(stream);
+      onDone();
     } catch (err) {
       setError(errorMessage(err));
       setBusy(false);
     }
   };
   return (
-    <Dialog title="Close this stream?" onClose={() => onDone(false)}>
+    <Dialog title={`${label} this stream?`} onClose={onDone}>
       <p class="named">
         <StreamText channel={stream.channel} scope={stream.scope ?? ''} />
       </p>
       <p>
-        All subscriptions will end after receiving the remaining frames, and the backlog can no longer be replayed. The
-        next publish reopens the stream at sequence 1. The newest position is{' '}
+        All subscriptions will end after receiving the remaining frames. {effect} The newest position is{' '}
         <code class="position">{formatPosition(stream.head)}</code>.
       </p>
       {error !== '' && (
         <Notice kind="bad">
-          Could not close the stream: <Text value={error} />
+          Could not {action} the stream: <Text value={error} />
         </Notice>
       )}
       <div class="dialog-buttons">
-        <button type="button" autofocus onClick={() => onDone(false)}>
+        <button type="button" autofocus onClick={onDone}>
           Cancel
         </button>
-        <button type="button" class="danger" aria-disabled={busy} onClick={() => !busy && void close()}>
-          {busy ? 'Closing…' : 'Close stream'}
+        <button type="button" class="danger" aria-disabled={busy} onClick={() => !busy && void confirm()}>
+          {busy ? busyLabel : `${label} stream`}
         </button>
       </div>
     </Dialog>

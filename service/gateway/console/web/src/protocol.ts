@@ -19,6 +19,7 @@ export interface Stream {
   head?: Position;
   oldest?: string;
   closed?: boolean;
+  sealed?: boolean;
   subscribers?: number;
   created?: string;
   updated?: string;
@@ -98,6 +99,10 @@ export function publish(frame: FrameInput): Promise<Published> {
 /** Closes the stream only if it still has the given epoch, which changes when a stream reopens. */
 export function closeStream(name: StreamName, epoch: string): Promise<{ last?: Position; alreadyClosed?: boolean }> {
   return post('v1/close', { ...name, expectedEpoch: epoch });
+}
+
+export function sealStream(name: StreamName): Promise<{ last?: Position; alreadySealed?: boolean }> {
+  return post('v1/seal', { ...name });
 }
 
 export function eventsUrl(name: StreamName): string {

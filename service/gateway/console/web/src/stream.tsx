@@ -2,7 +2,7 @@
 import { useMemo, useState } from 'preact/hooks';
 import { ApiError, errorMessage } from './api';
 import { Chart } from './chart';
-import { CloseDialog } from './dialogs';
+import { EndStreamDialog, type EndAction } from './dialogs';
 import { formatAgo, formatCount, formatDate, formatRate } from './format';
 import { Stat, Notice } from './components';
 import { usePoll } from './poll';
@@ -21,7 +21,7 @@ interface StreamState {
 
 export function StreamView({ name }: { name: StreamName }) {
   const [state, setState] = useState<StreamState>();
-  const [closeDialogOpen, setCloseDialogOpen] = useState(false);
+  const [action, setAction] = useState<EndAction>();
   const counter = useMemo(() => new Counter(), [name.channel, name.scope]);
   const lagHistory = useMemo<{ at: number; value: number }[]>(() => [], [name.channel, name.scope]);
 
@@ -56,6 +56,7 @@ export function StreamView({ name }: { name: StreamName }) {
           <h2 id="stream-title">
             <StreamText channel={name.channel} scope={name.scope} />
             {stream?.closed && <span class="badge">closed</span>}
+            {stream?.sealed && <span class="badge">sealed</span>}
           </h2>
           <div class="actions">
             <a class="button" href={link('streams', { channel: name.channel })}>
@@ -64,9 +65,17 @@ export function StreamView({ name }: { name: StreamName }) {
             {/* aria-disabled instead of disabled, which would drop keyboard focus. */}
             <button
               type="button"
+              name="seal"
+              aria-disabled={!stream || stream.sealed === true}
+              onClick={() => stream && !stream.sealed && setAction('seal')}
+            >
+              Seal stream…
+            </button>
+            <button
+              type="button"
               class="danger"
               aria-disabled={!stream || stream.closed === true}
-              onClick={() => setCloseDialogOpen(stream !== undefined && !stream.closed)}
+              onClick={() => stream && !stream.closed && setAction('close')}
             >
               Close stream…
             </button>
@@ -81,10 +90,13 @@ export function StreamView({ name }: { name: StreamName }) {
           <Notice kind="warn">This stream does not exist yet. Publishing a frame creates it.</Notice>
         )}
         {stream?.closed && <Notice kind="warn">The stream is closed. The next publish opens it again.</Notice>}
+        {stream?.sealed && (
+          <Notice kind="warn">The stream is sealed. It can be replayed, but it accepts no more frames.</Notice>
+        )}
         <StreamStats stream={stream} counter={counter} />
       </section>
       <div class="columns">
-        <TailView name={name} />
+        <TailView name={name} epoch={stream?.head?.epoch} />
         <div class="column">
           <section class="panel" aria-label="Charts">
             <Chart
@@ -104,7 +116,7 @@ export function StreamView({ name }: { name: StreamName }) {
           </section>
         </div>
       </div>
-      {closeDialogOpen && stream && <CloseDialog stream={stream} onDone={() => setCloseDialogOpen(false)} />}
+      {action && stream && <EndStreamDialog action={action} stream={stream} onDone={() => setAction(undefined)} />}
     </>
   );
 }

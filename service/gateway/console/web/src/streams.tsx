@@ -217,6 +217,7 @@ function StreamRow({ row, now }: { row: Row; now: number }) {
           <StreamText channel={stream.channel} scope={stream.scope ?? ''} />
         </a>
         {stream.closed && <span class="badge">closed</span>}
+        {stream.sealed && <span class="badge">sealed</span>}
       </th>
       <td class="number rate" data-label="Frames/s">
         <Sparkline points={counter.rates()} />

@@ -10,9 +10,10 @@ import { escapeText, Text } from './text';
 /** The minimum time between screen reader announcements, in milliseconds. */
 const announceInterval = 3000;
 
-export function TailView({ name }: { name: StreamName }) {
+export function TailView({ name, epoch }: { name: StreamName; epoch: string | undefined }) {
   const tail = useMemo(() => new Tail(name), [name.channel, name.scope]);
   useEffect(() => tail.watch(), [tail]);
+  useEffect(() => tail.observeEpoch(epoch), [tail, epoch]);
   const paused = tail.paused.value;
   return (
     <section class="panel tail" aria-labelledby="tail-title">

@@ -60,6 +60,8 @@ export class Tail {
   private attempt = 0;
   /** Where the latest subscription started. Used to resubscribe if no position was received. */
   private start: Start = { last: initialFrames };
+  /** The epoch whose seal ended the subscription, if any. */
+  private sealedEpoch: string | undefined;
 
   constructor(private readonly name: StreamName) {}
 
@@ -78,6 +80,14 @@ export class Tail {
       this.unsubscribe();
       clearTimeout(this.timer);
     };
+  }
+
+  /** Subscribes again if a sealed stream has been discarded and its name reused. */
+  observeEpoch(epoch: string | undefined) {
+    if (epoch && this.sealedEpoch && epoch !== this.sealedEpoch) {
+      this.unsubscribe();
+      void this.open({ last: initialFrames });
+    }
   }
 
   pause() {
@@ -103,6 +113,7 @@ export class Tail {
 
   private async open(start: Start) {
     this.start = start;
+    this.sealedEpoch = undefined;
     const attempt = ++this.attempt;
     try {
       const fanfare = await loadFanfare();
@@ -119,6 +130,11 @@ export class Tail {
       transport: 'fetch',
       pauseWhenHidden,
       ...(token.value !== '' && { token: async () => token.value }),
+      onsubscribed: ({ trimmed, resumed }) => {
+        if (trimmed && !resumed) {
+          this.addNote('note', 'The first frames of this stream were trimmed and can no longer be replayed.');
+        }
+      },
       onframe: (frame) => {
         const payload = frame.payload;
         this.receivedCount++;
@@ -129,7 +145,12 @@ export class Tail {
         gap.reason === 'EPHEMERAL_MAYBE_MISSED'
           ? this.addNote('gap', 'Ephemeral frames may have been missed here.')
           : this.addNote('gap', `Frames are missing between ${gap.requested} and ${gap.resumeAfter}: ${gap.reason}.`),
-      onclosed: ({ last }) => {
+      onclosed: ({ last, sealed }) => {
+        if (sealed) {
+          this.sealedEpoch = last?.split('-')[0];
+          this.addNote('note', `The stream was sealed after ${last ?? 'its last frame'}.`);
+          return;
+        }
         this.addNote('note', `The stream was closed after ${last ?? 'its last frame'}. Waiting for it to reopen.`);
         // Closing ends the subscription, so start a new one that waits for the stream to reopen.
         this.unsubscribe();

@@ -29,11 +29,8 @@ export function Welcome() {
         <Command label="Subscribe with curl" text={`curl -N '${apiUrl('v1/streams', { ...exampleStream })}'`} />
         <Command label="Publish with the CLI" text="fanfare publish chat/messages lobby --data 'hello, world'" />
         <Command
-          label="Publish with curl (base64 payload)"
-          text={`curl '${apiUrl('v1/publish')}' \\
-  -H 'content-type: application/json' \\
-  -d '{"frame": {"channel": "chat/messages",
-    "scope": "lobby", "payload": "aGVsbG8="}}'`}
+          label="Publish with curl"
+          text={`curl '${apiUrl('v1/streams', { ...exampleStream })}' -d 'hello, world'`}
         />
       </section>
     </div>
