@@ -92,7 +92,7 @@ func (l *anonymousListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &clientConn{Conn: conn, listener: l}
+	c := &clientConn{Conn: conn, listener: l, done: make(chan struct{})}
 	l.limiter.Add(c)
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -153,6 +153,7 @@ type clientConn struct {
 	net.Conn
 	listener              *anonymousListener
 	authenticated, closed atomic.Bool
+	done                  chan struct{} // closed by Close
 }
 
 // anonymousConn returns the clientConn under conn. It returns nil if conn has presented a
@@ -190,12 +191,17 @@ func (c *clientConn) Read(p []byte) (int, error) {
 // instead of reserving, so that evicted connections use none of the rate.
 func (c *clientConn) throttle(n int) {
 	for !c.closed.Load() && !c.authenticated.Load() && !c.listener.inputRate.AllowN(time.Now(), n) {
-		time.Sleep(10 * time.Millisecond)
+		select {
+		case <-time.After(10 * time.Millisecond):
+		case <-c.done: // an evicted connection's memory is no longer counted, so free it at once
+		}
 	}
 }
 
 func (c *clientConn) Close() error {
-	c.closed.Store(true)
+	if !c.closed.Swap(true) {
+		close(c.done)
+	}
 	c.listener.limiter.Remove(c)
 	c.listener.remove(c)
 	return c.Conn.Close()
