@@ -12,7 +12,7 @@ import logging
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Callable, Optional
+from typing import Any, Callable, Optional, Union
 
 from fanfare import (
     CaughtUp,
@@ -24,16 +24,20 @@ from fanfare import (
     FrameInput,
     Gap,
     Interrupted,
+    Page,
     Position,
     Published,
     Start,
     Status,
+    StreamState,
     Subscribed,
     Subscription,
     aio,
 )
 
 Message = dict[str, Any]
+
+UNARY_OPS = ("publish", "publish_batch", "seal_stream", "close_stream", "get_stream", "read_frames")
 
 _output_lock = threading.Lock()
 
@@ -70,7 +74,7 @@ class Agent:
         self.readers: dict[str, threading.Thread] = {}
         self.tokens = Tokens()
         # One thread, so that frames keep the order of their commands.
-        self.publisher = ThreadPoolExecutor(1)
+        self.executor = ThreadPoolExecutor(1)
 
     def run(self) -> None:
         for line in sys.stdin:
@@ -84,11 +88,15 @@ class Agent:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
             self.client = Client(command["targets"], token=self.tokens.get if command.get("tokens") else None)
+            self.publisher = self.client.publisher()
             emit("connected", language="python", features=[])
         elif op == "tokens":
             self.tokens.remaining = command["tokens"]
-        elif op in ("publish", "publish_batch"):
-            self.publisher.submit(run_command, command, lambda: self.publish(command))
+        elif op in UNARY_OPS:
+            self.executor.submit(run_command, command, lambda: call(self.client, command))
+        elif op == "publish_pipelined":
+            result = self.publisher.publish(parse_frame(command))
+            result.add_done_callback(lambda _: run_command(command, result.result))
         elif op == "subscribe":
             subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
             reader = threading.Thread(target=emit_events, args=(id, subscription))
@@ -99,24 +107,18 @@ class Agent:
         else:
             emit("error", id=id, code="UNIMPLEMENTED", reason="")
 
-    def publish(self, command: Message) -> None:
-        if command["op"] == "publish":
-            emit_published(command, self.client.publish(**vars(parse_frame(command))))
-        else:
-            emit_published_batch(command, self.client.publish_batch(map(parse_frame, command["frames"])))
-
     def quit(self) -> None:
-        self.publisher.shutdown()
+        self.executor.shutdown()
         if hasattr(self, "client"):
             self.client.close()
         for reader in self.readers.values():
             reader.join()
 
 
-def run_command(command: Message, work: Callable[[], None]) -> None:
-    """Runs a command and emits an error event if it fails."""
+def run_command(command: Message, work: Callable[[], Any]) -> None:
+    """Runs a command and emits its result or error."""
     try:
-        work()
+        emit_result(command, work())
     except FanfareError as error:
         emit_error(error, id=command["id"])
     except Exception:
@@ -160,11 +162,15 @@ class AioAgent:
         op, id = command["op"], command.get("id", "")
         if op == "connect":
             self.client = aio.Client(command["targets"], token=self.token if command.get("tokens") else None)
+            self.publisher = self.client.publisher()
             emit("connected", language="python", features=[])
         elif op == "tokens":
             self.tokens.remaining = command["tokens"]
-        elif op in ("publish", "publish_batch"):
-            self.tasks.append(asyncio.create_task(self.publish(command)))
+        elif op in UNARY_OPS:
+            self.tasks.append(asyncio.create_task(self.run_command(command)))
+        elif op == "publish_pipelined":
+            result = await self.publisher.publish(parse_frame(command))
+            result.add_done_callback(lambda _: run_command(command, result.result))
         elif op == "subscribe":
             subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
             self.subscriptions[id] = subscription
@@ -177,13 +183,10 @@ class AioAgent:
     async def token(self, refresh: bool) -> str:
         return self.tokens.get(refresh)
 
-    async def publish(self, command: Message) -> None:
+    async def run_command(self, command: Message) -> None:
         try:
             async with self.publish_lock:
-                if command["op"] == "publish":
-                    emit_published(command, await self.client.publish(**vars(parse_frame(command))))
-                else:
-                    emit_published_batch(command, await self.client.publish_batch(map(parse_frame, command["frames"])))
+                emit_result(command, await call(self.client, command))
         except FanfareError as error:
             emit_error(error, id=command["id"])
 
@@ -199,16 +202,7 @@ class AioAgent:
 
 def emit_event(id: str, event: Event) -> None:
     if isinstance(event, Frame):
-        emit(
-            "frame",
-            id=id,
-            position=format_position(event.position),
-            payload=base64.b64encode(event.payload).decode(),
-            content_type=event.content_type,
-            event_type=event.event_type,
-            headers=dict(event.headers),
-            ephemeral=event.ephemeral,
-        )
+        emit("frame", id=id, **encode_frame(event))
     elif isinstance(event, Subscribed):
         emit(
             "subscribed",
@@ -217,6 +211,9 @@ def emit_event(id: str, event: Event) -> None:
             oldest=str(event.oldest),
             resume_after=format_position(event.resume_after),
             resumed=event.resumed,
+            trimmed=event.trimmed,
+            closed=event.closed,
+            sealed=event.sealed,
         )
     elif isinstance(event, CaughtUp):
         emit("caught_up", id=id, position=format_position(event.position))
@@ -233,7 +230,7 @@ def emit_event(id: str, event: Event) -> None:
     elif isinstance(event, Status):
         emit("status", id=id, listening=event.listening)
     elif isinstance(event, Closed):
-        emit("closed", id=id, last=format_position(event.last))
+        emit("closed", id=id, last=format_position(event.last), sealed=event.sealed)
     elif isinstance(event, Interrupted):
         logging.info("%s: %s; retrying in %.2f s", id, event.error, event.retry_in)
         emit("interrupted", id=id)
@@ -243,12 +240,47 @@ def format_position(position: Optional[Position]) -> Optional[str]:
     return None if position is None else str(position)
 
 
-def emit_published(command: Message, result: Published) -> None:
-    emit("published", id=command["id"], **encode_result(result))
+def call(client: Union[Client, aio.Client], command: Message) -> Any:
+    """Calls the client method named by a command. The asyncio client returns an awaitable."""
+    if command["op"] == "publish":
+        return client.publish(**vars(parse_frame(command)))
+    if command["op"] == "publish_batch":
+        return client.publish_batch(map(parse_frame, command["frames"]))
+    arguments = {name: command[name] for name in ("channel", "scope", "after", "limit") if name in command}
+    return getattr(client, command["op"])(**arguments)
 
 
-def emit_published_batch(command: Message, results: list[Published]) -> None:
-    emit("published_batch", id=command["id"], results=[encode_result(result) for result in results])
+def emit_result(command: Message, result: Union[Published, list[Published], Position, StreamState, Page]) -> None:
+    id = command["id"]
+    if isinstance(result, Published):
+        emit("published", id=id, **encode_result(result))
+    elif isinstance(result, list):
+        emit("published_batch", id=id, results=[encode_result(published) for published in result])
+    elif isinstance(result, Position):
+        emit("result", id=id, last=str(result))
+    else:
+        fields = encode_page(result) if isinstance(result, Page) else {"oldest": str(result.oldest)}
+        emit("result", id=id, head=str(result.head), closed=result.closed, sealed=result.sealed, **fields)
+
+
+def encode_page(page: Page) -> Message:
+    return {
+        "frames": [encode_frame(frame) for frame in page.frames],
+        "gap": page.gap.reason.name if page.gap else "",
+        "trimmed": page.trimmed,
+        "next": str(page.next),
+    }
+
+
+def encode_frame(frame: Frame) -> Message:
+    return {
+        "position": format_position(frame.position),
+        "payload": base64.b64encode(frame.payload).decode(),
+        "content_type": frame.content_type,
+        "event_type": frame.event_type,
+        "headers": dict(frame.headers),
+        "ephemeral": frame.ephemeral,
+    }
 
 
 def encode_result(result: Published) -> Message:
@@ -267,6 +299,7 @@ def parse_frame(command: Message) -> FrameInput:
         idempotency_key=command.get("idempotency_key") or None,
         expected_sequence=None if expected is None else int(expected),
         ephemeral=command.get("ephemeral", False),
+        seal=command.get("seal", False),
     )
 
 

@@ -15,13 +15,15 @@ A stream is identified by a channel and a scope. Subscriptions reconnect automat
 yield each durable frame once, in order. `fanfare.aio` provides the same API for asyncio.
 """
 
-from .client import Client, Subscription, Worker
+from .client import Client, Publisher, Subscription, Worker
 from .errors import (
     ExpectationFailed,
     FanfareError,
     InvalidField,
     KeyConflict,
     OutcomeUnknown,
+    StreamNotFound,
+    StreamSealed,
     TaskNotOpen,
 )
 from .events import (
@@ -35,6 +37,7 @@ from .events import (
     Subscribed,
 )
 from .frames import Frame, FrameInput, Position, Published, Start
+from .streams import Page, StreamState
 from .tasks import Enqueued, PermanentFailure, RetryAfter, Task
 
 __version__ = "0.1.0"
@@ -55,12 +58,17 @@ __all__ = [
     "InvalidField",
     "KeyConflict",
     "OutcomeUnknown",
+    "Page",
     "PermanentFailure",
     "Position",
     "Published",
+    "Publisher",
     "RetryAfter",
     "Start",
     "Status",
+    "StreamNotFound",
+    "StreamSealed",
+    "StreamState",
     "Subscribed",
     "Subscription",
     "Task",

@@ -204,7 +204,15 @@ class ClientBase(Generic[Connection]):
             timeout = self._timeout
         check_seconds("timeout", timeout)
         generated = any(frame.generated_key for frame in request_frames(request))
-        return RetryState(idempotent, timeout, self._attempt_timeout, Backoff(*self._backoff), generated_key=generated)
+        read_only = isinstance(request, (pb.GetStreamRequest, pb.ReadFramesRequest))
+        return RetryState(
+            idempotent,
+            timeout,
+            self._attempt_timeout,
+            Backoff(*self._backoff),
+            generated_key=generated,
+            read_only=read_only,
+        )
 
     def _new_resumption(self, channel: str, scope: str, start: Start) -> Resumption:
         if not isinstance(start, Start):

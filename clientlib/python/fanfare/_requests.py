@@ -5,13 +5,13 @@ from __future__ import annotations
 import datetime
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Optional
+from typing import Any, Optional, Union
 
 import grpc
 from google.protobuf.duration_pb2 import Duration
 
 from .errors import InvalidField
-from .frames import FrameInput, Position, Published, Start, position_from_proto
+from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
 from .tasks import MAX_DELAY_SECONDS, Task
 from .v1 import fanfare_pb2 as pb
 from .v1 import work_pb2 as work
@@ -52,7 +52,7 @@ def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
     return pb.FrameInput(
         channel=frame.channel,
         scope=frame.scope,
-        payload=bytes(frame.payload),
+        payload=_encode_payload(f"{path}.payload", frame.payload),
         content_type=frame.content_type,
         event_type=frame.event_type,
         headers=frame.headers,
@@ -61,6 +61,7 @@ def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
         expected_sequence=frame.expected_sequence,
         expected_epoch=frame.expected_epoch,
         ephemeral=frame.ephemeral,
+        seal=frame.seal,
     )
 
 
@@ -68,7 +69,7 @@ def _check_frame(path: str, frame: FrameInput) -> None:
     """Rejects values that protobuf would coerce, or reject without naming the field."""
     for name in ("channel", "scope", "content_type", "event_type"):
         _check_text(f"{path}.{name}", getattr(frame, name))
-    _check_content(f"{path}.", frame.payload, frame.headers)
+    _check_headers(f"{path}.", frame.headers)
     if frame.idempotency_key is not None:
         _check_text(f"{path}.idempotency_key", frame.idempotency_key)
     for name in ("expected_sequence", "expected_epoch"):
@@ -77,9 +78,16 @@ def _check_frame(path: str, frame: FrameInput) -> None:
             _check_number(f"{path}.{name}", number)
 
 
-def _check_content(prefix: str, payload: object, headers: object) -> None:
+def _encode_payload(path: str, payload: Payload) -> bytes:
+    if isinstance(payload, str):
+        _check_text(path, payload)
+        return payload.encode()
     if not isinstance(payload, (bytes, bytearray, memoryview)):
-        raise TypeError(f"{prefix}payload must be bytes, not {type(payload).__name__}")
+        raise TypeError(f"{path} must be bytes or str, not {type(payload).__name__}")
+    return bytes(payload)
+
+
+def _check_headers(prefix: str, headers: object) -> None:
     if not isinstance(headers, Mapping):
         raise TypeError(f"{prefix}headers must be a mapping, not {type(headers).__name__}")
     for name, value in headers.items():
@@ -125,11 +133,31 @@ def close_request(channel: str, scope: str, expected_epoch: Optional[int]) -> tu
     return request, expected_epoch is not None
 
 
+def seal_request(channel: str, scope: str) -> pb.SealStreamRequest:
+    check_stream(channel, scope)
+    return pb.SealStreamRequest(channel=channel, scope=scope)
+
+
+def get_stream_request(channel: str, scope: str) -> pb.GetStreamRequest:
+    check_stream(channel, scope)
+    return pb.GetStreamRequest(channel=channel, scope=scope)
+
+
+def read_request(channel: str, scope: str, after: Union[Position, str, None], limit: int) -> pb.ReadFramesRequest:
+    check_stream(channel, scope)
+    if not isinstance(limit, int) or not 1 <= limit <= 1000:
+        raise _invalid_field("limit", f"must be an int from 1 to 1000, got {limit!r}")
+    position = None if after is None else _start_value(Start.after(after))
+    return pb.ReadFramesRequest(channel=channel, scope=scope, after=position, limit=limit)
+
+
 def subscribe_request(channel: str, scope: str, start: Start) -> pb.SubscribeRequest:
-    value: Any = start._value
-    if isinstance(value, Position):
-        value = pb.Position(epoch=value.epoch, sequence=value.sequence)
-    return pb.SubscribeRequest(channel=channel, scope=scope, **{start._kind: value})
+    return pb.SubscribeRequest(channel=channel, scope=scope, **{start._kind: _start_value(start)})
+
+
+def _start_value(start: Start) -> Any:
+    value = start._value
+    return pb.Position(epoch=value.epoch, sequence=value.sequence) if isinstance(value, Position) else value
 
 
 def published_from_proto(response: pb.PublishResponse) -> Published:
@@ -142,15 +170,15 @@ def batch_from_proto(response: pb.PublishBatchResponse) -> list[Published]:
 
 
 def enqueue_request(
-    payload: bytes, headers: Optional[Mapping[str, str]], delay: float, max_attempts: int, **text_fields: str
+    payload: Payload, headers: Optional[Mapping[str, str]], delay: float, max_attempts: int, **text_fields: str
 ) -> work.EnqueueRequest:
     for name, value in text_fields.items():
         _check_text(name, value)
-    _check_content("", payload, headers or {})
+    _check_headers("", headers or {})
     if not isinstance(max_attempts, int) or not 1 <= max_attempts <= 1000:
         raise _invalid_field("max_attempts", f"must be an int from 1 to 1000, got {max_attempts!r}")
     return work.EnqueueRequest(
-        payload=bytes(payload),
+        payload=_encode_payload("payload", payload),
         headers=headers,
         delay=_duration("delay", delay),
         max_attempts=max_attempts,

@@ -15,7 +15,7 @@ import grpc
 from ._requests import subscribe_request
 from ._retry import Backoff
 from .errors import FanfareError, is_permanent
-from .events import CaughtUp, Closed, Event, Gap, GapReason, Interrupted, Status, Subscribed
+from .events import CaughtUp, Closed, Event, Gap, GapReason, Interrupted, Status, Subscribed, gap_from_proto
 from .frames import Position, Start, frame_from_proto, position_from_proto
 from .v1 import fanfare_pb2 as pb
 
@@ -137,7 +137,7 @@ class Resumption:
         elif kind == "closed":
             self._check_not_ahead(response.closed.last, received)
             self._closed = True
-            event = Closed(position_from_proto(response.closed.last))
+            event = Closed(position_from_proto(response.closed.last), response.closed.sealed)
         elif kind == "closing":
             # The Closing notice repeats the current position, so only the delay is needed.
             self._retry_in = _to_seconds(response.closing.retry_in)
@@ -157,6 +157,8 @@ class Resumption:
             resume_after=position_from_proto(message.resume_after),
             resumed=message.resumed,
             ephemeral=message.ephemeral,
+            closed=message.closed,
+            sealed=message.sealed,
         )
         if self._position is None:
             # Only the first call adopts the server's position. Later calls keep the
@@ -189,13 +191,7 @@ class Resumption:
         A subscription that waits for a closed stream to reopen is at position 0-0, so the server
         sends a Gap on every reconnect. If the head is unchanged, no frame was missed.
         """
-        gap = Gap(
-            reason=GapReason(message.reason),
-            requested=position_from_proto(message.requested),
-            oldest=message.oldest,
-            head=position_from_proto(message.head),
-            resume_after=position_from_proto(message.resume_after),
-        )
+        gap = gap_from_proto(message)
         if gap.reason == GapReason.EPHEMERAL_MAYBE_MISSED:
             self._seen_ephemeral = True
             return gap

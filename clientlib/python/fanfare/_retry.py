@@ -86,10 +86,12 @@ class RetryState:
         backoff: Backoff,
         clock: Callable[[], float] = time.monotonic,
         generated_key: bool = False,
+        read_only: bool = False,
     ) -> None:
         if generated_key:
             timeout = min(timeout, GENERATED_KEY_SECONDS)
         self._generated_key = generated_key
+        self._read_only = read_only
         self._started = clock()
         self._started_wall = time.time()  # unlike clock, this advances during a suspend
         self._idempotent = idempotent
@@ -126,7 +128,7 @@ class RetryState:
         if _retryable_without_effect(error):
             retry = True
         elif error.code in _AMBIGUOUS_CODES:
-            self._maybe_executed = True
+            self._maybe_executed = not self._read_only
             retry = self._idempotent
         else:
             retry = False

@@ -15,6 +15,7 @@ import inspect
 import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from typing import (
     Any,
     Callable,
@@ -29,6 +30,7 @@ import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, only_connection_errors
+from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -38,8 +40,11 @@ from ._requests import (
     enqueue_request,
     extend_request,
     fail_request,
+    get_stream_request,
     publish_request,
     published_from_proto,
+    read_request,
+    seal_request,
     task_from_proto,
     work_start,
 )
@@ -47,7 +52,8 @@ from ._resumption import Resumption
 from ._worker import Lease, WorkerBase
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
-from .frames import FrameInput, Position, Published, Start, position_from_proto
+from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
+from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.work_pb2 import WorkRequest, WorkStart
 
@@ -100,7 +106,7 @@ class Client(ClientBase[_Connection]):
         self,
         channel: str,
         scope: str = "",
-        payload: bytes = b"",
+        payload: Payload = b"",
         *,
         content_type: str = "",
         event_type: str = "",
@@ -109,6 +115,7 @@ class Client(ClientBase[_Connection]):
         expected_sequence: Optional[int] = None,
         expected_epoch: Optional[int] = None,
         ephemeral: bool = False,
+        seal: bool = False,
         timeout: Optional[float] = None,
     ) -> Published:
         """Publishes a frame. See `fanfare.Client.publish`."""
@@ -123,6 +130,7 @@ class Client(ClientBase[_Connection]):
             expected_sequence,
             expected_epoch,
             ephemeral,
+            seal,
         )
         request, idempotent = publish_request(frame)
         return published_from_proto(await self._call("Publish", request, idempotent, timeout))
@@ -131,6 +139,10 @@ class Client(ClientBase[_Connection]):
         """Publishes frames atomically. See `fanfare.Client.publish_batch`."""
         request, idempotent = batch_request(frames)
         return batch_from_proto(await self._call("PublishBatch", request, idempotent, timeout))
+
+    def publisher(self) -> Publisher:
+        """Returns a new `Publisher`, which publishes in order without waiting for each frame."""
+        return Publisher(self)
 
     async def close_stream(
         self,
@@ -144,6 +156,29 @@ class Client(ClientBase[_Connection]):
         request, idempotent = close_request(channel, scope, expected_epoch)
         return position_from_proto((await self._call("CloseStream", request, idempotent, timeout)).last)
 
+    async def seal_stream(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> Position:
+        """Marks a stream as complete and returns its final position. See `fanfare.Client.seal_stream`."""
+        response = await self._call("SealStream", seal_request(channel, scope), True, timeout)
+        return position_from_proto(response.last)
+
+    async def get_stream(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> StreamState:
+        """Returns a stream's state. Raises `StreamNotFound` if the stream does not exist."""
+        response = await self._call("GetStream", get_stream_request(channel, scope), True, timeout)
+        return state_from_proto(response.stream)
+
+    async def read_frames(
+        self,
+        channel: str,
+        scope: str = "",
+        *,
+        after: Union[Position, str, None] = None,
+        limit: int = 1000,
+        timeout: Optional[float] = None,
+    ) -> Page:
+        """Returns one page of a stream's backlog without subscribing. See `fanfare.Client.read_frames`."""
+        request = read_request(channel, scope, after, limit)
+        return page_from_proto(request, await self._call("ReadFrames", request, True, timeout))
+
     def subscribe(self, channel: str, scope: str = "", start: Start = Start.oldest()) -> Subscription:
         """Subscribes to a stream. See `fanfare.Client.subscribe`."""
         if self._closed:
@@ -156,7 +191,7 @@ class Client(ClientBase[_Connection]):
         self,
         channel: str,
         group: str,
-        payload: bytes = b"",
+        payload: Payload = b"",
         *,
         content_type: str = "",
         headers: Optional[Mapping[str, str]] = None,
@@ -326,6 +361,54 @@ async def _await_response(call: Any) -> Any:
     if response.cancelled():
         raise _CallCanceled
     return response.result()
+
+
+class Publisher(PublisherBase):
+    """Publishes frames in call order without waiting for each one. See `fanfare.Publisher`."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__()
+        self._client = client
+
+    async def publish(self, frame: FrameInput) -> asyncio.Future[Published]:
+        """Queues a frame. See `fanfare.Publisher.publish`.
+
+        Canceling the returned future does not remove the frame from the queue.
+        """
+        if self._is_full():
+            await self.flush()
+        return _wrap_result(self._enqueue(frame))
+
+    async def flush(self) -> None:
+        """Waits for the frames queued so far. Raises the error that stopped the publisher."""
+        if self._newest is not None:
+            await asyncio.wait((_wrap_result(self._newest),))
+        self._raise_if_failed()
+
+    async def __aenter__(self) -> Publisher:
+        return self
+
+    async def __aexit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
+        if error is None or isinstance(error, Exception):  # do not delay cancellation
+            await self.flush()
+
+    def _start_sender(self) -> None:
+        self._sender = asyncio.create_task(self._send())
+
+    async def _send(self) -> None:
+        while batch := self._next_batch():
+            request, idempotent = batch
+            try:
+                self._handle_response(await self._client._call("PublishBatch", request, idempotent, None))
+            except Exception as error:
+                self._handle_error(request, error)
+
+
+def _wrap_result(result: Future[Published]) -> asyncio.Future[Published]:
+    """Returns a future that can be ignored without "exception was never retrieved"."""
+    future = asyncio.wrap_future(result)
+    future.add_done_callback(lambda _: future.cancelled() or future.exception())
+    return future
 
 
 class Subscription(SubscriptionBase[_Connection]):

@@ -9,6 +9,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, Callable, NamedTuple, Optional, Union
 
@@ -16,6 +17,7 @@ import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
 from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, only_connection_errors
+from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
     batch_request,
@@ -25,8 +27,11 @@ from ._requests import (
     enqueue_request,
     extend_request,
     fail_request,
+    get_stream_request,
     publish_request,
     published_from_proto,
+    read_request,
+    seal_request,
     task_from_proto,
     work_start,
 )
@@ -34,7 +39,8 @@ from ._resumption import Resumption
 from ._worker import Lease, WorkerBase
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
-from .frames import FrameInput, Position, Published, Start, position_from_proto
+from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
+from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.work_pb2 import WorkRequest, WorkStart
 
@@ -123,7 +129,7 @@ class Client(ClientBase[_Connection]):
         self,
         channel: str,
         scope: str = "",
-        payload: bytes = b"",
+        payload: Payload = b"",
         *,
         content_type: str = "",
         event_type: str = "",
@@ -132,6 +138,7 @@ class Client(ClientBase[_Connection]):
         expected_sequence: Optional[int] = None,
         expected_epoch: Optional[int] = None,
         ephemeral: bool = False,
+        seal: bool = False,
         timeout: Optional[float] = None,
     ) -> Published:
         """Publishes a frame and returns its position once it is stored.
@@ -154,6 +161,7 @@ class Client(ClientBase[_Connection]):
             expected_sequence,
             expected_epoch,
             ephemeral,
+            seal,
         )
         request, idempotent = publish_request(frame)
         return published_from_proto(self._call("Publish", request, idempotent, timeout))
@@ -165,6 +173,10 @@ class Client(ClientBase[_Connection]):
         """
         request, idempotent = batch_request(frames)
         return batch_from_proto(self._call("PublishBatch", request, idempotent, timeout))
+
+    def publisher(self) -> Publisher:
+        """Returns a new `Publisher`, which publishes in order without waiting for each frame."""
+        return Publisher(self)
 
     def close_stream(
         self,
@@ -183,6 +195,37 @@ class Client(ClientBase[_Connection]):
         request, idempotent = close_request(channel, scope, expected_epoch)
         return position_from_proto(self._call("CloseStream", request, idempotent, timeout).last)
 
+    def seal_stream(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> Position:
+        """Marks a stream as complete and returns its final position.
+
+        Current and future subscribers receive the retained frames, then `Closed`. Publishes
+        raise `StreamSealed`. The call is idempotent and requires the seal permission.
+        """
+        response = self._call("SealStream", seal_request(channel, scope), True, timeout)
+        return position_from_proto(response.last)
+
+    def get_stream(self, channel: str, scope: str = "", *, timeout: Optional[float] = None) -> StreamState:
+        """Returns a stream's state. Raises `StreamNotFound` if the stream does not exist."""
+        response = self._call("GetStream", get_stream_request(channel, scope), True, timeout)
+        return state_from_proto(response.stream)
+
+    def read_frames(
+        self,
+        channel: str,
+        scope: str = "",
+        *,
+        after: Union[Position, str, None] = None,
+        limit: int = 1000,
+        timeout: Optional[float] = None,
+    ) -> Page:
+        """Returns one page of a stream's backlog without subscribing.
+
+        Without ``after``, the page starts with the oldest retained frame. It holds up to
+        ``limit`` frames (1 to 1,000) and 1 MiB, or a single larger frame.
+        """
+        request = read_request(channel, scope, after, limit)
+        return page_from_proto(request, self._call("ReadFrames", request, True, timeout))
+
     def subscribe(self, channel: str, scope: str = "", start: Start = Start.oldest()) -> Subscription:
         """Subscribes to a stream, which need not exist yet.
 
@@ -200,7 +243,7 @@ class Client(ClientBase[_Connection]):
         self,
         channel: str,
         group: str,
-        payload: bytes = b"",
+        payload: Payload = b"",
         *,
         content_type: str = "",
         headers: Optional[Mapping[str, str]] = None,
@@ -383,10 +426,60 @@ class Client(ClientBase[_Connection]):
         return auth.metadata(token)
 
 
+class Publisher(PublisherBase):
+    """Publishes frames in call order without waiting for each one. It is thread-safe.
+
+    Frames that are queued while a request is in flight form the next batch. Retries and
+    errors are as for `Client.publish`. The publisher stops at the first frame that fails,
+    so it never skips a frame or seals an incomplete stream; the frames queued after that
+    one fail with ABORTED. An idle publisher holds no resources.
+
+    Call `flush`, or leave a ``with`` block, before closing the client.
+    """
+
+    def __init__(self, client: Client) -> None:
+        super().__init__()
+        self._client = client
+
+    def publish(self, frame: FrameInput) -> Future[Published]:
+        """Queues a frame, after a flush if 10,000 frames or 16 MiB are unacknowledged.
+
+        The future may be ignored, because `flush` and later calls raise the error that
+        stopped the publisher. The future's callbacks must not block.
+        """
+        if self._is_full():
+            self.flush()
+        return self._enqueue(frame)
+
+    def flush(self) -> None:
+        """Waits for the frames queued so far. Raises the error that stopped the publisher."""
+        if self._newest is not None:
+            self._newest.exception()
+        self._raise_if_failed()
+
+    def __enter__(self) -> Publisher:
+        return self
+
+    def __exit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
+        if error is None or isinstance(error, Exception):  # do not delay KeyboardInterrupt
+            self.flush()
+
+    def _start_sender(self) -> None:
+        _start_thread("fanfare-publisher", self._send)
+
+    def _send(self) -> None:
+        while batch := self._next_batch():
+            request, idempotent = batch
+            try:
+                self._handle_response(self._client._call("PublishBatch", request, idempotent, None))
+            except Exception as error:
+                self._handle_error(request, error)
+
+
 class Subscription(SubscriptionBase[_Connection]):
     """A blocking iterator of a stream's events, returned by `Client.subscribe`.
 
-    Iteration ends when the stream is closed or `close` is called. Permanent errors raise
+    Iteration ends when the stream is closed or sealed, or `close` is called. Permanent errors raise
     `FanfareError`; transient ones yield `Interrupted` and are retried. A slow reader
     applies backpressure to the server.
 

@@ -58,6 +58,14 @@ class ExpectationFailed(FanfareError):
     """The stream's head does not match the request. ``position`` is the actual head."""
 
 
+class StreamSealed(FanfareError):
+    """A frame was rejected because its stream is sealed."""
+
+
+class StreamNotFound(FanfareError):
+    """The stream was never used or has been deleted."""
+
+
 class TaskNotOpen(FanfareError):
     """The task has finished, or the caller does not hold its lease."""
 
@@ -73,6 +81,8 @@ _CLASS_BY_REASON: dict[str, type[FanfareError]] = {
     "INVALID_FIELD": InvalidField,
     "KEY_CONFLICT": KeyConflict,
     "EXPECTATION_FAILED": ExpectationFailed,
+    "STREAM_SEALED": StreamSealed,
+    "STREAM_NOT_FOUND": StreamNotFound,
     "TASK_NOT_OPEN": TaskNotOpen,
     OUTCOME_UNKNOWN: OutcomeUnknown,
 }

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Union
 
 from .errors import FanfareError
-from .frames import Frame, Position
+from .frames import Frame, Position, position_from_proto
+from .v1 import fanfare_pb2 as pb
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,8 @@ class Subscribed:
         resume_after: The position after which delivery starts, unless a `Gap` follows.
         resumed: True if the call started from a position and no frames are missing.
         ephemeral: True if the stream has ever carried an ephemeral frame.
+        closed: True if the stream is closed. The subscription waits for it to reopen.
+        sealed: True if the stream is sealed. `Closed` follows the retained frames.
     """
 
     head: Position
@@ -27,6 +30,13 @@ class Subscribed:
     resume_after: Position
     resumed: bool
     ephemeral: bool = False
+    closed: bool = False
+    sealed: bool = False
+
+    @property
+    def trimmed(self) -> bool:
+        """Whether the stream's earliest frames are no longer retained."""
+        return self.oldest > 1
 
 
 @dataclass(frozen=True)
@@ -82,9 +92,10 @@ class Status:
 
 @dataclass(frozen=True)
 class Closed:
-    """The stream was closed; the subscription ends. ``last`` is its last position."""
+    """The stream was closed or sealed; the subscription ends. ``last`` is its last position."""
 
     last: Position
+    sealed: bool = False
 
 
 @dataclass(frozen=True)
@@ -100,3 +111,13 @@ class Interrupted:
 
 
 Event = Union[Frame, Subscribed, CaughtUp, Gap, Status, Closed, Interrupted]
+
+
+def gap_from_proto(message: pb.Gap) -> Gap:
+    return Gap(
+        reason=GapReason(message.reason),
+        requested=position_from_proto(message.requested),
+        oldest=message.oldest,
+        head=position_from_proto(message.head),
+        resume_after=position_from_proto(message.resume_after),
+    )

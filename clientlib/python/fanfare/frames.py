@@ -10,6 +10,8 @@ from typing import Optional, Union
 
 from .v1 import fanfare_pb2 as pb
 
+Payload = Union[bytes, bytearray, memoryview, str]
+
 _POSITION = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})", re.ASCII)
 
 
@@ -101,17 +103,18 @@ class FrameInput:
     """A frame to publish.
 
     Attributes:
-        payload: Any bytes-like object.
+        payload: A bytes-like object, or a str, which is encoded as UTF-8.
         idempotency_key: None generates a random key; "" publishes without one.
         expected_sequence: Publish only if the head has this sequence (0 for no frames).
         expected_epoch: Publish only if the head also has this epoch.
         ephemeral: Deliver without storing. Cannot be combined with ``idempotency_key``,
             ``expected_sequence`` or ``expected_epoch``.
+        seal: Seal the stream atomically with this frame, which must be durable.
     """
 
     channel: str
     scope: str = ""
-    payload: bytes = b""
+    payload: Payload = b""
     content_type: str = ""
     event_type: str = ""
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -119,6 +122,7 @@ class FrameInput:
     expected_sequence: Optional[int] = None
     expected_epoch: Optional[int] = None
     ephemeral: bool = False
+    seal: bool = False
 
 
 @dataclass(frozen=True)

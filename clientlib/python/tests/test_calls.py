@@ -37,7 +37,9 @@ class RetryStateTest(unittest.TestCase):
 
     def test_retries_idempotent_call_on_transient_errors(self) -> None:
         for error in (DISCONNECTED, NEVER_SENT, STORE_DOWN, QUEUE_FULL, UNKNOWN, TIMED_OUT, SERVER_ERROR):
-            self.assertAlmostEqual(self.new_retry_state(idempotent=True).record_failure(error), 0.1 + (error.retry_in or 0.0))
+            self.assertAlmostEqual(
+                self.new_retry_state(idempotent=True).record_failure(error), 0.1 + (error.retry_in or 0.0)
+            )
 
     def test_retries_non_idempotent_call_only_if_not_executed(self) -> None:
         for error in (NEVER_SENT, DNS_FAILURE, STORE_DOWN, QUEUE_FULL):

@@ -198,7 +198,9 @@ class ClientTest(unittest.TestCase):
         interruptions = 0
         for round in range(30):
             first = 10 * round + 1
-            publisher.publish_batch(FrameInput("c", self.scope, payload) for payload in numbered_payloads(first, first + 9))
+            publisher.publish_batch(
+                FrameInput("c", self.scope, payload) for payload in numbered_payloads(first, first + 9)
+            )
             # Disconnect at a different offset within each batch.
             while len(got) < first + round % 10:
                 event = next(subscription)

@@ -48,7 +48,7 @@ class ReadmeTest(unittest.TestCase):
         return names
 
     def test_every_snippet_has_a_test(self) -> None:
-        self.assertEqual(len(self.snippets), 6)
+        self.assertEqual(len(self.snippets), 7)
 
     def test_top_level_readme(self) -> None:
         self.snippets = read_snippets(PACKAGE_DIR.parent.parent / "README.md")
@@ -71,6 +71,9 @@ class ReadmeTest(unittest.TestCase):
             eventually("the snippet has printed a frame", lambda: output.done() or self.stdout.tell() > 0)
             last = client.close_stream("orders/events", "42")
             self.assertEqual(output.result(TIMEOUT), f"{last} b'paid'\nthe order is done\n")
+
+    def test_finite_stream(self) -> None:
+        self.assertEqual(self.run_snippet("read_frames"), "Hello, world! True\n")
 
     def test_asyncio(self) -> None:
         self.assertEqual(self.run_snippet("asyncio.run"), "b'created'\n")

@@ -10,7 +10,7 @@ from unittest import mock
 
 import grpc
 
-from fanfare import Client, FanfareError, OutcomeUnknown, aio
+from fanfare import Client, FanfareError, OutcomeUnknown, StreamNotFound, aio
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -30,6 +30,11 @@ class Replica(rpc.FanfareServiceServicer):
         if self.reasons:
             reject(context, grpc.StatusCode.UNAVAILABLE, self.reasons.pop())
         return pb.PublishResponse()
+
+    def GetStream(self, request: pb.GetStreamRequest, context: Any) -> Any:
+        if self.reasons:
+            reject(context, grpc.StatusCode.UNAVAILABLE, self.reasons.pop())
+        reject(context, grpc.StatusCode.NOT_FOUND, "STREAM_NOT_FOUND")
 
 
 def publish_sync(targets: list[str], key: Any = None, **options: Any) -> None:
@@ -57,6 +62,10 @@ class PublishTest(unittest.TestCase):
                 publish([second.target, first.target])
                 publish([first.target, second.target], publish_affinity=False)
             self.assertEqual((len(first.frames), len(second.frames)), (2, 1))
+
+    def test_retried_read_has_no_unknown_outcome(self) -> None:
+        with Client(Replica(self, "").target) as client:
+            self.assertRaises(StreamNotFound, client.get_stream, "c")
 
     def test_fails_over_and_returns(self) -> None:
         first, second = self.replicas()

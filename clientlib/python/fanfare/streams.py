@@ -1,0 +1,76 @@
+"""Stream state and history."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Optional
+
+from .events import Gap, gap_from_proto
+from .frames import Frame, Position, frame_from_proto, position_from_proto
+from .v1 import fanfare_pb2 as pb
+
+
+@dataclass(frozen=True)
+class StreamState:
+    """The state of a stream. It is never both closed and sealed.
+
+    Attributes:
+        head: The stream's newest position.
+        oldest: The oldest sequence that can be replayed; head + 1 if there is none.
+        created: The store's time when the stream was created.
+        updated: The store's time when the stream last changed.
+    """
+
+    head: Position
+    oldest: int
+    closed: bool
+    sealed: bool
+    created: datetime.datetime
+    updated: datetime.datetime
+
+
+@dataclass(frozen=True)
+class Page:
+    """A part of a stream's backlog.
+
+    Attributes:
+        frames: Contiguous durable frames; empty if there are no more.
+        gap: Set if the read could not continue from the requested position.
+        trimmed: True if the read skipped frames that are no longer retained.
+        next: The position after which the next page, or a subscription, continues.
+        head: The stream's newest position; 0-0 if the stream does not exist.
+    """
+
+    frames: Sequence[Frame]
+    gap: Optional[Gap]
+    trimmed: bool
+    next: Position
+    head: Position
+    closed: bool
+    sealed: bool
+
+
+def state_from_proto(message: pb.Stream) -> StreamState:
+    return StreamState(
+        head=position_from_proto(message.head),
+        oldest=message.oldest,
+        closed=message.closed,
+        sealed=message.sealed,
+        created=message.created.ToDatetime(datetime.timezone.utc),
+        updated=message.updated.ToDatetime(datetime.timezone.utc),
+    )
+
+
+def page_from_proto(request: pb.ReadFramesRequest, response: pb.ReadFramesResponse) -> Page:
+    starts_at_oldest = response.HasField("gap") or not request.HasField("after")
+    return Page(
+        frames=[frame_from_proto(frame) for frame in response.frames],
+        gap=gap_from_proto(response.gap) if response.HasField("gap") else None,
+        trimmed=starts_at_oldest and response.next.sequence > len(response.frames),
+        next=position_from_proto(response.next),
+        head=position_from_proto(response.head),
+        closed=response.closed,
+        sealed=response.sealed,
+    )
