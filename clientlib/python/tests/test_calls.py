@@ -127,7 +127,7 @@ class RequestsTest(unittest.TestCase):
         for frame, field in (
             (FrameInput(invalid), "frame.channel"),
             (FrameInput("c", invalid), "frame.scope"),
-            (FrameInput("c", "s", "text"), "frame.payload"),  # type: ignore[arg-type]
+            (FrameInput("c", "s", 7), "frame.payload"),  # type: ignore[arg-type]
             (FrameInput("c", headers={"a": invalid}), "frame.headers['a']"),
             (FrameInput("c", headers=[("a", "b")]), "frame.headers"),  # type: ignore[arg-type]
             (FrameInput("c", idempotency_key=7), "frame.idempotency_key"),  # type: ignore[arg-type]

@@ -87,7 +87,7 @@ class ThreadedTest(unittest.TestCase):
         self.assertEqual(self.states(), ["COMPLETED 2"])
 
     def test_invalid_arguments(self) -> None:
-        self.assertRaisesRegex(TypeError, "payload", self.enqueue, "text")
+        self.assertRaisesRegex(TypeError, "payload", self.enqueue, 7)
         self.assertRaisesRegex(InvalidField, "delay", self.enqueue, delay=float("nan"))
         self.assertRaisesRegex(InvalidField, "retry", self.client.fail, 1, "token", permanent=True, release=True)
         self.assertRaisesRegex(ValueError, "concurrency", self.work, self.block, concurrency=0)
