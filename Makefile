@@ -72,11 +72,18 @@ test-metrics: $(WITH_PROMETHEUS) ## Test the metrics, alert rules and dashboard 
 test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) ## Test third-party SSE clients over interrupted connections
 	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
 
+.PHONY: test-python-versions
+test-python-versions: $(GRPCIO_TOOLS)/installed ## Test the Python client with the oldest supported and newest grpcio and protobuf
+	FANFARE_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
+	rm -rf '$(TOOLS)/python-newest'
+	deploy/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
+	FANFARE_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
+
 .PHONY: test-upgrade
 test-upgrade: ## Test a rolling upgrade from the git ref FROM (default: before the newest migration)
 	FANFARE_TEST_UPGRADE_FROM='$(FROM)' $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
-test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java ## Test upgrades, Prometheus, SSE clients, Java, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
+test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions ## Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -skip '^TestRollingUpgrade$$' ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \
@@ -111,9 +118,9 @@ bench-tasks: ## Compare the task queue with River; see docs/benchmarks/tasks.md
 bench-go: ## Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...
 
-.PHONY: lint lint-go lint-docs lint-proto lint-console lint-actions generate console docs
+.PHONY: lint lint-go lint-docs lint-proto lint-python lint-console lint-actions generate console docs
 
-lint: lint-go lint-docs lint-proto lint-console lint-actions ## Run all linters
+lint: lint-go lint-docs lint-proto lint-python lint-console lint-actions ## Run all linters
 
 lint-go: $(GOLANGCI_LINT) ## Run golangci-lint
 	$(GOLANGCI_LINT) run
@@ -128,6 +135,9 @@ lint-proto: $(GENERATORS) ## Lint the protobuf files and check that gen/ is up t
 	@$(MAKE) --silent generate OUT='$(abspath $(BIN))/_generated'
 	@diff -r -x __pycache__ '$(BIN)/_generated/gen' gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
+lint-python: $(PYTHON_LINT)/installed ## Check the Python client with ruff and mypy
+	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && ruff check && ruff format --diff && mypy
+
 lint-console: ## Type-check the web console and check that its bundle is up to date
 	@$(CONSOLE)/setup.sh
 	cd $(CONSOLE) && npm run --silent check
@@ -139,6 +149,8 @@ OUT := $(CURDIR)
 
 generate: $(GENERATORS) ## Regenerate gen/ from proto/
 	$(BUF_GENERATE) --template proto/buf.gen.yaml --output '$(OUT)'
+	rm -rf '$(OUT)/gen/python' && mkdir '$(OUT)/gen/python'
+	'$(GRPCIO_TOOLS)/bin/python' -m grpc_tools.protoc -I proto --{python,pyi,grpc_python}_out='$(OUT)/gen/python' proto/fanfare/v1/*.proto
 	$(BUF_GENERATE) --template proto/buf.gen.openapi.yaml --output '$(BIN)/openapi'
 	go run -C proto/openapi . ../fanfare/v1/http.yaml document.yaml '$(abspath $(BIN))/openapi/fanfare.swagger.json' '$(OUT)/gen/openapi'
 

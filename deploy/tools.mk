@@ -39,18 +39,23 @@ $(TOOLS)/buf-%/node_modules/.bin/buf:
 $(TOOLS)/protoc-gen-es-%/node_modules/.bin/protoc-gen-es:
 	npm install --silent --no-audit --no-fund --prefix '$(TOOLS)/protoc-gen-es-$*' @bufbuild/protoc-gen-es@$*
 
-# The protoc and gRPC plugin versions in Debian 12 and 13 and Ubuntu 24.04.
-PROTOC_VERSION := 3.21.12
-PROTOC_GRPC_VERSION := 1.51.1
-# This wrapper runs a command with the unpacked packages on its search paths.
-WITH_PROTOC := $(TOOLS)/protoc-$(PROTOC_VERSION)/run
+# Generated Python code rejects runtimes older than its generator, so the generator's
+# environment is also the oldest one that the client supports.
+GRPCIO_OLDEST := 1.80.0
+PROTOBUF_OLDEST := 6.31.1
+GRPCIO_TOOLS := $(TOOLS)/grpcio-tools-$(GRPCIO_OLDEST)-$(PROTOBUF_OLDEST)
+PYTHON_LINT_PYPI := ruff==0.17.8 mypy==2.5.0 types-protobuf==7.37.0.20261218
+PYTHON_LINT := $(TOOLS)/python-lint-$(firstword $(shell echo $(PYTHON_LINT_PYPI) | cksum))
 
-$(WITH_PROTOC):
-	deploy/debian.sh '$(@D)' protobuf-compiler=$(PROTOC_VERSION) protobuf-compiler-grpc=$(PROTOC_GRPC_VERSION)
+$(GRPCIO_TOOLS)/installed:
+	deploy/venv.sh '$(@D)' grpcio-tools==$(GRPCIO_OLDEST) grpcio==$(GRPCIO_OLDEST) protobuf==$(PROTOBUF_OLDEST)
+
+$(PYTHON_LINT)/installed:
+	deploy/venv.sh '$(@D)' --no-compile $(PYTHON_LINT_PYPI)
 
 PLUGINS := $(PROTOC_GEN_GO) $(PROTOC_GEN_GO_GRPC) $(PROTOC_GEN_ES) $(PROTOC_GEN_OPENAPIV2)
-GENERATORS := $(BUF) $(WITH_PROTOC) $(PLUGINS)
-BUF_GENERATE := PATH='$(subst $() ,:,$(dir $(PLUGINS)))':"$$PATH" $(WITH_PROTOC) $(BUF) generate
+GENERATORS := $(BUF) $(GRPCIO_TOOLS)/installed $(PLUGINS)
+BUF_GENERATE := PATH='$(subst $() ,:,$(dir $(PLUGINS)))':"$$PATH" $(BUF) generate
 
 # End-to-end tests use the installed browser and nginx, or unpack Debian's packages.
 export FANFARE_TEST_CHROMIUM ?= $(or $(shell command -v google-chrome || command -v chromium),$(TOOLS)/chromium/chromium)
@@ -89,9 +94,7 @@ $(TOOLS)/node-postgres-%/node_modules:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' pg@$*
 
 $(TOOLS)/psycopg-%/installed:
-	python3 -m venv '$(@D)'
-	'$(@D)/bin/pip' install --quiet --disable-pip-version-check 'psycopg[binary]==$*'
-	touch '$@'
+	deploy/venv.sh '$(@D)' 'psycopg[binary]==$*'
 
 $(WITH_JDBC):
 	deploy/debian.sh '$(@D)' libpostgresql-jdbc-java
@@ -136,9 +139,7 @@ export FANFARE_TEST_SSE_CLIENTS := $(TOOLS)/sse-clients-$(firstword $(shell echo
 
 $(FANFARE_TEST_SSE_CLIENTS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(SSE_NPM)
-	python3 -m venv '$(@D)'
-	'$(@D)/bin/pip' install --quiet --disable-pip-version-check $(SSE_PYPI)
-	touch '$@'
+	deploy/venv.sh '$(@D)' $(SSE_PYPI)
 
 DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
 HELM := $(call prebuilt,kubernetes-helm,helm)

@@ -10,9 +10,3 @@ plugins:
   - local: protoc-gen-es
     out: gen/ts
     opt: target=ts,import_extension=js
-  - protoc_builtin: python
-    out: gen/python
-  - protoc_builtin: pyi
-    out: gen/python
-  - local: grpc_python_plugin
-    out: gen/python

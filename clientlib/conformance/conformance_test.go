@@ -100,21 +100,22 @@ func agents(t *testing.T) map[string][]string {
 	if command := os.Getenv(agentEnvVar); command != "" {
 		return map[string][]string{"custom": strings.Fields(command)}
 	}
+	project := installAgent(t, "python")
+	python, script := filepath.Join(project, "bin", "python"), filepath.Join(project, "conformance_agent.py")
 	return map[string][]string{
 		"go":             {testenv.Build(t, "clientlib/conformance/goagent")},
-		"python":         {"../python/agent.sh"},
-		"python asyncio": {"../python/agent.sh", "asyncio"},
-		"typescript":     installTypeScriptAgent(t),
+		"python":         {python, script},
+		"python asyncio": {python, script, "asyncio"},
+		"typescript":     {"node", filepath.Join(installAgent(t, "typescript"), "agent.mjs")},
 	}
 }
 
-// installTypeScriptAgent installs the npm tarball into an empty project and returns the
-// command of the agent that uses it.
-func installTypeScriptAgent(t *testing.T) []string {
+// installAgent installs a client's built package and its agent into a new directory.
+func installAgent(t *testing.T, language string) string {
 	project := t.TempDir()
-	output, err := exec.CommandContext(t.Context(), "../typescript/install-agent.sh", project).CombinedOutput()
+	output, err := exec.CommandContext(t.Context(), filepath.Join("..", language, "install-agent.sh"), project).CombinedOutput()
 	require.NoError(t, err, "%s", output)
-	return []string{"node", filepath.Join(project, "agent.mjs")}
+	return project
 }
 
 //go:embed cases/*.json

@@ -151,7 +151,7 @@ class RequestsTest(unittest.TestCase):
 
     def test_accepts_bytes_like_payloads(self) -> None:
         for payload in (b"ab", bytearray(b"ab"), memoryview(b"xaby")[1:3]):
-            self.assertEqual(publish_request(FrameInput("c", payload=payload))[0].frame.payload, b"ab")  # type: ignore[arg-type]
+            self.assertEqual(publish_request(FrameInput("c", payload=payload))[0].frame.payload, b"ab")
 
     def test_ephemeral_frame_is_not_idempotent(self) -> None:
         request, idempotent = publish_request(FrameInput("c", ephemeral=True))

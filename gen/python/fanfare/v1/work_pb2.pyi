@@ -1,3 +1,5 @@
+import datetime
+
 from fanfare.v1 import fanfare_pb2 as _fanfare_pb2
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
@@ -5,153 +7,256 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
-TASK_STATE_CANCELED: TaskState
-TASK_STATE_COMPLETED: TaskState
-TASK_STATE_DEAD: TaskState
-TASK_STATE_RUNNING: TaskState
+
+class TaskState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    TASK_STATE_UNSPECIFIED: _ClassVar[TaskState]
+    TASK_STATE_WAITING: _ClassVar[TaskState]
+    TASK_STATE_RUNNING: _ClassVar[TaskState]
+    TASK_STATE_COMPLETED: _ClassVar[TaskState]
+    TASK_STATE_DEAD: _ClassVar[TaskState]
+    TASK_STATE_CANCELED: _ClassVar[TaskState]
 TASK_STATE_UNSPECIFIED: TaskState
 TASK_STATE_WAITING: TaskState
+TASK_STATE_RUNNING: TaskState
+TASK_STATE_COMPLETED: TaskState
+TASK_STATE_DEAD: TaskState
+TASK_STATE_CANCELED: TaskState
 
-class CancelRequest(_message.Message):
-    __slots__ = ["task_id"]
-    TASK_ID_FIELD_NUMBER: _ClassVar[int]
-    task_id: int
-    def __init__(self, task_id: _Optional[int] = ...) -> None: ...
+class Task(_message.Message):
+    __slots__ = ("id", "channel", "group", "payload", "content_type", "headers", "unique_key", "state", "attempt", "max_attempts", "last_error", "created", "due", "finished")
+    class HeadersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    ID_FIELD_NUMBER: _ClassVar[int]
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_TYPE_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
+    LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    DUE_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    channel: str
+    group: str
+    payload: bytes
+    content_type: str
+    headers: _containers.ScalarMap[str, str]
+    unique_key: str
+    state: TaskState
+    attempt: int
+    max_attempts: int
+    last_error: str
+    created: _timestamp_pb2.Timestamp
+    due: _timestamp_pb2.Timestamp
+    finished: _timestamp_pb2.Timestamp
+    def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., unique_key: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., attempt: _Optional[int] = ..., max_attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., created: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., finished: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
-class CancelResponse(_message.Message):
-    __slots__ = ["task"]
+class TaskClaim(_message.Message):
+    __slots__ = ("task", "lease_token")
     TASK_FIELD_NUMBER: _ClassVar[int]
-    task: Task
-    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ...) -> None: ...
-
-class ClaimRequest(_message.Message):
-    __slots__ = ["lease", "task_id"]
-    LEASE_FIELD_NUMBER: _ClassVar[int]
-    TASK_ID_FIELD_NUMBER: _ClassVar[int]
-    lease: _duration_pb2.Duration
-    task_id: int
-    def __init__(self, task_id: _Optional[int] = ..., lease: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
-
-class ClaimResponse(_message.Message):
-    __slots__ = ["claim"]
-    CLAIM_FIELD_NUMBER: _ClassVar[int]
-    claim: TaskClaim
-    def __init__(self, claim: _Optional[_Union[TaskClaim, _Mapping]] = ...) -> None: ...
-
-class CompleteRequest(_message.Message):
-    __slots__ = ["lease_token", "task_id"]
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    task: Task
     lease_token: str
-    task_id: int
-    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ...) -> None: ...
-
-class CompleteResponse(_message.Message):
-    __slots__ = []
-    def __init__(self) -> None: ...
+    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., lease_token: _Optional[str] = ...) -> None: ...
 
 class EnqueueRequest(_message.Message):
-    __slots__ = ["channel", "content_type", "delay", "group", "headers", "max_attempts", "payload", "unique_key"]
+    __slots__ = ("channel", "group", "payload", "content_type", "headers", "delay", "max_attempts", "unique_key")
     class HeadersEntry(_message.Message):
-        __slots__ = ["key", "value"]
+        __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_TYPE_FIELD_NUMBER: _ClassVar[int]
-    DELAY_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
-    HEADERS_FIELD_NUMBER: _ClassVar[int]
-    MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
+    CONTENT_TYPE_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    DELAY_FIELD_NUMBER: _ClassVar[int]
+    MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
     channel: str
-    content_type: str
-    delay: _duration_pb2.Duration
     group: str
-    headers: _containers.ScalarMap[str, str]
-    max_attempts: int
     payload: bytes
+    content_type: str
+    headers: _containers.ScalarMap[str, str]
+    delay: _duration_pb2.Duration
+    max_attempts: int
     unique_key: str
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., delay: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., delay: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_attempts: _Optional[int] = ..., unique_key: _Optional[str] = ...) -> None: ...
 
 class EnqueueResponse(_message.Message):
-    __slots__ = ["duplicate", "task_id"]
-    DUPLICATE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("task_id", "duplicate")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
-    duplicate: bool
+    DUPLICATE_FIELD_NUMBER: _ClassVar[int]
     task_id: int
+    duplicate: bool
     def __init__(self, task_id: _Optional[int] = ..., duplicate: bool = ...) -> None: ...
 
-class ExtendRequest(_message.Message):
-    __slots__ = ["lease", "lease_token", "task_id"]
-    LEASE_FIELD_NUMBER: _ClassVar[int]
-    LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    TASK_ID_FIELD_NUMBER: _ClassVar[int]
-    lease: _duration_pb2.Duration
-    lease_token: str
-    task_id: int
-    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., lease: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+class WorkRequest(_message.Message):
+    __slots__ = ("request_id", "credits", "start", "complete", "fail", "extend")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    CREDITS_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    FAIL_FIELD_NUMBER: _ClassVar[int]
+    EXTEND_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
+    credits: int
+    start: WorkStart
+    complete: CompleteRequest
+    fail: FailRequest
+    extend: ExtendRequest
+    def __init__(self, request_id: _Optional[int] = ..., credits: _Optional[int] = ..., start: _Optional[_Union[WorkStart, _Mapping]] = ..., complete: _Optional[_Union[CompleteRequest, _Mapping]] = ..., fail: _Optional[_Union[FailRequest, _Mapping]] = ..., extend: _Optional[_Union[ExtendRequest, _Mapping]] = ...) -> None: ...
 
-class ExtendResponse(_message.Message):
-    __slots__ = ["expires"]
-    EXPIRES_FIELD_NUMBER: _ClassVar[int]
-    expires: _timestamp_pb2.Timestamp
-    def __init__(self, expires: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+class WorkStart(_message.Message):
+    __slots__ = ("channel", "group", "lease", "poll_interval")
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    POLL_INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    channel: str
+    group: str
+    lease: _duration_pb2.Duration
+    poll_interval: _duration_pb2.Duration
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., poll_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class WorkResponse(_message.Message):
+    __slots__ = ("started", "claim", "result", "error")
+    STARTED_FIELD_NUMBER: _ClassVar[int]
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    started: WorkStarted
+    claim: TaskClaim
+    result: WorkResult
+    error: _fanfare_pb2.Error
+    def __init__(self, started: _Optional[_Union[WorkStarted, _Mapping]] = ..., claim: _Optional[_Union[TaskClaim, _Mapping]] = ..., result: _Optional[_Union[WorkResult, _Mapping]] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ...) -> None: ...
+
+class WorkStarted(_message.Message):
+    __slots__ = ("lease", "poll_interval")
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    POLL_INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    lease: _duration_pb2.Duration
+    poll_interval: _duration_pb2.Duration
+    def __init__(self, lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., poll_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class WorkResult(_message.Message):
+    __slots__ = ("request_id", "task_id", "error")
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    request_id: int
+    task_id: int
+    error: _fanfare_pb2.Error
+    def __init__(self, request_id: _Optional[int] = ..., task_id: _Optional[int] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ...) -> None: ...
+
+class ClaimRequest(_message.Message):
+    __slots__ = ("task_id", "lease")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    task_id: int
+    lease: _duration_pb2.Duration
+    def __init__(self, task_id: _Optional[int] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class ClaimResponse(_message.Message):
+    __slots__ = ("claim",)
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    claim: TaskClaim
+    def __init__(self, claim: _Optional[_Union[TaskClaim, _Mapping]] = ...) -> None: ...
+
+class CompleteRequest(_message.Message):
+    __slots__ = ("task_id", "lease_token")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    task_id: int
+    lease_token: str
+    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ...) -> None: ...
+
+class CompleteResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class FailRequest(_message.Message):
-    __slots__ = ["error", "lease_token", "permanent", "release", "retry_after", "task_id"]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("task_id", "lease_token", "error", "retry_after", "permanent", "release")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
     PERMANENT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
-    RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
-    TASK_ID_FIELD_NUMBER: _ClassVar[int]
-    error: str
+    task_id: int
     lease_token: str
+    error: str
+    retry_after: _duration_pb2.Duration
     permanent: bool
     release: bool
-    retry_after: _duration_pb2.Duration
-    task_id: int
-    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., error: _Optional[str] = ..., retry_after: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., permanent: bool = ..., release: bool = ...) -> None: ...
+    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., error: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., permanent: bool = ..., release: bool = ...) -> None: ...
 
 class FailResponse(_message.Message):
-    __slots__ = ["due", "state"]
-    DUE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("state", "due")
     STATE_FIELD_NUMBER: _ClassVar[int]
-    due: _timestamp_pb2.Timestamp
+    DUE_FIELD_NUMBER: _ClassVar[int]
     state: TaskState
-    def __init__(self, state: _Optional[_Union[TaskState, str]] = ..., due: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    due: _timestamp_pb2.Timestamp
+    def __init__(self, state: _Optional[_Union[TaskState, str]] = ..., due: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
-class GroupStats(_message.Message):
-    __slots__ = ["canceled", "channel", "completed", "dead", "group", "oldest_waiting_age", "oldest_waiting_id", "running", "waiting"]
-    CANCELED_FIELD_NUMBER: _ClassVar[int]
+class ExtendRequest(_message.Message):
+    __slots__ = ("task_id", "lease_token", "lease")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    task_id: int
+    lease_token: str
+    lease: _duration_pb2.Duration
+    def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class ExtendResponse(_message.Message):
+    __slots__ = ("expires",)
+    EXPIRES_FIELD_NUMBER: _ClassVar[int]
+    expires: _timestamp_pb2.Timestamp
+    def __init__(self, expires: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class ListTasksRequest(_message.Message):
+    __slots__ = ("channel", "group", "state", "page_size", "page_token")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
-    COMPLETED_FIELD_NUMBER: _ClassVar[int]
-    DEAD_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
-    OLDEST_WAITING_AGE_FIELD_NUMBER: _ClassVar[int]
-    OLDEST_WAITING_ID_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_FIELD_NUMBER: _ClassVar[int]
-    WAITING_FIELD_NUMBER: _ClassVar[int]
-    canceled: int
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     channel: str
-    completed: int
-    dead: int
     group: str
-    oldest_waiting_age: _duration_pb2.Duration
-    oldest_waiting_id: int
-    running: int
-    waiting: int
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., waiting: _Optional[int] = ..., running: _Optional[int] = ..., completed: _Optional[int] = ..., dead: _Optional[int] = ..., canceled: _Optional[int] = ..., oldest_waiting_id: _Optional[int] = ..., oldest_waiting_age: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    state: TaskState
+    page_size: int
+    page_token: str
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListTasksResponse(_message.Message):
+    __slots__ = ("tasks", "next_page_token")
+    TASKS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    tasks: _containers.RepeatedCompositeFieldContainer[Task]
+    next_page_token: str
+    def __init__(self, tasks: _Optional[_Iterable[_Union[Task, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ListGroupsRequest(_message.Message):
-    __slots__ = ["channel", "page_size", "page_token"]
+    __slots__ = ("channel", "page_size", "page_token")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -161,151 +266,55 @@ class ListGroupsRequest(_message.Message):
     def __init__(self, channel: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListGroupsResponse(_message.Message):
-    __slots__ = ["groups", "next_page_token"]
+    __slots__ = ("groups", "next_page_token")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedCompositeFieldContainer[GroupStats]
     next_page_token: str
     def __init__(self, groups: _Optional[_Iterable[_Union[GroupStats, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
-class ListTasksRequest(_message.Message):
-    __slots__ = ["channel", "group", "page_size", "page_token", "state"]
+class GroupStats(_message.Message):
+    __slots__ = ("channel", "group", "waiting", "running", "completed", "dead", "canceled", "oldest_waiting_id", "oldest_waiting_age")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
-    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
-    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    STATE_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    COMPLETED_FIELD_NUMBER: _ClassVar[int]
+    DEAD_FIELD_NUMBER: _ClassVar[int]
+    CANCELED_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_WAITING_ID_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_WAITING_AGE_FIELD_NUMBER: _ClassVar[int]
     channel: str
     group: str
-    page_size: int
-    page_token: str
-    state: TaskState
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
-
-class ListTasksResponse(_message.Message):
-    __slots__ = ["next_page_token", "tasks"]
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    TASKS_FIELD_NUMBER: _ClassVar[int]
-    next_page_token: str
-    tasks: _containers.RepeatedCompositeFieldContainer[Task]
-    def __init__(self, tasks: _Optional[_Iterable[_Union[Task, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    waiting: int
+    running: int
+    completed: int
+    dead: int
+    canceled: int
+    oldest_waiting_id: int
+    oldest_waiting_age: _duration_pb2.Duration
+    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., waiting: _Optional[int] = ..., running: _Optional[int] = ..., completed: _Optional[int] = ..., dead: _Optional[int] = ..., canceled: _Optional[int] = ..., oldest_waiting_id: _Optional[int] = ..., oldest_waiting_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RequeueRequest(_message.Message):
-    __slots__ = ["task_id"]
+    __slots__ = ("task_id",)
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     task_id: int
     def __init__(self, task_id: _Optional[int] = ...) -> None: ...
 
 class RequeueResponse(_message.Message):
-    __slots__ = ["task"]
+    __slots__ = ("task",)
     TASK_FIELD_NUMBER: _ClassVar[int]
     task: Task
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ...) -> None: ...
 
-class Task(_message.Message):
-    __slots__ = ["attempt", "channel", "content_type", "created", "due", "finished", "group", "headers", "id", "last_error", "max_attempts", "payload", "state", "unique_key"]
-    class HeadersEntry(_message.Message):
-        __slots__ = ["key", "value"]
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
-    CHANNEL_FIELD_NUMBER: _ClassVar[int]
-    CONTENT_TYPE_FIELD_NUMBER: _ClassVar[int]
-    CREATED_FIELD_NUMBER: _ClassVar[int]
-    DUE_FIELD_NUMBER: _ClassVar[int]
-    FINISHED_FIELD_NUMBER: _ClassVar[int]
-    GROUP_FIELD_NUMBER: _ClassVar[int]
-    HEADERS_FIELD_NUMBER: _ClassVar[int]
-    ID_FIELD_NUMBER: _ClassVar[int]
-    LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
-    MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
-    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
-    STATE_FIELD_NUMBER: _ClassVar[int]
-    UNIQUE_KEY_FIELD_NUMBER: _ClassVar[int]
-    attempt: int
-    channel: str
-    content_type: str
-    created: _timestamp_pb2.Timestamp
-    due: _timestamp_pb2.Timestamp
-    finished: _timestamp_pb2.Timestamp
-    group: str
-    headers: _containers.ScalarMap[str, str]
-    id: int
-    last_error: str
-    max_attempts: int
-    payload: bytes
-    state: TaskState
-    unique_key: str
-    def __init__(self, id: _Optional[int] = ..., channel: _Optional[str] = ..., group: _Optional[str] = ..., payload: _Optional[bytes] = ..., content_type: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., unique_key: _Optional[str] = ..., state: _Optional[_Union[TaskState, str]] = ..., attempt: _Optional[int] = ..., max_attempts: _Optional[int] = ..., last_error: _Optional[str] = ..., created: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., due: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., finished: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
-
-class TaskClaim(_message.Message):
-    __slots__ = ["lease_token", "task"]
-    LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
-    TASK_FIELD_NUMBER: _ClassVar[int]
-    lease_token: str
-    task: Task
-    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., lease_token: _Optional[str] = ...) -> None: ...
-
-class WorkRequest(_message.Message):
-    __slots__ = ["complete", "credits", "extend", "fail", "request_id", "start"]
-    COMPLETE_FIELD_NUMBER: _ClassVar[int]
-    CREDITS_FIELD_NUMBER: _ClassVar[int]
-    EXTEND_FIELD_NUMBER: _ClassVar[int]
-    FAIL_FIELD_NUMBER: _ClassVar[int]
-    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
-    START_FIELD_NUMBER: _ClassVar[int]
-    complete: CompleteRequest
-    credits: int
-    extend: ExtendRequest
-    fail: FailRequest
-    request_id: int
-    start: WorkStart
-    def __init__(self, request_id: _Optional[int] = ..., credits: _Optional[int] = ..., start: _Optional[_Union[WorkStart, _Mapping]] = ..., complete: _Optional[_Union[CompleteRequest, _Mapping]] = ..., fail: _Optional[_Union[FailRequest, _Mapping]] = ..., extend: _Optional[_Union[ExtendRequest, _Mapping]] = ...) -> None: ...
-
-class WorkResponse(_message.Message):
-    __slots__ = ["claim", "error", "result", "started"]
-    CLAIM_FIELD_NUMBER: _ClassVar[int]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
-    RESULT_FIELD_NUMBER: _ClassVar[int]
-    STARTED_FIELD_NUMBER: _ClassVar[int]
-    claim: TaskClaim
-    error: _fanfare_pb2.Error
-    result: WorkResult
-    started: WorkStarted
-    def __init__(self, started: _Optional[_Union[WorkStarted, _Mapping]] = ..., claim: _Optional[_Union[TaskClaim, _Mapping]] = ..., result: _Optional[_Union[WorkResult, _Mapping]] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ...) -> None: ...
-
-class WorkResult(_message.Message):
-    __slots__ = ["error", "request_id", "task_id"]
-    ERROR_FIELD_NUMBER: _ClassVar[int]
-    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+class CancelRequest(_message.Message):
+    __slots__ = ("task_id",)
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
-    error: _fanfare_pb2.Error
-    request_id: int
     task_id: int
-    def __init__(self, request_id: _Optional[int] = ..., task_id: _Optional[int] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ...) -> None: ...
+    def __init__(self, task_id: _Optional[int] = ...) -> None: ...
 
-class WorkStart(_message.Message):
-    __slots__ = ["channel", "group", "lease", "poll_interval"]
-    CHANNEL_FIELD_NUMBER: _ClassVar[int]
-    GROUP_FIELD_NUMBER: _ClassVar[int]
-    LEASE_FIELD_NUMBER: _ClassVar[int]
-    POLL_INTERVAL_FIELD_NUMBER: _ClassVar[int]
-    channel: str
-    group: str
-    lease: _duration_pb2.Duration
-    poll_interval: _duration_pb2.Duration
-    def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., lease: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., poll_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
-
-class WorkStarted(_message.Message):
-    __slots__ = ["lease", "poll_interval"]
-    LEASE_FIELD_NUMBER: _ClassVar[int]
-    POLL_INTERVAL_FIELD_NUMBER: _ClassVar[int]
-    lease: _duration_pb2.Duration
-    poll_interval: _duration_pb2.Duration
-    def __init__(self, lease: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., poll_interval: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ...) -> None: ...
-
-class TaskState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = []
+class CancelResponse(_message.Message):
+    __slots__ = ("task",)
+    TASK_FIELD_NUMBER: _ClassVar[int]
+    task: Task
+    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ...) -> None: ...
