@@ -20,7 +20,7 @@ _Field = descriptor_pb2.FieldDescriptorProto
 _PACKAGE = "fanfare.status"
 
 # Maps each message to its fields as (number, name, type, repeated).
-_MESSAGES = {
+_MESSAGES: dict[str, tuple[tuple[int, str, Any, bool], ...]] = {
     "Status": ((3, "details", "Detail", True),),
     "Detail": ((1, "type_url", _Field.TYPE_STRING, False), (2, "value", _Field.TYPE_BYTES, False)),
     "ErrorInfo": (

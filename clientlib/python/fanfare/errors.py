@@ -89,7 +89,12 @@ _CLASS_BY_REASON: dict[str, type[FanfareError]] = {
 
 
 # Prefixes of grpc's messages for calls that never reached a server.
-_NEVER_SENT = ("failed to connect to all addresses", "connections to all backends failing", "DNS resolution failed")
+_NEVER_SENT = (
+    "failed to connect to all addresses",
+    "connections to all backends failing",
+    "DNS resolution failed",
+    "errors resolving",
+)
 
 
 def from_rpc_error(error: grpc.RpcError) -> FanfareError:

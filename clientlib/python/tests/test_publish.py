@@ -11,6 +11,7 @@ from unittest import mock
 import grpc
 
 from fanfare import Client, FanfareError, OutcomeUnknown, StreamNotFound, aio
+from fanfare.errors import from_rpc_error, never_sent
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
 
@@ -66,6 +67,12 @@ class PublishTest(unittest.TestCase):
     def test_retried_read_has_no_unknown_outcome(self) -> None:
         with Client(Replica(self, "").target) as client:
             self.assertRaises(StreamNotFound, client.get_stream, "c")
+
+    def test_recognizes_a_dns_failure_as_unsent(self) -> None:
+        # The empty label makes the lookup fail without a DNS server.
+        with grpc.insecure_channel("host..invalid:1") as channel, self.assertRaises(grpc.RpcError) as raised:
+            rpc.FanfareServiceStub(channel).Publish(pb.PublishRequest())
+        self.assertTrue(never_sent(from_rpc_error(raised.exception)), raised.exception)
 
     def test_fails_over_and_returns(self) -> None:
         first, second = self.replicas()
