@@ -14,7 +14,7 @@ help: ## List the targets
 
 include deploy/tools.mk
 
-.PHONY: build run chat orders approvals clean
+.PHONY: build run chat orders approvals llm-stream clean
 
 build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
@@ -33,6 +33,9 @@ orders: build ## Run examples/orders, a live dashboard of a table; pass flags in
 approvals: build ## Run examples/approvals on three replicas
 	$(BUILD) -o '$(BIN)/approvals' ./examples/approvals
 	@deploy/postgres.sh run '$(BIN)/approvals' --fanfare '$(BIN)/fanfare'
+
+llm-stream: build ## Run examples/llm-stream, which streams generated text from Python to a page
+	@examples/llm-stream/run.sh '$(BIN)/fanfare'
 
 clean: ## Remove binaries and downloaded tools
 	rm -rf bin .tools examples/java/target

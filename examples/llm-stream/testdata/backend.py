@@ -1,0 +1,30 @@
+"""Runs the backend at the test's pace.
+
+The model waits for a line on stdin before every 1,000 tokens, and fails at the end of stdin.
+It appends its tokens to the file named by the first argument.
+"""
+
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parent.parent))
+
+import app
+import model
+
+transcript_path = sys.argv.pop(1)
+generate = model.generate
+
+
+def generate_on_request(prompt, max_tokens):
+    with open(transcript_path, "a", encoding="utf-8") as transcript:
+        for index, token in enumerate(generate(prompt, max_tokens)):
+            if index % 1000 == 0:
+                input()
+            transcript.write(token)
+            yield token
+
+
+model.TOKEN_INTERVAL = 0
+model.generate = generate_on_request
+app.main()
