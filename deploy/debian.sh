@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Unpacks Debian or Ubuntu packages into a directory. It needs no root and installs nothing.
 #
-#   deploy/debian.sh DIRECTORY PACKAGE[=VERSION_PREFIX]...
+#   deploy/debian.sh DIRECTORY PACKAGE...
 #
 # DIRECTORY receives the packages and dependencies that are not already installed.
 # "DIRECTORY/run COMMAND" then runs a command with them on its search paths.
@@ -16,7 +16,7 @@ fail() {
 	exit 1
 }
 
-[ $# -ge 2 ] || fail "usage: debian.sh DIRECTORY PACKAGE[=VERSION_PREFIX]..."
+[ $# -ge 2 ] || fail "usage: debian.sh DIRECTORY PACKAGE..."
 if ! command -v apt-get >/dev/null || ! command -v dpkg >/dev/null; then
 	fail "apt-get not found; Debian 12 or 13 or Ubuntu 24.04 is required to unpack: ${*:2}"
 fi
@@ -47,20 +47,11 @@ if [ -n "${DEBIAN_SUITE:-}" ]; then
 fi
 
 "${apt[@]}" update >"$tmp/log" 2>&1 || fail "apt-get update failed: $(tail -n 3 "$tmp/log")"
-"${apt[@]}" install --simulate --no-install-recommends "${@%%=*}" >"$tmp/plan" 2>"$tmp/log" ||
+"${apt[@]}" install --simulate --no-install-recommends "$@" >"$tmp/plan" 2>"$tmp/log" ||
 	fail "apt-get cannot resolve $*: $(tail -n 3 "$tmp/log")"
 
 # Plan lines are "Inst NAME (VERSION ...)" or, for upgrades, "Inst NAME [OLD] (VERSION ...)".
 sed -nE 's/^Inst ([^ ]+) (\[[^]]*\] )?\(([^ ]+) .*/\1=\3/p' "$tmp/plan" >"$tmp/missing"
-for package; do
-	name=${package%%=*}
-	wanted=${package#"$name"}
-	wanted=${wanted#=}
-	version=$(sed -n "s/^$name=//p" "$tmp/missing")
-	[ -n "$version" ] || version=$(dpkg-query -W -f '${Version}' "$name")
-	[[ $version == "$wanted"* ]] ||
-		fail "wrong version of $name: found $version, need $wanted (Debian 12 or 13, or Ubuntu 24.04)"
-done
 
 if [ -s "$tmp/missing" ]; then
 	(cd "$tmp/debs" && xargs -a "$tmp/missing" "${apt[@]}" download) >"$tmp/log" 2>&1 ||
