@@ -63,6 +63,9 @@ var (
 	ErrClosed = errors.New("client or publisher is closed")
 	// ErrStreamSealed means that a frame was rejected because its stream is sealed.
 	ErrStreamSealed = errors.New("stream is sealed")
+	// ErrStreamIncomplete means that a [Publisher] did not send a sealing frame because an
+	// earlier frame failed. To seal anyway, use [Client.Publish] or [Client.SealStream].
+	ErrStreamIncomplete = errors.New("stream not sealed because an earlier frame failed")
 	// ErrStreamNotFound means that a stream was never used or has been deleted.
 	ErrStreamNotFound = errors.New("stream not found")
 	// ErrTaskNotOpen means that a task has finished or is not leased to the caller.

@@ -33,8 +33,9 @@ const (
 // later frame of its stream was stored; otherwise [Pending.Wait] returns the error. A
 // frame with a generated idempotency key fails with [ErrRetryTimeout] after 10 minutes.
 //
-// A failed frame does not stop later frames, including one with [FrameInput.Seal]. To seal
-// only a complete stream, check the earlier results first.
+// A failed frame does not stop later frames. However, once a durable frame has failed, later
+// frames that would seal its stream fail with [ErrStreamIncomplete]. After failures in more
+// than 10,000 streams, this applies to every stream.
 //
 // A frame above the server's gRPC message limit fails without affecting other frames.
 // Avoid client-side limits such as grpc.MaxCallSendMsgSize or a rejecting interceptor:
@@ -362,6 +363,9 @@ func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishStrea
 // errors. Five attempts take several seconds with the default backoff.
 const maxPoisonAttempts = 5
 
+// maxIncompleteStreams limits the memory that a publisher uses to remember failures.
+const maxIncompleteStreams = 10_000
+
 // pipeline tracks a Publisher's unresolved frames.
 //
 // A frame moves from queue to inFlight. After a transient rejection it is held in its
@@ -375,6 +379,8 @@ type pipeline struct {
 	// inFlight holds the current RPC's unacknowledged frames by request ID.
 	inFlight map[uint64]*Pending
 	streams  map[Stream]*streamState
+	// firstFailedID holds the request ID of each incomplete stream's earliest failed frame.
+	firstFailedID map[Stream]uint64
 	// unresolved counts queued, in-flight and held frames.
 	unresolved int
 	lastID     uint64
@@ -413,6 +419,11 @@ type streamState struct {
 	retryScheduled bool
 }
 
+// blocks reports whether f must wait for earlier frames. A seal waits for all their results.
+func (s *streamState) blocks(f *Pending) bool {
+	return len(s.rejected) > 0 || len(s.blocked) > 0 || f.input.Seal && s.inFlight > 0
+}
+
 func newPipeline(c *Client) pipeline {
 	failed, fail := context.WithCancelCause(context.Background())
 	return pipeline{
@@ -423,6 +434,8 @@ func newPipeline(c *Client) pipeline {
 		work:     make(chan struct{}, 1),
 		failed:   failed,
 		fail:     fail,
+
+		firstFailedID: map[Stream]uint64{},
 	}
 }
 
@@ -435,12 +448,12 @@ func (p *Publisher) addLocked(f *Pending, validationErr error) error {
 		return ErrClosed
 	}
 	p.unresolved++
+	p.lastID++
+	f.id = p.lastID
 	if validationErr != nil {
 		p.resolveLocked(f, Published{}, validationErr)
 		return nil
 	}
-	p.lastID++
-	f.id = p.lastID
 	p.queue = append(p.queue, f)
 	signal(p.work)
 	return nil
@@ -464,7 +477,7 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 		}
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
-		if p.expireLocked(f) {
+		if p.expireLocked(f) || p.rejectSealLocked(f) {
 			continue
 		}
 		state := p.streams[f.input.Stream]
@@ -472,8 +485,7 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 			state = &streamState{}
 			p.streams[f.input.Stream] = state
 		}
-		// A seal waits for the stream's earlier frames, which could not be retried after it.
-		if len(state.rejected) > 0 || len(state.blocked) > 0 || f.input.Seal && state.inFlight > 0 {
+		if state.blocks(f) {
 			state.blocked = append(state.blocked, f)
 			continue
 		}
@@ -485,6 +497,30 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 		return f, false
 	}
 	return nil, p.closed && p.unresolved == 0
+}
+
+// rejectSealLocked fails f and returns true if it would seal an incomplete stream.
+func (p *Publisher) rejectSealLocked(f *Pending) bool {
+	if !f.input.Seal {
+		return false
+	}
+	id, failed := p.firstFailedID[f.input.Stream]
+	incomplete := failed && id < f.id || len(p.firstFailedID) > maxIncompleteStreams
+	if incomplete {
+		p.resolveLocked(f, Published{}, f.abortError(ErrStreamIncomplete))
+	}
+	return incomplete
+}
+
+// recordFailureLocked marks f's stream as incomplete. A sealing frame does not count,
+// so that the caller can retry it.
+func (p *Publisher) recordFailureLocked(f *Pending) {
+	if f.input.Ephemeral || f.input.Seal || errors.Is(f.err, ErrStreamSealed) || len(p.firstFailedID) > maxIncompleteStreams {
+		return
+	}
+	if id, failed := p.firstFailedID[f.input.Stream]; !failed || f.id < id {
+		p.firstFailedID[f.input.Stream] = f.id
+	}
 }
 
 // expiryInterval is how often a publisher looks for frames whose generated keys expired.
@@ -734,6 +770,9 @@ func (p *Publisher) failure() error {
 
 func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
 	f.result, f.err = result, err
+	if err != nil {
+		p.recordFailureLocked(f)
+	}
 	close(f.done)
 	f.span.end(context.Background(), err)
 	p.release(f.size)

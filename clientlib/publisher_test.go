@@ -480,8 +480,7 @@ func TestPublisher_Shutdown(t *testing.T) {
 func TestPublisher_SealWaitsForEarlierFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, p := newFakePublisher(t)
-		last := frame("a", "last")
-		last.Seal = true
+		last := sealingFrame("a", "last")
 		pending := append(enqueue(t, p, "a", "first"), enqueueFrame(t, p, last), enqueueFrame(t, p, frame("b", "other")))
 		call := server.acceptPublishStream()
 		call.expect("first")
@@ -490,4 +489,35 @@ func TestPublisher_SealWaitsForEarlierFrames(t *testing.T) {
 		call.expectAndAck("first", "last")
 		requirePublished(t, pending...)
 	})
+}
+
+func sealingFrame(scope, payload string) clientlib.FrameInput {
+	f := frame(scope, payload)
+	f.Seal = true
+	return f
+}
+
+func TestPublisher_DoesNotSealIncompleteStream(t *testing.T) {
+	for name, rejection := range map[string]*fanfarev1.Error{
+		"invalid frame":   {Code: int32(codes.InvalidArgument)},
+		"overtaken frame": queueFull,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				server, p := newFakePublisher(t)
+				enqueue(t, p, "a", "1", "2")
+				seal := enqueueFrame(t, p, sealingFrame("a", "last"))
+				call := server.acceptPublishStream()
+				call.expect("1", "2")
+				call.reject("1", rejection)
+				call.ack("2")
+				require.ErrorIs(t, waitErr(t, seal), clientlib.ErrStreamIncomplete)
+				require.ErrorIs(t, waitErr(t, enqueueFrame(t, p, seal.Frame())), clientlib.ErrStreamIncomplete)
+
+				other := enqueueFrame(t, p, sealingFrame("b", "other"))
+				call.expectAndAck("other")
+				requirePublished(t, other)
+			})
+		})
+	}
 }
