@@ -40,6 +40,7 @@ func TestChaosCampaign(t *testing.T) {
 	// Not parallel: load from other tests would count against the Isolated guarantee.
 	seed, length := chaosSettings(t)
 	c := newCampaign(t, seed, length)
+	c.ensureCoverage()
 	for i, round := range planChaos(seed, length) {
 		c.runRound(i, round)
 	}
@@ -282,14 +283,18 @@ func (c *campaign) finish() {
 // sampleMemory records the replicas' memory use until publishing stops.
 func (c *campaign) sampleMemory() error {
 	for c.trafficCtx.Err() == nil {
-		for _, r := range c.replicas {
-			if bytes, err := r.process().Memory(); err == nil { // fails while the replica is down
-				c.recorder.RecordMemory(r.name, bytes, memoryBound())
-			}
-		}
+		c.recordMemory()
 		sleepContext(c.trafficCtx, 500*time.Millisecond)
 	}
 	return nil
+}
+
+func (c *campaign) recordMemory() {
+	for _, r := range c.replicas {
+		if bytes, err := r.process().Memory(); err == nil { // fails while the replica is down
+			c.recorder.RecordMemory(r.name, bytes, memoryBound())
+		}
+	}
 }
 
 func (c *campaign) sleep(d time.Duration) { sleepContext(c.ctx, d) }
@@ -624,7 +629,8 @@ func (c *campaign) replicaTally(run servicetest.Run) (rows tally) {
 }
 
 // checkCoverage fails the test if the campaign missed a kind of fault, event or publish
-// outcome, or if a replica crashed.
+// outcome, or if a replica crashed. No expectation may depend on the schedule; see
+// ensureCoverage.
 func (c *campaign) checkCoverage(run servicetest.Run) {
 	for _, kind := range faultKinds() {
 		if c.faults[kind.name] == 0 {

@@ -148,12 +148,12 @@ func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
 	}
 }
 
-// startPublisher starts a publisher that repeats step until traffic stops.
+// startPublisher starts a publisher that runs step once and repeats it until traffic stops.
 func (c *campaign) startPublisher(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
 	p := c.newPublisher(name, i)
 	c.traffic.Go(func() error {
 		defer p.disconnect()
-		for c.trafficCtx.Err() == nil {
+		for first := true; first || c.trafficCtx.Err() == nil; first = false {
 			if err := step(p, c.trafficCtx); err != nil && c.trafficCtx.Err() == nil {
 				return fmt.Errorf("%s: %w", p.Name, err)
 			}
