@@ -1,6 +1,7 @@
 package gateway
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"net"
@@ -25,6 +26,9 @@ const (
 	// a TLS handshake and a typical header.
 	anonymousInputRate = 1 << 20
 	unthrottledBytes   = 7 << 10
+	// A read with more than unthrottledLines is always throttled. Parsing tiny header fields
+	// allocates memory faster than the garbage collector frees it.
+	unthrottledLines = 100
 	// Concurrent requests beyond unthrottledRequests on one connection count as
 	// throttledRequestBytes of input, because HTTP/2 compresses a request to a few bytes.
 	unthrottledRequests   = 8
@@ -178,7 +182,7 @@ func (c *clientConn) Read(p []byte) (int, error) {
 		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
 		throttled = u.inputBytes > unthrottledBytes
 	})
-	if throttled {
+	if throttled || bytes.Count(p[:n], []byte("\n")) > unthrottledLines {
 		c.throttle(n)
 	}
 	if c.closed.Load() {
