@@ -160,8 +160,9 @@ func (d *demo) restartAfterGracePeriod() {
 	})
 }
 
-// requireStaysEnded reads the answer with a plain EventSource, which the server must stop.
-// That takes a reconnect delay, during which the page must not connect again.
+// requireStaysEnded checks that clients stop reconnecting to a sealed stream. It opens a
+// plain EventSource, which must read the answer and close after one reconnect delay.
+// Meanwhile, the page's own subscription must not reconnect.
 func (d *demo) requireStaysEnded(page *browsertest.Page) {
 	page.Run(fmt.Sprintf(`{
 		window.seen = { text: '', opens: 0, stateChanges: 0 };

@@ -122,7 +122,7 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 					s.readUntil("the announced frames", func() bool { return len(s.all) == 15 })
 					time.Sleep(time.Minute)
 					s.expectIdle()
-					require.LessOrEqual(t, fx.store.loadCount()-before, reads+2) // two pointers
+					require.LessOrEqual(t, fx.store.loadCount()-before, reads+2) // publishMixed announced two frames by pointer, and each may need a read
 				})
 			})
 		}
@@ -233,8 +233,9 @@ func TestWithhold_SkippedAfterReconnect(t *testing.T) {
 	})
 }
 
-// An early announcement can report the reconnect's outage before the first read. If that
-// read then overtakes an ephemeral frame, it needs a second Gap.
+// After a reconnect, an announcement can trigger the Gap for the outage before the first
+// store read finishes. If that read returns a durable frame while an earlier ephemeral
+// frame is still unannounced, the subscriber must get a second Gap.
 func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(orders, 0, 1)
@@ -479,22 +480,22 @@ func (fx *fixture) deferredSubscribe(t *testing.T) (running *subscriber, subscri
 	position.Sequence = 43
 	subscribed = make(chan error, 1)
 	var got *Subscription
-	var placed Subscribed
+	var ack Subscribed
 	go func() {
 		var err error
-		got, placed, err = subscribe(t.Context(), fx.hub, orders, After(position))
+		got, ack, err = subscribe(t.Context(), fx.hub, orders, After(position))
 		subscribed <- err
 	}()
 	synctest.Wait()
 	require.Empty(t, subscribed, "the subscription must wait for the announcements")
 	return running, subscribed, func() *subscriber {
 		fx.t.Cleanup(got.Close)
-		return &subscriber{fixture: fx, name: orders, sub: got, subscribed: placed, position: placed.ResumeAfter}
+		return &subscriber{fixture: fx, name: orders, sub: got, subscribed: ack, position: ack.ResumeAfter}
 	}
 }
 
-// A start resolved before a failover must be resolved again, because the new server may
-// have lost its position.
+// A subscription's start position must be resolved again after a database failover,
+// because the new primary may not have the frame at that position.
 func TestDeferredStart_Failover(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		_, subscribed, sub := fx.deferredSubscribe(t)
