@@ -301,7 +301,7 @@ func (l *Listener) awaitSession(ctx context.Context, getSession func() (backlog.
 		l.mu.Lock()
 		changed, stopped := l.changed, l.stopped
 		l.mu.Unlock()
-		active, callerChanged := getSession()
+		active, recheck := getSession()
 		switch {
 		case active.ID != 0:
 			return active, nil
@@ -310,7 +310,7 @@ func (l *Listener) awaitSession(ctx context.Context, getSession func() (backlog.
 		}
 		select {
 		case <-changed:
-		case <-callerChanged:
+		case <-recheck:
 		case <-ctx.Done():
 			return backlog.ListenSession{}, l.notListeningError(context.Cause(ctx))
 		case <-timeout.C:

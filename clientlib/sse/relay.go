@@ -69,8 +69,9 @@ type relay struct {
 	err       error
 	reads     map[start]*readQueue
 	updatedAt time.Time
-	// confirmedThrough is the highest confirmed cursor.requestNumber: the relay has
-	// received everything committed before that request arrived.
+	// confirmedThrough is the number of the latest HTTP request (see cursor.requestNumber)
+	// for which the relay is known to be up to date: the relay has received every frame
+	// committed before that request arrived.
 	confirmedThrough uint64
 	// confirmedState is the stream's state as reported by a server after request number
 	// confirmedThrough arrived.

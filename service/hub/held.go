@@ -200,7 +200,7 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin
 // It reports whether it applied an ephemeral frame.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
-		s.announceFormerLocked(t, &a.Announcement, a.frame, at, hooks)
+		s.applyToFinishingTailLocked(t, &a.Announcement, a.frame, at, hooks)
 		return a.frame != nil
 	}
 	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.seal.readAt.IsZero() {

@@ -96,7 +96,7 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 	case t == nil:
 		s.holdLocked(a, frame, at)
 	case a.StreamEpoch != t.streamEpoch && s.finishingTailLocked(a.StreamEpoch) != nil:
-		s.announceFormerLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, at, hooks)
+		s.applyToFinishingTailLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, at, hooks)
 	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch) && s.state.Exists:
 		// A late announcement for a stream epoch that has ended. If the last read did
 		// not find the stream, a restore may have brought the epoch back, so the next
@@ -136,9 +136,9 @@ func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
 	return nil
 }
 
-// announceFormerLocked applies an announcement to a closing or draining tail. It ignores
-// durable frames, which such a tail reads from the store.
-func (s *stream) announceFormerLocked(t *tail, a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
+// applyToFinishingTailLocked applies an announcement to a closing or draining tail.
+// It ignores durable frames, which such a tail reads from the store.
+func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
 	s.syncOutagesLocked(at.outages, hooks)
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:

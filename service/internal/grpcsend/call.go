@@ -165,7 +165,7 @@ func (c *call) removeLocked() {
 	c.charge.clear()
 	delete(m.calls, c.id)
 	if c.stream == nil || c.returned { // otherwise a token may still be under verification
-		m.resumeLocked(c)
+		m.resumeReadsLocked(c)
 	}
 	if m.exemptCall == c {
 		m.exemptCall = nil
@@ -188,7 +188,7 @@ func (c *call) begin(ctx context.Context, kind callKind) error {
 	c.stream, c.kind = stream, kind
 	c.chargeLocked()
 	if c.public {
-		m.resumeLocked(c)
+		m.resumeReadsLocked(c)
 	}
 	ended := c.finished || c.removed
 	m.mu.Unlock()
@@ -221,7 +221,7 @@ func (c *call) pin() (ok bool) {
 	m := c.conn
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.resumeLocked(c)
+	m.resumeReadsLocked(c)
 	if c.removed {
 		return true
 	}
@@ -248,7 +248,7 @@ func (c *call) finish(responseBytes int, err error) error {
 	c.finished, c.returned, c.responseBytes = true, true, responseBytes
 	c.chargeLocked()
 	if c.removed {
-		m.resumeLocked(c)
+		m.resumeReadsLocked(c)
 	}
 	return cmp.Or(c.abortErr, err)
 }

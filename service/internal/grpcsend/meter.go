@@ -265,15 +265,15 @@ func (m *meteredConn) release() bool {
 	for _, c := range m.calls {
 		c.removeLocked()
 	}
-	m.resumeLocked(m.unverified)
+	m.resumeReadsLocked(m.unverified)
 	if m.admitted {
 		m.limiter.releaseIdentity(m.identity)
 	}
 	return true
 }
 
-// resumeLocked resumes reading if it is paused for c.
-func (m *meteredConn) resumeLocked(c *call) {
+// resumeReadsLocked resumes reading if it is paused for c.
+func (m *meteredConn) resumeReadsLocked(c *call) {
 	if m.unverified == c {
 		m.unverified = nil
 		m.resumed.Signal()
