@@ -150,7 +150,7 @@ begin
 end $$;
 
 -- Returns the 1-based index of the first stream that another transaction has locked or is
--- creating, or 0. Shared locks keep concurrent calls from reporting each other.
+-- creating, or 0. It takes shared locks, so concurrent calls do not conflict.
 create or replace function _first_locked_stream(p_channel text[], p_scope text[]) returns int
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$

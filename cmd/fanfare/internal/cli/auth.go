@@ -338,7 +338,7 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 	f.StringVar(&o.audience, "jwt-audience", "", "value of the \"aud\" claim")
 	f.DurationVar(&o.expiresIn, "expires-in", time.Hour, "token lifetime")
 	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions and event streams to `N`")
-	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of other concurrent calls to `N`")
+	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of concurrent non-subscription calls to `N`")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", 0, "raise the quota for publishing and enqueuing to `BYTES` per second")
 	markCommandLineOnly(cmd, "subscribe", "publish", "seal", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
 	return cmd
