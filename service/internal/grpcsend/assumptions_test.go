@@ -254,7 +254,7 @@ func TestGRPC_FrameOrder(t *testing.T) {
 
 func TestGRPC_DeferredReads(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		c := s.dial("paced")
+		c := s.dial("throttled")
 		require.False(t, c.windowExtended(c.send(c.open(unaryMethod), request(1 << 20)[:streamWindow], false)))
 		// grpc-go must not withhold so much of the window that a small request cannot arrive.
 		c.token = "a"
