@@ -16,7 +16,10 @@ const MaxPositionValue = 1<<63 - 1
 // The zero value, 0-0, is the position before the first frame of a stream that
 // has never existed.
 type Position struct {
-	// Epoch is the stream epoch XOR the origin of the frame at Sequence.
+	// Epoch distinguishes frames that have the same sequence number. It is the XOR of two
+	// values: the stream epoch, which changes when a closed stream reopens, and the
+	// frame's origin, which identifies the database history in which the frame was
+	// written.
 	Epoch uint64
 	// Sequence counts frames from 1. Zero is the position before the first frame.
 	Sequence uint64
@@ -60,7 +63,8 @@ func positionError(s string) error {
 }
 
 func parseDecimal(s string) (uint64, bool) {
-	if s == "" || len(s) > 19 || (len(s) > 1 && s[0] == '0') {
+	const maxDigits = 19 // the length of MaxPositionValue in decimal
+	if s == "" || len(s) > maxDigits || (len(s) > 1 && s[0] == '0') {
 		return 0, false
 	}
 	var n uint64

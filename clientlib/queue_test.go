@@ -12,8 +12,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// testEpoch is an arbitrary epoch for the positions in these tests.
+const testEpoch = 7
+
 func frameItem(sequence uint64, size int) item {
-	p := Position{7, sequence}
+	p := Position{testEpoch, sequence}
 	return item{&Frame{Position: p}, p, size}
 }
 
@@ -75,10 +78,10 @@ func TestQueue_Backpressure(t *testing.T) {
 }
 
 func TestQueue_FinishAndAbort(t *testing.T) {
-	failed, closed := errors.New("failed"), errors.New("closed")
-	q := newQueue(100, Position{7, 0})
+	finishErr, abortErr := errors.New("failed"), errors.New("closed")
+	q := newQueue(100, Position{testEpoch, 0})
 	q.push(frameItem(1, 1), frameItem(2, 1))
-	q.finish(failed)
+	q.finish(finishErr)
 	q.push(frameItem(3, 1))
 	for _, want := range []string{"7-1", "7-2", "failed", "failed"} {
 		e, err := q.pop(t.Context())
@@ -88,20 +91,22 @@ func TestQueue_FinishAndAbort(t *testing.T) {
 		}
 		require.Equal(t, want, got)
 	}
-	q.abort(closed)
-	require.ErrorIs(t, q.err, failed, "a drained queue keeps its error")
+	q.abort(abortErr)
+	require.ErrorIs(t, q.err, finishErr, "abort must not replace the error of a queue that is finished and empty")
 
-	q = newQueue(100, Position{7, 0})
+	// If frames are still queued, abort discards them and replaces the error.
+	q = newQueue(100, Position{testEpoch, 0})
 	q.push(frameItem(1, 1), frameItem(2, 1))
 	_, err := q.pop(t.Context())
 	require.NoError(t, err)
-	q.finish(failed)
-	q.abort(closed)
+	q.finish(finishErr)
+	q.abort(abortErr)
 	_, err = q.pop(t.Context())
-	require.ErrorIs(t, err, closed)
-	require.Equal(t, Position{7, 1}, q.consumedPosition())
+	require.ErrorIs(t, err, abortErr)
+	require.Equal(t, Position{testEpoch, 1}, q.consumedPosition())
 }
 
+// Credit is the number of bytes that flow control allows the server to send.
 func TestQueue_CreditMatchesFreeSpace(t *testing.T) {
 	q := newQueue(100, Position{})
 	require.Equal(t, 100, q.resetCredit())
@@ -112,7 +117,7 @@ func TestQueue_CreditMatchesFreeSpace(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, want, q.collectCredit())
 	}
-	q.push(item{size: 30, position: Position{7, 2}}) // a discarded duplicate
+	q.push(item{size: 30, position: Position{testEpoch, 2}}) // a discarded duplicate
 	require.True(t, q.creditDue())
 	require.Equal(t, 30, q.collectCredit())
 }

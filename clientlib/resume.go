@@ -49,8 +49,8 @@ type resumeState struct {
 	started  bool
 	// ephemeral is true once the stream is known to carry ephemeral frames.
 	ephemeral bool
-	// closedHead is the head of a closed stream while the subscription waits for it to
-	// reopen, and zero otherwise.
+	// closedHead is the last position of a closed stream. It is set only while the
+	// subscription waits for that stream to reopen.
 	closedHead Position
 	violations int
 
@@ -74,9 +74,10 @@ func newResumeState(stream Stream, start Start) resumeState {
 	return resumeState{stream: stream, start: start, position: start.position}
 }
 
-// beginCall resets the per-RPC state and returns the next request. Once the server has
-// resolved the start to a position, requests resume from the last position: repeating a
-// [Live] start would miss the frames published while disconnected.
+// beginCall resets the per-RPC state and returns the next request. After the first
+// Subscribed notice, every request resumes from the current position instead of
+// s.start. Otherwise, a subscription that started with [Live] would miss the frames
+// published while it was disconnected.
 func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 	start := s.start
 	if s.started {
@@ -164,7 +165,9 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 	}
 	reconnected := s.started
 	s.started, s.subscribed = true, true
-	if s.expectGap = s.resuming && !n.GetResumed(); !s.expectGap { // otherwise the Gap sets the position
+	s.expectGap = s.resuming && !n.GetResumed()
+	// If a Gap notice follows, handleGap sets the position instead.
+	if !s.expectGap {
 		s.setPosition(after, head)
 	}
 	s.ephemeral = s.ephemeral || n.GetEphemeral()
@@ -186,8 +189,9 @@ func (s *resumeState) handleGap(n *fanfarev1.Gap) {
 		return
 	}
 	s.expectGap = false
-	// A subscription waiting for a closed stream to reopen is at 0-0, so each reconnect
-	// gets a Gap. Suppress it if the head is unchanged, because nothing was missed.
+	// A subscription that is waiting for a closed stream to reopen has the zero position,
+	// so the server sends a Gap after each reconnect. Suppress the Gap if the stream's
+	// last position is unchanged, because nothing was missed.
 	stillClosed := s.position.IsZero() && g.ResumeAfter.IsZero() && g.Head == s.closedHead && !g.Head.IsZero()
 	s.setPosition(g.ResumeAfter, g.Head)
 	if !stillClosed {
@@ -195,8 +199,9 @@ func (s *resumeState) handleGap(n *fanfarev1.Gap) {
 	}
 }
 
-// setPosition moves the subscription to p. If p is 0-0, delivery continues with the next
-// stream epoch, and head is the last position of the previous epoch.
+// setPosition moves the subscription to p. A zero p means that the subscription is
+// waiting for the stream to be created or reopened. In that case, head (the stream's
+// last position) is saved so that handleGap can tell whether frames were missed.
 func (s *resumeState) setPosition(p, head Position) {
 	s.position, s.closedHead = p, Position{}
 	if p.IsZero() {

@@ -18,11 +18,12 @@ func TestStreamCalls_Errors(t *testing.T) {
 	c, ctx, stream := newFixture(t).direct, clienttest.Context(t), clienttest.Stream("s")
 	_, err := c.GetStream(ctx, stream)
 	require.ErrorIs(t, err, clientlib.ErrStreamNotFound)
-	last, err := c.SealStream(ctx, stream)
+	lastPosition, err := c.SealStream(ctx, stream)
 	require.NoError(t, err)
 	_, err = c.Publish(ctx, frame("s", "late"))
 	require.ErrorIs(t, err, clientlib.ErrStreamSealed)
-	_, err = c.CloseStream(ctx, stream, clientlib.CloseOptions{ExpectedEpoch: last.Epoch ^ 1})
+	wrongEpoch := lastPosition.Epoch ^ 1
+	_, err = c.CloseStream(ctx, stream, clientlib.CloseOptions{ExpectedEpoch: wrongEpoch})
 	requireCode(t, err, codes.Aborted)
 	_, err = c.ReadFrames(ctx, clienttest.Stream("\xff"), clientlib.ReadOptions{})
 	require.Equal(t, "scope", errorWithCode(t, err, codes.InvalidArgument).Field)
@@ -32,7 +33,9 @@ func (*fakeServer) GetStream(context.Context, *fanfarev1.GetStreamRequest) (*fan
 	return nil, plainError(codes.Unavailable)
 }
 
-func TestGetStream_RetriesWithoutUnknownOutcome(t *testing.T) {
+// GetStream changes nothing on the server, so a failed call must not be reported as
+// ErrOutcomeUnknown.
+func TestGetStream_RetriesUntilDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, err := new(fakeServer).client(t).GetStream(clienttest.Context(t), clienttest.Stream("s"))
 		require.ErrorIs(t, err, context.DeadlineExceeded)

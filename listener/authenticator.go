@@ -12,7 +12,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Errors returned by [Authenticator.Open].
+// Errors returned by [Authenticator.Open]. An envelope is a signed NOTIFY payload, and
+// its backend is the PostgreSQL server process that sent it.
 var (
 	// ErrUnknownKey means that the Authenticator has no key with the envelope's key ID.
 	ErrUnknownKey = errors.New("unknown envelope signing key")
@@ -26,11 +27,14 @@ var (
 
 // More specific errors that the Bus handles separately.
 var (
-	// errPIDMismatch is certainly a forgery, so reloading the keys cannot help.
+	// errPIDMismatch means that the PID in the envelope is not the sender's PID. Such an
+	// envelope is always forged, so reloading the keys cannot help.
 	errPIDMismatch = fmt.Errorf("%w: sent by a different backend", ErrForged)
-	// errTooOld may reject a genuine envelope from a long-running transaction.
+	// errTooOld means that the envelope's transaction is too old to be checked for a
+	// replay. The envelope may be genuine if the transaction ran for a long time.
 	errTooOld = fmt.Errorf("%w, or transaction too old to check", ErrReplayed)
-	// errUnreadableEntry rejects a genuine envelope whose entries cannot be parsed.
+	// errUnreadableEntry means that the envelope is genuine but its entries cannot be
+	// parsed.
 	errUnreadableEntry = fmt.Errorf("%w: valid signature but invalid entry", ErrUnreadable)
 )
 
@@ -78,8 +82,9 @@ func (a *Authenticator) SetKeys(keys []Key) {
 // HasKeys reports whether there is any key.
 func (a *Authenticator) HasKeys() bool { return len(a.signers) > 0 }
 
-// Connected prepares for a new connection. Replay state is kept only if the origin is
-// unchanged, because a promoted standby may issue lower transaction IDs.
+// Connected prepares for a new connection. It discards the recorded transaction IDs if
+// the database may have restarted or failed over, as indicated by a changed or unknown
+// origin. This is necessary because a promoted standby may issue lower transaction IDs.
 func (a *Authenticator) Connected(c Connected) {
 	if c.Session.Origin != a.origin || c.Session.Origin == 0 {
 		clear(a.watermarks)
@@ -153,23 +158,23 @@ func (a *Authenticator) evictOldest() {
 		transactions = append(transactions, m.transaction)
 	}
 	slices.Sort(transactions)
-	middle := transactions[len(transactions)/2]
+	median := transactions[len(transactions)/2]
 	for pid, m := range a.watermarks {
-		if m.transaction <= middle {
+		if m.transaction <= median {
 			delete(a.watermarks, pid)
 		}
 	}
-	a.minTransaction = max(a.minTransaction, middle+1)
+	a.minTransaction = max(a.minTransaction, median+1)
 }
 
-// signer computes HMAC-SHA-256 (RFC 2104). Its buffers avoid allocations, so it is not
-// safe for concurrent use.
+// signer computes HMAC-SHA-256 (RFC 2104). It reuses its buffers to avoid allocations,
+// so it is not safe for concurrent use.
 type signer struct {
-	mac   hash.Hash
-	text  []byte
-	sum   [sha256.Size]byte
-	hex   [2 * sha256.Size]byte
-	given [2 * sha256.Size]byte
+	mac            hash.Hash
+	text           []byte
+	sum            [sha256.Size]byte
+	computedDigest [2 * sha256.Size]byte
+	receivedDigest [2 * sha256.Size]byte
 }
 
 func newSigner(secret []byte) *signer { return &signer{mac: hmac.New(sha256.New, secret)} }
@@ -182,12 +187,12 @@ func (s *signer) sign(prefix, rest string) []byte {
 	s.mac.Reset()
 	s.text = append(append(s.text[:0], prefix...), rest...)
 	_, _ = s.mac.Write(s.text) // a hash never fails
-	hex.Encode(s.hex[:], s.mac.Sum(s.sum[:0]))
-	return s.hex[:]
+	hex.Encode(s.computedDigest[:], s.mac.Sum(s.sum[:0]))
+	return s.computedDigest[:]
 }
 
 // verify checks digest in constant time.
 func (s *signer) verify(prefix, rest, digest string) bool {
-	n := copy(s.given[:], digest)
-	return n == len(digest) && hmac.Equal(s.sign(prefix, rest), s.given[:n])
+	n := copy(s.receivedDigest[:], digest)
+	return n == len(digest) && hmac.Equal(s.sign(prefix, rest), s.receivedDigest[:n])
 }

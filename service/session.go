@@ -20,19 +20,22 @@ import (
 )
 
 const (
-	// maxIDsPerMessage limits the subscription IDs in one response, so that their
-	// encoding fits in grpcsend.MaxSuffixBytes. Frames for more subscriptions are sent
-	// several times.
+	// maxIDsPerMessage limits the subscription IDs in one response, so that their encoding
+	// fits in grpcsend.MaxSuffixBytes. If a frame is for more subscriptions than this, it
+	// is repeated in several responses.
 	maxIDsPerMessage = 1024
-	// maxControlWeight limits the total responseWeight of queued control responses. At
-	// the limit, the session stops reading requests.
+	// maxControlWeight limits the size of the session.control queue, as measured by
+	// responseWeight. At the limit, the session stops reading requests.
 	maxControlWeight = 1024
 )
 
-// session is the messageSource of a Session call. One goroutine handles requests, doing
-// bounded work for each. The streamWriter sends control responses first, and then one
-// message per subscriptionGroup in round-robin order. A member is one subscription, and a
-// group holds the members that are at the same position in the same stream.
+// session holds the state of a Session call, which carries many subscriptions. Each
+// subscription is called a member. Members that are at the same position in the same
+// stream form a subscriptionGroup and share their responses.
+//
+// One goroutine handles requests, doing bounded work for each. The session implements
+// messageSource to supply the streamWriter with responses: control responses first, and
+// then one message per group in round-robin order.
 type session struct {
 	streamWriter
 	requests grpc.BidiStreamingServer[fanfarev1.SessionRequest, fanfarev1.SessionResponse]
@@ -54,7 +57,8 @@ type session struct {
 	current groupDelivery
 	// pendingKind is the kind of the writer's pending message.
 	pendingKind messageKind
-	// listenerDown is the state in the latest Status broadcast.
+	// listenerDown is true if the latest Status notice sent to all subscriptions reported
+	// that the database listener was disconnected.
 	listenerDown bool
 	// statusVersion counts Status broadcasts.
 	statusVersion            uint32
@@ -168,8 +172,9 @@ func (s *session) controlQueueFull() bool {
 	return s.controlWeight >= maxControlWeight
 }
 
-// prepareNextLocked reselects the pending message on every call, so that a control
-// response can be sent ahead of a blocked delivery.
+// prepareNextLocked chooses the next message to send. It discards its previous choice
+// on every call, so that a new control response is sent ahead of a delivery that is
+// still waiting.
 func (s *session) prepareNextLocked() bool {
 	for {
 		s.clearPendingLocked()
@@ -237,9 +242,11 @@ func (s *session) pollGroupLocked(g *subscriptionGroup) {
 	}
 }
 
-// shouldSendStatusLocked deduplicates the Status notices that the hub delivers to every
-// group. The first notice of a change is broadcast. Later ones are dropped, except for a
-// group that subscribed after a disconnect was broadcast.
+// shouldSendStatusLocked reports whether to send a Status notice to the client. The hub
+// delivers a copy of each notice to every group. The first copy is broadcast to all of
+// the session's subscriptions, so later copies are dropped. The exception is a group
+// that subscribed after a disconnect was broadcast: it missed the broadcast and needs
+// its own copy.
 func (s *session) shouldSendStatusLocked(status hub.Status) bool {
 	listenerDown := !status.Listening
 	if s.listenerDown != listenerDown {
@@ -285,7 +292,9 @@ func (s *session) advanceGroupLocked() {
 	case hub.Closed:
 		s.removeGroupLocked(g)
 	case hub.Status:
-		g.statusVersion = s.statusVersion - 1 // all members now know the current status
+		// Equal versions mean that the group missed the latest broadcast. All members now
+		// know the status, so make the versions differ.
+		g.statusVersion = s.statusVersion - 1
 	}
 	s.splitByCreditLocked(g)
 	switch {
@@ -420,7 +429,8 @@ func (s *session) unsubscribeLocked(id uint32) error {
 	return nil
 }
 
-// addCreditLocked adds credit. It ignores unknown IDs and subscriptions without a credit
+// addCreditLocked increases the number of bytes that flow control allows the server to
+// send to a subscription. It ignores unknown IDs and subscriptions without a credit
 // limit.
 func (s *session) addCreditLocked(r *fanfarev1.SessionCredit) error {
 	if err := validateSubscriptionID("credit", r.GetSubscriptionId()); err != nil {
@@ -459,7 +469,8 @@ func (s *session) queueEndedLocked(rpcErr *rpcError, ids ...uint32) {
 
 // reauthenticate replaces the session's token. It may block while keys are fetched,
 // which also delays later requests. An error ends the session: a client that presents an
-// invalid token, or another subject's, must not keep its previous permissions.
+// invalid token, or a token for a different subject, must not keep its previous
+// permissions.
 func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthenticate) error {
 	verifier := s.server.cfg.Verifier
 	if verifier == nil {
@@ -505,8 +516,8 @@ func (s *session) endForbiddenLocked() {
 
 func subjectMismatchError() *rpcError {
 	return &rpcError{
-		// Not PERMISSION_DENIED, which clients treat as permanent. The token would work
-		// on a new call.
+		// Clients treat PERMISSION_DENIED as permanent. Use UNAUTHENTICATED instead, because
+		// the same token would work on a new call.
 		code:    codes.Unauthenticated,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_UNAUTHENTICATED,
 		message: "token subject does not match the session's; open a new session with this token",
@@ -521,20 +532,20 @@ type shrinkingMap[K comparable, V any] struct {
 	peak int
 }
 
-func (g *shrinkingMap[K, V]) set(key K, value V) {
-	if g.entries == nil {
-		g.entries = make(map[K]V)
+func (m *shrinkingMap[K, V]) set(key K, value V) {
+	if m.entries == nil {
+		m.entries = make(map[K]V)
 	}
-	g.entries[key] = value
-	g.peak = max(g.peak, len(g.entries))
+	m.entries[key] = value
+	m.peak = max(m.peak, len(m.entries))
 }
 
-func (g *shrinkingMap[K, V]) remove(key K) {
+func (m *shrinkingMap[K, V]) remove(key K) {
 	const shrinkThreshold = 64
-	delete(g.entries, key)
-	if n := len(g.entries); g.peak > shrinkThreshold && n < g.peak/4 {
+	delete(m.entries, key)
+	if n := len(m.entries); m.peak > shrinkThreshold && n < m.peak/4 {
 		entries := make(map[K]V, n)
-		maps.Copy(entries, g.entries)
-		g.entries, g.peak = entries, n
+		maps.Copy(entries, m.entries)
+		m.entries, m.peak = entries, n
 	}
 }

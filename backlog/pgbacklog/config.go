@@ -18,8 +18,8 @@ import (
 // DefaultSchema is the schema used when none is configured.
 const DefaultSchema = "fanfare"
 
-// The notify channel is notifyChannelPrefix plus the schema name. The notify channel for
-// tasks adds the suffix.
+// The LISTEN/NOTIFY channel for frames is named notifyChannelPrefix plus the schema
+// name. The channel for tasks has the same name followed by notifyChannelTasksSuffix.
 const (
 	notifyChannelPrefix      = "fanfare_"
 	notifyChannelTasksSuffix = "_tasks"
@@ -32,18 +32,19 @@ const maxIdentifierBytes = 63
 // Config configures a Store. URL is required; other zero values select the defaults.
 type Config struct {
 	// URL is a PostgreSQL connection URL or keyword/value string. It may point to a
-	// transaction pooler, because the store keeps no session state. Behind a pooler it
-	// uses no named prepared statements. default_query_exec_mode=cache_statement turns
-	// them on even behind a pooler, and any other mode turns them off.
+	// transaction pooler, because the store keeps no session state. By default, the store
+	// uses named prepared statements only when there is no pooler. To override this, set
+	// default_query_exec_mode in the URL: cache_statement enables named prepared
+	// statements, and any other mode disables them.
 	URL string
 	// Schema holds the tables and functions; default "fanfare". The name is quoted, so
 	// it is case-sensitive. It may have at most 49 bytes.
 	Schema string
 	// Instance optionally identifies the replica in pg_stat_activity.
 	Instance string
-	// Replicas is how many replicas share the database; default 1. Open warns if
-	// all of them, configured like this one, may need more connections than the
-	// server allows.
+	// Replicas is how many replicas share the database; default 1. Open logs a warning if
+	// that many replicas with this configuration could exceed the server's connection
+	// limit.
 	Replicas int
 	// Logger receives startup warnings and background failures; default slog.Default().
 	Logger *slog.Logger
@@ -60,16 +61,16 @@ type Config struct {
 	MaxFrameBytes int
 
 	// MaxQueuedFrames and MaxQueuedBytes limit unfinished writes. Writes beyond either
-	// limit fail with backlog.ErrPublishQueueFull. An atomic batch or a close counts as
-	// one frame. Defaults: 10,000 frames, 64 MiB.
+	// limit fail with backlog.ErrPublishQueueFull. An atomic batch or a request to close
+	// a stream counts as one frame. Defaults: 10,000 frames, 64 MiB.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 
-	// Lanes limits the connections that wait for streams locked by other transactions;
-	// default 8.
+	// Lanes is the maximum number of connections used to publish to streams that another
+	// transaction has locked; default 8.
 	Lanes int
-	// BatchConns limits concurrent atomic batches and closes on unlocked streams;
-	// default 4.
+	// BatchConns is the maximum number of connections used to publish atomic batches and
+	// to close streams, when the streams are not locked; default 4.
 	BatchConns int
 	// LoadConns is the pool size for Load and other metadata reads; default 2.
 	LoadConns int
@@ -165,18 +166,19 @@ func validateSchema(schema string) error {
 		// search_path replaces $user with the role name.
 		return fmt.Errorf("schema name %q is reserved by PostgreSQL; choose another one", schema)
 	}
-	const affixes = len(notifyChannelPrefix) + len(notifyChannelTasksSuffix)
-	if n := affixes + len(schema); n > maxIdentifierBytes {
+	const prefixAndSuffixLen = len(notifyChannelPrefix) + len(notifyChannelTasksSuffix)
+	if n := prefixAndSuffixLen + len(schema); n > maxIdentifierBytes {
 		return fmt.Errorf("schema name too long: %q gives a notify channel of %d bytes, PostgreSQL allows %d; choose a name of at most %d bytes",
-			schema, n, maxIdentifierBytes, maxIdentifierBytes-affixes)
+			schema, n, maxIdentifierBytes, maxIdentifierBytes-prefixAndSuffixLen)
 	}
 	return nil
 }
 
 func notifyChannelOf(schema string) string { return notifyChannelPrefix + schema }
 
-// poolerExecMode keeps no statements on the server. Unlike pgx's exec and simple_protocol
-// modes it requests binary results, which DateStyle and bytea_output do not affect.
+// poolerExecMode is the query mode used behind a transaction pooler. It leaves no
+// prepared statements on the server. Unlike pgx's exec and simple_protocol modes, it
+// requests binary results, which the DateStyle and bytea_output settings do not affect.
 const poolerExecMode = pgx.QueryExecModeCacheDescribe
 
 // setsExecMode reports whether the URL chooses how pgx executes queries.

@@ -28,29 +28,29 @@ func TestClassifyTxError(t *testing.T) {
 		{"no connection", &notSentError{errors.New("connection refused")}, txNotSent, backlog.ErrUnavailable},
 		{"server starting up", &notSentError{serverError("FATAL", "57P03")}, txNotSent, backlog.ErrUnavailable},
 		{"lock timeout", serverError("ERROR", "55P03"), txLocked, backlog.ErrUnavailable},
-		{"lock timeout at the commit", &commitError{serverError("ERROR", "55P03")}, txLocked, backlog.ErrUnavailable},
+		{"lock timeout during commit", &commitError{serverError("ERROR", "55P03")}, txLocked, backlog.ErrUnavailable},
 		{"deadlock", fmt.Errorf("wrapped: %w", serverError("ERROR", "40P01")), txLocked, backlog.ErrUnavailable},
 		{"serialization failure", serverError("ERROR", "40001"), txLocked, backlog.ErrUnavailable},
 		{"notification queue full", &commitError{serverError("ERROR", "54000")}, txFailed, backlog.ErrNotificationQueueFull},
 		{"row too large", serverError("ERROR", "54000"), txDataError, nil},
 		{"invalid encoding", serverError("ERROR", "22021"), txDataError, nil},
-		{"check violated", serverError("ERROR", "23514"), txDataError, nil},
+		{"check constraint violation", serverError("ERROR", "23514"), txDataError, nil},
 		{"damaged data", serverError("ERROR", "XX001"), txDataError, nil},
 		{"read only", serverError("ERROR", "25006"), txFailed, backlog.ErrUnavailable},
 		{"disk full", serverError("ERROR", "53100"), txFailed, backlog.ErrDiskFull},
-		{"disk full at the commit", &commitError{serverError("ERROR", "53100")}, txFailed, backlog.ErrDiskFull},
+		{"disk full during commit", &commitError{serverError("ERROR", "53100")}, txFailed, backlog.ErrDiskFull},
 		{"disk full before the first statement", &notSentError{serverError("FATAL", "53100")}, txNotSent, backlog.ErrUnavailable},
 		{"query canceled", serverError("ERROR", "57014"), txFailed, backlog.ErrUnavailable},
 		{"statement timeout", fmt.Errorf("%w: %w", errStatementTimeout, serverError("ERROR", "57014")), txLocked, backlog.ErrUnavailable},
 		{"permission denied", serverError("ERROR", "42501"), txFailed, backlog.ErrUnavailable},
 		{"commit rolled back", errRolledBack, txFailed, backlog.ErrUnavailable},
-		{"terminated", serverError("FATAL", "57P01"), txUnknown, backlog.ErrOutcomeUnknown},
-		{"pooler lost the server", serverError("ERROR", "08006"), txUnknown, backlog.ErrOutcomeUnknown},
+		{"session terminated", serverError("FATAL", "57P01"), txUnknown, backlog.ErrOutcomeUnknown},
+		{"pooler lost its server connection", serverError("ERROR", "08006"), txUnknown, backlog.ErrOutcomeUnknown},
 		{"completion unknown", serverError("ERROR", "40003"), txUnknown, backlog.ErrOutcomeUnknown},
 		{"connection lost", errors.New("unexpected EOF"), txUnknown, backlog.ErrOutcomeUnknown},
 		{"deadline exceeded", context.DeadlineExceeded, txUnknown, backlog.ErrOutcomeUnknown},
 		{"translated severity", localizedError("FEHLER", "ERROR", "53100"), txFailed, backlog.ErrDiskFull},
-		{"empty code", serverError("ERROR", ""), txFailed, backlog.ErrUnavailable},
+		{"empty SQLSTATE", serverError("ERROR", ""), txFailed, backlog.ErrUnavailable},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			outcome, err := classifyTxError(test.err)
@@ -76,7 +76,7 @@ func localizedError(severity, unlocalized, code string) error {
 
 // Startup retries only after transient errors.
 func TestClassifyStartupError(t *testing.T) {
-	network := func(op string, err error) error {
+	networkError := func(op string, err error) error {
 		return fmt.Errorf("connect: %w", &net.OpError{Op: op, Net: "tcp", Err: err})
 	}
 	for _, test := range []struct {
@@ -84,23 +84,23 @@ func TestClassifyStartupError(t *testing.T) {
 		err       error
 		transient bool
 	}{
-		{"unavailable already", unavailable(errors.New("down")), true},
+		{"already marked as unavailable", unavailable(errors.New("down")), true},
 		{"shutting down", serverError("FATAL", "57P01"), true},
 		{"crashed", serverError("FATAL", "57P02"), true},
 		{"starting up", fmt.Errorf("wrapped: %w", serverError("FATAL", "57P03")), true},
 		{"too many sessions", serverError("FATAL", "53300"), true},
-		{"pooler lost the server", serverError("ERROR", "08006"), true},
+		{"pooler lost its server connection", serverError("ERROR", "08006"), true},
 		{"pooler rejects startup parameters", serverError("FATAL", "08P01"), false},
 		{"wrong password", serverError("FATAL", "28P01"), false},
-		{"no database", serverError("FATAL", "3D000"), false},
+		{"database does not exist", serverError("FATAL", "3D000"), false},
 		{"permission denied", serverError("ERROR", "42501"), false},
 		{"canceled", serverError("ERROR", "57014"), false},
 		{"EOF", io.EOF, true},
 		{"unexpected EOF", fmt.Errorf("wrapped: %w", io.ErrUnexpectedEOF), true},
-		{"connection refused", network("dial", syscall.ECONNREFUSED), true},
-		{"connection reset", network("read", syscall.ECONNRESET), true},
-		{"broken pipe", network("write", syscall.EPIPE), true},
-		{"TLS alert", network("remote error", tls.AlertError(42)), false},
+		{"connection refused", networkError("dial", syscall.ECONNREFUSED), true},
+		{"connection reset", networkError("read", syscall.ECONNRESET), true},
+		{"broken pipe", networkError("write", syscall.EPIPE), true},
+		{"TLS alert", networkError("remote error", tls.AlertError(42)), false}, // 42 is bad_certificate
 		{"unrecognized error", errors.New("other"), false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -112,7 +112,8 @@ func TestClassifyStartupError(t *testing.T) {
 	require.NoError(t, classifyStartupError(nil))
 }
 
-// A TLS alert arrives as a net.OpError, but must not be retried like one.
+// A TLS alert is reported as a net.OpError. Unlike other network errors, it is
+// permanent and must not be retried.
 func TestOpen_MissingClientCertificate(t *testing.T) {
 	t.Parallel()
 	certSource := httptest.NewTLSServer(nil)

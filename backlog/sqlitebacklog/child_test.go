@@ -42,7 +42,8 @@ func TestMain(m *testing.M) {
 		goleak.VerifyTestMain(m)
 		return
 	}
-	// Children use syscall.Exit to skip the coverage hook, which fails without privileges.
+	// A child process exits with syscall.Exit, because os.Exit would write coverage data,
+	// which fails after the child has dropped its privileges.
 	run := childRoles[role]
 	var err error
 	if run == nil {
@@ -60,7 +61,8 @@ func TestMain(m *testing.M) {
 	syscall.Exit(0)
 }
 
-// registerChildRole registers a child role from a package-level variable initializer.
+// registerChildRole adds a role to childRoles. It returns a dummy value so that it can
+// be called at package level, as in "var _ = registerChildRole(...)".
 func registerChildRole(role string, run func(path string) error) struct{} {
 	childRoles[role] = run
 	return struct{}{}
@@ -77,7 +79,8 @@ func childCommand(t *testing.T, role, path string) *exec.Cmd {
 	require.NoError(t, err)
 	c := exec.CommandContext(t.Context(), binary)
 	c.Env = append(os.Environ(), childRoleEnv+"="+role, childPathEnv+"="+path)
-	// Children exit without running hooks, so a race must stop them immediately.
+	// syscall.Exit skips the race detector's check at exit, so make the child fail as soon
+	// as a data race is detected.
 	c.Env = append(c.Env, "GORACE=halt_on_error=1")
 	return c
 }
@@ -137,7 +140,8 @@ func openInChild(cfg Config) (s *Store, stop func(), err error) {
 	return s, runInChild(s), nil
 }
 
-// runInChild runs a store until stop is called, which closes it.
+// runInChild runs s in a goroutine of the child process. The returned function stops
+// and closes the store.
 func runInChild(s *Store) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
@@ -156,7 +160,8 @@ func publishText(s *Store, stream backlog.StreamName, payload string) (backlog.O
 	return backlog.Publish(context.Background(), s, backlog.Publication{Stream: stream, Payload: []byte(payload)})
 }
 
-// countFramesInChild counts frames from another process, like the sqlite3 shell.
+// countFramesInChild counts the stored frames from a separate process, which opens the
+// database file directly as the sqlite3 shell would.
 func countFramesInChild(t *testing.T, path string) int {
 	t.Helper()
 	out, err := childCommand(t, "count", path).Output()

@@ -58,7 +58,7 @@ type fixture struct {
 	// activeHandler serves event streams. It starts as f.events; tests may replace it.
 	activeHandler atomic.Pointer[sse.Handler]
 	server        *httptest.Server
-	// mux accepts additional routes from tests.
+	// mux is the server's router. Tests may add their own routes to it.
 	mux *http.ServeMux
 }
 
@@ -78,9 +78,9 @@ func newFixture(t testing.TB, configure func(*options)) *fixture {
 	f.client = newClient(t, f.replica.Addr)
 	f.events = sse.New(f.client, o.events)
 	f.activeHandler.Store(f.events)
-	streams := func(w http.ResponseWriter, r *http.Request) { f.activeHandler.Load().ServeHTTP(w, r) }
-	f.mux.HandleFunc("/v1/streams", streams)
-	f.mux.HandleFunc("/v1/streams/", streams)
+	serveStreams := func(w http.ResponseWriter, r *http.Request) { f.activeHandler.Load().ServeHTTP(w, r) }
+	f.mux.HandleFunc("/v1/streams", serveStreams)
+	f.mux.HandleFunc("/v1/streams/", serveStreams)
 	f.mux.Handle("/fanfare.js", browser.Handler())
 	f.mux.HandleFunc("/{$}", servePage)
 	f.server = httptest.NewUnstartedServer(f.mux)
@@ -143,22 +143,24 @@ func (f *fixture) publish(payloads ...string) clientlib.Position {
 }
 
 // awaitPayloadsThrough waits until the page has received the given final payload, and
-// returns every payload received so far.
+// returns every payload received so far. The page collects the payloads in its global
+// variable "got".
 func awaitPayloadsThrough(page *browsertest.Page, last string) []string {
 	page.Wait("the frame "+last, fmt.Sprintf("got.at(-1) === %q", last), "events")
 	return browsertest.Eval[[]string](page, "got")
 }
 
-// numbers returns the inclusive range as strings.
-func numbers(from, to int) []string {
+// numbers returns the integers from first through last as strings.
+func numbers(first, last int) []string {
 	var all []string
-	for n := from; n <= to; n++ {
+	for n := first; n <= last; n++ {
 		all = append(all, strconv.Itoa(n))
 	}
 	return all
 }
 
-// states returns the subscription states that the page has gone through.
+// states returns the subscription states that the page has gone through. The page logs
+// a state change as a single word, whereas all other log lines contain a space.
 func states(page *browsertest.Page) []string {
 	return browsertest.Eval[[]string](page, `events.filter((line) => !line.includes(" "))`)
 }

@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Installs the wheel and the conformance agent into an empty directory, so that the
-# conformance suite tests the package as users get it. Run the agent with:
+# Builds the wheel and installs it into an empty directory, so that the conformance suite
+# tests the same package that users install. Also copies the agent, the program through
+# which the suite controls the client. Run the agent with:
 #   DIRECTORY/bin/python DIRECTORY/conformance_agent.py [asyncio]
 set -euo pipefail
-project=$(cd "${1:?usage: install-agent.sh DIRECTORY}" && pwd)
+install_dir=$(cd "${1:?usage: install-agent.sh DIRECTORY}" && pwd)
 cd "$(dirname "${BASH_SOURCE[0]}")"
 pip=(./python.sh -I -m pip --quiet --disable-pip-version-check)
 # Build from a copy, because setuptools reuses stale files in the source directory.
-mkdir "$project/source"
-cp -RL fanfare pyproject.toml README.md LICENSE "$project/source"
-"${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$project" "$project/source"
-./python.sh -m venv --without-pip "$project"
-"${pip[@]}" --python "$project/bin/python" install --constraint requirements-test.txt "$project"/fanfare_client-*.whl
-cp conformance_agent.py "$project"
+mkdir "$install_dir/source"
+cp -RL fanfare pyproject.toml README.md LICENSE "$install_dir/source"
+"${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$install_dir" "$install_dir/source"
+./python.sh -m venv --without-pip "$install_dir"
+"${pip[@]}" --python "$install_dir/bin/python" install --constraint requirements-test.txt "$install_dir"/fanfare_client-*.whl
+cp conformance_agent.py "$install_dir"

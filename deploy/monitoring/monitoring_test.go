@@ -38,7 +38,9 @@ func TestAlerts(t *testing.T) {
 func TestQueriesReturnData(t *testing.T) {
 	database := pgtest.NewDatabase(t)
 	server, address := servicetest.Serve(t, "--store", database)
-	// Two sends wait for a locked stream, and one has an invalid scope.
+	// Give the outbox metrics nonzero values. An open transaction locks one stream, so the
+	// two frames sent to that stream stay pending. A third frame has an invalid scope (a
+	// newline) and becomes a dead letter.
 	pgtest.Exec(t, pgtest.Dial(t, database), "begin; select fanfare.publish('c', 'locked', '')")
 	pgtest.Exec(t, pgtest.Dial(t, database), "select fanfare.send_change('c', unnest(array['locked', 'locked', chr(10)]), '{}', 0)")
 	command := func(line string) *exec.Cmd {
@@ -48,11 +50,12 @@ func TestQueriesReturnData(t *testing.T) {
 	}
 	edge := servicetest.Launch(t, command("edge --http 127.0.0.1:0"))
 	const banner = `health on http://(\S+)/healthz`
-	serverHTTP, edgeHTTP := await(t, server, banner), await(t, edge, banner)
-	secure, _ := servicetest.Serve(t, append(tlstest.New(t).ServerFlags(), "--store", "sqlite::memory:", "--metrics-addr", "127.0.0.1:0")...)
-	prometheus := startPrometheus(t, serverHTTP, edgeHTTP, await(t, secure, `"serving metrics" address=(\S+) `))
+	serverHTTP, edgeHTTP := awaitOutput(t, server, banner), awaitOutput(t, edge, banner)
+	tlsServer, _ := servicetest.Serve(t, append(tlstest.New(t).ServerFlags(), "--store", "sqlite::memory:", "--metrics-addr", "127.0.0.1:0")...)
+	prometheus := startPrometheus(t, serverHTTP, edgeHTTP, awaitOutput(t, tlsServer, `"serving metrics" address=(\S+) `))
 
 	servicetest.Launch(t, command("bench fanout 1000-fixed-rate --subscribers 100 --rate 20 --time 1m"))
+	// The worker runs each payload as a shell script, so one task succeeds and one fails.
 	servicetest.Launch(t, command("work run c g -- sh"))
 	run(t, command("work enqueue c g --data true"))
 	run(t, command("work enqueue c g --data false --max-attempts 1"))
@@ -75,7 +78,7 @@ func TestQueriesReturnData(t *testing.T) {
 				return true
 			}
 			_ = command("publish c s --data x").Run()
-			_ = command("work cancel 99").Run() // fails, which gives the error panel data
+			_ = command("work cancel 99").Run() // fails on purpose, so that the dashboard's error panel has data
 			return false
 		})
 	}
@@ -93,8 +96,8 @@ func startPrometheus(t *testing.T, targets ...string) string {
 	const format = "scrape_configs: [{job_name: fanfare, scrape_interval: 1s, static_configs: [{targets: ['%s']}]}]"
 	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, format, strings.Join(targets, "', '")), 0o600))
 	p := servicetest.Launch(t, exec.Command("prometheus", "--config.file", config, "--storage.tsdb.path", t.TempDir(), "--web.listen-address", "127.0.0.1:0"))
-	await(t, p, "(Server is ready)")
-	return await(t, p, `"Listening on".* address=(\S+)\s`)
+	awaitOutput(t, p, "(Server is ready)")
+	return awaitOutput(t, p, `"Listening on".* address=(\S+)\s`)
 }
 
 // hasData reports whether a query returns a number other than NaN.
@@ -120,15 +123,15 @@ func run(t *testing.T, cmd *exec.Cmd) {
 	require.NoError(t, err, "%s: %s", cmd, output)
 }
 
-// await returns the first group of pattern once the process has printed it.
-func await(t *testing.T, p *servicetest.Process, pattern string) string {
+// awaitOutput returns the first capture group of pattern once the process has printed it.
+func awaitOutput(t *testing.T, p *servicetest.Process, pattern string) string {
 	t.Helper()
 	match, err := p.AwaitOutput(t.Context(), pattern)
 	require.NoError(t, err)
 	return match[1]
 }
 
-// findAll returns the first group of each match in a file.
+// findAll returns the first capture group of each match in a file.
 func findAll(t *testing.T, path, pattern string) (groups []string) {
 	t.Helper()
 	content, err := os.ReadFile(path)

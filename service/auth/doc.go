@@ -6,13 +6,19 @@
 //
 //	{"subscribe": [{"channel": "chat/*", "scope": "room-1"}], "publish": […], "seal": […], "work": […], "admin": true}
 //
-// A pattern is an exact name or a prefix followed by "*"; "*" alone matches every name.
-// An empty or missing list grants nothing, and "admin" does not imply the other
-// permissions. [Config] can select another claim and add server-side rules.
+// Each "channel" and "scope" value is an exact name or a prefix followed by "*"; "*"
+// alone matches every name. An empty or missing list grants nothing, and "admin" does
+// not imply the other permissions. Use [Config] to read permissions from a different
+// claim or to add permission rules on the server.
 //
-// The configured keys alone determine the accepted algorithms: HS256, HS384 and HS512
-// for a secret, RS* and PS* for RSA, ES256, ES384 or ES512 according to an EC key's
-// curve, and EdDSA for Ed25519. The "jwk", "jku" and "x5u" headers are ignored.
+// The accepted signature algorithms depend only on the types of the configured keys:
+//
+//   - shared secret: HS256, HS384 and HS512
+//   - RSA: the RS and PS families, such as RS256 and PS256
+//   - ECDSA: ES256, ES384 or ES512, depending on the key's curve
+//   - Ed25519: EdDSA
+//
+// A token cannot supply its own key: the "jwk", "jku" and "x5u" headers are ignored.
 //
 // [Verifier] and [Identity] are safe for concurrent use.
 package auth

@@ -18,12 +18,13 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// call is one call of a SQL function on the stream or group ("c", "s").
+// call describes one call of a Fanfare SQL function. Every call uses the channel "c",
+// and "s" as the stream's scope or the task's group.
 type call struct {
-	function string // a batch function receives arrays of one element
-	kind     string // the payload's type in the driver's language: text, json or bytes
-	payload  string
-	mayFail  bool
+	function    string // the function's name; batch functions are called with one-element arrays
+	payloadType string // the payload's type in the driver's language: text, json or bytes
+	payload     string
+	mayFail     bool
 }
 
 // driver runs the calls through a SQL driver with its default settings and returns "ok"
@@ -50,7 +51,7 @@ func TestDrivers_PayloadsArriveUnchanged(t *testing.T) {
 			require.Len(t, results, len(calls))
 			conn := pgtest.Dial(t, url)
 			for i, c := range calls {
-				label := fmt.Sprintf("%s(%s %.40q)", c.function, c.kind, c.payload)
+				label := fmt.Sprintf("%s(%s %.40q)", c.function, c.payloadType, c.payload)
 				if results[i] != "ok" {
 					assert.True(t, c.mayFail, "%s: %s", label, results[i])
 					continue
@@ -61,7 +62,7 @@ func TestDrivers_PayloadsArriveUnchanged(t *testing.T) {
 				} else {
 					frame = next[*clientlib.Frame](t, sub)
 				}
-				if c.kind == "json" {
+				if c.payloadType == "json" {
 					assert.JSONEq(t, c.payload, string(frame.Payload), label)
 					assert.Equal(t, "application/json", frame.ContentType, label)
 				} else {
@@ -80,14 +81,15 @@ func payloadCalls() []call {
 	documents := []string{`{"t":"C:\\new"}`, `{"q":"\"\n\u00e9😀"}`, `[1,null,{}]`, `[]`, `"s"`, `null`}
 	texts := append([]string{"", `\074b\076`, `\x4142`, `\`, "NULL", " 'é😀\r\n", strings.Repeat(`\\é`, 5000)}, documents...)
 	var calls []call
-	add := func(function, kind string, mayFail bool, payloads ...string) {
+	add := func(function, payloadType string, mayFail bool, payloads ...string) {
 		for _, payload := range payloads {
-			calls = append(calls, call{function, kind, payload, mayFail})
+			calls = append(calls, call{function, payloadType, payload, mayFail})
 		}
 	}
 	add("publish", "bytes", true, `\074`, "a\x00b", "\xff")
 	add("publish_json", "json", false, documents...)
-	// Sends come last, because a later publish could overtake them.
+	// The test expects frames in call order. The send functions deliver asynchronously, so
+	// they come last; otherwise a frame from a later publish could arrive first.
 	for _, function := range []string{"publish", "publish_ephemeral", "publish_batch", "enqueue", "send"} {
 		add(function, "text", true, "a\x00b")
 		add(function, "text", false, texts...)
@@ -101,7 +103,7 @@ func payloadCalls() []call {
 func callWithPgx(t *testing.T, url string, calls []call) (results []string) {
 	conn := pgtest.Dial(t, url)
 	for _, c := range calls {
-		value := map[string]any{"text": c.payload, "json": json.RawMessage(c.payload), "bytes": []byte(c.payload)}[c.kind]
+		value := map[string]any{"text": c.payload, "json": json.RawMessage(c.payload), "bytes": []byte(c.payload)}[c.payloadType]
 		arguments := "('c', 's', $1)"
 		if strings.Contains(c.function, "batch") {
 			arguments, value = "('{c}', '{s}', $1)", []any{value}
@@ -116,17 +118,17 @@ func callWithPgx(t *testing.T, url string, calls []call) (results []string) {
 }
 
 // externalDriver runs a program that takes the URL as its argument, reads lines of the
-// form FUNCTION,KIND,HEX_PAYLOAD and prints one result per line.
+// form FUNCTION,TYPE,HEX_PAYLOAD and prints one result per line.
 func externalDriver(interpreter, program string) driver {
 	return func(t *testing.T, url string, calls []call) []string {
 		var input strings.Builder
 		for _, c := range calls {
-			fmt.Fprintf(&input, "%s,%s,%x\n", c.function, c.kind, c.payload)
+			fmt.Fprintf(&input, "%s,%s,%x\n", c.function, c.payloadType, c.payload)
 		}
 		cmd := exec.CommandContext(t.Context(), interpreter, program, url)
 		cmd.Stdin, cmd.Stderr = strings.NewReader(input.String()), t.Output()
 		output, err := cmd.Output()
-		require.NoError(t, err, "make test-compat installs the drivers")
+		require.NoError(t, err, "if the driver is missing, run make test-compat to install it")
 		return strings.Split(strings.TrimSpace(string(output)), "\n")
 	}
 }

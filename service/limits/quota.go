@@ -22,26 +22,28 @@ const (
 )
 
 const (
-	// An identity may run Quota.Calls/callsPerRead large queries and upload
-	// Quota.Calls/callsPerUpload publish requests at a time, but at least minConcurrency of
-	// each.
-	callsPerRead   = 128
-	callsPerUpload = 64
-	minConcurrency = 2
+	// Two concurrency limits are derived from an identity's call quota. The limit on large
+	// queries (Account.Read) is Quota.Calls divided by readLimitDivisor. The limit on
+	// publish requests being received (Account.Upload) is Quota.Calls divided by
+	// uploadLimitDivisor. Both limits are at least minConcurrency.
+	readLimitDivisor   = 128
+	uploadLimitDivisor = 64
+	minConcurrency     = 2
 	// minPublishBytes is the minimum charge for a request, because small frames cost the
 	// store more than their size suggests.
 	minPublishBytes = 256
 	// The requests waiting in Account.Publish may total minWaitingBytes or Quota.PublishRate
 	// bytes, whichever is larger.
 	minWaitingBytes = 64 << 20
-	// minSweepSize is the number of accounts below which idle ones are kept.
+	// minSweepSize is the number of accounts that must exist before idle accounts are
+	// removed.
 	minSweepSize = 1024
 )
 
 // Quota holds the resource limits of one identity in one process.
 type Quota struct {
-	// Subscriptions limits the total of Subscribe and Session calls, session subscriptions
-	// and event streams.
+	// Subscriptions limits concurrent subscriptions. Each Subscribe call, Session call,
+	// subscription within a session, and server-sent event stream counts as one.
 	Subscriptions int `json:"subscriptions,omitempty"`
 	// Calls limits all other concurrent calls, whether unary or streaming.
 	Calls int `json:"calls,omitempty"`
@@ -59,8 +61,8 @@ func (q Quota) Max(other Quota) Quota {
 type Caller struct {
 	// ID names the identity. It appears in logs, so it must not be a secret.
 	ID string
-	// Quota raises the defaults. Callers share an account if their ID and their
-	// resulting quota are equal.
+	// Quota overrides the server's default limits, but only in the fields where it is
+	// higher. Callers with the same ID and the same effective limits share an [Account].
 	Quota Quota
 }
 
@@ -90,7 +92,7 @@ type Quotas struct {
 
 	mu        sync.Mutex
 	accounts  map[Caller]*Account
-	sweepSize int
+	sweepSize int // number of accounts that triggers the next sweep
 }
 
 // NewQuotas returns Quotas with the given defaults. Zero fields select the package's
@@ -142,15 +144,16 @@ func (q *Quotas) MaxConns(caller Caller, total int) int {
 	if q == nil {
 		return total
 	}
-	allowed := func(quota Quota) int { return min(quota.Subscriptions, total) + min(quota.Calls, total) }
-	if raised := caller.Quota.Max(q.defaults); allowed(raised) > allowed(q.defaults) {
-		return allowed(raised)
+	connLimit := func(quota Quota) int { return min(quota.Subscriptions, total) + min(quota.Calls, total) }
+	if effectiveQuota := caller.Quota.Max(q.defaults); connLimit(effectiveQuota) > connLimit(q.defaults) {
+		return connLimit(effectiveQuota)
 	}
-	return min(allowed(q.defaults), total/2)
+	return min(connLimit(q.defaults), total/2)
 }
 
-// sweepLocked removes idle accounts whenever the map has doubled. An account stays until
-// its token bucket is full, so that reconnecting does not reset the rate.
+// sweepLocked removes idle accounts if the map has doubled in size since the last
+// sweep. An account is kept until its token bucket has refilled, so that a client
+// cannot reset its rate limit by reconnecting.
 func (q *Quotas) sweepLocked() {
 	if len(q.accounts) < q.sweepSize {
 		return
@@ -179,8 +182,8 @@ func (q *Quotas) newAccount(caller Caller) *Account {
 	return &Account{
 		throttled:        &q.throttled,
 		caller:           caller,
-		reads:            semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/callsPerRead))),
-		uploads:          semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/callsPerUpload))),
+		reads:            semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/readLimitDivisor))),
+		uploads:          semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/uploadLimitDivisor))),
 		uncommittedBytes: semaphore.NewWeighted(int64(quota.PublishRate)),
 		rate:             rate.NewLimiter(rate.Limit(quota.PublishRate), quota.PublishRate),
 	}
@@ -193,8 +196,9 @@ func (a *Account) usage(limit Limit) (used *atomic.Int64, size int) {
 	return &a.calls, a.caller.Quota.Calls
 }
 
-// Retain reserves another unit, even beyond the quota, for memory that outlives a call.
-// It needs a Release of its own.
+// Retain reserves one more unit of limit, even if that exceeds the quota. Use it to
+// keep counting a call that has ended but still holds memory. Each Retain must be
+// matched by a Release.
 func (a *Account) Retain(limit Limit) {
 	if a != nil {
 		used, _ := a.usage(limit)
@@ -210,8 +214,8 @@ func (a *Account) Release(limit Limit) {
 	}
 }
 
-// Read waits until the identity may run another large query, so that it cannot occupy all
-// of the store's connections.
+// Read waits until the identity may run another large query. This keeps one identity
+// from occupying all of the store's connections.
 func (a *Account) Read(ctx context.Context) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
@@ -244,9 +248,9 @@ func (a *Account) Publish(ctx context.Context, size int) (done func(), err error
 	}
 	size = max(size, minPublishBytes)
 	perSecond := a.caller.Quota.PublishRate
-	ahead := a.waitingBytes.Add(int64(size)) - int64(size)
+	bytesAlreadyWaiting := a.waitingBytes.Add(int64(size)) - int64(size)
 	defer a.waitingBytes.Add(-int64(size))
-	if ahead >= int64(max(minWaitingBytes, perSecond)) {
+	if bytesAlreadyWaiting >= int64(max(minWaitingBytes, perSecond)) {
 		return nil, &Error{Limit: QuotaPublishRate, Value: perSecond, Identity: a.caller.ID}
 	}
 	if err := a.waitForRate(ctx, size); err != nil {

@@ -44,8 +44,8 @@ func (p *Publisher) Seal(ctx context.Context, s backlog.StreamName, lastFrame *f
 
 // RejectedBySeal reports whether p was rejected after its stream's seal was confirmed.
 func (r *Run) RejectedBySeal(p Publish) bool {
-	sealed := r.Seals[p.Stream].Ended
-	return p.Result == Rejected && sealed != 0 && p.Started > sealed
+	sealedAt := r.Seals[p.Stream].Ended
+	return p.Result == Rejected && sealedAt != 0 && p.Started > sealedAt
 }
 
 // checkSealed verifies that no publish succeeds after a seal, and that subscriptions end at
@@ -54,6 +54,8 @@ func checkSealed(run Run) []string {
 	var v violations
 	for _, p := range run.Publishes {
 		seal := run.Seals[p.Stream]
+		// Frames sent with fanfare.send are skipped, because their position is unknown. A
+		// duplicate may succeed after the seal, because it stores no new frame.
 		if seal.Ended != 0 && p.Result == Confirmed && p.SendTransaction == 0 &&
 			(p.Position.Sequence > seal.Last.Sequence || p.Started > seal.Ended && !p.Duplicate) {
 			v.add("%s published %s to %s after the seal at %s", p.Publisher, p.Position, p.Stream, seal.Last)
@@ -67,23 +69,23 @@ func checkSealed(run Run) []string {
 
 func checkSealDelivery(s Subscriber, seal Seal) []string {
 	var v violations
-	var sequence uint64
-	confirmed, ended := seal.Ended != 0, false
+	var lastSequence uint64
+	sealConfirmed, receivedClosed := seal.Ended != 0, false
 	for _, e := range s.Events {
 		if e.Sealed && (seal.Started == 0 || e.Tick < seal.Started) {
 			v.add("%s on %s was notified of a seal before any was requested", s.Name, s.Stream)
 		}
 		switch e.Kind {
 		case EventSubscribed, EventGap, EventFrame:
-			sequence = e.Position.Sequence
+			lastSequence = e.Position.Sequence
 		case EventClosed:
-			ended = true
-			if confirmed && (!e.Sealed || e.Position != seal.Last || sequence != seal.Last.Sequence) {
-				v.add("%s on %s received Closed at %s (sealed: %t) after sequence %d, but the seal is at %s", s.Name, s.Stream, e.Position, e.Sealed, sequence, seal.Last)
+			receivedClosed = true
+			if sealConfirmed && (!e.Sealed || e.Position != seal.Last || lastSequence != seal.Last.Sequence) {
+				v.add("%s on %s received Closed at %s (sealed: %t) after sequence %d, but the seal is at %s", s.Name, s.Stream, e.Position, e.Sealed, lastSequence, seal.Last)
 			}
 		}
 	}
-	if confirmed && s.Complete && !ended {
+	if sealConfirmed && s.Complete && !receivedClosed {
 		v.add("%s on %s missed the seal at %s", s.Name, s.Stream, seal.Last)
 	}
 	return v

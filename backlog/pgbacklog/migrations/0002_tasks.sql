@@ -18,13 +18,16 @@ create table tasks (
   headers      jsonb,
   payload      bytea not null default ''
 ) with (
-  -- A claim steps over the index entries of earlier claims until VACUUM removes them, so
-  -- vacuuming must not become rarer as the table grows. Truncation would lock the table.
+  -- Each claim leaves a dead index entry that later claims must scan until VACUUM
+  -- removes it. Autovacuum therefore runs after a fixed number of dead rows, whatever
+  -- the table's size. vacuum_truncate is off because truncating empty pages would lock
+  -- the table.
   autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, vacuum_index_cleanup = on, vacuum_truncate = off,
   toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 10000);
 
--- The first two predicates express "unfinished" differently on purpose. Each query then
--- matches only one index, whatever the statistics say.
+-- tasks_due and tasks_unique_key both cover unfinished tasks, but their predicates
+-- deliberately test different columns. Each query then matches only one of the two
+-- indexes, so the planner cannot choose the wrong one.
 create index tasks_due on tasks (channel, group_name, due, id) where state in ('waiting', 'running');
 create unique index tasks_unique_key on tasks (channel, group_name, unique_key) where unique_key is not null and finished is null;
 create index tasks_finished on tasks (state, finished) where state in ('completed', 'dead', 'canceled');

@@ -1,2 +1,3 @@
--- From version 3, a retry with the same idempotency key may have different trace headers. No
--- table changes; see _digest in functions/55_idempotency.sql.
+-- Starting with schema version 3, a retried publish is recognized as a duplicate even
+-- if its trace headers differ from the first attempt. This file has no statements,
+-- because the change affects only the _digest function in functions/55_idempotency.sql.

@@ -100,7 +100,7 @@ class Client(ClientBase[_Connection]):
         # loop.
         self._token_lock: Optional[asyncio.Lock] = None
         self._closed = False
-        self._subscriptions: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
+        self._consumers: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
 
     async def publish(
         self,
@@ -184,7 +184,7 @@ class Client(ClientBase[_Connection]):
         if self._closed:
             raise ClientClosed
         subscription = Subscription(self, self._new_resumption(channel, scope, start), self._new_auth_state())
-        self._subscriptions.add(subscription)
+        self._consumers.add(subscription)
         return subscription
 
     async def enqueue(
@@ -267,14 +267,14 @@ class Client(ClientBase[_Connection]):
         if self._closed:
             raise ClientClosed
         worker = Worker(self, start, handler, concurrency, stop_timeout)
-        self._subscriptions.add(worker)
+        self._consumers.add(worker)
         return worker
 
     async def close(self) -> None:
         """Closes all subscriptions, workers and connections. See `fanfare.Client.close`."""
         self._closed = True
-        for subscription in list(self._subscriptions):
-            subscription.close()
+        for consumer in list(self._consumers):
+            consumer.close()
         for connection in self._targets.close():
             await connection.channel.close()
 
@@ -297,14 +297,14 @@ class Client(ClientBase[_Connection]):
                         await _await_response(connection.stub.check_health(b"", timeout=retries.timeout()))
                 call = getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
                 return await _await_response(call)
-            except FanfareError as unsent:
-                raise retries.final_error(unsent)
+            except FanfareError as error_before_send:
+                raise retries.final_error(error_before_send)
             except grpc.RpcError as rpc_error:
                 error = from_rpc_error(rpc_error)
                 if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
                     error = self._targets.explain_timeout(error)
-            except (_CallCanceled, ClientClosed) as ended:
-                if isinstance(ended, _CallCanceled):
+            except (_CallCanceled, ClientClosed) as close_error:
+                if isinstance(close_error, _CallCanceled):
                     error = FanfareError(grpc.StatusCode.CANCELLED, "the client was closed")
                 elif error is None:
                     raise
@@ -389,7 +389,9 @@ class Publisher(PublisherBase):
         return self
 
     async def __aexit__(self, _type: object, error: Optional[BaseException], _traceback: object) -> None:
-        if error is None or isinstance(error, Exception):  # do not delay cancellation
+        # Skip the flush after CancelledError or KeyboardInterrupt, so that the task
+        # exits promptly.
+        if error is None or isinstance(error, Exception):
             await self.flush()
 
     def _start_sender(self) -> None:
@@ -405,7 +407,7 @@ class Publisher(PublisherBase):
 
 
 def _wrap_result(result: Future[Published]) -> asyncio.Future[Published]:
-    """Returns a future that can be ignored without "exception was never retrieved"."""
+    """Wraps result in an asyncio future that does not log "exception was never retrieved" if it is ignored."""
     future = asyncio.wrap_future(result)
     future.add_done_callback(lambda _: future.cancelled() or future.exception())
     return future
@@ -424,7 +426,9 @@ class Subscription(SubscriptionBase[_Connection]):
         self._closing = asyncio.Event()
         self._read: Optional[asyncio.Future[Any]] = None
         self._timed_out = False
-        if client._token is None:  # otherwise the first iteration starts the call
+        # Fetching a token requires an await, so if there is a token callback, the call
+        # starts on the first iteration instead.
+        if client._token is None:
             self._open_call(auth.metadata(None))
 
     def close(self) -> None:
@@ -565,7 +569,7 @@ class Worker(WorkerBase):
         await self.wait()
 
     async def _run(self) -> None:
-        calls = asyncio.create_task(self._reconnect_loop())
+        reconnect_task = asyncio.create_task(self._reconnect_loop())
         try:
             while (seconds := self._step()) is not None:
                 timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)
@@ -575,8 +579,8 @@ class Worker(WorkerBase):
         finally:
             self._handle_close()
             self._clean_up()
-            calls.cancel()
-            await asyncio.wait((calls,))
+            reconnect_task.cancel()
+            await asyncio.wait((reconnect_task,))
 
     def _start_handler(self, lease: Lease) -> None:
         async def run() -> None:
@@ -604,7 +608,9 @@ class Worker(WorkerBase):
                     await self._run_call()
                 except FanfareError as call_error:
                     error = call_error
-                if self._closed:  # grpc swallows a cancellation if the call has already ended
+                # Canceling this task is not enough to stop the loop, because grpc
+                # suppresses the cancellation if the call has already ended.
+                if self._closed:
                     return
                 self._handle_disconnect()
                 self._changed.set()

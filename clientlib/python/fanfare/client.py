@@ -123,7 +123,7 @@ class Client(ClientBase[_Connection]):
         self._watchdog = _IdleWatchdog(idle_timeout)
         self._closing = threading.Event()
         self._lock = threading.Lock()  # guards _subscriptions against a concurrent close
-        self._subscriptions: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
+        self._consumers: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
 
     def publish(
         self,
@@ -235,7 +235,7 @@ class Client(ClientBase[_Connection]):
         with self._lock:
             if self._closing.is_set():
                 raise ClientClosed
-            self._subscriptions.add(subscription)
+            self._consumers.add(subscription)
         subscription._start_call()
         return subscription
 
@@ -349,7 +349,7 @@ class Client(ClientBase[_Connection]):
         with self._lock:
             if self._closing.is_set():
                 raise ClientClosed
-            self._subscriptions.add(worker)
+            self._consumers.add(worker)
         _start_thread("fanfare-worker", worker._run)
         return worker
 
@@ -360,9 +360,9 @@ class Client(ClientBase[_Connection]):
         """
         with self._lock:
             self._closing.set()
-            subscriptions = list(self._subscriptions)
-        for subscription in subscriptions:
-            subscription.close()
+            consumers = list(self._consumers)
+        for consumer in consumers:
+            consumer.close()
         self._watchdog.close()
         for connection in self._targets.close():
             connection.channel.close()

@@ -10,7 +10,7 @@ replicaCount: 3
 # "postgres" or "sqlite". SQLite allows only one replica.
 store: postgres
 postgres:
-  # A Secret with the database URL in the key "url". If that URL leads to a transaction
+  # A Secret with the database URL in the key "url". If that URL points to a transaction
   # pooler, add a direct URL in the key "listen-url".
   secretName: ""
 sqlite:
@@ -19,8 +19,8 @@ sqlite:
   storageClassName: ""
 
 auth:
-  # A Secret with the HMAC secret for JWTs in the key "jwt-secret". Alternatively, set
-  # jwt-jwks-url or jwt-public-key-file in flags.
+  # A Secret whose "jwt-secret" key holds the HMAC key used to verify JWTs.
+  # Alternatively, set jwt-jwks-url or jwt-public-key-file under "flags" below.
   secretName: ""
 
 tls:
@@ -29,7 +29,8 @@ tls:
   # A Secret with CA certificates in the key "ca.crt", which enables mutual TLS.
   clientCASecretName: ""
 
-# Other flags of "fanfare serve", without the leading dashes. A list repeats the flag.
+# Other flags of "fanfare serve", without the leading dashes. If a value is a list, the
+# flag is passed once for each element.
 flags:
   log-format: json
 

@@ -11,10 +11,11 @@ const windowId = crypto.randomUUID().slice(0, 8);
 export const server = demo ? `/window/${windowId}` : undefined;
 
 let replica;
-// The start time and replica of the current outage. Cleared after catching up.
+// When the current outage began, and which replica the page was connected to before it.
+// Cleared once the subscription has caught up.
 let outage;
 
-function readReplicaCookie() {
+function consumeReplicaCookie() {
   const cookie = `chat_replica_${windowId}`;
   const value = document.cookie.split('; ').find((pair) => pair.startsWith(`${cookie}=`))?.slice(cookie.length + 1);
   if (value) {
@@ -31,12 +32,12 @@ function setStatus(state, text) {
 // Report "live" only after catching up. An open connection is not enough: when all
 // replicas are down, nginx still accepts the connection, sends a retry delay and closes it.
 export function showCaughtUp() {
-  replica = readReplicaCookie();
+  replica = consumeReplicaCookie();
   setStatus('live', replica ? `live from replica ${replica}` : 'live');
   if (outage) {
-    const seconds = ((performance.now() - outage.since) / 1000).toFixed(1);
-    const summary = replica && outage.from !== replica
-      ? `Failed over from replica ${outage.from} to ${replica}`
+    const seconds = ((performance.now() - outage.startedAt) / 1000).toFixed(1);
+    const summary = replica && outage.previousReplica !== replica
+      ? `Failed over from replica ${outage.previousReplica} to ${replica}`
       : 'Reconnected';
     addNotice(`${summary} in ${seconds} s. No messages were lost.`);
     outage = undefined;
@@ -44,7 +45,7 @@ export function showCaughtUp() {
   markConnected(replica);
 }
 
-/** Suppresses the "No messages were lost" notice after a gap. */
+/** Call this when messages were missed, so that showCaughtUp does not report "No messages were lost". */
 export function clearOutage() {
   outage = undefined;
 }
@@ -62,7 +63,7 @@ export function showStatus({ state, error }) {
       break;
     default:
       if (state === 'waiting' && byId('status').dataset.state === 'live') {
-        outage ??= { since: performance.now(), from: replica };
+        outage ??= { startedAt: performance.now(), previousReplica: replica };
       }
       setStatus('waiting', outage && replica ? `replica ${replica} unavailable, reconnecting` : 'connecting');
   }

@@ -20,17 +20,19 @@ func reserveFor(m *memoryLimiter, address string) *reservation {
 func TestMemoryLimiter_EnforcesClientAndTotalLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, m := t.Context(), newMemoryLimiter(1000)
-		a1, a2 := reserveFor(m, "[2001:db8::1]:1"), reserveFor(m, "[2001:db8::2]:2")
-		b, c := reserveFor(m, "192.0.2.2:1"), reserveFor(m, "@")
-		require.NoError(t, a1.grow(ctx, 500))
-		require.ErrorIs(t, a2.grow(ctx, 1), errMemoryLimit, "client limit")
-		require.NoError(t, b.grow(ctx, 500))
-		require.ErrorIs(t, c.grow(ctx, 1), errMemoryLimit, "total limit")
-		a1.shrink(250)
-		require.NoError(t, c.grow(ctx, 250))
-		require.ErrorIs(t, a2.grow(ctx, 250), errMemoryLimit, "total limit")
+		// One client may use half of the total. The two IPv6 addresses are in the same /64
+		// network, so they count as one client. "@" is the address of a Unix socket peer.
+		clientA1, clientA2 := reserveFor(m, "[2001:db8::1]:1"), reserveFor(m, "[2001:db8::2]:2")
+		clientB, clientC := reserveFor(m, "192.0.2.2:1"), reserveFor(m, "@")
+		require.NoError(t, clientA1.grow(ctx, 500))
+		require.ErrorIs(t, clientA2.grow(ctx, 1), errMemoryLimit, "client A has used its half of the memory")
+		require.NoError(t, clientB.grow(ctx, 500))
+		require.ErrorIs(t, clientC.grow(ctx, 1), errMemoryLimit, "all memory is in use")
+		clientA1.shrink(250)
+		require.NoError(t, clientC.grow(ctx, 250))
+		require.ErrorIs(t, clientA2.grow(ctx, 250), errMemoryLimit, "all memory is in use")
 
-		for _, r := range []*reservation{a1, a2, b, c} {
+		for _, r := range []*reservation{clientA1, clientA2, clientB, clientC} {
 			r.close()
 		}
 		require.True(t, m.total.TryAcquire(1000), "memory leaked")
@@ -49,14 +51,14 @@ func TestMemoryLimiter_SeparatesIdentitiesBehindOneAddress(t *testing.T) {
 			require.NoError(t, err)
 			return r
 		}
-		first := reserve("ann")
-		require.NoError(t, first.grow(ctx, 2<<20))
+		annReservation := reserve("ann")
+		require.NoError(t, annReservation.grow(ctx, 2<<20))
 		require.NoError(t, reserve("ann").grow(ctx, 2<<20))
-		require.ErrorIs(t, reserve("ann").grow(ctx, 1), errMemoryLimit)
-		require.ErrorIs(t, reserve("ann").grow(ctx, 1<<20), errUploadLimit)
-		require.False(t, first.share.unarySlots.TryAcquire(maxUnaryCalls))
+		require.ErrorIs(t, reserve("ann").grow(ctx, 1), errMemoryLimit, "ann has used her half of the memory")
+		require.ErrorIs(t, reserve("ann").grow(ctx, 1<<20), errUploadLimit, "ann may upload only two large requests at a time")
+		require.False(t, annReservation.share.unarySlots.TryAcquire(maxUnaryCalls), "one identity must not be able to take every call slot")
 		require.NoError(t, reserve("bob").grow(ctx, 4<<20))
-		first.close()
+		annReservation.close()
 		require.NoError(t, reserve("ann").grow(ctx, 1<<20))
 	})
 }

@@ -251,8 +251,9 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 		requireRPCError(t, stream.Err(), connect.CodeUnauthenticated, "UNAUTHENTICATED")
 	}
 
-	// A public method needs no token, so the request reaches the fake server, which does
-	// not implement it. Its request size limit is lower.
+	// The health check is a public method, which needs no token. The request therefore
+	// reaches the fake server, which has no health service. Public methods also have a
+	// lower request size limit than other methods.
 	f.postJSON(t, healthMethod, "{}").requireJSONError(t, 501, "unimplemented", "")
 	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxPublicBodyBytes+1)).status)
 }
@@ -276,7 +277,7 @@ func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
 	require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
 	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
 	require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errCallLimit.Limit])
-	require.Equal(t, 501, f.postJSON(t, healthMethod, "{}").status, "a public method needs no slot")
+	require.Equal(t, 501, f.postJSON(t, healthMethod, "{}").status, "public methods are exempt from the concurrency limit")
 	f.handler.unarySlots.Release(1)
 	for range 2 {
 		require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)
@@ -287,11 +288,13 @@ func TestHandler_LimitsDecompressedSize(t *testing.T) {
 	t.Parallel()
 	testenv.Integration(t)
 	f := newFixture(t, fakeServer{}, Config{})
-	large := paddedJSON(int(f.handler.maxBodyBytes) + 1)
-	// Concatenated gzip members form a valid stream, and are cheaper to produce.
-	compressed := slices.Concat(compress(t, "{}"), bytes.Repeat(compress(t, strings.Repeat(" ", 64<<10)), len(large)>>16+1))
+	oversizedBody := paddedJSON(int(f.handler.maxBodyBytes) + 1)
+	// Build a gzip body that expands beyond the limit. Repeating one compressed chunk is
+	// valid gzip, and is faster than compressing the whole body.
+	const chunkSize = 64 << 10
+	compressed := slices.Concat(compress(t, "{}"), bytes.Repeat(compress(t, strings.Repeat(" ", chunkSize)), len(oversizedBody)/chunkSize+1))
 	for _, path := range []string{"/v1/publish", publishMethod} {
-		f.postJSON(t, path, large).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
+		f.postJSON(t, path, oversizedBody).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
 		f.postJSON(t, path, string(compressed), "Content-Encoding", "gzip").requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
 	}
 	body := bytes.NewReader(withEnvelope(flagCompressed, compressed))
@@ -302,10 +305,10 @@ func TestHandler_LimitsDecompressedSize(t *testing.T) {
 func TestHandler_RejectsInvalidGzip(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, fakeServer{}, Config{})
-	valid := string(compress(t, paddedJSON(1000)))
+	validGzip := string(compress(t, paddedJSON(1000)))
 	for _, path := range []string{"/v1/publish", publishMethod} {
-		require.Equal(t, 200, f.postJSON(t, path, valid, "Content-Encoding", "gzip").status)
-		for _, body := range []string{"{}", paddedJSON(100), valid[:len(valid)/2]} {
+		require.Equal(t, 200, f.postJSON(t, path, validGzip, "Content-Encoding", "gzip").status)
+		for _, body := range []string{"{}", paddedJSON(100), validGzip[:len(validGzip)/2]} {
 			f.postJSON(t, path, body, "Content-Encoding", "gzip").requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 		}
 	}
@@ -323,7 +326,7 @@ func TestHandler_RejectsMalformedMessages(t *testing.T) {
 
 	r := f.postJSON(t, "/v1/publish", `{"frame": {"expectedSequence": "`+strings.Repeat("9", 100_000)+`"}}`)
 	r.requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
-	require.Less(t, len(r.Message), 1024, "the quoted value must be truncated")
+	require.Less(t, len(r.Message), 1024, "the error message must truncate the invalid value")
 	for name := range r.header {
 		require.NotContains(t, name, "Grpc-", "REST errors must not carry gRPC headers")
 	}
@@ -339,9 +342,9 @@ func TestHandler_UnaryTimeout(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			f := newFixture(t, fakeServer{}, config)
-			stalled, w := io.Pipe()
+			stalledBody, w := io.Pipe()
 			defer w.Close()
-			f.post(t, call.path, call.contentType, stalled).requireJSONError(t, 408, "deadline_exceeded", "")
+			f.post(t, call.path, call.contentType, stalledBody).requireJSONError(t, 408, "deadline_exceeded", "")
 		})
 	}
 	t.Run("waiting for a slot", func(t *testing.T) {

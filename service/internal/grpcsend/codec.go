@@ -23,15 +23,16 @@ type Message struct {
 	// Suffix optionally holds more pre-encoded fields. It is a pointer so that converting
 	// it to a mem.Buffer does not allocate.
 	Suffix *[]byte
-	// Type is the type that the client decodes. It may be nil if that is Proto's type and
-	// there is no Suffix.
+	// Type is the message type that the client decodes. It may be nil if Proto already has
+	// that type and there is no Suffix.
 	Type protoreflect.MessageType
-	// Tracker counts the message until it is written. Required.
+	// Tracker counts the message as in flight until grpc-go has written it. Required.
 	Tracker *Tracker
 }
 
 // ProtoReflect implements proto.Message, so that interceptors and stats handlers can
-// inspect responses. If Type is set, each call decodes a new copy; sending never does.
+// inspect responses. If Type is set, each call decodes a new copy of the message.
+// Sending a Message does not call this method.
 func (m *Message) ProtoReflect() protoreflect.Message {
 	if m.Type == nil {
 		return m.Proto.ProtoReflect()
@@ -102,8 +103,11 @@ const InvalidText = "\x00invalid UTF-8"
 // so that validation can report the field and a streaming call can continue.
 func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	message, ok := v.(proto.Message)
-	if ok && data.Len() > 2*maxRequestFields { // a field has at least two bytes
-		// The protobuf codec does not copy a single buffer again.
+	// An encoded field takes at least two bytes, so a short request cannot have too many
+	// fields and is not checked.
+	if ok && data.Len() > 2*maxRequestFields {
+		// countFields needs contiguous bytes. Merging the buffers here costs no extra copy,
+		// because the protobuf codec would otherwise merge them itself.
 		data = mem.BufferSlice{data.MaterializeToBuffer(mem.DefaultBufferPool())}
 		defer data.Free()
 		if countFields(data[0].ReadOnlyData(), message.ProtoReflect().Descriptor(), 0) > maxRequestFields {
@@ -114,21 +118,23 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	if err == nil || !ok {
 		return err
 	}
-	marked, found := markInvalidText(data.Materialize(), message.ProtoReflect().Descriptor())
+	sanitizedData, found := replaceInvalidText(data.Materialize(), message.ProtoReflect().Descriptor())
 	if !found {
 		return err
 	}
-	return proto.Unmarshal(marked, message)
+	return proto.Unmarshal(sanitizedData, message)
 }
 
-// maxRequestFields exceeds the fields of the largest valid batch. An empty frame has two
-// bytes on the wire and about a hundred times that in memory.
+// maxRequestFields limits the number of fields in a request. A size limit alone does
+// not protect memory, because an empty frame takes two bytes on the wire but about a
+// hundred times as much once decoded. The largest valid batch is within this limit.
 const maxRequestFields = 128_000
 
 var errTooManyFields = fmt.Errorf("request has more than %d fields", maxRequestFields)
 
-// countFields adds the fields of an encoded message, including nested ones, to count. It
-// stops at malformed data or beyond maxRequestFields.
+// countFields returns count plus the number of fields in an encoded message, including
+// nested fields. It stops early if the data is malformed or the total exceeds
+// maxRequestFields.
 func countFields(b []byte, message protoreflect.MessageDescriptor, count int) int {
 	for count <= maxRequestFields {
 		number, wireType, length := protowire.ConsumeField(b)
@@ -146,9 +152,9 @@ func countFields(b []byte, message protoreflect.MessageDescriptor, count int) in
 	return count
 }
 
-// markInvalidText copies an encoded message, replacing invalid strings with InvalidText.
+// replaceInvalidText copies an encoded message, replacing invalid strings with InvalidText.
 // found is false if there were none or the encoding is malformed.
-func markInvalidText(b []byte, message protoreflect.MessageDescriptor) (marked []byte, found bool) {
+func replaceInvalidText(b []byte, message protoreflect.MessageDescriptor) (sanitizedData []byte, found bool) {
 	out := make([]byte, 0, len(b))
 	for len(b) > 0 {
 		number, wireType, tagLength := protowire.ConsumeTag(b)
@@ -167,7 +173,7 @@ func markInvalidText(b []byte, message protoreflect.MessageDescriptor) (marked [
 			continue
 		}
 		value, _ := protowire.ConsumeBytes(record[tagLength:])
-		value, replaced := markInvalidField(value, field)
+		value, replaced := replaceInvalidField(value, field)
 		if !replaced {
 			out = append(out, record...)
 			continue
@@ -179,7 +185,7 @@ func markInvalidText(b []byte, message protoreflect.MessageDescriptor) (marked [
 	return out, found
 }
 
-func markInvalidField(value []byte, field protoreflect.FieldDescriptor) ([]byte, bool) {
+func replaceInvalidField(value []byte, field protoreflect.FieldDescriptor) ([]byte, bool) {
 	switch field.Kind() {
 	case protoreflect.StringKind:
 		if utf8.Valid(value) {
@@ -187,7 +193,7 @@ func markInvalidField(value []byte, field protoreflect.FieldDescriptor) ([]byte,
 		}
 		return []byte(InvalidText), true
 	case protoreflect.MessageKind:
-		return markInvalidText(value, field.Message())
+		return replaceInvalidText(value, field.Message())
 	default:
 		return nil, false
 	}

@@ -17,17 +17,17 @@ func TestCodec_RejectsMalformedInput(t *testing.T) {
 	}
 }
 
-// FuzzMarkInvalidText checks that one pass replaces every invalid string.
-func FuzzMarkInvalidText(f *testing.F) {
+// FuzzReplaceInvalidText checks that one pass replaces every invalid string.
+func FuzzReplaceInvalidText(f *testing.F) {
 	valid, err := proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: []byte{0xff}, Headers: map[string]string{"a": "b"}}})
 	require.NoError(f, err)
 	f.Add(valid)
 	f.Add([]byte{0x0a, 0x04, 0x0a, 0x02, 0xc3, 0x28})
 	descriptor := (&fanfarev1.PublishRequest{}).ProtoReflect().Descriptor()
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if marked, found := markInvalidText(b, descriptor); found {
-			_, foundAgain := markInvalidText(marked, descriptor)
-			require.False(t, foundAgain, "%x", marked)
+		if sanitizedData, found := replaceInvalidText(b, descriptor); found {
+			_, foundAgain := replaceInvalidText(sanitizedData, descriptor)
+			require.False(t, foundAgain, "%x", sanitizedData)
 		}
 	})
 }

@@ -42,8 +42,8 @@ type Server struct {
 	start   func(context.Context) (*process, error)
 }
 
-// EnsureServer returns the external server, or starts one with a temporary store. A
-// started server is stopped when the case ends.
+// EnsureServer returns the external server if one is configured. Otherwise it starts a
+// server with a temporary store, and stops that server when the benchmark case ends.
 func (r *Run) EnsureServer(ctx context.Context) (*Server, error) {
 	if r.External() {
 		return &Server{Address: r.Server, PID: r.PID, credentials: r.Credentials, tls: r.TLS}, nil
@@ -56,9 +56,10 @@ func (r *Run) EnsureServer(ctx context.Context) (*Server, error) {
 	return r.startServer(ctx, func(ctx context.Context) (*process, error) { return startProcess(ctx, r.Executable, env, args...) })
 }
 
-// serverEnv prepares a temporary store and returns the environment for a started server.
-// The URL goes in the environment because a command line would expose its password.
-// Inherited FANFARE_ variables are removed so that they cannot affect results.
+// serverEnv prepares a temporary store and returns the environment for the server
+// process. The database URL is passed in the environment because a command line would
+// expose the password. Inherited FANFARE_ variables are removed so that they cannot
+// affect results.
 func (r *Run) serverEnv(ctx context.Context) ([]string, error) {
 	var env []string
 	for _, entry := range os.Environ() {
@@ -80,8 +81,9 @@ func (r *Run) serverEnv(ctx context.Context) ([]string, error) {
 // Schema is the PostgreSQL schema used by servers that the benchmark starts.
 const Schema = "fanfare_bench"
 
-// clearSchema drops Schema before and after the case. It needs the benchref binary,
-// because this package runs no SQL itself.
+// clearSchema drops Schema now and again when the benchmark case ends. This package
+// runs no SQL itself, so it calls the reference binary (cmd/benchref) to do so. Without
+// that binary, clearSchema only tells the user to drop the schema.
 func (r *Run) clearSchema(ctx context.Context) error {
 	if r.schemaCleared {
 		return nil
@@ -222,7 +224,8 @@ func (p *process) await(ctx context.Context, serving <-chan string) error {
 	}
 }
 
-// readAddress sends the server's address and then discards its remaining output.
+// readAddress finds the address in the server's output and sends it on the serving
+// channel. It then discards the rest of the output.
 func readAddress(out io.Reader, serving chan<- string) {
 	lines := bufio.NewScanner(out)
 	for lines.Scan() {
@@ -269,22 +272,22 @@ type tailBuffer struct {
 
 const tailBufferSize = 1500
 
-func (e *tailBuffer) Write(p []byte) (int, error) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.text = append(e.text, p...)
-	if over := len(e.text) - tailBufferSize; over > 0 {
-		e.text = append(e.text[:0], e.text[over:]...)
+func (b *tailBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.text = append(b.text, p...)
+	if excess := len(b.text) - tailBufferSize; excess > 0 {
+		b.text = append(b.text[:0], b.text[excess:]...)
 	}
 	return len(p), nil
 }
 
 // String returns the contents, omitting a truncated first line.
-func (e *tailBuffer) String() string {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	text := strings.TrimSpace(string(e.text))
-	if _, lines, cut := strings.Cut(text, "\n"); cut && len(e.text) == tailBufferSize {
+func (b *tailBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	text := strings.TrimSpace(string(b.text))
+	if _, lines, cut := strings.Cut(text, "\n"); cut && len(b.text) == tailBufferSize {
 		return lines
 	}
 	return text
@@ -382,9 +385,9 @@ func (s *Server) removeChannel(ctx context.Context, channel string) error {
 	return nil
 }
 
-// prefilledServer returns a server and a channel with Sizes.Frames frames in each of the
-// scopes 0 to scopes-1.
-func (r *Run) prefilledServer(ctx context.Context, scopes int) (*Server, string, error) {
+// prefilledServer returns a server and a new channel with streamCount streams, each of
+// which holds Sizes.Frames frames.
+func (r *Run) prefilledServer(ctx context.Context, streamCount int) (*Server, string, error) {
 	server, err := r.EnsureServer(ctx)
 	if err != nil {
 		return nil, "", err
@@ -394,7 +397,7 @@ func (r *Run) prefilledServer(ctx context.Context, scopes int) (*Server, string,
 		return nil, "", err
 	}
 	r.Progressf("filling the backlog")
-	return server, channel, server.Fill(ctx, channel, scopes, r.Sizes.Frames, r.Sizes.Bytes)
+	return server, channel, server.Fill(ctx, channel, streamCount, r.Sizes.Frames, r.Sizes.Bytes)
 }
 
 const (
@@ -403,14 +406,15 @@ const (
 	batchBytes  = 2 << 20
 )
 
-// Fill publishes the given number of frames to each of the scopes 0 to scopes-1.
-func (s *Server) Fill(ctx context.Context, channel string, scopes int, frames, bytes int) error {
+// Fill publishes the given number of frames to each of streamCount streams. The
+// streams' scopes are "0", "1" and so on.
+func (s *Server) Fill(ctx context.Context, channel string, streamCount, frames, payloadBytes int) error {
 	conn, err := s.dial(ctx, load.Options{})
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	payload := make([]byte, bytes)
+	payload := make([]byte, payloadBytes)
 	batch := &fanfarev1.PublishBatchRequest{}
 	publish := func() error {
 		request, err := proto.Marshal(batch)
@@ -421,8 +425,8 @@ func (s *Server) Fill(ctx context.Context, channel string, scopes int, frames, b
 		_, err = conn.Call(ctx, fanfarev1.FanfareService_PublishBatch_FullMethodName, request)
 		return err
 	}
-	batchSize := max(1, min(batchFrames, batchBytes/max(1, bytes)))
-	for i := range scopes {
+	batchSize := max(1, min(batchFrames, batchBytes/max(1, payloadBytes)))
+	for i := range streamCount {
 		for range frames {
 			batch.Frames = append(batch.Frames, &fanfarev1.FrameInput{Channel: channel, Scope: strconv.Itoa(i), Payload: payload})
 			if len(batch.Frames) == batchSize {

@@ -42,8 +42,9 @@ const (
 	maxRounds        = 1000
 	minBenchTime     = 10 * time.Millisecond
 	maxBenchTime     = time.Hour
-	// maxSize caps the size flags, well above the capacity of one machine.
-	maxSize = 10_000_000
+	// maxWorkloadSize is the largest value accepted by flags such as --subscribers and
+	// --streams. It is far more than one machine can handle.
+	maxWorkloadSize = 10_000_000
 )
 
 func (p *program) benchCommand() *cobra.Command {
@@ -64,8 +65,9 @@ Choose the server with one of these flags:
 With --server, the benchmark uses only channels whose names start with
 "` + bench.ChannelPrefix + `", and closes their streams afterward. If the server requires a
 token, the token needs the "admin" permission, plus "publish" and "subscribe" on
-those channels, and quotas above the load (see "fanfare token --help"). Pass --pid
-to measure that server's CPU time and memory, which works only on Linux.
+those channels. The token's quotas must be high enough for the workload (see
+"fanfare token --help"). On Linux, pass --pid to measure that server's CPU time
+and memory.
 
 Each case runs several times (see --rounds), and the median is reported. With
 --reference, each round also measures a minimal reference implementation, and the
@@ -99,7 +101,7 @@ only to a case's default workload, and a missed target does not fail the command
 	f.StringVar(&o.reference, "reference", "", "`PATH` of the reference implementation's binary, built from cmd/benchref")
 	f.IntVar(&o.rounds, "rounds", defaultRounds, "number of times to measure each case")
 	f.DurationVar(&o.time, "time", defaultBenchTime, "duration of each measurement in a round")
-	for _, size := range o.benchSizes() {
+	for _, size := range o.workloadFlags() {
 		f.IntVar(size.value, size.flag, 0, size.usage+" (default: set by the case)")
 	}
 	f.BoolVar(&o.unkeyed, "unkeyed", false, "publish without the idempotency keys that client libraries generate by default")
@@ -107,13 +109,14 @@ only to a case's default workload, and a missed target does not fail the command
 	return cmd
 }
 
-type benchSize struct {
+// workloadFlag is an integer flag that overrides one parameter of a case's workload.
+type workloadFlag struct {
 	flag, usage string
 	value       *int
 }
 
-func (o *benchOptions) benchSizes() []benchSize {
-	return []benchSize{
+func (o *benchOptions) workloadFlags() []workloadFlag {
+	return []workloadFlag{
 		{"callers", "number of concurrent publishers", &o.sizes.Callers},
 		{"streams", "number of streams", &o.sizes.Streams},
 		{"subscribers", "number of subscriptions", &o.sizes.Subscribers},
@@ -162,26 +165,26 @@ func validateBenchArgs(_ *cobra.Command, args []string) error {
 }
 
 func completeBench(_ *cobra.Command, args []string, _ string) ([]cobra.Completion, cobra.ShellCompDirective) {
-	var words []cobra.Completion
+	var completions []cobra.Completion
 	if len(args) == 0 {
 		for _, s := range bench.Scenarios() {
-			words = append(words, cobra.CompletionWithDesc(s.Name, s.Short))
+			completions = append(completions, cobra.CompletionWithDesc(s.Name, s.Short))
 		}
 	} else if scenario := bench.Find(args[0]); scenario != nil {
 		for _, c := range scenario.Cases {
-			words = append(words, cobra.CompletionWithDesc(c.Name, c.Short))
+			completions = append(completions, cobra.CompletionWithDesc(c.Name, c.Short))
 		}
 	}
-	return words, cobra.ShellCompDirectiveNoFileComp
+	return completions, cobra.ShellCompDirectiveNoFileComp
 }
 
 func (o *benchOptions) startsServer() bool { return o.self || o.database != "" }
 
-// check validates the flags. withToken reports whether --token-file is on the command
+// check validates the flags. hasTokenFile reports whether --token-file is on the command
 // line.
-func (o *benchOptions) check(withToken bool) error {
+func (o *benchOptions) check(hasTokenFile bool) error {
 	switch {
-	case withToken && o.startsServer():
+	case hasTokenFile && o.startsServer():
 		return usagef("--%s applies only to a running server, not to --self or --database", tokenFileFlag)
 	case o.rounds < 1 || o.rounds > maxRounds:
 		return usagef("--rounds must be between 1 and %d", maxRounds)
@@ -192,9 +195,9 @@ func (o *benchOptions) check(withToken bool) error {
 	case o.pid > 0 && o.startsServer():
 		return usagef("--pid applies only to a running server, not to --self or --database")
 	}
-	for _, size := range o.benchSizes() {
-		if *size.value < 0 || *size.value > maxSize {
-			return usagef("--%s must be between 0 and %d", size.flag, maxSize)
+	for _, size := range o.workloadFlags() {
+		if *size.value < 0 || *size.value > maxWorkloadSize {
+			return usagef("--%s must be between 0 and %d", size.flag, maxWorkloadSize)
 		}
 	}
 	if o.database == "" {
@@ -285,10 +288,10 @@ func (p *program) runBench(ctx context.Context, cmd *cobra.Command, o *benchOpti
 // benchReport prints benchmark results, either immediately as JSON lines or as a table
 // on flush.
 type benchReport struct {
-	out   *bufio.Writer
-	lines *json.Encoder
-	table *term.Table
-	empty bool
+	out     *bufio.Writer
+	encoder *json.Encoder
+	table   *term.Table
+	empty   bool
 	// err is the first write error.
 	err error
 }
@@ -296,7 +299,7 @@ type benchReport struct {
 func (p *program) newBenchReport(asJSON bool) *benchReport {
 	r := &benchReport{out: bufio.NewWriter(p.stdout), empty: true}
 	if asJSON {
-		r.lines = p.display(p.stdout).JSONEncoder(r.out)
+		r.encoder = p.display(p.stdout).JSONEncoder(r.out)
 		return r
 	}
 	r.table = term.NewTable(r.out, p.display(p.stdout), term.Column{Title: "CASE"}, term.Column{Title: "METRIC"}, term.Column{Title: "MEASURED", Numeric: true},
@@ -307,11 +310,11 @@ func (p *program) newBenchReport(asJSON bool) *benchReport {
 
 func (r *benchReport) add(line bench.Line) {
 	r.empty = false
-	if r.lines == nil {
+	if r.encoder == nil {
 		r.table.Row(benchCells(line)...)
 		return
 	}
-	err := r.lines.Encode(line)
+	err := r.encoder.Encode(line)
 	if err == nil {
 		err = r.out.Flush()
 	}
@@ -334,10 +337,10 @@ func (r *benchReport) flush() error {
 const emptyCell = "-"
 
 func benchCells(line bench.Line) []term.Cell {
-	compared, reference, ratio, spread, target := emptyCell, emptyCell, emptyCell, line.Values, emptyCell
+	comparedWith, reference, ratio, spread, target := emptyCell, emptyCell, emptyCell, line.Values, emptyCell
 	met := term.Cell{Text: emptyCell, Style: term.Dim}
 	if line.Ratio != nil {
-		compared, reference = line.ComparedWith, withUnit(*line.Reference, line.Unit)
+		comparedWith, reference = line.ComparedWith, withUnit(*line.Reference, line.Unit)
 		ratio, spread = formatNumber(line.Ratio.Median)+"×", *line.Ratio
 	}
 	if line.Target != nil {
@@ -358,7 +361,7 @@ func benchCells(line bench.Line) []term.Cell {
 		{Text: line.Scenario + " " + line.Case},
 		{Text: line.Metric},
 		{Text: withUnit(line.Value, line.Unit)},
-		{Text: compared, Style: term.Dim},
+		{Text: comparedWith, Style: term.Dim},
 		{Text: reference},
 		{Text: ratio, Style: term.Bold},
 		{Text: formatNumber(spread.Min) + "–" + formatNumber(spread.Max), Style: term.Dim},
