@@ -56,7 +56,8 @@ type Task struct {
 	LastError string
 	// Created is when the task was enqueued, by the store's clock.
 	Created time.Time
-	// LeaseToken identifies this claim, for example to the SQL function complete_task.
+	// LeaseToken identifies this claim. Pass it to [Client.Complete], [Client.Fail],
+	// [Client.Extend] or the SQL function complete_task.
 	LeaseToken string
 }
 
@@ -74,8 +75,9 @@ func taskFromProto(claim *fanfarev1.TaskClaim) *Task {
 // bytes each, and payload is at most the server's frame limit (1 MiB by default).
 //
 // Transient errors are retried until ctx is done, but only if the task was definitely not
-// stored. Otherwise the error matches [ErrOutcomeUnknown]. This also applies with a unique
-// key, because the first task could finish and free the key before the retry.
+// stored. If the task may have been stored, the error matches [ErrOutcomeUnknown]. A unique
+// key does not make a retry safe, because the stored task could finish and free the key
+// before the retry arrives.
 func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []byte, options EnqueueOptions) (Enqueued, error) {
 	fields := []stringField{{"channel", channel}, {"group", group}, {"content_type", options.ContentType}, {"unique_key", options.UniqueKey}}
 	for name, value := range options.Headers {
@@ -91,9 +93,10 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err
 }
 
-// Claim leases one task by ID, even if it is delayed. lease is 100 ms to 24 hours; 0 means
-// 30 s. The lease is not extended automatically. The error matches [ErrTaskNotOpen] if the
-// task has finished or has an unexpired lease. Retries work as in [Client.Enqueue].
+// Claim leases one task by ID, even if the task is not yet due. The lease duration is 100 ms
+// to 24 hours; 0 means 30 s. The lease is not extended automatically. The error matches
+// [ErrTaskNotOpen] if the task has finished or has an unexpired lease. Retries work as in
+// [Client.Enqueue].
 func (c *Client) Claim(ctx context.Context, id int64, lease time.Duration) (*Task, error) {
 	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Claim, &fanfarev1.ClaimRequest{TaskId: id, Lease: durationpb.New(lease)})
 	if err != nil {
@@ -110,15 +113,16 @@ func (c *Client) Complete(ctx context.Context, id int64, leaseToken string) erro
 }
 
 // Fail ends an attempt and records cause as the task's last error. The task is retried
-// with backoff unless cause comes from [Permanent] or [RetryAfter]. Errors and retries
-// work as in [Client.Complete].
+// with backoff unless cause comes from [Permanent] or [RetryAfter]. The Fail call itself
+// returns the same errors as [Client.Complete] and is retried in the same way.
 func (c *Client) Fail(ctx context.Context, id int64, leaseToken string, cause error) error {
 	_, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Fail, newFailRequest(id, leaseToken, cause))
 	return err
 }
 
-// Extend renews a lease from now and returns its expiry time by the store's clock. lease
-// is 100 ms to 24 hours; 0 means 30 s. Errors and retries work as in [Client.Complete].
+// Extend renews a lease and returns the new expiry time according to the store's clock. The
+// lease duration counts from now and is 100 ms to 24 hours; 0 means 30 s. Errors and
+// retries work as in [Client.Complete].
 func (c *Client) Extend(ctx context.Context, id int64, leaseToken string, lease time.Duration) (time.Time, error) {
 	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Extend, &fanfarev1.ExtendRequest{TaskId: id, LeaseToken: leaseToken, Lease: durationpb.New(lease)})
 	if err != nil {
@@ -127,8 +131,8 @@ func (c *Client) Extend(ctx context.Context, id int64, leaseToken string, lease 
 	return response.GetExpires().AsTime(), nil
 }
 
-// Permanent wraps err so that the task becomes dead even if it has attempts left. It
-// returns nil if err is nil.
+// Permanent wraps err so that the task is marked dead and is not retried, even if it has
+// attempts left. Permanent returns nil if err is nil.
 func Permanent(err error) error {
 	if err == nil {
 		return nil
@@ -155,8 +159,9 @@ type retryError struct {
 func (e *retryError) Unwrap() error { return e.error }
 
 func newFailRequest(id int64, leaseToken string, cause error) *fanfarev1.FailRequest {
-	// An oversized message or invalid UTF-8 would abort the Work call. Sprint tolerates a
-	// nil cause and an Error method that panics.
+	// Truncate and sanitize the error text. Workers send this request on the streaming Work
+	// RPC, which an oversized message or invalid UTF-8 would abort. Unlike cause.Error,
+	// fmt.Sprint tolerates a nil cause and an Error method that panics.
 	text := fmt.Sprint(cause)
 	text = strings.ToValidUTF8(text[:min(len(text), maxTaskErrorBytes)], "\uFFFD")
 	request := &fanfarev1.FailRequest{TaskId: id, LeaseToken: leaseToken, Error: text}

@@ -41,7 +41,7 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 				assert.NoError(t, err)
 				md, _ := metadata.FromOutgoingContext(ctx)
 				assert.Equal(t, []string{"Bearer token-1"}, md.Get("authorization"))
-				assert.False(t, a.requestRefresh(rejection), "a second consecutive rejection is final")
+				assert.False(t, a.requestRefresh(rejection), "a second consecutive rejection must not cause another refresh")
 				a.onAccepted()
 				assert.True(t, a.requestRefresh(rejection))
 			})
@@ -53,30 +53,31 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 
 func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 	jwt := func(claims string) string {
+		// The header is "{}" and the signature is "sig", both in base64.
 		return "e30." + base64.RawURLEncoding.EncodeToString([]byte(claims)) + ".c2ln"
 	}
 	now := time.Now().Unix()
 	for _, test := range []struct {
-		token string
-		want  bool
+		token       string
+		wantRefresh bool
 	}{
 		{jwt(fmt.Sprintf(`{"exp":%d}`, now+3600)), false},
 		{jwt(fmt.Sprintf(`{"exp":%d}`, now+5)), true},
 		{jwt(fmt.Sprintf(`{"exp":%d.5}`, now-5)), true},
 		{jwt(`{"sub":"alice"}`), false},
 		{jwt(`{"exp":"tomorrow"}`), false},
-		{"e30.%.c2ln", false},
+		{"e30.%.c2ln", false}, // the claims are not valid base64
 		{"opaque", false},
 		{"", false},
 	} {
-		var refreshes []bool
+		var refreshArgs []bool
 		cache := newTokenCache(func(_ context.Context, refresh bool) (string, error) {
-			refreshes = append(refreshes, refresh)
+			refreshArgs = append(refreshArgs, refresh)
 			return test.token, nil
 		})
 		_, err := cache.get(t.Context(), "")
 		require.NoError(t, err)
-		require.Equal(t, test.want, len(refreshes) == 2 && refreshes[1], test.token)
+		require.Equal(t, test.wantRefresh, len(refreshArgs) == 2 && refreshArgs[1], test.token)
 	}
 }
 

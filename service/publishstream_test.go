@@ -84,17 +84,17 @@ func TestPublishStream_PreservesOrder(t *testing.T) {
 		}
 		_ = stream.CloseSend()
 	}()
-	responses := map[uint64]uint64{}
+	sequenceByID := map[uint64]uint64{}
 	for {
 		response, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			break
 		}
 		require.NoError(t, err)
-		responses[response.GetRequestId()] = response.GetPublished().GetPosition().GetSequence()
+		sequenceByID[response.GetRequestId()] = response.GetPublished().GetPosition().GetSequence()
 	}
-	require.Len(t, responses, n)
-	for id, sequence := range responses {
+	require.Len(t, sequenceByID, n)
+	for id, sequence := range sequenceByID {
 		require.Equal(t, id/3+1, sequence, "request %d", id)
 	}
 }
@@ -220,7 +220,7 @@ func (c *fakePublishCall) SendMsg(message any) error {
 	return nil
 }
 
-// send sends a request and waits for the server to settle.
+// send sends a request and waits until all of the server's goroutines are blocked.
 func (c *fakePublishCall) send(id uint64) {
 	c.requests <- publishRequest(id, "a")
 	synctest.Wait()
@@ -239,8 +239,8 @@ func (c *fakePublishCall) requireWaiting() {
 	}
 }
 
-// A closing call acknowledges the frames that it has admitted, however long they take,
-// and publishes no others.
+// Before the server closes a call, it acknowledges every frame already submitted to the
+// store, however long the commit takes. Frames that arrive later are not published.
 func TestPublishStream_AcksBeforeClosing(t *testing.T) {
 	t.Parallel()
 	for reason, startClosing := range map[string]func(*Server){
@@ -266,7 +266,8 @@ func TestPublishStream_AcksBeforeClosing(t *testing.T) {
 	}
 }
 
-// A request that is waiting for a slot when the drain starts is not published.
+// A request that is held back by the maxPipelinedFrames limit when the drain starts is not
+// published.
 func TestPublishStream_DrainWhileFull(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -321,7 +322,7 @@ func waitForCancel(ctx context.Context, _ *ackWriter, _ context.Context) error {
 	return toRPCError(ctx.Err())
 }
 
-// Reaching the maximum age neither shortens nor extends the write timeout.
+// Reaching MaxStreamAge neither shortens nor extends the write timeout.
 func TestSendLoop_WriteTimeout(t *testing.T) {
 	t.Parallel()
 	for _, maxAge := range []time.Duration{0, 15 * time.Second} {
@@ -375,7 +376,8 @@ func waitForClosing(_ context.Context, _ *ackWriter, closeCtx context.Context) e
 	return context.Cause(closeCtx)
 }
 
-// Without jitter, clients that connected together would reconnect together forever.
+// Without jitter, clients that connected together would reach MaxStreamAge and reconnect at
+// the same time, again and again. Calls must end evenly over the last tenth of MaxStreamAge.
 func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -403,8 +405,8 @@ func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 	})
 }
 
-// If MaxStreamAge closed the call before GOAWAY was sent, the client would reconnect to
-// the draining server.
+// Once a drain has started, MaxStreamAge must no longer end a call. If the call ended before
+// the server sent the HTTP/2 GOAWAY frame, the client would reconnect to the draining server.
 func TestSendLoop_DrainOverridesMaxAge(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -412,10 +414,12 @@ func TestSendLoop_DrainOverridesMaxAge(t *testing.T) {
 		s.cfg.MaxStreamAge = time.Hour
 		ended := make(chan error, 1)
 		go func() { ended <- runStalled(t.Context(), s, waitForClosing) }()
-		// Stop just short of the smallest jittered age.
+		// Jitter can end the call as early as 90% of MaxStreamAge. Sleep until just before then.
 		time.Sleep(s.cfg.MaxStreamAge*9/10 - time.Nanosecond)
 		s.cfg.DrainGrace = 10 * s.cfg.MaxStreamAge
-		s.usedSlots.Store(1e9) // spreads the drain over most of the grace period
+		// Simulate many open calls. The server then spreads their closing over most of
+		// DrainGrace, so this call is likely to be still open at MaxStreamAge.
+		s.usedSlots.Store(1e9)
 		close(s.closing)
 		requireReason(t, <-ended, "DRAINING")
 	})

@@ -24,9 +24,10 @@ func newQuotaFixture(t *testing.T, quota limits.Quota) *authFixture {
 
 // tenantContext returns a context whose token has all permissions.
 func tenantContext(t *testing.T, subject string) context.Context {
-	g := subscribeGrant(subject, "*")
-	g.Permissions = auth.Permissions{Subscribe: g.Permissions.Subscribe, Publish: g.Permissions.Subscribe, Seal: g.Permissions.Subscribe, Work: g.Permissions.Subscribe, Admin: true}
-	return withAuthorization(t.Context(), "Bearer "+signToken(t, g))
+	grant := subscribeGrant(subject, "*")
+	wildcard := grant.Permissions.Subscribe
+	grant.Permissions = auth.Permissions{Subscribe: wildcard, Publish: wildcard, Seal: wildcard, Work: wildcard, Admin: true}
+	return withAuthorization(t.Context(), "Bearer "+signToken(t, grant))
 }
 
 func TestQuota_CoversEveryMethod(t *testing.T) {
@@ -34,9 +35,11 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newQuotaFixture(t, limits.Quota{Subscriptions: 2, Calls: 1})
 		client := fanfarev1.NewFanfareServiceClient(fx.conn)
-		alice, bob := tenantContext(t, "alice"), tenantContext(t, "bob")
-		ctx, cancel := context.WithCancel(alice)
+		aliceCtx, bobCtx := tenantContext(t, "alice"), tenantContext(t, "bob")
+		ctx, cancel := context.WithCancel(aliceCtx)
 		defer cancel()
+		// Use up Alice's quotas. PublishStream counts as her one call. The Session call and the
+		// subscription within it count as her two subscriptions.
 		_, err := client.PublishStream(ctx)
 		require.NoError(t, err)
 		session, err := client.Session(ctx)
@@ -46,20 +49,23 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 		for method, m := range methods {
 			synctest.Wait()
 			if !m.Public {
-				require.Equal(t, "LIMIT_REACHED", fx.callOutcome(t, alice, method), method)
-				require.Equal(t, "ok", fx.callOutcome(t, bob, method), method)
+				require.Equal(t, "LIMIT_REACHED", fx.callOutcome(t, aliceCtx, method), method)
+				require.Equal(t, "ok", fx.callOutcome(t, bobCtx, method), method)
 			}
 		}
+		// The subscription quota rejected two methods: Subscribe and Session.
 		require.EqualValues(t, 2, fx.cfg.Rejections.Counts()[limits.QuotaSubscriptions])
 		require.Contains(t, fx.log.String(), "sub:alice")
 		cancel()
 		for method := range methods {
 			synctest.Wait()
-			require.Equal(t, "ok", fx.callOutcome(t, alice, method), method)
+			require.Equal(t, "ok", fx.callOutcome(t, aliceCtx, method), method)
 		}
 	})
 }
 
+// Each request uses about one second of the publish rate, so the last of Alice's eight
+// requests waits about seven seconds. Bob has his own quota and is not delayed.
 func TestQuota_PublishRate(t *testing.T) {
 	t.Parallel()
 	const rate = 1 << 10
@@ -73,11 +79,11 @@ func TestQuota_PublishRate(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			fx := newQuotaFixture(t, limits.Quota{PublishRate: rate})
-			alice, start := tenantContext(t, "alice"), time.Now()
+			aliceCtx, start := tenantContext(t, "alice"), time.Now()
 			var calls sync.WaitGroup
 			for range 8 {
 				calls.Go(func() {
-					_, err := fx.call(alice, method, request)
+					_, err := fx.call(aliceCtx, method, request)
 					assert.NoError(t, err, method)
 				})
 			}

@@ -10,10 +10,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// An operation is an atomic batch, close, seal or policy change, and has its own transaction.
-// It first runs outside the queues, with a short lock timeout and a semaphore that limits
-// concurrency. If a stream is locked, the operation moves to that stream's lane, as do
-// later operations on that stream.
+// An operation is a write that needs its own transaction: an atomic batch, a close, a seal
+// or a policy change. It first runs directly, bypassing the publish queues, with a short lock
+// timeout. A semaphore limits how many operations run this way. If another transaction has
+// locked one of its streams, the operation moves to that stream's lane, which is a separate
+// queue for writes that wait for the lock. Later operations on the stream join the same lane.
 type operation struct {
 	// streams lists the streams to lock, sorted and without duplicates.
 	streams []backlog.StreamName
@@ -27,7 +28,7 @@ const (
 	// initialRowLockTimeout is the row lock timeout of a first attempt. It is longer than an
 	// ordinary publish takes to commit, unless the disk is slow.
 	initialRowLockTimeout = 50 * time.Millisecond
-	// minRowLockTimeout is the lower bound to which nextRowLockTimeout shrinks initialRowLockTimeout.
+	// minRowLockTimeout is the shortest timeout that nextRowLockTimeout returns.
 	minRowLockTimeout = 5 * time.Millisecond
 	// lockedTTL is how long a stream is assumed to stay locked after a lock timeout.
 	lockedTTL = time.Second
@@ -47,11 +48,12 @@ type streamLockedError struct {
 func (e *streamLockedError) Error() string { return e.err.Error() }
 func (e *streamLockedError) Unwrap() error { return e.err }
 
-// otherLockedStream returns the locked stream named by err, unless it is stream itself.
+// otherLockedStream returns the stream that err reports as locked. It returns nil if err is
+// not a *streamLockedError or refers to the given stream.
 func otherLockedStream(err error, stream backlog.StreamName) *backlog.StreamName {
-	var locked *streamLockedError
-	if errors.As(err, &locked) && locked.stream != stream {
-		return &locked.stream
+	var lockedErr *streamLockedError
+	if errors.As(err, &lockedErr) && lockedErr.stream != stream {
+		return &lockedErr.stream
 	}
 	return nil
 }
@@ -59,58 +61,58 @@ func otherLockedStream(err error, stream backlog.StreamName) *backlog.StreamName
 // isStreamLockTimeout reports whether err is a lock timeout before COMMIT. A timeout
 // during COMMIT concerns the cluster-wide NOTIFY lock instead.
 func isStreamLockTimeout(err error) bool {
-	var atCommit *commitError
-	return hasCode(err, codeLockNotAvailable) && !errors.As(err, &atCommit)
+	var commitErr *commitError
+	return hasCode(err, codeLockNotAvailable) && !errors.As(err, &commitErr)
 }
 
 // runOperation retries op until it commits, fails definitively or ctx ends. Without a
-// deadline it gives up after RetryTimeout. It returns backlog.Store errors.
+// deadline it gives up after RetryTimeout. Its errors follow the backlog.Store contract.
 func (c *committer) runOperation(ctx context.Context, op *operation) error {
 	retryCtx, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
 	defer cancel()
-	it := &item{op: op}
-	it.Bytes = op.size
-	it.deadline, _ = retryCtx.Deadline()
-	if err := c.reserve(it); err != nil {
+	opItem := &item{op: op}
+	opItem.Bytes = op.size
+	opItem.deadline, _ = retryCtx.Deadline()
+	if err := c.reserve(opItem); err != nil {
 		return err
 	}
-	err := c.runDirect(retryCtx, c.operationSlots, it, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
+	err := c.runDirect(retryCtx, c.operationSlots, opItem, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 		if stream, locked := c.knownLockedStream(op); locked {
 			return &streamLockedError{stream, errStatementTimeout}
 		}
-		timeouts.rowLock = c.nextRowLockTimeout(it)
+		timeouts.rowLock = c.nextRowLockTimeout(opItem)
 		return c.runOnce(ctx, conn, op, timeouts)
 	})
-	var locked *streamLockedError
-	if errors.As(err, &locked) {
-		err = c.waitInLane(retryCtx, it, locked.stream)
+	var lockedErr *streamLockedError
+	if errors.As(err, &lockedErr) {
+		err = c.waitInLane(retryCtx, opItem, lockedErr.stream)
 	} else {
-		c.release(it)
+		c.release(opItem)
 	}
 	return mapDefaultTimeout(ctx, err, errStreamLocked)
 }
 
 // reserve claims queue capacity for an operation. Operations may use half of the queue.
-func (c *committer) reserve(it *item) error {
+func (c *committer) reserve(opItem *item) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err := c.items.AdmitLocked(it); err != nil {
+	if err := c.items.AdmitLocked(opItem); err != nil {
 		return err
 	}
-	if !c.operations.Fits(it.Size(), c.cfg.queueShare(2)) {
+	if !c.operations.Fits(opItem.Size(), c.cfg.queueShare(2)) {
 		return backlog.ErrPublishQueueFull
 	}
-	c.items.Used.Add(it.Size())
-	c.operations.Add(it.Size())
+	c.items.Used.Add(opItem.Size())
+	c.operations.Add(opItem.Size())
 	return nil
 }
 
 // release returns the capacity of an operation that never joined a lane.
-func (c *committer) release(it *item) {
+func (c *committer) release(opItem *item) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.items.Used.Sub(it.Size())
-	c.operations.Sub(it.Size())
+	c.items.Used.Sub(opItem.Size())
+	c.operations.Sub(opItem.Size())
 }
 
 // knownLockedStream returns one of op's streams that was recently found locked.
@@ -129,24 +131,24 @@ func (c *committer) knownLockedStream(op *operation) (backlog.StreamName, bool) 
 // nextRowLockTimeout returns the row lock timeout for an operation's next attempt. The
 // timeout doubles with each attempt. It shrinks as more streams are locked, so that
 // operations waiting for those streams do not occupy every semaphore slot.
-func (c *committer) nextRowLockTimeout(it *item) time.Duration {
+func (c *committer) nextRowLockTimeout(opItem *item) time.Duration {
 	c.mu.Lock()
-	contended := len(c.lockedUntil)
+	lockedStreams := len(c.lockedUntil)
 	c.mu.Unlock()
-	wait := max(initialRowLockTimeout/time.Duration(1+contended), minRowLockTimeout) << min(it.attempts, 8)
-	it.attempts++
+	wait := max(initialRowLockTimeout/time.Duration(1+lockedStreams), minRowLockTimeout) << min(opItem.attempts, 8)
+	opItem.attempts++
 	return wait
 }
 
 // runInLane runs an operation from a lane. It locks the lane's stream first, so that it
 // holds no other locks during the long wait.
-func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, it *item, limit time.Duration) error {
+func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, opItem *item, limit time.Duration) error {
 	timeouts := lockTimeouts{limit: limit, rowLock: c.laneTimeout()}
-	if len(it.op.streams) > 1 {
-		stream := it.lane.stream
-		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowLockTimeout(it)
+	if len(opItem.op.streams) > 1 {
+		stream := opItem.lane.stream
+		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowLockTimeout(opItem)
 	}
-	return c.runOnce(ctx, conn, it.op, timeouts)
+	return c.runOnce(ctx, conn, opItem.op, timeouts)
 }
 
 // runOnce makes one attempt, and returns a *streamLockedError if a stream was locked.
@@ -156,7 +158,7 @@ func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operati
 		return err
 	}
 	stream := c.identifyLockedStream(ctx, conn, op, timeouts, err)
-	if stream == nil { // the lock has been released since
+	if stream == nil { // the lock was released after the timeout
 		return err
 	}
 	c.mu.Lock()
@@ -168,9 +170,9 @@ func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operati
 // identifyLockedStream returns the stream that caused the lock timeout err, or nil if
 // none is locked anymore.
 func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn, op *operation, timeouts lockTimeouts, err error) *backlog.StreamName {
-	var atBegin *beginError
+	var beginErr *beginError
 	switch {
-	case errors.As(err, &atBegin):
+	case errors.As(err, &beginErr):
 		return timeouts.firstStream
 	case len(op.streams) == 1:
 		return &op.streams[0]
@@ -179,15 +181,16 @@ func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn
 	for i, s := range op.streams {
 		channels[i], scopes[i] = s.Channel, s.Scope
 	}
-	var locked int
+	var lockedIndex int // 1-based index into op.streams, or 0 if no stream is locked
 	// An error is safe to ignore: the operation is retried and this query runs again.
-	if c.transact(ctx, conn, lockTimeouts{limit: timeouts.limit}, []any{&locked}, c.firstLockedSQL, channels, scopes) != nil || locked == 0 {
+	if c.transact(ctx, conn, lockTimeouts{limit: timeouts.limit}, []any{&lockedIndex}, c.firstLockedSQL, channels, scopes) != nil || lockedIndex == 0 {
 		return nil
 	}
-	return &op.streams[locked-1]
+	return &op.streams[lockedIndex-1]
 }
 
-// recordContentionLocked adds stream to lockedUntil and removes expired entries.
+// recordContentionLocked adds stream to lockedUntil and removes expired entries. The caller
+// must hold c.mu.
 func (c *committer) recordContentionLocked(stream backlog.StreamName, now time.Time) {
 	for s, until := range c.lockedUntil {
 		if now.After(until) {
@@ -200,32 +203,32 @@ func (c *committer) recordContentionLocked(stream backlog.StreamName, now time.T
 }
 
 // waitInLane queues an operation in a stream's lane and waits for its result.
-func (c *committer) waitInLane(ctx context.Context, it *item, stream backlog.StreamName) error {
+func (c *committer) waitInLane(ctx context.Context, opItem *item, stream backlog.StreamName) error {
 	done := make(chan error, 1)
-	it.done = func(_ backlog.Outcome, err error) { done <- err }
-	c.enqueueOperation(ctx, it, stream)
+	opItem.done = func(_ backlog.Outcome, err error) { done <- err }
+	c.enqueueOperation(ctx, opItem, stream)
 	return <-done
 }
 
-// enqueueOperation appends an operation with reserved capacity to a stream's lane, or
-// fails it.
-func (c *committer) enqueueOperation(ctx context.Context, it *item, stream backlog.StreamName) {
-	it.Alone = true
-	c.items.Watch(ctx, it)
+// enqueueOperation appends an operation to a stream's lane. The caller must have reserved
+// queue capacity. If the operation cannot be queued, its done callback receives the error.
+func (c *committer) enqueueOperation(ctx context.Context, opItem *item, stream backlog.StreamName) {
+	opItem.Alone = true
+	c.items.Watch(ctx, opItem)
 	var completed completions
 	c.mu.Lock()
 	err := ctx.Err()
 	if err == nil {
-		err = c.addOperationToLaneLocked(it, stream)
+		err = c.addOperationToLaneLocked(opItem, stream)
 	}
 	if err != nil {
-		c.items.FinishLocked(&completed, it, it.ErrOrUnknown(err))
+		c.items.FinishLocked(&completed, opItem, opItem.ErrOrUnknown(err))
 	}
 	c.mu.Unlock()
 	completed.Deliver()
 }
 
-func (c *committer) addOperationToLaneLocked(it *item, stream backlog.StreamName) error {
+func (c *committer) addOperationToLaneLocked(opItem *item, stream backlog.StreamName) error {
 	l := c.lanes[stream]
 	switch {
 	case c.items.StoppedLocked():
@@ -234,14 +237,14 @@ func (c *committer) addOperationToLaneLocked(it *item, stream backlog.StreamName
 		l = c.openLaneLocked(stream)
 		c.moveItemsToLanesLocked()
 	}
-	return c.appendToLaneLocked(it, l)
+	return c.appendToLaneLocked(opItem, l)
 }
 
 // moveOperationLocked moves an in-flight operation to another stream's lane.
-func (c *committer) moveOperationLocked(completed *completions, it *item, stream backlog.StreamName) {
-	c.unassignLaneLocked(it)
-	if err := c.addOperationToLaneLocked(it, stream); err != nil {
-		c.items.FinishLocked(completed, it, it.ErrOrUnknown(err))
+func (c *committer) moveOperationLocked(completed *completions, opItem *item, stream backlog.StreamName) {
+	c.unassignLaneLocked(opItem)
+	if err := c.addOperationToLaneLocked(opItem, stream); err != nil {
+		c.items.FinishLocked(completed, opItem, opItem.ErrOrUnknown(err))
 	}
 }
 
@@ -251,9 +254,9 @@ type directFunc func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeo
 // slots is a counting semaphore: send to acquire, receive to release.
 type slots chan struct{}
 
-// acquire waits for a slot. It returns how much time must remain before the caller's
-// deadline for a first attempt to start, which is minAttemptTime, or minRetryTime if
-// acquire had to wait.
+// acquire waits for a slot. The caller should start its first attempt only if its deadline
+// is at least the returned duration away. That duration is minAttemptTime if a slot was
+// free, and minRetryTime if acquire had to wait.
 func (s slots) acquire(ctx context.Context) (time.Duration, error) {
 	select {
 	case s <- struct{}{}:
@@ -271,12 +274,12 @@ func (s slots) acquire(ctx context.Context) (time.Duration, error) {
 // runDirect runs an operation outside the queues, using one slot per attempt. It retries
 // after lock contention and, if the operation is retryable, after an unknown outcome. It
 // stops at a final result, a *streamLockedError or ctx's deadline.
-func (c *committer) runDirect(ctx context.Context, slots slots, it *item, run directFunc) error {
+func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, run directFunc) error {
 	var q queue // used only for its backoff state
 	for first := true; ; first = false {
 		minRemaining, err := slots.acquire(ctx)
 		if err != nil {
-			return it.ErrOrUnknown(err)
+			return opItem.ErrOrUnknown(err)
 		}
 		if !first {
 			minRemaining = minRetryTime
@@ -289,20 +292,20 @@ func (c *committer) runDirect(ctx context.Context, slots slots, it *item, run di
 		switch {
 		case outcome == txCommitted, errors.As(err, &lockedErr):
 			return err
-		case outcome == txUnknown && !it.retryable():
+		case outcome == txUnknown && !opItem.retryable():
 			return backlog.ErrOutcomeUnknown
 		case outcome == txUnknown:
-			it.Unresolved = true
+			opItem.Unresolved = true
 		case errors.Is(err, errDeadlineTooClose):
-			return it.ErrOrUnknown(context.DeadlineExceeded)
-		case outcome == txLocked, it.Unresolved && outcome != txDataError: // retry
+			return opItem.ErrOrUnknown(context.DeadlineExceeded)
+		case outcome == txLocked, opItem.Unresolved && outcome != txDataError: // retry
 		case ctx.Err() != nil:
-			return it.ErrOrUnknown(ctx.Err())
+			return opItem.ErrOrUnknown(ctx.Err())
 		default:
-			return it.ErrOrUnknown(err)
+			return opItem.ErrOrUnknown(err)
 		}
 		if !sleep(ctx, q.backoff(time.Since(start))) {
-			return it.ErrOrUnknown(ctx.Err())
+			return opItem.ErrOrUnknown(ctx.Err())
 		}
 	}
 }
@@ -340,8 +343,9 @@ func withDefaultTimeout(ctx context.Context, d time.Duration) (context.Context, 
 	return context.WithTimeout(ctx, d)
 }
 
-// mapDefaultTimeout replaces an expired default timeout with ErrUnavailable and cause. A
-// caller that set no deadline should not see DeadlineExceeded.
+// mapDefaultTimeout returns ErrUnavailable, wrapping cause, if err is the expiry of a
+// deadline that withDefaultTimeout added. A caller that set no deadline should not see
+// DeadlineExceeded. Other errors are returned unchanged.
 func mapDefaultTimeout(ctx context.Context, err, cause error) error {
 	_, hasDeadline := ctx.Deadline()
 	if !hasDeadline && errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, backlog.ErrUnavailable) {

@@ -18,9 +18,10 @@ var (
 	errBusStopped = errors.New("bus stopped")
 )
 
-// Bus delivers a store's commits to an in-process sink, in commit order. Frames of any
-// size are delivered inline. Commits wait for the sink only when the bus's queue is
-// full. No announcement is dropped, so a listen session lasts until Run returns.
+// Bus delivers a store's commits to an in-process sink, in commit order. Every
+// announcement of a frame includes the payload, whatever its size. Commits wait for the
+// sink only when the bus's queue is full. No announcement is dropped, so each call of Run
+// is one uninterrupted listen session.
 //
 // A Bus is safe for concurrent use.
 type Bus struct {
@@ -38,10 +39,10 @@ type Bus struct {
 	open bool
 	// session is set once the sink's OnListen has returned.
 	session backlog.ListenSession
-	// changed is closed and replaced when session changes.
-	changed chan struct{}
-	queue   []backlog.Announcement
-	// bytes counts queued announcements and those being delivered.
+	// sessionChanged is closed and replaced when session changes.
+	sessionChanged chan struct{}
+	queue          []backlog.Announcement
+	// bytes is the total size of the announcements that are queued or being delivered.
 	bytes int64
 	// freed is closed and replaced when bytes shrinks.
 	freed     chan struct{}
@@ -53,9 +54,9 @@ type Bus struct {
 func newBus(origin uint64, maxBytes int64) *Bus {
 	return &Bus{
 		origin: origin, maxBytes: maxBytes,
-		ready:   make(chan struct{}, 1),
-		changed: make(chan struct{}),
-		freed:   make(chan struct{}),
+		ready:          make(chan struct{}, 1),
+		sessionChanged: make(chan struct{}),
+		freed:          make(chan struct{}),
 	}
 }
 
@@ -90,13 +91,13 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		b.mu.Lock()
-		session, changed := b.session, b.changed
+		session, sessionChanged := b.session, b.sessionChanged
 		b.mu.Unlock()
 		if session.ID != 0 {
 			return session, nil
 		}
 		select {
-		case <-changed:
+		case <-sessionChanged:
 		case <-ctx.Done():
 			return backlog.ListenSession{}, fmt.Errorf("wait for the bus to run: %w", ctx.Err())
 		}
@@ -110,8 +111,8 @@ func (b *Bus) Current() backlog.ListenSession {
 	return b.session
 }
 
-// begin opens the queue. It runs before the session is published, so every commit after
-// Ensure returns is queued.
+// begin opens the queue. Run calls begin before making the session visible to Ensure, so
+// any commit that happens after Ensure has returned is queued.
 func (b *Bus) begin() (backlog.ListenSession, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -131,11 +132,12 @@ func (b *Bus) setSession(session backlog.ListenSession) {
 
 func (b *Bus) setSessionLocked(session backlog.ListenSession) {
 	b.session = session
-	close(b.changed)
-	b.changed = make(chan struct{})
+	close(b.sessionChanged)
+	b.sessionChanged = make(chan struct{})
 }
 
-// end closes and discards the queue. The next sink starts by reading the store.
+// end closes and discards the queue. No stored frames are lost, because the sink of the
+// next Run call starts by reading the store.
 func (b *Bus) end() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -146,8 +148,9 @@ func (b *Bus) end() {
 }
 
 // announce queues a committed transaction's announcements and takes ownership of them.
-// Calls must be in commit order. It blocks while the queue is full; if ctx ends it
-// exceeds the limit rather than drop a commit. Without a sink it does nothing.
+// Calls must be in commit order. announce blocks while the queue is full. If ctx ends
+// first, the announcements are queued anyway, exceeding maxBytes, so that none are lost.
+// announce does nothing unless Run is active.
 func (b *Bus) announce(ctx context.Context, announcements []backlog.Announcement) {
 	size := int64(0)
 	for i := range announcements {
@@ -215,7 +218,7 @@ func (b *Bus) deliver(sink backlog.Sink) bool {
 	n := min(len(b.queue), maxDeliveryBatch)
 	batch := b.queue[:n:n]
 	if b.queue = b.queue[n:]; len(b.queue) == 0 {
-		b.queue = nil // the sink owns the array
+		b.queue = nil // do not reuse the backing array, which now belongs to the sink
 	}
 	b.mu.Unlock()
 	if n == 0 {

@@ -15,7 +15,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// publishTo publishes n frames to each of the scopes of a channel.
+// publishTo publishes n frames to each of a channel's streams. scopes is the number of
+// streams, whose scopes are "0", "1" and so on.
 func (s *runningStore) publishTo(t *testing.T, channel string, scopes, n int) {
 	t.Helper()
 	var batch []backlog.Publication
@@ -53,7 +54,8 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 		select 'c', '', i, x'', 1, i, ?2 from n`, 2*minKeyBatchSize+5, now-(48*time.Hour).Microseconds())
 	s.execute(t, `insert into idempotency_keys values ('c', '', 'fresh', x'', 1, 1, ?)`, now)
 
-	// Reopening retires an epoch; one of these needs several transactions to delete.
+	// Closing and reopening a stream adds its old epoch to retired_streams. The old epoch of
+	// "long" has so many frames that deleting them takes several transactions.
 	for _, name := range []backlog.StreamName{{Channel: "long", Scope: "0"}, {Channel: "many", Scope: "7"}} {
 		_, err := s.CloseStream(t.Context(), name, nil)
 		require.NoError(t, err)
@@ -63,7 +65,7 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 	s.execute(t, `insert into retired_streams with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
 		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2 from n`, 3*trimBatchSize, now)
 
-	// Within the grace period only keys are deleted.
+	// Expired frames are kept for a grace period, so this sweep deletes only idempotency keys.
 	frames := s.count(t, "channel_frames")
 	s.sweep(t)
 	require.Equal(t, 1, s.count(t, "idempotency_keys"))
@@ -82,11 +84,15 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 	require.Zero(t, s.count(t, "streams")+s.count(t, "channel_frames"))
 }
 
+// The grace_rows and grace_bytes settings limit how many frames beyond the backlog are kept
+// during the grace period.
 func TestTrim_GraceLimits(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
 		setting string
-		floor   int
+		// wantFloor is the highest deleted sequence number: 100 frames published, minus 10 in
+		// the backlog, minus the frames that the setting keeps.
+		wantFloor int
 	}{
 		{"grace_rows = 20", 100 - 10 - 20},
 		{"grace_bytes = 1500", 100 - 10 - 15},
@@ -109,7 +115,7 @@ func TestTrim_GraceLimits(t *testing.T) {
 			}
 		})
 		require.NoError(t, err)
-		require.Equal(t, tt.floor, query[int](t, s, "select floor from streams"))
+		require.Equal(t, tt.wantFloor, query[int](t, s, "select floor from streams"))
 	}
 }
 
@@ -119,7 +125,7 @@ func TestTrim_Budget(t *testing.T) {
 	s := openRunning(t, fileConfig(t))
 	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(1))})
 	s.execute(t, "update settings set grace = -1, grace_rows = 0")
-	batch := make([]backlog.Publication, 50) // fewer than trimEvery
+	batch := make([]backlog.Publication, 50) // fewer than trimEvery, so the publish itself does not trim
 	for i := range batch {
 		batch[i] = backlog.Publication{Stream: testStream, Payload: make([]byte, 100)}
 	}
@@ -129,8 +135,12 @@ func TestTrim_Budget(t *testing.T) {
 		budget trimBudget
 		want   int64
 	}{
-		{trimBudget{frames: 5, bytes: 1 << 20}, 5}, {trimBudget{frames: 100, bytes: 1000}, 10}, {trimBudget{frames: 100, bytes: 1}, 1},
-		{trimBudget{frames: 100, bytes: 1 << 20}, 33}, {trimBudget{frames: 100, bytes: 1 << 20}, 0},
+		// The rows run in order on the same stream, which starts with 49 expired frames.
+		{trimBudget{frames: 5, bytes: 1 << 20}, 5},
+		{trimBudget{frames: 100, bytes: 1000}, 10},
+		{trimBudget{frames: 100, bytes: 1}, 1},
+		{trimBudget{frames: 100, bytes: 1 << 20}, 33},
+		{trimBudget{frames: 100, bytes: 1 << 20}, 0},
 	} {
 		err := s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
 			budget := tt.budget
@@ -210,32 +220,34 @@ func TestSleep(t *testing.T) {
 	})
 }
 
-// A clock step neither expires frames early, keeps them forever nor reorders timestamps.
+// When the system clock jumps forward or backward, frames must not expire early or be kept
+// forever, and their timestamps must stay in order.
 func TestJanitor_ClockSteps(t *testing.T) {
 	t.Parallel()
 	for _, jump := range []time.Duration{5 * time.Hour, -5 * time.Hour} {
 		t.Run(jump.String(), func(t *testing.T) {
 			fake := newFakeClock()
 			s := openRunningWithClock(t, fileConfig(t), &fake.clock)
-			s.setPolicy(t, backlog.Policy{Channel: "aged", RetentionAge: new(time.Hour)})
-			s.setPolicy(t, backlog.Policy{Channel: "none", Backlog: new(uint64(0))})
+			s.setPolicy(t, backlog.Policy{Channel: "age-limited", RetentionAge: new(time.Hour)})
+			s.setPolicy(t, backlog.Policy{Channel: "no-backlog", Backlog: new(uint64(0))})
 			grace := 30 * time.Second
-			stored := func() [2]int {
+			// sweepAndCount returns the number of frames left in each of the two channels.
+			sweepAndCount := func() [2]int {
 				t.Helper()
 				s.sweep(t)
 				var n [2]int
-				for i, channel := range []string{"aged", "none"} {
+				for i, channel := range []string{"age-limited", "no-backlog"} {
 					n[i] = query[int](t, s, "select count(*) from channel_frames f join streams s using (stream_id) where s.channel = ?", channel)
 				}
 				return n
 			}
 			expect := func(when string, want [2]int) {
 				t.Helper()
-				require.Equal(t, want, stored(), when)
+				require.Equal(t, want, sweepAndCount(), when)
 			}
 			publish := func() {
-				s.publishTo(t, "aged", 1, 1)
-				s.publishTo(t, "none", 1, 1)
+				s.publishTo(t, "age-limited", 1, 1)
+				s.publishTo(t, "no-backlog", 1, 1)
 			}
 			publish()
 			fake.advance(grace - 5*time.Second)
@@ -243,21 +255,21 @@ func TestJanitor_ClockSteps(t *testing.T) {
 			fake.step(jump)
 			expect("after the jump", [2]int{2, 2})
 			publish()
-			states, err := s.ListStreams(t.Context(), "aged", backlog.StreamName{}, 1)
+			states, err := s.ListStreams(t.Context(), "age-limited", backlog.StreamName{}, 1)
 			require.NoError(t, err)
 			require.Zero(t, states[0].Base.Sequence)
 			require.Zero(t, query[int](t, s, "select count(*) from channel_frames f join channel_frames g using (stream_id) where f.sequence < g.sequence and f.created > g.created"))
 			fake.advance(4 * time.Second)
 			expect("within the grace period", [2]int{3, 3})
-			late := max(-jump, 0) // setting the clock back extends retention
-			fake.advance(2*time.Second + late)
+			extraRetention := max(-jump, 0) // setting the clock back extends retention
+			fake.advance(2*time.Second + extraRetention)
 			expect("after the first frame's grace period", [2]int{3, 2})
 			fake.advance(grace)
 			expect("after the grace period", [2]int{3, 0})
 			fake.advance(time.Hour)
 			expect("after the retention age", [2]int{0, 0})
 			fake.advance(8 * 24 * time.Hour)
-			stored()
+			sweepAndCount()
 			require.Zero(t, s.count(t, "streams"))
 		})
 	}

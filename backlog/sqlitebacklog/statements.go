@@ -15,15 +15,18 @@ const (
 		stored_bytes, created, updated, closed_at, sealed, channel, scope) values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 	updateStreamSQL = `update streams set stream_id = ?, epoch = ?, previous_epoch = ?, head = ?, head_origin = ?, floor = ?, floor_origin = ?,
 		closed = ?, ever_closed = ?, ephemeral = ?, stored_bytes = ?, created = ?, updated = ?, closed_at = ?, sealed = ? where channel = ? and scope = ?`
-	// requireSealSupportSQL locks out older binaries, which would publish to sealed streams.
+	// requireSealSupportSQL prevents binaries older than schema version 3 from opening the
+	// database. Those binaries do not support sealing and would publish to sealed streams.
 	requireSealSupportSQL = `update settings set oldest_binary = 3 where oldest_binary < 3`
-	// advanceStreamSQL covers the common case of only appending frames.
+	// advanceStreamSQL replaces updateStreamSQL in the common case where a transaction only
+	// appends frames.
 	advanceStreamSQL = `update streams set head = ?, head_origin = ?, stored_bytes = ?, updated = ? where channel = ? and scope = ?`
 	insertFrameSQL   = `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, headers, payload)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?)`
 	selectKeySQL = `select digest, epoch, sequence from idempotency_keys where channel = ? and scope = ? and key = ?`
-	// insertKeySQL backdates a key that has a lifetime of its own (?8), so that one index and
-	// one cutoff expire all keys.
+	// insertKeySQL stores an idempotency key. Every key expires idempotency_window after its
+	// created time, so a single index finds all expired keys. If the key has a custom lifetime
+	// (?8), created is shifted so that the key expires at the end of that lifetime.
 	insertKeySQL = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, created)
 		values (?1, ?2, ?3, ?4, ?5, ?6, ?7 + coalesce(?8 - (select idempotency_window from settings), 0))`
 	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
@@ -40,7 +43,9 @@ type statements struct {
 	// cache holds statements prepared on demand, keyed by SQL text.
 	cache map[string]driver.Stmt
 
-	args [17]driver.NamedValue // reused by every call
+	// args and row are buffers that every call reuses. They are large enough for the
+	// parameters and result columns of any statement.
+	args [17]driver.NamedValue
 	row  [16]driver.Value
 }
 
@@ -68,7 +73,8 @@ func (s *statements) prepare(ctx context.Context, conn any) error {
 	}
 	*s = statements{conn: conn, cache: map[string]driver.Stmt{}}
 	for _, p := range s.all() {
-		// On error, the driver returns a nil pointer in a non-nil interface.
+		// Store the statement only on success. On error, the driver returns a nil pointer in a
+		// non-nil interface, which s.close would try to close.
 		statement, err := preparer.PrepareContext(ctx, p.sql)
 		if err != nil {
 			s.close(conn)
@@ -86,7 +92,7 @@ func (s *statements) close(conn any) {
 	}
 	for _, p := range s.all() {
 		if *p.statement != nil {
-			_ = (*p.statement).Close() // only repeats the last execution's error
+			_ = (*p.statement).Close() // an error here only repeats the error of the last execution
 		}
 	}
 	for _, statement := range s.cache {
@@ -116,7 +122,7 @@ func (s *statements) execSQL(ctx context.Context, sql string, values ...driver.V
 	return statement.(driver.StmtExecContext).ExecContext(ctx, s.bind(values))
 }
 
-// querySQL is like query for a cached statement.
+// querySQL is like query, but takes SQL text and caches the prepared statement.
 func (s *statements) querySQL(ctx context.Context, sql string, columns int, values ...driver.Value) ([]driver.Value, error) {
 	statement, err := s.cached(ctx, sql)
 	if err != nil {
@@ -125,7 +131,7 @@ func (s *statements) querySQL(ctx context.Context, sql string, columns int, valu
 	return s.query(ctx, statement, columns, values...)
 }
 
-// bind converts arguments. The result is valid until the next call.
+// bind converts values to driver arguments. The result is valid until the next call.
 func (s *statements) bind(values []driver.Value) []driver.NamedValue {
 	for i, v := range values {
 		s.args[i] = driver.NamedValue{Ordinal: i + 1, Value: v}

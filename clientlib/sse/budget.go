@@ -10,13 +10,16 @@ import (
 // free memory. Writes to a healthy client finish well within this time.
 const stallTimeout = time.Second
 
-// evictionInterval gives an evicted connection time to release its memory. Another
-// eviction may be needed, because other connections may reference the same memory.
+// evictionInterval is how long to wait after evicting a connection before checking the
+// budget again, so that the connection has time to release its memory. One eviction is not
+// always enough, because other connections may reference the same memory.
 const evictionInterval = 50 * time.Millisecond
 
-// budget enforces Config.MaxReplayBytes. It accounts for memory outside the per-stream
-// event caches (rings): chunks of the backlog read for replay (pages), and large cached
-// events (entries) that a write may still reference after their eviction.
+// budget enforces Config.MaxReplayBytes. It counts two kinds of memory that the
+// per-stream event caches do not limit:
+//   - Pages of the backlog that were read for a replay.
+//   - Large cached events that are being written to a client. The write keeps the event in
+//     memory even if the cache drops it.
 type budget struct {
 	limit int
 
@@ -40,8 +43,9 @@ func (b *budget) addLocked(bytes int) {
 	}
 }
 
-// acquire adds a reference to e. An entry is charged once, so only the first reference
-// can fail for lack of capacity.
+// acquire adds a reference to the cached event e and reports whether it succeeded. An event
+// counts against the budget only once, however many references it has, so only the first
+// reference can fail for lack of capacity.
 func (b *budget) acquire(e *entry) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -49,7 +53,7 @@ func (b *budget) acquire(e *entry) bool {
 		return false
 	}
 	e.refs++
-	b.addLocked(e.size - e.charged) // e.size grows when another format is encoded
+	b.addLocked(e.size - e.charged) // e.size grows each time the event is encoded in a new format
 	e.charged = e.size
 	return true
 }
@@ -70,9 +74,9 @@ func (b *budget) used() int64 {
 	return b.bytes
 }
 
-// full returns nil if there is capacity, or else a channel that is closed when usage
-// drops.
-func (b *budget) full() <-chan struct{} {
+// waitChanIfFull returns nil if the budget has capacity. Otherwise it returns a channel
+// that is closed when usage drops.
+func (b *budget) waitChanIfFull() <-chan struct{} {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.bytes < int64(b.limit) {
@@ -88,7 +92,7 @@ func (b *budget) full() <-chan struct{} {
 // stalled clients so that they cannot starve healthy clients.
 func (h *Handler) awaitCapacity(ctx context.Context) error {
 	for {
-		freed := h.budget.full()
+		freed := h.budget.waitChanIfFull()
 		if freed == nil {
 			return nil
 		}
@@ -111,20 +115,22 @@ func (h *Handler) evictStalled(now time.Time) (recheck time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var oldest *conn
-	var since int64
+	var oldestStart int64
 	for c := range h.conns {
-		if s := c.writingSince.Load(); s != 0 && (oldest == nil || s < since) {
-			oldest, since = c, s
+		if s := c.writingSince.Load(); s != 0 && (oldest == nil || s < oldestStart) {
+			oldest, oldestStart = c, s
 		}
 	}
 	if oldest == nil {
 		return stallTimeout
 	}
-	if remaining := stallTimeout - now.Sub(time.Unix(0, since)); remaining > 0 {
+	if remaining := stallTimeout - now.Sub(time.Unix(0, oldestStart)); remaining > 0 {
 		return remaining
 	}
-	if oldest.writingSince.CompareAndSwap(since, 0) {
-		_ = oldest.control.SetWriteDeadline(now) // safe: a conn in h.conns is still inside ServeHTTP
+	if oldest.writingSince.CompareAndSwap(oldestStart, 0) {
+		// An expired deadline makes the blocked write fail. The ResponseController is still
+		// valid, because a connection is removed from h.conns before ServeHTTP returns.
+		_ = oldest.control.SetWriteDeadline(now)
 	}
 	return evictionInterval
 }
@@ -162,7 +168,8 @@ func (h *Handler) runWaitQueue(ctx context.Context) {
 	}
 }
 
-// next dequeues a relay. After it returns nil, runWaitQueue must exit.
+// next dequeues a relay. If the queue is empty, next clears q.running and returns nil, and
+// runWaitQueue must then exit.
 func (q *waitQueue) next() *relay {
 	q.mu.Lock()
 	defer q.mu.Unlock()

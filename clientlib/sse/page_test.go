@@ -7,15 +7,15 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A backlog read that is canceled while waiting at the MaxReplays limit remains in
-// readQueue.current until readPages advances the queue. A cursor that arrives in between
-// needs a new read.
+// Subscribers that need the same page of the backlog share one read. A canceled read stays
+// in readQueue.current until readPages advances the queue. A subscriber that requests the
+// page during that time must get a new read instead of sharing the canceled read.
 func TestReadPage_DoesNotJoinCanceledRead(t *testing.T) {
 	h := New(nil, Config{MaxReplays: 1})
-	h.replaySlots <- struct{}{}
+	h.replaySlots <- struct{}{} // take the only slot, so that the read cannot start
 	queue := &readQueue{current: newPageRead()}
 	r := &relay{handler: h, reads: map[start]*readQueue{{}: queue}}
-	r.readNext(t.Context(), start{}, queue)
+	r.readNext(t.Context(), start{}, queue) // cancels the read, because no subscriber is waiting for it
 	require.ErrorIs(t, queue.current.err, context.Canceled)
 
 	read, ok := r.readPage(&cursor{}, start{})

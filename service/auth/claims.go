@@ -48,8 +48,9 @@ func (c *claims) decode(text []byte, permissionsClaim string) error {
 	return nil
 }
 
-// callerID names the token's identity for quotas. Without a subject, the permissions
-// identify the caller: a renewed token then gains no quota, and tenants stay separate.
+// callerID returns the identity whose quota the token uses. A token without a subject is
+// identified by a hash of its permissions. A renewed token therefore shares the old token's
+// quota, while tenants with different permissions have separate quotas.
 func (c *claims) callerID() string {
 	id := "sub:" + url.PathEscape(c.Subject)
 	if c.Subject == "" {
@@ -59,7 +60,7 @@ func (c *claims) callerID() string {
 				grants = append(grants, fmt.Sprintf("%d%q%q", action, p.Channel, p.Scope))
 			}
 		}
-		slices.Sort(grants) // rules expand in no fixed order
+		slices.Sort(grants) // the hash must not depend on the order of the permissions
 		id = fmt.Sprintf("permissions:%.16x", sha256.Sum256(fmt.Append(nil, grants, c.Fanfare.Admin)))
 	}
 	if c.Issuer != "" {
@@ -68,8 +69,9 @@ func (c *claims) callerID() string {
 	return id
 }
 
-// claimsDecoder decodes claims with the permissions at a configured location. It keeps
-// the payload, so that rules can be applied once the signature is verified.
+// claimsDecoder decodes a token's claims, reading the permissions from the claim named by
+// permissionsClaim. It keeps the raw payload, so that the rules in --jwt-rules-file can
+// derive permissions from other claims once the signature is verified.
 type claimsDecoder struct {
 	claims
 	permissionsClaim string
@@ -82,8 +84,8 @@ func (d *claimsDecoder) UnmarshalJSON(text []byte) error {
 	return d.decode(text, d.permissionsClaim)
 }
 
-// UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields, which could be
-// typos or intended restrictions.
+// UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields, because ignoring
+// them could hide a typo or drop a restriction that the issuer meant to impose.
 func (p *Permissions) UnmarshalJSON(text []byte) error {
 	*p = Permissions{}
 	if string(text) == "null" {
@@ -125,8 +127,8 @@ func decodeObjectStrict(text []byte, fields map[string]any) error {
 	return err
 }
 
-// maxLoggedName truncates field names in errors, which come from untrusted tokens and
-// are logged.
+// maxLoggedName is the maximum length of a field name in an error. The names come from
+// untrusted tokens, and the errors are logged.
 const maxLoggedName = 64
 
 // decodeObject decodes a JSON object into fields and returns the unknown names. Unlike

@@ -18,20 +18,21 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
-func TestTLS_Tools(t *testing.T) {
+func TestTLS_HealthProbeAndGrpcurl(t *testing.T) {
 	t.Parallel()
-	f := tlstest.New(t)
-	secret := filepath.Join(t.TempDir(), "secret")
-	require.NoError(t, os.WriteFile(secret, []byte("0123456789abcdefghijklmnopqrstuvwxyz"), 0o600))
-	_, address := servicetest.Serve(t, append(f.ServerFlags(), "--store", "sqlite::memory:", "--jwt-secret-file", secret, "--max-subscriptions", "1")...)
+	certs := tlstest.New(t)
+	secretFile := filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(secretFile, []byte("0123456789abcdefghijklmnopqrstuvwxyz"), 0o600))
+	_, address := servicetest.Serve(t, append(certs.ServerFlags(), "--store", "sqlite::memory:", "--jwt-secret-file", secretFile, "--max-subscriptions", "1")...)
 	probe := cmp.Or(os.Getenv("FANFARE_TEST_HEALTH_PROBE"), "grpc-health-probe")
 	requireSuccess(t, exec.Command(probe, "-addr", address, "-connect-timeout", "1m", "-rpc-timeout", "1m",
-		"-tls", "-tls-ca-cert", f.CA, "-tls-client-cert", f.Cert, "-tls-client-key", f.Key))
+		"-tls", "-tls-ca-cert", certs.CA, "-tls-client-cert", certs.Cert, "-tls-client-key", certs.Key))
 
-	token := requireSuccess(t, servicetest.Command(t, "token", "--jwt-secret-file", secret, "--subscribe", "c"))
+	token := requireSuccess(t, servicetest.Command(t, "token", "--jwt-secret-file", secretFile, "--subscribe", "c"))
+	// The first grpcurl process stays subscribed, so the second exceeds --max-subscriptions.
 	for _, want := range []string{`"subscribed"`, "ResourceExhausted"} {
 		grpcurl := servicetest.Launch(t, exec.Command(cmp.Or(os.Getenv("FANFARE_TEST_GRPCURL"), "grpcurl"),
-			"-cacert", f.CA, "-cert", f.Cert, "-key", f.Key, "-H", "authorization: Bearer "+token,
+			"-cacert", certs.CA, "-cert", certs.Cert, "-key", certs.Key, "-H", "authorization: Bearer "+token,
 			"-d", `{"channel": "c"}`, address, "fanfare.v1.FanfareService/Subscribe"))
 		_, err := grpcurl.AwaitOutput(t.Context(), want)
 		require.NoError(t, err)
@@ -40,11 +41,12 @@ func TestTLS_Tools(t *testing.T) {
 
 func TestTLS_GuideExamples(t *testing.T) {
 	t.Parallel()
-	f, root := tlstest.New(t), testenv.Root(t)
-	_, address := servicetest.Serve(t, append(f.ServerFlags(), "--store", "sqlite::memory:")...)
+	certs, root := tlstest.New(t), testenv.Root(t)
+	_, address := servicetest.Serve(t, append(certs.ServerFlags(), "--store", "sqlite::memory:")...)
 	guide, err := os.ReadFile(filepath.Join(root, "docs/guides/tls.md"))
 	require.NoError(t, err)
-	rewrite := strings.NewReplacer("7420", strings.TrimPrefix(address, "127.0.0.1:"), "ca.crt", f.CA, "client.crt", f.Cert, "client.key", f.Key)
+	// Replace the guide's port and file names with the values for this test.
+	rewrite := strings.NewReplacer("7420", strings.TrimPrefix(address, "127.0.0.1:"), "ca.crt", certs.CA, "client.crt", certs.Cert, "client.key", certs.Key)
 	for language, script := range map[string]string{"python": "./python.sh -", "typescript": "./setup.sh </dev/null && node --input-type=module"} {
 		example := regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindStringSubmatch(string(guide))
 		require.NotNil(t, example, language)

@@ -33,29 +33,29 @@ func TestRollingUpgrade(t *testing.T) {
 	const framesPerStep = 40
 	newBinary := testenv.Build(t, "cmd/fanfare")
 	server := pgtest.Start(t)
-	fresh, upgraded := server.NewDatabase(t), server.NewDatabase(t)
-	pgtest.Exec(t, pgtest.Dial(t, fresh), "create role shop")
-	installSchema(t, newBinary, fresh)
-	oldBinary := buildRevision(t, oldRevision(t, schemaVersion(t, fresh)))
-	installSchema(t, oldBinary, upgraded)
-	require.Less(t, schemaVersion(t, upgraded), schemaVersion(t, fresh), "FANFARE_TEST_UPGRADE_FROM must predate the newest migration")
+	freshURL, upgradedURL := server.NewDatabase(t), server.NewDatabase(t)
+	pgtest.Exec(t, pgtest.Dial(t, freshURL), "create role shop") // an application role that does not own the schema
+	installSchema(t, newBinary, freshURL)
+	oldBinary := buildRevision(t, oldRevision(t, schemaVersion(t, freshURL)))
+	installSchema(t, oldBinary, upgradedURL)
+	require.Less(t, schemaVersion(t, upgradedURL), schemaVersion(t, freshURL), "FANFARE_TEST_UPGRADE_FROM must predate the newest migration")
 
-	replicas := &replicaPair{t: t, url: upgraded}
+	replicas := &replicaPair{t: t, url: upgradedURL}
 	replicas.replace(0, oldBinary)
 	replicas.replace(1, oldBinary)
-	owner, shop := pgtest.Dial(t, upgraded), pgtest.Dial(t, upgraded)
-	pgtest.Exec(t, shop, "set role shop")
+	ownerConn, shopConn := pgtest.Dial(t, upgradedURL), pgtest.Dial(t, upgradedURL)
+	pgtest.Exec(t, shopConn, "set role shop")
 	traffic := servicetest.StartTraffic(t, replicas.client)
 	traffic.AddUnkeyedPublishers()
-	traffic.AddSQLPublisher(owner)
-	traffic.AddSQLPublisher(shop)
+	traffic.AddSQLPublisher(ownerConn)
+	traffic.AddSQLPublisher(shopConn)
 	traffic.AwaitEachPublisher(framesPerStep)
 
 	for _, step := range []struct {
 		name string
 		run  func()
 	}{
-		{"migrate", func() { commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", upgraded)) }},
+		{"migrate", func() { commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", upgradedURL)) }},
 		{"upgrade the first replica", func() { replicas.replace(0, newBinary) }},
 		{"restart the old binary on the new schema", func() { replicas.replace(1, oldBinary) }},
 		{"publish to a sealed stream through the old binary", func() { replicas.requireSealEnforced(1) }},
@@ -68,7 +68,7 @@ func TestRollingUpgrade(t *testing.T) {
 	traffic.Finish()
 	replicas.stop(0)
 	replicas.stop(1)
-	require.Equal(t, dumpSchema(t, server, fresh), dumpSchema(t, server, upgraded))
+	require.Equal(t, dumpSchema(t, server, freshURL), dumpSchema(t, server, upgradedURL))
 }
 
 // oldRevision returns FANFARE_TEST_UPGRADE_FROM, or else the last commit without the
@@ -92,7 +92,7 @@ func buildRevision(t *testing.T, revision string) string {
 	archive, binary := filepath.Join(dir, "source.tar"), filepath.Join(dir, "fanfare-old")
 	git(t, "archive", "--output", archive, revision)
 	commandOutput(t, exec.Command("tar", "-xf", archive, "-C", dir))
-	// With -trimpath, the build cache is shared between directories.
+	// -trimpath lets the build reuse cached packages even though dir differs on every run.
 	commandOutput(t, exec.Command("go", "build", "-C", dir, "-trimpath", "-ldflags=-s -w", "-o", binary, "./cmd/fanfare"))
 	return binary
 }
@@ -129,8 +129,9 @@ func schemaVersion(t *testing.T, url string) int {
 	return pgtest.Query[int](t, pgtest.Dial(t, url), "select version from fanfare.fanfare_version")
 }
 
-// dumpSchema returns all definitions, owners and privileges. It first drops the obsolete
-// functions that an upgrade keeps for running calls.
+// dumpSchema returns all definitions, owners and privileges. An upgrade renames outdated
+// functions to *_obsolete so that calls in progress can finish. A fresh schema has no such
+// functions, so dumpSchema drops them first.
 func dumpSchema(t *testing.T, server *pgtest.Server, url string) string {
 	conn := pgtest.Dial(t, url)
 	for _, function := range pgtest.Query[[]string](t, conn, "select array(select oid::regprocedure::text from pg_proc where proname ~ '_obsolete$')") {
@@ -142,7 +143,7 @@ func dumpSchema(t *testing.T, server *pgtest.Server, url string) string {
 	server.RunClient(t, "pg_dump", "--schema-only", "--exclude-table", "fanfare.fanfare_version", "--file", file, url)
 	dump, err := os.ReadFile(file)
 	require.NoError(t, err)
-	// The \restrict and \unrestrict commands contain a random key.
+	// Remove pg_dump's \restrict and \unrestrict lines, whose random key differs in every dump.
 	return regexp.MustCompile(`(?m)^\\(un)?restrict .*$`).ReplaceAllString(string(dump), "") + version
 }
 
@@ -178,12 +179,12 @@ func (r *replicaPair) replace(i int, binary string) {
 func (r *replicaPair) requireSealEnforced(i int) {
 	pgtest.Exec(r.t, pgtest.Dial(r.t, r.url), "select fanfare.seal_stream('sealed', '')")
 	client := fanfarev1.NewFanfareServiceClient(r.conns[i].Load())
-	rejected := []codes.Code{codes.Aborted, codes.FailedPrecondition}
+	wantCodes := []codes.Code{codes.Aborted, codes.FailedPrecondition}
 	for _, frame := range []*fanfarev1.FrameInput{{Channel: "sealed"}, {Channel: "sealed", IdempotencyKey: "key"}} {
 		_, err := client.Publish(r.t.Context(), &fanfarev1.PublishRequest{Frame: frame})
-		require.Contains(r.t, rejected, status.Code(err), err)
+		require.Contains(r.t, wantCodes, status.Code(err), err)
 		_, err = client.PublishBatch(r.t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame}})
-		require.Contains(r.t, rejected, status.Code(err), err)
+		require.Contains(r.t, wantCodes, status.Code(err), err)
 	}
 }
 

@@ -20,10 +20,12 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// noReadTimeouts never disconnects a client for sending slowly.
+// noReadTimeouts has timeouts so long that the server never disconnects a slow client during
+// a test.
 var noReadTimeouts = serverTimeouts{header: time.Hour, read: time.Hour, write: time.Hour, idle: time.Hour, shutdown: 100 * time.Millisecond}
 
-// publishLargeBacklog publishes more data to the stream large/s than socket buffers can hold.
+// publishLargeBacklog publishes more data than socket buffers can hold. It uses channel
+// "large" and scope "s".
 func (f *fixture) publishLargeBacklog(t *testing.T) {
 	t.Helper()
 	for range 8 {
@@ -78,8 +80,9 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 	}
 	wg.Wait()
 
-	// The streams are older than all the connections that have timed out. The payload is
-	// large, because an in-memory connection checks its write deadline only when it is full.
+	// The three subscriptions were opened before the connections that have just timed out, and
+	// must still deliver frames. The payload is large because an in-memory connection checks
+	// its write deadline only when its buffer is full.
 	payload := strings.Repeat("x", 60_000) + "marker"
 	f.publish(t, "c", "s", payload)
 	synctest.Wait()
@@ -95,27 +98,27 @@ func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	testenv.Integration(t)
 	clients, total := testenv.Scale(5, 20), testenv.Scale(60, 300)
 	path := filepath.Join(t.TempDir(), "fanfare.db")
-	first := newFixtureWithDB(t, path, Config{})
-	first.publishLargeBacklog(t)
+	firstServer := newFixtureWithDB(t, path, Config{})
+	firstServer.publishLargeBacklog(t)
 	var streams []*eventStream
 	for range clients {
-		stream := openEventStream(t, http1Client, first.url+"/v1/streams/c/s")
+		stream := openEventStream(t, http1Client, firstServer.url+"/v1/streams/c/s")
 		stream.skipTo("fanfare.caught_up")
 		streams = append(streams, stream)
 	}
 	// A client that has stopped reading must not block the drain.
-	require.NoError(t, readUntil(dialRaw(t, first.url, rawGet("/v1/streams/large/s")), "xxxx"))
-	call := subscribeRaw(t, first.url, "c")
-	first.publishNumbers(t, 0, total/2)
-	require.NoError(t, first.drain())
-	first.stop()
+	require.NoError(t, readUntil(dialRaw(t, firstServer.url, rawGet("/v1/streams/large/s")), "xxxx"))
+	call := subscribeRaw(t, firstServer.url, "c")
+	firstServer.publishNumbers(t, 0, total/2)
+	require.NoError(t, firstServer.drain())
+	firstServer.stop()
 	require.NoError(t, readUntil(call, "DRAINING"))
 
-	second := newFixtureWithDB(t, path, Config{})
-	second.publishNumbers(t, total/2, total)
+	secondServer := newFixtureWithDB(t, path, Config{})
+	secondServer.publishNumbers(t, total/2, total)
 	for _, stream := range streams {
 		frames := stream.readToEnd()
-		resumed := openEventStream(t, http1Client, second.url+"/v1/streams/c/s", withHeader("Last-Event-ID", stream.last.LastEventID))
+		resumed := openEventStream(t, http1Client, secondServer.url+"/v1/streams/c/s", withHeader("Last-Event-ID", stream.last.LastEventID))
 		for len(frames) < total {
 			frames = append(frames, resumed.nextFrame())
 		}
@@ -131,9 +134,9 @@ func TestGateway_RejectsRPCsWhileDraining(t *testing.T) {
 	testenv.Integration(t)
 	f := newFixture(t, Config{})
 	f.publishLargeBacklog(t)
-	stalled := subscribeRaw(t, f.url, "large") // keeps the drain in progress
-	drained := make(chan error, 1)
-	go func() { drained <- f.drain() }()
+	stalledConn := subscribeRaw(t, f.url, "large") // stops reading, which keeps the drain from finishing
+	drainResult := make(chan error, 1)
+	go func() { drainResult <- f.drain() }()
 
 	var r response
 	testenv.Eventually(t, "publishes are rejected", func() bool {
@@ -145,8 +148,8 @@ func TestGateway_RejectsRPCsWhileDraining(t *testing.T) {
 	require.Equal(t, 503, r.status)
 	require.Contains(t, r.body, "DRAINING")
 
-	require.NoError(t, stalled.Close())
-	require.NoError(t, <-drained)
+	require.NoError(t, stalledConn.Close())
+	require.NoError(t, <-drainResult)
 	send(t, f.url+"/v1/publish", publishBody("c", "s", "x")).requireJSONError(t, 503, "unavailable", "DRAINING")
 }
 
@@ -162,6 +165,7 @@ func TestGateway_SendsJitteredRetryDelay(t *testing.T) {
 			for millis == 0 && lines.Scan() {
 				_, _ = fmt.Sscanf(lines.Text(), "retry: %d", &millis)
 			}
+			// The delay must be between one and three times config.Retry.
 			require.GreaterOrEqual(t, millis, 60_000, name)
 			require.Less(t, millis, 180_000, name)
 			delays[millis] = true

@@ -14,6 +14,7 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newAuthFixtureOn(t, listenInMemory(t))
 		newClient := func() *http.Client { return &http.Client{Transport: &http.Transport{DialContext: dialListener}} }
+		// keptAlive publishes a frame and reports whether the server left the connection open.
 		keptAlive := func(client *http.Client) bool {
 			r := roundTrip(t, client, f.url+"/v1/publish", publishBody("c", "room-1", "x"), withToken(f.writerToken))
 			require.Equal(t, http.StatusOK, r.StatusCode)
@@ -22,16 +23,19 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 			synctest.Wait()
 			return !r.Close
 		}
-		var last *http.Client
-		for range 40 { // the connection limit: the fixture's quota of 20 subscriptions plus 20 calls
-			last = newClient()
-			require.True(t, keptAlive(last))
+		var lastClient *http.Client
+		// An identity may keep as many connections open as the sum of its quotas. The fixture
+		// allows 20 subscriptions and 20 other calls.
+		const maxConnections = 20 + 20
+		for range maxConnections {
+			lastClient = newClient()
+			require.True(t, keptAlive(lastClient))
 		}
 		require.False(t, keptAlive(newClient()))
 		f.awaitLog(t, "limit=http_identity_connections")
-		require.True(t, keptAlive(last))
+		require.True(t, keptAlive(lastClient))
 
-		last.CloseIdleConnections()
+		lastClient.CloseIdleConnections()
 		synctest.Wait()
 		require.True(t, keptAlive(newClient()))
 	})

@@ -48,27 +48,27 @@ func TestPublish_ReachesOtherReplica(t *testing.T) {
 func TestPublish_StatusCodes(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		keyed := func(payload string) *fanfarev1.FrameInput {
+		frameWithKey := func(payload string) *fanfarev1.FrameInput {
 			frame := durable(testStream, payload)
 			frame.IdempotencyKey = "key"
 			return frame
 		}
 		for attempt := range 2 {
-			response, err := fx.client(attempt).Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: keyed("x")})
+			response, err := fx.client(attempt).Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: frameWithKey("x")})
 			require.NoError(t, err)
 			require.Equal(t, attempt > 0, response.GetDuplicate())
 			require.EqualValues(t, 1, response.GetPosition().GetSequence())
 		}
-		requireCode(t, fx.tryPublish(keyed("different")), codes.AlreadyExists)
+		requireCode(t, fx.tryPublish(frameWithKey("different")), codes.AlreadyExists)
 		requireCode(t, fx.tryPublish(durable(testStream, padded(0, backlog.DefaultMaxFrameBytes))), codes.InvalidArgument)
 		requireCode(t, fx.tryPublish(&fanfarev1.FrameInput{Channel: "a\x00b"}), codes.InvalidArgument)
 
 		sub := fx.subscribe(live(testStream))
-		conditional := durable(testStream, "x")
-		conditional.ExpectedSequence = new(uint64(7))
-		requireCode(t, fx.tryPublish(conditional), codes.Aborted)
-		for code, second := range map[codes.Code]*fanfarev1.FrameInput{codes.Aborted: conditional, codes.FailedPrecondition: keyed("x")} {
-			_, err := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "rejected"), second}})
+		wrongSequenceFrame := durable(testStream, "x")
+		wrongSequenceFrame.ExpectedSequence = new(uint64(7))
+		requireCode(t, fx.tryPublish(wrongSequenceFrame), codes.Aborted)
+		for code, conflictingFrame := range map[codes.Code]*fanfarev1.FrameInput{codes.Aborted: wrongSequenceFrame, codes.FailedPrecondition: frameWithKey("x")} {
+			_, err := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "rejected"), conflictingFrame}})
 			requireCode(t, err, code)
 		}
 		fx.requireMarkerNext(testStream, sub)
@@ -76,7 +76,9 @@ func TestPublish_StatusCodes(t *testing.T) {
 	})
 }
 
-// The sizes straddle the limits for inlining a base64 payload in a NOTIFY.
+// A small frame is sent inside the NOTIFY, and a large frame is read from the database. The
+// payload sizes are chosen around the limits that decide between the two paths: 4096 bytes
+// for the payload, and 8000 bytes for the NOTIFY, in which the payload is base64-encoded.
 func TestPublish_PreservesContent(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
@@ -111,7 +113,7 @@ func TestPublish_PreservesContent(t *testing.T) {
 				requireNext(sub, frame)
 			}
 		}
-		fx.restart() // replay from the store instead of the tail
+		fx.restart() // discards the frames held in memory, so that the replay reads the store
 		replay := fx.subscribe(fromOldest(testStream))
 		for _, frame := range frames {
 			requireNext(replay, frame)
@@ -150,9 +152,9 @@ func TestStream_BeforeFirstPublish(t *testing.T) {
 			require.Zero(t, sub.position.Sequence)
 			sub.awaitCaughtUp()
 		}
-		closed, err := fx.replicaA.Client.CloseStream(fx.ctx, &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
+		closeResponse, err := fx.replicaA.Client.CloseStream(fx.ctx, &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 		require.NoError(t, err)
-		require.True(t, closed.GetAlreadyClosed())
+		require.True(t, closeResponse.GetAlreadyClosed())
 		page := fx.readFrames(testStream, nil)
 		require.Empty(t, page.GetFrames())
 		require.Nil(t, page.GetGap())
@@ -189,15 +191,15 @@ func TestGetStream_ReportsSlowestSubscriberLag(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	fx.publish(durable(testStream, "first"))
-	slow, fast := fx.subscribeVia(dial(t, fx.replicaB.Addr), live(testStream)), fx.subscribe(live(testStream))
+	slowSub, fastSub := fx.subscribeVia(dial(t, fx.replicaB.Addr), live(testStream)), fx.subscribe(live(testStream))
 	require.Zero(t, fx.getStream(testStream).GetBehind())
 
 	const frames, maxInFlight = 20, 10
 	fx.publishN(testStream, frames, 100_000)
-	fast.next(frames)
+	fastSub.next(frames)
 	require.InDelta(t, frames, fx.getStream(testStream).GetBehind(), maxInFlight)
 	require.InDelta(t, frames, fx.listStreams("")[0].GetBehind(), maxInFlight)
-	slow.next(frames)
+	slowSub.next(frames)
 	testenv.Eventually(t, "zero lag", func() bool { return fx.getStream(testStream).GetBehind() == 0 })
 }
 
@@ -218,26 +220,26 @@ func TestSetPolicy_TrimsResidentStream(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, noResync)
 		positions := fx.publishN(testStream, 20, 0)
-		existing := fx.subscribe(fromOldest(testStream))
-		existing.requireSequences(1, 20)
+		existingSub := fx.subscribe(fromOldest(testStream))
+		existingSub.requireSequences(1, 20)
 
 		fx.setPolicy(&fanfarev1.Policy{Channel: testStream.Channel, Backlog: new(uint64(5))}, 16)
 		fx.subscribe(fromOldest(testStream)).requireSequences(16, 20)
 		fx.subscribe(lastN(testStream, 2)).requireSequences(19, 20)
-		trimmed := fx.subscribe(after(testStream, positions[2]))
-		require.EqualValues(t, 16, trimmed.requireGap(gapTrimmed).GetOldest())
-		trimmed.requireSequences(16, 20)
+		trimmedSub := fx.subscribe(after(testStream, positions[2]))
+		require.EqualValues(t, 16, trimmedSub.requireGap(gapTrimmed).GetOldest())
+		trimmedSub.requireSequences(16, 20)
 		require.Len(t, fx.readFrames(testStream, nil).GetFrames(), 5)
 
-		fx.requireMarkerNext(testStream, existing)
-		require.Empty(t, existing.gaps())
+		fx.requireMarkerNext(testStream, existingSub)
+		require.Empty(t, existingSub.gaps())
 		fx.publishN(otherStream, 20, 0)
 		fx.subscribe(fromOldest(otherStream)).requireSequences(1, 20)
 	})
 }
 
 func TestHealthz_ReportsBusAndHub(t *testing.T) {
-	type document struct {
+	type healthResponse struct {
 		Status    string
 		Published int
 		Bus       struct{ Kind string } `json:"channel"`
@@ -260,7 +262,7 @@ func TestHealthz_ReportsBusAndHub(t *testing.T) {
 			fx.replicaA.Server.HTTPHandler().ServeHTTP(response, httptest.NewRequest(http.MethodGet, "/healthz", nil))
 			return response.Code == http.StatusOK
 		})
-		var got document
+		var got healthResponse
 		require.NoError(t, json.Unmarshal(response.Body.Bytes(), &got))
 		require.Equal(t, "ready", got.Status)
 		require.Equal(t, busKinds[db.Kind()], got.Bus.Kind)

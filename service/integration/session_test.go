@@ -104,7 +104,8 @@ func (s *sessionCall) awaitFrames(id, n int) []string {
 	return payloads(s.frames[id])
 }
 
-// subscribe subscribes with the IDs 1, 2 and so on, and waits until all have caught up.
+// subscribe starts one subscription per request, with IDs counting from 1, and waits until
+// every subscription has caught up.
 func (s *sessionCall) subscribe(requests ...*fanfarev1.SubscribeRequest) {
 	s.t.Helper()
 	for i, request := range requests {
@@ -117,20 +118,21 @@ func (s *sessionCall) subscribe(requests ...*fanfarev1.SubscribeRequest) {
 	}
 }
 
-// requireSessionResumes resumes an ended session that had subscribed to
-// liveRequests(streams), and checks that both sessions together received all frames.
-func (fx *fixture) requireSessionResumes(ended *sessionCall, streams, frames int) {
+// requireSessionResumes opens a new session that continues each subscription of oldSession
+// after its last received frame. It checks that the two sessions together received every
+// frame. oldSession must have subscribed with liveRequests(streams).
+func (fx *fixture) requireSessionResumes(oldSession *sessionCall, streams, frames int) {
 	fx.t.Helper()
-	resumed := fx.openSession(fx.replicaA.Client)
-	resumed.subscribe(generate(streams, func(i int) *fanfarev1.SubscribeRequest {
+	newSession := fx.openSession(fx.replicaA.Client)
+	newSession.subscribe(generate(streams, func(i int) *fanfarev1.SubscribeRequest {
 		var position backlog.Position
-		if received := ended.frames[i+1]; len(received) > 0 {
+		if received := oldSession.frames[i+1]; len(received) > 0 {
 			position = toPosition(received[len(received)-1].GetPosition())
 		}
 		return after(nthStream(i), position)
 	})...)
 	for id := 1; id <= streams; id++ {
-		require.Equal(fx.t, generate(frames, strconv.Itoa), payloads(slices.Concat(ended.frames[id], resumed.frames[id])))
+		require.Equal(fx.t, generate(frames, strconv.Itoa), payloads(slices.Concat(oldSession.frames[id], newSession.frames[id])))
 	}
 }
 
@@ -153,7 +155,7 @@ func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {
 	fx := newCluster(t, postgres(t))
 	session := fx.openSession(fx.replicaB.Client)
 	session.subscribe(live(testStream), live(testStream), live(otherStream))
-	old := fx.publish(durable(testStream, "last"))
+	positionBeforeClose := fx.publish(durable(testStream, "last"))
 	session.awaitFrames(1, 1)
 	require.NoError(t, fx.closeStream(testStream))
 	for id := 1; id <= 2; id++ {
@@ -161,8 +163,9 @@ func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {
 		require.Equal(t, []string{"last"}, payloads(session.frames[id]))
 	}
 
-	fx.requireMarkerNext(testStream, fx.subscribe(fromOldest(testStream))) // replica B has seen the new epoch
-	session.subscribe(after(testStream, old))
+	// Reopen the stream with a "marker" frame, and wait until replica B has seen the new epoch.
+	fx.requireMarkerNext(testStream, fx.subscribe(fromOldest(testStream)))
+	session.subscribe(after(testStream, positionBeforeClose))
 	require.Equal(t, gapEpochChanged, session.notices[1][1].GetGap().GetReason())
 	require.Equal(t, []string{"marker"}, session.awaitFrames(1, 1))
 
@@ -187,6 +190,7 @@ func TestSession_OutageSendsGapPerSubscriptionAndStatusOnce(t *testing.T) {
 		require.Equal(t, []string{"before", "after"}, session.awaitFrames(id, 2))
 		session.awaitNotice(id, func(r *fanfarev1.SessionResponse) bool { return r.GetGap().GetReason() == gapEphemeral })
 	}
+	// The session as a whole gets at most one Status for the outage and one for the recovery.
 	require.LessOrEqual(t, len(session.notices[0]), 2)
 	for _, notice := range session.notices[0] {
 		require.NotNil(t, notice.GetStatus())
@@ -223,16 +227,16 @@ func TestSession_EvictedAfterWriteTimeout(t *testing.T) {
 	fx := newFixture(t, postgres(t), shortWriteTimeout)
 	const streams, frames = 3, 50
 	client := dial(t, fx.replicaB.Addr)
-	stalled, active := fx.openSession(client), fx.openSession(client)
-	stalled.subscribe(liveRequests(streams)...)
-	active.subscribe(liveRequests(streams)...)
+	stalledSession, activeSession := fx.openSession(client), fx.openSession(client)
+	stalledSession.subscribe(liveRequests(streams)...)
+	activeSession.subscribe(liveRequests(streams)...)
 	for i := range streams {
 		fx.publishN(nthStream(i), frames, 8000)
-		active.awaitFrames(i+1, frames)
+		activeSession.awaitFrames(i+1, frames)
 	}
 	fx.awaitSubscribers(streams)
-	requireStatus(t, stalled.readToEnd(), codes.ResourceExhausted, "SLOW_SUBSCRIBER")
-	fx.requireSessionResumes(stalled, streams, frames)
+	requireStatus(t, stalledSession.readToEnd(), codes.ResourceExhausted, "SLOW_SUBSCRIBER")
+	fx.requireSessionResumes(stalledSession, streams, frames)
 }
 
 func TestSession_ResumesAfterDrain(t *testing.T) {
@@ -244,9 +248,9 @@ func TestSession_ResumesAfterDrain(t *testing.T) {
 	for i := range streams {
 		fx.publishN(nthStream(i), frames, 0)
 	}
-	drained := async(func() error { return fx.replicaB.Drain(fx.ctx) })
+	drainResult := async(func() error { return fx.replicaB.Drain(fx.ctx) })
 	requireStatus(t, session.readToEnd(), codes.Unavailable, "DRAINING")
-	require.NoError(t, <-drained)
+	require.NoError(t, <-drainResult)
 	require.Len(t, session.notices[0], 1)
 	closing := session.notices[0][0].GetClosing()
 	require.Positive(t, closing.GetRetryIn().AsDuration())

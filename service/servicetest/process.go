@@ -65,7 +65,7 @@ func Launch(t testing.TB, cmd *exec.Cmd) *Process {
 	return p
 }
 
-// StartProcess starts cmd, replacing its Stdout and Stderr. The caller must stop it.
+// StartProcess starts cmd, replacing its Stdout and Stderr. The caller must stop the process.
 func StartProcess(cmd *exec.Cmd) (*Process, error) {
 	p := &Process{cmd: cmd, exited: make(chan struct{})}
 	cmd.Stdout, cmd.Stderr = io.MultiWriter(&p.Stdout, &p.combined), io.MultiWriter(&p.Stderr, &p.combined)
@@ -154,8 +154,8 @@ func (p *Process) Memory() (int64, error) {
 	return pages * int64(os.Getpagesize()), err
 }
 
-// SocketPath returns a path for a Unix socket in a new temporary directory. Paths under
-// t.TempDir can exceed the limit of about 100 bytes.
+// SocketPath returns a path for a Unix socket in a new temporary directory. It avoids
+// t.TempDir, whose paths can exceed the limit of about 100 bytes for a socket path.
 func SocketPath(t testing.TB) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "fanfare-")

@@ -1,8 +1,9 @@
 // Package tracing records a server's OpenTelemetry spans, and stores the W3C trace context
 // in the headers of frames and tasks so that subscribers and workers can continue the trace.
 //
-// The context travels with the frame, so delivery runs no tracing code and works the same
-// on every replica. A server without tracing does not install this package's hooks.
+// Because the trace context is part of the frame, any replica can deliver it to subscribers
+// without running tracing code. A server with tracing disabled does not install this
+// package's hooks.
 package tracing
 
 import (
@@ -21,26 +22,28 @@ import (
 
 const traceparent = "traceparent"
 
-// propagator omits baggage, because every subscriber can read a frame's headers.
+// propagator handles only the trace context. It omits W3C Baggage, which may hold private
+// data, because every subscriber can read a frame's headers.
 var propagator propagation.TraceContext
 
 // UnaryInterceptor records a span for each RPC with a trace context in its metadata, except
-// for health checks. It never starts a new trace: a publish may already carry a trace
-// context in its frame's headers, and the read RPCs made for each browser subscription would
-// add noise.
+// for health checks. It never starts a new trace, for two reasons. A publish without trace
+// metadata may already belong to a trace through its frame's headers. Also, each browser
+// subscription makes read RPCs, and a trace for each of those RPCs would be noise.
 func UnaryInterceptor(provider trace.TracerProvider) grpc.UnaryServerInterceptor {
-	// Installing the handler with grpc.StatsHandler would make grpc-go allocate an event for
-	// every message to every subscriber, even if a filter excluded those RPCs.
-	spans := otelgrpc.NewServerHandler(otelgrpc.WithTracerProvider(provider),
+	// The interceptor calls the otelgrpc stats handler directly. Installing it with
+	// grpc.StatsHandler would make grpc-go allocate a stats event for every message sent to a
+	// subscriber, even if a filter excluded the subscription RPCs.
+	statsHandler := otelgrpc.NewServerHandler(otelgrpc.WithTracerProvider(provider),
 		otelgrpc.WithPropagators(propagator), otelgrpc.WithMeterProvider(noop.NewMeterProvider()))
 	methods := service.Methods()
 	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		if methods[info.FullMethod].Public || !hasTraceMetadata(ctx) {
 			return handler(ctx, req)
 		}
-		ctx = spans.TagRPC(ctx, &stats.RPCTagInfo{FullMethodName: info.FullMethod})
+		ctx = statsHandler.TagRPC(ctx, &stats.RPCTagInfo{FullMethodName: info.FullMethod})
 		response, err := handler(ctx, req)
-		spans.HandleRPC(ctx, &stats.End{Error: err})
+		statsHandler.HandleRPC(ctx, &stats.End{Error: err})
 		return response, err
 	}
 }

@@ -1,4 +1,4 @@
-// The user's display name, and avatars.
+// Manages the user's display name and renders avatars.
 import { byId, element } from './page.js';
 
 const adjectives = ['Quick', 'Calm', 'Bright', 'Brave', 'Merry', 'Quiet', 'Clever', 'Gentle'];
@@ -17,7 +17,8 @@ nameField.addEventListener('change', () => {
   saveName();
 });
 
-// Derive the color from the name so that it is the same in every browser.
+// Hashes a name to a hue in degrees, so that a user has the same color in every browser.
+// The constants of the hash are arbitrary.
 function hueOf(name) {
   let hash = 7;
   for (const character of name) {

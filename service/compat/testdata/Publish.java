@@ -7,13 +7,17 @@ import java.sql.SQLException;
 import java.util.Arrays;
 import java.util.HexFormat;
 
-/** Publishes through JDBC. See externalDriver in drivers_test.go. */
+/**
+ * Publishes through JDBC to the database whose URL is the first argument. Reads lines of the form
+ * FUNCTION,KIND,HEX_PAYLOAD from standard input and prints "ok" or the error for each line. It is
+ * run by externalDriver in drivers_test.go.
+ */
 class Publish {
   public static void main(String[] args) throws Exception {
     var uri = new URI(args[0]);
-    var login = Arrays.copyOf(uri.getUserInfo().split(":", 2), 2);
+    var userAndPassword = Arrays.copyOf(uri.getUserInfo().split(":", 2), 2);
     var url = "jdbc:postgresql://" + args[0].split("@", 2)[1];
-    try (var conn = DriverManager.getConnection(url, login[0], login[1])) {
+    try (var conn = DriverManager.getConnection(url, userAndPassword[0], userAndPassword[1])) {
       for (var line : new String(System.in.readAllBytes(), UTF_8).split("\n")) {
         var fields = line.split(",", -1);
         try {
@@ -26,11 +30,11 @@ class Publish {
     }
   }
 
-  static void publish(Connection conn, String name, String kind, byte[] bytes) throws SQLException {
+  static void publish(Connection conn, String function, String kind, byte[] bytes) throws SQLException {
     var text = new String(bytes, UTF_8);
-    var batch = name.contains("batch");
+    var batch = function.contains("batch");
     var arguments = batch ? "'{c}', '{s}', ?" : kind.equals("json") ? "'c', 's', ?::jsonb" : "'c', 's', ?";
-    try (var statement = conn.prepareStatement("select fanfare." + name + "(" + arguments + ")")) {
+    try (var statement = conn.prepareStatement("select fanfare." + function + "(" + arguments + ")")) {
       if (batch) {
         statement.setObject(1, kind.equals("bytes") ? new byte[][] {bytes} : new String[] {text});
       } else if (kind.equals("bytes")) {

@@ -12,11 +12,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func doRequest(t *testing.T, method, path string, header ...string) *httptest.ResponseRecorder {
+func doRequest(t *testing.T, method, path string, headerPairs ...string) *httptest.ResponseRecorder {
 	t.Helper()
 	request := httptest.NewRequestWithContext(t.Context(), method, "http://localhost"+path, http.NoBody)
-	for i := 0; i < len(header); i += 2 {
-		request.Header.Add(header[i], header[i+1])
+	for i := 0; i < len(headerPairs); i += 2 {
+		request.Header.Add(headerPairs[i], headerPairs[i+1])
 	}
 	response := httptest.NewRecorder()
 	Handler().ServeHTTP(response, request)
@@ -29,11 +29,11 @@ func TestHandler_IndexUsesRelativeAssets(t *testing.T) {
 	links := regexp.MustCompile(`(?:src|href)="([^"]*)"`).FindAllStringSubmatch(page, -1)
 	require.GreaterOrEqual(t, len(links), 4)
 	for _, link := range links {
-		if name := link[1]; !strings.HasPrefix(name, "../") { // skip the <noscript> API links
+		if name := link[1]; !strings.HasPrefix(name, "../") { // "../" links point to the HTTP API, which this handler does not serve
 			require.Equal(t, http.StatusOK, doRequest(t, http.MethodGet, Path+name).Code, name)
 		}
 	}
-	require.NotRegexp(t, `<script[^>]*>[^<]|<style|\son[a-z]+=|\sstyle=`, page, "the CSP forbids inline scripts and styles")
+	require.NotRegexp(t, `<script[^>]*>[^<]|<style|\son[a-gzipReader]+=|\sstyle=`, page, "the Content-Security-Policy forbids inline scripts and styles")
 }
 
 func TestHandler_SetsContentTypeAndSecurityHeaders(t *testing.T) {
@@ -60,10 +60,10 @@ func TestHandler_CompressesAndRevalidates(t *testing.T) {
 	plain, compressed := doRequest(t, http.MethodGet, script), doRequest(t, http.MethodGet, script, "Accept-Encoding", "br, gzip;q=0.8")
 	require.Equal(t, "gzip", compressed.Header().Get("Content-Encoding"))
 	require.Empty(t, plain.Header().Get("Content-Encoding"))
-	require.Less(t, compressed.Body.Len(), 100<<10, "bundle size budget")
-	z, err := gzip.NewReader(compressed.Body)
+	require.Less(t, compressed.Body.Len(), 100<<10, "the compressed script must be smaller than 100 KiB")
+	gzipReader, err := gzip.NewReader(compressed.Body)
 	require.NoError(t, err)
-	decompressed, err := io.ReadAll(z)
+	decompressed, err := io.ReadAll(gzipReader)
 	require.NoError(t, err)
 	require.Equal(t, plain.Body.Bytes(), decompressed)
 	for _, response := range []*httptest.ResponseRecorder{plain, compressed} {

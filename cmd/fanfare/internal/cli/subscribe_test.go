@@ -29,11 +29,11 @@ func TestSubscribe_StartPoints(t *testing.T) {
 	require.Equal(t, "b\n", s.mustRun("subscribe c s --count 1 --last 2"))
 	require.Equal(t, "c\n", s.mustRun("subscribe c s --count 1 --from", positions[1]))
 
-	live := s.start("subscribe c s --from live")
-	live.await("caught up")
+	subscriber := s.start("subscribe c s --from live")
+	subscriber.await("caught up")
 	s.mustRun("publish c s --data d")
-	live.await("^d\n") // a single frame must be flushed
-	live.stop().expect(exitOK)
+	subscriber.await("^d\n") // the frame must be printed without waiting for more output
+	subscriber.stop().expect(exitOK)
 }
 
 func TestSubscribe_JSON(t *testing.T) {
@@ -57,10 +57,10 @@ func TestSubscribe_JSON(t *testing.T) {
 func TestSubscribe_ReportsGap(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
-	old := strings.TrimSpace(s.mustRun("publish c s --data old"))
+	oldPosition := strings.TrimSpace(s.mustRun("publish c s --data old"))
 	s.mustRun("close c s")
 	s.mustRun("publish c s --data new")
-	r := s.run("subscribe c s --count 1 --from", old).expect(exitOK, "gap: frames after "+old+" are not available (EPOCH_CHANGED)")
+	r := s.run("subscribe c s --count 1 --from", oldPosition).expect(exitOK, "gap: frames after "+oldPosition+" are not available (EPOCH_CHANGED)")
 	require.Equal(t, "new\n", r.stdout)
 }
 
@@ -118,6 +118,7 @@ func TestSubscribe_RereadsRejectedToken(t *testing.T) {
 		}
 		return status.Error(codes.Unauthenticated, "expired")
 	})
+	// 7-2 is the position of the last frame: the fake server's epoch is 7.
 	r := s.run("subscribe c s --token-file", file).expect(exitFailed, "resume with --from 7-2\n", "expired (Unauthenticated)")
 	require.Equal(t, "1\n2\n", r.stdout)
 	require.Len(t, tokens, 2)
@@ -133,10 +134,10 @@ func TestSubscribe_InterruptedWhileOutputIsBlocked(t *testing.T) {
 	reader, writer := io.Pipe()
 	defer reader.Close()
 	s.stdout = writer
-	j := s.start("subscribe c s")
+	subscriber := s.start("subscribe c s")
 	_, err := reader.Read(make([]byte, 1)) // the rest of the write stays blocked
 	require.NoError(t, err)
-	j.stop().expect(exitOK)
+	subscriber.stop().expect(exitOK)
 }
 
 func TestNewNotice(t *testing.T) {
