@@ -12,7 +12,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// sampleTransaction mixes small entries with entries that need splitting.
+// sampleTransaction returns an envelope with both small and large entries. An entry is an
+// encoded announcement. If it is too large for one NOTIFY payload, it is split into parts.
 func sampleTransaction() Envelope {
 	return Envelope{KeyID: testKey.ID, Origin: 5, PID: 4242, Transaction: 99, Index: 3, Announcements: []backlog.Announcement{
 		frame(1, []byte("before"), nil),
@@ -36,12 +37,12 @@ func decodeAll(t testing.TB, payloads []string) []Envelope {
 	return all
 }
 
-func reassembleAll(a *assembler, envelopes []Envelope) (announcements []backlog.Announcement, broken int) {
+func reassembleAll(a *assembler, envelopes []Envelope) (announcements []backlog.Announcement, brokenCount int) {
 	for _, e := range envelopes {
-		broken += a.reassemble(&e, time.Now())
+		brokenCount += a.reassemble(&e, time.Now())
 		announcements = append(announcements, e.Announcements...)
 	}
-	return announcements, broken
+	return announcements, brokenCount
 }
 
 func TestAssembler_JoinsSplitEntries(t *testing.T) {
@@ -53,18 +54,18 @@ func TestAssembler_JoinsSplitEntries(t *testing.T) {
 	}
 	envelopes := decodeAll(t, payloads)
 	for i, e := range envelopes {
-		require.Equal(t, want.Index+uint64(i), e.Index, "i=%v", i)
-		require.LessOrEqual(t, len(e.Parts), 1, "i=%v", i)
+		require.Equal(t, want.Index+uint64(i), e.Index, "envelope %d", i)
+		require.LessOrEqual(t, len(e.Parts), 1, "envelope %d", i)
 		if len(e.Parts) == 1 {
-			require.Empty(t, e.Announcements, "i=%v", i)
+			require.Empty(t, e.Announcements, "envelope %d", i)
 		}
 	}
 	first := envelopes[1].Parts[0]
 	require.Equal(t, envelopes[1].Index, first.ID)
 	require.EqualValues(t, 1, first.Number)
 	a := newAssembler()
-	got, broken := reassembleAll(a, envelopes)
-	require.Zero(t, broken)
+	got, brokenCount := reassembleAll(a, envelopes)
+	require.Zero(t, brokenCount)
 	require.Zero(t, a.text.Cap())
 	require.Equal(t, want.Announcements, got)
 }
@@ -83,22 +84,23 @@ func TestSplit_KeepsCharactersIntact(t *testing.T) {
 	}
 }
 
-// A broken entry is counted once, frees its buffer and does not affect its neighbors.
+// An entry is broken if its parts cannot be reassembled. The assembler must count such an
+// entry, free its buffer, and still deliver the entries before and after it.
 func TestAssembler_BrokenEntries(t *testing.T) {
 	text := encodeEntry(ephemeral(1, []byte("broken")))
 	part := func(transaction, id uint64, number, total uint32, chunk string) Envelope {
 		return Envelope{Origin: 5, PID: 1, Transaction: transaction, Parts: []Part{{ID: id, Number: number, Total: total, Chunk: chunk}}}
 	}
-	durable := Envelope{Origin: 5, PID: 1, Transaction: 7, Announcements: []backlog.Announcement{frame(1, nil, nil)}}
-	afterFrame := part(7, 1, 2, 2, text[9:])
-	afterFrame.Announcements, afterFrame.Parts[0].Offset = []backlog.Announcement{frame(1, nil, nil)}, 1
+	frameEnvelope := Envelope{Origin: 5, PID: 1, Transaction: 7, Announcements: []backlog.Announcement{frame(1, nil, nil)}}
+	frameThenPart := part(7, 1, 2, 2, text[9:])
+	frameThenPart.Announcements, frameThenPart.Parts[0].Offset = []backlog.Announcement{frame(1, nil, nil)}, 1
 	otherProcess := part(7, 1, 2, 2, text[9:])
 	otherProcess.PID = 2
-	half := strings.Repeat("x", maxSplitBytes/2)
+	halfLimitChunk := strings.Repeat("x", maxSplitBytes/2)
 	for name, test := range map[string]struct {
-		envelopes []Envelope
-		broken    int
-		announced int
+		envelopes         []Envelope
+		wantBroken        int
+		wantAnnouncements int
 	}{
 		"first part missing":    {[]Envelope{part(7, 1, 2, 4, "b"), part(7, 1, 3, 4, "c"), part(7, 1, 4, 4, "d")}, 1, 0},
 		"part missing":          {[]Envelope{part(7, 1, 1, 4, "a"), part(7, 1, 3, 4, "c"), part(7, 1, 4, 4, "d")}, 1, 0},
@@ -110,34 +112,36 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 		"another entry's part":  {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 2, 2, 2, text[9:])}, 2, 0},
 		"different transaction": {[]Envelope{part(7, 1, 1, 2, text[:9]), part(8, 1, 2, 2, text[9:])}, 2, 0},
 		"different backend":     {[]Envelope{part(7, 1, 1, 2, text[:9]), otherProcess}, 2, 0},
-		"frame between parts":   {[]Envelope{part(7, 1, 1, 2, text[:9]), durable, part(7, 1, 2, 2, text[9:])}, 1, 1},
-		"frame before the part": {[]Envelope{part(7, 1, 1, 2, text[:9]), afterFrame}, 1, 1},
+		"frame between parts":   {[]Envelope{part(7, 1, 1, 2, text[:9]), frameEnvelope, part(7, 1, 2, 2, text[9:])}, 1, 1},
+		"frame before the part": {[]Envelope{part(7, 1, 1, 2, text[:9]), frameThenPart}, 1, 1},
 		"empty envelope":        {[]Envelope{part(7, 1, 1, 2, text[:9]), {}, part(7, 1, 2, 2, text[9:])}, 1, 0},
-		"too large": {[]Envelope{part(7, 1, 1, 4, half), part(7, 1, 2, 4, half), part(7, 1, 3, 4, "x"),
-			part(7, 1, 4, 4, half)}, 1, 0},
+		"too large": {[]Envelope{part(7, 1, 1, 4, halfLimitChunk), part(7, 1, 2, 4, halfLimitChunk), part(7, 1, 3, 4, "x"),
+			part(7, 1, 4, 4, halfLimitChunk)}, 1, 0},
 		"malformed entry":           {[]Envelope{part(7, 1, 1, 1, "E\tx")}, 1, 0},
-		"empty":                     {[]Envelope{part(7, 1, 1, 1, "")}, 1, 0},
-		"nested split":              {[]Envelope{part(7, 1, 1, 1, "S\t9\t1\t1\tx")}, 1, 0},
-		"durable":                   {[]Envelope{part(7, 1, 1, 1, encodeEntry(frame(1, nil, nil)))}, 0, 1},
-		"complete":                  {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 2, text[9:])}, 0, 1},
+		"empty entry":               {[]Envelope{part(7, 1, 1, 1, "")}, 1, 0},
+		"entry is itself a part":    {[]Envelope{part(7, 1, 1, 1, "S\t9\t1\t1\tx")}, 1, 0},
+		"valid durable frame":       {[]Envelope{part(7, 1, 1, 1, encodeEntry(frame(1, nil, nil)))}, 0, 1},
+		"all parts in order":        {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 2, text[9:])}, 0, 1},
 		"two parts in one envelope": {[]Envelope{{Origin: 5, Parts: []Part{{ID: 1, Number: 1, Total: 2, Chunk: text[:9]}, {ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
 		"resync between parts":      {[]Envelope{part(7, 1, 1, 2, text[:9]), {Origin: 5, PID: 1, Transaction: 7, Resync: true, Parts: []Part{{ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
 	} {
 		a := newAssembler()
-		got, broken := reassembleAll(a, test.envelopes)
-		complete := Envelope{Origin: 5, Announcements: []backlog.Announcement{frame(1, []byte("x"), nil), largeEphemeral(1)}}
-		after, more := reassembleAll(a, decodeAll(t, EncodeTransaction(testKey, complete)))
-		require.Equal(t, test.broken, broken+more, name)
-		require.Len(t, got, test.announced, name)
-		require.Equal(t, complete.Announcements, after, name)
+		got, brokenCount := reassembleAll(a, test.envelopes)
+		// A valid transaction must still be delivered. It also makes the assembler discard and
+		// count any entry that is still incomplete.
+		nextTransaction := Envelope{Origin: 5, Announcements: []backlog.Announcement{frame(1, []byte("x"), nil), largeEphemeral(1)}}
+		gotNext, brokenLater := reassembleAll(a, decodeAll(t, EncodeTransaction(testKey, nextTransaction)))
+		require.Equal(t, test.wantBroken, brokenCount+brokenLater, name)
+		require.Len(t, got, test.wantAnnouncements, name)
+		require.Equal(t, nextTransaction.Announcements, gotNext, name)
 		require.Zero(t, a.text.Cap(), name)
 	}
 }
 
 func TestAssembler_SkipsUnknownKind(t *testing.T) {
 	e := Envelope{Parts: []Part{{ID: 1, Number: 1, Total: 1, Chunk: "Z\tx"}}}
-	broken := newAssembler().reassemble(&e, time.Now())
-	require.Zero(t, broken)
+	brokenCount := newAssembler().reassemble(&e, time.Now())
+	require.Zero(t, brokenCount)
 	require.Equal(t, 1, e.Skipped)
 }
 
@@ -157,15 +161,15 @@ func FuzzSplit(f *testing.F) {
 			Ephemeral: true, ContentType: contentType, EventType: eventType, Headers: p.Headers, Payload: payload,
 			Created: time.UnixMicro(micros).UTC(),
 		}}
-		around := frame(1, []byte("around"), nil)
-		e := Envelope{Origin: 5, PID: 1<<32 - 1, Transaction: 1<<64 - 1, Index: 1 << 63, Announcements: []backlog.Announcement{around, want, want, around}}
+		neighbor := frame(1, []byte("around"), nil)
+		e := Envelope{Origin: 5, PID: 1<<32 - 1, Transaction: 1<<64 - 1, Index: 1 << 63, Announcements: []backlog.Announcement{neighbor, want, want, neighbor}}
 		payloads := EncodeTransaction(Key{ID: 1<<63 - 1}, e)
 		for _, p := range payloads {
 			require.LessOrEqual(t, len(p), maxEnvelopeBytes)
 			require.True(t, utf8.ValidString(p))
 		}
-		got, broken := reassembleAll(newAssembler(), decodeAll(t, payloads))
-		require.Zero(t, broken)
+		got, brokenCount := reassembleAll(newAssembler(), decodeAll(t, payloads))
+		require.Zero(t, brokenCount)
 		require.Equal(t, e.Announcements, got)
 	})
 }
@@ -189,13 +193,13 @@ func FuzzAssembler(f *testing.F) {
 	pool = append(pool, Envelope{Origin: 5, Announcements: []backlog.Announcement{frame(1, nil, nil)}}, Envelope{Resync: true})
 	f.Fuzz(func(t *testing.T, order []byte) {
 		a := newAssembler()
-		started, announced := map[int]bool{}, map[int]bool{}
-		broken := 0
+		partReceived, announced := map[int]bool{}, map[int]bool{}
+		brokenCount := 0
 		for _, b := range order {
 			i := int(b) % len(pool)
 			e := pool[i]
-			started[i/parts] = true
-			broken += a.reassemble(&e, time.Now())
+			partReceived[i/parts] = true
+			brokenCount += a.reassemble(&e, time.Now())
 			for _, got := range e.Announcements {
 				n := int(got.Frame.Position.Sequence)
 				if got.Kind == backlog.AnnounceEphemeral {
@@ -204,14 +208,14 @@ func FuzzAssembler(f *testing.F) {
 				}
 			}
 		}
-		broken += a.discardPartial()
+		brokenCount += a.discardPartial()
 		lost := 0
 		for i := range entries {
-			if started[i] && !announced[i] {
+			if partReceived[i] && !announced[i] {
 				lost++
 			}
 		}
-		require.GreaterOrEqual(t, broken, lost)
+		require.GreaterOrEqual(t, brokenCount, lost)
 		require.Zero(t, a.text.Cap())
 	})
 }

@@ -23,13 +23,13 @@ import (
 
 func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	migrate(t, u, "")
-	require.Equal(t, schemaVersion, query[int](t, u, "select version from fanfare.fanfare_version"))
+	dbURL := pgtest.NewDatabase(t)
+	migrate(t, dbURL, "")
+	require.Equal(t, schemaVersion, query[int](t, dbURL, "select version from fanfare.fanfare_version"))
 }
 
-// futureScript returns the script of a future release that has additional migrations, and in
-// which publish has another parameter.
+// futureScript returns the migration script of a simulated future release. That release
+// adds the given migrations, and adds a parameter named "future" to fanfare.publish.
 func futureScript(t *testing.T, migrations ...string) string {
 	t.Helper()
 	names, err := fs.Glob(migrationFiles, "*/*")
@@ -51,11 +51,12 @@ func futureScript(t *testing.T, migrations ...string) string {
 
 func TestMigrate_UpgradePreservesPrivileges(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
+	dbURL := pgtest.NewDatabase(t)
 	script, err := MigrationSQL(DefaultSchema)
 	require.NoError(t, err)
-	// Predefined roles need no cleanup. The upgrade runs as a superuser instead of the owner.
-	execute(t, u, "create schema fanfare authorization pg_database_owner; set role pg_database_owner;"+script+`
+	// The test uses PostgreSQL's predefined pg_* roles, so that it has no roles to drop
+	// afterwards. pg_database_owner installs the schema, and a superuser then upgrades it.
+	execute(t, dbURL, "create schema fanfare authorization pg_database_owner; set role pg_database_owner;"+script+`
 		create table fanfare.extra (); create function fanfare.custom() returns int return 1;
 		grant execute on function fanfare.publish to public;
 		grant execute on function fanfare.publish to pg_monitor with grant option;
@@ -64,46 +65,47 @@ func TestMigrate_UpgradePreservesPrivileges(t *testing.T) {
 		alter default privileges grant all on functions to pg_signal_backend`)
 	const privilegesSQL = `select (proacl || relacl)::text[] from pg_proc p, pg_class c
 		where p.oid = 'fanfare.publish'::regproc and c.oid = 'fanfare.stream_states'::regclass`
-	before := query[[]string](t, u, privilegesSQL)
+	before := query[[]string](t, dbURL, privilegesSQL)
 
-	execute(t, u, futureScript(t, "create table future (); drop function if exists _policy cascade"))
+	execute(t, dbURL, futureScript(t, "create table future (); drop function if exists _policy cascade"))
 
-	require.ElementsMatch(t, before, query[[]string](t, u, privilegesSQL))
-	require.Equal(t, []string{"custom", "publish", "publish_obsolete"}, publicObjects(t, u))
-	exerciseStore(t, Config{URL: u})
-	execute(t, u, "select fanfare.publish('c', 's', 'x'), fanfare.publish('c', 's', 'x', future => 1)")
+	require.ElementsMatch(t, before, query[[]string](t, dbURL, privilegesSQL))
+	// The upgrade keeps the old publish function under the name publish_obsolete.
+	require.Equal(t, []string{"custom", "publish", "publish_obsolete"}, publicObjects(t, dbURL))
+	exerciseStore(t, Config{URL: dbURL})
+	execute(t, dbURL, "select fanfare.publish('c', 's', 'x'), fanfare.publish('c', 's', 'x', future => 1)")
 }
 
 func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
 	t.Parallel()
-	upgraded, fresh := newSchema(t), pgtest.NewDatabase(t)
-	execute(t, upgraded, "create table fanfare.extra (); create view dependent as select * from fanfare.publish('c', 's', 'x')")
-	next := futureScript(t, "create table future ()")
-	_, err := pgtest.Dial(t, upgraded).Exec(t.Context(), next)
+	upgradedURL, freshURL := newSchema(t), pgtest.NewDatabase(t)
+	execute(t, upgradedURL, "create table fanfare.extra (); create view dependent as select * from fanfare.publish('c', 's', 'x')")
+	firstUpgrade := futureScript(t, "create table future ()")
+	_, err := pgtest.Dial(t, upgradedURL).Exec(t.Context(), firstUpgrade)
 	require.ErrorContains(t, wrapMigrationError(DefaultSchema, err), "view public.dependent")
 
-	last := futureScript(t, "create table future ()", "drop table future")
-	execute(t, upgraded, "drop view dependent;"+next+last)
-	execute(t, fresh, last)
+	secondUpgrade := futureScript(t, "create table future ()", "drop table future")
+	execute(t, upgradedURL, "drop view dependent;"+firstUpgrade+secondUpgrade)
+	execute(t, freshURL, secondUpgrade)
 	const versionSQL = "select v::text from fanfare.fanfare_version v"
-	require.Equal(t, query[string](t, fresh, versionSQL), query[string](t, upgraded, versionSQL))
+	require.Equal(t, query[string](t, freshURL, versionSQL), query[string](t, upgradedURL, versionSQL))
 }
 
 func TestMigrate_ReplacingFunctionsDoesNotWaitForApplications(t *testing.T) {
 	t.Parallel()
-	u := newSchema(t)
-	app := pgtest.Dial(t, u)
+	dbURL := newSchema(t)
+	app := pgtest.Dial(t, dbURL)
 	lockStreams(t, app, "s")
 	pgtest.Exec(t, app, "select fanfare.enqueue('c', 'g', 'x')")
-	execute(t, u, "set lock_timeout = '30s';"+futureScript(t, ""))
+	execute(t, dbURL, "set lock_timeout = '30s';"+futureScript(t, ""))
 	pgtest.Exec(t, app, "commit")
 	require.Equal(t, []string{"external"}, storedPayloads(t, app, "s"))
 }
 
 func TestMigrate_RunningPublishSurvivesUpgrade(t *testing.T) {
 	t.Parallel()
-	u := newSchema(t)
-	app, migrator := pgtest.Dial(t, u), pgtest.Dial(t, u)
+	dbURL := newSchema(t)
+	app, migrator := pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL)
 	publish := func(int) error {
 		_, err := app.Exec(t.Context(), "select * from fanfare.publish('c', 's', $1)", "x")
 		return err
@@ -121,34 +123,34 @@ func TestMigrate_RunningPublishSurvivesUpgrade(t *testing.T) {
 
 func TestMigrate_Concurrent(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
+	dbURL := pgtest.NewDatabase(t)
 	schemas := []string{"fanfare", "other", `We"ird; -- 'x' %s $1 é😀`, `back\slash "fanfare."`}
 	var wg sync.WaitGroup
 	for i := range 12 {
 		wg.Go(func() {
-			assert.NoError(t, Migrate(t.Context(), u, schemas[i%len(schemas)], discardLogger))
+			assert.NoError(t, Migrate(t.Context(), dbURL, schemas[i%len(schemas)], discardLogger))
 		})
 	}
 	wg.Wait()
 	for _, schema := range schemas {
 		table := pgx.Identifier{schema, "settings"}.Sanitize()
-		require.Equal(t, 1, query[int](t, u, "select count(*) from "+table), schema)
-		require.Equal(t, "fanfare_"+schema, query[string](t, u, "select notify_channel from "+table), schema)
+		require.Equal(t, 1, query[int](t, dbURL, "select count(*) from "+table), schema)
+		require.Equal(t, "fanfare_"+schema, query[string](t, dbURL, "select notify_channel from "+table), schema)
 	}
-	require.Zero(t, query[int](t, u, "select count(*) from pg_class where relnamespace = 'public'::regnamespace"))
+	require.Zero(t, query[int](t, dbURL, "select count(*) from pg_class where relnamespace = 'public'::regnamespace"))
 	testenv.Eventually(t, "the advisory locks to be released", func() bool {
-		return query[int](t, u, "select count(*) from pg_locks where locktype = 'advisory' and database = (select oid from pg_database where datname = current_database())") == 0
+		return query[int](t, dbURL, "select count(*) from pg_locks where locktype = 'advisory' and database = (select oid from pg_database where datname = current_database())") == 0
 	})
 }
 
 func TestMigrate_SchemaNameLength(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	long := strings.Repeat("s", 50)
-	requireErrorContains(t, Migrate(t.Context(), u, long, discardLogger), "notify channel of 64 bytes", "at most 49")
-	require.Zero(t, query[int](t, u, "select count(*) from pg_namespace where nspname like 's%s'"))
-	migrate(t, u, long[1:])
-	exerciseStore(t, Config{URL: u, Schema: long[1:]})
+	dbURL := pgtest.NewDatabase(t)
+	longName := strings.Repeat("s", 50)
+	requireErrorContains(t, Migrate(t.Context(), dbURL, longName, discardLogger), "notify channel of 64 bytes", "at most 49")
+	require.Zero(t, query[int](t, dbURL, "select count(*) from pg_namespace where nspname like 's%s'"))
+	migrate(t, dbURL, longName[1:])
+	exerciseStore(t, Config{URL: dbURL, Schema: longName[1:]})
 }
 
 // exerciseStore opens a store and runs each kind of query on it.
@@ -159,9 +161,9 @@ func exerciseStore(t *testing.T, cfg Config) *testStore {
 	listener := pgtest.Dial(t, cfg.URL)
 	pgtest.Exec(t, listener, "listen "+pgx.Identifier{s.NotifyChannel()}.Sanitize())
 	for want := uint64(1); want <= 3; want++ {
-		o, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, Payload: []byte("x")})
+		outcome, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, Payload: []byte("x")})
 		require.NoError(t, err)
-		require.Equal(t, want, o.Position.Sequence)
+		require.Equal(t, want, outcome.Position.Sequence)
 	}
 	_, err := listener.WaitForNotification(t.Context())
 	assert.NoError(t, err)
@@ -186,57 +188,58 @@ func exerciseStore(t *testing.T, cfg Config) *testStore {
 
 func TestMigrate_QuotesSchemaNames(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
+	dbURL := pgtest.NewDatabase(t)
 	for _, schema := range []string{`a"b`, `Fanfare`, `$fanfare$`, `select`, `"; drop schema fanfare; --`, "a.b", "😀", " ", "fanfare.x", "user"} {
-		migrate(t, u, schema)
-		exerciseStore(t, Config{URL: u, Schema: schema}).stop()
+		migrate(t, dbURL, schema)
+		exerciseStore(t, Config{URL: dbURL, Schema: schema}).stop()
 	}
 }
 
 func TestMigrate_SchemasAreIndependent(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	migrate(t, u, "fanfare")
-	migrate(t, u, "second")
-	exerciseStore(t, Config{URL: u, Schema: "second"})
-	first := openStoreOn(t, Config{URL: u})
+	dbURL := pgtest.NewDatabase(t)
+	migrate(t, dbURL, "fanfare")
+	migrate(t, dbURL, "second")
+	exerciseStore(t, Config{URL: dbURL, Schema: "second"})
+	first := openStoreOn(t, Config{URL: dbURL})
 	states, err := first.ListStreams(t.Context(), "", backlog.StreamName{}, 10)
 	require.NoError(t, err)
 	require.Empty(t, states)
-	exerciseStore(t, Config{URL: u})
-	a, err := first.AnnouncementKeys(t.Context())
+	exerciseStore(t, Config{URL: dbURL})
+	firstKeys, err := first.AnnouncementKeys(t.Context())
 	require.NoError(t, err)
-	b, err := openStoreOn(t, Config{URL: u, Schema: "second"}).AnnouncementKeys(t.Context())
+	secondKeys, err := openStoreOn(t, Config{URL: dbURL, Schema: "second"}).AnnouncementKeys(t.Context())
 	require.NoError(t, err)
-	require.NotEqual(t, string(b[0].Secret), string(a[0].Secret))
+	require.NotEqual(t, string(secondKeys[0].Secret), string(firstKeys[0].Secret))
 }
 
-// A waiting migration blocks later queries, so it must time out and retry.
+// While a migration waits for a lock, later queries queue behind it. The migration must
+// therefore time out and retry instead of waiting indefinitely.
 func TestMigrate_RetriesAfterLockTimeout(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	external := pgtest.Dial(t, u)
-	pgtest.Exec(t, external, "create schema fanfare")
-	pgtest.Exec(t, external, "begin")
-	pgtest.Exec(t, external, "create table fanfare.settings()")
+	dbURL := pgtest.NewDatabase(t)
+	lockHolder := pgtest.Dial(t, dbURL)
+	pgtest.Exec(t, lockHolder, "create schema fanfare")
+	pgtest.Exec(t, lockHolder, "begin")
+	pgtest.Exec(t, lockHolder, "create table fanfare.settings()")
 	done := make(chan error, 1)
-	go func() { done <- Migrate(t.Context(), u, "", discardLogger) }()
+	go func() { done <- Migrate(t.Context(), dbURL, "", discardLogger) }()
 	isBlocked := func() bool {
-		return query[bool](t, u, `select exists (select from pg_stat_activity where datname = current_database()
+		return query[bool](t, dbURL, `select exists (select from pg_stat_activity where datname = current_database()
 			and application_name = 'fanfare-migrate' and wait_event_type = 'Lock')`)
 	}
 	testenv.Eventually(t, "the migration to block", isBlocked)
 	testenv.Eventually(t, "the lock timeout", func() bool { return !isBlocked() })
-	pgtest.Exec(t, external, "rollback")
+	pgtest.Exec(t, lockHolder, "rollback")
 	require.NoError(t, <-done)
-	openStoreOn(t, Config{URL: u})
+	openStoreOn(t, Config{URL: dbURL})
 }
 
 func TestMigrate_RejectsStandby(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
-	u := server.URL("postgres")
-	migrate(t, u, "")
+	dbURL := server.URL("postgres")
+	migrate(t, dbURL, "")
 	standby := server.Standby().URL("postgres")
 	for _, err := range []error{openError(t, Config{URL: standby}), Migrate(t.Context(), standby, "", discardLogger)} {
 		requireErrorContains(t, err, "in recovery", "list all hosts")
@@ -245,8 +248,8 @@ func TestMigrate_RejectsStandby(t *testing.T) {
 
 func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	execute(t, u, `do $$ begin
+	dbURL := pgtest.NewDatabase(t)
+	execute(t, dbURL, `do $$ begin
 		execute format('alter database %I set default_transaction_isolation = serializable', current_database());
 		execute format('alter database %I set search_path = nowhere', current_database());
 		execute format('alter database %I set statement_timeout = ''60s''', current_database());
@@ -260,8 +263,8 @@ func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 		execute format('alter database %I set lock_timeout = ''1ms''', current_database());
 		execute format('alter database %I set transform_null_equals = on', current_database());
 		end $$`)
-	migrate(t, u, "")
-	s := exerciseStore(t, Config{URL: u})
+	migrate(t, dbURL, "")
+	s := exerciseStore(t, Config{URL: dbURL})
 	for range 3 {
 		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "keyed"}, IdempotencyKey: "k"})
 		assert.NoError(t, err)
@@ -270,7 +273,7 @@ func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 	name := backlog.StreamName{Channel: "é"}
 	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: name, Headers: map[string]string{"é": "ü"}})
 	require.NoError(t, err)
-	require.Equal(t, 1, query[int](t, u, `select count(*) from fanfare.streams where convert_to(channel, 'UTF8') = decode('c3a9', 'hex')`))
+	require.Equal(t, 1, query[int](t, dbURL, `select count(*) from fanfare.streams where convert_to(channel, 'UTF8') = decode('c3a9', 'hex')`))
 	got, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: name, MaxFrames: 1, MaxBytes: 1}})
 	require.NoError(t, err)
 	require.Len(t, got.Streams[0].Frames, 1)
@@ -279,14 +282,15 @@ func TestStore_IgnoresDatabaseDefaults(t *testing.T) {
 
 func TestMigrate_Canceled(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	holder := pgtest.Dial(t, u)
-	pgtest.Exec(t, holder, `select pg_advisory_lock(hashtextextended($1, 2))`, DefaultSchema)
+	dbURL := pgtest.NewDatabase(t)
+	lockHolder := pgtest.Dial(t, dbURL)
+	// Take the advisory lock that Migrate needs.
+	pgtest.Exec(t, lockHolder, `select pg_advisory_lock(hashtextextended($1, 2))`, DefaultSchema)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	done := runConcurrently(1, func(int) error { return Migrate(ctx, u, "", discardLogger) })
+	done := runConcurrently(1, func(int) error { return Migrate(ctx, dbURL, "", discardLogger) })
 	testenv.Eventually(t, "the migration to wait for the lock", func() bool {
-		return pgtest.Query[bool](t, holder, `select exists (select from pg_stat_activity where datname = current_database()
+		return pgtest.Query[bool](t, lockHolder, `select exists (select from pg_stat_activity where datname = current_database()
 			and application_name = 'fanfare-migrate' and wait_event = 'advisory')`)
 	})
 	cancel()
@@ -295,8 +299,8 @@ func TestMigrate_Canceled(t *testing.T) {
 
 func TestMigrate_RefusesSharedSchema(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	conn := pgtest.Dial(t, u)
+	dbURL := pgtest.NewDatabase(t)
+	conn := pgtest.Dial(t, dbURL)
 	for schema, object := range map[string]string{
 		"public":    "function public.f() returns int return 1",
 		"functions": "function functions.f() returns int return 1",
@@ -304,7 +308,7 @@ func TestMigrate_RefusesSharedSchema(t *testing.T) {
 		"collision": "table collision.settings (name text)",
 	} {
 		pgtest.Exec(t, conn, "create schema if not exists "+schema+"; create "+object)
-		requireErrorContains(t, Migrate(t.Context(), u, schema, discardLogger), schema, "schema of its own")
+		requireErrorContains(t, Migrate(t.Context(), dbURL, schema, discardLogger), schema, "schema of its own")
 	}
 	require.Zero(t, pgtest.Query[int](t, conn, "select count(*) from pg_class where relname = 'streams'"))
 	require.Zero(t, pgtest.Query[int](t, conn, "select count(*) from pg_proc where proname = 'f' and proacl is not null"))
@@ -329,19 +333,20 @@ func TestMigrate_RepairsRestoredDump(t *testing.T) {
 	require.Empty(t, publicObjects(t, source))
 	for _, flags := range []string{"--schema-only", "--schema-only --no-acl --no-owner --no-comments --quote-all-identifiers", "--no-acl"} {
 		t.Run(flags, func(t *testing.T) {
-			u, dump := server.NewDatabase(t), filepath.Join(t.TempDir(), "dump.sql")
-			execute(t, u, defaults)
+			dbURL, dump := server.NewDatabase(t), filepath.Join(t.TempDir(), "dump.sql")
+			execute(t, dbURL, defaults)
 			server.RunClient(t, "pg_dump", append(strings.Fields(flags), "-f", dump, source)...)
-			server.RunClient(t, "psql", "-X", "-v", "ON_ERROR_STOP=1", "-f", dump, u)
-			requireErrorContains(t, openError(t, Config{URL: u}), "run fanfare migrate")
-			migrate(t, u, "")
-			require.Empty(t, publicObjects(t, u))
-			exerciseStore(t, Config{URL: u})
+			server.RunClient(t, "psql", "-X", "-v", "ON_ERROR_STOP=1", "-f", dump, dbURL)
+			requireErrorContains(t, openError(t, Config{URL: dbURL}), "run fanfare migrate")
+			migrate(t, dbURL, "")
+			require.Empty(t, publicObjects(t, dbURL))
+			exerciseStore(t, Config{URL: dbURL})
 		})
 	}
 }
 
-// Until the repair, every write must fail rather than commit without an announcement.
+// Announcements depend on the contents of these tables. After a table is truncated and until
+// Migrate repairs it, every write must fail rather than commit without an announcement.
 func TestMigrate_RepairsTruncatedTables(t *testing.T) {
 	t.Parallel()
 	for _, tables := range []string{"settings", "announcement_keys", "announcement_config", "settings, announcement_keys, announcement_config, policies"} {
@@ -380,7 +385,7 @@ func TestMigrate_RepairsRenamedSchema(t *testing.T) {
 	require.Equal(t, 10, exerciseStore(t, cfg).MaxFrameBytes())
 }
 
-func TestMigrate_RepairsOnlyOwnPrivileges(t *testing.T) {
+func TestMigrate_RepairsPrivilegesOnlyOnFanfareObjects(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	app := dialAsApp(t, s).Config()
@@ -405,24 +410,24 @@ func TestMigrationSQL(t *testing.T) {
 	server := pgtest.Start(t)
 
 	t.Run("psql", func(t *testing.T) {
-		u, file := server.NewDatabase(t), filepath.Join(t.TempDir(), "fanfare.sql")
+		dbURL, file := server.NewDatabase(t), filepath.Join(t.TempDir(), "fanfare.sql")
 		require.NoError(t, os.WriteFile(file, []byte(script), 0o600))
-		server.RunClient(t, "psql", "-X", "-v", "ON_ERROR_STOP=1", "-f", file, "-f", file, u)
-		exerciseStore(t, Config{URL: u, Schema: schema})
+		server.RunClient(t, "psql", "-X", "-v", "ON_ERROR_STOP=1", "-f", file, "-f", file, dbURL)
+		exerciseStore(t, Config{URL: dbURL, Schema: schema})
 	})
 	t.Run("in a transaction", func(t *testing.T) {
 		const settingsSQL = "select string_agg(name || '=' || setting, ' ') from pg_settings where name not like 'plpgsql.%'"
-		u := server.NewDatabase(t)
-		conn := pgtest.Dial(t, u)
+		dbURL := server.NewDatabase(t)
+		conn := pgtest.Dial(t, dbURL)
 		pgtest.Exec(t, conn, "set search_path = app, public; set standard_conforming_strings = off")
 		settings := pgtest.Query[string](t, conn, settingsSQL)
 		for _, end := range []string{"rollback", "commit"} {
-			requireErrorContains(t, openError(t, Config{URL: u, Schema: schema}), "not migrated")
+			requireErrorContains(t, openError(t, Config{URL: dbURL, Schema: schema}), "not migrated")
 			for _, sql := range []string{"begin", script + "select 1", end} {
 				require.NoError(t, conn.PgConn().Exec(t.Context(), sql).Close())
 				require.Equal(t, settings, pgtest.Query[string](t, conn, settingsSQL))
 			}
 		}
-		exerciseStore(t, Config{URL: u, Schema: schema})
+		exerciseStore(t, Config{URL: dbURL, Schema: schema})
 	})
 }

@@ -13,17 +13,19 @@ import (
 // committer implements group commit.
 //
 // Each commit waits for a disk flush, so items (publishes, closes and task changes)
-// that arrive during one transaction are all written by the next. There is no timer, and
-// no delay when idle.
+// that arrive during one transaction are all written by the next transaction. There is no
+// batching timer: an idle committer writes a new item immediately.
 //
-// FIFO queues and one transaction at a time preserve submission order. Unlike on
-// PostgreSQL, no other transaction can lock an individual stream.
+// The items of each queue commit in submission order, because the queues are FIFO and only
+// one transaction runs at a time. SQLite has no row locks, so unlike on PostgreSQL, an item
+// never has to be set aside because another transaction has locked its stream.
 type committer struct {
 	store *Store
-	// claimUpdates is separate from queue, so that producers who fill the queue cannot keep
-	// workers from finishing tasks.
+	// claimUpdates holds workers' updates to the tasks that they have claimed, and queue holds
+	// all other items. Workers can therefore finish tasks even when queue is full.
 	queue, claimUpdates *commitqueue.Queue[*item]
-	// The write connection guards statements and tx, a reused buffer.
+	// Only the goroutine that holds the store's single write connection may use statements
+	// and tx. Every transaction reuses tx to avoid allocations.
 	statements statements
 	tx         transaction
 	// failing is true from a failed transaction until the next successful write, so that
@@ -106,7 +108,8 @@ func (c *committer) reportCommit(items []*item) {
 }
 
 func (c *committer) fail(q *commitqueue.Queue[*item], items []*item, err error) {
-	// Corruption affects only some pages. It is logged separately, as are missing files.
+	// Log only the first failure of an outage. Corruption is not an outage, because it affects
+	// only some database pages. Corruption and errFileReplaced are both logged elsewhere.
 	if !c.failing.Load() && len(items) > 0 && !isCorruption(err) && !errors.Is(err, errFileReplaced) {
 		c.failing.Store(true)
 		c.store.logger.Warn("publish transaction failed", "file", c.store.Path(), "error", err)

@@ -1,6 +1,8 @@
-"""The conformance agent; see ../conformance/README.md for its JSON lines protocol.
+"""Lets the conformance test suite control the Python client.
 
-It uses only the client's public API. Pass "asyncio" to test fanfare.aio.
+The agent reads commands from stdin and writes events to stdout, one JSON object per line;
+see ../conformance/README.md. It uses only the client's public API. Pass the command-line
+argument "asyncio" to test fanfare.aio.
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ class Tokens:
         self.remaining: list[str] = []
 
     def get(self, refresh: bool) -> str:
-        """Returns the current token, advancing to the next on refresh."""
+        """Returns the current token. If refresh is true, first advances to the next token, if any."""
         if refresh and len(self.remaining) > 1:
             self.remaining.pop(0)
         return self.remaining[0]
@@ -73,7 +75,7 @@ class Agent:
         self.subscriptions: dict[str, Subscription] = {}
         self.readers: dict[str, threading.Thread] = {}
         self.tokens = Tokens()
-        # One thread, so that frames keep the order of their commands.
+        # A single thread runs the unary commands, so frames are published in command order.
         self.executor = ThreadPoolExecutor(1)
 
     def run(self) -> None:
@@ -93,10 +95,10 @@ class Agent:
         elif op == "tokens":
             self.tokens.remaining = command["tokens"]
         elif op in UNARY_OPS:
-            self.executor.submit(run_command, command, lambda: call(self.client, command))
+            self.executor.submit(run_command, command, lambda: call_client(self.client, command))
         elif op == "publish_pipelined":
-            result = self.publisher.publish(parse_frame(command))
-            result.add_done_callback(lambda _: run_command(command, result.result))
+            future = self.publisher.publish(parse_frame(command))
+            future.add_done_callback(lambda _: run_command(command, future.result))
         elif op == "subscribe":
             subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
             reader = threading.Thread(target=emit_events, args=(id, subscription))
@@ -144,8 +146,8 @@ class AioAgent:
         self.subscriptions: dict[str, aio.Subscription] = {}
         self.tasks: list[asyncio.Task[None]] = []
         self.tokens = Tokens()
-        # asyncio.Lock is FIFO, so frames keep the order of their commands.
-        self.publish_lock = asyncio.Lock()
+        # asyncio.Lock is FIFO, so frames are published in command order.
+        self.unary_call_lock = asyncio.Lock()
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -169,8 +171,8 @@ class AioAgent:
         elif op in UNARY_OPS:
             self.tasks.append(asyncio.create_task(self.run_command(command)))
         elif op == "publish_pipelined":
-            result = await self.publisher.publish(parse_frame(command))
-            result.add_done_callback(lambda _: run_command(command, result.result))
+            future = await self.publisher.publish(parse_frame(command))
+            future.add_done_callback(lambda _: run_command(command, future.result))
         elif op == "subscribe":
             subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
             self.subscriptions[id] = subscription
@@ -185,8 +187,8 @@ class AioAgent:
 
     async def run_command(self, command: Message) -> None:
         try:
-            async with self.publish_lock:
-                emit_result(command, await call(self.client, command))
+            async with self.unary_call_lock:
+                emit_result(command, await call_client(self.client, command))
         except FanfareError as error:
             emit_error(error, id=command["id"])
 
@@ -240,7 +242,7 @@ def format_position(position: Optional[Position]) -> Optional[str]:
     return None if position is None else str(position)
 
 
-def call(client: Union[Client, aio.Client], command: Message) -> Any:
+def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
     """Calls the client method named by a command. The asyncio client returns an awaitable."""
     if command["op"] == "publish":
         return client.publish(**vars(parse_frame(command)))
@@ -253,9 +255,9 @@ def call(client: Union[Client, aio.Client], command: Message) -> Any:
 def emit_result(command: Message, result: Union[Published, list[Published], Position, StreamState, Page]) -> None:
     id = command["id"]
     if isinstance(result, Published):
-        emit("published", id=id, **encode_result(result))
+        emit("published", id=id, **encode_published(result))
     elif isinstance(result, list):
-        emit("published_batch", id=id, results=[encode_result(published) for published in result])
+        emit("published_batch", id=id, results=[encode_published(published) for published in result])
     elif isinstance(result, Position):
         emit("result", id=id, last=str(result))
     else:
@@ -283,7 +285,7 @@ def encode_frame(frame: Frame) -> Message:
     }
 
 
-def encode_result(result: Published) -> Message:
+def encode_published(result: Published) -> Message:
     return {"position": format_position(result.position), "duplicate": result.duplicate}
 
 

@@ -29,7 +29,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// protocols selects plaintext HTTP versions.
+// protocols returns a protocol set that enables HTTP/1, unencrypted HTTP/2, or both.
 func protocols(http1, http2 bool) *http.Protocols {
 	var p http.Protocols
 	p.SetHTTP1(http1)
@@ -82,13 +82,15 @@ func TestHandler_GuaranteesHoldUnderChaos(t *testing.T) {
 			e.start(t)
 			t.Cleanup(e.stop)
 			edges = append(edges, e)
+			// The first HTTP client uses HTTP/1.1, and the second uses HTTP/2.
 			httpClients = append(httpClients, &http.Client{Transport: &http.Transport{Protocols: protocols(i == 0, i == 1)}})
 			t.Cleanup(httpClients[i].CloseIdleConnections)
 		}
-		direct := fanfarev1.NewFanfareServiceClient(cluster.Connect())
-		var byVersion [3]atomic.Uint64
+		replicaClient := fanfarev1.NewFanfareServiceClient(cluster.Connect())
+		// The index is the HTTP major version, 1 or 2.
+		var responsesByVersion [3]atomic.Uint64
 		traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient {
-			return &sseAdapter{direct, "http://" + edges[rand.N(2)].addr, httpClients[rand.N(2)], &byVersion}
+			return &sseAdapter{replicaClient, "http://" + edges[rand.N(2)].addr, httpClients[rand.N(2)], &responsesByVersion}
 		})
 		for n := range testenv.Scale(5, 150) {
 			traffic.AwaitAcknowledged(20 + rand.Int64N(100))
@@ -107,21 +109,23 @@ func TestHandler_GuaranteesHoldUnderChaos(t *testing.T) {
 		}
 		traffic.Finish()
 		for _, e := range edges {
-			require.NotContains(t, e.errorLog.String(), "panic") // net/http recovers handler panics
+			// net/http recovers from handler panics, so they show up only in the error log.
+			require.NotContains(t, e.errorLog.String(), "panic")
 		}
-		require.Positive(t, byVersion[1].Load())
-		require.Positive(t, byVersion[2].Load())
+		require.Positive(t, responsesByVersion[1].Load())
+		require.Positive(t, responsesByVersion[2].Load())
 	})
 }
 
-// sseAdapter implements Subscribe over SSE, so that the gRPC guarantee checker can
-// validate a Handler. Other RPCs go directly to a replica.
+// sseAdapter implements Subscribe over SSE, so that servicetest, which expects a gRPC
+// client, can check the delivery guarantees of a Handler.
+// Other RPCs go directly to a replica.
 type sseAdapter struct {
 	fanfarev1.FanfareServiceClient
 	url  string
 	http *http.Client
-	// byVersion counts responses by HTTP major version.
-	byVersion *[3]atomic.Uint64
+	// responsesByVersion counts responses by HTTP major version.
+	responsesByVersion *[3]atomic.Uint64
 }
 
 func (a *sseAdapter) Subscribe(ctx context.Context, request *fanfarev1.SubscribeRequest, _ ...grpc.CallOption) (grpc.ServerStreamingClient[fanfarev1.SubscribeResponse], error) {
@@ -143,7 +147,7 @@ func (a *sseAdapter) Subscribe(ctx context.Context, request *fanfarev1.Subscribe
 	if s.response, err = a.http.Do(r); err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	a.byVersion[s.response.ProtoMajor].Add(1)
+	a.responsesByVersion[s.response.ProtoMajor].Add(1)
 	if s.response.StatusCode != http.StatusOK {
 		_ = s.response.Body.Close()
 		return nil, status.Errorf(codes.Internal, "unexpected HTTP status %s", s.response.Status)

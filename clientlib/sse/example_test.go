@@ -24,15 +24,15 @@ func serve() (client *clientlib.Client, stop func()) {
 	return clienttest.New(t, servicetest.Start(t, clienttest.MemoryStore).Addr, clientlib.WithSession()), t.Close
 }
 
-// Serve event streams from an application's own HTTP server, and drain them at shutdown.
+// Serve event streams from an application's own HTTP server, and drain the streams at shutdown.
 func Example() {
 	client, stop := serve()
 	defer stop()
-	streams := sse.New(client, sse.Config{AllowedOrigins: []string{"https://app.example.com"}})
-	defer streams.Close()
+	handler := sse.New(client, sse.Config{AllowedOrigins: []string{"https://app.example.com"}})
+	defer handler.Close()
 	mux := http.NewServeMux()
-	mux.Handle("/v1/streams", streams)
-	mux.Handle("/v1/streams/", streams)
+	mux.Handle("/v1/streams", handler)
+	mux.Handle("/v1/streams/", handler)
 	server := httptest.NewServer(mux)
 	defer server.Close()
 
@@ -50,6 +50,7 @@ func Example() {
 	for lines := bufio.NewScanner(response.Body); lines.Scan(); {
 		name, value, _ := strings.Cut(lines.Text(), ": ")
 		if name == "data" || name == "event" {
+			// To keep the output short, print JSON only up to the first "}".
 			fmt.Println(name, "is", strings.SplitAfter(value, "}")[0])
 		}
 		if value == "fanfare.caught_up" {
@@ -58,8 +59,8 @@ func Example() {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	streams.Drain(ctx)
-	fmt.Println("connections left:", streams.Stats().Connections)
+	handler.Drain(ctx)
+	fmt.Println("connections left:", handler.Stats().Connections)
 	// Output:
 	// event is fanfare.subscribed
 	// data is {"stream":{"channel":"chat","scope":"room-1"}
@@ -70,8 +71,8 @@ func Example() {
 	// connections left: 0
 }
 
-// Issue a short-lived URL to an authenticated client, which fetches a new one when it
-// expires.
+// Issue a short-lived URL to an authenticated client. When the URL expires, the client
+// must request a new URL.
 func ExampleSigner() {
 	signer, err := sse.NewSigner(bytes.Repeat([]byte("k"), sse.MinKeyBytes))
 	if err != nil {
@@ -81,11 +82,11 @@ func ExampleSigner() {
 	if err != nil {
 		log.Panic(err)
 	}
-	signed, err := signer.Sign(u, time.Now().Add(time.Minute))
+	signedURL, err := signer.Sign(u, time.Now().Add(time.Minute))
 	if err != nil {
 		log.Panic(err)
 	}
-	request := httptest.NewRequest(http.MethodGet, signed.String(), nil)
+	request := httptest.NewRequest(http.MethodGet, signedURL.String(), nil)
 	grant, err := signer.Verify(request, []clientlib.Stream{{Channel: "chat", Scope: "room-1"}})
 	fmt.Println(err, time.Until(grant.Expires) > 50*time.Second)
 	_, err = signer.Verify(request, []clientlib.Stream{{Channel: "chat", Scope: "room-2"}})
@@ -99,7 +100,7 @@ func ExampleSigner() {
 func ExampleConfig() {
 	client, stop := serve()
 	defer stop()
-	streams := sse.New(client, sse.Config{Authorize: func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
+	handler := sse.New(client, sse.Config{Authorize: func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		cookie, err := r.Cookie("session")
 		switch {
 		case err != nil:
@@ -109,14 +110,14 @@ func ExampleConfig() {
 		}
 		return sse.Grant{Expires: time.Now().Add(time.Hour)}, nil
 	}})
-	defer streams.Close()
+	defer handler.Close()
 	for _, cookie := range []string{"", "guest", "member"} {
 		request := httptest.NewRequest(http.MethodHead, "/v1/streams/chat/room-1", nil)
 		if cookie != "" {
 			request.AddCookie(&http.Cookie{Name: "session", Value: cookie})
 		}
 		response := httptest.NewRecorder()
-		streams.ServeHTTP(response, request)
+		handler.ServeHTTP(response, request)
 		fmt.Println(response.Code)
 	}
 	// Output:

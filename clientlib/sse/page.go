@@ -18,16 +18,17 @@ const (
 	pageFillTimeout = 100 * time.Millisecond
 )
 
-// page is a chunk of the backlog, replayed from the server. Pages serve clients whose
-// position is not in the ring, the event cache of the stream's shared upstream
-// subscription (the relay). A page is empty if the requested start turns out to be in the
-// ring.
+// page is a chunk of the backlog, replayed from the server.
+//
+// The clients of a stream share one upstream subscription, called the relay, which caches
+// recent events in a ring buffer (the ring). A client whose position is not in the ring
+// reads pages instead. A page is empty if the requested start turns out to be in the ring.
 type page struct {
 	// resumeAfter is the start position as resolved by the server.
 	resumeAfter clientlib.Position
 	// trimmed is true if the stream's first frames are no longer retained.
 	trimmed bool
-	// entries holds durable frames, gaps that move the position, and the stream's close.
+	// entries holds durable frames, gaps that move the position, and the Closed event, if any.
 	entries []*entry
 	// nextFrame, if not zero, is the position of the first frame after the page. That
 	// frame and the ephemeral frames before it are delivered from the ring.
@@ -76,9 +77,9 @@ type pageRead struct {
 func newPageRead() *pageRead { return &pageRead{waiters: map[*cursor]struct{}{}} }
 
 // readQueue serializes the page reads that have the same start. A cursor that arrives
-// after the current read has started waits for the next read: the client may have seen
-// newer frames on another server, so its position must be checked by a read that began
-// after its request.
+// after the current read has started waits for the next read. The reason is that the
+// cursor's client may have seen newer frames on another server, so the client's position
+// must be checked by a read that began after the client's request.
 type readQueue struct{ current, next *pageRead }
 
 // readPage requests the page at the given start and wakes c when the page is ready. It
@@ -100,7 +101,8 @@ func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 		queue.current.waiters[c] = struct{}{}
 		return queue.current, true
 	case !queue.current.started && len(queue.current.waiters) > 0:
-		// A read without waiters was canceled or has already failed, so it cannot be joined.
+		// Join the current read. The check for waiters excludes a read that was canceled or
+		// that failed before it started.
 		queue.current.waiters[c] = struct{}{}
 		return queue.current, true
 	case queue.next == nil:
@@ -275,9 +277,10 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	}
 	p.relay.expireIfUnsealed(e)
 	p.page.resumeAfter, p.page.trimmed = e.ResumeAfter, e.Trimmed
-	continues := p.from.kind != fromAfter || e.Resumed
+	startsWithoutGap := p.from.kind != fromAfter || e.Resumed
 	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && p.relay.closedAt(e.Head)
-	return continues && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter)
+	// No frames need to be replayed if the client can continue from the ring.
+	return startsWithoutGap && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter)
 }
 
 func (p *pageBuilder) add(e *entry) {
@@ -321,7 +324,8 @@ func (r *relay) enabledFormats() [numFormats]bool {
 	return r.formats
 }
 
-// closedAt reports whether the relay is waiting for a stream that closed at head to reopen.
+// closedAt reports whether the relay saw its stream close at position head and is still
+// waiting for the stream to reopen.
 func (r *relay) closedAt(head clientlib.Position) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()

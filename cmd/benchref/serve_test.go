@@ -27,18 +27,18 @@ import (
 func startServer(t *testing.T, args ...string) fanfarev1.FanfareServiceClient {
 	t.Helper()
 	ctx, stop := context.WithCancel(context.Background())
-	out, stdout := io.Pipe()
-	ended := make(chan int, 1)
+	stdoutReader, stdout := io.Pipe()
+	exitCode := make(chan int, 1)
 	var stderr strings.Builder
 	go func() {
-		ended <- run(ctx, append([]string{"serve", "--listen", "127.0.0.1:0"}, args...), stdout, &stderr)
+		exitCode <- run(ctx, append([]string{"serve", "--listen", "127.0.0.1:0"}, args...), stdout, &stderr)
 		stdout.Close()
 	}()
 	t.Cleanup(func() {
 		stop()
-		assert.Zero(t, <-ended)
+		assert.Zero(t, <-exitCode)
 	})
-	line, err := bufio.NewReader(out).ReadString('\n')
+	line, err := bufio.NewReader(stdoutReader).ReadString('\n')
 	address, found := strings.CutPrefix(strings.TrimSpace(line), "serving on ")
 	require.NoError(t, err)
 	require.True(t, found)
@@ -63,7 +63,7 @@ func publish(t *testing.T, c fanfarev1.FanfareServiceClient, scope string, paylo
 	}
 }
 
-// subscriber is an acknowledged Subscribe call.
+// subscriber is a Subscribe call that has received its Subscribed notice.
 type subscriber struct {
 	t          *testing.T
 	call       grpc.ServerStreamingClient[fanfarev1.SubscribeResponse]
@@ -76,37 +76,39 @@ func subscribe(t *testing.T, c fanfarev1.FanfareServiceClient, r *fanfarev1.Subs
 	ctx, cancel := context.WithCancel(testContext(t))
 	call, err := c.Subscribe(ctx, r)
 	require.NoError(t, err)
-	f := &subscriber{t: t, call: call, cancel: cancel}
-	first := f.next()
-	f.subscribed = first.GetSubscribed()
-	require.NotNil(t, f.subscribed)
-	return f
+	sub := &subscriber{t: t, call: call, cancel: cancel}
+	first := sub.next()
+	sub.subscribed = first.GetSubscribed()
+	require.NotNil(t, sub.subscribed)
+	return sub
 }
 
-func (f *subscriber) next() *fanfarev1.SubscribeResponse {
-	f.t.Helper()
-	m, err := f.call.Recv()
-	require.NoError(f.t, err)
-	return m
+func (sub *subscriber) next() *fanfarev1.SubscribeResponse {
+	sub.t.Helper()
+	response, err := sub.call.Recv()
+	require.NoError(sub.t, err)
+	return response
 }
 
 // expect reads and compares events, written as "SEQUENCE PAYLOAD" or "caught up
 // SEQUENCE".
-func (f *subscriber) expect(want ...string) {
-	f.t.Helper()
+func (sub *subscriber) expect(want ...string) {
+	sub.t.Helper()
 	var got []string
 	for len(got) < len(want) {
-		m := f.next()
-		for _, frame := range m.GetFrames() {
+		response := sub.next()
+		for _, frame := range response.GetFrames() {
 			got = append(got, fmt.Sprint(frame.GetPosition().GetSequence(), " ", string(frame.GetPayload())))
 		}
-		if m.GetCaughtUp() != nil {
-			got = append(got, fmt.Sprint("caught up ", m.GetCaughtUp().GetPosition().GetSequence()))
+		if response.GetCaughtUp() != nil {
+			got = append(got, fmt.Sprint("caught up ", response.GetCaughtUp().GetPosition().GetSequence()))
 		}
 	}
-	require.Equal(f.t, want, got)
+	require.Equal(sub.t, want, got)
 }
 
+// forEachMode runs test in both server modes: "bare" encodes each frame once, and
+// "naive" encodes each frame for every subscriber.
 func forEachMode(t *testing.T, test func(t *testing.T, mode string)) {
 	t.Parallel()
 	for _, mode := range []string{"bare", "naive"} {
@@ -138,30 +140,30 @@ func TestServe_StartPositions(t *testing.T) {
 		var subscribers []*subscriber
 		for _, tc := range starts {
 			tc.request.Channel, tc.request.Scope = channel, scope
-			f := subscribe(t, c, tc.request)
-			got := f.subscribed
+			sub := subscribe(t, c, tc.request)
+			got := sub.subscribed
 			require.Equal(t, uint64(8), got.GetHead().GetSequence())
 			require.Equal(t, uint64(6), got.GetOldest())
 			require.Equal(t, tc.after, got.GetResumeAfter().GetSequence())
-			f.expect(tc.want...)
-			subscribers = append(subscribers, f)
+			sub.expect(tc.want...)
+			subscribers = append(subscribers, sub)
 		}
 		publish(t, c, "other", "x")
 		publish(t, c, scope, "i")
-		for _, f := range subscribers {
-			f.expect("9 i")
+		for _, sub := range subscribers {
+			sub.expect("9 i")
 		}
 	})
 }
 
 func TestServe_UnknownStreamIsEmpty(t *testing.T) {
 	forEachMode(t, func(t *testing.T, mode string) {
-		f := subscribe(t, startServer(t, "--mode", mode), &fanfarev1.SubscribeRequest{Channel: "c"})
-		got := f.subscribed
+		sub := subscribe(t, startServer(t, "--mode", mode), &fanfarev1.SubscribeRequest{Channel: "c"})
+		got := sub.subscribed
 		require.Zero(t, got.GetHead().GetEpoch())
 		require.Equal(t, uint64(1), got.GetOldest())
 		require.Zero(t, got.GetResumeAfter().GetEpoch())
-		f.expect("caught up 0")
+		sub.expect("caught up 0")
 	})
 }
 
@@ -183,16 +185,17 @@ func TestServe_SubscribeDuringPublish(t *testing.T) {
 			}
 			done <- nil
 		}()
+		// Subscribe from the beginning repeatedly, and read 100 more frames each time.
 		for i, last := 0, uint64(0); last < frames; i++ {
-			f := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
+			sub := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
 			last = 0
 			for last < min(frames, uint64(100*i)) {
-				for _, frame := range f.next().GetFrames() {
+				for _, frame := range sub.next().GetFrames() {
 					last++
 					require.Equal(t, last, frame.GetPosition().GetSequence())
 				}
 			}
-			f.cancel()
+			sub.cancel()
 		}
 		require.NoError(t, <-done)
 	})
@@ -201,18 +204,18 @@ func TestServe_SubscribeDuringPublish(t *testing.T) {
 func TestServe_SlowSubscriberBlocksPublisher(t *testing.T) {
 	forEachMode(t, func(t *testing.T, mode string) {
 		c := startServer(t, "--mode", mode, "--buffer", "1")
-		slow := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
+		slowSubscriber := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
 		ctx, cancel := context.WithTimeout(testContext(t), time.Second)
 		defer cancel()
-		frame := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 512<<10)}}
+		request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 512<<10)}}
 		published, err := 0, error(nil)
 		for err == nil && published < 1000 {
-			if _, err = c.Publish(ctx, frame); err == nil {
+			if _, err = c.Publish(ctx, request); err == nil {
 				published++
 			}
 		}
 		require.Equal(t, codes.DeadlineExceeded, status.Code(err))
-		slow.cancel()
+		slowSubscriber.cancel()
 		publish(t, c, "", "unblocked")
 	})
 }
@@ -220,43 +223,43 @@ func TestServe_SlowSubscriberBlocksPublisher(t *testing.T) {
 func TestServe_EncodingMatchesFanfare(t *testing.T) {
 	for _, mode := range []string{"bare", "naive"} {
 		c := startServer(t, "--mode", mode)
-		f := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
+		sub := subscribe(t, c, &fanfarev1.SubscribeRequest{Channel: "c"})
 		_, err := c.Publish(testContext(t), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
 			Channel: "c", Payload: make([]byte, 200), ContentType: "text/plain", EventType: "e", Headers: map[string]string{"h": "v"},
 		}})
 		require.NoError(t, err)
-		m := f.next()
-		for m.GetFrames() == nil {
-			m = f.next()
+		response := sub.next()
+		for response.GetFrames() == nil {
+			response = sub.next()
 		}
-		got := m.GetFrames()[0]
+		got := response.GetFrames()[0]
 		want := service.EncodeFrame(backlog.Frame{
 			Position: backlog.Position{Epoch: got.GetPosition().GetEpoch(), Sequence: 1}, Created: got.GetCreated().AsTime(),
 			Payload: make([]byte, 200), ContentType: "text/plain", EventType: "e", Headers: map[string]string{"h": "v"},
 		})
-		reference, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
+		gotBytes, err := proto.MarshalOptions{Deterministic: true}.Marshal(response)
 		require.NoError(t, err)
-		require.Equal(t, string(want), string(reference))
+		require.Equal(t, string(want), string(gotBytes))
 	}
 }
 
 func TestServe_RejectsInvalidInput(t *testing.T) {
 	c := startServer(t)
 	sequence := uint64(1)
-	for _, f := range []*fanfarev1.FrameInput{
+	for _, frame := range []*fanfarev1.FrameInput{
 		nil, {}, {Channel: "c", Ephemeral: true}, {Channel: "c", IdempotencyKey: "k"}, {Channel: "c", ExpectedSequence: &sequence},
 	} {
-		_, one := c.Publish(testContext(t), &fanfarev1.PublishRequest{Frame: f})
-		_, batch := c.PublishBatch(testContext(t), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{f}})
-		for _, err := range []error{one, batch} {
-			require.Contains(t, []codes.Code{codes.InvalidArgument, codes.Unimplemented}, status.Code(err), "frame %v", f)
+		_, publishErr := c.Publish(testContext(t), &fanfarev1.PublishRequest{Frame: frame})
+		_, batchErr := c.PublishBatch(testContext(t), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame}})
+		for _, err := range []error{publishErr, batchErr} {
+			require.Contains(t, []codes.Code{codes.InvalidArgument, codes.Unimplemented}, status.Code(err), "frame %v", frame)
 		}
 	}
 	call, err := c.Subscribe(testContext(t), &fanfarev1.SubscribeRequest{})
 	require.NoError(t, err)
 	_, err = call.Recv()
 	require.Equal(t, codes.InvalidArgument, status.Code(err))
-	for _, args := range [][]string{{"serve", "--mode", "best"}, {"serve", "--backlog", "-1"}, {"serve", "--listen", "nowhere"}, {"serve", "extra"}, {"nothing"}} {
+	for _, args := range [][]string{{"serve", "--mode", "unknown-mode"}, {"serve", "--backlog", "-1"}, {"serve", "--listen", "nowhere"}, {"serve", "extra"}, {"unknown-command"}} {
 		require.Equal(t, 1, run(context.Background(), args, io.Discard, io.Discard))
 	}
 }

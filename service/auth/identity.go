@@ -30,8 +30,9 @@ type Permission struct {
 	Channel string `json:"channel"`
 	Scope   string `json:"scope,omitempty"`
 
-	// exactChannel and exactScope make a trailing "*" literal, for names that a rule built
-	// from claims.
+	// exactChannel and exactScope turn off prefix matching, so that a trailing "*" is an
+	// ordinary character. A Rule sets them when it fills in a name from the token's claims,
+	// so that a claim value that ends in "*" cannot act as a wildcard.
 	exactChannel, exactScope bool
 }
 
@@ -59,12 +60,13 @@ type Identity struct {
 	// Expires is the "exp" claim. Zero means the identity never expires.
 	Expires time.Time
 
-	leeway      time.Duration
+	leeway      time.Duration // allowed clock skew
 	permissions Permissions
 	callerID    string // empty for trusted callers
 }
 
-// Caller returns the owner of the identity's quotas. Nil and trusted identities are exempt.
+// Caller returns the ID under which the identity's usage is counted, and the identity's
+// quota. A nil or [Trusted] identity has an empty ID, which is exempt from quotas.
 func (i *Identity) Caller() limits.Caller {
 	if i == nil {
 		return limits.Caller{}
@@ -77,7 +79,7 @@ func (i *Identity) Caller() limits.Caller {
 func Trusted() *Identity { return &Identity{permissions: allPermissions()} }
 
 // Deadline returns the time at which the caller's streaming calls must end: Expires plus
-// the verifier's leeway. It is zero if i is nil or never expires.
+// the allowed clock skew. It is zero if i is nil or never expires.
 func (i *Identity) Deadline() time.Time {
 	if i == nil || i.Expires.IsZero() {
 		return time.Time{}

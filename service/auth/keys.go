@@ -53,7 +53,8 @@ func ParseSecret(id string, text []byte) (Key, error) {
 }
 
 // ParsePublicKeys parses all public keys in PEM data. It supports RSA (2,048 to 8,192
-// bits), EC (P-256, P-384, P-521) and Ed25519. id is as in [ParseSecret].
+// bits), EC (P-256, P-384, P-521) and Ed25519. A non-empty id restricts the keys to tokens
+// with that "kid" header.
 func ParsePublicKeys(id string, text []byte) ([]Key, error) {
 	if err := checkKeyID(id); err != nil {
 		return nil, err
@@ -64,11 +65,11 @@ func ParsePublicKeys(id string, text []byte) ([]Key, error) {
 		if block, rest = pem.Decode(rest); block == nil {
 			break
 		}
-		public, err := parseBlock(block)
+		publicKey, err := parseBlock(block)
 		if err != nil {
 			return nil, err
 		}
-		key, err := newPublicKey(id, public)
+		key, err := newPublicKey(id, publicKey)
 		if err != nil {
 			return nil, err
 		}
@@ -93,14 +94,15 @@ func parseBlock(block *pem.Block) (crypto.PublicKey, error) {
 
 var publicAlgorithms = []string{"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
 
-// newPublicKey returns a Key restricted to the algorithms of its type.
-func newPublicKey(id string, public crypto.PublicKey) (Key, error) {
-	algorithms, err := algorithmsOf(public)
-	return Key{id: id, algorithms: algorithms, material: public}, err
+// newPublicKey returns a Key that accepts only the signature algorithms that suit the type
+// of publicKey.
+func newPublicKey(id string, publicKey crypto.PublicKey) (Key, error) {
+	algorithms, err := algorithmsOf(publicKey)
+	return Key{id: id, algorithms: algorithms, material: publicKey}, err
 }
 
-func algorithmsOf(public crypto.PublicKey) ([]string, error) {
-	switch k := public.(type) {
+func algorithmsOf(publicKey crypto.PublicKey) ([]string, error) {
+	switch k := publicKey.(type) {
 	case *rsa.PublicKey:
 		if bits := k.N.BitLen(); bits < minRSABits || bits > maxRSABits {
 			return nil, fmt.Errorf("unsupported RSA key size: %d bits; use %d to %d", bits, minRSABits, maxRSABits)
@@ -119,7 +121,7 @@ func algorithmsOf(public crypto.PublicKey) ([]string, error) {
 	case ed25519.PublicKey:
 		return []string{"EdDSA"}, nil
 	default:
-		return nil, fmt.Errorf("unsupported key type %T; use RSA, EC or Ed25519", public)
+		return nil, fmt.Errorf("unsupported key type %T; use RSA, EC or Ed25519", publicKey)
 	}
 }
 
@@ -140,13 +142,13 @@ func algorithms(keys []Key) []string {
 	return slices.Compact(all)
 }
 
-// matchingKeys returns the keys that support algorithm and have the given ID or none.
+// matchingKeys returns the keys that support algorithm and whose ID is either kid or empty.
 func matchingKeys(keys []Key, algorithm, kid string) []Key {
-	var matched []Key
+	var candidates []Key
 	for _, k := range keys {
 		if slices.Contains(k.algorithms, algorithm) && (k.id == "" || k.id == kid) {
-			matched = append(matched, k)
+			candidates = append(candidates, k)
 		}
 	}
-	return matched
+	return candidates
 }

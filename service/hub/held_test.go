@@ -13,8 +13,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// These tests cover held announcements: those that the hub buffers until it has read
-// their stream from the store.
+// These tests cover held announcements. If an announcement arrives before the hub has read
+// the stream's state from the store, the hub holds (buffers) the announcement until that
+// read completes.
 
 func TestHeld_LargeFrameIsReadFromStore(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -44,8 +45,9 @@ func TestHeld_DurableOverflowIsReadFromStore(t *testing.T) {
 	})
 }
 
-// A burst that starts a stream is held until the stream is read. If it fits in a tail,
-// none of it may be lost.
+// When a new stream begins with a burst of ephemeral frames, the hub holds the frames until
+// it has read the stream from the store. No frame may be lost as long as the burst is within
+// the limits of the stream's in-memory tail.
 func TestHeld_EphemeralBurst(t *testing.T) {
 	for _, n := range []int{900, 4000} {
 		for name, trigger := range map[string]func(fx *fixture, burst func()){
@@ -54,7 +56,7 @@ func TestHeld_EphemeralBurst(t *testing.T) {
 				burst()
 				fx.bus.release(false)
 			},
-			"during the first refresh": func(fx *fixture, burst func()) {
+			"during the first store read": func(fx *fixture, burst func()) {
 				fx.store.setBeforeRead(func(string) {
 					fx.store.setBeforeRead(nil)
 					burst()
@@ -81,11 +83,12 @@ func TestHeld_EphemeralBurst(t *testing.T) {
 	}
 }
 
-// On overflow, only the subscriptions that were waiting for the load get a Gap.
+// If the held ephemeral frames exceed TailFrames or TailBytes, the hub drops frames.
+// Subscriptions that were waiting for the store read get a Gap; later subscriptions do not.
 func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
 	for name, flood := range map[string]func(fx *fixture){
-		"frames": func(fx *fixture) { fx.publishEphemerals(orders, 0, 201) },
-		"bytes": func(fx *fixture) {
+		"too many frames": func(fx *fixture) { fx.publishEphemerals(orders, 0, 201) },
+		"too many bytes": func(fx *fixture) {
 			for range 5 {
 				fx.bus.publishEphemeral(orders, strings.Repeat("x", 60<<10))
 			}
@@ -105,9 +108,9 @@ func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
 				expectPayloads(t, s.all, nil)
 				s.readEphemerals(1)
 				s.expectIdle()
-				later := fx.subscribe(orders, Live())
-				later.expectCaughtUp()
-				later.expectIdle()
+				lateSubscriber := fx.subscribe(orders, Live())
+				lateSubscriber.expectCaughtUp()
+				lateSubscriber.expectIdle()
 			})
 		})
 	}
@@ -128,11 +131,11 @@ func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
 func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
 	const limit, streams = 256 << 10, 40
 	withHub(t, Config{MaxTailBytes: limit}, func(t *testing.T, fx *fixture) {
-		var all []*subscriber
+		var subscribers []*subscriber
 		for i := range streams {
 			s := fx.subscribe(streamName(i), Live())
 			s.expectCaughtUp()
-			all = append(all, s)
+			subscribers = append(subscribers, s)
 		}
 		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		payload := strings.Repeat("x", 1000)
@@ -145,12 +148,12 @@ func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
 			time.Sleep(time.Millisecond) // gives the streams distinct last-use times
 		}
 		gaps := 0
-		for i, s := range all {
+		for i, s := range subscribers {
 			s.readUntil("the frames, or a gap", func() bool { return len(s.ephemeral) == 20 || s.gapCount() == 1 })
 			gaps += s.gapCount()
 			fx.bus.publishEphemeral(streamName(i), "marker")
 			s.readUntil("the marker", func() bool { return slices.Contains(s.ephemeral, "marker") })
-			if len(s.ephemeral) != 21 {
+			if len(s.ephemeral) != 21 { // 20 frames and the marker
 				require.Equal(t, []string{"marker"}, s.ephemeral)
 				require.Equal(t, 1, s.gapCount())
 			}
@@ -169,9 +172,9 @@ func TestHeld_FreedWithStream(t *testing.T) {
 		require.Error(t, err)
 		fx.publishEphemerals(orders, 0, 100)
 		require.GreaterOrEqual(t, fx.hub.Stats().TailBytes, int64(100*entryOverhead))
-		time.Sleep(11 * time.Second)
-		n := fx.hub.Stats()
-		require.Zero(t, n.TailBytes)
-		require.Zero(t, n.Streams)
+		time.Sleep(11 * time.Second) // the hub drops an unused stream after Config.Linger, 10 s by default
+		stats := fx.hub.Stats()
+		require.Zero(t, stats.TailBytes)
+		require.Zero(t, stats.Streams)
 	})
 }

@@ -20,7 +20,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// pagingConfig replays 1,000 frames in ten pages.
+// pagingConfig keeps only ten frames in memory, so the hub must read older frames from the
+// store in pages. A replay of 1,000 frames takes ten page reads.
 var pagingConfig = Config{TailFrames: 10, PageFrames: 100}
 
 func (fx *fixture) expectPageReads(n int) {
@@ -32,18 +33,18 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 50, PageReaders: 2}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
 		var mu sync.Mutex
-		concurrent, maxConcurrent := 0, 0
-		count := func(n int) {
+		activeReads, maxActiveReads := 0, 0
+		addActiveReads := func(n int) {
 			mu.Lock()
 			defer mu.Unlock()
-			concurrent += n
-			maxConcurrent = max(maxConcurrent, concurrent)
+			activeReads += n
+			maxActiveReads = max(maxActiveReads, activeReads)
 		}
 		fx.store.setBeforeRead(func(op string) {
 			if op == "page" {
-				count(1)
+				addActiveReads(1)
 				time.Sleep(time.Millisecond)
-				count(-1)
+				addActiveReads(-1)
 			}
 		})
 		var group errgroup.Group
@@ -61,9 +62,10 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 			})
 		}
 		require.NoError(t, group.Wait())
-		// Perfect sharing needs 20+16+12+8 reads, and no sharing 2,800.
+		// The four start positions need 20, 16, 12 and 8 pages. That is 56 reads if
+		// subscriptions with the same start share every page, and 2,800 if they share none.
 		require.LessOrEqual(t, fx.store.pageCount(), 100)
-		require.Equal(t, 2, maxConcurrent)
+		require.Equal(t, 2, maxActiveReads)
 		require.Zero(t, fx.hub.Stats().PageBytes)
 	})
 }
@@ -112,8 +114,8 @@ func TestPage_TrimmedRowsYieldGap(t *testing.T) {
 	})
 }
 
-// Rows beyond the backlog limit stay readable to established subscriptions until they are
-// deleted.
+// An existing subscription can read frames beyond the backlog limit until the store deletes
+// their rows. A new subscription gets only the frames within the limit.
 func TestPage_ReadsBeyondBacklogLimit(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 8}, func(t *testing.T, fx *fixture) {
 		fx.store.backlogLimit = 5
@@ -121,9 +123,9 @@ func TestPage_ReadsBeyondBacklogLimit(t *testing.T) {
 		s.expectCaughtUp()
 		fx.publishMany(orders, 0, 100)
 		expectPayloads(t, s.readFrames(100), durablePayloads(0, 100))
-		fresh := fx.subscribe(orders, Oldest())
-		fresh.expectCaughtUp()
-		expectPayloads(t, fresh.durable, durablePayloads(95, 5))
+		lateSubscriber := fx.subscribe(orders, Oldest())
+		lateSubscriber.expectCaughtUp()
+		expectPayloads(t, lateSubscriber.durable, durablePayloads(95, 5))
 	})
 }
 
@@ -136,19 +138,19 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 			if hasEphemerals {
 				fx.publishEphemerals(orders, 0, 1)
 			}
-			var all []*subscriber
+			var subscribers []*subscriber
 			for i := range 10 {
-				all = append(all, fx.subscribe(orders, Last(uint64(n-50*i))))
+				subscribers = append(subscribers, fx.subscribe(orders, Last(uint64(n-50*i))))
 			}
-			var keep atomic.Int64
-			keep.Store(n)
+			var framesToKeep atomic.Int64
+			framesToKeep.Store(n)
 			fx.store.setBeforeRead(func(op string) {
 				if op == "page" {
-					fx.store.trim(orders, int(max(100, keep.Add(-5))))
+					fx.store.trim(orders, int(max(100, framesToKeep.Add(-5))))
 				}
 			})
-			for step := 0; step < 100*n && slices.ContainsFunc(all, func(s *subscriber) bool { return s.position.Sequence < n }); step++ {
-				for i, s := range all {
+			for step := 0; step < 100*n && slices.ContainsFunc(subscribers, func(s *subscriber) bool { return s.position.Sequence < n }); step++ {
+				for i, s := range subscribers {
 					if step%(i+1) != 0 {
 						continue // subscribers read at different speeds
 					}
@@ -165,7 +167,7 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 			gaps := 0
 			fx.store.setBeforeRead(nil)
 			fx.publishMany(orders, n, 1)
-			for i, s := range all {
+			for i, s := range subscribers {
 				s.readUntil("the next frame", func() bool { return s.durable[len(s.durable)-1] == fmt.Sprint(n) })
 				for _, notice := range s.notices {
 					if g, ok := notice.(Gap); ok {
@@ -185,19 +187,19 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 // Live subscriptions must still receive every frame immediately.
 func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 	withHub(t, Config{TailFrames: 50, PageFrames: 20, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		const fast, alternating, rounds, perRound = 10, 10, 10, 120
-		fx.store.backlogLimit = rounds * perRound
-		var live, others []*subscriber
-		for range fast {
+		const liveCount, laggingCount, rounds, framesPerRound = 10, 10, 10, 120
+		fx.store.backlogLimit = rounds * framesPerRound
+		var liveSubscribers, laggingSubscribers []*subscriber
+		for range liveCount {
 			s := fx.subscribe(orders, Live())
 			s.expectCaughtUp()
-			live = append(live, s)
+			liveSubscribers = append(liveSubscribers, s)
 		}
-		for range alternating {
-			others = append(others, fx.subscribe(orders, Live()))
+		for range laggingCount {
+			laggingSubscribers = append(laggingSubscribers, fx.subscribe(orders, Live()))
 		}
-		fx.publishMany(orders, 0, 1) // a stream's first frame needs a read
-		for _, s := range live {
+		fx.publishMany(orders, 0, 1) // the first frame makes the hub read the stream from the store
+		for _, s := range liveSubscribers {
 			s.readFrames(1)
 		}
 		fx.store.setBeforeRead(func(op string) {
@@ -207,12 +209,13 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 		})
 		published := 1
 		for round := range rounds {
-			var reading errgroup.Group
-			for i, s := range others {
-				// The two halves alternate between reading and stalling.
+			var readers errgroup.Group
+			for i, s := range laggingSubscribers {
+				// In each round, half of these subscribers read while the rest stall. They
+				// swap roles in the next round.
 				if (round+i)%2 == 0 {
 					n := published
-					reading.Go(func() error {
+					readers.Go(func() error {
 						for len(s.durable) < n {
 							if _, err := s.next(t.Context()); err != nil {
 								return err
@@ -222,19 +225,19 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 					})
 				}
 			}
-			for range perRound {
+			for range framesPerRound {
 				startedAt := time.Now()
 				fx.publishMany(orders, published, 1)
 				published++
-				for _, s := range live {
+				for _, s := range liveSubscribers {
 					s.readFrames(published)
 				}
 				require.Zero(t, time.Since(startedAt))
 				time.Sleep(10 * time.Millisecond)
 			}
-			require.NoError(t, reading.Wait())
+			require.NoError(t, readers.Wait())
 		}
-		for _, s := range append(live, others...) {
+		for _, s := range append(liveSubscribers, laggingSubscribers...) {
 			expectPayloads(t, s.readFrames(published), durablePayloads(0, published))
 		}
 		require.GreaterOrEqual(t, fx.store.pageCount(), rounds)
@@ -247,14 +250,14 @@ func TestPageCache_EvictsStalledReaders(t *testing.T) {
 		for range 900 {
 			fx.bus.publish(orders, payload)
 		}
-		var all []*subscriber
+		var subscribers []*subscriber
 		for i := range 20 {
 			s := fx.subscribe(orders, Last(uint64(100+40*i)))
 			s.readOneByOne(1)
-			all = append(all, s)
+			subscribers = append(subscribers, s)
 		}
 		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(64<<10))
-		for i, s := range all {
+		for i, s := range subscribers {
 			s.readFrames(100 + 40*i)
 		}
 		require.Zero(t, fx.hub.Stats().PageBytes)
@@ -285,7 +288,7 @@ func TestPageQueue_PrefetchHasLowPriority(t *testing.T) {
 	for i := range 3 {
 		q.push(&page{stream: &stream{}, after: backlog.Position{Sequence: uint64(i)}})
 	}
-	require.False(t, q.pushPrefetch(&page{stream: &stream{}}), "regular reads are queued")
+	require.False(t, q.pushPrefetch(&page{stream: &stream{}}), "a prefetch must be rejected while regular reads are queued")
 	for range 3 {
 		require.NotSame(t, prefetch, q.take(t.Context()))
 	}
@@ -293,7 +296,7 @@ func TestPageQueue_PrefetchHasLowPriority(t *testing.T) {
 	for range maxQueuedPrefetches {
 		require.True(t, q.pushPrefetch(&page{stream: &stream{}}))
 	}
-	require.False(t, q.pushPrefetch(&page{stream: &stream{}}), "the prefetch queue is full")
+	require.False(t, q.pushPrefetch(&page{stream: &stream{}}), "a prefetch must be rejected when the prefetch queue is full")
 }
 
 // Prefetching starts halfway through the first page and stays one page ahead.
@@ -307,16 +310,16 @@ func TestPrefetch_OnePageAhead(t *testing.T) {
 		fx.expectPageReads(2)
 		s.readOneByOne(48)
 		fx.expectPageReads(2)
-		// After one complete page, prefetching starts at once.
+		// From the second page on, reading a page's first frame starts the next prefetch.
 		s.readOneByOne(1)
 		fx.expectPageReads(3)
 		gate := make(chan struct{})
-		open := sync.OnceFunc(func() { close(gate) })
-		defer open()
+		unblockReads := sync.OnceFunc(func() { close(gate) })
+		defer unblockReads()
 		fx.store.setBeforeRead(func(string) { <-gate })
 		s.readOneByOne(199) // the rest of this page and the prefetched one
 		s.expectIdle()
-		open()
+		unblockReads()
 		expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
 		fx.expectPageReads(10)
 		s.sub.Close()
@@ -327,16 +330,16 @@ func TestPrefetch_OnePageAhead(t *testing.T) {
 func TestPrefetch_SharedBetweenSubscriptions(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
-		var all []*subscriber
+		var subscribers []*subscriber
 		for range 50 {
-			all = append(all, fx.subscribe(orders, Oldest()))
+			subscribers = append(subscribers, fx.subscribe(orders, Oldest()))
 		}
 		for n := 75; n < 1000; n += 75 {
-			for i, s := range all {
+			for i, s := range subscribers {
 				s.readOneByOne(max(0, n-i-len(s.durable)))
 			}
 		}
-		for _, s := range all {
+		for _, s := range subscribers {
 			expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
 		}
 		fx.expectPageReads(10)
@@ -351,25 +354,25 @@ func TestPrefetch_EvictedFirst(t *testing.T) {
 		for range 900 {
 			fx.bus.publish(orders, payload)
 		}
-		check := func(pages int) {
+		expectReadsAndCacheLimit := func(pages int) {
 			t.Helper()
 			fx.expectPageReads(pages)
 			assert.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(limit))
 		}
 		a := fx.subscribe(orders, Oldest())
 		a.readOneByOne(18) // the last read triggers a prefetch
-		check(2)
+		expectReadsAndCacheLimit(2)
 		b := fx.subscribe(orders, Last(700))
 		b.readOneByOne(1)
-		check(3)
+		expectReadsAndCacheLimit(3)
 		b.readOneByOne(25) // no capacity to prefetch
-		check(3)
+		expectReadsAndCacheLimit(3)
 		a.readOneByOne(14) // a's current page is still cached
-		check(3)
+		expectReadsAndCacheLimit(3)
 		a.readOneByOne(1) // but its prefetched page was evicted
-		check(4)
+		expectReadsAndCacheLimit(4)
 		b.readOneByOne(6)
-		check(4)
+		expectReadsAndCacheLimit(4)
 		a.readFrames(900)
 		b.readFrames(700)
 	})
@@ -385,7 +388,7 @@ func TestPrefetch_OversizedPageIsDiscarded(t *testing.T) {
 		s.readOneByOne(32)
 		fx.expectPageReads(2)
 		s.readOneByOne(1)
-		fx.expectPageReads(4) // a reread and another prefetch
+		fx.expectPageReads(4) // the discarded page is read again, and the next page is prefetched
 		s.readFrames(900)
 	})
 }

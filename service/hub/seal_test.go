@@ -33,15 +33,15 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 		"closed stream": {func(fx *fixture) { fx.bus.publish(orders, "old"); fx.bus.close(orders) }, nil},
 		"paged backlog": {func(fx *fixture) { fx.publishMany(orders, 0, 20) }, durablePayloads(0, 20)},
 	} {
-		for _, mode := range []string{"announced", "lost", "polling"} {
+		for _, mode := range []string{"announcements delivered", "announcements lost", "polling"} {
 			t.Run(name+"/"+mode, func(t *testing.T) {
 				withHub(t, Config{TailFrames: 4, ResyncInterval: time.Second, PollOnly: mode == "polling"}, func(t *testing.T, fx *fixture) {
-					fx.bus.setDropAll(mode != "announced")
+					fx.bus.setDropAll(mode != "announcements delivered")
 					c.prepare(fx)
-					live, start := fx.subscribeAndCatchUp(Live()), time.Now()
+					liveSubscriber, sealedAt := fx.subscribeAndCatchUp(Live()), time.Now()
 					last := fx.bus.seal(orders)
-					live.expectSealed(last)
-					require.Equal(t, mode == "announced", time.Since(start) == 0)
+					liveSubscriber.expectSealed(last)
+					require.Equal(t, mode == "announcements delivered", time.Since(sealedAt) == 0, "the seal must arrive immediately if announced, and otherwise with the next resync")
 
 					for _, replica := range []*fixture{fx, newFixtureOn(t, fx.store, Config{})} {
 						for start, want := range map[Start][]string{Oldest(): c.want, Live(): nil, After(last): nil} {
@@ -63,8 +63,14 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 // A seal must not overtake ephemeral frames. The cases vary the kind of the last frame
 // before the seal, and whether and when the announcements arrive.
 func TestSeal_FollowsEphemeralFrames(t *testing.T) {
-	for name, frames := range map[string]int{"ephemeral last": 1, "inline last": 2, "pointer last": 5} {
-		for _, mode := range []string{"prompt", "late", "lost", "disconnected"} {
+	// publishMixed cycles through the kinds of frame, so the number of frames determines the
+	// kind of the last frame.
+	for name, frames := range map[string]int{
+		"last frame is ephemeral":              1,
+		"last frame is announced inline":       2,
+		"last frame is announced as a pointer": 5,
+	} {
+		for _, mode := range []string{"announced on time", "announced late", "announcements lost", "disconnected"} {
 			t.Run(name+"/"+mode, func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 					fx.bus.publish(orders, "first")
@@ -72,7 +78,7 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 					fx.bus.hold()
 					want := fx.publishMixed(orders, 2, frames)
 					last := fx.bus.seal(orders)
-					if mode != "prompt" {
+					if mode != "announced on time" {
 						fx.bus.resync()
 						synctest.Wait()
 						s.expectIdle()
@@ -81,7 +87,7 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 						fx.bus.disconnect()
 						fx.bus.listen()
 					}
-					if mode == "prompt" || mode == "late" {
+					if mode == "announced on time" || mode == "announced late" {
 						fx.bus.release(false)
 					} else {
 						s.expectGap(GapEphemeralMaybeMissed)
@@ -96,7 +102,7 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 }
 
 // The result of a store read that began before the seal must not unseal the stream.
-func TestSeal_SurvivesOlderRead(t *testing.T) {
+func TestSeal_NotUndoneByStaleRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		last := fx.bus.publish(orders, "0")
 		s := fx.subscribeAndCatchUp(Live())
@@ -114,7 +120,7 @@ func TestSeal_LostInFailover(t *testing.T) {
 	for lostFrames := range 2 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.publishMany(orders, 0, 2)
-			slow := fx.subscribeAndCatchUp(Oldest())
+			slowSubscriber := fx.subscribeAndCatchUp(Oldest())
 			fx.bus.seal(orders)
 			fx.bus.disconnect()
 			fx.store.loseCommits(orders, lostFrames)
@@ -124,23 +130,23 @@ func TestSeal_LostInFailover(t *testing.T) {
 			require.False(t, s.subscribed.Sealed)
 			s.expectIdle()
 			if lostFrames > 0 {
-				slow.expectGap(GapAhead)
-				slow.expectCaughtUp()
+				slowSubscriber.expectGap(GapAhead)
+				slowSubscriber.expectCaughtUp()
 			}
-			slow.expectIdle()
+			slowSubscriber.expectIdle()
 			fx.bus.publish(orders, "more")
 			last := fx.bus.seal(orders)
 			s.expectSealed(last)
-			slow.expectSealed(last)
+			slowSubscriber.expectSealed(last)
 		})
 	}
 }
 
-func TestSeal_NameExpiresAndIsReused(t *testing.T) {
+func TestSeal_RemovedStreamCanBeRecreated(t *testing.T) {
 	for frames := range 3 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.bus.publish(orders, "old")
-			slow := fx.subscribeAndCatchUp(Oldest())
+			slowSubscriber := fx.subscribeAndCatchUp(Oldest())
 			last := fx.bus.seal(orders)
 			fx.store.remove(orders)
 			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, frames) })
@@ -151,18 +157,18 @@ func TestSeal_NameExpiresAndIsReused(t *testing.T) {
 			require.Equal(t, durablePayloads(0, frames+1), s.readFrames(frames+1))
 			synctest.Wait()
 			s.expectIdle()
-			slow.expectSealed(last)
+			slowSubscriber.expectSealed(last)
 		})
 	}
 }
 
-func TestSeal_ThenClose(t *testing.T) {
-	for _, lost := range []bool{false, true} {
+func TestSeal_CloseLetsStreamReopen(t *testing.T) {
+	for _, dropCloseAnnouncement := range []bool{false, true} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.bus.publish(orders, "old")
 			last := fx.bus.seal(orders)
 			fx.subscribe(orders, Live()) // makes the stream resident
-			fx.bus.setDropAll(lost)
+			fx.bus.setDropAll(dropCloseAnnouncement)
 			fx.bus.close(orders)
 			fx.bus.setDropAll(false)
 

@@ -23,13 +23,13 @@ type Guarantee struct {
 // Checks lists the guarantees that every run must satisfy.
 var Checks = []Guarantee{
 	{"Atomic", "Every received frame comes from a publish that was neither rejected nor rolled back.", checkAtomic},
-	{"Acked", "A subscriber receives every confirmed frame published after it read Subscribed.", checkAcked},
+	{"Acked", "A subscriber receives every confirmed frame published after the subscriber received the Subscribed notice.", checkAcked},
 	{"Ordered", "Sequence numbers ascend within a subscription, all clients see the same frame at each position, and a stream preserves each publisher's send order.", checkOrdered},
 	{"Once", "No durable frame is stored twice or delivered twice to the same subscriber.", checkOnce},
 	{"Resumable", "A subscription resumes at the requested position or reports a Gap, and delivers every confirmed frame after that position.", checkResumable},
 	{"Explicit", "A Gap precedes every jump in position, and every call ends with a reason.", checkExplicit},
 	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
-	{"Sent", "Every committed send is delivered, after the earlier sends of its transaction and those committed before the call.", checkSent},
+	{"Sent", "Every frame from a committed fanfare.send call is delivered. It follows the frames sent earlier in the same transaction, and the frames whose sends committed before the call began.", checkSent},
 	{"Sealed", "A sealed stream accepts no more frames, and its subscriptions end with the seal after the last frame.", checkSealed},
 	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
 	{"Bounded", "No replica exceeds its memory limit.", checkBounded},
@@ -120,11 +120,11 @@ func checkAtomic(run Run) []string {
 	}
 	check := func(kind string, maybePublished map[frameKey]bool) func(Subscriber, Event) {
 		return func(s Subscriber, e Event) {
-			stored, known := maybePublished[frameKey{s.Stream, e.Content}]
+			mayHaveSucceeded, known := maybePublished[frameKey{s.Stream, e.Content}]
 			switch {
 			case !known:
 				v.add("%s received %s frame %s on %s, which was never published", s.Name, kind, e.Position, s.Stream)
-			case !stored:
+			case !mayHaveSucceeded:
 				v.add("%s received %s frame %s on %s, which was rejected or rolled back", s.Name, kind, e.Position, s.Stream)
 			}
 		}
@@ -153,8 +153,8 @@ func checkAcked(run Run) []string {
 	return v
 }
 
-// deliveryStart returns the logical time after which s must receive every frame: its last
-// Gap in durable frames, or else its first Subscribed.
+// deliveryStart returns the logical time after which s must receive every frame. This is the
+// time of its last Gap in durable frames or, if it had none, of its first Subscribed notice.
 func deliveryStart(s Subscriber) Tick {
 	var since Tick
 	for _, e := range s.Events {
@@ -194,13 +194,13 @@ func receivedContents(s Subscriber) map[Content]bool {
 
 func checkOnce(run Run) []string {
 	var v violations
-	at := map[frameKey]backlog.Position{}
+	positionOf := map[frameKey]backlog.Position{}
 	recordPosition := func(client string, stream backlog.StreamName, c Content, p backlog.Position) {
 		key := frameKey{stream, c}
-		if other, known := at[key]; known && other != p {
+		if other, known := positionOf[key]; known && other != p {
 			v.add("frame %s on %s is also stored at %s (seen by %s)", p, stream, other, client)
 		}
-		at[key] = p
+		positionOf[key] = p
 	}
 	for _, p := range run.Publishes {
 		if p.hasPosition() {
@@ -320,23 +320,24 @@ func checkPublisherOrder(run Run) []string {
 			continue
 		}
 		from := source{p.Publisher, p.Stream}
-		before := last[from]
-		sameEpoch := !closed[p.Stream] || before.Epoch == p.Position.Epoch
-		if sameEpoch && p.Position.Sequence <= before.Sequence {
-			v.add("%s published %s of %s after %s", p.Publisher, p.Position, p.Stream, before)
+		previous := last[from]
+		canCompare := !closed[p.Stream] || previous.Epoch == p.Position.Epoch
+		if canCompare && p.Position.Sequence <= previous.Sequence {
+			v.add("%s published %s of %s after %s", p.Publisher, p.Position, p.Stream, previous)
 		}
 		last[from] = p.Position
 	}
 	return v
 }
 
-// closedStreams returns the streams that any subscriber saw close or change epoch.
+// closedStreams returns the streams for which a subscriber observed a close or an epoch
+// change.
 func closedStreams(run Run) map[backlog.StreamName]bool {
 	closed := map[backlog.StreamName]bool{}
 	for _, s := range run.Subscribers {
 		for _, e := range s.Events {
-			changed := e.Kind == EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
-			closed[s.Stream] = closed[s.Stream] || e.Kind == EventClosed && !e.Sealed || changed
+			epochChanged := e.Kind == EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+			closed[s.Stream] = closed[s.Stream] || e.Kind == EventClosed && !e.Sealed || epochChanged
 		}
 	}
 	return closed
@@ -380,7 +381,7 @@ func checkResumePositions(s Subscriber) []string {
 // position. It skips subscribers that stopped early or had a gap in durable frames. The
 // stream must not have been closed.
 func checkNoneMissing(s Subscriber, published []Publish) []string {
-	from, ok := uninterruptedFrom(s)
+	from, ok := gaplessStartSequence(s)
 	if !ok {
 		return nil
 	}
@@ -394,9 +395,9 @@ func checkNoneMissing(s Subscriber, published []Publish) []string {
 	return v
 }
 
-// uninterruptedFrom returns the sequence after which s started, or false if s stopped early
-// or had a gap in durable frames.
-func uninterruptedFrom(s Subscriber) (uint64, bool) {
+// gaplessStartSequence returns the sequence after which s started, or false if s stopped
+// early or had a gap in durable frames.
+func gaplessStartSequence(s Subscriber) (uint64, bool) {
 	// Skip any calls that failed before the first Subscribed.
 	first := slices.IndexFunc(s.Events, func(e Event) bool { return e.Kind == EventSubscribed })
 	if !s.Complete || first < 0 || slices.ContainsFunc(s.Events, func(e Event) bool { return e.isDurableGap() }) {
@@ -428,7 +429,8 @@ func checkExplicit(run Run) []string {
 	return v
 }
 
-// checkSent verifies the order and delivery of sends, which have no known position. The
+// checkSent verifies the order and delivery of sends, which are calls of the SQL function
+// fanfare.send. A send returns no position, so its frame is identified by content. The
 // Atomic and Once checks cover rolled-back and repeated sends.
 func checkSent(run Run) []string {
 	sends := map[backlog.StreamName]map[Content]Publish{}
@@ -445,7 +447,7 @@ func checkSent(run Run) []string {
 	closed := closedStreams(run)
 	for _, s := range run.Subscribers {
 		v = append(v, checkSendOrder(s, sends[s.Stream])...)
-		if from, ok := uninterruptedFrom(s); !ok || from > 0 || closed[s.Stream] {
+		if from, ok := gaplessStartSequence(s); !ok || from > 0 || closed[s.Stream] {
 			continue
 		}
 		got := receivedContents(s)
@@ -460,17 +462,17 @@ func checkSent(run Run) []string {
 
 func checkSendOrder(s Subscriber, sends map[Content]Publish) []string {
 	var v violations
-	var latest Tick             // the latest Started of the received sends
-	previous := map[Tick]Tick{} // Started of the last received send, by transaction
+	var latestStart Tick             // the latest start time of any send received so far
+	previousStart := map[Tick]Tick{} // the start time of the last send received from each transaction
 	for _, e := range s.Events {
 		p, ok := sends[e.Content]
 		if !ok || e.Kind != EventFrame {
 			continue
 		}
-		if p.Started < previous[p.SendTransaction] || p.Result == Confirmed && p.Ended < latest {
+		if p.Started < previousStart[p.SendTransaction] || p.Result == Confirmed && p.Ended < latestStart {
 			v.add("%s on %s: a later send overtook %s, which %s sent at tick %d", s.Name, s.Stream, e.Position, p.Publisher, p.Started)
 		}
-		latest, previous[p.SendTransaction] = max(latest, p.Started), p.Started
+		latestStart, previousStart[p.SendTransaction] = max(latestStart, p.Started), p.Started
 	}
 	return v
 }
@@ -480,19 +482,19 @@ func checkSendOrder(s Subscriber, sends map[Content]Publish) []string {
 // again.
 //
 // A replica can read a durable frame from the store before an earlier ephemeral frame is
-// announced. It must still deliver them in order, unless the announcement may have been
-// lost. In that case it sends a Gap, and the durable and ephemeral frames published
-// before the Gap may interleave in any order.
+// announced. The replica must still deliver both frames in order, unless the announcement
+// may have been lost. In that case it sends a Gap, and the durable and ephemeral frames
+// published before the Gap may interleave in any order.
 //
 // An ephemeral frame counts as lost only once a later ephemeral frame has arrived.
 func checkKept(run Run) []string {
 	var v violations
-	sent := indexSentFrames(run)
+	publishedFrames := indexPublishedFrames(run)
 	for _, s := range run.Subscribers {
 		for _, events := range splitBySubscription(s) {
 			k := keptChecker{
-				Subscriber: s, sent: sent[s.Stream], violations: &v,
-				received: map[Content]int{}, lastEphemeral: map[string]int{}, lastDurable: map[string]int{},
+				Subscriber: s, publishedFrames: publishedFrames[s.Stream], violations: &v,
+				receiveCounts: map[Content]int{}, maxEphemeralOrder: map[string]int{}, maxDurableOrder: map[string]int{},
 			}
 			k.check(events)
 		}
@@ -500,8 +502,8 @@ func checkKept(run Run) []string {
 	return v
 }
 
-// sentFrame summarizes all attempts to publish one frame.
-type sentFrame struct {
+// publishedFrame summarizes all attempts to publish one frame.
+type publishedFrame struct {
 	Publish
 	// attempts counts the attempts that may have succeeded. Each can deliver an
 	// ephemeral frame once.
@@ -511,15 +513,15 @@ type sentFrame struct {
 	order int
 }
 
-// indexSentFrames indexes a run's publishes by stream and content.
-func indexSentFrames(run Run) map[backlog.StreamName]map[Content]sentFrame {
-	out := map[backlog.StreamName]map[Content]sentFrame{}
+// indexPublishedFrames indexes a run's publishes by stream and content.
+func indexPublishedFrames(run Run) map[backlog.StreamName]map[Content]publishedFrame {
+	out := map[backlog.StreamName]map[Content]publishedFrame{}
 	for i, p := range run.Publishes {
 		if p.Result == Rejected || p.Result == RolledBack {
 			continue
 		}
 		if out[p.Stream] == nil {
-			out[p.Stream] = map[Content]sentFrame{}
+			out[p.Stream] = map[Content]publishedFrame{}
 		}
 		f := out[p.Stream][p.Content]
 		f.attempts++
@@ -547,16 +549,16 @@ func splitBySubscription(s Subscriber) (out [][]Event) {
 // keptChecker checks the Kept guarantee for one subscription.
 type keptChecker struct {
 	Subscriber
-	sent map[Content]sentFrame
+	publishedFrames map[Content]publishedFrame
 	*violations
-	received map[Content]int
-	// lastEphemeral is the highest sentFrame.order of the received ephemeral frames, by
+	receiveCounts map[Content]int
+	// maxEphemeralOrder is the highest publishedFrame.order of the received ephemeral frames, by
 	// publisher.
-	lastEphemeral map[string]int
+	maxEphemeralOrder map[string]int
 	// latestEphemeralStart is the latest Publish.Started of the received ephemeral frames.
 	latestEphemeralStart Tick
-	// lastDurable is like lastEphemeral, for durable frames published after lastGap.
-	lastDurable map[string]int
+	// maxDurableOrder is like maxEphemeralOrder, for durable frames published after lastGap.
+	maxDurableOrder map[string]int
 	// lastGap is the time of the last Gap of any kind.
 	lastGap Tick
 	// lastEphemeralGap is the time of the last EPHEMERAL_MAYBE_MISSED gap.
@@ -570,15 +572,15 @@ func (k *keptChecker) check(events []Event) {
 			k.checkFrame(e)
 		case EventGap:
 			k.lastGap = e.Tick
-			clear(k.lastDurable)
+			clear(k.maxDurableOrder)
 			if !e.isDurableGap() {
 				k.lastEphemeralGap = e.Tick
 			}
 		}
 	}
 	since := events[0].Tick
-	for content, f := range k.sent {
-		if f.order > 0 && f.Ephemeral && f.Started > max(since, k.lastEphemeralGap) && f.Ended < k.latestEphemeralStart && k.received[content] == 0 {
+	for content, f := range k.publishedFrames {
+		if f.order > 0 && f.Ephemeral && f.Started > max(since, k.lastEphemeralGap) && f.Ended < k.latestEphemeralStart && k.receiveCounts[content] == 0 {
 			k.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", k.Name, k.Stream, since, f.Publisher, f.Started)
 		}
 	}
@@ -587,25 +589,25 @@ func (k *keptChecker) check(events []Event) {
 // checkFrame detects repeated and reordered ephemeral frames. The Once and Ordered
 // checks cover the order among durable frames.
 func (k *keptChecker) checkFrame(e Event) {
-	f, ephemeral := k.sent[e.Content], e.Kind == EventEphemeral
-	k.received[e.Content]++
-	if ephemeral && k.received[e.Content] > max(1, f.attempts) {
-		k.add("%s on %s received an ephemeral frame from %s %d times in one subscription", k.Name, k.Stream, f.Publisher, k.received[e.Content])
+	f, ephemeral := k.publishedFrames[e.Content], e.Kind == EventEphemeral
+	k.receiveCounts[e.Content]++
+	if ephemeral && k.receiveCounts[e.Content] > max(1, f.attempts) {
+		k.add("%s on %s received an ephemeral frame from %s %d times in one subscription", k.Name, k.Stream, f.Publisher, k.receiveCounts[e.Content])
 	}
-	if f.order == 0 || !ephemeral && k.received[e.Content] > 1 {
+	if f.order == 0 || !ephemeral && k.receiveCounts[e.Content] > 1 {
 		return
 	}
-	if f.order < k.lastEphemeral[f.Publisher] {
+	if f.order < k.maxEphemeralOrder[f.Publisher] {
 		k.add("%s on %s: a later ephemeral frame overtook the frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Started)
 	}
-	if ephemeral && f.order < k.lastDurable[f.Publisher] {
+	if ephemeral && f.order < k.maxDurableOrder[f.Publisher] {
 		k.add("%s on %s: a later durable frame overtook the ephemeral frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Started)
 	}
 	if !ephemeral && f.Started > k.lastGap {
-		k.lastDurable[f.Publisher] = max(k.lastDurable[f.Publisher], f.order)
+		k.maxDurableOrder[f.Publisher] = max(k.maxDurableOrder[f.Publisher], f.order)
 	}
 	if ephemeral {
-		k.lastEphemeral[f.Publisher] = max(k.lastEphemeral[f.Publisher], f.order)
+		k.maxEphemeralOrder[f.Publisher] = max(k.maxEphemeralOrder[f.Publisher], f.order)
 		k.latestEphemeralStart = max(k.latestEphemeralStart, f.Started)
 	}
 }
@@ -622,7 +624,8 @@ func checkIsolated(run Run) []string {
 	for _, w := range run.IsolationWindows {
 		stored := map[backlog.StreamName][]Publish{}
 		for _, p := range run.Publishes {
-			// A lock may delay the delivery of a send, but not its transaction.
+			// A publish to a locked stream may block, so it is skipped. A fanfare.send call must
+			// complete in time even on a locked stream; only its delivery may be delayed.
 			locked := slices.Contains(w.Locked, p.Stream)
 			if p.StartedAt < w.From || p.StartedAt > w.To-isolationMaxLatency || locked && p.SendTransaction == 0 {
 				continue
@@ -658,10 +661,10 @@ func checkLatency(s Subscriber, stored []Publish) []string {
 			receivedAt[e.Content] = e.At
 		}
 	}
-	for _, live := range caughtUpPeriods(s) {
+	for _, span := range caughtUpPeriods(s) {
 		for _, p := range stored {
 			deadline := p.EndedAt + isolationMaxLatency
-			if p.StartedAt <= live.From || deadline >= live.To {
+			if p.StartedAt <= span.From || deadline >= span.To {
 				continue
 			}
 			if at, ok := receivedAt[p.Content]; !ok || at > deadline {
@@ -676,19 +679,19 @@ type period struct{ From, To time.Duration }
 
 // caughtUpPeriods returns the periods in which s was connected and caught up.
 func caughtUpPeriods(s Subscriber) (periods []period) {
-	live := false
+	caughtUp := false
 	for _, e := range s.Events {
 		switch {
 		case e.Kind == EventCaughtUp:
-			if !live {
+			if !caughtUp {
 				periods = append(periods, period{From: e.At, To: math.MaxInt64})
 			}
-			live = true
+			caughtUp = true
 		case e.Kind == EventEnd || e.Kind == EventSubscribed || e.isDurableGap():
-			if live {
+			if caughtUp {
 				periods[len(periods)-1].To = e.At
 			}
-			live = false
+			caughtUp = false
 		}
 	}
 	return periods

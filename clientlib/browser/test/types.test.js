@@ -4,20 +4,20 @@ import { test } from 'node:test';
 
 import * as fanfare from '../fanfare.js';
 
-test('the declarations match the exports', async () => {
+test('fanfare.d.ts declares exactly the exports of fanfare.js', async () => {
   const types = await readFile(new URL('../fanfare.d.ts', import.meta.url), 'utf8');
-  const declared = [...types.matchAll(/^export (?:function|class) (\w+)/gm)].map(([, name]) => name);
-  assert.deepEqual(declared.sort(), Object.keys(fanfare).sort());
+  const declaredNames = [...types.matchAll(/^export (?:function|class) (\w+)/gm)].map(([, name]) => name);
+  assert.deepEqual(declaredNames.sort(), Object.keys(fanfare).sort());
 });
 
-test('package.json exports and packs the module and its types', async () => {
+test('package.json lists the module and its type declarations in "exports" and "files"', async () => {
   const { name, main, types, exports, files } = JSON.parse(await readFile(new URL('../package.json', import.meta.url), 'utf8'));
   assert.deepEqual(Object.keys(await import(name)), Object.keys(fanfare));
   assert.deepEqual(exports['.'], { types, default: main });
   assert.deepEqual([main, types], files.map((file) => `./${file}`));
 });
 
-test('the declarations match the class members', async () => {
+test('fanfare.d.ts declares exactly the members of each class', async () => {
   const types = await readFile(new URL('../fanfare.d.ts', import.meta.url), 'utf8');
   for (const [name, instance] of Object.entries({
     Position: fanfare.Position.parse('1-2'),
@@ -25,11 +25,11 @@ test('the declarations match the class members', async () => {
     FanfareError: new fanfare.FanfareError(''),
   })) {
     const body = new RegExp(`^export class ${name}\\b[^]*?^}`, 'm').exec(types)[0];
-    const declared = [...body.matchAll(/^ {2}(?!private|static)(?:readonly )?(\w+)[:(]/gm)].map(([, member]) => member);
-    const inherited = name === 'FanfareError' ? ['cause', 'message', 'stack'] : [];
-    const got = [...Object.keys(instance), ...Object.getOwnPropertyNames(fanfare[name].prototype)].filter(
-      (member) => !['constructor', 'name', ...inherited].includes(member),
+    const declaredNames = [...body.matchAll(/^ {2}(?!private|static)(?:readonly )?(\w+)[:(]/gm)].map(([, member]) => member);
+    const inheritedNames = name === 'FanfareError' ? ['cause', 'message', 'stack'] : [];
+    const actualNames = [...Object.keys(instance), ...Object.getOwnPropertyNames(fanfare[name].prototype)].filter(
+      (member) => !['constructor', 'name', ...inheritedNames].includes(member),
     );
-    assert.deepEqual(declared.sort(), [...new Set(got)].sort(), name);
+    assert.deepEqual(declaredNames.sort(), [...new Set(actualNames)].sort(), name);
   }
 });

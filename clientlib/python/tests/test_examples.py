@@ -34,20 +34,21 @@ class ReadmeTest(unittest.TestCase):
         self.snippets = read_snippets(PACKAGE_DIR / "README.md")
         self.stdout = io.StringIO()
 
-    def run_snippet(self, containing: str) -> str:
+    def run_snippet(self, search_text: str) -> str:
         with contextlib.redirect_stdout(self.stdout):
-            self.execute(containing)
+            self.execute(search_text)
         return self.stdout.getvalue()
 
-    def execute(self, containing: str) -> dict[str, Any]:
-        """Runs the snippet that contains the text, and returns its globals."""
-        (snippet,) = [snippet for snippet in self.snippets if containing in snippet]
+    def execute(self, search_text: str) -> dict[str, Any]:
+        """Runs the snippet that contains search_text, and returns its globals."""
+        (snippet,) = [snippet for snippet in self.snippets if search_text in snippet]
         code = re.sub(r"127\.0\.0\.1:742\d", self.server.target, snippet)
-        names: dict[str, Any] = {"__name__": "readme"}
-        exec(compile(code, "README.md", "exec"), names)
-        return names
+        snippet_globals: dict[str, Any] = {"__name__": "readme"}
+        exec(compile(code, "README.md", "exec"), snippet_globals)
+        return snippet_globals
 
     def test_every_snippet_has_a_test(self) -> None:
+        # When you add a snippet to the README, add a test below and update this count.
         self.assertEqual(len(self.snippets), 7)
 
     def test_top_level_readme(self) -> None:
@@ -60,9 +61,9 @@ class ReadmeTest(unittest.TestCase):
             self.assertEqual(output.result(TIMEOUT), f"{first} b'first'\n{last} b'hello'\n")
 
     def test_publish(self) -> None:
-        position, newest = self.run_snippet("publish_batch").splitlines()
+        position, head_line = self.run_snippet("publish_batch").splitlines()
         epoch = Position.parse(position).epoch
-        self.assertEqual((position, newest), (f"{epoch}-1", f"the head is {epoch}-2"))
+        self.assertEqual((position, head_line), (f"{epoch}-1", f"the head is {epoch}-2"))
 
     def test_subscribe(self) -> None:
         with Client(self.server.target) as client, ThreadPoolExecutor(1) as pool:
@@ -88,13 +89,13 @@ class ReadmeTest(unittest.TestCase):
         self.assertEqual((line, process.returncode), ("sending to ann@example.com\n", 0))
 
     def test_tokens(self) -> None:
-        names = self.execute("refresh")
+        snippet_globals = self.execute("refresh")
         with tempfile.NamedTemporaryFile("w") as file:
             file.write("a token\n")
             file.flush()
-            names["open"] = lambda path: open(file.name) if path == "/run/secrets/fanfare-token" else None
-            self.assertEqual(names["token"](False), "a token")
-        names["client"].close()
+            snippet_globals["open"] = lambda path: open(file.name) if path == "/run/secrets/fanfare-token" else None
+            self.assertEqual(snippet_globals["token"](False), "a token")
+        snippet_globals["client"].close()
 
     def test_credentials(self) -> None:
         self.assertEqual(self.run_snippet("backoff="), "")
@@ -111,7 +112,8 @@ class ExampleTest(unittest.TestCase):
             env={**os.environ, "FANFARE_SERVER": self.server.target},
             stdout=subprocess.PIPE,
             text=True,
-            # Background jobs of a shell inherit an ignored SIGINT.
+            # If a shell runs the tests in the background, SIGINT is ignored and the child inherits
+            # that setting. Restore the default, so that a test can interrupt the child.
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
         self.addCleanup(process.stdout.close)  # type: ignore[union-attr]
@@ -119,7 +121,7 @@ class ExampleTest(unittest.TestCase):
         self.addCleanup(process.kill)
         return process
 
-    def test_say_and_follow(self) -> None:
+    def test_follow_command_prints_published_messages(self) -> None:
         publisher = self.start("say", "lobby", "hello", "there")
         self.assertRegex(publisher.communicate(timeout=TIMEOUT)[0], r"^published at \d+-1\n$")
         follower = self.start("follow", "lobby")

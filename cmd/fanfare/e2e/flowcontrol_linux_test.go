@@ -21,16 +21,16 @@ import (
 func BenchmarkFlowControl(b *testing.B) {
 	const subscribers, frames = 200, 20
 	server, address := serveInMemory(b)
-	variants := map[string][]grpc.DialOption{"static": clientlib.DialOptions(), "dynamic": nil}
+	dialOptionsByWindowKind := map[string][]grpc.DialOption{"static": clientlib.DialOptions(), "dynamic": nil}
 	subscriptions := map[string][]*clientlib.Subscription{}
-	for name, options := range variants {
+	for windowKind, options := range dialOptionsByWindowKind {
 		for range subscribers {
 			conn, err := grpc.NewClient(address, append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 			require.NoError(b, err)
 			b.Cleanup(func() { _ = conn.Close() })
-			s := clienttest.FromConn(b, conn).Subscribe(b.Context(), clienttest.Stream(name), clientlib.Oldest())
+			s := clienttest.FromConn(b, conn).Subscribe(b.Context(), clienttest.Stream(windowKind), clientlib.Oldest())
 			awaitEvent[*clientlib.CaughtUp](b, s)
-			subscriptions[name] = append(subscriptions[name], s)
+			subscriptions[windowKind] = append(subscriptions[windowKind], s)
 		}
 	}
 	serverCPU := func() time.Duration {
@@ -40,18 +40,18 @@ func BenchmarkFlowControl(b *testing.B) {
 	}
 	publisher, cpu := clienttest.New(b, address), map[string]time.Duration{}
 	for b.Loop() {
-		for name := range variants {
-			before := serverCPU()
+		for windowKind := range dialOptionsByWindowKind {
+			cpuBefore := serverCPU()
 			for range frames {
-				_, err := publisher.Publish(b.Context(), clientlib.FrameInput{Stream: clienttest.Stream(name), Payload: make([]byte, 200)})
+				_, err := publisher.Publish(b.Context(), clientlib.FrameInput{Stream: clienttest.Stream(windowKind), Payload: make([]byte, 200)})
 				require.NoError(b, err)
-				awaitEvent[*clientlib.Frame](b, subscriptions[name]...)
+				awaitEvent[*clientlib.Frame](b, subscriptions[windowKind]...)
 			}
-			cpu[name] += serverCPU() - before
+			cpu[windowKind] += serverCPU() - cpuBefore
 		}
 	}
-	for name, total := range cpu {
-		b.ReportMetric(float64(total.Microseconds())/float64(b.N*subscribers*frames), name+"-µs/delivery")
+	for windowKind, total := range cpu {
+		b.ReportMetric(float64(total.Microseconds())/float64(b.N*subscribers*frames), windowKind+"-µs/delivery")
 	}
 	b.ReportMetric(float64(cpu["static"])/float64(cpu["dynamic"]), "static/dynamic")
 }

@@ -39,12 +39,15 @@ type otlpReceiver struct {
 	spans map[string]receivedSpan // by traceparent
 }
 
-type receivedSpan struct{ name, parent string }
+type receivedSpan struct {
+	name   string // the export protocol, a space and the span's name
+	parent string // the traceparent of the parent span
+}
 
 func startOTLPReceiver(t *testing.T) *otlpReceiver {
-	r, rpcs, mux := &otlpReceiver{spans: map[string]receivedSpan{}}, grpc.NewServer(), http.NewServeMux()
-	collectorv1.RegisterTraceServiceServer(rpcs, r)
-	mux.Handle("/", rpcs)
+	r, grpcServer, mux := &otlpReceiver{spans: map[string]receivedSpan{}}, grpc.NewServer(), http.NewServeMux()
+	collectorv1.RegisterTraceServiceServer(grpcServer, r)
+	mux.Handle("/", grpcServer)
 	mux.HandleFunc("POST /v1/traces", func(_ http.ResponseWriter, req *http.Request) {
 		var export collectorv1.ExportTraceServiceRequest
 		if body, err := io.ReadAll(req.Body); err == nil && assert.NoError(t, proto.Unmarshal(body, &export)) {
@@ -72,8 +75,8 @@ func (r *otlpReceiver) record(protocol string, req *collectorv1.ExportTraceServi
 	for _, resource := range req.GetResourceSpans() {
 		for _, scope := range resource.GetScopeSpans() {
 			for _, s := range scope.GetSpans() {
-				format := func(id []byte) string { return fmt.Sprintf("00-%x-%x-01", s.GetTraceId(), id) }
-				r.spans[format(s.GetSpanId())] = receivedSpan{protocol + " " + s.GetName(), format(s.GetParentSpanId())}
+				toTraceparent := func(id []byte) string { return fmt.Sprintf("00-%x-%x-01", s.GetTraceId(), id) }
+				r.spans[toTraceparent(s.GetSpanId())] = receivedSpan{protocol + " " + s.GetName(), toTraceparent(s.GetParentSpanId())}
 			}
 		}
 	}
@@ -85,11 +88,13 @@ func (r *otlpReceiver) snapshot() map[string]receivedSpan {
 	return maps.Clone(r.spans)
 }
 
-// awaitDescendant waits for a chain of spans below parent and returns the last one's traceparent.
+// awaitDescendant waits for spans with the given names. The first span must be a child of
+// parent, and each later span a child of the previous span. It returns the traceparent of
+// the last span.
 func (r *otlpReceiver) awaitDescendant(t *testing.T, parent string, names ...string) string {
 	t.Helper()
 	for _, name := range names {
-		testenv.Eventually(t, name+" is exported below "+parent, func() bool {
+		testenv.Eventually(t, name+" to be exported as a child of "+parent, func() bool {
 			for id, span := range r.snapshot() {
 				if span == (receivedSpan{name, parent}) {
 					parent = id
@@ -109,6 +114,7 @@ func serveWithTracing(t *testing.T, store, endpoint, protocol string) (p *servic
 	return p, awaitReady(t, p)
 }
 
+// traceparent returns a W3C traceparent header whose trace ID and span ID are both n.
 func traceparent(n int) string { return fmt.Sprintf("00-%032x-%016x-01", n, n) }
 
 func withTrace(ctx context.Context, n int) context.Context {
@@ -118,10 +124,10 @@ func withTrace(ctx context.Context, n int) context.Context {
 func TestTracing_AcrossReplicas(t *testing.T) {
 	t.Parallel()
 	store, receiver := pgtest.NewDatabase(t), startOTLPReceiver(t)
-	_, first := serveWithTracing(t, store, receiver.url, "grpc")
-	second, address := serveWithTracing(t, store, receiver.url, "http/protobuf")
-	subscriber := servicetest.Launch(t, command(t, "subscribe c s --json --server", address))
-	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, second)+"/v1/streams/c/s?format=json"))
+	_, firstAddress := serveWithTracing(t, store, receiver.url, "grpc")
+	secondReplica, secondAddress := serveWithTracing(t, store, receiver.url, "http/protobuf")
+	subscriber := servicetest.Launch(t, command(t, "subscribe c s --json --server", secondAddress))
+	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, secondReplica)+"/v1/streams/c/s?format=json"))
 	await(t, browser, "caught_up")
 	awaitDelivery := func(header string) {
 		await(t, subscriber, header)
@@ -131,28 +137,33 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 
 	// A generated gRPC client publishes a frame, and then retries it in a different trace.
 	for n := 1; n <= 2; n++ {
-		response, err := dialWithFastReconnect(t, first).Publish(metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(n)),
+		response, err := dialWithFastReconnect(t, firstAddress).Publish(metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(n)),
 			&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Scope: "s", IdempotencyKey: "k"}}, grpc.WaitForReady(true))
 		require.NoError(t, err)
 		require.Equal(t, n == 2, response.GetDuplicate())
 	}
 	awaitDelivery(receiver.awaitDescendant(t, traceparent(1), "grpc "+publish, "grpc store frame"))
 
-	output(t, exec.Command("curl", "-sf", httpURL(t, second)+"/v1/publish", "-H", "traceparent: "+traceparent(3),
+	// Publish over HTTP.
+	output(t, exec.Command("curl", "-sf", httpURL(t, secondReplica)+"/v1/publish", "-H", "traceparent: "+traceparent(3),
 		"-H", "Content-Type: application/json", "-d", `{"frame": {"channel": "c", "scope": "s"}}`))
 	awaitDelivery(receiver.awaitDescendant(t, traceparent(3), "http/protobuf "+publish, "http/protobuf store frame"))
 
+	// Publish through SQL, which creates no spans.
 	_, err := pgtest.Dial(t, store).Exec(t.Context(), `select fanfare.publish('c', 's', 'x', headers => jsonb_build_object('traceparent', $1::text))`, traceparent(4))
 	require.NoError(t, err)
 	awaitDelivery(traceparent(4))
 
-	publisher := clienttest.New(t, first, clientlib.WithPropagator(propagation.TraceContext{})).NewPublisher(t.Context())
+	// Publish through the client library's Publisher.
+	publisher := clienttest.New(t, firstAddress, clientlib.WithPropagator(propagation.TraceContext{})).NewPublisher(t.Context())
 	_, err = publisher.Publish(withTrace(t.Context(), 5), clientlib.FrameInput{Stream: clientlib.Stream{Channel: "c", Scope: "s"}})
 	require.NoError(t, err)
 	require.NoError(t, publisher.Close())
 	awaitDelivery(traceparent(5))
 	receiver.awaitDescendant(t, traceparent(5), "grpc store frame")
 
+	// The two gRPC publishes and the HTTP publish create two spans each, and the Publisher
+	// creates one.
 	require.Len(t, receiver.snapshot(), 7, "only publishes may create spans")
 }
 
@@ -163,9 +174,9 @@ func TestTracing_Tasks(t *testing.T) {
 	client := clienttest.New(t, address, clientlib.WithPropagator(propagation.TraceContext{}))
 	// The client library stores the trace context in the first task's headers. For the second
 	// task, the server takes the trace context from the gRPC metadata.
-	for i, caller := range []context.Context{withTrace(t.Context(), 1), metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(2))} {
+	for i, enqueueCtx := range []context.Context{withTrace(t.Context(), 1), metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(2))} {
 		group := fmt.Sprint(i)
-		_, err := client.Enqueue(caller, "c", group, nil, clientlib.EnqueueOptions{})
+		_, err := client.Enqueue(enqueueCtx, "c", group, nil, clientlib.EnqueueOptions{})
 		require.NoError(t, err)
 		var got trace.TraceID
 		ctx, stop := context.WithCancel(clienttest.Context(t))

@@ -41,8 +41,8 @@ func parseEnvelope(body []byte) (flags byte, message []byte, err error) {
 	return body[0], body[envelopeBytes:], nil
 }
 
-// validateRequest checks that body holds one valid binary request for the method. The
-// server would report a malformed request as INTERNAL.
+// validateRequest checks that body holds one valid binary request for the method. Without
+// this check, the gRPC server would report a malformed request as INTERNAL.
 func validateRequest(fullMethod string, body []byte) error {
 	requestType, _ := methodTypes(fullMethod)
 	if requestType == nil {
@@ -55,7 +55,8 @@ func validateRequest(fullMethod string, body []byte) error {
 	return proto.Unmarshal(message, requestType.New().Interface())
 }
 
-// methodTypes returns a method's request and response types, or nil if it is unknown.
+// methodTypes returns a method's request and response types, or nil for both if the method
+// is unknown.
 func methodTypes(fullMethod string) (request, response protoreflect.MessageType) {
 	name := protoreflect.FullName(strings.ReplaceAll(strings.Trim(fullMethod, "/"), "/", "."))
 	desc, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
@@ -90,10 +91,11 @@ func (c jsonCodec) Unmarshal(text []byte, message proto.Message) error {
 	return nil
 }
 
-// MarshalAppend implements vanguard.Codec. It removes protojson's whitespace, which
-// varies between builds.
+// MarshalAppend implements vanguard.Codec. If base is empty, it removes protojson's
+// whitespace, which varies between builds.
 func (c jsonCodec) MarshalAppend(base []byte, message proto.Message) ([]byte, error) {
 	if len(base) > 0 {
+		// MarshalAppendStable would parse the existing bytes of base as JSON too.
 		return c.JSONCodec.MarshalAppend(base, message)
 	}
 	return c.MarshalAppendStable(base, message)
@@ -113,17 +115,17 @@ type limitedGzipReader struct {
 }
 
 // Reset implements connect.Decompressor.
-func (b *limitedGzipReader) Reset(in io.Reader) error {
-	b.remaining = b.limit
-	return b.Reader.Reset(in)
+func (r *limitedGzipReader) Reset(in io.Reader) error {
+	r.remaining = r.limit
+	return r.Reader.Reset(in)
 }
 
 // Read implements io.Reader.
-func (b *limitedGzipReader) Read(p []byte) (int, error) {
+func (r *limitedGzipReader) Read(p []byte) (int, error) {
 	// Read one extra byte to detect oversized input.
-	n, err := b.Reader.Read(p[:min(int64(len(p)), b.remaining+1)])
-	if b.remaining -= int64(n); b.remaining < 0 {
-		return 0, connectError(statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, tooLargeMessage(b.limit)))
+	n, err := r.Reader.Read(p[:min(int64(len(p)), r.remaining+1)])
+	if r.remaining -= int64(n); r.remaining < 0 {
+		return 0, connectError(statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, tooLargeMessage(r.limit)))
 	}
 	return n, err
 }
@@ -164,8 +166,8 @@ func (g *gzipBody) classifyError(err error) error {
 			return errNotGzip
 		}
 	}
-	var corrupt flate.CorruptInputError
-	if errors.Is(err, gzip.ErrHeader) || errors.Is(err, gzip.ErrChecksum) || errors.As(err, &corrupt) {
+	var corruptErr flate.CorruptInputError
+	if errors.Is(err, gzip.ErrHeader) || errors.Is(err, gzip.ErrChecksum) || errors.As(err, &corruptErr) {
 		return errNotGzip
 	}
 	return err

@@ -24,9 +24,9 @@ import (
 )
 
 // annotateServices returns the service descriptors with the HTTP rules attached as
-// method options. The WithRules option of vanguard, the transcoding library, is not
-// usable, because it matches selectors by prefix and would apply the rule for Publish to
-// PublishBatch.
+// method options. The vanguard transcoding library also accepts rules through WithRules,
+// but that option matches method names by prefix, so it would apply the rule for Publish
+// to PublishBatch.
 func annotateServices(rulesJSON []byte) ([]protoreflect.ServiceDescriptor, error) {
 	var rules annotations.Http
 	if err := protojson.Unmarshal(rulesJSON, &rules); err != nil {
@@ -65,7 +65,8 @@ func annotateServices(rulesJSON []byte) ([]protoreflect.ServiceDescriptor, error
 	return services, nil
 }
 
-// queryMessages returns the request message of each GET path.
+// queryMessages maps each GET path of a service to the descriptor of the request message
+// that the path's query parameters fill in.
 func queryMessages(desc protoreflect.ServiceDescriptor) map[string]protoreflect.MessageDescriptor {
 	messages := map[string]protoreflect.MessageDescriptor{}
 	for i := range desc.Methods().Len() {
@@ -88,7 +89,7 @@ func positionFields(request protoreflect.MessageDescriptor) (names []string) {
 }
 
 // checkParameter rejects an unknown query parameter or a malformed number, boolean or enum.
-// vanguard does too, but its errors do not identify the field.
+// vanguard also rejects such parameters, but its errors do not identify the field.
 func checkParameter(message protoreflect.MessageDescriptor, name, value string) error {
 	var field protoreflect.FieldDescriptor
 	for part := range strings.SplitSeq(name, ".") {
@@ -100,9 +101,9 @@ func checkParameter(message protoreflect.MessageDescriptor, name, value string) 
 		}
 		message = field.Message()
 	}
-	switch zero := field.Default().Interface(); zero.(type) {
+	switch defaultValue := field.Default().Interface(); defaultValue.(type) {
 	case uint32, uint64:
-		bits := 8 * binary.Size(zero)
+		bits := 8 * binary.Size(defaultValue)
 		if _, err := strconv.ParseUint(value, 10, bits); err != nil {
 			return fmt.Errorf("%s must be an integer from 0 to 2^%d-1, got %.64q", name, bits, value)
 		}
@@ -132,7 +133,8 @@ func checkEnum(values protoreflect.EnumValueDescriptors, name, value string) err
 // two fields that vanguard expects. On failure it writes the error response and returns
 // false.
 //
-// vanguard alone would silently ignore malformed parameters and duplicates.
+// Without this validation, vanguard would silently ignore query syntax errors and duplicate
+// parameters.
 func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 	query, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
@@ -145,7 +147,7 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 	}
 	request := h.queryMessages[r.URL.Path]
 	if request == nil {
-		return true // vanguard reports the wrong path or method
+		return true // not a known GET path; vanguard reports any routing error
 	}
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		if err := checkParameter(request, name, query.Get(name)); err != nil {
@@ -155,12 +157,12 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 	}
 	for _, name := range positionFields(request) {
 		epoch, sequence := name+".epoch", name+".sequence"
-		text, combined := query[name]
-		if query.Has(epoch) != query.Has(sequence) || combined && query.Has(epoch) {
+		text, hasCombinedForm := query[name]
+		if query.Has(epoch) != query.Has(sequence) || hasCombinedForm && query.Has(epoch) {
 			RejectField(w, name, fmt.Sprintf("invalid position; use either %s=EPOCH-SEQUENCE, or both %s and %s", name, epoch, sequence))
 			return false
 		}
-		if !combined {
+		if !hasCombinedForm {
 			continue
 		}
 		position, err := backlog.ParsePosition(text[0])
@@ -176,8 +178,9 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 	return true
 }
 
-// findDuplicate returns a parameter that appears more than once, if any. The snake_case
-// and lowerCamelCase spellings count as the same parameter.
+// findDuplicate returns the name of a parameter that appears more than once and an error
+// message, or empty strings if there is none. The snake_case and lowerCamelCase spellings
+// count as the same parameter.
 func findDuplicate(query url.Values) (field, message string) {
 	counts := map[string]int{}
 	for _, name := range slices.Sorted(maps.Keys(query)) {

@@ -22,10 +22,12 @@ import (
 const (
 	// grpcHeaderBytes is the size of the prefix that gRPC adds to each message.
 	grpcHeaderBytes = 5
-	// maxSmallRequestBytes is a size that always fits the stream window, so that the
-	// request arrives in full before RecvMsg is called.
+	// maxSmallRequestBytes separates small requests from large requests. A small request
+	// fits in the stream's HTTP/2 flow-control window (streamWindow), so it can arrive in
+	// full before RecvMsg is called.
 	maxSmallRequestBytes = streamWindow / 2
-	// maxPublicRequestBytes limits requests that need no token, both compressed and decoded.
+	// maxPublicRequestBytes limits the size of requests to methods that need no token. It
+	// applies both before and after decompression.
 	maxPublicRequestBytes = 512
 	// requestTimeout limits how long the server waits for the rest of a request, or for its
 	// next streamWindow bytes. Time during which the server itself delays reading does not
@@ -74,15 +76,15 @@ type call struct {
 	kind     callKind
 	stream   transportStream
 	requests requestQueue
-	// arrived is closed when data arrives. It is nil unless the handler is waiting.
-	arrived       chan struct{}
-	uploadTimeout *time.Timer // not nil while a large request arrives
-	admitted      bool        // the call has passed authentication and the connection limits
-	started       bool        // the handler has received a request
-	finished      bool        // the handler has returned or the call was aborted
-	returned      bool        // the handler has returned
-	removed       bool        // grpc-go has dropped the stream
-	abortErr      error
+	// dataArrived is closed when data arrives. It is nil unless the handler is waiting.
+	dataArrived     chan struct{}
+	uploadTimeout   *time.Timer // not nil while a large request arrives
+	admitted        bool        // the call has passed authentication and the connection limits
+	requestReceived bool        // the handler has received a request
+	finished        bool        // the handler has returned or the call was aborted
+	handlerReturned bool
+	removed         bool // grpc-go has dropped the stream
+	abortErr        error
 	// responseBytes is the size of a finished call's response.
 	responseBytes int
 	charge        charge
@@ -128,18 +130,22 @@ func (c *call) chargeLocked() {
 	case c.removed:
 		c.charge.clear()
 	case !m.admitted || c.public && !c.finished:
+		// One call per connection is exempt from the fixed overhead, so that a flood of
+		// anonymous calls cannot evict a health probe.
 		if m.exemptCall = cmp.Or(m.exemptCall, c); m.exemptCall != c {
 			bytes += handlerBytes + unchargedCallBytes
 		}
 		c.charge.set(&l.anonymous, bytes+c.headerBytes, c)
 	case c.finished:
-		if c.kind == unaryCall || c.public { // the subscription limit does not cover these calls
+		if c.kind == unaryCall || c.public {
+			// The subscription limit does not bound the number of these calls, so their
+			// fixed overhead must count toward the budget.
 			bytes += unchargedCallBytes + streamBytes
 		}
 		c.charge.set(&l.responses, bytes+c.headerBytes+c.responseBytes, c)
-	case c.stream == nil:
+	case c.stream == nil: // the call has not reached its handler
 		c.charge.set(&l.requests, bytes+c.headerBytes, c)
-	case !c.started && (c.kind == unaryCall || c.kind == serverStreamingCall && c.arrived != nil):
+	case !c.requestReceived && (c.kind == unaryCall || c.kind == serverStreamingCall && c.dataArrived != nil):
 		c.charge.set(&l.requests, bytes+c.headerBytes+handlerBytes, c)
 	default:
 		c.charge.set(&l.requests, bytes, c)
@@ -147,14 +153,14 @@ func (c *call) chargeLocked() {
 }
 
 func (c *call) addDataLocked(header *frameHeader, payload []byte) {
-	windows := c.requests.missing / streamWindow
+	missingWindows := c.requests.missingBytes / streamWindow
 	c.requests.add(header, payload)
-	if c.uploadTimeout != nil && c.requests.missing/streamWindow < windows {
+	if c.uploadTimeout != nil && c.requests.missingBytes/streamWindow < missingWindows {
 		c.uploadTimeout.Reset(requestTimeout)
 	}
-	if c.arrived != nil {
-		close(c.arrived)
-		c.arrived = nil
+	if c.dataArrived != nil {
+		close(c.dataArrived)
+		c.dataArrived = nil
 	}
 	c.chargeLocked()
 }
@@ -164,7 +170,9 @@ func (c *call) removeLocked() {
 	c.removed = true
 	c.charge.clear()
 	delete(m.calls, c.id)
-	if c.stream == nil || c.returned { // otherwise a token may still be under verification
+	// Reads from an anonymous connection pause while a call's token is verified. A running
+	// handler may still be verifying the token, so in that case pin or finish resumes them.
+	if c.stream == nil || c.handlerReturned {
 		m.resumeReadsLocked(c)
 	}
 	if m.exemptCall == c {
@@ -245,7 +253,7 @@ func (c *call) finish(responseBytes int, err error) error {
 	defer m.limiter.enforce()
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	c.finished, c.returned, c.responseBytes = true, true, responseBytes
+	c.finished, c.handlerReturned, c.responseBytes = true, true, responseBytes
 	c.chargeLocked()
 	if c.removed {
 		m.resumeReadsLocked(c)
@@ -257,7 +265,7 @@ func (c *call) evict(b *budget) {
 	m := c.conn
 	m.mu.Lock()
 	switch {
-	case c.charge.budget != b: // freed in the meantime
+	case c.charge.budget != b: // the call left the budget after it was chosen for eviction
 		m.mu.Unlock()
 	case c.finished || !m.admitted:
 		m.mu.Unlock()
@@ -280,13 +288,14 @@ func (c *call) abortAndUnlock(limit limits.Limit, message string) {
 		m.mu.Unlock()
 		return
 	}
-	stream, err := c.stream, m.limiter.config.NewError(c.method, message, c.started)
+	stream, err := c.stream, m.limiter.config.NewError(c.method, message, c.requestReceived)
 	c.finished, c.abortErr = true, err
 	c.chargeLocked()
 	m.mu.Unlock()
 	m.limiter.record(limit, m.raw, message)
 	if stream != nil {
-		// Canceling a context would also interrupt RecvMsg, but the client would get CANCELED.
+		// Writing the status interrupts a blocked RecvMsg. Canceling the context would
+		// interrupt it too, but the client would get CANCELED instead of err.
 		_ = stream.WriteStatus(status.Convert(err))
 	}
 }
@@ -315,7 +324,7 @@ func (c *call) receive(ctx context.Context, request any, recv func(any) error) e
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	c.requests.pop()
-	c.started = true
+	c.requestReceived = true
 	c.charge.clear() // moves the call to the end of the eviction order
 	c.chargeLocked()
 	if c.abortErr != nil {
@@ -368,8 +377,8 @@ func (c *call) upload(read func() error) error {
 func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
 	var timeout *time.Timer
 	for {
-		large, partial, arrived := c.poll()
-		if arrived == nil {
+		large, partial, dataArrived := c.poll()
+		if dataArrived == nil {
 			return large, nil
 		}
 		if partial && timeout == nil {
@@ -377,48 +386,48 @@ func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
 			defer timeout.Stop()
 		}
 		select {
-		case <-arrived:
+		case <-dataArrived:
 		case <-ctx.Done():
 			return false, status.FromContextError(ctx.Err()).Err()
 		}
 	}
 }
 
-// poll checks the state of the next request. If awaitRequest must wait, arrived is a channel
+// poll checks the state of the next request. If awaitRequest must wait, dataArrived is a channel
 // that is closed when more data arrives. partial reports that a request is incomplete, so
 // that requestTimeout applies; it is false between the requests of a client stream.
-func (c *call) poll() (large, partial bool, arrived <-chan struct{}) {
+func (c *call) poll() (large, partial bool, dataArrived <-chan struct{}) {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	q, streaming := &c.requests, c.kind == clientStreamingCall
 	switch {
-	case c.public && (q.size > maxPublicRequestBytes || len(q.complete) > 1):
+	case c.public && (q.size > maxPublicRequestBytes || len(q.completeBytes) > 1):
 		return true, false, nil
-	case q.ended || streaming && len(q.complete) > 0:
+	case q.ended || streaming && len(q.completeBytes) > 0:
 		return false, false, nil
 	case q.size > maxSmallRequestBytes:
 		return true, false, nil
 	}
-	c.arrived = make(chan struct{})
+	c.dataArrived = make(chan struct{})
 	c.chargeLocked()
-	return false, !streaming || q.prefixFilled > 0, c.arrived
+	return false, !streaming || q.prefixFilled > 0, c.dataArrived
 }
 
 // requestQueue tracks the messages that have arrived for a call and are not yet decoded.
 type requestQueue struct {
-	// These fields hold memory estimates: bytes for all queued messages, partial for the
-	// incomplete message, and complete for each complete message.
-	bytes, partial int
-	complete       []int
-	// size is the declared size of the latest message. missing is the number of its bytes that
-	// have not arrived.
-	size, missing int
-	prefixFilled  int
-	prefix        [grpcHeaderBytes]byte
-	ended         bool // the client has closed its side of the stream
+	bytes         int   // estimated memory of all queued messages
+	partialBytes  int   // estimated memory of the incomplete message
+	completeBytes []int // estimated memory of each complete message
+	// size is the declared size of the latest message. missingBytes is the number of its
+	// bytes that have not arrived.
+	size, missingBytes int
+	prefixFilled       int // the number of bytes of prefix that have arrived
+	prefix             [grpcHeaderBytes]byte
+	ended              bool // the client has closed its side of the stream
 }
 
-// add records a DATA frame. Its buffer is charged to the last message that uses it.
+// add records a DATA frame. If the frame holds data of several messages, the memory of its
+// buffer is attributed to the last message.
 func (q *requestQueue) add(header *frameHeader, data []byte) {
 	q.ended = q.ended || header.has(http2.FlagDataEndStream)
 	if header.has(http2.FlagDataPadded) && len(data) > 0 {
@@ -426,38 +435,39 @@ func (q *requestQueue) add(header *frameHeader, data []byte) {
 	}
 	for len(data) > 0 {
 		data = q.consume(data)
-		cost := 16 // an entry in complete, with spare capacity
+		cost := 16 // an int in q.completeBytes, doubled for the slice's spare capacity
 		if len(data) == 0 {
 			cost = frameOverheadBytes + bufferBytes(header.length())
 		}
 		q.bytes += cost
-		q.partial += cost
-		if q.prefixFilled == grpcHeaderBytes && q.missing == 0 {
-			q.complete = append(q.complete, q.partial)
-			q.partial, q.prefixFilled = 0, 0
+		q.partialBytes += cost
+		if q.prefixFilled == grpcHeaderBytes && q.missingBytes == 0 {
+			q.completeBytes = append(q.completeBytes, q.partialBytes)
+			q.partialBytes, q.prefixFilled = 0, 0
 		}
 	}
 }
 
-// consume returns the data that follows the current message.
+// consume advances over the bytes of data that belong to the current message, and returns
+// the remaining bytes.
 func (q *requestQueue) consume(data []byte) []byte {
 	n := copy(q.prefix[q.prefixFilled:], data)
 	if q.prefixFilled += n; n > 0 && q.prefixFilled == grpcHeaderBytes {
 		q.size = int(min(binary.BigEndian.Uint32(q.prefix[1:]), math.MaxInt32))
-		q.missing = q.size
+		q.missingBytes = q.size
 	}
-	body := min(q.missing, len(data)-n)
-	q.missing -= body
+	body := min(q.missingBytes, len(data)-n)
+	q.missingBytes -= body
 	return data[n+body:]
 }
 
 func (q *requestQueue) pop() {
-	if len(q.complete) > 0 {
-		q.bytes -= q.complete[0]
-		q.complete = q.complete[1:]
+	if len(q.completeBytes) > 0 {
+		q.bytes -= q.completeBytes[0]
+		q.completeBytes = q.completeBytes[1:]
 	}
-	if len(q.complete) == 0 && q.missing == 0 {
-		q.complete, q.size = nil, 0
+	if len(q.completeBytes) == 0 && q.missingBytes == 0 {
+		q.completeBytes, q.size = nil, 0
 	}
 }
 

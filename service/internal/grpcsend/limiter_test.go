@@ -40,7 +40,7 @@ const (
 	// In these tests, unaryMethod and streamMethod need a token, which is the identity's name.
 	unaryMethod  = healthgrpc.Health_List_FullMethodName
 	streamMethod = "/test.Service/Method"
-	// stillOpen is the result of a call without a status.
+	// stillOpen is a placeholder code for a call that has not received a status yet.
 	stillOpen codes.Code = 99
 )
 
@@ -79,6 +79,7 @@ func authenticate(ctx context.Context) error {
 		return nil
 	}
 	if token != "unverified" {
+		// Each identity may have two connections.
 		if err := Admit(ctx, token, 2); err != nil || token != "throttled" {
 			return err
 		}
@@ -136,8 +137,9 @@ type rawClient struct {
 	framer *http2.Framer
 	token  string
 	calls  uint32
-	// results and windows map stream IDs to the status code and the last window update.
-	results, windows sync.Map
+	// Both maps are keyed by HTTP/2 stream ID.
+	results sync.Map // the call's status code
+	windows sync.Map // the increment of the last WINDOW_UPDATE
 }
 
 func (s *limitedServer) dialWithoutReading(token string, settings ...http2.Setting) *rawClient {
@@ -147,7 +149,8 @@ func (s *limitedServer) dialWithoutReading(token string, settings ...http2.Setti
 	c.framer.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
 	_, _ = io.WriteString(conn, http2.ClientPreface)
 	_ = c.framer.WriteSettings(settings...)
-	time.Sleep(4 * time.Second) // outlasts the grace period of anonymous connections
+	// A new anonymous connection is protected from eviction. Wait until that protection ends.
+	time.Sleep(4 * time.Second)
 	return c
 }
 
@@ -181,12 +184,13 @@ func (c *rawClient) open(method string, headers ...string) (id uint32) {
 		_ = hpack.NewEncoder(&block).WriteField(hpack.HeaderField{Name: headers[i], Value: headers[i+1]})
 	}
 	c.calls++
-	id = 2*c.calls - 1
+	id = 2*c.calls - 1 // clients use odd stream IDs
 	_ = c.framer.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block.Bytes(), EndHeaders: true})
 	synctest.Wait()
 	return id
 }
 
+// send writes data to stream id and returns id, so that calls can be nested.
 func (c *rawClient) send(id uint32, data []byte, end bool) uint32 {
 	for len(data) > 0 {
 		n := min(len(data), 16<<10)
@@ -257,23 +261,23 @@ func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
 func TestLimiter_RequestTimeout(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		c, large := s.dial("a"), request(200<<10)
-		stalled := []uint32{
+		stalledCalls := []uint32{
 			c.open(unaryMethod), c.open(watchMethod),
 			c.send(c.open(unaryMethod), request(1), false),
 			c.send(c.open(streamMethod), append(request(1), 0), false),
 			c.send(c.open(streamMethod), large[:100], false),
 		}
-		healthy := []uint32{c.open(streamMethod), c.send(c.open(streamMethod), large, false), c.send(c.open(watchMethod), request(0), true)}
+		healthyCalls := []uint32{c.open(streamMethod), c.send(c.open(streamMethod), large, false), c.send(c.open(watchMethod), request(0), true)}
 		c.token = "throttled"
-		healthy = append(healthy, c.send(c.open(unaryMethod), large[:100], false))
+		healthyCalls = append(healthyCalls, c.send(c.open(unaryMethod), large[:100], false))
 		time.Sleep(requestTimeout)
-		for _, id := range stalled {
+		for _, id := range stalledCalls {
 			require.Equal(t, codes.ResourceExhausted, c.result(id), "stream %d", id)
 		}
-		for _, id := range healthy {
+		for _, id := range healthyCalls {
 			require.Equal(t, stillOpen, c.result(id), "stream %d", id)
 		}
-		require.Equal(t, len(stalled), s.rejections(limitRequestTimeout))
+		require.Equal(t, len(stalledCalls), s.rejections(limitRequestTimeout))
 	})
 }
 
@@ -293,6 +297,8 @@ func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
 	for compression, slots := range map[string]int{"identity": maxUploads, "gzip": maxCompressedUploadsPerIdentity} {
 		withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 			c, prefix := s.dial("a"), request(1 << 20)[:grpcHeaderBytes]
+			// The server extends a call's flow-control window when the call gets an upload slot. No
+			// slot is left for the last call.
 			var last uint32
 			for i := range slots + 1 {
 				last = c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)
@@ -301,6 +307,7 @@ func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
 			c.token = "b"
 			require.True(t, c.windowExtended(c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)), "another identity must not wait")
 
+			// A small compressed request waits while all decompression slots are taken.
 			decompressions := s.decompressions.addUsers(slotOwner{}, 1)
 			require.True(t, decompressions.TryAcquire(maxDecompressions))
 			small := c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)
@@ -308,6 +315,7 @@ func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
 			decompressions.Release(1)
 			require.Equal(t, codes.OK, c.result(small))
 
+			// Canceling the first call frees its upload slot for the waiting call.
 			require.NoError(t, c.framer.WriteRSTStream(1, http2.ErrCodeCancel))
 			synctest.Wait()
 			require.True(t, c.windowExtended(last))
@@ -326,10 +334,10 @@ func TestLimiter_PublicRequestSize(t *testing.T) {
 
 func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 	for name, attack := range map[string]func(*rawClient){
-		"watches":          func(c *rawClient) { c.call(watchMethod) },
-		"unread responses": func(c *rawClient) { c.send(c.open(checkMethod, "x", strings.Repeat("x", 4000)), request(0), true) },
-		"invalid headers":  func(c *rawClient) { c.open(checkMethod, "grpc-timeout", "x") },
-		"settings":         func(c *rawClient) { _ = c.framer.WriteSettings(make([]http2.Setting, 200)...) },
+		"open health watches": func(c *rawClient) { c.call(watchMethod) },
+		"unread responses":    func(c *rawClient) { c.send(c.open(checkMethod, "x", strings.Repeat("x", 4000)), request(0), true) },
+		"invalid headers":     func(c *rawClient) { c.open(checkMethod, "grpc-timeout", "x") },
+		"SETTINGS flood":      func(c *rawClient) { _ = c.framer.WriteSettings(make([]http2.Setting, 200)...) },
 	} {
 		for _, limit := range []limits.Limit{limitAnonymousMemory, limitResponseMemory} {
 			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
@@ -339,7 +347,7 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 					c.call(unaryMethod)
 				}
 				for i := 0; !c.closed(); i++ {
-					require.Less(t, i, 2000, "%s, %s", name, limit)
+					require.Less(t, i, 2000, "attack %q did not reach limit %s", name, limit)
 					attack(c)
 				}
 				require.Equal(t, 1, s.rejections(limit), name)
@@ -351,19 +359,19 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 
 func TestLimiter_AnonymousConnections(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		admitted, verifying := s.dial("a"), s.dial("unverified")
-		require.Equal(t, codes.OK, admitted.call(unaryMethod))
-		verifying.open(unaryMethod, "x", strings.Repeat("x", 2*unchargedCallBytes))
-		require.Equal(t, stillOpen, verifying.call(checkMethod), "reading must pause during verification")
-		silent, err := s.listener.Dial()
+		admittedClient, unverifiedClient := s.dial("a"), s.dial("unverified")
+		require.Equal(t, codes.OK, admittedClient.call(unaryMethod))
+		unverifiedClient.open(unaryMethod, "x", strings.Repeat("x", 2*unchargedCallBytes))
+		require.Equal(t, stillOpen, unverifiedClient.call(checkMethod), "reading must pause during verification")
+		silentConn, err := s.listener.Dial()
 		require.NoError(t, err)
-		defer silent.Close()
+		defer silentConn.Close()
 		for range 10 {
 			require.Equal(t, codes.OK, s.dial("").call(checkMethod))
 		}
 		require.Equal(t, 10, s.rejections(limitAnonymousConns))
 		require.Zero(t, s.chargedBytes(), "eviction must interrupt the verification")
-		require.False(t, admitted.closed())
+		require.False(t, admittedClient.closed())
 	})
 }
 
@@ -402,7 +410,7 @@ func TestLimiter_AdmittedConnections(t *testing.T) {
 	})
 }
 
-func TestRequestQueue_AnyFrameBoundaries(t *testing.T) {
+func TestRequestQueue_FindsMessagesAtAnyFrameSize(t *testing.T) {
 	data := bytes.Join([][]byte{request(0), request(20), request(0), request(3)}, nil)
 	for size := 1; size <= len(data); size++ {
 		var q requestQueue
@@ -411,7 +419,7 @@ func TestRequestQueue_AnyFrameBoundaries(t *testing.T) {
 			require.NoError(t, http2.NewFramer(&frame, nil).WriteDataPadded(1, false, chunk, make([]byte, size%3)))
 			q.add((*frameHeader)(frame.Next(frameHeaderBytes)), frame.Bytes())
 		}
-		require.Len(t, q.complete, 4)
+		require.Len(t, q.completeBytes, 4)
 		for range 4 {
 			q.pop()
 		}

@@ -36,26 +36,26 @@ const (
 	maxHTTPRetry     = time.Hour
 )
 
-// serverOptions are the flags that serve and edge share.
+// serverOptions are the flags that the serve and edge commands share.
 type serverOptions struct {
-	auth           authOptions
-	tls            serverTLS
-	http           string
-	maxConnections int
-	allowedOrigins []string
-	cookie         string
-	signingKeys    []string
-	retry          time.Duration
-	allowRemote    bool
-	drainDelay     time.Duration
-	logLevel       string
-	logFormat      string
-	monitoring     app.MonitoringConfig
-	quota          limits.Quota
+	auth            authOptions
+	tls             serverTLS
+	http            string
+	maxConnections  int
+	allowedOrigins  []string
+	cookie          string
+	signingKeyFiles []string
+	retry           time.Duration
+	allowRemote     bool
+	drainDelay      time.Duration
+	logLevel        string
+	logFormat       string
+	monitoring      app.MonitoringConfig
+	quota           limits.Quota
 
 	// The check method sets the fields below.
-	signer                     *sse.Signer // nil without signingKeys
-	httpSet, maxConnectionsSet bool
+	signer                     *sse.Signer // nil without signingKeyFiles
+	httpSet, maxConnectionsSet bool        // whether the user set --http and --http-max-connections
 }
 
 // addFlags registers all shared flags except --http, whose help differs by command.
@@ -67,7 +67,7 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	f.StringArrayVar(&o.allowedOrigins, "http-allowed-origin", nil, "allow CORS requests from `ORIGIN`: https://app.example.com, https://*.example.com, or \"*\" to allow any origin but no cookies (repeatable)")
 	f.DurationVar(&o.retry, "http-retry", defaultHTTPRetry, "base delay before a browser reconnects to an event stream; each browser waits a random 1 to 3 times this value")
 	f.StringVar(&o.cookie, "http-cookie", "", "`NAME` of a cookie that can carry the token for event streams")
-	f.StringArrayVar(&o.signingKeys, "signed-url-key-file", nil, "enable signed event stream URLs with the key at `PATH` (32 bytes or more); if repeated, the first key signs new URLs, and URLs signed with any of the keys are accepted")
+	f.StringArrayVar(&o.signingKeyFiles, "signed-url-key-file", nil, "enable signed event stream URLs with the key at `PATH` (32 bytes or more); if repeated, the first key signs new URLs, and URLs signed with any of the keys are accepted")
 	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", limits.DefaultSubscriptions, "maximum subscriptions and event streams per authenticated identity, unless its token allows more")
 	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow non-loopback addresses without authentication, exposing all streams to the network")
 	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can react")
@@ -120,8 +120,9 @@ func (o *serverOptions) remoteAllowed() bool { return o.allowRemote || o.authent
 func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) gateway.Config {
 	cfg := gateway.Config{
 		AllowedOrigins: o.allowedOrigins,
-		// --insecure-allow-remote applies only to an explicit --http address. Opening the gRPC
-		// port must not expose the default HTTP port to DNS rebinding.
+		// --insecure-allow-remote applies only to an explicit --http address. A user may pass
+		// the flag just to allow remote gRPC clients, and the default HTTP port must then
+		// keep its protection against DNS rebinding.
 		LoopbackOnly: !o.authenticated() && (!o.allowRemote || !o.httpSet),
 		TLS:          o.tls.config,
 		Verifier:     verifier,
@@ -162,6 +163,7 @@ func checkOrigin(origin string) error {
 	if sse.CheckOrigins([]string{origin}) != nil && strings.Contains(origin, "*") {
 		return usagef("invalid wildcard in --http-allowed-origin %q: use \"*\" for any origin, or https://*.example.com for subdomains", origin)
 	}
+	// Replace the wildcard with an arbitrary host label, and validate the result as a URL.
 	u, err := url.Parse(strings.Replace(origin, "*", "any", 1))
 	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.Path+u.RawQuery+u.Fragment != "" || strings.Contains(u.Host, "*") {
 		return usagef("invalid --http-allowed-origin %q: use an origin such as https://app.example.com", origin)
@@ -170,11 +172,11 @@ func checkOrigin(origin string) error {
 }
 
 func (o *serverOptions) loadSigner() error {
-	if len(o.signingKeys) == 0 {
+	if len(o.signingKeyFiles) == 0 {
 		return nil
 	}
 	var keys [][]byte
-	for _, path := range o.signingKeys {
+	for _, path := range o.signingKeyFiles {
 		key, err := readSmallFile(path)
 		if err != nil {
 			return usagef("--signed-url-key-file %s: %v", path, err)
@@ -254,14 +256,15 @@ func isLoopback(ctx context.Context, host string) (bool, error) {
 
 // lookupCause returns a DNS error's message without the host and resolver names.
 func lookupCause(err error) string {
-	var lookup *net.DNSError
-	if errors.As(err, &lookup) {
-		return lookup.Err
+	var dnsErr *net.DNSError
+	if errors.As(err, &dnsErr) {
+		return dnsErr.Err
 	}
 	return err.Error()
 }
 
-// withListenHint adds the relevant flag to an error from opening an address.
+// withListenHint extends a ListenError with a hint that names the flag for changing the
+// address. It returns other errors unchanged.
 func withListenHint(err error) error {
 	if listenErr, ok := errors.AsType[*app.ListenError](err); ok {
 		return fmt.Errorf("%w; use --%s to choose another address", err, listenErr.Protocol)

@@ -16,29 +16,30 @@ func TestStreams_ListAndClose(t *testing.T) {
 	require.Equal(t, "0-0\n", s.run("close c missing").expect(exitOK, "does not exist").stdout)
 	s.mustRun("publish a 1")
 	s.mustRun("publish b 10")
-	last := s.mustRun("publish b 2")
-	require.Equal(t, last, s.mustRun("close b 2"))
-	require.Equal(t, last, s.run("close b 2").expect(exitOK, "already closed").stdout)
+	lastPosition := s.mustRun("publish b 2")
+	require.Equal(t, lastPosition, s.mustRun("close b 2"))
+	require.Equal(t, lastPosition, s.run("close b 2").expect(exitOK, "already closed").stdout)
 
 	require.Regexp(t, `^CHANNEL.*\na .* open .*Z\nb .* open .*Z\nb .* closed .*Z\n$`, s.mustRun("streams"))
 	streams := decodeLines(t, s.mustRun("streams --json --channel b"))
 	require.Equal(t, []any{"10", "2"}, fieldValues(streams, "scope"))
-	require.Subset(t, streams[1], object{"closed": true, "head": strings.TrimSpace(last)})
+	require.Subset(t, streams[1], object{"closed": true, "head": strings.TrimSpace(lastPosition)})
 }
 
 func TestSeal(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "--max-frame-bytes", "10")
-	last := s.mustRun("publish c one --data a --seal")
-	require.Equal(t, last, s.run("seal c one").expect(exitOK, "already sealed").stdout)
-	s.run("publish c one --data b").expect(exitFailed, "STREAM_SEALED")
-	s.mustRun("seal c unused")
-	s.mustRun("publish c empty --lines --seal")
+	lastPosition := s.mustRun("publish c single-frame --data a --seal")
+	require.Equal(t, lastPosition, s.run("seal c single-frame").expect(exitOK, "already sealed").stdout)
+	s.run("publish c single-frame --data b").expect(exitFailed, "STREAM_SEALED")
+	s.mustRun("seal c never-published")
+	s.mustRun("publish c empty-input --lines --seal")
 	s.withInput("a\nb\n").mustRun("publish c lines --lines --seal")
-	for scope, want := range map[string]string{"one": "a\n", "unused": "", "empty": "", "lines": "a\nb\n"} {
+	for scope, want := range map[string]string{"single-frame": "a\n", "never-published": "", "empty-input": "", "lines": "a\nb\n"} {
 		require.Equal(t, want, s.run("subscribe c", scope).expect(exitOK, "stream sealed at").stdout)
 	}
 
+	// The second line exceeds --max-frame-bytes, so the stream must stay open.
 	s.withInput("a\nmore than ten bytes\nc\n").run("publish d failed --lines --seal").expect(exitFailed, "--seal skipped")
 	require.Regexp(t, `^CHANNEL.*\n(c .* sealed .*\n){4}d .* open .*\n$`, s.mustRun("streams"))
 	require.Equal(t, []any{true, true, true, true, false}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "sealed"))
@@ -52,6 +53,7 @@ func listStreams(names ...string) func(*fakeCall) error {
 		if err := call.RecvMsg(&request); err != nil {
 			return err
 		}
+		// The page token has one dot for each page that was already returned.
 		page := len(request.GetPageToken())
 		response := &fanfarev1.ListStreamsResponse{Streams: []*fanfarev1.Stream{{Channel: names[page], Scope: names[page]}}}
 		if page+1 < len(names) {
@@ -61,10 +63,11 @@ func listStreams(names ...string) func(*fakeCall) error {
 	}
 }
 
-func TestStreams_PagesAndLongNames(t *testing.T) {
+func TestStreams_FetchesAllPagesAndTruncatesLongNames(t *testing.T) {
 	t.Parallel()
-	long := strings.Repeat("ä", 120)
-	s := startFake(t, listStreams("a", "b", long))
-	require.Equal(t, []any{"a", "b", long}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "scope"))
+	longName := strings.Repeat("ä", 120)
+	s := startFake(t, listStreams("a", "b", longName))
+	require.Equal(t, []any{"a", "b", longName}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "scope"))
+	// The table truncates names to 40 characters, including the ellipsis.
 	require.Regexp(t, `^CHANNEL.*\na .*\nb .*\nä{39}…  ä{39}…  .*\n$`, s.mustRun("streams"))
 }

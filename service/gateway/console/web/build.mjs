@@ -2,11 +2,11 @@
 import { build } from 'esbuild';
 import { mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises';
 
-const web = new URL('./', import.meta.url);
-const dist = new URL('../dist/', import.meta.url);
+const webDir = new URL('./', import.meta.url);
+const distDir = new URL('../dist/', import.meta.url);
 
-const built = await build({
-  absWorkingDir: web.pathname,
+const buildResult = await build({
+  absWorkingDir: webDir.pathname,
   entryPoints: { console: 'src/main.tsx', theme: 'src/theme-init.ts', 'console-style': 'src/style.css' },
   outdir: 'out',
   bundle: true,
@@ -19,33 +19,33 @@ const built = await build({
   logLevel: 'warning',
 });
 
-const files = new Map(built.outputFiles.map((f) => [f.path.split(/[\\/]/).pop(), Buffer.from(f.contents)]));
+const files = new Map(buildResult.outputFiles.map((f) => [f.path.split(/[\\/]/).pop(), Buffer.from(f.contents)]));
 for (const name of ['index.html', 'icon.svg']) {
-  files.set(name, await readFile(new URL(`src/${name}`, web)));
+  files.set(name, await readFile(new URL(`src/${name}`, webDir)));
 }
 files.set('licenses.txt', await collectLicenses(['preact', '@preact/signals', '@preact/signals-core', 'uplot']));
 
 if (process.argv.includes('--check')) {
   await checkUpToDate();
 } else {
-  await rm(dist, { recursive: true, force: true });
-  await mkdir(dist);
+  await rm(distDir, { recursive: true, force: true });
+  await mkdir(distDir);
   for (const [name, content] of files) {
-    await writeFile(new URL(name, dist), content);
+    await writeFile(new URL(name, distDir), content);
   }
 }
 
 async function checkUpToDate() {
-  const existing = new Set(await readdir(dist));
-  const differing = [];
+  const uncheckedFiles = new Set(await readdir(distDir));
+  const staleFiles = [];
   for (const [name, content] of files) {
-    if (!existing.delete(name) || !content.equals(await readFile(new URL(name, dist)))) {
-      differing.push(name);
+    if (!uncheckedFiles.delete(name) || !content.equals(await readFile(new URL(name, distDir)))) {
+      staleFiles.push(name);
     }
   }
-  differing.push(...existing);
-  if (differing.length > 0) {
-    console.error(`service/gateway/console/dist is out of date: ${differing.join(', ')}; run make console`);
+  staleFiles.push(...uncheckedFiles); // files that the build no longer produces
+  if (staleFiles.length > 0) {
+    console.error(`service/gateway/console/dist is out of date: ${staleFiles.join(', ')}; run make console`);
     process.exit(1);
   }
 }
@@ -54,8 +54,8 @@ async function checkUpToDate() {
 async function collectLicenses(names) {
   const texts = await Promise.all(
     names.map(async (name) => {
-      const { version } = JSON.parse(await readFile(new URL(`node_modules/${name}/package.json`, web)));
-      const text = await readFile(new URL(`node_modules/${name}/LICENSE`, web), 'utf8');
+      const { version } = JSON.parse(await readFile(new URL(`node_modules/${name}/package.json`, webDir)));
+      const text = await readFile(new URL(`node_modules/${name}/LICENSE`, webDir), 'utf8');
       return `${name} ${version}\n\n${text.trim()}\n`;
     }),
   );

@@ -24,8 +24,8 @@ public final class Example {
     String server = System.getenv().getOrDefault("FANFARE_SERVER", "127.0.0.1:7420");
     var connection = ManagedChannelBuilder.forTarget(server)
         .usePlaintext()
-        .keepAliveTime(30, TimeUnit.SECONDS) // Detects a server that vanishes without closing.
-        .maxInboundMessageSize(8 << 20) // The largest frame exceeds gRPC's default of 4 MiB.
+        .keepAliveTime(30, TimeUnit.SECONDS) // Detects a dead connection.
+        .maxInboundMessageSize(8 << 20) // A frame can exceed gRPC's default limit of 4 MiB.
         .build();
     try {
       run(FanfareServiceGrpc.newBlockingStub(connection), args);
@@ -52,7 +52,7 @@ public final class Example {
     }
   }
 
-  /** Publishes one frame. All attempts share an idempotency key, so it is stored only once. */
+  /** Publishes one frame. Retries reuse the idempotency key, so the frame is stored only once. */
   private static Position publish(
       FanfareServiceBlockingStub stub, String channel, String scope, String text)
       throws InterruptedException {
@@ -89,29 +89,32 @@ public final class Example {
   }
 
   /** Prints a response and records the position to resume from in the next request. */
-  private static void handle(SubscribeResponse response, SubscribeRequest.Builder next) {
+  private static void handle(SubscribeResponse response, SubscribeRequest.Builder nextRequest) {
     for (Frame frame : response.getFramesList()) {
       String label = frame.getEphemeral() ? "ephemeral" : format(frame.getPosition());
       System.out.println(label + " " + frame.getPayload().toStringUtf8());
       if (!frame.getEphemeral()) {
-        next.setAfter(frame.getPosition());
+        nextRequest.setAfter(frame.getPosition());
       }
     }
-    if (response.hasSubscribed() && !next.hasAfter()) {
-      next.setAfter(response.getSubscribed().getResumeAfter());
+    if (response.hasSubscribed() && !nextRequest.hasAfter()) {
+      nextRequest.setAfter(response.getSubscribed().getResumeAfter());
       if (response.getSubscribed().getOldest() > 1) {
         System.out.println("earlier frames were trimmed");
       }
     } else if (response.hasGap()) {
       // Frames are missing. An application would reload its state here.
       System.out.println("gap: " + response.getGap().getReason());
-      next.setAfter(response.getGap().getResumeAfter());
+      nextRequest.setAfter(response.getGap().getResumeAfter());
     } else if (response.hasClosed()) {
       System.out.println(response.getClosed().getSealed() ? "sealed" : "closed");
     }
   }
 
-  /** Waits after a temporary error and rethrows any other. Jitter spreads out reconnects. */
+  /**
+   * Sleeps if the error is temporary, and rethrows the error otherwise. The delay is random, so
+   * that clients do not all reconnect at once.
+   */
   private static void waitOrRethrow(StatusRuntimeException e) throws InterruptedException {
     switch (e.getStatus().getCode()) {
       case UNAVAILABLE, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED -> {

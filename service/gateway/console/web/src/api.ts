@@ -28,8 +28,8 @@ function storedToken(): string {
 export const token = signal(storedToken());
 
 /**
- * The message explaining why a token is needed, or empty. Polling pauses while it is
- * set.
+ * The message explaining why a token is needed, or empty. The console stops polling the
+ * server while there is a message.
  */
 export const tokenPrompt = signal('');
 export const tokenDialogOpen = signal(false);
@@ -59,7 +59,7 @@ export class ApiError extends Error {
     readonly status: number,
     /** An ErrorReason name without the ERROR_REASON_ prefix, or empty. */
     readonly reason = '',
-    /** The proto path of the invalid field, or empty. */
+    /** The path of the invalid field in the protobuf request, or empty. */
     readonly field = '',
   ) {
     super(message);
@@ -83,7 +83,7 @@ async function parseError(response: Response): Promise<ApiError> {
   return new ApiError(body.message || `HTTP ${response.status}`, response.status, body.reason, body.field);
 }
 
-async function request(path: string, init: RequestInit): Promise<Response> {
+async function request(url: string, init: RequestInit): Promise<Response> {
   const headers = new Headers(init.headers);
   const sentToken = token.value;
   if (sentToken !== '') {
@@ -91,13 +91,14 @@ async function request(path: string, init: RequestInit): Promise<Response> {
   }
   let response: Response;
   try {
-    response = await fetch(path, { ...init, headers, cache: 'no-store', credentials: 'same-origin' });
+    response = await fetch(url, { ...init, headers, cache: 'no-store', credentials: 'same-origin' });
   } catch (err) {
     if (init.signal?.aborted) {
       throw err;
     }
     throw new ApiError('the server cannot be reached', 0);
   }
+  // Do not prompt if the user changed the token while the request was in flight.
   if (response.status === 401 && sentToken === token.value) {
     promptForToken();
   }
@@ -139,7 +140,7 @@ export async function post<T>(path: string, body: unknown): Promise<T> {
   return (await response.json()) as T;
 }
 
-/** Fetches /healthz. A 503 means not ready, and has the same body as a 200. */
+/** Fetches /healthz. A server that is not ready responds with 503, but its health report is still returned. */
 export async function getHealth<T>(signal: AbortSignal): Promise<T> {
   const response = await request(apiUrl('healthz'), { signal });
   if (!response.ok && response.status !== 503) {

@@ -13,13 +13,13 @@ import { Sparkline } from './chart';
 import { StreamText, Text } from './text';
 import { Welcome } from './welcome';
 
-type Order = 'name' | 'rate' | 'subscribers' | 'behind';
+type SortOrder = 'name' | 'rate' | 'subscribers' | 'behind';
 
 export function StreamsView() {
   const query = route.value.query.get('q') ?? '';
   const channel = route.value.query.get('channel') ?? '';
   const [pageTokens, setPageTokens] = useState<string[]>([]);
-  const [order, setOrder] = useState<Order>('name');
+  const [order, setOrder] = useState<SortOrder>('name');
   const pageToken = pageTokens.at(-1) ?? '';
 
   useEffect(() => setPageTokens([]), [query, channel]);
@@ -30,7 +30,8 @@ export function StreamsView() {
     () => (query === '' ? pageLoader(channel, pageToken) : searchLoader(query)),
     [query, channel, pageToken],
   );
-  usePoll(load, [load], query === '' ? 2000 : 3000);
+  const pollIntervalMs = query === '' ? 2000 : 3000;
+  usePoll(load, [load], pollIntervalMs);
 
   const list = listing.value;
   if (list && list.rows.length === 0 && query === '' && channel === '' && pageToken === '') {
@@ -123,8 +124,8 @@ function FilterSummary({ query, channel }: { query: string; channel: string }) {
   );
 }
 
-function sortRows(rows: Row[], order: Order): Row[] {
-  const sortKeys: Record<Exclude<Order, 'name'>, (r: Row) => number> = {
+function sortRows(rows: Row[], order: SortOrder): Row[] {
+  const sortValues: Record<Exclude<SortOrder, 'name'>, (r: Row) => number> = {
     rate: (r) => r.counter.rate() ?? 0,
     subscribers: (r) => r.stream.subscribers ?? 0,
     behind: (r) => Number(r.stream.behind ?? 0),
@@ -132,21 +133,21 @@ function sortRows(rows: Row[], order: Order): Row[] {
   if (order === 'name') {
     return rows;
   }
-  return [...rows].sort((a, b) => sortKeys[order](b) - sortKeys[order](a));
+  return [...rows].sort((a, b) => sortValues[order](b) - sortValues[order](a));
 }
 
 function SortHeader(props: {
-  order: Order;
-  column: Order;
-  onSort: (o: Order) => void;
+  order: SortOrder;
+  column: SortOrder;
+  onSort: (order: SortOrder) => void;
   children: string;
-  number?: boolean;
+  numeric?: boolean;
 }) {
   const active = props.order === props.column;
   return (
     <th
       scope="col"
-      class={props.number ? 'number' : ''}
+      class={props.numeric ? 'number' : ''}
       aria-sort={active ? (props.column === 'name' ? 'ascending' : 'descending') : 'none'}
     >
       <button type="button" class="sort" onClick={() => props.onSort(props.column)}>
@@ -157,7 +158,7 @@ function SortHeader(props: {
   );
 }
 
-/** Moves between the rows' links with the arrow keys. */
+/** Moves the keyboard focus to the previous or next stream link on ArrowUp or ArrowDown. */
 function moveFocus(event: KeyboardEvent) {
   const step = event.key === 'ArrowDown' ? 1 : event.key === 'ArrowUp' ? -1 : 0;
   if (step === 0 || !(event.target instanceof HTMLAnchorElement)) {
@@ -168,7 +169,7 @@ function moveFocus(event: KeyboardEvent) {
   event.preventDefault();
 }
 
-function Table({ rows, order, onSort }: { rows: Row[]; order: Order; onSort: (o: Order) => void }) {
+function Table({ rows, order, onSort }: { rows: Row[]; order: SortOrder; onSort: (order: SortOrder) => void }) {
   const now = serverNow();
   return (
     <table class="streams" onKeyDown={moveFocus}>
@@ -178,7 +179,7 @@ function Table({ rows, order, onSort }: { rows: Row[]; order: Order; onSort: (o:
           <SortHeader order={order} column="name" onSort={onSort}>
             Stream
           </SortHeader>
-          <SortHeader order={order} column="rate" onSort={onSort} number>
+          <SortHeader order={order} column="rate" onSort={onSort} numeric>
             Frames/s
           </SortHeader>
           <th scope="col" class="number">
@@ -187,10 +188,10 @@ function Table({ rows, order, onSort }: { rows: Row[]; order: Order; onSort: (o:
           <th scope="col" class="number">
             Backlog
           </th>
-          <SortHeader order={order} column="subscribers" onSort={onSort} number>
+          <SortHeader order={order} column="subscribers" onSort={onSort} numeric>
             Subscribers
           </SortHeader>
-          <SortHeader order={order} column="behind" onSort={onSort} number>
+          <SortHeader order={order} column="behind" onSort={onSort} numeric>
             Lag
           </SortHeader>
           <th scope="col" class="number">
@@ -209,7 +210,7 @@ function Table({ rows, order, onSort }: { rows: Row[]; order: Order; onSort: (o:
 
 function StreamRow({ row, now }: { row: Row; now: number }) {
   const { stream, counter } = row;
-  const behind = Number(stream.behind ?? 0);
+  const lag = Number(stream.behind ?? 0);
   return (
     <tr>
       <th scope="row">
@@ -232,8 +233,8 @@ function StreamRow({ row, now }: { row: Row; now: number }) {
       <td class="number" data-label="Subscribers">
         {formatCount(stream.subscribers ?? 0)}
       </td>
-      <td class={`number ${behind > 0 ? 'lagging' : ''}`} data-label="Lag">
-        {abbreviate(behind)}
+      <td class={`number ${lag > 0 ? 'lagging' : ''}`} data-label="Lag">
+        {abbreviate(lag)}
       </td>
       <td class="number" data-label="Updated">
         {formatAgo(stream.updated, now)}
