@@ -40,7 +40,7 @@ func (s *fakeServer) Session(stream fanfarev1.FanfareService_SessionServer) erro
 
 func (s *fakeServer) acceptSession() *sessionCall { return accept[*sessionCall](s) }
 
-// next returns the next request, skipping flow control credit.
+// next returns the next request, skipping requests that grant flow control credit.
 func (c *sessionCall) next() *fanfarev1.SessionRequest {
 	c.t.Helper()
 	for {
@@ -97,32 +97,32 @@ func TestSession_FallsBackToSubscribe(t *testing.T) {
 		for range 2 { // before and after the client sees UNIMPLEMENTED
 			r := subscribe(t, c, "s", clientlib.Oldest())
 			server.acceptSubscribe(1)
-			r.expect("subscribed after 0", "1 1")
+			r.expect("subscribed after 0", "1 1") // a frame is written as "SEQUENCE PAYLOAD"
 			require.NoError(t, r.Close())
 		}
 	})
 }
 
-func TestSession_SlowConsumerPausesOnlyItself(t *testing.T) {
+func TestSession_SlowConsumerDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	const readAhead, maxMessage = 32 << 10, 16 << 10
 	// Bytes received and unused flow control credit, indexed by subscription ID.
-	var received, balance [3]atomic.Int64
-	meter := withStreamHooks(func(message any) error {
+	var receivedBytes, unusedCredit [3]atomic.Int64
+	countBytes := withStreamHooks(func(message any) error {
 		r := message.(*fanfarev1.SessionRequest)
-		balance[r.GetSubscribe().GetSubscriptionId()].Add(int64(r.GetSubscribe().GetCredit()))
-		balance[r.GetCredit().GetSubscriptionId()].Add(int64(r.GetCredit().GetBytes()))
+		unusedCredit[r.GetSubscribe().GetSubscriptionId()].Add(int64(r.GetSubscribe().GetCredit()))
+		unusedCredit[r.GetCredit().GetSubscriptionId()].Add(int64(r.GetCredit().GetBytes()))
 		return nil
 	}, func(message any) {
 		r := message.(*fanfarev1.SessionResponse)
 		size := int64(proto.Size(&fanfarev1.SubscribeResponse{Frames: r.GetFrames()}))
 		for _, id := range r.GetSubscriptionIds() {
-			received[id].Add(size)
-			balance[id].Add(-size)
+			receivedBytes[id].Add(size)
+			unusedCredit[id].Add(-size)
 		}
 	})
 	f := newFixture(t)
-	c := clienttest.FromConn(t, clienttest.Connect(t, []string{f.replica.Addr}, meter), clientlib.WithSession())
+	c := clienttest.FromConn(t, clienttest.Connect(t, []string{f.replica.Addr}, countBytes), clientlib.WithSession())
 	slow := subscribe(t, c, "slow", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
 	await[*clientlib.Subscribed](slow) // ensures that the slow subscription has ID 1
 	fast := subscribe(t, c, "fast", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
@@ -136,17 +136,18 @@ func TestSession_SlowConsumerPausesOnlyItself(t *testing.T) {
 	enqueue(t, p, "fast", payloads...)
 	require.NoError(t, p.Close())
 	fast.expectFrames(payloads...)
-	require.LessOrEqual(t, received[1].Load(), int64(readAhead+maxMessage))
+	require.LessOrEqual(t, receivedBytes[1].Load(), int64(readAhead+maxMessage))
 	slow.expectFrames(payloads...)
 
-	// Leaked credit would eventually stall the subscription.
+	// The client must grant new credit for the bytes that it has consumed. Otherwise the
+	// server would eventually run out of credit and stop sending.
 	for id := 1; id <= 2; id++ {
-		testenv.Eventually(t, "consumed bytes to be credited", func() bool { return balance[id].Load() >= readAhead*3/4 })
-		require.LessOrEqual(t, balance[id].Load(), int64(readAhead))
+		testenv.Eventually(t, "consumed bytes to be credited", func() bool { return unusedCredit[id].Load() >= readAhead*3/4 })
+		require.LessOrEqual(t, unusedCredit[id].Load(), int64(readAhead))
 	}
 }
 
-func TestSession_EndedAffectsOneSubscription(t *testing.T) {
+func TestSession_EndedNoticeAffectsOnlyOneSubscription(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, c := newFakeSession(t)
 		healthy := subscribe(t, c, "healthy", clientlib.Oldest())
@@ -200,6 +201,7 @@ func TestSession_ResubscribesAfterSkippedFrame(t *testing.T) {
 	})
 }
 
+// The retry delay in the server's Closing notice applies only to the first reconnect attempt.
 func TestSession_HonorsClosingDelayOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		attempts := 0
@@ -252,6 +254,7 @@ func TestSession_RefreshesRejectedToken(t *testing.T) {
 func TestSession_RenewsTokenBeforeExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		expires := time.Now().Add(time.Minute)
+		// The client reads only the expiry, so the header and signature are placeholders.
 		jwt := "e30." + base64.RawURLEncoding.EncodeToString(fmt.Appendf(nil, `{"exp":%d}`, expires.Unix())) + ".c2ln"
 		var refreshes atomic.Int64
 		server, c := newFakeSession(t, clientlib.WithTokenSource(func(_ context.Context, refresh bool) (string, error) {
@@ -276,7 +279,8 @@ func TestSession_RenewsTokenBeforeExpiry(t *testing.T) {
 	})
 }
 
-// A token file may be replaced with wider permissions long before the old token expires.
+// A token may be replaced by a token with more permissions long before it expires. After
+// PERMISSION_DENIED, the client must therefore check its token source for a new token.
 func TestSession_SwitchesTokenAfterPermissionDenied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		token := "narrow"

@@ -4,11 +4,11 @@
 #   deploy/debian.sh DIRECTORY PACKAGE...
 #
 # DIRECTORY receives the packages and dependencies that are not already installed.
-# "DIRECTORY/run COMMAND" then runs a command with them on its search paths.
+# "DIRECTORY/run COMMAND" then runs a command with those packages on its search paths.
 #
 # If DEBIAN_SUITE is set, the packages and all their dependencies, including the C library,
-# come from that Debian release. This needs the package debian-archive-keyring, and
-# DEBIAN_MIRROR unless the system's apt sources include a Debian mirror.
+# come from that Debian release. The package debian-archive-keyring must then be installed.
+# If the system's apt sources include no Debian mirror, set DEBIAN_MIRROR to a mirror's URL.
 set -euo pipefail
 
 fail() {
@@ -24,7 +24,7 @@ fi
 target=$1
 shift
 mkdir -p "$(dirname "$target")"
-# Serialize concurrent runs for the same directory.
+# Serialize concurrent runs for the same directory, and stop if an earlier run has filled it.
 if command -v flock >/dev/null; then
 	exec 9>"$target.lock"
 	flock 9
@@ -35,7 +35,8 @@ tmp=$(mktemp -d)
 trap 'rm -rf "$tmp"' EXIT
 mkdir -p "$tmp/lists/partial" "$tmp/cache/archives/partial" "$tmp/debs" "$tmp/root"
 
-# Private package lists and cache need neither root nor the system's apt lock.
+# Give apt its own package lists and cache, so that it needs neither root nor the system's
+# apt lock.
 export LC_ALL=C
 apt=(apt-get -q -o "Dir::State::Lists=$tmp/lists" -o "Dir::Cache=$tmp/cache"
 	-o "APT::Sandbox::User=$(id -un)" -o Debug::NoLocking=1 -o Acquire::Retries=3)
@@ -50,7 +51,8 @@ fi
 "${apt[@]}" install --simulate --no-install-recommends "$@" >"$tmp/plan" 2>"$tmp/log" ||
 	fail "apt-get cannot resolve $*: $(tail -n 3 "$tmp/log")"
 
-# Plan lines are "Inst NAME (VERSION ...)" or, for upgrades, "Inst NAME [OLD] (VERSION ...)".
+# Extract NAME=VERSION for each package that apt would install. The simulation prints
+# "Inst NAME (VERSION ...)" or, for upgrades, "Inst NAME [OLD] (VERSION ...)".
 sed -nE 's/^Inst ([^ ]+) (\[[^]]*\] )?\(([^ ]+) .*/\1=\3/p' "$tmp/plan" >"$tmp/missing"
 
 if [ -s "$tmp/missing" ]; then

@@ -36,7 +36,8 @@ const (
 	limitRetryDelay          = time.Second // jittered up to five times this value
 )
 
-// quotaRetryDelays reflects how soon each quota is likely to have room. Clients add jitter.
+// quotaRetryDelays holds the retry delay for each exceeded quota, based on how soon usage
+// is likely to fall below that quota. Clients add jitter.
 var quotaRetryDelays = map[limits.Limit]time.Duration{
 	limits.QuotaSubscriptions: 2 * time.Second, limits.QuotaCalls: 250 * time.Millisecond, limits.QuotaPublishRate: time.Second,
 }
@@ -52,11 +53,11 @@ const (
 
 var errEphemeralUnavailable = errors.New("ephemeral frames are unavailable because this server polls its database; publish a durable frame")
 
-// rpcError is an error reported to a client. Error includes the cause and is meant for
-// the log; GRPCStatus and toProto omit the cause.
+// rpcError is an error reported to a client. Its Error method includes the cause and is
+// meant for the log; GRPCStatus and toProto omit the cause.
 //
-// It deliberately has no Unwrap method. Logging and metrics interceptors treat a wrapped
-// io.EOF, which a driver may return, as success.
+// It deliberately has no Unwrap method. The cause may be an io.EOF from a database driver,
+// and the logging and metrics interceptors treat any error that wraps io.EOF as success.
 type rpcError struct {
 	code    codes.Code
 	reason  fanfarev1.ErrorReason
@@ -70,7 +71,8 @@ type rpcError struct {
 	// retryIn is 0 if retrying would not help.
 	retryIn time.Duration
 	cause   error
-	// limit names the limit that rejected the request, if any. For a quota, identity is its owner.
+	// limit names the limit that rejected the request, if any. If the limit is a quota,
+	// identity names the authenticated client that exceeded it.
 	limit    limits.Limit
 	identity string
 }
@@ -162,7 +164,7 @@ func toReadError(err error) *rpcError {
 }
 
 // withMessageFor replaces the message if the error has the given reason. The default
-// messages are written for publishes.
+// messages describe a failed publish, so other calls use this method to reword them.
 func (e *rpcError) withMessageFor(reason fanfarev1.ErrorReason, message string) *rpcError {
 	if e.reason == reason {
 		e.message = message
@@ -183,9 +185,9 @@ func batchError(batch *backlog.BatchError) *rpcError {
 // errors.
 func requestError(err error) *rpcError {
 	var (
-		limit    *backlog.LimitError
-		conflict *backlog.KeyConflictError
-		expected *backlog.ExpectationError
+		limit          *backlog.LimitError
+		conflict       *backlog.KeyConflictError
+		expectationErr *backlog.ExpectationError
 	)
 	switch {
 	case errors.As(err, &limit):
@@ -203,12 +205,12 @@ func requestError(err error) *rpcError {
 			position:    conflict.Position,
 			positionKey: "position",
 		}
-	case errors.As(err, &expected):
+	case errors.As(err, &expectationErr):
 		return &rpcError{
 			code:        codes.Aborted,
 			reason:      fanfarev1.ErrorReason_ERROR_REASON_EXPECTATION_FAILED,
-			message:     expected.Error(),
-			position:    expected.Head,
+			message:     expectationErr.Error(),
+			position:    expectationErr.Head,
 			positionKey: "head",
 		}
 	case errors.Is(err, errEphemeralUnavailable):
@@ -246,8 +248,8 @@ var storeErrors = []struct {
 	omitCause bool
 }{
 	{
-		// Not UNAVAILABLE: service meshes and client libraries retry that automatically,
-		// which could store the frame twice.
+		// The code is UNKNOWN because service meshes and client libraries automatically retry
+		// UNAVAILABLE, which could store the frame twice.
 		sentinel: backlog.ErrOutcomeUnknown, code: codes.Unknown,
 		reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, retryIn: storeRetryDelay,
 		message: "outcome unknown; retry the publish with the same idempotency key",
@@ -305,19 +307,19 @@ var storeUnavailableMessage = backlog.ErrUnavailable.Error() + "; nothing was st
 
 // storeError converts the errors in storeErrors. It returns nil for other errors.
 func storeError(err error) *rpcError {
-	for _, known := range storeErrors {
-		if !errors.Is(err, known.sentinel) {
+	for _, mapping := range storeErrors {
+		if !errors.Is(err, mapping.sentinel) {
 			continue
 		}
 		e := &rpcError{
-			code:    known.code,
-			reason:  known.reason,
-			message: cmp.Or(known.message, known.sentinel.Error()),
-			retryIn: known.retryIn,
-			limit:   known.limit,
+			code:    mapping.code,
+			reason:  mapping.reason,
+			message: cmp.Or(mapping.message, mapping.sentinel.Error()),
+			retryIn: mapping.retryIn,
+			limit:   mapping.limit,
 		}
-		if !known.omitCause {
-			e.cause = trimCause(err, known.sentinel, e.message)
+		if !mapping.omitCause {
+			e.cause = trimCause(err, mapping.sentinel, e.message)
 		}
 		return e
 	}
@@ -327,12 +329,12 @@ func storeError(err error) *rpcError {
 // trimCause removes the sentinel's text from err if message already starts with that
 // text, to avoid repetition in the log. It returns nil if no text remains.
 func trimCause(err, sentinel error, message string) error {
-	repeated := sentinel.Error()
-	if !strings.HasPrefix(message, repeated) {
+	sentinelText := sentinel.Error()
+	if !strings.HasPrefix(message, sentinelText) {
 		return err
 	}
-	text := strings.ReplaceAll(err.Error(), repeated+": ", "")
-	if text = strings.TrimSuffix(text, repeated); text == "" {
+	text := strings.ReplaceAll(err.Error(), sentinelText+": ", "")
+	if text = strings.TrimSuffix(text, sentinelText); text == "" {
 		return nil
 	}
 	return errors.New(strings.TrimSuffix(text, ": "))
@@ -347,7 +349,7 @@ func transportError(err error) *rpcError {
 	case errors.Is(err, context.DeadlineExceeded):
 		return &rpcError{code: codes.DeadlineExceeded, message: "deadline exceeded"}
 	}
-	// SendMsg and RecvMsg return statuses.
+	// Errors from a gRPC stream's SendMsg and RecvMsg already have a status, so keep it.
 	if st, ok := status.FromError(err); ok && st.Code() != codes.Unknown {
 		return &rpcError{code: st.Code(), message: st.Message()}
 	}

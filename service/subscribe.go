@@ -37,18 +37,19 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 	return err
 }
 
-// subscribeCall is the messageSource of a Subscribe call. The hub subscription hides the
-// difference between replay and live delivery.
+// subscribeCall implements messageSource: it supplies the messages that streamWriter sends
+// on a Subscribe call. The hub subscription returns replayed and live frames in the same
+// way, so this type does not distinguish them.
 type subscribeCall struct {
 	streamWriter
 	sub *hub.Subscription
 
 	// streamWriter.mu guards the fields below.
 
-	// subscribed is true once Subscribed has been sent.
+	// subscribed is true once the initial Subscribed message has been sent.
 	subscribed bool
-	// atEnd is true if the pending message was fetched during the current flush and the
-	// hub had nothing after it.
+	// atEnd is true if the hub had no further messages when the pending message (the next
+	// message to send) was fetched. The current flush can then stop after sending it.
 	atEnd bool
 	// pendingPosition is the client's position after the pending message.
 	pendingPosition backlog.Position
@@ -59,7 +60,7 @@ type subscribeCall struct {
 func (c *subscribeCall) prepareNextLocked() bool {
 	switch {
 	case c.hasPending:
-		c.atEnd = false // more may have arrived since the last flush
+		c.atEnd = false // the hub may have new messages since the previous flush
 		return true
 	case c.closeErr != nil:
 		return c.queueClosingLocked()
@@ -86,8 +87,8 @@ func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, las
 	c.pendingPosition, c.atEnd = last, false
 }
 
-// queueClosingLocked makes Closing the pending message and returns true. If Subscribed
-// was never sent, it ends the call instead.
+// queueClosingLocked queues a Closing notice, which tells the client where to resume, and
+// returns true. If Subscribed was never sent, it ends the call and returns false instead.
 func (c *subscribeCall) queueClosingLocked() bool {
 	if !c.subscribed {
 		c.endLocked(c.closeErr)
@@ -117,8 +118,8 @@ func (c *subscribeCall) writeTimeoutErrorLocked() *rpcError {
 	return writeTimeoutError(c.server.cfg.WriteTimeout, c.sentPosition)
 }
 
-// exitError returns the call's status after a send or the hub subscription fails. io.EOF,
-// which follows Closed, becomes OK.
+// exitError returns the call's status after a send or the hub subscription fails. The
+// subscription returns io.EOF after its Closed notice, and the call then ends with OK.
 func (c *subscribeCall) exitError(err error) error {
 	ctx := c.stream.Context()
 	switch {

@@ -18,13 +18,16 @@ func (s *testStore) publishPayloads(t *testing.T, payloads ...string) []backlog.
 	t.Helper()
 	var positions []backlog.Position
 	for _, p := range payloads {
-		o, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: []byte(p)})
+		outcome, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: []byte(p)})
 		require.NoError(t, err)
-		positions = append(positions, o.Position)
+		positions = append(positions, outcome.Position)
 	}
 	return positions
 }
 
+// loadAll loads failoverStream and also returns the origin, a number that changes when the
+// database restarts, fails over or is restored. Loaded.Verified holds the position of each
+// sequence number in verify.
 func (s *testStore) loadAll(t *testing.T, verify ...uint64) (backlog.Loaded, uint64) {
 	t.Helper()
 	request := backlog.LoadRequest{Stream: failoverStream, MaxFrames: 100, MaxBytes: 1000, Verify: verify}
@@ -50,14 +53,15 @@ func requirePageError(t *testing.T, s *testStore, after backlog.Position, want e
 	assert.ErrorIs(t, err, want)
 }
 
-// Each row stores its own origin, so positions stay valid after a restart.
+// A restart changes the origin, which is encoded in positions. Existing positions must stay
+// valid, because each frame's row stores the origin under which it was written.
 func TestFailover_RestartKeepsPositions(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
 	u := server.URL("postgres")
 	migrate(t, u, "")
 	s := openStoreOn(t, Config{URL: u})
-	old := s.publishPayloads(t, "1", "2", "3")
+	oldPositions := s.publishPayloads(t, "1", "2", "3")
 	_, origin := s.loadAll(t)
 	for _, mode := range []string{"fast", "immediate"} {
 		server.Restart(mode)
@@ -67,18 +71,18 @@ func TestFailover_RestartKeepsPositions(t *testing.T) {
 
 	loaded, newOrigin := s.loadAll(t, 1, 2, 3)
 	require.NotEqual(t, origin, newOrigin)
-	require.Equal(t, fmt.Sprint(old), fmt.Sprint(loaded.Verified))
-	require.Equal(t, old[2], loaded.State.Head)
+	require.Equal(t, fmt.Sprint(oldPositions), fmt.Sprint(loaded.Verified))
+	require.Equal(t, oldPositions[2], loaded.State.Head)
 	_, err := s.Load(t.Context(), origin, nil)
 	assert.ErrorIs(t, err, backlog.ErrOriginMismatch)
-	fresh := s.publishPayloads(t, "4", "5")
-	require.EqualValues(t, 4, fresh[0].Sequence)
-	require.NotEqual(t, old[2].Epoch, fresh[0].Epoch)
-	for i, after := range append(old, fresh...) {
+	newPositions := s.publishPayloads(t, "4", "5")
+	require.EqualValues(t, 4, newPositions[0].Sequence)
+	require.NotEqual(t, oldPositions[2].Epoch, newPositions[0].Epoch)
+	for i, after := range append(oldPositions, newPositions...) {
 		requirePage(t, s, after, []string{"2", "3", "4", "5"}[i:]...)
 	}
 	requirePage(t, s, backlog.Position{}, "1", "2", "3", "4", "5")
-	epoch := fresh[1].Epoch
+	epoch := newPositions[1].Epoch
 	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Expected: &backlog.Expectation{Sequence: 5, Epoch: &epoch}})
 	assert.NoError(t, err)
 }
@@ -88,14 +92,15 @@ func canLoad(t *testing.T, s *testStore) bool {
 	return err == nil
 }
 
-// A lagging standby reuses sequence numbers after promotion, but never positions.
+// A lagging standby that is promoted reuses the sequence numbers of the frames it missed.
+// The new frames must still get different positions, so that readers can detect the loss.
 func TestFailover_DetectsLostFrames(t *testing.T) {
 	t.Parallel()
 	primary := pgtest.Start(t)
 	migrate(t, primary.URL("postgres"), "")
-	before := openStoreOn(t, Config{URL: primary.URL("postgres")})
-	kept := before.publishPayloads(t, "1", "2", "3")
-	_, origin := before.loadAll(t)
+	oldStore := openStoreOn(t, Config{URL: primary.URL("postgres")})
+	kept := oldStore.publishPayloads(t, "1", "2", "3")
+	_, origin := oldStore.loadAll(t)
 	standby := primary.Standby()
 	u := standby.URL("postgres")
 	testenv.Eventually(t, "the first frames to replicate", func() bool {
@@ -106,46 +111,47 @@ func TestFailover_DetectsLostFrames(t *testing.T) {
 	testenv.Eventually(t, "replication to stop", func() bool {
 		return query[int](t, u, "select count(*) from pg_stat_wal_receiver") == 0
 	})
-	lost := before.publishPayloads(t, "lost 4", "lost 5")
-	before.stop()
+	lost := oldStore.publishPayloads(t, "lost 4", "lost 5")
+	oldStore.stop()
 	primary.Stop("immediate")
 	execute(t, u, "select pg_promote()")
 
-	after := openStoreOn(t, Config{URL: u})
-	_, newOrigin := after.loadAll(t)
+	newStore := openStoreOn(t, Config{URL: u})
+	_, newOrigin := newStore.loadAll(t)
 	require.NotEqual(t, origin, newOrigin)
-	requirePageError(t, after, lost[0], backlog.ErrEpochGone) // ahead of the head
-	republished := after.publishPayloads(t, "other 4", "other 5", "6")
+	requirePageError(t, newStore, lost[0], backlog.ErrEpochGone) // past the stream's newest frame
+	republished := newStore.publishPayloads(t, "other 4", "other 5", "6")
 	require.Equal(t, lost[0].Sequence, republished[0].Sequence)
-	loaded, _ := after.loadAll(t, 3, 4, 5)
+	loaded, _ := newStore.loadAll(t, 3, 4, 5)
 	require.Equal(t, kept[2], loaded.Verified[0])
 	for i, p := range lost {
 		require.NotEqual(t, p, loaded.Verified[i+1])
 		require.NotZero(t, loaded.Verified[i+1].Epoch)
-		requirePageError(t, after, p, backlog.ErrEpochGone)
+		requirePageError(t, newStore, p, backlog.ErrEpochGone)
 	}
-	requirePage(t, after, kept[2], "other 4", "other 5", "6")
+	requirePage(t, newStore, kept[2], "other 4", "other 5", "6")
 }
 
-// A restored disk snapshot keeps the database OID and filenodes, so only the start
-// time changes the origin.
+// A restored disk snapshot keeps the database OID and filenodes, so the origin changes only
+// because the server has a new start time. The test simulates the restore by deleting the
+// last frame and restarting the server.
 func TestFailover_DetectsRestoredSnapshot(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
 	u := server.URL("postgres")
 	migrate(t, u, "")
-	before := openStoreOn(t, Config{URL: u})
-	p := before.publishPayloads(t, "1", "2", "lost 3")
-	before.stop()
+	oldStore := openStoreOn(t, Config{URL: u})
+	positions := oldStore.publishPayloads(t, "1", "2", "lost 3")
+	oldStore.stop()
 	execute(t, u, "delete from fanfare.channel_frames where sequence = 3")
 	execute(t, u, "update fanfare.streams set head = 2")
 	server.Restart("fast")
-	after := openStoreOn(t, Config{URL: u})
-	republished := after.publishPayloads(t, "other 3")
+	newStore := openStoreOn(t, Config{URL: u})
+	republished := newStore.publishPayloads(t, "other 3")
 	require.EqualValues(t, 3, republished[0].Sequence)
-	require.NotEqual(t, p[2], republished[0])
-	requirePageError(t, after, p[2], backlog.ErrEpochGone)
-	requirePage(t, after, p[1], "other 3")
+	require.NotEqual(t, positions[2], republished[0])
+	requirePageError(t, newStore, positions[2], backlog.ErrEpochGone)
+	requirePage(t, newStore, positions[1], "other 3")
 }
 
 func TestFailover_OriginMismatchResetsPools(t *testing.T) {
@@ -156,13 +162,13 @@ func TestFailover_OriginMismatchResetsPools(t *testing.T) {
 	}
 	proxy := pgtest.Proxy(t, first.URL("postgres"))
 	s := openStoreOn(t, Config{URL: proxy.URL(first.URL("postgres"))})
-	_, old := s.loadAll(t)
+	_, oldOrigin := s.loadAll(t)
 	direct := openStoreOn(t, Config{URL: second.URL("postgres")})
 	_, wantOrigin := direct.loadAll(t)
-	_, err := s.ReadPage(t.Context(), old, backlog.PageRequest{Stream: failoverStream})
+	_, err := s.ReadPage(t.Context(), oldOrigin, backlog.PageRequest{Stream: failoverStream})
 	require.NoError(t, err)
 
-	proxy.SetTarget(t, second.URL("postgres")) // for new connections
+	proxy.SetTarget(t, second.URL("postgres")) // existing connections stay on the first server
 	_, err = s.Load(t.Context(), wantOrigin, nil)
 	assert.ErrorIs(t, err, backlog.ErrOriginMismatch)
 	result, err := s.Load(t.Context(), wantOrigin, nil)
@@ -171,11 +177,11 @@ func TestFailover_OriginMismatchResetsPools(t *testing.T) {
 	_, err = s.ReadPage(t.Context(), wantOrigin, backlog.PageRequest{Stream: failoverStream})
 	require.NoError(t, err)
 	direct.publishPayloads(t, "published directly")
-	o := s.publishPayloads(t, "published through the proxy")
-	require.EqualValues(t, 2, o[0].Sequence)
+	positions := s.publishPayloads(t, "published through the proxy")
+	require.EqualValues(t, 2, positions[0].Sequence)
 }
 
-// A standby's data may be stale.
+// Reads from a standby must fail, because its data may be stale.
 func TestFailover_RejectsStandbyReads(t *testing.T) {
 	t.Parallel()
 	primary := pgtest.Start(t)

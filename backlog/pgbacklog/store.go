@@ -31,17 +31,17 @@ type Store struct {
 	loadPool    *pgxpool.Pool // for Load and metadata reads
 	pagePool    *pgxpool.Pool // for ReadPage and task listings
 
-	// abort closes the sockets of all pools and fails later dials.
+	// abort closes the sockets of all pools and makes later dials fail.
 	abort context.CancelFunc
 
 	committer    *committer
 	janitor      *janitor
 	tasks        *taskQueues
 	started      atomic.Bool
-	behindPooler atomic.Bool // new connections use poolerExecMode
+	behindPooler atomic.Bool // if set, new connections avoid named prepared statements
 
 	listener       Listener    // nil unless SetListener was called
-	originMismatch atomic.Bool // the result of the latest comparison with the listener
+	originMismatch atomic.Bool // the pool and the listener saw different origins at the last check
 
 	// resetMu guards lastReset.
 	resetMu   sync.Mutex
@@ -107,7 +107,8 @@ func (s *Store) openPools(ctx context.Context) error {
 }
 
 // adaptToPooler turns off named prepared statements if the URL points to a
-// pooler and does not choose a mode. Whether a pooler supports them cannot be queried.
+// pooler and does not set default_query_exec_mode. Some poolers support such statements,
+// but there is no way to ask a pooler whether it does.
 func (s *Store) adaptToPooler(ctx context.Context) error {
 	if s.cfg.setsExecMode() {
 		return nil
@@ -128,7 +129,7 @@ func (s *Store) adaptToPooler(ctx context.Context) error {
 func detectPooler(ctx context.Context, pool *pgxpool.Pool) (bool, error) {
 	var behindPooler bool
 	err := pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
-		// A pooler makes up the process ID that it reports in the handshake.
+		// A pooler reports a fake process ID in the handshake, which differs from the backend's.
 		return conn.QueryRow(ctx, "select pg_backend_pid() <> $1::bigint", poolerExecMode, conn.Conn().PgConn().PID()).Scan(&behindPooler)
 	})
 	return behindPooler, err
@@ -257,8 +258,8 @@ func (s *Store) Notify(ctx context.Context, notifyChannel, payload string) error
 	return nil
 }
 
-// minResetInterval keeps concurrent origin mismatches from repeatedly discarding new
-// connections.
+// minResetInterval is the minimum time between pool resets. Many reads can detect the same
+// failover, and each reset would discard the connections opened after the previous reset.
 const minResetInterval = time.Second
 
 // resetPools reconnects all pools after a suspected failover.
@@ -300,14 +301,15 @@ func (s *Store) read(ctx context.Context, pool *pgxpool.Pool, wantOrigin uint64,
 	return nil
 }
 
-func (a serverIdentity) mismatches(wantOrigin uint64) bool {
-	return a.recovery || (wantOrigin != 0 && uint64(a.origin) != wantOrigin)
+func (id serverIdentity) mismatches(wantOrigin uint64) bool {
+	return id.recovery || (wantOrigin != 0 && uint64(id.origin) != wantOrigin)
 }
 
-// plannerSettingsSQL tunes the planner for reads and sweeps, which are many small index
-// lookups. Its row estimates are far too high, so it would choose sequential scans and
-// JIT compilation. A generic plan is forced because planning costs more than reading a
-// stream. The settings are transaction-local and therefore safe behind a pooler.
+// plannerSettingsSQL tunes the planner for reads and cleanup queries, which consist of many
+// small index lookups. The planner greatly overestimates their row counts, so by default it
+// would choose sequential scans and JIT compilation. A generic plan is forced because planning
+// costs more than reading a stream. The settings are transaction-local and therefore safe
+// behind a pooler.
 const plannerSettingsSQL = "select set_config('jit', 'off', true), set_config('random_page_cost', '0', true), set_config('plan_cache_mode', 'force_generic_plan', true), " +
 	"set_config('enable_bitmapscan', 'off', true), set_config('enable_seqscan', 'off', true), " +
 	"set_config('enable_hashjoin', 'off', true), set_config('enable_mergejoin', 'off', true)"
@@ -366,11 +368,11 @@ func retryRead(read func() error) error {
 // matches the schema ("cached plan must not change result type"). It checks the error's
 // Routine field because the message may be localized.
 func isStaleStatement(err error) bool {
-	var pg *pgconn.PgError
-	if !errors.As(err, &pg) {
+	var pgErr *pgconn.PgError
+	if !errors.As(err, &pgErr) {
 		return false
 	}
-	return (pg.Code == codeFeatureNotSupported && pg.Routine == "RevalidateCachedQuery") || pg.Code == codeInvalidStatementName
+	return (pgErr.Code == codeFeatureNotSupported && pgErr.Routine == "RevalidateCachedQuery") || pgErr.Code == codeInvalidStatementName
 }
 
 // readError wraps ctx's error if ctx has ended, and backlog.ErrUnavailable otherwise.
@@ -381,8 +383,8 @@ func readError(ctx context.Context, label string, err error) error {
 	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, label, err)
 }
 
-// OriginSQL returns a query for the server's origin as one bigint. The listener runs it
-// so that reads can be checked against the server it listens to.
+// OriginSQL returns a query for the server's origin as one bigint. The listener runs the
+// query on its LISTEN connection, so that reads can verify that they reach the same server.
 func (s *Store) OriginSQL() string {
 	return "select " + pgx.Identifier{s.cfg.Schema}.Sanitize() + "._origin()"
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// commitItems runs one group commit. It retries after a lock timeout, because other tests
-// share the server's NOTIFY lock.
+// commitItems publishes items in one transaction (a group commit). It retries after a lock
+// timeout, because other tests share the server's NOTIFY lock.
 func commitItems(t *testing.T, s *Store, items []*item) (results []result) {
 	t.Helper()
 	conn, err := s.committer.acquire(t.Context())
@@ -50,7 +50,7 @@ func groupCommit(t *testing.T, s *Store, publications ...backlog.Publication) ma
 func TestGroupCommit_ReportsLockWait(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, other := startStore(t, url), pgtest.Dial(t, url)
+	s, lockHolder := startStore(t, url), pgtest.Dial(t, url)
 	c := s.committer
 	conn, err := c.acquire(t.Context())
 	require.NoError(t, err)
@@ -61,12 +61,12 @@ func TestGroupCommit_ReportsLockWait(t *testing.T) {
 			_, err := c.publish(t.Context(), conn, modeBatch, slices.Repeat([]*item{newItem(publication("s", "x"), nil)}, frames), lockTimeouts{})
 			return err
 		}
-		pgtest.Exec(t, other, `begin; select pg_advisory_xact_lock(hashtextextended('fanfare', 0))`)
+		pgtest.Exec(t, lockHolder, `begin; select pg_advisory_xact_lock(hashtextextended('fanfare', 0))`)
 		done := runConcurrently(1, publish)
 		testenv.Eventually(t, "the batch to wait for the lock", func() bool {
-			return query[bool](t, url, `select pg_blocking_pids($1) @> array[$2::int]`, conn.Conn().PgConn().PID(), other.PgConn().PID())
+			return query[bool](t, url, `select pg_blocking_pids($1) @> array[$2::int]`, conn.Conn().PgConn().PID(), lockHolder.PgConn().PID())
 		})
-		pgtest.Exec(t, other, `commit`)
+		pgtest.Exec(t, lockHolder, `commit`)
 		require.NoError(t, <-done)
 		assert.Positive(t, c.lockWaitMicros.Load())
 
@@ -75,18 +75,19 @@ func TestGroupCommit_ReportsLockWait(t *testing.T) {
 	}
 }
 
-// One batch mixes ordinary, new, locked, closed and exhausted streams. Each frame must
-// get the result that it would get alone, and announcements must match the results.
+// One batch mixes ordinary, new, locked and closed streams with a stream that runs out of
+// sequence numbers. Each frame must get the same result as if it were published alone, and
+// announcements must match the results.
 func TestGroupCommit_MixedStreamStates(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, external, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	s, lockHolder, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	for _, scope := range []string{"plain", "locked", "closed", "exhausted"} {
 		mustPublish(t, s, publication(scope, "0"))
 	}
 	require.NoError(t, closeStream(t.Context(), s, "closed"))
 	pgtest.Exec(t, admin, `update fanfare.streams set head = $1, floor = $1, stored_bytes = 0 where scope = 'exhausted'`, int64(math.MaxInt64-1))
-	lockStreams(t, external, "locked", "creating")
+	lockStreams(t, lockHolder, "locked", "creating")
 	conn := listen(t, s, url)
 
 	large := publication("plain", "large"+strings.Repeat("x", 5000))
@@ -96,7 +97,7 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 		publication("plain", "plain 1"), publication("exhausted", "exhausted 1"), withHeaders, publication("locked", "locked 1"), large,
 		publication("closed", "closed 1"), publication("creating", "creating 1"), publication("exhausted", "exhausted 2"),
 		publication("plain", "plain 2"), publication("closed", "closed 2"), publication("new", "new 2"), publication("locked", "locked 2"))
-	const last = math.MaxInt64
+	const maxSequence = math.MaxInt64
 	want := map[string]struct {
 		status   int16
 		sequence uint64
@@ -105,7 +106,7 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 		"new 1": {statusStored, 1}, "new 2": {statusStored, 2},
 		"closed 1": {statusStored, 1}, "closed 2": {statusStored, 2},
 		"locked 1": {statusBusy, 0}, "locked 2": {statusBusy, 0}, "creating 1": {statusBusy, 0},
-		"exhausted 1": {statusStored, last}, "exhausted 2": {statusExhausted, 0},
+		"exhausted 1": {statusStored, maxSequence}, "exhausted 2": {statusExhausted, 0},
 	}
 	for payload, w := range want {
 		r := got[payload]
@@ -114,8 +115,8 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 		require.Equal(t, w.sequence != 0, r.position.Epoch != 0, payload)
 	}
 
-	const stored = 8
-	for _, a := range readAnnouncements(t, conn, stored) {
+	const storedFrames = 8
+	for _, a := range readAnnouncements(t, conn, storedFrames) {
 		f := a.Frame
 		if a.Kind == backlog.AnnouncePointer {
 			id := pgtest.Query[string](t, admin, `select f.id::text from fanfare.channel_frames f join fanfare.streams s using (stream_id) where s.scope = $1 and f.sequence = $2`,
@@ -136,7 +137,8 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 	requireConsistentStreams(t, admin)
 }
 
-// A frame sees the keys and the head that earlier frames of its transaction left.
+// The checks of a frame's idempotency key and expected sequence number must take earlier
+// frames of the same transaction into account.
 func TestGroupCommit_KeysAndExpectations(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
@@ -189,12 +191,12 @@ func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
 func TestGroupCommit_SingleFrame(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, external, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	s, lockHolder, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	for _, scope := range []string{"plain", "locked", "closed"} {
 		mustPublish(t, s, publication(scope, "0"))
 	}
 	require.NoError(t, closeStream(t.Context(), s, "closed"))
-	lockStreams(t, external, "locked", "creating")
+	lockStreams(t, lockHolder, "locked", "creating")
 	conn := listen(t, s, url)
 	for _, c := range []struct {
 		scope    string
@@ -218,25 +220,27 @@ func TestGroupCommit_SingleFrame(t *testing.T) {
 		a := readAnnouncements(t, conn, 1)[0]
 		require.Equal(t, c.scope, a.Stream.Scope)
 		require.Equal(t, r.position, a.Frame.Position, c.scope)
+		// Payloads over 4096 bytes are announced by row ID instead of inline.
 		require.Equal(t, len(c.payload) > 4096, a.RowID != "", c.scope)
 	}
 	requireConsistentStreams(t, admin)
 }
 
-// Publishing trims a stream at every 64th frame.
+// Publishing trims a stream at every 64th frame. With a backlog of 10, frame 64 must
+// therefore trim the frames up to sequence 54, which the floor column records.
 func TestGroupCommit_Trims(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `update fanfare.settings set grace = '0'; select fanfare.set_policy('c', backlog => 10)`)
-	for _, many := range []bool{false, true} {
-		scope := fmt.Sprint("many ", many)
+	for _, batched := range []bool{false, true} {
+		scope := fmt.Sprint("batched ", batched)
 		mustPublish(t, s, publication(scope, "0"))
 		pgtest.Exec(t, admin, `update fanfare.streams set head = 62 where scope = $1`, scope)
 		pgtest.Exec(t, admin, `insert into fanfare.channel_frames select f.stream_id, n, gen_random_uuid(), f.payload, f.size, f.content_type, f.event_type, f.headers, f.origin, f.created
 			from fanfare.streams s join fanfare.channel_frames f using (stream_id), generate_series(2, 62) n where s.scope = $1`, scope)
 		publications := []backlog.Publication{publication(scope, "63"), publication(scope, "64")}
-		if many {
+		if batched {
 			groupCommit(t, s, publications...)
 		} else {
 			groupCommit(t, s, publications[0])
@@ -246,14 +250,15 @@ func TestGroupCommit_Trims(t *testing.T) {
 	}
 }
 
-// Changes to settings and announcement_keys must reach their copy in announcement_config.
-// Otherwise announcements could be signed with a deleted key, which replicas would
-// reject.
+// Changes to settings and announcement_keys must be copied to announcement_config.
+// Otherwise announcements could be signed with a deleted key, and replicas would reject them.
 func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
+	// prefix holds the format version (F1) and the ID of the signing key. kind is "D" if the
+	// announcement contains the durable frame, or "P" if it only points to the stored frame.
 	publish := func(prefix, kind string) {
 		t.Helper()
 		groupCommit(t, s, publication("s", "one"))

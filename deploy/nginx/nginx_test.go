@@ -49,8 +49,8 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// upstreams holds up to three replica addresses per protocol. The remaining upstream
-// servers are unreachable.
+// upstreams holds up to three replica addresses per protocol. The configuration lists three
+// servers, and any server without an address here is pointed at an unused port.
 type upstreams struct{ http, grpc []string }
 
 // proxy holds the listen addresses of a running nginx.
@@ -58,29 +58,29 @@ type proxy struct {
 	http, grpc string
 }
 
-// startNginx runs nginx with this directory's configuration. edits are pairs of old and
-// new text; each old text must occur in the configuration.
+// startNginx runs nginx with this directory's configuration. edits holds pairs of old and
+// replacement text; each old text must occur in the configuration.
 func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 	t.Helper()
 	p := &proxy{http: pgtest.FreeAddress(t), grpc: pgtest.FreeAddress(t)}
-	replace := []string{"listen 80;", "listen " + p.http + ";", "listen 127.0.0.1:8420 http2;", "listen " + p.grpc + " http2;"}
+	replacements := []string{"listen 80;", "listen " + p.http + ";", "listen 127.0.0.1:8420 http2;", "listen " + p.grpc + " http2;"}
 	for i := range 3 {
-		replace = append(replace,
+		replacements = append(replacements,
 			fmt.Sprintf("server 127.0.0.1:748%d ", i), "server "+addressOrUnused(t, replicas.http, i)+" ",
 			fmt.Sprintf("server 127.0.0.1:742%d ", i), "server "+addressOrUnused(t, replicas.grpc, i)+" ")
 	}
-	replace = append(replace, edits...)
+	replacements = append(replacements, edits...)
 	text := map[string]string{}
 	for _, name := range []string{"fanfare.conf", "fanfare-locations.conf", "fanfare-streams.conf"} {
 		text[name] = readFile(t, name)
 	}
-	for i := 0; i < len(replace); i += 2 {
+	for i := 0; i < len(replacements); i += 2 {
 		found := false
 		for name, before := range text {
-			text[name] = strings.ReplaceAll(before, replace[i], replace[i+1])
+			text[name] = strings.ReplaceAll(before, replacements[i], replacements[i+1])
 			found = found || text[name] != before
 		}
-		require.True(t, found, "%q not found in configuration", replace[i])
+		require.True(t, found, "%q not found in configuration", replacements[i])
 	}
 	p.run(t, map[string]string{
 		"conf.d/fanfare.conf":             text["fanfare.conf"],
@@ -92,10 +92,10 @@ func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 
 // startCustomNginx runs nginx with the given site configuration. It replaces "LISTEN" in
 // the configuration with a free address.
-func startCustomNginx(t *testing.T, server string) *proxy {
+func startCustomNginx(t *testing.T, siteConfig string) *proxy {
 	t.Helper()
 	p := &proxy{http: pgtest.FreeAddress(t)}
-	p.run(t, map[string]string{"conf.d/site.conf": strings.ReplaceAll(server, "LISTEN", p.http)})
+	p.run(t, map[string]string{"conf.d/site.conf": strings.ReplaceAll(siteConfig, "LISTEN", p.http)})
 	return p
 }
 
@@ -254,8 +254,8 @@ server {
 func TestSSE_IsNotBuffered(t *testing.T) {
 	t.Parallel()
 	server := newSSEServer(t, newReplica(t), sse.Config{})
-	direct := openStream(t, server.address, "headers").response.Header
-	require.Equal(t, "no", direct.Get("X-Accel-Buffering"))
+	directHeaders := openStream(t, server.address, "headers").response.Header
+	require.Equal(t, "no", directHeaders.Get("X-Accel-Buffering"))
 	for scope, nginx := range map[string]*proxy{
 		"shipped": startNginx(t, upstreams{http: []string{server.address}}),
 		"default": startCustomNginx(t, strings.ReplaceAll(defaultSiteConfig, "UPSTREAM", server.address)),
@@ -284,6 +284,7 @@ func TestSSE_HeartbeatsPreventReadTimeout(t *testing.T) {
 	withHeartbeats := subscribe(server)
 	withoutHeartbeats := subscribe(newSSEServer(t, replica, sse.Config{Heartbeat: time.Hour}))
 
+	// A heartbeat is an SSE comment, which starts with a colon.
 	_, err := withoutHeartbeats.readUntil(":")
 	require.ErrorIs(t, err, io.ErrUnexpectedEOF)
 	for range 2 * readTimeout / interval {
@@ -294,7 +295,8 @@ func TestSSE_HeartbeatsPreventReadTimeout(t *testing.T) {
 	withHeartbeats.expect("data: marker")
 }
 
-// EventSource would stop reconnecting after a 502 or a CORS failure.
+// EventSource stops reconnecting after a 502 or a CORS failure. When no replica is reachable,
+// nginx must therefore respond with 200, CORS headers and a retry delay.
 func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
 	t.Parallel()
 	nginx := startNginx(t, upstreams{})
@@ -306,7 +308,7 @@ func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
 		require.Empty(t, s.response.Header.Get("Access-Control-Allow-Origin"))
 		body, err := io.ReadAll(s.response.Body)
 		require.NoError(t, err)
-		require.Regexp(t, `^retry: [0-9]+\n$`, string(body), "a blank line would reset the browser's position")
+		require.Regexp(t, `^retry: [0-9]+\n$`, string(body), "the body must not contain a blank line, which would reset the browser's last event ID")
 		retries[string(body)] = true
 	}
 	require.Greater(t, len(retries), 1, "retry delay is not randomized")
@@ -334,9 +336,9 @@ func TestProxy_RawPublish(t *testing.T) {
 		w.Header().Set("Received", fmt.Sprintf("%s %s %d", r.Method, r.RequestURI, size))
 	}))
 	defer replica.Close()
-	up := upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}}
-	full, down := startNginx(t, up), startNginx(t, upstreams{})
-	readOnly := startNginx(t, up, "snippets/fanfare-locations.conf;", "snippets/fanfare-streams.conf;")
+	replicas := upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}}
+	readWriteProxy, proxyWithoutReplicas := startNginx(t, replicas), startNginx(t, upstreams{})
+	readOnlyProxy := startNginx(t, replicas, "snippets/fanfare-locations.conf;", "snippets/fanfare-streams.conf;")
 	for _, path := range []string{"/v1/streams/a%2Fb/s?seal=true", "/v1/streams?channel=c"} {
 		post := func(nginx *proxy) *http.Response {
 			response, err := httpClient.Post("http://"+nginx.http+path, "text/plain", strings.NewReader("hello"))
@@ -344,9 +346,9 @@ func TestProxy_RawPublish(t *testing.T) {
 			response.Body.Close()
 			return response
 		}
-		require.Equal(t, "POST "+path+" 5", post(full).Header.Get("Received"))
-		require.Equal(t, http.StatusBadGateway, post(down).StatusCode)
-		require.Equal(t, http.StatusForbidden, post(readOnly).StatusCode)
+		require.Equal(t, "POST "+path+" 5", post(readWriteProxy).Header.Get("Received"))
+		require.Equal(t, http.StatusBadGateway, post(proxyWithoutReplicas).StatusCode)
+		require.Equal(t, http.StatusForbidden, post(readOnlyProxy).StatusCode)
 	}
 }
 
@@ -414,7 +416,9 @@ func TestProxy_RoutesByContentType(t *testing.T) {
 func TestSSE_ReleasesConnectionSlots(t *testing.T) {
 	t.Parallel()
 	const maxConnections, clients = 10, 200
-	killEvery := testenv.Scale(50, 4) // frequent kills increase the listener's backoff
+	// Kill the LISTEN connection once per killEvery clients. Only long runs kill it often,
+	// because repeated failures make the replica wait longer before it reconnects.
+	killEvery := testenv.Scale(50, 4)
 	database := pgtest.NewDatabase(t)
 	db := servicetest.Database{URL: database}
 	server := newSSEServer(t, servicetest.Start(t, database), sse.Config{MaxConnections: maxConnections})

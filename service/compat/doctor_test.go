@@ -20,25 +20,27 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// doctor runs "fanfare doctor", verifies its exit code, and returns "verdict: evidence" by check.
+// doctor runs "fanfare doctor" and verifies its exit code. It returns a map from each
+// check's name to its result, formatted as "verdict: evidence".
 func doctor(t *testing.T, url string, flags ...string) map[string]string {
 	t.Helper()
 	cmd := servicetest.Command(t, append([]string{"doctor", "--json", "--store", url}, flags...)...)
 	out, err := cmd.Output()
-	results, exitCode := map[string]string{}, 0
+	results, wantExitCode := map[string]string{}, 0
 	for line := range bytes.Lines(out) {
 		var f pgbacklog.Finding
 		require.NoError(t, json.Unmarshal(line, &f))
 		results[f.Check] = fmt.Sprintf("%s: %s", f.Verdict, f.Evidence)
 		if f.Verdict == pgbacklog.VerdictFail {
-			exitCode = 1
+			wantExitCode = 1
 		}
 	}
-	require.Equal(t, exitCode, cmd.ProcessState.ExitCode(), "%v", err)
+	require.Equal(t, wantExitCode, cmd.ProcessState.ExitCode(), "%v", err)
 	return results
 }
 
-func migrated(t *testing.T, url string) string {
+// migrateDatabase creates Fanfare's schema in the database at url and returns url.
+func migrateDatabase(t *testing.T, url string) string {
 	t.Helper()
 	require.NoError(t, pgbacklog.Migrate(t.Context(), url, "", nil))
 	return url
@@ -46,20 +48,20 @@ func migrated(t *testing.T, url string) string {
 
 func TestDoctor_Poolers(t *testing.T) {
 	t.Parallel()
-	for _, version := range []string{"OLD", "NEW"} {
-		t.Run(version, func(t *testing.T) {
+	for _, pgBouncerVersion := range []string{"OLD", "NEW"} {
+		t.Run(pgBouncerVersion, func(t *testing.T) {
 			t.Parallel()
-			direct := migrated(t, pgtest.NewDatabase(t))
-			admin := pgtest.Dial(t, direct)
+			directURL := migrateDatabase(t, pgtest.NewDatabase(t))
+			admin := pgtest.Dial(t, directURL)
 			for _, setting := range unusualDefaults {
 				pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
 			}
-			require.Regexp(t, "^ok", doctor(t, startPgBouncer(t, version, "session", direct))["notify"])
-			pooler := startPgBouncer(t, version, "transaction", direct)
+			require.Regexp(t, "^ok", doctor(t, startPgBouncer(t, pgBouncerVersion, "session", directURL))["notify"])
+			pooler := startPgBouncer(t, pgBouncerVersion, "transaction", directURL)
 			results := doctor(t, pooler)
 			require.Regexp(t, "^ok.*points to a pooler", results["pooler"])
 			require.Regexp(t, "^fail.*transaction mode", results["notify"])
-			results = doctor(t, pooler+"&default_query_exec_mode=cache_statement", "--listen-database-url", direct)
+			results = doctor(t, pooler+"&default_query_exec_mode=cache_statement", "--listen-database-url", directURL)
 			require.Regexp(t, "^warn", results["pooler"])
 			require.NotContains(t, fmt.Sprint(results), "fail:")
 		})
@@ -69,11 +71,11 @@ func TestDoctor_Poolers(t *testing.T) {
 func TestDoctor_WrongServerOrDatabase(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
-	url := migrated(t, server.URL("postgres"))
+	url := migrateDatabase(t, server.URL("postgres"))
 	standby := server.Standby().URL("postgres")
 	require.Regexp(t, "^fail.*standby", doctor(t, standby)["primary"])
 	require.Regexp(t, "^fail.*recovery", doctor(t, url, "--listen-database-url", standby)["notify"])
-	require.Regexp(t, "^fail.*different databases", doctor(t, url, "--listen-database-url", migrated(t, server.NewDatabase(t)))["notify"])
+	require.Regexp(t, "^fail.*different databases", doctor(t, url, "--listen-database-url", migrateDatabase(t, server.NewDatabase(t)))["notify"])
 	require.Regexp(t, "^fail.*does not exist", doctor(t, server.URL("latin"))["connectivity"])
 	pgtest.Exec(t, pgtest.Dial(t, url), "create database latin template template0 encoding 'LATIN1' locale 'C'")
 	require.Regexp(t, "^fail.*LATIN1", doctor(t, server.URL("latin"))["version"])
@@ -82,6 +84,8 @@ func TestDoctor_WrongServerOrDatabase(t *testing.T) {
 func TestDoctor_ServerSettings(t *testing.T) {
 	t.Parallel()
 	url := pgtest.Start(t, "autovacuum=off", "synchronous_standby_names=absent", "max_connections=35").URL("postgres")
+	// A replica needs up to 30 connections, and the server allows 32 (35 minus 3 reserved for
+	// superusers). Occupy most of the 32, so that too few are free.
 	for range 28 {
 		pgtest.Dial(t, url)
 	}
@@ -91,12 +95,14 @@ func TestDoctor_ServerSettings(t *testing.T) {
 	require.Regexp(t, "^warn: 30 needed.*allows 32", results["connections"])
 }
 
+// Worker processes normally share one local replica, the host hub. Doctor must warn about
+// workers that connect directly to the database instead, and count their connections.
 func TestDoctor_WorkersWithoutHub(t *testing.T) {
 	t.Parallel()
 	url := pgtest.Start(t).URL("postgres")
 	servicetest.Serve(t, "--store", url)
 	for check, result := range doctor(t, url) {
-		if check != "version" { // depends on the installed release
+		if check != "version" { // this verdict depends on the installed PostgreSQL release
 			require.Regexp(t, "^ok", result, check)
 		}
 	}
@@ -108,15 +114,17 @@ func TestDoctor_WorkersWithoutHub(t *testing.T) {
 	}
 	results := doctor(t, url)
 	require.Regexp(t, "^warn.*1 from replicas.*2 from workers", results["listeners"])
+	// The replica needs 30 connections, and each worker needs 4.
 	require.Regexp(t, "^ok: 38 needed", results["connections"])
 	require.Regexp(t, "^warn: 230 needed", doctor(t, url, "--failover-workers", "50")["connections"])
 }
 
-// The unprivileged role cannot see when other roles' transactions started.
+// Doctor runs as an unprivileged role, which cannot see when other roles' transactions
+// started. It must recognize old snapshots by their age in transaction IDs instead.
 func TestDoctor_OldSnapshotsAndBloat(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
-	url := migrated(t, server.URL("postgres"))
+	url := migrateDatabase(t, server.URL("postgres"))
 	admin, reader := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, "select pg_create_physical_replication_slot('abandoned', true)")
 	standby := server.Standby("primary_slot_name=abandoned", "hot_standby_feedback=on", "wal_receiver_status_interval=1")

@@ -6,9 +6,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// sealState records whether a tail (a stream's in-memory window of frames) is sealed. At
-// most one field is set. Unlike a close, a seal leaves the tail in use: new subscriptions
-// still read from the tail, and a close or a failover can remove the seal.
+// sealState records whether a tail (a stream's in-memory window of frames) is sealed, which
+// means that the stream accepts no more frames. At most one field is set.
+//
+// Unlike a closed tail, a sealed tail stays in use, and new subscriptions still read from it.
+// The seal is removed if the stream is closed or if a failover loses the seal.
 type sealState struct {
 	// last is the position at which subscriptions end.
 	last backlog.Position
@@ -26,8 +28,9 @@ func (t *tail) sealAt(last backlog.Position, hooks *wakeHooks) {
 }
 
 // announceSealedLocked handles the announcement of a seal. It seals the current tail if the
-// tail has every frame and subscribers have been told of all earlier bus outages. Otherwise
-// it buffers the announcement until the stream has been read from the store again.
+// tail has every frame and subscribers have been told of all earlier outages (periods in which
+// announcements may have been lost). Otherwise it buffers the announcement until the stream
+// has been read from the store again.
 func (s *stream) announceSealedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
 	if t := s.current; a.Frame.Position == t.head && s.outages >= at.outages {
 		t.sealAt(t.head, hooks)
@@ -36,18 +39,24 @@ func (s *stream) announceSealedLocked(a *backlog.Announcement, at arrival, hooks
 	s.holdAndRefreshLocked(a, nil, at)
 }
 
-// applySealLocked updates the current tail's seal from a store read. If earlier ephemeral
-// frames may be in transit, the seal takes effect only when its announcement arrives or the
-// wait for the announcement times out.
+// applySealLocked updates the current tail's seal from a store read. snap describes the tail
+// when the read started, and state is the read's result.
+//
+// A read can find the seal while earlier ephemeral frames are still in transit. Sealing at
+// once would end subscriptions before those frames arrive, so the seal is deferred until its
+// announcement arrives or a timeout expires. It is not deferred if outageReported is true,
+// because subscribers have then just been told that they may have missed ephemeral frames.
 func (s *stream) applySealLocked(snap readSnapshot, state backlog.StreamState, outageReported bool, hooks *wakeHooks) {
 	switch t := s.current; {
 	case !state.Sealed:
-		// Only a read that started after the seal was known shows that the database lost it.
-		// Read once more, because the stream may have been sealed again during the read.
+		// If the hub knew of a seal before the read started, the database has lost that seal.
+		// (Otherwise the read may simply predate the seal.) Clear the seal and request another
+		// read, because the stream may have been sealed again in the meantime.
 		if snap.sealKnown && t == snap.tail {
 			t.seal, s.refreshWanted = sealState{}, true
 		}
 	case t.seal.last == state.Head:
+		// The tail is already sealed at this position.
 	case outageReported || !s.expectsEphemeralsLocked(t):
 		t.sealAt(state.Head, hooks)
 	case isOverdue(t.seal.readAt, snap.startedAt):

@@ -24,7 +24,9 @@ func pos(origin, sequence uint64) backlog.Position {
 }
 
 // sampleLoad describes a stream of 20 frames whose origin changes after frame 10. Frames
-// 1 to 3 are deleted, and the backlog starts at frame 6.
+// 1 to 3 are deleted (the floor is 3). Frames 4 and 5 are still stored, but only the frames
+// after the base, which is 5, can be replayed. If change is not nil, it modifies this state.
+// verify lists the sequence numbers whose positions the result includes.
 func sampleLoad(change func(*backlog.StreamState), verify ...uint64) backlog.Loaded {
 	l := backlog.Loaded{State: backlog.StreamState{
 		Exists: true, StreamEpoch: sampleEpoch, Head: pos(laterOrigin, 20), Base: pos(firstOrigin, 5), Floor: 3, Backlog: 15,
@@ -56,58 +58,58 @@ func TestResolveStart(t *testing.T) {
 	zero := backlog.Position{}
 
 	tests := []struct {
-		name       string
-		state      func(*backlog.StreamState)
-		start      Start
-		after      backlog.Position
-		gap        GapReason
-		resume     bool
-		waits      bool
-		unverified uint64
+		name           string
+		state          func(*backlog.StreamState)
+		start          Start
+		wantAfter      backlog.Position
+		wantGap        GapReason
+		wantResumed    bool
+		wantWait       bool
+		wantUnverified uint64
 	}{
-		{name: "oldest", start: Oldest(), after: pos(firstOrigin, 5)},
-		{name: "zero start is oldest", start: Start{}, after: pos(firstOrigin, 5)},
-		{name: "oldest, nothing to replay", state: emptyBacklog, start: Oldest(), after: pos(laterOrigin, 20)},
-		{name: "oldest, missing", state: missing, start: Oldest(), waits: true},
-		{name: "oldest, closed", state: closed, start: Oldest(), waits: true},
-		{name: "live", start: Live(), after: pos(laterOrigin, 20)},
-		{name: "live, missing", state: missing, start: Live(), waits: true},
-		{name: "last 0 is live", start: Last(0), after: pos(laterOrigin, 20)},
-		{name: "last, not in the load", start: Last(4), unverified: 16},
-		{name: "last, more than may be replayed", start: Last(100), after: pos(firstOrigin, 5)},
-		{name: "last, exactly what may be replayed", start: Last(15), after: pos(firstOrigin, 5)},
-		{name: "last, closed", state: closed, start: Last(3), waits: true},
-		{name: "after sequence, verified", start: afterSequence(16), after: pos(laterOrigin, 16)},
-		{name: "after sequence, trimmed", start: afterSequence(2), after: pos(firstOrigin, 5)},
-		{name: "head", start: After(pos(laterOrigin, 20)), after: pos(laterOrigin, 20), resume: true},
-		{name: "inside, older origin", start: After(pos(firstOrigin, 10)), after: pos(firstOrigin, 10), resume: true},
-		{name: "inside, wrong origin", start: After(pos(laterOrigin, 10)), gap: GapEpochChanged},
-		{name: "base", start: After(pos(firstOrigin, 5)), after: pos(firstOrigin, 5), resume: true},
-		{name: "below base, row still there", start: After(pos(firstOrigin, 4)), gap: GapTrimmed},
-		{name: "below base, wrong epoch", start: After(pos(laterOrigin, 4)), gap: GapEpochChanged},
-		{name: "row gone", start: After(pos(firstOrigin, 1)), gap: GapTrimmed},
-		{name: "zero sequence of an epoch, trimmed", start: After(pos(firstOrigin, 0)), gap: GapTrimmed},
-		{name: "zero sequence of an epoch", state: untrimmed, start: After(pos(firstOrigin, 0)), after: pos(firstOrigin, 0), resume: true},
-		{name: "zero sequence of another epoch", state: untrimmed, start: After(otherEpoch(0)), gap: GapEpochChanged},
-		{name: "ahead", start: After(pos(laterOrigin, 21)), gap: GapAhead},
-		{name: "ahead, unknown epoch", start: After(otherEpoch(21)), gap: GapAhead},
-		{name: "largest position", start: After(backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}), gap: GapAhead},
-		{name: "0-0, trimmed", start: After(zero), gap: GapTrimmed},
-		{name: "0-0, untrimmed", state: untrimmed, start: After(zero), after: pos(firstOrigin, 0), resume: true},
-		{name: "0-0, missing", state: missing, start: After(zero), waits: true, resume: true},
-		{name: "0-0, reopened", state: reopened, start: After(zero), gap: GapEpochChanged},
-		{name: "0-0, closed", state: closed, start: After(zero), gap: GapEpochChanged, waits: true},
-		{name: "missing", state: missing, start: After(otherEpoch(4)), gap: GapAhead, waits: true},
-		{name: "missing, zero sequence", state: missing, start: After(otherEpoch(0)), gap: GapEpochChanged, waits: true},
-		{name: "closed, inside", state: closed, start: After(pos(laterOrigin, 18)), after: pos(laterOrigin, 18), resume: true},
-		{name: "closed, head", state: closed, start: After(pos(laterOrigin, 20)), after: pos(laterOrigin, 20), resume: true},
-		{name: "closed, below base", state: closed, start: After(pos(firstOrigin, 4)), gap: GapTrimmed},
-		{name: "closed, other stream epoch", state: closed, start: After(otherEpoch(8)), gap: GapEpochChanged},
-		{name: "reopened, other stream epoch", state: reopened, start: After(otherEpoch(8)), gap: GapEpochChanged},
-		{name: "reopened, other stream epoch above the head", state: reopened, start: After(otherEpoch(30)), gap: GapEpochChanged},
-		{name: "reopened, other stream epoch below the floor", state: reopened, start: After(otherEpoch(1)), gap: GapEpochChanged},
-		{name: "reopened, same stream epoch above the head", state: reopened, start: After(pos(laterOrigin, 30)), gap: GapAhead},
-		{name: "reopened, same stream epoch below the floor", state: reopened, start: After(pos(firstOrigin, 1)), gap: GapTrimmed},
+		{name: "oldest", start: Oldest(), wantAfter: pos(firstOrigin, 5)},
+		{name: "zero start is oldest", start: Start{}, wantAfter: pos(firstOrigin, 5)},
+		{name: "oldest, nothing to replay", state: emptyBacklog, start: Oldest(), wantAfter: pos(laterOrigin, 20)},
+		{name: "oldest, missing stream", state: missing, start: Oldest(), wantWait: true},
+		{name: "oldest, closed", state: closed, start: Oldest(), wantWait: true},
+		{name: "live", start: Live(), wantAfter: pos(laterOrigin, 20)},
+		{name: "live, missing stream", state: missing, start: Live(), wantWait: true},
+		{name: "last 0 is live", start: Last(0), wantAfter: pos(laterOrigin, 20)},
+		{name: "last, starting frame was not loaded", start: Last(4), wantUnverified: 16},
+		{name: "last, more than the backlog", start: Last(100), wantAfter: pos(firstOrigin, 5)},
+		{name: "last, exactly the backlog", start: Last(15), wantAfter: pos(firstOrigin, 5)},
+		{name: "last, closed", state: closed, start: Last(3), wantWait: true},
+		{name: "after sequence, verified", start: afterSequence(16), wantAfter: pos(laterOrigin, 16)},
+		{name: "after sequence, trimmed", start: afterSequence(2), wantAfter: pos(firstOrigin, 5)},
+		{name: "head", start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
+		{name: "within the backlog, older origin", start: After(pos(firstOrigin, 10)), wantAfter: pos(firstOrigin, 10), wantResumed: true},
+		{name: "within the backlog, wrong origin", start: After(pos(laterOrigin, 10)), wantGap: GapEpochChanged},
+		{name: "base", start: After(pos(firstOrigin, 5)), wantAfter: pos(firstOrigin, 5), wantResumed: true},
+		{name: "below base, frame still stored", start: After(pos(firstOrigin, 4)), wantGap: GapTrimmed},
+		{name: "below base, wrong epoch", start: After(pos(laterOrigin, 4)), wantGap: GapEpochChanged},
+		{name: "below the floor, frame deleted", start: After(pos(firstOrigin, 1)), wantGap: GapTrimmed},
+		{name: "zero sequence of the current epoch, trimmed", start: After(pos(firstOrigin, 0)), wantGap: GapTrimmed},
+		{name: "zero sequence of the current epoch", state: untrimmed, start: After(pos(firstOrigin, 0)), wantAfter: pos(firstOrigin, 0), wantResumed: true},
+		{name: "zero sequence of another epoch", state: untrimmed, start: After(otherEpoch(0)), wantGap: GapEpochChanged},
+		{name: "above the head", start: After(pos(laterOrigin, 21)), wantGap: GapAhead},
+		{name: "above the head, unknown epoch", start: After(otherEpoch(21)), wantGap: GapAhead},
+		{name: "largest position", start: After(backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}), wantGap: GapAhead},
+		{name: "zero position, trimmed", start: After(zero), wantGap: GapTrimmed},
+		{name: "zero position, untrimmed", state: untrimmed, start: After(zero), wantAfter: pos(firstOrigin, 0), wantResumed: true},
+		{name: "zero position, missing stream", state: missing, start: After(zero), wantWait: true, wantResumed: true},
+		{name: "zero position, reopened", state: reopened, start: After(zero), wantGap: GapEpochChanged},
+		{name: "zero position, closed", state: closed, start: After(zero), wantGap: GapEpochChanged, wantWait: true},
+		{name: "missing stream", state: missing, start: After(otherEpoch(4)), wantGap: GapAhead, wantWait: true},
+		{name: "missing stream, zero sequence", state: missing, start: After(otherEpoch(0)), wantGap: GapEpochChanged, wantWait: true},
+		{name: "closed, within the backlog", state: closed, start: After(pos(laterOrigin, 18)), wantAfter: pos(laterOrigin, 18), wantResumed: true},
+		{name: "closed, head", state: closed, start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
+		{name: "closed, below base", state: closed, start: After(pos(firstOrigin, 4)), wantGap: GapTrimmed},
+		{name: "closed, other stream epoch", state: closed, start: After(otherEpoch(8)), wantGap: GapEpochChanged},
+		{name: "reopened, other stream epoch", state: reopened, start: After(otherEpoch(8)), wantGap: GapEpochChanged},
+		{name: "reopened, other stream epoch above the head", state: reopened, start: After(otherEpoch(30)), wantGap: GapEpochChanged},
+		{name: "reopened, other stream epoch below the floor", state: reopened, start: After(otherEpoch(1)), wantGap: GapEpochChanged},
+		{name: "reopened, same stream epoch above the head", state: reopened, start: After(pos(laterOrigin, 30)), wantGap: GapAhead},
+		{name: "reopened, same stream epoch below the floor", state: reopened, start: After(pos(firstOrigin, 1)), wantGap: GapTrimmed},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -119,32 +121,32 @@ func TestResolveStart(t *testing.T) {
 			if !l.State.Exists {
 				l.Verified = nil
 			}
-			v := ResolveStart(tt.start, l)
-			after := tt.after
-			if tt.gap != 0 && !tt.waits {
+			result := ResolveStart(tt.start, l)
+			after := tt.wantAfter
+			if tt.wantGap != 0 && !tt.wantWait {
 				after = l.State.Base
 			}
-			require.Equal(t, after, v.After)
-			require.Equal(t, tt.resume, v.Resumed)
-			require.Equal(t, tt.waits, v.WaitsForEpoch)
-			require.Equal(t, tt.unverified, v.Unverified)
-			checkGap(t, v, tt.gap, tt.start, l.State)
+			require.Equal(t, after, result.After)
+			require.Equal(t, tt.wantResumed, result.Resumed)
+			require.Equal(t, tt.wantWait, result.WaitsForEpoch)
+			require.Equal(t, tt.wantUnverified, result.Unverified)
+			checkGap(t, result, tt.wantGap, tt.start, l.State)
 		})
 	}
 }
 
-func checkGap(t *testing.T, v StartResult, reason GapReason, start Start, state backlog.StreamState) {
+func checkGap(t *testing.T, result StartResult, reason GapReason, start Start, state backlog.StreamState) {
 	t.Helper()
 	if reason == 0 {
-		require.Nil(t, v.Gap)
+		require.Nil(t, result.Gap)
 		return
 	}
-	require.NotNil(t, v.Gap)
-	want := Gap{Reason: reason, Requested: start.position, Oldest: state.Base.Sequence + 1, Head: state.Head, ResumeAfter: v.After}
-	if v.WaitsForEpoch {
+	require.NotNil(t, result.Gap)
+	want := Gap{Reason: reason, Requested: start.position, Oldest: state.Base.Sequence + 1, Head: state.Head, ResumeAfter: result.After}
+	if result.WaitsForEpoch {
 		want.Oldest = state.Head.Sequence + 1
 	}
-	require.Equal(t, want, *v.Gap)
+	require.Equal(t, want, *result.Gap)
 }
 
 func TestResolveStart_LastUsesLoadedFrames(t *testing.T) {
@@ -154,9 +156,9 @@ func TestResolveStart_LastUsesLoadedFrames(t *testing.T) {
 		l.Frames = append(l.Frames, backlog.Frame{Position: pos(laterOrigin, sequence)})
 	}
 	for n, want := range map[uint64]uint64{1: 19, 3: 17, 4: 16} {
-		v := ResolveStart(Last(n), l)
-		require.Equal(t, pos(laterOrigin, want), v.After)
-		require.Zero(t, v.Unverified)
+		result := ResolveStart(Last(n), l)
+		require.Equal(t, pos(laterOrigin, want), result.After)
+		require.Zero(t, result.Unverified)
 	}
 }
 
@@ -187,7 +189,7 @@ func TestStart_AllKinds(t *testing.T) {
 					s := fx.subscribe(orders, tt.start(fx.store.head(orders)))
 					if resident {
 						require.Equal(t, loads+1, fx.store.loadCount())
-						require.Equal(t, frames, fx.store.loadedFrames, "the tail must supply the frames")
+						require.Equal(t, frames, fx.store.loadedFrames, "frames must come from memory, not from the store")
 					}
 					got := s.subscribed
 					require.Equal(t, fx.store.head(orders), got.Head)
@@ -239,7 +241,7 @@ func TestStart_InvalidPositionYieldsGap(t *testing.T) {
 
 func TestStart_WaitsForMissingStream(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		var all []*subscriber
+		var subscribers []*subscriber
 		for _, start := range []Start{Oldest(), Live(), Last(3), After(backlog.Position{})} {
 			s := fx.subscribe(orders, start)
 			got := s.subscribed
@@ -248,10 +250,10 @@ func TestStart_WaitsForMissingStream(t *testing.T) {
 			require.Zero(t, got.ResumeAfter)
 			s.expectCaughtUp()
 			s.expectIdle()
-			all = append(all, s)
+			subscribers = append(subscribers, s)
 		}
 		fx.publishMany(orders, 0, 5)
-		for _, s := range all {
+		for _, s := range subscribers {
 			expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
 		}
 	})
@@ -259,7 +261,7 @@ func TestStart_WaitsForMissingStream(t *testing.T) {
 
 // If a live start were resolved lazily at the first read, a frame published right after
 // Subscribed would be skipped.
-func TestStart_LiveIsFixedAtSubscribed(t *testing.T) {
+func TestStart_LivePositionIsChosenWhenSubscribing(t *testing.T) {
 	for i := range 300 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			if i%2 == 0 {
@@ -298,7 +300,7 @@ func TestStart_IgnoresTailFromEarlierSession(t *testing.T) {
 	})
 }
 
-func TestRetention_AgeLimitsOnlyNewSubscriptions(t *testing.T) {
+func TestRetention_AgeLimitAppliesOnlyToNewSubscriptions(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.store.retentionAge = time.Minute
 		fx.publishMany(orders, 0, 10)
@@ -326,8 +328,8 @@ func TestRetention_BacklogLimitChanges(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, cfg, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, 20)
-				running := fx.subscribe(orders, Oldest())
-				running.expectCaughtUp()
+				existingSub := fx.subscribe(orders, Oldest())
+				existingSub.expectCaughtUp()
 				published := 20
 				for _, n := range []int{5, 20, 0, 12, 1000, 3, 4} {
 					fx.setRetention(uint64(n), 0)
@@ -337,8 +339,8 @@ func TestRetention_BacklogLimitChanges(t *testing.T) {
 					published += 2
 					fx.expectReplay(orders, published-min(n, published), published)
 				}
-				expectPayloads(t, running.readFrames(published), durablePayloads(0, published))
-				running.expectIdle()
+				expectPayloads(t, existingSub.readFrames(published), durablePayloads(0, published))
+				existingSub.expectIdle()
 			})
 		})
 	}
@@ -407,7 +409,7 @@ func TestRetention_ReadsFinishOutOfOrder(t *testing.T) {
 		fx.store.trim(orders, 15)
 		var fired atomic.Bool
 		fx.store.afterRead = func(string) {
-			if !fired.Swap(true) { // only while the loader's result is in flight
+			if !fired.Swap(true) { // change the policy once, before the hub applies the first read
 				fx.setRetention(3, 0)
 			}
 		}
@@ -441,8 +443,8 @@ func (fx *fixture) setRetention(backlogFrames uint64, age time.Duration) {
 	synctest.Wait()
 }
 
-// expectReplay checks every kind of start against a backlog of the sequences (base,
-// head].
+// expectReplay checks every kind of start against a backlog that holds the sequence
+// numbers base+1 through head.
 func (fx *fixture) expectReplay(name backlog.StreamName, base, head int) {
 	fx.t.Helper()
 	newest := fx.store.head(name)
@@ -484,7 +486,8 @@ func (fx *fixture) expectResume(name backlog.StreamName, p backlog.Position, bas
 	expectPayloads(fx.t, s.durable, durablePayloads(from, head-from))
 }
 
-// A lagging hub must answer exactly like a hub that has nothing cached.
+// When announcements are delayed, the hub's in-memory frames (the tail) lag behind the store.
+// A new subscription must still receive the same events as on a hub with nothing cached.
 func TestStart_UnaffectedByLaggingTail(t *testing.T) {
 	publish := func(fx *fixture) { fx.publishMany(orders, 0, 3) }
 	closeStream := func(fx *fixture) { fx.bus.close(orders) }
@@ -564,7 +567,8 @@ func TestStart_ReconnectStormSharesLoads(t *testing.T) {
 	}
 }
 
-// A new subscription's load may overtake the announcements of a close and a reopen.
+// The store read for a new subscription may show a close and a reopen before either is
+// announced. Existing subscriptions must still receive their remaining frames and the close.
 func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
 	for name, tt := range map[string]struct {
 		announced int
@@ -593,6 +597,8 @@ func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
 	}
 }
 
+// The stream is created, closed and reopened, but no announcement arrives. The hub must
+// stop waiting for the announcements and send the existing subscriber a gap.
 func TestStart_StopsWaitingForLostEpoch(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Oldest())
@@ -606,7 +612,9 @@ func TestStart_StopsWaitingForLostEpoch(t *testing.T) {
 	})
 }
 
-func TestStart_SteadyChurnIsNotABurst(t *testing.T) {
+// The hub delays a load briefly so that a burst of subscriptions can share it. The delay
+// must stay short even if subscriptions never stop arriving.
+func TestStart_SteadyArrivalsDoNotStallLoads(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.setBeforeRead(func(string) { time.Sleep(5 * time.Millisecond) })
 		for i := range 1000 {

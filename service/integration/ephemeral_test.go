@@ -28,10 +28,10 @@ func TestEphemeral_DeliveredLiveButNeverReplayed(t *testing.T) {
 		}
 
 		require.Equal(t, []string{"d1", "d2"}, payloads(fx.readFrames(testStream, nil).GetFrames()))
-		replay, resumed := fx.subscribe(fromOldest(testStream)), fx.resume(testStream, first)
-		replay.requirePayloads("d1", "d2")
-		resumed.requirePayloads("d2")
-		fx.requireMarkerNext(testStream, append(subs, replay, resumed)...)
+		replaySub, resumedSub := fx.subscribe(fromOldest(testStream)), fx.resume(testStream, first)
+		replaySub.requirePayloads("d1", "d2")
+		resumedSub.requirePayloads("d2")
+		fx.requireMarkerNext(testStream, append(subs, replaySub, resumedSub)...)
 	})
 }
 
@@ -59,16 +59,16 @@ func TestEphemeral_PublishStreamPreservesOrder(t *testing.T) {
 		}
 		sub.requirePayloads(generate(frames, strconv.Itoa)...)
 
-		keyed := ephemeral(testStream, "x")
-		keyed.IdempotencyKey = "key"
-		require.NoError(t, call.Send(&fanfarev1.PublishStreamRequest{RequestId: frames, Frame: keyed}))
+		keyedFrame := ephemeral(testStream, "x")
+		keyedFrame.IdempotencyKey = "key"
+		require.NoError(t, call.Send(&fanfarev1.PublishStreamRequest{RequestId: frames, Frame: keyedFrame}))
 		ack, err := call.Recv()
 		require.NoError(t, err)
 		require.Equal(t, "frame.idempotency_key", ack.GetError().GetField())
 	})
 }
 
-func TestEphemeral_PrecedesClosedAndReopensStream(t *testing.T) {
+func TestEphemeral_DeliveredBeforeCloseAndReopensClosedStream(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		last := fx.publish(durable(testStream, "x"))
@@ -88,7 +88,8 @@ func TestEphemeral_PrecedesClosedAndReopensStream(t *testing.T) {
 	})
 }
 
-// The hub must buffer the whole burst while it loads the newly created stream.
+// The first frame of the batch creates the stream, which the replica must then load from the
+// store. Ephemeral frames are not stored, so the replica must buffer them during that load.
 func TestEphemeral_BurstCreatesStream(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
@@ -102,7 +103,9 @@ func TestEphemeral_BurstCreatesStream(t *testing.T) {
 	})
 }
 
-// A store read can return a durable frame before an earlier ephemeral frame is announced.
+// A store read can return a durable frame before an earlier ephemeral frame is announced,
+// but subscribers must still receive the two frames in publish order.
+//
 // This test provokes such reads with large frames, subscribers that switch replicas,
 // frequent resyncs and invalid notifications.
 func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
@@ -111,8 +114,8 @@ func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
 		rec := fx.startRecording()
 		for range 3 {
 			rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient, ReconnectEvery: 100 * time.Millisecond})
-			steady := rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient})
-			require.NoError(t, steady.AwaitSubscribed(fx.ctx))
+			steadyFollower := rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient})
+			require.NoError(t, steadyFollower.AwaitSubscribed(fx.ctx))
 		}
 		if db.Has(servicetest.Notifications) {
 			conn := fx.dialSQL()
@@ -122,6 +125,8 @@ func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
 			})()
 		}
 		var lastID atomic.Int64
+		// Frames alternate between ephemeral and durable. Every second pair is padded to 6000
+		// bytes, so that its durable frame is too large to announce inline.
 		nextFrame := func(i int) *fanfarev1.FrameInput {
 			frame := durable(testStream, padded(int(lastID.Add(1)), i/2%2*6000))
 			frame.Ephemeral = i%2 == 0

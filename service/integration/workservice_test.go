@@ -17,12 +17,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/work"
 )
 
+// insertTaskSQL adds a task without sending the notification that fanfare.enqueue sends.
 const insertTaskSQL = `insert into fanfare.tasks (channel, group_name, payload) values ('jobs', 'emails', 'x') returning id`
 
-// openIdleWorker opens a Work call on replica B and waits for its first claim query.
+// openIdleWorker opens a Work call on replica B and waits until the replica has queried
+// the store for tasks once.
 func (fx *fixture) openIdleWorker(pollInterval time.Duration) fanfarev1.WorkService_WorkClient {
 	fx.t.Helper()
-	queries := fx.replicaB.Tasks.Stats().ClaimQueries
+	queriesBefore := fx.replicaB.Tasks.Stats().ClaimQueries
 	stream, err := fx.replicaB.WorkClient.Work(fx.ctx)
 	require.NoError(fx.t, err)
 	require.NoError(fx.t, stream.Send(&fanfarev1.WorkRequest{Credits: 100, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{
@@ -31,7 +33,7 @@ func (fx *fixture) openIdleWorker(pollInterval time.Duration) fanfarev1.WorkServ
 	response, err := stream.Recv()
 	require.NoError(fx.t, err)
 	require.Equal(fx.t, pollInterval, response.GetStarted().GetPollInterval().AsDuration())
-	testenv.Eventually(fx.t, "the first claim query", func() bool { return fx.replicaB.Tasks.Stats().ClaimQueries > queries })
+	testenv.Eventually(fx.t, "the first claim query", func() bool { return fx.replicaB.Tasks.Stats().ClaimQueries > queriesBefore })
 	return stream
 }
 
@@ -42,7 +44,8 @@ func (fx *fixture) enqueueInGroup(group string) int64 {
 	return response.GetTaskId()
 }
 
-// receiveClaim requires a claim for the task and returns its lease token.
+// receiveClaim asserts that the next response assigns task id to the worker, and returns
+// the lease token.
 func receiveClaim(t *testing.T, stream fanfarev1.WorkService_WorkClient, id int64) string {
 	t.Helper()
 	response, err := stream.Recv()
@@ -51,21 +54,21 @@ func receiveClaim(t *testing.T, stream fanfarev1.WorkService_WorkClient, id int6
 	return response.GetClaim().GetLeaseToken()
 }
 
-// The worker does not poll, so every claim needs a wake-up. On PostgreSQL, the wake-ups
-// come from the other replica.
+// The worker's poll interval is an hour, so it receives a task only if a notification wakes
+// it. On PostgreSQL, the worker is on replica B and the notifications come from replica A.
 func TestWorkService_TaskLifecycle(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		client, stream := fx.replicaA.WorkClient, fx.openIdleWorker(time.Hour)
 		id := fx.enqueueInGroup("emails")
-		stale := receiveClaim(t, stream, id)
+		staleToken := receiveClaim(t, stream, id)
 		_, err := client.Requeue(fx.ctx, &fanfarev1.RequeueRequest{TaskId: id})
 		requireStatus(t, err, codes.FailedPrecondition, "TASK_NOT_REQUEUEABLE")
-		_, err = client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: stale, Retry: &fanfarev1.FailRequest_Release{Release: true}})
+		_, err = client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: staleToken, Retry: &fanfarev1.FailRequest_Release{Release: true}})
 		require.NoError(t, err)
-		failed, err := client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: receiveClaim(t, stream, id), Retry: &fanfarev1.FailRequest_Permanent{Permanent: true}})
+		failResponse, err := client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: receiveClaim(t, stream, id), Retry: &fanfarev1.FailRequest_Permanent{Permanent: true}})
 		require.NoError(t, err)
-		require.Equal(t, fanfarev1.TaskState_TASK_STATE_DEAD, failed.GetState())
+		require.Equal(t, fanfarev1.TaskState_TASK_STATE_DEAD, failResponse.GetState())
 		_, err = client.Requeue(fx.ctx, &fanfarev1.RequeueRequest{TaskId: id})
 		require.NoError(t, err)
 		token := receiveClaim(t, stream, id)
@@ -78,10 +81,10 @@ func TestWorkService_TaskLifecycle(t *testing.T) {
 			return response.GetResult().GetError()
 		}
 		otherID := fx.enqueueInGroup("reports")
-		other, err := client.Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: otherID})
+		otherClaim, err := client.Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: otherID})
 		require.NoError(t, err)
-		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, other.GetClaim().GetLeaseToken()).GetReason())
-		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, complete(id, stale).GetReason())
+		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, otherClaim.GetClaim().GetLeaseToken()).GetReason())
+		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, complete(id, staleToken).GetReason())
 		require.Equal(t, "lease_token", complete(id, "").GetField())
 		require.Nil(t, complete(id, token))
 		_, err = client.Cancel(fx.ctx, &fanfarev1.CancelRequest{TaskId: id})
@@ -89,7 +92,7 @@ func TestWorkService_TaskLifecycle(t *testing.T) {
 	})
 }
 
-func TestWorkService_WakeUpsUseTheOneListener(t *testing.T) {
+func TestWorkService_NotificationsShareListenConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	conn, stream := fx.dialSQL(), fx.openIdleWorker(time.Hour)

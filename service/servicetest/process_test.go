@@ -17,9 +17,9 @@ func TestProcess_GracefulExit(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:99", addr)
 	if runtime.GOOS == "linux" {
-		rss, err := p.Memory()
+		residentBytes, err := p.Memory()
 		require.NoError(t, err)
-		require.Greater(t, rss, int64(100<<10))
+		require.Greater(t, residentBytes, int64(100<<10))
 	}
 	require.NoError(t, p.Signal(syscall.SIGTERM))
 	require.NoError(t, p.AwaitExit(t.Context()))
@@ -33,11 +33,11 @@ func TestProcess_ExitBeforeReady(t *testing.T) {
 
 func TestProcess_Kill(t *testing.T) {
 	p := Launch(t, exec.Command("sleep", "1000"))
-	canceled, cancel := context.WithCancel(t.Context())
+	canceledCtx, cancel := context.WithCancel(t.Context())
 	cancel()
-	_, err := p.AwaitReady(canceled)
+	_, err := p.AwaitReady(canceledCtx)
 	require.ErrorIs(t, err, context.Canceled)
-	require.ErrorIs(t, p.AwaitExit(canceled), context.Canceled)
+	require.ErrorIs(t, p.AwaitExit(canceledCtx), context.Canceled)
 	p.Kill()
 	require.ErrorAs(t, p.AwaitExit(t.Context()), new(*exec.ExitError))
 }

@@ -22,7 +22,7 @@ import (
 
 const (
 	trafficStreams    = 4
-	trafficPublishers = 4  // unary publishers, plus as many pipelining ones
+	trafficPublishers = 4  // publishers of each kind (unary and pipelined)
 	trafficBurst      = 64 // frames per PublishStream call
 )
 
@@ -42,8 +42,8 @@ type Traffic struct {
 	followers                     [trafficStreams][]*Follower
 	publishers                    []*trafficPublisher
 	publishCtx                    context.Context
-	publishing                    sync.WaitGroup
-	following                     errgroup.Group
+	publisherGroup                sync.WaitGroup
+	followerGroup                 errgroup.Group
 	stopPublishing, stopFollowing context.CancelFunc
 }
 
@@ -59,8 +59,8 @@ func StartTraffic(t testing.TB, client func() fanfarev1.FanfareServiceClient) *T
 	t.Cleanup(func() {
 		tr.stopPublishing()
 		tr.stopFollowing()
-		tr.publishing.Wait()
-		_ = tr.following.Wait() // Finish reports errors
+		tr.publisherGroup.Wait()
+		_ = tr.followerGroup.Wait() // Finish reports errors
 	})
 	for i := range trafficStreams {
 		tr.follow(followCtx, i, "steady", 0)
@@ -90,7 +90,8 @@ func (tr *Traffic) AddUnkeyedPublishers() {
 // traffic has stopped.
 func (tr *Traffic) AddSQLPublisher(conn *pgx.Conn) {
 	tr.startPublisher(fmt.Sprint("SQL ", len(tr.publishers)), func(p *trafficPublisher, ctx context.Context) error {
-		// Pausing leaves the streams unlocked often enough for group commits to use them.
+		// Each transaction locks a stream. Pause between transactions, so that the server's
+		// batched commits for the other publishers often find the stream unlocked.
 		sleep(ctx, rand.N(5*time.Millisecond))
 		return p.PublishInTransaction(context.WithoutCancel(ctx), conn, []*fanfarev1.FrameInput{p.nextFrame()}, 0, rand.N(8) != 0)
 	})
@@ -100,7 +101,7 @@ func (tr *Traffic) AddSQLPublisher(conn *pgx.Conn) {
 func (tr *Traffic) startPublisher(name string, publish func(*trafficPublisher, context.Context) error) {
 	p := tr.newPublisher(name)
 	tr.publishers = append(tr.publishers, p)
-	tr.publishing.Go(func() {
+	tr.publisherGroup.Go(func() {
 		for tr.publishCtx.Err() == nil {
 			if err := publish(p, tr.publishCtx); err != nil && tr.publishCtx.Err() == nil {
 				tr.t.Errorf("publisher %s: %v", name, err)
@@ -118,7 +119,7 @@ func trafficStream(i int) backlog.StreamName {
 func (tr *Traffic) follow(ctx context.Context, i int, name string, reconnectEvery time.Duration) {
 	f := tr.recorder.NewFollower(fmt.Sprint(name, " ", i), trafficStream(i), FollowerConfig{Client: tr.client, ReconnectEvery: reconnectEvery})
 	tr.followers[i] = append(tr.followers[i], f)
-	tr.following.Go(func() error { return f.Run(ctx) })
+	tr.followerGroup.Go(func() error { return f.Run(ctx) })
 }
 
 // Acknowledged returns the number of frames acknowledged so far.
@@ -144,11 +145,12 @@ func (tr *Traffic) AwaitEachPublisher(n int64) {
 }
 
 // Finish stops the traffic, replays each stream to a new follower, and checks all
-// guarantees including Gapless. The test must have stopped injecting faults.
+// delivery guarantees, including that no subscriber missed a durable frame ([Gapless]).
+// The test must have stopped injecting faults.
 func (tr *Traffic) Finish() {
 	tr.t.Helper()
 	tr.stopPublishing()
-	tr.publishing.Wait()
+	tr.publisherGroup.Wait()
 	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	defer cancel()
 	for i := range trafficStreams {
@@ -157,7 +159,7 @@ func (tr *Traffic) Finish() {
 	}
 	tr.stopFollowing()
 	cancel()
-	assert.NoError(tr.t, tr.following.Wait())
+	assert.NoError(tr.t, tr.followerGroup.Wait())
 	assert.Positive(tr.t, tr.Acknowledged())
 	Check(tr.t, tr.recorder.Run(), Gapless)
 }
@@ -191,7 +193,7 @@ func (tr *Traffic) newPublisher(name string) *trafficPublisher {
 	return p
 }
 
-// nextFrame returns a frame of random size. Some are too large to fit in a NOTIFY payload.
+// nextFrame returns a frame of random size. Some frames are too large for a NOTIFY payload.
 func (p *trafficPublisher) nextFrame() *fanfarev1.FrameInput {
 	p.sent++
 	pad := rand.N(300)
@@ -206,7 +208,7 @@ func (p *trafficPublisher) nextFrame() *fanfarev1.FrameInput {
 	}
 }
 
-// publishKeyed publishes one frame with an idempotency key and retries.
+// publishKeyed publishes one frame with an idempotency key, retrying on transient errors.
 func (p *trafficPublisher) publishKeyed(ctx context.Context) error {
 	f := p.nextFrame()
 	f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)

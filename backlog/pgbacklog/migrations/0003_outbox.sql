@@ -1,13 +1,15 @@
 -- Version 3 adds the outbox. See functions/75_outbox.sql.
 
--- Frames from fanfare.send that are not yet in a stream. With a larger sequence cache, IDs would
--- not follow the order of calls in different sessions. Truncation by VACUUM is off because
--- its exclusive lock would block senders.
+-- Frames from fanfare.send that are not yet in a stream. The id column uses "cache 1" so that
+-- IDs follow the order of calls across sessions. With a larger cache, each session would
+-- reserve its own range of IDs.
+--
+-- Truncation by VACUUM is off because its exclusive lock would block senders.
 create table outbox (
   id           bigint  generated always as identity (cache 1) primary key,
   xid          xid8    not null, -- the sender's top-level transaction
   created      timestamptz not null,
-  by_pointer   boolean not null, -- keeps the payload out of the notification
+  by_pointer   boolean not null, -- if true, NOTIFY carries a reference instead of the payload
   seal         boolean not null default false,
   channel      text    collate "C" not null,
   scope        text    collate "C" not null,
@@ -21,9 +23,9 @@ alter table outbox alter column payload set storage external;
 create index outbox_xid on outbox (xid);               -- for _scan_outbox
 create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
 
--- Until this time, in Unix seconds, fanfare.send notifies the replicas that read the outbox.
--- Unlike a row, a sequence shows its current value to every snapshot and leaves no dead
--- versions.
+-- This sequence stores a deadline in Unix seconds. Until the deadline, fanfare.send sends a
+-- NOTIFY to wake the replicas that read the outbox. A sequence is used instead of a row
+-- because every snapshot sees its current value, and updating it leaves no dead tuples.
 create unlogged sequence outbox_notify_until minvalue 0;
 
 -- Outbox rows that could not be published.

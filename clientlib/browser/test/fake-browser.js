@@ -18,7 +18,7 @@ export class FakeBrowser {
   sleptMs = 0;
   /** The requests, oldest first. */
   requests = [];
-  /** Exceptions thrown by callbacks. */
+  /** Exceptions that the subscription's callbacks threw, as passed to reportError(). */
   reportedErrors = [];
   #timers = new Map();
   #lastTimerId = 0;
@@ -28,8 +28,8 @@ export class FakeBrowser {
   random = () => this.randomValue;
   reportError = (error) => this.reportedErrors.push(error);
 
-  setTimeout = (f, milliseconds) => {
-    this.#timers.set(++this.#lastTimerId, { f, at: this.time + milliseconds });
+  setTimeout = (callback, milliseconds) => {
+    this.#timers.set(++this.#lastTimerId, { callback, at: this.time + milliseconds });
     return this.#lastTimerId;
   };
 
@@ -75,10 +75,10 @@ export class FakeBrowser {
       if (!due) {
         break;
       }
-      const [id, { f, at }] = due;
+      const [id, { callback, at }] = due;
       this.#timers.delete(id);
       this.time = Math.max(this.time, at);
-      f();
+      callback();
     }
     this.time = until;
   }
@@ -117,14 +117,14 @@ export class FakeBrowser {
   }
 }
 
-/** A request over fetch. */
+/** A pending fetch() call. The test supplies the response. */
 class FakeRequest {
   kind = 'fetch';
   aborted = false;
-  #body;
+  #responseController;
 
   constructor(url, { method = 'GET', headers = {}, credentials, body }, resolve, reject) {
-    Object.assign(this, { url: new URL(url), method, headers, credentials, sent: body, resolve, reject });
+    Object.assign(this, { url: new URL(url), method, headers, credentials, requestBody: body, resolve, reject });
   }
 
   abort() {
@@ -132,7 +132,7 @@ class FakeRequest {
     const error = new DOMException('aborted', 'AbortError');
     this.reject(error);
     try {
-      this.#body?.error(error);
+      this.#responseController?.error(error);
     } catch {
       // Already closed.
     }
@@ -140,25 +140,25 @@ class FakeRequest {
 
   /** Responds with an event stream that starts with `text`. */
   async open(text = '', headers = {}) {
-    const body = new ReadableStream({ start: (controller) => (this.#body = controller) });
+    const body = new ReadableStream({ start: (controller) => (this.#responseController = controller) });
     this.resolve(new Response(body, { headers: { 'Content-Type': 'text/event-stream; charset=utf-8', ...headers } }));
     await this.send(text);
   }
 
   async send(text) {
     if (text !== '') {
-      this.#body.enqueue(new TextEncoder().encode(text));
+      this.#responseController.enqueue(new TextEncoder().encode(text));
     }
     await settle();
   }
 
   async end() {
-    this.#body.close();
+    this.#responseController.close();
     await settle();
   }
 
   async disconnect() {
-    this.#body.error(new TypeError('network error'));
+    this.#responseController.error(new TypeError('network error'));
     await settle();
   }
 
@@ -215,9 +215,9 @@ const settle = () => new Promise(setImmediate);
 /** Subscribes in a fake browser and records each callback as a line in `events`. */
 export async function subscribe(source, options = {}, env = new FakeBrowser()) {
   const events = [];
-  const on = (name, value) => ({
+  const recordCallback = (name, format) => ({
     [name]: (event, subscription) => {
-      events.push(value(event));
+      events.push(format(event));
       options[name]?.(event, subscription);
     },
   });
@@ -225,12 +225,12 @@ export async function subscribe(source, options = {}, env = new FakeBrowser()) {
     source,
     {
       ...options,
-      ...on('onframe', (frame) => `frame ${frame.position ?? 'ephemeral'} ${frame.text}`),
-      ...on('ongap', ({ reason, resumeAfter }) => `gap ${reason} ${resumeAfter}`),
-      ...on('oncaughtup', ({ position }) => `caught up ${position}`),
-      ...on('onclosed', ({ last }) => `closed ${last}`),
-      ...on('onstatus', ({ state }) => state),
-      ...on('onerror', ({ message }) => `error ${message}`),
+      ...recordCallback('onframe', (frame) => `frame ${frame.position ?? 'ephemeral'} ${frame.text}`),
+      ...recordCallback('ongap', ({ reason, resumeAfter }) => `gap ${reason} ${resumeAfter}`),
+      ...recordCallback('oncaughtup', ({ position }) => `caught up ${position}`),
+      ...recordCallback('onclosed', ({ last }) => `closed ${last}`),
+      ...recordCallback('onstatus', ({ state }) => state),
+      ...recordCallback('onerror', ({ message }) => `error ${message}`),
     },
     env,
   );

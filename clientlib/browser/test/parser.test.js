@@ -5,8 +5,8 @@ import { EventStreamParser } from '../fanfare.js';
 
 const utf8 = (text) => new TextEncoder().encode(text);
 
-/** Parses the chunks and returns the callbacks made. */
-function parse(parts, lastEventId) {
+/** Parses the chunks and returns one record for each callback that the parser invoked. */
+function parse(chunks, lastEventId) {
   const events = [];
   const parser = new EventStreamParser(
     {
@@ -16,11 +16,11 @@ function parse(parts, lastEventId) {
     },
     lastEventId,
   );
-  parts.forEach((part) => parser.push(part));
+  chunks.forEach((chunk) => parser.push(chunk));
   return events;
 }
 
-/** Yields every split into two chunks, then a split into single bytes. */
+/** Yields every way to split `bytes` into two chunks, and finally one chunk per byte. */
 function* splits(bytes) {
   for (let at = 0; at <= bytes.length; at++) {
     yield [bytes.subarray(0, at), bytes.subarray(at)];
@@ -58,41 +58,41 @@ const expected = [
 ];
 
 for (const [name, ending] of Object.entries({ LF: '\n', CR: '\r', CRLF: '\r\n' })) {
-  for (const [spaces, write] of Object.entries({
+  for (const [spacing, formatLine] of Object.entries({
     'a space after colons': (line) => line,
     'no space after colons': (line) => line.replace(/^([^:]+:) (?! )/, '$1'),
   })) {
-    test(`parses ${name} line endings with ${spaces} at every split`, () => {
-      const bytes = utf8(lines.map((line) => write(line) + ending).join(''));
-      for (const parts of splits(bytes)) {
-        assert.deepEqual(parse(parts), expected, `split after ${parts[0].length} bytes`);
+    test(`parses ${name} line endings with ${spacing}, wherever the input is split`, () => {
+      const bytes = utf8(lines.map((line) => formatLine(line) + ending).join(''));
+      for (const chunks of splits(bytes)) {
+        assert.deepEqual(parse(chunks), expected, `split after ${chunks[0].length} bytes`);
       }
     });
   }
 }
 
 test('drops only a leading byte-order mark', () => {
-  const bytes = utf8('\uFEFFdata: \uFEFFfirst\n\n\uFEFFdata: ignored: the BOM is part of the field name\n\ndata: last\n\n');
-  for (const parts of splits(bytes)) {
+  const bytes = utf8('\uFEFFdata: \uFEFFfirst\n\n\uFEFFdata: ignored: the BOM is chunk of the field name\n\ndata: last\n\n');
+  for (const chunks of splits(bytes)) {
     assert.deepEqual(
-      parse(parts).filter(({ type }) => type),
+      parse(chunks).filter(({ type }) => type),
       [
         { type: 'message', data: '\uFEFFfirst', lastEventId: '' },
         { type: 'message', data: 'last', lastEventId: '' },
       ],
-      `split after ${parts[0].length} bytes`,
+      `split after ${chunks[0].length} bytes`,
     );
   }
 });
 
 test('replaces invalid UTF-8 with U+FFFD', () => {
   const bytes = Uint8Array.from([...utf8('data: a'), 0xff, 0xc3, ...utf8('b\n\ndata: c\n\n')]);
-  for (const parts of splits(bytes)) {
-    assert.deepEqual(parse(parts).map(({ data }) => data), ['a\uFFFD\uFFFDb', 'c']);
+  for (const chunks of splits(bytes)) {
+    assert.deepEqual(parse(chunks).map(({ data }) => data), ['a\uFFFD\uFFFDb', 'c']);
   }
 });
 
-test('dispatches empty data but not absent data', () => {
+test('dispatches an event for an empty data field, but not for a block without data', () => {
   assert.deepEqual(parse([utf8('data:\n\nevent: placed\n\ndata\ndata\n\n')]), [
     { type: 'message', data: '', lastEventId: '' },
     { id: '' },
@@ -115,7 +115,7 @@ test('starts with the given last event ID', () => {
   assert.deepEqual(parse([utf8('data: 1\n\n')], '5-5'), [{ type: 'message', data: '1', lastEventId: '5-5' }]);
 });
 
-/** A non-incremental reference implementation of the standard. */
+/** A non-incremental reference implementation of the WHATWG event stream parser. */
 function referenceParse(text) {
   const events = [];
   let [data, type, id] = [[], '', ''];
@@ -144,7 +144,7 @@ function referenceParse(text) {
 test('matches the reference on random input and splits', () => {
   let seed = 20260102;
   const random = (n) => {
-    // Marsaglia's xorshift.
+    // A seeded xorshift generator keeps failures reproducible.
     seed ^= seed << 13;
     seed ^= seed >>> 17;
     seed ^= seed << 5;
@@ -154,21 +154,21 @@ test('matches the reference on random input and splits', () => {
   for (let round = 0; round < 3000; round++) {
     const text = Array.from({ length: 1 + random(30) }, () => pieces[random(pieces.length)]).join('');
     const bytes = utf8(text);
-    const parts = [];
+    const chunks = [];
     for (let from = 0; from < bytes.length; ) {
       const to = from + random(5);
-      parts.push(bytes.subarray(from, to));
+      chunks.push(bytes.subarray(from, to));
       from = to;
     }
-    assert.deepEqual(parse(parts), referenceParse(text), JSON.stringify(text));
+    assert.deepEqual(parse(chunks), referenceParse(text), JSON.stringify(text));
   }
 });
 
 test('parses a one-megabyte line from small chunks', () => {
   const line = utf8(`data: ${'x'.repeat(2 ** 20)}\n\n`);
-  const parts = [];
+  const chunks = [];
   for (let at = 0; at < line.length; at += 64) {
-    parts.push(line.subarray(at, at + 64));
+    chunks.push(line.subarray(at, at + 64));
   }
-  assert.equal(parse(parts)[0].data.length, 2 ** 20);
+  assert.equal(parse(chunks)[0].data.length, 2 ** 20);
 });

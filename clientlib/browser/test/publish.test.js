@@ -20,7 +20,7 @@ async function startPublish(frame, options, env = new FakeBrowser()) {
   return { env, outcome: () => result ?? assert.fail('publish is still pending'), pending: () => result === undefined };
 }
 
-const sentFrame = (request) => JSON.parse(request.sent).frame;
+const sentFrame = (request) => JSON.parse(request.requestBody).frame;
 
 test('posts the frame and returns its exact position', async () => {
   const { env, outcome } = await startPublish({ ...frame, eventType: 'said', headers: { by: 'ann' }, expected: { sequence: 9007199254740993n, epoch: 7n } });

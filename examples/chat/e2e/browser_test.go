@@ -29,7 +29,7 @@ const (
 	noticesJS   = `[...document.querySelectorAll("#messages .notice")].map((n) => n.textContent)`
 )
 
-func showsMessage(body string) string {
+func showsMessageJS(body string) string {
 	return fmt.Sprintf(`[...document.querySelectorAll("#messages .body")].some((b) => b.textContent === %q)`, body)
 }
 
@@ -42,7 +42,9 @@ func (d *demo) open(t *testing.T, room, name string) *browsertest.Page {
 	page := browsertest.Start(t).Blank()
 	page.Allow(connectionErrors)
 	page.EmulateMedia("prefers-reduced-motion", "reduce") // animations are slow without a GPU
-	page.Navigate(d.url + "/rooms/lobby/history")         // same origin, but runs no scripts
+	// The name must be in localStorage before the chat's scripts run, so set it from a page
+	// that has the same origin but no scripts.
+	page.Navigate(d.url + "/rooms/lobby/history")
 	page.Run(fmt.Sprintf("localStorage.setItem('chat name', %q)", name))
 	page.Navigate(d.url + "/rooms/" + room)
 	page.Wait(name+"'s page is connected", isLiveJS)
@@ -66,7 +68,7 @@ func connectedReplica(page *browsertest.Page) string {
 	return name
 }
 
-// The subtests share one "chat demo" process. Tests that kill replicas start their own.
+// The subtests share one "chat demo" process. Tests that kill replicas start a separate process.
 func TestChat_HealthyReplicas(t *testing.T) {
 	d := startDemo(t)
 	t.Parallel()
@@ -89,7 +91,7 @@ func (d *demo) testConversation(t *testing.T) {
 	ben.Wait("Ben sees Ann type", `document.querySelector("#typing").textContent === "Ann is typing…"`)
 	ann.Press("\r")
 	for _, page := range []*browsertest.Page{ann, ben} {
-		page.Wait("the message", showsMessage("Hello, Ben"))
+		page.Wait("the message", showsMessageJS("Hello, Ben"))
 		page.Wait("the typing indicator clears", `document.querySelector("#typing").textContent === ""`)
 	}
 	// Markup in messages and names must be displayed as text.
@@ -97,18 +99,18 @@ func (d *demo) testConversation(t *testing.T) {
 	ben.Run(`const name = document.querySelector("#name"); name.value = "<i>Ben</i>"; name.dispatchEvent(new Event("change"))`)
 	ben.Type("#text", markup+"\r")
 	for _, page := range []*browsertest.Page{ann, ben} {
-		page.Wait("the message as text", showsMessage(markup))
+		page.Wait("the message as text", showsMessageJS(markup))
 	}
 	ann.Wait("the new name as text", `document.querySelector("#people").textContent.includes("<i>Ben</i>")`)
 	require.Zero(t, browsertest.Eval[int](ann, `document.querySelectorAll("#messages b, #messages i, #messages img, #people i").length`))
 	requireMessages(t, ann, 2)
 
-	// Simulate a gap.
+	// Call reloadHistory, as the page does after a gap (a notice that it has missed messages).
 	ann.Run(`import("/static/messages.js").then(({ reloadHistory }) => reloadHistory())`)
 	ann.Wait("the reload notice", noticesJS+`.some((n) => n.includes("Reloaded the history"))`, noticesJS)
 	ben.Wait("the previous send completes", `!document.querySelector("#send").disabled`)
 	ben.Type("#text", "And then?\r")
-	ann.Wait("the next live message", showsMessage("And then?"))
+	ann.Wait("the next live message", showsMessageJS("And then?"))
 	requireMessages(t, ann, 3)
 
 	// A second gap during the reload must trigger another fetch, because the first
@@ -134,21 +136,21 @@ func (d *demo) testStalePage(t *testing.T) {
 	for i, test := range []struct{ before, after int }{{0, 3}, {2, 3}} {
 		room := []string{"engine-room", "kitchen"}[i]
 		d.post(t, room, numberedMessages("before", test.before)...)
-		_, stale := d.request(t, http.MethodGet, "/rooms/"+room, "")
+		_, staleHTML := d.request(t, http.MethodGet, "/rooms/"+room, "")
 		d.post(t, room, numberedMessages("after", test.after)...)
 
 		page := browsertest.Start(t).Open(d.url + "/rooms/lobby/history")
-		page.Run(fmt.Sprintf("document.open(); document.write(%q); document.close()", stale))
+		page.Run(fmt.Sprintf("document.open(); document.write(%q); document.close()", staleHTML))
 		page.Wait("the old page is connected", isLiveJS)
 		requireMessages(t, page, test.before+test.after)
 	}
 }
 
-func numberedMessages(prefix string, n int) (all []string) {
+func numberedMessages(prefix string, n int) (bodies []string) {
 	for i := range n {
-		all = append(all, fmt.Sprintf("%s %d", prefix, i))
+		bodies = append(bodies, fmt.Sprintf("%s %d", prefix, i))
 	}
-	return all
+	return bodies
 }
 
 func (d *demo) testReloadDuringTraffic(t *testing.T) {
@@ -179,7 +181,7 @@ func (d *demo) testUnreadCounts(t *testing.T) {
 	d.post(t, "kitchen", "one", "two")
 	page.Wait("two unread messages", badge("kitchen", "2"), badgesJS, "localStorage")
 	page.Click(`#rooms a[data-room="kitchen"]`)
-	page.Wait("the other room's page", isLiveJS+" && "+showsMessage("two"))
+	page.Wait("the other room's page", isLiveJS+" && "+showsMessageJS("two"))
 	d.post(t, "lobby", "three")
 	page.Wait("one unread message", badge("lobby", "1")+" && "+badge("kitchen", "0"))
 }
@@ -200,13 +202,13 @@ func TestChat_NativeEventSourceFailsOver(t *testing.T) {
 		new Promise((resolve) => source.addEventListener("fanfare.caught_up", resolve, { once: true }))`)
 	d.post(t, "kitchen", "first")
 	page.Wait("the first message", `seen.some(({ body }) => body === "first")`)
-	page.Run(`window.before = seen.length`)
+	page.Run(`window.countBeforeTyping = seen.length`)
 	d.postActivity(t, "kitchen", "typing", "Ben")
-	page.Wait("the typing event", `seen.slice(before).some(({ type }) => type === "activity")`)
+	page.Wait("the typing event", `seen.slice(countBeforeTyping).some(({ type }) => type === "activity")`)
 	page.Wait("the ephemeral frame keeps the last event ID", `seen.at(-1).id === seen.findLast(({ body }) => body === "first").id`, "seen")
 
-	killed := browsertest.Eval[string](page, "replicas[0]")
-	d.kill(t, killed)
+	killedReplica := browsertest.Eval[string](page, "replicas[0]")
+	d.kill(t, killedReplica)
 	want := []string{"first", "after kill 0", "after kill 1", "after kill 2"}
 	d.post(t, "kitchen", want[1:]...)
 	page.Wait("the messages after the kill", `seen.some(({ body }) => body === "after kill 2")`, "seen", "replicas")
@@ -214,8 +216,8 @@ func TestChat_NativeEventSourceFailsOver(t *testing.T) {
 	require.Equal(t, want, got)
 	replicas := browsertest.Eval[[]string](page, "replicas")
 	require.Len(t, replicas, 2)
-	require.NotEqual(t, killed, replicas[1])
-	page.Wait("the chat UI catches up", showsMessage(want[3])+" && "+isLiveJS)
+	require.NotEqual(t, killedReplica, replicas[1])
+	page.Wait("the chat UI catches up", showsMessageJS(want[3])+" && "+isLiveJS)
 }
 
 func TestChat_HiddenPageFailsOver(t *testing.T) {
@@ -225,13 +227,13 @@ func TestChat_HiddenPageFailsOver(t *testing.T) {
 	d.post(t, "lobby", "while visible")
 	requireMessages(t, page, 1)
 	page.Hide()
-	killed := connectedReplica(page)
-	d.kill(t, killed)
+	killedReplica := connectedReplica(page)
+	d.kill(t, killedReplica)
 	d.post(t, "lobby", numberedMessages("while hidden", 5)...)
 	page.Show()
 	requireMessages(t, page, 6)
 	page.Wait("the failover notice", noticesJS+`.some((n) => n.includes("Failed over"))`, noticesJS)
-	require.NotContains(t, []string{"", killed}, connectedReplica(page))
+	require.NotContains(t, []string{"", killedReplica}, connectedReplica(page))
 }
 
 // When all replicas are down, nginx responds with 200 and an SSE retry: field, so that
@@ -240,16 +242,17 @@ func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 	d := startDemo(t)
 	t.Parallel()
 	page := d.open(t, "lobby", "Ann")
-	// A second EventSource counts reconnects, to show that enough time has passed.
+	// Count the reconnects of a second EventSource. Once it has reconnected three times, the
+	// page's own subscription has also had time to retry.
 	page.Run(`
-		window.opened = 0;
-		new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=lobby&from=live").addEventListener("open", () => opened++)`)
-	page.Wait("another EventSource is connected", "opened === 1")
+		window.openCount = 0;
+		new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=lobby&from=live").addEventListener("open", () => openCount++)`)
+	page.Wait("another EventSource is connected", "openCount === 1")
 	for name := range d.replicas(t) {
 		d.kill(t, name)
 	}
 	page.Wait("the page notices the outage", "!("+isLiveJS+")")
-	page.Wait("three reconnect attempts", "opened >= 4", "opened")
+	page.Wait("three reconnect attempts", "openCount >= 4", "openCount")
 	require.Empty(t, browsertest.Eval[[]string](page, noticesJS))
 	require.False(t, browsertest.Eval[bool](page, isLiveJS))
 }

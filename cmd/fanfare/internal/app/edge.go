@@ -35,13 +35,13 @@ type EdgeConfig struct {
 	Servers []string
 	// Credentials secures the connections to Servers. Nil means plaintext.
 	Credentials credentials.TransportCredentials
-	// Token supplies the edge's own bearer token. Nil sends none.
+	// Token supplies the edge's own bearer token. If it is nil, no token is sent.
 	Token clientlib.TokenSource
 	// HTTPAddress is HOST:PORT or unix:///PATH.
 	HTTPAddress string
 	Gateway     gateway.Config
 	Monitoring  MonitoringConfig
-	// Quota is the default quota of each identity.
+	// Quota is the default quota of each authenticated identity.
 	Quota limits.Quota
 	// DrainDelay is how long to keep serving after shutdown begins. Zero means no delay.
 	DrainDelay time.Duration
@@ -67,7 +67,7 @@ const (
 
 // Edge relays streams from remote replicas to browsers until ctx is canceled, and then
 // drains. It returns nil after a clean shutdown.
-// It returns within DrainDelay plus 20 s of the cancellation.
+// Shutdown takes at most DrainDelay plus 20 s.
 func Edge(ctx context.Context, cfg EdgeConfig) error {
 	return runWithShutdownDeadline(ctx, cfg.DrainDelay, func() error { return runEdge(ctx, cfg) })
 }
@@ -93,7 +93,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	registry.AddRejections(cfg.Gateway.Rejections)
 	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
 	now := time.Now()
-	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), started: now, changed: now}
+	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), startedAt: now, changedAt: now}
 	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
 	lifecycle.OnStop(func() { _ = client.Close() })
 	e.gateway.AttachEdge(client, e.healthHandler())
@@ -111,13 +111,13 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	})
 	lifecycle.Start("token", e.watchToken)
 
-	slowStart := time.After(time.Second)
+	startupWarning := time.After(time.Second)
 	for {
 		select {
 		case <-connected:
 			cfg.OnReady(Addresses{HTTP: dialAddress(lis)})
 			return e.run(ctx, lifecycle.Failed())
-		case <-slowStart:
+		case <-startupWarning:
 			cfg.Logger.Warn("waiting for a ready server; browsers will retry", "servers", cfg.Servers)
 		case <-ctx.Done():
 			return nil
@@ -128,14 +128,14 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 }
 
 type edge struct {
-	cfg     EdgeConfig
-	conn    *grpc.ClientConn
-	gateway *gateway.Gateway
-	started time.Time
+	cfg       EdgeConfig
+	conn      *grpc.ClientConn
+	gateway   *gateway.Gateway
+	startedAt time.Time
 
-	mu      sync.Mutex // guards the fields below
-	state   edgeState
-	changed time.Time
+	mu        sync.Mutex // guards the fields below
+	state     edgeState
+	changedAt time.Time
 }
 
 // edgeState determines the edge's readiness.
@@ -154,7 +154,7 @@ func (e *edge) update(modify func(*edgeState)) bool {
 	if e.state == before {
 		return false
 	}
-	e.changed = time.Now()
+	e.changedAt = time.Now()
 	return true
 }
 
@@ -201,16 +201,17 @@ func (e *edge) watchConnection(ctx context.Context, onConnect func()) {
 func (e *edge) watchToken(ctx context.Context) error {
 	ticker := time.NewTicker(tokenCheckInterval)
 	defer ticker.Stop()
-	reachable := true
+	lastCheckCompleted := true
 	for {
 		problem, err := e.checkToken(ctx)
-		conclusive := err == nil || problem != ""
-		if reachable && !conclusive && ctx.Err() == nil {
-			// Only an RPC reveals why connections fail, such as an untrusted certificate.
+		checkCompleted := err == nil || problem != ""
+		if lastCheckCompleted && !checkCompleted && ctx.Err() == nil {
+			// Log the failure here because only an RPC error includes its cause, such as an
+			// untrusted certificate. watchConnection sees only the connection state.
 			e.cfg.Logger.Warn("cannot reach a server", "error", err)
 		}
-		reachable = conclusive
-		if conclusive && ctx.Err() == nil && e.update(func(s *edgeState) { s.tokenProblem = problem }) {
+		lastCheckCompleted = checkCompleted
+		if checkCompleted && ctx.Err() == nil && e.update(func(s *edgeState) { s.tokenProblem = problem }) {
 			if err != nil {
 				e.cfg.Logger.Warn("edge token is unusable; cannot serve streams", "reason", problem, "error", err)
 			} else {
@@ -227,7 +228,7 @@ func (e *edge) watchToken(ctx context.Context) error {
 
 // checkToken tests the token by opening an empty Session, which is cheap for the server.
 // If the token is unusable, problem is a description that is safe to expose in /healthz.
-// An error with an empty problem means that no server was reachable.
+// If err is not nil but problem is empty, no server was reachable.
 func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, tokenCheckTimeout)
 	defer cancel()
@@ -280,7 +281,7 @@ func (e *edge) readiness() service.Readiness {
 	if e.state.draining {
 		reasons = append(reasons, "edge is draining")
 	}
-	return service.NewReadiness(e.changed, e.state.draining, reasons)
+	return service.NewReadiness(e.changedAt, e.state.draining, reasons)
 }
 
 func (e *edge) healthHandler() http.Handler {
@@ -289,7 +290,7 @@ func (e *edge) healthHandler() http.Handler {
 		body := edgeHealth{
 			Readiness: e.readiness(),
 			Version:   e.cfg.Version,
-			Started:   e.started.UTC().Truncate(time.Millisecond),
+			Started:   e.startedAt.UTC().Truncate(time.Millisecond),
 			Now:       time.Now().UTC().Truncate(time.Millisecond),
 		}
 		stats := e.gateway.Stats()

@@ -20,7 +20,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// roleVariable makes the test binary act as a fake child process.
+// roleVariable names an environment variable. If it is set, the test binary acts as a fake
+// child process, and the value selects the behavior (see runRole).
 const roleVariable = "FANFARE_BENCH_TEST_ROLE"
 
 func TestMain(m *testing.M) {
@@ -36,13 +37,13 @@ func runRole(role string) int {
 	case "server":
 		fmt.Println("backlog in memory")
 		fmt.Println("serving on 127.0.0.1:4711; try: something")
-		// Overfill the pipe. The parent must keep draining it.
+		// Write more than the stdout pipe can buffer, which blocks unless the parent keeps reading.
 		fmt.Println(strings.Repeat("x", 1<<20))
-		awaitTerm()
+		awaitSIGTERM()
 		return 0
 	case "hang":
 		fmt.Fprintln(os.Stderr, "waiting for the database")
-		awaitTerm()
+		awaitSIGTERM()
 		return 0
 	case "startup-error":
 		fmt.Fprintln(os.Stderr, strings.Repeat("earlier ", 1000)+"\nthe file is in use")
@@ -61,10 +62,10 @@ func runRole(role string) int {
 	panic(role)
 }
 
-func awaitTerm() {
-	ended := make(chan os.Signal, 1)
-	signal.Notify(ended, syscall.SIGTERM)
-	<-ended
+func awaitSIGTERM() {
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGTERM)
+	<-signals
 }
 
 // roleEnv returns the environment that selects a role.
@@ -88,18 +89,18 @@ func TestServer_RestartAndStop(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:4711", server.Address)
 	require.True(t, alive(server.PID))
-	first := server.PID
+	firstPID := server.PID
 	require.NoError(t, server.Restart(t.Context()))
-	require.False(t, alive(first))
+	require.False(t, alive(firstPID))
 	require.True(t, alive(server.PID))
-	require.NotEqual(t, first, server.PID)
+	require.NotEqual(t, firstPID, server.PID)
 	assert.NoError(t, r.runCleanups(t.Context()))
 	require.False(t, alive(server.PID))
 	require.NoError(t, server.Stop())
 }
 
 func TestProcess_StartupFailure(t *testing.T) {
-	short, cancel := context.WithTimeoutCause(t.Context(), 300*time.Millisecond, errors.New("test deadline"))
+	shortCtx, cancel := context.WithTimeoutCause(t.Context(), 300*time.Millisecond, errors.New("test deadline"))
 	defer cancel()
 	for _, c := range []struct {
 		role string
@@ -107,13 +108,14 @@ func TestProcess_StartupFailure(t *testing.T) {
 		want []string
 	}{
 		{"startup-error", t.Context(), []string{"exited during startup", "exit status 1: the file is in use"}},
-		{"hang", short, []string{"test deadline"}},
+		{"hang", shortCtx, []string{"test deadline"}},
 	} {
 		p, err := startProcess(c.ctx, executable(t), roleEnv(c.role))
 		require.Error(t, err)
 		for _, want := range c.want {
 			require.Contains(t, err.Error(), want)
 		}
+		// The error must quote only the end of the child's stderr, plus a short prefix.
 		require.LessOrEqual(t, len(err.Error()), 3*tailBufferSize/2)
 		require.False(t, alive(p.command.Process.Pid))
 	}
@@ -124,7 +126,7 @@ func TestProcess_StartupFailure(t *testing.T) {
 
 func TestProcess_ReportsCrash(t *testing.T) {
 	p, err := startProcess(t.Context(), executable(t), roleEnv("crash"))
-	if err == nil { // the exit may also be noticed during startup
+	if err == nil { // startProcess returned before it noticed the crash
 		<-p.exited
 		err = p.stop()
 	}
@@ -153,10 +155,10 @@ func TestServerEnv_IgnoresInheritedSettings(t *testing.T) {
 	r := &Run{}
 	env, err := r.serverEnv(t.Context())
 	require.NoError(t, err)
-	all := strings.Join(env, "\n")
-	require.NotContains(t, all, "production")
-	require.NotContains(t, all, "FANFARE_BACKLOG")
-	require.Contains(t, all, "FANFARE_STORE=sqlite:/")
+	envText := strings.Join(env, "\n")
+	require.NotContains(t, envText, "production")
+	require.NotContains(t, envText, "FANFARE_BACKLOG")
+	require.Contains(t, envText, "FANFARE_STORE=sqlite:/")
 	assert.NoError(t, r.runCleanups(t.Context()))
 }
 

@@ -52,7 +52,7 @@ func (o *authOptions) addFlags(cmd *cobra.Command) {
 	f.StringVar(&o.issuer, "jwt-issuer", "", "accept only JWTs with this \"iss\" claim (default: not checked)")
 	f.StringVar(&o.audience, "jwt-audience", "", "accept only JWTs with this \"aud\" claim (default: not checked)")
 	f.StringVar(&o.permissionsClaim, "jwt-permissions-claim", "", "read permissions from `CLAIM`: a name, or a JSON Pointer such as /app_metadata/fanfare (default: fanfare)")
-	f.StringVar(&o.rulesFile, "jwt-rules-file", "", "grant additional permissions to valid JWTs by the JSON rules at `PATH`")
+	f.StringVar(&o.rulesFile, "jwt-rules-file", "", "grant additional permissions to valid JWTs according to the JSON rules at `PATH`")
 	f.DurationVar(&o.leeway, "jwt-leeway", 30*time.Second, "allowed clock skew when validating JWTs")
 }
 

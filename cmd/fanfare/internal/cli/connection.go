@@ -154,7 +154,7 @@ func (c *connection) explainError(ctx context.Context, err error) error {
 		reason = clientErr.Reason
 	}
 	switch {
-	case st.Code() == codes.Unavailable && c.progress.lost():
+	case st.Code() == codes.Unavailable && c.progress.responseLost():
 		return &noResponseError{fmt.Sprintf("connection to %s lost", c.server)}
 	case st.Code() == codes.Unavailable && reason == "" && !c.progress.sent.Load():
 		return c.connectError(ctx, transportCause(st.Message()))
@@ -240,7 +240,7 @@ func validateStreamArgs(_ *cobra.Command, args []string) error {
 	return limitToUsageError(streamFromArgs(args).Validate(), nil)
 }
 
-// pluralize returns "1 argument" or "2 arguments".
+// pluralize formats a count and a noun, such as "1 argument" or "2 arguments".
 func pluralize(n int, noun string) string {
 	if n == 1 {
 		return "1 " + noun
@@ -271,8 +271,8 @@ func formatPosition(p *fanfarev1.Position) string {
 }
 
 // callProgress is a stats.Handler that records how far the latest RPC got. The status
-// alone is ambiguous: UNAVAILABLE covers both an unreachable server and one that failed
-// after receiving the request.
+// alone is ambiguous: UNAVAILABLE covers both an unreachable server and a server that
+// failed after receiving the request.
 type callProgress struct {
 	// sent is set once the request headers are written. The server may then act on the
 	// RPC.
@@ -281,14 +281,14 @@ type callProgress struct {
 	gotStatus atomic.Bool
 }
 
-// lost reports whether a finished RPC was sent but got no status from the server.
-func (p *callProgress) lost() bool { return p.sent.Load() && !p.gotStatus.Load() }
+// responseLost reports whether a finished RPC was sent but got no status from the server.
+func (p *callProgress) responseLost() bool { return p.sent.Load() && !p.gotStatus.Load() }
 
 func (p *callProgress) HandleRPC(_ context.Context, event stats.RPCStats) {
 	switch event.(type) {
 	case *stats.Begin:
-		// Also fires for a transparent retry, which gRPC makes only if the server never
-		// saw the first attempt.
+		// Begin also fires for a transparent retry. Resetting is safe then, because gRPC
+		// retries transparently only if the server never saw the first attempt.
 		p.sent.Store(false)
 		p.gotStatus.Store(false)
 	case *stats.OutHeader:
@@ -383,7 +383,8 @@ func speaksTLS(ctx context.Context, network, address string) bool {
 	dialer := &tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}}}
 	conn, err := dialer.DialContext(ctx, network, address)
 	if err != nil {
-		var opErr *net.OpError // a TLS alert also counts
+		// A "remote error" is a TLS alert, which only a TLS server would send.
+		var opErr *net.OpError
 		return errors.As(err, &opErr) && opErr.Op == "remote error"
 	}
 	return conn.Close() == nil

@@ -27,7 +27,7 @@ func (p *program) doctorCommand() *cobra.Command {
 		Use:   "doctor",
 		Short: "Check a PostgreSQL database for problems",
 		Long: `Check connectivity, versions, standbys, the schema, privileges, poolers, NOTIFY
-delivery, LISTEN connections, the connection budget, the notification queue, old
+delivery, LISTEN connections, the connection limit, the notification queue, old
 snapshots, bloat, and which roles can read payloads through LISTEN.
 
 Use the same role and database flags as for "fanfare serve". The command changes
@@ -50,8 +50,8 @@ if there is a problem. The exit code is 1 if any check fails.`,
 	f.StringVar(&o.serve.schema, "schema", pgbacklog.DefaultSchema, "schema for Fanfare's tables and functions")
 	f.StringVar(&o.serve.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a pooler")
 	f.DurationVar(&o.serve.pollInterval, "poll-interval", 0, "the servers' poll interval; if set, NOTIFY delivery is not checked")
-	f.IntVar(&o.serve.replicas, "replicas", 1, "expected number of servers, including host hubs; the connection check uses this or the number now connected, whichever is larger")
-	f.IntVar(&o.config.Workers, "failover-workers", 0, "expected number of worker processes that connect directly if their host hub fails; the connection check uses this or the number now connected, whichever is larger")
+	f.IntVar(&o.serve.replicas, "replicas", 1, "expected number of servers, including host hubs; if more are connected now, the connection limit is checked against the actual number")
+	f.IntVar(&o.config.Workers, "failover-workers", 0, "expected number of worker processes that connect directly to the database if their host hub (the server that they share) fails; if more are connected now, the connection limit is checked against the actual number")
 	f.DurationVar(&o.config.MaxSnapshotAge, "max-snapshot-age", pgbacklog.DefaultMaxSnapshotAge, "warn about transactions that hold back VACUUM for this long")
 	f.DurationVar(&o.config.Timeout, "timeout", pgbacklog.DefaultCheckTimeout, "time limit for each check")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per check, with the fields check, verdict, evidence and remedy")

@@ -52,8 +52,10 @@ Without a subcommand, list all policies. Inherited limits are in parentheses.`,
 	}
 	cmd.Flags().AddFlagSet(list.Flags())
 	cmd.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
-		if given := c.Flags().Args(); c == cmd && len(given) > 0 {
-			return unknownSubcommand(cmd, given[0]) // the flag probably belongs to the intended subcommand
+		// A misspelled subcommand makes its flags unknown too. Report the subcommand, which is
+		// the likely mistake.
+		if args := c.Flags().Args(); c == cmd && len(args) > 0 {
+			return unknownSubcommand(cmd, args[0])
 		}
 		return err
 	})
@@ -134,8 +136,8 @@ func policyRow(kind, channel string, p backlog.Policy, b backlog.Bounds) []term.
 	}
 }
 
-func limitCell(set bool, text string) term.Cell {
-	if set {
+func limitCell(isSet bool, text string) term.Cell {
+	if isSet {
 		return term.Cell{Text: text}
 	}
 	return term.Cell{Text: "(" + text + ")", Style: term.Dim}
@@ -201,7 +203,7 @@ func (p *program) policyGetCommand() *cobra.Command {
 		Use:   "get CHANNEL",
 		Short: "Show a channel's policy and effective limits",
 		Long: `Show the limits set for a channel, the effective limits after inheritance, and the
-policy that each one comes from. The channel does not need a policy of its own.
+policy that each limit comes from. The channel does not need a policy of its own.
 
 With --prefix, show the limits for channels that start with CHANNEL and have no
 more specific policy.`,
@@ -252,66 +254,66 @@ func (p *program) printPolicy(o *policyOptions, set policySet, t policyTarget, b
 			return d.JSONEncoder(out).Encode(object)
 		}
 		rows := term.NewTable(out, d, term.Column{Title: "LIMIT"}, term.Column{Title: "SET", Numeric: true}, term.Column{Title: "EFFECTIVE", Numeric: true}, term.Column{Title: "SOURCE"})
-		rows.Row(limitRow("backlog", formatBound(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), from.backlog)...)
-		rows.Row(limitRow("retention-age", formatBound(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), from.retentionAge)...)
-		rows.Row(limitRow("stream-retention", formatBound(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), from.streamRetention)...)
+		rows.Row(limitRow("backlog", formatLimit(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), from.backlog)...)
+		rows.Row(limitRow("retention-age", formatLimit(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), from.retentionAge)...)
+		rows.Row(limitRow("stream-retention", formatLimit(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), from.streamRetention)...)
 		return rows.Flush()
 	})
 }
 
-func limitRow(name, set, effective string, from source) []term.Cell {
+func limitRow(name, configured, effective string, from source) []term.Cell {
 	style := term.Dim
-	if set != keywordInherit {
+	if configured != keywordInherit {
 		style = nil
 	}
-	return []term.Cell{{Text: name}, {Text: set, Style: style}, {Text: effective, Style: term.Success}, {Text: formatSource(from), Style: term.Dim}}
+	return []term.Cell{{Text: name}, {Text: configured, Style: style}, {Text: effective, Style: term.Success}, {Text: formatSource(from), Style: term.Dim}}
 }
 
-// formatBound formats a limit in the syntax that "policy set" accepts.
-func formatBound[T uint64 | time.Duration](bound *T, text func(T) string) string {
-	if bound == nil {
+// formatLimit formats a limit in the syntax that "policy set" accepts.
+func formatLimit[T uint64 | time.Duration](limit *T, format func(T) string) string {
+	if limit == nil {
 		return keywordInherit
 	}
-	return text(*bound)
+	return format(*limit)
 }
 
 // limitFlags are the limit flags of "policy set".
 type limitFlags struct{ backlog, retentionAge, streamRetention string }
 
-func (b *limitFlags) addFlags(cmd *cobra.Command) {
+func (l *limitFlags) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&b.backlog, "backlog", "", "keep the newest `N` frames of each stream for replay; 0 keeps none, and \"inherit\" uses the inherited limit")
-	f.StringVar(&b.retentionAge, "retention-age", "", "delete frames older than `DURATION`, such as 90m or 7d; \"any\" means no age limit, and \"inherit\" uses the inherited limit")
-	f.StringVar(&b.streamRetention, "stream-retention", "", "keep a closed, sealed or empty stream for `DURATION`; \"inherit\" uses the inherited limit")
+	f.StringVar(&l.backlog, "backlog", "", "keep the newest `N` frames of each stream for replay; 0 keeps none, and \"inherit\" uses the inherited limit")
+	f.StringVar(&l.retentionAge, "retention-age", "", "delete frames older than `DURATION`, such as 90m or 7d; \"any\" means no age limit, and \"inherit\" uses the inherited limit")
+	f.StringVar(&l.streamRetention, "stream-retention", "", "keep a closed, sealed or empty stream for `DURATION`; \"inherit\" uses the inherited limit")
 	// FANFARE_BACKLOG configures fanfare serve and must not leak into policies.
 	markCommandLineOnly(cmd, "backlog", "retention-age", "stream-retention")
 }
 
-func (b *limitFlags) anySet(cmd *cobra.Command) bool {
+func (l *limitFlags) anySet(cmd *cobra.Command) bool {
 	f := cmd.Flags()
 	return f.Changed("backlog") || f.Changed("retention-age") || f.Changed("stream-retention")
 }
 
 // apply updates policy with the flags that were set, and validates it.
-func (b *limitFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
+func (l *limitFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
 	var err error
 	f := cmd.Flags()
 	if f.Changed("backlog") {
-		if policy.Backlog, err = parseBacklog(b.backlog); err != nil {
+		if policy.Backlog, err = parseBacklog(l.backlog); err != nil {
 			return err
 		}
 	}
 	if f.Changed("retention-age") {
-		text := b.retentionAge
+		text := l.retentionAge
 		if text == keywordAny {
 			text = "0"
 		}
-		if policy.RetentionAge, err = parseAge("retention-age", text, `"any" or "inherit"`); err != nil {
+		if policy.RetentionAge, err = parseDurationLimit("retention-age", text, `"any" or "inherit"`); err != nil {
 			return err
 		}
 	}
 	if f.Changed("stream-retention") {
-		if policy.StreamRetention, err = parseAge("stream-retention", b.streamRetention, `or "inherit"`); err != nil {
+		if policy.StreamRetention, err = parseDurationLimit("stream-retention", l.streamRetention, `or "inherit"`); err != nil {
 			return err
 		}
 	}
@@ -320,7 +322,7 @@ func (b *limitFlags) apply(cmd *cobra.Command, policy *backlog.Policy) error {
 
 func (p *program) policySetCommand() *cobra.Command {
 	var o policyOptions
-	var bounds limitFlags
+	var limits limitFlags
 	cmd := &cobra.Command{
 		Use:   "set CHANNEL",
 		Short: "Change the limits of a policy",
@@ -342,11 +344,11 @@ same policy can overwrite each other.`,
 			if err != nil {
 				return err
 			}
-			if !bounds.anySet(cmd) {
+			if !limits.anySet(cmd) {
 				return usagef("at least one of --backlog, --retention-age and --stream-retention is required")
 			}
 			// Validate the flags before contacting the server.
-			if err := bounds.apply(cmd, &backlog.Policy{Channel: target.channel, Prefix: target.prefix}); err != nil {
+			if err := limits.apply(cmd, &backlog.Policy{Channel: target.channel, Prefix: target.prefix}); err != nil {
 				return err
 			}
 			set, err := o.fetchPolicies(cmd.Context())
@@ -354,23 +356,23 @@ same policy can overwrite each other.`,
 				return err
 			}
 			policy := set.policy(target)
-			if err := bounds.apply(cmd, &policy); err != nil {
+			if err := limits.apply(cmd, &policy); err != nil {
 				return err
 			}
 			effective, err := o.setPolicy(cmd.Context(), policy)
 			if err != nil {
 				return err
 			}
-			return withPolicyOutcome(p.printPolicy(&o, set.with(policy), target, effective))
+			return withPolicyChangedNote(p.printPolicy(&o, set.with(policy), target, effective))
 		}),
 	}
 	o.addFlags(cmd)
-	bounds.addFlags(cmd)
+	limits.addFlags(cmd)
 	return cmd
 }
 
-// withPolicyOutcome extends an output error to say that the policy was changed.
-func withPolicyOutcome(err error) error {
+// withPolicyChangedNote extends an output error to say that the policy was changed.
+func withPolicyChangedNote(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -405,7 +407,7 @@ an error.`,
 			if before := set.policy(target); !before.HasBounds() {
 				fmt.Fprintln(p.stderr, "policy does not exist")
 			}
-			return withPolicyOutcome(p.printPolicy(&o, set.with(removed), target, effective))
+			return withPolicyChangedNote(p.printPolicy(&o, set.with(removed), target, effective))
 		}),
 	}
 	o.addFlags(cmd)
@@ -427,7 +429,7 @@ func decodePolicySet(response *fanfarev1.ListPoliciesResponse) policySet {
 	return s
 }
 
-// policy returns t's policy, or an empty one if it has none.
+// policy returns t's policy, or a policy without limits if t has none.
 func (s policySet) policy(t policyTarget) backlog.Policy {
 	if i := s.index(t); i >= 0 {
 		return s.policies[i]
@@ -452,8 +454,8 @@ func (s policySet) with(p backlog.Policy) policySet {
 
 // effective resolves t's limits.
 func (s policySet) effective(t policyTarget) backlog.Bounds {
-	// Model the built-in limits as a second default policy. It is last, so a real
-	// default takes precedence.
+	// Model the built-in limits as a second default policy. It comes last in the list, so a
+	// default policy that the user configured takes precedence.
 	fallback := backlog.Policy{Prefix: true, Backlog: &s.builtIn.Backlog, RetentionAge: &s.builtIn.RetentionAge, StreamRetention: &s.builtIn.StreamRetention}
 	return backlog.BoundsOf(append(slices.Clip(s.policies), fallback), t.channel, t.prefix)
 }
@@ -466,31 +468,32 @@ type sources struct{ backlog, retentionAge, streamRetention source }
 // sources finds the policy that supplies each of t's effective limits.
 func (s policySet) sources(t policyTarget) sources {
 	// Replace each policy's limits with the policy's index and resolve them as usual.
-	// Each resolved value is then the index of the policy that supplied it.
+	// Each resolved value is then the index of the policy that supplied it. The built-in
+	// limits use the index after the last policy.
 	count := len(s.policies)
 	indexed := policySet{builtIn: backlog.Bounds{Backlog: uint64(count), RetentionAge: time.Duration(count), StreamRetention: time.Duration(count)}}
 	for i, p := range s.policies {
-		number, age := uint64(i), time.Duration(i)
-		n := backlog.Policy{Channel: p.Channel, Prefix: p.Prefix}
+		index, indexAsDuration := uint64(i), time.Duration(i)
+		indexedPolicy := backlog.Policy{Channel: p.Channel, Prefix: p.Prefix}
 		if p.Backlog != nil {
-			n.Backlog = &number
+			indexedPolicy.Backlog = &index
 		}
 		if p.RetentionAge != nil {
-			n.RetentionAge = &age
+			indexedPolicy.RetentionAge = &indexAsDuration
 		}
 		if p.StreamRetention != nil {
-			n.StreamRetention = &age
+			indexedPolicy.StreamRetention = &indexAsDuration
 		}
-		indexed.policies = append(indexed.policies, n)
+		indexed.policies = append(indexed.policies, indexedPolicy)
 	}
-	target := func(i int) source {
+	sourceAt := func(i int) source {
 		if i == count {
 			return nil
 		}
 		return &policyTarget{s.policies[i].Channel, s.policies[i].Prefix}
 	}
-	b := indexed.effective(t)
-	return sources{target(int(b.Backlog)), target(int(b.RetentionAge)), target(int(b.StreamRetention))}
+	indexes := indexed.effective(t)
+	return sources{sourceAt(int(indexes.Backlog)), sourceAt(int(indexes.RetentionAge)), sourceAt(int(indexes.StreamRetention))}
 }
 
 // formatSource returns `channel`, `prefix "NAME"`, `default` or `built-in`.
@@ -536,9 +539,9 @@ func parseBacklog(text string) (*uint64, error) {
 	return &n, nil
 }
 
-// parseAge parses a duration flag. It returns nil for "inherit". keywords lists the
-// flag's other values for the error message.
-func parseAge(flag, text, keywords string) (*time.Duration, error) {
+// parseDurationLimit parses a duration flag. It returns nil for "inherit". The error
+// message includes keywords, which lists the words that the flag accepts besides durations.
+func parseDurationLimit(flag, text, keywords string) (*time.Duration, error) {
 	if text == keywordInherit {
 		return nil, nil
 	}
@@ -560,7 +563,7 @@ func parseDuration(text string) (time.Duration, error) {
 	if err != nil {
 		return 0, err
 	}
-	// Clamp to avoid overflow. The result is still out of range for a policy.
+	// Clamp to avoid overflow. A clamped value is still out of range, so validation rejects it.
 	n = max(min(n, int64(backlog.MaxPolicyAge/day)+1), -1)
 	d := time.Duration(n) * day
 	if rest == "" {

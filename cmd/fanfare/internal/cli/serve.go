@@ -136,7 +136,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
 	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks from other servers and SQL are found by polling (PostgreSQL only)")
 	f.DurationVar(&o.taskRetention, "task-retention", backlog.DefaultTaskRetention, "how long to keep completed and canceled tasks")
-	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", backlog.DefaultDeadTaskRetention, "how long to keep dead tasks")
+	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", backlog.DefaultDeadTaskRetention, "how long to keep dead (permanently failed) tasks")
 	f.StringVar(&o.instance, "instance", "", "server name in logs and pg_stat_activity (default: HOSTNAME-PID)")
 }
 

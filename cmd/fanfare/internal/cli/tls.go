@@ -56,7 +56,7 @@ func (o *clientTLS) addFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.files.CA, "tls-ca-file", "", "verify --server with the PEM CA file at `PATH` instead of the system's roots; implies --tls")
 	f.StringVar(&o.files.Cert, "tls-client-cert-file", "", "present the PEM certificate at `PATH` to --server; implies --tls")
 	f.StringVar(&o.files.Key, "tls-client-key-file", "", "`PATH` of the PEM private key for --tls-client-cert-file")
-	f.StringVar(&o.serverName, "tls-server-name", "", "expect `NAME` instead of the host in the certificate of --server; implies --tls")
+	f.StringVar(&o.serverName, "tls-server-name", "", "verify the server's certificate against `NAME` instead of the host in --server; implies --tls")
 }
 
 // appliesTo reports whether connections to server use TLS.

@@ -94,7 +94,7 @@ func (p *program) workEnqueueCommand() *cobra.Command {
 	f.StringArrayVar(&o.headers, "header", nil, "add the header `NAME=VALUE` (repeatable)")
 	f.StringVar(&o.delay, "delay", "", "postpone the first attempt by `DURATION`, up to 365d")
 	f.IntVar(&o.task.MaxAttempts, "max-attempts", backlog.DefaultMaxAttempts, "number of attempts before the task becomes dead, up to 1000")
-	f.StringVar(&o.task.UniqueKey, "unique-key", "", "if a waiting or running task of the group has this `KEY`, store nothing and print its ID")
+	f.StringVar(&o.task.UniqueKey, "unique-key", "", "if a waiting or running task of the group has this `KEY`, store nothing and print that task's ID")
 	f.BoolVar(&o.json, "json", false, "print the result as a JSON object")
 	return cmd
 }
@@ -283,7 +283,7 @@ func (p *program) workRequeueCommand() *cobra.Command {
 	return p.taskUpdateCommand(&cobra.Command{
 		Use:     "requeue ID",
 		Short:   "Run a dead or canceled task again",
-		Long:    "Make a dead or canceled task due now, reset its attempt count and print it.",
+		Long:    "Schedule a dead or canceled task to run now, reset its attempts, and print the task.",
 		Example: "  fanfare work requeue 17",
 	}, func(ctx context.Context, client fanfarev1.WorkServiceClient, id int64) (*fanfarev1.Task, error) {
 		response, err := client.Requeue(ctx, &fanfarev1.RequeueRequest{TaskId: id})

@@ -22,13 +22,14 @@ function readCssColor(name: string): string {
   return getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 }
 
-/** All series of a chart must have the same timestamps. */
+/** Converts series to uPlot's format. All series must have the same timestamps. */
 function toPlotData(series: Series[]): uPlot.AlignedData {
   const times = series[0]!.points.map((p) => p.at / 1000);
   return [times, ...series.map((s) => s.points.map((p) => p.value))] as uPlot.AlignedData;
 }
 
 const height = 120;
+// The allowed distances between y-axis ticks: 1, 2, 5, 10, 20, 50 and so on.
 const integerSteps = [1, 2, 5].flatMap((n) => Array.from({ length: 12 }, (_, i) => n * 10 ** i)).sort((a, b) => a - b);
 
 function plotOptions(width: number, series: Series[]): uPlot.Options {
@@ -56,12 +57,13 @@ function plotOptions(width: number, series: Series[]): uPlot.Options {
         gap: 9,
         space: 62,
         incrs: [60, 120, 300],
+        // Place ticks backward from the right edge, so that the last tick is always at "now".
         splits: (_, __, min, max, step) => {
-          const out = [];
+          const ticks = [];
           for (let at = max; at > min - 1; at -= step) {
-            out.unshift(at);
+            ticks.unshift(at);
           }
-          return out;
+          return ticks;
         },
         values: (u, splits) => splits.map((s) => minutesAgo((u.scales['x']!.max ?? 0) - s)),
       },
@@ -74,7 +76,7 @@ function plotOptions(width: number, series: Series[]): uPlot.Options {
         stroke: readCssColor(s.color),
         width: 2,
         points: { show: false },
-        // Dash later series so that overlapping lines stay distinguishable.
+        // Every series after the first is dashed, so that overlapping lines stay distinguishable.
         ...(i === 0 ? { fill: readCssColor(`${s.color}-fill`) } : { dash: [6, 4] }),
       })),
     ],
@@ -134,10 +136,11 @@ export function Chart(props: ChartProps) {
 
 /** A small rate chart for a table row. */
 export function Sparkline({ points }: { points: { value: number }[] }) {
-  const shown = points.slice(-30);
-  const max = Math.max(1, ...shown.map((p) => p.value));
-  const path = shown
-    .map((p, i) => `${i === 0 ? 'M' : 'L'}${(i + 30 - shown.length) * 2.5} ${(17 - (p.value / max) * 15).toFixed(1)}`)
+  const recent = points.slice(-30);
+  const max = Math.max(1, ...recent.map((p) => p.value));
+  // Points are 2.5 px apart and right-aligned. The y coordinate runs from 17 (zero) to 2 (max).
+  const path = recent
+    .map((p, i) => `${i === 0 ? 'M' : 'L'}${(i + 30 - recent.length) * 2.5} ${(17 - (p.value / max) * 15).toFixed(1)}`)
     .join('');
   return (
     <svg class="spark" viewBox="0 0 73 18" width="73" height="18" aria-hidden="true">

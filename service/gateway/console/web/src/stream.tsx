@@ -1,4 +1,4 @@
-// The view of one stream.
+// The page for one stream: its statistics, live frames, charts and a publish form.
 import { useMemo, useState } from 'preact/hooks';
 import { ApiError, errorMessage } from './api';
 import { Chart } from './chart';
@@ -27,7 +27,7 @@ export function StreamView({ name }: { name: StreamName }) {
 
   usePoll(
     async (abortSignal) => {
-      let next: StreamState;
+      let nextState: StreamState;
       try {
         const stream = await getStream(name, abortSignal);
         const at = performance.now();
@@ -36,13 +36,13 @@ export function StreamView({ name }: { name: StreamName }) {
         while (lagHistory[0] && lagHistory[0].at < at - chartWindow) {
           lagHistory.shift();
         }
-        next = { stream, error: '' };
+        nextState = { stream, error: '' };
       } catch (err) {
         const missing = err instanceof ApiError && err.status === 404;
-        next = { stream: missing ? undefined : state?.stream, error: missing ? '' : errorMessage(err) };
+        nextState = { stream: missing ? undefined : state?.stream, error: missing ? '' : errorMessage(err) };
       }
       if (!abortSignal.aborted) {
-        setState(next);
+        setState(nextState);
       }
     },
     [name.channel, name.scope],
@@ -62,7 +62,7 @@ export function StreamView({ name }: { name: StreamName }) {
             <a class="button" href={link('streams', { channel: name.channel })}>
               Streams in this channel
             </a>
-            {/* aria-disabled instead of disabled, which would drop keyboard focus. */}
+            {/* These buttons use aria-disabled, because a disabled button loses keyboard focus. */}
             <button
               type="button"
               name="seal"
