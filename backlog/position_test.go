@@ -25,7 +25,7 @@ func TestParsePosition_RejectsMalformed(t *testing.T) {
 	} {
 		_, err := ParsePosition(s)
 		require.Error(t, err, "%q", s)
-		require.Less(t, len(err.Error()), 300, "long input must be truncated")
+		require.Less(t, len(err.Error()), 300, "the error message must truncate long input")
 	}
 }
 

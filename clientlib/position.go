@@ -28,16 +28,16 @@ func (s Stream) String() string {
 }
 
 // Position identifies a frame in a stream. As a starting point it is exclusive: delivery
-// begins with the next frame. The zero value, 0-0, precedes the first frame of a stream
-// that has never existed.
+// begins with the next frame. The zero value, 0-0, is the position of a stream that has
+// not been created yet.
 //
 // Compare positions for equality only. The epoch can change between consecutive frames
 // without data loss, for example after a database restart. Only a [Gap] indicates loss.
 type Position struct {
 	// Epoch identifies the stream history that Sequence belongs to. It is below 2^63.
 	Epoch uint64
-	// Sequence numbers frames contiguously from 1 and is below 2^63. Zero precedes the
-	// first frame.
+	// Sequence is the frame's number within the stream, and is below 2^63. Frames are
+	// numbered consecutively from 1, so 0 is the position before the first frame.
 	Sequence uint64
 }
 
@@ -108,11 +108,12 @@ const (
 // Oldest replays the entire backlog.
 func Oldest() Start { return Start{} }
 
-// Live begins with the frames that commit after [Subscribed].
+// Live skips the backlog and delivers only frames that are committed after the
+// [Subscribed] event.
 func Live() Start { return Start{kind: startLive} }
 
 // After begins with the frame after p, typically a saved [Subscription.Position]. If
-// that frame is unavailable, a [Gap] follows Subscribed.
+// that frame is unavailable, the [Subscribed] event is followed by a [Gap].
 func After(p Position) Start { return Start{kind: startAfter, position: p} }
 
 // Last replays up to n of the newest frames. Last(0) is equivalent to Live.

@@ -1,7 +1,8 @@
 //go:build deploy
 
-// Package deploy_test checks the deployment files with their own tools, and runs the
-// commands in them against the real binary. It needs Linux, but no container engine.
+// Package deploy_test validates each deployment file with the matching tool, such as
+// goreleaser or systemd-analyze, and runs the commands in those files against the real
+// binary. The tests need Linux, but no container engine.
 package deploy_test
 
 import (
@@ -52,8 +53,9 @@ func writeFile(t *testing.T, name, text string) string {
 	return name
 }
 
-// directive returns the rest of the last line that starts with prefix.
-func directive(t *testing.T, text, prefix string) string {
+// directiveValue finds the last line of text that starts with prefix and returns the part
+// after the prefix.
+func directiveValue(t *testing.T, text, prefix string) string {
 	t.Helper()
 	matches := regexp.MustCompile(`(?m)^`+prefix+`(.*)$`).FindAllStringSubmatch(text, -1)
 	require.NotEmpty(t, matches, prefix)
@@ -79,8 +81,9 @@ func stop(t *testing.T, server *servicetest.Process) {
 	require.NotContains(t, server.Log(), "unknown environment variables")
 }
 
-// container runs fanfare with the image's environment. A loopback address replaces the
-// container's network, and a temporary directory replaces its file system.
+// container simulates a container by running fanfare as a local process with the
+// Dockerfile's environment variables. A loopback address replaces the container's
+// network, and a temporary directory replaces its file system.
 type container struct {
 	t        *testing.T
 	ip, root string
@@ -89,18 +92,18 @@ type container struct {
 
 func newContainer(t *testing.T) *container {
 	ip := fmt.Sprintf("127.%d.%d.%d", 1+rand.N(254), rand.N(256), rand.N(256))
-	env := strings.Fields(directive(t, readFile(t, "Dockerfile"), "ENV "))
+	env := strings.Fields(directiveValue(t, readFile(t, "Dockerfile"), "ENV "))
 	return &container{t: t, ip: ip, root: t.TempDir(), env: append(env, "FANFARE_SERVER="+ip+":7420")}
 }
 
 func (c *container) command(args ...string) *exec.Cmd {
-	local := strings.NewReplacer("0.0.0.0", c.ip, "/var/lib", c.root+"/var/lib", "/etc/", c.root+"/etc/", "/run/secrets", c.root+"/run/secrets")
+	hostReplacer := strings.NewReplacer("0.0.0.0", c.ip, "/var/lib", c.root+"/var/lib", "/etc/", c.root+"/etc/", "/run/secrets", c.root+"/run/secrets")
 	cmd := servicetest.Command(c.t)
 	for _, arg := range args {
-		cmd.Args = append(cmd.Args, local.Replace(arg))
+		cmd.Args = append(cmd.Args, hostReplacer.Replace(arg))
 	}
 	for _, variable := range c.env {
-		cmd.Env = append(cmd.Env, local.Replace(variable))
+		cmd.Env = append(cmd.Env, hostReplacer.Replace(variable))
 	}
 	return cmd
 }
@@ -114,17 +117,18 @@ func (c *container) await(args ...string) {
 func TestDockerfile(t *testing.T) {
 	t.Parallel()
 	dockerfile, sources, c := readFile(t, "Dockerfile"), t.TempDir(), newContainer(t)
+	// Recreate the Docker build context from the paths that .dockerignore includes with "!".
 	for _, line := range strings.Split(readFile(t, "../.dockerignore"), "\n") {
 		if name, ok := strings.CutPrefix(line, "!"); ok {
 			require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), name), filepath.Join(sources, name)))
 		}
 	}
-	build := exec.Command("sh", "-c", strings.ReplaceAll(directive(t, dockerfile, "RUN "), "/out", c.root))
+	build := exec.Command("sh", "-c", strings.ReplaceAll(directiveValue(t, dockerfile, "RUN "), "/out", c.root))
 	build.Dir, build.Env = sources, append(os.Environ(), "VERSION=v1.2.3")
 	run(t, build)
 	require.Contains(t, run(t, exec.Command(c.root+"/fanfare", "version")), "v1.2.3")
 
-	serve := c.command(strings.Trim(directive(t, dockerfile, "CMD "), `["]`))
+	serve := c.command(strings.Trim(directiveValue(t, dockerfile, "CMD "), `["]`))
 	serve.Path = c.root + "/fanfare"
 	server := servicetest.Launch(t, serve)
 	c.await("health")
@@ -149,9 +153,9 @@ func TestSystemd(t *testing.T) {
 	require.NoError(t, err, "%s", out)
 	require.NotContains(t, string(out), "fanfare-hub", "systemd reported a warning")
 
-	launch := func(key, variable string) *servicetest.Process {
-		cmd := exec.Command("sh", "-c", "exec "+directive(t, unit, key))
-		cmd.Env = []string{variable}
+	launch := func(directive, envVar string) *servicetest.Process {
+		cmd := exec.Command("sh", "-c", "exec "+directiveValue(t, unit, directive))
+		cmd.Env = []string{envVar}
 		return servicetest.Launch(t, cmd)
 	}
 	start := func() (*servicetest.Process, error) {

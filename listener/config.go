@@ -13,7 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 )
 
-// Defaults of Config.
+// Default values for the fields of Config.
 const (
 	DefaultPingInterval   = 3 * time.Second
 	DefaultPingTimeout    = 2 * time.Second
@@ -25,7 +25,7 @@ const (
 )
 
 // maxIdentifierBytes is PostgreSQL's limit for the name of a notify channel.
-// LISTEN truncates a longer one without an error.
+// LISTEN truncates a longer name without an error.
 const maxIdentifierBytes = 63
 
 // Config configures a Listener. URL is required.
@@ -38,8 +38,9 @@ type Config struct {
 	// Instance names the replica in pg_stat_activity: application_name is
 	// fanfare-listen/INSTANCE, truncated to 63 bytes.
 	Instance string
-	// OriginSQL is a query that returns the server's origin as one bigint. It runs once
-	// per connection. If it is empty, the origin is 0.
+	// OriginSQL is a query that returns the server's origin as one bigint. The origin is a
+	// number that changes when the database restarts, fails over or is restored. The query
+	// runs once per connection. If OriginSQL is empty, the origin is 0.
 	OriginSQL string
 	// Logger receives connection events. Nil disables logging.
 	Logger *slog.Logger
@@ -50,24 +51,24 @@ type Config struct {
 	// causes a reconnect. Default 2 s. A half-open connection is detected within
 	// PingInterval plus PingTimeout.
 	PingTimeout time.Duration
-	// ConnectTimeout bounds dial, TLS, authentication and settings, for each host
-	// of the URL. Default 5 s, or the URL's connect_timeout.
+	// ConnectTimeout bounds dialing, TLS, authentication and session setup, for each host
+	// in the URL. Default 5 s, or the URL's connect_timeout.
 	ConnectTimeout time.Duration
 	// CommandTimeout bounds each command on a new connection, until LISTEN is active.
 	// Default 5 s.
 	CommandTimeout time.Duration
-	// EnsureTimeout limits how long Ensure waits, even if its context has no deadline.
-	// Default 10 s.
+	// EnsureTimeout limits how long [Listener.Ensure] waits for LISTEN to become active, even
+	// if the context has no deadline. Default 10 s.
 	EnsureTimeout time.Duration
 	// HealthyAfter is how long a connection must last to reset the reconnect backoff.
 	// Default 10 s.
 	HealthyAfter time.Duration
 
-	// Probe commits a NOTIFY of payload on notifyChannel through the URL that
-	// publishers use, and returns after the commit. The listener uses it to test that
-	// notifications arrive. Nil disables probing.
+	// Probe sends a test notification, which lets the listener verify that notifications
+	// arrive. It must send payload on notifyChannel through the database URL that publishers
+	// use, and return after the commit. Nil disables probing.
 	Probe func(ctx context.Context, notifyChannel, payload string) error
-	// ProbeTimeout is how long after its commit a probe may take to arrive.
+	// ProbeTimeout is how long to wait for the test notification after Probe has returned.
 	// Default 2 s.
 	ProbeTimeout time.Duration
 }
@@ -105,8 +106,9 @@ func (c Config) connConfig() (*pgconn.Config, error) {
 	return config, nil
 }
 
-// isClientSetting reports whether name is a pgx or pgxpool parameter. These appear in a
-// URL shared with the pool, and the server would reject them.
+// isClientSetting reports whether name is a pgx or pgxpool parameter. The URL may contain
+// such parameters if the connection pool also uses it. They must be removed, because
+// pgconn would send them to PostgreSQL, which would reject them.
 func isClientSetting(name string) bool {
 	switch name {
 	case "default_query_exec_mode", "statement_cache_capacity", "description_cache_capacity":

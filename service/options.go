@@ -46,8 +46,9 @@ func (s *Server) ServerOptions() []grpc.ServerOption {
 // that have not presented a token. All listeners of s share the limit.
 func (s *Server) LimitListener(lis net.Listener) net.Listener { return s.limiter.Listener(lis) }
 
-// NewHealthOnlyServer returns a gRPC server with the credentials and limits of s that
-// serves health and passes all other calls to reject. It uses neither the store nor the hub.
+// NewHealthOnlyServer returns a gRPC server that serves only health checks and passes all
+// other calls to the reject handler. The server has the same credentials and limits as s,
+// but uses neither the store nor the hub.
 func (s *Server) NewHealthOnlyServer(health grpc_health_v1.HealthServer, reject grpc.StreamHandler) *grpc.Server {
 	g := grpc.NewServer(append(s.transportOptions(),
 		grpc.ChainUnaryInterceptor(grpcsend.LimitUnary, grpcsend.ReadRequest, disableCompressionUnary),
@@ -108,11 +109,12 @@ func maxRequestBytes(maxFrameBytes int) int {
 //  4. Authentication and quotas, if enabled.
 //  5. Streaming only: closing on drain or token expiry, which needs the caller's
 //     identity.
-//  6. Unary only: the limit on unread responses. It follows the quotas, because
-//     identities can share a connection.
+//  6. Unary only: the limit on unread responses. This limit is per connection, and
+//     several identities can share a connection. Quotas run first so that a call that is
+//     waiting for its own quota does not block the calls of other identities.
 //  7. Unary only: reading the request. Earlier interceptors see an empty message, and
-//     can delay or reject a call while most of a large request is still with the client.
-//  8. Unary only: the publish rate.
+//     can delay or reject a call before the client has sent most of a large request.
+//  8. Unary only: the publish rate limit.
 //  9. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
@@ -167,9 +169,10 @@ func disableCompressionStream(srv any, stream grpc.ServerStream, _ *grpc.StreamS
 	return handler(srv, stream)
 }
 
-// disableCompression disables response compression. grpc-go would otherwise use the
-// client's compressor, which costs about twenty times as much per subscriber as the send
-// itself and defeats grpcsend's write tracking.
+// disableCompression disables response compression. grpc-go would otherwise compress
+// responses whenever the client compresses its requests. Compression is repeated for each
+// subscriber and costs about twenty times as much as sending the message. It also
+// prevents grpcsend from detecting when a message has been written.
 func disableCompression(ctx context.Context) error {
 	err := grpc.SetSendCompressor(ctx, encoding.Identity)
 	switch {
@@ -183,9 +186,10 @@ func disableCompression(ctx context.Context) error {
 	}
 }
 
-// closeOnDrainOrExpiry ends streaming calls whose handlers do not do so themselves, such
-// as health watches and reflection. They would otherwise delay GracefulStop and outlive
-// their tokens.
+// closeOnDrainOrExpiry ends a streaming call when the server drains or the caller's token
+// expires. It applies to handlers that do not watch for these events, such as health
+// watches and reflection. Such calls would otherwise delay GracefulStop and outlive their
+// tokens.
 func (s *Server) closeOnDrainOrExpiry(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	if methods[info.FullMethod].handlesDrainAndExpiry {
 		return handler(srv, stream)

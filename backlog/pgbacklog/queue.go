@@ -13,7 +13,8 @@ import (
 // itemOverheadBytes approximates an item's memory overhead, excluding content.
 const itemOverheadBytes = 512
 
-// An item is a queued publication or operation (an atomic batch, close or policy change).
+// An item is a queued publication or operation (an atomic batch, close, seal or policy
+// change).
 type item struct {
 	commitqueue.Entry[*item]
 	publication backlog.Publication
@@ -23,13 +24,15 @@ type item struct {
 	headers *string
 	// expected and expectedEpoch are publication.Expected as nullable SQL parameters.
 	expected, expectedEpoch *int64
-	// deadline is the caller's deadline, or zero. markUnresolvedLocked sets a default.
+	// deadline is the caller's deadline, or zero if there is none. In the latter case,
+	// markUnresolvedLocked sets a deadline so that the item is not retried forever.
 	deadline time.Time
 	done     func(backlog.Outcome, error)
 
 	// committer.mu guards the remaining fields until the item is done.
 
-	// attempts counts an operation's attempts. The goroutine running it owns the field.
+	// attempts counts how often an operation has been tried. Only the goroutine that runs the
+	// operation accesses this field.
 	attempts int
 	// lockTimedOut is true if the last attempt failed on lock contention.
 	lockTimedOut bool
@@ -60,7 +63,7 @@ func newItem(p backlog.Publication, done func(backlog.Outcome, error)) *item {
 	return it
 }
 
-// key is the idempotency key, nil if there is none.
+// key returns the idempotency key, or nil if there is none.
 func (it *item) key() *string {
 	if it.publication.IdempotencyKey == "" {
 		return nil
@@ -68,7 +71,7 @@ func (it *item) key() *string {
 	return &it.publication.IdempotencyKey
 }
 
-// payload never returns nil, which pgx would send as NULL.
+// payload returns the payload as a non-nil slice, because pgx would send nil as NULL.
 func (it *item) payload() []byte {
 	if it.publication.Payload == nil {
 		return []byte{}
@@ -127,12 +130,14 @@ func waitBudget(remaining time.Duration) time.Duration {
 	return max(remaining-min(max(remaining/10, minDeadlineMargin), maxDeadlineMargin), time.Millisecond)
 }
 
-// A queue holds items in arrival order, with their retry state. The committer has one
-// shared queue and one per lane.
+// A queue holds items in arrival order, with their retry state. Most items go through the
+// committer's shared queue. A stream that another transaction has locked gets a separate
+// queue, called a lane, so that it does not delay other streams.
 type queue struct {
 	waiting *itemList
-	// limit, if not 0, caps the items per transaction. It halves after a data error,
-	// until the offending item fails alone, and doubles after a success.
+	// limit, if not 0, caps the items per transaction. After a data error (a rollback that
+	// one item's content may have caused), limit is set to half the batch size, so that the
+	// offending item eventually runs alone. Each successful commit doubles limit.
 	limit int
 	// failures counts consecutive failed transactions, excluding data errors.
 	failures int
@@ -175,8 +180,8 @@ func (q *queue) recordOutcome(outcome txOutcome, n int) {
 	}
 }
 
-// backoff returns the delay before the next transaction. An attempt that already spent a
-// long time waiting needs none.
+// backoff returns the delay before the next transaction, given how long the previous
+// attempt took. There is no delay if that attempt already took maxBackoff or longer.
 func (q *queue) backoff(elapsed time.Duration) time.Duration {
 	if q.failures == 0 || elapsed >= maxBackoff {
 		return 0
@@ -184,9 +189,10 @@ func (q *queue) backoff(elapsed time.Duration) time.Duration {
 	return min(minBackoff<<min(q.failures-1, 10), maxBackoff)
 }
 
-// applyResultsLocked completes the items that have a final result and returns those to
-// retry, in order: items of locked streams, items that another item's error may have
-// rolled back, and retryable items with an unknown outcome.
+// applyResultsLocked completes the items that have a final result and returns the
+// remaining items, in their original order, for a retry. An item is retried if its stream
+// was locked, if another item may have caused the rollback, or if its outcome is unknown
+// and it is safe to resend.
 func (c *committer) applyResultsLocked(completed *completions, q *queue, batch []*item, results []result, outcome txOutcome, err error) (retry []*item) {
 	q.recordOutcome(outcome, len(batch))
 	for i, it := range batch {
@@ -227,8 +233,8 @@ func (c *committer) markUnresolvedLocked(it *item) {
 	}
 }
 
-// dequeueWithDeadlines expires overdue items and returns the next batch with the lock
-// timeout that its deadlines allow.
+// dequeueWithDeadlines fails the items that have run out of time. It then returns the
+// next batch, and the longest lock timeout that the deadlines in that batch allow.
 func (c *committer) dequeueWithDeadlines(q *queue) ([]*item, time.Duration) {
 	var completed completions
 	now := time.Now()

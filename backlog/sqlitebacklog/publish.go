@@ -95,7 +95,8 @@ type item struct {
 	close        *closeRequest
 	seal         *sealRequest
 	task         taskFunc
-	// done may read the item's outcomes only if the error is nil.
+	// done is called when the item has finished. The item's outcome fields are safe to read
+	// only if the error is nil.
 	done func(*item, error)
 }
 
@@ -107,7 +108,8 @@ type publication struct {
 	backlog.Publication
 	// headers is the JSON encoding of Headers, or empty if there are none.
 	headers string
-	// digest detects key reuse with different content. It is nil without a key.
+	// digest is a hash of the content, used to detect an idempotency key that is reused with
+	// different content. It is nil if the publication has no idempotency key.
 	digest  []byte
 	outcome backlog.Outcome
 }
@@ -123,8 +125,9 @@ type sealRequest struct {
 	outcome backlog.SealOutcome
 }
 
-// newPublication deep-copies p. A canceled caller may reuse its buffers while the frame
-// is being written, and the hub retains the frame.
+// newPublication deep-copies p. The copy is needed because a caller whose context is
+// canceled may reuse its buffers while the frame is still being written, and because the
+// frame stays in memory for subscribers after the commit.
 func newPublication(p backlog.Publication) publication {
 	clone := publication{Publication: p}
 	if clone.Expected = clonePointer(p.Expected); clone.Expected != nil {
@@ -147,13 +150,14 @@ func newPublication(p backlog.Publication) publication {
 // types and event types cannot contain line breaks. Digests are stored, so the format
 // must not change.
 func (p *publication) newDigest() []byte {
-	// A retry may belong to another trace, so the W3C context is not part of the content.
+	// A retry may belong to a different trace, so leave the W3C tracing headers out of the
+	// hash.
 	headers := maps.Clone(p.Headers)
 	for _, name := range []string{"traceparent", "tracestate", "baggage"} {
 		delete(headers, name)
 	}
-	payload := sha256.Sum256(p.Payload)
-	content := payload[:]
+	payloadHash := sha256.Sum256(p.Payload)
+	content := payloadHash[:]
 	for _, part := range []string{p.ContentType, "\n", p.EventType, "\n", encodeHeaders(headers)} {
 		content = append(content, part...)
 	}

@@ -97,7 +97,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 		}
 		ranges = append(ranges, frameRange{row: &rows[i], after: int64(loaded.Before.Sequence), last: rows[i].head, frames: &loaded.Frames})
 	}
-	if err := snap.resolve(ctx, lookups); err != nil {
+	if err := snap.resolveEpochs(ctx, lookups); err != nil {
 		return result, err
 	}
 	if err := snap.readFrames(ctx, ranges); err != nil {
@@ -226,7 +226,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 		if err != nil {
 			return err
 		}
-		if err := snap.resolve(ctx, append(lookups, positionLookup{row: row, position: &after})); err != nil {
+		if err := snap.resolveEpochs(ctx, append(lookups, positionLookup{row: row, position: &after})); err != nil {
 			return err
 		}
 		page = backlog.Page{State: row.state()}
@@ -357,7 +357,7 @@ func (s *Store) list(ctx context.Context, snap *snapshot, statement *sql.Stmt, a
 	if err != nil {
 		return nil, err
 	}
-	if err := snap.resolve(ctx, lookups); err != nil {
+	if err := snap.resolveEpochs(ctx, lookups); err != nil {
 		return nil, err
 	}
 	var states []backlog.StreamState

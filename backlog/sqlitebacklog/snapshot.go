@@ -56,8 +56,8 @@ type snapshot struct {
 	statements *readStatements
 }
 
-// read acquires a slot from sem and runs fn in a snapshot. It waits for the writer only
-// with an in-memory database, where reads and writes share a connection. op names the
+// read acquires a slot from sem and runs fn in a snapshot. Writes do not block it, except
+// in an in-memory database, where reads and writes share a connection. op names the
 // operation in errors.
 func (s *Store) read(ctx context.Context, sem semaphore, op string, fn func(*snapshot) error) error {
 	err := s.runSnapshot(ctx, sem, fn)
@@ -81,8 +81,8 @@ func (s *Store) runSnapshot(ctx context.Context, sem semaphore, fn func(*snapsho
 	return fn(&snapshot{tx: tx, statements: &s.reads.statements})
 }
 
-// readError wraps the context's error if it has ended, and backlog.ErrUnavailable
-// otherwise.
+// readError returns the error for a failed read. The result wraps ctx.Err() if ctx is
+// done, and backlog.ErrUnavailable otherwise.
 func readError(ctx context.Context, op string, err error) error {
 	if ctx.Err() != nil {
 		return fmt.Errorf("%s: %w", op, ctx.Err())
@@ -108,8 +108,8 @@ func (snap *snapshot) each(ctx context.Context, statement *sql.Stmt, args, dest 
 	return rows.Err()
 }
 
-// queryBatch holds the argument tuples of a set-based query, each with a target for its
-// results.
+// queryBatch collects many lookups so that one query can perform them all. Each lookup
+// has a tuple of arguments and a target that receives the result.
 type queryBatch[T any] struct {
 	tuples  [][]any
 	targets []T // parallel to tuples
@@ -137,7 +137,9 @@ func eachInBatch[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt
 	return snap.each(ctx, statement, []any{string(parameter)}, append([]any{&i}, dest...), func() error { return fn(batch.targets[i]) })
 }
 
-// checkOrigin needs no query because a store's origin is fixed at Open.
+// checkOrigin returns an error if origin, which identifies a database history, is set and
+// differs from the store's origin. No query is needed, because the store's origin does
+// not change after Open.
 func (s *Store) checkOrigin(origin uint64) error {
 	if origin != 0 && origin != s.origin {
 		return backlog.ErrOriginMismatch
@@ -184,18 +186,21 @@ func (l semaphore) acquire(ctx context.Context) error {
 
 func (l semaphore) release() { <-l }
 
-// streamColumns matches epochRow.columns, for table alias s.
+// streamColumns lists the columns of the streams table (aliased as s) in the order that
+// epochRow.columns expects.
 const streamColumns = `s.channel, s.scope, s.stream_id, s.epoch, s.previous_epoch, s.head, s.head_origin, s.floor, s.floor_origin,
 	s.closed, s.sealed, s.ever_closed, s.ephemeral, s.stored_bytes, s.created, s.updated`
 
-// Stream queries. Those with json_each take a queryBatch. CROSS JOIN makes the batch the
-// outer loop, so each tuple is one lookup in the primary key or channel_frames_position.
+// Stream queries. A query that uses json_each takes a queryBatch as its parameter. CROSS
+// JOIN makes SQLite use the batch as the outer loop, so each tuple costs one lookup in
+// the primary key or the channel_frames_position index.
 const (
 	// streamsSQL takes [channel, scope] tuples.
 	streamsSQL = `select j.key, ` + streamColumns + `
 		from json_each(?1) j cross join streams s on s.channel = j.value->>0 and s.scope = j.value->>1`
-	// retiredSQL reads a retired epoch in the shape of streamColumns. Its size is
-	// unknown, so stored_bytes is the maximum.
+	// retiredSQL reads an earlier epoch of a reopened stream and returns the same columns as
+	// streamColumns. The epoch's size is not recorded, so the query reports the largest int64
+	// as stored_bytes.
 	retiredSQL = `select r.channel, r.scope, r.stream_id, r.epoch, null, r.head, r.head_origin, r.floor, r.floor_origin,
 		1, 0, 1, 0, 9223372036854775807, r.created, r.retired
 		from retired_streams r where r.channel = ?1 and r.scope = ?2 and r.epoch = ?3`
@@ -232,7 +237,9 @@ func (r *epochRow) columns() []any {
 		&r.closed, &r.sealed, &r.everClosed, &r.ephemeral, &r.storedBytes, &r.created, &r.updated}
 }
 
-// state converts the row. The caller must first set bounds and, if needed, base.
+// state converts the row to a backlog.StreamState. The bounds and base fields are not
+// database columns, so the caller must first set r.bounds, and also r.base if it uses
+// StreamState.Base.
 func (r *epochRow) state() backlog.StreamState {
 	if !r.exists {
 		return backlog.StreamState{Stream: r.name}
@@ -286,12 +293,13 @@ func (snap *snapshot) readStreams(ctx context.Context, names []backlog.StreamNam
 // positionLookup asks for the epoch of a position whose sequence is known.
 type positionLookup struct {
 	row *epochRow
-	// position receives its Epoch if the frame is stored or is the head or floor.
+	// position.Epoch is filled in if position.Sequence belongs to a stored frame or equals
+	// row.head or row.floor.
 	position *backlog.Position
 }
 
-// resolve performs the lookups with at most one query.
-func (snap *snapshot) resolve(ctx context.Context, lookups []positionLookup) error {
+// resolveEpochs fills in the epoch of each lookup's position, using at most one query.
+func (snap *snapshot) resolveEpochs(ctx context.Context, lookups []positionLookup) error {
 	var batch queryBatch[positionLookup]
 	for _, lookup := range lookups {
 		switch sequence := bigint(lookup.position.Sequence); {
@@ -311,8 +319,8 @@ func (snap *snapshot) resolve(ctx context.Context, lookups []positionLookup) err
 	})
 }
 
-// applyBounds sets each row's bounds and base sequence. It returns the lookups that
-// complete the base positions.
+// applyBounds sets each row's retention limits (bounds) and base.Sequence. To fill in
+// base.Epoch as well, pass the returned lookups to resolveEpochs.
 func (s *Store) applyBounds(ctx context.Context, snap *snapshot, rows []epochRow) ([]positionLookup, error) {
 	var lookups []positionLookup
 	var batch queryBatch[*epochRow]

@@ -11,7 +11,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// format is an encoding of frames as events.
+// format selects how frames are encoded as server-sent events.
 type format uint8
 
 const (
@@ -31,7 +31,7 @@ const (
 	eventReconnect  = "fanfare.reconnect"
 	eventHeartbeat  = "fanfare.heartbeat"
 
-	controlPrefix = "fanfare."
+	reservedEventPrefix = "fanfare."
 )
 
 // frameBlock encodes a frame as an event without an id. A block is the wire form of an
@@ -57,8 +57,8 @@ func normalizeLineEndings(text []byte) []byte {
 	return bytes.ReplaceAll(text, []byte("\r"), []byte("\n"))
 }
 
-// isPlain reports whether the payload is text, and the event type survives SSE parsing
-// and cannot be mistaken for a reserved event.
+// isPlain reports whether f can be sent without a JSON wrapper. The payload must be text,
+// and the event type must be a single line of text that is not a reserved name.
 func isPlain(f *clientlib.Frame) bool {
 	if !utf8.Valid(f.Payload) || bytes.IndexByte(f.Payload, 0) >= 0 {
 		return false
@@ -68,7 +68,7 @@ func isPlain(f *clientlib.Frame) bool {
 	case "open", "error": // reserved by EventSource
 		return false
 	}
-	return !strings.HasPrefix(t, controlPrefix) && !strings.ContainsAny(t, "\r\n\x00") && utf8.ValidString(t)
+	return !strings.HasPrefix(t, reservedEventPrefix) && !strings.ContainsAny(t, "\r\n\x00") && utf8.ValidString(t)
 }
 
 // encodeEvent encodes an SSE event, with one "data:" field per line. Parsers strip one
@@ -187,7 +187,7 @@ func appendReconnect(b []byte, reason, message string, retry time.Duration) []by
 	b = appendRetry(b, retry)
 	return append(b, encodeEvent(eventReconnect, jsonLine(struct {
 		Reason  string `json:"reason"`
-		Millis  int64  `json:"retry_in_ms"`
+		Retry   int64  `json:"retry_in_ms"`
 		Message string `json:"message,omitempty"`
 	}{reason, retry.Milliseconds(), message}))...)
 }
@@ -196,9 +196,10 @@ func appendRetry(b []byte, retry time.Duration) []byte {
 	return append(strconv.AppendInt(append(b, "retry: "...), retry.Milliseconds(), 10), '\n')
 }
 
-// sealedSuffix follows a position in an event ID once fanfare.closed has reported the
-// seal. The position alone cannot show whether a client received that event or was
-// disconnected right after the last frame.
+// sealedSuffix is appended to a stream's position in event IDs, starting with the
+// fanfare.closed event that reports the stream as sealed. When a client reconnects, the
+// suffix shows that it received that event. The position alone would be the same for a
+// client that was disconnected right after the last frame.
 const sealedSuffix = ".sealed"
 
 // streamProgress is one stream's part of an event ID.

@@ -57,7 +57,7 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 	var authErr error
 	f, _ := newFakeFixture(t, sse.Config{Authorize: failWith(&authErr)})
 	reject := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.Reject(w, r, authErr) })
-	denied := errorBody{Code: "permission_denied", Reason: "PERMISSION_DENIED"}
+	deniedBody := errorBody{Code: "permission_denied", Reason: "PERMISSION_DENIED"}
 	for _, c := range []struct {
 		err    error
 		status int
@@ -65,9 +65,9 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 	}{
 		{&sse.Rejection{Status: 401, Message: "log in", Cause: assert.AnError}, 401, errorBody{Code: "unauthenticated", Reason: "UNAUTHENTICATED", Message: "log in"}},
 		{&sse.Rejection{Status: 401, Reason: "TOKEN_EXPIRED"}, 401, errorBody{Code: "unauthenticated", Reason: "TOKEN_EXPIRED"}},
-		{fmt.Errorf("wrapped: %w", &sse.Rejection{Status: 403}), 403, denied},
-		{&sse.Rejection{}, 403, denied},
-		{&sse.Rejection{Status: 500}, 403, denied},
+		{fmt.Errorf("wrapped: %w", &sse.Rejection{Status: 403}), 403, deniedBody},
+		{&sse.Rejection{}, 403, deniedBody},
+		{&sse.Rejection{Status: 500}, 403, deniedBody},
 	} {
 		authErr = c.err
 		for _, h := range []http.Handler{f, reject} {
@@ -78,7 +78,9 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 		}
 	}
 
-	// A transient error must not stop EventSource from reconnecting. Other endpoints get 503.
+	// EventSource stops reconnecting after an error status, so the stream endpoint reports a
+	// transient error with a reconnect event. Other endpoints, which call Reject, respond
+	// with 503.
 	authErr = assert.AnError
 	f.open("/v1/streams?stream=a/1&stream=b/2", "Last-Event-ID", "1-2,3-4").expectReconnect("UNAVAILABLE", "1-2,3-4")
 	w := record(reject, http.MethodPost, "/v1/signed-url")
@@ -88,35 +90,35 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 }
 
 func TestHandler_NilClientSendsReconnectWithJitter(t *testing.T) {
-	var authErr error = &sse.Rejection{} // Authorize must not be called
+	var authErr error = &sse.Rejection{} // causes a 403, and fails the test, if Authorize is called
 	f := serveOn(t, newPipeListener(), nil, sse.Config{Retry: time.Minute, Authorize: failWith(&authErr)})
 	delays := map[time.Duration]bool{}
 	for range 20 {
 		b := f.open(streamPath, "Last-Event-ID", "5-7")
 		b.expectReconnect("UNAVAILABLE", "5-7")
-		require.InDelta(t, 2, b.parser.retry.Minutes(), 1)
+		require.InDelta(t, 2, b.parser.retry.Minutes(), 1, "the retry delay must be between 1 and 3 minutes")
 		delays[b.parser.retry] = true
 	}
-	require.GreaterOrEqual(t, len(delays), 15)
+	require.GreaterOrEqual(t, len(delays), 15, "jitter must give most clients different retry delays")
 }
 
 func TestHandler_MaxConnections(t *testing.T) {
-	f, u := newFakeFixture(t, sse.Config{MaxConnections: 1})
+	f, upstream := newFakeFixture(t, sse.Config{MaxConnections: 1})
 	b := f.openCaughtUp(streamPath)
 	f.open(streamPath).expectReconnect("LIMIT_REACHED", "")
-	u.publish(1)
+	upstream.publish(1)
 	b.expect("1-1")
 }
 
 func TestHandler_Drain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})
-		u.publish(1)
+		f, upstream := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})
+		upstream.publish(1)
 		var browsers []*browser
 		for range 20 {
 			browsers = append(browsers, f.openCaughtUp(streamPath))
 		}
-		f.openCaughtUp(streamPath) // stalls until the write timeout
+		f.openCaughtUp(streamPath) // This client stops reading, so Drain waits for the write timeout.
 		ctx := clienttest.Context(t)
 		var drain sync.WaitGroup
 		drain.Go(func() { f.Drain(ctx) })
@@ -125,7 +127,7 @@ func TestHandler_Drain(t *testing.T) {
 			b.expectReconnect("DRAINING", "1-1")
 			delays[b.parser.retry] = true
 		}
-		require.GreaterOrEqual(t, len(delays), 15)
+		require.GreaterOrEqual(t, len(delays), 15, "jitter must give most clients different retry delays")
 		drain.Wait()
 		require.NoError(t, ctx.Err())
 		require.Zero(t, f.Stats().Connections)
@@ -135,16 +137,16 @@ func TestHandler_Drain(t *testing.T) {
 
 func TestHandler_Close(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Hour})
-		healthy := f.openCaughtUp(streamPath)
-		f.openCaughtUp(streamPath) // stalls on the next frame
-		u.publish(1)
-		healthy.expect("1-1")
+		f, upstream := newFakeFixture(t, sse.Config{WriteTimeout: time.Hour})
+		healthyBrowser := f.openCaughtUp(streamPath)
+		f.openCaughtUp(streamPath) // This client stops reading, so writing the next frame to it blocks.
+		upstream.publish(1)
+		healthyBrowser.expect("1-1")
 		synctest.Wait()
 
 		start := time.Now()
 		go f.Close()
-		healthy.expectEnd()
+		healthyBrowser.expectEnd()
 		f.Close()
 		require.Equal(t, time.Second, time.Since(start), "Close must abort the stalled write")
 		stats := f.Stats()
@@ -165,14 +167,14 @@ func TestHandler_LogOmitsCredentials(t *testing.T) {
 		}
 		return signer.Verify(r, streams)
 	}})
-	signed := sign(t, signer, streamPath)
+	signedURL := sign(t, signer, streamPath)
 	credentials := []string{"Authorization", "Bearer topsecret", "Cookie", "session=topsecret"}
-	record(f, http.MethodHead, signed, credentials...)
-	require.Equal(t, 400, f.status(signed+"&last=x", credentials...))
-	require.Equal(t, 401, f.status(signed+"x", credentials...))
-	f.openCaughtUp(signed, credentials...)
+	record(f, http.MethodHead, signedURL, credentials...)
+	require.Equal(t, 400, f.status(signedURL+"&last=x", credentials...))
+	require.Equal(t, 401, f.status(signedURL+"x", credentials...))
+	f.openCaughtUp(signedURL, credentials...)
 	f.Close()
-	_, signature, _ := strings.Cut(signed, "signature=")
+	_, signature, _ := strings.Cut(signedURL, "signature=")
 	require.Len(t, logs.Lines(), 2)
 	require.NotContains(t, logs.String(), "topsecret")
 	require.NotContains(t, logs.String(), signature)

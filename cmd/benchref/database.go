@@ -50,8 +50,8 @@ func (s *tempSchema) drop(ctx context.Context) error {
 	return s.execute(ctx, "set client_min_messages = warning; drop schema if exists "+s.schema+" cascade")
 }
 
-// execute ignores cancellation, so that an interrupted run neither skips cleanup nor
-// leaves it unknown whether the schema exists.
+// execute runs sql on a new connection. It ignores cancellation of ctx, so that an
+// interrupted benchmark still finishes creating or dropping its schema.
 func (s *tempSchema) execute(ctx context.Context, sql string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), schemaTimeout)
 	defer cancel()
@@ -63,14 +63,15 @@ func (s *tempSchema) execute(ctx context.Context, sql string) error {
 	return errors.Join(err, conn.Close(ctx))
 }
 
-// notifyChannel returns a name that needs no quoting.
+// notifyChannel returns the run's LISTEN/NOTIFY channel. The name needs no quoting in
+// SQL.
 func (s *tempSchema) notifyChannel() string { return s.schema }
 
 // origin is an arbitrary value for the origin column.
 const origin int64 = 1 << 61
 
-// insertAndNotifySQL returns a statement that stores and announces one frame. Its
-// parameters are stream, sequence, payload and origin.
+// insertAndNotifySQL returns a statement that stores one frame and sends it with NOTIFY.
+// Its parameters are stream, sequence, payload and origin.
 func (s *tempSchema) insertAndNotifySQL() string {
 	return fmt.Sprintf(`
 with stored as (
@@ -121,13 +122,13 @@ func listen(ctx context.Context, url, notifyChannel string, onNotify func(*pgcon
 	go func() {
 		defer close(l.done)
 		for l.err == nil {
-			l.err = l.next(ctx)
+			l.err = l.receiveOne(ctx)
 		}
 	}()
 	return l, nil
 }
 
-func (l *listener) next(ctx context.Context) error {
+func (l *listener) receiveOne(ctx context.Context) error {
 	n, err := l.conn.WaitForNotification(ctx)
 	if err != nil {
 		return err
@@ -137,7 +138,7 @@ func (l *listener) next(ctx context.Context) error {
 	return nil
 }
 
-// await blocks until n notifications have arrived in total. It may be called once.
+// await blocks until n notifications have arrived in total. Call it at most once.
 func (l *listener) await(ctx context.Context, n int) error {
 	// Stop the background goroutine and receive the remaining notifications here.
 	// Canceling WaitForNotification loses no notifications.
@@ -149,7 +150,7 @@ func (l *listener) await(ctx context.Context, n int) error {
 	ctx, cancel := context.WithTimeout(ctx, notificationTimeout)
 	defer cancel()
 	for l.count < n {
-		if err := l.next(ctx); err != nil {
+		if err := l.receiveOne(ctx); err != nil {
 			return fmt.Errorf("received %d of %d notifications: %w", l.count, n, err)
 		}
 	}
@@ -173,7 +174,7 @@ type replayOptions struct {
 type replayStats struct {
 	Frames int `json:"frames"`
 	Bytes  int `json:"bytes"`
-	// Seconds is the shortest of all repetitions.
+	// Seconds is the duration of the fastest read.
 	Seconds float64 `json:"seconds"`
 }
 
@@ -189,13 +190,13 @@ func replayCommand() *cobra.Command {
 	return cmd
 }
 
-func (o *replayOptions) run(ctx context.Context) (best replayStats, err error) {
+func (o *replayOptions) run(ctx context.Context) (fastestRead replayStats, err error) {
 	if o.frames < 1 || o.repeat < 1 {
-		return best, errors.New("--frames and --repeat must be positive")
+		return fastestRead, errors.New("--frames and --repeat must be positive")
 	}
 	conn, err := pgx.Connect(ctx, o.database)
 	if err != nil {
-		return best, err
+		return fastestRead, err
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
 	schema := pgx.Identifier{o.schema}.Sanitize()
@@ -205,20 +206,20 @@ select f.sequence, f.origin, f.payload, f.content_type, f.event_type, f.headers,
  where f.stream_id = (select s.stream_id from %[1]s.streams s where s.channel = $1 and s.scope = $2)
  order by f.sequence
  limit $3`, schema)
-	// The statement is prepared before the clock starts.
+	// Prepare the statement first, so that the measured time excludes preparation.
 	if _, err := conn.Prepare(ctx, "replay", sql); err != nil {
-		return best, err
+		return fastestRead, err
 	}
 	for i := range o.repeat {
 		r, err := o.read(ctx, conn)
 		if err != nil {
-			return best, err
+			return fastestRead, err
 		}
-		if i == 0 || r.Seconds < best.Seconds {
-			best = r
+		if i == 0 || r.Seconds < fastestRead.Seconds {
+			fastestRead = r
 		}
 	}
-	return best, nil
+	return fastestRead, nil
 }
 
 func (o *replayOptions) read(ctx context.Context, conn *pgx.Conn) (r replayStats, err error) {
@@ -296,12 +297,12 @@ const benchSchemaPrefix = "fanfare_bench"
 
 func dropCommand() *cobra.Command {
 	var database, schema string
-	cmd := jsonCommand("drop", "Drop a schema created by fanfare bench", func(ctx context.Context) (done struct{}, err error) {
+	cmd := jsonCommand("drop", "Drop a schema created by fanfare bench", func(ctx context.Context) (struct{}, error) {
 		if !strings.HasPrefix(schema, benchSchemaPrefix) {
-			return done, fmt.Errorf("invalid --schema %q: must start with %s", schema, benchSchemaPrefix)
+			return struct{}{}, fmt.Errorf("invalid --schema %q: must start with %s", schema, benchSchemaPrefix)
 		}
 		s := tempSchema{url: database, schema: pgx.Identifier{schema}.Sanitize()}
-		return done, s.drop(ctx)
+		return struct{}{}, s.drop(ctx)
 	})
 	addDatabaseFlag(cmd, &database)
 	cmd.Flags().StringVar(&schema, "schema", benchSchemaPrefix, "schema to drop, if it exists")

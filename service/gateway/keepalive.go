@@ -11,8 +11,9 @@ import (
 
 const limitIdentityConns limits.Limit = "http_identity_connections"
 
-// identityConns counts the connections that each identity keeps alive. A connection counts
-// toward its first caller. The zero value is ready to use.
+// identityConns counts the open HTTP connections of each authenticated identity. If
+// several identities share a connection, it counts only toward the first identity
+// assigned to it. The zero value is ready to use.
 type identityConns struct {
 	mu sync.Mutex
 	// owners maps each open connection to its identity, or to "" before assign is called.
@@ -60,10 +61,11 @@ func (c *identityConns) remove(conn net.Conn) {
 // limit. markAuthenticated calls the function once the caller is known.
 type keepAliveKey struct{}
 
-// withKeepAliveLimit returns a request whose connection closes after the response if the
-// caller has too many connections. The request is still served, because a caller behind a
-// proxy does not control which connection is used. On HTTP/2, net/http sends GOAWAY and lets
-// the other requests finish.
+// withKeepAliveLimit returns a copy of r whose context holds the function described at
+// keepAliveKey. If the caller has too many connections, that function arranges for the
+// connection to close after the response. The request is still served, because a caller
+// behind a proxy does not control which connection is used. On HTTP/2, net/http sends
+// GOAWAY and lets the connection's other requests finish.
 func (g *Gateway) withKeepAliveLimit(w http.ResponseWriter, r *http.Request) *http.Request {
 	return r.WithContext(context.WithValue(r.Context(), keepAliveKey{}, func(caller limits.Caller) {
 		maxConns := g.config.Quotas.MaxConns(caller, g.config.MaxConnections)

@@ -415,14 +415,14 @@ func (h *Hub) shrinkLRUTails() {
 			return
 		}
 		if s.shrink() > 0 {
-			h.counters.shrunk.Add(1)
+			h.counters.tailEvictions.Add(1)
 		}
 	}
 }
 
 // counters backs the cumulative fields of Stats.
 type counters struct {
-	loads, refreshes, checks, pages, appended, read, ephemeral, missed, dropped, resyncs, shrunk, slow atomic.Uint64
+	loads, refreshes, checks, pages, appended, read, ephemeral, missed, dropped, resyncs, tailEvictions, slow atomic.Uint64
 
 	delivered atomic.Uint64
 	gaps      [GapEphemeralMaybeMissed + 1]atomic.Uint64
@@ -454,8 +454,8 @@ type Stats struct {
 	Dropped uint64
 	// Resyncs counts calls to Resync and OnMissed.
 	Resyncs uint64
-	// Shrunk counts streams whose tails were emptied to enforce MaxTailBytes.
-	Shrunk uint64
+	// TailEvictions counts streams whose tails were emptied to enforce MaxTailBytes.
+	TailEvictions uint64
 	// Delivered counts the frames that subscriptions have read, once for each subscription.
 	Delivered uint64
 	// Gaps counts the gaps that subscriptions have read. It is indexed by GapReason.
@@ -468,23 +468,23 @@ func (h *Hub) Stats() Stats {
 	streams, subscribers := len(h.streams), h.subscribers
 	h.mu.RUnlock()
 	stats := Stats{
-		Streams:     streams,
-		Subscribers: subscribers,
-		TailBytes:   h.tailBytes.Load(),
-		PageBytes:   int64(h.pages.totalBytes()),
-		Loads:       h.counters.loads.Load(),
-		Refreshes:   h.counters.refreshes.Load(),
-		Checks:      h.counters.checks.Load(),
-		Pages:       h.counters.pages.Load(),
-		Appended:    h.counters.appended.Load(),
-		Read:        h.counters.read.Load(),
-		Ephemeral:   h.counters.ephemeral.Load(),
-		Slow:        h.counters.slow.Load(),
-		Missed:      h.counters.missed.Load(),
-		Dropped:     h.counters.dropped.Load(),
-		Resyncs:     h.counters.resyncs.Load(),
-		Shrunk:      h.counters.shrunk.Load(),
-		Delivered:   h.counters.delivered.Load(),
+		Streams:       streams,
+		Subscribers:   subscribers,
+		TailBytes:     h.tailBytes.Load(),
+		PageBytes:     int64(h.pages.totalBytes()),
+		Loads:         h.counters.loads.Load(),
+		Refreshes:     h.counters.refreshes.Load(),
+		Checks:        h.counters.checks.Load(),
+		Pages:         h.counters.pages.Load(),
+		Appended:      h.counters.appended.Load(),
+		Read:          h.counters.read.Load(),
+		Ephemeral:     h.counters.ephemeral.Load(),
+		Slow:          h.counters.slow.Load(),
+		Missed:        h.counters.missed.Load(),
+		Dropped:       h.counters.dropped.Load(),
+		Resyncs:       h.counters.resyncs.Load(),
+		TailEvictions: h.counters.tailEvictions.Load(),
+		Delivered:     h.counters.delivered.Load(),
 	}
 	for reason := range stats.Gaps {
 		stats.Gaps[reason] = h.counters.gaps[reason].Load()

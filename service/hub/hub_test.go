@@ -174,7 +174,7 @@ func TestHub_EnforcesMaxTailBytes(t *testing.T) {
 		testenv.Eventually(t, "the tails shrink", func() bool { return fx.hub.Stats().TailBytes <= limit })
 	}
 	// A stream's first frames enter its tail by an asynchronous read.
-	testenv.Eventually(t, "a tail is emptied", func() bool { return fx.hub.Stats().Shrunk > 0 })
+	testenv.Eventually(t, "a tail is emptied", func() bool { return fx.hub.Stats().TailEvictions > 0 })
 	for _, s := range all {
 		s.readFrames(100)
 		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(128<<10))

@@ -13,6 +13,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// A pointer is an announcement that refers to a stored frame instead of containing it.
+// The hub must read such frames from the store and still deliver all frames in order.
 func TestAnnounce_PointersKeepOrder(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Oldest())
@@ -50,14 +52,14 @@ func TestAnnounce_IgnoresDuplicates(t *testing.T) {
 			return []backlog.Announcement{first}
 		})
 		fx.publishMany(orders, 1, 4)
-		later := fx.subscribe(orders, After(fx.store.head(orders)))
+		subAtHead := fx.subscribe(orders, After(fx.store.head(orders)))
 		for range 5 {
 			fx.bus.forge(first)
 			fx.bus.forge(pointerTo(first))
 		}
 		fx.bus.publish(orders, "5")
 		expectPayloads(t, s.readFrames(6), durablePayloads(0, 6))
-		expectPayloads(t, later.readFrames(1), durablePayloads(5, 1))
+		expectPayloads(t, subAtHead.readFrames(1), durablePayloads(5, 1))
 		s.expectIdle()
 	})
 }
@@ -110,6 +112,8 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 			}
 		}
 		origin := fx.store.origin
+		// The stream ends at sequence 5. Each announcement refers to a missing row, or has the
+		// wrong sequence, stream epoch, origin or kind.
 		for _, a := range []backlog.Announcement{
 			announcement(backlog.AnnouncePointer, streamEpoch, origin, 6),
 			announcement(backlog.AnnouncePointer, streamEpoch, origin, backlog.MaxPositionValue),
@@ -124,8 +128,8 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 			announcement(backlog.AnnounceClosed, streamEpoch, origin+1, 5),
 			announcement(backlog.AnnounceClosed, streamEpoch+1, origin, 5),
 			announcement(backlog.AnnounceClosed, 0, 0, 0),
-			announcement(0, streamEpoch, origin, 6),
-			announcement(77, streamEpoch+1, origin, 6),
+			announcement(0, streamEpoch, origin, 6),    // unset kind
+			announcement(77, streamEpoch+1, origin, 6), // unknown kind
 		} {
 			fx.bus.forge(a)
 			synctest.Wait()
@@ -140,8 +144,9 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 	})
 }
 
-// After a lost announcement, a busy stream must return to appending announcements even
-// though every read finishes behind the latest one.
+// A lost announcement makes the hub read frames from the store. The hub must then return
+// to the fast path, where it takes frames directly from announcements, even if more
+// frames are published during every read.
 func TestAnnounce_BusyStreamReturnsToFastPath(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Oldest())
@@ -156,8 +161,8 @@ func TestAnnounce_BusyStreamReturnsToFastPath(t *testing.T) {
 		}
 		fx.store.setBeforeRead(publish)
 		fx.store.afterRead = publish
-		before := fx.store.loadCount()
-		fx.bus.setFilter(func() int { return 0 })
+		loadsBefore := fx.store.loadCount()
+		fx.bus.setFilter(func() int { return 0 }) // drop all announcements
 		publish("")
 		fx.bus.setFilter(nil)
 		for range 100 {
@@ -165,7 +170,7 @@ func TestAnnounce_BusyStreamReturnsToFastPath(t *testing.T) {
 			synctest.Wait()
 		}
 		expectPayloads(t, s.readFrames(next), durablePayloads(0, next))
-		require.LessOrEqual(t, fx.store.loadCount()-before, 2)
+		require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, 2, "too many store reads")
 	})
 }
 
@@ -195,7 +200,7 @@ func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
 					want := append(durablePayloads(0, 5), durablePayloads(9-remaining, remaining+1)...)
 					expectPayloads(t, s.readFrames(len(want)), want)
 					s.expectIdle()
-					require.LessOrEqual(t, fx.store.loadCount()-loads+fx.store.pageCount()-pages, 6)
+					require.LessOrEqual(t, fx.store.loadCount()-loads+fx.store.pageCount()-pages, 6, "too many store reads")
 				})
 			})
 		}
@@ -226,7 +231,7 @@ func TestStream_LostCommits(t *testing.T) {
 			fx.publishMany(orders, 0, 7)
 			s := fx.subscribe(orders, Oldest())
 			s.expectCaughtUp()
-			slow := fx.subscribe(orders, Oldest())
+			slowSub := fx.subscribe(orders, Oldest())
 			fx.bus.disconnect()
 			fx.store.loseCommits(orders, 2)
 			fx.publishMany(orders, 100, 5)
@@ -235,10 +240,11 @@ func TestStream_LostCommits(t *testing.T) {
 			s.expectCaughtUp()
 			want := append(durablePayloads(0, 5), durablePayloads(100, 5)...)
 			expectPayloads(t, s.durable[7:], want)
-			// A lagging subscription gets the old tail's frames before the Gap.
-			slow.readUntil("the gap", func() bool { return len(slow.notices) > 1 })
-			slow.expectCaughtUp()
-			expectPayloads(t, slow.durable, append(durablePayloads(0, 7), want...))
+			// A lagging subscription first receives the frames that the hub had buffered before the
+			// commits were lost, and then the Gap.
+			slowSub.readUntil("the gap", func() bool { return len(slowSub.notices) > 1 })
+			slowSub.expectCaughtUp()
+			expectPayloads(t, slowSub.durable, append(durablePayloads(0, 7), want...))
 		})
 	})
 	t.Run("a restart loses nothing", func(t *testing.T) {
@@ -250,8 +256,8 @@ func TestStream_LostCommits(t *testing.T) {
 			fx.bus.listen()
 			fx.publishMany(orders, 3, 3)
 			expectPayloads(t, s.readFrames(6), durablePayloads(0, 6))
-			resumed := fx.subscribe(orders, After(backlog.Position{}))
-			expectPayloads(t, resumed.readFrames(6), durablePayloads(0, 6))
+			resumedSub := fx.subscribe(orders, After(backlog.Position{}))
+			expectPayloads(t, resumedSub.readFrames(6), durablePayloads(0, 6))
 		})
 	})
 	t.Run("entire stream lost", func(t *testing.T) {
@@ -281,12 +287,13 @@ func TestStream_CloseAndReopen(t *testing.T) {
 		s.expectCaughtUpThenClosed(last)
 
 		// While the stream is closed, resuming from a position yields the remaining
-		// frames and Closed. Other starts wait for the stream to reopen.
+		// frames and Closed. Subscriptions with other start options wait for the stream
+		// to reopen.
 		middle := backlog.Position{Epoch: last.Epoch, Sequence: 3}
 		for _, resident := range []bool{true, false} {
 			if !resident {
 				s.sub.Close()
-				time.Sleep(11 * time.Second)
+				time.Sleep(11 * time.Second) // longer than the default Config.Linger
 				require.Zero(t, fx.hub.Stats().Streams)
 			}
 			newSub := fx.subscribe(orders, After(middle))
@@ -303,23 +310,24 @@ func TestStream_CloseAndReopen(t *testing.T) {
 		require.Equal(t, last, got.Head)
 		require.Zero(t, got.ResumeAfter)
 		require.Equal(t, uint64(6), got.Oldest)
-		fromZero := fx.subscribe(orders, After(backlog.Position{}))
-		require.Zero(t, fromZero.expectGap(GapEpochChanged).ResumeAfter)
-		fromZero.expectCaughtUp()
+		subFromZero := fx.subscribe(orders, After(backlog.Position{}))
+		require.Zero(t, subFromZero.expectGap(GapEpochChanged).ResumeAfter)
+		subFromZero.expectCaughtUp()
 
 		fx.publishMany(orders, 100, 3)
 		expectPayloads(t, waitingSub.readFrames(3), durablePayloads(100, 3))
-		expectPayloads(t, fromZero.readFrames(3), durablePayloads(100, 3))
-		late := fx.subscribe(orders, After(middle))
-		late.expectGap(GapEpochChanged)
-		expectPayloads(t, late.readFrames(3), durablePayloads(100, 3))
+		expectPayloads(t, subFromZero.readFrames(3), durablePayloads(100, 3))
+		lateSub := fx.subscribe(orders, After(middle))
+		lateSub.expectGap(GapEpochChanged)
+		expectPayloads(t, lateSub.readFrames(3), durablePayloads(100, 3))
 	})
 }
 
-// Closed follows all earlier frames, even if they are announced as pointers, out of
-// order, or after the stream has reopened.
+// The Closed notice is delivered after all frames published before the close, even if
+// those frames are announced as pointers, out of order, or after the stream has reopened.
 func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 	for _, reopened := range []bool{false, true} {
+		// The shuffled case is repeated to cover several random orders.
 		for _, order := range []string{"in order", "shuffled", "shuffled", "shuffled"} {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				s := fx.subscribe(orders, Oldest())
@@ -351,7 +359,8 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 	}
 }
 
-// The subscription gets the rest of its stream epoch, a Gap, and then the new epoch.
+// The subscription receives the remaining frames from before the close, then a Gap, and
+// then the frames of the reopened stream.
 func TestStream_ReopenedWhileDisconnected(t *testing.T) {
 	for _, atHead := range []bool{true, false} {
 		withHub(t, Config{TailFrames: 8, PageFrames: 5}, func(t *testing.T, fx *fixture) {
@@ -412,7 +421,8 @@ func TestStream_ClosedWhileDisconnected(t *testing.T) {
 		fx.publishMany(orders, 20, 2)
 		fx.bus.close(orders)
 		fx.bus.listen()
-		// Only one epoch passed, so there is no Gap.
+		// The stream reopened only once while the bus was disconnected, so the waiting
+		// subscription has not missed an epoch and receives no Gap.
 		expectPayloads(t, waitingSub.readFrames(2), durablePayloads(20, 2))
 		waitingSub.expectClosed()
 	})
@@ -495,7 +505,7 @@ func TestStream_DeletedWhileSubscriptionWaits(t *testing.T) {
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
 		fx.store.remove(orders)
-		time.Sleep(31 * time.Second)
+		time.Sleep(31 * time.Second) // longer than the default Config.ResyncInterval
 		synctest.Wait()
 		fx.publishMany(orders, 10, 2)
 		expectPayloads(t, s.readFrames(2), durablePayloads(10, 2))

@@ -15,9 +15,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// A replica rereads the credentials file whenever it opens a database connection, so the
+// password can be changed without a restart.
 func TestCredentials_ReadForEachConnection(t *testing.T) {
 	parallel(t)
-	for _, tt := range []struct{ name, parameter, format string }{
+	for _, tt := range []struct{ name, urlParameter, fileFormat string }{
 		{"password file", "passfile=", "*:*:*:app:%s\n"},
 		{"service file", "service=main&servicefile=", "[main]\npassword=%s\n"},
 	} {
@@ -36,17 +38,17 @@ func TestCredentials_ReadForEachConnection(t *testing.T) {
 				return err != nil
 			})
 			file := filepath.Join(t.TempDir(), "credentials")
-			rotate := func(password string) {
+			rotatePassword := func(password string) {
 				pgtest.Exec(t, admin, "alter role app password '"+password+"'")
-				require.NoError(t, os.WriteFile(file, fmt.Appendf(nil, tt.format, password), 0o600))
+				require.NoError(t, os.WriteFile(file, fmt.Appendf(nil, tt.fileFormat, password), 0o600))
 				pgtest.Exec(t, admin, "select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'app'")
 			}
-			rotate("old")
-			db.URL = strings.Replace(db.URL, "postgres@", "app@", 1) + "&" + tt.parameter + file
+			rotatePassword("old")
+			db.URL = strings.Replace(db.URL, "postgres@", "app@", 1) + "&" + tt.urlParameter + file
 			fx := newFixture(t, db, noResync)
 			sub := fx.subscribe(live(testStream))
 
-			fx.awaitReconnect(func() { rotate("new") })
+			fx.awaitReconnect(func() { rotatePassword("new") })
 			fx.publishWithRetry(durable(testStream, "rotated"))
 			sub.requirePayloads("rotated")
 		})

@@ -33,7 +33,12 @@ func withTimeout(t *testing.T, d time.Duration) context.Context {
 func TestQuotas_Acquire(t *testing.T) {
 	t.Parallel()
 	q := NewQuotas(Quota{Calls: 2})
-	for caller, want := range map[Caller]int{{}: 10, {ID: "a"}: 2, {"b", Quota{Calls: 1}}: 2, {"c", Quota{Calls: 5}}: 5} {
+	for caller, want := range map[Caller]int{
+		{}:                     10, // a caller without an ID is exempt
+		{ID: "a"}:              2,  // the default quota applies
+		{"b", Quota{Calls: 1}}: 2,  // a caller's quota cannot lower the default
+		{"c", Quota{Calls: 5}}: 5,  // a caller's quota can raise the default
+	} {
 		admitted := 0
 		for range 10 {
 			if _, err := q.Acquire(caller, QuotaCalls); err == nil {
@@ -50,15 +55,17 @@ func TestQuotas_RemovesOnlyIdleAccounts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		q := NewQuotas(Quota{})
-		open, recent := openAccount(t, q, "open"), openAccount(t, q, "recent")
-		publish(t, recent, 1)()
-		recent.Release(QuotaCalls)
+		// Neither account is idle: the first has a call in progress, and the second has published
+		// so recently that its token bucket has not refilled.
+		activeAccount, recentAccount := openAccount(t, q, "active"), openAccount(t, q, "recent")
+		publish(t, recentAccount, 1)()
+		recentAccount.Release(QuotaCalls)
 		for i := range 3 * minSweepSize {
 			openAccount(t, q, strconv.Itoa(i)).Release(QuotaCalls)
 		}
 		require.LessOrEqual(t, len(q.accounts), minSweepSize)
-		require.Same(t, open, openAccount(t, q, "open"))
-		require.Same(t, recent, openAccount(t, q, "recent"))
+		require.Same(t, activeAccount, openAccount(t, q, "active"))
+		require.Same(t, recentAccount, openAccount(t, q, "recent"))
 	})
 }
 
@@ -74,18 +81,23 @@ func TestAccount_Publish(t *testing.T) {
 		require.EqualValues(t, 1, q.Throttled())
 
 		_, err := a.Publish(withTimeout(t, time.Hour), 1)
-		require.ErrorIs(t, err, context.DeadlineExceeded, "too many uncommitted bytes")
+		require.ErrorIs(t, err, context.DeadlineExceeded, "Publish must block while too many bytes are uncommitted")
 		commit()
 
+		// While a request of minWaitingBytes is waiting for the rate limit, further requests are
+		// rejected.
 		go func() { _, _ = a.Publish(withTimeout(t, time.Second), minWaitingBytes) }()
 		synctest.Wait()
 		_, err = a.Publish(t.Context(), 1)
 		require.Equal(t, &Error{QuotaPublishRate, DefaultPublishRate, "a"}, err)
 
+		// The large request times out, but its 64 MiB still count against the rate limit. At 8
+		// MiB/s with an 8 MiB burst, they cause a delay of 7 seconds, so 5 seconds remain after
+		// this sleep.
 		time.Sleep(2 * time.Second)
 		start = time.Now()
 		_, err = a.Upload(t.Context())
 		require.NoError(t, err)
-		require.Equal(t, 5*time.Second, time.Since(start), "a canceled request is still charged")
+		require.Equal(t, 5*time.Second, time.Since(start), "a canceled request must still count against the rate limit")
 	})
 }

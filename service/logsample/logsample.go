@@ -14,9 +14,9 @@ import (
 // DefaultInterval is the sampling interval of a zero Sampler.
 const DefaultInterval = 5 * time.Second
 
-// Sampler writes the first Burst records of each key in each Interval and counts the
-// rest. The next record written for the key reports that count in the attribute
-// "suppressed".
+// Sampler writes the first Burst records of each key in each Interval and drops the
+// rest. The next record written for the key reports the number of dropped records in the
+// attribute "suppressed".
 //
 // The zero value is ready to use. A Sampler is safe for concurrent use and must not be
 // copied after first use.
@@ -36,7 +36,8 @@ type window struct {
 	suppressed int
 }
 
-// Log is like logger.Log, sampled with msg as the key. msg must be a constant.
+// Log is like logger.Log, but drops records that exceed the limit. It uses msg as the
+// sampling key, so msg must be a constant.
 func (s *Sampler) Log(ctx context.Context, logger *slog.Logger, level slog.Level, msg string, args ...any) {
 	s.LogKey(ctx, logger, level, msg, msg, args...)
 }

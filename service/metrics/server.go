@@ -22,19 +22,20 @@ type Server struct {
 	batchFrames prometheus.Histogram
 }
 
-// NewServer returns the metrics of a replica and adds their hooks to cfg. read returns the
-// service's statistics and must not block.
-func NewServer(cfg *service.Config, read func() service.Stats) *Server {
+// NewServer returns the metrics of a replica, and adds to cfg the interceptors and error
+// callback that update the metrics. readStats returns the service's statistics and must
+// not block.
+func NewServer(cfg *service.Config, readStats func() service.Stats) *Server {
 	r := NewRegistry("server", cfg.Version)
 	factory := promauto.With(r.registry)
 	rpcs := newRPCMetrics(factory)
 	cfg.UnaryInterceptors = append(slices.Clip(cfg.UnaryInterceptors), rpcs.interceptUnary)
 	cfg.StreamInterceptors = append(slices.Clip(cfg.StreamInterceptors), rpcs.interceptStream)
 	cfg.OnError = newErrorCounter(factory)
-	r.AddReadiness(func() bool { return read().Ready })
+	r.AddReadiness(func() bool { return readStats().Ready })
 	quotas := cfg.Quotas
 	r.add(func(s scrape) {
-		s.service(read())
+		s.reportService(readStats())
 		s.counter("fanfare_throttled_publishes_total", "Publishes and enqueues that waited for their identity's rate quota.", quotas.Throttled())
 	})
 	return &Server{Registry: r, batchFrames: factory.NewHistogram(prometheus.HistogramOpts{
@@ -42,20 +43,23 @@ func NewServer(cfg *service.Config, read func() service.Stats) *Server {
 	})}
 }
 
-// ObserveGroupCommit is the OnGroupCommit hook for a store's configuration.
+// ObserveGroupCommit records how many frames were committed in one transaction. Set it as
+// the OnGroupCommit hook in the store's configuration.
 func (m *Server) ObserveGroupCommit(frames int) { m.batchFrames.Observe(float64(frames)) }
 
 // AddReplica exports the statistics of the hub and the task dispatcher.
 func (m *Server) AddReplica(r *replica.Replica) {
 	m.add(func(s scrape) {
-		s.hub(r.Hub.Stats())
+		s.reportHub(r.Hub.Stats())
 		tasks := r.Tasks.Stats()
 		s.gauge("fanfare_task_workers", "Open work subscriptions.", float64(tasks.Subscriptions))
 		s.counter("fanfare_task_claim_queries_total", "Claim queries for work subscriptions.", tasks.ClaimQueries)
 	})
 }
 
-// newErrorCounter starts every reason at 0, so that rate() sees its first error.
+// newErrorCounter returns a function that counts errors by reason. Every reason's counter
+// is created up front with the value 0, because Prometheus's rate() would otherwise miss
+// the first increment.
 func newErrorCounter(factory promauto.Factory) func(fanfarev1.ErrorReason) {
 	counters := factory.NewCounterVec(prometheus.CounterOpts{
 		Name: "fanfare_errors_total", Help: "Errors of RPCs, and of single frames, subscriptions and tasks within streaming RPCs.",
@@ -71,7 +75,7 @@ func newErrorCounter(factory promauto.Factory) func(fanfarev1.ErrorReason) {
 	return func(reason fanfarev1.ErrorReason) { counter(reason).Inc() }
 }
 
-func (s scrape) service(stats service.Stats) {
+func (s scrape) reportService(stats service.Stats) {
 	s.boolean("fanfare_store_up", "1 if the store responds and is writable.", stats.StoreAvailable)
 	s.boolean("fanfare_listener_up", "1 if LISTEN, polling or the in-process bus is active.", stats.Listening)
 	s.counter("fanfare_published_frames_total", "Frames published through this server, without duplicates.", stats.Published)
@@ -79,11 +83,11 @@ func (s scrape) service(stats service.Stats) {
 	s.gauge("fanfare_subscription_slots_max", "Limit on streaming RPCs and session subscriptions.", float64(stats.MaxSlots))
 }
 
-func (s scrape) hub(stats hub.Stats) {
+func (s scrape) reportHub(stats hub.Stats) {
 	s.gauge("fanfare_subscribers", "Open subscriptions.", float64(stats.Subscribers))
 	s.gauge("fanfare_streams", "Streams in memory.", float64(stats.Streams))
 	s.counter("fanfare_delivered_frames_total", "Frames delivered, counted once for each subscription.", stats.Delivered)
-	s.counter("fanfare_cache_evictions_total", "Streams whose recent frames were evicted to stay within the memory limit.", stats.Shrunk)
+	s.counter("fanfare_cache_evictions_total", "Streams whose recent frames were evicted to stay within the memory limit.", stats.TailEvictions)
 	for cache, bytes := range map[string]int64{"tail": stats.TailBytes, "page": stats.PageBytes} {
 		s.gauge("fanfare_cache_bytes", "Memory used by recent frames (tail) and replays (page).", float64(bytes), "cache", cache)
 	}

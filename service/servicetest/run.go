@@ -19,7 +19,8 @@ type Run struct {
 	Seals           map[backlog.StreamName]Seal
 	Subscribers     []Subscriber
 	ListenerSamples []ListenerSample
-	// IsolationWindows are the periods in which the Isolated guarantee is checked.
+	// IsolationWindows are the periods in which Check verifies the Isolated guarantee: a slow
+	// subscriber or a locked stream must not delay other subscribers or streams.
 	IsolationWindows []IsolationWindow
 	Memory           []MemorySample
 }
@@ -44,7 +45,7 @@ type Result uint8
 const (
 	// Unknown means that the frame may or may not have been stored.
 	Unknown Result = iota
-	// Confirmed means that the frame was stored or, if ephemeral, announced.
+	// Confirmed means that the frame was stored or, if ephemeral, accepted for delivery.
 	Confirmed
 	// Rejected means that the server reported that nothing was stored.
 	Rejected
@@ -54,12 +55,14 @@ const (
 
 // Publish is one attempt to publish.
 type Publish struct {
-	// Publisher names the sender. Its attempts on one stream are sent in Started order.
+	// Publisher names the sender. A publisher sends its attempts for any one stream in the
+	// order of their Started ticks.
 	Publisher string
 	Stream    backlog.StreamName
 	Ephemeral bool
-	// SendTransaction identifies the transaction of a fanfare.send call, and is 0 for other
-	// publishes. A send has no Position.
+	// SendTransaction identifies the transaction that called the SQL function fanfare.send,
+	// and is 0 for other publishes. That function returns no position, so Position stays
+	// zero.
 	SendTransaction Tick
 	// Content is unique within a run, except among retries of the same frame.
 	Content Content
@@ -88,13 +91,13 @@ type Subscriber struct {
 type EventKind uint8
 
 const (
-	// EventSubscribed starts a subscription. Position is resume_after.
+	// EventSubscribed is a Subscribed notice. Position is the notice's resume_after field.
 	EventSubscribed EventKind = iota + 1
 	// EventFrame is a durable frame, with Position and Content.
 	EventFrame
 	// EventEphemeral is an ephemeral frame, with Content.
 	EventEphemeral
-	// EventGap is a Gap notice. Position is resume_after.
+	// EventGap is a Gap notice. Position is the notice's resume_after field.
 	EventGap
 	// EventCaughtUp is a CaughtUp notice, with Position.
 	EventCaughtUp
@@ -234,7 +237,8 @@ func (r *Recorder) begin(publisher string, f *fanfarev1.FrameInput, sendTransact
 	return &Attempt{recorder: r, publish: p}
 }
 
-// Confirmed records a successful publish. p is zero for an ephemeral frame or a send.
+// Confirmed records a successful publish. p is zero for an ephemeral frame or a
+// fanfare.send call.
 func (a *Attempt) Confirmed(p backlog.Position, duplicate bool) {
 	a.end(Confirmed, p, duplicate)
 }

@@ -23,7 +23,7 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// maxLineBytes fits a command with a payload of several MiB in base64.
+// maxLineBytes is large enough for a command with a base64 payload of several MiB.
 const maxLineBytes = 16 << 20
 
 func main() { os.Exit(run(context.Background(), os.Stdin, os.Stdout, os.Stderr)) }
@@ -42,10 +42,10 @@ func run(ctx context.Context, stdin io.Reader, stdout, stderr io.Writer) int {
 }
 
 type agent struct {
-	conn      *grpc.ClientConn
-	client    *clientlib.Client
-	publisher *clientlib.Publisher
-	tasks     sync.WaitGroup
+	conn       *grpc.ClientConn
+	client     *clientlib.Client
+	publisher  *clientlib.Publisher
+	goroutines sync.WaitGroup
 	// subscriptions is keyed by ID and used only by the serve goroutine.
 	subscriptions map[string]*clientlib.Subscription
 
@@ -83,17 +83,17 @@ func (a *agent) execute(ctx context.Context, c command) error {
 		a.tokens = c.Tokens.values
 		a.mu.Unlock()
 	case "publish":
-		a.tasks.Go(func() { a.publish(ctx, c) })
+		a.goroutines.Go(func() { a.publish(ctx, c) })
 	case "publish_pipelined":
 		a.publishPipelined(ctx, c)
 	case "seal_stream", "close_stream", "get_stream", "read_frames":
-		a.tasks.Go(func() {
-			result, err := a.call(ctx, c)
+		a.goroutines.Go(func() {
+			result, err := a.runStreamCommand(ctx, c)
 			result["event"], result["id"] = "result", c.ID
 			a.respond(c.ID, result, err)
 		})
 	case "publish_batch":
-		a.tasks.Go(func() { a.publishBatch(ctx, c) })
+		a.goroutines.Go(func() { a.publishBatch(ctx, c) })
 	case "subscribe":
 		start, err := c.Start.toClientStart()
 		if err != nil {
@@ -101,7 +101,7 @@ func (a *agent) execute(ctx context.Context, c command) error {
 		}
 		s := a.client.Subscribe(ctx, c.stream(), start)
 		a.subscriptions[c.ID] = s
-		a.tasks.Go(func() { a.follow(ctx, c.ID, s) })
+		a.goroutines.Go(func() { a.forwardEvents(ctx, c.ID, s) })
 	case "unsubscribe":
 		if s := a.subscriptions[c.ID]; s != nil {
 			delete(a.subscriptions, c.ID)
@@ -134,7 +134,8 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 	return nil
 }
 
-// token is a TokenSource that advances to the next token, if any, on refresh.
+// token is a clientlib.TokenSource that returns the current token. If refresh is true and
+// an unused token remains, it first switches to that token.
 func (a *agent) token(_ context.Context, refresh bool) (string, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -152,7 +153,7 @@ func (a *agent) close() {
 		return
 	}
 	_ = a.client.Close()
-	a.tasks.Wait()
+	a.goroutines.Wait()
 	_ = a.conn.Close()
 }
 
@@ -168,14 +169,15 @@ func (a *agent) publishPipelined(ctx context.Context, c command) {
 		a.emit(encodeFailure(c.ID, err))
 		return
 	}
-	a.tasks.Go(func() {
+	a.goroutines.Go(func() {
 		result, err := pending.Wait(ctx)
 		a.respond(c.ID, encodePublished(c.ID, result), err)
 	})
 }
 
-// call runs a stream command and returns the fields of its result, which are never nil.
-func (a *agent) call(ctx context.Context, c command) (map[string]any, error) {
+// runStreamCommand runs seal_stream, close_stream, get_stream or read_frames and returns
+// the JSON fields of the result. The map is never nil, even if the command fails.
+func (a *agent) runStreamCommand(ctx context.Context, c command) (map[string]any, error) {
 	switch c.Op {
 	case "seal_stream":
 		last, err := a.client.SealStream(ctx, c.stream())
@@ -210,15 +212,15 @@ func (a *agent) publishBatch(ctx context.Context, c command) {
 		a.emit(encodeFailure(c.ID, err))
 		return
 	}
-	batch := publishedBatch{ID: c.ID, Event: "published_batch"}
+	batch := publishedBatchEvent{ID: c.ID, Event: "published_batch"}
 	for _, r := range results {
 		batch.Results = append(batch.Results, encodeResult(r))
 	}
 	a.emit(batch)
 }
 
-// follow emits a subscription's events until it ends.
-func (a *agent) follow(ctx context.Context, id string, s *clientlib.Subscription) {
+// forwardEvents emits events from s until the subscription ends.
+func (a *agent) forwardEvents(ctx context.Context, id string, s *clientlib.Subscription) {
 	for e, err := range s.All(ctx) {
 		if err != nil {
 			a.emit(encodeFailure(id, err))
@@ -229,8 +231,8 @@ func (a *agent) follow(ctx context.Context, id string, s *clientlib.Subscription
 	a.emit(notice{ID: id, Event: "ended"})
 }
 
-// emit writes an event. It ignores write errors: if the test process has exited, stdin
-// closes too.
+// emit writes an event. It ignores write errors, which mean that the test process has
+// exited. In that case stdin is closed too, so the agent is about to stop.
 func (a *agent) emit(event any) {
 	line, err := json.Marshal(event)
 	if err != nil {
@@ -368,17 +370,17 @@ func optionalPosition(p clientlib.Position) *clientlib.Position {
 	return &p
 }
 
-type published struct {
+type publishedEvent struct {
 	ID    string `json:"id"`
 	Event string `json:"event"`
 	result
 }
 
-func encodePublished(id string, p clientlib.Published) published {
-	return published{ID: id, Event: "published", result: encodeResult(p)}
+func encodePublished(id string, p clientlib.Published) publishedEvent {
+	return publishedEvent{ID: id, Event: "published", result: encodeResult(p)}
 }
 
-type publishedBatch struct {
+type publishedBatchEvent struct {
 	ID      string   `json:"id"`
 	Event   string   `json:"event"`
 	Results []result `json:"results"`
@@ -398,7 +400,7 @@ func encodePage(id string, p clientlib.Page) map[string]any {
 // encodeEvent converts a subscription event to its JSON fields.
 func encodeEvent(id string, e clientlib.Event) map[string]any {
 	fields := map[string]any{"id": id}
-	add := func(name string, extra map[string]any) map[string]any {
+	buildEvent := func(name string, extra map[string]any) map[string]any {
 		fields["event"] = name
 		maps.Copy(fields, extra)
 		return fields
@@ -409,29 +411,29 @@ func encodeEvent(id string, e clientlib.Event) map[string]any {
 		if headers == nil {
 			headers = map[string]string{}
 		}
-		return add("frame", map[string]any{
+		return buildEvent("frame", map[string]any{
 			"position": optionalPosition(e.Position), "payload": append([]byte{}, e.Payload...), "content_type": e.ContentType,
 			"event_type": e.EventType, "headers": headers, "ephemeral": e.Ephemeral,
 		})
 	case *clientlib.Subscribed:
-		return add("subscribed", map[string]any{
+		return buildEvent("subscribed", map[string]any{
 			"head": e.Head, "oldest": strconv.FormatUint(e.Oldest, 10), "resume_after": e.ResumeAfter, "resumed": e.Resumed,
 			"trimmed": e.Trimmed, "closed": e.Closed, "sealed": e.Sealed,
 		})
 	case *clientlib.CaughtUp:
-		return add("caught_up", map[string]any{"position": e.Position})
+		return buildEvent("caught_up", map[string]any{"position": e.Position})
 	case *clientlib.Gap:
-		return add("gap", map[string]any{
+		return buildEvent("gap", map[string]any{
 			"reason": e.Reason.String(), "requested": e.Requested, "oldest": strconv.FormatUint(e.Oldest, 10),
 			"head": e.Head, "resume_after": e.ResumeAfter,
 		})
 	case *clientlib.Status:
-		return add("status", map[string]any{"listening": e.Listening})
+		return buildEvent("status", map[string]any{"listening": e.Listening})
 	case *clientlib.Closed:
-		return add("closed", map[string]any{"last": e.Last, "sealed": e.Sealed})
+		return buildEvent("closed", map[string]any{"last": e.Last, "sealed": e.Sealed})
 	case *clientlib.Interrupted:
-		return add("interrupted", nil)
+		return buildEvent("interrupted", nil)
 	default:
-		return add(fmt.Sprintf("%T", e), nil)
+		return buildEvent(fmt.Sprintf("%T", e), nil)
 	}
 }

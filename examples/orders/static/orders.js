@@ -14,7 +14,8 @@ async function load() {
     after: snapshot.position,
     onframe(frame) {
       const change = frame.json();
-      // A truncated change has only the primary key. Closing makes onstatus load a new snapshot.
+      // A change that was too large for a frame is truncated to its primary key and cannot be
+      // applied. Close the subscription, so that onstatus below loads a new snapshot.
       if (change.truncated) return subscription.close();
       // The snapshot may already contain this change. Applying it again is harmless.
       if (change.old) orders.delete(change.old.id);
@@ -26,13 +27,13 @@ async function load() {
     onstatus({ state }) {
       showConnection(state === 'open');
       // fanfare.js resumes after a lost connection. Only an ended subscription needs a new snapshot.
-      if (state === 'ended') reload();
+      if (state === 'ended') scheduleReload();
     },
   });
 }
 
-function reload() {
-  setTimeout(() => load().catch(reload), 500 + 500 * Math.random());
+function scheduleReload() {
+  setTimeout(() => load().catch(scheduleReload), 500 + 500 * Math.random());
 }
 
-load().catch(reload);
+load().catch(scheduleReload);

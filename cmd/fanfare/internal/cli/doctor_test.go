@@ -14,15 +14,17 @@ func TestDoctor_OutputAndExitCodes(t *testing.T) {
 	require.Regexp(t, `\nfail +schema +.*not migrated\n +remedy: run fanfare migrate\n`, sh.run("doctor").expect(exitFailed, "schema").stdout)
 
 	sh.mustRun("migrate")
+	// 10,000 replicas would need more connections than PostgreSQL allows. This is a warning
+	// by default and a failure with --strict.
 	require.Regexp(t, `(?s)\nok +notify .*\nwarn +connections `, sh.mustRun("doctor --replicas 10000"))
 	r := sh.run("doctor --replicas 10000 --poll-interval 1s --strict --json").expect(exitFailed, "connections")
 	require.Contains(t, decodeLines(t, r.stdout), object{"check": "notify", "verdict": "skip", "evidence": "polling mode does not use LISTEN", "remedy": ""})
 
-	for flag, check := range map[string]string{"--store": "connectivity", "--listen-database-url": "notify"} {
-		r := sh.run("doctor", flag, "postgres://app:hunter2@"+deadAddress+"/app").expect(exitFailed, "did not pass: "+check+"\n")
-		require.NotContains(t, r.stdout, "hunter2")
+	for flag, failingCheck := range map[string]string{"--store": "connectivity", "--listen-database-url": "notify"} {
+		r := sh.run("doctor", flag, "postgres://app:hunter2@"+deadAddress+"/app").expect(exitFailed, "did not pass: "+failingCheck+"\n")
+		require.NotContains(t, r.stdout, "hunter2", "the password must not be printed")
 	}
-	for _, bad := range [][]string{{"--store", "sqlite:"}, {"--replicas", "0"}, {"--failover-workers", "-1"}, {"--timeout", "0"}, {"--max-snapshot-age", "0"}} {
-		sh.run("doctor", bad...).expectError(exitUsage, bad[0])
+	for _, invalidArgs := range [][]string{{"--store", "sqlite:"}, {"--replicas", "0"}, {"--failover-workers", "-1"}, {"--timeout", "0"}, {"--max-snapshot-age", "0"}} {
+		sh.run("doctor", invalidArgs...).expectError(exitUsage, invalidArgs[0])
 	}
 }

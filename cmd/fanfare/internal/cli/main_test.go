@@ -34,12 +34,14 @@ const deadAddress = "127.0.0.1:1"
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(withPostgreSQL{m}) }
 
+// withPostgreSQL makes goleak run the tests through pgtest.Run, so that the leak check
+// happens after pgtest has cleaned up.
 type withPostgreSQL struct{ m *testing.M }
 
 func (w withPostgreSQL) Run() int { return pgtest.Run(w.m) }
 
 // shell runs fanfare commands in this process. Its methods take a command line, which is
-// split on spaces, followed by literal arguments.
+// split on spaces, and optional extra arguments, which are passed on without splitting.
 type shell struct {
 	t     *testing.T
 	env   []string
@@ -173,7 +175,7 @@ func (r result) expect(code int, substrings ...string) result {
 	return r
 }
 
-var logsThenError = regexp.MustCompile(`^(time=.*\n)*fanfare.*\n$`)
+var errorOutputPattern = regexp.MustCompile(`^(time=.*\n)*fanfare.*\n$`)
 
 // expectError is like expect, and also checks that the only output apart from logs is a
 // one-line error. Tests use "hunter2" as the secret that must never be printed.
@@ -181,14 +183,15 @@ func (r result) expectError(code int, substrings ...string) result {
 	r.t.Helper()
 	r.expect(code, substrings...)
 	require.Empty(r.t, r.stdout)
-	require.Regexp(r.t, logsThenError, r.stderr)
+	require.Regexp(r.t, errorOutputPattern, r.stderr)
 	require.NotContains(r.t, r.stderr, "hunter2")
 	return r
 }
 
 const serveOnFreePorts = "serve --grpc 127.0.0.1:0 --http 127.0.0.1:0 --drain-delay 0"
 
-// server is a running fanfare serve, and a shell whose commands connect to it.
+// server is a running "fanfare serve" command. Commands run through the embedded shell
+// connect to this server.
 type server struct {
 	shell
 	*job
@@ -323,8 +326,9 @@ func startFake(t *testing.T, handle func(*fakeCall) error) fakeServer {
 
 // send sends messages and returns the first error.
 func (c *fakeCall) send(messages ...proto.Message) error {
-	for _, c.lastSent = range messages {
-		if err := c.SendMsg(c.lastSent); err != nil {
+	for _, message := range messages {
+		c.lastSent = message
+		if err := c.SendMsg(message); err != nil {
 			return err
 		}
 	}
@@ -346,7 +350,8 @@ func (c *fakeCall) disconnect() error {
 	for !strings.Contains(c.conn.written.String(), string(last)) && c.Context().Err() == nil {
 		time.Sleep(time.Millisecond)
 	}
-	// Close could reset the connection and discard the written data.
+	// Close only the write side. A full Close could reset the connection and discard data
+	// that the client has not read yet.
 	_ = c.conn.CloseWrite()
 	return c.hang()
 }

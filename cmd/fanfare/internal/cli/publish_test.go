@@ -12,17 +12,18 @@ import (
 func TestPublish_PayloadSources(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
-	const binary = "\x00\x1b\r\xff"
+	const binaryPayload = "\x00\x1b\r\xff"
+	// Each command publishes to channel "c". The final "" argument is the empty scope.
 	for i, out := range []string{
 		s.mustRun("publish --data hello c", ""),
-		s.mustRun("publish c --file", tempFile(t, binary), ""),
+		s.mustRun("publish c --file", tempFile(t, binaryPayload), ""),
 		s.withInput("a\nb\n").mustRun("publish c", ""),
 		s.mustRun("publish c", ""),
 		s.withInput("ignored").mustRun("publish --data= c", ""),
 	} {
 		require.Regexp(t, fmt.Sprintf(`^\d+-%d\n$`, i+1), out)
 	}
-	require.Equal(t, "hello\n"+binary+"\na\nb\n\n\n\n", s.mustRun("subscribe --count 5 c", ""))
+	require.Equal(t, "hello\n"+binaryPayload+"\na\nb\n\n\n\n", s.mustRun("subscribe --count 5 c", ""))
 	s.run("publish c s --file /nowhere").expectError(exitFailed, "no such file")
 }
 
@@ -35,13 +36,13 @@ func TestPublish_Metadata(t *testing.T) {
 	require.Contains(t, frame, "created")
 }
 
-func TestPublish_KeyAndExpected(t *testing.T) {
+func TestPublish_IdempotencyKeyAndExpectedSequence(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
-	const line = "publish c s --data x --key k"
-	position := s.mustRun(line)
-	require.Equal(t, position, s.run(line).expect(exitOK, "duplicate key").stdout)
-	require.Equal(t, []object{{"type": "published", "position": strings.TrimSpace(position), "duplicate": true}}, decodeLines(t, s.mustRun(line, "--json")))
+	const command = "publish c s --data x --key k"
+	position := s.mustRun(command)
+	require.Equal(t, position, s.run(command).expect(exitOK, "duplicate key").stdout)
+	require.Equal(t, []object{{"type": "published", "position": strings.TrimSpace(position), "duplicate": true}}, decodeLines(t, s.mustRun(command, "--json")))
 	s.run("publish c s --data y --key k").expectError(exitFailed, "KEY_CONFLICT")
 	s.run("publish c s --expected 0").expectError(exitFailed, "EXPECTATION_FAILED")
 	s.mustRun("publish c s --expected 1")
@@ -65,12 +66,13 @@ func TestPublish_Ephemeral(t *testing.T) {
 	s.mustRun("publish c s --data last")
 	events := decodeLines(t, subscriber.wait().expect(exitOK).stdout)
 	require.Equal(t, []any{"first", "e", "e", "e", "e", "last"}, fieldValues(events, "data"))
-	require.Equal(t, true, events[3]["ephemeral"])
-	require.NotContains(t, events[3], "position")
+	firstEphemeral := events[3] // after subscribed, caught_up and the frame "first"
+	require.Equal(t, true, firstEphemeral["ephemeral"])
+	require.NotContains(t, firstEphemeral, "position")
 	require.Equal(t, "first\nlast\n", s.mustRun("subscribe c s --count 2"))
 }
 
-func TestPublish_InterruptedWhileReading(t *testing.T) {
+func TestPublish_InterruptedWhileReadingStdin(t *testing.T) {
 	t.Parallel()
 	stdin, writer := io.Pipe()
 	defer writer.Close()

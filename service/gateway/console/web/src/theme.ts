@@ -1,4 +1,4 @@
-// The theme follows the system unless the user selects one.
+// The theme follows the system's color scheme unless the user selects light or dark.
 import { effect, signal } from '@preact/signals';
 
 export type Theme = 'system' | 'light' | 'dark';
@@ -16,17 +16,17 @@ function loadTheme(): Theme {
 
 export const theme = signal<Theme>(loadTheme());
 
-const system = matchMedia('(prefers-color-scheme: dark)');
-const systemIsDark = signal(system.matches);
-system.addEventListener('change', () => (systemIsDark.value = system.matches));
+const darkModeQuery = matchMedia('(prefers-color-scheme: dark)');
+const systemIsDark = signal(darkModeQuery.matches);
+darkModeQuery.addEventListener('change', () => (systemIsDark.value = darkModeQuery.matches));
 
 /** The theme in effect, with 'system' resolved. */
 export const activeTheme = signal<'light' | 'dark'>('light');
 
 effect(() => {
-  const shown = theme.value === 'system' ? (systemIsDark.value ? 'dark' : 'light') : theme.value;
-  document.documentElement.dataset['theme'] = shown;
-  activeTheme.value = shown;
+  const resolvedTheme = theme.value === 'system' ? (systemIsDark.value ? 'dark' : 'light') : theme.value;
+  document.documentElement.dataset['theme'] = resolvedTheme;
+  activeTheme.value = resolvedTheme;
 });
 
 export function setTheme(value: Theme) {
