@@ -9,20 +9,21 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Each row has a value just within a limit and one just outside it.
+// Each row tests one validation rule, with a value that is barely valid and a similar
+// value that is invalid.
 func TestPublication_Validate(t *testing.T) {
-	const limit = 100 // payload bytes
+	const maxPayloadBytes = 100
 	tooLarge := uint64(MaxPositionValue + 1)
-	headers := func(n, bytes int) map[string]string {
+	headers := func(n, totalBytes int) map[string]string {
 		m := make(map[string]string)
 		for i := range n {
-			m[fmt.Sprintf("%02d", i)] = strings.Repeat("v", bytes/n-2)
+			m[fmt.Sprintf("%02d", i)] = strings.Repeat("v", totalBytes/n-2) // each name takes 2 bytes
 		}
 		return m
 	}
 	for _, c := range []struct {
-		field          string
-		accept, reject func(p *Publication)
+		field                string
+		setValid, setInvalid func(p *Publication)
 	}{
 		{"channel", func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 255) }, func(p *Publication) { p.Stream.Channel = strings.Repeat("c", 256) }},
 		{"channel", func(p *Publication) { p.Stream.Channel = " " }, func(p *Publication) { p.Stream.Channel = "" }},
@@ -34,7 +35,7 @@ func TestPublication_Validate(t *testing.T) {
 		{"event_type", func(p *Publication) { p.EventType = "x: 1" }, func(p *Publication) { p.EventType = "x\ndata: forged" }},
 		{"event_type", func(p *Publication) { p.EventType = "~" }, func(p *Publication) { p.EventType = "\x7f" }},
 		{"idempotency_key", func(p *Publication) { p.IdempotencyKey = strings.Repeat("k", 255) }, func(p *Publication) { p.IdempotencyKey = strings.Repeat("k", 256) }},
-		{"payload", func(p *Publication) { p.Payload = make([]byte, limit) }, func(p *Publication) { p.Payload = make([]byte, limit+1) }},
+		{"payload", func(p *Publication) { p.Payload = make([]byte, maxPayloadBytes) }, func(p *Publication) { p.Payload = make([]byte, maxPayloadBytes+1) }},
 		{"headers", func(p *Publication) { p.Headers = headers(32, 64) }, func(p *Publication) { p.Headers = headers(33, 66) }},
 		{"headers", func(p *Publication) { p.Headers = headers(2, MaxHeaderBytes) }, func(p *Publication) { p.Headers = headers(2, MaxHeaderBytes+2) }},
 		{"headers", func(p *Publication) { p.Headers = map[string]string{"n": "a\nb"} }, func(p *Publication) { p.Headers = map[string]string{"n\n": "a"} }},
@@ -47,13 +48,13 @@ func TestPublication_Validate(t *testing.T) {
 		{"expected_sequence", func(p *Publication) { p.Ephemeral = true }, func(p *Publication) { p.Ephemeral, p.Expected = true, &Expectation{} }},
 		{"expected_epoch", func(p *Publication) { p.Expected = &Expectation{Epoch: new(uint64)} }, func(p *Publication) { p.Expected = &Expectation{Epoch: &tooLarge} }},
 	} {
-		valid := func() *Publication { return &Publication{Stream: StreamName{Channel: "c"}} }
-		p := valid()
-		c.accept(p)
-		require.NoError(t, p.Validate(limit), c.field)
-		p = valid()
-		c.reject(p)
-		requireLimitError(t, p.Validate(limit), c.field)
+		newPublication := func() *Publication { return &Publication{Stream: StreamName{Channel: "c"}} }
+		p := newPublication()
+		c.setValid(p)
+		require.NoError(t, p.Validate(maxPayloadBytes), c.field)
+		p = newPublication()
+		c.setInvalid(p)
+		requireLimitError(t, p.Validate(maxPayloadBytes), c.field)
 	}
 }
 

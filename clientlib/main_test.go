@@ -43,7 +43,8 @@ func numbers(first, last int) (payloads []string) {
 	return payloads
 }
 
-// errorWithCode asserts that err wraps a *clientlib.Error with the code, and returns it.
+// errorWithCode asserts that err wraps a *clientlib.Error with the given code, and
+// returns the wrapped error.
 func errorWithCode(t *testing.T, err error, code codes.Code) *clientlib.Error {
 	t.Helper()
 	var e *clientlib.Error
@@ -71,7 +72,8 @@ func newFixture(t *testing.T, options ...clientlib.Option) *fixture {
 	return &fixture{replica: r, proxy: proxy, client: clienttest.New(t, proxy.Addr(), options...), direct: clienttest.New(t, r.Addr)}
 }
 
-// modes holds the client options for each RPC that can carry subscriptions.
+// modes holds the client options for the two ways to subscribe: one Subscribe RPC per
+// subscription, or one shared Session RPC.
 var modes = map[string][]clientlib.Option{"subscribe": nil, "session": {clientlib.WithSession()}}
 
 func forEachMode(t *testing.T, test func(*testing.T, *fixture)) {
@@ -174,7 +176,7 @@ func (r *reader) drain() error {
 	}
 }
 
-// fakeServer simulates behavior that a real server cannot be made to show. It uses
+// fakeServer simulates behavior that tests cannot trigger in a real server. It uses
 // in-memory connections, so it works inside synctest.
 //
 // Streaming RPCs are driven by the test, which accepts them with acceptPublishStream,
@@ -207,7 +209,7 @@ func (s *fakeServer) start(t *testing.T) *bufconn.Listener {
 	return listener
 }
 
-// client starts the server and returns a client of it.
+// client starts the server and returns a client connected to it.
 func (s *fakeServer) client(t *testing.T, options ...clientlib.Option) *clientlib.Client {
 	conn := clienttest.Connect(t, []string{"fake"}, append(clienttest.InMemory(s.start(t)), s.dialOptions...)...)
 	return clienttest.FromConn(t, conn, options...)
@@ -294,7 +296,7 @@ func fakeSubscribed(r *fanfarev1.SubscribeRequest) *fanfarev1.Subscribed {
 	return &fanfarev1.Subscribed{ResumeAfter: fakePosition(r.GetAfter().GetSequence()), Resumed: r.GetAfter() != nil}
 }
 
-// serverError returns an error as a Fanfare server sends it.
+// serverError returns a status error with the details that a Fanfare server attaches.
 func serverError(code codes.Code, reason string, retryIn time.Duration) error {
 	st, _ := status.New(code, "injected error").WithDetails(
 		&errdetails.ErrorInfo{Domain: clientlib.ErrorDomain, Reason: reason},
@@ -303,5 +305,6 @@ func serverError(code codes.Code, reason string, retryIn time.Duration) error {
 	return st.Err()
 }
 
-// plainError returns an error without details, as grpc-go or a proxy produces.
+// plainError returns a status error without details, like the errors from grpc-go or a
+// proxy.
 func plainError(code codes.Code) error { return status.Error(code, "injected error") }

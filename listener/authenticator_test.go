@@ -33,14 +33,14 @@ func TestAuthenticator_RejectsReplays(t *testing.T) {
 		index       uint64
 		want        error
 	}{
-		{"first", 1, 100, 1, nil},
+		{"first notification", 1, 100, 1, nil},
 		{"next index", 1, 100, 2, nil},
 		{"duplicate", 1, 100, 2, ErrReplayed},
 		{"earlier index", 1, 100, 1, ErrReplayed},
-		{"other process, older transaction", 2, 100, 1, nil},
+		{"same transaction and index from another backend", 2, 100, 1, nil},
 		{"next transaction", 1, 105, 1, nil},
 		{"earlier transaction", 1, 104, 9, ErrReplayed},
-		{"before the connection", 3, 99, 1, ErrReplayed},
+		{"transaction that ended before the listener connected", 3, 99, 1, ErrReplayed},
 		{"skipped index", 1, 105, 7, nil},
 	} {
 		_, err := a.Open(signedNotification(step.pid, step.transaction, step.index))
@@ -49,34 +49,38 @@ func TestAuthenticator_RejectsReplays(t *testing.T) {
 }
 
 func TestAuthenticator_RejectsForgeries(t *testing.T) {
-	good := signedNotification(1, 100, 1)
+	valid := signedNotification(1, 100, 1)
 	a := newTestAuthenticator(1)
-	_, err := a.Open(Notification{PID: 2, Payload: good.Payload})
+	_, err := a.Open(Notification{PID: 2, Payload: valid.Payload})
 	require.ErrorIs(t, err, ErrForged)
 	for range 2000 {
-		b := []byte(good.Payload)
+		b := []byte(valid.Payload)
 		i := rand.IntN(len(b))
 		b[i] ^= byte(1 + rand.IntN(255))
 		_, err := a.Open(Notification{PID: 1, Payload: string(b)})
 		require.Error(t, err)
 	}
-	for i := range len(good.Payload) {
-		_, err := a.Open(Notification{PID: 1, Payload: good.Payload[:i]})
-		require.Error(t, err, "i=%v", i)
+	for i := range len(valid.Payload) {
+		_, err := a.Open(Notification{PID: 1, Payload: valid.Payload[:i]})
+		require.Error(t, err, "payload truncated to %d bytes", i)
 	}
-	unknown := Notification{PID: sampleEnvelope().PID, Payload: EncodeEnvelope(Key{ID: 99, Secret: testKey.Secret}, sampleEnvelope())}
-	_, err = a.Open(unknown)
+	signedWithUnknownKey := Notification{PID: sampleEnvelope().PID, Payload: EncodeEnvelope(Key{ID: 99, Secret: testKey.Secret}, sampleEnvelope())}
+	_, err = a.Open(signedWithUnknownKey)
 	require.ErrorIs(t, err, ErrUnknownKey)
-	swapped := sampleEnvelope()
-	swapped.PID = 1
-	_, err = a.Open(Notification{PID: 1, Payload: EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, swapped)})
+	envelope := sampleEnvelope()
+	envelope.PID = 1
+	_, err = a.Open(Notification{PID: 1, Payload: EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, envelope)})
 	require.ErrorIs(t, err, ErrForged)
-	// Rejected envelopes must not have advanced the watermark.
-	_, err = a.Open(good)
+	// The rejected forgeries must not cause the valid notification to be treated as a
+	// replay.
+	_, err = a.Open(valid)
 	require.NoError(t, err)
 }
 
-// Watermarks survive a reconnect, but not a change of origin.
+// To detect replays, the authenticator keeps a watermark: the latest transaction and
+// index accepted from each PostgreSQL backend. Watermarks survive a reconnect. They are
+// discarded if the origin changes, which means that the database restarted, failed over
+// or was restored.
 func TestAuthenticator_Reconnect(t *testing.T) {
 	a := newTestAuthenticator(100)
 	_, err := a.Open(signedNotification(1, 500, 1))
@@ -92,29 +96,29 @@ func TestAuthenticator_Reconnect(t *testing.T) {
 func TestAuthenticator_RejectsReplaysAfterEviction(t *testing.T) {
 	a := newTestAuthenticator(1)
 	a.limit = 8
-	all := make([]Notification, 100)
-	for i := range all {
-		all[i] = signedNotification(uint32(i+1), uint64(1000+i), 1)
-		_, err := a.Open(all[i])
-		require.NoError(t, err, "i=%v", i)
+	notifications := make([]Notification, 100)
+	for i := range notifications {
+		notifications[i] = signedNotification(uint32(i+1), uint64(1000+i), 1)
+		_, err := a.Open(notifications[i])
+		require.NoError(t, err, "notification %d", i)
 		require.LessOrEqual(t, len(a.watermarks), a.limit)
 	}
-	for i, n := range all {
+	for i, n := range notifications {
 		_, err := a.Open(n)
-		require.ErrorIs(t, err, ErrReplayed, "i=%v", i)
+		require.ErrorIs(t, err, ErrReplayed, "notification %d", i)
 	}
 }
 
 func FuzzAuthenticator(f *testing.F) {
-	good := signedNotification(1, 100, 1)
-	f.Add(uint32(1), good.Payload)
-	f.Add(uint32(2), good.Payload)
+	valid := signedNotification(1, 100, 1)
+	f.Add(uint32(1), valid.Payload)
+	f.Add(uint32(2), valid.Payload)
 	f.Fuzz(func(t *testing.T, pid uint32, payload string) {
 		a := newTestAuthenticator(1)
 		_, err := a.Open(Notification{PID: pid, Payload: payload})
 		if err == nil {
 			require.EqualValues(t, 1, pid)
-			require.Equal(t, good.Payload, payload)
+			require.Equal(t, valid.Payload, payload)
 		}
 	})
 }
@@ -135,6 +139,7 @@ func BenchmarkAuthenticator_Open(b *testing.B) {
 	payload := EncodeTransaction(key, e)[0]
 	a := NewAuthenticator()
 	a.SetKeys([]Key{key})
+	// A stream is resident if the server holds it in memory.
 	for name, resident := range map[string]bool{"resident": true, "non-resident": false} {
 		b.Run(name, func(b *testing.B) {
 			frames := 0

@@ -16,7 +16,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 )
 
-// fakeTasks has an endless supply of tasks in channel "chat", group "lobby".
+// fakeTasks is a task store that never runs out of tasks. All tasks belong to channel
+// "chat" and group "lobby".
 type fakeTasks struct {
 	claimErr error
 	// latency delays the results of updates.
@@ -74,7 +75,7 @@ func workStart(credits uint32) *fanfarev1.WorkRequest {
 
 var workComplete = &fanfarev1.WorkRequest{RequestId: 7, Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: 1, LeaseToken: "token"}}}
 
-// work opens a Work call and sends requests. It requires synctest.
+// work opens a Work call and sends requests. It must be called inside synctest.Test.
 func (fx *fixture) work(requests ...*fanfarev1.WorkRequest) fanfarev1.WorkService_WorkClient {
 	token := signToken(fx.t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Work: []auth.Permission{{Channel: "chat", Scope: "*"}}}})
 	client := fanfarev1.NewWorkServiceClient(serveInMemory(fx.t, fx.server, insecure.NewCredentials()))
@@ -87,7 +88,8 @@ func (fx *fixture) work(requests ...*fanfarev1.WorkRequest) fanfarev1.WorkServic
 	return stream
 }
 
-// readWork returns a call's responses and final status.
+// readWork returns a call's responses and final status. If the call started successfully,
+// the first response acknowledges the start request.
 func readWork(stream fanfarev1.WorkService_WorkClient) (responses []*fanfarev1.WorkResponse, err error) {
 	for {
 		response, err := stream.Recv()
@@ -143,7 +145,7 @@ func TestWork_CountsTowardServerLimit(t *testing.T) {
 	})
 }
 
-func TestWork_FailedClaimIsAnErrorItem(t *testing.T) {
+func TestWork_ReportsClaimErrorWithoutEndingCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
@@ -166,8 +168,8 @@ func TestWork_StalledWorkerIsDisconnected(t *testing.T) {
 		responses, err := readWork(stream)
 		require.Equal(t, "SLOW_SUBSCRIBER", reasonOf(err))
 		claimed, released := fx.taskStore.claimed.Load(), fx.taskStore.updated.Load()
-		require.Less(t, claimed, int64(100), "flow control limits the claims")
-		require.EqualValues(t, claimed-released, len(responses)-1, "each claim is sent or released")
+		require.Less(t, claimed, int64(100), "flow control must stop the server from claiming more tasks")
+		require.EqualValues(t, claimed-released, len(responses)-1, "each claimed task must be either sent to the worker or released")
 	})
 }
 

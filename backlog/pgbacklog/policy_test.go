@@ -21,12 +21,12 @@ import (
 )
 
 // The SQL and Go implementations of policy resolution must agree.
-func TestPolicy_MatchesBoundsOf(t *testing.T) {
+func TestPolicy_SQLAndGoResolutionAgree(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	conn := pgtest.Dial(t, s.url)
 	letters := []string{"a", "b", "A", "é", "e\u0301", "日", "😀", "%", "_", `\`, " ", "/", "'"}
-	name := func(limit int) string {
+	randomName := func(limit int) string {
 		var b strings.Builder
 		for range rand.IntN(limit + 1) {
 			b.WriteString(letters[rand.IntN(min(len(letters), 2+rand.IntN(len(letters))))])
@@ -36,16 +36,16 @@ func TestPolicy_MatchesBoundsOf(t *testing.T) {
 	for round := range testenv.Scale(15, 60) {
 		pgtest.Exec(t, conn, "truncate fanfare.policies")
 		for range rand.IntN(40) {
-			p := randomPolicy(name(4))
+			p := randomPolicy(randomName(4))
 			pgtest.Exec(t, conn, "select fanfare.set_policy($1, $2, $3, $4, $5)", p.Channel, p.Prefix, p.Backlog, p.RetentionAge, p.StreamRetention)
 		}
 		policies, err := s.Policies(t.Context())
 		require.NoError(t, err)
 		channels := make([]string, 200)
 		for i := range channels {
-			channels[i] = "a" + name(5)
+			channels[i] = "a" + randomName(5)
 			if i%3 == 0 && len(policies) > 0 {
-				channels[i] = policies[rand.IntN(len(policies))].Channel + name(1)
+				channels[i] = policies[rand.IntN(len(policies))].Channel + randomName(1)
 			}
 		}
 		for i, got := range sqlBounds(t, conn, channels) {
@@ -54,7 +54,7 @@ func TestPolicy_MatchesBoundsOf(t *testing.T) {
 	}
 }
 
-// randomPolicy sets some of the fields, or none.
+// randomPolicy returns a policy in which a random subset of the limits is set.
 func randomPolicy(channel string) backlog.Policy {
 	p := backlog.Policy{Channel: channel, Prefix: channel == "" || rand.IntN(3) > 0}
 	if rand.IntN(2) == 0 {
@@ -73,22 +73,25 @@ func randomPolicy(channel string) backlog.Policy {
 	return p
 }
 
-// sqlBounds resolves the channels' policies with _policy.
+// sqlBounds returns each channel's effective limits, as computed by the SQL function
+// fanfare._policy.
 func sqlBounds(t testing.TB, conn *pgx.Conn, channels []string) []backlog.Bounds {
 	t.Helper()
 	rows, _ := conn.Query(t.Context(), `
 		select p.backlog, coalesce((extract(epoch from p.retention_age) * 1000000)::bigint, 0), (extract(epoch from p.stream_retention) * 1000000)::bigint
 		  from unnest($1::text[]) with ordinality c(channel, n) cross join lateral fanfare._policy(c.channel) p order by c.n`, channels)
-	all, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (backlog.Bounds, error) {
+	bounds, err := pgx.CollectRows(rows, func(row pgx.CollectableRow) (backlog.Bounds, error) {
 		var n, age, retention int64
 		err := row.Scan(&n, &age, &retention)
 		return backlog.Bounds{Backlog: uint64(n), RetentionAge: microseconds(age), StreamRetention: microseconds(retention)}, err
 	})
 	require.NoError(t, err)
-	require.Len(t, all, len(channels))
-	return all
+	require.Len(t, bounds, len(channels))
+	return bounds
 }
 
+// Publishing trims a stream once every 64 frames. A stream's floor is the highest
+// sequence number that has been trimmed.
 func TestPublish_TrimsByPolicy(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -102,7 +105,9 @@ func TestPublish_TrimsByPolicy(t *testing.T) {
 		for i := range batch {
 			batch[i].Stream = backlog.StreamName{Channel: channel, Scope: "batch"}
 		}
-		for part := range slices.Chunk(batch, 62) { // a transaction never trims its own frames
+		// Publish in two batches, because a transaction never trims the frames that it
+		// inserts.
+		for part := range slices.Chunk(batch, 62) {
 			_, err := s.PublishBatch(t.Context(), part)
 			require.NoError(t, err)
 		}
@@ -130,7 +135,7 @@ func TestSQLSetPolicy_VisibleToStore(t *testing.T) {
 		{"'a', true, 0", &backlog.Policy{Channel: "a", Prefix: true, Backlog: new(uint64(0))}},
 		{"'', true, retention_age => '0'", &backlog.Policy{Prefix: true, RetentionAge: new(time.Duration)}},
 		{"'é%', retention_age => '1 hour', stream_retention => '3600 seconds'", &backlog.Policy{Channel: "é%", RetentionAge: &hour, StreamRetention: &hour}},
-		// A month has 30 days, a year 365.25, a day 24 hours.
+		// A month counts as 30 days, and a year as 365.25 days (8,766 hours).
 		{"'a', retention_age => '1 month 2 days', stream_retention => '2 years'",
 			&backlog.Policy{Channel: "a", RetentionAge: new(32 * 24 * time.Hour), StreamRetention: new(2 * 8766 * time.Hour)}},
 		{"'a', retention_age => '876000 hours', stream_retention => '0.000001 seconds', backlog => 9223372036854775807",
@@ -199,11 +204,13 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 	pgtest.Exec(t, app, "begin")
 	pgtest.Exec(t, app, "select fanfare.set_policy('kept', false, 1, '1 day')")
 	pgtest.Exec(t, app, "commit")
-	for _, same := range []string{"'kept', false, 1, '24 hours'", "'undone'", "'undone', true"} {
-		pgtest.Exec(t, app, "select fanfare.set_policy("+same+")")
+	for _, noOpArgs := range []string{"'kept', false, 1, '24 hours'", "'undone'", "'undone', true"} {
+		pgtest.Exec(t, app, "select fanfare.set_policy("+noOpArgs+")")
 	}
 	pgtest.Exec(t, app, "select fanfare.set_policy('kept')")
 	pgtest.Exec(t, app, "select fanfare.publish('marker', '', '')")
+	// The first letter of a notification entry gives its kind: H for a policy change and
+	// D for a durable frame.
 	var kinds []string
 	for len(kinds) < 3 {
 		ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
@@ -216,18 +223,17 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 			require.Equal(t, "H", entry)
 		}
 	}
-	// H announces a policy change, and D a durable frame.
 	require.Equal(t, "HHD", strings.Join(kinds, ""))
 }
 
 // Open changes only the default policy's backlog, and logs the change.
 func TestOpen_SetsDefaultBacklog(t *testing.T) {
 	t.Parallel()
-	u := pgtest.NewDatabase(t)
-	migrate(t, u, "")
-	logged := func(n *int64) string {
+	url := pgtest.NewDatabase(t)
+	migrate(t, url, "")
+	openAndReadLog := func(n *int64) string {
 		var log testenv.Logs
-		s, err := Open(t.Context(), Config{URL: u, Backlog: n, Logger: log.Logger()})
+		s, err := Open(t.Context(), Config{URL: url, Backlog: n, Logger: log.Logger()})
 		require.NoError(t, err)
 		s.Close()
 		if !strings.Contains(log.String(), "default backlog") {
@@ -235,37 +241,37 @@ func TestOpen_SetsDefaultBacklog(t *testing.T) {
 		}
 		return log.String()
 	}
-	stored := func() string {
-		return query[string](t, u, `select coalesce(string_agg(concat_ws(' ', channel, prefix, backlog, retention_age, stream_retention), ','), '') from fanfare.policies`)
+	storedPolicies := func() string {
+		return query[string](t, url, `select coalesce(string_agg(concat_ws(' ', channel, prefix, backlog, retention_age, stream_retention), ','), '') from fanfare.policies`)
 	}
-	seven, none := int64(7), int64(0)
+	seven, zero := int64(7), int64(0)
 	for _, step := range []struct {
-		before  string
-		backlog *int64
-		want    string
-		logged  bool
+		setupSQL string
+		backlog  *int64
+		want     string // result of storedPolicies; " t" is the empty channel with prefix = true
+		wantLog  bool
 	}{
 		{"", nil, "", false},
 		{"", &seven, " t 7", true},
 		{"", &seven, " t 7", false},
 		{"", nil, " t 7", false},
-		{"select fanfare.set_policy('', true, null, '1 hour', '2 days')", &none, " t 0 01:00:00 48:00:00", true},
-		{"", &none, " t 0 01:00:00 48:00:00", false},
+		{"select fanfare.set_policy('', true, null, '1 hour', '2 days')", &zero, " t 0 01:00:00 48:00:00", true},
+		{"", &zero, " t 0 01:00:00 48:00:00", false},
 		{"select fanfare.set_policy('', true, 8, '1 hour')", &seven, " t 7 01:00:00", true},
 	} {
-		if step.before != "" {
-			execute(t, u, step.before)
+		if step.setupSQL != "" {
+			execute(t, url, step.setupSQL)
 		}
-		log := logged(step.backlog)
-		require.Equal(t, step.logged, log != "")
-		if step.logged {
+		log := openAndReadLog(step.backlog)
+		require.Equal(t, step.wantLog, log != "")
+		if step.wantLog {
 			require.Contains(t, log, fmt.Sprint("backlog=", *step.backlog))
 		}
-		require.Equal(t, step.want, stored())
+		require.Equal(t, step.want, storedPolicies())
 	}
 
-	execute(t, u, "truncate fanfare.policies; insert into fanfare.policies select n::text, false, 1 from generate_series(1, 1000) n")
-	err := openError(t, Config{URL: u, Backlog: &seven})
+	execute(t, url, "truncate fanfare.policies; insert into fanfare.policies select n::text, false, 1 from generate_series(1, 1000) n")
+	err := openError(t, Config{URL: url, Backlog: &seven})
 	assert.ErrorIs(t, err, backlog.ErrTooManyPolicies)
 }
 
@@ -283,17 +289,17 @@ func TestSetPolicy_WaitsForOpenTransaction(t *testing.T) {
 	})
 	assert.ErrorIs(t, err, context.DeadlineExceeded)
 	mustPublish(t, s.Store, publication("s", "not blocked"))
-	waiting := make(chan error, 1)
+	setPolicyDone := make(chan error, 1)
 	go func() {
 		ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 		defer cancel()
-		waiting <- s.SetPolicy(ctx, backlog.Policy{Channel: "waiting", Backlog: new(uint64(1))})
+		setPolicyDone <- s.SetPolicy(ctx, backlog.Policy{Channel: "waiting", Backlog: new(uint64(1))})
 	}()
 	testenv.Eventually(t, "SetPolicy to block", func() bool {
 		return query[int](t, s.url, blockedSessionsSQL) > 0
 	})
 	pgtest.Exec(t, app, "commit")
-	require.NoError(t, <-waiting)
+	require.NoError(t, <-setPolicyDone)
 	require.Equal(t, "app waiting", query[string](t, s.url, "select string_agg(channel, ' ' order by channel) from fanfare.policies"))
 }
 
@@ -314,12 +320,12 @@ func TestSetPolicy_DoesNotBlockPublishing(t *testing.T) {
 			done <- s.SetPolicy(context.Background(), backlog.Policy{Channel: fmt.Sprint("c", i), Backlog: new(uint64(1))})
 		}()
 	}
-	const waiting = "select count(*) from pg_locks where locktype = 'advisory' and not granted and database = (select oid from pg_database where datname = current_database())"
-	testenv.Eventually(t, "SetPolicy to block", func() bool { return query[int](t, s.url, waiting) > 0 })
+	const countLockWaitersSQL = "select count(*) from pg_locks where locktype = 'advisory' and not granted and database = (select oid from pg_database where datname = current_database())"
+	testenv.Eventually(t, "SetPolicy to block", func() bool { return query[int](t, s.url, countLockWaitersSQL) > 0 })
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for range 5 {
-		require.LessOrEqual(t, query[int](t, s.url, waiting), policyConns)
+		require.LessOrEqual(t, query[int](t, s.url, countLockWaitersSQL), policyConns)
 		_, err := s.PublishBatch(ctx, []backlog.Publication{publication("a", "1"), publication("b", "1")})
 		require.NoError(t, err)
 		_, err = s.CloseStream(ctx, publication("s", "").Stream, nil)
@@ -378,7 +384,8 @@ func seedStreamsAndPolicies(t testing.TB, url string, policies int) []backlog.Lo
 	return requests
 }
 
-// Scanning all policies per stream would cost about 200 ms per 1,000 streams.
+// Policies must be looked up by index. Scanning all policies for each stream would cost
+// about 200 ms per 1,000 streams.
 func TestPolicy_LookupUsesIndex(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -392,7 +399,8 @@ func TestPolicy_LookupUsesIndex(t *testing.T) {
 		"candidates": {s.sql.janitor.candidates, []any{"", "", sweepPageSize}},
 	} {
 		rows := scannedPolicies(t, s.url, statement.sql, statement.args)
-		// One full scan collects the prefix lengths.
+		// The limit allows for a few rows per stream, plus one full scan in which the
+		// statement collects the lengths of the channel prefixes.
 		require.LessOrEqual(t, rows, 5*backlog.MaxPolicies, label)
 	}
 }

@@ -80,15 +80,15 @@ func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
 			_, err := app.Exec(t.Context(), `select fanfare.complete_task($1, $2)`, id, token)
 			return err
 		}
-		requireCode(t, complete(claim.ID, "stale"), "FN006")
+		requireCode(t, complete(claim.ID, "stale"), "FN006") // TASK_NOT_OPEN
 		requireCode(t, complete(claim.ID+1, claim.LeaseToken), "FN006")
 		require.NoError(t, complete(claim.ID, claim.LeaseToken))
 		require.ErrorContains(t, complete(claim.ID, claim.LeaseToken), "TASK_NOT_OPEN")
 	}
 
-	const withOptions = `select fanfare.enqueue('c', 'g', '', headers => '{"a":"b"}', delay => '1 day', max_attempts => 3, unique_key => 'k')`
-	id := pgtest.Query[int64](t, app, withOptions)
-	require.Equal(t, id, pgtest.Query[int64](t, app, withOptions))
+	const enqueueWithOptionsSQL = `select fanfare.enqueue('c', 'g', '', headers => '{"a":"b"}', delay => '1 day', max_attempts => 3, unique_key => 'k')`
+	id := pgtest.Query[int64](t, app, enqueueWithOptionsSQL)
+	require.Equal(t, id, pgtest.Query[int64](t, app, enqueueWithOptionsSQL))
 	tasks, _, err := s.ListTasks(t.Context(), backlog.TaskFilter{State: backlog.TaskWaiting, Limit: 10})
 	require.NoError(t, err)
 	require.Len(t, tasks, 1)
@@ -106,7 +106,7 @@ func TestTaskSQL_RejectsInvalidTasks(t *testing.T) {
 		{"max_attempts", `'c', 'g', '', max_attempts => 1001`}, {"unique_key", `'c', 'g', '', unique_key => chr(10)`},
 	} {
 		_, err := conn.Exec(t.Context(), "select fanfare.enqueue("+tt.args+")")
-		requireErrorContains(t, err, "22023", tt.field)
+		requireErrorContains(t, err, "22023", tt.field) // invalid_parameter_value
 	}
 	pgtest.Exec(t, conn, `insert into fanfare.tasks (channel, group_name) values ('é', '😀')`)
 	for column, values := range map[string][]string{
@@ -131,59 +131,63 @@ func TestTaskSQL_RejectsInvalidTasks(t *testing.T) {
 
 func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {
 	t.Parallel()
-	for _, end := range []string{"commit", "rollback"} {
-		t.Run(end, func(t *testing.T) {
+	for _, endStatement := range []string{"commit", "rollback"} {
+		t.Run(endStatement, func(t *testing.T) {
 			t.Parallel()
 			s, ctx := openStore(t), t.Context()
 			s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 			claim := s.claimOne(t)
-			s.execute(t, `update fanfare.tasks set due = created`) // Claims must skip the locked task.
+			// Make the task due again, so that the claim in runTaskQueries has to skip it
+			// while the transaction below holds its lock.
+			s.execute(t, `update fanfare.tasks set due = created`)
 			app := pgtest.Dial(t, s.url)
 			pgtest.Exec(t, app, "begin")
 			pgtest.Exec(t, app, `select fanfare.complete_task($1, $2), fanfare.enqueue('c', 'g', '', unique_key => 'k')`, claim.ID, claim.LeaseToken)
 
-			extended, completed := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
+			extendDone, completeDone := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
 			callers := s.cfg.publishConns() + 1
-			enqueued := runConcurrently(callers, func(int) error {
+			enqueueDone := runConcurrently(callers, func(int) error {
 				_, err := s.Enqueue(ctx, backlog.NewTask{Group: testGroup, UniqueKey: "k"})
 				return err
 			})
-			requeued := runConcurrently(callers, func(int) error {
+			requeueDone := runConcurrently(callers, func(int) error {
 				_, err := s.RequeueTask(ctx, claim.ID)
 				return err
 			})
 			s.runTaskQueries(t)
-			require.Zero(t, len(extended)+len(completed)+len(enqueued))
+			require.Zero(t, len(extendDone)+len(completeDone)+len(enqueueDone), "these calls must wait for the transaction to end")
 
-			pgtest.Exec(t, app, end)
+			pgtest.Exec(t, app, endStatement)
 			var want error
-			if end == "commit" {
+			if endStatement == "commit" {
 				want = &backlog.TaskNotOpenError{ID: claim.ID, State: backlog.TaskCompleted}
 			}
-			require.Equal(t, want, <-extended)
-			require.Equal(t, want, <-completed)
+			require.Equal(t, want, <-extendDone)
+			require.Equal(t, want, <-completeDone)
 			for range callers {
-				require.NoError(t, <-enqueued)
-				require.ErrorIs(t, <-requeued, backlog.ErrTaskNotRequeueable)
+				require.NoError(t, <-enqueueDone)
+				require.ErrorIs(t, <-requeueDone, backlog.ErrTaskNotRequeueable)
 			}
 			require.Equal(t, 1, pgtest.Query[int](t, app, `select count(*) from fanfare.tasks where unique_key = 'k'`))
 		})
 	}
 }
 
-func TestUpdateClaim_WaitsOnlyForSameClaimWithinLimit(t *testing.T) {
+// Updates of the same claim wait in a queue whose length is limited by MaxQueuedFrames. A
+// full queue does not block an update of a different claim.
+func TestUpdateClaim_LimitsQueuedUpdatesOfSameClaim(t *testing.T) {
 	t.Parallel()
 	s, ctx := openStoreOn(t, Config{URL: newSchema(t), MaxQueuedFrames: 2}), t.Context()
 	s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	claim, app := s.claimOne(t), pgtest.Dial(t, s.url)
 	pgtest.Exec(t, app, `begin; select from fanfare.tasks for update`)
-	extended, completed := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
+	extendDone, completeDone := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
 	require.ErrorIs(t, <-s.startUpdate(ctx, claim, backlog.ActionExtend), backlog.ErrPublishQueueFull)
 	claim.Group.Group = "other"
 	require.ErrorIs(t, <-s.startUpdate(ctx, claim, backlog.ActionExtend), backlog.ErrTaskNotFound)
 	pgtest.Exec(t, app, "rollback")
-	require.NoError(t, <-extended)
-	require.NoError(t, <-completed)
+	require.NoError(t, <-extendDone)
+	require.NoError(t, <-completeDone)
 }
 
 func TestUpdateClaim_BatchAppliesOnlyCurrentToken(t *testing.T) {
@@ -214,13 +218,15 @@ func TestEnqueue_BatchIsolatesFailures(t *testing.T) {
 	defer conn.Release()
 	s.tasks.enqueues.commitOrSplit(t.Context(), conn, batch)
 	require.ErrorIs(t, batch[1].Err, errTaskLocked)
-	requireCode(t, batch[4].Err, "23514")
+	requireCode(t, batch[4].Err, "23514") // check_violation
 	require.Equal(t, backlog.Enqueued{ID: batch[0].output.ID, Duplicate: true}, batch[2].output)
 	require.Equal(t, []int64{batch[0].output.ID, batch[3].output.ID, batch[5].output.ID},
 		query[[]int64](t, s.url, `select array(select id from fanfare.tasks order by id)`))
 }
 
-func TestEnqueue_ReplicasShareKeysInOppositeOrder(t *testing.T) {
+// Two replicas enqueue the same unique keys in opposite orders. They must not deadlock,
+// and each key must create exactly one task.
+func TestEnqueue_DeduplicatesAcrossReplicas(t *testing.T) {
 	t.Parallel()
 	const keys = 100
 	first := openStore(t)
@@ -253,11 +259,11 @@ func TestTaskNotifications(t *testing.T) {
 		require.Equal(t, group, notification.Payload)
 	}
 
-	// None of these tasks is announced.
-	silent := backlog.GroupName{Channel: "c", Group: "silent"}
-	openStoreOn(t, Config{URL: s.url, DisableTaskNotify: true}).mustEnqueue(t, backlog.NewTask{Group: silent, UniqueKey: "k"})
-	s.mustEnqueue(t, backlog.NewTask{Group: silent, UniqueKey: "k"})
-	s.mustEnqueue(t, backlog.NewTask{Group: silent, Delay: time.Hour})
+	// None of these enqueues may send a notification.
+	silentGroup := backlog.GroupName{Channel: "c", Group: "silent"}
+	openStoreOn(t, Config{URL: s.url, DisableTaskNotify: true}).mustEnqueue(t, backlog.NewTask{Group: silentGroup, UniqueKey: "k"})
+	s.mustEnqueue(t, backlog.NewTask{Group: silentGroup, UniqueKey: "k"})
+	s.mustEnqueue(t, backlog.NewTask{Group: silentGroup, Delay: time.Hour})
 	s.execute(t, `select fanfare.enqueue('c', 'silent', '', notify => false)`)
 	s.execute(t, `begin; select fanfare.enqueue('c', 'silent', ''); rollback`)
 
@@ -273,12 +279,13 @@ func TestTaskNotifications(t *testing.T) {
 	s.execute(t, `select fanfare.enqueue('c', 'sql', '')`)
 	expect("sql")
 
-	// Enqueue does not wait for a stalled notification, and later ones are coalesced.
+	// Stall the notifier by occupying every connection slot. Enqueue must still return,
+	// and notifications that accumulate for the same group must be merged into one.
 	for range taskCallConns {
 		s.tasks.callSlots <- struct{}{}
 	}
 	s.mustEnqueue(t, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "stalled"}})
-	testenv.Eventually(t, "the notifier to take the group", func() bool {
+	testenv.Eventually(t, "the notifier to dequeue the pending notification", func() bool {
 		s.tasks.mu.Lock()
 		defer s.tasks.mu.Unlock()
 		return len(s.tasks.groupsToNotify) == 0
@@ -297,7 +304,7 @@ func TestEnqueue_SurvivesFailedNotification(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	var logs testenv.Logs
-	s.logger, s.notifyChannel = logs.Logger(), strings.Repeat("x", maxIdentifierBytes) // pg_notify rejects the name.
+	s.logger, s.notifyChannel = logs.Logger(), strings.Repeat("x", maxIdentifierBytes) // pg_notify rejects the resulting name as too long.
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	testenv.Eventually(t, "the warning", func() bool { return strings.Contains(logs.String(), "task notification") })
 	require.Equal(t, id, s.claimOne(t).ID)

@@ -61,8 +61,8 @@ type proxy struct {
 	client  *http.Client
 }
 
-// startCaddy runs the Caddyfile with up to three replicas. The remaining upstreams are
-// unreachable.
+// startCaddy runs Caddy in front of up to three replicas. The Caddyfile lists three
+// upstreams; any upstream without a replica is given an unreachable address.
 func startCaddy(t *testing.T, replicas ...*replica) *proxy {
 	t.Helper()
 	binary := os.Getenv("FANFARE_TEST_CADDY")
@@ -71,18 +71,19 @@ func startCaddy(t *testing.T, replicas ...*replica) *proxy {
 	require.NoError(t, err)
 	address := pgtest.FreeAddress(t)
 	_, port, _ := net.SplitHostPort(address)
-	edits := []string{"fanfare.example.com {", fmt.Sprintf(
+	// Adapt the Caddyfile to the test with pairs of old and new text.
+	replacements := []string{"fanfare.example.com {", fmt.Sprintf(
 		"{\n\tadmin off\n\tskip_install_trust\n\tauto_https disable_redirects\n\thttps_port %s\n}\nlocalhost {\n\ttls internal\n\tbind 127.0.0.1", port)}
 	for i := range 3 {
 		upstream := &replica{http: pgtest.FreeAddress(t), grpc: pgtest.FreeAddress(t)}
 		if i < len(replicas) {
 			upstream = replicas[i]
 		}
-		edits = append(edits, fmt.Sprintf("127.0.0.1:748%d", i), upstream.http, fmt.Sprintf("127.0.0.1:742%d", i), upstream.grpc)
+		replacements = append(replacements, fmt.Sprintf("127.0.0.1:748%d", i), upstream.http, fmt.Sprintf("127.0.0.1:742%d", i), upstream.grpc)
 	}
-	for i := 0; i < len(edits); i += 2 {
-		require.Contains(t, string(text), edits[i])
-		text = bytes.ReplaceAll(text, []byte(edits[i]), []byte(edits[i+1]))
+	for i := 0; i < len(replacements); i += 2 {
+		require.Contains(t, string(text), replacements[i])
+		text = bytes.ReplaceAll(text, []byte(replacements[i]), []byte(replacements[i+1]))
 	}
 	dir := t.TempDir()
 	config := filepath.Join(dir, "Caddyfile")
@@ -139,14 +140,14 @@ type eventStream struct {
 	lines <-chan string
 }
 
-func (p *proxy) openStream(after string) *eventStream {
+func (p *proxy) openStream(lastEventID string) *eventStream {
 	p.t.Helper()
 	ctx, cancel := context.WithCancel(p.t.Context())
 	p.t.Cleanup(cancel)
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+p.address+"/v1/streams?channel=orders&scope=1", nil)
 	require.NoError(p.t, err)
-	if after != "" {
-		request.Header.Set("Last-Event-ID", after)
+	if lastEventID != "" {
+		request.Header.Set("Last-Event-ID", lastEventID)
 	}
 	response, err := p.client.Do(request)
 	require.NoError(p.t, err)
@@ -204,14 +205,15 @@ func TestCaddy_StreamsAndFailsOver(t *testing.T) {
 	database := pgtest.NewDatabase(t)
 	a, b := startReplica(t, database), startReplica(t, database)
 	p := startCaddy(t, a, b)
-	// least_conn sends one stream to each replica.
+	// Caddy's least_conn load balancing sends one stream to each replica.
 	streams := []*eventStream{p.openStream(""), p.openStream("")}
 	for _, s := range streams {
 		_, ok := s.readUntil("event: fanfare.caught_up")
 		require.True(t, ok, "stream ended before catching up")
 	}
 	position := ""
-	// Waiting for each frame before publishing the next detects proxy buffering.
+	// Wait for each frame before publishing the next, so that the test times out if the
+	// proxy buffers responses.
 	publishAndReceive := func(payload string) {
 		t.Helper()
 		p.publish(payload)
@@ -222,7 +224,7 @@ func TestCaddy_StreamsAndFailsOver(t *testing.T) {
 	publishAndReceive("one")
 	publishAndReceive("two")
 	if testenv.Long() {
-		time.Sleep(70 * time.Second) // longer than read_timeout
+		time.Sleep(70 * time.Second) // longer than the Caddyfile's read_timeout
 	}
 	publishAndReceive("three")
 
@@ -255,7 +257,7 @@ func TestCaddy_StreamsAndFailsOver(t *testing.T) {
 	}
 	status, text := p.request(http.MethodGet, "/v1/frames?channel=orders&scope=1", "")
 	require.Equal(t, http.StatusOK, status, text)
-	require.Equal(t, 13, strings.Count(text, `"payload"`), text)
+	require.Equal(t, 3+10, strings.Count(text, `"payload"`), text) // frames from before and after the kill
 	b.process.Kill()
 }
 
@@ -263,8 +265,8 @@ func TestCaddy_ProxiesGRPC(t *testing.T) {
 	t.Parallel()
 	a := startReplica(t, "sqlite::memory:")
 	p := startCaddy(t, a)
-	unverified := grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}))
-	conn, err := grpc.NewClient(p.address, append(clientlib.DialOptions(), unverified)...)
+	skipTLSVerify := grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}))
+	conn, err := grpc.NewClient(p.address, append(clientlib.DialOptions(), skipTLSVerify)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	health, err := healthpb.NewHealthClient(conn).Check(testContext(t), &healthpb.HealthCheckRequest{})
@@ -273,24 +275,25 @@ func TestCaddy_ProxiesGRPC(t *testing.T) {
 	client := clientlib.New(conn)
 	t.Cleanup(func() { client.Close() })
 	orders := clientlib.Stream{Channel: "orders", Scope: "1"}
-	next := 0
+	framesReceived := 0
 	for event, err := range client.Subscribe(testContext(t), orders, clientlib.Oldest()).All(testContext(t)) {
 		require.NoError(t, err)
 		switch event := event.(type) {
 		case *clientlib.Frame:
 			require.Len(t, event.Payload, 1<<20)
-			require.Equal(t, fmt.Sprint(next), string(event.Payload[:1]))
-			next++
+			require.Equal(t, fmt.Sprint(framesReceived), string(event.Payload[:1]))
+			framesReceived++
 		case *clientlib.CaughtUp:
 		default:
 			continue
 		}
-		if next == 3 {
+		if framesReceived == 3 {
 			return
 		}
-		// Publish one frame at a time to detect proxy buffering.
+		// Publish one frame at a time, so that the test times out if the proxy buffers
+		// responses.
 		payload := make([]byte, 1<<20)
-		copy(payload, fmt.Sprint(next))
+		copy(payload, fmt.Sprint(framesReceived))
 		_, err := client.Publish(testContext(t), clientlib.FrameInput{Stream: orders, Payload: payload})
 		require.NoError(t, err)
 	}
@@ -300,14 +303,16 @@ func TestCaddy_ProxiesGRPC(t *testing.T) {
 func TestCaddy_AllReplicasDown(t *testing.T) {
 	t.Parallel()
 	p := startCaddy(t)
-	retries := map[string]bool{}
-	for attempt := 0; attempt < 16 && len(retries) < 2; attempt++ {
+	// EventSource stops reconnecting after an error status, so Caddy must answer stream
+	// requests with status 200 and a random retry delay.
+	retryLines := map[string]bool{}
+	for attempt := 0; attempt < 16 && len(retryLines) < 2; attempt++ {
 		for line := range p.openStream("").lines {
 			require.Regexp(t, `^retry: [1-9][0-9]{3}$`, line)
-			retries[line] = true
+			retryLines[line] = true
 		}
 	}
-	require.Greater(t, len(retries), 1, "retry delay is not randomized")
+	require.Greater(t, len(retryLines), 1, "retry delay is not randomized")
 	status, _ := p.request(http.MethodPost, "/v1/streams/orders/1", "x")
 	require.GreaterOrEqual(t, status, http.StatusBadGateway, "a failed publish must not look successful")
 	for path, want := range map[string]int{

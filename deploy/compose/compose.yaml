@@ -11,7 +11,8 @@ services:
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set it in .env}
     volumes: ["postgres:/var/lib/postgresql"]
     healthcheck:
-      # Use TCP, because the image's temporary setup server answers on the Unix socket.
+      # Check over TCP. During initialization, the image runs a temporary server on the
+      # Unix socket, so a check on that socket would succeed too early.
       test: [CMD, pg_isready, --host, 127.0.0.1, --username, fanfare]
       interval: 2s
       retries: 30
@@ -36,7 +37,7 @@ services:
       test: [CMD, fanfare, health]
       interval: 5s
       start_period: 30s
-    # Draining takes up to 25 seconds, and Docker waits only 10 by default.
+    # Graceful shutdown takes up to 25 seconds, but Docker waits only 10 seconds by default.
     stop_grace_period: 30s
 
   proxy:
@@ -45,7 +46,7 @@ services:
     depends_on:
       fanfare: { condition: service_healthy }
     volumes: ["./Caddyfile:/etc/caddy/Caddyfile:ro"]
-    # The ports are on loopback because they carry tokens without TLS.
+    # Bind to loopback only, because clients send tokens to these ports without TLS.
     ports: ["127.0.0.1:7420:7420", "127.0.0.1:7480:7480"]
 
 secrets:

@@ -15,7 +15,7 @@ func TestCache_HonorsTokenExpiry(t *testing.T) {
 		token := secretSigner().sign(t, claim("exp", time.Now().Add(20*time.Second).Unix()))
 		first, err := v.Verify(t.Context(), token)
 		require.NoError(t, err)
-		time.Sleep(30*time.Second - time.Nanosecond)
+		time.Sleep(30*time.Second - time.Nanosecond) // just under the lifetime plus the leeway
 		second, err := v.Verify(t.Context(), token)
 		require.NoError(t, err)
 		require.Same(t, first, second, "the identity must come from the cache")
@@ -24,7 +24,8 @@ func TestCache_HonorsTokenExpiry(t *testing.T) {
 	})
 }
 
-// Cache entries expire so that removing a key takes effect.
+// Cache entries expire so that a token stops being accepted after its signing key is
+// removed.
 func TestCache_EntriesExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
@@ -47,14 +48,14 @@ func TestCache_IsBounded(t *testing.T) {
 		h[0], h[1], h[2] = byte(i), byte(i>>8), byte(i>>16)
 		return h
 	}
-	used := &Identity{}
-	c.put(hash(0), used, now)
+	frequentlyUsed := &Identity{}
+	c.put(hash(0), frequentlyUsed, now)
 	for i := 1; i < 3*cacheGenerationSize; i++ {
 		c.put(hash(i), &Identity{}, now)
-		require.Equal(t, used, c.get(hash(0), now))
+		require.Equal(t, frequentlyUsed, c.get(hash(0), now))
 		require.LessOrEqual(t, len(c.newer)+len(c.older), 2*cacheGenerationSize)
 	}
-	require.Nil(t, c.get(hash(1), now))
+	require.Nil(t, c.get(hash(1), now), "an unused entry must be evicted")
 }
 
 func BenchmarkVerify(b *testing.B) {

@@ -24,10 +24,10 @@ const (
 	jwksRetryInterval = 30 * time.Second
 	// jwksTimeout bounds one fetch.
 	jwksTimeout = 5 * time.Second
-	// jwksMinInterval rate-limits fetches triggered by unknown key IDs, which any client
-	// can forge.
+	// jwksMinInterval is the minimum time between fetches triggered by unknown key IDs.
+	// The limit is needed because any client can send a token with a made-up key ID.
 	jwksMinInterval = 10 * time.Second
-	// maxJWKSBytes allows hundreds of keys with certificates.
+	// maxJWKSBytes limits the response size. It fits hundreds of keys with certificates.
 	maxJWKSBytes = 1 << 20
 )
 
@@ -40,8 +40,8 @@ type jwks struct {
 	logger  *slog.Logger
 	trigger chan struct{} // requests an on-demand fetch; capacity 1
 	stopped chan struct{} // closed when run returns
-	// failing is true unless the last fetch succeeded. Only the fetching goroutine uses
-	// it.
+	// failing is true before the first fetch and after a failed fetch. Only the goroutine
+	// that fetches uses this field.
 	failing bool
 
 	mu      sync.Mutex // guards the fields below
@@ -60,7 +60,7 @@ type jwks struct {
 // newJWKS attempts one fetch and then refreshes in the background until ctx ends.
 func newJWKS(ctx context.Context, address string, logger *slog.Logger) (*jwks, error) {
 	if _, err := url.ParseRequestURI(address); err != nil {
-		return nil, errors.New("invalid JWKS URL") // the URL may contain credentials
+		return nil, errors.New("invalid JWKS URL") // err quotes the URL, which may contain credentials
 	}
 	j := &jwks{
 		url: address, client: &http.Client{CheckRedirect: noRedirect, Timeout: jwksTimeout}, logger: logger,
@@ -74,7 +74,7 @@ func newJWKS(ctx context.Context, address string, logger *slog.Logger) (*jwks, e
 }
 
 // matchingKeys returns the cached keys that could have signed a token. An empty kid
-// matches any key.
+// (key ID) matches any key.
 func (j *jwks) matchingKeys(algorithm, kid string) []Key {
 	j.mu.Lock()
 	keys := j.keys
@@ -94,10 +94,12 @@ func (j *jwks) counters() (started, finished, keysVersion uint64) {
 	return j.started, j.finished, j.keysVersion
 }
 
-// awaitFetch waits for a fetch numbered higher than lastFinished, starting one if the
-// rate limit allows, and reports whether one completed. Fetches are shared, so canceling
-// ctx ends only the wait. followUp means the caller arrived while fetch number
-// lastFinished was in flight.
+// awaitFetch waits for a fetch whose number is higher than lastFinished, and reports
+// whether such a fetch completed. It starts a fetch if necessary and if the rate limit
+// allows. Callers share fetches, so canceling ctx ends the wait but not the fetch.
+//
+// followUp is true if the caller has already waited for a fetch that began before its
+// token arrived, and still lacks the token's key.
 func (j *jwks) awaitFetch(ctx context.Context, lastFinished uint64, followUp bool) bool {
 	inFlight, completed := j.startOrJoin(lastFinished, followUp)
 	if inFlight == nil {
@@ -112,12 +114,14 @@ func (j *jwks) awaitFetch(ctx context.Context, lastFinished uint64, followUp boo
 	return false
 }
 
-// startOrJoin returns the channel of a new or in-flight fetch. The channel is nil if a
-// later fetch has already completed or the rate limit forbids a new one.
+// startOrJoin starts a fetch or joins the fetch in flight, and returns a channel that is
+// closed when that fetch ends. It returns nil instead of starting a fetch if a fetch
+// newer than lastFinished has completed or if the rate limit has been reached.
 //
-// A follow-up bypasses the limit: the previous response may predate the caller's key,
-// and an attacker could have triggered that fetch. Two bypasses in a row are not
-// allowed, or fetching would be unlimited.
+// A follow-up fetch (see awaitFetch) bypasses the rate limit. The issuer may have added
+// the caller's key after the previous fetch began, and an attacker who triggered that
+// fetch must not be able to get a valid token rejected. Two consecutive fetches cannot
+// both bypass the limit, because the fetch rate would then be unbounded.
 func (j *jwks) startOrJoin(lastFinished uint64, followUp bool) (inFlight chan struct{}, completed bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -130,7 +134,7 @@ func (j *jwks) startOrJoin(lastFinished uint64, followUp bool) (inFlight chan st
 	}
 	j.startLocked()
 	j.bypassedLimit = bypass
-	j.trigger <- struct{}{} // never blocks: run drains it before each fetch
+	j.trigger <- struct{}{} // never blocks: run empties the channel before each fetch
 	return j.inFlight, false
 }
 
@@ -189,14 +193,14 @@ func (j *jwks) fetch(ctx context.Context) {
 // log reports a fetch's result, except for repeated successes.
 func (j *jwks) log(ctx context.Context, keys, skipped int, err error) {
 	j.mu.Lock()
-	last := j.fetchedAt
+	lastSuccess := j.fetchedAt
 	j.mu.Unlock()
 	switch {
-	case err != nil && last.IsZero():
+	case err != nil && lastSuccess.IsZero():
 		j.logger.WarnContext(ctx, "JWKS fetch failed; no keys available yet", "error", err)
 	case err != nil:
 		j.logger.WarnContext(ctx, "JWKS fetch failed; using cached keys",
-			"error", err, "age", time.Since(last).Round(time.Second))
+			"error", err, "age", time.Since(lastSuccess).Round(time.Second))
 	case keys == 0:
 		j.logger.WarnContext(ctx, "JWKS contains no usable keys", "skipped", skipped)
 	case j.failing:
@@ -283,26 +287,27 @@ func parseKeySet(text []byte) (keys []Key, skipped int, err error) {
 
 // parseKey accepts only public signature keys.
 func parseKey(raw json.RawMessage) (Key, bool) {
-	var m jwkset.JWKMarshal
-	if json.Unmarshal(raw, &m) != nil || checkKeyID(m.KID) != nil {
+	var jwk jwkset.JWKMarshal
+	if json.Unmarshal(raw, &jwk) != nil || checkKeyID(jwk.KID) != nil {
 		return Key{}, false
 	}
-	// Trust comes from the JWKS URL. Ignore certificate fields, which some issuers
-	// encode in nonstandard ways that would fail validation.
-	m.X5C, m.X5T, m.X5TS256, m.X5U = nil, "", "", ""
-	parsed, err := jwkset.NewJWKFromMarshal(m, jwkset.JWKMarshalOptions{}, jwkset.JWKValidateOptions{})
+	// A key is trusted because it came from the JWKS URL, so its certificate fields are
+	// not needed. Clear those fields, because some issuers encode them in nonstandard
+	// ways that would fail validation.
+	jwk.X5C, jwk.X5T, jwk.X5TS256, jwk.X5U = nil, "", "", ""
+	parsed, err := jwkset.NewJWKFromMarshal(jwk, jwkset.JWKMarshalOptions{}, jwkset.JWKValidateOptions{})
 	if err != nil {
 		return Key{}, false
 	}
-	if m.USE != "" && m.USE != jwkset.UseSig || len(m.KEYOPS) > 0 && !slices.Contains(m.KEYOPS, jwkset.KeyOpsVerify) {
+	if jwk.USE != "" && jwk.USE != jwkset.UseSig || len(jwk.KEYOPS) > 0 && !slices.Contains(jwk.KEYOPS, jwkset.KeyOpsVerify) {
 		return Key{}, false
 	}
-	key, err := newPublicKey(m.KID, parsed.Key())
+	key, err := newPublicKey(jwk.KID, parsed.Key())
 	if err != nil {
 		return Key{}, false
 	}
-	if m.ALG != "" {
-		key.algorithms = slices.DeleteFunc(key.algorithms, func(a string) bool { return a != m.ALG.String() })
+	if jwk.ALG != "" {
+		key.algorithms = slices.DeleteFunc(key.algorithms, func(a string) bool { return a != jwk.ALG.String() })
 	}
 	return key, len(key.algorithms) > 0
 }

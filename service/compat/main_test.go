@@ -1,7 +1,8 @@
 //go:build compat
 
 // Package compat tests Fanfare with third-party SQL drivers, connection poolers and its
-// own earlier versions. "make test-compat" installs them and runs the tests.
+// own earlier versions. "make test-compat" installs these dependencies and runs the
+// tests.
 package compat
 
 import (
@@ -23,7 +24,7 @@ func subscribe(t *testing.T, client *clientlib.Client, stream clientlib.Stream) 
 	return sub
 }
 
-// next returns the next event other than CaughtUp. It must have type E.
+// next returns the next event other than CaughtUp. The event must have type E.
 func next[E clientlib.Event](t *testing.T, sub *clientlib.Subscription) E {
 	t.Helper()
 	event, err := sub.Next(clienttest.Context(t))
@@ -31,7 +32,7 @@ func next[E clientlib.Event](t *testing.T, sub *clientlib.Subscription) E {
 	if _, ok := event.(*clientlib.CaughtUp); ok {
 		return next[E](t, sub)
 	}
-	typed, ok := event.(E)
+	typedEvent, ok := event.(E)
 	require.True(t, ok, "unexpected event %#v", event)
-	return typed
+	return typedEvent
 }

@@ -45,7 +45,7 @@ type fixture struct {
 	conn *grpc.ClientConn
 	// drain drains the replica and the gateway, as SIGTERM does.
 	drain func() error
-	// stop shuts both down. Call it after drain.
+	// stop shuts down the replica and the gateway. Call it after drain.
 	stop func()
 }
 
@@ -112,8 +112,8 @@ func listen(t *testing.T) net.Listener {
 	return lis
 }
 
-// memoryListener replaces TCP under synctest, where a goroutine that waits on a socket
-// stops the clock.
+// memoryListener replaces a TCP listener in synctest tests. synctest's fake clock does
+// not advance while a goroutine waits on a real socket.
 type memoryListener struct {
 	*bufconn.Listener
 	addr string
@@ -146,7 +146,7 @@ func (f *fixture) publish(t *testing.T, channel, scope, payload string) {
 	assert.NoError(t, err)
 }
 
-// publishNumbers publishes each number in [from, to) to the stream c/s.
+// publishNumbers publishes each number in [from, to) to channel "c", scope "s".
 func (f *fixture) publishNumbers(t *testing.T, from, to int) {
 	t.Helper()
 	for i := from; i < to; i++ {
@@ -222,7 +222,7 @@ func roundTrip(t *testing.T, client *http.Client, url, body string, options ...r
 	return r
 }
 
-// send is like roundTrip over HTTP/1.1, but also reads the response body.
+// send calls roundTrip with an HTTP/1.1 client and reads the whole response body.
 func send(t *testing.T, url, body string, options ...requestOption) response {
 	t.Helper()
 	r := roundTrip(t, http1Client, url, body, options...)
@@ -242,7 +242,8 @@ func preflight(t *testing.T, url, method, origin string) response {
 		withHeader("Access-Control-Request-Method", method), withHeader("Access-Control-Request-Headers", "authorization"))
 }
 
-// field requires status 200 and returns the value at a path of keys in the JSON body.
+// field asserts that the status is 200 and returns a value from the JSON body. Each key
+// selects a field of the next nested object.
 func (r response) field(t *testing.T, keys ...string) (value any) {
 	t.Helper()
 	require.Equal(t, http.StatusOK, r.status, r.body)
@@ -287,7 +288,8 @@ func openEventStream(t *testing.T, client *http.Client, url string, options ...r
 	t.Cleanup(wg.Wait)
 	wg.Go(func() {
 		for event, err := range gosse.Read(r.Body, nil) {
-			// Unlike a browser, go-sse also emits blocks that contain only an ID.
+			// Skip events that contain only an ID. go-sse emits them, but a browser does
+			// not.
 			if s.err = err; event.Type != "" || event.Data != "" {
 				s.events <- event
 			}

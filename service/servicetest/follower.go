@@ -30,7 +30,7 @@ type Follower struct {
 	events   []Event
 	complete bool
 	changed  chan struct{} // closed and replaced at every event
-	// position is where the follower resumes; nil before the first Subscribed.
+	// position is where the follower resumes; nil before the first Subscribed event.
 	position *backlog.Position
 	// responses counts the responses received.
 	responses int
@@ -52,12 +52,13 @@ type FollowerConfig struct {
 	ReadDelay time.Duration
 	// ReconnectDelay is an extra delay between calls.
 	ReconnectDelay time.Duration
-	// ResubscribeAfterClose, if positive, makes the follower subscribe again from its
-	// old position this long after the stream is closed.
+	// ResubscribeAfterClose is how long the follower waits after the stream is closed
+	// before it subscribes again from its last position. If zero, the follower stops.
 	ResubscribeAfterClose time.Duration
 }
 
-// NewFollower returns a Follower whose events r records. Call [Follower.Run] to start it.
+// NewFollower returns a Follower and registers it with the recorder. Call [Follower.Run]
+// to start the follower.
 func (r *Recorder) NewFollower(name string, stream backlog.StreamName, cfg FollowerConfig) *Follower {
 	f := &Follower{recorder: r, cfg: cfg, name: name, stream: stream, changed: make(chan struct{})}
 	r.mu.Lock()
@@ -126,7 +127,7 @@ func (f *Follower) subscribeOnce(ctx context.Context) error {
 		if f.cfg.ReadDelay > 0 {
 			sleep(ctx, f.cfg.ReadDelay)
 		}
-		_ = f.await(ctx, "end of stall", func() bool { return f.stalls == 0 }) // Recv reports cancellation
+		_ = f.await(ctx, "end of stall", func() bool { return f.stalls == 0 }) // if ctx ends, the next Recv fails
 	}
 }
 
@@ -138,13 +139,14 @@ func endReason(ctx context.Context, err error) string {
 }
 
 // hasKnownCause reports whether a call ended with a cancellation, a broken connection or
-// an error reason.
+// a status that carries a Fanfare error reason.
 func hasKnownCause(ctx context.Context, err error) bool {
 	if ctx.Err() != nil {
 		return true
 	}
 	switch status.Code(err) {
-	case codes.Unavailable, codes.Canceled, codes.DeadlineExceeded: // the server may see the client's deadline first
+	// The server may report that the client's deadline has passed before ctx does.
+	case codes.Unavailable, codes.Canceled, codes.DeadlineExceeded:
 		return true
 	}
 	return reasonOf(err) != ""
@@ -242,7 +244,7 @@ func (f *Follower) Name() string { return f.name }
 // Stream returns the followed stream.
 func (f *Follower) Stream() backlog.StreamName { return f.stream }
 
-// Position returns the resume position, or false before the first Subscribed.
+// Position returns the resume position, or false before the first Subscribed event.
 func (f *Follower) Position() (backlog.Position, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -252,13 +254,14 @@ func (f *Follower) Position() (backlog.Position, bool) {
 	return *f.position, true
 }
 
-// AwaitSubscribed waits for the first Subscribed.
+// AwaitSubscribed waits for the first Subscribed event.
 func (f *Follower) AwaitSubscribed(ctx context.Context) error {
 	return f.await(ctx, "Subscribed", func() bool { return f.position != nil })
 }
 
-// AwaitFinalPosition waits for the stream's final frame and sets [Subscriber.Complete], so that
-// the checks report any frame that the follower missed.
+// AwaitFinalPosition waits for the stream's final frame and sets [Subscriber.Complete].
+// When the recorded history is checked, any frame that this follower missed is then
+// reported.
 func (f *Follower) AwaitFinalPosition(ctx context.Context, last backlog.Position) error {
 	err := f.await(ctx, last.String(), func() bool { return f.position != nil && f.position.Sequence >= last.Sequence })
 	f.markCompleteIf(err == nil)
@@ -279,7 +282,7 @@ func (f *Follower) AwaitFinalFrame(ctx context.Context, c Content) error {
 	return err
 }
 
-// AwaitClosed waits for Closed and sets [Subscriber.Complete].
+// AwaitClosed waits for a Closed event and sets [Subscriber.Complete].
 func (f *Follower) AwaitClosed(ctx context.Context) error {
 	err := f.Await(ctx, "Closed", func(e Event) bool { return e.Kind == EventClosed })
 	f.markCompleteIf(err == nil)
@@ -301,10 +304,10 @@ func (f *Follower) awaitEvent(ctx context.Context, description string, kind Even
 }
 
 // awaitFrom waits for a matching event at or after the given index.
-func (f *Follower) awaitFrom(ctx context.Context, next int, description string, match func(Event) bool) error {
+func (f *Follower) awaitFrom(ctx context.Context, index int, description string, match func(Event) bool) error {
 	return f.await(ctx, description, func() bool {
-		found := slices.ContainsFunc(f.events[next:], match)
-		next = len(f.events)
+		found := slices.ContainsFunc(f.events[index:], match)
+		index = len(f.events)
 		return found
 	})
 }

@@ -25,7 +25,7 @@ const sessionCredit = 64 << 10
 
 // SessionClient is a client whose Subscribe method multiplexes subscriptions over one
 // Session call, so the same test can cover both RPCs. Each subscription has its own
-// credit and can stall without blocking the others.
+// flow-control credit and can stall without blocking the others.
 type SessionClient struct {
 	fanfarev1.FanfareServiceClient
 
@@ -99,7 +99,8 @@ func (s *session) hasEnded() bool {
 	return s.err != nil
 }
 
-// subscribe reports errors through Recv, like a real streaming call.
+// subscribe adds a subscription to the session. As with a real streaming call, errors are
+// reported by the Recv method of the returned stream.
 func (s *session) subscribe(ctx context.Context, request *fanfarev1.SubscribeRequest) (*sessionStream, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -112,7 +113,7 @@ func (s *session) subscribe(ctx context.Context, request *fanfarev1.SubscribeReq
 	s.streams[stream.id] = stream
 	_ = s.call.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
 		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: stream.id, Request: request, Credit: proto.Uint64(sessionCredit)},
-	}}) // Recv reports the error
+	}}) // if Send fails, the receive loop gets the error from Recv
 	context.AfterFunc(ctx, func() { s.unsubscribe(stream) })
 	return stream, nil
 }
@@ -163,8 +164,8 @@ func (s *session) end(err error) {
 	clear(s.streams)
 }
 
-// dispatch delivers a response to its subscriptions. A Status notice without IDs applies
-// to every subscription.
+// dispatch delivers a response to its subscriptions. A Status notice without
+// subscription IDs applies to every subscription.
 func (s *session) dispatch(response *fanfarev1.SessionResponse) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -215,7 +216,8 @@ func toSubscribeResponse(response *fanfarev1.SessionResponse) *fanfarev1.Subscri
 	return out
 }
 
-// statusError converts an in-band error to the equivalent gRPC status error.
+// statusError converts an error from a Session response to the equivalent gRPC status
+// error.
 func statusError(e *fanfarev1.Error) error {
 	info := &errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: strings.TrimPrefix(e.GetReason().String(), "ERROR_REASON_")}
 	if p := e.GetPosition(); p != nil {
@@ -234,13 +236,13 @@ func statusError(e *fanfarev1.Error) error {
 
 // sessionStream presents one subscription of a session as a Subscribe stream.
 type sessionStream struct {
-	grpc.ClientStream // nil: unimplemented methods panic
+	grpc.ClientStream // always nil, so methods not defined below panic
 	// done and ctxErr come from the context passed to Subscribe.
 	done    <-chan struct{}
 	ctxErr  func() error
 	session *session
 	id      uint32
-	// changed wakes Recv.
+	// changed wakes Recv when queue or err changes.
 	changed chan struct{}
 
 	mu    sync.Mutex // guards the fields below

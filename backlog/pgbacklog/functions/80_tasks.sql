@@ -1,6 +1,12 @@
--- The task functions that replicas call, at READ COMMITTED. None waits for a locked task,
--- so they cannot deadlock, and a replica retries without holding a connection. The planner
--- settings keep cached plans on the indexes as the table grows; see _publish.
+-- Replicas call these task functions at READ COMMITTED. The functions never wait for a
+-- locked task, so they cannot deadlock. Instead, the replica releases its connection and
+-- retries later.
+--
+-- The planner settings force index scans. Otherwise, a plan that was cached while the
+-- table was small could keep scanning the whole table after it has grown.
+--
+-- _pin_settings(n) forces synchronous commit and sets lock_timeout to n milliseconds. It
+-- returns nothing useful, so its result is assigned to v_ignored.
 
 create or replace function _header_bytes(p_headers jsonb) returns bigint
 language plpgsql immutable strict as $$
@@ -18,7 +24,7 @@ declare
   v_ignored text := _pin_settings(1); -- INSERT has no SKIP LOCKED, so use the shortest lock timeout
   v_now     timestamptz := clock_timestamp();
   v_ids     bigint[];
-  h         int := cardinality(p_channel) / 2;
+  v_half    int := cardinality(p_channel) / 2;
 begin
   for i in 1 .. cardinality(p_channel) loop
     v_ids[i] := nextval('task_ids');
@@ -31,14 +37,15 @@ begin
            u(id, channel, group_name, payload, content_type, headers, delay, max_attempts, key)
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing;
   exception when lock_not_available then
-    if h = 0 then
+    if v_half = 0 then
       return query select null::bigint, false;
     else
-      -- Halving finds the blocked tasks with far fewer subtransactions than one per task.
-      return query select * from _enqueue_tasks(p_channel[:h], p_group[:h], p_payload[:h], p_content_type[:h],
-        p_headers[:h], p_delay[:h], p_max_attempts[:h], p_key[:h]);
-      return query select * from _enqueue_tasks(p_channel[h + 1:], p_group[h + 1:], p_payload[h + 1:], p_content_type[h + 1:],
-        p_headers[h + 1:], p_delay[h + 1:], p_max_attempts[h + 1:], p_key[h + 1:]);
+      -- Retry each half of the batch separately. This finds the blocked tasks with far
+      -- fewer subtransactions than inserting the tasks one at a time.
+      return query select * from _enqueue_tasks(p_channel[:v_half], p_group[:v_half], p_payload[:v_half], p_content_type[:v_half],
+        p_headers[:v_half], p_delay[:v_half], p_max_attempts[:v_half], p_key[:v_half]);
+      return query select * from _enqueue_tasks(p_channel[v_half + 1:], p_group[v_half + 1:], p_payload[v_half + 1:], p_content_type[v_half + 1:],
+        p_headers[v_half + 1:], p_delay[v_half + 1:], p_max_attempts[v_half + 1:], p_key[v_half + 1:]);
     end if;
     return;
   end;
@@ -49,7 +56,7 @@ begin
   end loop;
 end $$;
 
--- Returns the unfinished task that has a unique key, or null.
+-- Returns the ID of the unfinished task with the given unique key, or null.
 create or replace function _task_by_key(p_channel text, p_group text, p_key text) returns bigint
 language plpgsql volatile set enable_seqscan = off set enable_bitmapscan = off as $$
 begin
@@ -57,7 +64,7 @@ begin
 end $$;
 
 -- Leases tasks that the caller has locked, and returns them in the given order. A task
--- without attempts left becomes dead instead.
+-- with no attempts left is marked dead instead.
 create or replace function _lease_tasks(p_ids bigint[], p_lease interval) returns setof tasks
 language plpgsql volatile set enable_sort = on as $$
 declare
@@ -105,8 +112,9 @@ begin
   end if;
 end $$;
 
--- Applies workers' actions to distinct claims and returns one row for each, in order. status
--- is 'updated', 'not_found', 'not_open', or 'locked' if the caller must retry.
+-- Applies one worker action to each claim, and returns one row per claim in input order.
+-- The claims must be distinct. status is 'updated', 'not_found', 'not_open' (the lease
+-- token is stale) or 'locked' (the caller must retry).
 create or replace function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[], p_action text[], p_duration interval[], p_error text[])
 returns table (status text, state text, due timestamptz)
 language plpgsql volatile security definer set search_path from current
@@ -118,17 +126,20 @@ declare
   v_ids     bigint[];
   v_states  text[];
   v_dues    timestamptz[];
-  n         int;
+  v_index   int;
 begin
-  -- v_locked is p_id with null for each action that does not apply. A task can occur several
-  -- times in p_id, but only once with its current group and token.
+  -- Lock the tasks. v_locked[i] is p_id[i] if the lock was acquired. It is null if
+  -- another transaction holds the lock, or if no task matches the ID, group and lease
+  -- token. p_id can contain a task several times, but at most one of those entries can
+  -- match, so the IDs in v_locked are unique.
   v_locked := array(
     select (select t.id from tasks t
              where t.id = u.id and t.channel = u.channel and t.group_name = u.group_name and t.lease_token::text = u.token
                for no key update skip locked)
       from unnest(p_id, p_channel, p_group, p_token) u(id, channel, group_name, token));
 
-  -- With stale statistics, a join to the arguments could scan the whole table.
+  -- Find each task's arguments with array_position instead of joining to the argument
+  -- arrays. With stale statistics, a join could scan the whole tasks table.
   with updated as (
     update tasks t set (state, due, finished, attempt, lease_token, last_error) = (
       select s.state,
@@ -150,11 +161,11 @@ begin
   select array_agg(u.id), array_agg(u.state), array_agg(u.due) into v_ids, v_states, v_dues from updated u;
 
   for i in 1 .. cardinality(p_id) loop
-    n := array_position(v_ids, v_locked[i]);
-    if n is not null then
+    v_index := array_position(v_ids, v_locked[i]);
+    if v_index is not null then
       status := 'updated';
-      state := v_states[n];
-      due := v_dues[n];
+      state := v_states[v_index];
+      due := v_dues[v_index];
     else
       select case when t.lease_token::text = p_token[i] then 'locked' else 'not_open' end, t.state, t.due into status, state, due
         from tasks t where t.id = p_id[i] and t.channel = p_channel[i] and t.group_name = p_group[i];
@@ -165,8 +176,9 @@ begin
 end $$;
 
 -- Claims, requeues or cancels one task. It returns no row for an unknown task, and
--- "changed" is false if the task's state rules out the action. Errors: 55P03 the task or
--- its unique key is locked, 23505 an unfinished task has the same unique key.
+-- "changed" is false if the task's state rules out the action. It raises
+-- lock_not_available (55P03) if the task or its unique key is locked, and
+-- unique_violation (23505) if an unfinished task has the same unique key.
 create or replace function _change_task(p_id bigint, p_action text, p_lease interval) returns table (task tasks, changed boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
@@ -195,9 +207,9 @@ begin
   return query select t.channel, t.group_name from tasks t where t.id = p_id;
 end $$;
 
--- Applications may write rows directly, so this rejects every row that a replica could not
--- claim or deliver. CHECK constraints would be parsed again for each statement and evaluated
--- on each claim and completion.
+-- Applications may write rows directly, so this trigger function rejects every row that a
+-- replica could not claim or deliver. A trigger is cheaper than CHECK constraints, which
+-- would be parsed again for each statement and evaluated on each claim and completion.
 create or replace function _check_task() returns trigger
 language plpgsql volatile as $$
 declare
@@ -208,7 +220,8 @@ declare
     when octet_length(new.content_type) > 255 or new.content_type ~ E'[\\x01-\\x1f\\x7f-\\x9f]' then 'content_type must be 0 to 255 bytes without control characters'
     when octet_length(new.payload) > 4194304 then 'payload must be at most 4 MiB'
     when octet_length(new.last_error) > 4096 then 'last_error must be at most 4 KiB'
-    -- 8 KiB of headers can take six times as much space as JSON text.
+    -- The API limits headers to 8 KiB, but JSON escaping can make them six times as
+    -- large, so the limit here is higher.
     when jsonb_typeof(new.headers) <> 'object' or new.headers @? 'strict $.* ? (@.type() != "string")' or octet_length(new.headers::text) > 65536
       then 'headers must be an object of strings, at most 64 KiB as text'
     when new.created not between '1970-01-01Z' and '9999-01-01Z' then 'created must be in the years 1970 to 9998'
@@ -226,7 +239,8 @@ begin
   return new;
 end $$;
 
--- Claims and completions change the lease token, and need no check.
+-- The update trigger skips updates that change the lease token. Those updates come from
+-- operations such as claiming or completing a task, which always write valid rows.
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'tasks'::regclass and tgname = 'fanfare_check_insert') then
     create trigger fanfare_check_insert before insert on tasks for each row execute function _check_task();

@@ -1,17 +1,18 @@
--- Version 2 adds tasks. Binaries for version 1 can still use the file.
+-- Schema version 2 adds tasks. Binaries built for schema version 1 can still use the
+-- migrated database.
 
 -- +goose Up
 
 create table tasks (
-  id           integer primary key autoincrement, -- never reused, even after retention
+  id           integer primary key autoincrement, -- never reused, even after the task is deleted
   channel      text    not null,
   group_name   text    not null,
-  unique_key   text    not null, -- empty: none
+  unique_key   text    not null, -- empty if the task has no unique key
   state        text    not null default 'waiting',
   attempt      integer not null default 0,
   max_attempts integer not null,
   created      integer not null,
-  due          integer not null, -- for a running task, when the lease expires
+  due          integer not null, -- when the task can be claimed; if running, when its lease expires
   finished     integer,          -- null while waiting or running
   lease_token  text    not null default '',
   last_error   text    not null default ''
@@ -25,7 +26,7 @@ create index tasks_finished on tasks (state, finished) where finished is not nul
 create table task_contents (
   id           integer primary key,
   content_type text    not null,
-  headers      text    not null, -- a JSON object; empty: none
+  headers      text    not null, -- a JSON object, or empty if there are no headers
   payload      blob    not null
 ) strict;
 

@@ -63,10 +63,11 @@ export class FanfareError extends Error {
     }
   }
 }
-// Set on the prototype so that it is not printed among an instance's fields.
+// Define `name` on the prototype so that it is not printed among an instance's fields.
 Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError', configurable: true, writable: true });
 
-// Encoders silently replace a lone surrogate with U+FFFD.
+// Matches an unpaired UTF-16 surrogate. Strings that contain one are rejected, because
+// UTF-8 encoding would silently replace the surrogate with U+FFFD.
 const loneSurrogate = /\p{Surrogate}/u;
 
 /** @throws FanfareError if the string cannot be encoded as UTF-8. */
@@ -93,7 +94,7 @@ export function toFanfareError(thrown: unknown): FanfareError {
   return new FanfareError(code, thrown.details, { ...parseDetails(thrown), cause: thrown });
 }
 
-/** Converts an error that the server sent as a message. */
+/** Converts an error that the server sent inside a response message rather than as a gRPC status. */
 export function errorFromProto({ code, message, reason, field, retryIn }: WireError): FanfareError {
   const details = { reason: reason ? ErrorReason[reason] : '', field: field || undefined, retryIn: retryIn && durationMs(retryIn) };
   return new FanfareError((status[code] ?? 'UNKNOWN') as Code, message, details);
@@ -118,7 +119,15 @@ function parseDetails(error: ServiceError): ErrorDetails {
 const typePrefix = 'type.googleapis.com/google.rpc.';
 
 // The google.rpc messages are decoded by hand because every npm package that provides
-// them depends on a second protobuf runtime.
+// them depends on a second protobuf runtime. The code below uses these field numbers:
+//
+//   Status          details = 3
+//   Any             type_url = 1, value = 2
+//   ErrorInfo       reason = 1, domain = 2, metadata = 3 (key = 1, value = 2)
+//   RetryInfo       retry_delay = 1
+//   Duration        seconds = 1, nanos = 2
+//   BadRequest      field_violations = 1
+//   FieldViolation  field = 1
 
 function decodeStatus(encoded: Uint8Array): ErrorDetails {
   const details: ErrorDetails = {};

@@ -66,7 +66,9 @@ test('errors carry the code, reason and field', async (t) => {
   await assert.rejects(client.publish({ ...frame, payload: new Uint8Array(20 << 20) }), { code: 'RESOURCE_EXHAUSTED' });
 });
 
-// A transport-level UNAVAILABLE does not mean that the server did nothing.
+// If the connection breaks, the client sees UNAVAILABLE even though the server may have
+// stored the frame. A retry is then safe only with an idempotency key. The client
+// generates a key if it is undefined, and sends no key if it is empty.
 for (const [name, key, outcome] of [
   ['a lost response does not duplicate the frame', undefined, 'published'],
   ['a lost response without an idempotency key is OUTCOME_UNKNOWN', '', 'unknown'],
@@ -78,16 +80,16 @@ for (const [name, key, outcome] of [
     await client.publish({ channel: 'warm', scope: 'up' }); // finish the handshake first
 
     proxy.dropResponses();
-    const publishing = client.publish({ channel: 'c', scope: 's', idempotencyKey: key });
-    publishing.catch(() => {});
+    const pendingPublish = client.publish({ channel: 'c', scope: 's', idempotencyKey: key });
+    pendingPublish.catch(() => {});
     await waitUntil('the frame is stored', async () => (await head(t, server)) === 1n);
     proxy.cut();
     if (outcome === 'published') {
-      const { position, duplicate } = await publishing;
+      const { position, duplicate } = await pendingPublish;
       assert.equal(position!.sequence, 1n);
       assert.equal(duplicate, true);
     } else {
-      await assert.rejects(publishing, { code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN' });
+      await assert.rejects(pendingPublish, { code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN' });
     }
     const marker = await client.publish({ channel: 'c', scope: 's' });
     assert.equal(marker.position!.sequence, 2n, 'the frame must be stored only once');
@@ -99,9 +101,9 @@ test('retries across a server restart, even without an idempotency key', async (
   const client = newClient(t, server.address);
   await client.publish({ channel: 'c', scope: 's' });
   await server.kill();
-  const publishing = [client.publish({ channel: 'c', scope: 's' }), newClient(t, server.address).publish({ channel: 'c', scope: 's', idempotencyKey: '' })];
+  const pendingPublishes = [client.publish({ channel: 'c', scope: 's' }), newClient(t, server.address).publish({ channel: 'c', scope: 's', idempotencyKey: '' })];
   await server.start();
-  const sequences = (await Promise.all(publishing)).map(({ position }) => position!.sequence);
+  const sequences = (await Promise.all(pendingPublishes)).map(({ position }) => position!.sequence);
   assert.deepEqual(sequences.sort(), [2n, 3n]);
 });
 
@@ -109,7 +111,9 @@ test('fails over to another target', async (t) => {
   const server = await Server.start(t);
   const proxy = await Proxy.start(t, server.address);
   proxy.close();
-  // A target with a scheme sorts last.
+  // The client sorts its targets and publishes to the first. The "ipv4:" prefix makes a
+  // target sort last, so the closed proxy is tried first in one case and last in the
+  // other.
   for (const targets of [[proxy.address, `ipv4:${server.address}`], [server.address, `ipv4:${proxy.address}`]]) {
     await newClient(t, targets).publish({ channel: 'c', scope: 's' });
   }
@@ -192,9 +196,10 @@ test('a publisher splits batches and stops at the first failure', async (t) => {
   }
 
   const publisher = client.publisher();
-  const keyed = await Promise.all([...'abacc'].map((idempotencyKey) => publisher.publish({ channel: 'keys', idempotencyKey })));
-  assert.deepEqual(keyed.map(({ position }) => position!.sequence), [1n, 2n, 1n, 3n, 3n]);
+  const keyedResults = await Promise.all(['a', 'b', 'a', 'c', 'c'].map((idempotencyKey) => publisher.publish({ channel: 'keys', idempotencyKey })));
+  assert.deepEqual(keyedResults.map(({ position }) => position!.sequence), [1n, 2n, 1n, 3n, 3n]);
 
+  // These frames exceed both the byte limit and the frame limit of one batch.
   for (let i = 0; i < 1100; i++) {
     publisher.publish({ channel: 'large', payload: new Uint8Array(i < 6 ? 1 << 20 : 1) });
   }

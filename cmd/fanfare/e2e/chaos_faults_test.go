@@ -51,7 +51,7 @@ type chaosFault struct {
 	offset   time.Duration
 	replica  int
 	duration time.Duration
-	// random selects the fault's target or variant.
+	// random is a random number that selects the fault's target or variant.
 	random uint64
 }
 
@@ -59,9 +59,10 @@ func (f chaosFault) String() string {
 	return fmt.Sprintf("%s at %s, replica %d, for %s", f.kind.name, f.offset.Round(time.Millisecond), f.replica, f.duration.Round(time.Millisecond))
 }
 
-// chaosRound is a period of overlapping faults of every kind, followed by an isolation
-// window: a period with only those faults that must not affect other streams or
-// subscribers.
+// chaosRound is one round of a chaos test run (a campaign), and has two phases. In the
+// first phase, faults of every kind overlap. The second phase, called the isolation
+// window, injects only faults that target one stream or subscriber. All other streams and
+// subscribers must be unaffected.
 type chaosRound struct {
 	faults          []chaosFault
 	isolationFaults []chaosFault
@@ -95,7 +96,8 @@ func planRound(rng *rand.Rand, length time.Duration) chaosRound {
 	rng.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
 	for _, kind := range kinds {
 		f := planFault(rng, kind, length)
-		// Shorten long faults in campaigns under a minute, which would otherwise overrun.
+		// Cap the duration, so that a long fault does not make a short run last longer
+		// than requested.
 		f.duration = min(f.duration, length/5)
 		r.faults = append(r.faults, f)
 	}
@@ -108,8 +110,8 @@ func planRound(rng *rand.Rand, length time.Duration) chaosRound {
 	return r
 }
 
-func planFault(rng *rand.Rand, kind faultKind, within time.Duration) chaosFault {
-	f := chaosFault{kind: kind, replica: rng.IntN(2), random: rng.Uint64(), offset: time.Duration(rng.Int64N(int64(within)))}
+func planFault(rng *rand.Rand, kind faultKind, maxOffset time.Duration) chaosFault {
+	f := chaosFault{kind: kind, replica: rng.IntN(2), random: rng.Uint64(), offset: time.Duration(rng.Int64N(int64(maxOffset)))}
 	f.duration = kind.minDuration
 	if kind.maxDuration > kind.minDuration {
 		f.duration += time.Duration(rng.Int64N(int64(kind.maxDuration - kind.minDuration)))
@@ -137,28 +139,28 @@ func TestPlanChaos(t *testing.T) {
 	}
 }
 
-// faultKinds returns every kind of fault. Reordering them changes the schedule of each
-// seed.
+// faultKinds returns every kind of fault. Reordering the list changes the schedule that a
+// given seed produces.
 func faultKinds() []faultKind {
-	const instant = time.Millisecond
-	server := []string{resourceDatabase}
-	everything := []string{resourceDatabase, replicaResource(resourceProcess, 0), replicaResource(resourceProcess, 1)}
+	const shortestOutage = time.Millisecond
+	databaseOnly := []string{resourceDatabase}
+	databaseAndReplicas := []string{resourceDatabase, replicaResource(resourceProcess, 0), replicaResource(resourceProcess, 1)}
 	kinds := []faultKind{
-		{name: "listener backend killed", resources: server, inject: (*campaign).killListener},
-		{name: "pool backends killed", resources: server, inject: (*campaign).killPool},
-		{name: "all backends killed", resources: server, inject: (*campaign).killAll},
-		{name: "PostgreSQL restarted, fast", minDuration: instant, maxDuration: 2 * time.Second, resources: server, inject: restartServer("fast")},
-		{name: "PostgreSQL restarted, immediate", minDuration: instant, maxDuration: 2 * time.Second, resources: server, inject: restartServer("immediate")},
-		{name: "backend crashed", resources: server, inject: (*campaign).crashBackend},
-		{name: "commit response lost", minDuration: instant, maxDuration: time.Second, replicaResources: []string{resourcePool}, inject: (*campaign).dropCommitResponse},
-		{name: "replica killed", minDuration: instant, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).killReplica},
-		{name: "replica drained", minDuration: instant, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).drainReplica},
+		{name: "listener backend killed", resources: databaseOnly, inject: (*campaign).killListener},
+		{name: "pool backends killed", resources: databaseOnly, inject: (*campaign).killPool},
+		{name: "all backends killed", resources: databaseOnly, inject: (*campaign).killAll},
+		{name: "PostgreSQL restarted, fast", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartServer("fast")},
+		{name: "PostgreSQL restarted, immediate", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartServer("immediate")},
+		{name: "backend crashed", resources: databaseOnly, inject: (*campaign).crashBackend},
+		{name: "commit response lost", minDuration: shortestOutage, maxDuration: time.Second, replicaResources: []string{resourcePool}, inject: (*campaign).dropCommitResponse},
+		{name: "replica killed", minDuration: shortestOutage, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).killReplica},
+		{name: "replica drained", minDuration: shortestOutage, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).drainReplica},
 		{name: "replica suspended", minDuration: time.Second, maxDuration: 6 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).suspendReplica},
-		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, resources: server, inject: (*campaign).holdNotifyLock},
+		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, resources: databaseOnly, inject: (*campaign).holdNotifyLock},
 		{name: "stream closed", resources: []string{"closing"}, inject: (*campaign).closeStream},
 		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, resources: []string{"policy"}, inject: (*campaign).shrinkBacklog},
-		{name: "database clock stepped", resources: everything, inject: (*campaign).stepClock},
-		{name: "sequencing replica killed", minDuration: instant, maxDuration: time.Second, resources: everything, inject: (*campaign).killSequencer},
+		{name: "database clock stepped", resources: databaseAndReplicas, inject: (*campaign).stepClock},
+		{name: "sequencing replica killed", minDuration: shortestOutage, maxDuration: time.Second, resources: databaseAndReplicas, inject: (*campaign).killSequencer},
 	}
 	kinds = append(kinds, isolationKinds()...)
 	for _, p := range []struct{ name, part string }{
@@ -176,8 +178,8 @@ func faultKinds() []faultKind {
 // isolationKinds returns the faults that must not affect other streams or subscribers.
 func isolationKinds() []faultKind {
 	return []faultKind{
-		{name: "stream locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStream},
-		{name: "stream creation locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdCreation},
+		{name: "stream locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStreamLock},
+		{name: "stream creation locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStreamCreationLock},
 		{name: "subscriber stalled", minDuration: time.Second, maxDuration: 8 * time.Second, inject: (*campaign).stallSubscriber},
 	}
 }
@@ -272,8 +274,9 @@ func (c *campaign) killReplica(f chaosFault) error {
 	return r.start(c.ctx, c.t)
 }
 
-// killSequencer kills the replica that is publishing outbox rows. A table lock stops the
-// sequencer in the middle of its transaction until then.
+// killSequencer kills the replica that runs the sequencer, which moves outbox rows into
+// streams. It first blocks the sequencer with a table lock, so that the replica dies in
+// the middle of a transaction.
 func (c *campaign) killSequencer(f chaosFault) error {
 	const blockedSQL = `select application_name from pg_stat_activity where wait_event_type = 'Lock' and query ~ '\._sequence\('`
 	var victim *chaosReplica
@@ -332,7 +335,7 @@ func (c *campaign) holdNotifyLock(f chaosFault) error {
 	return release()
 }
 
-func (c *campaign) holdStream(f chaosFault) error {
+func (c *campaign) holdStreamLock(f chaosFault) error {
 	return c.withLock(f, func() (func(), error) { return c.db.LockStream(c.ctx, c.lockedStream(f)) })
 }
 
@@ -341,9 +344,9 @@ func (c *campaign) lockedStream(f chaosFault) backlog.StreamName {
 	return chaosStream("locked", int(f.random%lockedStreams))
 }
 
-// holdCreation creates a stream in an open transaction, publishes to it concurrently,
-// and then rolls the transaction back.
-func (c *campaign) holdCreation(f chaosFault) error {
+// holdStreamCreationLock creates a stream in an open transaction, publishes to the stream
+// concurrently, and then rolls the transaction back.
+func (c *campaign) holdStreamCreationLock(f chaosFault) error {
 	s := createdStream(f)
 	return c.withLock(f, func() (func(), error) {
 		release, err := c.db.CreateStreamUncommitted(c.ctx, s)
@@ -358,13 +361,13 @@ func createdStream(f chaosFault) backlog.StreamName {
 	return backlog.StreamName{Channel: "created", Scope: fmt.Sprint(f.random)}
 }
 
-// withLock holds a database lock for the duration of f. Acquiring it is retried, because
-// other faults may kill the session.
-func (c *campaign) withLock(f chaosFault, hold func() (release func(), err error)) error {
+// withLock holds a database lock for the duration of f. It retries acquire, because other
+// faults may kill the database session.
+func (c *campaign) withLock(f chaosFault, acquire func() (release func(), err error)) error {
 	var release func()
 	var lastErr error
 	err := c.await("a lock", func() bool {
-		release, lastErr = hold()
+		release, lastErr = acquire()
 		return lastErr == nil
 	})
 	if err != nil {
@@ -386,23 +389,23 @@ func (c *campaign) stallSubscriber(f chaosFault) error {
 // (a test subscriber that reconnects automatically) has seen the new epoch.
 func (c *campaign) closeStream(f chaosFault) error {
 	s := chaosStream("closing", int(f.random%closingStreams))
-	epochChanged := c.followerOf(s, "steady").Expect("an epoch change", func(e servicetest.Event) bool {
+	awaitEpochChange := c.followerOf(s, "steady").Expect("an epoch change", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 	})
-	return c.closeAndAwait(s, f.replica, epochChanged)
+	return c.closeAndAwait(s, f.replica, awaitEpochChange)
 }
 
 // closeWhileHealthy closes a stream while no fault is active, so that a follower is
 // certain to see the Closed event. A disconnected follower sees only the epoch change.
 func (c *campaign) closeWhileHealthy(i int) error {
 	s := chaosStream("closing", i%closingStreams)
-	closed := c.followerOf(s, "steady").Expect("a Closed event", func(e servicetest.Event) bool {
+	awaitClosed := c.followerOf(s, "steady").Expect("a Closed event", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.EventClosed
 	})
-	return c.closeAndAwait(s, i%len(c.replicas), closed)
+	return c.closeAndAwait(s, i%len(c.replicas), awaitClosed)
 }
 
-func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, seen func(context.Context) error) error {
+func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, awaitEvent func(context.Context) error) error {
 	err := c.callWithRetry("close a stream", replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
 		response, err := client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
 		if err == nil && response.GetAlreadyClosed() {
@@ -415,30 +418,31 @@ func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, seen func(co
 	}
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
-	return seen(ctx)
+	return awaitEvent(ctx)
 }
 
-// shrinkBacklog lowers a channel's backlog until the follower that periodically
-// disconnects sees a gap.
+// shrinkBacklog lowers a channel's backlog limit, waits for a follower to see a gap, and
+// then restores the limit. It uses the "intermittent" follower, which disconnects
+// periodically and therefore falls behind.
 func (c *campaign) shrinkBacklog(f chaosFault) error {
 	follower := c.followerOf(chaosStream("shrinking", int(f.random>>8%shrinkingStreams)), "intermittent")
-	trimmed := follower.Expect("a gap", func(e servicetest.Event) bool {
+	awaitGap := follower.Expect("a gap", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_TRIMMED
 	})
-	set := func(policy *fanfarev1.Policy) error {
+	setPolicy := func(policy *fanfarev1.Policy) error {
 		policy.Channel = "shrinking"
 		return c.callWithRetry("set a policy", f.replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
 			_, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
 			return err
 		})
 	}
-	if err := set(&fanfarev1.Policy{Backlog: new(f.random % 4)}); err != nil {
+	if err := setPolicy(&fanfarev1.Policy{Backlog: new(f.random % 4)}); err != nil {
 		return err
 	}
 	c.sleep(f.duration)
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
-	return errors.Join(trimmed(ctx), set(&fanfarev1.Policy{}))
+	return errors.Join(awaitGap(ctx), setPolicy(&fanfarev1.Policy{}))
 }
 
 // stepClock moves the database clock forward or backward by up to ten minutes while both
@@ -452,9 +456,9 @@ func (c *campaign) stepClock(f chaosFault) error {
 		r.kill(c.t)
 	}
 	err := c.db.TryStepClock(c.ctx, step)
-	var starting errgroup.Group
+	var restarts errgroup.Group
 	for _, r := range c.replicas {
-		starting.Go(func() error { return r.start(c.ctx, c.t) })
+		restarts.Go(func() error { return r.start(c.ctx, c.t) })
 	}
-	return errors.Join(err, starting.Wait())
+	return errors.Join(err, restarts.Wait())
 }

@@ -1,4 +1,4 @@
-// Presence and typing indicators, built on ephemeral frames.
+// Presence and typing indicators, built on ephemeral frames (messages that are not stored).
 import { createAvatar, myName, nameField } from './names.js';
 import { byId, element, postOptions, room } from './page.js';
 
@@ -6,7 +6,7 @@ const presenceInterval = 20_000;
 const presenceTimeout = 50_000;
 const typingTimeout = 4_000;
 
-// Both map a user's name to the time of their last update.
+// These two maps hold the time of each user's last update, keyed by user name.
 const people = new Map();
 const typing = new Map();
 
@@ -87,11 +87,11 @@ nameField.addEventListener('change', () => {
   sendActivity('joined');
 });
 
-let typedAt = 0;
+let typingSentAt = 0;
 byId('text').addEventListener('input', ({ target }) => {
-  if (target.value.trim() && Date.now() - typedAt > typingTimeout / 2) {
-    typedAt = Date.now();
+  if (target.value.trim() && Date.now() - typingSentAt > typingTimeout / 2) {
+    typingSentAt = Date.now();
     sendActivity('typing');
   }
 });
-byId('composer').addEventListener('sent', () => (typedAt = 0));
+byId('composer').addEventListener('sent', () => (typingSentAt = 0));

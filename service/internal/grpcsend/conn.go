@@ -26,14 +26,15 @@ import (
 const MaxUnreadResponses = 32
 
 const (
-	// Fixed HTTP/2 receive windows. grpc-go's dynamic windows grow to 16 MiB per stream
-	// and cost a ping round trip for nearly every request. A single request may still
-	// exceed the window. At 100 ms round-trip time, the fixed windows limit a
-	// PublishStream to 2.5 MB/s.
+	// The HTTP/2 receive windows have fixed sizes, because grpc-go's dynamic windows grow
+	// to 16 MiB per stream and cost a ping round trip for nearly every request. A request
+	// that is larger than the window can still be received. The drawback is lower
+	// throughput: at a round-trip time of 100 ms, a PublishStream call is limited to 2.5
+	// MB/s.
 	streamWindow     = 256 << 10
 	connectionWindow = 1 << 20
-	// maxHandshakeBytes limits what a client sends during the TLS handshake. crypto/tls
-	// would buffer a certificate chain of 256 KiB.
+	// maxHandshakeBytes limits what a client sends during the TLS handshake. Without this
+	// limit, crypto/tls would buffer a certificate chain of up to 256 KiB.
 	maxHandshakeBytes = 32 << 10
 )
 
@@ -44,7 +45,7 @@ var ErrNoConn = status.Error(codes.Internal,
 
 // ServerOptions returns the options that this package needs on a grpc.Server. Connections
 // are secured with creds, except on Unix sockets and in-process listeners. If a later
-// grpc.Creds option replaces them, every call fails with [ErrNoConn].
+// grpc.Creds option overrides these credentials, every call fails with [ErrNoConn].
 func ServerOptions(creds credentials.TransportCredentials, limiter *Limiter) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.Creds(trackingCredentials{creds, limiter}),
@@ -64,8 +65,8 @@ type Conn struct {
 	transport io.Closer
 	closed    chan struct{}
 	closeOnce sync.Once
-	// flushes is incremented whenever a call's in-flight count drops to zero. A change
-	// shows that the client is still reading.
+	// flushes is incremented whenever grpc-go has finished with all of a call's pending
+	// messages. If the counter advances, the client is still reading.
 	flushes atomic.Uint64
 	// unreadCalls counts finished calls that still have messages in flight.
 	unreadCalls   atomic.Int64
@@ -85,13 +86,14 @@ func (c *Conn) Close() error {
 	return c.transport.Close()
 }
 
-// Done returns a channel that is closed when the connection is.
+// Done returns a channel that is closed when the connection is closed.
 func (c *Conn) Done() <-chan struct{} { return c.closed }
 
 // LimitUnread waits for one of the connection's [MaxUnreadResponses] slots, then runs a
-// unary handler. It returns the response as a *[Message] that holds the slot until grpc-go
-// has written or dropped it. The error is the handler's, or ctx's if it ends first.
-// In every case, onRelease is called once, when the call no longer holds or awaits a slot.
+// unary handler. It returns the response as a *[Message], which holds the slot until
+// grpc-go has written or dropped the message. It returns an error if the handler fails or
+// if ctx ends before a slot is free. In every case, onRelease is called once, when the
+// call no longer holds or awaits a slot.
 func (c *Conn) LimitUnread(ctx context.Context, req any, handler grpc.UnaryHandler, onRelease func()) (message any, err error) {
 	if err := c.responseSlots.Acquire(ctx, 1); err != nil {
 		onRelease()
@@ -113,7 +115,8 @@ func (c *Conn) LimitUnread(ctx context.Context, req any, handler grpc.UnaryHandl
 	tracker := NewTracker(c)
 	tracker.onFlushed.Store(&release)
 	// grpc-go may drop the message without freeing it, and an outer interceptor may
-	// discard it before it is encoded.
+	// discard the message before it is encoded. To avoid leaking the slot in those cases,
+	// also release the slot when the tracker is garbage collected.
 	runtime.AddCleanup(tracker, (*trackerState).notify, tracker.trackerState)
 	return &Message{Proto: response.(proto.Message), Tracker: tracker}, nil
 }
@@ -135,7 +138,7 @@ func FromContext(ctx context.Context) (*Conn, error) {
 }
 
 // trackingCredentials creates a Conn for each connection. The handshake is the only hook
-// in grpc-go that both sees the net.Conn and can pass a value to its calls.
+// in grpc-go that both sees the net.Conn and can pass a value to the connection's calls.
 type trackingCredentials struct {
 	credentials.TransportCredentials
 	limiter *Limiter
@@ -146,21 +149,21 @@ func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 	if raw.LocalAddr().Network() == "unix" || isInProcess(raw) {
 		creds = insecure.NewCredentials()
 	}
-	limited := &readerConn{raw, io.LimitReader(raw, maxHandshakeBytes)}
-	secured, info, err := creds.ServerHandshake(limited)
+	handshakeConn := &readerConn{raw, io.LimitReader(raw, maxHandshakeBytes)}
+	transport, info, err := creds.ServerHandshake(handshakeConn)
 	if err != nil {
 		c.limiter.anonymousConns.Remove(raw)
 		return nil, nil, err
 	}
-	limited.reader = raw
+	handshakeConn.reader = raw
 	if isInProcess(raw) {
-		secured = &readerConn{secured, bufio.NewReaderSize(secured, readBufferBytes)}
+		transport = &readerConn{transport, bufio.NewReaderSize(transport, readBufferBytes)}
 	} else {
 		c.limiter.anonymousConns.Touch(raw)
-		secured = newMeteredConn(c.limiter, raw, secured)
+		transport = newMeteredConn(c.limiter, raw, transport)
 	}
-	conn := NewConn(secured)
-	return &trackedConn{secured, conn}, connAuthInfo{info, conn}, nil
+	conn := NewConn(transport)
+	return &trackedConn{transport, conn}, connAuthInfo{info, conn}, nil
 }
 
 func (c trackingCredentials) Clone() credentials.TransportCredentials {
@@ -182,16 +185,16 @@ type connAuthInfo struct {
 }
 
 // attachConn moves the Conn into the call's context and restores the original AuthInfo,
-// so that interceptors and handlers can assert it to credentials.TLSInfo.
+// so that interceptors and handlers can type-assert it to credentials.TLSInfo.
 func attachConn(ctx context.Context, request *tap.Info) (context.Context, error) {
 	if p, ok := peer.FromContext(ctx); ok {
 		if info, ok := p.AuthInfo.(connAuthInfo); ok {
-			original := *p // p is shared by all calls on the connection
-			original.AuthInfo = info.AuthInfo
+			peerCopy := *p // p is shared by all calls on the connection
+			peerCopy.AuthInfo = info.AuthInfo
 			if metered, ok := info.conn.transport.(*meteredConn); ok {
 				ctx = context.WithValue(ctx, callKey{}, metered.newCall(request))
 			}
-			return NewContext(peer.NewContext(ctx, &original), info.conn), nil
+			return NewContext(peer.NewContext(ctx, &peerCopy), info.conn), nil
 		}
 	}
 	return ctx, ErrNoConn

@@ -22,40 +22,42 @@ func replayScenario() Scenario {
 	}
 }
 
-// selectReference names "benchref replay" in reports.
+// selectReference is the report label of the baseline that replay is compared with. The
+// baseline is measured by benchref, a separate program that reads the same frames
+// directly from PostgreSQL.
 const selectReference = "bare SELECT through pgx"
 
-// replayResult is the result of one replay. It also decodes benchref's output.
+// replayResult is the result of one replay. benchref prints it as JSON.
 type replayResult struct {
 	Seconds float64 `json:"seconds"`
 }
 
-// replayTries is the number of replays per round. Only the fastest is reported, because
-// a brief load spike can slow down an entire replay.
-const replayTries = 3
+// replaysPerRound is the number of replays in one round. Only the fastest is reported,
+// because a brief load spike can slow down an entire replay.
+const replaysPerRound = 3
 
 func runReplay(ctx context.Context, r *Run) error {
-	// Each replay uses a different stream, so nothing is cached in the hub. One extra
-	// stream warms up the store's connections.
-	scopes := r.Rounds*replayTries + 1
+	// Each replay uses a different stream, so that the server cannot answer from its
+	// cache. One extra stream is replayed first to warm up the database connections.
+	scopes := r.Rounds*replaysPerRound + 1
 	server, channel, err := r.prefilledServer(ctx, scopes)
 	if err != nil {
 		return err
 	}
-	if err := server.readAll(ctx, channel, scopes); err != nil {
+	if err := server.warmUpBacklogs(ctx, channel, scopes); err != nil {
 		return err
 	}
 	if _, err := replayOnce(ctx, r, server, channel, scopes-1); err != nil {
 		return err
 	}
-	next, reference := 0, 0
+	nextScope, referenceRound := 0, 0
 	variants := []Variant[replayResult]{{Fanfare, func(ctx context.Context) (best replayResult, err error) {
-		for try := range replayTries {
-			result, err := replayOnce(ctx, r, server, channel, next)
+		for try := range replaysPerRound {
+			result, err := replayOnce(ctx, r, server, channel, nextScope)
 			if err != nil {
 				return best, err
 			}
-			if next++; try == 0 || result.Seconds < best.Seconds {
+			if nextScope++; try == 0 || result.Seconds < best.Seconds {
 				best = result
 			}
 		}
@@ -63,21 +65,21 @@ func runReplay(ctx context.Context, r *Run) error {
 	}}}
 	if r.hasSQLReference() {
 		variants = append(variants, Variant[replayResult]{selectReference, func(ctx context.Context) (best replayResult, err error) {
-			scope := strconv.Itoa(reference * replayTries)
-			reference++
+			scope := strconv.Itoa(referenceRound * replaysPerRound)
+			referenceRound++
 			err = r.RunReference(ctx, &best, "replay", "--database", r.Database, "--schema", Schema, "--channel", channel,
-				"--scope", scope, "--frames", strconv.Itoa(r.Sizes.Frames), "--repeat", strconv.Itoa(replayTries))
+				"--scope", scope, "--frames", strconv.Itoa(r.Sizes.Frames), "--repeat", strconv.Itoa(replaysPerRound))
 			return best, err
 		}})
 	}
-	m, err := MeasureRounds(ctx, r, variants...)
+	results, err := MeasureRounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
 	milliseconds := func(a replayResult) float64 { return a.Seconds * 1000 }
 	return r.ReportMetric(Metric{
-		Name: "replay of " + strconv.Itoa(r.Sizes.Frames) + " frames", Unit: "ms", Values: m.Values(Fanfare, milliseconds),
-		ComparedWith: selectReference, References: m.Values(selectReference, milliseconds), Target: AtMost(2),
+		Name: "replay of " + strconv.Itoa(r.Sizes.Frames) + " frames", Unit: "ms", Values: results.Values(Fanfare, milliseconds),
+		ComparedWith: selectReference, References: results.Values(selectReference, milliseconds), Target: AtMost(2),
 	})
 }
 
@@ -90,9 +92,10 @@ func replayOnce(ctx context.Context, r *Run, server *Server, channel string, sco
 	return replayResult{group.finishedAt.Sub(group.startedAt).Seconds()}, nil
 }
 
-// readAll reads every stream once without subscribing. PostgreSQL sets hint bits on the
-// first read of new rows, which should not be measured.
-func (s *Server) readAll(ctx context.Context, channel string, scopes int) error {
+// warmUpBacklogs reads every stream once without subscribing. The first read of new rows
+// is slower because PostgreSQL sets their hint bits, and the benchmark should not include
+// that cost.
+func (s *Server) warmUpBacklogs(ctx context.Context, channel string, scopes int) error {
 	client, closeClient, err := s.client()
 	if err != nil {
 		return err
@@ -150,14 +153,14 @@ const maxStormQueries = 40
 
 // stormResult is the result of one round.
 type stormResult struct {
-	seconds, cpu float64
+	seconds, cpuSeconds float64
 	// queries is the number of backlog reads, or nil if unavailable.
 	queries *int64
 }
 
 // stormRunner returns a Case.Run that measures the time until all subscribers have
 // caught up. If referenceReplays is true, the reference server replays the same frames.
-func stormRunner(reference string, referenceReplays bool) func(context.Context, *Run) error {
+func stormRunner(referenceName string, referenceReplays bool) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
 		server, channel, err := r.prefilledServer(ctx, r.Sizes.Streams)
 		if err != nil {
@@ -170,46 +173,46 @@ func stormRunner(reference string, referenceReplays bool) func(context.Context, 
 			return measureStormRound(ctx, r, server, channel, r.Sizes.Frames, true)
 		}}}
 		if r.Reference != "" {
-			variants = append(variants, Variant[stormResult]{reference, func(ctx context.Context) (stormResult, error) {
+			variants = append(variants, Variant[stormResult]{referenceName, func(ctx context.Context) (stormResult, error) {
 				return measureReferenceStorm(ctx, r, referenceReplays)
 			}})
 		}
-		m, err := MeasureRounds(ctx, r, variants...)
+		results, err := MeasureRounds(ctx, r, variants...)
 		if err != nil {
 			return err
 		}
-		return reportStorm(r, m, reference)
+		return reportStorm(r, results, referenceName)
 	}
 }
 
-func reportStorm(r *Run, m *Results[stormResult], reference string) error {
+func reportStorm(r *Run, results *Results[stormResult], referenceName string) error {
 	milliseconds := func(s stormResult) float64 { return s.seconds * 1000 }
 	metrics := []Metric{{
-		Name: "time until all subscribers have caught up", Unit: "ms", Values: m.Values(Fanfare, milliseconds),
-		ComparedWith: reference, References: m.Values(reference, milliseconds), Target: AtMost(maxStormRatio),
+		Name: "time until all subscribers have caught up", Unit: "ms", Values: results.Values(Fanfare, milliseconds),
+		ComparedWith: referenceName, References: results.Values(referenceName, milliseconds), Target: AtMost(maxStormRatio),
 	}}
 	if !r.External() || r.PID != 0 {
-		cpu := func(s stormResult) float64 { return s.cpu * 1000 }
+		cpu := func(s stormResult) float64 { return s.cpuSeconds * 1000 }
 		metrics = append(metrics, Metric{
-			Name: "server CPU", Unit: "ms", Values: m.Values(Fanfare, cpu), ComparedWith: reference, References: m.Values(reference, cpu),
+			Name: "server CPU", Unit: "ms", Values: results.Values(Fanfare, cpu), ComparedWith: referenceName, References: results.Values(referenceName, cpu),
 		})
 	}
-	counted := true
-	queries := m.Values(Fanfare, func(s stormResult) float64 {
+	haveQueryCounts := true
+	queries := results.Values(Fanfare, func(s stormResult) float64 {
 		if s.queries == nil {
-			counted = false
+			haveQueryCounts = false
 			return 0
 		}
 		return float64(*s.queries)
 	})
 	switch {
-	case counted:
+	case haveQueryCounts:
 		metrics = append(metrics, Metric{Name: "backlog queries", Values: queries, Target: AtMost(maxStormQueries)})
 	case r.Database != "":
 		r.Notef("%s %s: counting backlog queries requires --reference and the pg_stat_statements extension", r.Scenario, r.Case)
 	}
-	for _, f := range metrics {
-		if err := r.ReportMetric(f); err != nil {
+	for _, metric := range metrics {
+		if err := r.ReportMetric(metric); err != nil {
 			return err
 		}
 	}
@@ -230,23 +233,23 @@ func measureReferenceStorm(ctx context.Context, r *Run, referenceReplays bool) (
 	if err := server.Fill(ctx, channel, r.Sizes.Streams, frames, r.Sizes.Bytes); err != nil {
 		return stormResult{}, err
 	}
-	s, err := measureStormRound(ctx, r, server, channel, frames, false)
-	return s, cmp.Or(err, server.Stop())
+	result, err := measureStormRound(ctx, r, server, channel, frames, false)
+	return result, cmp.Or(err, server.Stop())
 }
 
 // measureStormRound connects all subscribers at once and waits until they have caught
 // up.
-func measureStormRound(ctx context.Context, r *Run, server *Server, channel string, frames int, countQueries bool) (s stormResult, err error) {
+func measureStormRound(ctx context.Context, r *Run, server *Server, channel string, frames int, countQueries bool) (result stormResult, err error) {
 	var before, after Usage
 	if server.PID != 0 {
 		if before, err = server.Usage(); err != nil {
-			return s, err
+			return result, err
 		}
 	}
 	var queriesBefore, queriesAfter *int64
 	if countQueries {
 		if queriesBefore, err = r.countQueries(ctx); err != nil {
-			return s, err
+			return result, err
 		}
 	}
 	scopes := make([]string, r.Sizes.Streams)
@@ -256,22 +259,22 @@ func measureStormRound(ctx context.Context, r *Run, server *Server, channel stri
 	startedAt := time.Now()
 	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(frames), oldestRequests(channel, scopes...))
 	if err != nil {
-		return s, cmp.Or(err, group.close())
+		return result, cmp.Or(err, group.close())
 	}
-	s.seconds = group.finishedAt.Sub(startedAt).Seconds()
+	result.seconds = group.finishedAt.Sub(startedAt).Seconds()
 	if server.PID != 0 {
 		if after, err = server.Usage(); err != nil {
-			return s, cmp.Or(err, group.close())
+			return result, cmp.Or(err, group.close())
 		}
-		s.cpu = (after.CPU - before.CPU).Seconds()
+		result.cpuSeconds = (after.CPU - before.CPU).Seconds()
 	}
 	if queriesBefore != nil {
 		if queriesAfter, err = r.countQueries(ctx); err == nil && queriesAfter != nil {
 			n := *queriesAfter - *queriesBefore
-			s.queries = &n
+			result.queries = &n
 		}
 	}
-	return s, cmp.Or(err, group.close())
+	return result, cmp.Or(err, group.close())
 }
 
 // countQueries returns the number of backlog reads so far, or nil if unavailable.

@@ -16,24 +16,25 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// subscriberPool is a set of live subscriptions to one stream. It verifies the order of
-// their frames. Once all subscriptions have received a frame, it notifies the limiter,
-// which keeps the publisher from getting too far ahead.
+// subscriberPool is a set of live subscriptions to one stream. It verifies that frames
+// arrive in order. Once all subscriptions have received a frame, the pool notifies the
+// limiter, which keeps the publisher from getting too far ahead.
 type subscriberPool struct {
 	conns   []*poolConn
 	limiter *publishLimiter
-	// completeConns counts, per sequence modulo ringSize, the connections on which
-	// every subscriber has the frame.
+	// completeConns holds one counter per frame, indexed by sequence % ringSize. It
+	// counts the connections on which every subscriber has received the frame.
 	completeConns [ringSize]atomic.Int32
 
-	// remaining counts subscribers that have not caught up. The last one closes ready.
+	// remaining counts subscribers that have not caught up. The ready channel is closed
+	// when the count reaches zero.
 	remaining atomic.Int64
 	ready     chan struct{}
 	failed    chan error // holds the first error
 }
 
 // ringSize is the size of the per-frame counter rings. It must exceed the number of
-// frames by which the publisher can get ahead.
+// frames by which the publisher can get ahead of the slowest subscriber.
 const ringSize = 1 << 13
 
 // poolConn holds the subscribers on one connection. While frames are in flight, only the
@@ -45,8 +46,8 @@ type poolConn struct {
 	stalled     []stalledSubscriber
 	// messages counts the messages that contained frames.
 	messages uint64
-	// received counts, per sequence modulo ringSize, the subscribers that have the
-	// frame.
+	// received holds one counter per frame, indexed by sequence % ringSize. It counts
+	// this connection's subscribers that have received the frame.
 	received [ringSize]int32
 	// arrivals is nil unless latency is being recorded.
 	arrivals atomic.Pointer[arrivals]
@@ -80,25 +81,26 @@ type poolConfig struct {
 	stalled int
 }
 
-// stalledWindow is the number of bytes that a stalled subscription receives.
+// stalledWindow is the HTTP/2 flow-control window of a stalled subscription. The server
+// can send this many bytes before it is blocked.
 const stalledWindow = 16 << 10
 
 // open subscribes and waits until every subscription has caught up. The caller must
 // close the pool, even after an error.
-func (s poolConfig) open(ctx context.Context, server *Server, limiter *publishLimiter) (*subscriberPool, error) {
-	s.connections = min(s.connections, s.subscribers)
+func (cfg poolConfig) open(ctx context.Context, server *Server, limiter *publishLimiter) (*subscriberPool, error) {
+	cfg.connections = min(cfg.connections, cfg.subscribers)
 	pool := &subscriberPool{
-		conns: make([]*poolConn, s.connections), limiter: limiter,
+		conns: make([]*poolConn, cfg.connections), limiter: limiter,
 		ready: make(chan struct{}), failed: make(chan error, 1),
 	}
-	if s.subscribers+s.stalled > s.connections*maxStreamsPerConnection {
+	if cfg.subscribers+cfg.stalled > cfg.connections*maxStreamsPerConnection {
 		return pool, errTooFewConnections
 	}
-	pool.remaining.Store(int64(s.subscribers + s.stalled))
+	pool.remaining.Store(int64(cfg.subscribers + cfg.stalled))
 	dialers, openCtx := errgroup.WithContext(ctx)
 	dialers.SetLimit(maxConcurrentDials)
 	for i := range pool.conns {
-		dialers.Go(func() error { return pool.openConn(openCtx, server, s, i) })
+		dialers.Go(func() error { return pool.openConn(openCtx, server, cfg, i) })
 	}
 	if err := dialers.Wait(); err != nil {
 		return pool, err
@@ -107,14 +109,14 @@ func (s poolConfig) open(ctx context.Context, server *Server, limiter *publishLi
 }
 
 // openConn dials connection i and starts its share of the subscriptions.
-func (pool *subscriberPool) openConn(ctx context.Context, server *Server, s poolConfig, i int) error {
+func (pool *subscriberPool) openConn(ctx context.Context, server *Server, cfg poolConfig, i int) error {
 	conn, err := server.dial(ctx, load.Options{StreamWindow: stalledWindow})
 	if err != nil {
 		return err
 	}
-	pc := &poolConn{pool: pool, conn: conn, subscribers: make([]subscriber, partitionSize(s.subscribers, s.connections, i)), stalled: make([]stalledSubscriber, partitionSize(s.stalled, s.connections, i))}
+	pc := &poolConn{pool: pool, conn: conn, subscribers: make([]subscriber, partitionSize(cfg.subscribers, cfg.connections, i)), stalled: make([]stalledSubscriber, partitionSize(cfg.stalled, cfg.connections, i))}
 	pool.conns[i] = pc
-	request := liveRequests(s.channel, 1)(0)
+	request := liveRequests(cfg.channel, 1)(0)
 	for n := range pc.subscribers {
 		pc.subscribers[n].conn = pc
 		if err := conn.Subscribe(request, &pc.subscribers[n]); err != nil {
@@ -179,7 +181,7 @@ func (pool *subscriberPool) failure() error {
 }
 
 // startRecording starts logging arrivals. The logs are preallocated with the given total
-// capacity. No frames may be in flight.
+// capacity. Call it only when no frames are in flight.
 func (pool *subscriberPool) startRecording(startedAt time.Time, capacity int) []*arrivals {
 	recorded := make([]*arrivals, len(pool.conns))
 	for i, pc := range pool.conns {
@@ -212,8 +214,9 @@ func (s *subscriber) Frames(n int, first, last uint64, _ int, at time.Time) {
 	s.conn.markReceived(first, last)
 }
 
-// markReceived counts one subscriber's delivery. Subscribers receive frames in order, so
-// a frame cannot reach all subscribers before an earlier frame has.
+// markReceived records that one subscriber has received the frames first through last. It
+// advances the limiter for each frame that has now reached every subscriber. The limiter
+// needs only a count, because every subscriber receives the frames in order.
 func (pc *poolConn) markReceived(first, last uint64) {
 	pool := pc.pool
 	for sequence := first; sequence <= last; sequence++ {
@@ -237,7 +240,7 @@ func (s *subscriber) Notice(kind load.NoticeKind, _ time.Time) {
 	s.conn.pool.countCaughtUp(kind, &s.caughtUp)
 }
 
-// countCaughtUp counts a subscription's first CaughtUp.
+// countCaughtUp decrements pool.remaining on a subscription's first CaughtUp notice.
 func (pool *subscriberPool) countCaughtUp(kind load.NoticeKind, caughtUp *bool) {
 	if kind != load.CaughtUp || *caughtUp {
 		return
@@ -279,7 +282,8 @@ func (s *stalledSubscriber) Notice(kind load.NoticeKind, _ time.Time) {
 
 func (s *stalledSubscriber) End(error) {}
 
-// messages returns the total number of messages with frames. No frames may be in flight.
+// messages returns the total number of messages that contained frames. Call it only when
+// no frames are in flight.
 func (pool *subscriberPool) messages() (n uint64) {
 	for _, pc := range pool.conns {
 		n += pc.messages
@@ -304,10 +308,11 @@ func (pool *subscriberPool) verifyStalled() error {
 type replayGroup struct {
 	conns   []*load.Conn
 	members []replayMember
-	// frames is the last sequence that each subscription must receive.
+	// frames is the number of frames that each subscription must receive.
 	frames uint64
 
-	// remaining counts incomplete members. The last one to finish closes done.
+	// remaining counts members that have not caught up. The done channel is closed when
+	// the count reaches zero.
 	remaining atomic.Int64
 	done      chan struct{}
 	// startedAt is when the first connection was established, and finishedAt when the
@@ -324,7 +329,8 @@ type replayMember struct {
 	caughtUp, complete bool
 }
 
-// maxConcurrentDials stays below the size of the server's accept queue.
+// maxConcurrentDials limits concurrent connection attempts, so that they do not overflow
+// the server's accept queue.
 const maxConcurrentDials = 64
 
 var errTooFewConnections = errors.New("too many subscriptions per connection (limit 10,000); increase --connections")
@@ -376,20 +382,20 @@ func (g *replayGroup) open(ctx context.Context, server *Server, i int, request f
 const catchUpTimeout = 60 * time.Second
 
 func (g *replayGroup) await(ctx context.Context) error {
-	progress, remaining := time.NewTicker(catchUpTimeout), g.remaining.Load()
-	defer progress.Stop()
+	ticker, previousRemaining := time.NewTicker(catchUpTimeout), g.remaining.Load()
+	defer ticker.Stop()
 	for {
 		select {
 		case <-g.done:
 			return g.failure()
 		case err := <-g.failed:
 			return err
-		case <-progress.C:
-			now := g.remaining.Load()
-			if now == remaining {
-				return fmt.Errorf("%d of %d subscriptions have not caught up; no progress for %s", now, len(g.members), catchUpTimeout)
+		case <-ticker.C:
+			remaining := g.remaining.Load()
+			if remaining == previousRemaining {
+				return fmt.Errorf("%d of %d subscriptions have not caught up; no progress for %s", remaining, len(g.members), catchUpTimeout)
 			}
-			remaining = now
+			previousRemaining = remaining
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}

@@ -20,18 +20,18 @@ func (sh shell) withToken(token string) shell { return sh.withEnv("FANFARE_TOKEN
 func TestKeyFiles_Invalid(t *testing.T) {
 	t.Parallel()
 	sh := newShell(t).withEnv("FANFARE_STORE=sqlite::memory:")
-	valid, short := tempFile(t, testSecret), tempFile(t, "hunter2 hunter2")
-	for _, path := range []string{short, "/nowhere", t.TempDir(), tempFile(t, strings.Repeat("x", maxKeyFileBytes+1))} {
-		for _, line := range []string{
+	validKeyFile, shortKeyFile := tempFile(t, testSecret), tempFile(t, "hunter2 hunter2")
+	for _, path := range []string{shortKeyFile, "/nowhere", t.TempDir(), tempFile(t, strings.Repeat("x", maxKeyFileBytes+1))} {
+		for _, command := range []string{
 			"serve --jwt-secret-file", "serve --jwt-public-key-file", "edge --signed-url-key-file", "token --jwt-secret-file", "streams --token-file",
 		} {
-			sh.run(line, path).expectError(exitUsage, strings.Fields(line)[1]+" "+path)
+			sh.run(command, path).expectError(exitUsage, strings.Fields(command)[1]+" "+path)
 		}
 	}
-	sh.run("serve --jwt-secret-file", "id="+short).expectError(exitUsage, "--jwt-secret-file "+short)
-	sh.withEnv("FANFARE_JWT_SECRET_FILE="+valid+"\n"+short).run("serve").expectError(exitUsage, "--jwt-secret-file "+short)
+	sh.run("serve --jwt-secret-file", "id="+shortKeyFile).expectError(exitUsage, "--jwt-secret-file "+shortKeyFile)
+	sh.withEnv("FANFARE_JWT_SECRET_FILE="+validKeyFile+"\n"+shortKeyFile).run("serve").expectError(exitUsage, "--jwt-secret-file "+shortKeyFile)
 	sh.run("streams --token-file", tempFile(t, "\n")).expectError(exitUsage, "is empty")
-	sh.run("serve --signed-url-key-file", valid).expectError(exitUsage, "requires --jwt-secret-file")
+	sh.run("serve --signed-url-key-file", validKeyFile).expectError(exitUsage, "requires --jwt-secret-file")
 }
 
 func TestAuthOptions_JWKSRequiresTLSOrLoopback(t *testing.T) {
@@ -49,8 +49,8 @@ func TestToken_GrantsPermissions(t *testing.T) {
 	sh := newShell(t).withEnv("FANFARE_JWT_SECRET_FILE=dev="+tempFile(t, testSecret), "FANFARE_JWT_AUDIENCE=fanfare")
 	s := sh.serve("--store", "sqlite::memory:", "--log-level", "debug")
 	s.mustRun("health")
-	for _, line := range []string{"streams", "subscribe c s"} {
-		s.run(line).expectError(exitFailed, "UNAUTHENTICATED", "--token-file or FANFARE_TOKEN")
+	for _, command := range []string{"streams", "subscribe c s"} {
+		s.run(command).expectError(exitFailed, "UNAUTHENTICATED", "--token-file or FANFARE_TOKEN")
 	}
 	s.withToken(signToken(t, "--admin --jwt-audience other")).run("policy").expectError(exitFailed, "(UNAUTHENTICATED)", "replace the token in FANFARE_TOKEN")
 
@@ -60,8 +60,8 @@ func TestToken_GrantsPermissions(t *testing.T) {
 	user.withInput("b\n").mustRun("publish chat/x lobby --lines")
 	require.Equal(t, "a\nb\n", user.mustRun("subscribe chat/x lobby --count 2"))
 	require.Contains(t, user.mustRun("streams"), "lobby")
-	for _, line := range []string{"publish chat/x other", "publish chat/x other --lines", "subscribe orders 1", "close chat/x lobby", "policy"} {
-		user.withInput("x\n").run(line).expectError(exitFailed, "(PERMISSION_DENIED)")
+	for _, command := range []string{"publish chat/x other", "publish chat/x other --lines", "subscribe orders 1", "close chat/x lobby", "policy"} {
+		user.withInput("x\n").run(command).expectError(exitFailed, "(PERMISSION_DENIED)")
 	}
 
 	admin := s.withToken(strings.TrimSpace(sh.mustRun("token --admin")))
@@ -69,13 +69,15 @@ func TestToken_GrantsPermissions(t *testing.T) {
 	admin.mustRun("close chat/x lobby")
 	admin.run("streams").expectError(exitFailed, "(PERMISSION_DENIED)")
 
-	r := s.stop()
+	result := s.stop()
 	for _, secret := range append(strings.Split(token, "."), testSecret) {
-		require.NotContains(t, r.stdout+r.stderr, secret[:16])
+		require.NotContains(t, result.stdout+result.stderr, secret[:16])
 	}
 }
 
-func TestAuthOptions_ClaimAndRules(t *testing.T) {
+// The server reads permissions from a claim that the token does not have. It therefore
+// ignores the token's "--publish *" permission, and only the rules file grants access.
+func TestAuthOptions_PermissionsClaimAndRulesFile(t *testing.T) {
 	t.Parallel()
 	secret, rules := tempFile(t, testSecret), tempFile(t, `[{"publish": [{"channel": "inbox", "scope": "{sub}"}]}]`)
 	s := startServer(t, "--jwt-secret-file", secret, "--jwt-rules-file", rules, "--jwt-permissions-claim", "elsewhere")
@@ -88,6 +90,7 @@ func TestAuthOptions_ClaimAndRules(t *testing.T) {
 
 func TestToken_RaisesQuota(t *testing.T) {
 	t.Parallel()
+	// At 1 byte per second, a publish fails unless the token raises the quota.
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret), "--quota-publish-rate", "1")
 	s.withToken(signToken(t, "--publish *")).run("publish c s --data x --timeout 200ms").expectError(exitFailed)
 	s.withToken(signToken(t, "--publish * --quota-publish-rate 1000")).mustRun("publish c s --data x")
