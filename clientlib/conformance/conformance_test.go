@@ -224,7 +224,7 @@ type replicaStep struct {
 // expectStep lists a subscription's next events.
 type expectStep struct {
 	ID string `json:"id"`
-	// Resumed requires at least one interruption before the last event.
+	// Resumed also waits until the subscription has been interrupted and has caught up again.
 	Resumed bool          `json:"resumed"`
 	Events  []expectation `json:"events"`
 }

@@ -315,11 +315,10 @@ func (r *runner) publishLoadFrame(l loadStep, i int) error {
 	}}
 	attempt := -1
 	return retry(ctx, func() error {
-		// Alternate between replicas, because one may be down.
+		// Alternate between replicas, because one may be down. An attempt has no timeout of
+		// its own, because an abandoned attempt could take effect during a later step.
 		attempt++
-		attemptCtx, cancel := context.WithTimeout(ctx, time.Second)
-		defer cancel()
-		response, err := r.cluster.replicas[attempt%len(r.cluster.replicas)].client.Publish(attemptCtx, request)
+		response, err := r.cluster.replicas[attempt%len(r.cluster.replicas)].client.Publish(ctx, request)
 		if err != nil {
 			return err
 		}
@@ -356,22 +355,28 @@ func (r *runner) awaitReplicas(scope string) {
 		return
 	}
 	for _, replica := range r.cluster.running() {
+		// A replica that has yet to process an earlier close ends the subscription.
 		ctx, cancel := context.WithTimeout(r.t.Context(), testenv.Timeout)
-		stream, err := replica.client.Subscribe(ctx, &fanfarev1.SubscribeRequest{
-			Channel: r.channel, Scope: scope, Start: &fanfarev1.SubscribeRequest_Last{Last: 1},
-		})
-		for seen := ""; err == nil && seen != newest; {
-			var response *fanfarev1.SubscribeResponse
-			if response, err = stream.Recv(); len(response.GetFrames()) > 0 {
-				p := response.GetFrames()[len(response.GetFrames())-1].GetPosition()
-				seen = fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence())
+		err := retry(ctx, func() error { return r.awaitFrame(ctx, replica, scope, newest) })
+		cancel()
+		require.NoError(r.t, err, "read the newest frame of scope %q from %s", scope, replica.address)
+	}
+}
+
+func (r *runner) awaitFrame(ctx context.Context, replica *replica, scope, position string) error {
+	stream, err := replica.client.Subscribe(ctx, &fanfarev1.SubscribeRequest{
+		Channel: r.channel, Scope: scope, Start: &fanfarev1.SubscribeRequest_Last{Last: 1},
+	})
+	for err == nil {
+		var response *fanfarev1.SubscribeResponse
+		response, err = stream.Recv()
+		for _, f := range response.GetFrames() {
+			if p := f.GetPosition(); fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()) == position {
+				return nil
 			}
 		}
-		cancel()
-		if err != nil && status.Code(err) != codes.Unavailable { // a replica that has just started has no stale state
-			r.t.Fatalf("read the newest frame of scope %q from %s: %v", scope, replica.address, err)
-		}
 	}
+	return err
 }
 
 // newestPosition returns the position of the newest durable frame of a scope, unless the
@@ -409,19 +414,23 @@ func (r *runner) expect(e expectStep) {
 	for _, want := range e.Events {
 		m.expect(want)
 	}
-	if m.expectResume && m.interruptions == 0 {
-		r.t.Fatalf("%s was not interrupted", e.ID)
+	// The expected events may all precede the interruption or the end of the replay.
+	for m.expectResume && !m.recovered {
+		msg := r.agent.next(e.ID)
+		require.True(r.t, m.skip(msg, ""), "%s: unexpected event while waiting for the subscription to resume: %v", e.ID, msg)
 	}
 }
 
 // matcher holds the state of one expect step.
 type matcher struct {
-	runner        *runner
-	id, scope     string
-	expectResume  bool
-	interruptions int
+	runner       *runner
+	id, scope    string
+	expectResume bool
+	interrupted  bool
 	// resuming is true from an interrupted event until the next subscribed event.
 	resuming bool
+	// recovered is true if a caught_up event has followed the latest interruption.
+	recovered bool
 }
 
 func (m *matcher) expect(want expectation) {
@@ -481,15 +490,15 @@ func (m *matcher) skip(msg message, kind string) bool {
 	case !m.expectResume:
 		return false
 	case event == "interrupted":
-		m.interruptions++
-		m.resuming = true
+		m.interrupted, m.resuming, m.recovered = true, true, false
 		return true
 	case event == "subscribed" && kind != "subscribed" && m.resuming:
 		require.Equal(m.runner.t, true, msg["resumed"], "%s: %v", m.id, msg)
 		m.resuming = false
 		return true
-	case event == "caught_up" && kind != "caught_up":
-		return true
+	case event == "caught_up":
+		m.recovered = m.interrupted
+		return kind != "caught_up"
 	default:
 		return event == "gap" && kind != "gap" && msg.text("reason") == "EPHEMERAL_MAYBE_MISSED"
 	}
