@@ -26,13 +26,13 @@ import (
 // processes therefore publish through the same replica, which commits their frames in
 // larger batches. Publishes avoid a replica for 30 s after it was unavailable, draining,
 // overloaded or too slow. While any replica is connected, the policy waits up to a minute
-// before it reconnects to one that keeps closing the connection.
+// before it reconnects to another replica that keeps closing the connection.
 const BalancerName = "fanfare_publish_affinity"
 
 // replicaCooldown is how long publishes avoid a replica after a failure.
 const replicaCooldown = 30 * time.Second
 
-// Bounds on the delay before reconnecting to a replica that closed its connection again.
+// Bounds on the delay before reconnecting to a replica that keeps closing the connection.
 const (
 	minReconnectDelay = 100 * time.Millisecond
 	maxReconnectDelay = time.Minute
@@ -55,18 +55,18 @@ func (affinityBuilder) Name() string { return BalancerName }
 
 func (affinityBuilder) Build(cc balancer.ClientConn, options balancer.BuildOptions) balancer.Balancer {
 	a := &affinity{ClientConn: cc, failedAt: map[string]time.Time{}}
-	return healthChecked{endpointsharding.NewBalancer(a, options, balancer.Get(pickfirst.Name).Build, endpointsharding.Options{DisableAutoReconnect: true})}
+	return healthCheckBalancer{endpointsharding.NewBalancer(a, options, balancer.Get(pickfirst.Name).Build, endpointsharding.Options{DisableAutoReconnect: true})}
 }
 
-// healthChecked makes a balancer honor the healthCheckConfig of a service config.
-type healthChecked struct{ balancer.Balancer }
+// healthCheckBalancer makes a balancer honor the healthCheckConfig of a service config.
+type healthCheckBalancer struct{ balancer.Balancer }
 
-func (b healthChecked) UpdateClientConnState(state balancer.ClientConnState) error {
+func (b healthCheckBalancer) UpdateClientConnState(state balancer.ClientConnState) error {
 	return b.Balancer.UpdateClientConnState(balancer.ClientConnState{ResolverState: pickfirst.EnableHealthListener(state.ResolverState)})
 }
 
-// affinity wraps the round-robin pickers of gRPC's endpointsharding balancer, which manages
-// the connections.
+// affinity directs publishes to one preferred replica. It does so by wrapping the
+// round-robin pickers of gRPC's endpointsharding balancer, which manages the connections.
 type affinity struct {
 	balancer.ClientConn
 
@@ -77,13 +77,14 @@ type affinity struct {
 	reconnects map[string]reconnectState
 }
 
-// reconnectState paces the connections to one address. A busy server closes connections that
-// have not carried a token, such as those to the replicas that a client does not use. gRPC
-// would reconnect without delay, so a few hundred clients would flood the server.
+// reconnectState holds the reconnect backoff for one address. A busy server closes
+// connections on which it has not received a token, and a client sends no token to
+// replicas that it does not call. By default gRPC would reconnect immediately, so a few
+// hundred clients would flood the server with connections.
 type reconnectState struct {
-	idle  bool
-	at    time.Time     // time of the latest scheduled attempt
-	delay time.Duration // backoff before the following attempt
+	idle      bool
+	attemptAt time.Time     // time of the latest scheduled attempt
+	delay     time.Duration // backoff before the following attempt
 }
 
 func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool) {
@@ -93,12 +94,12 @@ func (r *reconnectState) update(child endpointsharding.ChildState, anyReady bool
 	case r.idle && !anyReady:
 		child.ExitIdle()
 	case r.idle && !wasIdle:
-		if time.Since(r.at) > maxReconnectDelay {
+		if time.Since(r.attemptAt) > maxReconnectDelay {
 			r.delay = 0
 		}
 		wait := r.delay - rand.N(r.delay/2+1)
 		time.AfterFunc(wait, child.ExitIdle) // has no effect once the balancer is closed
-		r.at, r.delay = time.Now().Add(wait), min(max(2*r.delay, minReconnectDelay), maxReconnectDelay)
+		r.attemptAt, r.delay = time.Now().Add(wait), min(max(2*r.delay, minReconnectDelay), maxReconnectDelay)
 	}
 }
 
@@ -184,9 +185,10 @@ func (r readyReplica) pick(info balancer.PickInfo) (balancer.PickResult, error) 
 	return result, err
 }
 
-// publishRoute links a Publisher to the balancer, which can neither see the errors inside
-// a streaming RPC nor move that RPC to another replica. The picker finds the publishRoute in
-// the RPC's context under routeKey. With any other balancer, its methods have no effect.
+// publishRoute records which replica serves a Publisher's streaming RPC. The balancer
+// cannot see errors inside that RPC or move it, so the Publisher uses the route to report
+// errors and to learn when to switch replicas. The picker finds the route in the RPC's
+// context under routeKey. With any other balancer, the route's methods have no effect.
 type publishRoute struct{ replica atomic.Pointer[readyReplica] }
 
 type routeKey struct{}

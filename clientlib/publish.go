@@ -126,18 +126,19 @@ func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepar
 func (p preparedFrame) idempotent() bool { return p.frame.GetIdempotencyKey() != "" }
 
 // batchIdempotent reports whether the batch has durable frames and all of them have keys.
-// The server does not broadcast the ephemeral frames of a duplicate batch again.
+// Such a batch is safe to resend even if it also has ephemeral frames, because the server
+// does not broadcast the ephemeral frames of a duplicate batch.
 func batchIdempotent(batch []preparedFrame) bool {
-	durable := false
+	hasDurable := false
 	for _, p := range batch {
 		if p.frame.GetEphemeral() {
 			continue
 		}
-		if durable = true; !p.idempotent() {
+		if hasDurable = true; !p.idempotent() {
 			return false
 		}
 	}
-	return durable
+	return hasDurable
 }
 
 // toPublished converts the server's response. If the server has already seen a generated
@@ -152,8 +153,8 @@ func (p preparedFrame) toPublished(response *fanfarev1.PublishResponse) Publishe
 
 // retryPublish is like retry, but also stops when the batch's oldest generated key expires.
 func (c *Client) retryPublish(ctx context.Context, batch []preparedFrame, try func(context.Context, ...grpc.CallOption) error) error {
-	oldest := slices.IndexFunc(batch, preparedFrame.hasGeneratedKey)
-	if oldest < 0 {
+	oldestIndex := slices.IndexFunc(batch, preparedFrame.hasGeneratedKey)
+	if oldestIndex < 0 {
 		if batchIdempotent(batch) {
 			return c.retry(ctx, idempotentCall, try)
 		}
@@ -163,7 +164,7 @@ func (c *Client) retryPublish(ctx context.Context, batch []preparedFrame, try fu
 	defer cancel(nil)
 	defer time.AfterFunc(generatedKeyLifetime, func() { cancel(ErrRetryTimeout) }).Stop()
 	checkKey := func() error {
-		if !c.keyExpired(batch[oldest]) {
+		if !c.keyExpired(batch[oldestIndex]) {
 			return nil
 		}
 		cancel(ErrRetryTimeout)
@@ -173,16 +174,17 @@ func (c *Client) retryPublish(ctx context.Context, batch []preparedFrame, try fu
 		if err := checkKey(); err != nil {
 			return err
 		}
-		// The system can also be suspended while the attempt waits for a connection.
-		var expired error
+		// Check the key again just before sending, because it can expire if the machine is
+		// suspended while the attempt waits for a connection.
+		var expiryErr error
 		sent := false
 		err := try(ctx, append(options, beforeSend(func() error {
-			expired = checkKey()
-			sent = sent || expired == nil // an interceptor may send more than once
-			return expired
+			expiryErr = checkKey()
+			sent = sent || expiryErr == nil // an interceptor may send more than once
+			return expiryErr
 		}))...)
-		if expired != nil && !sent {
-			return expired
+		if expiryErr != nil && !sent {
+			return expiryErr
 		}
 		return err
 	})
@@ -215,25 +217,25 @@ func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Cont
 	auth, backoff := authState{tokens: &c.tokenCache}, c.newBackoff()
 	idempotent, maybeStored := kind != nonIdempotentCall, false
 	for {
-		e, err := c.attempt(ctx, idempotent, &auth, try)
-		if e == nil && err != nil && maybeStored {
-			return toError(err).outcomeUnknown()
+		rpcErr, tokenErr := c.attempt(ctx, idempotent, &auth, try)
+		if rpcErr == nil && tokenErr != nil && maybeStored {
+			return toError(tokenErr).outcomeUnknown()
 		}
-		if e == nil {
-			return err
+		if rpcErr == nil {
+			return tokenErr
 		}
-		maybeStored = maybeStored || kind != readOnlyCall && e.mayHaveStored()
-		lastErr := e
-		if maybeStored && !e.provesNotStored() {
-			lastErr = e.outcomeUnknown()
+		maybeStored = maybeStored || kind != readOnlyCall && rpcErr.mayHaveStored()
+		lastErr := rpcErr
+		if maybeStored && !rpcErr.provesNotStored() {
+			lastErr = rpcErr.outcomeUnknown()
 		}
 		delay := time.Duration(0)
 		switch {
-		case ctx.Err() != nil, auth.requestRefresh(e):
-		case errors.Is(e, ErrStreamLimit):
+		case ctx.Err() != nil, auth.requestRefresh(rpcErr):
+		case errors.Is(rpcErr, ErrStreamLimit):
 			return lastErr
-		case e.alwaysRetryable(), idempotent && (e.mayHaveStored() || e.unsent):
-			delay = backoff.next(e.RetryIn)
+		case rpcErr.alwaysRetryable(), idempotent && (rpcErr.mayHaveStored() || rpcErr.unsent):
+			delay = backoff.next(rpcErr.RetryIn)
 		default:
 			return lastErr
 		}
@@ -253,7 +255,7 @@ func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Cont
 
 // attempt makes one RPC. The first result is the RPC's error. The second is the token
 // source's error, which is never retried.
-func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, try func(context.Context, ...grpc.CallOption) error) (e *Error, err error) {
+func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, try func(context.Context, ...grpc.CallOption) error) (rpcErr *Error, err error) {
 	if idempotent {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.attemptTimeout)
@@ -266,8 +268,9 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	wasConnected := c.isConnected()
 	options := publishCallOptions(server)
 	if !idempotent && wasConnected {
-		// Without an idempotency key, a sent request cannot be retried, so only the wait
-		// for an HTTP/2 stream may time out.
+		// Without an idempotency key, a request cannot be retried once it is sent. The attempt
+		// timeout therefore covers only the wait for an HTTP/2 stream, and the timer is stopped
+		// just before sending.
 		var cancel context.CancelCauseFunc
 		ctx, cancel = context.WithCancelCause(ctx)
 		defer cancel(nil)
@@ -285,17 +288,17 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	if err = try(ctx, options...); err == nil {
 		return nil, nil
 	}
-	e = c.publishError(err, server)
-	timedOutWaiting := e.Code == codes.DeadlineExceeded && time.Since(start) >= minStreamWait && wasConnected && c.isConnected()
-	if e.unsent && (timedOutWaiting || errors.Is(context.Cause(ctx), ErrStreamLimit)) {
+	rpcErr = c.publishError(err, server)
+	timedOutWaiting := rpcErr.Code == codes.DeadlineExceeded && time.Since(start) >= minStreamWait && wasConnected && c.isConnected()
+	if rpcErr.unsent && (timedOutWaiting || errors.Is(context.Cause(ctx), ErrStreamLimit)) {
 		return streamLimitError(), nil
 	}
-	return e, nil
+	return rpcErr, nil
 }
 
-// beforeSend calls hook when the request is marshaled, and aborts the RPC if hook fails.
-// grpc-go marshals a unary request only after it has an HTTP/2 stream, and offers no other
-// per-call hook for that.
+// beforeSend returns a call option that runs hook when the request is marshaled, and
+// aborts the RPC if hook fails. grpc-go marshals a unary request only after it has opened
+// an HTTP/2 stream, and offers no other per-call hook at that point.
 func beforeSend(hook func() error) grpc.CallOption {
 	return grpc.ForceCodecV2(hookCodec{encoding.GetCodecV2("proto"), hook})
 }
@@ -320,21 +323,22 @@ func (c hookCodec) Marshal(v any) (mem.BufferSlice, error) {
 // call.
 const minStreamWait = 100 * time.Millisecond
 
-// publishCallOptions records the peer and overrides the connection's receive limit.
-// grpc-go reports an oversized response as RESOURCE_EXHAUSTED, which would make a stored
-// frame look rejected.
+// publishCallOptions returns options that record the peer in server and override the
+// connection's receive limit. With too low a limit, grpc-go would fail a successful call
+// with RESOURCE_EXHAUSTED, which would make a stored frame look rejected.
 func publishCallOptions(server *peer.Peer) []grpc.CallOption {
 	return []grpc.CallOption{grpc.Peer(server), grpc.MaxCallRecvMsgSize(maxMessageBytes)}
 }
 
-// publishError converts err and marks it unsent if grpc-go recorded no peer address for
-// the RPC. Only *grpc.ClientConn is known to report the peer. A failover.Conn marks its
-// unsent calls itself.
+// publishError converts err to an *Error and records whether the request was never sent.
+// With a *grpc.ClientConn, a missing peer address shows that it was not sent. Other
+// connection types may never report the peer, so their errors count as unsent only if they
+// have an Unsent method (see failover.Conn).
 func (c *Client) publishError(err error, server *peer.Peer) *Error {
 	e := toError(err)
 	_, reportsPeer := c.conn.(*grpc.ClientConn)
-	var marked interface{ Unsent() }
-	if (reportsPeer && server.Addr == nil || errors.As(err, &marked)) && e.Reason == "" {
+	var unsentErr interface{ Unsent() }
+	if (reportsPeer && server.Addr == nil || errors.As(err, &unsentErr)) && e.Reason == "" {
 		switch e.Code {
 		case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled,
 			codes.Internal: // for example, headers above the server's size limit

@@ -42,17 +42,17 @@ type session struct {
 	dialer   *dialer
 
 	// timeout limits each command. It drops from CommandTimeout to PingTimeout once the
-	// session is active, since any command may be the first to hit a dead connection.
+	// session is active, so that any command detects a dead connection as quickly as a ping.
 	timeout    time.Duration
 	connected  Connected
 	backendPID uint32
-	pooled     bool
+	pooled     bool // connected through a pooler or proxy
 	// listened maps the notify channels with an active LISTEN to their consumers.
 	listened map[string][]*attachment
 	// received buffers notifications from pgconn's callback until they are delivered.
 	received []pgconn.Notification
 	nextPing time.Time
-	probe    *probe // nil unless a probe is in flight
+	probe    *probe // the test notification in flight, or nil
 	probed   bool   // a probe has been committed on this connection
 }
 
@@ -87,8 +87,10 @@ func (l *Listener) connect(ctx context.Context) (*session, error) {
 	return s, nil
 }
 
-// prepare is a pgconn.ValidateConnectFunc. Behind a pooler that is not known to be in
-// session mode it skips sessionSettings, which would leak to other clients.
+// prepare is a pgconn.ValidateConnectFunc that rejects a server in recovery and applies
+// sessionSettings. It detects a pooler by a backend PID that differs from the PID in the
+// handshake. Behind a pooler the settings could leak to other clients, so they are applied
+// only if the pooler is known to be in session mode.
 func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 	sql := fmt.Sprintf("select pg_is_in_recovery(), pg_backend_pid(), pg_snapshot_xmin(pg_current_snapshot()), pg_notification_queue_usage(); select %s where pg_backend_pid() = %d or %t",
 		sessionSettings, conn.PID(), s.listener.hasSessionPooler())
@@ -131,15 +133,16 @@ func (s *session) execute(ctx context.Context, sql string) ([]*pgconn.Result, er
 	return s.conn.Exec(ctx, sql).ReadAll()
 }
 
-// initialListen reads the origin and executes the initial LISTENs in one round trip, to
-// keep reconnects short.
+// initialListen reads the server's origin (an ID that changes on a restart, failover or
+// restore) and executes the initial LISTENs. It uses one round trip to keep reconnects
+// short.
 func (s *session) initialListen(ctx context.Context) error {
 	changes := s.diffChannels()
-	origin := s.listener.config.OriginSQL
-	if origin == "" {
+	originSQL := s.listener.config.OriginSQL
+	if originSQL == "" {
 		return s.apply(ctx, changes)
 	}
-	results, err := s.execute(ctx, origin+";"+changes.sql)
+	results, err := s.execute(ctx, originSQL+";"+changes.sql)
 	if err != nil {
 		if len(results) > 0 && results[0].Err == nil {
 			return s.handleListenError(ctx, err)
@@ -224,15 +227,15 @@ func (l *Listener) snapshotChannels() map[string][]*attachment {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.dirty = false
-	all := make(map[string][]*attachment, len(l.channels)+1)
-	for name, w := range l.channels {
-		all[name] = w.attachments
+	snapshot := make(map[string][]*attachment, len(l.channels)+1)
+	for name, channel := range l.channels {
+		snapshot[name] = channel.attachments
 	}
-	return all
+	return snapshot
 }
 
 // activateConsumers calls OnListen on new consumers. It must precede markReady, so that
-// consumers know of a session before Ensure returns it.
+// consumers are told about a session before Listener.Ensure returns that session.
 func (s *session) activateConsumers() {
 	for _, attachments := range s.listened {
 		for _, a := range attachments {
@@ -266,8 +269,8 @@ func (s *session) close() {
 	s.dialer.close(s.conn)
 }
 
-// serve dispatches until the connection is lost or ctx ends. It never returns
-// nil.
+// serve dispatches notifications until the connection is lost or ctx ends. It never
+// returns nil.
 func (s *session) serve(ctx context.Context) error {
 	s.timeout = s.listener.config.PingTimeout
 	s.nextPing = time.Now().Add(s.listener.config.PingInterval)
@@ -275,7 +278,8 @@ func (s *session) serve(ctx context.Context) error {
 		if err := s.syncChannels(ctx); err != nil {
 			return err
 		}
-		// This check must follow syncChannels, which consumes RefreshOrigin's wake-up.
+		// RefreshOrigin marks the session as stale and wakes this loop by setting the dirty flag.
+		// syncChannels clears that flag, so checking before syncChannels could miss the request.
 		if s.listener.isStale(s.connected.Session) {
 			return backlog.ErrOriginMismatch
 		}
@@ -360,8 +364,9 @@ func (s *session) interruptReadsOn(ctx context.Context) (stop func()) {
 	}
 }
 
-// trySetInterrupt registers interrupt unless a change is already pending. Doing both
-// under the lock prevents a lost wake-up.
+// trySetInterrupt registers the function that interrupts the wait for notifications. It
+// returns false instead if a channel change is already pending. Checking and registering
+// under the same lock prevents a lost wake-up.
 func (l *Listener) trySetInterrupt(interrupt context.CancelFunc) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()

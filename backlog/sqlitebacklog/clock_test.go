@@ -35,7 +35,7 @@ func (c *fakeClock) advance(d time.Duration) {
 	c.elapsed += d
 }
 
-// step moves only the wall clock.
+// step makes the wall clock jump by d and leaves monotonic time unchanged.
 func (c *fakeClock) step(d time.Duration) {
 	c.now() // take a reading just before the step
 	c.mu.Lock()
@@ -63,7 +63,7 @@ func TestClock_Steps(t *testing.T) {
 		maxExtraRetention time.Duration
 	}{
 		"none":                  {nil, 0},
-		"slewed":                {[]time.Duration{900 * time.Millisecond, -900 * time.Millisecond}, 2 * time.Second},
+		"small adjustments":     {[]time.Duration{900 * time.Millisecond, -900 * time.Millisecond}, 2 * time.Second},
 		"forward":               {[]time.Duration{2 * time.Hour}, 0},
 		"forward three times":   {[]time.Duration{2 * time.Hour, time.Minute, 9 * time.Hour}, 0},
 		"forward and corrected": {[]time.Duration{2 * time.Hour, -2 * time.Hour}, 2 * time.Hour},
@@ -73,18 +73,20 @@ func TestClock_Steps(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newFakeClock()
-			var all []timestamp
+			var rowTimes []timestamp
+			// Simulate one new row per minute for ten hours. The steps happen at minutes 50, 150 and
+			// 250.
 			for minute := range 10 * 60 {
 				if minute%100 == 50 && minute/100 < len(tt.steps) {
 					c.step(tt.steps[minute/100])
 				}
-				all = append(all, c.timestamp())
+				rowTimes = append(rowTimes, c.timestamp())
 				cutoff := c.cutoff(age)
-				for _, s := range all {
-					elapsed := c.elapsed - time.Duration(s.elapsed)*time.Microsecond
-					if old := s.wall < cutoff; old && elapsed <= age-time.Second {
+				for _, row := range rowTimes {
+					elapsed := c.elapsed - time.Duration(row.elapsed)*time.Microsecond
+					if expired := row.wall < cutoff; expired && elapsed <= age-time.Second {
 						t.Fatalf("minute %d: row aged %v expired before %v", minute, elapsed, age)
-					} else if !old && elapsed > age+tt.maxExtraRetention+time.Second {
+					} else if !expired && elapsed > age+tt.maxExtraRetention+time.Second {
 						t.Fatalf("minute %d: row aged %v did not expire after %v", minute, elapsed, age)
 					}
 				}
@@ -94,19 +96,20 @@ func TestClock_Steps(t *testing.T) {
 	}
 }
 
-// Merging old steps bounds memory and must not expire rows early.
+// The clock remembers at most maxSteps wall-clock steps and merges older steps to stay
+// within that limit. Merging must not make rows expire early.
 func TestClock_ManySteps(t *testing.T) {
 	t.Parallel()
 	c := newFakeClock()
-	var all []timestamp
+	var rowTimes []timestamp
 	for n := range 10 * maxSteps {
-		c.step(time.Duration(n%7-2) * time.Minute)
+		c.step(time.Duration(n%7-2) * time.Minute) // from -2 to +4 minutes
 		c.advance(time.Second)
-		all = append(all, c.timestamp())
+		rowTimes = append(rowTimes, c.timestamp())
 		cutoff := c.cutoff(time.Hour)
-		for _, s := range all {
-			if s.wall < cutoff && c.elapsed-time.Duration(s.elapsed)*time.Microsecond <= time.Hour {
-				t.Fatalf("step %d: row aged %v expired before one hour", n, c.elapsed-time.Duration(s.elapsed)*time.Microsecond)
+		for _, row := range rowTimes {
+			if row.wall < cutoff && c.elapsed-time.Duration(row.elapsed)*time.Microsecond <= time.Hour {
+				t.Fatalf("step %d: row aged %v expired before one hour", n, c.elapsed-time.Duration(row.elapsed)*time.Microsecond)
 			}
 		}
 	}
@@ -134,8 +137,8 @@ func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
 	t.Parallel()
 	for name, jump := range map[string]time.Duration{"forward": 2 * time.Hour, "back": -2 * time.Hour} {
 		t.Run(name, func(t *testing.T) {
-			fake := newFakeClock()
-			s := openRunningWithClock(t, fileConfig(t), &fake.clock)
+			testClock := newFakeClock()
+			s := openRunningWithClock(t, fileConfig(t), &testClock.clock)
 			age := time.Hour
 			require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, RetentionAge: &age}))
 			h := runHub(t, s.Store)
@@ -143,8 +146,10 @@ func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
 				publish(t, s, "a", "before")
 			}
 			expectReplay(t, h, "a", 5)
-			fake.step(jump)
-			expectReplay(t, h, "another", 0) // gives the hub a cutoff computed after the step
+			testClock.step(jump)
+			// Subscribing to a new stream makes the hub read the store, and so receive a retention
+			// cutoff that was computed after the step.
+			expectReplay(t, h, "another", 0)
 			for range 5 {
 				publish(t, s, "a", "after")
 			}
@@ -158,12 +163,12 @@ func runHub(t *testing.T, s *Store) *hub.Hub {
 	t.Helper()
 	h := hub.New(s.Bus(), s, func(f backlog.Frame) []byte { return f.Payload }, hub.Config{ResyncInterval: time.Hour})
 	ctx, cancel := context.WithCancel(context.Background())
-	var running errgroup.Group
-	running.Go(func() error { return h.Run(ctx) })
-	running.Go(func() error { return s.Bus().Run(ctx, h) })
+	var group errgroup.Group
+	group.Go(func() error { return h.Run(ctx) })
+	group.Go(func() error { return s.Bus().Run(ctx, h) })
 	t.Cleanup(func() {
 		cancel()
-		assert.NoError(t, running.Wait())
+		assert.NoError(t, group.Wait())
 	})
 	return h
 }
@@ -175,13 +180,14 @@ func expectReplay(t *testing.T, h *hub.Hub, channel string, want int) {
 	defer cancel()
 	sub := h.Subscribe(backlog.StreamName{Channel: channel}, hub.Oldest())
 	defer sub.Close()
-	// A frame that is still on the bus arrives after CaughtUp.
+	// Keep reading after the CaughtUp notice, because the hub may not have been notified of
+	// the newest frames yet.
 	for got, caughtUp := 0, false; got < want || !caughtUp; {
 		d, err := sub.Next(ctx, 1<<20)
 		require.NoError(t, err)
 		if d.Notice != nil {
-			_, is := d.Notice.(hub.CaughtUp)
-			caughtUp = caughtUp || is
+			_, ok := d.Notice.(hub.CaughtUp)
+			caughtUp = caughtUp || ok
 		}
 		if got += len(d.Frames); got > want {
 			t.Fatalf("%s: %d frames, want %d", channel, got, want)

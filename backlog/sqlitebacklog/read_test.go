@@ -22,7 +22,7 @@ import (
 func TestRead_ManuallyDeletedRows(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
-	p := s.publishPayloads(t, "1", "2", "3", "4", "5")
+	positions := s.publishPayloads(t, "1", "2", "3", "4", "5")
 	s.execute(t, "delete from channel_frames where sequence = 3")
 	loaded := s.loadOne(t, allFrames(testStream))
 	require.Len(t, loaded.Frames, 2)
@@ -30,7 +30,7 @@ func TestRead_ManuallyDeletedRows(t *testing.T) {
 	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, MaxFrames: 9, MaxBytes: 99})
 	require.NoError(t, err)
 	require.Len(t, page.Frames, 2)
-	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: p[1], MaxFrames: 9, MaxBytes: 99})
+	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: positions[1], MaxFrames: 9, MaxBytes: 99})
 	assert.ErrorIs(t, err, backlog.ErrTrimmed)
 	s.execute(t, "delete from channel_frames where sequence = 5")
 	loaded = s.loadOne(t, allFrames(testStream))
@@ -92,6 +92,7 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 			var id, parent, unused int
 			var step string
 			require.NoError(t, rows.Scan(&id, &parent, &unused, &step))
+			// Scanning j is allowed: it is the json_each table that holds the query arguments.
 			if strings.HasPrefix(step, "SCAN") && !strings.HasPrefix(step, "SCAN j VIRTUAL TABLE") || strings.Contains(step, "TEMP B-TREE") {
 				t.Errorf("query %q scans or sorts: %s", name, step)
 			}
@@ -101,22 +102,24 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 	}
 }
 
-// Payloads beyond MaxBytes must not be read. The test corrupts them so that reading one
-// fails.
+// Payloads beyond MaxBytes must not be read. The test corrupts the large payloads on disk,
+// so that any attempt to read them fails.
 func TestRead_SkipsUnneededPayloads(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
-	large := strings.Repeat("x", 200<<10)
-	p := s.publishPayloads(t, large, large, large, large, large, large, "small", large, "small")
+	largePayload := strings.Repeat("x", 200<<10)
+	positions := s.publishPayloads(t, largePayload, largePayload, largePayload, largePayload, largePayload, largePayload, "small", largePayload, "small")
 	s = s.reopen(t) // checkpoints the WAL and empties the caches
-	if n := corruptPages(t, s.path, 'x'); n < 7*len(large)/4096-50 {
+	// The seven large payloads are stored in 4096-byte pages. The margin of 50 allows for
+	// pages that a payload fills only in part, which corruptPages skips.
+	if n := corruptPages(t, s.path, 'x'); n < 7*len(largePayload)/4096-50 {
 		t.Fatalf("only %d overflow pages were corrupted", n)
 	}
 	loaded := s.loadOne(t, backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, Verify: []uint64{3}})
 	require.Len(t, loaded.Frames, 1)
-	require.Equal(t, p[7], loaded.Before)
-	require.Equal(t, p[2], loaded.Verified[0])
-	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: p[5], MaxFrames: 100, MaxBytes: 1000})
+	require.Equal(t, positions[7], loaded.Before)
+	require.Equal(t, positions[2], loaded.Verified[0])
+	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: positions[5], MaxFrames: 100, MaxBytes: 1000})
 	require.NoError(t, err)
 	require.Len(t, page.Frames, 1)
 	s.sweepAfterGrace(t)
@@ -137,9 +140,9 @@ func corruptPages(t *testing.T, path string, fill byte) (count int) {
 	t.Cleanup(func() { file.Close() })
 	content, err := io.ReadAll(file)
 	require.NoError(t, err)
-	for at := 0; at+pageBytes <= len(content); at += pageBytes {
-		if bytes.Count(content[at+pointerBytes:at+pageBytes], []byte{fill}) == pageBytes-pointerBytes {
-			_, err := file.WriteAt(make([]byte, pointerBytes), int64(at))
+	for offset := 0; offset+pageBytes <= len(content); offset += pageBytes {
+		if bytes.Count(content[offset+pointerBytes:offset+pageBytes], []byte{fill}) == pageBytes-pointerBytes {
+			_, err := file.WriteAt(make([]byte, pointerBytes), int64(offset))
 			require.NoError(t, err)
 			count++
 		}
@@ -166,34 +169,34 @@ func TestRead_WaitHonorsContext(t *testing.T) {
 		},
 		"ping": s.Ping,
 	}
-	var held []*sql.Conn
+	var heldConns []*sql.Conn
 	for range s.reader.Stats().MaxOpenConnections {
 		conn, err := s.reader.Conn(t.Context())
 		require.NoError(t, err)
-		held = append(held, conn)
+		heldConns = append(heldConns, conn)
 	}
-	expectTimeouts := func(waitFor string) {
+	expectTimeouts := func(resource string) {
 		t.Helper()
 		for label, read := range reads {
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
-			require.ErrorIs(t, read(ctx), context.DeadlineExceeded, "%s waiting for %s", label, waitFor)
+			require.ErrorIs(t, read(ctx), context.DeadlineExceeded, "%s waiting for %s", label, resource)
 			cancel()
 		}
 	}
 	expectTimeouts("a connection")
-	for _, conn := range held {
+	for _, conn := range heldConns {
 		conn.Close()
 	}
 	limits := s.reads.limits
-	for _, l := range []semaphore{limits.pages, limits.loads, limits.pings} {
-		for range cap(l) {
-			l <- struct{}{}
+	for _, slots := range []semaphore{limits.pages, limits.loads, limits.pings} {
+		for range cap(slots) {
+			slots <- struct{}{}
 		}
 	}
 	expectTimeouts("a slot")
-	for _, l := range []semaphore{limits.pages, limits.loads, limits.pings} {
-		for range cap(l) {
-			l.release()
+	for _, slots := range []semaphore{limits.pages, limits.loads, limits.pings} {
+		for range cap(slots) {
+			slots.release()
 		}
 	}
 	for label, read := range reads {
@@ -207,12 +210,12 @@ func TestRead_CancelInterruptsQuery(t *testing.T) {
 	for _, cfg := range []Config{fileConfig(t), {Path: MemoryPath}} {
 		s := openRunning(t, cfg)
 		s.publishPayloads(t, "1")
-		endless, err := s.reader.PrepareContext(t.Context(), "with recursive n(i) as (select 1 union all select i + 1 from n) select count(*) from n")
+		endlessQuery, err := s.reader.PrepareContext(t.Context(), "with recursive n(i) as (select 1 union all select i + 1 from n) select count(*) from n")
 		require.NoError(t, err)
 		for range 10 {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 			err = s.read(ctx, s.reads.limits.pages, "count", func(snap *snapshot) error {
-				return snap.each(ctx, endless, nil, nil, func() error { return nil })
+				return snap.each(ctx, endlessQuery, nil, nil, func() error { return nil })
 			})
 			cancel()
 			require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -220,21 +223,21 @@ func TestRead_CancelInterruptsQuery(t *testing.T) {
 			s.publishPayloads(t, "x")
 		}
 		require.Len(t, s.loadOne(t, allFrames(testStream)).Frames, 11)
-		assert.NoError(t, endless.Close())
+		assert.NoError(t, endlessQuery.Close())
 	}
 }
 
 func TestRead_DoesNotWaitForWriter(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
-	p := s.publishPayloads(t, "1", "2")
+	positions := s.publishPayloads(t, "1", "2")
 	err := s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
 		if _, err := conn.ExecContext(ctx, "delete from channel_frames"); err != nil {
 			return err
 		}
 		loaded := s.loadOne(t, allFrames(testStream))
 		assert.Len(t, loaded.Frames, 2)
-		assert.Equal(t, p[1], loaded.State.Head)
+		assert.Equal(t, positions[1], loaded.State.Head)
 		return errStopScan
 	})
 	require.ErrorIs(t, err, errStopScan)
@@ -262,7 +265,8 @@ func TestReadLimits_PagesDoNotBlockOtherOperations(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 			defer cancel()
 
-			// Occupy every page slot and, with a file, its connection.
+			// Take every slot of the semaphore that limits ReadPage calls. With a file database, also
+			// take one reader connection per slot, as a real call would.
 			pages := s.reads.limits.pages
 			for range cap(pages) {
 				require.NoError(t, pages.acquire(ctx))
@@ -272,10 +276,10 @@ func TestReadLimits_PagesDoNotBlockOtherOperations(t *testing.T) {
 					defer conn.Close()
 				}
 			}
-			blocked := make(chan error, 1)
+			blockedReadErr := make(chan error, 1)
 			go func() {
 				_, err := s.ReadPage(ctx, 0, backlog.PageRequest{Stream: testStream})
-				blocked <- err
+				blockedReadErr <- err
 			}()
 
 			require.NoError(t, s.Ping(ctx))
@@ -288,7 +292,7 @@ func TestReadLimits_PagesDoNotBlockOtherOperations(t *testing.T) {
 			require.NoError(t, s.SetPolicy(ctx, backlog.Policy{Channel: "other", Backlog: new(uint64(9))}))
 
 			cancel()
-			require.ErrorIs(t, <-blocked, context.Canceled)
+			require.ErrorIs(t, <-blockedReadErr, context.Canceled)
 		})
 	}
 }

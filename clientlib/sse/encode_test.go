@@ -33,6 +33,8 @@ func parseThirdParty(text []byte) (events []event, err error) {
 	return events, nil
 }
 
+// parseStrict parses an event stream with this package's test parser, which rejects
+// malformed input.
 func parseStrict(source io.Reader) (events []event, err error) {
 	p := newParser(source)
 	for {
@@ -74,8 +76,8 @@ func decodeFrame(e event, asJSON bool) (f clientlib.Frame, err error) {
 	return f, err
 }
 
-// checkEncoding verifies that f round-trips in both formats and with both parsers,
-// without affecting the frames around it.
+// checkEncoding verifies that f round-trips in the plain and JSON formats, with both
+// parseStrict and parseThirdParty, and without affecting the frames around it.
 func checkEncoding(t testing.TB, f clientlib.Frame) {
 	t.Helper()
 	s := clientlib.Stream{Channel: "orders", Scope: "7"}
@@ -89,9 +91,9 @@ func checkEncoding(t testing.TB, f clientlib.Frame) {
 		}
 		events, err := parseStrict(bytes.NewReader(text))
 		require.NoError(t, err, "%.300q", text)
-		reference, err := parseThirdParty(text)
+		thirdPartyEvents, err := parseThirdParty(text)
 		require.NoError(t, err, "%.300q", text)
-		require.Equal(t, reference, events)
+		require.Equal(t, thirdPartyEvents, events)
 		require.Len(t, events, 3)
 		for i, want := range []*clientlib.Frame{&before, &f, &after} {
 			got, err := decodeFrame(events[i], asJSON)
@@ -130,26 +132,26 @@ func TestEncode_RoundTrip(t *testing.T) {
 		checkEncoding(t, clientlib.Frame{Payload: []byte{'a', byte(b), 'z'}, EventType: "kind"})
 		checkEncoding(t, clientlib.Frame{Payload: []byte("x"), EventType: "a" + string(rune(b)) + "z"})
 	}
-	for _, name := range hostileEventTypes {
+	for _, eventType := range hostileEventTypes {
 		for _, payload := range hostilePayloads {
-			checkEncoding(t, clientlib.Frame{Payload: []byte(payload), EventType: name})
+			checkEncoding(t, clientlib.Frame{Payload: []byte(payload), EventType: eventType})
 		}
 	}
-	size := testenv.Scale(32<<10, 1<<20)
-	for _, unit := range []string{"xxxx", "\n", "é\r", "\xff"} {
-		checkEncoding(t, clientlib.Frame{Payload: []byte(strings.Repeat(unit, size))})
+	repeatCount := testenv.Scale(32<<10, 1<<20)
+	for _, pattern := range []string{"xxxx", "\n", "é\r", "\xff"} {
+		checkEncoding(t, clientlib.Frame{Payload: []byte(strings.Repeat(pattern, repeatCount))})
 	}
 }
 
 func FuzzEncode(f *testing.F) {
-	for i, name := range hostileEventTypes {
-		f.Add([]byte(hostilePayloads[i%len(hostilePayloads)]), name)
+	for i, eventType := range hostileEventTypes {
+		f.Add([]byte(hostilePayloads[i%len(hostilePayloads)]), eventType)
 	}
 	for i, payload := range hostilePayloads {
 		f.Add([]byte(payload), hostileEventTypes[i%len(hostileEventTypes)])
 	}
 	f.Fuzz(func(t *testing.T, payload []byte, eventType string) {
-		// The protocol's strings are UTF-8.
+		// The event type is a protobuf string, so real frames never have invalid UTF-8 in it.
 		checkEncoding(t, clientlib.Frame{Payload: payload, EventType: strings.ToValidUTF8(eventType, "")})
 	})
 }
@@ -179,16 +181,16 @@ func TestEncode_JSONFields(t *testing.T) {
 func TestParser_FollowsStandard(t *testing.T) {
 	const text = "\ufeff: hello\nretry: 10\nid: 1\nevent:a\ndata:x\ndata:  y\n\nid: 2\ndata: \ufeffz\n\ndata:\n\n:\n"
 	want := []event{{"a", "x\n y", "1"}, {"message", "\ufeffz", "2"}, {"message", "", "2"}}
-	for _, end := range []string{"\n", "\r\n", "\r"} {
-		stream := strings.ReplaceAll(text, "\n", end)
-		for cut := range len(stream) {
-			got, err := parseStrict(io.MultiReader(strings.NewReader(stream[:cut]), strings.NewReader(stream[cut:])))
+	for _, lineEnding := range []string{"\n", "\r\n", "\r"} {
+		stream := strings.ReplaceAll(text, "\n", lineEnding)
+		for splitAt := range len(stream) {
+			got, err := parseStrict(io.MultiReader(strings.NewReader(stream[:splitAt]), strings.NewReader(stream[splitAt:])))
 			require.NoError(t, err)
-			require.Equal(t, want, got, "split at %d, line ending %q", cut, end)
+			require.Equal(t, want, got, "split at %d, line ending %q", splitAt, lineEnding)
 		}
 	}
-	for _, bad := range []string{"data: x", "data: x\n", "x: y\n\n", "data\n\n", "data: \xff\n\n", "retry: 1s\n\n"} {
-		_, err := parseStrict(strings.NewReader(bad))
-		require.Error(t, err, "%q", bad)
+	for _, invalidInput := range []string{"data: x", "data: x\n", "x: y\n\n", "data\n\n", "data: \xff\n\n", "retry: 1s\n\n"} {
+		_, err := parseStrict(strings.NewReader(invalidInput))
+		require.Error(t, err, "%q", invalidInput)
 	}
 }

@@ -22,8 +22,8 @@ MAX_FORM_BYTES = 8192
 
 
 def set_policy(target: str) -> None:
-    """Keep whole answers for a day. The default backlog is only 1,000 frames."""
-    # An answer has a frame for the prompt, one per token, and a last frame.
+    """Keep whole answers for a day. By default, a stream retains only its last 1,000 frames."""
+    # An answer has a frame for the prompt, one per token, and a final "done" or "failed" frame.
     policy = fanfare_pb2.Policy(channel=CHANNEL, backlog=MAX_TOKENS + 2, stream_retention={"seconds": 24 * 3600})
     with grpc.insecure_channel(target) as channel:
         stub = fanfare_pb2_grpc.FanfareServiceStub(channel)
@@ -31,9 +31,9 @@ def set_policy(target: str) -> None:
 
 
 def write_answer(client: Client, answer_id: str, prompt: str) -> None:
-    """Publish the model's tokens in order, and seal the stream even if the model fails."""
+    """Publish the model's tokens in order, then seal the stream (mark it complete), even if the model fails."""
     try:
-        # The publisher does not wait for each commit. Leaving the block waits for all of them.
+        # publish() does not wait for the commit. Leaving the block waits until every frame is committed.
         with client.publisher() as publisher:
             for token in model.generate(prompt, MAX_TOKENS):
                 publisher.publish(FrameInput(CHANNEL, answer_id, token, event_type="token"))
@@ -45,7 +45,7 @@ def write_answer(client: Client, answer_id: str, prompt: str) -> None:
 
 
 class Handler(SimpleHTTPRequestHandler):
-    """Serves the page and starts answers. Browsers read the answers directly from Fanfare."""
+    """Serves the page and starts generating answers. Browsers read the answers directly from Fanfare."""
 
     def __init__(self, client: Client, fanfare_url: str, *args) -> None:
         self.client = client
@@ -54,7 +54,7 @@ class Handler(SimpleHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if self.path == "/fanfare.js":
-            # The module connects to the server that it is loaded from.
+            # fanfare.js connects to the server that served it, so load it from Fanfare.
             self.redirect(self.fanfare_url + self.path)
         else:
             super().do_GET()

@@ -16,16 +16,17 @@ import (
 // signText signs raw claims, which may be malformed.
 func (s signer) signText(t testing.TB, header map[string]any, claims string) string {
 	t.Helper()
-	parts := map[string]any{"alg": s.method.Alg(), "typ": "JWT"}
+	fullHeader := map[string]any{"alg": s.method.Alg(), "typ": "JWT"}
 	for name, value := range header {
-		parts[name] = value
+		fullHeader[name] = value
 	}
-	text := base64.RawURLEncoding.EncodeToString(must(json.Marshal(parts))) + "." + base64.RawURLEncoding.EncodeToString([]byte(claims))
-	return text + "." + base64.RawURLEncoding.EncodeToString(must(s.method.Sign(text, s.key)))
+	signingInput := base64.RawURLEncoding.EncodeToString(must(json.Marshal(fullHeader))) + "." + base64.RawURLEncoding.EncodeToString([]byte(claims))
+	return signingInput + "." + base64.RawURLEncoding.EncodeToString(must(s.method.Sign(signingInput, s.key)))
 }
 
-// golang-jwt ignores the "crit" header, which an issuer may use to bind a token to a
-// client.
+// The "crit" header lists extensions that a verifier must understand, such as binding the
+// token to one client. golang-jwt ignores the header, so the Verifier must reject such
+// tokens itself.
 func TestVerifier_RejectsCritHeader(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
@@ -40,8 +41,8 @@ func TestVerifier_RejectsCritHeader(t *testing.T) {
 
 // expiringIn returns JSON claims that expire in the given number of seconds, with any
 // extra members appended.
-func expiringIn(seconds int, more ...string) string {
-	return fmt.Sprintf(`{"exp": %d%s}`, time.Now().Unix()+int64(seconds), strings.Join(append([]string{""}, more...), ", "))
+func expiringIn(seconds int, extraMembers ...string) string {
+	return fmt.Sprintf(`{"exp": %d%s}`, time.Now().Unix()+int64(seconds), strings.Join(append([]string{""}, extraMembers...), ", "))
 }
 
 // encoding/json matches names case-insensitively and keeps the last duplicate. Users who
@@ -85,7 +86,8 @@ func TestClaims_NamesAreExactAndUnique(t *testing.T) {
 	}
 }
 
-// An nbf that overflows int64 must not wrap around to a time in the past.
+// A timestamp that overflows int64 must not wrap around, which could move nbf (not before)
+// into the past. The largest accepted second, 253402300799, is the end of the year 9999.
 func TestClaims_TimestampRange(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
@@ -122,27 +124,27 @@ func FuzzClaims(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		var c claims
-		var exact map[string]json.RawMessage
+		var rawClaims map[string]json.RawMessage
 		if json.Unmarshal([]byte(text), &c) != nil {
 			return
 		}
-		require.NoError(t, json.Unmarshal([]byte(text), &exact))
+		require.NoError(t, json.Unmarshal([]byte(text), &rawClaims))
 		for name, date := range map[string]interface{ Unix() int64 }{"exp": c.ExpiresAt, "nbf": c.NotBefore, "iat": c.IssuedAt} {
 			var want *float64
-			if raw := exact[name]; raw != nil {
+			if raw := rawClaims[name]; raw != nil {
 				require.NoError(t, json.Unmarshal(raw, &want))
 			}
-			require.Equal(t, want == nil, reflect.ValueOf(date).IsNil(), "absence of claim %q", name)
+			require.Equal(t, want == nil, reflect.ValueOf(date).IsNil(), "claim %q must be nil exactly when it is missing or null", name)
 			if want != nil {
 				require.InDelta(t, *want, date.Unix(), 1, "claim %q", name)
 			}
 		}
 		var subject, issuer string
-		_, _ = json.Unmarshal(exact["sub"], &subject), json.Unmarshal(exact["iss"], &issuer)
+		_, _ = json.Unmarshal(rawClaims["sub"], &subject), json.Unmarshal(rawClaims["iss"], &issuer)
 		require.Equal(t, subject, c.Subject)
 		require.Equal(t, issuer, c.Issuer)
-		if exact["fanfare"] == nil {
-			require.Zero(t, c.Fanfare, "permissions without a fanfare claim")
+		if rawClaims["fanfare"] == nil {
+			require.Zero(t, c.Fanfare, "a token without a fanfare claim must have no permissions")
 		}
 		var roundTripped claims
 		require.NoError(t, json.Unmarshal(must(json.Marshal(c)), &roundTripped))

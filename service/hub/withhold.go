@@ -6,8 +6,14 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
+// A load (a store read) can return a durable frame before the frame's announcement (its
+// NOTIFY) arrives. Ephemeral frames are not stored and arrive only as announcements, so
+// delivering the durable frame at once could put it ahead of an earlier ephemeral frame.
+// The code in this file keeps such durable frames out of the tail, the stream's in-memory
+// window of recent frames, until they are announced or a grace period expires.
+
 // announceGracePeriod is how long a stream with ephemeral frames waits for the
-// announcement of a frame, close or seal that it has already read.
+// announcement of a frame, close or seal that was already read from the store.
 const announceGracePeriod = time.Second
 
 // unannouncedRange records frames read from the store before their announcements
@@ -62,8 +68,9 @@ func (t *tail) maxAnnouncedSequence() uint64 {
 	return max(t.head.Sequence, t.maxHeldSequence, t.ephemerals.maxPredecessorSeq)
 }
 
-// recordAnnouncement advances busSequence. Ephemeral frames do not count, because they
-// only repeat the sequence of their predecessor.
+// recordAnnouncement advances busSequence, the highest sequence announced in this listen
+// session. Ephemeral frames are ignored, because they only repeat the sequence of the
+// preceding durable frame.
 func (t *tail) recordAnnouncement(a *backlog.Announcement) {
 	if t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch && a.Kind != backlog.AnnounceEphemeral {
 		t.busSequence = max(t.busSequence, a.Frame.Position.Sequence)
@@ -81,10 +88,9 @@ func (h *heldQueue) maxAnnouncedSequence(streamEpoch uint64) (upTo uint64) {
 	return upTo
 }
 
-// withholdLocked removes the durable frames that have not been announced yet from a load
-// (a store read), so that they are not delivered before earlier ephemeral frames still in
-// transit. It returns the load and entries to apply, and whether an outage (a possible
-// loss of ephemeral frames) has been reported to subscribers.
+// withholdLocked removes unannounced durable frames from a load. It returns the load and
+// entries to apply, and whether an outage (a possible loss of ephemeral frames) has been
+// reported to subscribers.
 //
 // After the grace period, or on the first load of a listen session, the announcements
 // may never arrive. withholdLocked then reports an outage and returns the complete load.
@@ -114,20 +120,22 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.streamEpoch == 0 && t.previousEpoch == l.State.StreamEpoch) {
 		return upTo, false
 	}
-	// sequences[0] is the preferred truncation point, but the load may not include its
-	// position. sequences[1] is a fallback that the load was asked to verify.
-	sequences := [2]uint64{s.held.maxAnnouncedSequence(l.State.StreamEpoch), 0}
+	// Truncating requires a full position, including the epoch. candidates[0], the highest
+	// sequence announced so far, is preferred, but the load may not include its position. The
+	// fallback, candidates[1], is a sequence whose position was requested with the load or is
+	// known from the tail.
+	candidates := [2]uint64{s.held.maxAnnouncedSequence(l.State.StreamEpoch), 0}
 	if t.streamEpoch == l.State.StreamEpoch {
-		sequences = [2]uint64{t.maxAnnouncedSequence(), max(snap.announced, t.head.Sequence)}
-		t.unannounced.prune(sequences[0])
+		candidates = [2]uint64{t.maxAnnouncedSequence(), max(snap.announced, t.head.Sequence)}
+		t.unannounced.prune(candidates[0])
 	}
-	if sequences[0] >= l.State.Head.Sequence {
+	if candidates[0] >= l.State.Head.Sequence {
 		return upTo, false
 	}
 	if _, diverged := checkDivergence(snap.head, l); diverged && t.streamEpoch == l.State.StreamEpoch {
 		return upTo, false
 	}
-	for _, sequence := range sequences {
+	for _, sequence := range candidates {
 		upTo = positionIn(l, sequence)
 		if upTo.Epoch == 0 && t.streamEpoch == l.State.StreamEpoch && sequence == t.head.Sequence {
 			upTo = t.head
@@ -136,7 +144,7 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 			return upTo, true
 		}
 	}
-	return upTo, false // the row was trimmed, and possibly its successors too
+	return upTo, false // the frame to truncate at was trimmed, and possibly later frames too
 }
 
 // truncateLoad returns the load as it would have been when head was the newest position.
@@ -197,9 +205,9 @@ func (s *stream) checkGracePeriods(now time.Time) (waiting, overdue bool) {
 		t.unannounced.prune(t.maxAnnouncedSequence())
 		waiting = len(t.unannounced) > 0 || !t.closeReadAt.IsZero() || !t.seal.readAt.IsZero()
 		overdue = t.unannounced.overdue(now) || isOverdue(t.closeReadAt, now) || isOverdue(t.seal.readAt, now)
-		for _, f := range s.formerTails {
-			waiting = waiting || !f.closingSince.IsZero()
-			overdue = overdue || isOverdue(f.closingSince, now)
+		for _, formerTail := range s.formerTails {
+			waiting = waiting || !formerTail.closingSince.IsZero()
+			overdue = overdue || isOverdue(formerTail.closingSince, now)
 		}
 	}
 	s.awaitingAnnouncements = waiting && !overdue
@@ -211,8 +219,8 @@ func (s *stream) checkGracePeriods(now time.Time) (waiting, overdue bool) {
 func splitOverdue(streams []*stream) (overdue, remaining []*stream) {
 	now := time.Now()
 	for _, s := range streams {
-		switch waiting, late := s.checkGracePeriods(now); {
-		case late:
+		switch waiting, expired := s.checkGracePeriods(now); {
+		case expired:
 			overdue = append(overdue, s)
 		case waiting:
 			remaining = append(remaining, s)
@@ -223,8 +231,8 @@ func splitOverdue(streams []*stream) (overdue, remaining []*stream) {
 
 // deferredStart is a subscription whose start position was resolved by a load that
 // included unannounced frames. The subscription starts once those frames are in the tail.
-// The result is valid only in the load's listen session, because another server may have
-// lost those commits.
+// The result is valid only in the listen session in which the load ran, because a later
+// session may be connected to a database server that lost those frames in a failover.
 type deferredStart struct {
 	*pendingStart
 	result    StartResult
@@ -240,16 +248,16 @@ func (s *stream) completeDeferredStartsLocked(hooks *wakeHooks) {
 		return
 	}
 	waiting, sessionID := s.deferred[:0], s.hub.sessionID.Load()
-	for _, p := range s.deferred {
+	for _, start := range s.deferred {
 		switch {
-		case p.sessionID < sessionID:
-			s.requeueLocked(p)
-		case p.tail == s.current && p.tail.head.Sequence < p.state.Head.Sequence:
-			waiting = append(waiting, p)
-		case p.tail == s.current && !p.state.Closed:
-			p.placeLocked(s.placementForLocked(p.result, p.state), hooks)
+		case start.sessionID < sessionID:
+			s.requeueLocked(start)
+		case start.tail == s.current && start.tail.head.Sequence < start.state.Head.Sequence:
+			waiting = append(waiting, start)
+		case start.tail == s.current && !start.state.Closed:
+			start.placeLocked(s.placementForLocked(start.result, start.state), hooks)
 		default:
-			s.requeueLocked(p)
+			s.requeueLocked(start)
 		}
 	}
 	clear(s.deferred[len(waiting):])
@@ -257,9 +265,9 @@ func (s *stream) completeDeferredStartsLocked(hooks *wakeHooks) {
 }
 
 // requeueLocked makes a deferred subscription wait for a new load.
-func (s *stream) requeueLocked(p deferredStart) {
-	if !p.sub.closed {
-		s.pending = append(s.pending, p.pendingStart)
+func (s *stream) requeueLocked(start deferredStart) {
+	if !start.sub.closed {
+		s.pending = append(s.pending, start.pendingStart)
 		s.queueLoadLocked()
 	}
 }
@@ -269,8 +277,8 @@ func (s *stream) requeueLocked(p deferredStart) {
 func (s *stream) requeueDeferredStarts() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, p := range s.deferred {
-		s.requeueLocked(p)
+	for _, start := range s.deferred {
+		s.requeueLocked(start)
 	}
 	s.deferred = nil
 }

@@ -18,7 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// shortKeepalive pings after one second, which is the minimum that grpc-go allows.
+// shortKeepalive makes the server ping a connection after one idle second, which is the
+// minimum that grpc-go allows.
 func shortKeepalive(c *servicetest.Config) {
 	c.Service.Keepalive, c.Service.KeepaliveTimeout = time.Second, 3*time.Second
 }
@@ -36,7 +37,9 @@ func TestKeepalive_RejectsPingFlood(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))
 	sub, flooder := fx.subscribe(live(testStream)), dialRaw(t, fx.replicaB.Addr)
-	for range 4 { // grpc-go tolerates two early pings after the first
+	// grpc-go accepts the first ping and tolerates two more that arrive too soon. The fourth
+	// ping makes it close the connection.
+	for range 4 {
 		flooder.write(func(f *http2.Framer) error { return f.WritePing(false, [8]byte{}) })
 	}
 	require.Contains(t, flooder.awaitClosed().goAways, http2.ErrCodeEnhanceYourCalm)
@@ -47,12 +50,12 @@ func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
 	parallel(t)
 	n := testenv.Scale(50, 1000)
 	fx := newFixture(t, sqlite(t), shortKeepalive, evictIdleStreamsQuickly, maxSubscriptions(n+1))
-	reachable := fx.subscribe(live(testStream))
+	reachableSub := fx.subscribe(live(testStream))
 	proxy := pgtest.Proxy(t, fx.replicaB.Addr)
 	defer proxy.Cut()
 	fx.subscribeN(dial(t, proxy.Addr()), n, liveRequests(n)...)
 	proxy.Blackhole(pgtest.BothWays)
-	fx.requireMarkerNext(testStream, reachable)
+	fx.requireMarkerNext(testStream, reachableSub)
 	testenv.Eventually(t, "eviction of the unreachable client's streams", func() bool { return fx.replicaB.Hub.Stats().Streams == 1 })
 	fx.requireFreeSlots(n)
 }
@@ -67,9 +70,9 @@ func TestHeartbeat_KeepsStreamOpenThroughProxy(t *testing.T) {
 	}
 	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.Heartbeat = heartbeat })
 	sub := subscribeViaProxy(fx)
-	withoutHeartbeat := subscribeViaProxy(newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Hour }))
+	subWithoutHeartbeat := subscribeViaProxy(newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Hour }))
 
-	requireCode(t, withoutHeartbeat.readToEnd(), codes.Unavailable)
+	requireCode(t, subWithoutHeartbeat.readToEnd(), codes.Unavailable)
 	fx.requireMarkerNext(testStream, sub)
 	require.Positive(t, sub.heartbeats)
 }
@@ -89,7 +92,7 @@ func TestConnection_IncompleteHandshakeTimesOut(t *testing.T) {
 		"no data":         0,
 		"partial preface": 5,
 		"no settings":     len(http2.ClientPreface),
-		"partial headers": request.Len() - 50, // ended by keepalive
+		"partial headers": request.Len() - 50, // the handshake is complete, so the keepalive timeout applies
 	} {
 		conn, err := net.Dial("tcp", fx.replicaB.Addr)
 		require.NoError(t, err)
@@ -110,14 +113,14 @@ func TestConnection_MaxConcurrentStreams(t *testing.T) {
 	parallel(t)
 	const limit = 10
 	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = limit })
-	full := dial(t, fx.replicaB.Addr)
-	subs := fx.subscribeN(full, limit, live(testStream))
+	saturatedClient := dial(t, fx.replicaB.Addr)
+	subs := fx.subscribeN(saturatedClient, limit, live(testStream))
 
 	ctx, cancel := context.WithTimeout(fx.ctx, 200*time.Millisecond)
 	defer cancel()
-	_, err := fx.trySubscribe(ctx, full, live(testStream))
+	_, err := fx.trySubscribe(ctx, saturatedClient, live(testStream))
 	requireCode(t, err, codes.DeadlineExceeded)
 	fx.subscribe(live(testStream)) // other connections are unaffected
 	subs[0].cancel()
-	fx.subscribeVia(full, live(testStream))
+	fx.subscribeVia(saturatedClient, live(testStream))
 }

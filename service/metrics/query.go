@@ -12,20 +12,20 @@ import (
 )
 
 const (
-	// minQueryInterval keeps frequent scrapes from loading the database.
+	// minQueryInterval keeps frequent scrapes from overloading the database.
 	minQueryInterval = 5 * time.Second
 	queryTimeout     = 10 * time.Second
 )
 
-// Query exports metrics that need a database query. A scrape reports the previous result
-// and requests a new one, so it never waits for the store, and a server that is not
-// scraped runs no queries.
+// Query exports metrics that need a database query. Each scrape reports the result of the
+// previous query and triggers the next query in the background. A scrape therefore never
+// waits for the store, and a server that is not scraped runs no queries.
 type Query struct {
-	read    func(context.Context) (collector, error)
-	logger  *slog.Logger
-	logs    logsample.Sampler
-	scraped chan struct{}
-	latest  atomic.Pointer[collector] // nil unless the latest query succeeded
+	read       func(context.Context) (collector, error)
+	logger     *slog.Logger
+	logSampler logsample.Sampler
+	scraped    chan struct{}
+	latest     atomic.Pointer[collector] // nil unless the latest query succeeded
 }
 
 // AddTaskSummary exports the store's task summary. The caller must call Run on the result.
@@ -39,7 +39,8 @@ func (r *Registry) AddTaskSummary(store backlog.TaskStore, logger *slog.Logger) 
 	})
 }
 
-// AddOutbox exports the state of the store's outbox. The caller must call Run on the result.
+// AddOutbox exports the state of the store's outbox, the table in which frames from
+// fanfare.send wait to be published. The caller must call Run on the result.
 func (r *Registry) AddOutbox(store *pgbacklog.Store, logger *slog.Logger) *Query {
 	return r.addQuery(logger, func(ctx context.Context) (collector, error) {
 		stats, err := store.OutboxStats(ctx)
@@ -92,7 +93,7 @@ func (q *Query) query(ctx context.Context) *collector {
 		return &result
 	}
 	if ctx.Err() == nil {
-		q.logs.Log(ctx, q.logger, slog.LevelWarn, "failed to read metrics from the store", "error", err)
+		q.logSampler.Log(ctx, q.logger, slog.LevelWarn, "failed to read metrics from the store", "error", err)
 	}
 	return nil
 }

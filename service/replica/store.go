@@ -22,7 +22,7 @@ type Backend interface {
 	MaxFrameBytes() int
 }
 
-// Bus reports a backend's commits to the hub.
+// Bus reports a backend's commits to the hub, which fans frames out to subscribers.
 type Bus interface {
 	hub.Bus
 	// Run delivers events to sink until ctx is canceled.
@@ -41,7 +41,8 @@ type Store struct {
 	pollInterval time.Duration
 	// listenForTasks is nil unless the store uses task notifications.
 	listenForTasks func(wake func(group string)) (stop func(), err error)
-	// runSequencer is nil for embedded stores, which have no outbox.
+	// runSequencer runs the sequencer, which moves frames from the outbox table into their
+	// streams. It is nil for embedded stores, which have no outbox.
 	runSequencer func(context.Context) error
 }
 
@@ -101,7 +102,8 @@ func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, erro
 	return store, nil
 }
 
-// runListeningSequencer runs the outbox sequencer with wake-ups from l.
+// runListeningSequencer runs the outbox sequencer and wakes it whenever l receives an
+// outbox notification.
 func runListeningSequencer(ctx context.Context, backend *pgbacklog.Store, l *listener.Listener, pollInterval time.Duration) error {
 	wake := make(chan struct{}, 1)
 	detach, err := l.Attach(backend.OutboxNotifyChannel(), wakeConsumer(func(string) {
@@ -117,8 +119,9 @@ func runListeningSequencer(ctx context.Context, backend *pgbacklog.Store, l *lis
 	return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{Wake: wake, PollInterval: pollInterval})
 }
 
-// wakeConsumer turns task and outbox notifications into wake-ups. They need no signature,
-// because a forged one only causes an extra query.
+// wakeConsumer is a function that is called for each task or outbox notification, and
+// whenever listening starts. Unlike frame notifications, these are not signed, because a
+// forged notification would only cause an extra query.
 type wakeConsumer func(payload string)
 
 func (wake wakeConsumer) OnListen(listener.Connected)      { wake("") }
@@ -128,7 +131,7 @@ func (wakeConsumer) OnDisconnect(error)                    {}
 // originLoader returns a function that reads the primary server's origin, an ID that
 // changes when the database restarts, fails over or is restored.
 func originLoader(store backlog.Store) func(context.Context) (uint64, error) {
-	// Load reports the origin whether or not the stream exists.
+	// The stream name is arbitrary: Load reports the origin even if the stream does not exist.
 	request := []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: "fanfare"}}}
 	return func(ctx context.Context) (uint64, error) {
 		result, err := store.Load(ctx, 0, request)
@@ -136,7 +139,8 @@ func originLoader(store backlog.Store) func(context.Context) (uint64, error) {
 	}
 }
 
-// keyLoader returns a function that reads the keys used to verify announcements.
+// keyLoader returns a function that reads the keys used to verify the signatures of
+// announcements (NOTIFY payloads).
 func keyLoader(store *pgbacklog.Store) func(context.Context) ([]listener.Key, error) {
 	return func(ctx context.Context) ([]listener.Key, error) {
 		stored, err := store.AnnouncementKeys(ctx)

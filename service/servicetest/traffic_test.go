@@ -23,13 +23,13 @@ func TestTraffic_SurvivesReplicaCrashes(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	OnEachStore(t, nil, func(t *testing.T, db Database) {
-		var current atomic.Pointer[Replica]
-		current.Store(Start(t, db.URL, unlimitedBacklog))
-		traffic := StartTraffic(t, func() fanfarev1.FanfareServiceClient { return current.Load().Client })
+		var currentReplica atomic.Pointer[Replica]
+		currentReplica.Store(Start(t, db.URL, unlimitedBacklog))
+		traffic := StartTraffic(t, func() fanfarev1.FanfareServiceClient { return currentReplica.Load().Client })
 		for range testenv.Scale(2, 5) {
 			traffic.AwaitAcknowledged(testenv.Scale[int64](100, 500))
-			require.NoError(t, current.Load().Stop())
-			current.Store(Start(t, db.URL, unlimitedBacklog))
+			require.NoError(t, currentReplica.Load().Stop())
+			currentReplica.Store(Start(t, db.URL, unlimitedBacklog))
 		}
 		traffic.Finish()
 	})
@@ -65,5 +65,5 @@ func TestTraffic_DetectsLostFrame(t *testing.T) {
 	traffic := StartTraffic(recorder, func() fanfarev1.FanfareServiceClient { return client })
 	traffic.AwaitAcknowledged(100)
 	traffic.Finish()
-	require.Contains(t, recorder.failures, "Resumable violated 3 times", "once per follower of the stream")
+	require.Contains(t, recorder.failures, "Resumable violated 3 times", "each of the stream's three subscribers must violate the Resumable guarantee")
 }

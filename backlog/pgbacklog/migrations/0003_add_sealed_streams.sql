@@ -1,5 +1,6 @@
 -- Version 3 adds sealed streams, which keep their frames but accept no new ones. This file
--- sorts first within the version, because the streams table must be locked before other tables.
+-- is named so that it runs before the other 0003 files, because the migration must lock
+-- the streams table before any other table.
 
 -- "sealed" and "closed" are never both true. A sealed stream's "updated" column holds the
 -- time of the seal.

@@ -25,15 +25,15 @@ func TestMain(m *testing.M) {
 
 func TestNewDatabase_DroppedAfterTest(t *testing.T) {
 	t.Parallel()
-	otherURL := NewDatabase(t)
-	var shared, external string
+	adminURL := NewDatabase(t)
+	var sharedDBName, externalDBName string
 	t.Run("create", func(t *testing.T) {
-		shared = Dial(t, NewDatabase(t)).Config().Database
-		external = Dial(t, newExternalDatabase(t, otherURL)).Config().Database
+		sharedDBName = Dial(t, NewDatabase(t)).Config().Database
+		externalDBName = Dial(t, newExternalDatabase(t, adminURL)).Config().Database
 	})
-	conn := Dial(t, otherURL)
+	conn := Dial(t, adminURL)
 	testenv.Eventually(t, "both databases to be dropped", func() bool {
-		return Query[int](t, conn, "select count(*) from pg_database where datname in ($1, $2)", shared, external) == 0
+		return Query[int](t, conn, "select count(*) from pg_database where datname in ($1, $2)", sharedDBName, externalDBName) == 0
 	})
 }
 
@@ -131,7 +131,7 @@ func TestProxy_Faults(t *testing.T) {
 	p.Delay(50 * time.Millisecond)
 	start := time.Now()
 	Exec(t, conn, "select 1")
-	require.GreaterOrEqual(t, time.Since(start), 100*time.Millisecond)
+	require.GreaterOrEqual(t, time.Since(start), 100*time.Millisecond, "both the request and the response must be delayed")
 
 	p.Refuse()
 	require.Error(t, execute(p.URL(url), "select 1"))
@@ -152,26 +152,28 @@ func TestProxy_HoldReply(t *testing.T) {
 	t.Parallel()
 	url := NewDatabase(t)
 	p := Proxy(t, url)
-	conn, other := Dial(t, p.URL(url)), Dial(t, p.URL(url))
+	conn, observerConn := Dial(t, p.URL(url)), Dial(t, p.URL(url))
 	Exec(t, conn, "create table markers (marker text)")
-	insertAndHold := func(marker string) <-chan error {
+	insertAndHoldReply := func(marker string) <-chan error {
 		triggered := p.HoldReply(marker)
 		result := execAsync(t, conn, "insert into markers values ($1)", marker)
 		<-triggered
 		testenv.Eventually(t, "the insert to commit", func() bool {
-			return Query[int](t, other, "select count(*) from markers where marker = $1", marker) == 1
+			return Query[int](t, observerConn, "select count(*) from markers where marker = $1", marker) == 1
 		})
 		require.Empty(t, result)
 		return result
 	}
-	result := insertAndHold("first")
+	result := insertAndHoldReply("first")
 	p.Restore()
 	require.NoError(t, <-result)
-	result = insertAndHold("second")
+	result = insertAndHoldReply("second")
 	p.Cut()
 	require.Error(t, <-result)
 }
 
+// The proxy must recognize the text passed to HoldReply even if the text is split across
+// several reads.
 func TestProxy_TriggerSpansChunks(t *testing.T) {
 	p := &ProxyServer{}
 	p.HoldReply("abcd")

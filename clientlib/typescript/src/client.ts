@@ -25,9 +25,10 @@ export interface ClientOptions {
    */
   targets: string | readonly string[];
   /**
-   * Publishes use the target that sorts first, and avoid a target for 30 s after it fails.
-   * One replica can then commit the frames of all clients in large batches. If false,
-   * publishes use the same target as other calls. Default true.
+   * If true, publishes go to the target whose address sorts first, skipping any target that
+   * failed in the last 30 s. All clients then publish through the same replica, which can
+   * commit their frames in large batches. If false, publishes use the same target as other
+   * calls. Default true.
    */
   publishAffinity?: boolean | undefined;
   /** Transport credentials. Default: plaintext. */
@@ -87,8 +88,8 @@ const maxSubscriptionsPerConnection = 90;
  */
 export class Client {
   /** Each group holds one connection per target. Unary calls use the first group. */
-  readonly #groups: [Replicas, ...Replicas[]];
-  readonly #newGroup: () => Replicas;
+  readonly #connectionGroups: [Replicas, ...Replicas[]];
+  readonly #newConnectionGroup: () => Replicas;
   readonly #backoff: BackoffOptions | undefined;
   readonly #publishAffinity: boolean;
   readonly #timeout: number;
@@ -110,13 +111,13 @@ export class Client {
     }
     const { timeout, attemptTimeout, connectTimeout, idleTimeout, backoff } = options;
     checkDurations({ timeout, attemptTimeout, connectTimeout, idleTimeout, 'backoff.min': backoff?.min, 'backoff.max': backoff?.max });
-    this.#newGroup = () => new Replicas(
+    this.#newConnectionGroup = () => new Replicas(
       targets,
       options.credentials ?? grpcCredentials.createInsecure(),
       { ...channelDefaults, ...options.channelOptions },
       options.connectTimeout ?? 5_000,
     );
-    this.#groups = [this.#newGroup()];
+    this.#connectionGroups = [this.#newConnectionGroup()];
     this.#backoff = options.backoff;
     this.#publishAffinity = options.publishAffinity ?? true;
     this.#timeout = options.timeout ?? 30_000;
@@ -133,11 +134,11 @@ export class Client {
    *
    * Rejects with a {@link FanfareError}. Its reason is `OUTCOME_UNKNOWN` if the frame
    * may have been published, and `EXPECTATION_FAILED` if {@link FrameInput.expected} is
-   * not the head.
+   * not the stream's newest position.
    */
   async publish(frame: FrameInput, options: PublishOptions = {}): Promise<Published> {
-    const wire = frameToProto(frame);
-    const response = await this.#callWithRetries(FanfareService.method.publish, { frame: wire }, isIdempotent([wire]), options, [wire]);
+    const wireFrame = frameToProto(frame);
+    const response = await this.#callWithRetries(FanfareService.method.publish, { frame: wireFrame }, isIdempotent([wireFrame]), options, [wireFrame]);
     return publishedFromProto(response);
   }
 
@@ -168,13 +169,13 @@ export class Client {
    */
   async readFrames(request: PageRequest, options: PublishOptions = {}): Promise<Page> {
     const after = typeof request.after === 'string' ? Position.parse(request.after) : request.after;
-    const wire = { ...streamToProto(request), limit: request.limit ?? 0, ...(after && { after: { epoch: after.epoch, sequence: after.sequence } }) };
-    return pageFromProto(await this.#callWithRetries(FanfareService.method.readFrames, wire, true, { ...options, readOnly: true }), after);
+    const wireRequest = { ...streamToProto(request), limit: request.limit ?? 0, ...(after && { after: { epoch: after.epoch, sequence: after.sequence } }) };
+    return pageFromProto(await this.#callWithRetries(FanfareService.method.readFrames, wireRequest, true, { ...options, readOnly: true }), after);
   }
 
   /**
    * Marks a stream as complete and returns its final position. Current and future subscribers
-   * receive the retained frames, then `closed`, and publishes reject with `STREAM_SEALED`.
+   * receive the retained frames, then a `closed` event, and publishes reject with `STREAM_SEALED`.
    * The call is idempotent and requires the seal permission.
    */
   async sealStream(stream: StreamName, options: PublishOptions = {}): Promise<Position> {
@@ -184,13 +185,13 @@ export class Client {
 
   /**
    * Closes a stream and returns its last position. Subscribers receive the remaining
-   * frames, then `closed`. The next publish starts a new epoch. With `expectedEpoch` the
+   * frames, then a `closed` event. The next publish starts a new epoch. With `expectedEpoch` the
    * call is idempotent, and rejects with `EXPECTATION_FAILED` if the epoch differs.
    */
   async closeStream(stream: StreamName & { expectedEpoch?: bigint | undefined }, options: PublishOptions = {}): Promise<Position> {
     const { expectedEpoch } = stream;
-    const wire = { ...streamToProto(stream), ...(expectedEpoch !== undefined && { expectedEpoch }) };
-    const response = await this.#callWithRetries(FanfareService.method.closeStream, wire, expectedEpoch !== undefined, options);
+    const wireRequest = { ...streamToProto(stream), ...(expectedEpoch !== undefined && { expectedEpoch }) };
+    const response = await this.#callWithRetries(FanfareService.method.closeStream, wireRequest, expectedEpoch !== undefined, options);
     return positionFromProto(response.last);
   }
 
@@ -205,7 +206,7 @@ export class Client {
     return new Subscription(options, {
       open: (request, signal) => {
         const encoded = encode(SubscribeRequestSchema, request);
-        return this.#open(signal, auth, ({ client }, call) =>
+        return this.#openStreamingCall(signal, auth, ({ client }, call) =>
           callServerStreaming(client, FanfareService.method.subscribe, encoded, call, this.#idleTimeout));
       },
       tryRefresh: (error) => auth.tryRefresh(error),
@@ -242,12 +243,12 @@ export class Client {
     await this.#callWithRetries(WorkService.method.complete, leaseToProto(task), false, options);
   }
 
-  /** Ends an attempt. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
+  /** Marks a claimed task's attempt as failed. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
   async fail(task: TaskLease, error = '', options: FailOptions = {}): Promise<void> {
     await this.#callWithRetries(WorkService.method.fail, failRequest(task, error, options.retry), false, options);
   }
 
-  /** Renews a lease, counted from now. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
+  /** Renews a lease, starting now. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
   async extend(task: TaskLease, options: LeaseOptions = {}): Promise<void> {
     const request = { ...leaseToProto(task), lease: toDuration('lease', options.lease) };
     await this.#callWithRetries(WorkService.method.extend, request, true, options);
@@ -257,15 +258,15 @@ export class Client {
    * Runs a group's tasks. A task may run more than once. Handlers keep running while the
    * worker reconnects.
    *
-   * Resolves after the graceful stop that `options.signal` starts, or after {@link close},
-   * which aborts the handlers and lets their leases expire. Rejects on invalid options or
-   * a permanent error, such as `PERMISSION_DENIED`.
+   * Aborting `options.signal` stops the worker gracefully. Calling {@link close} instead
+   * aborts the handlers and lets their leases expire. The promise resolves in both cases. It
+   * rejects on invalid options or a permanent error, such as `PERMISSION_DENIED`.
    */
   async work(channel: string, group: string, handler: TaskHandler, options: WorkOptions = {}): Promise<void> {
     this.#checkOpen();
     const auth = new AuthState(this.#tokens);
     const worker = new Worker(channel, group, handler, options, {
-      open: (requests, signal) => this.#open(signal, auth, ({ client }, call) =>
+      open: (requests, signal) => this.#openStreamingCall(signal, auth, ({ client }, call) =>
         callBidiStreaming(client, WorkService.method.work, requests, call, this.#idleTimeout)),
       tryRefresh: (error) => auth.tryRefresh(error),
       backoff: new Backoff(this.#backoff),
@@ -281,7 +282,7 @@ export class Client {
     for (const subscription of [...this.#subscriptions]) {
       void subscription.close();
     }
-    this.#groups.forEach((group) => group.close());
+    this.#connectionGroups.forEach((group) => group.close());
   }
 
   async #sendBatch(frames: WireFrameInput[], options: PublishOptions): Promise<Published[]> {
@@ -300,7 +301,7 @@ export class Client {
     checkDurations({ timeout: options.timeout });
     const auth = new AuthState(this.#tokens);
     const timeout = idempotent ? this.#attemptTimeout : Infinity;
-    const [group] = this.#groups;
+    const [group] = this.#connectionGroups;
     const affinity = this.#publishAffinity && frames.length > 0;
     const attempt: Attempt<MessageShape<O>> = async (signal, markSent) => {
       const metadata = await auth.metadata(signal);
@@ -324,14 +325,14 @@ export class Client {
     });
   }
 
-  async *#open<T>(signal: AbortSignal, auth: AuthState, call: (replica: Replica, options: CallOptions) => AsyncIterable<T>): AsyncGenerator<T, void, undefined> {
+  async *#openStreamingCall<T>(signal: AbortSignal, auth: AuthState, call: (replica: Replica, options: CallOptions) => AsyncIterable<T>): AsyncGenerator<T, void, undefined> {
     this.#checkOpen();
     const metadata = await auth.metadata(signal);
-    signal.throwIfAborted(); // a group added after close() would stay open
-    let group = this.#groups.find(({ subscriptions }) => subscriptions < maxSubscriptionsPerConnection);
+    signal.throwIfAborted(); // after close(), nothing would close a group created below
+    let group = this.#connectionGroups.find(({ subscriptions }) => subscriptions < maxSubscriptionsPerConnection);
     if (group === undefined) {
-      group = this.#newGroup();
-      this.#groups.push(group);
+      group = this.#newConnectionGroup();
+      this.#connectionGroups.push(group);
     }
     group.subscriptions++;
     let replica: Replica | undefined;

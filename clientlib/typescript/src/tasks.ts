@@ -6,14 +6,15 @@ import { EnqueueRequestSchema, FailRequestSchema, type EnqueueRequest, type Fail
 import { checkHeaders, toBytes, type PublishOptions } from './publish.js';
 
 const maxDelayMs = 365 * 24 * 3_600_000;
-// The server stores at most 4 KiB of an error, and an oversized request would end the call.
+// Error messages are truncated to this length. The server stores at most 4 KiB of a
+// message, and a request above the server's size limit would make the RPC fail.
 const maxErrorLength = 4096;
 
 /** Identifies one claim of a task. */
 export interface TaskLease {
   /** The task's ID, unique across channels and groups. */
   readonly id: bigint;
-  /** The fencing token, which the SQL function `complete_task` also takes. */
+  /** Proves ownership of this claim. It can also be passed to the SQL function `complete_task`. */
   readonly leaseToken: string;
 }
 
@@ -42,7 +43,7 @@ export interface EnqueueOptions extends PublishOptions {
   headers?: Readonly<Record<string, string>> | undefined;
   /** Milliseconds before the first attempt, up to 365 days. Default 0. */
   delay?: number | undefined;
-  /** The number of failures after which the task becomes dead, 1 to 1,000. Default 10. */
+  /** The number of failures after which the task is dead (no longer retried), 1 to 1,000. Default 10. */
   maxAttempts?: number | undefined;
   /** Nothing is stored if the group has a waiting or running task with this key. */
   uniqueKey?: string | undefined;
@@ -66,13 +67,13 @@ export interface LeaseOptions extends PublishOptions {
 export interface FailOptions extends PublishOptions {
   /**
    * Overrides the default backoff. A number is the delay in milliseconds, up to 365 days.
-   * `'permanent'` makes the task dead. `'release'` makes it due at once without counting
-   * the attempt.
+   * `'permanent'` marks the task as dead, so it is not retried. `'release'` lets the task be
+   * claimed again immediately and does not count the attempt.
    */
   retry?: number | 'permanent' | 'release' | undefined;
 }
 
-/** Throw this in a handler to make the task dead even if it has attempts left. */
+/** Throw this in a handler to fail the task permanently, even if it has attempts left. */
 export class PermanentFailure extends Error {
   override name = 'PermanentFailure';
 }

@@ -22,28 +22,29 @@ async function setUp(t: TestContext) {
   const proxy = await Proxy.start(t, server.address);
   const client = newClient(t, proxy.address);
   const stop = new AbortController();
-  const started: { task: Task; signal: AbortSignal }[] = [];
+  const handlerCalls: { task: Task; signal: AbortSignal }[] = [];
   const errors: unknown[] = [];
-  let finish!: () => void;
-  const finished = new Promise<void>((resolve) => (finish = resolve));
-  const block: TaskHandler = (task, signal) => {
-    started.push({ task, signal });
-    return Promise.race([finished, once(signal, 'abort')]);
+  let unblockHandlers!: () => void;
+  const handlersUnblocked = new Promise<void>((resolve) => (unblockHandlers = resolve));
+  const blockingHandler: TaskHandler = (task, signal) => {
+    handlerCalls.push({ task, signal });
+    return Promise.race([handlersUnblocked, once(signal, 'abort')]);
   };
-  const stored = async () => {
+  const listTasks = async () => {
     const stub = new Stub(server.address, credentials.createInsecure(), { 'grpc.enable_http_proxy': 0 });
     const response: ListTasksResponse = await promisify(stub.listTasks!).call(stub, create(ListTasksRequestSchema)).finally(() => stub.close());
     return response.tasks;
   };
-  const states = async () => (await stored()).map(({ state, attempt }) => `${TaskState[state]} ${attempt}`);
+  // Describes each task by its state and attempt count, such as 'RUNNING 1'.
+  const states = async () => (await listTasks()).map(({ state, attempt }) => `${TaskState[state]} ${attempt}`);
   return {
-    server, proxy, client, stop, errors, finish, stored, states,
+    server, proxy, client, stop, errors, unblockHandlers, listTasks, states,
     enqueue: (options?: EnqueueOptions) => client.enqueue('c', 'g', 'p', options),
-    work: (options?: WorkOptions, handler = block) =>
+    work: (options?: WorkOptions, handler = blockingHandler) =>
       client.work('c', 'g', handler, { lease: hour, pollInterval: 50, signal: stop.signal, onError: (error) => errors.push(error), ...options }),
-    started: (count = 1) => waitUntil('the handlers run', () => started.length >= count).then(() => started[0]!),
-    waitFor: (...want: string[]) => waitUntil(`the tasks are ${want}`, async () => isDeepStrictEqual(await states(), want)),
-    hoursUntilDue: async (index = 0) => Math.round((Number((await stored())[index]!.due!.seconds) * 1000 - Date.now()) / hour),
+    waitForHandlers: (count = 1) => waitUntil('the handlers run', () => handlerCalls.length >= count).then(() => handlerCalls[0]!),
+    waitForStates: (...want: string[]) => waitUntil(`the tasks are ${want}`, async () => isDeepStrictEqual(await states(), want)),
+    hoursUntilDue: async (index = 0) => Math.round((Number((await listTasks())[index]!.due!.seconds) * 1000 - Date.now()) / hour),
   };
 }
 
@@ -73,70 +74,71 @@ test('rejects invalid options', async (t) => {
 });
 
 test('does not resend an enqueue whose outcome is unknown', async (t) => {
-  const { proxy, enqueue, waitFor } = await setUp(t);
+  const { proxy, enqueue, waitForStates } = await setUp(t);
   await enqueue();
   proxy.dropResponses();
   const rejected = assert.rejects(enqueue(), { reason: 'OUTCOME_UNKNOWN' });
-  await waitFor('WAITING 0', 'WAITING 0');
+  await waitForStates('WAITING 0', 'WAITING 0');
   proxy.cut();
   await rejected;
 });
 
 test('claims only as many tasks as it has free handlers', async (t) => {
-  const { enqueue, work, started, states, finish, waitFor } = await setUp(t);
+  const { enqueue, work, waitForHandlers, states, unblockHandlers, waitForStates } = await setUp(t);
   await Promise.all(Array.from({ length: 8 }, () => enqueue()));
   void work({ concurrency: 3 });
-  await started(3);
+  await waitForHandlers(3);
   assert.equal((await states()).filter((state) => state === 'RUNNING 1').length, 3);
-  finish();
-  await waitFor(...Array(8).fill('COMPLETED 1'));
+  unblockHandlers();
+  await waitForStates(...Array(8).fill('COMPLETED 1'));
 });
 
-test('the thrown value selects the retry', async (t) => {
-  const { enqueue, work, waitFor, stored, hoursUntilDue } = await setUp(t);
-  const thrown = [new PermanentFailure('bad'), new RetryAfter(hour), new RetryAfter(0), new Error('x'.repeat(8 << 20)), Object.create(null)];
-  for (const index of thrown.keys()) {
+test('the value that a handler throws determines whether and when the task is retried', async (t) => {
+  const { enqueue, work, waitForStates, listTasks, hoursUntilDue } = await setUp(t);
+  const thrownValues = [new PermanentFailure('bad'), new RetryAfter(hour), new RetryAfter(0), new Error('x'.repeat(8 << 20)), Object.create(null)];
+  for (const index of thrownValues.keys()) {
     await enqueue({ uniqueKey: String(index), maxAttempts: index < 3 ? 2 : 1 });
   }
   void work({}, (task) => {
-    throw thrown[Number(task.uniqueKey)];
+    throw thrownValues[Number(task.uniqueKey)];
   });
-  await waitFor('DEAD 1', 'WAITING 1', 'DEAD 2', 'DEAD 1', 'DEAD 1');
-  assert.equal((await stored())[0]!.lastError, 'PermanentFailure: bad');
+  await waitForStates('DEAD 1', 'WAITING 1', 'DEAD 2', 'DEAD 1', 'DEAD 1');
+  assert.equal((await listTasks())[0]!.lastError, 'PermanentFailure: bad');
   assert.equal(await hoursUntilDue(1), 1);
 });
 
 test('extends the lease of a slow handler', async (t) => {
-  const { enqueue, work, stored } = await setUp(t);
-  // If a pause makes the lease expire, a later attempt passes the test.
+  const { enqueue, work, listTasks } = await setUp(t);
+  // On a busy machine the lease may expire before it is extended. Allow many attempts, so
+  // that the task can still complete.
   await enqueue({ maxAttempts: 1000 });
   void work({ lease: 300 }, () => sleep(700));
-  await waitUntil('a handler has outlived two leases', async () => (await stored())[0]!.state === TaskState.COMPLETED);
+  await waitUntil('the slow handler completes the task', async () => (await listTasks())[0]!.state === TaskState.COMPLETED);
 });
 
 test('a lost lease aborts the handler without reporting an error', async (t) => {
-  const { client, enqueue, work, started, errors } = await setUp(t);
+  const { client, enqueue, work, waitForHandlers, errors } = await setUp(t);
   await enqueue();
   await enqueue();
   void work({ lease: 9_000 });
-  const { task, signal } = await started();
+  const { task, signal } = await waitForHandlers();
   await client.complete(task);
-  await started(2);
+  await waitForHandlers(2);
   assert.equal(signal.reason.reason, 'TASK_NOT_OPEN');
   assert.deepEqual(errors, []);
 });
 
-test('an unconfirmed extension aborts the handler', async (t) => {
-  const { proxy, enqueue, work, started, stored } = await setUp(t);
+test('aborts the handler if the server does not confirm a lease extension', async (t) => {
+  const { proxy, enqueue, work, waitForHandlers, listTasks } = await setUp(t);
   await enqueue({ maxAttempts: 1000 });
   void work({ lease: 200 });
-  const { task, signal } = await started();
+  const { task, signal } = await waitForHandlers();
   proxy.dropResponses();
-  await waitUntil('the task is claimed again', async () => (await stored())[0]!.attempt > task.attempt);
+  await waitUntil('the task is claimed again', async () => (await listTasks())[0]!.attempt > task.attempt);
   assert.ok(signal.aborted);
 });
 
-test('a graceful stop finishes running tasks and releases late claims', async (t) => {
+test('a graceful stop finishes running tasks and releases claimed tasks that have not started', async (t) => {
   const { enqueue, work, stop, states } = await setUp(t);
   await enqueue();
   await enqueue();
@@ -145,47 +147,48 @@ test('a graceful stop finishes running tasks and releases late claims', async (t
     return sleep(50);
   });
   assert.ok((await states()).includes('COMPLETED 1'));
-  // The server releases unsent claims in the background.
+  // A task that was claimed but not yet sent to the worker is released asynchronously by the
+  // server.
   await waitUntil('the other task is released', async () => (await states()).includes('WAITING 0'));
 });
 
 test('the stop timeout aborts handlers and releases their tasks', async (t) => {
-  const { enqueue, work, started, stop, waitFor, errors } = await setUp(t);
+  const { enqueue, work, waitForHandlers, stop, waitForStates, errors } = await setUp(t);
   await enqueue();
-  const done = work({ concurrency: 2, stopTimeout: 10 });
-  const { signal } = await started();
+  const workerDone = work({ concurrency: 2, stopTimeout: 10 });
+  const { signal } = await waitForHandlers();
   stop.abort();
-  await done;
+  await workerDone;
   assert.deepEqual([signal.aborted, errors], [true, []]);
-  await waitFor('WAITING 0');
+  await waitForStates('WAITING 0');
 });
 
 test('closing the client ends the worker', async (t) => {
-  const { client, enqueue, work, started } = await setUp(t);
+  const { client, enqueue, work, waitForHandlers } = await setUp(t);
   await enqueue();
-  const done = work();
-  const { signal } = await started();
+  const workerDone = work();
+  const { signal } = await waitForHandlers();
   client.close();
-  await done;
+  await workerDone;
   assert.ok(signal.aborted);
 });
 
-test('a handler survives reconnects, and its unanswered result is resent', async (t) => {
-  const { server, enqueue, work, started, finish, waitFor, errors } = await setUp(t);
+test('a handler survives reconnects, and its unacknowledged result is resent', async (t) => {
+  const { server, enqueue, work, waitForHandlers, unblockHandlers, waitForStates, errors } = await setUp(t);
   await enqueue();
   void work({ concurrency: 2 });
-  await started();
+  await waitForHandlers();
   await server.drain();
   await server.start();
   await newClient(t, server.address).enqueue('c', 'g');
-  await started(2);
+  await waitForHandlers(2);
   assert.ok(!errors.some((error) => (error as FanfareError).reason === 'DRAINING'), 'a drain is not an error');
   server.suspend();
-  finish();
+  unblockHandlers();
   await sleep(50); // lets the results reach the suspended server
   await server.kill();
   await server.start();
-  await waitFor('COMPLETED 1', 'COMPLETED 1');
+  await waitForStates('COMPLETED 1', 'COMPLETED 1');
 });
 
 test('the example runs a task and exits on SIGTERM', async (t) => {

@@ -2,11 +2,11 @@
 import { fetchJSON, byId, demo, element } from './page.js';
 
 let replicas = [];
-let connected;
+let connectedReplicaName;
 
-/** Marks the replica that serves this page. */
-export function markConnected(replica) {
-  connected = replica;
+/** Marks the replica that this page is connected to. */
+export function markConnected(name) {
+  connectedReplicaName = name;
   showReplicas();
 }
 
@@ -21,25 +21,25 @@ function showReplicas() {
     return;
   }
   for (const { name, pid } of replicas) {
-    const item = list.querySelector(`[data-name="${name}"]`) ?? list.appendChild(createReplica(name));
+    const item = list.querySelector(`[data-name="${name}"]`) ?? list.appendChild(createReplicaItem(name));
     item.toggleAttribute('data-up', pid !== 0);
-    item.toggleAttribute('data-connected', name === connected);
-    const detail = !pid ? ' (down)' : name === connected ? ' (connected)' : '';
+    item.toggleAttribute('data-connected', name === connectedReplicaName);
+    const detail = !pid ? ' (down)' : name === connectedReplicaName ? ' (connected)' : '';
     item.querySelector('.label').replaceChildren(name, element('span', { className: 'detail', textContent: detail }));
     item.querySelector('button').disabled = !pid;
   }
 }
 
-function createReplica(name) {
+function createReplicaItem(name) {
   const indicator = element('span', { className: 'indicator' });
   indicator.setAttribute('aria-hidden', 'true');
-  const kill = element('button', { type: 'button', textContent: 'Kill' });
-  kill.setAttribute('aria-label', `Kill replica ${name}`);
-  kill.addEventListener('click', async () => {
+  const killButton = element('button', { type: 'button', textContent: 'Kill' });
+  killButton.setAttribute('aria-label', `Kill replica ${name}`);
+  killButton.addEventListener('click', async () => {
     await fetchJSON(`/demo/replicas/${name}/kill`, { method: 'POST' }).catch(() => {});
     await refreshReplicas();
   });
-  const item = element('li', { className: 'replica' }, indicator, element('span', { className: 'label' }), kill);
+  const item = element('li', { className: 'replica' }, indicator, element('span', { className: 'label' }), killButton);
   item.dataset.name = name;
   return item;
 }

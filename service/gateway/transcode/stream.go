@@ -96,7 +96,7 @@ func (h *Handler) decodeStreamRequest(r *http.Request, body []byte) ([]byte, err
 		return nil, fmt.Errorf("unsupported envelope flags %#x; compressed messages must declare gzip encoding", flags)
 	case len(message) > 0:
 		// readBody has already reserved the memory for decompression.
-		message, err = io.ReadAll(&gzipBody{ReadCloser: io.NopCloser(bytes.NewReader(message)), limit: maxSmallBodyBytes})
+		message, err = io.ReadAll(&gzipBody{ReadCloser: io.NopCloser(bytes.NewReader(message)), limit: maxStreamingRequestBytes})
 		if err != nil {
 			return nil, err
 		}

@@ -69,7 +69,7 @@ func TestServeStream_RejectsMalformedRequest(t *testing.T) {
 		"end-of-stream flag": {"json", "", withEnvelope(flagEndStream, []byte("{}"))},
 		"undeclared gzip":    {"json", "", withEnvelope(flagCompressed, compress(t, "{}"))},
 		"invalid gzip":       {"json", "gzip", withEnvelope(flagCompressed, []byte("{}"))},
-		"oversized gzip":     {"json", "gzip", withEnvelope(flagCompressed, compress(t, paddedJSON(maxSmallBodyBytes+1)))},
+		"oversized gzip":     {"json", "gzip", withEnvelope(flagCompressed, compress(t, paddedJSON(maxStreamingRequestBytes+1)))},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for protocol, encodingHeader := range map[string]string{"connect": "Connect-Content-Encoding", "grpc-web": "Grpc-Encoding"} {

@@ -54,11 +54,12 @@ const (
 	// bufferMemoryBytes caps the total size of buffered request bodies and, separately, of
 	// large messages buffered for JSON streams.
 	bufferMemoryBytes = 128 << 20
-	// maxPublicBodyBytes limits requests to public RPCs, which contain a service name.
+	// maxPublicBodyBytes limits requests to public RPCs, such as health checks. These requests
+	// contain at most a service name.
 	maxPublicBodyBytes = 1 << 10
-	// maxSmallBodyBytes limits requests to streaming RPCs, which contain only names and a
-	// position.
-	maxSmallBodyBytes = 64 << 10
+	// maxStreamingRequestBytes limits requests to streaming RPCs. These requests contain only
+	// names and a position.
+	maxStreamingRequestBytes = 64 << 10
 	// batchOverheadBytes covers the names, types and headers in the largest batch.
 	batchOverheadBytes = 2 << 20
 	// maxResponseBytes exceeds the server's largest response: a 1 MiB page or one frame.
@@ -167,18 +168,18 @@ func New(config Config) (*Handler, error) {
 		json:           newJSONCodec(protoregistry.GlobalTypes, true),
 		maxBodyBytes:   maxBodyBytes(config.MaxFrameBytes),
 	}
-	annotated, err := annotateServices(config.Rules)
+	annotatedServices, err := annotateServices(config.Rules)
 	if err != nil {
 		return nil, err
 	}
 	var restServices []*vanguard.Service
-	for _, desc := range annotated {
+	for _, desc := range annotatedServices {
 		restServices = append(restServices, vanguard.NewServiceWithSchema(desc, h.upstream))
 		maps.Copy(h.queryMessages, queryMessages(desc))
 	}
-	// REST requests are often written by hand, so an unknown field is probably a typo
-	// and is rejected. From a generated RPC client it indicates a newer schema and is
-	// ignored.
+	// REST requests are often written by hand, so an unknown field is probably a typo and is
+	// rejected. RPC requests come from generated clients, so an unknown field indicates a
+	// newer schema and is ignored.
 	rest, err := h.newTranscoder(false, restServices...)
 	if err != nil {
 		return nil, err
@@ -290,8 +291,9 @@ func (h *Handler) serveCall(w http.ResponseWriter, r *http.Request, method Metho
 	}
 	if caller.ID != "" {
 		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
-		// The server counts the call only from when its request is complete. A separate
-		// account covers slow senders and readers without counting any call twice.
+		// The gRPC server counts a call against the caller's quota only once the whole request has
+		// arrived, so the gateway must count slow uploads and downloads itself. The prefix selects
+		// a separate quota account, so that no call is counted twice in the same account.
 		caller.ID = "http:" + caller.ID
 	}
 	limit := limits.QuotaCalls
@@ -400,23 +402,24 @@ var authErrorStatuses = map[codes.Code]int{
 }
 
 // serveUnary buffers the request before taking a call slot, so that a slow sender cannot
-// occupy one. A single deadline covers reading the request, waiting for a slot and the
-// call itself, because all three count against http.Server.WriteTimeout. A publish must
-// not commit when its response can no longer be written.
+// occupy a slot. A single deadline covers reading the request, waiting for a slot and the
+// call itself, because all three count against http.Server.WriteTimeout. Otherwise, a
+// publish could commit when its response can no longer be written.
 func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, account *limits.Account, next http.Handler) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
-	reserved := h.requestMemory.newReservation(r, h.acquireTimeout)
-	reserved.account = account
-	defer reserved.close()
-	body, err := h.readBody(ctx, reserved, w, r)
+	memory := h.requestMemory.newReservation(r, h.acquireTimeout)
+	memory.account = account
+	defer memory.close()
+	body, err := h.readBody(ctx, memory, w, r)
 	if err != nil {
 		h.rejectBody(w, r, err)
 		return
 	}
-	// Public RPCs have small responses, and anonymous clients must not occupy the slots.
+	// Take a per-client slot and then a global slot. Public RPCs skip both, because their
+	// responses are small and anonymous clients must not be able to use up the slots.
 	if !h.config.Methods[r.URL.Path].Public {
-		for _, slots := range []*semaphore.Weighted{reserved.share.unarySlots, h.unarySlots} {
+		for _, slots := range []*semaphore.Weighted{memory.share.unarySlots, h.unarySlots} {
 			if !h.acquireSlot(ctx, slots, w, r) {
 				return
 			}
@@ -447,7 +450,7 @@ func (h *Handler) acquireSlot(ctx context.Context, slots *semaphore.Weighted, w 
 // readBody reads the request body before ctx's deadline and decompresses it if
 // Content-Encoding is gzip. For a compressed enveloped message, it reserves the memory
 // that decompression will need.
-func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.ResponseWriter, r *http.Request) ([]byte, error) {
+func (h *Handler) readBody(ctx context.Context, memory *reservation, w http.ResponseWriter, r *http.Request) ([]byte, error) {
 	control := http.NewResponseController(w)
 	if deadline, ok := ctx.Deadline(); ok {
 		_ = control.SetReadDeadline(deadline)
@@ -456,7 +459,7 @@ func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.Re
 	if method := h.config.Methods[r.URL.Path]; method.Public {
 		limit = maxPublicBodyBytes
 	} else if method.Streaming {
-		limit = maxSmallBodyBytes
+		limit = maxStreamingRequestBytes
 	} else if strings.HasPrefix(r.URL.Path, streamsPath) {
 		limit = int64(h.config.MaxFrameBytes) // the body is the payload
 	}
@@ -465,17 +468,19 @@ func (h *Handler) readBody(ctx context.Context, reserved *reservation, w http.Re
 		in = &gzipBody{ReadCloser: in, limit: limit}
 		r.Header.Del("Content-Encoding")
 	}
-	body, err := reserved.readAll(ctx, in)
+	body, err := memory.readAll(ctx, in)
 	if err != nil {
 		return nil, err
 	}
 	if isEnveloped(r) && len(body) > envelopeBytes && body[0]&flagCompressed != 0 {
-		if err := reserved.grow(ctx, 3*min(int64(len(body))*maxGzipRatio, limit)); err != nil {
+		// Reserve three times the largest possible decompressed size, which leaves room for
+		// intermediate buffers.
+		if err := memory.grow(ctx, 3*min(int64(len(body))*maxGzipRatio, limit)); err != nil {
 			return nil, err
 		}
 	}
-	// net/http keeps reading to detect a disconnect, and a timeout there would cancel
-	// the call.
+	// Clear the read deadline. net/http keeps reading in the background to detect a
+	// disconnect, and would cancel the call if that read timed out.
 	_ = control.SetReadDeadline(time.Time{})
 	return body, nil
 }

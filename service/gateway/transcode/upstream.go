@@ -108,7 +108,7 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// never reaches the server.
 	body, err := io.ReadAll(r.Body)
 	if err == nil && len(body) == 0 {
-		// Even an empty message has an envelope.
+		// Even an empty gRPC message has a 5-byte prefix, so an empty body holds no message.
 		err = errors.New("missing request message")
 	}
 	if err == nil && call.needsValidation {
@@ -134,12 +134,12 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // connection.
 func withDeadline(r *http.Request) (*http.Request, context.CancelFunc) {
 	timeout, hasTimeout := parseGRPCTimeout(r.Header.Get("Grpc-Timeout"))
-	deadline, ok := r.Context().Deadline()
+	deadline, hasDeadline := r.Context().Deadline()
 	switch remaining := time.Until(deadline); {
-	case hasTimeout && (!ok || timeout < remaining):
+	case hasTimeout && (!hasDeadline || timeout < remaining):
 		ctx, cancel := context.WithTimeout(r.Context(), timeout)
 		return r.WithContext(ctx), cancel
-	case ok:
+	case hasDeadline:
 		r.Header.Set("Grpc-Timeout", strconv.FormatInt(max(remaining.Milliseconds(), 0)+1, 10)+"m")
 	}
 	return r, func() {}
@@ -150,7 +150,7 @@ var timeoutUnits = map[byte]time.Duration{
 }
 
 // parseGRPCTimeout parses a Grpc-Timeout value: up to 8 digits and a unit. It returns
-// false for a missing or malformed value, and leaves rejecting the latter to the server.
+// false for a missing or malformed value. The server rejects malformed values itself.
 func parseGRPCTimeout(text string) (time.Duration, bool) {
 	if len(text) < 2 || len(text) > 9 {
 		return 0, false
@@ -193,7 +193,7 @@ func rewriteProxyRequest(r *httputil.ProxyRequest) {
 		}
 	}
 	r.Out.Header.Set("Te", "trailers")
-	// For the server's log. Any value from the client was removed above.
+	// The server logs this address. Any X-Forwarded-For sent by the client was removed above.
 	r.Out.Header.Set("X-Forwarded-For", r.In.RemoteAddr)
 }
 
@@ -225,7 +225,8 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 	if st := callStateFrom(ctx).abortStatus.Load(); st != nil {
 		return st
 	}
-	// Check the clock and not ctx.Err, because the server's timer may fire before ours.
+	// The server may end the call at the deadline just before the context's timer fires.
+	// ctx.Err is still nil then, so compare the deadline with the current time instead.
 	deadline, hasDeadline := ctx.Deadline()
 	switch {
 	case hasDeadline && !time.Now().Before(deadline):
@@ -240,14 +241,15 @@ func (u *upstream) transportErrorStatus(r *http.Request, err error) *status.Stat
 			return st
 		}
 	} else if u.methods[r.URL.Path].Publishes {
-		// UNAVAILABLE would promise that nothing was stored.
+		// The request may have reached the server. Report UNKNOWN, because clients take
+		// UNAVAILABLE to mean that nothing was stored.
 		return statusWithReason(codes.Unknown, clientlib.ReasonOutcomeUnknown, "connection to the server lost; the request may or may not have been committed")
 	}
 	return status.New(codes.Unavailable, "server unreachable or connection lost")
 }
 
 // wrapResponse makes an interrupted response end with a gRPC status. By default,
-// ReverseProxy would abort the client's connection without one.
+// ReverseProxy would abort the client's connection without sending a status.
 func (u *upstream) wrapResponse(response *http.Response) error {
 	response.Body = &responseBody{ReadCloser: response.Body, response: response, upstream: u}
 	return nil

@@ -2,8 +2,8 @@
 //
 // Absolute numbers from a shared machine are unreliable, so each case measures Fanfare
 // and its reference implementations (cmd/benchref) in alternating rounds and reports the
-// median ratio with its spread. Load comes from this process (package load). CPU time
-// and memory come from the operating system ([ReadUsage]).
+// median ratio with its spread. This process generates the traffic, using package load.
+// CPU time and memory usage are read from the operating system ([ReadUsage]).
 //
 // A case stops the servers it started and closes the streams it created on an external
 // server. See docs/benchmarks/README.md for usage and results.
@@ -36,8 +36,8 @@ type Case struct {
 	// Sizes are the default workload sizes. Performance targets apply only at these
 	// sizes.
 	Sizes Sizes
-	// Restarts is true if every round needs a fresh server. An external server is then
-	// measured for a single round.
+	// Restarts is true if every round needs a fresh server. An external server cannot be
+	// restarted, so such a case measures it for only one round.
 	Restarts bool
 	// NeedsPID is true if the case cannot run without the server's CPU or memory usage.
 	NeedsPID bool
@@ -81,8 +81,9 @@ type Config struct {
 	PID int
 	// Executable is the fanfare binary used to start servers.
 	Executable string
-	// Database is the PostgreSQL URL for the servers that the benchmark starts, which use
-	// [Schema]. If it is empty, those servers use SQLite in a temporary directory.
+	// Database is the PostgreSQL URL for the servers that the benchmark starts. They keep
+	// their tables in the schema named by [Schema]. If Database is empty, the servers use
+	// SQLite in a temporary directory.
 	Database string
 	// Reference is the path of the benchref binary. If empty, the reference
 	// implementations are not measured.
@@ -197,9 +198,9 @@ type Run struct {
 // own.
 func (r *Run) External() bool { return r.Server != "" }
 
-// hasSQLReference reports whether the reference implementations that use PostgreSQL can
-// run. They need both --reference and --database. If --reference is set without
-// --database, it tells the user that they are skipped.
+// hasSQLReference reports whether the PostgreSQL-based reference implementations can run,
+// which requires both --reference and --database. If only --database is missing, it also
+// tells the user how to include these implementations.
 func (r *Run) hasSQLReference() bool {
 	if r.Reference != "" && r.Database == "" {
 		r.Notef("%s: the reference implementations require PostgreSQL; pass --database to include them", r.Scenario)
@@ -252,32 +253,32 @@ type Results[M any] struct {
 // MeasureRounds measures every variant once per round. It reverses their order every
 // round, so that drift in machine load affects all variants equally.
 func MeasureRounds[M any](ctx context.Context, r *Run, variants ...Variant[M]) (*Results[M], error) {
-	m := &Results[M]{}
-	var measured []Variant[M]
-	for _, s := range variants {
-		if s.Measure != nil {
-			measured = append(measured, s)
-			m.names = append(m.names, s.Name)
+	results := &Results[M]{}
+	var enabledVariants []Variant[M]
+	for _, v := range variants {
+		if v.Measure != nil {
+			enabledVariants = append(enabledVariants, v)
+			results.names = append(results.names, v.Name)
 		}
 	}
-	m.values = make([][]M, len(measured))
+	results.values = make([][]M, len(enabledVariants))
 	for round := range r.Rounds {
-		for i := range measured {
+		for i := range enabledVariants {
 			if round%2 == 1 {
-				i = len(measured) - 1 - i
+				i = len(enabledVariants) - 1 - i
 			}
-			r.Progressf("round %d of %d, %s", round+1, r.Rounds, measured[i].Name)
-			value, err := measured[i].Measure(ctx)
+			r.Progressf("round %d of %d, %s", round+1, r.Rounds, enabledVariants[i].Name)
+			value, err := enabledVariants[i].Measure(ctx)
 			if ctx.Err() != nil {
 				return nil, context.Cause(ctx)
 			}
 			if err != nil {
-				return nil, fmt.Errorf("%s: %w", measured[i].Name, err)
+				return nil, fmt.Errorf("%s: %w", enabledVariants[i].Name, err)
 			}
-			m.values[i] = append(m.values[i], value)
+			results.values[i] = append(results.values[i], value)
 		}
 	}
-	return m, nil
+	return results, nil
 }
 
 // Values extracts one value per round for a variant. It returns nil if the variant was

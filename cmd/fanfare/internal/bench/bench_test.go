@@ -34,27 +34,28 @@ func TestMeasureRounds_AlternatesOrder(t *testing.T) {
 	m, err := MeasureRounds(t.Context(), r, variant(Fanfare), variant("b"), Variant[int]{Name: "skipped"}, variant("c"))
 	require.NoError(t, err)
 	require.Equal(t, "fanfare b c c b fanfare fanfare b c", strings.Join(order, " "))
-	number := func(i int) float64 { return float64(i) }
+	toFloat := func(i int) float64 { return float64(i) }
 	for variant, want := range map[string][]float64{Fanfare: {1, 6, 7}, "b": {2, 5, 8}, "c": {3, 4, 9}, "skipped": nil} {
-		require.Equal(t, want, m.Values(variant, number))
+		require.Equal(t, want, m.Values(variant, toFloat))
 	}
 }
 
 func TestMeasureRounds_StopsOnError(t *testing.T) {
-	broken := errors.New("broken")
+	errBroken := errors.New("broken")
 	r, _ := newRun(Sizes{}, 3)
 	calls := 0
-	_, err := MeasureRounds(t.Context(), r, Variant[int]{"a", func(context.Context) (int, error) { calls++; return 0, broken }})
-	require.ErrorIs(t, err, broken)
+	_, err := MeasureRounds(t.Context(), r, Variant[int]{"a", func(context.Context) (int, error) { calls++; return 0, errBroken }})
+	require.ErrorIs(t, err, errBroken)
 	require.Contains(t, err.Error(), "a: ")
 	require.Equal(t, 1, calls)
-	interrupted := errors.New("interrupted")
+	errInterrupted := errors.New("interrupted")
 	ctx, cancel := context.WithCancelCause(t.Context())
-	_, err = MeasureRounds(ctx, r, Variant[int]{"a", func(context.Context) (int, error) { cancel(interrupted); return 0, nil }})
-	assert.ErrorIs(t, err, interrupted)
+	_, err = MeasureRounds(ctx, r, Variant[int]{"a", func(context.Context) (int, error) { cancel(errInterrupted); return 0, nil }})
+	assert.ErrorIs(t, err, errInterrupted)
 }
 
-// A ratio of medians could pair a quiet round with a busy one.
+// Ratios are computed per round. Dividing one median by another could compare values from
+// different rounds, measured under different machine load.
 func TestReportMetric_UsesMedianOfRatios(t *testing.T) {
 	r, lines := newRun(Sizes{Bytes: 200}, 3)
 	err := r.ReportMetric(Metric{
@@ -80,16 +81,16 @@ func TestReportMetric_Targets(t *testing.T) {
 		name   string
 		metric Metric
 		sizes  Sizes
-		// want is "yes", "no" or "none".
+		// want is "met", "missed", or "none" if no target applies.
 		want string
 	}{
-		{"lower bound met", Metric{ComparedWith: "o", References: []float64{1}, Target: AtLeast(12)}, Sizes{}, "yes"},
-		{"lower bound missed", Metric{ComparedWith: "o", References: []float64{1.01}, Target: AtLeast(12)}, Sizes{}, "no"},
-		{"upper bound met", Metric{ComparedWith: "o", References: []float64{1}, Target: AtMost(12)}, Sizes{}, "yes"},
-		{"upper bound missed", Metric{ComparedWith: "o", References: []float64{0.99}, Target: AtMost(12)}, Sizes{}, "no"},
-		{"absolute bound met", Metric{Target: AtMost(12)}, Sizes{}, "yes"},
-		{"absolute bound missed", Metric{Target: AtMost(11)}, Sizes{}, "no"},
-		{"no reference was measured", Metric{ComparedWith: "o", Target: AtMost(12)}, Sizes{}, "none"},
+		{"lower bound met", Metric{ComparedWith: "other", References: []float64{1}, Target: AtLeast(12)}, Sizes{}, "met"},
+		{"lower bound missed", Metric{ComparedWith: "other", References: []float64{1.01}, Target: AtLeast(12)}, Sizes{}, "missed"},
+		{"upper bound met", Metric{ComparedWith: "other", References: []float64{1}, Target: AtMost(12)}, Sizes{}, "met"},
+		{"upper bound missed", Metric{ComparedWith: "other", References: []float64{0.99}, Target: AtMost(12)}, Sizes{}, "missed"},
+		{"absolute bound met", Metric{Target: AtMost(12)}, Sizes{}, "met"},
+		{"absolute bound missed", Metric{Target: AtMost(11)}, Sizes{}, "missed"},
+		{"no reference was measured", Metric{ComparedWith: "other", Target: AtMost(12)}, Sizes{}, "none"},
 		{"non-default sizes", Metric{Target: AtMost(12)}, Sizes{Bytes: 7}, "none"},
 		{"no target", Metric{}, Sizes{}, "none"},
 	} {
@@ -99,7 +100,7 @@ func TestReportMetric_Targets(t *testing.T) {
 		require.NoError(t, r.ReportMetric(c.metric))
 		got := "none"
 		if l := (*lines)[0]; l.Met != nil {
-			got = map[bool]string{true: "yes", false: "no"}[*l.Met]
+			got = map[bool]string{true: "met", false: "missed"}[*l.Met]
 		} else {
 			require.Nil(t, l.Target, c.name)
 		}
@@ -108,15 +109,15 @@ func TestReportMetric_Targets(t *testing.T) {
 }
 
 func TestReportMetric_RejectsInvalidValues(t *testing.T) {
-	for _, f := range []Metric{
+	for _, metric := range []Metric{
 		{},
 		{Values: []float64{math.NaN()}},
 		{Values: []float64{math.Inf(1)}},
-		{Values: []float64{1}, ComparedWith: "o", References: []float64{0}},
-		{Values: []float64{1}, ComparedWith: "o", References: []float64{math.NaN()}},
+		{Values: []float64{1}, ComparedWith: "other", References: []float64{0}},
+		{Values: []float64{1}, ComparedWith: "other", References: []float64{math.NaN()}},
 	} {
 		r, lines := newRun(Sizes{}, 1)
-		require.ErrorIs(t, r.ReportMetric(f), errInvalidMeasurement)
+		require.ErrorIs(t, r.ReportMetric(metric), errInvalidMeasurement)
 		require.Empty(t, *lines)
 	}
 }
@@ -136,18 +137,18 @@ func TestQuantile(t *testing.T) {
 }
 
 func TestMeasure_AlwaysCleansUp(t *testing.T) {
-	broken := errors.New("broken")
+	errBroken := errors.New("broken")
 	for _, c := range []struct {
 		name      string
 		result    error
 		interrupt bool
-	}{{"done", nil, false}, {"failed", broken, false}, {"interrupted", context.Canceled, true}} {
+	}{{"done", nil, false}, {"failed", errBroken, false}, {"interrupted", context.Canceled, true}} {
 		ctx, cancel := context.WithCancel(t.Context())
-		var ended []string
-		one := Case{Name: "one", Run: func(_ context.Context, r *Run) error {
+		var cleanupCalls []string
+		benchCase := Case{Name: "one", Run: func(_ context.Context, r *Run) error {
 			for i := range 2 {
 				r.Cleanup(func(ctx context.Context) error {
-					ended = append(ended, fmt.Sprintf("%d %v", i, ctx.Err()))
+					cleanupCalls = append(cleanupCalls, fmt.Sprintf("%d %v", i, ctx.Err()))
 					return nil
 				})
 			}
@@ -156,23 +157,23 @@ func TestMeasure_AlwaysCleansUp(t *testing.T) {
 			}
 			return c.result
 		}}
-		err := (&Scenario{Name: "s"}).Measure(ctx, Config{Rounds: 1}, &one)
+		err := (&Scenario{Name: "s"}).Measure(ctx, Config{Rounds: 1}, &benchCase)
 		cancel()
 		require.ErrorIs(t, err, c.result)
-		require.Equal(t, "[1 <nil> 0 <nil>]", fmt.Sprint(ended))
+		require.Equal(t, "[1 <nil> 0 <nil>]", fmt.Sprint(cleanupCalls), "cleanups must run in reverse order, with a context that is not canceled")
 	}
 	failingCleanup := Case{Name: "one", Run: func(_ context.Context, r *Run) error {
-		r.Cleanup(func(context.Context) error { return broken })
+		r.Cleanup(func(context.Context) error { return errBroken })
 		return nil
 	}}
 	err := (&Scenario{Name: "s"}).Measure(t.Context(), Config{Rounds: 1}, &failingCleanup)
-	require.ErrorIs(t, err, broken)
+	require.ErrorIs(t, err, errBroken)
 	require.Contains(t, err.Error(), "s one: ")
-	interrupted, cancel := context.WithCancel(t.Context())
+	canceledCtx, cancel := context.WithCancel(t.Context())
 	cancel()
 	var notes []string
 	config := Config{Server: "127.0.0.1:7420", Rounds: 1, Note: func(text string) { notes = append(notes, text) }}
-	err = (&Scenario{Name: "s"}).Measure(interrupted, config, &failingCleanup)
+	err = (&Scenario{Name: "s"}).Measure(canceledCtx, config, &failingCleanup)
 	require.ErrorIs(t, err, context.Canceled)
 	require.Equal(t, "[s one: broken]", fmt.Sprint(notes))
 }
@@ -220,10 +221,10 @@ func TestSequenceChecker(t *testing.T) {
 		{nil, true}, {[]uint64{1}, true}, {[]uint64{2, 1, 3}, true},
 		{[]uint64{2}, false}, {[]uint64{1, 3}, false}, {[]uint64{1, 2, 2}, false}, {[]uint64{1, 1, 3}, false}, {[]uint64{0, 1}, false},
 	} {
-		var n sequenceChecker
+		var checker sequenceChecker
 		for _, s := range c.sequences {
-			n.add(s)
+			checker.add(s)
 		}
-		require.Equal(t, c.valid, n.check() == nil, "sequences %v", c.sequences)
+		require.Equal(t, c.valid, checker.check() == nil, "sequences %v", c.sequences)
 	}
 }

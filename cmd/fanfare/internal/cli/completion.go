@@ -84,14 +84,14 @@ func (p *program) completeFlags(cmd *cobra.Command) {
 	if cmd.ValidArgsFunction == nil && cmd.ValidArgs == nil && !cmd.HasSubCommands() {
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
 	}
-	complete := func(f *pflag.Flag) {
-		if _, done := cmd.GetFlagCompletionFunc(f.Name); done || slices.Contains(fileFlags, f.Name) {
+	register := func(f *pflag.Flag) {
+		if _, registered := cmd.GetFlagCompletionFunc(f.Name); registered || slices.Contains(fileFlags, f.Name) {
 			return
 		}
 		// This fails only for an unknown flag.
 		_ = cmd.RegisterFlagCompletionFunc(f.Name, p.flagCompletion(f.Name))
 	}
-	cmd.NonInheritedFlags().VisitAll(complete)
+	cmd.NonInheritedFlags().VisitAll(register)
 }
 
 func (p *program) flagCompletion(name string) cobra.CompletionFunc {
@@ -168,7 +168,7 @@ func (p *program) completePolicy(cmd *cobra.Command, args []string, _ string) ([
 // streamNames lists the streams of channel (or of all channels, if it is empty) and
 // extracts a name from each. On an error or timeout it returns the names collected so
 // far.
-func (p *program) streamNames(cmd *cobra.Command, channel string, name func(*fanfarev1.Stream) string) (names []string) {
+func (p *program) streamNames(cmd *cobra.Command, channel string, nameOf func(*fanfarev1.Stream) string) (names []string) {
 	c := p.completionConnection(cmd)
 	_ = c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) error {
 		client := fanfarev1.NewFanfareServiceClient(conn)
@@ -179,7 +179,7 @@ func (p *program) streamNames(cmd *cobra.Command, channel string, name func(*fan
 				return err
 			}
 			for _, stream := range page.GetStreams() {
-				names = append(names, name(stream))
+				names = append(names, nameOf(stream))
 			}
 			if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
 				break
@@ -214,7 +214,9 @@ func (p *program) completionConnection(cmd *cobra.Command) *connection {
 			value = cmd.Flags().Lookup(f.Name).Value.String()
 		}
 		if value != "" && f.Value.Set(value) != nil {
-			c.tls.enabled = true // a typo must not send the token in plaintext
+			// The TLS setting is invalid. Enable TLS anyway, so that a typo does not cause the token
+			// to be sent in plaintext.
+			c.tls.enabled = true
 		}
 	})
 	return c
@@ -229,8 +231,9 @@ func safeCompletions(names []string) []cobra.Completion {
 
 // isShellSafe reports whether every shell reads name as one literal word that is not a
 // flag. Publishers choose the names, and completion scripts insert and evaluate them
-// unquoted, so other names could inject commands.
+// unquoted, so an unsafe name could inject commands.
 func isShellSafe(name string) bool {
+	// Cobra displays a completion that starts with "_activeHelp_" as a help message.
 	if name == "" || name[0] == '-' || strings.HasPrefix(name, "_activeHelp_") {
 		return false
 	}

@@ -16,7 +16,8 @@ spec:
     type: RollingUpdate
     rollingUpdate: { maxUnavailable: 0, maxSurge: 1 }
     {{- end }}
-  # Pace the rollout so that only one pod drains at a time.
+  # Wait as long as an old pod can take to exit (the drain delay plus 20 seconds), so that
+  # only one pod drains at a time during a rollout.
   minReadySeconds: {{ $sqlite | ternary 0 (add .Values.drainDelaySeconds 20) }}
   selector:
     matchLabels:
@@ -27,10 +28,11 @@ spec:
         {{- include "fanfare.selector" . | nindent 8 }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
-      # The server exits within 20 seconds after the drain delay.
+      # The server exits within 20 seconds after the drain delay. Allow 5 more as a margin.
       terminationGracePeriodSeconds: {{ add .Values.drainDelaySeconds 25 }}
       automountServiceAccountToken: false
-      # Service links would add FANFARE_* variables.
+      # Service links would add FANFARE_* environment variables, and the server uses that prefix
+      # for its own settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
@@ -57,7 +59,7 @@ spec:
             {{- if $sqlite }}
             - --store=sqlite:/var/lib/fanfare/fanfare.db
             {{- else }}
-            # A rollout adds one starting pod and one draining pod.
+            # Count two extra pods, because a rollout adds one starting and one draining pod.
             - --replicas={{ add .Values.replicaCount 2 }}
             {{- end }}
             {{- if .Values.auth.secretName }}
