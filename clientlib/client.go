@@ -34,7 +34,7 @@ type Client struct {
 	closing chan struct{}
 
 	mu sync.Mutex // guards the fields below
-	// cancels holds the cancel function of each of those goroutines.
+	// cancels holds the cancel function of each running goroutine that spawn started.
 	cancels      map[uint64]context.CancelCauseFunc
 	lastCancelID uint64
 }
@@ -55,8 +55,8 @@ func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 }
 
 // Close stops the client's subscriptions, publishers, workers and session, and waits for their
-// goroutines. Close publishers first, or their unacknowledged frames have an unknown
-// outcome.
+// goroutines. Close each publisher before the client. Otherwise, frames that have not been
+// acknowledged may or may not have been stored.
 //
 // Later calls to [Client.Publish] and [Client.PublishBatch] return [ErrClosed]. Calls in
 // progress stop retrying, but Close does not wait for them. The connection stays open.
@@ -117,9 +117,9 @@ func (c *Client) removeCancel(id uint64) {
 // streamWaitTimeout limits how long a streaming RPC waits for a free HTTP/2 stream.
 const streamWaitTimeout = 5 * time.Second
 
-// isConnected reports whether the connection is known to be ready. If the connection is
-// ready and a call has still not been sent, grpc-go has silently queued the call until an
-// HTTP/2 stream is free.
+// isConnected reports whether the connection is known to be ready. Callers use it to
+// detect the server's limit on HTTP/2 streams: if a call has not been sent although the
+// connection is ready, grpc-go has queued the call until a stream is free.
 func (c *Client) isConnected() bool {
 	conn, ok := c.conn.(*grpc.ClientConn)
 	return ok && conn.GetState() == connectivity.Ready
@@ -153,8 +153,8 @@ const (
 	// keepaliveTime must exceed the server's minimum ping interval of 10 s.
 	keepaliveTime    = 20 * time.Second
 	keepaliveTimeout = 10 * time.Second
-	// grpc-go's dynamic flow control sends a ping and a window update after nearly every
-	// message on a quiet connection, and the server has to process both.
+	// Fixed window sizes turn off grpc-go's dynamic flow control, which costs server CPU: on
+	// a quiet connection, it sends a ping and a window update after nearly every message.
 	streamWindowBytes = 1 << 20
 	connWindowBytes   = 16 << 20
 )

@@ -20,9 +20,9 @@ const expiryMargin = 10 * time.Second
 // one refresh.
 type tokenCache struct {
 	source TokenSource // may be nil
-	// lock is a cancelable mutex that guards last and serializes calls to source.
-	lock chan struct{}
-	last string
+	// lock is a cancelable mutex that guards latestToken and serializes calls to source.
+	lock        chan struct{}
+	latestToken string
 }
 
 func newTokenCache(source TokenSource) tokenCache {
@@ -45,8 +45,8 @@ func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, err
 	case <-ctx.Done():
 		return "", &tokenError{context.Cause(ctx)}
 	}
-	if rejectedToken != "" && c.last != rejectedToken {
-		return c.last, nil
+	if rejectedToken != "" && c.latestToken != rejectedToken {
+		return c.latestToken, nil // another RPC has already replaced the rejected token
 	}
 	token, err := c.source(ctx, rejectedToken != "")
 	if err == nil && rejectedToken == "" && expiresSoon(token) {
@@ -58,12 +58,13 @@ func (c *tokenCache) get(ctx context.Context, rejectedToken string) (string, err
 	if err != nil {
 		return "", &tokenError{err}
 	}
-	c.last = token
+	c.latestToken = token
 	return token, nil
 }
 
 // checkToken rejects a token that is not a valid header value, typically because of a
-// trailing newline. grpc-go would report it as a retryable INTERNAL error.
+// trailing newline. Without this check, grpc-go would fail the RPC with INTERNAL, and the
+// client would keep retrying.
 func checkToken(token string) error {
 	if i := strings.IndexFunc(token, func(r rune) bool { return r < ' ' || r > '~' }); i >= 0 {
 		return fmt.Errorf("invalid token: byte %d is not printable ASCII", i)
@@ -93,6 +94,7 @@ func jwtExpiry(token string) (expires time.Time, known bool) {
 	if json.Unmarshal(payload, &claims) != nil || claims.Expires == nil {
 		return time.Time{}, false
 	}
+	// Cap exp at a time about 17,000 years from now, so that a huge value cannot overflow.
 	return time.Unix(int64(min(*claims.Expires, math.MaxInt32<<8)), 0), true
 }
 
@@ -103,9 +105,9 @@ type authState struct {
 	current string
 	// rejected, if not empty, is a token that must be replaced before the next RPC.
 	rejected string
-	// renewed is true if a token refresh was requested since the server last accepted an
-	// RPC. A second rejection is then permanent.
-	renewed bool
+	// refreshRequested is true if a new token was requested since the server last accepted
+	// an RPC. If the server also rejects the new token, the operation fails without a retry.
+	refreshRequested bool
 }
 
 // authorize adds a bearer token to ctx if there is a token source.
@@ -124,11 +126,11 @@ func (a *authState) authorize(ctx context.Context) (context.Context, error) {
 // requestRefresh reports whether to retry with a new token after e. If so, it marks the
 // current token as rejected.
 func (a *authState) requestRefresh(e *Error) bool {
-	if e.Code != codes.Unauthenticated || a.tokens.source == nil || a.renewed {
+	if e.Code != codes.Unauthenticated || a.tokens.source == nil || a.refreshRequested {
 		return false
 	}
-	a.rejected, a.renewed = a.current, true
+	a.rejected, a.refreshRequested = a.current, true
 	return true
 }
 
-func (a *authState) onAccepted() { a.renewed = false }
+func (a *authState) onAccepted() { a.refreshRequested = false }

@@ -34,7 +34,8 @@ func announcement(kind backlog.AnnouncementKind, origin, sequence uint64, change
 	return a
 }
 
-// ephemeral returns a frame sent from origin 5 on a stream whose head has origin 7.
+// ephemeral returns the announcement of an ephemeral frame. The announcement's origin (5)
+// differs from the origin of the stream's head (7), as it does after a database restart.
 func ephemeral(sequence uint64, payload []byte) backlog.Announcement {
 	return announcement(backlog.AnnounceEphemeral, 5, sequence, func(a *backlog.Announcement) {
 		a.Frame.Position.Epoch = a.StreamEpoch ^ 7
@@ -106,15 +107,16 @@ func TestEnvelope_EphemeralTextFormat(t *testing.T) {
 	require.True(t, strings.HasSuffix(EncodeEnvelope(testKey, e), "\t"+want))
 }
 
-// The schema computes the HMAC with nested sha256() calls.
+// The SQL functions compute the HMAC with nested sha256() calls, and the Go signer must give
+// the same result. 0x5c and 0x36 are the outer and inner pad bytes from RFC 2104.
 func TestSigner_MatchesSQL(t *testing.T) {
 	t.Parallel()
 	db := pgtest.Dial(t, pgtest.NewDatabase(t))
-	pad := func(with byte) []byte {
+	pad := func(mask byte) []byte {
 		p := make([]byte, 64)
 		copy(p, testKey.Secret)
 		for i := range p {
-			p[i] ^= with
+			p[i] ^= mask
 		}
 		return p
 	}
@@ -124,7 +126,8 @@ func TestSigner_MatchesSQL(t *testing.T) {
 	}
 }
 
-// A newer writer may add fields to lines and kinds of entries.
+// A newer version may append fields to a line ("new" below) or add entry kinds ("Z" and
+// "HZ"). The decoder must ignore both.
 func TestDecodeEnvelope_ForwardCompatible(t *testing.T) {
 	got, err := DecodeEnvelope("F1\t1\tdigest\t2\t3\t4\t1\tnew\nZ\twhat ever\nC\tc\ts\t8\t9\t10\tnew\nD\tc\ts\t8\t9\t99\t\t\t\taGk=\tnew\nH\tnew\nHZ\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk=\tnew\nP\tc\ts\t8\t9\tid\tnew")
 	require.NoError(t, err)
@@ -136,8 +139,10 @@ func TestDecodeEnvelope_ForwardCompatible(t *testing.T) {
 	require.Equal(t, "id", got.Announcements[3].RowID)
 }
 
+// The first letter of each entry is its kind: D is a durable frame, P a pointer, C a close,
+// E an ephemeral frame and S a part of a split entry. See Envelope for the fields.
 func TestDecodeEnvelope_Malformed(t *testing.T) {
-	head := "F1\t1\tdigest\t2\t3\t4\t1"
+	header := "F1\t1\tdigest\t2\t3\t4\t1"
 	for name, test := range map[string]struct {
 		payload string
 		want    error
@@ -150,36 +155,36 @@ func TestDecodeEnvelope_Malformed(t *testing.T) {
 		"no version":             {"F\tx", ErrUnreadable},
 		"version without fields": {"F1", ErrUnreadable},
 		"no digest":              {"F1\t1\t", ErrUnreadable},
-		"short":                  {"F1\t1\td\t2\t3\t4", ErrUnreadable},
-		"negative key":           {"F1\t-1\td\t2\t3\t4\t1", ErrUnreadable},
+		"truncated header":       {"F1\t1\td\t2\t3\t4", ErrUnreadable},
+		"negative key ID":        {"F1\t-1\td\t2\t3\t4\t1", ErrUnreadable},
 		"origin above 2^63":      {"F1\t1\td\t9223372036854775808\t3\t4\t1", ErrUnreadable},
 		"process id above 2^32":  {"F1\t1\td\t2\t4294967296\t4\t1", ErrUnreadable},
-		"hexadecimal":            {"F1\t1\td\t0x2\t3\t4\t1", ErrUnreadable},
-		"short frame":            {head + "\nD\tc\ts\t8\t9\t99\t\t\t", ErrUnreadable},
-		"short pointer":          {head + "\nP\tc\ts\t8\t9", ErrUnreadable},
-		"short close":            {head + "\nC\tc\ts\t8\t9", ErrUnreadable},
-		"no channel":             {head + "\nC\t\ts\t8\t9\t10", ErrUnreadable},
-		"long scope":             {head + "\nC\tc\t" + strings.Repeat("s", 256) + "\t8\t9\t10", ErrUnreadable},
-		"invalid UTF-8":          {head + "\nC\t\xff\ts\t8\t9\t10", ErrUnreadable},
-		"negative sequence":      {head + "\nC\tc\ts\t8\t-9\t10", ErrUnreadable},
-		"huge sequence":          {head + "\nC\tc\ts\t8\t9223372036854775808\t10", ErrUnreadable},
-		"huge epoch":             {head + "\nP\tc\ts\t18446744073709551615\t9\tid", ErrUnreadable},
-		"bad base64":             {head + "\nD\tc\ts\t8\t9\t99\t\t\t\taGk", ErrUnreadable},
-		"base64 with CR":         {head + "\nD\tc\ts\t8\t9\t99\t\t\t\ta\rGk=", ErrUnreadable},
-		"bad headers":            {head + "\nD\tc\ts\t8\t9\t99\t\t\t[1]\taGk=", ErrUnreadable},
-		"short ephemeral":        {head + "\nE\tc\ts\t8\t9\t7\t99\t\t\taGk=", ErrUnreadable},
-		"ephemeral, bad origin":  {head + "\nE\tc\ts\t8\t9\tx\t99\t\t\t\taGk=", ErrUnreadable},
-		"ephemeral, huge origin": {head + "\nE\tc\ts\t8\t9\t9223372036854775808\t99\t\t\t\taGk=", ErrUnreadable},
-		"ephemeral, bad base64":  {head + "\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk", ErrUnreadable},
-		"ephemeral, bad headers": {head + "\nE\tc\ts\t8\t9\t7\t99\t\t\t{\taGk=", ErrUnreadable},
-		"ephemeral, bad time":    {head + "\nE\tc\ts\t8\t9\t7\t\t\t\t\taGk=", ErrUnreadable},
-		"ephemeral, no channel":  {head + "\nE\t\ts\t8\t9\t7\t99\t\t\t\taGk=", ErrUnreadable},
-		"short part":             {head + "\nS\t1\t1\t2", ErrUnreadable},
-		"part 0":                 {head + "\nS\t1\t0\t2\tx", ErrUnreadable},
-		"part after the last":    {head + "\nS\t1\t3\t2\tx", ErrUnreadable},
-		"too many parts":         {head + "\nS\t1\t1\t4294967296\tx", ErrUnreadable},
-		"part without an id":     {head + "\nS\t\t1\t2\tx", ErrUnreadable},
-		"bad time":               {head + "\nD\tc\ts\t8\t9\tnow\t\t\t\taGk=", ErrUnreadable},
+		"hexadecimal origin":     {"F1\t1\td\t0x2\t3\t4\t1", ErrUnreadable},
+		"truncated frame":        {header + "\nD\tc\ts\t8\t9\t99\t\t\t", ErrUnreadable},
+		"truncated pointer":      {header + "\nP\tc\ts\t8\t9", ErrUnreadable},
+		"truncated close":        {header + "\nC\tc\ts\t8\t9", ErrUnreadable},
+		"no channel":             {header + "\nC\t\ts\t8\t9\t10", ErrUnreadable},
+		"long scope":             {header + "\nC\tc\t" + strings.Repeat("s", 256) + "\t8\t9\t10", ErrUnreadable},
+		"invalid UTF-8":          {header + "\nC\t\xff\ts\t8\t9\t10", ErrUnreadable},
+		"negative sequence":      {header + "\nC\tc\ts\t8\t-9\t10", ErrUnreadable},
+		"huge sequence":          {header + "\nC\tc\ts\t8\t9223372036854775808\t10", ErrUnreadable},
+		"huge epoch":             {header + "\nP\tc\ts\t18446744073709551615\t9\tid", ErrUnreadable},
+		"bad base64":             {header + "\nD\tc\ts\t8\t9\t99\t\t\t\taGk", ErrUnreadable},
+		"base64 with CR":         {header + "\nD\tc\ts\t8\t9\t99\t\t\t\ta\rGk=", ErrUnreadable},
+		"bad headers":            {header + "\nD\tc\ts\t8\t9\t99\t\t\t[1]\taGk=", ErrUnreadable},
+		"truncated ephemeral":    {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\taGk=", ErrUnreadable},
+		"ephemeral, bad origin":  {header + "\nE\tc\ts\t8\t9\tx\t99\t\t\t\taGk=", ErrUnreadable},
+		"ephemeral, huge origin": {header + "\nE\tc\ts\t8\t9\t9223372036854775808\t99\t\t\t\taGk=", ErrUnreadable},
+		"ephemeral, bad base64":  {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk", ErrUnreadable},
+		"ephemeral, bad headers": {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\t{\taGk=", ErrUnreadable},
+		"ephemeral, bad time":    {header + "\nE\tc\ts\t8\t9\t7\t\t\t\t\taGk=", ErrUnreadable},
+		"ephemeral, no channel":  {header + "\nE\t\ts\t8\t9\t7\t99\t\t\t\taGk=", ErrUnreadable},
+		"truncated part":         {header + "\nS\t1\t1\t2", ErrUnreadable},
+		"part 0":                 {header + "\nS\t1\t0\t2\tx", ErrUnreadable},
+		"part after the last":    {header + "\nS\t1\t3\t2\tx", ErrUnreadable},
+		"too many parts":         {header + "\nS\t1\t1\t4294967296\tx", ErrUnreadable},
+		"part without an id":     {header + "\nS\t\t1\t2\tx", ErrUnreadable},
+		"bad time":               {header + "\nD\tc\ts\t8\t9\tnow\t\t\t\taGk=", ErrUnreadable},
 	} {
 		_, err := DecodeEnvelope(test.payload)
 		require.ErrorIs(t, err, test.want, name)
@@ -228,7 +233,7 @@ func FuzzDecodeEnvelope(f *testing.F) {
 			require.LessOrEqual(t, a.Frame.Position.Epoch, uint64(backlog.MaxPositionValue))
 			require.LessOrEqual(t, a.Frame.Position.Sequence, uint64(backlog.MaxPositionValue))
 			if strings.ContainsAny(a.Frame.ContentType+a.Frame.EventType+a.RowID, "\t\n") {
-				return // cannot be encoded
+				return // tabs and newlines are separators, so a field cannot contain them
 			}
 		}
 		e.Skipped = 0

@@ -52,8 +52,8 @@ const (
 )
 
 // healthService computes readiness for both grpc.health.v1 and /healthz. Over gRPC, it
-// reports readiness under "" and both service names, and liveness under
-// LivenessService.
+// reports readiness under the empty service name and the names of FanfareService and
+// WorkService. It reports liveness under LivenessService.
 type healthService struct {
 	*health.Server
 
@@ -96,12 +96,14 @@ func (d *dependencyState) markUnhealthy(since time.Time, err *rpcError) {
 
 func (d *dependencyState) healthy() bool { return d.err == nil }
 
-// withinTolerance reports whether a ready server may remain ready.
+// withinTolerance reports whether the dependency is healthy or has been unhealthy for less
+// than outageTolerance.
 func (d *dependencyState) withinTolerance(now time.Time) bool {
 	return d.healthy() || now.Sub(d.since) < outageTolerance
 }
 
-// String includes the error's cause, so it must not be shown to clients.
+// String describes the state for logs. The result includes the error's internal cause, so
+// it must not be shown to clients.
 func (d *dependencyState) String() string {
 	if d.healthy() {
 		return "healthy"
@@ -198,8 +200,8 @@ func (h *healthService) watchBus(ctx context.Context) {
 			case sessionID == 0:
 				s.bus.markUnhealthy(time.Now(), h.notListeningError())
 			case changed:
-				// Reset the timestamp even if the disconnect between two listen sessions
-				// went unobserved.
+				// A new session ID means that the bus has reconnected. Reset the timestamp, even
+				// if the outage was too short for this loop to see.
 				s.bus = dependencyState{since: time.Now()}
 			}
 		})
@@ -292,7 +294,8 @@ type Stats struct {
 	Ready, StoreAvailable, Listening bool
 	// Published counts the frames published through this server, without duplicates.
 	Published uint64
-	// UsedSlots is the current usage of MaxSlots, which is [Config.MaxSubscriptions].
+	// UsedSlots counts the open streaming calls and session subscriptions. MaxSlots is their
+	// limit, [Config.MaxSubscriptions].
 	UsedSlots, MaxSlots int
 }
 
@@ -383,15 +386,17 @@ type healthzWarning struct {
 }
 
 const (
-	// The notification queue is normally almost empty. Its usage is measured in pages, so
-	// a full queue may report slightly less than 1.
+	// These warning thresholds are fractions of PostgreSQL's notification queue. The queue is
+	// normally almost empty, so 10% already indicates a problem. Usage is measured in pages,
+	// so a full queue may report slightly less than 1.
 	queueFillingUsage, queueFullUsage = 0.1, 0.999
 	queueRemedy                       = "terminate the PostgreSQL session that runs LISTEN and is idle in a transaction or not reading"
 	// publishFailureTTL is how long a failure is reported if no other publish follows.
 	publishFailureTTL = 5 * time.Minute
 )
 
-// publishFailureAdvice lists the publish errors that indicate a problem with the store.
+// publishFailureAdvice holds the cause and remedy that /healthz shows for each publish error
+// that indicates a problem with the store.
 var publishFailureAdvice = map[fanfarev1.ErrorReason]string{
 	fanfarev1.ErrorReason_ERROR_REASON_NOTIFICATION_QUEUE_FULL: "the PostgreSQL notification queue is full; " + queueRemedy,
 	fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL:               "the store's disk is full; free some space",
@@ -431,21 +436,22 @@ type healthzBus struct {
 }
 
 type healthzStore struct {
-	Reachable bool      `json:"available"`
+	Available bool      `json:"available"`
 	Since     time.Time `json:"since"`
 }
 
 // healthzHub holds the hub's gauges, and its counters since startup.
 type healthzHub struct {
-	// Streams counts resident streams, and Subscribers counts their subscriptions.
+	// Streams counts resident streams, which the hub holds in memory. Subscribers counts
+	// their subscriptions.
 	Streams     int `json:"streams"`
 	Subscribers int `json:"subscribers"`
-	// TailBytes is the memory used by stream tails, and PageBytes the memory used by
-	// replay pages.
+	// TailBytes is the memory used by the streams' recent frames. PageBytes is the memory
+	// used by older frames that were read from the store for replay.
 	TailBytes int64 `json:"tail_bytes"`
 	PageBytes int64 `json:"page_bytes"`
 	// Frames counts frames published to resident streams through any replica or SQL.
-	// Ephemeral counts the ephemeral ones among them.
+	// Ephemeral counts how many of those frames were ephemeral.
 	Frames    uint64 `json:"frames"`
 	Ephemeral uint64 `json:"ephemeral"`
 	// SlowSubscribers counts subscriptions that ended because they missed ephemeral
@@ -487,7 +493,7 @@ func (s *Server) buildHealthz(state *healthState) healthz {
 		Readiness: NewReadiness(state.since, state.draining, reasons),
 		Warnings:  s.healthzWarnings(),
 		Bus:       healthzBus{Kind: s.cfg.BusKind, Listening: state.bus.healthy(), Since: healthzTime(state.bus.since)},
-		Store:     healthzStore{Reachable: state.store.healthy(), Since: healthzTime(state.store.since)},
+		Store:     healthzStore{Available: state.store.healthy(), Since: healthzTime(state.store.since)},
 		Hub:       s.healthzHub(),
 		Work:      s.tasks.Stats(),
 		Published: s.publishes.Load(),

@@ -254,7 +254,7 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 
 			store.setErr(fmt.Errorf("ping: %w: %s", backlog.ErrUnavailable, driverText))
 			document = check(time.Minute, false, 3*time.Minute, noStore)
-			require.False(t, document.Store.Reachable)
+			require.False(t, document.Store.Available)
 			require.LessOrEqual(t, document.Store.Since, document.Since)
 			bus.setSessionID(0)
 			check(time.Minute, false, 3*time.Minute, noStore, noListener)
@@ -264,7 +264,7 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 			s.health.drain()
 			document = check(time.Minute, false, 6*time.Minute, "server is draining")
 			require.True(t, document.Draining)
-			require.True(t, document.Store.Reachable)
+			require.True(t, document.Store.Available)
 		})
 	})
 }

@@ -33,8 +33,8 @@ import (
 
 // compressionRecorder is a stats.Handler that records each response's compression.
 type compressionRecorder struct {
-	mu   sync.Mutex
-	seen []string
+	mu        sync.Mutex
+	encodings []string
 }
 
 func (c *compressionRecorder) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
@@ -48,7 +48,7 @@ func (c *compressionRecorder) HandleRPC(_ context.Context, s stats.RPCStats) {
 	if h, ok := s.(*stats.InHeader); ok {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.seen = append(c.seen, h.Compression)
+		c.encodings = append(c.encodings, h.Compression)
 	}
 }
 
@@ -56,8 +56,8 @@ func TestServerOptions_ResponsesAreNotCompressed(t *testing.T) {
 	t.Parallel()
 	_, conn, _ := serve(t, testServer(nil))
 	recorder := &compressionRecorder{}
-	compressing := dial(t, conn.Target(), grpc.WithStatsHandler(recorder), grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
-	client := fanfarev1.NewFanfareServiceClient(compressing)
+	gzipConn := dial(t, conn.Target(), grpc.WithStatsHandler(recorder), grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
+	client := fanfarev1.NewFanfareServiceClient(gzipConn)
 	frame := &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 10_000)}
 	_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame})
 	require.NoError(t, err)
@@ -68,8 +68,8 @@ func TestServerOptions_ResponsesAreNotCompressed(t *testing.T) {
 	require.NoError(t, err)
 	recorder.mu.Lock()
 	defer recorder.mu.Unlock()
-	require.Len(t, recorder.seen, 2)
-	require.Subset(t, []string{"", "identity"}, recorder.seen)
+	require.Len(t, recorder.encodings, 2)
+	require.Subset(t, []string{"", "identity"}, recorder.encodings)
 }
 
 func TestServerOptions_MaxRequestSize(t *testing.T) {
@@ -90,15 +90,15 @@ func TestServerOptions_MaxRequestSize(t *testing.T) {
 	requireInvalidField(t, err, "frame.payload")
 }
 
-// SetSendCompressor fails on a call that is already canceled. That must not be logged as
-// INTERNAL.
+// SetSendCompressor fails on a call that is already canceled. The interceptors must then
+// return the context's error instead of INTERNAL.
 func TestDisableCompression_CanceledCall(t *testing.T) {
 	t.Parallel()
-	canceled, cancel := context.WithCancel(t.Context())
+	canceledCtx, cancel := context.WithCancel(t.Context())
 	cancel()
-	late, cancelLate := context.WithDeadline(t.Context(), time.Unix(0, 0))
-	defer cancelLate()
-	for want, ctx := range map[codes.Code]context.Context{codes.Canceled: canceled, codes.DeadlineExceeded: late, codes.Internal: t.Context()} {
+	expiredCtx, cancelExpired := context.WithDeadline(t.Context(), time.Unix(0, 0))
+	defer cancelExpired()
+	for want, ctx := range map[codes.Code]context.Context{codes.Canceled: canceledCtx, codes.DeadlineExceeded: expiredCtx, codes.Internal: t.Context()} {
 		// These contexts have no gRPC stream, so SetSendCompressor always fails.
 		_, err := disableCompressionUnary(ctx, nil, nil, nil)
 		require.Equal(t, want, status.Code(err))
@@ -130,7 +130,7 @@ func TestServerOptions_InterceptorsSeeEntireStream(t *testing.T) {
 				results <- err
 				return err
 			}
-			// Install it twice: as the outermost and as the innermost interceptor.
+			// Install observe twice: as the outermost and as the innermost interceptor.
 			fx := newFixture(t, func(c *Config) { c.StreamInterceptors = append(c.StreamInterceptors, observe) })
 			conn := serveInMemory(t, fx.server, insecure.NewCredentials(), grpc.ChainStreamInterceptor(observe))
 			desc := &grpc.StreamDesc{ServerStreams: true, ClientStreams: path.Base(method) == "Session"}
@@ -180,19 +180,19 @@ func TestServerOptions_ConfigInterceptorsRunBeforeAuthentication(t *testing.T) {
 func TestServerOptions_TLS(t *testing.T) {
 	t.Parallel()
 	// Borrow httptest's self-signed certificate for example.com.
-	source := httptest.NewTLSServer(nil)
-	source.Close()
+	tlsServer := httptest.NewTLSServer(nil)
+	tlsServer.Close()
 	roots := x509.NewCertPool()
-	roots.AddCert(source.Certificate())
+	roots.AddCert(tlsServer.Certificate())
 
 	peers := make(chan *peer.Peer, 1)
 	s := configuredServer(nil, Config{
-		Credentials: credentials.NewTLS(&tls.Config{Certificates: source.TLS.Certificates, ClientAuth: tls.RequireAnyClientCert}),
+		Credentials: credentials.NewTLS(&tls.Config{Certificates: tlsServer.TLS.Certificates, ClientAuth: tls.RequireAnyClientCert}),
 		UnaryInterceptors: []grpc.UnaryServerInterceptor{func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 			p, _ := peer.FromContext(ctx)
 			peers <- p
 			if _, err := grpcsend.FromContext(ctx); err != nil {
-				return nil, err // the per-connection limits would not apply
+				return nil, err // TLS connections must be tracked too, for the per-connection limits
 			}
 			return handler(ctx, req)
 		}},
@@ -200,19 +200,20 @@ func TestServerOptions_TLS(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	serveOn(t, s, listener)
-	list := func(creds credentials.TransportCredentials) error {
+	listStreams := func(creds credentials.TransportCredentials) error {
 		_, err := fanfarev1.NewFanfareServiceClient(dial(t, listener.Addr().String(), grpc.WithTransportCredentials(creds))).ListStreams(t.Context(), &fanfarev1.ListStreamsRequest{})
 		return err
 	}
-	require.NoError(t, list(credentials.NewTLS(&tls.Config{RootCAs: roots, Certificates: source.TLS.Certificates})))
+	require.NoError(t, listStreams(credentials.NewTLS(&tls.Config{RootCAs: roots, Certificates: tlsServer.TLS.Certificates})))
 	info, ok := (<-peers).AuthInfo.(credentials.TLSInfo)
 	require.True(t, ok)
-	require.True(t, source.Certificate().Equal(info.State.PeerCertificates[0]))
-	require.Equal(t, codes.Unavailable, status.Code(list(insecure.NewCredentials())))
+	require.True(t, tlsServer.Certificate().Equal(info.State.PeerCertificates[0]))
+	require.Equal(t, codes.Unavailable, status.Code(listStreams(insecure.NewCredentials())))
 }
 
-// Without connection tracking, the per-connection limits would silently stop applying.
-func TestServerOptions_MissingConnectionIsAnError(t *testing.T) {
+// Passing grpc.Creds replaces the server's own credentials, which track each connection.
+// Calls must then fail, or the per-connection limits would silently stop applying.
+func TestServerOptions_UntrackedConnectionIsAnError(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)
 	conn := serveInMemory(t, s, insecure.NewCredentials(), grpc.Creds(insecure.NewCredentials()))
@@ -225,16 +226,16 @@ func TestServerOptions_MissingConnectionIsAnError(t *testing.T) {
 	require.ErrorIs(t, err, grpcsend.ErrNoConn)
 }
 
-func TestServerOptions_OneIdentityGetsHalfOfTheConnections(t *testing.T) {
+func TestServerOptions_IdentityIsLimitedToHalfOfMaxConnections(t *testing.T) {
 	t.Parallel()
-	const total = 8
-	_, conn, _ := serve(t, configuredServer(nil, Config{Verifier: testVerifier(t), MaxConnections: total}))
+	const maxConns = 8
+	_, conn, _ := serve(t, configuredServer(nil, Config{Verifier: testVerifier(t), MaxConnections: maxConns}))
 	connect := func(subject string) error {
 		ctx := metadata.AppendToOutgoingContext(t.Context(), authorizationKey, "Bearer "+signToken(t, subscribeGrant(subject, "chat")))
 		_, err := fanfarev1.NewFanfareServiceClient(dial(t, conn.Target())).ListStreams(ctx, &fanfarev1.ListStreamsRequest{})
 		return err
 	}
-	for range total / 2 {
+	for range maxConns / 2 {
 		require.NoError(t, connect("alice"))
 	}
 	requireReason(t, connect("alice"), "LIMIT_REACHED")

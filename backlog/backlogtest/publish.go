@@ -19,7 +19,7 @@ var sequenceTests = []test{
 	{"StreamsAreIndependent", testIndependentStreams},
 	{"SubmitKeepsOrder", testSubmitOrder},
 	{"ManyPublishersOfNewStreams", testNewStreams},
-	{"IdenticalFrames", testEqualFrames},
+	{"IdenticalFrames", testIdenticalFrames},
 	{"LargeSequences", testLargeSequences},
 	{"LastSequence", testLastSequence},
 	{"LastSequenceInBatches", testLastSequenceInBatches},
@@ -37,16 +37,16 @@ func testStartAtOne(h *harness) {
 			h.Errorf("epoch %d of %s is not between 1 and 2^63-1", p.Epoch, p)
 		}
 	}
-	l := h.load(allFrames(stream))
-	expectContiguous(h, l.Frames, 1)
-	equal(h, "frames", len(l.Frames), 3)
-	equal(h, "head", l.State.Head, l.Frames[2].Position)
-	equal(h, "head's epoch", l.State.Head.Epoch, l.State.StreamEpoch^h.origin())
-	equal(h, "exists", l.State.Exists, true)
-	equal(h, "closed", l.State.Closed || l.State.EverClosed, false)
-	for _, f := range l.Frames {
-		equal(h, "epoch", f.Position.Epoch, l.State.Head.Epoch)
-		// The store's clock may be another machine's.
+	loaded := h.load(allFrames(stream))
+	expectContiguous(h, loaded.Frames, 1)
+	equal(h, "frames", len(loaded.Frames), 3)
+	equal(h, "head", loaded.State.Head, loaded.Frames[2].Position)
+	equal(h, "head's epoch", loaded.State.Head.Epoch, loaded.State.StreamEpoch^h.origin())
+	equal(h, "exists", loaded.State.Exists, true)
+	equal(h, "closed", loaded.State.Closed || loaded.State.EverClosed, false)
+	for _, f := range loaded.Frames {
+		equal(h, "epoch", f.Position.Epoch, loaded.State.Head.Epoch)
+		// The store's clock may be on another machine, so the tolerance is large.
 		if d := f.Created.Sub(start).Abs(); d > time.Hour {
 			h.Errorf("frame %s was created %v from now", f.Position, d)
 		}
@@ -69,15 +69,15 @@ func testSubmitOrder(h *harness) {
 	const streams = 7
 	frames := testenv.Scale(600, 3000)
 	ctx := h.context()
-	var mu sync.Mutex // guards calls, got and failed
+	var mu sync.Mutex // guards calls, got and submitErr
 	calls := make([]int, frames)
 	got := make([]backlog.Outcome, frames)
-	var failed error
+	var submitErr error
 	var pending sync.WaitGroup
 	pending.Add(frames)
 	for i := range frames {
 		p := durable(streamName("order", fmt.Sprint(i%streams)), fmt.Sprint(i))
-		if i%5 == 0 { // stores handle keyed frames on a separate path
+		if i%5 == 0 { // stores use a separate code path for frames with idempotency keys
 			p.IdempotencyKey = fmt.Sprint("key ", i)
 		}
 		h.Submit(ctx, p, func(o backlog.Outcome, err error) {
@@ -85,7 +85,7 @@ func testSubmitOrder(h *harness) {
 			defer mu.Unlock()
 			got[i] = o
 			if err != nil {
-				failed = err
+				submitErr = err
 			}
 			if calls[i]++; calls[i] == 1 {
 				pending.Done()
@@ -95,8 +95,8 @@ func testSubmitOrder(h *harness) {
 	pending.Wait()
 	mu.Lock()
 	defer mu.Unlock()
-	if failed != nil {
-		h.Fatal(failed)
+	if submitErr != nil {
+		h.Fatal(submitErr)
 	}
 	for i := range frames {
 		equal(h, "callback count", calls[i], 1)
@@ -105,10 +105,10 @@ func testSubmitOrder(h *harness) {
 		}
 	}
 	for n := range streams {
-		l := h.load(allFrames(streamName("order", fmt.Sprint(n))))
-		expectContiguous(h, l.Frames, l.Frames[0].Position.Sequence)
-		for i, f := range l.Frames {
-			if want := fmt.Sprint((int(l.Frames[0].Position.Sequence)-1+i)*streams + n); string(f.Payload) != want {
+		loaded := h.load(allFrames(streamName("order", fmt.Sprint(n))))
+		expectContiguous(h, loaded.Frames, loaded.Frames[0].Position.Sequence)
+		for i, f := range loaded.Frames {
+			if want := fmt.Sprint((int(loaded.Frames[0].Position.Sequence)-1+i)*streams + n); string(f.Payload) != want {
 				h.Fatalf("stream %d frame %s holds %s, want %s", n, f.Position, f.Payload, want)
 			}
 		}
@@ -140,15 +140,15 @@ func testNewStreams(h *harness) {
 	})
 	require.NoError(h, errors.Join(errs...))
 	for n := range streams {
-		l := h.load(allFrames(streamName("new", fmt.Sprint(n))))
-		expectContiguous(h, l.Frames, 1)
-		equal(h, "head", l.State.Head.Sequence, publishers)
-		equal(h, "frames", len(l.Frames), publishers)
+		loaded := h.load(allFrames(streamName("new", fmt.Sprint(n))))
+		expectContiguous(h, loaded.Frames, 1)
+		equal(h, "head", loaded.State.Head.Sequence, publishers)
+		equal(h, "frames", len(loaded.Frames), publishers)
 	}
 }
 
 // Identical frames must not be deduplicated.
-func testEqualFrames(h *harness) {
+func testIdenticalFrames(h *harness) {
 	stream := streamName("equal")
 	p := positions(h.publishBatch([]backlog.Publication{durable(stream, "same"), durable(stream, "same")}))
 	equal(h, "second sequence", p[1].Sequence, 2)
@@ -159,7 +159,7 @@ func testEqualFrames(h *harness) {
 func testLargeSequences(h *harness) {
 	stream := streamName("large")
 	h.publish(durable(stream, "x"))
-	const head = 9007199254740990
+	const head = 1<<53 - 2
 	h.hooks.SetHead(h.T, h.Store, stream, head)
 	for i := range uint64(10) {
 		equal(h, "sequence", h.publish(durable(stream, "x")).Sequence, head+1+i)
@@ -182,7 +182,7 @@ func testLastSequence(h *harness) {
 		require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence")
 	}
 	_, err := h.tryPublish(withExpectedHead(durable(stream, "overflow"), last.Sequence))
-	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence with an expectation")
+	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence with an expected head")
 	page := h.page(pageAfter(stream, h.state(stream).Base))
 	equalAll(h, "payloads", payloads(page.Frames), []string{"last"})
 	equal(h, "frames after the last", len(h.page(pageAfter(stream, last)).Frames), 0)
@@ -196,7 +196,7 @@ func testLastSequenceInBatches(h *harness) {
 	h.publish(durable(stream, "x"))
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
 	_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(stream, "fits"), durable(stream, "overflows")})
-	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "batch over the last sequence")
+	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "batch that exceeds the last sequence")
 	equal(h, "index", asError[*backlog.BatchError](h, "batch", err).Index, 1)
 	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxPositionValue-1)
 }
@@ -205,8 +205,8 @@ func testSequencesContinueAfterRestart(h *harness) {
 	stream := streamName("reopen")
 	before := h.publishMany(stream, 3)
 	h.Store = h.hooks.Reopen(h.T, h.Store)
-	l := h.load(allFrames(stream))
-	equalAll(h, "positions after reopening", framePositions(l.Frames), before)
+	loaded := h.load(allFrames(stream))
+	equalAll(h, "positions after reopening", framePositions(loaded.Frames), before)
 	equal(h, "next sequence", h.publish(durable(stream, "4")).Sequence, 4)
 	page := h.page(pageAfter(stream, before[1]))
 	equalAll(h, "frames after an old position", payloads(page.Frames), []string{"3", "4"})
@@ -215,7 +215,7 @@ func testSequencesContinueAfterRestart(h *harness) {
 var batchTests = []test{
 	{"Order", testBatchOrder},
 	{"AllOrNothing", testBatchAtomic},
-	{"ExpectationsSeeEarlierFrames", testBatchExpectations},
+	{"ExpectedHeadCountsEarlierFrames", testBatchExpectations},
 	{"Duplicates", testBatchDuplicates},
 	{"Reopening", testBatchReopens},
 	{"OverlappingBatches", testOverlappingBatches},
@@ -234,18 +234,18 @@ func testBatchOrder(h *harness) {
 }
 
 func testBatchAtomic(h *harness) {
-	a, b, fresh := streamName("atomic", "a"), streamName("atomic", "b"), streamName("atomic", "new")
+	a, b, newStream := streamName("atomic", "a"), streamName("atomic", "b"), streamName("atomic", "new")
 	first := h.publish(keyed(a, "key", "x"))
 	for label, bad := range map[string]backlog.Publication{
 		"expectation": withExpectedHead(durable(b, "x"), 7),
 		"conflict":    keyed(a, "key", "y"),
 	} {
-		_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(a, "x"), durable(fresh, "x"), bad, durable(b, "x")})
+		_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(a, "x"), durable(newStream, "x"), bad, durable(b, "x")})
 		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 2)
 	}
 	equal(h, "head of a", h.state(a).Head, first)
-	equal(h, "b or the new stream exists", h.state(b).Exists || h.state(fresh).Exists, false)
-	// The rejected batch must not record its keys.
+	equal(h, "b or the new stream exists", h.state(b).Exists || h.state(newStream).Exists, false)
+	// The rejected batch must not record its idempotency keys.
 	_, err := h.PublishBatch(h.context(), []backlog.Publication{keyed(b, "batch-key", "x"), withExpectedHead(durable(b, "x"), 7)})
 	expectHeadMismatch(h, "rejected", err, backlog.Position{Epoch: asError[*backlog.ExpectationError](h, "rejected", err).Head.Epoch, Sequence: 1})
 	h.publish(keyed(b, "batch-key", "different content"))
@@ -316,9 +316,9 @@ func testOverlappingBatches(h *harness) {
 	require.NoError(h, errors.Join(errs...))
 	total := uint64(0)
 	for n := range streams {
-		l := h.load(allFrames(streamName("overlap", fmt.Sprint(n))))
-		expectContiguous(h, l.Frames, 1)
-		total += l.State.Head.Sequence
+		loaded := h.load(allFrames(streamName("overlap", fmt.Sprint(n))))
+		expectContiguous(h, loaded.Frames, 1)
+		total += loaded.State.Head.Sequence
 	}
 	equal(h, "frames", total, publishers*rounds*(streams+1))
 }
@@ -326,8 +326,8 @@ func testOverlappingBatches(h *harness) {
 var idempotencyTests = []test{
 	{"KnownKeyIsADuplicate", testDuplicate},
 	{"DifferentContentConflicts", testConflict},
-	{"TraceContextIsNotContent", testDuplicateInOtherTrace},
-	{"KeysBelongToAStream", testKeysPerStream},
+	{"TraceHeadersDoNotConflict", testDuplicateInOtherTrace},
+	{"KeysAreScopedToStream", testKeysPerStream},
 	{"ClosedStreamStaysClosed", testDuplicateOnClosed},
 	{"TrimmedFrame", testDuplicateOfTrimmed},
 	{"CheckedBeforeExpectation", testDuplicateBeforeExpectation},
@@ -381,13 +381,13 @@ func testConflict(h *harness) {
 	p.ContentType, p.EventType, p.Headers = "text/plain", "created", map[string]string{"a": "1"}
 	first := h.publish(p)
 	for label, change := range map[string]func(*backlog.Publication){
-		"payload":                     func(p *backlog.Publication) { p.Payload = []byte("other") },
-		"empty payload":               func(p *backlog.Publication) { p.Payload = nil },
-		"content type":                func(p *backlog.Publication) { p.ContentType = "" },
-		"event type":                  func(p *backlog.Publication) { p.EventType = "deleted" },
-		"same concatenation of types": func(p *backlog.Publication) { p.ContentType, p.EventType = "text/plaincreated", "" },
-		"headers":                     func(p *backlog.Publication) { p.Headers = map[string]string{"a": "2"} },
-		"no headers":                  func(p *backlog.Publication) { p.Headers = nil },
+		"payload":                            func(p *backlog.Publication) { p.Payload = []byte("other") },
+		"empty payload":                      func(p *backlog.Publication) { p.Payload = nil },
+		"content type":                       func(p *backlog.Publication) { p.ContentType = "" },
+		"event type":                         func(p *backlog.Publication) { p.EventType = "deleted" },
+		"event type moved into content type": func(p *backlog.Publication) { p.ContentType, p.EventType = "text/plaincreated", "" },
+		"headers":                            func(p *backlog.Publication) { p.Headers = map[string]string{"a": "2"} },
+		"no headers":                         func(p *backlog.Publication) { p.Headers = nil },
 	} {
 		other := p
 		change(&other)
@@ -481,24 +481,26 @@ func testKeyWindow(h *harness) {
 
 func testGeneratedKeyWindow(h *harness) {
 	stream := streamName("generated")
-	single, batched, own := keyed(stream, "single", "x"), keyed(stream, "batched", "x"), keyed(stream, "own", "x")
+	single, batched, callerKeyed := keyed(stream, "single", "x"), keyed(stream, "batched", "x"), keyed(stream, "chosen by the caller", "x")
 	single.GeneratedKey, batched.GeneratedKey = true, true
 	h.publish(single)
-	_, err := h.PublishBatch(h.Context(), []backlog.Publication{batched, own})
+	_, err := h.PublishBatch(h.Context(), []backlog.Publication{batched, callerKeyed})
 	require.NoError(h, err)
 
 	h.hooks.Age(h.T, h.Store, stream, backlog.GeneratedKeyWindow-2*time.Minute)
 	h.hooks.Sweep(h.T, h.Store)
 	h.expectDuplicate(single)
-	h.expectDuplicate(keyed(stream, "batched", "x")) // a retry need not carry the mark
+	h.expectDuplicate(keyed(stream, "batched", "x")) // a retry does not have to set GeneratedKey
 
 	h.hooks.Age(h.T, h.Store, stream, 3*time.Minute)
 	h.hooks.Sweep(h.T, h.Store)
-	h.expectDuplicate(own)
+	h.expectDuplicate(callerKeyed)
 	equal(h, "sequence after the window", h.publish(single).Sequence, 4)
 	equal(h, "sequence after the window", h.publish(batched).Sequence, 5)
 }
 
+// expectationTests cover conditional publishes, which succeed only if the stream's head is
+// at the position that the publisher expects.
 var expectationTests = []test{
 	{"Sequence", testExpectedSequence},
 	{"Epoch", testExpectedEpoch},
@@ -509,24 +511,24 @@ var expectationTests = []test{
 
 func testExpectedSequence(h *harness) {
 	stream := streamName("expected")
-	one := h.publish(withExpectedHead(durable(stream, "1"), 0))
+	first := h.publish(withExpectedHead(durable(stream, "1"), 0))
 	for _, wrong := range []uint64{0, 2, 1 << 40, backlog.MaxPositionValue} {
 		_, err := h.tryPublish(withExpectedHead(durable(stream, "x"), wrong))
-		expectHeadMismatch(h, "wrong sequence", err, one)
+		expectHeadMismatch(h, "wrong sequence", err, first)
 	}
-	two := h.publish(withExpectedHead(durable(stream, "2"), 1))
-	equal(h, "head", h.state(stream).Head, two)
-	equal(h, "sequence", two.Sequence, 2)
+	second := h.publish(withExpectedHead(durable(stream, "2"), 1))
+	equal(h, "head", h.state(stream).Head, second)
+	equal(h, "sequence", second.Sequence, 2)
 }
 
 func testExpectedEpoch(h *harness) {
 	stream := streamName("epoch")
-	one := h.publish(durable(stream, "1"))
-	for _, wrong := range []uint64{0, one.Epoch + 1, backlog.MaxPositionValue} {
+	first := h.publish(durable(stream, "1"))
+	for _, wrong := range []uint64{0, first.Epoch + 1, backlog.MaxPositionValue} {
 		_, err := h.tryPublish(withExpectedHead(durable(stream, "x"), 1, wrong))
-		expectHeadMismatch(h, "wrong epoch", err, one)
+		expectHeadMismatch(h, "wrong epoch", err, first)
 	}
-	h.publish(withExpectedHead(durable(stream, "2"), one.Sequence, one.Epoch))
+	h.publish(withExpectedHead(durable(stream, "2"), first.Sequence, first.Epoch))
 }
 
 func testExpectationOnClosed(h *harness) {
@@ -556,7 +558,7 @@ func testExpectationRace(h *harness) {
 	const rounds, publishers = 10, 8
 	stream := streamName("race")
 	for round := range uint64(rounds) {
-		won := 0
+		winners := 0
 		for _, err := range concurrently(h, publishers, func(ctx context.Context, _ int) error {
 			_, err := backlog.Publish(ctx, h.Store, withExpectedHead(durable(stream, "x"), round))
 			return err
@@ -564,14 +566,14 @@ func testExpectationRace(h *harness) {
 			var rejected *backlog.ExpectationError
 			switch {
 			case err == nil:
-				won++
+				winners++
 			case !errors.As(err, &rejected):
 				h.Fatal(err)
 			default:
 				equal(h, "head in the error", rejected.Head.Sequence, round+1)
 			}
 		}
-		equal(h, "winners", won, 1)
+		equal(h, "winners", winners, 1)
 	}
 }
 
@@ -619,8 +621,8 @@ func (h *harness) expectAllMethodsFail(ctx context.Context, want error) {
 	equal(h, "exists", h.state(stream).Exists, false)
 }
 
-// Canceled publishes are stored at most once and do not affect others in the same
-// transaction.
+// Canceled publishes are stored at most once and do not affect other publishes in the
+// same transaction.
 func testCancellationIsolated(h *harness) {
 	stream := streamName("shared")
 	errs := concurrently(h, 200, func(ctx context.Context, i int) error {
@@ -642,20 +644,21 @@ func testCancellationIsolated(h *harness) {
 			h.Errorf("uncanceled publish failed: %v", err)
 		case errors.Is(err, backlog.ErrOutcomeUnknown):
 			unknown++
-		default: // withdrawn before it was sent
+		default: // canceled while still queued, so not stored
 			require.ErrorIs(h, err, context.DeadlineExceeded, "canceled publish")
 		}
 	}
-	l := h.load(allFrames(stream))
-	expectContiguous(h, l.Frames, 1)
-	if head := l.State.Head.Sequence; head < stored || head > stored+unknown {
+	loaded := h.load(allFrames(stream))
+	expectContiguous(h, loaded.Frames, 1)
+	if head := loaded.State.Head.Sequence; head < stored || head > stored+unknown {
 		h.Errorf("%d frames are stored, %d were acknowledged and %d are unknown", head, stored, unknown)
 	}
 }
 
-// When frames share a canceled context, the stored ones must be a prefix of the
-// submitted ones. Each frame is withdrawn by its own goroutine, so a transaction that
-// starts meanwhile could otherwise pick up a later frame.
+// When frames share a context that is canceled, the stored frames must be a prefix of the
+// submitted frames. Cancellation removes each frame from the store's queue in a separate
+// goroutine, in no fixed order. A transaction that starts at that moment must not store a
+// frame that is still queued if an earlier frame has already been removed.
 func testCancellationKeepsPrefix(h *harness) {
 	const frames = 100
 	rounds := testenv.Scale(10, 40)

@@ -16,10 +16,10 @@ import (
 func TestConfig_ConnectionsMatchesPools(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	pools := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns
+	pooledConns := s.publishPool.Config().MaxConns + s.loadPool.Config().MaxConns + s.pagePool.Config().MaxConns
 	n := s.cfg.maxConnections()
-	require.Equal(t, int(pools)+listenerConns, n)
-	require.Equal(t, 30, n)
+	require.Equal(t, int(pooledConns)+listenerConns, n)
+	require.Equal(t, 30, n, "default number of connections per replica")
 }
 
 func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
@@ -27,28 +27,29 @@ func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 	// 67 usable connections are enough for two replicas with 30 connections each, but
 	// not for three.
 	server := pgtest.Start(t, "max_connections=70", "superuser_reserved_connections=3")
-	u := server.URL("postgres")
-	migrate(t, u, "")
-	execute(t, u, "create role replica login password 'x'; grant usage on schema fanfare to replica;"+
+	superuserURL := server.URL("postgres")
+	migrate(t, superuserURL, "")
+	execute(t, superuserURL, "create role replica login password 'x'; grant usage on schema fanfare to replica;"+
 		"grant all on all tables in schema fanfare to replica; grant execute on all functions in schema fanfare to replica")
-	asReplica := withUser(t, u, "replica", "x")
+	replicaRoleURL := withUser(t, superuserURL, "replica", "x")
+	// The steps share one server, so a limit that one step sets also applies to later steps.
 	for _, step := range []struct {
 		sql      string
 		url      string
 		replicas int
 		want     []string // substrings of the warning; nil if none is expected
 	}{
-		{"", u, 0, nil},
-		{"", u, 2, nil},
-		{"", u, 3, []string{"replicas=3", "connections_per_replica=30", "needed=90", "allowed=67", "max_connections (70, of which 3 are reserved)", "fewer replicas"}},
-		{"", asReplica, 2, nil},
-		{"alter role replica connection limit 40", asReplica, 1, nil},
-		{"", asReplica, 2, []string{"needed=60", "allowed=40", "the role's CONNECTION LIMIT (40)"}},
-		{"alter database postgres connection limit 30", asReplica, 2, []string{"allowed=30", "the database's CONNECTION LIMIT (30)"}},
-		{"", u, 2, nil}, // superusers are exempt
+		{"", superuserURL, 0, nil},
+		{"", superuserURL, 2, nil},
+		{"", superuserURL, 3, []string{"replicas=3", "connections_per_replica=30", "needed=90", "allowed=67", "max_connections (70, of which 3 are reserved)", "fewer replicas"}},
+		{"", replicaRoleURL, 2, nil},
+		{"alter role replica connection limit 40", replicaRoleURL, 1, nil},
+		{"", replicaRoleURL, 2, []string{"needed=60", "allowed=40", "the role's CONNECTION LIMIT (40)"}},
+		{"alter database postgres connection limit 30", replicaRoleURL, 2, []string{"allowed=30", "the database's CONNECTION LIMIT (30)"}},
+		{"", superuserURL, 2, nil}, // superusers are exempt from both CONNECTION LIMIT settings
 	} {
 		if step.sql != "" {
-			execute(t, u, step.sql)
+			execute(t, superuserURL, step.sql)
 		}
 		var log testenv.Logs
 		s, err := Open(t.Context(), Config{URL: step.url, Replicas: step.replicas, Logger: log.Logger()})
@@ -61,6 +62,8 @@ func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 	}
 }
 
+// Admit requires nine free connections: four for the caller, and five to leave for other
+// clients. It uses one of the server's 12 for the check, so opening three more leaves too few.
 func TestAdmit_KeepsConnectionsFree(t *testing.T) {
 	t.Parallel()
 	cfg := Config{URL: pgtest.Start(t, "max_connections=12", "superuser_reserved_connections=0").URL("postgres")}

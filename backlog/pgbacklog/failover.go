@@ -29,23 +29,27 @@ func requireWritable(ctx context.Context, conn *pgconn.PgConn) error {
 	return errReadOnly
 }
 
-// Listener is the source of a replica's listen sessions. Its methods must not block.
+// Listener reports the state of a replica's LISTEN connection. A listen session lasts for
+// one uninterrupted connection. The methods must not block.
 type Listener interface {
 	// Current returns the active session, or the zero value if there is none.
 	Current() backlog.ListenSession
-	// RefreshOrigin makes the listener read the origin again if its session still has the
-	// given one.
+	// RefreshOrigin makes the listener read the database's origin again. It does nothing
+	// unless the current session's origin equals the argument.
 	RefreshOrigin(origin uint64)
 }
 
-// SetListener makes the store keep its pools and l on the same origin. When they disagree,
-// either may be stale, so both reconnect, and Ping fails with backlog.ErrOriginMismatch
-// until they agree. Call it before using the store.
+// SetListener makes the store check that its connection pools and l see the same origin.
+// The origin identifies the database history, and changes after a restart, failover or
+// restore. If the two origins differ, either may be stale, so the pools and l both
+// reconnect. Ping fails with backlog.ErrOriginMismatch until the origins match.
+//
+// Call SetListener before using the store.
 func (s *Store) SetListener(l Listener) { s.listener = l }
 
 // compareWithListener checks the origin of a pooled connection against the listener's.
-// While the listener is reconnecting, the previous result stands, so that readiness does
-// not flap during a lasting mismatch.
+// While the listener is reconnecting, the result of the previous check is returned.
+// Otherwise, a persistent mismatch would make the replica look ready during each reconnect.
 func (s *Store) compareWithListener(poolOrigin uint64) error {
 	if s.listener == nil {
 		return nil
@@ -81,11 +85,11 @@ func RotateOrigin(ctx context.Context, url, schema string) error {
 	if err := cfg.validate(); err != nil {
 		return err
 	}
-	pool, err := cfg.poolConfig("rotate-origin", 1)
+	poolCfg, err := cfg.poolConfig("rotate-origin", 1)
 	if err != nil {
 		return err
 	}
-	conn, err := pgx.ConnectConfig(ctx, pool.ConnConfig)
+	conn, err := pgx.ConnectConfig(ctx, poolCfg.ConnConfig)
 	if err != nil {
 		return wrapConnectError(err)
 	}

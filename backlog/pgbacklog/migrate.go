@@ -28,44 +28,46 @@ var repairsSQL string
 
 // beginMigrationSQL overrides the role's defaults for one transaction. lock_timeout is
 // short because a waiting migration blocks all later queries on the table.
-// transaction_timeout exists since PostgreSQL 17.
+// transaction_timeout was added in PostgreSQL 17, so it is set only if it exists.
 const beginMigrationSQL = `begin isolation level read committed;
 	set local statement_timeout = 0;
 	set local idle_in_transaction_session_timeout = 0;
 	set local lock_timeout = '2s';
 	select set_config('transaction_timeout', '0', true) where current_setting('transaction_timeout', true) is not null`
 
-// migrationRetryTimeout limits the retries after lock timeouts.
+// migrationRetryTimeout limits how long Migrate retries after lock timeouts and deadlocks.
 const migrationRetryTimeout = 2 * time.Minute
 
 // Migrate creates the schema or upgrades it to this binary's version, in one transaction.
 // After a partial restore or TRUNCATE, it also recreates the required rows and revokes
-// unintended PUBLIC privileges. It is safe while other replicas start or serve, because
-// migrations are serialized and additive. A newer schema that is compatible with this
-// binary is left unchanged. Migrate refuses to install into a schema that is not empty.
+// unintended PUBLIC privileges. It is safe to call while other replicas are starting or
+// serving, because migrations run one at a time and only add to the schema. A newer schema
+// that is compatible with this binary is left unchanged. For a first installation, the
+// schema must be empty or not exist.
 //
-// url may point to a pooler. If anything has to change, the role must own the schema or
-// be allowed to create it. Connection failures wrap backlog.ErrUnavailable. An empty
-// schema name means DefaultSchema, and logger may be nil.
+// url may point to a connection pooler. If the schema needs changes, the connecting role
+// must own the schema or be allowed to create it. Connection failures wrap
+// backlog.ErrUnavailable. An empty schema name means DefaultSchema, and logger may be nil.
 func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error {
 	cfg := Config{URL: url, Schema: schema, Logger: logger}.withDefaults()
 	if err := cfg.validate(); err != nil {
 		return err
 	}
-	pool, err := cfg.poolConfig("migrate", 1)
+	poolCfg, err := cfg.poolConfig("migrate", 1)
 	if err != nil {
 		return err
 	}
-	// Named prepared statements would outlive the transaction on a pooler's connection.
-	pool.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
-	conn, err := pgx.ConnectConfig(ctx, pool.ConnConfig)
+	// Avoid named prepared statements. Behind a pooler, they would remain on the shared
+	// server connection after the transaction ends.
+	poolCfg.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
+	conn, err := pgx.ConnectConfig(ctx, poolCfg.ConnConfig)
 	if err != nil {
 		return classifyStartupError(wrapConnectError(err))
 	}
 	defer conn.Close(context.WithoutCancel(ctx))
 
-	wait := backoff.NewExponentialBackOff()
-	wait.InitialInterval, wait.MaxInterval = 100*time.Millisecond, 5*time.Second
+	retryBackoff := backoff.NewExponentialBackOff()
+	retryBackoff.InitialInterval, retryBackoff.MaxInterval = 100*time.Millisecond, 5*time.Second
 	_, err = backoff.Retry(ctx, func() (struct{}, error) {
 		err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{BeginQuery: beginMigrationSQL}, func(tx pgx.Tx) error {
 			return migrateOnce(ctx, tx, cfg)
@@ -74,7 +76,7 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 			err = backoff.Permanent(err)
 		}
 		return struct{}{}, err
-	}, backoff.WithBackOff(wait), backoff.WithMaxElapsedTime(migrationRetryTimeout))
+	}, backoff.WithBackOff(retryBackoff), backoff.WithMaxElapsedTime(migrationRetryTimeout))
 	if err != nil {
 		return fmt.Errorf("migrate schema %q: %w", cfg.Schema, wrapMigrationError(cfg.Schema, classifyStartupError(err)))
 	}
@@ -86,8 +88,8 @@ func migrateOnce(ctx context.Context, tx pgx.Tx, cfg Config) error {
 	if err := checkServer(ctx, tx, cfg.Logger); err != nil {
 		return err
 	}
-	var needed *migrationNeededError
-	if err := checkSchema(ctx, tx, cfg.Schema); !errors.As(err, &needed) {
+	var neededErr *migrationNeededError
+	if err := checkSchema(ctx, tx, cfg.Schema); !errors.As(err, &neededErr) {
 		return err
 	}
 	script, err := MigrationSQL(cfg.Schema)
@@ -97,7 +99,7 @@ func migrateOnce(ctx context.Context, tx pgx.Tx, cfg Config) error {
 	if _, err := tx.Exec(ctx, script); err != nil {
 		return err
 	}
-	cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", schemaVersion, "previous_state", strings.TrimPrefix(needed.reason, "is "))
+	cfg.Logger.Info("migrated", "schema", cfg.Schema, "version", schemaVersion, "previous_state", strings.TrimPrefix(neededErr.reason, "is "))
 	return nil
 }
 

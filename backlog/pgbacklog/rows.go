@@ -14,9 +14,9 @@ import (
 )
 
 // row decodes the result rows of read statements. Binary values of the expected type are
-// decoded by hand: pgx needs an indirect call and usually an allocation per value, which
-// made a replay cost more CPU here than in PostgreSQL. Other values, such as those in
-// text format, fall back to pgx.
+// decoded by hand, because pgx needs an indirect call and usually an allocation per value.
+// With pgx, decoding replayed frames used more CPU than PostgreSQL needed to run the query.
+// Other values, such as those in text format, are still decoded by pgx.
 //
 // The first decoding error is kept in err and returned by eachRow.
 type row struct {
@@ -25,8 +25,8 @@ type row struct {
 	values [][]byte // aliases the connection's buffer until the next row
 	err    error
 
-	texts    []string // each column's previous string, reused if the value repeats
-	payloads arena
+	previousText []string // each column's previous string, reused if the value repeats
+	payloads     arena
 }
 
 // eachRow calls fn for every row and then closes rows. The *row is reused between calls.
@@ -36,7 +36,7 @@ func eachRow(rows pgx.Rows, fn func(*row)) error {
 	for rows.Next() {
 		if r.fields == nil {
 			r.types, r.fields = rows.Conn().TypeMap(), rows.FieldDescriptions()
-			r.texts = make([]string, len(r.fields))
+			r.previousText = make([]string, len(r.fields))
 		}
 		r.values = rows.RawValues()
 		if fn(&r); r.err != nil {
@@ -64,13 +64,14 @@ func (r *row) bigint(column int) int64 {
 // text decodes a text column; null becomes "".
 func (r *row) text(column int) string {
 	// The text and binary formats are identical for this type.
-	if raw := r.values[column]; r.texts[column] != string(raw) {
-		r.texts[column] = string(raw)
+	if raw := r.values[column]; r.previousText[column] != string(raw) {
+		r.previousText[column] = string(raw)
 	}
-	return r.texts[column]
+	return r.previousText[column]
 }
 
-// payload returns a bytea, which may share an allocation with those of other rows.
+// payload decodes a bytea column. The result may share an allocation with the payloads of
+// other rows.
 func (r *row) payload(column int) []byte {
 	if r.isBinary(column, pgtype.ByteaOID) {
 		return r.payloads.copyOf(r.values[column])
@@ -90,7 +91,7 @@ func (r *row) time(column int) time.Time {
 	return scanWithPgx[time.Time](r, column).UTC()
 }
 
-// jsonbVersion is the first byte of binary jsonb. It cannot start JSON text.
+// jsonbVersion is the first byte of binary jsonb. The JSON text follows it.
 const jsonbVersion = 1
 
 // headers returns a frame's headers, nil for null.
@@ -124,35 +125,35 @@ func (r *row) bigintArray(column int, list []pgtype.Int8) []pgtype.Int8 {
 
 // appendBigints decodes a one-dimensional binary bigint[] (see array_send in
 // PostgreSQL). The header has five int32 fields: dimensions, flags, element type, length
-// and lower bound. An empty array has zero dimensions and omits the last two. Each
-// element is an int32 size, -1 for null, followed by the value.
+// and lower bound. An empty array has zero dimensions and omits the last two fields.
+// Each element is an int32 size, -1 for null, followed by the value.
 func appendBigints(list []pgtype.Int8, raw []byte) ([]pgtype.Int8, bool) {
-	const dimensions, count, elements = 0, 12, 20
-	if len(raw) < count {
+	const dimensionsOffset, lengthOffset, elementsOffset = 0, 12, 20
+	if len(raw) < lengthOffset {
 		return list, false
 	}
-	switch binary.BigEndian.Uint32(raw[dimensions:]) {
+	switch binary.BigEndian.Uint32(raw[dimensionsOffset:]) {
 	case 0:
 		return list, true
 	case 1:
 	default:
 		return list, false
 	}
-	if len(raw) < elements {
+	if len(raw) < elementsOffset {
 		return list, false
 	}
-	n := binary.BigEndian.Uint32(raw[count:])
-	raw = raw[elements:]
+	n := binary.BigEndian.Uint32(raw[lengthOffset:])
+	raw = raw[elementsOffset:]
 	for range n {
 		if len(raw) < 4 {
 			return list, false
 		}
-		length := int32(binary.BigEndian.Uint32(raw))
+		size := int32(binary.BigEndian.Uint32(raw))
 		raw = raw[4:]
 		switch {
-		case length == -1:
+		case size == -1:
 			list = append(list, pgtype.Int8{})
-		case length == 8 && len(raw) >= 8:
+		case size == 8 && len(raw) >= 8:
 			list = append(list, pgtype.Int8{Int64: int64(binary.BigEndian.Uint64(raw)), Valid: true})
 			raw = raw[8:]
 		default:
@@ -185,24 +186,24 @@ func (r *row) fail(column int, err error) {
 // arena packs small byte slices into shared chunks, which double in size up to maxChunk.
 // Retaining a slice retains its entire chunk.
 type arena struct {
-	free []byte
-	size int
+	free      []byte // unused part of the current chunk
+	chunkSize int    // size of the current chunk
 }
 
 const minChunk, maxChunk = 1 << 10, 32 << 10
 
 // copyOf returns a non-nil copy of b.
-func (c *arena) copyOf(b []byte) []byte {
+func (a *arena) copyOf(b []byte) []byte {
 	n := len(b)
-	if n > maxChunk/8 {
+	if n > maxChunk/8 { // large slices would leave too much of a chunk unused
 		return bytes.Clone(b)
 	}
-	if n > len(c.free) || c.free == nil {
-		c.size = min(max(2*c.size, minChunk, n), maxChunk)
-		c.free = make([]byte, c.size)
+	if n > len(a.free) || a.free == nil {
+		a.chunkSize = min(max(2*a.chunkSize, minChunk, n), maxChunk)
+		a.free = make([]byte, a.chunkSize)
 	}
-	copied := c.free[:n:n]
-	c.free = c.free[n:]
+	copied := a.free[:n:n]
+	a.free = a.free[n:]
 	copy(copied, b)
 	return copied
 }

@@ -14,6 +14,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
+// sendRowTrigger returns the SQL that creates a send_row trigger on table t. The arguments are
+// the channel, an optional scope column, and an optional list of the columns to send.
 func sendRowTrigger(arguments string) string {
 	return "create trigger send after insert or update or delete on t for each row execute function fanfare.send_row(" + arguments + ");"
 }
@@ -23,10 +25,10 @@ func TestSendRow_Frames(t *testing.T) {
 	conn := pgtest.Dial(t, newSchema(t))
 	pgtest.Exec(t, conn, "update fanfare.settings set max_frame_bytes = 1000")
 	const (
-		plain       = "(id int primary key, s text)"
-		partitioned = plain + " partition by list (id); create table t1 partition of t for values in (1); create table t2 partition of t default"
-		withJSON    = `(id int primary key, s text, "J" json)`
-		large       = "insert into t values (1, repeat('x', 1000));"
+		plain          = "(id int primary key, s text)"
+		partitioned    = plain + " partition by list (id); create table t1 partition of t for values in (1); create table t2 partition of t default"
+		withJSON       = `(id int primary key, s text, "J" json)`
+		insertLargeRow = "insert into t values (1, repeat('x', 1000));"
 		// Each frame is shown as [SCOPE] OP OLD NEW OTHER_FIELDS, without quotes.
 		framesSQL = `select array(
 			select replace(format('[%s] %s %s %s %s', scope, j->'op', j->'old', j->'new', j - '{op,old,new}'::text[]), '"', '')
@@ -43,20 +45,20 @@ func TestSendRow_Frames(t *testing.T) {
 		{"columns without a scope", plain, "c, '', s", "insert into t values (1, null)", []string{"[] insert null {s: null} {table: t}"}},
 		{"scope change", plain, "c, s, id", "insert into t values (1, 'é'); update t set s = null; update t set s = ''", []string{
 			"[é] insert null {id: 1} {table: t}", "[é] delete {id: 1} null {table: t}", "[] insert null {id: 1} {table: t}", "[] update {id: 1} {id: 1} {table: t}"}},
-		{"large row", "(id int, s text, k int default 7, primary key (id, k))", "c", large + "update t set id = 2", []string{
+		{"large row", "(id int, s text, k int default 7, primary key (id, k))", "c", insertLargeRow + "update t set id = 2", []string{
 			"[] insert null {k: 7, id: 1} {table: t, truncated: true}", "[] update {k: 7, id: 1} {k: 7, id: 2} {table: t, truncated: true}"}},
-		{"large unlisted column", plain, "c, id, id", large, []string{"[1] insert null {id: 1} {table: t}"}},
-		{"unlisted key stays private", plain, "c, '', s", large, []string{"[] insert null {} {table: t, truncated: true}"}},
-		{"no primary key", "(id int, s text)", "c", large, []string{"[] insert null {} {table: t, truncated: true}"}},
-		{"large key", "(id int, s text primary key)", "c", large, []string{"fanfare: payload has 1080 bytes, the limit is 1000"}},
-		{"partitions", partitioned, "c", large + "update t set id = 2, s = 'a'", []string{
+		{"large unlisted column", plain, "c, id, id", insertLargeRow, []string{"[1] insert null {id: 1} {table: t}"}},
+		{"truncated row omits an unlisted primary key", plain, "c, '', s", insertLargeRow, []string{"[] insert null {} {table: t, truncated: true}"}},
+		{"no primary key", "(id int, s text)", "c", insertLargeRow, []string{"[] insert null {} {table: t, truncated: true}"}},
+		{"oversized primary key", "(id int, s text primary key)", "c", insertLargeRow, []string{"fanfare: payload has 1080 bytes, the limit is 1000"}},
+		{"partitions", partitioned, "c", insertLargeRow + "update t set id = 2, s = 'a'", []string{
 			"[] insert null {id: 1} {table: t, truncated: true}", "[] delete {id: 1} null {table: t, truncated: true}", "[] insert null {s: a, id: 2} {table: t}"}},
 		{"values that jsonb rejects", withJSON, "c, s", `insert into t values (1, 'a', '"\u0000"'); update t set "J" = '1e999999'; delete from t`, []string{
 			"[a] insert null {id: 1} {table: t, truncated: true}", "[a] update {id: 1} {id: 1} {table: t, truncated: true}", "[a] delete {id: 1} null {table: t, truncated: true}"}},
 		{"listed value that jsonb rejects", withJSON, "c, '', id, 'J'", `insert into t values (1, 'a', '"\ud800"')`, []string{"[] insert null {id: 1} {table: t, truncated: true}"}},
 		{"unlisted scope that jsonb rejects", withJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"[1e999999] insert null {s: a, id: 1} {table: t}"}},
 		{"long scope", plain, "c, s", "insert into t values (1, repeat('x', 256))", []string{"fanfare: scope has 256 bytes, the limit is 255"}},
-		{"invalid scope is corrected", plain, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
+		{"update from an invalid scope to a valid scope", plain, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
 			"[a] insert null {id: 1} {table: t}", "fanfare: scope contains a control character", "fanfare: scope contains a control character"}},
 	} {
 		pgtest.Exec(t, conn, "begin; create table t "+tt.table+";"+sendRowTrigger(tt.arguments)+tt.sql)
@@ -67,20 +69,22 @@ func TestSendRow_Frames(t *testing.T) {
 	}
 
 	for trigger, code := range map[string]string{
-		strings.Replace(sendRowTrigger("c"), "after", "before", 1):  "39P01",
-		strings.Replace(sendRowTrigger("c"), "row", "statement", 1): "39P01",
-		sendRowTrigger(""):               "22023",
-		sendRowTrigger("''"):             "22023",
-		sendRowTrigger("'', s"):          "22023",
-		sendRowTrigger("c, missing"):     "42703",
-		sendRowTrigger("c, '', id, 'S'"): "42703",
+		strings.Replace(sendRowTrigger("c"), "after", "before", 1):  "39P01", // trigger_protocol_violated
+		strings.Replace(sendRowTrigger("c"), "row", "statement", 1): "39P01", // trigger_protocol_violated
+		sendRowTrigger(""):               "22023", // invalid_parameter_value
+		sendRowTrigger("''"):             "22023", // invalid_parameter_value
+		sendRowTrigger("'', s"):          "22023", // invalid_parameter_value
+		sendRowTrigger("c, missing"):     "42703", // undefined_column
+		sendRowTrigger("c, '', id, 'S'"): "42703", // undefined_column
 	} {
 		_, err := conn.Exec(t.Context(), "create table t "+plain+";"+trigger+`insert into t values (1, E'\n')`)
 		requireCode(t, err, code)
 	}
 }
 
-func TestSendRow_RunsWithWritersPrivileges(t *testing.T) {
+// Converting a row to JSON can run user-defined casts, so it must run as the role that changed
+// the row. The cast below returns current_user, which then appears as the frame's scope.
+func TestSendRow_RunsWithCallerPrivileges(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	app := dialAsApp(t, s)
@@ -123,12 +127,13 @@ func TestHead(t *testing.T) {
 	requireCode(t, err, "22023")
 }
 
-// BenchmarkSendRow compares a bulk UPDATE under send_row with one under a trigger that inserts
-// the same JSON into a plain table. It reports the median of interleaved rounds.
+// BenchmarkSendRow times a bulk UPDATE of a table that has a send_row trigger. The baseline is
+// a trigger that inserts the same JSON into a plain table. The variants take turns, and the
+// benchmark reports the median of all rounds.
 func BenchmarkSendRow(b *testing.B) {
 	conn := pgtest.Dial(b, newSchema(b))
 	pgtest.Exec(b, conn, `
-		select setval('fanfare.outbox_notify_until', 1e15::bigint); -- as if a sequencer were idle
+		select setval('fanfare.outbox_notify_until', 1e15::bigint); -- make sends call NOTIFY, as they do when the sequencer is idle
 		create table plain_outbox (id bigint generated always as identity primary key, channel text, scope text, payload jsonb);
 		create function plain_send() returns trigger language plpgsql as $$ begin
 		  insert into plain_outbox (channel, scope, payload)
@@ -139,10 +144,10 @@ func BenchmarkSendRow(b *testing.B) {
 		b.Run(fmt.Sprint("rows=", rows), func(b *testing.B) {
 			samples := map[string][]float64{}
 			for b.Loop() {
-				plain := timeBulkUpdate(b, conn, rows, "plain_send()")
-				one := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c)")
-				each := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c, id)")
-				for unit, value := range map[string]float64{"one-stream/plain": one / plain, "stream-each/plain": each / plain, "µs/row": one * 1e6 / float64(rows)} {
+				baseline := timeBulkUpdate(b, conn, rows, "plain_send()")
+				singleStream := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c)")
+				streamPerRow := timeBulkUpdate(b, conn, rows, "fanfare.send_row(c, id)")
+				for unit, value := range map[string]float64{"one-stream/plain": singleStream / baseline, "stream-per-row/plain": streamPerRow / baseline, "µs/row": singleStream * 1e6 / float64(rows)} {
 					samples[unit] = append(samples[unit], value)
 				}
 			}

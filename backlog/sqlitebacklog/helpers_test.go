@@ -27,11 +27,11 @@ func startStore(tb testing.TB, cfg Config) *Store {
 func runStore(tb testing.TB, s *Store) (stop func()) {
 	tb.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- s.Run(ctx) }()
+	runErr := make(chan error, 1)
+	go func() { runErr <- s.Run(ctx) }()
 	stop = sync.OnceFunc(func() {
 		cancel()
-		assert.NoError(tb, <-ended)
+		assert.NoError(tb, <-runErr)
 		s.Close()
 	})
 	tb.Cleanup(stop)
@@ -64,7 +64,8 @@ func payloads(tb testing.TB, s backlog.Store, channel string) []string {
 	return list
 }
 
-// runningStore is a started store. By default its janitor runs only through sweep.
+// runningStore is a started store. By default, its background cleanup (the janitor) has
+// such a long interval that cleanup happens only when the test calls sweep.
 type runningStore struct {
 	*Store
 	stop func() // stops and closes the store; idempotent
@@ -87,7 +88,8 @@ func openRunningWithClock(t *testing.T, cfg Config, clock *clock) *runningStore 
 	return &runningStore{Store: s, stop: runStore(t, s)}
 }
 
-// reopen restarts the store on the same data, copying it if it is in memory.
+// reopen restarts the store on the same data. An in-memory database is copied to the new
+// store.
 func (s *runningStore) reopen(t *testing.T) *runningStore {
 	t.Helper()
 	if !s.cfg.inMemory() {
@@ -104,12 +106,12 @@ func (s *runningStore) reopen(t *testing.T) *runningStore {
 		return err
 	})
 	s.stop()
-	opened, err := open(t.Context(), s.cfg, s.clock)
+	store, err := open(t.Context(), s.cfg, s.clock)
 	require.NoError(t, err)
-	reopened := &runningStore{Store: opened}
+	reopened := &runningStore{Store: store}
 	reopened.withDriverConn(t, func(conn any) error { return conn.(serializer).Deserialize(content) })
-	require.NoError(t, opened.initReads(t.Context()))
-	reopened.stop = runStore(t, opened)
+	require.NoError(t, store.initReads(t.Context()))
+	reopened.stop = runStore(t, store)
 	return reopened
 }
 
@@ -140,7 +142,7 @@ func query[T any](t *testing.T, s *runningStore, statement string, args ...any) 
 	return v
 }
 
-// sweep runs one unthrottled janitor pass.
+// sweep runs one janitor pass, without the usual pauses.
 func (s *runningStore) sweep(t *testing.T) {
 	t.Helper()
 	j := &janitor{store: s.Store, sleep: func(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }}
@@ -148,7 +150,8 @@ func (s *runningStore) sweep(t *testing.T) {
 	require.NoError(t, j.sweep(t.Context()))
 }
 
-// sweepAfterGrace sweeps as if every grace period had ended.
+// sweepAfterGrace is like sweep, but also deletes the expired frames that are normally
+// kept for a grace period so that subscriptions can finish reading them.
 func (s *runningStore) sweepAfterGrace(t *testing.T) {
 	t.Helper()
 	grace := query[int64](t, s, "select grace from settings")
@@ -160,12 +163,12 @@ func (s *runningStore) sweepAfterGrace(t *testing.T) {
 // backdate makes a stream, its frames and its idempotency keys older by d.
 func (s *runningStore) backdate(t *testing.T, stream backlog.StreamName, d time.Duration) {
 	t.Helper()
-	by := d.Microseconds()
+	micros := d.Microseconds()
 	s.execute(t, `update channel_frames set created = created - ? where stream_id = (select stream_id from streams where channel = ? and scope = ?)`,
-		by, stream.Channel, stream.Scope)
+		micros, stream.Channel, stream.Scope)
 	s.execute(t, `update streams set created = created - ?1, updated = updated - ?1, closed_at = closed_at - ?1 where channel = ?2 and scope = ?3`,
-		by, stream.Channel, stream.Scope)
-	s.execute(t, `update idempotency_keys set created = created - ? where channel = ? and scope = ?`, by, stream.Channel, stream.Scope)
+		micros, stream.Channel, stream.Scope)
+	s.execute(t, `update idempotency_keys set created = created - ? where channel = ? and scope = ?`, micros, stream.Channel, stream.Scope)
 }
 
 // setHead implements backlogtest.Hooks.SetHead.

@@ -29,8 +29,8 @@ create table if not exists approvals.payments (description text not null, approv
 // approverGroups lists the task groups that must approve an expense, in order.
 var approverGroups = []string{"manager", "finance"}
 
-// expense is the entire state of one approval workflow. It is saved as a checkpoint before
-// each wait.
+// expense is the entire state of one approval workflow. It is saved as a checkpoint each time
+// the workflow stops to wait for an approval.
 type expense struct {
 	Description string   `json:"description"`
 	ApprovedBy  []string `json:"approved_by"`
@@ -80,8 +80,8 @@ func (s *server) approve(ctx context.Context, taskID int64, approver string) (pr
 	}
 	e.ApprovedBy = append(e.ApprovedBy, approver)
 
-	// Only one concurrent claim succeeds. If the transaction below does not commit, the
-	// task can be claimed again when the lease expires.
+	// Claim leases the task, so if several requests approve it at once, only one succeeds. If
+	// the transaction below does not commit, the task can be claimed again when the lease expires.
 	task, err := s.client.Claim(ctx, taskID, 30*time.Second)
 	if err != nil {
 		return "", err
@@ -104,7 +104,7 @@ func (s *server) handler() http.Handler {
 	mux.Handle("POST /tasks/{id}/approve", formHandler("by", func(r *http.Request, approver string) (string, error) {
 		taskID, err := strconv.ParseInt(r.PathValue("id"), 10, 64)
 		if err != nil {
-			return "", pgx.ErrNoRows
+			return "", pgx.ErrNoRows // report a malformed ID as 404, like an unknown ID
 		}
 		return s.approve(r.Context(), taskID, approver)
 	}))
@@ -134,7 +134,8 @@ func formHandler(field string, action func(*http.Request, string) (string, error
 	}
 }
 
-// isTaskNotOpen recognizes TASK_NOT_OPEN from both Claim and complete_task.
+// isTaskNotOpen reports whether err is a TASK_NOT_OPEN error from Client.Claim or from the SQL
+// function fanfare.complete_task.
 func isTaskNotOpen(err error) bool {
 	var pgErr *pgconn.PgError
 	return errors.Is(err, clientlib.ErrTaskNotOpen) || errors.As(err, &pgErr) && strings.Contains(pgErr.Message, "TASK_NOT_OPEN")

@@ -22,14 +22,15 @@ import (
 const (
 	maxNameCharacters = 40
 	maxBodyCharacters = 4000
-	// maxRequestBytes fits the longest message with every character JSON-escaped.
+	// maxRequestBytes is large enough for the longest message, even if every character is
+	// JSON-escaped.
 	maxRequestBytes = 64 << 10
 	// databaseTimeout limits the total query time of a request.
 	databaseTimeout = 10 * time.Second
 )
 
-// contentSecurityPolicy blocks inline and third-party scripts, as a second defense
-// against markup in messages.
+// contentSecurityPolicy blocks inline and third-party scripts, in case HTML in a chat
+// message ever reaches the page unescaped.
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; " +
 	"base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
 
@@ -51,7 +52,7 @@ type appServer struct {
 	pool *pgxpool.Pool
 	// name is recorded with each message that this server stores.
 	name string
-	// demo shows the controls that kill replicas.
+	// demo adds controls to the page that kill Fanfare replicas, to demonstrate failover.
 	demo   bool
 	logger *slog.Logger
 }
@@ -93,7 +94,8 @@ type pageData struct {
 	Room     room
 	Rooms    []room
 	Messages []storedMessage
-	// Position is the position of the last message, or "" in an empty room.
+	// Position is the last message's position in the room's Fanfare stream, or "" in an empty
+	// room. The browser subscribes from there.
 	Position         string
 	Demo             bool
 	MaxName, MaxBody int
@@ -220,8 +222,9 @@ func (a *activity) validate() (err error) {
 	return err
 }
 
-// validateText trims text and checks its length. It rejects control characters other
-// than allowedControls: they are unprintable, and PostgreSQL cannot store NUL.
+// validateText trims text and checks its length. It rejects control characters, because
+// they are unprintable and PostgreSQL cannot store NUL. The characters in allowedControls
+// are exempt.
 func validateText(field, text string, maxCharacters int, allowedControls string) (string, error) {
 	text = strings.TrimSpace(text)
 	n := utf8.RuneCountInString(text)
@@ -245,7 +248,7 @@ func (s *appServer) handleError(w http.ResponseWriter, r *http.Request, err erro
 	case errors.Is(err, errKeyReused):
 		writeError(w, http.StatusConflict, err)
 	case r.Context().Err() != nil && !errors.Is(r.Context().Err(), context.DeadlineExceeded):
-		// The client disconnected.
+		// The client disconnected, so no response is needed.
 	default:
 		s.logger.Error("request failed", "method", r.Method, "path", r.URL.Path, "error", err)
 		w.Header().Set("Retry-After", "1")

@@ -19,7 +19,7 @@ func TestParseSecret_Validation(t *testing.T) {
 	for _, c := range []struct {
 		name, id string
 		text     []byte
-		want     string // error substring; empty means accepted
+		wantErr  string // error substring; empty means accepted
 	}{
 		{"empty", "", nil, "has 0 bytes"},
 		{"short", "", secret[:31], "too short: has 31 bytes"},
@@ -32,18 +32,19 @@ func TestParseSecret_Validation(t *testing.T) {
 		{"oversized key ID", strings.Repeat("k", 257), secret, "key ID too long"},
 	} {
 		_, err := ParseSecret(c.id, c.text)
-		if c.want == "" {
+		if c.wantErr == "" {
 			require.NoError(t, err, c.name)
 			continue
 		}
-		require.ErrorContains(t, err, c.want, c.name)
+		require.ErrorContains(t, err, c.wantErr, c.name)
 		if len(c.text) > 0 {
 			require.NotContains(t, err.Error(), string(c.text[:8]), "%s: the error must not leak the secret", c.name)
 		}
 	}
 }
 
-// Editors and echo add a trailing newline.
+// A secret file written with an editor or the echo command usually ends in a newline, which
+// is not part of the secret.
 func TestParseSecret_TrimsNewline(t *testing.T) {
 	t.Parallel()
 	for _, ending := range []string{"\n", "\r\n"} {
@@ -59,21 +60,21 @@ func TestParsePublicKeys_Validation(t *testing.T) {
 	block := func(kind string, der []byte) []byte {
 		return pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})
 	}
-	weak := must(rsa.GenerateKey(rand.Reader, 1024))
+	shortRSAKey := must(rsa.GenerateKey(rand.Reader, 1024))
 	p224 := must(ecdsa.GenerateKey(elliptic.P224(), rand.Reader))
-	private := must(x509.MarshalPKCS8PrivateKey(p256Signer().key))
+	privateKeyDER := must(x509.MarshalPKCS8PrivateKey(p256Signer().key))
 	for _, c := range []struct {
-		name string
-		text []byte
-		keys int
-		want string
+		name     string
+		text     []byte
+		wantKeys int
+		wantErr  string
 	}{
 		{"empty", nil, 0, "no PEM block"},
-		{"secret", secret, 0, "no PEM block"},
-		{"private key", block("PRIVATE KEY", private), 0, "block PRIVATE KEY"},
+		{"shared secret instead of a public key", secret, 0, "no PEM block"},
+		{"private key", block("PRIVATE KEY", privateKeyDER), 0, "block PRIVATE KEY"},
 		{"certificate", block("CERTIFICATE", []byte{1}), 0, "block CERTIFICATE"},
 		{"corrupt", block("PUBLIC KEY", []byte{1, 2, 3}), 0, "asn1"},
-		{"short RSA key", publicPEM(&weak.PublicKey), 0, "1024 bits"},
+		{"short RSA key", publicPEM(&shortRSAKey.PublicKey), 0, "1024 bits"},
 		{"unsupported curve", publicPEM(&p224.PublicKey), 0, "curve P-224"},
 		{"valid key followed by a corrupt key", append(p256Signer().publicKeyPEM(), block("PUBLIC KEY", []byte{1})...), 0, "asn1"},
 		{"one key", p256Signer().publicKeyPEM(), 1, ""},
@@ -82,11 +83,11 @@ func TestParsePublicKeys_Validation(t *testing.T) {
 		{"text around the PEM block", []byte("a comment\n" + string(p256Signer().publicKeyPEM()) + "another"), 1, ""},
 	} {
 		keys, err := ParsePublicKeys("", c.text)
-		require.Len(t, keys, c.keys, c.name)
-		if c.want == "" {
+		require.Len(t, keys, c.wantKeys, c.name)
+		if c.wantErr == "" {
 			require.NoError(t, err, c.name)
 		} else {
-			require.ErrorContains(t, err, c.want, c.name)
+			require.ErrorContains(t, err, c.wantErr, c.name)
 		}
 	}
 	_, err := ParsePublicKeys(strings.Repeat("k", 257), p256Signer().publicKeyPEM())

@@ -14,12 +14,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// noOutboxPoll disables the sequencer's periodic check, which would hide a lost wake-up.
+// noOutboxPoll stops the sequencer, which moves frames from the outbox table into streams,
+// from polling that table. Polling would hide a send that failed to wake the sequencer.
 func noOutboxPoll(c *servicetest.Config) { c.OutboxPollInterval = 10_000 * time.Hour }
 
-// Each round waits for all its frames, because a later send would hide a lost wake-up. The
-// random delays make sends and commits race with the sequencer becoming idle.
-func TestSend_LosesNoWakeUp(t *testing.T) {
+// Each round waits for all its frames before the next round starts. Otherwise, a later send
+// could wake the sequencer and hide an earlier send's failure to do so. The random delays
+// make sends and commits race with the sequencer becoming idle.
+func TestSend_AlwaysWakesSequencer(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), noOutboxPoll, noResync)
 	sub := fx.subscribe(live(testStream))
@@ -43,7 +45,8 @@ func TestSend_PollMode(t *testing.T) {
 	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
 	pgtest.Exec(t, conn, "select fanfare.send($1, $2, 'polled')", testStream.Channel, testStream.Scope)
 	sub.requirePayloads("polled")
-	require.False(t, pgtest.Query[bool](t, conn, "select is_called from fanfare.outbox_notify_until"), "notifications were requested")
+	// A replica asks for notifications by setting this sequence, which makes is_called true.
+	require.False(t, pgtest.Query[bool](t, conn, "select is_called from fanfare.outbox_notify_until"), "a polling replica must not ask fanfare.send for notifications")
 }
 
 // One transaction sends more frames than the stream retains, even with the extra rows that

@@ -19,8 +19,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// PostgreSQL deduplicates identical notifications within a transaction, and a savepoint
-// rollback reuses sequence numbers. Neither may lose a frame or force a resync.
+// PostgreSQL deduplicates identical notifications within a transaction, and sequence
+// numbers are reused after a rollback to a savepoint. In both cases, the replica must deliver
+// every committed frame without having to reread the stream from the store (a resync).
 func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
@@ -28,7 +29,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	fx.publish(ephemeral(testStream, "first"))
 	sub.requirePayloads("first")
 	fx.requireMarkerNext(testStream, sub)
-	before := fx.replicaB.Hub.Stats()
+	statsBefore := fx.replicaB.Hub.Stats()
 
 	pgtest.Exec(t, fx.dialSQL(), `
 		begin;
@@ -48,8 +49,8 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	fx.requireMarkerNext(testStream, sub)
 
 	hubStats, busStats := fx.replicaB.Hub.Stats(), fx.replicaB.ListenerBus.Stats()
-	require.Equal(t, before.Appended+4, hubStats.Appended, "durable frames taken from announcements")
-	require.Equal(t, before.Resyncs, hubStats.Resyncs)
+	require.Equal(t, statsBefore.Appended+4, hubStats.Appended, "durable frames taken from announcements")
+	require.Equal(t, statsBefore.Resyncs, hubStats.Resyncs)
 	require.Zero(t, busStats.Replayed+busStats.Forged+busStats.Unreadable)
 }
 
@@ -60,28 +61,28 @@ func TestTransaction_LateCommitIsNotSkipped(t *testing.T) {
 	fx := newCluster(t, postgres(t), smallTail)
 	conn := fx.dialSQL()
 	for i, killListener := range []bool{false, true} {
-		const stored = 150
+		const initialFrames = 150
 		s := nthStream(i)
-		fx.publishN(s, stored, 4000)
+		fx.publishN(s, initialFrames, 4000)
 		pgtest.Exec(t, conn, "begin")
 		pgtest.Exec(t, conn, "select fanfare.publish($1, $2, 'late')", s.Channel, s.Scope)
-		published := async(func() error { return fx.tryPublish(durable(s, "blocked")) })
+		publishErr := async(func() error { return fx.tryPublish(durable(s, "blocked")) })
 		fx.awaitLockWait()
-		caughtUp, replaying := fx.subscribe(live(s)), fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(s))
+		liveSub, replaySub := fx.subscribe(live(s)), fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(s))
 		if killListener {
 			fx.killListener(fx.dialSQL())
 		}
 
 		pgtest.Exec(t, conn, "commit")
-		require.NoError(t, <-published)
-		caughtUp.requirePayloads("late", "blocked")
-		replaying.requireSequences(1, stored)
-		replaying.requirePayloads("late", "blocked")
+		require.NoError(t, <-publishErr)
+		liveSub.requirePayloads("late", "blocked")
+		replaySub.requireSequences(1, initialFrames)
+		replaySub.requirePayloads("late", "blocked")
 	}
 }
 
-// Large frames are announced by reference, so their rows must be visible when the
-// announcement arrives.
+// The announcement of a large frame holds only a pointer to the frame's row, so the row must
+// be visible when the announcement arrives.
 func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
@@ -101,12 +102,12 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 }
 
 // A transaction that waited for a client or the network would hold its locks meanwhile.
-// Slow uploads, canceled calls and database latency must never leave one open.
+// Slow uploads, canceled calls and database latency must never leave a transaction open.
 func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noJanitor)
 	fx.startWithPoolProxy().Delay(5 * time.Millisecond)
-	fx.replicaA = fx.replicaB
+	fx.replicaA = fx.replicaB // publish through the replica that was just started behind the proxy
 	conn := fx.dialSQL()
 	defer repeat(t, 5*time.Millisecond, func() error {
 		var queries []string

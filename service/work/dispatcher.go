@@ -45,10 +45,12 @@ const (
 type Config struct {
 	// PollInterval applies to subscriptions that do not set their own. Default: 1s.
 	PollInterval time.Duration
-	// Listen starts receiving wake-ups from other processes. It is called for the first
-	// subscription, and stop is called after the last one closes. Neither may block or call
-	// wake synchronously. wake takes a group name, or "" for all groups, and must be called
-	// with "" each time listening begins or resumes. Default: no remote wake-ups.
+	// Listen starts receiving wake-ups from other processes. It is called when the first
+	// subscription opens, and stop is called after the last subscription closes. Listen and
+	// stop must not block or call wake synchronously.
+	//
+	// wake takes a group name, or "" for all groups. It must be called with "" each time
+	// listening begins or resumes. Default: no remote wake-ups.
 	Listen func(wake func(group string)) (stop func(), err error)
 	// Logger defaults to slog.Default().
 	Logger *slog.Logger
@@ -61,8 +63,9 @@ type Dispatcher struct {
 	cfg  Config
 	logs logsample.Sampler
 
-	// ctx is for claims and releases. It outlives subscriptions, because a canceled claim
-	// may still commit, which would leave its tasks leased to no worker.
+	// ctx is used for the store calls that claim and release tasks. Closing a subscription does
+	// not cancel ctx, because a canceled claim query may still commit. Its tasks would then be
+	// leased, but no worker would receive them.
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
@@ -89,8 +92,9 @@ func New(store backlog.TaskStore, cfg Config) *Dispatcher {
 	return d
 }
 
-// Close rejects new subscriptions, and waits until the existing ones have been closed and
-// their unsent claims released. It cancels store calls that are still running after 2 seconds.
+// Close rejects new subscriptions. It waits until all subscriptions have been closed and all
+// tasks that were claimed but not sent to a worker have been released. It cancels store calls
+// that are still running after 2 seconds.
 func (d *Dispatcher) Close() {
 	d.mu.Lock()
 	d.closed = true
@@ -104,7 +108,8 @@ func (d *Dispatcher) Close() {
 type Stats struct {
 	// Subscriptions counts open subscriptions.
 	Subscriptions int64 `json:"subscriptions"`
-	// ClaimQueries counts finished calls to ClaimTasks, and Claimed the tasks they returned.
+	// ClaimQueries counts finished calls to ClaimTasks, and Claimed counts the tasks that
+	// those calls returned.
 	ClaimQueries uint64 `json:"claim_queries"`
 	Claimed      uint64 `json:"claimed"`
 }
@@ -160,8 +165,8 @@ func (d *Dispatcher) unsubscribe(s *Subscription) {
 }
 
 func (d *Dispatcher) listenLocked() {
-	wait, endWait := context.WithTimeout(d.ctx, listenTimeout)
-	d.listening, d.stopListening = wait.Done(), endWait
+	waitCtx, endWait := context.WithTimeout(d.ctx, listenTimeout)
+	d.listening, d.stopListening = waitCtx.Done(), endWait
 	if d.cfg.Listen == nil {
 		endWait()
 		return
@@ -228,7 +233,8 @@ func (d *Dispatcher) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate
 		switch {
 		case err != nil || result.State != backlog.TaskWaiting:
 		case update.Action == backlog.ActionFail:
-			// The store chose the delay. If the clocks differ, polling finds the task.
+			// The store computed the retry time with its own clock. If that clock differs from
+			// the local clock, this wake-up is mistimed, but polling still finds the task.
 			d.wakeAfter(update.Group, time.Until(result.Due))
 		default:
 			d.wakeAfter(update.Group, update.Duration)
@@ -237,19 +243,22 @@ func (d *Dispatcher) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate
 	})
 }
 
-// release makes claimed tasks that no worker has received due again, in the background. The
-// group's goroutine must still be running, so that Close waits for the release.
+// release gives up the claims on tasks that were never sent to a worker. It works
+// in the background. Call it only while the group's goroutine is running; otherwise Close
+// may return without waiting for the release.
 func (d *Dispatcher) release(claims []backlog.Claim) {
 	if len(claims) == 0 {
 		return
 	}
-	// Callers hold locks that the store's callback may need.
+	// Use a new goroutine, because callers hold locks that the UpdateClaim callback may need.
 	d.running.Go(func() {
 		d.running.Add(len(claims))
 		for _, c := range claims {
 			update := backlog.ClaimUpdate{ID: c.ID, Group: c.Group, LeaseToken: c.LeaseToken, Action: backlog.ActionRelease}
 			finish := sync.OnceFunc(d.running.Done)
-			stop := context.AfterFunc(d.ctx, finish) // the store may not answer until it stops
+			// Stop waiting when d.ctx is canceled. The store might not run the callback until
+			// it shuts down, which happens only after Close returns.
+			stop := context.AfterFunc(d.ctx, finish)
 			d.UpdateClaim(d.ctx, update, func(_ backlog.ClaimResult, err error) {
 				if err != nil {
 					d.logs.Log(d.ctx, d.cfg.Logger, slog.LevelWarn, "failed to release an unsent task", "task", update.ID, "error", err)

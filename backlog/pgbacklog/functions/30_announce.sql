@@ -9,14 +9,14 @@ create or replace function _envelope_count() returns bigint language sql volatil
 $$;
 
 -- Sends entries in one envelope. The envelope's index within the transaction lets listeners
--- detect replays and stops PostgreSQL from deduplicating equal payloads. See
--- listener.Envelope for the format.
+-- detect replay attacks and stops PostgreSQL from deduplicating equal payloads. The nested
+-- sha256 calls compute an HMAC. See listener.Envelope for the format.
 create or replace function _send_envelope(c announcement_config, p_origin bigint, p_entries text) returns void
 language plpgsql volatile as $$
 declare
   v_index   text := set_config('fanfare.envelopes', (_envelope_count() + 1)::text, true);
   v_body    text := concat_ws(E'\t', p_origin, pg_backend_pid(), pg_current_xact_id(), v_index) || E'\n' || p_entries;
-  v_ignored text;
+  v_ignored text; -- assigning a result is cheaper than PERFORM
 begin
   v_ignored := pg_notify(c.notify_channel,
     c.prefix || encode(sha256(c.outer_pad || sha256(c.inner_prefix || convert_to(v_body, 'UTF8'))), 'hex') || E'\t' || v_body);
@@ -27,7 +27,7 @@ end $$;
 create or replace function _announce(p_entries text[], p_origin bigint) returns int
 language plpgsql volatile as $$
 declare
-  c_space   constant int := 7830; -- NOTIFY's 7,999 bytes, less the longest header
+  c_space   constant int := 7830; -- NOTIFY's 7,999 bytes, minus the longest envelope header
   v_config  announcement_config;
   v_pending text[];
   v_bytes   int := 0; -- the size of the pending entries and their separators
@@ -35,14 +35,15 @@ declare
   v_ignored text;
 begin
   if p_entries is null then return 0; end if;
-  -- The condition is indexed, so that the cached plan suits callers with and without enable_seqscan.
+  -- The table has one row. The WHERE clause allows an index scan, so the same cached plan works
+  -- whether or not the calling function has turned enable_seqscan off.
   select * into v_config from announcement_config where only_row;
   if not found then perform _raise_needs_repair(); end if;
   for i in 1 .. cardinality(p_entries) loop
     v_pending := v_pending || p_entries[i];
     v_bytes := v_bytes + octet_length(p_entries[i]) + 1;
     continue when v_bytes + octet_length(p_entries[i + 1]) < c_space; -- there is a next entry, and it fits
-    if v_bytes > c_space then
+    if v_bytes > c_space then -- entry i is the only pending entry, and is too large for one envelope
       v_sent := v_sent + _announce_parts(p_entries[i], p_origin, _envelope_count() + 1);
     else
       v_ignored := _send_envelope(v_config, p_origin, array_to_string(v_pending, E'\n'));
@@ -81,9 +82,10 @@ begin
   return cardinality(v_parts);
 end $$;
 
--- Returns the entry for a durable frame, or null if the frame is too large and needs
--- _pointer. p_micros is its creation time in Unix microseconds. The planner inlines this
--- function.
+-- Returns the entry for a durable frame, or null if the frame is too large. In that case the
+-- caller uses _pointer instead. The 7,600-byte limit leaves room in the envelope for the numeric
+-- fields and separators, and 4 / 3 accounts for base64. p_micros is the frame's creation time in
+-- Unix microseconds. The planner inlines this function.
 create or replace function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea, p_inline_bytes int) returns text language sql stable as $$
   select case
@@ -100,7 +102,7 @@ create or replace function _micros(p_time timestamptz) returns bigint language s
 $$;
 
 -- Returns a new frame's row ID. Deriving it from the primary key is cheaper than
--- gen_random_uuid(), and saves _pointer a lookup.
+-- gen_random_uuid(), and lets _pointer compute the ID without reading the row.
 create or replace function _frame_id(p_stream bigint, p_sequence bigint) returns uuid language sql immutable as $$
   select encode(int8send(p_stream) || int8send(p_sequence), 'hex')::uuid
 $$;

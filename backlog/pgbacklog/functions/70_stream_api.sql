@@ -67,9 +67,10 @@ begin
   end if;
 end $$;
 
--- Checks a seal argument that is not false, so that permission to publish does not imply
--- permission to seal. A SECURITY DEFINER function cannot identify its direct caller, so
--- this checks the session's role.
+-- Called when the seal argument of a publish is true or null. Rejects null, and requires
+-- EXECUTE on seal_stream, so that permission to publish does not imply permission to seal.
+-- A SECURITY DEFINER function cannot identify its direct caller, so this function checks
+-- the session's role.
 create or replace function _check_seal(p_seal boolean) returns void
 language plpgsql stable as $$
 declare
@@ -84,7 +85,8 @@ begin
 end $$;
 
 -- Publishes a durable frame in the caller's transaction, with the same guarantees as the
--- Publish RPC. Call it last: the stream stays locked until the transaction ends.
+-- Publish RPC. Call it just before committing, because the stream stays locked until the
+-- transaction ends.
 --
 -- Errors: 22023 invalid argument, FN001 idempotency key conflict, FN002 expected
 -- position mismatch, FN004 sequence numbers exhausted, FN007 stream sealed, 42501 not
@@ -98,6 +100,8 @@ declare
 begin
   perform _check_frame(channel, scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
   if seal is not false then perform _check_seal(seal); end if;
+  -- In 'lane' mode, _publish_one waits for the stream's lock. It returns status 0 for a stored
+  -- frame, 1 for a duplicate, and a higher status for a rejected frame.
   r := _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text,
     idempotency_key, expected_sequence, expected_epoch, false, 'lane', null, false, seal);
   epoch := r.epoch;
@@ -118,7 +122,7 @@ declare
 begin
   perform _check_frame(channel, scope, payload, content_type, event_type, headers, null, null, null);
   r := _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text, null, null, null, true, 'lane', null, false, false);
-  if r.status <> 6 then
+  if r.status <> 6 then -- status 6 means that the ephemeral frame was announced
     perform _raise_status(0, r.status, r.epoch, r.sequence);
   end if;
 end $$;
@@ -147,7 +151,8 @@ begin
      or cardinality(seals) <> v_frame_count then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must have the same length';
   end if;
-  -- Other subscripts would pair a key or an expectation with the wrong frame, or drop it.
+  -- The arrays are read at subscripts 1 to v_frame_count. If an array had other bounds, its
+  -- elements would be ignored or applied to the wrong frames.
   if format('[1:%s]', v_frame_count) <> any (array[array_dims(channels), array_dims(scopes), array_dims(payloads), array_dims(content_types), array_dims(event_types),
        array_dims(headers), array_dims(idempotency_keys), array_dims(expected_sequences), array_dims(expected_epochs), array_dims(seals)]) then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must be one-dimensional and start at subscript 1';
@@ -180,10 +185,11 @@ begin
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);
 end $$;
 
--- publish, publish_ephemeral and publish_batch take text, because a bytea parameter
--- also accepts strings and silently interprets their backslashes. Overloads would make
--- literals and GRANT ambiguous. The wrappers are SECURITY DEFINER so that each can be
--- granted on its own.
+-- publish, publish_ephemeral and publish_batch take the payload as text, because a bytea
+-- parameter also accepts strings and silently treats their backslashes as escapes. The bytea
+-- versions have separate names, because overloading would make calls with string literals and
+-- GRANT statements ambiguous. The wrappers are SECURITY DEFINER so that a role can use them
+-- without EXECUTE on the bytea versions.
 create or replace function publish(channel text, scope text, payload text, content_type text default '', event_type text default '',
   headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
   seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
@@ -240,8 +246,9 @@ begin
   end if;
 end $$;
 
--- Seals a stream in the caller's transaction, after its pending sends. The stream keeps its
--- frames and accepts no more. Returns the last position. Error: 22023 invalid argument.
+-- Seals a stream in the caller's transaction. Frames that fanfare.send has queued for the
+-- stream are published first. The stream keeps its frames and accepts no more. Returns the
+-- last position. Error: 22023 invalid argument.
 create or replace function seal_stream(channel text, scope text, out epoch bigint, out sequence bigint, out already_sealed boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
@@ -261,9 +268,11 @@ begin
 end $$;
 
 -- Sets the retention policy of a channel or channel prefix, replacing any previous one.
--- backlog and retention_age limit replay; stream_retention is how long a sealed or empty, idle
--- stream is kept. Null fields are inherited. If all three are null, the policy is
--- removed. Errors: 22023 invalid argument, FN005 too many policies.
+-- backlog and retention_age limit replay. stream_retention is how long a stream is kept once it
+-- is closed, sealed, or empty and idle.
+--
+-- Null settings are inherited. If all three are null, the policy is removed.
+-- Errors: 22023 invalid argument, FN005 too many policies.
 create or replace function set_policy(channel text, prefix boolean default false, backlog bigint default null,
   retention_age interval default null, stream_retention interval default null) returns void
 language plpgsql volatile security definer set search_path from current as $$

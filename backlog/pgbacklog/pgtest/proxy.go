@@ -38,11 +38,11 @@ type ProxyServer struct {
 	target string
 	links  map[*link]struct{}
 	// changed is closed and replaced to wake goroutines blocked in awaitUnblocked.
-	changed chan struct{}
-	held    Direction
-	refuse  bool
-	delay   time.Duration
-	closed  bool
+	changed           chan struct{}
+	blockedDirections Direction
+	refuse            bool
+	delay             time.Duration
+	closed            bool
 	// trigger is the pending HoldReply pattern, or nil.
 	trigger   []byte
 	triggered chan struct{} // closed when trigger matches
@@ -55,8 +55,9 @@ type link struct {
 	done           chan struct{} // closed when both sides have been closed
 	// holdsReply blocks traffic to the client. It is guarded by ProxyServer.mu.
 	holdsReply bool
-	// sent keeps the last bytes sent to the server, so that a trigger can span reads.
-	sent []byte
+	// recentBytes holds the last bytes sent to the server, so that a HoldReply pattern is
+	// found even if it is split across two reads.
+	recentBytes []byte
 }
 
 // Proxy starts a proxy to target, which is a PostgreSQL URL or the HOST:PORT of any
@@ -102,7 +103,8 @@ func (p *ProxyServer) URL(databaseURL string) string {
 // Addr returns the proxy's HOST:PORT.
 func (p *ProxyServer) Addr() string { return p.listener.Addr().String() }
 
-// SetTarget redirects new connections, like a DNS change. Open ones are unaffected.
+// SetTarget redirects new connections, like a DNS change. Open connections are
+// unaffected.
 func (p *ProxyServer) SetTarget(t testing.TB, target string) {
 	t.Helper()
 	address, err := hostPort(target)
@@ -112,7 +114,8 @@ func (p *ProxyServer) SetTarget(t testing.TB, target string) {
 	p.target = address
 }
 
-// Cut closes all open connections and discards data in flight. New ones still work.
+// Cut closes all open connections and discards data in flight. The proxy still accepts new
+// connections.
 func (p *ProxyServer) Cut() { p.cut(false) }
 
 // Reset is like Cut but sends TCP RST instead of FIN.
@@ -130,7 +133,7 @@ func (p *ProxyServer) Refuse() {
 func (p *ProxyServer) Blackhole(directions Direction) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.held = directions
+	p.blockedDirections = directions
 	p.wakeLocked()
 }
 
@@ -156,7 +159,7 @@ func (p *ProxyServer) HoldReply(trigger string) <-chan struct{} {
 func (p *ProxyServer) Restore() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.held, p.refuse, p.delay, p.trigger = 0, false, 0, nil
+	p.blockedDirections, p.refuse, p.delay, p.trigger = 0, false, 0, nil
 	for l := range p.links {
 		l.holdsReply = false
 	}
@@ -225,7 +228,7 @@ func (p *ProxyServer) serve(client net.Conn) {
 	if !p.add(l) {
 		return
 	}
-	defer p.drop(l)
+	defer p.remove(l)
 	var wg sync.WaitGroup
 	wg.Go(func() { p.copy(l, server, client, ToServer) })
 	p.copy(l, client, server, ToClient)
@@ -248,14 +251,15 @@ func (p *ProxyServer) add(l *link) bool {
 	return true
 }
 
-func (p *ProxyServer) drop(l *link) {
+func (p *ProxyServer) remove(l *link) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	delete(p.links, l)
 }
 
-// copy forwards one direction until either side closes, then closes both. A blackhole
-// also holds back the close, as a real network would drop the FIN.
+// copy forwards one direction until either side closes, then closes both sides. While
+// Blackhole is in effect, the close is not forwarded either, because a real network outage
+// would also drop the FIN packet.
 func (p *ProxyServer) copy(l *link, to, from net.Conn, direction Direction) {
 	defer l.close(false)
 	buffer := make([]byte, 32<<10)
@@ -274,6 +278,7 @@ func (p *ProxyServer) copy(l *link, to, from net.Conn, direction Direction) {
 				p.bytesToClient.Add(int64(n))
 			}
 			if _, err := to.Write(buffer[:n]); err != nil {
+				// The sender must not see the close while the opposite direction is blocked.
 				p.awaitUnblocked(l, BothWays&^direction)
 				return
 			}
@@ -284,7 +289,8 @@ func (p *ProxyServer) copy(l *link, to, from net.Conn, direction Direction) {
 	}
 }
 
-// awaitUnblocked applies delays and holds. It returns false if the link has closed.
+// awaitUnblocked sleeps for the configured delay, and then waits while Blackhole or
+// HoldReply blocks the direction. It returns false if the link has closed.
 func (p *ProxyServer) awaitUnblocked(l *link, direction Direction) bool {
 	p.mu.Lock()
 	delay := p.delay
@@ -298,15 +304,15 @@ func (p *ProxyServer) awaitUnblocked(l *link, direction Direction) bool {
 	}
 	for {
 		p.mu.Lock()
-		held, closed, changed := p.held, p.closed, p.changed
+		blocked, closed, changed := p.blockedDirections, p.closed, p.changed
 		if l.holdsReply {
-			held |= ToClient
+			blocked |= ToClient
 		}
 		p.mu.Unlock()
 		if closed {
 			return false
 		}
-		if held&direction == 0 {
+		if blocked&direction == 0 {
 			return true
 		}
 		select {
@@ -322,16 +328,16 @@ func (p *ProxyServer) matchTrigger(l *link, chunk []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.trigger == nil {
-		l.sent = nil
+		l.recentBytes = nil
 		return
 	}
-	l.sent = append(l.sent, chunk...)
-	if bytes.Contains(l.sent, p.trigger) {
-		l.holdsReply, l.sent, p.trigger = true, nil, nil
+	l.recentBytes = append(l.recentBytes, chunk...)
+	if bytes.Contains(l.recentBytes, p.trigger) {
+		l.holdsReply, l.recentBytes, p.trigger = true, nil, nil
 		close(p.triggered)
 		return
 	}
-	l.sent = l.sent[max(0, len(l.sent)-len(p.trigger)+1):]
+	l.recentBytes = l.recentBytes[max(0, len(l.recentBytes)-len(p.trigger)+1):]
 }
 
 // close closes both sides, with a TCP RST if reset is set.

@@ -52,7 +52,7 @@ class Server:
         self._directory = tempfile.TemporaryDirectory(prefix="fanfare-python-")
         self.port = free_port()
         self._process: Optional[subprocess.Popen[str]] = None
-        self._log: Optional[threading.Thread] = None
+        self._log_reader: Optional[threading.Thread] = None
         self.start()
 
     @property
@@ -75,8 +75,8 @@ class Server:
             log.append(line)
             if line.startswith("serving on"):
                 # Keep reading so that the log does not fill the pipe.
-                self._log = threading.Thread(target=_drain, args=(self._process.stdout,))
-                self._log.start()
+                self._log_reader = threading.Thread(target=_discard_output, args=(self._process.stdout,))
+                self._log_reader.start()
                 return
         raise AssertionError(f"the server did not start: {''.join(log)}")
 
@@ -97,9 +97,9 @@ class Server:
         self._process.terminate()
 
     def wait(self) -> None:
-        assert self._process is not None and self._log is not None
+        assert self._process is not None and self._log_reader is not None
         self._process.wait(TIMEOUT)
-        self._log.join(TIMEOUT)
+        self._log_reader.join(TIMEOUT)
         self._process = None
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class Server:
         self._directory.cleanup()
 
 
-def _drain(log: IO[str]) -> None:
+def _discard_output(log: IO[str]) -> None:
     with log:
         for _ in log:
             pass
@@ -175,18 +175,18 @@ class Proxy:
                 self._threads.append(thread)
                 thread.start()
 
-    def _forward(self, source: socket.socket, sink: socket.socket, is_response: bool) -> None:
+    def _forward(self, source: socket.socket, destination: socket.socket, is_response: bool) -> None:
         try:
             while True:
                 data = source.recv(65536)
                 if not data:
                     break
                 if not (is_response and self.drop_responses):
-                    sink.sendall(data)
+                    destination.sendall(data)
         except OSError:
             pass
         finally:
-            for sock in (source, sink):
+            for sock in (source, destination):
                 try:
                     sock.shutdown(socket.SHUT_RDWR)
                 except OSError:
@@ -195,7 +195,7 @@ class Proxy:
 
 
 def serve(test: unittest.TestCase, servicer: rpc.FanfareServiceServicer, max_streams: int = 100) -> str:
-    """Runs a fake service until the test ends, and returns its target."""
+    """Runs a fake service until the test ends, and returns its address."""
     server = grpc.server(ThreadPoolExecutor(2 * max_streams), options=[("grpc.max_concurrent_streams", max_streams)])
     rpc.add_FanfareServiceServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
@@ -206,7 +206,7 @@ def serve(test: unittest.TestCase, servicer: rpc.FanfareServiceServicer, max_str
 
 def reject(context: Any, code: grpc.StatusCode, reason: str) -> Any:
     """Aborts a call with an ErrorInfo detail, like the real server."""
-    info = _parse("ErrorInfo", b"")
+    info = _parse("ErrorInfo", b"")  # parsing zero bytes creates an empty message
     info.reason, info.domain = reason, "fanfare.dev"
     status = _parse("Status", b"")
     status.details.add(type_url="type.googleapis.com/google.rpc.ErrorInfo", value=info.SerializeToString())

@@ -20,7 +20,7 @@ NEVER_SENT = FanfareError(CODES.UNAVAILABLE, "failed to connect to all addresses
 DNS_FAILURE = FanfareError(CODES.UNAVAILABLE, "DNS resolution failed for nowhere: C-ares status is not ARES_SUCCESS")
 STORE_DOWN = FanfareError(CODES.UNAVAILABLE, "", reason="STORE_UNAVAILABLE", retry_in=1.0)
 QUEUE_FULL = FanfareError(CODES.RESOURCE_EXHAUSTED, "", reason="PUBLISH_QUEUE_FULL", retry_in=0.2)
-UNKNOWN = OutcomeUnknown(CODES.UNKNOWN, "", reason="OUTCOME_UNKNOWN")
+OUTCOME_UNKNOWN = OutcomeUnknown(CODES.UNKNOWN, "", reason="OUTCOME_UNKNOWN")
 TIMED_OUT = FanfareError(CODES.DEADLINE_EXCEEDED, "Deadline Exceeded")
 CONFLICT = FanfareError(CODES.ABORTED, "", reason="EXPECTATION_FAILED")
 FORBIDDEN = FanfareError(CODES.PERMISSION_DENIED, "", reason="PERMISSION_DENIED")
@@ -33,10 +33,10 @@ class RetryStateTest(unittest.TestCase):
 
     def new_retry_state(self, idempotent: bool) -> RetryState:
         backoff = Backoff(0.1, 5.0, uniform=lambda low, high: high)
-        return RetryState(idempotent, 30.0, 10.0, backoff, clock=lambda: self.now)
+        return RetryState(idempotent, timeout=30.0, attempt_timeout=10.0, backoff=backoff, clock=lambda: self.now)
 
     def test_retries_idempotent_call_on_transient_errors(self) -> None:
-        for error in (DISCONNECTED, NEVER_SENT, STORE_DOWN, QUEUE_FULL, UNKNOWN, TIMED_OUT, SERVER_ERROR):
+        for error in (DISCONNECTED, NEVER_SENT, STORE_DOWN, QUEUE_FULL, OUTCOME_UNKNOWN, TIMED_OUT, SERVER_ERROR):
             self.assertAlmostEqual(
                 self.new_retry_state(idempotent=True).record_failure(error), 0.1 + (error.retry_in or 0.0)
             )
@@ -44,8 +44,8 @@ class RetryStateTest(unittest.TestCase):
     def test_retries_non_idempotent_call_only_if_not_executed(self) -> None:
         for error in (NEVER_SENT, DNS_FAILURE, STORE_DOWN, QUEUE_FULL):
             self.new_retry_state(idempotent=False).record_failure(error)
-        # The server can fail after the commit.
-        for error in (DISCONNECTED, UNKNOWN, TIMED_OUT, SERVER_ERROR):
+        # These errors can occur after the server has committed, so a retry could publish twice.
+        for error in (DISCONNECTED, OUTCOME_UNKNOWN, TIMED_OUT, SERVER_ERROR):
             with self.assertRaises(OutcomeUnknown):
                 self.new_retry_state(idempotent=False).record_failure(error)
 
@@ -92,17 +92,17 @@ class RetryStateTest(unittest.TestCase):
         self.now += 24.0
         self.assertEqual(retries.timeout(), 0.0)
 
-    def test_generated_key_is_retried_for_ten_minutes(self) -> None:
-        for first, unknown in ((NEVER_SENT, False), (DISCONNECTED, True)):
+    def test_call_with_generated_key_is_retried_for_ten_minutes(self) -> None:
+        for first_error, expect_unknown_outcome in ((NEVER_SENT, False), (DISCONNECTED, True)):
             self.now = 0.0
             retries = RetryState(True, 3600.0, 3600.0, Backoff(), clock=lambda: self.now, generated_key=True)
-            retries.record_failure(first)
+            retries.record_failure(first_error)
             with self.assertRaises(FanfareError) as raised:
                 while True:
                     self.assertLess(self.now + retries.timeout(), 600.001)
                     self.now += retries.record_failure(STORE_DOWN)
             self.assertGreater(self.now, 590)
-            self.assertEqual(isinstance(raised.exception, OutcomeUnknown), unknown)
+            self.assertEqual(isinstance(raised.exception, OutcomeUnknown), expect_unknown_outcome)
 
     def test_non_idempotent_call_gets_full_timeout(self) -> None:
         self.assertEqual(self.new_retry_state(idempotent=False).timeout(), 30.0)
@@ -177,13 +177,13 @@ class RequestsTest(unittest.TestCase):
 
 
 class DetailsTest(unittest.TestCase):
-    def details(self, *messages: tuple[str, bytes]) -> Details:
+    def encode_and_parse(self, *messages: tuple[str, bytes]) -> Details:
         status = _parse("Status", b"")
         for name, data in messages:
             status.details.add(type_url="type.googleapis.com/google.rpc." + name, value=data)
         return parse_details([("other", "x"), ("grpc-status-details-bin", status.SerializeToString())])
 
-    def info(self, domain: str = "fanfare.dev") -> bytes:
+    def encoded_error_info(self, domain: str = "fanfare.dev") -> bytes:
         info = _parse("ErrorInfo", b"")
         info.reason, info.domain = "EXPECTATION_FAILED", domain
         info.metadata.add(key="head", value="7-5")
@@ -195,8 +195,8 @@ class DetailsTest(unittest.TestCase):
         retry = _parse("RetryInfo", b"")
         retry.delay.seconds, retry.delay.nanos = 1, 500_000_000
         self.assertEqual(
-            self.details(
-                ("ErrorInfo", self.info()),
+            self.encode_and_parse(
+                ("ErrorInfo", self.encoded_error_info()),
                 ("RetryInfo", retry.SerializeToString()),
                 ("BadRequest", request.SerializeToString()),
             ),
@@ -204,8 +204,8 @@ class DetailsTest(unittest.TestCase):
         )
 
     def test_ignores_unknown_and_malformed_details(self) -> None:
-        self.assertEqual(self.details(("ErrorInfo", self.info("other.example"))), Details())
-        self.assertEqual(self.details(("DebugInfo", b"\x0a\x01x")), Details())
+        self.assertEqual(self.encode_and_parse(("ErrorInfo", self.encoded_error_info("other.example"))), Details())
+        self.assertEqual(self.encode_and_parse(("DebugInfo", b"\x0a\x01x")), Details())
         self.assertEqual(parse_details([("grpc-status-details-bin", b"\xff\xff")]), Details())
 
 

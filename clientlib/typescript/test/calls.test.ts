@@ -11,11 +11,14 @@ function subscribe(client: ReturnType<typeof newClient>) {
   return client.subscribe({ channel: 'c', scope: 's' });
 }
 
-/** Returns an equivalent target that sorts after plain addresses. */
+/**
+ * Adds a prefix that makes the address sort after unprefixed addresses. Publishes prefer the target that sorts first, so
+ * the client tries this address last.
+ */
 const sortLast = (address: string) => `ipv4:${address}`;
 
 // The server keeps sending on an abandoned call until the client cancels it.
-test('cancels the call after a skipped frame', async (t) => {
+test('cancels the call if the server skips a sequence number', async (t) => {
   const calls: SubscribeCall[] = [];
   const canceled: SubscribeCall[] = [];
   const address = await serve(t, { subscribe(call) {
@@ -34,7 +37,7 @@ test('cancels the call after a skipped frame', async (t) => {
 test('ignores error details that are malformed or from another domain', async (t) => {
   const details: Buffer[] = [
     Buffer.from('not a google.rpc.Status'),
-    // ErrorInfo{reason: "OTHER", domain: "x"}
+    // An encoded google.rpc.Status that contains ErrorInfo{reason: "OTHER", domain: "x"}
     Buffer.concat([Buffer.from([0x1a, 54, 0x0a, 40]), Buffer.from('type.googleapis.com/google.rpc.ErrorInfo'), Buffer.from([0x12, 10, 0x0a, 5]), Buffer.from('OTHER'), Buffer.from([0x12, 1]), Buffer.from('x')]),
   ];
   const address = await serve(t, { subscribe(call) {
@@ -76,7 +79,7 @@ test('the attempt timeout does not apply without an idempotency key', async (t) 
   assert.equal((await client.publish({ channel: 'c', idempotencyKey: '' })).position!.sequence, 1n);
 });
 
-// Node fires a timer immediately if its delay overflows.
+// Node fires a timer immediately if its delay does not fit in a 32-bit integer, so Infinity needs special handling.
 test('supports an infinite idle timeout', async (t) => {
   const calls: SubscribeCall[] = [];
   const address = await serve(t, { subscribe(call) {
@@ -126,16 +129,17 @@ test('timeout errors mention the HTTP/2 stream limit', async (t) => {
   await assert.rejects(client.publish({ channel: 'c', payload: 'x' }, { timeout: 200 }), /HTTP\/2/);
 });
 
-test('publishes prefer one replica, fail over and return', async (t) => {
-  let attempts = '';
+test('publishes prefer one replica, fail over, and return to the preferred replica after 30 s', async (t) => {
+  let attempts = ''; // the name of the replica that received each attempt, in order
   const start = (name: string) => serve(t, { publish(call, done) {
     attempts += name;
+    // Only the third attempt on replica a fails.
     return attempts === 'baaa' ? done({ code: status.UNAVAILABLE }) : ackPublish(call, done);
   } });
   const [a, b] = [await start('a'), sortLast(await start('b'))];
   let now = 0;
   t.mock.method(performance, 'now', () => now);
-  t.mock.method(Math, 'random', () => 0.9); // other calls start with b
+  t.mock.method(Math, 'random', () => 0.9); // without publish affinity, a client starts with replica b
   await newClient(t, [a, b], { publishAffinity: false }).publish({ channel: 'c' });
   await newClient(t, [a, b]).publish({ channel: 'c' });
   const client = newClient(t, [b, a]);
@@ -146,12 +150,13 @@ test('publishes prefer one replica, fail over and return', async (t) => {
   }
 });
 
-test("after 10 minutes, resends only the caller's key", async (t) => {
-  const generated: boolean[] = [];
+test('stops retrying after 10 minutes if the idempotency key was generated, but not if the caller supplied it', async (t) => {
+  const generatedKeyFlags: boolean[] = [];
   const client = newClient(t, await serve(t, { publish: (call, done) =>
-    generated.push(call.request.frame!.generatedKey) < 3 ? done({ code: status.UNAVAILABLE }) : ackPublish(call, done) }));
-  t.mock.method(performance, 'now', () => 600_000 * generated.length);
+    generatedKeyFlags.push(call.request.frame!.generatedKey) < 3 ? done({ code: status.UNAVAILABLE }) : ackPublish(call, done) }));
+  // Each attempt advances the clock by 10 minutes.
+  t.mock.method(performance, 'now', () => 600_000 * generatedKeyFlags.length);
   await assert.rejects(client.publish({ channel: 'c' }), { reason: 'OUTCOME_UNKNOWN' });
   await client.publish({ channel: 'c', idempotencyKey: 'k' });
-  assert.deepEqual(generated, [true, false, false]);
+  assert.deepEqual(generatedKeyFlags, [true, false, false]);
 });

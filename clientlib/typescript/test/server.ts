@@ -38,7 +38,7 @@ export class Server {
     return server;
   }
 
-  /** A path in the server's directory, for a socket. */
+  /** Returns a path in the server's temporary directory, for example for a Unix socket. */
   path(name: string): string {
     return join(this.#directory, name);
   }
@@ -49,9 +49,10 @@ export class Server {
     if (!binary) {
       throw new Error('FANFARE_BIN is not set; run the tests with test.sh');
     }
+    // FANFARE_BIN is removed from the environment because the server treats FANFARE_* variables as settings.
     const child = spawn(binary, [
       'serve', '--data-dir', this.#directory, '--grpc', this.address, '--http', 'off', '--drain-delay', '0', '--color', 'never', ...flags,
-    ], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, FANFARE_BIN: undefined } }); // the server reads FANFARE_* as settings
+    ], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, FANFARE_BIN: undefined } });
     this.#child = child;
     let output = '';
     this.address = await new Promise<string>((resolve, reject) => {
@@ -63,10 +64,10 @@ export class Server {
       for (const stream of [child.stdout, child.stderr]) {
         createInterface({ input: stream }).on('line', (line) => {
           output += `${line}\n`;
-          const serving = /^serving on ([^;]+);/.exec(line);
-          if (serving) {
+          const match = /^serving on ([^;]+);/.exec(line);
+          if (match) {
             clearTimeout(timer);
-            resolve(serving[1]!);
+            resolve(match[1]!);
           }
         });
       }
@@ -103,7 +104,7 @@ export class Server {
   }
 }
 
-/** Returns a client with short backoff that is closed when the test ends. */
+/** Returns a client with short retry delays. The client is closed when the test ends. */
 export function newClient(t: TestContext, targets: string | string[], options: Partial<ClientOptions> = {}): Client {
   const client = new Client({
     targets,
@@ -117,7 +118,7 @@ export function newClient(t: TestContext, targets: string | string[], options: P
 
 const Stub = makeGenericClientConstructor(fanfareServiceDefinition, 'FanfareService');
 
-/** Calls an RPC through the generic stub. */
+/** Calls a unary RPC directly with grpc-js, bypassing the Fanfare client. */
 export function call<T>(t: TestContext, server: Server, method: string, request: unknown): Promise<T> {
   const stub = new Stub(server.address, credentials.createInsecure(), { 'grpc.enable_http_proxy': 0 });
   t.after(() => stub.close());

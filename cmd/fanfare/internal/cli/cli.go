@@ -38,8 +38,8 @@ func Main(version string) int {
 }
 
 // watchSignals starts a graceful shutdown on the first signal and exits on the second. It
-// cannot rely on the default action, because PID 1 in a container and background jobs of
-// a shell ignore these signals by default.
+// calls os.Exit instead of restoring the default signal handling, which would ignore the
+// signal if the process is PID 1 in a container or a shell's background job.
 func watchSignals(cancel context.CancelFunc) {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
@@ -50,7 +50,7 @@ func watchSignals(cancel context.CancelFunc) {
 	os.Exit(exitFailed)
 }
 
-// run executes args and returns the exit code. Canceling ctx acts like the first signal.
+// run executes args and returns the exit code. Canceling ctx starts a graceful shutdown.
 func (p *program) run(ctx context.Context, args []string) int {
 	root := p.rootCommand()
 	root.SetArgs(args)
@@ -97,7 +97,7 @@ const (
 )
 
 func (p *program) rootCommand() *cobra.Command {
-	var version bool
+	var showVersion bool
 	root := &cobra.Command{
 		Use:   "fanfare",
 		Short: "Ordered, resumable publish/subscribe on PostgreSQL or SQLite",
@@ -129,24 +129,24 @@ Exit codes: 0 success, 1 failure, 2 usage error.`,
   fanfare policy set import --backlog 100000 --retention-age 7d`,
 		SilenceErrors:      true,
 		SilenceUsage:       true,
-		DisableSuggestions: true, // hintText makes suggestions that fit on one line
+		DisableSuggestions: true, // cobra's suggestions span several lines, so run prints its own
 		PersistentPreRunE:  func(cmd *cobra.Command, _ []string) error { return p.applyEnvironment(cmd) },
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if version {
+			if showVersion {
 				return markRunErrors(p.printVersion)(cmd, nil)
 			}
 			cmd.SetOut(p.stderr)
 			if err := cmd.Help(); err != nil {
 				return &runError{err}
 			}
-			return errors.New("") // a usage error with no message beyond the help
+			return errors.New("") // exit with exitUsage, and print nothing after the help
 		},
 	}
 	root.SetIn(p.stdin)
 	root.SetOut(p.stdout)
 	root.SetErr(p.stderr)
 	root.PersistentFlags().Var(&p.color, "color", "`WHEN` to use color: \"always\", \"never\", or \"auto\" for terminals unless NO_COLOR is set (default \"auto\")")
-	root.Flags().BoolVar(&version, "version", false, "print the version")
+	root.Flags().BoolVar(&showVersion, "version", false, "print the version")
 	p.addCommands(root)
 	return root
 }
@@ -211,8 +211,8 @@ func (p *program) report(style term.Style, cmd *cobra.Command, message string) {
 // cobra's own, are usage errors.
 type runError struct{ err error }
 
-func (f *runError) Error() string { return f.err.Error() }
-func (f *runError) Unwrap() error { return f.err }
+func (e *runError) Error() string { return e.err.Error() }
+func (e *runError) Unwrap() error { return e.err }
 
 // markRunErrors wraps a RunE function so that its errors become runErrors, except for
 // usageErrors.

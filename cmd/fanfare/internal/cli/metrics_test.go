@@ -12,7 +12,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// awaitMetrics waits for each sample to appear, and returns the last scrape.
+// awaitMetrics polls /metrics until each sample has appeared as a line of the response. It
+// returns the last response body.
 func awaitMetrics(t *testing.T, url string, samples ...string) (body string) {
 	t.Helper()
 	for _, sample := range samples {
@@ -30,19 +31,19 @@ func (j *job) metricsURL() string { return "http://" + j.await(`"serving metrics
 
 func TestMetrics_CountActivity(t *testing.T) {
 	t.Parallel()
-	for name, store := range map[string]func(testing.TB) string{
+	for name, storeURL := range map[string]func(testing.TB) string{
 		"SQLite":     func(testing.TB) string { return "sqlite::memory:" },
 		"PostgreSQL": func(t testing.TB) string { return pgtest.NewDatabase(t) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := startServer(t, "--store", store(t), "--max-frame-bytes", "10")
-			s.withInput("1\n2\n").mustRun("publish hunter2 s --lines")
-			s.mustRun("publish hunter2 s --data 3")
-			s.withInput("more than 10 bytes\n").run("publish hunter2 s --lines").expect(exitFailed)
+			s := startServer(t, "--store", storeURL(t), "--max-frame-bytes", "10")
+			s.withInput("1\n2\n").mustRun("publish private-channel s --lines")
+			s.mustRun("publish private-channel s --data 3")
+			s.withInput("more than 10 bytes\n").run("publish private-channel s --lines").expect(exitFailed)
 			s.run("work cancel 99").expect(exitFailed)
-			s.mustRun("subscribe hunter2 s --from 1-1 --count 3")
-			s.mustRun("work enqueue hunter2 g")
+			s.mustRun("subscribe private-channel s --from 1-1 --count 3")
+			s.mustRun("work enqueue private-channel g")
 			body := awaitMetrics(t, s.url(),
 				"fanfare_ready 1", "fanfare_published_frames_total 3", "fanfare_publish_duration_seconds_count 3",
 				"fanfare_delivered_frames_total 3", `fanfare_gaps_total{reason="EPOCH_CHANGED"} 1`,
@@ -50,8 +51,9 @@ func TestMetrics_CountActivity(t *testing.T) {
 				`grpc_server_handled_total{grpc_code="NotFound",grpc_method="Cancel",grpc_service="fanfare.v1.WorkService",grpc_type="unary"} 1`,
 				`grpc_server_started_total{grpc_method="Subscribe",grpc_service="fanfare.v1.FanfareService",grpc_type="server_stream"} 1`,
 				`fanfare_task_events_total{event="enqueued"} 1`, "fanfare_task_last_dead_timestamp_seconds 0")
-			require.NotContains(t, body, "hunter2")
-			// Frames for a locked stream bypass the group commit, so the sum can vary.
+			require.NotContains(t, body, "private-channel", "metrics must not reveal channel names")
+			// This metric counts frames that were committed in batches. A frame whose stream is
+			// locked at that moment is committed separately, so the exact sum varies.
 			require.Regexp(t, `\nfanfare_commit_batch_frames_sum [1-9]`, body)
 
 			edge := s.start(edgeOnFreePort)
@@ -94,12 +96,12 @@ func TestMetrics_DatabaseOutage(t *testing.T) {
 	proxy := pgtest.Proxy(t, database)
 	proxy.Refuse()
 	url := newShell(t).start(serveOnFreePorts, "--store", proxy.URL(database), "--http", "off", "--metrics-addr", "127.0.0.1:0").metricsURL()
-	down := []string{"fanfare_ready 0", "fanfare_store_up 0", "fanfare_listener_up 0"}
-	awaitMetrics(t, url, down...)
+	outageSamples := []string{"fanfare_ready 0", "fanfare_store_up 0", "fanfare_listener_up 0"}
+	awaitMetrics(t, url, outageSamples...)
 	require.Equal(t, http.StatusServiceUnavailable, httpStatus(t, url+"/healthz"))
 	proxy.Restore()
 	awaitMetrics(t, url, "fanfare_ready 1", "fanfare_store_up 1", "fanfare_listener_up 1", `fanfare_pool_connections_max{pool="load"} 2`)
 	proxy.Refuse()
 	proxy.Cut()
-	awaitMetrics(t, url, down...)
+	awaitMetrics(t, url, outageSamples...)
 }

@@ -38,7 +38,9 @@ var (
 
 func newStyle(attributes ...color.Attribute) Style {
 	style := color.New(attributes...)
-	style.EnableColor() // Display decides; the library would check only os.Stdout
+	// By default, the library enables color only if os.Stdout is a terminal. Force it on,
+	// because Paint checks Display.Colors for each output.
+	style.EnableColor()
 	return style
 }
 
@@ -62,8 +64,8 @@ func terminalWidth(w io.Writer) (width int) {
 	return width
 }
 
-// withDescriptor calls f if v is an open file. It avoids File.Fd, which may switch the
-// file to blocking mode.
+// withDescriptor calls f with v's file descriptor if v is an open file. It avoids File.Fd,
+// which may switch the file to blocking mode.
 func withDescriptor(v any, f func(fd int)) {
 	file, ok := v.(*os.File)
 	if !ok {
@@ -93,7 +95,8 @@ func (d Display) EscapePayload(payload []byte) []byte {
 }
 
 // JSONEncoder returns an encoder that writes one object per line. On a terminal it also
-// escapes the control characters that JSON permits; the decoded values are the same.
+// escapes the control characters that JSON allows to appear unescaped. This does not change
+// the decoded values.
 func (d Display) JSONEncoder(w io.Writer) *json.Encoder {
 	if d.Terminal {
 		w = jsonEscaper{w}
@@ -149,8 +152,8 @@ func escapeControls(text, keep string) string {
 	return out.String()
 }
 
-// isControl reports whether r is a C0 or C1 control, DEL, or a bidirectional formatting
-// character, which can disguise text.
+// isControl reports whether r is a control character (Unicode's C0 and C1 ranges, and DEL)
+// or a bidirectional formatting character, which can reorder the displayed text.
 func isControl(r rune) bool {
 	switch {
 	case r < 0x20, r >= 0x7f && r <= 0x9f:
