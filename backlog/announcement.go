@@ -21,8 +21,8 @@ const (
 	AnnounceClosed
 	// AnnounceEphemeral carries a complete ephemeral frame.
 	AnnounceEphemeral
-	// AnnounceSealed reports that the stream was sealed after Frame.Position. It follows
-	// the announcement of a frame published with Seal.
+	// AnnounceSealed reports that the stream was sealed after Frame.Position. If a
+	// publish sealed the stream (Publication.Seal), its frame is announced first.
 	AnnounceSealed
 )
 
@@ -32,26 +32,28 @@ const (
 // late, duplicate and reordered announcements. An ephemeral frame exists only in its
 // announcement, so its loss must be reported to subscribers.
 //
-// A publisher holds the stream's row lock from before it announces until it commits,
-// which puts all of a stream's announcements in commit order.
+// A publisher locks the stream's row before it announces, and holds the lock until it
+// commits. A stream's announcements are therefore in commit order.
 type Announcement struct {
 	Kind   AnnouncementKind
 	Stream StreamName
-	// StreamEpoch XOR Origin equals Frame.Position.Epoch, except for AnnounceEphemeral,
-	// whose position uses the origin of the preceding durable frame.
+	// StreamEpoch changes when a closed stream reopens. Frame.Position.Epoch normally
+	// equals StreamEpoch XOR Origin. For AnnounceEphemeral, it is computed from the
+	// origin of the preceding durable frame instead.
 	StreamEpoch uint64
 	// Origin identifies the database server on which the frame was published.
 	Origin uint64
 	// Frame is complete for AnnounceFrame and AnnounceEphemeral. For other kinds only
 	// its Position is set.
 	Frame Frame
-	// RowID identifies the row of an AnnouncePointer in logs.
+	// RowID identifies the stored row that an AnnouncePointer refers to. It is used in
+	// logs.
 	RowID string
 }
 
-// Sink receives a bus's events. The hub implements it. Except for IsResident, its
-// methods are called by one goroutine at a time, in order, and must not block on a
-// store or a subscriber.
+// Sink receives events from a bus, which is a source of announcements such as a LISTEN
+// connection. The hub implements Sink. All methods except IsResident are called by one
+// goroutine at a time, in order, and must not block on a store or a subscriber.
 type Sink interface {
 	// OnListen reports a new listen session. Announcements of earlier commits may have
 	// been lost.
@@ -68,7 +70,7 @@ type Sink interface {
 	// notification was unreadable or failed verification. Buses coalesce these calls.
 	Resync()
 	// OnMissed is like Resync, and also reports that an ephemeral frame may have been
-	// lost. It is called at most once a second and, unless that limit delays it, before
-	// any later announcement.
+	// lost. The bus normally calls it before delivering any announcement that follows the
+	// loss. However, calls are limited to one per second, so a call may come later.
 	OnMissed()
 }

@@ -43,7 +43,7 @@ func TestPublish_RetriesOnlyWhenSafe(t *testing.T) {
 	inputs := map[string]struct {
 		frame   clientlib.FrameInput
 		options []clientlib.Option
-		keyed   bool
+		hasKey  bool
 	}{
 		"generated key": {frame("s", ""), nil, true},
 		"caller's key":  {withKey, []clientlib.Option{clientlib.WithoutIdempotencyKeys()}, true},
@@ -51,8 +51,8 @@ func TestPublish_RetriesOnlyWhenSafe(t *testing.T) {
 		"ephemeral":     {ephemeral("s", ""), nil, false},
 	}
 	for name, test := range map[string]struct {
-		err            error
-		keyed, unkeyed outcome
+		err                         error
+		wantWithKey, wantWithoutKey outcome
 	}{
 		"store unavailable":  {serverError(codes.Unavailable, "STORE_UNAVAILABLE", time.Second), retried, retried},
 		"draining":           {serverError(codes.Unavailable, "DRAINING", 0), retried, retried},
@@ -70,9 +70,9 @@ func TestPublish_RetriesOnlyWhenSafe(t *testing.T) {
 	} {
 		for inputName, input := range inputs {
 			runSynctest(t, name+"/"+inputName, func(t *testing.T) {
-				want := test.unkeyed
-				if input.keyed {
-					want = test.keyed
+				want := test.wantWithoutKey
+				if input.hasKey {
+					want = test.wantWithKey
 				}
 				server := failFirst(test.err)
 				got, err := server.client(t, input.options...).Publish(t.Context(), input.frame)
@@ -82,6 +82,8 @@ func TestPublish_RetriesOnlyWhenSafe(t *testing.T) {
 					require.NoError(t, err)
 					require.Len(t, sent, 2)
 					require.Equal(t, sent[0].GetIdempotencyKey(), sent[1].GetIdempotencyKey())
+					// The client never reports a duplicate for a key that it generated
+					// itself.
 					require.Equal(t, inputName != "generated key", got.Duplicate)
 				case failed:
 					require.Len(t, sent, 1)
@@ -109,18 +111,20 @@ func TestPublish_ErrorDetails(t *testing.T) {
 
 	f.Expected = &clientlib.Expected{Sequence: head.Sequence, Epoch: head.Epoch}
 	f.IdempotencyKey = "key"
-	second := clientlib.Position{Epoch: head.Epoch, Sequence: 2}
-	for _, duplicate := range []bool{false, true} { // the key is checked before the expected head
+	secondPosition := clientlib.Position{Epoch: head.Epoch, Sequence: 2}
+	// The second publish expects an outdated head. It still succeeds as a duplicate,
+	// because the server checks the idempotency key first.
+	for _, duplicate := range []bool{false, true} {
 		got, err := c.Publish(t.Context(), f)
 		require.NoError(t, err)
-		require.Equal(t, clientlib.Published{Position: second, Duplicate: duplicate}, got)
+		require.Equal(t, clientlib.Published{Position: secondPosition, Duplicate: duplicate}, got)
 	}
 
 	f.Payload = []byte("different")
 	_, err = c.Publish(t.Context(), f)
 	e = errorWithCode(t, err, codes.AlreadyExists)
 	require.Equal(t, clientlib.ReasonKeyConflict, e.Reason)
-	require.Equal(t, second, e.Position)
+	require.Equal(t, secondPosition, e.Position)
 
 	_, err = c.Publish(t.Context(), clientlib.FrameInput{})
 	require.Equal(t, "frame.channel", errorWithCode(t, err, codes.InvalidArgument).Field)
@@ -199,7 +203,7 @@ func TestPublish_RetriesAfterAttemptTimeout(t *testing.T) {
 	})
 }
 
-func TestPublish_WithoutKeyOutlivesAttemptTimeoutOnceSent(t *testing.T) {
+func TestPublish_IgnoresAttemptTimeoutAfterSendingWithoutKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{onPublish: func(context.Context, int) error {
 			time.Sleep(2 * time.Second)
@@ -219,7 +223,9 @@ func TestPublish_HonorsServerRetryDelay(t *testing.T) {
 	})
 }
 
-// grpc-go reports an oversized response with the same code as a rejected request.
+// grpc-go reports an oversized response with the same code as a rejected request, so a
+// stored frame would look rejected. The client must therefore override the connection's
+// receive limit.
 func TestPublish_OverridesReceiveLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{dialOptions: []grpc.DialOption{grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1))}}
@@ -235,7 +241,8 @@ func TestPublish_OverridesReceiveLimit(t *testing.T) {
 	})
 }
 
-// grpc-go reports oversized headers as INTERNAL, which otherwise means an unknown outcome.
+// grpc-go refuses to send oversized headers and returns INTERNAL. That code usually means
+// an unknown outcome, but here the client must recognize that nothing was sent.
 func TestPublish_OversizedHeadersAreNotSent(t *testing.T) {
 	server := &fakeServer{serverOptions: []grpc.ServerOption{grpc.MaxHeaderListSize(2 << 10)}}
 	_, err := server.client(t, withToken(strings.Repeat("t", 4<<10))).Publish(clienttest.Context(t), ephemeral("s", ""))
@@ -312,21 +319,23 @@ func (s *fakeServer) publishViaUnary(_ any, stream grpc.ServerStream, _ *grpc.St
 	return stream.SendMsg(&fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId()})
 }
 
+// The client retries a frame with a generated idempotency key for at most 10 minutes. The
+// limit does not apply if the caller supplied the key.
 func TestPublish_LongOutage(t *testing.T) {
-	rejected, lost := serverError(codes.Unavailable, "STORE_UNAVAILABLE", 10*time.Second), plainError(codes.Unavailable)
+	errStoreUnavailable, errConnectionLost := serverError(codes.Unavailable, "STORE_UNAVAILABLE", 10*time.Second), plainError(codes.Unavailable)
 	for name, test := range map[string]struct {
-		key                      string
-		first                    error
-		outage, suspend          time.Duration
-		stall, timesOut, unknown bool
+		key                                   string
+		firstErr                              error
+		outage, clockJump                     time.Duration
+		retryStalls, wantTimeout, wantUnknown bool
 	}{
-		"nine minutes":   {first: lost, outage: 9 * time.Minute},
-		"caller's key":   {key: "k", first: lost, outage: 20 * time.Minute},
-		"never stored":   {first: rejected, outage: 11 * time.Minute, timesOut: true},
-		"response lost":  {first: lost, outage: 11 * time.Minute, timesOut: true, unknown: true},
-		"retry stalls":   {first: lost, stall: true, timesOut: true, unknown: true},
-		"suspended":      {first: lost, suspend: time.Hour, timesOut: true, unknown: true},
-		"clock set back": {first: rejected, outage: 11 * time.Minute, suspend: -time.Hour, timesOut: true},
+		"outage ends in time": {firstErr: errConnectionLost, outage: 9 * time.Minute},
+		"caller's key":        {key: "k", firstErr: errConnectionLost, outage: 20 * time.Minute},
+		"never stored":        {firstErr: errStoreUnavailable, outage: 11 * time.Minute, wantTimeout: true},
+		"response lost":       {firstErr: errConnectionLost, outage: 11 * time.Minute, wantTimeout: true, wantUnknown: true},
+		"retry stalls":        {firstErr: errConnectionLost, retryStalls: true, wantTimeout: true, wantUnknown: true},
+		"system suspended":    {firstErr: errConnectionLost, clockJump: time.Hour, wantTimeout: true, wantUnknown: true},
+		"clock set back":      {firstErr: errStoreUnavailable, outage: 11 * time.Minute, clockJump: -time.Hour, wantTimeout: true},
 	} {
 		for method, publish := range publishMethods {
 			runSynctest(t, name+"/"+method, func(t *testing.T) {
@@ -335,12 +344,12 @@ func TestPublish_LongOutage(t *testing.T) {
 				server := &fakeServer{onPublish: func(ctx context.Context, attempt int) error {
 					switch {
 					case attempt == 1:
-						clock.suspend(test.suspend)
-						return test.first
-					case test.stall:
+						clock.jump(test.clockJump)
+						return test.firstErr
+					case test.retryStalls:
 						<-ctx.Done()
 					case time.Since(start) < test.outage:
-						return rejected
+						return errStoreUnavailable
 					}
 					return ctx.Err()
 				}}
@@ -348,12 +357,12 @@ func TestPublish_LongOutage(t *testing.T) {
 				client := server.client(t, clientlib.WithWallClock(clock.now), clientlib.WithAttemptTimeout(time.Hour), clientlib.WithIdleTimeout(time.Hour))
 				err := publish(t.Context(), client, clientlib.FrameInput{Stream: clienttest.Stream("s"), IdempotencyKey: test.key})
 				require.Equal(t, test.key == "", server.frames()[0].GetGeneratedKey())
-				if !test.timesOut {
+				if !test.wantTimeout {
 					require.NoError(t, err)
 					return
 				}
 				require.ErrorIs(t, err, clientlib.ErrRetryTimeout)
-				require.Equal(t, test.unknown, errors.Is(err, clientlib.ErrOutcomeUnknown), err)
+				require.Equal(t, test.wantUnknown, errors.Is(err, clientlib.ErrOutcomeUnknown), err)
 				require.Less(t, time.Since(start), 11*time.Minute)
 			})
 		}
@@ -362,7 +371,7 @@ func TestPublish_LongOutage(t *testing.T) {
 
 func TestPublish_KeyExpiresWhileWaitingForConnection(t *testing.T) {
 	for method, publish := range publishMethods {
-		for name, suspended := range map[string]bool{"unreachable": false, "suspended": true} {
+		for name, suspended := range map[string]bool{"unreachable": false, "system suspended": true} {
 			runSynctest(t, name+"/"+method, func(t *testing.T) {
 				var clock wallClock
 				server := &fakeServer{}
@@ -372,7 +381,7 @@ func TestPublish_KeyExpiresWhileWaitingForConnection(t *testing.T) {
 						if !suspended {
 							return nil, errors.New("connection refused")
 						}
-						clock.suspend(time.Hour)
+						clock.jump(time.Hour)
 						return listener.DialContext(ctx)
 					}))
 				ctx, cancel := context.WithTimeout(t.Context(), 11*time.Minute)
@@ -387,8 +396,9 @@ func TestPublish_KeyExpiresWhileWaitingForConnection(t *testing.T) {
 	}
 }
 
-// wallClock is a clock that can advance without firing timers.
+// wallClock is a clock that can jump without firing timers, as happens when the system is
+// suspended or its time is changed.
 type wallClock struct{ offset atomic.Int64 }
 
-func (c *wallClock) suspend(d time.Duration) { c.offset.Add(int64(d)) }
-func (c *wallClock) now() time.Time          { return time.Now().Add(time.Duration(c.offset.Load())) }
+func (c *wallClock) jump(d time.Duration) { c.offset.Add(int64(d)) }
+func (c *wallClock) now() time.Time       { return time.Now().Add(time.Duration(c.offset.Load())) }

@@ -9,8 +9,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Protobuf field numbers for the hand-written encoders. Tests compare their output with
-// the generated code.
+// Protobuf field numbers for the hand-written encoders. Each name is a message followed by
+// one of its fields. Tests check that the encoders produce the same bytes as the generated
+// code.
 const (
 	responseFrames          = 1  // SubscribeResponse.frames and SessionResponse.frames
 	responseSubscriptionIDs = 15 // SessionResponse.subscription_ids
@@ -34,31 +35,32 @@ const (
 )
 
 // EncodeFrame encodes f as one element of SubscribeResponse.frames, including the tag
-// and length. Any concatenation of results is a valid SubscribeResponse, so one encoding
-// serves every subscriber and batch. The output matches deterministic proto.Marshal.
+// and length. Any concatenation of encoded frames is a valid SubscribeResponse, so a frame
+// is encoded once and reused for every subscriber and batch. The output matches that of
+// proto.Marshal with the Deterministic option.
 //
 // An ephemeral frame's Position refers to the preceding durable frame and is omitted.
 func EncodeFrame(f backlog.Frame) []byte {
 	frameSize := sizeFrame(f)
-	b := make([]byte, 0, sizeField(responseFrames, frameSize))
-	b = appendTag(b, responseFrames, frameSize)
+	b := make([]byte, 0, sizeBytesField(responseFrames, frameSize))
+	b = appendTagAndLength(b, responseFrames, frameSize)
 
 	if !f.Ephemeral {
-		b = appendTag(b, framePosition, sizePosition(f.Position))
+		b = appendTagAndLength(b, framePosition, sizePosition(f.Position))
 		b = appendPosition(b, f.Position)
 	}
 	if len(f.Payload) > 0 {
-		b = appendTag(b, framePayload, len(f.Payload))
+		b = appendTagAndLength(b, framePayload, len(f.Payload))
 		b = append(b, f.Payload...)
 	}
-	b = appendText(b, frameContentType, f.ContentType)
-	b = appendText(b, frameEventType, f.EventType)
+	b = appendStringField(b, frameContentType, f.ContentType)
+	b = appendStringField(b, frameEventType, f.EventType)
 	for _, name := range slices.Sorted(maps.Keys(f.Headers)) {
 		b = appendHeader(b, name, f.Headers[name])
 	}
 	if !f.Created.IsZero() {
 		seconds, nanos := f.Created.Unix(), f.Created.Nanosecond()
-		b = appendTag(b, frameCreated, sizeTimestamp(seconds, nanos))
+		b = appendTagAndLength(b, frameCreated, sizeTimestamp(seconds, nanos))
 		b = appendVarint(b, timestampSeconds, uint64(seconds))
 		b = appendVarint(b, timestampNanos, uint64(nanos))
 	}
@@ -73,18 +75,18 @@ func sizeFrame(f backlog.Frame) int {
 	if f.Ephemeral {
 		n += sizeVarint(frameEphemeral, 1)
 	} else {
-		n += sizeField(framePosition, sizePosition(f.Position))
+		n += sizeBytesField(framePosition, sizePosition(f.Position))
 	}
 	if len(f.Payload) > 0 {
-		n += sizeField(framePayload, len(f.Payload))
+		n += sizeBytesField(framePayload, len(f.Payload))
 	}
-	n += sizeText(frameContentType, f.ContentType)
-	n += sizeText(frameEventType, f.EventType)
+	n += sizeStringField(frameContentType, f.ContentType)
+	n += sizeStringField(frameEventType, f.EventType)
 	for name, value := range f.Headers {
-		n += sizeField(frameHeaders, sizeHeader(name, value))
+		n += sizeBytesField(frameHeaders, sizeHeader(name, value))
 	}
 	if !f.Created.IsZero() {
-		n += sizeField(frameCreated, sizeTimestamp(f.Created.Unix(), f.Created.Nanosecond()))
+		n += sizeBytesField(frameCreated, sizeTimestamp(f.Created.Unix(), f.Created.Nanosecond()))
 	}
 	return n
 }
@@ -108,43 +110,43 @@ func sizePosition(p backlog.Position) int {
 // appendHeader writes a map entry. Like proto.Marshal, it writes the key and value even
 // if they are empty.
 func appendHeader(b []byte, name, value string) []byte {
-	b = appendTag(b, frameHeaders, sizeHeader(name, value))
-	b = appendTag(b, headerName, len(name))
+	b = appendTagAndLength(b, frameHeaders, sizeHeader(name, value))
+	b = appendTagAndLength(b, headerName, len(name))
 	b = append(b, name...)
-	b = appendTag(b, headerValue, len(value))
+	b = appendTagAndLength(b, headerValue, len(value))
 	return append(b, value...)
 }
 
 func sizeHeader(name, value string) int {
-	return sizeField(headerName, len(name)) + sizeField(headerValue, len(value))
+	return sizeBytesField(headerName, len(name)) + sizeBytesField(headerValue, len(value))
 }
 
 func sizeTimestamp(seconds int64, nanos int) int {
 	return sizeVarint(timestampSeconds, uint64(seconds)) + sizeVarint(timestampNanos, uint64(nanos))
 }
 
-// appendTag writes the tag and length of a length-delimited field.
-func appendTag(b []byte, field protowire.Number, size int) []byte {
+// appendTagAndLength writes the tag and length of a length-delimited field.
+func appendTagAndLength(b []byte, field protowire.Number, size int) []byte {
 	b = protowire.AppendTag(b, field, protowire.BytesType)
 	return protowire.AppendVarint(b, uint64(size))
 }
 
-func sizeField(field protowire.Number, size int) int {
+func sizeBytesField(field protowire.Number, size int) int {
 	return protowire.SizeTag(field) + protowire.SizeBytes(size)
 }
 
-func appendText(b []byte, field protowire.Number, s string) []byte {
+func appendStringField(b []byte, field protowire.Number, s string) []byte {
 	if s == "" {
 		return b
 	}
-	return append(appendTag(b, field, len(s)), s...)
+	return append(appendTagAndLength(b, field, len(s)), s...)
 }
 
-func sizeText(field protowire.Number, s string) int {
+func sizeStringField(field protowire.Number, s string) int {
 	if s == "" {
 		return 0
 	}
-	return sizeField(field, len(s))
+	return sizeBytesField(field, len(s))
 }
 
 func appendVarint(b []byte, field protowire.Number, v uint64) []byte {

@@ -82,11 +82,13 @@ func TestListStreams_FiltersByPermission(t *testing.T) {
 	}
 }
 
+// Channel "b", which the caller may not see, has more streams than one request may scan.
+// A request that scans up to the limit without finding a visible stream fails.
 func TestListStreams_ScanLimit(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	const hidden = maxListScanPages * backlog.MaxListedStreams
-	states := slices.Concat(makeStreams("a", 3), makeStreams("b", hidden+backlog.MaxListedStreams), makeStreams("c", 3))
+	const hiddenCount = maxListScanPages * backlog.MaxListedStreams
+	states := slices.Concat(makeStreams("a", 3), makeStreams("b", hiddenCount+backlog.MaxListedStreams), makeStreams("c", 3))
 	list := newLister(t, states, auth.Permission{Channel: "a", Scope: "*"}, auth.Permission{Channel: "c", Scope: "*"})
 	for _, size := range []uint32{3, 4} { // a full page and a partial page
 		page, err := list(&fanfarev1.ListStreamsRequest{PageSize: size})
@@ -101,13 +103,13 @@ func TestListStreams_ScanLimit(t *testing.T) {
 	require.Len(t, page.GetStreams(), 3)
 }
 
-// A scan that reaches its limit after finding some streams returns a short page, not an
-// error.
+// Hidden streams are streams that the caller may not see. A request that reaches the scan
+// limit after finding some visible streams returns a short page, not an error.
 func TestListStreams_ContinuesPastHiddenStreams(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	const hidden = maxListScanPages * backlog.MaxListedStreams * 2 / 3
-	states := slices.Concat(makeStreams("a", 1), makeStreams("b", hidden), makeStreams("b+", 1), makeStreams("bb", hidden), makeStreams("c", 1))
+	const hiddenCount = maxListScanPages * backlog.MaxListedStreams * 2 / 3
+	states := slices.Concat(makeStreams("a", 1), makeStreams("b", hiddenCount), makeStreams("b+", 1), makeStreams("bb", hiddenCount), makeStreams("c", 1))
 	list := newLister(t, states,
 		auth.Permission{Channel: "a", Scope: "*"}, auth.Permission{Channel: "b+", Scope: "*"}, auth.Permission{Channel: "c", Scope: "*"})
 	var got []string
@@ -139,7 +141,7 @@ func TestListStreams_LimitsConcurrentScans(t *testing.T) {
 		return err
 	}
 	require.Equal(t, codes.DeadlineExceeded, status.Code(list(ctx, subscribeGrant("alice", "a"))))
-	require.NoError(t, list(t.Context(), subscribeGrant("alice", "*")), "an unfiltered list needs no slot")
+	require.NoError(t, list(t.Context(), subscribeGrant("alice", "*")), "a caller who may see every stream must bypass the limit on concurrent scans")
 	s.listSem.Release(maxConcurrentListScans)
 	require.NoError(t, list(t.Context(), subscribeGrant("alice", "a")))
 }
@@ -182,7 +184,7 @@ func TestListStreams_InvalidPageToken(t *testing.T) {
 		"garbage":           {"c", "%%%"},
 		"truncated":         {"c", token[:len(token)-4]},
 		"not UTF-8":         {"c", grpcsend.InvalidText},
-		"another version":   {"c", "Mg"},
+		"another version":   {"c", "Mg"}, // "2" in base64
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := parsePageToken(test.channel, test.token)

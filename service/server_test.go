@@ -23,13 +23,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// A health watcher sees NOT_SERVING, and then does not delay the shutdown.
+// A drain sends NOT_SERVING to each health Watch call and then ends the call, so that the
+// call does not delay the shutdown.
 func TestDrain_EndsHealthWatchers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := configuredServer(nil, Config{})
 		listener := bufconn.Listen(64 << 10)
-		g := serveOn(t, s, listener)
+		grpcServer := serveOn(t, s, listener)
 		conn := dialInMemory(t, listener, insecure.NewCredentials())
 		makeReady(s, time.Now())
 		watch, err := grpc_health_v1.NewHealthClient(conn).Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
@@ -38,14 +39,14 @@ func TestDrain_EndsHealthWatchers(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, grpc_health_v1.HealthCheckResponse_SERVING, response.GetStatus())
 		start := time.Now()
-		drained := make(chan error, 1)
-		go func() { drained <- s.Drain(t.Context(), g) }()
+		drainErr := make(chan error, 1)
+		go func() { drainErr <- s.Drain(t.Context(), grpcServer) }()
 		response, err = watch.Recv()
 		require.NoError(t, err)
 		require.Equal(t, grpc_health_v1.HealthCheckResponse_NOT_SERVING, response.GetStatus())
 		_, err = watch.Recv()
 		require.Equal(t, "DRAINING", reasonOf(err))
-		require.NoError(t, <-drained)
+		require.NoError(t, <-drainErr)
 		require.Less(t, time.Since(start), s.cfg.DrainDelay+s.cfg.DrainGrace)
 	})
 }
@@ -55,20 +56,20 @@ func TestDrain_CancelClosesConnections(t *testing.T) {
 	store := newManualStore()
 	s := testServer(store)
 	s.cfg.DrainDelay, s.cfg.DrainGrace = time.Hour, time.Hour
-	client, _, g := serve(t, s)
+	client, _, grpcServer := serve(t, s)
 	store.onSubmit = func(ctx context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
 		context.AfterFunc(ctx, func() { done(backlog.Outcome{}, backlog.ErrOutcomeUnknown) })
 	}
-	ended := make(chan error, 1)
+	publishErr := make(chan error, 1)
 	go func() {
 		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c"}})
-		ended <- err
+		publishErr <- err
 	}()
 	testenv.Eventually(t, "the frame is submitted", func() bool { return len(store.submissions()) == 1 })
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	assert.NoError(t, s.Drain(ctx, g))
-	require.Error(t, <-ended)
+	assert.NoError(t, s.Drain(ctx, grpcServer))
+	require.Error(t, <-publishErr)
 }
 
 func TestDrain_RejectsNewCalls(t *testing.T) {
@@ -78,6 +79,8 @@ func TestDrain_RejectsNewCalls(t *testing.T) {
 	requireReason(t, runStalled(t.Context(), s, sendOnce), "DRAINING")
 }
 
+// The drain jitter is the random time for which a call stays open during a drain. With
+// many calls, it is spread over the first two thirds of DrainGrace.
 func TestDrain_Jitter(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)
@@ -118,11 +121,11 @@ func TestDrain_SendsClosing(t *testing.T) {
 	})
 }
 
-// A stalled client gets drainWriteTimeout from the start of closing, regardless of when
-// it stalled.
+// A stalled call ends drainWriteTimeout after the drain starts to close it, regardless of
+// when the client stopped reading.
 func TestDrain_StalledSubscriber(t *testing.T) {
 	t.Parallel()
-	for name, blockedFirst := range map[string]bool{"blocked on a frame": true, "blocked on Closing": false} {
+	for name, blockedBeforeDrain := range map[string]bool{"blocked on a frame": true, "blocked on Closing": false} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				fx := newFixture(t, nil)
@@ -130,7 +133,7 @@ func TestDrain_StalledSubscriber(t *testing.T) {
 				call := fx.subscribe(s, newConn())
 				call.readAll()
 				fx.publishEach(s, grpcsend.MaxInFlight)
-				if blockedFirst {
+				if blockedBeforeDrain {
 					fx.publishEach(s, 1)
 					time.Sleep(fx.server.cfg.WriteTimeout / 3)
 				}
@@ -174,8 +177,9 @@ func TestDrain_BeforeSubscribed(t *testing.T) {
 	})
 }
 
-// GOAWAY must go out first, even for a blocked call that is already closing because of
-// its age.
+// A call that has exceeded MaxStreamAge but is blocked on a write must end like any other
+// drained call. In particular it must wait for the drain jitter, which gives the server
+// time to send the HTTP/2 GOAWAY frame first.
 func TestDrain_OverridesMaxAge(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -184,7 +188,7 @@ func TestDrain_OverridesMaxAge(t *testing.T) {
 		call := fx.subscribe(s, newConn())
 		call.readAll()
 		fx.publishEach(s, grpcsend.MaxInFlight+1)
-		time.Sleep(15 * time.Second) // past the maximum age, but Closing is blocked
+		time.Sleep(15 * time.Second) // past the maximum age, but the Closing notice cannot be sent
 		close(fx.server.closing)
 		requireReason(t, call.requireEndsAfter(minDrainJitter+drainWriteTimeout), "DRAINING")
 	})
@@ -213,7 +217,7 @@ func TestDrain_SpreadsDisconnects(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		const spread = n * time.Second / 500
+		const spread = n * time.Second / 500 // a drain closes about 500 calls per second
 		var histogram [buckets]int
 		for _, d := range elapsed {
 			requireBetween(t, d, minDrainJitter, spread)
@@ -225,7 +229,8 @@ func TestDrain_SpreadsDisconnects(t *testing.T) {
 	})
 }
 
-// However a call ends, it must release its MaxSubscriptions slot exactly once.
+// Each streaming call occupies one of MaxSubscriptions slots. It must release that slot
+// exactly once, no matter how the call ends.
 func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -259,9 +264,9 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 				return loop(ctx, w, closeCtx)
 			})
 		}
-		var g sync.WaitGroup
+		var wg sync.WaitGroup
 		for client := range clients {
-			g.Go(func() {
+			wg.Go(func() {
 				for round := range rounds {
 					if err := call(loops[(client+round)%len(loops)]); err != nil && reasonOf(err) == "LIMIT_REACHED" {
 						rejected.Add(1)
@@ -272,7 +277,7 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 				}
 			})
 		}
-		g.Wait()
+		wg.Wait()
 		s.goroutines.Wait()
 		require.Zero(t, s.usedSlots.Load())
 		require.NotZero(t, rejected.Load())
@@ -318,16 +323,17 @@ func TestSlots_ReleasedByUnreadTimeout(t *testing.T) {
 		call := fx.subscribe(s, c)
 		fx.publishEach(s, grpcsend.MaxInFlight)
 		requireReason(t, call.wait(), "SLOW_SUBSCRIBER")
-		ended := time.Now()
+		endedAt := time.Now()
 		<-c.Done()
-		require.Equal(t, fx.server.cfg.UnreadTimeout, time.Since(ended))
+		require.Equal(t, fx.server.cfg.UnreadTimeout, time.Since(endedAt))
 		fx.requireUsedSlots(0)
 	})
 }
 
-// grpc-go may drop a message without freeing it, so nothing else may keep a finished
-// call's grpcsend.Tracker alive: the slot is then released by garbage collection. This
-// test cannot use synctest, because cleanups run outside its bubble.
+// grpc-go may drop a message without freeing it. The slot is then released only when the
+// call's grpcsend.Tracker is garbage collected, so the server must not keep a reference
+// to the Tracker of a finished call. This test cannot use synctest, because the runtime
+// runs garbage collection cleanups outside the synctest bubble.
 func TestSlots_ReleasedByGarbageCollector(t *testing.T) {
 	t.Parallel()
 	fx := newFixture(t, func(c *Config) { c.WriteTimeout, c.UnreadTimeout = 10*time.Millisecond, time.Hour })

@@ -90,8 +90,8 @@ func (g *subscriptionGroup) encodeIDs() *[]byte {
 	for _, m := range g.members {
 		size += protowire.SizeVarint(uint64(m.id))
 	}
-	b := make([]byte, 0, sizeField(responseSubscriptionIDs, size))
-	b = appendTag(b, responseSubscriptionIDs, size)
+	b := make([]byte, 0, sizeBytesField(responseSubscriptionIDs, size))
+	b = appendTagAndLength(b, responseSubscriptionIDs, size)
 	for _, m := range g.members {
 		b = protowire.AppendVarint(b, uint64(m.id))
 	}

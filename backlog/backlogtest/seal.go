@@ -10,9 +10,9 @@ import (
 
 // sealingTests cover sealed streams, which keep their frames but accept no new ones.
 var sealingTests = []test{
-	{"KeepsFramesUntilClosed", testSeal},
-	{"UnusedAndClosedStreams", testSealEmpty},
-	{"WithLastFrame", testSealWithFrame},
+	{"KeepsFramesUntilClosed", testSealKeepsFrames},
+	{"UnusedAndClosedStreams", testSealUnusedAndClosed},
+	{"WithLastFrame", testSealWithLastFrame},
 	{"InBatch", testSealInBatch},
 	{"Retention", testSealedRetention},
 }
@@ -29,12 +29,13 @@ func (h *harness) seal(stream backlog.StreamName) backlog.SealOutcome {
 	return o
 }
 
-// expectSealed asserts that a stream rejects every kind of frame and ends at last.
+// expectSealed asserts that a stream rejects every kind of frame and that its final
+// position equals last.
 func expectSealed(h *harness, stream backlog.StreamName, last backlog.Position) {
 	h.Helper()
-	late := durable(stream, "late")
+	lateFrame := durable(stream, "late")
 	for _, p := range []backlog.Publication{
-		late, withSeal(late), withExpectedHead(late, 99), keyed(stream, "late", "x"), {Stream: stream, Ephemeral: true},
+		lateFrame, withSeal(lateFrame), withExpectedHead(lateFrame, 99), keyed(stream, "late", "x"), {Stream: stream, Ephemeral: true},
 	} {
 		_, err := h.tryPublish(p)
 		require.ErrorIs(h, err, backlog.ErrStreamSealed, "%+v", p)
@@ -45,23 +46,23 @@ func expectSealed(h *harness, stream backlog.StreamName, last backlog.Position) 
 	equal(h, "second seal", h.seal(stream), backlog.SealOutcome{Last: last, AlreadySealed: true})
 }
 
-func testSeal(h *harness) {
+func testSealKeepsFrames(h *harness) {
 	stream := streamName("seal")
-	p := h.publishMany(stream, 3)
+	wantPositions := h.publishMany(stream, 3)
 	h.publish(backlog.Publication{Stream: stream, Ephemeral: true})
 	before := h.state(stream)
-	equal(h, "outcome", h.seal(stream), backlog.SealOutcome{Last: p[2]})
-	expectSealed(h, stream, p[2])
+	equal(h, "outcome", h.seal(stream), backlog.SealOutcome{Last: wantPositions[2]})
+	expectSealed(h, stream, wantPositions[2])
 	changed, err := h.Changed(h.context(), 0, []backlog.StreamState{before, h.state(stream)})
 	require.NoError(h, err)
-	equalAll(h, "changed", changed, []int{0})
+	equalAll(h, "indexes of the changed states", changed, []int{0})
 
 	h.hooks.Sweep(h.T, h.Store)
 	page := h.page(pageAfter(stream, backlog.Position{}))
-	equalAll(h, "frames after the grace period", framePositions(page.Frames), p)
+	equalAll(h, "frames after a retention sweep", framePositions(page.Frames), wantPositions)
 	equal(h, "page is sealed", page.State.Sealed, true)
 
-	equal(h, "close", h.close(stream), backlog.CloseOutcome{Last: p[2]})
+	equal(h, "close", h.close(stream), backlog.CloseOutcome{Last: wantPositions[2]})
 	equal(h, "sealed after the close", h.state(stream).Sealed, false)
 	equal(h, "sequence after the close", h.publish(durable(stream, "x")).Sequence, 1)
 
@@ -69,71 +70,72 @@ func testSeal(h *harness) {
 	equal(h, "invalid field", asError[*backlog.LimitError](h, "empty channel", err).Field, "channel")
 }
 
-func testSealEmpty(h *harness) {
-	unused, closed := streamName("unused"), streamName("closed")
-	old := h.publishMany(closed, 2)
-	oldEpoch := h.state(closed).StreamEpoch
-	h.close(closed)
-	for _, stream := range []backlog.StreamName{unused, closed} {
+func testSealUnusedAndClosed(h *harness) {
+	unusedStream, closedStream := streamName("unused"), streamName("closed")
+	oldPositions := h.publishMany(closedStream, 2)
+	oldEpoch := h.state(closedStream).StreamEpoch
+	h.close(closedStream)
+	for _, stream := range []backlog.StreamName{unusedStream, closedStream} {
 		o := h.seal(stream)
 		equal(h, "outcome", o, backlog.SealOutcome{Last: h.startPosition(stream)})
 		expectSealed(h, stream, o.Last)
 		equal(h, "close", h.close(stream), backlog.CloseOutcome{Last: o.Last})
 	}
-	equal(h, "previous stream epoch", h.state(closed).PreviousStreamEpoch, oldEpoch)
-	equalAll(h, "rest of the closed epoch", framePositions(h.page(asEstablished(pageAfter(closed, old[0]), oldEpoch)).Frames), old[1:])
+	equal(h, "previous stream epoch", h.state(closedStream).PreviousStreamEpoch, oldEpoch)
+	equalAll(h, "rest of the closed epoch", framePositions(h.page(asEstablished(pageAfter(closedStream, oldPositions[0]), oldEpoch)).Frames), oldPositions[1:])
 }
 
-func testSealWithFrame(h *harness) {
+func testSealWithLastFrame(h *harness) {
 	stream := streamName("last")
-	first, last := keyed(stream, "first", "1"), keyed(stream, "last", "2")
-	_, err := h.tryPublish(withExpectedHead(withSeal(last), 7))
+	firstFrame, lastFrame := keyed(stream, "first", "1"), keyed(stream, "last", "2")
+	_, err := h.tryPublish(withExpectedHead(withSeal(lastFrame), 7))
 	expectHeadMismatch(h, "rejected seal", err, backlog.Position{})
 
-	// These frames usually share a transaction.
+	// Submit the frames without waiting, so that the store usually writes them in one
+	// transaction. The frame after the seal must be rejected even then.
 	results := make(chan error, 3)
-	for _, p := range []backlog.Publication{first, withSeal(last), durable(stream, "late")} {
+	for _, p := range []backlog.Publication{firstFrame, withSeal(lastFrame), durable(stream, "late")} {
 		h.Submit(h.context(), p, func(_ backlog.Outcome, err error) { results <- err })
 	}
 	for _, want := range []error{nil, nil, backlog.ErrStreamSealed} {
 		require.ErrorIs(h, <-results, want)
 	}
-	stored := framePositions(h.load(allFrames(stream)).Frames)
-	require.Len(h, stored, 2)
-	expectSealed(h, stream, stored[1])
+	storedPositions := framePositions(h.load(allFrames(stream)).Frames)
+	require.Len(h, storedPositions, 2)
+	expectSealed(h, stream, storedPositions[1])
 
-	for i, p := range []backlog.Publication{first, withSeal(last)} {
+	for i, p := range []backlog.Publication{firstFrame, withSeal(lastFrame)} {
 		o, err := h.tryPublish(p)
 		require.NoError(h, err)
-		equal(h, "retry", o, backlog.Outcome{Position: stored[i], Duplicate: true})
+		equal(h, "retry", o, backlog.Outcome{Position: storedPositions[i], Duplicate: true})
 		p.Seal = !p.Seal
 		_, err = h.tryPublish(p)
-		equal(h, "conflict", asError[*backlog.KeyConflictError](h, "retry with a different seal", err).Position, stored[i])
+		equal(h, "conflict", asError[*backlog.KeyConflictError](h, "retry with a different seal", err).Position, storedPositions[i])
 	}
 
 	h.close(stream)
 	h.publish(durable(stream, "reopened"))
-	_, err = h.tryPublish(withSeal(last))
+	_, err = h.tryPublish(withSeal(lastFrame))
 	require.NoError(h, err)
 	equal(h, "new epoch sealed by a retry", h.state(stream).Sealed, false)
 }
 
 func testSealInBatch(h *harness) {
-	stream, other := streamName("batch"), streamName("other")
-	last, ephemeralFrame := withSeal(keyed(stream, "k", "x")), backlog.Publication{Stream: stream, Ephemeral: true}
-	for _, late := range []backlog.Publication{durable(stream, "late"), ephemeralFrame} {
-		_, err := h.PublishBatch(h.context(), []backlog.Publication{last, late, durable(other, "x")})
+	stream, otherStream := streamName("batch"), streamName("other")
+	lastFrame, ephemeralFrame := withSeal(keyed(stream, "k", "x")), backlog.Publication{Stream: stream, Ephemeral: true}
+	for _, lateFrame := range []backlog.Publication{durable(stream, "late"), ephemeralFrame} {
+		_, err := h.PublishBatch(h.context(), []backlog.Publication{lastFrame, lateFrame, durable(otherStream, "x")})
 		require.ErrorIs(h, err, backlog.ErrStreamSealed)
-		equal(h, "index", asError[*backlog.BatchError](h, "frame after the seal", err).Index, 1)
-		equal(h, "exists", h.state(stream).Exists || h.state(other).Exists, false)
+		equal(h, "index of the rejected frame", asError[*backlog.BatchError](h, "frame after the seal", err).Index, 1)
+		equal(h, "a stream exists after the rejected batch", h.state(stream).Exists || h.state(otherStream).Exists, false)
 	}
-	batch := []backlog.Publication{ephemeralFrame, last, keyed(other, "k", "x")}
-	p := positions(h.publishBatch(batch))
-	expectSealed(h, stream, p[1])
-	equal(h, "other stream sealed", h.state(other).Sealed, false)
-	equalAll(h, "retry", positions(h.publishBatch(batch)), p)
+	batch := []backlog.Publication{ephemeralFrame, lastFrame, keyed(otherStream, "k", "x")}
+	wantPositions := positions(h.publishBatch(batch))
+	expectSealed(h, stream, wantPositions[1])
+	equal(h, "other stream sealed", h.state(otherStream).Sealed, false)
+	equalAll(h, "retry", positions(h.publishBatch(batch)), wantPositions)
 	_, err := h.PublishBatch(h.context(), batch[:1])
-	require.ErrorIs(h, err, backlog.ErrStreamSealed, "only ephemeral frames")
+	require.ErrorIs(h, err, backlog.ErrStreamSealed, "a batch of only ephemeral frames must be rejected too")
 }
 
 func testSealedRetention(h *harness) {
@@ -143,19 +145,19 @@ func testSealedRetention(h *harness) {
 		h.hooks.Sweep(h.T, h.Store)
 	}
 	h.setBounds(backlog.Bounds{Backlog: 2, StreamRetention: time.Hour})
-	p := h.publishMany(stream, 3)
-	remainingPage := asEstablished(pageAfter(stream, p[0]), h.state(stream).StreamEpoch)
+	wantPositions := h.publishMany(stream, 3)
+	pageRequest := asEstablished(pageAfter(stream, wantPositions[0]), h.state(stream).StreamEpoch)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
 	h.seal(stream)
 	sweepAfter(40 * time.Minute)
-	equalAll(h, "frames within the retention", framePositions(h.load(allFrames(stream)).Frames), p[1:])
+	equalAll(h, "frames within the retention", framePositions(h.load(allFrames(stream)).Frames), wantPositions[1:])
 
-	expectSealed(h, stream, p[2]) // must not extend the retention
+	expectSealed(h, stream, wantPositions[2]) // seals again, which must not extend the retention
 	sweepAfter(40 * time.Minute)
 	equal(h, "exists after the retention", h.state(stream).Exists, false)
-	equalAll(h, "frames of an established subscription", framePositions(h.page(remainingPage).Frames), p[1:])
+	equalAll(h, "frames of an established subscription", framePositions(h.page(pageRequest).Frames), wantPositions[1:])
 	h.hooks.Sweep(h.T, h.Store)
-	_, err := h.ReadPage(h.context(), 0, remainingPage)
-	require.ErrorIs(h, err, backlog.ErrEpochGone, "after the grace period")
-	equal(h, "sequence of the reused name", h.publish(durable(stream, "x")).Sequence, 1)
+	_, err := h.ReadPage(h.context(), 0, pageRequest)
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "the second sweep must delete the frames")
+	equal(h, "first sequence of a new stream with the same name", h.publish(durable(stream, "x")).Sequence, 1)
 }

@@ -43,7 +43,7 @@ func TestRelay_SharesOneSubscription(t *testing.T) {
 	})
 }
 
-func TestRelay_Lingers(t *testing.T) {
+func TestRelay_StaysOpenForLingerPeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{Linger: 3 * time.Second})
 		u.publish(1)
@@ -63,17 +63,17 @@ func TestRelay_MaxRelaysEvictsOnlyUnused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxRelays: 2})
 		u.publish(1)
-		first := f.openCaughtUp("/v1/streams?stream=orders/1&stream=orders/2")
+		twoStreamClient := f.openCaughtUp("/v1/streams?stream=orders/1&stream=orders/2")
 		f.open("/v1/streams/orders/3", "Last-Event-ID", "1-1").expectReconnect("LIMIT_REACHED", "1-1")
 		require.EqualValues(t, 1, f.Stats().ToldToReconnect)
-		shared := f.openCaughtUp(streamPath)
-		first.disconnect()
+		oneStreamClient := f.openCaughtUp(streamPath)
+		twoStreamClient.disconnect()
 		require.Equal(t, 2, u.subscriptions())
 
-		f.open("/v1/streams/orders/3").expect("1-1") // evicts the lingering orders/2
+		f.open("/v1/streams/orders/3").expect("1-1") // evicts the relay of orders/2, which has no clients
 		require.Equal(t, 2, u.subscriptions())
 		u.publish(1)
-		shared.expect("1-2")
+		oneStreamClient.expect("1-2")
 	})
 }
 
@@ -84,13 +84,13 @@ func TestRelay_SecondFormatRespectsLimits(t *testing.T) {
 	for _, config := range []sse.Config{{RelayBytes: limit}, {MaxRelayBytes: limit}} {
 		f, u := newFakeFixture(t, config)
 		u.publishPadded(50, 850)
-		plain := f.openCaughtUp(streamPath + "?from=live")
+		plainClient := f.openCaughtUp(streamPath + "?from=live")
 		require.Greater(t, f.Stats().RelayBytes, int64(limit*9/10))
-		asJSON := f.openCaughtUp(streamPath + "?format=json&from=live")
+		jsonClient := f.openCaughtUp(streamPath + "?format=json&from=live")
 		require.LessOrEqual(t, f.Stats().RelayBytes, int64(limit))
 		u.publish(1)
-		plain.await("1-51")
-		asJSON.await("1-51")
+		plainClient.await("1-51")
+		jsonClient.await("1-51")
 	}
 }
 
@@ -100,7 +100,7 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 200 << 10
 		f, u := newFakeFixture(t, sse.Config{MaxRelayBytes: limit})
-		f.openCaughtUp(streamPath) // stalls
+		f.openCaughtUp(streamPath) // this client stops reading
 		u.publishPadded(3, 25<<10)
 		u.closeStream()
 		require.Zero(t, f.idleStats().Streams)
@@ -109,9 +109,11 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 		time.Sleep(time.Second)
 		u.publishPadded(4, 10<<10)
 		f.openCaughtUp(streamPath + "?from=live")
-		pages := f.Stats().Pages
+		pageReadsBefore := f.Stats().Pages
+		// The reopened stream's events must still be cached, so resuming reads no pages
+		// from upstream.
 		require.Equal(t, "2-4", f.openCaughtUp(streamPath, "Last-Event-ID", "2-1").id())
-		require.Equal(t, pages, f.Stats().Pages)
+		require.Equal(t, pageReadsBefore, f.Stats().Pages)
 		require.LessOrEqual(t, f.Stats().RelayBytes, int64(limit))
 		require.Equal(t, 3, f.Stats().Connections)
 	})
@@ -121,28 +123,30 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 	publish, closeStream := func(u *upstream) { u.publish(3) }, (*upstream).closeStream
 	type steps []func(*upstream)
-	for name, tt := range map[string]struct{ received, delayed steps }{
-		"created":             {nil, steps{publish}},
-		"appended":            {steps{publish}, steps{publish}},
-		"closed":              {steps{publish}, steps{closeStream}},
-		"reopened":            {steps{publish, closeStream}, steps{publish}},
-		"ephemeral reopened":  {steps{publish, closeStream}, steps{(*upstream).publishEphemeral}},
-		"closed and reopened": {steps{publish}, steps{closeStream, publish}},
-		"reopened and closed": {steps{publish, closeStream}, steps{publish, closeStream}},
+	for name, tt := range map[string]struct{ beforePause, duringPause steps }{
+		"created":                     {nil, steps{publish}},
+		"appended":                    {steps{publish}, steps{publish}},
+		"closed":                      {steps{publish}, steps{closeStream}},
+		"reopened":                    {steps{publish, closeStream}, steps{publish}},
+		"reopened by ephemeral frame": {steps{publish, closeStream}, steps{(*upstream).publishEphemeral}},
+		"closed and reopened":         {steps{publish}, steps{closeStream, publish}},
+		"reopened and closed":         {steps{publish, closeStream}, steps{publish, closeStream}},
 	} {
 		for _, query := range []string{"from=oldest", "from=live", "last=2", "after=1-3", "after=2-0", "after=2-3"} {
-			if name == "ephemeral reopened" && query == "from=live" {
-				continue // a relay that waited for the stream to reopen reports position 2-0 as 0-0
+			if name == "reopened by ephemeral frame" && query == "from=live" {
+				// Known difference: a new relay reports the position 2-0, but a relay that was
+				// waiting for the stream to reopen reports 0-0.
+				continue
 			}
 			t.Run(name+"/"+query, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					f, u := newFakeFixture(t, sse.Config{})
-					for _, step := range tt.received {
+					for _, step := range tt.beforePause {
 						step(u)
 					}
 					f.openCaughtUp(streamPath).disconnect()
 					u.pauseCalls(true)
-					for _, step := range tt.delayed {
+					for _, step := range tt.duringPause {
 						step(u)
 					}
 					time.AfterFunc(500*time.Millisecond, func() { u.pauseCalls(false) })
@@ -164,8 +168,9 @@ func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 	}
 }
 
-// The relay still considers the stream closed, but the replay must not wait for a Closed
-// event.
+// An ephemeral frame has reopened the stream, but the relay has not received that frame
+// and still considers the stream closed. A client that resumes in the new epoch must
+// catch up instead of waiting for a Closed event.
 func TestRelay_ResumesInStreamReopenedByEphemeralFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})

@@ -17,7 +17,7 @@ import (
 // benchSettings enable statement counting and avoid checkpoints, whose rate would differ
 // between the implementations being compared. Commit durability is unchanged.
 var benchSettings = []string{
-	"fsync=on", // commit_delay has no effect without fsync
+	"fsync=on", // --flush sets commit_delay, which has no effect without fsync
 	"max_connections=300",
 	"shared_buffers=512MB",
 	"max_wal_size=8GB",
@@ -26,8 +26,8 @@ var benchSettings = []string{
 }
 
 type postgresOptions struct {
-	settings []string
-	flush    time.Duration
+	settings   []string
+	flushDelay time.Duration
 }
 
 func postgresCommand() *cobra.Command {
@@ -45,43 +45,43 @@ WAL flush while holding the WAL write lock, and concurrent commits share the flu
 		RunE: func(cmd *cobra.Command, args []string) error { return o.run(cmd, args) },
 	}
 	cmd.Flags().StringArrayVar(&o.settings, "setting", nil, "PostgreSQL setting as name=value (repeatable)")
-	cmd.Flags().DurationVar(&o.flush, "flush", 0, "extra latency per WAL flush, up to 100ms")
+	cmd.Flags().DurationVar(&o.flushDelay, "flush", 0, "extra latency per WAL flush, up to 100ms")
 	return cmd
 }
 
 func (o *postgresOptions) run(cmd *cobra.Command, args []string) error {
 	settings := append(append([]string(nil), benchSettings...), o.settings...)
 	// commit_siblings=0 applies the delay even without concurrent transactions.
-	settings = append(settings, fmt.Sprintf("commit_delay=%d", o.flush.Microseconds()), "commit_siblings=0")
-	l := &standaloneTB{}
+	settings = append(settings, fmt.Sprintf("commit_delay=%d", o.flushDelay.Microseconds()), "commit_siblings=0")
+	tb := &standaloneTB{}
 	var url string
-	if err := l.catchFailure(func() { url = pgtest.Start(l, settings...).URL("postgres") }); err != nil {
+	if err := tb.catchFailure(func() { url = pgtest.Start(tb, settings...).URL("postgres") }); err != nil {
 		return err
 	}
-	command := exec.CommandContext(cmd.Context(), args[0], args[1:]...)
-	command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
-	command.Env = append(os.Environ(), "FANFARE_STORE="+url)
-	command.Stdin, command.Stdout, command.Stderr = os.Stdin, cmd.OutOrStdout(), cmd.ErrOrStderr()
-	err := command.Run()
-	return errors.Join(err, l.catchFailure(l.runCleanups))
+	child := exec.CommandContext(cmd.Context(), args[0], args[1:]...)
+	child.Cancel = func() error { return child.Process.Signal(syscall.SIGTERM) }
+	child.Env = append(os.Environ(), "FANFARE_STORE="+url)
+	child.Stdin, child.Stdout, child.Stderr = os.Stdin, cmd.OutOrStdout(), cmd.ErrOrStderr()
+	err := child.Run()
+	return errors.Join(err, tb.catchFailure(tb.runCleanups))
 }
 
 // standaloneTB implements enough of testing.TB to use pgtest outside a test.
 type standaloneTB struct {
-	testing.TB // nil; supplies the methods that pgtest does not call
+	testing.TB // always nil; embedded only to satisfy the interface
 	cleanups   []func()
 }
 
-// failure is the panic value that stands in for a test failure.
-type failure struct{ text string }
+// testFailure is the panic value that stands in for a test failure.
+type testFailure struct{ text string }
 
-func (f failure) Error() string { return f.text }
+func (f testFailure) Error() string { return f.text }
 
-// catchFailure calls fn and returns any failure as an error.
-func (l *standaloneTB) catchFailure(fn func()) (err error) {
+// catchFailure calls fn and converts a testFailure panic into an error.
+func (tb *standaloneTB) catchFailure(fn func()) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			f, ok := p.(failure)
+			f, ok := p.(testFailure)
 			if !ok {
 				panic(p)
 			}
@@ -93,18 +93,18 @@ func (l *standaloneTB) catchFailure(fn func()) (err error) {
 }
 
 // runCleanups runs the cleanup functions in reverse order.
-func (l *standaloneTB) runCleanups() {
-	for len(l.cleanups) > 0 {
-		last := l.cleanups[len(l.cleanups)-1]
-		l.cleanups = l.cleanups[:len(l.cleanups)-1]
-		last()
+func (tb *standaloneTB) runCleanups() {
+	for len(tb.cleanups) > 0 {
+		cleanup := tb.cleanups[len(tb.cleanups)-1]
+		tb.cleanups = tb.cleanups[:len(tb.cleanups)-1]
+		cleanup()
 	}
 }
 
-func (l *standaloneTB) Cleanup(fn func())                 { l.cleanups = append(l.cleanups, fn) }
-func (l *standaloneTB) Error(args ...any)                 { panic(failure{fmt.Sprint(args...)}) }
-func (l *standaloneTB) Fatal(args ...any)                 { panic(failure{fmt.Sprint(args...)}) }
-func (l *standaloneTB) Errorf(format string, args ...any) { l.Error(fmt.Sprintf(format, args...)) }
-func (l *standaloneTB) Name() string                      { return "benchref" }
-func (l *standaloneTB) Failed() bool                      { return false }
-func (l *standaloneTB) Helper()                           {}
+func (tb *standaloneTB) Cleanup(fn func())                 { tb.cleanups = append(tb.cleanups, fn) }
+func (tb *standaloneTB) Error(args ...any)                 { panic(testFailure{fmt.Sprint(args...)}) }
+func (tb *standaloneTB) Fatal(args ...any)                 { panic(testFailure{fmt.Sprint(args...)}) }
+func (tb *standaloneTB) Errorf(format string, args ...any) { tb.Error(fmt.Sprintf(format, args...)) }
+func (tb *standaloneTB) Name() string                      { return "benchref" }
+func (tb *standaloneTB) Failed() bool                      { return false }
+func (tb *standaloneTB) Helper()                           {}

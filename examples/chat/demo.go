@@ -35,8 +35,8 @@ type demo struct {
 	restartDelay time.Duration
 	out          io.Writer
 
-	replicas, servers []*launch.Process
-	proxy             *launch.Process
+	replicas, appServers []*launch.Process
+	proxy                *launch.Process
 }
 
 func demoCommand() *cobra.Command {
@@ -77,19 +77,21 @@ func (d *demo) configure(dir string, log io.Writer) error {
 			return err
 		}
 	}
-	locations, err := filepath.Abs(filepath.Join(d.nginxConfigDir, "fanfare-streams.conf"))
+	streamsConfPath, err := filepath.Abs(filepath.Join(d.nginxConfigDir, "fanfare-streams.conf"))
 	if err != nil {
 		return err
 	}
-	if _, err := os.Stat(locations); err != nil {
+	if _, err := os.Stat(streamsConfPath); err != nil {
 		return err
 	}
-	free, err := launch.FreeAddresses(10)
+	// Each replica needs two addresses. The two application servers, nginx and the
+	// control API need one each.
+	freeAddresses, err := launch.FreeAddresses(10)
 	if err != nil {
 		return err
 	}
 	nextAddress := func() (address string) {
-		address, free = free[0], free[1:]
+		address, freeAddresses = freeAddresses[0], freeAddresses[1:]
 		return address
 	}
 	if strings.HasSuffix(d.siteAddr, ":0") {
@@ -100,20 +102,20 @@ func (d *demo) configure(dir string, log io.Writer) error {
 	if err != nil {
 		return fmt.Errorf("--site: %w", err)
 	}
-	config := proxyConfig{Dir: dir, Site: d.siteAddr, Host: host, Locations: locations, Control: nextAddress()}
+	config := proxyConfig{Dir: dir, SiteAddr: d.siteAddr, Host: host, StreamsConfPath: streamsConfPath, ControlAddr: nextAddress()}
 	env := launch.Environment(d.database)
 	for _, name := range []string{"A", "B", "C"} {
-		replica := proxyReplica{Name: name, HTTP: nextAddress()}
+		replica := proxyReplica{Name: name, HTTPAddr: nextAddress()}
 		config.Replicas = append(config.Replicas, replica)
 		d.replicas = append(d.replicas, &launch.Process{
-			Name: name, Binary: d.fanfareBinary, Env: env, Log: log, ReadyURL: "http://" + replica.HTTP + "/healthz",
-			Args: launch.ReplicaArgs(name, replica.HTTP, nextAddress()),
+			Name: name, Binary: d.fanfareBinary, Env: env, Log: log, ReadyURL: "http://" + replica.HTTPAddr + "/healthz",
+			Args: launch.ReplicaArgs(name, replica.HTTPAddr, nextAddress()),
 		})
 	}
 	for _, name := range []string{"chat-1", "chat-2"} {
 		address := nextAddress()
 		config.Servers = append(config.Servers, address)
-		d.servers = append(d.servers, &launch.Process{
+		d.appServers = append(d.appServers, &launch.Process{
 			Name: name, Binary: chatBinary, Env: env, Log: log, ReadyURL: "http://" + address + "/rooms/lobby",
 			Args: []string{"serve", "--listen", address, "--name", name, "--demo"},
 		})
@@ -122,7 +124,7 @@ func (d *demo) configure(dir string, log io.Writer) error {
 	if err != nil {
 		return err
 	}
-	d.controlAddr = config.Control
+	d.controlAddr = config.ControlAddr
 	d.proxy = &launch.Process{
 		Name: "nginx", Binary: d.nginxBinary, Log: log, ReadyURL: "http://" + d.siteAddr + "/rooms/lobby",
 		// -e redirects the errors that nginx logs before it reads its configuration.
@@ -149,7 +151,7 @@ func (d *demo) run(ctx context.Context) error {
 	group.Go(func() error { return d.serveControl(ctx) })
 	group.Go(func() error {
 		// Start in dependency order.
-		for _, processes := range [][]*launch.Process{d.replicas, d.servers, {d.proxy}} {
+		for _, processes := range [][]*launch.Process{d.replicas, d.appServers, {d.proxy}} {
 			if err := start(processes...); err != nil {
 				return err
 			}
@@ -169,6 +171,7 @@ func (d *demo) run(ctx context.Context) error {
 
 // supervise runs p and, if it is a replica, restarts it whenever it exits.
 func (d *demo) supervise(ctx context.Context, p *launch.Process) error {
+	// Print the PID only after a restart. demo.run prints the initial PIDs.
 	for run := p.Run; ; run = d.runAndPrintPID(p) {
 		err := run(ctx)
 		if err == nil || !d.isReplica(p) {
@@ -263,16 +266,16 @@ var nginxConf string
 
 // proxyConfig is the input to the nginx.conf template.
 type proxyConfig struct {
-	Dir       string // nginx's working directory
-	Locations string // path to fanfare-streams.conf
-	Site      string // listen address
-	Host      string // Site without the port
-	Control   string // address of the API that kills replicas
-	Replicas  []proxyReplica
-	Servers   []string
+	Dir             string // nginx's working directory
+	StreamsConfPath string // path to fanfare-streams.conf
+	SiteAddr        string // listen address
+	Host            string // SiteAddr without the port
+	ControlAddr     string // address of the API that kills replicas
+	Replicas        []proxyReplica
+	Servers         []string // addresses of the application servers
 }
 
-type proxyReplica struct{ Name, HTTP string }
+type proxyReplica struct{ Name, HTTPAddr string }
 
 // write writes the configuration and returns its path.
 func (c proxyConfig) write() (string, error) {
@@ -280,7 +283,8 @@ func (c proxyConfig) write() (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// nginx workers may run as another user.
+	// Make the directory accessible to everyone, because nginx workers may run as another
+	// user.
 	if err := os.Chmod(c.Dir, 0o755); err != nil {
 		return "", err
 	}

@@ -76,23 +76,25 @@ type Verifier struct {
 	permissionsClaim string
 	rules            []Rule
 	internalToken    string
-	trusted          *Identity
+	internalIdentity *Identity
 	cache            cache
 }
 
 // NewVerifier returns a Verifier.
 //
-// With a JWKSURL it blocks for up to 5 seconds on the first fetch, whose failure is not
-// an error. Until ctx ends, a goroutine then refreshes the keys every 5 minutes, or 30
+// If JWKSURL is set, NewVerifier waits up to 5 seconds for the first fetch of the keys. It
+// succeeds even if that fetch fails.
+//
+// Until ctx ends, a goroutine then refreshes the keys every 5 minutes, or 30
 // seconds after a failure. Tokens with an unknown key trigger at most one extra fetch per
-// 10 seconds, and such tokens that arrive during a fetch trigger one more fetch after it
-// ends.
+// 10 seconds. As an exception, a token that arrives during a fetch can trigger a second
+// fetch right away if the first did not return its key.
 func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	config = config.withDefaults()
 	if len(config.Keys) == 0 && config.JWKSURL == "" {
 		return nil, errors.New("token verification requires a key or a JWKS URL")
 	}
-	v := &Verifier{leeway: config.Leeway, keys: config.Keys, permissionsClaim: config.PermissionsClaim, rules: config.Rules, trusted: Trusted()}
+	v := &Verifier{leeway: config.Leeway, keys: config.Keys, permissionsClaim: config.PermissionsClaim, rules: config.Rules, internalIdentity: Trusted()}
 	methods := algorithms(config.Keys)
 	if config.JWKSURL != "" {
 		var err error
@@ -103,7 +105,7 @@ func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	}
 	v.parser = newParser(methods, config)
 	secret := make([]byte, 32)
-	_, _ = rand.Read(secret) // it never fails
+	_, _ = rand.Read(secret) // rand.Read never fails
 	v.internalToken = "internal-" + base64.RawURLEncoding.EncodeToString(secret)
 	return v, nil
 }
@@ -131,21 +133,22 @@ func (v *Verifier) InternalToken() string { return v.internalToken }
 // minute. The error is ErrExpired, ErrInvalid, ErrUnknownKey, ErrNoKeys or ctx's error.
 func (v *Verifier) Verify(ctx context.Context, token string) (*Identity, error) {
 	if subtle.ConstantTimeCompare([]byte(token), []byte(v.internalToken)) == 1 {
-		return v.trusted, nil
+		return v.internalIdentity, nil
 	}
 	if len(token) > MaxTokenBytes {
 		return nil, fmt.Errorf("%w: too long (%d bytes, the limit is %d)", ErrInvalid, len(token), MaxTokenBytes)
 	}
 	if strings.ContainsAny(token, "\r\n") {
-		// encoding/base64 skips line breaks, which would make tokens malleable.
+		// encoding/base64 skips line breaks, so a token that was altered by inserting a
+		// line break could still pass verification.
 		return nil, fmt.Errorf("%w: contains a line break", ErrInvalid)
 	}
 	now, hash := time.Now(), tokenHash(sha256.Sum256([]byte(token)))
-	if known := v.cache.get(hash, now); known != nil {
-		if known.Expired(now) {
+	if cachedIdentity := v.cache.get(hash, now); cachedIdentity != nil {
+		if cachedIdentity.Expired(now) {
 			return nil, ErrExpired
 		}
-		return known, nil
+		return cachedIdentity, nil
 	}
 	identity, err := v.verify(ctx, token)
 	if err == nil {
@@ -161,19 +164,21 @@ func (v *Verifier) verify(ctx context.Context, token string) (*Identity, error) 
 		identity, _, err := v.verifyWithoutFetch(token)
 		return identity, classifyError(err)
 	}
-	startedAtArrival, finished, keysVersion := v.jwks.counters()
+	// JWKS fetches are numbered from 1. Each counter is the number of a fetch, or 0.
+	lastStartedAtArrival, lastFinished, lastSuccessful := v.jwks.counters()
 	identity, keyMissing, err := v.verifyWithoutFetch(token)
-	// Only a fetch that started after the token arrived is sure to include its key.
-	for followUp := false; keyMissing && finished <= startedAtArrival && v.jwks.awaitFetch(ctx, finished, followUp); followUp = true {
-		_, finished, keysVersion = v.jwks.counters()
+	// Only a fetch that started after the token arrived is sure to include the token's
+	// key. While the key is missing, wait and retry until such a fetch has finished.
+	for followUp := false; keyMissing && lastFinished <= lastStartedAtArrival && v.jwks.awaitFetch(ctx, lastFinished, followUp); followUp = true {
+		_, lastFinished, lastSuccessful = v.jwks.counters()
 		identity, keyMissing, err = v.verifyWithoutFetch(token)
 	}
 	switch {
 	case ctx.Err() != nil:
 		return nil, ctx.Err()
-	case keyMissing && keysVersion == 0:
+	case keyMissing && lastSuccessful == 0:
 		return nil, ErrNoKeys
-	case keyMissing && keysVersion <= startedAtArrival:
+	case keyMissing && lastSuccessful <= lastStartedAtArrival:
 		return nil, fmt.Errorf("%w: %w", ErrUnknownKey, err)
 	}
 	return identity, classifyError(err)
@@ -209,7 +214,7 @@ var errNoMatchingKey = errors.New("no key matches the token's alg and kid")
 func (v *Verifier) candidateKeys(t *jwt.Token) (set any, keyMissing bool, err error) {
 	// Unsupported critical extensions invalidate a token (RFC 7515, section 4.1.11), and
 	// this package supports none.
-	if _, has := t.Header["crit"]; has {
+	if _, present := t.Header["crit"]; present {
 		return nil, false, errors.New("unsupported crit header")
 	}
 	kid, err := keyID(t)
@@ -250,8 +255,8 @@ func selectKeys(keys []Key, kid string) jwt.VerificationKeySet {
 
 // keyID returns the token's "kid" header, or "" if it is absent.
 func keyID(t *jwt.Token) (string, error) {
-	value, has := t.Header["kid"]
-	if !has {
+	value, present := t.Header["kid"]
+	if !present {
 		return "", nil
 	}
 	kid, ok := value.(string)
@@ -266,8 +271,8 @@ func classifyError(err error) error {
 	if err == nil {
 		return nil
 	}
-	for _, other := range nonExpiryErrors {
-		if errors.Is(err, other) {
+	for _, nonExpiryErr := range nonExpiryErrors {
+		if errors.Is(err, nonExpiryErr) {
 			return fmt.Errorf("%w: %w", ErrInvalid, err)
 		}
 	}

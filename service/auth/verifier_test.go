@@ -24,48 +24,48 @@ import (
 func TestVerifier_AllKeyTypes(t *testing.T) {
 	t.Parallel()
 	signers := []signer{secretSigner(), rsaSigner(), p256Signer(), p384Signer(), p521Signer(), ed25519Signer()}
-	var all []Key
+	var allKeys []Key
 	for _, s := range signers {
-		all = append(all, s.keys(t, "")...)
+		allKeys = append(allKeys, s.keys(t, "")...)
 	}
-	allKeys := newVerifier(t, Config{Keys: all})
+	allKeysVerifier := newVerifier(t, Config{Keys: allKeys})
 	for _, s := range signers {
-		singleKey := newVerifier(t, Config{Keys: s.keys(t, "")})
-		for _, v := range []*Verifier{singleKey, allKeys} {
+		singleKeyVerifier := newVerifier(t, Config{Keys: s.keys(t, "")})
+		for _, v := range []*Verifier{singleKeyVerifier, allKeysVerifier} {
 			identity, err := v.Verify(t.Context(), s.sign(t))
 			require.NoError(t, err, s.method.Alg())
 			assert.Equal(t, "alice", identity.Subject)
 			assert.True(t, identity.Allows(Subscribe, "chat/messages", "lobby"))
 			assert.False(t, identity.Allows(Publish, "chat/messages", "lobby"))
 		}
-		for _, other := range signers {
-			if s.method.Alg() == other.method.Alg() {
+		for _, otherSigner := range signers {
+			if s.method.Alg() == otherSigner.method.Alg() {
 				continue
 			}
-			assert.ErrorIs(t, verifyError(t, singleKey, other.sign(t)), ErrInvalid, "%s key must reject %s token", s.method.Alg(), other.method.Alg())
+			assert.ErrorIs(t, verifyError(t, singleKeyVerifier, otherSigner.sign(t)), ErrInvalid, "%s key must reject %s token", s.method.Alg(), otherSigner.method.Alg())
 		}
 	}
 }
 
 func TestVerifier_KeyIDs(t *testing.T) {
 	t.Parallel()
-	old, current, unnamed := ecSigner(p256Signer().method, p256Curve), p256Signer(), ed25519Signer()
-	v := newVerifier(t, Config{Keys: append(append(old.keys(t, "old"), current.keys(t, "new")...), unnamed.keys(t, "")...)})
+	oldSigner, newSigner, signerWithoutID := ecSigner(p256Signer().method, p256Curve), p256Signer(), ed25519Signer()
+	v := newVerifier(t, Config{Keys: append(append(oldSigner.keys(t, "old"), newSigner.keys(t, "new")...), signerWithoutID.keys(t, "")...)})
 	for _, c := range []struct {
 		name  string
 		token string
 		want  error
 	}{
-		{"old key", old.sign(t, header("kid", "old")), nil},
-		{"new key", current.sign(t, header("kid", "new")), nil},
-		{"new key, old kid", current.sign(t, header("kid", "old")), ErrInvalid},
-		{"new key, unknown kid", current.sign(t, header("kid", "newer")), ErrInvalid},
-		{"new key, no kid", current.sign(t), ErrInvalid},
-		{"key without ID, no kid", unnamed.sign(t), nil},
-		{"key without ID, any kid", unnamed.sign(t, header("kid", "any")), nil},
-		{"empty kid", unnamed.sign(t, header("kid", "")), ErrInvalid},
-		{"numeric kid", unnamed.sign(t, header("kid", 1)), ErrInvalid},
-		{"oversized kid", unnamed.sign(t, header("kid", strings.Repeat("k", 257))), ErrInvalid},
+		{"old key", oldSigner.sign(t, header("kid", "old")), nil},
+		{"new key", newSigner.sign(t, header("kid", "new")), nil},
+		{"new key, old kid", newSigner.sign(t, header("kid", "old")), ErrInvalid},
+		{"new key, unknown kid", newSigner.sign(t, header("kid", "newer")), ErrInvalid},
+		{"new key, no kid", newSigner.sign(t), ErrInvalid},
+		{"key without ID, no kid", signerWithoutID.sign(t), nil},
+		{"key without ID, any kid", signerWithoutID.sign(t, header("kid", "any")), nil},
+		{"empty kid", signerWithoutID.sign(t, header("kid", "")), ErrInvalid},
+		{"numeric kid", signerWithoutID.sign(t, header("kid", 1)), ErrInvalid},
+		{"oversized kid", signerWithoutID.sign(t, header("kid", strings.Repeat("k", 257))), ErrInvalid},
 	} {
 		assert.ErrorIs(t, verifyError(t, v, c.token), c.want, c.name)
 	}
@@ -73,9 +73,9 @@ func TestVerifier_KeyIDs(t *testing.T) {
 
 func TestVerifier_Leeway(t *testing.T) {
 	for _, c := range []struct {
-		leeway time.Duration // Config.Leeway
+		leeway time.Duration // Config.Leeway: 0 means 30 seconds, and -1 means none
 		claim  string
-		at     time.Duration
+		offset time.Duration // the claim's time, relative to now
 		want   error
 	}{
 		{0, "iat", 20 * time.Second, nil},
@@ -92,10 +92,10 @@ func TestVerifier_Leeway(t *testing.T) {
 		{time.Hour, "exp", -59 * time.Minute, nil},
 		{time.Hour, "nbf", 59 * time.Minute, nil},
 	} {
-		t.Run(fmt.Sprint(c.leeway, c.claim, c.at), func(t *testing.T) {
+		t.Run(fmt.Sprint(c.leeway, c.claim, c.offset), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				v := newVerifier(t, Config{Keys: secretSigner().keys(t, ""), Leeway: c.leeway})
-				_, err := v.Verify(t.Context(), secretSigner().sign(t, claim(c.claim, time.Now().Add(c.at).Unix())))
+				_, err := v.Verify(t.Context(), secretSigner().sign(t, claim(c.claim, time.Now().Add(c.offset).Unix())))
 				require.ErrorIs(t, err, c.want)
 			})
 		})
@@ -105,7 +105,7 @@ func TestVerifier_Leeway(t *testing.T) {
 func TestVerifier_ValidatesClaims(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	past := claim("exp", now.Add(-time.Hour).Unix())
+	pastExpiry := claim("exp", now.Add(-time.Hour).Unix())
 	lenient := Config{Keys: secretSigner().keys(t, "")}
 	strict := Config{Keys: lenient.Keys, Issuer: "https://issuer.example", Audience: "fanfare"}
 	for _, c := range []struct {
@@ -128,8 +128,8 @@ func TestVerifier_ValidatesClaims(t *testing.T) {
 		{"wrong audience", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare2")}, ErrInvalid},
 		{"one audience", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare")}, nil},
 		{"several audiences", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", []string{"other", "fanfare"})}, nil},
-		{"expired", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare"), past}, ErrExpired},
-		{"expired and wrong issuer", strict, []tokenOption{claim("iss", "x"), claim("aud", "fanfare"), past}, ErrInvalid},
+		{"expired", strict, []tokenOption{claim("iss", strict.Issuer), claim("aud", "fanfare"), pastExpiry}, ErrExpired},
+		{"expired and wrong issuer", strict, []tokenOption{claim("iss", "x"), claim("aud", "fanfare"), pastExpiry}, ErrInvalid},
 		{"no subject", lenient, []tokenOption{claim("sub", nil)}, nil},
 		{"permissions as a string", lenient, []tokenOption{claim("fanfare", "admin")}, ErrInvalid},
 		{"unknown permission", lenient, []tokenOption{claim("fanfare", map[string]any{"deny": []Permission{}})}, ErrInvalid},
@@ -150,10 +150,12 @@ func TestVerifier_ValidatesClaims(t *testing.T) {
 func TestVerifier_TokenSizeLimit(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
-	base := len(secretSigner().sign(t, claim("x", "")))
-	fill := func(n int) string { return secretSigner().sign(t, claim("x", strings.Repeat("x", n))) }
-	assert.NoError(t, verifyError(t, v, fill((MaxTokenBytes-base)*3/4-3)))
-	err := verifyError(t, v, fill((MaxTokenBytes-base)*3/4+6))
+	unpaddedSize := len(secretSigner().sign(t, claim("x", "")))
+	paddedToken := func(n int) string { return secretSigner().sign(t, claim("x", strings.Repeat("x", n))) }
+	// Base64 encodes 3 bytes as 4, so the first token is just under the limit and the
+	// second is just over it.
+	assert.NoError(t, verifyError(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4-3)))
+	err := verifyError(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4+6))
 	assert.ErrorIs(t, err, ErrInvalid)
 	assert.ErrorContains(t, err, "8192")
 }
@@ -207,8 +209,8 @@ var p256Curve = elliptic.P256()
 // is empty.
 func forge(header map[string]any, sign func(text string) []byte) string {
 	claims := map[string]any{"exp": time.Now().Add(time.Hour).Unix(), "sub": "root", "fanfare": allPermissions()}
-	part := func(v any) string { return base64.RawURLEncoding.EncodeToString(must(json.Marshal(v))) }
-	text := part(header) + "." + part(claims)
+	encodeSegment := func(v any) string { return base64.RawURLEncoding.EncodeToString(must(json.Marshal(v))) }
+	text := encodeSegment(header) + "." + encodeSegment(claims)
 	if sign == nil {
 		return text + "."
 	}
@@ -224,20 +226,20 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 		withoutID := newVerifier(t, Config{Keys: s.keys(t, "")})
 		withID := newVerifier(t, Config{Keys: s.keys(t, "current")})
 		block, _ := pem.Decode(s.publicKeyPEM())
-		forged := map[string]string{
+		forgedTokens := map[string]string{
 			"an empty signature":   forge(map[string]any{"alg": alg}, nil),
 			"a signature of zeros": forge(map[string]any{"alg": alg}, func(string) []byte { return make([]byte, 64) }),
 			"no alg":               forge(map[string]any{}, nil),
 			"alg as a number":      forge(map[string]any{"alg": 256}, nil),
 			"alg as a list":        forge(map[string]any{"alg": []string{alg}}, nil),
-			"crit":                 forge(map[string]any{"alg": alg, "crit": []string{"exp"}}, nil),
+			"crit header":          forge(map[string]any{"alg": alg, "crit": []string{"exp"}}, nil),
 			"one segment":          "token",
 			"four segments":        s.sign(t) + ".x",
 			"two segments":         s.sign(t)[:strings.LastIndexByte(s.sign(t), '.')],
 			"a JWE algorithm":      forge(map[string]any{"alg": "RSA-OAEP", "enc": "A256GCM"}, nil),
 		}
 		for _, none := range []string{"none", "None", "NONE", "nOnE", ""} {
-			forged["alg "+none] = forge(map[string]any{"alg": none}, nil)
+			forgedTokens["alg "+none] = forge(map[string]any{"alg": none}, nil)
 		}
 		for name, secret := range map[string][]byte{
 			"PEM":                       s.publicKeyPEM(),
@@ -246,7 +248,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 			"empty secret":              {},
 		} {
 			for _, method := range []*jwt.SigningMethodHMAC{jwt.SigningMethodHS256, jwt.SigningMethodHS384, jwt.SigningMethodHS512} {
-				forged[method.Alg()+" with "+name] = forge(map[string]any{"alg": method.Alg()}, func(text string) []byte { return must(method.Sign(text, secret)) })
+				forgedTokens[method.Alg()+" with "+name] = forge(map[string]any{"alg": method.Alg()}, func(text string) []byte { return must(method.Sign(text, secret)) })
 			}
 		}
 		attacker := newEd25519Signer()
@@ -257,9 +259,9 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 			{"kid": []string{"current"}}, {"kid": map[string]string{}},
 		} {
 			h["alg"] = "EdDSA"
-			forged[fmt.Sprint(h)] = forge(h, func(text string) []byte { return must(attacker.method.Sign(text, attacker.key)) })
+			forgedTokens[fmt.Sprint(h)] = forge(h, func(text string) []byte { return must(attacker.method.Sign(text, attacker.key)) })
 		}
-		for name, token := range forged {
+		for name, token := range forgedTokens {
 			for _, v := range []*Verifier{withoutID, withID} {
 				identity, err := v.Verify(t.Context(), token)
 				require.ErrorIs(t, err, ErrInvalid)
@@ -267,15 +269,15 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 				assert.False(t, leaks(err.Error(), token), "%s, %s: error leaks the token: %v", alg, name, err)
 			}
 		}
-		assert.NoError(t, verifyError(t, withID, s.sign(t, header("kid", "current"))), "%s: a good token", alg)
+		assert.NoError(t, verifyError(t, withID, s.sign(t, header("kid", "current"))), "%s: a valid token must be accepted", alg)
 	}
 }
 
 func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
-		s    signer
-		algs []string
+		signer       signer
+		acceptedAlgs []string
 	}{
 		{secretSigner(), []string{"HS256", "HS384", "HS512"}},
 		{rsaSigner(), []string{"RS256", "RS384", "RS512", "PS256", "PS384", "PS512"}},
@@ -284,18 +286,18 @@ func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
 		{p521Signer(), []string{"ES512"}},
 		{ed25519Signer(), []string{"EdDSA"}},
 	} {
-		v := newVerifier(t, Config{Keys: c.s.keys(t, "")})
+		v := newVerifier(t, Config{Keys: c.signer.keys(t, "")})
 		for _, alg := range append(append([]string{}, publicAlgorithms...), "HS256", "HS384", "HS512", "none") {
 			method := jwt.GetSigningMethod(alg)
-			signature, err := method.Sign("x", c.s.key)
+			signature, err := method.Sign("x", c.signer.key)
 			canSign := err == nil && len(signature) > 0
 			token := forge(map[string]any{"alg": alg}, func(text string) []byte {
-				signature, _ := method.Sign(text, c.s.key)
+				signature, _ := method.Sign(text, c.signer.key)
 				return signature
 			})
 			_, err = v.Verify(t.Context(), token)
-			if want := slices.Contains(c.algs, alg); (err == nil) != want || want && !canSign {
-				t.Errorf("key for %v, token with %s: got error %v, want accepted=%t", c.algs, alg, err, want)
+			if want := slices.Contains(c.acceptedAlgs, alg); (err == nil) != want || want && !canSign {
+				t.Errorf("key for %v, token with %s: got error %v, want accepted=%t", c.acceptedAlgs, alg, err, want)
 			}
 		}
 	}
@@ -304,8 +306,8 @@ func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
 func TestVerifier_RejectsWrongCurve(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: append(p256Signer().keys(t, ""), p384Signer().keys(t, "")...)})
-	// golang-jwt would verify ES384 with a P-256 key but cannot produce such a
-	// signature.
+	// Sign an ES384 token with a P-256 key, which is the wrong curve. golang-jwt would
+	// accept this signature but refuses to create it, so the test builds it by hand.
 	token := forge(map[string]any{"alg": "ES384"}, func(text string) []byte {
 		digest := sha512.Sum384([]byte(text))
 		r, s, err := ecdsa.Sign(rand.Reader, p256Signer().key.(*ecdsa.PrivateKey), digest[:])
@@ -318,25 +320,26 @@ func TestVerifier_RejectsWrongCurve(t *testing.T) {
 	assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid)
 }
 
-// encoding/base64 skips line breaks, but RFC 7515, section 2, forbids them.
+// encoding/base64 skips line breaks, but RFC 7515, section 2, forbids line breaks and
+// any other extra characters in a token.
 func TestVerifier_RejectsInsertedCharacters(t *testing.T) {
 	t.Parallel()
 	for _, s := range []signer{secretSigner(), p256Signer()} {
 		v := newVerifier(t, Config{Keys: s.keys(t, "")})
 		token := s.sign(t)
-		for at := range len(token) + 1 {
-			for _, invalid := range []string{"\n", "\r", "\r\n", " ", "=", "\x00"} {
-				assert.ErrorIs(t, verifyError(t, v, token[:at]+invalid+token[at:]), ErrInvalid, "%s with %q at %d", s.method.Alg(), invalid, at)
+		for offset := range len(token) + 1 {
+			for _, insertion := range []string{"\n", "\r", "\r\n", " ", "=", "\x00"} {
+				assert.ErrorIs(t, verifyError(t, v, token[:offset]+insertion+token[offset:]), ErrInvalid, "%s with %q at %d", s.method.Alg(), insertion, offset)
 			}
 		}
 	}
 }
 
-// Only the one properly signed token may verify.
+// Verify must reject every input except the correctly signed seed token.
 func FuzzVerify(f *testing.F) {
 	v := newVerifier(f, Config{Keys: append(secretSigner().keys(f, ""), p256Signer().keys(f, "id")...)})
-	good := secretSigner().sign(f)
-	for _, seed := range []string{"", ".", "..", "...", "e30.e30.", good, good + "=", good + "\n", good[1:], forge(map[string]any{"alg": "none"}, nil), forge(map[string]any{"alg": "ES256", "kid": "id"}, nil)} {
+	validToken := secretSigner().sign(f)
+	for _, seed := range []string{"", ".", "..", "...", "e30.e30.", validToken, validToken + "=", validToken + "\n", validToken[1:], forge(map[string]any{"alg": "none"}, nil), forge(map[string]any{"alg": "ES256", "kid": "id"}, nil)} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, token string) {
@@ -344,7 +347,7 @@ func FuzzVerify(f *testing.F) {
 		if (identity == nil) == (err == nil) {
 			t.Fatalf("got identity %+v and error %v, want exactly one to be nil", identity, err)
 		}
-		if err == nil && token != good {
+		if err == nil && token != validToken {
 			t.Fatalf("accepted forged token %q", token)
 		}
 	})

@@ -19,16 +19,17 @@ func TestGateway_EventStreamsAndRPCsShareStreamLimit(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{MaxConnections: 2})
 	open := func() *eventStream { return openEventStream(t, http1Client, f.url+"/v1/streams/c/s") }
-	call, events := subscribeRaw(t, f.url, "c"), open()
-	for _, closeOne := range []func(){func() { _ = call.Close() }, events.close} {
+	rpcConn, events := subscribeRaw(t, f.url, "c"), open()
+	for _, freeSlot := range []func(){func() { _ = rpcConn.Close() }, events.close} {
 		require.Contains(t, open().skipTo("fanfare.reconnect").Data, "LIMIT_REACHED")
 		require.Equal(t, 200, get(t, f.url+"/healthz").status)
-		closeOne()
+		freeSlot()
 		testenv.Eventually(t, "a stream slot is free", func() bool { return open().next().Type != "fanfare.reconnect" })
 	}
 }
 
-// Timeouts are disabled, so only eviction can let new clients in.
+// Stalled clients occupy every connection that the gateway allows. Read timeouts are
+// disabled, so the gateway can serve a new client only by evicting a stalled connection.
 func TestGateway_ServesDuringConnectionFlood(t *testing.T) {
 	testenv.Integration(t)
 	config := Config{MaxConnections: 10, timeouts: noReadTimeouts}
@@ -46,36 +47,38 @@ func TestGateway_ServesDuringConnectionFlood(t *testing.T) {
 				if mode == "edge" {
 					url = f.startEdge(t, config)
 				}
-				existing := openEventStream(t, http1Client, url+"/v1/streams/c/s")
-				existing.skipTo("fanfare.caught_up")
+				existingStream := openEventStream(t, http1Client, url+"/v1/streams/c/s")
+				existingStream.skipTo("fanfare.caught_up")
 				flood(t, url, capacity, data)
 
-				// The flood can evict a new connection before its request is read, so retry.
+				// During the flood, the gateway may evict a new connection before reading its
+				// request, so retry.
 				testenv.Eventually(t, "a health probe succeeds", func() bool {
 					return readUntil(dialRaw(t, url, rawGet("/healthz")), "200 OK") == nil
 				})
-				var late net.Conn
+				var newConn net.Conn
 				testenv.Eventually(t, "a new event stream opens", func() bool {
-					late = dialRaw(t, url, rawGet("/v1/streams/c/s"))
-					return readUntil(late, "caught_up") == nil
+					newConn = dialRaw(t, url, rawGet("/v1/streams/c/s"))
+					return readUntil(newConn, "caught_up") == nil
 				})
 				f.publish(t, "c", "s", "marker")
-				require.Equal(t, "marker", existing.nextFrame())
-				require.NoError(t, readUntil(late, "data: marker"))
+				require.Equal(t, "marker", existingStream.nextFrame())
+				require.NoError(t, readUntil(newConn, "data: marker"))
 			})
 		}
 	}
 }
 
-// flood starts 2*capacity clients that send data, stall, and reconnect when disconnected,
-// until the test ends. It returns once the server has closed the excess connections.
+// flood starts 2*capacity clients that run until the test ends. Each client sends data,
+// stalls until the server disconnects it, and then reconnects. flood returns once the
+// server has closed the excess connections.
 func flood(t *testing.T, url string, capacity int, data string) {
 	t.Helper()
 	ctx := t.Context()
 	var evictions atomic.Int64
 	var wg sync.WaitGroup
 	t.Cleanup(wg.Wait)
-	stall := func() {
+	connectAndStall := func() {
 		conn, err := new(net.Dialer).DialContext(ctx, "tcp", strings.TrimPrefix(url, "http://"))
 		if err != nil {
 			return
@@ -92,7 +95,7 @@ func flood(t *testing.T, url string, capacity int, data string) {
 	for range 2 * capacity {
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				stall()
+				connectAndStall()
 				select {
 				case <-ctx.Done():
 				case <-time.After(200 * time.Millisecond):

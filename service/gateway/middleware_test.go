@@ -30,7 +30,9 @@ func TestWithSecurityAndRecovery_RecoversFromPanics(t *testing.T) {
 
 	for _, client := range []*http.Client{http1Client, newHTTP2Client(t)} {
 		r := roundTrip(t, client, server.URL, "")
-		body, _ := io.ReadAll(r.Body) // the abort may follow the complete body
+		// Ignore the read error: the server may abort the response after it has sent the
+		// complete body.
+		body, _ := io.ReadAll(r.Body)
 		response{status: r.StatusCode, body: string(body)}.requireJSONError(t, 500, "internal", "")
 
 		body, err := io.ReadAll(roundTrip(t, client, server.URL+"/partial", "").Body)
@@ -39,17 +41,17 @@ func TestWithSecurityAndRecovery_RecoversFromPanics(t *testing.T) {
 
 		for _, path := range []string{"/v1/streams?channel=c", "/v1/streams/c/s"} {
 			_, err := client.Get(server.URL + path)
-			require.Error(t, err, "an error status would stop an EventSource from reconnecting")
+			require.Error(t, err, "the request must be aborted, because an error status would stop an EventSource from reconnecting")
 		}
 	}
-	require.Len(t, logs.Lines("injected failure"), 8)
+	require.Len(t, logs.Lines("injected failure"), 8) // 2 clients with 4 requests each
 }
 
 func TestCORS_WildcardOrigins(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
-		pattern, origin      string
-		allowed, credentials bool
+		pattern, origin              string
+		wantAllowed, wantCredentials bool
 	}{
 		{"*", "https://attacker.example", true, false},
 		{"https://*.example.com", "https://app.example.com", true, true},
@@ -60,8 +62,8 @@ func TestCORS_WildcardOrigins(t *testing.T) {
 		r.Header.Set("Origin", tc.origin)
 		w := httptest.NewRecorder()
 		corsMiddleware([]string{tc.pattern}, true)(http.NotFoundHandler()).ServeHTTP(w, r)
-		assert.Equal(t, tc.allowed, w.Header().Get("Access-Control-Allow-Origin") != "", "%+v", tc)
-		assert.Equal(t, tc.credentials, w.Header().Get("Access-Control-Allow-Credentials") != "", "%+v", tc)
+		assert.Equal(t, tc.wantAllowed, w.Header().Get("Access-Control-Allow-Origin") != "", "%+v", tc)
+		assert.Equal(t, tc.wantCredentials, w.Header().Get("Access-Control-Allow-Credentials") != "", "%+v", tc)
 	}
 }
 
@@ -80,7 +82,7 @@ func TestLoopbackOnly_ChecksHostAndOrigin(t *testing.T) {
 		{"[::1]", "", 200},
 		{"[::1]:7480", "", 200},
 		{"[::ffff:127.0.0.1]:7480", "", 200},
-		{"", "", 200}, // HTTP/1.0
+		{"", "", 200}, // HTTP/1.0 does not require a Host header
 		{"localhost", "http://localhost:3000", 200},
 		{"localhost", "http://[::1]:3000", 200},
 
@@ -114,7 +116,7 @@ func TestLoopbackOnly_ChecksHostAndOrigin(t *testing.T) {
 
 func TestLoopbackOnly_CoversAllRoutes(t *testing.T) {
 	t.Parallel()
-	const allowed, attacker = "https://app.allowed.example", "https://attacker.example"
+	const allowedOrigin, attackerOrigin = "https://app.allowed.example", "https://attacker.example"
 	f := newFixture(t, Config{LoopbackOnly: true, AllowedOrigins: []string{"https://*.allowed.example"}})
 	for path, body := range map[string]string{
 		"/v1/publish":      publishBody("c", "s", "x"),
@@ -124,13 +126,13 @@ func TestLoopbackOnly_CoversAllRoutes(t *testing.T) {
 		"/v1/streams/c/s":  "",
 	} {
 		send(t, f.url+path, body, withHost("attacker.example:7480")).requireJSONError(t, 403, "permission_denied", "")
-		send(t, f.url+path, body, withHeader("Origin", attacker)).requireJSONError(t, 403, "permission_denied", "")
-		assert.Equal(t, 200, roundTrip(t, http1Client, f.url+path, body, withHeader("Origin", allowed)).StatusCode, path)
+		send(t, f.url+path, body, withHeader("Origin", attackerOrigin)).requireJSONError(t, 403, "permission_denied", "")
+		assert.Equal(t, 200, roundTrip(t, http1Client, f.url+path, body, withHeader("Origin", allowedOrigin)).StatusCode, path)
 	}
 
-	r := preflight(t, f.url+"/v1/publish", http.MethodPost, allowed)
+	r := preflight(t, f.url+"/v1/publish", http.MethodPost, allowedOrigin)
 	require.Less(t, r.status, 300)
-	require.Equal(t, allowed, r.header.Get("Access-Control-Allow-Origin"))
+	require.Equal(t, allowedOrigin, r.header.Get("Access-Control-Allow-Origin"))
 	require.Contains(t, r.header.Get("Access-Control-Allow-Headers"), "authorization")
-	require.Empty(t, preflight(t, f.url+"/v1/publish", http.MethodPost, attacker).header.Get("Access-Control-Allow-Origin"))
+	require.Empty(t, preflight(t, f.url+"/v1/publish", http.MethodPost, attackerOrigin).header.Get("Access-Control-Allow-Origin"))
 }

@@ -12,23 +12,25 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
+// When the bus reconnects, the hub refreshes its streams: it rereads their state from the
+// store.
 func TestOnListen_RefreshesAllStreamsInOneLoad(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		var all []*subscriber
+		var subscribers []*subscriber
 		for i := range 20 {
 			fx.publishMany(streamName(i), 0, 3)
 			s := fx.subscribe(streamName(i), Oldest())
 			s.expectCaughtUp()
-			all = append(all, s)
+			subscribers = append(subscribers, s)
 		}
 		loads := fx.store.loadCount()
 		fx.bus.disconnect()
-		for i := range all {
+		for i := range subscribers {
 			fx.publishMany(streamName(i), 3, 5)
 		}
 		fx.store.restart()
 		fx.bus.listen()
-		for i, s := range all {
+		for i, s := range subscribers {
 			expectPayloads(t, s.readFrames(8), durablePayloads(0, 8))
 			fx.publishMany(streamName(i), 8, 1)
 			expectPayloads(t, s.readFrames(9), durablePayloads(0, 9))
@@ -38,9 +40,10 @@ func TestOnListen_RefreshesAllStreamsInOneLoad(t *testing.T) {
 	})
 }
 
-// After a failover that lost commits, the new server may announce exactly the next
-// sequence. Appending it would make the refresh verify that frame instead of the old
-// head, and hide the loss.
+// After a failover that lost commits, the new server may announce a frame whose sequence
+// directly follows the hub's head. The refresh detects lost commits by checking that the
+// hub's head is in the store. If the hub appended the new frame first, that check would
+// pass and hide the loss.
 func TestOnListen_NewOriginWaitsForRefresh(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 7)
@@ -76,7 +79,9 @@ func TestOnListen_SameOriginKeepsAppending(t *testing.T) {
 		startedAt := time.Now()
 		fx.publishMixed(orders, 3, 10)
 		s.readUntil("all frames", func() bool { return len(s.all) == 3+10 })
-		require.LessOrEqual(t, time.Since(startedAt), time.Second) // pointers need one read
+		// Allow for one store read, because some announcements only point to a stored
+		// frame.
+		require.LessOrEqual(t, time.Since(startedAt), time.Second)
 	})
 }
 
@@ -89,6 +94,7 @@ func TestResync_RateLimited(t *testing.T) {
 			time.Sleep(50 * time.Millisecond)
 		}
 		after := fx.store.loadCount()
+		// The loop takes 5 seconds, and the hub resyncs at most once a second.
 		require.GreaterOrEqual(t, after-before, 5)
 		require.LessOrEqual(t, after-before, 6)
 	})
@@ -97,44 +103,44 @@ func TestResync_RateLimited(t *testing.T) {
 func TestStatus_ReachesEverySubscription(t *testing.T) {
 	withHub(t, Config{StatusNotices: true, TailFrames: 10}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 100)
-		var all []*subscriber
+		var subscribers []*subscriber
 		for i, name := range []backlog.StreamName{orders, orders, streamName(2), streamName(3)} {
 			s := fx.subscribe(name, Live())
-			if i != 1 {
+			if i != 1 { // one subscriber leaves its CaughtUp notice unread
 				s.expectCaughtUp()
 				s.expectIdle()
 			}
-			all = append(all, s)
+			subscribers = append(subscribers, s)
 		}
-		paging := fx.subscribe(orders, Oldest())
+		replayingSub := fx.subscribe(orders, Oldest())
 		fx.store.setBeforeRead(func(op string) {
 			if op == "page" {
 				time.Sleep(10 * time.Second)
 			}
 		})
-		paging.expectIdle() // requests a page
-		unread := fx.subscribe(orders, Live())
+		replayingSub.expectIdle() // starts a slow page read
+		stalledSub := fx.subscribe(orders, Live())
 		for range 3 {
 			fx.bus.disconnect()
-			for _, s := range append(all, paging) {
+			for _, s := range append(subscribers, replayingSub) {
 				s.expectStatus(false)
 				s.skipCaughtUpAndExpectIdle()
 			}
 			fx.bus.listen()
-			for _, s := range append(all, paging) {
+			for _, s := range append(subscribers, replayingSub) {
 				s.expectStatus(true)
 				s.expectIdle()
 			}
 		}
 		// A subscription that was not reading gets only the latest status.
-		unread.expectStatus(true)
-		unread.expectCaughtUp()
-		unread.expectIdle()
-		fresh := fx.subscribe(orders, Live())
-		fresh.expectCaughtUp()
-		fresh.expectIdle()
+		stalledSub.expectStatus(true)
+		stalledSub.expectCaughtUp()
+		stalledSub.expectIdle()
+		newSub := fx.subscribe(orders, Live())
+		newSub.expectCaughtUp()
+		newSub.expectIdle()
 		fx.store.setBeforeRead(nil)
-		expectPayloads(t, paging.readFrames(100), durablePayloads(0, 100))
+		expectPayloads(t, replayingSub.readFrames(100), durablePayloads(0, 100))
 	})
 }
 
@@ -152,7 +158,8 @@ func TestStatus_DisabledByDefault(t *testing.T) {
 }
 
 // An outage (a possible loss of announcements) yields one Gap, ordered between earlier
-// and later frames. Streams without ephemeral frames and later subscriptions get none.
+// and later frames. There is no Gap for a stream without ephemeral frames, or for a
+// subscription that starts after the outage.
 func TestOutage_ReportedOnce(t *testing.T) {
 	outages := map[string]func(fx *fixture){
 		"reconnect": func(fx *fixture) {
@@ -181,11 +188,11 @@ func TestOutage_ReportedOnce(t *testing.T) {
 			for _, beforeRefresh := range []bool{false, true} { // the next ephemeral frame arrives before the refresh
 				t.Run(fmt.Sprintf("%s/firstLost=%t/beforeRefresh=%t", name, firstLost, beforeRefresh), func(t *testing.T) {
 					withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-						other := streamName(7)
-						fx.publishMany(other, 0, 1)
-						durableSub := fx.subscribe(other, Oldest())
+						durableOnlyStream := streamName(7)
+						fx.publishMany(durableOnlyStream, 0, 1)
+						durableSub := fx.subscribe(durableOnlyStream, Oldest())
 						durableSub.readFrames(1)
-						s, unread := fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+						s, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
 						if !firstLost {
 							fx.publishEphemerals(orders, 0, 1)
 						}
@@ -214,15 +221,15 @@ func TestOutage_ReportedOnce(t *testing.T) {
 							synctest.Wait()
 							s.readUntil("the durable frames", func() bool { return s.position == fx.store.head(orders) })
 							s.expectIdle()
-							later := fx.subscribe(orders, Live())
-							later.expectCaughtUp()
-							later.expectIdle()
-							later.sub.Close()
+							laterSub := fx.subscribe(orders, Live())
+							laterSub.expectCaughtUp()
+							laterSub.expectIdle()
+							laterSub.sub.Close()
 							durableSub.skipCaughtUpAndExpectIdle()
 						}
-						unread.readUntil("all frames", func() bool { return len(unread.all) == len(s.all) })
-						expectPayloads(t, unread.all, s.all)
-						require.Equal(t, 3, unread.gapCount())
+						stalledSub.readUntil("all frames", func() bool { return len(stalledSub.all) == len(s.all) })
+						expectPayloads(t, stalledSub.all, s.all)
+						require.Equal(t, 3, stalledSub.gapCount())
 					})
 				})
 			}
@@ -231,9 +238,9 @@ func TestOutage_ReportedOnce(t *testing.T) {
 }
 
 func TestOutage_DuringFirstLoad(t *testing.T) {
-	for _, stored := range []int{0, 3} {
+	for _, storedFrames := range []int{0, 3} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, stored)
+			fx.publishMany(orders, 0, storedFrames)
 			fx.store.afterRead = func(string) {
 				fx.store.afterRead = nil
 				fx.bus.setDropAll(true)
@@ -250,12 +257,13 @@ func TestOutage_DuringFirstLoad(t *testing.T) {
 	}
 }
 
-// A flapping listener must not grow the queue. An active subscription gets a Gap for
-// each outage, and a stalled one gets a single Gap.
+// Repeated reconnects must not grow the stream's queue of ephemeral frames and outages. A
+// subscription that keeps reading gets a Gap for each outage, and a stalled subscription
+// gets a single Gap.
 func TestOutage_ConsecutiveOutagesMerge(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(orders, 0, 1)
-		s, unread := fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+		s, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
 		s.expectCaughtUp()
 		for i := range 200 {
 			fx.bus.disconnect()
@@ -265,19 +273,19 @@ func TestOutage_ConsecutiveOutagesMerge(t *testing.T) {
 			s.expectIdle()
 		}
 		require.Equal(t, 1, len(fx.hub.lookupStream(orders).current.ephemerals.list))
-		unread.expectCaughtUp()
-		unread.expectGap(GapEphemeralMaybeMissed)
-		unread.expectIdle()
+		stalledSub.expectCaughtUp()
+		stalledSub.expectGap(GapEphemeralMaybeMissed)
+		stalledSub.expectIdle()
 	})
 }
 
 func TestOutage_BeforeFirstFrame(t *testing.T) {
-	for _, name := range []string{"nothing", "durable", "ephemeral"} {
+	for _, publishedDuringOutage := range []string{"nothing", "durable", "ephemeral"} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			s := fx.subscribe(orders, Live())
 			s.expectCaughtUp()
 			fx.bus.disconnect()
-			switch name {
+			switch publishedDuringOutage {
 			case "durable":
 				fx.publishMany(orders, 0, 1)
 			case "ephemeral":
@@ -285,7 +293,7 @@ func TestOutage_BeforeFirstFrame(t *testing.T) {
 			}
 			fx.bus.listen()
 			synctest.Wait()
-			if name == "ephemeral" {
+			if publishedDuringOutage == "ephemeral" {
 				require.True(t, s.expectGap(GapEphemeralMaybeMissed).ResumeAfter.IsZero())
 			}
 			fx.publishMany(orders, 1, 1)
@@ -297,7 +305,7 @@ func TestOutage_BeforeFirstFrame(t *testing.T) {
 
 // The Gap must appear exactly where frames were lost, even if the frames around it were
 // buffered until a store read.
-func TestOutage_BetweenHeldFrames(t *testing.T) {
+func TestOutage_BetweenBufferedFrames(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
@@ -318,7 +326,7 @@ func TestOutage_BetweenHeldFrames(t *testing.T) {
 		time.Sleep(2 * minResyncDelay)
 		s.expectIdle()
 	})
-	// The same, with a read that starts after the outage.
+	// Repeat the test with a store read that starts after the outage.
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
@@ -351,7 +359,7 @@ func TestOutage_SurvivesEviction(t *testing.T) {
 // On a closed stream the current tail is empty, so the Gap for an outage must report the
 // closed epoch's positions, as Subscribed does.
 func TestOutage_OnClosedStream(t *testing.T) {
-	check := func(t *testing.T, s *subscriber, g Gap) {
+	requireGapMatchesSubscribed := func(t *testing.T, s *subscriber, g Gap) {
 		t.Helper()
 		subscribed := s.subscribed
 		require.Equal(t, subscribed.Head, g.Head)
@@ -359,7 +367,7 @@ func TestOutage_OnClosedStream(t *testing.T) {
 		require.Equal(t, subscribed.ResumeAfter, g.Requested)
 		require.Equal(t, subscribed.ResumeAfter, g.ResumeAfter)
 	}
-	publish := func(fx *fixture) (last backlog.Position) {
+	publishAndClose := func(fx *fixture) (last backlog.Position) {
 		fx.publishMany(orders, 0, 5)
 		fx.publishEphemerals(orders, 0, 2)
 		last = fx.bus.close(orders)
@@ -374,10 +382,10 @@ func TestOutage_OnClosedStream(t *testing.T) {
 	for name, start := range starts {
 		t.Run(name, func(t *testing.T) {
 			withPollingHub(t, func(t *testing.T, fx *fixture) {
-				last := publish(fx)
-				for range 2 { // first from a load, then from the tail
+				last := publishAndClose(fx)
+				for range 2 { // the first subscription starts from the store, the second from memory
 					s := fx.subscribe(orders, start(last))
-					check(t, s, s.expectGap(GapEphemeralMaybeMissed))
+					requireGapMatchesSubscribed(t, s, s.expectGap(GapEphemeralMaybeMissed))
 					require.Equal(t, last, s.subscribed.Head)
 					s.expectCaughtUp()
 					if name == "position" {
@@ -395,13 +403,13 @@ func TestOutage_OnClosedStream(t *testing.T) {
 					fx.publishEphemerals(orders, 100, 1)
 					fx.subscribe(orders, Oldest()).expectCaughtUp()
 				}
-				last := publish(fx)
+				last := publishAndClose(fx)
 				s := fx.subscribe(orders, Oldest())
 				s.expectCaughtUp()
 				fx.bus.disconnect()
 				fx.bus.listen()
 				g := s.expectGap(GapEphemeralMaybeMissed)
-				check(t, s, g)
+				requireGapMatchesSubscribed(t, s, g)
 				require.Equal(t, last, g.Head)
 				// After reopening, the Gap describes the new epoch.
 				fx.publishMany(orders, 10, 3)
@@ -416,7 +424,9 @@ func TestOutage_OnClosedStream(t *testing.T) {
 	}
 }
 
-// The outage is already reported, so the close does not wait for its announcement.
+// If a stream is closed while the bus is disconnected, the hub learns of the close from
+// the store. The announcement was lost in the outage, so the hub delivers Closed without
+// waiting for it.
 func TestOutage_CloseWhileDisconnected(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
@@ -441,8 +451,8 @@ func TestOutage_CloseWhileDisconnected(t *testing.T) {
 	}
 }
 
-// Closed must not overtake an earlier outage, even if the lost ephemeral frame was the
-// stream's first.
+// The Gap for an outage must be delivered before a later Closed, even if the lost frame
+// was the stream's first ephemeral frame.
 func TestOutage_PrecedesClosed(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {

@@ -27,7 +27,7 @@ func (w *waitList) remove(s *Subscription) {
 	s.waitList = nil
 }
 
-// wake empties the list and collects the wake hooks.
+// wake empties the list and adds each subscription's wake callback to hooks.
 func (w *waitList) wake(hooks *wakeHooks) {
 	for i, s := range w.list {
 		s.waitList = nil
@@ -58,13 +58,15 @@ func (h *wakeHooks) call() {
 	h.list = h.list[:0]
 }
 
-// pausedSet holds subscriptions that have frames available but called TryNotice. They
-// are woken only by a status change or by the eviction of an ephemeral frame that they
-// need. It is guarded by stream.mu.
+// pausedSet holds subscriptions that have frames available but whose clients are out of
+// flow-control credit, and which therefore read only notices (see TryNotice). They are
+// woken only by a status change or by the eviction of an ephemeral frame that they have
+// not delivered yet. The set is guarded by stream.mu.
 type pausedSet struct {
 	waitList
-	// minEphemeralID is a lower bound on the members' ephemeralID. It lets most
-	// evictions skip the scan.
+	// minEphemeralID is a lower bound on the ephemeralID of the subscriptions in the set.
+	// They are all past any ephemeral frame up to this ID, so wakeSlowSubscribersLocked
+	// need not scan the set when such a frame is evicted.
 	minEphemeralID uint64
 }
 
@@ -106,8 +108,9 @@ func (t *tail) wakeSlowSubscribersLocked(hooks *wakeHooks) {
 	paused.minEphemeralID = minID
 }
 
-// lagScanChunk is the number of subscriptions that MaxLag scans per lock acquisition. It
-// keeps the delay to deliveries within tens of microseconds.
+// lagScanChunk is the number of subscriptions that MaxLag scans per lock acquisition.
+// Deliveries need the same lock, and a chunk of this size delays them by only tens of
+// microseconds.
 const lagScanChunk = 512
 
 // subscriberSet holds a stream's started, open subscriptions in no particular order. It
@@ -119,7 +122,7 @@ type subscriberSet struct {
 // add inserts s, which must not be in the set.
 func (set *subscriberSet) add(s *Subscription) {
 	set.list = append(set.list, s)
-	s.setIndex = int32(len(set.list))
+	s.setIndex = int32(len(set.list)) // 1-based, because 0 means "not in the set"
 }
 
 // remove deletes s if it is in the set.
@@ -136,8 +139,9 @@ func (set *subscriberSet) remove(s *Subscription) {
 }
 
 // MaxLag returns the number of stored frames not yet delivered to the stream's slowest
-// subscription, or 0 if it has none. state must be freshly read from the store.
-// Subscriptions that have not started and frames skipped by a Gap are not counted.
+// subscription, or 0 if the stream has no subscriptions. state must be freshly read from
+// the store. MaxLag ignores subscriptions that have not started, and it does not count
+// frames that a Gap skips.
 //
 // MaxLag takes constant time if all subscriptions are caught up. Otherwise it scans them
 // in chunks, so that deliveries continue meanwhile.
@@ -186,14 +190,17 @@ func (s *Subscription) lagLocked(state *backlog.StreamState) uint64 {
 		t, cursor = s.pendingGap.tail, s.pendingGap.after
 	}
 	lag := saturatingSub(t.head.Sequence, cursor.Sequence)
+	// A tail that diverged from the store, for example in a failover, is followed by a
+	// new tail. The subscription has yet to deliver that tail's frames too.
 	for ; t.end == endedDiverged; t = t.next {
 		lag += saturatingSub(t.next.head.Sequence, t.next.start.Sequence)
 	}
 	return lag + t.lag(state)
 }
 
-// lag returns the number of stored frames beyond the tail's head, in the tail's stream
-// epoch or the one it is waiting for.
+// lag returns the number of stored frames beyond the tail's head. If the tail is waiting
+// for the stream to be created or reopened (streamEpoch is 0), all frames of the new
+// stream epoch count.
 func (t *tail) lag(state *backlog.StreamState) uint64 {
 	switch {
 	case t.end != 0 || !state.Exists:

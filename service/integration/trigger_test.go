@@ -11,8 +11,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// watchTable creates the table t with a send_row trigger, and subscribes to its future
-// changes.
+// watchTable creates a table named "t" with the given number of rows and a
+// fanfare.send_row trigger. It returns a subscription to later changes of the table.
 func (fx *fixture) watchTable(rows int) *subscription {
 	conn := fx.dialSQL()
 	pgtest.Exec(fx.t, conn, "create table t (id int primary key, version int default 0)")
@@ -26,7 +26,7 @@ func (fx *fixture) watchTable(rows int) *subscription {
 }
 
 // requireRowChanges reads n changes, checks that each row's versions are consecutive, and
-// returns the last version by ID.
+// returns a map from row ID to the last version.
 func requireRowChanges(t *testing.T, sub *subscription, n int) map[int]int {
 	versions := map[int]int{}
 	for _, frame := range sub.next(n) {
@@ -39,30 +39,31 @@ func requireRowChanges(t *testing.T, sub *subscription, n int) map[int]int {
 	return versions
 }
 
-// Transaction A updates rows 1 and 2, and transaction B updates row 2. A trigger that called
-// fanfare.publish would deadlock: B would lock row 2 and wait for A's lock on the stream.
+// Transaction A updates row 1, B updates row 2, and then A updates row 2. A trigger that
+// called fanfare.publish would deadlock: B would wait for A's lock on the stream, and A
+// would wait for B's lock on row 2. fanfare.send_row does not lock the stream.
 func TestTrigger_InterleavedTransactionsDoNotDeadlock(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
-	sub, a, b := fx.watchTable(2), fx.dialSQL(), fx.dialSQL()
+	sub, connA, connB := fx.watchTable(2), fx.dialSQL(), fx.dialSQL()
 	const update = "update t set version = version + 1 where id = "
-	pgtest.Exec(t, a, "begin;"+update+"1")
-	pgtest.Exec(t, b, "begin;"+update+"2")
-	pid := a.PgConn().PID()
-	committed := async(func() error {
-		_, err := a.Exec(fx.ctx, update+"2; commit")
+	pgtest.Exec(t, connA, "begin;"+update+"1")
+	pgtest.Exec(t, connB, "begin;"+update+"2")
+	pid := connA.PgConn().PID()
+	commitErr := async(func() error {
+		_, err := connA.Exec(fx.ctx, update+"2; commit")
 		return err
 	})
 	testenv.Eventually(t, "A waits for row 2", func() (blocked bool) {
-		require.NoError(t, b.QueryRow(fx.ctx, "select pg_backend_pid() = any (pg_blocking_pids($1))", pid).Scan(&blocked))
+		require.NoError(t, connB.QueryRow(fx.ctx, "select pg_backend_pid() = any (pg_blocking_pids($1))", pid).Scan(&blocked))
 		return blocked
 	})
-	pgtest.Exec(t, b, "commit")
-	require.NoError(t, <-committed)
+	pgtest.Exec(t, connB, "commit")
+	require.NoError(t, <-commitErr)
 	require.Equal(t, map[int]int{1: 1, 2: 2}, requireRowChanges(t, sub, 3))
 }
 
-func TestTrigger_BulkUpdateExceedsBacklogWithoutGap(t *testing.T) {
+func TestTrigger_UpdateLargerThanBacklogCausesNoGap(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	rows := testenv.Scale(2500, 50_000)

@@ -21,26 +21,28 @@ func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t))
 	clients := []fanfarev1.WorkServiceClient{fx.replicaA.WorkClient, fx.replicaB.WorkClient}
-	// Several races run at once, so that the replicas' batches also overlap.
+	// In each race, both replicas try to complete the same task. A replica writes
+	// concurrent completions in one batch, so run several races at once to make whole
+	// batches conflict too.
 	const races, concurrency = 1000, 10
 	var results [races][2]error
-	concurrently(t, concurrency, func(first int) error {
-		for i := first; i < races; i += concurrency {
-			enqueued, err := clients[0].Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "test", Group: "race"})
+	concurrently(t, concurrency, func(firstRace int) error {
+		for i := firstRace; i < races; i += concurrency {
+			enqueueResponse, err := clients[0].Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "test", Group: "race"})
 			if err != nil {
 				return err
 			}
-			claimed, err := clients[1].Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: enqueued.GetTaskId()})
+			claimResponse, err := clients[1].Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: enqueueResponse.GetTaskId()})
 			if err != nil {
 				return err
 			}
-			pending := generate(2, func(replica int) <-chan error {
+			completions := generate(2, func(replica int) <-chan error {
 				return async(func() error {
-					_, err := clients[replica].Complete(fx.ctx, &fanfarev1.CompleteRequest{TaskId: enqueued.GetTaskId(), LeaseToken: claimed.GetClaim().GetLeaseToken()})
+					_, err := clients[replica].Complete(fx.ctx, &fanfarev1.CompleteRequest{TaskId: enqueueResponse.GetTaskId(), LeaseToken: claimResponse.GetClaim().GetLeaseToken()})
 					return err
 				})
 			})
-			results[i] = [2]error{<-pending[0], <-pending[1]}
+			results[i] = [2]error{<-completions[0], <-completions[1]}
 		}
 		return nil
 	})
@@ -59,7 +61,7 @@ func (fx *fixture) openShortLeaseWorker(ctx context.Context, credits uint32) (fa
 	_ = stream.Send(&fanfarev1.WorkRequest{Credits: credits, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{
 		Channel: "jobs", Group: "emails", Lease: durationpb.New(backlog.MinLease), PollInterval: durationpb.New(work.MinPollInterval),
 	}}})
-	_, err = stream.Recv() // also returns the cause of a failed Send
+	_, err = stream.Recv() // if Send failed, Recv returns the cause
 	return stream, err
 }
 
@@ -80,6 +82,8 @@ func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
 	fx := newFixture(t, postgres(t))
 	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
 	id := fx.enqueueInGroup("emails")
+	// Let the claim query, which contains the group name, reach the database, but
+	// withhold the response. The task is then leased without any worker receiving it.
 	proxy.HoldReply("emails")
 	ctx, cancel := context.WithCancel(fx.ctx)
 	defer cancel()
@@ -103,7 +107,7 @@ func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
 	require.Greater(t, task.GetAttempt(), uint32(1))
 }
 
-func TestWork_CanceledCallsLeaveNoTasksOrSubscriptions(t *testing.T) {
+func TestWork_CanceledCallsReleaseTasksAndSubscriptions(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		const callers = 5
@@ -114,17 +118,17 @@ func TestWork_CanceledCallsLeaveNoTasksOrSubscriptions(t *testing.T) {
 				if _, err = fx.openShortLeaseWorker(ctx, 1); err == nil {
 					_, err = fx.replicaA.WorkClient.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", MaxAttempts: backlog.MaxAttempts})
 				}
-				cancel() // races with the wake-up and the claim
+				cancel() // races with replica B noticing and claiming the new task
 			}
 			return err
 		})
 		testenv.Eventually(t, "all subscriptions to close", func() bool { return fx.replicaB.Tasks.Stats().Subscriptions == 0 })
 		stream := fx.openIdleWorker(work.MinPollInterval)
 		require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Credits: uint32(callers * rounds)}))
-		claimed := map[int64]bool{}
+		claimedIDs := map[int64]bool{}
 		for range callers * rounds {
-			claimed[awaitTask(t, stream).GetId()] = true
+			claimedIDs[awaitTask(t, stream).GetId()] = true
 		}
-		require.Len(t, claimed, callers*rounds)
+		require.Len(t, claimedIDs, callers*rounds)
 	})
 }

@@ -72,7 +72,7 @@ test('resubscribes after a skipped frame', async () => {
   subscription.close();
 });
 
-test('resubscribes if a control event is ahead of the last frame', async () => {
+test('resubscribes if a caught_up or closed event reports a position beyond the last frame', async () => {
   for (const notice of [sseBlock.caughtUp('7-5'), sseBlock.event('fanfare.closed', { last: '7-5' })]) {
     const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
     await env.lastRequest(1).open(sseBlock.id('7-4') + notice);
@@ -126,7 +126,7 @@ test('adopts the epoch of a stream created after subscribing', async () => {
   subscription.close();
 });
 
-test('a gap advances the position despite the stale EventSource ID', async () => {
+test('a gap advances the position even though lastEventId still holds the old position', async () => {
   const { env, subscription } = await subscribe(stream);
   const source = env.lastRequest(1);
   await source.open();
@@ -159,7 +159,7 @@ test('reports one gap while a stream stays closed', async () => {
   }
   assert.deepEqual(drainEvents().filter((line) => line.startsWith('gap')), ['gap EPOCH_CHANGED 0-0']);
   await env.lastRequest(4).open(sseBlock.gap('EPOCH_CHANGED', '0-0', '0-0', '8-3'));
-  assert.deepEqual(drainEvents().slice(-1), ['gap EPOCH_CHANGED 0-0'], 'the stream was reopened and closed again');
+  assert.deepEqual(drainEvents().slice(-1), ['gap EPOCH_CHANGED 0-0'], 'a new head means that the stream was reopened and closed again, which is a new gap');
   await env.lastRequest().send(sseBlock.frame('9-1'));
   assert.deepEqual(drainEvents(), ['frame 9-1 payload 9-1']);
   subscription.close();
@@ -174,11 +174,11 @@ test('ends when the stream is closed', async () => {
   assert.equal(env.requests.length, 1);
 });
 
-test('reports a trimmed start, and does not resume a sealed stream', async () => {
-  const seen = [];
-  const record = (event, { position }) => seen.push({ ...event, position });
-  const users = { channel: 'users', scope: '' };
-  const { env, subscription } = await subscribe({ streams: [stream, users] }, { ...viaFetch, onsubscribed: record, onclosed: record });
+test('reports the trimmed and sealed flags, and marks a sealed stream in Last-Event-ID', async () => {
+  const callbackEvents = [];
+  const record = (event, { position }) => callbackEvents.push({ ...event, position });
+  const usersStream = { channel: 'users', scope: '' };
+  const { env, subscription } = await subscribe({ streams: [stream, usersStream] }, { ...viaFetch, onsubscribed: record, onclosed: record });
   await env.lastRequest(1).open('id: 7-2,8-3\n' + sseBlock.event('fanfare.subscribed', { resumed: false, trimmed: true }));
   await env.lastRequest().send('id: 7-2.sealed,8-3\n' + sseBlock.event('fanfare.closed', { last: '7-2', sealed: true }));
   assert.equal(subscription.status.state, 'open');
@@ -187,10 +187,10 @@ test('reports a trimmed start, and does not resume a sealed stream', async () =>
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-2.sealed,8-3');
   await env.lastRequest().respond(204);
   const position = '7-2,8-3';
-  assert.deepEqual(seen, [
+  assert.deepEqual(callbackEvents, [
     { stream, resumed: false, trimmed: true, position },
     { stream, last: '7-2', sealed: true, position },
-    { stream: users, last: '8-3', sealed: false, position },
+    { stream: usersStream, last: '8-3', sealed: false, position },
   ]);
   assert.equal(subscription.status.state, 'ended');
 });
@@ -265,17 +265,17 @@ test('does not connect if closed immediately', async () => {
 test('close removes all listeners and timers', async () => {
   const controller = new AbortController();
   const { env, subscription } = await subscribe(stream, { ...viaFetch, pauseWhenHidden: 1000, signal: controller.signal });
-  const listeners = () =>
+  const listenerCounts = () =>
     [
       ...['online', 'pagehide', 'pageshow'].map((type) => [env.window, type]),
       ...['visibilitychange', 'freeze', 'resume'].map((type) => [env.document, type]),
       [controller.signal, 'abort'],
     ].map(([target, type]) => getEventListeners(target, type).length);
-  assert.deepEqual(listeners(), [1, 1, 1, 1, 1, 1, 1]);
+  assert.deepEqual(listenerCounts(), [1, 1, 1, 1, 1, 1, 1]);
   await env.lastRequest(1).open(sseBlock.id('7-1'));
   await env.hide();
   subscription.close();
-  assert.deepEqual(listeners(), [0, 0, 0, 0, 0, 0, 0]);
+  assert.deepEqual(listenerCounts(), [0, 0, 0, 0, 0, 0, 0]);
   assert.equal(env.pendingTimers, 0);
 });
 
@@ -286,8 +286,8 @@ test('ends on abort', async () => {
   controller.abort();
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'ended']);
   assert.ok(env.lastRequest(1).aborted);
-  const aborted = await subscribe(stream, { ...viaFetch, signal: controller.signal });
-  assert.deepEqual([aborted.drainEvents(), aborted.subscription.status.state, aborted.env.requests], [[], 'ended', []]);
+  const afterAbort = await subscribe(stream, { ...viaFetch, signal: controller.signal });
+  assert.deepEqual([afterAbort.drainEvents(), afterAbort.subscription.status.state, afterAbort.env.requests], [[], 'ended', []]);
 });
 
 test('exposes payloads as text, bytes and JSON', async () => {
@@ -329,7 +329,7 @@ test('multiplexes and resumes several streams', async () => {
   assert.deepEqual(drainEvents(), ['closed 1-6', 'ended']);
 });
 
-test('preserves the encoding of other query parameters', async () => {
+test('preserves the encoding of query parameters that the client does not set', async () => {
   const env = new FakeBrowser();
   const { subscription } = await subscribe('/prefix/v1/streams/chat%2Fmessages/lobby?a=%41+b&format=plain&last=3#here', { ...viaFetch, after: '7-1' }, env);
   assert.equal(env.lastRequest(1).url.href, 'https://page.example/prefix/v1/streams/chat%2Fmessages/lobby?a=%41+b&format=json&heartbeat=event&after=7-1#here');

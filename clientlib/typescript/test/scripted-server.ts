@@ -9,20 +9,21 @@ import { Subscription, type SubscribeOptions } from '../src/subscription.js';
 /** A response to send, an error to throw, or 'wait' to block until canceled. */
 export type Step = SubscribeResponse | Error | 'wait';
 
-/** An in-memory server that plays one list of steps per call. */
+/** An in-memory server that answers each Subscribe call with the next list of steps. */
 export class ScriptedServer {
   readonly requests: SubscribeRequest[] = [];
   readonly signals: AbortSignal[] = [];
+  /** Stands in for the token refresh. Returning true makes the subscription retry after the error. */
   tryRefresh: (error: FanfareError) => boolean = () => false;
   /** The number of responses that the client has read. */
   responsesRead = 0;
-  readonly #calls: Step[][];
+  readonly #stepsPerCall: Step[][];
 
-  constructor(...calls: Step[][]) {
-    this.#calls = calls;
+  constructor(...stepsPerCall: Step[][]) {
+    this.#stepsPerCall = stepsPerCall;
   }
 
-  /** Returns a subscription with no backoff. */
+  /** Returns a subscription to this server. By default it reconnects without delay. */
   subscribe(options: Partial<SubscribeOptions> = {}, maxBackoffMs = 0): Subscription {
     return new Subscription({ channel: 'c', scope: 's', ...options }, {
       open: (request, signal) => this.#open(request, signal),
@@ -42,7 +43,7 @@ export class ScriptedServer {
   }
 
   async *#open(request: SubscribeRequest, signal: AbortSignal): AsyncGenerator<SubscribeResponse> {
-    const steps = this.#calls[this.requests.length];
+    const steps = this.#stepsPerCall[this.requests.length];
     this.requests.push(request);
     this.signals.push(signal);
     if (steps === undefined) {
@@ -66,6 +67,7 @@ export function wirePosition(text: string): { epoch: bigint; sequence: bigint } 
   return { epoch, sequence };
 }
 
+/** Returns a response with one frame per argument, which is a position or 'ephemeral'. */
 export function frames(...positions: string[]): SubscribeResponse {
   return create(SubscribeResponseSchema, {
     frames: positions.map((position) => (position === 'ephemeral' ? { ephemeral: true } : { position: wirePosition(position) })),
@@ -118,9 +120,9 @@ export function summarize(event: Event): string {
 
 /** Returns the summaries of all events until the subscription ends. */
 export async function collect(events: AsyncIterable<Event>): Promise<string[]> {
-  const got: string[] = [];
+  const summaries: string[] = [];
   for await (const event of events) {
-    got.push(summarize(event));
+    summaries.push(summarize(event));
   }
-  return got;
+  return summaries;
 }

@@ -14,37 +14,41 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
-// ensureCoverage causes the events and publish outcomes that checkCoverage requires and
-// that overlapping faults produce only by chance. It runs before the first round. The other
-// events are awaited by closeStream, closeWhileHealthy, shrinkBacklog and publishFiniteStream.
+// ensureCoverage runs before the first round of faults. checkCoverage requires a chaos
+// run to produce certain events and publish outcomes. Random faults produce some of these
+// only by chance, so ensureCoverage causes them deliberately. The remaining required
+// events are ensured by closeStream, closeWhileHealthy, shrinkBacklog and
+// publishFiniteStream.
 func (c *campaign) ensureCoverage() {
 	require.NoError(c.t, c.awaitRecovery("start"))
 	c.recordMemory()
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
-	r, s := c.replicas[0], chaosStream("chat", 0)
+	replica, stream := c.replicas[0], chaosStream("chat", 0)
 	p := c.newPublisher("coverage", 0)
-	p.Client = func() fanfarev1.FanfareServiceClient { return r.stubs[0] }
+	p.Client = func() fanfarev1.FanfareServiceClient { return replica.stubs[0] }
 
 	require.True(c.t, p.connect(ctx))
 	defer p.disconnect()
-	// Sends need their own publisher, because direct publishes may overtake them.
+	// Use a separate publisher for fanfare.send. Its frames pass through the outbox, so a
+	// later direct publish could overtake them and break the order expected of one
+	// publisher.
 	sender := c.newPublisher("coverage", 1)
 	sender.UseSend = true
-	for _, q := range []*chaosPublisher{p, sender} {
+	for _, publisher := range []*chaosPublisher{p, sender} {
 		for _, commit := range []bool{false, true} {
-			require.NoError(c.t, q.PublishInTransaction(ctx, p.conn, []*fanfarev1.FrameInput{q.frame(s, false)}, 0, commit))
+			require.NoError(c.t, publisher.PublishInTransaction(ctx, p.conn, []*fanfarev1.FrameInput{publisher.frame(stream, false)}, 0, commit))
 		}
 	}
 	c.awaitPublishCode(p, true, codes.OK)
-	c.causeEphemeralGap(ctx, c.followerOf(s, "steady"))
-	c.causeUnknownOutcome(ctx, p, r, false)
-	c.causeUnknownOutcome(ctx, p, r, true)
+	c.causeEphemeralGap(ctx, c.followerOf(stream, "steady"))
+	c.causeUnknownOutcome(ctx, p, replica, false)
+	c.causeUnknownOutcome(ctx, p, replica, true)
 
 	// A replica that cannot reach the database rejects publishes.
-	r.pool.Refuse()
-	defer r.pool.Restore()
-	r.pool.Cut()
+	replica.pool.Refuse()
+	defer replica.pool.Restore()
+	replica.pool.Cut()
 	c.awaitPublishCode(p, false, codes.Unavailable)
 	c.awaitPublishCode(p, true, codes.Unavailable)
 }
@@ -58,31 +62,34 @@ func (c *campaign) awaitPublishCode(p *chaosPublisher, ephemeral bool, code code
 	}))
 }
 
-// causeEphemeralGap kills the listeners while f is receiving ephemeral frames. Only a
-// subscription that outlasts the outage gets the gap, and in a round, other faults may end
-// every subscription first.
+// causeEphemeralGap kills the replicas' LISTEN connections while the subscriber f is
+// receiving ephemeral frames, and waits for f to receive a gap. The rounds of random
+// faults cannot guarantee this gap: a subscription gets it only by staying open
+// throughout the outage, and another fault may end every subscription first.
 func (c *campaign) causeEphemeralGap(ctx context.Context, f *chaosFollower) {
-	received := f.Expect("an ephemeral frame", func(e servicetest.Event) bool { return e.Kind == servicetest.EventEphemeral })
-	require.NoError(c.t, received(ctx))
-	gap := f.Expect("an ephemeral gap", func(e servicetest.Event) bool {
+	awaitFrame := f.Expect("an ephemeral frame", func(e servicetest.Event) bool { return e.Kind == servicetest.EventEphemeral })
+	require.NoError(c.t, awaitFrame(ctx))
+	awaitGap := f.Expect("an ephemeral gap", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED
 	})
 	_, err := c.db.KillBackends(ctx, "^fanfare-listen/")
 	require.NoError(c.t, err)
-	require.NoError(c.t, gap(ctx))
+	require.NoError(c.t, awaitGap(ctx))
 }
 
 // causeUnknownOutcome publishes to r and cancels the call while the proxy holds the response.
 func (c *campaign) causeUnknownOutcome(ctx context.Context, p *chaosPublisher, r *chaosReplica, ephemeral bool) {
 	f := p.frame(chaosStream("chat", 0), ephemeral)
-	f.Payload = bytes.TrimRight(f.Payload, "x") // a long trigger would span HTTP/2 frames
+	// The proxy recognizes the request by its payload. Remove the padding, because a long
+	// payload would be split across HTTP/2 frames and would not match.
+	f.Payload = bytes.TrimRight(f.Payload, "x")
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	sent := r.clients.HoldReply(string(f.GetPayload()))
+	requestSent := r.clients.HoldReply(string(f.GetPayload()))
 	defer r.clients.Restore()
 	go func() {
 		select {
-		case <-sent:
+		case <-requestSent:
 			cancel()
 		case <-ctx.Done():
 		}

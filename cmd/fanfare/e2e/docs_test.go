@@ -16,11 +16,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// variableText matches epochs, timestamps and retry delays, which differ between runs.
-var variableText = regexp.MustCompile(`[1-9][0-9]{13,18}|[0-9-]{10}T[0-9:.]+Z|retry: [0-9]+`)
+// runSpecificText matches epochs, timestamps and retry delays, which differ between runs.
+var runSpecificText = regexp.MustCompile(`[1-9][0-9]{13,18}|[0-9-]{10}T[0-9:.]+Z|retry: [0-9]+`)
 
-func normalize(text string) string {
-	return strings.TrimSpace(variableText.ReplaceAllString(text, "*"))
+func maskRunSpecificText(text string) string {
+	return strings.TrimSpace(runSpecificText.ReplaceAllString(text, "*"))
 }
 
 // Each "$ curl" command in the HTTP reference must print the lines that follow it.
@@ -29,9 +29,9 @@ func TestDocs_CurlExamples(t *testing.T) {
 	doc, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/reference/http.md"))
 	require.NoError(t, err)
 	server, _ := serveInMemory(t)
-	rewriteURL := strings.NewReplacer("http://127.0.0.1:7480", httpURL(t, server), "http://localhost:7480", httpURL(t, server))
-	examples := 0
-	assignment := "" // a shell variable that the next command uses
+	urlReplacer := strings.NewReplacer("http://127.0.0.1:7480", httpURL(t, server), "http://localhost:7480", httpURL(t, server))
+	exampleCount := 0
+	assignment := "" // a NAME=$(curl ...) line that must run in the same shell as the next command
 	for _, block := range regexp.MustCompile("(?s)```console(\n.*?)```").FindAllStringSubmatch(string(doc), -1) {
 		for _, example := range strings.Split(strings.ReplaceAll(block[1], "\\\n", ""), "\n$ ") {
 			line, want, _ := strings.Cut(example, "\n")
@@ -41,13 +41,13 @@ func TestDocs_CurlExamples(t *testing.T) {
 			if !strings.HasPrefix(line, "curl ") {
 				continue
 			}
-			examples++
+			exampleCount++
 			// An event stream never ends, so wait for the output and then kill curl.
-			curl := servicetest.Launch(t, exec.Command("sh", "-c", rewriteURL.Replace(assignment+"exec "+line)))
+			curl := servicetest.Launch(t, exec.Command("sh", "-c", urlReplacer.Replace(assignment+"exec "+line)))
 			assignment = ""
-			testenv.Eventually(t, line+" prints:\n"+want, func() bool { return normalize(curl.Stdout.String()) == normalize(want) })
+			testenv.Eventually(t, line+" prints:\n"+want, func() bool { return maskRunSpecificText(curl.Stdout.String()) == maskRunSpecificText(want) })
 			curl.Kill()
 		}
 	}
-	require.GreaterOrEqual(t, examples, 2)
+	require.GreaterOrEqual(t, exampleCount, 2)
 }

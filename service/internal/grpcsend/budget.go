@@ -8,21 +8,24 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// budget limits the memory that grpc-go holds for clients. Each call or connection records
-// its usage as a charge. When the total exceeds size, the owner of the oldest charge is
-// evicted. Rejecting the newest instead would let stalled clients lock out healthy ones,
-// whose charges are short-lived.
+// budget limits the memory that grpc-go holds for clients. Each call or connection
+// records its usage as a charge. When the total exceeds size, the owner of the oldest
+// charge is evicted: the call is aborted or the connection is closed.
+//
+// Healthy clients release memory quickly, so the oldest charge most likely belongs to a
+// stalled client. Rejecting new charges instead would let stalled clients fill the budget
+// and lock out healthy clients.
 type budget struct {
-	limit limits.Limit
-	size  int64
+	limit limits.Limit // identifies the budget when an eviction is reported
+	size  int64        // in bytes
 	used  atomic.Int64
 
 	mu      sync.Mutex
-	charges list.List // of evictor, oldest first
+	charges list.List // the chargeOwner of each charge, oldest first
 }
 
-// evictor is the owner of a charge: a call or a connection.
-type evictor interface {
+// chargeOwner is the call or connection that a charge belongs to.
+type chargeOwner interface {
 	// evict must remove the owner's charge from the front of b.charges, without blocking.
 	evict(b *budget)
 }
@@ -36,7 +39,7 @@ type charge struct {
 
 // set changes the size of the charge, or clears the charge if bytes is not positive. The
 // charge keeps its place in the eviction order unless it moves to another budget.
-func (c *charge) set(b *budget, bytes int, owner evictor) {
+func (c *charge) set(b *budget, bytes int, owner chargeOwner) {
 	if bytes <= 0 || c.budget != b {
 		c.clear()
 	}
@@ -62,14 +65,15 @@ func (c *charge) clear() {
 	}
 }
 
-// enforce evicts charges until the rest fit. The caller must hold no locks.
+// enforce evicts the owners of the oldest charges until the total fits in the budget. The
+// caller must hold no locks.
 func (b *budget) enforce() {
 	for b.used.Load() > b.size {
 		b.mu.Lock()
 		oldest := b.charges.Front()
 		b.mu.Unlock()
 		if oldest != nil {
-			oldest.Value.(evictor).evict(b)
+			oldest.Value.(chargeOwner).evict(b)
 		}
 	}
 }

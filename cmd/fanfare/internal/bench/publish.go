@@ -52,70 +52,74 @@ func publishScenario() Scenario {
 	}
 }
 
-// Names of the "benchref publish" modes in reports.
+// Display names of the reference implementations that Fanfare is compared with. Each is a
+// mode of the "benchref publish" command, which writes directly to PostgreSQL.
 const (
 	notifyReference = "row and NOTIFY per transaction"
 	batchReference  = "batched INSERT without NOTIFY"
 )
 
-// publishResult is the result of one round. It also decodes benchref's output.
+// publishResult is the result of one round. Its JSON tags match the output of benchref.
 type publishResult struct {
 	PerSecond float64 `json:"per_second"`
 	P50       float64 `json:"p50_us"`
 	P99       float64 `json:"p99_us"`
-	// cpu is the server's CPU time per publish in µs, or NaN if unknown.
-	cpu float64
+	// cpuMicros is the server's CPU time per publish in µs, or NaN if unknown.
+	cpuMicros float64
 }
 
+// publishRateRunner returns a function that measures publishes per second. The targets
+// are ratios of Fanfare's rate to the rates of notifyReference and batchReference. If
+// batchTarget is the zero value, batchReference is not measured.
 func publishRateRunner(notifyTarget, batchTarget Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
-		m, err := measurePublishRounds(ctx, r, batchTarget.set)
+		results, err := measurePublishRounds(ctx, r, batchTarget.set)
 		if err != nil {
 			return err
 		}
 		perSecond := func(p publishResult) float64 { return p.PerSecond }
-		metrics := []Metric{{Name: "durable publishes", Unit: "/s", ComparedWith: notifyReference, References: m.Values(notifyReference, perSecond), Target: notifyTarget}}
+		metrics := []Metric{{Name: "durable publishes", Unit: "/s", ComparedWith: notifyReference, References: results.Values(notifyReference, perSecond), Target: notifyTarget}}
 		if batchTarget.set {
-			metrics = append(metrics, Metric{Name: "durable publishes", Unit: "/s", ComparedWith: batchReference, References: m.Values(batchReference, perSecond), Target: batchTarget})
-			if m.Values(batchReference, perSecond) == nil {
+			metrics = append(metrics, Metric{Name: "durable publishes", Unit: "/s", ComparedWith: batchReference, References: results.Values(batchReference, perSecond), Target: batchTarget})
+			if results.Values(batchReference, perSecond) == nil {
 				metrics = metrics[:1] // with nothing to compare against, report the metric only once
 			}
 		}
-		for _, f := range metrics {
-			f.Values = m.Values(Fanfare, perSecond)
-			if err := r.ReportMetric(f); err != nil {
+		for _, metric := range metrics {
+			metric.Values = results.Values(Fanfare, perSecond)
+			if err := r.ReportMetric(metric); err != nil {
 				return err
 			}
 		}
-		return reportPublishCPU(r, m)
+		return reportPublishCPU(r, results)
 	}
 }
 
 func runPublishLatency(ctx context.Context, r *Run) error {
-	m, err := measurePublishRounds(ctx, r, false)
+	results, err := measurePublishRounds(ctx, r, false)
 	if err != nil {
 		return err
 	}
 	p50 := func(p publishResult) float64 { return p.P50 }
 	p99 := func(p publishResult) float64 { return p.P99 }
-	for _, f := range []Metric{
-		{Name: "publish latency, p50", Values: m.Values(Fanfare, p50), References: m.Values(notifyReference, p50), Target: AtMost(1.15)},
-		{Name: "publish latency, p99", Values: m.Values(Fanfare, p99), References: m.Values(notifyReference, p99)},
+	for _, metric := range []Metric{
+		{Name: "publish latency, p50", Values: results.Values(Fanfare, p50), References: results.Values(notifyReference, p50), Target: AtMost(1.15)},
+		{Name: "publish latency, p99", Values: results.Values(Fanfare, p99), References: results.Values(notifyReference, p99)},
 	} {
-		f.Unit, f.ComparedWith = "µs", notifyReference
-		if err := r.ReportMetric(f); err != nil {
+		metric.Unit, metric.ComparedWith = "µs", notifyReference
+		if err := r.ReportMetric(metric); err != nil {
 			return err
 		}
 	}
-	return reportPublishCPU(r, m)
+	return reportPublishCPU(r, results)
 }
 
-func reportPublishCPU(r *Run, m *Results[publishResult]) error {
-	cpu := m.Values(Fanfare, func(p publishResult) float64 { return p.cpu })
-	if math.IsNaN(cpu[0]) {
+func reportPublishCPU(r *Run, results *Results[publishResult]) error {
+	cpuMicros := results.Values(Fanfare, func(p publishResult) float64 { return p.cpuMicros })
+	if math.IsNaN(cpuMicros[0]) {
 		return nil // the server's PID is unknown
 	}
-	return r.ReportMetric(Metric{Name: "server CPU per publish", Unit: "µs", Values: cpu})
+	return r.ReportMetric(Metric{Name: "server CPU per publish", Unit: "µs", Values: cpuMicros})
 }
 
 // measurePublishRounds measures the server and the reference implementations that it is
@@ -144,7 +148,7 @@ func measurePublishRounds(ctx context.Context, r *Run, withBatch bool) (*Results
 	return MeasureRounds(ctx, r, variants...)
 }
 
-// insertVariant measures a mode of "benchref publish".
+// insertVariant returns a Variant that runs "benchref publish" in the given mode.
 func (r *Run) insertVariant(name, mode string) Variant[publishResult] {
 	args := []string{
 		"publish", "--mode", mode, "--database", r.Database, "--callers", strconv.Itoa(r.Sizes.Callers),
@@ -169,8 +173,8 @@ type publisherPool struct {
 	callers int
 	channel string
 	payload []byte
-	unkeyed bool
-	// streams is empty if every frame goes to a new stream.
+	unkeyed bool // publish without idempotency keys
+	// streams has one checker per stream. It is empty if every frame goes to a new stream.
 	streams []sequenceChecker
 	// nextStream generates the stream numbers when every frame goes to a new stream.
 	nextStream atomic.Int64
@@ -215,7 +219,8 @@ func newFrame(channel, scope string, payload []byte, unkeyed bool) *fanfarev1.Fr
 }
 
 // run publishes for the given duration. It waits for outstanding responses even after
-// cancellation, because a publish that commits after cleanup would reopen its stream.
+// cancellation. Otherwise a publish could commit after the benchmark's cleanup has closed
+// the stream, which would reopen the stream.
 func (p *publisherPool) run(ctx context.Context, duration time.Duration) (publishResult, error) {
 	before, err := p.usage()
 	if err != nil {
@@ -238,22 +243,22 @@ func (p *publisherPool) run(ctx context.Context, duration time.Duration) (publis
 	if err != nil {
 		return publishResult{}, err
 	}
-	all := slices.Concat(latencies...)
-	slices.Sort(all)
+	allLatencies := slices.Concat(latencies...)
+	slices.Sort(allLatencies)
 	result := publishResult{
-		PerSecond: float64(len(all)) / elapsed.Seconds(),
-		P50:       micros(Quantile(all, 0.5)), P99: micros(Quantile(all, 0.99)),
-		cpu: math.NaN(),
+		PerSecond: float64(len(allLatencies)) / elapsed.Seconds(),
+		P50:       micros(Quantile(allLatencies, 0.5)), P99: micros(Quantile(allLatencies, 0.99)),
+		cpuMicros: math.NaN(),
 	}
 	if p.server.PID != 0 {
-		result.cpu = micros(after.CPU-before.CPU) / float64(len(all))
+		result.cpuMicros = micros(after.CPU-before.CPU) / float64(len(allLatencies))
 	}
 	return result, p.check()
 }
 
 func micros(d time.Duration) float64 { return float64(d) / float64(time.Microsecond) }
 
-// usage returns the server's usage, or zero if its PID is unknown.
+// usage returns the server's resource usage, or zero if its PID is unknown.
 func (p *publisherPool) usage() (Usage, error) {
 	if p.server.PID == 0 {
 		return Usage{}, nil
@@ -331,20 +336,21 @@ type sequenceChecker struct {
 	count, highest, sum uint64
 }
 
-func (n *sequenceChecker) add(sequence uint64) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.count++
-	n.sum += sequence
-	n.highest = max(n.highest, sequence)
+func (c *sequenceChecker) add(sequence uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.count++
+	c.sum += sequence
+	c.highest = max(c.highest, sequence)
 }
 
-// check uses the count, maximum and sum to detect skipped or repeated sequences.
-func (n *sequenceChecker) check() error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.highest != n.count || n.sum != n.count*(n.count+1)/2 {
-		return fmt.Errorf("sequences are not contiguous: %d publishes, highest sequence %d", n.count, n.highest)
+// check detects skipped or repeated sequences. After n publishes the sequences must be 1
+// to n, so their maximum must be n and their sum n(n+1)/2.
+func (c *sequenceChecker) check() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.highest != c.count || c.sum != c.count*(c.count+1)/2 {
+		return fmt.Errorf("sequences are not contiguous: %d publishes, highest sequence %d", c.count, c.highest)
 	}
 	return nil
 }

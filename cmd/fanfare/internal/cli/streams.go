@@ -40,7 +40,7 @@ truncates long names; --json prints them in full.`,
 				}
 			}
 			out := bufio.NewWriter(p.stdout)
-			err := c.listStreams(cmd.Context(), channel, newStreamLister(out, p.display(p.stdout), asJSON))
+			err := c.listStreams(cmd.Context(), channel, newStreamPagePrinter(out, p.display(p.stdout), asJSON))
 			if flushErr := flush(out); err == nil {
 				err = flushErr
 			}
@@ -54,8 +54,8 @@ truncates long names; --json prints them in full.`,
 	return cmd
 }
 
-// listStreams calls list with each page of streams.
-func (c *connection) listStreams(ctx context.Context, channel string, list func([]*fanfarev1.Stream) error) error {
+// listStreams calls printPage with each page of streams.
+func (c *connection) listStreams(ctx context.Context, channel string, printPage func([]*fanfarev1.Stream) error) error {
 	request := &fanfarev1.ListStreamsRequest{Channel: channel, PageSize: streamsPageSize}
 	for {
 		var page *fanfarev1.ListStreamsResponse
@@ -66,7 +66,7 @@ func (c *connection) listStreams(ctx context.Context, channel string, list func(
 		if err != nil {
 			return err
 		}
-		if err := list(page.GetStreams()); err != nil {
+		if err := printPage(page.GetStreams()); err != nil {
 			return &outputError{err}
 		}
 		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
@@ -75,13 +75,13 @@ func (c *connection) listStreams(ctx context.Context, channel string, list func(
 	}
 }
 
-// newStreamLister returns a function that prints one page as JSON lines or table rows.
-func newStreamLister(out io.Writer, d term.Display, asJSON bool) func([]*fanfarev1.Stream) error {
+// newStreamPagePrinter returns a function that prints one page as JSON lines or table rows.
+func newStreamPagePrinter(out io.Writer, d term.Display, asJSON bool) func([]*fanfarev1.Stream) error {
 	if asJSON {
-		lines := d.JSONEncoder(out)
+		encoder := d.JSONEncoder(out)
 		return func(page []*fanfarev1.Stream) error {
 			for _, stream := range page {
-				if err := lines.Encode(newStreamJSON(stream)); err != nil {
+				if err := encoder.Encode(newStreamJSON(stream)); err != nil {
 					return err
 				}
 			}
@@ -94,7 +94,8 @@ func newStreamLister(out io.Writer, d term.Display, asJSON bool) func([]*fanfare
 		for _, s := range page {
 			t.Row(streamCells(s, d)...)
 		}
-		// Align each page separately, to bound memory.
+		// Flush after each page, so that the table never buffers the whole list. Column
+		// widths may therefore differ between pages.
 		return t.Flush()
 	}
 }
@@ -121,7 +122,8 @@ func streamCells(s *fanfarev1.Stream, d term.Display) []term.Cell {
 	}
 }
 
-// maxColumnRunes keeps one long name from pushing the other columns off the screen.
+// maxColumnRunes is the length at which table cells are truncated, so that a long name
+// cannot push the other columns off the screen.
 const maxColumnRunes = 40
 
 func truncate(name string) string {
@@ -131,7 +133,7 @@ func truncate(name string) string {
 	return string([]rune(name)[:maxColumnRunes-1]) + "…"
 }
 
-// streamJSON is one line of streams --json.
+// streamJSON is one line of the output of "fanfare streams --json".
 type streamJSON struct {
 	Channel     string    `json:"channel"`
 	Scope       string    `json:"scope"`

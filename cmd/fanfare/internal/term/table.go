@@ -9,6 +9,9 @@ import (
 	"github.com/rivo/uniseg"
 )
 
+// columnGap is the number of spaces between columns.
+const columnGap = 2
+
 // Table buffers rows and prints them in aligned columns.
 type Table struct {
 	out           io.Writer
@@ -21,7 +24,7 @@ type Table struct {
 // Column describes a column of a Table.
 type Column struct {
 	Title string
-	// Numeric right-aligns the column in styled output.
+	// Numeric right-aligns the column if the output is a terminal or uses colors.
 	Numeric bool
 }
 
@@ -63,7 +66,7 @@ func (t *Table) header() []Cell {
 
 // printPlain prints left-aligned columns, for scripts.
 func (t *Table) printPlain(rows [][]Cell) error {
-	w := tabwriter.NewWriter(t.out, 0, 0, 2, ' ', 0)
+	w := tabwriter.NewWriter(t.out, 0, 0, columnGap, ' ', 0)
 	for _, row := range rows {
 		texts := make([]string, len(row))
 		for i, c := range row {
@@ -74,7 +77,8 @@ func (t *Table) printPlain(rows [][]Cell) error {
 	return w.Flush()
 }
 
-// printStyled aligns by display width, so that wide characters and colors line up.
+// printStyled prints the rows for a terminal. It measures cells by display width, so that
+// wide characters and color codes do not misalign the columns.
 func (t *Table) printStyled(rows [][]Cell) error {
 	widths := make([]int, len(t.columns))
 	for _, row := range rows {
@@ -84,28 +88,30 @@ func (t *Table) printStyled(rows [][]Cell) error {
 		}
 	}
 	for _, row := range rows {
-		if _, err := fmt.Fprintln(t.out, t.line(row, widths)); err != nil {
+		if _, err := fmt.Fprintln(t.out, t.formatRow(row, widths)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (t *Table) line(row []Cell, widths []int) string {
+func (t *Table) formatRow(row []Cell, widths []int) string {
 	var line strings.Builder
-	padding := 0 // padding is deferred to avoid trailing spaces
+	// Spaces are written only when more text follows, so that the line has no trailing
+	// spaces.
+	pendingSpaces := 0
 	for i, c := range row {
-		space := widths[i] - uniseg.StringWidth(c.Text)
+		cellPadding := widths[i] - uniseg.StringWidth(c.Text)
 		if t.columns[i].Numeric {
-			padding += space
-			space = 0
+			pendingSpaces += cellPadding
+			cellPadding = 0
 		}
 		if c.Text != "" {
-			line.WriteString(strings.Repeat(" ", padding))
+			line.WriteString(strings.Repeat(" ", pendingSpaces))
 			line.WriteString(t.display.Paint(c.Style, c.Text))
-			padding = 0
+			pendingSpaces = 0
 		}
-		padding += space + 2
+		pendingSpaces += cellPadding + columnGap
 	}
 	return line.String()
 }

@@ -1,4 +1,5 @@
-// Every server provides fanfare.js, so it is loaded at run time instead of bundled.
+// Every Fanfare server serves the browser client, fanfare.js, so the console loads that file
+// at run time instead of bundling a copy.
 import type * as fanfare from '../../../../../clientlib/browser/fanfare.js';
 import { base } from './api';
 
@@ -9,13 +10,13 @@ export type {
   SubscriptionStatus,
 } from '../../../../../clientlib/browser/fanfare.js';
 
-let loading: Promise<typeof fanfare> | undefined;
+let modulePromise: Promise<typeof fanfare> | undefined;
 
-/** Loads the module once. After a failure, the next call retries. */
+/** Loads fanfare.js once. After a failure, the next call retries. */
 export function loadFanfare(): Promise<typeof fanfare> {
-  loading ??= (import(new URL('fanfare.js', base).href) as Promise<typeof fanfare>).catch((err: unknown) => {
-    loading = undefined;
+  modulePromise ??= (import(new URL('fanfare.js', base).href) as Promise<typeof fanfare>).catch((err: unknown) => {
+    modulePromise = undefined;
     throw err;
   });
-  return loading;
+  return modulePromise;
 }
