@@ -12,73 +12,73 @@ import (
 func TestRetryBackoff_BoundsAndJitter(t *testing.T) {
 	c := newConfig(nil)
 	const clients, attempts = 200, 12
-	distinct := map[time.Duration]bool{}
-	var first, last time.Duration
+	distinctDelays := map[time.Duration]bool{}
+	var firstDelaySum, lastDelaySum time.Duration
 	for range clients {
-		p := c.newBackoff()
+		backoff := c.newBackoff()
 		for attempt := range attempts {
-			d := p.next(0)
-			distinct[d] = true
+			d := backoff.next(0)
+			distinctDelays[d] = true
 			require.GreaterOrEqual(t, d, defaultMinBackoff)
 			require.LessOrEqual(t, d, defaultMaxBackoff)
 			if attempt == 0 {
-				first += d
+				firstDelaySum += d
 			}
 			if attempt == attempts-1 {
-				last += d
+				lastDelaySum += d
 			}
 		}
-		p.reset()
-		require.LessOrEqual(t, p.next(0), backoffMultiplier*defaultMinBackoff)
+		backoff.reset()
+		require.LessOrEqual(t, backoff.next(0), backoffMultiplier*defaultMinBackoff)
 	}
-	require.Greater(t, len(distinct), clients*attempts*9/10)
-	require.Less(t, first/clients, 300*time.Millisecond, "mean first delay")
-	require.Greater(t, last/clients, 2*time.Second, "mean last delay")
+	require.Greater(t, len(distinctDelays), clients*attempts*9/10, "jitter should make nearly all delays distinct")
+	require.Less(t, firstDelaySum/clients, 300*time.Millisecond, "mean first delay")
+	require.Greater(t, lastDelaySum/clients, 2*time.Second, "mean last delay")
 }
 
 func TestRetryBackoff_AddsJitterToServerDelay(t *testing.T) {
 	c := newConfig([]Option{WithBackoff(10*time.Millisecond, time.Second)})
-	distinct := map[time.Duration]bool{}
+	distinctDelays := map[time.Duration]bool{}
 	for range 200 {
-		p := c.newBackoff()
+		backoff := c.newBackoff()
 		for range 10 {
-			d := p.next(10 * time.Second)
+			d := backoff.next(10 * time.Second)
 			require.GreaterOrEqual(t, d, 10*time.Second)
 			require.LessOrEqual(t, d, 11*time.Second)
-			distinct[d] = true
+			distinctDelays[d] = true
 		}
 	}
-	require.Greater(t, len(distinct), 1800)
+	require.Greater(t, len(distinctDelays), 1800, "jitter should make over 1,800 of the 2,000 delays distinct")
 }
 
 func TestWithBackoff_CorrectsInvalidValues(t *testing.T) {
-	for _, d := range [][2]time.Duration{{0, 0}, {-1, -1}, {time.Minute, time.Second}} {
-		c := newConfig([]Option{WithBackoff(d[0], d[1])})
+	for _, bounds := range [][2]time.Duration{{0, 0}, {-1, -1}, {time.Minute, time.Second}} {
+		c := newConfig([]Option{WithBackoff(bounds[0], bounds[1])})
 		require.Positive(t, c.minBackoff)
 		require.GreaterOrEqual(t, c.maxBackoff, c.minBackoff)
-		p := c.newBackoff()
-		p.next(0) // must not panic
+		backoff := c.newBackoff()
+		backoff.next(0) // must not panic
 	}
 }
 
-// Retries and log lines must slow down even if the server accepts each RPC before it
-// fails.
+// A server may accept every RPC and then fail it without sending a frame. The client must
+// still back off, and must log only a few of the failures.
 func TestRetryPolicy_BacksOffWithoutProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(nil)
 		r := c.newRetryPolicy()
-		logged, calls := 0, 0
+		logLines, calls := 0, 0
 		for start := time.Now(); time.Since(start) < 10*time.Minute; calls++ {
 			r.onAccepted()
 			delay, permanent := r.onFailure(&Error{Code: codes.Internal})
 			require.False(t, permanent)
 			if r.shouldLog() {
-				logged++
+				logLines++
 			}
 			time.Sleep(delay)
 		}
-		require.Less(t, calls, 300, "the mean delay should approach 2.5 s")
-		require.LessOrEqual(t, logged, 10)
+		require.Less(t, calls, 300, "the mean delay should approach 2.5 s, or about 240 calls in 10 minutes")
+		require.LessOrEqual(t, logLines, 10)
 	})
 }
 

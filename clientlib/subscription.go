@@ -21,22 +21,26 @@ type Subscription struct {
 	queue  queue
 	resume resumeState
 
-	// sendCredit asks the session, if there is one, to send flow control credit.
+	// sendCredit is set if the subscription shares a multiplexed RPC (a session) with
+	// other subscriptions. It asks the session to grant the server more flow control
+	// credit.
 	sendCredit func()
 	cancel     context.CancelCauseFunc
 	// done is closed when the subscription has stopped.
 	done chan struct{}
 }
 
-// Subscribe subscribes to a stream until ctx is done. It does not block: delivery of new
-// frames is guaranteed only from the first [Subscribed] event. These errors end the
-// subscription and are returned by [Subscription.Next]:
+// Subscribe subscribes to a stream until ctx is done. It does not block, so the
+// subscription may not be active yet when it returns. Delivery of new frames is guaranteed
+// only after the first [Subscribed] event.
+//
+// The following errors end the subscription and are returned by [Subscription.Next]:
 //
 //   - An *[Error] with the code INVALID_ARGUMENT, NOT_FOUND, PERMISSION_DENIED,
 //     FAILED_PRECONDITION, UNIMPLEMENTED or ALREADY_EXISTS.
 //   - RESOURCE_EXHAUSTED with the reason LIMIT_REACHED and no RetryIn.
 //   - UNAUTHENTICATED, after one token refresh if there is a token source.
-//   - [ErrNotContiguous], after five consecutive attempts skipped the same frame.
+//   - [ErrNotContiguous], if the server skips the same frame on five consecutive attempts.
 //   - The context's cause, or [ErrClosed] after [Client.Close].
 //
 // Any other error produces an [Interrupted] event and a retry.
@@ -90,8 +94,8 @@ func (s *Subscription) run(ctx context.Context) {
 // drained, Next always returns the error that ended it, which is io.EOF after a [Closed]
 // event. After Close it returns io.EOF immediately.
 //
-// If ctx is done, Next returns its cause without consuming an event. Concurrent callers
-// receive different events.
+// If ctx is done, Next returns context.Cause(ctx) without consuming an event. Concurrent
+// callers receive different events.
 func (s *Subscription) Next(ctx context.Context) (Event, error) {
 	e, err := s.queue.pop(ctx)
 	if s.sendCredit != nil && s.queue.creditDue() {
@@ -140,9 +144,9 @@ var errIdle = errors.New("idle timeout: no response or heartbeat from the server
 // reconnectLoop repeats the Subscribe RPC until it fails permanently. It returns io.EOF
 // when the stream is closed or ctx is done.
 func (s *Subscription) reconnectLoop(ctx context.Context) error {
-	r := s.client.newRetryPolicy()
+	retry := s.client.newRetryPolicy()
 	for {
-		err := s.runCall(ctx, &r)
+		err := s.runCall(ctx, &retry)
 		if s.resume.closed || ctx.Err() != nil {
 			return io.EOF
 		}
@@ -153,34 +157,34 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 		if e.RetryIn == 0 {
 			e.RetryIn = s.resume.retryIn
 		}
-		s.resume.retryIn = 0 // applies only to the first reconnect
-		delay, permanent := r.onFailure(e)
+		s.resume.retryIn = 0 // the delay that the server requested applies to one reconnect only
+		delay, permanent := retry.onFailure(e)
 		if permanent {
 			return e
 		}
-		s.reportInterruption(&r, e, delay)
+		s.reportInterruption(&retry, e, delay)
 		if !sleep(ctx, delay) {
 			return io.EOF
 		}
 	}
 }
 
-func (s *Subscription) reportInterruption(r *retryPolicy, e *Error, delay time.Duration) {
+func (s *Subscription) reportInterruption(retry *retryPolicy, e *Error, delay time.Duration) {
 	s.client.telemetry.recordInterruption(e)
-	r.logFailure("subscription interrupted", e, delay, "stream", s.resume.stream.String())
+	retry.logFailure("subscription interrupted", e, delay, "stream", s.resume.stream.String())
 	s.queue.push(item{event: &Interrupted{Err: e, RetryIn: delay}, position: s.resume.position})
 }
 
 // runCall runs one Subscribe RPC and returns the error that ended it. The error is
 // meaningless if s.resume.closed is set.
-func (s *Subscription) runCall(ctx context.Context, r *retryPolicy) error {
+func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 	parent := ctx
 	// Propagate cancellation but not the deadline. The server could enforce the deadline
 	// slightly before the client does, which would look like an interruption.
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(parent))
 	defer cancel(nil)
 	defer context.AfterFunc(parent, func() { cancel(context.Cause(parent)) })()
-	ctx, err := r.auth.authorize(ctx)
+	ctx, err := retry.auth.authorize(ctx)
 	if err != nil {
 		return err
 	}
@@ -200,7 +204,7 @@ func (s *Subscription) runCall(ctx context.Context, r *retryPolicy) error {
 			return recvError(ctx, err)
 		}
 		items, err := s.resume.handle(response)
-		s.deliver(r, items)
+		s.deliver(retry, items)
 		if err != nil {
 			return err
 		}
@@ -209,16 +213,16 @@ func (s *Subscription) runCall(ctx context.Context, r *retryPolicy) error {
 }
 
 // deliver queues received events and updates the retry policy and metrics.
-func (s *Subscription) deliver(r *retryPolicy, items []item) {
-	for _, i := range items {
-		switch e := i.event.(type) {
+func (s *Subscription) deliver(retry *retryPolicy, items []item) {
+	for _, entry := range items {
+		switch e := entry.event.(type) {
 		case *Subscribed:
-			if r.failures > 0 {
-				s.client.logger.Info("subscription resumed", "stream", s.resume.stream.String(), "after", e.ResumeAfter, "failures", r.failures)
+			if retry.failures > 0 {
+				s.client.logger.Info("subscription resumed", "stream", s.resume.stream.String(), "after", e.ResumeAfter, "failures", retry.failures)
 			}
-			r.onAccepted()
+			retry.onAccepted()
 		case *Frame:
-			r.onProgress()
+			retry.onProgress()
 		}
 	}
 	s.client.telemetry.recordReceived(items)
@@ -237,7 +241,7 @@ func recvError(ctx context.Context, err error) error {
 	}
 }
 
-// watchdog calls a function unless it is stopped or restarted within the timeout.
+// watchdog is a restartable timer that calls a function when the timeout expires.
 type watchdog struct {
 	timer   *time.Timer
 	timeout time.Duration

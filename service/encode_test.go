@@ -31,9 +31,9 @@ func encodeCases() map[string]backlog.Frame {
 			Position: backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue},
 			Created:  time.Date(9999, 12, 31, 23, 59, 59, 999_999_000, time.UTC),
 		},
-		"before 1970":             {Position: position, Created: time.Date(1969, 1, 1, 0, 0, 0, 1000, time.UTC)},
-		"whole second":            {Position: position, Created: time.Unix(1_700_000_000, 0).UTC()},
-		"every byte":              {Position: position, Payload: allBytes},
+		"created before 1970":     {Position: position, Created: time.Date(1969, 1, 1, 0, 0, 0, 1000, time.UTC)},
+		"zero nanoseconds":        {Position: position, Created: time.Unix(1_700_000_000, 0).UTC()},
+		"all byte values":         {Position: position, Payload: allBytes},
 		"large payload":           {Position: position, Payload: bytes.Repeat([]byte{0xff}, 1<<20)},
 		"content and event types": {Position: position, ContentType: "text/plain", EventType: "düsseldorf"},
 		"empty header":            {Position: position, Headers: map[string]string{"empty": ""}},
@@ -60,7 +60,7 @@ func TestEncodeFrame_MatchesProtoMarshal(t *testing.T) {
 			require.NoError(t, err)
 			got := EncodeFrame(frame)
 			require.Equal(t, want, got)
-			require.Equal(t, len(got), cap(got), "the size calculation must be exact")
+			require.Equal(t, len(got), cap(got), "EncodeFrame must allocate exactly the encoded size")
 		})
 	}
 }
@@ -70,12 +70,12 @@ func FuzzEncodeFrame(f *testing.F) {
 	f.Add(uint64(1), uint64(2), false, []byte("payload"), "type", "event", "name", "value", int64(5))
 	f.Add(uint64(1), uint64(2), true, []byte("payload"), "type", "event", "name", "value", int64(5))
 	f.Add(uint64(0), uint64(math.MaxUint64), false, []byte{}, "", "", "", "", int64(-1))
-	f.Fuzz(func(t *testing.T, epoch, sequence uint64, ephemeral bool, payload []byte, contentType, eventType, name, value string, micros int64) {
+	f.Fuzz(func(t *testing.T, epoch, sequence uint64, ephemeral bool, payload []byte, contentType, eventType, headerName, headerValue string, micros int64) {
 		frame := backlog.Frame{
 			Position:  backlog.Position{Epoch: epoch, Sequence: sequence},
 			Ephemeral: ephemeral,
 			Payload:   payload, ContentType: strings.ToValidUTF8(contentType, ""), EventType: strings.ToValidUTF8(eventType, ""),
-			Headers: map[string]string{strings.ToValidUTF8(name, ""): strings.ToValidUTF8(value, "")},
+			Headers: map[string]string{strings.ToValidUTF8(headerName, ""): strings.ToValidUTF8(headerValue, "")},
 			Created: time.UnixMicro(micros).UTC(),
 		}
 		want, err := proto.MarshalOptions{Deterministic: true}.Marshal(

@@ -15,9 +15,9 @@ import (
 var contentTests = []test{
 	{"Payloads", testPayloads},
 	{"Headers", testHeaders},
-	{"Types", testTypes},
+	{"ContentAndEventTypes", testContentAndEventTypes},
 	{"SpecialNames", testSpecialNames},
-	{"NamesAreComparedByteByByte", testNames},
+	{"NamesAreComparedByteByByte", testNamesStayDistinct},
 	{"ManyScopes", testManyScopes},
 }
 
@@ -39,12 +39,12 @@ func binaryPayload(n int) []byte {
 func (h *harness) roundTrip(p backlog.Publication) {
 	h.Helper()
 	position := h.publish(p)
-	l := h.load(backlog.LoadRequest{Stream: p.Stream, MaxFrames: 1, MaxBytes: 1})
-	if len(l.Frames) != 1 || l.Frames[0].Position != position {
-		h.Fatalf("load returned %v, want one frame at %s", framePositions(l.Frames), position)
+	loaded := h.load(backlog.LoadRequest{Stream: p.Stream, MaxFrames: 1, MaxBytes: 1})
+	if len(loaded.Frames) != 1 || loaded.Frames[0].Position != position {
+		h.Fatalf("load returned %v, want one frame at %s", framePositions(loaded.Frames), position)
 	}
-	expectSameContent(h, l.Frames[0], p)
-	page := h.page(pageAfter(p.Stream, l.Before))
+	expectSameContent(h, loaded.Frames[0], p)
+	page := h.page(pageAfter(p.Stream, loaded.Before))
 	if len(page.Frames) != 1 || page.Frames[0].Position != position {
 		h.Fatalf("page returned %v, want one frame at %s", framePositions(page.Frames), position)
 	}
@@ -68,21 +68,21 @@ func testPayloads(h *harness) {
 
 func testHeaders(h *harness) {
 	stream := streamName("headers")
-	full := map[string]string{}
+	maxHeaders := map[string]string{}
 	for i := range backlog.MaxHeaders {
 		key := fmt.Sprintf("header %02d", i)
-		full[key] = strings.Repeat("v", backlog.MaxHeaderBytes/backlog.MaxHeaders-len(key))
+		maxHeaders[key] = strings.Repeat("v", backlog.MaxHeaderBytes/backlog.MaxHeaders-len(key))
 	}
 	for _, headers := range []map[string]string{
 		nil, {}, {"a": ""}, {"A": "1", "a": "2"}, {`quote"`: `back\slash`, "'": "\u0001\t\r\n\u0085\u2028", "ключ": "значение", "😀": "👍"},
-		{"escape": `\u0000`, "surrogate": `\ud800`, "json": `{"a":[1,2,null]}`, "number": "1e400", " space ": "  "}, full,
+		{"escape": `\u0000`, "surrogate": `\ud800`, "json": `{"a":[1,2,null]}`, "number": "1e400", " space ": "  "}, maxHeaders,
 	} {
 		h.roundTrip(backlog.Publication{Stream: stream, Payload: []byte("x"), Headers: headers})
 		h.roundTrip(backlog.Publication{Stream: stream, Headers: headers})
 	}
 }
 
-func testTypes(h *harness) {
+func testContentAndEventTypes(h *harness) {
 	stream := streamName("types")
 	for _, s := range []string{"text/plain; charset=utf-8", "a|b", `"';--`, "%s$1", "Ünïcödé", strings.Repeat("é", 127) + "x", "fanfare"} {
 		h.roundTrip(backlog.Publication{Stream: stream, ContentType: s, EventType: s, IdempotencyKey: s, Payload: []byte(s)})
@@ -101,26 +101,27 @@ func testSpecialNames(h *harness) {
 	longest := strings.Repeat("é", 127) + "x" // 255 bytes
 	names := append([]string{longest}, specialNames...)
 	var streams []backlog.StreamName
-	for _, n := range names {
-		streams = append(streams, streamName(n), streamName("fixed", n), streamName(n, n))
+	for _, name := range names {
+		streams = append(streams, streamName(name), streamName("fixed", name), streamName(name, name))
 	}
 	batch := make([]backlog.Publication, len(streams))
 	for i, s := range streams {
 		batch[i] = durable(s, s.Channel+"\x00"+s.Scope)
 	}
-	for i, o := range h.publishBatch(batch) {
-		equal(h, fmt.Sprintf("sequence in %q", streams[i]), o.Position.Sequence, 1)
+	for i, outcome := range h.publishBatch(batch) {
+		equal(h, fmt.Sprintf("sequence in %q", streams[i]), outcome.Position.Sequence, 1)
 	}
 	for i, s := range streams {
 		h.publish(durable(s, "second"))
-		l := h.load(allFrames(s))
-		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(l.Frames), []string{string(batch[i].Payload), "second"})
-		equal(h, "name in the state", l.State.Stream, s)
+		loaded := h.load(allFrames(s))
+		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(loaded.Frames), []string{string(batch[i].Payload), "second"})
+		equal(h, "name in the state", loaded.State.Stream, s)
 	}
 }
 
-// Names must stay distinct even if channel+scope is the same string.
-func testNames(h *harness) {
+// Two streams must stay distinct even if concatenating the channel and scope gives the
+// same string for both, or if their names differ only in spaces.
+func testNamesStayDistinct(h *harness) {
 	streams := []backlog.StreamName{streamName("ab", "c"), streamName("a", "bc"), streamName("abc"), streamName("abc", " "), streamName("ab ", "c"), streamName("ab", " c")}
 	for i, s := range streams {
 		equal(h, fmt.Sprintf("sequence in %q", s), h.publish(durable(s, fmt.Sprint(i))).Sequence, 1)
@@ -136,6 +137,7 @@ func testManyScopes(h *harness) {
 	for start := 0; start < total; start += backlog.MaxBatchFrames {
 		batch := make([]backlog.Publication, backlog.MaxBatchFrames)
 		for i := range batch {
+			// Multiplying by a large odd number yields unique, random-looking scopes.
 			scope := fmt.Sprintf("%x", uint64(start+i)*0x9e3779b97f4a7c15)
 			batch[i] = durable(streamName("scopes", scope), scope)
 		}
@@ -146,8 +148,8 @@ func testManyScopes(h *harness) {
 		}
 		result, err := h.Load(h.context(), 0, requests)
 		require.NoError(h, err)
-		for i, l := range result.Streams {
-			equalAll(h, "payloads", payloads(l.Frames), []string{batch[i].Stream.Scope})
+		for i, loaded := range result.Streams {
+			equalAll(h, "payloads", payloads(loaded.Frames), []string{batch[i].Stream.Scope})
 		}
 	}
 }
@@ -168,7 +170,7 @@ type invalidCase struct {
 }
 
 func invalidCases() []invalidCase {
-	long := strings.Repeat("x", 256)
+	tooLong := strings.Repeat("x", 256)
 	headers := func(n, size int) map[string]string {
 		m := make(map[string]string, n)
 		for i := range n {
@@ -197,8 +199,8 @@ func invalidCases() []invalidCase {
 		"idempotency_key": func(p *backlog.Publication, s string) { p.IdempotencyKey = s },
 	} {
 		for reason, value := range map[string]string{
-			"too long": long, "too long in bytes": strings.Repeat("é", 128), "invalid UTF-8": "a\xc3", "overlong UTF-8": "\xc0\xaf",
-			"surrogate": "\xed\xa0\x80", "NUL": "a\x00b", "tab": "a\tb", "line feed": "a\nb", "carriage return": "a\rb", "DEL": "a\x7f", "C1": "a\u0085b",
+			"too long": tooLong, "too long in bytes": strings.Repeat("é", 128), "invalid UTF-8": "a\xc3", "overlong UTF-8": "\xc0\xaf",
+			"surrogate": "\xed\xa0\x80", "NUL": "a\x00b", "tab": "a\tb", "line feed": "a\nb", "carriage return": "a\rb", "DEL": "a\x7f", "C1 control character": "a\u0085b",
 		} {
 			list = append(list, invalidCase{field, reason, func(p *backlog.Publication) { set(p, value) }})
 		}
@@ -207,14 +209,14 @@ func invalidCases() []invalidCase {
 }
 
 func testInvalidFields(h *harness) {
-	for _, r := range invalidCases() {
-		label := r.field + " " + r.reason
+	for _, tc := range invalidCases() {
+		label := tc.field + " " + tc.reason
 		p := durable(streamName("rejected"), "x")
-		r.change(&p)
+		tc.change(&p)
 		_, err := h.tryPublish(p)
-		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, r.field)
+		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, tc.field)
 		_, err = h.PublishBatch(h.context(), []backlog.Publication{durable(streamName("good"), "x"), p})
-		equal(h, label+" in a batch: field", asError[*backlog.LimitError](h, label+" in a batch", err).Field, r.field)
+		equal(h, label+" in a batch: field", asError[*backlog.LimitError](h, label+" in a batch", err).Field, tc.field)
 		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 1)
 	}
 	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 1000)
@@ -229,7 +231,7 @@ func testExactLimits(h *harness) {
 		Headers: map[string]string{"h": strings.Repeat("v", backlog.MaxHeaderBytes-1)},
 	}
 	h.roundTrip(p)
-	equal(h, "duplicate", h.expectDuplicate(p).Sequence, 1)
+	equal(h, "sequence of the duplicate", h.expectDuplicate(p).Sequence, 1)
 }
 
 func testBatchLimits(h *harness) {
@@ -246,8 +248,8 @@ func testBatchLimits(h *harness) {
 	equal(h, "last sequence of a full batch", h.publishBatch(batch[1:])[backlog.MaxBatchFrames-1].Position.Sequence, backlog.MaxBatchFrames)
 
 	// The stream name counts toward the batch size.
-	part := backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.MaxBatchBytes/4 - len(stream.Channel))}
-	batch = []backlog.Publication{part, part, part, part}
+	quarter := backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.MaxBatchBytes/4 - len(stream.Channel))}
+	batch = []backlog.Publication{quarter, quarter, quarter, quarter}
 	h.publishBatch(batch)
 	batch[3].EventType = "x"
 	_, err = h.PublishBatch(h.context(), batch)
@@ -257,16 +259,16 @@ func testBatchLimits(h *harness) {
 
 func testNameValidation(h *harness) {
 	ctx := h.context()
-	for _, n := range []backlog.StreamName{{}, streamName("a\x00"), streamName("a", "\xff"), streamName(strings.Repeat("x", 256))} {
-		_, err := h.CloseStream(ctx, n, nil)
-		require.ErrorAs(h, err, new(*backlog.LimitError), "close %q", n)
-		_, err = h.Load(ctx, 0, []backlog.LoadRequest{{Stream: n}})
-		require.ErrorAs(h, err, new(*backlog.LimitError), "load %q", n)
-		_, err = h.ReadPage(ctx, 0, pageAfter(n, backlog.Position{}))
-		require.ErrorAs(h, err, new(*backlog.LimitError), "read %q", n)
-		if n != (backlog.StreamName{}) {
-			_, err = h.ListStreams(ctx, "", n, 1)
-			require.ErrorAs(h, err, new(*backlog.LimitError), "list after %q", n)
+	for _, name := range []backlog.StreamName{{}, streamName("a\x00"), streamName("a", "\xff"), streamName(strings.Repeat("x", 256))} {
+		_, err := h.CloseStream(ctx, name, nil)
+		require.ErrorAs(h, err, new(*backlog.LimitError), "close %q", name)
+		_, err = h.Load(ctx, 0, []backlog.LoadRequest{{Stream: name}})
+		require.ErrorAs(h, err, new(*backlog.LimitError), "load %q", name)
+		_, err = h.ReadPage(ctx, 0, pageAfter(name, backlog.Position{}))
+		require.ErrorAs(h, err, new(*backlog.LimitError), "read %q", name)
+		if name != (backlog.StreamName{}) {
+			_, err = h.ListStreams(ctx, "", name, 1)
+			require.ErrorAs(h, err, new(*backlog.LimitError), "list after %q", name)
 		}
 	}
 	_, err := h.ListStreams(ctx, "a\xff", backlog.StreamName{}, 1)
@@ -289,7 +291,7 @@ func testLoadRequestLimit(h *harness) {
 	equal(h, "streams", len(result.Streams), backlog.MaxLoadRequests)
 }
 
-// A rejected publish does not affect others in the same transaction.
+// A rejected publish does not affect other publishes in the same transaction.
 func testRejectionIsolated(h *harness) {
 	stream := streamName("shared")
 	first := h.publish(keyed(stream, "key", "first"))
@@ -311,10 +313,10 @@ func testRejectionIsolated(h *harness) {
 		case 0:
 			equal(h, "position", asError[*backlog.KeyConflictError](h, "conflict", err).Position, first)
 		case 1:
-			require.ErrorAs(h, err, new(*backlog.ExpectationError), "expectation")
+			require.ErrorAs(h, err, new(*backlog.ExpectationError), "publish with a wrong expected head")
 		default:
-			require.NoError(h, err, "valid")
+			require.NoError(h, err, "valid publish")
 		}
 	}
-	equal(h, "head", h.state(stream).Head.Sequence, 21)
+	equal(h, "head", h.state(stream).Head.Sequence, 21) // the first frame and 20 valid publishes
 }

@@ -24,17 +24,18 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"lease expiry and fencing", testLeases},
 		{"claim updates", testClaimUpdates},
 		{"backoff", testBackoff},
-		{"calls by ID in each state", testTaskStates},
+		{"claim, requeue and cancel in each state", testTaskStates},
 		{"unique keys", testUniqueKeys},
 		{"concurrent workers", testConcurrentWorkers},
-		{"lists", testTaskLists},
+		{"listing tasks and groups", testTaskLists},
 		{"summary", testTaskSummary},
 		{"retention", testTaskRetention},
 		{"rejected calls", testRejectedTaskCalls},
 	}, open, hooks)
 }
 
-// lease is so long that only Hooks.AgeTasks expires it.
+// lease is long enough never to expire in real time. Tests simulate the passage of time
+// with Hooks.AgeTasks.
 const lease = time.Hour
 
 var (
@@ -63,60 +64,63 @@ func testTaskContent(h *harness) {
 	assert.Equal(h, task.Group, group)
 	h.update(claim, backlog.ActionComplete, 0)
 
-	empty := h.task(h.enqueue(backlog.NewTask{Group: emails, Headers: map[string]string{}}))
-	assert.Empty(h, empty.Payload)
-	assert.Nil(h, empty.Headers)
-	assert.Equal(h, backlog.DefaultMaxAttempts, empty.MaxAttempts)
+	emptyTask := h.task(h.enqueue(backlog.NewTask{Group: emails, Headers: map[string]string{}}))
+	assert.Empty(h, emptyTask.Payload)
+	assert.Nil(h, emptyTask.Headers)
+	assert.Equal(h, backlog.DefaultMaxAttempts, emptyTask.MaxAttempts)
 }
 
 func testClaimOrder(h *harness) {
-	late := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 2})
-	early := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 4})
+	lateID := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 2})
+	earlyID := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 4})
 	h.enqueue(backlog.NewTask{Group: newsEmails})
-	var small, large []int64
+	var smallIDs, largeIDs []int64
 	for range 3 {
-		small = append(small, h.enqueue(backlog.NewTask{Group: emails}))
-		large = append(large, h.enqueue(backlog.NewTask{Group: reports, Payload: make([]byte, backlog.MaxClaimBytes/2)}))
+		smallIDs = append(smallIDs, h.enqueue(backlog.NewTask{Group: emails}))
+		largeIDs = append(largeIDs, h.enqueue(backlog.NewTask{Group: reports, Payload: make([]byte, backlog.MaxClaimBytes/2)}))
 	}
-	h.expectClaims(emails, 2, true, small[:2]...)
-	h.expectClaims(emails, 2, false, small[2])
+	h.expectClaims(emails, 2, true, smallIDs[:2]...)
+	h.expectClaims(emails, 2, false, smallIDs[2])
 	h.ageTasks(lease / 2)
-	h.expectClaims(emails, 10, false, early, late)
-	h.expectClaims(reports, 10, true, large[:2]...)
-	h.expectTasks(backlog.TaskFilter{Group: reports.Group, Limit: 10}, true, large[:2]...)
+	h.expectClaims(emails, 10, false, earlyID, lateID)
+	h.expectClaims(reports, 10, true, largeIDs[:2]...)
+	h.expectTasks(backlog.TaskFilter{Group: reports.Group, Limit: 10}, true, largeIDs[:2]...)
 }
 
 func testLeases(h *harness) {
 	id := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: 2})
-	h.ageTasks(2 * lease) // A lease must count from the claim, not from the old due time.
-	first := h.expectClaims(emails, 10, false, id)[0]
+	// Make the task overdue, to verify that its lease starts at the claim and not at the
+	// due time.
+	h.ageTasks(2 * lease)
+	firstClaim := h.expectClaims(emails, 10, false, id)[0]
 	h.expectClaims(emails, 10, false)
 	h.ageTasks(lease)
-	h.update(first, backlog.ActionExtend, lease) // The token outlives the lease.
+	// An expired lease can still be extended if no other worker has claimed the task.
+	h.update(firstClaim, backlog.ActionExtend, lease)
 	h.expectClaims(emails, 10, false)
 
 	h.ageTasks(lease)
-	second := h.expectClaims(emails, 10, false, id)[0]
-	assert.Equal(h, 2, second.Attempt)
+	secondClaim := h.expectClaims(emails, 10, false, id)[0]
+	assert.Equal(h, 2, secondClaim.Attempt)
 	for _, action := range []backlog.ClaimAction{backlog.ActionComplete, backlog.ActionExtend, backlog.ActionFail, backlog.ActionRelease} {
-		h.expectNotOpen(errorOf(h.tryUpdate(first, action, lease)), backlog.TaskRunning)
+		h.expectNotOpen(errorOf(h.tryUpdate(firstClaim, action, lease)), backlog.TaskRunning)
 	}
 	h.ageTasks(lease)
-	next := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: 2})
-	h.expectClaims(emails, 10, false, next)
-	h.expectNotOpen(errorOf(h.tryUpdate(second, backlog.ActionComplete, 0)), backlog.TaskDead)
+	nextID := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: 2})
+	h.expectClaims(emails, 10, false, nextID)
+	h.expectNotOpen(errorOf(h.tryUpdate(secondClaim, backlog.ActionComplete, 0)), backlog.TaskDead)
 	assert.NotEmpty(h, h.task(id).LastError)
 
 	// Claims by ID treat expired leases in the same way.
 	h.ageTasks(lease)
-	h.claimTask(next)
+	h.claimTask(nextID)
 	h.ageTasks(lease)
-	h.expectNotOpen(errorOf(h.tasks().ClaimTask(h.context(), next, lease)), backlog.TaskDead)
-	assert.Equal(h, backlog.TaskDead, h.task(next).State)
+	h.expectNotOpen(errorOf(h.tasks().ClaimTask(h.context(), nextID, lease)), backlog.TaskDead)
+	assert.Equal(h, backlog.TaskDead, h.task(nextID).State)
 }
 
 func testClaimUpdates(h *harness) {
-	const duration, stored = 3 * time.Hour, "failed \uFFFD \uFFFD"
+	const duration, sanitizedError = 3 * time.Hour, "failed \uFFFD \uFFFD"
 	for _, tt := range []struct {
 		action               backlog.ClaimAction
 		maxAttempts, attempt int
@@ -126,10 +130,10 @@ func testClaimUpdates(h *harness) {
 	}{
 		{backlog.ActionComplete, 1, 1, backlog.TaskCompleted, 0, ""},
 		{backlog.ActionExtend, 1, 1, backlog.TaskRunning, duration, ""},
-		{backlog.ActionFail, 1, 1, backlog.TaskDead, 0, stored},
-		{backlog.ActionRetryAfter, 1, 1, backlog.TaskDead, 0, stored},
-		{backlog.ActionRetryAfter, 2, 1, backlog.TaskWaiting, duration, stored},
-		{backlog.ActionFailPermanently, 2, 1, backlog.TaskDead, 0, stored},
+		{backlog.ActionFail, 1, 1, backlog.TaskDead, 0, sanitizedError},
+		{backlog.ActionRetryAfter, 1, 1, backlog.TaskDead, 0, sanitizedError},
+		{backlog.ActionRetryAfter, 2, 1, backlog.TaskWaiting, duration, sanitizedError},
+		{backlog.ActionFailPermanently, 2, 1, backlog.TaskDead, 0, sanitizedError},
 		{backlog.ActionRelease, 1, 0, backlog.TaskWaiting, 0, ""},
 	} {
 		claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: tt.maxAttempts}))
@@ -137,12 +141,12 @@ func testClaimUpdates(h *harness) {
 		task := h.task(claim.ID)
 		assert.Equal(h, backlog.ClaimResult{State: tt.state, Due: task.Due}, result, tt.action)
 		assert.Equal(h, []any{tt.state, tt.attempt, tt.lastError}, []any{task.State, task.Attempt, task.LastError}, tt.action)
-		changed := task.Finished
+		updatedAt := task.Finished
 		if tt.state == backlog.TaskWaiting || tt.state == backlog.TaskRunning {
 			assert.Zero(h, task.Finished, tt.action)
-			changed = task.Due.Add(-tt.delay)
+			updatedAt = task.Due.Add(-tt.delay)
 		}
-		assert.WithinRange(h, changed, task.Created, h.storeTime(), tt.action)
+		assert.WithinRange(h, updatedAt, task.Created, h.storeTime(), tt.action)
 		if tt.state != backlog.TaskRunning {
 			h.expectNotOpen(errorOf(h.tryUpdate(claim, backlog.ActionComplete, 0)), tt.state)
 		}
@@ -193,10 +197,10 @@ func testUniqueKeys(h *harness) {
 	for _, state := range taskStates {
 		task := backlog.NewTask{Group: emails, UniqueKey: string(state)}
 		id := h.taskInState(task, state)
-		again, err := h.tasks().Enqueue(h.context(), task)
+		secondResult, err := h.tasks().Enqueue(h.context(), task)
 		require.NoError(h, err)
-		assert.Equal(h, h.task(id).Finished.IsZero(), again.Duplicate, state)
-		assert.Equal(h, again.Duplicate, again.ID == id, state)
+		assert.Equal(h, h.task(id).Finished.IsZero(), secondResult.Duplicate, state)
+		assert.Equal(h, secondResult.Duplicate, secondResult.ID == id, state)
 		assert.ErrorIs(h, errorOf(h.tasks().RequeueTask(h.context(), id)), backlog.ErrTaskNotRequeueable, state)
 	}
 	h.enqueue(backlog.NewTask{Group: newsEmails, UniqueKey: "waiting"})
@@ -244,18 +248,18 @@ func testTaskLists(h *harness) {
 	for _, state := range taskStates {
 		ids = append(ids, h.taskInState(backlog.NewTask{Group: emails, Delay: lease}, state))
 	}
-	oldest := h.enqueue(backlog.NewTask{Group: emails})
+	oldestID := h.enqueue(backlog.NewTask{Group: emails})
 	h.ageTasks(2 * lease)
-	upper := backlog.GroupName{Channel: "jobs", Group: "Z"} // Bytewise, it precedes "emails".
-	delayed := h.enqueue(backlog.NewTask{Group: upper, Delay: lease})
-	news := h.taskInState(backlog.NewTask{Group: newsEmails}, backlog.TaskDead)
+	uppercaseGroup := backlog.GroupName{Channel: "jobs", Group: "Z"} // "Z" sorts before "emails" in byte order.
+	delayedID := h.enqueue(backlog.NewTask{Group: uppercaseGroup, Delay: lease})
+	newsID := h.taskInState(backlog.NewTask{Group: newsEmails}, backlog.TaskDead)
 
 	h.expectTasks(backlog.TaskFilter{Limit: 5}, true, ids...)
-	h.expectTasks(backlog.TaskFilter{AfterID: ids[4], Limit: 3}, false, oldest, delayed, news)
-	h.expectTasks(backlog.TaskFilter{Channel: "news", Limit: 9}, false, news)
-	h.expectTasks(backlog.TaskFilter{Group: "Z", Limit: 9}, false, delayed)
-	h.expectTasks(backlog.TaskFilter{State: backlog.TaskDead, Limit: 9}, false, ids[3], news)
-	h.expectTasks(backlog.TaskFilter{Channel: "jobs", Group: "emails", State: backlog.TaskWaiting, Limit: 9}, false, ids[0], oldest)
+	h.expectTasks(backlog.TaskFilter{AfterID: ids[4], Limit: 3}, false, oldestID, delayedID, newsID)
+	h.expectTasks(backlog.TaskFilter{Channel: "news", Limit: 9}, false, newsID)
+	h.expectTasks(backlog.TaskFilter{Group: "Z", Limit: 9}, false, delayedID)
+	h.expectTasks(backlog.TaskFilter{State: backlog.TaskDead, Limit: 9}, false, ids[3], newsID)
+	h.expectTasks(backlog.TaskFilter{Channel: "jobs", Group: "emails", State: backlog.TaskWaiting, Limit: 9}, false, ids[0], oldestID)
 
 	list := func(channel string, after backlog.GroupName, limit int) []backlog.GroupStats {
 		groups, err := h.tasks().ListGroups(h.context(), channel, after, limit)
@@ -266,14 +270,14 @@ func testTaskLists(h *harness) {
 		return groups
 	}
 	want := []backlog.GroupStats{
-		{Group: upper, Waiting: 1},
-		{Group: emails, Waiting: 2, Running: 1, Completed: 1, Dead: 1, Canceled: 1, OldestWaitingID: oldest, OldestWaitingAge: 2 * lease},
+		{Group: uppercaseGroup, Waiting: 1},
+		{Group: emails, Waiting: 2, Running: 1, Completed: 1, Dead: 1, Canceled: 1, OldestWaitingID: oldestID, OldestWaitingAge: 2 * lease},
 		{Group: newsEmails, Dead: 1},
 	}
 	assert.Equal(h, want, list("", backlog.GroupName{}, 9))
-	assert.Equal(h, want[1:2], list("", upper, 1))
+	assert.Equal(h, want[1:2], list("", uppercaseGroup, 1))
 	assert.Equal(h, want[:2], list("jobs", backlog.GroupName{}, 9))
-	assert.Equal(h, want[2:], list("news", upper, 9))
+	assert.Equal(h, want[2:], list("news", uppercaseGroup, 9))
 	assert.Empty(h, list("jobs", emails, 9))
 }
 
@@ -290,12 +294,12 @@ func testTaskSummary(h *harness) {
 	assert.Zero(h, summarize(), "no task is due")
 
 	h.taskInState(backlog.NewTask{Group: emails}, backlog.TaskDead)
-	waiting := h.enqueue(backlog.NewTask{Group: newsEmails})
+	waitingID := h.enqueue(backlog.NewTask{Group: newsEmails})
 	h.ageTasks(3 * lease)
 	assert.Equal(h, 3*lease, summarize().OldestDueAge.Round(lease))
-	h.update(h.claimTask(waiting), backlog.ActionFailPermanently, 0)
-	assert.Equal(h, 2*lease, summarize().OldestDueAge.Round(lease), "an expired lease is due")
-	assert.WithinDuration(h, h.task(waiting).Finished, summarize().LastDead, 0)
+	h.update(h.claimTask(waitingID), backlog.ActionFailPermanently, 0)
+	assert.Equal(h, 2*lease, summarize().OldestDueAge.Round(lease), "a task whose lease has expired counts as due")
+	assert.WithinDuration(h, h.task(waitingID).Finished, summarize().LastDead, 0)
 }
 
 func testTaskRetention(h *harness) {
@@ -303,14 +307,14 @@ func testTaskRetention(h *harness) {
 	for _, state := range taskStates {
 		ids = append(ids, h.taskInState(backlog.NewTask{Group: emails}, state))
 	}
-	expectAfter := func(d time.Duration, want ...int64) {
+	expectRemainingAfter := func(d time.Duration, want ...int64) {
 		h.ageTasks(d)
 		h.hooks.Sweep(h.T, h.Store)
 		h.expectTasks(backlog.TaskFilter{Limit: 9}, false, want...)
 	}
-	expectAfter(backlog.DefaultTaskRetention-time.Hour, ids...)
-	expectAfter(2*time.Hour, ids[0], ids[1], ids[3])
-	expectAfter(backlog.DefaultDeadTaskRetention-backlog.DefaultTaskRetention, ids[0], ids[1])
+	expectRemainingAfter(backlog.DefaultTaskRetention-time.Hour, ids...)
+	expectRemainingAfter(2*time.Hour, ids[0], ids[1], ids[3]) // the waiting, running and dead tasks
+	expectRemainingAfter(backlog.DefaultDeadTaskRetention-backlog.DefaultTaskRetention, ids[0], ids[1])
 	assert.Greater(h, h.enqueue(backlog.NewTask{Group: emails}), ids[4], "IDs must not be reused")
 }
 
@@ -358,9 +362,9 @@ func testRejectedTaskCalls(h *harness) {
 			assert.Equal(h, field, asError[*backlog.LimitError](h, field, err).Field)
 		}
 	}
-	canceled, cancel := context.WithCancel(ctx)
+	canceledCtx, cancel := context.WithCancel(ctx)
 	cancel()
-	assert.ErrorIs(h, errorOf(s.Enqueue(canceled, backlog.NewTask{Group: emails})), context.Canceled)
+	assert.ErrorIs(h, errorOf(s.Enqueue(canceledCtx, backlog.NewTask{Group: emails})), context.Canceled)
 	h.expectTasks(backlog.TaskFilter{Limit: 9}, false, claim.ID)
 	assert.Equal(h, claim.Task, h.task(claim.ID))
 }
@@ -410,8 +414,8 @@ func (h *harness) claimTask(id int64) backlog.Claim {
 	return claim
 }
 
-// tryUpdate waits for an update. The update's Error field contains bytes that stores must
-// replace.
+// tryUpdate calls UpdateClaim and waits for the result. The update's Error field contains
+// a NUL and invalid UTF-8, which stores must replace with U+FFFD.
 func (h *harness) tryUpdate(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) (result backlog.ClaimResult, err error) {
 	update := backlog.ClaimUpdate{ID: claim.ID, Group: claim.Group, LeaseToken: claim.LeaseToken, Action: action, Duration: d, Error: "failed \x00 \xff"}
 	done := make(chan struct{})
@@ -452,6 +456,8 @@ func (h *harness) expectTasks(filter backlog.TaskFilter, wantMore bool, want ...
 	assert.Equal(h, wantMore, more)
 }
 
+// expectNotOpen asserts that err is a TaskNotOpenError with the given state. That error
+// means the task has finished or is not leased to the caller.
 func (h *harness) expectNotOpen(err error, state backlog.TaskState) {
 	assert.Equal(h, state, asError[*backlog.TaskNotOpenError](h, string(state), err).State)
 }

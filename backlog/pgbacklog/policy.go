@@ -14,7 +14,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// codeTooManyPolicies is raised by the schema's _set_policy.
+// codeTooManyPolicies is a custom SQLSTATE raised by the SQL function _set_policy.
 const codeTooManyPolicies = "FN005"
 
 // policyLockTimeout limits the wait for the policy lock during Open.
@@ -39,20 +39,21 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	return s.committer.setPolicy(ctx, p)
 }
 
-// setPolicy is idempotent, so it retries after an unknown outcome. Only one caller at a
-// time waits in the database.
+// setPolicy stores p. The write is idempotent, so it is retried if it is unknown whether
+// the commit succeeded. policySlot admits one caller at a time, so that blocked callers
+// do not use up the connection pool.
 func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
-	var frames *int64
+	var backlogFrames *int64
 	if p.Backlog != nil {
 		n := int64(*p.Backlog)
-		frames = &n
+		backlogFrames = &n
 	}
 	retryCtx, cancel := withDefaultTimeout(ctx, c.cfg.RetryTimeout)
 	defer cancel()
 	err := c.runDirect(retryCtx, c.policySlot, &item{op: &operation{retryable: true}}, func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 		var changed bool
 		err := c.transact(ctx, conn, timeouts, []any{&changed}, c.setPolicySQL,
-			p.Channel, p.Prefix, frames, p.RetentionAge, p.StreamRetention, c.rowLockTimeoutMillis(timeouts))
+			p.Channel, p.Prefix, backlogFrames, p.RetentionAge, p.StreamRetention, c.rowLockTimeoutMillis(timeouts))
 		if hasCode(err, codeTooManyPolicies) {
 			return &rejectedError{backlog.ErrTooManyPolicies}
 		}
@@ -80,19 +81,19 @@ func (s *Store) Policies(ctx context.Context) ([]backlog.Policy, error) {
 
 func scanPolicy(row pgx.CollectableRow) (backlog.Policy, error) {
 	var p backlog.Policy
-	var frames, age, retention *int64
-	if err := row.Scan(&p.Channel, &p.Prefix, &frames, &age, &retention); err != nil {
+	var backlogFrames, age, retention *int64
+	if err := row.Scan(&p.Channel, &p.Prefix, &backlogFrames, &age, &retention); err != nil {
 		return p, err
 	}
-	if frames != nil {
-		n := uint64(*frames)
+	if backlogFrames != nil {
+		n := uint64(*backlogFrames)
 		p.Backlog = &n
 	}
 	p.RetentionAge, p.StreamRetention = optionalDuration(age), optionalDuration(retention)
 	return p, nil
 }
 
-// optionalDuration converts microseconds; nil stays nil.
+// optionalDuration converts n microseconds to a duration. It returns nil if n is nil.
 func optionalDuration(n *int64) *time.Duration {
 	if n == nil {
 		return nil
@@ -107,18 +108,19 @@ func (s *Store) setDefaultBacklog(ctx context.Context, conn *pgxpool.Conn) error
 		return nil
 	}
 	var changed bool
-	// READ COMMITTED makes another replica's change visible after waiting for its lock.
+	// The statement may wait for another replica that is changing the policy. READ
+	// COMMITTED lets it see that change once the wait ends.
 	err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
 		return tx.QueryRow(ctx, s.sql.setDefaultBacklog, *s.cfg.Backlog, policyLockTimeout.Milliseconds()).Scan(&changed)
 	})
-	var pg *pgconn.PgError
+	var pgErr *pgconn.PgError
 	switch {
 	case err == nil && !changed:
 	case err == nil:
 		s.logger.Info("default backlog changed", "schema", s.cfg.Schema, "backlog", *s.cfg.Backlog)
 	case hasCode(err, codeTooManyPolicies):
 		return fmt.Errorf("set the default backlog: %w (or start without setting a default backlog)", backlog.ErrTooManyPolicies)
-	case hasCode(err, codeLockNotAvailable) || !errors.As(err, &pg):
+	case hasCode(err, codeLockNotAvailable) || !errors.As(err, &pgErr):
 		return fmt.Errorf("set the default backlog: %w", unavailable(err))
 	default:
 		return fmt.Errorf("set the default backlog: %w", err)

@@ -42,10 +42,10 @@ var stalls = map[string]stall{
 	},
 	"stream locked": {
 		begin: func(t *testing.T, _ *Store, url string) func() {
-			external := pgtest.Dial(t, url)
-			pgtest.Exec(t, external, "begin")
-			pgtest.Exec(t, external, "select from fanfare.streams where scope = 's' for update")
-			return func() { pgtest.Exec(t, external, "rollback") }
+			lockHolder := pgtest.Dial(t, url)
+			pgtest.Exec(t, lockHolder, "begin")
+			pgtest.Exec(t, lockHolder, "select from fanfare.streams where scope = 's' for update")
+			return func() { pgtest.Exec(t, lockHolder, "rollback") }
 		},
 	},
 	"commit hangs": {
@@ -53,7 +53,9 @@ var stalls = map[string]stall{
 			admin := pgtest.Dial(t, url)
 			release := blockCommits(t, admin)
 			testenv.Eventually(t, "the store's commit to wait for the standby", func() bool {
-				submit(t.Context(), s, publication("before", "x")) // the setting applies asynchronously
+				// blockCommits takes effect asynchronously, so publish until a commit
+				// blocks.
+				submit(t.Context(), s, publication("before", "x"))
 				return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 			})
 			return release
@@ -80,40 +82,40 @@ func TestPublish_Stalled(t *testing.T) {
 const stallQueueBytes = 1 << 20 // MaxQueuedBytes during a stall
 
 func testStall(t *testing.T, stall stall) {
-	server := pgtest.Start(t) // the NOTIFY lock is cluster-wide
+	server := pgtest.Start(t) // a dedicated server, because some stalls affect every database
 	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedBytes = stallQueueBytes })
 	head := mustPublish(t, s, publication("s", "0")).Position
-	end := sync.OnceFunc(stall.begin(t, s, url))
-	defer end()
+	endStall := sync.OnceFunc(stall.begin(t, s, url))
+	defer endStall()
 
-	deadline := time.Second
+	timeout := time.Second
 	if stall.wantErr != nil {
-		deadline = testenv.Timeout
+		timeout = testenv.Timeout
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), deadline)
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
-	// Only the first publishes have the deadline. The rest must fill the queue, however
-	// long it takes to submit them.
-	const withDeadline = 20
+	// Only the first numWithDeadline publishes use ctx. The remaining publishes use
+	// fillCtx, which has no deadline, so that they fill the queue even on a slow machine.
+	const numWithDeadline = 20
 	fillCtx, cancelFill := context.WithCancel(t.Context())
 	defer cancelFill()
-	var all []*pendingPublish
+	var publishes []*pendingPublish
 	rejected := 0
 	for i := range 200 {
 		p := publication("s", fmt.Sprintf("%d ", i))
 		p.Payload = append(p.Payload, bytes.Repeat([]byte("x"), 16<<10)...)
 		p.Ephemeral = i%10 == 9 && stall.wantErr == nil // simulateFullQueue affects only durable frames
-		if i < withDeadline {
-			all = append(all, submit(ctx, s, p))
+		if i < numWithDeadline {
+			publishes = append(publishes, submit(ctx, s, p))
 		} else {
-			all = append(all, submit(fillCtx, s, p))
+			publishes = append(publishes, submit(fillCtx, s, p))
 		}
 		require.LessOrEqual(t, queuedBytes(s), int64(stallQueueBytes))
 	}
 	requireReadsWork(t, s, head)
-	for i, p := range all {
-		if i == withDeadline && stall.wantErr == nil {
+	for i, p := range publishes {
+		if i == numWithDeadline && stall.wantErr == nil {
 			cancelFill()
 		}
 		_, err := p.wait(t)
@@ -130,26 +132,27 @@ func testStall(t *testing.T, stall stall) {
 	}
 	requireReadsWork(t, s, head)
 	if stall.wantErr != nil {
-		// In the other stalls, a transaction may still be in flight.
+		// Only publishes that fail immediately leave the queue empty. When publishes
+		// block, a transaction may still be in flight.
 		assert.Zero(t, queuedBytes(s))
 	}
 
 	// Canceled items occupy the queue until their transaction ends.
-	var noDeadline *pendingPublish
+	var waitingPublish *pendingPublish
 	testenv.Eventually(t, "free queue capacity", func() bool {
-		noDeadline = submit(t.Context(), s, publication("s", "waiting"))
-		return noDeadline.isPending() || !errors.Is(noDeadline.err, backlog.ErrPublishQueueFull)
+		waitingPublish = submit(t.Context(), s, publication("s", "waiting"))
+		return waitingPublish.isPending() || !errors.Is(waitingPublish.err, backlog.ErrPublishQueueFull)
 	})
 	if stall.wantErr != nil {
-		_, err := noDeadline.wait(t)
+		_, err := waitingPublish.wait(t)
 		assert.True(t, stall.allows(err))
 	}
-	end()
+	endStall()
 	if stall.wantErr == nil {
-		noDeadline.requireSuccess(t)
+		waitingPublish.requireSuccess(t)
 	}
 	publishEventually(t, s, publication("s", "after"))
-	requireStoredMatchesResults(t, url, all)
+	requireStoredMatchesResults(t, url, publishes)
 	testenv.Eventually(t, "the queue to drain", func() bool { return queuedBytes(s) == 0 })
 }
 
@@ -160,8 +163,8 @@ func queuedBytes(s *Store) int64 {
 }
 
 // requireStoredMatchesResults compares stream "s" with the publish results. Each payload
-// starts with the index of its result.
-func requireStoredMatchesResults(t *testing.T, url string, all []*pendingPublish) {
+// starts with the index of its entry in publishes.
+func requireStoredMatchesResults(t *testing.T, url string, publishes []*pendingPublish) {
 	t.Helper()
 	count := map[int]int{}
 	for _, payload := range storedPayloads(t, pgtest.Dial(t, url), "s") {
@@ -170,7 +173,7 @@ func requireStoredMatchesResults(t *testing.T, url string, all []*pendingPublish
 			count[i]++
 		}
 	}
-	for i, p := range all {
+	for i, p := range publishes {
 		if p.err == nil || errors.Is(p.err, backlog.ErrOutcomeUnknown) {
 			require.LessOrEqual(t, count[i], 1, "frame %d", i)
 		} else {
@@ -183,39 +186,39 @@ func requireStoredMatchesResults(t *testing.T, url string, all []*pendingPublish
 // called.
 func blockCommits(t *testing.T, admin *pgx.Conn) (release func()) {
 	t.Helper()
-	reload := func(sql string) func() {
+	execAndReload := func(sql string) func() {
 		return func() {
 			_, _ = admin.Exec(context.Background(), sql)
 			_, _ = admin.Exec(context.Background(), `select pg_reload_conf()`)
 		}
 	}
-	release = reload(`alter system reset synchronous_standby_names`)
+	release = execAndReload(`alter system reset synchronous_standby_names`)
 	t.Cleanup(release)
-	reload(`alter system set synchronous_standby_names = 'missing'`)()
+	execAndReload(`alter system set synchronous_standby_names = 'missing'`)()
 	return release
 }
 
-// holdNotifyLock stalls a notifying commit, which then holds the cluster-wide NOTIFY
-// lock until release is called.
+// holdNotifyLock blocks the commit of a transaction that has called pg_notify. That
+// transaction holds the cluster-wide NOTIFY lock until release is called.
 func holdNotifyLock(t *testing.T, url string) (release func()) {
 	t.Helper()
 	admin, notifier := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `create table external_table (n int)`)
-	free := blockCommits(t, admin)
+	unblockCommits := blockCommits(t, admin)
 	var stop atomic.Bool
-	stuck := make(chan error, 1)
-	go func() { // repeat until a commit blocks, since the setting applies asynchronously
+	notifierResult := make(chan error, 1)
+	go func() { // repeat until a commit blocks, since blockCommits takes effect asynchronously
 		var err error
 		for err == nil && !stop.Load() {
 			_, err = notifier.Exec(t.Context(), `with n as (insert into external_table values (1) returning pg_notify('external', 'x')) select from n`)
 		}
-		stuck <- err
+		notifierResult <- err
 	}()
 	awaitStandbyWait(t, admin)
 	stop.Store(true)
 	return func() {
-		free()
-		assert.NoError(t, <-stuck)
+		unblockCommits()
+		assert.NoError(t, <-notifierResult)
 	}
 }
 
@@ -238,12 +241,13 @@ func TestPublish_NotifyLockHeld(t *testing.T) {
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
 	release := holdNotifyLock(t, url)
 
-	noDeadline := submit(t.Context(), s, publication("s", "waiting"))
-	// Keep later frames out of this transaction.
+	waitingPublish := submit(t.Context(), s, publication("s", "waiting"))
+	// Wait until this publish is committing, so that later frames cannot join its
+	// transaction.
 	testenv.Eventually(t, "the commit to block on the lock", func() bool {
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_locks where locktype = 'object' and not granted)`)
 	})
-	noDeadlineBatch := runConcurrently(1, func(int) error { return publishBatch(context.Background(), s, "waiting", "t", "u") })
+	batchResult := runConcurrently(1, func(int) error { return publishBatch(context.Background(), s, "waiting", "t", "u") })
 	awaitOperations(t, s, 1)
 	require.NoError(t, retryIfOutcomeUnknown(2*time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
@@ -275,16 +279,16 @@ func TestPublish_NotifyLockHeld(t *testing.T) {
 	require.GreaterOrEqual(t, n, 90)
 	require.LessOrEqual(t, n, 100)
 	require.ErrorIs(t, closeStream(t.Context(), s, "s"), backlog.ErrPublishQueueFull)
-	require.True(t, noDeadline.isPending())
-	require.Empty(t, noDeadlineBatch)
+	require.True(t, waitingPublish.isPending())
+	require.Empty(t, batchResult)
 	requireReadsWork(t, s, head)
 
 	release()
-	noDeadline.requireSuccess(t)
+	waitingPublish.requireSuccess(t)
 	for _, p := range accepted {
 		p.requireSuccess(t)
 	}
-	require.NoError(t, <-noDeadlineBatch)
+	require.NoError(t, <-batchResult)
 	require.Equal(t, []string{"0", "waiting"}, storedPayloads(t, admin, "s"))
 	require.Equal(t, want, storedPayloads(t, admin, "w"))
 	require.Empty(t, storedPayloads(t, admin, "v"))
@@ -320,7 +324,7 @@ func requireReadsWork(t *testing.T, s *Store, head backlog.Position) {
 }
 
 // When the store's own commit hangs, only the frames in that commit get an unknown
-// outcome. Frames queued behind it fail definitely.
+// outcome. Frames that are still queued get an error that guarantees they were not stored.
 func TestPublish_CommitHangs(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
@@ -332,16 +336,16 @@ func TestPublish_CommitHangs(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	var inCommit *pendingPublish
-	lastKey := 0 // earlier frames may commit, since the setting applies asynchronously
+	var committingPublish *pendingPublish
+	lastKey := 0 // earlier frames may commit, since blockCommits takes effect asynchronously
 	testenv.Eventually(t, "the store's commit to wait for the standby", func() bool {
-		if inCommit == nil || !inCommit.isPending() {
+		if committingPublish == nil || !committingPublish.isPending() {
 			lastKey++
-			inCommit = submit(ctx, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey)))
+			committingPublish = submit(ctx, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey)))
 		}
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
-	behind := submit(ctx, s, keyed(publication("s", "behind"), "behind"))
+	queuedPublish := submit(ctx, s, keyed(publication("s", "behind"), "behind"))
 	require.ErrorIs(t, retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
@@ -358,9 +362,9 @@ func TestPublish_CommitHangs(t *testing.T) {
 	}
 	require.GreaterOrEqual(t, rejected, 10)
 	cancel()
-	_, err := inCommit.wait(t)
+	_, err := committingPublish.wait(t)
 	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
-	_, err = behind.wait(t)
+	_, err = queuedPublish.wait(t)
 	require.ErrorIs(t, err, context.Canceled)
 	readCtx, cancelRead := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancelRead()
@@ -370,5 +374,6 @@ func TestPublish_CommitHangs(t *testing.T) {
 	release()
 	require.True(t, mustPublish(t, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey))).Duplicate)
 	require.False(t, mustPublish(t, s, keyed(publication("s", "behind"), "behind")).Duplicate)
+	// The stream holds "0", the frames numbered 1 to lastKey, and "behind".
 	require.Equal(t, 1+lastKey+1, len(storedPayloads(t, admin, "s")))
 }

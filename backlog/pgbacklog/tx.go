@@ -22,6 +22,7 @@ const (
 	modeAtomic = "atomic" // wait for locked streams, and store all frames or none
 )
 
+// SQL function calls. The schema name is prepended to each.
 const (
 	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int, $13::boolean[], null, $14::boolean[])"
 	publishOneCall  = "._publish_one($1::text, $2::text, $3::bytea, $4::text, $5::text, $6::text, $7::text, $8::bigint, $9::bigint, $10::boolean, $11::text, $12::int, $13::boolean, $14::boolean)"
@@ -31,10 +32,12 @@ const (
 	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
 )
 
-// publishSelect precedes publishCall and publishOneCall. See _begin_publish for the last column.
+// publishSelect is the select list for publishCall and publishOneCall. The last column is
+// the number of microseconds that the call waited for another batch to finish, or null if
+// it did not wait. The SQL function _begin_publish sets that value.
 const publishSelect = "select status, epoch, sequence, nullif(current_setting('fanfare.lock_wait', true), '')::bigint from "
 
-// beginSQL pins the isolation level that the functions rely on, whatever the
+// beginSQL pins the isolation level that the SQL functions rely on, whatever the
 // role's default is.
 const beginSQL = "begin isolation level read committed"
 
@@ -47,17 +50,18 @@ const (
 	commitLockTimeoutSQL = "select set_config('lock_timeout', $1::text, true)"
 )
 
-// The lock timeout is the smaller of maxLockTimeout and this fraction of
-// deadlock_timeout. Fanfare thus backs off and retries before the deadlock detector can
-// choose an application's transaction as its victim.
+// The lock timeout is deadlockTimeoutFraction times the result of lockWaitLimitSQL, up to
+// maxLockTimeout. It is therefore shorter than deadlock_timeout, so Fanfare backs off and
+// retries before the deadlock detector can abort an application's transaction.
 const (
 	maxLockTimeout          = 800 * time.Millisecond
 	deadlockTimeoutFraction = 0.8
 )
 
-// lockWaitLimitSQL returns deadlock_timeout in milliseconds, capped at half of
-// statement_timeout and transaction_timeout. Those two would fail a waiting publish,
-// whereas a lock timeout is retried.
+// lockWaitLimitSQL returns the smallest of deadlock_timeout, statement_timeout/2 and
+// transaction_timeout/2, in milliseconds. The lock timeout must expire first, because a
+// publish is retried after a lock timeout but fails after a statement or transaction
+// timeout.
 const lockWaitLimitSQL = `select min(setting::bigint / case name when 'deadlock_timeout' then 1 else 2 end) from pg_settings
  where name in ('deadlock_timeout', 'statement_timeout', 'transaction_timeout') and setting <> '0'`
 
@@ -154,8 +158,8 @@ func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
 // preparedKey is set in a connection's CustomData once prepare has run.
 const preparedKey = "fanfare.committer.prepared"
 
-// prepare runs once per connection, since the server may have restarted or failed over.
-// It derives the lock timeout from lockWaitLimitSQL.
+// prepare derives the lock timeout from the server's settings. It does so for every new
+// connection, because the settings may have changed in a restart or failover.
 func (c *committer) prepare(ctx context.Context, conn *pgxpool.Conn) error {
 	data := conn.Conn().PgConn().CustomData()
 	if data[preparedKey] != nil {
@@ -239,22 +243,25 @@ func (c *committer) publishOne(ctx context.Context, conn *pgxpool.Conn, mode str
 	return []result{{status, position(epoch.Int64, sequence.Int64)}}, nil
 }
 
-// commitPublish is like transact, but omits BEGIN and COMMIT for an ordinary group commit.
-// It also records a group commit's wait for the schema lock.
-func (c *committer) commitPublish(ctx context.Context, conn *pgxpool.Conn, mode string, timeouts lockTimeouts, row []any, sql string, args ...any) error {
+// commitPublish is like transact, but omits BEGIN and COMMIT in modeBatch if there are no
+// custom timeouts. In modeBatch it also records how long the statement waited for another
+// batch to finish.
+func (c *committer) commitPublish(ctx context.Context, conn *pgxpool.Conn, mode string, timeouts lockTimeouts, dest []any, sql string, args ...any) error {
 	var waitMicros pgtype.Int8
-	row = append(row, &waitMicros)
+	dest = append(dest, &waitMicros)
 	if mode == modeBatch {
 		defer func() { c.lockWaitMicros.Store(waitMicros.Int64) }()
 	}
 	if mode == modeBatch && timeouts == (lockTimeouts{}) && !c.needsBegin.Load() {
-		err := c.autocommit(ctx, conn, row, sql, args...)
+		err := c.autocommit(ctx, conn, dest, sql, args...)
 		if !hasCode(err, codeSerializationFailure) {
 			return err
 		}
+		// The SQL function raises this error if the role's default isolation level is not
+		// READ COMMITTED. Use an explicit BEGIN from now on.
 		c.needsBegin.Store(true)
 	}
-	return c.transact(ctx, conn, timeouts, row, sql, args...)
+	return c.transact(ctx, conn, timeouts, dest, sql, args...)
 }
 
 func position(epoch, sequence int64) backlog.Position {
@@ -306,7 +313,7 @@ func setOptional[T comparable](array *[]T, n, i int, value T) {
 
 // autocommit runs a single-row statement in an implicit transaction. A nil error means
 // that it committed. Use classifyTxError to interpret any other result.
-func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []any, sql string, args ...any) error {
+func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, dest []any, sql string, args ...any) error {
 	return c.withConnRecovery(ctx, conn, func() error {
 		rows, err := conn.Query(ctx, sql, args...)
 		if err != nil {
@@ -317,7 +324,7 @@ func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []an
 			rows.Close()
 			return cmp.Or(rows.Err(), errNoRow)
 		}
-		if err := rows.Scan(row...); err != nil {
+		if err := rows.Scan(dest...); err != nil {
 			return err
 		}
 		rows.Close()
@@ -331,11 +338,13 @@ func (c *committer) autocommit(ctx context.Context, conn *pgxpool.Conn, row []an
 
 var errNoRow = errors.New("query returned no row")
 
-// transact runs a single-row statement between BEGIN and COMMIT in one round trip. It
-// enforces timeouts.limit, failing with errStatementTimeout, but the caller must pass the row
-// timeout to the statement. A nil error means that the transaction committed.
-func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, row []any, sql string, args ...any) error {
-	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, timeouts, row, sql, args) })
+// transact runs a single-row statement between BEGIN and COMMIT in one round trip, and
+// scans the row into dest. A nil error means that the transaction committed.
+//
+// If timeouts.limit expires, transact returns errStatementTimeout. It does not enforce
+// timeouts.rowLock; the caller must pass that timeout to the statement in args.
+func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, dest []any, sql string, args ...any) error {
+	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, timeouts, dest, sql, args) })
 	if timeouts.limit > 0 && hasCode(err, codeQueryCanceled) {
 		return fmt.Errorf("%w: %w", errStatementTimeout, err)
 	}
@@ -350,15 +359,16 @@ func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, ru
 		err = run()
 	}
 	if hasCode(err, codeReadOnly) || conn.Conn().IsClosed() && ctx.Err() == nil {
-		// After a demotion, reconnecting may reach the new primary. After a lost
-		// connection, the others are probably dead too, and using them would produce
-		// more unknown outcomes.
+		// A read-only error suggests that the server is now a standby, and reconnecting
+		// may reach the new primary. If this connection was lost, the pool's other
+		// connections are probably dead too, and publishes sent on them would have
+		// unknown outcomes.
 		c.pool.Reset()
 	}
 	return err
 }
 
-func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, row []any, sql string, args []any) error {
+func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, dest []any, sql string, args []any) error {
 	if timeouts.firstStream != nil {
 		timeouts.limit /= 2 // split between awaitStreamSQL and the main statement
 	}
@@ -377,7 +387,7 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeou
 	}
 	batch.Queue("commit")
 	results := conn.SendBatch(ctx, &batch)
-	err := readTransaction(results, setupCount, batch.Len(), row)
+	err := readTransaction(results, setupCount, batch.Len(), dest)
 	// A connection error after COMMIT's response does not affect the outcome.
 	_ = results.Close()
 	if err != nil {
@@ -387,18 +397,18 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeou
 }
 
 // readTransaction reads the results of a pipelined transaction. It skips setupCount
-// statements, scans the main statement into row, and checks the remaining statements up
+// statements, scans the main statement into dest, and checks the remaining statements up
 // to COMMIT. totalCount is the number of statements in the pipeline.
-func readTransaction(results pgx.BatchResults, setupCount, totalCount int, row []any) error {
+func readTransaction(results pgx.BatchResults, setupCount, totalCount int, dest []any) error {
 	for range setupCount {
 		if _, err := results.Exec(); err != nil {
 			return &beginError{err}
 		}
 	}
-	if err := results.QueryRow().Scan(row...); err != nil {
+	if err := results.QueryRow().Scan(dest...); err != nil {
 		return err
 	}
-	for range totalCount - setupCount - 2 {
+	for range totalCount - setupCount - 2 { // excludes the main statement and COMMIT
 		if _, err := results.Exec(); err != nil {
 			return err
 		}
@@ -415,7 +425,7 @@ func readTransaction(results pgx.BatchResults, setupCount, totalCount int, row [
 
 // rollback ends a failed transaction, so that the pool can keep the connection.
 func rollback(ctx context.Context, conn *pgxpool.Conn) {
-	if conn.Conn().IsClosed() || conn.Conn().PgConn().TxStatus() == 'I' {
+	if conn.Conn().IsClosed() || conn.Conn().PgConn().TxStatus() == 'I' { // 'I' is idle: no open transaction
 		return
 	}
 	// If this fails, Release sees the connection's state and closes it.

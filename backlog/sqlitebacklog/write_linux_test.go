@@ -18,12 +18,12 @@ import (
 )
 
 var (
-	_ = registerChildRole("mount", childMounts)
-	_ = registerChildRole("full disk", childFillsDisk)
+	_ = registerChildRole("mount", mountSmallTmpfs)
+	_ = registerChildRole("full disk", checkFullTmpfs)
 )
 
-// This test needs permission to mount a tmpfs. Without it, TestStore_FileSizeLimit and
-// TestStore_DiskFull cover the same error paths.
+// This test is skipped without permission to mount a tmpfs. TestStore_FileSizeLimit and
+// TestStore_DiskFull cover the same error paths and need no such permission.
 func TestStore_FullFileSystem(t *testing.T) {
 	childInMountNamespace := func(role string) *exec.Cmd {
 		c := childCommand(t, role, realTempDir(t))
@@ -42,34 +42,37 @@ func TestStore_FullFileSystem(t *testing.T) {
 	require.False(t, failed, output)
 }
 
-// childMounts mounts a private 2 MiB tmpfs.
-func childMounts(dir string) error {
+// mountSmallTmpfs mounts a private 2 MiB tmpfs.
+func mountSmallTmpfs(dir string) error {
 	if err := syscall.Mount("none", "/", "", syscall.MS_REC|syscall.MS_PRIVATE, ""); err != nil {
 		return err
 	}
 	return syscall.Mount("none", dir, "tmpfs", 0, "size=2m")
 }
 
-func childFillsDisk(dir string) error {
-	if err := childMounts(dir); err != nil {
+// checkFullTmpfs runs in a child process. It verifies the errors that a store returns
+// when its file system is full.
+func checkFullTmpfs(dir string) error {
+	if err := mountSmallTmpfs(dir); err != nil {
 		return err
 	}
 	d := disk{path: filepath.Join(dir, "fanfare.db"), wantErr: backlog.ErrDiskFull}
-	d.setFree = func(bytes int64) error { return setFreeSpace(filepath.Join(dir, "ballast"), bytes) }
+	d.setFree = func(bytes int64) error { return setFreeSpace(filepath.Join(dir, "filler"), bytes) }
 	d.whenFull = func() error {
-		other := filepath.Join(dir, "other.db")
-		_, err := Open(context.Background(), Config{Path: other})
-		if err == nil || !strings.Contains(err.Error(), strconv.Quote(other)) || !strings.Contains(err.Error(), "full") || !strings.Contains(err.Error(), "free some space") {
-			return fmt.Errorf("open a new file: %w", err)
+		newPath := filepath.Join(dir, "other.db")
+		_, err := Open(context.Background(), Config{Path: newPath})
+		if err == nil || !strings.Contains(err.Error(), strconv.Quote(newPath)) || !strings.Contains(err.Error(), "full") || !strings.Contains(err.Error(), "free some space") {
+			return fmt.Errorf("open a new database: want a disk-full error with the path and a remedy, got: %w", err)
 		}
 		return nil
 	}
 	return d.check()
 }
 
-// setFreeSpace sizes a ballast file so that the given number of bytes stay free.
-func setFreeSpace(ballast string, bytes int64) error {
-	file, err := os.Create(ballast)
+// setFreeSpace fills the file system by writing to fillerPath, then truncates that file
+// to free the given number of bytes.
+func setFreeSpace(fillerPath string, bytes int64) error {
+	file, err := os.Create(fillerPath)
 	if err != nil {
 		return err
 	}

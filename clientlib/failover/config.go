@@ -48,9 +48,10 @@ type Config struct {
 	// Hub is the hub's --grpc address: unix:///PATH, or a loopback host:port. It is
 	// required unless Mode is LocalOnly.
 	Hub string
-	// Database is the PostgreSQL URL that the local server uses. It must name the hub's
-	// database, already migrated, and a role with a server's privileges. It is required
-	// unless Mode is HubOnly.
+	// Database is the PostgreSQL URL that the local server uses. It is required unless
+	// Mode is HubOnly. The URL must point to the same database that the hub uses, and the
+	// schema must already be migrated. The role needs the same privileges as any other
+	// Fanfare server.
 	//
 	// The local server holds one LISTEN connection and up to 10 others (two or three
 	// under light load).
@@ -67,8 +68,8 @@ type Config struct {
 	// default is 5 s.
 	ConnectTimeout time.Duration
 	// AckTimeout limits the wait for the hub's first response to a subscription. A
-	// working hub responds within 20 s even if its database is down. The default is 30
-	// s.
+	// working hub responds within 20 s even if its database is down. The default is
+	// 30 s.
 	AckTimeout time.Duration
 	// RestartWait is how long calls wait for a draining hub to restart before the Conn
 	// fails over. The default is 5 s; a negative value disables waiting.
@@ -87,8 +88,8 @@ type Config struct {
 	// slog.Default().
 	Logger *slog.Logger
 	// OnFailover, if not nil, is called after each switch from the hub to the local
-	// server, with the reason and the underlying error. It must not block, because calls
-	// wait for it.
+	// server, with the reason and the underlying error. It must not block, because RPCs
+	// on the Conn are delayed until it returns.
 	OnFailover func(Reason, error)
 }
 
@@ -136,20 +137,18 @@ func (c *Config) validate() error {
 	return errors.Join(c.storeConfig(c.Database).Check(), c.storeConfig(c.ListenDatabase).Check())
 }
 
-// storeConfig returns the local server's store configuration. The pools are small because
-// they serve a single process. Publishing uses up to seven connections: one for group
-// commits, two for streams that another transaction has locked (Lanes), one for batches,
-// one for retention policies and two in a shared pool.
+// storeConfig returns the local server's store configuration. The connection limits are
+// low because the local server is used by a single process.
 func (c *Config) storeConfig(url string) pgbacklog.Config {
 	return pgbacklog.Config{
 		URL:        url,
 		Schema:     c.Schema,
 		Instance:   c.Instance,
 		Logger:     c.Logger,
-		Lanes:      2,
-		BatchConns: 1,
-		LoadConns:  1,
-		PageConns:  2,
+		Lanes:      2, // for publishing to streams that another transaction has locked
+		BatchConns: 1, // for batch publishes
+		LoadConns:  1, // for loading streams into memory
+		PageConns:  2, // for replaying older frames
 	}
 }
 

@@ -41,9 +41,10 @@ var signedURLFields = []string{expiresField, signatureField, identityField, quot
 // The signature covers the method (GET, also valid for HEAD), base path, streams and expiry
 // time. Clients may change the start, format and heartbeat parameters.
 //
-// It also covers the optional parameters "identity" and "quota". A Fanfare server or edge
-// counts all URLs with the same identity against one subscription quota, so set it to the
-// user's ID before signing. "quota" is reserved for the URLs that a server signs.
+// The signature also covers the optional parameters "identity" and "quota". Fanfare
+// counts all URLs with the same identity against one subscription quota, so set
+// "identity" to the user's ID before signing. Do not set "quota"; it is reserved for URLs
+// that a Fanfare server signs itself.
 type Signer struct {
 	// MaxStreams limits the streams in a URL and should match [Config.MaxStreams]. Zero
 	// or less means 50. Set it before calling Sign.
@@ -73,7 +74,7 @@ func NewSigner(keys ...[]byte) (*Signer, error) {
 
 // Sign returns a copy of u with the query parameters "expires" and "signature". The URL
 // must address a [Handler] and may have a prefix before /v1/streams. The expiry time is
-// truncated to seconds and must be in the future, by at most [MaxSignedURLLifetime].
+// truncated to seconds and must be between now and [MaxSignedURLLifetime] from now.
 func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 	lifetime := time.Until(expires)
 	if lifetime <= 0 || lifetime > MaxSignedURLLifetime {
@@ -97,22 +98,22 @@ func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 
 // findStreams parses the streams of a URL that may have a path prefix. The base path can
 // also occur in the prefix or in stream names, so findStreams tries each occurrence. At
-// most one of them is valid.
+// most one occurrence starts a valid stream path.
 func (s *Signer) findStreams(path string, query url.Values) (streams []clientlib.Stream, err error) {
 	limit := s.MaxStreams
 	setDefault(&limit, defaultMaxStreams)
 	err = fmt.Errorf("URL path does not contain %s", basePath)
 	for end := len(path); ; {
-		at := strings.LastIndex(path[:end], basePath)
-		if at < 0 {
+		start := strings.LastIndex(path[:end], basePath)
+		if start < 0 {
 			return nil, err
 		}
-		if rest := path[at+len(basePath):]; rest == "" || rest[0] == '/' {
-			if streams, err = parseStreams(path[at:], query, limit); err == nil {
+		if rest := path[start+len(basePath):]; rest == "" || rest[0] == '/' {
+			if streams, err = parseStreams(path[start:], query, limit); err == nil {
 				return streams, nil
 			}
 		}
-		end = at
+		end = start
 	}
 }
 
@@ -126,16 +127,16 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 			return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: err.Error()}
 		}
 	}
-	expiry, given := query.Get(expiresField), []byte(query.Get(signatureField))
+	expiry, gotSignature := query.Get(expiresField), []byte(query.Get(signatureField))
 	valid := false
 	for _, k := range s.keys { // try all keys, so that timing does not reveal which matched
-		valid = hmac.Equal([]byte(signature(k, streams, query)), given) || valid
+		valid = hmac.Equal([]byte(signature(k, streams, query)), gotSignature) || valid
 	}
-	unix, err := strconv.ParseInt(expiry, 10, 64)
+	unixSeconds, err := strconv.ParseInt(expiry, 10, 64)
 	if !valid || err != nil {
 		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Message: "missing or invalid URL signature"}
 	}
-	expires := time.Unix(unix, 0)
+	expires := time.Unix(unixSeconds, 0)
 	switch lifetime := time.Until(expires); {
 	case lifetime <= 0:
 		return Grant{}, &Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "signed URL has expired"}
@@ -150,22 +151,23 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 // different stream lists cannot collide.
 func signature(key []byte, streams []clientlib.Stream, query url.Values) string {
 	sorted := slices.SortedFunc(slices.Values(streams), func(a, b clientlib.Stream) int {
+		// Sort by channel, then scope. Doubling gives the channel comparison precedence.
 		return strings.Compare(a.Channel, b.Channel)*2 + strings.Compare(a.Scope, b.Scope)
 	})
 	h := hmac.New(sha256.New, key)
-	field := func(s string) {
+	writeField := func(s string) {
 		_ = binary.Write(h, binary.BigEndian, uint32(len(s)))
 		h.Write([]byte(s))
 	}
-	field("fanfare signed URL 2")
-	field(http.MethodGet)
-	field(basePath)
-	field(query.Get(expiresField))
-	field(query.Get(identityField))
-	field(query.Get(quotaField))
+	writeField("fanfare signed URL 2") // identifies the signature format and its version
+	writeField(http.MethodGet)
+	writeField(basePath)
+	writeField(query.Get(expiresField))
+	writeField(query.Get(identityField))
+	writeField(query.Get(quotaField))
 	for _, stream := range sorted {
-		field(stream.Channel)
-		field(stream.Scope)
+		writeField(stream.Channel)
+		writeField(stream.Scope)
 	}
 	return base64.RawURLEncoding.EncodeToString(h.Sum(nil))
 }

@@ -26,7 +26,7 @@ func newSigner(t testing.TB, keys ...[]byte) *sse.Signer {
 	return s
 }
 
-func signFor(t testing.TB, s *sse.Signer, target string, lifetime time.Duration) (*url.URL, error) {
+func signWithLifetime(t testing.TB, s *sse.Signer, target string, lifetime time.Duration) (*url.URL, error) {
 	t.Helper()
 	u, err := url.Parse(target)
 	require.NoError(t, err)
@@ -35,7 +35,7 @@ func signFor(t testing.TB, s *sse.Signer, target string, lifetime time.Duration)
 
 func sign(t testing.TB, s *sse.Signer, target string) string {
 	t.Helper()
-	signed, err := signFor(t, s, target, time.Minute)
+	signed, err := signWithLifetime(t, s, target, time.Minute)
 	require.NoError(t, err)
 	return signed.String()
 }
@@ -64,13 +64,15 @@ func TestSigner_Verify(t *testing.T) {
 		{"without a signature", streamPath, 401},
 		{"malformed signature", streamPath + "?expires=1&signature=%21", 401},
 		{"malformed expiry", streamPath + "?expires=x&signature=AAAA", 401},
-		// A proxy and the handler could disagree on which of two values counts.
+		// Repeated parameters are rejected, because a proxy and the handler might each
+		// use a different value.
 		{"repeated expiry", sign(t, s, streamPath) + "&expires=1", 401},
 		{"with a second signature", sign(t, s, streamPath) + "&signature=AAAA", 401},
-		// Non-canonical base64 decodes to the same bytes.
+		// Non-canonical base64 is rejected even though it decodes to the correct
+		// signature.
 		{"with a flipped padding bit", flipPaddingBit(sign(t, s, streamPath)), 401},
 		{"with a line break in its signature", strings.Replace(sign(t, s, streamPath), "signature=", "signature=%0A", 1), 401},
-		{"shifted boundary between names", strings.NewReplacer("channel=ab", "channel=a", "scope=c", "scope=bc").Replace(sign(t, s, "/v1/streams?channel=ab&scope=c")), 401},
+		{"character moved from channel to scope", strings.NewReplacer("channel=ab", "channel=a", "scope=c", "scope=bc").Replace(sign(t, s, "/v1/streams?channel=ab&scope=c")), 401},
 	} {
 		require.Equal(t, c.want, h.status(c.target), c.name)
 	}
@@ -78,9 +80,9 @@ func TestSigner_Verify(t *testing.T) {
 
 // flipPaddingBit flips an unused bit of the base64 signature at the end of a URL.
 func flipPaddingBit(signed string) string {
-	const letters = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+	const alphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 	last := len(signed) - 1
-	return signed[:last] + string(letters[strings.IndexByte(letters, signed[last])^1])
+	return signed[:last] + string(alphabet[strings.IndexByte(alphabet, signed[last])^1])
 }
 
 func TestSigner_KeyRotation(t *testing.T) {
@@ -102,14 +104,14 @@ func TestSigner_RejectsInvalidInput(t *testing.T) {
 	}
 	s := newSigner(t, key1)
 	for _, lifetime := range []time.Duration{-time.Second, sse.MaxSignedURLLifetime + time.Minute} {
-		_, err := signFor(t, s, streamPath, lifetime)
+		_, err := signWithLifetime(t, s, streamPath, lifetime)
 		require.Error(t, err, lifetime)
 	}
 	for _, target := range []string{
 		"/other", "/v1/streams", "/v1/streams?stream=%zz",
 		"/v1/streamsfoo?channel=a", "/v1/streams2/orders/1", "/v1/streams/orders/1/v1/streamsfoo",
 	} {
-		_, err := signFor(t, s, target, time.Minute)
+		_, err := signWithLifetime(t, s, target, time.Minute)
 		require.Error(t, err, target)
 	}
 }
@@ -133,7 +135,7 @@ func TestSigner_MaxStreams(t *testing.T) {
 	for limit, allowed := range map[int]bool{0: false, 60: false, 61: true} {
 		s := newSigner(t, key1)
 		s.MaxStreams = limit
-		_, err := signFor(t, s, target, time.Minute)
+		_, err := signWithLifetime(t, s, target, time.Minute)
 		require.Equal(t, allowed, err == nil, "limit %d: %v", limit, err)
 	}
 }

@@ -26,7 +26,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// unusualDefaults are non-default PostgreSQL session settings that Fanfare must tolerate.
+// unusualDefaults are uncommon PostgreSQL role settings that Fanfare must tolerate.
 var unusualDefaults = []string{
 	"default_transaction_isolation = serializable", "search_path = ''", "synchronous_commit = off",
 	"statement_timeout = '20s'", "lock_timeout = '1ms'", "idle_in_transaction_session_timeout = '10s'",
@@ -36,6 +36,8 @@ var unusualDefaults = []string{
 
 func TestPgBouncer_DocumentedSetups(t *testing.T) {
 	t.Parallel()
+	// In flags, POOLER and DIRECT are placeholders for the URLs of PgBouncer and
+	// PostgreSQL.
 	for _, tt := range []struct {
 		name, mode, flags string
 		needsNewVersion   bool
@@ -52,22 +54,24 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 			for name, defaults := range map[string][]string{"standard": nil, "unusual": unusualDefaults} {
 				t.Run(fmt.Sprintf("%s/%s/%s defaults", tt.name, version, name), func(t *testing.T) {
 					t.Parallel()
-					direct := pgtest.NewDatabase(t)
-					admin := pgtest.Dial(t, direct)
+					directURL := pgtest.NewDatabase(t)
+					admin := pgtest.Dial(t, directURL)
 					for _, setting := range defaults {
 						pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
 					}
-					urls := strings.NewReplacer("DIRECT", direct, "POOLER", startPgBouncer(t, version, tt.mode, direct))
-					requireDeliveryAndReplay(t, strings.Fields(urls.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")
-					requireTaskRoundTrip(t, urls.Replace(strings.Fields(tt.flags)[1]))
+					urlReplacer := strings.NewReplacer("DIRECT", directURL, "POOLER", startPgBouncer(t, version, tt.mode, directURL))
+					requireDeliveryAndReplay(t, strings.Fields(urlReplacer.Replace(tt.flags+" --backlog 1000000")), tt.name != "poll")
+					requireTaskRoundTrip(t, urlReplacer.Replace(strings.Fields(tt.flags)[1]))
 				})
 			}
 		}
 	}
 }
 
-// requireDeliveryAndReplay runs one replica that migrates and delivers live frames, and then another
-// that replays them from the table. flags must start with --store URL.
+// requireDeliveryAndReplay starts two servers in turn. The first migrates the schema and
+// delivers a frame live. The second replays that frame from the database and, if
+// withTraffic is set, also handles a sustained publish load. flags must start with
+// --store URL.
 func requireDeliveryAndReplay(t *testing.T, flags []string, withTraffic bool) {
 	start := time.Now()
 	frame := clienttest.Frame("é", "\x00\xff\\074")
@@ -103,9 +107,9 @@ func requireTaskRoundTrip(t *testing.T, url string) {
 	store, err := pgbacklog.Open(ctx, pgbacklog.Config{URL: url})
 	require.NoError(t, err)
 	t.Cleanup(store.Close)
-	var running errgroup.Group
-	running.Go(func() error { return store.Run(ctx) })
-	t.Cleanup(func() { require.NoError(t, running.Wait()) })
+	var group errgroup.Group
+	group.Go(func() error { return store.Run(ctx) })
+	t.Cleanup(func() { require.NoError(t, group.Wait()) })
 
 	task := backlog.NewTask{Group: backlog.GroupName{Channel: "é", Group: "NULL"}, Payload: []byte("\x00\xff"), UniqueKey: "k"}
 	for range 3 {

@@ -13,11 +13,12 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// These tests cover the periodic check, which compares each resident stream with the
-// store and refreshes (rereads) the streams that changed.
+// These tests cover the periodic check, which compares each stream held in memory with
+// the store and refreshes (rereads) the streams that changed. The default interval is 30
+// s, so sleeping for 31 s lets one check run.
 
-// mutateStore edits the orders stream directly.
-func (fx *fixture) mutateStore(change func(s *fakeStream, n *fakeEpoch)) {
+// mutateStore edits the orders stream in the fake store without notifying the hub.
+func (fx *fixture) mutateStore(change func(s *fakeStream, epoch *fakeEpoch)) {
 	fx.store.mu.Lock()
 	defer fx.store.mu.Unlock()
 	s := fx.store.streams[orders]
@@ -34,9 +35,11 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 			fx.publishMany(orders, 5, 5)
 		},
 		"stream removed":      func(fx *fixture) { fx.store.remove(orders) },
-		"head origin changed": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, n *fakeEpoch) { n.headOrigin ^= 1 }) },
+		"head origin changed": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, epoch *fakeEpoch) { epoch.headOrigin ^= 1 }) },
 		"commits lost": func(fx *fixture) {
-			fx.mutateStore(func(_ *fakeStream, n *fakeEpoch) { n.head, n.rows = n.head-1, n.rows[:len(n.rows)-1] })
+			fx.mutateStore(func(_ *fakeStream, epoch *fakeEpoch) {
+				epoch.head, epoch.rows = epoch.head-1, epoch.rows[:len(epoch.rows)-1]
+			})
 		},
 		"rows deleted externally": func(fx *fixture) { fx.store.trim(orders, 2) },
 		"backlog limit lowered": func(fx *fixture) {
@@ -54,20 +57,22 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, 5)
 				fx.subscribe(orders, Oldest()).expectCaughtUp()
-				fx.bus.setDropAll(true) // without OnMissed, which would refresh before the check does
+				// Drop the announcements silently. Reporting the loss through OnMissed
+				// would trigger a refresh before the periodic check runs.
+				fx.bus.setDropAll(true)
 				change(fx)
 				fx.bus.setDropAll(false)
-				before := fx.store.loadCount()
+				loadsBefore := fx.store.loadCount()
 				time.Sleep(31 * time.Second)
-				require.NotEqual(t, before, fx.store.loadCount(), "the change must trigger a refresh")
+				require.NotEqual(t, loadsBefore, fx.store.loadCount(), "the change must trigger a refresh")
 				loadsAfterRefresh := fx.store.loadCount()
 				time.Sleep(2 * time.Minute)
 				require.LessOrEqual(t, fx.store.loadCount()-loadsAfterRefresh, 1) // a stream with ephemeral frames may need a second read
-				late, _, err := subscribe(t.Context(), fx.hub, orders, Live())
+				newSub, _, err := subscribe(t.Context(), fx.hub, orders, Live())
 				require.NoError(t, err)
-				defer late.Close()
+				defer newSub.Close()
 				if name != "stream closed" && name != "stream removed" {
-					require.Equal(t, fx.store.head(orders), late.Position())
+					require.Equal(t, fx.store.head(orders), newSub.Position())
 				}
 			})
 		})
@@ -104,25 +109,26 @@ func TestCheck_SkipsUpToDateStreams(t *testing.T) {
 				loads, checks := fx.store.loadCount(), fx.hub.Stats().Checks
 				time.Sleep(2 * time.Minute)
 				require.Zero(t, fx.store.loadCount()-loads)
-				require.Equal(t, uint64(4), fx.hub.Stats().Checks-checks)
+				require.Equal(t, uint64(4), fx.hub.Stats().Checks-checks, "want one check every 30 s")
 			})
 		})
 	}
 }
 
-// Age limits use the store's clock, which drifts from the hub's and must be reread.
+// Age limits are measured by the store's clock. That clock drifts from the hub's clock,
+// so the hub must reread it periodically.
 func TestCheck_RereadsStoreClock(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.retentionAge = time.Hour
 		fx.publishMany(orders, 0, 1)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
-		before := fx.store.loadCount()
+		loadsBefore := fx.store.loadCount()
 		time.Sleep(maxClockExtrapolation)
-		require.Zero(t, fx.store.loadCount()-before)
+		require.Zero(t, fx.store.loadCount()-loadsBefore)
 		for range 3 {
-			before = fx.store.loadCount()
+			loadsBefore = fx.store.loadCount()
 			time.Sleep(maxClockExtrapolation + time.Minute)
-			n := fx.store.loadCount() - before
+			n := fx.store.loadCount() - loadsBefore
 			require.GreaterOrEqual(t, n, 1)
 			require.LessOrEqual(t, n, 2)
 		}
@@ -163,7 +169,8 @@ func TestCheck_FallsBackToRefresh(t *testing.T) {
 	})
 }
 
-// A check's timeout must not be mistaken for shutdown, which is not logged.
+// A check that times out must be logged. The hub must not mistake the timeout for a
+// cancellation during shutdown, which it does not log.
 func TestCheck_LogsTimeout(t *testing.T) {
 	var log testenv.Logs
 	cfg := Config{Logger: log.Logger(), ReadTimeout: time.Second}
@@ -182,6 +189,8 @@ func TestCheck_LogsTimeout(t *testing.T) {
 
 func TestCheck_SpreadOverInterval(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		// This many streams need three check queries per 30 s interval, or one every 10
+		// s.
 		const streams = 2500
 		var group errgroup.Group
 		for i := range streams {
@@ -209,7 +218,7 @@ func TestCheck_SpreadOverInterval(t *testing.T) {
 	})
 }
 
-// withPollingHub is withHub in poll mode.
+// withPollingHub is like withHub, but the hub gets no announcements and polls every second.
 func withPollingHub(t *testing.T, test func(t *testing.T, fx *fixture)) {
 	t.Helper()
 	withHub(t, Config{PollOnly: true, ResyncInterval: time.Second}, func(t *testing.T, fx *fixture) {
@@ -236,7 +245,7 @@ func TestPollOnly_DeliversWithinInterval(t *testing.T) {
 				fx.publishMany(orders, 3+i, 1)
 				s.readFrames(4 + i)
 				require.LessOrEqual(t, time.Since(startedAt), time.Second)
-				time.Sleep(time.Duration(i) * 77 * time.Millisecond)
+				time.Sleep(time.Duration(i) * 77 * time.Millisecond) // vary the offset within the poll interval
 			}
 			startedAt := time.Now()
 			last := fx.bus.close(orders)
@@ -248,46 +257,46 @@ func TestPollOnly_DeliversWithinInterval(t *testing.T) {
 
 func TestPollOnly_EphemeralStreamStartsWithGap(t *testing.T) {
 	withPollingHub(t, func(t *testing.T, fx *fixture) {
-		other := streamName(7)
-		fx.publishMany(other, 0, 3)
+		durableStream := streamName(7)
+		fx.publishMany(durableStream, 0, 3)
 		fx.publishMany(orders, 0, 3)
 		fx.publishEphemerals(orders, 0, 1)
 		head := fx.store.head(orders)
-		var all []*subscriber
-		for range 2 { // first from a load, then from the tail
+		var subscribers []*subscriber
+		for range 2 { // the first pass loads the stream; the second finds it in memory
 			for _, start := range []Start{Oldest(), Live(), Last(1), After(head)} {
 				s := fx.subscribe(orders, start)
-				g := s.expectGap(GapEphemeralMaybeMissed)
-				p := s.subscribed.ResumeAfter
-				require.Equal(t, p, g.ResumeAfter)
-				require.Equal(t, p, g.Requested)
-				require.Equal(t, head, g.Head)
+				gap := s.expectGap(GapEphemeralMaybeMissed)
+				resumeAfter := s.subscribed.ResumeAfter
+				require.Equal(t, resumeAfter, gap.ResumeAfter)
+				require.Equal(t, resumeAfter, gap.Requested)
+				require.Equal(t, head, gap.Head)
 				require.Empty(t, s.all)
 				s.expectCaughtUp()
-				all = append(all, s)
+				subscribers = append(subscribers, s)
 			}
-			ahead := fx.subscribe(orders, After(backlog.Position{Epoch: head.Epoch, Sequence: head.Sequence + 1}))
-			ahead.expectGap(GapEphemeralMaybeMissed)
-			ahead.expectGap(GapAhead)
-			ahead.expectCaughtUp()
-			all = append(all, ahead)
+			aheadSub := fx.subscribe(orders, After(backlog.Position{Epoch: head.Epoch, Sequence: head.Sequence + 1}))
+			aheadSub.expectGap(GapEphemeralMaybeMissed)
+			aheadSub.expectGap(GapAhead)
+			aheadSub.expectCaughtUp()
+			subscribers = append(subscribers, aheadSub)
 		}
-		durable := fx.subscribe(other, Oldest())
-		durable.expectCaughtUp()
+		durableSub := fx.subscribe(durableStream, Oldest())
+		durableSub.expectCaughtUp()
 		fx.publishMany(orders, 3, 2)
-		fx.publishMany(other, 3, 2)
+		fx.publishMany(durableStream, 3, 2)
 		time.Sleep(5 * time.Second)
-		for _, s := range append(all, durable) {
-			s.readUntil("the frames", func() bool { return len(s.durable) >= 2 && s.durable[len(s.durable)-1] == "4" })
+		for _, s := range append(subscribers, durableSub) {
+			s.readUntil("the last published frame", func() bool { return len(s.durable) >= 2 && s.durable[len(s.durable)-1] == "4" })
 			s.expectIdle()
 		}
 	})
 }
 
 func TestPollOnly_FirstEphemeralFrameYieldsGap(t *testing.T) {
-	for _, exists := range []bool{true, false} {
+	for _, streamExists := range []bool{true, false} {
 		withPollingHub(t, func(t *testing.T, fx *fixture) {
-			if exists {
+			if streamExists {
 				fx.publishMany(orders, 0, 1)
 			}
 			s := fx.subscribe(orders, Live())
@@ -301,10 +310,10 @@ func TestPollOnly_FirstEphemeralFrameYieldsGap(t *testing.T) {
 			fx.publishEphemerals(orders, 1, 1)
 			time.Sleep(5 * time.Second)
 			s.expectIdle()
-			later := fx.subscribe(orders, Live())
-			later.expectGap(GapEphemeralMaybeMissed)
-			later.expectCaughtUp()
-			later.expectIdle()
+			newSub := fx.subscribe(orders, Live())
+			newSub.expectGap(GapEphemeralMaybeMissed)
+			newSub.expectCaughtUp()
+			newSub.expectIdle()
 			s.expectIdle()
 		})
 	}
@@ -313,17 +322,17 @@ func TestPollOnly_FirstEphemeralFrameYieldsGap(t *testing.T) {
 func TestPollOnly_LoadReportsGapOnce(t *testing.T) {
 	withPollingHub(t, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
-		running := fx.subscribe(orders, Live())
-		running.expectCaughtUp()
+		existingSub := fx.subscribe(orders, Live())
+		existingSub.expectCaughtUp()
 		fx.publishEphemerals(orders, 0, 1)
 		s := fx.subscribe(orders, After(backlog.Position{Epoch: 1, Sequence: 77}))
-		running.expectGap(GapEphemeralMaybeMissed)
+		existingSub.expectGap(GapEphemeralMaybeMissed)
 		s.expectGap(GapEphemeralMaybeMissed)
 		s.expectGap(GapAhead)
 		s.expectCaughtUp()
 		time.Sleep(5 * time.Second)
 		synctest.Wait()
-		running.expectIdle()
+		existingSub.expectIdle()
 		s.expectIdle()
 	})
 }

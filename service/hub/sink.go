@@ -16,13 +16,14 @@ var _ backlog.Sink = (*Hub)(nil)
 const minResyncDelay = time.Second
 
 // OnListen implements [backlog.Sink]. It schedules a refresh (a reread from the store) of
-// every resident stream.
+// every resident stream, that is, every stream that the hub holds in memory.
 func (h *Hub) OnListen(session backlog.ListenSession) {
-	// Announcements may have been lost before this session. Count that outage first, so
-	// that every store read in this session sees it.
+	// Announcements may have been lost before this session. Increment the outage count
+	// first, so that every store read in this session sees the new count.
 	h.outages.Add(1)
-	// Store the ID before scheduling refreshes. A concurrent load then either sees the
-	// new ID and retries, or has already created a tail that gets refreshed.
+	// Store the ID before scheduling refreshes. A concurrent stream load then either sees
+	// the new ID and retries, or has already put the stream's frames in memory, in which
+	// case the refresh updates them.
 	h.sessionID.Store(session.ID)
 	h.origin.Store(session.Origin)
 	h.disconnected.Store(false)
@@ -34,27 +35,30 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 // store in the next listen session.
 func (h *Hub) OnDisconnect(error) {
 	h.setStatus(false)
-	// Some subscriptions wait for announcements before they start, and none will arrive
-	// now. Set the flag first, so that no more subscriptions begin waiting. The scheduler
-	// then queues a store read for those that already are.
+	// Some subscriptions wait for announcements before they start, but no announcements
+	// arrive while disconnected. Set the flag first, so that no more subscriptions begin
+	// waiting. The scheduler then queues a store read for the subscriptions that are
+	// already waiting.
 	h.disconnected.Store(true)
 	signal(h.disconnectSignal)
 }
 
-// IsResident implements [backlog.Sink]. A stream becomes resident before its first load,
-// so if the bus skipped an announcement, the first load still sees that commit.
+// IsResident implements [backlog.Sink]. The bus may skip announcements for streams that
+// are not resident. This is safe because a stream becomes resident before it is first
+// loaded from the store, so the load sees every commit whose announcement was skipped.
 func (h *Hub) IsResident(stream backlog.StreamName) bool { return h.lookupStream(stream) != nil }
 
 // Announce implements [backlog.Sink].
 func (h *Hub) Announce(announcements []backlog.Announcement) {
-	at := arrival{origin: h.origin.Load(), outages: h.outages.Load()}
+	arrivalInfo := arrival{origin: h.origin.Load(), outages: h.outages.Load()}
 	for i := range announcements {
 		a := &announcements[i]
 		if s := h.lookupStream(a.Stream); s != nil {
-			s.announce(a, at, &h.sinkHooks)
+			s.announce(a, arrivalInfo, &h.sinkHooks)
 		}
 	}
-	// Wake after the whole batch, so that subscriptions get its frames in one delivery.
+	// Wake subscriptions only after the whole batch, so that they receive all of the
+	// batch's frames in one delivery.
 	h.sinkHooks.call()
 }
 
@@ -67,7 +71,7 @@ func (h *Hub) Resync() {
 
 // OnMissed implements [backlog.Sink].
 func (h *Hub) OnMissed() {
-	// Count the outage first, so that the refreshes see it.
+	// Increment the outage count first, so that the refreshes see the new count.
 	h.outages.Add(1)
 	h.Resync()
 }
@@ -81,7 +85,7 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 	defer timer.Stop()
 	resync := h.resyncSignal
 	var resyncAllowed, overdueCheck <-chan time.Time
-	var awaiting []*stream
+	var awaitingStreams []*stream
 	for {
 		select {
 		case <-ctx.Done():
@@ -100,17 +104,17 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 				s.requeueDeferredStarts()
 			}
 		case <-h.awaitingAnnouncements.ready:
-			awaiting = append(awaiting, h.awaitingAnnouncements.poll(math.MaxInt)...)
+			awaitingStreams = append(awaitingStreams, h.awaitingAnnouncements.poll(math.MaxInt)...)
 			if overdueCheck == nil {
 				overdueCheck = time.After(overdueCheckInterval)
 			}
 		case <-overdueCheck:
-			var overdue []*stream
+			var overdueStreams []*stream
 			overdueCheck = nil
-			if overdue, awaiting = splitOverdue(awaiting); len(awaiting) > 0 {
+			if overdueStreams, awaitingStreams = splitOverdue(awaitingStreams); len(awaitingStreams) > 0 {
 				overdueCheck = time.After(overdueCheckInterval)
 			}
-			h.queueRefreshes(overdue)
+			h.queueRefreshes(overdueStreams)
 		case <-timer.C:
 			streams, next := schedule.next(h.residentStreams)
 			h.queueCheck(streams)
@@ -133,7 +137,9 @@ func (h *Hub) queueRefreshes(streams []*stream) {
 	h.refreshes.push(queued...)
 }
 
-// setStatus records a status change. Only the bus's goroutine calls it.
+// setStatus records whether the bus is listening. statusVersion increases with each
+// change: it is even while listening and odd while disconnected. Only the bus's goroutine
+// calls setStatus.
 func (h *Hub) setStatus(listening bool) {
 	if n := h.statusVersion.Load(); h.cfg.StatusNotices && (n%2 == 0) != listening {
 		h.statusVersion.Store(n + 1)
@@ -142,8 +148,8 @@ func (h *Hub) setStatus(listening bool) {
 }
 
 // initialStatusVersion returns the most recent statusVersion at which the bus was
-// connected. A new subscription starts from it, so it gets a Status if the bus
-// disconnected after its load.
+// connected. A new subscription starts from this version, so that it receives a Status
+// notice if the bus has disconnected since the stream was loaded.
 func (h *Hub) initialStatusVersion() uint32 { return h.statusVersion.Load() &^ 1 }
 
 // wakeAll wakes every waiting subscription to deliver a status change.

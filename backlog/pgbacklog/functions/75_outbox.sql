@@ -1,17 +1,19 @@
 -- The outbox: application transactions (senders) insert rows by calling send. The sequencer,
 -- a background loop that runs on one replica at a time, moves the rows into streams.
 --
--- Senders notify only while a sequencer is idle, because notifying transactions commit one
--- at a time. A sender that does not notify holds an advisory lock (the sender lock), in
--- shared mode, until its transaction ends. The sequencer becomes idle only after it has
--- requested notifications, found the sender lock free and then emptied the outbox, so no
--- wake-up is lost. The request expires unless it is renewed, so senders do not notify while
--- no replica is running.
+-- PostgreSQL commits transactions that use NOTIFY one at a time, so senders notify only
+-- when the sequencer has requested notifications. The request expires unless it is
+-- renewed, so senders do not notify while no replica is running.
+--
+-- A sender that does not notify holds an advisory lock (the sender lock), in shared mode,
+-- until its transaction ends. The sequencer becomes idle only after it has requested
+-- notifications, found the sender lock free and then emptied the outbox, so no wake-up is
+-- lost.
 
 -- Returns the advisory lock key of the sender lock. The planner inlines this function and
 -- the next two.
 create or replace function _sender_lock() returns bigint language sql stable as $$
-  select hashint8extended('outbox'::regclass::bigint, 11) -- a constant in cached plans
+  select hashint8extended('outbox'::regclass::bigint, 11) -- the OID is constant in cached plans; 11 is a hash seed
 $$;
 
 create or replace function _wake_requested() returns boolean language sql volatile as $$
@@ -22,8 +24,9 @@ create or replace function _wake_sequencer() returns text language sql volatile 
   select pg_notify('fanfare_' || current_schema()::text || '_send', '')::text
 $$;
 
--- Returns whether no sender holds the sender lock. Senders notify while the sequencer holds
--- the lock, so this function releases it at once by rolling back a subtransaction.
+-- Returns whether the sender lock is free, by trying to acquire it. A sender that cannot
+-- get the lock has to notify, so this function releases the lock at once. It does so by
+-- raising and catching an exception, which rolls back the subtransaction.
 create or replace function _sender_lock_is_free() returns boolean language plpgsql volatile as $$
 begin
   if not pg_try_advisory_xact_lock(_sender_lock()) then return false; end if;
@@ -32,9 +35,10 @@ exception when no_data_found then
   return true;
 end $$;
 
--- PostgreSQL cannot prepare a transaction that has notified. On servers that allow prepared
--- transactions, this deferred trigger notifies once it is known how the transaction ends.
--- The sequencer finds the rows of a prepared transaction by polling.
+-- PREPARE TRANSACTION fails in a transaction that has used NOTIFY. On servers that allow
+-- prepared transactions, the notification is therefore left to this deferred trigger,
+-- which skips it if the transaction is being prepared. The sequencer finds the rows of a
+-- prepared transaction by polling.
 create or replace function _wake_unless_preparing() returns trigger
 language plpgsql security definer set search_path from current as $$
 begin
@@ -57,9 +61,10 @@ begin
   update outbox set created = created where ctid = p_row;
 end $$;
 
--- Implements send. It runs once per row in triggers, so the usual call executes one
--- statement, and only arguments that might be invalid go through _check_frame. A payload
--- over the limit is an error, unless p_only_if_fits is set; the result is then false.
+-- Implements send. Row-level triggers call it once per row, so it must be fast: the usual
+-- call executes one statement, and _check_frame runs only if the arguments fail a quick
+-- test. A payload over the size limit raises an error, or returns false if p_only_if_fits
+-- is set. If p_by_pointer is set, the frame's NOTIFY omits the payload.
 create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb, p_by_pointer boolean,
   p_seal boolean default false, p_only_if_fits boolean default false) returns boolean language plpgsql volatile as $$
 declare
@@ -79,20 +84,24 @@ begin
     returning ctid into v_row;
     exit when found;
     if p_only_if_fits then return false; end if;
-    -- This raises an error unless the limit has just been increased.
+    -- Raise the error for the payload. If the size limit has just been increased, there is
+    -- no error and the loop retries the insert.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
   end loop;
-  -- One notification covers the transaction. A rollback to a savepoint undoes both the
-  -- notification and this setting.
+  -- One notification per transaction and schema is enough. fanfare.wake_scheduled holds
+  -- the search_path of the schema that was last notified. A rollback to a savepoint
+  -- undoes both the notification and the setting.
   if current_setting('fanfare.wake_scheduled', true) = current_setting('search_path') then return true; end if;
-  -- The second check detects a sequencer that became idle just before the lock was taken.
+  -- Notify if the sequencer requested it or the sender lock is unavailable. The second
+  -- call to _wake_requested detects a sequencer that became idle just before the lock was
+  -- taken.
   if (case when _wake_requested() then true when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested() else true end) then
     if current_setting('max_prepared_transactions') = '0' then
       v_ignored := _wake_sequencer();
     else
       v_ignored := _wake_at_commit(v_row);
     end if;
-    v_ignored := set_config('fanfare.wake_scheduled', current_setting('search_path'), true); -- identifies the schema
+    v_ignored := set_config('fanfare.wake_scheduled', current_setting('search_path'), true);
   end if;
   return true;
 end $$;
@@ -158,8 +167,10 @@ end $$;
 -- last_id is the last row handled. locked maps "CHANNEL<tab>SCOPE" to the first row left
 -- behind for each locked stream, or is null.
 --
--- If a row's content causes an error, the batch is halved until it excludes that row or
--- consists of it. Other errors, such as lock timeouts, are not a row's fault and propagate.
+-- If a row's content causes an error, the first half of the batch is retried, repeatedly,
+-- until the batch succeeds or only the bad row remains. That row is moved to
+-- dead_letters. Errors unrelated to content, such as lock timeouts, propagate to the
+-- caller.
 create or replace function _publish_outbox(p_ids bigint[], p_mode text, p_lock_timeout_ms int, out last_id bigint, out locked jsonb)
 language plpgsql volatile as $$
 declare
@@ -189,6 +200,8 @@ begin
     end;
   end loop;
 
+  -- Statuses from _publish: 0 stored, 4 no sequence numbers left, 5 stream locked, 7
+  -- sealed.
   if 0 <> any (v_status) then
     perform _dead_letter(u.id, case u.status when 4 then 'sequence numbers exhausted' when 7 then 'stream is sealed' else 'publish status ' || u.status end)
        from unnest(b.id, v_status) u(id, status) where u.status not in (0, 5);
@@ -198,13 +211,14 @@ begin
     b.id := array(select u.id from unnest(b.id, v_status) u(id, status) where u.status = 0);
   end if;
   if cardinality(p_ids) >= _outbox_batch_rows() or last_id < p_ids[cardinality(p_ids)] then
-    -- A bulk send can be published faster than subscribers read. Exempt its frames from
-    -- early trimming (settings.grace_rows and grace_bytes), like the frames of a long
-    -- transaction that called publish.
+    -- The batch is full, so frames may be published faster than subscribers can read
+    -- them. Recording the streams in late_commits exempts these frames from early
+    -- trimming (settings.grace_rows and grace_bytes). Streams with less than 1/64 of the
+    -- batch grow slowly and need no exemption.
     insert into late_commits (channel, scope, committed, started)
     select u.channel, u.scope, date_trunc('second', now()) + '1 second', date_trunc('second', now())
       from unnest(b.channel, b.scope, v_status) u(channel, scope, status) where u.status = 0
-     group by 1, 2 having count(*) * 64 >= cardinality(v_status) -- streams with a smaller share grow slowly
+     group by 1, 2 having count(*) * 64 >= cardinality(v_status)
     on conflict do nothing;
   end if;
   -- The sequencer read the rows before it locked their streams, so a close or seal may have
@@ -216,8 +230,8 @@ begin
   end if;
 end $$;
 
--- Publishes a stream's outbox rows that are visible to the caller, which has locked the
--- stream. Returns whether there were any.
+-- Publishes a stream's outbox rows that are visible to the caller, and returns whether
+-- there were any. The caller must have locked the stream.
 create or replace function _flush_outbox(p_channel text, p_scope text, p_lock_timeout_ms int) returns boolean
 language plpgsql volatile as $$
 declare
@@ -241,26 +255,30 @@ create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, i
 language plpgsql stable as $$
 begin
   snapshot := pg_current_snapshot();
-  -- Go back to the first row of the transactions that have committed since p_snapshot.
+  -- Transactions that committed after p_snapshot may have rows below p_next, so move p_next
+  -- back to the earliest such row.
   -- "+ 0" keeps the planner from finding the minimum by scanning the primary key.
   select least(p_next, min(o.id + 0)) into p_next
     from (select id from outbox where xid >= pg_snapshot_xmax(p_snapshot) and xid < pg_snapshot_xmax(snapshot)
           union all
           select id from outbox where xid = any (array(select x from pg_snapshot_xip(p_snapshot) x where pg_visible_in_snapshot(x, snapshot)))) o;
   if locked <> '{}' then
-    -- A stream is tried again if the scan includes its first row.
+    -- Stop skipping a locked stream if the scan starts at or before its first remaining row.
     select coalesce(jsonb_object_agg(l.key, l.value), '{}') into locked from jsonb_each(locked) l where l.value::bigint < p_next;
   end if;
   ids := array(select id from outbox where id >= p_next and not locked ? (channel || E'\t' || scope) order by id limit _outbox_batch_rows());
 end $$;
 
--- Runs one round of the sequencer, alone in a READ COMMITTED transaction. Unless the round
--- is busy, it requests notifications for p_notify_ms; 0 means that the caller is not
--- listening. state tells the caller when to run the next round:
+-- Runs one round of the sequencer, alone in a READ COMMITTED transaction. Unless state is
+-- 'more' or 'busy', it asks senders to notify for the next p_notify_ms milliseconds. Pass 0
+-- if the caller is not listening.
+--
+-- state tells the caller when to run the next round:
 --   'more'     at once, because rows remain
 --   'busy'     after a short fixed delay, because senders are not notifying
---   'waiting'  with backoff, because a locked stream or an open transaction will not notify
---   'idle'     after a notification; if another replica is in a round, that replica takes over
+--   'waiting'  with backoff, because nothing notifies when a stream is unlocked or a
+--              holder of the sender lock commits
+--   'idle'     after a notification; also returned if another replica is running a round
 --
 -- The caller passes each round's cursor to the next, starting with null. The cursor lets the
 -- scan skip deleted rows, which VACUUM cannot remove while an old snapshot exists. Whatever
@@ -276,8 +294,8 @@ declare
   v_next     bigint;
   v_may_idle boolean;
   v_busy     int; -- remaining rounds without notifications
-  s          record;
-  r          record;
+  v_scan     record;
+  v_result   record;
   v_ignored  text;
 begin
   state := 'idle';
@@ -290,32 +308,33 @@ begin
   end if;
   v_next := cursor->'next';
   if cursor->'locked' <> '{}' then
-    -- Go back to the rows of streams that have been unlocked. A sample bounds the cost, and
-    -- is enough because going back also retries all streams with later rows.
+    -- Move the scan back to the rows of streams that are no longer locked. To bound the
+    -- cost, only 16 random streams are tested. That is enough, because moving back also
+    -- retries every stream whose first remaining row comes later.
     select least(v_next, min(l.value::bigint)) into v_next
       from (select * from jsonb_each(cursor->'locked') order by random() limit 16) l
      where _first_locked_stream(array[split_part(l.key, E'\t', 1)], array[split_part(l.key, E'\t', 2)]) = 0;
   end if;
 
   v_may_idle := case when p_notify_ms = 0 then true when _wake_requested() then _sender_lock_is_free() else false end;
-  s := _scan_outbox(v_next, (cursor->>'snapshot')::pg_snapshot, cursor->'locked');
+  v_scan := _scan_outbox(v_next, (cursor->>'snapshot')::pg_snapshot, cursor->'locked');
   v_next := coalesce(pg_sequence_last_value('outbox_id_seq'), 0) + 1;
-  -- Sends after the batch's first row, committed or not, show that senders are active. The
-  -- more there are, the longer polling continues, so that a brief stall does not make every
-  -- sender notify.
-  v_busy := greatest((cursor->'busy')::int - 1, least(coalesce(ceil((v_next - 1 - s.ids[1]) / 4.0), 0), 20));
+  -- IDs allocated after the batch's first row show that senders are active, even if they
+  -- have not committed. Keep polling for one round per 4 such IDs, up to 20 rounds, so
+  -- that a brief pause in traffic does not make every sender notify.
+  v_busy := greatest((cursor->'busy')::int - 1, least(coalesce(ceil((v_next - 1 - v_scan.ids[1]) / 4.0), 0), 20));
   if v_busy > 0 then state := 'busy'; end if;
-  if s.ids <> '{}' then
-    r := _publish_outbox(s.ids, 'batch', p_lock_timeout_ms);
-    s.locked := s.locked || coalesce(r.locked, '{}');
-    if cardinality(s.ids) = _outbox_batch_rows() or r.last_id < s.ids[cardinality(s.ids)] then
+  if v_scan.ids <> '{}' then
+    v_result := _publish_outbox(v_scan.ids, 'batch', p_lock_timeout_ms);
+    v_scan.locked := v_scan.locked || coalesce(v_result.locked, '{}');
+    if cardinality(v_scan.ids) = _outbox_batch_rows() or v_result.last_id < v_scan.ids[cardinality(v_scan.ids)] then
       state := 'more';
-      v_next := r.last_id + 1;
+      v_next := v_result.last_id + 1;
     end if;
   end if;
   if p_notify_ms > 0 then
     v_ignored := setval('outbox_notify_until', case state when 'idle' then ceil(date_part('epoch', clock_timestamp()) + p_notify_ms / 1000.0)::bigint else 0 end);
   end if;
-  if state = 'idle' and (not v_may_idle or s.locked <> '{}') then state := 'waiting'; end if;
-  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', s.snapshot, 'locked', s.locked, 'busy', v_busy);
+  if state = 'idle' and (not v_may_idle or v_scan.locked <> '{}') then state := 'waiting'; end if;
+  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', v_scan.snapshot, 'locked', v_scan.locked, 'busy', v_busy);
 end $$;

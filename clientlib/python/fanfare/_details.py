@@ -1,7 +1,7 @@
 """Parses google.rpc.Status details: ErrorInfo, RetryInfo and BadRequest.
 
-The needed fields are declared here under a private proto package, which avoids both a
-dependency on googleapis-common-protos and name conflicts with it.
+The needed fields are declared here under a private proto package, so the client does not
+depend on googleapis-common-protos and does not conflict with that library's message names.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Optional, Union
 from google.protobuf import descriptor_pb2, message_factory
 from google.protobuf.message import DecodeError
 
-_DOMAIN = "fanfare.dev"
+_ERROR_DOMAIN = "fanfare.dev"
 _TRAILER = "grpc-status-details-bin"
 
 _Field = descriptor_pb2.FieldDescriptorProto
@@ -40,18 +40,18 @@ def _file_descriptor() -> descriptor_pb2.FileDescriptorProto:
     file = descriptor_pb2.FileDescriptorProto(name="fanfare/status.proto", package=_PACKAGE, syntax="proto3")
     for name, fields in _MESSAGES.items():
         message = file.message_type.add(name=name)
-        for number, field, kind, repeated in fields:
+        for number, field, field_type, repeated in fields:
             descriptor = message.field.add(
                 name=field, number=number, label=_Field.LABEL_REPEATED if repeated else _Field.LABEL_OPTIONAL
             )
-            if isinstance(kind, str):
-                descriptor.type, descriptor.type_name = _Field.TYPE_MESSAGE, f".{_PACKAGE}.{kind}"
+            if isinstance(field_type, str):
+                descriptor.type, descriptor.type_name = _Field.TYPE_MESSAGE, f".{_PACKAGE}.{field_type}"
             else:
-                descriptor.type = kind
+                descriptor.type = field_type
     return file
 
 
-_classes: Any = message_factory.GetMessages([_file_descriptor()])
+_message_classes: Any = message_factory.GetMessages([_file_descriptor()])
 
 
 @dataclass
@@ -65,7 +65,7 @@ class Details:
 
 
 def parse_details(metadata: Iterable[tuple[str, Union[str, bytes]]]) -> Details:
-    """Extracts the details from a call's trailers, ignoring unknown or malformed ones."""
+    """Extracts the details from a call's trailers, ignoring unknown or malformed details."""
     details = Details()
     for key, value in metadata:
         if key != _TRAILER or not isinstance(value, bytes):
@@ -81,7 +81,7 @@ def parse_details(metadata: Iterable[tuple[str, Union[str, bytes]]]) -> Details:
 def _merge_detail(details: Details, name: str, value: bytes) -> None:
     if name == "google.rpc.ErrorInfo":
         info = _parse("ErrorInfo", value)
-        if info.domain == _DOMAIN:
+        if info.domain == _ERROR_DOMAIN:
             details.reason = info.reason
             metadata = {entry.key: entry.value for entry in info.metadata}
             details.position = metadata.get("head", metadata.get("position", ""))
@@ -94,4 +94,4 @@ def _merge_detail(details: Details, name: str, value: bytes) -> None:
 
 
 def _parse(name: str, data: bytes) -> Any:
-    return _classes[f"{_PACKAGE}.{name}"].FromString(data)
+    return _message_classes[f"{_PACKAGE}.{name}"].FromString(data)

@@ -9,7 +9,7 @@ import { onAbort } from './signals.js';
 
 const idleGraceMs = 1_000;
 
-/** A possible cause of a call that got no response. */
+/** Appended to the error message when a call times out without any response. */
 export const streamLimitHint = "the connection may have reached a proxy's limit on concurrent HTTP/2 streams; allow at least 100";
 
 const identity = (bytes: Buffer): Buffer => bytes;
@@ -26,7 +26,8 @@ export function encode<I extends DescMessage>(schema: I, request: MessageShape<I
 
 /** Decodes a response. Its bytes fields share memory with the input. */
 function decode<O extends DescMessage>(schema: O, bytes: Buffer): MessageShape<O> {
-  // Decoding a Buffer would expose payloads as Buffers, whose slice() does not copy.
+  // Convert to a plain Uint8Array first. Otherwise payloads would be Buffers, and callers
+  // could be surprised that Buffer.slice(), unlike Uint8Array.slice(), does not copy.
   return fromBinary(schema, new Uint8Array(bytes.buffer, bytes.byteOffset, bytes.byteLength));
 }
 
@@ -103,15 +104,16 @@ async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSig
   // later cancellation error would crash the process.
   call.on('error', () => {});
   const unregister = onAbort(signal, cancel);
-  let idle = false;
+  let timedOut = false;
   let hint = `; ${streamLimitHint}`;
   try {
     const responses = call[Symbol.asyncIterator]() as AsyncIterator<T>;
     for (let first = true; ; first = false) {
       let timer = !first && !hasHeartbeats ? undefined : setTimeout(() => {
-        // Allow a grace period: a busy or suspended process may have unread messages.
+        // Wait a little longer before canceling. If this process was busy or suspended,
+        // messages may have arrived that it has not read yet.
         timer = setTimeout(() => {
-          idle = true;
+          timedOut = true;
           cancel();
         }, idleGraceMs);
       }, Math.min(idleTimeout, maxTimerMs));
@@ -123,7 +125,7 @@ async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSig
       yield result.value;
     }
   } catch (thrown) {
-    throw idle ? new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`) : toFanfareError(thrown);
+    throw timedOut ? new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`) : toFanfareError(thrown);
   } finally {
     unregister();
     cancel();

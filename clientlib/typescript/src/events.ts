@@ -16,7 +16,7 @@ export interface FrameContent {
   readonly eventType: string;
   /** The publisher's headers. */
   readonly headers: Readonly<Record<string, string>>;
-  /** The store's time when the frame was stored (or published, if ephemeral). */
+  /** When the frame was stored (or published, if ephemeral), by the database's clock. */
   readonly created: Date;
 }
 
@@ -37,16 +37,16 @@ export interface EphemeralFrame extends FrameContent {
 export type Frame = DurableFrame | EphemeralFrame;
 
 /**
- * The subscription is active: frames committed from now on will be delivered. Repeated
- * after each reconnect.
+ * The subscription is active: frames committed from now on will be delivered. This event
+ * is sent again after each reconnect.
  */
 export interface Subscribed {
   readonly type: 'subscribed';
-  /** The stream's newest position; 0-0 if it does not exist. */
+  /** The stream's newest position, or `Position.zero` if the stream does not exist. */
   readonly head: Position;
-  /** The oldest sequence that a new subscription could replay; head + 1 if there is none. */
+  /** The oldest sequence that a new subscription could replay, or `head.sequence + 1` if no frames are retained. */
   readonly oldest: bigint;
-  /** Where delivery begins, unless a gap follows. */
+  /** Delivery begins after this position, unless a {@link Gap} event changes it. */
   readonly resumeAfter: Position;
   /** True if the call started from a position and no frames are missing. */
   readonly resumed: boolean;
@@ -63,7 +63,7 @@ export interface Subscribed {
 /** All frames stored before the subscription began have been delivered. */
 export interface CaughtUp {
   readonly type: 'caughtUp';
-  /** The last position delivered, or where delivery began. */
+  /** The last position delivered, or the starting position if no frames were replayed. */
   readonly position: Position;
 }
 
@@ -78,8 +78,8 @@ export interface Gap {
   readonly type: 'gap';
   /**
    * - `TRIMMED`: the frames are no longer retained.
-   * - `EPOCH_CHANGED`: the stream was closed and reopened, or the store lost commits.
-   * - `AHEAD`: the position is past the head because the store lost commits.
+   * - `EPOCH_CHANGED`: the stream was closed and reopened, or the database lost commits (as in a failover).
+   * - `AHEAD`: the position is past the stream's newest frame because the database lost commits.
    * - `EPHEMERAL_MAYBE_MISSED`: only ephemeral frames may be missing.
    */
   readonly reason: GapReason;
@@ -112,8 +112,8 @@ export interface Closed {
 }
 
 /**
- * The call failed and will be retried, on another target if there is one. Ephemeral
- * frames published before the next {@link Subscribed} are missed; durable ones are not.
+ * The call failed and will be retried, on another server if one is configured. Ephemeral
+ * frames published before the next {@link Subscribed} are missed; durable frames are replayed.
  */
 export interface Interrupted {
   readonly type: 'interrupted';
@@ -126,7 +126,7 @@ export interface Interrupted {
 /** A subscription event, discriminated by `type`. */
 export type Event = Frame | Subscribed | CaughtUp | Gap | Status | Closed | Interrupted;
 
-/** An unset position means 0-0. */
+/** Returns `Position.zero` if the position is unset. */
 export function positionFromProto(wire: WirePosition | undefined): Position {
   return wire === undefined ? Position.zero : new Position(wire.epoch, wire.sequence);
 }

@@ -10,18 +10,20 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// maxUnreadCalls limits the finished calls of one connection that may hold unread
-// messages past the timeout. Each one pins up to the write quota plus one message. Beyond
-// the limit the connection is closed, even though that also ends its healthy calls.
+// maxUnreadCalls limits how many finished calls on one connection may still have messages
+// that the client has not read. Each such call can keep a full grpc-go per-stream write
+// buffer, plus one message, in memory. If the limit is exceeded when the timeout given to
+// Finish expires, the connection is closed, even though that also ends its healthy calls.
 const maxUnreadCalls = 100
 
-// Tracker counts a call's in-flight messages: those passed to grpc-go but not yet written
-// to the connection. It is an empty mem.Buffer that the codec appends to each message, and
-// that grpc-go frees once the message is written or dropped.
+// Tracker counts a call's in-flight messages, which have been passed to grpc-go but not
+// yet written to the connection. A Tracker is an empty mem.Buffer that the codec appends
+// to each message. grpc-go frees a message's buffers once the message is written or
+// dropped, so the Tracker's reference count is the number of in-flight messages.
 //
 // If the client cancels during SendMsg, grpc-go may drop the message without freeing it.
-// The garbage collector detects that case, so callers must not keep a Tracker after the
-// call has ended.
+// To cover that case, the count is reset when the Tracker is garbage collected. Callers
+// must therefore not keep a Tracker after the call has ended.
 type Tracker struct {
 	mem.SliceBuffer
 	*trackerState
@@ -63,12 +65,13 @@ func (s *trackerState) notify() {
 }
 
 // Finish must be called when a streaming call ends, with the call's context. It returns
-// nil if grpc-go holds none of the call's messages. Otherwise it returns a function that
-// blocks until they have been written or dropped.
+// nil if the call was canceled or has no in-flight messages. Otherwise it returns a wait
+// function that blocks until the messages have been written or dropped.
 //
-// At each timeout interval, that function closes the connection if no call on it was
-// flushed during the interval, or if more than 100 finished calls have unread messages.
-// grpc-go offers no other way to discard the messages of a finished call.
+// Each time timeout elapses, wait checks the connection. It closes the connection if no
+// call has finished writing its pending messages since the last check, or if more than
+// maxUnreadCalls finished calls have unread messages. grpc-go offers no other way to
+// discard the messages of a finished call.
 func (t *Tracker) Finish(ctx context.Context, timeout time.Duration) (wait func()) {
 	state := t.trackerState // the closures below must not keep t alive
 	if state.refs.Load() == 0 || errors.Is(ctx.Err(), context.Canceled) {

@@ -19,20 +19,20 @@ var discardLogger = slog.New(slog.DiscardHandler)
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestGCPercent(t *testing.T) {
-	for liveMiB, want := range map[uint64]int{0: 800, 2: 800, 16: 400, 64: 100, 1000: 100} {
-		require.Equal(t, want, gcPercent(liveMiB<<20), "%d MiB", liveMiB)
+	for liveHeapMiB, want := range map[uint64]int{0: 800, 2: 800, 16: 400, 64: 100, 1000: 100} {
+		require.Equal(t, want, gcPercent(liveHeapMiB<<20), "%d MiB", liveHeapMiB)
 	}
 }
 
 func TestEdge_FailureInterruptsDrainDelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		failed := make(chan error, 1)
-		time.AfterFunc(time.Second, func() { failed <- net.ErrClosed })
+		serveErr := make(chan error, 1)
+		time.AfterFunc(time.Second, func() { serveErr <- net.ErrClosed })
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		e := &edge{cfg: EdgeConfig{DrainDelay: time.Hour, Logger: discardLogger}}
 		start := time.Now()
-		require.ErrorIs(t, e.run(ctx, failed), net.ErrClosed)
+		require.ErrorIs(t, e.run(ctx, serveErr), net.ErrClosed)
 		require.Equal(t, time.Second, time.Since(start))
 	})
 }
@@ -47,6 +47,8 @@ func TestRunWithShutdownDeadline(t *testing.T) {
 			return nil
 		})
 		require.ErrorIs(t, err, errShutdownTimeout)
+		// The wait is an hour until ctx ends, then the drain delay, then
+		// shutdownTimeout.
 		require.Equal(t, time.Hour+time.Minute+shutdownTimeout, time.Since(start))
 	})
 }

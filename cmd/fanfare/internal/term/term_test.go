@@ -33,12 +33,13 @@ func TestDisplay_JSONEncoderPreservesValues(t *testing.T) {
 	require.JSONEq(t, pipe.String(), terminal.String())
 }
 
-func TestIsTerminal_OtherFiles(t *testing.T) {
+func TestIsTerminal_FalseForNonTerminals(t *testing.T) {
 	file, err := os.Open(os.DevNull)
 	require.NoError(t, err)
 	require.False(t, IsTerminal(file))
 	require.Zero(t, terminalWidth(file))
-	WatchPipe(file, func() { t.Error("onClose called for a device") })()
+	stopWatching := WatchPipe(file, func() { t.Error("onClose called for a file that is not a pipe") })
+	stopWatching()
 	require.NoError(t, file.Close())
 	require.False(t, IsTerminal(file))
 	require.False(t, IsTerminal(io.Discard))
@@ -72,29 +73,29 @@ func TestProgressBar_Draw(t *testing.T) {
 		}
 		bar.Start(100, Frames)
 		bar.Set(40)
-		require.Empty(t, draw(), "before ProgressDelay")
+		require.Empty(t, draw(), "the bar must not be drawn before ProgressDelay")
 		time.Sleep(ProgressDelay)
 		require.Contains(t, draw(), "(40/100,")
 
 		wrapped := &wrappedWriter{bar, &out}
 		fmt.Fprint(wrapped, "partial")
-		require.Empty(t, draw(), "in the middle of a line")
+		require.Empty(t, draw(), "the bar must not be drawn in the middle of a line")
 		fmt.Fprintln(wrapped)
 		bar.Set(20)
 		require.Contains(t, draw(), "(40/100,", "progress must not decrease")
 		bar.Set(1000)
-		require.Contains(t, draw(), "(99/100,")
+		require.Contains(t, draw(), "(99/100,", "progress must stay below the total")
 
 		bar.Start(50, Frames)
 		bar.Set(10)
 		time.Sleep(ProgressDelay)
 		width = minBarColumns - 1
-		require.Empty(t, draw(), "on a narrow terminal")
+		require.Empty(t, draw(), "the bar must not be drawn on a narrow terminal")
 		width = minBarColumns
 		require.Contains(t, draw(), "(10/50,")
 
 		require.ErrorIs(t, bar.Run(t.Context(), func() error { return io.EOF }), io.EOF)
-		require.Empty(t, draw(), "after Run")
+		require.Empty(t, draw(), "the bar must not be drawn after Run")
 		require.Equal(t, io.Discard, bar.Wrap(io.Discard))
 	})
 }

@@ -15,17 +15,17 @@ function Tile({ label, value, unit, hint }: { label: string; value: string; unit
   );
 }
 
-/** With `compact`, narrow screens show fewer details. */
+/** If `compact` is set, some details are hidden on narrow screens. */
 export function Overview({ compact }: { compact?: boolean }) {
-  const h = health.value;
+  const status = health.value;
   return (
     <section class={`overview ${compact ? 'compact' : ''}`} aria-label="This replica">
       <dl class="tiles">
         <Tile label="Published" value={formatRate(published.rate())} unit="/s" hint="through this replica" />
         <Tile label="Live" value={formatRate(liveFrames.rate())} unit="/s" hint="frames received for fan-out" />
-        <Tile label="Subscribers" value={h ? abbreviate(h.hub.subscribers) : '–'} hint="on this replica" />
-        <Tile label="Streams" value={h ? abbreviate(h.hub.streams) : '–'} hint="in memory" />
-        <Tile label="Frame cache" value={h ? formatBytes(h.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
+        <Tile label="Subscribers" value={status ? abbreviate(status.hub.subscribers) : '–'} hint="on this replica" />
+        <Tile label="Streams" value={status ? abbreviate(status.hub.streams) : '–'} hint="in memory" />
+        <Tile label="Frame cache" value={status ? formatBytes(status.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
       </dl>
       <div class="charts">
         <Chart

@@ -1,12 +1,12 @@
-// Applies the theme before the first paint to avoid a flash. Keep the key in sync with
-// theme.ts.
-let chosen: string | null = null;
+// Applies the theme before the first paint, so that the page does not flash in the wrong
+// colors. Keep the localStorage key in sync with theme.ts.
+let initialTheme: string | null = null;
 try {
-  chosen = localStorage.getItem('fanfare.theme');
+  initialTheme = localStorage.getItem('fanfare.theme');
 } catch {
   // Storage is unavailable.
 }
-if (chosen !== 'light' && chosen !== 'dark') {
-  chosen = matchMedia('(prefers-color-scheme: dark)').matches ? 'dark' : 'light';
+if (initialTheme !== 'light' && initialTheme !== 'dark') {
+  initialTheme = matchMedia('(prefers-color-scheme: dark)').matches ? 'dark' : 'light';
 }
-document.documentElement.dataset['theme'] = chosen;
+document.documentElement.dataset['theme'] = initialTheme;
