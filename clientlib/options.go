@@ -22,22 +22,23 @@ const (
 	defaultReadAheadBytes = 256 << 10
 )
 
-// TokenSource returns a bearer token. The client calls it before each RPC, never
-// concurrently, so it should cache the token. ctx is canceled when that RPC ends.
+// TokenSource returns a bearer token. The client calls it before each RPC, so it should
+// cache the token. Calls are never concurrent. ctx is canceled when the RPC ends.
 //
 // refresh is true if a new token is needed because the previous one:
 //
 //   - was rejected with UNAUTHENTICATED,
 //   - is a JWT that expires within 10 s, or
-//   - is used by a session and is due for renewal. A session renews its token when a
-//     fifth of the lifetime remains, but no earlier than one minute before expiry.
+//   - is used by a session (see [WithSession]) and is due for renewal. A session renews
+//     its token when a fifth of the token's lifetime remains, but no earlier than one
+//     minute before expiry.
 //
 // After a subscription in a session fails with PERMISSION_DENIED, the source is also
 // called with refresh set to false. If it returns a different token, the session
 // switches to that token.
 //
-// An error, or a token that is not printable ASCII, fails [Client.Publish] immediately.
-// Subscriptions and publishers retry with backoff.
+// If the source returns an error or a token that is not printable ASCII, [Client.Publish]
+// fails immediately. Subscriptions and publishers retry with backoff.
 type TokenSource func(ctx context.Context, refresh bool) (string, error)
 
 // Option configures a [Client].
@@ -83,7 +84,7 @@ func WithSession() Option { return func(c *config) { c.multiplexed = true } }
 
 // WithBackoff sets the range of retry delays. The first delay is random between minDelay
 // and 3*minDelay, and the upper bound triples with each attempt up to maxDelay. If the
-// server requests a delay, the random part is added to it.
+// server requests a delay, the client waits for that delay plus a random jitter.
 //
 // Values of zero or less select the defaults, 100 ms and 5 s. maxDelay is raised to
 // minDelay if it is smaller.
@@ -103,9 +104,10 @@ func WithAttemptTimeout(d time.Duration) Option {
 // WithIdleTimeout sets how long a streaming RPC may be silent before the client
 // reconnects. Zero or less selects the default, 2 min.
 //
-// For subscriptions it must span several server heartbeats (15 s apart by default); time
-// spent waiting for the consumer does not count. For a [Publisher] it applies while
-// frames are in flight; servers acknowledge within 30 s.
+// For subscriptions, the timeout must span several server heartbeats, which are 15 s apart
+// by default. Time spent waiting for the consumer does not count. For a [Publisher], the
+// timeout applies only while frames await acknowledgment, which can take the server up to
+// 30 s.
 func WithIdleTimeout(d time.Duration) Option {
 	return func(c *config) { c.idleTimeout = orDefault(d, defaultIdleTimeout) }
 }
@@ -137,11 +139,13 @@ func WithMeterProvider(p metric.MeterProvider) Option {
 	}
 }
 
-// WithPropagator adds the trace context to the headers of frames and tasks, unless they
-// would exceed the header limits, and passes a task's trace context to its handler. A frame
-// with a caller-supplied idempotency key gets only traceparent, tracestate and baggage,
-// because its other headers must be identical on every retry. By default no context is
-// propagated.
+// WithPropagator adds the trace context to the headers of frames and tasks, and passes a
+// task's trace context to its handler. The trace context is omitted if adding it would
+// exceed the header limits. By default no context is propagated.
+//
+// If the caller supplies a frame's idempotency key, only the traceparent, tracestate and
+// baggage headers are added, because the server requires all other headers to be identical
+// on every retry.
 func WithPropagator(p propagation.TextMapPropagator) Option {
 	return func(c *config) { c.propagator = p }
 }
@@ -189,8 +193,8 @@ type publisherConfig struct {
 }
 
 // WithWindow limits a publisher's unacknowledged frames by count and by payload bytes. A
-// frame larger than the byte limit occupies the entire limit. Values of zero or less
-// select the defaults, 1,024 frames and 4 MiB.
+// frame larger than the byte limit is allowed, and counts as exactly that limit. Values of
+// zero or less select the defaults, 1,024 frames and 4 MiB.
 func WithWindow(frames, bytes int) PublisherOption {
 	return func(c *publisherConfig) {
 		if frames > 0 {

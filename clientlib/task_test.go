@@ -20,27 +20,29 @@ func TestTask_UnaryCalls(t *testing.T) {
 	options := clientlib.EnqueueOptions{ContentType: "text/plain", Headers: map[string]string{"a": "b"}, MaxAttempts: 3, UniqueKey: "k"}
 	enqueued, err := c.Enqueue(ctx, "c", "g", []byte("x"), options)
 	require.NoError(t, err)
-	again, err := c.Enqueue(ctx, "c", "g", nil, options)
+	duplicate, err := c.Enqueue(ctx, "c", "g", nil, options)
 	require.NoError(t, err)
-	require.Equal(t, clientlib.Enqueued{ID: enqueued.ID, Duplicate: true}, again)
+	require.Equal(t, clientlib.Enqueued{ID: enqueued.ID, Duplicate: true}, duplicate)
 
-	first, err := c.Claim(ctx, enqueued.ID, 0)
+	firstAttempt, err := c.Claim(ctx, enqueued.ID, 0)
 	require.NoError(t, err)
-	expires, err := c.Extend(ctx, first.ID, first.LeaseToken, 2*time.Hour)
+	leaseExpiry, err := c.Extend(ctx, firstAttempt.ID, firstAttempt.LeaseToken, 2*time.Hour)
 	require.NoError(t, err)
-	require.Greater(t, expires.Sub(first.Created), time.Hour)
-	require.NoError(t, c.Fail(ctx, first.ID, first.LeaseToken, errors.New("broken")))
+	require.Greater(t, leaseExpiry.Sub(firstAttempt.Created), time.Hour)
+	require.NoError(t, c.Fail(ctx, firstAttempt.ID, firstAttempt.LeaseToken, errors.New("broken")))
 
-	second, err := c.Claim(ctx, enqueued.ID, 0)
+	secondAttempt, err := c.Claim(ctx, enqueued.ID, 0)
 	require.NoError(t, err)
 	require.Equal(t, &clientlib.Task{
 		ID: enqueued.ID, Channel: "c", Group: "g", Payload: []byte("x"), ContentType: "text/plain", Headers: options.Headers,
-		UniqueKey: "k", Attempt: 2, MaxAttempts: 3, LastError: "broken", Created: first.Created, LeaseToken: second.LeaseToken,
-	}, second)
-	require.ErrorIs(t, c.Complete(ctx, first.ID, first.LeaseToken), clientlib.ErrTaskNotOpen)
-	require.NoError(t, c.Complete(ctx, second.ID, second.LeaseToken))
+		UniqueKey: "k", Attempt: 2, MaxAttempts: 3, LastError: "broken", Created: firstAttempt.Created, LeaseToken: secondAttempt.LeaseToken,
+	}, secondAttempt)
+	require.ErrorIs(t, c.Complete(ctx, firstAttempt.ID, firstAttempt.LeaseToken), clientlib.ErrTaskNotOpen)
+	require.NoError(t, c.Complete(ctx, secondAttempt.ID, secondAttempt.LeaseToken))
 }
 
+// Enqueue delegates to Publish, so that onPublish supplies its result and s.frames has one
+// entry per call.
 func (s *fakeServer) Enqueue(ctx context.Context, _ *fanfarev1.EnqueueRequest) (*fanfarev1.EnqueueResponse, error) {
 	_, err := s.Publish(ctx, nil)
 	return &fanfarev1.EnqueueResponse{}, err
@@ -48,6 +50,9 @@ func (s *fakeServer) Enqueue(ctx context.Context, _ *fanfarev1.EnqueueRequest) (
 
 func TestEnqueue_RetriesOnlyIfNotStored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
+		// DRAINING guarantees that the task was not stored, so the client retries. The
+		// second error gives no such guarantee, so the client must not make a third
+		// attempt.
 		results := []error{serverError(codes.Unavailable, clientlib.ReasonDraining, 0), plainError(codes.Unavailable), nil}
 		s := &fakeServer{onPublish: func(_ context.Context, attempt int) error { return results[attempt-1] }}
 		_, err := s.client(t).Enqueue(t.Context(), "c", "g", nil, clientlib.EnqueueOptions{UniqueKey: "k"})

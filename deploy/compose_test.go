@@ -34,14 +34,16 @@ func TestCompose(t *testing.T) {
 		return len(instances) == len(replicas)
 	})
 
-	publish := []string{"publish", "news", "sport", "--data", "hello"}
-	require.Error(t, proxy.command(publish...).Run(), "a token must be required")
+	publishArgs := []string{"publish", "news", "sport", "--data", "hello"}
+	require.Error(t, proxy.command(publishArgs...).Run(), "a token must be required")
 	proxy.env = append(proxy.env, "FANFARE_TOKEN="+run(t, replicas[0].command("token", "--publish", "*", "--subscribe", "*")))
-	run(t, proxy.command(publish...))
+	run(t, proxy.command(publishArgs...))
 	stop(t, servers[0])
 	require.Contains(t, run(t, proxy.command("subscribe", "news", "sport", "--count", "1")), "hello")
 	run(t, proxy.command("work", "enqueue", "mail", "senders", "--data", "hello"))
 
+	// With every replica down, the proxy itself responds with an event stream that tells
+	// EventSource to retry in 3 s.
 	for _, server := range servers {
 		server.Kill()
 	}
@@ -72,7 +74,7 @@ func startComposeReplicas(t *testing.T) (replicas []*container, servers []*servi
 		replicas, servers = append(replicas, c), append(servers, servicetest.Launch(t, c.command("serve")))
 	}
 	for _, c := range replicas {
-		c.await(service.Healthcheck.Test[2:]...)
+		c.await(service.Healthcheck.Test[2:]...) // skips "CMD" and "fanfare"
 	}
 	return replicas, servers
 }
@@ -93,7 +95,8 @@ func startComposeProxy(t *testing.T, replicas []*container) *container {
 	return proxy
 }
 
-// serveDNS resolves the service name as Docker does, until conn is closed.
+// serveDNS resolves the service name "fanfare" to the addresses of all replicas, as
+// Docker's DNS server does. It runs until conn is closed.
 func serveDNS(conn net.PacketConn, replicas []*container) {
 	for buffer := make([]byte, 1500); ; {
 		var message dnsmessage.Message

@@ -34,7 +34,7 @@ func TestRPCError_Mapping(t *testing.T) {
 	for name, test := range map[string]struct {
 		err    error
 		code   codes.Code
-		reason string // empty: no ErrorInfo
+		reason string // empty if the status has no ErrorInfo detail
 		field  string
 		retry  bool
 		head   string
@@ -62,7 +62,7 @@ func TestRPCError_Mapping(t *testing.T) {
 		"gRPC status":             {err: status.Error(codes.ResourceExhausted, "message too large"), code: codes.ResourceExhausted},
 		"unknown error":           {err: errors.New(driverText), code: codes.Internal, reason: "INTERNAL"},
 		"wrapped EOF":             {err: fmt.Errorf("read: %w", io.EOF), code: codes.Internal, reason: "INTERNAL"},
-		"a panic":                 {err: catchPanic(func() error { panic(driverText) }), code: codes.Internal, reason: "INTERNAL"},
+		"panic":                   {err: catchPanic(func() error { panic(driverText) }), code: codes.Internal, reason: "INTERNAL"},
 		"draining":                {err: drainingError(time.Second), code: codes.Unavailable, reason: "DRAINING", retry: true},
 		"write timeout":           {err: writeTimeoutError(time.Second, head), code: codes.ResourceExhausted, reason: "SLOW_SUBSCRIBER", retry: true, head: "3-4"},
 		"server limit":            {err: serverLimitError(1), code: codes.ResourceExhausted, reason: "LIMIT_REACHED", retry: true},
@@ -70,9 +70,11 @@ func TestRPCError_Mapping(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			rpcErr := toRPCError(test.err)
-			st, inBand := status.Convert(rpcErr), rpcErr.toProto()
+			st, protoErr := status.Convert(rpcErr), rpcErr.toProto()
 			require.Equal(t, test.code, st.Code())
-			require.NotContains(t, st.String()+inBand.String(), "10.0.0.7")
+			require.NotContains(t, st.String()+protoErr.String(), "10.0.0.7")
+			// The error text is written to the log, so it includes the cause.
+			// PUBLISH_QUEUE_FULL deliberately omits the cause.
 			if strings.Contains(test.err.Error(), driverText) && test.reason != "PUBLISH_QUEUE_FULL" {
 				require.ErrorContains(t, rpcErr, driverText, "the log must include the cause")
 			}
@@ -98,36 +100,37 @@ func TestRPCError_Mapping(t *testing.T) {
 			require.Equal(t, test.field, got.field)
 			require.Equal(t, test.retry, got.retry)
 			require.Equal(t, test.head, got.position)
-			require.EqualValues(t, test.code, inBand.GetCode())
-			require.Equal(t, test.field, inBand.GetField())
-			require.Equal(t, test.retry, inBand.GetRetryIn() != nil)
+			require.EqualValues(t, test.code, protoErr.GetCode())
+			require.Equal(t, test.field, protoErr.GetField())
+			require.Equal(t, test.retry, protoErr.GetRetryIn() != nil)
 		})
 	}
 }
 
 func TestRPCError_DoesNotRepeatSentinelText(t *testing.T) {
 	t.Parallel()
-	const unknown = "outcome unknown; retry the publish with the same idempotency key"
-	const taskUnknown = "outcome unknown: the task may or may not have been updated"
+	const publishUnknownText = "outcome unknown; retry the publish with the same idempotency key"
+	const taskUnknownText = "outcome unknown: the task may or may not have been updated"
 	err := fmt.Errorf("%w: load: %w", backlog.ErrUnavailable, fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText))
-	unavailable := backlog.ErrUnavailable.Error()
+	unavailableText := backlog.ErrUnavailable.Error()
 	for _, c := range []struct {
 		err          *rpcError
 		message, log string
 	}{
 		{toRPCError(err), storeUnavailableMessage, storeUnavailableMessage + ": load: " + driverText},
-		{toReadError(err), unavailable, unavailable + ": load: " + driverText},
+		{toReadError(err), unavailableText, unavailableText + ": load: " + driverText},
 		{toRPCError(backlog.ErrUnavailable), storeUnavailableMessage, storeUnavailableMessage},
-		{toReadError(backlog.ErrOriginMismatch), unavailable, unavailable + ": " + backlog.ErrOriginMismatch.Error()},
-		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), unknown, unknown + ": publish: " + driverText},
-		{toTaskError(withDriverError(backlog.ErrOutcomeUnknown)), taskUnknown, taskUnknown + ": publish: " + driverText},
+		{toReadError(backlog.ErrOriginMismatch), unavailableText, unavailableText + ": " + backlog.ErrOriginMismatch.Error()},
+		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), publishUnknownText, publishUnknownText + ": publish: " + driverText},
+		{toTaskError(withDriverError(backlog.ErrOutcomeUnknown)), taskUnknownText, taskUnknownText + ": publish: " + driverText},
 	} {
 		assert.Equal(t, c.message, status.Convert(c.err).Message())
 		assert.EqualError(t, c.err, c.log)
 	}
 }
 
-// CloseStream has no idempotency key, and a blind retry could close a reopened stream.
+// CloseStream has no idempotency key, so a retry could close a stream that has since been
+// reopened. The error must therefore recommend setting expected_epoch.
 func TestCloseStream_UnknownOutcome(t *testing.T) {
 	t.Parallel()
 	s := testServer(&fakeStore{err: withDriverError(backlog.ErrOutcomeUnknown)})
@@ -152,13 +155,13 @@ func TestPublish_UnknownOutcome(t *testing.T) {
 		"without a key": {&fanfarev1.FrameInput{Channel: "a"}, "without an idempotency key"},
 		"ephemeral":     {&fanfarev1.FrameInput{Channel: "a", Ephemeral: true}, "without an idempotency key"},
 	} {
-		_, single := s.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: c.frame})
-		_, batch := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{{Channel: "a", IdempotencyKey: "other"}, c.frame}})
+		_, publishErr := s.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: c.frame})
+		_, batchErr := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{{Channel: "a", IdempotencyKey: "other"}, c.frame}})
 		mustSend(t, stream, &fanfarev1.PublishStreamRequest{Frame: c.frame})
 		response, err := stream.Recv()
 		require.NoError(t, err)
-		require.Contains(t, status.Convert(single).Message(), c.want, name)
-		require.Contains(t, status.Convert(batch).Message(), c.want, name)
+		require.Contains(t, status.Convert(publishErr).Message(), c.want, name)
+		require.Contains(t, status.Convert(batchErr).Message(), c.want, name)
 		require.Contains(t, response.GetError().GetMessage(), c.want, name)
 	}
 }

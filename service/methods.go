@@ -24,15 +24,16 @@ type Method struct {
 	GRPCOnly bool
 
 	// action is the permission that the token must grant on at least one stream. The
-	// handler checks the specific streams.
+	// handler then checks the permission on the streams named in the request.
 	action auth.Action
 	// anyToken marks an RPC that needs a valid token but no permission.
 	anyToken bool
 	// largeResponse marks a unary RPC whose small request can produce a large response.
-	// Each connection may have only a limited number of these responses unread.
+	// The server limits the number of such responses that a connection has not yet read.
 	largeResponse bool
-	// handlesDrainAndExpiry marks a streaming RPC whose handler ends the call on drain and
-	// on token expiry. For other streaming RPCs, the closeOnDrainOrExpiry interceptor does so.
+	// handlesDrainAndExpiry marks a streaming RPC whose handler ends the call when the
+	// server drains or the token expires. For other streaming RPCs, the
+	// closeOnDrainOrExpiry interceptor ends the call.
 	handlesDrainAndExpiry bool
 }
 

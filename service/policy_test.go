@@ -57,11 +57,11 @@ func TestPolicy_SetGetList(t *testing.T) {
 	requireProtoEqual(t, effective, setPolicy(t, s, exact))
 	requireProtoEqual(t, &fanfarev1.GetPolicyResponse{Policy: exact, Effective: effective}, get("chat/x", false))
 
-	// A prefix policy is distinct from an exact policy of the same name, and 0 is
-	// distinct from unset.
-	zeros := &fanfarev1.Policy{Channel: "chat/x", Prefix: true, Backlog: proto.Uint64(0), RetentionAge: durationpb.New(0)}
-	requireProtoEqual(t, &fanfarev1.Bounds{RetentionAge: durationpb.New(0), StreamRetention: defaultBoundsProto.StreamRetention}, setPolicy(t, s, zeros))
-	requireProtoEqual(t, &fanfarev1.ListPoliciesResponse{Policies: []*fanfarev1.Policy{chat, exact, zeros}, BuiltIn: defaultBoundsProto}, list())
+	// A prefix policy is distinct from an exact policy of the same name, and a limit of 0
+	// is distinct from an unset limit.
+	zeroLimits := &fanfarev1.Policy{Channel: "chat/x", Prefix: true, Backlog: proto.Uint64(0), RetentionAge: durationpb.New(0)}
+	requireProtoEqual(t, &fanfarev1.Bounds{RetentionAge: durationpb.New(0), StreamRetention: defaultBoundsProto.StreamRetention}, setPolicy(t, s, zeroLimits))
+	requireProtoEqual(t, &fanfarev1.ListPoliciesResponse{Policies: []*fanfarev1.Policy{chat, exact, zeroLimits}, BuiltIn: defaultBoundsProto}, list())
 
 	// Setting no limits deletes the policy.
 	requireProtoEqual(t, &fanfarev1.Bounds{Backlog: 1000, RetentionAge: chat.RetentionAge, StreamRetention: defaultBoundsProto.StreamRetention},
@@ -75,15 +75,15 @@ func TestPolicy_SetGetList(t *testing.T) {
 
 func TestPolicy_Validation(t *testing.T) {
 	t.Parallel()
-	long := strings.Repeat("x", 256)
+	longName := strings.Repeat("x", 256)
 	for name, test := range map[string]struct {
 		policy *fanfarev1.Policy
 		field  string
 	}{
 		"no policy":           {nil, "policy"},
 		"no channel":          {&fanfarev1.Policy{}, "policy.channel"},
-		"long channel":        {&fanfarev1.Policy{Channel: long}, "policy.channel"},
-		"long prefix":         {&fanfarev1.Policy{Channel: long, Prefix: true}, "policy.channel"},
+		"long channel":        {&fanfarev1.Policy{Channel: longName}, "policy.channel"},
+		"long prefix":         {&fanfarev1.Policy{Channel: longName, Prefix: true}, "policy.channel"},
 		"control character":   {&fanfarev1.Policy{Channel: "a\tb", Prefix: true}, "policy.channel"},
 		"invalid UTF-8":       {&fanfarev1.Policy{Channel: grpcsend.InvalidText}, "policy.channel"},
 		"backlog 2^63":        {&fanfarev1.Policy{Channel: "c", Backlog: proto.Uint64(1 << 63)}, "policy.backlog"},
@@ -108,7 +108,7 @@ func TestPolicy_Validation(t *testing.T) {
 	for name, request := range map[string]*fanfarev1.GetPolicyRequest{
 		"nil":           nil,
 		"no channel":    {},
-		"long channel":  {Channel: long},
+		"long channel":  {Channel: longName},
 		"invalid UTF-8": {Channel: grpcsend.InvalidText, Prefix: true},
 	} {
 		t.Run("get, "+name, func(t *testing.T) {
@@ -120,7 +120,7 @@ func TestPolicy_Validation(t *testing.T) {
 	requireInvalidField(t, err, "policy")
 	// The maximum values are accepted.
 	setPolicy(t, testServer(nil), &fanfarev1.Policy{
-		Channel: long[:255], Prefix: true, Backlog: proto.Uint64(math.MaxInt64),
+		Channel: longName[:255], Prefix: true, Backlog: proto.Uint64(math.MaxInt64),
 		RetentionAge: durationpb.New(backlog.MaxPolicyAge), StreamRetention: durationpb.New(backlog.MaxPolicyAge),
 	})
 }
@@ -146,9 +146,9 @@ func TestPolicy_StoreErrors(t *testing.T) {
 		require.Equal(t, test.code, st.Code())
 		require.Contains(t, st.Message(), test.message)
 	}
-	reads := testServer(&fakeStore{err: withDriverError(backlog.ErrUnavailable)})
-	_, getErr := reads.GetPolicy(t.Context(), &fanfarev1.GetPolicyRequest{Channel: "c"})
-	_, listErr := reads.ListPolicies(t.Context(), &fanfarev1.ListPoliciesRequest{})
+	unavailableServer := testServer(&fakeStore{err: withDriverError(backlog.ErrUnavailable)})
+	_, getErr := unavailableServer.GetPolicy(t.Context(), &fanfarev1.GetPolicyRequest{Channel: "c"})
+	_, listErr := unavailableServer.ListPolicies(t.Context(), &fanfarev1.ListPoliciesRequest{})
 	for _, err := range []error{getErr, listErr} {
 		require.Equal(t, backlog.ErrUnavailable.Error(), requireRPCError(t, err, "STORE_UNAVAILABLE").message)
 	}
@@ -167,13 +167,14 @@ func TestPolicy_ChangeIsLogged(t *testing.T) {
 	require.NotContains(t, log.String(), "stream_retention")
 }
 
-// A resident stream caches its limits. After a policy change, Subscribe must agree with
-// GetStream and ReadFrames without waiting for the periodic resync.
+// The hub caches the limits of each resident (in-memory) stream. After a policy change,
+// Subscribe must report the same oldest frame as GetStream and ReadFrames, without waiting
+// for the hub's periodic resync with the store.
 func TestPolicy_AppliesToResidentStreams(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixtureWithHub(t, hub.Config{ResyncInterval: time.Hour}, nil)
-		fx.store.onSetPolicy = fx.hub.Resync // as a real bus does
+		fx.store.onSetPolicy = fx.hub.Resync // in production, a policy change triggers a resync
 		s, name := fx.server, backlog.StreamName{Channel: "chat/x"}
 		fx.publish(name, 10)
 		subscribedOldest := func() uint64 {

@@ -32,11 +32,11 @@ func TestSession_ProtocolErrorEndsCall(t *testing.T) {
 		field   string
 	}{
 		"empty request": {&fanfarev1.SessionRequest{}, "request"},
-		"subscribe 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
+		"subscribe with ID 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
 			Subscribe: &fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c"}},
 		}}, "subscribe.subscription_id"},
-		"unsubscribe 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{}}, "unsubscribe.subscription_id"},
-		"credit 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
+		"unsubscribe with ID 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Unsubscribe{}}, "unsubscribe.subscription_id"},
+		"credit with ID 0": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{
 			Credit: &fanfarev1.SessionCredit{Bytes: 1},
 		}}, "credit.subscription_id"},
 		"duplicate ID": {&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
@@ -66,7 +66,7 @@ func TestSession_SurvivesRejectedSubscription(t *testing.T) {
 		name := backlog.StreamName{Channel: "c"}
 		s := fx.startSession(newConn())
 		s.subscribe(1, name)
-		good := &fanfarev1.SubscribeRequest{Channel: "c"}
+		validRequest := &fanfarev1.SubscribeRequest{Channel: "c"}
 		for _, tt := range []struct {
 			request *fanfarev1.SessionSubscribe
 			field   string
@@ -79,8 +79,8 @@ func TestSession_SurvivesRejectedSubscription(t *testing.T) {
 			{&fanfarev1.SessionSubscribe{Request: &fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{
 				After: &fanfarev1.Position{Sequence: 1 << 63},
 			}}}, "request.after.sequence"},
-			{&fanfarev1.SessionSubscribe{Request: good, Credit: proto.Uint64(1 << 63)}, "credit"},
-			{&fanfarev1.SessionSubscribe{Request: good, Credit: proto.Uint64(math.MaxUint64)}, "credit"},
+			{&fanfarev1.SessionSubscribe{Request: validRequest, Credit: proto.Uint64(1 << 63)}, "credit"},
+			{&fanfarev1.SessionSubscribe{Request: validRequest, Credit: proto.Uint64(math.MaxUint64)}, "credit"},
 		} {
 			tt.request.SubscriptionId = 7
 			s.sendSubscribe(tt.request)
@@ -97,7 +97,7 @@ func TestSession_SurvivesRejectedSubscription(t *testing.T) {
 		// ended.
 		s.unsubscribe(8)
 		s.addCredit(8, math.MaxUint64)
-		s.addCredit(7, 1) // ignored without a credit limit
+		s.addCredit(7, 1) // ignored, because subscription 7 has no credit limit
 		require.Empty(t, s.readAll())
 		s.requireRunning()
 	})
@@ -131,20 +131,22 @@ func TestSession_ReusesIDs(t *testing.T) {
 func TestSession_SubscriptionLimits(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
-		server, session, quota int
-		name                   limits.Limit
-		message                string
-		retry                  bool
+		serverLimit, sessionLimit, quota int
+		exceededLimit                    limits.Limit
+		message                          string
+		retry                            bool
 	}{
 		{10, 100, 10, limitSubscriptions, "server limit of 10 ", true},
 		{100, 9, 100, limitSessionSubscriptions, "session limit of 9 ", false},
 		{100, 100, 9, limits.QuotaSubscriptions, "quota of 9 ", true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			const limit = 9 // the session itself uses one server slot
+			// Every case allows 9 subscriptions. The server limit must be 10 for that,
+			// because the session itself counts toward the server limit.
+			const limit = 9
 			fx := newTokenFixture(t, "c")
 			c := &fx.server.cfg
-			c.MaxSubscriptions, c.MaxSessionSubscriptions, c.Quotas = tt.server, tt.session, limits.NewQuotas(limits.Quota{Subscriptions: tt.quota})
+			c.MaxSubscriptions, c.MaxSessionSubscriptions, c.Quotas = tt.serverLimit, tt.sessionLimit, limits.NewQuotas(limits.Quota{Subscriptions: tt.quota})
 			name := backlog.StreamName{Channel: "c"}
 			s := fx.startSession(newConn())
 			for id := range uint32(limit) {
@@ -166,7 +168,7 @@ func TestSession_SubscriptionLimits(t *testing.T) {
 			for id := range uint32(limit) {
 				s.requireFrames(id+1, 0)
 			}
-			require.EqualValues(t, 3, c.Rejections.Counts()[tt.name])
+			require.EqualValues(t, 3, c.Rejections.Counts()[tt.exceededLimit])
 			close(s.requests)
 			require.NoError(t, s.wait())
 			fx.requireUsedSlots(0)
@@ -174,7 +176,8 @@ func TestSession_SubscriptionLimits(t *testing.T) {
 	}
 }
 
-// Earlier requests are still acknowledged before the call ends with OK.
+// When the client closes its side of the call, the server acknowledges the requests that
+// were already sent and then ends the call with OK.
 func TestSession_HalfClose(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -216,6 +219,8 @@ func TestSession_RequestBackpressure(t *testing.T) {
 			}
 		}
 		synctest.Wait()
+		// The loop sent three requests for every two rounds. Requests that the server has
+		// not read are still in s.requests.
 		require.LessOrEqual(t, rounds*3/2-len(s.requests), 2*maxControlWeight, "requests read by the server")
 		acked := 0
 		for len(s.requests) > 0 || s.inFlight() > 0 {
@@ -232,8 +237,9 @@ func TestSession_RequestBackpressure(t *testing.T) {
 	})
 }
 
-// Frames need credit but notices do not. A subscription that runs out of credit stops
-// sharing messages with the others, and shares them again once it catches up.
+// Frames need flow control credit, but notices do not. Subscriptions at the same position
+// in a stream form a group and receive frames in one shared message. A subscription that
+// runs out of credit leaves its group, and rejoins the group once it catches up.
 func TestSession_Credit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -246,26 +252,26 @@ func TestSession_Credit(t *testing.T) {
 		for id, credit := range []uint64{0, 1, 20_000, 1 << 40, math.MaxInt64} {
 			s.subscribeWithCredit(uint32(id+2), name, &credit)
 		}
-		counts := func() (counts []int) {
+		readFrameCounts := func() (counts []int) {
 			s.readAll()
 			for id := range uint32(6) {
 				counts = append(counts, s.subs[id+1].frameCount)
 			}
 			return counts
 		}
-		perMessage := grpcsend.MaxMessageBytes / len(EncodeFrame(backlog.Frame{
+		framesPerMessage := grpcsend.MaxMessageBytes / len(EncodeFrame(backlog.Frame{
 			Position: backlog.Position{Epoch: fakeEpoch, Sequence: 1}, Created: time.Now(), Payload: fx.store.payload(1),
 		}))
-		require.Equal(t, []int{50, 0, perMessage, 2 * perMessage, 50, 50}, counts())
+		require.Equal(t, []int{50, 0, framesPerMessage, 2 * framesPerMessage, 50, 50}, readFrameCounts())
 		require.Equal(t, []string{"subscribed"}, s.subs[2].notices)
 		s.addCredit(2, 1)
 		s.addCredit(3, 1<<20)
-		require.Equal(t, []int{50, perMessage, 50, 2 * perMessage, 50, 50}, counts())
+		require.Equal(t, []int{50, framesPerMessage, 50, 2 * framesPerMessage, 50, 50}, readFrameCounts())
 		s.addCredit(2, 1<<20)
 		s.addCredit(4, 1<<20)
-		counts()
+		readFrameCounts()
 		fx.publish(name, 1)
-		s.readAll() // the groups merge after this frame at the latest
+		s.readAll() // after this frame, all subscriptions are in one group
 		fx.publish(name, 1)
 		require.Len(t, s.readExactlyOne().GetSubscriptionIds(), 6)
 		s.addCredit(5, math.MaxInt64)
@@ -343,16 +349,16 @@ func TestSession_StatusIsBroadcastOnce(t *testing.T) {
 			readStatuses := func() (statuses []string) {
 				for _, r := range s.readAll() {
 					if r.GetStatus() != nil {
-						statuses = append(statuses, fmt.Sprintf("%t for %v", r.GetStatus().GetListening(), r.GetSubscriptionIds()))
+						statuses = append(statuses, fmt.Sprintf("listening=%t ids=%v", r.GetStatus().GetListening(), r.GetSubscriptionIds()))
 					}
 				}
 				return statuses
 			}
-			for id := range uint64(3) {
+			for outage := range uint64(3) {
 				fx.disconnect()
-				require.Equal(t, []string{"false for []"}, readStatuses())
-				fx.listen(id + 2)
-				require.Equal(t, []string{"true for []"}, readStatuses())
+				require.Equal(t, []string{"listening=false ids=[]"}, readStatuses())
+				fx.listen(outage + 2) // the first listen session had ID 1
+				require.Equal(t, []string{"listening=true ids=[]"}, readStatuses())
 			}
 			s.requireRunning()
 		})
@@ -378,9 +384,9 @@ func TestSession_PanicIsIsolated(t *testing.T) {
 	})
 }
 
-// The session fetches a Status notice through one subscriptionGroup and broadcasts it to
-// all subscriptions. The notice must still be sent if that group unsubscribes while the
-// writer is blocked, because the other groups drop their copies.
+// Every subscriptionGroup gets a copy of a Status notice. The session broadcasts the copy
+// that one group fetched and drops the remaining copies. The notice must therefore still be
+// sent if that group unsubscribes while the writer is blocked.
 func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
 	t.Parallel()
 	for survivor := range uint32(3) { // any group may be the one that fetched the notice
@@ -412,8 +418,8 @@ func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
 	}
 }
 
-// After any sequence of operations, once the client has read everything, each
-// subscription knows the listener's true state.
+// After any sequence of operations, once the client has read all responses, the last status
+// reported to each subscription must match the actual state of the database listener.
 func TestSession_StatusModel(t *testing.T) {
 	t.Parallel()
 	for seed := range testenv.Scale[uint64](40, 100) {
@@ -589,7 +595,7 @@ func TestSession_SharesLiveFrames(t *testing.T) {
 			}
 		}
 		s.readAll()
-		fx.publish(name, 1) // the groups merge after this frame at the latest
+		fx.publish(name, 1) // after this frame, all subscriptions are in one group
 		s.readAll()
 		for range 20 {
 			fx.publish(name, 1)
@@ -624,7 +630,8 @@ func TestSession_SharesReplay(t *testing.T) {
 		}
 		synctest.Wait()
 		resume()
-		// Three frames fit in a message, and the limit leaves some slack.
+		// Three frames fit in a message, so a shared replay needs about frames/3 messages.
+		// Ten separate replays would need ten times as many.
 		require.LessOrEqual(t, countFrameMessages(s.readAll()), frames/2)
 		for id := range uint32(10) {
 			s.requireFrames(id+1, frames)
@@ -726,7 +733,7 @@ func TestSession_ReplayDoesNotStarveOthers(t *testing.T) {
 				require.LessOrEqual(t, reads, grpcsend.MaxInFlight+3)
 			}
 		}
-		require.Less(t, s.subs[2].frameCount, 1000, "the replay finished too early to compete")
+		require.Less(t, s.subs[2].frameCount, 1000, "the replay must still be running while the live frames are sent")
 		s.readAll()
 		for id := range uint32(3) {
 			s.requireFrames(id+2, 1000)
@@ -761,7 +768,7 @@ func TestSession_Heartbeat(t *testing.T) {
 		fx := newFixture(t, nil)
 		name := backlog.StreamName{Channel: "idle"}
 		s := fx.startSession(newConn())
-		for _, subscribes := range []bool{true, false} {
+		for _, subscribeAfterward := range []bool{true, false} {
 			for range 3 {
 				time.Sleep(fx.server.cfg.Heartbeat - time.Nanosecond)
 				require.Empty(t, s.readAll())
@@ -770,7 +777,7 @@ func TestSession_Heartbeat(t *testing.T) {
 				requireProtoEqual(t, &fanfarev1.Progress{}, heartbeat.GetProgress())
 				require.Empty(t, heartbeat.GetSubscriptionIds())
 			}
-			if subscribes {
+			if subscribeAfterward {
 				s.subscribe(1, name)
 				fx.publish(name, 1)
 				s.readAll()
@@ -786,28 +793,28 @@ func TestSession_MaxAgeAndDrain(t *testing.T) {
 		const age = 5 * time.Minute
 		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
 		name := backlog.StreamName{Channel: "closing"}
-		old := fx.startSession(newConn())
+		oldSession := fx.startSession(newConn())
 		start := time.Now()
-		old.subscribe(1, name)
+		oldSession.subscribe(1, name)
 		for time.Since(start) < age*8/10 {
 			time.Sleep(time.Second)
-			old.readAll()
+			oldSession.readAll()
 		}
-		young := fx.startSession(newConn())
-		young.subscribe(1, name)
-		young.readAll()
-		for len(old.ended) == 0 {
+		newerSession := fx.startSession(newConn())
+		newerSession.subscribe(1, name)
+		newerSession.readAll()
+		for len(oldSession.ended) == 0 {
 			time.Sleep(time.Second)
-			old.readAll()
-			young.readAll()
+			oldSession.readAll()
+			newerSession.readAll()
 		}
 		requireBetween(t, time.Since(start), age*9/10, age+time.Second)
-		requireSessionClosed(t, old, "MAX_STREAM_AGE")
-		young.requireRunning()
+		requireSessionClosed(t, oldSession, "MAX_STREAM_AGE")
+		newerSession.requireRunning()
 		close(fx.server.closing)
 		time.Sleep(time.Second)
-		young.readAll()
-		requireSessionClosed(t, young, "DRAINING")
+		newerSession.readAll()
+		requireSessionClosed(t, newerSession, "DRAINING")
 	})
 }
 

@@ -15,8 +15,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Ping fails once a publish has timed out on an external lock, and recovers without
-// another publish.
+// Ping fails once a publish has timed out waiting for another connection's write lock. When
+// the lock is released, Ping succeeds again even if nothing else is published.
 func TestPing_ExternalLock(t *testing.T) {
 	t.Parallel()
 	var log testenv.Logs
@@ -24,17 +24,17 @@ func TestPing_ExternalLock(t *testing.T) {
 	cfg.Logger = log.Logger()
 	s := openRunning(t, cfg)
 	publish(t, s, "a", "1")
-	other, err := sql.Open("sqlite", s.path)
+	externalDB, err := sql.Open("sqlite", s.path)
 	require.NoError(t, err)
-	defer other.Close()
-	other.SetMaxOpenConns(1)
-	statement := func(text string) {
+	defer externalDB.Close()
+	externalDB.SetMaxOpenConns(1)
+	execExternal := func(text string) {
 		t.Helper()
-		_, err := other.ExecContext(t.Context(), text)
+		_, err := externalDB.ExecContext(t.Context(), text)
 		require.NoError(t, err)
 	}
 	for range 2 {
-		statement("begin immediate")
+		execExternal("begin immediate")
 		require.NoError(t, s.Ping(t.Context()))
 		conn, err := s.writer.Conn(t.Context())
 		require.NoError(t, err)
@@ -48,7 +48,7 @@ func TestPing_ExternalLock(t *testing.T) {
 			require.ErrorIs(t, err, backlog.ErrUnavailable)
 			require.ErrorIs(t, err, errLocked)
 		}
-		statement("rollback")
+		execExternal("rollback")
 		testenv.Eventually(t, "ping recovers", func() bool { return s.Ping(t.Context()) == nil })
 	}
 	require.EqualValues(t, 2, publish(t, s, "a", "2").Sequence)
@@ -80,8 +80,9 @@ func TestPing_ReadOnlyFile(t *testing.T) {
 	require.NoError(t, s.Ping(t.Context()))
 }
 
-// If Ping opened and closed the database it would release SQLite's locks, and another
-// process would then delete the WAL on exit.
+// Ping must not open and close the database file, because closing any descriptor of a file
+// releases all of the process's POSIX locks on that file. Another process would then appear
+// to be the last user of the database and would delete the WAL on exit.
 func TestPing_KeepsFileLocks(t *testing.T) {
 	s := openRunning(t, fileConfig(t))
 	s.publishPayloads(t, "1")
@@ -106,6 +107,7 @@ func openCorrupt(t *testing.T, log *testenv.Logs) *runningStore {
 	}
 	s.cfg.Logger = log.Logger()
 	s = s.reopen(t) // checkpoints the WAL and empties the caches
+	// The three 100 KiB payloads occupy about 75 overflow pages of 4 KiB.
 	if n := corruptPages(t, s.path, 'x'); n < 60 {
 		t.Fatalf("only %d overflow pages were corrupted", n)
 	}
@@ -113,8 +115,9 @@ func openCorrupt(t *testing.T, log *testenv.Logs) *runningStore {
 	return s
 }
 
-// expectCorruptionReported asserts that Ping fails and the remedy was logged once.
-func expectCorruptionReported(t *testing.T, s *runningStore, log *testenv.Logs) {
+// requireCorruptionReported asserts that Ping fails and that the recovery
+// instructions were logged once.
+func requireCorruptionReported(t *testing.T, s *runningStore, log *testenv.Logs) {
 	t.Helper()
 	for range 2 {
 		err := s.Ping(t.Context())
@@ -127,7 +130,8 @@ func expectCorruptionReported(t *testing.T, s *runningStore, log *testenv.Logs) 
 	require.Len(t, log.Lines("restore it from a backup"), 1)
 }
 
-// The hub batches loads, so one corrupt stream must not fail the others.
+// One Load call reads several streams. A corrupt stream must not prevent the other streams
+// from loading.
 func TestLoad_Corruption(t *testing.T) {
 	t.Parallel()
 	var log testenv.Logs
@@ -147,7 +151,7 @@ func TestLoad_Corruption(t *testing.T) {
 		require.Equal(t, good, intact.State.Stream)
 		require.Equal(t, backlog.StreamState{Stream: testStream}, missing.State)
 	}
-	expectCorruptionReported(t, s, &log)
+	requireCorruptionReported(t, s, &log)
 	publish(t, s, "good", "more")
 	require.Len(t, payloads(t, s, "good"), 4)
 }
@@ -163,7 +167,7 @@ func TestReadPage_Corruption(t *testing.T) {
 	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: backlog.StreamName{Channel: "good"}, MaxFrames: 9, MaxBytes: 1 << 30})
 	require.NoError(t, err)
 	require.Len(t, page.Frames, 3)
-	expectCorruptionReported(t, s, &log)
+	requireCorruptionReported(t, s, &log)
 }
 
 func TestTransact_Corruption(t *testing.T) {
@@ -178,15 +182,16 @@ func TestTransact_Corruption(t *testing.T) {
 		})
 		require.ErrorIs(t, err, backlog.ErrUnavailable)
 	}
-	expectCorruptionReported(t, s, &log)
+	requireCorruptionReported(t, s, &log)
 	publish(t, s, "good", "more")
 }
 
-// A corrupt header fails new connections, while existing ones keep working.
+// If the file header is corrupt, new connections fail but existing connections keep
+// working.
 //
 // The test is serial because the write connection must keep the intact header cached. The
 // driver shares one page cache pool across the process (SQLITE_ENABLE_MEMORY_MANAGEMENT),
-// so parallel tests could evict it.
+// so parallel tests could evict the header page.
 func TestStore_CorruptHeader(t *testing.T) {
 	var log testenv.Logs
 	s := openCorrupt(t, &log)
@@ -198,6 +203,6 @@ func TestStore_CorruptHeader(t *testing.T) {
 	s.reader.SetMaxIdleConns(0) // force a new connection for each read
 	_, err = s.Load(t.Context(), 0, []backlog.LoadRequest{allFrames(backlog.StreamName{Channel: "good"})})
 	require.ErrorIs(t, err, backlog.ErrUnavailable)
-	expectCorruptionReported(t, s, &log)
+	requireCorruptionReported(t, s, &log)
 	publish(t, s, "good", "more")
 }

@@ -31,7 +31,8 @@ type postgresMain struct{ m *testing.M }
 
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
 
-// fixture is a migrated database and a socket path for a hub.
+// fixture holds a migrated database and the socket path of a host hub, which is the Fanfare
+// server that the worker processes on one host share.
 type fixture struct {
 	t        *testing.T
 	ctx      context.Context
@@ -39,16 +40,18 @@ type fixture struct {
 	socket   string
 }
 
-// newFixture marks the test as parallel. With settings, it starts a dedicated PostgreSQL
-// server.
+// newFixture creates a database on the shared PostgreSQL server and marks the test as
+// parallel. If PostgreSQL settings are given, it starts a dedicated server with those
+// settings instead, and the test runs serially.
 func newFixture(t *testing.T, settings ...string) *fixture {
 	t.Helper()
 	newDatabase := pgtest.NewDatabase
 	if len(settings) == 0 {
 		t.Parallel()
 	} else {
-		// Tests of connection limits run alone, because workers stop waiting for their
-		// turn in pgbacklog.Admit after 3 s.
+		// The tests that pass settings check connection limits. pgbacklog.Admit lets
+		// workers connect one at a time, but a worker that has waited 3 s proceeds anyway.
+		// Load from parallel tests could cause such a wait.
 		newDatabase = pgtest.Start(t, settings...).NewDatabase
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 2*testenv.Timeout)
@@ -59,7 +62,8 @@ func newFixture(t *testing.T, settings ...string) *fixture {
 }
 
 // listen creates the hub's socket. Like the real server, it renames the socket into place
-// once it is listening, so that workers never mistake it for a crashed hub's socket.
+// once it is listening, because workers assume that the hub has crashed if the socket
+// file exists but refuses connections.
 func (fx *fixture) listen() *socketListener {
 	fx.t.Helper()
 	lis, err := net.Listen("unix", fx.socket+".new")
@@ -93,6 +97,7 @@ type testHub struct {
 func (fx *fixture) startReplica(options ...func(*servicetest.Config)) *servicetest.Replica {
 	fx.t.Helper()
 	return servicetest.Start(fx.t, fx.database, append(options, func(c *servicetest.Config) {
+		// Keep every frame, and shut down without a drain delay.
 		c.Backlog, c.Service.DrainDelay = new(int64(1<<40)), -1
 	})...)
 }
@@ -110,14 +115,15 @@ func (h *testHub) crash() error {
 	return h.Stop()
 }
 
-// startHungHub starts a hub that accepts calls and never responds, except that Subscribe
-// fails with subscribeErr if that is not nil. The channel is closed when a Publish arrives.
+// startHungHub starts a hub that accepts calls and never responds. However, if subscribeErr
+// is not nil, Subscribe fails with that error. The returned channel is closed when a
+// Publish call arrives.
 func (fx *fixture) startHungHub(subscribeErr error) <-chan struct{} {
-	publishing := make(chan struct{})
+	publishReceived := make(chan struct{})
 	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		switch method, _ := grpc.MethodFromServerStream(stream); {
 		case method == fanfarev1.FanfareService_Publish_FullMethodName:
-			close(publishing)
+			close(publishReceived)
 		case method == fanfarev1.FanfareService_Subscribe_FullMethodName && subscribeErr != nil:
 			return subscribeErr
 		}
@@ -127,7 +133,7 @@ func (fx *fixture) startHungHub(subscribeErr error) <-chan struct{} {
 	lis := fx.listen()
 	go func() { _ = server.Serve(lis) }()
 	fx.t.Cleanup(server.Stop)
-	return publishing
+	return publishReceived
 }
 
 // countSessions counts the database's sessions that satisfy an SQL condition.
@@ -138,12 +144,13 @@ func (fx *fixture) countSessions(condition string) int {
 	return pgtest.Query[int](fx.t, conn, "select count(*) from pg_stat_activity where datname = current_database() and "+condition)
 }
 
-// awaitListeners waits until hubs and local servers have this many LISTEN connections.
-func (fx *fixture) awaitListeners(hubs, local int) {
+// awaitListeners waits until the database has wantHub LISTEN connections from hubs and
+// wantLocal from the in-process servers that workers start when they fail over.
+func (fx *fixture) awaitListeners(wantHub, wantLocal int) {
 	fx.t.Helper()
-	testenv.Eventually(fx.t, fmt.Sprintf("%d hub and %d local listeners", hubs, local), func() bool {
-		return fx.countSessions("application_name like 'fanfare-listen/local:%'") == local &&
-			fx.countSessions("application_name like 'fanfare-listen/%'") == hubs+local
+	testenv.Eventually(fx.t, fmt.Sprintf("%d hub and %d local listeners", wantHub, wantLocal), func() bool {
+		return fx.countSessions("application_name like 'fanfare-listen/local:%'") == wantLocal &&
+			fx.countSessions("application_name like 'fanfare-listen/%'") == wantHub+wantLocal
 	})
 }
 
@@ -226,11 +233,12 @@ func (w *worker) subscribeError(channel string) error {
 type subscription struct {
 	t        *testing.T
 	call     fanfarev1.FanfareService_SubscribeClient
-	position *fanfarev1.Position // of the last frame returned by requirePayloads
+	position *fanfarev1.Position // position of the last frame returned by requirePayloads
 	buffered []*fanfarev1.Frame
 }
 
-// subscribe subscribes after a position, or from the oldest frame if it is nil.
+// subscribe subscribes after the given position, or from the oldest frame if the position
+// is nil.
 func (w *worker) subscribe(after *fanfarev1.Position) *subscription {
 	w.t.Helper()
 	request := &fanfarev1.SubscribeRequest{Channel: "c"}

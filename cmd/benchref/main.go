@@ -6,8 +6,8 @@
 //
 // # Fan-out
 //
-// "serve --mode bare" is a grpc-go server with one goroutine and channel per subscription
-// that encodes each frame once. "serve --mode naive" encodes each frame per subscriber,
+// "serve --mode bare" is a grpc-go server with one goroutine and channel per subscription.
+// It encodes each frame only once. "serve --mode naive" encodes each frame per subscriber,
 // as a plain call to Send does. Both implement Publish, PublishBatch and Subscribe from
 // fanfare.v1, preserve order and drop nothing. They have no storage, authentication or
 // memory limits, and a slow subscriber blocks its stream's publishers. Apart from a
@@ -18,15 +18,16 @@
 //
 // "publish --mode row-notify" inserts one row and sends it with NOTIFY in a single
 // statement per frame. The table matches Fanfare's, but the client assigns sequences, so
-// no stream row is locked. Callers share 64 connections. Notifying transactions commit
-// serially, so more connections do not help: on two cores with a fast disk, 16 connections
-// were up to a third faster than 64.
+// no stream row is locked. Callers share 64 connections. PostgreSQL commits transactions
+// that call NOTIFY one at a time, so more connections would not help: on two cores with a
+// fast disk, 16 connections were up to a third faster than 64.
 //
 // "publish --mode rows" inserts the same rows in sequential batches without NOTIFY,
 // which gives an upper bound for storage throughput.
 //
-// "latency" measures from INSERT with NOTIFY to its arrival on an idle LISTEN
-// connection. "replay" reads a stream from Fanfare's table with one SELECT.
+// "latency" measures the time from an INSERT with NOTIFY until the notification arrives
+// on an idle LISTEN connection. "replay" reads a stream from Fanfare's table with
+// one SELECT.
 //
 // # Utilities
 //
@@ -76,7 +77,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 }
 
 // jsonCommand returns a command that prints the result of measure as one line of JSON.
-func jsonCommand[A any](use, short string, measure func(context.Context) (A, error)) *cobra.Command {
+func jsonCommand[Result any](use, short string, measure func(context.Context) (Result, error)) *cobra.Command {
 	return &cobra.Command{
 		Use:   use,
 		Short: short,

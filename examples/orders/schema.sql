@@ -8,7 +8,8 @@ create table if not exists shop.orders (
   status   text not null default 'placed' check (status in ('placed', 'paid', 'shipped'))
 );
 
--- This trigger is the only code that publishes. It sends every committed change to the
--- channel "orders".
+-- This trigger is the only code in the example that publishes. It sends every committed
+-- change to the channel "orders". PostgreSQL fires triggers in name order, so the "0_"
+-- prefix makes this trigger fire first.
 create or replace trigger "0_fanfare" after insert or update or delete on shop.orders
   for each row execute function fanfare.send_row('orders');

@@ -16,13 +16,18 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// Each example in the tracing guide prints the publisher's trace ID and the subscriber's
+// trace ID. The two IDs must be equal and nonzero.
 func TestTracing_GuideExamples(t *testing.T) {
 	t.Parallel()
 	root := testenv.Root(t)
 	_, address := servicetest.Serve(t, "--store", "sqlite::memory:")
 	guide, err := os.ReadFile(filepath.Join(root, "docs/operations/tracing.md"))
 	require.NoError(t, err)
-	// The scripts run in an empty directory, with the client's directory in $0.
+	// Each shell script runs the example that it receives on standard input. The script
+	// starts in an empty directory, and $0 is the directory of the client library.
+	// deploy/tools.mk sets the FANFARE_TEST_OTEL_* variables to the directories that
+	// contain the OpenTelemetry packages.
 	for language, script := range map[string]string{
 		"python": `cd "${FANFARE_TEST_OTEL_PYTHON:?}"; "$0/python.sh" -`,
 		"typescript": `"$0/setup.sh" </dev/null; mkdir -p node_modules/@fanfare; ln -s "$0" node_modules/@fanfare/client

@@ -34,13 +34,13 @@ type modelRun struct {
 	// It disables the ordering checks for ephemeral frames.
 	shuffled bool
 	// Totals for the test log.
-	slow, outageGaps, ephemeral atomic.Int64
+	slowSubscribers, outageGaps, ephemeralFrames atomic.Int64
 }
 
 type modelStream struct {
-	name                  backlog.StreamName
-	closes, trims, losses atomic.Int64
-	log                   ephemeralLog
+	name                        backlog.StreamName
+	closes, trims, commitLosses atomic.Int64
+	log                         ephemeralLog
 }
 
 func TestModel(t *testing.T) {
@@ -80,6 +80,7 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 	for i := range 4 {
 		m.streams = append(m.streams, &modelStream{name: streamName(i)})
 	}
+	// Make a publish eight times as likely as each fault.
 	for range 8 {
 		m.ops = append(m.ops, m.publishSome)
 	}
@@ -89,6 +90,7 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 
 func (m *modelRun) addFaults(names string) {
 	faults := map[string]func(){
+		// A bus filter returns the number of times to deliver an announcement.
 		"drop":      func() { m.bus.setFilter(func() int { return rand.IntN(2) }) },
 		"duplicate": func() { m.bus.setFilter(func() int { return 1 + rand.IntN(2) }) },
 		"shuffle":   func() { m.bus.hold(); m.publishSome(); m.publishSome(); m.bus.release(true) },
@@ -115,7 +117,8 @@ func (m *modelRun) addFaults(names string) {
 	m.ops = append(m.ops, func() { m.bus.setFilter(nil) })
 }
 
-// randomStream picks a stream. Destructive operations never get the first one.
+// randomStream picks a stream at random. If destructive is true, it excludes the first
+// stream.
 func (m *modelRun) randomStream(destructive bool) *modelStream {
 	first := 0
 	if destructive {
@@ -158,7 +161,7 @@ func (m *modelRun) failover() {
 	m.bus.disconnect()
 	if n := m.store.maxLosableFrames(s.name); n > 0 {
 		for _, other := range m.streams[1:] {
-			other.losses.Add(1)
+			other.commitLosses.Add(1)
 		}
 		m.store.loseCommits(s.name, 1+m.random.IntN(n))
 	}
@@ -168,9 +171,11 @@ func (m *modelRun) failover() {
 	m.bus.listen()
 }
 
-// forge announces a frame or close that was never committed. Only pointers get plausible
-// sequences, because the hub trusts an inline frame or close that directly follows the
-// head.
+// forge sends an announcement for a frame or a stream close that was never committed. If
+// the announcement only points to a stored frame, the hub reads the store and detects the
+// forgery, so the sequence number can be just past the head. The hub trusts the other kinds
+// of announcement if they directly follow the head, so they get a sequence number that the
+// stream never reaches.
 func (m *modelRun) forge() {
 	s := m.randomStream(false)
 	head := m.store.head(s.name)
@@ -211,7 +216,7 @@ func (m *modelRun) run(rounds int) {
 		m.bus.publish(s.name, "final")
 	}
 	assert.NoError(m.t, group.Wait())
-	m.t.Logf("%d ephemeral frames delivered, %d outage gaps, %d slow subscribers", m.ephemeral.Load(), m.outageGaps.Load(), m.slow.Load())
+	m.t.Logf("%d ephemeral frames delivered, %d outage gaps, %d slow subscribers", m.ephemeralFrames.Load(), m.outageGaps.Load(), m.slowSubscribers.Load())
 }
 
 // modelClient reads a stream up to the final frame, stalling and resubscribing at
@@ -237,7 +242,7 @@ func (c *modelClient) follow(ctx context.Context) error {
 		}
 		final, err := c.read(ctx, sub, subscribed)
 		if errors.Is(err, ErrSlowSubscriber) {
-			c.slow.Add(1)
+			c.slowSubscribers.Add(1)
 			c.position, err = sub.Position(), nil
 		}
 		sub.Close()
@@ -255,17 +260,18 @@ func (c *modelClient) follow(ctx context.Context) error {
 	}
 }
 
-// read attempts a random number of reads and stops at the final frame.
+// read calls sub.Next a random number of times and verifies each delivery. It stops early
+// at the final frame.
 func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Subscribed) (final bool, err error) {
 	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowMissingPredecessor: c.shuffled || c.stream != c.streams[0]}
-	tracker, order := c.stream.log.newTracker(), &modelOrder{gapAt: -1}
+	tracker, order := c.stream.log.newTracker(), &orderState{lastBeforeGap: -1}
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
 	}
 	c.notices = nil
 	for range c.random.IntN(60) {
 		readCtx, cancel := context.WithTimeout(ctx, time.Duration(1+c.random.IntN(30))*time.Millisecond)
-		frames := len(s.durable)
+		framesBefore := len(s.durable)
 		d, err := s.sub.Next(readCtx, 1+c.random.IntN(300))
 		cancel()
 		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
@@ -290,7 +296,7 @@ func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Su
 			return false, err
 		}
 		c.position = d.Last
-		c.frames += len(s.durable) - frames
+		c.frames += len(s.durable) - framesBefore
 		if n := len(s.durable); n > 0 && s.durable[n-1] == "final" {
 			if err := c.checkComplete(); err != nil {
 				return false, err
@@ -320,7 +326,7 @@ func (c *modelClient) checkNotice(n Notice) error {
 		c.outageGaps.Add(1)
 		return nil
 	}
-	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.losses.Load() > 0
+	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.commitLosses.Load() > 0
 	if (g.Reason == GapTrimmed && trimmed) || (g.Reason == GapEpochChanged && (closed || lost)) || (g.Reason == GapAhead && (lost || closed)) {
 		return nil
 	}
@@ -342,8 +348,9 @@ func (c *modelClient) checkComplete() error {
 type ephemeralLog struct {
 	mu       sync.Mutex
 	payloads []string
-	// ends maps each closed epoch's final position to len(payloads) at the close.
-	ends map[backlog.Position]int
+	// countAtClose records len(payloads) each time the stream is closed, keyed by the
+	// stream's final position.
+	countAtClose map[backlog.Position]int
 }
 
 func (m *modelRun) publishEphemeral(s *modelStream, payload string) {
@@ -363,10 +370,10 @@ func (m *modelRun) closeAndRecord(s *modelStream) {
 		if !ok {
 			return nil
 		}
-		if s.log.ends == nil {
-			s.log.ends = make(map[backlog.Position]int)
+		if s.log.countAtClose == nil {
+			s.log.countAtClose = make(map[backlog.Position]int)
 		}
-		s.log.ends[a.Frame.Position] = len(s.log.payloads)
+		s.log.countAtClose[a.Frame.Position] = len(s.log.payloads)
 		return []backlog.Announcement{a}
 	})
 }
@@ -379,10 +386,10 @@ type ephemeralTracker struct {
 	// start is the log's length when the subscription started. Earlier frames may have
 	// raced with Subscribe and are optional.
 	start int
-	// missed is true after a Gap, which permits skipping frames once.
-	missed   bool
-	received map[int]bool
-	checked  int // number of the subscriber's ephemeral frames already checked
+	// gapReported is true after a Gap, which permits skipping frames once.
+	gapReported bool
+	received    map[int]bool
+	checked     int // number of the subscriber's ephemeral frames already checked
 }
 
 // newTracker returns a tracker for a subscription that has just started.
@@ -398,7 +405,7 @@ func (c *modelClient) checkEphemeral(tracker *ephemeralTracker, s *subscriber, n
 	tracker.log.mu.Lock()
 	defer tracker.log.mu.Unlock()
 	for _, payload := range s.ephemeral[tracker.checked:] {
-		c.ephemeral.Add(1)
+		c.ephemeralFrames.Add(1)
 		if err := tracker.record(payload, c.shuffled); err != nil {
 			return err
 		}
@@ -406,9 +413,9 @@ func (c *modelClient) checkEphemeral(tracker *ephemeralTracker, s *subscriber, n
 	tracker.checked = len(s.ephemeral)
 	switch n := notice.(type) {
 	case Gap:
-		tracker.missed = true
+		tracker.gapReported = true
 	case Closed:
-		if end := tracker.log.ends[n.Last]; end > tracker.next && !tracker.missed && !c.shuffled {
+		if end := tracker.log.countAtClose[n.Last]; end > tracker.next && !tracker.gapReported && !c.shuffled {
 			return fmt.Errorf("closed after %d of %d ephemeral frames", tracker.next, end)
 		}
 	}
@@ -418,7 +425,7 @@ func (c *modelClient) checkEphemeral(tracker *ephemeralTracker, s *subscriber, n
 // drainEphemerals reads past the final frame until all ephemeral frames or a Gap have
 // arrived.
 func (c *modelClient) drainEphemerals(ctx context.Context, tracker *ephemeralTracker, s *subscriber) error {
-	for !c.shuffled && !tracker.missed && !tracker.complete() {
+	for !c.shuffled && !tracker.gapReported && !tracker.complete() {
 		d, err := s.next(ctx)
 		if err != nil {
 			return fmt.Errorf("received %d of %d ephemeral frames after the final frame: %w", tracker.next, len(tracker.log.payloads), err)
@@ -452,10 +459,10 @@ func (tracker *ephemeralTracker) record(payload string, shuffled bool) error {
 		return fmt.Errorf("ephemeral frame %q (index %d) arrived after index %d", payload, i, tracker.next-1)
 	case i < tracker.next:
 		return nil
-	case i > tracker.next && !tracker.missed:
+	case i > tracker.next && !tracker.gapReported:
 		return fmt.Errorf("ephemeral frame %q (index %d) skipped index %d without a Gap", payload, i, tracker.next)
 	}
-	tracker.next, tracker.missed = i+1, false
+	tracker.next, tracker.gapReported = i+1, false
 	return nil
 }
 
@@ -467,21 +474,23 @@ func payloadNumber(payload string) int {
 	return n
 }
 
-// modelOrder is the state of checkOrder. Payloads are numbered in publish order.
-type modelOrder struct {
-	// latest is the newest payload received.
+// orderState is the state of checkOrder. Payloads are numbered in publish order.
+type orderState struct {
+	// latest is the number of the newest payload received.
 	latest int
-	// gapAt is the newest payload published when the last Gap arrived. It is -1 without
-	// a Gap and once a newer payload has arrived.
-	gapAt int
+	// lastBeforeGap is the number of the newest payload that had been published when the
+	// last Gap arrived. It is -1 if no Gap has arrived, or if a newer payload has been
+	// received since.
+	lastBeforeGap int
 }
 
-// checkOrder verifies publish order across durable and ephemeral frames. Frames
-// published before a Gap are exempt. So are streams that lost commits, where an
-// ephemeral frame's predecessor may have been replaced.
-func (c *modelClient) checkOrder(order *modelOrder, d Delivery) error {
+// checkOrder verifies that durable and ephemeral frames arrive in publish order. It skips
+// frames that were published before a Gap. It also skips streams that lost commits, because
+// the durable frame that preceded an ephemeral frame may have been replaced by a newer
+// frame.
+func (c *modelClient) checkOrder(order *orderState, d Delivery) error {
 	if _, ok := d.Notice.(Gap); ok {
-		order.gapAt, order.latest = int(c.payloadCounter.Load()), 0
+		order.lastBeforeGap, order.latest = int(c.payloadCounter.Load()), 0
 	}
 	for _, frame := range d.Frames {
 		words := strings.Fields(string(frame))
@@ -491,12 +500,12 @@ func (c *modelClient) checkOrder(order *modelOrder, d Delivery) error {
 		}
 		n := payloadNumber(payload)
 		switch {
-		case order.gapAt >= 0 && n <= order.gapAt:
+		case order.lastBeforeGap >= 0 && n <= order.lastBeforeGap:
 			continue
-		case n < order.latest && !c.shuffled && c.stream.losses.Load() == 0:
+		case n < order.latest && !c.shuffled && c.stream.commitLosses.Load() == 0:
 			return fmt.Errorf("frame %d arrived after frame %d", n, order.latest)
 		}
-		order.gapAt, order.latest = -1, n
+		order.lastBeforeGap, order.latest = -1, n
 	}
 	return nil
 }

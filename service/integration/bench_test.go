@@ -32,8 +32,9 @@ const (
 
 var benchPayload = make([]byte, 200)
 
-// BenchmarkReplicas compares the publish throughput of 3 and 16 replicas with that of one,
-// on a slow disk. Each iteration measures every cluster once, so use -benchtime 7x.
+// BenchmarkReplicas compares the publish throughput of clusters of 1, 3 and 16 replicas on
+// a slow disk. Each iteration measures every cluster once. Run it with -benchtime 7x to get
+// the median of seven measurements.
 func BenchmarkReplicas(b *testing.B) {
 	b.Run("stubs", func(b *testing.B) { benchmarkReplicas(b, roundRobinStubs) })
 	b.Run("clients", func(b *testing.B) { benchmarkReplicas(b, goClients) })
@@ -49,10 +50,10 @@ func benchmarkReplicas(b *testing.B, connect func(*testing.B, []string) publishF
 	}
 	results := medians{}
 	for b.Loop() {
-		single := measureRates(b, benchCallers, clusters[0])[0]
-		results.add("publishes/s@1", single)
+		singleReplicaRate := measureRates(b, benchCallers, clusters[0])[0]
+		results.add("publishes/s@1", singleReplicaRate)
 		for i := 1; i < len(sizes); i++ {
-			results.add(fmt.Sprintf("ratio@%d", sizes[i]), measureRates(b, benchCallers, clusters[i])[0]/single)
+			results.add(fmt.Sprintf("ratio@%d", sizes[i]), measureRates(b, benchCallers, clusters[i])[0]/singleReplicaRate)
 		}
 	}
 	results.report(b)
@@ -71,14 +72,14 @@ func BenchmarkPublishDuringSQL(b *testing.B) {
 			rpc, sql := goClients(b, startCluster(b, url, 1)), sqlClients(b, url, load.function, load.pause)
 			results := medians{}
 			for b.Loop() {
-				measureRates(b, benchCallers, rpc) // lets the outbox drain
-				alone := measureRates(b, benchCallers, rpc)
-				measureRates(b, benchCallers, rpc, sql) // wakes the sequencer
-				together := measureRates(b, benchCallers, rpc, sql)
-				results.add("rpc-alone/s", alone[0])
-				results.add("rpc/s", together[0])
-				results.add("sql/s", together[1])
-				results.add("ratio", together[0]/alone[0])
+				measureRates(b, benchCallers, rpc) // warm-up, while frames from earlier SQL calls are published
+				ratesWithoutSQL := measureRates(b, benchCallers, rpc)
+				measureRates(b, benchCallers, rpc, sql) // warm-up, so that the server is already processing SQL sends
+				ratesWithSQL := measureRates(b, benchCallers, rpc, sql)
+				results.add("rpc-alone/s", ratesWithoutSQL[0])
+				results.add("rpc/s", ratesWithSQL[0])
+				results.add("sql/s", ratesWithSQL[1])
+				results.add("ratio", ratesWithSQL[0]/ratesWithoutSQL[0])
 			}
 			results.report(b)
 		})
@@ -86,19 +87,19 @@ func BenchmarkPublishDuringSQL(b *testing.B) {
 }
 
 // BenchmarkKeys compares the Go client's publish throughput with and without its generated
-// idempotency keys. Use -benchtime 11x.
+// idempotency keys. Run it with -benchtime 11x to get the median of 11 measurements.
 func BenchmarkKeys(b *testing.B) {
 	for _, callers := range []int{1, 512} {
 		b.Run(fmt.Sprint("callers=", callers), func(b *testing.B) {
 			addresses := startCluster(b, pgtest.Start(b, "fsync=on", "shared_buffers=512MB").NewDatabase(b), 1)
 			keyed, unkeyed := goClients(b, addresses), goClientsWith(b, addresses, clientlib.WithoutIdempotencyKeys())
-			measureRates(b, 512, keyed, unkeyed) // creates the streams
+			measureRates(b, 512, keyed, unkeyed) // warm-up, which creates the streams
 			results := medians{}
 			for b.Loop() {
-				with, without := measureRates(b, callers, keyed)[0], measureRates(b, callers, unkeyed)[0]
-				results.add("keyed/s", with)
-				results.add("unkeyed/s", without)
-				results.add("ratio", with/without)
+				keyedRate, unkeyedRate := measureRates(b, callers, keyed)[0], measureRates(b, callers, unkeyed)[0]
+				results.add("keyed/s", keyedRate)
+				results.add("unkeyed/s", unkeyedRate)
+				results.add("ratio", keyedRate/unkeyedRate)
 			}
 			results.report(b)
 		})
@@ -117,7 +118,7 @@ func startCluster(b *testing.B, url string, replicas int) (addresses []string) {
 	return addresses
 }
 
-// A publishFunc publishes one frame for a caller, numbered from 0.
+// A publishFunc publishes one frame. caller is the index of the calling goroutine.
 type publishFunc func(ctx context.Context, caller int, scope string) error
 
 func dialCluster(b *testing.B, addresses []string, options ...grpc.DialOption) *grpc.ClientConn {
@@ -143,7 +144,7 @@ func goClients(b *testing.B, addresses []string) publishFunc { return goClientsW
 func goClientsWith(b *testing.B, addresses []string, options ...clientlib.Option) publishFunc {
 	var clients [benchClients]*clientlib.Client
 	for i := range clients {
-		// DNS gives each client the addresses in a different order.
+		// Simulate DNS, which gives each client the addresses in a different order.
 		rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 		clients[i] = clientlib.New(dialCluster(b, addresses), options...)
 		b.Cleanup(func() { clients[i].Close() })
@@ -154,8 +155,8 @@ func goClientsWith(b *testing.B, addresses []string, options ...clientlib.Option
 	}
 }
 
-// sqlClients returns a publishFunc that sleeps for a random time, averaging pause, and then
-// calls the named SQL function.
+// sqlClients returns a publishFunc that sleeps for a random time between 0 and 2*pause and
+// then calls the named SQL function.
 func sqlClients(b *testing.B, url, function string, pause time.Duration) publishFunc {
 	var conns [benchCallers]*pgx.Conn
 	for i := range conns {

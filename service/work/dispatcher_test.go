@@ -16,7 +16,8 @@ import (
 
 var emails = backlog.GroupName{Channel: "jobs", Group: "emails"}
 
-// fakeStore counts due tasks. It reports a claim's lease duration as its token.
+// fakeStore keeps only a count of the tasks that are due. It uses the lease duration as the
+// lease token, so that tests can check which duration a claim was made with.
 type fakeStore struct {
 	backlog.TaskStore
 	due     atomic.Int64
@@ -41,7 +42,7 @@ func (s *fakeStore) ClaimTasks(ctx context.Context, group backlog.GroupName, lim
 	}
 }
 
-func (s *fakeStore) addAfter(delay time.Duration) {
+func (s *fakeStore) addDueTaskAfter(delay time.Duration) {
 	if delay == 0 {
 		s.due.Add(1)
 		return
@@ -50,12 +51,12 @@ func (s *fakeStore) addAfter(delay time.Duration) {
 }
 
 func (s *fakeStore) Enqueue(_ context.Context, task backlog.NewTask) (backlog.Enqueued, error) {
-	s.addAfter(task.Delay)
+	s.addDueTaskAfter(task.Delay)
 	return backlog.Enqueued{}, nil
 }
 
 func (s *fakeStore) RequeueTask(context.Context, int64) (backlog.Task, error) {
-	s.addAfter(0)
+	s.addDueTaskAfter(0)
 	return backlog.Task{Group: emails}, nil
 }
 
@@ -63,7 +64,7 @@ func (s *fakeStore) UpdateClaim(_ context.Context, u backlog.ClaimUpdate, done f
 	if u.Action == backlog.ActionFail {
 		u.Duration = time.Second
 	}
-	s.addAfter(u.Duration)
+	s.addDueTaskAfter(u.Duration)
 	done(backlog.ClaimResult{State: backlog.TaskWaiting, Due: time.Now().Add(u.Duration)}, nil)
 }
 
@@ -91,7 +92,7 @@ func (fx *fixture) subscribeTo(name backlog.GroupName, credits uint32, lease, in
 	return s
 }
 
-// subscribe opens a subscription that in effect never polls.
+// subscribe opens a subscription whose poll interval is too long to elapse during a test.
 func (fx *fixture) subscribe(credits uint32) *Subscription {
 	return fx.subscribeTo(emails, credits, time.Minute, time.Hour)
 }
@@ -101,13 +102,13 @@ func (fx *fixture) enqueue(delay time.Duration) {
 	require.NoError(fx.t, err)
 }
 
-// notify adds n tasks as another process would.
+// notify simulates another process that enqueues n tasks and sends a notification.
 func (fx *fixture) notify(n int64) {
 	fx.store.due.Add(n)
 	fx.onNotify(emails.Group)
 }
 
-// requireClaims takes one batch from s and checks its size.
+// requireClaims reads all claims that are ready on s and checks how many there are.
 func (fx *fixture) requireClaims(s *Subscription, want int) {
 	fx.t.Helper()
 	synctest.Wait()
@@ -122,13 +123,13 @@ func (fx *fixture) requireClaims(s *Subscription, want int) {
 	}
 }
 
-// queries returns the number of claim queries since the previous call.
-func (fx *fixture) queries() int {
+// takeQueryCount returns the number of claim queries since the previous call.
+func (fx *fixture) takeQueryCount() int {
 	synctest.Wait()
 	return int(fx.claimQueries.Swap(0))
 }
 
-func TestClaim_RepeatsOnlyAfterFullClaim(t *testing.T) {
+func TestClaim_QueriesAgainOnlyAfterFullBatch(t *testing.T) {
 	run(t, func(t *testing.T, fx *fixture) {
 		fx.store.due.Store(1500)
 		s := fx.subscribe(1200)
@@ -137,7 +138,7 @@ func TestClaim_RepeatsOnlyAfterFullClaim(t *testing.T) {
 		require.NoError(t, s.AddCredits(400))
 		fx.requireClaims(s, 300)
 		require.NoError(t, s.AddCredits(1))
-		require.Equal(t, 3, fx.queries())
+		require.Equal(t, 3, fx.takeQueryCount())
 	})
 }
 
@@ -145,19 +146,19 @@ func TestPoll_OncePerShortestInterval(t *testing.T) {
 	run(t, func(t *testing.T, fx *fixture) {
 		s := fx.subscribeTo(emails, 1, time.Minute, 0)
 		fast := fx.subscribeTo(emails, 1, time.Minute, 100*time.Millisecond)
-		fx.queries()
+		fx.takeQueryCount()
 		time.Sleep(time.Second)
-		require.Equal(t, 10, fx.queries())
+		require.Equal(t, 10, fx.takeQueryCount())
 		fast.Close()
 		time.Sleep(10 * time.Second)
-		require.Equal(t, 10, fx.queries())
+		require.Equal(t, 10, fx.takeQueryCount())
 
 		fx.store.due.Add(1)
 		time.Sleep(DefaultPollInterval)
 		fx.requireClaims(s, 1)
-		fx.queries()
+		fx.takeQueryCount()
 		time.Sleep(time.Minute)
-		require.Zero(t, fx.queries(), "the subscription has no credits")
+		require.Zero(t, fx.takeQueryCount(), "a subscription without credits must not poll")
 	})
 }
 
@@ -177,6 +178,8 @@ func TestWake_LocalWrites(t *testing.T) {
 		_, err := fx.RequeueTask(t.Context(), 1)
 		require.NoError(t, err)
 		fx.requireClaims(s, 1)
+		// The failed task, the retried task and the delayed task become due one second
+		// apart. The dispatcher rounds its timers up to timerResolution.
 		time.Sleep(timerResolution)
 		for range 3 {
 			time.Sleep(time.Second)
@@ -190,15 +193,15 @@ func TestWake_NotificationSelectsGroups(t *testing.T) {
 		for _, name := range []backlog.GroupName{emails, {Channel: "other", Group: "emails"}, {Channel: "jobs", Group: "reports"}} {
 			fx.subscribeTo(name, 1, time.Minute, 0)
 		}
-		fx.queries()
+		fx.takeQueryCount()
 		for payload, want := range map[string]int{"unknown": 0, "reports": 1, "emails": 2, "": 3} {
 			fx.onNotify(payload)
-			require.Equal(t, want, fx.queries(), "payload %q", payload)
+			require.Equal(t, want, fx.takeQueryCount(), "payload %q", payload)
 		}
 	})
 }
 
-func TestWake_DuringClaimIsNotLost(t *testing.T) {
+func TestWake_NotLostDuringClaim(t *testing.T) {
 	run(t, func(_ *testing.T, fx *fixture) {
 		fx.store.latency = time.Millisecond
 		s := fx.subscribe(1)
@@ -217,7 +220,7 @@ func TestClaim_FailureIsReportedAndDelaysRetry(t *testing.T) {
 		require.ErrorIs(t, err, backlog.ErrUnavailable)
 		fx.store.failing.Store(false)
 		fx.enqueue(0)
-		time.Sleep(time.Second - 1)
+		time.Sleep(time.Second - time.Nanosecond)
 		fx.requireClaims(s, 0)
 		time.Sleep(time.Nanosecond)
 		fx.requireClaims(s, 1)
@@ -234,23 +237,23 @@ func TestListen_PrecedesFirstClaimAndEndsWithLastSubscription(t *testing.T) {
 			return func() { listeners-- }, nil
 		}
 		a, b := fx.subscribe(1), fx.subscribeTo(backlog.GroupName{Channel: "a", Group: "b"}, 1, time.Minute, 0)
-		require.Zero(t, fx.queries())
+		require.Zero(t, fx.takeQueryCount())
 		wake("")
-		require.Equal(t, 2, fx.queries())
+		require.Equal(t, 2, fx.takeQueryCount())
 		a.Close()
 		require.Equal(t, 1, listeners)
 		b.Close()
 		require.Zero(t, listeners)
-		wake("") // a notification may arrive after stop
+		wake("") // a notification may arrive after the listener has stopped
 
 		a = fx.subscribe(1)
 		time.Sleep(listenTimeout)
-		require.Equal(t, 1, fx.queries(), "claims start even if LISTEN never becomes active")
+		require.Equal(t, 1, fx.takeQueryCount(), "claims start even if LISTEN never becomes active")
 		a.Close()
 
 		fx.cfg.Listen = func(func(string)) (func(), error) { return nil, errors.New("invalid channel") }
 		fx.subscribe(1)
-		require.Equal(t, 1, fx.queries())
+		require.Equal(t, 1, fx.takeQueryCount())
 	})
 }
 
@@ -260,11 +263,11 @@ func TestDistribute_IdleSubscriptionsShareOneQueryAndTakeTurns(t *testing.T) {
 		for i := range subs {
 			subs[i] = fx.subscribeTo(emails, 5, time.Duration(1+i%3)*time.Minute, 0)
 		}
-		fx.queries()
+		fx.takeQueryCount()
 		for _, s := range subs {
 			fx.enqueue(0)
 			fx.requireClaims(s, 1)
-			require.Equal(t, 1, fx.queries())
+			require.Equal(t, 1, fx.takeQueryCount())
 		}
 	})
 }
@@ -294,18 +297,20 @@ func TestRelease_StalledOrClosedSubscription(t *testing.T) {
 		healthy.Close()
 		fx.requireClaims(stalled, 0)
 		fx.notify(200)
-		fx.requireClaims(stalled, 100) // the released claim used no credit
+		fx.requireClaims(stalled, 100) // the claim that was released did not use up a credit
 	})
 }
 
 func TestClose_WithClaimInProgress(t *testing.T) {
-	for latency, released := range map[time.Duration]int64{time.Second: 3, time.Hour: 0} {
+	// If the claim query finishes within closeTimeout, its three tasks are released. A
+	// slower query is canceled, so no tasks are released.
+	for latency, wantReleased := range map[time.Duration]int64{time.Second: 3, time.Hour: 0} {
 		run(t, func(t *testing.T, fx *fixture) {
 			fx.store.latency = latency
 			fx.store.due.Store(3)
 			fx.subscribe(10).Close()
 			fx.Close()
-			require.Equal(t, released, fx.store.due.Load())
+			require.Equal(t, wantReleased, fx.store.due.Load())
 			require.Empty(t, fx.groups)
 			_, err := fx.Subscribe(emails, time.Minute, 0)
 			require.ErrorIs(t, err, backlog.ErrUnavailable)

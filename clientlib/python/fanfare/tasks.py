@@ -1,4 +1,4 @@
-"""Tasks, and the exceptions with which a handler controls retries."""
+"""Tasks, and the exceptions that a task handler raises to control retries."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ class Task:
         attempt: The number of this attempt, starting at 1.
         last_error: The error of the most recent failed attempt, or empty.
         created: When the task was enqueued, in UTC.
-        lease_token: The fencing token for `complete`, `fail`, `extend` and the SQL
-            function ``complete_task``.
+        lease_token: Proves that the caller holds the task's current lease. Pass it to
+            `complete`, `fail`, `extend` or the SQL function ``complete_task``.
         canceled: Set when a worker loses the lease or stops waiting for the handler. The
             handler should then exit; its result is ignored.
     """
@@ -52,7 +52,7 @@ class Task:
 
 
 class PermanentFailure(Exception):
-    """Raise this in a handler to make the task dead even if it has attempts left."""
+    """Raise this in a handler to fail the task permanently, even if it has attempts left."""
 
 
 class RetryAfter(Exception):

@@ -91,16 +91,17 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         await self.client.close_stream("c", "s")
         self.assertEqual(await remaining_events(subscription), [Closed(published.position)])
 
-    async def test_resumes_exactly_after_each_disconnect(self) -> None:
+    async def test_resumes_without_loss_or_duplicates_after_each_disconnect(self) -> None:
         proxy = Proxy(self.server.port)
         self.addCleanup(proxy.close)
         subscription = self.new_client(proxy.target).subscribe("c", "s")
         got: list[bytes] = []
         interruptions = 0
-        for round in range(10):
-            first = 10 * round + 1
+        for batch in range(10):
+            first = 10 * batch + 1
             await self.publish(*numbered_payloads(first, first + 9))
-            while len(got) < first + round % 10:
+            # Disconnect at a different point in each batch.
+            while len(got) < first + batch % 10:
                 event = await subscription.__anext__()
                 interruptions += isinstance(event, Interrupted)
                 if isinstance(event, Frame):
@@ -142,7 +143,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         await next_event(subscription, CaughtUp)
         got: list[bytes] = []
         for payload in numbered_payloads(1, 50):
-            publishing = asyncio.ensure_future(self.publish(payload))
+            publish_task = asyncio.ensure_future(self.publish(payload))
             # The short timeout cancels waits at varying points of the delivery.
             while True:
                 try:
@@ -152,7 +153,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
                 assert isinstance(event, Frame), event
                 got.append(event.payload)
                 break
-            await publishing
+            await publish_task
         self.assertEqual(got, numbered_payloads(1, 50))
 
     async def test_close_wakes_waiting_iterator(self) -> None:
@@ -179,11 +180,12 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
             client.subscribe("c", "s")
 
     async def test_uses_another_target_when_one_is_dead(self) -> None:
-        dead = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-        for _ in range(3):  # the first target is random
-            client = self.new_client(*dead, f"ipv4:{self.server.target}")  # sorts last
+        dead_targets = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        for _ in range(3):  # repeated because a subscription starts at a random target
+            # The client sorts its targets. The "ipv4:" prefix puts the live target last.
+            client = self.new_client(*dead_targets, f"ipv4:{self.server.target}")
             await client.publish("c", "s", ephemeral=True)
-            subscription = self.new_client(*dead, self.server.target).subscribe("c", "s", Start.live())
+            subscription = self.new_client(*dead_targets, self.server.target).subscribe("c", "s", Start.live())
             await next_event(subscription, Subscribed)
 
     async def test_publish_timeout_raises_outcome_unknown(self) -> None:

@@ -1,4 +1,4 @@
-"""Tests the task API and the worker of both clients against a real server."""
+"""Tests the task API and the worker of the threaded and asyncio clients against a real server."""
 
 from __future__ import annotations
 
@@ -35,18 +35,20 @@ class ThreadedTest(unittest.TestCase):
         self.addCleanup(self.proxy.close)
         self.client = self.connect()
         self.addCleanup(self.client.close)
-        self.started: queue.Queue[Task] = queue.Queue()
+        self.started_tasks: queue.Queue[Task] = queue.Queue()
         self.finish = threading.Event()
         self.addCleanup(self.finish.set)
 
     def connect(self) -> Any:
         return Client(self.proxy.target, backoff=(0.01, 0.1))
 
-    def adapt(self, handler: Callable[[Task], object]) -> Any:
+    def adapt_handler(self, handler: Callable[[Task], object]) -> Any:
         return handler
 
     def work(self, handler: Callable[[Task], object], lease: float = 3600, **options: Any) -> Any:
-        worker = self.client.work("c", self.group, self.adapt(handler), lease=lease, poll_interval=0.05, **options)
+        worker = self.client.work(
+            "c", self.group, self.adapt_handler(handler), lease=lease, poll_interval=0.05, **options
+        )
         self.addCleanup(worker.wait)
         self.addCleanup(worker.close)
         return worker
@@ -54,31 +56,31 @@ class ThreadedTest(unittest.TestCase):
     def enqueue(self, payload: bytes = b"", **options: Any) -> Any:
         return self.client.enqueue("c", self.group, payload, **options)
 
-    def block(self, task: Task) -> None:
-        self.started.put(task)
+    def blocking_handler(self, task: Task) -> None:
+        self.started_tasks.put(task)
         eventually("the handler may return", lambda: self.finish.is_set() or task.canceled.is_set())
 
-    def stored(self) -> list[pb.Task]:
+    def stored_tasks(self) -> list[pb.Task]:
         with grpc.insecure_channel(self.server.target) as channel:
             request = pb.ListTasksRequest(channel="c", group=self.group)
             return list(WorkServiceStub(channel).ListTasks(request).tasks)
 
     def states(self) -> list[str]:
         """Returns each task's state and attempt count."""
-        return [f"{pb.TaskState.Name(task.state).split('_')[-1]} {task.attempt}" for task in self.stored()]
+        return [f"{pb.TaskState.Name(task.state).split('_')[-1]} {task.attempt}" for task in self.stored_tasks()]
 
-    def wait_for(self, *states: str) -> None:
+    def wait_for_states(self, *states: str) -> None:
         eventually(f"the tasks are {states}", lambda: self.states() == list(states))
 
     def test_unary_calls(self) -> None:
         options = {"content_type": "a/b", "headers": {"h": "v"}, "max_attempts": 3, "unique_key": "k"}
         task_id = self.enqueue(b"\xff", delay=3600, **options).task_id
-        self.assertGreater(self.stored()[0].due.seconds, time.time() + 3000)
+        self.assertGreater(self.stored_tasks()[0].due.seconds, time.time() + 3000)
         self.assertEqual(self.enqueue(unique_key="k"), Enqueued(task_id, True))
         first = self.client.claim(task_id)
         self.assertEqual({name: getattr(first, name) for name in options}, options)
         self.client.extend(task_id, first.lease_token, lease=7200)
-        self.assertGreater(self.stored()[0].due.seconds, time.time() + 6000)
+        self.assertGreater(self.stored_tasks()[0].due.seconds, time.time() + 6000)
         self.client.fail(task_id, first.lease_token, "failed")
         second = self.client.claim(task_id)
         self.assertEqual((second.payload, second.attempt, second.last_error), (b"\xff", 2, "failed"))
@@ -90,12 +92,12 @@ class ThreadedTest(unittest.TestCase):
         self.assertRaisesRegex(TypeError, "payload", self.enqueue, 7)
         self.assertRaisesRegex(InvalidField, "delay", self.enqueue, delay=float("nan"))
         self.assertRaisesRegex(InvalidField, "retry", self.client.fail, 1, "token", permanent=True, release=True)
-        self.assertRaisesRegex(ValueError, "concurrency", self.work, self.block, concurrency=0)
-        self.assertRaisesRegex(InvalidField, "group", self.client.work("c", "", self.block).wait)
+        self.assertRaisesRegex(ValueError, "concurrency", self.work, self.blocking_handler, concurrency=0)
+        self.assertRaisesRegex(InvalidField, "group", self.client.work("c", "", self.blocking_handler).wait)
 
     def test_enqueue_is_not_resent(self) -> None:
         def cut_after_commit() -> None:
-            self.wait_for("WAITING 0", "WAITING 0")
+            self.wait_for_states("WAITING 0", "WAITING 0")
             self.proxy.cut()
             self.proxy.drop_responses = False
 
@@ -103,16 +105,16 @@ class ThreadedTest(unittest.TestCase):
         self.proxy.drop_responses = True
         threading.Thread(target=cut_after_commit).start()
         self.assertRaises(OutcomeUnknown, self.enqueue)
-        self.assertEqual(len(self.stored()), 2)
+        self.assertEqual(len(self.stored_tasks()), 2)
 
     def test_concurrency(self) -> None:
         for _ in range(8):
             self.enqueue()
-        self.work(self.block, concurrency=3)
-        eventually("three handlers run", lambda: self.started.qsize() == 3)
+        self.work(self.blocking_handler, concurrency=3)
+        eventually("three handlers run", lambda: self.started_tasks.qsize() == 3)
         self.assertCountEqual(self.states(), ["RUNNING 1"] * 3 + ["WAITING 0"] * 5)
         self.finish.set()
-        self.wait_for(*["COMPLETED 1"] * 8)
+        self.wait_for_states(*["COMPLETED 1"] * 8)
 
     def test_handler_errors(self) -> None:
         errors = [PermanentFailure("bad"), RetryAfter(3600), RetryAfter(0), ValueError("\ud800" + "x" * (8 << 20))]
@@ -123,92 +125,94 @@ class ThreadedTest(unittest.TestCase):
         for index, attempts in enumerate((2, 2, 2, 1)):
             self.enqueue(bytes([index]), max_attempts=attempts)
         self.work(handler)
-        self.wait_for("DEAD 1", "WAITING 1", "DEAD 2", "DEAD 1")
-        self.assertGreater(self.stored()[1].due.seconds, time.time() + 3000)
-        self.assertRegex(self.stored()[3].last_error, r"^ValueError: \?x+$")
+        self.wait_for_states("DEAD 1", "WAITING 1", "DEAD 2", "DEAD 1")
+        self.assertGreater(self.stored_tasks()[1].due.seconds, time.time() + 3000)
+        self.assertRegex(self.stored_tasks()[3].last_error, r"^ValueError: \?x+$")
 
-    def test_extension(self) -> None:
-        # If a pause makes the lease expire, a later attempt passes the test.
+    def test_worker_extends_lease(self) -> None:
+        # On a busy machine the short lease can expire before it is extended, so allow many attempts.
         self.enqueue(max_attempts=1000)
         self.work(lambda task: task.canceled.wait(0.7), lease=0.3)
-        eventually("a handler has outlived two leases", lambda: self.stored()[0].state == pb.TASK_STATE_COMPLETED)
+        eventually("a handler has outlived two leases", lambda: self.stored_tasks()[0].state == pb.TASK_STATE_COMPLETED)
 
     def test_lost_lease_cancels_handler_without_warnings(self) -> None:
         self.enqueue()
         with mock.patch("fanfare._worker.logger") as logger:
-            self.work(self.block, lease=9)
-            task = self.started.get(timeout=TIMEOUT)
+            self.work(self.blocking_handler, lease=9)
+            task = self.started_tasks.get(timeout=TIMEOUT)
             self.client.complete(task.id, task.lease_token)
             self.assertTrue(task.canceled.wait(TIMEOUT))
         logger.warning.assert_not_called()
         self.finish.set()
         self.enqueue()
-        self.wait_for("COMPLETED 1", "COMPLETED 1")
+        self.wait_for_states("COMPLETED 1", "COMPLETED 1")
 
     def test_unconfirmed_extension_cancels_handler(self) -> None:
         self.enqueue(max_attempts=1000)
-        self.work(self.block, lease=0.2)
-        task = self.started.get(timeout=TIMEOUT)
+        self.work(self.blocking_handler, lease=0.2)
+        task = self.started_tasks.get(timeout=TIMEOUT)
         self.proxy.drop_responses = True
         self.assertTrue(task.canceled.wait(TIMEOUT))
-        eventually("the task is claimed again", lambda: self.stored()[0].attempt > task.attempt)
+        eventually("the task is claimed again", lambda: self.stored_tasks()[0].attempt > task.attempt)
 
     def test_graceful_stop(self) -> None:
         self.enqueue()
-        worker = self.work(self.block, concurrency=4)
-        self.started.get(timeout=TIMEOUT)
+        worker = self.work(self.blocking_handler, concurrency=4)
+        self.started_tasks.get(timeout=TIMEOUT)
         worker.stop()
         self.enqueue()
         self.finish.set()
         worker.wait()
         self.assertEqual(self.states()[0], "COMPLETED 1")
-        self.wait_for("COMPLETED 1", "WAITING 0")  # the server releases unsent claims in the background
+        self.wait_for_states("COMPLETED 1", "WAITING 0")  # the server releases unsent claims in the background
 
     def test_stop_timeout_releases_tasks(self) -> None:
         self.enqueue()
-        worker = self.work(self.block, concurrency=2, stop_timeout=0.01)
-        task = self.started.get(timeout=TIMEOUT)
+        worker = self.work(self.blocking_handler, concurrency=2, stop_timeout=0.01)
+        task = self.started_tasks.get(timeout=TIMEOUT)
         worker.stop()
         worker.wait()
         self.assertTrue(task.canceled.is_set())
-        self.wait_for("WAITING 0")
+        self.wait_for_states("WAITING 0")
 
     def test_closing_client_ends_worker(self) -> None:
         self.enqueue()
-        worker = self.work(self.block)
-        task = self.started.get(timeout=TIMEOUT)
+        worker = self.work(self.blocking_handler)
+        task = self.started_tasks.get(timeout=TIMEOUT)
         self.client.close()
         worker.wait()
         self.assertTrue(task.canceled.is_set())
 
-    def test_routine_reconnect_is_quiet_and_precedes_lease_expiry(self) -> None:
+    def test_routine_reconnect_logs_at_info_and_precedes_lease_expiry(self) -> None:
         self.enqueue()
-        worker = self.work(self.block)
-        self.started.get(timeout=TIMEOUT)
+        worker = self.work(self.blocking_handler)
+        self.started_tasks.get(timeout=TIMEOUT)
         error = FanfareError(grpc.StatusCode.UNAVAILABLE, "draining", reason="DRAINING", retry_in=7200)
         with self.assertLogs("fanfare", "INFO") as logs:
+            # The server asks for 7200 s, but the delay is capped at a sixth of the 3600 s
+            # lease.
             self.assertEqual(worker._retry_delay(error, 0), 600)
         self.assertEqual([record.levelname for record in logs.records], ["INFO"])
 
     def test_reconnect_keeps_handlers_and_resends_results(self) -> None:
         self.enqueue()
-        self.work(self.block, concurrency=2)
-        self.started.get(timeout=TIMEOUT)
+        self.work(self.blocking_handler, concurrency=2)
+        self.started_tasks.get(timeout=TIMEOUT)
         self.server.terminate()
         self.server.wait()
         self.server.start()
         with Client(self.server.target) as producer:
             producer.enqueue("c", self.group)
-        self.started.get(timeout=TIMEOUT)
+        self.started_tasks.get(timeout=TIMEOUT)
         self.server.suspend()
         self.finish.set()
         time.sleep(0.1)  # lets the results reach the suspended server
         self.server.kill()
         self.server.start()
-        self.wait_for("COMPLETED 1", "COMPLETED 1")
+        self.wait_for_states("COMPLETED 1", "COMPLETED 1")
 
 
-class Blocking:
+class BlockingAdapter:
     """Calls an asyncio object's methods on another thread's event loop."""
 
     def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
@@ -218,7 +222,7 @@ class Blocking:
         async def call(*args: Any, **kwargs: Any) -> Any:
             result = getattr(self._target, name)(*args, **kwargs)
             if isinstance(result, aio.Worker):
-                return Blocking(result, self._loop)
+                return BlockingAdapter(result, self._loop)
             return await result if inspect.isawaitable(result) else result
 
         return lambda *args, **kwargs: asyncio.run_coroutine_threadsafe(call(*args, **kwargs), self._loop).result()
@@ -238,14 +242,14 @@ class AsyncioTest(ThreadedTest):
         super().setUpClass()
 
     def connect(self) -> Any:
-        return Blocking(aio.Client(self.proxy.target, backoff=(0.01, 0.1)), self.loop)
+        return BlockingAdapter(aio.Client(self.proxy.target, backoff=(0.01, 0.1)), self.loop)
 
-    def adapt(self, handler: Callable[[Task], object]) -> Any:
+    def adapt_handler(self, handler: Callable[[Task], object]) -> Any:
         return lambda task: asyncio.to_thread(handler, task)
 
     def test_stop_cancels_coroutine(self) -> None:
         async def handler(task: Task) -> None:
-            self.started.put(task)
+            self.started_tasks.put(task)
             try:
                 await asyncio.sleep(3600)
             except asyncio.CancelledError:
@@ -253,8 +257,8 @@ class AsyncioTest(ThreadedTest):
 
         self.enqueue()
         worker = self.client.work("c", self.group, handler, stop_timeout=0)
-        self.started.get(timeout=TIMEOUT)
+        self.started_tasks.get(timeout=TIMEOUT)
         worker.stop()
         worker.wait()
         self.assertTrue(self.finish.is_set())
-        self.wait_for("WAITING 0")
+        self.wait_for_states("WAITING 0")

@@ -1,4 +1,4 @@
-// Enqueues a task, then runs the group's tasks until interrupted:
+// Enqueues a task in the group "senders", then runs that group's tasks until interrupted:
 //
 //   node build/js/example/worker.js 127.0.0.1:7420
 import { Client, PermanentFailure } from '@fanfare/client';

@@ -17,12 +17,12 @@ export * from './gen/fanfare/v1/fanfare_pb.js';
 export * from './gen/fanfare/v1/work_pb.js';
 
 /** The `@grpc/grpc-js` definition of FanfareService. */
-export const fanfareServiceDefinition: ServiceDefinition = definition(FanfareService);
+export const fanfareServiceDefinition: ServiceDefinition = toGrpcDefinition(FanfareService);
 
 /** The `@grpc/grpc-js` definition of WorkService. */
-export const workServiceDefinition: ServiceDefinition = definition(WorkService);
+export const workServiceDefinition: ServiceDefinition = toGrpcDefinition(WorkService);
 
-function definition(service: DescService): ServiceDefinition {
+function toGrpcDefinition(service: DescService): ServiceDefinition {
   return Object.fromEntries(service.methods.map((method): [string, MethodDefinition<any, any>] => [
     method.localName,
     {

@@ -28,7 +28,7 @@ const Path = "/console/"
 var dist embed.FS
 
 // contentSecurityPolicy allows only same-origin resources. It forbids inline scripts and
-// styles, framing and form submission.
+// styles, embedding in an iframe, and form submission.
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; " +
 	"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
@@ -88,7 +88,7 @@ func newFile(name string, content []byte) *file {
 		plain:       content,
 	}
 	var compressed bytes.Buffer
-	z, _ := gzip.NewWriterLevel(&compressed, gzip.BestCompression) // the level is valid
+	z, _ := gzip.NewWriterLevel(&compressed, gzip.BestCompression) // fails only for an invalid level
 	_, _ = z.Write(content)                                        // bytes.Buffer does not fail
 	_ = z.Close()
 	f.gzip = compressed.Bytes()
@@ -117,7 +117,8 @@ func (f *file) serve(w http.ResponseWriter, r *http.Request) {
 	http.ServeContent(w, r, "", time.Time{}, bytes.NewReader(body))
 }
 
-// contentTypeOf avoids mime.TypeByExtension, whose results depend on the host.
+// contentTypeOf returns the media type for a file name. It does not use
+// mime.TypeByExtension, whose results depend on the host.
 func contentTypeOf(name string) string {
 	switch path.Ext(name) {
 	case ".html":
@@ -134,7 +135,8 @@ func contentTypeOf(name string) string {
 	return "application/octet-stream"
 }
 
-// acceptsGzip reads Accept-Encoding (RFC 9110, section 12.5.3).
+// acceptsGzip reports whether the request's Accept-Encoding header allows gzip (RFC 9110,
+// section 12.5.3).
 func acceptsGzip(r *http.Request) bool {
 	accepted := false
 	for _, field := range r.Header.Values("Accept-Encoding") {

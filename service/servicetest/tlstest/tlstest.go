@@ -18,12 +18,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Files holds the paths of three PEM files: a CA, a certificate that it issued and that
-// certificate's key. The certificate is valid for clients, and for servers at localhost
-// and 127.0.0.1.
+// Files holds the paths of three PEM files: a CA certificate, a leaf certificate issued by
+// that CA, and the leaf's private key. The leaf is valid as a client certificate, and as a
+// server certificate for localhost and 127.0.0.1.
 type Files struct{ CA, Cert, Key string }
 
-// New creates files with a new CA in a temporary directory.
+// New generates a CA, a certificate and a key, and writes them to a temporary directory.
 func New(t testing.TB) Files {
 	dir := t.TempDir()
 	f := Files{filepath.Join(dir, "ca.crt"), filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key")}
@@ -34,7 +34,7 @@ func New(t testing.TB) Files {
 // Rotate replaces the CA, the certificate and the key.
 func (f Files) Rotate(t testing.TB) { f.RotateWithExpiry(t, time.Now().Add(24*time.Hour)) }
 
-// RotateWithExpiry is like Rotate, and sets when the new certificates expire.
+// RotateWithExpiry is like Rotate, but the new certificates expire at the given time.
 func (f Files) RotateWithExpiry(t testing.TB, expiry time.Time) {
 	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
 	leaf := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
@@ -53,7 +53,8 @@ func (f Files) RotateWithExpiry(t testing.TB, expiry time.Time) {
 	writePEM(t, f.Key, "PRIVATE KEY", der)
 }
 
-// ServerFlags returns the flags that make a server or an edge require mutual TLS.
+// ServerFlags returns the flags that make "fanfare serve" or "fanfare edge" require
+// mutual TLS.
 func (f Files) ServerFlags() []string {
 	return []string{"--tls-cert-file", f.Cert, "--tls-key-file", f.Key, "--tls-client-ca-file", f.CA}
 }

@@ -33,6 +33,7 @@ func requireSocketMode(t *testing.T, path string) {
 	require.Equal(t, fs.ModeSocket|0o600, info.Mode())
 }
 
+// When several servers try to replace a stale socket file at once, exactly one succeeds.
 func TestListenUnix_StaleSocketRace(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	for range testenv.Scale(20, 200) {
@@ -68,7 +69,7 @@ func TestListenUnix_LeavesNoFiles(t *testing.T) {
 	require.ErrorIs(t, lis.Close(), net.ErrClosed)
 }
 
-func TestListenUnix_CloseKeepsReplacement(t *testing.T) {
+func TestListenUnix_CloseDoesNotRemoveNewerSocket(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	first := mustListenUnix(t, path, discardLogger)
 	require.NoError(t, os.Remove(path))
@@ -80,16 +81,16 @@ func TestListenUnix_CloseKeepsReplacement(t *testing.T) {
 }
 
 func TestListenUnix_WarnsIfDirWritable(t *testing.T) {
-	for mode, warnings := range map[fs.FileMode]int{0o755: 0, 0o775: 1, 0o777: 1, fs.ModeSticky | 0o777: 0} {
+	for mode, wantWarnings := range map[fs.FileMode]int{0o755: 0, 0o775: 1, 0o777: 1, fs.ModeSticky | 0o777: 0} {
 		dir := t.TempDir()
 		require.NoError(t, os.Chmod(dir, mode))
 		var logs testenv.Logs
 		mustListenUnix(t, filepath.Join(dir, "s"), logs.Logger())
-		require.Len(t, logs.Lines("level=WARN", dir), warnings, "mode %s", mode)
+		require.Len(t, logs.Lines("level=WARN", dir), wantWarnings, "mode %s", mode)
 	}
 }
 
-func TestBindSocket_CreatesFileWithMode(t *testing.T) {
+func TestBindSocket_CreatesFileWithMode0600(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("requires Linux")
 	}
@@ -104,7 +105,7 @@ func TestWarnIfExposed(t *testing.T) {
 	for _, tc := range []struct {
 		address       net.Addr
 		authenticated bool
-		want          string
+		logPattern    string
 	}{
 		{&net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}, false, "^$"},
 		{&net.TCPAddr{IP: net.IPv6loopback}, true, "^$"},
@@ -115,9 +116,11 @@ func TestWarnIfExposed(t *testing.T) {
 	} {
 		var logs testenv.Logs
 		warnIfExposed(tc.address, tc.authenticated, false, logs.Logger())
-		require.Regexp(t, tc.want, logs.String(), "%+v", tc)
-		var encrypted testenv.Logs
-		warnIfExposed(tc.address, tc.authenticated, true, encrypted.Logger())
-		require.Regexp(t, strings.Replace(tc.want, "without TLS", "^$", 1), encrypted.String(), "%+v", tc)
+		require.Regexp(t, tc.logPattern, logs.String(), "%+v", tc)
+		// With TLS enabled, the "without TLS" cases log nothing, and the other cases are
+		// unchanged.
+		var logsWithTLS testenv.Logs
+		warnIfExposed(tc.address, tc.authenticated, true, logsWithTLS.Logger())
+		require.Regexp(t, strings.Replace(tc.logPattern, "without TLS", "^$", 1), logsWithTLS.String(), "%+v", tc)
 	}
 }

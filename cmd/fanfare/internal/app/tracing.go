@@ -26,8 +26,9 @@ const (
 	TraceProtocolHTTP = "http/protobuf"
 )
 
-// traceFlushTimeout limits the final export of spans. The export must fit in the part of
-// shutdownTimeout that remains after the service's 15 s grace period.
+// traceFlushTimeout limits the final export of spans. The whole shutdown must finish within
+// shutdownTimeout, and the service may spend 15 s of that time waiting for calls to end.
+// The export must fit in the remainder.
 const traceFlushTimeout = 4 * time.Second
 
 // startTracing starts exporting spans if tracing is enabled. Exporting stops at shutdown.
@@ -40,13 +41,13 @@ func (s *server) startTracing(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("cannot create trace exporter: %w", err)
 	}
-	process, err := resource.New(ctx, resource.WithTelemetrySDK(),
+	serviceResource, err := resource.New(ctx, resource.WithTelemetrySDK(),
 		resource.WithAttributes(semconv.ServiceName("fanfare"), semconv.ServiceVersion(s.cfg.Service.Version), semconv.ServiceInstanceID(s.cfg.Service.Instance)),
 		resource.WithFromEnv())
 	if err != nil {
-		otel.Handle(err) // the valid attributes are still used
+		otel.Handle(err) // not fatal: serviceResource holds the attributes that were valid
 	}
-	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(process))
+	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(serviceResource))
 	s.lifecycle.OnStop(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), traceFlushTimeout)
 		defer cancel()
@@ -67,7 +68,8 @@ func newTraceExporter(ctx context.Context, protocol string) (*otlptrace.Exporter
 	return otlptracehttp.New(ctx)
 }
 
-// logTracingErrors redirects the SDK's messages, which would otherwise ignore the log format.
+// logTracingErrors sends the OpenTelemetry SDK's messages to logger. By default the SDK
+// writes them to standard error in its own format.
 func logTracingErrors(logger *slog.Logger) {
 	sampler := &logsample.Sampler{Interval: time.Minute, Burst: 3}
 	otel.SetLogger(logr.FromSlogHandler(logger.Handler()))

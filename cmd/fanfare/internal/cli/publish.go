@@ -77,7 +77,8 @@ It has no position, so none is printed (null with --json).`,
 			if err != nil {
 				return err
 			}
-			// Survive a closed output pipe, so that the error can report which frames were stored.
+			// By default, writing to a closed pipe kills the process. Ignore the signal, so
+			// that the command can still report which frames were stored.
 			signal.Ignore(syscall.SIGPIPE)
 			if o.lines && o.seal {
 				return p.publishLinesAndSeal(cmd.Context(), &o, frame)
@@ -127,7 +128,7 @@ func (o *publishOptions) buildFrame(cmd *cobra.Command, args []string) (*fanfare
 	return frame, checkFrame(frame)
 }
 
-// fieldFlags maps request fields to their flags.
+// fieldFlags maps the names of request fields to the flags that set them.
 var fieldFlags = map[string]string{
 	"content_type":      "content-type",
 	"event_type":        "event-type",
@@ -141,8 +142,8 @@ var fieldFlags = map[string]string{
 	"state":             "state",
 }
 
-// checkFrame validates the protocol's fixed limits. The payload limit is left to the
-// server, where it is configurable.
+// checkFrame checks frame against the protocol's fixed limits. It does not check the
+// payload size, because that limit depends on the server's configuration.
 func checkFrame(frame *fanfarev1.FrameInput) error {
 	publication := backlog.Publication{
 		Stream:         backlog.StreamName{Channel: frame.GetChannel(), Scope: frame.GetScope()},
@@ -217,8 +218,9 @@ func (p *program) confirmEphemeral(prefix string) {
 	}
 }
 
-// withPublishOutcome adds the result of the publish to an output error, so that the user
-// does not retry and store the frame twice.
+// withPublishOutcome wraps an error that occurred while printing the result of a successful
+// publish. It adds that result to the message, so that the user does not retry and store
+// the frame twice.
 func withPublishOutcome(err error, response *fanfarev1.PublishResponse) error {
 	if response.GetPosition() == nil {
 		return fmt.Errorf("%w; the ephemeral frame was published", err)
@@ -289,12 +291,12 @@ type publishedJSON struct {
 	// Position is nil for an ephemeral frame.
 	Position  *string `json:"position"`
 	Duplicate bool    `json:"duplicate"`
-	// Line is the 1-based input line number, with --lines.
+	// Line is the 1-based input line number. It is set only with --lines.
 	Line uint64 `json:"line,omitempty"`
 }
 
-// print prints one result. line is 0 without --lines. Ephemeral frames produce output
-// only as JSON.
+// print prints one result. The line argument is the input line number, or 0 without
+// --lines. For an ephemeral frame, nothing is printed unless the output is JSON.
 func (p positionPrinter) print(response *fanfarev1.PublishResponse, line uint64) error {
 	var position *string
 	if response.GetPosition() != nil {

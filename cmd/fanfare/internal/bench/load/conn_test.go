@@ -29,6 +29,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
+// subscribedField is the protobuf field number of SubscribeResponse.subscribed.
+const subscribedField = 2
+
 // testHandler is a StreamHandler whose state a test can wait for.
 type testHandler struct {
 	mu      sync.Mutex
@@ -42,55 +45,55 @@ type testHandler struct {
 
 func newTestHandler() *testHandler { return &testHandler{} }
 
-func (f *testHandler) Subscribed(after uint64, at time.Time) {
-	f.change(func() { f.order.Begin(after); f.at = at })
+func (h *testHandler) Subscribed(after uint64, at time.Time) {
+	h.update(func() { h.order.Begin(after); h.at = at })
 }
 
-func (f *testHandler) Frames(n int, first, last uint64, bytes int, at time.Time) {
-	f.change(func() { f.order.Frames(n, first, last); f.bytes += bytes; f.at = at })
+func (h *testHandler) Frames(n int, first, last uint64, bytes int, at time.Time) {
+	h.update(func() { h.order.Frames(n, first, last); h.bytes += bytes; h.at = at })
 }
 
-func (f *testHandler) Notice(kind NoticeKind, at time.Time) {
-	f.change(func() { f.order.Notice(kind); f.notices = append(f.notices, kind); f.at = at })
+func (h *testHandler) Notice(kind NoticeKind, at time.Time) {
+	h.update(func() { h.order.Notice(kind); h.notices = append(h.notices, kind); h.at = at })
 }
 
-func (f *testHandler) End(err error) { f.change(func() { f.ended, f.err = true, err }) }
+func (h *testHandler) End(err error) { h.update(func() { h.ended, h.err = true, err }) }
 
-func (f *testHandler) change(fn func()) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.ended {
+func (h *testHandler) update(fn func()) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.ended {
 		panic("handler called after End")
 	}
 	fn()
 }
 
-// await waits for a condition, which is evaluated under f.mu.
-func (f *testHandler) await(t *testing.T, description string, match func() bool) {
+// await waits for a condition, which is evaluated under h.mu.
+func (h *testHandler) await(t *testing.T, description string, match func() bool) {
 	t.Helper()
 	testenv.Eventually(t, description, func() bool {
-		f.mu.Lock()
-		defer f.mu.Unlock()
+		h.mu.Lock()
+		defer h.mu.Unlock()
 		return match()
 	})
 }
 
-func (f *testHandler) awaitFrame(t *testing.T, sequence uint64) {
+func (h *testHandler) awaitFrame(t *testing.T, sequence uint64) {
 	t.Helper()
-	f.await(t, fmt.Sprintf("frame %d", sequence), func() bool { return f.order.Last() >= sequence })
+	h.await(t, fmt.Sprintf("frame %d", sequence), func() bool { return h.order.Last() >= sequence })
 }
 
-func (f *testHandler) awaitEnd(t *testing.T) error {
+func (h *testHandler) awaitEnd(t *testing.T) error {
 	t.Helper()
-	f.await(t, "End", func() bool { return f.ended })
-	return f.err
+	h.await(t, "End", func() bool { return h.ended })
+	return h.err
 }
 
-func (f *testHandler) check(t *testing.T) {
+func (h *testHandler) assertInOrder(t *testing.T) {
 	t.Helper()
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	assert.NoError(t, f.order.Err())
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	assert.NoError(t, h.order.Err())
 }
 
 // connect dials a server, and closes the connection when the test ends.
@@ -126,45 +129,46 @@ func TestSubscribe_DurableAndEphemeralFrames(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
 	var handlers []*testHandler
 	for range 50 {
-		f := newTestHandler()
-		handlers = append(handlers, f)
-		err := c.Subscribe(liveRequest("orders"), f)
+		h := newTestHandler()
+		handlers = append(handlers, h)
+		err := c.Subscribe(liveRequest("orders"), h)
 		require.NoError(t, err)
 	}
-	for _, f := range handlers {
-		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
+	for _, h := range handlers {
+		h.await(t, "CaughtUp", func() bool { return len(h.notices) > 0 })
 	}
 	payload := make([]byte, 200)
 	for i := range 20 {
 		publish(t, c, &fanfarev1.FrameInput{Channel: "orders", Payload: payload, Ephemeral: i%4 == 1})
 	}
-	for _, f := range handlers {
-		f.awaitFrame(t, 15)
-		f.check(t)
-		require.Equal(t, CaughtUp, f.notices[0])
-		require.Equal(t, uint64(15), f.order.Durable())
-		require.Equal(t, uint64(5), f.order.Ephemeral())
-		require.GreaterOrEqual(t, f.bytes, 20*len(payload))
-		require.LessOrEqual(t, f.bytes, 20*(len(payload)+50))
+	for _, h := range handlers {
+		h.awaitFrame(t, 15)
+		h.assertInOrder(t)
+		require.Equal(t, CaughtUp, h.notices[0])
+		require.Equal(t, uint64(15), h.order.Durable())
+		require.Equal(t, uint64(5), h.order.Ephemeral())
+		require.GreaterOrEqual(t, h.bytes, 20*len(payload))
+		require.LessOrEqual(t, h.bytes, 20*(len(payload)+50))
 	}
 }
 
 func TestConn_LargeMessages(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
-	f := newTestHandler()
-	err := c.Subscribe(liveRequest("large"), f)
+	h := newTestHandler()
+	err := c.Subscribe(liveRequest("large"), h)
 	require.NoError(t, err)
-	f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
-	// These requests exceed the server's initial 64 KiB window and block concurrently.
+	h.await(t, "CaughtUp", func() bool { return len(h.notices) > 0 })
+	// Each request exceeds the server's initial 64 KiB flow control window, so several
+	// requests wait for window updates at the same time.
 	const frames = 8
 	var publishes sync.WaitGroup
 	for range frames {
 		publishes.Go(func() { publish(t, c, &fanfarev1.FrameInput{Channel: "large", Payload: make([]byte, 900<<10)}) })
 	}
 	publishes.Wait()
-	f.awaitFrame(t, frames)
-	f.check(t)
-	require.GreaterOrEqual(t, f.bytes, frames*900<<10)
+	h.awaitFrame(t, frames)
+	h.assertInOrder(t)
+	require.GreaterOrEqual(t, h.bytes, frames*900<<10)
 }
 
 func TestCall_Concurrent(t *testing.T) {
@@ -178,36 +182,36 @@ func TestCall_Concurrent(t *testing.T) {
 		})
 	}
 	calls.Wait()
-	f := newTestHandler()
-	err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: "many", Start: &fanfarev1.SubscribeRequest_Last{Last: 1000}}, f)
+	h := newTestHandler()
+	err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: "many", Start: &fanfarev1.SubscribeRequest_Last{Last: 1000}}, h)
 	require.NoError(t, err)
-	f.awaitFrame(t, 1024)
-	f.check(t)
-	require.Equal(t, uint64(1000), f.order.Durable())
+	h.awaitFrame(t, 1024)
+	h.assertInOrder(t)
+	require.Equal(t, uint64(1000), h.order.Durable())
 }
 
 func TestSubscribeStalled_StopsAtWindow(t *testing.T) {
 	const window, frames = 8 << 10, 200
 	c := connect(t, startReplica(t).Addr, Options{StreamWindow: window})
-	stalled, reading := newTestHandler(), newTestHandler()
+	stalled, active := newTestHandler(), newTestHandler()
 	err := c.SubscribeStalled(liveRequest("stalled"), stalled)
 	require.NoError(t, err)
-	err = c.Subscribe(liveRequest("stalled"), reading)
+	err = c.Subscribe(liveRequest("stalled"), active)
 	require.NoError(t, err)
-	for _, f := range []*testHandler{stalled, reading} {
-		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
+	for _, h := range []*testHandler{stalled, active} {
+		h.await(t, "CaughtUp", func() bool { return len(h.notices) > 0 })
 	}
 	for range frames {
 		publish(t, c, &fanfarev1.FrameInput{Channel: "stalled", Payload: make([]byte, 200)})
 	}
-	reading.awaitFrame(t, frames)
+	active.awaitFrame(t, frames)
 	stalled.mu.Lock()
 	received := stalled.bytes
 	stalled.mu.Unlock()
 	require.Positive(t, received)
 	require.LessOrEqual(t, received, window)
-	stalled.check(t)
-	reading.check(t)
+	stalled.assertInOrder(t)
+	active.assertInOrder(t)
 }
 
 func TestSubscribeStalled_RequiresWindow(t *testing.T) {
@@ -224,10 +228,10 @@ func TestConn_ReturnsServerStatus(t *testing.T) {
 	require.NotEmpty(t, s.Message())
 	_, err = c.Call(t.Context(), "/fanfare.v1.FanfareService/Unknown", nil)
 	require.Equal(t, codes.Unimplemented, status.Code(err))
-	f := newTestHandler()
-	err = c.Subscribe(&fanfarev1.SubscribeRequest{}, f)
+	h := newTestHandler()
+	err = c.Subscribe(&fanfarev1.SubscribeRequest{}, h)
 	require.NoError(t, err)
-	require.Equal(t, codes.InvalidArgument, status.Code(f.awaitEnd(t)))
+	require.Equal(t, codes.InvalidArgument, status.Code(h.awaitEnd(t)))
 }
 
 func TestSubscribe_EndedByServer(t *testing.T) {
@@ -235,18 +239,18 @@ func TestSubscribe_EndedByServer(t *testing.T) {
 	c := connect(t, replica.Addr, Options{})
 	publish(t, c, &fanfarev1.FrameInput{Channel: "closed"})
 	closed, drained := newTestHandler(), newTestHandler()
-	for channel, f := range map[string]*testHandler{"closed": closed, "drained": drained} {
-		err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: channel}, f)
+	for channel, h := range map[string]*testHandler{"closed": closed, "drained": drained} {
+		err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: channel}, h)
 		require.NoError(t, err)
-		f.await(t, "CaughtUp", func() bool { return len(f.notices) > 0 })
+		h.await(t, "CaughtUp", func() bool { return len(h.notices) > 0 })
 	}
 	_, err := replica.Client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: "closed"})
 	require.NoError(t, err)
 	require.NoError(t, closed.awaitEnd(t))
 	require.Equal(t, Closed, closed.notices[len(closed.notices)-1])
-	drain, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
+	drainCtx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	require.NoError(t, replica.Drain(drain))
+	require.NoError(t, replica.Drain(drainCtx))
 	require.Equal(t, codes.Unavailable, status.Code(drained.awaitEnd(t)))
 	require.Equal(t, Closing, drained.notices[len(drained.notices)-1])
 	require.Equal(t, codes.Unavailable, status.Code(c.Subscribe(liveRequest("drained"), newTestHandler())))
@@ -258,7 +262,7 @@ func TestCall_Canceled(t *testing.T) {
 	cancel()
 	_, err := c.Call(ctx, fanfarev1.FanfareService_Publish_FullMethodName, make([]byte, 1<<20))
 	require.ErrorIs(t, err, context.Canceled)
-	// The unsent remainder must not block later calls.
+	// The unsent part of the canceled request must not block later calls.
 	publish(t, c, &fanfarev1.FrameInput{Channel: "next", Payload: make([]byte, 500<<10)})
 }
 
@@ -275,12 +279,12 @@ func TestConn_StreamLimit(t *testing.T) {
 
 func TestConn_Close(t *testing.T) {
 	c := connect(t, startReplica(t).Addr, Options{})
-	f := newTestHandler()
-	err := c.Subscribe(liveRequest("orders"), f)
+	h := newTestHandler()
+	err := c.Subscribe(liveRequest("orders"), h)
 	require.NoError(t, err)
 	require.NoError(t, c.Close())
-	require.True(t, f.ended)
-	require.ErrorIs(t, f.err, ErrClosed)
+	require.True(t, h.ended)
+	require.ErrorIs(t, h.err, ErrClosed)
 	require.ErrorIs(t, c.Subscribe(liveRequest("orders"), newTestHandler()), ErrClosed)
 	_, err = c.Call(t.Context(), fanfarev1.FanfareService_Publish_FullMethodName, nil)
 	require.ErrorIs(t, err, ErrClosed)
@@ -364,18 +368,20 @@ func (s *script) encode(fields ...string) []byte {
 	return s.block.Bytes()
 }
 
-func (s *script) writeHeaderFields(id uint32, last bool, fields ...string) {
-	s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: s.encode(fields...), EndHeaders: true, EndStream: last}))
+func (s *script) writeHeaderFields(id uint32, endStream bool, fields ...string) {
+	s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: s.encode(fields...), EndHeaders: true, EndStream: endStream}))
 }
 
 func (s *script) writeResponseHeaders(id uint32) {
 	s.writeHeaderFields(id, false, ":status", "200", "content-type", "application/grpc")
 }
 
-func (s *script) writeMessage(id uint32, b []byte) { s.check(s.WriteData(id, false, prefixed(b))) }
+func (s *script) writeMessage(id uint32, b []byte) {
+	s.check(s.WriteData(id, false, withMessagePrefix(b)))
+}
 
-// prefixed adds the gRPC message prefix.
-func prefixed(b []byte) []byte {
+// withMessagePrefix adds the gRPC message prefix.
+func withMessagePrefix(b []byte) []byte {
 	out := binary.BigEndian.AppendUint32([]byte{0}, uint32(len(b)))
 	return append(out, b...)
 }
@@ -475,7 +481,7 @@ func TestConn_ConnectionErrors(t *testing.T) {
 		{"oversized header block", func(s *script) {
 			s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: make([]byte, 16<<10)}))
 			for range maxHeaderBytes >> 14 {
-				// The client may have closed the connection by then.
+				// The client may already have closed the connection, so ignore the error.
 				_ = s.WriteContinuation(1, false, bytes.Repeat([]byte{0x82}, 16<<10))
 			}
 		}, codes.Internal},
@@ -499,24 +505,24 @@ func TestConn_ConnectionErrors(t *testing.T) {
 
 func TestConn_GoAwayKeepsAcceptedStreams(t *testing.T) {
 	c := connectScripted(t, func(s *script) {
-		subscribed := s.readRequest()
-		s.writeResponseHeaders(subscribed)
+		subscribeStreamID := s.readRequest()
+		s.writeResponseHeaders(subscribeStreamID)
 		s.readRequest()
-		s.check(s.WriteGoAway(subscribed, http2.ErrCodeNo, []byte("maintenance")))
-		s.writeMessage(subscribed, notice(2, position(4)))
-		s.writeMessage(subscribed, response(durable(5)))
+		s.check(s.WriteGoAway(subscribeStreamID, http2.ErrCodeNo, []byte("maintenance")))
+		s.writeMessage(subscribeStreamID, notice(subscribedField, position(4)))
+		s.writeMessage(subscribeStreamID, response(durable(5)))
 		s.readUntilClosed()
 	})
-	f := newTestHandler()
-	err := c.Subscribe(liveRequest("orders"), f)
+	h := newTestHandler()
+	err := c.Subscribe(liveRequest("orders"), h)
 	require.NoError(t, err)
-	for range 2 { // the call in flight, then a new one
+	for range 2 { // the first call is in flight during GOAWAY; the second starts afterward
 		_, err := c.Call(t.Context(), "/call", nil)
 		require.Equal(t, codes.Unavailable, status.Code(err))
 		require.ErrorContains(t, err, "maintenance")
 	}
-	f.awaitFrame(t, 5)
-	f.check(t)
+	h.awaitFrame(t, 5)
+	h.assertInOrder(t)
 }
 
 func TestDial_InvalidHandshake(t *testing.T) {
@@ -562,7 +568,7 @@ func TestCall_RespectsFlowControl(t *testing.T) {
 	const window, size = 100, 100_000
 	settings := []http2.Setting{{ID: http2.SettingInitialWindowSize, Val: window}}
 	address := serveScript(t, "tcp", "127.0.0.1:0", settings, func(s *script) {
-		stream, connection, got := window, initialWindow, 0
+		streamWindow, connWindow, got := window, initialWindow, 0
 		for {
 			data, ok := s.await(func(f http2.Frame) bool { return f.Header().Type == http2.FrameData }).(*http2.DataFrame)
 			if !ok {
@@ -570,21 +576,21 @@ func TestCall_RespectsFlowControl(t *testing.T) {
 				return
 			}
 			n := len(data.Data())
-			got, stream, connection = got+n, stream-n, connection-n
-			if stream < 0 || connection < 0 {
-				t.Errorf("window exceeded after %d bytes: stream %d, connection %d", got, stream, connection)
+			got, streamWindow, connWindow = got+n, streamWindow-n, connWindow-n
+			if streamWindow < 0 || connWindow < 0 {
+				t.Errorf("window exceeded after %d bytes: stream %d, connection %d", got, streamWindow, connWindow)
 				return
 			}
 			if data.StreamEnded() {
 				break
 			}
-			if connection == 0 {
+			if connWindow == 0 {
 				s.check(s.WriteWindowUpdate(0, 50_000))
-				connection += 50_000
+				connWindow += 50_000
 			}
-			if stream == 0 {
+			if streamWindow == 0 {
 				s.check(s.WriteWindowUpdate(data.StreamID, 7_000))
-				stream += 7_000
+				streamWindow += 7_000
 			}
 		}
 		assert.Equal(t, size+prefixBytes, got)
@@ -622,8 +628,8 @@ func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
 }
 
 func TestConn_ReassemblesFragments(t *testing.T) {
-	frames := append(prefixed(response(durable(3), durable(4), ephemeral)), prefixed(response(durable(5)))...)
-	frames = append(prefixed(notice(2, position(2))), frames...)
+	frames := append(withMessagePrefix(response(durable(3), durable(4), ephemeral)), withMessagePrefix(response(durable(5)))...)
+	frames = append(withMessagePrefix(notice(subscribedField, position(2))), frames...)
 	c := connectScripted(t, func(s *script) {
 		id := s.readRequest()
 		block := s.encode(":status", "200", "content-type", "application/grpc+proto")
@@ -635,14 +641,14 @@ func TestConn_ReassemblesFragments(t *testing.T) {
 		s.writeOKTrailers(id)
 		s.readUntilClosed()
 	})
-	f := newTestHandler()
-	err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: "pieces"}, f)
+	h := newTestHandler()
+	err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: "pieces"}, h)
 	require.NoError(t, err)
-	assert.NoError(t, f.awaitEnd(t))
-	f.check(t)
-	require.Equal(t, uint64(5), f.order.Last())
-	require.Equal(t, uint64(3), f.order.Durable())
-	require.Equal(t, uint64(1), f.order.Ephemeral())
+	assert.NoError(t, h.awaitEnd(t))
+	h.assertInOrder(t)
+	require.Equal(t, uint64(5), h.order.Last())
+	require.Equal(t, uint64(3), h.order.Durable())
+	require.Equal(t, uint64(1), h.order.Ephemeral())
 }
 
 func TestDial_UnixSocket(t *testing.T) {

@@ -20,7 +20,7 @@ import (
 const (
 	// prefixBytes is the size of gRPC's message prefix: a compression flag and a length.
 	prefixBytes = 5
-	// maxMessageBytes bounds a message, far above what servers send.
+	// maxMessageBytes is the largest accepted message. Servers send much smaller messages.
 	maxMessageBytes = 64 << 20
 	// maxIdleBuffer is the largest empty reassembly buffer that a stream keeps.
 	maxIdleBuffer = 64 << 10
@@ -39,17 +39,18 @@ type stream struct {
 	id       uint32
 	receiver receiver
 
-	// Owned by the read goroutine. partial holds an incomplete message.
-	partial    []byte
-	consumed   uint32
+	// Only the read goroutine uses these fields.
+	partial    []byte // the start of an incomplete message
+	consumed   uint32 // bytes received since the last WINDOW_UPDATE
 	hasHeaders bool
 
-	// Guarded by Conn.mu: the send window and the rest of the request.
-	window int64
-	unsent []byte
+	// Guarded by Conn.mu.
+	window int64  // the send window, in bytes
+	unsent []byte // the part of the request that has not been sent
 }
 
-// consume splits DATA into messages. It copies only incomplete ones.
+// consume splits the payload of a DATA frame into gRPC messages and delivers them. It
+// buffers an incomplete message in s.partial until the rest arrives.
 func (s *stream) consume(b []byte, at time.Time) error {
 	if !s.hasHeaders {
 		return status.Error(codes.Internal, "received a message before headers")
@@ -124,8 +125,9 @@ func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*s
 	return s, nil
 }
 
-// encodeHeadersLocked encodes request headers. After the first call HPACK reduces each
-// header to one byte, unless it is too large for the 4 KiB table.
+// encodeHeadersLocked encodes request headers. HPACK encodes a header that an earlier
+// request has sent as one byte, unless the header is too large for HPACK's 4 KiB dynamic
+// table.
 func (c *Conn) encodeHeadersLocked(method string) []byte {
 	c.block.Reset()
 	scheme := "http"
@@ -149,8 +151,8 @@ func (c *Conn) encodeHeadersLocked(method string) []byte {
 	return c.block.Bytes()
 }
 
-// sendLocked sends as much of the request as flow control allows and reports whether it
-// finished.
+// sendLocked sends as much of the request as flow control allows and reports whether the
+// whole request has been sent.
 func (c *Conn) sendLocked(s *stream) bool {
 	for len(s.unsent) > 0 {
 		n := min(len(s.unsent), c.maxFrame, int(s.window), int(c.connWindow))
@@ -185,7 +187,7 @@ func (c *Conn) sendBlockedLocked() {
 // Call makes a unary call with an encoded request and returns the encoded response.
 // Concurrent calls beyond the server's stream limit fail with [ErrStreamLimit].
 func (c *Conn) Call(ctx context.Context, method string, request []byte) ([]byte, error) {
-	u := unary{done: make(chan struct{})}
+	u := unaryReceiver{done: make(chan struct{})}
 	s, err := c.open(method, request, &u, false)
 	if err != nil {
 		return nil, err
@@ -196,14 +198,14 @@ func (c *Conn) Call(ctx context.Context, method string, request []byte) ([]byte,
 		if c.cancel(s.id) != nil {
 			return nil, ctx.Err()
 		}
-		// The read goroutine is already finishing the call.
+		// cancel found no open stream, so the read goroutine is already finishing the call.
 		<-u.done
 	}
 	return u.response, u.err
 }
 
-// unary is the receiver of a unary call.
-type unary struct {
+// unaryReceiver is the receiver of a unary call.
+type unaryReceiver struct {
 	// done is closed once response and err are final.
 	done     chan struct{}
 	response []byte
@@ -212,7 +214,7 @@ type unary struct {
 	received bool
 }
 
-func (u *unary) handleMessage(b []byte, _ time.Time) error {
+func (u *unaryReceiver) handleMessage(b []byte, _ time.Time) error {
 	if u.received {
 		return status.Error(codes.Internal, "duplicate response to a unary call")
 	}
@@ -221,7 +223,7 @@ func (u *unary) handleMessage(b []byte, _ time.Time) error {
 	return nil
 }
 
-func (u *unary) end(err error) {
+func (u *unaryReceiver) end(err error) {
 	switch {
 	case err != nil:
 		u.response, u.err = nil, err

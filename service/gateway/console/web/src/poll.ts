@@ -6,26 +6,27 @@ import { token, tokenPrompt } from './api';
 export const pollInterval = 2000;
 
 /**
- * Calls `load` repeatedly and returns a function that stops it. Polling pauses while the
- * page is hidden and, unless the endpoint is public, while a token is needed. `load` may
- * return a longer interval to use once.
+ * Calls `load` repeatedly and returns a function that stops the polling. Polling pauses
+ * while the page is hidden. Unless `isPublic` is true, it also pauses while the console is
+ * asking the user for a token. To postpone the next call, `load` may return a delay in
+ * milliseconds that is longer than `interval`.
  */
 export function poll(
   load: (signal: AbortSignal) => Promise<number | void>,
   interval = pollInterval,
   isPublic = false,
 ): () => void {
-  let running: AbortController | undefined;
+  let activeController: AbortController | undefined;
   let timer = 0;
 
   const tick = async () => {
     const controller = new AbortController();
-    running = controller;
+    activeController = controller;
     let delay = interval;
     try {
       delay = Math.max(interval, (await load(controller.signal)) ?? 0);
     } catch {
-      // The callback reports its own errors.
+      // `load` reports its own errors.
     }
     if (!controller.signal.aborted) {
       timer = window.setTimeout(tick, delay);
@@ -33,8 +34,8 @@ export function poll(
   };
   const stop = () => {
     window.clearTimeout(timer);
-    running?.abort();
-    running = undefined;
+    activeController?.abort();
+    activeController = undefined;
   };
   const restart = () => {
     stop();
@@ -43,7 +44,7 @@ export function poll(
     }
   };
   document.addEventListener('visibilitychange', restart);
-  // Runs immediately, and again when either signal changes.
+  // Runs immediately, and again whenever token or tokenPrompt changes.
   const dispose = effect(() => {
     void token.value;
     void tokenPrompt.value;
@@ -62,7 +63,7 @@ export function usePoll(
   deps: readonly unknown[],
   interval = pollInterval,
 ) {
-  const latest = useRef(load);
-  latest.current = load;
-  useEffect(() => poll((signal) => latest.current(signal), interval), [...deps, interval]);
+  const latestLoad = useRef(load);
+  latestLoad.current = load;
+  useEffect(() => poll((signal) => latestLoad.current(signal), interval), [...deps, interval]);
 }

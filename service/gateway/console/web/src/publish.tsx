@@ -9,13 +9,14 @@ import { streamLink } from './route';
 import { Text } from './text';
 
 interface Failure {
-  /** The name of the invalid form control, or empty. */
+  /** The name of the invalid form control, or empty if the error is not about a control. */
   control: string;
   message: string;
 }
 
 interface Props {
   stream: StreamName;
+  /** The initial payload text. */
   text?: string;
   /** Hides the channel and scope inputs. */
   fixedStream?: boolean;
@@ -25,7 +26,7 @@ interface Props {
 }
 
 /** Maps proto field names to form control names. */
-const controls: Record<string, string> = {
+const controlsByField: Record<string, string> = {
   channel: 'channel',
   scope: 'scope',
   payload: 'payload',
@@ -38,8 +39,8 @@ const controls: Record<string, string> = {
 
 export function PublishForm({ stream, text = '', fixedStream = false, collapsed = false, onPublished }: Props) {
   const form = useRef<HTMLFormElement>(null);
-  const advanced = useRef<HTMLDetailsElement>(null);
-  // Preserves the text when switching to File and back.
+  const advancedOptions = useRef<HTMLDetailsElement>(null);
+  // Preserves the typed payload when the user switches from Text to File and back.
   const draft = useRef(text);
   const [fromFile, setFromFile] = useState(false);
   const [file, setFile] = useState<File>();
@@ -80,11 +81,12 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
       onPublished?.({ channel: frame.channel, scope: frame.scope });
     } catch (err) {
       const field = err instanceof ApiError ? err.field.replace(/^frame\./, '').replace(/\[.*/, '') : '';
-      const control = controls[field] ?? '';
-      if (advanced.current?.querySelector(`[name="${control}"]`)) {
-        advanced.current.open = true;
+      const control = controlsByField[field] ?? '';
+      if (advancedOptions.current?.querySelector(`[name="${control}"]`)) {
+        advancedOptions.current.open = true;
       }
-      // Drop the proto prefix from the field name.
+      // The server names fields as in "frame.channel". Remove the "frame." prefix for
+      // display.
       setFailure({ control, message: errorMessage(err).replace(/\bframe\.(?=[a-z])/, '') });
     } finally {
       setBusy(false);
@@ -143,7 +145,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
           </Field>
         )}
       </fieldset>
-      <details class="advanced" ref={advanced} open={!collapsed}>
+      <details class="advanced" ref={advancedOptions} open={!collapsed}>
         <summary>Advanced options</summary>
         <div class="pair">
           <Field name="content-type" label="Content type" failure={failure}>

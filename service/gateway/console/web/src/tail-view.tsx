@@ -1,4 +1,4 @@
-// Renders the live tail as expandable rows, newest first.
+// Renders a stream's most recent frames (the live tail) as expandable rows, newest first.
 import { useEffect, useMemo, useRef, useState } from 'preact/hooks';
 import { formatBytes, formatTime, pluralize } from './format';
 import { formatFull, formatPreview } from './payload';
@@ -72,16 +72,16 @@ function StatusText({ status }: { status: SubscriptionStatus }) {
 /** Periodically announces new frames to screen readers, except while paused. */
 function Announcer({ tail }: { tail: Tail }) {
   const [message, setMessage] = useState('');
-  const announced = useRef(0);
+  const announcedCount = useRef(0);
   useEffect(() => {
     const id = window.setInterval(() => {
-      const n = tail.renderedCount.value - announced.current;
+      const newCount = tail.renderedCount.value - announcedCount.current;
       const newest = tail.shown.value.find((item) => item.kind === 'frame');
-      if (n > 0 && newest) {
-        announced.current = tail.renderedCount.value;
+      if (newCount > 0 && newest) {
+        announcedCount.current = tail.renderedCount.value;
         const { text, binary } = formatPreview(newest.payload);
         setMessage(
-          `${pluralize(n, 'new frame')}, the newest: ${binary ? formatBytes(newest.payload.length) : escapeText(text.slice(0, 120))}`,
+          `${pluralize(newCount, 'new frame')}, the newest: ${binary ? formatBytes(newest.payload.length) : escapeText(text.slice(0, 120))}`,
         );
       }
     }, announceInterval);
