@@ -11,20 +11,20 @@ import (
 // scans them.
 const MaxPolicies = 1000
 
-// MaxPolicyAge is the longest age and retention that a policy may set.
+// MaxPolicyAge is the largest RetentionAge or StreamRetention that a policy may set.
 const MaxPolicyAge = 100 * 365 * 24 * time.Hour
 
-// Policy sets retention bounds for a channel or channel prefix. Each bound comes from
-// the most specific matching policy in which it is not nil: the exact channel, then
-// prefixes from longest to shortest, then [DefaultBounds]. The empty prefix matches
-// every channel and so sets the store's defaults.
+// Policy sets retention bounds for a channel or channel prefix. Each bound comes from the
+// most specific matching policy that sets it to a non-nil value. The order of precedence
+// is the exact channel, then prefixes from longest to shortest, then [DefaultBounds]. The
+// empty prefix matches every channel and so sets the store's defaults.
 type Policy struct {
 	// Channel is a channel name or prefix. It may be empty only if Prefix is set.
 	Channel string
 	// Prefix is true if the policy is for all channels that begin with Channel.
 	Prefix bool
-	// Backlog is how many of the newest frames a new subscription may replay, below
-	// 2^63. Zero disables replay.
+	// Backlog is how many of the newest frames a new subscription may replay. It must be
+	// below 2^63. Zero disables replay.
 	Backlog *uint64
 	// RetentionAge is the maximum age of replayed frames: a whole number of microseconds
 	// up to MaxPolicyAge. Zero means no limit.
@@ -90,31 +90,31 @@ func checkAge(field string, age *time.Duration) error {
 // BoundsOf returns the effective bounds of a channel. If prefix is true, channel is
 // treated as a prefix and exact-channel policies are ignored.
 func BoundsOf(policies []Policy, channel string, prefix bool) Bounds {
-	var backlog, age, retention *Policy
+	var backlogPolicy, agePolicy, retentionPolicy *Policy
 	for i := range policies {
 		p := &policies[i]
 		if !p.matches(channel, prefix) {
 			continue
 		}
-		if p.Backlog != nil && p.moreSpecificThan(backlog) {
-			backlog = p
+		if p.Backlog != nil && p.moreSpecificThan(backlogPolicy) {
+			backlogPolicy = p
 		}
-		if p.RetentionAge != nil && p.moreSpecificThan(age) {
-			age = p
+		if p.RetentionAge != nil && p.moreSpecificThan(agePolicy) {
+			agePolicy = p
 		}
-		if p.StreamRetention != nil && p.moreSpecificThan(retention) {
-			retention = p
+		if p.StreamRetention != nil && p.moreSpecificThan(retentionPolicy) {
+			retentionPolicy = p
 		}
 	}
 	b := DefaultBounds
-	if backlog != nil {
-		b.Backlog = *backlog.Backlog
+	if backlogPolicy != nil {
+		b.Backlog = *backlogPolicy.Backlog
 	}
-	if age != nil {
-		b.RetentionAge = *age.RetentionAge
+	if agePolicy != nil {
+		b.RetentionAge = *agePolicy.RetentionAge
 	}
-	if retention != nil {
-		b.StreamRetention = *retention.StreamRetention
+	if retentionPolicy != nil {
+		b.StreamRetention = *retentionPolicy.StreamRetention
 	}
 	return b
 }

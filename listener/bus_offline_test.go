@@ -21,53 +21,53 @@ import (
 // traceSink records all calls in order. Frames appear as "d1" (durable, sequence 1) or
 // "e1" (ephemeral).
 type traceSink struct {
-	mu          sync.Mutex
-	entries     []string
-	missed      []time.Time
-	gate        chan struct{} // if not nil, Announce blocks until it is closed
-	nonResident string        // the scope for which IsResident is false, if not empty
+	mu               sync.Mutex
+	entries          []string
+	missedTimes      []time.Time
+	gate             chan struct{} // if not nil, Announce blocks until it is closed
+	nonResidentScope string        // the scope for which IsResident is false, if not empty
 }
 
-func (d *traceSink) write(entry string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.entries = append(d.entries, entry)
+func (ts *traceSink) write(entry string) {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	ts.entries = append(ts.entries, entry)
 }
 
-func (d *traceSink) OnListen(backlog.ListenSession) { d.write("listening") }
-func (d *traceSink) OnDisconnect(error)             { d.write("disconnected") }
-func (d *traceSink) Resync()                        { d.write("resync") }
+func (ts *traceSink) OnListen(backlog.ListenSession) { ts.write("listening") }
+func (ts *traceSink) OnDisconnect(error)             { ts.write("disconnected") }
+func (ts *traceSink) Resync()                        { ts.write("resync") }
 
-func (d *traceSink) IsResident(s backlog.StreamName) bool {
-	return d.nonResident == "" || s.Scope != d.nonResident
+func (ts *traceSink) IsResident(s backlog.StreamName) bool {
+	return ts.nonResidentScope == "" || s.Scope != ts.nonResidentScope
 }
 
-func (d *traceSink) OnMissed() {
-	d.write("missed")
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.missed = append(d.missed, time.Now())
+func (ts *traceSink) OnMissed() {
+	ts.write("missed")
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	ts.missedTimes = append(ts.missedTimes, time.Now())
 }
 
-func (d *traceSink) Announce(all []backlog.Announcement) {
-	for _, a := range all {
+func (ts *traceSink) Announce(announcements []backlog.Announcement) {
+	for _, a := range announcements {
 		if a.Frame.Ephemeral {
-			d.write(fmt.Sprintf("e%d", a.Frame.Position.Sequence))
+			ts.write(fmt.Sprintf("e%d", a.Frame.Position.Sequence))
 		} else {
-			d.write(fmt.Sprintf("d%d", a.Frame.Position.Sequence))
+			ts.write(fmt.Sprintf("d%d", a.Frame.Position.Sequence))
 		}
 	}
-	if d.gate != nil {
-		<-d.gate
+	if ts.gate != nil {
+		<-ts.gate
 	}
 }
 
 // trace returns the calls recorded since the previous trace.
-func (d *traceSink) trace() string {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	trace := strings.Join(d.entries, " ")
-	d.entries = nil
+func (ts *traceSink) trace() string {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	trace := strings.Join(ts.entries, " ")
+	ts.entries = nil
 	return trace
 }
 
@@ -103,23 +103,27 @@ func (o *offlineBus) notify(payload string) {
 }
 
 // nextPayloads encodes announcements as the NOTIFY payloads of a new transaction.
-func (o *offlineBus) nextPayloads(all ...backlog.Announcement) []string {
+func (o *offlineBus) nextPayloads(announcements ...backlog.Announcement) []string {
 	o.transaction++
-	return EncodeTransaction(o.key, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1, Announcements: all})
+	return EncodeTransaction(o.key, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1, Announcements: announcements})
 }
 
-func (o *offlineBus) publish(all ...backlog.Announcement) {
-	for _, p := range o.nextPayloads(all...) {
+func (o *offlineBus) publish(announcements ...backlog.Announcement) {
+	for _, p := range o.nextPayloads(announcements...) {
 		o.notify(p)
 	}
 }
 
-// signEntry returns a validly signed envelope with an arbitrary entry.
+// signEntry returns a validly signed envelope (NOTIFY payload) with an arbitrary entry.
+// The entry's first letter is its kind: E is an ephemeral frame, H is a policy change, S
+// is one part of a split entry, and Z is undefined. See [Envelope] for the format.
 func (o *offlineBus) signEntry(entry string) string {
 	o.transaction++
 	return signEnvelope(testKey, &Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1}, []string{entry})
 }
 
+// largeEphemeral returns a frame that is too large for one NOTIFY and is split into
+// parts.
 func largeEphemeral(sequence uint64) backlog.Announcement {
 	return ephemeral(sequence, make([]byte, 30_000))
 }
@@ -128,45 +132,45 @@ func largeEphemeral(sequence uint64) backlog.Announcement {
 // any later announcement. Other invalid notifications cause only a resync.
 func TestBus_ReportsPossibleLoss(t *testing.T) {
 	t.Parallel()
-	const missed, resync = "d1 missed e1", "d1 e1"
+	const missedTrace, resyncTrace = "d1 missed e1", "d1 e1"
 	for name, test := range map[string]struct {
 		inject func(o *offlineBus)
 		want   string
 	}{
 		"no fault":                    {func(*offlineBus) {}, "d1 e1"},
-		"unknown version":             {func(o *offlineBus) { o.notify("F2\tx") }, missed},
-		"unknown kind":                {func(o *offlineBus) { o.notify(o.signEntry("Z\tx")) }, missed},
-		"unreadable frame":            {func(o *offlineBus) { o.notify(o.signEntry("E\tx")) }, missed},
-		"unreadable part":             {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\tx")) }, missed},
-		"malformed split entry":       {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\t1\tx")) }, missed},
-		"split entry of unknown kind": {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\t1\tZ\tx")) }, missed},
-		"first parts only":            {func(o *offlineBus) { o.notify(o.nextPayloads(largeEphemeral(1))[0]) }, missed},
-		"last part only":              {func(o *offlineBus) { o.notify(o.nextPayloads(largeEphemeral(1))[2]) }, missed},
+		"unknown version":             {func(o *offlineBus) { o.notify("F2\tx") }, missedTrace},
+		"unknown kind":                {func(o *offlineBus) { o.notify(o.signEntry("Z\tx")) }, missedTrace},
+		"unreadable frame":            {func(o *offlineBus) { o.notify(o.signEntry("E\tx")) }, missedTrace},
+		"unreadable part":             {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\tx")) }, missedTrace},
+		"malformed split entry":       {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\t1\tx")) }, missedTrace},
+		"split entry of unknown kind": {func(o *offlineBus) { o.notify(o.signEntry("S\t1\t1\t1\tZ\tx")) }, missedTrace},
+		"first part only":             {func(o *offlineBus) { o.notify(o.nextPayloads(largeEphemeral(1))[0]) }, missedTrace},
+		"last part only":              {func(o *offlineBus) { o.notify(o.nextPayloads(largeEphemeral(1))[2]) }, missedTrace},
 		"part missing": {func(o *offlineBus) {
 			p := o.nextPayloads(largeEphemeral(1))
 			o.notify(p[0])
 			o.notify(p[2])
 			o.notify(p[3])
-		}, missed},
-		"key not loaded yet": {func(o *offlineBus) { o.notifyWithNewKey() }, missed},
+		}, missedTrace},
+		"key not loaded yet": {func(o *offlineBus) { o.notifyWithNewKey() }, missedTrace},
 		"transaction too old": {func(o *offlineBus) {
 			o.bus.inbox.OnNotify(Notification{PID: 9, Payload: EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 9, Transaction: 3, Index: 1})})
-		}, missed},
-		"older than the backend's watermark": {func(o *offlineBus) {
+		}, missedTrace},
+		"older than the backend's last envelope": {func(o *offlineBus) {
 			o.notify(EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 1, Transaction: 3, Index: 1}))
-		}, resync},
-		"policy changed": {func(o *offlineBus) { o.notify(o.signEntry("H")) }, resync},
-		"garbage":        {func(o *offlineBus) { o.notify("x") }, resync},
+		}, resyncTrace},
+		"policy changed": {func(o *offlineBus) { o.notify(o.signEntry("H")) }, resyncTrace},
+		"garbage":        {func(o *offlineBus) { o.notify("x") }, resyncTrace},
 		"replay": {func(o *offlineBus) {
 			// Use an empty envelope, so that only the replay causes a resync.
 			o.transaction++
 			p := EncodeEnvelope(testKey, Envelope{Origin: 5, PID: 1, Transaction: o.transaction, Index: 1})
 			o.notify(p)
 			o.notify(p)
-		}, resync},
+		}, resyncTrace},
 		"different backend": {func(o *offlineBus) {
 			o.bus.inbox.OnNotify(Notification{PID: 2, Payload: o.signEntry("H")})
-		}, resync},
+		}, resyncTrace},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -178,9 +182,9 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 				// The position of Resync in the trace is not deterministic.
 				got := strings.ReplaceAll(o.sink.trace(), " resync", "")
 				require.Equal(t, test.want, got)
-				wantResync := test.want == resync && name != "no fault"
+				wantResync := test.want == resyncTrace && name != "no fault"
 				s := o.bus.Stats()
-				if test.want == resync {
+				if test.want == resyncTrace {
 					require.Equal(t, wantResync, s.Resyncs == 1)
 				}
 				require.LessOrEqual(t, s.Missed, uint64(1))
@@ -194,13 +198,14 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 
 // notifyWithNewKey signs with a new key while reloads are still rate-limited.
 func (o *offlineBus) notifyWithNewKey() {
-	next := Key{ID: 77, Secret: []byte("next")}
-	o.keys.set(testKey, next)
-	o.notify(EncodeEnvelope(next, Envelope{Origin: 5, PID: 1, Transaction: o.transaction + 1, Index: 1}))
+	newKey := Key{ID: 77, Secret: []byte("next")}
+	o.keys.set(testKey, newKey)
+	o.notify(EncodeEnvelope(newKey, Envelope{Origin: 5, PID: 1, Transaction: o.transaction + 1, Index: 1}))
 }
 
-// An envelope that still fails after a key reload is a proven forgery.
-func TestBus_ForgeryIsNotALoss(t *testing.T) {
+// An envelope that still fails verification after a key reload must be forged, so
+// dropping it loses no frame.
+func TestBus_ForgeryDoesNotCauseOnMissed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
 		for _, key := range []Key{{ID: 77, Secret: testKey.Secret}, {ID: testKey.ID, Secret: []byte("guess")}} {
@@ -215,10 +220,10 @@ func TestBus_ForgeryIsNotALoss(t *testing.T) {
 func TestBus_ReassemblesAmongForgeries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
-		genuine := o.nextPayloads(largeEphemeral(1))
-		for _, p := range genuine {
-			forged := signEnvelope(Key{ID: testKey.ID}, &Envelope{Origin: 5, PID: 1, Transaction: 1 << 60, Index: 1}, []string{"S\t1\t1\t9\tx"})
-			for _, f := range []string{forged, p[:len(p)-1], p + "x", "S\t1\t1\t2\tx", ""} {
+		genuineParts := o.nextPayloads(largeEphemeral(1))
+		for _, p := range genuineParts {
+			forgedPart := signEnvelope(Key{ID: testKey.ID}, &Envelope{Origin: 5, PID: 1, Transaction: 1 << 60, Index: 1}, []string{"S\t1\t1\t9\tx"})
+			for _, f := range []string{forgedPart, p[:len(p)-1], p + "x", "S\t1\t1\t2\tx", ""} {
 				o.notify(f)
 			}
 			o.bus.inbox.OnNotify(Notification{PID: 2, Payload: p})
@@ -233,7 +238,7 @@ func TestBus_ReassemblesAmongForgeries(t *testing.T) {
 		s := o.bus.Stats()
 		require.Zero(t, s.BrokenEntries)
 		require.EqualValues(t, 1, s.Announcements)
-		require.Equal(t, uint64(len(genuine)), s.Replayed)
+		require.Equal(t, uint64(len(genuineParts)), s.Replayed)
 	})
 }
 
@@ -247,12 +252,12 @@ func TestBus_RateLimitsOnMissed(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		var after []time.Duration
-		for _, at := range o.sink.missed {
-			after = append(after, at.Sub(startTime))
+		var offsets []time.Duration
+		for _, at := range o.sink.missedTimes {
+			offsets = append(offsets, at.Sub(startTime))
 		}
 		want := []time.Duration{0, resyncInterval, 2 * resyncInterval, 3 * resyncInterval, 4 * resyncInterval, 5 * resyncInterval}
-		require.Equal(t, want, after)
+		require.Equal(t, want, offsets)
 		s := o.bus.Stats()
 		require.EqualValues(t, 6, s.Missed)
 		require.Zero(t, s.Resyncs)
@@ -274,11 +279,11 @@ func TestBus_ResyncDoesNotDelayOnMissed(t *testing.T) {
 func TestBus_PartTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
-		p := o.nextPayloads(largeEphemeral(1))
-		o.notify(p[0])
+		parts := o.nextPayloads(largeEphemeral(1))
+		o.notify(parts[0])
 		time.Sleep(partTimeout - time.Second)
 		synctest.Wait()
-		o.notify(p[1])
+		o.notify(parts[1])
 		time.Sleep(partTimeout - time.Second)
 		synctest.Wait()
 		require.Empty(t, o.sink.trace())
@@ -288,8 +293,8 @@ func TestBus_PartTimeout(t *testing.T) {
 		require.Equal(t, "missed", got)
 		require.Zero(t, o.bus.assembler.text.Cap())
 		// Late parts must not count the entry as broken again.
-		for _, rest := range p[2:] {
-			o.notify(rest)
+		for _, part := range parts[2:] {
+			o.notify(part)
 		}
 		o.publish(largeEphemeral(2))
 		time.Sleep(time.Minute)
@@ -305,14 +310,14 @@ func TestBus_BlockedSinkBetweenParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
 		o.sink.gate = make(chan struct{})
-		p := o.nextPayloads(frame(1, nil, nil), largeEphemeral(1))
-		o.notify(p[0])
-		o.notify(p[1])
+		parts := o.nextPayloads(frame(1, nil, nil), largeEphemeral(1))
+		o.notify(parts[0])
+		o.notify(parts[1])
 		synctest.Wait()
 		time.Sleep(10 * partTimeout)
 		synctest.Wait()
-		for _, rest := range p[2:] {
-			o.notify(rest)
+		for _, part := range parts[2:] {
+			o.notify(part)
 		}
 		close(o.sink.gate)
 		synctest.Wait()
@@ -320,16 +325,17 @@ func TestBus_BlockedSinkBetweenParts(t *testing.T) {
 	})
 }
 
-// The next OnListen implies the loss, so OnMissed is not called.
+// The next OnListen already tells the sink that frames may have been lost, so OnMissed is
+// not called.
 func TestBus_DisconnectBetweenParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
-		p := o.nextPayloads(largeEphemeral(1))
-		o.notify(p[0])
+		parts := o.nextPayloads(largeEphemeral(1))
+		o.notify(parts[0])
 		o.bus.inbox.OnDisconnect(errors.New("connection lost"))
 		o.connect()
-		for _, rest := range p[1:] {
-			o.notify(rest)
+		for _, part := range parts[1:] {
+			o.notify(part)
 		}
 		o.publish(largeEphemeral(2))
 		time.Sleep(time.Minute)
@@ -342,25 +348,25 @@ func TestBus_DisconnectBetweenParts(t *testing.T) {
 
 func TestBus_OverflowBetweenParts(t *testing.T) {
 	for _, test := range []struct {
-		before, dropped int
-		want            string
-		broken          uint64
+		partsBeforeOverflow, partsDropped int
+		want                              string
+		wantBrokenEntries                 uint64
 	}{{0, 0, "missed e1 e2", 0}, {0, 1, "missed e2", 1}, {1, 0, "missed e2", 1}, {1, 1, "missed e2", 1}, {1, 3, "missed e2", 1}} {
 		synctest.Test(t, func(t *testing.T) {
 			o := newOfflineBus(t)
-			p := o.nextPayloads(largeEphemeral(1))
-			for _, first := range p[:test.before] {
-				o.notify(first)
+			parts := o.nextPayloads(largeEphemeral(1))
+			for _, part := range parts[:test.partsBeforeOverflow] {
+				o.notify(part)
 			}
 			o.bus.inbox.add(item{kind: itemOverflow})
-			for _, rest := range p[test.before+test.dropped:] {
-				o.notify(rest)
+			for _, part := range parts[test.partsBeforeOverflow+test.partsDropped:] {
+				o.notify(part)
 			}
 			o.publish(largeEphemeral(2))
 			synctest.Wait()
 			got := o.sink.trace()
 			require.Equal(t, test.want, got)
-			require.Equal(t, test.broken, o.bus.Stats().BrokenEntries)
+			require.Equal(t, test.wantBrokenEntries, o.bus.Stats().BrokenEntries)
 		})
 	}
 }
@@ -371,9 +377,9 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	t.Parallel()
 	s := &traceSink{}
 	b := newBusFixture(t, &recordingSink{})
-	second := NewBus(b.l, busChannel, b.keys.load, nil)
-	run(t, func(ctx context.Context) error { return second.Run(ctx, s) })
-	_, err := second.Ensure(t.Context())
+	tracedBus := NewBus(b.l, busChannel, b.keys.load, nil)
+	run(t, func(ctx context.Context) error { return tracedBus.Run(ctx, s) })
+	_, err := tracedBus.Ensure(t.Context())
 	require.NoError(t, err)
 	s.trace()
 	const publishers, rounds = 3, 20
@@ -382,7 +388,7 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 		p := &publisher{t: t, conn: pgtest.Dial(t, b.url), key: testKey}
 		wg.Go(func() {
 			for i := range uint64(rounds) {
-				if err := p.transact(t.Context(), frame(i, nil, nil), largeEphemeral(i), frame(i, []byte("next"), nil), ephemeral(i, nil)); err != nil {
+				if err := p.announceInTransaction(t.Context(), frame(i, nil, nil), largeEphemeral(i), frame(i, []byte("next"), nil), ephemeral(i, nil)); err != nil {
 					t.Error(err)
 					return
 				}
@@ -409,18 +415,18 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 		n := frames[i][1:]
 		require.Equal(t, "d"+n+" e"+n+" d"+n+" e"+n, strings.Join(frames[i:i+4], " "))
 	}
-	st := second.Stats()
+	st := tracedBus.Stats()
 	require.Len(t, frames, want)
 	require.Zero(t, st.BrokenEntries+st.Missed+st.Forged+st.Replayed+st.SkippedEntries)
 }
 
-// transact sends announcements in one transaction, splitting large ones.
-func (p *publisher) transact(ctx context.Context, all ...backlog.Announcement) error {
+// announceInTransaction sends announcements in one transaction, splitting large ones.
+func (p *publisher) announceInTransaction(ctx context.Context, announcements ...backlog.Announcement) error {
 	tx, err := p.conn.Begin(ctx)
 	if err != nil {
 		return err
 	}
-	e := Envelope{Origin: 5, Index: 1, PID: p.conn.PgConn().PID(), Announcements: all}
+	e := Envelope{Origin: 5, Index: 1, PID: p.conn.PgConn().PID(), Announcements: announcements}
 	if err := tx.QueryRow(ctx, "select pg_current_xact_id()::text::bigint").Scan(&e.Transaction); err != nil {
 		return err
 	}
@@ -440,11 +446,12 @@ func nonResidentFrame(sequence uint64) backlog.Announcement {
 
 func newFilteringBus(t *testing.T) *offlineBus {
 	o := newOfflineBus(t)
-	o.sink.nonResident = "non-resident"
+	o.sink.nonResidentScope = "non-resident"
 	return o
 }
 
-// Envelopes for non-resident streams are handled without waking the Bus.
+// Envelopes for non-resident streams (streams that the sink does not hold in memory) take
+// a fast path that does not wake the Bus's goroutine.
 func TestBus_FastPathSkipsNonResident(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newFilteringBus(t)
@@ -539,7 +546,7 @@ func TestBus_NonResidentFrameBetweenParts(t *testing.T) {
 	})
 }
 
-// This path runs for every frame on every replica.
+// Every replica verifies every envelope, so skipping non-resident frames must be cheap.
 func TestAuthenticator_NonResidentDoesNotAllocate(t *testing.T) {
 	a := NewAuthenticator()
 	a.SetKeys([]Key{testKey})
@@ -559,7 +566,8 @@ func TestAuthenticator_NonResidentDoesNotAllocate(t *testing.T) {
 	require.Zero(t, testing.AllocsPerRun(100, verify))
 }
 
-// Overflows are sampled separately, so rejected notifications cannot hide them.
+// Overflow log records have their own rate limit, so records about rejected notifications
+// cannot suppress them.
 func TestBus_SamplesOverflowLogs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		logs := &testenv.Logs{}

@@ -33,7 +33,7 @@ type Notification struct {
 type Connected struct {
 	Session backlog.ListenSession
 	// OldestTransaction is the ID of the oldest transaction running before LISTEN. No
-	// notification on this connection can come from an older one.
+	// notification on this connection can come from an older transaction.
 	OldestTransaction uint64
 }
 
@@ -84,11 +84,11 @@ type Listener struct {
 	stopped  bool
 	channels map[string]*registration
 	// dirty means that the session has not applied the latest change to channels or
-	// staleSession. Setting it must be followed by interrupt.
-	dirty         bool
-	interrupt     context.CancelFunc // ends the wait in progress; nil if there is none
-	state         State
-	sessionPooler bool // a probe arrived through the pooler, so it is in session mode
+	// staleSession. Set it with wakeSessionLocked, which also interrupts the session's wait.
+	dirty               bool
+	interrupt           context.CancelFunc // ends the session's wait for a notification; nil if it is not waiting
+	state               State
+	poolerInSessionMode bool // true once a test notification has arrived through a pooler
 	// staleSession is the latest session that RefreshOrigin asked to end.
 	staleSession backlog.ListenSession
 	// changed is closed and replaced to wake callers of Ensure.
@@ -142,8 +142,9 @@ func (l *Listener) Run(ctx context.Context) error {
 }
 
 // Ensure adds a reference to a notify channel and waits until LISTEN is active and the
-// channel's consumers have been notified. They then receive every later notification
-// until the returned session ends. Call Release after each successful Ensure.
+// channel's consumers have received OnListen. The consumers then receive every later
+// notification until the returned session ends. Call Release after each successful
+// Ensure.
 //
 // If ctx ends or Config.EnsureTimeout expires first, Ensure fails with ErrNotListening
 // and holds no reference.
@@ -208,13 +209,15 @@ func (l *Listener) Current() backlog.ListenSession {
 	return l.state.Session
 }
 
-// minRefreshInterval limits the reconnect rate while reconnecting yields the same origin.
+// minRefreshInterval is the minimum time between reconnects when RefreshOrigin is called
+// repeatedly with the same origin.
 const minRefreshInterval = time.Second
 
 // RefreshOrigin reconnects in the background if the active session has the given origin.
-// Call it when another connection reports a different origin: the database may have been
-// restored, or the session may be on a former primary. Repeated calls with one origin
-// cause at most one reconnect per second.
+// An origin identifies a database history and changes on restart, failover or restore.
+// Call RefreshOrigin when another connection reports a different origin: the database may
+// have been restored, or the session may be on a former primary. Repeated calls with one
+// origin cause at most one reconnect per second.
 func (l *Listener) RefreshOrigin(origin uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -332,7 +335,7 @@ func (l *Listener) broadcastLocked() {
 	l.changed = make(chan struct{})
 }
 
-// markUp publishes a new session. Consumers must have been notified first.
+// markUp records s as the active session. Consumers must have been notified first.
 func (l *Listener) markUp(s *session) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -399,11 +402,11 @@ func (l *Listener) channelNames() string {
 	return strings.Join(names, ", ")
 }
 
-// Reconnect delays. A connection that was healthy is replaced immediately, because
-// frames are delayed while there is none. After a short-lived connection, the delay
-// grows up to maxReconnectDelay, minus that connection's lifetime. This limits the
-// reconnect rate without prolonging outages. Failed attempts back off up to
-// maxDialBackoff.
+// Reconnect delays. A connection that was healthy is replaced immediately, because frames
+// are delayed while the listener is disconnected. After a short-lived connection, the
+// backoff grows up to maxReconnectDelay, and the time that the connection lasted counts
+// toward the delay. This limits the reconnect rate without prolonging outages. Failed
+// attempts back off up to maxDialBackoff.
 const (
 	minReconnectDelay = 5 * time.Millisecond
 	maxReconnectDelay = 200 * time.Millisecond
@@ -412,29 +415,29 @@ const (
 
 // reconnectBackoff computes the jittered delay before the next attempt.
 type reconnectBackoff struct {
-	lost   *backoff.ExponentialBackOff // after an established session ends
-	failed *backoff.ExponentialBackOff // after a failed attempt
+	afterDisconnect *backoff.ExponentialBackOff // after an established session ends
+	afterFailure    *backoff.ExponentialBackOff // after a failed attempt
 }
 
 func newReconnectBackoff() *reconnectBackoff {
-	series := func(longest time.Duration) *backoff.ExponentialBackOff {
-		return &backoff.ExponentialBackOff{InitialInterval: minReconnectDelay, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: longest}
+	newBackoff := func(maxInterval time.Duration) *backoff.ExponentialBackOff {
+		return &backoff.ExponentialBackOff{InitialInterval: minReconnectDelay, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: maxInterval}
 	}
-	return &reconnectBackoff{lost: series(maxReconnectDelay), failed: series(maxDialBackoff)}
+	return &reconnectBackoff{afterDisconnect: newBackoff(maxReconnectDelay), afterFailure: newBackoff(maxDialBackoff)}
 }
 
 // nextDelay returns the delay after a session that lasted for uptime. A negative uptime
 // means that the attempt failed.
 func (r *reconnectBackoff) nextDelay(uptime, healthyAfter time.Duration) time.Duration {
 	if uptime < 0 {
-		return r.failed.NextBackOff()
+		return r.afterFailure.NextBackOff()
 	}
-	r.failed.Reset()
+	r.afterFailure.Reset()
 	if uptime >= healthyAfter {
-		r.lost.Reset()
+		r.afterDisconnect.Reset()
 		return 0
 	}
-	return max(0, r.lost.NextBackOff()-uptime)
+	return max(0, r.afterDisconnect.NextBackOff()-uptime)
 }
 
 // outage tracks reconnect attempts for logging.
@@ -447,9 +450,9 @@ type outage struct {
 func (l *Listener) keepConnected(ctx context.Context) error {
 	retries := newReconnectBackoff()
 	var sessionID uint64
-	var down outage
+	var lastOutage outage
 	for {
-		uptime, err := l.runSession(ctx, &sessionID, &down)
+		uptime, err := l.runSession(ctx, &sessionID, &lastOutage)
 		var probeErr *ProbeError
 		switch {
 		case ctx.Err() != nil:
@@ -458,11 +461,11 @@ func (l *Listener) keepConnected(ctx context.Context) error {
 			return err
 		}
 		if uptime >= 0 {
-			down = outage{since: time.Now()}
+			lastOutage = outage{since: time.Now()}
 		}
-		down.attempts++
+		lastOutage.attempts++
 		delay := retries.nextDelay(uptime, l.config.HealthyAfter)
-		l.log(slog.LevelWarn, "channel reconnect "+l.channelNames(), "error", err, "attempt", down.attempts, "retry_in", delay)
+		l.log(slog.LevelWarn, "channel reconnect "+l.channelNames(), "error", err, "attempt", lastOutage.attempts, "retry_in", delay)
 		if !sleep(ctx, delay) {
 			return nil
 		}
@@ -482,7 +485,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 
 // runSession connects and serves until the connection fails. It returns the session's
 // uptime, or -1 if LISTEN never became active.
-func (l *Listener) runSession(ctx context.Context, sessionID *uint64, down *outage) (time.Duration, error) {
+func (l *Listener) runSession(ctx context.Context, sessionID *uint64, lastOutage *outage) (time.Duration, error) {
 	s, err := l.connect(ctx)
 	if err != nil {
 		l.markDown(err)
@@ -493,7 +496,7 @@ func (l *Listener) runSession(ctx context.Context, sessionID *uint64, down *outa
 		l.markDown(err)
 		return -1, err
 	}
-	l.logConnected(s, down)
+	l.logConnected(s, lastOutage)
 	startTime := time.Now()
 	err = s.serve(ctx)
 	s.disconnect(err)
@@ -518,10 +521,10 @@ func (s *session) begin(ctx context.Context, sessionID *uint64) error {
 	return nil
 }
 
-func (l *Listener) logConnected(s *session, down *outage) {
+func (l *Listener) logConnected(s *session, lastOutage *outage) {
 	attributes := []any{"session", s.connected.Session.ID, "origin", s.connected.Session.Origin, "backend_pid", s.backendPID}
-	if !down.since.IsZero() {
-		attributes = append(attributes, "downtime", time.Since(down.since), "attempts", down.attempts)
+	if !lastOutage.since.IsZero() {
+		attributes = append(attributes, "downtime", time.Since(lastOutage.since), "attempts", lastOutage.attempts)
 	}
 	l.log(slog.LevelInfo, "channel listen "+l.channelNames(), attributes...)
 	if s.pooled && s.connected.Session.ID == 1 {
@@ -533,7 +536,8 @@ func (l *Listener) logConnected(s *session, down *outage) {
 // logBurst is the number of connection events of each kind logged per sampling interval.
 const logBurst = 4
 
-// log samples by level rather than by message, because messages contain channel names.
+// log writes a rate-limited log record. The limit applies per level rather than per
+// message, because messages contain channel names.
 func (l *Listener) log(level slog.Level, message string, attributes ...any) {
 	l.logs.LogKey(context.Background(), l.logger, level, level.String(), message, attributes...)
 }

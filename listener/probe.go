@@ -247,12 +247,12 @@ func (l *Listener) setProbeResult(s *session, err error) {
 	defer l.mu.Unlock()
 	l.state.ProbeErr = err
 	if err == nil && s.pooled {
-		l.sessionPooler = true
+		l.poolerInSessionMode = true
 	}
 }
 
 func (l *Listener) hasSessionPooler() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.sessionPooler
+	return l.poolerInSessionMode
 }

@@ -26,7 +26,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/work"
 )
 
-// SpareConnections is the default allowance for connections without a streaming call.
+// SpareConnections is added to MaxSubscriptions to get the default MaxConnections. It
+// leaves room for connections that have no streaming call.
 const SpareConnections = 10_000
 
 // Config configures a Server. Zero values select the defaults.
@@ -38,8 +39,8 @@ type Config struct {
 	// MaxFrameBytes is the maximum payload size. It must match the store's limit.
 	// Default: 1 MiB.
 	MaxFrameBytes int
-	// Heartbeat is how long a subscription may be idle before it receives Progress.
-	// Default: 15s.
+	// Heartbeat is how long a subscription may be idle before it receives a Progress
+	// message. Default: 15s.
 	Heartbeat time.Duration
 	// WriteTimeout ends a streaming call whose client reads nothing for this long while
 	// messages are pending. Default: 30s.
@@ -56,25 +57,27 @@ type Config struct {
 	// should fit the open file limit. At the limit, new connections replace idle ones.
 	// Default: MaxSubscriptions plus [SpareConnections].
 	MaxConnections int
-	// MaxSubscriptions limits the server's total of Subscribe, PublishStream, Work and
-	// Session calls plus session subscriptions. Additional ones fail with LIMIT_REACHED. Health
-	// checks do not count. Default: 100,000.
+	// MaxSubscriptions limits the number of streaming calls (Subscribe, PublishStream, Work
+	// and Session) on the server. Each subscription within a Session call also counts.
+	// Requests over the limit fail with LIMIT_REACHED. Health checks do not count. Default:
+	// 100,000.
 	MaxSubscriptions int
 	// MaxSessionSubscriptions limits the subscriptions per session. Additional ones fail
 	// with LIMIT_REACHED, and the session continues. Default: 100,000.
 	MaxSessionSubscriptions int
 	// MaxStreamAge limits the duration of a streaming call. Each call ends with
-	// MAX_STREAM_AGE at a random 90-100% of this value, so that clients do not all
-	// reconnect together. A stalled call ends when its client reads again, or after
-	// WriteTimeout. Subscriptions stay open while the listener is disconnected, because
-	// their clients could not resubscribe. Default: no limit.
+	// MAX_STREAM_AGE at a random 90-100% of this value, so that clients do not all reconnect
+	// together. A stalled call ends when its client reads again, or after WriteTimeout.
+	// Subscriptions stay open while the bus is disconnected from the database, because their
+	// clients could not resubscribe. Default: no limit.
 	MaxStreamAge time.Duration
 	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
 	// if the bus polls instead of receiving announcements.
 	RejectEphemeral bool
-	// Keepalive is how long a connection may be idle before the server pings it (at
-	// least 1s). The connection is closed if no reply arrives within KeepaliveTimeout.
-	// Defaults: 30s, which is below common load balancer idle timeouts, and 10s.
+	// Keepalive is how long a connection may be idle before the server pings it (at least
+	// 1s). The connection is closed if no reply arrives within KeepaliveTimeout. Keepalive
+	// defaults to 30s, which is below common load balancer idle timeouts. KeepaliveTimeout
+	// defaults to 10s.
 	Keepalive, KeepaliveTimeout time.Duration
 	// DrainDelay is how long Drain keeps accepting calls after reporting not ready, so
 	// that probes and load balancers notice. Negative means no delay. Default: 5s.
@@ -102,14 +105,15 @@ type Config struct {
 	// listeners stay in plaintext. Interceptors get the handshake's AuthInfo, such
 	// as credentials.TLSInfo, from peer.FromContext. Default: plaintext.
 	Credentials credentials.TransportCredentials
-	// UnaryInterceptors and StreamInterceptors run in order outside the built-in ones, for
-	// metrics and tracing. They see every call's full duration and final status, including
-	// authentication failures. They must recover their own panics. A unary request is read
-	// after authentication, so it is empty until the handler returns.
+	// UnaryInterceptors and StreamInterceptors are meant for metrics and tracing. They run
+	// in order and wrap the built-in interceptors. They see every call's full duration and
+	// final status, including authentication failures. They must recover their own panics. A
+	// unary request is read after authentication, so an interceptor sees an empty request
+	// message until the handler returns.
 	//
 	// Responses implement proto.Message but may not be the generated type, and must be
-	// passed on unchanged. A wrapper's SendMsg runs on a goroutine shared with other calls.
-	// It must not block or retain the message.
+	// passed on unchanged. If an interceptor wraps the stream, the wrapper's SendMsg runs on
+	// a goroutine shared with other calls. It must not block or retain the message.
 	UnaryInterceptors  []grpc.UnaryServerInterceptor
 	StreamInterceptors []grpc.StreamServerInterceptor
 	// OnError, if not nil, receives the reason of each error that has one. This includes
@@ -260,8 +264,8 @@ func (s *Server) releaseCall(ctx context.Context, tracker *grpcsend.Tracker) {
 }
 
 func (s *Server) tryAcquireSlot() bool {
-	// With Add followed by a check, a rejected call would briefly hold a slot and could
-	// cause another rejection.
+	// Use compare-and-swap. If the counter were incremented first and checked afterward, a
+	// rejected call would briefly hold a slot and could cause another rejection.
 	for {
 		n := s.usedSlots.Load()
 		if n >= int64(s.cfg.MaxSubscriptions) {
@@ -309,31 +313,31 @@ func (s *Server) Drain(ctx context.Context, g *grpc.Server) error {
 	s.logger.Info("draining", "delay", s.cfg.DrainDelay, "grace", s.cfg.DrainGrace)
 	sleep(ctx, s.cfg.DrainDelay)
 
-	graceful := make(chan struct{})
+	gracefulStopDone := make(chan struct{})
 	go func() {
-		defer close(graceful)
+		defer close(gracefulStopDone)
 		g.GracefulStop()
 	}()
 	s.closingOnce.Do(func() { close(s.closing) })
 
-	grace := time.NewTimer(s.cfg.DrainGrace)
-	defer grace.Stop()
+	graceTimer := time.NewTimer(s.cfg.DrainGrace)
+	defer graceTimer.Stop()
 	select {
-	case <-graceful:
-	case <-grace.C:
+	case <-gracefulStopDone:
+	case <-graceTimer.C:
 		s.logger.Warn("drain grace period expired; closing connections")
 	case <-ctx.Done():
 	}
-	return s.stop(g, graceful)
+	return s.stop(g, gracefulStopDone)
 }
 
 // stop closes the remaining connections and waits for the goroutines of all calls.
-func (s *Server) stop(g *grpc.Server, graceful <-chan struct{}) error {
+func (s *Server) stop(g *grpc.Server, gracefulStopDone <-chan struct{}) error {
 	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
 		g.Stop()
-		<-graceful
+		<-gracefulStopDone
 		s.goroutines.Wait()
 		s.sendPool.Wait()
 	}()
@@ -351,8 +355,8 @@ func (s *Server) stop(g *grpc.Server, graceful <-chan struct{}) error {
 // a stalled client cannot delay shutdown.
 const drainWriteTimeout = 2 * time.Second
 
-// minDrainJitter lets GOAWAY go out before any call is closed. Otherwise, the client
-// would retry on the same connection.
+// minDrainJitter gives the server time to send GOAWAY before it closes any call.
+// Otherwise, the client would retry on the same connection.
 const minDrainJitter = 50 * time.Millisecond
 
 // drainJitter returns how long a call stays open during a drain. Calls close at about

@@ -16,15 +16,15 @@ import (
 // messageSource supplies the messages of a streamWriter. All methods are called with
 // streamWriter.mu held.
 type messageSource interface {
-	// prepareNextLocked sets the writer's pending message and reports whether there is
-	// one. It is called even when the writer cannot send, because the write timeout runs
-	// only while a message is pending, and because the source may need to end the call.
+	// prepareNextLocked sets the writer's pending message and reports whether there is one.
+	// It is called even when the writer cannot send, for two reasons: the write timeout runs
+	// only while a message is pending, and the source may need to end the call.
 	prepareNextLocked() bool
 	// onSentLocked is called after the pending message was passed to grpc-go. It reports
 	// whether more messages may be ready.
 	onSentLocked() bool
-	// startedLocked reports whether the call may send Progress and Closing, which must
-	// not precede a Subscribe call's acknowledgment.
+	// startedLocked reports whether the call may send Progress and Closing messages, which
+	// must not precede a Subscribe call's acknowledgment.
 	startedLocked() bool
 	// queueHeartbeatLocked schedules a Progress notice.
 	queueHeartbeatLocked()
@@ -36,10 +36,10 @@ type messageSource interface {
 	discardLocked()
 }
 
-// streamWriter is the sending side of a Subscribe or Session call. It handles
-// heartbeats, the write timeout, the maximum age, token expiry and draining. It has no
-// goroutine: the send pool calls Flush after a wake-up from the source, a completed
-// write or a timer.
+// streamWriter is the sending side of a Subscribe or Session call. It handles heartbeats,
+// the write timeout, the maximum age, token expiry and draining. It has no goroutine: the
+// send pool calls Flush when the source has new messages, a write completes or a timer
+// fires.
 type streamWriter struct {
 	server *Server
 	stream grpc.ServerStream
@@ -72,12 +72,12 @@ type streamWriter struct {
 	// closeErr is the call's final status, set when closing starts.
 	closeErr *rpcError
 	// timer fires at timerDeadline. It is created only when a deadline is less than one
-	// heartbeat interval away, so most calls have none. Heartbeats use the connection's
+	// heartbeat interval away, so most calls have no timer. Heartbeats use the connection's
 	// timer.
 	timer         *time.Timer
 	timerDeadline time.Time
-	// caller holds the token whose expiry ends the call. A session can replace it. It is
-	// nil if authentication is disabled.
+	// caller holds the token whose expiry ends the call. The client of a Session call can
+	// replace the token. caller is nil if authentication is disabled.
 	caller *auth.Identity
 }
 
@@ -154,9 +154,9 @@ func (w *streamWriter) Flush(now time.Time) {
 		}
 	}()
 	if w.deadlineCheckDue.Load() && w.deadlineCheckDue.Swap(false) {
-		// The timer may have fired after the pool read the clock, while other streams
-		// were being flushed. With the stale time, the deadline would be missed and the
-		// timer never reset.
+		// Read the clock again. The timer may have fired after the pool read the clock, while
+		// other streams were being flushed. With the stale time, the deadline would be missed
+		// and the timer never reset.
 		now = time.Now()
 		w.checkDeadlinesLocked(now)
 	}
@@ -288,8 +288,8 @@ func (w *streamWriter) heartbeatDueLocked(now time.Time) bool {
 	return now.Sub(w.sentAt) >= w.server.cfg.Heartbeat-w.server.heartbeatSlack()
 }
 
-// heartbeatSlack is how early a heartbeat may be sent, so that the calls on a connection
-// can be batched.
+// heartbeatSlack is how early a heartbeat may be sent, so that the heartbeats of all
+// calls on a connection can be sent together.
 func (s *Server) heartbeatSlack() time.Duration { return s.cfg.Heartbeat / 8 }
 
 // CheckIdle implements grpcsend.Flusher. It also starts the timer when a deadline gets
@@ -310,31 +310,32 @@ func (w *streamWriter) CheckIdle(now time.Time) (due bool, next time.Time) {
 }
 
 // setTimerLocked arms the timer for the earliest deadline within the next heartbeat
-// interval. CheckIdle picks up later deadlines.
+// interval. Later deadlines need no timer yet, because CheckIdle calls this method again
+// in every interval.
 func (w *streamWriter) setTimerLocked(now time.Time) {
-	at := now.Add(w.server.cfg.Heartbeat)
-	needed := false
-	consider := func(t time.Time) {
-		if !t.After(at) {
-			at, needed = t, true
+	earliestDeadline := now.Add(w.server.cfg.Heartbeat)
+	hasDeadline := false
+	addDeadline := func(t time.Time) {
+		if !t.After(earliestDeadline) {
+			earliestDeadline, hasDeadline = t, true
 		}
 	}
 	if !w.closeAt.IsZero() {
-		consider(w.closeAt)
+		addDeadline(w.closeAt)
 	}
 	if !w.blockedAt.IsZero() {
-		consider(w.blockedAt.Add(w.writeTimeout()))
+		addDeadline(w.blockedAt.Add(w.writeTimeout()))
 	}
 	if deadline := w.caller.Deadline(); !deadline.IsZero() {
-		consider(deadline)
+		addDeadline(deadline)
 	}
 	switch {
-	case !needed, w.timerDeadline.After(now) && !w.timerDeadline.After(at): // no deadline, or the timer already fires in time
+	case !hasDeadline, w.timerDeadline.After(now) && !w.timerDeadline.After(earliestDeadline): // no deadline, or the timer already fires in time
 	case w.timer == nil:
-		w.timerDeadline, w.timer = at, time.AfterFunc(at.Sub(now), w.onTimer)
+		w.timerDeadline, w.timer = earliestDeadline, time.AfterFunc(earliestDeadline.Sub(now), w.onTimer)
 	default:
-		w.timerDeadline = at
-		w.timer.Reset(at.Sub(now))
+		w.timerDeadline = earliestDeadline
+		w.timer.Reset(earliestDeadline.Sub(now))
 	}
 }
 

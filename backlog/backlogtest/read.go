@@ -15,10 +15,10 @@ import (
 
 var loadTests = []test{
 	{"ManyStreams", testLoadMany},
-	{"NewestWithinTheBounds", testLoadSizeLimits},
+	{"KeepsNewestWithinSizeLimits", testLoadSizeLimits},
 	{"OversizedFrame", testLoadLarge},
-	{"Verify", testVerify},
-	{"OneSnapshot", testLoadSnapshot},
+	{"ReturnsPositionsToVerify", testVerify},
+	{"ReadsConsistentSnapshot", testLoadSnapshot},
 	{"OriginMismatch", testOriginMismatch},
 	{"Ping", testPing},
 }
@@ -55,18 +55,19 @@ func testLoadMany(h *harness) {
 	}
 }
 
-// Load keeps the newest frames, and Before precedes the oldest of them.
+// When the frames exceed a size limit, Load returns the newest frames that fit. The
+// result's Before field is the position just before the first returned frame.
 func testLoadSizeLimits(h *harness) {
 	stream := streamName("size-limits")
-	p := make([]backlog.Position, 11) // by sequence
+	positions := make([]backlog.Position, 11) // indexed by sequence number
 	for i := 1; i <= 10; i++ {
-		p[i] = h.publish(backlog.Publication{Stream: stream, Payload: binaryPayload(100 * i)})
+		positions[i] = h.publish(backlog.Publication{Stream: stream, Payload: binaryPayload(100 * i)})
 	}
-	p[0] = h.startPosition(stream)
+	positions[0] = h.startPosition(stream)
 	for _, tt := range []struct {
 		after               uint64
 		maxFrames, maxBytes int
-		first               int // sequence of the first frame; 11: none
+		first               int // sequence of the first returned frame, or 11 if none is returned
 	}{
 		{0, 100, 1 << 20, 1},
 		{0, 10, 1 << 20, 1},
@@ -80,6 +81,7 @@ func testLoadSizeLimits(h *harness) {
 		{10, 100, 1 << 20, 11},
 		{11, 100, 1 << 20, 11},
 		{1<<64 - 1, 100, 1 << 20, 11},
+		// All ten payloads total 5,500 bytes, and the newest two total 1,900.
 		{0, 100, 5500, 1},
 		{0, 100, 5499, 2},
 		{0, 100, 1900, 9},
@@ -90,10 +92,10 @@ func testLoadSizeLimits(h *harness) {
 		{8, 100, 1900, 9},
 	} {
 		label := fmt.Sprintf("after %d, %d frames, %d bytes", tt.after, tt.maxFrames, tt.maxBytes)
-		l := h.load(backlog.LoadRequest{Stream: stream, After: tt.after, MaxFrames: tt.maxFrames, MaxBytes: tt.maxBytes})
-		equalAll(h, label+": frames", framePositions(l.Frames), p[tt.first:])
-		equal(h, label+": before", l.Before, p[tt.first-1])
-		equal(h, label+": head", l.State.Head, p[10])
+		loaded := h.load(backlog.LoadRequest{Stream: stream, After: tt.after, MaxFrames: tt.maxFrames, MaxBytes: tt.maxBytes})
+		equalAll(h, label+": frames", framePositions(loaded.Frames), positions[tt.first:])
+		equal(h, label+": before", loaded.Before, positions[tt.first-1])
+		equal(h, label+": head", loaded.State.Head, positions[10])
 	}
 }
 
@@ -106,13 +108,13 @@ func testLoadLarge(h *harness) {
 
 func testVerify(h *harness) {
 	stream := streamName("verify")
-	p := h.publishMany(stream, 3)
-	l := h.load(backlog.LoadRequest{Stream: stream, Verify: []uint64{3, 0, 1, 4, 2, 2, 1<<64 - 1}})
-	equalAll(h, "verified", l.Verified, []backlog.Position{
-		p[2], h.startPosition(stream), p[0], {Sequence: 4}, p[1], p[1], {Sequence: 1<<64 - 1},
+	positions := h.publishMany(stream, 3)
+	loaded := h.load(backlog.LoadRequest{Stream: stream, Verify: []uint64{3, 0, 1, 4, 2, 2, 1<<64 - 1}})
+	equalAll(h, "verified", loaded.Verified, []backlog.Position{
+		positions[2], h.startPosition(stream), positions[0], {Sequence: 4}, positions[1], positions[1], {Sequence: 1<<64 - 1},
 	})
-	equal(h, "frames", len(l.Frames), 0)
-	equal(h, "before", l.Before, p[2])
+	equal(h, "frames", len(loaded.Frames), 0)
+	equal(h, "before", loaded.Before, positions[2])
 }
 
 // During concurrent publishes, the returned frames must end at the returned head.
@@ -131,31 +133,31 @@ func testLoadSnapshot(h *harness) {
 	defer publisher.Wait()
 	defer stop()
 	for head := uint64(0); head < testenv.Scale[uint64](30, 100); {
-		l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 5, MaxBytes: 100})
-		if l.State.Head.Sequence < head {
-			h.Fatalf("head went from %d back to %d", head, l.State.Head.Sequence)
+		loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 5, MaxBytes: 100})
+		if loaded.State.Head.Sequence < head {
+			h.Fatalf("head went from %d back to %d", head, loaded.State.Head.Sequence)
 		}
-		head = l.State.Head.Sequence
-		equal(h, "frames", len(l.Frames), int(min(head, 5)))
+		head = loaded.State.Head.Sequence
+		equal(h, "frames", len(loaded.Frames), int(min(head, 5)))
 		if head == 0 {
 			continue
 		}
-		expectContiguous(h, l.Frames, head-uint64(len(l.Frames))+1)
-		equal(h, "last frame", l.Frames[len(l.Frames)-1].Position, l.State.Head)
+		expectContiguous(h, loaded.Frames, head-uint64(len(loaded.Frames))+1)
+		equal(h, "last frame", loaded.Frames[len(loaded.Frames)-1].Position, loaded.State.Head)
 	}
 }
 
 func testOriginMismatch(h *harness) {
 	stream := streamName("other")
-	p := h.publish(durable(stream, "x"))
+	position := h.publish(durable(stream, "x"))
 	origin := h.origin()
 	if origin == 0 || origin > backlog.MaxPositionValue {
 		h.Fatalf("origin = %d, want 1 to 2^63-1", origin)
 	}
-	wrong := origin ^ 1
-	_, err := h.Load(h.context(), wrong, []backlog.LoadRequest{allFrames(stream)})
+	wrongOrigin := origin ^ 1
+	_, err := h.Load(h.context(), wrongOrigin, []backlog.LoadRequest{allFrames(stream)})
 	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "load")
-	_, err = h.ReadPage(h.context(), wrong, pageAfter(stream, backlog.Position{}))
+	_, err = h.ReadPage(h.context(), wrongOrigin, pageAfter(stream, backlog.Position{}))
 	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "page")
 	// The store still works afterwards.
 	if _, err = h.Load(h.context(), origin, []backlog.LoadRequest{allFrames(stream)}); err != nil {
@@ -163,7 +165,7 @@ func testOriginMismatch(h *harness) {
 	}
 	page, err := h.ReadPage(h.context(), origin, pageAfter(stream, backlog.Position{}))
 	require.NoError(h, err)
-	equalAll(h, "frames", framePositions(page.Frames), []backlog.Position{p})
+	equalAll(h, "frames", framePositions(page.Frames), []backlog.Position{position})
 }
 
 func testPing(h *harness) {
@@ -183,31 +185,31 @@ var pageTests = []test{
 
 func testPages(h *harness) {
 	stream := streamName("pages")
-	p := h.publishMany(stream, 25)
+	positions := h.publishMany(stream, 25)
 	var got []backlog.Position
 	after := backlog.Position{}
 	for {
 		page := h.page(backlog.PageRequest{Stream: stream, After: after, MaxFrames: 7, MaxBytes: 1 << 20})
-		equal(h, "head", page.State.Head, p[24])
+		equal(h, "head", page.State.Head, positions[24])
 		if len(page.Frames) == 0 {
 			break
 		}
 		got = append(got, framePositions(page.Frames)...)
 		after = got[len(got)-1]
 	}
-	equalAll(h, "positions", got, p)
+	equalAll(h, "positions", got, positions)
 }
 
 func testExclusive(h *harness) {
 	stream := streamName("exclusive")
-	p := h.publishMany(stream, 5)
+	positions := h.publishMany(stream, 5)
 	for i, want := range map[int]int{1: 4, 4: 1, 5: 0} {
-		page := h.page(pageAfter(stream, p[i-1]))
+		page := h.page(pageAfter(stream, positions[i-1]))
 		equal(h, fmt.Sprintf("frames after %d", i), len(page.Frames), want)
 		expectContiguous(h, page.Frames, uint64(i)+1)
 	}
 	for _, start := range []backlog.Position{{}, h.startPosition(stream)} {
-		equalAll(h, "frames from the start", framePositions(h.page(pageAfter(stream, start)).Frames), p)
+		equalAll(h, "frames from the start", framePositions(h.page(pageAfter(stream, start)).Frames), positions)
 	}
 }
 
@@ -228,22 +230,22 @@ func testPageSizeLimits(h *harness) {
 
 func testWrongPositions(h *harness) {
 	stream, other := streamName("wrong"), streamName("wrong", "other")
-	p := h.publishMany(stream, 3)
-	q := h.publishMany(other, 3)
+	positions := h.publishMany(stream, 3)
+	otherPositions := h.publishMany(other, 3)
 	for label, after := range map[string]backlog.Position{
-		"ahead":                      {Epoch: p[2].Epoch, Sequence: 4},
-		"far ahead":                  {Epoch: p[2].Epoch, Sequence: 1 << 63},
-		"wrong epoch":                {Epoch: p[1].Epoch ^ 1, Sequence: 2},
-		"wrong epoch, head":          {Epoch: p[2].Epoch ^ 1, Sequence: 3},
-		"wrong epoch, start":         {Epoch: p[2].Epoch ^ 1, Sequence: 0},
+		"ahead":                      {Epoch: positions[2].Epoch, Sequence: 4},
+		"far ahead":                  {Epoch: positions[2].Epoch, Sequence: 1 << 63},
+		"wrong epoch":                {Epoch: positions[1].Epoch ^ 1, Sequence: 2},
+		"wrong epoch, head":          {Epoch: positions[2].Epoch ^ 1, Sequence: 3},
+		"wrong epoch, start":         {Epoch: positions[2].Epoch ^ 1, Sequence: 0},
 		"no epoch":                   {Sequence: 2},
-		"position in another stream": q[1],
+		"position in another stream": otherPositions[1],
 		"start of another stream":    h.startPosition(other),
 	} {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label)
 		_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, after), h.state(stream).StreamEpoch))
-		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", established")
+		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", on an established subscription")
 	}
 }
 
@@ -253,12 +255,13 @@ func testPageOfMissingStream(h *harness) {
 	equal(h, "state", page.State, backlog.StreamState{Stream: stream})
 	equal(h, "frames", len(page.Frames), 0)
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: 5, Sequence: 3}))
-	require.ErrorIs(h, err, backlog.ErrEpochGone, "a position of a stream that does not exist")
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "nonzero position in a missing stream")
 	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, backlog.Position{}), 7))
-	require.ErrorIs(h, err, backlog.ErrEpochGone, "a stream epoch of a stream that does not exist")
+	require.ErrorIs(h, err, backlog.ErrEpochGone, "established subscription to a missing stream")
 }
 
-// A subscriber that waited at 0-0 for the stream to be created can read from there.
+// A subscriber to a stream that does not exist yet waits at the zero position. That
+// position remains valid once the stream has been created.
 func testPageOfNewStream(h *harness) {
 	stream := streamName("new")
 	h.publishMany(stream, 3)
@@ -323,7 +326,7 @@ func testChangedFields(h *harness) {
 	h.publishMany(stream, 10)
 	h.hooks.Sweep(h.T, h.Store)
 	require.EqualValues(h, 6, h.state(stream).Floor)
-	for i, wrong := range []struct {
+	for i, tt := range []struct {
 		change func(*backlog.StreamState)
 		want   bool
 	}{
@@ -342,8 +345,8 @@ func testChangedFields(h *harness) {
 		{func(s *backlog.StreamState) { s.Created, s.Updated = time.Time{}, time.Time{} }, false},
 	} {
 		known := h.state(stream)
-		wrong.change(&known)
-		equal(h, fmt.Sprint("case ", i), len(h.changed(known)) == 1, wrong.want)
+		tt.change(&known)
+		equal(h, fmt.Sprint("case ", i), len(h.changed(known)) == 1, tt.want)
 	}
 	known := h.state(stream)
 	known.Stream = missing
@@ -351,7 +354,7 @@ func testChangedFields(h *harness) {
 
 	h.setBounds(backlog.Bounds{Backlog: 9})
 	known = h.state(stream)
-	known.Base.Sequence = 5 // frame 6 has been deleted
+	known.Base.Sequence = 5 // implies that frame 6 is replayable, but the sweep deleted it
 	equalAll(h, "replayable frame deleted", h.changed(known), []int{0})
 }
 
@@ -372,7 +375,7 @@ func testChangedMany(h *harness) {
 	equalAll(h, "many streams", h.changed(known...), want)
 	equalAll(h, "no streams", h.changed(), nil)
 	_, err := h.Changed(h.context(), 0, make([]backlog.StreamState, backlog.MaxLoadRequests+1))
-	equal(h, "too many: field", asError[*backlog.LimitError](h, "too many", err).Field, "known")
+	equal(h, "field named in the error", asError[*backlog.LimitError](h, "too many streams", err).Field, "known")
 }
 
 func testChangedOriginMismatch(h *harness) {

@@ -33,31 +33,31 @@ func TestPublish_ConcurrentOnOneStream(t *testing.T) {
 	var positions sync.Map // payload → backlog.Position
 	err := publishConcurrently(t.Context(), publishers, frames, func(ctx context.Context, caller, i int) error {
 		payload := fmt.Sprintf("%d %d", caller, i)
-		o, err := backlog.Publish(ctx, stores[caller%2], publication("s", payload))
-		positions.Store(payload, o.Position)
+		outcome, err := backlog.Publish(ctx, stores[caller%2], publication("s", payload))
+		positions.Store(payload, outcome.Position)
 		return err
 	})
 	require.NoError(t, err)
-	conns := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
+	sqlPublishers := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
 	err = publishConcurrently(t.Context(), publishers, 20, func(ctx context.Context, caller, i int) error {
 		payload := fmt.Sprintf("%d %d", caller, frames+i)
-		if caller < len(conns) {
-			return conns[caller].publish(ctx, time.Duration(i%5)*time.Millisecond, publication("s", payload))
+		if caller < len(sqlPublishers) {
+			return sqlPublishers[caller].publish(ctx, time.Duration(i%5)*time.Millisecond, publication("s", payload))
 		}
-		o, err := backlog.Publish(ctx, stores[caller%2], publication("s", payload))
-		positions.Store(payload, o.Position)
+		outcome, err := backlog.Publish(ctx, stores[caller%2], publication("s", payload))
+		positions.Store(payload, outcome.Position)
 		return err
 	})
 	require.NoError(t, err)
-	all := storedPayloads(t, admin, "s")
+	payloads := storedPayloads(t, admin, "s")
 	want := publishers * (frames + 20)
-	require.Len(t, all, want)
-	next := make(map[string]int)
-	for i, payload := range all {
+	require.Len(t, payloads, want)
+	nextByCaller := make(map[string]int)
+	for i, payload := range payloads {
 		caller, number, _ := strings.Cut(payload, " ")
 		n, _ := strconv.Atoi(number)
-		require.Equal(t, next[caller], n)
-		next[caller]++
+		require.Equal(t, nextByCaller[caller], n)
+		nextByCaller[caller]++
 		p, ok := positions.Load(payload)
 		if ok {
 			require.Equal(t, uint64(i+1), p.(backlog.Position).Sequence, payload)
@@ -69,11 +69,11 @@ func TestPublish_PipelinedOrder(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s := startStore(t, url)
-	var all []*pendingPublish
+	var publishes []*pendingPublish
 	for i := range 3000 {
-		all = append(all, submit(t.Context(), s, publication("s", strconv.Itoa(i))))
+		publishes = append(publishes, submit(t.Context(), s, publication("s", strconv.Itoa(i))))
 	}
-	for i, p := range all {
+	for i, p := range publishes {
 		require.Equal(t, uint64(i+1), p.requireSuccess(t).Position.Sequence, "i=%v", i)
 	}
 }
@@ -82,14 +82,14 @@ func TestPublish_ConcurrentStreamCreation(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
-	var conns []*sqlPublisher
+	var sqlPublishers []*sqlPublisher
 	for range 4 {
-		conns = append(conns, newSQLPublisher(t, url))
+		sqlPublishers = append(sqlPublishers, newSQLPublisher(t, url))
 	}
 	err := publishConcurrently(t.Context(), 16, 20, func(ctx context.Context, caller, i int) error {
 		scope := fmt.Sprint("new ", i)
-		if caller < len(conns) {
-			return conns[caller].publish(ctx, 0, publication(scope, "x"))
+		if caller < len(sqlPublishers) {
+			return sqlPublishers[caller].publish(ctx, 0, publication(scope, "x"))
 		}
 		_, err := backlog.Publish(ctx, stores[caller%2], publication(scope, "x"))
 		return err
@@ -101,36 +101,36 @@ func TestPublish_ConcurrentStreamCreation(t *testing.T) {
 	}
 }
 
-func TestPublish_ConcurrentExpectations(t *testing.T) {
+func TestPublish_OneOfConcurrentConditionalPublishesSucceeds(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	var head backlog.Position
 	for round := range uint64(20) {
-		var won atomic.Int64
+		var successes atomic.Int64
 		var winner atomic.Pointer[backlog.Position]
-		var rejected sync.Map
+		var reportedHeads sync.Map
 		err := publishConcurrently(t.Context(), 16, 1, func(ctx context.Context, caller, _ int) error {
 			p := publication("s", fmt.Sprint(caller))
 			p.Expected = &backlog.Expectation{Sequence: round}
 			if round > 0 {
 				p.Expected.Epoch = &head.Epoch
 			}
-			o, err := backlog.Publish(ctx, stores[caller%2], p)
+			outcome, err := backlog.Publish(ctx, stores[caller%2], p)
 			var mismatch *backlog.ExpectationError
 			if errors.As(err, &mismatch) {
-				rejected.Store(caller, mismatch.Head)
+				reportedHeads.Store(caller, mismatch.Head)
 				return nil
 			}
-			won.Add(1)
-			winner.Store(&o.Position)
+			successes.Add(1)
+			winner.Store(&outcome.Position)
 			return err
 		})
 		require.NoError(t, err)
-		require.EqualValues(t, 1, won.Load(), "round=%v", round)
+		require.EqualValues(t, 1, successes.Load(), "round=%v", round)
 		head = *winner.Load()
-		rejected.Range(func(caller, reported any) bool {
-			assert.Equal(t, head, reported)
+		reportedHeads.Range(func(caller, reportedHead any) bool {
+			assert.Equal(t, head, reportedHead)
 			return true
 		})
 	}
@@ -143,30 +143,30 @@ func TestPublish_NoDeadlocks(t *testing.T) {
 	rounds := testenv.Scale(15, 60)
 	url := newSchema(t)
 	stores := []*Store{startStore(t, url), startStore(t, url), startStore(t, url)}
-	conns := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
+	sqlPublishers := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
 	var published atomic.Int64
 	err := publishConcurrently(t.Context(), callers, rounds, func(ctx context.Context, caller, i int) error {
-		random := func() string { return fmt.Sprint("s", rand.IntN(streams)) }
+		randomScope := func() string { return fmt.Sprint("s", rand.IntN(streams)) }
 		store := stores[caller%3]
-		if caller < len(conns) {
+		if caller < len(sqlPublishers) {
 			published.Add(1)
-			return conns[caller].publish(ctx, time.Millisecond, publication(random(), "sql"))
+			return sqlPublishers[caller].publish(ctx, time.Millisecond, publication(randomScope(), "sql"))
 		}
 		if caller < 6 {
 			var batch []backlog.Publication
 			for range 10 {
-				batch = append(batch, publication(random(), "batch"))
+				batch = append(batch, publication(randomScope(), "batch"))
 			}
 			published.Add(10)
 			_, err := store.PublishBatch(ctx, batch)
 			return err
 		}
-		var all []*pendingPublish
+		var publishes []*pendingPublish
 		for range 10 {
-			all = append(all, submit(ctx, store, publication(random(), "single")))
+			publishes = append(publishes, submit(ctx, store, publication(randomScope(), "single")))
 		}
 		published.Add(10)
-		for _, p := range all {
+		for _, p := range publishes {
 			if _, err := p.wait(t); err != nil {
 				return err
 			}
@@ -183,7 +183,7 @@ func TestPublish_NoDeadlocks(t *testing.T) {
 	require.Zero(t, pgtest.Query[int](t, admin, `select deadlocks::int from pg_stat_database where datname = current_database()`))
 }
 
-func TestPublish_SerializableRoleDefault(t *testing.T) {
+func TestPublish_WorksWhenDefaultIsolationIsSerializable(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t) + "&options=-c%20default_transaction_isolation%3Dserializable"
 	stores := []*Store{startStore(t, url), startStore(t, url)}
@@ -198,16 +198,16 @@ func TestPublish_ConcurrentIdempotencyKeys(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
-	var fresh atomic.Int64
+	var newFrames atomic.Int64
 	err := publishConcurrently(t.Context(), 8, 30, func(ctx context.Context, caller, i int) error {
-		o, err := backlog.Publish(ctx, stores[caller%2], keyed(publication("s", fmt.Sprint(i)), fmt.Sprint("key ", i)))
-		if !o.Duplicate {
-			fresh.Add(1)
+		outcome, err := backlog.Publish(ctx, stores[caller%2], keyed(publication("s", fmt.Sprint(i)), fmt.Sprint("key ", i)))
+		if !outcome.Duplicate {
+			newFrames.Add(1)
 		}
 		return err
 	})
 	require.NoError(t, err)
-	require.EqualValues(t, 30, fresh.Load())
+	require.EqualValues(t, 30, newFrames.Load())
 	require.Equal(t, 30, len(storedPayloads(t, pgtest.Dial(t, url), "s")))
 }
 
@@ -217,15 +217,15 @@ func TestPublish_RejectedFrameFailsAlone(t *testing.T) {
 	admin := pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `alter table fanfare.channel_frames add check (payload <> 'poison')`)
 	s := startStore(t, url)
-	var all []*pendingPublish
+	var publishes []*pendingPublish
 	for i := range 400 {
 		payload := strconv.Itoa(i)
 		if i == 123 || i == 124 {
 			payload = "poison"
 		}
-		all = append(all, submit(t.Context(), s, publication(fmt.Sprint("s", i%7), payload)))
+		publishes = append(publishes, submit(t.Context(), s, publication(fmt.Sprint("s", i%7), payload)))
 	}
-	for i, p := range all {
+	for i, p := range publishes {
 		_, err := p.wait(t)
 		poison := i == 123 || i == 124
 		require.Equal(t, err != nil, poison, "i=%v", i)
@@ -247,7 +247,8 @@ func newSQLPublisher(t *testing.T, url string) *sqlPublisher {
 	}}
 }
 
-// PostgreSQL deduplicates equal notifications within a transaction.
+// PostgreSQL deduplicates equal notifications within a transaction. Frames with equal
+// payloads must still be announced individually.
 func TestPublishBatch_AnnouncesEqualFrames(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
@@ -266,12 +267,12 @@ func TestPublishBatch_ResponseLost(t *testing.T) {
 	admin := pgtest.Dial(t, url)
 	for _, key := range []string{"", "k"} {
 		scope := "s" + key
-		first := "first of " + scope
+		firstPayload := "first of " + scope
 		done := make(chan error, 1)
 		var outcomes []backlog.Outcome
-		holdResponse(t, proxy, admin, first, func() {
+		holdResponse(t, proxy, admin, firstPayload, func() {
 			go func() {
-				p, q := publication(scope, first), publication(scope, "2")
+				p, q := publication(scope, firstPayload), publication(scope, "2")
 				if key != "" {
 					p, q = keyed(p, "1"), keyed(q, "2")
 				}
@@ -288,7 +289,7 @@ func TestPublishBatch_ResponseLost(t *testing.T) {
 			require.NoError(t, <-done)
 			require.EqualValues(t, 2, outcomes[1].Position.Sequence)
 		}
-		require.Equal(t, []string{first, "2"}, storedPayloads(t, admin, scope))
+		require.Equal(t, []string{firstPayload, "2"}, storedPayloads(t, admin, scope))
 	}
 }
 
@@ -301,54 +302,57 @@ func TestCloseStream_RacesWithPublish(t *testing.T) {
 		scope := fmt.Sprint("s", round)
 		first := mustPublish(t, s, publication(scope, "1")).Position
 		p := submit(t.Context(), s, publication(scope, "2"))
-		closed, err := s.CloseStream(t.Context(), backlog.StreamName{Channel: "c", Scope: scope}, nil)
+		closeResult, err := s.CloseStream(t.Context(), backlog.StreamName{Channel: "c", Scope: scope}, nil)
 		require.NoError(t, err)
 		position := p.requireSuccess(t).Position
 		isClosed := pgtest.Query[bool](t, admin, `select closed from fanfare.streams where scope = $1`, scope)
 		switch {
-		case position.Epoch == first.Epoch && position.Sequence == 2 && closed.Last == position && isClosed:
-		case position.Epoch != first.Epoch && position.Sequence == 1 && closed.Last == first && !isClosed:
+		case position.Epoch == first.Epoch && position.Sequence == 2 && closeResult.Last == position && isClosed:
+		case position.Epoch != first.Epoch && position.Sequence == 1 && closeResult.Last == first && !isClosed:
 		default:
-			t.Errorf("first %v, second %v, closed after %v, closed now: %v", first, position, closed.Last, isClosed)
+			t.Errorf("first %v, second %v, closed after %v, closed now: %v", first, position, closeResult.Last, isClosed)
 		}
 	}
 }
 
 // PostgreSQL rejects NOTIFY payloads of 8,000 bytes or more. As a frame grows past that
-// limit, byte by byte, its announcement must become a pointer and never fail.
+// limit, byte by byte, its announcement must switch from carrying the frame inline to
+// carrying a pointer to the stored row. No publish may fail.
 func TestAnnounce_PointerAtSizeLimit(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `update fanfare.settings set inline_bytes = 8000`)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
-	long := strings.Repeat("é|", 85) // 255 bytes
+	longName := strings.Repeat("é|", 85) // 255 bytes
 	for name, frame := range map[string]backlog.Publication{
 		"plain":   {Stream: backlog.StreamName{Channel: "c"}},
-		"names":   {Stream: backlog.StreamName{Channel: long, Scope: long}, ContentType: long, EventType: long},
+		"names":   {Stream: backlog.StreamName{Channel: longName, Scope: longName}, ContentType: longName, EventType: longName},
 		"headers": {Stream: backlog.StreamName{Channel: "h"}, Headers: map[string]string{"ü": strings.Repeat("\"", 1000)}},
 	} {
-		var inline, pointers, longest int
+		var inline, pointers, maxNotifyBytes int
 		for _, n := range sizesAroundLimit(frame) {
 			frame.Payload = make([]byte, n)
 			mustPublish(t, s, frame)
 			for _, payload := range readNotifications(t, listener, 1) {
-				longest = max(longest, len(payload))
+				maxNotifyBytes = max(maxNotifyBytes, len(payload))
 				if pointer := strings.Contains(payload, "\nP\t"); pointer {
 					pointers++
 				} else if inline++; pointers > 0 {
-					t.Errorf("%s: a payload of %d bytes is inline, a shorter one was not", name, n)
+					t.Errorf("%s: a payload of %d bytes was sent inline, although a shorter payload was sent as a pointer", name, n)
 				}
 			}
 		}
 		require.NotZero(t, inline, name)
 		require.NotZero(t, pointers, name)
-		require.LessOrEqual(t, longest, 7999, name)
-		require.GreaterOrEqual(t, longest, 7500, name)
+		require.LessOrEqual(t, maxNotifyBytes, 7999, name)
+		require.GreaterOrEqual(t, maxNotifyBytes, 7500, name)
 	}
 }
 
-// sizesAroundLimit returns payload sizes on both sides of the inline limit for p.
+// sizesAroundLimit returns payload sizes on both sides of the inline limit for p. A frame
+// is announced inline if its names, types, JSON headers and base64 payload fit in 7,600
+// bytes. The factor 3/4 accounts for base64.
 func sizesAroundLimit(p backlog.Publication) (lengths []int) {
 	space := 7600 - len(p.Stream.Channel) - len(p.Stream.Scope) - len(p.ContentType) - len(p.EventType)
 	for k, v := range p.Headers {
@@ -360,6 +364,8 @@ func sizesAroundLimit(p backlog.Publication) (lengths []int) {
 	return lengths
 }
 
+// An envelope is one NOTIFY payload: a header line followed by one line, or entry, per
+// frame. The fifth field of an entry is the frame's sequence number.
 func TestAnnounce_PacksEntriesIntoEnvelopes(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
@@ -373,16 +379,16 @@ func TestAnnounce_PacksEntriesIntoEnvelopes(t *testing.T) {
 	}
 	_, err := s.PublishBatch(t.Context(), batch)
 	require.NoError(t, err)
-	next := 1
-	all := readNotifications(t, listener, frames)
-	for _, payload := range all {
+	nextSequence := 1
+	notifications := readNotifications(t, listener, frames)
+	for _, payload := range notifications {
 		require.LessOrEqual(t, len(payload), 7999)
 		for _, entry := range strings.Split(payload, "\n")[1:] {
-			require.Equal(t, fmt.Sprint(next), strings.Split(entry, "\t")[4])
-			next++
+			require.Equal(t, fmt.Sprint(nextSequence), strings.Split(entry, "\t")[4])
+			nextSequence++
 		}
 	}
-	require.Less(t, len(all), frames)
+	require.Less(t, len(notifications), frames)
 }
 
 // readNotifications returns NOTIFY payloads until it has seen the given number of entries.

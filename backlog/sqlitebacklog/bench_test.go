@@ -29,21 +29,21 @@ func BenchmarkPublishers(b *testing.B) {
 		for _, callers := range []int{1, 64, 512} {
 			b.Run(fmt.Sprintf("streams=%d/callers=%d", streams, callers), func(b *testing.B) {
 				s := startStore(b, Config{Path: filepath.Join(b.TempDir(), "fanfare.db")})
-				insert := newGroupedInserts(b)
+				insert := newGroupCommitInserter(b)
 				payload := make([]byte, 200)
-				var publishes, inserts, ratios []float64
+				var publishRates, insertRates, ratios []float64
 				for b.Loop() {
-					p := measureRate(b, callers, func(ctx context.Context, i int) error {
+					publishRate := measureRate(b, callers, func(ctx context.Context, i int) error {
 						_, err := backlog.Publish(ctx, s, backlog.Publication{
 							Stream: backlog.StreamName{Channel: "bench", Scope: strconv.Itoa(i % streams)}, Payload: payload,
 						})
 						return err
 					})
-					n := measureRate(b, callers, func(ctx context.Context, i int) error { return insert(payload) })
-					publishes, inserts, ratios = append(publishes, p), append(inserts, n), append(ratios, p/n)
+					insertRate := measureRate(b, callers, func(ctx context.Context, i int) error { return insert(payload) })
+					publishRates, insertRates, ratios = append(publishRates, publishRate), append(insertRates, insertRate), append(ratios, publishRate/insertRate)
 				}
-				b.ReportMetric(median(publishes), "publishes/s")
-				b.ReportMetric(median(inserts), "inserts/s")
+				b.ReportMetric(median(publishRates), "publishes/s")
+				b.ReportMetric(median(insertRates), "inserts/s")
 				b.ReportMetric(median(ratios), "ratio")
 				b.ReportMetric(0, "ns/op")
 			})
@@ -54,34 +54,34 @@ func BenchmarkPublishers(b *testing.B) {
 // measureRate calls publish concurrently for half a second and returns calls per second.
 func measureRate(b *testing.B, callers int, publish func(ctx context.Context, i int) error) float64 {
 	b.Helper()
-	var done atomic.Int64
-	var failed atomic.Pointer[error]
+	var calls atomic.Int64
+	var lastErr atomic.Pointer[error]
 	var wg sync.WaitGroup
 	start := time.Now()
 	for caller := range callers {
 		wg.Go(func() {
 			for i := caller; time.Since(start) < 500*time.Millisecond; i += callers {
 				if err := publish(b.Context(), i); err != nil {
-					failed.Store(&err)
+					lastErr.Store(&err)
 					return
 				}
-				done.Add(1)
+				calls.Add(1)
 			}
 		})
 	}
 	wg.Wait()
-	if err := failed.Load(); err != nil {
+	if err := lastErr.Load(); err != nil {
 		b.Fatal(*err)
 	}
-	return float64(done.Load()) / time.Since(start).Seconds()
+	return float64(calls.Load()) / time.Since(start).Seconds()
 }
 
-// newGroupedInserts returns a function that inserts a row and waits for a commit shared
+// newGroupCommitInserter returns a function that inserts a row and waits for a commit shared
 // by up to 512 callers.
-func newGroupedInserts(b *testing.B) func(payload []byte) error {
+func newGroupCommitInserter(b *testing.B) func(payload []byte) error {
 	b.Helper()
 	s := &Store{path: filepath.Join(b.TempDir(), "plain.db")}
-	require.NoError(b, os.WriteFile(s.path, nil, 0o600)) // the DSN does not create it
+	require.NoError(b, os.WriteFile(s.path, nil, 0o600)) // the store's DSN opens only existing files
 	db, err := sql.Open("sqlite", s.dsn("journal_mode(WAL)", "wal_autocheckpoint(4000)"))
 	if err != nil {
 		b.Fatal(err)
@@ -141,57 +141,57 @@ func median(values []float64) float64 {
 	return values[len(values)/2]
 }
 
-// BenchmarkCheckpoints measures checkpoint latency and its share of total time, with 64
-// publishers and 1,000 streams.
+// BenchmarkCheckpoints measures checkpoint latency and the fraction of time spent in
+// checkpoints, with 64 publishers and 1,000 streams.
 func BenchmarkCheckpoints(b *testing.B) {
-	for _, every := range []int64{1000, 4000, 16000} {
-		b.Run(fmt.Sprint("every=", every), func(b *testing.B) {
-			durations := &checkpointDurations{Handler: slog.DiscardHandler}
-			s, err := Open(b.Context(), Config{Path: filepath.Join(b.TempDir(), "fanfare.db"), Logger: slog.New(durations)})
+	for _, walPages := range []int64{1000, 4000, 16000} {
+		b.Run(fmt.Sprint("wal_pages=", walPages), func(b *testing.B) {
+			recorder := &checkpointRecorder{Handler: slog.DiscardHandler}
+			s, err := Open(b.Context(), Config{Path: filepath.Join(b.TempDir(), "fanfare.db"), Logger: slog.New(recorder)})
 			if err != nil {
 				b.Fatal(err)
 			}
-			s.checkpoints.threshold = every
+			s.checkpoints.threshold = walPages
 			stop := runStore(b, s)
 			payload := make([]byte, 200)
-			start, publishes := time.Now(), 0.0
+			start, rateSum := time.Now(), 0.0
 			for b.Loop() {
-				publishes += measureRate(b, 64, func(ctx context.Context, i int) error {
+				rateSum += measureRate(b, 64, func(ctx context.Context, i int) error {
 					_, err := backlog.Publish(ctx, s, backlog.Publication{
 						Stream: backlog.StreamName{Channel: "bench", Scope: strconv.Itoa(i % 1000)}, Payload: payload,
 					})
 					return err
 				})
 			}
-			took := time.Since(start)
+			elapsed := time.Since(start)
 			stop()
-			sum := time.Duration(0)
-			for _, d := range durations.all {
-				sum += d
+			checkpointTime := time.Duration(0)
+			for _, d := range recorder.durations {
+				checkpointTime += d
 			}
-			b.ReportMetric(publishes/float64(b.N), "publishes/s")
-			if len(durations.all) > 0 {
-				slices.Sort(durations.all)
-				b.ReportMetric(float64(durations.all[len(durations.all)/2].Microseconds())/1000, "median-ms")
+			b.ReportMetric(rateSum/float64(b.N), "publishes/s")
+			if len(recorder.durations) > 0 {
+				slices.Sort(recorder.durations)
+				b.ReportMetric(float64(recorder.durations[len(recorder.durations)/2].Microseconds())/1000, "median-ms")
 			}
-			b.ReportMetric(100*sum.Seconds()/took.Seconds(), "%-of-the-time")
+			b.ReportMetric(100*checkpointTime.Seconds()/elapsed.Seconds(), "%-of-the-time")
 			b.ReportMetric(0, "ns/op")
 		})
 	}
 }
 
-// checkpointDurations collects durations from checkpoint log records.
-type checkpointDurations struct {
+// checkpointRecorder collects durations from checkpoint log records.
+type checkpointRecorder struct {
 	slog.Handler
-	all []time.Duration // written by one goroutine
+	durations []time.Duration // written by one goroutine
 }
 
-func (h *checkpointDurations) Enabled(context.Context, slog.Level) bool { return true }
+func (h *checkpointRecorder) Enabled(context.Context, slog.Level) bool { return true }
 
-func (h *checkpointDurations) Handle(_ context.Context, r slog.Record) error {
+func (h *checkpointRecorder) Handle(_ context.Context, r slog.Record) error {
 	r.Attrs(func(a slog.Attr) bool {
 		if r.Message == "checkpoint" && a.Key == "duration" {
-			h.all = append(h.all, a.Value.Duration())
+			h.durations = append(h.durations, a.Value.Duration())
 		}
 		return true
 	})
@@ -231,25 +231,27 @@ func BenchmarkLoad(b *testing.B) {
 	}
 }
 
-// BenchmarkSweepKeys measures how fast the janitor deletes the oldest fifth of 500,000 keys
-// while 512 callers add more. Run it with -benchtime 1x.
+// BenchmarkSweepKeys measures how fast the janitor deletes the oldest fifth of 500,000
+// idempotency keys while 512 callers add more. Run it with -benchtime 1x.
 func BenchmarkSweepKeys(b *testing.B) {
-	const keys, expired = 500_000, 100_000
+	const keys, expiredKeys = 500_000, 100_000
 	for b.Loop() {
 		s := startStore(b, Config{Path: filepath.Join(b.TempDir(), "fanfare.db"), JanitorInterval: time.Hour})
+		// The last column is the creation time: 1970 for the first expiredKeys rows, and about
+		// now for the rest.
 		_, err := s.writer.ExecContext(b.Context(), `insert into idempotency_keys
 			with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-			select 'bench', i % 1000, hex(randomblob(13)), zeroblob(32), 1, i, i + (i > ?2) * ?3 from n order by 2, 3`, keys, expired, time.Now().UnixMicro())
+			select 'bench', i % 1000, hex(randomblob(13)), zeroblob(32), 1, i, i + (i > ?2) * ?3 from n order by 2, 3`, keys, expiredKeys, time.Now().UnixMicro())
 		require.NoError(b, err)
-		swept := make(chan time.Duration, 1)
+		sweepDuration := make(chan time.Duration, 1)
 		go func() {
 			start := time.Now()
 			assert.NoError(b, (&janitor{store: s}).sweepKeys(b.Context()))
-			swept <- time.Since(start)
+			sweepDuration <- time.Since(start)
 		}()
 		var next atomic.Int64
 		var rates []float64
-		for len(rates) == 0 || len(swept) == 0 {
+		for len(rates) == 0 || len(sweepDuration) == 0 {
 			rates = append(rates, measureRate(b, 512, func(ctx context.Context, _ int) error {
 				_, err := backlog.Publish(ctx, s, backlog.Publication{
 					Stream: backlog.StreamName{Channel: "bench", Scope: fmt.Sprint(next.Add(1) % 1000)}, IdempotencyKey: rand.Text(), GeneratedKey: true,
@@ -257,7 +259,7 @@ func BenchmarkSweepKeys(b *testing.B) {
 				return err
 			}))
 		}
-		b.ReportMetric(expired/(<-swept).Seconds(), "deleted/s")
+		b.ReportMetric(expiredKeys/(<-sweepDuration).Seconds(), "deleted/s")
 		b.ReportMetric(median(rates), "added/s")
 	}
 }

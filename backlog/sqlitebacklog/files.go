@@ -23,8 +23,9 @@ const walSuffix = "-wal"
 // further writes would be lost when the process exits.
 var errFileReplaced = errors.New("file was removed, moved or replaced while in use")
 
-// files records the identities of the database, WAL and lock files. Only Open adds to
-// it. It is empty for an in-memory database.
+// files records the identities (as compared by os.SameFile) of the database, WAL and lock
+// files, so that the store can detect when a file is replaced. Only Open adds files. The
+// list is empty for an in-memory database.
 type files struct {
 	opened []openedFile
 	// replacedErr is the error for the first file found missing. It is never cleared: the file
@@ -40,7 +41,8 @@ type openedFile struct {
 }
 
 func (f *files) add(path string, info os.FileInfo, advice string) {
-	// Windows loads a file's identity lazily, on the first comparison.
+	// Windows loads a file's identity lazily, on the first comparison. Compare the file with
+	// itself to load the identity now, before the file can be replaced.
 	os.SameFile(info, info)
 	f.opened = append(f.opened, openedFile{path: path, info: info, advice: advice})
 }
@@ -61,7 +63,9 @@ func (s *Store) checkFiles() error {
 	}
 	for i := range s.files.opened {
 		f := &s.files.opened[i]
-		info, err := os.Lstat(f.path) // a symlink does not count: it changes the WAL's path
+		// Lstat treats a symlink to the moved file as a replacement. SQLite would follow the
+		// link on the next start and look for the WAL at a different path.
+		info, err := os.Lstat(f.path)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("stat %q: %w", f.path, err)
 		}
@@ -108,7 +112,7 @@ func (s *Store) lockDatabaseFile() error {
 	}
 	held, err := flockDatabase(file)
 	if err == nil && held {
-		s.lockedFile = file // closed by releaseFile
+		s.lockedFile = file // closed by unlockDatabaseFile
 	} else {
 		defer file.Close()
 	}
@@ -129,9 +133,9 @@ func (s *Store) lockDatabaseFile() error {
 	return err
 }
 
-// releaseFile must be called after SQLite has closed the file, or it would release
-// SQLite's locks.
-func (s *Store) releaseFile() {
+// unlockDatabaseFile undoes lockDatabaseFile. Call it only after SQLite has closed the database,
+// because closing the descriptor earlier would release SQLite's locks.
+func (s *Store) unlockDatabaseFile() {
 	openDatabases.mu.Lock()
 	defer openDatabases.mu.Unlock()
 	if s.lockedFile != nil {
@@ -201,8 +205,8 @@ func (g guardedConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	return conn, nil
 }
 
-// keepWAL stops the connection from deleting the WAL on close, because that path may now
-// belong to another database. The final checkpoint still runs if the database has not
+// keepWAL stops the connection from deleting the WAL on close, because the WAL's path may
+// now belong to another database. The final checkpoint still runs if the database has not
 // moved.
 func keepWAL(conn any) error {
 	control, ok := conn.(sqlite.FileControl)
@@ -215,11 +219,12 @@ func keepWAL(conn any) error {
 
 const lockSuffix = ".lock"
 
-// maxLinks limits symlink resolution.
+// maxLinks is the longest chain of symlinks that resolvePath follows.
 const maxLinks = 40
 
 // resolvePath makes path absolute and resolves symlinks. SQLite names the WAL after the
-// real file, and the lock file must do the same. Only the directory has to exist.
+// real file, and the lock file must be named after the real file too. Only the directory
+// has to exist.
 func resolvePath(path string) (string, error) {
 	resolved, err := filepath.Abs(path)
 	if err != nil {
@@ -246,10 +251,10 @@ func resolvePath(path string) (string, error) {
 	return "", fmt.Errorf("path %q has more than %d levels of symbolic links", path, maxLinks)
 }
 
-// lockFile acquires the lock file for the resolved database path. Two processes cannot
-// share a database because each bus sees only its own process's commits. The operating
-// system releases the lock when the process exits.
-func lockFile(path string) (*flock.Flock, error) {
+// acquireLockFile acquires the lock file for the resolved database path. Two processes cannot
+// share a database because subscribers are notified only of commits made in their own
+// process. The operating system releases the lock when the process exits.
+func acquireLockFile(path string) (*flock.Flock, error) {
 	for {
 		lock := flock.New(path + lockSuffix)
 		locked, err := lock.TryLock()
@@ -259,7 +264,7 @@ func lockFile(path string) (*flock.Flock, error) {
 		if !locked {
 			return nil, inUseError(path)
 		}
-		if isCurrent(lock) {
+		if lockMatchesPath(lock) {
 			// Best effort: the PID is only used by inUseError.
 			_ = os.WriteFile(lock.Path(), []byte(strconv.Itoa(os.Getpid())+"\n"), 0o600)
 			return lock, nil
@@ -269,20 +274,20 @@ func lockFile(path string) (*flock.Flock, error) {
 	}
 }
 
-// isCurrent reports whether the lock's path still refers to the locked file.
-func isCurrent(lock *flock.Flock) bool {
-	locked, err := lock.Stat()
+// lockMatchesPath reports whether the lock's path still refers to the locked file.
+func lockMatchesPath(lock *flock.Flock) bool {
+	lockedInfo, err := lock.Stat()
 	if err != nil {
 		return false
 	}
-	found, err := os.Stat(lock.Path())
-	return err == nil && os.SameFile(locked, found)
+	pathInfo, err := os.Stat(lock.Path())
+	return err == nil && os.SameFile(lockedInfo, pathInfo)
 }
 
-// unlockFile removes the lock file, unless it was replaced, and then unlocks it. The
+// releaseLockFile removes the lock file, unless it was replaced, and then unlocks it. The
 // reverse order could remove a file that another process has just locked.
-func unlockFile(lock *flock.Flock) {
-	if isCurrent(lock) {
+func releaseLockFile(lock *flock.Flock) {
+	if lockMatchesPath(lock) {
 		// A leftover lock file is harmless.
 		_ = os.Remove(lock.Path())
 	}

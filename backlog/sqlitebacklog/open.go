@@ -96,7 +96,7 @@ func (s *Store) claimFile() (err error) {
 	if len(s.path) > maxPathBytes {
 		return fmt.Errorf("path too long: %q has %d bytes, SQLite's limit is %d; use a shorter path", s.path, len(s.path), maxPathBytes)
 	}
-	if s.lock, err = lockFile(s.path); err != nil {
+	if s.lock, err = acquireLockFile(s.path); err != nil {
 		return err
 	}
 	info, err := s.lock.Stat()

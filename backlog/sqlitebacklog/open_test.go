@@ -22,7 +22,7 @@ import (
 func TestOpen_InvalidConfig(t *testing.T) {
 	t.Parallel()
 	negative := int64(-1)
-	for label, cfg := range map[string]Config{
+	for wantText, cfg := range map[string]Config{
 		"path":              {},
 		"NUL":               {Path: "a\x00b"},
 		"MaxFrameBytes":     {Path: MemoryPath, MaxFrameBytes: backlog.MaxBatchBytes + 1},
@@ -38,10 +38,10 @@ func TestOpen_InvalidConfig(t *testing.T) {
 		s, err := Open(t.Context(), cfg)
 		if err == nil {
 			s.Close()
-			t.Errorf("%s: Open succeeded, want an error", label)
+			t.Errorf("%s: Open succeeded, want an error", wantText)
 			continue
 		}
-		requireContains(t, err.Error(), label)
+		requireContains(t, err.Error(), wantText)
 	}
 }
 
@@ -99,12 +99,12 @@ func createSmallDatabase(t *testing.T, dir string) (path string) {
 }
 
 // overwrite writes bytes into the middle of a file.
-func overwrite(t *testing.T, path string, at int64, content []byte) {
+func overwrite(t *testing.T, path string, offset int64, content []byte) {
 	t.Helper()
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
 	require.NoError(t, err)
 	defer file.Close()
-	_, err = file.WriteAt(content, at)
+	_, err = file.WriteAt(content, offset)
 	require.NoError(t, err)
 }
 
@@ -132,7 +132,7 @@ func TestOpen_Corrupt(t *testing.T) {
 		corrupt  func(t *testing.T, path string, size int64)
 		wantText string
 	}{
-		"magic":              {func(t *testing.T, path string, _ int64) { overwrite(t, path, 0, garbage[:16]) }, "not an SQLite database, or its header is corrupt"},
+		"magic string":       {func(t *testing.T, path string, _ int64) { overwrite(t, path, 0, garbage[:16]) }, "not an SQLite database, or its header is corrupt"},
 		"header":             {func(t *testing.T, path string, _ int64) { overwrite(t, path, 16, garbage[:80]) }, "corrupt"},
 		"first page":         {func(t *testing.T, path string, _ int64) { overwrite(t, path, 100, garbage[:3996]) }, "corrupt"},
 		"page in the middle": {func(t *testing.T, path string, size int64) { overwrite(t, path, size/2/4096*4096, garbage) }, "corrupt"},
@@ -154,23 +154,23 @@ func TestOpen_Corrupt(t *testing.T) {
 	}
 }
 
-func TestOpen_ForeignFiles(t *testing.T) {
+func TestOpen_RejectsFilesOfOtherApplications(t *testing.T) {
 	t.Parallel()
 	dir := realTempDir(t)
-	database := func(name string, statements string) {
+	createDatabase := func(name string, statements string) {
 		db, err := sql.Open("sqlite", filepath.Join(dir, name))
 		require.NoError(t, err)
 		defer db.Close()
 		_, err = db.Exec(statements)
 		require.NoError(t, err)
 	}
-	database("tables.db", "create table settings (x); insert into settings values (1)")
-	database("marked.db", "pragma application_id = 7")
-	database("log.db", "pragma journal_mode = wal; create table t (x)")
-	files := map[string]string{
+	createDatabase("tables.db", "create table settings (x); insert into settings values (1)")
+	createDatabase("marked.db", "pragma application_id = 7")
+	createDatabase("log.db", "pragma journal_mode = wal; create table t (x)")
+	nonDatabaseFiles := map[string]string{
 		"text.txt": "not a database", "empty line.txt": "\n", "long.txt": strings.Repeat("text ", 10_000), "zeros.db": strings.Repeat("\x00", 8192),
 	}
-	for name, content := range files {
+	for name, content := range nonDatabaseFiles {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
 	}
 	before, err := os.ReadDir(dir)
@@ -180,7 +180,7 @@ func TestOpen_ForeignFiles(t *testing.T) {
 		content, err := os.ReadFile(path)
 		require.NoError(t, err)
 		want := "belongs to another application"
-		if _, text := files[e.Name()]; text {
+		if _, ok := nonDatabaseFiles[e.Name()]; ok {
 			want = "is not an SQLite database"
 		}
 		requireContains(t, openError(t, path), want, "use another path")
@@ -220,16 +220,16 @@ func TestOpen_PartiallyCreated(t *testing.T) {
 func TestOpen_NewerSchema(t *testing.T) {
 	t.Parallel()
 	path := createSmallDatabase(t, realTempDir(t))
-	set := func(version, oldest int) {
+	setVersions := func(version, oldestBinary int) {
 		t.Helper()
 		db, err := sql.Open("sqlite", path)
 		require.NoError(t, err)
 		defer db.Close()
 		// Simulate a migration by a newer binary.
-		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column later text`, version, oldest)
+		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column later text`, version, oldestBinary)
 		require.NoError(t, err)
 	}
-	set(schemaVersion+3, schemaVersion+1)
+	setVersions(schemaVersion+3, schemaVersion+1)
 	requireContains(t, openError(t, path), fmt.Sprint("version ", schemaVersion+3), fmt.Sprint("version ", schemaVersion+1), "newer fanfare")
 	db, err := sql.Open("sqlite", path)
 	require.NoError(t, err)
@@ -372,7 +372,7 @@ func leaveWAL(t *testing.T, role, path string) {
 // An operator may need the untouched database and WAL for recovery.
 func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 	testenv.Integration(t)
-	prepared := map[string]struct {
+	tests := map[string]struct {
 		prepare  func(t *testing.T) (path string)
 		wantText string
 	}{
@@ -388,17 +388,17 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 			overwrite(t, path, 0, bytes.Repeat([]byte{0xa5}, 16))
 			return path
 		}, "header is corrupt"},
-		"newer": {func(t *testing.T) string {
+		"newer schema": {func(t *testing.T) string {
 			path := createLargeDatabase(t)
 			leaveWAL(t, "leave a newer WAL", path)
 			return path
 		}, "newer fanfare"},
-		"newer, never checkpointed": {func(t *testing.T) string {
+		"newer schema, never checkpointed": {func(t *testing.T) string {
 			path := tempPath(t)
 			leaveWAL(t, "leave a newer WAL", path)
 			return path
 		}, "newer fanfare"},
-		"foreign": {func(t *testing.T) string {
+		"another application's database": {func(t *testing.T) string {
 			path := tempPath(t)
 			leaveWAL(t, "leave a foreign WAL", path)
 			return path
@@ -410,11 +410,11 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 			return path
 		}, "is empty"},
 	}
-	for name, tt := range prepared {
-		for _, shared := range []string{"kept", "removed"} {
-			t.Run(name+", shared memory "+shared, func(t *testing.T) {
+	for name, tt := range tests {
+		for _, shmFile := range []string{"kept", "removed"} {
+			t.Run(name+", shared memory "+shmFile, func(t *testing.T) {
 				path := tt.prepare(t)
-				if shared == "removed" { // as in a copy
+				if shmFile == "removed" { // as if only the database and WAL had been copied
 					require.NoError(t, os.Remove(path+"-shm"))
 				}
 				before := readFiles(t, path)
@@ -444,36 +444,36 @@ func readFiles(t *testing.T, path string) (contents [][]byte) {
 func TestOpen_OrphanedWAL(t *testing.T) {
 	path := tempPath(t)
 	leaveWAL(t, "leave a WAL", path)
-	log, err := os.ReadFile(path + "-wal")
+	wal, err := os.ReadFile(path + "-wal")
 	require.NoError(t, err)
-	moved := path + ".moved"
-	require.NoError(t, os.Rename(path, moved))
+	movedPath := path + ".moved"
+	require.NoError(t, os.Rename(path, movedPath))
 	for range 2 {
 		requireContains(t, openError(t, path), "is missing", path+"-wal", "restore the matching database")
 		require.NoFileExists(t, path)
-		if after, err := os.ReadFile(path + "-wal"); err != nil || !bytes.Equal(after, log) {
+		if after, err := os.ReadFile(path + "-wal"); err != nil || !bytes.Equal(after, wal) {
 			t.Fatalf("the WAL was changed: %v", err)
 		}
 	}
-	require.NoError(t, os.Rename(moved, path))
+	require.NoError(t, os.Rename(movedPath, path))
 	require.Len(t, payloads(t, openRunning(t, Config{Path: path}), "log"), 20)
 }
 
 func TestOpen_AfterCrashDuringCreation(t *testing.T) {
-	longest := 20 * time.Millisecond // grows until the child survives long enough to publish
+	maxKillDelay := 20 * time.Millisecond // grows until the child survives long enough to publish
 	for round := range testenv.Scale(8, 25) {
 		path := tempPath(t)
 		c := childCommand(t, "publish", path)
 		lines := startChild(t, c)
-		killer := time.AfterFunc(time.Duration(rand.Int64N(int64(longest))), func() { _ = c.Process.Kill() })
+		killTimer := time.AfterFunc(time.Duration(rand.Int64N(int64(maxKillDelay))), func() { _ = c.Process.Kill() })
 		acknowledged := ackedFrames{}
 		for lines.Scan() {
 			recordAck(t, acknowledged, lines.Text())
 		}
-		killer.Stop()
+		killTimer.Stop()
 		_ = c.Wait()
 		if len(acknowledged) == 0 {
-			longest += longest / 2
+			maxKillDelay += maxKillDelay / 2
 		}
 		s := openRunning(t, Config{Path: path})
 		checkAcknowledged(t, s, round, acknowledged)
@@ -506,10 +506,10 @@ func TestOpen_PathTooLong(t *testing.T) {
 		dir = filepath.Join(dir, strings.Repeat("d", min(100, maxPathBytes-120-len(dir))))
 	}
 	require.NoError(t, os.MkdirAll(dir, 0o700))
-	longest := filepath.Join(dir, strings.Repeat("f", maxPathBytes-len(dir)-1))
-	requireContains(t, openError(t, longest+"f"), fmt.Sprint(maxPathBytes+1, " bytes"), fmt.Sprint("limit is ", maxPathBytes), "shorter")
+	longestPath := filepath.Join(dir, strings.Repeat("f", maxPathBytes-len(dir)-1))
+	requireContains(t, openError(t, longestPath+"f"), fmt.Sprint(maxPathBytes+1, " bytes"), fmt.Sprint("limit is ", maxPathBytes), "shorter")
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) > 0 {
 		t.Errorf("unexpected files %v, error %v", entries, err)
 	}
-	publish(t, openRunning(t, Config{Path: longest}), "a", "x")
+	publish(t, openRunning(t, Config{Path: longestPath}), "a", "x")
 }

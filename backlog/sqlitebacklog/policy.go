@@ -25,8 +25,8 @@ type policySet struct {
 	all []backlog.Policy // in the order of backlog.ComparePolicies
 	// exact and prefixes are keyed by Policy.Channel.
 	exact, prefixes map[string]backlog.Policy
-	// lengths lists the distinct prefix lengths in bytes.
-	lengths []int
+	// prefixLengths lists the distinct prefix lengths in bytes.
+	prefixLengths []int
 }
 
 func newPolicySet(all []backlog.Policy) *policySet {
@@ -37,20 +37,21 @@ func newPolicySet(all []backlog.Policy) *policySet {
 			continue
 		}
 		set.prefixes[p.Channel] = p
-		if !slices.Contains(set.lengths, len(p.Channel)) {
-			set.lengths = append(set.lengths, len(p.Channel))
+		if !slices.Contains(set.prefixLengths, len(p.Channel)) {
+			set.prefixLengths = append(set.prefixLengths, len(p.Channel))
 		}
 	}
 	return set
 }
 
-// bounds is backlog.BoundsOf without the linear scan.
+// bounds returns the same result as backlog.BoundsOf, but finds the matching policies by
+// map lookup instead of scanning all policies.
 func (set *policySet) bounds(channel string) backlog.Bounds {
 	var matching []backlog.Policy
 	if p, ok := set.exact[channel]; ok {
 		matching = append(matching, p)
 	}
-	for _, length := range set.lengths {
+	for _, length := range set.prefixLengths {
 		if length <= len(channel) {
 			if p, ok := set.prefixes[channel[:length]]; ok {
 				matching = append(matching, p)
@@ -81,8 +82,8 @@ func (s *Store) Policies(ctx context.Context) ([]backlog.Policy, error) {
 }
 
 // clonePolicies returns a deep copy.
-func clonePolicies(all []backlog.Policy) []backlog.Policy {
-	cloned := slices.Clone(all)
+func clonePolicies(policies []backlog.Policy) []backlog.Policy {
+	cloned := slices.Clone(policies)
 	for i := range cloned {
 		p := &cloned[i]
 		p.Backlog, p.RetentionAge, p.StreamRetention = clonePointer(p.Backlog), clonePointer(p.RetentionAge), clonePointer(p.StreamRetention)
@@ -98,7 +99,8 @@ func clonePointer[T any](p *T) *T {
 	return &v
 }
 
-// SetPolicy implements backlog.Store. It also triggers a Resync of the bus's sink.
+// SetPolicy implements backlog.Store. It also requests a resync, so that streams cached
+// in memory are reread with their new bounds.
 func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	if err := p.Validate(); err != nil {
 		return err
@@ -110,41 +112,42 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	case <-ctx.Done():
 		return fmt.Errorf("set a policy: %w", ctx.Err())
 	}
-	before := cache.set.Load().all
-	after := withPolicy(before, p)
-	if len(after) > max(len(before), backlog.MaxPolicies) {
+	oldPolicies := cache.set.Load().all
+	newPolicies := withPolicy(oldPolicies, p)
+	if len(newPolicies) > max(len(oldPolicies), backlog.MaxPolicies) {
 		return backlog.ErrTooManyPolicies
 	}
 	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error { return writePolicy(ctx, conn, p) })
 	if err != nil {
 		return err
 	}
-	cache.set.Store(newPolicySet(after))
+	cache.set.Store(newPolicySet(newPolicies))
 	s.bus.requestResync()
 	return nil
 }
 
-// withPolicy returns a copy of all with p added, replaced or removed.
-func withPolicy(all []backlog.Policy, p backlog.Policy) []backlog.Policy {
-	at, found := slices.BinarySearchFunc(all, p, backlog.ComparePolicies)
-	rest := all[at:]
+// withPolicy returns a copy of policies in which p replaces any policy for the same
+// channel or prefix. If p sets no bounds, that policy is removed instead.
+func withPolicy(policies []backlog.Policy, p backlog.Policy) []backlog.Policy {
+	i, found := slices.BinarySearchFunc(policies, p, backlog.ComparePolicies)
+	rest := policies[i:]
 	if found {
 		rest = rest[1:]
 	}
 	if !p.HasBounds() {
-		return slices.Concat(all[:at], rest)
+		return slices.Concat(policies[:i], rest)
 	}
-	return slices.Concat(all[:at], clonePolicies([]backlog.Policy{p}), rest)
+	return slices.Concat(policies[:i], clonePolicies([]backlog.Policy{p}), rest)
 }
 
 // loadPolicies fills the cache and applies Config.Backlog.
 func (s *Store) loadPolicies(ctx context.Context) error {
-	all, err := readPolicies(ctx, s.reader)
+	policies, err := readPolicies(ctx, s.reader)
 	if err != nil {
 		return err
 	}
 	s.reads.policies.updateLock = make(chan struct{}, 1)
-	s.reads.policies.set.Store(newPolicySet(all))
+	s.reads.policies.set.Store(newPolicySet(policies))
 	if s.cfg.Backlog == nil {
 		return nil
 	}
@@ -202,7 +205,7 @@ func readPolicies(ctx context.Context, db *sql.DB) ([]backlog.Policy, error) {
 		return nil, err
 	}
 	defer rows.Close()
-	var all []backlog.Policy
+	var policies []backlog.Policy
 	for rows.Next() {
 		var p backlog.Policy
 		var frames, age, retention sql.NullInt64
@@ -212,9 +215,9 @@ func readPolicies(ctx context.Context, db *sql.DB) ([]backlog.Policy, error) {
 		p.Backlog = fromNullable(frames, func(n int64) uint64 { return uint64(n) })
 		p.RetentionAge = fromNullable(age, microseconds)
 		p.StreamRetention = fromNullable(retention, microseconds)
-		all = append(all, p)
+		policies = append(policies, p)
 	}
-	return all, rows.Err()
+	return policies, rows.Err()
 }
 
 func fromNullable[T any](v sql.NullInt64, convert func(int64) T) *T {
@@ -225,8 +228,8 @@ func fromNullable[T any](v sql.NullInt64, convert func(int64) T) *T {
 	return &converted
 }
 
-// microseconds converts n to a Duration, clamping manually edited values that could
-// overflow.
+// microseconds converts n to a Duration of at most backlog.MaxPolicyAge. A larger value,
+// which could overflow, can come from a manual edit of the database.
 func microseconds(n int64) time.Duration {
 	return time.Duration(min(n, int64(backlog.MaxPolicyAge/time.Microsecond))) * time.Microsecond
 }

@@ -100,8 +100,8 @@ func (s *Store) Close() {
 		_ = s.writer.Close()
 	}
 	if s.lock != nil {
-		s.releaseFile()
-		unlockFile(s.lock)
+		s.unlockDatabaseFile()
+		releaseLockFile(s.lock)
 	}
 }
 

@@ -11,20 +11,22 @@ type entryKind uint8
 const (
 	kindDurable entryKind = iota
 	kindEphemeral
-	// kindGap is a gap that moves the position.
+	// kindGap reports missed durable frames and moves the client to a new position.
 	kindGap
-	// kindEphemeralGap is an EPHEMERAL_MAYBE_MISSED gap.
+	// kindEphemeralGap reports that ephemeral frames may have been missed. The client's
+	// position does not change.
 	kindEphemeralGap
+	// kindStatus reports whether the server is listening for new frames.
 	kindStatus
-	// kindClosed and kindSealed end a stream. They are never in the ring; cursors on the
-	// ring use relay.closedEvent.
+	// kindClosed and kindSealed end a stream. They are never stored in the ring. A client
+	// that reads from the ring gets them from relay.closedEvent instead.
 	kindClosed
 	kindSealed
 )
 
-// replayable reports whether ring entries of this kind can also appear in a replay page.
-// They are delivered according to the cursor's position. Other entries go to every client that
-// was subscribed when they arrived.
+// replayable reports whether ring entries of this kind can also appear in a page of older
+// frames fetched from a server. A client receives such entries only if they follow its
+// position. Other entries go to every client that was subscribed when they arrived.
 func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap }
 
 // entry is an event encoded once for all clients. It is immutable once shared, except
@@ -94,13 +96,14 @@ type ring struct {
 	base, end uint64
 	bytes     int
 	// segmentStart is the index at which the current segment began. A segment is a run of
-	// entries without a gap. Lookups search only the current segment; a server must
-	// resolve other positions.
+	// entries without a gap. Lookups search only the current segment; any other position
+	// must be looked up on a Fanfare server.
 	segmentStart uint64
 	// basePosition is the position preceding the current segment's oldest cached entry.
 	basePosition clientlib.Position
-	// awaitsReopen is true if basePosition is 0-0 because the stream was closed. A client
-	// at 0-0 may have missed the closed epoch, so a server must resolve its position.
+	// awaitsReopen is true if basePosition is the zero position (0-0) because the stream was
+	// closed. A client that resumes from 0-0 may have missed the frames before the close, so
+	// its position must be looked up on a server.
 	awaitsReopen bool
 	// ephemeralEnd is the index after the newest ephemeral frame or ephemeral gap.
 	ephemeralEnd uint64
@@ -110,8 +113,8 @@ type ring struct {
 }
 
 // startSegment begins a new segment after the given position.
-func (r *ring) startSegment(at clientlib.Position, awaitsReopen bool) {
-	r.segmentStart, r.basePosition, r.awaitsReopen, r.lostEphemeralEnd = r.end, at, awaitsReopen, r.ephemeralEnd
+func (r *ring) startSegment(position clientlib.Position, awaitsReopen bool) {
+	r.segmentStart, r.basePosition, r.awaitsReopen, r.lostEphemeralEnd = r.end, position, awaitsReopen, r.ephemeralEnd
 }
 
 func (r *ring) add(e *entry) {

@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// channel is shared by all rooms. The room name is the scope.
+	// channel is the Fanfare channel of all rooms. Each room has its own stream, which is
+	// named by this channel and a scope equal to the room name.
 	channel = "chat/messages"
 	// historyLength is the number of recent messages rendered into a page.
 	historyLength = 100
@@ -125,8 +126,8 @@ func postMessage(ctx context.Context, pool *pgxpool.Pool, room string, m message
 	return stored, err
 }
 
-// findDuplicate returns the message stored under m's key, or errKeyReused if its content
-// differs.
+// findDuplicate returns the message stored under m's key, or errKeyReused if the stored
+// author or body differs from m's.
 func findDuplicate(ctx context.Context, pool *pgxpool.Pool, room string, m message) (storedMessage, error) {
 	rows, err := pool.Query(ctx, selectMessages+"where room = $1 and key = $2", room, m.Key)
 	if err != nil {

@@ -20,7 +20,7 @@ import (
 	"go.uber.org/goleak"
 )
 
-// secret has the minimum length, 32 bytes.
+// secret is an HMAC secret of the minimum allowed length, 32 bytes.
 var secret = []byte("0123456789abcdef0123456789abcdef")
 
 // signer signs tokens with a private key or a secret.
@@ -44,11 +44,11 @@ func ecSigner(method jwt.SigningMethod, curve elliptic.Curve) signer {
 }
 
 func newEd25519Signer() signer {
-	_, private, err := ed25519.GenerateKey(rand.Reader)
+	_, privateKey, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		panic(err)
 	}
-	return signer{jwt.SigningMethodEdDSA, private}
+	return signer{jwt.SigningMethodEdDSA, privateKey}
 }
 
 func must[T any](value T, err error) T {
@@ -58,11 +58,11 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// publicKeyPEM is the public key, in PEM.
-func (s signer) publicKeyPEM() []byte { return publicPEM(s.key.(crypto.Signer).Public()) }
+// publicKeyPEM returns the signer's PEM-encoded public key.
+func (s signer) publicKeyPEM() []byte { return encodePublicKeyPEM(s.key.(crypto.Signer).Public()) }
 
-func publicPEM(public any) []byte {
-	der := must(x509.MarshalPKIXPublicKey(public))
+func encodePublicKeyPEM(publicKey any) []byte {
+	der := must(x509.MarshalPKIXPublicKey(publicKey))
 	return pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})
 }
 
@@ -103,8 +103,8 @@ func (s signer) sign(t testing.TB, options ...tokenOption) string {
 		"exp":     time.Now().Add(time.Hour).Unix(),
 		"fanfare": Permissions{Subscribe: []Permission{{Channel: "chat/*", Scope: "*"}}},
 	})
-	for _, c := range options {
-		c(token)
+	for _, option := range options {
+		option(token)
 	}
 	text, err := token.SignedString(s.key)
 	require.NoError(t, err)
@@ -124,8 +124,8 @@ func verifyError(t testing.TB, v *Verifier, token string) error {
 	return err
 }
 
-// leaks reports whether text contains a 12-character fragment of token.
-func leaks(text, token string) bool {
+// leaksToken reports whether text contains a 12-character fragment of token.
+func leaksToken(text, token string) bool {
 	for _, part := range strings.Split(token, ".") {
 		for i := 0; i+12 <= len(part); i += 4 {
 			if strings.Contains(text, part[i:i+12]) {

@@ -266,7 +266,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 				identity, err := v.Verify(t.Context(), token)
 				require.ErrorIs(t, err, ErrInvalid)
 				require.Nil(t, identity)
-				assert.False(t, leaks(err.Error(), token), "%s, %s: error leaks the token: %v", alg, name, err)
+				assert.False(t, leaksToken(err.Error(), token), "%s, %s: error leaks the token: %v", alg, name, err)
 			}
 		}
 		assert.NoError(t, verifyError(t, withID, s.sign(t, header("kid", "current"))), "%s: a valid token must be accepted", alg)

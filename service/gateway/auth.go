@@ -44,7 +44,8 @@ type authorizer struct {
 	signer *sse.Signer
 }
 
-// authorize is like [sse.Config.Authorize], but also returns the owner of the quota.
+// authorize is like [sse.Config.Authorize], but also returns the caller whose quota the
+// request counts against.
 func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (grant sse.Grant, caller limits.Caller, err error) {
 	switch {
 	case a.verifier == nil && a.signer == nil:
@@ -59,7 +60,9 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	}
 	identity, err := a.authenticate(r)
 	if errors.Is(err, auth.ErrUnknownKey) {
-		return grant, caller, auth.ErrUnknownKey // not a 401, which would stop an EventSource from retrying once the key is fetched
+		// The signing key may be new and not fetched yet. Return a retryable error, because an
+		// EventSource never reconnects after a 401.
+		return grant, caller, auth.ErrUnknownKey
 	}
 	if err != nil {
 		return grant, caller, err
@@ -67,12 +70,12 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	return sse.Grant{Expires: identity.Deadline()}, identity.Caller(), checkSubscribe(identity, streams)
 }
 
-// signedURLCaller returns the owner of a verified URL's quota. A URL that names no identity
-// has a quota of its own.
+// signedURLCaller returns the caller whose quota applies to a verified URL. A URL that
+// names no identity has a quota of its own.
 func signedURLCaller(query url.Values) limits.Caller {
 	caller := limits.Caller{ID: query.Get("identity")}
 	if caller.ID == "" {
-		// The ID appears in logs, and the signature is a secret.
+		// Hash the signature, because it is a secret and the ID appears in logs.
 		caller.ID = fmt.Sprintf("url:%.16x", sha256.Sum256([]byte(query.Get("signature"))))
 	}
 	quota := &caller.Quota
@@ -94,8 +97,8 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 			markAuthenticated(r, identity.Caller())
 			return identity, nil
 		}
-		// Prefer a transient or expiry error to "invalid token": the client can recover
-		// from those.
+		// Prefer an error that the client can recover from: a transient error, which is not a
+		// Rejection, or an expired token, which is the only Rejection with a Reason.
 		if rejection := (*sse.Rejection)(nil); bestErr == nil || !errors.As(err, &rejection) || rejection.Reason != "" {
 			bestErr = err
 		}
@@ -117,9 +120,9 @@ func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, 
 	}
 }
 
-// extractTokens returns the token in the Authorization header or, without that header, the
-// values of all matching cookies. There can be several, because a sibling domain can set
-// a cookie with the same name. It fails if the request has no token.
+// extractTokens returns the token in the Authorization header or, without that header,
+// the values of all matching cookies. Several cookies can match, because a sibling domain
+// can set a cookie with the same name. extractTokens fails if the request has no token.
 func (a *authorizer) extractTokens(r *http.Request) (tokens []string, err error) {
 	headers := r.Header.Values("Authorization")
 	if len(headers) > 1 {
@@ -208,21 +211,21 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 	if deadline := identity.Deadline(); !deadline.IsZero() && deadline.Before(expires) {
 		expires = deadline
 	}
-	signed, err := routes.access.signer.Sign(request.url(identity.Caller()), expires)
+	signedURL, err := routes.access.signer.Sign(request.url(identity.Caller()), expires)
 	if err != nil {
 		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
 		return
 	}
-	// The header needs no trust, because it affects only the caller's own response. Join
-	// collapses leading slashes, so the URL cannot name another host.
-	signed.Path = path.Join("/", r.Header.Get("X-Forwarded-Prefix"), signed.Path)
+	// A forged X-Forwarded-Prefix header is harmless, because it affects only the caller's
+	// own response. Join collapses leading slashes, so the URL cannot name another host.
+	signedURL.Path = path.Join("/", r.Header.Get("X-Forwarded-Prefix"), signedURL.Path)
 	w.Header().Set("Content-Type", "application/json")
 	encoder := json.NewEncoder(w)
 	encoder.SetEscapeHTML(false) // keep & literal, so that the URL can be copied
 	_ = encoder.Encode(struct {
 		URL     string    `json:"url"`
 		Expires time.Time `json:"expires"`
-	}{signed.String(), expires.UTC().Truncate(time.Second)})
+	}{signedURL.String(), expires.UTC().Truncate(time.Second)})
 }
 
 // readSignRequest decodes and validates the body. On failure it returns a nil request,
@@ -261,8 +264,8 @@ func (r *signRequest) lifetime() time.Duration {
 	return time.Duration(r.Seconds) * time.Second
 }
 
-// url returns the unsigned event stream URL. It names the caller, so that requesting more
-// URLs gains no quota.
+// url returns the unsigned event stream URL. The URL includes the caller's ID, so that
+// all URLs issued to one caller share one quota.
 func (r *signRequest) url(caller limits.Caller) *url.URL {
 	query := url.Values{"identity": {caller.ID}}
 	if quota := caller.Quota; quota != (limits.Quota{}) {

@@ -90,13 +90,13 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 	const room1, room2 = "/v1/streams/c/room-1", "/v1/streams/c/room-2"
 	reader, writer, cookie := withToken(f.readerToken), withToken(f.writerToken), withCookies(f.readerToken)
 	signResponse := send(t, f.url+signPath, signBody, cookie)
-	signed := signResponse.field(t, "url").(string)
-	require.Contains(t, signResponse.body, signed, "the URL must not be escaped")
-	require.NotContains(t, signed, f.readerToken)
+	signedURL := signResponse.field(t, "url").(string)
+	require.Contains(t, signResponse.body, signedURL, "the URL must not be escaped")
+	require.NotContains(t, signedURL, f.readerToken)
 
 	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+room1, reader).nextFrame())
 	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+room1, cookie).nextFrame())
-	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+signed+"&from=oldest").nextFrame())
+	require.Equal(t, "hello", openEventStream(t, http1Client, f.url+signedURL+"&from=oldest").nextFrame())
 
 	frame := publishBody("c", "room-1", "x")
 	for _, tc := range []struct {
@@ -112,8 +112,8 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 		{"wrong scope with cookie", room2, "", cookie, 403},
 		{"wrong permission", room1, "", writer, 403},
 		{"one of two streams forbidden", "/v1/streams?stream=c/room-1&stream=c/room-2", "", reader, 403},
-		{"signed URL with changed stream", strings.Replace(signed, "room-1", "room-2", 1), "", nil, 401},
-		{"signed URL with changed expiry", strings.Replace(signed, "expires=", "expires=1", 1), "", nil, 401},
+		{"signed URL with changed stream", strings.Replace(signedURL, "room-1", "room-2", 1), "", nil, 401},
+		{"signed URL with changed expiry", strings.Replace(signedURL, "expires=", "expires=1", 1), "", nil, 401},
 		{"first cookie valid", signPath, signBody, withCookies(f.readerToken, "bad"), 200},
 		{"last cookie valid", signPath, signBody, withCookies("bad", f.readerToken), 200},
 		{"no cookie valid", signPath, signBody, withCookies("bad", "worse"), 401},
@@ -193,8 +193,8 @@ func testStreamsEndWhenTokenExpires(t *testing.T) {
 	url := f.url + "/v1/streams/c/room-1"
 	const lifetime = 5 * time.Second
 	token := f.newToken(t, lifetime, canSubscribe)
-	signed := send(t, f.url+signPath, signBody, withToken(token))
-	expires, err := time.Parse(time.RFC3339, signed.field(t, "expires").(string))
+	signResponse := send(t, f.url+signPath, signBody, withToken(token))
+	expires, err := time.Parse(time.RFC3339, signResponse.field(t, "expires").(string))
 	require.NoError(t, err)
 	require.LessOrEqual(t, time.Until(expires), lifetime, "a signed URL must not outlive its token")
 
@@ -202,7 +202,7 @@ func testStreamsEndWhenTokenExpires(t *testing.T) {
 		"header":     openEventStream(t, http1Client, url, withToken(token)),
 		"HTTP/2":     openEventStream(t, newHTTP2Client(t), url, withToken(token)),
 		"cookie":     openEventStream(t, http1Client, url, withCookies(token)),
-		"signed URL": openEventStream(t, http1Client, f.url+signed.field(t, "url").(string)),
+		"signed URL": openEventStream(t, http1Client, f.url+signResponse.field(t, "url").(string)),
 	}
 	var calls []*subscription
 	var wg sync.WaitGroup
@@ -235,8 +235,8 @@ func testStreamsEndWhenTokenExpires(t *testing.T) {
 	get(t, url, withToken(corruptSignature(f.readerToken))).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 
 	f.publishAsWriter(t, "after")
-	resumed := openEventStream(t, http1Client, url, withToken(f.readerToken), withHeader("Last-Event-ID", streams["header"].last.LastEventID))
-	require.Equal(t, "after", resumed.nextFrame())
+	resumedStream := openEventStream(t, http1Client, url, withToken(f.readerToken), withHeader("Last-Event-ID", streams["header"].last.LastEventID))
+	require.Equal(t, "after", resumedStream.nextFrame())
 }
 
 func TestSignedURL_KeepsProxyPrefix(t *testing.T) {
@@ -244,14 +244,15 @@ func TestSignedURL_KeepsProxyPrefix(t *testing.T) {
 	f := newAuthFixture(t)
 	f.publishAsWriter(t, "hello")
 	for header, want := range map[string]string{"/live": "/live", "/a/b/": "/a/b", "//evil.example": "/evil.example", `/\evil.example`: "/%5Cevil.example"} {
-		signed := send(t, f.url+signPath, signBody, withToken(f.readerToken), withHeader("X-Forwarded-Prefix", header)).field(t, "url").(string)
-		stripped, found := strings.CutPrefix(signed, want)
-		require.True(t, found, signed)
-		require.Equal(t, "hello", openEventStream(t, http1Client, f.url+stripped).nextFrame())
+		signedURL := send(t, f.url+signPath, signBody, withToken(f.readerToken), withHeader("X-Forwarded-Prefix", header)).field(t, "url").(string)
+		unprefixedURL, found := strings.CutPrefix(signedURL, want)
+		require.True(t, found, signedURL)
+		require.Equal(t, "hello", openEventStream(t, http1Client, f.url+unprefixedURL).nextFrame())
 	}
 }
 
-// While JWKS refreshes are rate limited, an unknown key may simply be new.
+// While the rate limit prevents a refresh of the issuer's key set (JWKS), an unknown key
+// may be a valid new key. The request must therefore fail with a retryable error.
 func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 	t.Parallel()
 	issuer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -280,9 +281,9 @@ func TestGateway_CredentialsOfOneIdentityShareQuota(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
 	token := f.newToken(t, time.Hour, auth.Permissions{Subscribe: []auth.Permission{{Channel: "c", Scope: "*"}}, Quota: limits.Quota{Subscriptions: 30}})
-	open := func(streams int, option requestOption) *eventStream {
+	open := func(streamCount int, option requestOption) *eventStream {
 		target := f.url + "/v1/streams?from=live"
-		for i := range streams {
+		for i := range streamCount {
 			target += fmt.Sprint("&stream=c/", i)
 		}
 		return openEventStream(t, http1Client, target, option)
@@ -291,21 +292,21 @@ func TestGateway_CredentialsOfOneIdentityShareQuota(t *testing.T) {
 		return openEventStream(t, http1Client, f.url+send(t, f.url+signPath, signBody, withToken(token)).field(t, "url").(string))
 	}
 	cookie := withHeader("Cookie", "session="+token)
-	first := open(27, withToken(token))
-	first.skipTo("fanfare.caught_up")
-	open(4, cookie).skipTo("fanfare.reconnect") // must give back the three units that it took
+	firstResponse := open(27, withToken(token))
+	firstResponse.skipTo("fanfare.caught_up")
+	open(4, cookie).skipTo("fanfare.reconnect") // rejected: only 3 of 30 subscriptions are free, and they must stay free
 	open(1, cookie).skipTo("fanfare.caught_up")
 	openSigned().skipTo("fanfare.caught_up")
 	open(1, withToken(token)).skipTo("fanfare.caught_up")
 
-	for _, rejected := range []*eventStream{open(1, withToken(token)), open(1, cookie), openSigned()} {
-		require.Regexp(t, "LIMIT_REACHED.*quota of 30", rejected.next().Data)
+	for _, response := range []*eventStream{open(1, withToken(token)), open(1, cookie), openSigned()} {
+		require.Regexp(t, "LIMIT_REACHED.*quota of 30", response.next().Data)
 	}
 	call := f.subscribe(t, rpcProtocols["gRPC"], "c", "s", token)
 	require.False(t, call.Receive())
 	requireRPCError(t, call.Err(), connect.CodeResourceExhausted, "LIMIT_REACHED")
 	f.awaitLog(t, "limit=quota_subscriptions", "sub:ann")
-	first.close()
+	firstResponse.close()
 	testenv.Eventually(t, "the quota is released", func() bool { return open(27, cookie).next().Type != "fanfare.reconnect" })
 }
 
@@ -321,6 +322,7 @@ func TestGateway_IncompleteRequestsCountAgainstQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newAuthFixtureOn(t, listenInMemory(t))
 		for _, path := range []string{"/v1/publish", signPath} {
+			// Use up the fixture's quota of 20 calls with requests whose bodies never arrive.
 			for range 20 {
 				dialRaw(t, f.url, rawPostHeader(path, "application/json\r\nAuthorization: Bearer "+f.writerToken, 100))
 			}

@@ -59,8 +59,8 @@ const (
 	maxHTTP2Streams = 250
 	// http2WindowBytes limits the unread body of an HTTP/2 request.
 	http2WindowBytes = 64 << 10
-	// maxHTTP2FrameBytes is the protocol's minimum. net/http allocates a frame's declared
-	// size before the frame arrives.
+	// maxHTTP2FrameBytes is the smallest limit that HTTP/2 allows, because net/http
+	// allocates a frame's declared size before the frame arrives.
 	maxHTTP2FrameBytes = 16 << 10
 	// deadPeerTimeout is how long an HTTP/2 connection may be silent before it is
 	// pinged, and how long sent TCP data may remain unacknowledged.
@@ -83,8 +83,8 @@ type Config struct {
 	TLS *tls.Config
 	// Verifier verifies bearer tokens. Nil disables token authentication.
 	Verifier *auth.Verifier
-	// Quotas limits the usage of each identity. A server shares it with its gRPC service. Nil
-	// disables quotas.
+	// Quotas limits the usage of each identity. Pass the same value to the gRPC service, so
+	// that HTTP and gRPC calls count against the same quotas. Nil disables quotas.
 	Quotas *limits.Quotas
 	// Rejections, if not nil, records the requests that exceed a limit.
 	Rejections *limits.Recorder
@@ -112,8 +112,8 @@ var defaultTimeouts = serverTimeouts{
 	header: 5 * time.Second, read: 30 * time.Second, write: 30 * time.Second, idle: 90 * time.Second, shutdown: time.Second,
 }
 
-// Gateway serves HTTP/1.1 and HTTP/2. It runs from before the store is open
-// until everything else has stopped, so that health probes always get a response.
+// Gateway serves HTTP/1.1 and HTTP/2. It starts before the store is opened and is the
+// last component to stop, so that health probes always get a response.
 //
 // Call SetUnavailable, start Run, then call AttachServer or AttachEdge once. To shut down,
 // call Drain, then Detach, then cancel Run.
@@ -143,8 +143,8 @@ func New(lis net.Listener, config Config) *Gateway {
 	config.timeouts = cmp.Or(config.timeouts, defaultTimeouts)
 	connections, timeouts, logger := config.MaxConnections, config.timeouts, config.Logger
 	g := &Gateway{
-		// Accept one connection beyond the limiter's capacity, so that it can trigger an
-		// eviction.
+		// Accept one connection beyond the limiter's capacity, because the limiter evicts an
+		// idle connection only when a new connection arrives.
 		lis: netutil.LimitListener(userTimeoutListener{lis}, connections+reservedConns+1),
 		limiter: limits.NewConnLimiter(limits.ConnConfig{
 			MaxConns: connections + reservedConns, MaxPins: connections, Grace: evictionGrace,
@@ -178,8 +178,9 @@ func New(lis net.Listener, config Config) *Gateway {
 		HTTP2: &http.HTTP2Config{
 			MaxConcurrentStreams: maxHTTP2Streams, SendPingTimeout: deadPeerTimeout, WriteByteTimeout: timeouts.write,
 			MaxReadFrameSize: maxHTTP2FrameBytes, MaxReceiveBufferPerStream: http2WindowBytes,
-			// With a smaller window, requests that wait for memory would block the bodies of the
-			// requests that they are waiting for.
+			// The connection's flow-control window must fit the windows of all its requests.
+			// Otherwise the unread bodies of requests that are waiting for memory could fill it.
+			// The requests that hold the memory could then never finish reading their bodies.
 			MaxReceiveBufferPerConnection: maxHTTP2Streams * http2WindowBytes,
 		},
 		ReadHeaderTimeout: timeouts.header,
@@ -200,9 +201,9 @@ func New(lis net.Listener, config Config) *Gateway {
 	return g
 }
 
-// userTimeoutListener sets the TCP user timeout, which detects clients that vanish without
-// closing their connection. It must be the innermost wrapper, because the others hide the
-// *net.TCPConn.
+// userTimeoutListener sets the TCP user timeout, which detects clients that vanish
+// without closing their connection. It must be the innermost wrapper, because the other
+// listener wrappers hide the *net.TCPConn.
 type userTimeoutListener struct{ net.Listener }
 
 func (l userTimeoutListener) Accept() (net.Conn, error) {
@@ -214,9 +215,9 @@ func (l userTimeoutListener) Accept() (net.Conn, error) {
 }
 
 const (
-	// evictionGrace protects a connection from eviction after its last activity. It is
-	// long enough for a typical request, and short enough that a health probe queued
-	// behind thousands of connections is accepted within a second.
+	// evictionGrace is how long a connection is protected from eviction after its last
+	// activity. It is long enough for a typical request, and short enough that a health
+	// probe queued behind thousands of connections is accepted within a second.
 	evictionGrace = 10 * time.Millisecond
 	// reservedConns is the number of connections that streaming responses cannot occupy,
 	// which leaves capacity for health probes.
@@ -252,7 +253,8 @@ func requestConn(r *http.Request) net.Conn {
 	return conn
 }
 
-// acquireStream takes a stream slot and protects the request's connection from eviction.
+// acquireStream takes one of the Config.MaxConnections slots for streaming responses and
+// protects the request's connection from eviction.
 func (g *Gateway) acquireStream(r *http.Request) (release func(), err error) {
 	if release, ok := g.limiter.Pin(requestConn(r)); ok {
 		return release, nil
@@ -261,7 +263,9 @@ func (g *Gateway) acquireStream(r *http.Request) (release func(), err error) {
 		"HTTP stream limit reached (%d); retry later, or raise --http-max-connections on the server", g.config.MaxConnections)}
 }
 
-// acquireRPCStream is like acquireStream, but gives no slot to an anonymous health watch.
+// acquireRPCStream is like acquireStream, except for public methods such as the health
+// service's Watch. When authentication is enabled, those methods run without a slot, so
+// that anonymous clients cannot use up the slots.
 func (g *Gateway) acquireRPCStream(r *http.Request, method transcode.Method) (release func(), err error) {
 	if method.Public && g.config.Verifier != nil {
 		return func() {}, nil
@@ -270,7 +274,7 @@ func (g *Gateway) acquireRPCStream(r *http.Request, method transcode.Method) (re
 }
 
 // beginEventStream takes a stream slot and one unit of the caller's subscription quota
-// for each stream that the request follows.
+// for each stream that the request subscribes to.
 func (g *Gateway) beginEventStream(r *http.Request, caller limits.Caller, streams int) (end func(), err error) {
 	var accounts []*limits.Account
 	releaseQuota := func() {
@@ -381,8 +385,8 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	g.transcoder, err = transcode.New(transcode.Config{
 		Dial: dial, Rules: openapi.Rules, Methods: transcodeMethods(), MaxFrameBytes: backend.MaxFrameBytes,
 		AcquireStream: g.acquireRPCStream, Quotas: g.config.Quotas, Rejections: g.config.Rejections, Logger: g.config.Logger,
-		// Expire before the HTTP server's write timeout, which would truncate the
-		// response.
+		// These timeouts must expire before the HTTP server's write timeout, which would
+		// truncate the response.
 		UnaryTimeout: g.config.timeouts.write * 2 / 3, WriteTimeout: g.config.timeouts.write * 2 / 3,
 		Authorize: func(r *http.Request) (limits.Caller, error) {
 			identity, err := backend.Service.Authenticate(r.Context(), r.Header.Values("Authorization")...)
@@ -422,8 +426,8 @@ func transcodeMethods() map[string]transcode.Method {
 	return methods
 }
 
-// AttachEdge starts serving only event streams, from remote replicas. health serves
-// /healthz and /livez and may call Stats. The caller closes client after Detach.
+// AttachEdge starts serving only event streams, from remote replicas. The health handler
+// serves /healthz and /livez and may call Stats. The caller closes client after Detach.
 func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
 	g.attach(client, 0, health)
 }
@@ -498,7 +502,8 @@ func (g *Gateway) closeConnections() {
 }
 
 // errorLog receives the messages of http.Server, which has no other hook for failed TLS
-// handshakes. It logs those as sampled warnings, and the rest at debug level.
+// handshakes. It logs handshake failures as sampled warnings, and all other messages at
+// debug level.
 type errorLog struct {
 	logger  *slog.Logger
 	sampler logsample.Sampler
@@ -507,7 +512,7 @@ type errorLog struct {
 func (l *errorLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
 	details, handshake := strings.CutPrefix(text, "http: TLS handshake error from ")
-	if handshake && strings.Contains(details, "tls: ") { // TCP probes cause only network errors
+	if handshake && strings.Contains(details, "tls: ") { // excludes plain network errors, which TCP health probes cause
 		address, cause, _ := strings.Cut(details, ": ")
 		l.sampler.Log(context.Background(), l.logger, slog.LevelWarn, "TLS handshake failed", "peer.address", address, "error", cause)
 	} else {

@@ -1,6 +1,7 @@
 // Package hub fans out the frames of each stream to its subscriptions. It receives
-// announcements from a [Bus], reads rows through a [Reader], and encodes each frame once
-// for all subscribers. It depends on neither gRPC nor SQL.
+// announcements (notifications of new frames, closes and seals) from a [Bus], reads rows
+// through a [Reader], and encodes each frame once for all subscribers. It depends on
+// neither gRPC nor SQL.
 //
 // Create a hub with [New], register it as the bus's [backlog.Sink], start [Hub.Run], and
 // call [Hub.Subscribe] for each subscriber.
@@ -20,7 +21,7 @@
 //
 //	before the window  read a page from the store, shared between subscriptions
 //	inside the window  return the encoded frames
-//	at the head        return CaughtUp once, then wait or report the tail's end
+//	at the head        return CaughtUp once, then wait or report that the stream ended
 //
 // Replay and live delivery run the same code, so there is no handover in which a frame
 // could be lost or repeated. Placing a subscription means resolving its [Start] and
@@ -32,16 +33,17 @@
 //     it directly follows the tail's head, in the same stream epoch and from the same
 //     origin. Duplicates are ignored. Otherwise the announcement is held until a read
 //     that started after its arrival confirms or refutes it.
-//  2. A stream becomes resident before it is first read, and a load or refresh is
-//     applied only if the listen session in which it started is still active. Every
-//     commit is therefore visible to that read or announced afterward.
+//  2. A stream becomes resident before it is first read, and a load or refresh (see
+//     Reads below) is applied only if the listen session in which it started is still
+//     active. Every commit is therefore visible to that read or announced afterward.
 //  3. Every load or refresh verifies the position at the tail's head. A mismatch means
 //     that the database lost commits or the stream was replaced, and subscribers get a
 //     [Gap]. After a change of origin nothing is appended until the head is verified,
 //     because a frame with the next sequence would hide the loss.
-//  4. Every start is resolved by a load that started after the call to Subscribe. The
-//     tail may lag the store, so it supplies frames but never decides where the head is,
-//     whether a position is valid, or whether the stream is closed or sealed.
+//  4. A subscription's start position is resolved by a load that began after the call
+//     to Subscribe. The tail may lag the store, so it is used only as a source of frames.
+//     The load determines where the head is, whether a position is valid, and whether
+//     the stream is closed or sealed.
 //  5. Ephemeral frames are never lost silently. The subscriber gets a [Gap] or
 //     [ErrSlowSubscriber].
 //  6. Memory for frames is bounded whatever clients do. There are limits on each tail,
@@ -50,36 +52,36 @@
 //
 // # Reads
 //
-// The hub reads the store in four ways. All but page reads batch many streams into one
-// query.
+// The hub reads the store in four ways. Loads, refreshes and checks batch many streams
+// into one query.
 //
-//	load     updates a tail and resolves the starts of new subscriptions
+//	load     updates a tail and resolves the start positions of new subscriptions
 //	refresh  updates a tail after a held announcement, a resync or a reconnect
 //	check    finds changes whose announcement was lost, once per ResyncInterval
 //	page     fetches frames older than the window
 //
 // While subscriptions arrive in a burst, the next load waits up to [Config.MaxLoadDelay]
-// so that they share it.
+// so that one query serves the whole burst.
 //
 // # Ephemeral frames
 //
 // An ephemeral frame exists only in its announcement, which names the durable frame that
-// it follows. The tail queues ephemeral frames beside the window, and a subscription
-// receives each one once its cursor has reached that durable frame. They never advance
-// the position. A subscription skips those committed before it started. If the tail must
-// evict one that a subscription still needs, the subscription ends with
-// [ErrSlowSubscriber].
+// it follows. The tail queues ephemeral frames separately from the window, and a
+// subscription receives each one once its cursor has reached that durable frame.
+// Ephemeral frames never advance the position. A subscription skips ephemeral frames that
+// were committed before it started. If the tail must evict an ephemeral frame that a
+// subscription still needs, the subscription ends with [ErrSlowSubscriber].
 //
 // An outage is any event in which announcements may have been lost: a new listen session
-// or a call to [Hub.OnMissed]. If the stream has ever carried an ephemeral frame, as the
-// refresh after the outage shows, the outage is queued among the ephemeral frames and
-// delivered as a Gap with the reason [GapEphemeralMaybeMissed].
+// or a call to [Hub.OnMissed]. The refresh that follows an outage shows whether the
+// stream has ever carried an ephemeral frame. If so, the outage is queued among the
+// ephemeral frames and delivered as a Gap with the reason [GapEphemeralMaybeMissed].
 //
-// A read can overtake announcements and return a durable frame while an earlier
-// ephemeral frame is still in transit. To preserve commit order, a stream with ephemeral
-// frames withholds unannounced frames, closes and seals until they are announced. If
-// the announcements do not arrive within about a second, or the listen session changes, the hub
-// reports an outage and applies the complete read.
+// A read can overtake announcements and return a durable frame while an earlier ephemeral
+// frame is still in transit. To preserve commit order, a stream with ephemeral frames
+// withholds unannounced frames, closes and seals until they are announced. If the
+// announcements do not arrive within about a second, or the listen session changes, the
+// hub reports an outage and delivers everything that it withheld.
 //
 // # Tail states
 //
@@ -105,10 +107,11 @@
 //	Hub.mu     guards the stream map, reference counts and the idle list
 //	stream.mu  guards one stream with its tails, pages and subscriptions
 //
-// At most one of these locks is held at a time. The mutexes of streamQueue, pageQueue
-// and pageCache are leaves and may be acquired under stream.mu. The bus, the store and
-// wake hooks are never called with a lock held. Except on those leaf types, a method
-// whose name ends in Locked requires stream.mu.
+// At most one of these locks is held at a time. The mutexes of streamQueue, pageQueue and
+// pageCache are leaf locks: they may be acquired under stream.mu, but no other lock is
+// acquired under them. The bus, the store and [Subscription.SetWake] callbacks are never
+// called with a lock held. Except on those three types, a method whose name ends in
+// Locked requires stream.mu.
 //
 // # Non-goals
 //

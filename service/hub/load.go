@@ -13,7 +13,8 @@ import (
 )
 
 // extraLoadFrames is the number of extra older frames that a load fetches, so that
-// subscribers resuming slightly earlier can be served from the tail.
+// subscribers resuming slightly earlier can be served from the tail, the stream's
+// in-memory window of recent frames.
 const extraLoadFrames = 64
 
 // streamLoad is one stream's part of a batch, which reads many streams from the store in
@@ -27,7 +28,7 @@ type streamLoad struct {
 }
 
 // runLoader loads streams for pending subscriptions, one batch at a time. Requests that
-// arrive during a batch are batched into the next.
+// arrive during a batch go into the next batch.
 func (h *Hub) runLoader(ctx context.Context) error {
 	retry, size := newBackoff(), h.newBatchSize()
 	for {
@@ -84,19 +85,19 @@ func (h *Hub) awaitBurstEnd(ctx context.Context, previousCount int64, batchStrea
 }
 
 // loadBatch runs one batch. It returns true if the batch failed and will be retried.
-func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize) (failed bool) {
-	l, err := h.ensureSession(ctx)
+func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize) (willRetry bool) {
+	session, err := h.ensureSession(ctx)
 	var loads []streamLoad
 	for _, s := range streams {
-		if p, ok := s.beginLoad(size.bytesFor(len(streams))); ok {
-			loads = append(loads, p)
+		if load, ok := s.beginLoad(size.bytesFor(len(streams))); ok {
+			loads = append(loads, load)
 		}
 	}
 	if len(loads) == 0 {
 		return false
 	}
 	if err == nil {
-		err = h.loadAndApply(ctx, l, loads, size)
+		err = h.loadAndApply(ctx, session, loads, size)
 	}
 	if err == nil {
 		return false
@@ -108,16 +109,16 @@ func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize)
 	}
 	var hooks wakeHooks
 	defer hooks.call()
-	for _, p := range loads {
-		p.stream.mu.Lock()
-		failed = p.stream.failLoadLocked(p.starts, err, &hooks) || failed
-		p.stream.mu.Unlock()
+	for _, load := range loads {
+		load.stream.mu.Lock()
+		willRetry = load.stream.failLoadLocked(load.starts, err, &hooks) || willRetry
+		load.stream.mu.Unlock()
 	}
-	return failed
+	return willRetry
 }
 
 // runRefresher rereads streams whose tails may be stale, one batch at a time. It blocks
-// while there is no listen session, since the next one refreshes every stream anyway.
+// while there is no listen session, since the next session refreshes every stream anyway.
 func (h *Hub) runRefresher(ctx context.Context) error {
 	retry, size := newBackoff(), h.newBatchSize()
 	for {
@@ -140,11 +141,11 @@ func (h *Hub) runRefresher(ctx context.Context) error {
 }
 
 func (h *Hub) refreshBatch(ctx context.Context, streams []*stream, size *batchSize) error {
-	l, err := h.bus.Ensure(ctx)
+	session, err := h.bus.Ensure(ctx)
 	var loads []streamLoad
 	for _, s := range streams {
-		if p, ok := s.beginRefresh(l, size.bytesFor(len(streams))); ok {
-			loads = append(loads, p)
+		if load, ok := s.beginRefresh(session, size.bytesFor(len(streams))); ok {
+			loads = append(loads, load)
 		}
 	}
 	if len(loads) == 0 {
@@ -152,20 +153,20 @@ func (h *Hub) refreshBatch(ctx context.Context, streams []*stream, size *batchSi
 	}
 	if err == nil {
 		h.counters.refreshes.Add(1)
-		err = h.loadAndApply(ctx, l, loads, size)
+		err = h.loadAndApply(ctx, session, loads, size)
 	}
 	if err != nil {
-		failed := make([]*stream, len(loads))
+		failedStreams := make([]*stream, len(loads))
 		for i := range loads {
-			failed[i] = loads[i].stream
+			failedStreams[i] = loads[i].stream
 		}
-		h.queueRefreshes(failed)
+		h.queueRefreshes(failedStreams)
 	}
 	return err
 }
 
 // loadAndApply runs a batch's query and applies the results.
-func (h *Hub) loadAndApply(ctx context.Context, l backlog.ListenSession, loads []streamLoad, size *batchSize) error {
+func (h *Hub) loadAndApply(ctx context.Context, session backlog.ListenSession, loads []streamLoad, size *batchSize) error {
 	timeoutCtx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
 	requests := make([]backlog.LoadRequest, len(loads))
@@ -173,7 +174,7 @@ func (h *Hub) loadAndApply(ctx context.Context, l backlog.ListenSession, loads [
 		requests[i] = loads[i].request
 	}
 	h.counters.loads.Add(1)
-	got, err := h.reader.Load(timeoutCtx, l.Origin, requests)
+	result, err := h.reader.Load(timeoutCtx, session.Origin, requests)
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return ErrStopped
@@ -183,17 +184,18 @@ func (h *Hub) loadAndApply(ctx context.Context, l backlog.ListenSession, loads [
 	case err != nil:
 		return fmt.Errorf("load of %d streams: %w", len(loads), err)
 	}
-	if len(got.Streams) != len(loads) {
-		return fmt.Errorf("load of %d streams returned %d results", len(loads), len(got.Streams))
+	if len(result.Streams) != len(loads) {
+		return fmt.Errorf("load of %d streams returned %d results", len(loads), len(result.Streams))
 	}
-	size.adapt(got.Streams)
-	if h.bus.Current().ID != l.ID {
-		// The session ended, so commits after this load may not be announced.
-		l = backlog.ListenSession{}
+	size.adapt(result.Streams)
+	if h.bus.Current().ID != session.ID {
+		// The session ended, so commits after this load might not be announced. Passing a zero
+		// session makes finishLoad retry the load.
+		session = backlog.ListenSession{}
 	}
 	var hooks wakeHooks
 	for i := range loads {
-		loads[i].stream.finishLoad(&loads[i], l, got.Streams[i], &hooks)
+		loads[i].stream.finishLoad(&loads[i], session, result.Streams[i], &hooks)
 	}
 	hooks.call()
 	return nil
@@ -212,14 +214,14 @@ func (s *stream) beginLoad(maxBytes int) (streamLoad, bool) {
 	if s.current == nil {
 		s.refreshWanted = false // this load covers earlier refresh requests
 	}
-	p := streamLoad{stream: s, snapshot: s.snapshotLocked(), starts: s.pending}
+	load := streamLoad{stream: s, snapshot: s.snapshotLocked(), starts: s.pending}
 	s.pending = nil
-	p.request = s.loadRequestLocked(p.starts, maxBytes)
-	return p, true
+	load.request = s.loadRequestLocked(load.starts, maxBytes)
+	return load, true
 }
 
 // beginRefresh prepares a refresh. It returns false if none is needed anymore.
-func (s *stream) beginRefresh(l backlog.ListenSession, maxBytes int) (streamLoad, bool) {
+func (s *stream) beginRefresh(session backlog.ListenSession, maxBytes int) (streamLoad, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refreshQueued = false
@@ -274,27 +276,27 @@ func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames 
 }
 
 // loadAfterLocked returns LoadRequest.After for a stream that has a tail. That is the
-// head, or an earlier sequence if starts need older frames and they fit in the tail.
-// Frames that do not fit are read as pages.
+// head, or an earlier sequence if the pending subscriptions need older frames and those
+// frames fit in the tail. Frames that do not fit are read as pages.
 func (s *stream) loadAfterLocked(starts []*pendingStart) uint64 {
 	t := s.current
 	after := t.head.Sequence
 	capacity := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
 	replayBase := t.replayBase(s.state.Backlog, time.Time{})
 	for _, p := range starts {
-		need, floor := replayBase, replayBase
+		requiredAfter, floor := replayBase, replayBase
 		switch p.start.kind {
 		case startLive:
 			continue
 		case startAfter, startAfterSequence:
-			need, _ = p.start.sequenceToVerify()
+			requiredAfter, _ = p.start.sequenceToVerify()
 			floor = 0
 		case startLast:
-			need = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence))
+			requiredAfter = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence))
 		}
-		want := max(floor, saturatingSub(need, extraLoadFrames))
-		if need < t.base.Sequence && t.base.Sequence-want <= capacity {
-			after = min(after, want)
+		prefetchAfter := max(floor, saturatingSub(requiredAfter, extraLoadFrames))
+		if requiredAfter < t.base.Sequence && t.base.Sequence-prefetchAfter <= capacity {
+			after = min(after, prefetchAfter)
 		}
 	}
 	return after
@@ -303,15 +305,15 @@ func (s *stream) loadAfterLocked(starts []*pendingStart) uint64 {
 // finishLoad applies a load and sets the cursors of the subscriptions waiting for it. It
 // retries the load instead if the listen session ended or the stream epoch changed during
 // the read.
-func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
-	newEntries := s.hub.newEntries(p.snapshot.newFrames(loaded))
+func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loaded backlog.Loaded, hooks *wakeHooks) {
+	newEntries := s.hub.newEntries(load.snapshot.newFrames(loaded))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed {
 		return
 	}
-	if len(p.starts) > 0 && s.shouldAwaitMissedEpochLocked(loaded.State) {
-		s.pending = append(p.starts, s.pending...)
+	if len(load.starts) > 0 && s.shouldAwaitMissedEpochLocked(loaded.State) {
+		s.pending = append(load.starts, s.pending...)
 		time.AfterFunc(overdueCheckInterval, func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
@@ -319,24 +321,25 @@ func (s *stream) finishLoad(p *streamLoad, l backlog.ListenSession, loaded backl
 		})
 		return
 	}
-	if l.ID == 0 || s.hub.sessionID.Load() > l.ID || !s.applyLoadLocked(p.snapshot, loaded, newEntries, l.ID, hooks) {
-		s.retryLoadLocked(p)
+	if session.ID == 0 || s.hub.sessionID.Load() > session.ID || !s.applyLoadLocked(load.snapshot, loaded, newEntries, session.ID, hooks) {
+		s.retryLoadLocked(load)
 		return
 	}
-	if t := s.current; s.verifiedSession != 0 && s.verifiedSession != l.ID {
-		// Commits announced in the previous session may have been lost in a failover.
+	if t := s.current; s.verifiedSession != 0 && s.verifiedSession != session.ID {
+		// Commits announced in the previous session may have been lost in a failover, so forget
+		// the sequences that were announced.
 		t.maxHeldSequence, t.busSequence = t.head.Sequence, 0
 	}
-	s.verifiedSession, s.origin = l.ID, l.Origin
+	s.verifiedSession, s.origin = session.ID, session.Origin
 	s.lastUsed = time.Now()
-	s.resolveStartsLocked(p.starts, loaded, l.ID, hooks)
-	s.endOverdueLocked(l.ID, hooks)
-	s.reconcileHeldLocked(p.snapshot, loaded, s.hub.origin.Load(), hooks)
+	s.resolveStartsLocked(load.starts, loaded, session.ID, hooks)
+	s.endOverdueLocked(session.ID, hooks)
+	s.reconcileHeldLocked(load.snapshot, loaded, s.hub.origin.Load(), hooks)
 	s.completeDeferredStartsLocked(hooks)
 	if len(s.pending) > 0 {
 		s.queueLoadLocked()
 	}
-	s.refreshIfStaleLocked(p.snapshot.readID)
+	s.refreshIfStaleLocked(load.snapshot.readID)
 }
 
 // shouldAwaitMissedEpochLocked reports whether a load must be retried later because the
@@ -370,24 +373,24 @@ func (s *stream) refreshIfStaleLocked(readID uint64) {
 	}
 }
 
-func (s *stream) retryLoadLocked(p *streamLoad) {
-	if len(p.starts) == 0 {
+func (s *stream) retryLoadLocked(load *streamLoad) {
+	if len(load.starts) == 0 {
 		s.refreshWanted = true
 		s.queueRefreshLocked()
 		return
 	}
-	s.pending = append(p.starts, s.pending...)
+	s.pending = append(load.starts, s.pending...)
 	s.queueLoadLocked()
 }
 
-// newFrames returns the loaded frames before and after those that the tail had when the
-// read started, so that no frame is encoded twice.
-func (snap readSnapshot) newFrames(l backlog.Loaded) []backlog.Frame {
+// newFrames returns the loaded frames that were not in the tail when the read started, so
+// that no frame is encoded twice.
+func (snap readSnapshot) newFrames(loaded backlog.Loaded) []backlog.Frame {
 	if snap.tail == nil || snap.base.Sequence == snap.head.Sequence {
-		return l.Frames
+		return loaded.Frames
 	}
 	var frames []backlog.Frame
-	for _, f := range l.Frames {
+	for _, f := range loaded.Frames {
 		if f.Position.Sequence <= snap.base.Sequence || f.Position.Sequence > snap.head.Sequence {
 			frames = append(frames, f)
 		}
@@ -408,11 +411,11 @@ func (h *Hub) newBatchSize() *batchSize {
 	return &batchSize{streams: h.cfg.BatchStreams, maxStreams: h.cfg.BatchStreams, maxBytes: h.cfg.BatchBytes}
 }
 
-func (r *batchSize) bytesFor(streams int) int { return max(1, r.maxBytes/max(1, streams)) }
+func (b *batchSize) bytesFor(streams int) int { return max(1, b.maxBytes/max(1, streams)) }
 
 // adapt halves the stream limit after an oversized batch and doubles it after a small
 // one.
-func (r *batchSize) adapt(loaded []backlog.Loaded) {
+func (b *batchSize) adapt(loaded []backlog.Loaded) {
 	bytes := 0
 	for i := range loaded {
 		for j := range loaded[i].Frames {
@@ -420,10 +423,10 @@ func (r *batchSize) adapt(loaded []backlog.Loaded) {
 		}
 	}
 	switch {
-	case bytes > r.maxBytes:
-		r.streams = max(r.streams/2, min(minBatchStreams, r.maxStreams))
-	case bytes < r.maxBytes/4:
-		r.streams = min(r.streams*2, r.maxStreams)
+	case bytes > b.maxBytes:
+		b.streams = max(b.streams/2, min(minBatchStreams, b.maxStreams))
+	case bytes < b.maxBytes/4:
+		b.streams = min(b.streams*2, b.maxStreams)
 	}
 }
 

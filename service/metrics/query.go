@@ -32,7 +32,7 @@ type Query struct {
 func (r *Registry) AddTaskSummary(store backlog.TaskStore, logger *slog.Logger) *Query {
 	return r.addQuery(logger, func(ctx context.Context) (collector, error) {
 		summary, err := store.TaskSummary(ctx)
-		return func(s scrape) {
+		return func(s sampleWriter) {
 			s.gauge("fanfare_task_oldest_due_age_seconds", "Longest time that a task has been due without being claimed, as of the previous scrape.", summary.OldestDueAge.Seconds())
 			s.gauge("fanfare_task_last_dead_timestamp_seconds", "Unix time at which the newest dead task finished, or 0, as of the previous scrape.", float64(max(0, summary.LastDead.Unix())))
 		}, err
@@ -44,7 +44,7 @@ func (r *Registry) AddTaskSummary(store backlog.TaskStore, logger *slog.Logger) 
 func (r *Registry) AddOutbox(store *pgbacklog.Store, logger *slog.Logger) *Query {
 	return r.addQuery(logger, func(ctx context.Context) (collector, error) {
 		stats, err := store.OutboxStats(ctx)
-		return func(s scrape) {
+		return func(s sampleWriter) {
 			s.gauge("fanfare_outbox_pending_frames", "Committed sends that are not yet published, as of the previous scrape.", float64(stats.Pending))
 			s.gauge("fanfare_outbox_lag_seconds", "Age of the oldest pending send, as of the previous scrape.", stats.Lag.Seconds())
 			s.gauge("fanfare_outbox_dead_letters", "Stored sends that could not be published, as of the previous scrape.", float64(stats.DeadLetters))
@@ -58,7 +58,7 @@ func (r *Registry) addQuery(logger *slog.Logger, read func(context.Context) (col
 	return q
 }
 
-func (q *Query) collect(s scrape) {
+func (q *Query) collect(s sampleWriter) {
 	if latest := q.latest.Load(); latest != nil {
 		latest.Collect(s)
 	}

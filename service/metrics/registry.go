@@ -35,14 +35,15 @@ func NewRegistry(role, version string) *Registry {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	r := &Registry{registry: registry}
-	r.add(func(s scrape) {
+	r.add(func(s sampleWriter) {
 		s.gauge("fanfare_build_info", "Always 1. The labels identify the build.", 1, "role", role, "version", version)
 	})
 	return r
 }
 
-// ServeHTTP serves the Prometheus text format. Scrapes need no token, so concurrent ones
-// share one rendering, and a client that reads slowly holds nothing that others wait for.
+// ServeHTTP serves the Prometheus text format. The endpoint is unauthenticated, so it
+// limits the work that clients can cause: concurrent scrapes share one rendered body. The
+// body is buffered before it is written, so a slow client cannot block other scrapes.
 func (r *Registry) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	encoding := "identity"
 	if slices.Contains(strings.Split(strings.ReplaceAll(request.Header.Get("Accept-Encoding"), " ", ""), ","), "gzip") {
@@ -82,12 +83,13 @@ func (r *Registry) render(compress bool) ([]byte, error) {
 
 // AddReadiness exports the result of ready, which must not block.
 func (r *Registry) AddReadiness(ready func() bool) {
-	r.add(func(s scrape) { s.boolean("fanfare_ready", "1 if /healthz reports ready.", ready()) })
+	r.add(func(s sampleWriter) { s.boolean("fanfare_ready", "1 if /healthz reports ready.", ready()) })
 }
 
-// AddRejections exports the counts of recorder.
+// AddRejections exports the number of rejections that recorder has counted for each
+// limit.
 func (r *Registry) AddRejections(recorder *limits.Recorder) {
-	r.add(func(s scrape) {
+	r.add(func(s sampleWriter) {
 		for limit, n := range recorder.Counts() {
 			s.counter("fanfare_rejections_total", "Requests and connections rejected because of a limit.", n, "limit", string(limit))
 		}
@@ -97,7 +99,7 @@ func (r *Registry) AddRejections(recorder *limits.Recorder) {
 // AddCertificates exports when the process's TLS certificates expire. Each function returns
 // the zero time if there is no such certificate.
 func (r *Registry) AddCertificates(server, client func() time.Time) {
-	r.add(func(s scrape) {
+	r.add(func(s sampleWriter) {
 		for usage, expiry := range map[string]time.Time{"server": server(), "client": client()} {
 			if !expiry.IsZero() {
 				s.gauge("fanfare_tls_certificate_expiry_timestamp_seconds", "Earliest expiry in the certificate chain in use.", float64(expiry.Unix()), "usage", usage)
@@ -108,7 +110,7 @@ func (r *Registry) AddCertificates(server, client func() time.Time) {
 
 // AddEventStreams exports the statistics of an SSE handler.
 func (r *Registry) AddEventStreams(read func() sse.Stats) {
-	r.add(func(s scrape) {
+	r.add(func(s sampleWriter) {
 		stats := read()
 		s.gauge("fanfare_sse_connections", "Open event streams.", float64(stats.Connections))
 		s.gauge("fanfare_sse_streams", "Streams with an upstream subscription.", float64(stats.Streams))
@@ -125,16 +127,18 @@ func (r *Registry) AddEventStreams(read func() sse.Stats) {
 
 func (r *Registry) add(c collector) { r.registry.MustRegister(c) }
 
-// collector is an unchecked prometheus.Collector, so its metrics may vary between scrapes.
-type collector func(scrape)
+// collector adapts a function to prometheus.Collector. It describes no metrics in
+// advance, which allows the set of metrics to vary between scrapes.
+type collector func(sampleWriter)
 
 func (c collector) Describe(chan<- *prometheus.Desc)     {}
 func (c collector) Collect(out chan<- prometheus.Metric) { c(out) }
 
-// scrape receives the samples of one scrape. Labels are alternating names and values.
-type scrape chan<- prometheus.Metric
+// sampleWriter emits the samples of one scrape. Its methods take labels as alternating
+// names and values.
+type sampleWriter chan<- prometheus.Metric
 
-func (s scrape) sample(kind prometheus.ValueType, name, help string, value float64, labels ...string) {
+func (s sampleWriter) sample(kind prometheus.ValueType, name, help string, value float64, labels ...string) {
 	pairs := prometheus.Labels{}
 	for i := 0; i < len(labels); i += 2 {
 		pairs[labels[i]] = labels[i+1]
@@ -142,15 +146,15 @@ func (s scrape) sample(kind prometheus.ValueType, name, help string, value float
 	s <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, pairs), kind, value)
 }
 
-func (s scrape) counter(name, help string, value uint64, labels ...string) {
+func (s sampleWriter) counter(name, help string, value uint64, labels ...string) {
 	s.sample(prometheus.CounterValue, name, help, float64(value), labels...)
 }
 
-func (s scrape) gauge(name, help string, value float64, labels ...string) {
+func (s sampleWriter) gauge(name, help string, value float64, labels ...string) {
 	s.sample(prometheus.GaugeValue, name, help, value, labels...)
 }
 
-func (s scrape) boolean(name, help string, value bool) {
+func (s sampleWriter) boolean(name, help string, value bool) {
 	var number float64
 	if value {
 		number = 1

@@ -34,7 +34,7 @@ func NewServer(cfg *service.Config, readStats func() service.Stats) *Server {
 	cfg.OnError = newErrorCounter(factory)
 	r.AddReadiness(func() bool { return readStats().Ready })
 	quotas := cfg.Quotas
-	r.add(func(s scrape) {
+	r.add(func(s sampleWriter) {
 		s.reportService(readStats())
 		s.counter("fanfare_throttled_publishes_total", "Publishes and enqueues that waited for their identity's rate quota.", quotas.Throttled())
 	})
@@ -49,7 +49,7 @@ func (m *Server) ObserveGroupCommit(frames int) { m.batchFrames.Observe(float64(
 
 // AddReplica exports the statistics of the hub and the task dispatcher.
 func (m *Server) AddReplica(r *replica.Replica) {
-	m.add(func(s scrape) {
+	m.add(func(s sampleWriter) {
 		s.reportHub(r.Hub.Stats())
 		tasks := r.Tasks.Stats()
 		s.gauge("fanfare_task_workers", "Open work subscriptions.", float64(tasks.Subscriptions))
@@ -75,7 +75,7 @@ func newErrorCounter(factory promauto.Factory) func(fanfarev1.ErrorReason) {
 	return func(reason fanfarev1.ErrorReason) { counter(reason).Inc() }
 }
 
-func (s scrape) reportService(stats service.Stats) {
+func (s sampleWriter) reportService(stats service.Stats) {
 	s.boolean("fanfare_store_up", "1 if the store responds and is writable.", stats.StoreAvailable)
 	s.boolean("fanfare_listener_up", "1 if LISTEN, polling or the in-process bus is active.", stats.Listening)
 	s.counter("fanfare_published_frames_total", "Frames published through this server, without duplicates.", stats.Published)
@@ -83,7 +83,7 @@ func (s scrape) reportService(stats service.Stats) {
 	s.gauge("fanfare_subscription_slots_max", "Limit on streaming RPCs and session subscriptions.", float64(stats.MaxSlots))
 }
 
-func (s scrape) reportHub(stats hub.Stats) {
+func (s sampleWriter) reportHub(stats hub.Stats) {
 	s.gauge("fanfare_subscribers", "Open subscriptions.", float64(stats.Subscribers))
 	s.gauge("fanfare_streams", "Streams in memory.", float64(stats.Streams))
 	s.counter("fanfare_delivered_frames_total", "Frames delivered, counted once for each subscription.", stats.Delivered)

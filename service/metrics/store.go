@@ -17,10 +17,10 @@ import (
 // publishes and tasks. Call it once, before [replica.Start].
 func (m *Server) InstrumentStore(store *replica.Store) {
 	if backend, ok := store.Backend.(*pgbacklog.Store); ok {
-		m.add(func(s scrape) { s.pools(backend) })
+		m.add(func(s sampleWriter) { s.pools(backend) })
 	}
 	if bus, ok := store.Bus.(*listener.Bus); ok {
-		m.add(func(s scrape) { s.listener(store.Listener.State(), bus.Stats()) })
+		m.add(func(s sampleWriter) { s.listener(store.Listener.State(), bus.Stats()) })
 	}
 	factory := promauto.With(m.registry)
 	events := factory.NewCounterVec(prometheus.CounterOpts{Name: "fanfare_task_events_total", Help: "Task changes made through this server."}, []string{"event"})
@@ -34,7 +34,7 @@ func (m *Server) InstrumentStore(store *replica.Store) {
 	}
 }
 
-func (s scrape) pools(store *pgbacklog.Store) {
+func (s sampleWriter) pools(store *pgbacklog.Store) {
 	for name, pool := range store.PoolStats() {
 		s.gauge("fanfare_pool_connections_used", "Database connections in use.", float64(pool.AcquiredConns()), "pool", name)
 		s.gauge("fanfare_pool_connections_open", "Open database connections.", float64(pool.TotalConns()), "pool", name)
@@ -43,7 +43,7 @@ func (s scrape) pools(store *pgbacklog.Store) {
 	}
 }
 
-func (s scrape) listener(state listener.State, bus listener.BusStats) {
+func (s sampleWriter) listener(state listener.State, bus listener.BusStats) {
 	s.counter("fanfare_listener_reconnects_total", "LISTEN connections after the first.", state.Reconnects)
 	s.gauge("fanfare_notification_queue_usage_ratio", "Used fraction of PostgreSQL's notification queue.", state.QueueUsage)
 	s.counter("fanfare_notifications_total", "Verified notifications.", bus.Envelopes)

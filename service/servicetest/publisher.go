@@ -15,8 +15,9 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Publisher publishes frames over gRPC or SQL and records each outcome. [Check] assumes
-// that a Publisher's methods are not called concurrently.
+// Publisher publishes frames over gRPC or SQL and records each outcome. [Check], which
+// validates the recorded outcomes, assumes that a Publisher's methods are not called
+// concurrently.
 type Publisher struct {
 	Name     string
 	Recorder *Recorder
@@ -24,13 +25,14 @@ type Publisher struct {
 	Client func() fanfarev1.FanfareServiceClient
 	// Timeout bounds each call and transaction.
 	Timeout time.Duration
-	// UseSend makes PublishInTransaction call fanfare.send. The frames must be durable.
+	// UseSend makes PublishInTransaction write to the outbox with the SQL function
+	// fanfare.send instead of publishing directly. The frames must be durable.
 	UseSend bool
 	// OnConfirmed, if not nil, is called for each confirmed frame.
 	OnConfirmed func()
 }
 
-// Publish publishes a frame once.
+// Publish publishes a frame without retrying.
 func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
@@ -65,7 +67,7 @@ func retryTransient[T any](ctx context.Context, call func() (T, error)) (T, erro
 func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameInput) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	attempts := p.beginAll(frames)
+	attempts := p.beginAttempts(frames)
 	response, err := p.Client().PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: frames})
 	for i, a := range attempts {
 		switch {
@@ -78,7 +80,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameI
 	return err
 }
 
-func (p *Publisher) beginAll(frames []*fanfarev1.FrameInput) []*Attempt {
+func (p *Publisher) beginAttempts(frames []*fanfarev1.FrameInput) []*Attempt {
 	attempts := make([]*Attempt, len(frames))
 	for i, f := range frames {
 		attempts[i] = p.Recorder.BeginPublish(p.Name, f)
@@ -86,8 +88,8 @@ func (p *Publisher) beginAll(frames []*fanfarev1.FrameInput) []*Attempt {
 	return attempts
 }
 
-// PublishBurst pipelines frames through one PublishStream call. Unacknowledged frames
-// are recorded as Unknown.
+// PublishBurst pipelines frames through one PublishStream call. Unacknowledged frames are
+// recorded with the outcome [Unknown].
 func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameInput) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
@@ -155,8 +157,11 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 	return nil
 }
 
-// publishBySQL stops at the first error, such as a deadlock or a lost connection.
+// publishBySQL publishes the frames in tx. It stops at the first error, such as a
+// deadlock or a lost connection.
 func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.FrameInput) (attempts []*Attempt, positions []backlog.Position, err error) {
+	// A tick of the recorder's logical clock is unique, so it serves as the transaction's
+	// ID.
 	var sendTransaction Tick
 	if p.UseSend {
 		sendTransaction = p.Recorder.nextTick()
@@ -206,7 +211,7 @@ func IsTransient(err error) bool {
 }
 
 // nothingStored reports whether err guarantees that the publish had no effect. A
-// transport error does not.
+// transport error has no ErrorInfo reason and gives no such guarantee.
 func nothingStored(err error) bool {
 	reason := reasonOf(err)
 	return reason != "" && reason != "OUTCOME_UNKNOWN" && reason != "INTERNAL"

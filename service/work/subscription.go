@@ -8,12 +8,14 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// sendTimeout is how long claims wait for a slow worker before they are released to others.
+// sendTimeout is how long claimed tasks stay queued for a slow worker before they are
+// released to other workers.
 const sendTimeout = time.Second
 
-// Subscription delivers claimed tasks to one worker, which grants one credit for each task
-// that it can accept. A Subscription buffers at most one batch of claims, and gets no
-// further batch until Next has returned nothing. It is not safe for concurrent use.
+// Subscription delivers claimed tasks to one worker, which grants one credit for each
+// task that it can accept. A claim is a task together with its lease token. A
+// Subscription buffers at most one batch of claims, and gets no further batch until Next
+// has returned (nil, nil). A Subscription is not safe for concurrent use.
 type Subscription struct {
 	group               *group
 	lease, pollInterval time.Duration
@@ -21,7 +23,7 @@ type Subscription struct {
 	closed              bool
 
 	// group.mu guards the fields below.
-	credits int // includes the credits of queued claims
+	credits int // decremented when Next returns a claim, not when the claim is queued
 	queue   []backlog.Claim
 	err     error
 	// sending is true from the arrival of a batch until Next finds the queue empty.
@@ -33,7 +35,8 @@ type Subscription struct {
 // PollInterval returns the poll interval, with the default applied.
 func (s *Subscription) PollInterval() time.Duration { return s.pollInterval }
 
-// Ready signals that the caller should call Next until it returns nothing.
+// Ready returns a channel that receives a value when there is something to send. The
+// caller should then call Next until it returns (nil, nil).
 func (s *Subscription) Ready() <-chan struct{} { return s.ready }
 
 // AddCredits allows n more claims. It returns a *backlog.LimitError if the unused credits
@@ -68,8 +71,8 @@ func (s *Subscription) Next() (claim *backlog.Claim, err error) {
 	return claim, err
 }
 
-// Release gives back a claim from Next that could not be sent. It must not be called after
-// Close.
+// Release makes a task available again if Next returned its claim but the caller could
+// not send it. It must not be called after Close.
 func (s *Subscription) Release(claim *backlog.Claim) {
 	s.group.dispatcher.release([]backlog.Claim{*claim})
 }

@@ -11,8 +11,8 @@ import grpc
 from .errors import FanfareError, OutcomeUnknown, never_sent, outcome_unknown
 
 # The server keeps a generated idempotency key for 15 minutes, after which a retry could
-# store the frame again.
-GENERATED_KEY_SECONDS = 600.0
+# store the frame again. Retries stop after 10 minutes to leave a safety margin.
+GENERATED_KEY_RETRY_SECONDS = 600.0
 
 
 class Backoff:
@@ -32,21 +32,22 @@ class Backoff:
         self._minimum = minimum
         self._maximum = maximum
         self._uniform = uniform
-        self._bound = minimum
+        self._max_jitter = minimum
 
     def next(self, retry_in: Optional[float] = None) -> float:
         """Returns the seconds to wait before the next attempt."""
-        bound = self._bound
-        self._bound = min(2 * bound, self._maximum)
-        return (retry_in or 0.0) + self._uniform(0.0, bound)
+        max_jitter = self._max_jitter
+        self._max_jitter = min(2 * max_jitter, self._maximum)
+        return (retry_in or 0.0) + self._uniform(0.0, max_jitter)
 
     def reset(self) -> None:
         """Returns to the minimum delay."""
-        self._bound = self._minimum
+        self._max_jitter = self._minimum
 
 
 # With these codes the call may have taken effect, because a server can fail after the
-# commit. The exception is UNAVAILABLE with a reason; see _retryable_without_effect.
+# commit. The exception is an UNAVAILABLE error that carries a Fanfare error reason; see
+# _retryable_without_effect.
 _AMBIGUOUS_CODES = frozenset(
     (
         grpc.StatusCode.UNAVAILABLE,
@@ -57,8 +58,9 @@ _AMBIGUOUS_CODES = frozenset(
     )
 )
 
-# These codes prove that no earlier attempt succeeded either: the request is invalid, or
-# the server looked up the idempotency key before rejecting it.
+# These codes prove that neither this attempt nor an earlier attempt succeeded: the
+# request is invalid, or the server looked up the idempotency key before rejecting the
+# request.
 _DEFINITIVE_CODES = frozenset(
     (
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -89,11 +91,11 @@ class RetryState:
         read_only: bool = False,
     ) -> None:
         if generated_key:
-            timeout = min(timeout, GENERATED_KEY_SECONDS)
+            timeout = min(timeout, GENERATED_KEY_RETRY_SECONDS)
         self._generated_key = generated_key
         self._read_only = read_only
-        self._started = clock()
-        self._started_wall = time.time()  # unlike clock, this advances during a suspend
+        self._start_time = clock()
+        self._start_wall_time = time.time()  # unlike clock, this advances during a suspend
         self._idempotent = idempotent
         self._attempt_timeout = attempt_timeout if idempotent else timeout
         self._backoff = backoff
@@ -105,17 +107,22 @@ class RetryState:
     def connect_first(self) -> bool:
         """Whether to connect before the next attempt.
 
-        grpc would send a request that waits for a connection even if the system was
-        suspended meanwhile and the request's key has expired.
+        grpc queues a request until it has a connection. If the system is suspended during
+        that wait, the request could be sent after its idempotency key has expired.
+        Connecting first lets the client check the key's age just before sending.
         """
         return self._generated_key and self._maybe_executed
 
     def timeout(self) -> float:
-        """Returns how many seconds the next attempt may take, or raises if its key has expired."""
+        """Returns how many seconds the next attempt may take.
+
+        Raises `FanfareError` if the generated idempotency key is too old for a safe retry.
+        """
         seconds = min(self._attempt_timeout, max(0.0, self._deadline - self._clock()))
         if not self._generated_key:
             return seconds
-        remaining = GENERATED_KEY_SECONDS - max(self._clock() - self._started, time.time() - self._started_wall)
+        elapsed = max(self._clock() - self._start_time, time.time() - self._start_wall_time)
+        remaining = GENERATED_KEY_RETRY_SECONDS - elapsed
         if remaining <= 0:
             raise FanfareError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,

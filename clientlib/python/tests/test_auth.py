@@ -34,13 +34,13 @@ class AuthService(rpc.FanfareServiceServicer):
         self.expired = threading.Event()
         self.stop = threading.Event()
         self.lock = threading.Lock()
-        self.seen: list[Optional[str]] = []
+        self.auth_headers: list[Optional[str]] = []
         self.lose_next_response = False
 
-    def check(self, context: Any) -> None:
+    def authenticate(self, context: Any) -> None:
         token = dict(context.invocation_metadata()).get("authorization")
         with self.lock:
-            self.seen.append(token)
+            self.auth_headers.append(token)
         if token != "Bearer " + self.valid_token:
             reject(context, UNAUTHENTICATED, "UNAUTHENTICATED")
 
@@ -52,16 +52,16 @@ class AuthService(rpc.FanfareServiceServicer):
         if self.lose_next_response:
             self.lose_next_response = False
             context.abort(grpc.StatusCode.UNKNOWN, "response lost")
-        self.check(context)
+        self.authenticate(context)
         return pb.PublishResponse(position=pb.Position(epoch=7, sequence=1))
 
     def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
-        self.check(context)
-        expires = not self.expired.is_set()
+        self.authenticate(context)
+        will_expire = not self.expired.is_set()
         after = request.after.sequence
         yield subscribed(after, resumed=request.HasField("after"))
         yield frames(after + 1)
-        if expires:
+        if will_expire:
             self.expired.wait(TIMEOUT)
             reject(context, UNAUTHENTICATED, "TOKEN_EXPIRED")
         self.stop.wait(TIMEOUT)
@@ -72,10 +72,10 @@ class TokenSource:
 
     def __init__(self, *tokens: str) -> None:
         self.tokens = list(tokens)
-        self.calls: list[bool] = []
+        self.refresh_args: list[bool] = []
 
     def __call__(self, refresh: bool) -> str:
-        self.calls.append(refresh)
+        self.refresh_args.append(refresh)
         if refresh:
             self.tokens.pop(0)
         if not self.tokens:
@@ -85,7 +85,7 @@ class TokenSource:
 
 def make_jwt(expires: float) -> str:
     claims = base64.urlsafe_b64encode(json.dumps({"exp": expires}).encode()).rstrip(b"=").decode()
-    return f"e30.{claims}.c2ln"
+    return f"e30.{claims}.c2ln"  # the header is "{}" and the signature is "sig", in base64
 
 
 class TokenTest(unittest.TestCase):
@@ -100,25 +100,25 @@ class TokenTest(unittest.TestCase):
         self.addCleanup(client.close)
         return client
 
-    def test_sent_with_each_call(self) -> None:
+    def test_token_is_sent_with_each_call(self) -> None:
         client = self.new_client(TokenSource("token 1"))
         client.publish("c")
         next_event(client.subscribe("c"), Subscribed)
-        self.assertEqual(self.server.seen, ["Bearer token 1"] * 2)
+        self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 2)
 
-    def test_omitted_without_callback(self) -> None:
+    def test_token_is_omitted_without_callback(self) -> None:
         with Client(self.target) as client, self.assertRaises(FanfareError):
             client.publish("c")
-        self.assertEqual(self.server.seen, [None])
+        self.assertEqual(self.server.auth_headers, [None])
 
-    def test_refreshed_once_after_rejection(self) -> None:
+    def test_token_is_refreshed_once_after_rejection(self) -> None:
         source = TokenSource("old", "token 1")
         client = self.new_client(source)
         client.publish("c")
-        self.assertEqual(source.calls, [False, True])
-        self.assertEqual(self.server.seen, ["Bearer old", "Bearer token 1"])
+        self.assertEqual(source.refresh_args, [False, True])
+        self.assertEqual(self.server.auth_headers, ["Bearer old", "Bearer token 1"])
         client.publish("c")
-        self.assertEqual(source.calls, [False, True, False])
+        self.assertEqual(source.refresh_args, [False, True, False])
 
     def test_second_rejection_is_final(self) -> None:
         for call in (lambda client: client.publish("c"), lambda client: next_event(client.subscribe("c"), Frame)):
@@ -126,7 +126,7 @@ class TokenTest(unittest.TestCase):
             with self.assertRaises(FanfareError) as raised:
                 call(self.new_client(source))
             self.assertEqual((raised.exception.code, raised.exception.reason), (UNAUTHENTICATED, "UNAUTHENTICATED"))
-            self.assertEqual(source.calls, [False, True])
+            self.assertEqual(source.refresh_args, [False, True])
 
     def test_rejection_is_final_without_callback(self) -> None:
         with Client(self.target) as client, self.assertRaises(FanfareError) as raised:
@@ -143,8 +143,8 @@ class TokenTest(unittest.TestCase):
         for subscription in subscriptions:
             self.assertEqual(next_event(subscription, Interrupted).error.reason, "TOKEN_EXPIRED")
             self.assertEqual(next_event(subscription, Frame).payload, b"2")
-        self.assertEqual(source.calls, [False] * 5 + [True])
-        self.assertEqual(self.server.seen, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
+        self.assertEqual(source.refresh_args, [False] * 5 + [True])
+        self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
 
     def test_subscription_retries_failed_callback(self) -> None:
         fail = True
@@ -174,16 +174,16 @@ class TokenTest(unittest.TestCase):
         with self.assertRaises(OutcomeUnknown):
             client.publish("c")
 
-    def test_must_be_str(self) -> None:
+    def test_callback_must_return_str(self) -> None:
         with self.assertRaisesRegex(FanfareError, "returned bytes, not str"):
             Client(self.target, token=lambda refresh: b"token 1").publish("c")  # type: ignore[arg-type, return-value]
 
-    def test_refreshed_before_expiry(self) -> None:
+    def test_token_is_refreshed_before_expiry(self) -> None:
         self.server.valid_token = make_jwt(time.time() + 3600)
         source = TokenSource(make_jwt(time.time() + 5), self.server.valid_token)
         self.new_client(source).publish("c")
-        self.assertEqual(source.calls, [False, True])
-        self.assertEqual(len(self.server.seen), 1)
+        self.assertEqual(source.refresh_args, [False, True])
+        self.assertEqual(len(self.server.auth_headers), 1)
 
     def test_expires_soon_ignores_opaque_tokens(self) -> None:
         for token in ("", "a", "a.b.c", "a.!.c", "e30.bnVsbA.c", "e30.e30.c", make_jwt(time.time() + 60)):
@@ -214,7 +214,7 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
             self.server.expire()
             for frame in await asyncio.gather(*(test_aio.next_event(s, Frame) for s in subscriptions)):
                 self.assertEqual(frame.payload, b"2")
-        self.assertEqual(tokens.calls, [False] * 6 + [True])
+        self.assertEqual(tokens.refresh_args, [False] * 6 + [True])
 
     async def test_second_rejection_fails_publish(self) -> None:
         # The callback may also be a plain function.
@@ -222,25 +222,25 @@ class AioTokenTest(unittest.IsolatedAsyncioTestCase):
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             with self.assertRaises(FanfareError) as raised:
                 await client.publish("c")
-            self.assertEqual((raised.exception.code, source.calls), (UNAUTHENTICATED, [False, True]))
+            self.assertEqual((raised.exception.code, source.refresh_args), (UNAUTHENTICATED, [False, True]))
 
     async def test_second_rejection_fails_subscription(self) -> None:
         source = TokenSource("old", "older", "token 1")
         async with aio.Client(self.target, backoff=(0.01, 0.01), token=source) as client:
             with self.assertRaises(FanfareError) as raised:
                 await test_aio.next_event(client.subscribe("c"), Frame)
-            self.assertEqual((raised.exception.code, source.calls), (UNAUTHENTICATED, [False, True]))
+            self.assertEqual((raised.exception.code, source.refresh_args), (UNAUTHENTICATED, [False, True]))
 
     async def test_canceled_fetch_is_retried(self) -> None:
-        gate = asyncio.Event()
+        token_ready = asyncio.Event()
 
         async def source(refresh: bool) -> str:
-            await gate.wait()
+            await token_ready.wait()
             return "token 1"
 
         async with aio.Client(self.target, token=source) as client:
             subscription = client.subscribe("c")
             with self.assertRaises(asyncio.TimeoutError):
                 await asyncio.wait_for(subscription.__anext__(), 0.01)
-            gate.set()
+            token_ready.set()
             self.assertEqual((await test_aio.next_event(subscription, Frame)).payload, b"1")

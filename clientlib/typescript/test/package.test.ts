@@ -20,16 +20,16 @@ function tempDir(t: TestContext): string {
   return path;
 }
 
-for (const [kind, name, load] of [
+for (const [kind, name, importCode] of [
   ['an ES module', 'user.mjs', "import * as client from '@fanfare/client'; import * as protocol from '@fanfare/client/protocol';"],
-  ['CommonJS', 'user.cjs', "const client = require('@fanfare/client'); const protocol = require('@fanfare/client/protocol');"],
+  ['a CommonJS module', 'user.cjs', "const client = require('@fanfare/client'); const protocol = require('@fanfare/client/protocol');"],
 ] as const) {
-  test(`${kind} can load the package and exits after close`, async (t) => {
+  test(`${kind} can load the package, and the process exits once the client is closed`, async (t) => {
     const server = await Server.start(t);
     const project = tempDir(t);
     mkdirSync(join(project, 'node_modules/@fanfare'), { recursive: true });
     symlinkSync(root, join(project, 'node_modules/@fanfare/client'));
-    writeFileSync(join(project, name), `${load}
+    writeFileSync(join(project, name), `${importCode}
       (async () => {
         const c = new client.Client({ targets: ${JSON.stringify(server.address)}, channelOptions: { 'grpc.enable_http_proxy': 0 } });
         const stream = { channel: 'c', scope: 's' };
@@ -47,8 +47,8 @@ for (const [kind, name, load] of [
 
 test('the examples publish and resume', async (t) => {
   const server = await Server.start(t);
-  const file = join(tempDir(t), 'position.txt');
-  const example = (name: string, ...args: string[]) =>
+  const positionFile = join(tempDir(t), 'position.txt');
+  const startExample = (name: string, ...args: string[]) =>
     spawn(process.execPath, [join(root, 'build/js/example', name), server.address, 'lobby', ...args], { stdio: ['pipe', 'pipe', 'inherit'] });
 
   const answer = await run(process.execPath, [join(root, 'build/js/example/answer.js'), server.address]);
@@ -58,12 +58,12 @@ test('the examples publish and resume', async (t) => {
   await newClient(t, server.address).publish({ channel: 'chat/messages', scope: 'lobby', payload: new Uint8Array([0x7b, 0xff]) });
   const backlog = ['{\ufffd'];
   for (const words of [['hello', 'how are you?'], ['fine'], ['bye']]) {
-    const publisher = example('publish.js');
+    const publisher = startExample('publish.js');
     publisher.stdin.end(words.map((word) => `${word}\n`).join(''));
     const [code] = await once(publisher, 'exit');
     assert.equal(code, 0);
 
-    const subscriber = example('subscribe.js', file);
+    const subscriber = startExample('subscribe.js', positionFile);
     const lines = createInterface({ input: subscriber.stdout });
     const got: string[] = [];
     for await (const line of lines) {
@@ -72,6 +72,7 @@ test('the examples publish and resume', async (t) => {
         break;
       }
     }
+    // splice empties the backlog, because later runs resume from the saved position.
     assert.deepEqual(got, [...backlog.splice(0), ...words]);
     subscriber.kill('SIGTERM');
     assert.deepEqual(await once(subscriber, 'exit'), [0, null]);

@@ -24,8 +24,8 @@ import (
 // on a busy machine.
 const Timeout = 60 * time.Second
 
-// Integration marks a test as too slow for the unit tier (go test -short). Tests that
-// use PostgreSQL or [Build] are marked automatically.
+// Integration skips a slow test under go test -short. [Build] and the PostgreSQL test
+// helpers call it automatically.
 func Integration(t testing.TB) {
 	t.Helper()
 	if testing.Short() {
@@ -45,8 +45,8 @@ func Scale[T any](normal, long T) T {
 }
 
 // Eventually polls condition until it returns true, and fails the test after [Timeout].
-// Unlike require.Eventually it polls on the calling goroutine, so condition may fail the
-// test.
+// Unlike require.Eventually it polls on the calling goroutine, so condition may call
+// t.Fatal or use require.
 func Eventually(t testing.TB, description string, condition func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(Timeout)
@@ -95,12 +95,12 @@ func (l *Logs) Lines(substrings ...string) []string {
 	return lines
 }
 
-var moduleFile = sync.OnceValues(exec.Command("go", "env", "GOMOD").Output)
+var goModPath = sync.OnceValues(exec.Command("go", "env", "GOMOD").Output)
 
 // Root returns the absolute path of the repository.
 func Root(t testing.TB) string {
 	t.Helper()
-	file, err := moduleFile()
+	file, err := goModPath()
 	require.NoError(t, err)
 	return filepath.Dir(strings.TrimSpace(string(file)))
 }
@@ -120,7 +120,8 @@ func Build(t testing.TB, dir string) string {
 		if err := os.MkdirAll(bin, 0o755); err != nil {
 			return err
 		}
-		// go test runs packages in parallel processes.
+		// go test runs packages in parallel processes. The file lock keeps two processes from
+		// writing the same binary at once.
 		lock := flock.New(filepath.Join(bin, ".lock"))
 		if err := lock.Lock(); err != nil {
 			return err

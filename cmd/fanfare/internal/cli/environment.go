@@ -12,9 +12,10 @@ import (
 
 const environmentPrefix = "FANFARE_"
 
-// ignoredPrefixes are exempt from the unknown variable warning. Kubernetes sets the
-// first two for a Service named "fanfare", the tests use the third, and fanfare work run
-// sets the fourth for its commands.
+// ignoredPrefixes lists the prefixes of variables that warnUnknownVariables ignores.
+// Kubernetes sets FANFARE_SERVICE_* and FANFARE_PORT* for a Service named "fanfare". The
+// tests use FANFARE_TEST_*. "fanfare work run" passes variables that begin with
+// taskEnvPrefix to its child processes.
 var ignoredPrefixes = []string{environmentPrefix + "SERVICE_", environmentPrefix + "PORT", environmentPrefix + "TEST_", taskEnvPrefix}
 
 // exclusiveFlags lists pairs of mutually exclusive flags.
@@ -28,13 +29,13 @@ var exclusiveFlags = [][2]string{
 	{tokenFlag, tokenFileFlag},
 }
 
-// commandLineOnly annotates flags that the environment cannot set, so that a stray
+// commandLineOnlyAnnotation marks flags that the environment cannot set, so that a stray
 // variable cannot change a policy or a token's permissions.
-const commandLineOnly = "fanfare_command_line_only"
+const commandLineOnlyAnnotation = "fanfare_command_line_only"
 
 func markCommandLineOnly(cmd *cobra.Command, flags ...string) {
 	for _, name := range flags {
-		_ = cmd.Flags().SetAnnotation(name, commandLineOnly, nil) // fails only for an unknown flag
+		_ = cmd.Flags().SetAnnotation(name, commandLineOnlyAnnotation, nil) // fails only for an unknown flag
 	}
 }
 
@@ -53,7 +54,7 @@ func onCommandLine(flags *pflag.FlagSet, name string) bool {
 
 // hasEnvVar reports whether the environment can set f.
 func hasEnvVar(f *pflag.Flag) bool {
-	_, excluded := f.Annotations[commandLineOnly]
+	_, excluded := f.Annotations[commandLineOnlyAnnotation]
 	return !excluded && f.Name != "help" && f.Name != "version"
 }
 
@@ -77,14 +78,14 @@ func envVarName(flag string) string {
 // environment variables. It warns about FANFARE_ variables that match no flag of any
 // command, since they are probably misspelled.
 func (p *program) applyEnvironment(cmd *cobra.Command) error {
-	given := commandLineFlags(cmd)
-	if given[tokenFlag] {
+	explicitFlags := commandLineFlags(cmd)
+	if explicitFlags[tokenFlag] {
 		return usagef("--%s is not allowed because other users can see command-line arguments; use --%s or %s", tokenFlag, tokenFileFlag, envVarName(tokenFlag))
 	}
 	var errs []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		value := p.env[envVarName(f.Name)]
-		if !hasEnvVar(f) || value == "" || given[f.Name] || excludedBy(f.Name, given) {
+		if !hasEnvVar(f) || value == "" || explicitFlags[f.Name] || conflictsWithCommandLine(f.Name, explicitFlags) {
 			return
 		}
 		if err := setFromEnv(cmd.Flags(), f, value); err != nil {
@@ -99,16 +100,16 @@ func (p *program) applyEnvironment(cmd *cobra.Command) error {
 }
 
 func commandLineFlags(cmd *cobra.Command) map[string]bool {
-	given := map[string]bool{}
-	cmd.Flags().Visit(func(f *pflag.Flag) { given[f.Name] = true })
-	return given
+	explicitFlags := map[string]bool{}
+	cmd.Flags().Visit(func(f *pflag.Flag) { explicitFlags[f.Name] = true })
+	return explicitFlags
 }
 
-// excludedBy reports whether the named flag is mutually exclusive with a flag on the
-// command line. If so, the named flag's environment variable is ignored.
-func excludedBy(name string, given map[string]bool) bool {
+// conflictsWithCommandLine reports whether the named flag is mutually exclusive with a
+// flag on the command line. If so, the named flag's environment variable is ignored.
+func conflictsWithCommandLine(name string, explicitFlags map[string]bool) bool {
 	return slices.ContainsFunc(exclusiveFlags, func(pair [2]string) bool {
-		return pair[0] == name && given[pair[1]] || pair[1] == name && given[pair[0]]
+		return pair[0] == name && explicitFlags[pair[1]] || pair[1] == name && explicitFlags[pair[0]]
 	})
 }
 
@@ -127,9 +128,9 @@ func setFromEnv(flags *pflag.FlagSet, f *pflag.Flag, value string) error {
 }
 
 func envVarErrorText(f *pflag.Flag, err error) string {
-	var invalid *pflag.InvalidValueError
-	if errors.As(err, &invalid) {
-		if text := invalidValueText(envVarName(f.Name), invalid); text != "" {
+	var valueErr *pflag.InvalidValueError
+	if errors.As(err, &valueErr) {
+		if text := invalidValueText(envVarName(f.Name), valueErr); text != "" {
 			return text
 		}
 	}
@@ -146,27 +147,27 @@ func checkExclusions(cmd *cobra.Command) error {
 }
 
 func (p *program) warnUnknownVariables(cmd *cobra.Command) {
-	known := map[string]bool{}
+	knownNames := map[string]bool{}
 	eachCommand(cmd.Root(), func(c *cobra.Command) {
 		c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			if hasEnvVar(f) {
-				known[envVarName(f.Name)] = true
+				knownNames[envVarName(f.Name)] = true
 			}
 		})
 	})
-	var unknown []string
+	var unknownNames []string
 	for name := range p.env {
 		if !strings.HasPrefix(name, environmentPrefix) {
 			continue
 		}
 		ignored := slices.ContainsFunc(ignoredPrefixes, func(prefix string) bool { return strings.HasPrefix(name, prefix) })
-		if !known[name] && !ignored {
-			unknown = append(unknown, name)
+		if !knownNames[name] && !ignored {
+			unknownNames = append(unknownNames, name)
 		}
 	}
-	if len(unknown) > 0 {
-		slices.Sort(unknown)
-		p.warn(cmd, "warning: unknown environment variables: "+strings.Join(unknown, ", "))
+	if len(unknownNames) > 0 {
+		slices.Sort(unknownNames)
+		p.warn(cmd, "warning: unknown environment variables: "+strings.Join(unknownNames, ", "))
 	}
 }
 

@@ -10,7 +10,8 @@ import (
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 )
 
-// display returns the capabilities of w. Call it after the flags are parsed.
+// display reports whether w is a terminal and whether output to w may use colors and
+// redraw lines. Call display after the flags are parsed.
 func (p *program) display(w io.Writer) term.Display {
 	terminal := term.IsTerminal(w)
 	d := term.Display{Terminal: terminal, Redraw: terminal && p.env["TERM"] != "dumb"}
@@ -26,9 +27,9 @@ func (p *program) display(w io.Writer) term.Display {
 	return d
 }
 
-// progressBar returns a bar on standard error. dataStream is the command's input or
-// output. If dataStream is a terminal, the result is nil, because the bar would mix with
-// typed or printed frames.
+// progressBar returns a progress bar that draws on standard error. dataStream is the
+// command's input or output. If dataStream is a terminal, the result is nil, because the
+// bar would mix with typed or printed frames.
 func (p *program) progressBar(dataStream any) *term.ProgressBar {
 	if term.IsTerminal(dataStream) {
 		return nil
@@ -57,7 +58,9 @@ func (m *colorMode) Set(value string) error {
 }
 
 func (m *colorMode) String() string { return string(*m) }
-func (m *colorMode) Type() string   { return "when" }
+
+// Type returns the placeholder for the flag's value in the help text: "--color when".
+func (m *colorMode) Type() string { return "when" }
 
 // writeOutput calls write with a buffered standard output and flushes it.
 func (p *program) writeOutput(write func(out io.Writer) error) error {
@@ -102,8 +105,9 @@ func receiveAsync[T any](recv func() (T, error), stopped <-chan struct{}) <-chan
 	return c
 }
 
-// receiveWithFlush returns the next value from c, flushing out first if it would block.
-// Output is thus batched under load and never delayed when idle.
+// receiveWithFlush returns the next value from c, and flushes the writer first if no
+// value is ready. Output is therefore batched under load, but never stays in the buffer
+// while the command waits.
 func receiveWithFlush[T any](c <-chan readResult[T], out *bufio.Writer) (T, error) {
 	var r readResult[T]
 	var open bool
