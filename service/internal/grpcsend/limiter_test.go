@@ -127,6 +127,7 @@ func (s *limitedServer) chargedBytes() int64 {
 }
 
 func (s *limitedServer) rejections(limit limits.Limit) int {
+	synctest.Wait() // an eviction is recorded after the client sees the close
 	return int(s.config.Rejections.Counts()[limit])
 }
 
@@ -355,6 +356,25 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 			})
 		}
 	}
+}
+
+type closeHookConn struct {
+	net.Conn
+	onClose func()
+}
+
+func (c *closeHookConn) Close() error {
+	defer c.onClose()
+	return c.Conn.Close()
+}
+
+func TestLimiter_RecordsEvictionWhenWriterFailsFirst(t *testing.T) {
+	conn, _ := net.Pipe()
+	l, raw := newTestLimiter(8), &closeHookConn{Conn: conn}
+	m := newMeteredConn(l, raw, raw)
+	raw.onClose = func() { _, _ = m.Write([]byte{0}) }
+	m.evict(&l.responses)
+	require.EqualValues(t, 1, l.config.Rejections.Counts()[limitResponseMemory])
 }
 
 func TestLimiter_AnonymousConnections(t *testing.T) {

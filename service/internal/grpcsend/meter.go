@@ -237,8 +237,10 @@ func (m *meteredConn) admit(identity string, maxConns int) bool {
 
 // evict closes the connection, which is the only way to discard unwritten responses.
 func (m *meteredConn) evict(b *budget) {
+	// Closing first would let grpc-go release the connection, and the eviction go unrecorded.
+	released := m.release()
 	_ = m.raw.Close()
-	if m.release() {
+	if released {
 		m.limiter.record(b.limit, m.raw, fmt.Sprintf("memory limit of %d MiB reached; closed the connection", b.size>>20))
 	}
 }
