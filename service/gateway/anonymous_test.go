@@ -30,6 +30,8 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 				for range attack.conns {
 					dialRaw(t, f.url, attack.data)
 				}
+				// Without an age difference, the requests below would tie with the attack for eviction.
+				time.Sleep(100 * time.Millisecond)
 				f.awaitLog(t, "limit=http_anonymous_"+attack.limit)
 				require.NoError(t, oldest.SetDeadline(time.Now().Add(time.Millisecond)))
 				require.True(t, closedByServer(oldest))

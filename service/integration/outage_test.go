@@ -1,7 +1,6 @@
 package integration
 
 import (
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -11,11 +10,11 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service"
@@ -196,9 +195,13 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 
 	fx.db.Server.Stop("fast")
 	fx.awaitListening(false)
+	for _, sub := range subs { // a delayed subscription could otherwise miss the whole outage
+		sub.awaitNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetStatus() != nil })
+	}
 	// A publish on a dead connection that is still in the pool has an unknown outcome.
 	testenv.Eventually(t, "the pool to discard its connections", func() bool {
-		return errors.As(fx.replicaA.Store.Ping(fx.ctx), new(*pgconn.ConnectError))
+		store := fx.replicaA.Store.(*pgbacklog.Store)
+		return store.Ping(fx.ctx) != nil && store.PoolStats()["publish"].TotalConns() == 0
 	})
 	for range testenv.Scale(3, 60) {
 		requireRetryable(t, fx.subscribeError(live(testStream)))
@@ -216,6 +219,7 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 	}
 	for _, sub := range subs {
 		sub.requirePayloads("after")
+		sub.awaitNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetStatus().GetListening() })
 		var listening []bool
 		for _, notice := range sub.notices {
 			if notice.GetStatus() != nil {

@@ -149,7 +149,7 @@ func (e *LimitError) Error() string { return e.Message }
 var (
 	errMemoryLimit = &LimitError{"http_buffer_memory", fmt.Sprintf("HTTP buffer limit reached (%d MiB, half of it per client); retry later or use the gRPC port", bufferMemoryBytes>>20)}
 	errCallLimit   = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d, half of it per identity); retry later or use the gRPC port", maxUnaryCalls)}
-	errUploadLimit = &LimitError{"http_uploads", fmt.Sprintf("large request waited %s for earlier ones of the same identity; retry later, or raise quota.publish_rate and quota.calls in the token", defaultAcquireTimeout)}
+	errUploadLimit = &LimitError{"http_uploads", fmt.Sprintf("large request waited %s for earlier ones of the same identity; retry later, or raise quota.publish_rate and quota.calls in the token", acquireTimeout)}
 )
 
 const limitBodyTimeout limits.Limit = "http_body_timeout"

@@ -70,7 +70,7 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Met
 func (h *Handler) readStreamRequest(w http.ResponseWriter, r *http.Request) (message []byte, ok bool) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
-	reserved := h.requestMemory.newReservation(r, h.acquireTimeout)
+	reserved := h.requestMemory.newReservation(r, acquireTimeout)
 	defer reserved.close()
 	body, err := h.readBody(ctx, reserved, w, r)
 	if err != nil {

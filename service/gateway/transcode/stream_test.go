@@ -133,7 +133,8 @@ func TestServeStream_LimitsResponseMemory(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 3, count)
 
-	f := newFixture(t, server, Config{WriteTimeout: time.Second})
+	f := newFixture(t, server, Config{WriteTimeout: time.Millisecond})
+	f.client = &http.Client{Transport: recorderTransport{f.handler}} // only the wait for memory can time out
 	exhaustMemory(t, f.handler.responseMemory)
 	count, err = receiveAll(f)
 	requireRPCError(t, err, connect.CodeResourceExhausted, "LIMIT_REACHED")
@@ -180,4 +181,14 @@ func TestJSONStreamWriter_EarlyFlushSetsContentType(t *testing.T) {
 	w.Flush()
 	require.True(t, recorder.Flushed)
 	require.Equal(t, "application/connect+json", recorder.Result().Header.Get("Content-Type"))
+}
+
+// recorderTransport calls a handler directly, so write deadlines have no effect.
+type recorderTransport struct{ handler http.Handler }
+
+func (rt recorderTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	defer r.Body.Close()
+	w := httptest.NewRecorder()
+	rt.handler.ServeHTTP(w, r.Clone(r.Context()))
+	return w.Result(), nil
 }

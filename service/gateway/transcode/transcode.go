@@ -48,9 +48,9 @@ const (
 	// maxUnaryCalls caps concurrent unary calls, and thereby the memory held by
 	// responses (up to several MiB each) that clients read slowly.
 	maxUnaryCalls = 256
-	// defaultAcquireTimeout limits each wait for one of the maxUnaryCalls call slots or for
+	// acquireTimeout limits each wait for one of the maxUnaryCalls call slots or for
 	// request memory.
-	defaultAcquireTimeout = 5 * time.Second
+	acquireTimeout = 5 * time.Second
 	// bufferMemoryBytes caps the total size of buffered request bodies and, separately, of
 	// large messages buffered for JSON streams.
 	bufferMemoryBytes = 128 << 20
@@ -139,7 +139,6 @@ type Handler struct {
 	// queryMessages holds the request message of each REST GET path.
 	queryMessages  map[string]protoreflect.MessageDescriptor
 	unarySlots     *semaphore.Weighted
-	acquireTimeout time.Duration
 	requestMemory  *memoryLimiter
 	responseMemory *memoryLimiter
 	// json is the codec for streaming calls.
@@ -162,7 +161,6 @@ func New(config Config) (*Handler, error) {
 		upstream:       newUpstream(config),
 		queryMessages:  map[string]protoreflect.MessageDescriptor{},
 		unarySlots:     semaphore.NewWeighted(maxUnaryCalls),
-		acquireTimeout: defaultAcquireTimeout,
 		requestMemory:  newMemoryLimiter(bufferMemoryBytes),
 		responseMemory: newMemoryLimiter(bufferMemoryBytes),
 		json:           newJSONCodec(protoregistry.GlobalTypes, true),
@@ -408,7 +406,7 @@ var authErrorStatuses = map[codes.Code]int{
 func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, account *limits.Account, next http.Handler) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
-	memory := h.requestMemory.newReservation(r, h.acquireTimeout)
+	memory := h.requestMemory.newReservation(r, acquireTimeout)
 	memory.account = account
 	defer memory.close()
 	body, err := h.readBody(ctx, memory, w, r)
@@ -434,7 +432,7 @@ func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, account *li
 // acquireSlot waits for a call slot. On failure it writes the error response and returns
 // false.
 func (h *Handler) acquireSlot(ctx context.Context, slots *semaphore.Weighted, w http.ResponseWriter, r *http.Request) bool {
-	acquireCtx, cancel := context.WithTimeout(ctx, h.acquireTimeout)
+	acquireCtx, cancel := context.WithTimeout(ctx, acquireTimeout)
 	defer cancel()
 	switch {
 	case slots.Acquire(acquireCtx, 1) == nil:

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"connectrpc.com/connect"
@@ -86,6 +87,31 @@ type fixture struct {
 
 func newFixture(t *testing.T, server fakeServer, config Config) *fixture {
 	t.Helper()
+	f := newUnstartedFixture(t, server, config)
+	httpServer := httptest.NewServer(f.handler)
+	t.Cleanup(httpServer.Close)
+	f.url, f.client = httpServer.URL, httpServer.Client()
+	f.client.Timeout = testenv.Timeout
+	return f
+}
+
+// newMemoryFixture is like newFixture but uses no sockets, so it works under synctest. It
+// does not reuse connections, because bufconn can apply a deadline after it was cleared.
+func newMemoryFixture(t *testing.T, server fakeServer, config Config) *fixture {
+	t.Helper()
+	f, lis := newUnstartedFixture(t, server, config), bufconn.Listen(1<<20)
+	httpServer := &httptest.Server{Listener: lis, Config: &http.Server{Handler: f.handler}}
+	httpServer.Start()
+	t.Cleanup(httpServer.Close)
+	f.url, f.client = httpServer.URL, &http.Client{Timeout: testenv.Timeout, Transport: &http.Transport{
+		DialContext:       func(ctx context.Context, _, _ string) (net.Conn, error) { return lis.DialContext(ctx) },
+		DisableKeepAlives: true,
+	}}
+	return f
+}
+
+func newUnstartedFixture(t *testing.T, server fakeServer, config Config) *fixture {
+	t.Helper()
 	f := &fixture{upstreamConns: make(chan net.Conn, 100)}
 	lis := bufconn.Listen(64 << 10)
 	grpcServer := grpc.NewServer()
@@ -110,10 +136,6 @@ func newFixture(t *testing.T, server fakeServer, config Config) *fixture {
 	f.handler, err = New(config)
 	require.NoError(t, err)
 	t.Cleanup(f.handler.Close)
-	httpServer := httptest.NewServer(f.handler)
-	t.Cleanup(httpServer.Close)
-	f.url, f.client = httpServer.URL, httpServer.Client()
-	f.client.Timeout = testenv.Timeout
 	return f
 }
 
@@ -260,28 +282,31 @@ func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
 
 func TestHandler_LimitsRequestMemory(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, fakeServer{}, Config{})
-	memory := newMemoryLimiter(64 << 10)
-	f.handler.requestMemory, f.handler.acquireTimeout = memory, 500*time.Millisecond
-	r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
-	r.requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
-	require.Positive(t, r.RetryIn)
-	require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errMemoryLimit.Limit])
-	requireMemoryReleased(t, memory)
+	synctest.Test(t, func(t *testing.T) {
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		memory := newMemoryLimiter(64 << 10)
+		f.handler.requestMemory = memory
+		r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
+		r.requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
+		require.Positive(t, r.RetryIn)
+		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errMemoryLimit.Limit])
+		requireMemoryReleased(t, memory)
+	})
 }
 
 func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, fakeServer{}, Config{})
-	f.handler.acquireTimeout = 500 * time.Millisecond
-	require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
-	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
-	require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errCallLimit.Limit])
-	require.Equal(t, 501, f.postJSON(t, healthMethod, "{}").status, "public methods are exempt from the concurrency limit")
-	f.handler.unarySlots.Release(1)
-	for range 2 {
-		require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
+		f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
+		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errCallLimit.Limit])
+		require.Equal(t, 501, f.postJSON(t, healthMethod, "{}").status, "public methods are exempt from the concurrency limit")
+		f.handler.unarySlots.Release(1)
+		for range 2 {
+			require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)
+		}
+	})
 }
 
 func TestHandler_LimitsDecompressedSize(t *testing.T) {
@@ -348,15 +373,17 @@ func TestHandler_UnaryTimeout(t *testing.T) {
 		})
 	}
 	t.Run("waiting for a slot", func(t *testing.T) {
-		t.Parallel()
-		f := newFixture(t, fakeServer{}, config)
-		require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
-		f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
+		synctest.Test(t, func(t *testing.T) {
+			f := newMemoryFixture(t, fakeServer{}, config)
+			require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
+			f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
+		})
 	})
 	t.Run("waiting for the server", func(t *testing.T) {
-		t.Parallel()
-		f := newFixture(t, fakeServer{beforeReturn: blockUntilDone}, config)
-		f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
+		synctest.Test(t, func(t *testing.T) {
+			f := newMemoryFixture(t, fakeServer{beforeReturn: blockUntilDone}, config)
+			f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
+		})
 	})
 }
 
