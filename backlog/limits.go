@@ -12,17 +12,18 @@ const (
 	MaxChannelBytes        = 255
 	MaxScopeBytes          = 255
 	MaxIdempotencyKeyBytes = 255
-	MaxTypeBytes           = 255 // content type and event type, each
+	MaxTypeBytes           = 255 // applies separately to the content type and the event type
 	MaxHeaders             = 32
 	MaxHeaderBytes         = 8 << 10 // total of a frame's header names and values
 	MaxBatchFrames         = 1000
-	MaxBatchBytes          = 4 << 20 // total of Publication.Size
+	MaxBatchBytes          = 4 << 20 // sum of Publication.Size over a batch
 	DefaultMaxFrameBytes   = 1 << 20
 	// ReservedEventTypePrefix is reserved for events that Fanfare itself generates.
 	ReservedEventTypePrefix = "fanfare."
 )
 
-// GeneratedKeyWindow is how long a store keeps a key marked with Publication.GeneratedKey.
+// GeneratedKeyWindow is how long a store keeps an idempotency key that a client library
+// generated; see Publication.GeneratedKey.
 const GeneratedKeyWindow = 15 * time.Minute
 
 // Validate checks a stream's name. The error is a *LimitError.
@@ -100,15 +101,15 @@ func ValidateBatch(batch []Publication, maxFrameBytes int) error {
 	if len(batch) > MaxBatchFrames {
 		return &LimitError{"frames", fmt.Sprintf("has %d entries, the limit is %d", len(batch), MaxBatchFrames)}
 	}
-	bytes := 0
+	totalBytes := 0
 	for i := range batch {
 		if err := batch[i].Validate(maxFrameBytes); err != nil {
 			return &BatchError{Index: i, Err: err}
 		}
-		bytes += batch[i].Size()
+		totalBytes += batch[i].Size()
 	}
-	if bytes > MaxBatchBytes {
-		return &LimitError{"frames", fmt.Sprintf("has %d bytes, the limit is %d", bytes, MaxBatchBytes)}
+	if totalBytes > MaxBatchBytes {
+		return &LimitError{"frames", fmt.Sprintf("has %d bytes, the limit is %d", totalBytes, MaxBatchBytes)}
 	}
 	return nil
 }
@@ -137,7 +138,8 @@ func ValidateLoad(requests []LoadRequest) error {
 	return nil
 }
 
-// ValidateKnown checks the arguments of Changed. The error is a *LimitError.
+// ValidateKnown checks the stream states passed to [Reader.Changed] as its known
+// argument. The error is a *LimitError.
 func ValidateKnown(known []StreamState) error {
 	if n := len(known); n > MaxLoadRequests {
 		return &LimitError{"known", fmt.Sprintf("has %d entries, the limit is %d", n, MaxLoadRequests)}
@@ -175,8 +177,9 @@ func (p *Publication) Size() int {
 	return n
 }
 
-// checkName requires text that is safe to print in logs, psql and server-sent events,
-// where a line break in an event type could inject forged events.
+// checkName verifies that s is valid UTF-8 of at most maxBytes, without control
+// characters. Names appear in logs, psql output and server-sent events. In a server-sent
+// event, a line break in the event type could inject forged events.
 func checkName(field, s string, maxBytes int) error {
 	if len(s) > maxBytes {
 		return &LimitError{field, fmt.Sprintf("has %d bytes, the limit is %d", len(s), maxBytes)}
@@ -185,7 +188,7 @@ func checkName(field, s string, maxBytes int) error {
 		return &LimitError{field, "is not valid UTF-8"}
 	}
 	for _, r := range s {
-		// C0, DEL and C1: Unicode category Cc.
+		// These ranges are the Unicode control characters (category Cc).
 		if r < 0x20 || (r >= 0x7f && r <= 0x9f) {
 			return &LimitError{field, fmt.Sprintf("contains the control character U+%04X", r)}
 		}
@@ -198,7 +201,7 @@ func ValidateHeaders(headers map[string]string) error {
 	if len(headers) > MaxHeaders {
 		return &LimitError{"headers", fmt.Sprintf("has %d entries, the limit is %d", len(headers), MaxHeaders)}
 	}
-	bytes := 0
+	totalBytes := 0
 	for name, value := range headers {
 		if name == "" {
 			return &LimitError{"headers", "has an entry with an empty name"}
@@ -213,10 +216,10 @@ func ValidateHeaders(headers map[string]string) error {
 		if strings.IndexByte(value, 0) >= 0 {
 			return &LimitError{"headers", fmt.Sprintf("has an entry %q whose value contains the control character U+0000", name)}
 		}
-		bytes += len(name) + len(value)
+		totalBytes += len(name) + len(value)
 	}
-	if bytes > MaxHeaderBytes {
-		return &LimitError{"headers", fmt.Sprintf("has %d bytes, the limit is %d", bytes, MaxHeaderBytes)}
+	if totalBytes > MaxHeaderBytes {
+		return &LimitError{"headers", fmt.Sprintf("has %d bytes, the limit is %d", totalBytes, MaxHeaderBytes)}
 	}
 	return nil
 }

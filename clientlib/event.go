@@ -12,8 +12,8 @@ import (
 // *[Gap], *[Status], *[Closed] or *[Interrupted].
 type Event interface{ event() }
 
-// Frame is a published frame. Do not modify its payload or headers: subscriptions to the
-// same stream may share them.
+// Frame is a published message. Do not modify its payload or headers: subscriptions to
+// the same stream may share them.
 type Frame struct {
 	// Position is the frame's position in its stream, or zero for an ephemeral frame.
 	Position Position
@@ -25,8 +25,9 @@ type Frame struct {
 	EventType string
 	// Headers holds the headers set by the publisher, or nil.
 	Headers map[string]string
-	// Created is the store's time when the frame got its sequence number or, for an
-	// ephemeral frame, when it was published. Do not use it to order frames.
+	// Created is when the frame was assigned its sequence number, by the database's
+	// clock. For an ephemeral frame, it is the publish time. Do not use it to order
+	// frames.
 	Created time.Time
 	// Ephemeral is true if the frame is not stored. Such a frame does not advance the
 	// subscription's position.
@@ -36,20 +37,21 @@ type Frame struct {
 // Subscribed reports that the subscription is active: every frame committed from now on
 // will be delivered. It precedes all frames and is repeated after each reconnect.
 type Subscribed struct {
-	// Head is the stream's newest position, or 0-0 if the stream does not exist.
+	// Head is the stream's newest position, or zero if the stream does not exist.
 	Head Position
 	// Oldest is the oldest sequence available for replay, or Head.Sequence+1 if the
 	// backlog is empty.
 	Oldest uint64
 	// ResumeAfter is the position after which delivery starts, unless a Gap follows.
 	ResumeAfter Position
-	// Resumed is true if delivery continues from a position without a gap.
+	// Resumed is true if the subscription asked to resume from a position and no durable
+	// frames after that position are missing.
 	Resumed bool
 	// Ephemeral is true if the stream has ever carried an ephemeral frame. After a
 	// reconnect to such a stream, a Gap with the reason [EphemeralMaybeMissed] follows.
 	Ephemeral bool
-	// Trimmed is true if the stream's first frames are no longer retained, so a replay from
-	// [Oldest] is incomplete.
+	// Trimmed is true if the stream's first frames are no longer retained, so a
+	// subscription started with [Oldest] does not receive the whole stream.
 	Trimmed bool
 	// Closed is true if the stream is currently closed. The next publish reopens it.
 	Closed bool
@@ -57,8 +59,8 @@ type Subscribed struct {
 	Sealed bool
 }
 
-// CaughtUp reports that the backlog has been replayed. It occurs once after each
-// Subscribed and after each Gap that lost durable frames.
+// CaughtUp reports that the stored frames have been replayed. It occurs once after each
+// Subscribed, and once after each Gap that reports missing durable frames.
 type CaughtUp struct {
 	// Position is the subscription's current position.
 	Position Position
@@ -87,9 +89,10 @@ const (
 	// Trimmed means that frames after the position are no longer in the backlog.
 	Trimmed = GapReason(fanfarev1.GapReason_GAP_REASON_TRIMMED)
 	// EpochChanged means that the position belongs to another epoch: the stream was
-	// closed and reopened, or the store lost commits.
+	// closed and reopened, or the database lost commits.
 	EpochChanged = GapReason(fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED)
-	// Ahead means that the position is beyond the stream's head: the store lost commits.
+	// Ahead means that the position is past the stream's newest frame, because the
+	// database lost commits, for example in a failover or restore.
 	Ahead = GapReason(fanfarev1.GapReason_GAP_REASON_AHEAD)
 	// EphemeralMaybeMissed means that ephemeral frames may have been missed. No durable
 	// frame was lost, and the position is unchanged.
@@ -153,12 +156,12 @@ func frameFromProto(f *fanfarev1.Frame) *Frame {
 	return frame
 }
 
-func gapFromProto(n *fanfarev1.Gap) *Gap {
+func gapFromProto(gap *fanfarev1.Gap) *Gap {
 	return &Gap{
-		Reason:      GapReason(n.GetReason()),
-		Requested:   positionFromProto(n.GetRequested()),
-		Oldest:      n.GetOldest(),
-		Head:        positionFromProto(n.GetHead()),
-		ResumeAfter: positionFromProto(n.GetResumeAfter()),
+		Reason:      GapReason(gap.GetReason()),
+		Requested:   positionFromProto(gap.GetRequested()),
+		Oldest:      gap.GetOldest(),
+		Head:        positionFromProto(gap.GetHead()),
+		ResumeAfter: positionFromProto(gap.GetResumeAfter()),
 	}
 }

@@ -37,8 +37,9 @@ const (
 // A handler must return soon after ctx is canceled. context.Cause then matches
 // [ErrLeaseLost] or [ErrWorkerStopped].
 //
-// A handler may call the SQL function complete_task and return nil. That commit ends the
-// lease, so it should be the handler's last step.
+// A handler may instead complete its task by calling the SQL function complete_task in
+// its own transaction, and then return nil. Committing that transaction ends the lease,
+// so the commit should be the handler's last step.
 type Handler func(ctx context.Context, task *Task) error
 
 // WorkOptions configures [Client.Work].
@@ -60,14 +61,16 @@ type WorkOptions struct {
 // It extends leases while handlers run, and reconnects after transient errors without
 // interrupting the handlers. Use [WithLogger] to see those errors and failed attempts.
 //
-// When ctx is done, Work stops taking tasks and waits for the handlers, whose contexts have
-// ctx's values but not its cancellation. After StopTimeout Work cancels the handlers. If a
-// canceled handler returns an error, its task is released without counting the attempt.
+// When ctx is done, Work stops taking tasks and waits for the handlers. A handler's
+// context carries ctx's values, but is not canceled with ctx. Work cancels the handlers
+// after StopTimeout. If a canceled handler returns an error, its task is released without
+// counting the attempt.
 //
 // Work returns after all handlers have returned. The result is nil after a graceful stop,
 // unless the last results could not be reported within 10 s. A permanent *[Error], such as
-// PERMISSION_DENIED, cancels the handlers at once and is returned. [Client.Close] does the
-// same with [ErrClosed], and must not be called from a handler.
+// PERMISSION_DENIED, cancels the handlers at once and is returned. [Client.Close] also
+// cancels the handlers at once, and Work then returns [ErrClosed]. Do not call Close from a
+// handler.
 func (c *Client) Work(ctx context.Context, channel, group string, handler Handler, options WorkOptions) error {
 	if e := validateUTF8("", stringField{"channel", channel}, stringField{"group", group}); e != nil {
 		return e
@@ -109,7 +112,7 @@ type worker struct {
 	// claims holds the tasks whose result the server has not confirmed, by requestID.
 	claims        map[uint64]*claim
 	lastRequestID uint64
-	outbox        []*fanfarev1.WorkRequest
+	sendQueue     []*fanfarev1.WorkRequest
 	lease         time.Duration
 	freeSlots     int
 	credits       int // how many more tasks the server may send on the current RPC
@@ -125,11 +128,11 @@ type claim struct {
 	// timer fires when an extension or a retry is due, or the lease expires.
 	timer   *time.Timer
 	expires time.Time
-	// requestID changes with each request, so that responses to earlier ones are ignored.
+	// requestID changes with each request, so that responses to earlier requests are ignored.
 	requestID uint64
 	// sentAt is when the unanswered request was queued, or zero if there is none.
 	sentAt time.Time
-	// finished is true once the result is known. failure is then nil for a completion.
+	// finished is true once the result is known. failure is nil if the task succeeded.
 	finished bool
 	failure  *fanfarev1.FailRequest
 }
@@ -166,13 +169,13 @@ func (w *worker) stopHandlers(timeout time.Duration, failed <-chan struct{}) {
 	w.stopping = true
 	w.mu.Unlock()
 	signal(w.wake)
-	returned := make(chan struct{})
+	handlersDone := make(chan struct{})
 	go func() {
-		defer close(returned)
+		defer close(handlersDone)
 		w.handlers.Wait()
 	}()
 	select {
-	case <-returned:
+	case <-handlersDone:
 	case <-time.After(timeout):
 	case <-failed:
 	case <-w.client.closing:
@@ -182,11 +185,11 @@ func (w *worker) stopHandlers(timeout time.Duration, failed <-chan struct{}) {
 		c.cancel(ErrWorkerStopped)
 	}
 	w.mu.Unlock()
-	<-returned
+	<-handlersDone
 }
 
-// acceptingLocked reports whether the worker takes new tasks. It checks the context so that
-// no task starts before run has noticed a cancellation.
+// acceptingLocked reports whether the worker takes new tasks. It also checks the context,
+// because the run method sets stopping only some time after the context is canceled.
 func (w *worker) acceptingLocked() bool { return !w.stopping && w.callerContext.Err() == nil }
 
 // stopped reports whether a stopping worker has nothing left to send or receive.
@@ -196,7 +199,8 @@ func (w *worker) stopped() bool {
 	return w.stopping && !w.connected && len(w.claims) == 0
 }
 
-// abandonClaims returns an error if any results are still unconfirmed.
+// abandonClaims stops the timers of claims whose results the server has not confirmed. It
+// returns an error if there are any such claims.
 func (w *worker) abandonClaims() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -211,9 +215,9 @@ func (w *worker) abandonClaims() error {
 
 // reconnectLoop repeats the Work RPC until the worker has stopped or fails permanently.
 func (w *worker) reconnectLoop(ctx context.Context) error {
-	r := w.client.newRetryPolicy()
+	retry := w.client.newRetryPolicy()
 	for {
-		err := w.runCall(ctx, &r)
+		err := w.runCall(ctx, &retry)
 		maxDelay := w.endCall()
 		if ctx.Err() != nil || w.stopped() {
 			return nil
@@ -222,13 +226,13 @@ func (w *worker) reconnectLoop(ctx context.Context) error {
 			continue // claims arrived after CloseSend and must be released
 		}
 		e := toError(err)
-		delay, permanent := r.onFailure(e)
+		delay, permanent := retry.onFailure(e)
 		if permanent {
 			return e
 		}
 		delay = min(delay, maxDelay)
 		w.client.telemetry.recordInterruption(e)
-		r.logFailure("worker interrupted", e, delay, "channel", w.start.Channel, "group", w.start.Group)
+		retry.logFailure("worker interrupted", e, delay, "channel", w.start.Channel, "group", w.start.Group)
 		if !sleep(ctx, delay) {
 			return nil
 		}
@@ -236,10 +240,10 @@ func (w *worker) reconnectLoop(ctx context.Context) error {
 }
 
 // runCall runs one Work RPC. It returns nil if the worker ended the RPC.
-func (w *worker) runCall(ctx context.Context, r *retryPolicy) error {
+func (w *worker) runCall(ctx context.Context, retry *retryPolicy) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	ctx, err := r.auth.authorize(ctx)
+	ctx, err := retry.auth.authorize(ctx)
 	if err != nil {
 		return err
 	}
@@ -250,11 +254,11 @@ func (w *worker) runCall(ctx context.Context, r *retryPolicy) error {
 		return err
 	}
 	w.beginCall()
-	closed := make(chan bool)
-	go func() { closed <- w.send(ctx, call) }()
-	err = w.receive(call, r)
+	sendClosed := make(chan bool)
+	go func() { sendClosed <- w.send(ctx, call) }()
+	err = w.receive(call, retry)
 	cancel(nil)
-	if <-closed && errors.Is(err, io.EOF) {
+	if <-sendClosed && errors.Is(err, io.EOF) {
 		return nil
 	}
 	return recvError(ctx, err)
@@ -265,7 +269,7 @@ func (w *worker) beginCall() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.connected, w.credits = true, 0
-	w.outbox = []*fanfarev1.WorkRequest{{Action: &fanfarev1.WorkRequest_Start{Start: w.start}}}
+	w.sendQueue = []*fanfarev1.WorkRequest{{Action: &fanfarev1.WorkRequest_Start{Start: w.start}}}
 	for _, c := range slices.Collect(maps.Values(w.claims)) {
 		if !c.sentAt.IsZero() {
 			w.queueRequestLocked(c)
@@ -281,6 +285,8 @@ func (w *worker) endCall() time.Duration {
 	w.connected = false
 	for _, c := range w.claims {
 		if time.Now().Before(c.expires) {
+			// A lease is extended after a third of its duration. This delay allows
+			// several reconnect attempts in the remaining two thirds.
 			return w.lease / 6
 		}
 	}
@@ -307,19 +313,20 @@ func (w *worker) send(ctx context.Context, call fanfarev1.WorkService_WorkClient
 	}
 }
 
-// takeRequests empties the outbox. The first request carries the credits for all free
-// slots, so that the server can claim their tasks in one query.
+// takeRequests empties the send queue. The first request carries the credits for all free
+// slots, so that the server can claim that many tasks in one query. last is true if the
+// worker is stopping and will have nothing more to send.
 func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	requests, w.outbox = w.outbox, nil
+	requests, w.sendQueue = w.sendQueue, nil
 	if len(requests) > 0 && w.acceptingLocked() {
 		requests[0].Credits, w.credits = uint32(w.freeSlots-w.credits), w.freeSlots
 	}
 	return requests, w.stopping && len(w.claims) == 0
 }
 
-func (w *worker) receive(call fanfarev1.WorkService_WorkClient, r *retryPolicy) error {
+func (w *worker) receive(call fanfarev1.WorkService_WorkClient, retry *retryPolicy) error {
 	for {
 		response, err := call.Recv()
 		if err != nil {
@@ -327,7 +334,7 @@ func (w *worker) receive(call fanfarev1.WorkService_WorkClient, r *retryPolicy) 
 		}
 		switch item := response.GetItem().(type) {
 		case *fanfarev1.WorkResponse_Started:
-			r.onAccepted()
+			retry.onAccepted()
 			w.mu.Lock()
 			w.lease = item.Started.GetLease().AsDuration()
 			w.mu.Unlock()
@@ -335,7 +342,7 @@ func (w *worker) receive(call fanfarev1.WorkService_WorkClient, r *retryPolicy) 
 		case *fanfarev1.WorkResponse_Claim:
 			w.handleClaim(taskFromProto(item.Claim))
 		case *fanfarev1.WorkResponse_Result:
-			r.onProgress()
+			retry.onProgress()
 			// TASK_NOT_OPEN is expected after complete_task and for a resent result.
 			if e := w.handleResult(item.Result); e != nil && e.Reason != ReasonTaskNotOpen {
 				w.logger.Warn("task update failed", "task", item.Result.GetTaskId(), "error", e)
@@ -424,10 +431,12 @@ func (w *worker) queueRequestLocked(c *claim) {
 	default:
 		request.Action = &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: c.taskID, LeaseToken: c.leaseToken}}
 	}
-	w.outbox = append(w.outbox, request)
+	w.sendQueue = append(w.sendQueue, request)
 	signal(w.wake)
 }
 
+// handleTimer cancels the handler if its lease has expired. Otherwise it extends the
+// lease or resends the result, unless a request is already awaiting a response.
 func (w *worker) handleTimer(c *claim) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -471,7 +480,8 @@ func (w *worker) handleResult(result *fanfarev1.WorkResult) (e *Error) {
 		c.timer.Stop()
 		c.cancel(fmt.Errorf("%w: %w", ErrLeaseLost, e))
 	default:
-		// The server renewed the lease no earlier than sentAt.
+		// The lease was extended at some time after sentAt, so counting from sentAt never
+		// overestimates the expiry.
 		c.expires = c.sentAt.Add(w.lease)
 		c.timer.Reset(w.lease/3 - time.Since(c.sentAt))
 	}

@@ -16,7 +16,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// fakeOrigin is a controllable PollConfig.Origin.
+// fakeOrigin fakes PollConfig.Origin, the query that Poll runs periodically. The origin
+// is a number that changes when the database restarts or fails over. Tests can make the
+// query fail or hang.
 type fakeOrigin struct {
 	mu     sync.Mutex
 	origin uint64
@@ -55,9 +57,9 @@ func (o *fakeOrigin) takeCalls() int {
 func TestPoll_ReportsSessions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		errUnavailable := errors.New("connection refused")
-		o, s := &fakeOrigin{err: errUnavailable}, &recordingSink{}
+		o, sink := &fakeOrigin{err: errUnavailable}, &recordingSink{}
 		p := NewPoll(PollConfig{Origin: o.query})
-		run(t, func(ctx context.Context) error { return p.Run(ctx, s) })
+		run(t, func(ctx context.Context) error { return p.Run(ctx, sink) })
 		steps := []struct {
 			name  string
 			do    func()
@@ -77,13 +79,13 @@ func TestPoll_ReportsSessions(t *testing.T) {
 			step.do()
 			time.Sleep(step.after)
 			synctest.Wait()
-			require.Equal(t, step.want, s.trace(), step.name)
-			reported := strings.Count(step.want, "listening")
-			up := strings.HasSuffix(step.want, fmt.Sprint("listening ", reported)) && reported > 0
+			require.Equal(t, step.want, sink.trace(), step.name)
+			sessionCount := strings.Count(step.want, "listening")
+			wantListening := strings.HasSuffix(step.want, fmt.Sprint("listening ", sessionCount)) && sessionCount > 0
 			got := p.Current()
-			require.Equal(t, up, got.ID != 0, step.name)
-			if up {
-				require.Equal(t, backlog.ListenSession{ID: uint64(reported), Origin: o.origin}, got, step.name)
+			require.Equal(t, wantListening, got.ID != 0, step.name)
+			if wantListening {
+				require.Equal(t, backlog.ListenSession{ID: uint64(sessionCount), Origin: o.origin}, got, step.name)
 			}
 		}
 	})
@@ -95,12 +97,12 @@ func TestPoll_BacksOff(t *testing.T) {
 		p := NewPoll(PollConfig{Origin: o.query, Interval: 100 * time.Millisecond, Logger: logs.Logger()})
 		run(t, func(ctx context.Context) error { return p.Run(ctx, &recordingSink{}) })
 		time.Sleep(10*time.Second + time.Millisecond)
-		require.Equal(t, 101, o.takeCalls())
+		require.Equal(t, 101, o.takeCalls(), "want one initial query, then one every 100 ms")
 		o.set(0, errors.New("connection refused"), false)
 		time.Sleep(time.Minute)
 		n := o.takeCalls()
 		require.GreaterOrEqual(t, n, 20)
-		require.LessOrEqual(t, n, 50)
+		require.LessOrEqual(t, n, 50, "backoff must reduce the usual 600 queries per minute")
 		n = len(logs.Lines("channel poll failed"))
 		require.GreaterOrEqual(t, n, 20)
 		require.LessOrEqual(t, n, 65)
@@ -140,17 +142,17 @@ func TestPoll_Ensure(t *testing.T) {
 		_, err = p.Ensure(withTimeout(time.Second))
 		require.ErrorIs(t, err, ErrNotListening)
 		require.ErrorIs(t, err, errUnavailable)
-		ensured := make(chan error, 1)
-		go func() { _, err := p.Ensure(withTimeout(time.Minute)); ensured <- err }()
+		ensureResult := make(chan error, 1)
+		go func() { _, err := p.Ensure(withTimeout(time.Minute)); ensureResult <- err }()
 		time.Sleep(10 * time.Second)
 		o.set(5, nil, false)
-		require.NoError(t, <-ensured)
+		require.NoError(t, <-ensureResult)
 		o.set(0, errUnavailable, false)
 		time.Sleep(2 * time.Second)
-		go func() { _, err := p.Ensure(context.Background()); ensured <- err }()
+		go func() { _, err := p.Ensure(context.Background()); ensureResult <- err }()
 		synctest.Wait()
 		stop()
-		err = <-ensured
+		err = <-ensureResult
 		require.ErrorIs(t, err, ErrNotListening)
 		require.ErrorIs(t, err, errStopped)
 		require.Zero(t, p.Current().ID)

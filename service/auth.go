@@ -57,21 +57,22 @@ func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grp
 
 // authenticate verifies the caller's token, checks that it permits the method, and
 // returns ctx with the caller's identity. A method that is missing from the methods
-// table is denied. On success, the call holds part of a quota until releaseQuota.
+// table is denied. On success, the call counts against the caller's quota until
+// releaseQuota is called.
 func (s *Server) authenticate(ctx context.Context, method string) (context.Context, error) {
-	m := methods[method]
-	if m.Public {
+	methodInfo := methods[method]
+	if methodInfo.Public {
 		return ctx, nil
 	}
 	caller, err := s.verifyCaller(ctx)
 	if err != nil {
 		return ctx, toAuthError(err)
 	}
-	if !m.anyToken && !caller.AllowsAny(m.action) {
-		return ctx, permissionDeniedError(m.action, "for "+method)
+	if !methodInfo.anyToken && !caller.AllowsAny(methodInfo.action) {
+		return ctx, permissionDeniedError(methodInfo.action, "for "+method)
 	}
-	owner := caller.Caller()
-	if err := grpcsend.Admit(ctx, owner.ID, s.cfg.Quotas.MaxConns(owner, s.cfg.MaxConnections)); err != nil {
+	quotaOwner := caller.Caller()
+	if err := grpcsend.Admit(ctx, quotaOwner.ID, s.cfg.Quotas.MaxConns(quotaOwner, s.cfg.MaxConnections)); err != nil {
 		return ctx, err
 	}
 	return s.acquireQuota(auth.NewContext(ctx, caller), method)
@@ -100,19 +101,20 @@ func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 var errNoToken = fmt.Errorf("%w: no token provided", auth.ErrInvalid)
 
 // isUnixSocket reports whether a call arrived directly on one of this server's Unix
-// sockets. A peer address supplied by an HTTP handler does not count.
+// sockets. An HTTP handler can also put a Unix peer address in ctx, so ctx must carry one
+// of the gRPC server's own connections as well.
 func isUnixSocket(ctx context.Context) bool {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return false
 	}
-	_, unix := p.Addr.(*net.UnixAddr)
+	_, isUnixAddr := p.Addr.(*net.UnixAddr)
 	_, err := grpcsend.FromContext(ctx)
-	return unix && err == nil
+	return isUnixAddr && err == nil
 }
 
-// caller returns the identity of the call's client. It is nil, which permits nothing, if
-// the call was not authenticated.
+// caller returns the identity of the call's client, or nil if the call was not
+// authenticated. A nil identity has no permissions.
 func (s *Server) caller(ctx context.Context) *auth.Identity {
 	if s.cfg.Verifier == nil {
 		return trustedIdentity
@@ -121,16 +123,16 @@ func (s *Server) caller(ctx context.Context) *auth.Identity {
 }
 
 // authorize returns an error unless the caller may perform the action on the stream.
-func (s *Server) authorize(ctx context.Context, a auth.Action, stream backlog.StreamName) error {
-	return authorize(s.caller(ctx), a, stream)
+func (s *Server) authorize(ctx context.Context, action auth.Action, stream backlog.StreamName) error {
+	return authorize(s.caller(ctx), action, stream)
 }
 
-func authorize(caller *auth.Identity, a auth.Action, stream backlog.StreamName) error {
+func authorize(caller *auth.Identity, action auth.Action, stream backlog.StreamName) error {
 	switch {
 	case caller.Expired(time.Now()):
 		return tokenExpiredError()
-	case !caller.Allows(a, stream.Channel, stream.Scope):
-		return streamDeniedError(a, stream)
+	case !caller.Allows(action, stream.Channel, stream.Scope):
+		return streamDeniedError(action, stream)
 	default:
 		return nil
 	}
@@ -145,8 +147,8 @@ func authorizePublish(caller *auth.Identity, p *backlog.Publication) error {
 	return authorize(caller, auth.Seal, p.Stream)
 }
 
-// toAuthError converts a verification error. It reveals only whether the token is
-// missing, invalid or expired; the details go to the log.
+// toAuthError converts a verification error to an RPC error. The client learns only whether
+// the token is missing, invalid or expired; the details go to the log.
 func toAuthError(err error) *rpcError {
 	switch {
 	case errors.Is(err, auth.ErrExpired):
@@ -186,15 +188,15 @@ func tokenExpiredError() *rpcError {
 // permissionNames holds each action's name in token claims.
 var permissionNames = map[auth.Action]string{auth.Subscribe: "subscribe", auth.Publish: "publish", auth.Seal: "seal", auth.Work: "work", auth.Admin: "admin"}
 
-func streamDeniedError(a auth.Action, stream backlog.StreamName) *rpcError {
-	return permissionDeniedError(a, fmt.Sprintf("on channel %q, scope %q", stream.Channel, stream.Scope))
+func streamDeniedError(action auth.Action, stream backlog.StreamName) *rpcError {
+	return permissionDeniedError(action, fmt.Sprintf("on channel %q, scope %q", stream.Channel, stream.Scope))
 }
 
-func permissionDeniedError(a auth.Action, target string) *rpcError {
+func permissionDeniedError(action auth.Action, target string) *rpcError {
 	return &rpcError{
 		code:    codes.PermissionDenied,
 		reason:  fanfarev1.ErrorReason_ERROR_REASON_PERMISSION_DENIED,
-		message: fmt.Sprintf("permission denied: token lacks %q %s", permissionNames[a], target),
+		message: fmt.Sprintf("permission denied: token lacks %q %s", permissionNames[action], target),
 	}
 }
 

@@ -36,14 +36,15 @@ func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
 	})
 }
 
-// workCall is the state of one Work call. One goroutine reads requests, and the send loop
-// does everything else.
+// workCall is the state of one Work call. One goroutine reads requests in the receive
+// method. A second goroutine handles them and sends all responses in the run method.
 type workCall struct {
 	server *Server
 	stream fanfarev1.WorkService_WorkServer
 	writer *ackWriter
 
-	// requests is closed after receiveErr is set. The error is io.EOF after a half-close.
+	// requests is closed after receiveErr is set. receiveErr is io.EOF if the client has
+	// finished sending.
 	requests   chan *fanfarev1.WorkRequest
 	receiveErr error
 	// pending counts unanswered requests. It never exceeds the capacity of results, so the
@@ -52,13 +53,15 @@ type workCall struct {
 	results chan *fanfarev1.WorkResult
 
 	// The first request sets the fields below.
-	group backlog.GroupName
-	lease time.Duration
-	sub   *work.Subscription
-	ready <-chan struct{}
+	group       backlog.GroupName
+	lease       time.Duration
+	sub         *work.Subscription
+	claimsReady <-chan struct{}
 }
 
-// run is the call's sendLoop. It answers every accepted request before it ends the call.
+// run sends the call's responses and returns its final status. When closeCtx is canceled,
+// run stops accepting requests, answers the pending requests and returns. When ctx is
+// canceled, it returns immediately.
 func (c *workCall) run(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
 	c.writer = w
 	c.server.goroutines.Go(func() {
@@ -96,7 +99,7 @@ func (c *workCall) receive(ctx context.Context) error {
 	}
 }
 
-// serve accepts requests and sends claims. It returns the reason why the call must end.
+// serve accepts requests and sends claimed tasks. It returns the reason the call must end.
 func (c *workCall) serve(ctx context.Context) (err error) {
 	defer func() {
 		if c.sub != nil {
@@ -116,7 +119,7 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 			err = c.handle(ctx, request)
 		case result := <-c.results:
 			err = c.sendResult(result)
-		case <-c.ready:
+		case <-c.claimsReady:
 			err = c.sendClaims(ctx)
 		case <-ctx.Done():
 		}
@@ -126,7 +129,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 
 // handle processes one request. An error ends the call.
 func (c *workCall) handle(ctx context.Context, request *fanfarev1.WorkRequest) error {
-	if (request.GetStart() != nil) != (c.sub == nil) {
+	hasStart, isFirst := request.GetStart() != nil, c.sub == nil
+	if hasStart != isFirst {
 		return &backlog.LimitError{Field: "start", Message: "must be set in the first request and in no other"}
 	}
 	switch action := request.GetAction().(type) {
@@ -158,7 +162,7 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 	if err != nil {
 		return err
 	}
-	c.group, c.lease, c.sub, c.ready = group, lease, sub, sub.Ready()
+	c.group, c.lease, c.sub, c.claimsReady = group, lease, sub, sub.Ready()
 	return c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
 		Lease:        durationpb.New(lease),
 		PollInterval: durationpb.New(sub.PollInterval()),

@@ -17,11 +17,12 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Hooks manipulate a store in ways that backlog.Store does not offer. All are required.
-// Each receives the store returned by open or Reopen.
+// Hooks manipulate a store in ways that backlog.Store does not offer. All hooks are
+// required. Each hook receives a store returned by Reopen or by the open function passed
+// to Run.
 type Hooks struct {
-	// Sweep expires the grace period of all stored data and runs retention to
-	// completion.
+	// Sweep deletes all data that is past its retention limits, without waiting for the
+	// grace period that normally protects running subscriptions.
 	Sweep func(t *testing.T, s backlog.Store)
 	// Age makes a stream, its frames and its idempotency keys older by d.
 	Age func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration)
@@ -37,8 +38,8 @@ type Hooks struct {
 // IdempotencyWindow is how long the store under test must keep idempotency keys.
 const IdempotencyWindow = 24 * time.Hour
 
-// Run runs the suite as parallel subtests. Each calls open, which must return an empty,
-// running store and stop it in t.Cleanup.
+// Run runs the suite as parallel subtests. Each subtest calls open, which must return an
+// empty, running store and stop it in t.Cleanup.
 func Run(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 	for _, group := range []struct {
 		name  string
@@ -53,8 +54,8 @@ func Run(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 	}
 }
 
-// RunEphemeral is like Run for the ephemeral-frame behavior that is observable without a
-// bus.
+// RunEphemeral is like Run, but tests ephemeral frames. It covers only behavior that is
+// visible through backlog.Store, not delivery to subscribers.
 func RunEphemeral(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 	runGroup(t, "Ephemeral", ephemeralTests, open, hooks)
 }
@@ -121,12 +122,12 @@ func (h *harness) tryPublish(p backlog.Publication) (backlog.Outcome, error) {
 
 func (h *harness) publish(p backlog.Publication) backlog.Position {
 	h.Helper()
-	o, err := h.tryPublish(p)
+	outcome, err := h.tryPublish(p)
 	require.NoError(h, err, "publish to %q", p.Stream)
-	if o.Duplicate {
-		h.Fatalf("publish to %q: duplicate of %s, want a new frame", p.Stream, o.Position)
+	if outcome.Duplicate {
+		h.Fatalf("publish to %q: duplicate of %s, want a new frame", p.Stream, outcome.Position)
 	}
-	return o.Position
+	return outcome.Position
 }
 
 // publishMany publishes frames with the payloads "1" to "n" and returns their
@@ -150,17 +151,17 @@ func (h *harness) publishBatch(batch []backlog.Publication) []backlog.Outcome {
 
 func positions(outcomes []backlog.Outcome) []backlog.Position {
 	p := make([]backlog.Position, len(outcomes))
-	for i, o := range outcomes {
-		p[i] = o.Position
+	for i, outcome := range outcomes {
+		p[i] = outcome.Position
 	}
 	return p
 }
 
 func (h *harness) close(stream backlog.StreamName) backlog.CloseOutcome {
 	h.Helper()
-	o, err := h.CloseStream(h.context(), stream, nil)
+	outcome, err := h.CloseStream(h.context(), stream, nil)
 	require.NoError(h, err, "close %q", stream)
-	return o
+	return outcome
 }
 
 func (h *harness) setPolicy(p backlog.Policy) {
@@ -208,8 +209,8 @@ func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRe
 	return backlog.PageRequest{Stream: stream, After: after, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
-// asEstablished marks r as coming from a subscription that has already started, and so
-// may read stored frames outside the backlog.
+// asEstablished marks r as coming from a subscription that has already started. Such a
+// subscription may read frames that are past the retention limits but not yet deleted.
 func asEstablished(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
 	r.SubscriptionEstablished, r.StreamEpoch = true, streamEpoch
 	return r
@@ -241,11 +242,11 @@ func payloads(frames []backlog.Frame) []string {
 // startPosition returns the position before the first frame of the current epoch.
 func (h *harness) startPosition(stream backlog.StreamName) backlog.Position {
 	h.Helper()
-	l := h.load(allFrames(stream))
-	if l.Before.Sequence != 0 || l.Before.Epoch == 0 {
-		h.Fatalf("start position of %q = %s, want a nonzero epoch and sequence 0", stream, l.Before)
+	loaded := h.load(allFrames(stream))
+	if loaded.Before.Sequence != 0 || loaded.Before.Epoch == 0 {
+		h.Fatalf("start position of %q = %s, want a nonzero epoch and sequence 0", stream, loaded.Before)
 	}
-	return l.Before
+	return loaded.Before
 }
 
 // equal and equalAll wrap assert.Equal so that types are checked at compile time and
@@ -257,7 +258,7 @@ func equal[T comparable](h *harness, label string, got, want T) {
 
 func equalAll[T comparable](h *harness, label string, got, want []T) {
 	h.Helper()
-	if len(got)+len(want) > 0 { // nil equals empty
+	if len(got)+len(want) > 0 { // treat nil and empty slices as equal
 		assert.Equal(h, want, got, label)
 	}
 }

@@ -18,13 +18,13 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// BenchmarkPublishers compares the committer with two baselines: one INSERT and NOTIFY
+// BenchmarkPublishers compares Store publishes with two baselines: one INSERT and NOTIFY
 // transaction per frame, and 512-row transactions without NOTIFY. Each iteration runs
 // all three for a second, alternating the order to even out disk effects. It reports
 // median rates and ratios; use -benchtime 7x or more.
 func BenchmarkPublishers(b *testing.B) {
 	const runTime = time.Second
-	numbered := func(n int) func(i int) string {
+	cycleScopes := func(n int) func(i int) string {
 		return func(i int) string { return fmt.Sprint(i % n) }
 	}
 	for _, c := range []struct {
@@ -32,19 +32,19 @@ func BenchmarkPublishers(b *testing.B) {
 		callers int
 		scope   func(i int) string
 	}{
-		{"callers=1", 1, numbered(1000)},
-		{"callers=16", 16, numbered(1000)},
-		{"callers=64", 64, numbered(1000)},
-		{"callers=512", 512, numbered(1000)},
-		{"callers=512/one-stream", 512, numbered(1)},
-		{"callers=512/new-streams", 512, numbered(1 << 62)},
+		{"callers=1", 1, cycleScopes(1000)},
+		{"callers=16", 16, cycleScopes(1000)},
+		{"callers=64", 64, cycleScopes(1000)},
+		{"callers=512", 512, cycleScopes(1000)},
+		{"callers=512/one-stream", 512, cycleScopes(1)},
+		{"callers=512/new-streams", 512, cycleScopes(1 << 62)},
 	} {
 		b.Run(c.name, func(b *testing.B) {
 			url := newSchema(b)
 			s := startStore(b, url)
 			payload := make([]byte, 200)
 			var next atomic.Int64
-			plain := newBaselineTable(b, url, c.callers)
+			baseline := newBaselineTable(b, url, c.callers)
 			runs := []func() float64{
 				func() float64 {
 					return measureRate(b, c.callers, runTime, func(ctx context.Context) error {
@@ -54,21 +54,21 @@ func BenchmarkPublishers(b *testing.B) {
 						return err
 					})
 				},
-				func() float64 { return measureRate(b, c.callers, runTime, plain.insertAndNotify) },
-				func() float64 { return baselineBatchSize * measureRate(b, 1, runTime, plain.insertMany) },
+				func() float64 { return measureRate(b, c.callers, runTime, baseline.insertAndNotify) },
+				func() float64 { return baselineBatchSize * measureRate(b, 1, runTime, baseline.insertMany) },
 			}
 			rates := make([][]float64, len(runs))
 			var ratiosToSingle, ratiosToBatch []float64
 			for backwards := false; b.Loop(); backwards = !backwards {
-				last := make([]float64, len(runs))
+				iterationRates := make([]float64, len(runs))
 				for i := range runs {
 					if backwards {
 						i = len(runs) - 1 - i
 					}
-					last[i] = runs[i]()
-					rates[i] = append(rates[i], last[i])
+					iterationRates[i] = runs[i]()
+					rates[i] = append(rates[i], iterationRates[i])
 				}
-				ratiosToSingle, ratiosToBatch = append(ratiosToSingle, last[0]/last[1]), append(ratiosToBatch, last[0]/last[2])
+				ratiosToSingle, ratiosToBatch = append(ratiosToSingle, iterationRates[0]/iterationRates[1]), append(ratiosToBatch, iterationRates[0]/iterationRates[2])
 			}
 			b.ReportMetric(median(rates[0]), "publishes/s")
 			b.ReportMetric(median(rates[1]), "row-and-notify/s")
@@ -83,27 +83,27 @@ func BenchmarkPublishers(b *testing.B) {
 // measureRate calls publish concurrently for d and returns the calls per second.
 func measureRate(b *testing.B, callers int, d time.Duration, publish func(ctx context.Context) error) float64 {
 	b.Helper()
-	var done atomic.Int64
-	var failed atomic.Pointer[error]
+	var calls atomic.Int64
+	var lastErr atomic.Pointer[error]
 	var wg sync.WaitGroup
 	start := time.Now()
 	for range callers {
 		wg.Go(func() {
 			for time.Since(start) < d {
 				if err := publish(b.Context()); err != nil {
-					failed.Store(&err)
+					lastErr.Store(&err)
 					return
 				}
-				done.Add(1)
+				calls.Add(1)
 			}
 		})
 	}
 	wg.Wait()
-	require.Nil(b, failed.Load())
-	return float64(done.Load()) / time.Since(start).Seconds()
+	require.Nil(b, lastErr.Load())
+	return float64(calls.Load()) / time.Since(start).Seconds()
 }
 
-// baselineTable is the baseline: a copy of channel_frames written without Fanfare.
+// baselineTable is a copy of channel_frames that is written with plain INSERT statements.
 type baselineTable struct {
 	pool     *pgxpool.Pool
 	next     atomic.Int64
@@ -128,7 +128,9 @@ func newBaselineTable(b *testing.B, url string, callers int) *baselineTable {
 	return &baselineTable{pool: pool, payload: payload, payloads: slices.Repeat([][]byte{payload}, baselineBatchSize)}
 }
 
-// nextKey scatters streams across the index, as random stream IDs do.
+// nextKey returns the next row's key, cycling through 1,000 streams. Multiplying by a
+// large odd constant spreads the stream IDs across the index, like the store's random
+// IDs.
 func (p *baselineTable) nextKey() (stream, sequence int64) {
 	sequence = p.next.Add(1)
 	return sequence % 1000 * 0x1e3779b97f4a7c15 & (1<<62 - 1), sequence
@@ -180,14 +182,14 @@ func BenchmarkSubmit(b *testing.B) {
 		cancel()
 		<-stopped
 	}()
-	caller, cancelCaller := context.WithTimeout(ctx, time.Hour)
+	callerCtx, cancelCaller := context.WithTimeout(ctx, time.Hour)
 	defer cancelCaller()
 	b.ReportAllocs()
 	slots := make(chan struct{}, 1000)
 	done := func(backlog.Outcome, error) { <-slots }
 	for b.Loop() {
 		slots <- struct{}{}
-		c.submit(caller, publication("s", "payload"), done)
+		c.submit(callerCtx, publication("s", "payload"), done)
 	}
 }
 
@@ -210,11 +212,11 @@ func BenchmarkPublishWithOpenTransaction(b *testing.B) {
 			for b.Loop() {
 				start := time.Now()
 				mustPublish(b, s, p)
-				published := time.Now()
+				publishedAt := time.Now()
 				if _, err := s.Load(b.Context(), 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 100, MaxBytes: 1 << 20}}); err != nil {
 					b.Fatal(err)
 				}
-				publishes, loads = append(publishes, published.Sub(start)), append(loads, time.Since(published))
+				publishes, loads = append(publishes, publishedAt.Sub(start)), append(loads, time.Since(publishedAt))
 			}
 			for name, latencies := range map[string][]time.Duration{"publish": publishes, "load": loads} {
 				slices.Sort(latencies)
@@ -244,22 +246,22 @@ func BenchmarkLoadWithPolicies(b *testing.B) {
 // BenchmarkSweepKeys measures how fast the janitor deletes the oldest fifth of 500,000 keys
 // while 512 callers add more. Run it with -benchtime 1x.
 func BenchmarkSweepKeys(b *testing.B) {
-	const keys, expired = 500_000, 100_000
+	const keys, expiredKeys = 500_000, 100_000
 	for b.Loop() {
 		url := newSchema(b)
 		pgtest.Exec(b, pgtest.Dial(b, url), `insert into fanfare.idempotency_keys
 			select 'bench', i % 1000, upper(md5(i::text)), sha256(''), 1, i, clock_timestamp() - (i <= $2::int)::int * interval '2 days'
-			  from generate_series(1, $1::int) i`, keys, expired)
+			  from generate_series(1, $1::int) i`, keys, expiredKeys)
 		s := startStore(b, url)
-		swept := make(chan time.Duration, 1)
+		sweepDuration := make(chan time.Duration, 1)
 		go func() {
 			start := time.Now()
 			assert.NoError(b, s.janitor.sweepKeys(b.Context()))
-			swept <- time.Since(start)
+			sweepDuration <- time.Since(start)
 		}()
 		var next atomic.Int64
 		var rates []float64
-		for len(rates) == 0 || len(swept) == 0 {
+		for len(rates) == 0 || len(sweepDuration) == 0 {
 			rates = append(rates, measureRate(b, 512, time.Second/4, func(ctx context.Context) error {
 				_, err := backlog.Publish(ctx, s, backlog.Publication{
 					Stream: backlog.StreamName{Channel: "bench", Scope: fmt.Sprint(next.Add(1) % 1000)}, IdempotencyKey: rand.Text(), GeneratedKey: true,
@@ -267,7 +269,7 @@ func BenchmarkSweepKeys(b *testing.B) {
 				return err
 			}))
 		}
-		b.ReportMetric(expired/(<-swept).Seconds(), "deleted/s")
+		b.ReportMetric(expiredKeys/(<-sweepDuration).Seconds(), "deleted/s")
 		b.ReportMetric(median(rates), "added/s")
 	}
 }

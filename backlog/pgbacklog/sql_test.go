@@ -37,7 +37,7 @@ func (s *testStore) payloads(t *testing.T, channel string) []string {
 	require.NoError(t, err)
 	var payloads []string
 	for i, f := range result.Streams[0].Frames {
-		require.Equal(t, uint64(i)+1, f.Position.Sequence, "i=%v", i)
+		require.Equal(t, uint64(i)+1, f.Position.Sequence, "frame %d", i)
 		payloads = append(payloads, string(f.Payload))
 	}
 	return payloads
@@ -83,11 +83,11 @@ func TestSQLPublish_Transactional(t *testing.T) {
 	require.Equal(t, "b", f.Headers["a"])
 
 	var epoch, sequence uint64
-	var closed bool
-	require.NoError(t, app.QueryRow(t.Context(), "select * from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &closed))
+	var alreadyClosed bool
+	require.NoError(t, app.QueryRow(t.Context(), "select * from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &alreadyClosed))
 	last := (backlog.Position{Epoch: epoch, Sequence: sequence})
 	require.Equal(t, result.Streams[0].State.Head, last)
-	require.False(t, closed)
+	require.False(t, alreadyClosed)
 }
 
 // If the update of the stream's head has no effect, publishing must fail. Otherwise the
@@ -97,8 +97,8 @@ func TestSQLPublish_FailsIfHeadNotUpdated(t *testing.T) {
 	s := openStore(t)
 	s.execute(t, `select fanfare.publish('missed', '', 'before')`)
 	s.execute(t, `
-		create function public.keep() returns trigger language plpgsql as $$ begin return null; end $$;
-		create trigger keep before update on fanfare.streams for each row when (old.channel = 'missed') execute function public.keep()`)
+		create function public.skip_update() returns trigger language plpgsql as $$ begin return null; end $$;
+		create trigger skip_update before update on fanfare.streams for each row when (old.channel = 'missed') execute function public.skip_update()`)
 	conn := pgtest.Dial(t, s.url)
 	for _, statement := range []string{
 		`select fanfare.publish('missed', '', 'one')`,
@@ -107,10 +107,10 @@ func TestSQLPublish_FailsIfHeadNotUpdated(t *testing.T) {
 		`select fanfare.publish_ephemeral('missed', '', 'ephemeral')`,
 	} {
 		_, err := conn.Exec(t.Context(), statement)
-		requireCode(t, err, "XX000")
+		requireCode(t, err, "XX000") // internal_error
 	}
 	require.Equal(t, 1, query[int](t, s.url, "select count(*) from fanfare.channel_frames"))
-	s.execute(t, "drop trigger keep on fanfare.streams")
+	s.execute(t, "drop trigger skip_update on fanfare.streams")
 	s.execute(t, `select fanfare.publish('missed', '', 'after')`)
 	requirePayloads(t, s, "missed", "before", "after")
 }
@@ -139,7 +139,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 				publish("between")
 				want = append(want, "between")
 				_, err := app.Exec(t.Context(), "select fanfare.publish($1, '', 'stale')", channel)
-				requireCode(t, err, "40001")
+				requireCode(t, err, "40001") // serialization_failure
 				pgtest.Exec(t, app, "rollback")
 				pgtest.Exec(t, app, "begin isolation level "+isolation)
 				pgtest.Exec(t, app, "select fanfare.publish($1, '', 'retried')", channel)
@@ -165,7 +165,7 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 		"select fanfare._batch_frames(array['a'], array[''], array[1], array[1], null, array[1], array[1], null, array['a'], array[''], array[''::bytea], array[''], array[''], null, 1)",
 	} {
 		_, err := app.Exec(t.Context(), sql)
-		requireCode(t, err, "42501")
+		requireCode(t, err, codeInsufficientPrivilege)
 	}
 }
 
@@ -176,7 +176,7 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 	app := dialAsApp(t, s)
 	role := query[string](t, s.url, "select current_database() || '_app'")
 	execute(t, s.url, "create schema evil authorization "+role+"; grant execute on function fanfare.set_policy, fanfare.publish_ephemeral to "+role)
-	for _, object := range []string{
+	for _, statement := range []string{
 		"create function evil._origin() returns bigint language sql as 'select 1'",
 		"create function evil.clock_timestamp() returns timestamptz language sql as $$ select '2000-01-01'::timestamptz $$",
 		"create function evil.sha256(bytea) returns bytea language sql as 'select $1'",
@@ -196,7 +196,7 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 		"create type pg_temp.uuid as (x int)",
 		"set search_path = evil, pg_temp, fanfare, pg_catalog",
 	} {
-		pgtest.Exec(t, app, object)
+		pgtest.Exec(t, app, statement)
 	}
 	for _, key := range []string{"", "key"} {
 		pgtest.Exec(t, app, "select fanfare.publish('attack', '', 'x', idempotency_key => nullif($1::pg_catalog.text, '')::pg_catalog.text)", key)
@@ -209,8 +209,9 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 	pgtest.Exec(t, app, "select fanfare.close_stream('attack', '')")
 }
 
-// The synchronous_commit override must outlast the function call to affect COMMIT, but
-// not the transaction.
+// fanfare.publish turns synchronous_commit on. The setting must stay on after the
+// function returns, so that it applies to COMMIT, and must revert when the transaction
+// ends.
 func TestSQLPublish_ForcesSynchronousCommit(t *testing.T) {
 	t.Parallel()
 	app := pgtest.Dial(t, newSchema(t))
@@ -246,6 +247,8 @@ func TestSQLPublish_PayloadsArriveUnchanged(t *testing.T) {
 	require.Equal(t, 1, pgtest.Query[int](t, owner, "select count(*) from fanfare.channel_frames where content_type = 'application/json'"))
 }
 
+// The expected SQLSTATEs are 22021 (invalid byte sequence), 22023 (invalid parameter
+// value), 22P05 (untranslatable character) and 42883 (no matching function).
 func TestSQLPublish_RejectsInvalidInput(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newSchema(t))
@@ -296,7 +299,7 @@ func TestSQL_BulkTransactionHoldsFewLocks(t *testing.T) {
 			require.NoError(t, err)
 			require.Less(t, pgtest.Query[int](t, app, `select count(*) from pg_locks where pid = pg_backend_pid()`), 40)
 
-			// The open transaction delays only its own streams.
+			// The open transaction blocks publishes only to the streams that it has locked.
 			var blocked []*pendingPublish
 			for i := range 100 {
 				blocked = append(blocked, submit(t.Context(), s.Store, publication(fmt.Sprint(i+1), "x")))
@@ -312,12 +315,14 @@ func TestSQL_BulkTransactionHoldsFewLocks(t *testing.T) {
 			for _, p := range blocked {
 				p.requireSuccess(t)
 			}
+			// The three extra streams are "existing", "new" and "new in batch".
 			require.Equal(t, tt.streams+3, s.countRows(t, "streams"))
 		})
 	}
 }
 
-// This test runs the recipe from the SQL reference.
+// This test extracts the example "Restrict a role to certain channels" from the SQL
+// reference, and verifies that the restricted role cannot use other channels.
 func TestSQL_RestrictRoleToChannels(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)

@@ -10,7 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// openError asserts that Open fails with a one-line error naming path, and returns it.
+// openError asserts that Open fails with a one-line error that contains path. It returns
+// the error message.
 func openError(t *testing.T, path string) string {
 	t.Helper()
 	s, err := Open(t.Context(), Config{Path: path})
@@ -31,17 +32,17 @@ func requireOneLineError(t *testing.T, path, message string) {
 
 func TestLock_SecondProcess(t *testing.T) {
 	path := tempPath(t)
-	c := childCommand(t, "hold", path)
-	input, err := c.StdinPipe()
+	child := childCommand(t, "hold", path)
+	input, err := child.StdinPipe()
 	require.NoError(t, err)
-	lines := startChild(t, c)
+	lines := startChild(t, child)
 	if !lines.Scan() {
 		t.Fatal("the child did not open the store")
 	}
-	requireContains(t, openError(t, path), "in use by another process", "process "+strconv.Itoa(c.Process.Pid), path+".lock", "--store sqlite:"+path)
+	requireContains(t, openError(t, path), "in use by another process", "process "+strconv.Itoa(child.Process.Pid), path+".lock", "--store sqlite:"+path)
 	// A crash releases the lock.
-	require.NoError(t, c.Process.Kill())
-	_ = c.Wait()
+	require.NoError(t, child.Process.Kill())
+	_ = child.Wait()
 	_ = input.Close()
 	startStore(t, Config{Path: path})
 	output, failed := runChild(t, childCommand(t, "open", path))
@@ -62,7 +63,7 @@ func TestLock_SameProcess(t *testing.T) {
 	openRunning(t, Config{Path: path})
 }
 
-// All paths to a database share one lock file and WAL.
+// All paths to a database share one lock file and write-ahead log.
 func TestLock_Symlinks(t *testing.T) {
 	t.Parallel()
 	dir := realTempDir(t)
@@ -75,12 +76,12 @@ func TestLock_Symlinks(t *testing.T) {
 		require.NoError(t, os.Symlink(target, filepath.Join(dir, link)))
 	}
 	paths := []string{"file.db", "relative.db", "chain.db", "directory/fanfare.db"}
-	for i, p := range paths { // the first link dangles until Open creates the file
+	for i, p := range paths { // the links' target does not exist until the first Open
 		s := openRunning(t, Config{Path: filepath.Join(dir, p)})
 		require.Equal(t, path, s.Path())
 		require.Equal(t, uint64(i+1), publish(t, s, "a", "x").Sequence)
-		for _, other := range append(paths, "real/fanfare.db") {
-			_, err := Open(t.Context(), Config{Path: filepath.Join(dir, other)})
+		for _, otherPath := range append(paths, "real/fanfare.db") {
+			_, err := Open(t.Context(), Config{Path: filepath.Join(dir, otherPath)})
 			require.Error(t, err)
 			requireContains(t, err.Error(), "already open in this process", path+".lock")
 		}
@@ -98,9 +99,9 @@ func TestLock_FileRemovedOnClose(t *testing.T) {
 	s := openRunning(t, Config{Path: path})
 	publish(t, s, "a", "x")
 	s.stop()
-	foreign := filepath.Join(dir, "text.txt")
-	require.NoError(t, os.WriteFile(foreign, []byte("not a database"), 0o600))
-	openError(t, foreign)
+	textFile := filepath.Join(dir, "text.txt")
+	require.NoError(t, os.WriteFile(textFile, []byte("not a database"), 0o600))
+	openError(t, textFile)
 	entries, err := os.ReadDir(dir)
 	require.NoError(t, err)
 	for _, e := range entries {

@@ -10,19 +10,21 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Batch sizes keep janitor transactions short, because they block publishers.
+// A janitor transaction blocks publishers, so these batch sizes keep each transaction
+// short.
 const (
 	minKeyBatchSize = 32
 	taskBatchSize   = 500
 	trimBatchSize   = 16 // streams or retired epochs
 	removeBatchSize = 128
-	scanPageSize    = 1000 // streams scanned per read, which does not block publishers
+	scanPageSize    = 1000 // streams per scan; large because reads do not block publishers
 )
 
 // sweepBudget caps the frames deleted per janitor transaction.
 var sweepBudget = trimBudget{frames: 256, bytes: 8 << 20}
 
-// The janitor works for at most 1/throttleFactor of the time, except on idempotency keys.
+// The janitor sleeps between batches, so that it works for at most 1/throttleFactor of
+// the time. The deletion of idempotency keys is not throttled.
 const throttleFactor = 20
 
 const (
@@ -53,10 +55,14 @@ const (
 			where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1) end
 		from streams s where (s.channel, s.scope) > (?1, ?2) order by s.channel, s.scope limit ?3`
 
+	// fromExpiredStream matches a stream that is empty (floor = head) or sealed, and was
+	// last used before ?3. Ephemeral publishes may leave the updated column up to ?4
+	// behind, so ?4 is added for unsealed streams with ephemeral frames.
 	fromExpiredStream = ` from streams where channel = ?1 and scope = ?2 and (floor = head or sealed)
 		and coalesce(closed_at, updated) + (ephemeral and not sealed) * ?4 < ?3`
-	// retireStreamSQL leaves the frames of an expired sealed stream to sweepRetired, so that
-	// readers never see a partly deleted stream.
+	// retireStreamSQL copies an expired stream that still has frames to retired_streams.
+	// sweepRetired deletes the frames later, so readers never see a partly deleted
+	// stream.
 	retireStreamSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
 		select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, ?5` + fromExpiredStream + ` and floor < head`
 	removeStreamSQL = `delete` + fromExpiredStream
@@ -119,9 +125,9 @@ func (j *janitor) sweep(ctx context.Context) error {
 	return nil
 }
 
-// runBatches runs fn in separate, throttled transactions until it returns false. If a COMMIT
-// fails and is retried, fn continues with its remaining work; the rolled-back part is
-// left for the next sweep.
+// runBatches calls fn repeatedly until fn returns false. Each call runs in its own
+// transaction and is followed by a pause. If a COMMIT fails and is retried, fn may move
+// on to its next batch; the next sweep then redoes the batch that was rolled back.
 func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.Conn) (more bool, err error)) error {
 	for more := true; more; {
 		var start time.Time // excludes the wait for the write connection
@@ -141,16 +147,16 @@ func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.
 }
 
 // cutoffs returns the expiry cutoffs for idempotency keys and the grace period.
-func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keys, grace int64, err error) {
+func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keyCutoff, graceCutoff int64, err error) {
 	var window, graceMicroseconds int64
 	err = conn.QueryRowContext(ctx, sweepSettingsSQL).Scan(&graceMicroseconds, &window)
 	return j.store.clock.cutoff(microseconds(window)), j.store.clock.cutoff(microseconds(graceMicroseconds)), err
 }
 
-// sweepKeys must delete keys as fast as publishers add them. It therefore takes turns with
-// the publishers without throttling, and does not wait for the other sweeps. A batch
-// grows with the keys added since the previous one, so under a light load publishers wait
-// only briefly.
+// sweepKeys deletes expired idempotency keys. It must keep up with the publishers that
+// add keys, so it is not throttled and runs independently of the other sweeps. The batch
+// size grows with the number of keys added since the previous batch. Under a light load,
+// batches are therefore small and block publishers only briefly.
 func (j *janitor) sweepKeys(ctx context.Context) error {
 	j.store.keysAdded.Store(0)
 	for more := true; more; {
@@ -175,7 +181,8 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 	return nil
 }
 
-// sweepTasks computes its cutoffs once, so that it ends even while tasks keep expiring.
+// sweepTasks deletes finished tasks whose retention has expired. It computes the cutoffs
+// once, so that the sweep ends even if more tasks keep expiring.
 func (j *janitor) sweepTasks(ctx context.Context) error {
 	s := j.store
 	cutoff, deadCutoff := s.clock.cutoff(s.cfg.TaskRetention), s.clock.cutoff(s.cfg.DeadTaskRetention)
@@ -231,8 +238,8 @@ func (j *janitor) findRetired(ctx context.Context, conn *sql.Conn, before int64)
 	return retired, rows.Err()
 }
 
-// deleteRetired deletes a batch of a retired epoch's frames, and its row once none
-// remain.
+// deleteRetired deletes a batch of a retired epoch's frames. With the last batch, it also
+// deletes the epoch's row in retired_streams.
 func (t *trimmer) deleteRetired(ctx context.Context) error {
 	newFloor, err := t.withinBudget(ctx, t.head)
 	if err != nil {
@@ -289,7 +296,7 @@ type candidate struct {
 	ephemeral, sealed       bool
 }
 
-// scanCandidates scans the next page of streams for ones to trim or remove.
+// scanCandidates reads the next page of streams and selects which to trim or remove.
 func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) (streamPage, error) {
 	var page streamPage
 	err := j.store.read(ctx, j.store.reads.limits.pages, "find expired streams", func(snap *snapshot) error {
@@ -309,8 +316,9 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 	return page, err
 }
 
-// add marks a stream for trimming if its oldest frame is past the grace period and no
-// longer replayable, or for removal if it is empty or sealed, and past its StreamRetention.
+// add marks a stream for removal if it is empty or sealed and has been idle for longer
+// than its StreamRetention. Otherwise, add marks the stream for trimming if its oldest
+// frame is past the grace period and no longer replayable.
 func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
 	p.count++
 	p.last = c.name
@@ -360,7 +368,7 @@ func (j *janitor) trim(ctx context.Context, names []backlog.StreamName) error {
 	})
 }
 
-// remove deletes those of the streams that are still expired.
+// remove deletes the named streams, skipping any that have been used since the scan.
 func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error {
 	if len(names) == 0 {
 		return nil
@@ -378,12 +386,12 @@ func (j *janitor) remove(ctx context.Context, names []backlog.StreamName) error 
 }
 
 func (j *janitor) removeStream(ctx context.Context, conn *sql.Conn, name backlog.StreamName) error {
-	since := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
+	cutoff := j.store.clock.cutoff(j.store.bounds(name.Channel).StreamRetention)
 	lag := backlog.LastUsedUpdateInterval.Microseconds()
 	return j.store.withStatements(ctx, conn, func(prepared *statements) error {
-		_, err := prepared.execSQL(ctx, retireStreamSQL, name.Channel, name.Scope, since, lag, j.store.clock.now().UnixMicro())
+		_, err := prepared.execSQL(ctx, retireStreamSQL, name.Channel, name.Scope, cutoff, lag, j.store.clock.now().UnixMicro())
 		if err == nil {
-			_, err = prepared.execSQL(ctx, removeStreamSQL, name.Channel, name.Scope, since, lag)
+			_, err = prepared.execSQL(ctx, removeStreamSQL, name.Channel, name.Scope, cutoff, lag)
 		}
 		return err
 	})

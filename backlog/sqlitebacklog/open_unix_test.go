@@ -20,8 +20,8 @@ func TestOpen_NamedPipe(t *testing.T) {
 	requireContains(t, openError(t, pipe), "not a regular file")
 }
 
-// publicDir returns a temporary directory that any user can traverse.
-func publicDir(t *testing.T) string {
+// worldReadableDir returns a temporary directory that any user can traverse.
+func worldReadableDir(t *testing.T) string {
 	t.Helper()
 	dir := realTempDir(t)
 	for d := dir; d != "/" && d != os.TempDir(); d = filepath.Dir(d) {
@@ -36,34 +36,34 @@ func TestOpen_ReadOnly(t *testing.T) {
 		fileMode, dirMode os.FileMode
 		wantText          []string
 	}{
-		"file":                {0o444, 0o777, []string{"cannot be written to", "permission denied", "make it writable"}},
-		"unreadable file":     {0o000, 0o777, []string{"cannot be written to", "permission denied"}},
-		"directory":           {0o666, 0o555, []string{"cannot be locked", "permission denied", "directory must be writable"}},
-		"file and directory":  {0o444, 0o555, []string{"cannot be locked", "permission denied", "directory must be writable"}},
-		"forbidden directory": {0o666, 0o000, []string{"permission denied"}},
+		"read-only file":               {0o444, 0o777, []string{"cannot be written to", "permission denied", "make it writable"}},
+		"unreadable file":              {0o000, 0o777, []string{"cannot be written to", "permission denied"}},
+		"read-only directory":          {0o666, 0o555, []string{"cannot be locked", "permission denied", "directory must be writable"}},
+		"read-only file and directory": {0o444, 0o555, []string{"cannot be locked", "permission denied", "directory must be writable"}},
+		"inaccessible directory":       {0o666, 0o000, []string{"permission denied"}},
 	} {
 		t.Run(label, func(t *testing.T) {
-			dir := publicDir(t)
+			dir := worldReadableDir(t)
 			path := createSmallDatabase(t, dir)
 			require.NoError(t, os.Chmod(path, tt.fileMode))
 			require.NoError(t, os.Chmod(dir, tt.dirMode))
 			t.Cleanup(func() { _ = os.Chmod(dir, 0o700) })
-			c := childCommand(t, "open", path)
-			setUnprivileged(c)
-			output, failed := runChild(t, c)
+			child := childCommand(t, "open", path)
+			setUnprivileged(child)
+			output, failed := runChild(t, child)
 			require.True(t, failed, "Open must fail")
 			requireOneLineError(t, path, output)
 			requireContains(t, output, tt.wantText...)
 		})
 	}
 	t.Run("new file in a read-only directory", func(t *testing.T) {
-		dir := publicDir(t)
+		dir := worldReadableDir(t)
 		require.NoError(t, os.Chmod(dir, 0o555))
 		t.Cleanup(func() { _ = os.Chmod(dir, 0o700) })
 		path := filepath.Join(dir, "fanfare.db")
-		c := childCommand(t, "open", path)
-		setUnprivileged(c)
-		output, failed := runChild(t, c)
+		child := childCommand(t, "open", path)
+		setUnprivileged(child)
+		output, failed := runChild(t, child)
 		require.True(t, failed, "Open must fail")
 		requireOneLineError(t, path, output)
 		requireContains(t, output, "permission denied", "directory must be writable")

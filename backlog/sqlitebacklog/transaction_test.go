@@ -22,9 +22,9 @@ import (
 
 // operation is a publish, an atomic batch or a close.
 type operation struct {
-	batch   []backlog.Publication // a single frame unless atomic
-	atomic  bool
-	closing *backlog.StreamName
+	batch         []backlog.Publication // a single frame unless atomic
+	atomic        bool
+	streamToClose *backlog.StreamName
 }
 
 // randomOperations generates operations that collide on streams and keys.
@@ -49,7 +49,7 @@ func randomOperations(random *rand.Rand, n int) []operation {
 		switch random.IntN(5) {
 		case 0:
 			name := stream()
-			ops[i].closing = &name
+			ops[i].streamToClose = &name
 		case 1, 2:
 			ops[i].atomic = true
 			for range 1 + random.IntN(5) {
@@ -63,20 +63,20 @@ func randomOperations(random *rand.Rand, n int) []operation {
 }
 
 // run performs the operation and describes its result, omitting the random epochs.
-func (w *operation) run(ctx context.Context, s backlog.Store) string {
+func (op *operation) run(ctx context.Context, s backlog.Store) string {
 	switch {
-	case w.closing != nil:
-		o, err := s.CloseStream(ctx, *w.closing, nil)
+	case op.streamToClose != nil:
+		o, err := s.CloseStream(ctx, *op.streamToClose, nil)
 		return fmt.Sprint("closed after ", o.Last.Sequence, o.AlreadyClosed, err)
-	case w.atomic:
-		outcomes, err := s.PublishBatch(ctx, w.batch)
+	case op.atomic:
+		outcomes, err := s.PublishBatch(ctx, op.batch)
 		text := "batch " + describeError(err)
 		for _, o := range outcomes {
 			text += fmt.Sprint(" ", o.Position.Sequence, o.Duplicate)
 		}
 		return text
 	default:
-		o, err := backlog.Publish(ctx, s, w.batch[0])
+		o, err := backlog.Publish(ctx, s, op.batch[0])
 		return fmt.Sprint("publish ", o.Position.Sequence, o.Duplicate, " ", describeError(err))
 	}
 }
@@ -89,12 +89,12 @@ func describeError(err error) string {
 		text = fmt.Sprint("frame ", batch.Index, " ")
 	}
 	var conflict *backlog.KeyConflictError
-	var unexpected *backlog.ExpectationError
+	var headMismatch *backlog.ExpectationError
 	switch {
 	case errors.As(err, &conflict):
 		return text + fmt.Sprint("conflict with ", conflict.Position.Sequence)
-	case errors.As(err, &unexpected):
-		return text + fmt.Sprint("head is ", unexpected.Head.Sequence)
+	case errors.As(err, &headMismatch):
+		return text + fmt.Sprint("head is ", headMismatch.Head.Sequence)
 	default:
 		return text + fmt.Sprint(err)
 	}
@@ -124,41 +124,41 @@ func dumpRows(t *testing.T, s *runningStore) (rows []string) {
 }
 
 // Running operations in one transaction must produce the same results, rows and
-// announcements as running each in its own.
+// announcements as running each operation in its own transaction.
 func TestTransaction_GroupedMatchesSeparate(t *testing.T) {
 	t.Parallel()
 	for range testenv.Scale(3, 10) {
 		seed := rand.Uint64()
 		t.Logf("seed %d", seed)
 		ops := randomOperations(rand.New(rand.NewPCG(seed, 0)), 40)
-		separate := openRunning(t, Config{Path: tempPath(t)})
-		drainSeparate := collectAnnouncements(t, separate.Store)
+		separateStore := openRunning(t, Config{Path: tempPath(t)})
+		drainSeparate := collectAnnouncements(t, separateStore.Store)
 		var want []string
 		for i := range ops {
-			want = append(want, ops[i].run(t.Context(), separate))
+			want = append(want, ops[i].run(t.Context(), separateStore))
 		}
-		grouped := openPaused(t, Config{})
-		drainGrouped := collectAnnouncements(t, grouped.Store)
+		groupedStore := openPaused(t, Config{})
+		drainGrouped := collectAnnouncements(t, groupedStore.Store)
 		got := make([]string, len(ops))
 		done := make(chan struct{})
 		queued := 0
 		for i := range ops {
 			go func() {
-				got[i] = ops[i].run(t.Context(), grouped)
+				got[i] = ops[i].run(t.Context(), groupedStore)
 				done <- struct{}{}
 			}()
 			queued += max(1, len(ops[i].batch))
-			testenv.Eventually(t, "the item is queued", func() bool { return grouped.queuedFrames() == queued })
+			testenv.Eventually(t, "the item is queued", func() bool { return groupedStore.queuedFrames() == queued })
 		}
-		grouped.release()
+		groupedStore.release()
 		for range ops {
 			<-done
 		}
 		require.Equal(t, want, got)
-		require.Equal(t, dumpRows(t, separate), dumpRows(t, grouped.runningStore))
+		require.Equal(t, dumpRows(t, separateStore), dumpRows(t, groupedStore.runningStore))
 		require.Equal(t, summarize(drainSeparate()), summarize(drainGrouped()))
-		separate.stop()
-		grouped.stop()
+		separateStore.stop()
+		groupedStore.stop()
 	}
 }
 
@@ -179,20 +179,20 @@ func publishEphemeral(tb testing.TB, s backlog.Store, channel, payload string) {
 type collectingSink struct {
 	recordingSink
 	list []backlog.Announcement
-	// marked signals that drain's marker has arrived.
-	marked chan struct{}
+	// markerSeen signals that drain's marker has arrived.
+	markerSeen chan struct{}
 }
 
 const markerChannel = "marker"
 
-func newCollectingSink() *collectingSink { return &collectingSink{marked: make(chan struct{}, 1)} }
+func newCollectingSink() *collectingSink { return &collectingSink{markerSeen: make(chan struct{}, 1)} }
 
 func (s *collectingSink) Announce(announcements []backlog.Announcement) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, a := range announcements {
 		if a.Stream.Channel == markerChannel {
-			s.marked <- struct{}{}
+			s.markerSeen <- struct{}{}
 			continue
 		}
 		s.list = append(s.list, a)
@@ -205,7 +205,7 @@ func (s *collectingSink) drain(ctx context.Context, store backlog.Store) ([]back
 		return nil, err
 	}
 	select {
-	case <-s.marked:
+	case <-s.markerSeen:
 	case <-time.After(testenv.Timeout):
 		return nil, errors.New("timed out waiting for the marker")
 	}
@@ -231,8 +231,9 @@ func collectAnnouncements(t *testing.T, s *Store) (drain func() []backlog.Announ
 	}
 }
 
-// summarize formats announcements without their random epochs, flagging inconsistent
-// ones.
+// summarize formats each announcement as its kind, channel, sequence and payload, as
+// in "durable a1 x". It omits the random epoch. An announcement whose fields contradict
+// each other is printed in full, with the prefix "wrong".
 func summarize(announcements []backlog.Announcement) []string {
 	list := make([]string, len(announcements))
 	for i, a := range announcements {
@@ -313,27 +314,28 @@ func (s *Store) queuedItems() int {
 	return s.committer.queue.Waiting.Len()
 }
 
-func TestTransaction_UndoneBatchAnnouncesNothing(t *testing.T) {
+func TestTransaction_RolledBackBatchAnnouncesNothing(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
 	drain := collectAnnouncements(t, s.Store)
-	known, wrongHead := frame("a", "known"), frame("a", "late")
-	known.IdempotencyKey = "key"
+	keyedFrame, wrongHead := frame("a", "known"), frame("a", "late")
+	keyedFrame.IdempotencyKey = "key"
 	wrongHead.Expected = &backlog.Expectation{Sequence: 7}
 	batch := func(last ...backlog.Publication) error {
 		_, err := s.PublishBatch(t.Context(), append([]backlog.Publication{ephemeralFrame("a", "x"), ephemeralFrame("b", "x")}, last...))
 		return err
 	}
-	require.NoError(t, batch(known))
+	require.NoError(t, batch(keyedFrame))
 	require.Equal(t, []string{"ephemeral a0 x", "ephemeral b0 x", "durable a1 known"}, summarize(drain()))
 	require.ErrorAs(t, batch(frame("b", "1"), wrongHead), new(*backlog.ExpectationError))
-	require.ErrorIs(t, batch(known, frame("b", "1")), backlog.ErrPartlyDuplicate)
-	require.NoError(t, batch(known))
+	require.ErrorIs(t, batch(keyedFrame, frame("b", "1")), backlog.ErrPartlyDuplicate)
+	require.NoError(t, batch(keyedFrame))
 	require.Empty(t, summarize(drain()))
 }
 
-// An ephemeral frame is announced intact, at the head's position, even if the head was
-// written under an earlier origin.
+// An ephemeral frame is announced unchanged, with the position of the stream's newest
+// durable frame. Reopening the store changes its origin, a number that is part of each
+// new position's epoch. The ephemeral frame must still carry the durable frame's epoch.
 func TestEphemeral_Content(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
@@ -342,13 +344,13 @@ func TestEphemeral_Content(t *testing.T) {
 	require.NoError(t, err)
 	s = s.reopen(t)
 	drain := collectAnnouncements(t, s.Store)
-	large := make([]byte, backlog.DefaultMaxFrameBytes)
-	for i := range large {
-		large[i] = byte(i)
+	largePayload := make([]byte, backlog.DefaultMaxFrameBytes)
+	for i := range largePayload {
+		largePayload[i] = byte(i)
 	}
 	before := time.Now().Truncate(time.Microsecond)
 	for _, p := range []backlog.Publication{
-		{Payload: large, ContentType: "t", EventType: "e", Headers: map[string]string{"a": "1", "b": ""}},
+		{Payload: largePayload, ContentType: "t", EventType: "e", Headers: map[string]string{"a": "1", "b": ""}},
 		{Payload: []byte("\x00\xff\ufeff")}, {Headers: map[string]string{}}, {},
 	} {
 		p.Stream, p.Ephemeral = stream, true
@@ -390,25 +392,27 @@ func TestEphemeral_TimestampsAfterClockStep(t *testing.T) {
 	publishEphemeral(t, s, "a", "x")
 	fake.advance(time.Minute)
 	publish(t, s, "a", "1")
-	stored := s.loadOne(t, allFrames(backlog.StreamName{Channel: "a"})).Frames[0].Created
+	durableCreated := s.loadOne(t, allFrames(backlog.StreamName{Channel: "a"})).Frames[0].Created
 	fake.step(-time.Hour)
 	publishEphemeral(t, s, "a", "x")
 	fake.step(2 * time.Hour)
 	publishEphemeral(t, s, "a", "x")
 	var got []time.Duration
 	for _, a := range drain() {
-		got = append(got, a.Frame.Created.Sub(stored))
+		got = append(got, a.Frame.Created.Sub(durableCreated))
 	}
+	// The third frame was published with the clock set back, but its timestamp must not
+	// precede the durable frame's.
 	require.Equal(t, []time.Duration{-time.Minute, 0, 0, time.Hour}, got)
 }
 
-func TestEphemeral_OnlyFirstWrites(t *testing.T) {
+func TestEphemeral_OnlyFirstFrameWritesToDisk(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
 	publishEphemeral(t, s, "a", "first")
 	publish(t, s, "b", "x")
 	publishEphemeral(t, s, "b", "first")
-	// Any write would grow the WAL.
+	// Any write would grow the write-ahead log.
 	before, rows := s.walBytes(t), dumpRows(t, s)
 	for i := range 10 {
 		publishEphemeral(t, s, "a", strings.Repeat("x", 10_000))
@@ -425,7 +429,7 @@ func TestEphemeral_HubDelivery(t *testing.T) {
 	h := runHub(t, s.Store)
 	sub := h.Subscribe(backlog.StreamName{Channel: "a"}, hub.Oldest())
 	defer sub.Close()
-	if _, err := sub.Next(t.Context(), 1); err != nil { // Subscribed
+	if _, err := sub.Next(t.Context(), 1); err != nil { // skip the Subscribed notice
 		t.Fatal(err)
 	}
 	publishEphemeral(t, s, "a", "x")
@@ -448,6 +452,8 @@ func TestEphemeral_HubDelivery(t *testing.T) {
 	expectReplay(t, h, "a", 3)
 }
 
+// Binaries older than schema version 3 do not recognize sealed streams. The first seal
+// therefore sets oldest_binary to 3, which prevents them from opening the database.
 func TestSeal_LocksOutOlderBinaries(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})

@@ -14,11 +14,14 @@ import (
 //go:embed fanfare.js
 var source []byte
 
-// Handler serves the module to any origin. Mount it beside the API: by default, a module
-// loaded from PREFIX/fanfare.js connects to PREFIX/v1 on the same host. Browsers revalidate
-// it by ETag on every load, so server upgrades take effect immediately. Methods other than
-// GET and HEAD get status 405.
+// Handler serves the JavaScript module fanfare.js to any origin. Mount the handler under
+// the same path prefix as the HTTP API: by default, a module loaded from
+// PREFIX/fanfare.js connects to PREFIX/v1 on the same host. Browsers revalidate the
+// module by ETag on every load, so server upgrades take effect immediately. Methods other
+// than GET and HEAD get status 405.
 func Handler() http.Handler {
+	// Let the module derive the server's address from its own URL. The source leaves
+	// moduleURL unset, because a bundled copy may be hosted elsewhere.
 	module := bytes.Replace(source, []byte("moduleURL = undefined"), []byte("moduleURL = import.meta.url"), 1)
 	sum := sha256.Sum256(module)
 	etag := `"` + hex.EncodeToString(sum[:16]) + `"`

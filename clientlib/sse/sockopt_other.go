@@ -7,4 +7,5 @@ import (
 	"time"
 )
 
+// setUserTimeout does nothing, because TCP_USER_TIMEOUT is specific to Linux.
 func setUserTimeout(*net.TCPConn, time.Duration) {}

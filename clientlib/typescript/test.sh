@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Builds the client and tests it against the server binary in FANFARE_BIN. If that is
-# unset, it builds the server first. FANFARE_TEST_REPORTER sets node's --test-reporter.
+# Builds the client and tests it against the server binary in FANFARE_BIN. If FANFARE_BIN
+# is unset, this script builds the server first. FANFARE_TEST_REPORTER sets node's
+# --test-reporter.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 ./setup.sh

@@ -20,6 +20,8 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(browsertest.Run(postgresMain{m})) }
 
+// postgresMain wraps testing.M so that the PostgreSQL setup runs inside the browser
+// setup.
 type postgresMain struct{ m *testing.M }
 
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
@@ -37,21 +39,22 @@ func TestDashboard_MatchesTable(t *testing.T) {
 
 	conn := pgtest.Dial(t, cfg.database)
 	const (
-		stored = `select string_agg(status || ' ' || left(item, 20), ',' order by status <> 'placed', status, id desc) from shop.orders`
-		shown  = `[...document.querySelectorAll('li b')].map((b) => b.closest('section').id + ' ' + b.textContent.slice(0, 20)).join()`
+		storedOrdersSQL = `select string_agg(status || ' ' || left(item, 20), ',' order by status <> 'placed', status, id desc) from shop.orders`
+		shownOrdersJS   = `[...document.querySelectorAll('li b')].map((b) => b.closest('section').id + ' ' + b.textContent.slice(0, 20)).join()`
 	)
 	for _, step := range []struct {
-		sql       string
-		snapshots int
+		sql           string
+		wantSnapshots int // total number of times that the page has fetched /snapshot
 	}{
 		{`insert into shop.orders (customer, item, cents) values ('Ann', '<i>Tuba</i>', 100)`, 1},
 		{`begin; delete from shop.orders; rollback; update shop.orders set status = 'paid' where status = 'placed'`, 1},
 		{`delete from shop.orders where status = 'shipped'`, 1},
+		// This row is too large for a frame, so the page must load a new snapshot.
 		{`update fanfare.settings set max_frame_bytes = 2048; update shop.orders set item = repeat('x', 2048) where customer = 'Ann'`, 2},
 	} {
 		pgtest.Exec(t, conn, step.sql)
 		var want string
-		require.NoError(t, conn.QueryRow(t.Context(), stored).Scan(&want))
-		page.Wait(step.sql, fmt.Sprintf("%s === %q && performance.getEntriesByName(origin + '/snapshot').length === %d", shown, want, step.snapshots), shown)
+		require.NoError(t, conn.QueryRow(t.Context(), storedOrdersSQL).Scan(&want))
+		page.Wait(step.sql, fmt.Sprintf("%s === %q && performance.getEntriesByName(origin + '/snapshot').length === %d", shownOrdersJS, want, step.wantSnapshots), shownOrdersJS)
 	}
 }

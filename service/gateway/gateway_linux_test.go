@@ -9,15 +9,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// recordingListener keeps the connection that it accepted last.
+// recordingListener records the most recently accepted connection.
 type recordingListener struct {
 	net.Listener
-	last net.Conn
+	lastConn net.Conn
 }
 
 func (l *recordingListener) Accept() (_ net.Conn, err error) {
-	l.last, err = l.Listener.Accept()
-	return l.last, err
+	l.lastConn, err = l.Listener.Accept()
+	return l.lastConn, err
 }
 
 func TestGateway_SetsTCPUserTimeout(t *testing.T) {
@@ -32,7 +32,7 @@ func TestGateway_SetsTCPUserTimeout(t *testing.T) {
 			require.NoError(t, err)
 			defer conn.Close()
 
-			socket, err := lis.last.(*net.TCPConn).File()
+			socket, err := lis.lastConn.(*net.TCPConn).File()
 			require.NoError(t, err)
 			defer socket.Close()
 			milliseconds, err := unix.GetsockoptInt(int(socket.Fd()), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT)

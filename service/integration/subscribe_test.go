@@ -21,7 +21,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestSubscribe_ReceivesFramePublishedRightAfterAck(t *testing.T) {
+func TestSubscribe_ReceivesFramePublishedRightAfterSubscribed(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, noResync)
 		for i := range testenv.Scale(40, 300) {
@@ -39,9 +39,10 @@ func TestSubscribe_RacesWithPublish(t *testing.T) {
 		clients := []fanfarev1.FanfareServiceClient{fx.replicaB.Client, sessionClient(t, fx.replicaB)}
 		concurrently(t, 10, func(worker int) error {
 			for round := range testenv.Scale(12, 100) {
-				// Each stream is used twice: first new, then resident in the hub.
+				// Each stream is used for two rounds. It is new in the first round, and
+				// already in the replica's memory in the second.
 				s, sequence := nthStream(1000*worker+round/2), uint64(1+round%2)
-				published := async(func() error {
+				publishResult := async(func() error {
 					time.Sleep(rand.N(3 * time.Millisecond))
 					return fx.tryPublish(durable(s, "x"))
 				})
@@ -49,7 +50,7 @@ func TestSubscribe_RacesWithPublish(t *testing.T) {
 				if err != nil {
 					return err
 				}
-				if err := errors.Join(sub.skipTo(sequence), <-published); err != nil {
+				if err := errors.Join(sub.skipTo(sequence), <-publishResult); err != nil {
 					return err
 				}
 				sub.cancel()
@@ -59,8 +60,9 @@ func TestSubscribe_RacesWithPublish(t *testing.T) {
 	})
 }
 
-// The database finds no frames, new frames commit, and only then does the stale query
-// result reach the replica.
+// A subscriber must receive frames that commit while its stream is being loaded. The
+// proxy holds back the load query's result until new frames have committed, so the result
+// is stale when it reaches the replica.
 func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
@@ -68,15 +70,15 @@ func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 	head := fx.publish(durable(nthStream(1), "head"))
 	for i, request := range []*fanfarev1.SubscribeRequest{fromOldest(nthStream(0)), after(nthStream(1), head)} {
 		s := nthStream(i)
-		queried := proxy.HoldReply(s.Channel)
+		querySent := proxy.HoldReply(s.Channel)
 		var sub *subscription
-		subscribed := async(func() (err error) {
+		subscribeResult := async(func() (err error) {
 			sub, err = fx.trySubscribe(fx.ctx, fx.replicaB.Client, request)
 			return err
 		})
 		select {
-		case <-queried:
-		case err := <-subscribed:
+		case <-querySent:
+		case err := <-subscribeResult:
 			t.Fatalf("Subscribe returned without loading the stream: %v", err)
 		}
 		testenv.Eventually(t, "the load query to finish", func() bool {
@@ -85,7 +87,7 @@ func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 		})
 		fx.publishN(s, 3, 0)
 		proxy.Restore()
-		require.NoError(t, <-subscribed)
+		require.NoError(t, <-subscribeResult)
 		sub.requirePayloads("0", "1", "2")
 		fx.requireMarkerNext(s, sub)
 	}
@@ -100,7 +102,7 @@ func TestSubscribe_WaitsForListener(t *testing.T) {
 	fx.awaitListening(false)
 
 	var sub *subscription
-	subscribed := async(func() (err error) {
+	subscribeResult := async(func() (err error) {
 		sub, err = fx.trySubscribe(fx.ctx, fx.replicaB.Client, live(testStream))
 		return err
 	})
@@ -110,12 +112,12 @@ func TestSubscribe_WaitsForListener(t *testing.T) {
 	require.Contains(t, []codes.Code{codes.DeadlineExceeded, codes.Unavailable}, status.Code(err))
 
 	proxy.Restore()
-	require.NoError(t, <-subscribed)
+	require.NoError(t, <-subscribeResult)
 	fx.requireMarkerNext(testStream, sub)
 	fx.awaitSubscribers(1)
 }
 
-// Half of the calls time out within milliseconds, which must not affect the others.
+// Half of the calls time out within milliseconds, which must not affect the other calls.
 func TestSubscribe_BurstAtStartup(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newFixture(t, db)
@@ -140,8 +142,8 @@ func TestSubscribe_BurstAtStartup(t *testing.T) {
 func TestSubscribe_ReplayPrecedesLiveFrames(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.TailFrames, c.Hub.PageFrames = 50, 50 })
-		const stored = 200
-		fx.publishN(testStream, stored, 4000)
+		const storedFrames = 200
+		fx.publishN(testStream, storedFrames, 4000)
 		sub := fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(testStream))
 		sub.requireSequences(1, 10)
 
@@ -151,32 +153,32 @@ func TestSubscribe_ReplayPrecedesLiveFrames(t *testing.T) {
 			fx.publish(durable(testStream, strconv.Itoa(2*i+1)))
 		}
 		sub.awaitCaughtUp()
-		require.GreaterOrEqual(t, sub.position.Sequence, uint64(stored))
-		sub.requireSequences(11, stored)
+		require.GreaterOrEqual(t, sub.position.Sequence, uint64(storedFrames))
+		sub.requireSequences(11, storedFrames)
 		sub.requirePayloads(generate(20, strconv.Itoa)...)
 		fx.requireMarkerNext(testStream, sub)
-		require.Len(t, sub.notices, 1)
+		require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 	})
 }
 
 func TestSubscribe_ConcurrentPublishersShareOneOrder(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		rec := fx.startRecording()
+		recorder := fx.startRecording()
 		for i := range 4 {
-			rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient, ReconnectEvery: time.Duration(i) * 100 * time.Millisecond})
+			recorder.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient, ReconnectEvery: time.Duration(i) * 100 * time.Millisecond})
 		}
-		concurrently(t, 16, func(p int) error {
+		concurrently(t, 16, func(publisher int) error {
 			for i := range testenv.Scale(15, 250) {
 				// Every other frame is too large to inline in a NOTIFY.
-				if _, err := rec.publisher(p).Publish(fx.ctx, durable(testStream, padded(1000*p+i, i%2*9000))); err != nil {
+				if _, err := recorder.publisher(publisher).Publish(fx.ctx, durable(testStream, padded(1000*publisher+i, i%2*9000))); err != nil {
 					return err
 				}
 			}
 			return nil
 		})
-		rec.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient})
-		rec.finish()
+		recorder.follow(testStream, servicetest.FollowerConfig{Client: fx.randomClient})
+		recorder.finish()
 	})
 }
 
@@ -213,7 +215,8 @@ func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
 	})
 }
 
-// A compressor that buffered small messages would delay each frame until the next one.
+// Each frame must arrive immediately. A compressor that buffered small messages would
+// hold a frame back until the next frame was published.
 func TestSubscribe_GzipClient(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))

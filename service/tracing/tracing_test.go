@@ -20,10 +20,11 @@ import (
 )
 
 const (
-	traceID    = "11111111111111111111111111111111"
-	sampled    = "00-" + traceID + "-1111111111111111-01"
-	unsampled  = "00-" + traceID + "-1111111111111111-00"
-	otherTrace = "00-22222222222222222222222222222222-2222222222222222-01"
+	traceID = "11111111111111111111111111111111"
+	// W3C traceparent values. The last field is 01 if the trace is sampled.
+	sampledParent    = "00-" + traceID + "-1111111111111111-01"
+	unsampledParent  = "00-" + traceID + "-1111111111111111-00"
+	otherTraceParent = "00-22222222222222222222222222222222-2222222222222222-01"
 )
 
 type fakeBackend struct {
@@ -37,26 +38,26 @@ func (b *fakeBackend) PublishBatch(_ context.Context, batch []backlog.Publicatio
 }
 
 func TestPropagation(t *testing.T) {
-	full := map[string]string{}
+	maxHeaders := map[string]string{}
 	for i := range backlog.MaxHeaders {
-		full[strconv.Itoa(i)] = ""
+		maxHeaders[strconv.Itoa(i)] = ""
 	}
 	for name, test := range map[string]struct {
-		metadata     string
-		headers      map[string]string
-		payloadBytes int
-		added        string // a pattern for the added traceparent; empty if the headers must not change
-		spans, links int
+		metadata             string // the traceparent in the RPC's metadata
+		headers              map[string]string
+		payloadBytes         int
+		wantTraceparent      string // a pattern for the added traceparent; empty if the headers must not change
+		wantSpans, wantLinks int
 	}{
-		"metadata":           {metadata: sampled, headers: map[string]string{"a": "b"}, added: traceID + "-.*-01", spans: 2},
-		"unsampled caller":   {metadata: unsampled, added: traceID + "-.*-00"},
-		"unsampled root":     {},
-		"header":             {headers: map[string]string{traceparent: sampled}, spans: 1},
-		"different traces":   {metadata: sampled, headers: map[string]string{traceparent: otherTrace}, spans: 2, links: 1},
-		"malformed header":   {metadata: sampled, headers: map[string]string{traceparent: "x"}, spans: 2},
-		"header count limit": {metadata: sampled, headers: full, spans: 2},
-		"header size limit":  {metadata: sampled, headers: map[string]string{"a": strings.Repeat("x", backlog.MaxHeaderBytes-1)}, spans: 2},
-		"batch size limit":   {metadata: sampled, payloadBytes: backlog.MaxBatchBytes - 1, spans: 2},
+		"trace in metadata":     {metadata: sampledParent, headers: map[string]string{"a": "b"}, wantTraceparent: traceID + "-.*-01", wantSpans: 2},
+		"unsampled caller":      {metadata: unsampledParent, wantTraceparent: traceID + "-.*-00"},
+		"no incoming trace":     {},
+		"trace in frame header": {headers: map[string]string{traceparent: sampledParent}, wantSpans: 1},
+		"different traces":      {metadata: sampledParent, headers: map[string]string{traceparent: otherTraceParent}, wantSpans: 2, wantLinks: 1},
+		"malformed header":      {metadata: sampledParent, headers: map[string]string{traceparent: "x"}, wantSpans: 2},
+		"header count limit":    {metadata: sampledParent, headers: maxHeaders, wantSpans: 2},
+		"header size limit":     {metadata: sampledParent, headers: map[string]string{"a": strings.Repeat("x", backlog.MaxHeaderBytes-1)}, wantSpans: 2},
+		"batch size limit":      {metadata: sampledParent, payloadBytes: backlog.MaxBatchBytes - 1, wantSpans: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			spans, backend := tracetest.NewSpanRecorder(), &fakeBackend{}
@@ -72,20 +73,20 @@ func TestPropagation(t *testing.T) {
 				})
 			require.NoError(t, err)
 
-			if got := backend.stored[0].Headers; test.added == "" {
+			if got := backend.stored[0].Headers; test.wantTraceparent == "" {
 				require.Equal(t, test.headers, got)
 			} else {
-				require.Regexp(t, test.added, got[traceparent])
+				require.Regexp(t, test.wantTraceparent, got[traceparent])
 				require.Equal(t, "k=v", got["tracestate"])
-				require.Len(t, got, len(test.headers)+2)
+				require.Len(t, got, len(test.headers)+2, "only traceparent and tracestate may be added")
 			}
-			require.Len(t, spans.Ended(), test.spans)
+			require.Len(t, spans.Ended(), test.wantSpans)
 			links := 0
 			for _, span := range spans.Ended() {
 				require.Equal(t, traceID, span.SpanContext().TraceID().String())
 				links += len(span.Links())
 			}
-			require.Equal(t, test.links, links)
+			require.Equal(t, test.wantLinks, links)
 		})
 	}
 }
@@ -93,17 +94,17 @@ func TestPropagation(t *testing.T) {
 func TestUnaryInterceptor_SelectsCallsAndRecordsErrors(t *testing.T) {
 	spans := tracetest.NewSpanRecorder()
 	provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
-	traced := metadata.NewIncomingContext(t.Context(), metadata.Pairs(traceparent, sampled))
+	tracedCtx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(traceparent, sampledParent))
 	call := func(ctx context.Context, method string) {
 		_, err := UnaryInterceptor(provider)(ctx, nil, &grpc.UnaryServerInfo{FullMethod: method},
 			func(context.Context, any) (any, error) { return nil, backlog.ErrUnavailable })
 		require.ErrorIs(t, err, backlog.ErrUnavailable)
 	}
-	call(traced, grpc_health_v1.Health_Check_FullMethodName)
+	call(tracedCtx, grpc_health_v1.Health_Check_FullMethodName)
 	call(t.Context(), fanfarev1.FanfareService_GetStream_FullMethodName)
-	require.Empty(t, spans.Ended())
+	require.Empty(t, spans.Ended(), "health checks and calls without trace metadata must not be traced")
 
-	call(traced, fanfarev1.FanfareService_GetStream_FullMethodName)
+	call(tracedCtx, fanfarev1.FanfareService_GetStream_FullMethodName)
 	_, err := WrapBackend(&fakeBackend{}, provider).PublishBatch(t.Context(), nil)
 	require.Error(t, err)
 	require.Len(t, spans.Ended(), 2)

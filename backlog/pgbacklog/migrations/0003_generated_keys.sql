@@ -1,8 +1,12 @@
 -- Version 3 keeps the idempotency keys that clients generate for only 15 minutes.
 --
--- Their "created" time is backdated, so that the periodic cleanup finds them through the existing
--- index. Building another index would block publishers while it scans the table. keep_until
--- is set only for these keys, and protects them if idempotency_window is then shortened.
+-- The periodic cleanup deletes keys whose "created" time is older than
+-- idempotency_window. Generated keys get a backdated "created" time, so that the cleanup
+-- finds them after 15 minutes through the existing index. This avoids building another
+-- index, which would block publishers.
+--
+-- keep_until is set only for generated keys and holds their real expiry time. It prevents
+-- early deletion if idempotency_window is shortened later.
 --
 -- The CHECK constraint is dropped because callers already validate the key, and PostgreSQL
 -- compiled the constraint again for every INSERT.

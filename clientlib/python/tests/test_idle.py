@@ -23,7 +23,7 @@ IDLE_TIMEOUT = 0.6
 
 
 class StallingService(rpc.FanfareServiceServicer):
-    """Stalls the first call, optionally after Subscribed.
+    """Stalls the first call, after sending a Subscribed notice if sends_subscribed is set.
 
     Later calls send one frame, then only heartbeats until the idle timeout has passed, and
     then a second frame.
@@ -33,12 +33,12 @@ class StallingService(rpc.FanfareServiceServicer):
         self.sends_subscribed = sends_subscribed
         self.calls = 0
         self.stop = threading.Event()
-        self.ended = threading.Event()
+        self.first_call_ended = threading.Event()
 
     def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
         self.calls += 1
         if self.calls == 1:
-            context.add_callback(self.ended.set)
+            context.add_callback(self.first_call_ended.set)
             if self.sends_subscribed:
                 yield subscribed(0)
             self.stop.wait(TIMEOUT)
@@ -71,7 +71,7 @@ class IdleTest(unittest.IsolatedAsyncioTestCase):
                         self.assertEqual(error.code, grpc.StatusCode.UNAVAILABLE)
                         self.assertIn("idle timeout", error.message)
                     self.assertEqual(next_event(subscription, Frame).payload, b"1")
-                    self.assertTrue(servicer.ended.wait(TIMEOUT))
+                    self.assertTrue(servicer.first_call_ended.wait(TIMEOUT))
                     # Heartbeats keep the second call alive.
                     self.assertEqual(next_event(subscription, Frame).payload, b"2")
                     self.assertEqual(servicer.calls, 2)
@@ -107,23 +107,23 @@ class IdleTest(unittest.IsolatedAsyncioTestCase):
                 self.fail("the idle timeout did not fire")
             self.assertEqual(servicer.calls, 1)
 
-    def test_applies_only_while_reading(self) -> None:
+    def test_idle_timeout_applies_only_while_reading(self) -> None:
         servicer = self.serve(sends_subscribed=True)
         with Client(self.target, backoff=(0.01, 0.01), idle_timeout=IDLE_TIMEOUT) as client:
-            unread = client.subscribe("c", "unread")
-            next_event(unread, Subscribed)
-            reading = client.subscribe("c", "reading", Start.after("7-4"))
-            self.assertEqual(next_event(reading, Frame).payload, b"5")
-            self.assertEqual(next_event(reading, Frame).payload, b"6")  # arrives after the timeout
-            self.assertFalse(servicer.ended.is_set())
+            unread_sub = client.subscribe("c", "unread")
+            next_event(unread_sub, Subscribed)
+            active_sub = client.subscribe("c", "reading", Start.after("7-4"))
+            self.assertEqual(next_event(active_sub, Frame).payload, b"5")
+            self.assertEqual(next_event(active_sub, Frame).payload, b"6")  # takes longer than IDLE_TIMEOUT
+            self.assertFalse(servicer.first_call_ended.is_set())
 
     def test_close_stops_watchdog_thread(self) -> None:
-        def watchdogs() -> int:
+        def count_watchdogs() -> int:
             return sum(thread.name == "fanfare-idle" for thread in threading.enumerate())
 
         self.serve(sends_subscribed=True)
-        before = watchdogs()
+        initial_count = count_watchdogs()
         with Client(self.target, idle_timeout=10 * TIMEOUT) as client:
             next_event(client.subscribe("c", "s"), Subscribed)
-            self.assertEqual(watchdogs(), before + 1)
-        eventually("the thread ends with the client", lambda: watchdogs() <= before)
+            self.assertEqual(count_watchdogs(), initial_count + 1)
+        eventually("the watchdog thread exits", lambda: count_watchdogs() <= initial_count)

@@ -13,8 +13,8 @@ const permanentCodes: ReadonlySet<Code> = new Set([
 
 /** Reports whether subscribing again would fail with the same error. */
 export function isPermanent(error: FanfareError): boolean {
-  // Other RESOURCE_EXHAUSTED errors, such as a slow subscriber or overload, are
-  // transient.
+  // RESOURCE_EXHAUSTED is permanent only with the reason LIMIT_REACHED and no retry
+  // delay. Its other causes, such as a slow subscriber or overload, are transient.
   return permanentCodes.has(error.code) || (error.reason === 'LIMIT_REACHED' && error.retryIn === undefined);
 }
 
@@ -59,7 +59,7 @@ export class Backoff {
     this.#random = random;
   }
 
-  /** Returns the next delay in milliseconds, added to the server's requested delay. */
+  /** Returns the next delay in milliseconds: the server's requested delay (retryIn) plus a random backoff. */
   next(retryIn = 0): number {
     const bound = Math.min(this.#max, this.#min * 2 ** this.#attempts++);
     return retryIn + this.#random() * bound;
@@ -88,15 +88,16 @@ export function sleep(milliseconds: number, signal: AbortSignal): Promise<void> 
 }
 
 // The server keeps a generated idempotency key for 15 minutes, after which a retry could
-// store the frame again.
-const generatedKeyMs = 600_000;
+// store the frame again. Retries stop after 10 minutes to leave a safety margin.
+const generatedKeyRetryMs = 600_000;
 
-/** Returns a function that throws once a key generated now must no longer be sent. */
+/** Returns a function that throws if it is called generatedKeyRetryMs or more from now. */
 function keyExpiryCheck(): () => void {
-  // The monotonic clock stops during a system suspend, and the wall clock can be set back.
+  // Check both clocks: the monotonic clock stops during a system suspend, and the wall
+  // clock can be set back.
   const [monotonic, wall] = [performance.now(), Date.now()];
   return () => {
-    if (Math.max(performance.now() - monotonic, Date.now() - wall) >= generatedKeyMs) {
+    if (Math.max(performance.now() - monotonic, Date.now() - wall) >= generatedKeyRetryMs) {
       throw new FanfareError('DEADLINE_EXCEEDED', 'publish retries timed out after 10 minutes; set idempotencyKey to retry for longer');
     }
   };
@@ -133,7 +134,7 @@ export interface RetryOptions {
 export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly, generatedKey, tryRefresh, backoff, timeout, signals }: RetryOptions): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort();
-  const timer = setTimeout(abort, Math.min(timeout, generatedKey ? generatedKeyMs : maxTimerMs));
+  const timer = setTimeout(abort, Math.min(timeout, generatedKey ? generatedKeyRetryMs : maxTimerMs));
   const checkKey = generatedKey ? keyExpiryCheck() : undefined;
   const cleanups = signals.map((signal) => onAbort(signal, abort));
   let maybeExecuted = false;
@@ -169,8 +170,9 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
   }
 }
 
-// These codes prove that no earlier attempt succeeded either: the request is invalid, or
-// the server looked up the idempotency key before rejecting it.
+// These codes prove that neither this attempt nor an earlier attempt took effect. Either
+// the request is invalid, or the server checked the idempotency key for an earlier
+// success before it rejected the request.
 const definitiveCodes: ReadonlySet<Code> = new Set(['INVALID_ARGUMENT', 'ALREADY_EXISTS', 'ABORTED', 'FAILED_PRECONDITION']);
 
 function outcomeUnknown(failure: FanfareError): FanfareError {

@@ -3,21 +3,22 @@ const dollars = new Intl.NumberFormat('en-US', { style: 'currency', currency: 'U
 const cards = new WeakMap();
 let pendingDraw;
 
-// Draws at most once per animation frame, however many changes arrive.
+// Draws at most once per animation frame, no matter how many changes arrive.
 export function render(orders) {
   cancelAnimationFrame(pendingDraw);
   pendingDraw = requestAnimationFrame(() => {
     const newestFirst = [...orders.values()].sort((a, b) => b.id - a.id);
     for (const column of document.querySelectorAll('section')) {
-      const rows = newestFirst.filter((order) => order.status === column.id);
-      column.querySelector('.count').textContent = rows.length.toLocaleString('en-US');
-      column.querySelector('.total').textContent = dollars.format(rows.reduce((sum, order) => sum + order.cents, 0) / 100);
-      column.querySelector('ul').replaceChildren(...rows.slice(0, maxCards).map(cardFor));
+      const columnOrders = newestFirst.filter((order) => order.status === column.id);
+      column.querySelector('.count').textContent = columnOrders.length.toLocaleString('en-US');
+      column.querySelector('.total').textContent = dollars.format(columnOrders.reduce((sum, order) => sum + order.cents, 0) / 100);
+      column.querySelector('ul').replaceChildren(...columnOrders.slice(0, maxCards).map(cardFor));
     }
   });
 }
 
-// Each version of an order gets a new card, which is highlighted briefly.
+// Cards are cached per order object. An update replaces the object, so a changed order
+// gets a new card, which is highlighted briefly.
 function cardFor(order) {
   if (!cards.has(order)) {
     const card = document.importNode(document.querySelector('#card').content.firstElementChild, true);

@@ -8,8 +8,9 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// slots limits concurrent operations per owner. Each owner has a semaphore of the given
-// size, which exists only while it is in use.
+// slots limits each owner (a connection, an authenticated identity or the whole server)
+// to size concurrent operations. An owner's semaphore is created on demand and deleted
+// when no goroutine holds or awaits it.
 type slots struct {
 	size int64
 
@@ -30,12 +31,12 @@ type ownerSlots struct {
 
 // run calls fn while holding one of owner's slots. It returns a gRPC error if ctx ends first.
 func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error {
-	owned := s.addUsers(owner, 1)
+	sem := s.addUsers(owner, 1)
 	defer s.addUsers(owner, -1)
-	if err := owned.Acquire(ctx, 1); err != nil {
+	if err := sem.Acquire(ctx, 1); err != nil {
 		return status.FromContextError(err).Err()
 	}
-	defer owned.Release(1)
+	defer sem.Release(1)
 	return fn()
 }
 
@@ -46,13 +47,13 @@ func (s *slots) addUsers(owner slotOwner, n int) *ownerSlots {
 	if s.owners == nil {
 		s.owners = make(map[slotOwner]*ownerSlots)
 	}
-	owned := s.owners[owner]
-	if owned == nil {
-		owned = &ownerSlots{Weighted: semaphore.NewWeighted(s.size)}
-		s.owners[owner] = owned
+	sem := s.owners[owner]
+	if sem == nil {
+		sem = &ownerSlots{Weighted: semaphore.NewWeighted(s.size)}
+		s.owners[owner] = sem
 	}
-	if owned.users += n; owned.users == 0 {
+	if sem.users += n; sem.users == 0 {
 		delete(s.owners, owner)
 	}
-	return owned
+	return sem
 }

@@ -14,14 +14,16 @@ import (
 	"github.com/fanfare-io/fanfare/service/replica"
 )
 
-// MonitoringConfig configures metrics, and the private address for metrics, probes and profiles.
+// MonitoringConfig configures how metrics, health probes and pprof profiles are served.
 type MonitoringConfig struct {
-	// Address is HOST:PORT or unix:///PATH. It has neither TLS nor authentication. If it
-	// is empty, the gateway serves /metrics.
+	// Address is the HOST:PORT or unix:///PATH of a private HTTP listener, which has
+	// neither TLS nor authentication. If Address is empty, the public HTTP gateway serves
+	// /metrics instead.
 	Address string
 	// Pprof serves /debug/pprof/ on Address.
 	Pprof bool
-	// ServerCertificates and ClientCertificates, if not nil, have their expiry exported as a metric.
+	// ServerCertificates and ClientCertificates are optional. Their expiry times are
+	// exported as metrics.
 	ServerCertificates, ClientCertificates *Certificates
 }
 
@@ -33,8 +35,8 @@ func (c MonitoringConfig) publicHandler(metrics http.Handler) http.Handler {
 	return metrics
 }
 
-// start registers the certificate metrics and serves the private address, if there is one,
-// until lifecycle stops.
+// start registers the certificate metrics. If Address is set, it also starts an HTTP
+// server there, which runs until lifecycle stops.
 func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycle, registry *metrics.Registry, health http.Handler, logger *slog.Logger) error {
 	registry.AddCertificates(c.ServerCertificates.expiry, c.ClientCertificates.expiry)
 	if c.Address == "" {
@@ -48,7 +50,7 @@ func (c MonitoringConfig) start(ctx context.Context, lifecycle *replica.Lifecycl
 	server := &http.Server{
 		Handler:      c.routes(registry, health),
 		ReadTimeout:  10 * time.Second,
-		WriteTimeout: 30 * time.Second, // pprof adds the duration of a profile
+		WriteTimeout: 30 * time.Second, // pprof extends this timeout by the profile's duration
 		IdleTimeout:  90 * time.Second,
 		ErrorLog:     slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
 	}

@@ -18,7 +18,7 @@ export interface Listing {
   rows: Row[];
   /** The next page token; empty on the last page. */
   next: string;
-  /** True if a search stopped at a limit. */
+  /** True if a search stopped early because it reached maxMatches or maxSearchPages. */
   truncated: boolean;
   /** The number of streams that a search scanned. */
   searched: number;
@@ -31,15 +31,15 @@ export const listingError = signal('');
 let counters = new Map<string, Counter>();
 
 function setListing(streams: Stream[], rest: Omit<Listing, 'rows'>) {
-  const kept = new Map<string, Counter>();
+  const nextCounters = new Map<string, Counter>();
   const rows = streams.map((stream) => {
     const key = streamKey(stream);
     const counter = counters.get(key) ?? new Counter();
     counter.record(sequenceOf(stream.head));
-    kept.set(key, counter);
+    nextCounters.set(key, counter);
     return { stream, counter };
   });
-  counters = kept;
+  counters = nextCounters;
   batch(() => {
     listing.value = { rows, ...rest };
     listingError.value = '';
@@ -61,7 +61,7 @@ function withErrorReporting(load: Loader): Loader {
   };
 }
 
-/** Loads one page of streams, optionally limited to a channel. */
+/** Returns a loader for one page of streams, optionally limited to a channel. */
 export function pageLoader(channel: string, pageToken: string): Loader {
   return withErrorReporting(async (abortSignal) => {
     const page = await listStreams({ channel, size: pageSize, token: pageToken }, abortSignal);
@@ -72,12 +72,12 @@ export function pageLoader(channel: string, pageToken: string): Loader {
 }
 
 /**
- * Loads streams whose channel or scope contains `text`. The first call scans the list;
- * later calls refresh only the matches.
+ * Returns a loader for streams whose channel or scope contains `text`. Its first call scans
+ * the list; later calls refresh only the matches.
  */
 export function searchLoader(text: string): Loader {
-  const needle = text.toLowerCase();
-  let found: Stream[] | undefined;
+  const lowerCaseText = text.toLowerCase();
+  let matchedStreams: Stream[] | undefined;
   let truncated = false;
   let searched = 0;
 
@@ -87,40 +87,40 @@ export function searchLoader(text: string): Loader {
     for (let pages = 0; pages < maxSearchPages; pages++) {
       const page = await listStreams({ size: maxPageSize, token: pageToken }, abortSignal);
       searched += page.streams.length;
-      matches.push(...page.streams.filter((s) => matchesText(s, needle)));
+      matches.push(...page.streams.filter((s) => matchesText(s, lowerCaseText)));
       pageToken = page.next;
       if (pageToken === '' || matches.length > maxMatches) {
         break;
       }
     }
     truncated = pageToken !== '' || matches.length > maxMatches;
-    found = matches.slice(0, maxMatches);
+    matchedStreams = matches.slice(0, maxMatches);
   };
 
   return withErrorReporting(async (abortSignal) => {
-    if (!found) {
+    if (!matchedStreams) {
       searched = 0;
       await search(abortSignal);
     } else {
-      found = await refetch(found, abortSignal);
+      matchedStreams = await refetch(matchedStreams, abortSignal);
     }
     if (!abortSignal.aborted) {
-      setListing(found!, { next: '', truncated, searched });
+      setListing(matchedStreams!, { next: '', truncated, searched });
     }
   });
 }
 
-function matchesText(s: Stream, needle: string): boolean {
-  return s.channel.toLowerCase().includes(needle) || (s.scope ?? '').toLowerCase().includes(needle);
+function matchesText(s: Stream, lowerCaseText: string): boolean {
+  return s.channel.toLowerCase().includes(lowerCaseText) || (s.scope ?? '').toLowerCase().includes(lowerCaseText);
 }
 
-/** Refetches streams, three at a time, and drops deleted ones. */
+/** Refetches streams, three at a time, and omits streams that no longer exist. */
 async function refetch(streams: Stream[], abortSignal: AbortSignal): Promise<Stream[]> {
-  const out: (Stream | undefined)[] = new Array(streams.length);
-  let next = 0;
-  const work = async () => {
-    for (let i = next++; i < streams.length; i = next++) {
-      out[i] = await getStream(streamName(streams[i]!), abortSignal).catch((err: unknown) => {
+  const results: (Stream | undefined)[] = new Array(streams.length);
+  let nextIndex = 0;
+  const fetchRemaining = async () => {
+    for (let i = nextIndex++; i < streams.length; i = nextIndex++) {
+      results[i] = await getStream(streamName(streams[i]!), abortSignal).catch((err: unknown) => {
         if (err instanceof ApiError && err.status === 404) {
           return undefined;
         }
@@ -128,6 +128,6 @@ async function refetch(streams: Stream[], abortSignal: AbortSignal): Promise<Str
       });
     }
   };
-  await Promise.all([work(), work(), work()]);
-  return out.filter((s) => s !== undefined);
+  await Promise.all([fetchRemaining(), fetchRemaining(), fetchRemaining()]);
+  return results.filter((s) => s !== undefined);
 }
