@@ -50,10 +50,11 @@ var (
 	ErrNotContiguous = errors.New("received frames are not contiguous")
 	// ErrStreamLimit means that a call was not sent because the connection has reached
 	// the peer's limit on concurrent HTTP/2 streams, which is often 100 at a proxy. Each
-	// subscription occupies a stream unless the client uses [WithSession]. Subscriptions
-	// report this error in an [Interrupted] event after 5 s and retry. [Client.Publish]
-	// returns it when an attempt times out, and a [Publisher] stops with it after one
-	// retry.
+	// subscription occupies an HTTP/2 stream unless the client uses [WithSession].
+	//
+	// Subscriptions report this error in an [Interrupted] event after 5 s and retry.
+	// [Client.Publish] returns it when an attempt times out. A [Publisher] retries once and
+	// then stops with this error.
 	ErrStreamLimit = errors.New("HTTP/2 concurrent stream limit reached on the connection; use clientlib.WithSession, or raise the limit of the proxy or server")
 	// ErrRetryTimeout means that a frame with a generated idempotency key was not
 	// acknowledged within 10 minutes, including any time that the system was suspended.
@@ -63,8 +64,9 @@ var (
 	ErrClosed = errors.New("client or publisher is closed")
 	// ErrStreamSealed means that a frame was rejected because its stream is sealed.
 	ErrStreamSealed = errors.New("stream is sealed")
-	// ErrStreamIncomplete means that a [Publisher] did not send a sealing frame because an
-	// earlier frame failed. To seal anyway, use [Client.Publish] or [Client.SealStream].
+	// ErrStreamIncomplete means that a [Publisher] did not send a frame that would seal
+	// the stream, because an earlier frame failed. To seal anyway, use
+	// [Client.Publish] or [Client.SealStream].
 	ErrStreamIncomplete = errors.New("stream not sealed because an earlier frame failed")
 	// ErrStreamNotFound means that a stream was never used or has been deleted.
 	ErrStreamNotFound = errors.New("stream not found")
@@ -177,8 +179,8 @@ func errorFromProto(item *fanfarev1.Error) *Error {
 // UTF-8. path is the prefix for field names in the error, such as "frames[1]", or empty
 // for top-level fields.
 //
-// This cannot be left to the server: protobuf fails to marshal such strings, which would
-// abort an RPC shared with other frames or subscriptions.
+// The client must do this check because protobuf cannot marshal invalid UTF-8. A marshaling
+// error would abort the whole RPC, which other frames or subscriptions may share.
 func validateUTF8(path string, fields ...stringField) *Error {
 	for _, f := range fields {
 		if utf8.ValidString(f.value) {
@@ -195,7 +197,7 @@ func validateUTF8(path string, fields ...stringField) *Error {
 type stringField struct{ field, value string }
 
 // isPermanent reports whether reconnecting cannot fix the error. UNAUTHENTICATED counts
-// as permanent, so callers try a token refresh first.
+// as permanent, so callers must try a token refresh before they call isPermanent.
 func (e *Error) isPermanent() bool {
 	switch e.Code {
 	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated,
@@ -208,9 +210,9 @@ func (e *Error) isPermanent() bool {
 	}
 }
 
-// alwaysRetryable reports whether the error is transient and nothing was stored, so a
+// retryableWithoutKey reports whether the error is transient and nothing was stored, so a
 // retry needs no idempotency key.
-func (e *Error) alwaysRetryable() bool {
+func (e *Error) retryableWithoutKey() bool {
 	switch e.Code {
 	case codes.Unavailable:
 		return e.Reason != "" || e.unsent
@@ -237,14 +239,14 @@ func (e *Error) mayHaveStored() bool {
 	}
 }
 
-// maybePoisonFrame reports whether a single frame may have aborted a PublishStream call,
+// mayBeCausedByOneFrame reports whether a single frame may have aborted a PublishStream call,
 // for example by exceeding the gRPC message size limit.
-func (e *Error) maybePoisonFrame() bool {
-	return e.Code != codes.Unauthenticated && !e.unsent && !e.alwaysRetryable() && !e.mayHaveStored()
+func (e *Error) mayBeCausedByOneFrame() bool {
+	return e.Code != codes.Unauthenticated && !e.unsent && !e.retryableWithoutKey() && !e.mayHaveStored()
 }
 
-// provesNotStored reports whether the rejection also rules out that an earlier attempt
-// with the same idempotency key stored the frame.
+// provesNotStored reports whether e proves that the frame was not stored, either by this
+// attempt or by an earlier attempt with the same idempotency key.
 func (e *Error) provesNotStored() bool {
 	switch e.Code {
 	case codes.InvalidArgument, codes.AlreadyExists, codes.Aborted, codes.FailedPrecondition:

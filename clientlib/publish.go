@@ -234,7 +234,7 @@ func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Cont
 		case ctx.Err() != nil, auth.requestRefresh(rpcErr):
 		case errors.Is(rpcErr, ErrStreamLimit):
 			return lastErr
-		case rpcErr.alwaysRetryable(), idempotent && (rpcErr.mayHaveStored() || rpcErr.unsent):
+		case rpcErr.retryableWithoutKey(), idempotent && (rpcErr.mayHaveStored() || rpcErr.unsent):
 			delay = backoff.next(rpcErr.RetryIn)
 		default:
 			return lastErr

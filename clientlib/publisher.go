@@ -583,7 +583,7 @@ func (p *Publisher) handleResponse(r *fanfarev1.PublishStreamResponse) {
 		p.backoff.reset()
 		p.failOvertakenLocked(state, f.id)
 		p.resolveLocked(f, f.toPublished(r.GetPublished()), nil)
-	} else if e := errorFromProto(r.GetError()); e.alwaysRetryable() || f.idempotent() && e.mayHaveStored() {
+	} else if e := errorFromProto(r.GetError()); e.retryableWithoutKey() || f.idempotent() && e.mayHaveStored() {
 		f.rejection, f.maybeStored = e, f.maybeStored || e.mayHaveStored()
 		state.rejected = append(state.rejected, f)
 	} else {
@@ -656,7 +656,7 @@ func (p *Publisher) handleCallError(e *Error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.callError = e
-	if e.maybePoisonFrame() {
+	if e.mayBeCausedByOneFrame() {
 		p.isolatePoisonLocked(e)
 	} else {
 		p.poisonAttempts = 0

@@ -13,10 +13,11 @@ FROM gcr.io/distroless/static-debian13:nonroot
 COPY --from=build /out/fanfare /usr/local/bin/fanfare
 COPY --from=build --chown=65532:65532 /out/lib/ /var/lib/
 COPY LICENSE /usr/share/doc/fanfare/
-# Kubernetes can verify runAsNonRoot only for a numeric user.
+# Kubernetes can verify runAsNonRoot only for a numeric user. 65532 is the base image's
+# "nonroot" user.
 USER 65532:65532
-# The default SQLite store is in /var/lib/fanfare. Listening on all interfaces requires
-# authentication.
+# The default SQLite store is in /var/lib/fanfare. The server listens on all interfaces, so
+# authentication must be configured when the container is run.
 ENV XDG_DATA_HOME=/var/lib FANFARE_GRPC=0.0.0.0:7420 FANFARE_HTTP=0.0.0.0:7480
 EXPOSE 7420 7480
 ENTRYPOINT ["fanfare"]

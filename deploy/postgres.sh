@@ -10,7 +10,7 @@
 # The temporary server trusts all local connections and is deleted when COMMAND exits.
 set -euo pipefail
 
-top=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+repo_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
 fail() {
 	printf 'postgres.sh: %s\n' "$*" >&2
@@ -19,6 +19,8 @@ fail() {
 
 version=${POSTGRES_VERSION:-}
 
+# has_binaries succeeds if directory $1 holds PostgreSQL of the requested version. The
+# pattern matches output such as "postgres (PostgreSQL) 17.2".
 has_binaries() {
 	[ -x "$1/initdb" ] && [ -x "$1/postgres" ] && [[ $("$1/postgres" --version) == *") $version"* ]]
 }
@@ -44,10 +46,10 @@ find_installed() {
 
 # install_from_conda installs PostgreSQL from conda-forge and prints its directory.
 install_from_conda() {
-	local conda prefix=$top/.tools/postgresql$version package='postgresql>=15'
+	local conda prefix=$repo_root/.tools/postgresql$version package='postgresql>=15'
 	[ -z "$version" ] || package=postgresql=$version
 	# If this script runs as root, the server runs as another user, who may be unable to read
-	# the checkout.
+	# the checkout. Install outside the checkout in that case.
 	[ "$(id -u)" != 0 ] || prefix=/var/cache/fanfare/postgresql$version
 	if ! has_binaries "$prefix/bin"; then
 		conda=$(command -v micromamba || command -v mamba || command -v conda) &&
@@ -77,13 +79,13 @@ choose_owner() {
 }
 
 run_with_server() {
-	local bin port=${POSTGRES_PORT:-7432} rc=0
+	local bin port=${POSTGRES_PORT:-7432} exit_code=0
 	bin=$(find_or_install)
 	choose_owner
 	tmp=$(mktemp -d)
 	trap clean_up EXIT
 	chown "$owner" "$tmp"
-	# The owner may have no access to the current directory.
+	# Change directory, because $owner may have no access to the current directory.
 	cd "$tmp"
 	"${as_owner[@]}" "$bin/initdb" -D "$tmp/data" -U postgres --auth=trust --encoding=UTF8 --locale=C --no-sync --no-instructions >"$tmp/initdb.log" 2>&1 ||
 		fail "initdb failed: $(tail -n 3 "$tmp/initdb.log")"
@@ -92,27 +94,28 @@ run_with_server() {
 	set -m
 	"${as_owner[@]}" "$bin/postgres" -D "$tmp/data" -c "port=$port" -c listen_addresses=127.0.0.1 -c unix_socket_directories= \
 		>"$tmp/postgres.log" 2>&1 &
-	server=$!
+	server_pid=$!
 	await_server
-	cd "$top"
+	cd "$repo_root"
 	export FANFARE_STORE="postgres://postgres@127.0.0.1:$port/postgres?sslmode=disable"
 	echo "temporary PostgreSQL: $FANFARE_STORE" >&2
 	"$@" &
-	command=$!
+	command_pid=$!
 	set +m
-	trap 'kill -TERM "$command" 2>/dev/null || true' INT TERM
-	while kill -0 "$command" 2>/dev/null; do
-		rc=0
-		wait "$command" || rc=$?
+	trap 'kill -TERM "$command_pid" 2>/dev/null || true' INT TERM
+	# A trapped signal interrupts wait, so repeat until the command has exited.
+	while kill -0 "$command_pid" 2>/dev/null; do
+		exit_code=0
+		wait "$command_pid" || exit_code=$?
 	done
-	return "$rc"
+	return "$exit_code"
 }
 
 # await_server waits until postmaster.pid reports that the server is ready.
 await_server() {
 	local _
 	for _ in $(seq 300); do
-		if ! kill -0 "$server" 2>/dev/null; then
+		if ! kill -0 "$server_pid" 2>/dev/null; then
 			! grep -q 'could not bind.*Address already in use' "$tmp/postgres.log" ||
 				fail "port $port is in use; set POSTGRES_PORT to another one"
 			fail "PostgreSQL did not start: $(cat "$tmp/postgres.log")"
@@ -126,9 +129,9 @@ await_server() {
 }
 
 clean_up() {
-	if [ -n "${server:-}" ]; then
-		kill -INT "$server" 2>/dev/null || true
-		wait "$server" 2>/dev/null || true
+	if [ -n "${server_pid:-}" ]; then
+		kill -INT "$server_pid" 2>/dev/null || true
+		wait "$server_pid" 2>/dev/null || true
 	fi
 	rm -rf "$tmp"
 }

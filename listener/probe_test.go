@@ -15,12 +15,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// A transaction-mode pooler reports its own PID and drops notifications.
+// A probe is a test NOTIFY that checks whether the LISTEN connection receives notifications.
+// The proxy imitates a transaction-mode pooler, which reports its own PID and drops
+// notifications.
 func TestProbe_DetectsTransactionPooler(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
-	w.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
+	proxy := newWireProxy(t, url)
+	proxy.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 		switch m := m.(type) {
 		case *pgproto3.NotificationResponse:
 			return nil
@@ -29,16 +31,16 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 		}
 		return m
 	})
-	l, err := New(Config{URL: w.url(url), Probe: prober(url), ProbeTimeout: 300 * time.Millisecond})
+	l, err := New(Config{URL: proxy.url(url), Probe: prober(url), ProbeTimeout: 300 * time.Millisecond})
 	require.NoError(t, err)
-	ensured := make(chan error, 1)
-	go func() { _, err := l.Ensure(context.Background(), "a"); ensured <- err }()
+	ensureErr := make(chan error, 1)
+	go func() { _, err := l.Ensure(context.Background(), "a"); ensureErr <- err }()
 	var probeErr *ProbeError
 	err = l.Run(t.Context())
 	require.ErrorAs(t, err, &probeErr)
 	require.ErrorContains(t, err, "pooler in transaction mode")
 	require.ErrorContains(t, err, "--listen-database-url")
-	require.ErrorIs(t, <-ensured, ErrNotListening)
+	require.ErrorIs(t, <-ensureErr, ErrNotListening)
 	db := pgtest.Dial(t, url)
 	testenv.Eventually(t, "the connection to end", func() bool { return countListeners(t, db) == 0 })
 }
@@ -47,14 +49,14 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 func TestProbe_AcceptsSessionPooler(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
-	w.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
+	proxy := newWireProxy(t, url)
+	proxy.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 		if m, ok := m.(*pgproto3.BackendKeyData); ok {
 			return &pgproto3.BackendKeyData{ProcessID: 7, SecretKey: m.SecretKey}
 		}
 		return m
 	})
-	l, logs := startListener(t, Config{URL: w.url(url), Probe: prober(url)})
+	l, logs := startListener(t, Config{URL: proxy.url(url), Probe: prober(url)})
 	ensure(t, l, "a")
 	s := l.State()
 	require.True(t, s.Pooled)
@@ -70,8 +72,8 @@ func TestProbe_AcceptsSessionPooler(t *testing.T) {
 
 func TestProbe_DetectsWrongDatabase(t *testing.T) {
 	t.Parallel()
-	url, other := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
-	l, err := New(Config{URL: url, Probe: prober(other), ProbeTimeout: 300 * time.Millisecond})
+	url, otherURL := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
+	l, err := New(Config{URL: url, Probe: prober(otherURL), ProbeTimeout: 300 * time.Millisecond})
 	require.NoError(t, err)
 	var probeErr *ProbeError
 	err = l.Run(t.Context())
@@ -80,41 +82,42 @@ func TestProbe_DetectsWrongDatabase(t *testing.T) {
 	require.ErrorContains(t, err, "--listen-database-url")
 }
 
-// A probe that fails to commit says nothing about LISTEN, so the session starts anyway.
+// If the probe's NOTIFY cannot be committed, LISTEN may still work, so the listener starts
+// its session anyway.
 func TestProbe_CommitFailure(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	var broken atomic.Bool
-	broken.Store(true)
-	good := prober(url)
+	var failProbe atomic.Bool
+	failProbe.Store(true)
+	probeSameDB := prober(url)
 	l, _ := startListener(t, Config{URL: url, PingInterval: 50 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
-		if broken.Load() {
+		if failProbe.Load() {
 			return errors.New("pool unavailable")
 		}
-		return good(ctx, name, payload)
+		return probeSameDB(ctx, name, payload)
 	}})
-	first := ensure(t, l, "a")
+	firstSession := ensure(t, l, "a")
 	err := l.State().ProbeErr
 	require.ErrorContains(t, err, "pool unavailable")
-	broken.Store(false)
+	failProbe.Store(false)
 	testenv.Eventually(t, "a probe to get through", func() bool { return l.State().ProbeErr == nil })
-	require.Equal(t, first, l.Current())
+	require.Equal(t, firstSession, l.Current())
 }
 
 func TestProbe_FailureAfterReconnectIsNotFatal(t *testing.T) {
 	t.Parallel()
-	url, other := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
-	var wrong atomic.Bool
-	good, bad := prober(url), prober(other)
+	url, otherURL := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
+	var useOtherDB atomic.Bool
+	probeSameDB, probeOtherDB := prober(url), prober(otherURL)
 	l, logs := startListener(t, Config{URL: url, PingInterval: 50 * time.Millisecond, ProbeTimeout: 100 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
-		if wrong.Load() {
-			return bad(ctx, name, payload)
+		if useOtherDB.Load() {
+			return probeOtherDB(ctx, name, payload)
 		}
-		return good(ctx, name, payload)
+		return probeSameDB(ctx, name, payload)
 	}})
 	r := attach(t, l, "a")
 	ensure(t, l, "a")
-	wrong.Store(true)
+	useOtherDB.Store(true)
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
 	testenv.Eventually(t, "the next session", func() bool { return l.Current().ID == 2 })
@@ -124,7 +127,7 @@ func TestProbe_FailureAfterReconnectIsNotFatal(t *testing.T) {
 	n := l.Current().ID
 	require.EqualValues(t, 2, n)
 	require.Len(t, logs.Lines("probe not received"), 1)
-	// The failure is recorded before UNLISTEN runs.
+	// The listener sets ProbeErr before it runs UNLISTEN, so the test has to wait.
 	testenv.Eventually(t, "UNLISTEN of the probe channel", func() bool {
 		return pgtest.Query[int](t, db, "select count(*) from pg_stat_activity where query ilike 'listen %probe%'") == 0
 	})

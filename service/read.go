@@ -74,13 +74,14 @@ func (s *Server) readFrames(ctx context.Context, r readFramesParams) (*fanfarev1
 	return nil, fmt.Errorf("%w: stream changed during %d consecutive reads: %w", backlog.ErrUnavailable, maxReadFramesTries, err)
 }
 
-// originRefreshTimeout limits a read's wait for a new listen session.
+// originRefreshTimeout limits how long loadStream waits for the listener to reconnect.
 const originRefreshTimeout = 5 * time.Second
 
 // loadStream reads one stream from the database that the listener is connected to, which
-// prevents reads from the old primary after a switchover. If the read reaches a database
-// with a different origin (history ID), the listener reconnects. The cause may be
-// harmless, such as VACUUM FULL, so the read is retried once after the reconnect.
+// prevents reads from the old primary after a switchover. The origin, an ID of the database
+// history, tells the databases apart. If the read finds a different origin than the
+// listener's, the listener reconnects. Harmless operations such as VACUUM FULL also change
+// the origin, so the read is retried once after the reconnect.
 func (s *Server) loadStream(ctx context.Context, request backlog.LoadRequest) (backlog.LoadResult, error) {
 	session, requests := s.bus.Current(), []backlog.LoadRequest{request}
 	result, err := s.store.Load(ctx, session.Origin, requests)
@@ -137,15 +138,16 @@ func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfa
 	if resolved.Gap != nil {
 		response.Gap = gapProto(*resolved.Gap)
 	} else if resolved.WaitsForEpoch {
-		// Return a closed stream's last position, so that the first read after it
-		// reopens reports a Gap.
+		// The stream is closed or does not exist. Return its last position, so that a client
+		// that continues from there gets a Gap if a closed stream has reopened.
 		response.Next = response.GetHead()
 	}
 	return response
 }
 
-// truncatePage converts as many frames as fit in maxPageBytes, but at least one. The
-// store's limit counts only payloads, and headers can be several times larger.
+// truncatePage converts as many frames as fit in maxPageBytes, but at least one. The store
+// has already applied that limit, but only to payloads. Headers can make the encoded frames
+// several times larger.
 func truncatePage(frames []backlog.Frame) []*fanfarev1.Frame {
 	out := make([]*fanfarev1.Frame, 0, len(frames))
 	size := 0
@@ -199,7 +201,7 @@ func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequ
 		response.Streams[i] = s.streamProto(state)
 	}
 	if len(states) == size {
-		if hasMore, err = s.hasMore(ctx, req.GetChannel(), states[size-1].Stream); err != nil {
+		if hasMore, err = s.hasMoreStreams(ctx, req.GetChannel(), states[size-1].Stream); err != nil {
 			return nil, toReadError(err)
 		}
 	}
@@ -209,8 +211,8 @@ func (s *Server) ListStreams(ctx context.Context, req *fanfarev1.ListStreamsRequ
 	return response, nil
 }
 
-// hasMore reports whether the list may contain more streams that the caller can see.
-func (s *Server) hasMore(ctx context.Context, channel string, last backlog.StreamName) (bool, error) {
+// hasMoreStreams reports whether the list may contain more streams that the caller can see.
+func (s *Server) hasMoreStreams(ctx context.Context, channel string, last backlog.StreamName) (bool, error) {
 	states, _, err := s.listVisibleStreams(ctx, channel, last, 1)
 	if errors.Is(err, errScanLimit) {
 		return true, nil // the request for the next page reports the error
@@ -246,18 +248,18 @@ func encodePageToken(channel string, last backlog.StreamName) string {
 }
 
 func parsePageToken(channel, token string) (backlog.StreamName, error) {
-	invalid := &backlog.LimitError{Field: "page_token", Message: "is invalid or was issued for a different channel"}
+	errInvalidToken := &backlog.LimitError{Field: "page_token", Message: "is invalid or was issued for a different channel"}
 	raw, err := base64.RawURLEncoding.DecodeString(token)
 	if err != nil {
-		return backlog.StreamName{}, invalid
+		return backlog.StreamName{}, errInvalidToken
 	}
 	parts := strings.Split(string(raw), "\x00")
 	if len(parts) != 4 || parts[0] != pageTokenVersion || parts[1] != channel {
-		return backlog.StreamName{}, invalid
+		return backlog.StreamName{}, errInvalidToken
 	}
 	last := backlog.StreamName{Channel: parts[2], Scope: parts[3]}
 	if last.Validate() != nil {
-		return backlog.StreamName{}, invalid
+		return backlog.StreamName{}, errInvalidToken
 	}
 	return last, nil
 }
@@ -273,9 +275,9 @@ const (
 // listVisibleStreams returns up to size streams that sort after the given name and that
 // the caller may subscribe to. A non-empty channel restricts the list.
 //
-// A short result is the end of the list, unless hasMore is true because the scan reached
-// maxListScanPages. If the scan reaches that limit without a match, the error is
-// errScanLimit.
+// Fewer than size streams normally means that the list has ended. If the scan stopped at
+// maxListScanPages instead, hasMore is true. If it stopped there without finding any visible
+// stream, the error is errScanLimit.
 func (s *Server) listVisibleStreams(ctx context.Context, channel string, after backlog.StreamName, size int) (visible []backlog.StreamState, hasMore bool, err error) {
 	caller := s.caller(ctx)
 	if caller.AllowsAll(auth.Subscribe) {
@@ -306,8 +308,8 @@ func (s *Server) listVisibleStreams(ctx context.Context, channel string, after b
 		after = states[len(states)-1].Stream
 	}
 	if len(visible) == 0 {
-		// An empty page would need a page token, which would leak the name of a hidden
-		// stream.
+		// Fail instead of returning an empty page. That page's token would contain the name of
+		// the last stream scanned, which the caller is not allowed to see.
 		return nil, false, errScanLimit
 	}
 	return visible, true, nil

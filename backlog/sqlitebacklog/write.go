@@ -39,12 +39,12 @@ func acquireError(ctx context.Context, err error) error {
 	return fmt.Errorf("%w: connect: %w", backlog.ErrUnavailable, err)
 }
 
-// transact runs fn in a transaction and retries once if COMMIT hits an I/O error. After
-// an error, this process sees neither attempt. If the error is a *commitError with
-// outcomeUnknown set, a restart may recover one of the attempts.
+// transact runs fn in a transaction and retries once if COMMIT hits an I/O error. If
+// transact fails, this process sees no changes from either attempt. However, if the error is
+// a *commitError with outcomeUnknown set, the changes may appear after a restart.
 //
 // The retry cannot apply fn twice. A failed flush may leave a complete transaction in
-// the WAL, but the WAL's end marker in shared memory (PATH-shm) advances only after a
+// the WAL, but the WAL's end marker in shared memory (the -shm file) advances only after a
 // successful flush. No connection sees those pages, and the retry overwrites and flushes
 // them. After a crash, recovery finds the first attempt, the second or neither, never
 // both, because each WAL page's checksum covers all earlier pages.
@@ -53,23 +53,23 @@ func acquireError(ctx context.Context, err error) error {
 // end marker from the file and recover the first attempt.
 func (s *Store) transact(ctx context.Context, conn *sql.Conn, fn func() error) error {
 	usable, err := s.transactOnce(ctx, conn, fn)
-	var first *commitError
-	if !errors.As(err, &first) || !usable {
+	var firstErr *commitError
+	if !errors.As(err, &firstErr) || !usable {
 		return err
 	}
-	if _, err = s.transactOnce(ctx, conn, fn); err != nil && first.outcomeUnknown {
+	if _, err = s.transactOnce(ctx, conn, fn); err != nil && firstErr.outcomeUnknown {
 		// The first attempt may not have been overwritten, so the outcome stays unknown.
-		return &commitError{fmt.Errorf("%w; retry: %w", first.err, err), true}
+		return &commitError{fmt.Errorf("%w; retry: %w", firstErr.err, err), true}
 	} else if err != nil {
 		return err
 	}
-	s.logger.Warn("commit hit an I/O error and succeeded on retry", "file", s.path, "error", first)
+	s.logger.Warn("commit hit an I/O error and succeeded on retry", "file", s.path, "error", firstErr)
 	return nil
 }
 
 // transactOnce runs fn between BEGIN and COMMIT. After an error the transaction is
-// rolled back, unless a file went missing during it. The boolean result reports whether
-// conn can run another transaction.
+// rolled back, unless the error comes from verifyCommit, which runs after COMMIT. usable
+// reports whether conn can run another transaction.
 func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, fn func() error) (usable bool, err error) {
 	defer func() { s.recordCorruption(err) }()
 	if err := s.checkFiles(); err != nil {
@@ -83,7 +83,7 @@ func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, fn func() erro
 			return s.verifyCommit()
 		}
 		if primaryCode(err) == sqlite3.SQLITE_IOERR {
-			err = newDiskError(err)
+			err = classifyCommitIOError(err)
 		} else {
 			err = fmt.Errorf("commit: %w", err)
 		}
@@ -91,8 +91,8 @@ func (s *Store) transactOnce(ctx context.Context, conn *sql.Conn, fn func() erro
 	return s.rollback(ctx, conn), err
 }
 
-// verifyCommit checks, before any ack, that the commit went to the files that the next
-// process will open.
+// verifyCommit runs before a commit is acknowledged. It checks that the database files have
+// not been removed or replaced, because the commit would then be lost at the next restart.
 func (s *Store) verifyCommit() (usable bool, err error) {
 	if err := s.checkFiles(); err != nil {
 		return false, &commitError{err, true}
@@ -107,7 +107,7 @@ func (s *Store) rollback(ctx context.Context, conn *sql.Conn) bool {
 	if err == nil || extendedCode(err) == sqlite3.SQLITE_ERROR || s.cfg.inMemory() { // SQLITE_ERROR: no active transaction
 		return true
 	}
-	// Discard the connection, or its open transaction would fail all later ones.
+	// Discard the connection, or its open transaction would make every later BEGIN fail.
 	s.committer.closeStatements(conn)
 	_ = conn.Raw(func(any) error { return driver.ErrBadConn })
 	return false
@@ -135,22 +135,24 @@ type commitError struct {
 func (e *commitError) Error() string { return "commit: " + e.err.Error() }
 func (e *commitError) Unwrap() error { return e.err }
 
-// newDiskError classifies an I/O error from COMMIT.
+// classifyCommitIOError classifies an I/O error from COMMIT.
 //
-// SQLite writes the commit record to the WAL last and then flushes, so a write error
-// means the record is missing or incomplete. (With SQLite's powersafe overwrite option
-// turned off, it would write padding after the record; this package leaves the option
-// on.) Any other error may come from the flush, leaving the outcome unknown until another
+// SQLite writes the commit record to the WAL last and then flushes. A write error therefore
+// means that the record is missing or incomplete, and nothing was committed. This relies on
+// SQLite's "powersafe overwrite" option, which is on by default. Without the option, SQLite
+// would write padding after the record.
+//
+// Any other error may come from the flush. The outcome is then unknown until another
 // transaction overwrites the record or a restart recovers it.
-func newDiskError(err error) *commitError {
+func classifyCommitIOError(err error) *commitError {
 	return &commitError{err: err, outcomeUnknown: extendedCode(err) != sqlite3.SQLITE_IOERR_WRITE}
 }
 
 // writeError maps a transaction's SQLite error to a backlog error. Other errors are
 // returned unchanged.
 //
-// SQLITE_FULL is a write error, so nothing was stored. File size limits and quotas
-// surface as generic I/O errors and become ErrUnavailable.
+// SQLITE_FULL occurs before the commit record is complete, so nothing was stored. File size
+// limits and quotas appear as generic I/O errors and become ErrUnavailable.
 func writeError(op string, err error) error {
 	var commitErr *commitError
 	if errors.As(err, &commitErr) && commitErr.outcomeUnknown {
@@ -165,7 +167,8 @@ func writeError(op string, err error) error {
 	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, op, err)
 }
 
-// isDataError reports whether a single item's content or rows may have caused err.
+// isDataError reports whether err may be caused by the data of one item in a batch, so that
+// the other items could succeed without that item.
 func isDataError(err error) bool {
 	switch primaryCode(err) {
 	case sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_MISMATCH:

@@ -91,8 +91,8 @@ func (r *runner) runStep(s step) {
 	}
 }
 
-// setBacklog takes effect on both replicas immediately, because they read the policy
-// from the database.
+// setBacklog sets how many frames the channel retains. The change takes effect on both
+// replicas immediately, because they read the policy from the database.
 func (r *runner) setBacklog(frames uint64) {
 	r.t.Helper()
 	r.callReplica(func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
@@ -153,7 +153,7 @@ func (r *runner) publish(p publishStep) {
 		return
 	}
 	require.Equal(r.t, "published", response.text("event"), response)
-	r.record(p, response)
+	r.recordPublishResult(p, response)
 }
 
 func (r *runner) publishBatch(b batchStep) {
@@ -173,7 +173,7 @@ func (r *runner) publishBatch(b batchStep) {
 	require.Len(r.t, results, len(b.Frames))
 	for i, f := range b.Frames {
 		result, _ := results[i].(map[string]any)
-		r.record(f, result)
+		r.recordPublishResult(f, result)
 	}
 }
 
@@ -183,8 +183,9 @@ func (r *runner) pipeline(p pipelineStep) {
 	for n := 1; n <= p.Frames; n++ {
 		pending = append(pending, r.sendPipelined(publishStep{Scope: p.Scope, Payload: payload(strconv.Itoa(n)), Seal: n == p.Frames}))
 		if n == p.KillAfter {
-			pending[0]() // the publisher is now connected and busy
+			pending[0]() // wait for the first result, so that the publisher is connected before the kill
 			pending = pending[1:]
+			// Clients publish to the replica whose address sorts first.
 			preferred := slices.MinFunc(r.cluster.running(), func(a, b *replica) int { return strings.Compare(a.address, b.address) })
 			r.cluster.kill([]*replica{preferred})
 		}
@@ -202,7 +203,7 @@ func (r *runner) sendPipelined(p publishStep) (wait func()) {
 	return func() {
 		response := r.agent.next(m.text("id"))
 		require.Equal(r.t, "published", response.text("event"), response)
-		r.add(p.Scope, frameRecord{position: response.text("position"), payload: p.Payload})
+		r.addPublishedFrame(p.Scope, frameRecord{position: response.text("position"), payload: p.Payload})
 	}
 }
 
@@ -254,7 +255,7 @@ func formatError(m message) string {
 	return m.text("code") + "/" + m.text("reason")
 }
 
-func (r *runner) record(p publishStep, response message) {
+func (r *runner) recordPublishResult(p publishStep, response message) {
 	r.t.Helper()
 	position := response.text("position")
 	require.Equal(r.t, p.DuplicateOf > 0, response["duplicate"], response)
@@ -263,10 +264,10 @@ func (r *runner) record(p publishStep, response message) {
 		return
 	}
 	require.Equal(r.t, p.Ephemeral, position == "", response)
-	r.add(p.Scope, frameRecord{position, p.Payload, p.ContentType, p.EventType, p.Headers, p.Ephemeral})
+	r.addPublishedFrame(p.Scope, frameRecord{position, p.Payload, p.ContentType, p.EventType, p.Headers, p.Ephemeral})
 }
 
-func (r *runner) add(scope string, f frameRecord) {
+func (r *runner) addPublishedFrame(scope string, f frameRecord) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.published[scope] = append(r.published[scope], f)
@@ -323,7 +324,7 @@ func (r *runner) publishLoadFrame(l loadStep, i int) error {
 			return err
 		}
 		p := response.GetPosition()
-		r.add(l.Scope, frameRecord{position: fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()), payload: body})
+		r.addPublishedFrame(l.Scope, frameRecord{position: fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()), payload: body})
 		return nil
 	})
 }
@@ -355,7 +356,8 @@ func (r *runner) awaitReplicas(scope string) {
 		return
 	}
 	for _, replica := range r.cluster.running() {
-		// A replica that has yet to process an earlier close ends the subscription.
+		// Retry, because a lagging replica may still process an earlier close of the stream,
+		// which ends the subscription before the frame arrives.
 		ctx, cancel := context.WithTimeout(r.t.Context(), testenv.Timeout)
 		err := retry(ctx, func() error { return r.awaitFrame(ctx, replica, scope, newest) })
 		cancel()
@@ -379,8 +381,8 @@ func (r *runner) awaitFrame(ctx context.Context, replica *replica, scope, positi
 	return err
 }
 
-// newestPosition returns the position of the newest durable frame of a scope, unless the
-// stream has been closed since.
+// newestPosition returns the position of the newest durable frame of a scope. It returns ""
+// if there is no such frame, or if the stream was closed after it.
 func (r *runner) newestPosition(scope string) string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -392,7 +394,8 @@ func (r *runner) newestPosition(scope string) string {
 	return ""
 }
 
-// resolvePosition resolves @N, the position of frame N of a scope, and @last.
+// resolvePosition expands the placeholders that case files use: "@N" is the position of the
+// scope's frame N, and "@last" is r.lastPosition. Other text is returned unchanged.
 func (r *runner) resolvePosition(scope, text string) string {
 	r.t.Helper()
 	if text == "@last" {
@@ -414,7 +417,8 @@ func (r *runner) expect(e expectStep) {
 	for _, want := range e.Events {
 		m.expect(want)
 	}
-	// The expected events may all precede the interruption or the end of the replay.
+	// All expected events may have arrived before the interruption, or before the replay that
+	// follows it has finished. Keep reading until the subscription has caught up again.
 	for m.expectResume && !m.recovered {
 		msg := r.agent.next(e.ID)
 		require.True(r.t, m.skip(msg, ""), "%s: unexpected event while waiting for the subscription to resume: %v", e.ID, msg)

@@ -17,8 +17,9 @@ var (
 	static embed.FS
 )
 
-// snapshotSQL reads the stream's position and the orders in one snapshot. Every change that
-// is missing from the orders therefore comes after the position.
+// snapshotSQL reads the orders and the stream's newest position in one statement, so both come
+// from the same database snapshot. A browser that subscribes after that position therefore
+// receives every change that the returned orders do not include. $1 is the Fanfare server's URL.
 const snapshotSQL = `
 select json_build_object('server', $1::text, 'position', fanfare.head('orders', ''), 'orders', coalesce(json_agg(o), '[]'))
   from shop.orders o`

@@ -12,9 +12,12 @@ import (
 // reuse.
 const maxReusedEphemerals = 64
 
-// ephemeralQueue holds a tail's ephemeral frames and outage markers in arrival order. An
-// outage marker records a point at which announcements may have been lost, and is
-// delivered as a Gap. The queue is guarded by stream.mu.
+// ephemeralQueue holds the ephemeral frames and outage markers of a tail (a stream's
+// in-memory window of recent frames), in arrival order. An outage marker records a point at
+// which announcements may have been lost, and is delivered as a Gap.
+//
+// An item is deliverable once the tail has its predecessor, the durable frame that was
+// published before it. The queue is guarded by stream.mu.
 type ephemeralQueue struct {
 	list []ephemeralItem
 	// frames counts the items that are not outages.
@@ -22,11 +25,11 @@ type ephemeralQueue struct {
 	// lastID is the ID of the newest item ever added.
 	lastID uint64
 	// The next three fields decide whether a subscription missed an evicted item.
-	evictedID             uint64 // ID of the last evicted frame
+	evictedFrameID        uint64 // ID of the last evicted frame
 	evictedPredecessorSeq uint64 // highest predecessorSeq of an evicted frame
 	evictedOutageID       uint64 // ID of the last evicted outage
-	// maxPredecessorSeq is the highest sequence that a queued frame is waiting for. While it
-	// exceeds the tail's head, the stream needs a refresh.
+	// maxPredecessorSeq is the highest predecessor sequence that a queued frame is waiting
+	// for. While it exceeds the tail's head, the missing frames must be read from the store.
 	maxPredecessorSeq uint64
 }
 
@@ -67,19 +70,19 @@ func (e *ephemeralQueue) after(id uint64) []ephemeralItem {
 // clampPredecessors caps predecessorSeq at the given sequence for items with IDs up to
 // maxID, and reports whether any item changed. This unblocks ephemeral frames whose
 // predecessor turned out not to be in the store.
-func (e *ephemeralQueue) clampPredecessors(maxID, sequence uint64) (lowered bool) {
+func (e *ephemeralQueue) clampPredecessors(maxID, sequence uint64) (changed bool) {
 	if e.maxPredecessorSeq <= sequence {
 		return false
 	}
 	e.maxPredecessorSeq = 0
 	for i := range e.list {
-		f := &e.list[i]
-		if f.id <= maxID && f.predecessorSeq > sequence {
-			f.predecessorSeq, lowered = sequence, true
+		item := &e.list[i]
+		if item.id <= maxID && item.predecessorSeq > sequence {
+			item.predecessorSeq, changed = sequence, true
 		}
-		e.maxPredecessorSeq = max(e.maxPredecessorSeq, f.predecessorSeq)
+		e.maxPredecessorSeq = max(e.maxPredecessorSeq, item.predecessorSeq)
 	}
-	return lowered
+	return changed
 }
 
 // drop evicts the n oldest items and returns the bytes freed.
@@ -87,13 +90,13 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 	if n == 0 {
 		return 0
 	}
-	for _, f := range e.list[:n] {
-		if f.entry == nil {
-			e.evictedOutageID = f.id
+	for _, item := range e.list[:n] {
+		if item.entry == nil {
+			e.evictedOutageID = item.id
 			continue
 		}
-		bytes += f.entry.bytes() + entryOverhead
-		e.evictedID, e.evictedPredecessorSeq = f.id, max(e.evictedPredecessorSeq, f.predecessorSeq)
+		bytes += item.entry.bytes() + entryOverhead
+		e.evictedFrameID, e.evictedPredecessorSeq = item.id, max(e.evictedPredecessorSeq, item.predecessorSeq)
 		e.frames--
 	}
 	clear(e.list[:n]) // the backing array would keep the frames alive
@@ -108,20 +111,21 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 	return bytes
 }
 
-// addEphemeral queues an ephemeral frame. If allDelivered is true, every possible reader
-// has received the deliverable items, and they are freed first.
+// addEphemeral queues an ephemeral frame. allDelivered means that every subscription has
+// received all deliverable items. In that case, those items are freed first.
 func (t *tail) addEphemeral(frame *entry, allDelivered bool) {
 	if allDelivered {
-		t.dropEphemerals(t.countDueEphemerals())
+		t.dropEphemerals(t.countDeliverableEphemerals())
 	}
 	t.ephemerals.add(frame)
 	t.bytes += frame.bytes() + entryOverhead
 }
 
-// countDueEphemerals returns the number of items deliverable to a subscription at the head.
-func (t *tail) countDueEphemerals() int {
+// countDeliverableEphemerals returns the number of deliverable items at the front of the
+// queue.
+func (t *tail) countDeliverableEphemerals() int {
 	list := t.ephemerals.list
-	n := slices.IndexFunc(list, func(f ephemeralItem) bool { return f.predecessorSeq > t.head.Sequence })
+	n := slices.IndexFunc(list, func(item ephemeralItem) bool { return item.predecessorSeq > t.head.Sequence })
 	if n < 0 {
 		return len(list)
 	}
@@ -131,8 +135,8 @@ func (t *tail) countDueEphemerals() int {
 func (t *tail) dropEphemerals(n int) { t.bytes -= t.ephemerals.drop(n) }
 
 // clearEphemerals evicts all ephemeral frames, which ends the subscriptions that still
-// need them. An outage marker at the end of the queue stays, because nothing else would
-// report it.
+// need them. An outage marker at the end of the queue is kept, because a subscription that
+// has received all the frames stays open and must still be told about the outage.
 func (t *tail) clearEphemerals() {
 	n := len(t.ephemerals.list)
 	for n > 0 && t.ephemerals.list[n-1].entry == nil {
@@ -162,8 +166,8 @@ func (s *stream) announceEphemeralLocked(t *tail, a *backlog.Announcement, frame
 	t.headWaiters.wake(hooks)
 }
 
-// refreshIfMissingLocked queues a refresh if an ephemeral frame follows a sequence that t
-// does not have yet.
+// refreshIfMissingLocked schedules a read from the store if t does not yet have the durable
+// frame with the given sequence, which an ephemeral frame is waiting for.
 func (s *stream) refreshIfMissingLocked(t *tail, sequence uint64) {
 	if sequence > t.head.Sequence {
 		t.ephemerals.maxPredecessorSeq = max(t.ephemerals.maxPredecessorSeq, sequence)
@@ -175,8 +179,8 @@ func (s *stream) refreshIfMissingLocked(t *tail, sequence uint64) {
 // after finishing an earlier tail of the stream.
 func (s *stream) hasReadersLocked(t *tail) bool { return t.readers > 0 || len(s.formerTails) > 0 }
 
-// markEphemeralLocked records that the stream carries ephemeral frames. In poll mode its
-// subscriptions then get a single Gap.
+// markEphemeralLocked records that the stream carries ephemeral frames. A hub that polls
+// the store cannot receive such frames, so it sends each subscription one Gap instead.
 func (s *stream) markEphemeralLocked(ephemeral bool, hooks *wakeHooks) {
 	if s.hasEphemerals || !ephemeral {
 		return
@@ -191,9 +195,9 @@ func (s *stream) markEphemeralLocked(ephemeral bool, hooks *wakeHooks) {
 // be delivered because the hub is in poll mode.
 func (s *stream) losesEphemeralsLocked() bool { return s.hasEphemerals && s.hub.cfg.PollOnly }
 
-// syncOutagesLocked advances the stream's outage count to count. If that adds an outage
-// and the stream has ephemeral frames, it reports the outage to the subscriptions and
-// returns true.
+// syncOutagesLocked updates the stream's copy of the hub's outage count. If the count has
+// increased and the stream has ephemeral frames, it reports the outage to the subscriptions
+// and returns true.
 func (s *stream) syncOutagesLocked(count uint64, hooks *wakeHooks) bool {
 	if s.outages >= count {
 		return false

@@ -59,6 +59,7 @@ func newFakeStore() *fakeStore {
 	}
 }
 
+// newID returns a random, nonzero 63-bit number, for use as an origin or stream epoch.
 func newID() uint64 { return rand.Uint64()>>1 | 1 }
 
 // openLocked returns the stream and its open epoch, creating them if necessary.
@@ -69,9 +70,9 @@ func (f *fakeStore) openLocked(name backlog.StreamName) (*fakeStream, *fakeEpoch
 		f.streams[name] = s
 		f.committed[name] = make(map[backlog.Position]string)
 	}
-	if n := s.current; n == nil || n.closed {
-		if n != nil {
-			s.retired = append(s.retired, n)
+	if epoch := s.current; epoch == nil || epoch.closed {
+		if epoch != nil {
+			s.retired = append(s.retired, epoch)
 		}
 		s.current = &fakeEpoch{streamEpoch: newID(), floorOrigin: f.origin, headOrigin: f.origin}
 	}
@@ -81,28 +82,29 @@ func (f *fakeStore) openLocked(name backlog.StreamName) (*fakeStream, *fakeEpoch
 func (f *fakeStore) publish(name backlog.StreamName, payload string) backlog.Announcement {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	_, n := f.openLocked(name)
-	n.head++
-	n.headOrigin = f.origin
+	_, epoch := f.openLocked(name)
+	epoch.head++
+	epoch.headOrigin = f.origin
 	frame := backlog.Frame{
-		Position: backlog.Position{Epoch: n.streamEpoch ^ f.origin, Sequence: n.head},
+		Position: backlog.Position{Epoch: epoch.streamEpoch ^ f.origin, Sequence: epoch.head},
 		Payload:  []byte(payload),
 		Created:  time.Now(),
 	}
-	n.rows = append(n.rows, frame)
+	epoch.rows = append(epoch.rows, frame)
 	f.committed[name][frame.Position] = payload
-	return backlog.Announcement{Kind: backlog.AnnounceFrame, Stream: name, StreamEpoch: n.streamEpoch, Origin: f.origin, Frame: frame}
+	return backlog.Announcement{Kind: backlog.AnnounceFrame, Stream: name, StreamEpoch: epoch.streamEpoch, Origin: f.origin, Frame: frame}
 }
 
-// publishEphemeral creates and flags the stream but stores no frame.
+// publishEphemeral creates the stream if necessary and marks it as having ephemeral frames.
+// It stores no frame.
 func (f *fakeStore) publishEphemeral(name backlog.StreamName, payload string) backlog.Announcement {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	s, n := f.openLocked(name)
+	s, epoch := f.openLocked(name)
 	s.ephemeral = true
 	return backlog.Announcement{
-		Kind: backlog.AnnounceEphemeral, Stream: name, StreamEpoch: n.streamEpoch, Origin: f.origin,
-		Frame: backlog.Frame{Position: n.headPosition(), Ephemeral: true, Payload: []byte(payload), Created: time.Now()},
+		Kind: backlog.AnnounceEphemeral, Stream: name, StreamEpoch: epoch.streamEpoch, Origin: f.origin,
+		Frame: backlog.Frame{Position: epoch.headPosition(), Ephemeral: true, Payload: []byte(payload), Created: time.Now()},
 	}
 }
 
@@ -121,22 +123,22 @@ func (f *fakeStore) close(name backlog.StreamName) (a backlog.Announcement, ok b
 	if s == nil || s.current == nil || s.current.closed {
 		return a, false
 	}
-	n := s.current
-	n.closed, n.sealed, s.everClosed = true, false, true
+	epoch := s.current
+	epoch.closed, epoch.sealed, s.everClosed = true, false, true
 	return backlog.Announcement{
-		Kind: backlog.AnnounceClosed, Stream: name, StreamEpoch: n.streamEpoch, Origin: n.headOrigin,
-		Frame: backlog.Frame{Position: n.headPosition()},
+		Kind: backlog.AnnounceClosed, Stream: name, StreamEpoch: epoch.streamEpoch, Origin: epoch.headOrigin,
+		Frame: backlog.Frame{Position: epoch.headPosition()},
 	}, true
 }
 
 func (f *fakeStore) seal(name backlog.StreamName) backlog.Announcement {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	_, n := f.openLocked(name)
-	n.sealed = true
+	_, epoch := f.openLocked(name)
+	epoch.sealed = true
 	return backlog.Announcement{
-		Kind: backlog.AnnounceSealed, Stream: name, StreamEpoch: n.streamEpoch, Origin: n.headOrigin,
-		Frame: backlog.Frame{Position: n.headPosition()},
+		Kind: backlog.AnnounceSealed, Stream: name, StreamEpoch: epoch.streamEpoch, Origin: epoch.headOrigin,
+		Frame: backlog.Frame{Position: epoch.headPosition()},
 	}
 }
 
@@ -149,11 +151,11 @@ func (f *fakeStore) trim(name backlog.StreamName, keepRows int) {
 	}
 }
 
-func (n *fakeEpoch) trim(keepRows int) {
-	if drop := len(n.rows) - keepRows; drop > 0 {
-		last := n.rows[drop-1].Position
-		n.floor, n.floorOrigin = last.Sequence, last.Epoch^n.streamEpoch
-		n.rows = slices.Clone(n.rows[drop:])
+func (epoch *fakeEpoch) trim(keepRows int) {
+	if drop := len(epoch.rows) - keepRows; drop > 0 {
+		last := epoch.rows[drop-1].Position
+		epoch.floor, epoch.floorOrigin = last.Sequence, last.Epoch^epoch.streamEpoch
+		epoch.rows = slices.Clone(epoch.rows[drop:])
 	}
 }
 
@@ -164,7 +166,8 @@ func (f *fakeStore) remove(name backlog.StreamName) {
 	delete(f.streams, name)
 }
 
-// restart changes the origin without losing commits.
+// restart simulates a database restart: the origin (the ID of the database history)
+// changes, but no commits are lost.
 func (f *fakeStore) restart() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -172,7 +175,7 @@ func (f *fakeStore) restart() {
 }
 
 // loseCommits simulates failover to a lagging standby: it changes the origin and drops
-// the stream's seal and newest n frames.
+// the stream's newest n frames. It also unseals the stream.
 func (f *fakeStore) loseCommits(name backlog.StreamName, n int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -204,19 +207,19 @@ func (f *fakeStore) wasPublished(name backlog.StreamName, p backlog.Position, pa
 	return ok && got == payload
 }
 
-func (n *fakeEpoch) headPosition() backlog.Position {
-	return backlog.Position{Epoch: n.streamEpoch ^ n.headOrigin, Sequence: n.head}
+func (epoch *fakeEpoch) headPosition() backlog.Position {
+	return backlog.Position{Epoch: epoch.streamEpoch ^ epoch.headOrigin, Sequence: epoch.head}
 }
 
 // position returns the position at a sequence, with epoch 0 if it is not known.
-func (n *fakeEpoch) position(sequence uint64) backlog.Position {
+func (epoch *fakeEpoch) position(sequence uint64) backlog.Position {
 	switch {
-	case sequence == n.head:
-		return n.headPosition()
-	case sequence == n.floor:
-		return backlog.Position{Epoch: n.streamEpoch ^ n.floorOrigin, Sequence: sequence}
-	case sequence > n.floor && sequence < n.head:
-		return n.rows[sequence-n.floor-1].Position
+	case sequence == epoch.head:
+		return epoch.headPosition()
+	case sequence == epoch.floor:
+		return backlog.Position{Epoch: epoch.streamEpoch ^ epoch.floorOrigin, Sequence: sequence}
+	case sequence > epoch.floor && sequence < epoch.head:
+		return epoch.rows[sequence-epoch.floor-1].Position
 	default:
 		return backlog.Position{Sequence: sequence}
 	}
@@ -227,17 +230,17 @@ func (f *fakeStore) stateLocked(name backlog.StreamName) backlog.StreamState {
 	if s == nil {
 		return backlog.StreamState{Stream: name}
 	}
-	n := s.current
-	base := max(n.floor, saturatingSub(n.head, f.backlogLimit))
+	epoch := s.current
+	base := max(epoch.floor, saturatingSub(epoch.head, f.backlogLimit))
 	if f.retentionAge > 0 {
-		for base < n.head && time.Since(n.rows[base-n.floor].Created) > f.retentionAge {
+		for base < epoch.head && time.Since(epoch.rows[base-epoch.floor].Created) > f.retentionAge {
 			base++
 		}
 	}
 	return backlog.StreamState{
-		Stream: name, Exists: true, StreamEpoch: n.streamEpoch, Head: n.headPosition(), Base: n.position(base), Floor: n.floor,
-		Closed: n.closed, EverClosed: s.everClosed, PreviousStreamEpoch: s.previousEpoch(), Backlog: f.backlogLimit, RetentionAge: f.retentionAge,
-		Ephemeral: s.ephemeral, Sealed: n.sealed,
+		Stream: name, Exists: true, StreamEpoch: epoch.streamEpoch, Head: epoch.headPosition(), Base: epoch.position(base), Floor: epoch.floor,
+		Closed: epoch.closed, EverClosed: s.everClosed, PreviousStreamEpoch: s.previousEpoch(), Backlog: f.backlogLimit, RetentionAge: f.retentionAge,
+		Ephemeral: s.ephemeral, Sealed: epoch.sealed,
 	}
 }
 
@@ -254,6 +257,8 @@ func (f *fakeStore) setBeforeRead(do func(op string)) {
 	f.beforeRead = do
 }
 
+// beginRead runs the beforeRead hook and locks the store. The caller must call end to unlock
+// the store, even if err is not nil.
 func (f *fakeStore) beginRead(op string, origin uint64) (end func(), err error) {
 	f.mu.Lock()
 	before := f.beforeRead
@@ -309,37 +314,37 @@ func (f *fakeStore) Changed(ctx context.Context, origin uint64, known []backlog.
 }
 
 func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
-	l := backlog.Loaded{State: f.stateLocked(r.Stream)}
-	var n *fakeEpoch
-	if l.State.Exists {
-		n = f.streams[r.Stream].current
+	loaded := backlog.Loaded{State: f.stateLocked(r.Stream)}
+	var epoch *fakeEpoch
+	if loaded.State.Exists {
+		epoch = f.streams[r.Stream].current
 	}
 	for _, sequence := range r.Verify {
 		p := backlog.Position{Sequence: sequence}
-		if n != nil {
-			p = n.position(sequence)
+		if epoch != nil {
+			p = epoch.position(sequence)
 		}
-		l.Verified = append(l.Verified, p)
+		loaded.Verified = append(loaded.Verified, p)
 	}
-	if n == nil {
-		return l
+	if epoch == nil {
+		return loaded
 	}
 	if f.retentionAge > 0 {
-		l.NotBefore = time.Now().Add(-f.retentionAge)
+		loaded.NotBefore = time.Now().Add(-f.retentionAge)
 	}
-	from, bytes := len(n.rows), 0
-	for from > 0 && len(n.rows)-from < r.MaxFrames {
-		row := n.rows[from-1]
+	from, bytes := len(epoch.rows), 0
+	for from > 0 && len(epoch.rows)-from < r.MaxFrames {
+		row := epoch.rows[from-1]
 		bytes += len(row.Payload)
-		if row.Position.Sequence <= r.After || (bytes > r.MaxBytes && from < len(n.rows)) {
+		if row.Position.Sequence <= r.After || (bytes > r.MaxBytes && from < len(epoch.rows)) {
 			break
 		}
 		from--
 	}
-	l.Frames = slices.Clone(n.rows[from:])
-	f.loadedFrames += len(l.Frames)
-	l.Before = n.position(n.floor + uint64(from))
-	return l
+	loaded.Frames = slices.Clone(epoch.rows[from:])
+	f.loadedFrames += len(loaded.Frames)
+	loaded.Before = epoch.position(epoch.floor + uint64(from))
+	return loaded
 }
 
 func (f *fakeStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageRequest) (backlog.Page, error) {
@@ -350,17 +355,17 @@ func (f *fakeStore) ReadPage(ctx context.Context, origin uint64, r backlog.PageR
 		return backlog.Page{}, err
 	}
 	page := backlog.Page{State: f.stateLocked(r.Stream)}
-	n := f.epochLocked(r.Stream, r.StreamEpoch)
+	epoch := f.epochLocked(r.Stream, r.StreamEpoch)
 	switch {
-	case n == nil:
+	case epoch == nil:
 		return page, backlog.ErrEpochGone
-	case r.After.Sequence < n.floor:
+	case r.After.Sequence < epoch.floor:
 		return page, backlog.ErrTrimmed
-	case n.position(r.After.Sequence) != r.After:
+	case epoch.position(r.After.Sequence) != r.After:
 		return page, backlog.ErrEpochGone
 	}
 	bytes := 0
-	for _, row := range n.rows[r.After.Sequence-n.floor:] {
+	for _, row := range epoch.rows[r.After.Sequence-epoch.floor:] {
 		bytes += len(row.Payload)
 		if len(page.Frames) > 0 && (bytes > r.MaxBytes || len(page.Frames) == r.MaxFrames) {
 			break
@@ -375,9 +380,9 @@ func (f *fakeStore) epochLocked(name backlog.StreamName, streamEpoch uint64) *fa
 	if s == nil {
 		return nil
 	}
-	for _, n := range append(slices.Clone(s.retired), s.current) {
-		if n.streamEpoch == streamEpoch {
-			return n
+	for _, epoch := range append(slices.Clone(s.retired), s.current) {
+		if epoch.streamEpoch == streamEpoch {
+			return epoch
 		}
 	}
 	return nil
@@ -437,7 +442,7 @@ type fakeBus struct {
 	// filter, if set, returns how many copies of an announcement to deliver. Ephemeral
 	// frames are never duplicated, and dropping one calls OnMissed.
 	filter func() int
-	// silentLoss suppresses that call to OnMissed.
+	// silentLoss makes the bus drop ephemeral frames without calling OnMissed.
 	silentLoss bool
 	// outages counts the events that may have lost ephemeral frames.
 	outages atomic.Int64
@@ -450,10 +455,10 @@ func newFakeBus(store *fakeStore) *fakeBus {
 func (b *fakeBus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		b.mu.Lock()
-		l, changed := b.session, b.changed
+		session, changed := b.session, b.changed
 		b.mu.Unlock()
-		if l.ID != 0 {
-			return l, nil
+		if session.ID != 0 {
+			return session, nil
 		}
 		select {
 		case <-changed:
@@ -469,8 +474,8 @@ func (b *fakeBus) Current() backlog.ListenSession {
 	return b.session
 }
 
-func (b *fakeBus) setSessionLocked(l backlog.ListenSession) {
-	b.session = l
+func (b *fakeBus) setSessionLocked(session backlog.ListenSession) {
+	b.session = session
 	close(b.changed)
 	b.changed = make(chan struct{})
 }
@@ -487,9 +492,9 @@ func (b *fakeBus) listenLocked() {
 	origin := b.store.origin
 	b.store.mu.Unlock()
 	b.lastID++
-	l := backlog.ListenSession{ID: b.lastID, Origin: origin}
-	b.setSessionLocked(l)
-	b.sink.OnListen(l)
+	session := backlog.ListenSession{ID: b.lastID, Origin: origin}
+	b.setSessionLocked(session)
+	b.sink.OnListen(session)
 }
 
 // disconnect ends the listen session and drops the queued announcements.
@@ -515,18 +520,18 @@ func (b *fakeBus) announceLocked(a backlog.Announcement) {
 	if b.session.ID == 0 {
 		return
 	}
-	times := 1
+	copies := 1
 	if b.filter != nil {
-		times = b.filter()
+		copies = b.filter()
 	}
 	if a.Kind == backlog.AnnounceEphemeral {
-		if times == 0 && !b.silentLoss {
+		if copies == 0 && !b.silentLoss {
 			b.outages.Add(1)
 			b.sink.OnMissed()
 		}
-		times = min(times, 1)
+		copies = min(copies, 1)
 	}
-	for range times {
+	for range copies {
 		b.queued = append(b.queued, a)
 	}
 	if !b.holding {
@@ -591,7 +596,7 @@ func (b *fakeBus) publish(name backlog.StreamName, payload string) backlog.Posit
 	return p
 }
 
-// publishEphemeral returns the position that the frame follows.
+// publishEphemeral announces an ephemeral frame and returns the stream's head.
 func (b *fakeBus) publishEphemeral(name backlog.StreamName, payload string) backlog.Position {
 	var p backlog.Position
 	b.commit(func() []backlog.Announcement {
@@ -647,7 +652,7 @@ func (b *fakeBus) announceThenMiss(a backlog.Announcement) {
 	b.sink.OnMissed()
 }
 
-// missThenAnnounce is announceThenMiss in the opposite order.
+// missThenAnnounce is like announceThenMiss, but calls OnMissed first.
 func (b *fakeBus) missThenAnnounce(a backlog.Announcement) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

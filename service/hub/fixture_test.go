@@ -28,7 +28,7 @@ type fixture struct {
 	hub   *Hub
 }
 
-// messageBytes is the default maxBytes for reads.
+// messageBytes is the size limit that tests normally pass to Next and TryNext.
 const messageBytes = 64 << 10
 
 // ephemeralPrefix starts the test encoding of an ephemeral frame.
@@ -61,8 +61,9 @@ func newFixtureOn(t testing.TB, store *fakeStore, cfg Config) *fixture {
 		cancel()
 		assert.NoError(t, <-done)
 	})
-	// Let the initial refresh pass, so that it does not affect query counts. The scheduler
-	// takes the signal before it lists the streams; under synctest, sleeping waits for both.
+	// Starting to listen makes the hub reread all its streams. Wait for that to finish, so that
+	// it does not affect query counts. An empty listenSignal shows only that the work has begun.
+	// Under synctest, the sleep also waits until the hub's goroutines are idle.
 	time.Sleep(time.Millisecond)
 	testenv.Eventually(t, "the scheduler handles OnListen", func() bool { return len(fx.hub.listenSignal) == 0 })
 	return fx
@@ -125,10 +126,11 @@ type subscriber struct {
 	sub        *Subscription
 	subscribed Subscribed
 	position   backlog.Position
-	// The payloads received so far, by kind and in combined order.
+	// The payloads received so far. The all field holds both kinds, in delivery order.
 	durable, ephemeral, all []string
 	notices                 []Notice
-	// allowMissingPredecessor accepts ephemeral frames whose predecessor was not delivered.
+	// allowMissingPredecessor accepts an ephemeral frame even if the durable frame
+	// published before it was not delivered.
 	allowMissingPredecessor bool
 }
 
@@ -190,7 +192,7 @@ func (s *subscriber) record(d Delivery) error {
 		s.notices = append(s.notices, d.Notice)
 	}
 	if d.Last.Sequence != s.position.Sequence || s.sub.Position() != d.Last {
-		return fmt.Errorf("delivery ends at %s, subscription at %s, frames at %s", d.Last, s.sub.Position(), s.position)
+		return fmt.Errorf("position mismatch: Delivery.Last = %s, Subscription.Position() = %s, want %s", d.Last, s.sub.Position(), s.position)
 	}
 	return nil
 }
@@ -305,8 +307,9 @@ func ephemeralPayloads(from, n int) []string {
 	return list
 }
 
-// publishMixed publishes a fixed pattern of n inline, pointer and ephemeral frames and
-// returns their payloads.
+// publishMixed publishes n frames and returns their payloads. It mixes three kinds: durable
+// frames announced with their payload, durable frames announced by pointer (which the hub
+// must read from the store), and ephemeral frames.
 func (fx *fixture) publishMixed(name backlog.StreamName, from, n int) []string {
 	var all []string
 	for i := from; i < from+n; i++ {

@@ -20,10 +20,10 @@ import (
 
 func TestHub_SubscribeErrors(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		broken := errors.New("broken")
-		fx.store.setReadError(broken)
+		readErr := errors.New("broken")
+		fx.store.setReadError(readErr)
 		_, _, err := subscribe(t.Context(), fx.hub, orders, Oldest())
-		require.ErrorIs(t, err, broken)
+		require.ErrorIs(t, err, readErr)
 		fx.store.setReadError(backlog.ErrOriginMismatch)
 		startedAt := time.Now()
 		_, _, err = subscribe(t.Context(), fx.hub, orders, Oldest())
@@ -56,11 +56,11 @@ func TestHub_Stop(t *testing.T) {
 	go func() { done <- h.Run(ctx) }()
 	sub, _, err := subscribe(t.Context(), h, orders, Live())
 	require.NoError(t, err)
-	closed, _, err := subscribe(t.Context(), h, orders, Live())
+	closedSub, _, err := subscribe(t.Context(), h, orders, Live())
 	require.NoError(t, err)
-	closed.Close()
-	closed.Close()
-	_, err = closed.Next(t.Context(), 1)
+	closedSub.Close()
+	closedSub.Close()
+	_, err = closedSub.Next(t.Context(), 1)
 	require.ErrorIs(t, err, ErrSubscriptionClosed)
 	_, err = sub.Next(t.Context(), 1)
 	require.NoError(t, err)
@@ -79,35 +79,37 @@ func TestHub_LoadsAndEncodesOnce(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 10)
 		var mu sync.Mutex
-		encoded := make(map[string]int)
+		encodeCounts := make(map[string]int)
 		encode := fx.hub.encode
 		fx.hub.encode = func(f backlog.Frame) []byte {
 			mu.Lock()
 			defer mu.Unlock()
-			encoded[f.Position.String()]++
+			encodeCounts[f.Position.String()]++
 			return encode(f)
 		}
-		all := make([]*subscriber, clients)
-		for i := range all {
-			all[i] = fx.subscribe(orders, Oldest())
+		subs := make([]*subscriber, clients)
+		for i := range subs {
+			subs[i] = fx.subscribe(orders, Oldest())
 		}
-		for _, s := range all {
+		for _, s := range subs {
 			s.expectCaughtUp()
 			s.expectIdle()
 		}
 		fx.publishMany(orders, 10, frames)
-		for _, s := range all {
+		for _, s := range subs {
 			expectPayloads(t, s.readFrames(10+frames), durablePayloads(0, 10+frames))
 		}
 		require.Equal(t, 10, fx.store.loadedFrames)
-		for _, n := range encoded {
+		for _, n := range encodeCounts {
 			require.Equal(t, 1, n)
 		}
 		require.Equal(t, clients, fx.hub.Subscribers(orders))
 	})
 }
 
-func TestHub_Linger(t *testing.T) {
+// A stream stays in memory for Config.Linger (10 s by default) after its last subscription
+// closes.
+func TestHub_KeepsUnusedStreamForLingerPeriod(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 5)
 		s := fx.subscribe(orders, Oldest())
@@ -122,18 +124,19 @@ func TestHub_Linger(t *testing.T) {
 		time.Sleep(9 * time.Second)
 		newSub.sub.Close()
 		time.Sleep(9 * time.Second)
-		n := fx.hub.Stats()
-		require.Equal(t, 1, n.Streams)
-		require.NotZero(t, n.TailBytes)
+		stats := fx.hub.Stats()
+		require.Equal(t, 1, stats.Streams)
+		require.NotZero(t, stats.TailBytes)
 		time.Sleep(2 * time.Second)
-		n = fx.hub.Stats()
-		require.Zero(t, n.Streams)
-		require.Zero(t, n.TailBytes)
-		require.Zero(t, n.Subscribers)
+		stats = fx.hub.Stats()
+		require.Zero(t, stats.Streams)
+		require.Zero(t, stats.TailBytes)
+		require.Zero(t, stats.Subscribers)
 	})
 }
 
-func TestHub_EnforcesTailBytes(t *testing.T) {
+// A tail is a stream's in-memory window of recent frames. Config.TailBytes limits each tail.
+func TestHub_LimitsBytesPerTail(t *testing.T) {
 	withHub(t, Config{TailBytes: 100 << 10}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
@@ -147,9 +150,9 @@ func TestHub_EnforcesTailBytes(t *testing.T) {
 		s.readFrames(21)
 		s.expectIdle()
 		pages := fx.store.pageCount()
-		n := fx.hub.Stats().TailBytes
-		require.GreaterOrEqual(t, n, int64(300<<10))
-		require.LessOrEqual(t, n, int64(310<<10))
+		tailBytes := fx.hub.Stats().TailBytes
+		require.GreaterOrEqual(t, tailBytes, int64(300<<10))
+		require.LessOrEqual(t, tailBytes, int64(310<<10))
 		newSub := fx.subscribe(orders, Last(1))
 		newSub.readFrames(1)
 		require.Equal(t, pages, fx.store.pageCount(), "an oversized newest frame must stay in the tail")
@@ -157,25 +160,26 @@ func TestHub_EnforcesTailBytes(t *testing.T) {
 }
 
 // Subscriptions whose tail was emptied read from the store instead and miss nothing.
-func TestHub_EnforcesMaxTailBytes(t *testing.T) {
+func TestHub_LimitsTotalTailBytes(t *testing.T) {
 	const limit = 1 << 20
 	fx := newFixture(t, Config{MaxTailBytes: limit, MaxPageBytes: 128 << 10, PageBytes: 32 << 10})
-	var all []*subscriber
+	var subs []*subscriber
 	for i := range 50 {
 		s := fx.subscribe(streamName(i), Live())
-		all = append(all, s)
+		subs = append(subs, s)
 	}
 	payload := strings.Repeat("x", 1000)
 	for n := range 100 {
 		for i := range 50 {
 			fx.bus.publish(streamName(i), fmt.Sprint(n, payload))
 		}
-		// The sweeper is asynchronous, so the total may briefly exceed the limit.
+		// Tails are emptied in the background, so the total may briefly exceed the limit.
 		testenv.Eventually(t, "the tails shrink", func() bool { return fx.hub.Stats().TailBytes <= limit })
 	}
-	// A stream's first frames enter its tail by an asynchronous read.
+	// The hub reads a new stream's first frames from the store in the background, so the
+	// tails may not have reached the limit yet.
 	testenv.Eventually(t, "a tail is emptied", func() bool { return fx.hub.Stats().TailEvictions > 0 })
-	for _, s := range all {
+	for _, s := range subs {
 		s.readFrames(100)
 		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(128<<10))
 	}
@@ -185,27 +189,28 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 	var log testenv.Logs
 	cfg := Config{TailFrames: 10, ResyncInterval: time.Second, Logger: log.Logger()}
 	withHub(t, cfg, func(t *testing.T, fx *fixture) {
-		const streams, broken = 1000, 10
-		var all []*subscriber
+		// The long streams have more frames than fit in a tail, so replaying them reads the store.
+		const streams, longStreams = 1000, 10
+		var subs []*subscriber
 		for i := range streams {
 			n := 1
-			if i < broken {
+			if i < longStreams {
 				n = 50
 			}
 			fx.publishMany(streamName(i), 0, n)
-			all = append(all, fx.subscribe(streamName(i), Oldest()))
+			subs = append(subs, fx.subscribe(streamName(i), Oldest()))
 		}
 		countWarningsDuring := func(d time.Duration) int {
 			before := strings.Count(log.String(), "\n")
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
-				for _, s := range all[:broken] {
-					_, _, _ = s.sub.TryNext(1) // requests a page
+				for _, s := range subs[:longStreams] {
+					_, _, _ = s.sub.TryNext(1) // makes the hub read older frames from the store
 				}
 			}
 			return strings.Count(log.String(), "\n") - before
 		}
 		fx.store.setReadError(backlog.ErrUnavailable)
-		// Reconnecting clients add failing loads.
+		// Simulate reconnecting clients. Each subscribes to a new stream, which fails to load.
 		for i := range 600 {
 			go func() {
 				time.Sleep(time.Duration(i) * 100 * time.Millisecond)
@@ -214,11 +219,12 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 			}()
 		}
 		n := countWarningsDuring(time.Minute)
+		// There are three distinct warnings. Each is logged at most once per logInterval (10 s).
 		require.GreaterOrEqual(t, n, 3)
 		require.LessOrEqual(t, n, 21)
 		require.Contains(t, log.String(), "suppressed=")
 		fx.store.setReadError(nil)
-		for _, s := range all[:broken] {
+		for _, s := range subs[:longStreams] {
 			expectPayloads(t, s.readFrames(50), durablePayloads(0, 50))
 			s.expectCaughtUpAndIdle()
 		}
@@ -236,8 +242,8 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 	})
 }
 
-// BenchmarkFanOut delivers each frame to 1,000 subscriptions. Like a connection's
-// writer, one goroutine reads them all using wake hooks.
+// BenchmarkFanOut delivers each frame to 1,000 subscriptions. One goroutine reads every
+// subscription whose SetWake callback has run, as the server does for each connection.
 func BenchmarkFanOut(b *testing.B) { benchmarkFanOut(b, (*fakeStore).publish) }
 
 func BenchmarkFanOutEphemeral(b *testing.B) { benchmarkFanOut(b, (*fakeStore).publishEphemeral) }
@@ -246,12 +252,12 @@ func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, 
 	const subscribers = 1000
 	fx := newFixture(b, Config{})
 	fx.bus.publish(orders, "first")
-	all := make([]*Subscription, subscribers)
+	subs := make([]*Subscription, subscribers)
 	woken := make([]atomic.Bool, subscribers)
-	for i := range all {
-		all[i] = fx.subscribe(orders, Live()).sub
-		all[i].SetWake(func() { woken[i].Store(true) })
-		drain(b, all[i])
+	for i := range subs {
+		subs[i] = fx.subscribe(orders, Live()).sub
+		subs[i].SetWake(func() { woken[i].Store(true) })
+		drain(b, subs[i])
 	}
 	announcements := make([]backlog.Announcement, b.N)
 	payload := strings.Repeat("x", 200)
@@ -262,7 +268,7 @@ func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, 
 	b.ResetTimer()
 	for i := range announcements {
 		fx.hub.Announce(announcements[i : i+1])
-		for j, sub := range all {
+		for j, sub := range subs {
 			if woken[j].Swap(false) {
 				drain(b, sub)
 			}
@@ -270,7 +276,7 @@ func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, 
 	}
 	b.StopTimer()
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/subscribers, "ns/delivery")
-	for _, sub := range all {
+	for _, sub := range subs {
 		if got := sub.Position(); got != fx.store.head(orders) {
 			b.Fatalf("subscription stopped at %s, before the head", got)
 		}

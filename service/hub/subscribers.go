@@ -93,7 +93,7 @@ func (t *tail) wakePausedLocked(hooks *wakeHooks) {
 // frame, so that they end with ErrSlowSubscriber.
 func (t *tail) wakeSlowSubscribersLocked(hooks *wakeHooks) {
 	paused := t.paused
-	if paused == nil || len(paused.list) == 0 || paused.minEphemeralID >= t.ephemerals.evictedID {
+	if paused == nil || len(paused.list) == 0 || paused.minEphemeralID >= t.ephemerals.evictedFrameID {
 		return
 	}
 	minID := t.ephemerals.lastID

@@ -535,12 +535,12 @@ func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
 func (s *Subscription) missedEphemeralLocked() bool {
 	e := &s.tail.ephemerals
 	switch {
-	case s.ephemeralID >= e.evictedID:
+	case s.ephemeralID >= e.evictedFrameID:
 		return false
 	case s.startSequence <= e.evictedPredecessorSeq, s.ephemeralID < e.evictedOutageID:
 		return true
 	default:
-		s.ephemeralID = e.evictedID
+		s.ephemeralID = e.evictedFrameID
 		return false
 	}
 }

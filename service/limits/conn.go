@@ -10,14 +10,14 @@ import (
 )
 
 const (
-	// evictionPoll is how often a waiting Add checks for room.
-	evictionPoll = 2 * time.Millisecond
-	// evictionCandidates bounds the search for a connection to evict.
-	evictionCandidates = 256
-	// One in every protectedShare connections is protected from eviction for
-	// ConnConfig.LongGrace even during a flood. Slow clients that retry could otherwise evict
-	// each other forever.
-	protectedShare = 8
+	// evictionPollInterval is how often a waiting Add checks for room.
+	evictionPollInterval = 2 * time.Millisecond
+	// maxEvictionCandidates limits how many connections are examined per eviction.
+	maxEvictionCandidates = 256
+	// Up to 1/protectedDivisor of the connections keep the longer ConnConfig.LongGrace period
+	// even during a connection flood. Otherwise, slow clients that retry could evict each
+	// other forever, and none of them would finish connecting.
+	protectedDivisor = 8
 	// The wait budget (see ConnConfig.LongGrace) regains one second every waitRefillDivisor
 	// seconds. The slow refill keeps repeated floods from stalling Add often enough to fail
 	// consecutive health probes.
@@ -34,13 +34,13 @@ type ConnConfig struct {
 	// Grace is how long a connection is protected from eviction after its last activity. During
 	// a flood, the limiter therefore accepts at most MaxConns connections per Grace.
 	Grace time.Duration
-	// LongGrace replaces Grace during a burst, so that legitimate clients wait instead of
-	// evicting each other.
+	// LongGrace is used instead of Grace when the cap is first reached, so that a short burst
+	// of legitimate clients waits instead of causing evictions.
 	//
-	// LongGrace is also the size of the wait budget: the total time for which Add may block
-	// before the limiter falls back to Grace. Each call to Promote restores 1/MaxConns of the
-	// budget. Otherwise the budget refills slowly, so a flood of clients that never
-	// authenticate stalls Add only at the start.
+	// The limiter switches to Grace once Add has blocked for a total of LongGrace. This
+	// allowance is called the wait budget. Each client that authenticates (see Promote)
+	// restores 1/MaxConns of the budget. Apart from that, the budget refills slowly, so a flood
+	// of clients that never authenticate causes long waits only at its start.
 	LongGrace time.Duration
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
@@ -63,9 +63,10 @@ func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) Con
 	return config
 }
 
-// ConnLimiter caps concurrent connections. At the cap, a new connection evicts an unpinned
-// one: the longest-idle connection of the address with the most connections. Waiting instead
-// would let idle clients block health probes and get a healthy server restarted.
+// ConnLimiter caps concurrent connections. At the cap, Add closes an unpinned connection to
+// make room. It picks the client address with the most connections, and closes that address's
+// longest-idle connection. Without eviction, idle clients could lock out health probes, and the
+// failed probes would cause a healthy server to be restarted.
 //
 // It is safe for concurrent use. Methods ignore connections that have been evicted.
 type ConnLimiter struct {
@@ -74,14 +75,14 @@ type ConnLimiter struct {
 	mu    sync.Mutex // guards the fields below
 	conns map[net.Conn]*trackedConn
 	// evictable lists the unpinned connections, least recently active first. bySource
-	// counts them.
-	evictable list.List
-	bySource  map[netip.Prefix]int
-	pins      int
-	protected int
-	// waited is the used part of the wait budget as of lastRefill; see ConnConfig.LongGrace.
-	waited     time.Duration
-	lastRefill time.Time
+	// counts the same connections per client address.
+	evictable      list.List
+	bySource       map[netip.Prefix]int
+	pins           int
+	protectedCount int
+	// waitBudgetUsed is the budget spent as of lastRefill; see ConnConfig.LongGrace.
+	waitBudgetUsed time.Duration
+	lastRefill     time.Time
 }
 
 type trackedConn struct {
@@ -89,7 +90,7 @@ type trackedConn struct {
 	source     netip.Prefix
 	lastActive time.Time
 	pins       int
-	protected  bool // see protectedShare
+	protected  bool // see protectedDivisor
 	// element is the entry in ConnLimiter.evictable. It is valid only while pins is 0.
 	element *list.Element
 }
@@ -112,8 +113,8 @@ func (l *ConnLimiter) Add(conn net.Conn) {
 		return
 	}
 	raw := evicted
-	if secured, ok := raw.(*tls.Conn); ok {
-		raw = secured.NetConn() // a TLS close writes an alert, which can block for seconds
+	if tlsConn, ok := raw.(*tls.Conn); ok {
+		raw = tlsConn.NetConn() // a TLS close writes an alert, which can block for seconds
 	}
 	_ = raw.Close()
 	if l.config.OnEvict != nil {
@@ -124,10 +125,10 @@ func (l *ConnLimiter) Add(conn net.Conn) {
 // wait sleeps for one polling interval and charges the time to the wait budget.
 func (l *ConnLimiter) wait() {
 	start := time.Now()
-	time.Sleep(evictionPoll)
+	time.Sleep(evictionPollInterval)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.waited = min(l.waited+time.Since(start), l.config.LongGrace)
+	l.waitBudgetUsed = min(l.waitBudgetUsed+time.Since(start), l.config.LongGrace)
 }
 
 // sourceOf returns the client's IPv4 address or IPv6 /64 network, if it has one.
@@ -148,9 +149,9 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 		evicted = victim.conn
 		l.removeLocked(evicted)
 	}
-	if l.config.LongGrace > 0 && l.protected < min(l.config.MaxConns-l.config.MaxPins, evictionCandidates)/protectedShare {
+	if l.config.LongGrace > 0 && l.protectedCount < min(l.config.MaxConns-l.config.MaxPins, maxEvictionCandidates)/protectedDivisor {
 		c.protected = true
-		l.protected++
+		l.protectedCount++
 	}
 	l.conns[c.conn] = c
 	l.addEvictableLocked(c)
@@ -161,32 +162,32 @@ func (l *ConnLimiter) mayEvictLocked(c *trackedConn) bool {
 	now, idle := time.Now(), time.Since(c.lastActive)
 	l.refillLocked(now.Sub(l.lastRefill) / waitRefillDivisor)
 	l.lastRefill = now
-	if l.config.LongGrace-l.waited >= evictionPoll {
+	if l.config.LongGrace-l.waitBudgetUsed >= evictionPollInterval {
 		return idle >= max(l.config.Grace, l.config.LongGrace)
 	}
 	return idle >= l.config.Grace
 }
 
-func (l *ConnLimiter) refillLocked(d time.Duration) { l.waited = max(l.waited-d, 0) }
+func (l *ConnLimiter) refillLocked(d time.Duration) { l.waitBudgetUsed = max(l.waitBudgetUsed-d, 0) }
 
 func (l *ConnLimiter) unprotectLocked(c *trackedConn) {
 	if c.protected {
 		c.protected = false
-		l.protected--
+		l.protectedCount--
 	}
 }
 
-// victimLocked returns the next connection to evict. A full limiter always has one, because
-// MaxPins < MaxConns.
+// victimLocked returns the next connection to evict. At the cap, at least one connection is
+// unpinned, because MaxPins < MaxConns.
 func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
-	most := 0
-	for i, e := 0, l.evictable.Front(); i < evictionCandidates && e != nil; i, e = i+1, e.Next() {
+	maxCount := 0
+	for i, e := 0, l.evictable.Front(); i < maxEvictionCandidates && e != nil; i, e = i+1, e.Next() {
 		c := e.Value.(*trackedConn)
 		if c.protected && time.Since(c.lastActive) >= l.config.LongGrace {
 			l.unprotectLocked(c)
 		}
-		if n := l.bySource[c.source]; n > most && !c.protected {
-			victim, most = c, n
+		if n := l.bySource[c.source]; n > maxCount && !c.protected {
+			victim, maxCount = c, n
 		}
 	}
 	return victim

@@ -163,7 +163,7 @@ func TestConnLimiter_RepeatedFloodsStallOnlyOnce(t *testing.T) {
 func TestConnLimiter_FloodSparesSomeSlowClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limiter := NewConnLimiter(burstConfig)
-		limiter.waited, limiter.lastRefill = burstConfig.LongGrace, time.Now()
+		limiter.waitBudgetUsed, limiter.lastRefill = burstConfig.LongGrace, time.Now()
 		slow := &fakeConn{}
 		limiter.Add(slow)
 		flood(limiter)
@@ -171,6 +171,6 @@ func TestConnLimiter_FloodSparesSomeSlowClients(t *testing.T) {
 		time.Sleep(burstConfig.LongGrace)
 		limiter.Add(&fakeConn{})
 		require.True(t, slow.closed)
-		require.Equal(t, 1, limiter.protected)
+		require.Equal(t, 1, limiter.protectedCount)
 	})
 }

@@ -45,7 +45,8 @@ type Config struct {
 	ListenURL, MigrateURL string
 	// PollInterval, if positive, makes a PostgreSQL replica poll instead of using LISTEN.
 	PollInterval time.Duration
-	// OutboxPollInterval is the time between checks of an empty outbox.
+	// OutboxPollInterval is the time between checks for frames from fanfare.send while the
+	// outbox table is empty.
 	OutboxPollInterval time.Duration
 
 	Hub        hub.Config
@@ -56,7 +57,7 @@ type Config struct {
 	SQLite     sqlitebacklog.Config
 }
 
-var lastInstance atomic.Int64
+var instanceCounter atomic.Int64
 
 // Replica is an in-process server on a loopback port, with a connected client.
 type Replica struct {
@@ -78,7 +79,8 @@ type Replica struct {
 }
 
 // Start migrates the store at storeURL (postgres://..., sqlite:PATH or sqlite::memory:),
-// starts a replica on it and waits until it is ready. The replica stops when the test ends.
+// starts a replica that uses the store, and waits until the replica is ready. The replica
+// stops when the test ends.
 func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	t.Helper()
 	var cfg Config
@@ -91,7 +93,7 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	r := &Replica{Instance: fmt.Sprintf("test-%d", lastInstance.Add(1)), Addr: lis.Addr().String()}
+	r := &Replica{Instance: fmt.Sprintf("test-%d", instanceCounter.Add(1)), Addr: lis.Addr().String()}
 	r.Conn, err = r.Connect()
 	require.NoError(t, err)
 	r.Client = fanfarev1.NewFanfareServiceClient(r.Conn)
@@ -135,8 +137,8 @@ func (r *Replica) Connect() (*grpc.ClientConn, error) {
 	return grpc.NewClient(r.Addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
-// Stop stops the replica without draining, which clients see as a crash. It returns the
-// first component failure, if any. Later calls return nil.
+// Stop stops the replica without a graceful shutdown, so clients see a crash. If a component
+// of the replica has failed, Stop returns the first such error. Later calls return nil.
 func (r *Replica) Stop() (err error) {
 	r.stopOnce.Do(func() {
 		r.Replica.Stop()

@@ -1,4 +1,5 @@
-// Package commitqueue provides the bounded, cancelable queue behind group commit.
+// Package commitqueue provides the bounded, cancelable queue that the stores use for group
+// commit, which writes the items of many callers in one transaction.
 //
 // Callers Submit items. One goroutine commits the items that arrived during its previous
 // transaction, so there is no batching timer and no delay when idle:
@@ -10,11 +11,11 @@
 //	})
 //
 // Each item's Done method is called exactly once. When an item's context ends, a waiting
-// item fails with the context's error, and an item in flight with
-// backlog.ErrOutcomeUnknown.
+// item fails with the context's error, and an item in flight (in a running transaction)
+// fails with backlog.ErrOutcomeUnknown.
 //
-// A committer that retries items or sets them aside keeps them in Lists, and uses the
-// methods whose names end in Locked while holding the queue's lock.
+// To retry or postpone items, the committing goroutine can keep them in its own [List]. It
+// must then hold the queue's lock and use the methods whose names end in Locked.
 package commitqueue
 
 import (
@@ -51,33 +52,33 @@ func New[T Item[T]](limit Size) *Queue[T] {
 }
 
 // Submit queues an item without blocking. A rejected item's Done method is called before
-// Submit returns, with ctx's error or an error of AdmitLocked.
-func (q *Queue[T]) Submit(ctx context.Context, it T) {
-	q.Watch(ctx, it)
+// Submit returns, with ctx's error or the error from AdmitLocked or Route.
+func (q *Queue[T]) Submit(ctx context.Context, item T) {
+	q.Watch(ctx, item)
 	q.Lock()
-	err := q.enqueueLocked(ctx, it)
+	err := q.enqueueLocked(ctx, item)
 	q.Unlock()
 	if err != nil {
-		it.entry().result = err
-		Completions[T]{it}.Deliver()
+		item.entry().result = err
+		Completions[T]{item}.Deliver()
 	}
 }
 
-func (q *Queue[T]) enqueueLocked(ctx context.Context, it T) error {
+func (q *Queue[T]) enqueueLocked(ctx context.Context, item T) error {
 	err := ctx.Err()
 	if err == nil {
-		err = q.AdmitLocked(it)
+		err = q.AdmitLocked(item)
 	}
 	if err == nil && q.Route != nil {
-		err = q.Route(it)
+		err = q.Route(item)
 	}
 	if err != nil {
 		return err
 	}
-	e := it.entry()
+	e := item.entry()
 	q.Used.Add(e.Size())
 	if !e.Waiting() {
-		q.Waiting.PushBack(it)
+		q.Waiting.PushBack(item)
 		q.Wake()
 	}
 	return nil
@@ -85,11 +86,11 @@ func (q *Queue[T]) enqueueLocked(ctx context.Context, it T) error {
 
 // AdmitLocked returns backlog.ErrUnavailable if the queue has stopped, and
 // backlog.ErrPublishQueueFull if the item does not fit.
-func (q *Queue[T]) AdmitLocked(it T) error {
+func (q *Queue[T]) AdmitLocked(item T) error {
 	switch {
 	case q.stopped:
 		return backlog.ErrUnavailable
-	case !q.Used.Fits(it.entry().Size(), q.limit):
+	case !q.Used.Fits(item.entry().Size(), q.limit):
 		return backlog.ErrPublishQueueFull
 	}
 	return nil
@@ -97,23 +98,23 @@ func (q *Queue[T]) AdmitLocked(it T) error {
 
 // Watch cancels an item when ctx ends. Cancellation ignores an item that is not queued
 // yet, so the caller must check ctx under the lock before pushing the item to a list.
-func (q *Queue[T]) Watch(ctx context.Context, it T) {
+func (q *Queue[T]) Watch(ctx context.Context, item T) {
 	if ctx.Done() != nil {
-		e := it.entry()
+		e := item.entry()
 		e.ctx = ctx
-		e.unwatch = context.AfterFunc(ctx, func() { q.cancel(it) })
+		e.unwatch = context.AfterFunc(ctx, func() { q.cancel(item) })
 	}
 }
 
-func (q *Queue[T]) cancel(it T) {
+func (q *Queue[T]) cancel(item T) {
 	var completed Completions[T]
 	q.Lock()
-	switch e := it.entry(); e.state {
+	switch e := item.entry(); e.state {
 	case stateWaiting:
-		q.FinishLocked(&completed, it, e.ErrOrUnknown(e.ctx.Err()))
+		q.FinishLocked(&completed, item, e.ErrOrUnknown(e.ctx.Err()))
 	case stateInFlight: // The item keeps its capacity until the transaction ends.
 		e.state, e.result = stateFinished, backlog.ErrOutcomeUnknown
-		completed = append(completed, it)
+		completed = append(completed, item)
 	}
 	q.Unlock()
 	completed.Deliver()
@@ -152,8 +153,8 @@ func (q *Queue[T]) Stop() {
 	q.Lock()
 	q.stopped = true
 	for q.Waiting.len > 0 {
-		it := q.Waiting.front
-		q.FinishLocked(&completed, it, it.entry().ErrOrUnknown(backlog.ErrUnavailable))
+		item := q.Waiting.front
+		q.FinishLocked(&completed, item, item.entry().ErrOrUnknown(backlog.ErrUnavailable))
 	}
 	q.Wake()
 	q.Unlock()
@@ -174,26 +175,28 @@ func (q *Queue[T]) Take(limit Size) []T {
 	return batch
 }
 
-// TakeLocked is Take for any list. It finishes canceled items itself, because
-// cancellation callbacks run in no particular order, and an item must not be stored after
-// an earlier one with the same context was dropped.
+// TakeLocked is like Take, but takes the batch from l.
+//
+// It also fails items whose context has ended, instead of waiting for their cancellation
+// callbacks. The callbacks run in no particular order, so an item could otherwise be stored
+// although an earlier item with the same context had been dropped.
 func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size) []T {
 	batch := make([]T, 0, min(limit.Count, l.len))
 	var size Size
 	for l.len > 0 {
-		it := l.front
-		e := it.entry()
+		item := l.front
+		e := item.entry()
 		if e.ctx != nil && e.ctx.Err() != nil {
-			q.FinishLocked(completed, it, e.ErrOrUnknown(e.ctx.Err()))
+			q.FinishLocked(completed, item, e.ErrOrUnknown(e.ctx.Err()))
 			continue
 		}
 		if !size.Fits(e.Size(), limit) || e.Alone && len(batch) > 0 {
 			break
 		}
-		unlink(it)
+		unlink(item)
 		e.state = stateInFlight
 		size.Add(e.Size())
-		batch = append(batch, it)
+		batch = append(batch, item)
 		if e.Alone {
 			break
 		}
@@ -205,8 +208,8 @@ func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size)
 func (q *Queue[T]) Finish(batch []T) {
 	completed := make(Completions[T], 0, len(batch))
 	q.Lock()
-	for _, it := range batch {
-		q.FinishLocked(&completed, it, it.entry().Err)
+	for _, item := range batch {
+		q.FinishLocked(&completed, item, item.entry().Err)
 	}
 	q.Unlock()
 	completed.Deliver()
@@ -214,15 +217,15 @@ func (q *Queue[T]) Finish(batch []T) {
 
 // FinishLocked removes an item from its list, if any, and releases its capacity. Unless
 // the item was canceled in flight, it is added to completed with the result err.
-func (q *Queue[T]) FinishLocked(completed *Completions[T], it T, err error) {
-	e := it.entry()
-	unlink(it)
+func (q *Queue[T]) FinishLocked(completed *Completions[T], item T, err error) {
+	e := item.entry()
+	unlink(item)
 	q.Used.Sub(e.Size())
 	if q.OnRelease != nil {
-		q.OnRelease(it)
+		q.OnRelease(item)
 	}
 	if !e.Finished() {
 		e.state, e.result = stateFinished, err
-		*completed = append(*completed, it)
+		*completed = append(*completed, item)
 	}
 }

@@ -1,37 +1,37 @@
--- Streaming a table's changes. send_row is the row trigger, and head returns the position at
--- which to subscribe after reading the table.
+-- Functions for streaming a table's changes. send_row is the row trigger, and head returns the
+-- position at which to subscribe after reading the table.
 
--- Returns the given keys of a JSON object, ignoring missing ones, or null if p_row is not
--- an object.
+-- Returns the JSON object p_row with only the keys listed in p_keys. Returns null if p_row is
+-- not an object.
 create or replace function _pick_keys(p_row jsonb, p_keys text[]) returns jsonb language sql immutable as $$
   select case jsonb_typeof(p_row) when 'object' then p_row - array(select jsonb_object_keys(p_row - p_keys)) end
 $$;
 
--- The part of send_row that needs the owner's privileges. Its name has no underscore because
--- it is granted to applications.
+-- Sends one row change. This is the part of send_row that needs the schema owner's privileges.
+-- Unlike internal functions, it has no leading underscore, because applications need EXECUTE on it.
 --
--- A row's values must not make that row impossible to write. A change over the frame limit is
--- therefore reduced to the primary key of the source table. A change that still cannot be
--- sent, such as one with an invalid scope, is stored in dead_letters. Error: 22023 invalid
--- channel.
+-- An error here would abort the application's write, so a row's values must never cause one.
+-- If a change exceeds the frame size limit, it is truncated to the source table's primary key
+-- columns. A change that still cannot be sent, for example because its scope is invalid, is
+-- stored in dead_letters. Error: 22023 invalid channel.
 --
--- A change whose first field is "truncated" is reduced whatever its size.
+-- send_row can also request truncation, by making "truncated" the first field of the change.
 --
 -- The row's values are left out of the NOTIFY payload (by_pointer), because any role can LISTEN.
 create or replace function send_change(channel text, scope text, change text, source regclass) returns void
 language plpgsql volatile strict security definer set search_path from current as $$
 declare
-  v_payload bytea := convert_to(change, 'UTF8');
-  v_reduce  boolean := starts_with(change collate "C", '{"truncated"');
-  v_change  jsonb;
-  v_key     text[];
+  v_payload  bytea := convert_to(change, 'UTF8');
+  v_truncate boolean := starts_with(change collate "C", '{"truncated"');
+  v_change   jsonb;
+  v_key      text[];
 begin
-  -- The usual change needs one statement and no exception block.
-  if not v_reduce and octet_length(scope) <= 255 and scope collate "C" !~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
+  -- Fast path: a change with a valid scope and size is sent without a costly exception block.
+  if not v_truncate and octet_length(scope) <= 255 and scope collate "C" !~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
     if _send(channel, scope, v_payload, 'application/json', '', null, true, p_only_if_fits => true) then return; end if;
   end if;
   perform _check_text('channel', channel, 1, 255);
-  if v_reduce or octet_length(v_payload) > (select g.max_frame_bytes from settings g) then
+  if v_truncate or octet_length(v_payload) > (select g.max_frame_bytes from settings g) then
     v_key := array(select a.attname from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
                     where c.conrelid = source and c.contype = 'p');
     v_change := change::jsonb;
@@ -45,7 +45,8 @@ begin
     values (clock_timestamp(), clock_timestamp(), sqlerrm, true, channel, scope, 'application/json', '', v_payload);
     return;
   end;
-  -- A write inside the exception block would consume a subtransaction ID for each row.
+  -- This call is outside the block above, because a write in that block would consume a
+  -- subtransaction ID for each row.
   perform _send(channel, scope, v_payload, 'application/json', '', null, true);
 end $$;
 
@@ -54,7 +55,8 @@ end $$;
 -- 42703 unknown column.
 --
 -- It must not be SECURITY DEFINER, because to_jsonb runs casts that the table's owner defines.
--- As a result, it cannot call internal functions.
+-- Those casts would get the schema owner's privileges. Since send_row runs as the calling role,
+-- it cannot call internal functions.
 create or replace function send_row() returns trigger
 language plpgsql volatile security invoker set search_path from current as $$
 declare
@@ -75,8 +77,8 @@ begin
   elsif tg_nargs = 0 then
     raise exception using errcode = '22023', message = format('fanfare: trigger %I on %I must pass a channel to send_row', tg_name, tg_table_name);
   elsif to_regproc('send_change') is null then
-    -- PostgreSQL skips a search_path schema on which the role lacks USAGE, and would report
-    -- a missing function.
+    -- send_change is invisible if the role lacks USAGE on its schema. Report that cause, because
+    -- PostgreSQL would only say that the function does not exist.
     raise exception using errcode = '42501', message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
   end if;
   if pg_partition_root(tg_relid) is not null then
@@ -87,7 +89,7 @@ begin
     v_old := to_jsonb(old);
   exception when data_exception then
     -- The json type accepts values that jsonb rejects, such as "\u0000". Convert one column at
-    -- a time, and reduce the change to its primary key if it would include such a value.
+    -- a time, and truncate the change to its primary key if it would include such a value.
     v_new := case when tg_op <> 'DELETE' then '{}' end;
     v_old := case when tg_op <> 'INSERT' then '{}' end;
     for v_column in select attname from pg_attribute where attrelid = tg_relid and attnum > 0 and not attisdropped loop
@@ -107,6 +109,7 @@ begin
   v_new_scope := coalesce(coalesce(v_new, v_old)->>v_scope_column, '');
   v_old_scope := coalesce(coalesce(v_old, v_new)->>v_scope_column, '');
 
+  -- tg_argv[1] is the scope column, and later arguments list the columns to send.
   for i in (case when v_scope_column is null then 2 else 1 end) .. tg_nargs - 1 loop
     if not coalesce(v_new, v_old) ? tg_argv[i] then
       raise exception using errcode = '42703', message = format('fanfare: trigger %I on %I names column "%s", which does not exist', tg_name, tg_table_name, tg_argv[i]);

@@ -6,7 +6,8 @@ import { FanfareError, publish } from '../fanfare.js';
 import { FakeBrowser } from './fake-browser.js';
 
 const frame = { channel: 'chat/messages', scope: 'lobby', json: { text: 'hello' } };
-const stored = { position: { epoch: '9007199254740993', sequence: '9007199254740994' }, duplicate: false };
+// The numbers exceed Number.MAX_SAFE_INTEGER, to detect a loss of precision.
+const successBody = { position: { epoch: '9007199254740993', sequence: '9007199254740994' }, duplicate: false };
 
 /** Starts a publish. outcome() returns its result once it has settled. */
 async function startPublish(frame, options, env = new FakeBrowser()) {
@@ -40,7 +41,7 @@ test('posts the frame and returns its exact position', async () => {
     expectedSequence: '9007199254740993',
     expectedEpoch: '7',
   });
-  await request.respond(200, stored);
+  await request.respond(200, successBody);
   assert.deepEqual(outcome().value, { position: '9007199254740993-9007199254740994', duplicate: false });
   assert.equal(env.pendingTimers, 0);
 });
@@ -55,7 +56,7 @@ test('encodes every payload type', async () => {
   ]) {
     const { env } = await startPublish({ channel: 'c', payload });
     assert.deepEqual(Buffer.from(sentFrame(env.lastRequest(1)).payload, 'base64'), Buffer.from(want));
-    await env.lastRequest().respond(200, stored);
+    await env.lastRequest().respond(200, successBody);
   }
   for (const invalid of [{ payload: { text: 'hello' } }, { payload: 'a', json: 'a' }]) {
     const { outcome } = await startPublish({ channel: 'c', ...invalid });
@@ -69,17 +70,17 @@ test('retries with the same idempotency key', async () => {
   await env.lastRequest().fail();
   await env.advance(100);
   await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retryIn: 1 });
-  await env.advance(1199);
+  await env.advance(1199); // 1 ms less than retryIn (1 s) plus the 200 ms backoff
   assert.ok(pending());
   await env.advance(1);
   assert.equal(sentFrame(env.lastRequest(3)).idempotencyKey, key);
-  await env.lastRequest().respond(200, { ...stored, duplicate: true });
+  await env.lastRequest().respond(200, { ...successBody, duplicate: true });
   assert.equal(outcome().value.duplicate, true);
 });
 
 test('without an idempotency key, retries only if the frame was not published', async () => {
-  for (const unkeyed of [{ ...frame, ephemeral: true }, { ...frame, idempotencyKey: '' }]) {
-    const { env, outcome } = await startPublish(unkeyed);
+  for (const frameWithoutKey of [{ ...frame, ephemeral: true }, { ...frame, idempotencyKey: '' }]) {
+    const { env, outcome } = await startPublish(frameWithoutKey);
     assert.ok(!sentFrame(env.lastRequest(1)).idempotencyKey);
     await env.lastRequest().respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE' });
     await env.advance(100);
@@ -119,29 +120,29 @@ test('after a lost response, reports OUTCOME_UNKNOWN unless the retry proves tha
 });
 
 test('refreshes a rejected token once', async () => {
-  const refreshes = [];
+  const refreshFlags = [];
   const { env, outcome } = await startPublish(frame, {
     token: async ({ refresh }) => {
-      refreshes.push(refresh);
-      return `t${refreshes.length}`;
+      refreshFlags.push(refresh);
+      return `t${refreshFlags.length}`;
     },
   });
   await env.lastRequest(1).respond(401, { code: 'unauthenticated', message: 'expired', reason: 'TOKEN_EXPIRED' });
   await env.advance(100);
   assert.equal(env.lastRequest(2).headers.Authorization, 'Bearer t2');
   await env.lastRequest().respond(401, { code: 'unauthenticated', message: 'expired', reason: 'TOKEN_EXPIRED' });
-  assert.deepEqual([outcome().error.reason, refreshes], ['TOKEN_EXPIRED', [false, true]]);
+  assert.deepEqual([outcome().error.reason, refreshFlags], ['TOKEN_EXPIRED', [false, true]]);
 });
 
 test('after each 401, requests a refresh until the callback returns a token', async () => {
-  const refreshes = [];
+  const refreshFlags = [];
   const { env, outcome } = await startPublish(frame, {
     token: async ({ refresh }) => {
-      refreshes.push(refresh);
-      if (refreshes.length === 2) {
+      refreshFlags.push(refresh);
+      if (refreshFlags.length === 2) {
         throw new Error('the issuer is unavailable');
       }
-      return `t${refreshes.length}`;
+      return `t${refreshFlags.length}`;
     },
   });
   const expired = { code: 'unauthenticated', message: 'expired', reason: 'TOKEN_EXPIRED' };
@@ -151,9 +152,9 @@ test('after each 401, requests a refresh until the callback returns a token', as
   await env.advance(1000);
   await env.lastRequest(3).respond(401, expired);
   await env.advance(1000);
-  await env.lastRequest(4).respond(200, stored);
+  await env.lastRequest(4).respond(200, successBody);
   assert.ok(outcome().value);
-  assert.deepEqual(refreshes, [false, true, true, false, true]);
+  assert.deepEqual(refreshFlags, [false, true, true, false, true]);
 });
 
 test('timeout and abort interrupt a hanging token callback', async () => {
@@ -186,7 +187,7 @@ test('retries leak no abort listeners', async () => {
     await env.advance(5000);
   }
   assert.equal(getEventListeners(signal, 'abort').length, 0);
-  await env.lastRequest(6).respond(200, stored);
+  await env.lastRequest(6).respond(200, successBody);
   assert.ok(outcome().value);
 });
 
@@ -228,7 +229,7 @@ test('does not treat a response without a position as success', async () => {
   await env.lastRequest(1).respond(200, {});
   assert.ok(pending());
   await env.advance(100);
-  await env.lastRequest(2).respond(200, stored);
+  await env.lastRequest(2).respond(200, successBody);
   assert.ok(outcome().value.position);
 
   const ephemeral = await startPublish({ ...frame, ephemeral: true });
@@ -236,13 +237,13 @@ test('does not treat a response without a position as success', async () => {
   assert.deepEqual(ephemeral.outcome().value, { position: undefined, duplicate: false });
 });
 
-test('honors the server prefix and credentials', async () => {
+test('uses the path prefix of the server URL and the credentials option', async () => {
   const { env } = await startPublish(frame, { server: 'https://edge.example/fanfare', credentials: 'include' });
   assert.deepEqual([env.lastRequest(1).url.href, env.lastRequest().credentials], ['https://edge.example/fanfare/v1/publish', 'include']);
-  await env.lastRequest().respond(200, stored);
+  await env.lastRequest().respond(200, successBody);
 });
 
-test('does not resend a generated key after a long sleep or freeze', async () => {
+test('does not retry with a generated idempotency key after 10 minutes of system sleep or page freeze', async () => {
   for (const pause of ['sleep', 'suspend']) {
     for (const [reason, code] of [['STORE_UNAVAILABLE', 'DEADLINE_EXCEEDED'], ['', 'UNKNOWN']]) {
       const { env, outcome } = await startPublish(frame, { timeout: Infinity });
@@ -265,11 +266,11 @@ test('aborts a pending request after 10 minutes only if its key is generated', a
   }
 });
 
-test('omits generatedKey for an older server', async () => {
+test('retries without the generatedKey field if an older server rejects it', async () => {
   const { env, outcome } = await startPublish(frame);
-  const { generatedKey, ...unmarked } = sentFrame(env.lastRequest(1));
+  const { generatedKey, ...otherFields } = sentFrame(env.lastRequest(1));
   await env.lastRequest().respond(400, { code: 'invalid_argument', message: 'unknown field "generatedKey"' });
-  assert.deepEqual(sentFrame(env.lastRequest(2)), unmarked);
-  await env.lastRequest().respond(200, stored);
+  assert.deepEqual(sentFrame(env.lastRequest(2)), otherFields);
+  await env.lastRequest().respond(200, successBody);
   assert.ok(outcome().value);
 });

@@ -82,10 +82,11 @@ class Client(ClientBase[_Connection]):
         attempt_timeout: Seconds allowed for each attempt of an idempotent call.
         idle_timeout: Seconds a subscription waits for a message before it reconnects.
             Servers send a heartbeat every 15 seconds.
-        backoff: Initial and maximum upper bound of the random retry delay, in seconds.
+        backoff: (initial, maximum), in seconds. Each retry waits for a random time up to a
+            limit, which grows from the initial value to the maximum.
         token: Returns a bearer token. It runs before every call, never concurrently, and
             should cache its result. Its argument is true if a new token is needed: the
-            server rejected the last one, or it is a JWT that expires within 10 seconds.
+            server rejected the last token, or that token is a JWT with under 10 seconds left.
             If the new token is also rejected, the call fails. If the callback raises an
             exception, a publish fails, whereas a subscription retries.
         publish_affinity: Publishes use the target that sorts first, and avoid a target for
@@ -122,7 +123,7 @@ class Client(ClientBase[_Connection]):
         self._token_lock = threading.Lock()  # serializes token callbacks
         self._watchdog = _IdleWatchdog(idle_timeout)
         self._closing = threading.Event()
-        self._lock = threading.Lock()  # guards _subscriptions against a concurrent close
+        self._lock = threading.Lock()  # guards _consumers against a concurrent close
         self._consumers: weakref.WeakSet[Union[Subscription, Worker]] = weakref.WeakSet()
 
     def publish(
@@ -148,7 +149,8 @@ class Client(ClientBase[_Connection]):
         retried only if it was definitely not published.
 
         Raises `ExpectationFailed`, `KeyConflict`, `InvalidField`, `OutcomeUnknown` or
-        another `FanfareError`. Except after `OutcomeUnknown`, nothing was published.
+        another `FanfareError`. Every error except `OutcomeUnknown` means that nothing was
+        published.
         """
         frame = FrameInput(
             channel,
@@ -298,7 +300,7 @@ class Client(ClientBase[_Connection]):
         release: bool = False,
         timeout: Optional[float] = None,
     ) -> None:
-        """Ends an attempt. Raises `TaskNotOpen` if the lease token is stale.
+        """Marks a task's attempt as failed. Raises `TaskNotOpen` if the lease token is stale.
 
         At most one argument may override the default backoff: ``retry_after`` sets the
         delay in seconds, ``permanent`` makes the task dead, and ``release`` makes it due
@@ -385,8 +387,8 @@ class Client(ClientBase[_Connection]):
                     with only_connection_errors():
                         connection.stub.check_health(b"", timeout=retries.timeout())
                 return getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
-            except FanfareError as unsent:
-                raise retries.final_error(unsent)
+            except FanfareError as error_before_send:
+                raise retries.final_error(error_before_send)
             except grpc.RpcError as rpc_error:
                 error = from_rpc_error(rpc_error)
                 if error.code is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -431,8 +433,8 @@ class Publisher(PublisherBase):
 
     Frames that are queued while a request is in flight form the next batch. Retries and
     errors are as for `Client.publish`. The publisher stops at the first frame that fails,
-    so it never skips a frame or seals an incomplete stream; the frames queued after that
-    one fail with ABORTED. An idle publisher holds no resources.
+    so it never skips a frame or seals an incomplete stream; all later frames in the
+    queue fail with ABORTED. An idle publisher holds no resources.
 
     Call `flush`, or leave a ``with`` block, before closing the client.
     """
@@ -442,7 +444,7 @@ class Publisher(PublisherBase):
         self._client = client
 
     def publish(self, frame: FrameInput) -> Future[Published]:
-        """Queues a frame, after a flush if 10,000 frames or 16 MiB are unacknowledged.
+        """Queues a frame. Calls `flush` first if 10,000 frames or 16 MiB are unacknowledged.
 
         The future may be ignored, because `flush` and later calls raise the error that
         stopped the publisher. The future's callbacks must not block.
@@ -573,9 +575,10 @@ class Worker(WorkerBase):
         self._handler = handler
         # Other threads change the worker's state only through this queue.
         self._events: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        # ThreadPoolExecutor would let a stuck handler prevent the process from exiting.
-        self._claims: queue.SimpleQueue[Optional[Lease]] = queue.SimpleQueue()
-        self._handler_threads = 0
+        # Daemon threads take leases from this queue and run the handler. A ThreadPoolExecutor is
+        # not used, because a stuck handler would then prevent the process from exiting.
+        self._pending_leases: queue.SimpleQueue[Optional[Lease]] = queue.SimpleQueue()
+        self._handler_thread_count = 0
         self._exited = threading.Event()
         self._lock = threading.Lock()  # prevents starting a call after exit
         self._call: Any = None
@@ -619,21 +622,21 @@ class Worker(WorkerBase):
         except Exception as error:
             self._handle_close(error)
         self._clean_up()
-        for _ in range(self._handler_threads):
-            self._claims.put(None)
+        for _ in range(self._handler_thread_count):
+            self._pending_leases.put(None)
         with self._lock:
             self._exited.set()
             if self._call is not None:
                 self._call.cancel()
 
     def _start_handler(self, lease: Lease) -> None:
-        if self._handler_threads < len(self._running):
+        if self._handler_thread_count < len(self._running):
             _start_thread("fanfare-handler", self._handler_loop)
-            self._handler_threads += 1
-        self._claims.put(lease)
+            self._handler_thread_count += 1
+        self._pending_leases.put(lease)
 
     def _handler_loop(self) -> None:
-        while (lease := self._claims.get()) is not None:
+        while (lease := self._pending_leases.get()) is not None:
             try:
                 if inspect.isawaitable(self._handler(lease.task)):
                     raise TypeError("the handler returned an awaitable; use fanfare.aio")
@@ -694,7 +697,7 @@ def _start_thread(name: str, target: Callable[[], None]) -> None:
 class _IdleWatchdog:
     """Cancels calls that wait more than ``timeout`` seconds for a message.
 
-    One thread serves all of a client's subscriptions. It exits when none is waiting.
+    One thread serves all of a client's subscriptions. The thread exits when no call is waiting.
     """
 
     def __init__(self, timeout: float) -> None:

@@ -14,13 +14,17 @@ from .v1 import fanfare_pb2 as pb
 
 @dataclass(frozen=True)
 class StreamState:
-    """The state of a stream. It is never both closed and sealed.
+    """The state of a stream.
+
+    A closed stream has discarded its frames, and the next publish reopens it. A sealed stream
+    keeps its frames and rejects publishes. A stream is never both closed and sealed.
 
     Attributes:
         head: The stream's newest position.
-        oldest: The oldest sequence that can be replayed; head + 1 if there is none.
-        created: The store's time when the stream was created.
-        updated: The store's time when the stream last changed.
+        oldest: The sequence of the oldest retained frame, or ``head.sequence + 1`` if no frames
+            are retained.
+        created: When the stream was created, by the database's clock.
+        updated: When the stream last changed, by the database's clock.
     """
 
     head: Position
@@ -33,13 +37,13 @@ class StreamState:
 
 @dataclass(frozen=True)
 class Page:
-    """A part of a stream's backlog.
+    """One page of a stream's retained frames, returned by `Client.read_frames`.
 
     Attributes:
         frames: Contiguous durable frames; empty if there are no more.
         gap: Set if the read could not continue from the requested position.
         trimmed: True if the read skipped frames that are no longer retained.
-        next: The position after which the next page, or a subscription, continues.
+        next: The position to pass as ``after`` to read the next page or to subscribe.
         head: The stream's newest position; 0-0 if the stream does not exist.
     """
 
@@ -68,6 +72,7 @@ def page_from_proto(request: pb.ReadFramesRequest, response: pb.ReadFramesRespon
     return Page(
         frames=[frame_from_proto(frame) for frame in response.frames],
         gap=gap_from_proto(response.gap) if response.HasField("gap") else None,
+        # Sequences start at 1. If the last sequence exceeds the frame count, earlier frames are gone.
         trimmed=starts_at_oldest and response.next.sequence > len(response.frames),
         next=position_from_proto(response.next),
         head=position_from_proto(response.head),

@@ -18,11 +18,11 @@ class BlockingService(rpc.FanfareServiceServicer):
     """Blocks each Publish until ``release`` is set."""
 
     def __init__(self) -> None:
-        self.publishing = threading.Event()
+        self.got_request = threading.Event()
         self.release = threading.Event()
 
     def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
-        self.publishing.set()
+        self.got_request.set()
         self.release.wait(TIMEOUT)
         return pb.PublishResponse(position=pb.Position(epoch=1, sequence=1))
 
@@ -37,7 +37,7 @@ class CloseTest(unittest.TestCase):
         for targets in ([self.target], [self.target] * 3):
             for key in (None, ""):
                 with self.subTest(targets=len(targets), key=key):
-                    self.server.publishing.clear()
+                    self.server.got_request.clear()
                     client = Client(targets)
                     errors: list[BaseException] = []
 
@@ -47,24 +47,24 @@ class CloseTest(unittest.TestCase):
                         except BaseException as error:
                             errors.append(error)
 
-                    publishing = threading.Thread(target=publish)
-                    publishing.start()
-                    self.assertTrue(self.server.publishing.wait(TIMEOUT))
+                    publish_thread = threading.Thread(target=publish)
+                    publish_thread.start()
+                    self.assertTrue(self.server.got_request.wait(TIMEOUT))
                     client.close()
-                    publishing.join(TIMEOUT)
+                    publish_thread.join(TIMEOUT)
                     self.assertEqual([type(error) for error in errors], [OutcomeUnknown])
                     self.assertEqual(client._targets._connections, {})
 
-    def test_interrupts_backoff(self) -> None:
-        # No request was sent, so the error must not be OutcomeUnknown.
+    def test_close_interrupts_retry_backoff(self) -> None:
+        # Nothing listens on the port, so no request is sent and the error must not be OutcomeUnknown.
         client = Client(f"127.0.0.1:{free_port()}")
-        in_backoff, wait = threading.Event(), client._wait_for_retry
+        in_backoff, original_wait = threading.Event(), client._wait_for_retry
 
-        def wait_long(seconds: float, affinity: bool) -> None:
+        def wait_until_closed(seconds: float, affinity: bool) -> None:
             in_backoff.set()
-            wait(10 * TIMEOUT, affinity)
+            original_wait(10 * TIMEOUT, affinity)
 
-        client._wait_for_retry = wait_long  # type: ignore[method-assign]
+        client._wait_for_retry = wait_until_closed  # type: ignore[method-assign]
         errors: list[BaseException] = []
 
         def publish() -> None:
@@ -73,11 +73,11 @@ class CloseTest(unittest.TestCase):
             except BaseException as error:
                 errors.append(error)
 
-        publishing = threading.Thread(target=publish)
-        publishing.start()
+        publish_thread = threading.Thread(target=publish)
+        publish_thread.start()
         self.assertTrue(in_backoff.wait(TIMEOUT))
         client.close()
-        publishing.join(TIMEOUT)
+        publish_thread.join(TIMEOUT)
         self.assertEqual([type(error) for error in errors], [FanfareError])
 
     def test_rejects_calls_after_close(self) -> None:
@@ -95,9 +95,9 @@ class AioCloseTest(unittest.IsolatedAsyncioTestCase):
         self.addCleanup(self.server.release.set)
 
     async def start_publish(self, client: aio.Client) -> asyncio.Task[Any]:
-        self.server.publishing.clear()
+        self.server.got_request.clear()
         task = asyncio.ensure_future(client.publish("c", payload=b"1"))
-        started = await asyncio.get_running_loop().run_in_executor(None, self.server.publishing.wait, TIMEOUT)
+        started = await asyncio.get_running_loop().run_in_executor(None, self.server.got_request.wait, TIMEOUT)
         self.assertTrue(started)
         return task
 

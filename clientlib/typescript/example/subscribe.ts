@@ -1,4 +1,5 @@
-// Prints a room's frames. It saves its position to a file and resumes from it on restart.
+// Prints a chat room's messages. The program saves its position in the stream to a file, and
+// resumes from that position after a restart.
 //
 //   node build/js/example/subscribe.js 127.0.0.1:7420 lobby position.txt
 import { readFile, writeFile } from 'node:fs/promises';

@@ -15,7 +15,7 @@ export interface FrameInput {
   scope?: string | undefined;
   /** Bytes, or text, which is published as UTF-8. Default: empty. */
   payload?: Uint8Array | string | undefined;
-  /** By convention a media type. Default: empty. */
+  /** The payload's format, usually a media type such as `application/json`. Default: empty. */
   contentType?: string | undefined;
   /** An application-defined frame type. Default: empty. */
   eventType?: string | undefined;
@@ -23,13 +23,13 @@ export interface FrameInput {
   headers?: Readonly<Record<string, string>> | undefined;
   /**
    * Makes retries safe: a repeated key returns the original frame's position. Set it to
-   * deduplicate across processes, or to `''` for at-most-once publishing. Default: a
-   * random key for each durable frame, which is retried for at most 10 minutes.
+   * deduplicate across processes, or to `''` for at-most-once publishing. By default,
+   * each durable frame gets a random key, and the publish is retried for at most 10 minutes.
    */
   idempotencyKey?: string | undefined;
   /**
-   * Publish only if the stream's head has this sequence and, if it is given, this
-   * epoch. Sequence 0 means that the stream has no frame or is closed.
+   * Publishes the frame only if the stream's newest position matches. `epoch` is compared
+   * only if it is set. Sequence 0 matches a stream that has no frames or is closed.
    */
   expected?: { readonly sequence: bigint; readonly epoch?: bigint | undefined } | undefined;
   /** Delivers the frame to current subscribers without storing it. */
@@ -43,7 +43,7 @@ export interface Published {
   /** The frame's position; undefined if it is ephemeral. */
   readonly position: Position | undefined;
   /**
-   * True if an earlier publish, or an earlier attempt of this one, already stored the
+   * True if an earlier publish, or an earlier attempt of this publish, already stored the
    * frame.
    */
   readonly duplicate: boolean;
@@ -98,7 +98,8 @@ export function toBytes(payload: Uint8Array | string, field: string): Uint8Array
     checkText(field, payload);
     return new TextEncoder().encode(payload);
   }
-  // instanceof fails across realms, such as a test runner's sandbox.
+  // Check the tag, because instanceof rejects arrays that were created in another JavaScript
+  // context, such as a test runner's sandbox.
   if (payload[Symbol.toStringTag] !== 'Uint8Array') {
     throw invalidField(field, 'must be a Uint8Array or a string');
   }
@@ -110,8 +111,8 @@ export function publishedFromProto(wire: PublishResponse): Published {
 }
 
 /**
- * Reports whether resending the frames is safe. If every durable frame is a duplicate,
- * the server also skips the ephemeral ones.
+ * Reports whether resending the frames is safe. Ephemeral frames need no idempotency key:
+ * if every durable frame in a batch is a duplicate, the server skips the whole batch.
  */
 export function isIdempotent(frames: readonly WireFrameInput[]): boolean {
   const durable = frames.filter(({ ephemeral }) => !ephemeral);

@@ -4,8 +4,8 @@ const callbacks = new WeakMap<AbortSignal, Map<symbol, () => void>>();
 const listeners = new WeakMap<AbortSignal, () => void>();
 
 /**
- * Runs callback on abort, immediately if already aborted. Returns a function that
- * unregisters it.
+ * Runs callback when the signal aborts, or immediately if the signal has already aborted.
+ * Returns a function that unregisters the callback.
  */
 export function onAbort(signal: AbortSignal | undefined, callback: () => void): () => void {
   if (signal === undefined) {
@@ -20,23 +20,24 @@ export function onAbort(signal: AbortSignal | undefined, callback: () => void): 
   return () => unregister(signal, key);
 }
 
+/** Adds the signal's shared listener if necessary, and returns the callbacks that the listener runs. */
 function ensureListener(signal: AbortSignal): Map<symbol, () => void> {
-  let registered = callbacks.get(signal);
-  if (registered === undefined) {
-    registered = new Map();
-    const all = registered;
-    const listener = () => [...all.values()].forEach((callback) => callback());
-    callbacks.set(signal, registered);
+  let signalCallbacks = callbacks.get(signal);
+  if (signalCallbacks === undefined) {
+    signalCallbacks = new Map();
+    const newCallbacks = signalCallbacks;
+    const listener = () => [...newCallbacks.values()].forEach((callback) => callback());
+    callbacks.set(signal, signalCallbacks);
     listeners.set(signal, listener);
     signal.addEventListener('abort', listener, { once: true });
   }
-  return registered;
+  return signalCallbacks;
 }
 
 function unregister(signal: AbortSignal, key: symbol): void {
-  const registered = callbacks.get(signal);
-  registered?.delete(key);
-  if (registered?.size === 0) {
+  const signalCallbacks = callbacks.get(signal);
+  signalCallbacks?.delete(key);
+  if (signalCallbacks?.size === 0) {
     signal.removeEventListener('abort', listeners.get(signal)!);
     callbacks.delete(signal);
     listeners.delete(signal);

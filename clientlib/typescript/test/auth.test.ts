@@ -9,8 +9,9 @@ import { frames, subscribed, summarize } from './scripted-server.js';
 import { ackPublish, serve, type PublishCall, type SubscribeCall } from './grpc-server.js';
 import { newClient } from './server.js';
 
-/** A google.rpc.Status with an ErrorInfo. */
+/** Returns the protobuf encoding of a google.rpc.Status that contains an ErrorInfo. */
 function encodeStatus(reason: string): Buffer {
+  // Encodes a length-delimited field (wire type 2) of less than 128 bytes.
   const field = (number: number, value: string | Buffer) => Buffer.concat([Buffer.from([(number << 3) | 2, value.length]), Buffer.from(value)]);
   const info = Buffer.concat([field(1, reason), field(2, 'fanfare.dev')]);
   return field(3, Buffer.concat([field(1, 'type.googleapis.com/google.rpc.ErrorInfo'), field(2, info)]));
@@ -22,10 +23,10 @@ function unauthenticated(reason: string) {
   return { code: status.UNAUTHENTICATED, details: 'injected error', metadata };
 }
 
-/** Accepts "token 1" until expire() ends its subscriptions, then accepts "token 2". */
+/** A fake server that accepts only "token 1". expire() ends all subscriptions and switches to "token 2". */
 class AuthServer {
   validToken = 'token 1';
-  readonly seen: unknown[] = [];
+  readonly authHeaders: unknown[] = [];
   readonly #calls: SubscribeCall[] = [];
 
   start(t: TestContext): Promise<string> {
@@ -42,7 +43,7 @@ class AuthServer {
 
   #authorize(call: PublishCall | SubscribeCall): boolean {
     const [token] = call.metadata.get('authorization');
-    this.seen.push(token);
+    this.authHeaders.push(token);
     return token === `Bearer ${this.validToken}`;
   }
 
@@ -59,11 +60,11 @@ class AuthServer {
   }
 }
 
-/** Returns a token source that advances to the next token on each refresh. */
+/** Returns a token source that advances to the next token on each refresh. refreshFlags records its arguments. */
 function newTokenSource(...tokens: string[]) {
-  const calls: boolean[] = [];
+  const refreshFlags: boolean[] = [];
   const token = async (refresh: boolean): Promise<string> => {
-    calls.push(refresh);
+    refreshFlags.push(refresh);
     if (refresh) {
       tokens.shift();
     }
@@ -72,7 +73,7 @@ function newTokenSource(...tokens: string[]) {
     }
     return tokens[0];
   };
-  return { calls, token };
+  return { refreshFlags, token };
 }
 
 async function nextEvent(subscription: Subscription, type: Event['type']): Promise<string> {
@@ -93,20 +94,20 @@ test('sends the token with each call', async (t) => {
   const client = newClient(t, address, { token: () => 'token 1' });
   await client.publish(frame);
   await nextEvent(client.subscribe(frame), 'frame');
-  assert.deepEqual(server.seen, ['Bearer token 1', 'Bearer token 1']);
+  assert.deepEqual(server.authHeaders, ['Bearer token 1', 'Bearer token 1']);
   await assert.rejects(newClient(t, address).publish(frame), { code: 'UNAUTHENTICATED', reason: 'UNAUTHENTICATED' });
-  assert.equal(server.seen.at(-1), undefined);
+  assert.equal(server.authHeaders.at(-1), undefined);
 });
 
 test('refreshes a rejected token once', async (t) => {
   const server = new AuthServer();
-  const { calls, token } = newTokenSource('old', 'token 1');
+  const { refreshFlags, token } = newTokenSource('old', 'token 1');
   const client = newClient(t, await server.start(t), { token });
   await client.publish(frame);
-  assert.deepEqual(calls, [false, true]);
-  assert.deepEqual(server.seen, ['Bearer old', 'Bearer token 1']);
+  assert.deepEqual(refreshFlags, [false, true]);
+  assert.deepEqual(server.authHeaders, ['Bearer old', 'Bearer token 1']);
   await client.publish(frame);
-  assert.deepEqual(calls, [false, true, false]);
+  assert.deepEqual(refreshFlags, [false, true, false]);
 });
 
 test('fails when the refreshed token is also rejected', async (t) => {
@@ -115,15 +116,15 @@ test('fails when the refreshed token is also rejected', async (t) => {
     (client: ReturnType<typeof newClient>) => client.publish(frame),
     (client: ReturnType<typeof newClient>) => nextEvent(client.subscribe(frame), 'frame'),
   ]) {
-    const { calls, token } = newTokenSource('old', 'older', 'token 1');
+    const { refreshFlags, token } = newTokenSource('old', 'older', 'token 1');
     await assert.rejects(call(newClient(t, address, { token })), { code: 'UNAUTHENTICATED' });
-    assert.deepEqual(calls, [false, true]);
+    assert.deepEqual(refreshFlags, [false, true]);
   }
 });
 
 test('shares one refresh between subscriptions', async (t) => {
   const server = new AuthServer();
-  const { calls, token } = newTokenSource('token 1', 'token 2', 'token 3');
+  const { refreshFlags, token } = newTokenSource('token 1', 'token 2', 'token 3');
   const client = newClient(t, await server.start(t), { token });
   const subscriptions = Array.from({ length: 5 }, (_, i) => client.subscribe({ channel: 'c', scope: String(i) }));
   const collect = (type: Event['type']) => Promise.all(subscriptions.map((subscription) => nextEvent(subscription, type)));
@@ -131,11 +132,11 @@ test('shares one refresh between subscriptions', async (t) => {
   server.expire();
   assert.deepEqual(await collect('interrupted'), Array(5).fill('interrupted UNAUTHENTICATED TOKEN_EXPIRED'));
   assert.deepEqual(await collect('frame'), Array(5).fill('7-2'));
-  assert.deepEqual(calls, [false, false, false, false, false, true]);
-  assert.deepEqual(server.seen.slice(5), Array(5).fill('Bearer token 2'));
+  assert.deepEqual(refreshFlags, [false, false, false, false, false, true]);
+  assert.deepEqual(server.authHeaders.slice(5), Array(5).fill('Bearer token 2'));
 });
 
-test('a token source error fails a publish but is retried by a subscription', async (t) => {
+test('if the token source throws, a publish fails but a subscription retries', async (t) => {
   const address = await new AuthServer().start(t);
   await assert.rejects(newClient(t, address, { token: newTokenSource().token }).publish(frame), (error: unknown) => {
     assert.ok(error instanceof FanfareError);
@@ -168,16 +169,17 @@ test('timeout and close interrupt a hanging token source', async (t) => {
 });
 
 test('refreshes a JWT that is about to expire', async (t) => {
+  // In base64url, "e30" is "{}", "c2ln" is "sig" and "bnVsbA" is "null".
   const jwt = (expires: number) => `e30.${Buffer.from(JSON.stringify({ exp: expires })).toString('base64url')}.c2ln`;
   const now = Date.now() / 1000;
   const server = new AuthServer();
   server.validToken = jwt(now + 3600);
-  const { calls, token } = newTokenSource(jwt(now + 5), server.validToken);
+  const { refreshFlags, token } = newTokenSource(jwt(now + 5), server.validToken);
   await newClient(t, await server.start(t), { token }).publish(frame);
-  assert.deepEqual(calls, [false, true]);
-  assert.equal(server.seen.length, 1);
-  for (const other of ['', 'a', 'a.b.c', 'e30.bnVsbA.c', 'e30.e30.c', 7, jwt(now + 60)]) {
-    assert.ok(!expiresSoon(other), String(other));
+  assert.deepEqual(refreshFlags, [false, true]);
+  assert.equal(server.authHeaders.length, 1);
+  for (const candidate of ['', 'a', 'a.b.c', 'e30.bnVsbA.c', 'e30.e30.c', 7, jwt(now + 60)]) {
+    assert.ok(!expiresSoon(candidate), String(candidate));
   }
   assert.ok(expiresSoon(jwt(0)));
 });

@@ -17,9 +17,9 @@ import (
 
 // demoStreams describes the traffic shown in the screenshots.
 var demoStreams = []struct {
-	channel, scope string
-	perSecond      float64
-	subscribers    int
+	channel, scope  string
+	framesPerSecond float64
+	subscribers     int
 }{
 	{"chat/messages", "lobby", 3, 84},
 	{"chat/messages", "design", 1, 12},
@@ -72,9 +72,10 @@ func (s *server) startDemoTraffic() {
 			defer close(done)
 			random := rand.New(rand.NewPCG(2, uint64(i)))
 			for start := time.Now(); ; {
-				// Vary the rate so that the charts are not flat.
-				wave := 1 + 0.6*float64(int(time.Since(start).Seconds()+float64(i)*3)%20)/20
-				wait := time.Duration(random.ExpFloat64() / (stream.perSecond * wave) * float64(time.Second))
+				// Vary the rate so that the charts are not flat. It rises by about 60% over each
+				// 20-second cycle, and the streams' cycles start 3 seconds apart.
+				rateFactor := 1 + 0.6*float64(int(time.Since(start).Seconds()+float64(i)*3)%20)/20
+				wait := time.Duration(random.ExpFloat64() / (stream.framesPerSecond * rateFactor) * float64(time.Second))
 				select {
 				case <-time.After(wait):
 				case <-ctx.Done():
@@ -118,7 +119,7 @@ func TestScreenshots(t *testing.T) {
 	phone := s.openConsole(browser, "")
 	phone.SetViewport(390, 844, true)
 	phone.EmulateMedia("prefers-color-scheme", "light")
-	time.Sleep(5 * time.Minute) // fill the charts
+	time.Sleep(5 * time.Minute) // let the charts collect data
 	for name, page := range map[string]*browsertest.Page{"light": light, "dark": dark, "phone": phone} {
 		page.Screenshot(filepath.Join(directory, "console-"+name+".png"))
 	}

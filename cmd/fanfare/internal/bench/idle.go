@@ -33,10 +33,12 @@ func idleScenario() Scenario {
 	}
 }
 
-// bareReference names "benchref serve --mode bare" in reports. It is the minimal grpc-go
-// server that Fanfare is compared with.
+// bareReference is the label in reports for the minimal grpc-go server that Fanfare is
+// compared with. The command "benchref serve --mode bare" runs that server.
 const bareReference = "bare grpc-go"
 
+// idleRunner returns a benchmark that measures memory per idle subscription. target applies
+// to the ratio of Fanfare's memory use to the reference server's.
 func idleRunner(metricName string, target Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
 		measureOnNewServer := func(start func(context.Context) (*Server, error)) func(context.Context) (float64, error) {
@@ -57,12 +59,12 @@ func idleRunner(metricName string, target Target) func(context.Context, *Run) er
 				return r.StartReferenceServer(ctx, "--mode", "bare")
 			})})
 		}
-		m, err := MeasureRounds(ctx, r, variants...)
+		results, err := MeasureRounds(ctx, r, variants...)
 		if err != nil {
 			return err
 		}
-		metric := func(kilobytes float64) float64 { return kilobytes }
-		return r.ReportMetric(Metric{Name: metricName, Unit: "KiB", Values: m.Values(Fanfare, metric), ComparedWith: bareReference, References: m.Values(bareReference, metric), Target: target})
+		identity := func(kilobytes float64) float64 { return kilobytes }
+		return r.ReportMetric(Metric{Name: metricName, Unit: "KiB", Values: results.Values(Fanfare, identity), ComparedWith: bareReference, References: results.Values(bareReference, identity), Target: target})
 	}
 }
 
@@ -106,17 +108,17 @@ func settledMemory(ctx context.Context, server *Server) (int64, error) {
 	ticker := time.NewTicker(settleInterval)
 	defer ticker.Stop()
 	deadline := time.Now().Add(settleTimeout)
-	var last int64
+	var previousBytes int64
 	for {
 		usage, err := server.Usage()
 		if err != nil {
 			return 0, err
 		}
-		change := usage.Resident - last
-		if max(change, -change) <= int64(settleTolerance*float64(last)) || time.Now().After(deadline) {
+		change := usage.Resident - previousBytes
+		if max(change, -change) <= int64(settleTolerance*float64(previousBytes)) || time.Now().After(deadline) {
 			return usage.Resident, nil
 		}
-		last = usage.Resident
+		previousBytes = usage.Resident
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():

@@ -9,13 +9,14 @@ import (
 func TestWork_ManageTasks(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
-	require.Equal(t, "1\n", s.mustRun("work enqueue c g --data a --unique-key k --delay 2d"))
-	require.JSONEq(t, `{"id": 2, "duplicate": false}`, s.withInput("\xff").mustRun("work enqueue c other --json"))
-	require.Equal(t, "1\n", s.run("work enqueue c g --unique-key k").expect(exitOK, "duplicate key").stdout)
-	require.Regexp(t, `^ID.*\n1 +c +g +waiting +0/10 .*Z +-\n$`, s.mustRun("work list c g"))
+	require.Equal(t, "1\n", s.mustRun("work enqueue jobs emails --data a --unique-key k --delay 2d"))
+	require.JSONEq(t, `{"id": 2, "duplicate": false}`, s.withInput("\xff").mustRun("work enqueue jobs reports --json"))
+	require.Equal(t, "1\n", s.run("work enqueue jobs emails --unique-key k").expect(exitOK, "duplicate key").stdout)
+	require.Regexp(t, `^ID.*\n1 +jobs +emails +waiting +0/10 .*Z +-\n$`, s.mustRun("work list jobs emails"))
 
 	require.Contains(t, s.mustRun("work cancel 2"), "canceled")
 	require.Equal(t, []any{2.0}, fieldValues(decodeLines(t, s.mustRun("work list --state canceled --json")), "id"))
+	// Task 2's payload, the byte 0xff, is not valid UTF-8, so it is printed as base64.
 	require.Subset(t, decodeLines(t, s.mustRun("work requeue 2 --json"))[0], object{"state": "waiting", "data_base64": "/w=="})
 	s.run("work requeue 2").expectError(exitFailed, "TASK_NOT_REQUEUEABLE")
 	s.run("work cancel 99").expectError(exitFailed, "TASK_NOT_FOUND")
