@@ -9,17 +9,18 @@ import (
 // contain details that belong in logs and must not be sent to clients.
 var (
 	// ErrUnavailable means the store was unreachable or could not commit. Nothing was
-	// stored, so retrying is safe. Reads also return it.
+	// stored, so retrying is safe. A failed read also returns this error.
 	ErrUnavailable = errors.New("store unavailable")
 	// ErrOutcomeUnknown means the connection was lost or the caller canceled after the
-	// transaction was sent, so it may have committed.
+	// transaction was sent, so the transaction may have committed.
 	ErrOutcomeUnknown = errors.New("outcome unknown")
 	// ErrPublishQueueFull means the replica has too many pending publishes.
 	ErrPublishQueueFull = errors.New("publish queue is full; nothing was stored")
 	// ErrNotificationQueueFull means PostgreSQL's NOTIFY queue is full because a
 	// listening session has stopped reading.
 	ErrNotificationQueueFull = errors.New("database notification queue is full; nothing was stored")
-	// ErrReadOnly accompanies ErrUnavailable when Ping finds that the store rejects writes.
+	// ErrReadOnly means Ping found that the store rejects writes. The returned error also
+	// matches ErrUnavailable.
 	ErrReadOnly = errors.New("store is read-only")
 	// ErrDiskFull means the store is out of disk space. Reads still work, and publishing
 	// recovers once space is freed.
@@ -31,13 +32,16 @@ var (
 	ErrPartlyDuplicate = errors.New("batch mixes duplicate and new frames; nothing was stored")
 	// ErrStreamSealed means a publish was rejected because its stream is sealed.
 	ErrStreamSealed = errors.New("stream is sealed; publish to another stream, or close this one to discard its frames")
-	// ErrSequenceExhausted means the stream's head has reached MaxPositionValue.
+	// ErrSequenceExhausted means the stream's sequence number has reached
+	// MaxPositionValue.
 	ErrSequenceExhausted = errors.New("stream sequence numbers exhausted; close the stream to start a new epoch")
-	// ErrOriginMismatch means a read reached a server that has an unexpected origin or
-	// is in recovery. The result was discarded.
+	// ErrOriginMismatch means a read reached a database server that is in recovery or has
+	// an unexpected origin. (The origin identifies the database's history, and changes on a
+	// restart, failover or restore.) The result of the read was discarded.
 	ErrOriginMismatch = errors.New("origin mismatch: the connection pool and the listener see different database histories")
-	// ErrEpochGone means the requested stream epoch was replaced or removed, or the
-	// frame at the requested position has a different epoch.
+	// ErrEpochGone means the requested position is not part of the stream's current
+	// history. Either the stream has since been reopened or removed, or the frame with that
+	// sequence number has a different epoch.
 	ErrEpochGone = errors.New("the position's stream epoch no longer exists")
 	// ErrTrimmed means frames after the position are no longer available.
 	ErrTrimmed = errors.New("frames after the position have been trimmed")
@@ -67,7 +71,8 @@ func (e *KeyConflictError) Error() string {
 // ExpectationError reports that a stream's head did not match an Expectation. Nothing
 // was stored.
 type ExpectationError struct {
-	// Head is the actual head, or 0-0 if the stream is closed or does not exist.
+	// Head is the stream's actual newest position. It is the zero Position if the stream
+	// is closed or does not exist.
 	Head Position
 }
 
@@ -78,7 +83,7 @@ func (e *ExpectationError) Error() string {
 // BatchError identifies the publication that caused a batch to be rejected. No part of
 // the batch was stored.
 type BatchError struct {
-	// Index counts from 0.
+	// Index is the publication's zero-based index in the batch.
 	Index int
 	// Err is one of the errors of this package.
 	Err error

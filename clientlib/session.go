@@ -28,12 +28,13 @@ const (
 // fails. The subscriptions are called its members.
 type session struct {
 	client *Client
-	// joined wakes session.run when a member is added.
-	joined chan struct{}
-	// work wakes the sender.
-	work chan struct{}
+	// memberJoined wakes session.run when a member is added.
+	memberJoined chan struct{}
+	// wakeSender wakes session.send when a request may be ready.
+	wakeSender chan struct{}
 
-	// mu guards the fields below and each member's resumeState. Lock it before queue.mu.
+	// mu guards the fields below and each member's resumeState. Lock it before a
+	// member's queue.mu.
 	mu      sync.Mutex
 	members map[*member]struct{}
 	running bool
@@ -57,11 +58,11 @@ type session struct {
 	retryIn time.Duration
 	// pendingToken, if not empty, is a new token to send to the server.
 	pendingToken string
-	// authenticated receives the new token's expiry time from the server.
-	authenticated chan time.Time
-	// denied wakes renewTokens after PERMISSION_DENIED, because the token source may
+	// newTokenExpiry receives the new token's expiry time from the server.
+	newTokenExpiry chan time.Time
+	// permissionDenied wakes renewTokens after PERMISSION_DENIED, because the token source may
 	// have a token with wider permissions.
-	denied chan struct{}
+	permissionDenied chan struct{}
 }
 
 // phase is a member's state in the current RPC.
@@ -93,7 +94,7 @@ type member struct {
 }
 
 func newSession(c *Client) *session {
-	return &session{client: c, joined: make(chan struct{}, 1), work: make(chan struct{}, 1), denied: make(chan struct{}, 1), members: map[*member]struct{}{}}
+	return &session{client: c, memberJoined: make(chan struct{}, 1), wakeSender: make(chan struct{}, 1), permissionDenied: make(chan struct{}, 1), members: map[*member]struct{}{}}
 }
 
 // join adds sub to the session until ctx is done. It returns false if the client is
@@ -115,7 +116,7 @@ func (s *session) join(ctx context.Context, sub *Subscription) bool {
 	s.members[m] = struct{}{}
 	m.stopAfterFunc = context.AfterFunc(ctx, func() { s.leave(m, context.Cause(ctx)) })
 	s.enqueueLocked(m)
-	signal(s.joined)
+	signal(s.memberJoined)
 	return true
 }
 
@@ -139,7 +140,7 @@ func (s *session) enqueueLocked(m *member) {
 	if s.connected && m.phase == phaseIdle && m.retryTimer == nil {
 		m.phase = phaseQueued
 		s.subscribes = append(s.subscribes, m)
-		signal(s.work)
+		signal(s.wakeSender)
 	}
 }
 
@@ -148,7 +149,7 @@ func (s *session) unsubscribeLocked(m *member) {
 	if m.id != 0 {
 		s.byID[m.id] = nil
 		s.unsubscribes = append(s.unsubscribes, m.id)
-		signal(s.work)
+		signal(s.wakeSender)
 	}
 	s.setIdleLocked(m)
 }
@@ -162,7 +163,7 @@ func (s *session) releaseIDLocked(m *member) {
 func (s *session) setIdleLocked(m *member) {
 	if m.phase == phasePending {
 		s.pendingSubscribes--
-		signal(s.work)
+		signal(s.wakeSender)
 	}
 	m.phase, m.id = phaseIdle, 0
 }
@@ -202,7 +203,7 @@ func (s *session) queueCredit(m *member) {
 	if (m.phase == phasePending || m.phase == phaseActive) && !m.creditQueued {
 		m.creditQueued = true
 		s.credits = append(s.credits, m)
-		signal(s.work)
+		signal(s.wakeSender)
 	}
 }
 
@@ -244,6 +245,7 @@ func (s *session) nextRequest() *fanfarev1.SessionRequest {
 }
 
 func (s *session) subscribeLocked(m *member) *fanfarev1.SessionRequest {
+	// Find the next unused ID. IDs wrap around, and 0 is not a valid ID.
 	for inUse := true; inUse; _, inUse = s.byID[s.lastID] {
 		if s.lastID++; s.lastID == 0 {
 			s.lastID++
@@ -264,7 +266,7 @@ func (s *session) beginCall() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.connected, s.byID = true, map[uint32]*member{}
-	s.pendingToken, s.authenticated = "", make(chan time.Time, 1)
+	s.pendingToken, s.newTokenExpiry = "", make(chan time.Time, 1)
 	for m := range s.members {
 		s.enqueueLocked(m)
 	}
@@ -320,8 +322,8 @@ func (s *session) empty() bool {
 	return len(s.members) == 0
 }
 
-// recipientsLocked returns the members with the given IDs. An empty list means all
-// members.
+// recipientsLocked returns the members with the given IDs. An empty list selects every
+// member that has a subscription ID.
 func (s *session) recipientsLocked(ids []uint32) []*member {
 	if len(ids) == 0 {
 		ids = slices.Collect(maps.Keys(s.byID))
@@ -374,7 +376,7 @@ func (s *session) awaitMember(ctx context.Context) bool {
 			return true
 		}
 		select {
-		case <-s.joined:
+		case <-s.memberJoined:
 		case <-ctx.Done():
 		}
 	}
@@ -428,7 +430,8 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 }
 
-// send sends queued requests until ctx is done or Send fails. Recv reports the failure.
+// send sends queued requests until ctx is done or Send fails. It ignores the error from
+// Send, because runCall gets the RPC's status from Recv.
 func (s *session) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.SessionRequest, fanfarev1.SessionResponse]) {
 	for {
 		if request := s.nextRequest(); request != nil {
@@ -438,7 +441,7 @@ func (s *session) send(ctx context.Context, call grpc.BidiStreamingClient[fanfar
 			continue
 		}
 		select {
-		case <-s.work:
+		case <-s.wakeSender:
 		case <-ctx.Done():
 			return
 		}
@@ -468,7 +471,7 @@ func (s *session) dispatch(response *fanfarev1.SessionResponse, r *retryPolicy) 
 		s.deliverLocked(m, response)
 	}
 	if response.GetClosed() != nil {
-		s.releaseReservedLocked(response.GetSubscriptionIds())
+		s.releaseReservedIDsLocked(response.GetSubscriptionIds())
 	}
 	if response.GetSubscribed() != nil {
 		r.onAccepted()
@@ -483,14 +486,16 @@ func (s *session) deliverLocked(m *member, response *fanfarev1.SessionResponse) 
 	if m.phase == phasePending && response.GetSubscribed() != nil {
 		s.pendingSubscribes--
 		m.phase = phaseActive
-		signal(s.work)
+		signal(s.wakeSender)
 	}
 	items, err := m.resume.handle(response)
 	m.deliver(&m.retry, items)
-	if m.queue.creditDue() && !m.creditQueued { // discarded duplicates earn credit without a call to Next
+	// Credit is normally sent when the consumer calls Next. Discarded duplicate frames
+	// never reach the consumer, so their credit must be queued here.
+	if m.queue.creditDue() && !m.creditQueued {
 		m.creditQueued = true
 		s.credits = append(s.credits, m)
-		signal(s.work)
+		signal(s.wakeSender)
 	}
 	switch {
 	case m.resume.closed:
@@ -502,9 +507,9 @@ func (s *session) deliverLocked(m *member, response *fanfarev1.SessionResponse) 
 	}
 }
 
-// releaseReservedLocked frees the IDs of removed members whose stream closed before the
+// releaseReservedIDsLocked frees the IDs of removed members whose stream closed before the
 // server saw their unsubscribe request.
-func (s *session) releaseReservedLocked(ids []uint32) {
+func (s *session) releaseReservedIDsLocked(ids []uint32) {
 	for _, id := range ids {
 		if s.byID[id] == nil {
 			delete(s.byID, id)
@@ -512,8 +517,8 @@ func (s *session) releaseReservedLocked(ids []uint32) {
 	}
 }
 
-// handleUnsubscribedLocked frees the IDs of removed members. A member that did not ask to
-// unsubscribe is resubscribed.
+// handleUnsubscribedLocked frees the IDs in an Unsubscribed notice. If an ID still belongs
+// to a member, the client did not ask to unsubscribe it, so the member is resubscribed.
 func (s *session) handleUnsubscribedLocked(ids []uint32) {
 	for _, id := range ids {
 		if m := s.byID[id]; m != nil {
@@ -540,7 +545,7 @@ func (s *session) handleEndedLocked(response *fanfarev1.SessionResponse, r *retr
 			return e
 		}
 		if e.Code == codes.PermissionDenied {
-			signal(s.denied)
+			signal(s.permissionDenied)
 		}
 		s.releaseIDLocked(m)
 		s.interruptLocked(m, e)
@@ -572,25 +577,25 @@ const (
 	renewalRetryDelay = time.Second
 )
 
-// renewTokens replaces the session's token without reconnecting: shortly before it
-// expires, and after a subscription is denied if the source has a different token. It
-// runs until ctx is done.
+// renewTokens replaces the session's token without reconnecting. It asks the token source
+// for a token shortly before the current token expires, and also after a subscription fails
+// with PERMISSION_DENIED. It runs until ctx is done.
 //
-// The first token's expiry is known only if it is a JWT; the server reports the expiry of
-// later ones. If renewal fails, the server ends the RPC and the next RPC starts with a
-// new token.
+// The first token's expiry is known only if the token is a JWT. For later tokens, the
+// server reports the expiry. If renewal fails, the server ends the RPC and the next RPC
+// starts with a new token.
 func (s *session) renewTokens(ctx context.Context, a *authState) {
-	expires, expiryKnown := jwtExpiry(a.current)
+	expires, renewBeforeExpiry := jwtExpiry(a.current)
 	for {
-		denied, ok := s.awaitRenewal(ctx, expires, expiryKnown)
+		denied, ok := s.awaitRenewal(ctx, expires, renewBeforeExpiry)
 		if !ok {
 			return
 		}
-		rejected := a.current
+		staleToken := a.current
 		if denied {
-			rejected = "" // the token is still valid, so do not force a refresh
+			staleToken = "" // the token is still valid, so do not force a refresh
 		}
-		token, err := a.tokens.get(ctx, rejected)
+		token, err := a.tokens.get(ctx, staleToken)
 		if ctx.Err() != nil {
 			return
 		}
@@ -599,37 +604,40 @@ func (s *session) renewTokens(ctx context.Context, a *authState) {
 			if !sleep(ctx, renewalRetryDelay) {
 				return
 			}
-			expiryKnown = expiryKnown && time.Now().Before(expires)
+			renewBeforeExpiry = renewBeforeExpiry && time.Now().Before(expires)
 			continue
 		}
 		if denied && token == a.current {
 			continue
 		}
-		previous := expires
+		previousExpiry := expires
 		a.current = token
 		s.queueToken(token)
 		select {
-		case expires = <-s.authenticated:
-			// Stop scheduling renewals if the source has no longer-lived token.
-			expiryKnown = expires.After(previous) || denied && !expires.IsZero()
+		case expires = <-s.newTokenExpiry:
+			// If a scheduled renewal did not extend the expiry, another renewal would not
+			// help, so do not schedule one. After PERMISSION_DENIED, schedule a renewal for
+			// any new token that expires.
+			renewBeforeExpiry = expires.After(previousExpiry) || denied && !expires.IsZero()
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-// awaitRenewal blocks until the token nears its known expiry or a subscription is
-// denied. ok is false if ctx is done.
-func (s *session) awaitRenewal(ctx context.Context, expires time.Time, expiryKnown bool) (denied, ok bool) {
+// awaitRenewal blocks until a subscription fails with PERMISSION_DENIED. If
+// renewBeforeExpiry is true, it also returns shortly before the token expires. ok is false
+// if ctx is done.
+func (s *session) awaitRenewal(ctx context.Context, expires time.Time, renewBeforeExpiry bool) (denied, ok bool) {
 	var due <-chan time.Time
-	if expiryKnown {
+	if renewBeforeExpiry {
 		remaining := time.Until(expires)
 		due = time.After(remaining - min(remaining/renewalDivisor, maxRenewalMargin))
 	}
 	select {
 	case <-due:
 		return false, ctx.Err() == nil
-	case <-s.denied:
+	case <-s.permissionDenied:
 		return true, ctx.Err() == nil
 	case <-ctx.Done():
 		return false, false
@@ -641,7 +649,7 @@ func (s *session) queueToken(token string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.pendingToken = token
-	signal(s.work)
+	signal(s.wakeSender)
 }
 
 // nextAuthRequestLocked dequeues the pending Authenticate request, if any.
@@ -664,7 +672,7 @@ func (s *session) handleAuthenticatedLocked(expires *timestamppb.Timestamp) {
 		at = expires.AsTime()
 	}
 	select {
-	case s.authenticated <- at:
-	default: // unsolicited notice
+	case s.newTokenExpiry <- at:
+	default: // the server sent more Authenticated notices than were requested
 	}
 }

@@ -28,9 +28,9 @@ func TestTelemetry_PublishSpans(t *testing.T) {
 	t.Parallel()
 	r := servicetest.Start(t, clienttest.MemoryStore)
 	spans := tracetest.NewSpanRecorder()
-	traces := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
-	c := clienttest.New(t, r.Addr, clientlib.WithTracerProvider(traces), clientlib.WithPropagator(propagation.TraceContext{}))
-	ctx, parent := traces.Tracer("test").Start(t.Context(), "parent")
+	tracerProvider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
+	c := clienttest.New(t, r.Addr, clientlib.WithTracerProvider(tracerProvider), clientlib.WithPropagator(propagation.TraceContext{}))
+	ctx, parent := tracerProvider.Tracer("test").Start(t.Context(), "parent")
 	_, err := c.Publish(ctx, frame("s", "12345"))
 	require.NoError(t, err)
 	_, err = c.PublishBatch(ctx, []clientlib.FrameInput{frame("s", ""), frame("s", "")})
@@ -42,9 +42,9 @@ func TestTelemetry_PublishSpans(t *testing.T) {
 	_, err = c.Publish(ctx, clientlib.FrameInput{})
 	require.Error(t, err)
 
-	ended := spans.Ended()
+	endedSpans := spans.Ended()
 	var names []string
-	for _, s := range ended {
+	for _, s := range endedSpans {
 		names = append(names, s.Name())
 		require.Equal(t, trace.SpanKindProducer, s.SpanKind())
 		require.Equal(t, parent.SpanContext().SpanID(), s.Parent().SpanID())
@@ -58,43 +58,43 @@ func TestTelemetry_PublishSpans(t *testing.T) {
 		{"error.type": "INVALID_FIELD"},
 	} {
 		got := map[string]string{}
-		for _, a := range ended[i].Attributes() {
+		for _, a := range endedSpans[i].Attributes() {
 			got[string(a.Key)] = a.Value.String()
 		}
 		require.Subset(t, got, want)
 	}
-	require.Equal(t, otelcodes.Error, ended[3].Status().Code)
+	require.Equal(t, otelcodes.Error, endedSpans[3].Status().Code)
 
 	sub := subscribe(t, c, "s", clientlib.Oldest())
 	for _, i := range []int{0, 1, 1, 2} { // the batch's two frames share a span
 		got := trace.SpanContextFromContext(c.FrameContext(context.Background(), await[*clientlib.Frame](sub)))
-		require.Equal(t, ended[i].SpanContext().TraceID(), got.TraceID())
-		require.Equal(t, ended[i].SpanContext().SpanID(), got.SpanID())
+		require.Equal(t, endedSpans[i].SpanContext().TraceID(), got.TraceID())
+		require.Equal(t, endedSpans[i].SpanContext().SpanID(), got.SpanID())
 	}
 }
 
 func TestTelemetry_HeaderInjection(t *testing.T) {
 	t.Parallel()
 	server := &fakeServer{}
-	traces := sdktrace.NewTracerProvider()
+	tracerProvider := sdktrace.NewTracerProvider()
 	c := server.client(t, clientlib.WithPropagator(propagation.TraceContext{}))
-	ctx, span := traces.Tracer("test").Start(t.Context(), "parent")
+	ctx, span := tracerProvider.Tracer("test").Start(t.Context(), "parent")
 	defer span.End()
 	fullHeaders := map[string]string{}
-	for i := range 32 {
+	for i := range 32 { // the maximum number of headers
 		fullHeaders[fmt.Sprint(i)] = ""
 	}
 	for name, test := range map[string]struct {
-		headers map[string]string
-		key     string
-		added   bool
+		headers          map[string]string
+		key              string
+		wantTraceContext bool
 	}{
-		"other headers":          {headers: map[string]string{"a": "b"}, added: true},
-		"no headers":             {added: true},
-		"existing trace":         {headers: map[string]string{"traceparent": "caller-trace"}},
-		"header count at limit":  {headers: fullHeaders},
-		"header size near limit": {headers: map[string]string{"a": strings.Repeat("x", 8180)}},
-		"caller's key":           {key: "caller-key", added: true},
+		"other headers":                   {headers: map[string]string{"a": "b"}, wantTraceContext: true},
+		"no headers":                      {wantTraceContext: true},
+		"existing trace":                  {headers: map[string]string{"traceparent": "caller-trace"}},
+		"header count at limit":           {headers: fullHeaders},
+		"header size near limit":          {headers: map[string]string{"a": strings.Repeat("x", 8180)}},
+		"caller-supplied idempotency key": {key: "caller-key", wantTraceContext: true},
 	} {
 		f := frame("s", "")
 		f.Headers, f.IdempotencyKey = maps.Clone(test.headers), test.key
@@ -102,7 +102,7 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 		require.NoError(t, err)
 		want := map[string]string{}
 		maps.Copy(want, test.headers)
-		if test.added {
+		if test.wantTraceContext {
 			propagation.TraceContext{}.Inject(ctx, propagation.MapCarrier(want))
 		}
 		sent := server.frames()
@@ -112,12 +112,15 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 	}
 }
 
+// vendorPropagator injects Zipkin's "b3" header, which is not a W3C trace header.
 type vendorPropagator struct{ propagation.TraceContext }
 
 func (vendorPropagator) Inject(_ context.Context, carrier propagation.TextMapCarrier) {
 	carrier.Set("b3", "1")
 }
 
+// If the caller supplies the idempotency key, the client must not add vendor trace headers.
+// They could differ when the caller retries, which would cause a key conflict.
 func TestTelemetry_CallerKeyOmitsVendorHeaders(t *testing.T) {
 	t.Parallel()
 	server := &fakeServer{}
@@ -153,11 +156,11 @@ func TestTelemetry_Metrics(t *testing.T) {
 			switch data := m.Data.(type) {
 			case metricdata.Sum[int64]:
 				for _, p := range data.DataPoints {
-					got[m.Name+labels(p.Attributes)] += p.Value
+					got[m.Name+labelSuffix(p.Attributes)] += p.Value
 				}
 			case metricdata.Histogram[float64]:
 				for _, p := range data.DataPoints {
-					got[m.Name+labels(p.Attributes)] += int64(p.Count)
+					got[m.Name+labelSuffix(p.Attributes)] += int64(p.Count)
 				}
 			}
 		}
@@ -171,8 +174,8 @@ func TestTelemetry_Metrics(t *testing.T) {
 	require.Positive(t, got["fanfare.client.interruptions Unavailable"])
 }
 
-// labels returns a data point's error type or gap reason, with a leading space.
-func labels(set attribute.Set) string {
+// labelSuffix returns a data point's error type or gap reason, with a leading space.
+func labelSuffix(set attribute.Set) string {
 	for _, key := range []attribute.Key{"error.type", "fanfare.gap.reason"} {
 		if v, ok := set.Value(key); ok {
 			return " " + v.String()
@@ -183,10 +186,10 @@ func labels(set attribute.Set) string {
 
 func TestTelemetry_IgnoresGlobalProviders(t *testing.T) {
 	spans := tracetest.NewSpanRecorder()
-	before := otel.GetTracerProvider()
+	previousProvider := otel.GetTracerProvider()
 	otel.SetTracerProvider(sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans)))
 	otel.SetTextMapPropagator(propagation.TraceContext{})
-	defer otel.SetTracerProvider(before)
+	defer otel.SetTracerProvider(previousProvider)
 	server := &fakeServer{}
 	c := server.client(t)
 	ctx, span := otel.Tracer("test").Start(t.Context(), "parent")
@@ -195,7 +198,7 @@ func TestTelemetry_IgnoresGlobalProviders(t *testing.T) {
 	span.End()
 	require.Len(t, spans.Ended(), 1)
 	require.Empty(t, server.frames()[0].GetHeaders())
-	traced := &clientlib.Frame{Headers: map[string]string{}}
-	propagation.TraceContext{}.Inject(ctx, propagation.MapCarrier(traced.Headers))
-	require.False(t, trace.SpanContextFromContext(c.FrameContext(t.Context(), traced)).IsValid())
+	tracedFrame := &clientlib.Frame{Headers: map[string]string{}}
+	propagation.TraceContext{}.Inject(ctx, propagation.MapCarrier(tracedFrame.Headers))
+	require.False(t, trace.SpanContextFromContext(c.FrameContext(t.Context(), tracedFrame)).IsValid())
 }

@@ -25,8 +25,8 @@ const errorLogBurst = 10
 // callLog logs finished calls. Warnings and errors are sampled, because every call and
 // every retry fails during a database outage. DEBUG records are not sampled.
 //
-// The sampling key is the method, code and reason. Clients cannot create new keys,
-// since grpc-go rejects unknown methods before any interceptor runs.
+// The sampling key is the method, code and reason. The number of keys is bounded,
+// because grpc-go rejects unknown methods before any interceptor runs.
 type callLog struct {
 	logger           *slog.Logger
 	warnings, errors logsample.Sampler
@@ -60,7 +60,7 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 	var reason fanfarev1.ErrorReason
 	if rpcErr, ok := errors.AsType[*rpcError](err); ok {
 		reason = rpcErr.reason
-		l.report(reason)
+		l.callErrorHook(reason)
 		if rpcErr.limit != "" {
 			l.recordRejection(ctx, rpcErr)
 			return
@@ -84,9 +84,9 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 }
 
 // logInBandError logs the failure of one frame or subscription within a streaming call.
-// message must be a constant.
+// message must be a constant, because it is part of the sampling key.
 func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcError) {
-	l.report(err.reason)
+	l.callErrorHook(err.reason)
 	if err.limit != "" {
 		l.recordRejection(ctx, err)
 		return
@@ -96,7 +96,7 @@ func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcEr
 	l.write(ctx, callLevel(err.code, err.reason), message+code+reason, message, fields)
 }
 
-// recordRejection counts and logs an error that a limit caused.
+// recordRejection counts and logs a request that was rejected because it exceeded a limit.
 func (l *callLog) recordRejection(ctx context.Context, err *rpcError) {
 	method, _ := grpc.Method(ctx)
 	fields := append(peerFields(ctx), "grpc.method", method[strings.LastIndex(method, "/")+1:], "reason", reasonName(err.reason), "grpc.error", err.Error())
@@ -106,7 +106,7 @@ func (l *callLog) recordRejection(ctx context.Context, err *rpcError) {
 	l.rejections.Record(ctx, err.limit, fields...)
 }
 
-func (l *callLog) report(reason fanfarev1.ErrorReason) {
+func (l *callLog) callErrorHook(reason fanfarev1.ErrorReason) {
 	if l.onError != nil && reason != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
 		l.onError(reason)
 	}

@@ -26,42 +26,43 @@ var boundTests = []test{
 func testBacklog(h *harness) {
 	stream := streamName("backlog")
 	h.setBounds(backlog.Bounds{Backlog: 5})
-	var all []backlog.Position
+	var positions []backlog.Position
 	for range 12 {
-		all = append(all, h.publish(durable(stream, "x")))
+		positions = append(positions, h.publish(durable(stream, "x")))
 		state := h.state(stream)
-		equal(h, "base", state.Base.Sequence, uint64(max(0, len(all)-5)))
-		if len(all) > 5 {
-			equal(h, "base", state.Base, all[len(all)-6])
+		equal(h, "base", state.Base.Sequence, uint64(max(0, len(positions)-5)))
+		if len(positions) > 5 {
+			equal(h, "base", state.Base, positions[len(positions)-6])
 		}
 		equal(h, "backlog", state.Backlog, 5)
 		equal(h, "retention age", state.RetentionAge, 0)
 	}
-	page := h.page(pageAfter(stream, all[6]))
-	equalAll(h, "page after the base", framePositions(page.Frames), all[7:])
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, all[5]))
+	page := h.page(pageAfter(stream, positions[6]))
+	equalAll(h, "page after the base", framePositions(page.Frames), positions[7:])
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[5]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
-	page = h.page(asEstablished(pageAfter(stream, all[5]), 0))
-	equalAll(h, "page of an established subscription", framePositions(page.Frames), all[6:])
+	page = h.page(asEstablished(pageAfter(stream, positions[5]), 0))
+	equalAll(h, "page of an established subscription", framePositions(page.Frames), positions[6:])
 	// An epoch mismatch takes precedence over ErrTrimmed.
-	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: all[5].Epoch ^ 1, Sequence: 6}))
+	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: positions[5].Epoch ^ 1, Sequence: 6}))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "page after a position of another epoch")
 }
 
-// Backlog 0 disables replay, but frames are still stored for the grace period so that
-// established subscriptions can catch up.
+// A backlog limit of 0 disables replay. Frames are still stored for a grace period, so that
+// subscriptions that have already started (established subscriptions) can catch up. The
+// Sweep hook ends the grace period.
 func testNoBacklog(h *harness) {
 	stream := streamName("none")
 	h.setBounds(backlog.Bounds{Backlog: 0})
-	p := h.publishMany(stream, 3)
+	positions := h.publishMany(stream, 3)
 	state := h.state(stream)
-	equal(h, "base", state.Base, p[2])
-	equal(h, "head", state.Head, p[2])
-	equalAll(h, "rows", framePositions(h.page(asEstablished(pageAfter(stream, p[0]), state.StreamEpoch)).Frames), p[1:])
+	equal(h, "base", state.Base, positions[2])
+	equal(h, "head", state.Head, positions[2])
+	equalAll(h, "frames within the grace period", framePositions(h.page(asEstablished(pageAfter(stream, positions[0]), state.StreamEpoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
-	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
-	equal(h, "frames after the grace period", len(l.Frames), 0)
-	equalAll(h, "verified head", l.Verified, p[2:])
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
+	equal(h, "frames after the grace period", len(loaded.Frames), 0)
+	equalAll(h, "verified head", loaded.Verified, positions[2:])
 	equal(h, "next sequence", h.publish(durable(stream, "x")).Sequence, 4)
 }
 
@@ -75,10 +76,10 @@ func testRetentionAge(h *harness) {
 	state := h.state(stream)
 	equal(h, "base", state.Base, old[3])
 	equal(h, "retention age", state.RetentionAge, time.Hour)
-	l := h.load(allFrames(stream))
-	equalAll(h, "frames that are not too old", framePositions(createdSince(l.Frames, l.NotBefore)), fresh)
-	if since := l.Frames[5].Created.Add(-time.Hour); l.NotBefore.Before(since) || l.NotBefore.After(since.Add(testenv.Timeout)) {
-		h.Errorf("NotBefore is %s, want %s or slightly later", l.NotBefore, since)
+	loaded := h.load(allFrames(stream))
+	equalAll(h, "frames that are not too old", framePositions(createdSince(loaded.Frames, loaded.NotBefore)), fresh)
+	if wantNotBefore := loaded.Frames[5].Created.Add(-time.Hour); loaded.NotBefore.Before(wantNotBefore) || loaded.NotBefore.After(wantNotBefore.Add(testenv.Timeout)) {
+		h.Errorf("NotBefore is %s, want %s or slightly later", loaded.NotBefore, wantNotBefore)
 	}
 	h.setBounds(backlog.Bounds{Backlog: 100})
 	equal(h, "NotBefore without an age limit", h.load(allFrames(stream)).NotBefore, time.Time{})
@@ -96,25 +97,27 @@ func createdSince(frames []backlog.Frame, t time.Time) []backlog.Frame {
 	return slices.DeleteFunc(slices.Clone(frames), func(f backlog.Frame) bool { return f.Created.Before(t) })
 }
 
+// Frames beyond the backlog limit are deleted after the grace period. The stream's floor is
+// the sequence number up to which frames may have been deleted.
 func testTrim(h *harness) {
 	stream := streamName("trim")
 	h.setBounds(backlog.Bounds{Backlog: 10})
-	p := h.publishMany(stream, 200)
+	positions := h.publishMany(stream, 200)
 	epoch := h.state(stream).StreamEpoch
-	equalAll(h, "frames within the grace period", framePositions(h.page(asEstablished(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
+	equalAll(h, "frames within the grace period", framePositions(h.page(asEstablished(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
-	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})
-	equal(h, "floor", l.State.Floor, 190)
-	equal(h, "base", l.State.Base, p[189])
-	equal(h, "before", l.Before, p[189])
-	equalAll(h, "frames", framePositions(l.Frames), p[190:])
-	equalAll(h, "verified", l.Verified, []backlog.Position{{Sequence: 100}, {Sequence: 189}, p[189], p[190], p[199], {Sequence: 201}})
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})
+	equal(h, "floor", loaded.State.Floor, 190)
+	equal(h, "base", loaded.State.Base, positions[189])
+	equal(h, "position before the loaded frames", loaded.Before, positions[189])
+	equalAll(h, "frames", framePositions(loaded.Frames), positions[190:])
+	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{{Sequence: 100}, {Sequence: 189}, positions[189], positions[190], positions[199], {Sequence: 201}})
 	for _, established := range []bool{false, true} {
-		request := pageAfter(stream, p[188])
+		request := pageAfter(stream, positions[188])
 		request.SubscriptionEstablished = established
 		_, err := h.ReadPage(h.context(), 0, request)
 		require.ErrorIs(h, err, backlog.ErrTrimmed, "page below the floor")
-		request = pageAfter(stream, p[189])
+		request = pageAfter(stream, positions[189])
 		request.SubscriptionEstablished = established
 		equal(h, "page from the floor", len(h.page(request).Frames), 10)
 	}
@@ -174,21 +177,21 @@ var closingTests = []test{
 
 func testClose(h *harness) {
 	stream := streamName("close")
-	p := h.publishMany(stream, 3)
-	o := h.close(stream)
-	equal(h, "outcome", o, backlog.CloseOutcome{Last: p[2]})
+	positions := h.publishMany(stream, 3)
+	outcome := h.close(stream)
+	equal(h, "outcome", outcome, backlog.CloseOutcome{Last: positions[2]})
 	state := h.state(stream)
 	equal(h, "closed", state.Closed && state.EverClosed && state.Exists, true)
-	equal(h, "head", state.Head, p[2])
-	equal(h, "second outcome", h.close(stream), backlog.CloseOutcome{Last: p[2], AlreadyClosed: true})
+	equal(h, "head", state.Head, positions[2])
+	equal(h, "second outcome", h.close(stream), backlog.CloseOutcome{Last: positions[2], AlreadyClosed: true})
 	h.hooks.Sweep(h.T, h.Store)
-	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3, 2}})
-	equal(h, "head after the grace period", l.State.Head, p[2])
-	equal(h, "base after the grace period", l.State.Base, p[2])
-	equal(h, "frames after the grace period", len(l.Frames), 0)
-	equal(h, "before", l.Before, p[2])
-	equalAll(h, "verified", l.Verified, []backlog.Position{p[2], {Sequence: 2}})
-	equal(h, "page at the head", len(h.page(pageAfter(stream, p[2])).Frames), 0)
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3, 2}})
+	equal(h, "head after the grace period", loaded.State.Head, positions[2])
+	equal(h, "base after the grace period", loaded.State.Base, positions[2])
+	equal(h, "frames after the grace period", len(loaded.Frames), 0)
+	equal(h, "position before the loaded frames", loaded.Before, positions[2])
+	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{positions[2], {Sequence: 2}})
+	equal(h, "page at the head", len(h.page(pageAfter(stream, positions[2])).Frames), 0)
 }
 
 func testCloseMissing(h *harness) {
@@ -199,13 +202,14 @@ func testCloseMissing(h *harness) {
 	equal(h, "ever closed", h.state(stream).EverClosed, false)
 }
 
-// A late retry of a close must not close the next epoch.
+// A delayed retry of CloseStream must not close a stream that has since been reopened with
+// a new epoch.
 func testCloseEpoch(h *harness) {
 	stream := streamName("epoch")
 	first := h.publish(durable(stream, "x"))
-	wrong := first.Epoch ^ 1
-	_, err := h.CloseStream(h.context(), stream, &wrong)
-	expectHeadMismatch(h, "wrong epoch", err, first)
+	wrongEpoch := first.Epoch ^ 1
+	_, err := h.CloseStream(h.context(), stream, &wrongEpoch)
+	expectHeadMismatch(h, "wrongEpoch epoch", err, first)
 	equal(h, "closed", h.state(stream).Closed, false)
 	if _, err := h.CloseStream(h.context(), stream, &first.Epoch); err != nil {
 		h.Fatal(err)
@@ -221,22 +225,22 @@ func testReopening(h *harness) {
 	old := h.publishMany(stream, 5)
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
-	p := h.publish(durable(stream, "new"))
-	equal(h, "sequence", p.Sequence, 1)
-	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{1, 5}})
-	if l.State.StreamEpoch == oldEpoch || p.Epoch == old[0].Epoch {
+	position := h.publish(durable(stream, "new"))
+	equal(h, "sequence", position.Sequence, 1)
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{1, 5}})
+	if loaded.State.StreamEpoch == oldEpoch || position.Epoch == old[0].Epoch {
 		h.Error("the reopened stream reused its epoch")
 	}
-	equal(h, "closed", l.State.Closed, false)
-	equal(h, "ever closed", l.State.EverClosed, true)
-	equal(h, "previous stream epoch", l.State.PreviousStreamEpoch, oldEpoch)
-	equalAll(h, "payloads", payloads(l.Frames), []string{"new"})
-	equalAll(h, "verified", l.Verified, []backlog.Position{p, {Sequence: 5}})
+	equal(h, "closed", loaded.State.Closed, false)
+	equal(h, "ever closed", loaded.State.EverClosed, true)
+	equal(h, "previous stream epoch", loaded.State.PreviousStreamEpoch, oldEpoch)
+	equalAll(h, "payloads", payloads(loaded.Frames), []string{"new"})
+	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{position, {Sequence: 5}})
 	for _, after := range []backlog.Position{old[0], old[4], {}, {Sequence: 1}} {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, "page after "+after.String())
 	}
-	equalAll(h, "page of the new stream epoch", payloads(h.page(pageAfter(stream, l.State.Base)).Frames), []string{"new"})
+	equalAll(h, "page of the new stream epoch", payloads(h.page(pageAfter(stream, loaded.State.Base)).Frames), []string{"new"})
 }
 
 // An established subscription can finish reading its epoch after the stream reopens.
@@ -266,19 +270,19 @@ func testOldEpoch(h *harness) {
 
 func testClosedFrames(h *harness) {
 	stream := streamName("closed")
-	p := h.publishMany(stream, 5)
+	positions := h.publishMany(stream, 5)
 	epoch := h.state(stream).StreamEpoch
 	h.close(stream)
-	page := h.page(asEstablished(pageAfter(stream, p[1]), epoch))
-	equalAll(h, "frames within the grace period", framePositions(page.Frames), p[2:])
+	page := h.page(asEstablished(pageAfter(stream, positions[1]), epoch))
+	equalAll(h, "frames within the grace period", framePositions(page.Frames), positions[2:])
 	equal(h, "closed", page.State.Closed, true)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err := h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, p[1]), epoch))
+	_, err := h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, positions[1]), epoch))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "after the grace period")
 }
 
 func testStreamRetention(h *harness) {
-	closed, idle, full := streamName("retention", "closed"), streamName("retention", "idle"), streamName("retention", "full")
+	closed, idle, withFrames := streamName("retention", "closed"), streamName("retention", "idle"), streamName("retention", "full")
 	h.setBounds(backlog.Bounds{Backlog: 0, StreamRetention: time.Hour})
 	old := h.publish(durable(closed, "x"))
 	oldEpoch := h.state(closed).StreamEpoch
@@ -288,14 +292,14 @@ func testStreamRetention(h *harness) {
 	equal(h, "kept within the retention", h.state(closed).Exists && h.state(idle).Exists, true)
 
 	h.setBounds(backlog.Bounds{Backlog: 10, StreamRetention: time.Hour})
-	h.publish(durable(full, "x"))
-	for _, s := range []backlog.StreamName{closed, idle, full} {
+	h.publish(durable(withFrames, "x"))
+	for _, s := range []backlog.StreamName{closed, idle, withFrames} {
 		h.hooks.Age(h.T, h.Store, s, 2*time.Hour)
 	}
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "closed stream exists after the retention", h.state(closed).Exists, false)
 	equal(h, "idle empty stream exists after the retention", h.state(idle).Exists, false)
-	equal(h, "idle stream with frames exists", h.state(full).Exists, true)
+	equal(h, "idle stream with frames exists", h.state(withFrames).Exists, true)
 	expectGone := func(when string) {
 		h.Helper()
 		for _, request := range []backlog.PageRequest{pageAfter(closed, old), asEstablished(pageAfter(closed, old), oldEpoch)} {
@@ -305,9 +309,9 @@ func testStreamRetention(h *harness) {
 	}
 	expectGone("removed")
 	// The recreated stream reuses sequence numbers, but not positions.
-	p := h.publish(durable(closed, "y"))
-	equal(h, "sequence", p.Sequence, old.Sequence)
-	if p.Epoch == old.Epoch {
+	position := h.publish(durable(closed, "y"))
+	equal(h, "sequence", position.Sequence, old.Sequence)
+	if position.Epoch == old.Epoch {
 		h.Error("the recreated stream reused its epoch")
 	}
 	expectGone("created again")

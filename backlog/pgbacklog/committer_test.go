@@ -34,6 +34,9 @@ func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 	})
 }
 
+// After a transaction has waited for another replica's lock, the committer delays the next
+// batch to collect more frames. After each commit, the delay moves a third of the way
+// toward min((delay+lockWait)*4/5, maxBatchDelay); see nextBatchDelayLocked.
 func TestCommitter_DelaysBatchAfterLockWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})
@@ -47,11 +50,11 @@ func TestCommitter_DelaysBatchAfterLockWait(t *testing.T) {
 		}{
 			{0, 0, []string{"a1"}},
 			{time.Second, maxBatchDelay / 3, []string{"a2"}},
-			{time.Second, 0, []string{"c2", "c3", "c4"}}, // a full batch cannot grow
+			{time.Second, 0, []string{"c2", "c3", "c4"}}, // no delay, because the batch has MaxBatchFrames
 			{45 * ms / 4, 3 * ms, []string{"a3"}},
-			{3 * ms / 4, 3 * ms, []string{"a4"}}, // steady state
+			{3 * ms / 4, 3 * ms, []string{"a4"}}, // this lock wait leaves the delay unchanged
 			{0, 28 * ms / 10, []string{"a5"}},
-			{time.Second, 0, []string{strings.Repeat("a1", 50)}},
+			{time.Second, 0, []string{strings.Repeat("a1", 50)}}, // no delay, because the batch has MaxBatchBytes
 		} {
 			want := step.queued
 			p.publish(t.Context(), want...)
@@ -59,16 +62,17 @@ func TestCommitter_DelaysBatchAfterLockWait(t *testing.T) {
 			tx.commit()
 			if step.wantDelay > 0 {
 				time.Sleep(step.wantDelay - 1)
-				late := fmt.Sprint("b", i)
-				p.publish(t.Context(), late)
-				want = append(want, late)
+				latePayload := fmt.Sprint("b", i)
+				p.publish(t.Context(), latePayload)
+				want = append(want, latePayload)
 				f.requireIdle()
 				time.Sleep(time.Nanosecond)
 			}
 			tx = f.next().expect(t, "batch: "+strings.Join(want, " "))
 		}
 
-		// A wait for the replica's own sequencer causes no delay.
+		// The replica's own outbox sequencer takes the same lock. If the sequencer has run,
+		// the committer ignores the lock wait and does not delay the batch.
 		p.publish(t.Context(), "c1")
 		c.lockWaitMicros.Store(time.Second.Microseconds())
 		c.sequencerRan.Store(true)
@@ -157,7 +161,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 		p.publish(t.Context(), "b1")
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "a1")
-		require.Equal(t, 2, c.items.Used.Count, "the canceled item still counts while in flight")
+		require.Equal(t, 2, c.items.Used.Count, "the canceled item must count toward the queue limit while in flight")
 		tx.fail(errLockTimeout) // not retried, because its caller has canceled
 		f.next().expect(t, "batch: b1").commit()
 		p.expect(nil, "b1")
@@ -183,7 +187,9 @@ func TestCommitter_RetriesLockTimeoutAtCommit(t *testing.T) {
 	})
 }
 
-// Bisection must isolate a rejected frame within a few transactions.
+// When the database rejects a batch because of one frame, the committer splits the batch
+// repeatedly to find that frame. Only that frame may fail, and the search must take few
+// transactions.
 func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 	for _, position := range []int{1, 77, 300, 512} {
 		synctest.Test(t, func(t *testing.T) {
@@ -193,15 +199,15 @@ func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 			blocker := f.next()
 			p.publish(t.Context(), numberedNames("b", 1, 512)...)
 			blocker.commit()
-			culprit := numberedNames("b", position, position)[0]
+			invalidPayload := numberedNames("b", position, position)[0]
 			transactions := 0
 			for range 100 {
-				if p.completed() == 513 {
+				if p.completed() == 513 { // a1 and b1 to b512
 					break
 				}
 				transactions++
 				tx := f.next()
-				if strings.Contains(tx.String()+" ", " "+culprit+" ") {
+				if strings.Contains(tx.String()+" ", " "+invalidPayload+" ") {
 					tx.fail(errInvalidData)
 				} else {
 					tx.commit()
@@ -209,9 +215,9 @@ func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 			}
 			require.LessOrEqual(t, transactions, 40, "position=%v", position)
 			for payload, err := range p.outcomes {
-				require.Equal(t, payload == culprit, err != nil, payload)
+				require.Equal(t, payload == invalidPayload, err != nil, payload)
 			}
-			_, err := p.outcome(culprit)
+			_, err := p.outcome(invalidPayload)
 			require.NotErrorIs(t, err, backlog.ErrUnavailable)
 			require.NotErrorIs(t, err, backlog.ErrOutcomeUnknown)
 		})
@@ -247,7 +253,7 @@ func TestCommitter_RollbackFailsBatch(t *testing.T) {
 		tx.fail(errDiskFull)
 		p.expect(backlog.ErrDiskFull, "a1")
 		time.Sleep(maxBackoff)
-		f.next().expect(t, "batch: a2").fail(&commitError{serverError("ERROR", "54000")})
+		f.next().expect(t, "batch: a2").fail(&commitError{serverError("ERROR", codeProgramLimit)})
 		p.expect(backlog.ErrNotificationQueueFull, "a2")
 	})
 }
@@ -255,29 +261,29 @@ func TestCommitter_RollbackFailsBatch(t *testing.T) {
 func TestCommitter_Stop(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})
-		c2 := newCommitter(nil, committerConfig{}, c.logger)
-		c2.runTx = f.runTx
+		stoppableCommitter := newCommitter(nil, committerConfig{}, c.logger)
+		stoppableCommitter.runTx = f.runTx
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
-			_ = c2.run(ctx)
+			_ = stoppableCommitter.run(ctx)
 		}()
-		p := newCaller(t, c2)
+		p := newCaller(t, stoppableCommitter)
 		p.publish(t.Context(), "a1")
 		batch := f.next().expect(t, "batch: a1")
 		p.publish(t.Context(), "b1")
-		batch.commit("a") // a1 goes to a lane
-		lane, second := f.next(), f.next()
+		batch.commit("a") // stream "a" is locked, so a1 moves to a lane (a per-stream queue)
+		lane, secondBatch := f.next(), f.next()
 		if lane.mode != modeLane {
-			lane, second = second, lane
+			lane, secondBatch = secondBatch, lane
 		}
 		p.publish(t.Context(), "a2", "b2")
 		cancel()
 		p.expect(backlog.ErrUnavailable, "a2", "b2")
 		p.publish(t.Context(), "a3")
 		p.expect(backlog.ErrUnavailable, "a3")
-		second.expect(t, "batch: b1").commit()
+		secondBatch.expect(t, "batch: b1").commit()
 		p.expect(nil, "b1")
 		lane.fail(errLockTimeout)
 		p.expect(backlog.ErrUnavailable, "a1")
@@ -344,14 +350,15 @@ func (f *fakeTransactions) runTx(_ context.Context, mode string, dequeue func() 
 	tx := &fakeTransaction{mode, items, lockTimeout, make(chan fakeTxResult)}
 	f.calls <- tx
 	select {
-	case end := <-tx.result:
-		return end.results, end.err
+	case outcome := <-tx.result:
+		return outcome.results, outcome.err
 	case <-f.done:
 		return nil, &notSentError{errors.New("the test is over")}
 	}
 }
 
-// next returns the oldest unclaimed transaction in flight, or fails the test.
+// next returns the oldest transaction in flight that it has not returned before. It fails
+// the test if there is none.
 func (f *fakeTransactions) next() *fakeTransaction {
 	f.t.Helper()
 	synctest.Wait()
@@ -391,11 +398,12 @@ func (tx *fakeTransaction) expect(t *testing.T, want string) *fakeTransaction {
 	return tx
 }
 
-// commit succeeds, reporting statusBusy for items of the given scopes.
-func (tx *fakeTransaction) commit(busy ...string) {
+// commit completes the transaction successfully. Items in busyScopes get statusBusy, as if
+// another transaction had locked their streams.
+func (tx *fakeTransaction) commit(busyScopes ...string) {
 	results := make([]result, len(tx.items))
 	for i, it := range tx.items {
-		for _, scope := range busy {
+		for _, scope := range busyScopes {
 			if it.publication.Stream.Scope == scope {
 				results[i].status = statusBusy
 			}
@@ -492,7 +500,8 @@ func (p *caller) completed() int {
 	return len(p.outcomes)
 }
 
-// numberedNames returns prefix followed by the numbers from first to last.
+// numberedNames returns one name for each number from first to last, such as "a1" and "a2"
+// for the prefix "a".
 func numberedNames(prefix string, first, last int) []string {
 	var s []string
 	for i := first; i <= last; i++ {

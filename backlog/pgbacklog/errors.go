@@ -16,7 +16,8 @@ import (
 type txOutcome uint8
 
 const (
-	// txCommitted means that each item has a definitive result.
+	// txCommitted means that each item (queued write) in the transaction has a
+	// definitive result.
 	txCommitted txOutcome = iota
 	// txNotSent means that no connection was available. Nothing was stored, and queued
 	// items would fail the same way.
@@ -85,38 +86,40 @@ const (
 
 // hasCode reports whether err is a server error with the given SQLSTATE.
 func hasCode(err error, code string) bool {
-	var pg *pgconn.PgError
-	return errors.As(err, &pg) && pg.Code == code
+	var pgErr *pgconn.PgError
+	return errors.As(err, &pgErr) && pgErr.Code == code
 }
 
 // classifyTxError returns the outcome of a transaction and the error for its callers.
 func classifyTxError(err error) (txOutcome, error) {
 	var notSent *notSentError
 	var rejected *rejectedError
-	var pg *pgconn.PgError
+	var pgErr *pgconn.PgError
 	switch {
 	case err == nil:
 		return txCommitted, nil
 	case errors.As(err, &rejected):
-		return txCommitted, rejected.err // a definitive result, although nothing was written
+		return txCommitted, rejected.err // nothing was written, but a rejection such as a key conflict is final
 	case errors.As(err, &notSent):
 		return txNotSent, unavailable(err)
 	case errors.Is(err, errStatementTimeout):
 		return txLocked, unavailable(err)
 	case errors.Is(err, errRolledBack):
 		return txFailed, unavailable(err)
-	case !errors.As(err, &pg) || pg.SeverityUnlocalized != "ERROR" || strings.HasPrefix(pg.Code, "08"):
-		// Class 08 comes from a pooler that lost its server. A FATAL error may arrive
-		// after the commit succeeded.
+	case !errors.As(err, &pgErr) || pgErr.SeverityUnlocalized != "ERROR" || strings.HasPrefix(pgErr.Code, "08"):
+		// Only an ERROR from PostgreSQL itself shows that the transaction rolled back. A
+		// network error or a FATAL error can occur after a successful commit. SQLSTATE class
+		// 08 (connection exception) comes from a connection pooler that lost its connection
+		// to PostgreSQL, which can also happen after the commit.
 		return txUnknown, fmt.Errorf("%w: %w", backlog.ErrOutcomeUnknown, err)
 	}
-	return classifyRollback(pg, err)
+	return classifyRollback(pgErr, err)
 }
 
 // classifyRollback classifies an error of severity ERROR.
-func classifyRollback(pg *pgconn.PgError, err error) (txOutcome, error) {
-	var atCommit *commitError
-	switch pg.Code {
+func classifyRollback(pgErr *pgconn.PgError, err error) (txOutcome, error) {
+	var commitErr *commitError
+	switch pgErr.Code {
 	case codeLockNotAvailable, codeDeadlockDetected, codeSerializationFailure:
 		return txLocked, unavailable(err)
 	case codeCompletionUnknown:
@@ -124,15 +127,19 @@ func classifyRollback(pg *pgconn.PgError, err error) (txOutcome, error) {
 	case codeDiskFull:
 		return txFailed, fmt.Errorf("%w: %w", backlog.ErrDiskFull, err)
 	case codeProgramLimit:
-		// NOTIFY appends to the notification queue only at commit.
-		if errors.As(err, &atCommit) {
+		// NOTIFY appends to the notification queue only at commit, so this code indicates a
+		// full queue only if COMMIT returned it.
+		if errors.As(err, &commitErr) {
 			return txFailed, fmt.Errorf("%w: %w", backlog.ErrNotificationQueueFull, err)
 		}
 	}
-	switch pg.Code[:min(2, len(pg.Code))] {
+	switch pgErr.Code[:min(2, len(pgErr.Code))] {
 	case "21", "22", "23", "40", "44", "54", "P0", "XX", "FN":
-		// Class XX is included so that one stream's corrupt page does not fail the
-		// others.
+		// A single item can cause these SQLSTATE classes: cardinality violation (21), data
+		// exception (22), constraint violation (23), transaction rollback (40), check
+		// option violation (44), program limit (54), PL/pgSQL error (P0) and Fanfare's own
+		// errors (FN). Internal errors (XX) are included so that a corrupt page in one
+		// stream does not fail writes to other streams.
 		return txDataError, fmt.Errorf("database rejected the write: %w", err)
 	}
 	return txFailed, unavailable(err)
@@ -143,19 +150,19 @@ func unavailable(err error) error { return fmt.Errorf("%w: %w", backlog.ErrUnava
 // classifyStartupError wraps connection failures in backlog.ErrUnavailable. Callers
 // retry startup on that error and give up on any other.
 func classifyStartupError(err error) error {
-	var pg *pgconn.PgError
-	var network *net.OpError
+	var pgErr *pgconn.PgError
+	var netErr *net.OpError
 	switch {
 	case err == nil, errors.Is(err, backlog.ErrUnavailable):
 		return err
-	case errors.As(err, &pg):
-		if !isTransientCode(pg.Code) {
+	case errors.As(err, &pgErr):
+		if !isTransientCode(pgErr.Code) {
 			return err
 		}
 		return unavailable(err)
 	case isTLSAlert(err):
 		return err // a retry would be rejected again
-	case errors.As(err, &network), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
+	case errors.As(err, &netErr), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
 		errors.Is(err, pgconn.ErrConnClosed):
 		return unavailable(err)
 	}
@@ -163,7 +170,8 @@ func classifyStartupError(err error) error {
 }
 
 // isTransientCode reports whether a SQLSTATE indicates a temporary condition: shutdown,
-// startup, crash recovery, exhausted resources or a pooler without a server.
+// startup or crash recovery (57P), a connection pooler that cannot reach PostgreSQL (08),
+// or exhausted resources (53).
 func isTransientCode(code string) bool {
 	return code != codeProtocolViolation && (strings.HasPrefix(code, "57P") || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "53"))
 }
@@ -172,6 +180,6 @@ func isTransientCode(code string) bool {
 // of an untrusted client certificate.
 func isTLSAlert(err error) bool {
 	// crypto/tls exposes a peer's alert only through this Op string.
-	var network *net.OpError
-	return errors.As(err, &network) && network.Op == "remote error"
+	var netErr *net.OpError
+	return errors.As(err, &netErr) && netErr.Op == "remote error"
 }

@@ -28,7 +28,7 @@ const (
 	taskGroupSQL = `select channel, group_name from fanfare._task_group($1::bigint)`
 )
 
-// listTasksSQL returns up to $5 tasks and $6 bytes. The last column reports that another
+// listTasksSQL returns up to $5 tasks and $6 bytes. The last column reports whether another
 // task follows.
 const listTasksSQL = `
 select ` + taskColumns + `, t.more from (
@@ -40,7 +40,8 @@ select ` + taskColumns + `, t.more from (
   window w as (order by p.id)) t
  where t.preceding_bytes < $6::int order by t.id limit $5`
 
-// listGroupsSQL scans the table, because counters or another index would slow every write.
+// listGroupsSQL counts each group's tasks by scanning the table. Maintaining counters or
+// another index would avoid the scan, but would slow every write.
 const listGroupsSQL = `
 select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
   from (select channel, group_name, count(*) filter (where state = 'waiting'), count(*) filter (where state = 'running'),
@@ -53,7 +54,9 @@ select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
      order by t.due, t.id limit 1) oldest on true
  order by 1, 2`
 
-// taskSummarySQL reads only each group's first entry in the tasks_due index.
+// taskSummarySQL returns how long the oldest due task has been due, and when a task last
+// became dead. To avoid a table scan, the recursive query reads only each group's first
+// entry in the tasks_due index.
 const taskSummarySQL = `
 with recursive oldest as (
   (select channel, group_name, due from fanfare.tasks where state in ('waiting', 'running') order by 1, 2, 3 limit 1)
@@ -64,7 +67,8 @@ with recursive oldest as (
 select greatest(now() - min(due), '0'), (select finished from fanfare.tasks where state = 'dead' order by finished desc limit 1)
   from (select due from oldest limit $1::int) g`
 
-// listSettingsSQL makes PostgreSQL plan a listing for the filters that it actually has.
+// listSettingsSQL makes PostgreSQL plan each list query with its actual parameter values,
+// so that the planner can discard unused filters. It also disables JIT compilation.
 const listSettingsSQL = `select set_config('jit', 'off', true), set_config('plan_cache_mode', 'force_custom_plan', true)`
 
 // scanTask reads taskColumns into c, and the boolean column that follows them into flag.
@@ -73,7 +77,8 @@ func scanTask(row pgx.Row, c *backlog.Claim, flag *bool) error {
 		&c.Attempt, &c.MaxAttempts, &c.LastError, &c.Created, &c.Due, (*zeronull.Timestamptz)(&c.Finished), (*zeronull.Text)(&c.LeaseToken), flag)
 }
 
-// ClaimTasks implements backlog.TaskStore. Tasks that become dead count toward the limits.
+// ClaimTasks implements backlog.TaskStore. A due task that has no attempts left is marked
+// dead and is not returned, but it still counts toward limit and backlog.MaxClaimBytes.
 func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit int, lease time.Duration) (claims []backlog.Claim, more bool, err error) {
 	if err := backlog.ValidateClaimTasks(group, limit, lease); err != nil {
 		return nil, false, err
@@ -194,8 +199,8 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 	return summary, err
 }
 
-// queryListing runs on pagePool, the connection pool for replays, so that a slow listing
-// delays neither claims nor live delivery.
+// queryListing runs a list query and collects its rows. It uses pagePool, the connection
+// pool for replays, so that a slow query delays neither claims nor live delivery.
 func queryListing[T any](ctx context.Context, s *Store, sql string, args []any, scan pgx.RowToFunc[T]) (list []T, err error) {
 	err = retryRead(func() error {
 		var batch pgx.Batch

@@ -16,7 +16,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// recordingSink records events as short strings.
+// recordingSink records events as short strings. For example, "a1" is frame 1 of channel
+// "a", and "listen-1-7" is the start of listen session 1 with origin 7 (the first argument
+// of newBus).
 type recordingSink struct {
 	mu   sync.Mutex
 	seen []string
@@ -87,14 +89,14 @@ func TestBus_DeliversInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, sink := newBus(7, 1<<20), &recordingSink{}
 		stop := runBus(t, b, sink)
-		expectSeen(t, "run", sink, "listen-1-7")
+		expectSeen(t, "after Run starts", sink, "listen-1-7")
 		b.announce(t.Context(), frameAnnouncements("a", 1, 2, 10))
 		b.announce(t.Context(), frameAnnouncements("b", 1, 1, 10))
 		b.announce(t.Context(), nil)
 		b.announce(t.Context(), frameAnnouncements("a", 3, 3, 10))
 		expectSeen(t, "announcements", sink, "a1 a2 b1 a3")
 		stop()
-		expectSeen(t, "end", sink, "disconnect")
+		expectSeen(t, "after Run stops", sink, "disconnect")
 	})
 }
 
@@ -128,29 +130,29 @@ func TestBus_Backpressure(t *testing.T) {
 		synctest.Wait()
 		b.announce(t.Context(), frameAnnouncements("a", 1, 1, 100))
 		synctest.Wait()
-		committed := 1
+		lastAnnounced := 1
 		go func() {
 			for n := 2; n <= 6; n++ {
 				b.announce(context.Background(), frameAnnouncements("a", n, n, 100))
-				committed = n
+				lastAnnounced = n
 			}
 		}()
 		synctest.Wait()
-		assert.Equal(t, 3, committed)
+		assert.Equal(t, 3, lastAnnounced)
 		sink.hold <- struct{}{} // releases a1; a2 and a3 are then delivered together
 		synctest.Wait()
-		assert.Equal(t, 4, committed)
+		assert.Equal(t, 4, lastAnnounced)
 		close(sink.hold)
-		expectSeen(t, "all", sink, "listen-1-7 a1 a2 a3 a4 a5 a6")
-		// An empty queue accepts a transaction larger than its limit.
+		expectSeen(t, "after the sink is unblocked", sink, "listen-1-7 a1 a2 a3 a4 a5 a6")
+		// An empty queue accepts a batch of announcements larger than its limit.
 		b.announce(t.Context(), frameAnnouncements("b", 1, 9, 100))
-		expectSeen(t, "a large transaction", sink, "b1 b2 b3 b4 b5 b6 b7 b8 b9")
+		expectSeen(t, "an oversized batch", sink, "b1 b2 b3 b4 b5 b6 b7 b8 b9")
 		stop()
 	})
 }
 
-// A blocked announce returns when its context ends (still queuing its announcements) or
-// when the bus stops.
+// An announce call that is blocked on a full queue returns when its context ends or when
+// the bus stops. If the context ends, the announcements are still queued.
 func TestBus_ShutdownUnblocksAnnounce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -167,20 +169,21 @@ func TestBus_ShutdownUnblocksAnnounce(t *testing.T) {
 		announcers.Go(func() { b.announce(context.Background(), frameAnnouncements("a", 3, 3, 0)) })
 		synctest.Wait()
 		sink.hold <- struct{}{}
-		expectSeen(t, "the queue", sink, "listen-1-7 a1 a2")
+		expectSeen(t, "after a canceled announce", sink, "listen-1-7 a1 a2")
 		ended := make(chan struct{})
 		go func() { stop(); close(ended) }()
 		synctest.Wait()
 		sink.hold <- struct{}{} // lets the last Announce return
 		<-ended
 		announcers.Wait()
-		expectSeen(t, "end", sink, "disconnect")
+		expectSeen(t, "after Run stops", sink, "disconnect")
 		require.Zero(t, b.bytes)
 		require.Nil(t, b.queue)
 	})
 }
 
-// Commits without a sink are discarded, and each Run starts a new session.
+// Announcements are discarded while the bus is not running and therefore has no sink. Each
+// call to Run starts a new listen session.
 func TestBus_WithoutSink(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -195,14 +198,14 @@ func TestBus_WithoutSink(t *testing.T) {
 		for run := 1; run <= 3; run++ {
 			sink := &recordingSink{}
 			stop := runBus(t, b, sink)
-			expectSeen(t, "run", sink, fmt.Sprintf("listen-%d-7", run))
+			expectSeen(t, "after Run starts", sink, fmt.Sprintf("listen-%d-7", run))
 			require.ErrorIs(t, b.Run(t.Context(), sink), errBusRunning)
 			b.announce(t.Context(), frameAnnouncements("b", run, run, 0))
 			expectSeen(t, "announcement", sink, fmt.Sprintf("b%d", run))
 			stop()
-			expectSeen(t, "end", sink, "disconnect")
+			expectSeen(t, "after Run stops", sink, "disconnect")
 			b.announce(t.Context(), frameAnnouncements("c", run, run, 0))
-			expectSeen(t, "after the end", sink, "")
+			expectSeen(t, "announcement after Run stops", sink, "")
 		}
 	})
 }
@@ -218,18 +221,18 @@ func TestBus_Ensure(t *testing.T) {
 		if _, err := b.Ensure(ctx); !errors.Is(err, context.DeadlineExceeded) || time.Since(start) != time.Minute {
 			t.Errorf("Ensure without Run: %v after %v", err, time.Since(start))
 		}
-		listen := make(chan backlog.ListenSession)
+		sessions := make(chan backlog.ListenSession)
 		go func() {
 			l, err := b.Ensure(t.Context())
 			assert.NoError(t, err)
-			listen <- l
+			sessions <- l
 		}()
 		synctest.Wait()
 		stop := runBus(t, b, sink)
 		want := backlog.ListenSession{ID: 1, Origin: 7}
-		require.Equal(t, want, <-listen)
+		require.Equal(t, want, <-sessions)
 		require.Equal(t, want, b.Current())
-		// Commits after Ensure reach the sink.
+		// Announcements made after Ensure returns reach the sink.
 		b.announce(t.Context(), frameAnnouncements("a", 1, 1, 0))
 		expectSeen(t, "after Ensure", sink, "listen-1-7 a1")
 		stop()
@@ -244,7 +247,7 @@ func TestBus_CoalescesResyncs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, sink := newBus(7, 1<<20), &recordingSink{}
 		stop := runBus(t, b, sink)
-		expectSeen(t, "run", sink, "listen-1-7")
+		expectSeen(t, "after Run starts", sink, "listen-1-7")
 		b.requestResync()
 		expectSeen(t, "a resync", sink, "resync")
 		b.announce(t.Context(), frameAnnouncements("a", 1, 1, 0))

@@ -14,9 +14,9 @@ import (
 
 const pingSQL = `select schema_version from settings`
 
-// Ping implements backlog.Store without writing. It fails while the database is
-// unreadable, read-only or known to be locked by another process, and permanently once
-// corruption or a missing file has been detected.
+// Ping implements backlog.Store. It does not write to the database. It fails while the
+// database is unreadable, read-only or known to be locked by another process. Once
+// corruption or a missing file has been detected, every later Ping fails.
 func (s *Store) Ping(ctx context.Context) error {
 	if err := s.checkCorruption(); err != nil {
 		return err
@@ -40,13 +40,15 @@ func (s *Store) Ping(ctx context.Context) error {
 // errReadOnly means the database became read-only after Open.
 var errReadOnly = fmt.Errorf("%w: the file or its file system is not writable", backlog.ErrReadOnly)
 
-// checkWritable must not open the file; see checkFiles.
+// checkWritable fails if the database file is not writable. It must not open the file,
+// because closing any descriptor for the file would release SQLite's locks on it.
 func (s *Store) checkWritable() error {
 	info, err := os.Stat(s.path)
 	if err != nil {
 		return err
 	}
-	// Honor a read-only mode even when running as root, which access(2) would allow.
+	// Check the permission bits first, because access(2) reports a read-only file as
+	// writable when the process runs as root.
 	if info.Mode().Perm()&0o222 == 0 {
 		return fmt.Errorf("%q: %w", s.path, errReadOnly)
 	}
@@ -62,9 +64,9 @@ var errLocked = errors.New("database is locked by another process; stop that pro
 // pingWriterTimeout is how long Ping waits for the write connection.
 const pingWriterTimeout = 100 * time.Millisecond
 
-// pingExternalLock fails while another process holds the write lock. After a write has
-// hit that lock, it probes the lock itself: an unready server may receive no publishes
-// that would reveal the recovery.
+// pingExternalLock fails if a write found the database locked by another process and the
+// lock is still held. It checks by trying to take the lock. Waiting for the next write
+// would not work, because a server that is not ready may receive no publishes.
 func (s *Store) pingExternalLock(ctx context.Context) error {
 	if !s.locked.Load() {
 		return nil
@@ -72,7 +74,7 @@ func (s *Store) pingExternalLock(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, pingWriterTimeout)
 	defer cancel()
 	conn, err := s.writer.Conn(ctx)
-	if err != nil { // the connection's holder may be waiting for the lock
+	if err != nil { // another goroutine may be using the connection to wait for the lock
 		return s.lockedError()
 	}
 	defer conn.Close()
@@ -102,7 +104,7 @@ func isCorruption(err error) bool {
 }
 
 // recordCorruption records and logs err if it is the first corruption error. Reads and
-// publishes continue, because those that avoid the corrupt pages still succeed.
+// publishes continue, because they can succeed if they do not touch a corrupt page.
 func (s *Store) recordCorruption(err error) {
 	if !isCorruption(err) {
 		return

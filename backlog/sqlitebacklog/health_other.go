@@ -2,5 +2,6 @@
 
 package sqlitebacklog
 
-// checkAccess does nothing: on these systems the file mode check is sufficient.
+// checkAccess does nothing on non-Unix systems, where the file mode check in
+// Store.checkWritable is sufficient.
 func checkAccess(string) error { return nil }

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding"
-	codecproto "google.golang.org/grpc/encoding/proto" // registers the codec that is wrapped
+	codecproto "google.golang.org/grpc/encoding/proto" // registers the protobuf codec that newCodec wraps
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -112,7 +112,8 @@ func validateFrame(f *fanfarev1.FrameInput) error {
 	if f.GetChannel() == "" {
 		return status.Error(codes.InvalidArgument, "frame.channel is empty")
 	}
-	// Generated keys are ignored, because the benchmark never retries.
+	// Idempotency keys that a client generated automatically are accepted but ignored,
+	// because the benchmark never retries.
 	if f.GetEphemeral() || f.GetIdempotencyKey() != "" && !f.GetGeneratedKey() || f.ExpectedSequence != nil || f.ExpectedEpoch != nil {
 		return status.Error(codes.Unimplemented, "ephemeral frames, idempotency keys and expected positions are not supported")
 	}
@@ -169,25 +170,26 @@ type stream struct {
 	subscriptions []*subscription
 }
 
-// message is a frame shared by subscriptions. Channels carry pointers to it, which are
-// half the size of interface values.
+// message is a frame shared by subscriptions. Their Go channels carry *message instead of
+// the content itself, because a pointer needs half as much buffer memory as an interface
+// value.
 type message struct {
-	content any // for SendMsg
+	content any // the argument to SendMsg
 	size    int // encoded size in bytes
 }
 
 // subscription is one Subscribe call.
 type subscription struct {
 	stream   *stream
-	index    int // in stream.subscriptions; guarded by stream.mu
+	index    int // index in stream.subscriptions; guarded by stream.mu
 	messages chan *message
 	done     chan struct{} // closed when the subscriber stops reading
 }
 
-func newHub(f encoder, backlog, buffer int) *hub {
+func newHub(enc encoder, backlog, buffer int) *hub {
 	return &hub{
-		encoder: f, backlog: backlog, buffer: buffer,
-		epoch:   rand.Uint64()>>2 | 1<<62, // the same magnitude as Fanfare's epochs
+		encoder: enc, backlog: backlog, buffer: buffer,
+		epoch:   rand.Uint64()>>2 | 1<<62, // encodes to as many bytes as a typical Fanfare epoch
 		streams: make(map[streamName]*stream),
 	}
 }
@@ -238,7 +240,8 @@ func (h *hub) publish(f *fanfarev1.FrameInput) (*fanfarev1.PublishResponse, erro
 	return &fanfarev1.PublishResponse{Position: position}, nil
 }
 
-// position is 0-0 before the first frame.
+// position returns the position of the frame with the given sequence number. Sequence 0
+// precedes the first frame and has the zero position.
 func (h *hub) position(sequence uint64) *fanfarev1.Position {
 	if sequence == 0 {
 		return &fanfarev1.Position{}
@@ -262,8 +265,8 @@ type preamble struct {
 	caughtUp   *fanfarev1.Position
 }
 
-// subscribe registers a subscription. Earlier frames are in the preamble, and later ones
-// go to its channel.
+// subscribe registers a subscription. Frames that were already published are returned in
+// the preamble, and later frames are sent to sub.messages.
 func (h *hub) subscribe(r *fanfarev1.SubscribeRequest) (*subscription, preamble) {
 	sub := &subscription{
 		stream:   h.stream(streamName{r.GetChannel(), r.GetScope()}),
@@ -300,27 +303,27 @@ func requestedStart(r *fanfarev1.SubscribeRequest, head uint64) uint64 {
 }
 
 // send sends Subscribed, the batched replay and CaughtUp.
-func (s preamble) send(call grpc.ServerStream, f encoder) error {
-	err := call.SendMsg(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: s.subscribed}})
+func (p preamble) send(call grpc.ServerStream, enc encoder) error {
+	err := call.SendMsg(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: p.subscribed}})
 	if err != nil {
 		return err
 	}
-	for rest := s.replay; len(rest) > 0; {
+	for rest := p.replay; len(rest) > 0; {
 		n, size := 1, rest[0].size
 		for n < len(rest) && size+rest[n].size <= maxMessageBytes {
 			size += rest[n].size
 			n++
 		}
-		if err := call.SendMsg(f.join(rest[:n])); err != nil {
+		if err := call.SendMsg(enc.join(rest[:n])); err != nil {
 			return err
 		}
 		rest = rest[n:]
 	}
-	return call.SendMsg(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: s.caughtUp}}})
+	return call.SendMsg(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: p.caughtUp}}})
 }
 
 func (sub *subscription) unsubscribe() {
-	close(sub.done) // first, to unblock a publisher that holds the lock
+	close(sub.done) // before locking, because a publisher blocked on sub.messages holds s.mu
 	s := sub.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -336,7 +339,7 @@ type encoder interface {
 	// newMessage prepares a frame that many subscriptions will send concurrently.
 	newMessage(*fanfarev1.Frame) (*message, error)
 	// join combines frames into one argument for SendMsg.
-	join(ms []*message) any
+	join(messages []*message) any
 }
 
 func encoderFor(mode string) (encoder, error) {
@@ -349,9 +352,9 @@ func encoderFor(mode string) (encoder, error) {
 	return nil, fmt.Errorf("invalid --mode %q: must be \"bare\" or \"naive\"", mode)
 }
 
-// encoded is a serialized SubscribeResponse. It is safe to share because mem.SliceBuffer
+// encodedResponse is a serialized SubscribeResponse. It is safe to share because mem.SliceBuffer
 // is not reference counted.
-type encoded struct{ buffers mem.BufferSlice }
+type encodedResponse struct{ buffers mem.BufferSlice }
 
 // encodeOnce encodes each frame when it is published.
 type encodeOnce struct{}
@@ -361,14 +364,15 @@ func (encodeOnce) newMessage(f *fanfarev1.Frame) (*message, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &message{&encoded{mem.BufferSlice{mem.SliceBuffer(b)}}, len(b)}, nil
+	return &message{&encodedResponse{mem.BufferSlice{mem.SliceBuffer(b)}}, len(b)}, nil
 }
 
-// join concatenates messages, which in protobuf merges their repeated fields.
-func (encodeOnce) join(ms []*message) any {
-	joined := &encoded{make(mem.BufferSlice, 0, len(ms))}
-	for _, m := range ms {
-		joined.buffers = append(joined.buffers, m.content.(*encoded).buffers...)
+// join concatenates the encoded messages. Protobuf decodes the result as one message that
+// contains all of the frames.
+func (encodeOnce) join(messages []*message) any {
+	joined := &encodedResponse{make(mem.BufferSlice, 0, len(messages))}
+	for _, m := range messages {
+		joined.buffers = append(joined.buffers, m.content.(*encodedResponse).buffers...)
 	}
 	return joined
 }
@@ -381,22 +385,22 @@ func (encodePerSubscriber) newMessage(f *fanfarev1.Frame) (*message, error) {
 	return &message{m, proto.Size(m)}, nil
 }
 
-func (encodePerSubscriber) join(ms []*message) any {
-	joined := &fanfarev1.SubscribeResponse{Frames: make([]*fanfarev1.Frame, 0, len(ms))}
-	for _, m := range ms {
+func (encodePerSubscriber) join(messages []*message) any {
+	joined := &fanfarev1.SubscribeResponse{Frames: make([]*fanfarev1.Frame, 0, len(messages))}
+	for _, m := range messages {
 		joined.Frames = append(joined.Frames, m.content.(*fanfarev1.SubscribeResponse).GetFrames()...)
 	}
 	return joined
 }
 
-// codec is the protobuf codec, except that it passes *encoded values through.
+// codec is the protobuf codec, except that it sends an *encodedResponse as is.
 type codec struct{ encoding.CodecV2 }
 
 func newCodec() codec { return codec{encoding.GetCodecV2(codecproto.Name)} }
 
 // Marshal implements encoding.CodecV2.
 func (c codec) Marshal(v any) (mem.BufferSlice, error) {
-	if m, ok := v.(*encoded); ok {
+	if m, ok := v.(*encodedResponse); ok {
 		return m.buffers, nil
 	}
 	return c.CodecV2.Marshal(v)

@@ -20,7 +20,8 @@ const (
 	signPath    = "/v1/signed-url"
 )
 
-// router maps URL paths to the handlers of a gateway that is connected to its backend.
+// router maps URL paths to handlers while the gateway is connected to its backend. At other
+// times, the gateway uses unavailableHandler.
 type router struct {
 	// health serves /healthz and /livez.
 	health http.Handler
@@ -41,9 +42,9 @@ func (routes *router) handler() http.Handler {
 	mux.Handle("/fanfare.js", browser.Handler())
 	handleStreams(mux, routes.events, routes.rawPublishHandler())
 	mux.Handle(signPath, corsMiddleware(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
-	notFound := "path not found; an edge serves only event streams, so use the HTTP port of \"fanfare serve\" for other requests"
+	notFoundMessage := "path not found; an edge serves only event streams, so use the HTTP port of \"fanfare serve\" for other requests"
 	if routes.transcoder != nil {
-		notFound = "path not found; see /openapi.json"
+		notFoundMessage = "path not found; see /openapi.json"
 		mux.HandleFunc("GET /openapi.json", serveOpenAPI)
 		api := corsMiddleware(routes.origins, false)(routes.transcoder)
 		mux.Handle("/v1/", api)
@@ -53,11 +54,14 @@ func (routes *router) handler() http.Handler {
 		mux.Handle(webconsole.Path, webconsole.Handler())
 		mux.HandleFunc("GET /{$}", redirectToConsole)
 	}
-	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { transcode.Reject(w, http.StatusNotFound, notFound) })
+	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) {
+		transcode.Reject(w, http.StatusNotFound, notFoundMessage)
+	})
 	return mux
 }
 
-// handleStreams routes stream URLs. POST requests and their CORS preflights go to publish.
+// handleStreams registers the stream URLs on mux. POST requests and their CORS preflights
+// go to the publish handler, and all other requests go to the events handler.
 func handleStreams(mux *http.ServeMux, events, publish http.Handler) {
 	route := func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost || r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") == http.MethodPost {
@@ -81,7 +85,7 @@ func (routes *router) rawPublishHandler() http.Handler {
 	return corsMiddleware(routes.origins, false)(rejectUnlistedOrigins(publish, routes.origins))
 }
 
-// requireMethod rejects all other HTTP methods with 405.
+// requireMethod responds with 405 unless the request uses the given HTTP method.
 func requireMethod(method string, next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method != method {
@@ -104,7 +108,7 @@ func serveOpenAPI(w http.ResponseWriter, _ *http.Request) {
 	header := w.Header()
 	header.Set("Content-Type", "application/json")
 	header.Set("Cache-Control", "no-cache")
-	// The document is public.
+	// The document is public, so any origin may read it.
 	header.Set("Access-Control-Allow-Origin", "*")
 	_, _ = w.Write(openapi.Document)
 }
@@ -131,6 +135,7 @@ func unavailableHandler(health http.Handler, events sse.Config, problem transcod
 		_, _ = w.Write(body)
 	}))
 	mux.Handle("/", reject)
+	// Without a client, the SSE handler tells each subscriber to reconnect later.
 	handleStreams(mux, sse.New(nil, events), reject)
 	return mux
 }

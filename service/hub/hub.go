@@ -17,14 +17,15 @@ import (
 )
 
 // ErrNotListening ends a new subscription if no listen session becomes active within
-// [Config.ListenTimeout]. It is wrapped with the cause, which is meant for logs.
+// [Config.ListenTimeout]. The returned error also wraps the cause, which is meant for logs.
 var ErrNotListening = errors.New("listener is not connected")
 
 // ErrStopped is returned by a subscription that is waiting when [Hub.Run] returns.
 var ErrStopped = errors.New("hub stopped")
 
-// Bus is the source of announcements: the listener on PostgreSQL, or an in-process queue
-// on the embedded store.
+// Bus is the source of announcements, which tell the hub about committed changes to
+// streams. It is the LISTEN connection on PostgreSQL, or an in-process queue on SQLite. A
+// listen session is one uninterrupted connection of the bus.
 type Bus interface {
 	// Ensure blocks until a listen session is active or ctx ends. A transaction that
 	// commits after Ensure returns is announced to the sink, unless that session ends
@@ -45,9 +46,9 @@ type Reader interface {
 
 // Config holds the hub's limits and timeouts. A zero field selects its default.
 type Config struct {
-	// TailFrames and TailBytes limit one tail, counting durable and ephemeral frames. A
-	// frame costs its encoded size plus 128 bytes. The newest frame is kept regardless
-	// of size. Defaults: 4096 and 4 MiB.
+	// TailFrames and TailBytes limit each tail, which is a stream's in-memory window of
+	// recent durable and ephemeral frames. A frame counts as its encoded size plus 128
+	// bytes. The newest frame is kept regardless of size. Defaults: 4096 and 4 MiB.
 	TailFrames, TailBytes int
 	// MaxTailBytes limits all tails together. Above it, the least recently used tails
 	// are emptied. Default: 256 MiB.
@@ -66,8 +67,8 @@ type Config struct {
 	// MaxLoadDelay limits how long a load is delayed so that a burst of new subscriptions
 	// can share it. A negative value disables the delay. Default: 250ms.
 	MaxLoadDelay time.Duration
-	// Linger is how long a stream stays resident after its last subscription closes.
-	// Default: 10s.
+	// Linger is how long a stream stays resident (held in memory) after its last
+	// subscription closes. Default: 10s.
 	Linger time.Duration
 	// ResyncInterval is how often each resident stream is compared with the store. It
 	// bounds the delay caused by a lost announcement. Default: 30s.
@@ -121,13 +122,14 @@ type Hub struct {
 	bus    Bus
 	reader Reader
 	encode func(backlog.Frame) []byte
-	// statusVersion counts status changes and is odd while disconnected. Every TryNext
-	// reads it, so it shares a cache line with fields that rarely change.
+	// statusVersion counts changes of the bus's connection status, and is odd while the bus
+	// is disconnected. Every Subscription.TryNext call reads it, so it is placed next to
+	// fields that rarely change to avoid cache line contention.
 	statusVersion atomic.Uint32
 	cfg           Config
 	log           *slog.Logger
 
-	// mu guards these three fields and each stream's references and idleSince.
+	// mu guards streams, subscribers, idle, and each stream's references and idleSince.
 	mu          sync.RWMutex
 	streams     map[backlog.StreamName]*stream
 	subscribers int
@@ -140,16 +142,18 @@ type Hub struct {
 	// outages counts the events in which announcements may have been lost: calls to
 	// OnListen and OnMissed.
 	outages atomic.Uint64
-	// sinkHooks is reused by Announce, on the bus's goroutine.
+	// sinkHooks is a reusable buffer in which Announce collects the callbacks that wake
+	// subscriptions. Only the bus's goroutine uses it.
 	sinkHooks wakeHooks
 
 	loads, refreshes *streamQueue
-	// newSubscriptions counts the subscriptions queued since the loader last began a
+	// newSubscriptions counts the subscriptions queued since runLoader last began a
 	// batch.
 	newSubscriptions atomic.Int64
-	// checks passes one batch at a time from the scheduler to the checker.
+	// checks passes one batch of streams at a time from runScheduler to runChecker.
 	checks chan []*stream
-	// awaitingAnnouncements passes streams that are waiting for announcements to the scheduler.
+	// awaitingAnnouncements passes streams that are waiting for announcements to
+	// runScheduler.
 	awaitingAnnouncements *streamQueue
 	pageQueue             *pageQueue
 	pages                 *pageCache
@@ -200,7 +204,7 @@ func New(bus Bus, reader Reader, encode func(backlog.Frame) []byte, cfg Config) 
 // logInterval is the minimum time between two warnings with the same message.
 const logInterval = 10 * time.Second
 
-// warn logs a failure that may repeat many times a second.
+// warn logs a rate-limited warning, for failures that may repeat many times a second.
 func (h *Hub) warn(ctx context.Context, msg string, args ...any) {
 	h.sampler.Log(ctx, h.log, slog.LevelWarn, msg, args...)
 }
@@ -253,8 +257,9 @@ func (h *Hub) awaitSession(ctx context.Context, p *pendingStart) {
 	p.sub.fail(fmt.Errorf("%w: %w", ErrNotListening, err))
 }
 
-// queueStart queues the load that resolves a new subscription's start. The tail cannot
-// resolve it, because announcements of earlier commits may still be in transit.
+// queueStart queues a store read that determines a new subscription's start position. The
+// tail cannot be used for this purpose: it may be out of date, because announcements of
+// earlier commits may still be in transit.
 func (s *stream) queueStart(p *pendingStart) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -398,18 +403,18 @@ func (h *Hub) addTailBytes(delta int) {
 	}
 }
 
-// shrinkLRUTails empties the least recently used tails. It frees an eighth of the limit,
-// so that it does not run again for every frame.
+// shrinkLRUTails empties the least recently used tails until the total size is at most 7/8
+// of MaxTailBytes. The headroom keeps it from running again for every new frame.
 func (h *Hub) shrinkLRUTails() {
 	goal := h.cfg.MaxTailBytes - h.cfg.MaxTailBytes/8
 	streams := h.residentStreams()
-	used := make(map[*stream]time.Time, len(streams))
+	lastUsed := make(map[*stream]time.Time, len(streams))
 	for _, s := range streams {
 		s.mu.Lock()
-		used[s] = s.lastUsed
+		lastUsed[s] = s.lastUsed
 		s.mu.Unlock()
 	}
-	sort.Slice(streams, func(i, j int) bool { return used[streams[i]].Before(used[streams[j]]) })
+	sort.Slice(streams, func(i, j int) bool { return lastUsed[streams[i]].Before(lastUsed[streams[j]]) })
 	for _, s := range streams {
 		if h.tailBytes.Load() <= goal {
 			return
@@ -447,8 +452,8 @@ type Stats struct {
 	Ephemeral uint64
 	// Slow counts subscriptions ended with ErrSlowSubscriber.
 	Slow uint64
-	// Missed counts ephemeral frames evicted while waiting for their stream to be read.
-	// Subscribers get a Gap for them.
+	// Missed counts ephemeral frames that the hub buffered while it read their stream from
+	// the store, and then had to evict before delivery. Subscribers get a Gap instead.
 	Missed uint64
 	// Dropped counts announced frames that were not in the store.
 	Dropped uint64

@@ -15,8 +15,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// The stalled calls fill the connection's flow-control window and fall behind the tail in
-// every round. They must catch up from the store without affecting the other calls.
+// In every round, the stalled subscribers fill the connection's flow-control window and
+// fall so far behind that their next frames are no longer in the server's memory. They must
+// catch up from the store without affecting the active subscribers on the same connection.
 func TestStalledSubscriber_DoesNotBlockConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), smallTail)
@@ -39,9 +40,9 @@ func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
 	client := dial(t, fx.replicaB.Addr)
 	active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeN(client, testenv.Scale(3, 100), live(testStream))
 	const frames = 150
-	received := async(func() error { return active.skipTo(frames) })
+	activeDone := async(func() error { return active.skipTo(frames) })
 	fx.publishN(testStream, frames, 4000)
-	require.NoError(t, <-received)
+	require.NoError(t, <-activeDone)
 	fx.awaitSubscribers(1)
 	fx.requireMarkerNext(testStream, active)
 	for _, sub := range stalled {
@@ -50,8 +51,9 @@ func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
 	}
 }
 
-// Ephemeral frames cannot be read back from the store. A subscriber that falls behind
-// the tail must get an error instead of silently missing frames.
+// Ephemeral frames cannot be read back from the store. If they are dropped from memory
+// before a slow subscriber has read them, the subscriber must get an error instead of
+// silently missing frames.
 func TestStalledSubscriber_EvictedWhenEphemeralFramesExpire(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t), smallTail)
@@ -89,8 +91,9 @@ func TestStalledSubscriber_RemovedOnConnectionReset(t *testing.T) {
 
 func shortUnreadTimeout(c *servicetest.Config) { c.Service.UnreadTimeout = 2 * time.Second }
 
-// The final status of a call is queued behind its unread frames, and the client still
-// acknowledges pings. The server can release the call only by closing the connection.
+// When a client stops reading, the call's final status cannot be sent, because it is queued
+// behind the unread frames. Keepalive does not help, because the client still acknowledges
+// pings. The server can release the call only by closing the connection.
 func TestStalledConnection_IsClosed(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
@@ -107,11 +110,11 @@ func TestStalledConnection_IsClosed(t *testing.T) {
 
 // The transport keeps an ended call's unread frames in memory, so the call must count
 // toward MaxSubscriptions until the frames are released.
-func TestUnreadCalls_KeepTheirSlots(t *testing.T) {
+func TestUnreadCalls_CountTowardMaxSubscriptions(t *testing.T) {
 	parallel(t)
 	const limit = 5
 	fx := newFixture(t, postgres(t), shortWriteTimeout, maxSubscriptions(limit))
-	fx.publishN(testStream, 2, 100_000) // larger than the stream window, so never fully sent
+	fx.publishN(testStream, 2, 100_000) // larger than the HTTP/2 stream window, so never fully sent
 	client := dial(t, fx.replicaB.Addr)
 	fx.subscribeN(client, limit, fromOldest(testStream))
 	fx.awaitSubscribers(0)
@@ -120,11 +123,12 @@ func TestUnreadCalls_KeepTheirSlots(t *testing.T) {
 	fx.requireFreeSlots(limit)
 }
 
-// A connection that is otherwise active may leave up to 100 ended calls unread.
+// The server closes a connection that has more than 100 ended calls with unread responses,
+// even if the client is still reading another call on that connection.
 func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
-	fx.publishN(testStream, 2, 100_000) // larger than the stream window, so never fully sent
+	fx.publishN(testStream, 2, 100_000) // larger than the HTTP/2 stream window, so never fully sent
 	defer repeat(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })()
 	connect := func(unreadCalls int) (activeCallEnded <-chan error) {
 		client := dial(t, fx.replicaB.Addr)
@@ -132,9 +136,9 @@ func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 		fx.subscribeN(client, unreadCalls, fromOldest(testStream))
 		return activeCallEnded
 	}
-	belowLimit, aboveLimit := connect(3), connect(110)
-	requireCode(t, <-aboveLimit, codes.Unavailable)
+	belowLimitEnded, aboveLimitEnded := connect(3), connect(110)
+	requireCode(t, <-aboveLimitEnded, codes.Unavailable)
 	fx.awaitSubscribers(1)
 	time.Sleep(2 * time.Second) // wait for one more UnreadTimeout
-	require.Empty(t, belowLimit)
+	require.Empty(t, belowLimitEnded)
 }

@@ -21,13 +21,14 @@ import (
 const (
 	chaosStreams    = 20
 	chaosPublishers = 8
-	// hubMemoryLimit is the sum of the hub's default limits for tails and pages.
+	// hubMemoryLimit is the sum of the hub's default MaxTailBytes and MaxPageBytes.
 	hubMemoryLimit = 256<<20 + 64<<20
 )
 
-// TestChaos checks all guarantees under mixed traffic and continuous faults. On PostgreSQL
-// it kills the LISTEN connections five times per second and restarts the database twice.
-// On SQLite it repeatedly replaces the replica. Some subscribers are slow or stalled.
+// TestChaos checks Fanfare's delivery guarantees under mixed traffic and continuous faults.
+// On PostgreSQL it kills the LISTEN connections five times per second and restarts the
+// database twice. On SQLite it repeatedly replaces the replica. Some subscribers
+// are slow or stalled.
 func TestChaos(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db.OnDedicatedServer(t), func(c *servicetest.Config) { c.Service.WriteTimeout = 30 * time.Second })
@@ -54,8 +55,8 @@ func TestChaos(t *testing.T) {
 		}
 		framesPerPhase := int64(testenv.Scale(1000, 100_000) / (len(restarts) + 1))
 		runPhase := func() {
-			frames, kills := c.confirmed.Load()+framesPerPhase, c.kills.Load()+2
-			for c.confirmed.Load() < frames || db.Has(servicetest.Outages) && c.kills.Load() < kills {
+			targetFrames, targetKills := c.confirmed.Load()+framesPerPhase, c.kills.Load()+2
+			for c.confirmed.Load() < targetFrames || db.Has(servicetest.Outages) && c.kills.Load() < targetKills {
 				require.NoError(t, fx.ctx.Err())
 				time.Sleep(5 * time.Millisecond)
 			}
@@ -115,6 +116,7 @@ func (c *chaos) startFollower(i int) {
 	c.follow(s, cfg)
 }
 
+// stallFollower makes a random follower stop reading, and resumes it after a delay.
 func (c *chaos) stallFollower() error {
 	defer c.followers[rand.N(len(c.followers))].Stall()()
 	time.Sleep(testenv.Scale(500*time.Millisecond, 2*time.Second))
@@ -130,7 +132,7 @@ func (c *chaos) sampleMemory() error {
 	return nil
 }
 
-// killListeners terminates all LISTEN connections and records their number per replica.
+// killListeners terminates all LISTEN connections and records how many each replica had.
 func (c *chaos) killListeners() error {
 	return c.fx.db.Retry(c.ctx, "kill listeners", func(ctx context.Context, conn *pgx.Conn) error {
 		rows, err := conn.Query(ctx, `select application_name, count(pg_terminate_backend(pid)) from pg_stat_activity
@@ -196,23 +198,26 @@ func (c *chaos) startPublisher(i int) (stop func()) {
 		return err
 	}
 	return repeat(c.fx.t, 5*time.Millisecond, func() error {
-		if publishOnce() != nil { // expected during faults; the recorder has the outcome
+		// Errors are expected during faults. The publisher records each outcome for the
+		// final checks.
+		if publishOnce() != nil {
 			time.Sleep(20 * time.Millisecond)
 		}
 		return nil
 	})
 }
 
-// publishInTransaction runs one application transaction. One in five rolls back, and one
-// in twenty locks its streams in random order, which can deadlock.
+// publishInTransaction publishes in one SQL transaction, as an application would. One
+// transaction in five rolls back, and one in twenty locks its streams in random order,
+// which can deadlock.
 func (c *chaos) publishInTransaction(publisher *servicetest.Publisher, conn *pgx.Conn) error {
 	frames := c.randomFrames(5)
 	if rand.N(20) > 0 {
 		slices.SortStableFunc(frames, func(a, b *fanfarev1.FrameInput) int { return strings.Compare(a.GetChannel(), b.GetChannel()) })
 	}
-	var hold time.Duration
+	var holdOpenFor time.Duration
 	if rand.N(3) == 0 {
-		hold = rand.N(20 * time.Millisecond)
+		holdOpenFor = rand.N(20 * time.Millisecond)
 	}
-	return publisher.PublishInTransaction(c.ctx, conn, frames, hold, rand.N(5) > 0)
+	return publisher.PublishInTransaction(c.ctx, conn, frames, holdOpenFor, rand.N(5) > 0)
 }

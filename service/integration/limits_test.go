@@ -31,7 +31,7 @@ func requireLimitReached(t *testing.T, err error) {
 func (fx *fixture) requireFreeSlots(n int) {
 	fx.t.Helper()
 	for range n {
-		// Handlers of ended calls may not have returned yet.
+		// Retry, because an ended call holds its slot until its handler has returned.
 		testenv.Eventually(fx.t, "a free slot", func() bool {
 			_, err := fx.trySubscribe(fx.ctx, fx.replicaB.Client, live(testStream))
 			if err != nil {
@@ -62,7 +62,7 @@ func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
 	fx.requireFreeSlots(limit - 1)
 }
 
-func TestMaxSubscriptions_ExactAfterListenerOutages(t *testing.T) {
+func TestMaxSubscriptions_CountIsCorrectAfterListenerOutages(t *testing.T) {
 	parallel(t)
 	const limit = 10
 	fx := newFixture(t, postgres(t), maxSubscriptions(limit))
@@ -74,7 +74,7 @@ func TestMaxSubscriptions_ExactAfterListenerOutages(t *testing.T) {
 					return fx.subscribeError(live(nthStream(round)))
 				}
 				ctx, cancel := context.WithCancel(fx.ctx)
-				defer cancel() // without waiting for Subscribed
+				defer cancel() // cancels without waiting for Subscribed
 				_, err := fx.replicaB.Client.Subscribe(ctx, live(nthStream(round)))
 				return err
 			})
@@ -88,12 +88,12 @@ func TestMaxSubscriptions_ExactAfterListenerOutages(t *testing.T) {
 	fx.requireFreeSlots(limit)
 }
 
-func TestMaxSubscriptions_ExactWhenCancelRacesWithClose(t *testing.T) {
+func TestMaxSubscriptions_CountIsCorrectWhenCancelRacesWithClose(t *testing.T) {
 	parallel(t)
 	streams := testenv.Scale(21, 1001)
 	limit := 4 * streams
 	fx := newFixture(t, postgres(t), maxSubscriptions(limit))
-	last := fx.publishToStreams(streams, "x")
+	lastPositions := fx.publishToStreams(streams, "x")
 	subs := fx.subscribeN(fx.replicaB.Client, limit, liveRequests(streams)...)
 	canceled, remaining := subs[:2*streams], subs[2*streams:]
 	concurrently(t, streams, func(i int) error {
@@ -102,7 +102,7 @@ func TestMaxSubscriptions_ExactWhenCancelRacesWithClose(t *testing.T) {
 		return fx.closeStream(nthStream(i))
 	})
 	for i, sub := range remaining {
-		sub.requireClosed(last[i%streams])
+		sub.requireClosed(lastPositions[i%streams])
 	}
 	fx.awaitSubscribers(0)
 	fx.requireFreeSlots(limit)
@@ -126,7 +126,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 	streams := testenv.Scale(40, 2500)
 	subs := fx.subscribeN(fx.replicaB.Client, 2*streams, liveRequests(streams)...)
 	for _, appNamePattern := range []string{"fanfare-listen/%", "fanfare-%", "fanfare-%"} {
-		load := generate(30, func(int) <-chan error {
+		requestResults := generate(30, func(int) <-chan error {
 			return async(func() error {
 				_, batchErr := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
 				_, readErr := fx.replicaA.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
@@ -137,7 +137,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 			pgtest.Exec(t, killer, "insert into killed select pid from pg_stat_activity where datname = current_database() and application_name like $1", appNamePattern)
 			pgtest.Exec(t, killer, "select pg_terminate_backend(pid) from killed")
 		})
-		for _, result := range load {
+		for _, result := range requestResults {
 			require.NoError(t, <-result)
 		}
 	}
@@ -148,12 +148,13 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 		sub.requirePayloads("x")
 	}
 	stopMonitor()
-	const publishConns, loadConns, pageConns = 16, 2, 4 // default pool sizes
-	require.LessOrEqual(t, maxTotal, publishConns+loadConns+pageConns+1)
+	const publishConns, loadConns, pageConns = 16, 2, 4                  // default pool sizes
+	require.LessOrEqual(t, maxTotal, publishConns+loadConns+pageConns+1) // plus the LISTEN connection
 	require.Equal(t, 1, maxListeners)
 }
 
-// A pooled connection that had run LISTEN would accumulate unread notifications.
+// A pooled connection that had run LISTEN would accumulate unread notifications. The test
+// sends 1 MB of notifications and checks that the pools receive far fewer bytes.
 func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
@@ -171,15 +172,16 @@ func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 	require.Less(t, received, notifications*size/2)
 }
 
-// Reconnecting subscribers must share store reads, whether the clients or the listener
-// reconnected. The queries are counted by PostgreSQL.
+// When many subscriptions catch up at once, they must share store reads. This applies both
+// when the clients reconnect and when the server's LISTEN connection reconnects. The test
+// counts queries with pg_stat_statements.
 func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 	// Not parallel: CPU contention would spread the subscriptions over more batches.
 	db := servicetest.NewPostgreSQL(t, "shared_preload_libraries=pg_stat_statements")
 	fx := newFixture(t, db, noJanitor, noResync)
 	proxy, conn := fx.startWithListenerProxy(), fx.dialSQL()
 	pgtest.Exec(t, conn, "create extension pg_stat_statements")
-	requireQueries := func(name string, limit int, action func()) {
+	requireAtMostQueries := func(name string, limit int, action func()) {
 		pgtest.Exec(t, conn, "select pg_stat_statements_reset()")
 		start := time.Now()
 		action()
@@ -190,17 +192,17 @@ func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 		require.LessOrEqual(t, queries, limit, name)
 	}
 	streams := testenv.Scale(300, 10_000)
-	first := fx.publishToStreams(streams, "first")
+	firstPositions := fx.publishToStreams(streams, "first")
 	fx.publishToStreams(streams, "second")
 	var subs []*subscription
 	for _, n := range []int{1, streams} {
-		requests := generate(n, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), first[i]) })
-		for _, state := range []string{"not resident", "resident"} {
+		requests := generate(n, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), firstPositions[i]) })
+		for _, state := range []string{"not yet in memory", "already in memory"} {
 			for _, sub := range subs {
 				sub.cancel()
 			}
 			fx.awaitSubscribers(0)
-			requireQueries(fmt.Sprintf("%d streams, %s", n, state), 40, func() {
+			requireAtMostQueries(fmt.Sprintf("%d streams, %s", n, state), 40, func() {
 				subs = fx.subscribeN(fx.replicaB.Client, streams, requests...)
 				for _, sub := range subs {
 					sub.requirePayloads("second")
@@ -213,7 +215,7 @@ func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 	proxy.Cut()
 	fx.awaitListening(false)
 	fx.publishToStreams(streams, "third")
-	requireQueries("listener reconnect", 10, func() {
+	requireAtMostQueries("listener reconnect", 10, func() {
 		proxy.Restore()
 		for _, sub := range subs {
 			sub.requirePayloads("third")

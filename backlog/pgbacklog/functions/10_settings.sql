@@ -1,7 +1,8 @@
 -- Signing keys and the cached notification settings.
 
--- Adds a random key, which signs all later announcements (NOTIFY payloads). The inner and
--- outer pads of HMAC-SHA256 (RFC 2104) are precomputed.
+-- Adds a random key, which signs all later announcements (NOTIFY payloads). It also
+-- precomputes the inner and outer pads of HMAC-SHA256 (RFC 2104): the key is padded to 64
+-- bytes, and each byte is XORed (#) with 54 (0x36) or 92 (0x5c), respectively.
 create or replace function _add_announcement_key() returns void language plpgsql volatile as $$
 declare
   v_key bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
@@ -40,7 +41,8 @@ do $$ begin
   end if;
 end $$;
 
--- Raises 55000 when settings or announcement_config has no row.
+-- Raises SQLSTATE 55000 (object_not_in_prerequisite_state). Other functions call this
+-- function when they find that settings or announcement_config has no row.
 create or replace function _raise_needs_repair() returns void language plpgsql stable as $$
 begin
   raise exception using errcode = '55000', message = format(

@@ -22,12 +22,12 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(runFunc(func() int { return browsertest.Run(m) }))
 }
 
-// runFunc adapts a function to the Run method of testing.M.
+// runFunc gives a function a Run method, so that it can stand in for a *testing.M.
 type runFunc func() int
 
 func (r runFunc) Run() int { return r() }
 
-// serve serves one page at every path.
+// serve starts a server that responds to every path with html, and returns its URL.
 func serve(t *testing.T, html string) string {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "text/html; charset=utf-8")
@@ -39,15 +39,15 @@ func serve(t *testing.T, html string) string {
 
 func TestStart_IsolatesProfiles(t *testing.T) {
 	url := serve(t, `<!doctype html><link rel=icon href="data:,">`)
-	first := browsertest.Start(t).Open(url)
-	first.Run(`document.cookie = "user=ann"; localStorage.user = "ann"`)
-	first.Reload()
-	const stored = "[document.cookie, localStorage.user ?? '']"
-	require.Equal(t, []string{"user=ann", "ann"}, browsertest.Eval[[]string](first, stored))
-	second := browsertest.Start(t).Open(url)
-	require.Equal(t, []string{"", ""}, browsertest.Eval[[]string](second, stored))
-	first.Hide()
-	require.Equal(t, "visible", browsertest.Eval[string](second, "document.visibilityState"))
+	firstPage := browsertest.Start(t).Open(url)
+	firstPage.Run(`document.cookie = "user=ann"; localStorage.user = "ann"`)
+	firstPage.Reload()
+	const readStorageJS = "[document.cookie, localStorage.user ?? '']"
+	require.Equal(t, []string{"user=ann", "ann"}, browsertest.Eval[[]string](firstPage, readStorageJS))
+	secondPage := browsertest.Start(t).Open(url)
+	require.Equal(t, []string{"", ""}, browsertest.Eval[[]string](secondPage, readStorageJS))
+	firstPage.Hide()
+	require.Equal(t, "visible", browsertest.Eval[string](secondPage, "document.visibilityState"))
 }
 
 func TestPage_ScreenshotMatchesViewport(t *testing.T) {
@@ -89,6 +89,7 @@ func TestPage_ConsoleErrorsFailTest(t *testing.T) {
 	fake := &fakeT{TB: t}
 	page := browsertest.Start(fake).Open(url)
 	page.Allow("expected w.+")
+	// Console errors are reported during test cleanup.
 	for i := len(fake.cleanups) - 1; i >= 0; i-- {
 		fake.cleanups[i]()
 	}

@@ -13,17 +13,19 @@ export interface StreamName {
   scope?: string | undefined;
 }
 
-/** The state of a stream. Closing discards its frames and sealing keeps them; at most one applies. */
+/** The state of a stream. A stream is never both closed and sealed. */
 export interface StreamState {
   /** The stream's newest position. */
   readonly head: Position;
-  /** The oldest sequence that can be replayed; head + 1 if there is none. */
+  /** The oldest sequence number that can be replayed, or `head.sequence + 1` if no frames are retained. */
   readonly oldest: bigint;
+  /** True if the stream has ended and its frames were discarded. */
   readonly closed: boolean;
+  /** True if the stream is complete and its frames remain readable. */
   readonly sealed: boolean;
-  /** The store's time when the stream was created. */
+  /** When the stream was created, by the database's clock. */
   readonly created: Date;
-  /** The store's time when the stream last changed. */
+  /** When the stream last changed, by the database's clock. */
   readonly updated: Date;
 }
 
@@ -45,9 +47,11 @@ export interface Page {
   readonly trimmed: boolean;
   /** The position after which the next page, or a subscription, continues. */
   readonly next: Position;
-  /** The stream's newest position; 0-0 if it does not exist. */
+  /** The stream's newest position. Its epoch and sequence are 0 if the stream does not exist. */
   readonly head: Position;
+  /** True if the stream has ended and its frames were discarded. */
   readonly closed: boolean;
+  /** True if the stream is complete and its frames remain readable. */
   readonly sealed: boolean;
 }
 
@@ -61,16 +65,17 @@ export function stateFromProto({ head, oldest, closed, sealed, created, updated 
   return { head: positionFromProto(head), oldest, closed, sealed, created: timestampDate(created!), updated: timestampDate(updated!) };
 }
 
-export function pageFromProto(wire: ReadFramesResponse, after: Position | undefined): Page {
-  const next = positionFromProto(wire.next);
-  const startsAtOldest = !after || wire.gap !== undefined;
+export function pageFromProto(response: ReadFramesResponse, after: Position | undefined): Page {
+  const next = positionFromProto(response.next);
+  const startsAtOldest = !after || response.gap !== undefined;
   return {
-    frames: wire.frames.map(frameFromProto) as DurableFrame[],
-    gap: wire.gap && gapFromProto(wire.gap),
-    trimmed: startsAtOldest && next.sequence > wire.frames.length,
+    frames: response.frames.map(frameFromProto) as DurableFrame[],
+    gap: response.gap && gapFromProto(response.gap),
+    // If the page started at frame 1, next.sequence equals the number of frames.
+    trimmed: startsAtOldest && next.sequence > response.frames.length,
     next,
-    head: positionFromProto(wire.head),
-    closed: wire.closed,
-    sealed: wire.sealed,
+    head: positionFromProto(response.head),
+    closed: response.closed,
+    sealed: response.sealed,
   };
 }

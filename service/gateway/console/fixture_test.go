@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// runFunc adapts a function to the Run method of testing.M.
+// runFunc gives a function a Run method, so that it can stand in for a *testing.M.
 type runFunc func() int
 
 func (r runFunc) Run() int { return r() }
@@ -94,13 +94,13 @@ func (s *server) subscribe(stream clientlib.Stream, n int) (stop func()) {
 	subscribed := make(chan struct{}, n)
 	for range n {
 		group.Go(func() {
-			once := sync.OnceFunc(func() { subscribed <- struct{}{} })
+			signalSubscribed := sync.OnceFunc(func() { subscribed <- struct{}{} })
 			for event, err := range s.client.Subscribe(ctx, stream, clientlib.Live()).All(ctx) {
 				if err != nil {
 					return
 				}
 				if _, ok := event.(*clientlib.Subscribed); ok {
-					once()
+					signalSubscribed()
 				}
 			}
 		})
@@ -114,7 +114,7 @@ func (s *server) subscribe(stream clientlib.Stream, n int) (stop func()) {
 		select {
 		case <-subscribed:
 		case <-time.After(testenv.Timeout):
-			s.t.Fatalf("timed out subscribing to %v %d times", stream, n)
+			s.t.Fatalf("timed out opening %d subscriptions to %v", n, stream)
 		}
 	}
 	return stop

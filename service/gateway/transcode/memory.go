@@ -15,14 +15,18 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// largeReservationBytes is the reservation for a 32 KiB body. A request that needs more
-// waits for one of its identity's upload slots.
+// largeReservationBytes is the memory reserved for a 32 KiB body (readAll reserves three
+// times the body's size). A request that needs more counts as an upload, and waits if the
+// caller is at its limit of concurrent uploads.
 const largeReservationBytes = 3 * 32 << 10
 
-// memoryLimiter caps the buffer memory of all requests. One client may use at most half,
-// so that it cannot starve the others. A client is an identity or, for requests without
-// one, an IPv4 address or an IPv6 /64 network. All such requests from one proxy count as
-// one client, as do all peers without an IP address.
+// memoryLimiter caps the buffer memory of all requests. One client may use at most half of
+// the limit, so that it cannot starve other clients.
+//
+// An authenticated client is identified by its token's identity. An anonymous client is
+// identified by its IPv4 address or IPv6 /64 network, so all anonymous requests through one
+// proxy count as one client. All anonymous peers without an IP address also count as one
+// client.
 type memoryLimiter struct {
 	limit  int64
 	total  *semaphore.Weighted
@@ -33,7 +37,8 @@ type memoryLimiter struct {
 // clientShare is one client's quota. It is deleted when its last reservation closes.
 type clientShare struct {
 	*semaphore.Weighted
-	// unarySlots keeps an identity from taking all call slots.
+	// unarySlots limits the client's concurrent unary calls, so that one authenticated
+	// client cannot use all of maxUnaryCalls.
 	unarySlots   *semaphore.Weighted
 	reservations int
 }
@@ -60,7 +65,8 @@ func (m *memoryLimiter) newReservation(r *http.Request, timeout time.Duration) *
 	return &reservation{limiter: m, client: client, share: share, timeout: timeout}
 }
 
-// clientPrefix returns the client that a host:port address belongs to.
+// clientPrefix returns the IPv4 address or IPv6 /64 network of a host:port address. It
+// returns the zero Prefix if the host is not an IP address.
 func clientPrefix(address string) netip.Prefix {
 	addrPort, err := netip.ParseAddrPort(address)
 	if err != nil {
@@ -90,7 +96,8 @@ type reservation struct {
 func (r *reservation) readAll(ctx context.Context, in io.Reader) ([]byte, error) {
 	var body bytes.Buffer
 	for {
-		// While the buffer doubles, both the old and the new array are live.
+		// Reserve three times the current size: when the buffer grows, the old array and a
+		// new array of twice the size are both in memory.
 		if err := r.grow(ctx, 3*int64(max(body.Len(), bytes.MinRead))); err != nil {
 			return nil, err
 		}

@@ -36,16 +36,16 @@ func TestPool_BusyConnectionDelaysOthersByOneBatch(t *testing.T) {
 	// Run the workers one after another, once all streams have been woken.
 	var workers []func()
 	pool := &Pool{IdleInterval: time.Hour, Spawn: func(worker func()) { workers = append(workers, worker) }}
-	busy, quiet := newTestConn(), newTestConn()
+	busyConn, quietConn := newTestConn(), newTestConn()
 	var order []*Conn
-	for _, conn := range append(slices.Repeat([]*Conn{busy}, 4*maxBatch), quiet) {
+	for _, conn := range append(slices.Repeat([]*Conn{busyConn}, 4*maxBatch), quietConn) {
 		openStream(t, pool, conn, hookFlusher{onFlush: func() { order = append(order, conn) }}).Wake()
 	}
 	for _, worker := range workers {
 		worker()
 	}
 	require.Len(t, order, 4*maxBatch+1)
-	require.Equal(t, maxBatch, slices.Index(order, quiet))
+	require.Equal(t, maxBatch, slices.Index(order, quietConn))
 }
 
 func TestPool_LimitsWorkers(t *testing.T) {
@@ -60,8 +60,9 @@ func TestPool_LimitsWorkers(t *testing.T) {
 	})
 }
 
-// A timer can wake a finished call while server shutdown is blocked in Wait. With a
-// sync.WaitGroup, that would be a data race.
+// A timer can wake the stream of a finished call, and so start a worker, while server
+// shutdown is blocked in Pool.Wait. If Pool tracked its workers with a sync.WaitGroup, that
+// would be a data race.
 func TestPool_WakeDuringWait(t *testing.T) {
 	pool := &Pool{IdleInterval: time.Hour}
 	flushed := make(chan struct{}, 1)
@@ -73,8 +74,9 @@ func TestPool_WakeDuringWait(t *testing.T) {
 	}
 }
 
-// An idle check requested during another one yields an empty batch. If the worker dropped
-// the queue then, it would stay marked as scheduled and never be flushed again.
+// If an idle check is requested while another idle check is running, the worker's next
+// batch of streams is empty. The worker must still keep processing the connection's queue.
+// Otherwise the queue would stay marked as scheduled and never be flushed again.
 func TestPool_OverlappingIdleChecks(t *testing.T) {
 	pool, conn := &Pool{IdleInterval: time.Hour}, newTestConn()
 	flushed := false
@@ -99,14 +101,14 @@ func TestStream_CloseUnregisters(t *testing.T) {
 		s.Close()
 		require.ElementsMatch(t, streams[i+1:], conn.queue.streams)
 	}
-	require.False(t, conn.queue.idleTimer.Stop(), "the idle timer is still running")
+	require.False(t, conn.queue.idleTimer.Stop(), "closing the last stream must stop the idle timer")
 }
 
 // If the last write completes during CanSend, either CanSend succeeds or the stream is woken.
 func TestStream_CanSendRacesWithWrite(t *testing.T) {
 	rounds := testenv.Scale[int64](20_000, 100_000)
 	s := openStream(t, &Pool{IdleInterval: time.Hour, Spawn: func(func()) {}}, newTestConn(), hookFlusher{})
-	var started, written atomic.Int64
+	var roundsStarted, writesCompleted atomic.Int64
 	spinUntil := func(n *atomic.Int64, value int64) {
 		for n.Load() < value {
 			runtime.Gosched()
@@ -114,21 +116,21 @@ func TestStream_CanSendRacesWithWrite(t *testing.T) {
 	}
 	go func() {
 		for round := range rounds {
-			spinUntil(&started, round+1)
-			s.tracker.Free()
-			written.Add(1)
+			spinUntil(&roundsStarted, round+1)
+			s.tracker.Free() // simulates the completion of the write
+			writesCompleted.Add(1)
 		}
 	}()
 	lostWakeups := 0
 	for round := range rounds {
-		s.tracker.Ref()
+		s.tracker.Ref() // simulates a write in progress
 		s.woken.Store(false)
-		started.Add(1)
+		roundsStarted.Add(1)
 		for range rand.IntN(30) { // vary the timing
 			s.woken.Load()
 		}
 		ok, _ := s.CanSend(MaxMessageBytes + 1)
-		spinUntil(&written, round+1)
+		spinUntil(&writesCompleted, round+1)
 		if !ok && !s.woken.Load() {
 			lostWakeups++
 		}

@@ -58,8 +58,8 @@ func InMemory(listener *bufconn.Listener) []grpc.DialOption {
 	}
 }
 
-// New returns a client of one replica. It has short retry delays and is closed when the
-// test ends.
+// New returns a client that is connected to one replica. The client has short retry delays
+// and is closed when the test ends.
 func New(t testing.TB, address string, options ...clientlib.Option) *clientlib.Client {
 	t.Helper()
 	return FromConn(t, Connect(t, []string{address}), options...)
@@ -112,8 +112,8 @@ func CloseStream(t testing.TB, r *servicetest.Replica, scope string) {
 	require.NoError(t, err)
 }
 
-// Cluster is two replicas behind proxies, whose addresses survive restarts. Its backlog
-// is large enough to retain every frame of a test.
+// Cluster is two replicas, each behind a proxy so that its address stays the same when it
+// is replaced. The replicas' backlog limit is large enough to retain every frame of a test.
 type Cluster struct {
 	Proxies [2]*pgtest.ProxyServer
 
@@ -155,9 +155,11 @@ func (c *Cluster) Crash(i int) {
 
 // Drain stops replica i gracefully and replaces it.
 func (c *Cluster) Drain(i int) {
-	c.Proxies[i].Refuse() // another test could reuse the replica's port
+	// Once the replica stops, another test's server could take over its port. Refuse
+	// connections until the proxy points to the replacement.
+	c.Proxies[i].Refuse()
 	require.NoError(c.t, c.replicas[i].Drain(c.t.Context()))
-	c.Crash(i)
+	c.Crash(i) // starts the replacement
 	c.Proxies[i].Restore()
 }
 

@@ -9,8 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// spareFiles allows for open files other than the benchmark's connections, and for those
-// that the server reserves.
+// spareFiles is the number of file descriptors needed in addition to one per connection. It
+// covers the benchmark's other open files and the descriptors that the server reserves for
+// its own use.
 const spareFiles = 900
 
 // checkFileLimit verifies that RLIMIT_NOFILE allows the given number of connections.

@@ -19,28 +19,27 @@ import (
 // Each publish call acquires a token, which is returned when all subscribers have the
 // call's frames.
 type publishLimiter struct {
-	tokens chan struct{}
-	// frames is the number of frames per token.
-	frames uint64
+	tokens        chan struct{}
+	framesPerCall uint64
 	// delivered counts the frames that all subscribers have received.
 	delivered atomic.Uint64
 }
 
-// newPublishLimiter returns a limiter that lets the publisher get maxLead frames ahead, with the
-// given number of frames per call.
-func newPublishLimiter(maxLead, frames int) *publishLimiter {
-	l := &publishLimiter{tokens: make(chan struct{}, max(1, maxLead/frames)), frames: uint64(frames)}
+// newPublishLimiter returns a limiter that lets the publisher get maxLead frames ahead.
+func newPublishLimiter(maxLead, framesPerCall int) *publishLimiter {
+	l := &publishLimiter{tokens: make(chan struct{}, max(1, maxLead/framesPerCall)), framesPerCall: uint64(framesPerCall)}
 	for range cap(l.tokens) {
 		l.tokens <- struct{}{}
 	}
 	return l
 }
 
-// advance records that n more frames were delivered. It never blocks, because it returns
-// only tokens that were acquired.
+// advance records that n more frames were delivered, and releases a token for each call
+// whose frames are now all delivered. It never blocks, because it releases only tokens that
+// were acquired.
 func (l *publishLimiter) advance(n uint64) {
-	after := l.delivered.Add(n)
-	for due := after/l.frames - (after-n)/l.frames; due > 0; due-- {
+	total := l.delivered.Add(n)
+	for completedCalls := total/l.framesPerCall - (total-n)/l.framesPerCall; completedCalls > 0; completedCalls-- {
 		l.tokens <- struct{}{}
 	}
 }
@@ -56,7 +55,8 @@ func (l *publishLimiter) acquire(ctx context.Context) error {
 
 const deliveryTimeout = 30 * time.Second
 
-// drain waits until every published frame is delivered. No call may be in progress.
+// drain waits until every published frame is delivered. No publish call may be in
+// progress.
 func (l *publishLimiter) drain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, deliveryTimeout,
 		fmt.Errorf("delivery timed out after frame %d (waited %s)", l.delivered.Load(), deliveryTimeout))
@@ -78,7 +78,7 @@ type publisher struct {
 	pool    *subscriberPool
 	channel string
 	payload []byte
-	unkeyed bool
+	unkeyed bool // omit idempotency keys
 	// rate is in calls per second. Zero means as fast as the limiter allows.
 	rate int
 
@@ -86,29 +86,29 @@ type publisher struct {
 	calls []publishCall
 }
 
-// publishCall records when the publish of a sequence started.
+// publishCall records a frame's sequence number and the time at which its publish started.
 type publishCall struct {
 	sequence uint64
 	at       time.Time
 }
 
-// run publishes at least once and for the given duration, waits for delivery, and
-// returns the number of frames.
+// run publishes for the given duration, waits for delivery, and returns the number of
+// frames delivered. It always makes at least one call.
 func (p *publisher) run(ctx context.Context, duration time.Duration) (int, error) {
-	before := p.pool.limiter.delivered.Load()
+	deliveredBefore := p.pool.limiter.delivered.Load()
 	publish := p.publishAtMaxRate
 	if p.rate > 0 {
 		publish = p.publishAtFixedRate
 	}
 	err := p.publishAndDrain(ctx, func(ctx context.Context) error { return publish(ctx, duration) })
-	return int(p.pool.limiter.delivered.Load() - before), err
+	return int(p.pool.limiter.delivered.Load() - deliveredBefore), err
 }
 
 // publishAndDrain runs publish and waits for delivery. It stops early if the pool fails.
 func (p *publisher) publishAndDrain(ctx context.Context, publish func(context.Context) error) error {
-	calls, ctx := errgroup.WithContext(ctx)
+	group, ctx := errgroup.WithContext(ctx)
 	done := make(chan struct{})
-	calls.Go(func() error {
+	group.Go(func() error {
 		select {
 		case err := <-p.pool.failed:
 			return err
@@ -116,14 +116,14 @@ func (p *publisher) publishAndDrain(ctx context.Context, publish func(context.Co
 			return nil
 		}
 	})
-	calls.Go(func() error {
+	group.Go(func() error {
 		defer close(done)
 		if err := publish(ctx); err != nil {
 			return err
 		}
 		return p.pool.limiter.drain(ctx)
 	})
-	if err := calls.Wait(); err != nil {
+	if err := group.Wait(); err != nil {
 		return fmt.Errorf("publish to %d subscriptions: %w", p.pool.size(), err)
 	}
 	return nil
@@ -135,9 +135,9 @@ func (p *publisher) publishAtMaxRate(ctx context.Context, duration time.Duration
 	if err := p.publish(ctx, time.Time{}); err != nil {
 		return err
 	}
-	calls, ctx := errgroup.WithContext(ctx)
+	group, ctx := errgroup.WithContext(ctx)
 	for range cap(p.pool.limiter.tokens) {
-		calls.Go(func() error {
+		group.Go(func() error {
 			for !time.Now().After(end) {
 				if err := p.publish(ctx, time.Time{}); err != nil {
 					return err
@@ -146,7 +146,7 @@ func (p *publisher) publishAtMaxRate(ctx context.Context, duration time.Duration
 			return nil
 		})
 	}
-	return calls.Wait()
+	return group.Wait()
 }
 
 // publishAtFixedRate publishes at p.rate without waiting for earlier responses.
@@ -154,17 +154,17 @@ func (p *publisher) publishAtFixedRate(ctx context.Context, duration time.Durati
 	interval := time.Second / time.Duration(p.rate)
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
-	calls, ctx := errgroup.WithContext(ctx)
+	group, ctx := errgroup.WithContext(ctx)
 	for range max(1, int(duration/interval)) {
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():
-			return calls.Wait()
+			return group.Wait()
 		}
 		calledAt := time.Now()
-		calls.Go(func() error { return p.publish(ctx, calledAt) })
+		group.Go(func() error { return p.publish(ctx, calledAt) })
 	}
-	return calls.Wait()
+	return group.Wait()
 }
 
 // publish makes one RPC. If calledAt is nonzero, latency is measured from that time and
@@ -173,11 +173,11 @@ func (p *publisher) publish(ctx context.Context, calledAt time.Time) error {
 	if err := p.pool.limiter.acquire(ctx); err != nil {
 		return err
 	}
-	// Wait for the response even after cancellation. A publish that commits after
-	// cleanup would reopen the stream.
+	// Wait for the response even after cancellation. Otherwise the publish could commit
+	// after the benchmark has closed its stream, which would reopen the stream.
 	ctx, stop := withDelayedCancel(ctx, cancelGracePeriod)
 	defer stop()
-	if p.pool.limiter.frames > 1 {
+	if p.pool.limiter.framesPerCall > 1 {
 		return p.publishBatch(ctx)
 	}
 	request, err := proto.Marshal(&fanfarev1.PublishRequest{Frame: p.frame()})
@@ -200,15 +200,16 @@ func (p *publisher) publish(ctx context.Context, calledAt time.Time) error {
 	return nil
 }
 
-// withDelayedCancel returns a context that is canceled delay after ctx.
+// withDelayedCancel returns a context that is canceled once ctx has been done for the given
+// delay.
 func withDelayedCancel(ctx context.Context, delay time.Duration) (context.Context, func()) {
-	delayed, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	delayedCtx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() { time.AfterFunc(delay, func() { cancel(context.Cause(ctx)) }) })
-	return delayed, func() { stop(); cancel(nil) }
+	return delayedCtx, func() { stop(); cancel(nil) }
 }
 
 func (p *publisher) publishBatch(ctx context.Context) error {
-	batch := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, p.pool.limiter.frames)}
+	batch := &fanfarev1.PublishBatchRequest{Frames: make([]*fanfarev1.FrameInput, p.pool.limiter.framesPerCall)}
 	for i := range batch.Frames {
 		batch.Frames[i] = p.frame()
 	}

@@ -12,17 +12,17 @@ import (
 )
 
 func TestPublishLimiter_ReturnsOneTokenPerCall(t *testing.T) {
-	l := newPublishLimiter(512, 64)
+	l := newPublishLimiter(512, 64) // 8 calls of 64 frames each
 	require.Equal(t, 8, cap(l.tokens))
 	for range 8 {
 		<-l.tokens
 	}
 	for _, step := range []struct {
-		frames uint64
-		tokens int
+		deliveredFrames uint64
+		wantTokens      int
 	}{{63, 0}, {1, 1}, {130, 3}, {61, 3}, {1, 4}, {256, 8}} {
-		l.advance(step.frames)
-		require.Len(t, l.tokens, step.tokens)
+		l.advance(step.deliveredFrames)
+		require.Len(t, l.tokens, step.wantTokens)
 	}
 }
 
@@ -44,27 +44,27 @@ func TestPublishLimiter_Drain(t *testing.T) {
 
 func TestPublisher_StopsWhenPoolFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		failed := errors.New("subscriber failed")
+		errSubscriber := errors.New("subscriber failed")
 		p := &publisher{pool: fakePool(newPublishLimiter(1, 1), 1)}
-		time.AfterFunc(time.Second, func() { p.pool.fail(failed) })
+		time.AfterFunc(time.Second, func() { p.pool.fail(errSubscriber) })
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		err := p.publishAndDrain(ctx, func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() })
-		assert.ErrorIs(t, err, failed)
+		assert.ErrorIs(t, err, errSubscriber)
 	})
 }
 
 func TestWithDelayedCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		interrupted := errors.New("interrupted")
+		errInterrupted := errors.New("interrupted")
 		ctx, cancel := context.WithCancelCause(t.Context())
-		delayed, stop := withDelayedCancel(ctx, time.Second)
+		delayedCtx, stop := withDelayedCancel(ctx, time.Second)
 		defer stop()
-		cancel(interrupted)
+		cancel(errInterrupted)
 		startedAt := time.Now()
-		<-delayed.Done()
+		<-delayedCtx.Done()
 		require.Equal(t, time.Second, time.Since(startedAt))
-		require.ErrorIs(t, context.Cause(delayed), interrupted)
+		require.ErrorIs(t, context.Cause(delayedCtx), errInterrupted)
 	})
 }
 
@@ -79,5 +79,5 @@ func TestPublisher_Latencies(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []time.Duration{time.Millisecond, 2 * time.Millisecond, 5 * time.Millisecond}, latencies)
 	_, err = p.latencies(startedAt, recorded)
-	require.Error(t, err, "arrivals without a recorded call")
+	require.Error(t, err, "the first latencies call must clear the recorded publish calls")
 }

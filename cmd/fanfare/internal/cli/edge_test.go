@@ -48,7 +48,8 @@ func (s eventStream) await(pattern string) string {
 	return ""
 }
 
-// awaitHealth waits until /healthz has the given status and substring, and returns its body.
+// awaitHealth waits until /healthz responds with the given status and a body that contains
+// substring. It returns that body.
 func awaitHealth(t *testing.T, url string, status int, substring string) (body string) {
 	t.Helper()
 	testenv.Eventually(t, "/healthz reports "+substring, func() bool {
@@ -93,7 +94,7 @@ func TestEdge_FailsOver(t *testing.T) {
 	proxies := []*pgtest.ProxyServer{pgtest.Proxy(t, servers[0].address), pgtest.Proxy(t, servers[1].address)}
 	url := newShell(t).start(edgeOnFreePort, "--server", proxies[0].Addr(), "--server", proxies[1].Addr()).url()
 	browsers := []eventStream{openEvents(t, url+"/v1/streams/c/s"), openEvents(t, url+"/v1/streams/c/s")}
-	deliver := func(first, last int) {
+	publishAndReceive := func(first, last int) {
 		servers[0].withInput(numberedLines("%d", first, last)).mustRun("publish c s --lines")
 		for _, browser := range browsers {
 			for n := first; n <= last; n++ {
@@ -101,41 +102,42 @@ func TestEdge_FailsOver(t *testing.T) {
 			}
 		}
 	}
-	deliver(1, 20)
-	active := slices.IndexFunc(servers, func(s *server) bool { return strings.Contains(s.mustRun("streams --json"), `"subscribers":1,`) })
-	require.NotEqual(t, -1, active, "both browsers should share one subscription")
-	proxies[active].Refuse()
-	proxies[active].Cut()
-	deliver(21, 40)
+	publishAndReceive(1, 20)
+	activeIndex := slices.IndexFunc(servers, func(s *server) bool { return strings.Contains(s.mustRun("streams --json"), `"subscribers":1,`) })
+	require.NotEqual(t, -1, activeIndex, "both browsers should share one subscription")
+	proxies[activeIndex].Refuse()
+	proxies[activeIndex].Cut()
+	publishAndReceive(21, 40)
 
-	proxies[active].Restore()
-	proxies[1-active].Refuse()
-	proxies[1-active].Cut()
-	deliver(41, 60)
+	proxies[activeIndex].Restore()
+	proxies[1-activeIndex].Refuse()
+	proxies[1-activeIndex].Cut()
+	publishAndReceive(41, 60)
 }
 
 func TestEdge_AuthorizesBrowsersAndRenewsToken(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	secret := tempFile(t, testSecret)
-	s := startServer(t, "--jwt-secret-file", secret, "--jwt-leeway", "0s")
-	shortLived := signToken(t, "--subscribe c --expires-in 3s")
-	file := tempFile(t, shortLived)
-	url := s.start(edgeOnFreePort, "--token-file", file, "--jwt-secret-file", secret).url() + "/v1/streams/c/"
+	secretFile := tempFile(t, testSecret)
+	s := startServer(t, "--jwt-secret-file", secretFile, "--jwt-leeway", "0s")
+	shortLivedToken := signToken(t, "--subscribe c --expires-in 3s")
+	tokenFile := tempFile(t, shortLivedToken)
+	url := s.start(edgeOnFreePort, "--token-file", tokenFile, "--jwt-secret-file", secretFile).url() + "/v1/streams/c/"
 	token := signToken(t, "--subscribe c=s --publish c")
 	require.Equal(t, http.StatusUnauthorized, httpStatus(t, url+"s"))
 	require.Equal(t, http.StatusForbidden, httpStatus(t, url+"other", "Authorization", "Bearer "+token))
 
-	// On a loaded machine the token can expire before the stream opens; issue another then.
+	// On a loaded machine the edge's token can expire before the stream opens, so retry
+	// with a new token.
 	var events eventStream
-	testenv.Eventually(t, "stream opens under a short-lived token", func() bool {
-		shortLived = signToken(t, "--subscribe c --expires-in 3s")
-		replaceFile(t, file, shortLived)
+	testenv.Eventually(t, "stream opens with a short-lived token", func() bool {
+		shortLivedToken = signToken(t, "--subscribe c --expires-in 3s")
+		replaceFile(t, tokenFile, shortLivedToken)
 		events = openEvents(t, url+"s", "Authorization", "Bearer "+token)
 		return events.await("^event: ") != "event: fanfare.reconnect"
 	})
-	replaceFile(t, file, signToken(t, "--subscribe c --subject renewed"))
-	s.withToken(shortLived).run("subscribe c s").expect(exitFailed, "TOKEN_EXPIRED") // waits for the expiry
+	replaceFile(t, tokenFile, signToken(t, "--subscribe c --subject renewed"))
+	s.withToken(shortLivedToken).run("subscribe c s").expect(exitFailed, "TOKEN_EXPIRED") // blocks until the old token expires
 	s.withToken(token).mustRun("publish c s --data x")
 	events.await("^data: x$")
 }
@@ -144,18 +146,19 @@ func TestEdge_ReportsUnusableToken(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
-	file := tempFile(t, "invalid")
-	url := s.start(edgeOnFreePort, "--token-file", file).url()
+	tokenFile := tempFile(t, "invalid")
+	url := s.start(edgeOnFreePort, "--token-file", tokenFile).url()
 	awaitHealth(t, url, http.StatusServiceUnavailable, "edge token rejected")
-	require.NoError(t, os.Remove(file))
-	require.NotContains(t, awaitHealth(t, url, http.StatusServiceUnavailable, "cannot read edge token"), file)
-	replaceFile(t, file, signToken(t, "--subscribe other"))
+	require.NoError(t, os.Remove(tokenFile))
+	require.NotContains(t, awaitHealth(t, url, http.StatusServiceUnavailable, "cannot read edge token"), tokenFile)
+	replaceFile(t, tokenFile, signToken(t, "--subscribe other"))
 	awaitHealth(t, url, http.StatusOK, `"ready"`)
 
-	// A broader token must take effect even though a session is open under the old one.
+	// A token with more permissions must take effect even though the edge has already
+	// opened a session with the old token.
 	openEvents(t, url+"/v1/streams/other/s").await("fanfare.caught_up")
 	openEvents(t, url+"/v1/streams/c/s").await("fanfare.reconnect")
-	replaceFile(t, file, signToken(t, "--subscribe *"))
+	replaceFile(t, tokenFile, signToken(t, "--subscribe *"))
 	testenv.Eventually(t, "edge uses the new token", func() bool {
 		return openEvents(t, url+"/v1/streams/c/s").await("^event: ") != "event: fanfare.reconnect"
 	})

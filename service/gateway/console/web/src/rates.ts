@@ -15,7 +15,7 @@ export const chartWindow = 5 * 60_000;
 export class Counter {
   readonly readings: Reading[] = [];
 
-  /** Records a value. A decrease means that the counter was reset. */
+  /** Records a value. A decrease means that the counter was reset, so earlier readings are discarded. */
   record(value: bigint, at = performance.now()) {
     const last = this.readings.at(-1);
     if (last && value < last.value) {
@@ -27,7 +27,7 @@ export class Counter {
     }
   }
 
-  /** The per-second rate over rateWindow; undefined with fewer than two readings. */
+  /** The per-second rate over the last rateWindow, or undefined if that window has fewer than two readings. */
   rate(): number | undefined {
     const last = this.readings.at(-1);
     if (!last) {
