@@ -127,9 +127,9 @@ func TestPublisher_StoresOnceInOrderAcrossResets(t *testing.T) {
 		}
 		require.NoError(t, p.Close())
 
-		direct := clienttest.New(t, r.Addr)
+		directClient := clienttest.New(t, r.Addr)
 		for scope, frames := range pending {
-			sub := subscribe(t, direct, scope, clientlib.Oldest())
+			sub := subscribe(t, directClient, scope, clientlib.Oldest())
 			for _, f := range frames {
 				got, err := f.Wait(t.Context())
 				require.NoError(t, err)
@@ -142,6 +142,8 @@ func TestPublisher_StoresOnceInOrderAcrossResets(t *testing.T) {
 	})
 }
 
+// A frame is overtaken when the server stores a later frame of the same stream. Retrying
+// an overtaken frame would publish it out of order, so it fails instead.
 func TestPublisher_RetriesRejectedFramesUnlessOvertaken(t *testing.T) {
 	for name, test := range map[string]struct{ rejected, retried []string }{
 		"last rejected":           {[]string{"3"}, []string{"3"}},
@@ -195,9 +197,9 @@ func TestPublisher_SendsUnblockedFramesBeforeNewOnes(t *testing.T) {
 		call := server.acceptPublishStream()
 		call.expect("1", "2", "3")
 		call.reject("1", queueFull)
-		pending = append(pending, enqueue(t, p, "s", "4")...) // blocked behind 1
+		pending = append(pending, enqueue(t, p, "s", "4")...) // frame 4 waits for the retry of frame 1
 		synctest.Wait()
-		call.ack("2") // overtakes 1, which unblocks 4 while 3 is still in flight
+		call.ack("2") // frame 1 can no longer be retried, so frame 4 is sent while frame 3 is in flight
 		requireCode(t, waitErr(t, pending[0]), codes.ResourceExhausted)
 		pending = append(pending, enqueue(t, p, "s", "5")...)
 		call.expectAndAck("4", "5")
@@ -207,7 +209,7 @@ func TestPublisher_SendsUnblockedFramesBeforeNewOnes(t *testing.T) {
 }
 
 func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
-	for name, ambiguous := range map[string]*fanfarev1.Error{
+	for name, ambiguousErr := range map[string]*fanfarev1.Error{
 		"unknown":  {Code: int32(codes.Unknown), Reason: fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN},
 		"internal": {Code: int32(codes.Internal), Reason: fanfarev1.ErrorReason_ERROR_REASON_INTERNAL},
 	} {
@@ -217,7 +219,7 @@ func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
 			pending := enqueue(t, server.client(t).NewPublisher(ctx), "s", "1")
 			call := server.acceptPublishStream()
 			call.expect("1")
-			call.reject("1", ambiguous)
+			call.reject("1", ambiguousErr)
 			call.expect("1")
 			call.reject("1", queueFull)
 			cancel()
@@ -228,7 +230,7 @@ func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
 			pending := enqueue(t, p, "s", "1", "2")
 			call := server.acceptPublishStream()
 			call.expect("1", "2")
-			call.reject("1", ambiguous)
+			call.reject("1", ambiguousErr)
 			call.ack("2")
 			require.ErrorIs(t, waitErr(t, pending[0]), clientlib.ErrOutcomeUnknown)
 		})
@@ -246,15 +248,15 @@ func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
 func TestPublisher_ResendsOnlyKeyedFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, p := newFakePublisher(t)
-		unkeyed, keyed := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
-		require.Empty(t, unkeyed.Frame().IdempotencyKey)
-		require.NotEmpty(t, keyed.Frame().IdempotencyKey)
+		frameWithoutKey, frameWithKey := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
+		require.Empty(t, frameWithoutKey.Frame().IdempotencyKey)
+		require.NotEmpty(t, frameWithKey.Frame().IdempotencyKey)
 		call := server.acceptPublishStream()
 		call.expect("1", "2")
 		call.end(plainError(codes.Unavailable))
 		server.acceptPublishStream().expectAndAck("2")
-		require.ErrorIs(t, waitErr(t, unkeyed), clientlib.ErrOutcomeUnknown)
-		requirePublished(t, keyed)
+		require.ErrorIs(t, waitErr(t, frameWithoutKey), clientlib.ErrOutcomeUnknown)
+		requirePublished(t, frameWithKey)
 	})
 }
 
@@ -275,7 +277,8 @@ func TestPublisher_ResendsInOrder(t *testing.T) {
 	})
 }
 
-// A proxy can answer keepalive pings on behalf of a server that has hung.
+// A proxy can answer keepalive pings on behalf of a server that has hung, so the
+// publisher needs its own timeout to detect the hang.
 func TestPublisher_ReconnectsAfterIdleTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{}
@@ -287,33 +290,34 @@ func TestPublisher_ReconnectsAfterIdleTimeout(t *testing.T) {
 }
 
 // An oversized frame aborts every RPC that carries it. The other frames must be published
-// once and in order, even without a key.
+// once and in order, even if they have no idempotency key.
 func TestPublisher_IsolatesOversizedFrame(t *testing.T) {
 	t.Parallel()
 	c := newFixture(t).direct
 	sub := subscribe(t, c, "s", clientlib.Oldest())
 	await[*clientlib.CaughtUp](sub)
 	p := c.NewPublisher(clienttest.Context(t))
-	oversized := frame("s", strings.Repeat("x", 10<<20))
-	var good, bad []*clientlib.Pending
+	oversizedFrame := frame("s", strings.Repeat("x", 10<<20))
+	var validPublishes, oversizedPublishes []*clientlib.Pending
 	for i, payload := range numbers(1, 12) {
 		f := frame("s", payload)
 		f.Ephemeral = i%2 == 1
-		good = append(good, enqueueFrame(t, p, f))
+		validPublishes = append(validPublishes, enqueueFrame(t, p, f))
 		if i%6 == 5 {
-			bad = append(bad, enqueueFrame(t, p, oversized))
+			oversizedPublishes = append(oversizedPublishes, enqueueFrame(t, p, oversizedFrame))
 		}
 	}
 	require.NoError(t, p.Close())
-	requirePublished(t, good...)
-	for _, pending := range bad {
+	requirePublished(t, validPublishes...)
+	for _, pending := range oversizedPublishes {
 		requireCode(t, waitErr(t, pending), codes.ResourceExhausted)
 	}
 	publish(t, c, "s", "marker")
 	sub.expectFrames(append(numbers(1, 12), "marker")...)
 }
 
-// A proxy's rate limit returns the same code as an oversized frame.
+// A proxy's rate limit causes the same status code as an oversized frame. The publisher
+// must not conclude from a few such errors that the frame is too large.
 func TestPublisher_SurvivesBriefProxyRejections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, p := newFakePublisher(t)
@@ -385,8 +389,9 @@ func failNthSend(n int, code codes.Code) grpc.DialOption {
 	}, nil)
 }
 
-// A client-side rejection aborts the RPC before the server can acknowledge earlier frames,
-// so resending those without a key could publish them twice.
+// A client-side rejection aborts the RPC before the server can acknowledge earlier
+// frames, so the outcome of those frames is unknown. Only frames with an idempotency key
+// can be resent without risking a duplicate.
 func TestPublisher_ClientSideRejection(t *testing.T) {
 	for name, test := range map[string]struct {
 		option grpc.DialOption
@@ -398,15 +403,15 @@ func TestPublisher_ClientSideRejection(t *testing.T) {
 	} {
 		runSynctest(t, name, func(t *testing.T) {
 			server, p := newFakePublisher(t, test.option)
-			unkeyed, keyed := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
+			frameWithoutKey, frameWithKey := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
 			server.acceptPublishStream().expect("1", "2")
-			rejected := enqueueFrame(t, p, ephemeral("s", strings.Repeat("x", 2*sendLimit)))
-			later := enqueueFrame(t, p, ephemeral("s", "3"))
+			rejectedFrame := enqueueFrame(t, p, ephemeral("s", strings.Repeat("x", 2*sendLimit)))
+			laterFrame := enqueueFrame(t, p, ephemeral("s", "3"))
 			server.acceptPublishStream().expectAndAck("2", "3")
 
-			require.NotErrorIs(t, errorWithCode(t, waitErr(t, rejected), test.code), clientlib.ErrOutcomeUnknown)
-			require.ErrorIs(t, waitErr(t, unkeyed), clientlib.ErrOutcomeUnknown)
-			requirePublished(t, keyed, later)
+			require.NotErrorIs(t, errorWithCode(t, waitErr(t, rejectedFrame), test.code), clientlib.ErrOutcomeUnknown)
+			require.ErrorIs(t, waitErr(t, frameWithoutKey), clientlib.ErrOutcomeUnknown)
+			requirePublished(t, frameWithKey, laterFrame)
 		})
 	}
 }
@@ -447,10 +452,10 @@ func TestPublisher_Shutdown(t *testing.T) {
 		server, p := newFakePublisher(t)
 		pending := enqueue(t, p, "s", "1")
 		server.acceptPublishStream().end(plainError(codes.PermissionDenied))
-		denied := errorWithCode(t, p.Close(), codes.PermissionDenied)
-		require.ErrorIs(t, waitErr(t, pending[0]), denied)
+		permissionErr := errorWithCode(t, p.Close(), codes.PermissionDenied)
+		require.ErrorIs(t, waitErr(t, pending[0]), permissionErr)
 		_, err := p.Publish(t.Context(), frame("s", "2"))
-		require.ErrorIs(t, err, denied)
+		require.ErrorIs(t, err, permissionErr)
 	})
 	runSynctest(t, "context canceled", func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())

@@ -39,8 +39,9 @@ $(TOOLS)/buf-%/node_modules/.bin/buf:
 $(TOOLS)/protoc-gen-es-%/node_modules/.bin/protoc-gen-es:
 	npm install --silent --no-audit --no-fund --prefix '$(TOOLS)/protoc-gen-es-$*' @bufbuild/protoc-gen-es@$*
 
-# Generated Python code rejects runtimes older than its generator, so the generator's
-# environment is also the oldest one that the client supports.
+# Generated Python code does not load with a grpcio or protobuf version older than the
+# version that generated it. The code is therefore generated with the oldest versions that
+# the client supports.
 GRPCIO_OLDEST := 1.80.0
 PROTOBUF_OLDEST := 6.31.1
 GRPCIO_TOOLS := $(TOOLS)/grpcio-tools-$(GRPCIO_OLDEST)-$(PROTOBUF_OLDEST)
@@ -73,14 +74,15 @@ $(TOOLS)/nginx/nginx:
 	printf '#!/bin/sh\nexec "$(@D)/run" "$(@D)/usr/sbin/nginx" "$$@"\n' >'$@'
 	chmod +x '$@'
 
-# Prometheus comes from Debian, because conda-forge's package lacks promtool.
+# Prometheus comes from Debian, because conda-forge's package lacks promtool. Each WITH_*
+# variable is a command prefix that makes its tools available to the command.
 WITH_PROMETHEUS := $(TOOLS)/prometheus/run
 
 $(WITH_PROMETHEUS):
 	deploy/debian.sh '$(@D)' prometheus
 
-# Drivers and poolers for test-compat. Debian 12 has PgBouncer 1.18, which lacks support
-# for prepared statements, and Debian 13 has 1.24.
+# Drivers and poolers for test-compat. Debian 12 (bookworm) has PgBouncer 1.18, which
+# lacks support for prepared statements, and Debian 13 (trixie) has 1.24.
 NODE_POSTGRES := $(TOOLS)/node-postgres-8.23.1/node_modules
 PSYCOPG := $(TOOLS)/psycopg-3.3.10/installed
 WITH_JDBC := $(TOOLS)/jdbc/run
@@ -105,8 +107,10 @@ $(TOOLS)/pgbouncer-%/pgbouncer:
 	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/pgbouncer" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'
 	chmod +x '$@'
 
-# Large programs come prebuilt. $(call prebuilt,PACKAGE,PROGRAM) is the path of PROGRAM:
-# the one on PATH, or else a target that installs PACKAGE from conda-forge.
+# Large programs are downloaded instead of built from source.
+# $(call prebuilt,PACKAGE,PROGRAM) expands to the path of PROGRAM if it is on PATH.
+# Otherwise it expands to a path under $(TOOLS)/conda, and the rule below installs
+# PACKAGE there from conda-forge.
 prebuilt = $(or $(shell command -v $(2)),$(TOOLS)/conda/$(1)/bin/$(2))
 
 $(TOOLS)/conda/%: package = $(firstword $(subst /, ,$*))

@@ -36,10 +36,10 @@ func TestCallLog_Sampling(t *testing.T) {
 		// The cases share one log, so they also show that each method, code and reason is
 		// sampled separately.
 		for _, tt := range []struct {
-			method string // empty for a frame or subscription error within a streaming call
-			err    error
-			level  string
-			want   int
+			method    string // empty for a frame or subscription error within a streaming call
+			err       error
+			level     string
+			wantLines int
 		}{
 			{publishMethod, errStoreDown, "WARN", 1},
 			{fanfarev1.FanfareService_ReadFrames_FullMethodName, errStoreDown, "WARN", 1},
@@ -60,7 +60,7 @@ func TestCallLog_Sampling(t *testing.T) {
 					l.logCall(t.Context(), tt.method, toRPCError(tt.err), 0)
 				}
 			}
-			require.Len(t, logs.Lines("level="+tt.level), before+tt.want, "%s: %v", tt.method, tt.err)
+			require.Len(t, logs.Lines("level="+tt.level), before+tt.wantLines, "%s: %v", tt.method, tt.err)
 		}
 
 		time.Sleep(logsample.DefaultInterval)
@@ -78,9 +78,9 @@ func (a httpAddr) String() string { return string(a) }
 func TestCallLog_PeerAddress(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
-	inProcess := fx.conn
-	_, overTCP, _ := serve(t, fx.Server)
-	forwarded := func(addresses ...string) context.Context {
+	inProcessConn := fx.conn
+	_, tcpConn, _ := serve(t, fx.Server)
+	withForwardedFor := func(addresses ...string) context.Context {
 		ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, subscribeGrant("alice", "chat")))
 		for _, address := range addresses {
 			ctx = metadata.AppendToOutgoingContext(ctx, "x-forwarded-for", address)
@@ -100,11 +100,11 @@ func TestCallLog_PeerAddress(t *testing.T) {
 		call          func()
 		want, notWant string
 	}{
-		{"over HTTP", func() { read(inProcess, forwarded("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
-		{"a stream over HTTP", func() { subscribe(inProcess, forwarded("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
-		{"in-process", func() { read(inProcess, forwarded()) }, "peer.address=in-process grpc", "http"},
-		{"several forwarded addresses", func() { read(inProcess, forwarded("192.0.2.7:1", "192.0.2.8:1")) }, "peer.address=in-process grpc", "192.0.2"},
-		{"spoofed over TCP", func() { read(overTCP, forwarded("192.0.2.7:1234")) }, "peer.address=127.0.0.1:", "192.0.2"},
+		{"over HTTP", func() { read(inProcessConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
+		{"a stream over HTTP", func() { subscribe(inProcessConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
+		{"in-process", func() { read(inProcessConn, withForwardedFor()) }, "peer.address=in-process grpc", "http"},
+		{"several forwarded addresses", func() { read(inProcessConn, withForwardedFor("192.0.2.7:1", "192.0.2.8:1")) }, "peer.address=in-process grpc", "192.0.2"},
+		{"spoofed over TCP", func() { read(tcpConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=127.0.0.1:", "192.0.2"},
 		{"rejected by Authenticate", func() {
 			_, _ = fx.Authenticate(peer.NewContext(t.Context(), &peer.Peer{Addr: httpAddr("192.0.2.9:1")}))
 		}, "peer.address=192.0.2.9:1 peer.via=http ", inProcessNetwork},
@@ -132,7 +132,8 @@ func TestCallLog_FailedSessionSubscription(t *testing.T) {
 	require.Len(t, log.Lines("session subscription failed", "peer.address=127.0.0.1:"), 1)
 }
 
-// The log includes the cause, which the client must not see, and never the payload.
+// The log includes an error's internal cause, which the client must not see. The log
+// never includes the payload.
 func TestCallLog_LevelAndCause(t *testing.T) {
 	t.Parallel()
 	store := &fakeStore{}
@@ -147,10 +148,10 @@ func TestCallLog_LevelAndCause(t *testing.T) {
 		done(store.assignPosition(p), nil)
 	}
 	for i, test := range []struct {
-		outcome func() error
-		code    codes.Code
-		level   string
-		has     string
+		outcome  func() error
+		code     codes.Code
+		level    string
+		wantText string
 	}{
 		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"},
 		{func() error { return fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText) }, codes.Unavailable, "WARN", driverText},
@@ -162,11 +163,11 @@ func TestCallLog_LevelAndCause(t *testing.T) {
 		outcome = test.outcome
 		_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: []byte("a secret")}})
 		require.Equal(t, test.code, status.Code(err))
-		require.NotRegexp(t, `10\.0\.0\.7|a bug`, fmt.Sprint(err))
+		require.NotRegexp(t, `10\.0\.0\.7|a bug`, fmt.Sprint(err), "the client must not see the database address or the panic value")
 		lines := log.Lines()
 		require.Len(t, lines, i+1)
 		require.Contains(t, lines[i], "level="+test.level)
-		require.Contains(t, lines[i], test.has)
+		require.Contains(t, lines[i], test.wantText)
 		require.NotContains(t, lines[i], "a secret")
 	}
 }

@@ -132,8 +132,8 @@ func (s *fakeStore) Changed(_ context.Context, _ uint64, known []backlog.StreamS
 func (s *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 	l := backlog.Loaded{State: s.stateLocked(r.Stream)}
 	head := l.State.Head.Sequence
-	first := max(r.After, head-min(head, uint64(r.MaxFrames)))
-	l.Before, l.Frames = s.positionLocked(r.Stream, first), s.framesLocked(r.Stream, first, head)
+	afterSequence := max(r.After, head-min(head, uint64(r.MaxFrames)))
+	l.Before, l.Frames = s.positionLocked(r.Stream, afterSequence), s.framesLocked(r.Stream, afterSequence, head)
 	for _, sequence := range r.Verify {
 		l.Verified = append(l.Verified, s.positionLocked(r.Stream, sequence))
 	}
@@ -177,7 +177,8 @@ func (s *fakeStore) framesLocked(stream backlog.StreamName, after, last uint64) 
 	return frames
 }
 
-// positionLocked returns epoch 0 for a sequence number beyond the head.
+// positionLocked returns the position of the frame with the given sequence number. The
+// epoch is 0 if there is no such frame yet.
 func (s *fakeStore) positionLocked(stream backlog.StreamName, sequence uint64) backlog.Position {
 	if sequence > s.heads[stream] {
 		return backlog.Position{Sequence: sequence}
@@ -252,7 +253,8 @@ func (*hangingStore) Ping(ctx context.Context) error {
 	return fmt.Errorf("ping: %w", ctx.Err())
 }
 
-// fakeBus is a bus whose listen session the test controls. ID 0 means disconnected.
+// fakeBus is a hub.Bus that the test connects and disconnects with setSessionID. Session
+// ID 0 means disconnected.
 type fakeBus struct {
 	mu      sync.Mutex // guards the fields below
 	session backlog.ListenSession
@@ -325,9 +327,9 @@ func serve(t testing.TB, s *Server) (fanfarev1.FanfareServiceClient, *grpc.Clien
 }
 
 // serveInMemory serves s without a socket, so it also works under synctest.
-func serveInMemory(t *testing.T, s *Server, clientCreds credentials.TransportCredentials, extra ...grpc.ServerOption) *grpc.ClientConn {
+func serveInMemory(t *testing.T, s *Server, clientCreds credentials.TransportCredentials, extraOptions ...grpc.ServerOption) *grpc.ClientConn {
 	listener := bufconn.Listen(64 << 10)
-	serveOn(t, s, listener, extra...)
+	serveOn(t, s, listener, extraOptions...)
 	return dialInMemory(t, listener, clientCreds)
 }
 
@@ -336,17 +338,17 @@ func dialInMemory(t *testing.T, listener *bufconn.Listener, creds credentials.Tr
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
 }
 
-func serveOn(t testing.TB, s *Server, listener net.Listener, extra ...grpc.ServerOption) *grpc.Server {
-	g := grpc.NewServer(append(s.ServerOptions(), extra...)...)
+func serveOn(t testing.TB, s *Server, listener net.Listener, extraOptions ...grpc.ServerOption) *grpc.Server {
+	g := grpc.NewServer(append(s.ServerOptions(), extraOptions...)...)
 	s.Register(g)
-	served := make(chan struct{})
+	serveDone := make(chan struct{})
 	go func() {
-		defer close(served)
+		defer close(serveDone)
 		_ = g.Serve(s.LimitListener(listener)) // fails if Stop runs first
 	}()
 	t.Cleanup(func() {
 		g.Stop()
-		<-served
+		<-serveDone
 	})
 	return g
 }
@@ -405,7 +407,8 @@ func requireProtoEqual(t *testing.T, want, got proto.Message) {
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// reasonOf returns the ErrorInfo reason of a status, or its text if it has none.
+// reasonOf returns the ErrorInfo reason of a status error, or the error's text if there
+// is no reason.
 func reasonOf(err error) string {
 	for _, d := range status.Convert(err).Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok {
@@ -422,8 +425,8 @@ func requireInvalidField(t *testing.T, err error, field string) {
 	st := status.Convert(err)
 	requireReason(t, err, "INVALID_FIELD")
 	for _, d := range st.Details() {
-		if bad, ok := d.(*errdetails.BadRequest); ok {
-			require.Equal(t, field, bad.GetFieldViolations()[0].GetField())
+		if badRequest, ok := d.(*errdetails.BadRequest); ok {
+			require.Equal(t, field, badRequest.GetFieldViolations()[0].GetField())
 			return
 		}
 	}

@@ -22,7 +22,7 @@ func parseStreamName(channel, scope string) (backlog.StreamName, error) {
 	return name, name.Validate()
 }
 
-// parsePosition treats nil as 0-0, like an empty message.
+// parsePosition converts and validates p. A nil p is the zero position.
 func parsePosition(field string, p *fanfarev1.Position) (backlog.Position, error) {
 	if p.GetEpoch() > backlog.MaxPositionValue {
 		return backlog.Position{}, &backlog.LimitError{Field: field + ".epoch", Message: "must be below 2^63"}
@@ -67,7 +67,8 @@ func parseStart(req *fanfarev1.SubscribeRequest) (hub.Start, error) {
 }
 
 // parseFrame validates a frame to publish. path is the frame's location in the request,
-// and prefixes field names in errors. It can also return errEphemeralUnavailable.
+// such as "frames[2]", and is prepended to field names in errors. parseFrame can also
+// return errEphemeralUnavailable.
 func (s *Server) parseFrame(path string, f *fanfarev1.FrameInput) (backlog.Publication, error) {
 	if f == nil {
 		return backlog.Publication{}, &backlog.LimitError{Field: path, Message: "must be set"}
@@ -98,8 +99,8 @@ func (s *Server) parseFrame(path string, f *fanfarev1.FrameInput) (backlog.Publi
 // prefixField prepends path to the field name of a LimitError. Other errors are returned
 // unchanged.
 func prefixField(path string, err error) error {
-	if limit, ok := errors.AsType[*backlog.LimitError](err); ok {
-		return &backlog.LimitError{Field: path + "." + limit.Field, Message: limit.Message}
+	if limitErr, ok := errors.AsType[*backlog.LimitError](err); ok {
+		return &backlog.LimitError{Field: path + "." + limitErr.Field, Message: limitErr.Message}
 	}
 	return err
 }
@@ -157,7 +158,8 @@ func (s *Server) parseBatch(frames []*fanfarev1.FrameInput) ([]backlog.Publicati
 
 type textField struct{ name, value string }
 
-// checkUTF8 rejects fields that the codec marked as invalid UTF-8.
+// checkUTF8 rejects fields that were not valid UTF-8 in the request. The server's gRPC
+// codec replaces such values with grpcsend.InvalidText while decoding.
 func checkUTF8(fields ...textField) error {
 	for _, field := range fields {
 		if field.value == grpcsend.InvalidText {

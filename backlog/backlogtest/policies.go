@@ -15,25 +15,25 @@ import (
 )
 
 var policyTests = []test{
-	{"None", testNoPolicies},
-	{"Resolution", testPolicyResolution},
-	{"ZeroIsSet", testPolicyZero},
-	{"Replaced", testPolicyReplaced},
-	{"Removed", testPolicyRemoved},
+	{"DefaultsWithoutPolicies", testNoPolicies},
+	{"MostSpecificPolicyApplies", testPolicyResolution},
+	{"ZeroOverridesInheritedValue", testPolicyZero},
+	{"SetReplacesAllFields", testPolicyReplaced},
+	{"SetWithoutBoundsRemovesPolicy", testPolicyRemoved},
 	{"SpecialNames", testPolicyUnusualNames},
-	{"Order", testPolicyOrder},
+	{"ListedInByteOrder", testPolicyOrder},
 	{"Invalid", testPolicyInvalid},
-	{"ExactlyTheLimit", testPolicyExactLimits},
+	{"AcceptsBoundaryValues", testPolicyExactLimits},
 	{"MaxPolicies", testMaxPolicies},
 	{"BacklogAppliesImmediately", testPolicyImmediate},
 	{"AgeAppliesImmediately", testPolicyAgeImmediate},
 	{"CannotRestoreDeletedFrames", testPolicyCannotRestoreDeletedFrames},
 	{"ReplayReenabled", testPolicyReplayReenabled},
-	{"SweptByChannel", testPolicySweep},
+	{"SweepUsesEachChannelsPolicy", testPolicySweep},
 	{"StreamRetentionByChannel", testPolicyStreamRetention},
 	{"Concurrent", testPolicyConcurrent},
 	{"SurvivesRestart", testPolicySurvivesRestart},
-	{"NotShared", testPolicyNotShared},
+	{"PointerFieldsAreCopied", testPolicyPointersAreCopied},
 }
 
 func backlogPolicy(channel string, prefix bool, n uint64) backlog.Policy {
@@ -67,8 +67,8 @@ func equalBounds(h *harness, stream backlog.StreamName, want backlog.Bounds) {
 	states, err := h.ListStreams(h.context(), stream.Channel, backlog.StreamName{}, 1000)
 	require.NoError(h, err)
 	for _, listed := range states {
-		equal(h, "backlog in the list of "+label, listed.Backlog, want.Backlog)
-		equal(h, "retention age in the list of "+label, listed.RetentionAge, want.RetentionAge)
+		equal(h, "ListStreams: backlog of "+label, listed.Backlog, want.Backlog)
+		equal(h, "ListStreams: retention age of "+label, listed.RetentionAge, want.RetentionAge)
 	}
 }
 
@@ -95,7 +95,7 @@ func testPolicyResolution(h *harness) {
 	}
 	for channel, want := range map[string]backlog.Bounds{
 		"z":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // the default
-		"b":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // a policy that sets neither
+		"b":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // a policy that sets neither Backlog nor RetentionAge
 		"a":     {Backlog: 40, RetentionAge: 3 * time.Hour}, // a prefix matches itself
 		"ac":    {Backlog: 40, RetentionAge: 3 * time.Hour}, // one prefix
 		"ab":    {Backlog: 40, RetentionAge: time.Hour},     // fields from two policies
@@ -105,11 +105,11 @@ func testPolicyResolution(h *harness) {
 		"abcd":  {Backlog: 20, RetentionAge: time.Minute},   // the exact match sets no backlog
 		"abcde": {Backlog: 20, RetentionAge: time.Hour},     // an exact policy is not a prefix
 		"A":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // case-sensitive
-		"xabc":  {Backlog: 50, RetentionAge: 3 * time.Hour}, // not at the beginning
+		"xabc":  {Backlog: 50, RetentionAge: 3 * time.Hour}, // a prefix must match at the beginning
 		"é":     {Backlog: 50, RetentionAge: 3 * time.Hour},
 		" abc":  {Backlog: 50, RetentionAge: 3 * time.Hour},
 		"abc ":  {Backlog: 20, RetentionAge: time.Hour},     // whitespace is significant
-		"a/b":   {Backlog: 40, RetentionAge: 3 * time.Hour}, // no separator is special
+		"a/b":   {Backlog: 40, RetentionAge: 3 * time.Hour}, // "/" has no special meaning
 		"bb":    {Backlog: 50, RetentionAge: 3 * time.Hour},
 		"ab\\c": {Backlog: 40, RetentionAge: time.Hour},
 		"ABCD":  {Backlog: 50, RetentionAge: 3 * time.Hour},
@@ -189,8 +189,8 @@ func testPolicyUnusualNames(h *harness) {
 	equal(h, "policies", len(policies), 2*len(names))
 	var batch []backlog.Publication
 	for _, n := range names {
-		for _, end := range []string{"", "x", "%", "_", `\`, "b", "é", "😀", "zx"} {
-			batch = append(batch, durable(streamName(n+end), "x"))
+		for _, suffix := range []string{"", "x", "%", "_", `\`, "b", "é", "😀", "zx"} {
+			batch = append(batch, durable(streamName(n+suffix), "x"))
 		}
 		batch = append(batch, durable(streamName("x"+n), "x"))
 	}
@@ -215,14 +215,14 @@ func testPolicyOrder(h *harness) {
 		backlogPolicy("\uffff", true, 11), backlogPolicy("😀", false, 12),
 	}
 	for i := range want {
-		h.setPolicy(want[(i*5+3)%len(want)])
+		h.setPolicy(want[(i*5+3)%len(want)]) // sets every policy once, out of order
 	}
 	equalPolicies(h, "policies", want)
 }
 
 func testPolicyInvalid(h *harness) {
-	kept := backlogPolicy("kept", false, 7)
-	h.setPolicy(kept)
+	existingPolicy := backlogPolicy("kept", false, 7)
+	h.setPolicy(existingPolicy)
 	for _, c := range []struct {
 		field, reason string
 		policy        backlog.Policy
@@ -249,17 +249,17 @@ func testPolicyInvalid(h *harness) {
 		err := h.SetPolicy(h.context(), c.policy)
 		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, c.field)
 	}
-	equalPolicies(h, "policies", []backlog.Policy{kept})
+	equalPolicies(h, "policies", []backlog.Policy{existingPolicy})
 }
 
 func testPolicyExactLimits(h *harness) {
-	longest := strings.Repeat("é", 127) + "x" // 255 bytes
+	longestName := strings.Repeat("é", 127) + "x" // 255 bytes
 	want := []backlog.Policy{
 		{Channel: "a", Backlog: new(uint64(0)), RetentionAge: new(time.Microsecond), StreamRetention: new(time.Microsecond)},
 		{Channel: "b", Backlog: new(uint64(backlog.MaxPositionValue)), RetentionAge: new(backlog.MaxPolicyAge), StreamRetention: new(backlog.MaxPolicyAge)},
 		{Channel: "c", RetentionAge: new(36*time.Hour + time.Microsecond), StreamRetention: new(90*24*time.Hour - time.Microsecond)},
-		backlogPolicy(longest, false, 1),
-		backlogPolicy(longest, true, 2),
+		backlogPolicy(longestName, false, 1),
+		backlogPolicy(longestName, true, 2),
 	}
 	for _, p := range want {
 		h.setPolicy(p)
@@ -268,8 +268,8 @@ func testPolicyExactLimits(h *harness) {
 	p := h.publishMany(streamName("b"), 3)
 	equalBounds(h, streamName("b"), backlog.Bounds{Backlog: backlog.MaxPositionValue, RetentionAge: backlog.MaxPolicyAge})
 	equal(h, "frames", len(h.page(pageAfter(streamName("b"), h.startPosition(streamName("b")))).Frames), len(p))
-	h.publish(durable(streamName(longest), "x"))
-	equalBounds(h, streamName(longest), backlog.Bounds{Backlog: 1})
+	h.publish(durable(streamName(longestName), "x"))
+	equalBounds(h, streamName(longestName), backlog.Bounds{Backlog: 1})
 }
 
 // MaxPolicies is enforced exactly, even with concurrent callers.
@@ -302,7 +302,7 @@ func testMaxPolicies(h *harness) {
 	h.setPolicy(backlog.Policy{Channel: "over-limit"}) // a removal succeeds at the limit
 	last := policies[len(policies)-1]
 	last.Backlog = new(uint64(77))
-	h.setPolicy(last) // so does replacing an existing policy
+	h.setPolicy(last) // replacing an existing policy also succeeds at the limit
 	channel := last.Channel
 	h.publish(durable(streamName(channel), "x"))
 	equalBounds(h, streamName(channel), backlog.Bounds{Backlog: 77})
@@ -314,10 +314,12 @@ func testMaxPolicies(h *harness) {
 	equal(h, "policies", len(h.policies()), backlog.MaxPolicies)
 }
 
+// A new backlog limit moves the stream's base (the position before the oldest replayable
+// frame) at once, before any frame is deleted.
 func testPolicyImmediate(h *harness) {
 	stream, other := streamName("a", "s"), streamName("b", "s")
-	p := h.publishMany(stream, 10)
-	q := h.publishMany(other, 10)
+	positions := h.publishMany(stream, 10)
+	otherPositions := h.publishMany(other, 10)
 	epoch := h.state(stream).StreamEpoch
 	for _, n := range []uint64{3, 1, 9, 0, 10, 2} {
 		h.setPolicy(backlogPolicy("a", false, n))
@@ -326,16 +328,16 @@ func testPolicyImmediate(h *harness) {
 		equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), int(n))
 		equal(h, "base of another channel", h.state(other).Base.Sequence, 0)
 		// Established subscriptions are unaffected.
-		equalAll(h, "page of an established subscription", framePositions(h.page(asEstablished(pageAfter(stream, p[0]), epoch)).Frames), p[1:])
+		equalAll(h, "page of an established subscription", framePositions(h.page(asEstablished(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
 	}
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, p[6]))
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[6]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
-	equalAll(h, "page of another channel", framePositions(h.page(pageAfter(other, q[2])).Frames), q[3:])
+	equalAll(h, "page of another channel", framePositions(h.page(pageAfter(other, otherPositions[2])).Frames), otherPositions[3:])
 }
 
 func testPolicyAgeImmediate(h *harness) {
 	stream := streamName("age")
-	old := h.publishMany(stream, 4)
+	oldPositions := h.publishMany(stream, 4)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
 	h.publishMany(stream, 2)
 	for _, c := range []struct {
@@ -348,45 +350,46 @@ func testPolicyAgeImmediate(h *harness) {
 		equal(h, "retention age", state.RetentionAge, c.age)
 	}
 	h.setPolicy(agePolicy("ag", true, time.Hour))
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[2]))
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, oldPositions[2]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position that is too old")
 }
 
-// Widening the bounds makes frames replayable again unless they were already deleted.
+// Widening the bounds makes frames replayable again unless they were already deleted. The
+// stream's floor is the highest deleted sequence.
 func testPolicyCannotRestoreDeletedFrames(h *harness) {
 	stream := streamName("deleted")
-	p := h.publishMany(stream, 10)
+	positions := h.publishMany(stream, 10)
 	h.setPolicy(backlogPolicy("deleted", false, 6))
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "floor", h.state(stream).Floor, 4)
 	h.setPolicy(backlogPolicy("deleted", false, 2))
-	equal(h, "base", h.state(stream).Base, p[7])
+	equal(h, "base", h.state(stream).Base, positions[7])
 	h.setPolicy(backlogPolicy("deleted", false, 100))
 	state := h.state(stream)
-	equal(h, "base", state.Base, p[3])
-	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), p[4:])
-	equalAll(h, "loaded", framePositions(h.load(allFrames(stream)).Frames), p[4:])
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, p[2]))
+	equal(h, "base", state.Base, positions[3])
+	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), positions[4:])
+	equalAll(h, "loaded", framePositions(h.load(allFrames(stream)).Frames), positions[4:])
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[2]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a deleted position")
-	more := h.publishMany(stream, 3)
-	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), append(p[4:], more...))
+	newPositions := h.publishMany(stream, 3)
+	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), append(positions[4:], newPositions...))
 }
 
 func testPolicyReplayReenabled(h *harness) {
 	stream := streamName("reenabled")
 	h.publishMany(stream, 5)
 	h.setPolicy(backlogPolicy("reenabled", false, 0))
-	p := h.publishMany(stream, 5)
+	positions := h.publishMany(stream, 5)
 	state := h.state(stream)
-	equal(h, "base", state.Base, p[4])
+	equal(h, "base", state.Base, positions[4])
 	equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), 0)
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "floor", h.state(stream).Floor, 10)
 	h.setPolicy(backlogPolicy("reenabled", false, 5))
-	equal(h, "base", h.state(stream).Base, p[4])
-	fresh := h.publishMany(stream, 7)
-	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, h.state(stream).Base)).Frames), fresh[2:])
-	equal(h, "head", fresh[6].Sequence, 17)
+	equal(h, "base", h.state(stream).Base, positions[4])
+	newPositions := h.publishMany(stream, 7)
+	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, h.state(stream).Base)).Frames), newPositions[2:])
+	equal(h, "head", newPositions[6].Sequence, 17)
 }
 
 func testPolicySweep(h *harness) {
@@ -482,7 +485,7 @@ func testPolicySurvivesRestart(h *harness) {
 }
 
 // The store must not share a policy's pointers with callers.
-func testPolicyNotShared(h *harness) {
+func testPolicyPointersAreCopied(h *harness) {
 	stream := streamName("shared")
 	h.publish(durable(stream, "x"))
 	p := backlog.Policy{Channel: "shared", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)}

@@ -22,12 +22,13 @@ const schemaVersion = 3
 // schema. Additive migrations leave it unchanged.
 const oldestCompatibleBinary = 1
 
-// minServerVersion is in the form of server_version_num.
+// minServerVersion is the oldest supported PostgreSQL version, in the format of
+// server_version_num.
 const minServerVersion = 150000
 
-// fixedServerVersions maps each major version to its first release with a
-// regression-free fix for a LISTEN failure: VACUUM could truncate commit logs that the
-// notification queue still referenced.
+// fixedServerVersions maps each major version to the first minor release that fixes a
+// LISTEN bug without a known regression. The bug allowed VACUUM to truncate commit logs
+// that the notification queue still referenced.
 var fixedServerVersions = map[int]int{15: 150017, 16: 160013, 17: 170009, 18: 180003}
 
 // querier is a pool, a connection or a transaction.
@@ -63,8 +64,8 @@ func (s serverInfo) validate(logger *slog.Logger) error {
 	if err := cmp.Or(s.checkSupported(), s.checkWritable()); err != nil {
 		return err
 	}
-	if fixed := s.listenBugFixedIn(); fixed != "" {
-		logger.Warn("this PostgreSQL release has a bug that can make LISTEN fail; update the server", "release", s.release, "fixed_in", fixed)
+	if fixedVersion := s.listenBugFixedIn(); fixedVersion != "" {
+		logger.Warn("this PostgreSQL release has a bug that can make LISTEN fail; update the server", "release", s.release, "fixed_in", fixedVersion)
 	}
 	return nil
 }
@@ -91,8 +92,8 @@ func (s serverInfo) checkWritable() error {
 
 // listenBugFixedIn returns the release to update to, or "" if the server has the fix.
 func (s serverInfo) listenBugFixedIn() string {
-	if fixed := fixedServerVersions[s.version/10000]; s.version < fixed {
-		return fmt.Sprintf("%d.%d", fixed/10000, fixed%10000)
+	if fixedVersion := fixedServerVersions[s.version/10000]; s.version < fixedVersion {
+		return fmt.Sprintf("%d.%d", fixedVersion/10000, fixedVersion%10000)
 	}
 	return ""
 }
@@ -128,12 +129,13 @@ func checkSchema(ctx context.Context, q querier, schema string) error {
 	if err != nil || len(problems) == 0 {
 		return err
 	}
-	needed := &migrationNeededError{schema, "needs repair: " + strings.Join(problems, ", ")}
+	migrationErr := &migrationNeededError{schema, "needs repair: " + strings.Join(problems, ", ")}
 	if version > schemaVersion {
-		// The error is not wrapped, because this binary must not change a newer schema.
-		return fmt.Errorf("%s with a binary built for schema version %d", needed.Error(), version)
+		// Do not wrap migrationErr. Callers respond to a migrationNeededError by migrating, and
+		// this binary must not change a newer schema.
+		return fmt.Errorf("%s with a binary built for schema version %d", migrationErr.Error(), version)
 	}
-	return needed
+	return migrationErr
 }
 
 // schemaFlag returns the --schema flag for a suggested command, if one is needed.
@@ -147,24 +149,24 @@ func schemaFlag(schema string) string {
 // readVersion reads the fanfare_version view. version is 0 if Fanfare is not installed in
 // the schema.
 func readVersion(ctx context.Context, q querier, schema string) (version, oldestBinary int, err error) {
-	var usable, versioned, readable, hasTables bool
+	var canUseSchema, hasVersionView, canReadVersion, hasTables bool
 	err = q.QueryRow(ctx, `
 		select has_schema_privilege(n.oid, 'usage'), v.oid is not null, coalesce(has_table_privilege(v.oid, 'select'), false),
 		       (select count(*) = 2 from pg_class c where c.relnamespace = n.oid and c.relname in ('channel_frames', 'announcement_keys'))
 		  from pg_namespace n left join pg_class v on v.relnamespace = n.oid and v.relname = 'fanfare_version'
-		 where n.nspname = $1`, schema).Scan(&usable, &versioned, &readable, &hasTables)
+		 where n.nspname = $1`, schema).Scan(&canUseSchema, &hasVersionView, &canReadVersion, &hasTables)
 	switch {
 	case errors.Is(err, pgx.ErrNoRows):
 		return 0, 0, nil
 	case err != nil:
 		return 0, 0, wrapConnectError(err)
-	case !usable:
+	case !canUseSchema:
 		return 0, 0, privilegeError(ctx, q, schema, []string{"usage of the schema"})
-	case !versioned && hasTables:
+	case !hasVersionView && hasTables:
 		return 0, 0, incompatibleSchemaError(schema, []string{"view fanfare_version"})
-	case !versioned:
+	case !hasVersionView:
 		return 0, 0, nil
-	case !readable:
+	case !canReadVersion:
 		return 0, 0, privilegeError(ctx, q, schema, []string{"select on fanfare_version"})
 	}
 	err = q.QueryRow(ctx, qualify(schema, `select version, oldest_binary from fanfare.fanfare_version`)).Scan(&version, &oldestBinary)
@@ -247,21 +249,21 @@ var errPermissionDenied = errors.New("permission denied")
 
 func privilegeError(ctx context.Context, q querier, schema string, missing []string) error {
 	role := "the role"
-	// On error the placeholder is good enough.
+	// If the query fails, the message uses the placeholder above instead of the role's name.
 	_ = q.QueryRow(ctx, `select current_user`).Scan(&role)
-	s, r := pgx.Identifier{schema}.Sanitize(), pgx.Identifier{role}.Sanitize()
+	quotedSchema, quotedRole := pgx.Identifier{schema}.Sanitize(), pgx.Identifier{role}.Sanitize()
 	return fmt.Errorf("%w: role %q lacks %s in schema %q; as the schema's owner run: "+
 		"GRANT USAGE ON SCHEMA %s TO %s; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA %s TO %s; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA %s TO %s",
-		errPermissionDenied, role, strings.Join(missing, ", "), schema, s, r, s, r, s, r)
+		errPermissionDenied, role, strings.Join(missing, ", "), schema, quotedSchema, quotedRole, quotedSchema, quotedRole, quotedSchema, quotedRole)
 }
 
 // wrapConnectError adds a remedy to a connection error. Wrapping is safe, because neither
 // PostgreSQL nor pgx puts the password in its errors.
 func wrapConnectError(err error) error {
 	user, database := "", ""
-	var connect *pgconn.ConnectError
-	if errors.As(err, &connect) {
-		user, database = connect.Config.User, connect.Config.Database
+	var connectErr *pgconn.ConnectError
+	if errors.As(err, &connectErr) {
+		user, database = connectErr.Config.User, connectErr.Config.Database
 	}
 	switch {
 	case hasCode(err, codeInvalidPassword), hasCode(err, codeInvalidAuthorization):

@@ -18,7 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// awaitLaneItems waits until the lanes hold exactly n items.
+// awaitLaneItems waits until the lanes hold exactly n items. A lane is a separate publish
+// queue for a stream that another transaction has locked.
 func awaitLaneItems(t *testing.T, s *Store, n int) {
 	t.Helper()
 	testenv.Eventually(t, fmt.Sprint(n, " items in lanes"), func() bool {
@@ -40,12 +41,12 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("row", "0"))
 	mustPublish(t, s, publication("shared", "0"))
-	external := pgtest.Dial(t, url)
-	lockStreams(t, external, "row", "new") // a locked row, and one that is being created
+	lockingConn := pgtest.Dial(t, url)
+	lockStreams(t, lockingConn, "row", "new") // the stream "row" already exists, and this transaction creates "new"
 
 	const callers = 20
-	closes := runConcurrently(callers, func(i int) error { return closeStream(context.Background(), s, []string{"row", "new"}[i%2]) })
-	batches := runConcurrently(callers, func(i int) error {
+	closeResults := runConcurrently(callers, func(i int) error { return closeStream(context.Background(), s, []string{"row", "new"}[i%2]) })
+	batchResults := runConcurrently(callers, func(i int) error {
 		return publishBatch(context.Background(), s, "batch", "shared", []string{"row", "new"}[i%2])
 	})
 	testenv.Eventually(t, "all operations to wait in the two locked streams' lanes", func() bool {
@@ -62,13 +63,15 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 		require.NoError(t, closeStream(ctx, s, "a"))
 		require.NoError(t, closeStream(ctx, s, "missing"))
 	}
-	require.Empty(t, closes)
-	require.Empty(t, batches)
-	pgtest.Exec(t, external, "commit")
+	require.Empty(t, closeResults)
+	require.Empty(t, batchResults)
+	pgtest.Exec(t, lockingConn, "commit")
 	for range callers {
-		require.NoError(t, <-closes)
-		require.NoError(t, <-batches)
+		require.NoError(t, <-closeResults)
+		require.NoError(t, <-batchResults)
 	}
+	// The stream has the initial frame, 10 single frames and 10 batch frames from the loop,
+	// and one frame from each batch that was blocked.
 	require.Equal(t, 1+10+10+callers, pgtest.Query[int](t, admin, `select head from fanfare.streams where scope = 'shared'`))
 	testenv.Eventually(t, "all queue capacity to be released", func() bool {
 		s.committer.mu.Lock()
@@ -77,8 +80,9 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
-// A lane closes when its callers time out. Without the cache of locked streams, each new
-// caller would occupy a connection again just to rediscover the lock.
+// A lane is removed when all its callers have timed out, even if the stream is still
+// locked. Without the cache of locked streams, each new caller would occupy a connection
+// again just to rediscover the lock.
 func TestOperation_CachesLockedStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startFakeCommitter(t, committerConfig{})
@@ -87,13 +91,13 @@ func TestOperation_CachesLockedStreams(t *testing.T) {
 			run:     func(context.Context, *pgxpool.Conn, lockTimeouts) error { return errLockTimeout },
 		}
 		require.ErrorAs(t, c.runOnce(t.Context(), nil, op, lockTimeouts{}), new(*streamLockedError))
-		_, known := c.knownLockedStream(op)
-		require.True(t, known)
+		_, cached := c.knownLockedStream(op)
+		require.True(t, cached)
 		require.Less(t, c.nextRowLockTimeout(&item{}), initialRowLockTimeout)
 
 		time.Sleep(lockedTTL + time.Millisecond)
-		_, known = c.knownLockedStream(op)
-		require.False(t, known)
+		_, cached = c.knownLockedStream(op)
+		require.False(t, cached)
 		c.recordContentionLocked(backlog.StreamName{Channel: "other"}, time.Now())
 		require.Len(t, c.lockedUntil, 1)
 	})
@@ -103,9 +107,9 @@ func TestOperation_CachesLockedStreams(t *testing.T) {
 func TestOperation_RetryTimeout(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, external := startStore(t, url), pgtest.Dial(t, url)
+	s, lockingConn := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("locked", "0"))
-	lockStreams(t, external, "locked")
+	lockStreams(t, lockingConn, "locked")
 	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		store := openStoreOn(t, Config{URL: url}, func(c *committerConfig) { c.RetryTimeout = timeout })
 		defer store.stop()
@@ -126,10 +130,10 @@ func TestOperation_RetryTimeout(t *testing.T) {
 		return errors.Join(errs...)
 	})
 	assert.NoError(t, err)
-	pgtest.Exec(t, external, "commit")
+	pgtest.Exec(t, lockingConn, "commit")
 	assert.NoError(t, closeStream(t.Context(), s, "locked"))
-	require.Equal(t, []string{"0", "external"}, storedPayloads(t, external, "locked"))
-	require.Empty(t, storedPayloads(t, external, "free"))
+	require.Equal(t, []string{"0", "external"}, storedPayloads(t, lockingConn, "locked"))
+	require.Empty(t, storedPayloads(t, lockingConn, "free"))
 }
 
 // Deadlines and cancellation apply whether an operation waits for a lock or for the
@@ -137,9 +141,9 @@ func TestOperation_RetryTimeout(t *testing.T) {
 func TestOperation_DeadlineAndCancel(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, external := startStore(t, url), pgtest.Dial(t, url)
+	s, lockingConn := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("locked", "0"))
-	lockStreams(t, external, "locked")
+	lockStreams(t, lockingConn, "locked")
 	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
@@ -152,16 +156,16 @@ func TestOperation_DeadlineAndCancel(t *testing.T) {
 	})
 	require.NoError(t, err)
 	awaitLaneItems(t, s, 0)
-	require.Empty(t, storedPayloads(t, external, "free"))
+	require.Empty(t, storedPayloads(t, lockingConn, "free"))
 	ctx, cancel := context.WithCancel(t.Context())
-	canceled := runConcurrently(12, func(int) error { return closeStream(ctx, s, "locked") })
-	awaitLaneItems(t, s, cap(canceled))
+	closeResults := runConcurrently(12, func(int) error { return closeStream(ctx, s, "locked") })
+	awaitLaneItems(t, s, cap(closeResults))
 	cancel()
-	for range cap(canceled) { // one of them may be in flight
-		requireErrorIsOneOf(t, <-canceled, context.Canceled, backlog.ErrOutcomeUnknown)
+	for range cap(closeResults) { // a close that is already executing has an unknown outcome
+		requireErrorIsOneOf(t, <-closeResults, context.Canceled, backlog.ErrOutcomeUnknown)
 	}
-	pgtest.Exec(t, external, "commit")
-	require.Equal(t, []string{"0", "external"}, storedPayloads(t, external, "locked"))
+	pgtest.Exec(t, lockingConn, "commit")
+	require.Equal(t, []string{"0", "external"}, storedPayloads(t, lockingConn, "locked"))
 }
 
 // One locked stream may use only a quarter of the queue.
@@ -169,15 +173,15 @@ func TestOperation_QueueLimit(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 40 })
-	external := pgtest.Dial(t, url)
-	lockStreams(t, external, "locked")
+	lockingConn := pgtest.Dial(t, url)
+	lockStreams(t, lockingConn, "locked")
 	done := runConcurrently(100, func(int) error { return closeStream(t.Context(), s, "locked") })
 	for range 90 {
 		require.ErrorIs(t, <-done, backlog.ErrPublishQueueFull)
 	}
 	require.NoError(t, publishBatch(t.Context(), s, "x", "free", "other"))
 	mustPublish(t, s, publication("free", "x"))
-	pgtest.Exec(t, external, "commit")
+	pgtest.Exec(t, lockingConn, "commit")
 	for range 10 {
 		require.NoError(t, <-done)
 	}
@@ -187,19 +191,19 @@ func TestOperation_QueueByteLimit(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedBytes = 4 << 20 })
-	external := pgtest.Dial(t, url)
-	lockStreams(t, external, "locked")
-	large := publication("locked", "")
-	large.Payload = make([]byte, 400<<10)
+	lockingConn := pgtest.Dial(t, url)
+	lockStreams(t, lockingConn, "locked")
+	largeFrame := publication("locked", "")
+	largeFrame.Payload = make([]byte, 400<<10)
 	done := runConcurrently(20, func(int) error {
-		_, err := s.PublishBatch(context.Background(), []backlog.Publication{large})
+		_, err := s.PublishBatch(context.Background(), []backlog.Publication{largeFrame})
 		return err
 	})
 	for range 18 {
 		require.ErrorIs(t, <-done, backlog.ErrPublishQueueFull)
 	}
 	mustPublish(t, s, publication("free", "x"))
-	pgtest.Exec(t, external, "commit")
+	pgtest.Exec(t, lockingConn, "commit")
 	for range 2 { // two batches fit in a lane's quarter of the queue
 		require.NoError(t, <-done)
 	}
@@ -209,12 +213,12 @@ func TestOperation_QueueByteLimit(t *testing.T) {
 func TestOperation_MovesBetweenLanes(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, first, second := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	s, connLockingB, connLockingC := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	for _, scope := range []string{"a", "b", "c"} {
 		mustPublish(t, s, publication(scope, "0"))
 	}
-	lockStreams(t, first, "b")
-	lockStreams(t, second, "c")
+	lockStreams(t, connLockingB, "b")
+	lockStreams(t, connLockingC, "c")
 	done := runConcurrently(1, func(int) error { return publishBatch(context.Background(), s, "1", "a", "b", "c") })
 	inLaneOf := func(scope string) func() bool {
 		return func() bool {
@@ -226,71 +230,71 @@ func TestOperation_MovesBetweenLanes(t *testing.T) {
 	}
 	testenv.Eventually(t, "the batch to enter a lane", func() bool { return inLaneOf("b")() || inLaneOf("c")() })
 	mustPublish(t, s, publication("a", "1"))
-	pgtest.Exec(t, first, "commit")
+	pgtest.Exec(t, connLockingB, "commit")
 	testenv.Eventually(t, "the batch to enter the lane of c", inLaneOf("c"))
 	for range 5 {
 		mustPublish(t, s, publication("a", "x"))
 		mustPublish(t, s, publication("b", "x"))
 	}
-	pgtest.Exec(t, second, "commit")
+	pgtest.Exec(t, connLockingC, "commit")
 	require.NoError(t, <-done)
 	for scope, want := range map[string]int{"a": 8, "b": 8, "c": 3} {
-		require.Equal(t, want, len(storedPayloads(t, second, scope)), scope)
+		require.Equal(t, want, len(storedPayloads(t, connLockingC, scope)), scope)
 	}
 }
 
 func TestOperation_OrderedWithPublishesInLane(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, external := startStore(t, url), pgtest.Dial(t, url)
-	lockStreams(t, external, "locked")
-	waiting := 0
+	s, lockingConn := startStore(t, url), pgtest.Dial(t, url)
+	lockStreams(t, lockingConn, "locked")
+	queuedCount := 0
 	awaitQueued := func() {
-		waiting++
-		awaitLaneItems(t, s, waiting)
+		queuedCount++
+		awaitLaneItems(t, s, queuedCount)
 	}
 	first := submit(t.Context(), s, publication("locked", "1"))
 	awaitQueued()
 	batch := runConcurrently(1, func(int) error { return publishBatch(context.Background(), s, "2", "locked", "other") })
 	awaitQueued()
-	var last backlog.CloseOutcome
-	closing := runConcurrently(1, func(int) (err error) {
-		last, err = s.CloseStream(context.Background(), publication("locked", "").Stream, nil)
+	var closeOutcome backlog.CloseOutcome
+	closeResult := runConcurrently(1, func(int) (err error) {
+		closeOutcome, err = s.CloseStream(context.Background(), publication("locked", "").Stream, nil)
 		return err
 	})
 	awaitQueued()
 	next := submit(t.Context(), s, publication("locked", "3"))
 	awaitQueued()
-	pgtest.Exec(t, external, "commit")
-	require.NoError(t, errors.Join(<-batch, <-closing))
+	pgtest.Exec(t, lockingConn, "commit")
+	require.NoError(t, errors.Join(<-batch, <-closeResult))
 	position := first.requireSuccess(t).Position
-	reopened := next.requireSuccess(t).Position
+	reopenedPosition := next.requireSuccess(t).Position
 	require.EqualValues(t, 2, position.Sequence)
-	require.EqualValues(t, 3, last.Last.Sequence)
-	require.EqualValues(t, 1, reopened.Sequence)
-	require.NotEqual(t, position.Epoch, reopened.Epoch)
+	require.EqualValues(t, 3, closeOutcome.Last.Sequence)
+	require.EqualValues(t, 1, reopenedPosition.Sequence)
+	require.NotEqual(t, position.Epoch, reopenedPosition.Epoch)
 }
 
 // With more lanes than workers, lock timeouts shrink so that every lane runs soon.
 func TestOperation_ManyLockedStreams(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, external, other, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
+	s, lockingConn, otherLockingConn, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	scopes := numberedNames("locked", 1, 100)
-	lockStreams(t, external, scopes...)
-	lockStreams(t, other, "freed")
-	blocked := runConcurrently(len(scopes), func(i int) error { return closeStream(context.Background(), s, scopes[i]) })
-	freed := runConcurrently(1, func(int) error { return closeStream(context.Background(), s, "freed") })
+	lockStreams(t, lockingConn, scopes...)
+	lockStreams(t, otherLockingConn, "freed")
+	blockedResults := runConcurrently(len(scopes), func(i int) error { return closeStream(context.Background(), s, scopes[i]) })
+	freedResult := runConcurrently(1, func(int) error { return closeStream(context.Background(), s, "freed") })
 	awaitLaneItems(t, s, len(scopes)+1)
 	require.LessOrEqual(t, pgtest.Query[int](t, admin, blockedSessionsSQL), s.cfg.Lanes)
 	testenv.Eventually(t, "a shortened lane timeout", func() bool {
 		timeout := s.committer.laneTimeout()
 		return timeout > 0 && timeout < maxLockTimeout/4
 	})
-	pgtest.Exec(t, other, "commit")
-	require.NoError(t, <-freed)
-	pgtest.Exec(t, external, "commit")
+	pgtest.Exec(t, otherLockingConn, "commit")
+	require.NoError(t, <-freedResult)
+	pgtest.Exec(t, lockingConn, "commit")
 	for range scopes {
-		assert.NoError(t, <-blocked)
+		assert.NoError(t, <-blockedResults)
 	}
 }

@@ -6,30 +6,33 @@
 // The database uses a write-ahead log (WAL) with synchronous=FULL. Every commit is
 // flushed before it is acknowledged or announced, so it survives a crash or power loss
 // and its sequence numbers are never reused. synchronous=NORMAL, the usual choice with a
-// WAL, could lose the newest commits. Group commit amortizes the flush. [Open] enables
-// fdatasync where available, for the whole process.
+// WAL, could lose the newest commits. Concurrent publishes share one commit, and
+// therefore one flush. Where fdatasync is available, [Open] makes SQLite use it. That
+// setting applies to the whole process.
 //
 // # Concurrency
 //
 // One connection performs all writes. Reads use other connections, each in its own
-// snapshot. The file PATH.lock keeps a second process from opening the database. On
-// Linux the database file is locked too, which covers hard links and a deleted lock
-// file.
+// snapshot. The file PATH.lock keeps a second process from opening the database. On Linux
+// the database file is locked too, which protects it even if the second process uses a
+// hard link or the lock file has been deleted.
 //
-// The WAL (PATH-wal) is checkpointed between transactions at about 16 MiB. Active
-// readers can make it grow further; at about 64 MiB the store briefly waits for them, so
-// only a long-running external reader makes it exceed that. To back up an open database,
-// run sqlite3 PATH ".backup COPY"; a plain file copy misses the WAL.
+// The WAL (PATH-wal) is checkpointed between transactions at about 16 MiB. Active readers
+// can delay a checkpoint and let the WAL grow. At about 64 MiB the store briefly waits
+// for the readers to finish, so the WAL exceeds that size only if an external program
+// keeps a read transaction open. To back up an open database, run sqlite3 PATH ".backup
+// COPY"; a plain file copy misses the WAL.
 //
 // # Failures
 //
-// A crash needs no repair, and a clock step never expires data early. Other failures are
-// logged once and handled as follows:
+// The database needs no repair after a crash, and a jump of the system clock never
+// expires data early. Other failures are logged once and handled as follows:
 //
 //   - Disk full: publishes fail with [backlog.ErrDiskFull] until space is freed. Reads
 //     continue.
-//   - I/O error during COMMIT: the transaction is retried once. If that also fails, the
-//     outcome is unknown after a flush error; after a write error nothing was stored.
+//   - I/O error during COMMIT: the transaction is retried once. If the retry also fails,
+//     a write error means that nothing was stored, and a flush error means that the
+//     outcome is unknown.
 //   - Database, WAL or lock file removed, moved or replaced: the transaction in flight
 //     has an unknown outcome, and writes and pings fail until the store is reopened.
 //     Close leaves any replacement files untouched.
@@ -39,6 +42,7 @@
 //
 // # Bus
 //
-// The [Bus] delivers commits to the in-process hub. Ephemeral frames go through the same
-// transactions as durable ones, which keeps them in order, but normally write nothing.
+// The [Bus] delivers commits to the in-process hub, which fans them out to subscribers.
+// Ephemeral frames go through the same transactions as durable frames, so that both kinds
+// are delivered in order. An ephemeral frame normally writes nothing to the database.
 package sqlitebacklog

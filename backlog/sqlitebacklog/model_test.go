@@ -17,18 +17,18 @@ import (
 // model is a naive reference implementation of the store. Times are the fake clock's
 // monotonic time.
 type model struct {
-	streams map[backlog.StreamName]*modelStream
-	retired []*modelEpoch
-	keys    map[string]*modelKey
-	policy  map[string]backlog.Policy // by channel; "" is the default
+	streams       map[backlog.StreamName]*modelStream
+	retiredEpochs []*modelEpoch // epochs that were replaced when their stream reopened
+	keys          map[string]*modelKey
+	policies      map[string]backlog.Policy // by channel; "" is the default
 }
 
 type modelStream struct {
 	*modelEpoch
-	everClosed bool
-	ephemeral  bool
-	previous   uint64 // previous stream epoch
-	lastUsed   time.Duration
+	everClosed    bool
+	ephemeral     bool
+	previousEpoch uint64
+	lastUsed      time.Duration
 }
 
 // modelEpoch is one epoch of a stream.
@@ -39,21 +39,21 @@ type modelEpoch struct {
 	frames      []modelFrame     // including trimmed frames
 	closed      bool
 	closedAt    time.Duration
-	retired     time.Duration
+	retiredAt   time.Duration
 	deletable   uint64 // highest sequence that the store was ever allowed to delete
 	floor       uint64 // highest sequence that the store has deleted
 }
 
 type modelFrame struct {
-	position backlog.Position
-	payload  string
-	at       time.Duration
+	position  backlog.Position
+	payload   string
+	createdAt time.Duration
 }
 
 type modelKey struct {
-	position backlog.Position
-	payload  string
-	at       time.Duration
+	position  backlog.Position
+	payload   string
+	createdAt time.Duration
 }
 
 const (
@@ -61,30 +61,30 @@ const (
 	modelIdempotencyWindow = 24 * time.Hour
 )
 
-func (n *modelEpoch) head() uint64 { return uint64(len(n.frames)) }
+func (epoch *modelEpoch) head() uint64 { return uint64(len(epoch.frames)) }
 
-func (n *modelEpoch) position(sequence uint64) backlog.Position {
+func (epoch *modelEpoch) position(sequence uint64) backlog.Position {
 	if sequence == 0 {
-		return n.start
+		return epoch.start
 	}
-	return n.frames[sequence-1].position
+	return epoch.frames[sequence-1].position
 }
 
 func (m *model) bounds(channel string) backlog.Bounds {
-	var all []backlog.Policy
-	for _, p := range m.policy {
-		all = append(all, p)
+	var policies []backlog.Policy
+	for _, p := range m.policies {
+		policies = append(policies, p)
 	}
-	return backlog.BoundsOf(all, channel, false)
+	return backlog.BoundsOf(policies, channel, false)
 }
 
 // base is the sequence before the oldest frame that may be replayed.
-func (m *model) base(n *modelEpoch, now time.Duration) uint64 {
-	b := m.bounds(n.name.Channel)
-	base := n.floor
-	for _, f := range n.frames {
-		tooMany := f.position.Sequence+b.Backlog <= n.head()
-		if tooMany || b.RetentionAge > 0 && now-f.at > b.RetentionAge {
+func (m *model) base(epoch *modelEpoch, now time.Duration) uint64 {
+	b := m.bounds(epoch.name.Channel)
+	base := epoch.floor
+	for _, f := range epoch.frames {
+		outsideBacklog := f.position.Sequence+b.Backlog <= epoch.head()
+		if outsideBacklog || b.RetentionAge > 0 && now-f.createdAt > b.RetentionAge {
 			base = max(base, f.position.Sequence)
 		}
 	}
@@ -92,12 +92,12 @@ func (m *model) base(n *modelEpoch, now time.Duration) uint64 {
 }
 
 // maxDeletable is the sequence up to which the store may delete now.
-func (m *model) maxDeletable(n *modelEpoch, now time.Duration) uint64 {
-	limit := m.base(n, now)
-	if n.closed && now-n.closedAt > modelGracePeriod {
-		limit = n.head()
+func (m *model) maxDeletable(epoch *modelEpoch, now time.Duration) uint64 {
+	limit := m.base(epoch, now)
+	if epoch.closed && now-epoch.closedAt > modelGracePeriod {
+		limit = epoch.head()
 	}
-	for limit > 0 && now-n.frames[limit-1].at <= modelGracePeriod {
+	for limit > 0 && now-epoch.frames[limit-1].createdAt <= modelGracePeriod {
 		limit--
 	}
 	return limit
@@ -107,13 +107,14 @@ func (m *model) maxDeletable(n *modelEpoch, now time.Duration) uint64 {
 type modelRun struct {
 	*testing.T
 	model
-	store  *runningStore
-	clock  *fakeClock
-	random *rand.Rand
-	count  int
+	store        *runningStore
+	clock        *fakeClock
+	random       *rand.Rand
+	publishCount int
 }
 
-// Runs random operations and compares the store with the model after each.
+// The test runs random operations and compares the store with the model after each
+// operation.
 func TestStore_MatchesModel(t *testing.T) {
 	t.Parallel()
 	testenv.Integration(t)
@@ -129,7 +130,7 @@ func TestStore_MatchesModel(t *testing.T) {
 				fake := newFakeClock()
 				r := &modelRun{
 					T:     t,
-					model: model{streams: map[backlog.StreamName]*modelStream{}, keys: map[string]*modelKey{}, policy: map[string]backlog.Policy{}},
+					model: model{streams: map[backlog.StreamName]*modelStream{}, keys: map[string]*modelKey{}, policies: map[string]backlog.Policy{}},
 					store: openRunningWithClock(t, tt.cfg, &fake.clock), clock: fake, random: rand.New(rand.NewPCG(seed, seed)),
 				}
 				for range tt.steps {
@@ -163,7 +164,7 @@ func (r *modelRun) step() {
 		r.store = r.store.reopen(r.T)
 	case n < 90:
 		r.clock.step(time.Duration(r.random.IntN(10)) * time.Hour)
-		r.clock.now()
+		r.clock.now() // makes the store's clock observe the jump
 	case n < 98:
 		r.clock.advance(time.Duration(r.random.IntN(40)) * time.Second)
 	default:
@@ -184,8 +185,8 @@ func (r *modelRun) randomStream() backlog.StreamName {
 }
 
 func (r *modelRun) publication(name backlog.StreamName) backlog.Publication {
-	r.count++
-	return backlog.Publication{Stream: name, Payload: []byte(fmt.Sprint(r.count))}
+	r.publishCount++
+	return backlog.Publication{Stream: name, Payload: []byte(fmt.Sprint(r.publishCount))}
 }
 
 func (r *modelRun) publish() {
@@ -208,7 +209,7 @@ func (r *modelRun) publish() {
 	require.Equal(r, expected.Sequence, o.Position.Sequence)
 	p.Expected = &backlog.Expectation{Sequence: expected.Sequence + 1}
 	if _, err := backlog.Publish(r.Context(), r.store, p); !errors.As(err, new(*backlog.ExpectationError)) {
-		r.Fatalf("publish with a wrong expectation: %v", err)
+		r.Fatalf("publish with a wrong expected sequence: got %v, want an ExpectationError", err)
 	}
 }
 
@@ -231,9 +232,9 @@ func (r *modelRun) openStream(name backlog.StreamName, epoch uint64) *modelStrea
 		r.streams[name] = s
 	case s.closed:
 		old := s.modelEpoch
-		old.retired = now
-		r.retired = append(r.retired, old)
-		s.previous = old.streamEpoch
+		old.retiredAt = now
+		r.retiredEpochs = append(r.retiredEpochs, old)
+		s.previousEpoch = old.streamEpoch
 		s.modelEpoch, s.lastUsed = next, now
 	}
 	if s.streamEpoch != epoch {
@@ -287,20 +288,20 @@ func (r *modelRun) publishKeyed() {
 	p := r.publication(r.randomStream())
 	p.IdempotencyKey = fmt.Sprint(r.random.IntN(10))
 	id := fmt.Sprint(p.Stream, p.IdempotencyKey)
-	known := r.keys[id]
-	if known != nil {
-		p.Payload = []byte(known.payload)
+	existingKey := r.keys[id]
+	if existingKey != nil {
+		p.Payload = []byte(existingKey.payload)
 	}
 	o, err := backlog.Publish(r.Context(), r.store, p)
 	switch {
 	case err != nil:
 		r.Fatal(err)
-	case known == nil && o.Duplicate:
+	case existingKey == nil && o.Duplicate:
 		r.Fatalf("unused key reported as a duplicate of %v", o.Position)
-	case known != nil && o.Duplicate && o.Position != known.position:
-		r.Fatalf("the duplicate is at %v, want %v", o.Position, known.position)
-	case known != nil && !o.Duplicate && r.clock.elapsed-known.at <= modelIdempotencyWindow:
-		r.Fatalf("key expired after only %v", r.clock.elapsed-known.at)
+	case existingKey != nil && o.Duplicate && o.Position != existingKey.position:
+		r.Fatalf("the duplicate is at %v, want %v", o.Position, existingKey.position)
+	case existingKey != nil && !o.Duplicate && r.clock.elapsed-existingKey.createdAt <= modelIdempotencyWindow:
+		r.Fatalf("key expired after only %v", r.clock.elapsed-existingKey.createdAt)
 	case !o.Duplicate:
 		r.recordPublish(p, o.Position)
 		r.keys[id] = &modelKey{o.Position, string(p.Payload), r.clock.elapsed}
@@ -337,10 +338,12 @@ func (r *modelRun) setPolicy() {
 		p.StreamRetention = new(time.Duration(1+r.random.IntN(3)) * time.Hour)
 	}
 	r.store.setPolicy(r.T, p)
-	r.policy[p.Channel] = p
+	r.policies[p.Channel] = p
 }
 
-// sweep sweeps twice: the second time removes streams that the first has emptied.
+// sweep runs the store's retention cleanup and checks the result against the model. The
+// cleanup runs twice, because the second pass removes the streams that the first pass
+// emptied.
 func (r *modelRun) sweep() {
 	now := r.clock.elapsed
 	r.store.sweep(r.T)
@@ -351,23 +354,23 @@ func (r *modelRun) sweep() {
 			r.Fatalf("the floor of %v is %d after a sweep, want %d", name, state.Floor, want)
 		}
 		empty := r.maxDeletable(s.modelEpoch, now) == s.head() || s.floor == s.head()
-		old := now-s.lastUsed > r.bounds(name.Channel).StreamRetention
-		if state.Exists == (empty && old) {
-			r.Fatalf("%v exists: %v; empty: %v, past its retention: %v", name, state.Exists, empty, old)
+		pastRetention := now-s.lastUsed > r.bounds(name.Channel).StreamRetention
+		if state.Exists == (empty && pastRetention) {
+			r.Fatalf("%v exists: %v; empty: %v, past its retention: %v", name, state.Exists, empty, pastRetention)
 		}
 		if !state.Exists {
 			delete(r.streams, name)
 		}
 	}
 	for id, k := range r.keys {
-		if now-k.at > modelIdempotencyWindow {
+		if now-k.createdAt > modelIdempotencyWindow {
 			delete(r.keys, id)
 		}
 	}
-	r.retired = slices.DeleteFunc(r.retired, func(n *modelEpoch) bool {
-		gone := now-n.retired > modelGracePeriod
-		if _, err := r.page(n, backlog.Position{}); gone && !errors.Is(err, backlog.ErrEpochGone) {
-			r.Fatalf("epoch retired %v ago: got %v, want ErrEpochGone", now-n.retired, err)
+	r.retiredEpochs = slices.DeleteFunc(r.retiredEpochs, func(epoch *modelEpoch) bool {
+		gone := now-epoch.retiredAt > modelGracePeriod
+		if _, err := r.page(epoch, backlog.Position{}); gone && !errors.Is(err, backlog.ErrEpochGone) {
+			r.Fatalf("epoch retired %v ago: got %v, want ErrEpochGone", now-epoch.retiredAt, err)
 		}
 		return gone
 	})
@@ -377,9 +380,9 @@ func (r *modelRun) state(name backlog.StreamName) backlog.StreamState {
 	return r.store.loadOne(r.T, backlog.LoadRequest{Stream: name}).State
 }
 
-func (r *modelRun) page(n *modelEpoch, after backlog.Position) (backlog.Page, error) {
+func (r *modelRun) page(epoch *modelEpoch, after backlog.Position) (backlog.Page, error) {
 	return r.store.ReadPage(r.Context(), 0, backlog.PageRequest{
-		Stream: n.name, StreamEpoch: n.streamEpoch, After: after, SubscriptionEstablished: true, MaxFrames: 1 + r.random.IntN(100), MaxBytes: 1 + r.random.IntN(200),
+		Stream: epoch.name, StreamEpoch: epoch.streamEpoch, After: after, SubscriptionEstablished: true, MaxFrames: 1 + r.random.IntN(100), MaxBytes: 1 + r.random.IntN(200),
 	})
 }
 
@@ -396,24 +399,24 @@ func (r *modelRun) compare() {
 		}
 		r.compareStream(s, state)
 	}
-	for _, n := range r.retired {
-		r.comparePage(n)
+	for _, epoch := range r.retiredEpochs {
+		r.comparePage(epoch)
 	}
 }
 
-func (r *modelRun) compareStream(s *modelStream, listed backlog.StreamState) {
+func (r *modelRun) compareStream(s *modelStream, listedState backlog.StreamState) {
 	r.Helper()
-	verify := uint64(r.random.IntN(len(s.frames) + 1))
-	l := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, Verify: []uint64{verify}})
-	state := l.State
-	require.Equal(r, listed, state, "Load and ListStreams must agree")
+	sequenceToVerify := uint64(r.random.IntN(len(s.frames) + 1))
+	loaded := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, Verify: []uint64{sequenceToVerify}})
+	state := loaded.State
+	require.Equal(r, listedState, state, "Load and ListStreams must agree")
 	if state.Floor < s.floor || state.Floor > s.deletable {
 		r.Fatalf("floor of %v = %d, want %d to %d", s.name, state.Floor, s.floor, s.deletable)
 	}
 	s.floor = state.Floor
 	want := backlog.StreamState{
 		Stream: s.name, Exists: true, StreamEpoch: s.streamEpoch, Head: s.position(s.head()), Floor: s.floor,
-		Closed: s.closed, EverClosed: s.everClosed, Ephemeral: s.ephemeral, PreviousStreamEpoch: s.previous, Backlog: r.bounds(s.name.Channel).Backlog,
+		Closed: s.closed, EverClosed: s.everClosed, Ephemeral: s.ephemeral, PreviousStreamEpoch: s.previousEpoch, Backlog: r.bounds(s.name.Channel).Backlog,
 		RetentionAge: r.bounds(s.name.Channel).RetentionAge, Created: state.Created, Updated: state.Updated, Base: state.Base,
 	}
 	base := r.base(s.modelEpoch, r.clock.elapsed)
@@ -423,13 +426,13 @@ func (r *modelRun) compareStream(s *modelStream, listed backlog.StreamState) {
 	if base >= s.floor && state.Base != s.position(base) {
 		r.Fatalf("the base is %v, want %v", state.Base, s.position(base))
 	}
-	r.compareFrames("Load returned", l.Frames, s.frames[s.floor:])
-	known := backlog.Position{Sequence: verify}
-	if verify >= s.floor {
-		known = s.position(verify)
+	r.compareFrames("Load returned", loaded.Frames, s.frames[s.floor:])
+	wantVerified := backlog.Position{Sequence: sequenceToVerify}
+	if sequenceToVerify >= s.floor {
+		wantVerified = s.position(sequenceToVerify)
 	}
-	if l.Verified[0] != known {
-		r.Fatalf("verified %v, want %v", l.Verified[0], known)
+	if loaded.Verified[0] != wantVerified {
+		r.Fatalf("verified %v, want %v", loaded.Verified[0], wantVerified)
 	}
 	r.comparePage(s.modelEpoch)
 }
@@ -447,24 +450,24 @@ func (r *modelRun) compareFrames(label string, got []backlog.Frame, want []model
 }
 
 // comparePage checks a page read from a random position in the epoch.
-func (r *modelRun) comparePage(n *modelEpoch) {
+func (r *modelRun) comparePage(epoch *modelEpoch) {
 	r.Helper()
 	var after backlog.Position
-	if at := r.random.IntN(len(n.frames) + 1); at > 0 {
-		after = n.frames[at-1].position
+	if sequence := r.random.IntN(len(epoch.frames) + 1); sequence > 0 {
+		after = epoch.frames[sequence-1].position
 	}
-	page, err := r.page(n, after)
-	if after.Sequence < n.floor {
+	page, err := r.page(epoch, after)
+	if after.Sequence < epoch.floor {
 		if !errors.Is(err, backlog.ErrTrimmed) {
-			r.Fatalf("ReadPage after %v with floor %d: got %v, want ErrTrimmed", after, n.floor, err)
+			r.Fatalf("ReadPage after %v with floor %d: got %v, want ErrTrimmed", after, epoch.floor, err)
 		}
 		return
 	}
 	if err != nil {
-		r.Fatalf("ReadPage after %v with head %d: %v", after, n.head(), err)
+		r.Fatalf("ReadPage after %v with head %d: %v", after, epoch.head(), err)
 	}
-	if len(page.Frames) == 0 && after.Sequence < n.head() {
+	if len(page.Frames) == 0 && after.Sequence < epoch.head() {
 		r.Fatalf("ReadPage after %v returned no frames before reaching the head", after)
 	}
-	r.compareFrames("ReadPage returned", page.Frames, n.frames[after.Sequence:][:len(page.Frames)])
+	r.compareFrames("ReadPage returned", page.Frames, epoch.frames[after.Sequence:][:len(page.Frames)])
 }

@@ -41,7 +41,8 @@ type disk struct {
 
 const unlimitedSpace = 1 << 30
 
-// check fills the disk, frees space, fills it again and restarts the store on it.
+// check fills the disk, frees space, fills it again and restarts the store while the disk
+// is full.
 func (d *disk) check() error {
 	s, stop, err := openInChild(Config{Path: d.path})
 	if err != nil {
@@ -81,7 +82,7 @@ func (d *disk) fill(s *Store, channel string) (stored int, err error) {
 		return 0, err
 	}
 	stored, err = publishUntilError(s, channel)
-	// Later attempts overwrite the failed one's WAL pages and must fail the same way.
+	// Later attempts overwrite the failed attempt's WAL pages and must fail the same way.
 	for range 3 {
 		if !errors.Is(err, d.wantErr) {
 			return stored, fmt.Errorf("after %d frames: %w, want %w", stored, err, d.wantErr)
@@ -112,14 +113,14 @@ func (d *disk) checkOpenWhenFull(stored int) error {
 
 // childHitsFileLimit makes WAL writes fail during COMMIT, before the flush.
 func childHitsFileLimit(path string) error {
-	signal.Ignore(syscall.SIGXFSZ) // the write fails instead
+	signal.Ignore(syscall.SIGXFSZ) // exceeding the file size limit must fail the write, not signal the process
 	d := disk{path: path, wantErr: backlog.ErrUnavailable}
-	d.setFree = func(bytes int64) error { return limitFileSize(largestFile(path) + bytes) }
+	d.setFree = func(bytes int64) error { return limitFileSize(largestFileSize(path) + bytes) }
 	return d.check()
 }
 
-// largestFile returns the size of the database or its WAL, whichever is larger.
-func largestFile(path string) (bytes int64) {
+// largestFileSize returns the size of the database or its WAL, whichever is larger.
+func largestFileSize(path string) (bytes int64) {
 	for _, name := range []string{path, path + "-wal"} {
 		if info, err := os.Stat(name); err == nil {
 			bytes = max(bytes, info.Size())
@@ -138,7 +139,8 @@ func limitFileSize(bytes int64) error {
 	return syscall.Setrlimit(syscall.RLIMIT_FSIZE, &limit)
 }
 
-// setLimit sets a field whose type depends on the system.
+// setLimit sets an Rlimit field, which is int64 or uint64 depending on the operating
+// system.
 func setLimit[T int64 | uint64](field *T, value int64) { *field = T(value) }
 
 var (
@@ -166,20 +168,21 @@ func TestTransact_RetriesFailedCommit(t *testing.T) {
 // childRetriesCommits fails the first attempt of each commit, then prints the stored
 // frames.
 func childRetriesCommits(path string) error {
-	signal.Ignore(syscall.SIGXFSZ) // the write fails instead
+	signal.Ignore(syscall.SIGXFSZ) // exceeding the file size limit must fail the write, not signal the process
 	var log testenv.Logs
-	// Each transaction reads the clock once, at its start, which serves as the fault
-	// injection hook.
+	// Each transaction reads the clock once, at its start, so the clock is used to inject
+	// faults. After clockReads is set to faultStart, the first read lowers the file size
+	// limit, which fails that transaction. The second read lifts the limit for the retry.
 	clockReads := 0
-	var failed error
-	limit := func(bytes int64) { failed = errors.Join(failed, limitFileSize(bytes)) }
-	const armed = -1000 // negative, so ordinary clock reads never reach it
+	var limitErr error
+	setSizeLimit := func(bytes int64) { limitErr = errors.Join(limitErr, limitFileSize(bytes)) }
+	const faultStart = -1000 // negative, so ordinary clock reads never reach it
 	clock := &clock{read: func() (time.Time, time.Duration) {
 		switch clockReads++; clockReads {
-		case armed + 1:
-			limit(largestFile(path))
-		case armed + 2:
-			limit(unlimitedSpace)
+		case faultStart + 1:
+			setSizeLimit(largestFileSize(path))
+		case faultStart + 2:
+			setSizeLimit(unlimitedSpace)
 		}
 		return time.Now(), time.Since(processStart)
 	}}
@@ -197,12 +200,14 @@ func childRetriesCommits(path string) error {
 	}
 	var acked []string
 	for round := range 5 {
-		conn, err := s.writer.Conn(context.Background()) // makes the round share one transaction
+		// Hold the write connection while submitting, so that all of the round's frames are
+		// committed in one transaction.
+		conn, err := s.writer.Conn(context.Background())
 		if err != nil {
 			return err
 		}
 		results := submitRound(s, round)
-		clockReads = armed
+		clockReads = faultStart
 		if err := conn.Close(); err != nil {
 			return err
 		}
@@ -211,8 +216,8 @@ func childRetriesCommits(path string) error {
 			roundAcked = append(roundAcked, <-results...)
 		}
 		acked = append(acked, roundAcked...)
-		if failed != nil || clockReads != armed+2 || len(log.Lines("succeeded on retry")) != round+1 {
-			return fmt.Errorf("round %d: %d transactions, error %w, log:\n%s", round, clockReads-armed, failed, log.String())
+		if limitErr != nil || clockReads != faultStart+2 || len(log.Lines("succeeded on retry")) != round+1 {
+			return fmt.Errorf("round %d: %d transactions, error %w, log:\n%s", round, clockReads-faultStart, limitErr, log.String())
 		}
 		announced, err := sink.drain(ctx, s)
 		if err != nil {
@@ -261,32 +266,34 @@ func ephemeralPayload(i, round int) string { return fmt.Sprintf("ephemeral %d of
 // submitRound submits single publications and an atomic batch. Each result lists the
 // acknowledged durable frames in the format of storedFrames.
 func submitRound(s *Store, round int) <-chan []string {
-	const singles = 30
-	results := make(chan []string, singles+1+ephemeralPerRound-2)
-	line := func(p *backlog.Publication, o backlog.Outcome, err error) string {
+	const singleFrames = 30
+	// There is one result per single frame and one for the batch. Two of the ephemeral
+	// frames are in the batch and have no result of their own.
+	results := make(chan []string, singleFrames+1+ephemeralPerRound-2)
+	formatResult := func(p *backlog.Publication, o backlog.Outcome, err error) string {
 		if err != nil || o.Duplicate || p.Ephemeral {
 			return fmt.Sprintf("%q: %v, duplicate %v", p.Payload, err, o.Duplicate)
 		}
 		return fmt.Sprintf("%s %v %s", p.Stream.Channel, o.Position, p.Payload)
 	}
-	count := 0
-	next := func(stream int) backlog.Publication {
-		count++
-		return ephemeralFrame(fmt.Sprint("stream ", stream), ephemeralPayload(count-1, round))
+	ephemeralCount := 0
+	nextEphemeral := func(stream int) backlog.Publication {
+		ephemeralCount++
+		return ephemeralFrame(fmt.Sprint("stream ", stream), ephemeralPayload(ephemeralCount-1, round))
 	}
-	for i := range singles {
+	for i := range singleFrames {
 		p := frame(fmt.Sprint("stream ", i%3), fmt.Sprintf("%d of round %d", i, round))
 		if i%2 == 0 {
 			p.IdempotencyKey = string(p.Payload)
 		}
-		s.Submit(context.Background(), p, func(o backlog.Outcome, err error) { results <- []string{line(&p, o, err)} })
+		s.Submit(context.Background(), p, func(o backlog.Outcome, err error) { results <- []string{formatResult(&p, o, err)} })
 		if i%3 == 0 {
-			p := next(i / 3 % 3)
+			p := nextEphemeral(i / 3 % 3)
 			s.Submit(context.Background(), p, func(o backlog.Outcome, err error) {
 				if err == nil && o == (backlog.Outcome{}) {
 					results <- nil
 				} else {
-					results <- []string{line(&p, o, err)}
+					results <- []string{formatResult(&p, o, err)}
 				}
 			})
 		}
@@ -297,20 +304,20 @@ func submitRound(s *Store, round int) <-chan []string {
 			if err == nil && it.publications[i].Ephemeral {
 				continue
 			}
-			lines = append(lines, line(&it.publications[i].Publication, it.publications[i].outcome, err))
+			lines = append(lines, formatResult(&it.publications[i].Publication, it.publications[i].outcome, err))
 		}
 		results <- lines
 	}}
 	for i := range 4 {
 		batch.publications = append(batch.publications, newPublication(frame(fmt.Sprint("stream ", i%2), fmt.Sprintf("%d of batch %d", i, round))))
 	}
-	batch.publications = append([]publication{newPublication(next(0))}, append(batch.publications, newPublication(next(1)))...)
+	batch.publications = append([]publication{newPublication(nextEphemeral(0))}, append(batch.publications, newPublication(nextEphemeral(1)))...)
 	s.committer.queue.Submit(context.Background(), batch)
 	return results
 }
 
-// storedFrames returns a sorted line per frame in submitRound's streams, plus an error
-// line if a sequence is missing.
+// storedFrames returns a sorted list with one line per frame in submitRound's streams,
+// plus an error line if a sequence is missing.
 func storedFrames(ctx context.Context, s *Store) (lines []string) {
 	for i := range 3 {
 		stream := backlog.StreamName{Channel: fmt.Sprint("stream ", i)}
@@ -380,7 +387,7 @@ func openWithUnflushedCommit(path string) (*Store, error) {
 	if _, err := publishText(s, backlog.StreamName{Channel: "a"}, "before"); err != nil {
 		return nil, err
 	}
-	log, err := os.ReadFile(path + "-wal")
+	originalWAL, err := os.ReadFile(path + "-wal")
 	if err != nil {
 		return nil, err
 	}
@@ -388,27 +395,27 @@ func openWithUnflushedCommit(path string) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	copied := path + ".copy"
-	if err := errors.Join(os.WriteFile(copied, content, 0o600), os.WriteFile(copied+"-wal", log, 0o600)); err != nil {
+	copyPath := path + ".copy"
+	if err := errors.Join(os.WriteFile(copyPath, content, 0o600), os.WriteFile(copyPath+"-wal", originalWAL, 0o600)); err != nil {
 		return nil, err
 	}
-	other, stop, err := openInChild(Config{Path: copied})
+	copyStore, stop, err := openInChild(Config{Path: copyPath})
 	if err != nil {
 		return nil, err
 	}
 	defer stop()
 	batch := []backlog.Publication{frame("a", "lost 1"), frame("a", "lost 2"), frame("a", "lost 3")}
-	if _, err := other.PublishBatch(context.Background(), batch); err != nil {
+	if _, err := copyStore.PublishBatch(context.Background(), batch); err != nil {
 		return nil, err
 	}
-	longer, err := os.ReadFile(copied + "-wal")
+	extendedWAL, err := os.ReadFile(copyPath + "-wal")
 	if err != nil {
 		return nil, err
 	}
-	if len(longer) <= len(log) || !slices.Equal(longer[:len(log)], log) {
+	if len(extendedWAL) <= len(originalWAL) || !slices.Equal(extendedWAL[:len(originalWAL)], originalWAL) {
 		return nil, errors.New("the copy's WAL does not extend the original")
 	}
-	if err := os.WriteFile(path+"-wal", longer, 0o600); err != nil { // in place
+	if err := os.WriteFile(path+"-wal", extendedWAL, 0o600); err != nil { // keeps the inode that s has open
 		return nil, err
 	}
 	return s, checkFrameCount(s, "a", 1)
@@ -452,13 +459,13 @@ func TestTransact_WriteErrorsAreDefinite(t *testing.T) {
 // childReportsOutcomes prints each publish's outcome while repeatedly hitting and
 // lifting a file size limit.
 func childReportsOutcomes(path string) error {
-	signal.Ignore(syscall.SIGXFSZ) // the write fails instead
+	signal.Ignore(syscall.SIGXFSZ) // exceeding the file size limit must fail the write, not signal the process
 	s, _, err := openInChild(Config{Path: path})
 	if err != nil {
 		return err
 	}
 	for round := range 3 {
-		if err := limitFileSize(largestFile(path) + 150<<10); err != nil {
+		if err := limitFileSize(largestFileSize(path) + 150<<10); err != nil {
 			return err
 		}
 		var publishers sync.WaitGroup

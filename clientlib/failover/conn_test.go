@@ -77,9 +77,9 @@ func TestConn_HubOnlyWaitsForHub(t *testing.T) {
 	fx := newFixture(t)
 	w := fx.newWorker(failover.Config{Mode: failover.HubOnly})
 	require.ErrorContains(t, <-w.publishAsync("a"), fx.socket)
-	published := w.publishAsync("a", grpc.WaitForReady(true))
+	publishResult := w.publishAsync("a", grpc.WaitForReady(true))
 	fx.startHub()
-	require.NoError(t, <-published)
+	require.NoError(t, <-publishResult)
 	w.requireOnHub()
 }
 
@@ -102,11 +102,11 @@ func TestConn_LocalOnly(t *testing.T) {
 func TestConn_HubAndDatabaseUnavailable(t *testing.T) {
 	fx := newFixture(t)
 	fx.createStaleSocket()
-	missing, err := url.Parse(fx.database)
+	missingDatabaseURL, err := url.Parse(fx.database)
 	require.NoError(t, err)
-	missing.Path = "/missing"
+	missingDatabaseURL.Path = "/missing"
 	var workers []*worker
-	for _, database := range []string{"postgres://postgres@127.0.0.1:1/db", missing.String()} {
+	for _, database := range []string{"postgres://postgres@127.0.0.1:1/db", missingDatabaseURL.String()} {
 		w := fx.newWorker(failover.Config{Database: database})
 		for range 3 {
 			err := <-w.publishAsync("a")
@@ -128,15 +128,15 @@ func TestConn_UnsentPublishHasKnownOutcome(t *testing.T) {
 	for _, mode := range []failover.Mode{failover.HubOnly, failover.Automatic} {
 		w := fx.newWorker(failover.Config{Mode: mode, Database: "postgres://postgres@127.0.0.1:1/db"})
 		// The token source ends the retries after one attempt.
-		attempts, stop := 0, errors.New("stop")
+		attempts, errStop := 0, errors.New("stop")
 		client := clienttest.FromConn(t, w, clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
 			if attempts++; attempts > 1 {
-				return "", stop
+				return "", errStop
 			}
 			return "token", nil
 		}))
 		_, err := client.Publish(fx.ctx, clienttest.Frame("s", "a"))
-		require.ErrorIs(t, err, stop)
+		require.ErrorIs(t, err, errStop)
 		require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
 	}
 }
@@ -145,27 +145,28 @@ func TestConn_HubCrash(t *testing.T) {
 	fx := newFixture(t)
 	hub, w := fx.startHub(), fx.newWorker(failover.Config{})
 	sub := w.subscribe(nil)
-	keyed := publishRequest("a")
-	keyed.Frame.IdempotencyKey = "key"
-	first, err := w.Publish(fx.ctx, keyed)
+	keyedRequest := publishRequest("a")
+	keyedRequest.Frame.IdempotencyKey = "key"
+	first, err := w.Publish(fx.ctx, keyedRequest)
 	require.NoError(t, err)
 	sub.requirePayloads("a")
 
 	require.NoError(t, hub.crash())
 	requireCode(t, sub.readToEnd(), codes.Unavailable)
 	w.requireFailover(failover.Lost)
-	retried, err := w.Publish(fx.ctx, keyed)
+	retryResponse, err := w.Publish(fx.ctx, keyedRequest)
 	require.NoError(t, err)
-	require.True(t, retried.GetDuplicate())
-	require.True(t, proto.Equal(first.GetPosition(), retried.GetPosition()))
+	require.True(t, retryResponse.GetDuplicate())
+	require.True(t, proto.Equal(first.GetPosition(), retryResponse.GetPosition()))
 	w.publish("b")
 	w.subscribe(sub.position).requirePayloads("b")
 	fx.awaitListeners(0, 1)
 }
 
-// A worker sees its eviction only if it reads the stalled call again. Otherwise the hub
-// closes the connection. Either way, all its subscriptions move to its local server,
-// while other workers stay on the hub.
+// The hub evicts a subscriber that stops reading. The worker receives the eviction error
+// only if it resumes reading. Otherwise the hub closes the connection. Either way, all of
+// the worker's subscriptions move to its local server, while other workers stay on the
+// hub.
 func TestConn_SlowSubscriber(t *testing.T) {
 	t.Parallel()
 	for reason, unreadTimeout := range map[failover.Reason]time.Duration{failover.Evicted: time.Hour, failover.Lost: time.Second} {
@@ -174,25 +175,25 @@ func TestConn_SlowSubscriber(t *testing.T) {
 			hub := fx.startHub(func(c *servicetest.Config) {
 				c.Service.WriteTimeout, c.Service.UnreadTimeout = 2*time.Second, unreadTimeout
 			})
-			slow, healthy := fx.newWorker(failover.Config{}), fx.newWorker(failover.Config{})
-			stalled, active, unaffected := slow.subscribe(nil), slow.subscribe(nil), healthy.subscribe(nil)
-			large := strings.Repeat("x", 100_000)
+			slowWorker, healthyWorker := fx.newWorker(failover.Config{}), fx.newWorker(failover.Config{})
+			stalledSub, activeSub, healthySub := slowWorker.subscribe(nil), slowWorker.subscribe(nil), healthyWorker.subscribe(nil)
+			largePayload := strings.Repeat("x", 100_000)
 			for range 6 {
-				healthy.publish(large)
-				active.requirePayloads(large)
-				unaffected.requirePayloads(large)
+				healthyWorker.publish(largePayload)
+				activeSub.requirePayloads(largePayload)
+				healthySub.requirePayloads(largePayload)
 			}
 			testenv.Eventually(t, "the eviction", func() bool { return hub.Hub.Stats().Subscribers <= 2 })
 			if reason == failover.Evicted {
-				requireCode(t, stalled.readToEnd(), codes.ResourceExhausted)
+				requireCode(t, stalledSub.readToEnd(), codes.ResourceExhausted)
 			}
-			requireCode(t, active.readToEnd(), codes.Unavailable)
-			slow.requireFailover(reason)
+			requireCode(t, activeSub.readToEnd(), codes.Unavailable)
+			slowWorker.requireFailover(reason)
 
-			healthy.publish("marker")
-			unaffected.requirePayloads("marker")
-			healthy.requireOnHub()
-			slow.subscribe(active.position).requirePayloads("marker")
+			healthyWorker.publish("marker")
+			healthySub.requirePayloads("marker")
+			healthyWorker.requireOnHub()
+			slowWorker.subscribe(activeSub.position).requirePayloads("marker")
 			fx.awaitListeners(1, 1)
 		})
 	}
@@ -200,20 +201,20 @@ func TestConn_SlowSubscriber(t *testing.T) {
 
 func TestConn_AckTimeoutCancelsUnaryCalls(t *testing.T) {
 	fx := newFixture(t)
-	publishing := fx.startHungHub(nil)
+	publishReceived := fx.startHungHub(nil)
 	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
-	published := w.publishAsync("a")
-	<-publishing
+	publishResult := w.publishAsync("a")
+	<-publishReceived
 	requireCode(t, w.subscribeError("c"), codes.Unavailable)
 	w.requireFailover(failover.NotAcknowledged)
-	err := <-published
+	err := <-publishResult
 	requireCode(t, err, codes.Unavailable)
-	require.Len(t, status.Convert(err).Details(), 1, "only RetryInfo: a reason would claim that nothing was stored")
+	require.Len(t, status.Convert(err).Details(), 1, "the error must carry only RetryInfo, because an ErrorInfo reason would tell the client that nothing was stored")
 	w.publish("b")
 	w.subscribe(nil).requirePayloads("b")
 }
 
-func TestConn_AckTimeoutMovesTaskWorker(t *testing.T) {
+func TestConn_AckTimeoutOnWorkCallFailsOver(t *testing.T) {
 	fx := newFixture(t)
 	fx.startHungHub(nil)
 	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
@@ -282,15 +283,16 @@ func TestConn_RejectedCallsDoNotFailOver(t *testing.T) {
 	w.subscribe(nil)
 	requireCode(t, w.subscribeError(""), codes.InvalidArgument)
 	requireCode(t, w.subscribeError("c"), codes.ResourceExhausted)
-	expired, cancel := context.WithTimeout(fx.ctx, 0)
+	expiredCtx, cancel := context.WithTimeout(fx.ctx, 0)
 	defer cancel()
-	_, err := w.Publish(expired, publishRequest("a"))
+	_, err := w.Publish(expiredCtx, publishRequest("a"))
 	requireCode(t, err, codes.DeadlineExceeded)
 	w.publish("a")
 	w.requireOnHub()
 }
 
-// A worker learns of a drain from a subscription's status or from the removal of the socket.
+// A worker detects that the hub is draining when a subscription ends with DRAINING or
+// when the socket is removed.
 func TestConn_WaitsForHubRestart(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct{ tcp, subscribe bool }{
@@ -324,9 +326,9 @@ func TestConn_WaitsForHubRestart(t *testing.T) {
 			if test.subscribe {
 				requireCode(t, sub.readToEnd(), codes.Unavailable)
 			}
-			published := w.publishAsync("b")
+			publishResult := w.publishAsync("b")
 			startHub()
-			require.NoError(t, <-published)
+			require.NoError(t, <-publishResult)
 			w.subscribe(nil).requirePayloads("a", "b")
 			w.requireOnHub()
 		})
@@ -404,7 +406,7 @@ func TestConn_FlappingHubLosesNothing(t *testing.T) {
 }
 
 func TestConn_FailoverLeavesDatabaseConnectionsFree(t *testing.T) {
-	const usable, keptFree = 27, 5
+	const usableConns, minFreeConns = 27, 5
 	fx := newFixture(t, "max_connections=30", "superuser_reserved_connections=3")
 	fx.createStaleSocket()
 	results := map[*worker]<-chan error{}
@@ -412,23 +414,23 @@ func TestConn_FailoverLeavesDatabaseConnectionsFree(t *testing.T) {
 		w := fx.newWorker(failover.Config{})
 		results[w] = w.publishAsync("a")
 	}
-	var rejected []*worker
+	var rejectedWorkers []*worker
 	for w, result := range results {
 		if err := <-result; err != nil {
 			requireCode(t, err, codes.Unavailable)
 			require.ErrorContains(t, err, "max_connections")
-			rejected = append(rejected, w)
+			rejectedWorkers = append(rejectedWorkers, w)
 		}
 	}
-	require.NotEmpty(t, rejected)
-	require.Less(t, len(rejected), len(results))
-	fx.awaitListeners(0, len(results)-len(rejected))
-	require.LessOrEqual(t, fx.countSessions("application_name like 'fanfare-%'"), usable-keptFree)
+	require.NotEmpty(t, rejectedWorkers)
+	require.Less(t, len(rejectedWorkers), len(results))
+	fx.awaitListeners(0, len(results)-len(rejectedWorkers))
+	require.LessOrEqual(t, fx.countSessions("application_name like 'fanfare-%'"), usableConns-minFreeConns)
 
 	fx.startHub()
 	for w := range results {
 		w.publish("b")
-		require.Equal(t, slices.Contains(rejected, w), w.UsesHub())
+		require.Equal(t, slices.Contains(rejectedWorkers, w), w.UsesHub())
 	}
 }
 
@@ -449,18 +451,18 @@ func TestConn_CloseCancelsCalls(t *testing.T) {
 // the previous server.
 func TestConn_CloseCancelsCallOnPreviousHub(t *testing.T) {
 	fx := newFixture(t)
-	evicted, err := status.New(codes.ResourceExhausted, "slow").WithDetails(&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: "SLOW_SUBSCRIBER"})
+	evictionStatus, err := status.New(codes.ResourceExhausted, "slow").WithDetails(&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: "SLOW_SUBSCRIBER"})
 	require.NoError(t, err)
-	publishing := fx.startHungHub(evicted.Err())
+	publishReceived := fx.startHungHub(evictionStatus.Err())
 	w := fx.newWorker(failover.Config{})
-	published := w.publishAsync("a")
-	<-publishing
+	publishResult := w.publishAsync("a")
+	<-publishReceived
 	requireCode(t, w.subscribeError("c"), codes.ResourceExhausted)
 	w.requireFailover(failover.Evicted)
 
-	require.Empty(t, published)
+	require.Empty(t, publishResult)
 	require.NoError(t, w.Close())
-	requireCode(t, <-published, codes.Canceled)
+	requireCode(t, <-publishResult, codes.Canceled)
 }
 
 func TestConn_CloseCancelsCallOnPreviousLocalServer(t *testing.T) {
@@ -468,7 +470,7 @@ func TestConn_CloseCancelsCallOnPreviousLocalServer(t *testing.T) {
 	w := fx.newWorker(failover.Config{})
 	w.publish("a")
 	pgtest.Exec(t, pgtest.Dial(t, fx.database), "begin; select from fanfare.streams for update")
-	published := w.publishAsync("blocked")
+	publishResult := w.publishAsync("blocked")
 	testenv.Eventually(t, "the publish to block", func() bool { return fx.countSessions("wait_event = 'transactionid'") > 0 })
 	fx.startHub()
 	testenv.Eventually(t, "the switch to the hub", func() bool {
@@ -478,9 +480,9 @@ func TestConn_CloseCancelsCallOnPreviousLocalServer(t *testing.T) {
 		return w.UsesHub()
 	})
 
-	require.Empty(t, published)
+	require.Empty(t, publishResult)
 	require.NoError(t, w.Close())
-	requireCode(t, <-published, codes.Canceled)
+	requireCode(t, <-publishResult, codes.Canceled)
 }
 
 func TestConn_MaxMessageBytesDoesNotLimitSends(t *testing.T) {
@@ -491,7 +493,7 @@ func TestConn_MaxMessageBytesDoesNotLimitSends(t *testing.T) {
 	}
 }
 
-// recordingConn copies the bytes that it sends to a writer.
+// recordingConn records a copy of all outgoing bytes in sent.
 type recordingConn struct {
 	net.Conn
 	sent io.Writer
@@ -529,12 +531,12 @@ func TestConn_CloseInterruptsStartOnUnresponsiveDatabase(t *testing.T) {
 	hub, proxy := fx.startHub(), pgtest.Proxy(t, fx.database)
 	w := fx.newWorker(failover.Config{Database: proxy.URL(fx.database)})
 	w.publish("a")
-	opening := proxy.HoldReply("rolconnlimit") // the store's startup check
+	startupQuerySent := proxy.HoldReply("rolconnlimit") // this column name appears in a query that the store runs at startup
 	require.NoError(t, hub.crash())
 	testenv.Eventually(t, "the local server to open the store", func() bool {
 		w.publishAsync("b")
 		select {
-		case <-opening:
+		case <-startupQuerySent:
 			return true
 		default:
 			return false
@@ -542,7 +544,7 @@ func TestConn_CloseInterruptsStartOnUnresponsiveDatabase(t *testing.T) {
 	})
 	proxy.Blackhole(pgtest.BothWays)
 	defer proxy.Cut()
-	closed := make(chan error, 1)
-	go func() { closed <- w.Close() }()
-	testenv.Eventually(t, "Close to return", func() bool { return len(closed) > 0 })
+	closeResult := make(chan error, 1)
+	go func() { closeResult <- w.Close() }()
+	testenv.Eventually(t, "Close to return", func() bool { return len(closeResult) > 0 })
 }

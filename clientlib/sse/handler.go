@@ -47,7 +47,7 @@ type Handler struct {
 	// drained is closed when conns becomes empty. It is nil if there are no waiters.
 	drained chan struct{}
 
-	// evictMu allows one evictRings at a time.
+	// evictMu ensures that only one goroutine at a time evicts cached events in evictRings.
 	evictMu sync.Mutex
 
 	drainStarted atomic.Bool
@@ -68,9 +68,9 @@ type counters struct {
 // Requests are authorized separately by [Config.Authorize]. For many streams, create the
 // client with [clientlib.WithSession].
 //
-// Mount the handler at /v1/streams and /v1/streams/, and close it before the client. It
-// starts no goroutines until the first request. The http.Server's ReadTimeout and
-// WriteTimeout do not end its streams.
+// Mount the handler at /v1/streams and /v1/streams/, and close the handler before closing
+// the client. The handler starts no goroutines until the first request. The http.Server's
+// ReadTimeout and WriteTimeout do not end its streams.
 //
 // With a nil client the handler is a placeholder for use during startup or shutdown: it
 // tells every valid request to reconnect later, without calling Authorize.
@@ -143,11 +143,12 @@ func (h *Handler) wakeAll() <-chan struct{} {
 	return drained
 }
 
-// applyCloseDeadline shortens the deadline of writes in progress.
+// applyCloseDeadline shortens the deadline of writes in progress. A conn is removed from
+// h.conns before its ServeHTTP call returns, so every ResponseWriter here is still valid.
 func (h *Handler) applyCloseDeadline() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for c := range h.conns { // safe: a conn in h.conns is still inside ServeHTTP
+	for c := range h.conns {
 		c.applyCloseDeadline()
 	}
 }
@@ -201,11 +202,11 @@ func (h *Handler) startTaskLocked(task func(ctx context.Context)) (cancel contex
 	return cancel, true
 }
 
-func (h *Handler) removeTask(task uint64) {
+func (h *Handler) removeTask(id uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.cancels[task]()
-	delete(h.cancels, task)
+	h.cancels[id]()
+	delete(h.cancels, id)
 }
 
 // serveRequest handles a request after CORS processing.
@@ -237,8 +238,8 @@ const allowedMethods = "GET, HEAD, OPTIONS"
 func (h *Handler) serveGet(w http.ResponseWriter, r *http.Request) {
 	h.requests.Add(1)
 	req, err := parseRequest(r, h.config.MaxStreams, h.config.Parameters)
-	if bad := (*fieldError)(nil); errors.As(err, &bad) {
-		h.writeError(w, http.StatusBadRequest, errorBody{Message: bad.message, Reason: clientlib.ReasonInvalidField, Field: bad.field})
+	if fieldErr := (*fieldError)(nil); errors.As(err, &fieldErr) {
+		h.writeError(w, http.StatusBadRequest, errorBody{Message: fieldErr.message, Reason: clientlib.ReasonInvalidField, Field: fieldErr.field})
 		return
 	}
 	if h.client == nil {
@@ -288,9 +289,9 @@ func (h *Handler) authorize(r *http.Request, streams []clientlib.Stream) (Grant,
 	return g, err
 }
 
-// Reject writes and logs a [Config.Authorize] error for a related endpoint that is not
-// an event stream, such as one that signs URLs. A *[Rejection] produces 401 or 403; any
-// other error produces 503.
+// Reject logs an authorization error and writes the matching error response. Use it in
+// related endpoints that are not event streams, such as an endpoint that signs URLs. A
+// *[Rejection] produces 401 or 403; any other error produces 503.
 func (h *Handler) Reject(w http.ResponseWriter, r *http.Request, err error) {
 	if rejection := (*Rejection)(nil); errors.As(err, &rejection) {
 		h.writeRejection(w, r, rejection)
@@ -371,21 +372,21 @@ const preflightSeconds = 7200
 
 // withCORS handles preflight requests and adds CORS headers to all responses, including
 // errors. It panics if an origin is invalid.
-func withCORS(allowed []string, next http.Handler) http.Handler {
-	if err := CheckOrigins(allowed); err != nil {
+func withCORS(allowedOrigins []string, next http.Handler) http.Handler {
+	if err := CheckOrigins(allowedOrigins); err != nil {
 		panic(err)
 	}
-	if len(allowed) == 0 { // rs/cors would treat an empty list as "allow all"
+	if len(allowedOrigins) == 0 { // rs/cors would treat an empty list as "allow all"
 		return next
 	}
 	return cors.New(cors.Options{
-		AllowedOrigins: allowed,
+		AllowedOrigins: allowedOrigins,
 		AllowedMethods: []string{http.MethodGet, http.MethodHead},
 		AllowedHeaders: []string{
 			"Accept", "Authorization", "Cache-Control", "Last-Event-ID",
 			"HX-Current-URL", "HX-Request", "HX-Request-Type", "HX-Source", "HX-Target", // sent by htmx
 		},
-		AllowCredentials: !slices.Contains(allowed, "*"),
+		AllowCredentials: !slices.Contains(allowedOrigins, "*"),
 		MaxAge:           preflightSeconds,
 	}).Handler(next)
 }
@@ -406,8 +407,8 @@ func CheckOrigins(origins []string) error {
 	return nil
 }
 
-// Stats holds a [Handler]'s metrics. Signed fields are gauges; unsigned fields are
-// counters since the handler was created.
+// Stats holds a [Handler]'s metrics. The int and int64 fields are current values. The
+// uint64 fields are totals since the handler was created.
 type Stats struct {
 	// Connections is the number of open event streams.
 	Connections int
@@ -431,7 +432,8 @@ type Stats struct {
 	Frames, Bytes uint64
 	// Pages counts replay page reads.
 	Pages uint64
-	// FellBehind counts the times a client fell behind the cache.
+	// FellBehind counts the times that a client needed events that had already been evicted
+	// from the cache.
 	FellBehind uint64
 	// Gaps counts the gap events sent.
 	Gaps uint64
@@ -459,9 +461,9 @@ func (h *Handler) Stats() Stats {
 // data stays unacknowledged for timeout; 30 s is a good value. It has an effect only on
 // TCP connections on Linux.
 //
-// With it, a client that silently loses its network is detected within one heartbeat
-// plus timeout. Without it, small writes keep succeeding while the kernel retransmits
-// for about 15 minutes.
+// With the hook, a client that silently loses its network is detected within one
+// heartbeat plus timeout. Without the hook, small writes keep succeeding while the kernel
+// retransmits for about 15 minutes.
 func ConnContext(timeout time.Duration) func(ctx context.Context, c net.Conn) context.Context {
 	return func(ctx context.Context, c net.Conn) context.Context {
 		if t, ok := c.(*tls.Conn); ok {

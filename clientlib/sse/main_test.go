@@ -39,7 +39,8 @@ type fixture struct {
 	http    *http.Client
 }
 
-// newFixture serves over TCP, with a real replica upstream.
+// newFixture returns a fixture that serves over TCP and subscribes to a real Fanfare
+// server.
 func newFixture(t *testing.T, config sse.Config, options ...func(*http.Server)) *fixture {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -49,7 +50,8 @@ func newFixture(t *testing.T, config sse.Config, options ...func(*http.Server)) 
 	return f
 }
 
-// newFakeFixture serves over pipes, with a fake upstream, so it works inside synctest.
+// newFakeFixture returns a fixture that serves over in-memory pipes and subscribes to a
+// fake Fanfare server, so it works inside synctest.
 func newFakeFixture(t *testing.T, config sse.Config, options ...func(*http.Server)) (*fixture, *upstream) {
 	u, client := startUpstream(t)
 	return serveOn(t, newPipeListener(), client, config, options...), u
@@ -174,14 +176,15 @@ func readThrough(t *testing.T, conn net.Conn, marker string) {
 	}
 }
 
-// browser reads one SSE response, with assertions.
+// browser is a test client that reads one SSE response and makes assertions about its
+// events.
 type browser struct {
 	t          *testing.T
 	response   *http.Response
 	parser     *parser
 	disconnect context.CancelFunc
-	seen       []string // all events that next has returned
-	subscribed []string // the data of the fanfare.subscribed events, which next skips
+	seen       []string // all events that browser.next has returned
+	subscribed []string // the data of the fanfare.subscribed events, which browser.next skips
 }
 
 func (f *fixture) get(target string, headers ...string) *browser {
@@ -211,7 +214,8 @@ func (f *fixture) open(target string, headers ...string) *browser {
 	return b
 }
 
-// openCaughtUp is like open, and then reads through fanfare.caught_up.
+// openCaughtUp is like open, and then reads up to and including the fanfare.caught_up
+// event.
 func (f *fixture) openCaughtUp(target string, headers ...string) *browser {
 	f.t.Helper()
 	b := f.open(target, headers...)

@@ -20,7 +20,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// runMainEnv makes the test binary act as benchref.
+// runMainEnv names the environment variable that makes the test binary act as benchref.
 const runMainEnv = "BENCHREF_TEST_RUN_MAIN"
 
 func TestMain(m *testing.M) {
@@ -35,7 +35,7 @@ type testRunner func() int
 
 func (r testRunner) Run() int { return r() }
 
-const shortRun = 200 * time.Millisecond
+const runDuration = 200 * time.Millisecond
 
 // newMigratedDatabase returns the URL of a database with Fanfare's schema.
 func newMigratedDatabase(t *testing.T) string {
@@ -46,13 +46,13 @@ func newMigratedDatabase(t *testing.T) string {
 }
 
 // runJSON runs a command and decodes its output.
-func runJSON[T any](t *testing.T, args ...string) (a T) {
+func runJSON[T any](t *testing.T, args ...string) (result T) {
 	t.Helper()
 	var stdout, stderr bytes.Buffer
 	code := run(testContext(t), args, &stdout, &stderr)
 	require.Zero(t, code, stderr.String())
-	require.NoError(t, json.Unmarshal(stdout.Bytes(), &a))
-	return a
+	require.NoError(t, json.Unmarshal(stdout.Bytes(), &result))
+	return result
 }
 
 func TestTempSchema_MatchesChannelFrames(t *testing.T) {
@@ -61,7 +61,7 @@ func TestTempSchema_MatchesChannelFrames(t *testing.T) {
 	conn := pgtest.Dial(t, url)
 	s, err := newTempSchema(testContext(t), url)
 	require.NoError(t, err)
-	const describe = `
+	const describeTableSQL = `
 select concat_ws(E'\n',
   (select string_agg(concat_ws(' ', a.attname, format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attstorage, a.attcollation), E'\n' order by a.attnum)
      from pg_attribute a where a.attrelid = c.oid and a.attnum > 0),
@@ -69,8 +69,8 @@ select concat_ws(E'\n',
   (select string_agg(replace(pg_get_indexdef(i.indexrelid), i.indexrelid::regclass::text, ''), E'\n') from pg_index i where i.indrelid = c.oid and not i.indisprimary),
   c.reloptions, (select t.reloptions from pg_class t where t.oid = c.reltoastrelid))
   from pg_class c where c.oid = $1::regclass`
-	want := pgtest.Query[string](t, conn, describe, "fanfare.channel_frames")
-	require.Equal(t, want, pgtest.Query[string](t, conn, describe, s.schema+".rows"))
+	want := pgtest.Query[string](t, conn, describeTableSQL, "fanfare.channel_frames")
+	require.Equal(t, want, pgtest.Query[string](t, conn, describeTableSQL, s.schema+".rows"))
 }
 
 func TestPublish_StoresEveryFrame(t *testing.T) {
@@ -78,35 +78,36 @@ func TestPublish_StoresEveryFrame(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	conn := pgtest.Dial(t, url)
 	for _, o := range []publishOptions{
-		{connections: 64, callers: 3, streams: 5, bytes: 200, duration: shortRun, rows: 512, mode: "row-notify"},
-		{connections: 20, callers: 100, streams: 1, bytes: 0, duration: shortRun, rows: 512, mode: "row-notify", newStreams: true},
-		{callers: 100, streams: 7, bytes: 200, duration: shortRun, rows: 512, mode: "rows"},
-		{callers: 100, streams: 7, bytes: 200, duration: shortRun, rows: 30, mode: "rows", newStreams: true},
+		{connections: 64, callers: 3, streams: 5, bytes: 200, duration: runDuration, rows: 512, mode: "row-notify"},
+		{connections: 20, callers: 100, streams: 1, bytes: 0, duration: runDuration, rows: 512, mode: "row-notify", newStreams: true},
+		{callers: 100, streams: 7, bytes: 200, duration: runDuration, rows: 512, mode: "rows"},
+		{callers: 100, streams: 7, bytes: 200, duration: runDuration, rows: 30, mode: "rows", newStreams: true},
 	} {
 		s, err := newTempSchema(testContext(t), url)
 		require.NoError(t, err)
 		publish := map[string]func(context.Context, *tempSchema) (publishStats, error){"row-notify": o.publishWithNotify, "rows": o.batchInsert}[o.mode]
 		stats, err := publish(testContext(t), s)
 		require.NoError(t, err)
-		var stored struct{ Rows, Streams, Bytes, Holes int }
+		var stored struct{ Rows, Streams, Bytes, SequenceGaps int }
 		text := pgtest.Query[[]byte](t, conn, `select json_build_object('rows', count(*), 'streams', count(distinct stream_id), 'bytes', max(size),
-			'holes', sum(case when sequence < 1 then 1 else 0 end) + (select count(*) from (select max(sequence) - count(*) as n from `+s.schema+`.rows group by stream_id) h where n <> 0))
+			'SequenceGaps', sum(case when sequence < 1 then 1 else 0 end) + (select count(*) from (select max(sequence) - count(*) as n from `+s.schema+`.rows group by stream_id) h where n <> 0))
 			from `+s.schema+`.rows`)
 		require.NoError(t, json.Unmarshal(text, &stored))
-		// Warm-up rows are stored but not counted.
+		// Warm-up rows are stored but not counted in stats. The warm-up inserts one row per
+		// connection in "row-notify" mode, and two batches in "rows" mode.
 		warmupRows := map[string]int{"row-notify": min(o.callers, o.connections), "rows": 2 * min(o.callers, o.rows)}[o.mode]
-		streams := o.streams
+		wantStreams := o.streams
 		if o.newStreams {
-			streams = stored.Rows
+			wantStreams = stored.Rows
 		}
 		require.GreaterOrEqual(t, stats.Publishes, 1)
 		require.Equal(t, stats.Publishes+warmupRows, stored.Rows)
-		require.Equal(t, streams, stored.Streams)
+		require.Equal(t, wantStreams, stored.Streams)
 		require.Equal(t, o.bytes, stored.Bytes)
-		require.Zero(t, stored.Holes)
+		require.Zero(t, stored.SequenceGaps)
 		require.Positive(t, stats.P50)
 		require.GreaterOrEqual(t, stats.P99, stats.P50)
-		require.GreaterOrEqual(t, stats.Seconds, shortRun.Seconds())
+		require.GreaterOrEqual(t, stats.Seconds, runDuration.Seconds())
 	}
 }
 
@@ -128,7 +129,7 @@ func TestTempSchema_AlwaysDropped(t *testing.T) {
 	}
 }
 
-func TestDrop_OnlyBenchmarkSchemas(t *testing.T) {
+func TestDrop_DropsOnlyBenchmarkSchemas(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	conn := pgtest.Dial(t, url)
@@ -181,26 +182,26 @@ func TestQueries_CountsOnlyBacklogReads(t *testing.T) {
 	require.Equal(t, int64(3), *after.Queries-*before.Queries)
 }
 
-func TestPostgres_FlushDelaysCommits(t *testing.T) {
+func TestPostgres_FlushFlagDelaysCommits(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	binary, err := os.Executable()
 	require.NoError(t, err)
-	const flush = 10 * time.Millisecond
-	publish := `"$0" publish --database "$FANFARE_STORE" --mode rows --time 200ms --callers 1 && "$0" latency --database "$FANFARE_STORE" --time 200ms`
+	const flushDelay = 10 * time.Millisecond
+	script := `"$0" publish --database "$FANFARE_STORE" --mode rows --time 200ms --callers 1 && "$0" latency --database "$FANFARE_STORE" --time 200ms`
 	var stdout, stderr bytes.Buffer
-	code := run(testContext(t), []string{"postgres", "--flush", flush.String(), "--", "env", runMainEnv + "=1", "sh", "-c", publish, binary}, &stdout, &stderr)
+	code := run(testContext(t), []string{"postgres", "--flush", flushDelay.String(), "--", "env", runMainEnv + "=1", "sh", "-c", script, binary}, &stdout, &stderr)
 	require.Zero(t, code)
 	decoder := json.NewDecoder(&stdout)
 	for range 2 {
 		var stats publishStats
 		require.NoError(t, decoder.Decode(&stats))
 		require.GreaterOrEqual(t, stats.Publishes, 1)
-		require.GreaterOrEqual(t, stats.P50, microseconds(flush))
+		require.GreaterOrEqual(t, stats.P50, microseconds(flushDelay))
 	}
 }
 
-func TestPostgres_StopsWithCommand(t *testing.T) {
+func TestPostgres_ServerStopsWhenCommandExits(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	var stdout, stderr bytes.Buffer

@@ -82,16 +82,16 @@ func (o *publishOptions) newKeyGenerator() *keyGenerator {
 }
 
 // nextKey returns the primary key of the next row.
-func (n *keyGenerator) nextKey() (stream, sequence int64) {
-	i := n.next.Add(1) - 1
-	if n.streams == 0 {
+func (g *keyGenerator) nextKey() (stream, sequence int64) {
+	i := g.next.Add(1) - 1
+	if g.streams == 0 {
 		return scrambleID(i), 1
 	}
-	return scrambleID(i % n.streams), i/n.streams + 1
+	return scrambleID(i % g.streams), i/g.streams + 1
 }
 
-// scrambleID is a bijection on 62-bit integers. It spreads inserts across the index, as
-// Fanfare's random stream IDs do.
+// scrambleID maps i to a unique pseudorandom 62-bit ID by multiplying it by a large odd
+// constant. This spreads inserts across the index, as Fanfare's random stream IDs do.
 func scrambleID(i int64) int64 { return i * 0x1e3779b97f4a7c15 & (1<<62 - 1) }
 
 // publishWithNotify publishes one frame per transaction. It also listens, because NOTIFY is
@@ -119,7 +119,7 @@ func (o *publishOptions) publishWithNotify(ctx context.Context, s *tempSchema) (
 		_, err := db.Exec(ctx, insert, stream, sequence, payload, origin)
 		return err
 	}
-	if err := connectAll(ctx, pool, publish); err != nil {
+	if err := warmUpPool(ctx, pool, publish); err != nil {
 		return stats, err
 	}
 	stats, err = publishFor(ctx, o.duration, o.callers, func(ctx context.Context) error { return publish(ctx, pool) })
@@ -134,9 +134,9 @@ type executor interface {
 	Exec(ctx context.Context, sql string, arguments ...any) (pgconn.CommandTag, error)
 }
 
-// connectAll publishes once on every connection, so that connecting and preparing the
+// warmUpPool publishes once on every connection, so that connecting and preparing the
 // statement are not measured.
-func connectAll(ctx context.Context, pool *pgxpool.Pool, publish func(context.Context, executor) error) error {
+func warmUpPool(ctx context.Context, pool *pgxpool.Pool, publish func(context.Context, executor) error) error {
 	for range pool.Config().MaxConns {
 		conn, err := pool.Acquire(ctx)
 		if err != nil {
@@ -150,8 +150,8 @@ func connectAll(ctx context.Context, pool *pgxpool.Pool, publish func(context.Co
 	return nil
 }
 
-// batchInsert inserts one row per caller, up to --rows, in each transaction on a single
-// connection.
+// batchInsert inserts batches of rows on a single connection, one batch per transaction.
+// A batch has one row per simulated caller, up to --rows.
 func (o *publishOptions) batchInsert(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
 	conn, err := pgx.Connect(ctx, s.url)
 	if err != nil {
@@ -160,24 +160,25 @@ func (o *publishOptions) batchInsert(ctx context.Context, s *tempSchema) (stats 
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
 
 	insert, keys := s.insertBatchSQL(), o.newKeyGenerator()
-	n := min(o.rows, o.callers)
-	streams, sequences, payloads := make([]int64, n), make([]int64, n), make([][]byte, n)
+	batchRows := min(o.rows, o.callers)
+	streams, sequences, payloads := make([]int64, batchRows), make([]int64, batchRows), make([][]byte, batchRows)
 	for i := range payloads {
 		payloads[i] = make([]byte, o.bytes)
 	}
 	insertBatch := func(ctx context.Context) error {
-		for i := range n {
+		for i := range batchRows {
 			streams[i], sequences[i] = keys.nextKey()
 		}
 		_, err := conn.Exec(ctx, insert, streams, sequences, payloads, origin)
 		return err
 	}
+	// Insert two warm-up batches, so that preparing the statement is not measured.
 	if err := errors.Join(insertBatch(ctx), insertBatch(ctx)); err != nil {
 		return stats, err
 	}
 	stats, err = publishFor(ctx, o.duration, 1, insertBatch)
-	stats.Publishes *= n
-	stats.PerSecond *= float64(n)
+	stats.Publishes *= batchRows
+	stats.PerSecond *= float64(batchRows)
 	return stats, err
 }
 
@@ -189,13 +190,13 @@ func publishFor(ctx context.Context, duration time.Duration, callers int, publis
 	group, ctx := errgroup.WithContext(ctx)
 	for caller := range callers {
 		group.Go(func() error {
-			for before := startedAt; before.Before(end); {
+			for callStart := startedAt; callStart.Before(end); {
 				if err := publish(ctx); err != nil {
 					return err
 				}
-				after := time.Now()
-				latencies[caller] = append(latencies[caller], after.Sub(before))
-				before = after
+				callEnd := time.Now()
+				latencies[caller] = append(latencies[caller], callEnd.Sub(callStart))
+				callStart = callEnd
 			}
 			return nil
 		})
@@ -204,8 +205,8 @@ func publishFor(ctx context.Context, duration time.Duration, callers int, publis
 		return publishStats{}, err
 	}
 	elapsed := time.Since(startedAt)
-	all := slices.Concat(latencies...)
-	return newPublishStats(len(all), elapsed, all), nil
+	allLatencies := slices.Concat(latencies...)
+	return newPublishStats(len(allLatencies), elapsed, allLatencies), nil
 }
 
 type latencyOptions struct {
@@ -239,10 +240,10 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 		return stats, err
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
-	arrived := make(map[int]time.Time) // by sequence
+	arrivalTimes := make(map[int]time.Time) // by sequence
 	notifications, err := listen(ctx, s.url, s.notifyChannel(), func(n *pgconn.Notification) {
 		if sequence, err := sequenceOf(n.Payload); err == nil {
-			arrived[sequence] = time.Now()
+			arrivalTimes[sequence] = time.Now()
 		}
 	})
 	if err != nil {
@@ -254,7 +255,7 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 	if _, err := conn.Exec(ctx, insert, scrambleID(1), 0, payload, origin); err != nil { // prepares the statement
 		return stats, err
 	}
-	var sentAt []time.Time // by sequence - 1
+	var sentAt []time.Time // sentAt[i] is for the frame with sequence i+1
 	interval := time.Second / time.Duration(o.rate)
 	startedAt := time.Now()
 	ticker := time.NewTicker(interval)
@@ -275,12 +276,12 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 		return stats, err
 	}
 	var latencies []time.Duration
-	for i, at := range sentAt {
-		arrival, ok := arrived[i+1]
+	for i, sendTime := range sentAt {
+		arrival, ok := arrivalTimes[i+1]
 		if !ok {
 			return stats, fmt.Errorf("no notification for frame %d", i+1)
 		}
-		latencies = append(latencies, arrival.Sub(at))
+		latencies = append(latencies, arrival.Sub(sendTime))
 	}
 	return newPublishStats(len(sentAt), elapsed, latencies), nil
 }

@@ -41,17 +41,17 @@ func serve(t *testing.T, store, httpAddr, grpcAddr string) (kill func()) {
 	}
 }
 
-func example(t *testing.T, server string, args ...string) *exec.Cmd {
+func exampleCommand(t *testing.T, grpcAddr string, args ...string) *exec.Cmd {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*testenv.Timeout)
 	t.Cleanup(cancel)
 	command := exec.CommandContext(ctx, "java", append([]string{"-jar", "target/example.jar"}, args...)...)
-	command.Env = append(os.Environ(), "FANFARE_SERVER="+server)
+	command.Env = append(os.Environ(), "FANFARE_SERVER="+grpcAddr)
 	return command
 }
 
-func run(t *testing.T, server string, args ...string) string {
+func runExample(t *testing.T, grpcAddr string, args ...string) string {
 	t.Helper()
-	command := example(t, server, args...)
+	command := exampleCommand(t, grpcAddr, args...)
 	command.Stderr = t.Output()
 	out, err := command.Output()
 	require.NoError(t, err)
@@ -61,36 +61,38 @@ func run(t *testing.T, server string, args ...string) string {
 func TestExample_PublishesSubscribesAndResumes(t *testing.T) {
 	addresses, err := launch.FreeAddresses(3)
 	require.NoError(t, err)
-	httpAddr, server, otherServer := addresses[0], addresses[1], addresses[2]
+	httpAddr, grpcAddr, otherGRPCAddr := addresses[0], addresses[1], addresses[2]
 	store := "sqlite:" + filepath.Join(t.TempDir(), "fanfare.db")
-	kill := serve(t, store, httpAddr, server)
+	kill := serve(t, store, httpAddr, grpcAddr)
 
 	var out testenv.Logs
-	subscriber := example(t, server, "subscribe", "orders", "4711")
+	subscriber := exampleCommand(t, grpcAddr, "subscribe", "orders", "4711")
 	subscriber.Stdout, subscriber.Stderr = &out, t.Output()
 	require.NoError(t, subscriber.Start())
 	var subscriberDone sync.WaitGroup
 	subscriberDone.Go(func() { assert.NoError(t, subscriber.Wait()) })
 	t.Cleanup(subscriberDone.Wait)
-	first := run(t, server, "publish", "orders", "4711", "paid")
+	firstPosition := runExample(t, grpcAddr, "publish", "orders", "4711", "paid")
 	testenv.Eventually(t, "the first frame arrives", func() bool { return len(out.Lines("paid")) > 0 })
 
-	// Publish on another port, so that the subscriber can get the frame only by resuming.
+	// Restart the server on another port and publish there. The subscriber cannot see that
+	// frame live, so it must resume from its position once the server is back on the
+	// original port.
 	kill()
-	kill = serve(t, store, httpAddr, otherServer)
-	second := run(t, otherServer, "publish", "orders", "4711", "shipped")
+	kill = serve(t, store, httpAddr, otherGRPCAddr)
+	secondPosition := runExample(t, otherGRPCAddr, "publish", "orders", "4711", "shipped")
 	kill()
-	serve(t, store, httpAddr, server)
+	serve(t, store, httpAddr, grpcAddr)
 
 	response, err := http.Post("http://"+httpAddr+"/v1/seal", "application/json", strings.NewReader(`{"channel":"orders","scope":"4711"}`))
 	require.NoError(t, err)
 	defer response.Body.Close()
 	require.Equal(t, http.StatusOK, response.StatusCode)
 	subscriberDone.Wait()
-	assert.Equal(t, first+" paid\n"+second+" shipped\nsealed\n", out.String())
-	assert.Equal(t, second+" shipped\nsealed", run(t, server, "subscribe", "orders", "4711", first))
+	assert.Equal(t, firstPosition+" paid\n"+secondPosition+" shipped\nsealed\n", out.String())
+	assert.Equal(t, secondPosition+" shipped\nsealed", runExample(t, grpcAddr, "subscribe", "orders", "4711", firstPosition))
 
-	rejected, err := example(t, server, "publish", "orders", "4711", "late").CombinedOutput()
+	output, err := exampleCommand(t, grpcAddr, "publish", "orders", "4711", "late").CombinedOutput()
 	require.Error(t, err)
-	assert.Equal(t, 1, strings.Count(string(rejected), "FAILED_PRECONDITION"), "a permanent error is not retried: %s", rejected)
+	assert.Equal(t, 1, strings.Count(string(output), "FAILED_PRECONDITION"), "a permanent error must not be retried: %s", output)
 }

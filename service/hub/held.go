@@ -7,10 +7,11 @@ import (
 )
 
 // An announcement that cannot be applied yet is held (buffered) until the stream is next
-// read from the store. These are the per-stream limits on held durable announcements.
-// Holding them is only an optimization: otherwise the frames announced during one read
-// would need another read, and a busy stream would be read continuously. Held ephemeral
-// frames cannot be reread, so they use the larger tail limits.
+// read from the store. These constants limit the durable announcements held per stream.
+// Holding them is only an optimization. Without it, the frames announced during one read
+// would need another read, and a busy stream would be read continuously. Ephemeral frames
+// cannot be read from the store, so they are held up to the larger limits of the tail
+// (the stream's in-memory window of recent frames).
 const (
 	maxHeldCount = 128
 	maxHeldBytes = 256 << 10
@@ -33,7 +34,7 @@ type heldQueue struct {
 
 type heldAnnouncement struct {
 	id      uint64
-	outages uint64 // Hub.outages on arrival
+	outages uint64 // value of the Hub.outages counter when the announcement arrived
 	backlog.Announcement
 	// frame is the encoded ephemeral frame, or nil for other kinds.
 	frame *entry
@@ -47,42 +48,43 @@ func (h heldSize) wouldOverflow(bytes, maxCount, maxBytes int) bool {
 	return h.count >= maxCount || (h.count > 0 && h.bytes+bytes > maxBytes)
 }
 
-// add holds a durable announcement. On overflow it evicts the older ones. That is safe
-// because reading the newest frame from the store also finds the earlier frames.
+// add holds a durable announcement. On overflow it evicts all older durable
+// announcements. That is safe because reading the newest frame from the store also finds
+// the earlier frames.
 func (h *heldQueue) add(a *backlog.Announcement, at arrival) {
-	kept := *a
-	if len(kept.Frame.Payload) > maxHeldBytes/4 {
+	announcement := *a
+	if len(announcement.Frame.Payload) > maxHeldBytes/4 {
 		// Keep only the position and read the payload from the store.
-		kept.Frame = backlog.Frame{Position: kept.Frame.Position}
-		kept.Kind = backlog.AnnouncePointer
+		announcement.Frame = backlog.Frame{Position: announcement.Frame.Position}
+		announcement.Kind = backlog.AnnouncePointer
 	}
-	bytes := len(kept.Frame.Payload)
+	bytes := len(announcement.Frame.Payload)
 	if h.durable.wouldOverflow(bytes, maxHeldCount, maxHeldBytes) {
 		h.evict(&h.durable, func(a *heldAnnouncement) bool { return a.frame == nil })
 	}
-	h.append(&h.durable, bytes, heldAnnouncement{outages: at.outages, Announcement: kept})
+	h.append(&h.durable, bytes, heldAnnouncement{outages: at.outages, Announcement: announcement})
 }
 
-// addEphemeral holds an ephemeral frame. On overflow it evicts the older ones and
-// returns their number.
-func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, at arrival, maxFrames, maxBytes int) (missed int) {
-	kept := *a
-	kept.Frame = backlog.Frame{Position: a.Frame.Position}
+// addEphemeral holds an ephemeral frame. On overflow it evicts all older ephemeral frames
+// and returns how many it evicted.
+func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, at arrival, maxFrames, maxBytes int) (evictedCount int) {
+	announcement := *a
+	announcement.Frame = backlog.Frame{Position: a.Frame.Position}
 	bytes := frame.bytes() + entryOverhead
 	if h.ephemeral.wouldOverflow(bytes, maxFrames, maxBytes) {
-		missed = h.evictEphemerals()
+		evictedCount = h.evictEphemerals()
 	}
-	h.append(&h.ephemeral, bytes, heldAnnouncement{outages: at.outages, Announcement: kept, frame: frame})
-	return missed
+	h.append(&h.ephemeral, bytes, heldAnnouncement{outages: at.outages, Announcement: announcement, frame: frame})
+	return evictedCount
 }
 
 // evictEphemerals evicts all ephemeral frames and returns their number.
-func (h *heldQueue) evictEphemerals() (missed int) {
-	if missed = h.ephemeral.count; missed > 0 {
+func (h *heldQueue) evictEphemerals() (evictedCount int) {
+	if evictedCount = h.ephemeral.count; evictedCount > 0 {
 		h.lossUnreported = true
 		h.evict(&h.ephemeral, func(a *heldAnnouncement) bool { return a.frame != nil })
 	}
-	return missed
+	return evictedCount
 }
 
 func (h *heldQueue) evict(size *heldSize, match func(*heldAnnouncement) bool) {
@@ -108,12 +110,13 @@ func (h *heldQueue) takeAll() []heldAnnouncement {
 // isEmpty reports whether there is nothing to reconcile and no loss to report.
 func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.lossUnreported }
 
-// findEpochStart returns the earliest announcement that starts a wanted stream epoch, or
-// nil. An epoch starts with frame 1, or with an ephemeral frame or a seal at sequence 0.
-func (h *heldQueue) findEpochStart(wanted func(streamEpoch uint64) bool) *backlog.Announcement {
+// findEpochStart returns the earliest announcement that starts a stream epoch for which
+// match returns true, or nil if there is none. An epoch starts with frame 1, or with an
+// ephemeral frame or a seal at sequence 0.
+func (h *heldQueue) findEpochStart(match func(streamEpoch uint64) bool) *backlog.Announcement {
 	for i := range h.list {
 		a := &h.list[i]
-		if a.startsEpoch() && wanted(a.StreamEpoch) {
+		if a.startsEpoch() && match(a.StreamEpoch) {
 			return &a.Announcement
 		}
 	}
@@ -131,8 +134,8 @@ func (a *heldAnnouncement) startsEpoch() bool {
 	}
 }
 
-// closePosition returns the position of a held close of the stream epoch, or the zero
-// position.
+// closePosition returns the position in the held announcement that closes streamEpoch. It
+// returns the zero position if there is no such announcement.
 func (h *heldQueue) closePosition(streamEpoch uint64) backlog.Position {
 	for i := range h.list {
 		if a := &h.list[i]; a.Kind == backlog.AnnounceClosed && a.StreamEpoch == streamEpoch {
@@ -168,11 +171,11 @@ func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
 }
 
 // reconcileHeldLocked processes the held announcements after a read. If a frame was
-// announced before snap was taken and the read did not find it, the frame does not
-// exist. Later announcements are handled as if they had just arrived. Ephemeral frames
-// go to the tail of their stream epoch, keeping their order relative to outages (points
-// at which announcements may have been lost).
-func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin uint64, hooks *wakeHooks) {
+// announced before the read started (as recorded in snap) and the read did not find it,
+// the frame does not exist. Later announcements are handled as if they had just arrived.
+// Ephemeral frames go to the tail of their stream epoch, keeping their order relative to
+// outages (points at which announcements may have been lost).
+func (s *stream) reconcileHeldLocked(snap readSnapshot, loaded backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.lossUnreported {
 		s.held.lossUnreported, s.hasEphemerals = false, true
 		s.reportOutageToAllLocked(hooks)
@@ -181,7 +184,7 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, l backlog.Loaded, origin
 	s.accountHeldLocked()
 	for len(list) > 0 && list[0].id <= snap.heldID {
 		a := &list[0]
-		if s.isWithheldLocked(a, l) {
+		if s.isWithheldLocked(a, loaded) {
 			break // this and later announcements need another read
 		}
 		list = list[1:]
@@ -217,11 +220,11 @@ func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHoo
 // of other stream epochs may just be late, and are not logged.
 func (s *stream) logDroppedLocked(a *backlog.Announcement) {
 	t := s.current
-	current := a.StreamEpoch == t.streamEpoch || (t.streamEpoch == 0 && !s.isPastEpochLocked(a.StreamEpoch))
-	if a.Kind == backlog.AnnounceClosed || a.Kind == backlog.AnnounceSealed || !current || a.Frame.Position.Sequence <= t.head.Sequence {
+	isCurrentEpoch := a.StreamEpoch == t.streamEpoch || (t.streamEpoch == 0 && !s.isPastEpochLocked(a.StreamEpoch))
+	if a.Kind == backlog.AnnounceClosed || a.Kind == backlog.AnnounceSealed || !isCurrentEpoch || a.Frame.Position.Sequence <= t.head.Sequence {
 		return
 	}
-	t.busSequence = 0 // it may have come from this invalid announcement
+	t.busSequence = 0 // this invalid announcement may have raised busSequence
 	id := a.RowID
 	if id == "" {
 		id = a.Frame.Position.String()

@@ -28,18 +28,18 @@ func TestDrain_KeepsServingDuringDelay(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newFixture(t, db, func(c *servicetest.Config) { c.Service.DrainDelay = time.Hour })
 		fx.awaitReadiness(true)
-		existing := fx.subscribe(live(testStream))
+		existingSub := fx.subscribe(live(testStream))
 		ctx, skipDelay := context.WithCancel(fx.ctx)
 		defer skipDelay()
-		drained := async(func() error { return fx.replicaB.Drain(ctx) })
+		drainResult := async(func() error { return fx.replicaB.Drain(ctx) })
 		fx.awaitReadiness(false)
 
-		late := fx.subscribeVia(dial(t, fx.replicaB.Addr), live(testStream))
+		lateSub := fx.subscribeVia(dial(t, fx.replicaB.Addr), live(testStream))
 		fx.publishAll(durable(testStream, "durable"), ephemeral(testStream, "ephemeral"))
-		existing.requirePayloads("durable", "ephemeral")
-		late.requirePayloads("durable", "ephemeral")
+		existingSub.requirePayloads("durable", "ephemeral")
+		lateSub.requirePayloads("durable", "ephemeral")
 		skipDelay()
-		require.NoError(t, <-drained)
+		require.NoError(t, <-drainResult)
 	})
 }
 
@@ -54,17 +54,18 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 	require.NoError(t, fx.replicaB.Drain(fx.ctx))
 	stop()
 
-	fx.replicaB = fx.replicaA
-	last := fx.publishToStreams(streams, "last")
+	fx.replicaB = fx.replicaA // fx.resume subscribes through replicaB
+	lastPositions := fx.publishToStreams(streams, "last")
 	for i, sub := range subs {
 		sub.requireClosing("DRAINING")
-		require.NoError(t, fx.resume(nthStream(i%streams), sub.position).skipTo(last[i%streams].Sequence))
+		require.NoError(t, fx.resume(nthStream(i%streams), sub.position).skipTo(lastPositions[i%streams].Sequence))
 	}
 }
 
-// A client that received Closing before GOAWAY would retry on the same connection.
-// grpc-go does not report when GOAWAY is sent, so the server can only delay the Closing
-// notices briefly. The test is therefore not parallel and tolerates some early notices.
+// A client that received the Closing notice before the HTTP/2 GOAWAY frame would retry on
+// the same connection. grpc-go does not report when GOAWAY is sent, so the server can
+// only delay the Closing notices briefly. The test is therefore not parallel and
+// tolerates some early notices.
 func TestDrain_SendsGoAwayBeforeClosing(t *testing.T) {
 	fx := newFixture(t, sqlite(t), drainGrace(testenv.Timeout))
 	const calls = 400
@@ -77,7 +78,8 @@ func TestDrain_SendsGoAwayBeforeClosing(t *testing.T) {
 	require.Greater(t, state.closingsAfterGoAway, state.closingsBeforeGoAway)
 }
 
-// Stalled calls must not block shutdown, and the store must outlive the replaying calls.
+// Stalled calls must not block shutdown, and the store must stay open until the calls
+// that are replaying frames have ended.
 func TestDrain_EndsStalledAndReplayingCalls(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		var logs testenv.Logs
@@ -114,18 +116,19 @@ func TestMaxStreamAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
 	const age, frames = 2 * time.Second, 200
 	fx := newFixture(t, postgres(t), maxStreamAge(age))
 	fx.publishN(testStream, frames, 4000)
-	stalled := fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(testStream))
-	// MaxStreamAge is jittered, so it takes two consecutive calls to be sure that the
-	// stalled call has expired.
+	stalledSub := fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(testStream))
+	// MaxStreamAge is jittered, so a newer subscription may expire before stalledSub does.
+	// Waiting for two subscriptions in a row to expire guarantees that stalledSub has
+	// expired too.
 	for range 2 {
 		start := time.Now()
 		fx.subscribe(live(testStream)).requireClosing("MAX_STREAM_AGE")
 		require.GreaterOrEqual(t, time.Since(start), age*9/10)
 	}
-	stalled.requireClosing("MAX_STREAM_AGE")
-	require.Less(t, len(stalled.frames), frames)
+	stalledSub.requireClosing("MAX_STREAM_AGE")
+	require.Less(t, len(stalledSub.frames), frames)
 	fx.replicaB = fx.startReplica(fx.db.URL, maxStreamAge(0))
-	require.NoError(t, fx.resume(testStream, stalled.position).skipTo(frames))
+	require.NoError(t, fx.resume(testStream, stalledSub.position).skipTo(frames))
 }
 
 func TestMaxStreamAge_ResumingSubscribersLoseNothing(t *testing.T) {
@@ -180,8 +183,9 @@ func TestMaxStreamAge_PublishStreamAcknowledgesAllStoredFrames(t *testing.T) {
 	})
 }
 
-// The proxy never closes a connection, and the store's own timeouts are longer than the
-// wait below, so only aborting the connections lets the replica stop.
+// A replica must shut down even if the database stops responding. The proxy keeps the
+// connections open, and the store's own timeouts are longer than the test's deadline, so
+// the test passes only if the replica aborts its connections.
 func TestDrain_DatabaseUnresponsive(t *testing.T) {
 	parallel(t)
 	frame := durable(testStream, "in flight")
@@ -212,9 +216,9 @@ func TestDrain_DatabaseUnresponsive(t *testing.T) {
 			r := servicetest.Start(t, proxy.URL(db.URL), func(c *servicetest.Config) {
 				c.Service.DrainDelay, c.Service.DrainGrace = -1, time.Millisecond
 			})
-			sent := proxy.HoldReply("in flight")
+			querySent := proxy.HoldReply("in flight")
 			result := async(func() error { return call(t.Context(), r.Client) })
-			<-sent
+			<-querySent
 			proxy.Blackhole(pgtest.BothWays)
 			select {
 			case err := <-async(func() error { return errors.Join(r.Drain(t.Context()), r.Stop()) }):

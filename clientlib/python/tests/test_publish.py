@@ -19,7 +19,10 @@ from .helpers import reject, serve
 
 
 class Replica(rpc.FanfareServiceServicer):
-    """Records publishes, and rejects one publish for each entry in ``reasons``."""
+    """Records publishes, and rejects one publish for each entry in ``reasons``.
+
+    An empty reason leaves the client unable to tell whether the call took effect.
+    """
 
     def __init__(self, test: unittest.TestCase, *reasons: str) -> None:
         self.frames: list[pb.FrameInput] = []
@@ -64,30 +67,33 @@ class PublishTest(unittest.TestCase):
                 publish([first.target, second.target], publish_affinity=False)
             self.assertEqual((len(first.frames), len(second.frames)), (2, 1))
 
-    def test_retried_read_has_no_unknown_outcome(self) -> None:
+    def test_retried_read_does_not_raise_outcome_unknown(self) -> None:
         with Client(Replica(self, "").target) as client:
             self.assertRaises(StreamNotFound, client.get_stream, "c")
 
     def test_recognizes_a_dns_failure_as_unsent(self) -> None:
-        # The empty label makes the lookup fail without a DNS server.
+        # The two consecutive dots make the lookup fail without a DNS server.
         with grpc.insecure_channel("host..invalid:1") as channel, self.assertRaises(grpc.RpcError) as raised:
             rpc.FanfareServiceStub(channel).Publish(pb.PublishRequest())
         self.assertTrue(never_sent(from_rpc_error(raised.exception)), raised.exception)
 
-    def test_fails_over_and_returns(self) -> None:
+    def test_returns_to_preferred_replica_after_cooldown(self) -> None:
         first, second = self.replicas()
         first.reasons.append("DRAINING")
         with Client([first.target, second.target]) as client, mock.patch("fanfare._base.time") as clock:
-            for now, attempts in ((0, (1, 1)), (29, (1, 2)), (30, (2, 2))):
+            # The client avoids a failed replica for 30 seconds.
+            for now, expected_attempts in ((0, (1, 1)), (29, (1, 2)), (30, (2, 2))):
                 clock.monotonic.return_value = now
                 client.publish("c")
-                self.assertEqual((len(first.frames), len(second.frames)), attempts)
+                self.assertEqual((len(first.frames), len(second.frames)), expected_attempts)
 
-    def test_resends_only_the_callers_key_after_suspend(self) -> None:
+    def test_retry_after_system_suspend_requires_explicit_key(self) -> None:
         for publish in (publish_sync, publish_async):
             for reason, expected in (("", OutcomeUnknown), ("DRAINING", FanfareError)):
                 replica = Replica(self, reason, reason)
                 with mock.patch("fanfare._retry.time") as clock:
+                    # Each attempt advances the wall clock by 10 minutes, which is the
+                    # retry limit for a generated idempotency key.
                     clock.time = lambda: time.time() + 600 * len(replica.frames)
                     with self.assertRaises(FanfareError) as raised:
                         publish([replica.target])

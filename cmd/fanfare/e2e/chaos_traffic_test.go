@@ -54,7 +54,8 @@ func mayHaveGaps(s backlog.StreamName) bool {
 	return s.Channel == "closing" || s.Channel == "shrinking"
 }
 
-// unaryPayloadPrefix identifies the unary publishers' frames, for dropCommitResponse.
+// unaryPayloadPrefix starts the payload of every frame from a unary publisher. The
+// dropCommitResponse fault looks for it in database traffic to find a publish.
 const unaryPayloadPrefix = "unary "
 
 // chaosFollower is a test subscriber that reconnects automatically and records the events
@@ -96,31 +97,32 @@ func (c *campaign) startTraffic() {
 	c.startPublisher("reader", 0, (*chaosPublisher).readBulk)
 }
 
-func (c *campaign) startFollower(name string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
+func (c *campaign) startFollower(kind string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
 	connIndex := len(c.followers) % connsPerReplica
 	cfg.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[connIndex] }
 	if s.Channel == "closing" {
 		cfg.ResubscribeAfterClose = 200 * time.Millisecond
 	}
 	f := &chaosFollower{
-		Follower: c.recorder.NewFollower(fmt.Sprint(name, " ", len(c.followers)), s, cfg),
-		kind:     name,
-		steady:   name == "steady" || name == "live",
+		Follower: c.recorder.NewFollower(fmt.Sprint(kind, " ", len(c.followers)), s, cfg),
+		kind:     kind,
+		steady:   kind == "steady" || kind == "live",
 	}
 	c.followers = append(c.followers, f)
 	c.following.Go(func() error { return f.Run(c.followCtx) })
 	return f
 }
 
-// followerToStall returns the steady follower that f stalls.
-func (c *campaign) followerToStall(f chaosFault) *chaosFollower {
-	var steady []*chaosFollower
+// followerToStall chooses the follower that fault will stall from among the steady
+// followers.
+func (c *campaign) followerToStall(fault chaosFault) *chaosFollower {
+	var candidates []*chaosFollower
 	for _, f := range c.followers {
 		if f.steady {
-			steady = append(steady, f)
+			candidates = append(candidates, f)
 		}
 	}
-	return steady[f.random%uint64(len(steady))]
+	return candidates[fault.random%uint64(len(candidates))]
 }
 
 // followerOf returns the follower of s with the given kind.
@@ -148,7 +150,8 @@ func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
 	}
 }
 
-// startPublisher starts a publisher that runs step once and repeats it until traffic stops.
+// startPublisher starts a publisher that calls step repeatedly until traffic stops, and
+// at least once.
 func (c *campaign) startPublisher(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
 	p := c.newPublisher(name, i)
 	c.traffic.Go(func() error {
@@ -276,9 +279,10 @@ func (p *chaosPublisher) sendSQL(ctx context.Context) error {
 	}
 	p.UseSend = true
 	err := p.PublishInTransaction(ctx, p.conn, frames, holdTime, p.rng.IntN(5) > 0)
-	// Faults end sessions, but must not make a send fail in any other way.
-	var failure *pgconn.PgError
-	if errors.As(err, &failure) && failure.Severity == "ERROR" {
+	// Injected faults may terminate the database session, which PostgreSQL reports with
+	// severity FATAL. An ordinary SQL error from fanfare.send is a bug.
+	var pgErr *pgconn.PgError
+	if errors.As(err, &pgErr) && pgErr.Severity == "ERROR" {
 		return err
 	}
 	return nil
@@ -358,8 +362,10 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 	return err
 }
 
-// publishFiniteStream writes and seals a new stream, which one follower reads live and
-// another afterward. It ignores the end of traffic, so that a missed seal is a timeout.
+// publishFiniteStream writes and seals a new stream, with one follower reading it live
+// and a second follower reading it afterward. The function keeps running after trafficCtx
+// ends, so that a follower that misses the seal fails with a timeout instead of being
+// canceled.
 func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
 	ctx, cancel := context.WithTimeout(p.run.ctx, chaosTimeout)
 	defer cancel()
@@ -390,7 +396,7 @@ func (p *chaosPublisher) publishAndSeal(ctx context.Context, s backlog.StreamNam
 		last.IdempotencyKey = "last"
 	}
 	err := p.Seal(ctx, s, last)
-	_, _ = p.Publish(ctx, p.frame(s, p.rng.IntN(2) == 0)) // the Sealed check fails if this succeeds
+	_, _ = p.Publish(ctx, p.frame(s, p.rng.IntN(2) == 0)) // must be rejected; the recorded outcome is validated after the run
 	return err
 }
 

@@ -3,7 +3,7 @@
 /** The room that this page shows. */
 export const { room } = document.body.dataset;
 
-/** True under `chat demo`, where the user can kill replicas. */
+/** True if the `chat demo` command serves the page. The demo lets the user kill replicas. */
 export const demo = 'demo' in document.body.dataset;
 
 export const byId = (id) => document.getElementById(id);

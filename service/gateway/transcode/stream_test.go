@@ -33,19 +33,19 @@ func frameResponse(payloadBytes int) *fanfarev1.SubscribeResponse {
 
 func TestServeStream_AcquiresAndReleasesSlot(t *testing.T) {
 	t.Parallel()
-	var full, released atomic.Bool
+	var limitReached, slotReleased atomic.Bool
 	f := newFixture(t, fakeServer{}, Config{AcquireStream: func(*http.Request, Method) (func(), error) {
-		if full.Load() {
+		if limitReached.Load() {
 			return nil, errCallLimit
 		}
-		return func() { released.Store(true) }, nil
+		return func() { slotReleased.Store(true) }, nil
 	}})
 	stream := f.subscribe(t)
 	require.False(t, stream.Receive())
 	require.NoError(t, stream.Err())
-	testenv.Eventually(t, "the slot is released", released.Load)
+	testenv.Eventually(t, "the slot is released", slotReleased.Load)
 
-	full.Store(true)
+	limitReached.Store(true)
 	stream = f.subscribe(t)
 	require.False(t, stream.Receive())
 	require.Equal(t, connect.CodeResourceExhausted, connect.CodeOf(stream.Err()))
@@ -55,15 +55,15 @@ func TestServeStream_AcquiresAndReleasesSlot(t *testing.T) {
 func TestServeStream_RejectsMalformedRequest(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, fakeServer{}, Config{})
-	valid := withEnvelope(0, []byte("{}"))
+	validBody := withEnvelope(0, []byte("{}"))
 	for name, tc := range map[string]struct {
 		codec, encoding string
 		body            []byte
 	}{
 		"empty body":         {"json", "", nil},
 		"no envelope":        {"json", "", []byte("{}")},
-		"truncated":          {"json", "", valid[:len(valid)-1]},
-		"two messages":       {"json", "", bytes.Repeat(valid, 2)},
+		"truncated":          {"json", "", validBody[:len(validBody)-1]},
+		"two messages":       {"json", "", bytes.Repeat(validBody, 2)},
 		"invalid JSON":       {"json", "", withEnvelope(0, []byte("{"))},
 		"invalid protobuf":   {"proto", "", withEnvelope(0, []byte("\xff\xff\xff"))},
 		"end-of-stream flag": {"json", "", withEnvelope(flagEndStream, []byte("{}"))},
@@ -82,7 +82,7 @@ func TestServeStream_RejectsMalformedRequest(t *testing.T) {
 	requireMemoryReleased(t, f.handler.requestMemory)
 }
 
-// Not parallel: it measures the heap of the whole process.
+// This test is not parallel, because it measures the heap of the whole process.
 func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
 	const streams = 10
 	f := newFixture(t, fakeServer{responses: []*fanfarev1.SubscribeResponse{frameResponse(largeFrameBytes)}, beforeReturn: blockUntilDone}, Config{})
@@ -107,6 +107,8 @@ func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
 	}
 	requireMemoryReleased(t, f.handler.requestMemory)
 	requireMemoryReleased(t, f.handler.responseMemory)
+	// If each stream retained its frame, the heap would grow by at least
+	// streams*largeFrameBytes.
 	require.Less(t, liveHeapBytes()-before, streams*largeFrameBytes*3/4)
 }
 
@@ -141,7 +143,7 @@ func TestServeStream_LimitsResponseMemory(t *testing.T) {
 	require.Equal(t, 1, count, "only the message before the large one is delivered")
 }
 
-func newRecordedJSONWriter() (*jsonStreamWriter, *httptest.ResponseRecorder) {
+func newJSONWriterWithRecorder() (*jsonStreamWriter, *httptest.ResponseRecorder) {
 	recorder := httptest.NewRecorder()
 	recorder.Header().Set("Content-Type", "application/connect+proto")
 	_, responseType := methodTypes(subscribeMethod)
@@ -165,7 +167,7 @@ func TestJSONStreamWriter_AcceptsAnyChunkSize(t *testing.T) {
 	input, want = append(input, end...), append(want, end...)
 
 	for size := 1; size <= len(input); size++ {
-		w, recorder := newRecordedJSONWriter()
+		w, recorder := newJSONWriterWithRecorder()
 		for chunk := range slices.Chunk(input, size) {
 			_, err := w.Write(chunk)
 			require.NoError(t, err)
@@ -177,7 +179,7 @@ func TestJSONStreamWriter_AcceptsAnyChunkSize(t *testing.T) {
 
 func TestJSONStreamWriter_EarlyFlushSetsContentType(t *testing.T) {
 	t.Parallel()
-	w, recorder := newRecordedJSONWriter()
+	w, recorder := newJSONWriterWithRecorder()
 	w.Flush()
 	require.True(t, recorder.Flushed)
 	require.Equal(t, "application/connect+json", recorder.Result().Header.Get("Content-Type"))

@@ -18,18 +18,19 @@ const (
 	minHeapGrowth = 64 << 20
 	// defaultGCPercent is the runtime's default GOGC.
 	defaultGCPercent = 100
-	// maxGCPercent limits the overshoot if the heap grows suddenly, before the
-	// percentage is next adjusted.
+	// maxGCPercent caps GOGC. GOGC is adjusted only after a collection, so without a cap a
+	// sudden rise in the live heap would allow far more growth than minHeapGrowth.
 	maxGCPercent = 800
-	// floodCooldown is how long tuning stays off after anonymous clients reach a limit.
+	// floodCooldown is how long tuning stays off after a flood, which is a burst of
+	// unauthenticated traffic that reaches one of the limits for anonymous clients.
 	floodCooldown = 10 * time.Second
 )
 
-// gcState is global because GOGC is.
+// gcState is global because GOGC is a process-wide setting.
 var gcState struct {
 	sync.Mutex
-	raised    bool
-	lastFlood time.Time
+	aboveDefault bool
+	lastFlood    time.Time
 }
 
 // setGCPercent sets GOGC to percent, or to the default during a flood.
@@ -39,13 +40,13 @@ func setGCPercent(percent int) {
 	if time.Since(gcState.lastFlood) < floodCooldown {
 		percent = defaultGCPercent
 	}
-	gcState.raised = percent > defaultGCPercent
+	gcState.aboveDefault = percent > defaultGCPercent
 	debug.SetGCPercent(percent)
 }
 
-// newRecorder returns a recorder that suspends [TuneGC] while anonymous clients exceed their
-// limits. A flood grows the heap faster than the tuning reacts, so a high GOGC would
-// multiply the memory that those limits allow.
+// newRecorder returns a recorder of limit rejections that also suspends [TuneGC] while
+// anonymous clients exceed their limits. A flood grows the heap faster than the tuning
+// reacts, so a high GOGC would multiply the memory that those limits allow.
 func newRecorder(logger *slog.Logger) *limits.Recorder {
 	recorder := limits.NewRecorder(logger)
 	recorder.OnRecord = func(limit limits.Limit) {
@@ -55,8 +56,8 @@ func newRecorder(logger *slog.Logger) *limits.Recorder {
 		gcState.Lock()
 		defer gcState.Unlock()
 		gcState.lastFlood = time.Now()
-		if gcState.raised {
-			gcState.raised = false
+		if gcState.aboveDefault {
+			gcState.aboveDefault = false
 			debug.SetGCPercent(defaultGCPercent)
 		}
 	}
@@ -65,8 +66,9 @@ func newRecorder(logger *slog.Logger) *limits.Recorder {
 
 // TuneGC adjusts GOGC after each collection so that about 64 MiB is allocated before the
 // next one. By default Go collects when the heap doubles. A server's live heap is often
-// only a few MiB, so under publish load it would spend a quarter of its CPU time in the
-// collector. Larger heaps and GOMEMLIMIT are unaffected.
+// only a few MiB, so under publish load the server would spend a quarter of its CPU time
+// in the collector. A live heap of 64 MiB or more keeps the default GOGC, and GOMEMLIMIT
+// still applies.
 //
 // The setting is process-wide. The returned function restores the default.
 func TuneGC() (stop func()) {
@@ -85,8 +87,9 @@ func TuneGC() (stop func()) {
 	}
 }
 
-// sentinel is allocated to detect a collection. The pointer keeps it out of the tiny
-// allocator, where it could share a block with live objects.
+// sentinel is allocated to detect a collection. It has a pointer field because the
+// runtime packs tiny pointer-free objects into shared blocks. In such a block, a live
+// neighbor would keep the sentinel from being collected.
 type sentinel struct{ _ *sentinel }
 
 // awaitCollection waits for the next collection. It returns false if ctx is done first.

@@ -28,7 +28,7 @@ import (
 // maxKeyFileBytes guards against reading a large file named by mistake.
 const maxKeyFileBytes = 1 << 20
 
-// authOptions are the JWT verification flags of serve and edge.
+// authOptions are the JWT verification flags of the serve and edge commands.
 type authOptions struct {
 	secretFiles      []string
 	publicKeyFiles   []string
@@ -39,7 +39,7 @@ type authOptions struct {
 	permissionsClaim string
 	rulesFile        string
 
-	// The check method sets the fields below from the files.
+	// The check method loads the fields below from the rules file and the key files.
 	rules []auth.Rule
 	keys  []auth.Key
 }
@@ -71,7 +71,8 @@ func (o *authOptions) check() error {
 	case !o.configured() && (o.permissionsClaim != "" || o.rulesFile != ""):
 		return usagef("--jwt-permissions-claim and --jwt-rules-file require %s", jwtKeyFlags)
 	case o.jwksURL != "":
-		// An attacker who can modify the keys in transit can forge tokens.
+		// Require HTTPS, because an attacker who can modify the keys in transit can forge
+		// tokens.
 		if u, err := url.Parse(o.jwksURL); err != nil || u.Host == "" || u.Scheme != "https" && (u.Scheme != "http" || !isLoopbackName(u.Hostname())) {
 			// Do not echo the URL, which may contain a password.
 			return usagef("--jwt-jwks-url must be an https:// URL, or an http:// URL on a loopback address")
@@ -183,8 +184,8 @@ const (
 // clientToken supplies the bearer token of a client command. It is safe for concurrent
 // use.
 type clientToken struct {
-	file  string // --token-file
-	fixed string // FANFARE_TOKEN
+	file     string // --token-file
+	envToken string // FANFARE_TOKEN
 
 	mu          sync.Mutex // guards the cache below
 	cached      string
@@ -200,7 +201,7 @@ type fileState struct {
 func (t *clientToken) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&t.file, tokenFileFlag, "", "read the bearer token from `PATH`, reloading it on change (or set FANFARE_TOKEN)")
-	f.StringVar(&t.fixed, tokenFlag, "", "bearer token; accepted only from the environment")
+	f.StringVar(&t.envToken, tokenFlag, "", "bearer token; accepted only from the environment")
 	_ = f.MarkHidden(tokenFlag) // fails only for an unknown flag
 }
 
@@ -225,7 +226,7 @@ func (t *clientToken) source() clientlib.TokenSource {
 
 // credentials returns the token for use with gRPC, or nil if none is configured.
 func (t *clientToken) credentials() credentials.PerRPCCredentials {
-	if t.file == "" && t.fixed == "" {
+	if t.file == "" && t.envToken == "" {
 		return nil
 	}
 	return t
@@ -240,14 +241,14 @@ func (t *clientToken) GetRequestMetadata(context.Context, ...string) (map[string
 	return map[string]string{"authorization": "Bearer " + token}, nil
 }
 
-// RequireTransportSecurity implements credentials.PerRPCCredentials. Securing the
-// connection is left to the deployment.
+// RequireTransportSecurity implements credentials.PerRPCCredentials. It allows tokens on
+// plaintext connections, because the operator decides whether to use TLS.
 func (*clientToken) RequireTransportSecurity() bool { return false }
 
-// current returns the token, rereading its file if it has changed.
+// current returns the token, rereading the token file if the file has changed.
 func (t *clientToken) current() (string, error) {
 	if t.file == "" {
-		return checkToken(envVarName(tokenFlag), t.fixed)
+		return checkToken(envVarName(tokenFlag), t.envToken)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -274,11 +275,11 @@ func (t *clientToken) current() (string, error) {
 // checkToken rejects a token that is not a valid header value. The error names the
 // token's source and never includes the token.
 func checkToken(source, token string) (string, error) {
-	invalid := func(r rune) bool { return r <= ' ' || r > '~' }
+	isInvalidRune := func(r rune) bool { return r <= ' ' || r > '~' }
 	if token == "" {
 		return "", fmt.Errorf("%s is empty", source)
 	}
-	if strings.ContainsFunc(token, invalid) {
+	if strings.ContainsFunc(token, isInvalidRune) {
 		return "", fmt.Errorf("invalid token in %s: must be printable ASCII without spaces", source)
 	}
 	return token, nil
@@ -354,14 +355,14 @@ func (o *tokenOptions) sign() (string, error) {
 	if min(o.quota.Subscriptions, o.quota.Calls, o.quota.PublishRate) < 0 {
 		return "", usagef("--quota-subscriptions, --quota-calls and --quota-publish-rate must not be negative")
 	}
-	granted := auth.Permissions{Admin: o.admin, Quota: o.quota}
+	permissions := auth.Permissions{Admin: o.admin, Quota: o.quota}
 	for _, grant := range []struct {
 		flag     string
 		patterns []string
 		dest     *[]auth.Permission
 	}{
-		{"subscribe", o.subscribe, &granted.Subscribe}, {"publish", o.publish, &granted.Publish},
-		{"seal", o.seal, &granted.Seal}, {"work", o.work, &granted.Work},
+		{"subscribe", o.subscribe, &permissions.Subscribe}, {"publish", o.publish, &permissions.Publish},
+		{"seal", o.seal, &permissions.Seal}, {"work", o.work, &permissions.Work},
 	} {
 		var err error
 		if *grant.dest, err = parsePermissions(grant.flag, grant.patterns); err != nil {
@@ -377,13 +378,13 @@ func (o *tokenOptions) sign() (string, error) {
 		return "", err
 	}
 	return auth.Sign(key, auth.Grant{
-		Subject: o.subject, Issuer: o.issuer, Audience: o.audience, Lifetime: o.expiresIn, Permissions: granted,
+		Subject: o.subject, Issuer: o.issuer, Audience: o.audience, Lifetime: o.expiresIn, Permissions: permissions,
 	})
 }
 
 // parsePermissions parses flag values of the form CHANNEL[=SCOPE].
 func parsePermissions(flag string, patterns []string) ([]auth.Permission, error) {
-	var all []auth.Permission
+	var permissions []auth.Permission
 	for _, pattern := range patterns {
 		channel, scope, hasScope := strings.Cut(pattern, "=")
 		if strings.Contains(scope, "=") {
@@ -392,7 +393,7 @@ func parsePermissions(flag string, patterns []string) ([]auth.Permission, error)
 		if !hasScope {
 			scope = "*"
 		}
-		all = append(all, auth.Permission{Channel: channel, Scope: scope})
+		permissions = append(permissions, auth.Permission{Channel: channel, Scope: scope})
 	}
-	return all, nil
+	return permissions, nil
 }

@@ -201,7 +201,7 @@ func (p *program) completionConnection(cmd *cobra.Command) *connection {
 	if f := cmd.Flags().Lookup("server"); f != nil && f.Changed {
 		c.server = f.Value.String()
 	}
-	c.token.fixed = p.env[envVarName(tokenFlag)]
+	c.token.envToken = p.env[envVarName(tokenFlag)]
 	c.token.file = p.env[envVarName(tokenFileFlag)]
 	if f := cmd.Flags().Lookup(tokenFileFlag); f != nil && f.Changed {
 		c.token.file = f.Value.String()

@@ -8,8 +8,9 @@ import (
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 )
 
-// traceProtocol returns the OTLP protocol that the environment selects, or "" if tracing is
-// off. It covers the standard variables that the OpenTelemetry SDK leaves to applications.
+// traceProtocol returns the OTLP protocol that the environment selects, or "" if tracing
+// is off. It reads the standard OTEL_* variables that choose an exporter, because the
+// OpenTelemetry SDK does not make that choice itself.
 func traceProtocol(env map[string]string) (string, error) {
 	exporter := strings.ToLower(env["OTEL_TRACES_EXPORTER"])
 	endpointVar, endpoint := otlpSetting(env, "ENDPOINT")
@@ -25,8 +26,8 @@ func traceProtocol(env map[string]string) (string, error) {
 	case endpoint == "":
 		return protocol, nil
 	}
-	// The SDK would accept HOST:PORT and then fail to export. The error omits the endpoint,
-	// which may contain a password.
+	// The SDK would accept an endpoint without a scheme, such as HOST:PORT, and then fail to
+	// export. The error omits the endpoint, which may contain a password.
 	if u, err := url.Parse(endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
 		return "", usagef("%s must be an http or https URL, such as http://localhost:4318", endpointVar)
 	}

@@ -1,15 +1,18 @@
 // Formatting of numbers, sizes and times.
-const integer = new Intl.NumberFormat('en');
-const oneDecimal = new Intl.NumberFormat('en', { maximumFractionDigits: 1 });
-const compact = new Intl.NumberFormat('en', { notation: 'compact', maximumFractionDigits: 1 });
+const integerFormat = new Intl.NumberFormat('en');
+const oneDecimalFormat = new Intl.NumberFormat('en', { maximumFractionDigits: 1 });
+const compactFormat = new Intl.NumberFormat('en', { notation: 'compact', maximumFractionDigits: 1 });
 
 export function formatCount(n: number | bigint): string {
-  return integer.format(n);
+  return integerFormat.format(n);
 }
 
 /** Formats a number compactly, such as 12.3K. */
 export function abbreviate(n: number): string {
-  return n < 10_000 ? (n < 100 ? oneDecimal.format(n) : integer.format(Math.round(n))) : compact.format(n);
+  if (n < 100) {
+    return oneDecimalFormat.format(n);
+  }
+  return n < 10_000 ? integerFormat.format(Math.round(n)) : compactFormat.format(n);
 }
 
 export function formatRate(perSecond: number | undefined): string {
@@ -26,7 +29,7 @@ export function formatBytes(n: number): string {
     ['KiB', 2 ** 10],
   ] as const) {
     if (n >= size) {
-      return `${oneDecimal.format(n / size)} ${unit}`;
+      return `${oneDecimalFormat.format(n / size)} ${unit}`;
     }
   }
   return n === 1 ? '1 byte' : `${n} bytes`;
@@ -49,11 +52,11 @@ export function formatDuration(milliseconds: number): string {
 
 /** Formats a time relative to `now`, which should come from the server's clock. */
 export function formatAgo(time: string | undefined, now: number): string {
-  const at = Date.parse(time ?? '');
-  if (Number.isNaN(at)) {
+  const timestamp = Date.parse(time ?? '');
+  if (Number.isNaN(timestamp)) {
     return '–';
   }
-  return now - at < 1500 ? 'now' : `${formatDuration(now - at)} ago`;
+  return now - timestamp < 1500 ? 'now' : `${formatDuration(now - timestamp)} ago`;
 }
 
 const clockFormat = new Intl.DateTimeFormat('en-GB', {
@@ -69,10 +72,10 @@ export function formatTime(time: Date): string {
 }
 
 export function formatDate(time: string | undefined): string {
-  const at = new Date(time ?? '');
-  return Number.isNaN(at.getTime()) ? '–' : dateFormat.format(at);
+  const date = new Date(time ?? '');
+  return Number.isNaN(date.getTime()) ? '–' : dateFormat.format(date);
 }
 
-export function pluralize(n: number | bigint, one: string, many = `${one}s`): string {
-  return `${formatCount(n)} ${n === 1 || n === 1n ? one : many}`;
+export function pluralize(n: number | bigint, singular: string, plural = `${singular}s`): string {
+  return `${formatCount(n)} ${n === 1 || n === 1n ? singular : plural}`;
 }
