@@ -538,7 +538,7 @@ func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
 				return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "rejected " + token}
 			case token == "first":
 				validToken.Store("second")
-				return sse.Grant{Expires: time.Now().Add(1500 * time.Millisecond)}, nil
+				return sse.Grant{Expires: time.Now().Add(5 * time.Second)}, nil
 			default:
 				return sse.Grant{}, nil
 			}
@@ -571,7 +571,8 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 	f.mux.HandleFunc("/sign", func(w http.ResponseWriter, r *http.Request) {
 		u, err := url.Parse(lobbyURL)
 		if err == nil {
-			u, err = signer.Sign(u, time.Now().Add(6*time.Second))
+			// The client may have as little as 30% of this lifetime to complete the renewal.
+			u, err = signer.Sign(u, time.Now().Add(18*time.Second))
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -585,7 +586,7 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 	awaitPayloadsThrough(page, "one")
 	want := []string{"one"}
 	testenv.Eventually(t, "the renewed connection", func() bool {
-		time.Sleep(50 * time.Millisecond) // pace the traffic
+		time.Sleep(100 * time.Millisecond) // pace the traffic
 		renewed := browsertest.Eval[bool](page, `events.filter((line) => line === "open").length > 1`)
 		payload := fmt.Sprint(len(want))
 		want = append(want, payload)

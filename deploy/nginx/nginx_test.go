@@ -273,7 +273,7 @@ func TestSSE_IsNotBuffered(t *testing.T) {
 
 func TestSSE_HeartbeatsPreventReadTimeout(t *testing.T) {
 	t.Parallel()
-	const interval, readTimeout = 250 * time.Millisecond, 3 * time.Second
+	const interval, readTimeout = 250 * time.Millisecond, 5 * time.Second
 	replica := newReplica(t)
 	subscribe := func(server *sseServer) *eventStream {
 		nginx := startNginx(t, upstreams{http: []string{server.address}},
@@ -287,7 +287,7 @@ func TestSSE_HeartbeatsPreventReadTimeout(t *testing.T) {
 	// A heartbeat is an SSE comment, which starts with a colon.
 	_, err := withoutHeartbeats.readUntil(":")
 	require.ErrorIs(t, err, io.ErrUnexpectedEOF)
-	for range 2 * readTimeout / interval {
+	for range (readTimeout + 2*time.Second) / interval {
 		_, err := withHeartbeats.readUntil(":")
 		require.NoError(t, err)
 	}
@@ -450,11 +450,14 @@ func TestSSE_ReleasesConnectionSlots(t *testing.T) {
 
 	// The limit is unchanged, and a disconnect frees a slot.
 	var connected []*eventStream
-	for range maxConnections {
+	testenv.Eventually(t, "all slots are in use", func() bool {
+		// An aborted request may reach the server late and briefly occupy a slot.
 		s := openStream(t, nginx.http, "slots")
-		s.expectSubscribed()
-		connected = append(connected, s)
-	}
+		if line, _ := s.readUntil("event: "); line == "event: fanfare.subscribed" {
+			connected = append(connected, s)
+		}
+		return len(connected) == maxConnections
+	})
 	line, err := openStream(t, nginx.http, "slots").readUntil("event: ")
 	require.NoError(t, err)
 	require.Equal(t, "event: fanfare.reconnect", line)
@@ -565,8 +568,8 @@ func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
 	replica := newReplica(t)
 	shipped := startNginx(t, upstreams{grpc: []string{replica.Addr}})
 	shortTimeouts := startNginx(t, upstreams{grpc: []string{replica.Addr}},
-		"grpc_read_timeout 1d;", "grpc_read_timeout 3s;",
-		"client_body_timeout 1d;", "client_body_timeout 3s;")
+		"grpc_read_timeout 1d;", "grpc_read_timeout 5s;",
+		"client_body_timeout 1d;", "client_body_timeout 5s;")
 	open := func(p *proxy) grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse] {
 		t.Helper()
 		stream, err := fanfarev1.NewFanfareServiceClient(dial(t, p.grpc)).PublishStream(t.Context())

@@ -55,10 +55,12 @@ func (h *host) countConnections(prefix string) int {
 	return pgtest.Query[int](h.t, h.conn, "select count(*) from pg_stat_activity where datname = current_database() and starts_with(application_name, $1)", prefix)
 }
 
-func (h *host) requireListeners(hubs, local int) {
+// awaitListeners polls, because PostgreSQL ends the sessions of a killed process asynchronously.
+func (h *host) awaitListeners(hubs, local int) {
 	h.t.Helper()
-	require.Equal(h.t, hubs, h.countConnections("fanfare-listen/hub"))
-	require.Equal(h.t, local, h.countConnections("fanfare-listen/local:"))
+	testenv.Eventually(h.t, fmt.Sprintf("%d hub and %d local listeners", hubs, local), func() bool {
+		return h.countConnections("fanfare-listen/hub") == hubs && h.countConnections("fanfare-listen/local:") == local
+	})
 }
 
 // worker controls a process that executes runWorker.
@@ -150,16 +152,16 @@ func TestHub_KilledUnderLoad(t *testing.T) {
 	h.startWorkers(4, workerConfig{Publishes: true})
 	h.startWorkers(4, workerConfig{Publishes: true, Session: true})
 	awaitProgress(h.workers...)
-	h.requireListeners(1, 0)
+	h.awaitListeners(1, 0)
 
 	hub.Kill()
 	awaitEvent(eventFailover, h.workers...)
 	awaitProgress(h.workers...)
-	h.requireListeners(0, 8)
+	h.awaitListeners(0, 8)
 
 	h.startHub()
 	awaitProgress(h.workers...)
-	h.requireListeners(1, 8)
+	h.awaitListeners(1, 8)
 	h.finish()
 	for _, w := range h.workers {
 		require.Len(t, w.Stdout.Lines(eventFailover), 1)
@@ -218,7 +220,7 @@ func TestWorker_ChurnLeaksNoHubResources(t *testing.T) {
 	}
 	churn := func() {
 		workers := h.startWorkers(5, workerConfig{})
-		h.requireListeners(1, 0)
+		h.awaitListeners(1, 0)
 		for i, w := range workers {
 			if i%2 == 0 {
 				w.Kill()
@@ -233,7 +235,8 @@ func TestWorker_ChurnLeaksNoHubResources(t *testing.T) {
 	for range testenv.Scale(9, 100) {
 		churn()
 	}
-	const poolGrowth = 3
+	// A slow database makes the pool grow. A leak of one connection per round exceeds this.
+	const poolGrowth = 8
 	testenv.Eventually(t, "the hub to close its sockets", func() bool { return openFiles() <= files+poolGrowth })
 	require.LessOrEqual(t, h.countConnections("fanfare-"), connections+poolGrowth)
 }

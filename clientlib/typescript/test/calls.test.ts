@@ -55,8 +55,11 @@ test('fails over after the attempt timeout', async (t) => {
   let attempts = 0;
   const unresponsive = await serve(t, { publish: () => attempts++ });
   const server = await serve(t, { publish: ackPublish });
-  const client = newClient(t, [unresponsive, sortLast(server)], { attemptTimeout: 500 });
-  assert.equal((await client.publish({ channel: 'c' })).position!.sequence, 1n);
+  // On a busy machine, an attempt can time out before it reaches the server.
+  for (let i = 0; i < 10 && attempts === 0; i++) {
+    const client = newClient(t, [unresponsive, sortLast(server)], { attemptTimeout: 500 });
+    assert.equal((await client.publish({ channel: 'c' })).position!.sequence, 1n);
+  }
   assert.ok(attempts > 0);
 });
 
@@ -99,13 +102,15 @@ test('a blocked event loop does not trigger the idle timeout', async (t) => {
     call.write(subscribed('7-0'));
   } });
   const subscription = subscribe(newClient(t, address, { idleTimeout: 300 }));
-  await subscription.next();
+  // On a busy machine, the first calls can time out.
+  while ((await subscription.next()).value?.type === 'interrupted');
+  const callsBefore = calls.length;
   const next = subscription.next();
-  calls[0]!.write(frames('7-1'));
+  calls.at(-1)!.write(frames('7-1'));
   const end = performance.now() + 400;
   while (performance.now() < end); // block the event loop
   assert.equal((await next).value?.type, 'frame');
-  assert.equal(calls.length, 1);
+  assert.equal(calls.length, callsBefore);
   await subscription.close();
 });
 

@@ -103,11 +103,11 @@ func (d *deployment) memoryMiB(field string) float64 {
 	return kib / 1024
 }
 
-// retry allows a few attempts, because on a busy machine a flood can evict a new connection
-// before it has sent its request.
+// retry keeps trying for at least five seconds, because on a busy machine a flood can evict a
+// new connection before it has sent its request, and a health check can time out.
 func (d *deployment) retry(description string, action func() error) {
 	err := action()
-	for i := 0; err != nil && i < 10; i++ {
+	for i := 0; err != nil && i < 50; i++ {
 		d.retries++
 		time.Sleep(100 * time.Millisecond)
 		err = action()

@@ -143,6 +143,7 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 		require.Equal(t, n == 2, response.GetDuplicate())
 	}
 	awaitDelivery(receiver.awaitDescendant(t, traceparent(1), "grpc "+publish, "grpc store frame"))
+	receiver.awaitDescendant(t, traceparent(2), "grpc "+publish, "grpc store frame")
 
 	// Publish over HTTP.
 	output(t, exec.Command("curl", "-sf", httpURL(t, secondReplica)+"/v1/publish", "-H", "traceparent: "+traceparent(3),

@@ -87,8 +87,14 @@ func (d *demo) testConversation(t *testing.T) {
 	require.NotEqual(t, connectedReplica(ann), connectedReplica(ben))
 	ann.Wait("Ann sees Ben", `document.querySelector("#people").textContent.includes("Ben")`)
 	ben.Wait("Ben sees Ann", `document.querySelector("#people").textContent.includes("Ann")`)
+	// The typing indicator expires, so polling could miss it.
+	ben.Run(`{
+		window.indicators = [];
+		const line = document.querySelector("#typing");
+		new MutationObserver(() => indicators.push(line.textContent)).observe(line, { childList: true });
+	}`)
 	ann.Type("#text", "Hello, Ben")
-	ben.Wait("Ben sees Ann type", `document.querySelector("#typing").textContent === "Ann is typing…"`)
+	ben.Wait("Ben sees Ann type", `indicators.includes("Ann is typing…")`, "indicators")
 	ann.Press("\r")
 	for _, page := range []*browsertest.Page{ann, ben} {
 		page.Wait("the message", showsMessageJS("Hello, Ben"))
@@ -248,11 +254,17 @@ func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 		window.openCount = 0;
 		new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=lobby&from=live").addEventListener("open", () => openCount++)`)
 	page.Wait("another EventSource is connected", "openCount === 1")
+	// Kill the page's replica last, so that the page cannot fail over between the kills.
+	serving := connectedReplica(page)
 	for name := range d.replicas(t) {
-		d.kill(t, name)
+		if name != serving {
+			d.kill(t, name)
+		}
 	}
+	d.kill(t, serving)
 	page.Wait("the page notices the outage", "!("+isLiveJS+")")
-	page.Wait("three reconnect attempts", "openCount >= 4", "openCount")
+	page.Run("openCount = 0")
+	page.Wait("three reconnect attempts", "openCount >= 3", "openCount")
 	require.Empty(t, browsertest.Eval[[]string](page, noticesJS))
 	require.False(t, browsertest.Eval[bool](page, isLiveJS))
 }

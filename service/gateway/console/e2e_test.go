@@ -324,7 +324,12 @@ func TestStreamList_PaginatesAndSearches(t *testing.T) {
 	page.Wait("the scope match", rows+" === 1 && "+hasText(".streams tbody tr", "order-1987"), rows)
 	s.publish(textFrame("tenant/19", "order-1987", "y"))
 	page.Wait("the match to update", cellText("order-1987", "Head")+" === '2'")
-	page.Wait("the match's rate", "Number("+cellText("order-1987", "Frames/s")+") > 0")
+	// A rate appears only if the head advances between two recent polls.
+	testenv.Eventually(t, "the match's rate", func() bool {
+		time.Sleep(100 * time.Millisecond) // pace the traffic
+		s.publish(textFrame("tenant/19", "order-1987", "y"))
+		return browsertest.Eval[bool](page, "Number("+cellText("order-1987", "Frames/s")+") > 0")
+	})
 	search("TENANT/07")
 	page.Wait("the first 25 channel matches", rows+" === 25", rows)
 	page.Wait("the truncation notice", hasText(".filter-summary", "Results are incomplete"))
@@ -599,7 +604,7 @@ func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
 		for _, view := range views {
 			page.Navigate(s.url + "/console/" + view.route)
 			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", quoteJS(view.selector)))
-			page.Run("Promise.all(document.getAnimations().map((a) => a.finished))")
+			page.Run("Promise.allSettled(document.getAnimations().map((a) => a.finished))") // a render may cancel an animation
 			require.Empty(t, browsertest.Eval[[]string](page, lowContrastJS), "%s in the %s theme", view.route, theme)
 		}
 	}
