@@ -1,4 +1,4 @@
-// Package clientlib publishes frames to Fanfare servers and subscribes to streams.
+// Package clientlib publishes frames (messages) to Fanfare servers and subscribes to streams.
 //
 // A [Client] uses one gRPC connection, owned by the caller, and handles all retries:
 //
@@ -13,13 +13,13 @@
 //
 // A subscription receives each durable frame exactly once and in order, across
 // reconnects. If frames were lost, a [Gap] reports the loss and where delivery
-// continues. The client verifies this: it discards duplicates, and resubscribes if the
-// server skips a sequence number.
+// continues. The client enforces this guarantee itself: it discards duplicates, and
+// resubscribes if the server skips a sequence number without sending a Gap.
 //
-// Ephemeral frames are delivered once while the subscription is connected, that is, from
-// [Subscribed] until [Interrupted]. After reconnecting to a stream that is known to
-// carry ephemeral frames, the subscription reports a Gap with the reason
-// [EphemeralMaybeMissed].
+// Ephemeral frames are not stored, so a subscription receives them only while it is
+// connected, that is, from [Subscribed] until [Interrupted]. They are never delivered
+// twice. After reconnecting to a stream that is known to carry ephemeral frames, the
+// subscription reports a Gap with the reason [EphemeralMaybeMissed].
 //
 // To resume after a restart, save [Subscription.Position] after processing each frame.
 // This gives at-least-once processing, or exactly-once processing if the position is
@@ -42,21 +42,23 @@
 // Each subscription uses one goroutine and one RPC. With [WithSession], all
 // subscriptions share two goroutines and one RPC. A subscription buffers at most its
 // [WithReadAhead] limit plus one message. A [Publisher] uses two goroutines and buffers
-// at most its [WithWindow] limits.
+// frames up to the limits set with [WithWindow].
 //
 // # Telemetry
 //
 // [WithTracerProvider] records a producer span for each publish, including its retries.
 // [WithPropagator] adds the trace context to the headers of frames and tasks. Task handlers
-// receive it in their context, and [Client.FrameContext] extracts it from a frame.
+// receive the trace context in their ctx argument. Subscribers extract it from a frame with
+// [Client.FrameContext].
+//
 // [WithMeterProvider] enables these instruments:
 //
 //   - messaging.client.operation.duration: histogram of publish latency in seconds.
-//     error.type is the error reason or the gRPC code.
+//     The error.type attribute is the error reason or the gRPC code.
 //   - messaging.client.consumed.messages: frames received by subscriptions.
-//   - fanfare.client.interruptions: streaming RPCs that failed and were retried, by
-//     error.type.
-//   - fanfare.client.gaps: gaps, by fanfare.gap.reason.
+//   - fanfare.client.interruptions: streaming RPCs that failed and were retried, with
+//     the error.type attribute.
+//   - fanfare.client.gaps: gaps received, with the fanfare.gap.reason attribute.
 //
 // Telemetry is off by default. The global OpenTelemetry providers are never used.
 package clientlib

@@ -29,12 +29,12 @@ type CloseOptions struct {
 }
 
 // CloseStream ends a stream's subscriptions, discards its backlog and returns its last
-// position, or 0-0 if it does not exist. The next publish reopens the stream with a new
-// epoch. Closing requires the admin permission.
+// position, or the zero Position if the stream does not exist. The next publish reopens the
+// stream with a new epoch. Closing requires the admin permission.
 //
-// Without ExpectedEpoch, a retry could close a reopened stream, so a call that may have
-// taken effect fails with [ErrOutcomeUnknown]. Other transient errors are retried until ctx
-// is done.
+// Without ExpectedEpoch, a retry could close a stream that was reopened in the meantime. So
+// if a failed attempt may have taken effect, CloseStream returns [ErrOutcomeUnknown] instead
+// of retrying. Other transient errors are retried until ctx is done.
 func (c *Client) CloseStream(ctx context.Context, stream Stream, options CloseOptions) (Position, error) {
 	if e := stream.validateUTF8(); e != nil {
 		return Position{}, e
@@ -56,7 +56,8 @@ type StreamState struct {
 	Oldest uint64
 	// Closed and Sealed report whether the stream has ended. At most one is true.
 	Closed, Sealed bool
-	// Created and Updated are the store's times of the stream's creation and last change.
+	// Created and Updated are when the stream was created and last changed, according to
+	// the database's clock.
 	Created, Updated time.Time
 }
 
@@ -94,9 +95,10 @@ type Page struct {
 	Gap *Gap
 	// Trimmed is true if the read skipped frames that are no longer retained.
 	Trimmed bool
-	// Next is the position after which the next page, or a subscription, continues.
+	// Next is the position to continue from. Use it as [ReadOptions.After] to read the
+	// next page, or subscribe after it.
 	Next Position
-	// Head is the stream's newest position, or 0-0 if the stream does not exist.
+	// Head is the stream's newest position, or zero if the stream does not exist.
 	Head Position
 	// Closed and Sealed report whether the stream has ended. At most one is true.
 	Closed, Sealed bool
@@ -123,6 +125,8 @@ func (c *Client) ReadFrames(ctx context.Context, stream Stream, options ReadOpti
 	if r.GetGap() != nil {
 		page.Gap = gapFromProto(r.GetGap())
 	}
+	// Sequences start at 1. If the page starts at the oldest retained frame and its last
+	// sequence exceeds its length, earlier frames were trimmed.
 	startsAtOldest := options.After == nil || page.Gap != nil
 	page.Trimmed = startsAtOldest && page.Next.Sequence > uint64(len(page.Frames))
 	return page, nil

@@ -1,6 +1,7 @@
 //go:build lint
 
-// Package docs checks the Markdown files for broken links and stale names.
+// Package docs checks the Markdown files for broken links and unknown CLI flags, and checks
+// that every error reason is documented.
 package docs
 
 import (
@@ -24,7 +25,7 @@ var (
 	linkPattern        = regexp.MustCompile(`\]\(([^):\s]+)\)`) // relative links only
 	headingPattern     = regexp.MustCompile(`(?m)^#+ +(.*)$`)
 	punctuationPattern = regexp.MustCompile(`[^\p{L}\p{N}_ -]`)
-	commandPattern     = regexp.MustCompile("\\bfanfare [a-z]+(\\\\\n|[^\n|&;`])*")
+	commandPattern     = regexp.MustCompile("\\bfanfare [a-z]+(\\\\\n|[^\n|&;`])*") // a fanfare command, with continuation lines
 	flagPattern        = regexp.MustCompile(`--[a-z][a-z-]+`)
 )
 
@@ -78,10 +79,10 @@ func TestLinks(t *testing.T) {
 
 func TestExampleFlagsExist(t *testing.T) {
 	docs := readDocs(t)
-	known := flagPattern.FindAllString(docs["docs/reference/cli.md"], -1)
+	knownFlags := flagPattern.FindAllString(docs["docs/reference/cli.md"], -1)
 	for name, text := range docs {
 		for _, command := range commandPattern.FindAllString(text, -1) {
-			assert.Subset(t, known, flagPattern.FindAllString(command, -1), "%s: %s", name, command)
+			assert.Subset(t, knownFlags, flagPattern.FindAllString(command, -1), "%s: %s", name, command)
 		}
 	}
 }
@@ -89,7 +90,7 @@ func TestExampleFlagsExist(t *testing.T) {
 func TestErrorReasonsAreDocumented(t *testing.T) {
 	reference := readDocs(t)["docs/reference/errors.md"]
 	for name, value := range fanfarev1.ErrorReason_value {
-		if value != 0 {
+		if value != 0 { // skip ERROR_REASON_UNSPECIFIED
 			assert.Contains(t, reference, "\n| `"+strings.TrimPrefix(name, "ERROR_REASON_")+"` |")
 		}
 	}

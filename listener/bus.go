@@ -14,9 +14,9 @@ import (
 
 const (
 	// resyncInterval rate-limits Sink.Resync and Sink.OnMissed. Each call makes the hub
-	// read all its stream heads, and any database user can trigger one with NOTIFY.
+	// read all its stream heads, and any database user can trigger a call with NOTIFY.
 	resyncInterval = time.Second
-	// reloadInterval rate-limits key reloads, which NOTIFY can also trigger.
+	// reloadInterval rate-limits reloads of the signing keys, which NOTIFY can also trigger.
 	reloadInterval = time.Second
 	// reloadTimeout limits one key reload, during which announcements are delayed.
 	reloadTimeout = 2 * time.Second
@@ -38,7 +38,8 @@ type BusStats struct {
 	Unreadable, UnknownVersion, UnknownKey, Forged, Replayed uint64
 	// SkippedEntries counts entries of an unknown kind in verified envelopes.
 	SkippedEntries uint64
-	// BrokenEntries counts split entries that were incomplete or malformed.
+	// BrokenEntries counts entries that were split across several envelopes and arrived
+	// incomplete or malformed.
 	BrokenEntries uint64
 	// Overflows counts how often the notification buffer filled up and was discarded.
 	Overflows uint64
@@ -61,21 +62,21 @@ type Bus struct {
 	inbox         *inbox
 	counters      busCounters
 
-	// These fields belong to Run's goroutine. While it is idle, the inbox's fast path
-	// uses authenticator and assembler under inbox.mu.
+	// These fields belong to Run's goroutine. The exception is fastPath, which uses
+	// authenticator and assembler under inbox.mu while that goroutine is idle.
 	authenticator *Authenticator
 	assembler     *assembler
 	logs          logsample.Sampler
 	lastReload    time.Time
-	resyncs       coalescer
-	missed        coalescer
+	resyncs       coalescer // schedules Sink.Resync
+	missed        coalescer // schedules Sink.OnMissed
 
 	// mu guards the fields below.
 	mu sync.Mutex
-	// reported is the session last reported to the sink.
-	reported backlog.ListenSession
-	// changed is closed and replaced when reported changes.
-	changed chan struct{}
+	// reportedSession is the session last reported to the sink.
+	reportedSession backlog.ListenSession
+	// sessionChanged is closed and replaced when reportedSession changes.
+	sessionChanged chan struct{}
 }
 
 type busCounters struct {
@@ -91,14 +92,14 @@ func NewBus(l *Listener, notifyChannel string, loadKeys func(context.Context) ([
 		logger = slog.New(slog.DiscardHandler)
 	}
 	return &Bus{
-		listener:      l,
-		notifyChannel: notifyChannel,
-		loadKeys:      loadKeys,
-		logger:        logger,
-		inbox:         newInbox(),
-		authenticator: NewAuthenticator(),
-		assembler:     newAssembler(),
-		changed:       make(chan struct{}),
+		listener:       l,
+		notifyChannel:  notifyChannel,
+		loadKeys:       loadKeys,
+		logger:         logger,
+		inbox:          newInbox(),
+		authenticator:  NewAuthenticator(),
+		assembler:      newAssembler(),
+		sessionChanged: make(chan struct{}),
 	}
 }
 
@@ -112,23 +113,25 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 	}
 	defer b.setSession(backlog.ListenSession{})
 	defer detach()
-	wake := time.NewTimer(0)
-	defer wake.Stop()
+	timer := time.NewTimer(0)
+	defer timer.Stop()
 	for {
 		b.inbox.setIdle()
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-b.inbox.ready:
-		case <-wake.C:
+		case <-timer.C:
 		}
 		items := b.inbox.drain()
 		b.dispatch(ctx, sink, items)
 		if len(items) == 0 {
-			b.expireParts() // only when idle: the next part may have been queued while the sink was busy
+			// Expire a split entry only when the inbox is empty. Otherwise its next part
+			// may have arrived on time and been queued while the sink was busy.
+			b.expireParts()
 		}
-		if wait := b.flushSignals(sink); wait > 0 {
-			wake.Reset(wait)
+		if wait := b.runDueCallbacks(sink); wait > 0 {
+			timer.Reset(wait)
 		}
 	}
 }
@@ -162,20 +165,20 @@ func (b *Bus) Stats() BusStats {
 // current is like Current, and also returns a channel that is closed at the next change.
 func (b *Bus) current() (backlog.ListenSession, <-chan struct{}) {
 	b.mu.Lock()
-	reported, changed := b.reported, b.changed
+	reportedSession, sessionChanged := b.reportedSession, b.sessionChanged
 	b.mu.Unlock()
-	if reported != b.listener.sessionFor(b.notifyChannel) {
-		return backlog.ListenSession{}, changed
+	if reportedSession != b.listener.sessionFor(b.notifyChannel) {
+		return backlog.ListenSession{}, sessionChanged
 	}
-	return reported, changed
+	return reportedSession, sessionChanged
 }
 
 func (b *Bus) setSession(l backlog.ListenSession) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.reported = l
-	close(b.changed)
-	b.changed = make(chan struct{})
+	b.reportedSession = l
+	close(b.sessionChanged)
+	b.sessionChanged = make(chan struct{})
 }
 
 // dispatch passes items to the sink in order, batching consecutive announcements.
@@ -209,7 +212,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 	switch i.kind {
 	case itemListen:
 		b.authenticator.Connected(i.connected)
-		b.missed.pending = false // a new session already implies missed frames
+		b.missed.pending = false // OnListen itself tells the sink that frames may have been missed
 		sink.OnListen(i.connected.Session)
 		b.setSession(i.connected.Session)
 		if !b.authenticator.HasKeys() {
@@ -217,14 +220,15 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 		}
 	case itemDisconnect:
 		b.setSession(backlog.ListenSession{})
-		// No OnMissed is needed: the next OnListen implies the loss.
+		// No OnMissed is needed: the next OnListen tells the sink that frames may have
+		// been missed.
 		b.counters.brokenEntries.Add(uint64(b.assembler.discardPartial()))
 		sink.OnDisconnect(i.err)
 	case itemOverflow:
 		b.counters.overflows.Add(1)
 		b.log("notification buffer overflow; resyncing streams from the database")
-		b.recordBroken(b.assembler.discardPartial())
-		b.scheduleMissed()
+		b.recordBrokenEntries(b.assembler.discardPartial())
+		b.scheduleOnMissed()
 		if b.missed.isDue() {
 			b.reportMissed(sink) // must precede later announcements
 		}
@@ -264,47 +268,48 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 		i.result.envelope, i.result.err = b.authenticator.open(n, sink.IsResident)
 	}
 	envelope, err := i.result.envelope, i.result.err
-	// A recreated schema has new secrets under the old key IDs.
+	// Reload the keys if the key is unknown, and also if the signature is wrong: a schema
+	// that was dropped and recreated has new secrets under the old key IDs.
 	if errors.Is(err, ErrUnknownKey) || errors.Is(err, ErrForged) && !errors.Is(err, errPIDMismatch) {
 		if b.reloadKeys(ctx) {
 			envelope, err = b.authenticator.open(n, sink.IsResident)
 		} else {
-			b.scheduleMissed() // the envelope may be signed with a key that is not loaded yet
+			b.scheduleOnMissed() // the envelope may be signed with a key that is not loaded yet
 		}
 	}
 	if err != nil {
 		b.reject(n, err)
 		return nil
 	}
-	b.recordBroken(b.assembler.reassemble(&envelope, time.Now()))
+	b.recordBrokenEntries(b.assembler.reassemble(&envelope, time.Now()))
 	b.countEnvelope(&envelope)
 	b.counters.skippedEntries.Add(uint64(envelope.Skipped))
 	if envelope.Resync {
 		b.resyncs.pending = true
 	}
 	if envelope.Skipped > 0 {
-		b.scheduleMissed() // an unknown entry may be an ephemeral frame
+		b.scheduleOnMissed() // a skipped entry of an unknown kind may have been an ephemeral frame
 	}
 	return envelope.Announcements
 }
 
 // expireParts discards a split entry whose next part is overdue.
 func (b *Bus) expireParts() {
-	if left, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting && left <= 0 {
-		b.recordBroken(b.assembler.discardPartial())
+	if remaining, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting && remaining <= 0 {
+		b.recordBrokenEntries(b.assembler.discardPartial())
 	}
 }
 
-func (b *Bus) recordBroken(entries int) {
+func (b *Bus) recordBrokenEntries(entries int) {
 	if entries == 0 {
 		return
 	}
 	b.counters.brokenEntries.Add(uint64(entries))
-	b.scheduleMissed()
+	b.scheduleOnMissed()
 	b.log("dropped an incomplete or malformed split announcement")
 }
 
-func (b *Bus) scheduleMissed() { b.missed.pending = true }
+func (b *Bus) scheduleOnMissed() { b.missed.pending = true }
 
 // reloadKeys loads the keys, at most once per reloadInterval, and reports whether it did.
 // Notifications queue in the inbox meanwhile.
@@ -341,8 +346,10 @@ func (b *Bus) reject(n Notification, err error) {
 		c.unreadable.Add(1)
 	}
 	b.resyncs.pending = true
+	// With these errors the notification may be genuine, so an ephemeral frame may have
+	// been lost.
 	if errors.Is(err, ErrUnknownVersion) || errors.Is(err, errUnreadableEntry) || errors.Is(err, errTooOld) {
-		b.scheduleMissed()
+		b.scheduleOnMissed()
 	}
 	b.log("rejected notification", "error", err, "pid", n.PID, "bytes", len(n.Payload))
 }
@@ -351,9 +358,9 @@ func (b *Bus) log(message string, attributes ...any) {
 	b.logs.Log(context.Background(), b.logger, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
 }
 
-// flushSignals makes the OnMissed and Resync calls that are due. It returns the time
+// runDueCallbacks makes the OnMissed and Resync calls that are due. It returns the time
 // until the next deadline, or 0 if there is none.
-func (b *Bus) flushSignals(sink backlog.Sink) time.Duration {
+func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 	if b.missed.isDue() {
 		b.reportMissed(sink)
 	}
@@ -368,13 +375,13 @@ func (b *Bus) flushSignals(sink backlog.Sink) time.Duration {
 			wait = d
 		}
 	}
-	for _, p := range []*coalescer{&b.missed, &b.resyncs} {
-		if p.pending {
-			wakeWithin(p.timeUntilDue())
+	for _, c := range []*coalescer{&b.missed, &b.resyncs} {
+		if c.pending {
+			wakeWithin(c.timeUntilDue())
 		}
 	}
-	if left, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting {
-		wakeWithin(left)
+	if remaining, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting {
+		wakeWithin(remaining)
 	}
 	return wait
 }
@@ -440,76 +447,76 @@ const (
 func newInbox() *inbox { return &inbox{ready: make(chan struct{}, 1)} }
 
 // OnListen implements Consumer.
-func (b *inbox) OnListen(c Connected) { b.add(item{kind: itemListen, connected: c}) }
+func (in *inbox) OnListen(c Connected) { in.add(item{kind: itemListen, connected: c}) }
 
 // OnDisconnect implements Consumer.
-func (b *inbox) OnDisconnect(err error) { b.add(item{kind: itemDisconnect, err: err}) }
+func (in *inbox) OnDisconnect(err error) { in.add(item{kind: itemDisconnect, err: err}) }
 
 // OnNotify implements Consumer.
-func (b *inbox) OnNotify(n Notification) { b.add(item{kind: itemNotification, notification: n}) }
+func (in *inbox) OnNotify(n Notification) { in.add(item{kind: itemNotification, notification: n}) }
 
 // setIdle enables the fast path until the next drain.
-func (b *inbox) setIdle() {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.idle = true
+func (in *inbox) setIdle() {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.idle = true
 }
 
-func (b *inbox) add(i item) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
+func (in *inbox) add(i item) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
 	if i.kind == itemNotification {
-		if b.idle && len(b.items) == 0 && b.fastPath != nil && b.fastPath(&i) {
+		if in.idle && len(in.items) == 0 && in.fastPath != nil && in.fastPath(&i) {
 			return
 		}
-		if b.notifications >= maxInboxNotifications || b.bytes+len(i.notification.Payload) > maxInboxBytes {
-			b.overflowLocked()
+		if in.notifications >= maxInboxNotifications || in.bytes+len(i.notification.Payload) > maxInboxBytes {
+			in.overflowLocked()
 		}
-		b.notifications++
-		b.bytes += len(i.notification.Payload)
+		in.notifications++
+		in.bytes += len(i.notification.Payload)
 	}
-	b.items = append(b.items, i)
+	in.items = append(in.items, i)
 	select {
-	case b.ready <- struct{}{}:
+	case in.ready <- struct{}{}:
 	default:
 	}
 }
 
 // overflowLocked drops the notifications and keeps connection events in order.
-func (b *inbox) overflowLocked() {
-	kept := make([]item, 0, 64)
-	for _, i := range b.items {
+func (in *inbox) overflowLocked() {
+	connectionEvents := make([]item, 0, 64)
+	for _, i := range in.items {
 		if i.kind == itemListen || i.kind == itemDisconnect {
-			kept = append(kept, i)
+			connectionEvents = append(connectionEvents, i)
 		}
 	}
-	b.items = append(kept, item{kind: itemOverflow})
-	b.notifications, b.bytes = 0, 0
+	in.items = append(connectionEvents, item{kind: itemOverflow})
+	in.notifications, in.bytes = 0, 0
 }
 
 // drain removes all items and disables the fast path until setIdle.
-func (b *inbox) drain() []item {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	items := b.items
-	b.items, b.notifications, b.bytes, b.idle = nil, 0, 0, false
+func (in *inbox) drain() []item {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	items := in.items
+	in.items, in.notifications, in.bytes, in.idle = nil, 0, 0, false
 	return items
 }
 
 // coalescer limits an action to once per resyncInterval. The zero value is ready to use.
 type coalescer struct {
 	pending bool
-	last    time.Time
+	lastRun time.Time
 }
 
 // timeUntilDue returns the time until the action may run again.
-func (p *coalescer) timeUntilDue() time.Duration {
-	if p.last.IsZero() {
+func (c *coalescer) timeUntilDue() time.Duration {
+	if c.lastRun.IsZero() {
 		return 0
 	}
-	return resyncInterval - time.Since(p.last)
+	return resyncInterval - time.Since(c.lastRun)
 }
 
-func (p *coalescer) isDue() bool { return p.pending && p.timeUntilDue() <= 0 }
+func (c *coalescer) isDue() bool { return c.pending && c.timeUntilDue() <= 0 }
 
-func (p *coalescer) markRun() { p.pending, p.last = false, time.Now() }
+func (c *coalescer) markRun() { c.pending, c.lastRun = false, time.Now() }

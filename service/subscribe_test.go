@@ -43,7 +43,7 @@ func TestSubscribe_SendsNeverBlock(t *testing.T) {
 					synctest.Wait()
 				}
 				if random.IntN(20) == 0 {
-					time.Sleep(fx.server.cfg.Heartbeat) // Progress between the frames
+					time.Sleep(fx.server.cfg.Heartbeat) // makes the server send a Progress notice
 				}
 			}
 			call.requireFrames(frames)
@@ -53,27 +53,28 @@ func TestSubscribe_SendsNeverBlock(t *testing.T) {
 	}
 }
 
-// A large message uses up the write quota, so even a small send behind it would block a
-// shared worker.
+// A large message uses up grpc-go's write quota for the call. Even a small send after it
+// would then block the sending goroutine, which also serves other calls. So nothing else
+// is sent until the client has read the large message.
 func TestSubscribe_LargeFrameIsSentAlone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		fx.store.sizes[2] = maxTestPayload
 		s := backlog.StreamName{Channel: "large"}
-		stalled, other := fx.subscribe(s, newConn()), fx.subscribe(s, newConn())
-		stalled.readAll()
+		stalledCall, healthyCall := fx.subscribe(s, newConn()), fx.subscribe(s, newConn())
+		stalledCall.readAll()
 		fx.publish(s, 4)
-		other.readAll()
-		other.requireFrames(4)
+		healthyCall.readAll()
+		healthyCall.requireFrames(4)
 		for range 3 { // the first frame, the large frame, then the remaining two together
 			synctest.Wait()
-			require.Equal(t, 1, stalled.inFlight())
-			stalled.read(1)
+			require.Equal(t, 1, stalledCall.inFlight())
+			stalledCall.read(1)
 		}
-		stalled.requireFrames(4)
-		fx.publishEach(s, 2*grpcsend.MaxInFlight) // the normal limit applies again
-		require.Equal(t, grpcsend.MaxInFlight, stalled.inFlight())
+		stalledCall.requireFrames(4)
+		fx.publishEach(s, 2*grpcsend.MaxInFlight) // small frames are no longer sent one at a time
+		require.Equal(t, grpcsend.MaxInFlight, stalledCall.inFlight())
 	})
 }
 
@@ -85,27 +86,28 @@ func TestSubscribe_StalledCallIsIsolated(t *testing.T) {
 		fx.store.size = 4000
 		s := backlog.StreamName{Channel: "stalled"}
 		c := newConn()
-		stalled := fx.subscribe(s, c)
-		others := []*fakeCall{fx.subscribe(s, c), fx.subscribe(s, c), fx.subscribe(s, newConn())}
+		stalledCall := fx.subscribe(s, c)
+		healthyCalls := []*fakeCall{fx.subscribe(s, c), fx.subscribe(s, c), fx.subscribe(s, newConn())}
 		start := time.Now()
 		for sent := 1; sent <= frames; sent++ {
 			fx.publish(s, 1)
-			for i, other := range others {
-				other.readAll()
-				require.Equal(t, sent, other.frameCount, "call %d", i)
+			for i, healthyCall := range healthyCalls {
+				healthyCall.readAll()
+				require.Equal(t, sent, healthyCall.frameCount, "call %d", i)
 			}
 		}
 		require.Zero(t, time.Since(start))
-		for _, other := range others {
-			other.requireFrames(frames)
+		for _, healthyCall := range healthyCalls {
+			healthyCall.requireFrames(frames)
 		}
-		require.Equal(t, grpcsend.MaxInFlight, stalled.inFlight())
-		stalled.readAll()
-		stalled.requireFrames(frames)
+		require.Equal(t, grpcsend.MaxInFlight, stalledCall.inFlight())
+		stalledCall.readAll()
+		stalledCall.requireFrames(frames)
 	})
 }
 
-// No message follows Closed, so the call ends even if the client has not read it yet.
+// The Closed notice is the last message of a call, so the call ends without waiting for
+// the client to read the notice.
 func TestSubscribe_ClosedEndsCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -130,59 +132,60 @@ func TestSubscribe_PanicIsIsolated(t *testing.T) {
 		fx := newFixture(t, nil)
 		s := backlog.StreamName{Channel: "panic"}
 		c := newConn()
-		before, panics, after := fx.subscribe(s, c), fx.subscribe(s, c), fx.subscribe(s, c)
+		firstCall, panickingCall, lastCall := fx.subscribe(s, c), fx.subscribe(s, c), fx.subscribe(s, c)
 		fx.publish(s, 1)
-		for _, call := range []*fakeCall{before, panics, after} {
+		for _, call := range []*fakeCall{firstCall, panickingCall, lastCall} {
 			call.readAll()
 		}
-		panics.stream.setSendHook(func() { panic("a bug") })
+		panickingCall.stream.setSendHook(func() { panic("a bug") })
 		fx.publish(s, 1)
-		require.ErrorContains(t, requireRPCError(t, panics.wait(), "INTERNAL"), "a bug")
+		require.ErrorContains(t, requireRPCError(t, panickingCall.wait(), "INTERNAL"), "a bug")
 		fx.publish(s, 1)
-		for _, call := range []*fakeCall{before, after} {
+		for _, call := range []*fakeCall{firstCall, lastCall} {
 			call.readAll()
 			call.requireFrames(3)
 		}
-		panics.requireFrames(1)
+		panickingCall.requireFrames(1)
 	})
 }
 
-// grpc-go forbids SendMsg after the handler returns. quotaStream and the race detector
-// catch violations.
+// grpc-go forbids SendMsg after the handler returns. This test cancels calls while frames
+// are being sent, and relies on the fake stream (quotaStream) and the race detector to
+// report a late send.
 func TestSubscribe_NoSendAfterHandlerReturns(t *testing.T) {
 	t.Parallel()
 	fx := newFixture(t, nil)
 	s := backlog.StreamName{Channel: "ends"}
 	c := newConn()
 	ctx, cancel := context.WithCancel(context.Background())
-	published := make(chan struct{})
+	publisherDone := make(chan struct{})
 	go func() {
-		defer close(published)
+		defer close(publisherDone)
 		for ctx.Err() == nil {
 			fx.publish(s, 1)
 			runtime.Gosched()
 		}
 	}()
-	defer func() { cancel(); <-published }()
-	const calls = 20
+	defer func() { cancel(); <-publisherDone }()
+	const callCount = 20
 	for round := range testenv.Scale(10, 30) {
-		running := make([]*fakeCall, calls)
-		for i := range running {
-			running[i] = fx.subscribe(s, c)
-			running[i].stream.readContinuously()
+		calls := make([]*fakeCall, callCount)
+		for i := range calls {
+			calls[i] = fx.subscribe(s, c)
+			calls[i].stream.readContinuously()
 		}
 		testenv.Eventually(t, "all calls get frames", func() bool {
-			for _, call := range running {
+			for _, call := range calls {
 				if call.stream.sendCount.Load() < int64(3+round%5) {
 					return false
 				}
 			}
 			return true
 		})
-		for _, call := range running {
+		for _, call := range calls {
 			call.cancel()
 		}
-		for _, call := range running {
+		for _, call := range calls {
 			require.Error(t, <-call.ended)
 		}
 	}
@@ -235,15 +238,16 @@ func TestSubscribe_PublishDuringSend(t *testing.T) {
 				fx.publish(s, 1)
 			}
 		})
-		before := call.stream.sendCount.Load()
+		sendsBefore := call.stream.sendCount.Load()
 		fx.publish(s, 1)
 		synctest.Wait()
-		require.EqualValues(t, frames-1, call.stream.sendCount.Load()-before)
+		require.EqualValues(t, frames-1, call.stream.sendCount.Load()-sendsBefore)
 	})
 }
 
-// Publishes and reads race with flushes. A wake-up lost on a call's last frame would
-// leave it waiting.
+// Publishers and reading clients race with the server's sends. If the server missed the
+// wake-up for a call's last frame, that frame would never be sent and the test would time
+// out.
 func TestSubscribe_NoLostWakeups(t *testing.T) {
 	t.Parallel()
 	const connections, perConnection, streams, frames = 4, 5, 5, 200
@@ -256,18 +260,18 @@ func TestSubscribe_NoLostWakeups(t *testing.T) {
 			calls = append(calls, fx.subscribe(name(i%streams), c))
 		}
 	}
-	var g sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range streams {
-		g.Go(func() {
-			for left := frames; left > 0; {
-				n := min(left, 1+rand.IntN(3))
+		wg.Go(func() {
+			for remaining := frames; remaining > 0; {
+				n := min(remaining, 1+rand.IntN(3))
 				fx.publish(name(i), n)
-				left -= n
+				remaining -= n
 				runtime.Gosched()
 			}
 		})
 	}
-	defer g.Wait()
+	defer wg.Wait()
 	deadline := time.Now().Add(testenv.Timeout)
 	for slices.ContainsFunc(calls, func(c *fakeCall) bool { return c.frameCount < frames }) {
 		require.True(t, time.Now().Before(deadline), "timed out waiting for frames")

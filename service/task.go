@@ -69,7 +69,7 @@ func (s *Server) Fail(ctx context.Context, req *fanfarev1.FailRequest) (*fanfare
 	if err != nil {
 		return nil, toTaskError(err)
 	}
-	response := &fanfarev1.FailResponse{State: taskStates[result.State]}
+	response := &fanfarev1.FailResponse{State: taskStateToProto[result.State]}
 	if result.State == backlog.TaskWaiting {
 		response.Due = timestampProto(result.Due)
 	}
@@ -89,7 +89,7 @@ func (s *Server) Extend(ctx context.Context, req *fanfarev1.ExtendRequest) (*fan
 	return &fanfarev1.ExtendResponse{Expires: timestampProto(result.Due)}, nil
 }
 
-// updateClaim authorizes an update and waits for its result.
+// updateClaim authorizes an update to a claimed task, submits it and waits for the result.
 func (s *Server) updateClaim(ctx context.Context, update backlog.ClaimUpdate) (backlog.ClaimResult, error) {
 	group, err := s.authorizeTask(ctx, update.ID)
 	if err != nil {
@@ -148,7 +148,8 @@ func (s *Server) ListTasks(ctx context.Context, req *fanfarev1.ListTasksRequest)
 	return response, nil
 }
 
-// ListGroups implements WorkService. It pages like ListStreams, with groups as scopes.
+// ListGroups implements WorkService. It reuses the page tokens and request parsing of
+// ListStreams by treating a group's name as a stream's scope.
 func (s *Server) ListGroups(ctx context.Context, req *fanfarev1.ListGroupsRequest) (*fanfarev1.ListGroupsResponse, error) {
 	channel := req.GetChannel()
 	after, size, err := parseListRequest(&fanfarev1.ListStreamsRequest{Channel: channel, PageSize: req.GetPageSize(), PageToken: req.GetPageToken()})
@@ -166,12 +167,13 @@ func (s *Server) ListGroups(ctx context.Context, req *fanfarev1.ListGroupsReques
 	if len(groups) < size {
 		return response, nil
 	}
+	// The page is full. Return a page token only if another group follows.
 	last := groups[size-1].Group
-	next, err := s.tasks.ListGroups(ctx, channel, last, 1)
+	nextGroups, err := s.tasks.ListGroups(ctx, channel, last, 1)
 	if err != nil {
 		return nil, toReadError(err)
 	}
-	if len(next) > 0 {
+	if len(nextGroups) > 0 {
 		response.NextPageToken = encodePageToken(channel, backlog.StreamName{Channel: last.Channel, Scope: last.Group})
 	}
 	return response, nil
@@ -209,11 +211,12 @@ func parseGroupName(channel, group string) (backlog.GroupName, error) {
 	return name, cmp.Or(checkUTF8(textField{"channel", channel}, textField{"group", group}), name.Validate())
 }
 
-// parseOptionalDuration accepts nil, zero, and durations from shortest to longest.
-func parseOptionalDuration(field string, value *durationpb.Duration, shortest, longest time.Duration) (time.Duration, error) {
+// parseOptionalDuration returns 0 if value is nil or zero. Any other value must be
+// between minimum and maximum, inclusive.
+func parseOptionalDuration(field string, value *durationpb.Duration, minimum, maximum time.Duration) (time.Duration, error) {
 	d := value.AsDuration()
-	if value != nil && !value.IsValid() || d != 0 && (d < shortest || d > longest) {
-		return 0, &backlog.LimitError{Field: field, Message: fmt.Sprintf("must be a duration from %s to %.0fh", shortest, longest.Hours())}
+	if value != nil && !value.IsValid() || d != 0 && (d < minimum || d > maximum) {
+		return 0, &backlog.LimitError{Field: field, Message: fmt.Sprintf("must be a duration from %s to %.0fh", minimum, maximum.Hours())}
 	}
 	return d, nil
 }
@@ -223,7 +226,8 @@ func parseLease(value *durationpb.Duration, defaultLease time.Duration) (time.Du
 	return cmp.Or(lease, defaultLease), err
 }
 
-// parseEnqueue converts a request. The store checks the remaining limits.
+// parseEnqueue converts a request to a task. It validates the group name, the delay and
+// the text encoding. The store checks the other limits, such as the payload size.
 func parseEnqueue(req *fanfarev1.EnqueueRequest) (backlog.NewTask, error) {
 	group, groupErr := parseGroupName(req.GetChannel(), req.GetGroup())
 	delay, delayErr := parseOptionalDuration("delay", req.GetDelay(), 0, backlog.MaxTaskDelay)
@@ -264,7 +268,7 @@ func parseExtend(req *fanfarev1.ExtendRequest, defaultLease time.Duration) (back
 func parseFail(req *fanfarev1.FailRequest) (backlog.ClaimUpdate, error) {
 	update, err := parseUpdate(req, backlog.ActionFail)
 	update.Error = req.GetError()
-	update.Error = update.StoredError() // a queued update must not retain a huge string
+	update.Error = update.StoredError() // truncate now, so that a queued update holds little memory
 	switch {
 	case err != nil:
 	case req.GetPermanent():
@@ -280,7 +284,7 @@ func parseFail(req *fanfarev1.FailRequest) (backlog.ClaimUpdate, error) {
 
 func parseTaskFilter(req *fanfarev1.ListTasksRequest) (backlog.TaskFilter, error) {
 	filter := backlog.TaskFilter{Channel: req.GetChannel(), Group: req.GetGroup(), Limit: cmp.Or(int(req.GetPageSize()), defaultListPageSize)}
-	for state, value := range taskStates {
+	for state, value := range taskStateToProto {
 		if value == req.GetState() {
 			filter.State = state
 		}
@@ -298,7 +302,7 @@ func parseTaskFilter(req *fanfarev1.ListTasksRequest) (backlog.TaskFilter, error
 	return filter, checkUTF8(textField{"channel", filter.Channel}, textField{"group", filter.Group})
 }
 
-var taskStates = map[backlog.TaskState]fanfarev1.TaskState{
+var taskStateToProto = map[backlog.TaskState]fanfarev1.TaskState{
 	backlog.TaskWaiting:   fanfarev1.TaskState_TASK_STATE_WAITING,
 	backlog.TaskRunning:   fanfarev1.TaskState_TASK_STATE_RUNNING,
 	backlog.TaskCompleted: fanfarev1.TaskState_TASK_STATE_COMPLETED,
@@ -315,7 +319,7 @@ func taskProto(t *backlog.Task) *fanfarev1.Task {
 		ContentType: t.ContentType,
 		Headers:     t.Headers,
 		UniqueKey:   t.UniqueKey,
-		State:       taskStates[t.State],
+		State:       taskStateToProto[t.State],
 		Attempt:     uint32(t.Attempt),
 		MaxAttempts: uint32(t.MaxAttempts),
 		LastError:   t.LastError,

@@ -28,9 +28,9 @@ func startBehindProxy(t *testing.T, tune ...func(*committerConfig)) (s *Store, p
 	return s, proxy, url
 }
 
-// holdResponse calls publish, which must send the unique payload, and returns once the
-// server has committed it. The proxy withholds the response. Triggering on the payload
-// lets earlier pings and statement preparation through.
+// holdResponse calls publish, which must send payload, and returns once the server has
+// committed the frame. payload must be unique. The proxy withholds responses only after
+// it has seen payload, so earlier pings and statement preparation still succeed.
 func holdResponse(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payload string, publish func()) {
 	t.Helper()
 	sent := proxy.HoldReply(payload)
@@ -54,23 +54,23 @@ func TestPublish_ConnectionLostAfterCommit(t *testing.T) {
 	for round := range 5 {
 		scope := fmt.Sprint("s", round)
 		payload := "with a key in " + scope
-		var unkeyed, withKey, behind *pendingPublish
+		var unkeyedPublish, keyedPublish, queuedPublish *pendingPublish
 		holdResponse(t, proxy, admin, payload, func() {
-			withKey = submit(t.Context(), s, keyed(publication(scope, payload), "k"))
-			unkeyed = submit(t.Context(), s, publication(scope+" plain", "plain"))
+			keyedPublish = submit(t.Context(), s, keyed(publication(scope, payload), "k"))
+			unkeyedPublish = submit(t.Context(), s, publication(scope+" plain", "plain"))
 		})
-		behind = submit(t.Context(), s, publication(scope, "behind"))
+		queuedPublish = submit(t.Context(), s, publication(scope, "queued"))
 		proxy.Reset()
 		proxy.Restore()
-		withKeyOutcome := withKey.requireSuccess(t)
-		require.EqualValues(t, 1, withKeyOutcome.Position.Sequence)
-		require.EqualValues(t, 2, behind.requireSuccess(t).Position.Sequence)
+		keyedOutcome := keyedPublish.requireSuccess(t)
+		require.EqualValues(t, 1, keyedOutcome.Position.Sequence)
+		require.EqualValues(t, 2, queuedPublish.requireSuccess(t).Position.Sequence)
 		// The unkeyed frame was either in the lost transaction or in a later one.
-		_, err := unkeyed.wait(t)
+		_, err := unkeyedPublish.wait(t)
 		if err != nil {
 			require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 		}
-		require.Equal(t, []string{payload, "behind"}, storedPayloads(t, admin, scope))
+		require.Equal(t, []string{payload, "queued"}, storedPayloads(t, admin, scope))
 		require.LessOrEqual(t, len(storedPayloads(t, admin, scope+" plain")), 1)
 	}
 }
@@ -79,16 +79,16 @@ func TestPublish_TxTimeout(t *testing.T) {
 	t.Parallel()
 	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.TxTimeout = 2 * time.Second })
 	admin := pgtest.Dial(t, url)
-	var unkeyed *pendingPublish
-	holdResponse(t, proxy, admin, "response lost", func() { unkeyed = submit(t.Context(), s, publication("s", "response lost")) })
-	_, err := unkeyed.wait(t)
+	var unkeyedPublish *pendingPublish
+	holdResponse(t, proxy, admin, "response lost", func() { unkeyedPublish = submit(t.Context(), s, publication("s", "response lost")) })
+	_, err := unkeyedPublish.wait(t)
 	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 	proxy.Restore()
 	require.EqualValues(t, 2, publishEventually(t, s, publication("s", "next")).Position.Sequence)
 }
 
-// Cancellation during the commit yields an unknown outcome, which a keyed retry
-// resolves.
+// Canceling a publish during its commit yields an unknown outcome. A retry with the same
+// idempotency key then reveals that the frame was stored.
 func TestPublish_CancelDuringCommit(t *testing.T) {
 	t.Parallel()
 	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.TxTimeout = time.Hour })
@@ -122,7 +122,7 @@ func publishEventually(t *testing.T, s *Store, p backlog.Publication) backlog.Ou
 
 func TestPublish_ServerUnavailable(t *testing.T) {
 	t.Parallel()
-	for _, mode := range []string{"fast", "immediate"} {
+	for _, mode := range []string{"fast", "immediate"} { // PostgreSQL shutdown modes
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
 			server := pgtest.Start(t)
@@ -156,22 +156,22 @@ func TestPublish_AcknowledgedFramesSurviveCrash(t *testing.T) {
 	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	s := startStore(t, url)
 	mustPublish(t, s, publication("s", "0"))
-	var acked atomic.Uint64
-	running := make(chan error)
+	var lastAckedSequence atomic.Uint64
+	publisherDone := make(chan error)
 	go func() {
-		running <- publishConcurrently(t.Context(), 1, 1_000_000, func(ctx context.Context, _, _ int) error {
+		publisherDone <- publishConcurrently(t.Context(), 1, 1_000_000, func(ctx context.Context, _, _ int) error {
 			o, err := backlog.Publish(ctx, s, publication("s", "x"))
 			if err == nil {
-				acked.Store(o.Position.Sequence)
+				lastAckedSequence.Store(o.Position.Sequence)
 			}
 			return err
 		})
 	}()
-	testenv.Eventually(t, "50 acknowledged frames", func() bool { return acked.Load() > 50 })
+	testenv.Eventually(t, "50 acknowledged frames", func() bool { return lastAckedSequence.Load() > 50 })
 	server.Stop("immediate")
-	<-running //nolint:errcheck // expected to fail
+	<-publisherDone //nolint:errcheck // expected to fail
 	server.StartAgain()
-	require.GreaterOrEqual(t, uint64(len(storedPayloads(t, pgtest.Dial(t, url), "s"))), acked.Load())
+	require.GreaterOrEqual(t, uint64(len(storedPayloads(t, pgtest.Dial(t, url), "s"))), lastAckedSequence.Load())
 }
 
 // The store must drop its connections to a read-only server, such as a demoted primary.
@@ -198,9 +198,9 @@ func TestPublish_ConcurrentCancellations(t *testing.T) {
 	url := newSchema(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	ctx, cancel := context.WithCancel(t.Context())
-	canceled := make(chan error, 1)
+	canceledPublishersDone := make(chan error, 1)
 	go func() {
-		canceled <- publishConcurrently(ctx, 20, 1_000_000, func(ctx context.Context, caller, i int) error {
+		canceledPublishersDone <- publishConcurrently(ctx, 20, 1_000_000, func(ctx context.Context, caller, i int) error {
 			ctx, cancel := context.WithTimeout(ctx, time.Duration(i%4)*time.Millisecond)
 			defer cancel()
 			_, err := backlog.Publish(ctx, s, publication("canceled", "x"))
@@ -219,7 +219,7 @@ func TestPublish_ConcurrentCancellations(t *testing.T) {
 	})
 	assert.NoError(t, err)
 	cancel()
-	<-canceled //nolint:errcheck // expected to fail
+	<-canceledPublishersDone //nolint:errcheck // expected to fail
 	testenv.Eventually(t, "all sessions to be idle", func() bool {
 		return pgtest.Query[int](t, admin, `select count(*) from pg_stat_activity
 			where datname = current_database() and pid <> pg_backend_pid() and backend_type = 'client backend' and state <> 'idle'`) == 0
@@ -227,21 +227,22 @@ func TestPublish_ConcurrentCancellations(t *testing.T) {
 	testenv.Eventually(t, "the queue to drain", func() bool { return queuedBytes(s) == 0 })
 }
 
-// A prepared statement fails once after a migration changes its result type or a pooler
-// discards it. Callers must not notice.
+// A prepared statement fails once after a migration changes its result type, or after a
+// connection pooler discards the statement. The store must retry instead of returning
+// that error.
 func TestPublish_StaleStatements(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	conn := listen(t, s.Store, s.url)
 	n := 0
-	publish := func(when string) {
+	publish := func(stage string) {
 		t.Helper()
 		n++
 		mustPublish(t, s.Store, publication("s", fmt.Sprint(n)))
 		mustPublish(t, s.Store, ephemeral(publication("s", fmt.Sprint(n))))
-		require.NoError(t, publishBatch(t.Context(), s.Store, "x", "t", "u"), when)
-		require.NoError(t, closeStream(t.Context(), s.Store, "t"), when)
-		readAnnouncements(t, conn, 5)
+		require.NoError(t, publishBatch(t.Context(), s.Store, "x", "t", "u"), stage)
+		require.NoError(t, closeStream(t.Context(), s.Store, "t"), stage)
+		readAnnouncements(t, conn, 5) // 2 single frames, 2 batched frames and 1 close
 	}
 	publish("first use")
 	publish("cached statements")
@@ -314,8 +315,9 @@ func TestStore_DiskFull(t *testing.T) {
 	assert.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Channel: "full", Backlog: new(uint64(1))}))
 }
 
-// When the notification queue is full, every notifying COMMIT fails with 54000. Callers
-// must be able to distinguish that from an outage.
+// When the notification queue is full, a transaction that used NOTIFY fails at COMMIT
+// with SQLSTATE 54000 (program_limit_exceeded). Callers must be able to distinguish that
+// error from an outage.
 func TestPublish_NotificationQueueFull(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
@@ -330,18 +332,18 @@ func TestPublish_NotificationQueueFull(t *testing.T) {
 	s, app := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("s", "0"))
 
-	resume := fillQueue(t, url)
+	drainQueue := fillQueue(t, url)
 	for _, p := range []backlog.Publication{publication("s", "lost"), keyed(publication("s", "lost"), "k"), publication("new", "lost")} {
 		_, err := submit(t.Context(), s, p).wait(t)
 		require.ErrorIs(t, err, backlog.ErrNotificationQueueFull)
 	}
 	_, err := s.PublishBatch(t.Context(), []backlog.Publication{publication("s", "lost"), publication("t", "lost")})
 	require.ErrorIs(t, err, backlog.ErrNotificationQueueFull)
-	var pg *pgconn.PgError
+	var pgErr *pgconn.PgError
 	_, err = app.Exec(t.Context(), `select fanfare.publish('c', 's', 'lost')`)
-	require.ErrorAs(t, err, &pg)
-	require.Equal(t, codeProgramLimit, pg.Code)
-	resume()
+	require.ErrorAs(t, err, &pgErr)
+	require.Equal(t, codeProgramLimit, pgErr.Code)
+	drainQueue()
 
 	o := mustPublish(t, s, keyed(publication("s", "1"), "k"))
 	require.False(t, o.Duplicate)
@@ -350,38 +352,40 @@ func TestPublish_NotificationQueueFull(t *testing.T) {
 	require.Equal(t, 1, pgtest.Query[int](t, app, `select count(*) from fanfare.streams`))
 }
 
-// fillNotificationQueue fills the queue behind a listener that is idle in a transaction.
-// It checks that Diagnose reports the rising usage. resume terminates the listener.
-func fillNotificationQueue(t *testing.T, url string) (resume func()) {
-	blocker, flood := pgtest.Dial(t, url), pgtest.Dial(t, url)
-	pgtest.Exec(t, blocker, `listen flood`)
-	pgtest.Exec(t, blocker, `begin; select 1`)
-	doctor := DiagnoseConfig{Store: Config{URL: url}}
-	pgtest.Exec(t, flood, `select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 20) g`)
-	requireFinding(t, doctor, "notification-queue", VerdictWarn, "% full")
-	var pg *pgconn.PgError
+// fillNotificationQueue fills the notification queue, and checks that Diagnose reports
+// the rising usage. It leaves a listening session idle in a transaction, which keeps
+// PostgreSQL from removing notifications. drainQueue terminates that session.
+func fillNotificationQueue(t *testing.T, url string) (drainQueue func()) {
+	idleListener, notifier := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, idleListener, `listen flood`)
+	pgtest.Exec(t, idleListener, `begin; select 1`)
+	diagnoseConfig := DiagnoseConfig{Store: Config{URL: url}}
+	pgtest.Exec(t, notifier, `select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 20) g`)
+	requireFinding(t, diagnoseConfig, "notification-queue", VerdictWarn, "% full")
+	var pgErr *pgconn.PgError
 	// Fill with large payloads first, then top up the last page.
 	for _, bytes := range []int{7900, 1} {
 		var err error
 		for err == nil {
-			_, err = flood.Exec(t.Context(), `select pg_notify('flood', g || repeat('x', $1)) from generate_series(1, 20) g`, bytes)
+			_, err = notifier.Exec(t.Context(), `select pg_notify('flood', g || repeat('x', $1)) from generate_series(1, 20) g`, bytes)
 		}
-		require.ErrorAs(t, err, &pg)
-		require.Equal(t, codeProgramLimit, pg.Code)
+		require.ErrorAs(t, err, &pgErr)
+		require.Equal(t, codeProgramLimit, pgErr.Code)
 	}
-	requireFinding(t, doctor, "notification-queue", VerdictFail, "100.0% full")
+	requireFinding(t, diagnoseConfig, "notification-queue", VerdictFail, "100.0% full")
 	return func() {
-		pgtest.Exec(t, flood, `select pg_terminate_backend($1)`, blocker.PgConn().PID())
-		// Querying the usage triggers cleanup, as the listener's ping does.
+		pgtest.Exec(t, notifier, `select pg_terminate_backend($1)`, idleListener.PgConn().PID())
+		// Querying the usage also makes PostgreSQL clean up the queue. In production, the
+		// ping on Fanfare's LISTEN connection has the same effect.
 		testenv.Eventually(t, "the queue to drain", func() bool {
-			return pgtest.Query[float64](t, flood, `select pg_notification_queue_usage()`) == 0
+			return pgtest.Query[float64](t, notifier, `select pg_notification_queue_usage()`) == 0
 		})
 	}
 }
 
-// simulateFullQueue makes COMMIT fail with 54000. Before PostgreSQL 17 the real queue
-// has a fixed size of 8 GiB, too large for a test.
-func simulateFullQueue(t *testing.T, url string) (resume func()) {
+// simulateFullQueue makes COMMIT fail with SQLSTATE 54000. Before PostgreSQL 17 the real
+// queue has a fixed size of 8 GiB, too large for a test.
+func simulateFullQueue(t *testing.T, url string) (drainQueue func()) {
 	conn := pgtest.Dial(t, url)
 	pgtest.Exec(t, conn, `
 		create function queue_full() returns trigger language plpgsql as $$

@@ -12,13 +12,13 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Frame queries. The size column precedes the payload, so reading sizes touches no
-// overflow pages.
+// Frame queries. In a row, the size column precedes the payload, so the size queries do not
+// read the overflow pages in which SQLite stores large payloads.
 const (
 	newestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence desc limit ?3`
 	oldestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence limit ?3`
-	// framesSQL takes [stream_id, after, last] tuples. It has no ORDER BY because
-	// sorting would copy the payloads.
+	// framesSQL takes a JSON array of [stream_id, after, last] ranges. It has no ORDER
+	// BY, because SQLite would copy the payloads to sort them. readFrames sorts instead.
 	framesSQL = `select j.key, f.sequence, f.origin, f.created, f.content_type, f.event_type, f.headers, f.payload
 		from json_each(?1) j cross join channel_frames f
 		  on f.stream_id = j.value->>0 and f.sequence > j.value->>1 and f.sequence <= j.value->>2`
@@ -54,21 +54,22 @@ func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.Load
 func (s *Store) loadIndividually(ctx context.Context, snap *snapshot, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
 	var result backlog.LoadResult
 	for _, request := range requests {
-		one, err := s.load(ctx, snap, []backlog.LoadRequest{request})
+		streamResult, err := s.load(ctx, snap, []backlog.LoadRequest{request})
 		if isCorruption(err) {
 			request.MaxFrames = 0
-			one, err = s.load(ctx, snap, []backlog.LoadRequest{request})
+			streamResult, err = s.load(ctx, snap, []backlog.LoadRequest{request})
 		}
 		if err != nil {
 			return result, err
 		}
-		one.Streams = append(result.Streams, one.Streams...)
-		result = one
+		streamResult.Streams = append(result.Streams, streamResult.Streams...)
+		result = streamResult
 	}
 	return result, nil
 }
 
-// load uses a fixed number of queries, plus one per stream that exceeds its MaxBytes.
+// load reads the requested streams from snap. It uses a fixed number of queries, plus one
+// for each stream that stores more than its request's MaxBytes.
 func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
 	result := backlog.LoadResult{Streams: make([]backlog.Loaded, len(requests))}
 	names := make([]backlog.StreamName, len(requests))
@@ -86,7 +87,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	var ranges []frameRange
 	for i := range requests {
 		loaded := &result.Streams[i]
-		if loaded.Before.Sequence, err = snap.loadStart(ctx, &rows[i], &requests[i]); err != nil {
+		if loaded.Before.Sequence, err = snap.sequenceBeforeLoad(ctx, &rows[i], &requests[i]); err != nil {
 			return result, err
 		}
 		lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.Before})
@@ -114,8 +115,8 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	return result, nil
 }
 
-// loadStart returns the sequence just before the first frame to load.
-func (snap *snapshot) loadStart(ctx context.Context, row *epochRow, request *backlog.LoadRequest) (uint64, error) {
+// sequenceBeforeLoad returns the sequence just before the first frame to load.
+func (snap *snapshot) sequenceBeforeLoad(ctx context.Context, row *epochRow, request *backlog.LoadRequest) (uint64, error) {
 	maxFrames := int64(max(request.MaxFrames, 0))
 	after := max(bigint(request.After), row.floor, row.head-maxFrames)
 	if after >= row.head {
@@ -124,24 +125,24 @@ func (snap *snapshot) loadStart(ctx context.Context, row *epochRow, request *bac
 	if row.storedBytes <= int64(request.MaxBytes) {
 		return uint64(after), nil
 	}
-	last, err := snap.lastFitting(ctx, snap.statements.newestSizes, row.id, after, maxFrames, request.MaxBytes)
-	if err != nil || last == 0 {
+	oldestSequence, err := snap.lastSequenceWithin(ctx, snap.statements.newestSizes, row.id, after, maxFrames, request.MaxBytes)
+	if err != nil || oldestSequence == 0 {
 		return uint64(row.head), err
 	}
-	return uint64(last - 1), nil
+	return uint64(oldestSequence - 1), nil
 }
 
 // errStopScan ends snapshot.each early.
 var errStopScan = errors.New("stop scan")
 
-// lastFitting scans frame sizes in the statement's order and returns the last sequence
-// that fits in maxBytes. The first frame always fits. It returns 0 if there are no
-// frames.
-func (snap *snapshot) lastFitting(ctx context.Context, statement *sql.Stmt, id, after, maxFrames int64, maxBytes int) (int64, error) {
-	var last, sequence, size, bytes int64
-	err := snap.each(ctx, statement, []any{id, after, maxFrames}, []any{&sequence, &size}, func() error {
-		bytes += size
-		if last != 0 && bytes > int64(maxBytes) {
+// lastSequenceWithin adds up frame sizes in the statement's order, and returns the
+// sequence of the last frame that keeps the total within maxBytes. The first frame is
+// included whatever its size. The result is 0 if there are no frames.
+func (snap *snapshot) lastSequenceWithin(ctx context.Context, statement *sql.Stmt, streamID, after, maxFrames int64, maxBytes int) (int64, error) {
+	var last, sequence, size, totalBytes int64
+	err := snap.each(ctx, statement, []any{streamID, after, maxFrames}, []any{&sequence, &size}, func() error {
+		totalBytes += size
+		if last != 0 && totalBytes > int64(maxBytes) {
 			return errStopScan
 		}
 		last = sequence
@@ -163,19 +164,19 @@ type frameRange struct {
 
 // readFrames reads all ranges in one query.
 func (snap *snapshot) readFrames(ctx context.Context, ranges []frameRange) error {
-	var a queryBatch[*frameRange]
+	var batch queryBatch[*frameRange]
 	for i := range ranges {
 		if r := &ranges[i]; r.after < r.last {
-			a.add(r, r.row.id, r.after, r.last)
+			batch.add(r, r.row.id, r.after, r.last)
 		}
 	}
 	var row frameRow
-	err := eachInBatch(ctx, snap, snap.statements.frames, &a, row.columns(), func(r *frameRange) error {
+	err := eachInBatch(ctx, snap, snap.statements.frames, &batch, row.columns(), func(r *frameRange) error {
 		f, err := row.frame(r.row)
 		*r.frames = append(*r.frames, f)
 		return err
 	})
-	for _, r := range a.targets {
+	for _, r := range batch.targets {
 		slices.SortFunc(*r.frames, func(a, b backlog.Frame) int { return cmp.Compare(a.Position.Sequence, b.Position.Sequence) })
 	}
 	return err
@@ -220,7 +221,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 		return backlog.Page{}, err
 	}
 	var page backlog.Page
-	after := backlog.Position{Sequence: request.After.Sequence} // resolve fills in the stored epoch
+	after := backlog.Position{Sequence: request.After.Sequence} // resolveEpochs fills in the stored epoch
 	err := s.read(ctx, s.reads.limits.pages, "read a page", func(snap *snapshot) error {
 		row, lookups, err := s.findEpoch(ctx, snap, &request)
 		if err != nil {
@@ -272,7 +273,7 @@ func (snap *snapshot) framesAfter(ctx context.Context, row *epochRow, request *b
 	last := after + maxFrames
 	if row.storedBytes > int64(request.MaxBytes) {
 		var err error
-		if last, err = snap.lastFitting(ctx, snap.statements.oldestSizes, row.id, after, maxFrames, request.MaxBytes); err != nil {
+		if last, err = snap.lastSequenceWithin(ctx, snap.statements.oldestSizes, row.id, after, maxFrames, request.MaxBytes); err != nil {
 			return nil, err
 		}
 	}
@@ -331,7 +332,8 @@ func (s *Store) ListStreams(ctx context.Context, channel string, after backlog.S
 	err := s.read(ctx, s.reads.limits.loads, "list streams", func(snap *snapshot) (err error) {
 		statement, args := snap.statements.listAll, []any{after.Channel, after.Scope, limit}
 		if channel != "" {
-			// If the cursor precedes the channel, include the empty scope.
+			// If "after" is in an earlier channel, the third argument disables the scope
+			// comparison, so that the list starts at the first scope, even if it is empty.
 			statement, args = snap.statements.listChannel, []any{channel, after.Scope, after.Channel < channel, limit}
 		}
 		states, err = s.list(ctx, snap, statement, args)

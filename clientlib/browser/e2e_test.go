@@ -521,9 +521,9 @@ func TestModule_ConnectsToItsOwnServerBehindPrefix(t *testing.T) {
 		return remote.publish({...%s, payload: "last", seal: true});
 	})`, proxy.URL, lobbyJS))
 	for _, source := range []string{lobbyJS, `{url: () => "` + lobbyURL + `"}`, `{url: () => "/live` + lobbyURL + `"}`} {
-		page.Run(`got = []; subscription = remote.subscribe(` + source + `, {onframe: ({text}) => got.push(text), onclosed: ({sealed}) => got.push(sealed)})`)
-		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "got")
-		require.Equal(t, []any{"last", true}, browsertest.Eval[[]any](page, "got"), source)
+		page.Run(`frameTexts = []; subscription = remote.subscribe(` + source + `, {onframe: ({text}) => frameTexts.push(text), onclosed: ({sealed}) => frameTexts.push(sealed)})`)
+		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "frameTexts")
+		require.Equal(t, []any{"last", true}, browsertest.Eval[[]any](page, "frameTexts"), source)
 	}
 }
 
@@ -641,7 +641,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 		page.Navigate(allowed + "/?server=" + url.QueryEscape(f.url))
 		page.Wait("fanfare.js to load", "window.ready")
 		page.Run(fmt.Sprintf("subscribeWithClient(%s, {last: 1, server: %q, %s})", lobbyJS, f.url, options))
-		first := awaitPayloadsThrough(page, browsertest.Eval[string](page, "new Promise((f) => setInterval(() => got.length && f(got[0]), 10))"))
+		first := awaitPayloadsThrough(page, browsertest.Eval[string](page, "new Promise((f) => setInterval(() => frameTexts.length && f(frameTexts[0]), 10))"))
 		f.server.CloseClientConnections()
 		page.Wait("the disconnect", `events.includes("waiting")`, "events")
 		f.publish(name)
@@ -658,7 +658,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 	page.Wait("fanfare.js to load", "window.ready")
 	page.Run(fmt.Sprintf("subscribeWithClient(%s, {server: %q, credentials: 'include'})", lobbyJS, f.url))
 	page.Wait("repeated CORS failures", `events.filter((line) => line === "waiting").length > 2`, "events")
-	require.Empty(t, browsertest.Eval[[]string](page, "got"))
+	require.Empty(t, browsertest.Eval[[]string](page, "frameTexts"))
 }
 
 func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
@@ -703,7 +703,7 @@ func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	for n := range 30 {
 		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
 	}
-	page.Wait("one frame per stream", `new Set(got).size === 30`, "got")
+	page.Wait("one frame per stream", `new Set(frameTexts).size === 30`, "frameTexts")
 	f.awaitConnections(1)
 	require.Len(t, strings.Split(browsertest.Eval[string](page, "subscription.position"), ","), 30)
 }
@@ -816,16 +816,16 @@ func TestSubscribe_InSharedWorker(t *testing.T) {
 	var tabs []*browsertest.Page
 	for range 3 {
 		tab := chromium.Open(f.url)
-		tab.Run(`got = []; worker = new SharedWorker("/worker.js", {type: "module"});
+		tab.Run(`frameTexts = []; worker = new SharedWorker("/worker.js", {type: "module"});
 			worker.onerror = (event) => console.error(event.message);
-			worker.port.onmessage = ({data}) => got.push(data)`)
-		tab.Wait("the first frame", `got.at(-1) === "one"`)
+			worker.port.onmessage = ({data}) => frameTexts.push(data)`)
+		tab.Wait("the first frame", `frameTexts.at(-1) === "one"`)
 		tabs = append(tabs, tab)
 	}
 	f.publish("two")
 	for _, tab := range tabs {
-		tab.Wait("the second frame", `got.at(-1) === "two"`)
-		require.Equal(t, []string{"one", "two"}, browsertest.Eval[[]string](tab, "got"))
+		tab.Wait("the second frame", `frameTexts.at(-1) === "two"`)
+		require.Equal(t, []string{"one", "two"}, browsertest.Eval[[]string](tab, "frameTexts"))
 	}
 	f.awaitConnections(1)
 }

@@ -144,10 +144,10 @@ func (f *fixture) publish(payloads ...string) clientlib.Position {
 
 // awaitPayloadsThrough waits until the page has received the given final payload, and
 // returns every payload received so far. The page collects the payloads in its global
-// variable "got".
+// variable "frameTexts".
 func awaitPayloadsThrough(page *browsertest.Page, last string) []string {
-	page.Wait("the frame "+last, fmt.Sprintf("got.at(-1) === %q", last), "events")
-	return browsertest.Eval[[]string](page, "got")
+	page.Wait("the frame "+last, fmt.Sprintf("frameTexts.at(-1) === %q", last), "events")
+	return browsertest.Eval[[]string](page, "frameTexts")
 }
 
 // numbers returns the integers from first through last as strings.

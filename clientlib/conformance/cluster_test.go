@@ -23,12 +23,12 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// cluster is two fanfare processes that share a PostgreSQL database. Each keeps its
-// address across restarts.
+// cluster is two fanfare processes that share a PostgreSQL database. Each process keeps
+// its address across restarts.
 type cluster struct {
-	database string
-	flags    []string
-	replicas []*replica
+	databaseURL string
+	flags       []string
+	replicas    []*replica
 }
 
 type replica struct {
@@ -39,10 +39,10 @@ type replica struct {
 
 func newCluster(t *testing.T, flags ...string) *cluster {
 	t.Helper()
-	c := &cluster{database: pgtest.NewDatabase(t), flags: flags}
+	c := &cluster{databaseURL: pgtest.NewDatabase(t), flags: flags}
 	for range 2 {
 		address := pgtest.FreeAddress(t)
-		conn := clienttest.Connect(t, []string{address}, grpc.WithConnectParams(fastReconnect), grpc.WithPerRPCCredentials(bearer(signToken(t, time.Hour))))
+		conn := clienttest.Connect(t, []string{address}, grpc.WithConnectParams(fastReconnect), grpc.WithPerRPCCredentials(bearerToken(signToken(t, time.Hour))))
 		c.replicas = append(c.replicas, &replica{address: address, client: fanfarev1.NewFanfareServiceClient(conn)})
 	}
 	t.Cleanup(func() {
@@ -65,11 +65,11 @@ var fastReconnect = grpc.ConnectParams{
 	MinConnectTimeout: time.Second,
 }
 
-func (c *cluster) addresses() (all []string) {
+func (c *cluster) addresses() (addresses []string) {
 	for _, r := range c.replicas {
-		all = append(all, r.address)
+		addresses = append(addresses, r.address)
 	}
-	return all
+	return addresses
 }
 
 // start starts any stopped replicas. They keep running after test t ends.
@@ -79,7 +79,7 @@ func (c *cluster) start(t *testing.T) {
 		if r.process != nil {
 			continue
 		}
-		args := []string{"serve", "--store", c.database, "--grpc", r.address, "--http", "off", "--drain-delay", "200ms", "--replicas", "2"}
+		args := []string{"serve", "--store", c.databaseURL, "--grpc", r.address, "--http", "off", "--drain-delay", "200ms", "--replicas", "2"}
 		var err error
 		r.process, err = servicetest.StartProcess(servicetest.Command(t, append(args, c.flags...)...))
 		require.NoError(t, err)
@@ -94,18 +94,19 @@ func (c *cluster) selectReplicas(t *testing.T, step replicaStep, channel string)
 	if step.All {
 		return c.running()
 	}
-	// A replica may briefly still count the temporary subscription that the runner opened to
-	// check for lag (see runner.awaitReplicas).
-	var serving []*replica
+	// Find the replica to which the client under test is subscribed. Poll, because
+	// another replica may briefly count a subscriber too: runner.awaitReplicas opens
+	// temporary subscriptions.
+	var servingReplicas []*replica
 	testenv.Eventually(t, "exactly one replica to serve scope "+step.Serving, func() bool {
-		serving = slices.DeleteFunc(c.running(), func(r *replica) bool {
-			got, err := r.client.GetStream(clienttest.Context(t), &fanfarev1.GetStreamRequest{Channel: channel, Scope: step.Serving}, grpc.WaitForReady(true))
+		servingReplicas = slices.DeleteFunc(c.running(), func(r *replica) bool {
+			response, err := r.client.GetStream(clienttest.Context(t), &fanfarev1.GetStreamRequest{Channel: channel, Scope: step.Serving}, grpc.WaitForReady(true))
 			require.NoError(t, err)
-			return got.GetStream().GetSubscribers() == 0
+			return response.GetStream().GetSubscribers() == 0
 		})
-		return len(serving) == 1
+		return len(servingReplicas) == 1
 	})
-	return serving
+	return servingReplicas
 }
 
 func (c *cluster) running() (running []*replica) {
@@ -138,7 +139,8 @@ func (c *cluster) drain(t *testing.T, replicas []*replica) {
 
 const jwtSecret = "conformance-suite-jwt-signing-secret"
 
-// authFlags makes a server require tokens, with no leeway after expiry.
+// authFlags returns flags that make a server require tokens and reject them as soon as they
+// expire.
 func authFlags(t *testing.T) []string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "secret")
@@ -149,22 +151,23 @@ func authFlags(t *testing.T) []string {
 // signToken returns a token with all permissions.
 func signToken(t *testing.T, lifetime time.Duration) string {
 	t.Helper()
-	everything := []map[string]string{{"channel": "*", "scope": "*"}}
-	signed, err := jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
+	allStreams := []map[string]string{{"channel": "*", "scope": "*"}}
+	token, err := jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
 		"exp":     time.Now().Add(lifetime).Unix(),
-		"fanfare": map[string]any{"subscribe": everything, "publish": everything, "admin": true},
+		"fanfare": map[string]any{"subscribe": allStreams, "publish": allStreams, "admin": true},
 	}).SignedString([]byte(jwtSecret))
 	require.NoError(t, err)
-	return signed
+	return token
 }
 
-// bearer authenticates the runner's own RPCs.
-type bearer string
+// bearerToken authenticates the RPCs that the test runner makes directly, without the
+// client under test.
+type bearerToken string
 
 // GetRequestMetadata implements credentials.PerRPCCredentials.
-func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+func (b bearerToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	return map[string]string{"authorization": "Bearer " + string(b)}, nil
 }
 
 // RequireTransportSecurity implements credentials.PerRPCCredentials.
-func (b bearer) RequireTransportSecurity() bool { return false }
+func (b bearerToken) RequireTransportSecurity() bool { return false }

@@ -1,8 +1,9 @@
-"""Publishes to a chat room and follows it.
+"""Publishes a message to a chat room, or prints the room's messages as they arrive.
 
     python3 example.py follow ROOM [POSITION]   print messages until Ctrl-C
     python3 example.py say ROOM TEXT...         publish a message
 
+"follow" prints its position when it exits. Pass that as POSITION to resume from there.
 FANFARE_SERVER is a comma-separated list of servers (default 127.0.0.1:7420).
 """
 

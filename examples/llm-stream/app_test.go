@@ -21,6 +21,8 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(browsertest.Run(postgresMain{m})) }
 
+// postgresMain lets browsertest.Run wrap pgtest.Run, so that the tests have both a
+// browser and PostgreSQL.
 type postgresMain struct{ m *testing.M }
 
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
@@ -30,66 +32,68 @@ func TestAnswer_CompleteAfterReloadCrashAndSeal(t *testing.T) {
 	kill := d.startFanfare()
 	d.startBackend()
 	browser := browsertest.Start(t)
-	live := browser.Open("http://" + d.pageAddr)
-	live.Click("button")
+	firstPage := browser.Open("http://" + d.pageAddr)
+	firstPage.Click("button")
 	d.generate(1000)
-	awaitStatus(live, "Streaming", 1000)
-	answerURL := browsertest.Eval[string](live, "location.href")
+	awaitStatus(firstPage, "Streaming", 1000)
+	answerURL := browsertest.Eval[string](firstPage, "location.href")
 
-	// The reload needs more than the default backlog.
-	reloaded := browser.Open(answerURL)
+	// The reloaded page must replay 2,000 tokens, which is more than the default backlog of
+	// 1,000 frames.
+	reloadedPage := browser.Open(answerURL)
 	d.generate(1000)
-	awaitStatus(reloaded, "Streaming", 2000)
-	reloaded.Reload()
-	awaitStatus(reloaded, "Streaming", 2000)
+	awaitStatus(reloadedPage, "Streaming", 2000)
+	reloadedPage.Reload()
+	awaitStatus(reloadedPage, "Streaming", 2000)
 
 	// The model produces tokens before, during and after the outage.
 	d.generate(1000)
-	live.Wait("more tokens", tokenCount+" > 2000")
+	firstPage.Wait("more tokens", tokenCountJS+" > 2000")
 	kill()
 	d.generate(1000)
-	live.Wait("the outage", status+" === 'Reconnecting'", status)
+	firstPage.Wait("the outage", statusJS+" === 'Reconnecting'", statusJS)
 	kill = d.startFanfare()
-	awaitStatus(live, "Streaming", 4000)
+	awaitStatus(firstPage, "Streaming", 4000)
 	d.generate(1000)
-	for _, page := range []*browsertest.Page{live, reloaded} {
+	for _, page := range []*browsertest.Page{firstPage, reloadedPage} {
 		page.Allow(`net::ERR_|status of 503`)
 		d.requireComplete(page)
 	}
 
 	kill()
 	d.restartAfterGracePeriod()
-	late := browser.Open(answerURL)
-	d.requireComplete(late)
-	d.requireStaysEnded(late)
+	pageAfterSeal := browser.Open(answerURL)
+	d.requireComplete(pageAfterSeal)
+	d.requireNoReconnect(pageAfterSeal)
 
-	require.NoError(t, d.model.Close())
-	late.Click("button")
-	awaitStatus(late, "Generation failed", 0)
-	late.Navigate(answerURL + "-unknown")
-	awaitStatus(late, "Answer not found", 0)
+	// Closing stdin makes the next generation fail.
+	require.NoError(t, d.backendStdin.Close())
+	pageAfterSeal.Click("button")
+	awaitStatus(pageAfterSeal, "Generation failed", 0)
+	pageAfterSeal.Navigate(answerURL + "-unknown")
+	awaitStatus(pageAfterSeal, "Answer not found", 0)
 }
 
 const (
-	status     = `document.getElementById('status').textContent`
-	tokenCount = `Number(document.getElementById('count').textContent)`
+	statusJS     = `document.getElementById('status').textContent`
+	tokenCountJS = `Number(document.getElementById('count').textContent)`
 )
 
 func awaitStatus(page *browsertest.Page, want string, tokens int) {
-	page.Wait("the status", fmt.Sprintf("%s === %q && %s === %d", status, want, tokenCount, tokens), status, tokenCount)
+	page.Wait("the status", fmt.Sprintf("%s === %q && %s === %d", statusJS, want, tokenCountJS, tokens), statusJS, tokenCountJS)
 }
 
 // demo runs Fanfare on PostgreSQL and the backend through testdata/backend.py.
 type demo struct {
-	t                            *testing.T
-	binary, database, transcript string
-	pageAddr, httpAddr, grpcAddr string
-	model                        io.WriteCloser // the backend's stdin
+	t                                *testing.T
+	binary, database, transcriptPath string
+	pageAddr, httpAddr, grpcAddr     string
+	backendStdin                     io.WriteCloser // each line makes the fake model produce 1,000 tokens
 }
 
 func newDemo(t *testing.T) *demo {
 	return &demo{
-		t: t, binary: testenv.Build(t, "cmd/fanfare"), database: pgtest.NewDatabase(t), transcript: filepath.Join(t.TempDir(), "transcript"),
+		t: t, binary: testenv.Build(t, "cmd/fanfare"), database: pgtest.NewDatabase(t), transcriptPath: filepath.Join(t.TempDir(), "transcript"),
 		pageAddr: pgtest.FreeAddress(t), httpAddr: pgtest.FreeAddress(t), grpcAddr: pgtest.FreeAddress(t),
 	}
 }
@@ -117,26 +121,27 @@ func (d *demo) startFanfare() (kill func()) {
 }
 
 func (d *demo) startBackend() {
-	// The first run installs the dependencies, which must not count as startup time.
+	// python.sh installs the dependencies on its first run. Run it once now, so that the
+	// installation does not count against the startup timeout of the backend.
 	const python = "../../clientlib/python/python.sh"
 	output, err := exec.Command(python, "--version").CombinedOutput()
 	require.NoError(d.t, err, "%s", output)
 
 	_, port, _ := strings.Cut(d.pageAddr, ":")
-	command := exec.Command(python, "testdata/backend.py", d.transcript, "--port", port, "--grpc", d.grpcAddr, "--http", d.httpAddr)
-	d.model, err = command.StdinPipe()
+	command := exec.Command(python, "testdata/backend.py", d.transcriptPath, "--port", port, "--grpc", d.grpcAddr, "--http", d.httpAddr)
+	d.backendStdin, err = command.StdinPipe()
 	require.NoError(d.t, err)
 	d.start(command, "http://"+d.pageAddr)
 }
 
 // generate lets the model produce more tokens, in multiples of 1,000. It does not wait.
 func (d *demo) generate(tokens int) {
-	_, err := io.WriteString(d.model, strings.Repeat("\n", tokens/1000))
+	_, err := io.WriteString(d.backendStdin, strings.Repeat("\n", tokens/1000))
 	require.NoError(d.t, err)
 }
 
 func (d *demo) generatedText() string {
-	text, err := os.ReadFile(d.transcript)
+	text, err := os.ReadFile(d.transcriptPath)
 	require.NoError(d.t, err)
 	return string(text)
 }
@@ -148,8 +153,10 @@ func (d *demo) requireComplete(page *browsertest.Page) {
 	page.Wait("the end of the subscription", `document.body.dataset.connection === 'ended'`)
 }
 
-// restartAfterGracePeriod shortens the grace period, starts a server with an empty cache,
-// and waits until its janitor has emptied a stream that was closed after the seal.
+// restartAfterGracePeriod starts a new server, whose cache is empty, and waits until its
+// janitor (the retention job) has run. The sealed answer must survive that run. To detect
+// the run, it shortens the grace period for which discarded frames are kept, closes a marker
+// stream, and waits for the marker's frame to be deleted.
 func (d *demo) restartAfterGracePeriod() {
 	conn := pgtest.Dial(d.t, d.database)
 	pgtest.Exec(d.t, conn, `update fanfare.settings set grace = '1 millisecond'`)
@@ -160,10 +167,10 @@ func (d *demo) restartAfterGracePeriod() {
 	})
 }
 
-// requireStaysEnded checks that clients stop reconnecting to a sealed stream. It opens a
+// requireNoReconnect checks that clients stop reconnecting to a sealed stream. It opens a
 // plain EventSource, which must read the answer and close after one reconnect delay.
 // Meanwhile, the page's own subscription must not reconnect.
-func (d *demo) requireStaysEnded(page *browsertest.Page) {
+func (d *demo) requireNoReconnect(page *browsertest.Page) {
 	page.Run(fmt.Sprintf(`{
 		window.seen = { text: '', opens: 0, stateChanges: 0 };
 		new MutationObserver(() => seen.stateChanges++).observe(document.body, { attributeFilter: ['data-connection'] });

@@ -11,11 +11,13 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// A connection is anonymous until it presents a valid token. Each attack opens enough
+// anonymous connections to exceed the limit on their number or on their memory.
 func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 	t.Parallel()
 	for name, attack := range map[string]struct {
-		data, limit string
-		conns       int
+		data, wantLimit string
+		conns           int
 	}{
 		"idle":           {"", "connections", maxAnonymousConns},
 		"partial header": {http1PartialHeader + strings.Repeat("x", maxHeaderBytes), "memory", 100},
@@ -24,25 +26,29 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newAuthFixtureOn(t, listenInMemory(t))
-				events := openEventStream(t, http1Client, f.url+"/v1/streams/c/room-1", withToken(f.readerToken))
-				oldest := dialRaw(t, f.url, attack.data)
+				authenticatedStream := openEventStream(t, http1Client, f.url+"/v1/streams/c/room-1", withToken(f.readerToken))
+				oldestConn := dialRaw(t, f.url, attack.data)
 				time.Sleep(2 * time.Second) // new connections are protected from eviction for this long
 				for range attack.conns {
 					dialRaw(t, f.url, attack.data)
 				}
-				// Without an age difference, the requests below would tie with the attack for eviction.
+				// Eviction goes by age, so make the attacking connections older than the
+				// requests below.
 				time.Sleep(100 * time.Millisecond)
-				f.awaitLog(t, "limit=http_anonymous_"+attack.limit)
-				require.NoError(t, oldest.SetDeadline(time.Now().Add(time.Millisecond)))
-				require.True(t, closedByServer(oldest))
+				f.awaitLog(t, "limit=http_anonymous_"+attack.wantLimit)
+				require.NoError(t, oldestConn.SetDeadline(time.Now().Add(time.Millisecond)))
+				require.True(t, closedByServer(oldestConn))
 				require.Equal(t, 200, get(t, f.url+"/livez").status)
 				f.publishAsWriter(t, "marker")
-				require.Equal(t, "marker", events.nextFrame())
+				require.Equal(t, "marker", authenticatedStream.nextFrame())
 			})
 		})
 	}
 }
 
+// Each anonymous request counts as requestCost bytes against maxAnonymousMemory. This
+// test makes enough sequential requests to exceed that limit unless completed requests
+// stop counting.
 func TestAnonymousListener_ReleasesCompletedRequests(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

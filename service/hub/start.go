@@ -26,8 +26,8 @@ const (
 	startLive
 	startAfter
 	startLast
-	// startAfterSequence is a startLast whose sequence is known but whose epoch needs a
-	// second load.
+	// startAfterSequence replaces startLast if a first load (a call to Reader.Load) found
+	// the sequence to start after, but not its epoch. A second load looks up the epoch.
 	startAfterSequence
 )
 
@@ -50,13 +50,12 @@ func Last(n uint64) Start {
 }
 
 // afterSequence starts after a sequence in the current stream epoch, or with the oldest
-// frame if that row was trimmed.
+// frame if the frame at that sequence was trimmed.
 func afterSequence(sequence uint64) Start {
 	return Start{kind: startAfterSequence, countOrSequence: sequence}
 }
 
-// sequenceToVerify returns the sequence whose position a load (a call to Reader.Load)
-// must look up, if any.
+// sequenceToVerify returns the sequence whose position a load must look up, if any.
 func (s Start) sequenceToVerify() (uint64, bool) {
 	switch s.kind {
 	case startAfter:
@@ -76,23 +75,26 @@ type StartResult struct {
 	Gap *Gap
 	// Resumed is true if the start was a position and delivery continues from it.
 	Resumed bool
-	// WaitsForEpoch is true if delivery begins with the next stream epoch, because the stream
-	// does not exist, or is closed and the start is not in the closed epoch. After is
-	// then zero.
+	// WaitsForEpoch is true if delivery begins only when the stream is created or
+	// reopened. That is the case if the stream does not exist, or if it is closed and the
+	// start is not a position in the closed epoch. After is then zero.
 	WaitsForEpoch bool
-	// Unverified, if nonzero, is a sequence whose position the load did not include.
-	// Load again with it in LoadRequest.Verify. This happens only for [Last].
+	// Unverified, if nonzero, is a sequence whose position the load did not include. The
+	// caller must add this sequence to LoadRequest.Verify and load again. This happens
+	// only for [Last].
 	Unverified uint64
 }
 
-// ResolveStart decides where delivery begins. The load must have verified the start's
-// position, and must have started after the subscriber's request.
+// ResolveStart decides where delivery begins. The load must have started after the
+// subscriber's request. If start is a position, its sequence must have been included in
+// LoadRequest.Verify.
 //
-// A position is valid if the row at its sequence has the same epoch. A position's epoch
-// does not reveal its stream epoch, so without such a row the Gap's reason is a best
-// guess: GapAhead above the head and GapTrimmed below the backlog. If the stream was
-// ever closed and the epoch matches neither end of the backlog, the reason is
-// GapEpochChanged.
+// A position is valid if the stored frame with that sequence has the same epoch. If no
+// such frame is stored, there is no way to tell whether the position belongs to the
+// current stream epoch, so the Gap's reason is a best guess. It is GapAhead for a
+// position beyond the head, and GapTrimmed for a position before the backlog. However, if
+// the stream was ever closed and the position's epoch matches neither end of the backlog,
+// the reason is GapEpochChanged.
 func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	if start.kind == startAfter {
 		return resolvePosition(start.position, loaded)
@@ -157,20 +159,20 @@ func resolveZeroPosition(state backlog.StreamState) StartResult {
 // gapReasonFor reports whether resuming after p requires a Gap, and why.
 func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 	state := loaded.State
-	// In a stream that was closed before, an unknown epoch is probably an earlier one.
+	// If the stream was ever closed, an unknown epoch probably dates from before a close.
 	unknownEpoch := state.EverClosed && p.Epoch != state.Head.Epoch && p.Epoch != state.Base.Epoch
-	below := p.Sequence < state.Base.Sequence
-	at := positionIn(loaded, p.Sequence)
+	beforeBacklog := p.Sequence < state.Base.Sequence
+	storedPosition := positionIn(loaded, p.Sequence)
 	switch {
 	case p.Sequence > state.Head.Sequence && unknownEpoch:
 		return GapEpochChanged, true
 	case p.Sequence > state.Head.Sequence:
 		return GapAhead, true
-	case at.Epoch == 0 && below && !unknownEpoch:
+	case storedPosition.Epoch == 0 && beforeBacklog && !unknownEpoch:
 		return GapTrimmed, true
-	case at.Epoch == 0 || at.Epoch != p.Epoch:
+	case storedPosition.Epoch == 0 || storedPosition.Epoch != p.Epoch:
 		return GapEpochChanged, true
-	case below:
+	case beforeBacklog:
 		return GapTrimmed, true
 	default:
 		return 0, false
@@ -180,22 +182,22 @@ func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 // gapResult returns a StartResult with a Gap. Delivery continues at the start of the
 // backlog or, if waitsForEpoch is true, with the next stream epoch.
 func gapResult(reason GapReason, requested backlog.Position, state backlog.StreamState, waitsForEpoch bool) StartResult {
-	v := StartResult{WaitsForEpoch: waitsForEpoch}
+	result := StartResult{WaitsForEpoch: waitsForEpoch}
 	if !waitsForEpoch {
-		v.After = state.Base
+		result.After = state.Base
 	}
-	v.Gap = &Gap{
+	result.Gap = &Gap{
 		Reason:      reason,
 		Requested:   requested,
 		Oldest:      oldestReplayable(state, waitsForEpoch),
 		Head:        state.Head,
-		ResumeAfter: v.After,
+		ResumeAfter: result.After,
 	}
-	return v
+	return result
 }
 
-// oldestReplayable returns the oldest sequence that a subscription may replay. One that
-// waits for the next stream epoch replays nothing.
+// oldestReplayable returns the oldest sequence that a subscription may replay. A
+// subscription that waits for the next stream epoch replays nothing.
 func oldestReplayable(state backlog.StreamState, waitsForEpoch bool) uint64 {
 	if waitsForEpoch {
 		return state.Head.Sequence + 1
@@ -203,8 +205,8 @@ func oldestReplayable(state backlog.StreamState, waitsForEpoch bool) uint64 {
 	return state.Base.Sequence + 1
 }
 
-// positionIn looks up a sequence in a load. The result's epoch is 0 if the load does not
-// include it.
+// positionIn returns the position that a load found for a sequence. Its epoch is 0 if the
+// load does not include the sequence.
 func positionIn(loaded backlog.Loaded, sequence uint64) backlog.Position {
 	for _, p := range [...]backlog.Position{loaded.State.Head, loaded.State.Base, loaded.Before} {
 		if p.Sequence == sequence && p.Epoch != 0 {
@@ -215,13 +217,14 @@ func positionIn(loaded backlog.Loaded, sequence uint64) backlog.Position {
 	if n := uint64(len(loaded.Frames)); sequence >= first && sequence-first < n {
 		return loaded.Frames[sequence-first].Position
 	}
-	v := loaded.Verified
-	// Verified is in request order. The hub sorts its requests, but other callers of
-	// ResolveStart may not.
-	if i := sort.Search(len(v), func(i int) bool { return v[i].Sequence >= sequence }); i < len(v) && v[i].Sequence == sequence {
-		return v[i]
+	verified := loaded.Verified
+	// Verified has the order of LoadRequest.Verify. The hub sorts that list, so try a
+	// binary search first. Fall back to a linear search for other callers of
+	// ResolveStart.
+	if i := sort.Search(len(verified), func(i int) bool { return verified[i].Sequence >= sequence }); i < len(verified) && verified[i].Sequence == sequence {
+		return verified[i]
 	}
-	for _, p := range v {
+	for _, p := range verified {
 		if p.Sequence == sequence {
 			return p
 		}
@@ -277,17 +280,19 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 	return target
 }
 
-// resolveStartsLocked sets the cursors of the subscriptions that a load was made for. If
-// some loaded frames are withheld from the tail until their announcements arrive, the
-// subscriptions wait for those announcements too. Without a listen session none will
-// arrive, so the subscriptions wait for another load.
-func (s *stream) resolveStartsLocked(starts []*pendingStart, l backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
-	withheld := s.isBehindLocked(l)
+// resolveStartsLocked sets the cursors of the subscriptions that were waiting for a load.
+//
+// The hub may keep some loaded frames out of the tail until their announcements arrive.
+// The subscriptions must then wait for those announcements too. If the bus is
+// disconnected, no announcements will arrive, so the subscriptions wait for another load
+// instead.
+func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
+	withheld := s.isBehindLocked(loaded)
 	canDefer := withheld && !s.hub.disconnected.Load()
 	for _, p := range starts {
-		res := ResolveStart(p.start, l)
+		res := ResolveStart(p.start, loaded)
 		if res.Unverified != 0 {
-			// The load omits the frames that are already in the tail.
+			// The load omits the frames that are already in the tail, so look there.
 			after, ok := s.current.positionAt(res.Unverified)
 			if !ok {
 				p.start = afterSequence(res.Unverified)
@@ -298,11 +303,11 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, l backlog.Loaded, s
 		}
 		switch {
 		case canDefer:
-			s.deferred = append(s.deferred, deferredStart{p, res, l.State, s.current, sessionID})
+			s.deferred = append(s.deferred, deferredStart{p, res, loaded.State, s.current, sessionID})
 		case withheld:
 			s.pending = append(s.pending, p)
 		default:
-			p.placeLocked(s.placementForLocked(res, l.State), hooks)
+			p.placeLocked(s.placementForLocked(res, loaded.State), hooks)
 		}
 	}
 }
@@ -328,10 +333,10 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 	hooks.add(p.sub)
 }
 
-// failLoadLocked ends the new subscriptions of a failed load, and reports whether any
-// subscription is left to retry. Established subscriptions always retry. New ones retry
-// ErrOriginMismatch until their deadline, since it clears once the store has
-// reconnected.
+// failLoadLocked handles the subscriptions that were waiting for a load that failed, and
+// reports whether any subscription is left to retry. Established subscriptions always
+// retry. New subscriptions end with err, unless it is ErrOriginMismatch. That error stops
+// once the store has reconnected, so they retry until their deadline.
 func (s *stream) failLoadLocked(starts []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {
 	now := time.Now()
 	for _, p := range starts {

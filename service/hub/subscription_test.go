@@ -17,8 +17,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// A single frame races with Subscribe. Steady traffic would hide a lost wake-up or
-// frame, because the next frame would repair it.
+// In each round, a single publish races with Subscribe. Steady traffic would hide a lost
+// wake-up, because the next frame would wake the subscription and cause the missed frame
+// to be delivered too.
 func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
 	t.Parallel()
 	rounds := 1000
@@ -28,13 +29,13 @@ func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
 	fx := newFixture(t, Config{})
 	for i := range rounds {
 		name := streamName(i % 50)
-		before := fx.store.head(name)
-		start := []Start{Oldest(), Live(), Last(1), After(before)}[i%4]
-		published := make(chan struct{})
+		headBefore := fx.store.head(name)
+		start := []Start{Oldest(), Live(), Last(1), After(headBefore)}[i%4]
+		publishDone := make(chan struct{})
 		payload := fmt.Sprint("round ", i)
 		delay := time.Duration(rand.IntN(300)) * time.Microsecond
 		go func() {
-			defer close(published)
+			defer close(publishDone)
 			time.Sleep(delay)
 			if i%3 == 0 {
 				fx.bus.publishPointer(name, payload)
@@ -43,10 +44,10 @@ func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
 			}
 		}()
 		s := fx.subscribe(name, start)
-		acked := fx.store.head(name)
-		<-published
-		if start.kind == startLive && acked != before {
-			// The frame may predate the subscription.
+		headAfterSubscribe := fx.store.head(name)
+		<-publishDone
+		if start.kind == startLive && headAfterSubscribe != headBefore {
+			// The frame may predate the subscription, in which case Live does not deliver it.
 			s.sub.Close()
 			continue
 		}
@@ -94,9 +95,9 @@ func TestSubscription_CatchesUpAfterStall(t *testing.T) {
 		s.expectCaughtUp()
 		fx.publishMany(orders, 0, n)
 		s.readFrames(n / 3)
-		rest := fx.subscribe(orders, After(s.position))
-		first := len(s.durable)
-		expectPayloads(t, rest.readFrames(n-first), durablePayloads(first, n-first))
+		resumedSub := fx.subscribe(orders, After(s.position))
+		readCount := len(s.durable)
+		expectPayloads(t, resumedSub.readFrames(n-readCount), durablePayloads(readCount, n-readCount))
 		expectPayloads(t, s.readFrames(n), durablePayloads(0, n))
 		s.expectIdle()
 	})
@@ -105,12 +106,12 @@ func TestSubscription_CatchesUpAfterStall(t *testing.T) {
 func TestSubscription_LiveMatchesReplay(t *testing.T) {
 	fx := newFixture(t, Config{})
 	fx.store.backlogLimit = 3000
-	var live []*subscriber
+	var liveSubs []*subscriber
 	for range 7 {
-		live = append(live, fx.subscribe(orders, Live()))
+		liveSubs = append(liveSubs, fx.subscribe(orders, Live()))
 	}
 	go fx.publishMany(orders, 0, 3000)
-	for _, s := range live {
+	for _, s := range liveSubs {
 		expectPayloads(t, s.readFrames(3000), durablePayloads(0, 3000))
 	}
 	for range 2 {
@@ -121,16 +122,16 @@ func TestSubscription_LiveMatchesReplay(t *testing.T) {
 
 func TestSubscription_ConcurrentClose(t *testing.T) {
 	t.Parallel()
-	const rounds, closing = 100, 10
+	const rounds, subsPerRound = 100, 10
 	fx := newFixture(t, Config{TailFrames: 64, Linger: time.Millisecond})
 	fx.store.backlogLimit = 1 << 20
-	open := fx.subscribe(orders, Live())
-	published, seen := 0, 0
+	longLivedSub := fx.subscribe(orders, Live())
+	publishedCount, checkedCount := 0, 0
 	for range rounds {
 		var group errgroup.Group
 		var wakes atomic.Int64
 		var subs []*Subscription
-		for i := range closing {
+		for i := range subsPerRound {
 			sub := fx.subscribe(orders, []Start{Live(), Last(10), Last(200)}[i%3]).sub
 			sub.SetWake(func() { wakes.Add(1) })
 			subs = append(subs, sub)
@@ -162,16 +163,16 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 				fx.bus.publishEphemeral(orders, "e")
 				continue
 			}
-			fx.publishMany(orders, published, 1)
-			published++
+			fx.publishMany(orders, publishedCount, 1)
+			publishedCount++
 		}
 		require.NoError(t, group.Wait())
-		expectPayloads(t, open.readFrames(published)[seen:], durablePayloads(seen, published-seen))
-		seen = published
+		expectPayloads(t, longLivedSub.readFrames(publishedCount)[checkedCount:], durablePayloads(checkedCount, publishedCount-checkedCount))
+		checkedCount = publishedCount
 	}
 	require.Equal(t, 1, fx.hub.Subscribers(orders))
 	s := fx.hub.lookupStream(orders)
-	// A page read may still be in flight.
+	// Poll, because a page read for a closed subscription may still be in flight.
 	testenv.Eventually(t, "only the open subscription remains", func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -179,16 +180,18 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 	})
 }
 
+// TryNotice delivers notices but no frames. When a frame is next, the subscription is
+// paused until the caller reads frames again.
 func TestSubscription_TryNotice(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
 		fx.publishMany(name, 0, 3)
 		var wakes atomic.Int64
-		woken := func() int64 { return wakes.Load() }
+		wakeCount := func() int64 { return wakes.Load() }
 		sub := fx.hub.Subscribe(name, Live())
 		defer sub.Close()
 		sub.SetWake(func() { wakes.Add(1) })
-		notice := func() (n Notice) {
+		nextNotice := func() (n Notice) {
 			t.Helper()
 			testenv.Eventually(t, "there is a notice", func() bool {
 				d, ok, err := sub.TryNotice()
@@ -198,37 +201,39 @@ func TestSubscription_TryNotice(t *testing.T) {
 			})
 			return n
 		}
-		require.IsType(t, Subscribed{}, notice())
-		require.IsType(t, CaughtUp{}, notice())
+		require.IsType(t, Subscribed{}, nextNotice())
+		require.IsType(t, CaughtUp{}, nextNotice())
 		expectNoNotice(t, sub)
 		fx.bus.publish(name, "3")
 		expectNoNotice(t, sub)
-		before := woken()
+		wakesBefore := wakeCount()
 		for i := range 10 { // more than the tail holds
 			fx.bus.publish(name, fmt.Sprint(4+i))
 			expectNoNotice(t, sub)
 		}
-		require.Equal(t, before, woken(), "durable frames must not wake a paused subscription")
+		require.Equal(t, wakesBefore, wakeCount(), "durable frames must not wake a paused subscription")
 		// Resuming delivers all 11 frames.
-		member := &subscriber{fixture: fx, name: name, sub: sub, position: sub.Position()}
-		member.readOneByOne(11)
+		reader := &subscriber{fixture: fx, name: name, sub: sub, position: sub.Position()}
+		reader.readOneByOne(11)
 		expectNoNotice(t, sub)
 		fx.bus.publishEphemeral(name, "e")
 		expectNoNotice(t, sub)
-		before = woken()
+		wakesBefore = wakeCount()
 		for i := range 3 {
 			fx.bus.publishEphemeral(name, fmt.Sprint("e", i))
 			expectNoNotice(t, sub)
 		}
-		require.Equal(t, before, woken(), "nothing was evicted yet")
+		require.Equal(t, wakesBefore, wakeCount(), "ephemeral frames must not wake a paused subscription until one is evicted")
 		fx.bus.publishEphemeral(name, "too many")
 		fx.bus.publishEphemeral(name, "too many")
-		require.Equal(t, before+1, woken(), "eviction must wake the subscription once")
+		require.Equal(t, wakesBefore+1, wakeCount(), "eviction must wake the subscription once")
 		_, _, err := sub.TryNotice()
 		require.ErrorIs(t, err, ErrSlowSubscriber)
 	})
 }
 
+// Join merges two subscriptions at the same position into one subscription with two
+// members. Split moves members to a new subscription, and Leave removes a member.
 func TestJoin_SplitAndLeave(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
@@ -248,19 +253,19 @@ func TestJoin_SplitAndLeave(t *testing.T) {
 		require.Equal(t, 2, fx.hub.Subscribers(name))
 		fx.publishMany(name, 10, 5)
 		a.readFrames(15)
-		split := &subscriber{fixture: fx, name: name, sub: a.sub.Split(1), position: a.position}
+		splitSub := &subscriber{fixture: fx, name: name, sub: a.sub.Split(1), position: a.position}
 		fx.publishMany(name, 15, 5)
 		a.readFrames(20)
-		split.readFrames(5)
-		split.expectIdle()
+		splitSub.readFrames(5)
+		splitSub.expectIdle()
 		require.Equal(t, 2, fx.hub.Subscribers(name))
-		require.True(t, split.sub.Join(a.sub))
-		split.sub.Leave()
+		require.True(t, splitSub.sub.Join(a.sub))
+		splitSub.sub.Leave()
 		require.Equal(t, 1, fx.hub.Subscribers(name))
 		fx.publishMany(name, 20, 1)
-		split.readFrames(6)
-		split.sub.Close()
-		split.sub.Close()
+		splitSub.readFrames(6)
+		splitSub.sub.Close()
+		splitSub.sub.Close()
 		require.Zero(t, fx.hub.Stats().Subscribers)
 	})
 }
@@ -286,18 +291,19 @@ func TestJoin_DifferentStarts(t *testing.T) {
 	})
 }
 
-// Two subscriptions can reach the same position through reads while an ephemeral frame
-// meant only for the earlier one is still in transit. They must not join until it has
-// arrived.
+// Reads from the store can bring two subscriptions to the same position while the
+// announcement of an ephemeral frame is still in transit. If that frame was published
+// before the later subscription started, only the earlier subscription may receive it.
+// The subscriptions must therefore not join until the frame has arrived.
 func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
-	for _, into := range []string{"earlier", "later"} {
+	for _, joinTarget := range []string{"earlier", "later"} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.publishMany(orders, 0, 1)
-			earlier := fx.subscribe(orders, Live())
-			earlier.expectCaughtUp()
+			earlierSub := fx.subscribe(orders, Live())
+			earlierSub.expectCaughtUp()
 			streamEpoch := fx.store.head(orders).Epoch ^ fx.store.origin
-			// An announcement of a frame that is not in the store must not count as
-			// progress.
+			// Announce sequence 100, which is not in the store. The hub must not conclude
+			// that all announcements up to that sequence have arrived.
 			fx.bus.forge(backlog.Announcement{
 				Kind: backlog.AnnouncePointer, Stream: orders, StreamEpoch: streamEpoch, Origin: fx.store.origin,
 				Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ fx.store.origin, Sequence: 100}},
@@ -307,57 +313,57 @@ func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 			fx.publishEphemerals(orders, 0, 1)
 			fx.publishMany(orders, 1, 1)
 			fx.bus.resync()
-			earlier.readFrames(1)
-			later := fx.subscribe(orders, Live())
-			later.expectCaughtUp()
+			earlierSub.readFrames(1)
+			laterSub := fx.subscribe(orders, Live())
+			laterSub.expectCaughtUp()
 			tryJoin := func() bool {
-				earlier.expectIdle()
-				later.expectIdle()
-				if into == "later" {
-					return later.sub.Join(earlier.sub)
+				earlierSub.expectIdle()
+				laterSub.expectIdle()
+				if joinTarget == "later" {
+					return laterSub.sub.Join(earlierSub.sub)
 				}
-				return earlier.sub.Join(later.sub)
+				return earlierSub.sub.Join(laterSub.sub)
 			}
-			require.False(t, tryJoin(), "join into %s before any announcement", into)
+			require.False(t, tryJoin(), "join into %s before any announcement", joinTarget)
 			fx.publishMany(orders, 2, 1)
 			fx.bus.resync()
-			earlier.readFrames(2)
-			later.readFrames(1)
-			require.False(t, tryJoin(), "join into %s after another unannounced frame", into)
+			earlierSub.readFrames(2)
+			laterSub.readFrames(1)
+			require.False(t, tryJoin(), "join into %s after another unannounced frame", joinTarget)
 			fx.bus.release(false)
-			expectPayloads(t, earlier.readEphemerals(1), ephemeralPayloads(0, 1))
-			require.True(t, tryJoin(), "join into %s after all announcements", into)
+			expectPayloads(t, earlierSub.readEphemerals(1), ephemeralPayloads(0, 1))
+			require.True(t, tryJoin(), "join into %s after all announcements", joinTarget)
 		})
 	}
 }
 
 // Under random joins and splits, every member receives the complete stream.
-func TestJoin_Model(t *testing.T) {
-	joined := 0
+func TestJoin_RandomJoinsAndSplits(t *testing.T) {
+	joinCount := 0
 	for seed := range uint64(20) {
 		withHub(t, Config{TailFrames: 8, PageFrames: 4}, func(t *testing.T, fx *fixture) {
 			random := rand.New(rand.NewPCG(seed, 0))
 			name := backlog.StreamName{Channel: "c"}
-			published := random.IntN(10)
-			fx.publishMany(name, 0, published)
+			publishedCount := random.IntN(10)
+			fx.publishMany(name, 0, publishedCount)
 			// Each group shares one Subscription.
 			var groups [][]*subscriber
-			all := 0
+			subscriberCount := 0
 			for range 600 {
 				switch random.IntN(8) {
 				case 0:
-					if all < 12 {
-						all++
+					if subscriberCount < 12 {
+						subscriberCount++
 						groups = append(groups, []*subscriber{fx.subscribe(name, Oldest())})
 					}
 				case 1:
-					fx.publishMany(name, published, 1)
-					published++
+					fx.publishMany(name, publishedCount, 1)
+					publishedCount++
 				case 2:
 					if len(groups) > 1 {
 						i, j := random.IntN(len(groups)), random.IntN(len(groups))
 						if groups[i][0].sub.Join(groups[j][0].sub) {
-							joined++
+							joinCount++
 							for _, member := range groups[j] {
 								member.sub = groups[i][0].sub
 							}
@@ -370,14 +376,14 @@ func TestJoin_Model(t *testing.T) {
 						i := random.IntN(len(groups))
 						if n := len(groups[i]); n > 1 {
 							k := 1 + random.IntN(n-1)
-							split := groups[i][k:]
-							sub := split[0].sub.Split(len(split))
+							movedMembers := groups[i][k:]
+							sub := movedMembers[0].sub.Split(len(movedMembers))
 							fx.t.Cleanup(sub.Close)
-							for _, member := range split {
+							for _, member := range movedMembers {
 								member.sub = sub
 							}
 							groups[i] = groups[i][:k:k]
-							groups = append(groups, split)
+							groups = append(groups, movedMembers)
 						}
 					}
 				default:
@@ -386,19 +392,19 @@ func TestJoin_Model(t *testing.T) {
 					}
 				}
 			}
-			require.Equal(t, all, fx.hub.Subscribers(name))
+			require.Equal(t, subscriberCount, fx.hub.Subscribers(name))
 			for _, g := range groups {
-				for len(g[0].durable) < published {
+				for len(g[0].durable) < publishedCount {
 					readGroup(t, g, 100)
 					synctest.Wait()
 				}
 				for _, member := range g {
-					require.Len(t, member.durable, published)
+					require.Len(t, member.durable, publishedCount)
 				}
 			}
 		})
 	}
-	require.NotZero(t, joined)
+	require.NotZero(t, joinCount)
 }
 
 // readGroup reads one delivery and records it for every member.

@@ -22,12 +22,13 @@ func TestSampler(t *testing.T) {
 		}
 		warn("write failed")
 		require.Len(t, logs.Lines("read failed"), 2)
-		require.Len(t, logs.Lines("write failed"), 1, "keys are sampled separately")
+		require.Len(t, logs.Lines("write failed"), 1, "each distinct message has its own limit")
 
 		time.Sleep(DefaultInterval)
 		warn("read failed")
 		warn("read failed")
 		require.Len(t, logs.Lines("read failed"), 4)
+		// Only the first line of the new interval reports the 3 suppressed lines.
 		require.Len(t, logs.Lines("suppressed"), 1)
 		require.Len(t, logs.Lines("read failed", "suppressed=3"), 1)
 	})

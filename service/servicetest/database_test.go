@@ -29,7 +29,7 @@ func TestDatabase_Faults(t *testing.T) {
 	replica := Start(t, db.URL)
 	conn := pgtest.Dial(t, db.URL)
 	pgtest.Exec(t, conn, "set lock_timeout = '50ms'")
-	requireBlockedUntil := func(t *testing.T, release func(), statement string) {
+	requireBlockedUntilReleased := func(t *testing.T, release func(), statement string) {
 		succeeds := func() bool { _, err := conn.Exec(t.Context(), statement); return err == nil }
 		assert.False(t, succeeds(), "statement was not blocked")
 		release()
@@ -40,22 +40,26 @@ func TestDatabase_Faults(t *testing.T) {
 		db.PublishSQL(t, testStream, "first")
 		release, err := db.LockStream(t.Context(), testStream)
 		require.NoError(t, err)
-		requireBlockedUntil(t, release, "select fanfare.publish('c', 's', '')")
+		requireBlockedUntilReleased(t, release, "select fanfare.publish('c', 's', '')")
 	})
 	t.Run("CreateStreamUncommitted", func(t *testing.T) {
 		release, err := db.CreateStreamUncommitted(t.Context(), backlog.StreamName{Channel: "c", Scope: "new"})
 		require.NoError(t, err)
-		requireBlockedUntil(t, release, "select fanfare.publish('c', 'new', '')")
+		requireBlockedUntilReleased(t, release, "select fanfare.publish('c', 'new', '')")
+		// release rolls back, so the stream holds only the frame published afterward.
 		require.Equal(t, 1, pgtest.Query[int](t, conn, "select head::int from fanfare.streams where scope = 'new'"))
 	})
 	t.Run("HoldNotifyLock", func(t *testing.T) {
 		release, err := db.HoldNotifyLock(t.Context())
 		require.NoError(t, err)
+		// HoldNotifyLock holds the lock by making a commit wait for a synchronous standby
+		// that does not exist.
 		testenv.Eventually(t, "a commit waiting for the standby", func() bool {
 			return pgtest.Query[bool](t, conn, "select exists (select from pg_stat_activity where wait_event = 'SyncRep')")
 		})
-		// A local commit does not wait for the standby, so only the lock can block it.
-		requireBlockedUntil(t, func() { assert.NoError(t, release()) }, "set synchronous_commit = local; notify x")
+		// With synchronous_commit = local, this statement does not wait for the standby,
+		// so only the NOTIFY lock can block it.
+		requireBlockedUntilReleased(t, func() { assert.NoError(t, release()) }, "set synchronous_commit = local; notify x")
 	})
 	t.Run("ListenerConnections", func(t *testing.T) {
 		connections, err := db.ListenerConnections(t.Context())
@@ -64,9 +68,9 @@ func TestDatabase_Faults(t *testing.T) {
 	})
 	t.Run("KillBackends", func(t *testing.T) {
 		victim := pgtest.Dial(t, db.URL+"&application_name=victim-1")
-		killed, err := db.KillBackends(t.Context(), "^victim-")
+		killedCount, err := db.KillBackends(t.Context(), "^victim-")
 		require.NoError(t, err)
-		require.Equal(t, 1, killed)
+		require.Equal(t, 1, killedCount)
 		require.Error(t, victim.Ping(t.Context()))
 		require.NoError(t, conn.Ping(t.Context()))
 	})

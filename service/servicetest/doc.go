@@ -7,5 +7,5 @@
 //
 // To finish a run, publish a final frame to each stream and wait until every follower
 // has received it. Streams are ordered, so any frame still missing at that point is
-// lost.
+// lost, not merely delayed.
 package servicetest

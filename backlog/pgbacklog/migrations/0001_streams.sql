@@ -1,6 +1,8 @@
 -- Version 1 stores streams and their frames.
 --
--- A position's epoch is the stream epoch XOR (#) the origin of its frame.
+-- A frame's position consists of an epoch and a sequence. The epoch is the XOR (# in SQL) of
+-- the stream epoch, which changes when a closed stream reopens, and the frame's origin,
+-- which changes when the database restarts, fails over or is restored.
 
 -- Schema-wide settings (one row). They are stored here because applications can publish
 -- through SQL without a Fanfare server.
@@ -8,11 +10,11 @@ create table settings (
   only_row           boolean  primary key default true check (only_row),
   envelope_version   int      not null default 1,
   notify_channel     text     collate "C" not null,
-  inline_bytes       int      not null default 4096,     -- larger payloads are announced by pointer
+  inline_bytes       int      not null default 4096,     -- NOTIFY carries only a reference to a larger payload
   max_frame_bytes    int      not null default 1048576,
   grace              interval not null default '30 seconds', -- minimum age of a frame before it is trimmed
-  grace_rows         int      not null default 16384,    -- overrides grace: maximum rows per stream beyond the backlog
-  grace_bytes        bigint   not null default 67108864, -- overrides grace: maximum bytes per stream beyond the backlog
+  grace_rows         int      not null default 16384,    -- maximum rows per stream that grace keeps beyond the backlog
+  grace_bytes        bigint   not null default 67108864, -- maximum bytes per stream that grace keeps beyond the backlog
   idempotency_window interval not null default '24 hours'
 );
 
@@ -29,8 +31,8 @@ create table policies (
   check (num_nonnulls(backlog, retention_age, stream_retention) > 0)
 ) with (fillfactor = 10); -- sparse pages make the planner prefer the index
 
--- HMAC keys that sign announcements, since any role can NOTIFY. The pads are precomputed
--- as in RFC 2104 for SHA-256.
+-- HMAC keys that sign announcements (NOTIFY payloads). Without a signature, any role
+-- could forge an announcement. The pads are precomputed as in RFC 2104 for SHA-256.
 create table announcement_keys (
   key_id    bigint generated always as identity primary key,
   key       bytea not null,
@@ -39,9 +41,10 @@ create table announcement_keys (
   created   timestamptz not null default now()
 );
 
--- A stream's row is its lock and its sequence counter. Updated columns are unindexed and
--- pages are half full, so that updates stay HOT. Names are validated by callers, because
--- a CHECK constraint would be planned and evaluated on every update.
+-- A stream's row serves as its lock and its sequence counter. Columns that change are not
+-- indexed, and pages are kept half full, so that PostgreSQL can use heap-only tuple (HOT)
+-- updates. Names are validated by callers, because a CHECK constraint would be planned
+-- and evaluated on every update.
 create table streams (
   channel      text   collate "C" not null,
   scope        text   collate "C" not null,
@@ -78,7 +81,7 @@ create table channel_frames (
 ) with (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000,
         autovacuum_vacuum_insert_scale_factor = 0, autovacuum_vacuum_insert_threshold = 20000,
         toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 2000);
--- Payloads are opaque and often compressed already.
+-- Disable compression, because payloads are often compressed already.
 alter table channel_frames alter column payload set storage external;
 
 -- Earlier epochs of reopened streams. Their frames are kept for the grace period so that
@@ -98,9 +101,10 @@ create table retired_streams (
 create index retired_streams_name on retired_streams (channel, scope);
 create index retired_streams_retired on retired_streams (retired);
 
--- Application transactions that took 100 ms or more, by stream. Their frames and closes
--- carry timestamps from long before the commit, so _earliest_recent_tx_start uses these
--- rows to extend the grace period.
+-- Application transactions that took 100 ms or more, by stream. When such a transaction
+-- publishes a frame or closes a stream, the recorded time can be long before the commit,
+-- which would cut the grace period short. _earliest_recent_tx_start uses these rows to
+-- extend the grace period.
 create table late_commits (
   channel   text collate "C" not null,
   scope     text collate "C" not null,
@@ -108,12 +112,14 @@ create table late_commits (
   started   timestamptz not null,
   primary key (channel, scope, committed, started)
 );
--- For the janitor. The predicate is always true; it keeps lookups by stream from choosing
--- this index when the statistics say that the table is empty.
+-- The janitor (the retention job) uses this index to find old rows. The predicate is
+-- always true, but only a query that repeats it can use the index. Without the predicate,
+-- the planner could choose this index for lookups by stream when the statistics say that
+-- the table is empty.
 create index late_commits_committed on late_commits (committed) where started <> committed;
 
--- Keyed by stream name rather than stream_id, so that keys survive closing, reopening
--- and trimming.
+-- Rows refer to a stream by name rather than by stream_id, so that idempotency keys survive
+-- closing, reopening and trimming.
 create table idempotency_keys (
   channel  text   collate "C" not null,
   scope    text   collate "C" not null,

@@ -1,7 +1,7 @@
 """The subscription state machine. It does no I/O; the clients feed it responses.
 
-Its position is that of the last frame or notice received. The position that the application
-sees lags behind, because it advances only as events are yielded.
+The state machine tracks the position of the last frame or notice received. The application
+may see an older position, which advances only as events are yielded.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from .v1 import fanfare_pb2 as pb
 
 logger = logging.getLogger("fanfare")
 
-# After this many consecutive calls skip frames without a Gap, the server is assumed to
-# be faulty and the subscription fails.
+# If the server skips frames without a Gap in this many consecutive Subscribe calls, it
+# is assumed to be faulty and the subscription fails.
 MAX_SEQUENCE_ERRORS = 5
 
 # A call that stays up this long resets the backoff.
@@ -66,6 +66,7 @@ class Resumption:
         self._closed_head = Position()
         self._seen_ephemeral = False
         self._sequence_errors = 0
+        # True from the loss of an established call until the next Subscribed.
         self._interrupted = False
         # Consecutive calls that ended before Subscribed.
         self._failures = 0
@@ -143,10 +144,12 @@ class Resumption:
             self._retry_in = _to_seconds(response.closing.retry_in)
         received.append(Received(event, self.position))
 
-    def _check_not_ahead(self, at: pb.Position, received: list[Received]) -> None:
+    def _check_not_ahead(self, server_position: pb.Position, received: list[Received]) -> None:
         """Raises `SequenceError` if the server's position is past the last frame received."""
-        if at.sequence > self.position.sequence:
-            raise SequenceError(received, f"server position {position_from_proto(at)} is ahead of {self.position}")
+        if server_position.sequence > self.position.sequence:
+            raise SequenceError(
+                received, f"server position {position_from_proto(server_position)} is ahead of {self.position}"
+            )
 
     def _handle_subscribed(self, message: pb.Subscribed, received: list[Received]) -> None:
         self._subscribed = True
@@ -161,23 +164,23 @@ class Resumption:
             sealed=message.sealed,
         )
         if self._position is None:
-            # Only the first call adopts the server's position. Later calls keep the
-            # current position until the Gap arrives, so that a disconnect in between
-            # cannot lose the Gap.
+            # Only the first call adopts the server's position. If a later call cannot
+            # resume, the position stays unchanged until the Gap arrives. A disconnect
+            # between Subscribed and the Gap then makes the server send the Gap again.
             self._move_to(event.resume_after, event.head)
         elif not event.resumed:
             self._expects_gap = True
         received.append(Received(event, self.position))
         self._seen_ephemeral = self._seen_ephemeral or event.ephemeral
         if self._interrupted and self._seen_ephemeral:
-            missed = Gap(
+            ephemeral_gap = Gap(
                 reason=GapReason.EPHEMERAL_MAYBE_MISSED,
                 requested=self.position,
                 oldest=event.oldest,
                 head=event.head,
                 resume_after=self.position,
             )
-            received.append(Received(missed, self.position))
+            received.append(Received(ephemeral_gap, self.position))
         self._interrupted = False
 
     def _move_to(self, position: Position, head: Position) -> None:
@@ -186,7 +189,7 @@ class Resumption:
         self._closed_head = head if position == Position() else Position()
 
     def _handle_gap(self, message: pb.Gap) -> Optional[Gap]:
-        """Applies a Gap, and returns None if nothing was lost.
+        """Applies a Gap and returns it, or returns None if nothing was lost.
 
         A subscription that waits for a closed stream to reopen is at position 0-0, so the server
         sends a Gap on every reconnect. If the head is unchanged, no frame was missed.
@@ -219,13 +222,13 @@ class Resumption:
             raise error
         if self._subscribed and self._clock() - self._started_at >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
-        seconds = self._backoff.next(error.retry_in if self._retry_in is None else self._retry_in)
+        retry_in = self._backoff.next(error.retry_in if self._retry_in is None else self._retry_in)
         self._interrupted = self._interrupted or self._subscribed
         if not self._subscribed:
-            self._log_failure(error, seconds)
-        return Interrupted(error, seconds)
+            self._log_failure(error, retry_in)
+        return Interrupted(error, retry_in)
 
-    def _log_failure(self, error: FanfareError, seconds: float) -> None:
+    def _log_failure(self, error: FanfareError, retry_in: float) -> None:
         """Logs the 1st, 2nd, 4th, 8th, ... consecutive failure.
 
         This makes an outage visible in applications that ignore `Interrupted` events.
@@ -238,7 +241,7 @@ class Resumption:
                 self._scope,
                 self._failures,
                 error,
-                seconds,
+                retry_in,
             )
 
 

@@ -17,11 +17,13 @@ from .test_resumption import subscribed
 
 
 class NoFramesService(rpc.FanfareServiceServicer):
+    """Keeps each Subscribe call open without sending frames, so that it occupies an HTTP/2 stream."""
+
     def Subscribe(self, request: pb.SubscribeRequest, context: Any) -> Iterator[pb.SubscribeResponse]:
-        ended = threading.Event()
-        if context.add_callback(ended.set):
+        call_ended = threading.Event()
+        if context.add_callback(call_ended.set):
             yield subscribed(0)
-            ended.wait()
+            call_ended.wait()
 
     def Publish(self, request: pb.PublishRequest, context: Any) -> pb.PublishResponse:
         return pb.PublishResponse()
@@ -44,8 +46,8 @@ class StreamLimitTest(unittest.IsolatedAsyncioTestCase):
 
     def test_timeout_error_mentions_http2_stream_limit(self) -> None:
         with Client(serve(self, NoFramesService(), max_streams=1), idle_timeout=0.5) as client:
-            first = client.subscribe("c")
-            next_event(first, Subscribed)
+            subscription = client.subscribe("c")
+            next_event(subscription, Subscribed)
             self.assertIn("HTTP/2", next_event(client.subscribe("c"), Interrupted).error.message)
             with self.assertRaisesRegex(FanfareError, "HTTP/2"):
                 client.publish("c", timeout=0.2)

@@ -3,22 +3,25 @@ import { scrollToBottom } from './messages.js';
 import { saveName, myName } from './names.js';
 import { fetchJSON, byId, postOptions, room } from './page.js';
 
+const maxAttempts = 5;
+
 const form = byId('composer');
 const textField = byId('text');
 
 const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
 
-// Retries transient failures with the same key, so a lost response cannot cause a
-// duplicate.
+// Posts a message and retries transient failures. Every attempt has the same idempotency
+// key, so a lost response cannot cause a duplicate message.
 async function post(body) {
   const request = postOptions({ key: crypto.randomUUID(), author: myName(), body });
   for (let attempt = 1; ; attempt++) {
     try {
       return await fetchJSON(`/rooms/${room}/messages`, request);
     } catch (error) {
-      if (error.permanent || attempt === 5) {
+      if (error.permanent || attempt === maxAttempts) {
         throw error;
       }
+      // Exponential backoff with jitter.
       await sleep(200 * 2 ** attempt * (0.5 + Math.random()));
     }
   }
@@ -52,6 +55,7 @@ textField.addEventListener('keydown', (event) => {
   }
 });
 
+// Do not focus the field on touch devices, where that would open the on-screen keyboard.
 if (matchMedia('(pointer: fine)').matches) {
   textField.focus();
 }

@@ -277,7 +277,7 @@ func TestGRPC_Status(t *testing.T) {
 
 func TestGRPC_Flushing(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		s.responses.size = minBudgetBytes
+		s.responseBudget.size = minBudgetBytes
 		c := s.dialWithoutReading("a")
 		c.call(unaryMethod)
 		for range 20 { // each error response quotes the header

@@ -135,20 +135,20 @@ func (c *call) chargeLocked() {
 		if m.exemptCall = cmp.Or(m.exemptCall, c); m.exemptCall != c {
 			bytes += handlerBytes + unchargedCallBytes
 		}
-		c.charge.set(&l.anonymous, bytes+c.headerBytes, c)
+		c.charge.set(&l.anonymousBudget, bytes+c.headerBytes, c)
 	case c.finished:
 		if c.kind == unaryCall || c.public {
 			// The subscription limit does not bound the number of these calls, so their
 			// fixed overhead must count toward the budget.
 			bytes += unchargedCallBytes + streamBytes
 		}
-		c.charge.set(&l.responses, bytes+c.headerBytes+c.responseBytes, c)
+		c.charge.set(&l.responseBudget, bytes+c.headerBytes+c.responseBytes, c)
 	case c.stream == nil: // the call has not reached its handler
-		c.charge.set(&l.requests, bytes+c.headerBytes, c)
+		c.charge.set(&l.requestBudget, bytes+c.headerBytes, c)
 	case !c.requestReceived && (c.kind == unaryCall || c.kind == serverStreamingCall && c.dataArrived != nil):
-		c.charge.set(&l.requests, bytes+c.headerBytes+handlerBytes, c)
+		c.charge.set(&l.requestBudget, bytes+c.headerBytes+handlerBytes, c)
 	default:
-		c.charge.set(&l.requests, bytes, c)
+		c.charge.set(&l.requestBudget, bytes, c)
 	}
 }
 

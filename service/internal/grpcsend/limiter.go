@@ -40,16 +40,20 @@ const (
 	anonymousReadRate = 8 << 20
 	unthrottledBytes  = 12 << 10
 
+	// anonymousBudgetBytes limits the memory held for all anonymous connections.
 	anonymousBudgetBytes = 8 << 20
-	minBudgetBytes       = 256 << 20
+	// minBudgetBytes is the minimum size of the memory budgets for requests and
+	// responses.
+	minBudgetBytes = 256 << 20
 	// maxDecompressions limits the requests that are being decompressed, because a few
 	// kilobytes can expand to the maximum request size.
 	maxDecompressions = 8
 	// maxUploads limits the large requests that one identity sends on one connection at a time.
 	// Further requests wait, and the server buffers at most one flow-control window for each.
 	maxUploads = 16
-	// A large compressed request counts toward maxCompressedUploads for its entire upload, so a
-	// lower limit per identity keeps one slow client from blocking all others.
+	// maxCompressedUploads limits the large compressed requests that the server receives
+	// at a time. A request counts until its upload ends, so one slow client could use up
+	// the limit. maxCompressedUploadsPerIdentity prevents that.
 	maxCompressedUploads            = 32
 	maxCompressedUploadsPerIdentity = 4
 )
@@ -67,8 +71,8 @@ type LimiterConfig struct {
 	TLS bool
 	// Public reports whether a method needs no token.
 	Public func(method string) bool
-	// NewError returns the status for a call that a limit ends. started is true if the
-	// handler has already received a request.
+	// NewError returns the status for a call that is aborted because of a limit. started
+	// is true if the handler has already received a request.
 	NewError   func(method, message string, started bool) error
 	Rejections *limits.Recorder
 }
@@ -83,8 +87,9 @@ type Limiter struct {
 	// A connection moves from anonymousConns to admittedConns when it authenticates (see
 	// Admit), so anonymous clients can evict only each other. A connection cannot be evicted
 	// from admittedConns while it has authenticated calls.
-	anonymousConns, admittedConns                                         *limits.ConnLimiter
-	anonymous, requests, responses                                        budget
+	anonymousConns, admittedConns *limits.ConnLimiter
+
+	anonymousBudget, requestBudget, responseBudget                        budget
 	decompressions, compressedUploads, identityCompressedUploads, uploads slots
 
 	// anonymousRateLock lets only one connection at a time wait on anonymousRate. With several
@@ -107,9 +112,9 @@ func NewLimiter(config LimiterConfig) *Limiter {
 	size := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
 		config:                    config,
-		anonymous:                 budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
-		requests:                  budget{limit: limitRequestMemory, size: size},
-		responses:                 budget{limit: limitResponseMemory, size: size},
+		anonymousBudget:           budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
+		requestBudget:             budget{limit: limitRequestMemory, size: size},
+		responseBudget:            budget{limit: limitResponseMemory, size: size},
 		decompressions:            slots{size: maxDecompressions},
 		compressedUploads:         slots{size: maxCompressedUploads},
 		identityCompressedUploads: slots{size: maxCompressedUploadsPerIdentity},
@@ -118,20 +123,26 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		anonymousRate:             rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
 		identityConns:             make(map[string]int),
 	}
-	anonymous := min(maxAnonymousConns, config.MaxConns/4)
-	anonymousConfig := limits.AnonymousConnConfig(anonymous, config.TLS, func(conn net.Conn) {
+	anonymousCap := min(maxAnonymousConns, config.MaxConns/4)
+	anonymousConfig := limits.AnonymousConnConfig(anonymousCap, config.TLS, func(conn net.Conn) {
 		if m, ok := l.metered.Load(conn); ok {
-			m.(*meteredConn).release() // a paused reader would not notice the close
+			// A Read that the limiter has paused is not waiting on the socket, so it
+			// would not notice that conn was closed. release makes that Read fail.
+			m.(*meteredConn).release()
 		}
-		l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymous))
+		l.record(limitAnonymousConns, conn, fmt.Sprintf("limit of %d unauthenticated connections reached", anonymousCap))
 	})
-	if !config.Authenticates { // every client is trusted, including a proxy with many health watches
-		l.anonymous.size = size
+	if !config.Authenticates {
+		// Without authentication every client is trusted, so use the full-size budget. A
+		// proxy with many health Watch calls could exceed the small budget.
+		l.anonymousBudget.size = size
 	}
 	l.anonymousConns = limits.NewConnLimiter(anonymousConfig)
-	admitted := config.MaxConns - anonymous
+	admittedCap := config.MaxConns - anonymousCap
 	l.admittedConns = limits.NewConnLimiter(limits.ConnConfig{
-		MaxConns: admitted, MaxPins: admitted - anonymous/2, Grace: evictionGrace,
+		// Pinned connections have calls in progress and cannot be evicted. MaxPins is
+		// below MaxConns so that there is always room for a new connection.
+		MaxConns: admittedCap, MaxPins: admittedCap - anonymousCap/2, Grace: evictionGrace,
 		OnEvict: func(conn net.Conn) { l.record(limitConns, conn, l.connLimitMessage()) },
 	})
 	return l
@@ -148,13 +159,14 @@ func (l *Limiter) record(limit limits.Limit, conn net.Conn, message string) {
 // enforce evicts calls and connections until every memory budget is met. The response budget
 // comes last, because calls evicted from the other budgets are charged to it.
 func (l *Limiter) enforce() {
-	l.anonymous.enforce()
-	l.requests.enforce()
-	l.responses.enforce()
+	l.anonymousBudget.enforce()
+	l.requestBudget.enforce()
+	l.responseBudget.enforce()
 }
 
-// acquireIdentity counts one connection of an identity. The empty identity is exempt.
-func (l *Limiter) acquireIdentity(identity string, maxConns int) bool {
+// acquireIdentityConn counts a new connection for identity, or returns false if identity
+// already has maxConns connections. The empty identity has no limit.
+func (l *Limiter) acquireIdentityConn(identity string, maxConns int) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if identity != "" && l.identityConns[identity] >= maxConns {
@@ -164,7 +176,7 @@ func (l *Limiter) acquireIdentity(identity string, maxConns int) bool {
 	return true
 }
 
-func (l *Limiter) releaseIdentity(identity string) {
+func (l *Limiter) releaseIdentityConn(identity string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.identityConns[identity]--; l.identityConns[identity] == 0 {
@@ -192,12 +204,12 @@ func (l limitedListener) Accept() (net.Conn, error) {
 
 func isInProcess(conn net.Conn) bool { return conn.LocalAddr().Network() == "bufconn" }
 
-// Admit reports that the call has a valid token. The first such call assigns the connection
+// Admit records that the call has a valid token. The first such call assigns the connection
 // to identity, which is limited to maxConns connections ("" is unlimited). If a limit is
 // reached, Admit ends the call and returns an error.
 //
-// An anonymous connection is not read until its latest call is admitted or has ended, so
-// nothing but token verification may block before Admit.
+// The server stops reading from an anonymous connection until its latest call is admitted or
+// has ended. A call must therefore not block before Admit, except to verify the token.
 func Admit(ctx context.Context, identity string, maxConns int) error {
 	if c := callFromContext(ctx); c != nil {
 		return c.admit(identity, maxConns)

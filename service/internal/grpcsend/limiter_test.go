@@ -93,7 +93,7 @@ func authenticate(ctx context.Context) error {
 func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &limitedServer{newTestLimiter(8), t, bufconn.Listen(4 << 10)}
-		s.anonymous.size, s.requests.size, s.responses.size = 128<<10, 1<<20, 1<<20
+		s.anonymousBudget.size, s.requestBudget.size, s.responseBudget.size = 128<<10, 1<<20, 1<<20
 		server := grpc.NewServer(append(ServerOptions(insecure.NewCredentials(), s.Limiter),
 			grpc.ChainUnaryInterceptor(LimitUnary, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 				if err := authenticate(ctx); err != nil {
@@ -123,7 +123,7 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 
 // chargedBytes returns the total usage of the server's memory budgets.
 func (s *limitedServer) chargedBytes() int64 {
-	return s.anonymous.used.Load() + s.requests.used.Load() + s.responses.used.Load()
+	return s.anonymousBudget.used.Load() + s.requestBudget.used.Load() + s.responseBudget.used.Load()
 }
 
 func (s *limitedServer) rejections(limit limits.Limit) int {
@@ -246,7 +246,7 @@ func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
 				for range 6 {
 					ids = append(ids, c.send(c.open(method), request(size)[:size], false))
 				}
-				require.LessOrEqual(t, s.chargedBytes(), s.requests.size)
+				require.LessOrEqual(t, s.chargedBytes(), s.requestBudget.size)
 				require.Equal(t, codes.ResourceExhausted, c.result(ids[0]))
 				require.Equal(t, stillOpen, c.result(ids[5]))
 				require.Equal(t, stillOpen, c.result(idle))
@@ -373,7 +373,7 @@ func TestLimiter_RecordsEvictionWhenWriterFailsFirst(t *testing.T) {
 	l, raw := newTestLimiter(8), &closeHookConn{Conn: conn}
 	m := newMeteredConn(l, raw, raw)
 	raw.onClose = func() { _, _ = m.Write([]byte{0}) }
-	m.evict(&l.responses)
+	m.evict(&l.responseBudget)
 	require.EqualValues(t, 1, l.config.Rejections.Counts()[limitResponseMemory])
 }
 

@@ -173,9 +173,9 @@ func (m *meteredConn) chargeControlLocked(header *frameHeader) {
 	if header.kind() == http2.FrameSettings {
 		m.controlBytes += 2 * header.length()
 	}
-	b := &m.limiter.responses
+	b := &m.limiter.responseBudget
 	if !m.admitted {
-		b = &m.limiter.anonymous
+		b = &m.limiter.anonymousBudget
 		m.controlBytes += frameOverheadBytes
 	}
 	m.control.set(b, m.controlBytes-unchargedControlBytes, m)
@@ -220,7 +220,7 @@ func (m *meteredConn) admit(identity string, maxConns int) bool {
 	m.mu.Lock()
 	done := m.admitted || m.closed
 	m.mu.Unlock()
-	if done || !l.acquireIdentity(identity, maxConns) {
+	if done || !l.acquireIdentityConn(identity, maxConns) {
 		return done
 	}
 	l.admittedConns.Add(m.raw)
@@ -229,7 +229,7 @@ func (m *meteredConn) admit(identity string, maxConns int) bool {
 	defer m.mu.Unlock()
 	if m.closed {
 		l.admittedConns.Remove(m.raw)
-		l.releaseIdentity(identity)
+		l.releaseIdentityConn(identity)
 	}
 	m.admitted, m.identity = true, identity
 	return true
@@ -269,7 +269,7 @@ func (m *meteredConn) release() bool {
 	}
 	m.resumeReadsLocked(m.unverified)
 	if m.admitted {
-		m.limiter.releaseIdentity(m.identity)
+		m.limiter.releaseIdentityConn(m.identity)
 	}
 	return true
 }

@@ -16,14 +16,15 @@ import (
 
 func newRoot() *cobra.Command { return newProgram(nil, nil, nil, nil).rootCommand() }
 
-// TestCLIReference generates the CLI reference from the --help pages.
+// TestCLIReference checks that docs/reference/cli.md matches the --help pages. With
+// -update, it regenerates the file.
 func TestCLIReference(t *testing.T) {
 	t.Parallel()
 	var index, pages strings.Builder
 	eachCommand(newRoot(), func(c *cobra.Command) {
 		path := c.CommandPath()
 		if c.Name() == "help" || strings.HasPrefix(path, "fanfare completion ") {
-			return // written by cobra
+			return // skip cobra's built-in commands
 		}
 		fmt.Fprintf(&index, "| [`%s`](#%s) | %s |\n", path, strings.ReplaceAll(path, " ", "-"), c.Short)
 		fmt.Fprintf(&pages, "\n## %s\n\n```text\n%s```\n", path, newShell(t).mustRun(strings.TrimPrefix(path, "fanfare"), "--help"))
@@ -74,19 +75,19 @@ func TestUsageErrors(t *testing.T) {
 	sh.runTranscript("testdata/usage.txt", func(r result) { r.expectError(exitUsage) })
 }
 
-// These errors include text from other packages or the OS, so they are not in the
-// golden file.
+// These errors include text from other packages or the OS, so they are matched by
+// substring instead of being listed in testdata/usage.txt.
 func TestUsageErrors_NameTheInvalidValue(t *testing.T) {
 	t.Parallel()
 	sh := newShell(t).withEnv("FANFARE_STORE=postgres://h/d").withServer(deadAddress)
-	long := strings.Repeat("x", 256)
-	const badURL = "postgres://u:hunter2@host:port/db"
-	for _, tc := range []struct{ line, value, want string }{
-		{"publish c", long, "scope"},
+	longText := strings.Repeat("x", 256)
+	const badURL = "postgres://u:hunter2@host:port/db" // expectError checks that the password is not printed
+	for _, tc := range []struct{ command, value, want string }{
+		{"publish c", longText, "scope"},
 		{"publish c", "a\tb", "scope"},
 		{"publish c s --header", "a=\xff", "--header"},
 		{"publish c s --header", "a=" + strings.Repeat("v", 8192), "--header"},
-		{"publish c s --key", long, "--key"},
+		{"publish c s --key", longText, "--key"},
 		{"publish c s --lines --event-type", "fanfare.x", "--event-type"},
 		{"publish c s --content-type", "a\nb", "--content-type"},
 		{"publish c s --expected", "9223372036854775808", "--expected"},
@@ -97,35 +98,36 @@ func TestUsageErrors_NameTheInvalidValue(t *testing.T) {
 		{"policy set c --retention-age", "-1h", "--retention-age"},
 		{"policy set c --retention-age", "36501d", "--retention-age"},
 		{"policy set c --stream-retention", "0", "--stream-retention"},
-		{"serve --schema", long[:50], "schema"},
+		{"serve --schema", longText[:50], "schema"},
 		{"serve --store", badURL, "URL"},
 		{"migrate --store", badURL, "URL"},
 		{"serve --listen-database-url", badURL, "--listen-database-url"},
 		{"serve --grpc", "nosuchhost.invalid:1", "cannot resolve nosuchhost.invalid"},
-		{"serve --grpc", "unix:///run/" + long, "too long"},
-		{"serve --grpc", "unix:///run/" + long[:100] + "/f", "too long"},
+		{"serve --grpc", "unix:///run/" + longText, "too long"},
+		{"serve --grpc", "unix:///run/" + longText[:100] + "/f", "too long"},
 		{"bench publish --database", badURL, "--database"},
 		{"bench", "--json", "SCENARIO is required"},
 		{"bench", "publihs", "did you mean publish?"},
 		{"bench publish", "one-caler", "did you mean one-caller?"},
 	} {
-		sh.run(tc.line, tc.value).expectError(exitUsage, tc.want)
+		sh.run(tc.command, tc.value).expectError(exitUsage, tc.want)
 	}
 }
 
 func TestEnvironment_Precedence(t *testing.T) {
 	t.Parallel()
 	sh := newShell(t).withServer(deadAddress)
-	for _, tc := range []struct{ env, line string }{
+	for _, tc := range []struct{ env, command string }{
 		{"", "streams"},
 		{"FANFARE_SERVER=invalid", "streams --server " + deadAddress},
 		{"FANFARE_FROM=", "subscribe c s"},
 		{"FANFARE_FROM=invalid", "subscribe c s --last 1"},
 		{"FANFARE_FROM=invalid", "streams"},
+		// Kubernetes sets the first three variables for a Service named "fanfare".
 		{"FANFARE_SERVICE_HOST=x FANFARE_PORT=x FANFARE_PORT_7420_TCP=x FANFARE_TEST_X=x", "streams"},
 	} {
 		// Reaching the connection error, with no warning, shows that tc.env was ignored.
-		sh.withEnv(strings.Fields(tc.env)...).run(tc.line).expectError(exitFailed, "cannot connect to "+deadAddress)
+		sh.withEnv(strings.Fields(tc.env)...).run(tc.command).expectError(exitFailed, "cannot connect to "+deadAddress)
 	}
 }
 
@@ -139,11 +141,13 @@ type brokenWriter struct{}
 
 func (brokenWriter) Write([]byte) (int, error) { return 0, os.ErrClosed }
 
+// If a command changes something and then cannot print the result, its error must say
+// that the change took effect.
 func TestOutputError_ReportsOutcome(t *testing.T) {
 	t.Parallel()
 	sh := startServer(t).shell
 	sh.stdout = brokenWriter{}
-	for _, tc := range []struct{ line, want string }{
+	for _, tc := range []struct{ command, want string }{
 		{"publish c s --key k", `; the frame was stored at \d+-1\n`},
 		{"publish c s --key k --json", `; duplicate key: the original frame is at \d+-1\n`},
 		{"publish c s --lines", `; line 1 was stored`},
@@ -156,6 +160,6 @@ func TestOutputError_ReportsOutcome(t *testing.T) {
 		{"close c s", "; the stream was closed"},
 		{"policy set c --backlog 5", "; the policy was changed"},
 	} {
-		require.Regexp(t, tc.want, sh.withInput("a\n").run(tc.line).expectError(exitFailed, "writing to standard output").stderr)
+		require.Regexp(t, tc.want, sh.withInput("a\n").run(tc.command).expectError(exitFailed, "writing to standard output").stderr)
 	}
 }

@@ -12,35 +12,35 @@ import (
 
 // hintText suggests a correction for a usage error, or returns "".
 func hintText(cmd *cobra.Command, err error) string {
-	var usage *usageError
-	var unknown *pflag.NotExistError
-	var word string
+	var usageErr *usageError
+	var unknownFlagErr *pflag.NotExistError
+	var commandName string
 	switch {
-	case errors.As(err, &usage):
-		return usage.hint
-	case errors.As(err, &unknown):
-		return flagHint(cmd, unknown)
+	case errors.As(err, &usageErr):
+		return usageErr.hint
+	case errors.As(err, &unknownFlagErr):
+		return flagHint(cmd, unknownFlagErr)
 	}
-	// cobra has no error type for unknown commands.
-	if _, scanErr := fmt.Sscanf(err.Error(), "unknown command %q", &word); scanErr == nil {
-		return didYouMean(closestMatches(word, commandNames(cmd)))
+	// cobra has no error type for unknown commands, so parse the message.
+	if _, scanErr := fmt.Sscanf(err.Error(), "unknown command %q", &commandName); scanErr == nil {
+		return didYouMean(closestMatches(commandName, commandNames(cmd)))
 	}
 	return ""
 }
 
 // flagHint suggests similar flags. It also handles a long flag written with one dash.
-func flagHint(cmd *cobra.Command, unknown *pflag.NotExistError) string {
+func flagHint(cmd *cobra.Command, unknownFlagErr *pflag.NotExistError) string {
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if !f.Hidden {
 			names = append(names, f.Name)
 		}
 	})
-	input := unknown.GetSpecifiedName()
-	if shorthands := unknown.GetSpecifiedShortnames(); shorthands != "" {
+	input := unknownFlagErr.GetSpecifiedName()
+	if shorthands := unknownFlagErr.GetSpecifiedShortnames(); shorthands != "" {
 		input, _, _ = strings.Cut(shorthands, "=")
 		if len(input) == 1 {
-			return "" // too short to compare
+			return "" // a single letter is too short for a useful suggestion
 		}
 	}
 	matches := closestMatches(input, names)
@@ -50,8 +50,8 @@ func flagHint(cmd *cobra.Command, unknown *pflag.NotExistError) string {
 	return didYouMean(matches)
 }
 
-// valueTypes describes the accepted values of each pflag type.
-var valueTypes = map[string]string{
+// acceptedValues describes the accepted values of each pflag type.
+var acceptedValues = map[string]string{
 	"uint64":   "an integer from 0 to 18446744073709551615",
 	"int64":    "a 64-bit integer",
 	"int":      "an integer",
@@ -61,20 +61,20 @@ var valueTypes = map[string]string{
 
 // errorText returns the message for a usage error.
 func errorText(err error) string {
-	var invalid *pflag.InvalidValueError
-	if errors.As(err, &invalid) {
-		if text := invalidValueText("--"+invalid.GetFlag().Name, invalid); text != "" {
+	var invalidValueErr *pflag.InvalidValueError
+	if errors.As(err, &invalidValueErr) {
+		if text := invalidValueText("--"+invalidValueErr.GetFlag().Name, invalidValueErr); text != "" {
 			return text
 		}
 	}
 	return err.Error()
 }
 
-// invalidValueText replaces pflag's strconv error with a description of the accepted values.
-// name is the flag or variable that the user set. It returns "" for custom flag types,
-// which have their own messages.
+// invalidValueText returns a message that describes the accepted values, to replace the
+// strconv error that pflag reports. name is the flag or environment variable that the
+// user set. The result is "" for custom flag types, which have their own messages.
 func invalidValueText(name string, err *pflag.InvalidValueError) string {
-	expected := valueTypes[err.GetFlag().Value.Type()]
+	expected := acceptedValues[err.GetFlag().Value.Type()]
 	if expected == "" {
 		return ""
 	}
@@ -112,7 +112,8 @@ var synonyms = map[string]string{
 // closestMatches returns the words that the user may have meant. The input can be a
 // misspelling, a prefix or a synonym.
 func closestMatches(input string, words []string) []string {
-	// cobra exposes its matching only for commands.
+	// cobra suggests corrections only for command names, so create a dummy command for
+	// each word.
 	parent := &cobra.Command{SuggestionsMinimumDistance: 2}
 	for _, word := range words {
 		command := &cobra.Command{Use: word, Run: func(*cobra.Command, []string) {}}

@@ -29,14 +29,14 @@ type ProgressBar struct {
 	terminal io.Writer
 	width    func() int
 
-	mu       sync.Mutex               // guards the fields below and writes to the terminal
-	bar      *progressbar.ProgressBar // nil outside Start and Stop
-	started  time.Time
-	total    int64 // 0 if unknown
-	done     int64
-	reported int64 // units already added to bar
-	drawn    bool
-	midLine  bool // the last write did not end with a newline
+	mu        sync.Mutex               // guards the fields below; also held while writing to the terminal
+	bar       *progressbar.ProgressBar // nil before Start and after Stop
+	startedAt time.Time
+	total     int64 // 0 if unknown
+	done      int64 // units completed
+	reported  int64 // units already added to bar
+	drawn     bool
+	midLine   bool // the last write did not end with a newline
 }
 
 // NewProgressBar returns a bar that draws on w, or nil if d cannot redraw a line.
@@ -68,7 +68,7 @@ func (p *ProgressBar) Start(total int64, u Unit) {
 		progressbar.OptionSetTheme(progressbar.ThemeASCII),
 		progressbar.OptionSetWidth(barWidth),
 		progressbar.OptionShowCount(),
-		// A nonzero interval would start a goroutine that cannot be awaited.
+		// With a nonzero interval, the library starts a goroutine that Stop could not wait for.
 		progressbar.OptionSetSpinnerChangeInterval(0),
 	}
 	if u == Bytes {
@@ -78,7 +78,7 @@ func (p *ProgressBar) Start(total int64, u Unit) {
 	}
 	limit := total
 	if total <= 0 {
-		limit = -1
+		limit = -1 // the library's value for an unknown total
 		options = append(options, progressbar.OptionShowTotalBytes(false), progressbar.OptionSetDescription(string(u)))
 	}
 	p.mu.Lock()
@@ -86,7 +86,7 @@ func (p *ProgressBar) Start(total int64, u Unit) {
 	p.eraseLocked()
 	p.bar = progressbar.NewOptions64(limit, options...)
 	p.bar.StartWithoutRender()
-	p.started, p.total, p.done, p.reported = time.Now(), max(total, 0), 0, 0
+	p.startedAt, p.total, p.done, p.reported = time.Now(), max(total, 0), 0, 0
 }
 
 // Set records the number of units completed since Start. Progress never decreases.
@@ -145,9 +145,9 @@ func (p *ProgressBar) redrawLoop(ctx context.Context) {
 	}
 }
 
-// drawLocked ignores write errors, because progress output is optional.
+// drawLocked draws the bar. It ignores write errors, because progress output is optional.
 func (p *ProgressBar) drawLocked() {
-	if p.bar == nil || p.midLine || time.Since(p.started) < ProgressDelay {
+	if p.bar == nil || p.midLine || time.Since(p.startedAt) < ProgressDelay {
 		return
 	}
 	if width := p.width(); width > 0 && width < minBarColumns {
@@ -210,7 +210,7 @@ func (l *StatusLine) Show(text string) {
 		return
 	}
 	l.Clear()
-	// A wrapped line cannot be erased.
+	// Truncate the text so that it does not wrap, because Clear erases only one row.
 	if width := terminalWidth(l.Out); width > 0 && uniseg.StringWidth(text) >= width {
 		text = string([]rune(text)[:width-1])
 	}
@@ -221,7 +221,7 @@ func (l *StatusLine) Show(text string) {
 // Clear removes the current message.
 func (l *StatusLine) Clear() {
 	if l.drawn {
-		fmt.Fprint(l.Out, "\r\x1b[K")
+		fmt.Fprint(l.Out, "\r\x1b[K") // move to the start of the line and erase it
 		l.drawn = false
 	}
 }

@@ -29,7 +29,7 @@ export function TailView({ name, epoch }: { name: StreamName; epoch: string | un
             aria-pressed={paused}
             onClick={() => (paused ? tail.resume() : tail.pause())}
           >
-            Pause{paused && tail.pending.value > 0 && ` (${tail.pending.value} new)`}
+            Pause{paused && tail.pendingCount.value > 0 && ` (${tail.pendingCount.value} new)`}
           </button>
         </div>
       </div>
@@ -37,11 +37,11 @@ export function TailView({ name, epoch }: { name: StreamName; epoch: string | un
         <StatusText status={tail.status.value} /> {paused ? 'Paused; new frames are buffered.' : 'Newest first.'}
       </p>
       <Announcer tail={tail} />
-      {tail.shown.value.length === 0 ? (
+      {tail.renderedItems.value.length === 0 ? (
         <p class="empty">No frames yet. New frames appear here as they are published.</p>
       ) : (
         <ol class="tail-list" tabIndex={0} aria-label="Frames, newest first" reversed>
-          {tail.shown.value.map((item) => (
+          {tail.renderedItems.value.map((item) => (
             <Row key={item.key} item={item} />
           ))}
         </ol>
@@ -76,7 +76,7 @@ function Announcer({ tail }: { tail: Tail }) {
   useEffect(() => {
     const id = window.setInterval(() => {
       const newCount = tail.renderedCount.value - announcedCount.current;
-      const newest = tail.shown.value.find((item) => item.kind === 'frame');
+      const newest = tail.renderedItems.value.find((item) => item.kind === 'frame');
       if (newCount > 0 && newest) {
         announcedCount.current = tail.renderedCount.value;
         const { text, binary } = formatPreview(newest.payload);

@@ -1,4 +1,5 @@
-// The state of a live tail: a bounded buffer of frames with throttled rendering.
+// The state of the view that shows a stream's frames as they arrive, like tail -f. The buffer
+// of frames is bounded, and rendering is throttled.
 import { batch, effect, signal, untracked } from '@preact/signals';
 import { token, promptForToken } from './api';
 import {
@@ -13,6 +14,8 @@ import { eventsUrl, type StreamName } from './protocol';
 /** Buffer limits. The oldest items are dropped first. */
 const maxItems = 300;
 const maxBytes = 8 << 20;
+/** An estimate of the memory that an item uses in addition to its payload. */
+const itemOverheadBytes = 1000;
 /** The minimum time between renders, in milliseconds. */
 const renderInterval = 200;
 /** The number of recent frames to load initially. */
@@ -43,9 +46,9 @@ type Start = Pick<SubscribeOptions, 'after' | 'last' | 'from'>;
 
 export class Tail {
   /** The rendered items, newest first. */
-  readonly shown = signal<readonly Item[]>([]);
+  readonly renderedItems = signal<readonly Item[]>([]);
   /** The number of frames received while paused. */
-  readonly pending = signal(0);
+  readonly pendingCount = signal(0);
   readonly paused = signal(false);
   readonly status = signal<SubscriptionStatus>({ state: 'connecting', listening: true });
   /** The total number of frames rendered. */
@@ -55,12 +58,13 @@ export class Tail {
   private bytes = 0;
   private nextKey = 0;
   private receivedCount = 0;
-  private timer = 0;
+  private renderTimer = 0;
   private subscription: Subscription | undefined;
-  private attempt = 0;
+  /** Incremented by open() and unsubscribe(), so that an unfinished open() can tell that it is obsolete. */
+  private generation = 0;
   /** Where the latest subscription started. Used to resubscribe if no position was received. */
   private start: Start = { last: initialFrames };
-  /** The epoch whose seal ended the subscription, if any. */
+  /** If the subscription ended because the stream was sealed, the stream's epoch at that time. */
   private sealedEpoch: string | undefined;
 
   constructor(private readonly name: StreamName) {}
@@ -68,7 +72,7 @@ export class Tail {
   /** Subscribes, and resumes when the token changes. Returns an unsubscribe function. */
   watch(): () => void {
     const dispose = effect(() => {
-      void token.value;
+      void token.value; // reading the signal makes the effect run again when the token changes
       untracked(() => {
         const after = this.subscription?.position;
         this.unsubscribe();
@@ -78,11 +82,14 @@ export class Tail {
     return () => {
       dispose();
       this.unsubscribe();
-      clearTimeout(this.timer);
+      clearTimeout(this.renderTimer);
     };
   }
 
-  /** Subscribes again if a sealed stream has been discarded and its name reused. */
+  /**
+   * Takes the stream's current epoch. If the epoch has changed since the stream was sealed, a new
+   * stream has reused the name, and the tail subscribes to it.
+   */
   observeEpoch(epoch: string | undefined) {
     if (epoch && this.sealedEpoch && epoch !== this.sealedEpoch) {
       this.unsubscribe();
@@ -106,7 +113,7 @@ export class Tail {
   }
 
   private unsubscribe() {
-    this.attempt++;
+    this.generation++;
     this.subscription?.close();
     this.subscription = undefined;
   }
@@ -114,10 +121,10 @@ export class Tail {
   private async open(start: Start) {
     this.start = start;
     this.sealedEpoch = undefined;
-    const attempt = ++this.attempt;
+    const generation = ++this.generation;
     try {
       const fanfare = await loadFanfare();
-      if (attempt === this.attempt) {
+      if (generation === this.generation) {
         this.subscription = fanfare.subscribe(eventsUrl(this.name), { ...start, ...this.options() });
       }
     } catch {
@@ -138,8 +145,7 @@ export class Tail {
       onframe: (frame) => {
         const payload = frame.payload;
         this.receivedCount++;
-        // Add an estimate of the per-row overhead.
-        this.add({ kind: 'frame', frame, payload, bytes: payload.length + 1000, key: this.nextKey++ });
+        this.add({ kind: 'frame', frame, payload, bytes: payload.length + itemOverheadBytes, key: this.nextKey++ });
       },
       ongap: (gap) =>
         gap.reason === 'EPHEMERAL_MAYBE_MISSED'
@@ -177,7 +183,7 @@ export class Tail {
   }
 
   private addNote(kind: Note['kind'], text: string) {
-    this.add({ kind, text, at: new Date(), bytes: 1000, key: this.nextKey++ });
+    this.add({ kind, text, at: new Date(), bytes: itemOverheadBytes, key: this.nextKey++ });
   }
 
   private add(item: Item) {
@@ -186,22 +192,22 @@ export class Tail {
     while (this.items.length > maxItems || (this.bytes > maxBytes && this.items.length > 1)) {
       this.bytes -= this.items.pop()!.bytes;
     }
-    if (this.timer === 0) {
-      this.timer = window.setTimeout(() => this.render(), renderInterval);
+    if (this.renderTimer === 0) {
+      this.renderTimer = window.setTimeout(() => this.render(), renderInterval);
     }
   }
 
   private render() {
-    clearTimeout(this.timer);
-    this.timer = 0;
+    clearTimeout(this.renderTimer);
+    this.renderTimer = 0;
     if (this.paused.value) {
-      this.pending.value = this.receivedCount - this.renderedCount.value;
+      this.pendingCount.value = this.receivedCount - this.renderedCount.value;
       return;
     }
     batch(() => {
       this.renderedCount.value = this.receivedCount;
-      this.pending.value = 0;
-      this.shown.value = [...this.items];
+      this.pendingCount.value = 0;
+      this.renderedItems.value = [...this.items];
     });
   }
 }
