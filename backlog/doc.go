@@ -17,7 +17,8 @@
 // with the frame. Stored positions therefore stay valid across a restart or lossless
 // switchover, while a reused sequence number gets a different epoch.
 //
-// For example, a client has received 41-7. The database is restored to frame 5 and two
-// more frames are published, so frame 7 now has position 99-7. When the client resumes
-// from 41-7 it gets a gap instead of silently missing those two frames.
+// For example, a client has received the frame at position 41-7 (epoch 41, sequence 7). The
+// database is restored to frame 5 and two more frames are published, so frame 7 now has
+// position 99-7. When the client resumes from 41-7 it gets a gap instead of silently
+// missing those two frames.
 package backlog

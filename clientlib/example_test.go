@@ -105,9 +105,9 @@ func ExampleClient_Publish_expected() {
 	seat := clientlib.Stream{Channel: "seats", Scope: "12F"}
 	book := func(name string) {
 		_, err := client.Publish(ctx, clientlib.FrameInput{Stream: seat, Payload: []byte(name), Expected: &clientlib.Expected{Sequence: 0}})
-		var rejected *clientlib.Error
-		if errors.As(err, &rejected) && rejected.Reason == clientlib.ReasonExpectationFailed {
-			fmt.Println(name, "is too late, the head has sequence", rejected.Position.Sequence)
+		var publishErr *clientlib.Error
+		if errors.As(err, &publishErr) && publishErr.Reason == clientlib.ReasonExpectationFailed {
+			fmt.Println(name, "is too late: the head sequence is already", publishErr.Position.Sequence)
 			return
 		}
 		fmt.Println(name, "has the seat", err)
@@ -116,7 +116,7 @@ func ExampleClient_Publish_expected() {
 	book("Grace")
 	// Output:
 	// Ada has the seat <nil>
-	// Grace is too late, the head has sequence 1
+	// Grace is too late: the head sequence is already 1
 }
 
 // A caller-supplied idempotency key prevents duplicates across restarts of the
@@ -188,7 +188,7 @@ func ExampleClient_NewPublisher() {
 	}
 	for _, p := range pending {
 		if _, err := p.Wait(ctx); err != nil {
-			fmt.Printf("%s with the key %s: %v\n", p.Frame().Payload, p.Frame().IdempotencyKey, err)
+			fmt.Printf("failed to publish %s (idempotency key %s): %v\n", p.Frame().Payload, p.Frame().IdempotencyKey, err)
 		}
 	}
 	last, err := pending[999].Wait(ctx)
@@ -257,11 +257,11 @@ func ExampleSubscription_Position() {
 		}
 	}
 
-	stored := "" // in a file or a database
-	runOnce := func(count int) {
+	savedPosition := "" // a real application keeps this in a file or a database
+	processJobs := func(count int) {
 		start := clientlib.Oldest()
-		if stored != "" {
-			position, err := clientlib.ParsePosition(stored)
+		if savedPosition != "" {
+			position, err := clientlib.ParsePosition(savedPosition)
 			if err != nil {
 				log.Panic(err)
 			}
@@ -275,16 +275,16 @@ func ExampleSubscription_Position() {
 			}
 			if frame, ok := event.(*clientlib.Frame); ok {
 				fmt.Println(string(frame.Payload))
-				stored = subscription.Position().String()
+				savedPosition = subscription.Position().String()
 				if count--; count == 0 {
 					return
 				}
 			}
 		}
 	}
-	runOnce(2)
+	processJobs(2)
 	fmt.Println("restart")
-	runOnce(3)
+	processJobs(3)
 	// Output:
 	// job 1
 	// job 2
@@ -323,7 +323,7 @@ func ExampleWithTokenSource() {
 	token := ""
 	source := func(ctx context.Context, refresh bool) (string, error) {
 		if token == "" || refresh {
-			token = "from the identity provider"
+			token = "new-token" // a real application asks its identity provider
 		}
 		return token, nil
 	}
@@ -338,17 +338,17 @@ func ExampleWithTokenSource() {
 
 // Continue the publisher's trace in a subscriber.
 func ExampleClient_FrameContext() {
-	traces, meters := sdktrace.NewTracerProvider(), sdkmetric.NewMeterProvider()
+	tracerProvider, meterProvider := sdktrace.NewTracerProvider(), sdkmetric.NewMeterProvider()
 	_, client, stop := serve(
-		clientlib.WithTracerProvider(traces),
-		clientlib.WithMeterProvider(meters),
+		clientlib.WithTracerProvider(tracerProvider),
+		clientlib.WithMeterProvider(meterProvider),
 		clientlib.WithPropagator(propagation.TraceContext{}),
 	)
 	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	ctx, span := traces.Tracer("example").Start(ctx, "request")
+	ctx, span := tracerProvider.Tracer("example").Start(ctx, "request")
 	news := clientlib.Stream{Channel: "news"}
 	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news, Payload: []byte("hello")}); err != nil {
 		log.Panic(err)
@@ -359,8 +359,8 @@ func ExampleClient_FrameContext() {
 			log.Panic(err)
 		}
 		if frame, ok := event.(*clientlib.Frame); ok {
-			received := client.FrameContext(context.Background(), frame)
-			fmt.Println(trace.SpanContextFromContext(received).TraceID() == span.SpanContext().TraceID())
+			frameCtx := client.FrameContext(context.Background(), frame)
+			fmt.Println(trace.SpanContextFromContext(frameCtx).TraceID() == span.SpanContext().TraceID())
 			break
 		}
 	}
@@ -432,8 +432,8 @@ func ExampleGap() {
 		log.Panic(err)
 	}
 
-	stale := clientlib.Position{Epoch: 1, Sequence: 1} // saved before the stream was recreated
-	subscription := client.Subscribe(ctx, news, clientlib.After(stale))
+	stalePosition := clientlib.Position{Epoch: 1, Sequence: 1} // saved before the stream was recreated
+	subscription := client.Subscribe(ctx, news, clientlib.After(stalePosition))
 	defer subscription.Close()
 	for event, err := range subscription.All(ctx) {
 		if err != nil {

@@ -33,9 +33,10 @@ const (
 // later frame of its stream was stored; otherwise [Pending.Wait] returns the error. A
 // frame with a generated idempotency key fails with [ErrRetryTimeout] after 10 minutes.
 //
-// A failed frame does not stop later frames. However, once a durable frame has failed, later
-// frames that would seal its stream fail with [ErrStreamIncomplete]. After failures in more
-// than 10,000 streams, this applies to every stream.
+// A failed frame does not stop later frames. However, once a durable frame has failed,
+// later frames that would seal its stream fail with [ErrStreamIncomplete]. The publisher
+// remembers failures for up to 10,000 streams. Beyond that, it treats every stream as
+// incomplete and rejects all sealing frames.
 //
 // A frame above the server's gRPC message limit fails without affecting other frames.
 // Avoid client-side limits such as grpc.MaxCallSendMsgSize or a rejecting interceptor:
@@ -198,8 +199,9 @@ func (p *Publisher) run(ctx context.Context) {
 			continue
 		}
 		delay, permanent := r.onFailure(e)
-		// Unlike a subscription, a publisher cannot report an Interrupted event, so
-		// retrying ErrStreamLimit forever would hide the problem from the caller.
+		// Stop on ErrStreamLimit unless this is the first failure. Unlike a subscription, a
+		// publisher cannot report an Interrupted event, so retrying forever would hide the
+		// problem from the caller.
 		if permanent || errors.Is(e, ErrStreamLimit) && r.failures > 1 {
 			p.failAll(e)
 			return
@@ -272,11 +274,12 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 }
 
-// errReplicaChanged ends an RPC that has no frames in flight.
+// errReplicaChanged ends the current RPC so that the publisher can reconnect to the
+// client's new preferred replica.
 var errReplicaChanged = &Error{Code: codes.Canceled, Message: "the preferred replica has changed"}
 
-// newIdleTimer installs a stopped watchdog for a new RPC. It runs only while frames are
-// in flight.
+// newIdleTimer creates the idle timer for a new RPC and stores it in p. The timer is
+// initially stopped, because it must run only while frames are in flight.
 func (p *Publisher) newIdleTimer(onTimeout func()) watchdog {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -323,8 +326,9 @@ func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanf
 	}
 }
 
-// leaveReplica returns errReplicaChanged once no frame is in flight, so that frames on the
-// next RPC cannot overtake any. It returns nil if the RPC ends first.
+// leaveReplica waits until no frame is in flight and then returns errReplicaChanged.
+// Without the wait, frames sent on the next RPC could overtake frames sent on this one. It
+// returns nil if the RPC ends first.
 func (p *Publisher) leaveReplica(ctx context.Context) *Error {
 	for p.hasInFlight() {
 		select {
@@ -357,10 +361,10 @@ func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishStrea
 	}
 }
 
-// maxPoisonAttempts is the number of consecutive RPCs that a frame may abort (for
-// example, by being too large) before the publisher fails it as a poison frame. One
-// attempt is not enough, because a proxy that briefly rejects all RPCs returns the same
-// errors. Five attempts take several seconds with the default backoff.
+// maxPoisonAttempts is the number of consecutive RPCs that a frame may abort (for example,
+// by being too large) before the publisher fails it as a poison frame. One attempt is not
+// enough, because a proxy that briefly rejects all RPCs causes the same errors as a poison
+// frame. Five attempts take several seconds with the default backoff.
 const maxPoisonAttempts = 5
 
 // maxIncompleteStreams limits the memory that a publisher uses to remember failures.
@@ -412,14 +416,15 @@ type streamState struct {
 	inFlight int
 	// rejected holds the frames awaiting a retry.
 	rejected []*Pending
-	// blocked holds later frames, which must not overtake the rejected ones, and a sealing
-	// frame that waits for the frames in flight.
+	// blocked holds frames that cannot be sent yet: frames that would overtake a rejected
+	// or blocked frame, and sealing frames that must wait for the frames in flight.
 	blocked []*Pending
 	// retryScheduled is true while a timer is set to requeue the held frames.
 	retryScheduled bool
 }
 
-// blocks reports whether f must wait for earlier frames. A seal waits for all their results.
+// blocks reports whether f must wait for earlier frames. A sealing frame waits until every
+// earlier frame of its stream has a result.
 func (s *streamState) blocks(f *Pending) bool {
 	return len(s.rejected) > 0 || len(s.blocked) > 0 || f.input.Seal && s.inFlight > 0
 }
@@ -512,8 +517,8 @@ func (p *Publisher) rejectSealLocked(f *Pending) bool {
 	return incomplete
 }
 
-// recordFailureLocked marks f's stream as incomplete. A sealing frame does not count,
-// so that the caller can retry it.
+// recordFailureLocked marks f's stream as incomplete. The failure of a sealing frame is not
+// recorded, so that the caller can retry the seal.
 func (p *Publisher) recordFailureLocked(f *Pending) {
 	if f.input.Ephemeral || f.input.Seal || errors.Is(f.err, ErrStreamSealed) || len(p.firstFailedID) > maxIncompleteStreams {
 		return
@@ -527,7 +532,8 @@ func (p *Publisher) recordFailureLocked(f *Pending) {
 const expiryInterval = 5 * time.Second
 
 // expireFrames fails the expired frames that are waiting for a connection. It also cancels
-// an RPC that is still resending an expired frame, which may be blocked by flow control.
+// an RPC that is still resending an expired frame, because flow control could delay that
+// send until the key no longer prevents a duplicate.
 func (p *Publisher) expireFrames() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -545,8 +551,8 @@ func (p *Publisher) expireLocked(f *Pending) bool {
 	if !p.client.keyExpired(f.preparedFrame) {
 		return false
 	}
-	last := cmp.Or(p.callError, f.rejection, &Error{Code: codes.Unavailable, Message: "the frame is waiting to be sent"})
-	p.resolveLocked(f, Published{}, withLastError(ErrRetryTimeout, f.abortError(last)))
+	lastErr := cmp.Or(p.callError, f.rejection, &Error{Code: codes.Unavailable, Message: "the frame is waiting to be sent"})
+	p.resolveLocked(f, Published{}, withLastError(ErrRetryTimeout, f.abortError(lastErr)))
 	return true
 }
 
@@ -575,7 +581,7 @@ func (p *Publisher) handleResponse(r *fanfarev1.PublishStreamResponse) {
 	p.idleTimer.start()
 	if len(p.inFlight) == 0 {
 		p.idleTimer.stop()
-		signal(p.work) // an isolated frame may be waiting
+		signal(p.work) // the sender may be waiting until no frame is in flight
 	}
 	state := p.streams[f.input.Stream]
 	state.inFlight--
@@ -617,12 +623,12 @@ func (p *Publisher) advanceStreamLocked(s Stream, state *streamState) {
 	case state.inFlight > 0 || state.retryScheduled:
 	case len(state.rejected) > 0:
 		slices.SortFunc(state.rejected, byRequestID)
-		requested := time.Duration(0)
+		serverDelay := time.Duration(0)
 		for _, f := range state.rejected {
-			requested = max(requested, f.rejection.RetryIn)
+			serverDelay = max(serverDelay, f.rejection.RetryIn)
 		}
 		state.retryScheduled = true
-		time.AfterFunc(p.backoff.next(requested), func() { p.requeueHeld(s, state) })
+		time.AfterFunc(p.backoff.next(serverDelay), func() { p.requeueHeld(s, state) })
 	default:
 		delete(p.streams, s)
 	}
@@ -720,7 +726,7 @@ func (p *Publisher) failUnsent(f *Pending, e *Error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.inFlight[f.id] != f {
-		return // the server acknowledged a request it never received
+		return // already handled: a faulty server responded to the unsent frame's ID
 	}
 	delete(p.inFlight, f.id)
 	p.streams[f.input.Stream].inFlight--

@@ -40,8 +40,9 @@ const versionPrefix = "F1\t"
 //	H                                                        resync after a policy change
 //	S ID PART PARTS CHUNK                                    part of a split entry
 //
-// CONTENT stands for MICROSECONDS CONTENTTYPE EVENTTYPE HEADERS PAYLOAD. An ephemeral
-// frame has the SEQUENCE and HEADORIGIN of the durable frame before it.
+// CONTENT stands for MICROSECONDS CONTENTTYPE EVENTTYPE HEADERS PAYLOAD. HEADORIGIN is the
+// origin (see the Origin field) under which the stream's newest durable frame was written.
+// An ephemeral frame has the SEQUENCE and HEADORIGIN of the durable frame before it.
 //
 // Numbers are decimal, DIGEST is hexadecimal, HEADERS is a JSON object or empty, and
 // PAYLOAD is base64. Names and types contain no control characters, so nothing is
@@ -50,7 +51,8 @@ const versionPrefix = "F1\t"
 type Envelope struct {
 	// KeyID identifies the signing key.
 	KeyID int64
-	// Origin is the origin of the sending server.
+	// Origin identifies the database history of the sending PostgreSQL server. It changes
+	// after a restart, failover or restore.
 	Origin uint64
 	// PID and Transaction identify the sending backend and its transaction.
 	PID         uint32
@@ -61,11 +63,12 @@ type Envelope struct {
 	Announcements []backlog.Announcement
 	// Resync asks the receiver to reread its streams because a retention policy changed.
 	Resync bool
-	// Parts of entries that are too large for an envelope, in order.
+	// Parts holds the fragments of entries that are too large for an envelope, in order.
 	Parts []Part
 	// Skipped counts entries of an unknown kind.
 	Skipped int
-	// NonResident counts entries left undecoded because their stream is not resident.
+	// NonResident counts entries that were not decoded because their stream is not
+	// resident, that is, not held in this replica's memory.
 	NonResident int
 }
 
@@ -99,9 +102,9 @@ type header struct {
 	Envelope
 
 	digest  string
-	prefix  string // signed, before the digest
-	rest    string // signed, after the digest
-	entries string // with a leading LF, or empty
+	prefix  string // the signed text that precedes the digest
+	rest    string // the signed text that follows the digest
+	entries string // the entry lines, each preceded by LF
 }
 
 func parseHeader(payload string) (header, error) {
@@ -369,7 +372,7 @@ func decodeBase64(s string) ([]byte, error) {
 	return strictBase64.DecodeString(s)
 }
 
-// numberParser parses decimal numbers and remembers whether one failed.
+// numberParser parses decimal numbers and remembers whether any parse failed.
 type numberParser struct{ failed bool }
 
 func (n *numberParser) parse(s string, bits int) uint64 {
@@ -381,7 +384,8 @@ func (n *numberParser) parse(s string, bits int) uint64 {
 const (
 	// maxEnvelopeBytes is PostgreSQL's limit for a NOTIFY payload.
 	maxEnvelopeBytes = 7999
-	// maxChunkBytes leaves room for the longest header of an envelope and of a part.
+	// maxChunkBytes leaves room in a NOTIFY payload for the longest possible envelope
+	// header and part header.
 	maxChunkBytes = 7500
 )
 
@@ -453,7 +457,7 @@ func signEnvelope(key Key, e *Envelope, entries []string) string {
 	return prefix + newSigner(key.Secret).digest(prefix, rest.String()) + "\t" + rest.String()
 }
 
-// split cuts an entry into parts of at most maxBytes, between characters.
+// split cuts an entry into parts of at most maxBytes, at UTF-8 character boundaries.
 func split(entry string, id uint64, maxBytes int) []Part {
 	var parts []Part
 	for entry != "" {

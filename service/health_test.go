@@ -24,7 +24,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// healthFixture is a healthService that runs under synctest.
+// healthFixture is a healthService that runs under synctest with a fake store and bus.
+// Tests disconnect the bus's listener with setSessionID(0), and connect it with any other
+// ID.
 type healthFixture struct {
 	*healthService
 	t     *testing.T
@@ -82,6 +84,8 @@ func TestHealth_ReadyAsSoonAsListening(t *testing.T) {
 	withHealthFixture(t, func(fx *healthFixture) {
 		for i := range 20 {
 			fx.bus.setSessionID(0)
+			// Vary the sleep so that the listener connects at different points between two
+			// polls.
 			time.Sleep(5*time.Second + time.Duration(7*i)*time.Millisecond)
 			fx.requireReady(false)
 			fx.bus.setSessionID(uint64(i + 1))
@@ -209,17 +213,18 @@ func TestHealthz_Format(t *testing.T) {
 	})
 }
 
-func TestHealthz_FollowsOutages(t *testing.T) {
+func TestHealthz_ReportsOutagesAndRecovery(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		store, bus := &fakeStore{}, &fakeBus{}
 		s := New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, nil, Config{Logger: slog.New(slog.DiscardHandler)})
 		fx := &healthFixture{t: t, healthService: s.health, store: store, bus: bus}
 		start := time.Now().UTC()
-		const noListener = "listener is not connected"
-		noStore := backlog.ErrUnavailable.Error()
+		const listenerDownReason = "listener is not connected"
+		storeDownReason := backlog.ErrUnavailable.Error()
 		// check sleeps for d, then verifies both /healthz and the gRPC health service.
-		// The readiness must have last changed about changedAt after the start of the test.
+		// changedAt is the approximate time of the last readiness change, measured from the
+		// start of the test.
 		check := func(d time.Duration, ready bool, changedAt time.Duration, reasons ...string) healthz {
 			t.Helper()
 			time.Sleep(d)
@@ -235,29 +240,30 @@ func TestHealthz_FollowsOutages(t *testing.T) {
 			requireBetween(t, document.Since.Sub(start), changedAt, changedAt+pingInterval+outageTolerance)
 			return document
 		}
-		check(0, false, 0, "store has not responded yet", noListener)
+		check(0, false, 0, "store has not responded yet", listenerDownReason)
 		fx.whileRunning(func() {
-			check(time.Minute, false, 0, noListener)
+			check(time.Minute, false, 0, listenerDownReason)
 			bus.setSessionID(1)
 			check(time.Minute, true, time.Minute)
 
-			// A brief disconnect is visible but does not affect readiness.
+			// A brief disconnect appears in /healthz but does not affect readiness.
 			bus.setSessionID(0)
 			document := check(500*time.Millisecond, true, time.Minute)
 			require.False(t, document.Bus.Listening)
 			require.WithinDuration(t, document.Now, document.Bus.Since, time.Second)
 			bus.setSessionID(2)
 			document = check(time.Minute, true, time.Minute)
-			// Operators detect a flapping listener by its recent timestamp.
+			// Operators detect a flapping listener by the recent value of its "since"
+			// field.
 			require.True(t, document.Bus.Listening)
 			require.GreaterOrEqual(t, document.Bus.Since.Sub(start), 2*time.Minute)
 
 			store.setErr(fmt.Errorf("ping: %w: %s", backlog.ErrUnavailable, driverText))
-			document = check(time.Minute, false, 3*time.Minute, noStore)
+			document = check(time.Minute, false, 3*time.Minute, storeDownReason)
 			require.False(t, document.Store.Available)
 			require.LessOrEqual(t, document.Store.Since, document.Since)
 			bus.setSessionID(0)
-			check(time.Minute, false, 3*time.Minute, noStore, noListener)
+			check(time.Minute, false, 3*time.Minute, storeDownReason, listenerDownReason)
 			store.setErr(nil)
 			bus.setSessionID(3)
 			check(time.Minute, true, 5*time.Minute)
@@ -310,7 +316,7 @@ func TestHealthz_HidesDriverErrors(t *testing.T) {
 	s.health.updateState(func(h *healthState) {
 		h.store.markUnhealthy(time.Now().Add(-time.Minute), toReadError(withDriverError(backlog.ErrUnavailable)))
 	})
-	require.NotContains(t, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String(), "10.0.0.7")
+	require.NotContains(t, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String(), "10.0.0.7", "/healthz exposes the database address from the driver error")
 	require.Len(t, logs.Lines(driverText, "bus=healthy"), 1)
 }
 

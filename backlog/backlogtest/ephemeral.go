@@ -14,13 +14,13 @@ import (
 var ephemeralTests = []test{
 	{"NothingIsStored", testEphemeralNotStored},
 	{"CreatesStream", testEphemeralCreates},
-	{"UpdatesStreamOnce", testEphemeralChangesOnce},
+	{"UpdatesStreamOnce", testEphemeralUpdatesStreamOnce},
 	{"ReopensAClosedStream", testEphemeralReopens},
 	{"ClosingWithoutDurableFrames", testCloseEphemeralOnly},
 	{"StoreRestart", testEphemeralAfterRestart},
 	{"RemovedAfterStreamRetention", testEphemeralRetention},
 	{"KeptWhileInUse", testEphemeralKeepsStreamAlive},
-	{"ExhaustedSequence", testEphemeralOnExhausted},
+	{"ExhaustedSequence", testEphemeralExhaustedSequence},
 	{"Expectations", testEphemeralExpectations},
 	{"Limits", testEphemeralLimits},
 	{"MixedBatches", testEphemeralBatch},
@@ -63,10 +63,10 @@ func (h *harness) expectEmpty(stream backlog.StreamName) backlog.StreamState {
 	start := backlog.Position{Epoch: s.StreamEpoch ^ h.origin()}
 	equal(h, "head", s.Head, start)
 	equal(h, "base", s.Base, start)
-	equal(h, "before", l.Before, start)
+	equal(h, "position before the loaded frames", l.Before, start)
 	equal(h, "floor", s.Floor, 0)
 	equal(h, "frames", len(l.Frames), 0)
-	equalAll(h, "verified", l.Verified, []backlog.Position{start, {Sequence: 1}})
+	equalAll(h, "verified positions", l.Verified, []backlog.Position{start, {Sequence: 1}})
 	equal(h, "frames of a page", len(h.page(pageAfter(stream, start)).Frames), 0)
 	return s
 }
@@ -75,18 +75,18 @@ func testEphemeralNotStored(h *harness) {
 	stream := streamName("stored")
 	h.publish(durable(stream, "1"))
 	equal(h, "Ephemeral flag before the first ephemeral frame", h.state(stream).Ephemeral, false)
-	full := ephemeral(stream, "not stored")
-	full.ContentType, full.EventType, full.Headers = "text/plain", "typing", map[string]string{"a": "b"}
-	h.publishEphemeral(full)
+	withMetadata := ephemeral(stream, "not stored")
+	withMetadata.ContentType, withMetadata.EventType, withMetadata.Headers = "text/plain", "typing", map[string]string{"a": "b"}
+	h.publishEphemeral(withMetadata)
 	large := ephemeral(stream, "")
 	large.Payload = binaryPayload(backlog.DefaultMaxFrameBytes)
 	h.publishEphemeral(large)
-	two := h.publish(durable(stream, "2"))
-	equal(h, "sequence", two.Sequence, 2)
+	secondPosition := h.publish(durable(stream, "2"))
+	equal(h, "sequence", secondPosition.Sequence, 2)
 	h.publishEphemeral(ephemeral(stream, ""))
 	l := h.load(allFrames(stream))
-	equal(h, "head", l.State.Head, two)
-	equal(h, "ephemeral", l.State.Ephemeral, true)
+	equal(h, "head", l.State.Head, secondPosition)
+	equal(h, "Ephemeral flag", l.State.Ephemeral, true)
 	equalAll(h, "payloads", payloads(l.Frames), []string{"1", "2"})
 	for _, f := range append(l.Frames, h.page(pageAfter(stream, l.Before)).Frames...) {
 		equal(h, "Ephemeral flag of a stored frame", f.Ephemeral, false)
@@ -104,31 +104,31 @@ func testEphemeralCreates(h *harness) {
 	}
 	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 10)
 	require.NoError(h, err)
-	equalAll(h, "listed", streams, []backlog.StreamState{s})
+	equalAll(h, "listed streams", streams, []backlog.StreamState{s})
 
 	equal(h, "first position", h.publish(durable(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
 	equalAll(h, "page from the start", payloads(h.page(pageAfter(stream, s.Head)).Frames), []string{"1"})
-	equal(h, "ephemeral", h.state(stream).Ephemeral, true)
+	equal(h, "Ephemeral flag", h.state(stream).Ephemeral, true)
 }
 
 // Only the first ephemeral frame in each LastUsedUpdateInterval writes to the stream's row.
-func testEphemeralChangesOnce(h *harness) {
-	fresh, used := streamName("once", "fresh"), streamName("once", "used")
-	h.publishMany(used, 3)
-	before := h.state(used)
-	h.publishEphemeral(ephemeral(fresh, "x"))
-	h.publishEphemeral(ephemeral(used, "x"))
-	after := h.states(fresh, used)
+func testEphemeralUpdatesStreamOnce(h *harness) {
+	newStream, existingStream := streamName("once", "fresh"), streamName("once", "used")
+	h.publishMany(existingStream, 3)
+	before := h.state(existingStream)
+	h.publishEphemeral(ephemeral(newStream, "x"))
+	h.publishEphemeral(ephemeral(existingStream, "x"))
+	after := h.states(newStream, existingStream)
 	if after[1].Updated.Before(before.Updated) {
 		h.Errorf("Updated moved backward from %v to %v", before.Updated, after[1].Updated)
 	}
 	before.Ephemeral, before.Updated = true, after[1].Updated
 	equal(h, "state after the first ephemeral frame", after[1], before)
 	for range 5 {
-		h.publishEphemeral(ephemeral(fresh, "x"))
-		h.publishBatch([]backlog.Publication{ephemeral(used, "x"), ephemeral(used, "y"), ephemeral(fresh, "z")})
+		h.publishEphemeral(ephemeral(newStream, "x"))
+		h.publishBatch([]backlog.Publication{ephemeral(existingStream, "x"), ephemeral(existingStream, "y"), ephemeral(newStream, "z")})
 	}
-	equalAll(h, "states", h.states(fresh, used), after)
+	equalAll(h, "states", h.states(newStream, existingStream), after)
 }
 
 func testEphemeralReopens(h *harness) {
@@ -153,7 +153,7 @@ func testEphemeralReopens(h *harness) {
 	// The Ephemeral flag survives a reopen by a durable frame.
 	h.close(stream)
 	h.publish(durable(stream, "1"))
-	equal(h, "ephemeral", h.state(stream).Ephemeral, true)
+	equal(h, "Ephemeral flag", h.state(stream).Ephemeral, true)
 	h.hooks.Sweep(h.T, h.Store)
 	equalAll(h, "payloads after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"1"})
 }
@@ -162,15 +162,15 @@ func testCloseEphemeralOnly(h *harness) {
 	stream := streamName("closed")
 	h.publishEphemeral(ephemeral(stream, "x"))
 	s := h.expectEmpty(stream)
-	wrong := s.Head.Epoch ^ 1
-	_, err := h.CloseStream(h.context(), stream, &wrong)
+	wrongEpoch := s.Head.Epoch ^ 1
+	_, err := h.CloseStream(h.context(), stream, &wrongEpoch)
 	expectHeadMismatch(h, "wrong epoch", err, s.Head)
 	_, err = h.CloseStream(h.context(), stream, &s.Head.Epoch)
 	require.NoError(h, err)
 	equal(h, "second close", h.close(stream), backlog.CloseOutcome{Last: s.Head, AlreadyClosed: true})
-	closed := h.state(stream)
-	equal(h, "closed", closed.Closed && closed.EverClosed && closed.Ephemeral, true)
-	equal(h, "head", closed.Head, s.Head)
+	closedState := h.state(stream)
+	equal(h, "closed", closedState.Closed && closedState.EverClosed && closedState.Ephemeral, true)
+	equal(h, "head", closedState.Head, s.Head)
 	h.publishEphemeral(ephemeral(stream, "x"))
 	reopened := h.expectEmpty(stream)
 	equal(h, "previous stream epoch", reopened.PreviousStreamEpoch, s.StreamEpoch)
@@ -184,46 +184,47 @@ func testCloseEphemeralOnly(h *harness) {
 }
 
 func testEphemeralAfterRestart(h *harness) {
-	fresh, used, closed := streamName("restart", "fresh"), streamName("restart", "used"), streamName("restart", "closed")
-	h.publishEphemeral(ephemeral(fresh, "x"))
-	h.publish(durable(used, "1"))
-	h.publishEphemeral(ephemeral(used, "x"))
-	h.publishEphemeral(ephemeral(closed, "x"))
-	h.close(closed)
-	before := h.states(fresh, used, closed)
+	newStream, existingStream, closedStream := streamName("restart", "fresh"), streamName("restart", "used"), streamName("restart", "closed")
+	h.publishEphemeral(ephemeral(newStream, "x"))
+	h.publish(durable(existingStream, "1"))
+	h.publishEphemeral(ephemeral(existingStream, "x"))
+	h.publishEphemeral(ephemeral(closedStream, "x"))
+	h.close(closedStream)
+	before := h.states(newStream, existingStream, closedStream)
 	h.Store = h.hooks.Reopen(h.T, h.Store)
-	equalAll(h, "states", h.states(fresh, used, closed), before)
-	h.publishEphemeral(ephemeral(fresh, "y"))
-	h.publishEphemeral(ephemeral(used, "y"))
-	equalAll(h, "states after more ephemeral frames", h.states(fresh, used, closed), before)
+	equalAll(h, "states", h.states(newStream, existingStream, closedStream), before)
+	h.publishEphemeral(ephemeral(newStream, "y"))
+	h.publishEphemeral(ephemeral(existingStream, "y"))
+	equalAll(h, "states after more ephemeral frames", h.states(newStream, existingStream, closedStream), before)
 	head := before[0].Head
-	_, err := h.tryPublish(withExpectedHead(durable(fresh, "x"), 0, head.Epoch^1))
+	_, err := h.tryPublish(withExpectedHead(durable(newStream, "x"), 0, head.Epoch^1))
 	expectHeadMismatch(h, "wrong epoch", err, head)
-	equal(h, "sequence", h.publish(withExpectedHead(durable(fresh, "1"), 0, head.Epoch)).Sequence, 1)
+	equal(h, "sequence", h.publish(withExpectedHead(durable(newStream, "1"), 0, head.Epoch)).Sequence, 1)
 }
 
 func testEphemeralRetention(h *harness) {
-	stream, full := streamName("retention", "empty"), streamName("retention", "full")
+	stream, durableStream := streamName("retention", "empty"), streamName("retention", "full")
 	h.setBounds(backlog.Bounds{Backlog: 10, StreamRetention: time.Hour})
-	h.publish(durable(full, "x"))
-	h.publishEphemeral(ephemeral(full, "x"))
+	h.publish(durable(durableStream, "x"))
+	h.publishEphemeral(ephemeral(durableStream, "x"))
 	h.publishEphemeral(ephemeral(stream, "x"))
 	h.hooks.Sweep(h.T, h.Store)
 	old := h.expectEmpty(stream)
-	for _, s := range []backlog.StreamName{stream, full} {
+	for _, s := range []backlog.StreamName{stream, durableStream} {
 		h.hooks.Age(h.T, h.Store, s, 2*time.Hour)
 	}
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "empty stream exists after the retention", h.state(stream).Exists, false)
-	equal(h, "stream with frames exists", h.state(full).Exists, true)
+	equal(h, "stream with frames exists", h.state(durableStream).Exists, true)
 	h.publishEphemeral(ephemeral(stream, "x"))
 	if h.expectEmpty(stream).StreamEpoch == old.StreamEpoch {
 		h.Error("the recreated stream reused its epoch")
 	}
 }
 
-// Ephemeral frames need no sequence number.
-func testEphemeralOnExhausted(h *harness) {
+// Ephemeral frames need no sequence number, so a stream that has run out of sequence
+// numbers still accepts them.
+func testEphemeralExhaustedSequence(h *harness) {
 	stream := streamName("exhausted")
 	h.publish(durable(stream, "x"))
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue)
@@ -235,23 +236,23 @@ func testEphemeralOnExhausted(h *harness) {
 }
 
 func testEphemeralExpectations(h *harness) {
-	fresh, used := streamName("expected", "fresh"), streamName("expected", "used")
-	one := h.publish(durable(used, "1"))
-	h.publishEphemeral(ephemeral(used, "x"))
-	h.publishEphemeral(ephemeral(fresh, "x"))
-	start := h.state(fresh).Head
+	newStream, existingStream := streamName("expected", "fresh"), streamName("expected", "used")
+	firstPosition := h.publish(durable(existingStream, "1"))
+	h.publishEphemeral(ephemeral(existingStream, "x"))
+	h.publishEphemeral(ephemeral(newStream, "x"))
+	start := h.state(newStream).Head
 	for label, p := range map[string]backlog.Publication{
-		"sequence counting the ephemeral frame":     withExpectedHead(durable(fresh, "x"), 1),
-		"the epoch of a stream that does not exist": withExpectedHead(durable(fresh, "x"), 0, 0),
-		"wrong epoch": withExpectedHead(durable(fresh, "x"), 0, start.Epoch^1),
+		"sequence counting the ephemeral frame":     withExpectedHead(durable(newStream, "x"), 1),
+		"the epoch of a stream that does not exist": withExpectedHead(durable(newStream, "x"), 0, 0),
+		"wrong epoch": withExpectedHead(durable(newStream, "x"), 0, start.Epoch^1),
 	} {
 		_, err := h.tryPublish(p)
 		expectHeadMismatch(h, label, err, start)
 	}
-	_, err := h.tryPublish(withExpectedHead(durable(used, "x"), 2))
-	expectHeadMismatch(h, "the next sequence", err, one)
-	h.publish(withExpectedHead(durable(used, "2"), one.Sequence, one.Epoch))
-	h.publish(withExpectedHead(durable(fresh, "1"), 0, start.Epoch))
+	_, err := h.tryPublish(withExpectedHead(durable(existingStream, "x"), 2))
+	expectHeadMismatch(h, "the next sequence", err, firstPosition)
+	h.publish(withExpectedHead(durable(existingStream, "2"), firstPosition.Sequence, firstPosition.Epoch))
+	h.publish(withExpectedHead(durable(newStream, "1"), 0, start.Epoch))
 
 	ephemeralOnly := streamName("expected", "ephemeral-only")
 	h.publishEphemeral(ephemeral(ephemeralOnly, "x"))
@@ -319,7 +320,7 @@ func testEphemeralPublishers(h *harness) {
 	for n := range streams {
 		l := h.load(allFrames(streamName("race", fmt.Sprint(n))))
 		expectContiguous(h, l.Frames, 1)
-		equal(h, "ephemeral", l.State.Ephemeral, true)
+		equal(h, "Ephemeral flag", l.State.Ephemeral, true)
 		equal(h, "epoch", l.State.Head.Epoch, l.State.StreamEpoch^h.origin())
 		total += len(l.Frames)
 	}
@@ -327,13 +328,13 @@ func testEphemeralPublishers(h *harness) {
 }
 
 func testEphemeralBatch(h *harness) {
-	a, b, ephemeralOnly, closed := streamName("mixed", "a"), streamName("mixed", "b"), streamName("mixed", "ephemeral-only"), streamName("mixed", "closed")
+	a, b, ephemeralOnly, closedStream := streamName("mixed", "a"), streamName("mixed", "b"), streamName("mixed", "ephemeral-only"), streamName("mixed", "closed")
 	h.publishMany(a, 2)
-	h.publishMany(closed, 2)
-	h.close(closed)
+	h.publishMany(closedStream, 2)
+	h.close(closedStream)
 	outcomes := h.publishBatch([]backlog.Publication{
 		ephemeral(a, "x"), durable(a, "3"), ephemeral(a, "x"), durable(b, "1"), ephemeral(ephemeralOnly, "x"), ephemeral(b, "x"), durable(a, "4"),
-		ephemeral(closed, "x"), keyed(closed, "key", "1"), ephemeral(closed, "y"),
+		ephemeral(closedStream, "x"), keyed(closedStream, "key", "1"), ephemeral(closedStream, "y"),
 	})
 	var got []uint64
 	for _, o := range outcomes {
@@ -346,10 +347,10 @@ func testEphemeralBatch(h *harness) {
 	for _, want := range []struct {
 		stream   backlog.StreamName
 		payloads []string
-	}{{a, []string{"1", "2", "3", "4"}}, {b, []string{"1"}}, {closed, []string{"1"}}} {
+	}{{a, []string{"1", "2", "3", "4"}}, {b, []string{"1"}}, {closedStream, []string{"1"}}} {
 		l := h.load(allFrames(want.stream))
 		equalAll(h, "payloads", payloads(l.Frames), want.payloads)
-		equal(h, "ephemeral", l.State.Ephemeral, true)
+		equal(h, "Ephemeral flag", l.State.Ephemeral, true)
 	}
 	h.expectEmpty(ephemeralOnly)
 
@@ -359,8 +360,8 @@ func testEphemeralBatch(h *harness) {
 	h.expectEmpty(streamName("new"))
 }
 
-// An ephemeral frame earlier in the batch creates the stream but does not advance the
-// head that expectations see.
+// An ephemeral frame earlier in the batch creates the stream but does not advance its head,
+// so the frame does not count toward a later frame's expected sequence.
 func testEphemeralBatchExpectations(h *harness) {
 	stream := streamName("expectations")
 	p := positions(h.publishBatch([]backlog.Publication{
@@ -371,26 +372,27 @@ func testEphemeralBatchExpectations(h *harness) {
 	equal(h, "index", asError[*backlog.BatchError](h, "rejected", err).Index, 1)
 	expectHeadMismatch(h, "rejected", err, p[4])
 
-	fresh := streamName("expectations", "fresh")
-	_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(fresh, "x"), withExpectedHead(durable(fresh, "1"), 0, 0)})
-	rejected := asError[*backlog.ExpectationError](h, "the epoch of a stream that does not exist", err)
-	if rejected.Head.Sequence != 0 || rejected.Head.Epoch == 0 {
-		h.Errorf("ExpectationError.Head = %s, want a nonzero epoch and sequence 0", rejected.Head)
+	newStream := streamName("expectations", "fresh")
+	_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(newStream, "x"), withExpectedHead(durable(newStream, "1"), 0, 0)})
+	expectationErr := asError[*backlog.ExpectationError](h, "the epoch of a stream that does not exist", err)
+	if expectationErr.Head.Sequence != 0 || expectationErr.Head.Epoch == 0 {
+		h.Errorf("ExpectationError.Head = %s, want a nonzero epoch and sequence 0", expectationErr.Head)
 	}
-	equal(h, "exists", h.state(fresh).Exists, false)
-	h.publish(withExpectedHead(durable(fresh, "1"), 0, 0))
+	equal(h, "exists", h.state(newStream).Exists, false)
+	h.publish(withExpectedHead(durable(newStream, "1"), 0, 0))
 }
 
 // A duplicate batch must not republish its ephemeral frames, although they have no
 // idempotency keys.
 func testEphemeralBatchDuplicates(h *harness) {
-	a, b, durableOnly, closed, fresh := streamName("retry", "a"), streamName("retry", "b"), streamName("retry", "plain"), streamName("retry", "closed"), streamName("retry", "fresh")
+	a, b := streamName("retry", "a"), streamName("retry", "b")
+	durableOnly, closedStream, newStream := streamName("retry", "plain"), streamName("retry", "closed"), streamName("retry", "fresh")
 	batch := []backlog.Publication{ephemeral(b, "x"), keyed(a, "1", "x"), ephemeral(a, "y"), keyed(a, "2", "y"), ephemeral(b, "z")}
 	first := h.publishBatch(batch)
 	h.publish(durable(durableOnly, "x"))
-	h.publish(durable(closed, "x"))
-	h.close(closed)
-	before := h.states(a, b, durableOnly, closed, fresh)
+	h.publish(durable(closedStream, "x"))
+	h.close(closedStream)
+	before := h.states(a, b, durableOnly, closedStream, newStream)
 	for i, o := range h.publishBatch(batch) {
 		want := first[i]
 		want.Duplicate = !batch[i].Ephemeral
@@ -399,107 +401,108 @@ func testEphemeralBatchDuplicates(h *harness) {
 	// These ephemeral frames would, if published, create a stream, set its Ephemeral flag
 	// or reopen it.
 	outcomes := h.publishBatch([]backlog.Publication{
-		ephemeral(fresh, "x"), ephemeral(durableOnly, "x"), ephemeral(closed, "x"), batch[1], ephemeral(fresh, "x"), batch[3], ephemeral(closed, "x"),
+		ephemeral(newStream, "x"), ephemeral(durableOnly, "x"), ephemeral(closedStream, "x"), batch[1], ephemeral(newStream, "x"), batch[3], ephemeral(closedStream, "x"),
 	})
 	for i, o := range outcomes {
 		equal(h, fmt.Sprintf("outcome %d", i), o.Duplicate, i == 3 || i == 5)
 	}
-	equalAll(h, "states", h.states(a, b, durableOnly, closed, fresh), before)
-	h.publishEphemeral(ephemeral(fresh, "x"))
-	h.expectEmpty(fresh)
+	equalAll(h, "states", h.states(a, b, durableOnly, closedStream, newStream), before)
+	h.publishEphemeral(ephemeral(newStream, "x"))
+	h.expectEmpty(newStream)
 }
 
 func testEphemeralPartlyDuplicate(h *harness) {
-	a, durableOnly, fresh := streamName("partly", "a"), streamName("partly", "plain"), streamName("partly", "fresh")
-	known := keyed(a, "known", "x")
-	h.publish(known)
+	a, durableOnly, newStream := streamName("partly", "a"), streamName("partly", "plain"), streamName("partly", "fresh")
+	duplicate := keyed(a, "known", "x")
+	h.publish(duplicate)
 	h.publish(durable(durableOnly, "x"))
-	before := h.states(a, durableOnly, fresh)
+	before := h.states(a, durableOnly, newStream)
 	for label, batch := range map[string][]backlog.Publication{
-		"a new key": {known, ephemeral(fresh, "x"), keyed(a, "new", "x")},
-		"no key":    {ephemeral(durableOnly, "x"), durable(fresh, "x"), known, ephemeral(a, "x")},
+		"a new key": {duplicate, ephemeral(newStream, "x"), keyed(a, "new", "x")},
+		"no key":    {ephemeral(durableOnly, "x"), durable(newStream, "x"), duplicate, ephemeral(a, "x")},
 	} {
 		_, err := h.PublishBatch(h.context(), batch)
 		require.ErrorIs(h, err, backlog.ErrPartlyDuplicate, label+" among duplicates")
 	}
-	equalAll(h, "states", h.states(a, durableOnly, fresh), before)
+	equalAll(h, "states", h.states(a, durableOnly, newStream), before)
 	h.publish(keyed(a, "new", "key is still unused"))
 }
 
 func testEphemeralBatchRejected(h *harness) {
-	durableOnly, closed, fresh := streamName("rejected", "plain"), streamName("rejected", "closed"), streamName("rejected", "fresh")
+	durableOnly, closedStream, newStream := streamName("rejected", "plain"), streamName("rejected", "closed"), streamName("rejected", "fresh")
 	h.publish(keyed(durableOnly, "key", "x"))
-	h.publishMany(closed, 2)
-	h.close(closed)
-	before := h.states(durableOnly, closed, fresh)
+	h.publishMany(closedStream, 2)
+	h.close(closedStream)
+	before := h.states(durableOnly, closedStream, newStream)
 	for label, bad := range map[string]backlog.Publication{
 		"expectation": withExpectedHead(durable(durableOnly, "x"), 7),
 		"conflict":    keyed(durableOnly, "key", "y"),
 	} {
 		_, err := h.PublishBatch(h.context(), []backlog.Publication{
-			ephemeral(fresh, "x"), ephemeral(closed, "x"), ephemeral(durableOnly, "x"), durable(closed, "x"), bad, ephemeral(fresh, "x"),
+			ephemeral(newStream, "x"), ephemeral(closedStream, "x"), ephemeral(durableOnly, "x"), durable(closedStream, "x"), bad, ephemeral(newStream, "x"),
 		})
 		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 4)
 	}
-	equalAll(h, "states", h.states(durableOnly, closed, fresh), before)
-	h.publishEphemeral(ephemeral(closed, "x"))
-	h.expectEmpty(closed)
+	equalAll(h, "states", h.states(durableOnly, closedStream, newStream), before)
+	h.publishEphemeral(ephemeral(closedStream, "x"))
+	h.expectEmpty(closedStream)
 }
 
-// Ephemeral frames must count as activity. Otherwise the janitor removes a stream that
-// carries only those, the next frame starts a new epoch, and subscribers see a false
-// gap.
+// Ephemeral frames must count as activity. Otherwise background cleanup would remove a
+// stream that carries only ephemeral frames. The next frame would then start a new epoch,
+// and subscribers would see a false gap.
 func testEphemeralKeepsStreamAlive(h *harness) {
 	const retention = time.Hour
 	h.setBounds(backlog.Bounds{StreamRetention: retention}) // no backlog: durable frames are gone after the grace period
-	single, batch, mixed, empty, closed := streamName("use", "single"), streamName("use", "batch"), streamName("use", "mixed"), streamName("use", "empty"), streamName("use", "closed")
-	streams := []backlog.StreamName{single, batch, mixed, empty}
-	use := func() {
+	singleFrameStream, batchStream, mixedStream := streamName("use", "single"), streamName("use", "batch"), streamName("use", "mixed")
+	trimmedStream, closedStream := streamName("use", "trimmed"), streamName("use", "closed")
+	streams := []backlog.StreamName{singleFrameStream, batchStream, mixedStream, trimmedStream}
+	publishInitialFrames := func() {
 		h.Helper()
-		h.publishEphemeral(ephemeral(single, "x"))
-		h.publishEphemeral(ephemeral(empty, "x"))
-		h.publishBatch([]backlog.Publication{ephemeral(batch, "x"), ephemeral(batch, "y"), durable(mixed, "1"), ephemeral(mixed, "x"), keyed(mixed, "key", "1")})
+		h.publishEphemeral(ephemeral(singleFrameStream, "x"))
+		h.publishEphemeral(ephemeral(trimmedStream, "x"))
+		h.publishBatch([]backlog.Publication{ephemeral(batchStream, "x"), ephemeral(batchStream, "y"), durable(mixedStream, "1"), ephemeral(mixedStream, "x"), keyed(mixedStream, "key", "1")})
 	}
-	age := func(d time.Duration) {
+	ageAndSweep := func(d time.Duration) {
 		h.Helper()
-		for _, s := range append(streams, closed) {
+		for _, s := range append(streams, closedStream) {
 			h.hooks.Age(h.T, h.Store, s, d)
 		}
 		h.hooks.Sweep(h.T, h.Store)
 	}
-	h.publishMany(empty, 3)
-	h.publishEphemeral(ephemeral(closed, "x"))
-	use()
-	h.close(closed)
+	h.publishMany(trimmedStream, 3)
+	h.publishEphemeral(ephemeral(closedStream, "x"))
+	publishInitialFrames()
+	h.close(closedStream)
 	h.hooks.Sweep(h.T, h.Store)
 	before := h.states(streams...)
 	for range 3 {
-		age(50 * time.Minute)
-		h.publishEphemeral(ephemeral(single, "x"))
-		h.publishEphemeral(ephemeral(empty, "x"))
-		h.publishBatch([]backlog.Publication{ephemeral(batch, "x"), ephemeral(mixed, "x")})
-		h.publishBatch([]backlog.Publication{ephemeral(batch, "x")})
+		ageAndSweep(50 * time.Minute)
+		h.publishEphemeral(ephemeral(singleFrameStream, "x"))
+		h.publishEphemeral(ephemeral(trimmedStream, "x"))
+		h.publishBatch([]backlog.Publication{ephemeral(batchStream, "x"), ephemeral(mixedStream, "x")})
+		h.publishBatch([]backlog.Publication{ephemeral(batchStream, "x")})
 	}
 	after := h.states(streams...)
 	for i, s := range after {
 		equal(h, "stream epoch of "+streams[i].Scope, s.StreamEpoch, before[i].StreamEpoch)
 		equal(h, "head of "+streams[i].Scope, s.Head, before[i].Head)
 	}
-	equal(h, "closed stream exists", h.state(closed).Exists, false)
+	equal(h, "closed stream exists", h.state(closedStream).Exists, false)
 
 	// Activity within LastUsedUpdateInterval is not recorded, but must still keep the stream for
 	// its full retention.
-	age(40 * time.Second)
+	ageAndSweep(40 * time.Second)
 	recorded := h.states(streams...)
-	h.publishEphemeral(ephemeral(single, "x"))
-	h.publishEphemeral(ephemeral(empty, "x"))
-	h.publishBatch([]backlog.Publication{ephemeral(batch, "x"), ephemeral(mixed, "x")})
+	h.publishEphemeral(ephemeral(singleFrameStream, "x"))
+	h.publishEphemeral(ephemeral(trimmedStream, "x"))
+	h.publishBatch([]backlog.Publication{ephemeral(batchStream, "x"), ephemeral(mixedStream, "x")})
 	equalAll(h, "states within the interval", h.states(streams...), recorded)
-	age(retention - 20*time.Second)
+	ageAndSweep(retention - 20*time.Second)
 	for i, s := range h.states(streams...) {
 		equal(h, streams[i].Scope+" exists", s.Exists, true)
 	}
-	age(backlog.LastUsedUpdateInterval)
+	ageAndSweep(backlog.LastUsedUpdateInterval)
 	for i, s := range h.states(streams...) {
 		equal(h, streams[i].Scope+" exists after the retention", s.Exists, false)
 	}

@@ -15,18 +15,22 @@ import (
 )
 
 // committerConfig holds a committer's limits. Zero values select the defaults.
+//
+// An item is a queued publication or operation. An operation is an atomic batch, a close
+// or a seal. A lane is a separate queue for a stream that another transaction has locked.
 type committerConfig struct {
-	// Schema holds the functions; default DefaultSchema.
+	// Schema is the PostgreSQL schema that contains Fanfare's SQL functions; default
+	// DefaultSchema.
 	Schema string
 	// MaxBatchFrames and MaxBatchBytes limit one transaction, which always has at least
 	// one frame. Defaults: 512 frames, 1 MiB.
 	MaxBatchFrames int
 	MaxBatchBytes  int64
 	// MaxQueuedFrames and MaxQueuedBytes limit all unfinished items, including those in
-	// flight. Defaults: 10,000 frames, 64 MiB. To keep locked streams from starving the
-	// rest, one lane may use a quarter of each limit. All lanes together may use half,
-	// as may all operations together. An item is a queued publication or operation. An
-	// operation (an atomic batch, close or seal) counts as one frame.
+	// flight. An operation counts as one frame. To keep locked streams from starving other
+	// streams, one lane may use only a quarter of each limit, and all lanes together only
+	// half. All operations together are also limited to half. Defaults: 10,000 frames, 64
+	// MiB.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 	// Lanes is the number of lane workers, each using one connection; default 8.
@@ -35,13 +39,15 @@ type committerConfig struct {
 	BatchConns int
 	// ConnectTimeout bounds the wait for a connection; default 5 s.
 	ConnectTimeout time.Duration
-	// TxTimeout limits one transaction, whose outcome is then unknown; default 30 s.
+	// TxTimeout limits the duration of one transaction; default 30 s. The outcome of a
+	// transaction that times out is unknown.
 	TxTimeout time.Duration
-	// RetryTimeout applies to callers without a deadline. It limits the retries of a
-	// publication with an idempotency key whose commit may or may not have succeeded, and
-	// the total time of an operation; default 30 s.
+	// RetryTimeout applies to callers without a deadline; default 30 s. It limits the total
+	// time of an operation. It also limits how long a publication with an idempotency key
+	// is retried after a commit with an unknown outcome.
 	RetryTimeout time.Duration
-	// OnGroupCommit is Config.OnGroupCommit.
+	// OnGroupCommit, if not nil, is called with the size of each batch that is committed
+	// from the shared queue.
 	OnGroupCommit func(frames int)
 }
 
@@ -66,16 +72,17 @@ func (c *committerConfig) queueShare(n int) commitqueue.Size {
 
 // A committer implements group commit: it publishes many frames per transaction.
 //
-// PostgreSQL serializes commits that NOTIFY, including their WAL flush, so one
-// transaction per frame would not scale. Publications accumulate while a transaction is
-// in flight, and the next one carries them all. An idle committer adds no latency. One
+// PostgreSQL serializes commits that NOTIFY, including their WAL flush, so one transaction
+// per frame would not scale. Publications accumulate while a transaction is in flight, and
+// the next transaction commits them all. An idle committer adds no latency. A committer
 // that competes with other replicas delays its next batch; see nextBatchDelayLocked.
 //
-// A stream's items are either in the shared queue or in the stream's lane. Transactions
-// of the shared queue skip streams that another transaction has locked. Skipped items,
-// and keyed items with an unknown outcome, move to a lane along with all later items of
-// their stream. A lane's transactions cover only that stream and wait for its lock. Once
-// one succeeds and no outcome is unknown, the stream returns to the shared queue.
+// A stream's items are either in the shared queue or in the stream's lane. Transactions of
+// the shared queue skip streams that another transaction has locked. An item moves to a
+// lane if it was skipped, or if it has an idempotency key and its outcome is unknown. All
+// later items of its stream move with it. A lane's transactions cover only that stream and
+// wait for its lock. Once such a transaction succeeds and no outcome is unknown, the stream
+// returns to the shared queue.
 //
 // Atomic batches, closes and seals (see [operation]) also move to a lane when a stream is
 // locked, so long waits never occupy the connections that other streams need.
@@ -93,7 +100,8 @@ type committer struct {
 	// Schema-qualified statements.
 	publishSQL, publishOneSQL, closeSQL, sealSQL, awaitStreamSQL, firstLockedSQL, setPolicySQL string
 	// needsBegin is set once the role's default isolation level has turned out not to be
-	// READ COMMITTED.
+	// READ COMMITTED. From then on, every transaction selects that level with an explicit
+	// BEGIN.
 	needsBegin atomic.Bool
 	// lockTimeout is the maximum wait for one lock, as a time.Duration. prepare sets it.
 	lockTimeout atomic.Int64
@@ -107,7 +115,8 @@ type committer struct {
 	policySlot slots
 	// lockWaitMicros is the time that the last group commit waited for the schema lock.
 	lockWaitMicros atomic.Int64
-	// sequencerRan is set when a round of this replica's sequencer ends.
+	// sequencerRan is set each time this replica's outbox sequencer finishes a round.
+	// nextBatchDelayLocked reads and clears it.
 	sequencerRan atomic.Bool
 
 	// items bounds and cancels all unfinished items. Its Waiting list is the shared queue.
@@ -258,7 +267,7 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if outcome != txCommitted && outcome != txUnknown {
-		retry = nil // retried in the shared queue
+		retry = nil // keep the items in the shared queue instead of moving them to lanes
 	}
 	c.finishBatchLocked(retry)
 	if outcome == txCommitted {
@@ -273,14 +282,16 @@ const maxBatchDelay = 20 * time.Millisecond
 // nextBatchDelayLocked returns the time to collect frames after a commit.
 //
 // Replicas commit one at a time under the schema lock, and a batch cannot grow while it
-// waits for that lock. The committer therefore spends four fifths of the expected wait
-// before it forms the batch. The rest absorbs jitter, so that the lock stays busy.
-// Forming the batch while holding the lock is no faster, and would let a paused replica
-// block all the others.
+// waits for that lock. The committer therefore sleeps for four fifths of the expected lock
+// wait and only then forms the batch. The remaining fifth is a safety margin, so that the
+// lock is not left idle if it is released early. Forming the batch while holding the lock
+// is no faster, and would let a paused replica block all other replicas.
 func (c *committer) nextBatchDelayLocked() time.Duration {
 	lockWait := time.Duration(c.lockWaitMicros.Swap(0)) * time.Microsecond
 	if c.sequencerRan.Swap(false) {
-		lockWait = 0 // the sequencer takes the same lock, but too irregularly to predict
+		// The sequencer takes the same lock at irregular times. A wait that it may have
+		// caused does not predict the next wait, so ignore this measurement.
+		lockWait = 0
 	}
 	target := min((c.batchDelay+lockWait)*4/5, maxBatchDelay)
 	c.batchDelay += (target - c.batchDelay) / 3 // a moving average, because commit times vary

@@ -13,11 +13,12 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Recurring queries must not be JIT-compiled or read in proportion to a table's size,
-// even if the table statistics are missing or stale.
+// Queries that a replica runs repeatedly must not be JIT-compiled and must not scan whole
+// tables, even if the table statistics are missing or stale.
 func TestRecurringQueries_AreCheap(t *testing.T) {
 	t.Parallel()
-	// The low JIT threshold stands in for larger requests and tables.
+	// Lower the JIT threshold so that this small data set triggers JIT compilation where
+	// larger requests and tables would.
 	server := pgtest.Start(t, "shared_preload_libraries=pg_stat_statements", "autovacuum=off", "jit=on", "jit_above_cost=1000")
 	const (
 		rows    = 5000
@@ -50,21 +51,23 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 			s.runRecurringQueries(t)
 
 			assert.Empty(t, query[[]string](t, s.url, `select array(select left(query, 100) from pg_stat_statements
-				where jit_functions > 0 and dbid = (select oid from pg_database where datname = current_database()))`), "JIT-compiled")
-			// Backends report their table statistics when they exit.
+				where jit_functions > 0 and dbid = (select oid from pg_database where datname = current_database()))`), "these queries were JIT-compiled")
+			// Stop the store, because PostgreSQL backends flush their table statistics on exit.
 			s.stop()
 			testenv.Eventually(t, "the backends to exit", func() bool {
 				return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database()`) == 1
 			})
-			// The janitor pages through the streams once, and looks up the policy of each.
+			// The janitor (background cleanup) reads every stream once and looks up each
+			// stream's policy. The check therefore doubles the limit for the streams table
+			// and skips the policies table.
 			assert.Empty(t, query[[]string](t, s.url, `select array(select concat_ws(' ', relname, seq_tup_read, idx_tup_fetch) from pg_stat_user_tables
-				where relname <> 'policies' and seq_tup_read + idx_tup_fetch >= $1 * case relname when 'streams' then 2 else 1 end)`, rows), "scanned")
+				where relname <> 'policies' and seq_tup_read + idx_tup_fetch >= $1 * case relname when 'streams' then 2 else 1 end)`, rows), "too many rows were read from these tables")
 		})
 	}
 }
 
-// runRecurringQueries runs each query of a busy replica, and leaves work for each step of
-// the janitor.
+// runRecurringQueries runs each query that a busy replica runs repeatedly. It ends with a
+// janitor sweep, after creating rows for every step of the sweep to clean up.
 func (s *testStore) runRecurringQueries(t *testing.T) {
 	t.Helper()
 	ctx, p := t.Context(), publication("a", "x")

@@ -30,17 +30,17 @@ const (
 
 const (
 	maxTaskBatch = 500
-	// maxLockedDelay caps the backoff between attempts on a locked task.
-	maxLockedDelay = 250 * time.Millisecond
+	// maxLockRetryDelay caps the backoff between attempts on a locked task.
+	maxLockRetryDelay = 250 * time.Millisecond
 	// minNotifyInterval limits the use of PostgreSQL's cluster-wide NOTIFY lock under load.
 	minNotifyInterval = 2 * time.Millisecond
 	// updateInterval spaces out small batches of concurrent updates, which would otherwise
-	// compete with claims for WAL flushes. Workers take new tasks without waiting for their
-	// updates to commit.
+	// compete with claims for WAL flushes. The delay does not slow workers down, because
+	// they take new tasks without waiting for their updates to commit.
 	updateInterval = 5 * time.Millisecond
 	// cancelGrace is how long a statement may outlive its caller's context. Interrupting a
-	// statement closes the connection and loses any tasks that it claimed until their leases
-	// expire.
+	// statement closes the connection and discards its result. Any tasks that the statement
+	// claimed would then be unavailable until their leases expire.
 	cancelGrace = time.Second
 )
 
@@ -68,8 +68,9 @@ type taskQueues struct {
 	groupsToNotify map[string]bool
 }
 
-// claimKey identifies a claim. Task IDs can be guessed, so ordering updates by ID alone would
-// let any worker delay the updates of another group's task.
+// claimKey identifies a claim, which is one worker's lease on a task. Task IDs can be
+// guessed, so ordering updates by ID alone would let any worker delay the updates of
+// another group's task.
 type claimKey struct {
 	id    int64
 	group backlog.GroupName
@@ -264,7 +265,7 @@ func (s *Store) notifyGroup(group backlog.GroupName) {
 }
 
 func (s *Store) runTaskNotifier(ctx context.Context) {
-	failed := false
+	lastAttemptFailed := false
 	for sleep(ctx, minNotifyInterval) {
 		select {
 		case <-ctx.Done():
@@ -280,10 +281,10 @@ func (s *Store) runTaskNotifier(ctx context.Context) {
 		}
 		err := s.taskCall(ctx, notifyGroupsSQL, []any{s.TaskNotifyChannel(), groups}, pgx.Rows.Err)
 		// Log only the first failure of an outage.
-		if err != nil && !failed && ctx.Err() == nil {
+		if err != nil && !lastAttemptFailed && ctx.Err() == nil {
 			s.logger.Warn("failed to send task notification; other replicas will find the tasks by polling", "error", err)
 		}
-		failed = err != nil
+		lastAttemptFailed = err != nil
 	}
 }
 
@@ -324,13 +325,15 @@ func (b *taskBatcher[In, Out]) do(ctx context.Context, input In, bytes int) (out
 	return r.output, nil
 }
 
-// run commits batches until ctx ends. After a partial batch of several writes, the next
-// batch starts at least interval later. A lone caller is never delayed.
+// run commits batches until ctx ends. If a batch has several writes but is not full, the
+// next batch starts at least interval later, so that more writes can accumulate. There is
+// no delay after a batch of one write, so a single sequential caller is not slowed down.
 func (b *taskBatcher[In, Out]) run(ctx context.Context, interval time.Duration) {
 	var next time.Time
 	b.queue.Run(ctx, func() {
 		time.Sleep(time.Until(next))
-		// Connect first, so that a write canceled meanwhile has a known outcome.
+		// Acquire the connection before taking the batch. A write that is canceled during
+		// the wait is then still queued, so its caller knows that it was not applied.
 		conn, err := b.acquire(ctx)
 		batch := b.queue.Take(commitqueue.Size{Count: maxTaskBatch, Bytes: backlog.MaxBatchBytes})
 		defer b.queue.Finish(batch)
@@ -348,7 +351,8 @@ func (b *taskBatcher[In, Out]) run(ctx context.Context, interval time.Duration) 
 	})
 }
 
-// commitOrSplit halves a batch that the database rejects, so that only the write at fault fails.
+// commitOrSplit commits a batch. If the database rejects the data, it retries each half
+// separately, so that only the invalid write fails.
 func (b *taskBatcher[In, Out]) commitOrSplit(ctx context.Context, conn *pgxpool.Conn, batch []*taskRequest[In, Out]) {
 	err := b.commit(ctx, conn, batch)
 	if outcome, _ := classifyTxError(err); outcome == txDataError && len(batch) > 1 {
@@ -369,7 +373,7 @@ func (*taskBatcher[In, Out]) setError(batch []*taskRequest[In, Out], err error) 
 // retryWhileLocked repeats attempt while it returns errTaskLocked, until RetryTimeout
 // after start. It holds no connection between attempts.
 func (s *Store) retryWhileLocked(ctx context.Context, start time.Time, attempt func() error) error {
-	for delay := 2 * time.Millisecond; ; delay = min(2*delay, maxLockedDelay) {
+	for delay := 2 * time.Millisecond; ; delay = min(2*delay, maxLockRetryDelay) {
 		err := attempt()
 		if !errors.Is(err, errTaskLocked) || time.Since(start) > s.committer.cfg.RetryTimeout {
 			return err

@@ -37,21 +37,21 @@ func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 var lastChannelID atomic.Int64
 
 func TestConformance(t *testing.T) {
-	all, err := loadCases()
+	testCases, err := loadCases()
 	require.NoError(t, err)
 	// Authentication cases do not stop replicas, so all agents share one cluster for them.
-	authenticated := newCluster(t, authFlags(t)...)
+	authCluster := newCluster(t, authFlags(t)...)
 	for name, command := range agents(t) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			modes := []string{"subscribe"}
-			if startAgent(t, command, authenticated.addresses(), false, nil).supports("session") {
+			if startAgent(t, command, authCluster.addresses(), false, nil).supports("session") {
 				modes = append(modes, "session")
 			}
 			for _, mode := range modes {
 				t.Run(mode, func(t *testing.T) {
 					t.Parallel()
-					runCases(t, authenticated, command, all, mode == "session")
+					runCases(t, authCluster, command, testCases, mode == "session")
 				})
 			}
 		})
@@ -59,30 +59,30 @@ func TestConformance(t *testing.T) {
 }
 
 // runCases runs cases serially on a new cluster. Authentication cases mostly wait for a
-// token to expire, so they run in the background on the authenticated cluster.
-func runCases(t *testing.T, authenticated *cluster, command []string, all map[string]testCase, session bool) {
-	dedicated := newCluster(t)
+// token to expire, so they run in the background on authCluster.
+func runCases(t *testing.T, authCluster *cluster, command []string, testCases map[string]testCase, session bool) {
+	ownCluster := newCluster(t)
 	var background sync.WaitGroup
 	defer background.Wait()
-	for name, s := range all {
-		if len(s.Tokens) > 0 {
+	for name, tc := range testCases {
+		if len(tc.Tokens) > 0 {
 			background.Go(func() {
-				t.Run(name, func(t *testing.T) { runCase(t, authenticated, command, s, session) })
+				t.Run(name, func(t *testing.T) { runCase(t, authCluster, command, tc, session) })
 			})
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		if s := all[name]; len(s.Tokens) == 0 {
-			t.Run(name, func(t *testing.T) { runCase(t, dedicated, command, s, session) })
+	for _, name := range slices.Sorted(maps.Keys(testCases)) {
+		if tc := testCases[name]; len(tc.Tokens) == 0 {
+			t.Run(name, func(t *testing.T) { runCase(t, ownCluster, command, tc, session) })
 		}
 	}
 }
 
-func runCase(t *testing.T, c *cluster, command []string, s testCase, session bool) {
+func runCase(t *testing.T, c *cluster, command []string, tc testCase, session bool) {
 	c.start(t)
-	a := startAgent(t, command, c.addresses(), session, s.Tokens)
+	a := startAgent(t, command, c.addresses(), session, tc.Tokens)
 	r := &runner{
-		t: t, cluster: c, agent: a, renewsWithoutReconnect: session && len(s.Tokens) > 0,
+		t: t, cluster: c, agent: a, renewsWithoutReconnect: session && len(tc.Tokens) > 0,
 		channel:      fmt.Sprintf("conformance/%d", lastChannelID.Add(1)),
 		published:    make(map[string][]frameRecord),
 		scopes:       make(map[string]string),
@@ -90,7 +90,7 @@ func runCase(t *testing.T, c *cluster, command []string, s testCase, session boo
 		disconnected: make(map[string]bool),
 	}
 	defer r.publishers.Wait()
-	for _, step := range s.Steps {
+	for _, step := range tc.Steps {
 		r.runStep(step)
 	}
 }
@@ -175,7 +175,8 @@ type batchStep struct {
 type pipelineStep struct {
 	Scope  string `json:"scope"`
 	Frames int    `json:"frames"`
-	// KillAfter, if not zero, kills the preferred replica after that many frames were sent.
+	// KillAfter, if not zero, is the number of frames after which the runner kills the
+	// replica that clients prefer for publishing.
 	KillAfter int `json:"kill_after"`
 }
 
@@ -234,7 +235,8 @@ type expectation struct {
 	Subscribed map[string]any `json:"subscribed,omitempty"`
 	// Interrupted matches one or more interruptions.
 	Interrupted bool `json:"interrupted,omitempty"`
-	// Frames is "N" or "FROM-TO", counting the frames published to the scope.
+	// Frames is a frame number ("N") or a range ("FROM-TO"). A scope's frames are numbered
+	// from 1 in publish order.
 	Frames   string         `json:"frames,omitempty"`
 	CaughtUp string         `json:"caught_up,omitempty"`
 	Gap      map[string]any `json:"gap,omitempty"`
@@ -263,7 +265,8 @@ func (p *payload) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// generatePayload returns n bytes that cycle through all values, offset by seed.
+// generatePayload returns n bytes that depend on seed. The multiplier is an arbitrary odd
+// number, so each block of 256 bytes contains every byte value.
 func generatePayload(n, seed int) []byte {
 	b := make([]byte, n)
 	for i := range b {
@@ -298,20 +301,20 @@ func loadCases() (map[string]testCase, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := make(map[string]testCase)
+	testCases := make(map[string]testCase)
 	for _, e := range entries {
 		raw, err := cases.ReadFile(path.Join("cases", e.Name()))
 		if err != nil {
 			return nil, err
 		}
-		var s testCase
-		if err := decodeStrict(raw, &s); err != nil {
+		var tc testCase
+		if err := decodeStrict(raw, &tc); err != nil {
 			return nil, fmt.Errorf("%s: %w", e.Name(), err)
 		}
-		if len(s.Steps) == 0 || s.About == "" {
+		if len(tc.Steps) == 0 || tc.About == "" {
 			return nil, fmt.Errorf(`%s: the fields "steps" and "about" are required`, e.Name())
 		}
-		all[strings.TrimSuffix(e.Name(), ".json")] = s
+		testCases[strings.TrimSuffix(e.Name(), ".json")] = tc
 	}
-	return all, nil
+	return testCases, nil
 }

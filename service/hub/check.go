@@ -7,11 +7,12 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// maxClockExtrapolation is how long the store's clock is extrapolated locally before a
-// stream with age-based retention is refreshed.
+// maxClockExtrapolation is the longest time that a stream with age-based retention goes
+// without being reread. Between reads, the hub estimates the store's time from the local
+// clock, and that estimate can drift.
 const maxClockExtrapolation = 10 * time.Minute
 
-// checkSchedule spreads the checks of all resident streams evenly over an interval. A
+// checkSchedule spreads the checks of all in-memory streams evenly over an interval. A
 // check compares a stream's cached state with the store, to find changes whose
 // announcement was lost. A refresh then reads the changes.
 type checkSchedule struct {
@@ -22,9 +23,9 @@ type checkSchedule struct {
 }
 
 // next returns the streams to check now and the delay until the next call.
-func (r *checkSchedule) next(residents func() []*stream) ([]*stream, time.Duration) {
+func (r *checkSchedule) next(listStreams func() []*stream) ([]*stream, time.Duration) {
 	if len(r.remaining) == 0 {
-		r.remaining = residents()
+		r.remaining = listStreams()
 		chunks := max(1, (len(r.remaining)+r.chunkSize-1)/r.chunkSize)
 		r.delay = r.interval / time.Duration(chunks)
 	}
@@ -37,7 +38,8 @@ func (r *checkSchedule) next(residents func() []*stream) ([]*stream, time.Durati
 	return due, r.delay
 }
 
-// queueCheck passes streams to the checker, or refreshes them if the checker is busy.
+// queueCheck passes streams to runChecker. If runChecker is busy, queueCheck skips the
+// check and queues a refresh of those streams instead.
 func (h *Hub) queueCheck(streams []*stream) {
 	select {
 	case h.checks <- streams:
@@ -46,8 +48,9 @@ func (h *Hub) queueCheck(streams []*stream) {
 	}
 }
 
-// runChecker refreshes the streams whose stored state differs from the cached one. Most
-// streams are unchanged, and a check costs a fraction of a refresh.
+// runChecker refreshes the streams whose stored state differs from their cached state. It
+// checks first because most streams are unchanged, and a check is much cheaper than a
+// refresh.
 func (h *Hub) runChecker(ctx context.Context) error {
 	for {
 		select {
@@ -66,56 +69,59 @@ func (h *Hub) runChecker(ctx context.Context) error {
 func (h *Hub) staleStreams(ctx context.Context, streams []*stream) []*stream {
 	session := h.bus.Current()
 	if session.ID == 0 {
-		return streams // the refresher waits for a listen session
+		// The bus is disconnected, so no stream can be checked. The refreshes will run once
+		// it has reconnected.
+		return streams
 	}
-	refresh := make([]*stream, 0, 16)
-	checked, known := make([]*stream, 0, len(streams)), make([]backlog.StreamState, 0, len(streams))
+	toRefresh := make([]*stream, 0, 16)
+	toCheck, cachedStates := make([]*stream, 0, len(streams)), make([]backlog.StreamState, 0, len(streams))
 	for _, s := range streams {
 		if state, ok := s.cachedState(session.ID); ok {
-			checked, known = append(checked, s), append(known, state)
+			toCheck, cachedStates = append(toCheck, s), append(cachedStates, state)
 		} else {
-			refresh = append(refresh, s)
+			toRefresh = append(toRefresh, s)
 		}
 	}
-	if len(known) == 0 {
-		return refresh
+	if len(cachedStates) == 0 {
+		return toRefresh
 	}
 	timeoutCtx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
 	h.counters.checks.Add(1)
-	changed, err := h.reader.Changed(timeoutCtx, session.Origin, known)
+	changed, err := h.reader.Changed(timeoutCtx, session.Origin, cachedStates)
 	if err != nil {
 		if ctx.Err() == nil {
-			h.warn(ctx, "refresh failed", "streams", len(known), "error", err)
+			h.warn(ctx, "refresh failed", "streams", len(cachedStates), "error", err)
 		}
 		return streams
 	}
 	for _, i := range changed {
-		refresh = append(refresh, checked[i])
+		toRefresh = append(toRefresh, toCheck[i])
 	}
-	return refresh
+	return toRefresh
 }
 
-// cachedState returns the state to compare with the store. It returns false if the
-// stream needs a refresh regardless: announcements are still unapplied or expected, or
-// the last read is too old or from another listen session.
-func (s *stream) cachedState(sessionID uint64) (known backlog.StreamState, ok bool) {
+// cachedState returns the state to compare with the store. It returns false if the stream
+// must be refreshed whatever the comparison would show. That is the case if an announcement
+// has yet to arrive or be applied, if the last read is too old, or if the bus has
+// reconnected since that read.
+func (s *stream) cachedState(sessionID uint64) (state backlog.StreamState, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.current
 	if s.removed || t == nil || s.verifiedSession != sessionID || s.refreshQueued || s.refreshDueLocked() ||
 		s.state.RetentionAge > 0 && time.Since(s.stateReadAt) > maxClockExtrapolation {
-		return known, false
+		return state, false
 	}
 	for _, f := range s.formerTails {
 		if f.isFinishing() {
-			return known, false
+			return state, false
 		}
 	}
-	known = s.state
-	known.Stream, known.Ephemeral, known.Sealed = s.name, s.hasEphemerals, t.isSealed()
+	state = s.state
+	state.Stream, state.Ephemeral, state.Sealed = s.name, s.hasEphemerals, t.isSealed()
 	if t.streamEpoch != 0 {
-		known.StreamEpoch, known.Head, known.Base.Sequence = t.streamEpoch, t.head, t.backlogBase
+		state.StreamEpoch, state.Head, state.Base.Sequence = t.streamEpoch, t.head, t.backlogBase
 	}
-	return known, true
+	return state, true
 }

@@ -1,8 +1,8 @@
 // Package integration tests complete replicas on real stores through the gRPC and SQL APIs.
 // The shared helpers are in fixture_test.go and client_test.go.
 //
-// Tests that depend on store behavior run on each store; the others use one. Most run in
-// parallel. Set FANFARE_LONG=1 to run them at full size.
+// Tests that depend on store behavior run on each store; the other tests use a single
+// store. Most tests run in parallel. Set FANFARE_LONG=1 to run them at full size.
 package integration
 
 import (
@@ -75,8 +75,8 @@ func nthStream(i int) backlog.StreamName {
 
 type option = func(*servicetest.Config)
 
-// applyTestDefaults retains every frame and raises the timeouts that a busy machine could exceed.
-// Tests of a timeout lower it again.
+// applyTestDefaults retains every frame and raises the timeouts that a busy machine could
+// exceed. A test that exercises one of these timeouts sets its own shorter value.
 func applyTestDefaults(c *servicetest.Config) {
 	c.Backlog = new(int64(1 << 40))
 	c.Service.WriteTimeout, c.Service.UnreadTimeout = time.Hour, time.Hour
@@ -94,8 +94,8 @@ func smallTail(c *servicetest.Config) { c.Hub.TailFrames, c.Hub.PageFrames = 30,
 // announcement.
 func noResync(c *servicetest.Config) { c.Hub.ResyncInterval = 10_000 * time.Hour }
 
-// noJanitor disables the store's background cleanup, whose first pass is at a random
-// point in the interval.
+// noJanitor disables the store's background cleanup. The first cleanup runs at a random
+// point within the interval, so the interval must be very long.
 func noJanitor(c *servicetest.Config) { c.JanitorInterval = 10_000 * time.Hour }
 
 func shortWriteTimeout(c *servicetest.Config) { c.Service.WriteTimeout = 3 * time.Second }
@@ -104,9 +104,9 @@ func maxSubscriptions(n int) option {
 	return func(c *servicetest.Config) { c.Service.MaxSubscriptions = n }
 }
 
-// fixture is a database with replicas. Its helpers publish through replicaA and
-// subscribe through replicaB. Helpers that return an error are safe on any
-// goroutine.
+// fixture is a database with replicas. Its helpers publish through replicaA and subscribe
+// through replicaB. Helpers that return an error never fail the test themselves, so any
+// goroutine may call them.
 type fixture struct {
 	t                  *testing.T
 	ctx                context.Context
@@ -127,7 +127,8 @@ func newFixture(t *testing.T, db servicetest.Database, options ...option) *fixtu
 	return fx
 }
 
-// newCluster is like newFixture but starts a separate replica B if the store allows it.
+// newCluster is like newFixture but starts a separate replica B if the store supports
+// multiple replicas.
 func newCluster(t *testing.T, db servicetest.Database, options ...option) *fixture {
 	t.Helper()
 	fx := newFixture(t, db, options...)
@@ -184,7 +185,8 @@ func (fx *fixture) killListener(conn *pgx.Conn) {
 		where datname = current_database() and application_name = $1`, "fanfare-listen/"+fx.replicaB.Instance)
 }
 
-// awaitListening waits until replica B's LISTEN connection is up or down.
+// awaitListening waits until replica B's LISTEN connection is up (if want is true) or down
+// (if want is false).
 func (fx *fixture) awaitListening(want bool) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, fmt.Sprint("listening = ", want), func() bool { return (fx.replicaB.Bus.Current().ID != 0) == want })
@@ -379,8 +381,9 @@ func repeat(t *testing.T, delay time.Duration, fn func() error) (stop func()) {
 	})
 }
 
-// recording runs publishers and followers (subscribers that resume after every
-// disconnect) whose history goes to the guarantee checker.
+// recording runs publishers and followers and records what they send and receive, so that
+// finish can check the delivery guarantees. A follower is a subscriber that resumes after
+// every disconnect.
 type recording struct {
 	*servicetest.Recorder
 	fx        *fixture
@@ -415,17 +418,17 @@ func (r *recording) publisher(i int) *servicetest.Publisher {
 func (r *recording) finish() {
 	t := r.fx.t
 	t.Helper()
-	final := map[backlog.StreamName]backlog.Position{}
+	finalPositions := map[backlog.StreamName]backlog.Position{}
 	for _, follower := range r.followers {
 		s := follower.Stream()
-		if final[s].IsZero() {
+		if finalPositions[s].IsZero() {
 			frame := durable(s, "final")
 			frame.IdempotencyKey = "final"
 			response, err := r.publisher(0).PublishWithRetry(r.ctx, frame)
 			require.NoError(t, err)
-			final[s] = toPosition(response.GetPosition())
+			finalPositions[s] = toPosition(response.GetPosition())
 		}
-		assert.NoError(t, follower.AwaitFinalPosition(r.ctx, final[s]))
+		assert.NoError(t, follower.AwaitFinalPosition(r.ctx, finalPositions[s]))
 	}
 	r.cancel()
 	assert.NoError(t, r.running.Wait())

@@ -87,14 +87,14 @@ func TestMemory_ShortLivedStreams(t *testing.T) {
 }
 
 func TestMemory_LongLivedSubscription(t *testing.T) {
-	const batch = 200
-	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.TailFrames = batch })
+	const batchSize = 200
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.TailFrames = batchSize })
 	sub := fx.subscribe(live(testStream))
-	frames := generate(batch, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, padded(i, 200)) })
+	frames := generate(batchSize, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, padded(i, 200)) })
 	deliver := func(n int) {
-		for range n / batch {
+		for range n / batchSize {
 			fx.publishAll(frames...)
-			sub.next(batch)
+			sub.next(batchSize)
 		}
 	}
 	deliver(1000)
@@ -105,20 +105,21 @@ func TestMemory_LongLivedSubscription(t *testing.T) {
 }
 
 func TestMemory_StalledSubscribers(t *testing.T) {
-	const tailBytes, frameBytes, stalled = 1 << 20, 50_000, 10
+	const tailBytes, frameBytes, stalledCalls = 1 << 20, 50_000, 10
 	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Hub.TailBytes = tailBytes })
-	active := fx.subscribe(live(testStream))
-	fx.subscribeN(dial(t, fx.replicaB.Addr), stalled, live(testStream))
+	activeSub := fx.subscribe(live(testStream))
+	fx.subscribeN(dial(t, fx.replicaB.Addr), stalledCalls, live(testStream))
 	before := heapBytes()
 	for i := range testenv.Scale(200, 3600) {
 		frame := durable(testStream, padded(i, frameBytes))
 		frame.Ephemeral = i%10 != 0
 		fx.publish(frame)
-		active.next(1)
+		activeSub.next(1)
 	}
-	// Each stalled call holds its flow-control window, the server's write quota and a frame.
-	const perCall, slack = 2*64<<10 + frameBytes, 2 << 20
-	require.Less(t, heapBytes()-before, tailBytes+stalled*perCall+slack)
+	// Each stalled call holds one frame and two 64 KiB buffers: the client's flow-control
+	// window and the server's write buffer.
+	const bytesPerCall, slack = 2*64<<10 + frameBytes, 2 << 20
+	require.Less(t, heapBytes()-before, tailBytes+stalledCalls*bytesPerCall+slack)
 }
 
 // If a client does not read its responses, the server must not load a page for each of
@@ -135,12 +136,13 @@ func TestMemory_UnreadPages(t *testing.T) {
 	for range calls {
 		require.Len(t, fx.readFrames(otherStream, nil).GetFrames(), 1)
 	}
-	require.Less(t, heapBytes()-before, calls*pageBytes*6/10)
+	require.Less(t, heapBytes()-before, calls*pageBytes*6/10, "the heap must grow by less than 60% of the requested pages")
 
 	// Cancel most calls and enlarge the flow-control windows so that the rest can
 	// finish.
 	const remaining = 10
 	for i := range uint32(calls - remaining) {
+		// Client-initiated HTTP/2 streams have odd IDs.
 		client.write(func(f *http2.Framer) error { return f.WriteRSTStream(2*i+1, http2.ErrCodeCancel) })
 	}
 	client.write(func(f *http2.Framer) error {
@@ -217,11 +219,12 @@ func TestMemory_AbortedSessions(t *testing.T) {
 
 func TestMemory_SessionSubscriptions(t *testing.T) {
 	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly)
-	n, maxBytesEach := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
+	n, maxBytesPerSubscription := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
 	awaitCleanup := fx.startLeakCheck()
-	// exchange sends one request per subscription and discards responses until n match.
+	// exchange sends one request per subscription, then reads until each subscription has
+	// received a response for which match returns true.
 	exchange := func(call fanfarev1.FanfareService_SessionClient, request func(id int) *fanfarev1.SessionRequest, match func(*fanfarev1.SessionResponse) bool) {
-		sent := async(func() (err error) {
+		sendErr := async(func() (err error) {
 			for id := 1; id <= n && err == nil; id++ {
 				err = call.Send(request(id))
 			}
@@ -234,8 +237,10 @@ func TestMemory_SessionSubscriptions(t *testing.T) {
 				matched += len(response.GetSubscriptionIds())
 			}
 		}
-		require.NoError(t, <-sent)
+		require.NoError(t, <-sendErr)
 	}
+	// measure spreads n subscriptions over the given number of streams. It returns the heap
+	// growth while they are open (used) and after they have ended (retained).
 	measure := func(streams int) (used, retained int) {
 		session := fx.openSession(fx.replicaB.Client)
 		defer session.cancel()
@@ -253,7 +258,7 @@ func TestMemory_SessionSubscriptions(t *testing.T) {
 		measure(streams) // warm up maps and buffers
 		used, retained := measure(streams)
 		t.Logf("%d streams: %d bytes per subscription", streams, used/n)
-		require.Less(t, used, n*maxBytesEach+streams*maxBytesPerStream)
-		require.Less(t, retained, n*maxBytesEach/8+1<<20)
+		require.Less(t, used, n*maxBytesPerSubscription+streams*maxBytesPerStream)
+		require.Less(t, retained, n*maxBytesPerSubscription/8+1<<20)
 	}
 }

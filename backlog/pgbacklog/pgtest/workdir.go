@@ -25,7 +25,8 @@ var errNoBinaries = errors.New(`PostgreSQL binaries (initdb, postgres) not found
   macOS:          brew install postgresql@17
 or set ` + binDirEnv + ` to their directory, or skip these tests with -short`)
 
-// installDirs match the directories of packages that keep the server out of PATH.
+// installDirs lists glob patterns for common PostgreSQL installation directories, which are
+// often not in PATH.
 var installDirs = []string{
 	"/usr/lib/postgresql/??/bin",        // Debian, Ubuntu
 	"/usr/pgsql-??/bin",                 // RHEL, Fedora
@@ -46,7 +47,8 @@ func findBinDir() (string, error) {
 	}
 	var candidates []string
 	if path, err := exec.LookPath("initdb"); err == nil {
-		// Prefer a link's target directory, which also has pg_dump and the other clients.
+		// If initdb is a symbolic link, prefer the directory of its target, which also has
+		// pg_dump and the other clients.
 		if target, err := filepath.EvalSymlinks(path); err == nil {
 			candidates = append(candidates, filepath.Dir(target))
 		}
@@ -98,8 +100,10 @@ type workDir struct {
 	path  string
 	owner *syscall.Credential // nil for the current user
 
-	watchdog      *exec.Cmd
-	watchdogStdin io.Closer // must stay reachable, or its finalizer triggers the watchdog
+	watchdog *exec.Cmd // runs watchdogScript
+	// watchdogStdin must stay referenced. Otherwise the garbage collector would close the
+	// pipe, and the watchdog would stop the server.
+	watchdogStdin io.Closer
 }
 
 // watchdogScript waits for its standard input to close, which happens even if the test
@@ -184,17 +188,17 @@ func (d *workDir) initialize() error {
 	}
 	key := sha256.Sum256(fmt.Append(nil, d.bin, binary.Size(), binary.ModTime().Unix(), initdbArgs))
 	cacheRoot, cacheErr := os.UserCacheDir()
-	cached := filepath.Join(cacheRoot, "fanfare-pgtest", fmt.Sprintf("%x", key[:8]))
-	if cacheErr == nil && exists(cached) {
-		return copyDataDir(cached, d.data(), d.owner)
+	cachedDir := filepath.Join(cacheRoot, "fanfare-pgtest", fmt.Sprintf("%x", key[:8]))
+	if cacheErr == nil && exists(cachedDir) {
+		return copyDataDir(cachedDir, d.data(), d.owner)
 	}
 	if out, err := d.command(filepath.Join(d.bin, "initdb"), initdbArgs...).CombinedOutput(); err != nil {
 		return fmt.Errorf("initdb: %w\n%s", err, out)
 	}
 	if cacheErr == nil {
 		// Caching is best effort. The rename hides partial copies from other processes.
-		staging := cached + "." + filepath.Base(d.path)
-		if copyDataDir(d.data(), staging, nil) != nil || os.Rename(staging, cached) != nil {
+		staging := cachedDir + "." + filepath.Base(d.path)
+		if copyDataDir(d.data(), staging, nil) != nil || os.Rename(staging, cachedDir) != nil {
 			_ = os.RemoveAll(staging)
 		}
 	}

@@ -1,5 +1,6 @@
-// The conformance agent; see clientlib/conformance/README.md for its JSON lines
-// protocol. It uses only the client's public API.
+// The conformance suite runs this program to test the TypeScript client through its public
+// API. The program reads commands from standard input and writes events to standard output,
+// one JSON object per line. See clientlib/conformance/README.md for the protocol.
 import { createInterface } from 'node:readline';
 
 import { Client, FanfareError, Position, type Event, type FrameInput, type Published, type Publisher, type Start, type Subscription } from '@fanfare/client';
@@ -42,7 +43,7 @@ for await (const line of createInterface({ input: process.stdin })) {
   if (command.op === 'quit') {
     break;
   }
-  // Commands run concurrently, so a blocked one does not delay the others.
+  // Commands run concurrently, so a blocked command does not delay the others.
   run(command).catch((error: unknown) => emit('error', command.id, encodeError(error)));
 }
 client?.close();

@@ -6,12 +6,12 @@ import { isIdempotent, frameToProto } from '../src/publish.js';
 import { Backoff, withRetries, type RetryOptions } from '../src/retry.js';
 
 test('backoff doubles up to the maximum', () => {
-  const longest = new Backoff({ min: 100, max: 5000 }, () => 1);
-  assert.deepEqual(Array.from({ length: 8 }, () => longest.next()), [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
-  longest.reset();
-  assert.equal(longest.next(), 100);
-  const shortest = new Backoff({}, () => 0);
-  assert.deepEqual([shortest.next(), shortest.next()], [0, 0]);
+  const maxJitter = new Backoff({ min: 100, max: 5000 }, () => 1);
+  assert.deepEqual(Array.from({ length: 8 }, () => maxJitter.next()), [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
+  maxJitter.reset();
+  assert.equal(maxJitter.next(), 100);
+  const minJitter = new Backoff({}, () => 0);
+  assert.deepEqual([minJitter.next(), minJitter.next()], [0, 0]);
 });
 
 test('backoff adds the server delay', () => {
@@ -20,22 +20,22 @@ test('backoff adds the server delay', () => {
 
 test('backoff jitter covers the full range', () => {
   const delays = Array.from({ length: 1000 }, () => new Backoff({ min: 100 }).next());
-  assert.ok(delays.every((wait) => wait >= 0 && wait < 100));
-  for (let tenth = 0; tenth < 10; tenth++) {
-    assert.ok(delays.some((wait) => Math.floor(wait / 10) === tenth), `no delay between ${tenth * 10} and ${tenth * 10 + 10} ms`);
+  assert.ok(delays.every((delay) => delay >= 0 && delay < 100));
+  for (let bucket = 0; bucket < 10; bucket++) {
+    assert.ok(delays.some((delay) => Math.floor(delay / 10) === bucket), `no delay between ${bucket * 10} and ${bucket * 10 + 10} ms`);
   }
 });
 
 test('durable frames get a unique idempotency key by default', () => {
-  const [one, other] = [frameToProto({ channel: 'c' }), frameToProto({ channel: 'c' })];
-  assert.match(one.idempotencyKey, /^[0-9a-f-]{36}$/);
-  assert.notEqual(one.idempotencyKey, other.idempotencyKey);
+  const [first, second] = [frameToProto({ channel: 'c' }), frameToProto({ channel: 'c' })];
+  assert.match(first.idempotencyKey, /^[0-9a-f-]{36}$/);
+  assert.notEqual(first.idempotencyKey, second.idempotencyKey);
   assert.equal(frameToProto({ channel: 'c', idempotencyKey: 'order-1' }).idempotencyKey, 'order-1');
   assert.equal(frameToProto({ channel: 'c', idempotencyKey: '' }).idempotencyKey, '');
   assert.equal(frameToProto({ channel: 'c', ephemeral: true }).idempotencyKey, '');
 });
 
-test('a batch is idempotent if it has durable frames and all have keys', () => {
+test('a batch is idempotent if it has durable frames and each of them has a key', () => {
   const keyed = frameToProto({ channel: 'c' });
   const keyless = frameToProto({ channel: 'c', idempotencyKey: '' });
   const ephemeral = frameToProto({ channel: 'c', ephemeral: true });
@@ -65,20 +65,21 @@ test('rejects unencodable values and names the field', () => {
   assert.deepEqual(frameToProto({ channel: 'c', payload: Buffer.from('ab') }).payload, Buffer.from('ab'));
 });
 
-// Runs withRetries on a call that throws each failure in turn, then succeeds.
+// Runs withRetries on a call that throws each failure in turn, then succeeds. If
+// options.unsent is true, each failure occurs before the request is sent.
 async function runWithFailures(failures: FanfareError[], options: Partial<RetryOptions> & { unsent?: boolean } = {}) {
   let attempts = 0;
-  const { unsent, ...retries } = options;
-  const outcome = await withRetries(async (_, sent) => {
+  const { unsent, ...retryOptions } = options;
+  const outcome = await withRetries(async (_, markSent) => {
     const failure = failures[attempts++];
     if (!unsent) {
-      sent();
+      markSent();
     }
     if (failure) {
       throw failure;
     }
     return 'published';
-  }, { idempotent: true, backoff: new Backoff({ min: 0, max: 0 }), timeout: 10_000, signals: [], ...retries }).catch((error: FanfareError) => error);
+  }, { idempotent: true, backoff: new Backoff({ min: 0, max: 0 }), timeout: 10_000, signals: [], ...retryOptions }).catch((error: FanfareError) => error);
   return { attempts, outcome };
 }
 
@@ -86,27 +87,27 @@ function newError(code: Code, reason = '', retryIn?: number): FanfareError {
   return new FanfareError(code, 'injected error', { reason, retryIn });
 }
 
-const disconnected = newError('UNAVAILABLE');
-const notStored = [
+const connectionError = newError('UNAVAILABLE');
+const notStoredErrors = [
   newError('UNAVAILABLE', 'STORE_UNAVAILABLE', 1),
   newError('UNAVAILABLE', 'DRAINING', 1),
   newError('RESOURCE_EXHAUSTED', 'PUBLISH_QUEUE_FULL', 1),
   newError('RESOURCE_EXHAUSTED', 'DISK_FULL', 1),
 ];
-const maybeStored = [disconnected, newError('UNKNOWN', 'OUTCOME_UNKNOWN', 1), newError('INTERNAL'), newError('INTERNAL', 'INTERNAL'), newError('DEADLINE_EXCEEDED'), newError('CANCELLED')];
+const maybeStoredErrors = [connectionError, newError('UNKNOWN', 'OUTCOME_UNKNOWN', 1), newError('INTERNAL'), newError('INTERNAL', 'INTERNAL'), newError('DEADLINE_EXCEEDED'), newError('CANCELLED')];
 
 test('retries an idempotent call on any transient error', async () => {
-  for (const failure of [...notStored, ...maybeStored]) {
+  for (const failure of [...notStoredErrors, ...maybeStoredErrors]) {
     assert.deepEqual(await runWithFailures([failure, failure]), { attempts: 3, outcome: 'published' }, `${failure.code} ${failure.reason}`);
   }
 });
 
 test('retries a non-idempotent call only if nothing was stored', async () => {
-  for (const failure of notStored) {
+  for (const failure of notStoredErrors) {
     assert.deepEqual(await runWithFailures([failure, failure], { idempotent: false }), { attempts: 3, outcome: 'published' });
   }
-  assert.deepEqual(await runWithFailures([disconnected, disconnected], { idempotent: false, unsent: true }), { attempts: 3, outcome: 'published' });
-  for (const failure of maybeStored) {
+  assert.deepEqual(await runWithFailures([connectionError, connectionError], { idempotent: false, unsent: true }), { attempts: 3, outcome: 'published' });
+  for (const failure of maybeStoredErrors) {
     const { attempts, outcome } = await runWithFailures([failure], { idempotent: false });
     assert.equal(attempts, 1);
     assert.ok(outcome instanceof FanfareError);
@@ -127,27 +128,27 @@ test('does not retry permanent errors', async () => {
 });
 
 test('after a lost response, reports OUTCOME_UNKNOWN unless the retry proves that nothing was stored', async () => {
-  const { outcome } = await runWithFailures([disconnected, newError('UNAUTHENTICATED')]);
+  const { outcome } = await runWithFailures([connectionError, newError('UNAUTHENTICATED')]);
   assert.equal((outcome as FanfareError).reason, 'OUTCOME_UNKNOWN');
-  for (const definitive of [newError('ABORTED', 'EXPECTATION_FAILED'), newError('ALREADY_EXISTS', 'KEY_CONFLICT'), newError('FAILED_PRECONDITION', 'PARTLY_DUPLICATE')]) {
-    assert.equal((await runWithFailures([disconnected, definitive])).outcome, definitive);
+  for (const rejection of [newError('ABORTED', 'EXPECTATION_FAILED'), newError('ALREADY_EXISTS', 'KEY_CONFLICT'), newError('FAILED_PRECONDITION', 'PARTLY_DUPLICATE')]) {
+    assert.equal((await runWithFailures([connectionError, rejection])).outcome, rejection);
   }
 });
 
 test('retries without backoff after a token refresh', async () => {
-  const rejected = newError('UNAUTHENTICATED', 'TOKEN_EXPIRED');
-  let tokens = 1;
-  const tryRefresh = (error: FanfareError) => error.code === 'UNAUTHENTICATED' && tokens-- > 0;
+  const tokenError = newError('UNAUTHENTICATED', 'TOKEN_EXPIRED');
+  let refreshesLeft = 1;
+  const tryRefresh = (error: FanfareError) => error.code === 'UNAUTHENTICATED' && refreshesLeft-- > 0;
   const oneHour = new Backoff({ min: 3_600_000, max: 3_600_000 }, () => 1);
-  assert.deepEqual(await runWithFailures([rejected], { tryRefresh, idempotent: false, backoff: oneHour }), { attempts: 2, outcome: 'published' });
-  assert.deepEqual(await runWithFailures([rejected, rejected], { tryRefresh }), { attempts: 1, outcome: rejected });
+  assert.deepEqual(await runWithFailures([tokenError], { tryRefresh, idempotent: false, backoff: oneHour }), { attempts: 2, outcome: 'published' });
+  assert.deepEqual(await runWithFailures([tokenError, tokenError], { tryRefresh }), { attempts: 1, outcome: tokenError });
 });
 
 test('stops retrying at the timeout', async () => {
-  const outage = Array.from({ length: 1000 }, () => notStored[0]!);
+  const outage = Array.from({ length: 1000 }, () => notStoredErrors[0]!);
   const fixedDelay = new Backoff({ min: 20, max: 20 }, () => 1);
   assert.equal((await runWithFailures(outage, { timeout: 50, backoff: fixedDelay })).outcome, outage[0]);
-  const { outcome } = await runWithFailures([disconnected, ...outage], { timeout: 50, backoff: fixedDelay });
+  const { outcome } = await runWithFailures([connectionError, ...outage], { timeout: 50, backoff: fixedDelay });
   assert.equal((outcome as FanfareError).reason, 'OUTCOME_UNKNOWN');
 });
 
@@ -167,11 +168,11 @@ test('stops when a signal is aborted before or during the call', async () => {
   assert.ok(aborted);
 });
 
-test('does not send a generated key after a suspend while connecting', async (t) => {
+test('does not send a generated idempotency key that expired while connecting', async (t) => {
   let now = 0;
   t.mock.method(Date, 'now', () => now);
   await assert.rejects(withRetries(async (_, markSent) => {
-    now += 600_000;
+    now += 600_000; // the system is suspended for 10 minutes, the lifetime of a generated key
     markSent();
   }, { idempotent: true, generatedKey: true, backoff: new Backoff(), timeout: Infinity, signals: [] }), { code: 'DEADLINE_EXCEEDED', reason: '' });
 });

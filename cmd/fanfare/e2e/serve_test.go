@@ -37,7 +37,7 @@ func TestServe_SIGTERMUnderLoad(t *testing.T) {
 			subscriber := servicetest.Launch(t, command(t, "subscribe c s --server", address))
 			await(t, subscriber, "caught up")
 			publisher := servicetest.Launch(t, endlessPublisher(t, address))
-			await(t, publisher, `-1000\n`)
+			await(t, publisher, `-1000\n`) // the position (EPOCH-SEQUENCE) of the 1000th frame
 
 			require.NoError(t, server.Signal(syscall.SIGTERM))
 			require.NoError(t, server.AwaitExit(t.Context()))
@@ -46,10 +46,10 @@ func TestServe_SIGTERMUnderLoad(t *testing.T) {
 			await(t, subscriber, "DRAINING")
 
 			servicetest.Serve(t, flags...)
-			stored := headSequence(t, address)
-			require.GreaterOrEqual(t, stored, len(publisher.Stdout.Lines()), "acknowledged frames were lost")
+			storedFrames := headSequence(t, address)
+			require.GreaterOrEqual(t, storedFrames, len(publisher.Stdout.Lines()), "acknowledged frames were lost")
 			testenv.Eventually(t, "subscriber has all stored frames", func() bool {
-				return strings.HasSuffix(subscriber.Stdout.String(), fmt.Sprintf("\n%d\n", stored))
+				return strings.HasSuffix(subscriber.Stdout.String(), fmt.Sprintf("\n%d\n", storedFrames))
 			})
 			for i, payload := range subscriber.Stdout.Lines() {
 				require.Equal(t, strconv.Itoa(i+1), payload)
@@ -59,7 +59,7 @@ func TestServe_SIGTERMUnderLoad(t *testing.T) {
 }
 
 // A SQLite server is killed at random times, including during startup. Acknowledged frames
-// must survive exactly once, and subscribers must resume without gaps.
+// must be stored exactly once, and subscribers must resume without gaps.
 func TestServe_SIGKILLUnderLoad(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -67,7 +67,7 @@ func TestServe_SIGKILLUnderLoad(t *testing.T) {
 	launch := func() *servicetest.Process {
 		return servicetest.Launch(t, command(t, "serve --http off --backlog 100000000 --data-dir", dir, "--grpc", address))
 	}
-	killWithin := func(p *servicetest.Process, limit time.Duration) {
+	killAfterRandomDelay := func(p *servicetest.Process, limit time.Duration) {
 		time.Sleep(rand.N(limit))
 		p.Kill()
 		require.EqualError(t, p.AwaitExit(t.Context()), "signal: killed")
@@ -78,9 +78,9 @@ func TestServe_SIGKILLUnderLoad(t *testing.T) {
 	for n := range testenv.Scale(8, 100) {
 		awaitReady(t, server)
 		traffic.AwaitAcknowledged(1 + rand.Int64N(5000))
-		killWithin(server, 5*time.Millisecond)
-		if n%4 == 3 {
-			killWithin(launch(), 60*time.Millisecond)
+		killAfterRandomDelay(server, 5*time.Millisecond)
+		if n%4 == 3 { // in every fourth round, also kill a server during startup
+			killAfterRandomDelay(launch(), 60*time.Millisecond)
 		}
 		server = launch()
 	}
@@ -121,7 +121,7 @@ func TestDrainDelay_ServesUntilSecondSignal(t *testing.T) {
 func TestServe_GRPCHealthProbe(t *testing.T) {
 	t.Parallel()
 	probe, err := exec.LookPath(cmp.Or(os.Getenv("FANFARE_TEST_HEALTH_PROBE"), "grpc-health-probe"))
-	require.NoError(t, err, "run make test-e2e, which installs it, or set FANFARE_TEST_HEALTH_PROBE")
+	require.NoError(t, err, "grpc-health-probe not found; install it with make test-e2e, or set FANFARE_TEST_HEALTH_PROBE")
 	database := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, database)
 	server, address := servicetest.Serve(t, "--store", database, "--listen-database-url", proxy.URL(database), "--drain-delay", "1h")
@@ -150,7 +150,7 @@ func TestServe_TunesGCUnlessGOGCIsSet(t *testing.T) {
 	for i := range 100 {
 		batch.Frames = append(batch.Frames, &fanfarev1.FrameInput{Channel: "c", Scope: strconv.Itoa(i), Payload: make([]byte, 10<<10)})
 	}
-	collections := func(gogc string) int {
+	countGCCycles := func(gogc string) int {
 		cmd := command(t, "serve --grpc 127.0.0.1:0 --http off --data-dir", t.TempDir())
 		cmd.Env = append(cmd.Env, "GOGC="+gogc, "GODEBUG=gctrace=1")
 		server := servicetest.Launch(t, cmd)
@@ -162,26 +162,27 @@ func TestServe_TunesGCUnlessGOGCIsSet(t *testing.T) {
 		}
 		return len(server.Stderr.Lines("gc ")) - before
 	}
-	require.LessOrEqual(t, collections(""), collections("100")/3)
+	require.LessOrEqual(t, countGCCycles(""), countGCCycles("100")/3)
 }
 
 func TestServe_DataDirPermissionDenied(t *testing.T) {
 	t.Parallel()
 	// Root bypasses permissions, so under root the test runs a copy of the binary as
 	// another user.
-	public, err := os.MkdirTemp("", "fanfare-")
+	worldReadableDir, err := os.MkdirTemp("", "fanfare-")
 	require.NoError(t, err)
-	defer os.RemoveAll(public)
-	require.NoError(t, os.Chmod(public, 0o755))
-	output(t, exec.Command("install", testenv.Build(t, "cmd/fanfare"), public))
+	defer os.RemoveAll(worldReadableDir)
+	require.NoError(t, os.Chmod(worldReadableDir, 0o755))
+	output(t, exec.Command("install", testenv.Build(t, "cmd/fanfare"), worldReadableDir))
 	for name, mode := range map[string]os.FileMode{"read-only": 0o555, "inaccessible": 0} {
-		dir := filepath.Join(public, name)
+		dir := filepath.Join(worldReadableDir, name)
 		require.NoError(t, os.Mkdir(dir, mode))
 		for _, dataDir := range []string{dir, filepath.Join(dir, "child")} {
 			cmd := command(t, "serve --data-dir", dataDir)
-			cmd.Path, cmd.Dir = filepath.Join(public, "fanfare"), "/"
+			cmd.Path, cmd.Dir = filepath.Join(worldReadableDir, "fanfare"), "/"
 			if os.Getuid() == 0 {
-				cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
+				const nobodyID = 65534
+				cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobodyID, Gid: nobodyID}}
 			}
 			p := servicetest.Launch(t, cmd)
 			require.EqualError(t, p.AwaitExit(t.Context()), "exit status 1")

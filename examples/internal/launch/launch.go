@@ -1,5 +1,5 @@
-// Package launch starts the processes and HTTP servers of the examples. It is scaffolding:
-// an application needs nothing from it.
+// Package launch starts the processes and HTTP servers of the examples. It exists only to
+// run the examples; applications that use Fanfare do not need it.
 package launch
 
 import (
@@ -38,7 +38,8 @@ func Environment(database string) []string {
 }
 
 // FreeAddresses returns n unused loopback addresses. The ports are below the ephemeral
-// range, so the kernel cannot reassign one while its replica restarts.
+// range, so the kernel cannot give a replica's port to another socket while the replica
+// restarts.
 func FreeAddresses(n int) (addresses []string, err error) {
 	for tries := 0; len(addresses) < n; tries++ {
 		lis, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10_000+rand.IntN(22_000)))
@@ -61,7 +62,8 @@ func ServeHTTP(ctx context.Context, lis net.Listener, handler http.Handler) erro
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       30 * time.Second,
 		WriteTimeout:      30 * time.Second,
-		// Must exceed nginx's upstream keepalive_timeout.
+		// IdleTimeout must exceed the upstream keepalive_timeout of an nginx proxy in front
+		// of this server. Otherwise nginx could reuse a connection that is being closed.
 		IdleTimeout: 2 * time.Minute,
 	}
 	serveErr := make(chan error, 1)
@@ -90,7 +92,7 @@ type Process struct {
 	Binary string
 	Args   []string
 	Env    []string
-	// ReadyURL returns 200 once the process is ready.
+	// ReadyURL responds with HTTP status 200 once the process is ready.
 	ReadyURL string
 	// Log receives the output, with Name before each line.
 	Log io.Writer
@@ -129,7 +131,7 @@ func (p *Process) setProcess(process *os.Process) {
 	p.process = process
 }
 
-// PID returns 0 if the process is not running.
+// PID returns the process ID, or 0 if the process is not running.
 func (p *Process) PID() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -1,4 +1,8 @@
-"""Publishes through psycopg. See externalDriver in drivers_test.go."""
+"""Calls Fanfare's SQL publish functions through psycopg, for drivers_test.go.
+
+The only argument is the database URL. Each input line has the form
+FUNCTION,TYPE,HEX_PAYLOAD and produces one output line: "ok" or the error.
+"""
 
 import json
 import sys
@@ -10,13 +14,13 @@ CONVERTERS = {"text": bytes.decode, "json": lambda data: Jsonb(json.loads(data))
 
 with psycopg.connect(sys.argv[1]) as conn:
     for line in sys.stdin:
-        name, kind, payload = line.strip().split(",")
-        values = ["c", "s", CONVERTERS[kind](bytes.fromhex(payload))]
-        if "batch" in name:
+        function, payload_type, payload = line.strip().split(",")
+        values = ["c", "s", CONVERTERS[payload_type](bytes.fromhex(payload))]  # channel, scope, payload
+        if "batch" in function:
             values = [[value] for value in values]
         try:
             with conn.transaction():
-                conn.execute(f"select fanfare.{name}(%s, %s, %s)", values)
+                conn.execute(f"select fanfare.{function}(%s, %s, %s)", values)
             print("ok")
         except psycopg.Error as error:
             print(repr(error))

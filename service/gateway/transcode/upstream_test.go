@@ -23,7 +23,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// callVariants are empty requests in each protocol, with the header for a 100 ms timeout.
+// callVariants describes an empty request in each protocol, and the header that sets a 100
+// ms timeout in that protocol.
 var callVariants = map[string]struct{ path, contentType, body, timeoutHeader, timeout string }{
 	"REST":            {"/v1/publish", "application/json", "{}", "X-Server-Timeout", "0.1"},
 	"Connect unary":   {publishMethod, "application/json", "{}", "Connect-Timeout-Ms", "100"},
@@ -32,7 +33,8 @@ var callVariants = map[string]struct{ path, contentType, body, timeoutHeader, ti
 	"gRPC-Web stream": {subscribeMethod, "application/grpc-web+proto", string(withEnvelope(0, nil)), "Grpc-Timeout", "100000u"},
 }
 
-// The server resets the stream at the deadline, which must not look like a lost connection.
+// The gRPC server resets the HTTP/2 stream when the deadline passes. The client must see
+// DEADLINE_EXCEEDED, not the error for a lost connection.
 func TestUpstream_ClientTimeout(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, fakeServer{beforeReturn: blockUntilDone}, Config{UnaryTimeout: time.Hour})
@@ -65,17 +67,17 @@ func TestUpstream_ClientDisconnectCancelsCall(t *testing.T) {
 
 func TestUpstream_DialFailure(t *testing.T) {
 	t.Parallel()
-	failWith := func(err error) *fixture {
+	fixtureWithDialError := func(err error) *fixture {
 		return newFixture(t, fakeServer{}, Config{Dial: func(context.Context) (net.Conn, error) { return nil, err }})
 	}
-	f := failWith(errors.New("internal detail"))
+	f := fixtureWithDialError(errors.New("internal detail"))
 	for _, call := range callVariants {
 		r := f.post(t, call.path, call.contentType, strings.NewReader(call.body))
 		r.requireCode(t, connect.CodeUnavailable)
 		require.NotContains(t, r.body, "internal detail")
 	}
 
-	f = failWith(statusWithReason(codes.Unavailable, "DRAINING", "shutting down").Err())
+	f = fixtureWithDialError(statusWithReason(codes.Unavailable, "DRAINING", "shutting down").Err())
 	r := f.postJSON(t, "/v1/publish", "{}")
 	r.requireJSONError(t, 503, "unavailable", "DRAINING")
 	require.Equal(t, "shutting down", r.Message)
@@ -91,6 +93,7 @@ func TestUpstream_ConnectionLostDuringUnaryCall(t *testing.T) {
 		}}, Config{})
 		return f.postJSON(t, path, "{}")
 	}
+	// The publish may have been stored, so its outcome is unknown. A read is safe to retry.
 	call("/v1/publish").requireJSONError(t, 500, "unknown", "OUTCOME_UNKNOWN")
 	call(getStreamMethod).requireJSONError(t, 503, "unavailable", "")
 }
@@ -107,14 +110,16 @@ func TestUpstream_ConnectionLostDuringStream(t *testing.T) {
 	}
 }
 
+// If the gateway has aborted a call, the client gets the gateway's status instead of the
+// server's OK. An error from the server is passed on unchanged.
 func TestUpstream_AbortStatusReplacesOKButNotServerErrors(t *testing.T) {
 	t.Parallel()
 	var call callState
 	call.abortStatus.Store(status.New(codes.Unavailable, "message dropped"))
 	request := new(http.Request).WithContext(withCallState(t.Context(), &call))
-	for sent, want := range map[codes.Code]codes.Code{codes.OK: codes.Unavailable, codes.PermissionDenied: codes.PermissionDenied} {
+	for serverCode, want := range map[codes.Code]codes.Code{codes.OK: codes.Unavailable, codes.PermissionDenied: codes.PermissionDenied} {
 		response := &http.Response{Body: http.NoBody, Trailer: http.Header{}, Request: request}
-		setStatus(response.Trailer, status.New(sent, ""))
+		setStatus(response.Trailer, status.New(serverCode, ""))
 		require.NoError(t, new(upstream).wrapResponse(response))
 		_, err := io.ReadAll(response.Body)
 		require.NoError(t, err)

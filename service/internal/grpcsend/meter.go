@@ -36,13 +36,14 @@ func (h *frameHeader) has(flags http2.Flags) bool { return http2.Flags(h[4]).Has
 func (h *frameHeader) streamID() uint32           { return binary.BigEndian.Uint32(h[5:]) &^ (1 << 31) }
 
 // meteredConn observes the HTTP/2 frames of a connection, without changing them, to learn
-// how much memory grpc-go holds. grpc-go has no API for that, and its connection window
-// bounds nothing, because it is replenished as soon as data arrives.
+// how much memory grpc-go holds. grpc-go has no API for that, and its connection-level
+// flow-control window does not limit memory, because grpc-go replenishes the window as soon
+// as data arrives.
 //
 // The memory is charged to the Limiter's budgets. A connection is anonymous, with stricter
 // limits, until it is admitted, which normally happens when it presents a valid token.
 type meteredConn struct {
-	net.Conn // above TLS
+	net.Conn // carries plaintext; wraps raw if TLS is enabled
 	raw      net.Conn
 	limiter  *Limiter
 	// ctx ends when the connection is released.
@@ -50,9 +51,10 @@ type meteredConn struct {
 	cancel context.CancelFunc
 
 	// Only grpc-go's reader goroutine uses these fields.
-	reader *bufio.Reader
-	unread int // bytes left in the current frame
-	// headers is the latest HEADERS frame, until it becomes a call.
+	reader      *bufio.Reader
+	unreadBytes int // bytes left in the current frame
+	// headers is the header of the latest HEADERS frame. It is cleared when grpc-go starts
+	// a call for that frame.
 	headers frameHeader
 	// anonymousBytes is the cost of the frames read before admission.
 	anonymousBytes int64
@@ -60,24 +62,27 @@ type meteredConn struct {
 	trusted bool
 
 	// Only grpc-go's writer goroutine uses these fields.
-	out       frameHeader
-	outFilled int // bytes of out seen so far
-	unwritten int // bytes left in the current frame
+	outHeader      frameHeader
+	outHeaderLen   int // bytes of outHeader seen so far
+	unwrittenBytes int // bytes left in the current frame
 
 	mu    sync.Mutex // guards the fields below and the connection's calls
 	calls map[uint32]*call
-	// unverified is the call whose token is awaiting verification. Reading is paused until
-	// unverified is nil again, which resumed signals.
+	// unverified is the call whose token is awaiting verification. Reading is paused while
+	// it is set. The condition variable resumed is signaled when it is cleared.
 	unverified *call
 	resumed    sync.Cond
-	// exemptCall is the one call whose fixed overhead is not charged to the anonymous budget,
-	// so that a flood cannot evict a health probe.
+	// exemptCall is the one call whose fixed overhead is not charged to the anonymous
+	// budget, so that a flood of anonymous requests cannot evict a health probe.
 	exemptCall       *call
 	admitted, closed bool
 	identity         string
 	admittedCalls    int
-	unpin            func()
-	// controlBytes estimates the size of the queue of grpc-go's writer.
+	// unpin lets the connection be evicted as idle again once its admitted calls have
+	// ended.
+	unpin func()
+	// controlBytes estimates the size of grpc-go's write queue. control charges that memory
+	// to a budget.
 	controlBytes int
 	control      charge
 }
@@ -85,10 +90,10 @@ type meteredConn struct {
 func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
 	m := &meteredConn{
 		Conn: secured, raw: raw, limiter: l,
-		reader:  bufio.NewReaderSize(secured, readBufferBytes),
-		unread:  len(http2.ClientPreface),
-		trusted: !l.config.Authenticates || raw.LocalAddr().Network() == "unix",
-		calls:   make(map[uint32]*call),
+		reader:      bufio.NewReaderSize(secured, readBufferBytes),
+		unreadBytes: len(http2.ClientPreface),
+		trusted:     !l.config.Authenticates || raw.LocalAddr().Network() == "unix",
+		calls:       make(map[uint32]*call),
 	}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.resumed.L = &m.mu
@@ -99,13 +104,13 @@ func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
 // Read never crosses a frame boundary, so grpc-go has handled one frame before the next
 // one is observed.
 func (m *meteredConn) Read(p []byte) (int, error) {
-	if m.unread == 0 {
+	if m.unreadBytes == 0 {
 		if err := m.nextFrame(); err != nil {
 			return 0, err
 		}
 	}
-	n, err := m.reader.Read(p[:min(len(p), m.unread)])
-	m.unread -= n
+	n, err := m.reader.Read(p[:min(len(p), m.unreadBytes)])
+	m.unreadBytes -= n
 	return n, err
 }
 
@@ -136,7 +141,7 @@ func (m *meteredConn) nextFrame() error {
 	if m.closed {
 		return net.ErrClosed
 	}
-	m.unread = len(frame)
+	m.unreadBytes = len(frame)
 	m.chargeControlLocked(&header)
 	switch c := m.calls[header.streamID()]; {
 	case header.kind() == http2.FrameHeaders:
@@ -167,6 +172,8 @@ func (m *meteredConn) throttle(header *frameHeader) {
 // ever emptying.
 func (m *meteredConn) chargeControlLocked(header *frameHeader) {
 	if m.headers.kind() == http2.FrameHeaders && header.kind() != http2.FrameContinuation {
+		// The previous HEADERS frame did not start a call, so assume that grpc-go rejected
+		// it and queued an error response.
 		m.headers = frameHeader{}
 		m.controlBytes += rejectedHeadersBytes
 	}
@@ -193,28 +200,29 @@ func (m *meteredConn) Write(p []byte) (int, error) {
 func (m *meteredConn) observeWrite(p []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if len(p) < writeBufferBytes { // the writer has emptied its queue
+	if len(p) < writeBufferBytes { // grpc-go flushes a partial buffer only when it has nothing more to write
 		m.controlBytes = 0
 		m.control.clear()
 	}
-	for len(p) > m.unwritten {
-		n := copy(m.out[m.outFilled:], p[m.unwritten:])
-		p, m.unwritten = p[m.unwritten+n:], 0
-		if m.outFilled += n; m.outFilled < frameHeaderBytes {
+	for len(p) > m.unwrittenBytes {
+		n := copy(m.outHeader[m.outHeaderLen:], p[m.unwrittenBytes:])
+		p, m.unwrittenBytes = p[m.unwrittenBytes+n:], 0
+		if m.outHeaderLen += n; m.outHeaderLen < frameHeaderBytes {
 			return
 		}
-		m.outFilled, m.unwritten = 0, m.out.length()
-		if kind := m.out.kind(); kind == http2.FrameRSTStream || kind == http2.FrameHeaders && m.out.has(http2.FlagHeadersEndStream) {
-			if c := m.calls[m.out.streamID()]; c != nil {
+		m.outHeaderLen, m.unwrittenBytes = 0, m.outHeader.length()
+		if kind := m.outHeader.kind(); kind == http2.FrameRSTStream || kind == http2.FrameHeaders && m.outHeader.has(http2.FlagHeadersEndStream) {
+			if c := m.calls[m.outHeader.streamID()]; c != nil {
 				c.removeLocked()
 			}
 		}
 	}
-	m.unwritten -= len(p)
+	m.unwrittenBytes -= len(p)
 }
 
-// admit ends the connection's anonymous phase, unless identity has too many connections.
-// Only one goroutine at a time finds the connection anonymous, because reading is paused.
+// admit ends the connection's anonymous phase, unless identity has too many connections. It
+// can safely release mu between checking and setting m.admitted: reading is paused while a
+// token is verified, so no other call can try to admit the connection.
 func (m *meteredConn) admit(identity string, maxConns int) bool {
 	l := m.limiter
 	m.mu.Lock()
@@ -246,7 +254,9 @@ func (m *meteredConn) evict(b *budget) {
 }
 
 func (m *meteredConn) Close() error {
-	err := m.Conn.Close() // can block under TLS, so the connection stays evictable until then
+	// Closing a TLS connection can block. Release the connection only afterward, so that
+	// the limiter can still evict it in the meantime.
+	err := m.Conn.Close()
 	m.release()
 	m.limiter.anonymousConns.Remove(m.raw)
 	m.limiter.admittedConns.Remove(m.raw)

@@ -88,8 +88,8 @@ func runServe(ctx context.Context, cfg ServeConfig) error {
 	cfg.Service.DrainDelay = cmp.Or(cfg.DrainDelay, -1) // the service treats 0 as its default and -1 as no delay
 	cfg.Service.Quotas, cfg.Service.Rejections = limits.NewQuotas(cfg.Quota), newRecorder(cfg.Logger)
 	cfg.Gateway.Quotas, cfg.Gateway.Rejections = cfg.Service.Quotas, cfg.Service.Rejections
-	if files, known := openFileLimit(); known {
-		cfg.Service.MaxConnections = cfg.maxGRPCConnections(files)
+	if fileLimit, known := openFileLimit(); known {
+		cfg.Service.MaxConnections = cfg.maxGRPCConnections(fileLimit)
 	}
 	s := &server{cfg: cfg, lifecycle: replica.NewLifecycle()}
 	s.service.Store(s.placeholderService())
@@ -100,19 +100,22 @@ func runServe(ctx context.Context, cfg ServeConfig) error {
 	} else if ctx.Err() != nil {
 		err = nil
 	}
-	// After an incomplete drain, handlers still use the components. Process exit frees them.
+	// After an incomplete drain, handlers are still using the components, so leave the
+	// components running until the process exits.
 	if !errors.Is(err, service.ErrDrainIncomplete) {
 		s.lifecycle.Stop()
 	}
 	return err
 }
 
-// maxGRPCConnections returns the file descriptors that remain after the HTTP port's streams
-// and a reserve for the store, other HTTP connections and files.
-func (cfg ServeConfig) maxGRPCConnections(files int) int {
-	available := files - min(files/3, 512)
+// maxGRPCConnections derives the gRPC connection limit from the process's open file limit.
+// It reserves up to 512 descriptors for the store, files and short-lived HTTP connections,
+// and up to half of all descriptors for HTTP event streams. gRPC may use the remainder, but
+// no more than its subscription limit plus service.SpareConnections.
+func (cfg ServeConfig) maxGRPCConnections(fileLimit int) int {
+	available := fileLimit - min(fileLimit/3, 512)
 	if cfg.HTTPAddress != "" {
-		available -= min(cmp.Or(cfg.Gateway.MaxConnections, gateway.DefaultMaxConnections), files/2)
+		available -= min(cmp.Or(cfg.Gateway.MaxConnections, gateway.DefaultMaxConnections), fileLimit/2)
 	}
 	return min(available, cfg.Service.MaxSubscriptions+service.SpareConnections)
 }
@@ -135,8 +138,8 @@ func (s *server) start(ctx context.Context) error {
 	}
 	var store *replica.Store
 	if s.cfg.SQLite != nil {
-		// Open the file before the sockets, so that a second server on the same file reports
-		// the lock and not a port conflict.
+		// Open the file before the sockets, so that a second server on the same file
+		// reports that the file is locked instead of reporting a port conflict.
 		backend, err := sqlitebacklog.Open(ctx, *s.cfg.SQLite)
 		if err != nil {
 			return fmt.Errorf("%w: %w", ErrOpenSQLite, err)
@@ -233,8 +236,8 @@ func (s *server) instrument() {
 	}
 }
 
-// placeholderService returns a service that reports "not ready" in the usual format. It
-// is never run, so its store and bus can be stubs.
+// placeholderService returns a service that answers health checks with "not ready" until
+// the replica has started. The placeholder is never run, so its store and bus can be stubs.
 func (s *server) placeholderService() *service.Server {
 	cfg := s.cfg.Service
 	cfg.Logger = s.cfg.Logger
@@ -250,7 +253,8 @@ func (s *server) placeholderService() *service.Server {
 }
 
 // awaitPostgreSQL opens the store, retrying for as long as the database is unreachable.
-// Meanwhile a startupServer serves lis. Other errors are not retried.
+// Other errors are not retried. During the wait, a temporary server answers gRPC calls on
+// lis.
 func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Store, error) {
 	startup := serveStartup(lis, s.service.Load())
 	store, err := backoff.Retry(ctx,
@@ -326,9 +330,9 @@ func (s *server) run(ctx context.Context) error {
 	return s.replica.Drain(drainCtx)
 }
 
-// awaitReady waits until the server reports SERVING. It uses the health service, so that
-// OnReady agrees with external probes, and connects in process, so that it needs no client
-// certificate.
+// awaitReady waits until the server reports SERVING. It queries the health service so that
+// OnReady agrees with external probes. The connection is in-process and therefore needs no
+// client certificate.
 func awaitReady(ctx context.Context, lis *bufconn.Listener) error {
 	conn, err := Dial([]string{"passthrough:///in-process"}, nil,
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return lis.DialContext(ctx) }))

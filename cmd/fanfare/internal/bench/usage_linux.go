@@ -12,11 +12,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func readUsage(proc string, pid int) (Usage, error) {
-	if _, err := os.Stat(proc + "/self/status"); err != nil {
+func readUsage(procRoot string, pid int) (Usage, error) {
+	if _, err := os.Stat(procRoot + "/self/status"); err != nil {
 		return Usage{}, ErrUsageUnsupported
 	}
-	dir := fmt.Sprintf("%s/%d/", proc, pid)
+	dir := fmt.Sprintf("%s/%d/", procRoot, pid)
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return Usage{}, fmt.Errorf("no process with PID %d", pid)
 	}
@@ -29,7 +29,8 @@ func readUsage(proc string, pid int) (Usage, error) {
 }
 
 // cpuTime reads the process's CPU clock, which is more precise than the 10 ms ticks in
-// /proc/PID/stat. The clock ID is derived as in clock_getcpuclockid(3).
+// /proc/PID/stat. The clock ID is derived as in clock_getcpuclockid(3): the low three bits
+// hold the clock type, and the other bits hold the complement of the PID.
 func cpuTime(pid int) (time.Duration, error) {
 	const clockSched = 2 // CPUCLOCK_SCHED
 	var t unix.Timespec
@@ -39,9 +40,9 @@ func cpuTime(pid int) (time.Duration, error) {
 	return time.Duration(t.Nano()), nil
 }
 
-// residentBytes reads the resident set size from a /proc/PID directory. smaps_rollup is
-// exact but unreadable for other users' processes. The fallback, status, can lag by a
-// few pages per CPU.
+// residentBytes reads the resident set size from a /proc/PID directory. It prefers the file
+// smaps_rollup, which is exact but is unreadable for other users' processes. It falls back
+// to the file named status, whose value can be off by a few pages per CPU.
 func residentBytes(dir string) (int64, error) {
 	for _, file := range []struct{ name, field string }{{"smaps_rollup", "Rss:"}, {"status", "VmRSS:"}} {
 		text, err := os.ReadFile(dir + file.name)

@@ -1,12 +1,12 @@
-// Routing uses the URL fragment, so it works under any path prefix. Never put a token in
-// it.
+// The route is kept in the URL fragment, so the console works under any path prefix. Never
+// put an access token in the fragment, because URLs are shared and saved in the history.
 import { signal } from '@preact/signals';
 import type { StreamName } from './protocol';
 
 export interface Route {
   view: 'streams' | 'stream' | 'tasks' | 'publish' | 'health';
   query: URLSearchParams;
-  /** Explains a fallback to the stream list; empty for a valid route. */
+  /** Tells the user why an invalid URL shows the stream list instead. Empty for a valid route. */
   warning: string;
 }
 

@@ -10,21 +10,22 @@ export interface Part {
 const unsafeCharacters =
   /[\u0000-\u001f\u007f-\u009f\u00ad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u2064\u2066-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]|[\ud800-\udfff]/gu;
 
+/** Splits text into ordinary runs and escaped characters. Characters in `keep` are not escaped. */
 export function escapeParts(text: string, keep = ''): Part[] {
   const out: Part[] = [];
-  let from = 0;
+  let runStart = 0;
   for (const match of text.matchAll(unsafeCharacters)) {
     if (keep.includes(match[0])) {
       continue;
     }
-    if (match.index > from) {
-      out.push({ text: text.slice(from, match.index), escaped: false });
+    if (match.index > runStart) {
+      out.push({ text: text.slice(runStart, match.index), escaped: false });
     }
     out.push({ text: escape(match[0]), escaped: true });
-    from = match.index + match[0].length;
+    runStart = match.index + match[0].length;
   }
-  if (from < text.length) {
-    out.push({ text: text.slice(from), escaped: false });
+  if (runStart < text.length) {
+    out.push({ text: text.slice(runStart), escaped: false });
   }
   return out;
 }
@@ -33,8 +34,8 @@ export function escapeParts(text: string, keep = ''): Part[] {
 export function nameParts(name: string): Part[] {
   const start = name.length - name.trimStart().length;
   const end = Math.max(start, name.trimEnd().length);
-  const escapes = (text: string) => Array.from(text, (c) => ({ text: escape(c), escaped: true }));
-  return [...escapes(name.slice(0, start)), ...escapeParts(name.slice(start, end)), ...escapes(name.slice(end))];
+  const escapeAll = (text: string) => Array.from(text, (c) => ({ text: escape(c), escaped: true }));
+  return [...escapeAll(name.slice(0, start)), ...escapeParts(name.slice(start, end)), ...escapeAll(name.slice(end))];
 }
 
 /** Escapes text for titles and screen reader announcements. */
@@ -66,10 +67,10 @@ function BidiIsolated({ parts }: { parts: Part[] }) {
   return <bdi>{parts.map((p) => (p.escaped ? <span class="escape">{p.text}</span> : p.text))}</bdi>;
 }
 
-/** Longer names may be clipped, so they get a tooltip. */
+/** A channel or scope with more characters than this may be clipped, so it gets a tooltip. */
 const tooltipThreshold = 100;
 
-/** A stream's name. The scope may be empty. */
+/** Renders a stream's name. The scope may be empty. */
 export function StreamText({ channel, scope }: { channel: string; scope: string }) {
   return (
     <span
