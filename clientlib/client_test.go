@@ -33,8 +33,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Invalid UTF-8 fails in protobuf marshaling with a retryable code. It must be rejected
-// before it can abort an RPC that other frames or subscriptions share.
+// Invalid UTF-8 makes protobuf marshaling fail, which aborts the RPC with a retryable code.
+// The client must reject such input first, because other frames or subscriptions may share
+// the RPC.
 func TestClient_RejectsInvalidUTF8(t *testing.T) {
 	forEachMode(t, func(t *testing.T, f *fixture) {
 		ctx := clienttest.Context(t)
@@ -44,31 +45,31 @@ func TestClient_RejectsInvalidUTF8(t *testing.T) {
 			require.Equal(t, clientlib.ReasonInvalidField, e.Reason)
 			require.Equal(t, field, e.Field)
 		}
-		sibling := subscribe(t, f.client, "s", clientlib.Oldest())
-		await[*clientlib.CaughtUp](sibling)
+		siblingSub := subscribe(t, f.client, "s", clientlib.Oldest())
+		await[*clientlib.CaughtUp](siblingSub)
 		p := f.client.NewPublisher(ctx)
-		valid := clienttest.Stream("s")
-		for field, invalid := range map[string]clientlib.FrameInput{
+		validStream := clienttest.Stream("s")
+		for field, invalidFrame := range map[string]clientlib.FrameInput{
 			"channel":         {Stream: clientlib.Stream{Channel: "a\xff"}},
 			"scope":           {Stream: clienttest.Stream("\xff")},
-			"content_type":    {Stream: valid, ContentType: "\xff"},
-			"event_type":      {Stream: valid, EventType: "\xff"},
-			"idempotency_key": {Stream: valid, IdempotencyKey: "\xff"},
-			"headers":         {Stream: valid, Headers: map[string]string{"name": "\xff"}},
+			"content_type":    {Stream: validStream, ContentType: "\xff"},
+			"event_type":      {Stream: validStream, EventType: "\xff"},
+			"idempotency_key": {Stream: validStream, IdempotencyKey: "\xff"},
+			"headers":         {Stream: validStream, Headers: map[string]string{"name": "\xff"}},
 		} {
-			_, err := f.client.Publish(ctx, invalid)
+			_, err := f.client.Publish(ctx, invalidFrame)
 			requireInvalid(err, "frame."+field)
-			_, err = f.client.PublishBatch(ctx, []clientlib.FrameInput{frame("s", "valid"), invalid})
+			_, err = f.client.PublishBatch(ctx, []clientlib.FrameInput{frame("s", "valid"), invalidFrame})
 			requireInvalid(err, "frames[1]."+field)
-			requireInvalid(waitErr(t, enqueueFrame(t, p, invalid)), "frame."+field)
-			if invalid.Stream != valid {
-				_, err = f.client.Subscribe(ctx, invalid.Stream, clientlib.Oldest()).Next(ctx)
+			requireInvalid(waitErr(t, enqueueFrame(t, p, invalidFrame)), "frame."+field)
+			if invalidFrame.Stream != validStream {
+				_, err = f.client.Subscribe(ctx, invalidFrame.Stream, clientlib.Oldest()).Next(ctx)
 				requireInvalid(err, field)
 			}
 		}
 		requirePublished(t, enqueue(t, p, "s", "marker")...)
 		require.NoError(t, p.Close())
-		sibling.expect("1 marker")
+		siblingSub.expect("1 marker")
 	})
 }
 
@@ -147,7 +148,7 @@ func TestClient_RejectsNonPrintableToken(t *testing.T) {
 	}
 }
 
-// Each kind of streaming RPC is open on a real server while its token expires.
+// This test lets a token expire while each kind of streaming RPC is open on a real server.
 func TestClient_TokenExpiry(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
@@ -164,58 +165,60 @@ func TestClient_TokenExpiry(t *testing.T) {
 		require.NoError(t, err)
 		return token
 	}
-	shortLived, longLived := sign(time.Second), sign(time.Hour)
+	shortLivedToken, longLivedToken := sign(time.Second), sign(time.Hour)
 	withRenewal := func() clientlib.Option {
 		calls := 0
 		return clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
-			if calls++; calls <= 2 { // the client asks twice for a token that is close to expiry
-				return shortLived, nil
+			if calls++; calls <= 2 { // given a nearly expired token, the client immediately asks once more
+				return shortLivedToken, nil
 			}
-			return longLived, nil
+			return longLivedToken, nil
 		})
 	}
-	standalone := subscribe(t, clienttest.New(t, addr, withRenewal()), "s", clientlib.Oldest())
-	session := subscribe(t, clienttest.New(t, addr, withRenewal(), clientlib.WithSession()), "s", clientlib.Oldest())
-	noRenewal := subscribe(t, clienttest.New(t, addr, withToken(shortLived), clientlib.WithSession()), "s", clientlib.Oldest())
+	standaloneSub := subscribe(t, clienttest.New(t, addr, withRenewal()), "s", clientlib.Oldest())
+	sessionSub := subscribe(t, clienttest.New(t, addr, withRenewal(), clientlib.WithSession()), "s", clientlib.Oldest())
+	noRenewalSub := subscribe(t, clienttest.New(t, addr, withToken(shortLivedToken), clientlib.WithSession()), "s", clientlib.Oldest())
 
-	// Publish without keys across the expiry, so that a wrongly resent frame is stored twice.
+	// Keep publishing while the token expires. Idempotency keys are disabled, so that a
+	// frame resent by mistake would show up as a duplicate.
 	p := clienttest.New(t, addr, withRenewal(), clientlib.WithoutIdempotencyKeys()).NewPublisher(t.Context())
-	expired := make(chan error, 1)
-	go func() { expired <- noRenewal.drain() }()
-	// Stop three frames after the subscription without renewal has failed.
-	for n, afterExpiry := 1, 0; afterExpiry < 3; n, afterExpiry = n+1, afterExpiry+len(expired) {
+	expiryErr := make(chan error, 1)
+	go func() { expiryErr <- noRenewalSub.drain() }()
+	// Publish three more frames after noRenewalSub has failed. len(expiryErr) is 0 before
+	// that failure and 1 afterward.
+	for n, afterExpiry := 1, 0; afterExpiry < 3; n, afterExpiry = n+1, afterExpiry+len(expiryErr) {
 		require.Less(t, n, 1000, "the token did not expire")
 		payload := strconv.Itoa(n)
 		requirePublished(t, enqueue(t, p, "s", payload)...)
-		standalone.expectFrames(payload)
-		session.expectFrames(payload)
+		standaloneSub.expectFrames(payload)
+		sessionSub.expectFrames(payload)
 		time.Sleep(50 * time.Millisecond)
 	}
 	require.NoError(t, p.Close())
-	require.Equal(t, "TOKEN_EXPIRED", errorWithCode(t, <-expired, codes.Unauthenticated).Reason)
-	require.Contains(t, standalone.seen, "interrupted")
-	require.NotContains(t, session.seen, "interrupted")
+	require.Equal(t, "TOKEN_EXPIRED", errorWithCode(t, <-expiryErr, codes.Unauthenticated).Reason)
+	require.Contains(t, standaloneSub.seen, "interrupted")
+	require.NotContains(t, sessionSub.seen, "interrupted")
 }
 
 // The TLS server name and :authority must be the replica's own host, not the resolver's
 // target, or certificate checks and host-based routing fail.
 func TestConnect_UsesReplicaHostName(t *testing.T) {
 	t.Parallel()
-	public, private, err := ed25519.GenerateKey(rand.Reader)
+	publicKey, privateKey, err := ed25519.GenerateKey(rand.Reader)
 	require.NoError(t, err)
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, NotAfter: time.Now().Add(time.Hour)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	der, err := x509.CreateCertificate(rand.Reader, template, template, publicKey, privateKey)
 	require.NoError(t, err)
 	certificate, err := x509.ParseCertificate(der)
 	require.NoError(t, err)
-	trusted := x509.NewCertPool()
-	trusted.AddCert(certificate)
+	rootCAs := x509.NewCertPool()
+	rootCAs.AddCert(certificate)
 
 	listener, err := net.Listen("tcp", "localhost:0")
 	require.NoError(t, err)
 	authorities := make(chan []string, 1)
 	server := grpc.NewServer(
-		grpc.Creds(credentials.NewServerTLSFromCert(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private})),
+		grpc.Creds(credentials.NewServerTLSFromCert(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: privateKey})),
 		grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
 			md, _ := metadata.FromIncomingContext(call.Context())
 			authorities <- md.Get(":authority")
@@ -228,7 +231,7 @@ func TestConnect_UsesReplicaHostName(t *testing.T) {
 	_, port, err := net.SplitHostPort(listener.Addr().String())
 	require.NoError(t, err)
 	address := net.JoinHostPort("localhost", port)
-	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(credentials.NewClientTLSFromCert(trusted, "")))
+	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(credentials.NewClientTLSFromCert(rootCAs, "")))
 	require.NoError(t, err)
 	defer conn.Close()
 	_, err = clienttest.FromConn(t, conn).Publish(clienttest.Context(t), frame("s", ""))
@@ -324,26 +327,27 @@ func verifySequence(ctx context.Context, sub *clientlib.Subscription, interrupti
 	}
 }
 
-// grpc-go silently queues calls beyond the peer's limit on concurrent HTTP/2 streams.
+// grpc-go silently queues calls beyond the peer's limit on concurrent HTTP/2 streams. The
+// client must report ErrStreamLimit instead of hanging.
 func TestClient_ReportsStreamLimit(t *testing.T) {
 	t.Parallel()
 	const limit = 100
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{serverOptions: []grpc.ServerOption{grpc.MaxConcurrentStreams(limit)}}
 		c := server.client(t, clientlib.WithIdleTimeout(time.Hour))
-		var last *reader
+		var lastSub *reader
 		for range limit {
-			last = subscribe(t, c, "s", clientlib.Live())
+			lastSub = subscribe(t, c, "s", clientlib.Live())
 		}
 		synctest.Wait()
 
-		extra := subscribe(t, c, "s", clientlib.Live())
-		require.ErrorIs(t, await[*clientlib.Interrupted](extra).Err, clientlib.ErrStreamLimit)
-		require.NoError(t, extra.Close())
+		extraSub := subscribe(t, c, "s", clientlib.Live())
+		require.ErrorIs(t, await[*clientlib.Interrupted](extraSub).Err, clientlib.ErrStreamLimit)
+		require.NoError(t, extraSub.Close())
 
-		short, cancel := context.WithTimeout(t.Context(), time.Second)
+		shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		for _, ctx := range []context.Context{short, t.Context()} {
+		for _, ctx := range []context.Context{shortCtx, t.Context()} {
 			_, err := c.Publish(ctx, frame("s", "x"))
 			require.ErrorIs(t, err, clientlib.ErrStreamLimit)
 			require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
@@ -357,7 +361,7 @@ func TestClient_ReportsStreamLimit(t *testing.T) {
 		require.ErrorIs(t, err, clientlib.ErrStreamLimit)
 		require.Empty(t, server.frames())
 
-		require.NoError(t, last.Close())
+		require.NoError(t, lastSub.Close())
 		_, err = c.Publish(t.Context(), frame("s", "x"))
 		require.NoError(t, err)
 	})

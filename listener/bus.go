@@ -240,7 +240,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 // Run's goroutine.
 func (b *Bus) fastPath(sink backlog.Sink, i *item) (done bool) {
 	envelope, err := b.authenticator.open(i.notification, sink.IsResident)
-	if err == nil && b.assembler.next == 0 && envelope.isEmpty() {
+	if err == nil && b.assembler.nextPart == 0 && envelope.isEmpty() {
 		b.countEnvelope(&envelope)
 		return true
 	}

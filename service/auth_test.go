@@ -135,7 +135,7 @@ func (fx *authFixture) call(ctx context.Context, method string, request proto.Me
 			return nil, err
 		}
 	}
-	response := &emptypb.Empty{} // preserves unknown fields
+	response := &emptypb.Empty{} // holds any response type as unknown fields
 	if err := stream.RecvMsg(response); err != nil {
 		return nil, err
 	}
@@ -186,8 +186,8 @@ func TestAuth_DeniesUnlistedMethod(t *testing.T) {
 func TestAuth_RejectsBadCredentials(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
-	valid := signToken(t, subscribeGrant("alice", "chat"))
-	tampered := []byte(valid)
+	validToken := signToken(t, subscribeGrant("alice", "chat"))
+	tampered := []byte(validToken)
 	tampered[len(tampered)-5] ^= 1
 	otherStreams := []auth.Permission{{Channel: "chat", Scope: "kitchen"}, {Channel: "orders", Scope: "*"}}
 	for name, c := range map[string]struct {
@@ -199,9 +199,9 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 		"scheme only":     {[]string{"Bearer"}, "UNAUTHENTICATED"},
 		"blank token":     {[]string{"Bearer  "}, "UNAUTHENTICATED"},
 		"malformed token": {[]string{"Bearer garbage"}, "UNAUTHENTICATED"},
-		"wrong scheme":    {[]string{"Basic " + valid}, "UNAUTHENTICATED"},
-		"no scheme":       {[]string{valid}, "UNAUTHENTICATED"},
-		"two tokens":      {[]string{"Bearer " + valid, "Bearer " + valid}, "UNAUTHENTICATED"},
+		"wrong scheme":    {[]string{"Basic " + validToken}, "UNAUTHENTICATED"},
+		"no scheme":       {[]string{validToken}, "UNAUTHENTICATED"},
+		"two tokens":      {[]string{"Bearer " + validToken, "Bearer " + validToken}, "UNAUTHENTICATED"},
 		"tampered token":  {[]string{"Bearer " + string(tampered)}, "UNAUTHENTICATED"},
 		"expired token":   {[]string{"Bearer " + expiredToken(t)}, "TOKEN_EXPIRED"},
 		"no permissions":  {[]string{"Bearer " + signToken(t, subscribeGrant("alice"))}, "PERMISSION_DENIED"},
@@ -234,7 +234,9 @@ func expiredToken(t *testing.T) (token string) {
 func TestAuth_PermissionMatrix(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
-	// Written out independently of the method table, so that a wrong entry there fails.
+	// kinds maps each method to the access that it requires; unlisted methods require
+	// admin. It deliberately duplicates the server's method table, so that a mistake in
+	// that table fails this test.
 	kinds := map[string]string{
 		"Check": "public", "List": "public", "Watch": "public", "ServerReflectionInfo": "any token",
 		"Publish": "publish", "PublishBatch": "publish", "PublishStream": "publish",
@@ -271,7 +273,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"other prefixes":            {auth.Permissions{Publish: permit("chat/*", "*"), Subscribe: permit("*", "lobby/*")}, "list"},
 		"wildcard in the middle":    {auth.Permissions{Publish: permit("c*t", "*"), Subscribe: permit("c*t", "lobby")}, "list"},
 		"channel and scope swapped": {auth.Permissions{Publish: permit("lobby", "chat"), Subscribe: permit("lobby", "chat")}, "list"},
-		"publish and subscribe":     {auth.Permissions{Publish: permit("chat", "lobby"), Subscribe: permit("orders", "*")}, "publish list"},
+		"only publish matches":      {auth.Permissions{Publish: permit("chat", "lobby"), Subscribe: permit("orders", "*")}, "publish list"},
 		"second entry matches":      {auth.Permissions{Subscribe: append(permit("chat", "kitchen"), permit("chat", "lobby")...)}, "read list"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -357,14 +359,14 @@ func TestAuth_InternalToken(t *testing.T) {
 func TestAuth_TokensDoNotLeak(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
-	good := signToken(t, subscribeGrant("alice", "chat"))
+	validToken := signToken(t, subscribeGrant("alice", "chat"))
 	foreignKey, err := auth.ParseSecret("", bytes.Repeat([]byte("foreign"), 10))
 	require.NoError(t, err)
-	foreign, err := auth.Sign(foreignKey, subscribeGrant("alice", "chat"))
+	foreignToken, err := auth.Sign(foreignKey, subscribeGrant("alice", "chat"))
 	require.NoError(t, err)
-	parts := strings.Split(good, ".")
+	parts := strings.Split(validToken, ".")
 	tokens := []string{
-		good, foreign, good + "x", good[:len(good)-7], parts[0] + "." + parts[1] + ".", parts[1] + "." + parts[0] + "." + parts[2],
+		validToken, foreignToken, validToken + "x", validToken[:len(validToken)-7], parts[0] + "." + parts[1] + ".", parts[1] + "." + parts[0] + "." + parts[2],
 		"eyJhbGciOiJub25lIn0." + parts[1] + ".", strings.Repeat("long-opaque-token-", 500), "short-opaque-token", fx.verifier.InternalToken() + "x",
 		fx.verifier.InternalToken(),
 	}
@@ -382,7 +384,7 @@ func TestAuth_TokensDoNotLeak(t *testing.T) {
 			_, err := fx.call(withAuthorization(t.Context(), "Bearer "+token), m, validRequests[m])
 			fmt.Fprintln(&clientErrors, err, status.Convert(err).Details())
 		}
-		session, err := fanfarev1.NewFanfareServiceClient(fx.conn).Session(withAuthorization(t.Context(), "Bearer "+good))
+		session, err := fanfarev1.NewFanfareServiceClient(fx.conn).Session(withAuthorization(t.Context(), "Bearer "+validToken))
 		require.NoError(t, err)
 		err = session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Authenticate{Authenticate: &fanfarev1.SessionAuthenticate{Token: token}}})
 		if err == nil {
@@ -402,15 +404,15 @@ func TestAuth_TokensDoNotLeak(t *testing.T) {
 func TestServer_Authenticate(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
-	good := "Bearer " + signToken(t, subscribeGrant("alice", "chat"))
+	validHeader := "Bearer " + signToken(t, subscribeGrant("alice", "chat"))
 	authenticate := func(s *Server, authorization ...string) error {
 		_, err := s.Authenticate(t.Context(), authorization...)
 		return err
 	}
-	require.NoError(t, authenticate(fx.Server, good))
+	require.NoError(t, authenticate(fx.Server, validHeader))
 	requireReason(t, authenticate(fx.Server), "UNAUTHENTICATED")
 	requireReason(t, authenticate(fx.Server, "Bearer garbage"), "UNAUTHENTICATED")
-	requireReason(t, authenticate(fx.Server, good, good), "UNAUTHENTICATED")
+	requireReason(t, authenticate(fx.Server, validHeader, validHeader), "UNAUTHENTICATED")
 	requireReason(t, authenticate(fx.Server, "Bearer "+expiredToken(t)), "TOKEN_EXPIRED")
 	require.NotEmpty(t, fx.log.Lines("reason=UNAUTHENTICATED"))
 	require.NoError(t, authenticate(testServer(nil)), "authentication disabled")
@@ -420,9 +422,9 @@ func TestAuth_PublishBatchChecksEveryFrame(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
 	ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, lobbyPublishGrant))
-	other := newLobbyFrame()
-	other.Scope = "kitchen"
-	_, err := fanfarev1.NewFanfareServiceClient(fx.conn).PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), other}})
+	forbiddenFrame := newLobbyFrame()
+	forbiddenFrame.Scope = "kitchen"
+	_, err := fanfarev1.NewFanfareServiceClient(fx.conn).PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), forbiddenFrame}})
 	require.Equal(t, "PERMISSION_DENIED", reasonOf(err))
 	require.ErrorContains(t, err, "frames[1]")
 	require.ErrorContains(t, err, `"kitchen"`)
@@ -464,13 +466,13 @@ func TestTokenExpiry_EndsPublishStream(t *testing.T) {
 		start := time.Now()
 		ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, lobbyPublishGrant))
 		client := fanfarev1.NewFanfareServiceClient(fx.conn)
-		idle, err := client.PublishStream(ctx)
+		idleCall, err := client.PublishStream(ctx)
 		require.NoError(t, err)
-		busy, err := client.PublishStream(ctx)
+		busyCall, err := client.PublishStream(ctx)
 		require.NoError(t, err)
 		for acked := 0; ; acked++ {
-			_ = busy.Send(&fanfarev1.PublishStreamRequest{Frame: newLobbyFrame()}) // Recv reports the error
-			response, err := busy.Recv()
+			_ = busyCall.Send(&fanfarev1.PublishStreamRequest{Frame: newLobbyFrame()}) // Recv reports the error
+			response, err := busyCall.Recv()
 			if err != nil {
 				require.Equal(t, "TOKEN_EXPIRED", reasonOf(err))
 				require.Len(t, fx.store.submissions(), acked)
@@ -479,7 +481,7 @@ func TestTokenExpiry_EndsPublishStream(t *testing.T) {
 			require.NotNil(t, response.GetPublished())
 			time.Sleep(time.Second)
 		}
-		_, err = idle.Recv()
+		_, err = idleCall.Recv()
 		require.Equal(t, "TOKEN_EXPIRED", reasonOf(err))
 		require.Equal(t, testLifetime+testLeeway, time.Since(start))
 	})
@@ -575,10 +577,10 @@ func TestTokenExpiry_DiscardsPendingFrames(t *testing.T) {
 			time.Sleep(testLifetime) // the write timeout has not expired yet
 			fx.publishEach(chatLobby, 20)
 			requireBetween(t, call.inFlight(), 1, grpcsend.MaxInFlight)
-			sent := call.stream.sendCount.Load()
+			sendsBeforeExpiry := call.stream.sendCount.Load()
 			requireReason(t, call.requireEndsAfter(testLeeway), "TOKEN_EXPIRED")
 			call.readAll()
-			require.Equal(t, sent, call.stream.sendCount.Load())
+			require.Equal(t, sendsBeforeExpiry, call.stream.sendCount.Load())
 		})
 	}
 }
@@ -641,7 +643,8 @@ func TestReauthenticate_ExtendsSession(t *testing.T) {
 	})
 }
 
-// Subscriptions that the new token forbids receive no frames after Authenticated.
+// Subscriptions that the new token forbids receive no frames after the server's
+// Authenticated response.
 func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -665,10 +668,10 @@ func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
 		s.authenticate(signToken(t, subscribeGrant("alice", "b", "d")))
 		synctest.Wait()
 		responses := s.readAll()
-		at := slices.IndexFunc(responses, func(r *fanfarev1.SessionResponse) bool { return r.GetAuthenticated() != nil })
-		requireBetween(t, at, 0, grpcsend.MaxInFlight)
+		authenticatedIndex := slices.IndexFunc(responses, func(r *fanfarev1.SessionResponse) bool { return r.GetAuthenticated() != nil })
+		requireBetween(t, authenticatedIndex, 0, grpcsend.MaxInFlight)
 		ended := map[uint32]bool{}
-		for _, r := range responses[at:] {
+		for _, r := range responses[authenticatedIndex:] {
 			for _, id := range r.GetSubscriptionIds() {
 				if id%3 == 2 { // channel "b"
 					require.Nil(t, r.GetEnded())
@@ -682,7 +685,7 @@ func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
 		for id := uint32(2); id <= 30; id += 3 {
 			s.requireFrames(id, 20)
 		}
-		fx.requireUsedSlots(11)
+		fx.requireUsedSlots(11) // the session and its ten subscriptions to channel "b"
 		s.subscribe(1, streams[0])
 		s.subscribe(31, backlog.StreamName{Channel: "d"})
 		s.readAll()
@@ -696,13 +699,13 @@ func TestReauthenticate_EndsPausedAndLoadingSubscriptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "a", "b")
 		s := fx.startSession(newConn())
-		paused, kept := backlog.StreamName{Channel: "a", Scope: "paused"}, backlog.StreamName{Channel: "b"}
-		s.subscribeWithCredit(1, paused, new(uint64))
+		pausedStream, permittedStream := backlog.StreamName{Channel: "a", Scope: "paused"}, backlog.StreamName{Channel: "b"}
+		s.subscribeWithCredit(1, pausedStream, new(uint64))
 		s.readAll()
-		fx.publishEach(paused, 3)
+		fx.publishEach(pausedStream, 3)
 		fx.store.loadGate = make(chan struct{})
 		s.subscribe(2, backlog.StreamName{Channel: "a", Scope: "slow"})
-		s.subscribe(3, kept)
+		s.subscribe(3, permittedStream)
 		synctest.Wait()
 		s.authenticate(signToken(t, subscribeGrant("alice", "b")))
 		for _, r := range s.readAll() {
@@ -713,7 +716,7 @@ func TestReauthenticate_EndsPausedAndLoadingSubscriptions(t *testing.T) {
 		require.Equal(t, []uint32{3}, slices.Collect(maps.Keys(s.subs)))
 		s.addCredit(1, 1<<20)
 		close(fx.store.loadGate)
-		fx.publishEach(kept, 2)
+		fx.publishEach(permittedStream, 2)
 		s.readAll() // fails on any response for subscription 1 or 2
 		s.requireFrames(3, 2)
 	})
@@ -749,9 +752,9 @@ func TestReauthenticate_ExpiredTokenEndsSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newTokenFixture(t, "chat")
 		s := fx.startSession(newConn())
-		short := subscribeGrant("alice", "chat")
-		short.Lifetime = time.Second
-		token := signToken(t, short)
+		shortLivedGrant := subscribeGrant("alice", "chat")
+		shortLivedGrant.Lifetime = time.Second
+		token := signToken(t, shortLivedGrant)
 		time.Sleep(time.Second + testLeeway)
 		s.authenticate(token)
 		requireReason(t, s.wait(), "TOKEN_EXPIRED")
@@ -771,6 +774,8 @@ func TestReauthenticate_AuthenticationDisabled(t *testing.T) {
 	})
 }
 
+// If a client sends tokens without reading the responses, the server must stop reading
+// requests once its response queue is full.
 func TestReauthenticate_Backpressure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -807,7 +812,8 @@ func TestTokenExpiry_TrustedCallerNeverExpires(t *testing.T) {
 	}
 }
 
-// Health is public, so a watch outlives the token that it was opened with.
+// The health service needs no token, so a Watch call outlives the token that it was opened
+// with.
 func TestTokenExpiry_EndsReflectionButNotHealth(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -24,23 +24,25 @@ const (
 	sweepRemoveBatch  = 256
 )
 
-// idleRatio is the minimum ratio of idle time to sweep time. It keeps the janitor's duty
-// cycle under 5% regardless of the number of streams. Idempotency keys are exempt, because
-// they must be deleted as fast as publishers add them.
+// idleRatio is the minimum ratio of idle time to sweep time. It keeps the janitor busy less
+// than 5% of the time, regardless of the number of streams. The limit does not apply to
+// deleting idempotency keys, which must keep pace with publishers.
 const idleRatio = 20
 
 type janitorStatements struct {
 	lock, keys, lateCommits, retired, candidates, trim, removeStreams, tasks, deadLetters string
 }
 
-// janitorLockSQL allows one janitor per schema at a time. The seed 3 distinguishes it
-// from the schema's other advisory locks.
+// janitorLockSQL allows one janitor per schema at a time. The seed 3 distinguishes this
+// lock from the schema's other advisory locks.
 const janitorLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 3))`
 
-// sweepKeysSQL deletes up to $1 expired idempotency keys created at or after $2, and returns
-// their number and the next $2. That bound skips the dead index entries of earlier batches.
-// Generated keys are backdated; see migrations/0003_generated_keys.sql. Cutoffs use now()
-// because the volatile clock_timestamp() cannot bound an index scan.
+// sweepKeysSQL deletes up to $1 expired idempotency keys created at or after $2. It returns
+// the number deleted and the value of $2 for the next batch. That lower bound lets the scan
+// skip the dead index entries left by earlier batches. Keys that a client library generated
+// are stored with a backdated creation time so that they expire sooner; keep_until holds
+// their real expiry time. The query uses now() because clock_timestamp() is volatile and
+// cannot be used in an index condition.
 const sweepKeysSQL = `
 with deleted as (
   delete from fanfare.idempotency_keys
@@ -54,7 +56,8 @@ select count(*), coalesce(max(created), $2) from deleted`
 
 // sweepLateCommitsSQL deletes up to $1 expired rows of late_commits. That table records
 // long application transactions, so that the grace period of their frames can start at
-// commit. "started <> committed" is always true and selects a partial index.
+// commit. "started <> committed" is always true; it is there so that the planner can use a
+// partial index.
 const sweepLateCommitsSQL = `
 delete from fanfare.late_commits
  where ctid = any (array(
@@ -64,8 +67,8 @@ delete from fanfare.late_commits
 // sweepRetiredSQL processes up to $1 retired epochs (earlier epochs of reopened streams)
 // whose grace period has ended. It deletes the oldest 1,000 frames of each, removes the
 // epochs left empty, and returns the number processed. The "floor" column is the highest
-// deleted sequence number. The second condition keeps an epoch if the transaction that
-// retired it committed within the grace period.
+// deleted sequence number. The _earliest_recent_tx_start condition keeps an epoch if the
+// transaction that retired it committed within the grace period.
 const sweepRetiredSQL = `
 with retired as materialized (
   select r.* from fanfare.retired_streams r
@@ -85,8 +88,8 @@ removed as (
   delete from fanfare.retired_streams t using retired r where t.stream_id = r.stream_id and r.floor + 1000 >= r.head)
 select count(*) from retired`
 
-// streamExpired is true if stream s is sealed or empty, and has been idle for the stream
-// retention of policy p.
+// streamExpired is a SQL condition that is true if stream s is sealed or empty, and has
+// been idle for the stream retention of policy p.
 const streamExpired = `(s.sealed or s.floor = s.head) and coalesce(s.closed_at, s.updated) < clock_timestamp() - p.stream_retention
   - case when s.ephemeral and not s.sealed then fanfare._last_used_update_interval() else '0' end`
 
@@ -96,7 +99,8 @@ const streamExpired = `(s.sealed or s.floor = s.head) and coalesce(s.closed_at, 
 //     too old or in a closed stream
 //   - 'none' otherwise
 //
-// IS TRUE keeps a null closed_at from causing a frame lookup for every open stream.
+// An open stream has a null closed_at, which can make the condition before the frame lookup
+// null. IS TRUE turns that null into false, so that PostgreSQL skips the lookup.
 const sweepCandidatesSQL = `
 with page as materialized (
   select s.* from fanfare.streams s
@@ -140,7 +144,7 @@ insert into fanfare.retired_streams (stream_id, channel, scope, epoch, head, hea
 select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, now() from removed where floor < head`
 
 // sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than $3. The
-// list of states selects a partial index.
+// redundant IN condition lets the planner use a partial index.
 const sweepTasksSQL = `
 delete from fanfare.tasks
  where ctid = any (array(
@@ -148,7 +152,8 @@ delete from fanfare.tasks
     where t.state in ('completed', 'dead', 'canceled') and t.state = $2::text and t.finished < now() - $3::interval
     order by t.finished limit $1::int for update skip locked))`
 
-// sweepDeadLettersSQL deletes up to $1 expired dead letters.
+// sweepDeadLettersSQL deletes up to $1 expired dead letters (outbox frames that could not
+// be published).
 const sweepDeadLettersSQL = `
 delete from fanfare.dead_letters
  where ctid = any (array(
@@ -156,9 +161,9 @@ delete from fanfare.dead_letters
     where d.rejected < now() - interval '14 days' order by d.rejected limit $1::int for update skip locked))`
 
 // A janitor deletes expired idempotency keys, frames, epochs, tasks and empty streams.
-// It complements the trimming that publishes do on busy streams, and never waits for a
-// row lock. Frames are kept for at least the grace period (settings.grace), so that
-// running subscriptions can finish reading them.
+// Publishing also trims a stream, but only the janitor cleans up idle streams. It never
+// waits for a row lock. Frames are kept for at least the grace period (settings.grace), so
+// that running subscriptions can finish reading them.
 type janitor struct {
 	pool     *pgxpool.Pool
 	sql      janitorStatements
@@ -182,7 +187,7 @@ func newJanitor(pool *pgxpool.Pool, sql statements, cfg Config) *janitor {
 func (j *janitor) run(ctx context.Context) error {
 	// Jitter keeps replicas that start together from sweeping together.
 	delay := rand.N(j.interval)
-	failed := false
+	lastSweepFailed := false
 	var idleUntil time.Time
 	for ; sleep(ctx, delay); delay = j.interval {
 		err := j.sweepKeys(ctx)
@@ -190,16 +195,16 @@ func (j *janitor) run(ctx context.Context) error {
 			err = j.sweep(ctx)
 			idleUntil = time.Now().Add(idleRatio * time.Since(start))
 		} else if err == nil || errors.Is(err, errOtherJanitor) {
-			continue // only a full sweep ends an outage
+			continue // only a successful full sweep may reset lastSweepFailed
 		}
 		if ctx.Err() != nil {
 			return nil
 		}
 		// Log only the first failure of an outage.
-		if err != nil && !failed {
+		if err != nil && !lastSweepFailed {
 			j.logger.Warn("failed to remove expired frames and keys; will retry", "schema", j.schema, "error", err)
 		}
-		failed = err != nil
+		lastSweepFailed = err != nil
 	}
 	return nil
 }

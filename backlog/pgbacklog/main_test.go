@@ -25,7 +25,8 @@ func TestMain(m *testing.M) { os.Exit(run(m)) }
 
 func run(m *testing.M) int {
 	code := pgtest.Run(m)
-	// pgx closes abandoned connections in the background, which Find waits for briefly.
+	// pgx closes abandoned connections in the background. goleak.Find retries briefly,
+	// which gives those goroutines time to exit.
 	if err := goleak.Find(); err != nil && code == 0 {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
@@ -75,8 +76,10 @@ func requireCode(t *testing.T, err error, code string) {
 	require.True(t, hasCode(err, code), "got %v, want SQLSTATE %s", err, code)
 }
 
-// retryIfOutcomeUnknown repeats fn while it returns ErrOutcomeUnknown. That is a legitimate
-// result when a busy machine delays the server's response by more than maxDeadlineMargin.
+// retryIfOutcomeUnknown repeats fn while it returns ErrOutcomeUnknown. The store normally
+// gets a definite result by making PostgreSQL time out up to maxDeadlineMargin before the
+// caller's deadline. On a busy machine the response can still arrive too late, and
+// ErrOutcomeUnknown is then correct.
 func retryIfOutcomeUnknown(timeout time.Duration, fn func(timeout time.Duration) error) error {
 	start := time.Now()
 	for {
@@ -84,7 +87,7 @@ func retryIfOutcomeUnknown(timeout time.Duration, fn func(timeout time.Duration)
 		if !errors.Is(err, backlog.ErrOutcomeUnknown) || time.Since(start) > 2*testenv.Timeout {
 			return err
 		}
-		timeout = max(timeout, time.Second) // long enough for the full margin
+		timeout = max(timeout, time.Second) // shorter timeouts get less than maxDeadlineMargin
 	}
 }
 
@@ -171,8 +174,8 @@ func storedPayloads(t testing.TB, conn *pgx.Conn, scope string) []string {
 	return payloads
 }
 
-// publishConcurrently starts one goroutine per caller, calls publish n times on each and
-// joins their errors.
+// publishConcurrently starts one goroutine per caller, each of which calls publish n times.
+// It returns their joined errors.
 func publishConcurrently(ctx context.Context, callers, n int, publish func(ctx context.Context, caller, i int) error) error {
 	var wg sync.WaitGroup
 	errs := make([]error, callers)
@@ -203,7 +206,8 @@ func openStore(t *testing.T) *testStore {
 	return openStoreOn(t, Config{URL: newSchema(t)})
 }
 
-// openStoreOn runs a store on a migrated schema, effectively without background sweeps.
+// openStoreOn runs a store on a migrated schema. The janitor's interval is set so high that
+// background cleanup does not run during a test.
 func openStoreOn(t testing.TB, cfg Config, tune ...func(*committerConfig)) *testStore {
 	t.Helper()
 	cfg.Logger = discardLogger
@@ -270,7 +274,8 @@ func (s *testStore) execute(t *testing.T, sql string, args ...any) {
 	execute(t, s.url, qualify(s.cfg.Schema, sql), args...)
 }
 
-// sweep runs the janitor with no grace period.
+// sweep runs the janitor's cleanup once, without the grace period that normally delays
+// deletions.
 func (s *testStore) sweep(t *testing.T) {
 	t.Helper()
 	s.execute(t, `update fanfare.settings set grace = '0'`)
@@ -290,7 +295,7 @@ func (s *testStore) backdate(t *testing.T, stream backlog.StreamName, d time.Dur
 		stream.Channel, stream.Scope, d)
 }
 
-// lockStreams publishes to the streams in a transaction that it leaves open.
+// lockStreams locks streams by publishing to them in a transaction that it leaves open.
 func lockStreams(t testing.TB, conn *pgx.Conn, scopes ...string) {
 	t.Helper()
 	pgtest.Exec(t, conn, "begin")

@@ -13,27 +13,30 @@ const DefaultOutboxPollInterval = time.Second
 
 const (
 	// busyDelay is the time between rounds (calls of the SQL function _sequence) while
-	// applications are writing to the outbox. They skip NOTIFY during that time.
+	// applications are writing to the outbox. The sequencer polls this often because
+	// applications do not send NOTIFY while it is busy.
 	busyDelay = 5 * time.Millisecond
 	// maxWaitingDelay limits the backoff while the sequencer waits for another transaction.
 	maxWaitingDelay = 100 * time.Millisecond
-	// notifyIntervals is the number of poll intervals for which a round requests
-	// notifications.
+	// When the sequencer runs out of work, it asks senders to wake it with NOTIFY. That
+	// request expires after notifyIntervals poll intervals.
 	notifyIntervals = 3
 
-	// The sequencer discards its cursor periodically, to find rows from a database restore that
-	// went undetected. The following scan visits all dead rows, so the interval is at least
-	// rescanIdleRatio times as long as that scan.
+	// The sequencer periodically discards its cursor and rescans the whole outbox, in case
+	// an undetected database restore has put rows behind the cursor. A rescan can be slow,
+	// because it also visits deleted rows that have not been vacuumed. The time until the
+	// next rescan is therefore rescanIdleRatio times the duration of the last one, and at
+	// least minRescanInterval.
 	minRescanInterval = time.Minute
 	rescanIdleRatio   = 1000
 )
 
 // States that the SQL function _sequence returns.
 const (
-	sequencerMore    = "more"
-	sequencerBusy    = "busy"
-	sequencerWaiting = "waiting"
-	sequencerIdle    = "idle"
+	sequencerMore    = "more"    // rows remain in the outbox
+	sequencerBusy    = "busy"    // senders are active and are not sending NOTIFY
+	sequencerWaiting = "waiting" // another transaction must end first
+	sequencerIdle    = "idle"    // there is nothing to do until the next notification or poll
 )
 
 // sequenceSQL is sent as one simple query, which the server runs and commits without
@@ -109,7 +112,9 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 		cursor = ""
 		defer func() {
 			interval := minRescanInterval
-			if err == nil { // a timeout would postpone the next scan by hours
+			// Ignore the duration of a failed scan. Multiplying a timeout by
+			// rescanIdleRatio would postpone the next scan by hours.
+			if err == nil {
 				interval = max(interval, rescanIdleRatio*time.Since(start))
 			}
 			q.rescanAt = time.Now().Add(interval)
@@ -163,9 +168,10 @@ func (q *sequencer) logFailure(err error) {
 
 // OutboxStats describes a schema's outbox. All replicas report the same values.
 type OutboxStats struct {
-	// Pending is the number of committed sends that have not been published yet.
+	// Pending is the number of committed frames in the outbox that have not been published
+	// yet.
 	Pending int64
-	// Lag is the time since the oldest pending send was called, or 0 if there is none.
+	// Lag is the age of the oldest pending frame, or 0 if there is none.
 	Lag time.Duration
 	// DeadLetters is the number of rows in the table dead_letters.
 	DeadLetters int64

@@ -20,8 +20,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// A prepared statement fails once after a migration changes its result type. Readers
-// must not notice.
+// A prepared statement fails once after a migration changes its result type. The store must
+// retry the read instead of returning that error.
 func TestRead_StaleStatements(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -81,7 +81,7 @@ func TestRead_UsesPrimaryKey(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	p := s.publishPayloads(t, "1", "2", "3")
-	load := func() {
+	runReads := func() {
 		t.Helper()
 		for range 10 { // PostgreSQL may switch to a generic plan after five executions
 			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, After: 1, MaxFrames: 2, MaxBytes: 9, Verify: []uint64{1, 2}}})
@@ -92,14 +92,14 @@ func TestRead_UsesPrimaryKey(t *testing.T) {
 			require.NoError(t, err)
 		}
 	}
-	load()
+	runReads()
 	execute(t, s.url, `alter table fanfare.channel_frames set (autovacuum_enabled = off); alter table fanfare.streams set (autovacuum_enabled = off)`)
 	execute(t, s.url, `
 		insert into fanfare.channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, origin, created)
 		select n % 1000, 10 + n / 1000, gen_random_uuid(), '', 0, '', '', 1, now() from generate_series(1, 50000) n;
 		insert into fanfare.streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
 		select 'other', n::text, n, 1, 1, 1, now(), now() from generate_series(1, 5000) n`)
-	reads := func() [2]int {
+	seqScannedRows := func() [2]int {
 		t.Helper()
 		var n [2]int
 		for i, table := range []string{"channel_frames", "streams"} {
@@ -107,19 +107,20 @@ func TestRead_UsesPrimaryKey(t *testing.T) {
 		}
 		return n
 	}
-	flush := func() {
-		// Counters are reported when a session ends.
+	flushStats := func() {
+		// Close the connections, because PostgreSQL flushes a session's statistics when it
+		// ends.
 		s.loadPool.Reset()
 		s.pagePool.Reset()
 		testenv.Eventually(t, "the sessions to end", func() bool {
 			return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database() and application_name in ('fanfare-load', 'fanfare-page')`) == 0
 		})
 	}
-	load()
-	before := reads()
-	load()
-	flush()
-	after := reads()
+	runReads()
+	before := seqScannedRows()
+	runReads()
+	flushStats()
+	after := seqScannedRows()
 	for i, table := range []string{"channel_frames", "streams"} {
 		n := after[i] - before[i]
 		require.LessOrEqual(t, n, 20000, table)
@@ -130,9 +131,9 @@ func TestRead_Deadline(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	s.publishPayloads(t, "1")
-	holder := pgtest.Dial(t, s.url)
-	pgtest.Exec(t, holder, "begin")
-	pgtest.Exec(t, holder, "lock table fanfare.channel_frames in access exclusive mode")
+	lockHolder := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, lockHolder, "begin")
+	pgtest.Exec(t, lockHolder, "lock table fanfare.channel_frames in access exclusive mode")
 	for label, read := range map[string]func(context.Context) error{
 		"load": func(ctx context.Context) error {
 			_, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: failoverStream, MaxFrames: 1}})
@@ -147,23 +148,23 @@ func TestRead_Deadline(t *testing.T) {
 		require.ErrorIs(t, read(ctx), context.DeadlineExceeded, label)
 		cancel()
 	}
-	pgtest.Exec(t, holder, "rollback")
+	pgtest.Exec(t, lockHolder, "rollback")
 	requirePage(t, s, backlog.Position{}, "1")
 }
 
 func TestRetryRead(t *testing.T) {
-	stale := &pgconn.PgError{Code: codeFeatureNotSupported, Routine: "RevalidateCachedQuery"}
-	other := &pgconn.PgError{Code: codeFeatureNotSupported, Routine: "somethingElse"}
-	conflict := &pgconn.PgError{Code: codeSerializationFailure}
+	staleErr := &pgconn.PgError{Code: codeFeatureNotSupported, Routine: "RevalidateCachedQuery"}
+	otherErr := &pgconn.PgError{Code: codeFeatureNotSupported, Routine: "somethingElse"}
+	conflictErr := &pgconn.PgError{Code: codeSerializationFailure}
 	for _, tt := range []struct {
 		errs []error
 		want error
 	}{
 		{[]error{nil}, nil},
-		{[]error{stale, nil}, nil},
-		{[]error{conflict, stale, conflict, nil}, nil},
-		{[]error{stale, stale, stale, stale, stale}, stale},
-		{[]error{other}, other},
+		{[]error{staleErr, nil}, nil},
+		{[]error{conflictErr, staleErr, conflictErr, nil}, nil},
+		{[]error{staleErr, staleErr, staleErr, staleErr, staleErr}, staleErr},
+		{[]error{otherErr}, otherErr},
 		{[]error{context.Canceled}, context.Canceled},
 	} {
 		calls := 0
@@ -176,8 +177,9 @@ func TestRetryRead(t *testing.T) {
 	}
 }
 
-// The generic plan assumes ten requests, so a join between two lists in loadSQL would
-// become a quadratic nested loop.
+// The cost of Load must grow linearly with the number of requests. PostgreSQL's generic
+// plan assumes that each array parameter has ten elements, so it would join two such arrays
+// with a nested loop, whose cost is quadratic.
 func TestLoad_PlanIsLinear(t *testing.T) {
 	t.Parallel()
 	const streams, frames = 300, 3
@@ -204,22 +206,23 @@ func TestLoad_PlanIsLinear(t *testing.T) {
 		fmt.Fprintf(&plan, "%s\n", rows.RawValues()[0])
 	}
 	require.NoError(t, rows.Err())
-	touched := 0
+	rowsVisited := 0
 	for _, m := range regexp.MustCompile(`rows=(\d+)(?:\.\d+)? loops=(\d+)`).FindAllStringSubmatch(plan.String(), -1) {
 		n, _ := strconv.Atoi(m[1])
 		loops, _ := strconv.Atoi(m[2])
-		touched += n * loops
+		rowsVisited += n * loops
 	}
 	for _, m := range regexp.MustCompile(`Rows Removed by .*: (\d+)`).FindAllStringSubmatch(plan.String(), -1) {
 		n, _ := strconv.Atoi(m[1])
-		touched += n * streams // the count is per loop
+		rowsVisited += n * streams // EXPLAIN reports this count per loop; assume one loop per stream
 	}
 	limit := 20 * streams * (1 + frames)
-	require.GreaterOrEqual(t, touched, streams*frames)
-	require.LessOrEqual(t, touched, limit)
+	require.GreaterOrEqual(t, rowsVisited, streams*frames)
+	require.LessOrEqual(t, rowsVisited, limit)
 }
 
-// Planning a read costs more than executing it.
+// Reads must reuse a cached generic plan, because planning a read costs more than executing
+// it.
 func TestRead_UsesGenericPlan(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

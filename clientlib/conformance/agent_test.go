@@ -18,10 +18,10 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// startTimeout allows for an agent that first installs its dependencies.
+// startTimeout is long because an agent may first have to install its dependencies.
 const startTimeout = 5 * time.Minute
 
-// maxLineBytes fits an event with a 1 MiB payload in base64.
+// maxLineBytes is large enough for an event with a 1 MiB payload in base64.
 const maxLineBytes = 4 << 20
 
 // message is a command or an event.
@@ -43,12 +43,12 @@ type agent struct {
 	mu      sync.Mutex           // guards the fields below
 	events  map[string][]message // unread events by ID
 	err     error                // set when the agent's output ends
-	changed chan struct{}        // closed and replaced at every change
+	changed chan struct{}        // closed and replaced when an event arrives or err is set
 }
 
 // startAgent starts an agent and connects it to targets. The agent gets one token for each
-// lifetime in tokens.
-func startAgent(t *testing.T, command []string, targets []string, session bool, tokens []duration) *agent {
+// entry in tokenLifetimes.
+func startAgent(t *testing.T, command []string, targets []string, session bool, tokenLifetimes []duration) *agent {
 	t.Helper()
 	a := &agent{t: t, command: exec.Command(command[0], command[1:]...), events: make(map[string][]message), changed: make(chan struct{})}
 	var stderr testenv.Logs
@@ -70,19 +70,19 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 			t.Logf("agent stderr:\n%s", &stderr)
 		}
 	})
-	a.send(message{"op": "connect", "targets": targets, "session": session, "tokens": len(tokens) > 0})
-	connected := a.nextWithin(startTimeout, "")
-	require.Equal(t, "connected", connected.text("event"), connected)
-	features, _ := connected["features"].([]any)
+	a.send(message{"op": "connect", "targets": targets, "session": session, "tokens": len(tokenLifetimes) > 0})
+	response := a.nextWithin(startTimeout, "")
+	require.Equal(t, "connected", response.text("event"), response)
+	features, _ := response["features"].([]any)
 	for _, f := range features {
 		a.features = append(a.features, fmt.Sprint(f))
 	}
-	if len(tokens) > 0 {
-		signed := make([]string, len(tokens))
-		for i, lifetime := range tokens {
-			signed[i] = signToken(t, time.Duration(lifetime))
+	if len(tokenLifetimes) > 0 {
+		tokens := make([]string, len(tokenLifetimes))
+		for i, lifetime := range tokenLifetimes {
+			tokens[i] = signToken(t, time.Duration(lifetime))
 		}
-		a.send(message{"op": "tokens", "tokens": signed})
+		a.send(message{"op": "tokens", "tokens": tokens})
 	}
 	return a
 }
@@ -143,7 +143,7 @@ func (a *agent) nextWithin(limit time.Duration, id string) message {
 		case m != nil:
 			return m
 		case err != nil:
-			a.t.Fatalf("agent exited while waiting for an event for %q: %v", id, err)
+			a.t.Fatalf("agent exited before sending an event for %q: %v", id, err)
 		}
 		select {
 		case <-changed:

@@ -255,7 +255,7 @@ func (c *Conn) connectHub(ctx context.Context, r *route) (*startup, error) {
 	}
 	var denied *permissionError
 	switch {
-	case err == nil, errors.Is(err, errRetired):
+	case err == nil, errors.Is(err, errHubConnClosed):
 		return nil, nil
 	case ctx.Err() != nil:
 		return nil, status.FromContextError(ctx.Err()).Err()

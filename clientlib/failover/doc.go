@@ -12,7 +12,8 @@
 // A Conn starts on the hub and fails over when:
 //
 //   - it cannot connect within [Config.ConnectTimeout] ([Absent]);
-//   - the connection breaks because the hub crashed or either process froze ([Lost]);
+//   - the connection breaks because the hub crashed, or because the hub or the worker
+//     froze ([Lost]);
 //   - a subscription gets no response within [Config.AckTimeout] ([NotAcknowledged]);
 //   - the hub ends a subscription for being too slow ([Evicted]).
 //
@@ -23,24 +24,27 @@
 // The Conn stays on the local server until [Conn.ReturnToHub] is called, so an unstable
 // hub causes only one failover per worker.
 //
-// Other errors do not cause a failover. A draining hub is usually being restarted, so
-// calls wait for up to [Config.RestartWait]. Rejected requests and calls that reach the
-// maximum RPC lifetime are normal. If the hub reports that the database is unavailable, a
-// local server would not help, and the extra connections would slow the recovery.
+// Other errors do not cause a failover. A draining hub is usually being restarted, so calls
+// wait for up to [Config.RestartWait]. A rejected request, or a call that reaches the
+// maximum RPC lifetime, does not indicate a faulty hub. If the hub reports that the
+// database is unavailable, a local server would not help, and the extra connections would
+// slow the recovery.
 //
 // # Database connections
 //
-// When a hub crashes, all its workers connect to PostgreSQL at once. They are admitted one
-// at a time, and only while 10% of the connections, and at least five, remain free. If the
-// local server cannot start, calls fail with an UNAVAILABLE error that describes both the
-// hub's and the local server's failure. Later calls try the hub again.
+// When a hub crashes, all its workers need PostgreSQL connections at once. To avoid
+// exhausting the connection limit, their local servers start one at a time, and only while
+// at least 10% of the connection slots (and no fewer than five) remain free. If the local
+// server cannot start, calls fail with an UNAVAILABLE error that describes both the hub's
+// and the local server's failure. Later calls try the hub again.
 //
 // In pg_stat_activity, a local server's LISTEN connection has the application_name
 // fanfare-listen/local:HOST-PID; see [Config.Instance].
 //
 // # Calls in flight
 //
-// A unary call that could not be sent to the hub goes to the local server transparently.
-// A call that was already sent fails with UNAVAILABLE, and its outcome is unknown. Publish
-// with an idempotency key and retry, as clientlib does: both servers share the same keys.
+// A unary call that could not be sent to the hub goes to the local server transparently. A
+// call that was already sent fails with UNAVAILABLE, and its outcome is unknown. Publish
+// with an idempotency key and retry, as clientlib does. The keys are stored in the
+// database, so the local server recognizes a frame that the hub has already stored.
 package failover

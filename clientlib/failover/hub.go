@@ -27,8 +27,8 @@ const (
 	reconnectDelay = 50 * time.Millisecond
 )
 
-// errRetired means that the hub connection was closed, by a failover or by Conn.Close.
-var errRetired = errors.New("route retired")
+// errHubConnClosed means that the hub connection was closed by a failover or by Conn.Close.
+var errHubConnClosed = errors.New("hub connection closed")
 
 // hubConn is a connection to the hub, the Fanfare server that the processes on a host
 // share.
@@ -105,8 +105,8 @@ func (h *hubConn) recordDial(err error) {
 }
 
 // connect waits until the connection is ready. It makes at least one attempt and retries
-// until retryUntil(). It returns ctx's error, errRetired, a *permissionError or the
-// connection error.
+// until the time that retryUntil returns. It returns ctx's error, errHubConnClosed, a
+// *permissionError or the connection error.
 func (h *hubConn) connect(ctx context.Context, retryUntil func() time.Time) error {
 	for tried := false; ; {
 		state := h.conn.GetState()
@@ -115,7 +115,7 @@ func (h *hubConn) connect(ctx context.Context, retryUntil func() time.Time) erro
 			h.markConnected()
 			return nil
 		case connectivity.Shutdown:
-			return errRetired
+			return errHubConnClosed
 		case connectivity.TransientFailure:
 			retry := time.Now().Before(retryUntil())
 			if tried && !retry {
@@ -137,9 +137,10 @@ func (h *hubConn) connect(ctx context.Context, retryUntil func() time.Time) erro
 	}
 }
 
-// reconnect retries immediately, or after reconnectDelay, instead of waiting for
-// grpc-go's backoff. grpc-go stays in TRANSIENT_FAILURE without signaling that a retry
-// failed, so reconnect first probes the address with its own dial.
+// reconnect makes one connection attempt without waiting for grpc-go's backoff. If delay is
+// true, it first sleeps for reconnectDelay. grpc-go does not report a failed retry; it just
+// stays in TRANSIENT_FAILURE. reconnect therefore dials the address itself, and asks
+// grpc-go to retry only if that dial succeeds.
 func (h *hubConn) reconnect(ctx context.Context, delay bool) error {
 	if delay {
 		timer := time.NewTimer(reconnectDelay)
@@ -169,12 +170,12 @@ func (h *hubConn) markConnected() {
 	h.everConnected, h.drainReported = true, false
 }
 
-// detectDrain reports whether the hub has removed its socket, which it does when it
-// drains but not when it crashes. This can be visible before any call gets a DRAINING
-// error. It returns true once per drain.
+// detectDrain reports whether the hub has removed its socket, which it does when it drains
+// but not when it crashes. The socket can disappear before any call gets a DRAINING error.
+// detectDrain returns true once per drain.
 //
-// connectErr is the last connection error, if any. It reveals the removal even if a new
-// hub has already created the socket again.
+// connectErr is the last connection error, if any. If it is fs.ErrNotExist, the socket
+// counts as removed even if a new hub has already created the socket again.
 func (h *hubConn) detectDrain(connectErr error) bool {
 	if h.path == "" {
 		return false
@@ -186,15 +187,15 @@ func (h *hubConn) detectDrain(connectErr error) bool {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	first := h.everConnected && !h.drainReported
-	h.drainReported = h.drainReported || first
-	return first
+	isNewDrain := h.everConnected && !h.drainReported
+	h.drainReported = h.drainReported || isNewDrain
+	return isNewDrain
 }
 
 // connectError explains why the connection failed.
 func (h *hubConn) connectError() error {
-	if denied := h.permissionDenied(); denied != nil {
-		return denied
+	if permErr := h.permissionDenied(); permErr != nil {
+		return permErr
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -204,7 +205,8 @@ func (h *hubConn) connectError() error {
 	return fmt.Errorf("connect to hub at %s: %w", h.address, h.dialErr)
 }
 
-// permissionDenied returns an error if the process has never had access to the socket.
+// permissionDenied returns an error if the last dial failed for lack of permission and no
+// connection has ever succeeded.
 func (h *hubConn) permissionDenied() *permissionError {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -214,8 +216,8 @@ func (h *hubConn) permissionDenied() *permissionError {
 	return &permissionError{address: h.address, err: h.dialErr}
 }
 
-// permissionError means that the process may not open the hub's socket. It does not
-// trigger a failover, which would hide the misconfiguration and open database
+// permissionError means that the process lacks permission to open the hub's socket. It does
+// not trigger a failover, which would hide the misconfiguration and open database
 // connections from every worker.
 type permissionError struct {
 	address string

@@ -50,7 +50,8 @@ type conn struct {
 	heartbeat     []byte
 	lastHeartbeat time.Time
 	timer         *time.Timer
-	// rotation selects the cursor that fills the next batch first.
+	// rotation determines which cursor collect reads first. It advances on every call, so
+	// that a busy stream cannot starve the others.
 	rotation int
 	// holdsBudget is true while writing a batch that is charged to the handler's memory
 	// budget (Config.MaxReplayBytes).
@@ -224,16 +225,17 @@ func (c *conn) writeHeader() {
 	h := c.writer.Header()
 	h.Set("Content-Type", "text/event-stream")
 	if !c.http2 {
-		// Disable keep-alive: the connection has a write deadline, and reconnects should
-		// pass through the load balancer.
+		// Disable keep-alive for two reasons: the write deadline set for this response must
+		// not affect a later request, and a reconnect should go through the load balancer
+		// again.
 		h.Set("Connection", "close")
 	}
 	c.writer.WriteHeader(http.StatusOK)
 }
 
-// respondWithReconnect sends a complete response that tells the client to reconnect
-// later. It echoes Last-Event-ID, because an SSE parser's id buffer starts empty on each
-// connection.
+// respondWithReconnect sends a complete response that tells the client to reconnect later.
+// It sends the request's Last-Event-ID back as the event ID. An SSE parser starts each
+// connection with an empty ID, so the client could otherwise lose its position.
 func (c *conn) respondWithReconnect(reason string) { c.respondWithReconnectMessage(reason, "") }
 
 func (c *conn) respondWithReconnectMessage(reason, message string) {
@@ -288,8 +290,8 @@ func (c *conn) writePending(ctx context.Context) bool {
 	}
 }
 
-// collect fills an empty batch, rotating the first stream for fairness. done is true
-// once all cursors have finished.
+// collect fills an empty batch. For fairness, each call starts with a different stream.
+// done is true once all cursors have finished.
 func (c *conn) collect(b *batch) (done bool, err error) {
 	done = true
 	c.rotation++
@@ -309,7 +311,8 @@ func (c *conn) heartbeatIfDue() bool {
 	if now.Before(c.nextHeartbeat()) {
 		return true
 	}
-	// No blank line follows the comment, because some clients would report an empty event.
+	// A line that starts with a colon is an SSE comment. No blank line follows it, because
+	// some clients would report an empty event.
 	b := []byte(":\n")
 	if c.heartbeat != nil {
 		b = append(b, c.heartbeat...)
@@ -320,8 +323,8 @@ func (c *conn) heartbeatIfDue() bool {
 
 // nextHeartbeat returns when a heartbeat is due. Heartbeat comments keep proxies from
 // timing out, so they are needed only on an idle connection. Heartbeat events are sent
-// regardless of traffic, because a browser script sees only the event types it listens
-// for.
+// regardless of traffic, because a browser script sees only the event types it listens for
+// and could mistake a busy connection for a dead one.
 func (c *conn) nextHeartbeat() time.Time {
 	last := c.lastWrite
 	if c.heartbeat != nil {
@@ -411,8 +414,8 @@ func (c *conn) write(b []byte) bool {
 	return true
 }
 
-// applyCloseDeadline shortens the write deadline if the handler is closed. Both write
-// and Close call it, so the short deadline wins whichever runs first.
+// applyCloseDeadline shortens the write deadline if the handler is closed. Both write and
+// Close call it, so that write cannot replace the short deadline with a longer one.
 func (c *conn) applyCloseDeadline() {
 	if deadline := c.handler.closeDeadline.Load(); deadline != nil {
 		_ = c.control.SetWriteDeadline(*deadline)
@@ -447,9 +450,9 @@ func (h *Handler) retryDelay() time.Duration {
 	return h.config.Retry + rand.N(2*h.config.Retry)
 }
 
-// batchBytes is the size at which a batch is full; its last event may exceed it. A
-// stalled connection pins two or three times this much, plus one large event, which is
-// charged to the handler's budget.
+// batchBytes is the size at which a batch is full; its last event may exceed it. A stalled
+// connection keeps two or three times this much memory in use. It may also hold one larger
+// event, and only that event is charged to the handler's memory budget.
 const batchBytes = 16 << 10
 
 // outKind determines how an event affects the SSE id.
@@ -505,7 +508,8 @@ func (b *batch) reset() {
 }
 
 // pin charges a large cached event to the budget, or returns false if the budget is
-// exhausted. The event fills the batch, so a batch pins at most one.
+// exhausted. A large event fills the batch on its own, so a batch never pins more than one
+// event.
 func (b *batch) pin(memory *budget, e *entry) bool {
 	if !memory.acquire(e) {
 		return false

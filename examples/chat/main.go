@@ -2,7 +2,7 @@
 // one SQL transaction, and browsers subscribe to Fanfare directly.
 //
 //	chat serve --database URL  # one application server
-//	chat demo  --database URL  # three replicas, two application servers and nginx
+//	chat demo  --database URL  # three Fanfare replicas, two application servers and nginx
 //
 // See README.md for a walkthrough.
 package main
@@ -39,17 +39,17 @@ func newCommand() *cobra.Command {
 }
 
 func serveCommand() *cobra.Command {
-	var database, listen, name string
+	var databaseURL, listenAddr, name string
 	var demo bool
 	command := &cobra.Command{
 		Use: "serve", Short: "Run one application server", Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
-			return serve(command, database, listen, &appServer{name: name, demo: demo})
+			return serve(command, databaseURL, listenAddr, &appServer{name: name, demo: demo})
 		},
 	}
-	addDatabaseFlag(command, &database)
+	addDatabaseFlag(command, &databaseURL)
 	flags := command.Flags()
-	flags.StringVar(&listen, "listen", "127.0.0.1:8081", "address to listen on")
+	flags.StringVar(&listenAddr, "listen", "127.0.0.1:8081", "address to listen on")
 	flags.StringVar(&name, "name", "chat", "server name shown beside the messages it stores")
 	flags.BoolVar(&demo, "demo", false, "show the replica controls (set by \"chat demo\")")
 	return command
@@ -66,17 +66,17 @@ func addDatabaseFlag(command *cobra.Command, dst *string) {
 }
 
 // serve connects app to the database and serves it until the command is canceled.
-func serve(command *cobra.Command, database, listen string, app *appServer) error {
+func serve(command *cobra.Command, databaseURL, listenAddr string, app *appServer) error {
 	ctx := command.Context()
-	if err := createSchema(ctx, database); err != nil {
+	if err := createSchema(ctx, databaseURL); err != nil {
 		return err
 	}
-	pool, err := connect(ctx, database)
+	pool, err := connect(ctx, databaseURL)
 	if err != nil {
 		return err
 	}
 	defer pool.Close()
-	lis, err := net.Listen("tcp", listen)
+	lis, err := net.Listen("tcp", listenAddr)
 	if err != nil {
 		return err
 	}

@@ -19,7 +19,8 @@ func newServer(t *testing.T) *httptest.Server {
 	return server
 }
 
-// request returns the response's status code and body. headers are name/value pairs.
+// request sends an HTTP request and returns the response's status code and body. headers
+// are name/value pairs.
 func request(t *testing.T, method, url, body string, headers ...string) (int, string) {
 	t.Helper()
 	r, err := http.NewRequestWithContext(testContext(t), method, url, strings.NewReader(body))
@@ -72,6 +73,7 @@ func TestAppServer_RejectsInvalidRequests(t *testing.T) {
 		require.Equal(t, test.status, status, "%s %.60s", test.path, test.body)
 		require.Contains(t, response, test.want)
 	}
+	// None of the rejected messages was stored.
 	status, response := request(t, http.MethodGet, server.URL+"/rooms/lobby/history", "")
 	require.Equal(t, http.StatusOK, status)
 	require.Contains(t, response, `"messages":[]`)

@@ -7,10 +7,10 @@ import (
 )
 
 const (
-	// cacheGenerationSize is the capacity of one cache generation.
+	// cacheGenerationSize is the capacity of each of the cache's two maps (generations).
 	cacheGenerationSize = 8192
-	// cacheTTL is how long a verification is reused, and therefore how long a token can
-	// outlive the removal of its key.
+	// cacheTTL is how long a verification is reused, and therefore how long a token may
+	// still be accepted after its signing key has been removed.
 	cacheTTL = time.Minute
 )
 
@@ -29,20 +29,21 @@ type cacheEntry struct {
 	verifiedAt time.Time
 }
 
-// get returns nil if the token was not verified within cacheTTL.
+// get returns the token's cached identity, or nil if the token was not verified within
+// cacheTTL.
 func (c *cache) get(token tokenHash, now time.Time) *Identity {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	found, ok := c.newer[token]
+	entry, ok := c.newer[token]
 	if !ok {
-		if found, ok = c.older[token]; ok {
-			c.putLocked(token, found)
+		if entry, ok = c.older[token]; ok {
+			c.putLocked(token, entry)
 		}
 	}
-	if !ok || now.Sub(found.verifiedAt) >= cacheTTL {
+	if !ok || now.Sub(entry.verifiedAt) >= cacheTTL {
 		return nil
 	}
-	return found.identity
+	return entry.identity
 }
 
 func (c *cache) put(token tokenHash, identity *Identity, now time.Time) {

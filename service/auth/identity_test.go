@@ -13,7 +13,7 @@ func TestIdentity_Patterns(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		channel, scope string
-		allowed        [][2]string
+		allowed        [][2]string // {channel, scope} pairs
 		denied         [][2]string
 	}{
 		{"chat", "lobby", [][2]string{{"chat", "lobby"}}, [][2]string{{"chat", "lobby2"}, {"chat", "lobb"}, {"chat", ""}, {"chat2", "lobby"}, {"Chat", "lobby"}, {"", "lobby"}}},
@@ -28,34 +28,34 @@ func TestIdentity_Patterns(t *testing.T) {
 		{".*", "[a-z]?", [][2]string{{".", "[a-z]?"}, {".x", "[a-z]?"}}, [][2]string{{"chat", "a"}, {"chat", "[a-z]?"}}},
 		{"%", "_", nil, [][2]string{{"chat", "a"}}},
 	} {
-		list := []Permission{{Channel: "other", Scope: "none"}, {Channel: c.channel, Scope: c.scope}}
-		for action, p := range map[Action]Permissions{Subscribe: {Subscribe: list}, Publish: {Publish: list}, Work: {Work: list}} {
-			i := &Identity{permissions: p}
+		patterns := []Permission{{Channel: "other", Scope: "none"}, {Channel: c.channel, Scope: c.scope}}
+		for action, p := range map[Action]Permissions{Subscribe: {Subscribe: patterns}, Publish: {Publish: patterns}, Work: {Work: patterns}} {
+			identity := &Identity{permissions: p}
 			for _, s := range c.allowed {
-				require.True(t, i.Allows(action, s[0], s[1]), "action %v: pattern %q must allow stream %q", action, list[1], s)
+				require.True(t, identity.Allows(action, s[0], s[1]), "action %v: pattern %q must allow stream %q", action, patterns[1], s)
 			}
 			for _, s := range c.denied {
-				require.False(t, i.Allows(action, s[0], s[1]), "action %v: pattern %q must deny stream %q", action, list[1], s)
+				require.False(t, identity.Allows(action, s[0], s[1]), "action %v: pattern %q must deny stream %q", action, patterns[1], s)
 			}
-			for _, other := range []Action{0, Subscribe, Publish, Work, Admin, Admin + 1} {
-				if other != action && (i.Allows(other, "other", "none") || i.AllowsAny(other) || i.AllowsAll(other)) {
-					t.Errorf("permission for action %v must not allow action %v", action, other)
+			for _, otherAction := range []Action{0, Subscribe, Publish, Work, Admin, Admin + 1} {
+				if otherAction != action && (identity.Allows(otherAction, "other", "none") || identity.AllowsAny(otherAction) || identity.AllowsAll(otherAction)) {
+					t.Errorf("permission for action %v must not allow action %v", action, otherAction)
 				}
 			}
-			require.True(t, i.AllowsAny(action), "pattern %q", list[1])
-			require.Equal(t, c.channel == "*" && c.scope == "*", i.AllowsAll(action), "pattern %q", list[1])
+			require.True(t, identity.AllowsAny(action), "pattern %q", patterns[1])
+			require.Equal(t, c.channel == "*" && c.scope == "*", identity.AllowsAll(action), "pattern %q", patterns[1])
 		}
 	}
 }
 
 func TestIdentity_DeniesByDefault(t *testing.T) {
 	t.Parallel()
-	for name, i := range map[string]*Identity{"nil": nil, "without permissions": {}, "admin": {permissions: Permissions{Admin: true}}} {
+	for name, identity := range map[string]*Identity{"nil": nil, "without permissions": {}, "admin": {permissions: Permissions{Admin: true}}} {
 		for _, a := range []Action{0, Subscribe, Publish, Work, Admin, Admin + 1} {
 			want := a == Admin && name == "admin"
-			require.Equal(t, want, i.Allows(a, "chat", ""), name)
-			require.Equal(t, want, i.AllowsAny(a), name)
-			require.Equal(t, want, i.AllowsAll(a), name)
+			require.Equal(t, want, identity.Allows(a, "chat", ""), name)
+			require.Equal(t, want, identity.AllowsAny(a), name)
+			require.Equal(t, want, identity.AllowsAll(a), name)
 		}
 	}
 	require.Nil(t, FromContext(context.Background()))
@@ -82,11 +82,11 @@ func TestPermissions_UnmarshalJSON(t *testing.T) {
 func TestIdentity_Deadline(t *testing.T) {
 	t.Parallel()
 	expires := time.Unix(1000, 0)
-	i := &Identity{Expires: expires, leeway: time.Minute}
-	for after, want := range map[time.Duration]bool{0: false, time.Minute - 1: false, time.Minute: true, time.Hour: true} {
-		require.Equal(t, want, i.Expired(expires.Add(after)))
+	identity := &Identity{Expires: expires, leeway: time.Minute}
+	for sinceExpiry, want := range map[time.Duration]bool{0: false, time.Minute - 1: false, time.Minute: true, time.Hour: true} {
+		require.Equal(t, want, identity.Expired(expires.Add(sinceExpiry)))
 	}
-	require.Equal(t, expires.Add(time.Minute), i.Deadline())
+	require.Equal(t, expires.Add(time.Minute), identity.Deadline())
 	var anonymous *Identity
 	if anonymous.Expired(expires) || !anonymous.Deadline().IsZero() {
 		t.Error("a nil identity must not expire")
@@ -95,16 +95,16 @@ func TestIdentity_Deadline(t *testing.T) {
 
 func TestIdentity_Caller(t *testing.T) {
 	t.Parallel()
-	id := func(fields string) string { return must(verifyFields(t, Config{}, fields)).Caller().ID }
+	callerID := func(fields string) string { return must(verifyFields(t, Config{}, fields)).Caller().ID }
 	require.Zero(t, Trusted().Caller())
-	require.Equal(t, id(`"sub": "a"`), id(`"sub": "a", "fanfare": {"admin": true}`))
-	seen := []string{""}
+	require.Equal(t, callerID(`"sub": "a"`), callerID(`"sub": "a", "fanfare": {"admin": true}`))
+	seenIDs := []string{""}
 	for _, fields := range []string{
 		`"sub": "a"`, `"sub": "a", "iss": "b"`, `"sub": "a,iss:b"`, `"sub": ""`,
 		`"fanfare": {"publish": [{"channel": "a"}]}`, `"fanfare": {"publish": [{"channel": "b"}]}`,
 	} {
-		require.NotContains(t, seen, id(fields))
-		require.Equal(t, id(fields), id(fields+`, "iat": 1`), "a renewed token")
-		seen = append(seen, id(fields))
+		require.NotContains(t, seenIDs, callerID(fields))
+		require.Equal(t, callerID(fields), callerID(fields+`, "iat": 1`), "renewing a token must not change the caller ID")
+		seenIDs = append(seenIDs, callerID(fields))
 	}
 }

@@ -26,11 +26,11 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// issuerServer serves a set of keys.
+// issuerServer is a token issuer's HTTP server. It serves a JSON Web Key Set (JWKS).
 type issuerServer struct {
 	url string
-	// fetched counts requests.
-	fetched atomic.Int64
+	// fetchCount counts requests.
+	fetchCount atomic.Int64
 
 	mu      sync.Mutex // guards respond
 	respond http.HandlerFunc
@@ -40,8 +40,8 @@ func startIssuer(t *testing.T) *issuerServer {
 	t.Helper()
 	server := &issuerServer{}
 	httpServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		server.fetched.Add(1)
-		// Avoid pooled connections: closing any parallel test's server closes them all.
+		server.fetchCount.Add(1)
+		// Avoid pooled connections: closing any parallel test's server closes them wg.
 		w.Header().Set("Connection", "close")
 		server.mu.Lock()
 		respond := server.respond
@@ -65,14 +65,14 @@ func (server *issuerServer) serve(set []byte) {
 }
 
 // jwk returns the signer's public JWK, with extra fields given as name-value pairs.
-func jwk(s signer, id string, more ...string) map[string]any {
+func jwk(s signer, id string, extraFields ...string) map[string]any {
 	key := must(jwkset.NewJWKFromKey(s.key, jwkset.JWKOptions{Metadata: jwkset.JWKMetadataOptions{KID: id}}))
 	var fields map[string]any
 	if err := json.Unmarshal(must(json.Marshal(key.Marshal())), &fields); err != nil {
 		panic(err)
 	}
-	for i := 0; i+1 < len(more); i += 2 {
-		fields[more[i]] = more[i+1]
+	for i := 0; i+1 < len(extraFields); i += 2 {
+		fields[extraFields[i]] = extraFields[i+1]
 	}
 	return fields
 }
@@ -93,11 +93,11 @@ func permitRefetch(v *Verifier) {
 
 func TestJWKS_KeySelection(t *testing.T) {
 	server := startIssuer(t)
-	other := newEd25519Signer()
+	otherSigner := newEd25519Signer()
 	secretKey := map[string]any{"kty": "oct", "kid": "secret", "k": base64.RawURLEncoding.EncodeToString(secret)}
 	server.serve(jwkSet(
 		jwk(rsaSigner(), "rsa", "alg", "RS256"), jwk(p256Signer(), "ec", "use", "sig"), jwk(ed25519Signer(), "ed"),
-		jwk(p384Signer(), "encryption", "use", "enc"), jwk(other, ""), secretKey,
+		jwk(p384Signer(), "encryption", "use", "enc"), jwk(otherSigner, ""), secretKey,
 		map[string]any{"kty": "FUTURE", "kid": "future"},
 	))
 	v := newVerifier(t, Config{JWKSURL: server.url})
@@ -111,7 +111,7 @@ func TestJWKS_KeySelection(t *testing.T) {
 		{"EC", p256Signer().sign(t, header("kid", "ec")), nil},
 		{"Ed25519", ed25519Signer().sign(t, header("kid", "ed")), nil},
 		{"without kid", p256Signer().sign(t), nil},
-		{"key without kid", other.sign(t, header("kid", "another")), nil},
+		{"key without kid", otherSigner.sign(t, header("kid", "another")), nil},
 		{"wrong algorithm", psSigner.sign(t, header("kid", "rsa")), ErrInvalid},
 		{"encryption key", p384Signer().sign(t, header("kid", "encryption")), ErrInvalid},
 		{"HMAC secret in the key set", secretSigner().sign(t, header("kid", "secret")), ErrInvalid},
@@ -123,55 +123,56 @@ func TestJWKS_KeySelection(t *testing.T) {
 	}
 }
 
-// Concurrent tokens for a new key share one fetch, which also drops removed keys.
+// Concurrent verifications of tokens signed with a new key share one fetch. That fetch also
+// drops the keys that the issuer has removed.
 func TestJWKS_Rotation(t *testing.T) {
 	server := startIssuer(t)
-	old, next := p256Signer(), ecSigner(jwt.SigningMethodES256, elliptic.P256())
-	server.serve(jwkSet(jwk(old, "old")))
+	oldSigner, nextSigner := p256Signer(), ecSigner(jwt.SigningMethodES256, elliptic.P256())
+	server.serve(jwkSet(jwk(oldSigner, "old")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
-	_, err := v.Verify(t.Context(), old.sign(t, header("kid", "old")))
+	_, err := v.Verify(t.Context(), oldSigner.sign(t, header("kid", "old")))
 	require.NoError(t, err)
-	before := server.fetched.Load()
-	server.serve(jwkSet(jwk(next, "next")))
-	var all sync.WaitGroup
+	before := server.fetchCount.Load()
+	server.serve(jwkSet(jwk(nextSigner, "next")))
+	var wg sync.WaitGroup
 	for n := range 50 {
-		token := next.sign(t, header("kid", "next"), claim("n", n))
-		all.Go(func() {
+		token := nextSigner.sign(t, header("kid", "next"), claim("n", n))
+		wg.Go(func() {
 			assert.NoError(t, verifyError(t, v, token))
 		})
 	}
-	all.Wait()
-	require.EqualValues(t, 1, server.fetched.Load()-before)
-	assert.ErrorIs(t, verifyError(t, v, old.sign(t, header("kid", "old"), claim("again", true))), ErrInvalid)
+	wg.Wait()
+	require.EqualValues(t, 1, server.fetchCount.Load()-before)
+	assert.ErrorIs(t, verifyError(t, v, oldSigner.sign(t, header("kid", "old"), claim("again", true))), ErrInvalid)
 }
 
 // A token with a known kid and the wrong algorithm must not consume the rate limit
 // without fetching, or an attacker could block key rotation.
 func TestJWKS_WrongAlgorithmDoesNotBlockRotation(t *testing.T) {
 	server := startIssuer(t)
-	next := ecSigner(jwt.SigningMethodES256, elliptic.P256())
+	nextSigner := ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	server.serve(jwkSet(jwk(p256Signer(), "old")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
-	server.serve(jwkSet(jwk(p256Signer(), "old"), jwk(next, "next")))
+	server.serve(jwkSet(jwk(p256Signer(), "old"), jwk(nextSigner, "next")))
 	assert.ErrorIs(t, verifyError(t, v, rsaSigner().sign(t, header("kid", "old"))), ErrInvalid)
-	assert.NoError(t, verifyError(t, v, next.sign(t, header("kid", "next"))))
+	assert.NoError(t, verifyError(t, v, nextSigner.sign(t, header("kid", "next"))))
 }
 
-// If fetches ended with their caller, an attacker could block key rotation by canceling
-// calls.
+// If canceling a Verify call also canceled its fetch, an attacker could block key rotation
+// by canceling calls.
 func TestJWKS_FetchOutlivesCaller(t *testing.T) {
 	server := startIssuer(t)
 	server.serve(jwkSet(jwk(p256Signer(), "old")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
 	ctx, cancel := context.WithCancel(t.Context())
-	next := ecSigner(jwt.SigningMethodES256, elliptic.P256())
+	nextSigner := ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	server.setHandler(func(w http.ResponseWriter, _ *http.Request) {
 		cancel()
-		_, _ = w.Write(jwkSet(jwk(next, "next")))
+		_, _ = w.Write(jwkSet(jwk(nextSigner, "next")))
 	})
-	_, err := v.Verify(ctx, next.sign(t, header("kid", "next")))
+	_, err := v.Verify(ctx, nextSigner.sign(t, header("kid", "next")))
 	assert.ErrorIs(t, err, context.Canceled)
-	assert.NoError(t, verifyError(t, v, next.sign(t, header("kid", "next"))))
+	assert.NoError(t, verifyError(t, v, nextSigner.sign(t, header("kid", "next"))))
 }
 
 // An empty key set yields ErrInvalid, not the retryable ErrNoKeys.
@@ -184,36 +185,37 @@ func TestJWKS_EmptySetRevokesKeys(t *testing.T) {
 	assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), ErrInvalid)
 }
 
-// A key published while a fetch is in flight needs a follow-up fetch. Otherwise a forged
-// kid could get a valid token rejected permanently.
+// A key published while a fetch is in flight needs a follow-up fetch. Otherwise an attacker
+// could start a fetch with a forged key ID (kid) just before a rotation, and its outdated
+// result would cause a non-retryable error for valid tokens.
 func TestJWKS_FollowUpFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := newSlowIssuer(t, jwkSet(jwk(p256Signer(), "old")))
 		start := server.fetches()
-		forged := server.verify(t, p256Signer().sign(t, header("kid", "forged")))
+		forgedResult := server.verify(t, p256Signer().sign(t, header("kid", "forged")))
 		server.set = jwkSet(jwk(ed25519Signer(), "next"))
-		good := server.verify(t, ed25519Signer().sign(t, header("kid", "next")))
-		unknownKey := server.verify(t, p256Signer().sign(t, header("kid", "late")))
+		newKeyResult := server.verify(t, ed25519Signer().sign(t, header("kid", "next")))
+		unknownKeyResult := server.verify(t, p256Signer().sign(t, header("kid", "late")))
 		server.release()
-		if err := <-forged; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
+		if err := <-forgedResult; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
 			t.Errorf("forged token: got %v, want a non-retryable ErrInvalid", err)
 		}
 		synctest.Wait()
 		// There is only one follow-up fetch. A token that arrives during that fetch gets a
 		// retryable error.
-		duringFollowUp := server.verify(t, ed25519Signer().sign(t, header("kid", "newest")))
+		duringFollowUpResult := server.verify(t, ed25519Signer().sign(t, header("kid", "newest")))
 		server.release()
-		require.NoError(t, <-good)
-		if err := <-unknownKey; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
+		require.NoError(t, <-newKeyResult)
+		if err := <-unknownKeyResult; !errors.Is(err, ErrInvalid) || errors.Is(err, ErrUnknownKey) {
 			t.Errorf("unknown key: got %v, want a non-retryable ErrInvalid", err)
 		}
-		require.ErrorIs(t, <-duringFollowUp, ErrUnknownKey)
+		require.ErrorIs(t, <-duringFollowUpResult, ErrUnknownKey)
 		require.EqualValues(t, 2, server.fetches()-start)
 	})
 }
 
-// An unknown key is retryable until a fetch that started after the token arrived
-// succeeds.
+// The error for an unknown key is retryable unless a fetch has confirmed that the key does
+// not exist. Only a successful fetch that started after the token arrived can confirm that.
 func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
 	server := startIssuer(t)
 	server.serve(jwkSet(jwk(p256Signer(), "ec")))
@@ -234,13 +236,13 @@ func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
 	check("known key with invalid claims", false)
 }
 
-// slowIssuer blocks every fetch after the first until release. It responds with the set
-// that was current when the fetch started.
+// slowIssuer blocks every fetch after the first until release is called. It responds with
+// the set that was current when the fetch started.
 type slowIssuer struct {
-	verifier *Verifier
-	set      []byte
-	fetched  atomic.Int64
-	released chan struct{}
+	verifier   *Verifier
+	set        []byte
+	fetchCount atomic.Int64
+	released   chan struct{}
 }
 
 // newSlowIssuer must be called inside synctest.Test.
@@ -249,7 +251,7 @@ func newSlowIssuer(t *testing.T, set []byte) *slowIssuer {
 	transport := http.DefaultTransport
 	http.DefaultTransport = roundTripper(func(*http.Request) (*http.Response, error) {
 		set := server.set
-		if server.fetched.Add(1) > 1 {
+		if server.fetchCount.Add(1) > 1 {
 			<-server.released
 		}
 		return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(bytes.NewReader(set))}, nil
@@ -259,7 +261,7 @@ func newSlowIssuer(t *testing.T, set []byte) *slowIssuer {
 	return server
 }
 
-func (server *slowIssuer) fetches() int64 { return server.fetched.Load() }
+func (server *slowIssuer) fetches() int64 { return server.fetchCount.Load() }
 
 // release completes the fetch in flight.
 func (server *slowIssuer) release() {
@@ -286,16 +288,17 @@ func TestJWKS_RateLimitsFetches(t *testing.T) {
 	for n := range 200 {
 		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", fmt.Sprint(n)))), ErrInvalid)
 	}
-	allowed := 2 + int64(time.Since(start)/jwksMinInterval)
-	assert.LessOrEqual(t, server.fetched.Load(), allowed)
+	// Allow the fetch at startup, one immediate refetch, and one more per elapsed interval.
+	maxFetches := 2 + int64(time.Since(start)/jwksMinInterval)
+	assert.LessOrEqual(t, server.fetchCount.Load(), maxFetches)
 }
 
 // The verifier starts during an issuer outage, recovers afterwards, and keeps its keys
 // through the next outage.
 func TestJWKS_IssuerOutage(t *testing.T) {
 	server := startIssuer(t)
-	good := p256Signer().sign(t, header("kid", "ec"))
-	for name, unavailable := range map[string]http.HandlerFunc{
+	validToken := p256Signer().sign(t, header("kid", "ec"))
+	for name, outageHandler := range map[string]http.HandlerFunc{
 		"HTTP 502":      func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) },
 		"HTML body":     func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("<html>")) },
 		"empty key set": func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(jwkSet()) },
@@ -310,25 +313,25 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 			_, _ = w.Write(jwkSet(jwk(p256Signer(), "ec"), map[string]any{"kty": "FUTURE", "x": strings.Repeat("x", maxJWKSBytes)}))
 		},
 	} {
-		server.setHandler(unavailable)
+		server.setHandler(outageHandler)
 		var log bytes.Buffer
 		v, err := NewVerifier(t.Context(), Config{JWKSURL: server.url, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 		require.NoError(t, err, name)
 		want := ErrNoKeys
 		if name == "empty key set" {
-			want = ErrInvalid // a successful fetch
+			want = ErrInvalid // the fetch succeeded, so the error is not retryable
 		}
-		assert.ErrorIs(t, verifyError(t, v, good), want, name)
+		assert.ErrorIs(t, verifyError(t, v, validToken), want, name)
 		if logged := strings.Contains(log.String(), "JWKS fetch failed"); logged == (name == "empty key set") {
 			t.Errorf("%s: unexpected log output %q", name, log.String())
 		}
 		server.serve(jwkSet(jwk(p256Signer(), "ec")))
 		permitRefetch(v)
-		assert.NoError(t, verifyError(t, v, good), "%s, after recovery", name)
+		assert.NoError(t, verifyError(t, v, validToken), "%s, after recovery", name)
 		if name == "empty key set" {
 			continue // a second empty set would revoke the keys
 		}
-		server.setHandler(unavailable)
+		server.setHandler(outageHandler)
 		permitRefetch(v)
 		for _, token := range []string{p256Signer().sign(t, header("kid", "unknown")), p256Signer().sign(t, header("kid", "ec"), claim("x", 1))} {
 			_, err = v.Verify(t.Context(), token)
@@ -337,7 +340,8 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 	}
 }
 
-// net/http redacts only the password from URLs in errors.
+// The errors of net/http hide only a URL's password. The user name and query may also be
+// secret, so the verifier must remove them before logging.
 func TestJWKS_RedactsURLInLogs(t *testing.T) {
 	server := startIssuer(t)
 	server.setHandler(func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
@@ -361,10 +365,10 @@ func TestJWKS_CombinedWithStaticKeys(t *testing.T) {
 	for _, s := range []signer{p256Signer(), secretSigner()} {
 		assert.NoError(t, verifyError(t, v, s.sign(t)), s.method.Alg())
 	}
-	second := ecSigner(jwt.SigningMethodES256, elliptic.P256())
-	server.serve(jwkSet(jwk(second, "second")))
+	secondSigner := ecSigner(jwt.SigningMethodES256, elliptic.P256())
+	server.serve(jwkSet(jwk(secondSigner, "second")))
 	permitRefetch(v)
-	for _, s := range []signer{second, p256Signer()} {
+	for _, s := range []signer{secondSigner, p256Signer()} {
 		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "second"))))
 	}
 }
@@ -378,8 +382,8 @@ func TestJWKS_WaitHonorsContext(t *testing.T) {
 		close(requested)
 		<-release
 	})
-	var first sync.WaitGroup
-	first.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() {
 			<-requested
@@ -394,15 +398,15 @@ func TestJWKS_WaitHonorsContext(t *testing.T) {
 	_, err := v.Verify(ctx, p256Signer().sign(t, header("kid", "2")))
 	assert.ErrorIs(t, err, context.Canceled, "call that joined the fetch")
 	close(release)
-	first.Wait()
+	wg.Wait()
 }
 
 func TestJWKS_RefreshSchedule(t *testing.T) {
-	var fetched, status atomic.Int64
+	var fetchCount, status atomic.Int64
 	status.Store(http.StatusOK)
 	transport := http.DefaultTransport
 	http.DefaultTransport = roundTripper(func(*http.Request) (*http.Response, error) {
-		fetched.Add(1)
+		fetchCount.Add(1)
 		return &http.Response{StatusCode: int(status.Load()), Body: io.NopCloser(bytes.NewReader(jwkSet(jwk(p256Signer(), "ec"))))}, nil
 	})
 	defer func() { http.DefaultTransport = transport }()
@@ -413,7 +417,7 @@ func TestJWKS_RefreshSchedule(t *testing.T) {
 			synctest.Wait()
 			v.jwks.mu.Lock()
 			defer v.jwks.mu.Unlock()
-			assert.Equal(t, want, fetched.Load(), label)
+			assert.Equal(t, want, fetchCount.Load(), label)
 			assert.WithinDuration(t, last, v.jwks.fetchedAt, 0, label)
 			assert.Len(t, v.jwks.keys, 1, label)
 		}
@@ -423,14 +427,14 @@ func TestJWKS_RefreshSchedule(t *testing.T) {
 		// During an outage, fetches are more frequent and cached keys never expire.
 		status.Store(http.StatusBadGateway)
 		time.Sleep(jwksRefreshInterval + 24*time.Hour)
-		failed := 24*int64(time.Hour/jwksRetryInterval) + 1
-		check("after a 24-hour outage", 11+failed, lastSuccess)
+		failedFetches := 24*int64(time.Hour/jwksRetryInterval) + 1
+		check("after a 24-hour outage", 11+failedFetches, lastSuccess)
 		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))))
 		status.Store(http.StatusOK)
 		time.Sleep(jwksRetryInterval)
-		check("after recovery", 12+failed, time.Now().Add(-time.Second))
+		check("after recovery", 12+failedFetches, time.Now().Add(-time.Second))
 		time.Sleep(jwksRefreshInterval)
-		check("one refresh interval after recovery", 13+failed, time.Now().Add(-time.Second))
+		check("one refresh interval after recovery", 13+failedFetches, time.Now().Add(-time.Second))
 	})
 }
 
@@ -459,34 +463,34 @@ func TestJWKS_InvalidResponseKeepsKeys(t *testing.T) {
 		v := newVerifier(t, Config{JWKSURL: server.url})
 		server.serve([]byte(response))
 		require.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "unknown"))), ErrInvalid, "response %q", response)
-		require.EqualValues(t, 2, server.fetched.Load(), "response %q", response)
+		require.EqualValues(t, 2, server.fetchCount.Load(), "response %q", response)
 		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), "response %q must not clear the cached key", response)
 	}
 }
 
 func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
 	t.Parallel()
-	good := func() map[string]any { return jwk(p256Signer(), "invalid") }
-	with := func(fields ...any) map[string]any {
-		key := good()
+	validJWK := func() map[string]any { return jwk(p256Signer(), "invalid") }
+	jwkWith := func(fields ...any) map[string]any {
+		key := validJWK()
 		for n := 0; n < len(fields); n += 2 {
 			key[fields[n].(string)] = fields[n+1]
 		}
 		return key
 	}
-	for name, invalid := range map[string]any{
+	for name, invalidJWK := range map[string]any{
 		"unknown key type":       map[string]any{"kty": "FUTURE", "kid": "invalid"},
 		"missing key type":       map[string]any{"kid": "invalid"},
-		"unknown key use":        with("use", "tls"),
-		"numeric key use":        with("use", 1),
-		"unknown key_ops value":  with("key_ops", []string{"future"}),
-		"key_ops is a string":    with("key_ops", "verify"),
-		"numeric kid":            with("kid", 7),
-		"oversized kid":          with("kid", strings.Repeat("k", maxKeyIDBytes+1)),
-		"point not on the curve": with("x", good()["y"]),
-		"missing coordinate":     with("y", ""),
-		"invalid base64":         with("x", "!"),
-		"unsupported curve":      with("crv", "secp256k1"),
+		"unknown key use":        jwkWith("use", "tls"),
+		"numeric key use":        jwkWith("use", 1),
+		"unknown key_ops value":  jwkWith("key_ops", []string{"future"}),
+		"key_ops is a string":    jwkWith("key_ops", "verify"),
+		"numeric kid":            jwkWith("kid", 7),
+		"oversized kid":          jwkWith("kid", strings.Repeat("k", maxKeyIDBytes+1)),
+		"point not on the curve": jwkWith("x", validJWK()["y"]),
+		"missing coordinate":     jwkWith("y", ""),
+		"invalid base64":         jwkWith("x", "!"),
+		"unsupported curve":      jwkWith("crv", "secp256k1"),
 		"weak RSA key":           map[string]any{"kty": "RSA", "kid": "invalid", "n": "AQAB", "e": "AQAB"},
 		"short Ed25519 key":      map[string]any{"kty": "OKP", "crv": "Ed25519", "kid": "invalid", "x": "AQAB"},
 		"entry is a number":      1,
@@ -494,7 +498,7 @@ func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
 		"entry is an array":      []any{},
 	} {
 		server := startIssuer(t)
-		server.serve(must(json.Marshal(map[string]any{"keys": []any{invalid, jwk(ed25519Signer(), "good")}})))
+		server.serve(must(json.Marshal(map[string]any{"keys": []any{invalidJWK, jwk(ed25519Signer(), "good")}})))
 		v := newVerifier(t, Config{JWKSURL: server.url})
 		assert.NoError(t, verifyError(t, v, ed25519Signer().sign(t, header("kid", "good"))), "%s: the valid key must still work", name)
 		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "invalid"))), ErrInvalid, "%s: the invalid key must be skipped", name)
@@ -514,15 +518,16 @@ func TestJWKS_IgnoresCertificates(t *testing.T) {
 func TestJWKS_DuplicateKeyIDs(t *testing.T) {
 	t.Parallel()
 	server := startIssuer(t)
-	other := newEd25519Signer()
-	server.serve(jwkSet(jwk(ed25519Signer(), "same"), jwk(other, "same"), jwk(p256Signer(), "same")))
+	otherSigner := newEd25519Signer()
+	server.serve(jwkSet(jwk(ed25519Signer(), "same"), jwk(otherSigner, "same"), jwk(p256Signer(), "same")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
-	for _, s := range []signer{ed25519Signer(), other, p256Signer()} {
+	for _, s := range []signer{ed25519Signer(), otherSigner, p256Signer()} {
 		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "same"))), s.method.Alg())
 	}
 }
 
-// Keys without an ID must not push the matching key beyond maxTriedKeys.
+// The verifier tries at most maxTriedKeys keys per token, so it must try the key with the
+// matching ID before keys that have no ID.
 func TestJWKS_PrefersMatchingKeyID(t *testing.T) {
 	t.Parallel()
 	server := startIssuer(t)
@@ -551,7 +556,7 @@ func TestJWKS_StaticKeysNeedNoFetch(t *testing.T) {
 		_, err := v.Verify(t.Context(), token)
 		assert.NoError(t, err)
 	}
-	require.EqualValues(t, 1, server.fetched.Load())
+	require.EqualValues(t, 1, server.fetchCount.Load())
 }
 
 // Until the first fetch succeeds, a token that the JWKS issuer might have signed gets a

@@ -18,14 +18,16 @@ import (
 
 const (
 	truncateSQL = "truncate fanfare.streams, fanfare.channel_frames"
-	// publish15SQL reuses the sequences 11 to 20 after a restore to sequence 10.
+	// publish15SQL publishes 15 frames to testStream. After a restore to sequence 10, they
+	// get the sequences 11 to 25, which reuses the numbers of the frames that were lost.
 	publish15SQL = "select fanfare.publish('test', 'main', 'new') from generate_series(1, 15)"
 )
 
 // backup is a dump taken when testStream had 10 frames.
 type backup struct {
 	*fixture
-	// archive holds the whole database. rows is a script that loads streams and frames.
+	// archive is the path of a dump of the whole database. rows is the path of a SQL script
+	// that loads only the streams and frames.
 	archive, rows string
 }
 
@@ -70,53 +72,55 @@ func TestFailover_RestoreReportsGap(t *testing.T) {
 			b.reload("select fanfare.rotate_origin(); delete from fanfare.streams; delete from fanfare.channel_frames")
 		},
 	} {
-		for _, running := range []bool{true, false} {
-			t.Run(fmt.Sprint(name, "/running=", running), func(t *testing.T) {
+		for _, replicaRunning := range []bool{true, false} {
+			t.Run(fmt.Sprint(name, "/running=", replicaRunning), func(t *testing.T) {
 				parallel(t)
 				b := newBackup(t, server)
-				kept := toPosition(b.getStream(testStream).GetHead())
+				keptPosition := toPosition(b.getStream(testStream).GetHead())
 				sub := b.subscribe(live(testStream))
-				lost := b.publishN(testStream, 10, 0)[9]
+				lostPosition := b.publishN(testStream, 10, 0)[9]
 				sub.requireSequences(11, 20)
-				if !running {
+				if !replicaRunning {
 					require.NoError(t, b.replicaA.Stop())
 				}
 				restore(b)
 				pgtest.Exec(t, b.dialSQL(), publish15SQL)
-				if running {
+				if replicaRunning {
 					sub.awaitGap()
 					sub.requireSequences(1, 25)
 				} else {
 					b.restart()
 				}
-				b.subscribe(after(testStream, lost)).requireGap(gapEpochChanged)
-				b.resume(testStream, kept).requireSequences(11, 25)
+				b.subscribe(after(testStream, lostPosition)).requireGap(gapEpochChanged)
+				b.resume(testStream, keptPosition).requireSequences(11, 25)
 			})
 		}
 	}
 }
 
-// A restore in several transactions makes a stream disappear and return with the same
-// stream epoch.
+// If a restore spans several transactions, a running replica sees the stream disappear and
+// then reappear with the same stream epoch. Subscribers must get a gap and then all frames.
 func TestFailover_ReplicaSeesPartialRestore(t *testing.T) {
 	parallel(t)
 	b := newBackup(t, pgtest.Start(t))
 	sub, conn := b.subscribe(live(testStream)), b.dialSQL()
 	pgtest.Exec(t, conn, truncateSQL)
 	sub.awaitGap()
-	b.reload("select")
+	b.reload("select") // the tables are already empty, so pass a statement that does nothing
 	pgtest.Exec(t, conn, publish15SQL)
 	sub.requireSequences(1, 25)
 }
 
+// The origin identifies the database's history and changes on a restore. A publish that
+// waits for the restore's locks must store its frames with the new origin.
 func TestFailover_PublishBlockedByRestoreUsesNewOrigin(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noJanitor)
 	restorer, publisher := fx.dialSQL(), fx.dialSQL()
 	pgtest.Exec(t, publisher, publish15SQL)
-	before := pgtest.Query[int64](t, restorer, "select fanfare._origin()")
+	oldOrigin := pgtest.Query[int64](t, restorer, "select fanfare._origin()")
 	pgtest.Exec(t, restorer, "begin; "+truncateSQL)
-	published := async(func() error {
+	publishErr := async(func() error {
 		_, err := publisher.Exec(fx.ctx, publish15SQL)
 		return err
 	})
@@ -124,11 +128,13 @@ func TestFailover_PublishBlockedByRestoreUsesNewOrigin(t *testing.T) {
 		return pgtest.Query[bool](t, restorer, "select pg_blocking_pids($1) <> '{}'", publisher.PgConn().PID())
 	})
 	pgtest.Exec(t, restorer, "commit")
-	require.NoError(t, <-published)
-	require.NotEqual(t, before, pgtest.Query[int64](t, restorer, "select fanfare._origin()"))
+	require.NoError(t, <-publishErr)
+	require.NotEqual(t, oldOrigin, pgtest.Query[int64](t, restorer, "select fanfare._origin()"))
 	require.Equal(t, 15, pgtest.Query[int](t, restorer, "select count(*) from fanfare.channel_frames where origin = fanfare._origin()"))
 }
 
+// VACUUM FULL rewrites the tables but loses no data. It must not cause a gap, whichever
+// call is the first to use the tables afterward.
 func TestFailover_VacuumFullIsHarmless(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
@@ -195,9 +201,9 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	proxy := pgtest.Proxy(t, primary.URL("postgres"))
 	url := proxy.URL(primary.URL("postgres"))
 	fx := newFixture(t, servicetest.Database{URL: url}, noResync)
-	polling := fx.startReplica(url, func(c *servicetest.Config) { c.PollInterval = 100 * time.Millisecond })
+	pollingReplica := fx.startReplica(url, func(c *servicetest.Config) { c.PollInterval = 100 * time.Millisecond })
 	var subs []*subscription
-	for _, r := range []*servicetest.Replica{fx.replicaA, polling, fx.startReplica(url), fx.startReplica(multiHostURL(t, primary, standby))} {
+	for _, r := range []*servicetest.Replica{fx.replicaA, pollingReplica, fx.startReplica(url), fx.startReplica(multiHostURL(t, primary, standby))} {
 		subs = append(subs, fx.subscribeVia(r.Client, live(testStream)))
 	}
 	fx.requireMarkerNext(testStream, subs...)
@@ -205,32 +211,32 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	switchOver(t, primary, standby)
 	proxy.SetTarget(t, standby.URL("postgres"))
 	fx.publishWithRetry(durable(testStream, "first"))
-	published := time.Now()
+	publishedAt := time.Now()
 	// This publish reconnects the polling replica's publish pool to the new primary, but
 	// not the pool used for polling.
-	fx.replicaA = polling
+	fx.replicaA = pollingReplica
 	fx.publishWithRetry(durable(testStream, "second"))
 	for _, sub := range subs {
 		sub.requirePayloads("first", "second")
 		require.Empty(t, sub.gaps())
 	}
-	t.Log("delivery resumed after", time.Since(published))
+	t.Log("delivery resumed after", time.Since(publishedAt))
 }
 
 // A replica must not be ready while its listener and its connection pools reach different
 // PostgreSQL servers.
 func TestFailover_NotReadyWhileOriginsDiffer(t *testing.T) {
 	parallel(t)
-	fx, other := newFixture(t, postgres(t), noResync), servicetest.NewPostgreSQL(t)
+	fx, otherDB := newFixture(t, postgres(t), noResync), servicetest.NewPostgreSQL(t)
 	// The other server needs a migrated database of the same name.
 	database := fx.dialSQL().Config().Database
-	pgtest.Exec(t, pgtest.Dial(t, other.URL), "create database "+database)
-	require.NoError(t, fx.startReplica(other.Server.URL(database)).Stop())
+	pgtest.Exec(t, pgtest.Dial(t, otherDB.URL), "create database "+database)
+	require.NoError(t, fx.startReplica(otherDB.Server.URL(database)).Stop())
 	proxy := fx.startWithListenerProxy()
 	sub := fx.subscribe(live(testStream))
 	fx.awaitReadiness(true)
 
-	proxy.SetTarget(t, other.URL)
+	proxy.SetTarget(t, otherDB.URL)
 	fx.awaitReconnect(proxy.Cut)
 	fx.awaitReadiness(false)
 	fx.publish(durable(testStream, "during mismatch"))

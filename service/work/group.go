@@ -10,22 +10,25 @@ import (
 )
 
 const (
-	// claimRetryDelay is the wait after a failed claim query. Wake-ups do not shorten it.
+	// claimRetryDelay is the wait after a failed claim query. Notifications of new tasks do
+	// not shorten the wait.
 	claimRetryDelay = time.Second
-	// A task that is due within maxTimerDelay gets a timer; polling finds later ones.
-	// Rounding up to timerResolution limits a group to about 2,400 timers.
+	// A task that is due within maxTimerDelay gets a timer. Tasks that are due later are
+	// found by polling. Due times are rounded up to a multiple of timerResolution, and
+	// equal times share a timer, so a group has at most about 2,400 timers.
 	maxTimerDelay   = time.Minute
 	timerResolution = 25 * time.Millisecond
 )
 
-// group claims tasks for the subscriptions of one channel and group.
+// group claims the tasks of one task group from the store and distributes them to the
+// workers that have subscribed on this replica.
 type group struct {
 	dispatcher *Dispatcher
 	name       backlog.GroupName
-	listening  <-chan struct{}
-	wake       chan struct{} // signals that tasks may be due
-	demand     chan struct{} // signals that a subscription was added to the waiting list
-	done       chan struct{} // closed when the last subscription closes
+	listening  <-chan struct{} // closed once LISTEN is active or has timed out
+	wake       chan struct{}   // signals that tasks may be due
+	demand     chan struct{}   // signals that a subscription was added to the waiting list
+	done       chan struct{}   // closed when the last subscription closes
 
 	mu sync.Mutex // guards the fields below and the state of the subscriptions
 	// waiting lists the subscriptions that can take claims, longest waiting first.
@@ -77,19 +80,19 @@ func (g *group) remove(s *Subscription) (empty bool) {
 }
 
 func (g *group) run() {
-	for open := g.wait(g.listening, nil); open; {
+	for running := g.wait(g.listening, nil); running; {
 		limit, lease := g.nextClaim()
 		if limit == 0 {
-			open = g.wait(g.demand, nil)
+			running = g.wait(g.demand, nil)
 			continue
 		}
 		more, err := g.claim(limit, lease)
 		switch {
 		case err != nil:
 			g.reportError(err)
-			open = g.wait(nil, time.After(claimRetryDelay))
+			running = g.wait(nil, time.After(claimRetryDelay))
 		case !more:
-			open = g.wait(g.wake, time.After(g.pollInterval()))
+			running = g.wait(g.wake, time.After(g.pollInterval()))
 		}
 	}
 }
@@ -105,8 +108,9 @@ func (g *group) wait(event <-chan struct{}, timeout <-chan time.Time) bool {
 	return true
 }
 
-// nextClaim returns the lease duration of the longest waiting subscription, and how many
-// tasks the subscriptions with that duration can accept (their credits).
+// nextClaim returns the parameters of the next claim query. A query has a single lease
+// duration, so lease is taken from the subscription that has waited longest. limit is the
+// number of tasks that the waiting subscriptions with that duration can accept.
 func (g *group) nextClaim() (limit int, lease time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

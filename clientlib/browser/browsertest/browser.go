@@ -58,6 +58,7 @@ func Start(t testing.TB) *Browser {
 	chromium.once.Do(func() { chromium.ctx, chromium.kill, chromium.err = launch() })
 	require.NoError(t, chromium.err)
 
+	// Create the profile through the DevTools protocol, because
 	// chromedp.WithNewBrowserContext would also open a window, which is expensive.
 	ctx, conn := chromium.ctx, chromedp.FromContext(chromium.ctx).Browser
 	profile, err := cdp.Call(ctx, conn, target.CreateBrowserContext, target.CreateBrowserContextParams{})
@@ -121,8 +122,9 @@ func launch() (context.Context, context.CancelFunc, error) {
 	return ctx, kill, nil
 }
 
-// openMu serializes opening windows. On a busy machine, opening several at once stalls
-// Chromium long enough for a server's header timeout to close its new connections.
+// openMu serializes opening windows. On a busy machine, opening several at once can stall
+// Chromium after it has connected but before it sends a request. The server's read-header
+// timeout then closes the connection.
 var openMu sync.Mutex
 
 // Open opens a page in a new window and waits until it is loaded.

@@ -5,7 +5,7 @@ import { subscribe, stream, sseBlock } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
-/** The client's grace period after the idle timeout. */
+/** Extra milliseconds that the client waits for pending data after the idle timeout. */
 const gracePeriod = 500;
 
 /** The minimum wait for a response: two default heartbeat intervals. */
@@ -43,7 +43,8 @@ test('reconnects after the idle timeout over fetch', async () => {
   subscription.close();
 });
 
-// EventSource hides comments, so the client must request heartbeats as events.
+// EventSource does not expose SSE comments to scripts, so the client must request
+// heartbeats as events.
 test('replaces an idle EventSource with fetch', async () => {
   const { env, subscription, drainEvents, source, sendHeartbeat } = await connectEventSource();
   assert.equal(source.url.searchParams.get('heartbeat'), 'event');
@@ -79,11 +80,11 @@ test('a slowly arriving frame counts as activity', async () => {
   subscription.close();
 });
 
-test('times out an EventSource that gets no response, also on reconnect', async () => {
-  const first = await subscribe(stream, { maxSilence: 3000 });
-  await first.env.advance(responseTimeout + gracePeriod);
-  assert.deepEqual(first.drainEvents(), ['connecting', 'waiting']);
-  first.subscription.close();
+test('times out an EventSource that gets no response when connecting or reconnecting', async () => {
+  const firstClient = await subscribe(stream, { maxSilence: 3000 });
+  await firstClient.env.advance(responseTimeout + gracePeriod);
+  assert.deepEqual(firstClient.drainEvents(), ['connecting', 'waiting']);
+  firstClient.subscription.close();
 
   const { env, subscription, drainEvents, source } = await connectEventSource();
   await env.advance(2900);
@@ -133,7 +134,7 @@ test('a short heartbeat interval does not shorten the wait for a response', asyn
 
 test('a late response restarts the idle timeout', async () => {
   const { env, subscription } = await subscribe(stream);
-  await env.advance(44_900);
+  await env.advance(44_900); // just under the default idle timeout of 45 s
   await env.lastRequest(1).open();
   await env.advance(15_000);
   await env.lastRequest(1).emit('fanfare.heartbeat', { interval_ms: 15_000 }, '7-1');
@@ -143,13 +144,13 @@ test('a late response restarts the idle timeout', async () => {
 });
 
 test('the requested reconnect delay does not count as idle time', async () => {
-  const disconnects = {
-    cut: async () => {},
-    drained: (source) => source.emit('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 120_000 }, '7-1'),
+  const scenarios = {
+    'connection lost': async () => {},
+    'server draining': (source) => source.emit('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 120_000 }, '7-1'),
   };
-  for (const [name, end] of Object.entries(disconnects)) {
-    const { env, subscription, drainEvents, source } = await connectEventSource({}, 1000, name === 'cut' ? 120_000 : 4000);
-    await end(source);
+  for (const [name, beforeDisconnect] of Object.entries(scenarios)) {
+    const { env, subscription, drainEvents, source } = await connectEventSource({}, 1000, name === 'connection lost' ? 120_000 : 4000);
+    await beforeDisconnect(source);
     await source.disconnect();
     await env.advance(120_000 + responseTimeout - 1 + gracePeriod);
     assert.deepEqual(drainEvents(), ['waiting'], name);
@@ -158,13 +159,14 @@ test('the requested reconnect delay does not count as idle time', async () => {
     assert.equal(subscription.status.retryIn, 100, `${name}: the delay has already elapsed`);
     subscription.close();
 
-    const other = await connectEventSource({}, 1000, name === 'cut' ? 120_000 : 4000);
-    await end(other.source);
-    await other.source.disconnect();
-    await other.env.advance(50_000);
-    await other.source.disconnect(true);
-    assert.equal(other.subscription.status.retryIn, 70_100, `${name}: only the rest of the delay applies`);
-    other.subscription.close();
+    const secondClient = await connectEventSource({}, 1000, name === 'connection lost' ? 120_000 : 4000);
+    await beforeDisconnect(secondClient.source);
+    await secondClient.source.disconnect();
+    await secondClient.env.advance(50_000);
+    await secondClient.source.disconnect(true);
+    // 70 s of the requested 120 s remain, plus the client's own backoff of 100 ms.
+    assert.equal(secondClient.subscription.status.retryIn, 70_100, `${name}: only the rest of the delay applies`);
+    secondClient.subscription.close();
   }
 });
 
@@ -219,10 +221,10 @@ test('Infinity disables the idle timeout', async () => {
   assert.equal(env.pendingTimers, 0, 'no timer should be pending');
   subscription.close();
 
-  const other = await subscribe(stream, { token: () => new Promise(() => {}), maxSilence: Infinity });
-  await other.env.advance(2 ** 31);
-  assert.deepEqual(other.drainEvents(), ['connecting']);
-  other.subscription.close();
+  const secondClient = await subscribe(stream, { token: () => new Promise(() => {}), maxSilence: Infinity });
+  await secondClient.env.advance(2 ** 31);
+  assert.deepEqual(secondClient.drainEvents(), ['connecting']);
+  secondClient.subscription.close();
 });
 
 test('ignores invalid intervals and delays', async () => {
@@ -249,7 +251,7 @@ test('a suspended page processes pending data before timing out', async () => {
   assert.equal(env.requests.length, 1);
   env.suspend(600_000);
   await env.advance(1 + gracePeriod);
-  assert.deepEqual(drainEvents(), ['waiting'], 'no data was pending');
+  assert.deepEqual(drainEvents(), ['waiting'], 'must time out if no data was pending');
   subscription.close();
 });
 
@@ -261,11 +263,11 @@ test('detects a dead connection after system sleep', async () => {
   assert.deepEqual(drainEvents(), ['waiting']);
   subscription.close();
 
-  const other = await connectEventSource({}, 15_000);
-  other.env.sleep(-3600_000);
-  await other.env.advance(45_000 + gracePeriod);
-  assert.deepEqual(other.drainEvents(), ['waiting'], 'setting the clock back must not delay the timeout');
-  other.subscription.close();
+  const secondClient = await connectEventSource({}, 15_000);
+  secondClient.env.sleep(-3600_000);
+  await secondClient.env.advance(45_000 + gracePeriod);
+  assert.deepEqual(secondClient.drainEvents(), ['waiting'], 'setting the clock back must not delay the timeout');
+  secondClient.subscription.close();
 });
 
 test('checks the connection as soon as the page is visible or online', async () => {
@@ -273,7 +275,7 @@ test('checks the connection as soon as the page is visible or online', async () 
     const { env, subscription, drainEvents, sendHeartbeat } = await connectEventSource({}, 15_000);
     await wake(env);
     await env.advance(gracePeriod);
-    assert.deepEqual(drainEvents(), [], 'the connection was not idle');
+    assert.deepEqual(drainEvents(), [], 'an active connection must stay open');
     env.sleep(60_000);
     await wake(env);
     await env.advance(gracePeriod - 1);
@@ -289,7 +291,7 @@ test('checks the connection as soon as the page is visible or online', async () 
   }
 });
 
-test('checks a pending token callback as soon as the page is visible or online', async () => {
+test('times out an overdue token callback as soon as the page is visible or online', async () => {
   for (const wake of [(env) => env.show(), (env) => env.fire('online')]) {
     const { env, subscription, drainEvents } = await subscribe(stream, { token: () => new Promise(() => {}) });
     drainEvents();

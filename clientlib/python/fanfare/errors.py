@@ -55,7 +55,10 @@ class KeyConflict(FanfareError):
 
 
 class ExpectationFailed(FanfareError):
-    """The stream's head does not match the request. ``position`` is the actual head."""
+    """The stream's newest position is not the one that the request expected.
+
+    ``position`` is the actual newest position.
+    """
 
 
 class StreamSealed(FanfareError):
@@ -73,7 +76,8 @@ class TaskNotOpen(FanfareError):
 class OutcomeUnknown(FanfareError):
     """The call may or may not have taken effect.
 
-    After a publish, retry with the same idempotency key, or read the stream to find out.
+    If the call was a publish, retry it with the same idempotency key, or read the stream
+    to see whether the frame was stored.
     """
 
 
@@ -89,7 +93,7 @@ _CLASS_BY_REASON: dict[str, type[FanfareError]] = {
 
 
 # Prefixes of grpc's messages for calls that never reached a server.
-_NEVER_SENT = (
+_UNSENT_PREFIXES = (
     "failed to connect to all addresses",
     "connections to all backends failing",
     "DNS resolution failed",
@@ -103,7 +107,7 @@ def from_rpc_error(error: grpc.RpcError) -> FanfareError:
     message: str = error.details() or ""
     metadata = error.trailing_metadata() or ()
     details = parse_details(metadata)
-    if code is grpc.StatusCode.UNAVAILABLE and not details.reason and not message.startswith(_NEVER_SENT):
+    if code is grpc.StatusCode.UNAVAILABLE and not details.reason and not message.startswith(_UNSENT_PREFIXES):
         # Only the debug string includes the cause of a disconnect, such as a GOAWAY.
         message = f"{message} [{error.debug_error_string()}]"
     return _CLASS_BY_REASON.get(details.reason, FanfareError)(
@@ -131,7 +135,7 @@ def never_sent(error: FanfareError) -> bool:
     grpc exposes this only in the message text. If the text is not recognized, the request
     is assumed to have been sent.
     """
-    return error.code is grpc.StatusCode.UNAVAILABLE and not error.reason and error.message.startswith(_NEVER_SENT)
+    return error.code is grpc.StatusCode.UNAVAILABLE and not error.reason and error.message.startswith(_UNSENT_PREFIXES)
 
 
 def should_fail_over(error: FanfareError) -> bool:

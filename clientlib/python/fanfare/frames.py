@@ -17,11 +17,11 @@ _POSITION = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})", re.ASCII)
 
 @dataclass(frozen=True)
 class Position:
-    """A position in a stream. As a start point it is exclusive.
+    """A position in a stream. Subscribing after a position starts with the next frame.
 
     Compare positions only for equality: the epoch is opaque, and may change between frames
-    after a database restart. Save ``str(position)`` to resume later. ``Position()``
-    precedes the first frame of a stream that has never existed.
+    after a database restart. Save ``str(position)`` to resume later. The zero value,
+    ``Position()``, is the position of a stream to which nothing has ever been published.
     """
 
     epoch: int = 0
@@ -105,8 +105,9 @@ class FrameInput:
     Attributes:
         payload: A bytes-like object, or a str, which is encoded as UTF-8.
         idempotency_key: None generates a random key; "" publishes without one.
-        expected_sequence: Publish only if the head has this sequence (0 for no frames).
-        expected_epoch: Publish only if the head also has this epoch.
+        expected_sequence: Publish only if the stream's newest position has this sequence
+            number. Use 0 for a stream that has no frames yet.
+        expected_epoch: Publish only if that position also has this epoch.
         ephemeral: Deliver without storing. Cannot be combined with ``idempotency_key``,
             ``expected_sequence`` or ``expected_epoch``.
         seal: Seal the stream atomically with this frame, which must be durable.

@@ -39,7 +39,8 @@ export interface SubscriptionDeps {
   onEnd: (subscription: Subscription) => void;
 }
 
-// The subscription fails after this many consecutive calls skip frames without a gap.
+// If the server skips frames without sending a gap notice, the subscription reconnects. It
+// fails permanently after this many such errors in a row.
 const maxSequenceErrors = 5;
 
 /**
@@ -74,13 +75,14 @@ export class Subscription implements AsyncIterableIterator<Event> {
   #started = false;
   #unregisterSignal = () => {};
   #position: Position | undefined;
-  // The head of a closed stream, while waiting for it to be reopened.
+  // The stream's last position if the stream is closed and the subscription is waiting for
+  // it to reopen. Otherwise zero.
   #closedHead = Position.zero;
   /** The reconnect delay from the server's Closing notice. */
   #closingDelay: number | undefined;
-  /** When the current call received Subscribed, if it has. */
+  /** The time of the current call's Subscribed notice, or undefined until it arrives. */
   #subscribedAt: number | undefined;
-  /** True between a Subscribed with resumed=false and the gap that must follow. */
+  /** True if the server could not resume from our position and has yet to send the gap notice. */
   #expectsGap = false;
   #everSubscribed = false;
   #sawEphemeral = false;
@@ -193,8 +195,8 @@ export class Subscription implements AsyncIterableIterator<Event> {
    * yielded.
    */
   *#handleResponse(response: SubscribeResponse): Generator<Event, void, undefined> {
-    for (const wire of response.frames) {
-      const frame = this.#handleFrame(wire);
+    for (const wireFrame of response.frames) {
+      const frame = this.#handleFrame(wireFrame);
       if (frame !== undefined) {
         yield frame;
       }
@@ -217,8 +219,8 @@ export class Subscription implements AsyncIterableIterator<Event> {
    * Checks a frame's sequence and advances the position. Returns undefined for a
    * duplicate.
    */
-  #handleFrame(wire: WireFrame): Frame | undefined {
-    const frame = frameFromProto(wire);
+  #handleFrame(wireFrame: WireFrame): Frame | undefined {
+    const frame = frameFromProto(wireFrame);
     if (this.#subscribedAt === undefined) {
       throw this.#sequenceError('received a frame before Subscribed');
     }
@@ -290,9 +292,9 @@ export class Subscription implements AsyncIterableIterator<Event> {
     this.#subscribedAt = performance.now();
     this.#everSubscribed = true;
     this.#sawEphemeral ||= subscribed.ephemeral;
-    // Only the first call adopts the server's position. Later calls keep the current
-    // position until the gap arrives, so that a disconnect in between cannot lose the
-    // gap.
+    // Only the first call adopts the server's position. If a later call cannot resume, the
+    // subscription keeps its position until the gap notice arrives. Otherwise a disconnect
+    // before that notice would hide the gap from the application.
     if (this.#position === undefined) {
       this.#moveTo(subscribed.resumeAfter, subscribed.head);
     } else if (!subscribed.resumed) {
@@ -311,8 +313,9 @@ export class Subscription implements AsyncIterableIterator<Event> {
   }
 
   /**
-   * A subscription that waits for a closed stream to reopen is at position 0-0, so the
-   * server sends a gap on every reconnect. If the head is unchanged, no frame was missed.
+   * Reports whether a gap can be ignored. A subscription that waits for a closed stream to
+   * reopen is at position 0-0, so the server sends a gap on every reconnect. If the head is
+   * unchanged, no frame was missed.
    */
   #isStillClosed(gap: Gap): boolean {
     const zero = Position.zero;
@@ -332,7 +335,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     }
   }
 
-  /** Counts a skipped frame and returns the error that triggers a reconnect. */
+  /** Counts a sequence error and returns the error that triggers a reconnect. */
   #sequenceError(message: string): FanfareError {
     this.#sequenceErrors++;
     return new FanfareError('DATA_LOSS', message);

@@ -77,8 +77,9 @@ interface Lease {
 const maxConcurrency = 10_000;
 
 /**
- * Tracks leases, handlers and credits across reconnects. Events update the state and
- * schedule a step, which sends the requests that are due.
+ * Tracks leases, handlers and credits across reconnects. Server responses, finished
+ * handlers and timers update the state and then schedule #step, which sends the requests
+ * that are due.
  */
 export class Worker {
   readonly #startRequest: Buffer;
@@ -87,10 +88,10 @@ export class Worker {
   readonly #stopTimeout: number;
   readonly #onError: NonNullable<WorkOptions['onError']>;
   readonly #deps: WorkerDeps;
-  readonly #exit = new AbortController();
+  readonly #exitController = new AbortController();
   readonly #leases = new Set<Lease>();
-  /** An aborted handler has no lease, but occupies its slot until it exits. */
-  #running = 0;
+  /** Includes aborted handlers, which count toward the concurrency limit until they exit. */
+  #runningHandlers = 0;
   #leaseMs = 0;
   #stopping = false;
   #abortAt = Infinity;
@@ -100,7 +101,7 @@ export class Worker {
   // The state of the current call.
   #requests: Writable | undefined;
   #credits = 0;
-  readonly #unanswered = new Map<bigint, Lease>();
+  readonly #leasesByRequestId = new Map<bigint, Lease>();
 
   constructor(channel: string, group: string, handler: TaskHandler, options: WorkOptions, deps: WorkerDeps) {
     const { concurrency = 1, stopTimeout = 30_000 } = options;
@@ -128,11 +129,11 @@ export class Worker {
 
   /** Runs until the worker has stopped, the client is closed or an error is permanent. */
   async run(stop: AbortSignal | undefined): Promise<void> {
-    const cleanups = [onAbort(stop, () => this.#stop()), onAbort(this.#deps.clientClosed, () => this.#exit.abort())];
+    const cleanups = [onAbort(stop, () => this.#stop()), onAbort(this.#deps.clientClosed, () => this.#exitController.abort())];
     try {
-      await this.#reconnectLoop(this.#exit.signal);
+      await this.#reconnectLoop(this.#exitController.signal);
     } finally {
-      this.#exit.abort();
+      this.#exitController.abort();
       clearTimeout(this.#timer);
       cleanups.forEach((unregister) => unregister());
       for (const lease of this.#leases) {
@@ -166,7 +167,8 @@ export class Worker {
       if (error?.reason !== 'DRAINING' && error?.reason !== 'MAX_STREAM_AGE') {
         this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
       }
-      // Reconnect in time to extend the leases.
+      // While any lease is still valid, cap the delay at a sixth of the lease duration.
+      // That leaves time for several attempts to reconnect and extend the lease.
       const maxDelay = [...this.#leases].some((lease) => lease.expiresAt > performance.now()) ? this.#leaseMs / 6 : Infinity;
       await sleep(Math.min(backoff.next(error?.retryIn), maxDelay), signal);
     }
@@ -192,7 +194,7 @@ export class Worker {
     } finally {
       this.#requests = undefined;
       this.#credits = 0;
-      this.#unanswered.clear();
+      this.#leasesByRequestId.clear();
       this.#leases.forEach((lease) => (lease.request = undefined));
       this.#scheduleStep();
     }
@@ -203,7 +205,7 @@ export class Worker {
     const lease = { task, controller: new AbortController(), expiresAt: now + this.#leaseMs, sendAt: now + this.#leaseMs / 3 };
     this.#credits--;
     this.#leases.add(lease);
-    if (this.#stopping || this.#exit.signal.aborted) {
+    if (this.#stopping || this.#exitController.signal.aborted) {
       release(lease);
     } else {
       void this.#runHandler(lease);
@@ -212,7 +214,7 @@ export class Worker {
 
   async #runHandler(lease: Lease): Promise<void> {
     const { task, controller: { signal } } = lease;
-    this.#running++;
+    this.#runningHandlers++;
     try {
       await this.#handler(task, signal);
       signal.throwIfAborted(); // the handler may have returned without finishing its work
@@ -226,22 +228,24 @@ export class Worker {
         this.#onError(thrown, task);
       }
     } finally {
-      this.#running--;
+      this.#runningHandlers--;
       this.#scheduleStep();
     }
   }
 
   #handleResult(result: WorkResult): void {
-    const lease = this.#unanswered.get(result.requestId);
-    this.#unanswered.delete(result.requestId);
+    const lease = this.#leasesByRequestId.get(result.requestId);
+    this.#leasesByRequestId.delete(result.requestId);
     if (lease?.request?.id !== result.requestId) {
-      return; // the handler returned during an extension
+      return; // an outdated response: the task finished while a lease extension was in flight
     }
     const { sentAt } = lease.request;
     lease.request = undefined;
     const error = result.error && errorFromProto(result.error);
     if (error?.reason === 'TASK_NOT_OPEN' || error?.reason === 'TASK_NOT_FOUND') {
-      // This is expected after a resent result or the SQL function complete_task.
+      // The task has finished or is no longer leased to this worker. That is normal if the
+      // result was sent twice or the handler called the SQL function complete_task, so
+      // onError is not called.
       this.#drop(lease, error);
     } else if (error) {
       this.#onError(error, lease.task);
@@ -265,7 +269,7 @@ export class Worker {
     }
   }
 
-  /** Runs one step for all events of this event loop iteration. */
+  /** Schedules #step. Calls in the same event loop iteration share a single run. */
   #scheduleStep(): void {
     if (!this.#stepScheduled) {
       this.#stepScheduled = true;
@@ -279,9 +283,9 @@ export class Worker {
     const now = performance.now();
     this.#abortOverdue(now);
     const exitAt = this.#abortAt + this.#deps.releaseTimeout;
-    const drained = this.#stopping && this.#leases.size + this.#running + this.#credits === 0;
-    if (drained || now >= exitAt || this.#exit.signal.aborted) {
-      this.#exit.abort();
+    const drained = this.#stopping && this.#leases.size + this.#runningHandlers + this.#credits === 0;
+    if (drained || now >= exitAt || this.#exitController.signal.aborted) {
+      this.#exitController.abort();
       return;
     }
     if (this.#stopping && this.#credits > 0) {
@@ -322,7 +326,7 @@ export class Worker {
   }
 
   #sendDue(requests: Writable, now: number): void {
-    let credits = this.#stopping ? 0 : this.#concurrency - this.#running - this.#credits;
+    let credits = this.#stopping ? 0 : this.#concurrency - this.#runningHandlers - this.#credits;
     this.#credits += credits;
     for (const lease of this.#leases) {
       if (lease.request || now < lease.sendAt) {
@@ -330,7 +334,7 @@ export class Worker {
       }
       const requestId = ++this.#lastRequestId;
       lease.request = { id: requestId, sentAt: now };
-      this.#unanswered.set(requestId, lease);
+      this.#leasesByRequestId.set(requestId, lease);
       requests.write(encodeRequest({ requestId, credits, action: lease.result ?? { case: 'extend', value: leaseToProto(lease.task) } }));
       credits = 0;
     }

@@ -54,20 +54,20 @@ func TestPublishLines_StopsWhileInputIsOpen(t *testing.T) {
 	}
 }
 
-func stored(line uint64) *fanfarev1.PublishStreamResponse {
+func storedResponse(line uint64) *fanfarev1.PublishStreamResponse {
 	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Published{
 		Published: &fanfarev1.PublishResponse{Position: positionAt(line)},
 	}}
 }
 
-func failed(line uint64, code codes.Code) *fanfarev1.PublishStreamResponse {
+func failedResponse(line uint64, code codes.Code) *fanfarev1.PublishStreamResponse {
 	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Error{
 		Error: &fanfarev1.Error{Code: int32(code), Message: "failure"},
 	}}
 }
 
-func rejected(line uint64) proto.Message { return failed(line, codes.Unavailable) }
-func unknown(line uint64) proto.Message  { return failed(line, codes.Unknown) }
+func rejectedResponse(line uint64) proto.Message { return failedResponse(line, codes.Unavailable) }
+func unknownResponse(line uint64) proto.Message  { return failedResponse(line, codes.Unknown) }
 
 // recvLines receives up to limit requests and returns their number.
 func (c *fakeCall) recvLines(limit int) (n int) {
@@ -79,54 +79,54 @@ func (c *fakeCall) recvLines(limit int) (n int) {
 
 func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 	t.Parallel()
-	draining, err := status.New(codes.Unavailable, "draining").WithDetails(&errdetails.ErrorInfo{Reason: clientlib.ReasonDraining})
+	drainingStatus, err := status.New(codes.Unavailable, "draining").WithDetails(&errdetails.ErrorInfo{Reason: clientlib.ReasonDraining})
 	require.NoError(t, err)
 	type responses = []proto.Message
 	for name, tc := range map[string]struct {
 		flags           string
-		responses       responses // to four lines
-		end             func(*fakeCall) error
-		positions, want string
+		responses       responses             // the server's responses to the four input lines
+		end             func(*fakeCall) error // how the server ends the call; nil means OK
+		positions, want string                // the expected standard output and error message
 	}{
-		"out of order": {responses: responses{stored(3), stored(2), stored(4), stored(1)}, positions: "7-1 7-2 7-3 7-4"},
+		"responses out of order": {responses: responses{storedResponse(3), storedResponse(2), storedResponse(4), storedResponse(1)}, positions: "7-1 7-2 7-3 7-4"},
 		"one rejected": {
-			responses: responses{stored(1), rejected(2), stored(3), stored(4)}, positions: "7-1 7-3 7-4",
+			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(3), storedResponse(4)}, positions: "7-1 7-3 7-4",
 			want: "line 2 was not stored: failure (Unavailable); lines 1 and 3-4 were stored",
 		},
 		"last two rejected": {
-			responses: responses{stored(1), stored(2), rejected(3), rejected(4)}, positions: "7-1 7-2",
+			responses: responses{storedResponse(1), storedResponse(2), rejectedResponse(3), rejectedResponse(4)}, positions: "7-1 7-2",
 			want: "line 3 was not stored: failure (Unavailable); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
 		},
 		"all rejected, ephemeral": {
-			flags: "--ephemeral", responses: responses{rejected(1), rejected(2), rejected(3), rejected(4)},
+			flags: "--ephemeral", responses: responses{rejectedResponse(1), rejectedResponse(2), rejectedResponse(3), rejectedResponse(4)},
 			want: "line 1 was not published: failure (Unavailable); lines 2-4 were not published either; no line was published",
 		},
-		"first failure unknown": {
-			responses: responses{rejected(4), rejected(3), unknown(2), stored(1)}, positions: "7-1",
+		"earliest failed line has an unknown outcome": {
+			responses: responses{rejectedResponse(4), rejectedResponse(3), unknownResponse(2), storedResponse(1)}, positions: "7-1",
 			want: "line 2 may have been stored: failure (Unknown); lines 3-4 were not stored; line 1 was stored",
 		},
-		"several unknown": {
-			responses: responses{stored(1), unknown(2), stored(3), unknown(4)}, positions: "7-1 7-3",
+		"several lines have unknown outcomes": {
+			responses: responses{storedResponse(1), unknownResponse(2), storedResponse(3), unknownResponse(4)}, positions: "7-1 7-3",
 			want: "line 2 may have been stored: failure (Unknown); lines 1 and 3 were stored; line 4 may have been stored",
 		},
 		"disconnect": {
-			responses: responses{stored(1), rejected(2), stored(4)}, end: (*fakeCall).disconnect, positions: "7-1 7-4",
+			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(4)}, end: (*fakeCall).disconnect, positions: "7-1 7-4",
 			want: "line 2 was not stored: failure (Unavailable); connection to ADDRESS lost; lines 1 and 4 were stored; line 3 may have been stored",
 		},
 		"disconnect before any response": {
 			end:  (*fakeCall).disconnect,
 			want: "connection to ADDRESS lost; no line is known to be stored; lines 1-4 may have been stored",
 		},
-		"drain": {
-			responses: responses{stored(1), stored(2)}, end: func(*fakeCall) error { return draining.Err() }, positions: "7-1 7-2",
+		"server drains": {
+			responses: responses{storedResponse(1), storedResponse(2)}, end: func(*fakeCall) error { return drainingStatus.Err() }, positions: "7-1 7-2",
 			want: "draining (Unavailable, DRAINING); lines 3-4 were not stored; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
 		},
 		"call ends early": {
-			responses: responses{stored(1)}, positions: "7-1",
+			responses: responses{storedResponse(1)}, positions: "7-1",
 			want: "server at ADDRESS ended the call early; line 1 was stored; lines 2-4 may have been stored",
 		},
 		"response to an unsent line": {
-			responses: responses{stored(1), stored(2), stored(3), stored(4), unknown(5)}, positions: "7-1 7-2 7-3 7-4",
+			responses: responses{storedResponse(1), storedResponse(2), storedResponse(3), storedResponse(4), unknownResponse(5)}, positions: "7-1 7-2 7-3 7-4",
 			want: "line 5 may have been stored: failure (Unknown); server responded to a line that is not in flight; lines 1-4 were stored",
 		},
 	} {
@@ -151,34 +151,34 @@ func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 
 func TestPublishLines_StopsSendingAfterFailure(t *testing.T) {
 	t.Parallel()
-	received := make(chan int, 1)
+	linesReceived := make(chan int, 1)
 	s := startFake(t, func(call *fakeCall) error {
 		n := call.recvLines(3)
-		assert.NoError(t, call.send(stored(3), rejected(2))) // line 1 never gets a response
-		received <- n + call.recvLines(math.MaxInt)
+		assert.NoError(t, call.send(storedResponse(3), rejectedResponse(2))) // line 1 never gets a response
+		linesReceived <- n + call.recvLines(math.MaxInt)
 		return call.hang()
 	})
 	r := s.withInput(strings.Repeat("x\n", 10*maxLinesInFlight)).run("publish c s --lines --json --timeout 50ms")
 	r.expect(exitFailed, "line 2 was not stored", "timed out waiting for a response", "line 3 was stored", "may have been stored; input after line")
 	require.Equal(t, `{"type":"published","position":"7-3","duplicate":false,"line":3}`+"\n", r.stdout)
-	require.LessOrEqual(t, <-received, maxLinesInFlight)
+	require.LessOrEqual(t, <-linesReceived, maxLinesInFlight)
 }
 
 func TestLineOutcomes_BoundsPendingResponses(t *testing.T) {
 	t.Parallel()
 	o := newLineOutcomes("stored")
 	for line := uint64(2); line <= maxLinesInFlight; line++ {
-		settled, err := o.add(stored(line))
+		readyResponses, err := o.add(storedResponse(line))
 		require.NoError(t, err)
-		require.Empty(t, settled)
+		require.Empty(t, readyResponses)
 	}
-	_, err := o.add(stored(maxLinesInFlight + 1))
+	_, err := o.add(storedResponse(maxLinesInFlight + 1))
 	require.ErrorIs(t, err, errUnexpectedResponse)
-	settled, err := o.add(stored(1))
+	readyResponses, err := o.add(storedResponse(1))
 	require.NoError(t, err)
-	require.Len(t, settled, maxLinesInFlight)
+	require.Len(t, readyResponses, maxLinesInFlight)
 	require.Empty(t, o.pending)
-	_, err = o.add(stored(1))
+	_, err = o.add(storedResponse(1))
 	require.ErrorIs(t, err, errUnexpectedResponse)
 }
 

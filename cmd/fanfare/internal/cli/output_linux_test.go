@@ -161,7 +161,7 @@ func TestProgress_PublishLines(t *testing.T) {
 			paused, resume := context.WithCancel(t.Context())
 			defer resume()
 			sh := startFake(t, func(call *fakeCall) error {
-				for line := uint64(1); call.recvLines(1) == 1 && call.send(stored(line)) == nil; line++ {
+				for line := uint64(1); call.recvLines(1) == 1 && call.send(storedResponse(line)) == nil; line++ {
 					if line == 60 {
 						<-paused.Done()
 					}

@@ -91,12 +91,12 @@ func TestMigrate_SQLitePaths(t *testing.T) {
 func TestServe_SQLiteErrors(t *testing.T) {
 	t.Parallel()
 	sh, dir, file := newShell(t), t.TempDir(), tempFile(t, "")
-	first := sh.serve("--data-dir", dir)
-	locked := filepath.Join(dir, dataFile)
-	// The lock is reported even though the port is also in use.
-	sh.run("serve --data-dir", dir, "--grpc", first.address).expectError(exitFailed, locked, "--data-dir")
-	sh.run("migrate --store", "sqlite:"+locked).expectError(exitFailed, locked)
-	first.mustRun("publish c s")
+	firstServer := sh.serve("--data-dir", dir)
+	lockedFile := filepath.Join(dir, dataFile)
+	// The error must name the locked data file, even though the gRPC port is also in use.
+	sh.run("serve --data-dir", dir, "--grpc", firstServer.address).expectError(exitFailed, lockedFile, "--data-dir")
+	sh.run("migrate --store", "sqlite:"+lockedFile).expectError(exitFailed, lockedFile)
+	firstServer.mustRun("publish c s")
 
 	sh.run("serve --data-dir", file+"/data").expectError(exitFailed, file+": not a directory", "--data-dir")
 	sh.run("serve --store", "sqlite:"+dir).expectError(exitFailed, dir)
@@ -105,7 +105,7 @@ func TestServe_SQLiteErrors(t *testing.T) {
 
 func TestServe_ListenErrors(t *testing.T) {
 	t.Parallel()
-	// Each failed start must release the store for the next one.
+	// All cases share a data directory, so each failed start must release the store's lock.
 	sh := newShell(t).withEnv("FANFARE_DATA_DIR=" + t.TempDir())
 	for address, want := range map[string]string{
 		listenTCP(t).Addr().String():                       "address already in use",
@@ -126,12 +126,12 @@ func TestServe_DefaultHTTPPortInUse(t *testing.T) {
 		t.Skipf("cannot reserve the default port: %v", err)
 	}
 	defer lis.Close()
-	const line = "serve --store sqlite::memory: --grpc 127.0.0.1:0 --drain-delay 0"
+	const commandLine = "serve --store sqlite::memory: --grpc 127.0.0.1:0 --drain-delay 0"
 	sh := newShell(t)
-	j := sh.start(line)
+	j := sh.start(commandLine)
 	j.await("HTTP disabled: " + defaultHTTPAddress + " is in use.*\nserving on")
 	j.stop().expect(exitOK, "level=WARN")
-	sh.withEnv("FANFARE_HTTP="+defaultHTTPAddress).run(line).expectError(exitFailed, "address already in use")
+	sh.withEnv("FANFARE_HTTP="+defaultHTTPAddress).run(commandLine).expectError(exitFailed, "address already in use")
 }
 
 func TestServeOptions_RemoteAccess(t *testing.T) {
@@ -170,11 +170,11 @@ func TestServe_HTTPFlagsReachGateway(t *testing.T) {
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret), "--http-cookie", "session",
 		"--http-allowed-origin", origin, "--http-retry", "20m", "--http-max-connections", "1")
 	url, cookie := s.url()+"/v1/streams/c/s", "session="+signToken(t, "--subscribe c")
-	denied := httpDo(t, http.MethodGet, url, "Origin", origin)
-	require.Equal(t, http.StatusUnauthorized, denied.StatusCode)
-	require.Equal(t, origin, denied.Header.Get("Access-Control-Allow-Origin"))
+	unauthorizedResponse := httpDo(t, http.MethodGet, url, "Origin", origin)
+	require.Equal(t, http.StatusUnauthorized, unauthorizedResponse.StatusCode)
+	require.Equal(t, origin, unauthorizedResponse.Header.Get("Access-Control-Allow-Origin"))
 	events := openEvents(t, url, "Cookie", cookie)
-	events.await(`^retry: \d{7}$`)
+	events.await(`^retry: \d{7}$`) // 20 minutes plus jitter, in milliseconds
 	openEvents(t, url, "Cookie", cookie).await("LIMIT_REACHED")
 	s.stop().expect(exitOK)
 	events.await("DRAINING")
@@ -276,7 +276,8 @@ func TestServe_WaitsForDatabase(t *testing.T) {
 	database := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, database)
 	proxy.Refuse()
-	// Use sockets, because ports are not printed until the server is ready.
+	// Use Unix sockets, whose addresses are known in advance. The server would not print
+	// its TCP ports until it is ready.
 	grpcAddress, httpAddress := socketAddress(t), socketAddress(t)
 	client := &http.Client{Transport: &http.Transport{
 		DisableKeepAlives: true,
@@ -303,13 +304,13 @@ func TestServe_WaitsForDatabase(t *testing.T) {
 	require.NotContains(t, sh.run("subscribe c s").expectError(exitFailed, "STORE_UNAVAILABLE").stderr, "stored")
 	get("/livez", http.StatusOK)
 	require.Equal(t, "STORE_UNAVAILABLE", get("/v1/policies", http.StatusServiceUnavailable)["reason"])
-	waiting := get("/healthz", http.StatusServiceUnavailable)
-	require.Subset(t, waiting["channel"], object{"kind": "postgresql"})
+	startupHealth := get("/healthz", http.StatusServiceUnavailable)
+	require.Subset(t, startupHealth["channel"], object{"kind": "postgresql"})
 
 	proxy.Restore()
 	j.await("health on " + httpAddress + ", /healthz\n")
 	sh.mustRun("publish c s")
-	require.Equal(t, slices.Sorted(maps.Keys(waiting)), slices.Sorted(maps.Keys(get("/healthz", http.StatusOK))))
+	require.Equal(t, slices.Sorted(maps.Keys(startupHealth)), slices.Sorted(maps.Keys(get("/healthz", http.StatusOK))))
 	j.stop().expect(exitOK)
 	require.NoFileExists(t, strings.TrimPrefix(grpcAddress, app.UnixPrefix))
 }

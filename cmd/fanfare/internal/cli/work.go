@@ -35,7 +35,8 @@ attempts and becomes dead. A task may run more than once if its worker dies.`,
 		Example: `  fanfare work enqueue mail senders --data ann@example.com
   fanfare work run mail senders -- cat
   fanfare work list mail senders`,
-		// Unknown flags probably belong to a misspelled subcommand, so report that instead.
+		// Unknown flags probably belong to a misspelled subcommand, so ignore them and let
+		// RunE report the unknown subcommand.
 		FParseErrWhitelist: cobra.FParseErrWhitelist{UnknownFlags: true},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
@@ -127,7 +128,9 @@ func (p *program) enqueue(ctx context.Context, o *enqueueOptions, request *fanfa
 	if err != nil {
 		return withRetryAdvice(err, "the task may have been stored; check fanfare work list before retrying")
 	}
-	signal.Ignore(syscall.SIGPIPE) // survive a closed output pipe to report the ID
+	// If standard output is a closed pipe, SIGPIPE would kill the process before it could
+	// report the stored task's ID on standard error.
+	signal.Ignore(syscall.SIGPIPE)
 	if o.json {
 		err = p.display(p.stdout).JSONEncoder(p.stdout).Encode(map[string]any{"id": response.GetTaskId(), "duplicate": response.GetDuplicate()})
 	} else {
@@ -156,7 +159,7 @@ full, with the payload.`,
   fanfare work list mail senders --state dead --json`,
 		Args: cobra.MaximumNArgs(2),
 		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
-			args = append(args, "", "")
+			args = append(args, "", "") // CHANNEL and GROUP default to empty, which matches all tasks
 			filter := backlog.TaskFilter{Channel: args[0], Group: args[1], State: backlog.TaskState(state), Limit: backlog.MaxListedTasks}
 			if err := limitToUsageError(filter.Validate(), fieldFlags); err != nil {
 				return err
@@ -172,8 +175,8 @@ full, with the payload.`,
 	return cmd
 }
 
-// listTasks calls list with each page of tasks.
-func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, list func([]*fanfarev1.Task) error) error {
+// listTasks calls printPage with each page of tasks.
+func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, printPage func([]*fanfarev1.Task) error) error {
 	request := &fanfarev1.ListTasksRequest{
 		Channel: filter.Channel, Group: filter.Group, PageSize: uint32(filter.Limit),
 		State: fanfarev1.TaskState(fanfarev1.TaskState_value[taskStatePrefix+strings.ToUpper(string(filter.State))]),
@@ -187,7 +190,7 @@ func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, l
 		if err != nil {
 			return err
 		}
-		if err := list(page.GetTasks()); err != nil {
+		if err := printPage(page.GetTasks()); err != nil {
 			return &outputError{err}
 		}
 		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
@@ -199,10 +202,10 @@ func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, l
 // newTaskLister returns a function that prints one page as JSON lines or table rows.
 func newTaskLister(out io.Writer, d term.Display, asJSON bool) func([]*fanfarev1.Task) error {
 	if asJSON {
-		lines := d.JSONEncoder(out)
+		encoder := d.JSONEncoder(out)
 		return func(page []*fanfarev1.Task) error {
 			for _, task := range page {
-				if err := lines.Encode(newTaskJSON(task)); err != nil {
+				if err := encoder.Encode(newTaskJSON(task)); err != nil {
 					return err
 				}
 			}

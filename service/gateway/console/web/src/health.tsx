@@ -5,28 +5,28 @@ import type { Health } from './protocol';
 import { Overview } from './overview';
 import { Text } from './text';
 
-type Kind = 'good' | 'warn' | 'bad';
+type Severity = 'good' | 'warn' | 'bad';
 
 interface Check {
-  kind: Kind;
+  kind: Severity;
   title: string;
   /** The impact and the remedy. */
   advice: string;
 }
 
-const listenerKinds: Record<string, string> = {
+const frameSources: Record<string, string> = {
   postgresql: 'a LISTEN connection to PostgreSQL',
   'in-process': 'the embedded store',
   poll: 'polling',
 };
 
 export function healthChecks(h: Health): Check[] {
-  const out: Check[] = [];
+  const checks: Check[] = [];
   const now = Date.parse(h.now);
-  const since = (time: string) => formatDuration(now - Date.parse(time));
+  const timeSince = (time: string) => formatDuration(now - Date.parse(time));
   const justStarted = now - Date.parse(h.started) < 5000;
   if (h.draining) {
-    out.push({
+    checks.push({
       kind: 'warn',
       title: 'Server: draining',
       advice: 'This replica is shutting down. Subscribers resume on other replicas; no action is needed.',
@@ -34,50 +34,51 @@ export function healthChecks(h: Health): Check[] {
   }
   for (const { reason, message } of h.warnings) {
     const atRisk = reason === 'NOTIFICATION_QUEUE_FILLING';
-    out.push({
+    checks.push({
       kind: atRisk ? 'warn' : 'bad',
       title: atRisk ? 'Publishing: at risk' : 'Publishing: failing',
       advice: `${message.charAt(0).toUpperCase()}${message.slice(1)}.`,
     });
   }
   if (h.store.available) {
-    out.push({
+    checks.push({
       kind: 'good',
-      title: `Database: connected for ${since(h.store.since)}`,
+      title: `Database: connected for ${timeSince(h.store.since)}`,
       advice: h.warnings.length > 0 ? 'Replay is available.' : 'Publishing and replay are available.',
     });
   } else if (justStarted) {
-    out.push({
+    checks.push({
       kind: 'warn',
       title: 'Database: connecting',
       advice: 'The server has just started.',
     });
   } else {
-    out.push({
+    checks.push({
       kind: 'bad',
-      title: `Database: unavailable for ${since(h.store.since)}`,
+      title: `Database: unavailable for ${timeSince(h.store.since)}`,
       advice:
         'Publishing and replay fail on this replica. Check that the database is running, is reachable from this host ' +
         'and has free connections. See the server log for the error.',
     });
   }
+  // h.channel describes the listener, through which the replica learns of new frames.
   if (h.channel.listening) {
-    out.push({
+    checks.push({
       kind: 'good',
-      title: `Listener: connected for ${since(h.channel.since)}`,
-      advice: `New frames arrive through ${listenerKinds[h.channel.kind] ?? h.channel.kind}.`,
+      title: `Listener: connected for ${timeSince(h.channel.since)}`,
+      advice: `New frames arrive through ${frameSources[h.channel.kind] ?? h.channel.kind}.`,
     });
   } else {
-    out.push({
+    checks.push({
       kind: justStarted ? 'warn' : 'bad',
-      title: `Listener: disconnected for ${since(h.channel.since)}`,
+      title: `Listener: disconnected for ${timeSince(h.channel.since)}`,
       advice:
         'Delivery is paused and new subscriptions cannot start, but no durable frames are lost. The listener needs a direct ' +
         'connection to PostgreSQL, not a transaction pooler. The server retries automatically; see its log for the error.',
     });
   }
   if (h.channel.kind === 'poll') {
-    out.push({
+    checks.push({
       kind: 'warn',
       title: 'Polling mode',
       advice:
@@ -85,20 +86,20 @@ export function healthChecks(h: Health): Check[] {
     });
   }
   if (h.hub.slow_subscribers > 0) {
-    out.push({
+    checks.push({
       kind: 'warn',
       title: `Slow subscribers: ${formatCount(h.hub.slow_subscribers)} disconnected since startup`,
       advice:
         'They could not keep up with ephemeral frames. Clients reconnect automatically; investigate if this number keeps growing.',
     });
   }
-  return out;
+  return checks;
 }
 
-const symbols: Record<Kind, string> = { good: '✓', warn: '!', bad: '✕' };
-const labels: Record<Kind, string> = { good: 'OK', warn: 'warning', bad: 'error' };
+const symbols: Record<Severity, string> = { good: '✓', warn: '!', bad: '✕' };
+const labels: Record<Severity, string> = { good: 'OK', warn: 'warning', bad: 'error' };
 
-/** Replaces the stale checks while the replica is unreachable. */
+/** Shown while the replica is unreachable, because its last health report is out of date. */
 const unreachableChecks: Check[] = [
   {
     kind: 'bad',
