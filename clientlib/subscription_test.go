@@ -40,20 +40,22 @@ func (s *fakeServer) acceptSubscribe(sequences ...uint64) *subscribeCall {
 	return call
 }
 
-func TestSubscription_Starts(t *testing.T) {
+// In this file, the arguments of expect describe events. Numbers are sequence numbers, and
+// a frame is written as "SEQUENCE PAYLOAD".
+func TestSubscription_StartOptions(t *testing.T) {
 	forEachMode(t, func(t *testing.T, f *fixture) {
-		second := publish(t, f.direct, "s", "a", "b")
+		secondPosition := publish(t, f.direct, "s", "a", "b")
 		publish(t, f.direct, "s", "c", "d")
 		oldest := subscribe(t, f.client, "s", clientlib.Oldest())
 		oldest.expect("subscribed after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
-		after := subscribe(t, f.client, "s", clientlib.After(second))
-		require.Equal(t, second, after.Position())
+		after := subscribe(t, f.client, "s", clientlib.After(secondPosition))
+		require.Equal(t, secondPosition, after.Position())
 		after.expect("resumed after 2", "3 c", "4 d", "caught up at 4")
 		last := subscribe(t, f.client, "s", clientlib.Last(1))
 		last.expect("subscribed after 3", "4 d", "caught up at 4")
 		live := subscribe(t, f.client, "s", clientlib.Live())
 		live.expect("subscribed after 4", "caught up at 4")
-		ahead := subscribe(t, f.client, "s", clientlib.After(clientlib.Position{Epoch: second.Epoch, Sequence: 1000}))
+		ahead := subscribe(t, f.client, "s", clientlib.After(clientlib.Position{Epoch: secondPosition.Epoch, Sequence: 1000}))
 		ahead.expect("subscribed after 1000", "gap AHEAD after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
 
 		publish(t, f.direct, "s", "e")
@@ -105,13 +107,13 @@ func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
 		subscribe(t, f.client, "s", clientlib.After(last)).expect("resumed after 1", "caught up at 1", "closed at 1")
 
 		// A new subscription waits for the stream to reopen, and reconnects without a Gap.
-		waiting := subscribe(t, f.client, "s", clientlib.Oldest())
-		waiting.expect("subscribed after 0", "caught up at 0")
+		newReader := subscribe(t, f.client, "s", clientlib.Oldest())
+		newReader.expect("subscribed after 0", "caught up at 0")
 		f.proxy.Reset()
-		await[*clientlib.Subscribed](waiting)
-		waiting.expect("caught up at 0")
+		await[*clientlib.Subscribed](newReader)
+		newReader.expect("caught up at 0")
 		publish(t, f.direct, "s", "b", "c")
-		waiting.expect("1 b", "2 c")
+		newReader.expect("1 b", "2 c")
 		subscribe(t, f.client, "s", clientlib.After(last)).expect("subscribed after 1", "gap EPOCH_CHANGED after 0", "1 b", "2 c", "caught up at 2")
 	})
 }
@@ -119,7 +121,8 @@ func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
 func TestSubscription_ResumesAfterOutage(t *testing.T) {
 	forEachMode(t, func(t *testing.T, f *fixture) {
 		publish(t, f.direct, "s", "a")
-		// Live must also resume from its position, although it has received no durable frame.
+		// The subscription that starts with Live receives no durable frame before the outage. It
+		// must still resume from the position at which it started.
 		readers := []*reader{subscribe(t, f.client, "s", clientlib.Oldest()), subscribe(t, f.client, "s", clientlib.Live())}
 		for _, r := range readers {
 			await[*clientlib.CaughtUp](r)
@@ -215,11 +218,11 @@ func TestSubscription_CanceledNextLosesNoEvent(t *testing.T) {
 			ctx, cancel := context.WithCancel(t.Context())
 			var event clientlib.Event
 			var err error
-			var next sync.WaitGroup
-			next.Go(func() { event, err = r.Next(ctx) })
+			var wg sync.WaitGroup
+			wg.Go(func() { event, err = r.Next(ctx) })
 			publish(t, f.direct, "s", payload)
 			cancel() // races with the frame's arrival
-			next.Wait()
+			wg.Wait()
 			if err != nil {
 				require.ErrorIs(t, err, context.Canceled)
 				_, err = r.Next(ctx)
@@ -246,14 +249,14 @@ func TestSubscription_CloseDiscardsBufferedFrames(t *testing.T) {
 func TestSubscription_EndsWithContextOrClient(t *testing.T) {
 	forEachMode(t, func(t *testing.T, f *fixture) {
 		ctx, cancel := context.WithCancelCause(t.Context())
-		canceled := &reader{Subscription: f.client.Subscribe(ctx, clienttest.Stream("s"), clientlib.Live()), t: t}
-		closed := subscribe(t, f.client, "s", clientlib.Live())
-		await[*clientlib.Subscribed](canceled)
-		await[*clientlib.Subscribed](closed)
+		canceledReader := &reader{Subscription: f.client.Subscribe(ctx, clienttest.Stream("s"), clientlib.Live()), t: t}
+		closedReader := subscribe(t, f.client, "s", clientlib.Live())
+		await[*clientlib.Subscribed](canceledReader)
+		await[*clientlib.Subscribed](closedReader)
 		cancel(assert.AnError)
-		require.ErrorIs(t, canceled.drain(), assert.AnError)
+		require.ErrorIs(t, canceledReader.drain(), assert.AnError)
 		require.NoError(t, f.client.Close())
-		require.ErrorIs(t, closed.drain(), clientlib.ErrClosed)
+		require.ErrorIs(t, closedReader.drain(), clientlib.ErrClosed)
 		require.ErrorIs(t, subscribe(t, f.client, "s", clientlib.Live()).drain(), clientlib.ErrClosed)
 		f.awaitSubscribers(t, 0)
 	})
@@ -345,7 +348,8 @@ func TestSubscription_ReconnectsWhenHeartbeatsStop(t *testing.T) {
 	})
 }
 
-// A server that enforced the deadline first would cause a spurious Interrupted event.
+// The client must not send its context's deadline to the server. Otherwise the server
+// could end the RPC just before the context expires, causing a spurious Interrupted event.
 func TestSubscription_DoesNotSendDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{}

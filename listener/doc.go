@@ -4,10 +4,11 @@
 //
 // # Concurrency
 //
-// Only the goroutine of [Listener.Run] uses the connection. It is never pooled, because
-// a pooled connection would deliver notifications to its next borrower. Other goroutines
-// update the set of notify channels under a mutex and interrupt the read, which keeps
-// the connection usable and loses no data.
+// Only the goroutine of [Listener.Run] uses the connection. The connection is never
+// pooled, because it would then deliver notifications to the pool's next user. Other
+// goroutines update the set of notify channels under a mutex and then interrupt Run's
+// blocking read, so that Run applies the change. The interruption leaves the connection
+// usable and loses no data.
 //
 // The listener listens on a notify channel while a caller holds a reference to the
 // channel ([Listener.Ensure]) or a [Consumer] is attached to it ([Listener.Attach]).
@@ -27,8 +28,9 @@
 //  2. LISTEN. PostgreSQL delivers notifications only for transactions that commit after
 //     LISTEN, so consumers learn of the session first and then read missed frames from
 //     the table.
-//  3. Probe. On the first connection, a test NOTIFY through the publishers' URL must
-//     arrive before the session starts. If it commits but does not arrive, Run returns a
+//  3. Probe. On the first connection, a test NOTIFY is sent through the database URL that
+//     publishers use. The notification must arrive before the session starts. If the
+//     NOTIFY commits but the notification does not arrive, Run returns a
 //     [ProbeError]. On later connections a failed probe is only logged.
 //  4. Serve. Periodic pings detect half-open connections, demoted servers and lost
 //     LISTEN registrations.
@@ -40,12 +42,15 @@
 // Any role that can connect to a database can NOTIFY in it. The [Authenticator] accepts
 // an envelope (a signed NOTIFY payload) only if the signature is valid, the PID in the
 // envelope matches the sender's, and the envelope is not a replay. Other notifications
-// are counted and trigger at most one resync per second.
+// are counted as rejected and cause the streams to be reread from the database, at most
+// once per second.
 //
 // # Ephemeral frames
 //
 // An ephemeral frame exists only in its announcement, so its loss must be reported. The
-// Bus calls the sink's OnMissed whenever it drops data that could have been one: after a
-// buffer overflow, an unknown envelope version or entry kind, a key that could not be
-// loaded, or an incomplete split entry. Proven forgeries do not trigger OnMissed.
+// Bus calls OnMissed on its [backlog.Sink] whenever it drops data that could have
+// contained an ephemeral frame. That happens if the buffer overflows, an envelope has an
+// unknown version or an unknown kind of entry, a signing key cannot be loaded, or an
+// announcement that spans several notifications arrives incomplete. Notifications that are
+// known to be forged do not trigger OnMissed.
 package listener

@@ -30,8 +30,9 @@ var errOriginChanged = errors.New("database origin changed")
 
 // PollConfig configures a Poll. Origin is required.
 type PollConfig struct {
-	// Origin queries the database's origin. It must fail on a server in recovery, whose
-	// rows may be older than those already read.
+	// Origin queries the database's origin, a number that changes when the database restarts,
+	// fails over or is restored. The query must fail on a server in recovery, because that
+	// server may return older data than the replica has already read.
 	Origin func(ctx context.Context) (origin uint64, err error)
 	// Interval is the time between successful queries. Default 1 s.
 	Interval time.Duration
@@ -40,9 +41,10 @@ type PollConfig struct {
 }
 
 // Poll replaces [Bus] where LISTEN is unavailable. It has no connection of its own and
-// delivers no announcements; it only reports whether the database is reachable and
-// whether its origin changed. The sink must poll its streams, and ephemeral frames must
-// be rejected. Its methods are safe for concurrent use.
+// delivers no announcements. It only reports sessions to the sink passed to Run. A session
+// is a period in which the database stays reachable and its origin does not change. The
+// sink must query the database for new frames itself, and the server must reject ephemeral
+// frames. Poll's methods are safe for concurrent use.
 type Poll struct {
 	config PollConfig
 	logger *slog.Logger
@@ -54,15 +56,15 @@ type Poll struct {
 
 	// mu guards the fields below. Nothing blocks while it is held.
 	mu sync.Mutex
-	// reported is the session last reported to the sink.
-	reported backlog.ListenSession
-	err      error // why there is no session, if known
-	stopped  bool
+	// session is the active session, as last reported to the sink.
+	session backlog.ListenSession
+	err     error // why there is no session, if known
+	stopped bool
 	// changed is closed and replaced to wake callers of Ensure.
 	changed chan struct{}
 }
 
-// NewPoll returns a poll that does nothing until Run.
+// NewPoll returns a Poll that does nothing until Run is called.
 func NewPoll(cfg PollConfig) *Poll {
 	cfg.Interval = cmp.Or(cfg.Interval, DefaultPollInterval)
 	if cfg.Logger == nil {
@@ -105,11 +107,11 @@ func (p *Poll) Run(ctx context.Context, sink backlog.Sink) error {
 func (p *Poll) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 	for {
 		p.mu.Lock()
-		reported, err, stopped, changed := p.reported, p.err, p.stopped, p.changed
+		session, err, stopped, changed := p.session, p.err, p.stopped, p.changed
 		p.mu.Unlock()
 		switch {
-		case reported.ID != 0:
-			return reported, nil
+		case session.ID != 0:
+			return session, nil
 		case stopped:
 			return backlog.ListenSession{}, fmt.Errorf("%w: %w", ErrNotListening, errStopped)
 		}
@@ -128,11 +130,11 @@ func (p *Poll) Ensure(ctx context.Context) (backlog.ListenSession, error) {
 func (p *Poll) Current() backlog.ListenSession {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.reported
+	return p.session
 }
 
-// RefreshOrigin starts the next query early if the active session has the given origin.
-// It does not block.
+// RefreshOrigin tells p that origin may be out of date. If the active session still has
+// that origin, the next query starts early. RefreshOrigin does not block.
 func (p *Poll) RefreshOrigin(origin uint64) {
 	if active := p.Current(); active.ID == 0 || active.Origin != origin {
 		return
@@ -163,10 +165,10 @@ func (p *Poll) handleSuccess(sink backlog.Sink, origin uint64) {
 		p.endSession(sink, errOriginChanged)
 	}
 	p.lastSessionID++
-	l := backlog.ListenSession{ID: p.lastSessionID, Origin: origin}
-	sink.OnListen(l)
-	p.setSession(l, nil)
-	p.logs.Log(context.Background(), p.logger, slog.LevelInfo, "channel poll", "session", l.ID, "origin", l.Origin, "interval", p.config.Interval)
+	session := backlog.ListenSession{ID: p.lastSessionID, Origin: origin}
+	sink.OnListen(session)
+	p.setSession(session, nil)
+	p.logs.Log(context.Background(), p.logger, slog.LevelInfo, "channel poll", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
 }
 
 func (p *Poll) handleFailure(sink backlog.Sink, err error, wait time.Duration) {
@@ -183,10 +185,10 @@ func (p *Poll) endSession(sink backlog.Sink, err error) {
 	}
 }
 
-func (p *Poll) setSession(l backlog.ListenSession, err error) {
+func (p *Poll) setSession(session backlog.ListenSession, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.reported, p.err = l, err
+	p.session, p.err = session, err
 	close(p.changed)
 	p.changed = make(chan struct{})
 }

@@ -20,8 +20,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// With the kernel's default TCP timeouts, the server would retain notifications for an
-// unreachable listener for hours.
+// The listener must set its own timeouts on its session. For example, with the kernel's
+// default TCP timeouts, the server would retain notifications for an unreachable listener
+// for hours.
 func TestSession_Settings(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
@@ -36,7 +37,8 @@ func TestSession_Settings(t *testing.T) {
 		if name == "tcp_user_timeout" && runtime.GOOS != "linux" {
 			continue
 		}
-		// OriginSQL runs in the listener's session, so it can read the setting.
+		// Use OriginSQL to read the setting, because that query runs in the listener's session.
+		// Its result is returned as Origin.
 		l, _ := startListener(t, Config{URL: url, OriginSQL: fmt.Sprintf("select setting::bigint from pg_settings where name = '%s'", name)})
 		require.Equal(t, want, ensure(t, l, "a").Origin, name)
 	}
@@ -67,7 +69,8 @@ func TestSession_HalfOpenConnection(t *testing.T) {
 func TestSession_PingTimeoutAppliesToAllCommands(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		// interval is the ping interval. The probe runs just before a ping.
+		// interval is the ping interval. It also triggers the probe (a test NOTIFY), which runs
+		// just before a ping.
 		interval time.Duration
 		command  func(*Listener)
 	}{
@@ -115,33 +118,33 @@ func TestSession_SurvivesSlowNetwork(t *testing.T) {
 func TestSession_ReconnectsOnAnyError(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
-	l, _ := startListener(t, Config{URL: w.url(url), PingInterval: 100 * time.Millisecond, PingTimeout: 500 * time.Millisecond, HealthyAfter: time.Nanosecond})
+	proxy := newWireProxy(t, url)
+	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 100 * time.Millisecond, PingTimeout: 500 * time.Millisecond, HealthyAfter: time.Nanosecond})
 	r := attach(t, l, "a")
 	db := pgtest.Dial(t, url)
 	faults := map[string]func(*proxiedConn){
-		"end of file":                func(k *proxiedConn) { _ = k.client.Close() },
-		"reset":                      func(k *proxiedConn) { _ = k.client.(*net.TCPConn).SetLinger(0); _ = k.client.Close() },
-		"end of file in mid-message": func(k *proxiedConn) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}); _ = k.client.Close() },
-		"stops in mid-message":       func(k *proxiedConn) { k.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}) },
-		"garbage":                    func(k *proxiedConn) { k.writeRaw([]byte("HTTP/1.1 502 Bad Gateway\r\n\r\n")) },
-		"message of impossible size": func(k *proxiedConn) { k.writeRaw([]byte{'A', 0xff, 0xff, 0xff, 0xff}) },
-		"TLS alert":                  func(k *proxiedConn) { k.writeRaw([]byte{21, 3, 3, 0, 2, 2, 40}); _ = k.client.Close() },
-		"admin shutdown":             func(k *proxiedConn) { k.write(fatalResponse("57P01")); _ = k.client.Close() },
-		"crash shutdown":             func(k *proxiedConn) { k.write(fatalResponse("57P02")); _ = k.client.Close() },
-		"cannot connect now":         func(k *proxiedConn) { k.write(fatalResponse("57P03")); _ = k.client.Close() },
-		"idle session timeout":       func(k *proxiedConn) { k.write(fatalResponse("57P05")); _ = k.client.Close() },
-		"too many connections":       func(k *proxiedConn) { k.write(fatalResponse("53300")); _ = k.client.Close() },
-		"unsolicited response": func(k *proxiedConn) {
-			k.write(&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")})
-			k.write(fatalResponse("XX000"))
+		"end of file":                func(conn *proxiedConn) { _ = conn.client.Close() },
+		"reset":                      func(conn *proxiedConn) { _ = conn.client.(*net.TCPConn).SetLinger(0); _ = conn.client.Close() },
+		"end of file in mid-message": func(conn *proxiedConn) { conn.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}); _ = conn.client.Close() },
+		"stops in mid-message":       func(conn *proxiedConn) { conn.writeRaw([]byte{'A', 0, 0, 1, 0, 'x', 'y'}) },
+		"garbage":                    func(conn *proxiedConn) { conn.writeRaw([]byte("HTTP/1.1 502 Bad Gateway\r\n\r\n")) },
+		"message of impossible size": func(conn *proxiedConn) { conn.writeRaw([]byte{'A', 0xff, 0xff, 0xff, 0xff}) },
+		"TLS alert":                  func(conn *proxiedConn) { conn.writeRaw([]byte{21, 3, 3, 0, 2, 2, 40}); _ = conn.client.Close() },
+		"admin shutdown":             func(conn *proxiedConn) { conn.write(fatalResponse("57P01")); _ = conn.client.Close() },
+		"crash shutdown":             func(conn *proxiedConn) { conn.write(fatalResponse("57P02")); _ = conn.client.Close() },
+		"cannot connect now":         func(conn *proxiedConn) { conn.write(fatalResponse("57P03")); _ = conn.client.Close() },
+		"idle session timeout":       func(conn *proxiedConn) { conn.write(fatalResponse("57P05")); _ = conn.client.Close() },
+		"too many connections":       func(conn *proxiedConn) { conn.write(fatalResponse("53300")); _ = conn.client.Close() },
+		"unsolicited response": func(conn *proxiedConn) {
+			conn.write(&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")})
+			conn.write(fatalResponse("XX000"))
 		},
-		"a broken notification queue": func(k *proxiedConn) { k.write(fatalResponse("58P01")) },
+		"a broken notification queue": func(conn *proxiedConn) { conn.write(fatalResponse("58P01")) },
 	}
 	for name, inject := range faults {
 		before := ensure(t, l, "a")
 		l.Release("a")
-		w.forEachConn(inject)
+		proxy.forEachConn(inject)
 		testenv.Eventually(t, "the next session after: "+name, func() bool { return l.Current().ID > before.ID })
 		r.requireDelivery(t, l, db, "a", name)
 	}
@@ -150,35 +153,36 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 func TestSession_RetriesAnyConnectError(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
-	l, logs := startListener(t, Config{URL: w.url(url)})
+	proxy := newWireProxy(t, url)
+	l, logs := startListener(t, Config{URL: proxy.url(url)})
 	ensure(t, l, "a")
 	for _, code := range []string{"57P03", "53300", "28000", "28P01", "3D000", "42501", "XX000"} {
 		before := l.Current()
-		w.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
+		proxy.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 			if _, ok := m.(*pgproto3.ReadyForQuery); ok {
 				return fatalResponse(code)
 			}
 			return m
 		})
-		w.forEachConn(func(k *proxiedConn) { _ = k.client.Close() })
+		proxy.forEachConn(func(conn *proxiedConn) { _ = conn.client.Close() })
 		testenv.Eventually(t, "the connect error", func() bool {
 			err := l.State().Err
 			return err != nil && strings.Contains(err.Error(), code)
 		})
-		w.setHooks(nil, nil)
+		proxy.setHooks(nil, nil)
 		testenv.Eventually(t, "recovery from "+code, func() bool { return l.Current().ID > before.ID })
 	}
 	require.NotEmpty(t, logs.Lines("channel reconnect a"))
 }
 
-// LISTEN fails with 58P01, the PostgreSQL bug that handleListenError works around.
+// In some PostgreSQL releases, a notification queue bug makes LISTEN fail with SQLSTATE
+// 58P01. The listener must work around the bug by calling pg_notification_queue_usage.
 func TestSession_RecoversFromQueueBug(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
+	proxy := newWireProxy(t, url)
 	var usageQueries, listens atomic.Int64
-	w.setHooks(func(sql string) []pgproto3.BackendMessage {
+	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		switch {
 		case isListen(sql):
 			listens.Add(1)
@@ -188,27 +192,28 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 		}
 		return nil
 	}, nil)
-	l, logs := startListener(t, Config{URL: w.url(url), EnsureTimeout: 100 * time.Millisecond}, "a")
+	l, logs := startListener(t, Config{URL: proxy.url(url), EnsureTimeout: 100 * time.Millisecond}, "a")
 	startTime := time.Now()
 	require.ErrorIs(t, awaitEnsureError(t, l, "a", "58p01"), ErrNotListening)
 	testenv.Eventually(t, "another LISTEN", func() bool { return listens.Load() >= 2 })
 	require.Zero(t, l.Current().ID)
-	// Attempts back off, and each failure triggers the workaround.
-	u, n := usageQueries.Load(), listens.Load()
+	// Backoff must limit the LISTEN attempts: the test allows 15 quick retries plus one per
+	// second. The workaround query must run, but at most once per attempt.
+	usageCount, listenCount := usageQueries.Load(), listens.Load()
 	elapsed := time.Since(startTime)
-	require.LessOrEqual(t, n, 15+int64(elapsed/time.Second))
-	require.NotZero(t, u)
-	require.LessOrEqual(t, u, n)
+	require.LessOrEqual(t, listenCount, 15+int64(elapsed/time.Second))
+	require.NotZero(t, usageCount)
+	require.LessOrEqual(t, usageCount, listenCount)
 	require.NotEmpty(t, logs.Lines("could not access status of transaction 4711"))
-	w.setHooks(nil, nil)
-	// The backoff may be longer than EnsureTimeout.
+	proxy.setHooks(nil, nil)
+	// Retry Ensure, because the backoff may be longer than EnsureTimeout.
 	testenv.Eventually(t, "recovery", func() bool {
 		_, err := l.Ensure(t.Context(), "a")
 		return err == nil
 	})
 }
 
-// The origin query and LISTEN share a round trip. The error must name the one that
+// The origin query and LISTEN share a round trip. The error must name the statement that
 // failed.
 func TestSession_InitialQueryErrors(t *testing.T) {
 	t.Parallel()
@@ -218,9 +223,9 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 	require.ErrorIs(t, err, ErrNotListening)
 	require.ErrorContains(t, err, "schema has been migrated")
 
-	w := newWireProxy(t, url)
+	proxy := newWireProxy(t, url)
 	var usageQueries atomic.Int64
-	w.setHooks(func(sql string) []pgproto3.BackendMessage {
+	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		switch {
 		case isListen(sql):
 			return append([]pgproto3.BackendMessage{
@@ -233,26 +238,26 @@ func TestSession_InitialQueryErrors(t *testing.T) {
 		}
 		return nil
 	}, nil)
-	failing, _ := startListener(t, Config{URL: w.url(url), OriginSQL: "select 5", EnsureTimeout: 300 * time.Millisecond}, "a")
-	err = awaitEnsureError(t, failing, "a", "4711")
+	l, _ := startListener(t, Config{URL: proxy.url(url), OriginSQL: "select 5", EnsureTimeout: 300 * time.Millisecond}, "a")
+	err = awaitEnsureError(t, l, "a", "4711")
 	require.ErrorIs(t, err, ErrNotListening)
 	require.NotContains(t, err.Error(), "origin")
-	require.Zero(t, failing.Current().ID)
+	require.Zero(t, l.Current().ID)
 	require.NotZero(t, usageQueries.Load())
-	w.setHooks(nil, nil)
-	testenv.Eventually(t, "recovery", func() bool { return failing.Current() == backlog.ListenSession{ID: 1, Origin: 5} })
+	proxy.setHooks(nil, nil)
+	testenv.Eventually(t, "recovery", func() bool { return l.Current() == backlog.ListenSession{ID: 1, Origin: 5} })
 }
 
 // A failed LISTEN for a new channel must not break existing channels.
 func TestSession_LaterListenFails(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
-	l, _ := startListener(t, Config{URL: w.url(url)})
+	proxy := newWireProxy(t, url)
+	l, _ := startListener(t, Config{URL: proxy.url(url)})
 	r := attach(t, l, "a")
 	ensure(t, l, "a")
 	var failed atomic.Bool
-	w.setHooks(func(sql string) []pgproto3.BackendMessage {
+	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if isListen(sql) && failed.CompareAndSwap(false, true) {
 			return errorResponse("XX000", "injected error")
 		}
@@ -264,16 +269,18 @@ func TestSession_LaterListenFails(t *testing.T) {
 	testenv.Eventually(t, "a notification", func() bool { return r.has("delivered") })
 }
 
-// Simulates a pooler that swaps or resets the session.
+// A pooler that swaps or resets the session loses its LISTEN registrations. The proxy
+// simulates this by acknowledging a LISTEN without forwarding it. The listener must notice
+// and reconnect.
 func TestSession_DetectsLostRegistration(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
-	l, _ := startListener(t, Config{URL: w.url(url), PingInterval: 50 * time.Millisecond})
+	proxy := newWireProxy(t, url)
+	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 50 * time.Millisecond})
 	ensure(t, l, "a")
-	var swallowed atomic.Bool
-	w.setHooks(func(sql string) []pgproto3.BackendMessage {
-		if strings.Contains(sql, `listen "b"`) && swallowed.CompareAndSwap(false, true) {
+	var listenDropped atomic.Bool
+	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
+		if strings.Contains(sql, `listen "b"`) && listenDropped.CompareAndSwap(false, true) {
 			return []pgproto3.BackendMessage{&pgproto3.CommandComplete{CommandTag: []byte("LISTEN")}, &pgproto3.ReadyForQuery{TxStatus: 'I'}}
 		}
 		return nil
@@ -287,8 +294,8 @@ func TestSession_RejectsStandby(t *testing.T) {
 	primary := pgtest.Start(t)
 	standby := primary.Standby()
 	host := func(u string) string { return strings.Split(strings.TrimPrefix(u, "postgres://postgres@"), "/")[0] }
-	both := fmt.Sprintf("postgres://postgres@%s,%s/postgres?sslmode=disable", host(standby.URL("")), host(primary.URL("")))
-	l, _ := startListener(t, Config{URL: both, OriginSQL: "select inet_server_port()"})
+	multiHostURL := fmt.Sprintf("postgres://postgres@%s,%s/postgres?sslmode=disable", host(standby.URL("")), host(primary.URL("")))
+	l, _ := startListener(t, Config{URL: multiHostURL, OriginSQL: "select inet_server_port()"})
 	require.Equal(t, strings.Split(host(primary.URL("")), ":")[1], fmt.Sprint(ensure(t, l, "a").Origin))
 
 	standbyOnly, _ := startListener(t, Config{URL: standby.URL("postgres"), EnsureTimeout: 100 * time.Millisecond})
@@ -298,14 +305,14 @@ func TestSession_RejectsStandby(t *testing.T) {
 	testenv.Eventually(t, "the switch to the new primary", func() bool { return standbyOnly.Current().ID == 1 && l.Current().ID == 2 })
 }
 
-// A demoted server keeps its connections, so only the ping can detect it.
+// A demoted server keeps its connections, so only the ping can detect the demotion.
 func TestSession_DetectsDemotion(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	w := newWireProxy(t, url)
-	l, _ := startListener(t, Config{URL: w.url(url), PingInterval: 50 * time.Millisecond})
+	proxy := newWireProxy(t, url)
+	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 50 * time.Millisecond})
 	ensure(t, l, "a")
-	w.setHooks(func(sql string) []pgproto3.BackendMessage {
+	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if !strings.HasPrefix(sql, "select pg_is_in_recovery(), pg_notification_queue_usage()") {
 			return nil
 		}
@@ -320,7 +327,7 @@ func TestSession_DetectsDemotion(t *testing.T) {
 		s := l.State()
 		return s.Reconnects > 0 || errors.Is(s.Err, errRecovery)
 	})
-	w.setHooks(nil, nil)
+	proxy.setHooks(nil, nil)
 	ensure(t, l, "a")
 }
 
@@ -348,19 +355,19 @@ func TestSession_TooManyConnections(t *testing.T) {
 	testenv.Eventually(t, "the first session", func() bool { _, err := l.Ensure(t.Context(), "a"); return err == nil })
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)
-	var all []*pgx.Conn
+	var otherConns []*pgx.Conn
 	testenv.Eventually(t, "all connections to be taken", func() bool {
 		conn, err := pgx.Connect(t.Context(), url)
 		if err == nil {
-			all = append(all, conn)
+			otherConns = append(otherConns, conn)
 		}
 		killListeners(t, db)
-		return len(all) == 4
+		return len(otherConns) == 4 // db holds the fifth connection
 	})
 	testenv.Eventually(t, "the connect error", func() bool {
 		return len(logs.Lines("53300")) > 0 || strings.Contains(fmt.Sprint(l.State().Err), "53300")
 	})
-	for _, conn := range all {
+	for _, conn := range otherConns {
 		require.NoError(t, conn.Close(t.Context()))
 	}
 	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })

@@ -45,8 +45,8 @@ func (s *sendTimes) forEachInterval(check func(gap time.Duration, at time.Time))
 	}
 }
 
-// With a separate timer and write per heartbeat, 100,000 idle subscriptions used 20% of
-// a CPU.
+// The calls on one connection must send their heartbeats together. With a separate timer
+// and write per heartbeat, 100,000 idle subscriptions used 20% of a CPU.
 func TestHeartbeat_BatchedPerConnection(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -86,7 +86,7 @@ func TestStreamWriter_NoTimerForDistantDeadline(t *testing.T) {
 	require.Nil(t, w.timer)
 }
 
-// Calls start, end and receive frames at random. None may be silent for more than a
+// Calls start, end and receive frames at random. No call may be silent for more than a
 // heartbeat interval.
 func TestHeartbeat_NeverLate(t *testing.T) {
 	t.Parallel()
@@ -94,37 +94,37 @@ func TestHeartbeat_NeverLate(t *testing.T) {
 		fx := newFixture(t, nil)
 		interval := fx.server.cfg.Heartbeat
 		connections := []*grpcsend.Conn{newConn(), newConn(), newConn()}
-		type running struct {
+		type activeCall struct {
 			call *fakeCall
 			sent *sendTimes
 		}
-		var all []running
-		end := func(i int) {
-			r := all[i]
+		var calls []activeCall
+		checkAndCancel := func(i int) {
+			r := calls[i]
 			r.sent.forEachInterval(func(gap time.Duration, _ time.Time) {
 				require.LessOrEqual(t, gap, interval)
 			})
 			r.call.cancel()
 			synctest.Wait()
-			all[i] = all[len(all)-1]
-			all = all[:len(all)-1]
+			calls[i] = calls[len(calls)-1]
+			calls = calls[:len(calls)-1]
 		}
 		for range 2000 {
 			time.Sleep(rand.N(interval / 10))
 			switch s := (backlog.StreamName{Channel: "any", Scope: fmt.Sprint(rand.N(10))}); rand.N(4) {
 			case 0:
 				call := fx.subscribe(s, connections[rand.N(len(connections))])
-				all = append(all, running{call, recordSends(call)})
+				calls = append(calls, activeCall{call, recordSends(call)})
 			case 1:
-				if len(all) > 0 {
-					end(rand.N(len(all)))
+				if len(calls) > 0 {
+					checkAndCancel(rand.N(len(calls)))
 				}
 			default:
 				fx.publish(s, 1)
 			}
 		}
-		for len(all) > 0 {
-			end(0)
+		for len(calls) > 0 {
+			checkAndCancel(0)
 		}
 	})
 }
@@ -186,8 +186,8 @@ func TestWriteTimeout_EndsStalledCall(t *testing.T) {
 	})
 }
 
-// The large frame was fetched from the hub but never sent, so it must not count toward
-// the position.
+// Frame 2 is too large to send while frame 1 is unread. The writer has already fetched
+// frame 2 from the hub, but the position in the timeout error must not include it.
 func TestWriteTimeout_PositionExcludesPendingFrame(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -278,8 +278,8 @@ func TestWriteTimeout_NotExtendedByMaxAge(t *testing.T) {
 	})
 }
 
-// A read and the write timeout are handled in the same flush. The read must prevent the
-// timeout.
+// The client reads just before the deadline, but the next flush runs only after the timer
+// has fired. The flush must notice the read and keep the call open.
 func TestWriteTimeout_ReadJustBeforeDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -316,35 +316,35 @@ func TestMaxAge_SendsClosing(t *testing.T) {
 	})
 }
 
-// Clients could not resubscribe while the listener is down, so calls close only after it
-// reconnects.
+// Clients cannot resubscribe while the listener is down, so calls that reach MaxStreamAge
+// stay open until the listener reconnects.
 func TestMaxAge_PostponedWhileListenerIsDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const age = time.Minute
 		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
 		s := backlog.StreamName{Channel: "age"}
-		active := fx.subscribe(s, newConn())
-		active.readAll()
+		subscribedCall := fx.subscribe(s, newConn())
+		subscribedCall.readAll()
 		fx.disconnect()
-		waiting := fx.subscribe(s, newConn())
+		pendingCall := fx.subscribe(s, newConn())
 		for range 20 {
 			time.Sleep(age / 2)
-			active.readAll()
+			subscribedCall.readAll()
 		}
-		active.requireRunning()
-		waiting.requireRunning()
-		waiting.readAll()
-		require.Empty(t, waiting.responses)
+		subscribedCall.requireRunning()
+		pendingCall.requireRunning()
+		pendingCall.readAll()
+		require.Empty(t, pendingCall.responses)
 		fx.listen(2)
-		reconnected := time.Now()
-		for _, call := range []*fakeCall{active, waiting} {
+		reconnectedAt := time.Now()
+		for _, call := range []*fakeCall{subscribedCall, pendingCall} {
 			rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
-			require.LessOrEqual(t, time.Since(reconnected), time.Second+age/10)
+			require.LessOrEqual(t, time.Since(reconnectedAt), time.Second+age/10)
 			call.readAll()
 			call.requireClosing(0, rpcErr.retryIn)
 		}
-		require.NotNil(t, waiting.responses[0].GetSubscribed())
+		require.NotNil(t, pendingCall.responses[0].GetSubscribed())
 	})
 }
 
@@ -378,13 +378,13 @@ func TestStreamWriter_TimerFiresDuringBatch(t *testing.T) {
 		for _, call := range calls {
 			call.readAll()
 		}
-		slow := sync.OnceFunc(func() { time.Sleep(time.Second) })
+		sleepOnce := sync.OnceFunc(func() { time.Sleep(time.Second) })
 		for _, call := range calls {
-			call.stream.setSendHook(slow) // delays whichever call is flushed first
+			call.stream.setSendHook(sleepOnce) // delays whichever call is flushed first
 		}
-		close(fx.server.closing)
+		close(fx.server.closing) // start a drain, which closes each call after a random delay
 		synctest.Wait()
-		fx.publish(name, 1) // before the drain jitter has passed
+		fx.publish(name, 1) // starts a flush before that delay has passed
 		start := time.Now()
 		for _, call := range calls {
 			rpcErr := requireRPCError(t, call.wait(), "DRAINING")

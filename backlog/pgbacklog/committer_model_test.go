@@ -16,6 +16,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// invalidPayload makes modelDatabase roll back the transaction with a data error.
+const invalidPayload = "poison"
+
 // modelDatabase simulates a database that randomly reports busy streams, rolls back, or
 // loses the connection before or after a commit.
 type modelDatabase struct {
@@ -49,7 +52,7 @@ func (m *modelDatabase) runTx(_ context.Context, mode string, dequeue func() ([]
 		return nil, errDiskFull
 	}
 	for _, it := range items {
-		if string(it.publication.Payload) == "poison" {
+		if string(it.publication.Payload) == invalidPayload {
 			return nil, errInvalidData
 		}
 	}
@@ -79,7 +82,7 @@ func (m *modelDatabase) addInFlight(items []*item, n int) {
 	}
 	for scope := range scopes {
 		m.inFlight[scope] += n
-		assert.LessOrEqual(m.t, m.inFlight[scope], 1, scope)
+		assert.LessOrEqual(m.t, m.inFlight[scope], 1, "concurrent transactions on stream %s", scope)
 	}
 }
 
@@ -127,7 +130,8 @@ type modelOutcome struct {
 	isOperation bool // operations report no position
 }
 
-// submitOperation queues p as an operation in its stream's lane.
+// submitOperation submits p as an operation (a write that needs its own transaction). The
+// operation goes directly to the stream's own queue, called a lane.
 func submitOperation(ctx context.Context, c *committer, p backlog.Publication, done func(backlog.Outcome, error)) {
 	it := newItem(p, done)
 	it.op = &operation{retryable: p.IdempotencyKey != ""}
@@ -150,7 +154,7 @@ func runModel(t *testing.T, seed uint64) {
 	const publications = 500
 	outcomes := make(map[string]modelOutcome)
 	var mu sync.Mutex // guards outcomes
-	order := make(map[string][]string)
+	submittedByScope := make(map[string][]string)
 	for i := range publications {
 		p := backlog.Publication{
 			Stream:  backlog.StreamName{Channel: "c", Scope: fmt.Sprint("s", m.randomInt(6))},
@@ -159,7 +163,7 @@ func runModel(t *testing.T, seed uint64) {
 		payload := string(p.Payload)
 		switch {
 		case m.oneIn(60):
-			p.Payload = []byte("poison")
+			p.Payload = []byte(invalidPayload)
 		case m.oneIn(2):
 			p.IdempotencyKey = payload
 		}
@@ -167,7 +171,7 @@ func runModel(t *testing.T, seed uint64) {
 		if m.oneIn(4) {
 			ctx, cancel = context.WithTimeout(ctx, time.Duration(m.randomInt(100))*time.Millisecond)
 		}
-		order[p.Stream.Scope] = append(order[p.Stream.Scope], payload)
+		submittedByScope[p.Stream.Scope] = append(submittedByScope[p.Stream.Scope], payload)
 		send := c.submit
 		isOperation := m.oneIn(8)
 		if isOperation {
@@ -180,7 +184,7 @@ func runModel(t *testing.T, seed uint64) {
 			mu.Lock()
 			defer mu.Unlock()
 			_, duplicate := outcomes[payload]
-			assert.False(t, duplicate)
+			assert.False(t, duplicate, "publication %s completed twice", payload)
 			outcomes[payload] = modelOutcome{o, err, isOperation}
 		})
 		if m.oneIn(3) {
@@ -190,11 +194,12 @@ func runModel(t *testing.T, seed uint64) {
 	time.Sleep(2 * time.Minute) // longer than any retry
 	mu.Lock()
 	defer mu.Unlock()
-	// A canceled caller's transaction may write after the callback, so lock here too.
+	// A canceled publication's transaction may still write to m.stored after its callback has
+	// run, so reading m.stored requires m.mu.
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	assert.Len(t, outcomes, publications)
-	for scope, submitted := range order {
+	for scope, submitted := range submittedByScope {
 		checkModelStream(t, scope, submitted, m.stored[scope], outcomes)
 	}
 }
@@ -204,9 +209,9 @@ func checkModelStream(t *testing.T, scope string, submitted, stored []string, ou
 	last := ""
 	for i, payload := range stored {
 		_, duplicate := sequenceOf[payload]
-		assert.False(t, duplicate, payload)
+		assert.False(t, duplicate, "payload %s is stored twice", payload)
 		sequenceOf[payload] = uint64(i + 1)
-		assert.GreaterOrEqual(t, payload, last)
+		assert.GreaterOrEqual(t, payload, last, "payloads are stored out of order")
 		last = payload
 	}
 	for _, payload := range submitted {

@@ -19,21 +19,22 @@ type lane struct {
 	queue
 	stream backlog.StreamName
 	usage  commitqueue.Size
-	// unlocked is true if the lane's latest transaction acquired the stream's lock.
-	unlocked bool
+	// lockAcquired is true if the lane's latest transaction acquired the stream's lock.
+	lockAcquired bool
 }
 
-// finishBatchLocked finishes the in-flight batch. It moves the streams of the requeued
-// items to lanes and schedules the parked lanes.
-func (c *committer) finishBatchLocked(items []*item) {
+// finishBatchLocked marks the shared queue's in-flight batch as finished. It opens a lane
+// for the stream of each requeued item, and schedules the lanes that were waiting for the
+// batch.
+func (c *committer) finishBatchLocked(requeued []*item) {
 	parked := c.parkedLanesLocked()
 	c.inFlight = nil
-	for _, it := range items {
+	for _, it := range requeued {
 		if name := it.publication.Stream; it.Waiting() && c.lanes[name] == nil {
 			c.openLaneLocked(name)
 		}
 	}
-	if len(items) > 0 || len(parked) > 0 {
+	if len(requeued) > 0 || len(parked) > 0 {
 		c.moveItemsToLanesLocked()
 	}
 	for _, l := range parked {
@@ -75,7 +76,8 @@ func (c *committer) moveItemsToLanesLocked() {
 	}
 }
 
-// appendToLaneLocked appends an item to a lane if the lane limits allow it.
+// appendToLaneLocked appends an item to a lane if the lane limits allow it. One lane may
+// use a quarter of the committer's queue capacity, and all lanes together may use half.
 func (c *committer) appendToLaneLocked(it *item, l *lane) error {
 	if !l.usage.Fits(it.Size(), c.cfg.queueShare(4)) || !c.inLanes.Fits(it.Size(), c.cfg.queueShare(2)) {
 		return backlog.ErrPublishQueueFull
@@ -99,8 +101,9 @@ func (c *committer) unassignLaneLocked(it *item) {
 	it.lane = nil
 }
 
-// closeLaneLocked moves a lane's items to the front of the shared queue. They have
-// waited longest, and the shared queue has no other items of their stream.
+// closeLaneLocked deletes a lane and returns its items to the shared queue. The items go
+// to the front because they have waited longest. This keeps the stream in order, because
+// the shared queue has no other items of that stream.
 func (c *committer) closeLaneLocked(l *lane) {
 	delete(c.lanes, l.stream)
 	for it := l.waiting.Back(); it != nil; it = l.waiting.Back() {
@@ -110,20 +113,21 @@ func (c *committer) closeLaneLocked(l *lane) {
 	c.items.Wake()
 }
 
-// scheduleLaneLocked schedules a lane, round-robin.
+// scheduleLaneLocked puts a lane at the back of the ready list and wakes a worker.
 func (c *committer) scheduleLaneLocked(l *lane) {
 	c.ready = append(c.ready, l)
 	c.laneWork.Signal()
 }
 
-// runLanes is a lane worker. It runs one transaction per scheduled lane until stop.
+// runLanes is a lane worker. It runs one transaction per scheduled lane until the
+// committer stops.
 func (c *committer) runLanes(ctx context.Context) {
 	for l := c.nextLane(); l != nil; l = c.nextLane() {
 		c.commitLane(ctx, l)
 	}
 }
 
-// nextLane waits for a ready lane. It returns nil after stop.
+// nextLane waits for a ready lane. It returns nil once the committer has stopped.
 func (c *committer) nextLane() *lane {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -153,21 +157,26 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 	var completed completions
 	c.mu.Lock()
 	retry := c.applyResultsLocked(&completed, &l.queue, batch, results, outcome, err)
-	if other := otherLockedStream(err, l.stream); other != nil && len(retry) == 1 {
-		c.moveOperationLocked(&completed, retry[0], *other)
-		retry, outcome = nil, txCommitted // this lane's own lock was acquired
+	if lockedStream := otherLockedStream(err, l.stream); lockedStream != nil && len(retry) == 1 {
+		// An atomic batch is blocked by a lock on another of its streams, so move the batch to
+		// that stream's lane. This lane's stream did not cause the failure, so count the attempt
+		// as a success for this lane.
+		c.moveOperationLocked(&completed, retry[0], *lockedStream)
+		retry, outcome = nil, txCommitted
 		l.recordOutcome(outcome, 0)
 	}
 	switch {
 	case outcome == txCommitted && len(batch) > 0:
-		l.unlocked = true
+		l.lockAcquired = true
 		delete(c.lockedUntil, l.stream)
 	case isStreamLockTimeout(err):
-		l.unlocked = false
+		l.lockAcquired = false
 		c.recordContentionLocked(l.stream, time.Now())
 	}
 	l.waiting.PushFront(retry...)
-	c.expireLocked(&completed, &l.queue, time.Now()) // dequeue is not reached while there is no connection
+	// Overdue items normally expire in dequeueWithDeadlines. Expire them here too, because
+	// runTx does not call that function if it cannot get a connection.
+	c.expireLocked(&completed, &l.queue, time.Now())
 	c.mu.Unlock()
 	// Deliver results before the shared queue can commit later items, so that the
 	// stream's callbacks run in order.
@@ -178,6 +187,8 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 	first := l.waiting.Front()
 	switch {
 	case first == nil, len(retry) == 0 && outcome == txCommitted && !first.Unresolved && l.limit == 0 && !l.hasOperation():
+		// The lane is empty, or its transaction committed and the remaining items are ordinary
+		// publishes that the shared queue can handle.
 		c.closeLaneLocked(l)
 	default:
 		c.scheduleLaneAfterLocked(l, l.backoff(time.Since(start)))

@@ -121,7 +121,7 @@ func (c *committer) knownLockedStream(op *operation) (backlog.StreamName, bool) 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range op.streams {
-		if l := c.lanes[s]; l != nil && !l.unlocked || now.Before(c.lockedUntil[s]) {
+		if l := c.lanes[s]; l != nil && !l.lockAcquired || now.Before(c.lockedUntil[s]) {
 			return s, true
 		}
 	}

@@ -101,8 +101,8 @@ func TestOpen_MissingSchemaOrDatabase(t *testing.T) {
 	execute(t, u, "create schema fanfare")
 	requireErrorContains(t, openError(t, Config{URL: u}), `"fanfare" is not migrated`)
 
-	missing := strings.Replace(u, "fanfare_test_", "not_there_", 1)
-	for _, err := range []error{openError(t, Config{URL: missing}), Migrate(t.Context(), missing, "", discardLogger)} {
+	missingDBURL := strings.Replace(u, "fanfare_test_", "not_there_", 1)
+	for _, err := range []error{openError(t, Config{URL: missingDBURL}), Migrate(t.Context(), missingDBURL, "", discardLogger)} {
 		requireErrorContains(t, err, "not_there_", "does not exist", "CREATE DATABASE")
 	}
 }
@@ -134,13 +134,13 @@ func TestOpen_ConnectionLost(t *testing.T) {
 			// The remaining cases need the schema.
 			require.NoError(t, migrate())
 		}
-		for _, end := range []func(){proxy.Cut, proxy.Reset} {
+		for _, disconnect := range []func(){proxy.Cut, proxy.Reset} {
 			held := proxy.HoldReply(tt.trigger)
 			done := make(chan error, 1)
 			go func() { done <- tt.start() }()
 			select {
 			case <-held:
-				end()
+				disconnect()
 			case err := <-done:
 				t.Fatalf("%q was never sent: %v", tt.trigger, err)
 			case <-time.After(testenv.Timeout):
@@ -154,7 +154,7 @@ func TestOpen_ConnectionLost(t *testing.T) {
 
 func TestOpen_AuthenticationFailure(t *testing.T) {
 	t.Parallel()
-	// Readable by the server's user, unlike t.TempDir.
+	// PostgreSQL may run as a different OS user, which could not read a t.TempDir.
 	dir, err := os.MkdirTemp("", "fanfare-hba-")
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
@@ -165,8 +165,8 @@ func TestOpen_AuthenticationFailure(t *testing.T) {
 	u := server.NewDatabase(t)
 	execute(t, u, "create role alice login password 'right'; create role locked_out login")
 	for _, user := range []string{"alice", "locked_out"} {
-		wrong := withUser(t, u, user, "s3cret")
-		for _, err := range []error{openError(t, Config{URL: wrong}), Migrate(t.Context(), wrong, "", discardLogger)} {
+		wrongPasswordURL := withUser(t, u, user, "s3cret")
+		for _, err := range []error{openError(t, Config{URL: wrongPasswordURL}), Migrate(t.Context(), wrongPasswordURL, "", discardLogger)} {
 			requireErrorContains(t, err, "authentication failed", user, "pg_hba.conf")
 			require.NotContains(t, err.Error(), "s3cret")
 		}
@@ -195,7 +195,7 @@ func TestOpen_RejectsReadOnly(t *testing.T) {
 }
 
 func TestServerInfo_Validate(t *testing.T) {
-	good := serverInfo{version: 150018, release: "15.18", encoding: "UTF8"}
+	validInfo := serverInfo{version: 150018, release: "15.18", encoding: "UTF8"}
 	for _, tt := range []struct {
 		change  func(*serverInfo)
 		err     string // "" if accepted
@@ -213,7 +213,7 @@ func TestServerInfo_Validate(t *testing.T) {
 		{func(s *serverInfo) { s.recovery = true }, "in recovery", ""},
 		{func(s *serverInfo) { s.readOnly = true }, "read-only", ""},
 	} {
-		s := good
+		s := validInfo
 		tt.change(&s)
 		var log testenv.Logs
 		err := s.validate(log.Logger())
@@ -227,7 +227,8 @@ func TestServerInfo_Validate(t *testing.T) {
 	}
 }
 
-// Following the errors' advice must give a non-owner role everything that it needs.
+// Open's errors name the missing privileges. Granting those privileges must be enough for
+// a role that does not own the schema to use the store.
 func TestOpen_MissingPrivileges(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
@@ -235,16 +236,16 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 	role := query[string](t, u, "select current_database() || '_role'")
 	execute(t, u, "create role "+role+" login password 'x'")
 	t.Cleanup(func() { execute(t, u, "drop owned by "+role+"; drop role "+role) })
-	limited := Config{URL: withUser(t, u, role, "x")}
+	roleConfig := Config{URL: withUser(t, u, role, "x")}
 
-	requireErrorContains(t, openError(t, limited), role, "usage of the schema", "GRANT USAGE ON SCHEMA")
+	requireErrorContains(t, openError(t, roleConfig), role, "usage of the schema", "GRANT USAGE ON SCHEMA")
 	execute(t, u, "grant usage on schema fanfare to "+role)
-	requireErrorContains(t, openError(t, limited), "select on fanfare_version")
+	requireErrorContains(t, openError(t, roleConfig), "select on fanfare_version")
 	execute(t, u, "grant select on all tables in schema fanfare to "+role)
-	requireErrorContains(t, openError(t, limited), "delete on channel_frames", "update on streams", "execute on _publish", "execute on _origin", "GRANT EXECUTE ON ALL FUNCTIONS")
+	requireErrorContains(t, openError(t, roleConfig), "delete on channel_frames", "update on streams", "execute on _publish", "execute on _origin", "GRANT EXECUTE ON ALL FUNCTIONS")
 	execute(t, u, "grant select, insert, update, delete on all tables in schema fanfare to "+role+"; grant execute on all functions in schema fanfare to "+role)
 
-	s := openStoreOn(t, limited)
+	s := openStoreOn(t, roleConfig)
 	s.runTaskQueries(t)
 	stream := backlog.StreamName{Channel: "privileges"}
 	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream})
@@ -261,8 +262,8 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 		+ (select count(*) from fanfare.channel_frames) + (select count(*) from fanfare.idempotency_keys)`)
 	require.Zero(t, n)
 	// An up-to-date schema needs no DDL privileges.
-	require.NoError(t, Migrate(t.Context(), limited.URL, "", discardLogger))
-	err = Migrate(t.Context(), limited.URL, "another", discardLogger)
+	require.NoError(t, Migrate(t.Context(), roleConfig.URL, "", discardLogger))
+	err = Migrate(t.Context(), roleConfig.URL, "another", discardLogger)
 	requireErrorContains(t, err, "CREATE SCHEMA", "AUTHORIZATION")
 }
 
@@ -270,20 +271,21 @@ func TestOpen_SchemaVersions(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
-	set := func(version, oldest int) {
+	setVersions := func(version, oldest int) {
 		execute(t, u, fmt.Sprintf(`create or replace view fanfare.fanfare_version as
 			select %d as version, %d as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions`, version, oldest))
 	}
-	set(schemaVersion+7, schemaVersion+1)
+	setVersions(schemaVersion+7, schemaVersion+1)
 	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger)} {
 		requireErrorContains(t, err, fmt.Sprint("has version ", schemaVersion+7), fmt.Sprint("this binary was built for version ", schemaVersion))
 	}
-	set(schemaVersion+7, schemaVersion) // an additive change: replicas can be upgraded one by one
+	setVersions(schemaVersion+7, schemaVersion) // an additive change: replicas can be upgraded one by one
 	openStoreOn(t, Config{URL: u})
 	migrate(t, u, "")
 }
 
-// Pre-release builds created different schemas that all claim version 1.
+// Open must check that the schema's objects exist. The version number is not enough,
+// because pre-release builds created different schemas that all have version 1.
 func TestOpen_MissingSchemaObjects(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct {
@@ -319,8 +321,8 @@ func TestStore_MaxFrameBytes(t *testing.T) {
 		assert.NoError(t, err)
 		p.Payload = append(p.Payload, 0)
 		_, err = backlog.Publish(t.Context(), s, p)
-		var rejected *backlog.LimitError
-		require.ErrorAs(t, err, &rejected)
+		var limitErr *backlog.LimitError
+		require.ErrorAs(t, err, &limitErr)
 	}
 }
 
@@ -371,12 +373,12 @@ func TestStore_WithoutPreparedStatements(t *testing.T) {
 
 func testWithoutPreparedStatements(t *testing.T, mode string) {
 	url := newSchema(t)
-	external := pgtest.Dial(t, url)
+	appConn := pgtest.Dial(t, url)
 	s := startStore(t, url+"&bytea_output=escape&datestyle=German&default_query_exec_mode="+mode)
 	head := mustPublish(t, s, keyed(publication("s", "1"), "k")).Position
 	publishWithoutPreparedStatements(t, s, url)
-	lockStreams(t, external, "s", "new")
-	calls := runConcurrently(3, func(i int) error {
+	lockStreams(t, appConn, "s", "new")
+	errs := runConcurrently(3, func(i int) error {
 		switch i {
 		case 0:
 			return publishBatch(context.Background(), s, "2", "a", "new", "s")
@@ -386,13 +388,13 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 			return s.SetPolicy(context.Background(), backlog.Policy{Channel: "c", Backlog: new(uint64(10))})
 		}
 	})
-	frame := submit(t.Context(), s, publication("s", "2"))
+	pendingPublish := submit(t.Context(), s, publication("s", "2"))
 	awaitLaneItems(t, s, 3)
 	requireReadsWork(t, s, head)
-	pgtest.Exec(t, external, "commit")
-	frame.requireSuccess(t)
-	for range cap(calls) {
-		assert.NoError(t, <-calls)
+	pgtest.Exec(t, appConn, "commit")
+	pendingPublish.requireSuccess(t)
+	for range cap(errs) {
+		assert.NoError(t, <-errs)
 	}
 	sessions := s.publishPool.AcquireAllIdle(t.Context())
 	assert.NotEmpty(t, sessions)
@@ -405,7 +407,7 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 	assert.NoError(t, s.Notify(t.Context(), "fanfare_probe", "x"))
 	assert.NoError(t, s.janitor.sweep(t.Context()))
 	for scope, want := range map[string]int{"s": 4, "a": 1} {
-		assert.Equal(t, want, len(storedPayloads(t, external, scope)), scope)
+		assert.Equal(t, want, len(storedPayloads(t, appConn, scope)), scope)
 	}
 }
 
@@ -433,6 +435,7 @@ func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
 		assert.NoError(t, err)
 	}
 	mustPublish(t, s, ephemeral(publication("mixed", "marker")))
+	// Each string is "PAYLOAD SEQUENCE". A leading ~ marks an ephemeral frame.
 	requireAnnounced(t, conn, "1 1", "~x 1", "~x 1", "2 2", "~y 2", "3 3", "~y 3", "~marker 3")
 }
 
@@ -443,12 +446,12 @@ func TestStore_TooManyConnections(t *testing.T) {
 	url := migrateDefaultSchema(t, server.NewDatabase(t))
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("s", "0"))
-	var others []*pgx.Conn
+	var otherConns []*pgx.Conn
 	closeAll := func() {
-		for _, conn := range others {
+		for _, conn := range otherConns {
 			_ = conn.Close(context.Background())
 		}
-		others = nil
+		otherConns = nil
 	}
 	defer closeAll()
 	exhaustConnections := func() {
@@ -457,7 +460,7 @@ func TestStore_TooManyConnections(t *testing.T) {
 			if err != nil {
 				return
 			}
-			others = append(others, conn)
+			otherConns = append(otherConns, conn)
 		}
 	}
 	var err error

@@ -13,12 +13,13 @@ import (
 )
 
 func TestHandler_ServesModule(t *testing.T) {
-	want, err := os.ReadFile("fanfare.js")
+	source, err := os.ReadFile("fanfare.js")
 	require.NoError(t, err)
 	response := serve(http.MethodGet, "")
 	require.Equal(t, http.StatusOK, response.Code)
 	require.Equal(t, "text/javascript; charset=utf-8", response.Header().Get("Content-Type"))
-	require.Equal(t, strings.Replace(string(want), "moduleURL = undefined", "moduleURL = import.meta.url", 1), response.Body.String())
+	// The handler sets moduleURL so that the module can derive the server's address.
+	require.Equal(t, strings.Replace(string(source), "moduleURL = undefined", "moduleURL = import.meta.url", 1), response.Body.String())
 }
 
 func TestHandler_RevalidatesByETag(t *testing.T) {

@@ -35,10 +35,11 @@ const (
 type thirdPartyClient struct {
 	// command runs the snippet from standard input. If it is empty, the snippet runs in Chromium.
 	command []string
-	// scripts are the files that an HTML snippet needs. Other snippets are bundled.
+	// scripts lists the JavaScript files that an HTML snippet needs. If it is nil, a browser
+	// snippet is treated as JavaScript and bundled with esbuild.
 	scripts []string
-	// payload is the format string for a frame's payload. Default: "%s".
-	payload string
+	// payloadFormat is the format string for a frame's payload. Default: "%s".
+	payloadFormat string
 	// closesItself is true if the client stops on fanfare.closed rather than on status 204.
 	closesItself bool
 }
@@ -52,11 +53,11 @@ func TestThirdPartyClients(t *testing.T) {
 		"eventsource for Node.js": {command: []string{"node", "--input-type=module"}},
 		"event-source-polyfill":   {},
 		"fetch-event-source":      {closesItself: true},
-		"htmx 4":                  {scripts: []string{"htmx.org/dist/htmx.js", "htmx.org/dist/ext/hx-sse.js"}, payload: "<p>%s\r\n</p>", closesItself: true},
-		"htmx 2":                  {scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}, payload: "<p>%s\r\n</p>", closesItself: true},
+		"htmx 4":                  {scripts: []string{"htmx.org/dist/htmx.js", "htmx.org/dist/ext/hx-sse.js"}, payloadFormat: "<p>%s\r\n</p>", closesItself: true},
+		"htmx 2":                  {scripts: []string{"htmx2/dist/htmx.js", "htmx-ext-sse/sse.js"}, payloadFormat: "<p>%s\r\n</p>", closesItself: true},
 		"Turbo": {
-			scripts: []string{"@hotwired/turbo/dist/turbo.es2017-umd.js"},
-			payload: "<turbo-stream action=append target=news><template><p>%s\r\n</p></template></turbo-stream>",
+			scripts:       []string{"@hotwired/turbo/dist/turbo.es2017-umd.js"},
+			payloadFormat: "<turbo-stream action=append target=news><template><p>%s\r\n</p></template></turbo-stream>",
 		},
 		"httpx-sse": {command: []string{"bin/python", "-"}},
 	}
@@ -75,24 +76,26 @@ func clientsDir() string { return os.Getenv("FANFARE_TEST_SSE_CLIENTS") }
 
 func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	f := newFixture(t, func(o *options) { o.events.Heartbeat = 50 * time.Millisecond })
-	stream := &interruptedStream{fixture: f, payload: cmp.Or(c.payload, "%s")}
+	stream := &interruptedStream{fixture: f, payloadFormat: cmp.Or(c.payloadFormat, "%s")}
 	f.mux.Handle(newsPath, stream)
-	// With from=live, a client that forgets its initial position loses frames.
+	// Subscribe with from=live to check that the client resumes from the position in its
+	// first response. A client that does not would miss the frames published while it is
+	// disconnected.
 	snippet = strings.NewReplacer("http://127.0.0.1:7480", f.url, newsPath, newsPath+"?from=live").Replace(snippet)
-	requests := int64(len(interruptions) + 1)
+	wantRequests := int64(len(interruptions) + 1)
 	if !c.closesItself {
-		requests++
+		wantRequests++ // the client reconnects once more and gets status 204
 	}
 	if c.command != nil {
 		require.Equal(t, newsText, runWithInput(t, snippet, c.command...))
 	} else {
 		page := c.open(t, f, snippet)
 		page.Wait("the last frame", `news.textContent.includes("four")`, "news.textContent")
-		testenv.Eventually(t, "the last request", func() bool { return stream.requests.Load() >= requests })
+		testenv.Eventually(t, "the last request", func() bool { return stream.requests.Load() >= wantRequests })
 		time.Sleep(3 * time.Second) // longer than any client's reconnect delay
 		require.Equal(t, newsText, browsertest.Eval[string](page, "news.textContent"))
 	}
-	require.Equal(t, requests, stream.requests.Load())
+	require.Equal(t, wantRequests, stream.requests.Load())
 }
 
 func (c thirdPartyClient) open(t *testing.T, f *fixture, snippet string) *browsertest.Page {
@@ -122,24 +125,24 @@ func runWithInput(t *testing.T, input string, command ...string) string {
 
 // interruptions lists where successive responses end.
 var interruptions = []struct {
-	// before is the text at which the response is cut off.
-	before string
+	// cutBefore is the text at which the response is cut off.
+	cutBefore string
 	// clean ends the response properly instead of breaking the connection.
 	clean bool
 }{
-	{before: "event: fanfare.subscribed"},
-	{before: "event: fanfare.caught_up"},
-	{before: "lines"},
-	{before: "event: fanfare.caught_up", clean: true},
-	{before: "event: fanfare.closed"},
+	{cutBefore: "event: fanfare.subscribed"},
+	{cutBefore: "event: fanfare.caught_up"},
+	{cutBefore: "lines"},
+	{cutBefore: "event: fanfare.caught_up", clean: true},
+	{cutBefore: "event: fanfare.closed"},
 }
 
 // interruptedStream serves an event stream with interruptions, and publishes frames while
 // the client is disconnected.
 type interruptedStream struct {
 	*fixture
-	payload  string
-	requests atomic.Int64
+	payloadFormat string
+	requests      atomic.Int64
 }
 
 func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -148,34 +151,37 @@ func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.events.ServeHTTP(w, r)
 		return
 	}
-	writer := &cutWriter{ResponseWriter: w, before: interruptions[n].before}
+	writer := &cutWriter{ResponseWriter: w, cutBefore: interruptions[n].cutBefore}
 	switch n {
-	case 2:
+	case 2: // this response is cut off in the middle of the second frame
 		for _, text := range []string{"one", "two\r\nlines", "three"} {
 			s.send(text, false)
 		}
-	case 4: // the client must not mistake a heartbeat for a frame
+	case 4:
+		// Publish the last frame only after a heartbeat, to check that the client does not
+		// mistake the heartbeat for a frame.
 		writer.onHeartbeat = sync.OnceFunc(func() { s.send("four", true) })
 	}
 	s.events.ServeHTTP(writer, r)
 	_ = http.NewResponseController(w).Flush()
 	if !interruptions[n].clean {
-		// Stall first, because fetch discards unread data when a connection fails.
+		// Give the client time to read the response before the connection breaks, because fetch
+		// discards unread data when a connection fails.
 		time.Sleep(time.Second)
 		panic(http.ErrAbortHandler)
 	}
 }
 
 func (s *interruptedStream) send(text string, seal bool) {
-	frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news", Scope: "sport"}, Payload: fmt.Appendf(nil, s.payload, text), Seal: seal}
+	frame := clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news", Scope: "sport"}, Payload: fmt.Appendf(nil, s.payloadFormat, text), Seal: seal}
 	_, err := s.client.Publish(s.t.Context(), frame)
 	assert.NoError(s.t, err)
 }
 
-// cutWriter fails just before it would write the given text.
+// cutWriter writes a response up to the text cutBefore and then returns an error.
 type cutWriter struct {
 	http.ResponseWriter
-	before      string
+	cutBefore   string
 	onHeartbeat func()
 }
 
@@ -185,7 +191,7 @@ func (w *cutWriter) Write(p []byte) (int, error) {
 	if w.onHeartbeat != nil && bytes.HasPrefix(p, []byte(":")) {
 		w.onHeartbeat()
 	}
-	p, _, cut := bytes.Cut(p, []byte(w.before))
+	p, _, cut := bytes.Cut(p, []byte(w.cutBefore))
 	n, err := w.ResponseWriter.Write(p)
 	if cut {
 		return n, io.ErrClosedPipe

@@ -22,13 +22,15 @@ func heapBytes() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// Clients behind the stream's event cache (the ring) read the backlog in chunks (pages),
-// whose total size MaxReplayBytes must limit. The test is not parallel because it
-// measures the heap.
+// The handler caches each stream's recent events in a ring buffer. Clients that need older
+// events read them from the server in pages, and MaxReplayBytes must limit the total size
+// of those pages. The test is not parallel because it measures the heap.
 func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const clients, size, limit, replays = 32, 128 << 10, 512 << 10, 2
-		const bound int64 = limit + replays*(2*size+1<<10) // an entry holds the payload and its encoding
+		// Each concurrent replay may exceed the limit by one entry. An entry holds the payload,
+		// an encoded copy of the payload and up to 1 KiB of overhead.
+		const bound int64 = limit + replays*(2*size+1<<10)
 		f, u := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, MaxReplays: replays, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour})
 		u.publishPadded(clients+4, size)
 		f.openCaughtUp(streamPath + "?from=live") // leaves only the newest frame in the ring
@@ -41,14 +43,15 @@ func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 			return f.Stats().Slow >= clients/4
 		})
 		require.Less(t, heapBytes()-before, 4*bound)
-		healthy := f.open(fmt.Sprint(streamPath, "?after=1-", clients))
+		healthyClient := f.open(fmt.Sprint(streamPath, "?after=1-", clients))
 		for n := 1; n <= 4; n++ {
-			require.Equal(t, fmt.Sprint("1-", clients+n), healthy.next().id)
+			require.Equal(t, fmt.Sprint("1-", clients+n), healthyClient.next().id)
 		}
 	})
 }
 
-// A stalled write pins a large entry even after the ring has evicted it.
+// A stalled write keeps a large entry in memory even after the ring has evicted the entry.
+// MaxReplayBytes must limit that memory too.
 func TestBudget_BoundsRingEntriesOfStalledClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const clients, size, limit = 6, 90 << 10, 200 << 10
@@ -62,10 +65,10 @@ func TestBudget_BoundsRingEntriesOfStalledClients(t *testing.T) {
 			return f.Stats().Slow >= clients/2
 		})
 		pages := f.Stats().Pages
-		healthy := f.openCaughtUp(streamPath + "?from=live")
+		healthyClient := f.openCaughtUp(streamPath + "?from=live")
 		u.publishPadded(1, size)
-		require.Equal(t, "1-2", healthy.next().id)
-		require.Equal(t, pages, f.Stats().Pages, "the healthy client must stay on the ring")
+		require.Equal(t, "1-2", healthyClient.next().id)
+		require.Equal(t, pages, f.Stats().Pages, "the healthy client must be served from the ring, without page reads")
 	})
 }
 
@@ -73,25 +76,26 @@ func TestBudget_ReleasedOnDisconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
 		u.publishPadded(4, 100<<10)
-		live := f.openCaughtUp(streamPath)
+		liveClient := f.openCaughtUp(streamPath)
 		require.Zero(t, f.idleStats().ReplayBytes)
 
-		replaying := f.open(streamPath) // stalls while receiving a replay page
+		replayClient := f.open(streamPath) // stalls while receiving a replay page
 		require.Positive(t, f.idleStats().ReplayBytes)
-		replaying.disconnect()
+		replayClient.disconnect()
 		require.Zero(t, f.idleStats().ReplayBytes)
 
 		u.publishPadded(1, 100<<10) // the live client stalls while receiving a ring entry
 		synctest.Wait()
 		u.publish(1) // evicts that entry
 		require.Positive(t, f.idleStats().ReplayBytes)
-		live.disconnect()
+		liveClient.disconnect()
 		require.Zero(t, f.idleStats().ReplayBytes)
 	})
 }
 
-// A client that stalls in a heartbeat between two batches must either hold no memory or
-// be evictable. Otherwise it would block other clients until its write timeout.
+// A client can stop reading while the handler writes a heartbeat between two batches of
+// events. That client must either hold no replay memory or be evictable. Otherwise it
+// would block other clients until its write timeout expires.
 func TestBudget_StalledHeartbeat(t *testing.T) {
 	for name, c := range map[string]struct {
 		largeFrames, smallFrames int
@@ -109,7 +113,7 @@ func TestBudget_StalledHeartbeat(t *testing.T) {
 				f.openCaughtUp(streamPath + "?from=live").disconnect() // leaves only the newest frame in the ring
 
 				conn := f.rawGet(streamPath+"?heartbeat=event", "HTTP/1.1")
-				readThrough(t, conn, "xxx")
+				readThrough(t, conn, "xxx")      // the start of the first frame's padding
 				time.Sleep(time.Second)          // a heartbeat becomes due
 				readThrough(t, conn, "\n\n\r\n") // the end of the batch and its HTTP chunk
 				require.Equal(t, c.holdsMemory, f.idleStats().ReplayBytes > 0)

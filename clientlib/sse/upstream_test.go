@@ -34,9 +34,11 @@ type upstream struct {
 	ephemeralCount             int
 	hasEphemeral, listenerDown bool
 	calls                      map[*upstreamCall]bool
-	// held, if not nil, selects the Subscribe requests to delay.
-	held      func(*fanfarev1.SubscribeRequest) bool
-	changed   chan struct{}
+	// shouldHold, if not nil, selects the Subscribe requests to delay.
+	shouldHold func(*fanfarev1.SubscribeRequest) bool
+	// holdChanged is closed and replaced whenever shouldHold changes.
+	holdChanged chan struct{}
+	// lastEpoch is the most recently allocated epoch.
 	lastEpoch uint64
 }
 
@@ -68,9 +70,10 @@ func (c *upstreamCall) signal() {
 	}
 }
 
-// startUpstream serves over in-memory connections until the test ends.
+// startUpstream runs a fake server until the test ends. It returns the server and a client
+// that is connected to it in memory.
 func startUpstream(t testing.TB) (*upstream, *clientlib.Client) {
-	u := &upstream{calls: map[*upstreamCall]bool{}, changed: make(chan struct{})}
+	u := &upstream{calls: map[*upstreamCall]bool{}, holdChanged: make(chan struct{})}
 	listener := bufconn.Listen(256 << 10)
 	server := grpc.NewServer()
 	fanfarev1.RegisterFanfareServiceServer(server, u)
@@ -80,26 +83,27 @@ func startUpstream(t testing.TB) (*upstream, *clientlib.Client) {
 	return u, clienttest.FromConn(t, conn, clientlib.WithBackoff(time.Millisecond, 5*time.Millisecond))
 }
 
-// holdSubscribes delays all new Subscribe requests, or releases them.
-func (u *upstream) holdSubscribes(held bool) {
-	u.holdMatching(func(*fanfarev1.SubscribeRequest) bool { return held })
+// holdSubscribes(true) blocks all new Subscribe requests until holdSubscribes(false) is
+// called.
+func (u *upstream) holdSubscribes(hold bool) {
+	u.holdMatching(func(*fanfarev1.SubscribeRequest) bool { return hold })
 }
 
-func (u *upstream) holdMatching(held func(*fanfarev1.SubscribeRequest) bool) {
+func (u *upstream) holdMatching(shouldHold func(*fanfarev1.SubscribeRequest) bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.held = held
-	close(u.changed)
-	u.changed = make(chan struct{})
+	u.shouldHold = shouldHold
+	close(u.holdChanged)
+	u.holdChanged = make(chan struct{})
 }
 
 func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareService_SubscribeServer) error {
 	u.mu.Lock()
-	for u.held != nil && u.held(r) {
-		changed := u.changed
+	for u.shouldHold != nil && u.shouldHold(r) {
+		holdChanged := u.holdChanged
 		u.mu.Unlock()
 		select {
-		case <-changed:
+		case <-holdChanged:
 		case <-s.Context().Done():
 			return s.Context().Err()
 		}
@@ -171,18 +175,18 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 	head := u.positionAt(u.head())
 	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.trimmedThrough + 1, Ephemeral: u.hasEphemeral}
 	var gap *fanfarev1.Gap
-	from, awaitsReopen := u.trimmedThrough, u.closed
+	afterSequence, awaitsReopen := u.trimmedThrough, u.closed
 	switch start := r.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_Live:
-		from = u.head()
+		afterSequence = u.head()
 	case *fanfarev1.SubscribeRequest_Last:
-		from = max(u.trimmedThrough, u.head()-min(u.head(), start.Last))
+		afterSequence = max(u.trimmedThrough, u.head()-min(u.head(), start.Last))
 	case *fanfarev1.SubscribeRequest_After:
 		var reason fanfarev1.GapReason
 		p := start.After
 		switch {
 		case p.GetEpoch() == 0 && p.GetSequence() == 0 && !u.everClosed && u.trimmedThrough == 0:
-			from, awaitsReopen = 0, false
+			afterSequence, awaitsReopen = 0, false
 		case u.firstEpoch != 0 && p.GetSequence() > u.head():
 			reason = fanfarev1.GapReason_GAP_REASON_AHEAD
 		case u.firstEpoch == 0 || u.positionAt(p.GetSequence()).GetEpoch() != p.GetEpoch():
@@ -190,14 +194,14 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 		case p.GetSequence() < u.trimmedThrough:
 			reason = fanfarev1.GapReason_GAP_REASON_TRIMMED
 		default:
-			from, awaitsReopen = p.GetSequence(), false
+			afterSequence, awaitsReopen = p.GetSequence(), false
 		}
 		subscribed.Resumed, subscribed.ResumeAfter = reason == 0, p
 		if reason != 0 {
 			gap = &fanfarev1.Gap{Reason: reason, Requested: p, Oldest: u.trimmedThrough + 1, Head: head}
 		}
 	}
-	after := u.positionAt(from)
+	after := u.positionAt(afterSequence)
 	if awaitsReopen {
 		after = &fanfarev1.Position{}
 	}
@@ -210,7 +214,7 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 		c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gap}})
 	}
 	if !awaitsReopen {
-		for _, f := range u.frames[from:] {
+		for _, f := range u.frames[afterSequence:] {
 			c.send(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 		}
 		after = head
@@ -259,7 +263,8 @@ func (u *upstream) publishPadded(n, padding int) {
 	}
 }
 
-// publishEphemeral publishes "N after HEAD", where N counts ephemeral frames.
+// publishEphemeral publishes an ephemeral frame with the payload "N after HEAD", where N
+// counts the ephemeral frames and HEAD is the newest position in the stream.
 func (u *upstream) publishEphemeral() {
 	u.mu.Lock()
 	defer u.mu.Unlock()

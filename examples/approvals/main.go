@@ -57,7 +57,7 @@ func run(ctx context.Context, database, binary string, out io.Writer) error {
 	httpAddrs, grpcAddrs := addresses[:3], addresses[3:]
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
-		variables := "FANFARE=http://" + httpAddrs[0]
+		shellAssignments := "FANFARE=http://" + httpAddrs[0]
 		for i, name := range []string{"A", "B", "C"} {
 			replica := &launch.Process{
 				Name: name, Binary: binary, Args: launch.ReplicaArgs(name, httpAddrs[i], grpcAddrs[i]),
@@ -72,9 +72,9 @@ func run(ctx context.Context, database, binary string, out io.Writer) error {
 				return err
 			}
 			group.Go(func() error { return serve(ctx, lis, grpcAddrs[i], &server{name: name, pool: pool}) })
-			variables += fmt.Sprintf(" %s=http://%s", name, lis.Addr())
+			shellAssignments += fmt.Sprintf(" %s=http://%s", name, lis.Addr())
 		}
-		_, err := fmt.Fprintf(out, instructions, variables, httpAddrs[0])
+		_, err := fmt.Fprintf(out, instructions, shellAssignments, httpAddrs[0])
 		return err
 	})
 	return group.Wait()
@@ -92,7 +92,8 @@ const instructions = `Ready. Run these commands in another terminal:
 The console is at http://%s/console/#/tasks. Press Ctrl-C to stop.
 `
 
-// serve connects s to a replica and serves it until ctx is canceled.
+// serve connects the application server s to a replica, and serves HTTP requests on lis
+// until ctx is canceled.
 func serve(ctx context.Context, lis net.Listener, replicaAddr string, s *server) error {
 	defer lis.Close()
 	conn, err := clientlib.Connect([]string{replicaAddr}, grpc.WithTransportCredentials(insecure.NewCredentials()))

@@ -9,7 +9,7 @@ import (
 )
 
 // shopSteps are the statements that the simulated shop repeats. They are ordinary SQL and
-// know nothing about Fanfare. The offsets leave a few orders in each status.
+// do not refer to Fanfare. The OFFSET clauses leave a few orders in each status.
 var shopSteps = []string{
 	`insert into shop.orders (customer, item, cents)
 	 select * from unnest('{Amara,Ben,Chen,Dalia,Emil,Farah,Goran,Hana}'::text[]),
@@ -20,7 +20,8 @@ var shopSteps = []string{
 	`delete from shop.orders where id in (select id from shop.orders where status = 'shipped' order by id desc offset 5)`,
 }
 
-// initialRounds of shopSteps run without pauses, to fill the dashboard.
+// initialRounds is how many times shopSteps runs without pauses at startup, to fill the
+// dashboard.
 const initialRounds = 12
 
 // simulate runs one step per interval until ctx is canceled.

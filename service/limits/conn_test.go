@@ -44,7 +44,7 @@ func TestConnLimiter_EvictsLongestIdle(t *testing.T) {
 			require.False(t, conns[i].closed, "connection %d", i)
 			require.Zero(t, add())
 			require.True(t, conns[i].closed, "connection %d", i)
-			// Late state changes of an evicted connection are ignored.
+			// Touch and Remove must ignore an evicted connection.
 			limiter.Touch(conns[i])
 			limiter.Remove(conns[i])
 			time.Sleep(time.Millisecond)
@@ -69,18 +69,18 @@ func TestConnLimiter_NeverEvictsPinned(t *testing.T) {
 			limiter.Add(conn)
 			return conn
 		}
-		acquire := func(conn net.Conn) func() {
+		mustPin := func(conn net.Conn) func() {
 			t.Helper()
 			release, ok := limiter.Pin(conn)
 			require.True(t, ok)
 			return release
 		}
 		first, second, idle := add(), add(), add()
-		releaseFirst, releaseExtra := acquire(first), acquire(first)
+		releaseFirst, releaseExtra := mustPin(first), mustPin(first)
 		_, ok := limiter.Pin(second)
 		require.False(t, ok, "acquired a pin beyond the limit")
 		releaseExtra()
-		releaseSecond := acquire(second)
+		releaseSecond := mustPin(second)
 
 		for range 20 {
 			limiter.Touch(first)
@@ -105,8 +105,9 @@ func TestConnLimiter_NeverEvictsPinned(t *testing.T) {
 }
 
 func TestConnLimiter_EvictsFromBusiestSource(t *testing.T) {
-	// Each format yields a single source: one IPv4 address (%.0s prints nothing) or one IPv6
-	// /64.
+	// The limiter groups connections by source, which is an IPv4 address or an IPv6 /64
+	// network. All addresses built from one format have the same source. In the IPv4 format,
+	// %.0s discards the argument.
 	for _, format := range []string{"192.0.2.%.0s1", "2001:db8::%s"} {
 		evictions := 0
 		limiter := NewConnLimiter(ConnConfig{MaxConns: 3, OnEvict: func(net.Conn) { evictions++ }})
@@ -127,10 +128,11 @@ func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
 		config := burstConfig
 		config.OnEvict = func(net.Conn) { t.Fatal("a legitimate client was evicted") }
 		limiter := NewConnLimiter(config)
-		for range 3 { // a rolling restart causes several bursts
+		for range 3 { // simulate a rolling restart, which causes several bursts
 			for range 4 * config.MaxConns {
 				conn := &fakeConn{}
 				limiter.Add(conn)
+				// Each client authenticates after 1.5 s, which is within the long grace period.
 				time.AfterFunc(1500*time.Millisecond, func() { limiter.Promote(conn) })
 			}
 			time.Sleep(5 * time.Second)
@@ -160,17 +162,19 @@ func TestConnLimiter_RepeatedFloodsStallOnlyOnce(t *testing.T) {
 	})
 }
 
-func TestConnLimiter_FloodSparesSomeSlowClients(t *testing.T) {
+func TestConnLimiter_SomeSlowClientsSurviveFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limiter := NewConnLimiter(burstConfig)
+		// Simulate an ongoing flood: Add has used up the time that it may spend waiting. Only a
+		// few protected connections, starting with the first, still get the long grace period.
 		limiter.waitBudgetUsed, limiter.lastRefill = burstConfig.LongGrace, time.Now()
-		slow := &fakeConn{}
-		limiter.Add(slow)
+		slowConn := &fakeConn{}
+		limiter.Add(slowConn)
 		flood(limiter)
-		require.False(t, slow.closed, "some slow clients must survive a flood")
+		require.False(t, slowConn.closed, "some slow clients must survive a flood")
 		time.Sleep(burstConfig.LongGrace)
 		limiter.Add(&fakeConn{})
-		require.True(t, slow.closed)
+		require.True(t, slowConn.closed)
 		require.Equal(t, 1, limiter.protectedCount)
 	})
 }

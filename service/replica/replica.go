@@ -1,5 +1,6 @@
-// Package replica assembles a Fanfare server: a store and its bus, the hub, the service
-// and the gRPC server. The fanfare binary, clientlib/failover and the tests all use it.
+// Package replica assembles a Fanfare server from a store, a bus (which reports new
+// frames), a hub (which fans frames out to subscriptions), the service and the gRPC
+// server. The fanfare binary, clientlib/failover and the tests all use this package.
 //
 // Open a [Store], pass it to [Start], and call [Replica.Serve] for each socket. To shut
 // down, call [Replica.Drain] and then [Replica.Stop].
@@ -28,8 +29,9 @@ import (
 const (
 	// defaultReceiveLimit is the default maximum message size of gRPC clients.
 	defaultReceiveLimit = 4 << 20
-	// frameOverhead is the maximum number of bytes that a response adds to a frame's
-	// payload.
+	// frameOverhead is the maximum number of bytes that a response adds to a frame's payload.
+	// It covers the headers, 16 bytes of encoding per header, the content type, the event
+	// type, and 256 bytes for the remaining fields.
 	frameOverhead = backlog.MaxHeaderBytes + backlog.MaxHeaders*16 + 2*backlog.MaxTypeBytes + 256
 )
 
@@ -41,7 +43,7 @@ type Config struct {
 	// Service configures the gRPC service. Start takes the frame size limit and the bus
 	// kind from the store, and disables ephemeral frames in poll mode.
 	Service service.Config
-	// Work configures work subscriptions. Start takes Listen from the store.
+	// Work configures the delivery of tasks to workers. Start sets Work.Listen from the store.
 	Work work.Config
 	// Logger overrides the loggers in Hub, Service and Work. The default is slog.Default().
 	Logger *slog.Logger
@@ -100,7 +102,7 @@ func Start(store *Store, cfg Config) *Replica {
 	return r
 }
 
-// Serve accepts gRPC connections on lis in the background until Drain or Stop closes it.
+// Serve accepts gRPC connections on lis in the background until Drain or Stop closes lis.
 // A replica can serve several listeners. Errors are reported through Failed.
 func (r *Replica) Serve(lis net.Listener) {
 	r.serving.Go(func() {
@@ -110,8 +112,8 @@ func (r *Replica) Serve(lis net.Listener) {
 	})
 }
 
-// Failed delivers the first error of a component or listener. The replica is then
-// unusable, and the caller should call Stop.
+// Failed returns a channel that receives the first error from a component or from Serve.
+// After such an error the replica is unusable, and the caller should call Stop.
 func (r *Replica) Failed() <-chan error { return r.lifecycle.Failed() }
 
 // Drain ends all calls gracefully; see [service.Server.Drain]. If it returns

@@ -1,5 +1,5 @@
--- Functions that only binaries built for schema version 2 use. Delete this file when
--- oldestCompatibleBinary reaches 3.
+-- These functions exist only for binaries built for schema version 2. Delete this file
+-- when oldestCompatibleBinary in check.go reaches 3.
 --
 -- Those binaries do not know status 7 (stream sealed). They get status 3 (expected position
 -- mismatch), which also tells their clients that nothing was stored.
@@ -27,7 +27,8 @@ language sql volatile security definer set search_path from current as $$
     null, null, null, false, 'batch', p_lock_timeout_ms, false, false)
 $$;
 
--- A null previous_head tells the caller to read a stream's results from the last three arrays.
+-- This function returns a null previous_head for every stream, which tells the caller to
+-- read the results from status, fallback_epoch and fallback_sequence.
 create or replace function _batch_frames(p_stream_channel text[], p_stream_scope text[], p_count int[], p_bytes bigint[], p_new_stream_seed uuid[],
   p_stream int[], p_ordinal_in_stream int[], p_id uuid[],
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[], p_lock_timeout_ms int,
@@ -38,8 +39,8 @@ language sql volatile security definer set search_path from current as $$
          _publish(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null, null, 'batch', p_lock_timeout_ms) r
 $$;
 
--- A call of version 2's _publish that is still running when the upgrade commits uses this
--- function. A null status tells that caller to store the frame itself.
+-- Version 2's _publish may still be running when the upgrade commits, and may then call
+-- this function. The null status tells _publish to store the frame itself.
 create or replace function _publish_one(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_ephemeral boolean, p_mode text, p_origin bigint, out status smallint, out epoch bigint, out sequence bigint)
 language sql volatile as $$ select null::smallint, null::bigint, null::bigint $$;

@@ -37,7 +37,7 @@ class Lease:
     # When to send the next request: the result if there is one, otherwise an extension.
     send_at: float
     result: Optional[work.WorkRequest] = None
-    # The unanswered request on the current call, or 0.
+    # The ID of the unanswered request on the current call, or 0.
     request_id: int = 0
     sent_at: float = 0.0
 
@@ -46,7 +46,8 @@ class WorkerBase(abc.ABC):
     """Tracks a worker's leases, handlers and credits across reconnects.
 
     A subclass reports events through the ``_handle`` methods and then calls `_step`, all
-    from one thread. Its reconnect loop calls `_retry_delay`, possibly from another.
+    from one thread. The subclass's reconnect loop calls `_retry_delay`, possibly from
+    another thread.
     """
 
     def __init__(self, client: ClientBase[Any], start: work.WorkStart, concurrency: int, stop_timeout: float) -> None:
@@ -65,11 +66,15 @@ class WorkerBase(abc.ABC):
         self._auth = client._new_auth_state()
         self._backoff = Backoff(*client._backoff)
         self._leases: set[Lease] = set()
-        # A canceled handler has no lease, but occupies its slot until it exits.
+        # The leases whose handlers are still running. A canceled handler counts toward
+        # the concurrency limit until it exits, even after its lease is removed from
+        # _leases.
         self._running: set[Lease] = set()
         self._lease_seconds = 0.0
         self._stopping = False
         self._closed = False
+        # During a stop, when to cancel the remaining handlers, and when to exit
+        # regardless.
         self._cancel_at = math.inf
         self._exit_at = math.inf
         self._failure: Optional[Exception] = None
@@ -81,7 +86,7 @@ class WorkerBase(abc.ABC):
 
     @abc.abstractmethod
     def _start_handler(self, lease: Lease) -> None:
-        """Runs the handler in the background, followed by `_handle_return`."""
+        """Runs the handler in the background and calls `_handle_return` when the handler ends."""
 
     def _cancel_handler(self, lease: Lease) -> None:
         lease.task.canceled.set()
@@ -127,10 +132,12 @@ class WorkerBase(abc.ABC):
     def _handle_result(self, result: work.WorkResult) -> None:
         lease = self._unanswered.pop(result.request_id, None)
         if lease is None or lease.request_id != result.request_id:
-            return  # the handler returned during an extension
+            # This answers a lease extension that became obsolete when the task's result was set.
+            return
         lease.request_id = 0
         if result.error.reason in (pb.ERROR_REASON_TASK_NOT_OPEN, pb.ERROR_REASON_TASK_NOT_FOUND):
-            # This is expected after a resent result or the SQL function complete_task.
+            # The task is already finished. This is expected if the worker sent its result
+            # twice, or if the handler called the SQL function complete_task.
             self._drop(lease)
         elif result.HasField("error"):
             logger.warning("%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
@@ -148,7 +155,7 @@ class WorkerBase(abc.ABC):
         self._running.remove(lease)
         task = lease.task
         if task.canceled.is_set():
-            return  # the handler may have returned without finishing its work
+            return  # report no result, because a canceled handler may not have finished its work
         if error is None:
             _set_result(lease, work.WorkRequest(complete=complete_request(task.id, task.lease_token)))
             return
@@ -247,4 +254,5 @@ def _set_result(lease: Lease, result: work.WorkRequest) -> None:
 
 
 def _release(lease: Lease) -> None:
+    """Schedules a request that gives the task back to the server for another worker to claim."""
     _set_result(lease, work.WorkRequest(fail=fail_request(lease.task.id, lease.task.lease_token, release=True)))

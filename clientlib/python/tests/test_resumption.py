@@ -87,7 +87,7 @@ class ResumptionTest(unittest.TestCase):
         self.assertIsInstance(resumption.handle_end(disconnect_error()), Interrupted)
         self.assertEqual(resumption.next_request().after, position(3))
 
-    def test_resumes_from_start_position_without_frames(self) -> None:
+    def test_resumes_from_start_position_if_no_frame_arrived(self) -> None:
         # Reconnecting with Start.live() would miss the frames published in between.
         resumption = self.subscribed_resumption(Start.live(), after=9)
         resumption.handle_end(disconnect_error())
@@ -126,24 +126,25 @@ class ResumptionTest(unittest.TestCase):
             resumption.handle(frames(3))
 
     def test_suppresses_gap_while_stream_stays_closed(self) -> None:
-        # A subscription waiting for a closed stream to reopen gets a Gap on every
-        # reconnect. Frames were missed only if the stream's head has changed.
+        # While a subscription waits for a closed stream to reopen, the server sends a Gap
+        # on every reconnect. The client must report the Gap only if the stream's head
+        # (its newest position) has changed, because otherwise no frames were missed.
         resumption = self.subscribed_resumption(Start.live(), after=0)
         resumption._move_to(Position(), Position(7, 9))  # the head of the closed stream
-        for head, reported in ((position(9), False), (position(9), False), (position(1, epoch=8), True)):
+        for head, expect_gap in ((position(9), False), (position(9), False), (position(1, epoch=8), True)):
             resumption.handle_end(disconnect_error())
             resumption.next_request()
             zero = pb.Position()
             resumption.handle(pb.SubscribeResponse(subscribed=pb.Subscribed(head=head, oldest=1, resume_after=zero)))
             gap = pb.Gap(reason=pb.GAP_REASON_EPOCH_CHANGED, requested=zero, head=head, resume_after=zero)
             (received,) = resumption.handle(pb.SubscribeResponse(gap=gap))
-            self.assertEqual(received.event is not None, reported)
+            self.assertEqual(received.event is not None, expect_gap)
 
     def test_accepts_epoch_change_with_contiguous_sequence(self) -> None:
         resumption = self.subscribed_resumption()
         resumption.handle(frames(1))
-        other = pb.SubscribeResponse(frames=[pb.Frame(position=position(2, epoch=8), payload=b"2")])
-        self.assertEqual(payloads(resumption.handle(other)), [b"2"])
+        new_epoch_response = pb.SubscribeResponse(frames=[pb.Frame(position=position(2, epoch=8), payload=b"2")])
+        self.assertEqual(payloads(resumption.handle(new_epoch_response)), [b"2"])
         self.assertEqual(resumption.position, Position(8, 2))
 
     def test_drops_duplicates(self) -> None:
@@ -207,10 +208,10 @@ class ResumptionTest(unittest.TestCase):
         resumption.next_request()
         resumption.handle_end(disconnect_error())  # fails before Subscribed
         resumption.next_request()
-        first, missed = resumption.handle(subscribed(1, resumed=True))
+        first, second = resumption.handle(subscribed(1, resumed=True))
         self.assertIsInstance(first.event, Subscribed)
         self.assertEqual(
-            missed.event,
+            second.event,
             Gap(GapReason.EPHEMERAL_MAYBE_MISSED, Position(7, 1), 1, Position(7, 9), Position(7, 1)),
         )
         self.assertEqual(len(resumption.handle(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(1))))), 1)
@@ -262,7 +263,7 @@ class ResumptionTest(unittest.TestCase):
         resumption.handle(pb.SubscribeResponse(closing=pb.Closing(resume_after=position(0), retry_in={"seconds": 2})))
         interrupted = resumption.handle_end(FanfareError(UNAVAILABLE, "", reason="DRAINING", retry_in=9.0))
         assert interrupted is not None
-        self.assertAlmostEqual(interrupted.retry_in, 2.1)
+        self.assertAlmostEqual(interrupted.retry_in, 2.1)  # 2 s from the Closing notice plus 0.1 s of jitter
         with self.assertLogs("fanfare", "WARNING"):
             self.assertEqual(self.retry_delay(resumption, FanfareError(UNAVAILABLE, "", retry_in=3.0)), 3.2)
 
@@ -298,7 +299,7 @@ class ResumptionTest(unittest.TestCase):
         with self.assertLogs("fanfare", "WARNING") as logs:
             for _ in range(100):
                 self.retry_delay(resumption, disconnect_error())
-        self.assertEqual(len(logs.output), 7)
+        self.assertEqual(len(logs.output), 7)  # failures 1, 2, 4, 8, 16, 32 and 64
         resumption.next_request()
         resumption.handle(subscribed(0))
         resumption.handle_end(disconnect_error())

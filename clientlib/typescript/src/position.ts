@@ -4,12 +4,12 @@ const limit = 1n << 63n;
  * A position in a stream. As a starting point it is exclusive: delivery begins with
  * the frame after it.
  *
- * Compare positions for equality only, and store them as text:
- * `position.toString()`, `Position.parse(text)`. Both numbers are below 2^63,
- * which is why they are bigints.
+ * Compare positions for equality only, and store them as text with
+ * `position.toString()` and `Position.parse(text)`. The epoch and sequence are
+ * bigints because they can be as large as 2^63-1.
  */
 export class Position {
-  /** Before the first frame of a stream that has never existed. */
+  /** The position before the first frame of a stream that has not been created yet. */
   static readonly zero = new Position(0n, 0n);
 
   /**
@@ -35,6 +35,7 @@ export class Position {
    * Parses EPOCH-SEQUENCE.
    *
    * @throws SyntaxError if the text is malformed.
+   * @throws RangeError if a number is not below 2^63.
    */
   static parse(text: string): Position {
     const parts = /^(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})$/.exec(text);

@@ -1,7 +1,8 @@
-"""Runs the backend at the test's pace.
+"""Runs the backend with a model whose output rate the test controls.
 
-The model waits for a line on stdin before every 1,000 tokens, and fails at the end of stdin.
-It appends its tokens to the file named by the first argument.
+The model waits for a line on stdin before each group of 1,000 tokens, and raises EOFError
+if stdin is closed. The model also appends its tokens to the file named by the first
+command-line argument.
 """
 
 import sys

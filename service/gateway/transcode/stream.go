@@ -31,7 +31,7 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Met
 		defer release()
 	}
 	stream := &deadlineWriter{ResponseWriter: w, control: http.NewResponseController(w), timeout: h.config.WriteTimeout}
-	// Also limit the final write that net/http makes after the handler returns.
+	// Also set a deadline for the final write that net/http makes after the handler returns.
 	defer stream.setDeadline()
 	w = stream
 	message, ok := h.readStreamRequest(w, r)
@@ -43,14 +43,14 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Met
 	ctx, cancel := context.WithCancel(withCallState(r.Context(), call))
 	defer cancel()
 	if isJSON(r) {
-		reserved := h.responseMemory.newReservation(r, h.config.WriteTimeout)
-		defer reserved.close()
+		memory := h.responseMemory.newReservation(r, h.config.WriteTimeout)
+		defer memory.close()
 		_, responseType := methodTypes(r.URL.Path)
 		mediaType := r.Header.Get("Content-Type")
 		w = &jsonStreamWriter{
-			ResponseWriter: stream, mediaType: mediaType, messageType: responseType, json: h.json, reservation: reserved,
+			ResponseWriter: stream, mediaType: mediaType, messageType: responseType, json: h.json, reservation: memory,
 			growReservation: func(bytes int64) error {
-				err := reserved.grow(ctx, bytes)
+				err := memory.grow(ctx, bytes)
 				if err != nil && ctx.Err() == nil {
 					RecordLimit(h.config.Rejections, r, callerFrom(r), err)
 				}
@@ -70,9 +70,9 @@ func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Met
 func (h *Handler) readStreamRequest(w http.ResponseWriter, r *http.Request) (message []byte, ok bool) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
-	reserved := h.requestMemory.newReservation(r, acquireTimeout)
-	defer reserved.close()
-	body, err := h.readBody(ctx, reserved, w, r)
+	memory := h.requestMemory.newReservation(r, acquireTimeout)
+	defer memory.close()
+	body, err := h.readBody(ctx, memory, w, r)
 	if err != nil {
 		h.rejectBody(w, r, err)
 		return nil, false
@@ -162,18 +162,18 @@ func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter 
 
 func (w *deadlineWriter) setDeadline() { _ = w.control.SetWriteDeadline(time.Now().Add(w.timeout)) }
 
-// clearDeadline lets the stream stay idle. In HTTP/2, an expired deadline resets the
-// stream even if no write is in progress.
+// clearDeadline removes the deadline between writes, so that an idle stream stays open. In
+// HTTP/2, an expired deadline resets the stream even if no write is in progress.
 func (w *deadlineWriter) clearDeadline() { _ = w.control.SetWriteDeadline(time.Time{}) }
 
-// smallResponseBytes is the largest message that is converted to JSON without reserving
-// memory. The server batches frames up to this size, so only a single large frame
-// exceeds it.
+// smallResponseBytes is the size of the largest message that is converted to JSON without
+// reserving memory. The server's batches of frames fit within this size, so a larger
+// message always consists of one large frame.
 const smallResponseBytes = 64<<10 + 1<<10
 
 // jsonStreamWriter converts a stream of binary protobuf responses to JSON and frees each
-// message once it is written. vanguard's own conversion would keep both encodings of the
-// last message in memory while the stream is idle.
+// message once it is written. The vanguard transcoding library could do the conversion,
+// but would keep both encodings of the last message in memory while the stream is idle.
 type jsonStreamWriter struct {
 	http.ResponseWriter
 	mediaType   string // the client's Content-Type
@@ -186,11 +186,12 @@ type jsonStreamWriter struct {
 	cancel context.CancelFunc
 	call   *callState
 
-	started bool
+	wroteHeader bool
 	// passthrough is true if the response is an HTTP error and not a message stream.
 	passthrough bool
-	envelope    []byte
-	message     bytes.Buffer
+	// envelope collects the current message's prefix: a flags byte and a 4-byte length.
+	envelope []byte
+	message  bytes.Buffer
 	// remaining is the number of bytes of the current message still to be received.
 	remaining int64
 	// dropping is set when a message exceeds the memory limit. All later messages are
@@ -201,8 +202,8 @@ type jsonStreamWriter struct {
 
 // WriteHeader implements http.ResponseWriter.
 func (w *jsonStreamWriter) WriteHeader(status int) {
-	if !w.started {
-		w.started = true
+	if !w.wroteHeader {
+		w.wroteHeader = true
 		header := w.Header()
 		if w.passthrough = !isEnvelopedType(header.Get("Content-Type")); !w.passthrough {
 			header.Set("Content-Type", w.mediaType)
@@ -213,7 +214,7 @@ func (w *jsonStreamWriter) WriteHeader(status int) {
 
 // Write implements http.ResponseWriter.
 func (w *jsonStreamWriter) Write(p []byte) (int, error) {
-	if !w.started {
+	if !w.wroteHeader {
 		w.WriteHeader(http.StatusOK)
 	}
 	if w.passthrough {
@@ -252,7 +253,8 @@ func (w *jsonStreamWriter) startMessage() {
 	if w.isTrailer() || w.dropping || w.remaining <= smallResponseBytes {
 		return
 	}
-	// Allow for the binary, decoded and JSON forms of the message.
+	// Reserve four times the message's size, because its binary, decoded and JSON forms are
+	// in memory at the same time.
 	if w.growReservation(4*w.remaining) != nil {
 		w.dropping = true
 		w.call.abortStatus.Store(limitStatus(errMemoryLimit.Limit, errMemoryLimit))
@@ -291,7 +293,7 @@ func (w *jsonStreamWriter) finishMessage() error {
 
 // Flush implements http.Flusher. It does nothing in the middle of a message.
 func (w *jsonStreamWriter) Flush() {
-	if !w.started {
+	if !w.wroteHeader {
 		w.WriteHeader(http.StatusOK) // replace Content-Type before the header is sent
 	}
 	if len(w.envelope) == 0 {

@@ -74,7 +74,8 @@ type fanoutCase struct {
 
 // fanoutResult is the result of one round. Unknown values are NaN.
 type fanoutResult struct {
-	deliveries, messages float64
+	deliveries           float64 // frames received, summed over all subscribers
+	messages             float64 // gRPC messages that carried those frames
 	seconds              float64
 	serverCPU, clientCPU float64 // CPU seconds
 	p50, p99             float64 // publish-to-receive latency in milliseconds
@@ -100,27 +101,27 @@ func (f fanoutCase) run(ctx context.Context, r *Run) error {
 	}
 	variants := []Variant[fanoutResult]{{Fanfare, fanfareLoad.measure}}
 	if r.Reference != "" {
-		for _, mode := range []struct{ name, mode string }{{bareReference, "bare"}, {naiveReference, "naive"}} {
-			reference, err := r.StartReferenceServer(ctx, "--mode", mode.mode, "--buffer", strconv.Itoa(f.maxLeadForRate(r.Sizes.Rate)))
+		for _, ref := range []struct{ name, mode string }{{bareReference, "bare"}, {naiveReference, "naive"}} {
+			reference, err := r.StartReferenceServer(ctx, "--mode", ref.mode, "--buffer", strconv.Itoa(f.maxLeadForRate(r.Sizes.Rate)))
 			if err != nil {
 				return err
 			}
-			w, err := f.open(ctx, r, reference, r.NewChannelName())
+			referenceLoad, err := f.open(ctx, r, reference, r.NewChannelName())
 			if err != nil {
 				return err
 			}
-			variants = append(variants, Variant[fanoutResult]{mode.name, w.measure})
+			variants = append(variants, Variant[fanoutResult]{ref.name, referenceLoad.measure})
 		}
 	}
-	m, err := MeasureRounds(ctx, r, variants...)
+	results, err := MeasureRounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
-	return f.report(r, m)
+	return f.report(r, results)
 }
 
-// defaultBacklog is at least the number of frames by which the publisher can get ahead of
-// a subscriber, so unread frames are never trimmed.
+// defaultBacklog is the number of frames that a benchmark stream retains. The publisher
+// never gets further ahead of a subscriber than this, so unread frames are never trimmed.
 const defaultBacklog = 1000
 
 // maxLeadForRate returns how many frames the publisher may get ahead of the slowest
@@ -140,14 +141,14 @@ func (f fanoutCase) open(ctx context.Context, r *Run, server *Server, channel st
 	}.open(ctx, r, server)
 }
 
-func (f fanoutCase) report(r *Run, m *Results[fanoutResult]) error {
+func (f fanoutCase) report(r *Run, results *Results[fanoutResult]) error {
 	references := []struct {
 		name   string
 		target Target
 	}{{naiveReference, f.naiveTarget}, {bareReference, f.bareTarget}}
 	var metrics []Metric
 	add := func(metricName, unit string, value func(fanoutResult) float64, hasTarget bool) {
-		values := m.Values(Fanfare, value)
+		values := results.Values(Fanfare, value)
 		if math.IsNaN(values[0]) {
 			return
 		}
@@ -155,7 +156,7 @@ func (f fanoutCase) report(r *Run, m *Results[fanoutResult]) error {
 			if r.Reference == "" && i > 0 {
 				return // with nothing to compare against, report the metric only once
 			}
-			metric := Metric{Name: metricName, Unit: unit, Values: values, ComparedWith: reference.name, References: m.Values(reference.name, value)}
+			metric := Metric{Name: metricName, Unit: unit, Values: values, ComparedWith: reference.name, References: results.Values(reference.name, value)}
 			if hasTarget {
 				metric.Target = reference.target
 			}
@@ -169,7 +170,7 @@ func (f fanoutCase) report(r *Run, m *Results[fanoutResult]) error {
 	}
 	add("publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }, false)
 	add("publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }, false)
-	if client := m.Values(Fanfare, fanoutResult.clientCPUPerMillion); !math.IsNaN(client[0]) {
+	if client := results.Values(Fanfare, fanoutResult.clientCPUPerMillion); !math.IsNaN(client[0]) {
 		metrics = append(metrics, Metric{Name: "load generator CPU per million deliveries", Unit: "s", Values: client})
 	}
 	for _, metric := range metrics {
@@ -194,9 +195,9 @@ type workloadConfig struct {
 }
 
 // open connects the subscribers and the publisher. They are closed when the case ends.
-func (o workloadConfig) open(ctx context.Context, r *Run, server *Server) (*workload, error) {
-	r.Progressf("opening %d subscriptions", o.subscribers+o.stalled)
-	pool, err := o.poolConfig.open(ctx, server, newPublishLimiter(o.maxLead, o.batchSize))
+func (cfg workloadConfig) open(ctx context.Context, r *Run, server *Server) (*workload, error) {
+	r.Progressf("opening %d subscriptions", cfg.subscribers+cfg.stalled)
+	pool, err := cfg.poolConfig.open(ctx, server, newPublishLimiter(cfg.maxLead, cfg.batchSize))
 	r.Cleanup(func(context.Context) error { return pool.close() })
 	if err != nil {
 		return nil, err
@@ -210,45 +211,45 @@ func (o workloadConfig) open(ctx context.Context, r *Run, server *Server) (*work
 		duration: r.Time, server: server, pool: pool,
 		publisher: &publisher{
 			unkeyed: r.Unkeyed,
-			conn:    conn, pool: pool, channel: o.channel, payload: make([]byte, r.Sizes.Bytes),
-			rate: o.rate,
+			conn:    conn, pool: pool, channel: cfg.channel, payload: make([]byte, r.Sizes.Bytes),
+			rate: cfg.rate,
 		},
 	}, nil
 }
 
 // measure warms up for a quarter of the duration and then measures one round.
-func (s *workload) measure(ctx context.Context) (fanoutResult, error) {
-	if _, err := s.publisher.run(ctx, s.duration/4); err != nil {
+func (w *workload) measure(ctx context.Context) (fanoutResult, error) {
+	if _, err := w.publisher.run(ctx, w.duration/4); err != nil {
 		return fanoutResult{}, err
 	}
-	s.publisher.resetCalls()
+	w.publisher.resetCalls()
 	result := fanoutResult{p50: math.NaN(), p99: math.NaN()}
 	startedAt := time.Now()
-	var recorded []*arrivals
-	if s.publisher.rate > 0 {
-		frames := int(s.duration.Seconds()*float64(s.publisher.rate)) + 1
-		recorded = s.pool.startRecording(startedAt, frames*s.pool.size()*5/4)
+	var arrivalLogs []*arrivals
+	if w.publisher.rate > 0 {
+		frames := int(w.duration.Seconds()*float64(w.publisher.rate)) + 1
+		arrivalLogs = w.pool.startRecording(startedAt, frames*w.pool.size()*5/4) // 25% spare capacity
 	}
-	before, err := readCPUTimes(s.server)
+	before, err := readCPUTimes(w.server)
 	if err != nil {
 		return result, err
 	}
-	messages := s.pool.messages()
-	frames, err := s.publisher.run(ctx, s.duration)
+	messagesBefore := w.pool.messages()
+	frames, err := w.publisher.run(ctx, w.duration)
 	if err != nil {
 		return result, err
 	}
-	after, err := readCPUTimes(s.server)
+	after, err := readCPUTimes(w.server)
 	if err != nil {
 		return result, err
 	}
-	s.pool.stopRecording()
+	w.pool.stopRecording()
 	result.seconds = time.Since(startedAt).Seconds()
 	result.serverCPU, result.clientCPU = after.server-before.server, after.client-before.client
-	result.deliveries = float64(frames) * float64(s.pool.size())
-	result.messages = float64(s.pool.messages() - messages)
-	if recorded != nil {
-		latencies, err := s.publisher.latencies(startedAt, recorded)
+	result.deliveries = float64(frames) * float64(w.pool.size())
+	result.messages = float64(w.pool.messages() - messagesBefore)
+	if arrivalLogs != nil {
+		latencies, err := w.publisher.latencies(startedAt, arrivalLogs)
 		if err != nil {
 			return result, err
 		}
@@ -264,16 +265,16 @@ func (s *workload) measure(ctx context.Context) (fanoutResult, error) {
 type cpuTimes struct{ server, client float64 }
 
 func readCPUTimes(server *Server) (cpuTimes, error) {
-	m := cpuTimes{math.NaN(), math.NaN()}
+	times := cpuTimes{math.NaN(), math.NaN()}
 	if self, err := ReadUsage(os.Getpid()); err == nil {
-		m.client = self.CPU.Seconds()
+		times.client = self.CPU.Seconds()
 	}
 	if server.PID == 0 {
-		return m, nil
+		return times, nil
 	}
 	usage, err := server.Usage()
-	m.server = usage.CPU.Seconds()
-	return m, err
+	times.server = usage.CPU.Seconds()
+	return times, err
 }
 
 func latencyScenario() Scenario {
@@ -310,8 +311,8 @@ func runLatency(ctx context.Context, r *Run) error {
 		return err
 	}
 	variants := []Variant[publishResult]{{Fanfare, func(ctx context.Context) (publishResult, error) {
-		m, err := fanfareLoad.measure(ctx)
-		return publishResult{P50: m.p50 * 1000, P99: m.p99 * 1000}, err
+		result, err := fanfareLoad.measure(ctx)
+		return publishResult{P50: result.p50 * 1000, P99: result.p99 * 1000}, err
 	}}}
 	if r.Reference != "" && r.Database != "" {
 		variants = append(variants, Variant[publishResult]{listenReference, func(ctx context.Context) (publishResult, error) {
@@ -321,15 +322,15 @@ func runLatency(ctx context.Context, r *Run) error {
 			return p, err
 		}})
 	}
-	m, err := MeasureRounds(ctx, r, variants...)
+	results, err := MeasureRounds(ctx, r, variants...)
 	if err != nil {
 		return err
 	}
 	p50 := func(p publishResult) float64 { return p.P50 }
 	p99 := func(p publishResult) float64 { return p.P99 }
 	for _, metric := range []Metric{
-		{Name: "publish to receive, p50", Values: m.Values(Fanfare, p50), References: m.Values(listenReference, p50), Target: AtMost(1.3)},
-		{Name: "publish to receive, p99", Values: m.Values(Fanfare, p99), References: m.Values(listenReference, p99), Target: AtMost(2)},
+		{Name: "publish to receive, p50", Values: results.Values(Fanfare, p50), References: results.Values(listenReference, p50), Target: AtMost(1.3)},
+		{Name: "publish to receive, p99", Values: results.Values(Fanfare, p99), References: results.Values(listenReference, p99), Target: AtMost(2)},
 	} {
 		metric.Unit, metric.ComparedWith = "µs", listenReference
 		if err := r.ReportMetric(metric); err != nil {
@@ -351,8 +352,8 @@ func slowScenario() Scenario {
 	}
 }
 
-// noneStalled names the baseline, in which all subscribers read.
-const noneStalled = "no stalled subscribers"
+// noStallBaseline names the baseline, in which all subscribers read.
+const noStallBaseline = "no stalled subscribers"
 
 // runStalled measures delivery while 10% of the subscribers on the same connections stop
 // reading. Each round subscribes again, because the server eventually disconnects
@@ -365,7 +366,7 @@ func runStalled(ctx context.Context, r *Run) error {
 	variant := func(stalled int) func(context.Context) (fanoutResult, error) {
 		return func(ctx context.Context) (fanoutResult, error) { return measureStalledRound(ctx, r, server, stalled) }
 	}
-	m, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, variant(r.Sizes.Subscribers / 10)}, Variant[fanoutResult]{noneStalled, variant(0)})
+	results, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, variant(r.Sizes.Subscribers / 10)}, Variant[fanoutResult]{noStallBaseline, variant(0)})
 	if err != nil {
 		return err
 	}
@@ -377,13 +378,13 @@ func runStalled(ctx context.Context, r *Run) error {
 		{"publish to receive with 10% stalled, p99", "ms", func(f fanoutResult) float64 { return f.p99 }},
 		{"server CPU per million deliveries with 10% stalled", "s", fanoutResult.serverCPUPerMillion},
 	} {
-		values := m.Values(Fanfare, metric.value)
+		values := results.Values(Fanfare, metric.value)
 		if math.IsNaN(values[0]) {
 			continue
 		}
 		err := r.ReportMetric(Metric{
 			Name: metric.name, Unit: metric.unit, Values: values,
-			ComparedWith: noneStalled, References: m.Values(noneStalled, metric.value),
+			ComparedWith: noStallBaseline, References: results.Values(noStallBaseline, metric.value),
 		})
 		if err != nil {
 			return err
