@@ -4,6 +4,7 @@ package sqlitebacklog
 
 import "os"
 
-// flockDatabase does nothing, leaving only the lock file: on macOS and the BSDs, a
-// flock(2) lock would conflict with SQLite's fcntl(2) locks.
+// flockDatabase does nothing outside Linux, because on macOS and the BSDs a flock(2) lock
+// would conflict with SQLite's fcntl(2) locks. Only the store's separate lock file keeps
+// a second server from opening the database.
 func flockDatabase(*os.File) (held bool, err error) { return false, nil }

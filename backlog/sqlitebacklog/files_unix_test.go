@@ -22,15 +22,16 @@ import (
 // fix after stopping the server.
 type fileFault struct {
 	inject, repair func(path string) error
-	// suffix identifies the file that the error must name.
+	// suffix, appended to the database path, gives the file that the store's error message
+	// must mention.
 	suffix string
 }
 
-func rename(from, to string) func(path string) error {
-	return func(path string) error { return os.Rename(path+from, path+to) }
+func rename(fromSuffix, toSuffix string) func(path string) error {
+	return func(path string) error { return os.Rename(path+fromSuffix, path+toSuffix) }
 }
 
-func both(first, second func(path string) error) func(path string) error {
+func inSequence(first, second func(path string) error) func(path string) error {
 	return func(path string) error { return errors.Join(first(path), second(path)) }
 }
 
@@ -38,25 +39,26 @@ func createEmpty(suffix string) func(path string) error {
 	return func(path string) error { return os.WriteFile(path+suffix, nil, 0o600) }
 }
 
-func moveDirectory(from, to string) func(path string) error {
-	return func(path string) error { return os.Rename(filepath.Dir(path)+from, filepath.Dir(path)+to) }
+func moveDirectory(fromSuffix, toSuffix string) func(path string) error {
+	return func(path string) error { return os.Rename(filepath.Dir(path)+fromSuffix, filepath.Dir(path)+toSuffix) }
 }
 
 var fileFaults = map[string]fileFault{
 	"database moved":    {rename("", ".moved"), rename(".moved", ""), ""},
-	"database replaced": {both(rename("", ".moved"), createEmpty("")), rename(".moved", ""), ""},
+	"database replaced": {inSequence(rename("", ".moved"), createEmpty("")), rename(".moved", ""), ""},
 	"replaced by symlink": {
-		both(rename("", ".moved"), func(path string) error { return os.Symlink(path+".moved", path) }), rename(".moved", ""), "",
+		inSequence(rename("", ".moved"), func(path string) error { return os.Symlink(path+".moved", path) }), rename(".moved", ""), "",
 	},
 	"directory moved": {moveDirectory("", ".moved"), moveDirectory(".moved", ""), ""},
 	"WAL removed":     {func(path string) error { return os.Remove(path + "-wal") }, nil, "-wal"},
 	"WAL moved":       {rename("-wal", ".moved"), nil, "-wal"},
 	"lock removed":    {func(path string) error { return os.Remove(path + ".lock") }, nil, ".lock"},
-	"lock replaced":   {both(rename(".lock", ".moved"), createEmpty(".lock")), nil, ".lock"},
+	"lock replaced":   {inSequence(rename(".lock", ".moved"), createEmpty(".lock")), nil, ".lock"},
 }
 
-// openWithFault opens a store with three frames. After arm is called, inject runs on the
-// next clock read, which is inside the next transaction.
+// openWithFault opens a store with three frames. After arm is called, inject runs the
+// next time the store reads its clock. Every write transaction reads the clock, so this
+// injects the fault in the middle of a transaction.
 func openWithFault(t *testing.T, inject func(path string) error, log *testenv.Logs) (s *runningStore, arm func()) {
 	t.Helper()
 	dir := filepath.Join(realTempDir(t), "data")
@@ -130,7 +132,7 @@ func TestFiles_MissingFileStopsWrites(t *testing.T) {
 	}
 }
 
-func TestFiles_NotRecreated(t *testing.T) {
+func TestFiles_DeletedFilesAreNotRecreated(t *testing.T) {
 	t.Parallel()
 	for _, when := range []string{"idle", "in a transaction"} {
 		t.Run(when, func(t *testing.T) {
@@ -142,7 +144,7 @@ func TestFiles_NotRecreated(t *testing.T) {
 			s.reader.SetMaxIdleConns(0) // new connections must not recreate the file
 			if arm(); when == "idle" {
 				require.NoError(t, s.Ping(t.Context()))
-				s.clock.now()
+				s.clock.now() // triggers the fault outside a transaction
 			} else {
 				_, err := backlog.Publish(t.Context(), s, frame("a", "lost"))
 				require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
@@ -158,7 +160,7 @@ func TestFiles_NotRecreated(t *testing.T) {
 	}
 }
 
-func TestFiles_ReplacementsUntouched(t *testing.T) {
+func TestFiles_ReplacementFilesAreNotModified(t *testing.T) {
 	t.Parallel()
 	for name, suffixes := range map[string][]string{"all": {"", "-wal", "-shm", ".lock"}, "WAL only": {"-wal"}} {
 		t.Run(name, func(t *testing.T) {
@@ -183,8 +185,9 @@ func TestFiles_ReplacementsUntouched(t *testing.T) {
 	}
 }
 
-// The second Open must fail before opening the file, or it would release the first
-// store's locks.
+// Opening the same database again through a hard link must fail before the file is
+// opened. Closing any descriptor of a file releases all of the process's fcntl(2) locks
+// on that file, including the first store's locks.
 func TestLock_HardLinkInSameProcess(t *testing.T) {
 	s := openRunning(t, Config{Path: tempPath(t)})
 	publish(t, s, "a", "1")

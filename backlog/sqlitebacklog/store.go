@@ -29,12 +29,13 @@ type Store struct {
 	// header is the file header at Open, or empty for a new file.
 	header []byte
 	files  files
-	// writer has a single connection, so holding it acts as the write lock. For an
-	// in-memory database, reader is the same pool, because a second connection would see
-	// a separate database.
+	// writer has a single connection, so writes are serialized by waiting for that
+	// connection. For an in-memory database, reader is the same pool, because a second
+	// connection would see a separate database.
 	writer, reader *sql.DB
 	bus            *Bus
-	// origin is chosen at random by Open.
+	// origin is mixed into the epoch of new frames to distinguish them from frames written
+	// before a restart or restore. Open chooses it at random.
 	origin        uint64
 	clock         *clock
 	maxFrameBytes int
@@ -42,7 +43,8 @@ type Store struct {
 	committer   *committer
 	checkpoints checkpointSchedule
 	reads       readState
-	// keysAdded counts the idempotency keys inserted since the janitor's last batch.
+	// keysAdded counts the idempotency keys inserted since the janitor (the background
+	// cleanup) last deleted a batch of expired keys.
 	keysAdded atomic.Int64
 	// corruption is the first corruption error detected.
 	corruption atomic.Pointer[error]
@@ -79,8 +81,8 @@ func (s *Store) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Close implements backlog.Store. It checkpoints the WAL and, unless one of the store's
-// files was replaced, deletes it.
+// Close implements backlog.Store. It checkpoints the WAL and then deletes the WAL file.
+// The WAL file is kept if any of the store's files was replaced.
 func (s *Store) Close() {
 	// Errors are ignored: acknowledged data is already on disk, and the next Open
 	// recovers from an unclean close.
@@ -88,8 +90,9 @@ func (s *Store) Close() {
 	if s.reader != nil && s.reader != s.writer {
 		_ = s.reader.Close()
 	}
-	// Conn fails if a file is missing and a new connection is needed.
 	if s.writer != nil {
+		// Conn can fail if it must open a new connection while one of the store's files is
+		// missing. In that case there is no connection to clean up.
 		if conn, err := s.writer.Conn(context.Background()); err == nil {
 			s.committer.closeStatements(conn)
 			if fileReplaced {
@@ -118,13 +121,13 @@ type Config struct {
 	// MaxFrameBytes limits the payload size, up to backlog.MaxBatchBytes. The default
 	// comes from the settings table: 1 MiB in a new database.
 	MaxFrameBytes int
-	// MaxBatchFrames and MaxBatchBytes limit a transaction, though it always includes at
-	// least one request. Defaults: 512 frames, 1 MiB.
+	// MaxBatchFrames and MaxBatchBytes limit the size of a transaction. A transaction
+	// always includes at least one request. Defaults: 512 frames, 1 MiB.
 	MaxBatchFrames int
 	MaxBatchBytes  int64
-	// MaxQueuedFrames and MaxQueuedBytes limit unfinished requests; further ones fail
-	// with backlog.ErrPublishQueueFull. An empty queue accepts a request of any size.
-	// Defaults: 10,000 frames, 64 MiB.
+	// MaxQueuedFrames and MaxQueuedBytes limit the total size of unfinished requests.
+	// Requests over the limit fail with backlog.ErrPublishQueueFull. An empty queue accepts
+	// a request of any size. Defaults: 10,000 frames, 64 MiB.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
 	// MaxAnnouncedBytes limits committed frames that the Bus has yet to deliver. Commits

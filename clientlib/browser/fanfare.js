@@ -16,8 +16,8 @@ export function subscribe(source, options = {}) {
   return new Subscription(source, options);
 }
 
-// A Fanfare server sets this to import.meta.url when it serves the module. The location of
-// a packaged or bundled copy says nothing about the server's.
+// A Fanfare server sets this to import.meta.url when it serves the module. It stays
+// undefined in a packaged or bundled copy, whose URL does not identify the server.
 const moduleURL = undefined;
 
 /** The browser APIs that this module uses. Tests substitute fakes. */
@@ -44,7 +44,7 @@ const browser = {
   },
 };
 
-// Timers with longer delays fire immediately.
+// The longest delay that setTimeout supports. With a longer delay, it fires immediately.
 const maxTimerMs = 2 ** 31 - 1;
 
 // The heartbeat interval to assume until the server reports its own.
@@ -61,9 +61,10 @@ const idleGraceMs = 500;
 // Initial and maximum upper bound of the retry delay, in milliseconds.
 const [minBackoffMs, maxBackoffMs] = [100, 5_000];
 
-// The server keeps a generated idempotency key for 15 minutes, after which a retry could
-// store the frame again.
-const generatedKeyMs = 600_000;
+// How long publish may retry with an idempotency key that it generated. This is safely
+// below the 15 minutes for which the server keeps such a key. A later retry could store
+// the frame twice.
+const generatedKeyLifetimeMs = 600_000;
 
 // The subscription fails after this many consecutive skipped frames or malformed events.
 const maxProtocolErrors = 5;
@@ -97,7 +98,8 @@ export class Subscription {
   #protocolErrors = 0;
   // True after a 401, until the `url` and `token` callbacks return new credentials.
   #needsRefresh = false;
-  // True until the server accepts the new credentials. Another 401 is then permanent.
+  // True from the time the credentials are refreshed until the server accepts them. A 401
+  // in that period ends the subscription.
   #refreshed = false;
   // A new EventSource cannot send Last-Event-ID; only its built-in reconnects can. Any
   // reconnect that this class starts must therefore use fetch.
@@ -306,7 +308,9 @@ export class Subscription {
         id: ifCurrent((lastEventId) => {
           this.#catchProtocolError(() => this.#handleId(lastEventId));
           if (lastEventId !== '') {
-            // Deferred, because the same chunk may contain a fanfare.reconnect event.
+            // Report 'open' only after the rest of the chunk is parsed. The chunk may
+            // contain a fanfare.reconnect event, which means that the connection is
+            // ending.
             queueMicrotask(ifCurrent(() => conn.error ?? this.#markOpen(conn)));
           }
         }),
@@ -327,8 +331,8 @@ export class Subscription {
     this.#scheduleRenewal(url);
   }
 
-  // Schedules a reconnect before a signed URL expires. If the local clock is wrong, the
-  // server's 401 triggers the renewal instead.
+  // Schedules a reconnect after 50-70% of a signed URL's remaining lifetime. If the local
+  // clock is wrong, the server's 401 triggers the renewal instead.
   #scheduleRenewal(url) {
     const remaining = Number(queryParams(url).get('expires')) * 1000 - this.#env.date();
     if (this.#source.renewable && remaining > 0) {
@@ -394,7 +398,8 @@ export class Subscription {
     } else {
       this.#handleStreamEvent(this.#tracker.find(body.stream), type, body);
     }
-    // An older server's gap event carries the ID from before the gap.
+    // Ignore the ID of a gap event, because older servers send the ID from before the
+    // gap.
     if (this.#conn && type !== 'fanfare.gap') {
       this.#handleId(lastEventId);
     }
@@ -543,7 +548,7 @@ function openEventSource(env, url, { credentials }, on) {
       on.event(event);
     });
   }
-  source.onerror = () => (source.readyState === 2 ? on.stoppedRetrying() : on.interrupted());
+  source.onerror = () => (source.readyState === 2 /* CLOSED */ ? on.stoppedRetrying() : on.interrupted());
   return { close: () => source.close() };
 }
 
@@ -633,15 +638,15 @@ export async function publish(frame, options = {}, env = browser) {
   }
 }
 
-// Calls abort once a key generated now must no longer be sent. It polls both clocks, because
-// timers and the monotonic clock stop while the device sleeps.
+// Calls abort after generatedKeyLifetimeMs. It polls the wall clock as well as the
+// monotonic clock, because timers and the monotonic clock stop while the device sleeps.
 function watchKeyExpiry(env, abort) {
-  const [now, date] = [env.now(), env.date()];
+  const [monotonicStart, wallStart] = [env.now(), env.date()];
   let timer;
   const stop = () => env.clearTimeout(timer);
   const check = () => {
     stop();
-    if (Math.max(env.now() - now, env.date() - date) >= generatedKeyMs) {
+    if (Math.max(env.now() - monotonicStart, env.date() - wallStart) >= generatedKeyLifetimeMs) {
       abort();
     } else {
       timer = env.setTimeout(check, 1000);
@@ -763,7 +768,7 @@ class PositionTracker {
     return this.known ? this.streams.map(({ position }) => position.text).join(',') : undefined;
   }
 
-  /** The position, with a suffix on each sealed stream so that the server omits it. */
+  /** The Last-Event-ID value. Sealed streams get a suffix that tells the server to skip them. */
   get eventId() {
     return this.streams.map(({ position, sealed }) => position.text + (sealed ? sealedSuffix : '')).join(',');
   }
@@ -955,11 +960,11 @@ async function errorFromResponse(response) {
 }
 
 function checkOptions(options) {
-  const given = Object.keys(startParams(options));
-  if (given.length > 1) {
-    throw new TypeError(`options "${given.join('" and "')}" are mutually exclusive`);
+  const startOptions = Object.keys(startParams(options));
+  if (startOptions.length > 1) {
+    throw new TypeError(`options "${startOptions.join('" and "')}" are mutually exclusive`);
   }
-  if (given[0] === 'after') {
+  if (startOptions[0] === 'after') {
     options.after.split(',').forEach(Position.parse);
   }
   if (options.from !== undefined && !['oldest', 'live'].includes(options.from)) {
@@ -1005,7 +1010,8 @@ function normalizeSource(source, options, env) {
 }
 
 // Resolves an absolute path against the server, and any other address against the page. A
-// server behind a proxy may not know its path prefix, so its signed URLs can lack it.
+// server behind a proxy may not know its path prefix, so the prefix is added to signed
+// URLs that start with /v1/streams.
 function resolveURL(address, server = '', base) {
   if (address.startsWith('/v1/streams')) {
     return new URL(joinURL(server, address), base).href;
@@ -1053,8 +1059,8 @@ function withQuery(url, fields) {
   const starts = ['after', 'last', 'from'];
   const replaced = new Set([...Object.keys(fields), ...(starts.some((name) => name in fields) ? starts : [])]);
   const kept = query.split('&').filter((pair) => pair !== '' && !replaced.has(pair.split('=')[0]));
-  const set = Object.entries(fields).map(([name, value]) => `${name}=${encodeURIComponent(value)}`);
-  return `${before}?${[...kept, ...set].join('&')}${hash}`;
+  const added = Object.entries(fields).map(([name, value]) => `${name}=${encodeURIComponent(value)}`);
+  return `${before}?${[...kept, ...added].join('&')}${hash}`;
 }
 
 /**
@@ -1095,11 +1101,11 @@ export class EventStreamParser {
       this.#afterCR = false;
       from = text[0] === '\n' ? 1 : 0;
     }
-    const ends = /\r\n?|\n/g;
-    ends.lastIndex = from;
-    for (let end = ends.exec(text); end; end = ends.exec(text)) {
+    const lineEnding = /\r\n?|\n/g;
+    lineEnding.lastIndex = from;
+    for (let end = lineEnding.exec(text); end; end = lineEnding.exec(text)) {
       this.#line.push(text.slice(from, end.index));
-      from = ends.lastIndex;
+      from = lineEnding.lastIndex;
       // The LF of a CRLF may arrive in the next chunk.
       this.#afterCR = end[0] === '\r' && from === text.length;
       const line = this.#line.join('');

@@ -31,9 +31,9 @@ type modelBrowser struct {
 	// position is derived from the events, and must agree with lastEventID.
 	position    clientlib.Position
 	lastEventID string
-	seen        []string
-	// lastEphemeral is the number of the last ephemeral frame. The next must follow it
-	// directly unless sawGap is true.
+	eventLog    []string
+	// lastEphemeral is the number of the last ephemeral frame. The next ephemeral frame
+	// must have the number lastEphemeral+1 unless sawGap is true.
 	lastEphemeral int
 	sawGap        bool
 	disconnect    context.CancelFunc
@@ -48,13 +48,13 @@ func (b *modelBrowser) run(ctx context.Context) {
 func (b *modelBrowser) logf(format string, args ...any) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.seen = append(b.seen, fmt.Sprintf(format, args...))
+	b.eventLog = append(b.eventLog, fmt.Sprintf(format, args...))
 }
 
 func (b *modelBrowser) errorf(format string, args ...any) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.t.Errorf("%s: %s; recent events: %q", b.name, fmt.Sprintf(format, args...), b.seen[max(0, len(b.seen)-15):])
+	b.t.Errorf("%s: %s; recent events: %q", b.name, fmt.Sprintf(format, args...), b.eventLog[max(0, len(b.eventLog)-15):])
 }
 
 func (b *modelBrowser) connect(ctx context.Context) {
@@ -64,7 +64,7 @@ func (b *modelBrowser) connect(ctx context.Context) {
 	b.disconnect = cancel
 	id := b.lastEventID
 	b.mu.Unlock()
-	before := b.upstream.ephemeralPublished()
+	ephemeralCount := b.upstream.ephemeralPublished()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.fixture.addr+streamPath+b.query, nil)
 	if err != nil {
 		b.t.Error(err)
@@ -78,7 +78,7 @@ func (b *modelBrowser) connect(ctx context.Context) {
 		return
 	}
 	defer response.Body.Close()
-	b.logf("%s for Last-Event-ID %q after %d ephemeral frames", response.Status, id, before)
+	b.logf("%s for Last-Event-ID %q after %d ephemeral frames", response.Status, id, ephemeralCount)
 	switch response.StatusCode {
 	case http.StatusOK:
 	case http.StatusNoContent: // keep polling, because the stream may reopen
@@ -107,16 +107,16 @@ func (b *modelBrowser) read(p *parser, id string) {
 	case id != "" && p.lastEventID != id:
 		b.errorf("initial id is %q, want %q", p.lastEventID, id)
 	}
-	at, err := clientlib.ParsePosition(p.lastEventID)
+	start, err := clientlib.ParsePosition(p.lastEventID)
 	if err != nil {
 		b.errorf("%v", err)
 	}
 	b.mu.Lock()
-	b.position, b.lastEventID = at, p.lastEventID
+	b.position, b.lastEventID = start, p.lastEventID
 	// Ephemeral frames published from now on must arrive. Earlier ones are optional.
 	b.lastEphemeral, b.sawGap = b.upstream.ephemeralPublished(), false
 	b.mu.Unlock()
-	ephemeralAtConnect, first := b.lastEphemeral, true
+	ephemeralAtConnect, firstEphemeral := b.lastEphemeral, true
 	for {
 		e, err := p.next()
 		if err != nil {
@@ -126,7 +126,7 @@ func (b *modelBrowser) read(p *parser, id string) {
 			return
 		}
 		b.logf("%s", e)
-		b.check(e, ephemeralAtConnect, &first)
+		b.check(e, ephemeralAtConnect, &firstEphemeral)
 		b.mu.Lock()
 		b.lastEventID = p.lastEventID
 		b.mu.Unlock()
@@ -136,10 +136,10 @@ func (b *modelBrowser) read(p *parser, id string) {
 	}
 }
 
-// check validates an event. ephemeralAtConnect is the number of ephemeral frames published before
-// the response started. *first is true until the connection's first ephemeral frame
-// arrives.
-func (b *modelBrowser) check(e event, ephemeralAtConnect int, first *bool) {
+// check validates an event. ephemeralAtConnect is the number of ephemeral frames
+// published before the response started. *firstEphemeral is true until the connection's
+// first ephemeral frame arrives.
+func (b *modelBrowser) check(e event, ephemeralAtConnect int, firstEphemeral *bool) {
 	switch {
 	case e.kind == "fanfare.gap":
 		_, text, _ := strings.Cut(e.data, `"resume_after":"`)
@@ -153,8 +153,8 @@ func (b *modelBrowser) check(e event, ephemeralAtConnect int, first *bool) {
 		}
 		b.position, b.sawGap = p, true
 	case e.kind == "fanfare.closed", e.kind == "fanfare.caught_up", e.kind == "fanfare.status", e.kind == "fanfare.reconnect":
-	case strings.Contains(e.data, " after "):
-		b.checkEphemeral(e, ephemeralAtConnect, first)
+	case strings.Contains(e.data, " after "): // an ephemeral payload is "NUMBER after POSITION"
+		b.checkEphemeral(e, ephemeralAtConnect, firstEphemeral)
 	default:
 		p, err := clientlib.ParsePosition(e.data)
 		if err != nil || e.id != e.data {
@@ -167,7 +167,7 @@ func (b *modelBrowser) check(e event, ephemeralAtConnect int, first *bool) {
 	}
 }
 
-func (b *modelBrowser) checkEphemeral(e event, ephemeralAtConnect int, first *bool) {
+func (b *modelBrowser) checkEphemeral(e event, ephemeralAtConnect int, firstEphemeral *bool) {
 	var number int
 	var after string
 	if _, err := fmt.Sscanf(e.data, "%d after %s", &number, &after); err != nil {
@@ -181,14 +181,14 @@ func (b *modelBrowser) checkEphemeral(e event, ephemeralAtConnect int, first *bo
 	switch {
 	case headAtPublish.Epoch == b.position.Epoch && b.position.Sequence < headAtPublish.Sequence:
 		b.errorf("ephemeral frame %q arrived too early, at %s", e.data, b.position)
-	case *first && number > ephemeralAtConnect+1 && !b.sawGap:
+	case *firstEphemeral && number > ephemeralAtConnect+1 && !b.sawGap:
 		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, ephemeralAtConnect)
-	case !*first && number <= b.lastEphemeral:
+	case !*firstEphemeral && number <= b.lastEphemeral:
 		b.errorf("ephemeral frame %d came after %d", number, b.lastEphemeral)
-	case !*first && number > b.lastEphemeral+1 && !b.sawGap:
+	case !*firstEphemeral && number > b.lastEphemeral+1 && !b.sawGap:
 		b.errorf("ephemeral frame %d came after %d without a gap", number, b.lastEphemeral)
 	}
-	b.lastEphemeral, b.sawGap, *first = number, false, false
+	b.lastEphemeral, b.sawGap, *firstEphemeral = number, false, false
 }
 
 func (b *modelBrowser) resumePosition() clientlib.Position {
@@ -215,7 +215,7 @@ func TestHandler_Model(t *testing.T) {
 	rounds, operations := testenv.Scale(6, 200), testenv.Scale(150, 400)
 	var total sse.Stats
 	// Whether a connection falls behind the cache depends on scheduling, so add rounds
-	// until one does.
+	// until at least one connection has fallen behind.
 	for i := 0; i < rounds || total.FellBehind == 0 && i < 20*rounds; i++ {
 		seed := rand.Uint64()
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -241,16 +241,16 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 		MaxReplays: 2,
 	})
 	ctx, cancel := context.WithCancel(context.Background())
-	var running sync.WaitGroup
-	defer running.Wait()
+	var wg sync.WaitGroup
+	defer wg.Wait()
 	defer cancel()
 	var browsers []*modelBrowser
-	add := func() {
+	addBrowser := func() {
 		b := &modelBrowser{t: t, name: fmt.Sprint("browser ", len(browsers)), fixture: f, upstream: u, query: []string{"", "?from=live", "?last=3"}[random.IntN(3)]}
 		browsers = append(browsers, b)
-		running.Go(func() { b.run(ctx) })
+		wg.Go(func() { b.run(ctx) })
 	}
-	add()
+	addBrowser()
 	for range operations {
 		switch n := random.IntN(100); {
 		case n < 30:
@@ -262,7 +262,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 		case n < 80:
 			browsers[random.IntN(len(browsers))].reload()
 		case n < 84 && len(browsers) < 8:
-			add()
+			addBrowser()
 		case n < 87:
 			u.changeOrigin()
 		case n < 90:

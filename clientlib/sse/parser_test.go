@@ -12,7 +12,7 @@ import (
 )
 
 var (
-	errEnded     = errors.New("event stream ended") // cleanly, between blocks
+	errEnded     = errors.New("event stream ended") // EOF between events, with nothing truncated
 	errMalformed = errors.New("malformed event stream")
 )
 
@@ -28,18 +28,19 @@ func (e event) String() string {
 	return e.kind + " " + e.data
 }
 
-// parser implements WHATWG HTML section 9.2.6, but is stricter than a browser. It
-// rejects lines without a colon, unknown fields, truncated blocks, invalid UTF-8 and
-// blocks without an event, which some clients ignore and others report as empty events.
+// parser parses server-sent events as in WHATWG HTML section 9.2.6, but is stricter than
+// a browser. A block is a group of lines that ends with a blank line. The parser rejects
+// lines without a colon, unknown fields, truncated blocks and invalid UTF-8. It also
+// rejects blocks without data, because some clients report them as empty events.
 type parser struct {
 	source io.Reader
 	// rest is the unparsed input.
 	rest []byte
-	// started is true after the first line, which may have a byte order mark.
-	started bool
-	err     error
-	// searched is the length of the prefix of rest known to have no line ending.
-	searched int
+	// pastFirstLine is true after the first line, which may have a byte order mark.
+	pastFirstLine bool
+	err           error
+	// searchOffset is where the search for a line ending resumes in rest.
+	searchOffset int
 
 	data, kind  strings.Builder
 	idBuffer    string
@@ -70,21 +71,23 @@ func (p *parser) next() (event, error) {
 // readLine returns the next line, which ends with LF, CRLF or CR.
 func (p *parser) readLine() (string, error) {
 	for {
-		i := bytes.IndexAny(p.rest[p.searched:], "\r\n")
+		i := bytes.IndexAny(p.rest[p.searchOffset:], "\r\n")
 		if i >= 0 {
-			i += p.searched
+			i += p.searchOffset
 		} else {
-			p.searched = len(p.rest)
+			p.searchOffset = len(p.rest)
 		}
+		// A CR at the end of the buffer may be half of a CRLF, so it needs another read
+		// first.
 		if i >= 0 && (p.rest[i] == '\n' || i+1 < len(p.rest) || p.err != nil) {
 			line, end := p.rest[:i], i+1
 			if p.rest[i] == '\r' && end < len(p.rest) && p.rest[end] == '\n' {
 				end++
 			}
 			text := string(line)
-			p.rest, p.searched = p.rest[end:], 0
-			if !p.started {
-				p.started = true
+			p.rest, p.searchOffset = p.rest[end:], 0
+			if !p.pastFirstLine {
+				p.pastFirstLine = true
 				text = strings.TrimPrefix(text, "\ufeff")
 			}
 			if !utf8.ValidString(text) {

@@ -17,9 +17,9 @@ import (
 
 func (f *fixture) seal(scope string) clientlib.Position {
 	f.t.Helper()
-	sealed, err := f.replica.Client.SealStream(clienttest.Context(f.t), &fanfarev1.SealStreamRequest{Channel: "orders", Scope: scope})
+	response, err := f.replica.Client.SealStream(clienttest.Context(f.t), &fanfarev1.SealStreamRequest{Channel: "orders", Scope: scope})
 	require.NoError(f.t, err)
-	return clientlib.Position{Epoch: sealed.GetLast().GetEpoch(), Sequence: sealed.GetLast().GetSequence()}
+	return clientlib.Position{Epoch: response.GetLast().GetEpoch(), Sequence: response.GetLast().GetSequence()}
 }
 
 // expectSealed asserts that the rest of the response has exactly the given frames and ends
@@ -43,14 +43,14 @@ func TestSeal_EndsResponseForEveryStartPosition(t *testing.T) {
 	t.Parallel()
 	for _, config := range []sse.Config{{}, {RelayBytes: 1}, {MaxRelayBytes: 1}} {
 		f := newFixture(t, config)
-		live := f.openCaughtUp(streamPath)
+		liveBrowser := f.openCaughtUp(streamPath)
 		first := f.publish("1", "a")
 		f.publish("1", "b", "c")
 		last := f.seal("1")
-		live.expectSealed(last, "a", "b", "c")
+		liveBrowser.expectSealed(last, "a", "b", "c")
 		for query, want := range map[string][]string{
 			"":                              {"a", "b", "c"},
-			"?after=1-1":                    {"a", "b", "c"},
+			"?after=1-1":                    {"a", "b", "c"}, // an unknown epoch replays from the start
 			"?after=" + first.String():      {"b", "c"},
 			"?last=1":                       {"c"},
 			"?from=live":                    nil,
@@ -59,17 +59,17 @@ func TestSeal_EndsResponseForEveryStartPosition(t *testing.T) {
 			f.open(streamPath+query).expectSealed(last, want...)
 			serveOn(t, newPipeListener(), f.client, config).open(streamPath+query).expectSealed(last, want...)
 		}
-		require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", live.id()))
+		require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", liveBrowser.id()))
 	}
 }
 
 func TestSeal_EmptyStream(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
-	for range 2 { // an unused name, then a closed stream
-		waiting := f.openCaughtUp(streamPath)
+	for range 2 { // first seals a stream that never existed, then a stream that was closed
+		waitingBrowser := f.openCaughtUp(streamPath)
 		last := f.seal("1")
-		waiting.expectSealed(last)
+		waitingBrowser.expectSealed(last)
 		for _, query := range []string{"", "?from=live", "?last=1", "?after=0-0", "?after=1-1", "?after=" + last.String()} {
 			f.open(streamPath + query).expectSealed(last)
 			serveOn(t, newPipeListener(), f.client, sse.Config{}).open(streamPath + query).expectSealed(last)
@@ -117,14 +117,14 @@ func TestSeal_CacheIsSharedUntilStreamIsDiscarded(t *testing.T) {
 func TestSeal_StreamIsReplacedDuringReplay(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
-	unbuffered := serveOn(t, newPipeListener(), f.client, sse.Config{RelayBytes: 1})
-	large := strings.Repeat("x", 64<<10)
-	f.publish("1", large, large, large, large)
-	unbuffered.open(streamPath + "?from=live").expectSealed(f.seal("1"))
-	stalled := unbuffered.open(streamPath)
+	tinyCacheServer := serveOn(t, newPipeListener(), f.client, sse.Config{RelayBytes: 1})
+	largePayload := strings.Repeat("x", 64<<10)
+	f.publish("1", largePayload, largePayload, largePayload, largePayload)
+	tinyCacheServer.open(streamPath + "?from=live").expectSealed(f.seal("1"))
+	stalledBrowser := tinyCacheServer.open(streamPath)
 	clienttest.CloseStream(t, f.replica, "1")
 	f.publish("1", "new")
 	last := f.seal("1")
-	stalled.await("fanfare.gap")
-	stalled.expectSealed(last, "new")
+	stalledBrowser.await("fanfare.gap")
+	stalledBrowser.expectSealed(last, "new")
 }

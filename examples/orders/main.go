@@ -1,8 +1,9 @@
 // Command orders serves a live dashboard of a PostgreSQL table. It also starts a Fanfare
 // server and simulates a shop that changes the table.
 //
-// The trigger is in schema.sql, the snapshot in server.go and the subscription in
-// static/orders.js. See README.md for a walkthrough.
+// schema.sql defines the trigger that publishes row changes, server.go serves a snapshot
+// of the table, and static/orders.js subscribes to later changes. See README.md for a
+// walkthrough.
 package main
 
 import (
@@ -75,7 +76,8 @@ func run(ctx context.Context, cfg config, out io.Writer) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return replica.Run(ctx) })
 	group.Go(func() error {
-		// The replica installs fanfare.send_row, which the schema needs.
+		// Wait for the Fanfare server first. It installs the SQL function fanfare.send_row,
+		// which schema.sql uses.
 		if err := replica.AwaitReady(ctx); err != nil {
 			return err
 		}

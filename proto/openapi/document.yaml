@@ -62,7 +62,7 @@ paths:
         - signature: []
       responses: &events
         '200':
-          description: The event stream. On a transient error it sets a retry delay and ends, so that EventSource reconnects.
+          description: The event stream. On a transient error, the server sends a retry delay and ends the response, so that EventSource reconnects.
           content:
             text/event-stream:
               schema: {type: string}
@@ -183,7 +183,7 @@ paths:
                       scope: {type: string}
                 seconds:
                   type: integer
-                  description: The lifetime of the URL and its connections, at most 3600. 0 means 60.
+                  description: The lifetime in seconds of the URL and its connections, at most 3600. If it is 0 or omitted, the lifetime is 60 seconds.
       responses:
         '200':
           description: The signed URL.
@@ -195,7 +195,7 @@ paths:
                 properties:
                   url:
                     type: string
-                    description: The path and query, including the signature. Clients may append after, last, from, format and heartbeat.
+                    description: The path and query, including the signature. Clients may append the parameters `after`, `last`, `from`, `format` and `heartbeat`.
                   expires:
                     type: string
                     format: date-time
@@ -290,7 +290,7 @@ components:
     lastEventID:
       name: Last-Event-ID
       in: header
-      description: The last event ID received. It overrides after, last and from.
+      description: The last event ID received. It overrides the parameters `after`, `last` and `from`.
       schema: {type: string}
   responses:
     Problem:
@@ -312,7 +312,7 @@ components:
           description: A human-readable description.
         reason:
           type: string
-          description: An ErrorReason name without its prefix. Absent if the error did not come from FanfareService or WorkService.
+          description: The name of an ErrorReason enum value, without the ERROR_REASON_ prefix. Absent if the error did not come from FanfareService or WorkService.
           example: INVALID_FIELD
         field:
           type: string

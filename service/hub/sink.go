@@ -130,7 +130,7 @@ func (h *Hub) refreshAll() { h.queueRefreshes(h.residentStreams()) }
 func (h *Hub) queueRefreshes(streams []*stream) {
 	var queued []*stream
 	for _, s := range streams {
-		if s.forceRefresh() {
+		if s.markForcedRefresh() {
 			queued = append(queued, s)
 		}
 	}

@@ -8,14 +8,15 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// stream is the in-memory state of a resident stream. Two kinds of store read update it:
-// a load starts new subscriptions, and a refresh brings an existing tail up to date.
+// stream is the state of a stream that is resident (held in memory). Its newest frames
+// are kept in a window called a tail. Two kinds of store read update a stream: a load
+// finds where new subscriptions start, and a refresh brings an existing tail up to date.
 type stream struct {
 	hub  *Hub
 	name backlog.StreamName
 
-	// references counts subscriptions, including pending ones, and idleSince is when it
-	// last dropped to 0. Both are guarded by Hub.mu.
+	// references counts subscriptions, including pending ones, and idleSince is when the
+	// count last dropped to 0. Both are guarded by Hub.mu.
 	references int
 	idleSince  time.Time
 
@@ -34,7 +35,8 @@ type stream struct {
 	state       backlog.StreamState // from the last read; a close also updates it
 	notBefore   time.Time           // age cutoff for replay at the last read
 	stateReadAt time.Time           // when the last read was applied
-	// verifiedSession and origin identify the listen session of the last read.
+	// verifiedSession is the listen session in which the last read ran, and origin is the
+	// database history that the session was connected to.
 	verifiedSession, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
@@ -45,12 +47,12 @@ type stream struct {
 	lastReadID uint64
 	// appliedReadID is the highest ID among the reads applied so far.
 	appliedReadID uint64
-	held          heldQueue
+	held          heldQueue // announcements that cannot be applied until the next read
 	endedEpochs   recentEpochs
 	// pending holds the subscriptions that are waiting for a load.
 	pending []*pendingStart
-	// deferred holds the subscriptions that are waiting for the tail to catch up with
-	// their load.
+	// deferred holds the subscriptions that are waiting for the tail to reach the state
+	// that their load found in the store.
 	deferred []deferredStart
 	// abandoned is an upper bound on the number of closed subscriptions in pending.
 	abandoned int
@@ -69,7 +71,7 @@ type stream struct {
 	subscribers subscriberSet
 }
 
-// arrival is the hub's origin and outage count when an announcement arrived.
+// arrival records the hub's origin and outage count at the time an announcement arrived.
 type arrival struct {
 	origin  uint64
 	outages uint64
@@ -98,9 +100,9 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 	case a.StreamEpoch != t.streamEpoch && s.finishingTailLocked(a.StreamEpoch) != nil:
 		s.applyToFinishingTailLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, at, hooks)
 	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch) && s.state.Exists:
-		// A late announcement for a stream epoch that has ended. If the last read did
-		// not find the stream, a restore may have brought the epoch back, so the next
-		// case refreshes the stream instead.
+		// Ignore a late announcement for a stream epoch that has ended. This case does not
+		// apply if the last read found no stream: a database restore may have brought the
+		// epoch back, so the next case checks with a refresh.
 	case t.streamEpoch == 0 || a.StreamEpoch != t.streamEpoch:
 		s.holdAndRefreshLocked(a, frame, at)
 	case s.origin != at.origin:
@@ -205,10 +207,11 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
 	s.accountHeldLocked()
 }
 
-// closeLocked replaces the current tail t with a waiting tail. endNow is true if no more
-// ephemeral frames can arrive for t or an outage was just reported. Otherwise the close
-// came from a read, and earlier ephemeral frames may still be in transit, so t ends only
-// when the close is announced.
+// closeLocked replaces the current tail t with an empty tail that waits for the stream to
+// reopen. The caller sets endNow if no more ephemeral frames can arrive for t, or if an
+// outage was just reported. Otherwise a read discovered the close before it was
+// announced. If earlier ephemeral frames may then still be in transit, t does not end
+// until the close is announced.
 func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
 	t.seal = sealState{}
@@ -349,17 +352,18 @@ func (s *stream) queueLoadLocked() {
 	}
 }
 
-// queueRefreshLocked queues a refresh, unless the first load is still pending. That load
-// either covers the change or is followed by another read.
+// queueRefreshLocked queues a refresh, unless the first load is still pending. In that
+// case the refresh is unnecessary: either the load sees the change, or the stream is read
+// again afterward.
 func (s *stream) queueRefreshLocked() {
-	if s.markRefreshLocked() {
+	if s.markRefreshQueuedLocked() {
 		s.hub.refreshes.push(s)
 	}
 }
 
-// markRefreshLocked marks the stream as queued. If it returns true, the caller must push
+// markRefreshQueuedLocked sets refreshQueued. If it returns true, the caller must push
 // the stream to Hub.refreshes.
-func (s *stream) markRefreshLocked() bool {
+func (s *stream) markRefreshQueuedLocked() bool {
 	if s.refreshQueued || s.current == nil || s.removed {
 		return false
 	}
@@ -367,13 +371,13 @@ func (s *stream) markRefreshLocked() bool {
 	return true
 }
 
-// forceRefresh is like markRefreshLocked, but the refresh runs even if the stream looks
-// up to date.
-func (s *stream) forceRefresh() bool {
+// markForcedRefresh requests a refresh that runs even if the stream looks up to date. If
+// it returns true, the caller must push the stream to Hub.refreshes.
+func (s *stream) markForcedRefresh() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.refreshWanted = true
-	return s.markRefreshLocked()
+	return s.markRefreshQueuedLocked()
 }
 
 // refreshDueLocked reports whether a queued refresh is still needed. A concurrent read
@@ -382,20 +386,20 @@ func (s *stream) refreshDueLocked() bool {
 	return s.refreshWanted || !s.held.isEmpty() || (s.current != nil && s.current.ephemerals.maxPredecessorSeq > s.current.head.Sequence)
 }
 
-// readSnapshot is a stream's state at the start of a read. The result must be compared
-// with the snapshot, because the stream may advance during the read. The result is never
-// older than the snapshot.
+// readSnapshot is a stream's state at the start of a read. The stream may advance during
+// the read, so the read's result can be older than the current state. The result is
+// therefore compared with the snapshot, which cannot be newer than the result.
 type readSnapshot struct {
-	tail        *tail
-	streamEpoch uint64
-	base, head  backlog.Position
-	readID      uint64 // orders the stream's reads by start time
-	heldID      uint64 // ID of the newest held announcement
-	ephemeralID uint64 // ID of the tail's newest ephemeral item
-	outages     uint64 // Hub.outages
-	announced   uint64 // highest announced sequence
-	sealKnown   bool   // the tail's seal had been read or announced
-	startedAt   time.Time
+	tail         *tail
+	streamEpoch  uint64
+	base, head   backlog.Position
+	readID       uint64 // orders the stream's reads by start time
+	heldID       uint64 // ID of the newest held announcement
+	ephemeralID  uint64 // ID of the tail's newest ephemeral item
+	outages      uint64 // Hub.outages
+	announcedSeq uint64 // highest announced sequence
+	sealKnown    bool   // the tail's seal had been read or announced
+	startedAt    time.Time
 }
 
 func (s *stream) snapshotLocked() readSnapshot {
@@ -403,7 +407,7 @@ func (s *stream) snapshotLocked() readSnapshot {
 	snap := readSnapshot{tail: s.current, heldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
 	if t := s.current; t != nil {
 		snap.streamEpoch, snap.base, snap.head, snap.ephemeralID = t.streamEpoch, t.base, t.head, t.ephemerals.lastID
-		snap.announced, snap.sealKnown = t.maxAnnouncedSequence(), t.seal != sealState{}
+		snap.announcedSeq, snap.sealKnown = t.maxAnnouncedSequence(), t.seal != sealState{}
 	}
 	return snap
 }
@@ -421,8 +425,8 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	}
 	s.markEphemeralLocked(loaded.State.Ephemeral, hooks)
 	if t == nil {
-		// Use the count from the start of the read, so that an outage during the read is
-		// still reported.
+		// Use the outage count from the start of the read, so that an outage during the read
+		// is still reported.
 		s.outages = snap.outages
 		s.openLocked(loaded, newEntries, hooks)
 		s.setStateLocked(loaded)
@@ -445,8 +449,8 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	return true
 }
 
-// setStateLocked caches the loaded state. For a closed stream it describes the stream
-// epoch that ended.
+// setStateLocked caches the loaded state. For a closed stream, that state describes the
+// stream epoch that ended.
 func (s *stream) setStateLocked(l backlog.Loaded) {
 	state := l.State
 	s.state, s.notBefore, s.stateReadAt = state, l.NotBefore, time.Now()
@@ -481,8 +485,8 @@ func (s *stream) openLocked(l backlog.Loaded, newEntries []*entry, hooks *wakeHo
 	}
 }
 
-// activateTailLocked binds the waiting tail t to a new stream epoch, provided that it is the
-// first epoch since t began waiting.
+// activateTailLocked binds the waiting tail t to a new stream epoch, provided that no
+// other epoch started and ended while t was waiting.
 func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	switch {
 	case !l.State.Exists:
@@ -517,8 +521,9 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 }
 
 // recoverMissedEpochLocked handles a stream epoch that started, closed and was replaced
-// between two reads. If a held announcement identifies it, t is bound to that epoch and
-// drains its rows.
+// between two reads. If a held announcement identifies the missed epoch and t has
+// readers, the method binds t to that epoch, so that t delivers the epoch's stored rows,
+// and returns true.
 func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) bool {
 	first := s.held.findEpochStart(func(streamEpoch uint64) bool {
 		return streamEpoch != l.State.StreamEpoch && !s.endedEpochs.has(streamEpoch)
@@ -550,11 +555,11 @@ func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded,
 		return
 	}
 	t.backlogBase = state.Base.Sequence
-	before := t.head
+	oldHead := t.head
 	t.merge(l.Before, newEntries)
-	s.hub.counters.read.Add(t.head.Sequence - before.Sequence)
+	s.hub.counters.read.Add(t.head.Sequence - oldHead.Sequence)
 	s.enforceLimitsLocked(t, hooks)
-	if t.ephemerals.clampPredecessors(snap.ephemeralID, t.head.Sequence) || t.head != before {
+	if t.ephemerals.clampPredecessors(snap.ephemeralID, t.head.Sequence) || t.head != oldHead {
 		t.headWaiters.wake(hooks)
 	}
 	if state.Closed && t.head == state.Head {
@@ -570,8 +575,9 @@ func checkDivergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) 
 	}
 	at := positionIn(l, head.Sequence)
 	if at.Epoch == 0 && head.Sequence < l.State.Floor {
-		// The row and its successors were trimmed. Subscriptions that need them get
-		// their Gap when the page read fails.
+		// The frame at head and some later frames were trimmed, so there is nothing to
+		// compare. A subscription that needs those frames gets a Gap when it tries to read
+		// them from the store.
 		return 0, false
 	}
 	return GapEpochChanged, at.Epoch != head.Epoch
@@ -614,9 +620,9 @@ func (s *stream) startDrainLocked(t *tail) {
 // another. An empty page ends the tail.
 func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHooks) bool {
 	if len(entries) > 0 && t.readers > 0 {
-		before := t.head
+		oldHead := t.head
 		t.add(entries)
-		s.hub.counters.read.Add(t.head.Sequence - before.Sequence)
+		s.hub.counters.read.Add(t.head.Sequence - oldHead.Sequence)
 		s.enforceLimitsLocked(t, hooks)
 		t.headWaiters.wake(hooks)
 		return true

@@ -27,8 +27,9 @@ type tailEnd uint8
 const (
 	// endedClosed means that the stream was closed after the tail's head.
 	endedClosed tailEnd = iota + 1
-	// endedDiverged means that the store no longer continues from the tail's head.
-	// Subscriptions move to the next tail after a Gap.
+	// endedDiverged means that the frames in the store no longer follow on from the tail's
+	// head, because commits were lost or the stream was replaced. Subscriptions move to the
+	// next tail after a Gap.
 	endedDiverged
 )
 
@@ -57,7 +58,8 @@ type tail struct {
 	// accountedBytes is the part of that size included in Hub.tailBytes.
 	accountedBytes int
 
-	// start is where subscriptions from a diverged tail continue.
+	// start is the position at which subscriptions enter this tail after their previous
+	// tail has diverged.
 	start backlog.Position
 	// backlogBase is the store's base sequence at the last read. New subscriptions
 	// cannot replay frames at or below it.
@@ -69,7 +71,8 @@ type tail struct {
 	// unannounced tracks frames that were read from the store but are withheld from the
 	// tail until their announcements arrive.
 	unannounced unannouncedRanges
-	// closeReadAt is when a read first found a close after the withheld frames.
+	// closeReadAt is when a read first found the stream closed while frames were still
+	// being withheld.
 	closeReadAt time.Time
 	// busSequence is the highest sequence announced in this listen session; reads do not
 	// advance it. Ephemeral frames committed before that sequence have arrived or are
@@ -80,8 +83,9 @@ type tail struct {
 	closePosition backlog.Position
 	// draining is true until the remaining rows of a replaced epoch have been read.
 	draining bool
-	// closesWhenDrained is true if the epoch was replaced while the bus was connected. Its
-	// close announcement is then probably in transit, so a complete drain ends with Closed.
+	// closesWhenDrained is true if the epoch was replaced while the bus was connected. In
+	// that case the close announcement is probably in transit, so subscriptions get Closed
+	// instead of a Gap after the remaining rows.
 	closesWhenDrained bool
 	// epochMissedAt is when a load first found that a waiting tail missed a stream epoch.
 	epochMissedAt time.Time
@@ -101,7 +105,8 @@ type tail struct {
 	// paused holds the subscriptions that are out of flow-control credit. It is allocated
 	// on first use.
 	paused *pausedSet
-	// pages indexes the pages in use by the sequence that they follow.
+	// pages holds the batches of older frames that subscriptions are reading from the
+	// store. The key is the sequence just before the page's first frame.
 	pages map[uint64]*page
 }
 
@@ -151,7 +156,8 @@ func (t *tail) merge(loadBase backlog.Position, newEntries []*entry) {
 	t.add(newEntries)
 }
 
-// prepend extends the window backward if newEntries connects to its base.
+// prepend extends the window backward with newEntries, provided that no frames are
+// missing between those entries and the window.
 func (t *tail) prepend(loadBase backlog.Position, newEntries []*entry) {
 	n := int(min(t.base.Sequence-loadBase.Sequence, uint64(len(newEntries))))
 	if n == 0 {
@@ -174,27 +180,28 @@ func (t *tail) prepend(loadBase backlog.Position, newEntries []*entry) {
 func (t *tail) trim(maxFrames, maxBytes int) {
 	frames, bytes := len(t.entries)+t.ephemerals.frames, t.bytes
 	list := t.ephemerals.list
-	// n counts the durable entries to evict and m the ephemeral items visited. dropped
-	// is m without any trailing outages.
-	n, m, dropped := 0, 0, 0
+	// nextDurable and nextEphemeral index the next candidates for eviction.
+	// ephemeralsToDrop advances only at a frame, so that trailing outage markers are kept.
+	nextDurable, nextEphemeral, ephemeralsToDrop := 0, 0, 0
 	for frames > 1 && (frames > maxFrames || bytes > maxBytes) {
 		var oldest *entry
-		if m == len(list) || n < len(t.entries) && t.entries[n].position.Sequence <= list[m].predecessorSeq {
-			oldest = t.entries[n]
-			n++
+		if nextEphemeral == len(list) ||
+			nextDurable < len(t.entries) && t.entries[nextDurable].position.Sequence <= list[nextEphemeral].predecessorSeq {
+			oldest = t.entries[nextDurable]
+			nextDurable++
 		} else {
-			oldest = list[m].entry
-			m++
+			oldest = list[nextEphemeral].entry
+			nextEphemeral++
 			if oldest == nil {
 				continue
 			}
-			dropped = m
+			ephemeralsToDrop = nextEphemeral
 		}
 		bytes -= oldest.bytes() + entryOverhead
 		frames--
 	}
-	t.drop(n)
-	t.dropEphemerals(dropped)
+	t.drop(nextDurable)
+	t.dropEphemerals(ephemeralsToDrop)
 }
 
 // drop evicts the n oldest entries.
@@ -236,8 +243,8 @@ func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
 	if notBefore.IsZero() {
 		return replayBase
 	}
-	// Creation times increase with the sequence unless the server's clock stepped back,
-	// in which case the cutoff is off by that step.
+	// The binary search assumes that creation times increase with the sequence. If the
+	// server's clock was set back, the cutoff can be wrong by the size of that adjustment.
 	expired := sort.Search(len(t.entries), func(i int) bool { return !t.entries[i].created.Before(notBefore) })
 	if expired == 0 {
 		return replayBase

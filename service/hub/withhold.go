@@ -126,7 +126,7 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 	// known from the tail.
 	candidates := [2]uint64{s.held.maxAnnouncedSequence(l.State.StreamEpoch), 0}
 	if t.streamEpoch == l.State.StreamEpoch {
-		candidates = [2]uint64{t.maxAnnouncedSequence(), max(snap.announced, t.head.Sequence)}
+		candidates = [2]uint64{t.maxAnnouncedSequence(), max(snap.announcedSeq, t.head.Sequence)}
 		t.unannounced.prune(candidates[0])
 	}
 	if candidates[0] >= l.State.Head.Sequence {

@@ -51,9 +51,9 @@ func lastN(s backlog.StreamName, n uint64) *fanfarev1.SubscribeRequest {
 	return &fanfarev1.SubscribeRequest{Channel: s.Channel, Scope: s.Scope, Start: &fanfarev1.SubscribeRequest_Last{Last: n}}
 }
 
-// subscription is the client side of a Subscribe call. It reads only on demand, so an
-// unused subscription is a stalled client. Every read verifies that durable frames are
-// contiguous and that heartbeats carry the current position.
+// subscription is the client side of a Subscribe call. It reads only on demand, so a test
+// can simulate a stalled client by not reading. Every read verifies that durable frames
+// are contiguous and that heartbeats carry the current position.
 type subscription struct {
 	t      *testing.T
 	call   grpc.ServerStreamingClient[fanfarev1.SubscribeResponse]
@@ -101,7 +101,7 @@ func (fx *fixture) subscribeError(request *fanfarev1.SubscribeRequest) error {
 	return err
 }
 
-// resume subscribes after p and requires that the server resumes there.
+// resume subscribes after p and requires that the server resumes from p.
 func (fx *fixture) resume(s backlog.StreamName, p backlog.Position) *subscription {
 	fx.t.Helper()
 	sub := fx.subscribe(after(s, p))
@@ -345,7 +345,8 @@ func wrapSocket(wrap func(net.Conn) net.Conn) grpc.DialOption {
 }
 
 // rawClient is a minimal HTTP/2 client that records what the server sends. It answers
-// pings but does not replenish flow-control windows, as RFC 9113, section 5.2, permits.
+// pings but never replenishes its flow-control windows. RFC 9113, section 5.2, allows
+// this.
 type rawClient struct {
 	t *testing.T
 
@@ -407,7 +408,10 @@ func (c *rawClient) handle(frame http2.Frame, err error) {
 			c.state.succeeded++
 		}
 	case *http2.DataFrame:
-		const prefixBytes, closingTag = 5, 8<<3 | 2 // gRPC prefix; SubscribeResponse field 8
+		const (
+			prefixBytes = 5        // length of the gRPC message header
+			closingTag  = 8<<3 | 2 // protobuf tag of SubscribeResponse.closing: field 8, length-delimited
+		)
 		switch data := f.Data(); {
 		case len(data) <= prefixBytes || data[prefixBytes] != closingTag:
 		case len(c.state.goAways) == 0:
@@ -435,11 +439,11 @@ func (c *rawClient) awaitClosed() rawState {
 	return c.await("the server to close the connection", func(s rawState) bool { return s.closed })
 }
 
-func (c *rawClient) write(write func(*http2.Framer) error) {
+func (c *rawClient) write(writeFrames func(*http2.Framer) error) {
 	c.t.Helper()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	require.NoError(c.t, write(c.framer))
+	require.NoError(c.t, writeFrames(c.framer))
 }
 
 // startCalls starts n identical calls with the stream IDs 1, 3, 5 and so on.

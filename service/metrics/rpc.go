@@ -11,9 +11,11 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// rpcMetrics uses the names and labels of go-grpc-middleware's Prometheus provider. The
-// provider itself is not used, because it looks up labels for every streamed message.
-// Clients cannot create labels: grpc-go rejects unknown methods before interceptors run.
+// rpcMetrics counts and times RPCs. It uses the metric names and labels of
+// go-grpc-middleware's Prometheus provider. The provider itself is not used, because it
+// looks up labels for every streamed message. Clients cannot add label values by
+// inventing method names, because grpc-go rejects unknown methods before interceptors
+// run.
 type rpcMetrics struct {
 	started, handled *prometheus.CounterVec
 	duration         *prometheus.HistogramVec

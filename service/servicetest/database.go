@@ -117,8 +117,8 @@ func NewPostgreSQL(t testing.TB, settings ...string) Database {
 	return Database{URL: server.NewDatabase(t), Server: server, store: postgreSQLStore}
 }
 
-// OnDedicatedServer is like NewPostgreSQL if db is on PostgreSQL, and returns db
-// otherwise.
+// OnDedicatedServer returns a new, empty database on a dedicated server if db is a
+// PostgreSQL database. A SQLite database is returned unchanged.
 func (db Database) OnDedicatedServer(t *testing.T, settings ...string) Database {
 	t.Helper()
 	if db.store.Kind == PostgreSQL {
@@ -151,7 +151,7 @@ func (db Database) PublishSQL(t testing.TB, s backlog.StreamName, payload string
 }
 
 // SetHead moves the head of an existing stream to sequence and deletes its frames, as if
-// they had been trimmed. The stream must not be resident in any hub. It works on all
+// they had been trimmed. No replica may have the stream in memory. SetHead works on all
 // stores.
 func (db Database) SetHead(t testing.TB, s backlog.StreamName, sequence uint64) {
 	t.Helper()
@@ -160,8 +160,8 @@ func (db Database) SetHead(t testing.TB, s backlog.StreamName, sequence uint64) 
 		int64(sequence), s.Channel, s.Scope)
 }
 
-// StepClock shifts all stored timestamps as if the database clock had jumped by d. No
-// replica may be running. It works on all stores.
+// StepClock shifts all stored timestamps as if the database clock had jumped by d. All
+// replicas must be stopped first. StepClock works on all stores.
 func (db Database) StepClock(t testing.TB, d time.Duration) {
 	t.Helper()
 	require.NoError(t, db.TryStepClock(t.Context(), d))
@@ -184,8 +184,8 @@ func (db Database) TryStepClock(ctx context.Context, d time.Duration) error {
 				return err
 			}
 			const step = "$1::bigint * interval '1 microsecond'"
-			const lateCommits = "update late_commits set started = started - " + step + ", committed = committed - " + step
-			for _, shift := range append(clockShiftStatements("%s - "+step), lateCommits) {
+			const shiftLateCommits = "update late_commits set started = started - " + step + ", committed = committed - " + step
+			for _, shift := range append(clockShiftStatements("%s - "+step), shiftLateCommits) {
 				if _, err := tx.Exec(ctx, shift, d.Microseconds()); err != nil {
 					return err
 				}
@@ -291,9 +291,10 @@ func closeConn(conn *pgx.Conn) {
 	_ = conn.Close(ctx)
 }
 
-// HoldNotifyLock holds PostgreSQL's global NOTIFY lock by making a notifying commit wait
-// for a synchronous standby that does not exist. It requires a dedicated server, which
-// must not restart before release.
+// HoldNotifyLock holds PostgreSQL's global NOTIFY lock until release is called. It
+// commits a transaction that sends a NOTIFY, and makes the commit wait for a synchronous
+// standby that does not exist. It requires a dedicated server, which must not restart
+// while the lock is held.
 func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, err error) {
 	conn, err := pgx.Connect(ctx, db.URL)
 	if err != nil {
@@ -308,7 +309,9 @@ func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, er
 	}
 	var released atomic.Bool
 	committed := make(chan struct{})
-	go func() { // The setting takes effect asynchronously, so repeat until a commit blocks.
+	// synchronous_standby_names takes effect asynchronously, so keep committing until a
+	// commit blocks.
+	go func() {
 		defer close(committed)
 		defer closeConn(conn)
 		var err error // set if the session is killed, which also releases the lock
@@ -362,7 +365,8 @@ func (db Database) withConn(ctx context.Context, fn func(context.Context, *pgx.C
 }
 
 // KillBackends terminates the sessions whose application_name matches a regular
-// expression and returns their number. It waits until at least one matches.
+// expression and returns how many it terminated. It waits until at least one session
+// matches.
 func (db Database) KillBackends(ctx context.Context, pattern string) (n int, err error) {
 	err = db.Retry(ctx, "terminate "+pattern, func(ctx context.Context, conn *pgx.Conn) error {
 		err := conn.QueryRow(ctx, `select count(pg_terminate_backend(pid)) from pg_stat_activity

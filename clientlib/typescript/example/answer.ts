@@ -1,4 +1,5 @@
-// Publishes a finite stream in order, and reads it back.
+// Publishes an answer word by word, seals the stream to mark it complete, and reads the
+// answer back.
 import { Client } from '@fanfare/client';
 
 const client = new Client({ targets: process.argv[2] ?? '127.0.0.1:7420' });

@@ -29,8 +29,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// maxAnonymousMiB is the most memory that an attacker without a token may make the target
-// use.
+// maxAnonymousMiB is how much the attacked process's memory may grow during an
+// unauthenticated attack.
 const maxAnonymousMiB = 128
 
 type attack struct {
@@ -74,10 +74,10 @@ func TestAttack_OtherClientsAreServed(t *testing.T) {
 				t.Parallel()
 			}
 			d := deploy(t, a, "sqlite::memory:")
-			before := d.memoryMiB("VmRSS")
+			baselineMiB := d.memoryMiB("VmRSS")
 			a.run(d, testenv.Scale(a.size, a.fullSize))
 			if !a.authenticated {
-				require.Less(t, d.memoryMiB("VmHWM")-before, float64(maxAnonymousMiB))
+				require.Less(t, d.memoryMiB("VmHWM")-baselineMiB, float64(maxAnonymousMiB))
 			}
 		})
 	}
@@ -102,9 +102,9 @@ func BenchmarkAttack(b *testing.B) {
 func (a attack) measure(b *testing.B, d *deployment) {
 	roundTrip, err := d.connectVictim()
 	require.NoError(b, err)
-	medianMillis := func(more func() bool) float64 {
+	medianMillis := func(keepSampling func() bool) float64 {
 		var samples []float64
-		for more() {
+		for keepSampling() {
 			start := time.Now()
 			require.NoError(b, roundTrip())
 			samples = append(samples, time.Since(start).Seconds()*1000)
@@ -114,19 +114,19 @@ func (a attack) measure(b *testing.B, d *deployment) {
 		return samples[len(samples)/2]
 	}
 	remaining := 50
-	idle := medianMillis(func() bool { remaining--; return remaining >= 0 })
-	before := d.memoryMiB("VmRSS")
+	idleMillis := medianMillis(func() bool { remaining--; return remaining >= 0 })
+	baselineMiB := d.memoryMiB("VmRSS")
 	a.run(d, a.fullSize)
-	attacked := medianMillis(b.Loop)
+	underAttackMillis := medianMillis(b.Loop)
 	start := time.Now()
 	d.retry("probes succeed", d.probe)
 
 	b.ReportMetric(0, "ns/op")
 	b.ReportMetric(time.Since(start).Seconds()*1000, "probes-ms")
-	b.ReportMetric(d.memoryMiB("VmHWM")-before, "added-MiB")
-	b.ReportMetric(idle, "idle-p50-ms")
-	b.ReportMetric(attacked, "p50-ms")
-	b.ReportMetric(attacked/idle, "x-idle")
+	b.ReportMetric(d.memoryMiB("VmHWM")-baselineMiB, "added-MiB")
+	b.ReportMetric(idleMillis, "idle-p50-ms")
+	b.ReportMetric(underAttackMillis, "p50-ms")
+	b.ReportMetric(underAttackMillis/idleMillis, "x-idle")
 	b.ReportMetric(float64(d.retries), "retries")
 }
 
@@ -137,7 +137,7 @@ func (a attack) run(d *deployment, size int) {
 	if a.limit != "" {
 		await(d.t, d.target, `limit reached.*limit\W+`+a.limit)
 		d.awaitMetric(`fanfare_rejections_total{limit="` + a.limit + `"}`)
-	} else if size == a.fullSize { // a busy CI machine may never reach the publish rate
+	} else if size == a.fullSize { // on a busy CI machine, a smaller attack may stay below the rate limit
 		d.awaitMetric(`fanfare_(throttled_publishes_total|rejections_total{limit="http_uploads"})`)
 	}
 	d.retry("probes succeed", d.probe)
@@ -183,7 +183,7 @@ func (d *deployment) holdConns(n int, data []byte) {
 		}
 		defer raw.Close()
 		defer context.AfterFunc(d.ctx, func() { _ = raw.Close() })()
-		_ = raw.(*net.TCPConn).SetLinger(0) // TIME_WAIT would use up the ports of other tests
+		_ = raw.(*net.TCPConn).SetLinger(0) // avoids TIME_WAIT, which would tie up ports that other tests need
 		conn := raw
 		if d.tls != nil {
 			conn = tls.Client(raw, d.tls)
@@ -208,7 +208,9 @@ func openIdleConns(d *deployment, n int) {
 	d.holdConns(n, preface.Bytes())
 }
 
-// sendPartialHeaders uses tiny fields, which take the most memory per byte.
+// sendPartialHeaders sends requests whose headers never end. The fields are tiny, which
+// costs the server the most memory per byte sent. 3900 fields nearly reach the size at
+// which the server would reject the request.
 func sendPartialHeaders(d *deployment, n int) {
 	data := []byte("GET /livez HTTP/1.1\r\n")
 	for i := range int64(3900) {
@@ -236,17 +238,18 @@ func stallRequests(method, path string) func(*deployment, int) {
 	}
 }
 
-// holdPosts starts n HTTP/2 requests whose bodies stall after data.
+// holdPosts starts n HTTP/2 requests that send data as the start of the body and then
+// stall.
 func (d *deployment) holdPosts(n int, path string, header http.Header, data []byte) {
 	transport := &http.Transport{Protocols: new(http.Protocols), MaxConnsPerHost: 1}
 	transport.Protocols.SetUnencryptedHTTP2(true)
 	d.repeat(n, func() {
-		stalled, _ := io.Pipe()
-		defer context.AfterFunc(d.ctx, func() { _ = stalled.Close() })()
+		blockingReader, _ := io.Pipe()
+		defer context.AfterFunc(d.ctx, func() { _ = blockingReader.Close() })()
 		request, _ := http.NewRequestWithContext(d.ctx, http.MethodPost, "http://"+d.attackedAddress()+path, struct {
 			io.Reader
 			io.Closer
-		}{io.MultiReader(bytes.NewReader(data), stalled), stalled})
+		}{io.MultiReader(bytes.NewReader(data), blockingReader), blockingReader})
 		request.Header = header
 		_, _ = readBody(transport.RoundTrip(request))
 	})
@@ -255,7 +258,7 @@ func (d *deployment) holdPosts(n int, path string, header http.Header, data []by
 const healthCheckPath = "/grpc.health.v1.Health/Check"
 
 func sendPartialMessages(d *deployment, n int) {
-	const size = 4_000_000
+	const size = 4_000_000 // the declared message length; the last byte is never sent
 	data := append(binary.BigEndian.AppendUint32([]byte{0}, size), make([]byte, size-1)...)
 	d.holdPosts(n, healthCheckPath, http.Header{"Content-Type": {"application/grpc"}}, data)
 }

@@ -50,7 +50,8 @@ type demo struct {
 var readyLine = regexp.MustCompile(`chat on (http://\S+)/`)
 
 // startDemo runs "chat demo" until the test ends. By default, killed replicas stay down.
-// Call it before t.Parallel: concurrent starts would race for ports and the database role.
+// Call startDemo before t.Parallel, because demos that start concurrently would race to
+// pick ports and to create the same database role.
 func startDemo(t *testing.T, args ...string) *demo {
 	t.Helper()
 	process, err := servicetest.StartProcess(exec.Command(testenv.Build(t, "examples/chat"), append([]string{
@@ -156,22 +157,22 @@ func (d *demo) replicas(t *testing.T) map[string]int {
 func TestDemo_RestartsReplicasAndStopsCleanly(t *testing.T) {
 	d := startDemo(t, "--restart", "10ms")
 	t.Parallel()
-	before := d.replicas(t)
-	require.Len(t, before, 3)
+	oldPIDs := d.replicas(t)
+	require.Len(t, oldPIDs, 3)
 	d.kill(t, "B")
-	var after map[string]int
+	var newPIDs map[string]int
 	testenv.Eventually(t, "replica B restarts", func() bool {
-		after = d.replicas(t)
-		return len(after) == 3 && after["B"] != before["B"]
+		newPIDs = d.replicas(t)
+		return len(newPIDs) == 3 && newPIDs["B"] != oldPIDs["B"]
 	})
-	require.Equal(t, before["A"], after["A"])
-	require.Equal(t, before["C"], after["C"])
+	require.Equal(t, oldPIDs["A"], newPIDs["A"])
+	require.Equal(t, oldPIDs["C"], newPIDs["C"])
 	testenv.Eventually(t, "the new PID is printed", func() bool {
-		return strings.Contains(d.process.Log(), fmt.Sprintf("(pid %d)", after["B"]))
+		return strings.Contains(d.process.Log(), fmt.Sprintf("(pid %d)", newPIDs["B"]))
 	})
 
 	require.NoError(t, d.stop())
-	for _, pid := range []int{before["B"], after["A"], after["B"], after["C"]} {
+	for _, pid := range []int{oldPIDs["B"], newPIDs["A"], newPIDs["B"], newPIDs["C"]} {
 		require.Error(t, syscall.Kill(pid, 0), "process %d is still running", pid)
 	}
 	_, err := httpClient.Get(d.url)
@@ -189,12 +190,12 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 	require.Equal(t, http.StatusForbidden, status)
 
 	// The replicas run without authentication, so nginx must not expose publishing.
-	forged := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "e30="}}`
+	publishBody := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "e30="}}`
 	for _, path := range []string{
 		"/v1/publish", "/v1/streams/../publish", "/v1/streams%2f..%2fpublish", "/v1/close", "/fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check",
 	} {
 		for _, method := range []string{http.MethodPost, http.MethodGet} {
-			status, body := d.request(t, method, path, forged, "Content-Type", "application/json")
+			status, body := d.request(t, method, path, publishBody, "Content-Type", "application/json")
 			require.Contains(t, []int{http.StatusNotFound, http.StatusMethodNotAllowed}, status, "%s %s", method, path)
 			require.NotContains(t, body, `"code"`, "%s %s reached a replica", method, path)
 		}

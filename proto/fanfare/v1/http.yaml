@@ -1,6 +1,6 @@
 # REST routes for the unary RPCs, as a google.api.Service configuration. They are kept
 # out of the .proto files so that generated clients do not depend on the google.api
-# annotations. Both the HTTP gateway and the OpenAPI generator use them.
+# annotations. Both the HTTP gateway and the OpenAPI generator read this file.
 type: google.api.Service
 config_version: 3
 http:

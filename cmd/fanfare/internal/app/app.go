@@ -20,8 +20,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/gateway"
 )
 
-// MaxMessageBytes is the largest gRPC message that connections made by [Dial] receive. It
-// is well above the largest frame that a server accepts.
+// MaxMessageBytes limits the size of a gRPC message received on a connection from [Dial].
+// It is well above the largest frame that a server accepts.
 const MaxMessageBytes = 16 << 20
 
 // Dial returns a lazy connection to one gRPC target, or to several HOST:PORT addresses.
@@ -41,21 +41,23 @@ func Dial(targets []string, creds credentials.TransportCredentials, options ...g
 	return clientlib.Connect(targets, options...)
 }
 
-// Addresses are the bound addresses of a process, as HOST:PORT or unix:///PATH. An empty
-// address is not served.
+// Addresses are the bound addresses of a process, as HOST:PORT or unix:///PATH. An
+// address is empty if the process does not serve that protocol.
 type Addresses struct{ GRPC, HTTP string }
 
-const shuttingDown = "shutting down; send a second signal to exit immediately"
+const shutdownMessage = "shutting down; send a second signal to exit immediately"
 
-// shutdownTimeout limits shutdown after the drain delay. It covers the service's grace
-// period of 15 s and leaves time to exit within the documented 20 s.
+// shutdownTimeout limits how long shutdown may take after the drain delay. It is longer
+// than the 15 s that the service waits for calls to finish, and just under the 20 s
+// within which the documentation says that the process exits.
 const shutdownTimeout = 19500 * time.Millisecond
 
 var errShutdownTimeout = errors.New("shutdown timed out")
 
-// runWithShutdownDeadline returns run's result, or an error if run is still going
-// drainDelay plus shutdownTimeout after ctx was canceled. The process must then exit
-// without further cleanup, which is safe because the stores tolerate a crash.
+// runWithShutdownDeadline calls run and returns its result. Once ctx is canceled, run has
+// drainDelay plus shutdownTimeout to return; after that, the result is
+// errShutdownTimeout. The process must then exit without further cleanup, which is safe
+// because the stores tolerate a crash.
 func runWithShutdownDeadline(ctx context.Context, drainDelay time.Duration, run func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- run() }()
@@ -80,14 +82,14 @@ func newGateway(lis net.Listener, cfg gateway.Config, logger *slog.Logger) *gate
 	if lis.Addr().Network() == "unix" {
 		cfg.TLS = nil
 	}
-	if files, known := openFileLimit(); known && cmp.Or(cfg.MaxConnections, gateway.DefaultMaxConnections) > files/2 {
+	if maxFiles, known := openFileLimit(); known && cmp.Or(cfg.MaxConnections, gateway.DefaultMaxConnections) > maxFiles/2 {
 		log := logger.Warn
 		if cfg.MaxConnections == 0 {
 			log = logger.Debug // the user did not choose a limit, so no warning is needed
 		}
-		cfg.MaxConnections = max(files/2, 1)
+		cfg.MaxConnections = max(maxFiles/2, 1)
 		log("HTTP connection limit reduced to fit the open file limit; raise it with ulimit -n",
-			"connections", cfg.MaxConnections, "open_files", files)
+			"connections", cfg.MaxConnections, "open_files", maxFiles)
 	}
 	warnIfExposed(lis.Addr(), cfg.Verifier != nil || cfg.Signer != nil, cfg.TLS != nil, logger)
 	return gateway.New(lis, cfg)

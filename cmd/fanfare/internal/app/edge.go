@@ -165,7 +165,7 @@ func (e *edge) run(ctx context.Context, failed <-chan error) error {
 	case err := <-failed:
 		return err
 	}
-	e.cfg.Logger.Info(shuttingDown)
+	e.cfg.Logger.Info(shutdownMessage)
 	e.update(func(s *edgeState) { s.draining = true })
 	e.cfg.Logger.Info("draining", "delay", e.cfg.DrainDelay)
 	select {

@@ -319,7 +319,7 @@ func (s *server) run(ctx context.Context) error {
 	case <-ctx.Done():
 	}
 
-	s.cfg.Logger.Info(shuttingDown)
+	s.cfg.Logger.Info(shutdownMessage)
 	drainCtx := context.WithoutCancel(ctx)
 	if s.gateway != nil {
 		wg.Go(func() {

@@ -17,31 +17,34 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 )
 
-// startupServer serves gRPC while the database is unreachable at startup. It reports
-// live but not ready, so that a liveness probe does not restart the process, and rejects
-// all other RPCs as UNAVAILABLE.
+// startupServer serves gRPC while the database is unreachable at startup. Readiness
+// checks fail, but liveness checks pass so that the process is not restarted. All other
+// RPCs fail with UNAVAILABLE.
 type startupServer struct {
 	grpc *grpc.Server
 	done chan struct{}
 }
 
-// serveStartup starts a startupServer on s. Stopping it leaves s open.
-func serveStartup(s socket, placeholder *service.Server) *startupServer {
-	states := health.NewServer()
-	states.SetServingStatus("", healthgrpc.HealthCheckResponse_NOT_SERVING)
-	states.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
-	states.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
-	states.SetServingStatus(service.LivenessService, healthgrpc.HealthCheckResponse_SERVING)
-	w := &startupServer{
-		grpc: placeholder.NewHealthOnlyServer(states, rejectDuringStartup),
+// serveStartup starts a startupServer on lis. Stopping the server leaves lis open.
+// placeholder is a service that is never run. It supplies the gRPC options and connection
+// limits.
+func serveStartup(lis socket, placeholder *service.Server) *startupServer {
+	healthServer := health.NewServer()
+	healthServer.SetServingStatus("", healthgrpc.HealthCheckResponse_NOT_SERVING)
+	healthServer.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
+	healthServer.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
+	healthServer.SetServingStatus(service.LivenessService, healthgrpc.HealthCheckResponse_SERVING)
+	s := &startupServer{
+		grpc: placeholder.NewHealthOnlyServer(healthServer, rejectDuringStartup),
 		done: make(chan struct{}),
 	}
 	go func() {
-		defer close(w.done)
-		// If the socket itself is broken, the real server reports it.
-		_ = w.grpc.Serve(placeholder.LimitListener(&borrowedSocket{socket: s}))
+		defer close(s.done)
+		// The error is ignored. If the socket is broken, the real server reports the failure
+		// when it takes over.
+		_ = s.grpc.Serve(placeholder.LimitListener(&borrowedSocket{socket: lis}))
 	}()
-	return w
+	return s
 }
 
 func rejectDuringStartup(_ any, stream grpc.ServerStream) error {
@@ -59,13 +62,14 @@ func rejectDuringStartup(_ any, stream grpc.ServerStream) error {
 }
 
 // stop returns once another server can accept on the socket.
-func (w *startupServer) stop() {
-	w.grpc.Stop()
-	<-w.done
+func (s *startupServer) stop() {
+	s.grpc.Stop()
+	<-s.done
 }
 
-// borrowedSocket makes Close interrupt Accept without closing the socket, so that no
-// connection is refused during the handover to the real server.
+// borrowedSocket is a listener whose Close method interrupts Accept but leaves the
+// underlying socket open, so that no connection is refused during the handover to the
+// real server.
 type borrowedSocket struct {
 	socket
 	closed atomic.Bool

@@ -54,9 +54,11 @@ const (
 	// subscriptionsCeiling is the largest value that the subscription limit flags accept.
 	// It is well above the capacity of one machine.
 	subscriptionsCeiling = 10_000_000
-	// minStreamAge prevents clients from spending all their time reconnecting.
+	// minStreamAge is the smallest nonzero --max-stream-age. With a shorter limit, clients
+	// would spend all their time reconnecting.
 	minStreamAge = time.Second
-	// The poll interval trades database load against delivery latency.
+	// These are the bounds of --poll-interval. A shorter interval adds database load, and a
+	// longer interval delays delivery.
 	minPollInterval = 100 * time.Millisecond
 	maxPollInterval = time.Hour
 )
@@ -147,7 +149,8 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 		return err
 	}
 	if o.signer != nil && !o.auth.configured() {
-		// Signed URLs protect only event streams. The other APIs would remain open.
+		// Signed URLs protect only event streams. Without a JWT key, the other APIs would
+		// accept unauthenticated requests.
 		return usagef("--signed-url-key-file requires %s", jwtKeyFlags)
 	}
 	if err := o.storeOptions.check(env, flags); err != nil {
@@ -211,7 +214,8 @@ func (o *serveOptions) checkPostgreSQL() error {
 	return nil
 }
 
-// checkEmbedded rejects the flags that require PostgreSQL.
+// checkEmbedded validates the flags for the embedded SQLite store. It rejects any flag
+// that requires PostgreSQL.
 func (o *serveOptions) checkEmbedded() error {
 	switch {
 	case o.replicas > 1:

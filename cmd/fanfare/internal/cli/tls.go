@@ -12,7 +12,8 @@ import (
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 )
 
-// serverTLS holds the flags that secure the ports of serve and edge.
+// serverTLS holds the flags that enable TLS on the ports of "fanfare serve" and "fanfare
+// edge".
 type serverTLS struct {
 	files app.TLSFiles
 	// certificates and config are set by load. They are nil if TLS is disabled.
@@ -41,13 +42,13 @@ func (o *serverTLS) load(logger *slog.Logger) error {
 	return nil
 }
 
-// clientTLS holds the flags that secure connections to --server. Their names differ from
-// those of serverTLS, because an edge has both sets.
+// clientTLS holds the flags that secure connections to --server. The flag names differ
+// from the serverTLS flag names, because "fanfare edge" is both a server and a client.
 type clientTLS struct {
 	enabled    bool
 	files      app.TLSFiles
 	serverName string
-	// certificates is set by credentials if TLS is in use.
+	// certificates is set by the credentials method if TLS is in use.
 	certificates *app.Certificates
 }
 
@@ -65,7 +66,8 @@ func (o *clientTLS) appliesTo(server string) bool {
 	return *o != clientTLS{} && network != "unix"
 }
 
-// credentials returns nil if none of the servers is reached over TLS.
+// credentials loads the TLS files and returns gRPC transport credentials. It returns nil
+// if none of the servers is reached over TLS.
 func (o *clientTLS) credentials(logger *slog.Logger, servers ...string) (credentials.TransportCredentials, error) {
 	if (o.files.Cert == "") != (o.files.Key == "") {
 		return nil, usagef("--tls-client-cert-file and --tls-client-key-file must be set together")
@@ -81,7 +83,8 @@ func (o *clientTLS) credentials(logger *slog.Logger, servers ...string) (credent
 	return certificates.ClientCredentials(o.serverName), nil
 }
 
-// tlsRemedy suggests a fix for a failed connection. grpc-go reports the cause only as text.
+// tlsRemedy suggests a fix for a failed connection. It matches on the error message,
+// because grpc-go reports the cause only as text.
 func tlsRemedy(cause string) string {
 	switch {
 	case strings.Contains(cause, "does not look like a TLS handshake"):

@@ -112,14 +112,15 @@ func (o *workerOptions) validate() error {
 	return limitToUsageError(backlog.ValidateLease(o.Lease), fieldFlags)
 }
 
-// checkReachable reports a wrong --server, which a worker would otherwise retry forever.
+// checkReachable returns an error if the server cannot be reached. Without this check, a
+// worker with a mistyped --server would retry forever.
 func (c *connection) checkReachable(ctx context.Context) error {
 	return c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
 		_, err := healthgrpc.NewHealthClient(conn).Check(ctx, &healthgrpc.HealthCheckRequest{})
 		if code := status.Code(err); code == codes.Unavailable || code == codes.DeadlineExceeded {
 			return err
 		}
-		return nil // a proxy need not forward health checks
+		return nil // ignore other errors, which may come from a proxy that blocks health checks
 	})
 }
 
@@ -142,11 +143,11 @@ func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, grou
 	})()
 
 	options := o.WorkOptions
-	options.StopTimeout = cmp.Or(o.StopTimeout, -1) // to clientlib, zero means the default
+	options.StopTimeout = cmp.Or(o.StopTimeout, -1) // in clientlib, -1 means no wait and 0 means the default
 	err = client.Work(ctx, channel, group, func(ctx context.Context, task *clientlib.Task) error {
 		err := p.runTask(ctx, command, task)
 		if errors.Is(err, errCommandStart) {
-			stop(err) // continuing would use up the attempts of every task
+			stop(err) // otherwise every task would fail until it ran out of attempts
 		}
 		return err
 	}, options)
@@ -167,7 +168,7 @@ func (p *program) runTask(ctx context.Context, command []string, task *clientlib
 	}
 	err := cmd.Wait()
 	if cmd.ProcessState != nil && cmd.ProcessState.Success() && !errors.Is(err, context.Canceled) {
-		return nil // even if a background process kept a pipe open
+		return nil // ignore the error that Wait returns if a background process kept a pipe open
 	}
 	if text := bytes.TrimSpace(tail); len(text) > 0 {
 		return fmt.Errorf("%w: %s", err, text)
