@@ -13,8 +13,8 @@ func (n GroupName) Validate() error {
 	return cmp.Or(checkRequired("channel", n.Channel, MaxChannelBytes), checkRequired("group", n.Group, MaxGroupBytes))
 }
 
-// Validate checks a task against every limit, with maxFrameBytes for the payload (0 means
-// DefaultMaxFrameBytes). The error is a *LimitError.
+// Validate checks a task against every limit, using maxFrameBytes as the payload limit
+// (0 means DefaultMaxFrameBytes). The error is a *LimitError.
 func (t *NewTask) Validate(maxFrameBytes int) error {
 	content := t.publication()
 	return cmp.Or(
@@ -26,7 +26,8 @@ func (t *NewTask) Validate(maxFrameBytes int) error {
 	)
 }
 
-// publication returns the fields that have the same limits as a frame's.
+// publication converts t to a Publication, so that tasks can reuse the validation and size
+// calculation for frames.
 func (t *NewTask) publication() Publication {
 	return Publication{Stream: StreamName{Channel: t.Group.Channel}, Payload: t.Payload, ContentType: t.ContentType, Headers: t.Headers}
 }
@@ -52,12 +53,12 @@ func (u *ClaimUpdate) Validate() error {
 	return cmp.Or(ValidateTaskID(u.ID), u.Group.Validate(), checkRequired("lease_token", u.LeaseToken, MaxLeaseTokenBytes), err)
 }
 
-// StoredError returns a copy of u.Error as stores keep it: valid UTF-8 without NUL, cut
+// StoredError returns a copy of u.Error in its stored form: valid UTF-8 without NUL, cut
 // at a character boundary to at most MaxTaskErrorBytes.
 func (u *ClaimUpdate) StoredError() string {
 	var text strings.Builder
 	for _, r := range u.Error { // Invalid bytes decode as U+FFFD.
-		r = cmp.Or(r, utf8.RuneError)
+		r = cmp.Or(r, utf8.RuneError) // Replace NUL with U+FFFD too.
 		if text.Len()+utf8.RuneLen(r) > MaxTaskErrorBytes {
 			break
 		}
@@ -88,7 +89,8 @@ func ValidateTaskID(id int64) error {
 	return nil
 }
 
-// ValidateLease checks that a lease is MinLease to MaxLease. The error is a *LimitError.
+// ValidateLease checks that a lease is between MinLease and MaxLease. The error is a
+// *LimitError.
 func ValidateLease(lease time.Duration) error {
 	return checkRange("lease", lease, MinLease, MaxLease)
 }

@@ -28,7 +28,7 @@ func TestBus_AnnouncesAcrossReconnect(t *testing.T) {
 	require.Empty(t, b.sink.resyncTimes())
 	first := b.bus.Current()
 	require.EqualValues(t, 1, first.ID)
-	require.EqualValues(t, 5, first.Origin)
+	require.EqualValues(t, 5, first.Origin, "the result of the fixture's OriginSQL")
 	killListeners(t, b.db)
 	testenv.Eventually(t, "the next session", func() bool { return b.bus.Current().ID == 2 })
 	_, err := b.bus.Ensure(t.Context())
@@ -59,23 +59,23 @@ func TestBus_ResyncEntry(t *testing.T) {
 	require.Empty(t, b.logs.String())
 }
 
-// Forgeries announce nothing, and the resyncs, key reloads and log lines that they cause
-// are rate-limited.
+// Forged notifications must not reach the sink. They can trigger resyncs, key reloads and
+// log lines, all of which must be rate-limited.
 func TestBus_RejectsForgeries(t *testing.T) {
 	t.Parallel()
 	b := newBusFixture(t, &recordingSink{})
-	genuine := b.pub.publish(1)
+	genuinePayload := b.pub.publish(1)
 	b.expect(t, 1)
 	pid := b.db.PgConn().PID()
-	plausible := sampleEnvelope()
-	plausible.PID, plausible.Transaction = pid, 1<<62
+	forgedEnvelope := sampleEnvelope()
+	forgedEnvelope.PID, forgedEnvelope.Transaction = pid, 1<<62
 	forgeries := []string{
 		"", "hello", strings.Repeat("x", 7999), "F1", "F1\t\t\t\t\t\t\t", "F2\tsomething new",
-		genuine,                               // replayed by another process
-		strings.Replace(genuine, "D", "C", 1), // garbled
-		genuine + "\nC\tchat/messages\t\t1\t99\t2", // extra entry appended
-		EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, plausible),
-		EncodeEnvelope(Key{ID: 4711, Secret: []byte("mine")}, plausible),
+		genuinePayload, // replayed by another process
+		strings.Replace(genuinePayload, "D", "C", 1),      // garbled
+		genuinePayload + "\nC\tchat/messages\t\t1\t99\t2", // extra entry appended
+		EncodeEnvelope(Key{ID: testKey.ID, Secret: []byte("guess")}, forgedEnvelope),
+		EncodeEnvelope(Key{ID: 4711, Secret: []byte("mine")}, forgedEnvelope),
 	}
 	startTime := time.Now()
 	notify(t, b.db, busChannel, "first")
@@ -85,44 +85,47 @@ func TestBus_RejectsForgeries(t *testing.T) {
 			notify(t, b.db, busChannel, payload)
 		}
 	}
-	// Only the watermark can detect a replay from the same backend.
-	pgtest.Exec(t, b.pub.conn, "select pg_notify($1, $2)", busChannel, genuine)
+	// This replay comes from the original PostgreSQL backend, so its process ID is valid.
+	// The bus detects it by remembering the latest transaction from each backend.
+	pgtest.Exec(t, b.pub.conn, "select pg_notify($1, $2)", busChannel, genuinePayload)
 	b.pub.publish(2)
 	b.expect(t, 1, 2)
-	// The unknown version may have carried an ephemeral frame.
+	// The "F2" payload has an unknown format version. It may have contained an ephemeral
+	// frame, so the bus must report a possible loss.
 	testenv.Eventually(t, "OnMissed", func() bool { return len(b.sink.missedTimes()) >= 1 })
 	s := b.bus.Stats()
-	seconds := int(time.Since(startTime)/resyncInterval) + 1
+	elapsedIntervals := int(time.Since(startTime)/resyncInterval) + 1
 	resyncs, missed := len(b.sink.resyncTimes()), len(b.sink.missedTimes())
-	require.LessOrEqual(t, resyncs, seconds)
-	require.LessOrEqual(t, missed, seconds)
+	require.LessOrEqual(t, resyncs, elapsedIntervals)
+	require.LessOrEqual(t, missed, elapsedIntervals)
 	require.GreaterOrEqual(t, s.Unreadable, uint64(100))
 	require.EqualValues(t, 20, s.UnknownVersion)
 	require.EqualValues(t, 20, s.UnknownKey)
 	require.GreaterOrEqual(t, s.Forged, uint64(60))
 	require.EqualValues(t, 1, s.Replayed)
 	require.EqualValues(t, 2, s.Envelopes)
-	require.LessOrEqual(t, s.Reloads, uint64(seconds)+2)
-	require.LessOrEqual(t, len(b.logs.Lines()), 12+seconds)
+	require.LessOrEqual(t, s.Reloads, uint64(elapsedIntervals)+2)
+	require.LessOrEqual(t, len(b.logs.Lines()), 12+elapsedIntervals)
 }
 
-// Envelopes queue in order while the keys load.
+// Envelopes (signed NOTIFY payloads) that arrive while the signing keys are being reloaded
+// are delivered afterwards, in order. In the trace, "d1" means durable frame 1.
 func TestBus_ReloadsKeys(t *testing.T) {
 	for name, id := range map[string]int64{"new key ID": testKey.ID + 1, "replaced secret": testKey.ID} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				o := newOfflineBus(t)
-				o.key = Key{ID: id, Secret: []byte("next")}
-				o.keys.set(o.key)
-				o.keys.gate = make(chan struct{})
+				bus := newOfflineBus(t)
+				bus.key = Key{ID: id, Secret: []byte("next")}
+				bus.keys.set(bus.key)
+				bus.keys.gate = make(chan struct{})
 				time.Sleep(reloadInterval)
-				o.publish(frame(1, nil, nil))
+				bus.publish(frame(1, nil, nil))
 				synctest.Wait()
-				o.publish(frame(2, nil, nil))
-				require.Empty(t, o.sink.trace())
-				close(o.keys.gate)
+				bus.publish(frame(2, nil, nil))
+				require.Empty(t, bus.sink.trace())
+				close(bus.keys.gate)
 				synctest.Wait()
-				require.Equal(t, "d1 d2", o.sink.trace())
+				require.Equal(t, "d1 d2", bus.sink.trace())
 			})
 		})
 	}
@@ -130,16 +133,16 @@ func TestBus_ReloadsKeys(t *testing.T) {
 
 func TestBus_RetriesFailedKeyReload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newOfflineBus(t)
-		o.key = Key{ID: 77, Secret: []byte("next")}
-		o.keys.set(o.key)
+		bus := newOfflineBus(t)
+		bus.key = Key{ID: 77, Secret: []byte("next")}
+		bus.keys.set(bus.key)
 		for i, err := range []error{errors.New("database unavailable"), nil} {
-			o.keys.err = err
+			bus.keys.err = err
 			time.Sleep(reloadInterval)
-			o.publish(frame(uint64(i+1), nil, nil))
+			bus.publish(frame(uint64(i+1), nil, nil))
 			synctest.Wait()
 		}
-		require.Equal(t, "missed d2", o.sink.trace())
+		require.Equal(t, "missed d2", bus.sink.trace())
 	})
 }
 
@@ -149,14 +152,14 @@ func TestBus_BlockedSink(t *testing.T) {
 	gate := make(chan struct{})
 	b := newBusFixture(t, &recordingSink{gate: gate})
 	b.pub.publish(1)
-	r := attach(t, b.l, "other")
+	otherConsumer := attach(t, b.l, "other")
 	ensure(t, b.l, "other")
-	big := strings.Repeat("x", 7000)
+	largePayload := strings.Repeat("x", 7000)
 	for range 40 {
-		pgtest.Exec(t, b.db, "select pg_notify($1, g || $2) from generate_series(1, 100) g", busChannel, big)
+		pgtest.Exec(t, b.db, "select pg_notify($1, g || $2) from generate_series(1, 100) g", busChannel, largePayload)
 	}
 	notify(t, b.db, "other", "marker")
-	testenv.Eventually(t, "another consumer's notification", func() bool { return r.has("marker") })
+	testenv.Eventually(t, "another consumer's notification", func() bool { return otherConsumer.has("marker") })
 	b.bus.inbox.mu.Lock()
 	bytes, items := b.bus.inbox.bytes, len(b.bus.inbox.items)
 	b.bus.inbox.mu.Unlock()
@@ -264,7 +267,8 @@ func TestBus_ReconnectsUnderLoad(t *testing.T) {
 
 const busChannel = "fanfare_test"
 
-// recordingSink records sequences, signals and connection events separately.
+// recordingSink records announced sequence numbers, Resync and OnMissed calls, and
+// connection events, each in a separate list.
 type recordingSink struct {
 	mu        sync.Mutex
 	sequences []uint64
@@ -284,13 +288,13 @@ func (s *recordingSink) event(e string) {
 	s.events = append(s.events, e)
 }
 
-func (s *recordingSink) Announce(all []backlog.Announcement) {
+func (s *recordingSink) Announce(announcements []backlog.Announcement) {
 	if s.gate != nil {
 		<-s.gate
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, a := range all {
+	for _, a := range announcements {
 		s.sequences = append(s.sequences, a.Frame.Position.Sequence)
 	}
 }

@@ -47,9 +47,9 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 	return &fanfarev1.PublishBatchResponse{Results: results}, nil
 }
 
-// recordPublishError records a failed publish for /healthz and returns its status. If any
-// frame lacks an idempotency key, as ephemeral frames always do, the OUTCOME_UNKNOWN
-// message warns that a retry is unsafe.
+// recordPublishError records a failed publish for /healthz and converts err to an RPC error.
+// If the outcome is unknown and any frame has no idempotency key, the message warns that a
+// retry is unsafe. Ephemeral frames never have a key.
 func (s *Server) recordPublishError(err error, publications ...backlog.Publication) *rpcError {
 	rpcErr := toRPCError(err)
 	if _, ok := publishFailureAdvice[rpcErr.reason]; ok {
@@ -105,8 +105,8 @@ func (s *Server) SealStream(ctx context.Context, req *fanfarev1.SealStreamReques
 	return &fanfarev1.SealStreamResponse{Last: positionProto(outcome.Last), AlreadySealed: outcome.AlreadySealed}, nil
 }
 
-// recordPublish counts a successful publish and returns its response. Only ephemeral
-// frames have a zero position, since sequence numbers start at 1.
+// recordPublish counts a successful publish and returns its response. A zero o.Position
+// means that the frame is ephemeral, because durable sequence numbers start at 1.
 func (s *Server) recordPublish(o backlog.Outcome) *fanfarev1.PublishResponse {
 	if !o.Duplicate {
 		s.publishes.Add(1)

@@ -20,7 +20,7 @@ import (
 
 func TestPublish_Validation(t *testing.T) {
 	t.Parallel()
-	long := strings.Repeat("x", 256)
+	tooLongText := strings.Repeat("x", 256)
 	manyHeaders := map[string]string{}
 	for i := range backlog.MaxHeaders + 1 {
 		manyHeaders[strings.Repeat("h", i+1)] = ""
@@ -33,14 +33,14 @@ func TestPublish_Validation(t *testing.T) {
 	}{
 		"no frame":                {nil, "frame"},
 		"no channel":              {&fanfarev1.FrameInput{}, "frame.channel"},
-		"long channel":            {&fanfarev1.FrameInput{Channel: long}, "frame.channel"},
-		"line break":              {&fanfarev1.FrameInput{Channel: "a\nb"}, "frame.channel"},
-		"long scope":              {&fanfarev1.FrameInput{Channel: "c", Scope: long}, "frame.scope"},
+		"long channel":            {&fanfarev1.FrameInput{Channel: tooLongText}, "frame.channel"},
+		"line break in channel":   {&fanfarev1.FrameInput{Channel: "a\nb"}, "frame.channel"},
+		"long scope":              {&fanfarev1.FrameInput{Channel: "c", Scope: tooLongText}, "frame.scope"},
 		"NUL in scope":            {&fanfarev1.FrameInput{Channel: "c", Scope: "\x00"}, "frame.scope"},
-		"long content type":       {&fanfarev1.FrameInput{Channel: "c", ContentType: long}, "frame.content_type"},
+		"long content type":       {&fanfarev1.FrameInput{Channel: "c", ContentType: tooLongText}, "frame.content_type"},
 		"reserved event type":     {&fanfarev1.FrameInput{Channel: "c", EventType: "fanfare.gap"}, "frame.event_type"},
 		"event type with CR":      {&fanfarev1.FrameInput{Channel: "c", EventType: "a\rb"}, "frame.event_type"},
-		"long key":                {&fanfarev1.FrameInput{Channel: "c", IdempotencyKey: long}, "frame.idempotency_key"},
+		"long key":                {&fanfarev1.FrameInput{Channel: "c", IdempotencyKey: tooLongText}, "frame.idempotency_key"},
 		"too many headers":        {&fanfarev1.FrameInput{Channel: "c", Headers: manyHeaders}, "frame.headers"},
 		"large headers":           {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"h": strings.Repeat("v", 8<<10)}}, "frame.headers"},
 		"large payload":           {&fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 1<<20+1)}, "frame.payload"},
@@ -49,7 +49,7 @@ func TestPublish_Validation(t *testing.T) {
 		"ephemeral with key":      {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, IdempotencyKey: "k"}, "frame.idempotency_key"},
 		"ephemeral with sequence": {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedSequence: &one}, "frame.expected_sequence"},
 		"ephemeral with epoch":    {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedEpoch: &one}, "frame.expected_epoch"},
-		"large and ephemeral":     {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, Payload: make([]byte, 1<<20+1)}, "frame.payload"},
+		"large ephemeral payload": {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, Payload: make([]byte, 1<<20+1)}, "frame.payload"},
 		"epoch without sequence":  {&fanfarev1.FrameInput{Channel: "c", ExpectedEpoch: &one}, "frame.expected_epoch"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -99,12 +99,12 @@ func TestSubscribe_Validation(t *testing.T) {
 		req   *fanfarev1.SubscribeRequest
 		field string
 	}{
-		"no channel":     {&fanfarev1.SubscribeRequest{}, "channel"},
-		"oldest false":   {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Oldest{}}, "oldest"},
-		"live false":     {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Live{}}, "live"},
-		"epoch 2^63":     {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: tooLarge}}}, "after.epoch"},
-		"sequence 2^63":  {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: tooLarge}}}, "after.sequence"},
-		"escape in name": {&fanfarev1.SubscribeRequest{Channel: "a\x1b[2J"}, "channel"},
+		"no channel":                          {&fanfarev1.SubscribeRequest{}, "channel"},
+		"oldest set to false":                 {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Oldest{}}, "oldest"},
+		"live set to false":                   {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Live{}}, "live"},
+		"epoch 2^63":                          {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: tooLarge}}}, "after.epoch"},
+		"sequence 2^63":                       {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: tooLarge}}}, "after.sequence"},
+		"terminal escape sequence in channel": {&fanfarev1.SubscribeRequest{Channel: "a\x1b[2J"}, "channel"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			requireInvalidField(t, testServer(nil).Subscribe(test.req, nil), test.field)
@@ -173,8 +173,8 @@ func TestServer_NilRequests(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// A polling server cannot deliver ephemeral frames, so it must not report success for
-// them.
+// RejectEphemeral is set on a server that polls the database instead of using LISTEN. Such
+// a server cannot deliver ephemeral frames, so publishing one must fail.
 func TestPublish_RejectEphemeral(t *testing.T) {
 	t.Parallel()
 	store := &fakeStore{}

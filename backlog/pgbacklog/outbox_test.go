@@ -30,7 +30,8 @@ func newOutboxFixture(t *testing.T, url string) *outboxFixture {
 	}}
 }
 
-// round retries after a lock timeout, because other tests share the server's NOTIFY lock.
+// round runs one sequencer round and returns the resulting state. It retries after a lock
+// timeout, because other tests compete for PostgreSQL's server-wide NOTIFY lock.
 func (fx *outboxFixture) round() (state string) {
 	fx.t.Helper()
 	var err error
@@ -47,7 +48,8 @@ func (fx *outboxFixture) runUntil(state string) {
 	testenv.Eventually(fx.t, "sequencer state "+state, func() bool { return fx.round() == state })
 }
 
-// runUntilStored runs rounds until a stream has len(want) frames, and compares them.
+// runUntilStored runs rounds until a stream has len(want) frames, and then checks that
+// their payloads equal want.
 func (fx *outboxFixture) runUntilStored(scope string, want ...string) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, "frames in "+scope, func() bool {
@@ -69,7 +71,7 @@ func (fx *outboxFixture) send(conn *pgx.Conn, scope string, payloads ...string) 
 	pgtest.Exec(fx.t, conn, "select fanfare.send('c', $1, p) from unnest($2::text[]) p", scope, payloads)
 }
 
-// sendNotifies commits a send and reports whether it notified.
+// sendNotifies commits a fanfare.send call and reports whether the call issued a NOTIFY.
 func (fx *outboxFixture) sendNotifies() bool {
 	conn := pgtest.Dial(fx.t, fx.url)
 	pgtest.Exec(fx.t, conn, "listen "+fx.OutboxNotifyChannel())
@@ -108,7 +110,7 @@ func TestSend_ArgumentsAndPrivileges(t *testing.T) {
 		`'c', '', '', '', 'fanfare.x'`, `'c', '', repeat('x', 1048577)`, `'c', '', '', headers => '{"a": 1}'`,
 	} {
 		_, err := app.Exec(t.Context(), "select fanfare.send("+args+")")
-		requireCode(t, err, "22023")
+		requireCode(t, err, "22023") // invalid_parameter_value
 	}
 	pgtest.Exec(t, app, `select fanfare.send('c', 'é', 'C:\new', 'text/plain', 'e', '{"a": "b"}'),
 		fanfare.send_json('c', 'é', '[1,2]', headers => '{}'), fanfare.send_bytes('c', 'é', '\x41')`)
@@ -123,27 +125,27 @@ func TestSend_ArgumentsAndPrivileges(t *testing.T) {
 func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
-	require.False(t, fx.sendNotifies(), "before any sequencer has run")
+	require.False(t, fx.sendNotifies(), "send must not notify before any sequencer has run")
 	fx.runUntil(sequencerIdle)
 	require.True(t, fx.sendNotifies())
 	require.True(t, fx.sendNotifies())
 	require.Equal(t, sequencerBusy, fx.round())
 	require.False(t, fx.sendNotifies())
 
-	nonNotifying := fx.begin("read committed")
-	fx.send(nonNotifying, "a", "1")
+	nonNotifyingTx := fx.begin("read committed")
+	fx.send(nonNotifyingTx, "a", "1")
 	fx.runUntil(sequencerWaiting)
 	for range 3 {
-		require.Equal(t, sequencerWaiting, fx.round(), "the open transaction will not notify")
+		require.Equal(t, sequencerWaiting, fx.round(), "the sequencer must keep polling, because the open transaction will commit without notifying")
 	}
-	pgtest.Exec(t, nonNotifying, "commit")
+	pgtest.Exec(t, nonNotifyingTx, "commit")
 	fx.runUntil(sequencerIdle)
 	require.Zero(t, fx.stats())
 	require.Equal(t, time.Hour, fx.sequencer.delayAfter(fx.round()), "an idle sequencer runs one round per poll interval")
 
 	fx.sequencer.cfg.PollInterval = time.Millisecond
 	fx.round()
-	testenv.Eventually(t, "a stopped sequencer's request to expire", func() bool {
+	testenv.Eventually(t, "the sequencer's request for notifications to expire", func() bool {
 		return !pgtest.Query[bool](t, fx.conn, "select last_value > extract(epoch from now()) from fanfare.outbox_notify_until")
 	})
 	require.False(t, fx.sendNotifies())
@@ -160,7 +162,7 @@ func TestSend_PreparedTransactions(t *testing.T) {
 	}
 	pgtest.Exec(t, conns[0], "PREPARE TRANSACTION 'first'")
 	pgtest.Exec(t, conns[1], "prepare transaction 'second'")
-	require.True(t, fx.sendNotifies(), "an ordinary commit")
+	require.True(t, fx.sendNotifies(), "a transaction that is not prepared must still notify")
 	fx.runUntil(sequencerIdle)
 	pgtest.Exec(t, fx.conn, "commit prepared 'second'")
 	fx.runUntilStored("a", "1", "3")
@@ -172,19 +174,19 @@ func TestSequencer_LateCommits(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
 	for _, isolation := range []string{"read committed", "repeatable read", "serializable"} {
-		late, rolledBack, oldSnapshot := fx.begin(isolation), fx.begin(isolation), fx.begin(isolation)
-		pgtest.Exec(t, late, "savepoint s")
-		fx.send(late, isolation, "late")
-		fx.send(rolledBack, isolation, "rolled back")
+		lateTx, rolledBackTx, oldSnapshotTx := fx.begin(isolation), fx.begin(isolation), fx.begin(isolation)
+		pgtest.Exec(t, lateTx, "savepoint s")
+		fx.send(lateTx, isolation, "late")
+		fx.send(rolledBackTx, isolation, "rolled back")
 		fx.send(fx.conn, isolation, "first")
 		fx.runUntilStored(isolation, "first")
-		fx.send(oldSnapshot, isolation, "old snapshot")
-		fx.send(late, isolation, "late again")
+		fx.send(oldSnapshotTx, isolation, "old snapshot")
+		fx.send(lateTx, isolation, "late again")
 		fx.round()
-		pgtest.Exec(t, oldSnapshot, "commit")
+		pgtest.Exec(t, oldSnapshotTx, "commit")
 		fx.runUntilStored(isolation, "first", "old snapshot")
-		pgtest.Exec(t, rolledBack, "rollback")
-		pgtest.Exec(t, late, "commit")
+		pgtest.Exec(t, rolledBackTx, "rollback")
+		pgtest.Exec(t, lateTx, "commit")
 		fx.send(fx.conn, isolation, "last")
 		fx.runUntilStored(isolation, "first", "old snapshot", "late", "late again", "last")
 	}
@@ -194,15 +196,15 @@ func TestSequencer_SkipsLockedStreams(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
 	mustPublish(t, fx.Store, publication("existing", "old"))
-	locker, creator, late := pgtest.Dial(t, fx.url), pgtest.Dial(t, fx.url), fx.begin("read committed")
+	locker, creator, lateTx := pgtest.Dial(t, fx.url), pgtest.Dial(t, fx.url), fx.begin("read committed")
 	lockStreams(t, locker, "existing")
 	lockStreams(t, creator, "new")
-	fx.send(late, "existing", "late")
+	fx.send(lateTx, "existing", "late")
 	fx.send(fx.conn, "existing", numberedPayloads(600)...)
 	fx.send(fx.conn, "new", "1")
 	fx.send(fx.conn, "free", "1")
 	fx.runUntilStored("free", "1")
-	pgtest.Exec(t, late, "commit")
+	pgtest.Exec(t, lateTx, "commit")
 	fx.runUntil(sequencerWaiting)
 	require.Equal(t, sequencerWaiting, fx.round())
 
@@ -215,7 +217,7 @@ func TestSequencer_SkipsLockedStreams(t *testing.T) {
 }
 
 // A bulk send is split into rounds so that other publishers can run in between. Its frames
-// are not trimmed during the grace period.
+// exceed the backlog limit, but are kept for the configured grace period.
 func TestSequencer_BulkSend(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
@@ -223,12 +225,14 @@ func TestSequencer_BulkSend(t *testing.T) {
 	mustPublish(t, fx.Store, publication("a", "first"))
 	fx.send(fx.conn, "a", numberedPayloads(1100)...)
 	require.Equal(t, sequencerMore, fx.round())
+	// A round moves 512 frames, which follow "first" as sequences 2 to 513.
 	require.EqualValues(t, 514, mustPublish(t, fx.Store, publication("a", "between rounds")).Position.Sequence)
 	fx.runUntil(sequencerIdle)
 	require.Equal(t, 1101, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.channel_frames where sequence > 1"))
 
-	large := strings.Repeat("x", 600<<10)
-	fx.send(fx.conn, "a", large, large, large)
+	// A round also stops once it has moved 1 MiB.
+	largePayload := strings.Repeat("x", 600<<10)
+	fx.send(fx.conn, "a", largePayload, largePayload, largePayload)
 	require.Equal(t, sequencerMore, fx.round())
 	require.EqualValues(t, 1, fx.stats().Pending)
 	fx.round()
@@ -238,9 +242,9 @@ func TestSequencer_BulkSend(t *testing.T) {
 func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
-	old := fx.begin("repeatable read")
-	fx.send(old, "a", "uncommitted")
-	pgtest.Exec(t, old, "select fanfare.publish('c', 'locked', '')")
+	oldTx := fx.begin("repeatable read")
+	fx.send(oldTx, "a", "uncommitted")
+	pgtest.Exec(t, oldTx, "select fanfare.publish('c', 'locked', '')")
 	fx.send(fx.conn, "locked", "skipped")
 	fx.send(fx.conn, "a", numberedPayloads(600)...)
 	fx.runUntilStored("a", numberedPayloads(600)...)
@@ -249,6 +253,7 @@ func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 	conn := fx.begin("read committed")
 	pgtest.Exec(t, conn, "select fanfare._sequence($1, 0, 0)", fx.sequencer.cursor)
 	require.Len(t, storedPayloads(t, conn, "a"), 601)
+	// The round must read only a few entries (1 to 19), not the 600 deleted rows.
 	require.InDelta(t, 10, pgtest.Query[int](t, conn,
 		"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 9, "rows and index entries read")
 }
@@ -285,6 +290,8 @@ func TestSequencer_DeadLetters(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
 	mustPublish(t, fx.Store, publication("full", ""))
+	// Cause two kinds of failure: the stream "full" runs out of sequence numbers, and the
+	// payload "poison" violates a check constraint (SQLSTATE 23514).
 	fx.execute(t, `update fanfare.streams set head = 9223372036854775807, floor = 9223372036854775807;
 		alter table fanfare.channel_frames add constraint no_poison check (payload <> 'poison')`)
 	fx.send(fx.conn, "full", "rejected")
@@ -296,8 +303,9 @@ func TestSequencer_DeadLetters(t *testing.T) {
 	fx.execute(t, "select fanfare.resend(id) from fanfare.dead_letters where reason like '%23514%' order by id")
 	fx.runUntilStored("a", "1", "2", "3", "poison")
 	_, err := fx.conn.Exec(t.Context(), "select fanfare.resend(0)")
-	requireCode(t, err, "22023")
+	requireCode(t, err, "22023") // invalid_parameter_value
 
+	// Dead letters are kept for 14 days, so the remaining one survives 8 days but not 16.
 	for _, want := range []int64{1, 0} {
 		fx.execute(t, "update fanfare.dead_letters set rejected = rejected - interval '8 days'")
 		fx.sweep(t)
@@ -316,7 +324,9 @@ func TestClose_FlushesOutbox(t *testing.T) {
 	require.Equal(t, []string{"1"}, storedPayloads(t, fx.conn, "rpc"))
 	require.Zero(t, fx.stats())
 
-	// The round reads a row and waits for the batch lock, while a close publishes that row.
+	// A sequencer round reads an outbox row and then waits for the advisory lock that
+	// serializes batches. Meanwhile close_stream publishes the same row, so the round must
+	// fail instead of publishing it again.
 	fx.send(fx.conn, "race", "1")
 	closer, conn := fx.begin("read committed"), pgtest.Dial(t, fx.url)
 	pgtest.Exec(t, closer, "select pg_advisory_xact_lock(hashtextextended('fanfare', 0))")

@@ -7,14 +7,14 @@ import (
 	"google.golang.org/grpc"
 )
 
-// route is a connection to the hub (the host's shared server) or to an in-process server,
-// with its active calls. Every switch between servers retires the old route and creates a
-// new one. A retired route closes when its last call ends.
+// route is a connection to the hub (the host's shared server) or to an in-process server.
+// It tracks the calls in progress on that connection. Every switch between servers retires
+// the old route and creates a new one. A retired route closes when its last call ends.
 type route struct {
 	conn *grpc.ClientConn
-	// hub is nil for a local server.
+	// hub is nil for an in-process server.
 	hub *hubConn
-	// release closes the connection and any local server.
+	// release closes the connection and stops the in-process server, if any.
 	release func()
 	// closed is closed when release has returned.
 	closed chan struct{}
@@ -52,20 +52,21 @@ func (r *route) startCall(cancel context.CancelCauseFunc, unary bool) *call {
 func (c *call) end() {
 	r := c.route
 	r.mu.Lock()
-	_, known := r.calls[c]
+	_, wasRegistered := r.calls[c]
 	delete(r.calls, c)
-	last := known && r.retired && len(r.calls) == 0
+	shouldClose := wasRegistered && r.retired && len(r.calls) == 0
 	r.mu.Unlock()
-	if last {
+	if shouldClose {
 		r.finish()
 	}
 }
 
 // retire rejects new calls and cancels the streaming calls. Unary calls may finish
-// unless force is set. It does not wait, and may be called again with force.
+// unless force is set. retire does not wait for calls to end. It may be called again with
+// force set to cancel the remaining unary calls.
 func (r *route) retire(cause error, force bool) {
 	r.mu.Lock()
-	first := !r.retired
+	newlyRetired := !r.retired
 	r.retired = true
 	var toCancel []*call
 	for c := range r.calls {
@@ -73,12 +74,12 @@ func (r *route) retire(cause error, force bool) {
 			toCancel = append(toCancel, c)
 		}
 	}
-	unused := first && len(r.calls) == 0
+	shouldClose := newlyRetired && len(r.calls) == 0
 	r.mu.Unlock()
 	for _, c := range toCancel {
 		c.cancel(cause)
 	}
-	if unused {
+	if shouldClose {
 		r.finish()
 	}
 }

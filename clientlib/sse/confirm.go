@@ -19,9 +19,10 @@ const (
 	maxConfirmDelay        = 250 * time.Millisecond
 )
 
-// confirmUpToDate returns true if the relay has received everything committed before c's
-// request arrived, or if the relay has failed and c must report the error. Otherwise it
-// queues c to be woken after a confirmation.
+// confirmUpToDate reports whether c, a request's read position in the relay, may proceed.
+// It returns true if the relay has received everything committed before the request
+// arrived, or if the relay has failed and c must report the error. Otherwise it queues c to
+// be woken after a confirmation.
 func (r *relay) confirmUpToDate(c *cursor) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -45,7 +46,7 @@ func (r *relay) abandonConfirmation(c *cursor) {
 	delete(r.unconfirmed, c)
 }
 
-// runConfirmations compares the relay with the stream's head until no cursor is waiting.
+// runConfirmations performs one confirmation after another until no cursor is waiting.
 func (r *relay) runConfirmations(ctx context.Context) {
 	for r.continueConfirming() {
 		lastRequest, epoch, start := r.handler.requests.Load(), r.epoch(), time.Now()
@@ -55,7 +56,9 @@ func (r *relay) runConfirmations(ctx context.Context) {
 			r.handler.logError(ctx, slog.LevelWarn, "SSE stream state check failed", err, "stream", r.stream.String())
 			delay = min(relayLagTimeout, r.handler.config.SubscribeTimeout) - time.Since(start)
 		case r.expireIfUnsealed(state):
-			return // the waiting cursors move to a new relay
+			// The relay held a sealed stream that has since been closed or removed. The
+			// waiting cursors move to a new relay.
+			return
 		case r.epoch() != epoch && !r.hasReached(state):
 			// The relay's epoch changed during the fetch, so the fetched head may be
 			// stale. Fetch it again instead of waiting.
@@ -155,7 +158,9 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 		return r.position.IsZero()
 	case state.ResumeAfter.IsZero(): // the stream is closed
 		return r.closedHead == head
-	case r.position.IsZero(): // ephemeral frames have no position, so the epoch is unknown
+	case r.position.IsZero():
+		// The relay has seen no durable frame, so it has no epoch to compare. It is up to
+		// date only if the stream has carried nothing but ephemeral frames.
 		return head.Sequence == 0 && r.ephemeral
 	default:
 		return r.position.Epoch == head.Epoch && r.position.Sequence >= head.Sequence
@@ -169,7 +174,7 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 func (r *relay) replayStartLocked(from start) clientlib.Position {
 	state := r.confirmedState
 	if state.ResumeAfter.IsZero() {
-		return clientlib.Position{} // delivery begins with the next stream epoch
+		return clientlib.Position{} // the stream is not open; delivery begins when it opens
 	}
 	p := clientlib.Position{Epoch: state.Head.Epoch, Sequence: state.Oldest - 1}
 	if from.kind == fromLast && from.last < state.Head.Sequence {

@@ -23,7 +23,7 @@ import (
 
 var (
 	rounds       = flag.Int("rounds", 5, "rounds per comparison")
-	snapshotTime = flag.Duration("snapshot-time", time.Minute, "how long to hold the old snapshot")
+	snapshotTime = flag.Duration("snapshot-time", time.Minute, "how long BenchmarkOldSnapshot keeps its transaction open")
 )
 
 func TestMain(m *testing.M) {
@@ -53,12 +53,14 @@ func BenchmarkRiver(b *testing.B) {
 		return enqueueAndWork(b, q, time.Second)
 	})
 	run("latency", "p50-µs", fanfare, startLatency)
+	// Enqueue through a second replica while the worker stays connected to the first.
 	twoReplicas, _ := startFanfare(b, url)
 	twoReplicas.work = fanfare.work
 	run("latency-across-replicas", "p50-µs", twoReplicas, startLatency)
 }
 
-// BenchmarkBacklog compares a million waiting tasks with a thousand, in two databases.
+// BenchmarkBacklog compares claim latency and server memory between a database with a
+// million waiting tasks and a database with a thousand.
 func BenchmarkBacklog(b *testing.B) {
 	var (
 		queues [2]queue
@@ -155,7 +157,7 @@ func enqueueAndWork(b *testing.B, q queue, duration time.Duration) float64 {
 	stop := q.work(b, 100, func() {
 		select {
 		case <-pending:
-		default: // the task was enqueued before this call
+		default: // the task was already queued when enqueueAndWork started
 		}
 	})
 	var producers errgroup.Group
@@ -182,7 +184,7 @@ func startLatency(b *testing.B, q queue) float64 {
 	defer q.work(b, 100, func() { started <- time.Now() })()
 	samples := make([]float64, 100)
 	for i := range samples {
-		time.Sleep(5 * time.Millisecond) // longer than River's fetch cooldown
+		time.Sleep(5 * time.Millisecond) // longer than River's minimum interval between fetches
 		start := time.Now()
 		require.NoError(b, q.enqueue(b.Context()))
 		samples[i] = float64((<-started).Sub(start).Microseconds())
@@ -190,18 +192,18 @@ func startLatency(b *testing.B, q queue) float64 {
 	return median(samples)
 }
 
-// claimLatency returns the median microseconds to claim ten tasks. It replaces the claimed
-// tasks to keep the backlog constant.
+// claimLatency returns the median microseconds to claim ten tasks. After each claim it
+// inserts ten new tasks to keep the backlog constant.
 func claimLatency(b *testing.B, q queue, store *pgbacklog.Store) float64 {
 	const limit = 10
 	samples := make([]float64, 100)
 	for i := range samples {
 		start := time.Now()
-		claims, _, err := store.ClaimTasks(b.Context(), backlog.GroupName{Channel: name, Group: name}, limit, time.Hour)
+		claims, _, err := store.ClaimTasks(b.Context(), backlog.GroupName{Channel: queueName, Group: queueName}, limit, time.Hour)
 		samples[i] = float64(time.Since(start).Microseconds())
 		require.NoError(b, err)
 		require.Len(b, claims, limit)
-		pgtest.Exec(b, q.conn, q.fillSQL, name, payload, limit)
+		pgtest.Exec(b, q.conn, q.fillSQL, queueName, payload, limit)
 	}
 	return median(samples)
 }

@@ -21,8 +21,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// name is the channel and group in Fanfare, and the queue and job kind in River.
-const name = "bench"
+// queueName is the channel and group in Fanfare, and the queue and job kind in River.
+const queueName = "bench"
 
 var payload = strings.Repeat("x", 200)
 
@@ -40,7 +40,7 @@ type queue struct {
 // reset replaces the table's contents with n waiting tasks.
 func (q queue) reset(b *testing.B, n int) {
 	pgtest.Exec(b, q.conn, "truncate "+q.table)
-	pgtest.Exec(b, q.conn, q.fillSQL, name, payload, n)
+	pgtest.Exec(b, q.conn, q.fillSQL, queueName, payload, n)
 	if n > 0 { // statistics of an empty table would favor sequential scans
 		pgtest.Exec(b, q.conn, "vacuum analyze "+q.table)
 	}
@@ -65,14 +65,14 @@ func startFanfare(b *testing.B, url string) (queue, *servicetest.Process) {
 		fillSQL: `insert into fanfare.tasks (channel, group_name, payload)
 			select $1::text, $1::text, convert_to($2, 'UTF8') from generate_series(1, $3)`,
 		enqueue: func(ctx context.Context) error {
-			_, err := client.Enqueue(ctx, name, name, []byte(payload), clientlib.EnqueueOptions{})
+			_, err := client.Enqueue(ctx, queueName, queueName, []byte(payload), clientlib.EnqueueOptions{})
 			return err
 		},
 		work: func(b *testing.B, concurrency int, handler func()) func() {
 			ctx, cancel := context.WithCancel(b.Context())
 			done := make(chan error, 1)
 			go func() {
-				done <- client.Work(ctx, name, name, func(context.Context, *clientlib.Task) error {
+				done <- client.Work(ctx, queueName, queueName, func(context.Context, *clientlib.Task) error {
 					handler()
 					return nil
 				}, clientlib.WorkOptions{Concurrency: concurrency})
@@ -87,7 +87,7 @@ func startFanfare(b *testing.B, url string) (queue, *servicetest.Process) {
 
 type riverArgs struct{ Payload string }
 
-func (riverArgs) Kind() string { return name }
+func (riverArgs) Kind() string { return queueName }
 
 // startRiver sets up River with its shortest fetch cooldown; the default of 100 ms would
 // dominate every result.
@@ -116,7 +116,7 @@ func startRiver(b *testing.B, url string) queue {
 		fillSQL: `insert into river_job (queue, kind, args, max_attempts)
 			select $1::text, $1::text, jsonb_build_object('Payload', $2::text), 10 from generate_series(1, $3)`,
 		enqueue: func(ctx context.Context) error {
-			_, err := producer.Insert(ctx, riverArgs{payload}, &river.InsertOpts{Queue: name})
+			_, err := producer.Insert(ctx, riverArgs{payload}, &river.InsertOpts{Queue: queueName})
 			return err
 		},
 		work: func(b *testing.B, concurrency int, handler func()) func() {
@@ -126,7 +126,7 @@ func startRiver(b *testing.B, url string) queue {
 				return nil
 			}))
 			client, err := river.NewClient(driver, &river.Config{
-				Logger: logger, Workers: workers, Queues: map[string]river.QueueConfig{name: {MaxWorkers: concurrency}},
+				Logger: logger, Workers: workers, Queues: map[string]river.QueueConfig{queueName: {MaxWorkers: concurrency}},
 				FetchCooldown: river.FetchCooldownMin, FetchPollInterval: 20 * time.Millisecond,
 			})
 			require.NoError(b, err)

@@ -3,9 +3,10 @@
 //
 //	openapi RULES DOCUMENT SWAGGER OUT
 //
-// RULES is http.yaml, DOCUMENT is document.yaml, SWAGGER is the output of
-// protoc-gen-openapiv2, and OUT is the output directory. That plugin emits only OpenAPI
-// 2, so this command converts its output to OpenAPI 3.
+// RULES is http.yaml, which maps RPCs to REST routes. DOCUMENT is document.yaml, the
+// hand-written part of the description. SWAGGER is the OpenAPI 2 output of
+// protoc-gen-openapiv2, which this command converts to OpenAPI 3. OUT is the output
+// directory.
 package main
 
 import (
@@ -90,11 +91,11 @@ func readYAML(path string, dst any) error {
 
 // buildDocument merges the generated RPC operations into the hand-written document.
 func buildDocument(documentPath, swaggerPath string) (*openapi3.T, error) {
-	var generated openapi2.T
-	if err := readYAML(swaggerPath, &generated); err != nil {
+	var swaggerDoc openapi2.T
+	if err := readYAML(swaggerPath, &swaggerDoc); err != nil {
 		return nil, err
 	}
-	rpcs, err := openapi2conv.ToV3(&generated)
+	rpcDoc, err := openapi2conv.ToV3(&swaggerDoc)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", swaggerPath, err)
 	}
@@ -106,25 +107,25 @@ func buildDocument(documentPath, swaggerPath string) (*openapi3.T, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", documentPath, err)
 	}
-	if err := mergeOperations(doc, rpcs); err != nil {
+	if err := mergeOperations(doc, rpcDoc); err != nil {
 		return nil, err
 	}
 	// Round-trip through JSON to resolve the references before validating.
-	merged, err := json.Marshal(doc)
+	mergedJSON, err := json.Marshal(doc)
 	if err != nil {
 		return nil, err
 	}
-	resolved, err := openapi3.NewLoader().LoadFromData(merged)
+	resolvedDoc, err := openapi3.NewLoader().LoadFromData(mergedJSON)
 	if err != nil {
 		return nil, err
 	}
-	return resolved, resolved.Validate(context.Background())
+	return resolvedDoc, resolvedDoc.Validate(context.Background())
 }
 
 // mergeOperations adds the RPC operations to doc. It gives each one the default error
 // response, and marks the "channel" parameter as required for single-stream operations.
-func mergeOperations(doc, rpcs *openapi3.T) error {
-	for path, item := range rpcs.Paths.Map() {
+func mergeOperations(doc, rpcDoc *openapi3.T) error {
+	for path, item := range rpcDoc.Paths.Map() {
 		if doc.Paths.Value(path) != nil {
 			return fmt.Errorf("path %s is defined in both the rules and the document", path)
 		}
@@ -138,34 +139,34 @@ func mergeOperations(doc, rpcs *openapi3.T) error {
 		}
 		doc.Paths.Set(path, item)
 	}
-	for name, schema := range rpcs.Components.Schemas {
+	for name, schema := range rpcDoc.Components.Schemas {
 		if doc.Components.Schemas[name] != nil {
 			return fmt.Errorf("schema %s is defined in both the proto file and the document", name)
 		}
 		doc.Components.Schemas[name] = schema
 	}
-	doc.Tags = append(rpcs.Tags, doc.Tags...)
+	doc.Tags = append(rpcDoc.Tags, doc.Tags...)
 	return nil
 }
 
 // mergePositionParams replaces each generated NAME.epoch and NAME.sequence parameter pair
 // with a single NAME parameter in EPOCH-SEQUENCE form.
 func mergePositionParams(operation *openapi3.Operation) {
-	var joined openapi3.Parameters
+	var params openapi3.Parameters
 	for _, ref := range operation.Parameters {
 		name, isEpoch := strings.CutSuffix(ref.Value.Name, ".epoch")
 		switch {
 		case isEpoch:
 			schema := openapi3.NewStringSchema().WithPattern("^(0|[1-9][0-9]*)-(0|[1-9][0-9]*)$")
-			joined = append(joined, &openapi3.ParameterRef{Value: openapi3.NewQueryParameter(name).WithSchema(schema).WithDescription(
+			params = append(params, &openapi3.ParameterRef{Value: openapi3.NewQueryParameter(name).WithSchema(schema).WithDescription(
 				"Start after this position, written as EPOCH-SEQUENCE like an SSE event ID. Defaults to the oldest frame. It can also be passed as two parameters, " + name + ".epoch and " + name + ".sequence.",
 			)})
 		case strings.HasSuffix(ref.Value.Name, ".sequence"):
 		default:
-			joined = append(joined, ref)
+			params = append(params, ref)
 		}
 	}
-	operation.Parameters = joined
+	operation.Parameters = params
 }
 
 func markChannelRequired(operation *openapi3.Operation) {

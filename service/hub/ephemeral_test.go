@@ -15,20 +15,20 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// A reconnecting client relies on this flag to learn that it may have missed ephemeral
-// frames.
+// A reconnecting client relies on Subscribed.Ephemeral to learn that it may have missed
+// ephemeral frames.
 func TestEphemeral_FlagInSubscribed(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
-		first := fx.subscribe(orders, Oldest())
-		first.expectCaughtUp()
-		require.False(t, first.subscribed.Ephemeral)
+		firstSub := fx.subscribe(orders, Oldest())
+		firstSub.expectCaughtUp()
+		require.False(t, firstSub.subscribed.Ephemeral)
 		fx.publishEphemerals(orders, 0, 1)
-		first.readEphemerals(1)
-		for _, start := range []Start{Live(), After(first.position)} {
-			later := fx.subscribe(orders, start)
-			later.expectCaughtUp()
-			require.True(t, later.subscribed.Ephemeral)
+		firstSub.readEphemerals(1)
+		for _, start := range []Start{Live(), After(firstSub.position)} {
+			laterSub := fx.subscribe(orders, start)
+			laterSub.expectCaughtUp()
+			require.True(t, laterSub.subscribed.Ephemeral)
 		}
 	})
 }
@@ -43,14 +43,14 @@ func TestEphemeral_OnlyForCurrentSubscribers(t *testing.T) {
 		fx.publishEphemerals(orders, 1, 2)
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(1, 2))
 		require.Equal(t, fx.store.head(orders), s.sub.Position())
-		live := fx.subscribe(orders, Live())
-		live.expectCaughtUp()
-		live.expectIdle()
-		resumed := fx.subscribe(orders, After(s.position))
-		resumed.expectCaughtUp()
-		resumed.expectIdle()
+		liveSub := fx.subscribe(orders, Live())
+		liveSub.expectCaughtUp()
+		liveSub.expectIdle()
+		resumedSub := fx.subscribe(orders, After(s.position))
+		resumedSub.expectCaughtUp()
+		resumedSub.expectIdle()
 		fx.publishMany(orders, 3, 1)
-		for _, s := range []*subscriber{s, live, resumed} {
+		for _, s := range []*subscriber{s, liveSub, resumedSub} {
 			s.readUntil("the frame", func() bool { return len(s.durable) > 0 && s.durable[len(s.durable)-1] == "3" })
 			s.expectIdle()
 		}
@@ -87,9 +87,9 @@ func TestEphemeral_KeepsPublishOrder(t *testing.T) {
 
 func TestEphemeral_WaitsForReplay(t *testing.T) {
 	for name, cfg := range map[string]Config{
-		"window":      {},
-		"pages":       {PageFrames: 64, TailFrames: 400},
-		"small pages": {PageFrames: 7, TailFrames: 400},
+		"replay from memory":                   {},
+		"replay from the store":                {PageFrames: 64, TailFrames: 400},
+		"replay from the store in small pages": {PageFrames: 7, TailFrames: 400},
 	} {
 		for _, maxBytes := range []int{1, 300, messageBytes} {
 			t.Run(fmt.Sprintf("%s/maxBytes=%d", name, maxBytes), func(t *testing.T) {
@@ -139,21 +139,21 @@ func TestEphemeral_RacesWithSubscribe(t *testing.T) {
 		start := []Start{Oldest(), Live(), Last(1)}[i%3]
 		delay := time.Duration(rand.IntN(200)) * time.Microsecond
 		payload := fmt.Sprint("round ", i)
-		acked, published := make(chan struct{}), make(chan bool)
+		subscribeDone, publishedAfterSubscribe := make(chan struct{}), make(chan bool)
 		go func() {
 			time.Sleep(delay)
 			select {
-			case <-acked:
+			case <-subscribeDone:
 				fx.bus.publishEphemeral(name, payload)
-				published <- true
+				publishedAfterSubscribe <- true
 			default:
 				fx.bus.publishEphemeral(name, payload)
-				published <- false
+				publishedAfterSubscribe <- false
 			}
 		}()
 		s := fx.subscribe(name, start)
-		close(acked)
-		if after := <-published; after {
+		close(subscribeDone)
+		if <-publishedAfterSubscribe {
 			s.readUntil("the frame", func() bool { return len(s.ephemeral) > 0 })
 		}
 		fx.bus.publishEphemeral(name, "marker")
@@ -165,35 +165,36 @@ func TestEphemeral_RacesWithSubscribe(t *testing.T) {
 	}
 }
 
-// An ephemeral frame that arrives during the stream's first load is skipped only if it
-// precedes the loaded head, which proves that it predates the subscription.
+// Ephemeral frames can arrive while the hub first loads a stream from the store. A frame
+// that precedes the loaded head is older than the subscription and is skipped. All other
+// frames are delivered.
 func TestEphemeral_DuringFirstLoad(t *testing.T) {
-	for _, stored := range []int{0, 5} {
+	for _, storedCount := range []int{0, 5} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, stored)
+			fx.publishMany(orders, 0, storedCount)
 			fx.store.setBeforeRead(func(string) {
 				fx.store.setBeforeRead(nil)
-				fx.publishEphemerals(orders, 0, 1) // followed by a frame that the load finds
-				fx.publishMany(orders, stored, 1)
+				fx.publishEphemerals(orders, 0, 1) // skipped, because the next frame becomes the loaded head
+				fx.publishMany(orders, storedCount, 1)
 				fx.publishEphemerals(orders, 1, 1)
 			})
 			fx.store.afterRead = func(string) {
 				fx.store.afterRead = nil
 				fx.publishEphemerals(orders, 2, 1)
-				fx.publishMany(orders, stored+1, 1)
+				fx.publishMany(orders, storedCount+1, 1)
 				fx.publishEphemerals(orders, 3, 1)
 			}
 			s := fx.subscribe(orders, Live())
-			require.Equal(t, uint64(stored)+1, s.subscribed.Head.Sequence)
+			require.Equal(t, uint64(storedCount)+1, s.subscribed.Head.Sequence)
 			s.readEphemerals(3)
-			expectPayloads(t, s.all, []string{"e1", "e2", fmt.Sprint(stored + 1), "e3"})
+			expectPayloads(t, s.all, []string{"e1", "e2", fmt.Sprint(storedCount + 1), "e3"})
 			s.expectIdle()
 		})
 	}
 }
 
-// A frame that arrives after later durable frames is still delivered, except to
-// subscriptions that started after it.
+// An ephemeral frame can reach the hub after newer durable frames. It is still delivered,
+// except to subscriptions that started at one of those newer frames.
 func TestEphemeral_LateArrival(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
@@ -205,12 +206,12 @@ func TestEphemeral_LateArrival(t *testing.T) {
 		fx.publishEphemerals(orders, 1, 1)
 		fx.bus.resync()
 		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
-		later := fx.subscribe(orders, Live())
+		laterSub := fx.subscribe(orders, Live())
 		fx.bus.release(false)
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
-		expectPayloads(t, later.readEphemerals(1), ephemeralPayloads(1, 1))
+		expectPayloads(t, laterSub.readEphemerals(1), ephemeralPayloads(1, 1))
 		s.expectIdle()
-		later.expectCaughtUpAndIdle()
+		laterSub.expectCaughtUpAndIdle()
 	})
 }
 
@@ -230,8 +231,9 @@ func TestEphemeral_TriggersReadOfPredecessors(t *testing.T) {
 	})
 }
 
-// If an ephemeral frame's predecessor is not in the store, the frame is still delivered,
-// blocks nothing and causes no endless rereads.
+// An ephemeral frame carries the position of the preceding durable frame. If that frame is
+// not in the store, the hub must still deliver the ephemeral frame and all later frames,
+// and must not keep rereading the store.
 func TestEphemeral_MissingPredecessor(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
@@ -240,7 +242,7 @@ func TestEphemeral_MissingPredecessor(t *testing.T) {
 		s.allowMissingPredecessor = true
 		before := fx.store.loadCount()
 		a := fx.store.publishEphemeral(orders, "e0")
-		a.Frame.Position.Sequence = 77
+		a.Frame.Position.Sequence = 77 // beyond the head
 		fx.bus.forge(a)
 		fx.publishEphemerals(orders, 1, 1)
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
@@ -252,79 +254,80 @@ func TestEphemeral_MissingPredecessor(t *testing.T) {
 
 func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 	for name, cfg := range map[string]Config{
-		"frames": {TailFrames: 50},
-		"bytes":  {TailBytes: 50 * (entryOverhead + 40)},
+		"frame limit": {TailFrames: 50},
+		"byte limit":  {TailBytes: 50 * (entryOverhead + 40)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, cfg, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, 5)
-				fast, slow, durable := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Oldest()), fx.subscribe(streamName(7), Live())
-				slow.readFrames(5)
+				fastSub, slowSub, durableOnlySub := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Oldest()), fx.subscribe(streamName(7), Live())
+				slowSub.readFrames(5)
 				fx.publishMany(streamName(7), 0, 500)
 				want := durablePayloads(0, 5)
 				for i := range 50 {
 					want = append(want, fx.publishMixed(orders, 5+10*i, 10)...)
-					fast.readUntil("all frames", func() bool { return len(fast.all) == len(want) })
+					fastSub.readUntil("all frames", func() bool { return len(fastSub.all) == len(want) })
 				}
-				expectPayloads(t, fast.all, want)
+				expectPayloads(t, fastSub.all, want)
 				require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(2*50*(entryOverhead+40))) // two streams
-				slow.expectCaughtUp()
+				slowSub.expectCaughtUp()
 				for range 2 {
-					_, _, err := slow.sub.TryNext(messageBytes)
+					_, _, err := slowSub.sub.TryNext(messageBytes)
 					require.ErrorIs(t, err, ErrSlowSubscriber)
 				}
-				newSub := fx.subscribe(orders, After(slow.sub.Position()))
+				newSub := fx.subscribe(orders, After(slowSub.sub.Position()))
 				require.True(t, newSub.subscribed.Resumed)
 				newSub.expectCaughtUp()
 				expectPayloads(t, newSub.durable, durableOnly(want)[5:])
-				// Without ephemeral frames, a slow subscription falls back to pages.
-				expectPayloads(t, durable.readFrames(500), durablePayloads(0, 500))
+				// Without ephemeral frames, a slow subscription catches up by reading the store.
+				expectPayloads(t, durableOnlySub.readFrames(500), durablePayloads(0, 500))
 				require.Equal(t, uint64(1), fx.hub.Stats().Slow)
 			})
 		})
 	}
 }
 
-// Evicting late ephemeral frames must not end a subscription that started after they
-// were committed.
+// Ephemeral frames reach the hub late and are evicted from memory. A subscription that
+// started after their commit was never due to receive them, so it must not fail as slow.
 func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
-		earlier := fx.subscribe(orders, Live())
-		earlier.expectCaughtUp()
+		earlierSub := fx.subscribe(orders, Live())
+		earlierSub.expectCaughtUp()
 		fx.bus.hold()
 		fx.publishEphemerals(orders, 0, 8)
 		fx.publishMany(orders, 3, 2)
 		fx.bus.resync()
-		earlier.readFrames(2) // read from the store before their announcements
-		paused, reading, stalled := fx.subscribe(orders, Live()), fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
-		for _, s := range []*subscriber{paused, reading, stalled} {
+		earlierSub.readFrames(2) // read from the store before their announcements
+		pausedSub, readingSub, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+		for _, s := range []*subscriber{pausedSub, readingSub, stalledSub} {
 			s.expectCaughtUp()
 		}
 		fx.publishMany(orders, 5, 1)
 		fx.bus.resync()
-		reading.readUntil("an outage", func() bool { return reading.gapCount() == 1 })
-		d, ok, err := paused.sub.TryNotice()
+		readingSub.readUntil("a Gap notice", func() bool { return readingSub.gapCount() == 1 })
+		d, ok, err := pausedSub.sub.TryNotice()
 		require.NoError(t, err)
 		require.True(t, ok)
-		require.NoError(t, paused.record(d))
-		require.Equal(t, 1, paused.gapCount())
-		expectNoNotice(t, paused.sub)
+		require.NoError(t, pausedSub.record(d))
+		require.Equal(t, 1, pausedSub.gapCount())
+		expectNoNotice(t, pausedSub.sub)
 		fx.bus.release(false)
-		expectNoNotice(t, paused.sub)
-		for _, s := range []*subscriber{paused, reading} {
+		expectNoNotice(t, pausedSub.sub)
+		for _, s := range []*subscriber{pausedSub, readingSub} {
 			expectPayloads(t, s.readFrames(1), durablePayloads(5, 1))
 			s.expectIdle()
 		}
-		_, _, err = earlier.sub.TryNext(messageBytes)
+		_, _, err = earlierSub.sub.TryNext(messageBytes)
 		require.ErrorIs(t, err, ErrSlowSubscriber)
 		// This subscription had not read the Gap, which was evicted with the frames.
-		_, _, err = stalled.sub.TryNext(messageBytes)
+		_, _, err = stalledSub.sub.TryNext(messageBytes)
 		require.ErrorIs(t, err, ErrSlowSubscriber)
-		// Later ephemeral frames are meant for both remaining subscriptions.
-		expectNoNotice(t, paused.sub)
+		// Both remaining subscriptions are due to receive new ephemeral frames, so evicting
+		// those frames does end them.
+		expectNoNotice(t, pausedSub.sub)
 		fx.publishEphemerals(orders, 8, 8)
-		for _, s := range []*subscriber{paused, reading} {
+		for _, s := range []*subscriber{pausedSub, readingSub} {
 			_, _, err := s.sub.TryNotice()
 			require.ErrorIs(t, err, ErrSlowSubscriber)
 		}
@@ -334,16 +337,16 @@ func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
 func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 	withHub(t, Config{TailFrames: 64}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 20)
-		var all []*subscriber
+		var subscribers []*subscriber
 		for range 3 {
 			s := fx.subscribe(orders, Oldest())
 			s.expectCaughtUp()
-			all = append(all, s)
+			subscribers = append(subscribers, s)
 		}
 		before := fx.hub.Stats().TailBytes
 		for i := range 1000 {
 			fx.publishEphemerals(orders, i, 1)
-			for _, s := range all {
+			for _, s := range subscribers {
 				s.readEphemerals(i + 1)
 				s.expectIdle()
 			}
@@ -355,7 +358,7 @@ func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 		expectPayloads(t, newSub.durable, durablePayloads(0, 20))
 		require.Equal(t, pages, fx.store.pageCount(), "durable frames must stay in the tail")
 		// A stream without subscriptions keeps no ephemeral frames.
-		for _, s := range append(all, newSub) {
+		for _, s := range append(subscribers, newSub) {
 			s.sub.Close()
 		}
 		before = fx.hub.Stats().TailBytes
@@ -367,13 +370,13 @@ func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 	const limit = 256 << 10
 	withHub(t, Config{MaxTailBytes: limit}, func(t *testing.T, fx *fixture) {
-		var stalled []*subscriber
+		var stalledSubs []*subscriber
 		for i := range 20 {
 			s := fx.subscribe(streamName(100+i), Live())
 			s.expectCaughtUp()
-			stalled = append(stalled, s)
+			stalledSubs = append(stalledSubs, s)
 		}
-		fast := fx.subscribe(orders, Live())
+		fastSub := fx.subscribe(orders, Live())
 		payload := strings.Repeat("x", 1000)
 		for n := range 100 {
 			for i := range 20 {
@@ -381,12 +384,12 @@ func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond) // makes orders the most recently used stream
 			fx.bus.publishEphemeral(orders, fmt.Sprint(n))
-			fast.readEphemerals(n + 1)
+			fastSub.readEphemerals(n + 1)
 			synctest.Wait()
 			require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(limit))
 		}
 		slowCount := 0
-		for _, s := range stalled {
+		for _, s := range stalledSubs {
 			for s.sub.err == nil {
 				d, ok, err := s.sub.TryNext(messageBytes)
 				switch {
@@ -452,9 +455,9 @@ func TestEphemeral_OpensStream(t *testing.T) {
 			s := fx.subscribe(orders, Oldest())
 			s.expectCaughtUp()
 			s.expectIdle()
-			follows := fx.bus.publishEphemeral(orders, "e0")
-			require.Zero(t, follows.Sequence)
-			require.NotZero(t, follows.Epoch)
+			predecessor := fx.bus.publishEphemeral(orders, "e0")
+			require.Zero(t, predecessor.Sequence)
+			require.NotZero(t, predecessor.Epoch)
 			expectPayloads(t, s.readEphemerals(1), ephemeralPayloads(0, 1))
 			require.True(t, s.sub.Position().IsZero())
 			fx.publishEphemerals(orders, 1, 1)
@@ -469,15 +472,15 @@ func TestEphemeral_OpensStream(t *testing.T) {
 }
 
 func TestEphemeral_EpochAnnouncedLate(t *testing.T) {
-	for _, durable := range []int{0, 2} {
+	for _, durableCount := range []int{0, 2} {
 		for _, reopened := range []bool{false, true} {
-			t.Run(fmt.Sprintf("durable=%d/reopened=%t", durable, reopened), func(t *testing.T) {
+			t.Run(fmt.Sprintf("durable=%d/reopened=%t", durableCount, reopened), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 					s := fx.subscribe(orders, Oldest())
 					s.expectCaughtUp()
 					fx.bus.hold()
 					fx.publishEphemerals(orders, 0, 2)
-					fx.publishMany(orders, 0, durable)
+					fx.publishMany(orders, 0, durableCount)
 					fx.publishEphemerals(orders, 2, 2)
 					last := fx.bus.close(orders)
 					if reopened {
@@ -486,7 +489,7 @@ func TestEphemeral_EpochAnnouncedLate(t *testing.T) {
 					}
 					fx.bus.release(false)
 					expectPayloads(t, s.readEphemerals(4), ephemeralPayloads(0, 4))
-					expectPayloads(t, s.durable, durablePayloads(0, durable))
+					expectPayloads(t, s.durable, durablePayloads(0, durableCount))
 					require.Equal(t, last, s.expectClosed())
 					require.Equal(t, last, s.sub.Position())
 					newSub := fx.subscribe(orders, After(last))
@@ -525,7 +528,7 @@ func TestEphemeral_RepeatedReopening(t *testing.T) {
 	})
 }
 
-func TestEphemeral_PrecedesDivergenceGap(t *testing.T) {
+func TestEphemeral_DeliveredBeforeGapFromLostCommits(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
 		s := fx.subscribe(orders, Oldest())
@@ -548,7 +551,7 @@ func TestEphemeral_PrecedesDivergenceGap(t *testing.T) {
 	})
 }
 
-func TestEphemeral_PrecedesUnreadablePageGap(t *testing.T) {
+func TestEphemeral_DeliveredBeforeGapFromDeletedFrames(t *testing.T) {
 	withHub(t, Config{TailFrames: 100}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
 		s := fx.subscribe(orders, Oldest())

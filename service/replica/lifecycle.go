@@ -19,8 +19,9 @@ func NewLifecycle() *Lifecycle {
 	return &Lifecycle{failed: make(chan error, 1)}
 }
 
-// Start calls run in a new goroutine. Only Stop cancels run's context: a shared parent
-// context would let a signal stop the components out of order.
+// Start calls run in a new goroutine. Only Stop cancels run's context. If the components
+// shared a parent context, canceling it (on SIGTERM, for example) would stop them all at
+// once instead of in order.
 func (l *Lifecycle) Start(name string, run func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
@@ -47,7 +48,8 @@ func (l *Lifecycle) fail(err error) {
 	}
 }
 
-// OnStop registers a function that Stop calls after stopping everything added later.
+// OnStop registers a cleanup function. Stop handles cleanups and components together, in
+// the reverse of the order in which they were added.
 func (l *Lifecycle) OnStop(cleanup func()) { l.stops = append(l.stops, cleanup) }
 
 // Failed delivers an error for the first component that fails or returns before Stop.

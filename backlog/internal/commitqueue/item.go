@@ -31,10 +31,12 @@ type Entry[T any] struct {
 	Bytes int64
 	// Alone gives the item a batch of its own.
 	Alone bool
-	// Err is the error that Finish reports. The goroutine that took the item owns it.
+	// Err is the error that Finish reports. Only the goroutine that took the item from the
+	// queue may access Err.
 	Err error
 
-	// ctx and unwatch are nil if the caller's context cannot be canceled.
+	// ctx is the caller's context, and unwatch stops watching it for cancellation. Both are
+	// nil if the context cannot be canceled.
 	ctx     context.Context
 	unwatch func() bool
 
@@ -87,7 +89,8 @@ func (s *Size) Add(other Size) { s.Count += other.Count; s.Bytes += other.Bytes 
 // Sub decreases s by other.
 func (s *Size) Sub(other Size) { s.Count -= other.Count; s.Bytes -= other.Bytes }
 
-// Fits reports whether s plus item stays within limit. The first item always fits.
+// Fits reports whether s plus item stays within limit. If s is empty, an item of any size
+// fits.
 func (s Size) Fits(item, limit Size) bool {
 	return s.Count == 0 || s.Count+item.Count <= limit.Count && s.Bytes+item.Bytes <= limit.Bytes
 }
@@ -96,7 +99,8 @@ func (s Size) Fits(item, limit Size) bool {
 // The queue's lock guards it. The zero value is an empty list.
 type List[T Item[T]] listHead[T]
 
-// listHead has no constraint, because Entry cannot refer to Item without a type cycle.
+// listHead holds the fields of a List, without the Item constraint on T. Entry points to a
+// listHead because Item refers to Entry, so pointing to a List would create a type cycle.
 type listHead[T any] struct {
 	front, back T
 	len         int
@@ -112,39 +116,39 @@ func (l *List[T]) Front() T { return l.front }
 func (l *List[T]) Back() T { return l.back }
 
 // PushBack moves an unfinished item from its current list, if any, to the back of l.
-func (l *List[T]) PushBack(it T) {
-	var none T
-	unlink(it)
-	l.insert(l.back, it, none)
+func (l *List[T]) PushBack(item T) {
+	var zero T
+	unlink(item)
+	l.insert(l.back, item, zero)
 }
 
 // PushFront moves unfinished items from their current lists, if any, to the front of l,
 // keeping their order.
 func (l *List[T]) PushFront(items ...T) {
-	var none T
+	var zero T
 	for i := len(items) - 1; i >= 0; i-- {
 		unlink(items[i])
-		l.insert(none, items[i], l.front)
+		l.insert(zero, items[i], l.front)
 	}
 }
 
-func (l *List[T]) insert(prev, it, next T) {
-	e := it.entry()
+func (l *List[T]) insert(prev, item, next T) {
+	e := item.entry()
 	e.state, e.list = stateWaiting, (*listHead[T])(l)
-	l.link(prev, it)
-	l.link(it, next)
+	l.link(prev, item)
+	l.link(item, next)
 	l.len++
 }
 
 // link makes two items adjacent. A nil item stands for an end of the list.
 func (l *List[T]) link(prev, next T) {
-	var none T
-	if prev == none {
+	var zero T
+	if prev == zero {
 		l.front = next
 	} else {
 		prev.entry().next = next
 	}
-	if next == none {
+	if next == zero {
 		l.back = prev
 	} else {
 		next.entry().prev = prev
@@ -152,12 +156,12 @@ func (l *List[T]) link(prev, next T) {
 }
 
 // unlink removes an item from its list, if any.
-func unlink[T Item[T]](it T) {
-	if e := it.entry(); e.list != nil {
-		var none T
+func unlink[T Item[T]](item T) {
+	if e := item.entry(); e.list != nil {
+		var zero T
 		(*List[T])(e.list).link(e.prev, e.next)
 		e.list.len--
-		e.list, e.prev, e.next = nil, none, none
+		e.list, e.prev, e.next = nil, zero, zero
 	}
 }
 
@@ -166,11 +170,11 @@ type Completions[T Item[T]] []T
 
 // Deliver calls each item's Done method, in order.
 func (c Completions[T]) Deliver() {
-	for _, it := range c {
-		e := it.entry()
+	for _, item := range c {
+		e := item.entry()
 		if e.unwatch != nil {
 			e.unwatch()
 		}
-		it.Done(e.result)
+		item.Done(e.result)
 	}
 }

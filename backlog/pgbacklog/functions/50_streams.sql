@@ -1,19 +1,21 @@
 -- Locking, creating, reopening, closing and sealing streams. A stream's head is its newest
 -- sequence number, and its floor is the newest one that has been trimmed. The origin
--- identifies the database history. The epoch in a position is the stream's epoch XOR (#) the
--- origin.
+-- is a number that changes when the database restarts, fails over or is restored. The epoch
+-- in a position is the stream's epoch XOR (#) the origin. A stream's epoch is random, but
+-- always has bit 62 (4611686018427387904) set.
 
 -- Returns 62 random bits. The planner inlines this function.
 create or replace function _random() returns bigint language sql volatile as $$
   select uuid_hash_extended(gen_random_uuid(), 0) & 4611686018427387903
 $$;
 
--- Forces synchronous commit and sets lock_timeout for the rest of the transaction. A
--- commit lost in a crash would let other frames reuse its sequence numbers. A function's
--- SET clause is not enough: it is reverted before COMMIT, which flushes the WAL and
--- waits for the NOTIFY lock.
+-- Forces synchronous commit and sets lock_timeout for the rest of the transaction. An
+-- asynchronous commit could be lost in a crash, and other frames would then reuse its
+-- sequence numbers. Both settings must still apply during COMMIT, which flushes the WAL and
+-- waits for the NOTIFY lock. A function's SET clause would be reverted too early.
 --
--- A null timeout identifies an application's transaction, which may commit much later.
+-- A null timeout means that the caller is an application, not a replica. Its transaction may
+-- commit much later, so the fanfare_late_commit trigger is activated to record the commit time.
 create or replace function _pin_settings(p_lock_timeout_ms int) returns void
 language plpgsql volatile as $$
 declare
@@ -30,12 +32,13 @@ begin
   end if;
 end $$;
 
--- Locks a stream's row, waiting or creating it as needed. row_tid is valid until this
--- transaction updates the row. Updating by ctid avoids a second search through the dead
--- row versions that a long-running transaction retains.
+-- Locks a stream's row, creating the row if it is missing and waiting if it is already locked.
+-- row_tid is valid until this transaction updates the row. Updating by ctid avoids a second
+-- search through the dead row versions that a long-running transaction retains.
 --
--- The uncommitted primary key entry locks a new stream. Unlike an advisory lock it needs
--- no slot in the cluster's lock table, so a transaction can create any number of streams.
+-- For a new stream, the uncommitted primary key entry acts as the lock, because other inserts
+-- of that key must wait. Unlike an advisory lock, it needs no slot in the cluster's lock table,
+-- so a transaction can create any number of streams.
 create or replace function _lock_stream(p_channel text, p_scope text, p_origin bigint, out r streams, out row_tid tid)
 language plpgsql volatile as $$
 declare
@@ -139,8 +142,9 @@ begin
   raise exception using errcode = 'XX000', message = 'fanfare: internal error: locked stream row was not updated';
 end $$;
 
--- Locks a stream for a following _publish, which removes the row if it is new and stays
--- unused. Call it before taking any other lock.
+-- Locks a stream in preparation for a call to _publish. If this creates the stream's row and
+-- no frame is then published, _publish deletes the row. Call _await_stream before taking
+-- any other lock.
 create or replace function _await_stream(p_channel text, p_scope text, p_lock_timeout_ms int) returns void
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
@@ -189,7 +193,8 @@ begin
     begin
       with n as (
         insert into streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
-        -- The streams share two calls of _random, which is slow.
+        -- _random is slow, so each subquery calls it once for the whole statement. XOR with the
+        -- row number then gives each stream a different value.
         select m.channel, m.scope, (select _random()) # m.i, ((select _random()) # m.i) | 4611686018427387904, p_origin, p_origin, v_now, v_now
           from unnest(p_channel[:v_count], p_scope[:v_count]) with ordinality m(channel, scope, i)
         returning streams as r, streams.ctid as row_tid)
@@ -228,8 +233,8 @@ begin
   return p_row;
 end $$;
 
--- Like _lock_stream, but also publishes the stream's frames from the outbox, which must precede a
--- close or seal.
+-- Like _lock_stream, but also publishes the stream's frames from the outbox. Those frames
+-- must be published before the stream is closed or sealed.
 create or replace function _lock_and_flush(p_channel text, p_scope text, p_lock_timeout_ms int, out r streams, out row_tid tid)
 language plpgsql volatile as $$
 declare

@@ -1,7 +1,8 @@
 -- The task functions that applications call.
 
--- Enqueues a task in the caller's transaction. Returns its ID, or the ID of the group's
--- unfinished task with the same unique key. Error: 22023 invalid argument.
+-- Enqueues a task in the caller's transaction and returns the task's ID. If the group already
+-- has an unfinished task with the same unique key, returns that task's ID instead. Raises
+-- SQLSTATE 22023 for an invalid argument.
 create or replace function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '', headers jsonb default null,
   delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
@@ -19,7 +20,8 @@ begin
   if max_attempts not between 1 and 1000 then
     raise exception using errcode = '22023', message = format('fanfare: max_attempts is %s, it must be 1 to 1000', max_attempts);
   end if;
-  -- Repeat if the conflicting task finishes before it is looked up.
+  -- If the insert conflicts on the unique key, look up the existing task. That task may finish
+  -- before the lookup, in which case the loop retries the insert.
   loop
     insert into tasks (channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key)
     values (channel, group_name, payload, content_type, nullif(headers, '{}'), v_now, v_now + make_interval(secs => v_seconds),
@@ -50,8 +52,9 @@ begin
   return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, notify);
 end $$;
 
--- Completes a task in the caller's transaction. Error: FN006 if the lease token is stale or the
--- task does not exist, so that the transaction's other effects roll back.
+-- Completes a task in the caller's transaction. Raises SQLSTATE FN006 if the lease token is
+-- stale or the task does not exist. Raising an error ensures that the transaction's other
+-- changes roll back.
 create or replace function complete_task(task_id bigint, lease_token text) returns void
 language plpgsql volatile security definer set search_path from current set enable_seqscan = off as $$
 begin

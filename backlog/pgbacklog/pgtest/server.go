@@ -39,7 +39,7 @@ func defaultSettings(t testing.TB) []string {
 // Server is a PostgreSQL server owned by one test. Start and stop it only from that
 // test's goroutine.
 type Server struct {
-	t testing.TB // nil for the shared server
+	t testing.TB // nil for the one server that all tests in the process share
 
 	dir     *workDir
 	port    int
@@ -48,7 +48,7 @@ type Server struct {
 }
 
 // Start starts a server with settings ("name=value", as in postgresql.conf).
-// It is removed when t ends.
+// When t ends, the server is stopped and its data is deleted.
 func Start(t testing.TB, settings ...string) *Server {
 	t.Helper()
 	if isTest(t) {
@@ -56,11 +56,11 @@ func Start(t testing.TB, settings ...string) *Server {
 	}
 	s, err := launch(append(defaultSettings(t), settings...))
 	require.NoError(t, err)
-	s.attach(t)
+	s.bindToTest(t)
 	return s
 }
 
-func (s *Server) attach(t testing.TB) {
+func (s *Server) bindToTest(t testing.TB) {
 	s.t = t
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -70,7 +70,7 @@ func (s *Server) attach(t testing.TB) {
 	})
 }
 
-// URL returns the URL of a database of the server.
+// URL returns the URL of the named database on this server.
 func (s *Server) URL(database string) string {
 	return fmt.Sprintf("postgres://postgres@127.0.0.1:%d/%s?sslmode=disable", s.port, database)
 }
@@ -106,7 +106,7 @@ func (s *Server) StartAgain() {
 // PID returns the process id of the postmaster.
 func (s *Server) PID() int { return s.process.Process.Pid }
 
-// Standby starts a streaming hot standby of s. It is removed when the test ends.
+// Standby starts a streaming hot standby of s. The standby is removed when the test ends.
 func (s *Server) Standby(settings ...string) *Server {
 	s.t.Helper()
 	standby, err := newServer(s.baseBackup, slices.Concat(defaultSettings(s.t), settings,
@@ -114,7 +114,7 @@ func (s *Server) Standby(settings ...string) *Server {
 	if err != nil {
 		s.t.Fatalf("start a standby: %v", err)
 	}
-	standby.attach(s.t)
+	standby.bindToTest(s.t)
 	return standby
 }
 
@@ -180,7 +180,7 @@ func (s *Server) start() error {
 	return s.awaitReady()
 }
 
-// awaitReady polls the status line of postmaster.pid, as pg_ctl does.
+// awaitReady polls the status line (line 8) of postmaster.pid, as pg_ctl does.
 func (s *Server) awaitReady() error {
 	deadline := time.After(testenv.Timeout)
 	tick := time.NewTicker(10 * time.Millisecond)
@@ -274,8 +274,9 @@ func freePort() (int, error) {
 		if _, used := usedPorts.LoadOrStore(port, true); used {
 			continue
 		}
-		// Probe by connecting. A listener could outlive its Close, because a child process
-		// that another test is starting holds a copy of the socket until it calls exec.
+		// Check the port by connecting to it, not by listening on it. If another test forked
+		// a child at that moment, the child would inherit the listening socket and keep the
+		// port in use until it called exec.
 		conn, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", port))
 		if err != nil {
 			return port, nil

@@ -19,10 +19,11 @@ class Subscribed:
         head: The stream's newest position.
         oldest: The oldest sequence that can be replayed.
         resume_after: The position after which delivery starts, unless a `Gap` follows.
-        resumed: True if the call started from a position and no frames are missing.
+        resumed: True if the subscription started from a position and no frames are missing.
         ephemeral: True if the stream has ever carried an ephemeral frame.
         closed: True if the stream is closed. The subscription waits for it to reopen.
-        sealed: True if the stream is sealed. `Closed` follows the retained frames.
+        sealed: True if the stream is sealed. The subscription yields the retained
+            frames and then `Closed`.
     """
 
     head: Position
@@ -56,7 +57,7 @@ class GapReason(enum.Enum):
     EPOCH_CHANGED = 2
     """The stream was closed and reopened, or the store lost commits."""
     AHEAD = 3
-    """The position is ahead of the stream: the store lost commits."""
+    """The position is ahead of the stream because the store lost commits, as in a failover."""
     EPHEMERAL_MAYBE_MISSED = 4
     """Ephemeral frames may have been missed. Durable frames are unaffected."""
 
@@ -70,7 +71,7 @@ class Gap:
     """Frames after ``requested`` are unavailable; delivery continues after
     ``resume_after``.
 
-    ``oldest`` is the oldest replayable sequence and ``head`` the stream's newest position.
+    ``oldest`` is the oldest replayable sequence. ``head`` is the stream's newest position.
     """
 
     reason: GapReason
@@ -100,10 +101,10 @@ class Closed:
 
 @dataclass(frozen=True)
 class Interrupted:
-    """The call failed with ``error`` and will be retried in ``retry_in`` seconds.
+    """The Subscribe RPC failed with ``error`` and will be retried in ``retry_in`` seconds.
 
-    Ephemeral frames published before the next `Subscribed` are missed; durable ones are
-    not.
+    Ephemeral frames published before the next `Subscribed` are missed. Durable frames
+    are replayed after reconnecting.
     """
 
     error: FanfareError

@@ -3,7 +3,7 @@ import { Client, connectivityState, type ChannelCredentials, type ChannelOptions
 import { FanfareError } from './errors.js';
 import { onAbort } from './signals.js';
 
-/** One target, with its own connection. */
+/** A server address (gRPC target) and the connection to it. */
 export interface Replica {
   readonly target: string;
   readonly client: Client;
@@ -13,15 +13,16 @@ export interface Replica {
 const cooldownMs = 30_000;
 
 /**
- * A client's targets. Calls use the current one until it fails. Calls with affinity prefer
- * the target that sorts first, so that all clients publish through the same replica.
+ * Chooses a replica for each call. By default, calls keep using one replica until it fails.
+ * Publishes set `affinity` and instead prefer the target that is first in alphabetical order,
+ * so that all clients publish through the same replica.
  */
 export class Replicas {
   /** The number of Subscribe and Work calls that use these connections. */
   subscriptions = 0;
   readonly #replicas: readonly Replica[];
   readonly #connectTimeout: number;
-  /** The replicas that calls with affinity avoid, in the order of their latest failures. */
+  /** The time of each failed replica's latest failure, oldest first. If `affinity` is set, these replicas are tried last. */
   readonly #failedAt = new Map<Replica, number>();
   #current: number;
 
@@ -53,7 +54,8 @@ export class Replicas {
 
   #affinityOrder(): Replica[] {
     for (const [replica, failedAt] of this.#failedAt) {
-      // Reconnect in the background, so that an unreachable host does not delay calls again.
+      // After the cooldown, getConnectivityState(true) starts reconnecting in the background. The replica
+      // is preferred again only once it is connected, so an unreachable host does not delay calls.
       if (performance.now() - failedAt >= cooldownMs && replica.client.getChannel().getConnectivityState(true) === connectivityState.READY) {
         this.#failedAt.delete(replica);
       }

@@ -1,7 +1,7 @@
 //go:build e2e
 
 // Package e2e tests the fanfare binary in real processes: signals, crashes, pipes,
-// external tools, the README examples and the chaos campaign.
+// external tools, the README examples and fault injection.
 package e2e
 
 import (
@@ -25,11 +25,13 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(withPostgreSQL{m}) }
 
+// withPostgreSQL lets goleak run the tests through pgtest.Run, which manages the shared
+// PostgreSQL server.
 type withPostgreSQL struct{ m *testing.M }
 
 func (w withPostgreSQL) Run() int { return pgtest.Run(w.m) }
 
-// command returns a fanfare command. line is split on spaces, and args are literal.
+// command returns a fanfare command. line is split on spaces, and args are appended unchanged.
 func command(t testing.TB, line string, args ...string) *exec.Cmd {
 	t.Helper()
 	return servicetest.Command(t, append(strings.Fields(line), args...)...)
@@ -78,7 +80,7 @@ func dialWithFastReconnect(t *testing.T, address string) fanfarev1.FanfareServic
 	return fanfarev1.NewFanfareServiceClient(conn)
 }
 
-// headSequence returns the newest sequence number of the stream c/s.
+// headSequence returns the newest sequence number in channel "c", scope "s".
 func headSequence(t *testing.T, address string) int {
 	t.Helper()
 	response, err := dialWithFastReconnect(t, address).GetStream(t.Context(), &fanfarev1.GetStreamRequest{Channel: "c", Scope: "s"}, grpc.WaitForReady(true))
@@ -86,19 +88,19 @@ func headSequence(t *testing.T, address string) int {
 	return int(response.GetStream().GetHead().GetSequence())
 }
 
-// endlessPublisher returns a command that publishes 1, 2, 3... to the stream c/s.
+// endlessPublisher returns a command that publishes 1, 2, 3... to channel "c", scope "s".
 func endlessPublisher(t *testing.T, address string) *exec.Cmd {
 	cmd := command(t, "publish c s --lines --server", address)
-	cmd.Stdin = new(lineCounter)
+	cmd.Stdin = new(numberedLineReader)
 	return cmd
 }
 
-type lineCounter struct {
+type numberedLineReader struct {
 	n      int
 	buffer bytes.Buffer
 }
 
-func (c *lineCounter) Read(p []byte) (int, error) {
+func (c *numberedLineReader) Read(p []byte) (int, error) {
 	for c.buffer.Len() < len(p) {
 		c.n++
 		fmt.Fprintln(&c.buffer, c.n)

@@ -2,20 +2,20 @@ import { subscribe } from '/fanfare.js';
 
 const element = (id) => document.getElementById(id);
 
-function showStatus(text, style = '') {
-  Object.assign(element('status'), { textContent: text, className: style });
+function showStatus(text, className = '') {
+  Object.assign(element('status'), { textContent: text, className });
 }
 
 // A subscription starts at the oldest frame, so the same code shows live and finished answers.
 function showAnswer(id) {
-  let tokens = 0;
+  let tokenCount = 0;
   const subscription = subscribe({ channel: 'answers', scope: id }, {
     onframe({ eventType, text }) {
       if (eventType === 'prompt') element('prompt').textContent = text;
       if (eventType === 'failed') fail(text);
       if (eventType === 'token') {
         element('answer').append(text);
-        element('count').textContent = ++tokens;
+        element('count').textContent = ++tokenCount;
       }
     },
     onsubscribed({ trimmed, resumed }) {

@@ -53,19 +53,20 @@ const (
 // statusWithReason returns a status with a google.rpc.ErrorInfo detail.
 func statusWithReason(code codes.Code, reason, message string) *status.Status {
 	st := status.New(code, message)
-	detailed, err := st.WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: clientlib.ErrorDomain})
+	withDetails, err := st.WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: clientlib.ErrorDomain})
 	if err != nil {
 		return st
 	}
-	return detailed
+	return withDetails
 }
 
 // malformedRequest converts an error from decoding a request to an INVALID_ARGUMENT status.
 func malformedRequest(err error) *status.Status {
-	if converted, ok := errors.AsType[*connect.Error](err); ok {
-		return statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, converted.Message())
+	if connectErr, ok := errors.AsType[*connect.Error](err); ok {
+		return statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, connectErr.Message())
 	}
-	// The protobuf module deliberately uses non-breaking spaces in some builds.
+	// In some builds the protobuf module puts non-breaking spaces in its error messages, to
+	// discourage matching on them. Normalize the spaces before the checks below.
 	text := strings.ReplaceAll(err.Error(), "\u00a0", " ")
 	text = strings.TrimSpace(strings.TrimPrefix(text, "proto:"))
 	if len(text) > maxDecodeErrorBytes {
@@ -92,8 +93,8 @@ func connectError(st *status.Status) error {
 	return e
 }
 
-// codeByHTTPStatus gives the code for errors that occur before a request reaches the
-// server.
+// codeByHTTPStatus maps HTTP statuses to error codes. It is used for errors that occur
+// before a request reaches the gRPC server.
 var codeByHTTPStatus = map[int]connect.Code{
 	http.StatusBadRequest:                  connect.CodeInvalidArgument,
 	http.StatusUnauthorized:                connect.CodeUnauthenticated,
@@ -137,7 +138,7 @@ func tooLargeMessage(limit int64) string {
 	return fmt.Sprintf("request too large: the limit is %d bytes after decompression", limit)
 }
 
-// LimitError reports a limit of the HTTP port.
+// LimitError reports that a request exceeded one of the HTTP gateway's resource limits.
 type LimitError struct {
 	Limit limits.Limit
 	// Message gives the client the limit's value and the remedy.
@@ -147,9 +148,9 @@ type LimitError struct {
 func (e *LimitError) Error() string { return e.Message }
 
 var (
-	errMemoryLimit = &LimitError{"http_buffer_memory", fmt.Sprintf("HTTP buffer limit reached (%d MiB, half of it per client); retry later or use the gRPC port", bufferMemoryBytes>>20)}
-	errCallLimit   = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d, half of it per identity); retry later or use the gRPC port", maxUnaryCalls)}
-	errUploadLimit = &LimitError{"http_uploads", fmt.Sprintf("large request waited %s for earlier ones of the same identity; retry later, or raise quota.publish_rate and quota.calls in the token", acquireTimeout)}
+	errMemoryLimit = &LimitError{"http_buffer_memory", fmt.Sprintf("HTTP buffer limit reached (%d MiB in total; one client may use half); retry later or use the gRPC port", bufferMemoryBytes>>20)}
+	errCallLimit   = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d in total; one identity may use half); retry later or use the gRPC port", maxUnaryCalls)}
+	errUploadLimit = &LimitError{"http_uploads", fmt.Sprintf("large request waited %s for other large requests from the same identity to finish; retry later, or raise quota.publish_rate and quota.calls in the token", acquireTimeout)}
 )
 
 const limitBodyTimeout limits.Limit = "http_body_timeout"
@@ -173,13 +174,13 @@ func RejectLimit(w http.ResponseWriter, limit limits.Limit, err error) {
 
 func limitStatus(limit limits.Limit, cause error) *status.Status {
 	st := status.New(codes.ResourceExhausted, cause.Error())
-	detailed, err := st.WithDetails(
+	withDetails, err := st.WithDetails(
 		&errdetails.ErrorInfo{Reason: clientlib.ReasonLimitReached, Domain: clientlib.ErrorDomain, Metadata: map[string]string{"limit": string(limit)}},
 		&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Second)})
 	if err != nil {
 		return st
 	}
-	return detailed
+	return withDetails
 }
 
 // rejectLimit records err with [RecordLimit] and reports it in the request's protocol.
@@ -222,7 +223,8 @@ func withRESTErrors(next http.Handler) http.Handler {
 			w.Header().Del(name)
 		}
 		p := e.problem()
-		// vanguard reports some malformed requests as server errors.
+		// vanguard reports some malformed requests as server errors. If the request never
+		// reached the gRPC server, report a client error instead.
 		if !callStateFrom(r.Context()).forwarded && e.status >= http.StatusInternalServerError {
 			e.status, p.Code = http.StatusBadRequest, connect.CodeInvalidArgument.String()
 		}

@@ -7,7 +7,7 @@
 // messages that grpc-go still holds. A [Stream] uses that count to avoid sends that would
 // block, so a small [Pool] of goroutines can serve all streams.
 //
-// In the other direction, a [Limiter] bounds connections and the memory that clients can
+// Separately, a [Limiter] caps the number of connections and the memory that clients can
 // make grpc-go hold. It observes each connection's HTTP/2 frames and charges every call to
 // one of three budgets: anonymous calls, unread requests or unwritten responses.
 //
@@ -18,25 +18,28 @@
 //
 //  1. Write quota: SendMsg does not block, whatever the message size, while less than
 //     64 KiB of the stream's earlier messages are unwritten.
-//  2. Buffer lifetime: grpc-go holds exactly one reference to an empty trailing
-//     mem.Buffer until the message is written to the connection, and then frees it.
+//  2. Buffer lifetime: if a message ends with an empty mem.Buffer, grpc-go holds exactly
+//     one reference to that buffer, and frees it once the message is written to the
+//     connection.
 //  3. Handler return: unwritten messages outlive the handler and are still delivered, and
-//     a blocked SendMsg returns when the handler does.
+//     a blocked SendMsg returns when the handler returns.
 //  4. Cancellation: grpc-go drops the unwritten messages of a canceled call. It frees
 //     them or leaves them to the garbage collector.
-//  5. Connection identity: the AuthInfo from ServerHandshake reaches the tap handle, whose
-//     context reaches the handler. Closing the handshake's net.Conn ends the connection's
-//     calls, and grpc-go closes it when the client disconnects.
+//  5. Connection identity: the AuthInfo from ServerHandshake is visible to the tap handle
+//     (the grpc.InTapHandle callback), and the context that the callback returns is passed
+//     to the handler. Closing the handshake's net.Conn ends the connection's calls, and
+//     grpc-go closes that net.Conn when the client disconnects.
 //  6. Codec: grpc-go passes messages to the server's codec unchanged, and sends the
 //     returned buffers in order without modifying them.
 //  7. Frame order: the tap handle runs on the reader goroutine before the next frame is
 //     read, and every stream ends with trailers or a reset.
-//  8. Deferred reads: a call receives one stream window until its handler reads, and a
-//     request of half that size needs no read.
+//  8. Deferred reads: until the handler reads, a client can send at most one HTTP/2
+//     flow-control window of data on the stream. A request of up to half a window can
+//     always arrive in full before the handler reads.
 //  9. Status: the transport stream's WriteStatus method ends a call and interrupts RecvMsg.
 //  10. Flushing: grpc-go writes less than a full buffer only when its queue is empty.
-//  11. Receive buffers: pooled buffers for DATA frames have 4 KiB or 16 KiB.
+//  11. Receive buffers: pooled buffers for DATA frames are 4 KiB or 16 KiB in size.
 //
 // Assumption 2 holds only for uncompressed responses, because compression copies the
-// message. Callers must disable it with grpc.SetSendCompressor.
+// message. Callers must disable compression with grpc.SetSendCompressor.
 package grpcsend

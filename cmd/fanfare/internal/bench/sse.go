@@ -36,7 +36,7 @@ func sseScenario() Scenario {
 	}
 }
 
-// grpcReference names the baseline for SSE in reports.
+// grpcReference is the report label of the gRPC results that SSE is compared with.
 const grpcReference = "gRPC Subscribe"
 
 // runSSE compares SSE delivery by "fanfare edge" with gRPC delivery by the edge's
@@ -60,49 +60,51 @@ func runSSE(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	streams, memory, err := openEventStreams(ctx, r, server, edge)
+	sseWorkload, sseMemory, err := openEventStreams(ctx, r, server, edge)
 	if err != nil {
 		return err
 	}
 	payload := bytes.Repeat([]byte{'x'}, r.Sizes.Bytes) // SSE carries text
-	streams.publisher.payload = payload
+	sseWorkload.publisher.payload = payload
 	channel, err := server.NewChannel(ctx, r, defaultBacklog)
 	if err != nil {
 		return err
 	}
-	subscriptions, err := fanoutCase{}.open(ctx, r, server, channel)
+	grpcWorkload, err := fanoutCase{}.open(ctx, r, server, channel)
 	if err != nil {
 		return err
 	}
-	subscriptions.publisher.payload = payload
-	m, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, streams.measure}, Variant[fanoutResult]{grpcReference, subscriptions.measure})
+	grpcWorkload.publisher.payload = payload
+	results, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, sseWorkload.measure}, Variant[fanoutResult]{grpcReference, grpcWorkload.measure})
 	if err != nil {
 		return err
 	}
-	for _, f := range []Metric{
-		{Name: "memory per connection", Unit: "KiB", Values: []float64{memory / 1024}, ComparedWith: grpcReference, References: []float64{grpcMemory / 1024}},
-		sseMetric(m, "CPU per million deliveries", "s", fanoutResult.serverCPUPerMillion),
-		sseMetric(m, "publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }),
-		sseMetric(m, "publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }),
+	for _, metric := range []Metric{
+		{Name: "memory per connection", Unit: "KiB", Values: []float64{sseMemory / 1024}, ComparedWith: grpcReference, References: []float64{grpcMemory / 1024}},
+		sseMetric(results, "CPU per million deliveries", "s", fanoutResult.serverCPUPerMillion),
+		sseMetric(results, "publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }),
+		sseMetric(results, "publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }),
 	} {
-		if math.IsNaN(f.Values[0]) {
+		if math.IsNaN(metric.Values[0]) {
 			continue
 		}
-		if err := r.ReportMetric(f); err != nil {
+		if err := r.ReportMetric(metric); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func sseMetric(m *Results[fanoutResult], metricName, unit string, value func(fanoutResult) float64) Metric {
-	return Metric{Name: metricName, Unit: unit, Values: m.Values(Fanfare, value), ComparedWith: grpcReference, References: m.Values(grpcReference, value)}
+func sseMetric(results *Results[fanoutResult], metricName, unit string, value func(fanoutResult) float64) Metric {
+	return Metric{Name: metricName, Unit: unit, Values: results.Values(Fanfare, value), ComparedWith: grpcReference, References: results.Values(grpcReference, value)}
 }
 
 // startEdge starts "fanfare edge" in front of server. The result's Address is its HTTP
 // address.
 func (r *Run) startEdge(ctx context.Context, server *Server) (*Server, error) {
-	env, err := r.serverEnv(ctx) // only to remove inherited settings; an edge has no store
+	// An edge needs no store settings. serverEnv is called only because it also removes
+	// the settings that the edge would inherit from this process.
+	env, err := r.serverEnv(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -123,9 +125,9 @@ func (r *Run) startEdge(ctx context.Context, server *Server) (*Server, error) {
 // eventReaders is a set of SSE clients with one connection each. They parse as little as
 // possible, to keep client cost out of the measurement.
 type eventReaders struct {
-	pool    *subscriberPool
-	sockets []net.Conn
-	reading errgroup.Group
+	pool      *subscriberPool
+	sockets   []net.Conn
+	readLoops errgroup.Group
 }
 
 // openEventStreams sets up the SSE workload. It also returns the edge's memory growth
@@ -188,7 +190,7 @@ func openReaders(ctx context.Context, address, channel string, n int) (*eventRea
 				return err
 			}
 			readers.sockets[i] = socket
-			readers.reading.Go(func() error { return pool.conns[i].readEvents(socket) })
+			readers.readLoops.Go(func() error { return pool.conns[i].readEvents(socket) })
 			_, err = socket.Write(request)
 			return err
 		})
@@ -199,19 +201,19 @@ func openReaders(ctx context.Context, address, channel string, n int) (*eventRea
 	return readers, pool.await(ctx)
 }
 
-// close ends all event streams and returns the pending error, if any.
+// close ends all event streams and returns any error that a reader reported to the pool.
 func (e *eventReaders) close() error {
 	for _, s := range e.sockets {
 		if s != nil {
 			_ = s.Close()
 		}
 	}
-	_ = e.reading.Wait() // readEvents reports errors to the pool
+	_ = e.readLoops.Wait() // readEvents reports errors to the pool
 	return e.pool.failure()
 }
 
 func (pc *poolConn) readEvents(socket net.Conn) error {
-	var text []byte
+	var unparsed []byte
 	subscribed := false
 	buffer := make([]byte, 2<<10)
 	for {
@@ -223,9 +225,9 @@ func (pc *poolConn) readEvents(socket net.Conn) error {
 			return nil
 		}
 		at := time.Now()
-		text = append(text, buffer[:n]...)
+		unparsed = append(unparsed, buffer[:n]...)
 		for {
-			block, rest, found := bytes.Cut(text, []byte("\n\n"))
+			block, rest, found := bytes.Cut(unparsed, []byte("\n\n"))
 			if !found {
 				break
 			}
@@ -233,9 +235,9 @@ func (pc *poolConn) readEvents(socket net.Conn) error {
 				pc.pool.fail(err)
 				return nil
 			}
-			text = rest
+			unparsed = rest
 		}
-		text = append([]byte(nil), text...)
+		unparsed = append([]byte(nil), unparsed...)
 	}
 }
 

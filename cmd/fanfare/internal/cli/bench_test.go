@@ -10,8 +10,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// smallBenchmarks can run against a server whose process ID is unknown. Benchmarks that
-// start their own servers are tested in package e2e.
+// smallBenchmarks lists short benchmarks that can run against an existing server without
+// --pid. Benchmarks that start their own servers are tested in package e2e.
 var smallBenchmarks = []string{
 	"publish --callers 4 --connections 2 --time 20ms",
 	"replay --frames 100",
@@ -26,12 +26,12 @@ func TestBench_RunningServer(t *testing.T) {
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret))
 	admin := s.withToken(signToken(t, "--admin --publish * --subscribe *"))
 	admin.mustRun("publish orders 1")
-	otherStreams := admin.mustRun("streams --channel orders")
+	ordersBefore := admin.mustRun("streams --channel orders")
 	openStreams := func() int { return strings.Count(admin.mustRun("streams --json"), `"closed":false`) }
 
 	publish, subscribe := " --publish "+bench.ChannelPrefix+"*", " --subscribe "+bench.ChannelPrefix+"*"
-	for _, insufficient := range []string{publish + subscribe, "--admin" + subscribe} {
-		s.withToken(signToken(t, insufficient)).run("bench publish one-caller").expectError(exitFailed, "the token must grant")
+	for _, insufficientGrants := range []string{publish + subscribe, "--admin" + subscribe} {
+		s.withToken(signToken(t, insufficientGrants)).run("bench publish one-caller").expectError(exitFailed, "the token must grant")
 	}
 	sh := s.withToken(signToken(t, "--admin"+publish+subscribe))
 	for _, args := range smallBenchmarks {
@@ -40,12 +40,13 @@ func TestBench_RunningServer(t *testing.T) {
 		require.Positive(t, results[0]["value"], args)
 	}
 
-	interrupted := sh.start("bench publish one-stream --callers 4 --connections 2 --time 1h")
+	benchmark := sh.start("bench publish one-stream --callers 4 --connections 2 --time 1h")
 	testenv.Eventually(t, "benchmark opens its stream", func() bool { return openStreams() == 2 })
-	interrupted.stop().expectError(exitFailed, "interrupted")
+	benchmark.stop().expectError(exitFailed, "interrupted")
 
+	// The benchmarks must clean up their streams and policies, and leave "orders" unchanged.
 	require.Equal(t, 1, openStreams())
-	require.Equal(t, otherStreams, admin.mustRun("streams --channel orders"))
+	require.Equal(t, ordersBefore, admin.mustRun("streams --channel orders"))
 	require.NotContains(t, admin.mustRun("policy"), bench.ChannelPrefix)
 }
 
@@ -62,10 +63,10 @@ func TestBench_Failures(t *testing.T) {
 		s.run("bench "+args).expectError(exitFailed, want)
 	}
 
-	running := s.start("bench publish one-caller --time 1h")
+	benchmark := s.start("bench publish one-caller --time 1h")
 	testenv.Eventually(t, "benchmark opens its stream", func() bool { return strings.Contains(s.mustRun("streams"), " open ") })
 	s.stop()
-	running.wait().expectError(exitFailed, "one-caller")
+	benchmark.wait().expectError(exitFailed, "one-caller")
 }
 
 func TestBenchReport_Table(t *testing.T) {

@@ -108,8 +108,9 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 	return err
 }
 
-// publishLinesAndSeal seals with a separate call. Sealing with the last frame would delay
-// each line until the next is read, and could seal a stream that lacks a rejected line.
+// publishLinesAndSeal publishes the input and then seals the stream in a separate call.
+// Setting the seal flag on the last frame would require holding back each line until the
+// next is read. It could also seal the stream even though an earlier line was rejected.
 func (p *program) publishLinesAndSeal(ctx context.Context, o *publishOptions, template *fanfarev1.FrameInput) error {
 	if err := p.publishLines(ctx, o, template); err != nil {
 		return fmt.Errorf("--seal skipped: %w", err)
@@ -148,8 +149,8 @@ func bytesLeft(input io.Reader) int64 {
 	return info.Size() - offset
 }
 
-// cancelAfter cancels with errAckTimeout unless ctx is done first. A zero timeout
-// disables it.
+// cancelAfter waits for timeout and then calls cancel with errAckTimeout, unless ctx is
+// done first. If timeout is zero, it does nothing.
 func cancelAfter(ctx context.Context, timeout time.Duration, cancel context.CancelCauseFunc) {
 	if timeout == 0 {
 		return
@@ -213,7 +214,7 @@ func (r *linePublisher) nextLine(ctx context.Context, lines <-chan readResult[[]
 		return nil, nil
 	}
 	select {
-	case r.window <- int64(len(line)) + 1:
+	case r.window <- int64(len(line)) + 1: // includes the line feed
 		return line, nil
 	case <-r.failed:
 		return nil, nil
@@ -280,8 +281,8 @@ func (r *linePublisher) discardOutput(err error) {
 	r.out.Reset(io.Discard)
 }
 
-// releaseSlots frees the window slots of settled lines. It returns false if fewer lines
-// are in flight.
+// releaseSlots frees the window slots of settled lines. It returns false if it is asked to
+// free more slots than are in use.
 func (r *linePublisher) releaseSlots(lines int) bool {
 	for range lines {
 		select {
@@ -313,14 +314,14 @@ func (r *linePublisher) print(settled []*fanfarev1.PublishStreamResponse) error 
 }
 
 // finish prints the positions that were held back because an earlier line got no
-// response. Unless every line was published, it returns an error that accounts for all
-// lines.
+// response. Unless every line was published, it returns an error that states the outcome
+// of each line.
 func (r *linePublisher) finish(ctx context.Context, callErr error, sent sentLines, o *publishOptions) error {
-	// A draining server responds to every request that it accepted, so the rest were not
-	// stored. An unimplemented RPC stores nothing. After any other failure, the outcome is
-	// unknown.
-	rejected := errorReason(status.Convert(callErr)) == clientlib.ReasonDraining || status.Code(callErr) == codes.Unimplemented
-	rest := r.outcomes.settleRemaining(sent.count, rejected)
+	// A draining server responds to every request that it accepted, so lines without a
+	// response were not stored. The same is true if the server does not implement the RPC.
+	// After any other failure, the outcome of those lines is unknown.
+	assumeRejected := errorReason(status.Convert(callErr)) == clientlib.ReasonDraining || status.Code(callErr) == codes.Unimplemented
+	rest := r.outcomes.settleRemaining(sent.count, assumeRejected)
 	if err := cmp.Or(r.print(rest), flush(r.out)); err != nil {
 		r.discardOutput(err)
 	}
@@ -333,7 +334,7 @@ func (r *linePublisher) finish(ctx context.Context, callErr error, sent sentLine
 	}
 	if !errors.Is(callErr, io.EOF) {
 		causes = append(causes, o.explainError(ctx, callErr).Error())
-	} else if len(causes) == 0 && (!r.outcomes.missing.empty() || !sent.reachedEOF && sent.err == nil) {
+	} else if len(causes) == 0 && (!r.outcomes.unanswered.empty() || !sent.reachedEOF && sent.err == nil) {
 		causes = append(causes, fmt.Sprintf("server at %s ended the call early", o.server))
 	}
 	if sent.err != nil {
@@ -359,8 +360,8 @@ type lineOutcomes struct {
 	stored       lineSet // lines that were acknowledged
 	rejected     lineSet // lines that were definitely not stored
 	unknown      lineSet // lines that may have been stored
-	missing      lineSet // rejected or unknown lines that got no response
-	// verb is "stored", or "published" for ephemeral frames.
+	unanswered   lineSet // rejected or unknown lines that got no response
+	// verb is the word that messages use for success: "stored", or "published" for ephemeral frames.
 	verb string
 }
 
@@ -369,7 +370,7 @@ func newLineOutcomes(verb string) *lineOutcomes {
 }
 
 // add records a response and returns the responses that it settles, in line order. It
-// fails if the line cannot be in flight.
+// fails if the response is a duplicate or its line number is outside the window.
 func (o *lineOutcomes) add(response *fanfarev1.PublishStreamResponse) (settled []*fanfarev1.PublishStreamResponse, err error) {
 	line := response.GetRequestId()
 	if line < o.next || line-o.next >= maxLinesInFlight || o.pending[line] != nil {
@@ -386,12 +387,12 @@ func (o *lineOutcomes) add(response *fanfarev1.PublishStreamResponse) (settled [
 func (o *lineOutcomes) settle(line uint64) *fanfarev1.PublishStreamResponse {
 	response := o.pending[line]
 	delete(o.pending, line)
-	failed := response.GetError()
-	if failed == nil {
+	lineErr := response.GetError()
+	if lineErr == nil {
 		o.stored.add(line)
 		return response
 	}
-	f := &failedLine{line, failed, o.verb}
+	f := &failedLine{line, lineErr, o.verb}
 	switch {
 	case o.firstFailure == nil:
 		o.firstFailure = f // reported separately, with its error
@@ -412,7 +413,7 @@ func (o *lineOutcomes) settleRemaining(lastLine uint64, assumeRejected bool) (se
 			settled = append(settled, o.settle(o.next))
 			continue
 		}
-		o.missing.add(o.next)
+		o.unanswered.add(o.next)
 		if assumeRejected {
 			o.rejected.add(o.next)
 		} else {
@@ -422,22 +423,23 @@ func (o *lineOutcomes) settleRemaining(lastLine uint64, assumeRejected bool) (se
 	return settled
 }
 
-// summary describes which lines were stored, were not, or may have been.
+// summary describes which lines were stored, which were rejected, and which have an
+// unknown outcome.
 func (o *lineOutcomes) summary(sent sentLines) []string {
 	if sent.count == 0 {
 		return []string{"nothing was sent"}
 	}
 	var summary []string
 	if !o.rejected.empty() {
-		either := ""
+		suffix := ""
 		if o.firstFailure != nil && !o.firstFailure.uncertain() {
-			either = " either"
+			suffix = " either"
 		}
-		summary = append(summary, o.rejected.withVerb()+" not "+o.verb+either)
+		summary = append(summary, o.rejected.withWasOrWere()+" not "+o.verb+suffix)
 	}
 	switch {
 	case !o.stored.empty():
-		summary = append(summary, o.stored.withVerb()+" "+o.verb)
+		summary = append(summary, o.stored.withWasOrWere()+" "+o.verb)
 	case o.unknown.empty() && (o.firstFailure == nil || !o.firstFailure.uncertain()):
 		summary = append(summary, "no line was "+o.verb)
 	default:
@@ -526,8 +528,8 @@ func (s *lineSet) String() string {
 	return "lines " + text
 }
 
-// withVerb returns text such as "line 2 was" or "lines 1-3 were".
-func (s *lineSet) withVerb() string {
+// withWasOrWere returns text such as "line 2 was" or "lines 1-3 were".
+func (s *lineSet) withWasOrWere() string {
 	if s.single() {
 		return s.String() + " was"
 	}

@@ -18,8 +18,9 @@ func TestWorkRun_ReportsResultsAndStopsGracefully(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
 	s.mustRun("work enqueue c g --max-attempts 1 --data", "echo broken >&2; exit 3")
-	gate := tempFile(t, "")
-	worker := s.withEnv("GATE=" + gate).start("work run c g -- sh")
+	// The second task runs until this file is removed.
+	gateFile := tempFile(t, "")
+	worker := s.withEnv("GATE=" + gateFile).start("work run c g -- sh")
 	worker.await("broken")
 	s.mustRun("work enqueue c g --header a=b --data",
 		`echo $FANFARE_TASK_ID $FANFARE_TASK_ATTEMPT $FANFARE_TASK_HEADERS; while [ -e "$GATE" ]; do sleep 0.02; done`)
@@ -27,7 +28,7 @@ func TestWorkRun_ReportsResultsAndStopsGracefully(t *testing.T) {
 	s.mustRun("work enqueue c g")
 	worker.interrupt()
 	worker.await("stopping")
-	require.NoError(t, os.Remove(gate))
+	require.NoError(t, os.Remove(gateFile))
 	worker.wait().expect(exitOK, "broken\n")
 
 	tasks := decodeLines(t, s.mustRun("work list --json"))
@@ -43,16 +44,18 @@ func TestWorkRun_CancellationKillsProcessGroup(t *testing.T) {
 	require.NoError(t, err)
 	defer r.Close()
 	require.NoError(t, r.SetReadDeadline(time.Now().Add(testenv.Timeout)))
-	piped := sh
-	piped.stdout = w
-	worker := piped.start("work run c g --stop-timeout 0 -- sh -c", `trap 'exit 0' TERM; (trap '' TERM; echo; exec sleep 600) 2>&- & wait`)
+	pipedShell := sh
+	pipedShell.stdout = w
+	// The script exits on SIGTERM, but its child ignores the signal and keeps the pipe open.
+	// The pipe therefore reaches EOF only if the worker kills the whole process group.
+	worker := pipedShell.start("work run c g --stop-timeout 0 -- sh -c", `trap 'exit 0' TERM; (trap '' TERM; echo; exec sleep 600) 2>&- & wait`)
 	_, err = bufio.NewReader(r).ReadByte()
 	require.NoError(t, err)
 	worker.stop().expect(exitOK)
 
 	require.NoError(t, w.Close())
 	_, err = io.ReadAll(r)
-	require.NoError(t, err, "a descendant still holds the pipe")
+	require.NoError(t, err, "the script's child process survived and still has the pipe open")
 	require.Subset(t, decodeLines(t, sh.mustRun("work list --json"))[0], object{"state": "waiting", "attempt": 0.0})
 }
 
@@ -64,7 +67,8 @@ func TestWorkRun_StartupErrors(t *testing.T) {
 	s.withServer(deadAddress).run("work run c g -- cat").expectError(exitFailed, "cannot connect")
 	s.run("work run c g -- no-such-command").expectError(exitFailed, "no-such-command")
 
-	// A missing interpreter is detected only by starting the script, which uses one attempt.
+	// A missing interpreter is detected only by starting the script. By then the worker has
+	// claimed one of the two tasks, which counts as an attempt for that task.
 	script := tempFile(t, "#!/no/such/interpreter\n")
 	require.NoError(t, os.Chmod(script, 0o700))
 	s.run("work run c g --", script).expect(exitFailed, "cannot start")

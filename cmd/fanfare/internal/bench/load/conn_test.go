@@ -509,8 +509,8 @@ func TestConn_GoAwayKeepsAcceptedStreams(t *testing.T) {
 		s.writeResponseHeaders(subscribeStreamID)
 		s.readRequest()
 		s.check(s.WriteGoAway(subscribeStreamID, http2.ErrCodeNo, []byte("maintenance")))
-		s.writeMessage(subscribeStreamID, notice(subscribedField, position(4)))
-		s.writeMessage(subscribeStreamID, response(durable(5)))
+		s.writeMessage(subscribeStreamID, encodeNotice(subscribedField, position(4)))
+		s.writeMessage(subscribeStreamID, encodeFrames(durableFrame(5)))
 		s.readUntilClosed()
 	})
 	h := newTestHandler()
@@ -628,8 +628,8 @@ func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
 }
 
 func TestConn_ReassemblesFragments(t *testing.T) {
-	frames := append(withMessagePrefix(response(durable(3), durable(4), ephemeral)), withMessagePrefix(response(durable(5)))...)
-	frames = append(withMessagePrefix(notice(subscribedField, position(2))), frames...)
+	frames := append(withMessagePrefix(encodeFrames(durableFrame(3), durableFrame(4), ephemeral)), withMessagePrefix(encodeFrames(durableFrame(5)))...)
+	frames = append(withMessagePrefix(encodeNotice(subscribedField, position(2))), frames...)
 	c := connectScripted(t, func(s *script) {
 		id := s.readRequest()
 		block := s.encode(":status", "200", "content-type", "application/grpc+proto")

@@ -16,21 +16,21 @@ func position(sequence uint64) *fanfarev1.Position {
 	return &fanfarev1.Position{Epoch: 1 << 60, Sequence: sequence}
 }
 
-func durable(sequence uint64) *fanfarev1.Frame {
+func durableFrame(sequence uint64) *fanfarev1.Frame {
 	return &fanfarev1.Frame{Position: position(sequence), Payload: []byte("payload"), Headers: map[string]string{"a": "b"}}
 }
 
 var ephemeral = &fanfarev1.Frame{Payload: []byte("payload"), Ephemeral: true}
 
-func response(frames ...*fanfarev1.Frame) []byte {
+func encodeFrames(frames ...*fanfarev1.Frame) []byte {
 	return marshal(&fanfarev1.SubscribeResponse{Frames: frames})
 }
 
-// notice encodes a response with the given notice field. resumeAfter is used only for
+// encodeNotice encodes a response with the given notice field. resumeAfter is used only for
 // Subscribed.
-func notice(field protowire.Number, resumeAfter *fanfarev1.Position) []byte {
+func encodeNotice(field protowire.Number, resumeAfter *fanfarev1.Position) []byte {
 	switch field {
-	case 2:
+	case subscribedField:
 		return marshal(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{
 			Subscribed: &fanfarev1.Subscribed{ResumeAfter: resumeAfter},
 		}})
@@ -70,15 +70,15 @@ func TestSubscription_GroupsConsecutiveFrames(t *testing.T) {
 		frames []*fanfarev1.Frame
 		want   []frameRun
 	}{
-		{"ascending", []*fanfarev1.Frame{durable(7), durable(8), durable(9)}, []frameRun{{n: 3, first: 7, last: 9}}},
-		{"skipped sequence", []*fanfarev1.Frame{durable(7), durable(9)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 9, last: 9}}},
-		{"duplicate sequence", []*fanfarev1.Frame{durable(7), durable(7)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 7, last: 7}}},
-		{"durable and ephemeral", []*fanfarev1.Frame{ephemeral, ephemeral, durable(1), durable(2), ephemeral},
+		{"ascending", []*fanfarev1.Frame{durableFrame(7), durableFrame(8), durableFrame(9)}, []frameRun{{n: 3, first: 7, last: 9}}},
+		{"skipped sequence", []*fanfarev1.Frame{durableFrame(7), durableFrame(9)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 9, last: 9}}},
+		{"duplicate sequence", []*fanfarev1.Frame{durableFrame(7), durableFrame(7)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 7, last: 7}}},
+		{"durable and ephemeral", []*fanfarev1.Frame{ephemeral, ephemeral, durableFrame(1), durableFrame(2), ephemeral},
 			[]frameRun{{n: 2}, {n: 2, first: 1, last: 2}, {n: 1}}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			var got recorder
-			b := response(test.frames...)
+			b := encodeFrames(test.frames...)
 			require.NoError(t, (subscription{&got}).handleMessage(b, time.Time{}))
 			bytes := 0
 			for i := range got.runs {
@@ -93,11 +93,12 @@ func TestSubscription_GroupsConsecutiveFrames(t *testing.T) {
 
 func TestSubscription_Notices(t *testing.T) {
 	var got recorder
+	// Notices start at field 2. The range also covers fields that the parser ignores.
 	for field := range protowire.Number(12) {
 		if field < 2 {
 			continue
 		}
-		require.NoError(t, (subscription{&got}).handleMessage(notice(field, position(41)), time.Time{}))
+		require.NoError(t, (subscription{&got}).handleMessage(encodeNotice(field, position(41)), time.Time{}))
 	}
 	require.Equal(t, uint64(41), got.after)
 	require.Equal(t, []NoticeKind{CaughtUp, Gap, Progress, Status, Closed, Closing}, got.notices)
@@ -121,7 +122,7 @@ func TestSubscription_MalformedMessages(t *testing.T) {
 		"truncated tag in a frame":       field(1, []byte{0x80}),
 		"frame with sequence 0":          field(1, field(1, nil)),
 		"truncated position":             field(1, field(1, []byte{0x09, 1, 2})),
-		"invalid Subscribed":             field(2, []byte{0xff}),
+		"invalid Subscribed":             field(subscribedField, []byte{0xff}),
 		"invalid varint":                 {0x50, 0xff},
 		"durable frame without position": field(1, []byte{0x38, 0}),
 	} {
@@ -132,10 +133,10 @@ func TestSubscription_MalformedMessages(t *testing.T) {
 	require.NoError(t, (subscription{&recorder{}}).handleMessage([]byte{0x50, 1}, time.Time{}), "unknown fields must be ignored")
 }
 
-// FuzzMessage compares the parser's frame count with that of the generated code.
+// FuzzMessage checks that handleMessage finds as many frames as proto.Unmarshal does.
 func FuzzMessage(f *testing.F) {
-	f.Add(response(durable(1), ephemeral, durable(2)))
-	f.Add(notice(2, position(3)))
+	f.Add(encodeFrames(durableFrame(1), ephemeral, durableFrame(2)))
+	f.Add(encodeNotice(subscribedField, position(3)))
 	f.Add([]byte{0x0a, 2, 0x0a, 0})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var got recorder
@@ -144,7 +145,8 @@ func FuzzMessage(f *testing.F) {
 		}
 		var want fanfarev1.SubscribeResponse
 		if proto.Unmarshal(b, &want) != nil {
-			// The parser does not validate fields after a frame's position.
+			// handleMessage skips the fields after a frame's position, so it accepts some
+			// messages that proto.Unmarshal rejects.
 			return
 		}
 		n := 0
@@ -157,9 +159,9 @@ func FuzzMessage(f *testing.F) {
 
 func TestOrderChecker(t *testing.T) {
 	for _, test := range []struct {
-		name string
-		run  func(*OrderChecker)
-		good bool
+		name      string
+		run       func(*OrderChecker)
+		wantValid bool
 	}{
 		{"in order", func(o *OrderChecker) {
 			o.Begin(4)
@@ -180,16 +182,16 @@ func TestOrderChecker(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			var o OrderChecker
 			test.run(&o)
-			require.Equal(t, test.good, o.Err() == nil)
+			require.Equal(t, test.wantValid, o.Err() == nil)
 		})
 	}
 }
 
 // BenchmarkMessage measures parsing one 200-byte frame.
 func BenchmarkMessage(b *testing.B) {
-	frame := durable(rand.Uint64())
+	frame := durableFrame(rand.Uint64())
 	frame.Payload, frame.Headers = make([]byte, 200), nil
-	message := response(frame)
+	message := encodeFrames(frame)
 	s := subscription{&recorder{runs: make([]frameRun, 0, 1)}}
 	r := s.StreamHandler.(*recorder)
 	b.ReportAllocs()

@@ -79,7 +79,7 @@ export function App() {
 }
 
 function Header({ view }: { view: Route['view'] }) {
-  const item = (to: Route['view'], name: string) => (
+  const navLink = (to: Route['view'], name: string) => (
     <a href={link(to)} aria-current={view === to ? 'page' : view === 'stream' && to === 'streams' ? 'true' : undefined}>
       {name}
     </a>
@@ -99,10 +99,10 @@ function Header({ view }: { view: Route['view'] }) {
         </a>
       </h1>
       <nav aria-label="Views">
-        {item('streams', 'Streams')}
-        {item('tasks', 'Tasks')}
-        {item('publish', 'Publish')}
-        {item('health', 'Health')}
+        {navLink('streams', 'Streams')}
+        {navLink('tasks', 'Tasks')}
+        {navLink('publish', 'Publish')}
+        {navLink('health', 'Health')}
       </nav>
       <div class="top-end">
         <ReplicaState />

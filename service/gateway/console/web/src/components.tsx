@@ -11,7 +11,7 @@ export function Notice({ kind, children }: { kind: 'bad' | 'warn' | 'good'; chil
   );
 }
 
-/** A command with a button that copies it. */
+/** Shows a command and a button that copies it to the clipboard. */
 export function Command({ label, text }: { label: string; text: string }) {
   const [feedback, setFeedback] = useState('');
   const copy = async () => {
@@ -46,7 +46,7 @@ export function Dialog(props: { title: string; onClose: () => void; children: Co
     dialog.showModal();
     return () => {
       dialog.close();
-      // Restore focus to the opener, or to the main content if the opener was removed.
+      // Restore focus to the element that opened the dialog. If that element was removed, focus the main content.
       const canRestore = opener instanceof HTMLElement && opener !== document.body && opener.isConnected;
       (canRestore ? opener : document.getElementById('main'))?.focus({ preventScroll: true });
     };
