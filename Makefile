@@ -19,14 +19,14 @@ include deploy/tools.mk
 build: ## Build the static binary bin/fanfare
 	$(BUILD) -o '$(BIN)/fanfare' ./cmd/fanfare
 
-run: build ## Serve on the embedded store; pass server flags in FLAGS
+run: build ## Run a server with the embedded SQLite store; pass server flags in FLAGS
 	@'$(BIN)/fanfare' serve --drain-delay 0 $(FLAGS)
 
 chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on three replicas behind nginx; pass flags in CHAT
 	$(BUILD) -o '$(BIN)/chat' ./examples/chat
 	@deploy/postgres.sh run '$(BIN)/chat' demo --fanfare '$(BIN)/fanfare' $(CHAT)
 
-orders: build ## Run examples/orders, a live dashboard of a table; pass flags in FLAGS
+orders: build ## Run examples/orders, a dashboard that shows live changes to a database table; pass flags in FLAGS
 	$(BUILD) -o '$(BIN)/orders' ./examples/orders
 	@deploy/postgres.sh run '$(BIN)/orders' --fanfare '$(BIN)/fanfare' $(FLAGS)
 
@@ -83,7 +83,7 @@ test-python-versions: $(GRPCIO_TOOLS)/installed ## Test the Python client with t
 	FANFARE_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
 .PHONY: test-upgrade
-test-upgrade: ## Test a rolling upgrade from the git ref FROM (default: before the newest migration)
+test-upgrade: ## Test a rolling upgrade from the git ref FROM (default: the commit before the newest migration)
 	FANFARE_TEST_UPGRADE_FROM='$(FROM)' $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
 test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions ## Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
@@ -101,10 +101,12 @@ test-long: $(E2E_TOOLS) ## Run all Go tests with full-size load and chaos (up to
 test-caddy: $(CADDY) ## Build Caddy and test deploy/caddy with it
 	FANFARE_TEST_CADDY='$(CADDY)' $(WITH_POSTGRES) $(GO_TEST) -tags caddy ./deploy/caddy
 
+# The subst call joins the directories of the prerequisite tools with colons, for use in
+# PATH.
 test-deploy: $(DEPLOY_TOOLS) ## Check the Docker, Compose, Helm, systemd and GoReleaser files (needs systemd-analyze)
 	PATH="$$PATH":'$(subst $() ,:,$(^D))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
 
-chaos: ## Inject faults for TIME (default 10m) and check the guarantees; SEED repeats a run
+chaos: ## Inject faults for TIME (default 10m) and check the delivery guarantees; set SEED to reproduce a run
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \
 		$(GO_TEST) -tags e2e -count 1 -v -run '^TestChaosCampaign$$' -timeout 0 ./cmd/fanfare/e2e
 

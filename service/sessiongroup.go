@@ -17,10 +17,12 @@ type member struct {
 	// index is the member's position in group.members.
 	index int32
 	group *subscriptionGroup
-	// account is the quota that the member counts against, even if the token is replaced.
+	// account is the quota that the member counts against, even if the session later
+	// switches to another token.
 	account *limits.Account
-	// If limited is true, the member receives frames only while credit, in bytes, is
-	// positive. The last message may overdraw it.
+	// If limited is true, flow control applies: credit is the number of bytes that the
+	// client has agreed to receive, and frames are sent only while it is positive. A message
+	// larger than the remaining credit is still sent, so credit can become negative.
 	limited bool
 	credit  int64
 }
@@ -40,12 +42,14 @@ type subscriptionGroup struct {
 	// members has at most maxIDsPerMessage entries. It is empty once the group has ended
 	// or merged into another.
 	members []*member
-	// statusVersion equals session.statusVersion if some member subscribed after the
-	// latest Status broadcast and has not received a Status since.
+	// statusVersion tracks whether the group missed the latest Status notice that the
+	// session broadcast to all subscriptions. It equals session.statusVersion if some member
+	// subscribed after that broadcast and has not received a Status since.
 	statusVersion uint32
 	// paused is true if no member has credit. Otherwise, all members have credit.
 	paused bool
-	// joinable is true while the group is in session.joinable.
+	// joinable is true while the group is in session.joinable, which holds for each stream
+	// the one group that other groups may merge into.
 	joinable bool
 	// queued is true while the group is in session.ready.
 	queued atomic.Bool
@@ -110,32 +114,34 @@ func (g *subscriptionGroup) spendCredit(bytes int64) {
 // members have credit. It pauses or resumes g, or moves the members whose state changed
 // into a new group.
 func (s *session) splitByCreditLocked(g *subscriptionGroup) {
-	n := 0
+	// A member's state has changed if it has credit in a paused group, or has no credit in
+	// an active group.
+	numChanged := 0
 	for _, m := range g.members {
 		if m.hasCredit() == g.paused {
-			n++
+			numChanged++
 		}
 	}
-	switch n {
+	switch numChanged {
 	case 0:
 		return
 	case len(g.members):
 		s.setPausedLocked(g, !g.paused)
 		return
 	}
-	var stay, moved []*member
+	var unchangedMembers, changedMembers []*member
 	for _, m := range g.members {
 		if m.hasCredit() == g.paused {
-			moved = append(moved, m)
+			changedMembers = append(changedMembers, m)
 		} else {
-			stay = append(stay, m)
+			unchangedMembers = append(unchangedMembers, m)
 		}
 	}
 	g.members = nil
-	g.add(stay)
-	other := s.newGroupLocked(g.sub.Split(n), moved...)
-	other.statusVersion = g.statusVersion
-	s.setPausedLocked(other, !g.paused)
+	g.add(unchangedMembers)
+	newGroup := s.newGroupLocked(g.sub.Split(numChanged), changedMembers...)
+	newGroup.statusVersion = g.statusVersion
+	s.setPausedLocked(newGroup, !g.paused)
 }
 
 func (s *session) setPausedLocked(g *subscriptionGroup, paused bool) {
@@ -150,24 +156,25 @@ func (s *session) setPausedLocked(g *subscriptionGroup, paused bool) {
 	}
 }
 
-// mergeLocked merges g into the stream's joinable group if both are at the same
-// position. Otherwise, g becomes the joinable group if there is none or if g has caught
-// up (atEnd), since the other groups will eventually reach that position too.
-func (s *session) mergeLocked(g *subscriptionGroup, atEnd bool) {
+// mergeLocked merges g into the stream's joinable group if both are at the same position.
+// Otherwise, g becomes the joinable group if the stream has none. If caughtUp is true, g
+// also replaces an existing joinable group, because g is at the end of the stream, which
+// every other group will eventually reach.
+func (s *session) mergeLocked(g *subscriptionGroup, caughtUp bool) {
 	if g.joinable || g.paused || g.isEmpty() || len(g.members) == maxIDsPerMessage {
 		return
 	}
 	name := g.sub.Stream()
-	other := s.joinable.entries[name]
-	if other != nil && other != s.current.group && len(other.members)+len(g.members) <= maxIDsPerMessage && other.sub.Join(g.sub) {
-		other.statusVersion = max(other.statusVersion, g.statusVersion) // the new members may still need a Status
-		other.add(g.members)
+	target := s.joinable.entries[name]
+	if target != nil && target != s.current.group && len(target.members)+len(g.members) <= maxIDsPerMessage && target.sub.Join(g.sub) {
+		target.statusVersion = max(target.statusVersion, g.statusVersion) // the new members may still need a Status
+		target.add(g.members)
 		g.members = nil
 		return
 	}
-	if other == nil || atEnd {
-		if other != nil {
-			other.joinable = false
+	if target == nil || caughtUp {
+		if target != nil {
+			target.joinable = false
 		}
 		g.joinable = true
 		s.joinable.set(name, g)
@@ -204,7 +211,9 @@ func (s *session) removeGroupLocked(g *subscriptionGroup) {
 	s.clearJoinableLocked(g)
 	g.members = nil
 	g.sub.Close()
-	if s.current.group == g && !s.current.broadcast { // the other groups still need a broadcast
+	// Discard g's unsent delivery, unless it is a broadcast that the other groups must still
+	// receive.
+	if s.current.group == g && !s.current.broadcast {
 		s.current = groupDelivery{}
 	}
 }

@@ -17,23 +17,28 @@ import (
 // listenerConns is the number of connections a replica uses outside the store's pools.
 const listenerConns = 1
 
-// sharedPublishConns are reserved for the janitor, the sequencer, Ping and Notify, so that
-// they do not wait behind blocked lanes.
+// sharedPublishConns is the number of connections in the publish pool that are reserved
+// for background cleanup, outbox processing, Ping and Notify. Without them, these
+// operations could wait behind publishes that are blocked on locked streams.
 const sharedPublishConns = 2
 
-// policyConns is 1 because the schema serializes policy changes anyway.
+// policyConns is the number of connections for changing retention policies. One is
+// enough, because the database runs these changes one at a time.
 const policyConns = 1
 
-// Each task queue has one connection. Claims, notifications and calls for a single task
-// share taskCallConns.
 const (
-	taskQueueConns = 3
-	taskCallConns  = 4
+	// taskBatchConns provides one connection for each kind of batched task write: enqueues,
+	// retried enqueues and updates.
+	taskBatchConns = 3
+	// taskCallConns is the number of connections shared by task claims, task notifications
+	// and operations on a single task.
+	taskCallConns = 4
 )
 
-// publishConns returns the size of the publish pool. Group commit uses one connection.
+// publishConns returns the size of the publish pool. The 1 in the sum is the connection
+// for group commit, which writes concurrent publishes in one transaction.
 func (c Config) publishConns() int {
-	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns + taskQueueConns + taskCallConns
+	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns + taskBatchConns + taskCallConns
 }
 
 // maxConnections returns the maximum number of connections per replica.
@@ -56,7 +61,8 @@ type connectionLimits struct {
 	superuser bool // superusers are exempt from CONNECTION LIMIT
 }
 
-// reserved_connections exists since PostgreSQL 16.
+// connectionLimitsSQL treats a missing reserved_connections setting as 0, because the
+// setting was added in PostgreSQL 16.
 const connectionLimitsSQL = `
 select current_setting('max_connections')::int,
        current_setting('superuser_reserved_connections')::int + coalesce(current_setting('reserved_connections', true), '0')::int,
@@ -121,8 +127,8 @@ select m.allowed, m.allowed - (select coalesce(sum(numbackends), 0) from pg_stat
                - coalesce(current_setting('reserved_connections', true), '0')::int) m(allowed)`
 
 // Admit calls the open function, which should open a store and a listener, if the server
-// has enough free connections. At least 10% of its connections, and no fewer than five,
-// must remain free afterwards. Otherwise Admit returns backlog.ErrUnavailable.
+// has enough free connections. At least 10% of the server's connections, and no fewer
+// than five, must remain free afterwards. Otherwise Admit returns backlog.ErrUnavailable.
 //
 // Use it when many processes may connect at once, as during client failover, and could
 // exhaust the connections that applications need. Concurrent callers are admitted one at
@@ -130,12 +136,12 @@ select m.allowed, m.allowed - (select coalesce(sum(numbackends), 0) from pg_stat
 // and then proceeds anyway.
 func Admit(ctx context.Context, cfg Config, open func(context.Context) error) error {
 	cfg = cfg.withDefaults()
-	pool, err := cfg.poolConfig("admit", 1)
+	poolConfig, err := cfg.poolConfig("admit", 1)
 	if err != nil {
 		return err
 	}
-	pool.ConnConfig.DefaultQueryExecMode = poolerExecMode
-	conn, err := pgx.ConnectConfig(ctx, pool.ConnConfig)
+	poolConfig.ConnConfig.DefaultQueryExecMode = poolerExecMode
+	conn, err := pgx.ConnectConfig(ctx, poolConfig.ConnConfig)
 	if err != nil {
 		return wrapConnectError(err)
 	}
@@ -162,8 +168,8 @@ func Admit(ctx context.Context, cfg Config, open func(context.Context) error) er
 // connectionHeadroom returns how many connections should stay free for other clients.
 func connectionHeadroom(allowed int) int { return max(5, allowed/10) }
 
-// awaitAdmission polls for the admission lock. After admissionTimeout it proceeds
-// without it.
+// awaitAdmission polls for the admission lock. After admissionTimeout it returns nil even
+// though the lock was not acquired.
 func awaitAdmission(ctx context.Context, tx pgx.Tx, schema string) error {
 	for deadline := time.Now().Add(admissionTimeout); ; {
 		var acquired bool
@@ -179,9 +185,9 @@ func awaitAdmission(ctx context.Context, tx pgx.Tx, schema string) error {
 	}
 }
 
-// dialUntil wraps dial so that the end of lifetime interrupts dials and closes all
-// sockets. Canceling a query is not enough: pgx then waits up to 15 s for the server, and
-// closing a pool waits for pgx.
+// dialUntil wraps dial so that canceling the lifetime context interrupts dials and closes
+// all sockets. Canceling only the queries is not enough, because pgx then waits up to 15
+// s for the server to respond, and the pool cannot close during that time.
 func dialUntil(lifetime context.Context, dial pgconn.DialFunc) pgconn.DialFunc {
 	return func(ctx context.Context, network, address string) (net.Conn, error) {
 		ctx, cancel := context.WithCancel(ctx)

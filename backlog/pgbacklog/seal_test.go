@@ -10,8 +10,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// Each way of sealing needs the same privilege, takes effect after the frames in the outbox,
-// and sends a notification.
+// Every SQL function that can seal a stream requires the EXECUTE privilege on
+// fanfare.seal_stream in order to do so. The seal takes effect after the frames that are
+// waiting in the outbox table have been published, and it triggers a NOTIFY.
 func TestSeal_SQL(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newSchema(t))
@@ -35,18 +36,20 @@ func TestSeal_SQL(t *testing.T) {
 		pgtest.Exec(t, fx.conn, "grant execute on function fanfare.seal_stream to "+role)
 		pgtest.Exec(t, app, "select fanfare."+call, scope)
 		fx.runUntilStored(scope, "1", "2")
-		all := readAnnouncements(t, notifications, 3)
-		require.Equal(t, backlog.AnnounceSealed, all[2].Kind, scope)
-		require.Equal(t, all[1].Frame.Position, all[2].Frame.Position, scope)
+		announcements := readAnnouncements(t, notifications, 3)
+		require.Equal(t, backlog.AnnounceSealed, announcements[2].Kind, scope)
+		require.Equal(t, announcements[1].Frame.Position, announcements[2].Frame.Position, scope)
 	}
 
 	pgtest.Exec(t, fx.conn, "revoke execute on function fanfare.seal_stream from "+role+"; set role "+role)
+	const invalidParameterValue = "22023"
+	// The stream with the scope "send" was sealed by the loop above.
 	for call, code := range map[string]string{
 		"publish('c', 'send', '')":              codeSealed,
 		"publish_ephemeral('c', 'send', '')":    codeSealed,
 		"publish_batch('{c}', '{send}', '{x}')": codeSealed,
-		"publish('c', '', '', seal => null)":    "22023",
-		"send('c', '', '', seal => null)":       "22023",
+		"publish('c', '', '', seal => null)":    invalidParameterValue,
+		"send('c', '', '', seal => null)":       invalidParameterValue,
 		"send('c', '', '', seal => true)":       codeInsufficientPrivilege,
 	} {
 		_, err := fx.conn.Exec(t.Context(), "select fanfare."+call)
@@ -63,7 +66,8 @@ func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 
 	pgtest.Exec(t, fx.conn, `update fanfare.dead_letters set scope = 'b';
 		select fanfare.resend(id) from fanfare.dead_letters where reason = 'stream is sealed' order by id`)
-	// The group commit first publishes the pending sends, which seal the stream.
+	// Frames 3 and 4 are back in the outbox, now addressed to stream b. Publish stores them
+	// before frame 5. Frame 4 seals the stream, so frame 5 is rejected.
 	last := publication("b", "5")
 	last.Seal = true
 	_, err := backlog.Publish(t.Context(), fx.Store, last)
@@ -71,12 +75,14 @@ func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 	require.Equal(t, []string{"3", "4"}, storedPayloads(t, fx.conn, "b"))
 }
 
-// The content digests stored with idempotency keys must still match after an upgrade.
+// A digest of the frame is stored with each idempotency key. For a frame that does not
+// seal its stream, the digest format must stay the same, so that a retry still matches a
+// digest that was stored before an upgrade.
 func TestDigest_FormatWithoutSeal(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newSchema(t))
 	pgtest.Exec(t, conn, `select fanfare.publish('c', '', 'x', 't', 'e', '{"a": "b"}', 'key')`)
-	payload := sha256.Sum256([]byte("x"))
-	want := sha256.Sum256(append(payload[:], "t\ne\n"+`{"a": "b"}`...))
+	payloadHash := sha256.Sum256([]byte("x"))
+	want := sha256.Sum256(append(payloadHash[:], "t\ne\n"+`{"a": "b"}`...))
 	require.Equal(t, want[:], pgtest.Query[[]byte](t, conn, "select digest from fanfare.idempotency_keys"))
 }

@@ -15,14 +15,16 @@ const (
 
 // clock provides timestamps and retention cutoffs.
 //
-// Stored timestamps use the wall clock, which can step (manual changes, VM resume, first
-// NTP sync; system sleep looks the same). Deletion is irreversible, so clock detects
-// steps against monotonic time and excludes them from ages:
+// Stored timestamps use the wall clock, which can jump, or "step", after a manual change,
+// a VM resume or the first NTP sync. System sleep also looks like a step. Deleting a row
+// too early cannot be undone, so clock detects steps by comparing wall time with
+// monotonic time, and does not count forward steps toward the age of a row:
 //
 //   - After a step forward, nothing expires early, whether or not the clock is corrected
 //     later.
-//   - If the clock is set back by d, earlier rows are kept up to d longer, as are later rows of
-//     the same stream until the clock catches up.
+//   - If the clock is set back by d, existing rows are kept up to d longer. Timestamps
+//     never decrease within a stream, so this also affects rows that are added to the
+//     same streams before the clock catches up.
 //
 // Steps that happen while the process is not running cannot be detected. The zero value
 // uses the system clock.
@@ -78,8 +80,8 @@ func (c *clock) maxForwardDriftLocked(age time.Duration) time.Duration {
 // sampleLocked reads both clocks and records any step since the previous call.
 func (c *clock) sampleLocked() {
 	wall, elapsed := c.readLocked()
-	if by := wall.Sub(c.lastWall) - (elapsed - c.lastElapsed); c.sampled && by.Abs() > stepTolerance {
-		c.recordStepLocked(step{at: elapsed, size: by})
+	if jump := wall.Sub(c.lastWall) - (elapsed - c.lastElapsed); c.sampled && jump.Abs() > stepTolerance {
+		c.recordStepLocked(step{at: elapsed, size: jump})
 	}
 	c.sampled, c.lastWall, c.lastElapsed = true, wall, elapsed
 }
@@ -93,8 +95,8 @@ func (c *clock) readLocked() (wall time.Time, elapsed time.Duration) {
 	return now.Round(0), now.Sub(processStart)
 }
 
-// recordStepLocked records a step. Beyond maxSteps it merges the oldest two, erring toward
-// longer retention.
+// recordStepLocked records a step. If there are then more than maxSteps, it merges the
+// two oldest steps. The merged step may make rows expire later, but never earlier.
 func (c *clock) recordStepLocked(s step) {
 	c.steps = append(c.steps, s)
 	if len(c.steps) > maxSteps {

@@ -28,15 +28,18 @@ import (
 // not block it.
 const busyTimeout = 5 * time.Second
 
-// epochBit is set in stream epochs and clear in origins, so their XOR is never 0.
+// epochBit keeps the epoch of a position from being 0. That epoch is the XOR of two
+// random numbers: the stream's own epoch and the origin, which is chosen each time the
+// store is opened. The bit is always set in a stream's epoch and never in an origin.
 const epochBit = 1 << 62
 
 // Open opens or creates the database and migrates its schema. The caller must then call
 // Run, and finally Close.
 //
 // Open rejects a file that is in use, read-only or corrupt, has an incompatible newer
-// schema, or belongs to another application. It also rejects a WAL without its database.
-// The error names the file and a remedy, and the database and WAL are left unchanged.
+// schema, or belongs to another application. It also rejects a write-ahead log (WAL)
+// whose database file is missing. The error names the file and a remedy, and the database
+// and WAL are left unchanged.
 //
 // Only databases up to 64 MiB get an integrity check, which reads the whole file. In
 // larger ones, corruption is detected when the affected page is used.
@@ -69,7 +72,7 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 	if err := s.initReads(ctx); err != nil {
 		return nil, s.wrapOpenError(ctx, err)
 	}
-	s.clock.cutoff(0) // baseline reading for step detection
+	s.clock.cutoff(0) // take a first reading, so that later jumps of the wall clock can be detected
 	return s, nil
 }
 
@@ -129,9 +132,9 @@ func openFile(path string) (*os.File, error) {
 
 // dsn returns a read-write DSN with additional pragmas.
 //
-// The package comment explains "synchronous(FULL)". "wal_autocheckpoint" is disabled
-// because Store.checkpoint runs between transactions instead. "fullfsync" is for macOS,
-// where fsync does not flush the drive's cache.
+// "synchronous(FULL)" flushes each commit to disk; the package comment explains why.
+// "wal_autocheckpoint" is disabled because Store.checkpoint runs between transactions
+// instead. "fullfsync" is for macOS, where fsync does not flush the drive's cache.
 func (s *Store) dsn(pragmas ...string) string {
 	// mode=rw stops SQLite from recreating a file that has been removed.
 	return s.buildDSN(map[string]string{"mode": "rw"}, append([]string{
@@ -142,7 +145,8 @@ func (s *Store) dsn(pragmas ...string) string {
 	}, pragmas...)...)
 }
 
-// buildDSN ignores parameters for an in-memory database.
+// buildDSN returns a DSN with the given URI parameters and pragmas. For an in-memory
+// database, only the pragmas are used.
 func (s *Store) buildDSN(parameters map[string]string, pragmas ...string) string {
 	query := url.Values{"_pragma": pragmas, "_dqs": {"0"}, "_error_rc": {"1"}}
 	if s.cfg.inMemory() {
@@ -156,12 +160,13 @@ func (s *Store) buildDSN(parameters map[string]string, pragmas ...string) string
 
 // openDatabase checks, connects and prepares the database.
 func (s *Store) openDatabase(ctx context.Context) (err error) {
-	// Like C SQLite on Linux, use fdatasync to avoid flushing timestamps on each commit.
-	// Other systems fall back to fsync.
+	// On Linux, use fdatasync, as SQLite's C library does, to avoid flushing file timestamps
+	// on each commit. Other systems fall back to fsync.
 	_, _ = sqlite.Fdatasync(true)
 	if err := s.inspect(ctx); err != nil {
 		return err
 	}
+	// A negative cache_size is in KiB, so the page cache holds 16 MiB.
 	if s.writer, err = s.connect(false, "cache_size(-16384)"); err != nil {
 		return err
 	}
@@ -311,7 +316,8 @@ func (s *Store) inspect(ctx context.Context) error {
 }
 
 // inspectDSN returns a read-only DSN. Without a WAL there is nothing to recover, so
-// immutable mode avoids creating any files. With one, PATH-shm may be created.
+// immutable mode avoids creating any files. If there is a WAL, SQLite may create a -shm
+// file next to the database.
 func (s *Store) inspectDSN() string {
 	values := map[string]string{"mode": "ro"}
 	if sizeOf(s.path+walSuffix) == 0 {
@@ -329,9 +335,11 @@ func sizeOf(path string) int64 {
 	return info.Size()
 }
 
-// inspectHotJournal checks a database with a hot rollback journal, which a read-only
-// connection cannot recover. Fanfare uses that journal only during creation, while it
-// sets the application ID and enables the WAL.
+// inspectHotJournal checks a database that has a hot journal, which is a rollback journal
+// left by an interrupted transaction. A read-only connection cannot recover such a
+// database, so only its size and header are checked. Fanfare uses a rollback journal only
+// while creating a database. A file that is larger than one page and lacks Fanfare's
+// application ID therefore belongs to another application.
 func (s *Store) inspectHotJournal(size int64) error {
 	if size <= defaultPageBytes || len(s.header) < headerBytes || binary.BigEndian.Uint32(s.header[applicationIDOffset:]) == applicationID {
 		return nil
@@ -386,12 +394,12 @@ func (s *Store) checkPages(ctx context.Context, db *sql.DB) error {
 	if pages*pageBytes > maxCheckedBytes {
 		return nil
 	}
-	var found string
-	if err := db.QueryRowContext(ctx, "pragma quick_check(1)").Scan(&found); err != nil {
+	var result string
+	if err := db.QueryRowContext(ctx, "pragma quick_check(1)").Scan(&result); err != nil {
 		return err
 	}
-	if found != "ok" {
-		return s.corruptError(errors.New(strings.Join(strings.Fields(found), " "))) // collapse to one line
+	if result != "ok" {
+		return s.corruptError(errors.New(strings.Join(strings.Fields(result), " "))) // collapse to one line
 	}
 	return nil
 }
@@ -451,7 +459,8 @@ const schemaVersion = 3
 
 // migrate creates or upgrades the schema. A compatible newer schema is left unchanged.
 func (s *Store) migrate(ctx context.Context) error {
-	// Check again: an interrupted transaction may have been rolled back since inspect.
+	// inspect does not check the tables if a transaction was interrupted. SQLite has rolled
+	// back any such transaction by now, so check the tables here too.
 	if err := s.checkTables(ctx, s.writer); err != nil {
 		return err
 	}
@@ -464,8 +473,8 @@ func (s *Store) migrate(ctx context.Context) error {
 			return err
 		}
 	}
-	limit := s.writer.QueryRowContext(ctx, "select max_frame_bytes from settings")
-	if err := limit.Scan(&s.maxFrameBytes); err != nil {
+	row := s.writer.QueryRowContext(ctx, "select max_frame_bytes from settings")
+	if err := row.Scan(&s.maxFrameBytes); err != nil {
 		return err
 	}
 	if s.cfg.MaxFrameBytes > 0 {

@@ -6,13 +6,14 @@ import (
 	"database/sql/driver"
 )
 
-// trimBudget is a transaction's remaining deletion budget.
+// trimBudget is the number of frames and bytes that a transaction may still delete.
 type trimBudget struct{ frames, bytes int64 }
 
-func (l *trimBudget) exhausted() bool { return l.frames <= 0 || l.bytes <= 0 }
+func (b *trimBudget) exhausted() bool { return b.frames <= 0 || b.bytes <= 0 }
 
-// publishTrimBudget is the budget for trims on publish. It covers trimEvery frames of the
-// maximum size, so trimming keeps up with publishing.
+// publishTrimBudget limits a trim that runs as part of a publish, which happens once
+// every trimEvery frames. The budget is enough to delete that many frames of the maximum
+// size, so trimming keeps up with publishing.
 var publishTrimBudget = trimBudget{frames: 2048, bytes: 256 << 20}
 
 const (
@@ -34,16 +35,17 @@ const (
 		 where stream_id = ?1 and sequence > ?2 and sequence <= ?3) where bytes >= ?4`
 	trimmedBytesSQL = `select coalesce(sum(size), 0) from channel_frames where stream_id = ?1 and sequence > ?2 and sequence <= ?3`
 	deleteFramesSQL = `delete from channel_frames where stream_id = ?1 and sequence > ?2 and sequence <= ?3`
-	// moveFloorSQL must run before deleteFramesSQL, because it reads the origin of the
-	// frame at the new floor.
+	// moveFloorSQL advances a stream's floor, which is its highest deleted sequence number.
+	// It must run before deleteFramesSQL, because it copies the origin column from the last
+	// frame to be deleted.
 	moveFloorSQL = `update streams
 		   set floor = ?3, stored_bytes = max(stored_bytes - ?4, 0),
 		       floor_origin = coalesce((select f.origin from channel_frames f where f.stream_id = streams.stream_id and f.sequence = ?3), floor_origin)
 		 where channel = ?1 and scope = ?2`
 )
 
-// trimmer deletes the oldest frames of one stream epoch within a write transaction. The
-// epoch's floor is its highest deleted sequence number.
+// trimmer deletes the oldest frames of one stream within a write transaction. head is the
+// stream's newest sequence number, and floor is its highest deleted sequence number.
 type trimmer struct {
 	store                        *Store
 	statements                   *statements
@@ -54,7 +56,8 @@ type trimmer struct {
 }
 
 // trim deletes a stream's expired frames, oldest first, in the caller's transaction. It
-// returns how far the floor advanced; if that is not 0, more may remain.
+// returns the number of frames deleted. If that number is not 0, more expired frames may
+// remain.
 func (s *Store) trim(ctx context.Context, conn *sql.Conn, channel, scope string) (deleted int64, err error) {
 	budget := publishTrimBudget
 	return s.trimUpTo(ctx, conn, channel, scope, &budget)
@@ -62,8 +65,9 @@ func (s *Store) trim(ctx context.Context, conn *sql.Conn, channel, scope string)
 
 // trimUpTo is like trim but charges its deletions to budget.
 //
-// Frames that are no longer replayable are kept for the grace period, up to the
-// grace_rows and grace_bytes settings.
+// Frames that are no longer replayable are still kept until they reach the age in the
+// grace setting. The grace_rows and grace_bytes settings limit the number and total size
+// of these frames.
 func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope string, budget *trimBudget) (deleted int64, err error) {
 	err = s.withStatements(ctx, conn, func(prepared *statements) error {
 		t := trimmer{store: s, statements: prepared, budget: budget}
@@ -73,8 +77,8 @@ func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope str
 	return deleted, err
 }
 
-// withStatements calls fn with the write connection's prepared statements. Trims are too
-// frequent to prepare their own.
+// withStatements calls fn with the write connection's prepared statements. Trims reuse
+// these statements because preparing them for every trim would be too slow.
 func (s *Store) withStatements(ctx context.Context, conn *sql.Conn, fn func(*statements) error) error {
 	return conn.Raw(func(driverConn any) error {
 		prepared := &s.committer.statements
@@ -90,7 +94,7 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 	if err != nil || !found || t.floor >= t.head {
 		return 0, err
 	}
-	limit, err := t.replayBase(ctx, channel)
+	limit, err := t.lastUnreplayable(ctx, channel)
 	if err != nil || limit <= t.floor {
 		return 0, err
 	}
@@ -103,7 +107,8 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 
 // read loads the stream's row and the grace settings.
 func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, err error) {
-	row, err := t.statements.querySQL(ctx, trimStreamSQL, 8, channel, scope)
+	const columns = 8
+	row, err := t.statements.querySQL(ctx, trimStreamSQL, columns, channel, scope)
 	if err != nil || row == nil {
 		return false, err
 	}
@@ -116,8 +121,8 @@ func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, 
 	return true, nil
 }
 
-// replayBase returns the highest sequence that new subscriptions cannot replay.
-func (t *trimmer) replayBase(ctx context.Context, channel string) (int64, error) {
+// lastUnreplayable returns the highest sequence that new subscriptions cannot replay.
+func (t *trimmer) lastUnreplayable(ctx context.Context, channel string) (int64, error) {
 	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.cutoff(microseconds(t.grace)) {
 		return t.head, nil
 	}
@@ -137,12 +142,12 @@ func (t *trimmer) newFloor(ctx context.Context, limit int64) (int64, error) {
 	}
 	newFloor = max(newFloor, limit-t.graceRows)
 	if t.storedBytes > t.graceBytes && newFloor < limit {
-		over, err := t.find(ctx, newestOverLimitSQL, newFloor, limit, t.graceBytes)
+		newestOverLimit, err := t.find(ctx, newestOverLimitSQL, newFloor, limit, t.graceBytes)
 		if err != nil {
 			return 0, err
 		}
-		if over.Valid {
-			newFloor = max(newFloor, over.Int64)
+		if newestOverLimit.Valid {
+			newFloor = max(newFloor, newestOverLimit.Int64)
 		}
 	}
 	return t.withinBudget(ctx, newFloor)

@@ -21,8 +21,9 @@ export interface StreamName {
 /**
  * A stream, up to 50 distinct streams, a stream URL, or a callback that returns a signed
  * URL. The callback runs before each connection, and again before the time in the URL's
- * `expires` parameter (Unix seconds). Its URLs must always name the same streams. After a
- * 401, it is called with `refresh: true` until it returns a new URL.
+ * `expires` parameter (Unix seconds). Every URL that the callback returns must name the
+ * same streams. After a 401 response, the callback is called with `refresh: true` until
+ * it returns a new URL.
  */
 export type Source =
   | StreamName
@@ -35,15 +36,16 @@ export type Source =
 export interface ConnectionOptions {
   /**
    * The server's origin and optional path prefix, such as `https://edge.example.com`.
-   * Also applies to a stream URL that starts with a slash. Default: the Fanfare server that
-   * served this module, or the page's origin for a packaged copy.
+   * Also applies to a stream URL that starts with a slash. Default: the Fanfare server
+   * that served this module, or the page's origin if your application ships its own copy
+   * of the module.
    */
   server?: string;
   /**
    * Returns a bearer token. The callback runs before each connection, so it should cache
    * its result. After a 401, it is called with `refresh: true` until it returns a new
-   * token. It is retried if it throws. A subscription also retries it if it times out
-   * (see `maxSilence`).
+   * token. If the callback throws, it is called again. A subscription also calls it again
+   * when a call times out (see `maxSilence`).
    */
   token?: (request: { refresh: boolean }) => string | Promise<string>;
   /** The cookie policy, as for `fetch`. Default: `same-origin`. */
@@ -93,8 +95,9 @@ export interface SubscribeOptions extends ConnectionOptions {
    * heartbeat. Must be positive; `Infinity` disables it. Default: three heartbeat
    * intervals, normally 45,000. The effective minimum is two intervals.
    *
-   * This option also limits the wait for response headers, `token` and `url`, with a
-   * minimum of 30,000 ms plus any reconnect delay that the server requested.
+   * This option is also the timeout for response headers and for the `token` and `url`
+   * callbacks. That timeout is at least 30,000 ms, plus any reconnect delay that the
+   * server requested.
    */
   maxSilence?: number;
   /** Forces `fetch` instead of EventSource. */
@@ -240,9 +243,12 @@ export interface FrameInput {
   headers?: Record<string, string>;
   /** Delivers the frame to current subscribers without storing it. */
   ephemeral?: boolean;
-  /** Seals the stream with this durable frame as its last. Needs the seal permission. */
+  /** Marks the stream as complete after this durable frame. Needs the seal permission. */
   seal?: boolean;
-  /** Makes retries safe. Use `''` for no key. Default: a random key for a durable frame, retried for at most 10 minutes. */
+  /**
+   * Prevents a retry from storing the frame twice. Use `''` for no key. By default, a
+   * durable frame gets a random key, and the publish is retried for at most 10 minutes.
+   */
   idempotencyKey?: string;
   /** Publishes only if the stream's head has this sequence and, if given, this epoch. */
   expected?: { sequence: bigint | number; epoch?: bigint };
@@ -267,7 +273,7 @@ export function publish(
 ): Promise<{
   /** Undefined if the frame is ephemeral. */
   readonly position: string | undefined;
-  /** True if the key was already used. `position` is then that of the original frame. */
+  /** True if the idempotency key was already used. `position` then refers to the original frame. */
   readonly duplicate: boolean;
 }>;
 

@@ -43,18 +43,20 @@ type Config struct {
 	// origin but disables credentials, even for origins listed explicitly. No other
 	// wildcards are valid. If the list is empty, only same-origin requests are allowed.
 	AllowedOrigins []string
-	// Heartbeat is the idle time after which a keepalive comment is sent, and the
-	// interval of the events requested with heartbeat=event. Default: 15 s.
+	// Heartbeat is the idle time after which a keepalive comment is sent. Clients that set
+	// the query parameter heartbeat=event receive heartbeat events at this interval.
+	// Default: 15 s.
 	Heartbeat time.Duration
-	// WriteTimeout is the time allowed for each write of up to 16 KiB before the client
-	// is disconnected. It sets a minimum read rate (about 550 bytes/s by default) for
-	// frames of any size. Large socket buffers raise that rate, because the kernel
-	// accepts more data only after much of the buffer has drained. Default: 30 s.
+	// WriteTimeout is the time allowed for each write of up to 16 KiB before the client is
+	// disconnected. In effect, clients must read at a minimum rate (about 550 bytes/s by
+	// default), whatever the frame size. With large socket buffers, clients must read
+	// faster, because the kernel accepts more data only after much of the buffer has
+	// drained. Default: 30 s.
 	WriteTimeout time.Duration
 	// SubscribeTimeout is how long a request waits for its upstream subscriptions before
 	// the client is told to reconnect later. Default: 10 s.
 	SubscribeTimeout time.Duration
-	// Retry is the minimum reconnect delay sent to clients. Each gets a random delay
+	// Retry is the minimum reconnect delay sent to clients. Each client gets a random delay
 	// between Retry and 3*Retry. Default: 2 s.
 	Retry time.Duration
 	// Linger is how long an upstream subscription stays open after its last client
@@ -77,22 +79,22 @@ type Config struct {
 	RelayBytes int
 	// MaxRelayBytes limits the total size of all streams' caches. Default: 256 MiB.
 	MaxRelayBytes int
-	// MaxReplays limits concurrent upstream reads of replay pages (chunks of the
-	// backlog), which serve clients that are behind the cache. Further reads wait.
-	// Default: 32.
+	// MaxReplays limits how many replay pages are read from the server at once. Further
+	// reads wait. A replay page is a batch of stored frames, read for a client that needs
+	// events older than the cached ones. Default: 32.
 	MaxReplays int
-	// MaxReplayBytes limits the memory held by replay pages that have been read but not
-	// yet written, and by cached events above 16 KiB while they are written. Shared data
-	// counts once.
+	// MaxReplayBytes limits the memory held by replay pages that have been read but not yet
+	// written, and by cached events above 16 KiB while they are written. Data that several
+	// clients share is counted once.
 	//
 	// At the limit, page reads and large writes wait. To free memory for them, the
 	// client with the oldest blocked write is disconnected if it has read less than 16
 	// KiB in one second. Default: 256 MiB.
 	MaxReplayBytes int
-	// Logger receives errors and rejected requests. Each message and rejection reason is
-	// logged at most once every 5 s, with a count of suppressed records. Rejections are
-	// logged at WARN, or at DEBUG for expired credentials. URLs and headers are never
-	// logged, because they may hold credentials. Nil disables logging.
+	// Logger receives errors and rejected requests. Each combination of log message and
+	// rejection reason is logged at most once every 5 s, with a count of suppressed records.
+	// Rejections are logged at WARN, or at DEBUG for expired credentials. URLs and headers
+	// are never logged, because they may hold credentials. Nil disables logging.
 	Logger *slog.Logger
 }
 
@@ -100,10 +102,10 @@ type Config struct {
 type Grant struct {
 	// Expires is when the connection is closed. Zero means never.
 	Expires time.Time
-	// Begin is an optional admission hook for quotas and for limits shared with other
-	// handlers. If it fails, the client receives the error's text and is told to reconnect
-	// later (LIMIT_REACHED). Otherwise end is called when the event stream ends. Begin must
-	// not block.
+	// Begin, if not nil, is called before the event stream starts. Use it to enforce quotas
+	// or limits shared with other handlers. If it fails, the client receives the error's
+	// text and is told to reconnect later (LIMIT_REACHED). Otherwise the returned end
+	// function is called when the event stream ends. Begin must not block.
 	Begin func() (end func(), err error)
 }
 

@@ -17,7 +17,8 @@ const (
 	// reconnecting clients usually find their position in its event cache. Loading the
 	// entire backlog would delay the first client.
 	relayPreloadFrames = 256
-	// relayReadAhead can be small because a relay never blocks on its clients.
+	// relayReadAhead is the size, in bytes, of the upstream subscription's receive buffer.
+	// It can be small because a relay never blocks on its clients.
 	relayReadAhead = 64 << 10
 )
 
@@ -32,8 +33,8 @@ type relay struct {
 	linger *time.Timer
 	cancel context.CancelFunc
 
-	// queued is true while the relay is in the handler's waitQueue, whose mutex guards
-	// it.
+	// queued is true while the relay is in the handler's waitQueue. This field is guarded by
+	// the waitQueue's mutex.
 	queued bool
 
 	mu   sync.RWMutex // guards the fields below
@@ -66,7 +67,8 @@ type relay struct {
 	// closedEvent is the fanfare.closed event, if the stream was closed or sealed.
 	closedEvent *entry
 	// err is the error that ended the subscription, if it failed.
-	err       error
+	err error
+	// reads holds the running and queued backlog reads, keyed by their start point.
 	reads     map[start]*readQueue
 	updatedAt time.Time
 	// confirmedThrough is the number of the latest HTTP request (see cursor.requestNumber)
@@ -86,8 +88,9 @@ type relay struct {
 	watchers   []*cursor
 }
 
-// run feeds the ring until the subscription ends or ctx is done. A sealed stream's relay
-// outlives its subscription, so that later clients share its cache.
+// run feeds the ring until the subscription ends or ctx is done. If the stream is sealed
+// (complete), run keeps the relay alive until ctx is done, so that later clients can
+// still use its cache.
 func (r *relay) run(ctx context.Context) {
 	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayPreloadFrames), clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
@@ -110,9 +113,10 @@ func (r *relay) run(ctx context.Context) {
 
 func (r *relay) sealedLocked() bool { return r.closedEvent != nil && r.closedEvent.kind == kindSealed }
 
-// expireIfUnsealed stops a sealed stream's relay if a server reports any other state, and
-// returns true in that case. Such a relay has no subscription, so it is not notified when
-// the stream is closed or removed.
+// expireIfUnsealed stops the relay if it has cached a sealed stream, but state shows that
+// the stream is no longer sealed at the same position. It reports whether the cache was
+// stale. The check is needed because a seal ends the upstream subscription, so the relay
+// is not notified if the stream is later closed or removed.
 func (r *relay) expireIfUnsealed(state *clientlib.Subscribed) bool {
 	r.mu.RLock()
 	stale := r.sealedLocked() && (!state.Sealed || state.Head != r.closedEvent.after)
@@ -164,14 +168,16 @@ func (r *relay) handle(event clientlib.Event) {
 		r.setListeningLocked(false)
 	case *clientlib.Closed:
 		r.closedEvent = newClosedEntry(r.stream, e)
-		if e.Sealed { // the ring is complete, whatever the last status was
+		if e.Sealed {
+			// No more frames will be published, so the relay is up to date even if the
+			// server's database listener is disconnected.
 			r.caughtUp, r.listening = true, true
 		}
 	}
 }
 
 func (r *relay) handleFrameLocked(f *clientlib.Frame) {
-	r.closedHead = clientlib.Position{} // a frame of either kind reopens the stream
+	r.closedHead = clientlib.Position{} // any frame, durable or ephemeral, reopens a closed stream
 	if f.Ephemeral {
 		r.ephemeral = true
 	} else {
@@ -206,8 +212,9 @@ func (r *relay) handleGapLocked(g *clientlib.Gap) {
 }
 
 // startSegmentLocked starts a new ring segment (a run of entries without a gap) at the
-// given position. If the position is 0-0, delivery continues with the next stream epoch,
-// and head is the last position of the previous epoch.
+// given position. A zero position means that delivery continues when the stream is
+// created or reopened. In that case, head is the last position before the stream was
+// closed, if it ever existed.
 func (r *relay) startSegmentLocked(position, head clientlib.Position) {
 	r.position, r.closedHead = position, clientlib.Position{}
 	if position.IsZero() {
@@ -253,14 +260,14 @@ func (r *relay) clear() int64 {
 
 // enableFormat encodes cached and future entries in the given format.
 func (r *relay) enableFormat(encoding format) {
-	if r.encode(encoding) {
+	if r.addFormat(encoding) {
 		r.handler.evictRings()
 	}
 }
 
-// encode adds a format to the cached entries. It returns false if the format was already
+// addFormat adds a format to the cached entries. It returns false if the format was already
 // enabled.
-func (r *relay) encode(encoding format) bool {
+func (r *relay) addFormat(encoding format) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.formats[encoding] {
@@ -352,8 +359,8 @@ func (r *relay) stopLinger() {
 	}
 }
 
-// release drops a reference. An unused relay lingers so that it survives a browser
-// reload.
+// release drops a reference. An unused relay keeps running for Config.Linger, so that a
+// browser can reuse it after a page reload.
 func (h *Handler) release(r *relay) {
 	h.mu.Lock()
 	r.refs--
@@ -401,7 +408,8 @@ func (h *Handler) retire(r *relay) (unused bool) {
 }
 
 // evictRings enforces MaxRelayBytes by clearing the least recently updated rings. It
-// frees down to 7/8 of the limit, so that the next event does not trigger it again.
+// continues until usage is at most 7/8 of the limit, so that the next event does not
+// trigger another eviction.
 func (h *Handler) evictRings() {
 	limit := int64(h.config.MaxRelayBytes)
 	if h.relayBytes.Load() <= limit || !h.evictMu.TryLock() {
@@ -419,25 +427,25 @@ func (h *Handler) evictRings() {
 func (h *Handler) relaysByLastUpdate() []*relay {
 	type candidate struct {
 		*relay
-		at time.Time
+		lastUpdate time.Time
 	}
-	var all []candidate
+	var candidates []candidate
 	h.mu.Lock()
 	for _, r := range h.relays {
-		all = append(all, candidate{relay: r})
+		candidates = append(candidates, candidate{relay: r})
 	}
 	for r := range h.retired {
-		all = append(all, candidate{relay: r})
+		candidates = append(candidates, candidate{relay: r})
 	}
 	h.mu.Unlock()
-	for i, r := range all {
+	for i, r := range candidates {
 		r.mu.RLock()
-		all[i].at = r.updatedAt
+		candidates[i].lastUpdate = r.updatedAt
 		r.mu.RUnlock()
 	}
-	slices.SortFunc(all, func(a, b candidate) int { return a.at.Compare(b.at) })
-	relays := make([]*relay, len(all))
-	for i, r := range all {
+	slices.SortFunc(candidates, func(a, b candidate) int { return a.lastUpdate.Compare(b.lastUpdate) })
+	relays := make([]*relay, len(candidates))
+	for i, r := range candidates {
 		relays[i] = r.relay
 	}
 	return relays

@@ -1,6 +1,7 @@
 // Builds the package into dist/ (ES modules and CommonJS), and the tests, examples and
-// conformance agent into build/. The generated code and the license are copied in
-// because an npm package cannot include files outside its directory.
+// the client program for the conformance tests into build/. The generated code and the
+// license are copied into this directory because an npm package cannot include files
+// outside its directory.
 import { execFileSync } from 'node:child_process';
 import { cpSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
@@ -9,15 +10,16 @@ import { fileURLToPath } from 'node:url';
 process.chdir(fileURLToPath(new URL('.', import.meta.url)));
 const tsc = createRequire(import.meta.url).resolve('typescript/bin/tsc');
 
-for (const built of ['dist', 'build/js', 'src/gen']) {
-  rmSync(built, { recursive: true, force: true });
+for (const outputDir of ['dist', 'build/js', 'src/gen']) {
+  rmSync(outputDir, { recursive: true, force: true });
 }
 cpSync('../../gen/ts', 'src/gen', { recursive: true });
 cpSync('../../LICENSE', 'LICENSE');
 mkdirSync('dist/cjs', { recursive: true });
 
-// package.json declares ES modules, so the CommonJS build must override the module
-// settings. It skips type checking, which the first build has already done.
+// Compile the package twice: as ES modules, which package.json declares, and then as
+// CommonJS, which requires overriding the module settings. The second run skips type
+// checking, because the first run has already checked the same files.
 compile('--project', 'tsconfig.json');
 compile('--project', 'tsconfig.json', '--noCheck', '--outDir', 'dist/cjs', '--module', 'commonjs', '--moduleResolution', 'node10', '--verbatimModuleSyntax', 'false');
 writeFileSync('dist/cjs/package.json', '{ "type": "commonjs" }\n');

@@ -12,13 +12,16 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// verifyFields verifies a token that has the given JSON fields and an expiry.
+// verifyFields signs and then verifies a token that expires in an hour. fields holds the
+// remaining claims, as the contents of a JSON object without the braces.
 func verifyFields(t *testing.T, config Config, fields string) (*Identity, error) {
 	config.Keys = secretSigner().keys(t, "")
 	payload := fmt.Sprintf(`{"exp": %d, %s}`, time.Now().Add(time.Hour).Unix(), fields)
 	return newVerifier(t, config).Verify(t.Context(), secretSigner().signText(t, nil, payload))
 }
 
+// Config.PermissionsClaim is either the name of a top-level claim or, if it starts with a
+// slash, a JSON Pointer (RFC 6901). In a pointer, ~1 stands for "/" and ~0 for "~".
 func TestPermissionsClaim(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
@@ -43,7 +46,9 @@ func TestPermissionsClaim(t *testing.T) {
 
 func TestRules_Substitution(t *testing.T) {
 	t.Parallel()
-	// allowed and denied list streams as CHANNEL=SCOPE.
+	// channel and scope are a rule's patterns, in which {name} is replaced by the value of
+	// that claim. fields holds the token's claims. allowed and denied are space-separated
+	// lists of streams, each written as CHANNEL=SCOPE.
 	for _, c := range []struct{ channel, scope, fields, allowed, denied string }{
 		{"inbox", "{sub}", `"sub": "auth0|7"`, "inbox=auth0|7", "inbox=auth0|77 inbox={sub} other=auth0|7"},
 		{"{sub}", "{sub}", `"sub": "*"`, "*=*", "a=* *=a"},
@@ -51,6 +56,7 @@ func TestRules_Substitution(t *testing.T) {
 		{"{a}", "{b}", `"a": "{b}", "b": "{a}"`, "{b}={a}", "{a}={a} {b}={b}"},
 		{"inbox", "{a}", `"b": "x"`, "", "inbox="},
 		{"inbox", "{a}", `"a": ["", null, {}, ["x"]]`, "", "inbox="},
+		// 2^53+1 would be rounded if the claim were decoded as a float64.
 		{"inbox", "{a}", `"a": 9007199254740993`, "inbox=9007199254740993", "inbox=9007199254740992"},
 		{"{/app/tenant}/*", "*", `"app": {"tenant": "a"}`, "a/b=c", "ab/c=d"},
 		{"{tenant}/*", "*", `"tenant": "a/b"`, "", "a/b/c=d"},
@@ -95,6 +101,7 @@ func TestRules_Conditions(t *testing.T) {
 	}
 }
 
+// Each quota takes the highest value found in the token or in a matching rule.
 func TestRules_RaiseQuota(t *testing.T) {
 	t.Parallel()
 	config := Config{Rules: must(ParseRules([]byte(`[{"quota": {"calls": 5, "subscriptions": 5}}, {"when": {"a": 1}, "quota": {"calls": 99}}]`)))}
@@ -105,6 +112,7 @@ func TestRules_RaiseQuota(t *testing.T) {
 func TestRules_ExpansionLimit(t *testing.T) {
 	t.Parallel()
 	config := Config{Rules: must(ParseRules([]byte(`[{"work": [{"channel": "{a}", "scope": "{b}"}]}]`)))}
+	// The rule expands once for each combination of the 2 values of a and the n values of b.
 	for n, want := range map[int]error{maxExpansions / 2: nil, maxExpansions/2 + 1: ErrInvalid} {
 		_, err := verifyFields(t, config, `"a": [1, 2], "b": [`+strings.Repeat("1,", n-1)+`1]`)
 		require.ErrorIs(t, err, want)

@@ -26,11 +26,13 @@ const (
 	// a TLS handshake and a typical header.
 	anonymousInputRate = 1 << 20
 	unthrottledBytes   = 7 << 10
-	// A read with more than unthrottledLines is always throttled. Parsing tiny header fields
-	// allocates memory faster than the garbage collector frees it.
+	// A read that contains more than unthrottledLines newlines is always throttled, because
+	// parsing many tiny header fields allocates memory faster than the garbage collector
+	// frees it.
 	unthrottledLines = 100
-	// Concurrent requests beyond unthrottledRequests on one connection count as
-	// throttledRequestBytes of input, because HTTP/2 compresses a request to a few bytes.
+	// Once a connection has unthrottledRequests concurrent requests, each further request
+	// counts as throttledRequestBytes of input. Counting the actual bytes is not enough,
+	// because HTTP/2 compresses a request to a few bytes.
 	unthrottledRequests   = 8
 	throttledRequestBytes = 2 << 10
 
@@ -43,7 +45,8 @@ const (
 	// Input of up to unchargedInputBytes, enough for a TLS handshake or a health probe, does
 	// not count toward maxAnonymousMemory. maxAnonymousConns bounds the total of such input.
 	unchargedInputBytes = 2500
-	// headerExpansion is the memory per byte of an HTTP/1.1 header with many tiny fields.
+	// headerExpansion is the number of bytes that net/http allocates for each byte of an
+	// HTTP/1.1 header with many tiny fields.
 	headerExpansion = 40
 )
 
@@ -62,7 +65,7 @@ type anonymousListener struct {
 	memory int
 }
 
-// anonymousUsage is a connection's activity since it last had no request in progress.
+// anonymousUsage is a connection's activity since it was last idle.
 type anonymousUsage struct {
 	since                               time.Time
 	requests, inputBytes, lastReadBytes int
@@ -126,9 +129,11 @@ func (l *anonymousListener) update(c *clientConn, change func(*anonymousUsage)) 
 	return evicted
 }
 
-// costliestLocked returns the connection with the largest product of memory and age. An
-// attacker's connections can be smaller or newer than a legitimate one, but can hardly be
-// both and still exhaust the memory limit.
+// costliestLocked returns the connection with the largest product of memory and age. To
+// exhaust the memory limit, an attacker's connections must either use a lot of memory or
+// hold it for a long time. The product therefore tends to select them rather than
+// legitimate connections. The age is padded by 0.1 s so that a new connection has a
+// nonzero cost.
 func (l *anonymousListener) costliestLocked() (costliest *clientConn) {
 	now, highest := time.Now(), 0.0
 	for c, usage := range l.conns {
@@ -152,7 +157,8 @@ func (l *anonymousListener) removeLocked(c *clientConn) {
 	}
 }
 
-// clientConn is a connection accepted by an anonymousListener, below TLS.
+// clientConn is a connection accepted by an anonymousListener. If TLS is enabled, a
+// tls.Conn wraps the clientConn.
 type clientConn struct {
 	net.Conn
 	listener              *anonymousListener
@@ -163,8 +169,8 @@ type clientConn struct {
 // anonymousConn returns the clientConn under conn. It returns nil if conn has presented a
 // valid credential or needs none.
 func anonymousConn(conn net.Conn) *clientConn {
-	if secured, ok := conn.(*tls.Conn); ok {
-		conn = secured.NetConn()
+	if tlsConn, ok := conn.(*tls.Conn); ok {
+		conn = tlsConn.NetConn()
 	}
 	if c, ok := conn.(*clientConn); ok && !c.authenticated.Load() {
 		return c
@@ -191,13 +197,16 @@ func (c *clientConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// throttle waits until the input rate allows n bytes or c is no longer anonymous. It polls
-// instead of reserving, so that evicted connections use none of the rate.
+// throttle waits until the input rate allows n bytes or c is no longer anonymous. It
+// polls the rate limiter instead of reserving tokens, so that a connection that is
+// evicted while it waits consumes no tokens.
 func (c *clientConn) throttle(n int) {
 	for !c.closed.Load() && !c.authenticated.Load() && !c.listener.inputRate.AllowN(time.Now(), n) {
 		select {
 		case <-time.After(10 * time.Millisecond):
-		case <-c.done: // an evicted connection's memory is no longer counted, so free it at once
+		case <-c.done:
+			// An evicted connection no longer counts toward the memory limit. Stop waiting,
+			// so that net/http frees the connection's memory promptly.
 		}
 	}
 }
@@ -231,7 +240,9 @@ func (c *clientConn) onRequest() {
 		c.throttle(throttledRequestBytes)
 	}
 	if c.closed.Load() {
-		panic(http.ErrAbortHandler) // net/http still starts the requests that it has buffered
+		// net/http runs handlers for buffered requests even after the connection has been
+		// closed. Abort those requests.
+		panic(http.ErrAbortHandler)
 	}
 }
 
@@ -241,14 +252,15 @@ func (c *clientConn) onIdle() {
 	c.update(func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
 }
 
-// markAuthenticated permanently exempts r's connection from the anonymous limits. A proxy
-// shares a connection among many users, and one user must not cause its eviction.
+// markAuthenticated permanently exempts r's connection from the anonymous limits. The
+// exemption is permanent because a proxy shares a connection among many users, and one
+// unauthenticated user must not get that connection closed.
 //
 // markAuthenticated also applies caller's connection limit, which may set a response header,
 // so call it before writing the response.
 func markAuthenticated(r *http.Request, caller limits.Caller) {
-	if limit, ok := r.Context().Value(keepAliveKey{}).(func(limits.Caller)); ok {
-		limit(caller)
+	if applyConnLimit, ok := r.Context().Value(keepAliveKey{}).(func(limits.Caller)); ok {
+		applyConnLimit(caller)
 	}
 	if c := anonymousConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
 		c.listener.limiter.Promote(c)

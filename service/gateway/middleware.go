@@ -26,10 +26,10 @@ func withSecurityAndRecovery(next http.Handler, logger *slog.Logger) http.Handle
 		header.Set("X-Content-Type-Options", "nosniff")
 		// Keep signed URLs out of Referer headers.
 		header.Set("Referrer-Policy", "no-referrer")
-		// The console overrides this policy.
+		// The web console's handler replaces this Content-Security-Policy with its own.
 		header.Set("Content-Security-Policy", "default-src 'none'; frame-ancestors 'none'")
 		header.Set("Cross-Origin-Resource-Policy", "same-origin")
-		tracked := &trackingWriter{ResponseWriter: w}
+		tracker := &trackingWriter{ResponseWriter: w}
 		defer func() {
 			p := recover()
 			if p == nil {
@@ -43,13 +43,13 @@ func withSecurityAndRecovery(next http.Handler, logger *slog.Logger) http.Handle
 			// has been written, send a 500 first and flush it, because aborting discards
 			// buffered data. Event streams get no 500: an EventSource reconnects after a
 			// broken connection but never after an error status.
-			if !tracked.started && !isEventStream(r) {
+			if !tracker.started && !isEventStream(r) {
 				transcode.Reject(w, http.StatusInternalServerError, "internal error; see the server log for details")
 				_ = http.NewResponseController(w).Flush()
 			}
 			panic(http.ErrAbortHandler)
 		}()
-		next.ServeHTTP(tracked, r)
+		next.ServeHTTP(tracker, r)
 	})
 }
 
@@ -104,7 +104,8 @@ func originMatcher(allowed []string) func(origin string) bool {
 // true, cross-origin requests may include cookies, unless all origins are allowed.
 func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http.Handler {
 	if len(allowed) == 0 {
-		return func(next http.Handler) http.Handler { return next } // rs/cors would allow every origin
+		// Bypass the cors package, which treats an empty list as allowing every origin.
+		return func(next http.Handler) http.Handler { return next }
 	}
 	return cors.New(cors.Options{
 		AllowedOrigins: allowed,
@@ -116,7 +117,7 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 		},
 		ExposedHeaders:   []string{"Grpc-Status", "Grpc-Message", "Grpc-Status-Details-Bin", "Retry-After"},
 		AllowCredentials: allowCookies && !slices.Contains(allowed, "*"),
-		MaxAge:           600,
+		MaxAge:           600, // seconds
 	}).Handler
 }
 
@@ -134,12 +135,14 @@ func rejectUnlistedOrigins(next http.Handler, allowed []string) http.Handler {
 }
 
 // LoopbackOnly protects an unauthenticated loopback server from remote web pages by
-// rejecting their requests with 403. With DNS rebinding, a page's host name resolves to
-// 127.0.0.1 and its requests are same-origin, so only the Host header reveals them.
+// rejecting their requests with 403. In a DNS rebinding attack, a remote page's host name
+// resolves to 127.0.0.1, so the browser treats the page's requests as same-origin. Only
+// the Host header distinguishes these requests from local requests.
 //
-// Host must be localhost or a loopback address, with an optional port. It may also be
-// absent, as in HTTP/1.0, which browsers do not use. Origin, if present, must name such
-// a host or satisfy isAllowedOrigin, which may be nil.
+// Host must be localhost or a loopback address, with an optional port. A missing Host
+// header, which HTTP/1.0 permits, is accepted because browsers always send the header.
+// Origin, if present, must also name localhost or a loopback address, or satisfy
+// isAllowedOrigin, which may be nil.
 func LoopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Host != "" && !isLoopback(r.Host) {

@@ -13,6 +13,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
+// The hub normally learns of each frame from an announcement (a NOTIFY) on the bus. If it
+// reads a durable frame from the store first, it withholds the frame from subscribers until
+// the announcement arrives or a grace period ends. Otherwise the frame could overtake an
+// earlier ephemeral frame, which is not stored and arrives only on the bus.
+
 // readTriggers lists ways to make the hub read frames from the store before their
 // announcements arrive. Each returns a function to call before the test ends.
 var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanup func()){
@@ -37,7 +42,7 @@ var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanu
 // A durable frame that is read before its announcement must not overtake an earlier
 // ephemeral frame, and is delivered as soon as it is announced.
 func TestWithhold_PreservesCommitOrder(t *testing.T) {
-	for name, read := range readTriggers {
+	for name, triggerRead := range readTriggers {
 		for _, exists := range []bool{true, false} {
 			for _, oneByOne := range []bool{false, true} {
 				for _, closed := range []bool{false, true} {
@@ -56,7 +61,7 @@ func TestWithhold_PreservesCommitOrder(t *testing.T) {
 							if closed {
 								fx.bus.close(orders)
 							}
-							cleanup := read(fx, orders)
+							cleanup := triggerRead(fx, orders)
 							synctest.Wait()
 							s.expectIdle()
 							startedAt := time.Now()
@@ -82,8 +87,9 @@ func TestWithhold_PreservesCommitOrder(t *testing.T) {
 	}
 }
 
-// If the announcements never arrive, withheld frames follow a Gap after the grace
-// period. A stream without ephemeral frames does not wait.
+// If the announcements never arrive, the subscriber receives a Gap after the grace
+// period, followed by the withheld frames. If the stream has no ephemeral frames, nothing
+// is withheld.
 func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 	for _, hasEphemerals := range []bool{true, false} {
 		for _, exists := range []bool{true, false} {
@@ -104,7 +110,7 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 					}
 					fx.publishMany(orders, from, 5)
 					fx.bus.setDropAll(false)
-					before := fx.store.loadCount()
+					loadsBefore := fx.store.loadCount()
 					startedAt := time.Now()
 					fx.bus.resync()
 					synctest.Wait()
@@ -115,22 +121,23 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 						reads = 2
 					}
 					expectPayloads(t, s.readFrames(5), durablePayloads(from, 5))
-					d := time.Since(startedAt)
-					require.Equal(t, d >= announceGracePeriod, hasEphemerals)
-					require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
+					elapsed := time.Since(startedAt)
+					require.Equal(t, elapsed >= announceGracePeriod, hasEphemerals)
+					require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
 					fx.publishMixed(orders, 10, 10)
 					s.readUntil("the announced frames", func() bool { return len(s.all) == 15 })
 					time.Sleep(time.Minute)
 					s.expectIdle()
-					require.LessOrEqual(t, fx.store.loadCount()-before, reads+2) // publishMixed announced two frames by pointer, and each may need a read
+					require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, reads+2) // publishMixed announced two frames without their payloads, and each may need a read
 				})
 			})
 		}
 	}
 }
 
-// An unannounced close takes effect after the grace period. A Gap precedes it, since
-// ephemeral frames may have been lost too.
+// If the announcement that a stream was closed is lost, the subscription ends after the
+// grace period. The subscriber first receives a Gap, since ephemeral frames may have been
+// lost too.
 func TestWithhold_UnannouncedClose(t *testing.T) {
 	for _, reopened := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: 10 * time.Second}, func(t *testing.T, fx *fixture) {
@@ -177,30 +184,31 @@ func TestWithhold_CloseSharesGracePeriodWithFrames(t *testing.T) {
 		s.expectIdle()
 		s.expectGap(GapEphemeralMaybeMissed)
 		s.expectClosed()
-		d := time.Since(startedAt)
-		require.GreaterOrEqual(t, d, announceGracePeriod)
-		require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
+		elapsed := time.Since(startedAt)
+		require.GreaterOrEqual(t, elapsed, announceGracePeriod)
+		require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
 	})
 }
 
-// Each withheld range has its own deadline, which later reads do not extend.
+// The frames withheld from each store read have their own deadline, which later reads do
+// not extend.
 func TestWithhold_DeadlinePerRead(t *testing.T) {
 	withHub(t, Config{ResyncInterval: 50 * time.Millisecond}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(orders, 0, 1)
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
 		startedAt := time.Now()
-		published := make(map[string]time.Duration)
+		publishedAt := make(map[string]time.Duration)
 		next := 0
 		fx.bus.hold()
 		for i := range 60 {
-			published[fmt.Sprint(next)] = time.Since(startedAt)
+			publishedAt[fmt.Sprint(next)] = time.Since(startedAt)
 			fx.publishMany(orders, next, 1)
 			next++
 			time.Sleep(49 * time.Millisecond)
 			if i == 10 {
 				fx.bus.releaseFirst(10)
-				fx.bus.queued = nil // all others are lost
+				fx.bus.queued = nil // drop the remaining announcements
 			}
 			for {
 				d, ok, err := s.sub.TryNext(1)
@@ -210,7 +218,7 @@ func TestWithhold_DeadlinePerRead(t *testing.T) {
 				}
 				require.NoError(t, s.record(d))
 				if n := len(s.durable); n > 0 && d.Notice == nil {
-					require.LessOrEqual(t, time.Since(startedAt)-published[s.durable[n-1]], announceGracePeriod+400*time.Millisecond)
+					require.LessOrEqual(t, time.Since(startedAt)-publishedAt[s.durable[n-1]], announceGracePeriod+400*time.Millisecond)
 				}
 			}
 		}
@@ -259,9 +267,10 @@ func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 	})
 }
 
-// A load returns only the newest frames, which may all be unannounced. The announced
-// ones must then be read as pages, still in commit order.
-func TestWithhold_EntireLoad(t *testing.T) {
+// When the hub loads a stream, the store returns only the newest frames, and all of them
+// may have to be withheld. As the older frames are announced, the hub must fetch them
+// with separate page reads and still deliver them in commit order.
+func TestWithhold_AllLoadedFrames(t *testing.T) {
 	for _, exists := range []bool{true, false} {
 		withHub(t, Config{TailBytes: 16 << 10}, func(t *testing.T, fx *fixture) {
 			if exists {
@@ -277,7 +286,7 @@ func TestWithhold_EntireLoad(t *testing.T) {
 				fx.bus.publishPointer(orders, payload)
 				want = append(want, fmt.Sprint("e", i), payload)
 			}
-			before := fx.store.loadCount()
+			loadsBefore := fx.store.loadCount()
 			fx.bus.resync()
 			synctest.Wait()
 			s.expectIdle()
@@ -287,13 +296,13 @@ func TestWithhold_EntireLoad(t *testing.T) {
 				expectPayloads(t, s.all, want[:n])
 				s.expectIdle()
 			}
-			require.LessOrEqual(t, fx.store.loadCount()-before, 2*40)
+			require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, 2*40)
 			require.Zero(t, s.gapCount())
 		})
 	}
 }
 
-func TestWithhold_EntireLoadOfNewStream(t *testing.T) {
+func TestWithhold_AllLoadedFramesOfNewStream(t *testing.T) {
 	withHub(t, Config{TailBytes: 16 << 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
@@ -334,9 +343,9 @@ func TestWithhold_BusyStream(t *testing.T) {
 						want = append(want, fmt.Sprint("e", i), payload)
 					}
 				}
-				// Announcements always trail the store.
+				// Keep the newest 10 announcements queued, so that the store is always ahead.
 				fx.bus.hold()
-				before, pagesBefore := fx.store.loadCount(), fx.store.pageCount()
+				loadsBefore, pagesBefore := fx.store.loadCount(), fx.store.pageCount()
 				const rounds = 300
 				for i := range rounds {
 					publish(2)
@@ -360,7 +369,7 @@ func TestWithhold_BusyStream(t *testing.T) {
 				s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
 				expectPayloads(t, s.all, want)
 				loads, pages := fx.store.loadCount(), fx.store.pageCount()
-				require.LessOrEqual(t, loads-before, 3*rounds)
+				require.LessOrEqual(t, loads-loadsBefore, 3*rounds)
 				require.Zero(t, pages-pagesBefore)
 				require.Zero(t, s.gapCount())
 				time.Sleep(time.Second)
@@ -374,7 +383,7 @@ func TestWithhold_BusyStream(t *testing.T) {
 }
 
 func TestWithhold_ReopenedStream(t *testing.T) {
-	for _, lost := range []bool{false, true} {
+	for _, announcementsLost := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 			fx.publishMany(orders, 0, 2)
 			fx.publishEphemerals(orders, 0, 1)
@@ -390,14 +399,14 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 			synctest.Wait()
 			s.expectIdle()
 			startedAt := time.Now()
-			if lost {
+			if announcementsLost {
 				fx.bus.queued = nil
 				s.expectGap(GapEphemeralMaybeMissed)
 				expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
 				require.Equal(t, last, s.expectClosed())
-				d := time.Since(startedAt)
-				require.GreaterOrEqual(t, d, announceGracePeriod)
-				require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
+				elapsed := time.Since(startedAt)
+				require.GreaterOrEqual(t, elapsed, announceGracePeriod)
+				require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
 				return
 			}
 			fx.bus.release(false)
@@ -408,8 +417,9 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 	}
 }
 
-// A client that read further on another replica must not get GapAhead just because this
-// replica's announcements are late.
+// A client may resume from a position that it received from another replica. If that
+// position has not been announced on this replica yet, the subscription must wait instead
+// of reporting GapAhead.
 func TestDeferredStart_WaitsForTail(t *testing.T) {
 	for name, c := range map[string]struct {
 		start  func(head backlog.Position) Start
@@ -422,30 +432,30 @@ func TestDeferredStart_WaitsForTail(t *testing.T) {
 		"another epoch":   {func(p backlog.Position) Start { p.Epoch++; return After(p) }, 0, GapEpochChanged},
 		"last":            {func(backlog.Position) Start { return Last(30) }, 15, 0},
 	} {
-		for _, lost := range []bool{false, true} {
-			t.Run(fmt.Sprintf("%s/lost=%t", name, lost), func(t *testing.T) {
+		for _, announcementsLost := range []bool{false, true} {
+			t.Run(fmt.Sprintf("%s/lost=%t", name, announcementsLost), func(t *testing.T) {
 				withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 					fx.publishMany(orders, 0, 40)
 					fx.publishEphemerals(orders, 0, 1)
-					running := fx.subscribe(orders, Live())
-					running.expectCaughtUp()
+					existingSub := fx.subscribe(orders, Live())
+					existingSub.expectCaughtUp()
 					fx.bus.hold()
 					fx.publishEphemerals(orders, 1, 1)
 					fx.publishMany(orders, 40, 5)
 					startedAt := time.Now()
 					result := fx.subscribeAsync(orders, c.start(fx.store.head(orders)))
 					synctest.Wait()
-					running.expectIdle()
+					existingSub.expectIdle()
 					require.Empty(t, result, "the subscription must wait for the announcements")
-					if lost {
+					if announcementsLost {
 						fx.bus.queued = nil
 					}
 					fx.bus.release(false)
 					s := <-result
 					require.NotNil(t, s)
-					d := time.Since(startedAt)
-					require.Equal(t, d > 0, lost)
-					require.LessOrEqual(t, d, announceGracePeriod+2*overdueCheckInterval)
+					elapsed := time.Since(startedAt)
+					require.Equal(t, elapsed > 0, announcementsLost)
+					require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
 					if c.reason != 0 {
 						s.expectGap(c.reason)
 					} else {
@@ -454,9 +464,9 @@ func TestDeferredStart_WaitsForTail(t *testing.T) {
 					}
 					fx.bus.publish(orders, "45")
 					expectPayloads(t, s.readFrames(46-c.from), durablePayloads(c.from, 46-c.from))
-					running.readUntil("all frames", func() bool { return len(running.durable) == 6 })
-					if !lost {
-						expectPayloads(t, running.all, append([]string{"e1"}, durablePayloads(40, 6)...))
+					existingSub.readUntil("all frames", func() bool { return len(existingSub.durable) == 6 })
+					if !announcementsLost {
+						expectPayloads(t, existingSub.all, append([]string{"e1"}, durablePayloads(40, 6)...))
 					}
 				})
 			})
@@ -467,28 +477,28 @@ func TestDeferredStart_WaitsForTail(t *testing.T) {
 // deferredSubscribe opens a subscription that cannot start until more announcements
 // arrive. It resumes after frame 43 of 45 while only 40 have been announced. Call the
 // returned function only after receiving a nil error from the channel.
-func (fx *fixture) deferredSubscribe(t *testing.T) (running *subscriber, subscribed chan error, sub func() *subscriber) {
+func (fx *fixture) deferredSubscribe(t *testing.T) (existingSub *subscriber, subscribeErr chan error, newSubscriber func() *subscriber) {
 	t.Helper()
 	fx.publishMany(orders, 0, 40)
 	fx.publishEphemerals(orders, 0, 1)
-	running = fx.subscribe(orders, Live())
-	running.expectCaughtUp()
+	existingSub = fx.subscribe(orders, Live())
+	existingSub.expectCaughtUp()
 	fx.bus.hold()
 	fx.publishEphemerals(orders, 1, 1)
 	fx.publishMany(orders, 40, 5)
 	position := fx.store.head(orders)
 	position.Sequence = 43
-	subscribed = make(chan error, 1)
+	subscribeErr = make(chan error, 1)
 	var got *Subscription
 	var ack Subscribed
 	go func() {
 		var err error
 		got, ack, err = subscribe(t.Context(), fx.hub, orders, After(position))
-		subscribed <- err
+		subscribeErr <- err
 	}()
 	synctest.Wait()
-	require.Empty(t, subscribed, "the subscription must wait for the announcements")
-	return running, subscribed, func() *subscriber {
+	require.Empty(t, subscribeErr, "the subscription must wait for the announcements")
+	return existingSub, subscribeErr, func() *subscriber {
 		fx.t.Cleanup(got.Close)
 		return &subscriber{fixture: fx, name: orders, sub: got, subscribed: ack, position: ack.ResumeAfter}
 	}
@@ -498,16 +508,16 @@ func (fx *fixture) deferredSubscribe(t *testing.T) (running *subscriber, subscri
 // because the new primary may not have the frame at that position.
 func TestDeferredStart_Failover(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		_, subscribed, sub := fx.deferredSubscribe(t)
+		_, subscribeErr, newSubscriber := fx.deferredSubscribe(t)
 		fx.bus.queued = nil
 		fx.bus.disconnect()
 		fx.store.restart()
 		fx.store.loseCommits(orders, 5)
 		fx.bus.release(false)
 		fx.bus.listen()
-		require.NoError(t, <-subscribed)
+		require.NoError(t, <-subscribeErr)
 		fx.publishMany(orders, 100, 5)
-		s := sub()
+		s := newSubscriber()
 		require.False(t, s.subscribed.Resumed)
 		s.expectGap(GapAhead)
 	})
@@ -515,28 +525,28 @@ func TestDeferredStart_Failover(t *testing.T) {
 
 func TestDeferredStart_TimesOutWhileDisconnected(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		running, subscribed, _ := fx.deferredSubscribe(t)
+		existingSub, subscribeErr, _ := fx.deferredSubscribe(t)
 		fx.bus.queued = nil
 		startedAt := time.Now()
 		fx.bus.disconnect()
-		require.ErrorIs(t, <-subscribed, ErrNotListening)
+		require.ErrorIs(t, <-subscribeErr, ErrNotListening)
 		require.LessOrEqual(t, time.Since(startedAt), 6*time.Second)
 		fx.bus.release(false)
 		fx.bus.listen()
-		running.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, running.readFrames(5), durablePayloads(40, 5))
+		existingSub.expectGap(GapEphemeralMaybeMissed)
+		expectPayloads(t, existingSub.readFrames(5), durablePayloads(40, 5))
 	})
 }
 
 func TestDeferredStart_SurvivesReconnect(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		_, subscribed, sub := fx.deferredSubscribe(t)
+		_, subscribeErr, newSubscriber := fx.deferredSubscribe(t)
 		fx.bus.queued = nil
 		fx.bus.disconnect()
 		fx.bus.release(false)
 		fx.bus.listen()
-		require.NoError(t, <-subscribed)
-		s := sub()
+		require.NoError(t, <-subscribeErr)
+		s := newSubscriber()
 		got := s.subscribed
 		require.True(t, got.Resumed)
 		require.Equal(t, uint64(43), got.ResumeAfter.Sequence)

@@ -1,6 +1,8 @@
 //go:build e2e && unix
 
-// Package e2e tests failover with the hub and its workers in separate processes.
+// Package e2e tests failover with the hub and its workers in separate processes. The hub
+// is a Fanfare server that the workers on one host share over a Unix socket. If the hub
+// fails, each worker switches to a local server in its own process.
 package e2e
 
 import (
@@ -55,7 +57,9 @@ func (h *host) countConnections(prefix string) int {
 	return pgtest.Query[int](h.t, h.conn, "select count(*) from pg_stat_activity where datname = current_database() and starts_with(application_name, $1)", prefix)
 }
 
-// awaitListeners polls, because PostgreSQL ends the sessions of a killed process asynchronously.
+// awaitListeners waits until hubs and local servers hold the given numbers of LISTEN
+// connections. It polls because PostgreSQL ends the sessions of a killed process
+// asynchronously.
 func (h *host) awaitListeners(hubs, local int) {
 	h.t.Helper()
 	testenv.Eventually(h.t, fmt.Sprintf("%d hub and %d local listeners", hubs, local), func() bool {
@@ -108,7 +112,8 @@ func awaitEvent(event string, workers ...*worker) {
 func awaitProgress(workers ...*worker) {
 	for _, w := range workers {
 		w.t.Helper()
-		want := len(w.Stdout.Lines(eventPublished)) + 2 // one line may already be in the pipe
+		// Wait for two more lines, because the first may have been written before this call.
+		want := len(w.Stdout.Lines(eventPublished)) + 2
 		testenv.Eventually(w.t, "more publishes", func() bool { return len(w.Stdout.Lines(eventPublished)) >= want })
 	}
 }
@@ -168,7 +173,8 @@ func TestHub_KilledUnderLoad(t *testing.T) {
 	}
 }
 
-// Only keepalive pings, which take 15 seconds, can detect a frozen hub.
+// A frozen hub's socket stays open, so workers detect the failure only when a keepalive
+// ping times out. This takes 15 seconds.
 func TestHub_Frozen(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
@@ -218,7 +224,7 @@ func TestWorker_ChurnLeaksNoHubResources(t *testing.T) {
 		require.NoError(t, err)
 		return len(entries)
 	}
-	churn := func() {
+	startAndStopWorkers := func() {
 		workers := h.startWorkers(5, workerConfig{})
 		h.awaitListeners(1, 0)
 		for i, w := range workers {
@@ -230,19 +236,23 @@ func TestWorker_ChurnLeaksNoHubResources(t *testing.T) {
 			}
 		}
 	}
-	churn() // warm up
+	startAndStopWorkers() // warm up
 	files, connections := openFiles(), h.countConnections("fanfare-")
 	for range testenv.Scale(9, 100) {
-		churn()
+		startAndStopWorkers()
 	}
-	// A slow database makes the pool grow. A leak of one connection per round exceeds this.
+	// Allow a few extra connections, because the hub's pool grows when the database is slow.
+	// There are more rounds than poolGrowth, so a leak of one connection per round still
+	// fails the test.
 	const poolGrowth = 8
 	testenv.Eventually(t, "the hub to close its sockets", func() bool { return openFiles() <= files+poolGrowth })
 	require.LessOrEqual(t, h.countConnections("fanfare-"), connections+poolGrowth)
 }
 
 func TestWorker_SocketPermissionDenied(t *testing.T) {
-	// Not parallel: a concurrent fork could inherit the open copy of the binary (ETXTBSY).
+	// This test is not parallel because it writes and then runs a copy of the test binary. A
+	// process forked by another test could inherit the descriptor that is open for writing,
+	// and running the copy would then fail with ETXTBSY ("text file busy").
 	h := newHost(t)
 	h.startHub()
 	dir := filepath.Dir(h.socket)

@@ -21,7 +21,8 @@ MAX_BATCH_BYTES = 1 << 20
 MAX_QUEUED_FRAMES = 10_000
 MAX_QUEUED_BYTES = 16 << 20
 
-# With these codes nothing was stored, and a single frame may have caused the rejection.
+# If a batch fails with one of these codes, none of its frames were stored, and the cause
+# may be just one of the frames.
 _FRAME_ERROR_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
     grpc.StatusCode.ALREADY_EXISTS,
@@ -31,7 +32,7 @@ _FRAME_ERROR_CODES = (
 )
 
 
-class _Queued(NamedTuple):
+class _QueuedFrame(NamedTuple):
     frame: pb.FrameInput
     size: int
     idempotent: bool
@@ -45,7 +46,7 @@ class PublisherBase(abc.ABC):
         self._batch_limit = MAX_BATCH_FRAMES  # used only by the sender
         self._lock = threading.Lock()  # guards the fields below
         # The unacknowledged frames, starting with the batch in flight.
-        self._queue: deque[_Queued] = deque()
+        self._queue: deque[_QueuedFrame] = deque()
         self._bytes = 0
         self._sending = False
         self._newest: Optional[Future[Published]] = None
@@ -65,7 +66,7 @@ class PublisherBase(abc.ABC):
 
     def _enqueue(self, frame: FrameInput) -> Future[Published]:
         request, idempotent = publish_request(frame)
-        queued = _Queued(request.frame, request.ByteSize(), idempotent, Future())
+        queued = _QueuedFrame(request.frame, request.ByteSize(), idempotent, Future())
         queued.result.set_running_or_notify_cancel()  # a queued frame cannot be canceled
         with self._lock:
             self._raise_if_failed()
@@ -80,8 +81,9 @@ class PublisherBase(abc.ABC):
     def _next_batch(self) -> Optional[tuple[pb.PublishBatchRequest, bool]]:
         """Returns the next request and whether it is idempotent.
 
-        Frames with and without keys go in separate batches. A durable frame without a key
-        would prevent retries, and the server skips ephemeral frames in a batch of duplicates.
+        Frames with and without idempotency keys go in separate batches, for two reasons.
+        A durable frame without a key would make the whole batch unsafe to retry. And if a
+        batch's durable frames were already published, the server skips its ephemeral frames.
         """
         with self._lock:
             if not self._queue:
@@ -106,12 +108,15 @@ class PublisherBase(abc.ABC):
     def _handle_error(self, request: pb.PublishBatchRequest, error: Exception) -> None:
         sent = len(request.frames)
         if sent > 1 and isinstance(error, FanfareError) and error.code in _FRAME_ERROR_CODES:
-            # Smaller batches isolate the rejected frame, and separate duplicates from new frames.
+            # Retry with half as many frames, until the rejected frame is sent alone. This
+            # also splits a batch that was rejected for mixing already published frames
+            # with new frames.
             self._batch_limit = sent // 2
             return
         with self._lock:
             self._failure = error
             failed, self._queue, self._bytes = self._queue, deque(), 0
-        unsent = FanfareError(grpc.StatusCode.ABORTED, f"frame not published because an earlier frame failed: {error}")
+        message = f"frame not published because an earlier frame failed: {error}"
+        unsent_error = FanfareError(grpc.StatusCode.ABORTED, message)
         for index, queued in enumerate(failed):
-            queued.result.set_exception(error if index < sent else unsent)
+            queued.result.set_exception(error if index < sent else unsent_error)

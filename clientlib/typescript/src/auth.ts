@@ -4,19 +4,23 @@ import { FanfareError } from './errors.js';
 import { onAbort } from './signals.js';
 
 /**
- * Returns a bearer token. It runs before every call, never concurrently, and should
- * cache its result. `refresh` is true if a new token is needed: the server rejected the
- * last one, or it is a JWT that expires within 10 seconds.
+ * Returns a bearer token. The function is called before every RPC, never concurrently,
+ * and should cache its result. `refresh` is true if a new token is needed, either because
+ * the server rejected the previous token or because that token is a JWT that expires
+ * within 10 seconds.
  */
 export type TokenSource = (refresh: boolean) => string | Promise<string>;
 
 // A token that expires within this margin is refreshed before the call.
 const expiryMarginSeconds = 10;
 
-/** Holds a client's latest token, so that calls rejected together share one refresh. */
+/**
+ * Holds a client's latest token. If the server rejects the same token in several RPCs,
+ * the token is refreshed only once.
+ */
 export class TokenCache {
   readonly #source: TokenSource;
-  #last: string | undefined;
+  #latestToken: string | undefined;
   /** Serializes calls to the token source. */
   #queue: Promise<unknown> = Promise.resolve();
 
@@ -24,26 +28,29 @@ export class TokenCache {
     this.#source = source;
   }
 
-  /** Returns a token, refreshing it if it equals `rejected`. Rejects with a FanfareError. */
-  get(rejected: string | undefined): Promise<string> {
-    const token = this.#queue.then(() => this.#fetchToken(rejected));
+  /**
+   * Returns a token. If `rejectedToken` is still the latest token, a new token is
+   * requested. If the token source fails, the promise rejects with a FanfareError.
+   */
+  get(rejectedToken: string | undefined): Promise<string> {
+    const token = this.#queue.then(() => this.#fetchToken(rejectedToken));
     this.#queue = token.catch(() => {});
     return token;
   }
 
-  async #fetchToken(rejected: string | undefined): Promise<string> {
-    if (rejected !== undefined && this.#last !== undefined && this.#last !== rejected) {
-      return this.#last;
+  async #fetchToken(rejectedToken: string | undefined): Promise<string> {
+    if (rejectedToken !== undefined && this.#latestToken !== undefined && this.#latestToken !== rejectedToken) {
+      return this.#latestToken;
     }
     try {
-      let token = await this.#source(rejected !== undefined);
-      if (rejected === undefined && expiresSoon(token)) {
+      let token = await this.#source(rejectedToken !== undefined);
+      if (rejectedToken === undefined && expiresSoon(token)) {
         token = await this.#source(true);
       }
       if (typeof token !== 'string') {
         throw new TypeError(`the token source returned ${token === null ? 'null' : typeof token}, not a string`);
       }
-      this.#last = token;
+      this.#latestToken = token;
       return token;
     } catch (cause) {
       throw new FanfareError('UNKNOWN', `get token: ${cause instanceof Error ? cause.message : String(cause)}`, { cause });
@@ -71,23 +78,23 @@ export class AuthState {
   readonly #tokens: TokenCache | undefined;
   #sentToken: string | undefined;
   /** The token that the server rejected, until a replacement is sent. */
-  #rejected: string | undefined;
+  #rejectedToken: string | undefined;
   /**
-   * Set when the server rejects a token and cleared when it accepts one. A second
-   * consecutive rejection is permanent.
+   * Set when the server rejects a token and cleared when it accepts one. If a token is
+   * rejected while this flag is set, the call fails without another retry.
    */
-  #refreshed = false;
+  #refreshAttempted = false;
 
   constructor(tokens: TokenCache | undefined) {
     this.#tokens = tokens;
   }
 
-  /** Returns the metadata for the next attempt. Rejects with a FanfareError. */
+  /** Returns the metadata for the next attempt, or rejects with a FanfareError. */
   async metadata(signal: AbortSignal): Promise<Metadata> {
     const metadata = new Metadata();
     if (this.#tokens !== undefined) {
-      this.#sentToken = await abortable(this.#tokens.get(this.#rejected), signal);
-      this.#rejected = undefined;
+      this.#sentToken = await abortable(this.#tokens.get(this.#rejectedToken), signal);
+      this.#rejectedToken = undefined;
       metadata.set('authorization', `Bearer ${this.#sentToken}`);
     }
     return metadata;
@@ -95,17 +102,17 @@ export class AuthState {
 
   /** Reports whether to retry with a new token, and if so records the rejection. */
   tryRefresh(error: FanfareError): boolean {
-    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || this.#refreshed) {
+    if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || this.#refreshAttempted) {
       return false;
     }
-    this.#rejected = this.#sentToken;
-    this.#refreshed = true;
+    this.#rejectedToken = this.#sentToken;
+    this.#refreshAttempted = true;
     return true;
   }
 
   /** Records that the server accepted the token. */
   markAccepted(): void {
-    this.#refreshed = false;
+    this.#refreshAttempted = false;
   }
 }
 

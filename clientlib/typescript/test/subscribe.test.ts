@@ -12,7 +12,7 @@ import { call, newClient, Server, waitUntil } from './server.js';
 
 const stream = { channel: 'c', scope: 's' };
 
-/** Publishes frames whose payloads are their sequences. */
+/** Publishes frames whose payloads are their sequence numbers. */
 async function publish(client: Client, first: number, last: number): Promise<void> {
   for (let i = first; i <= last; i++) {
     await client.publish({ ...stream, payload: String(i) });
@@ -30,7 +30,7 @@ async function nextEvent<T extends Event['type']>(subscription: Subscription, ty
   }
 }
 
-/** The payloads of the next frames. */
+/** Returns the payloads of the next `count` frames. */
 async function nextPayloads(subscription: Subscription, count: number): Promise<string[]> {
   const got: string[] = [];
   while (got.length < count) {
@@ -142,7 +142,7 @@ test('reports trimmed frames as a gap and continues', async (t) => {
   assert.deepEqual(await nextPayloads(subscription, 2), ['4', '5']);
 });
 
-test('throws a permanent error once', async (t) => {
+test('throws a permanent error and then ends the iteration', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   const subscription = client.subscribe({ channel: '', scope: 's' });
   await assert.rejects(subscription.next(), { code: 'INVALID_ARGUMENT', reason: 'INVALID_FIELD', field: 'channel' });
@@ -177,7 +177,7 @@ test('reports draining, then an EPHEMERAL_MAYBE_MISSED gap', async (t) => {
   const drained = server.drain();
   const { error, retryIn } = await nextEvent(subscription, 'interrupted');
   assert.deepEqual([error.code, error.reason], ['UNAVAILABLE', 'DRAINING']);
-  assert.ok(retryIn >= error.retryIn!, 'the delay must include the server delay');
+  assert.ok(retryIn >= error.retryIn!, 'the client must wait at least as long as the server requested');
   await drained;
   await server.start();
   await nextEvent(subscription, 'subscribed');
@@ -191,16 +191,16 @@ test('repeated disconnects cause no loss or duplicates', async (t) => {
   const [a, b, c, d] = proxies.map(({ address }) => address) as [string, string, string, string];
   const [publisher, subscriber] = [newClient(t, [a, b]), newClient(t, [c, d])];
   const subscription = subscriber.subscribe(stream);
-  let cuts = 0;
-  const cutTimer = setInterval(() => {
-    proxies[cuts++ % proxies.length]!.cut();
-    if (cuts === 40) {
-      clearInterval(cutTimer); // lets a slow machine make progress
+  let disconnects = 0;
+  const disconnectTimer = setInterval(() => {
+    proxies[disconnects++ % proxies.length]!.cut();
+    if (disconnects === 40) {
+      clearInterval(disconnectTimer); // on a slow machine, endless disconnects could keep calls from finishing
     }
-  }, 17); // a few frames apart, so that disconnects hit every phase of a call
-  t.after(() => clearInterval(cutTimer));
+  }, 17); // 17 ms is long enough for a few publishes, so disconnects hit different phases of a call
+  t.after(() => clearInterval(disconnectTimer));
   let last = 0;
-  while (cuts < 40) {
+  while (disconnects < 40) {
     const [got] = await Promise.all([nextPayloads(subscription, 20), publish(publisher, last + 1, last + 20)]);
     assert.deepEqual(got, numbers(last + 1, last + 20));
     last += 20;
@@ -215,8 +215,8 @@ test('fails over when the target goes down', async (t) => {
   const subscription = client.subscribe(stream);
   await publish(client, 1, 1);
   assert.deepEqual(await nextPayloads(subscription, 1), ['1']);
-  const used = proxies.find(({ received }) => received > 0)!;
-  used.close();
+  const activeProxy = proxies.find(({ received }) => received > 0)!;
+  activeProxy.close();
   await publish(client, 2, 2);
   assert.deepEqual(await nextPayloads(subscription, 1), ['2']);
   assert.ok(proxies.every(({ received }) => received > 0));
@@ -289,26 +289,26 @@ test('close, abort and break all cancel the call on the server', async (t) => {
   const subscribers = async () => (await call<GetStreamResponse>(t, server, 'getStream', create(GetStreamRequestSchema, stream))).stream!.subscribers;
 
   const controller = new AbortController();
-  const [byClose, bySignal, byBreak] = [client.subscribe(stream), client.subscribe({ ...stream, signal: controller.signal }), client.subscribe(stream)];
-  for (const subscription of [byClose, bySignal, byBreak]) {
+  const [endedByClose, endedBySignal, endedByBreak] = [client.subscribe(stream), client.subscribe({ ...stream, signal: controller.signal }), client.subscribe(stream)];
+  for (const subscription of [endedByClose, endedBySignal, endedByBreak]) {
     await nextEvent(subscription, 'caughtUp');
   }
   await waitUntil('there are three subscribers', async () => (await subscribers()) === 3);
-  const pending = [byClose.next(), bySignal.next()];
-  await byClose.close();
+  const pending = [endedByClose.next(), endedBySignal.next()];
+  await endedByClose.close();
   controller.abort();
   await publish(client, 4, 4);
-  for await (const _ of byBreak) {
+  for await (const _ of endedByBreak) {
     break;
   }
   assert.deepEqual(await Promise.all(pending), [{ done: true, value: undefined }, { done: true, value: undefined }]);
   await waitUntil('there are no subscribers', async () => (await subscribers()) === 0);
 
-  const byClient = client.subscribe(stream);
-  await nextEvent(byClient, 'caughtUp');
-  const last = byClient.next();
+  const endedByClient = client.subscribe(stream);
+  await nextEvent(endedByClient, 'caughtUp');
+  const pendingNext = endedByClient.next();
   client.close();
-  assert.equal((await last).done, true);
+  assert.equal((await pendingNext).done, true);
   await waitUntil('there are no subscribers', async () => (await subscribers()) === 0);
   await assert.rejects(client.subscribe(stream).next(), { code: 'FAILED_PRECONDITION', message: 'the client is closed' });
 });
@@ -318,9 +318,9 @@ test('close, abort and break all cancel the call on the server', async (t) => {
 test('a shared signal causes no warning and leaks no listener', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
   const warnings: Error[] = [];
-  const warn = (warning: Error) => warnings.push(warning);
-  process.on('warning', warn);
-  t.after(() => process.off('warning', warn));
+  const recordWarning = (warning: Error) => warnings.push(warning);
+  process.on('warning', recordWarning);
+  t.after(() => process.off('warning', recordWarning));
   const controller = new AbortController();
   const subscriptions = Array.from({ length: 30 }, () => client.subscribe({ ...stream, signal: controller.signal }));
   await Promise.all(subscriptions.map((subscription) => nextEvent(subscription, 'caughtUp')));

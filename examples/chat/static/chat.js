@@ -11,16 +11,18 @@ import { updateUnread, rooms } from './rooms.js';
 
 const channel = 'chat/messages';
 
-// Subscribe to all rooms over one connection. The other rooms only update unread counts.
+// Subscribe to all rooms over one connection. Messages in rooms other than the current
+// room only update the unread counts.
 const scopes = [...rooms.keys()];
 
-// Start the current room after its last rendered message, and the other rooms after the
-// positions stored in their navigation links. '0-0' is the start of a stream.
-const after = scopes.map((scope) => (scope === room ? document.body : rooms.get(scope)).dataset.position || '0-0');
+// Choose a start position for each room. The current room uses the position of its last
+// rendered message. Every other room uses the position stored in its navigation link.
+// '0-0' is the start of a stream.
+const startPositions = scopes.map((scope) => (scope === room ? document.body : rooms.get(scope)).dataset.position || '0-0');
 
 subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
   server,
-  after: after.join(','),
+  after: startPositions.join(','),
 
   onframe(frame) {
     const { scope } = frame.stream;
@@ -40,7 +42,7 @@ subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
   },
 
   // Reload the history if messages were lost. Missed ephemeral frames need no recovery,
-  // because presence and typing updates are repeated.
+  // because presence and typing updates are resent periodically.
   ongap({ stream, reason }) {
     if (reason !== 'EPHEMERAL_MAYBE_MISSED' && stream.scope === room) {
       clearOutage();

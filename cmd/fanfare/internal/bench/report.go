@@ -19,9 +19,10 @@ type Line struct {
 	Value float64 `json:"value"`
 	// Values summarizes the measurements of all rounds.
 	Values Spread `json:"values"`
-	// ComparedWith names the reference, the baseline that Value is compared with. If
-	// ComparedWith is empty, the next three fields are nil and Target applies to Value
-	// instead of Ratio.
+	// ComparedWith names the baseline that Value is compared with. Reference is the
+	// baseline's median, References summarizes its rounds, and Ratio summarizes the
+	// per-round ratios of value to baseline. If ComparedWith is empty, these three fields
+	// are nil and Target applies to Value instead of Ratio.
 	ComparedWith string   `json:"compared_with,omitempty"`
 	Reference    *float64 `json:"reference"`
 	References   *Spread  `json:"references"`
@@ -55,8 +56,8 @@ type Metric struct {
 	Name, Unit string
 	// Values are the measurements, one for each round.
 	Values []float64
-	// ComparedWith names the reference. References is nil if the reference was not
-	// measured.
+	// ComparedWith names the baseline that Values are compared with. References holds the
+	// baseline's measurements, one for each round, or nil if it was not measured.
 	ComparedWith string
 	References   []float64
 	// Target applies to the ratio if ComparedWith is set, and otherwise to the value.
@@ -78,17 +79,18 @@ func (r *Run) ReportMetric(m Metric) error {
 	}
 	actual := values.Median
 	if m.References != nil {
-		divided := ratios(m.Values, m.References)
-		if !finite(m.References) || !finite(divided) {
+		roundRatios := ratios(m.Values, m.References)
+		if !finite(m.References) || !finite(roundRatios) {
 			return fmt.Errorf("%s of %s: %w: %v", m.Name, m.ComparedWith, errInvalidMeasurement, m.References)
 		}
-		references, ratio := spreadOf(m.References), spreadOf(divided)
+		references, ratio := spreadOf(m.References), spreadOf(roundRatios)
 		line.ComparedWith, line.Reference, line.References, line.Ratio = m.ComparedWith, &references.Median, &references, &ratio
 		actual = ratio.Median
 	}
-	// A target for a ratio applies only if the reference was measured.
-	applies := m.ComparedWith == "" || m.References != nil
-	if m.Target.set && applies && r.Sizes == r.defaults {
+	// Targets apply only to the default workload sizes. A target for a ratio also requires
+	// that the baseline was measured.
+	canCheckTarget := m.ComparedWith == "" || m.References != nil
+	if m.Target.set && canCheckTarget && r.Sizes == r.defaults {
 		line.Target, line.AtLeast = &m.Target.bound, m.Target.atLeast
 		met := m.Target.met(actual)
 		line.Met = &met
@@ -115,7 +117,7 @@ func finite(values []float64) bool {
 	return true
 }
 
-// parameters returns the store, duration and nonzero sizes of the run.
+// parameters returns the store, duration and nonzero workload sizes of the run.
 func (r *Run) parameters() map[string]any {
 	parameters := map[string]any{"store": r.store(), "seconds": r.Time.Seconds()}
 	for name, size := range r.Sizes.byName() {
@@ -169,19 +171,19 @@ func spreadOf(values []float64) Spread {
 // Quantile returns the q-quantile of a nonempty sorted slice, using linear
 // interpolation.
 func Quantile[T float64 | time.Duration](sorted []T, q float64) T {
-	at := q * float64(len(sorted)-1)
-	below := int(at)
-	if below == len(sorted)-1 {
-		return sorted[below]
+	rank := q * float64(len(sorted)-1)
+	lowerIndex := int(rank)
+	if lowerIndex == len(sorted)-1 {
+		return sorted[lowerIndex]
 	}
-	return sorted[below] + T((at-float64(below))*float64(sorted[below+1]-sorted[below]))
+	return sorted[lowerIndex] + T((rank-float64(lowerIndex))*float64(sorted[lowerIndex+1]-sorted[lowerIndex]))
 }
 
-// ratios divides each value by the reference from the same round.
+// ratios divides each value by the baseline measurement from the same round.
 func ratios(values, references []float64) []float64 {
-	divided := make([]float64, len(values))
+	roundRatios := make([]float64, len(values))
 	for i, value := range values {
-		divided[i] = value / references[i]
+		roundRatios[i] = value / references[i]
 	}
-	return divided
+	return roundRatios
 }

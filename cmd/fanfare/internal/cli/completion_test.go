@@ -14,7 +14,9 @@ import (
 )
 
 // complete returns the suggestions for the last word of line, followed by cobra's
-// directive: ":0" for files, ":4" for no files, ":6" for no space, ":16" for directories.
+// directive to the shell: ":0" to complete file names, ":4" not to complete file names,
+// ":6" like ":4" but without adding a trailing space, and ":16" to complete directory
+// names.
 func (sh shell) complete(line string) string {
 	sh.t.Helper()
 	return oneLine(sh.mustRun("__completeNoDesc", strings.Split(line, " ")...))
@@ -23,6 +25,8 @@ func (sh shell) complete(line string) string {
 func TestCompletion_NamesFromServer(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
+	// Only the first three channels should be suggested. The other names have a special
+	// meaning to the shell or to cobra.
 	for _, channel := range []string{"orders", "chat/x", "urn:x", "$(touch x)", "`id`", "a;b", "--lines", "_activeHelp_"} {
 		s.mustRun("publish --", channel, "1")
 	}
@@ -30,17 +34,18 @@ func TestCompletion_NamesFromServer(t *testing.T) {
 		s.mustRun("publish orders", scope)
 	}
 	s.mustRun("policy set metrics/ --prefix --backlog 1")
-	paged := startFake(t, listStreams("b", "a\x1b[31m", "a"))
+	pagingServer := startFake(t, listStreams("b", "a\x1b[31m", "a"))
 	for line, want := range map[string]string{
-		"publish ":                              "chat/x orders urn:x :4",
-		"streams --channel ":                    "chat/x orders urn:x :4",
-		"subscribe orders ":                     "1 é-2 :4",
-		"subscribe orders 1 ":                   ":4",
-		"policy set ":                           "chat/x metrics/ orders urn:x :4",
-		"policy get c ":                         ":4",
-		"close --server " + paged.address + " ": "a b :4",
+		"publish ":            "chat/x orders urn:x :4",
+		"streams --channel ":  "chat/x orders urn:x :4",
+		"subscribe orders ":   "1 é-2 :4",
+		"subscribe orders 1 ": ":4",
+		"policy set ":         "chat/x metrics/ orders urn:x :4",
+		"policy get c ":       ":4",
+		"close --server " + pagingServer.address + " ": "a b :4",
 	} {
-		// A loaded machine can exceed completionTimeout, which truncates the result.
+		// On a busy machine, completion can time out and return only some of the suggestions,
+		// so retry until the result is complete.
 		var got string
 		testenv.Eventually(t, "all suggestions for: "+line, func() bool {
 			got = s.complete(line)
@@ -80,15 +85,16 @@ func TestCompletion_StaticValues(t *testing.T) {
 	require.Contains(t, sh.complete("bench publish "), "one-caller")
 }
 
-func TestCompletion_TablesMatchFlags(t *testing.T) {
+func TestCompletion_CoversEveryFlag(t *testing.T) {
 	t.Parallel()
 	var names []string
 	eachCommand(newRoot(), func(c *cobra.Command) {
 		c.NonInheritedFlags().VisitAll(func(f *pflag.Flag) {
 			names = append(names, f.Name)
 			_, registered := c.GetFlagCompletionFunc(f.Name)
-			require.True(t, registered || slices.Contains(fileFlags, f.Name), "%s --%s", c.CommandPath(), f.Name)
+			require.True(t, registered || slices.Contains(fileFlags, f.Name), "%s --%s has no completion", c.CommandPath(), f.Name)
 		})
 	})
-	require.Subset(t, names, slices.Concat(prefixFlags, fileFlags, directoryFlags, slices.Collect(maps.Keys(flagValues))))
+	require.Subset(t, names, slices.Concat(prefixFlags, fileFlags, directoryFlags, slices.Collect(maps.Keys(flagValues))),
+		"completion is configured for a flag that does not exist")
 }

@@ -37,10 +37,12 @@ edge, so you can run as many as you need.
 
 An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /metrics,
 /healthz and /livez. To publish over HTTP, use the HTTP port of "fanfare serve".
-/healthz returns 200 while a ready server is connected and accepts the edge's token.
+/healthz returns 200 while the edge is connected to a server that is ready and
+accepts the edge's token.
 
 The edge's own token (--token-file or FANFARE_TOKEN) must allow subscribing to
-every stream that it relays, and needs raised quotas; see "fanfare token --help".
+every stream that the edge relays. Because all browsers share this token's
+quotas, set them higher than the defaults; see "fanfare token --help".
 The edge authorizes each browser by one of:
 
   - a JWT in the Authorization header or in a cookie (--jwt-*, --http-cookie)
@@ -52,8 +54,8 @@ If neither is configured, any client can read every stream, so the edge listens
 only on a loopback address or a Unix socket.
 
 On SIGTERM or SIGINT, /healthz returns 503, the edge keeps serving for
---drain-delay, and browsers are then asked to reconnect. A second signal exits
-immediately.`,
+--drain-delay, and browsers are then asked to reconnect. On a second signal, the
+edge exits immediately.`,
 		Example: `  fanfare edge --http 127.0.0.1:7580
   fanfare edge --server 10.0.0.1:7420 --server 10.0.0.2:7420 --http 0.0.0.0:7480 --jwt-jwks-url https://id.example.com/keys
   fanfare edge --server dns:///fanfare:7420 --token-file /run/secrets/token --signed-url-key-file /run/secrets/urls`,

@@ -21,11 +21,12 @@ import (
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 )
 
-// flushDelay is the longest that subscribe buffers output. Buffering saves a system call
-// per frame during a replay.
+// flushDelay is the maximum time for which the subscribe command buffers output.
+// Buffering saves a system call per frame during a replay.
 const flushDelay = time.Millisecond
 
-// exitFlushTimeout is how long an interrupted subscribe waits for a blocked write.
+// exitFlushTimeout is how long the command waits for a blocked write to standard output
+// after it has been interrupted.
 const exitFlushTimeout = time.Second
 
 var errFlushDue = errors.New("output flush is due")
@@ -137,13 +138,13 @@ func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream cli
 	if o.json {
 		printer.json = printer.outDisplay.JSONEncoder(printer.out)
 	}
-	printed := make(chan error, 1)
-	go func() { printed <- bar.Run(ctx, func() error { return printer.run(ctx) }) }()
+	printResult := make(chan error, 1)
+	go func() { printResult <- bar.Run(ctx, func() error { return printer.run(ctx) }) }()
 	select {
-	case err = <-printed:
+	case err = <-printResult:
 	case <-ctx.Done():
 		select {
-		case err = <-printed:
+		case err = <-printResult:
 		case <-time.After(exitFlushTimeout):
 			return nil // a write to a full pipe cannot be canceled; process exit ends it
 		}
@@ -152,7 +153,8 @@ func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream cli
 	if errors.Is(err, io.EOF) || errors.Is(err, syscall.EPIPE) || ctx.Err() != nil {
 		return nil
 	}
-	// After an output error, the position may be ahead of the frames that were written.
+	// Print the resume hint only if no write failed. After a failed write, resuming from the
+	// subscription's position could skip frames that were never printed.
 	if _, outputFailed := errors.AsType[*outputError](err); printer.subscribed && !outputFailed {
 		fmt.Fprintf(p.stderr, "resume with --from %s\n", printer.sub.Position())
 	}
@@ -208,17 +210,19 @@ func (p *eventPrinter) printNext(ctx context.Context) error {
 		}
 	case *clientlib.Subscribed:
 		p.subscribed = true
-		p.startReplay(e.ResumeAfter, e.Head)
+		p.startReplayProgress(e.ResumeAfter, e.Head)
 	case *clientlib.Gap:
 		if e.Reason != clientlib.EphemeralMaybeMissed {
-			p.startReplay(e.ResumeAfter, e.Head)
+			p.startReplayProgress(e.ResumeAfter, e.Head)
 		}
 	case *clientlib.CaughtUp:
 		p.bar.Stop()
 	case *clientlib.Interrupted:
 		cause, ok := errors.AsType[*clientlib.Error](e.Err)
-		if limited := ok && cause.Reason == clientlib.ReasonLimitReached; !p.subscribed && !limited {
-			return e.Err // probably a wrong address or token, so do not retry
+		if limitReached := ok && cause.Reason == clientlib.ReasonLimitReached; !p.subscribed && !limitReached {
+			// The first attempt to subscribe failed. The address or token is probably
+			// wrong, so do not retry.
+			return e.Err
 		}
 	}
 	if frame, ok := event.(*clientlib.Frame); ok {
@@ -232,7 +236,7 @@ func (p *eventPrinter) printNext(ctx context.Context) error {
 	return nil
 }
 
-func (p *eventPrinter) startReplay(after, head clientlib.Position) {
+func (p *eventPrinter) startReplayProgress(after, head clientlib.Position) {
 	p.replayStart = after.Sequence
 	if head.Sequence <= after.Sequence {
 		p.bar.Stop()
@@ -350,20 +354,20 @@ type notice struct {
 // newNotice returns the printable form of event, or nil for an unknown event type.
 // position is the subscription's position after the event.
 func newNotice(event clientlib.Event, position clientlib.Position) *notice {
-	at := position.String()
+	resumePoint := position.String()
 	switch e := event.(type) {
 	case *clientlib.Subscribed:
 		return subscribedNotice(e, position)
 	case *clientlib.CaughtUp:
-		return &notice{object: eventJSON{"caught_up", at}, text: "caught up at " + at}
+		return &notice{object: eventJSON{"caught_up", resumePoint}, text: "caught up at " + resumePoint}
 	case *clientlib.Gap:
 		missing := fmt.Sprintf("frames after %s are not available", e.Requested)
 		if e.Reason == clientlib.EphemeralMaybeMissed {
 			missing = "ephemeral frames may have been missed"
 		}
 		return &notice{
-			object:  gapJSON{eventJSON{"gap", at}, e.Reason.String(), e.Requested, e.Oldest, e.Head},
-			text:    fmt.Sprintf("gap: %s (%s); continuing after %s", missing, e.Reason, at),
+			object:  gapJSON{eventJSON{"gap", resumePoint}, e.Reason.String(), e.Requested, e.Oldest, e.Head},
+			text:    fmt.Sprintf("gap: %s (%s); continuing after %s", missing, e.Reason, resumePoint),
 			detail:  gapDetails[e.Reason],
 			warning: true,
 		}
@@ -372,11 +376,11 @@ func newNotice(event clientlib.Event, position clientlib.Position) *notice {
 		if e.Listening {
 			text = "server restored its LISTEN connection"
 		}
-		return &notice{object: statusJSON{eventJSON{"status", at}, e.Listening}, text: text, warning: !e.Listening}
+		return &notice{object: statusJSON{eventJSON{"status", resumePoint}, e.Listening}, text: text, warning: !e.Listening}
 	case *clientlib.Interrupted:
 		return &notice{
-			object:  interruptedJSON{eventJSON{"interrupted", at}, e.Err.Error(), e.RetryIn.Milliseconds()},
-			text:    fmt.Sprintf("interrupted at %s: %s; reconnecting in %s", at, oneLine(interruptionCause(e.Err)), e.RetryIn.Round(time.Millisecond)),
+			object:  interruptedJSON{eventJSON{"interrupted", resumePoint}, e.Err.Error(), e.RetryIn.Milliseconds()},
+			text:    fmt.Sprintf("interrupted at %s: %s; reconnecting in %s", resumePoint, oneLine(interruptionCause(e.Err)), e.RetryIn.Round(time.Millisecond)),
 			warning: true,
 		}
 	case *clientlib.Closed:
