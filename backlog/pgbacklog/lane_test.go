@@ -17,38 +17,44 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// A lane is a separate publish queue for a stream that another transaction has locked. All
+// other streams use the shared queue, which is committed in batches.
+//
 // In the tests with a fake database, "a1" is frame 1 of stream "a", and the suffix "k"
-// adds an idempotency key. commit("a") commits but reports stream "a" as locked.
-func TestLane_ReceivesBusyStream(t *testing.T) {
+// adds an idempotency key. db.next() returns the next transaction. Its method commit("a")
+// commits but reports stream "a" as locked. A transaction named blocker is held open so
+// that the frames published in the meantime form one batch.
+
+func TestLane_LockedStreamMovesToLaneAndBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a0")
-		blocker := f.next()
+		blocker := db.next()
 		p.publish(t.Context(), "a1", "b1", "a2")
 		blocker.commit()
-		batch := f.next().expect(t, "batch: a1 b1 a2")
+		batch := db.next().expect(t, "batch: a1 b1 a2")
 		p.publish(t.Context(), "b2", "a3")
 		batch.commit("a")
 		p.expect(nil, "b1")
 
 		txs := map[string]*fakeTransaction{}
 		for range 2 {
-			tx := f.next()
+			tx := db.next()
 			txs[tx.mode] = tx
 		}
 		lane := txs[modeLane].expect(t, "lane: a1 a2 a3")
 		txs[modeBatch].expect(t, "batch: b2").commit()
 		p.publish(t.Context(), "a4", "b3")
-		f.next().expect(t, "batch: b3").commit()
+		db.next().expect(t, "batch: b3").commit()
 		p.expectPending("a1", "a2", "a3", "a4")
 		lane.fail(errLockTimeout)
 		time.Sleep(maxBackoff)
-		lane = f.next().expect(t, "lane: a1 a2 a3 a4")
+		lane = db.next().expect(t, "lane: a1 a2 a3 a4")
 		p.publish(t.Context(), "a5")
 		lane.commit()
 		p.expect(nil, "a1", "a2", "a3", "a4")
-		f.next().expect(t, "batch: a5").commit() // back in the shared queue
+		db.next().expect(t, "batch: a5").commit() // back in the shared queue
 		p.expect(nil, "a5")
 		require.Empty(t, c.lanes)
 	})
@@ -58,7 +64,7 @@ func TestLane_ReceivesBusyStream(t *testing.T) {
 // Otherwise the callbacks of later frames could overtake them.
 func TestLane_CallbacksRunBeforeStreamMoves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		inLane := make(map[string]bool) // guarded by c.mu
 		submit := func(payload, key string) {
 			p := publication("a", payload)
@@ -70,67 +76,67 @@ func TestLane_CallbacksRunBeforeStreamMoves(t *testing.T) {
 			})
 		}
 		submit("1", "")
-		blocker := f.next()
+		blocker := db.next()
 		submit("2", "")
 		submit("3", "k") // retried in a lane after the unknown outcome
 		blocker.commit()
-		f.next().expect(t, "batch: 2 3").fail(errConnLost)
+		db.next().expect(t, "batch: 2 3").fail(errConnLost)
 		time.Sleep(maxBackoff)
-		f.next().expect(t, "lane: 3").commit()
+		db.next().expect(t, "lane: 3").commit()
 		submit("4", "")
-		f.next().expect(t, "batch: 4").commit()
+		db.next().expect(t, "batch: 4").commit()
 		require.False(t, inLane["2"])
 		require.True(t, inLane["3"])
 		require.False(t, inLane["4"])
 	})
 }
 
-func TestLane_ReturnsItemsToFront(t *testing.T) {
+func TestLane_ReturnsItemsToFrontOfSharedQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
-		f.next().commit("a")
-		lane := f.next().expect(t, "lane: a1")
+		db.next().commit("a")
+		lane := db.next().expect(t, "lane: a1")
 		p.publish(t.Context(), "b1")
-		batch := f.next().expect(t, "batch: b1")
+		batch := db.next().expect(t, "batch: b1")
 		p.publish(t.Context(), "a2", "b2", "a3")
 		lane.commit()
 		batch.commit()
-		f.next().expect(t, "batch: a2 a3 b2").commit()
+		db.next().expect(t, "batch: a2 a3 b2").commit()
 		p.expect(nil, "a1", "a2", "a3", "b1", "b2")
 	})
 }
 
 func TestLane_RoundRobin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{Lanes: 2})
+		c, db := startFakeCommitter(t, committerConfig{Lanes: 2})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
-		blocker := f.next()
+		blocker := db.next()
 		p.publish(t.Context(), "a1", "b1", "c1", "d1", "e1")
 		blocker.commit()
-		f.next().commit("a", "b", "c", "d", "e")
+		db.next().commit("a", "b", "c", "d", "e")
 		var turns []string
-		open := []*fakeTransaction{f.next(), f.next()}
+		openTxs := []*fakeTransaction{db.next(), db.next()}
 		stream := func(tx *fakeTransaction) string { return tx.items[0].publication.Stream.Scope }
-		if stream(open[0]) > stream(open[1]) { // the two workers start in either order
-			slices.Reverse(open)
+		if stream(openTxs[0]) > stream(openTxs[1]) { // the two workers start in either order
+			slices.Reverse(openTxs)
 		}
 		for range 10 {
-			f.requireIdle() // two at a time
-			tx := open[0]
+			db.requireIdle() // no third transaction starts while both lane workers are busy
+			tx := openTxs[0]
 			turns = append(turns, stream(tx))
 			time.Sleep(time.Second) // simulate the lock wait
 			tx.fail(errLockTimeout)
-			open = []*fakeTransaction{open[1], f.next()}
+			openTxs = []*fakeTransaction{openTxs[1], db.next()}
 		}
 		require.Equal(t, "[a b c d e a b c d e]", fmt.Sprint(turns))
-		for len(open) > 0 {
-			open[0].commit()
-			open = open[1:]
+		for len(openTxs) > 0 {
+			openTxs[0].commit()
+			openTxs = openTxs[1:]
 			if p.completed() < 5 {
-				open = append(open, f.next())
+				openTxs = append(openTxs, db.next())
 			}
 		}
 		p.expect(nil, "a1", "b1", "c1", "d1", "e1")
@@ -139,48 +145,49 @@ func TestLane_RoundRobin(t *testing.T) {
 
 func TestLane_QueueLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{MaxQueuedFrames: 40})
+		c, db := startFakeCommitter(t, committerConfig{MaxQueuedFrames: 40})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
-		blocker := f.next()
+		blocker := db.next()
 		p.publish(t.Context(), "a1", "b1", "c1")
 		blocker.commit()
-		f.next().commit("a", "b", "c")
-		lanes := []*fakeTransaction{f.next(), f.next(), f.next()}
+		db.next().commit("a", "b", "c")
+		lanes := []*fakeTransaction{db.next(), db.next(), db.next()}
 		p.publish(t.Context(), numberedNames("a", 2, 11)...)
 		p.expect(backlog.ErrPublishQueueFull, "a11") // one lane may use a quarter of MaxQueuedFrames
 		p.publish(t.Context(), numberedNames("b", 2, 10)...)
 		p.publish(t.Context(), "c2")
 		p.expect(backlog.ErrPublishQueueFull, "b10", "c2") // all lanes together may use half of MaxQueuedFrames
 		p.publish(t.Context(), "d1")
-		f.next().expect(t, "batch: d1").commit()
+		db.next().expect(t, "batch: d1").commit()
 		for _, tx := range lanes {
 			tx.commit()
 		}
 		for len(c.lanes) > 0 || c.items.Used.Count > 0 {
-			f.next().commit()
+			db.next().commit()
 		}
 		p.expect(nil, append(append(numberedNames("a", 1, 10), numberedNames("b", 1, 9)...), "c1", "d1")...)
 	})
 }
 
-// The lock wait must end early enough to report a definite failure.
+// The lock wait must end before the caller's deadline, so that the caller learns that the
+// frame was not stored instead of getting an unknown outcome.
 func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 		defer cancel()
 		p.publish(ctx, "a1")
-		f.next().commit("a")
-		lane := f.next().expect(t, "lane: a1")
-		want := 270 * time.Millisecond
+		db.next().commit("a")
+		lane := db.next().expect(t, "lane: a1")
+		want := 270 * time.Millisecond // the 300 ms timeout minus a 10% safety margin
 		require.Equal(t, want, lane.lockTimeout)
 		p.publish(t.Context(), "a2")
 		time.Sleep(lane.lockTimeout)
 		lane.fail(errLockTimeout)
 		p.expect(context.DeadlineExceeded, "a1")
-		lane = f.next().expect(t, "lane: a2")
+		lane = db.next().expect(t, "lane: a2")
 		require.Zero(t, lane.lockTimeout)
 		lane.commit()
 		p.expect(nil, "a2")
@@ -189,46 +196,47 @@ func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 
 func TestLane_CancelWhileQueued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a1")
-		f.next().commit("a")
-		lane := f.next()
+		db.next().commit("a")
+		lane := db.next()
 		ctx, cancel := context.WithCancel(t.Context())
 		p.publish(ctx, "a2")
 		p.publish(t.Context(), "a3")
 		cancel()
 		p.expect(context.Canceled, "a2")
 		lane.commit()
-		f.next().expect(t, "batch: a3").commit()
+		db.next().expect(t, "batch: a3").commit()
 		require.Zero(t, c.inLanes)
 	})
 }
 
-// After a lost connection, keyed frames are retried ahead of the stream's later frames.
+// After a lost connection, frames with an idempotency key are retried ahead of the
+// stream's later frames.
 func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
-		blocker := f.next()
+		blocker := db.next()
 		p.publish(t.Context(), "a1k", "a2", "a3k", "b1")
 		blocker.commit()
-		batch := f.next().expect(t, "batch: a1k a2 a3k b1")
+		batch := db.next().expect(t, "batch: a1k a2 a3k b1")
 		p.publish(t.Context(), "a4", "b2")
 		batch.fail(errConnLost)
 		p.expect(backlog.ErrOutcomeUnknown, "a2", "b1")
 		p.expectPending("a1k", "a3k")
 		time.Sleep(maxBackoff)
-		first, second := f.next(), f.next()
-		if first.mode == modeBatch {
-			first, second = second, first
+		laneTx, batchTx := db.next(), db.next()
+		if laneTx.mode == modeBatch {
+			laneTx, batchTx = batchTx, laneTx
 		}
-		second.expect(t, "batch: b2").commit()
-		first.expect(t, "lane: a1k a3k a4").fail(serverError("FATAL", "57P01"))
+		batchTx.expect(t, "batch: b2").commit()
+		laneTx.expect(t, "lane: a1k a3k a4").fail(serverError("FATAL", "57P01")) // admin_shutdown
 		p.expect(backlog.ErrOutcomeUnknown, "a4")
 		time.Sleep(maxBackoff)
-		f.next().expect(t, "lane: a1k a3k").commit()
+		db.next().expect(t, "lane: a1k a3k").commit()
 		p.expect(nil, "a1k", "a3k")
 	})
 }
@@ -236,14 +244,14 @@ func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 // During an outage, unsent items fail immediately and retries eventually time out.
 func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{RetryTimeout: 10 * time.Second})
+		c, db := startFakeCommitter(t, committerConfig{RetryTimeout: 10 * time.Second})
 		p := newCaller(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		p.publish(ctx, "a1k")
-		blocker := f.next()
+		blocker := db.next()
 		p.publish(t.Context(), "b1k", "a2")
-		f.dialError = errConnLost
+		db.dialError = errConnLost
 		blocker.fail(errConnLost)
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrUnavailable, "a2", "b1k")
@@ -251,10 +259,10 @@ func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 		time.Sleep(time.Second)
 		p.expect(backlog.ErrOutcomeUnknown, "a1k")
 
-		f.dialError = nil
+		db.dialError = nil
 		p.publish(t.Context(), "c1k")
-		tx := f.next()
-		f.dialError = errConnLost
+		tx := db.next()
+		db.dialError = errConnLost
 		tx.fail(errConnLost)
 		time.Sleep(9 * time.Second)
 		p.expectPending("c1k")
@@ -265,62 +273,63 @@ func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 
 func TestLane_IsolatesRejectedFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "a0")
-		blocker := f.next()
+		blocker := db.next()
 		p.publish(t.Context(), "a1", "a2", "a3", "a4")
 		blocker.commit()
-		f.next().commit("a")
-		f.next().expect(t, "lane: a1 a2 a3 a4").fail(errInvalidData)
-		f.next().expect(t, "lane: a1 a2").commit()
-		f.next().expect(t, "lane: a3 a4").fail(errInvalidData)
-		f.next().expect(t, "lane: a3").fail(errInvalidData)
+		db.next().commit("a")
+		db.next().expect(t, "lane: a1 a2 a3 a4").fail(errInvalidData)
+		db.next().expect(t, "lane: a1 a2").commit()
+		db.next().expect(t, "lane: a3 a4").fail(errInvalidData)
+		db.next().expect(t, "lane: a3").fail(errInvalidData)
 		p.publish(t.Context(), "a5")
-		f.next().expect(t, "lane: a4").commit()
-		f.next().expect(t, "lane: a5").commit()
+		db.next().expect(t, "lane: a4").commit()
+		db.next().expect(t, "lane: a5").commit()
 		p.expect(nil, "a1", "a2", "a4", "a5")
 		_, err := p.outcome("a3")
 		require.Error(t, err)
 	})
 }
 
-// If an operation opens a lane while a batch with the stream's frames is in flight, the
-// lane must wait for that batch and then run its requeued frames first.
-func TestLane_ParkedDuringBatch(t *testing.T) {
+// An operation such as a close can create a stream's lane while a batch that contains
+// frames of the stream is in flight. The lane must wait for that batch. If the batch
+// requeues the frames, the lane must publish them before it runs the operation.
+func TestLane_WaitsForInFlightBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f := startFakeCommitter(t, committerConfig{})
+		c, db := startFakeCommitter(t, committerConfig{})
 		p := newCaller(t, c)
 		p.publish(t.Context(), "x0")
-		blocker := f.next()
+		blocker := db.next()
 		p.publish(t.Context(), "a1", "a2", "b1")
 		blocker.commit()
-		batch := f.next().expect(t, "batch: a1 a2 b1")
+		batch := db.next().expect(t, "batch: a1 a2 b1")
 		p.publish(t.Context(), "a3")
 		opResult := startOperation(t, c, "a", "close")
 		synctest.Wait()
 		p.publish(t.Context(), "a4")
-		f.requireIdle()
+		db.requireIdle()
 		batch.commit("a")
-		f.next().expect(t, "lane: a1 a2 a3").commit()
-		f.next().expect(t, "lane: close").commit()
+		db.next().expect(t, "lane: a1 a2 a3").commit()
+		db.next().expect(t, "lane: close").commit()
 		require.NoError(t, <-opResult)
-		f.next().expect(t, "batch: a4").commit()
+		db.next().expect(t, "batch: a4").commit()
 		p.expect(nil, "a1", "a2", "a3", "a4", "b1")
 
 		// The same holds if the batch rolls back.
 		p.publish(t.Context(), "x1")
-		blocker = f.next()
+		blocker = db.next()
 		p.publish(t.Context(), "c1", "d1")
 		blocker.commit()
-		batch = f.next().expect(t, "batch: c1 d1")
+		batch = db.next().expect(t, "batch: c1 d1")
 		opResult = startOperation(t, c, "c", "close")
 		synctest.Wait()
 		batch.fail(errLockTimeout)
-		f.next().expect(t, "lane: c1").commit()
-		f.next().expect(t, "lane: close").commit()
+		db.next().expect(t, "lane: c1").commit()
+		db.next().expect(t, "lane: close").commit()
 		time.Sleep(maxBackoff)
-		f.next().expect(t, "batch: d1").commit()
+		db.next().expect(t, "batch: d1").commit()
 		require.NoError(t, <-opResult)
 		p.expect(nil, "c1", "d1")
 	})
@@ -340,44 +349,44 @@ func TestLane_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	const sqlPublish = `select fanfare.publish('c', 'locked', 'external')`
 	for _, test := range []struct {
-		name, before, hold, end string
-		want                    []string
+		name, setupSQL, lockSQL, endSQL string
+		want                            []string
 	}{
 		{"row locked", sqlPublish, `select from fanfare.streams where scope = 'locked' for update`, "commit", []string{"external"}},
-		{"published", sqlPublish, sqlPublish, "commit", []string{"external", "external"}},
-		{"published, rolled back", sqlPublish, sqlPublish, "rollback", []string{"external"}},
-		{"first frame", "", sqlPublish, "commit", []string{"external"}},
-		{"first frame, rolled back", "", sqlPublish, "rollback", nil},
+		{"publish to existing stream", sqlPublish, sqlPublish, "commit", []string{"external", "external"}},
+		{"publish to existing stream, rolled back", sqlPublish, sqlPublish, "rollback", []string{"external"}},
+		{"publish to new stream", "", sqlPublish, "commit", []string{"external"}},
+		{"publish to new stream, rolled back", "", sqlPublish, "rollback", nil},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			t.Parallel()
 			url := newSchema(t)
-			s, external := startStore(t, url), pgtest.Dial(t, url)
-			if test.before != "" {
-				pgtest.Exec(t, external, test.before)
+			s, appConn := startStore(t, url), pgtest.Dial(t, url)
+			if test.setupSQL != "" {
+				pgtest.Exec(t, appConn, test.setupSQL)
 			}
-			pgtest.Exec(t, external, "begin")
-			pgtest.Exec(t, external, test.hold)
+			pgtest.Exec(t, appConn, "begin")
+			pgtest.Exec(t, appConn, test.lockSQL)
 
 			want := test.want
-			var locked []*pendingPublish
+			var blockedPublishes []*pendingPublish
 			for i := range 5 {
 				payload := fmt.Sprint("locked ", i)
 				want = append(want, payload)
-				locked = append(locked, submit(t.Context(), s, publication("locked", payload)))
+				blockedPublishes = append(blockedPublishes, submit(t.Context(), s, publication("locked", payload)))
 				mustPublishRound(t, s, i)
 			}
-			for _, p := range locked {
+			for _, p := range blockedPublishes {
 				require.True(t, p.isPending())
 			}
-			pgtest.Exec(t, external, test.end)
-			for i, p := range locked {
+			pgtest.Exec(t, appConn, test.endSQL)
+			for i, p := range blockedPublishes {
 				o := p.requireSuccess(t)
 				require.Equal(t, uint64(len(test.want)+i+1), o.Position.Sequence, "i=%v", i)
 			}
-			require.Equal(t, want, storedPayloads(t, external, "locked"))
+			require.Equal(t, want, storedPayloads(t, appConn, "locked"))
 			for stream := range 50 {
-				require.Equal(t, 5, len(storedPayloads(t, external, fmt.Sprint("free ", stream))), "stream=%v", stream)
+				require.Equal(t, 5, len(storedPayloads(t, appConn, fmt.Sprint("free ", stream))), "stream=%v", stream)
 			}
 		})
 	}
@@ -395,28 +404,29 @@ func mustPublishRound(t *testing.T, s *Store, round int) {
 	require.NoError(t, err)
 }
 
-// A deadline in a lane must yield a definite failure, not an unknown outcome.
+// A publish whose deadline expires while it waits in a lane must fail with
+// DeadlineExceeded, not with an unknown outcome.
 func TestLane_Deadline(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
-	s, external := startStore(t, url), pgtest.Dial(t, url)
-	pgtest.Exec(t, external, "begin")
-	pgtest.Exec(t, external, `select fanfare.publish('c', 'locked', 'external')`)
-	var late []*pendingPublish
+	s, appConn := startStore(t, url), pgtest.Dial(t, url)
+	pgtest.Exec(t, appConn, "begin")
+	pgtest.Exec(t, appConn, `select fanfare.publish('c', 'locked', 'external')`)
+	var latePublishes []*pendingPublish
 	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
-		early := submit(ctx, s, publication("locked", "early"))
-		late = append(late, submit(t.Context(), s, publication("locked", "late")))
-		_, err := early.wait(t)
+		earlyPublish := submit(ctx, s, publication("locked", "early"))
+		latePublishes = append(latePublishes, submit(t.Context(), s, publication("locked", "late")))
+		_, err := earlyPublish.wait(t)
 		return err
 	})
 	assert.ErrorIs(t, err, context.DeadlineExceeded)
-	pgtest.Exec(t, external, "commit")
-	for _, p := range late {
+	pgtest.Exec(t, appConn, "commit")
+	for _, p := range latePublishes {
 		p.requireSuccess(t)
 	}
-	got, want := storedPayloads(t, external, "locked"), append([]string{"external"}, slices.Repeat([]string{"late"}, len(late))...)
+	got, want := storedPayloads(t, appConn, "locked"), append([]string{"external"}, slices.Repeat([]string{"late"}, len(latePublishes))...)
 	require.Equal(t, want, got)
 }
 
@@ -424,28 +434,28 @@ func TestLane_MoreLanesThanWorkers(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s := startStore(t, url)
-	locked, freed := pgtest.Dial(t, url), pgtest.Dial(t, url)
-	for conn, scope := range map[*pgx.Conn]string{locked: "locked", freed: "freed"} {
+	lockedConn, freedConn := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	for conn, scope := range map[*pgx.Conn]string{lockedConn: "locked", freedConn: "freed"} {
 		pgtest.Exec(t, conn, "begin")
 		for i := range 12 {
 			pgtest.Exec(t, conn, `select fanfare.publish('c', $1, 'external')`, fmt.Sprint(scope, i))
 		}
 	}
-	var waiting, free []*pendingPublish
+	var lockedPublishes, freedPublishes []*pendingPublish
 	for i := range 12 {
-		waiting = append(waiting, submit(t.Context(), s, publication(fmt.Sprint("locked", i), "x")))
-		free = append(free, submit(t.Context(), s, publication(fmt.Sprint("freed", i), "x")))
+		lockedPublishes = append(lockedPublishes, submit(t.Context(), s, publication(fmt.Sprint("locked", i), "x")))
+		freedPublishes = append(freedPublishes, submit(t.Context(), s, publication(fmt.Sprint("freed", i), "x")))
 	}
 	mustPublishRound(t, s, 0)
-	pgtest.Exec(t, freed, "rollback")
-	for _, p := range free {
+	pgtest.Exec(t, freedConn, "rollback")
+	for _, p := range freedPublishes {
 		p.requireSuccess(t)
 	}
-	for _, p := range waiting {
+	for _, p := range lockedPublishes {
 		require.True(t, p.isPending())
 	}
-	pgtest.Exec(t, locked, "rollback")
-	for _, p := range waiting {
+	pgtest.Exec(t, lockedConn, "rollback")
+	for _, p := range lockedPublishes {
 		p.requireSuccess(t)
 	}
 }
@@ -454,35 +464,35 @@ func TestLane_MoreLanesThanWorkers(t *testing.T) {
 // never the deadlock victim. The test is serial because it races with that timeout.
 func TestLane_ApplicationWinsDeadlocks(t *testing.T) {
 	url := newSchema(t) + "&deadlock_timeout=500ms"
-	s, external := startStore(t, url), pgtest.Dial(t, url)
+	s, appConn := startStore(t, url), pgtest.Dial(t, url)
 	require.EqualValues(t, 1, mustPublish(t, s, publication("a", "0")).Position.Sequence)
-	require.Equal(t, 400*time.Millisecond, time.Duration(s.committer.lockTimeout.Load()))
+	require.Equal(t, 400*time.Millisecond, time.Duration(s.committer.lockTimeout.Load())) // 80% of deadlock_timeout
 	mustPublish(t, s, publication("b", "0"))
 	for range 5 {
-		pgtest.Exec(t, external, "begin")
-		pgtest.Exec(t, external, `select fanfare.publish('c', 'b', 'external')`)
+		pgtest.Exec(t, appConn, "begin")
+		pgtest.Exec(t, appConn, `select fanfare.publish('c', 'b', 'external')`)
 		batch := make(chan error, 1)
 		go func() { // locks stream "a", then waits for "b"
 			_, err := s.PublishBatch(t.Context(), []backlog.Publication{publication("a", "1"), publication("b", "1")})
 			batch <- err
 		}()
-		other := pgtest.Dial(t, url)
+		monitorConn := pgtest.Dial(t, url)
 		testenv.Eventually(t, "the batch to block on the application's lock", func() bool {
-			return pgtest.Query[int](t, other, blockedSessionsSQL) > 0
+			return pgtest.Query[int](t, monitorConn, blockedSessionsSQL) > 0
 		})
-		pgtest.Exec(t, external, `select fanfare.publish('c', 'a', 'external')`)
-		pgtest.Exec(t, external, "commit")
+		pgtest.Exec(t, appConn, `select fanfare.publish('c', 'a', 'external')`)
+		pgtest.Exec(t, appConn, "commit")
 		require.NoError(t, <-batch)
 	}
-	require.Len(t, storedPayloads(t, external, "a"), 11)
-	require.Len(t, storedPayloads(t, external, "b"), 11)
+	require.Len(t, storedPayloads(t, appConn, "a"), 11)
+	require.Len(t, storedPayloads(t, appConn, "b"), 11)
 }
 
-// A lock wait must end with lock_timeout, which is retried, before the role's
-// statement_timeout fails the publish.
+// lock_timeout must expire before the role's statement_timeout, because the store retries
+// after a lock timeout, whereas a statement timeout fails the publish.
 func TestLockTimeout_StaysBelowStatementTimeout(t *testing.T) {
 	t.Parallel()
 	s := startStore(t, newSchema(t)+"&statement_timeout=1900")
 	mustPublish(t, s, publication("s", "1"))
-	require.EqualValues(t, 760, s.committer.lockTimeoutMillis(0))
+	require.EqualValues(t, 760, s.committer.lockTimeoutMillis(0)) // 80% of half the statement_timeout
 }

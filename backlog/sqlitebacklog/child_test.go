@@ -33,7 +33,7 @@ var childRoles = map[string]func(path string) error{
 	"count":   childCountsFrames,
 	"open":    childOpens,
 	"hold":    childKeepsStoreOpen,
-	"publish": childPublishes,
+	"publish": runPublishingChild,
 }
 
 func TestMain(m *testing.M) {

@@ -13,22 +13,23 @@ import (
 
 var _ backlog.TaskStore = (*Store)(nil)
 
-// Enqueue implements backlog.TaskStore. Tasks share a queue and transactions with
-// publications.
+// Enqueue implements backlog.TaskStore. The task goes through the same commit queue as
+// published frames, and may be committed in the same transaction.
 func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqueued, error) {
 	if err := task.Validate(s.maxFrameBytes); err != nil {
 		return backlog.Enqueued{}, err
 	}
-	// A canceled caller may reuse its buffers while the task is being written.
+	// Copy the payload. If ctx is canceled, Enqueue may return while the task is still
+	// being written, and the caller may then reuse its buffer.
 	task.Payload = append([]byte{}, task.Payload...)
 	headers := encodeHeaders(task.Headers)
 	var result backlog.Enqueued
-	it := &item{task: func(ctx context.Context, tx taskTx) (_, err error) {
+	request := &item{task: func(ctx context.Context, tx taskTx) (_, err error) {
 		result, err = tx.enqueue(ctx, &task, headers)
 		return nil, err
 	}}
-	it.Bytes = int64(task.Size())
-	if err := s.submitAndWait(ctx, it); err != nil {
+	request.Bytes = int64(task.Size())
+	if err := s.submitAndWait(ctx, request); err != nil {
 		return backlog.Enqueued{}, err
 	}
 	return result, nil
@@ -42,7 +43,7 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 	}
 	update.Error = update.StoredError()
 	var row taskRow
-	it := &item{
+	request := &item{
 		task: func(ctx context.Context, tx taskTx) (rejection, err error) {
 			return tx.updateClaim(ctx, &row, &update)
 		},
@@ -54,13 +55,13 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 			done(backlog.ClaimResult{State: row.State, Due: row.Due}, nil)
 		},
 	}
-	it.Bytes = int64(len(update.Error))
-	s.committer.claimUpdates.Submit(ctx, it)
+	request.Bytes = int64(len(update.Error))
+	s.committer.claimUpdates.Submit(ctx, request)
 }
 
 // withTaskTx runs fn in its own transaction, which commits even if fn rejects the request.
-// Unlike the commit queue, withTaskTx returns the result even if ctx ends during the
-// transaction, so the caller learns of every task that it has leased.
+// Unlike submitAndWait, it returns the result even if ctx ends during the transaction.
+// Otherwise, a task could be leased to a caller that never learns of the lease.
 func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
 	var rejection error
 	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
@@ -117,21 +118,22 @@ func (s *Store) ClaimTask(ctx context.Context, id int64, lease time.Duration) (b
 
 // RequeueTask implements backlog.TaskStore.
 func (s *Store) RequeueTask(ctx context.Context, id int64) (backlog.Task, error) {
-	changed, err := s.changeTask(ctx, id, taskTx.requeue)
-	return changed.Task, err
+	claim, err := s.changeTask(ctx, id, taskTx.requeue)
+	return claim.Task, err
 }
 
 // CancelTask implements backlog.TaskStore.
 func (s *Store) CancelTask(ctx context.Context, id int64) (backlog.Task, error) {
-	changed, err := s.changeTask(ctx, id, taskTx.cancel)
-	return changed.Task, err
+	claim, err := s.changeTask(ctx, id, taskTx.cancel)
+	return claim.Task, err
 }
 
 const (
 	taskGroupSQL = `select channel, group_name from tasks where id = ?1`
 
-	// The two task lists take the same parameters. listTasksSQL scans in ID order, whereas
-	// listGroupTasksSQL needs all three filters and uses the tasks_state index.
+	// listTasksSQL and listGroupTasksSQL take the same parameters. listTasksSQL scans in
+	// ID order and ignores empty filters. listGroupTasksSQL requires a channel, a group
+	// and a state, so it can use the tasks_state index.
 	listTasksSQL = selectTasksSQL + `where ?1 in ('', channel) and ?2 in ('', group_name) and ?3 in ('', state)
 		and tasks.id > ?4 order by tasks.id`
 	listGroupTasksSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and state = ?3 and tasks.id > ?4 order by tasks.id`
@@ -142,8 +144,9 @@ const (
 		where finished is null and (channel, group_name, due) > (?1, ?2, 9223372036854775807) order by 1, 2, 3 limit 1`
 	lastDeadTaskTimeSQL = `select finished from tasks indexed by tasks_finished where state = 'dead' and finished is not null order by 1 desc limit 1`
 
-	// listGroupsSQL counts each group's tasks by scanning the tasks_state index, up to and
-	// including channel ?3.
+	// listGroupsSQL counts each group's tasks by scanning the tasks_state index, and finds
+	// the waiting task that has been due the longest at time ?5. It returns at most ?4
+	// groups, starting after group (?1, ?2) and ending with the last group of channel ?3.
 	listGroupsSQL = `select g.*, coalesce(oldest.id, 0), coalesce(?5 - oldest.due, 0)
 		from (select channel, group_name, sum(state = 'waiting'), sum(state = 'running'), sum(state = 'completed'),
 				sum(state = 'dead'), sum(state = 'canceled')

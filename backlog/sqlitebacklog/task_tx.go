@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// taskColumns and the three content columns match taskRow.decode.
+	// taskRow.decode expects taskColumns followed by content_type, headers and payload,
+	// for a total of taskColumnCount columns.
 	taskColumns     = `tasks.id, channel, group_name, unique_key, state, attempt, max_attempts, created, due, finished, lease_token, last_error`
 	taskColumnCount = 15
 	selectTasksSQL  = `select ` + taskColumns + `, content_type, headers, payload from tasks cross join task_contents using (id) `
@@ -52,7 +53,7 @@ func (r *taskRow) decode(values []driver.Value) error {
 	return nil
 }
 
-// size returns the bytes that the task counts toward backlog.MaxClaimBytes.
+// size returns the size of the task in bytes, as counted against backlog.MaxClaimBytes.
 func (r *taskRow) size() int {
 	n := len(r.Payload) + len(r.LastError)
 	for name, value := range r.Headers {
@@ -61,7 +62,7 @@ func (r *taskRow) size() int {
 	return n
 }
 
-func (r *taskRow) notOpen() error { return &backlog.TaskNotOpenError{ID: r.ID, State: r.State} }
+func (r *taskRow) notOpenError() error { return &backlog.TaskNotOpenError{ID: r.ID, State: r.State} }
 
 func (r *taskRow) schedule(due time.Time) {
 	r.State, r.Due, r.Finished, r.LeaseToken = backlog.TaskWaiting, due, time.Time{}, ""
@@ -98,7 +99,8 @@ func (tx taskTx) enqueue(ctx context.Context, task *backlog.NewTask, headers str
 	return backlog.Enqueued{ID: id}, err
 }
 
-// findByKey returns the ID of the unfinished task that has a unique key, or 0.
+// findByKey returns the ID of the unfinished task with the given unique key, or 0 if
+// there is none.
 func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key string) (int64, error) {
 	if key == "" {
 		return 0, nil
@@ -110,8 +112,9 @@ func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key str
 	return integer(values[0]).Int64, nil
 }
 
-// claimDue examines at most MaxClaimTasks tasks, including those that become dead, so
-// that the transaction stays short.
+// claimDue leases up to limit tasks that are due. To keep the transaction short, it
+// examines at most MaxClaimTasks tasks. That count includes tasks that it marks as dead
+// because the lease of their last attempt has expired.
 func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit int, lease time.Duration) (claims []backlog.Claim, more bool, err error) {
 	bytes := 0
 	for n := 0; n < backlog.MaxClaimTasks && len(claims) < limit && bytes < backlog.MaxClaimBytes; n++ {
@@ -134,24 +137,24 @@ func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (
 	if row.State == backlog.TaskRunning && !row.Due.After(tx.now) {
 		tx.fail(row, "lease expired", 0)
 		if row.State == backlog.TaskDead {
-			return row.notOpen(), tx.save(ctx, row)
+			return row.notOpenError(), tx.save(ctx, row)
 		}
 	}
 	if row.State != backlog.TaskWaiting {
-		return row.notOpen(), nil
+		return row.notOpenError(), nil
 	}
 	row.Attempt++
 	row.State, row.Due, row.LeaseToken = backlog.TaskRunning, tx.now.Add(lease), cryptorand.Text()
 	return nil, tx.save(ctx, row)
 }
 
-// updateClaim applies an update and leaves the changed task in row.
+// updateClaim loads a task into row, applies u and saves the result.
 func (tx taskTx) updateClaim(ctx context.Context, row *taskRow, u *backlog.ClaimUpdate) (rejection, err error) {
 	if found, err := tx.load(ctx, row, taskWithoutContentSQL, u.ID); err != nil || !found || row.Group != u.Group {
 		return backlog.ErrTaskNotFound, err
 	}
 	if row.LeaseToken != u.LeaseToken {
-		return row.notOpen(), nil
+		return row.notOpenError(), nil
 	}
 	switch u.Action {
 	case backlog.ActionComplete:
@@ -172,7 +175,7 @@ func (tx taskTx) updateClaim(ctx context.Context, row *taskRow, u *backlog.Claim
 	return nil, tx.save(ctx, row)
 }
 
-// fail schedules a retry, or makes the task dead if it has no attempts left.
+// fail schedules a retry, or marks the task as dead if it has no attempts left.
 func (tx taskTx) fail(row *taskRow, reason string, delay time.Duration) {
 	row.LastError = reason
 	if row.Attempt < row.MaxAttempts {
@@ -182,7 +185,9 @@ func (tx taskTx) fail(row *taskRow, reason string, delay time.Duration) {
 	}
 }
 
-// retryDelay returns the backoff that backlog.ActionFail specifies.
+// retryDelay returns the backoff for backlog.ActionFail. It starts at 1 second and doubles
+// up to 1 hour, plus up to 25% jitter. The shift is capped to avoid overflow; 2^12 seconds
+// is already over an hour.
 func retryDelay(attempt int) time.Duration {
 	delay := min(time.Second<<min(attempt-1, 12), time.Hour)
 	return delay + rand.N(delay/4)
@@ -192,8 +197,8 @@ func (tx taskTx) requeue(ctx context.Context, row *taskRow) (rejection, err erro
 	if row.State != backlog.TaskDead && row.State != backlog.TaskCanceled {
 		return fmt.Errorf("%w: task %d is %s, not dead or canceled", backlog.ErrTaskNotRequeueable, row.ID, row.State), nil
 	}
-	if other, err := tx.findByKey(ctx, row.Group, row.UniqueKey); err != nil || other != 0 {
-		return fmt.Errorf("%w: unfinished task %d has the same unique key", backlog.ErrTaskNotRequeueable, other), err
+	if conflictingID, err := tx.findByKey(ctx, row.Group, row.UniqueKey); err != nil || conflictingID != 0 {
+		return fmt.Errorf("%w: unfinished task %d has the same unique key", backlog.ErrTaskNotRequeueable, conflictingID), err
 	}
 	row.Attempt = 0
 	row.schedule(tx.now)
@@ -203,7 +208,7 @@ func (tx taskTx) requeue(ctx context.Context, row *taskRow) (rejection, err erro
 func (tx taskTx) cancel(ctx context.Context, row *taskRow) (rejection, err error) {
 	switch row.State {
 	case backlog.TaskCompleted:
-		return row.notOpen(), nil
+		return row.notOpenError(), nil
 	case backlog.TaskCanceled:
 		return nil, nil
 	}
@@ -220,7 +225,8 @@ func (tx taskTx) load(ctx context.Context, row *taskRow, query string, args ...d
 }
 
 func (tx taskTx) save(ctx context.Context, row *taskRow) error {
-	row.Due = row.Due.Truncate(time.Microsecond) // Callers see the stored value.
+	// The table stores microseconds. Truncate Due so that callers see the stored value.
+	row.Due = row.Due.Truncate(time.Microsecond)
 	var finished driver.Value
 	if !row.Finished.IsZero() {
 		finished = row.Finished.UnixMicro()

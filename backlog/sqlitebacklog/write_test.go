@@ -31,8 +31,9 @@ func publishUntilError(s *Store, channel string) (stored int, err error) {
 	return stored, errors.New("the disk never filled up")
 }
 
-// checkRecovered verifies that publishing resumes right after the frames stored before
-// an outage.
+// checkRecovered verifies that publishing works again after an outage, and that the new
+// frame directly follows the frames stored before the outage. stored is the number of
+// those frames.
 func checkRecovered(s *Store, channel string, stored int) error {
 	o, err := publishText(s, backlog.StreamName{Channel: channel}, "last")
 	if err != nil {
@@ -65,17 +66,17 @@ func TestStore_DiskFull(t *testing.T) {
 	t.Parallel()
 	var log testenv.Logs
 	s := openRunning(t, Config{Path: tempPath(t), Logger: log.Logger()})
-	known := frame("known", "x")
-	known.IdempotencyKey = "key"
-	first, err := backlog.Publish(t.Context(), s, known)
+	keyedFrame := frame("known", "x")
+	keyedFrame.IdempotencyKey = "key"
+	first, err := backlog.Publish(t.Context(), s, keyedFrame)
 	require.NoError(t, err)
 	publishEphemeral(t, s, "known", "x")
-	limit := func(pages int64) {
+	setMaxPages := func(pages int64) {
 		t.Helper()
 		_, err := s.writer.ExecContext(t.Context(), fmt.Sprint("pragma max_page_count = ", pages))
 		require.NoError(t, err)
 	}
-	limit(query[int64](t, s, "pragma page_count") + 50)
+	setMaxPages(query[int64](t, s, "pragma page_count") + 50)
 	stored, err := publishUntilError(s.Store, "a")
 	require.ErrorIs(t, err, backlog.ErrDiskFull)
 	var wg sync.WaitGroup
@@ -91,16 +92,16 @@ func TestStore_DiskFull(t *testing.T) {
 	assert.NoError(t, checkFrameCount(s.Store, "a", stored))
 	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Empty(t, log.Lines("publishing recovered"))
-	retried, err := backlog.Publish(t.Context(), s, known)
+	retryOutcome, err := backlog.Publish(t.Context(), s, keyedFrame)
 	require.NoError(t, err)
-	require.Equal(t, backlog.Outcome{Position: first.Position, Duplicate: true}, retried)
+	require.Equal(t, backlog.Outcome{Position: first.Position, Duplicate: true}, retryOutcome)
 	// An ephemeral frame writes nothing, so its success must not be logged as recovery.
 	publishEphemeral(t, s, "known", "x")
 	_, err = publishText(s.Store, backlog.StreamName{Channel: "b"}, strings.Repeat("x", 10_000))
 	require.ErrorIs(t, err, backlog.ErrDiskFull)
 	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Empty(t, log.Lines("publishing recovered"))
-	limit(1 << 30)
+	setMaxPages(1 << 30)
 	assert.NoError(t, checkRecovered(s.Store, "a", stored))
 	require.Len(t, log.Lines("publish transaction failed"), 1)
 	require.Len(t, log.Lines("publishing recovered"), 1)
@@ -111,9 +112,9 @@ const (
 	crashPublishers = 16
 )
 
-// childPublishes publishes to several streams until it is killed, and prints a
+// runPublishingChild publishes to several streams until it is killed, and prints a
 // line for each frame once it is acknowledged.
-func childPublishes(path string) error {
+func runPublishingChild(path string) error {
 	s, _, err := openInChild(Config{Path: path})
 	if err != nil {
 		return err
@@ -123,7 +124,7 @@ func childPublishes(path string) error {
 	for publisher := range crashPublishers {
 		publishers.Go(func() {
 			for i := publisher; ; i++ {
-				channel := fmt.Sprint("killed ", i%crashStreams)
+				channel := fmt.Sprint("stream ", i%crashStreams)
 				payload := fmt.Sprintf("%d of publisher %d of process %d", i, publisher, os.Getpid())
 				o, err := publishText(s, backlog.StreamName{Channel: channel}, payload)
 				if err != nil {
@@ -144,11 +145,11 @@ func childPublishes(path string) error {
 // sequences are contiguous.
 func TestCrash_KeepsAcknowledgedFrames(t *testing.T) {
 	path := tempPath(t)
-	unbounded := int64(backlog.MaxPositionValue)
+	unlimitedBacklog := int64(backlog.MaxPositionValue)
 	acknowledged := ackedFrames{}
 	for round := range testenv.Scale(3, 6) {
 		publishAndKill(t, "publish", path, acknowledged)
-		s := openRunning(t, Config{Path: path, Backlog: &unbounded})
+		s := openRunning(t, Config{Path: path, Backlog: &unlimitedBacklog})
 		checkAcknowledged(t, s, round, acknowledged)
 		s.stop()
 	}
@@ -157,21 +158,23 @@ func TestCrash_KeepsAcknowledgedFrames(t *testing.T) {
 // ackedFrames holds payloads by channel and position.
 type ackedFrames map[string]map[backlog.Position]string
 
-// publishAndKill runs a publishing child and kills it at a random time after its first ack.
+// publishAndKill starts a child process that publishes frames, and kills it at a random
+// time after the first acknowledgment. It adds the frames that the child reported to
+// acknowledged.
 func publishAndKill(t *testing.T, role, path string, acknowledged ackedFrames) {
 	t.Helper()
 	c := childCommand(t, role, path)
 	lines := startChild(t, c)
 	require.True(t, lines.Scan(), "the child acknowledged nothing")
-	killer := time.AfterFunc(rand.N(300*time.Millisecond), func() { _ = c.Process.Kill() })
+	killTimer := time.AfterFunc(rand.N(300*time.Millisecond), func() { _ = c.Process.Kill() })
 	for more := true; more; more = lines.Scan() {
 		recordAck(t, acknowledged, lines.Text())
 	}
-	killer.Stop()
+	killTimer.Stop()
 	_ = c.Wait()
 }
 
-// recordAck parses a line printed by childPublishes.
+// recordAck parses a line printed by runPublishingChild.
 func recordAck(t *testing.T, acknowledged ackedFrames, line string) {
 	t.Helper()
 	fields := strings.Split(line, "\t")
@@ -189,55 +192,55 @@ func recordAck(t *testing.T, acknowledged ackedFrames, line string) {
 // checkAcknowledged compares the stored frames with the acknowledged ones.
 func checkAcknowledged(t *testing.T, s *runningStore, round int, acknowledged ackedFrames) {
 	t.Helper()
-	total, stored := 0, 0
+	ackedCount, stored := 0, 0
 	for channel, frames := range acknowledged {
 		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{
 			Stream: backlog.StreamName{Channel: channel}, MaxFrames: 1 << 30, MaxBytes: 1 << 30,
 		}})
 		require.NoError(t, err)
-		l := &result.Streams[0]
+		stream := &result.Streams[0]
 		found := map[backlog.Position]string{}
-		for i, f := range l.Frames {
+		for i, f := range stream.Frames {
 			require.Equal(t, uint64(i+1), f.Position.Sequence)
 			found[f.Position] = string(f.Payload)
 		}
-		require.Equal(t, l.State.Head.Sequence, uint64(len(l.Frames)))
+		require.Equal(t, stream.State.Head.Sequence, uint64(len(stream.Frames)))
 		for position, payload := range frames {
 			require.Equal(t, payload, found[position])
 		}
-		total, stored = total+len(frames), stored+len(found)
+		ackedCount, stored = ackedCount+len(frames), stored+len(found)
 	}
 	// Each crash may also leave one unacknowledged frame per publisher.
-	if stored < total || stored > total+(round+1)*crashPublishers {
-		t.Errorf("round %d: %d frames were acknowledged and %d are stored", round, total, stored)
+	if stored < ackedCount || stored > ackedCount+(round+1)*crashPublishers {
+		t.Errorf("round %d: %d frames were acknowledged and %d are stored", round, ackedCount, stored)
 	}
-	t.Logf("round %d: %d frames", round, total)
+	t.Logf("round %d: %d frames", round, ackedCount)
 }
 
-var _ = registerChildRole("publish ephemeral", childPublishesEphemeral)
+var _ = registerChildRole("publish ephemeral", runEphemeralPublishingChild)
 
-// childPublishesEphemeral is like childPublishes, but also publishes ephemeral frames,
-// including to a stream that has no durable ones.
-func childPublishesEphemeral(path string) error {
+// runEphemeralPublishingChild is like runPublishingChild, but also publishes ephemeral
+// frames. One stream receives only ephemeral frames.
+func runEphemeralPublishingChild(path string) error {
 	s, _, err := openInChild(Config{Path: path})
 	if err != nil {
 		return err
 	}
 	var mu sync.Mutex // serializes output
-	failed := make(chan error)
+	errs := make(chan error)
 	for publisher := range crashPublishers {
 		go func() {
 			for i := publisher; ; i++ {
-				channel := fmt.Sprint("killed ", i%crashStreams)
+				channel := fmt.Sprint("stream ", i%crashStreams)
 				payload := fmt.Sprintf("%d of publisher %d of process %d", i, publisher, os.Getpid())
-				for _, p := range []backlog.Publication{ephemeralFrame("ephemeral-only", payload), ephemeralFrame(channel, "lost")} {
+				for _, p := range []backlog.Publication{ephemeralFrame("ephemeral-only", payload), ephemeralFrame(channel, "not stored")} {
 					if _, err := backlog.Publish(context.Background(), s, p); err != nil {
-						failed <- err
+						errs <- err
 					}
 				}
-				outcomes, err := s.PublishBatch(context.Background(), []backlog.Publication{ephemeralFrame(channel, "lost"), frame(channel, payload), ephemeralFrame(channel, "lost")})
+				outcomes, err := s.PublishBatch(context.Background(), []backlog.Publication{ephemeralFrame(channel, "not stored"), frame(channel, payload), ephemeralFrame(channel, "not stored")})
 				if err != nil {
-					failed <- err
+					errs <- err
 				}
 				mu.Lock()
 				fmt.Printf("%s\t%s\t%s\n", channel, outcomes[1].Position, payload)
@@ -245,23 +248,23 @@ func childPublishesEphemeral(path string) error {
 			}
 		}()
 	}
-	return <-failed
+	return <-errs
 }
 
 // After a crash, durable frames are contiguous and an ephemeral-only stream keeps its
 // epoch.
 func TestCrash_WithEphemeralFrames(t *testing.T) {
 	path := tempPath(t)
-	unbounded := int64(backlog.MaxPositionValue)
+	unlimitedBacklog := int64(backlog.MaxPositionValue)
 	acknowledged := ackedFrames{}
 	var previous backlog.StreamState
 	for round := range testenv.Scale(2, 4) {
 		publishAndKill(t, "publish ephemeral", path, acknowledged)
-		s := openRunning(t, Config{Path: path, Backlog: &unbounded})
+		s := openRunning(t, Config{Path: path, Backlog: &unlimitedBacklog})
 		checkAcknowledged(t, s, round, acknowledged)
 		for channel := range acknowledged {
-			l := s.loadOne(t, allFrames(backlog.StreamName{Channel: channel}))
-			if !l.State.Ephemeral || slices.ContainsFunc(l.Frames, func(f backlog.Frame) bool { return string(f.Payload) == "lost" }) {
+			stream := s.loadOne(t, allFrames(backlog.StreamName{Channel: channel}))
+			if !stream.State.Ephemeral || slices.ContainsFunc(stream.Frames, func(f backlog.Frame) bool { return string(f.Payload) == "not stored" }) {
 				t.Errorf("round %d: %s lost its Ephemeral flag or stored an ephemeral frame", round, channel)
 			}
 		}

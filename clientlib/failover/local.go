@@ -41,8 +41,9 @@ type localServer struct {
 }
 
 // startLocal starts a local server and waits until LISTEN is active. When the host's
-// shared server (the hub) fails, all worker processes do this at once, so each is
-// admitted only if PostgreSQL has connections to spare.
+// shared server (the hub) fails, all worker processes start local servers at once.
+// pgbacklog.Admit therefore lets a server start only if PostgreSQL has connections to
+// spare.
 func startLocal(ctx context.Context, cfg *Config) (*localServer, error) {
 	if cfg.Mode == LocalOnly {
 		return openLocal(ctx, cfg)
@@ -68,8 +69,8 @@ func openLocal(ctx context.Context, cfg *Config) (*localServer, error) {
 		Hub:    hub.Config{MaxTailBytes: localTailBytes, PageReaders: 2},
 		Service: service.Config{
 			Instance:   cfg.Instance,
-			DrainDelay: -1,
-			// All calls in the process share one connection.
+			DrainDelay: -1, // no delay
+			// All calls in the process share one connection, so do not limit its streams.
 			MaxConcurrentStreams: math.MaxUint32,
 		},
 	})}
@@ -91,9 +92,9 @@ func (local *localServer) stop() error {
 	if local.conn != nil {
 		_ = local.conn.Close()
 	}
-	canceled, cancel := context.WithCancel(context.Background())
+	canceledCtx, cancel := context.WithCancel(context.Background())
 	cancel()
-	err := local.replica.Drain(canceled)
+	err := local.replica.Drain(canceledCtx)
 	local.replica.Stop()
 	return err
 }
@@ -119,8 +120,8 @@ func (s *startup) wait(ctx context.Context) error {
 // localRestartDelay is the time between attempts to replace a failed local server.
 const localRestartDelay = time.Second
 
-// startBackoff limits the rate of startup attempts, which every worker on every host
-// makes while the database is unavailable.
+// startBackoff limits the rate of startup attempts. Without it, every worker process on
+// every host would retry continuously while the database is unavailable.
 type startBackoff struct {
 	retries *backoff.ExponentialBackOff
 	// Calls before retryAt fail with err.
@@ -137,8 +138,8 @@ func newStartBackoff() startBackoff {
 	}}
 }
 
-// failOver starts a failover if r is the current hub route. It returns the startup in
-// progress, or nil.
+// failOver starts a failover if r is the current route and leads to the hub. It returns the
+// startup in progress, or nil.
 func (c *Conn) failOver(r *route, reason Reason, cause error) *startup {
 	if !c.canFailOver(r) {
 		return nil
@@ -162,21 +163,21 @@ func (c *Conn) beginStartupLocked(oldRoute *route, reason Reason, cause error) *
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	s := &startup{cancel: cancel, done: make(chan struct{})}
 	c.startup = s
-	wait := time.Until(c.backoff.retryAt)
+	remainingBackoff := time.Until(c.backoff.retryAt)
 	c.running.Go(func() {
 		defer cancel()
-		local, err := c.tryStart(ctx, wait)
+		local, err := c.tryStart(ctx, remainingBackoff)
 		c.finishStartup(s, local, err, oldRoute, reason, cause)
 	})
 	return s
 }
 
-func (c *Conn) tryStart(ctx context.Context, wait time.Duration) (*localServer, error) {
-	if wait > 0 {
+func (c *Conn) tryStart(ctx context.Context, remainingBackoff time.Duration) (*localServer, error) {
+	if remainingBackoff > 0 {
 		return nil, errBackingOff
 	}
 	local, err := startLocal(ctx, &c.cfg)
-	if err != nil && !errors.Is(ctx.Err(), context.Canceled) { // Close cancels ctx
+	if err != nil && !errors.Is(ctx.Err(), context.Canceled) { // do not log if Conn.Close canceled the startup
 		c.cfg.Logger.Warn("local server failed to start; will retry", "error", err)
 	}
 	return local, err
@@ -208,6 +209,8 @@ func (c *Conn) finishStartup(s *startup, local *localServer, err error, oldRoute
 	if oldRoute.hub != nil {
 		c.reportFailover(reason, cause)
 	}
+	// If the hub has stopped responding, cancel its unary calls too instead of letting
+	// them finish.
 	oldRoute.retire(errSwitched, reason == NotAcknowledged)
 }
 
@@ -238,7 +241,7 @@ func unavailableError(err, cause error, retryIn time.Duration) error {
 	if cause != nil {
 		message = fmt.Sprintf("hub unavailable: %v; %s", cause, message)
 	}
-	// The reason tells clients that nothing was stored, so a retry is safe.
+	// STORE_UNAVAILABLE tells clients that nothing was stored, so a retry is safe.
 	st, detailErr := status.New(codes.Unavailable, message).WithDetails(
 		&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: reasonName(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE)},
 		&errdetails.RetryInfo{RetryDelay: durationpb.New(retryIn)})
@@ -248,7 +251,8 @@ func unavailableError(err, cause error, retryIn time.Duration) error {
 	return st.Err()
 }
 
-// localRoute returns a route to a local server and restarts the server if it fails.
+// localRoute returns a route to a local server. It also starts a goroutine that replaces
+// the server if the server fails.
 func (c *Conn) localRoute(local *localServer) *route {
 	stopping := make(chan struct{})
 	r := newRoute(local.conn, nil, func() {

@@ -1,4 +1,5 @@
-# Prometheus alert rules for Fanfare. Use one job for each deployment, with "fanfare" in its name.
+# Prometheus alert rules for Fanfare. The rules assume that each deployment has its own
+# scrape job, and that the job name contains "fanfare".
 groups:
   - name: fanfare
     rules:

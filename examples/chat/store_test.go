@@ -76,9 +76,10 @@ func testContext(t *testing.T) context.Context {
 	return ctx
 }
 
-// Under concurrent writes, each message must appear exactly once, either in the history
-// or in the subscription that follows it. This fails if IDs are assigned before the stream
-// is locked, or if the position is read separately from the messages.
+// Under concurrent writes, each message must appear exactly once, either in the history or
+// in a subscription that starts after the history. The test fails if postMessage assigns
+// message IDs before it locks the stream, or if loadHistory reads the position and the
+// messages in separate queries.
 func TestLoadHistory_ContinuesIntoStream(t *testing.T) {
 	pool, replica := newChat(t)
 	client, ctx := newClient(t, replica), testContext(t)
@@ -91,11 +92,13 @@ func TestLoadHistory_ContinuesIntoStream(t *testing.T) {
 		}
 		return err
 	}
-	require.NoError(t, startReader()) // empty room
+	require.NoError(t, startReader()) // the first reader starts while the room is empty
 	for w := range writers {
 		writerGroup.Go(func() error {
 			for n := range perWriter {
 				_, err := postMessage(ctx, pool, "lobby", newMessage("Ann", fmt.Sprintf("%d/%d", w, n)))
+				// Start another reader after every fifth message, at a different offset in
+				// each writer.
 				if err == nil && n%5 == w {
 					err = startReader()
 				}
@@ -140,7 +143,7 @@ func checkContiguous(ctx context.Context, client *clientlib.Client, history []st
 			break
 		}
 	}
-	// A truncated history does not start at 1.
+	// loadHistory returns only the newest messages, so the first sequence may be above 1.
 	for i, sequence := range seen {
 		if sequence != seen[0]+uint64(i) {
 			return fmt.Errorf("sequences not contiguous (%d from history): %v", len(history), seen)
@@ -176,9 +179,9 @@ func TestPostMessage_IsIdempotent(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, history, 2)
 	require.NoError(t, checkContiguous(ctx, client, nil, 2))
-	other := newMessage("Ann", "something else")
-	other.Key = m.Key
-	_, err = postMessage(ctx, pool, "lobby", other)
+	conflictingMessage := newMessage("Ann", "something else")
+	conflictingMessage.Key = m.Key
+	_, err = postMessage(ctx, pool, "lobby", conflictingMessage)
 	require.ErrorIs(t, err, errKeyReused)
 }
 
@@ -213,10 +216,10 @@ func TestListRooms_ReturnsLatestPositions(t *testing.T) {
 		last, err = postMessage(ctx, pool, "garden", newMessage("Ann", "hello"))
 		require.NoError(t, err)
 	}
-	all, err := listRooms(ctx, pool)
+	rooms, err := listRooms(ctx, pool)
 	require.NoError(t, err)
 	want := []room{{"engine-room", "Engine room", "", 0}, {"garden", "Garden", last.position(), 3}, {"kitchen", "Kitchen", "", 0}, {"lobby", "Lobby", "", 0}}
-	require.Equal(t, want, all)
+	require.Equal(t, want, rooms)
 }
 
 func TestCreateSchema_RequiresFanfareSchema(t *testing.T) {

@@ -1,4 +1,4 @@
-"""A simulated language model. Replace generate with a streaming call to a real one."""
+"""A simulated language model. Replace generate() with a streaming call to a real model."""
 
 import random
 import time
@@ -17,13 +17,13 @@ PHRASES = (
 
 
 def generate(prompt: str, max_tokens: int) -> Iterator[str]:
-    """Yield max_tokens words of a random story. The prompt is only the random seed."""
+    """Yield max_tokens words of a random story. The prompt is used only as the random seed."""
     rng = random.Random(prompt)
     tokens: list[str] = []
     while len(tokens) < max_tokens:
         paragraph = " ".join(rng.choice(group) for group in PHRASES * rng.randint(3, 5))
-        *words, last = paragraph.split()
-        tokens += [word + " " for word in words] + [last + "\n\n"]
+        *words, last_word = paragraph.split()
+        tokens += [word + " " for word in words] + [last_word + "\n\n"]
     for token in tokens[:max_tokens]:
         time.sleep(TOKEN_INTERVAL)
         yield token

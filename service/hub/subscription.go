@@ -15,11 +15,15 @@ var ErrSubscriptionClosed = errors.New("subscription closed")
 // subscription reads it. The client can resume from [Subscription.Position].
 var ErrSlowSubscriber = errors.New("slow subscriber: unread ephemeral frames were evicted")
 
-// Subscription is a cursor into one stream. Only one goroutine at a time may call
-// TryNext, TryNotice or Next. The other methods are safe for concurrent use.
+// Subscription is a cursor into one stream. It reads recent frames from the stream's tail,
+// which is an in-memory window of the newest frames. It reads older frames from pages,
+// which are ranges of frames loaded from the store.
+//
+// Only one goroutine at a time may call TryNext, TryNotice or Next. The other methods are
+// safe for concurrent use.
 type Subscription struct {
-	// Fields used by every read come first. Each extra cache line costs one miss per
-	// subscriber per frame.
+	// Fields used by every read come first, so that they occupy as few CPU cache lines as
+	// possible. Each extra line costs one cache miss per subscriber per frame.
 
 	hub    *Hub
 	stream *stream
@@ -28,17 +32,17 @@ type Subscription struct {
 
 	// tail is nil until the start position is resolved and after the subscription ends.
 	tail *tail
-	// subscribed is set from when the start position is resolved until the first
-	// delivery.
+	// subscribed is the undelivered Subscribed notice. It is set when the start position
+	// is resolved, and cleared by the first delivery.
 	subscribed *Subscribed
 	// cursor is the last position delivered.
 	cursor backlog.Position
-	// ephemeralID is the ID of the tail's last ephemeral item delivered or skipped. An
-	// item is an ephemeral frame or marks an outage, in which such frames may have been
-	// lost.
+	// ephemeralID is the ID of the last item in tail.ephemerals that was delivered or
+	// skipped. An item is either an ephemeral frame or a marker for an outage during which
+	// ephemeral frames may have been lost.
 	ephemeralID uint64
-	// replayEnd is the head sequence at the start or at the last Gap that moved the cursor.
-	// CaughtUp is delivered when the cursor reaches it.
+	// replayEnd is the sequence at which CaughtUp is delivered. It is set to the stream's
+	// head when the subscription starts, and again whenever a Gap moves the cursor.
 	replayEnd uint64
 	caughtUp  bool
 	// repositioning is true after a page read failed, while the hub reloads the stream
@@ -47,7 +51,8 @@ type Subscription struct {
 	closed        bool
 	// finishedPage is true once the subscription has read a page to its end.
 	finishedPage bool
-	// statusVersion is the last Hub.statusVersion that the subscriber knows.
+	// statusVersion is the value of Hub.statusVersion as of the subscription's start or
+	// its last Status notice. If the two values differ, a Status notice is due.
 	statusVersion uint32
 
 	// pendingGap, if set, is delivered before any more durable frames.
@@ -62,14 +67,16 @@ type Subscription struct {
 	waitIndex int32
 	// setIndex is the 1-based index in stream.subscribers, or 0 if absent.
 	setIndex int32
-	// cancel stops the wait for a listen session. It is nil if there was no wait.
+	// cancel stops a new subscription's wait for the hub to start listening for
+	// announcements. It is nil if the subscription did not have to wait.
 	cancel context.CancelFunc
 
 	// wakeup is created by the first call to Next.
 	wakeup chan struct{}
-	// startSequence is the head when the subscription started, or 0 if it started in an
-	// earlier tail. An ephemeral frame with a lower predecessorSeq was published before the
-	// subscription started.
+	// startSequence is the head sequence when the subscription started, or 0 if the
+	// subscription has since moved to another tail. An ephemeral frame whose
+	// predecessorSeq (the sequence of the preceding durable frame) is lower than
+	// startSequence was published before the subscription started.
 	startSequence uint64
 	// extraMembers is the number of subscriptions merged into this one by Join.
 	extraMembers int
@@ -89,9 +96,10 @@ func (s *Subscription) Position() backlog.Position {
 // SetWake sets the hook that signals when to call TryNext again. Call it before the
 // first TryNext, and do not combine it with Next, which installs its own hook.
 //
-// The hook is called once after each TryNext that returns false or AtEnd, when more may
-// be available. Calls may be spurious and may race with Close. The hook runs on an
-// arbitrary goroutine with no hub lock held, and must not block.
+// A TryNext call that returns false, or a delivery with AtEnd set, arms the hook. The hook
+// is then called once, when another delivery may be available. Calls may be spurious and
+// may race with Close. The hook runs on an arbitrary goroutine with no hub lock held, and
+// must not block.
 func (s *Subscription) SetWake(hook func()) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
@@ -108,9 +116,9 @@ func (s *Subscription) TryNext(maxBytes int) (Delivery, bool, error) {
 	return s.tryRead(max(1, maxBytes))
 }
 
-// TryNotice is like TryNext but stops before the next frame, for clients that are out of
-// flow-control credit. Once it has stopped there, the wake hook fires only for a
-// [Status] or [ErrSlowSubscriber]. Call TryNext to resume.
+// TryNotice is like TryNext but delivers only notices, for clients that are out of
+// flow-control credit. If a frame is next, the subscription pauses, and the wake hook
+// fires only for a [Status] or [ErrSlowSubscriber]. Call TryNext to resume.
 func (s *Subscription) TryNotice() (Delivery, bool, error) { return s.tryRead(0) }
 
 // tryRead implements TryNext and, if maxBytes is 0, TryNotice.
@@ -171,7 +179,7 @@ func (s *Subscription) Close() {
 	}
 }
 
-// close returns the number of stream references to release.
+// close ends the subscription and returns the number of stream references to release.
 func (s *Subscription) close() (references int) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
@@ -234,8 +242,9 @@ const (
 	stepEnded
 )
 
-// stepLocked finds the next delivery. The cases are in priority order. It is a single
-// function because copying a Delivery through more calls costs as much as computing it.
+// stepLocked finds the next delivery. The cases are in priority order. The function is not
+// split up, because each extra call would copy the returned Delivery, and the copying
+// costs as much as the rest of the work.
 func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 	t := s.tail
 	switch {
@@ -276,8 +285,8 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 	}
 }
 
-// batchLimit returns the highest sequence that the next batch may include without
-// passing CaughtUp or an ephemeral item.
+// batchLimit returns the highest sequence that the next batch may include. A batch must
+// end where a CaughtUp notice or an ephemeral item is due.
 func (s *Subscription) batchLimit() uint64 {
 	limit := uint64(backlog.MaxPositionValue)
 	if !s.caughtUp {
@@ -323,8 +332,9 @@ func (s *Subscription) deliverFromPageLocked(maxBytes int) (Delivery, stepResult
 	return s.deliverFramesLocked(frames, last), stepDelivered
 }
 
-// nextPageLocked moves to the next page, or to the window. It acquires before it
-// releases, because the old page holds the reference to a prefetched one.
+// nextPageLocked moves to the next page, or to the tail's in-memory window. It acquires
+// the next page before it releases the current page, because the current page may hold the
+// only reference to the prefetched next page.
 func (s *Subscription) nextPageLocked() {
 	p := s.page
 	s.page = nil
@@ -372,6 +382,8 @@ func (s *Subscription) repositionLocked() {
 
 func (s *Subscription) deliverStatusLocked() Delivery {
 	s.statusVersion = s.hub.statusVersion.Load()
+	// The version counts disconnects and reconnects, so it is even while the hub is
+	// listening.
 	return Delivery{Last: s.cursor, Notice: Status{Listening: s.statusVersion%2 == 0}}
 }
 
@@ -386,8 +398,9 @@ type pendingGap struct {
 	needsEphemeralGap bool
 }
 
-// queueDivergenceGapLocked prepares the move to the next tail when the store no longer
-// continues from this tail's head.
+// queueDivergenceGapLocked queues a Gap that moves the subscription to the next tail. It
+// is called when the stored frames no longer follow on from the current tail's head, for
+// example because the database lost commits.
 func (s *Subscription) queueDivergenceGapLocked() {
 	t, next := s.tail, s.tail.next
 	s.pendingGap = &pendingGap{tail: next, after: next.start, gap: Gap{
@@ -402,23 +415,23 @@ func (s *Subscription) queueDivergenceGapLocked() {
 // deliverGapLocked delivers the old tail's remaining ephemeral frames, then returns the
 // Gap and moves the cursor in one step.
 func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
-	t := s.pendingGap
-	if t.needsEphemeralGap {
-		t.needsEphemeralGap = false
+	pending := s.pendingGap
+	if pending.needsEphemeralGap {
+		pending.needsEphemeralGap = false
 		return s.outageGapLocked(), stepDelivered
 	}
-	if t.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
+	if pending.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
 		if d, result := s.interleaveLocked(maxBytes); result != stepContinue {
 			return d, result
 		}
 	}
 	s.pendingGap = nil
-	s.enterTailLocked(t.tail, t.after)
-	if t.gap.Reason == 0 {
+	s.enterTailLocked(pending.tail, pending.after)
+	if pending.gap.Reason == 0 {
 		return Delivery{}, stepContinue
 	}
-	s.replayEnd, s.caughtUp = t.tail.head.Sequence, false
-	return Delivery{Last: t.after, Notice: t.gap}, stepDelivered
+	s.replayEnd, s.caughtUp = pending.tail.head.Sequence, false
+	return Delivery{Last: pending.after, Notice: pending.gap}, stepDelivered
 }
 
 // placeLocked moves the subscription to a resolved start.
@@ -492,8 +505,9 @@ func (s *Subscription) joinWaitListLocked(w *waitList) {
 	w.add(s)
 }
 
-// interleaveLocked delivers due ephemeral frames merged with the window's durable
-// frames, or the Gap for an outage. It returns stepContinue if it has nothing to deliver.
+// interleaveLocked delivers the ephemeral frames that are due, merged in order with the
+// tail's durable frames. If an outage marker is due first, it delivers a Gap instead. It
+// returns stepContinue if it has nothing to deliver.
 func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
 	if s.missedEphemeralLocked() {
 		return s.endSlowLocked()
@@ -555,9 +569,11 @@ func (s *Subscription) pendingEphemeralsLocked() []ephemeralItem {
 	return next
 }
 
-// isDueLocked reports whether f can be delivered at the given position. If the tail has
-// ended or s is leaving it, f's predecessor may never arrive, so f does not wait for it.
-func (s *Subscription) isDueLocked(f *ephemeralItem, position backlog.Position) bool {
+// isDueLocked reports whether item can be delivered at the given position. An item is
+// normally due once the durable frame before it has been delivered. If the tail has ended
+// or s is leaving the tail, that frame may never arrive, so the item is delivered without
+// it.
+func (s *Subscription) isDueLocked(item *ephemeralItem, position backlog.Position) bool {
 	t := s.tail
 	switch {
 	case s.pendingGap != nil:
@@ -565,7 +581,7 @@ func (s *Subscription) isDueLocked(f *ephemeralItem, position backlog.Position) 
 	case !s.caughtUp && position.Sequence >= s.replayEnd:
 		return false // CaughtUp is next
 	default:
-		return f.predecessorSeq <= position.Sequence || (t.end != 0 && position.Sequence >= t.head.Sequence)
+		return item.predecessorSeq <= position.Sequence || (t.end != 0 && position.Sequence >= t.head.Sequence)
 	}
 }
 
@@ -588,7 +604,8 @@ func (s *Subscription) outageGapLocked() Delivery {
 	t, state := s.tail, &s.stream.state
 	head, oldest := t.head, t.replayBase(state.Backlog, s.stream.notBeforeLocked())+1
 	if t.streamEpoch == 0 {
-		// As in Subscribed, report the closed epoch's head with nothing to replay.
+		// The stream is closed or does not exist yet. Report its last head and an empty
+		// backlog, as the Subscribed notice does.
 		head, oldest = state.Head, state.Head.Sequence+1
 	}
 	return Delivery{Last: s.cursor, Notice: Gap{
@@ -609,7 +626,7 @@ func (s *Subscription) endSlowLocked() (Delivery, stepResult) {
 	return Delivery{}, stepEnded
 }
 
-// collector batches encoded frames up to maxBytes. The first frame always fits.
+// collector batches encoded frames up to maxBytes. It accepts a first frame of any size.
 type collector struct {
 	maxBytes, bytes int
 	first           *entry
@@ -666,7 +683,7 @@ func (s *Subscription) canJoinLocked(other *Subscription) bool {
 	case s.err != nil || other.err != nil || t == nil:
 		return false
 	case s.subscribed != nil || other.subscribed != nil || s.pendingGap != nil || other.pendingGap != nil || s.repositioning || other.repositioning:
-		return false // one of them has its own notice pending
+		return false // s or other has its own notice pending
 	case t != other.tail || s.cursor != other.cursor || s.ephemeralID != other.ephemeralID || s.statusVersion != other.statusVersion:
 		return false
 	case s.caughtUp != other.caughtUp || !s.caughtUp && s.replayEnd != other.replayEnd:
@@ -674,16 +691,18 @@ func (s *Subscription) canJoinLocked(other *Subscription) bool {
 	case s.startSequence == other.startSequence || s.hub.cfg.PollOnly:
 		return true
 	default:
-		// An ephemeral frame committed between the two starts belongs only to the
-		// earlier subscription, so no such frame may be queued or in transit. None is in
-		// transit once the bus has announced the later start sequence. Having read that
-		// sequence from the store is not enough.
+		// The subscriptions started at different sequences. An ephemeral frame committed
+		// between the two starts must reach only the earlier subscription, so they can
+		// merge only if no such frame is queued or still on its way to the hub.
+		// Announcements arrive in commit order, so nothing is on its way once the later
+		// start sequence has been announced (busSequence). t.head cannot be used for this
+		// check, because reads from the store also advance it.
 		return s.ephemeralID == t.ephemerals.lastID && t.busSequence >= max(s.startSequence, other.startSequence)
 	}
 }
 
-// Leave removes one member from a joined subscription. At least one must remain; use
-// Close for the last.
+// Leave removes one member from a joined subscription. At least one member must remain.
+// To remove the last member, call Close.
 func (s *Subscription) Leave() {
 	s.stream.mu.Lock()
 	s.extraMembers--

@@ -32,13 +32,13 @@ func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
 	fx := newFixture(t, postgres(t), noResync)
 	sub := fx.subscribe(live(testStream))
 	fx.requireMarkerNext(testStream, sub)
-	envelopes := fx.replicaB.ListenerBus.Stats().Envelopes
+	notificationsBefore := fx.replicaB.ListenerBus.Stats().Envelopes
 	restore := fx.disableAnnouncements()
 	fx.publish(durable(testStream, "unannounced"))
 	restore()
 	fx.publish(durable(testStream, "announced"))
 	sub.requirePayloads("unannounced", "announced")
-	require.Equal(t, envelopes+1, fx.replicaB.ListenerBus.Stats().Envelopes)
+	require.Equal(t, notificationsBefore+1, fx.replicaB.ListenerBus.Stats().Envelopes)
 	fx.requireMarkerNext(testStream, sub)
 }
 
@@ -54,7 +54,9 @@ func TestAnnouncement_LossRepairedByResync(t *testing.T) {
 	sub.requireClosed(last)
 }
 
-// Any role that can connect to the database can LISTEN and NOTIFY on the notify channel.
+// Any role that can connect to the database can LISTEN and NOTIFY on the notify channel,
+// so the replica must ignore forged notifications. The test captures a genuine
+// notification and sends copies of it, most of them altered.
 func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
@@ -67,6 +69,9 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	var epoch, origin int64
 	require.NoError(t, attacker.QueryRow(fx.ctx, "select epoch, fanfare._origin() from fanfare.streams").Scan(&epoch, &origin))
 
+	// A NOTIFY payload, called an envelope, is a header line followed by one line per
+	// entry. The header starts with the format version, "F1". The entry kinds used here
+	// are "D" (a durable frame), "P" (a pointer to a stored frame) and "C" (a close).
 	firstLine, _, _ := strings.Cut(genuine.Payload, "\n")
 	fields := strings.Split(firstLine, "\t")
 	fields[4], fields[5] = fmt.Sprint(attacker.PgConn().PID()), "9000000000000000000" // sender and transaction ID
@@ -119,6 +124,7 @@ func TestPollMode_SurvivesDatabaseRestarts(t *testing.T) {
 		return err
 	})
 	defer stop()
+	// These are pg_ctl shutdown modes. "immediate" simulates a crash.
 	for _, mode := range []string{"fast", "immediate"} {
 		target := sent.Load() + 20
 		testenv.Eventually(t, "more frames", func() bool { return sent.Load() >= target })
@@ -134,8 +140,9 @@ func TestPollMode_EphemeralFramesAndClose(t *testing.T) {
 	fx := newFixture(t, postgres(t), pollMode)
 	requireStatus(t, fx.tryPublish(ephemeral(testStream, "x")), codes.FailedPrecondition, "EPHEMERAL_UNAVAILABLE")
 
-	// The replica cannot reject ephemeral frames published through SQL, so each
-	// subscriber gets one Gap instead.
+	// A polling replica cannot deliver ephemeral frames, but it cannot prevent
+	// applications from publishing them through SQL. Each subscriber gets one Gap instead
+	// of the frames.
 	subs := []*subscription{fx.subscribe(live(testStream))}
 	pgtest.Exec(t, fx.dialSQL(), "select fanfare.publish_ephemeral('test', 'main', 'x')")
 	subs = append(subs, fx.subscribe(live(testStream)))

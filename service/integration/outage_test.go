@@ -22,8 +22,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// subscribeEphemeral subscribes to testStream and publishes an ephemeral frame to it, so
-// that a listener outage causes a Gap.
+// subscribeEphemeral subscribes to testStream and publishes an ephemeral frame to it. A
+// listener outage causes a Gap only on streams that have carried an ephemeral frame.
 func (fx *fixture) subscribeEphemeral() *subscription {
 	fx.t.Helper()
 	sub := fx.subscribe(live(testStream))
@@ -67,8 +67,8 @@ func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
 	proxy := fx.startWithListenerProxy()
-	sub, durableOnly := fx.subscribeEphemeral(), fx.subscribe(live(otherStream))
-	fx.requireMarkerNext(otherStream, durableOnly)
+	sub, durableOnlySub := fx.subscribeEphemeral(), fx.subscribe(live(otherStream))
+	fx.requireMarkerNext(otherStream, durableOnlySub)
 	for _, disconnect := range []func(){proxy.Cut, proxy.Reset, func() { fx.killListener(fx.dialSQL()) }} {
 		proxy.Refuse()
 		disconnect()
@@ -76,10 +76,10 @@ func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 		fx.publishAll(durable(testStream, "during outage"), durable(otherStream, "during outage"))
 		proxy.Restore()
 		sub.requirePayloads("during outage")
-		durableOnly.requirePayloads("during outage")
+		durableOnlySub.requirePayloads("during outage")
 		fx.requireRecovered(sub)
 	}
-	require.Empty(t, durableOnly.gaps())
+	require.Empty(t, durableOnlySub.gaps())
 }
 
 func TestListener_ReconnectReportsOneGapAtCurrentPosition(t *testing.T) {
@@ -150,7 +150,7 @@ func TestOutage_PoolsUnreachable(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	proxy := fx.startWithPoolProxy()
-	fx.replicaA = fx.replicaB
+	fx.replicaA = fx.replicaB // also publish through the replica that uses the proxy
 	fx.publish(durable(testStream, "before"))
 	fx.awaitReadiness(true)
 
@@ -195,10 +195,14 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 
 	fx.db.Server.Stop("fast")
 	fx.awaitListening(false)
-	for _, sub := range subs { // a delayed subscription could otherwise miss the whole outage
+	// Wait until every subscription has reported the outage. A subscription that does not
+	// run until the database is back would never report it.
+	for _, sub := range subs {
 		sub.awaitNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetStatus() != nil })
 	}
-	// A publish on a dead connection that is still in the pool has an unknown outcome.
+	// Wait until the pool has discarded its dead connections. A publish on a dead
+	// connection would have an unknown outcome instead of the retryable error expected
+	// below.
 	testenv.Eventually(t, "the pool to discard its connections", func() bool {
 		store := fx.replicaA.Store.(*pgbacklog.Store)
 		return store.Ping(fx.ctx) != nil && store.PoolStats()["publish"].TotalConns() == 0
@@ -211,7 +215,8 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 			requireRetryable(t, <-result)
 		}
 	}
-	require.LessOrEqual(t, len(logs.Lines())-linesBefore, 30+int(1.5*time.Since(start).Seconds()), "log flood:\n%s", &logs)
+	// Allow an initial burst of 30 log lines, plus 1.5 lines per second of outage.
+	require.LessOrEqual(t, len(logs.Lines())-linesBefore, 30+int(1.5*time.Since(start).Seconds()), "too many log lines during the outage:\n%s", &logs)
 
 	fx.db.Server.StartAgain()
 	for i := range streams {
@@ -246,6 +251,7 @@ func TestHealthz_ReportsFailingPublishes(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	conn := fx.dialSQL()
+	// The SQLSTATE codes are program_limit_exceeded, disk_full and insufficient_privilege.
 	for code, reason := range map[string]string{"54000": "NOTIFICATION_QUEUE_FULL", "53100": "DISK_FULL", "42501": "STORE_UNAVAILABLE"} {
 		pgtest.Exec(t, conn, `
 			create function fail() returns trigger language plpgsql as $$ begin raise sqlstate '`+code+`'; end $$;
@@ -258,8 +264,10 @@ func TestHealthz_ReportsFailingPublishes(t *testing.T) {
 	}
 }
 
-// If applications publish only through SQL, the replica never sees a publish fail.
-// Before PostgreSQL 17 the queue holds 8 GiB, so the test replaces the usage function.
+// /healthz must report a full notification queue even if no publish has failed on the
+// replica, because applications may publish only through SQL. Before PostgreSQL 17 the
+// queue size is fixed at 8 GiB, which is too large to fill, so the test replaces
+// pg_notification_queue_usage with a stub.
 func TestHealthz_ReportsNotificationQueueWithoutPublishes(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Listener.PingInterval = 20 * time.Millisecond })

@@ -14,7 +14,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// followerFixture is an in-memory replica with a recorded publisher.
+// followerFixture is an in-memory replica and a publisher whose calls are recorded.
 type followerFixture struct {
 	t         *testing.T
 	recorder  *Recorder
@@ -52,28 +52,29 @@ func (fx *followerFixture) follow(name string, cfg FollowerConfig) *Follower {
 
 func TestFollower_Stall(t *testing.T) {
 	fx := newFollowerFixture(t)
-	stalled, other := fx.follow("stalled", FollowerConfig{}), fx.follow("other", FollowerConfig{})
+	stalledFollower, activeFollower := fx.follow("stalled", FollowerConfig{}), fx.follow("active", FollowerConfig{})
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	require.NoError(t, stalled.AwaitSubscribed(ctx))
+	require.NoError(t, stalledFollower.AwaitSubscribed(ctx))
 	responses := func() int {
-		stalled.mu.Lock()
-		defer stalled.mu.Unlock()
-		return stalled.responses
+		stalledFollower.mu.Lock()
+		defer stalledFollower.mu.Unlock()
+		return stalledFollower.responses
 	}
-	resume, resumeSecond := stalled.Stall(), stalled.Stall()
+	// Stall twice. The follower must not read again until both stalls have ended.
+	resumeFirst, resumeSecond := stalledFollower.Stall(), stalledFollower.Stall()
 	before := responses()
-	require.NoError(t, other.AwaitFrame(ctx, fx.publish("first")))
-	var last Content
+	require.NoError(t, activeFollower.AwaitFrame(ctx, fx.publish("first")))
+	var lastFrame Content
 	for i := range 10 {
-		last = fx.publish(fmt.Sprint(i))
-		require.NoError(t, other.AwaitFrame(ctx, last))
+		lastFrame = fx.publish(fmt.Sprint(i))
+		require.NoError(t, activeFollower.AwaitFrame(ctx, lastFrame))
 	}
-	resume()
-	resume() // has no effect the second time
-	require.LessOrEqual(t, responses()-before, 1, "responses read while stalled")
+	resumeFirst()
+	resumeFirst() // a repeated call must not end the second stall
+	require.LessOrEqual(t, responses()-before, 1, "a stalled follower must read at most one more response")
 	resumeSecond()
-	require.NoError(t, stalled.AwaitFinalFrame(ctx, last))
+	require.NoError(t, stalledFollower.AwaitFinalFrame(ctx, lastFrame))
 	Check(t, fx.recorder.Run(), Gapless)
 }
 

@@ -16,11 +16,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/replica"
 )
 
-const duplicateKey = attribute.Key("fanfare.duplicate")
+const duplicateAttribute = attribute.Key("fanfare.duplicate")
 
-// WrapBackend returns a backend that records a span from the submission of each frame, batch
-// or task until its commit. It adds the span's context to headers that have no trace context,
-// unless that would exceed a size limit.
+// WrapBackend returns a backend that records a span for each frame, batch or task, from
+// submission until commit. If a frame or task has no trace context in its headers, the
+// backend adds the span's context, unless that would exceed a size limit.
 func WrapBackend(backend replica.Backend, provider trace.TracerProvider) replica.Backend {
 	return &tracedBackend{backend, provider.Tracer("github.com/fanfare-io/fanfare/service/tracing", trace.WithSchemaURL(semconv.SchemaURL))}
 }
@@ -31,12 +31,12 @@ type tracedBackend struct {
 }
 
 func (b *tracedBackend) Submit(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
-	ctx, span := b.start(ctx, "store frame", p.Headers, semconv.MessagingDestinationName(p.Stream.Channel), semconv.MessagingMessageBodySize(len(p.Payload)),
+	ctx, span := b.startSpan(ctx, "store frame", p.Headers, semconv.MessagingDestinationName(p.Stream.Channel), semconv.MessagingMessageBodySize(len(p.Payload)),
 		attribute.String("fanfare.scope", p.Stream.Scope), attribute.Bool("fanfare.ephemeral", p.Ephemeral))
 	p.Headers = propagate(ctx, p.Headers)
 	b.Backend.Submit(ctx, p, func(outcome backlog.Outcome, err error) {
 		if span.IsRecording() && !outcome.Position.IsZero() {
-			span.SetAttributes(semconv.MessagingMessageID(outcome.Position.String()), duplicateKey.Bool(outcome.Duplicate))
+			span.SetAttributes(semconv.MessagingMessageID(outcome.Position.String()), duplicateAttribute.Bool(outcome.Duplicate))
 		}
 		endSpan(span, err)
 		done(outcome, err)
@@ -48,14 +48,14 @@ func (b *tracedBackend) PublishBatch(ctx context.Context, batch []backlog.Public
 	if len(batch) > 0 {
 		headers = batch[0].Headers
 	}
-	ctx, span := b.start(ctx, "store batch", headers, semconv.MessagingBatchMessageCount(len(batch)))
-	traced, size := slices.Clone(batch), 0
-	for i := range traced {
-		traced[i].Headers = propagate(ctx, traced[i].Headers)
-		size += traced[i].Size()
+	ctx, span := b.startSpan(ctx, "store batch", headers, semconv.MessagingBatchMessageCount(len(batch)))
+	tracedBatch, size := slices.Clone(batch), 0
+	for i := range tracedBatch {
+		tracedBatch[i].Headers = propagate(ctx, tracedBatch[i].Headers)
+		size += tracedBatch[i].Size()
 	}
 	if size <= backlog.MaxBatchBytes {
-		batch = traced
+		batch = tracedBatch
 	}
 	outcomes, err := b.Backend.PublishBatch(ctx, batch)
 	endSpan(span, err)
@@ -63,21 +63,21 @@ func (b *tracedBackend) PublishBatch(ctx context.Context, batch []backlog.Public
 }
 
 func (b *tracedBackend) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqueued, error) {
-	ctx, span := b.start(ctx, "store task", task.Headers, semconv.MessagingDestinationName(task.Group.Channel),
+	ctx, span := b.startSpan(ctx, "store task", task.Headers, semconv.MessagingDestinationName(task.Group.Channel),
 		semconv.MessagingMessageBodySize(len(task.Payload)), semconv.MessagingConsumerGroupName(task.Group.Group))
 	task.Headers = propagate(ctx, task.Headers)
 	result, err := b.Backend.Enqueue(ctx, task)
 	if err == nil {
-		span.SetAttributes(semconv.MessagingMessageID(strconv.FormatInt(result.ID, 10)), duplicateKey.Bool(result.Duplicate))
+		span.SetAttributes(semconv.MessagingMessageID(strconv.FormatInt(result.ID, 10)), duplicateAttribute.Bool(result.Duplicate))
 	}
 	endSpan(span, err)
 	return result, err
 }
 
-// start begins a span. Its parent is the RPC's span if there is one, or else the trace
-// context in headers. A PublishStream call can last for days, so it has no span and each of
-// its frames can have its own trace.
-func (b *tracedBackend) start(ctx context.Context, name string, headers map[string]string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
+// startSpan begins a span whose parent is the RPC's span. If the RPC has no span, the
+// parent is the trace context in headers. That is the case for PublishStream: the call can
+// last for days, so its frames are traced individually.
+func (b *tracedBackend) startSpan(ctx context.Context, name string, headers map[string]string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
 	if !trace.SpanContextFromContext(ctx).IsValid() {
 		ctx = extract(ctx, headers)
 	}
@@ -104,16 +104,17 @@ func propagate(ctx context.Context, headers map[string]string) map[string]string
 		}
 		return headers
 	}
-	// Subscribers must learn of a caller's decision not to sample, but an unsampled trace
-	// that began here would only make every delivery larger.
+	// If the caller sent an unsampled trace context, pass it on so that subscribers follow
+	// the caller's sampling decision. If the unsampled trace began on this server, omit
+	// the context, because it would only make every delivery larger.
 	if !span.SpanContext().IsSampled() && !hasTraceMetadata(ctx) {
 		return headers
 	}
-	traced := propagation.MapCarrier{}
-	propagator.Inject(ctx, traced)
-	maps.Copy(traced, headers)
-	if backlog.ValidateHeaders(traced) != nil {
+	tracedHeaders := propagation.MapCarrier{}
+	propagator.Inject(ctx, tracedHeaders)
+	maps.Copy(tracedHeaders, headers)
+	if backlog.ValidateHeaders(tracedHeaders) != nil {
 		return headers
 	}
-	return traced
+	return tracedHeaders
 }

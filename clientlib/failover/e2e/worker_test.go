@@ -29,7 +29,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// workerEnv holds a JSON workerConfig. If it is set, the test binary runs as a worker.
+// workerEnv names the environment variable that holds a JSON-encoded workerConfig. If the
+// variable is set, the test binary runs as a worker.
 const workerEnv = "TEST_BINARY_IS_WORKER"
 
 func TestMain(m *testing.M) {
@@ -52,9 +53,10 @@ type workerConfig struct {
 	Name          string
 	Hub, Database string
 	Mode          failover.Mode
-	Session       bool
+	Session       bool // multiplex the subscriptions over one Session call
 	Publishes     bool
-	// HistoryFile is the file to which the worker writes its servicetest.Run.
+	// HistoryFile is the file to which the worker writes its publishes and received
+	// events, as a gob-encoded servicetest.Run.
 	HistoryFile string
 }
 
@@ -159,8 +161,8 @@ func confirmedPublish(publisher string, s backlog.StreamName, payload []byte, st
 	}
 }
 
-// follow records a stream's events up to its final frame, and closes subscribed at the
-// first event. It exits the process on any error.
+// follow subscribes to a stream and records its events up to the final frame. It closes
+// the subscribed channel when the first event arrives, and exits the process on any error.
 func follow(client *clientlib.Client, name string, s backlog.StreamName, subscribed chan<- struct{}) servicetest.Subscriber {
 	ctx := context.Background()
 	sub := client.Subscribe(ctx, clientlib.Stream(s), clientlib.Oldest())
@@ -172,23 +174,24 @@ func follow(client *clientlib.Client, name string, s backlog.StreamName, subscri
 		if err != nil {
 			log.Fatal(err)
 		}
-		recorded := toCheckerEvent(event, position)
-		if recorded.Kind == 0 {
+		checkerEvent := toCheckerEvent(event, position)
+		if checkerEvent.Kind == 0 {
 			continue
 		}
 		if position == nil {
 			close(subscribed)
 		}
-		position, recorded.Tick = new(sub.Position()), now()
-		history.Events = append(history.Events, recorded)
+		position, checkerEvent.Tick = new(sub.Position()), now()
+		history.Events = append(history.Events, checkerEvent)
 		frame, isFrame := event.(*clientlib.Frame)
 		history.Complete = isFrame && string(frame.Payload) == finalPayload
 	}
 	return history
 }
 
-// toCheckerEvent converts a client event for the guarantee checker. position is the
-// subscription's position before the event, or nil at the start.
+// toCheckerEvent converts a client event to the form that servicetest.Check uses to verify
+// delivery guarantees. It returns the zero Event for events that are not checked. position
+// is the subscription's position before the event, or nil for the first event.
 func toCheckerEvent(event clientlib.Event, position *clientlib.Position) servicetest.Event {
 	switch e := event.(type) {
 	case *clientlib.Subscribed:

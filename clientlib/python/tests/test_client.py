@@ -119,26 +119,26 @@ class ClientTest(unittest.TestCase):
 
     def test_delivers_one_megabyte_frame(self) -> None:
         client = self.new_client()
-        large = bytes(range(256)) * 4096
-        client.publish("c", self.scope, large)
-        self.assertEqual(next_event(client.subscribe("c", self.scope), Frame).payload, large)
+        payload = bytes(range(256)) * 4096
+        client.publish("c", self.scope, payload)
+        self.assertEqual(next_event(client.subscribe("c", self.scope), Frame).payload, payload)
 
     def test_start_points(self) -> None:
         client = self.new_client()
         self.publish(*numbered_payloads(1, 5))
         replay = client.subscribe("c", self.scope)
         next_payloads(replay, 3)
-        third = replay.position
+        third_position = replay.position
         expected: dict[Start, list[bytes]] = {
             Start.oldest(): numbered_payloads(1, 5),
-            Start.after(third): numbered_payloads(4, 5),
-            Start.after(str(third)): numbered_payloads(4, 5),
+            Start.after(third_position): numbered_payloads(4, 5),
+            Start.after(str(third_position)): numbered_payloads(4, 5),
             Start.last(1): numbered_payloads(5, 5),
             Start.live(): [],
         }
         subscriptions = [client.subscribe("c", self.scope, start) for start in expected]
         for start, subscription in zip(expected, subscriptions):
-            self.assertEqual(next_event(subscription, Subscribed).resumed, start == Start.after(third))
+            self.assertEqual(next_event(subscription, Subscribed).resumed, start == Start.after(third_position))
         self.publish(b"6")
         for subscription, payloads in zip(subscriptions, expected.values()):
             self.assertEqual(next_payloads(subscription, len(payloads) + 1), [*payloads, b"6"])
@@ -155,12 +155,12 @@ class ClientTest(unittest.TestCase):
     def test_raises_typed_errors(self) -> None:
         client = self.new_client()
         published = client.publish("c", self.scope, expected_sequence=0)
-        with self.assertRaises(ExpectationFailed) as failed:
+        with self.assertRaises(ExpectationFailed) as expectation_error:
             client.publish("c", self.scope, expected_sequence=0)
-        self.assertEqual(failed.exception.position, published.position)
-        with self.assertRaises(InvalidField) as invalid:
+        self.assertEqual(expectation_error.exception.position, published.position)
+        with self.assertRaises(InvalidField) as field_error:
             client.publish_batch([FrameInput("c"), FrameInput("c", event_type="fanfare.x")])
-        self.assertEqual(invalid.exception.field, "frames[1].event_type")
+        self.assertEqual(field_error.exception.field, "frames[1].event_type")
 
     def test_permanent_error_ends_subscription(self) -> None:
         subscription = self.new_client().subscribe("", self.scope)
@@ -187,6 +187,7 @@ class ClientTest(unittest.TestCase):
         self.publish(*numbered_payloads(2, 601))
         subscription = client.subscribe("c", self.scope, Start.after(first))
         gap = next_event(subscription, Gap)
+        # The server keeps the newest 500 of the 601 frames, so the oldest is frame 102.
         self.assertEqual((gap.reason, gap.requested, gap.oldest), (GapReason.TRIMMED, first, 102))
         self.assertEqual(next_event(subscription, Frame).payload, b"102")
 
@@ -214,7 +215,7 @@ class ClientTest(unittest.TestCase):
         self.publish(b"marker")
         self.assertEqual(next_payloads(subscription, 1), [b"marker"])
         eventually(
-            "only the latest call is subscribed",
+            "the server has dropped the disconnected subscriptions",
             lambda: get_stream(self.server, "c", self.scope).subscribers == 1,
         )
 
@@ -230,11 +231,12 @@ class ClientTest(unittest.TestCase):
         self.assertEqual(next_event(subscription, Gap).reason, GapReason.EPHEMERAL_MAYBE_MISSED)
 
     def test_uses_another_target_when_one_is_dead(self) -> None:
-        dead = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-        for _ in range(5):  # the first target is random
-            client = self.new_client(*dead, f"ipv4:{self.server.target}")  # sorts last
+        dead_targets = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        for _ in range(5):  # repeat, because each client starts with a random target
+            # The client sorts its targets. The "ipv4:" prefix puts the live server last.
+            client = self.new_client(*dead_targets, f"ipv4:{self.server.target}")
             client.publish("c", self.scope, ephemeral=True)
-            next_event(self.new_client(*dead, self.server.target).subscribe("c", self.scope), Subscribed)
+            next_event(self.new_client(*dead_targets, self.server.target).subscribe("c", self.scope), Subscribed)
 
     def test_closing_subscription_does_not_fail_over(self) -> None:
         # Closing cancels the call, which must not be mistaken for a server failure.
@@ -243,6 +245,7 @@ class ClientTest(unittest.TestCase):
         for _ in range(5):
             subscription = client.subscribe("c", self.scope)
             seen: list[Event] = []
+            # map() is lazy, so deque() drains it. Each event is appended to seen as it arrives.
             reader = threading.Thread(target=collections.deque, args=(map(seen.append, subscription),))
             reader.start()
             eventually("the reader has caught up", lambda: len(seen) == 2)
@@ -257,11 +260,11 @@ class ClientTest(unittest.TestCase):
         client.publish("c", self.scope, b"second")
         proxy.drop_responses = True
         with ThreadPoolExecutor(1) as pool:
-            published = pool.submit(client.publish, "c", self.scope, b"third")
+            future = pool.submit(client.publish, "c", self.scope, b"third")
             eventually("the frame is stored", lambda: self.head() == 3)
             proxy.drop_responses = False
             proxy.cut()
-            result = published.result(TIMEOUT)
+            result = future.result(TIMEOUT)
         assert result.position is not None
         self.assertEqual((result.position.sequence, self.head()), (3, 3))
 
@@ -272,12 +275,12 @@ class ClientTest(unittest.TestCase):
         client.publish("c", self.scope, b"second")
         proxy.drop_responses = True
         with ThreadPoolExecutor(1) as pool:
-            published = pool.submit(client.publish, "c", self.scope, b"third", idempotency_key="")
+            future = pool.submit(client.publish, "c", self.scope, b"third", idempotency_key="")
             eventually("the frame is stored", lambda: self.head() == 3)
             proxy.drop_responses = False
             proxy.cut()
             with self.assertRaises(OutcomeUnknown):
-                published.result(TIMEOUT)
+                future.result(TIMEOUT)
         self.publish(b"marker")
         self.assertEqual(next_payloads(self.new_client().subscribe("c", self.scope), 4)[2:], [b"third", b"marker"])
 
@@ -384,8 +387,8 @@ class RestartTest(unittest.TestCase):
         self.client.publish("c", "s", b"1")
         self.server.kill()
         with ThreadPoolExecutor(1) as pool:
-            published = pool.submit(self.client.publish, "c", "s", b"2")
+            future = pool.submit(self.client.publish, "c", "s", b"2")
             self.server.start()
-            result = published.result(TIMEOUT)
+            result = future.result(TIMEOUT)
         assert result.position is not None
         self.assertEqual(result.position.sequence, 2)

@@ -7,6 +7,10 @@ import { Position } from '../src/position.js';
 import type { Start } from '../src/subscription.js';
 import { collect, caughtUp, closed, ScriptedServer, frames, gap, notice, progress, subscribed, summarize } from './scripted-server.js';
 
+// Positions are written EPOCH-SEQUENCE, so '7-2' is frame 2 in epoch 7. Each array passed to
+// ScriptedServer holds the responses to one call. The most common responses are built by
+// subscribed(resumeAfter, head, resumed) and gap(requested, resumeAfter, reason).
+
 const disconnected = new FanfareError('UNAVAILABLE', 'the connection is lost');
 
 test('resumes after the last frame', async () => {
@@ -81,7 +85,7 @@ test('drops duplicate frames', async () => {
   assert.deepEqual(await collect(server.subscribe()), ['subscribed after 7-0', '7-1', '7-2', '7-3', 'closed at 7-3']);
 });
 
-for (const [name, skipping] of [
+for (const [name, invalidResponse] of [
   ['a frame is missing', frames('7-3')],
   ['the sequence restarts without a gap', frames('8-1')],
   ['the replay ends too early', caughtUp('7-2')],
@@ -93,7 +97,7 @@ for (const [name, skipping] of [
 ] as const) {
   test(`resumes after the last valid frame when ${name}`, async () => {
     const server = new ScriptedServer(
-      [subscribed('7-0'), frames('7-1'), skipping],
+      [subscribed('7-0'), frames('7-1'), invalidResponse],
       [subscribed('7-1', '7-3', true), frames('7-2', '7-3'), closed('7-3')],
     );
     assert.deepEqual(await collect(server.subscribe()), [
@@ -103,8 +107,8 @@ for (const [name, skipping] of [
   });
 }
 
-// After resumed=false, a contiguous sequence is a coincidence: the frame is from another
-// epoch.
+// If the server could not resume (resumed=false), it must send a gap before any frame.
+// Frame 9-3 only appears to follow 7-2: it belongs to another epoch.
 test('rejects frames that arrive before an expected gap', async () => {
   const server = new ScriptedServer(
     [subscribed('7-2', '9-4'), frames('9-3')],
@@ -118,8 +122,8 @@ test('rejects frames that arrive before an expected gap', async () => {
 });
 
 test('fails after five consecutive sequence errors', async () => {
-  const skipping = [subscribed('7-0', '7-2', true), frames('7-2')];
-  const server = new ScriptedServer(skipping, skipping, skipping, skipping, skipping);
+  const faultyCall = [subscribed('7-0', '7-2', true), frames('7-2')];
+  const server = new ScriptedServer(faultyCall, faultyCall, faultyCall, faultyCall, faultyCall);
   await assert.rejects(collect(server.subscribe()), { code: 'DATA_LOSS' });
   assert.equal(server.requests.length, 5);
 });
@@ -138,8 +142,8 @@ test('a TRIMMED gap advances the position', async () => {
   ]);
 });
 
-// An EPHEMERAL_MAYBE_MISSED gap carries the current head, and earlier durable frames may
-// still be pending.
+// Here the gap carries the stream's head (7-3) while frames 7-2 and 7-3 are still
+// undelivered. Advancing to the gap's position would skip those frames.
 test('an EPHEMERAL_MAYBE_MISSED gap does not advance the position', async () => {
   const server = new ScriptedServer(
     [subscribed('7-0', '7-3'), frames('7-1'), gap('7-1', '7-3', GapReason.EPHEMERAL_MAYBE_MISSED), frames('7-2', '7-3'), disconnected],
@@ -233,11 +237,11 @@ test('other RESOURCE_EXHAUSTED errors are retried', async () => {
   }
 });
 
-test('an expired token is permanent only if it cannot be refreshed', async () => {
-  const expired = new FanfareError('UNAUTHENTICATED', '', { reason: 'TOKEN_EXPIRED' });
-  const server = new ScriptedServer([subscribed('7-0'), expired], [subscribed('7-0', '7-0', true), expired]);
-  let tokens = 1;
-  server.tryRefresh = () => tokens-- > 0;
+test('TOKEN_EXPIRED is permanent only if the token cannot be refreshed', async () => {
+  const expiredError = new FanfareError('UNAUTHENTICATED', '', { reason: 'TOKEN_EXPIRED' });
+  const server = new ScriptedServer([subscribed('7-0'), expiredError], [subscribed('7-0', '7-0', true), expiredError]);
+  let refreshesLeft = 1;
+  server.tryRefresh = () => refreshesLeft-- > 0;
   const subscription = server.subscribe();
   await subscription.next();
   assert.equal(summarize((await subscription.next()).value!), 'interrupted UNAUTHENTICATED TOKEN_EXPIRED');

@@ -32,7 +32,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
-// port is the port under attack.
+// port selects the port to attack: the server's gRPC or HTTP port, or an edge's HTTP port.
 type port string
 
 const (
@@ -41,18 +41,19 @@ const (
 	edgePort port = "edge"
 )
 
-// deployment is a server, and an edge if needed, with JWT authentication and default limits.
+// deployment is a server with JWT authentication and default limits. For attacks on
+// edgePort, it also includes a "fanfare edge" process that relays the server's streams.
 type deployment struct {
 	t    testing.TB
 	ctx  context.Context
 	port port
-	// target is the process under attack, and httpURL is its HTTP port.
+	// target is the process under attack, and httpURL is the base URL of its HTTP port.
 	target                     *servicetest.Process
 	grpcAddress, httpURL       string
 	tls                        *tls.Config // nil for plaintext
 	attackerToken, victimToken string
 	attackers                  sync.WaitGroup
-	retries                    int
+	retries                    int // total number of retries made by the retry method
 }
 
 func deploy(t testing.TB, a attack, store string) *deployment {
@@ -60,15 +61,15 @@ func deploy(t testing.TB, a attack, store string) *deployment {
 	t.Cleanup(cancel)
 	d := &deployment{t: t, ctx: ctx, port: a.port}
 	t.Cleanup(d.attackers.Wait)
-	secret := filepath.Join(t.TempDir(), "secret")
-	require.NoError(t, os.WriteFile(secret, []byte(strings.Repeat("0123456789abcdef", 4)), 0o600))
+	secretFile := filepath.Join(t.TempDir(), "secret")
+	require.NoError(t, os.WriteFile(secretFile, []byte(strings.Repeat("0123456789abcdef", 4)), 0o600))
 	token := func(flags string) string {
-		return strings.TrimSpace(output(t, command(t, "token "+flags, "--jwt-secret-file", secret)))
+		return strings.TrimSpace(output(t, command(t, "token "+flags, "--jwt-secret-file", secretFile)))
 	}
 	d.attackerToken = token("--subject attacker --subscribe attacker --publish attacker")
 	d.victimToken = token("--subject victim --subscribe victim/* --publish victim/*")
 
-	flags := []string{"--store", store, "--jwt-secret-file", secret}
+	flags := []string{"--store", store, "--jwt-secret-file", secretFile}
 	if a.tls {
 		files := tlstest.New(t)
 		flags = append(flags, "--tls-cert-file", files.Cert, "--tls-key-file", files.Key)
@@ -76,7 +77,7 @@ func deploy(t testing.TB, a attack, store string) *deployment {
 	}
 	d.target, d.grpcAddress = servicetest.Serve(t, flags...)
 	if a.port == edgePort {
-		edge := command(t, "edge --http 127.0.0.1:0 --server", d.grpcAddress, "--jwt-secret-file", secret)
+		edge := command(t, "edge --http 127.0.0.1:0 --server", d.grpcAddress, "--jwt-secret-file", secretFile)
 		edge.Env = append(edge.Env, "FANFARE_TOKEN="+token("--subject edge --subscribe * --quota-subscriptions 50000 --quota-calls 20000"))
 		d.target = servicetest.Launch(t, edge)
 	}
@@ -92,7 +93,8 @@ func (d *deployment) attackedAddress() string {
 	return address
 }
 
-// memoryMiB returns the target's current (VmRSS) or peak (VmHWM) resident set size.
+// memoryMiB returns the target's resident set size from /proc/PID/status. Pass the field
+// "VmRSS" for the current size or "VmHWM" for the peak.
 func (d *deployment) memoryMiB(field string) float64 {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", d.target.PID()))
 	require.NoError(d.t, err)
@@ -103,8 +105,10 @@ func (d *deployment) memoryMiB(field string) float64 {
 	return kib / 1024
 }
 
-// retry keeps trying for at least five seconds, because on a busy machine a flood can evict a
-// new connection before it has sent its request, and a health check can time out.
+// retry calls action until it succeeds, and fails the test if it still fails after 50
+// retries (at least five seconds). Occasional failures are expected on a busy machine:
+// during a connection flood, the server may evict a new connection before the client has
+// sent its request, and a health check may time out.
 func (d *deployment) retry(description string, action func() error) {
 	err := action()
 	for i := 0; err != nil && i < 50; i++ {
@@ -130,7 +134,7 @@ func (d *deployment) withToken(token string) context.Context {
 	return metadata.AppendToOutgoingContext(d.ctx, "authorization", "Bearer "+token)
 }
 
-// newHTTPClient returns a client that uses HTTP/2 over TLS and HTTP/1.1 otherwise.
+// newHTTPClient returns a client that uses HTTP/2 if TLS is enabled, and HTTP/1.1 otherwise.
 func (d *deployment) newHTTPClient() *http.Client {
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: d.tls.Clone(), ForceAttemptHTTP2: true}}
 	d.t.Cleanup(client.CloseIdleConnections)
@@ -199,8 +203,8 @@ func (d *deployment) newPublisher(token, channel string, payload []byte) (publis
 	}
 }
 
-// connectVictim subscribes through the attacked port as a legitimate client. roundTrip
-// publishes a frame and waits for its delivery.
+// connectVictim subscribes through the attacked port as a legitimate client. The returned
+// function publishes a frame and waits for its delivery.
 func (d *deployment) connectVictim() (roundTrip func() error, err error) {
 	subscribe := d.subscribeSSE
 	if d.port == grpcPort {

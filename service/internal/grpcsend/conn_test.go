@@ -76,10 +76,10 @@ func TestConn_LimitUnreadReleasesSlot(t *testing.T) {
 
 func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
 	c := newTestConn()
-	// grpc-go drops this response after encoding it.
+	// Simulate grpc-go dropping an encoded response without freeing its buffers.
 	_, err := respond(t.Context(), c, "x")
 	require.NoError(t, err)
-	// An outer interceptor inspects this response and discards it.
+	// Simulate an outer interceptor that inspects a response and then discards it.
 	response, err := c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil }, func() {})
 	require.NoError(t, err)
 	require.True(t, proto.Equal(wrapperspb.String("x"), response.(proto.Message)))
@@ -90,22 +90,26 @@ func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
 	})
 }
 
-// A client that is still reading other calls keeps its connection, up to maxUnreadCalls.
+// An unread call is a finished call whose messages the client has not read. As long as the
+// client keeps reading from another call, the connection is closed only if there are more
+// than maxUnreadCalls unread calls.
 func TestConn_ClosedWithTooManyUnreadCalls(t *testing.T) {
 	for _, calls := range []int{maxUnreadCalls, maxUnreadCalls + 1} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newTestConn()
 			for range calls {
 				tracker := NewTracker(c)
-				tracker.Ref()
+				tracker.Ref() // a message that the client never reads
 				t.Cleanup(tracker.Free)
 				go tracker.Finish(t.Context(), time.Minute)()
 			}
-			healthy := NewTracker(c)
+			// The client reads a message from this call every 25 s, well within the
+			// one-minute timeout.
+			activeCall := NewTracker(c)
 			for range 10 {
 				time.Sleep(25 * time.Second)
-				healthy.Ref()
-				healthy.Free()
+				activeCall.Ref()
+				activeCall.Free()
 			}
 			require.Equal(t, calls > maxUnreadCalls, isClosed(c))
 		})

@@ -18,15 +18,15 @@ func TestResidentBytes(t *testing.T) {
 	const status = "Name:\tx\nVmPeak:\t  999 kB\nVmRSS:\t    1024 kB\nThreads:\t8\n"
 	const rollup = "00400000-7fff ---p 00000000 00:00 0 [rollup]\nRss:                2048 kB\nPss:                 100 kB\n"
 	for _, c := range []struct {
-		name  string
-		files map[string]string
-		want  int64
-		err   string
+		name    string
+		files   map[string]string
+		want    int64
+		wantErr string
 	}{
-		{"exact", map[string]string{"status": status, "smaps_rollup": rollup}, 2 << 20, ""},
-		{"status only", map[string]string{"status": status}, 1 << 20, ""},
+		{"prefers smaps_rollup", map[string]string{"status": status, "smaps_rollup": rollup}, 2 << 20, ""},
+		{"falls back to status", map[string]string{"status": status}, 1 << 20, ""},
 		{"unknown unit", map[string]string{"status": "VmRSS:\t 1 MB\n"}, 0, "no resident set size"},
-		{"no number", map[string]string{"status": "VmRSS:\t many kB\n"}, 0, "many"},
+		{"non-numeric size", map[string]string{"status": "VmRSS:\t many kB\n"}, 0, "many"},
 		{"no files", nil, 0, "no resident set size"},
 	} {
 		dir := t.TempDir()
@@ -34,8 +34,8 @@ func TestResidentBytes(t *testing.T) {
 			require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
 		}
 		got, err := residentBytes(dir + "/")
-		if c.err != "" {
-			require.ErrorContains(t, err, c.err, c.name)
+		if c.wantErr != "" {
+			require.ErrorContains(t, err, c.wantErr, c.name)
 			continue
 		}
 		require.NoError(t, err, c.name)
@@ -61,11 +61,13 @@ func TestReadUsage_TracksCurrentProcess(t *testing.T) {
 	before := usage()
 	const size = 64 << 20
 	memory := make([]byte, size)
+	// Write to every page to make it resident.
 	for i := 0; i < size; i += os.Getpagesize() {
 		memory[i] = 1
 	}
 	require.GreaterOrEqual(t, usage().Resident-before.Resident, int64(size/2))
 	runtime.KeepAlive(memory)
+	// Spin until the process has used another 50 ms of CPU time.
 	deadline := time.Now().Add(testenv.Timeout)
 	for usage().CPU < before.CPU+50*time.Millisecond {
 		require.False(t, time.Now().After(deadline), "CPU time does not advance")
@@ -73,7 +75,7 @@ func TestReadUsage_TracksCurrentProcess(t *testing.T) {
 	// Cross-check with getrusage.
 	var times unix.Rusage
 	require.NoError(t, unix.Getrusage(unix.RUSAGE_SELF, &times))
-	accounted, after := time.Duration(times.Utime.Nano()+times.Stime.Nano()), usage().CPU
-	require.LessOrEqual(t, accounted, after)
-	require.LessOrEqual(t, after-accounted, 5*time.Second)
+	rusageCPU, reportedCPU := time.Duration(times.Utime.Nano()+times.Stime.Nano()), usage().CPU
+	require.LessOrEqual(t, rusageCPU, reportedCPU)
+	require.LessOrEqual(t, reportedCPU-rusageCPU, 5*time.Second)
 }

@@ -31,26 +31,28 @@ func TestConnection_Refused(t *testing.T) {
 
 func TestConnection_DiagnosesAddress(t *testing.T) {
 	t.Parallel()
-	plain := httptest.NewServer(http.NotFoundHandler())
-	t.Cleanup(plain.Close)
-	secure := httptest.NewUnstartedServer(http.NotFoundHandler())
-	secure.Config.ErrorLog = log.New(io.Discard, "", 0)
-	secure.StartTLS()
-	t.Cleanup(secure.Close)
-	closing := listenTCP(t)
+	httpServer := httptest.NewServer(http.NotFoundHandler())
+	t.Cleanup(httpServer.Close)
+	httpsServer := httptest.NewUnstartedServer(http.NotFoundHandler())
+	httpsServer.Config.ErrorLog = log.New(io.Discard, "", 0)
+	httpsServer.StartTLS()
+	t.Cleanup(httpsServer.Close)
+	closingListener := listenTCP(t)
 	go func() {
-		for conn, err := closing.Accept(); err == nil; conn, err = closing.Accept() {
+		for conn, err := closingListener.Accept(); err == nil; conn, err = closingListener.Accept() {
 			_ = conn.Close()
 		}
 	}()
 	for address, want := range map[string]string{
-		plain.Listener.Addr().String():             "speaks HTTP/1, not gRPC",
-		"dns:///" + plain.Listener.Addr().String(): "speaks HTTP/1, not gRPC",
-		secure.Listener.Addr().String():            "requires TLS",
-		closing.Addr().String():                    "cannot connect",
-		"unix:///nowhere/fanfare.sock":             "cannot connect",
+		httpServer.Listener.Addr().String():             "speaks HTTP/1, not gRPC",
+		"dns:///" + httpServer.Listener.Addr().String(): "speaks HTTP/1, not gRPC",
+		httpsServer.Listener.Addr().String():            "requires TLS",
+		closingListener.Addr().String():                 "cannot connect",
+		"unix:///nowhere/fanfare.sock":                  "cannot connect",
 	} {
-		// The probe has a fixed timeout, which a loaded machine can exceed.
+		// After a connection failure, the CLI probes the address to find out which
+		// protocol it serves. The probe can time out on a busy machine, so retry the
+		// command.
 		testenv.Eventually(t, address+" is diagnosed as: "+want, func() bool {
 			return strings.Contains(newShell(t).withServer(address).run("subscribe c s").expectError(exitFailed).stderr, want)
 		})
@@ -106,6 +108,8 @@ func TestConnection_Timeout(t *testing.T) {
 	require.NotContains(t, r.stderr, "stored")
 
 	s := startFake(t, (*fakeCall).hang)
+	// On a busy machine, the timeout can expire while the CLI is still connecting. Retry
+	// until it expires after the request was sent.
 	testenv.Eventually(t, "the request is sent before the timeout", func() bool {
 		r = s.run(line)
 		return !strings.Contains(r.stderr, "timed out connecting")

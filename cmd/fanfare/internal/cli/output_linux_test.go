@@ -71,7 +71,7 @@ func (p *pty) await(pattern string) {
 	testenv.Eventually(p.t, "terminal shows "+pattern, func() bool { return re.MatchString(p.output.String()) })
 }
 
-// onTerminal runs a command with both outputs on a terminal and returns the raw output.
+// onTerminal runs a command with stdout and stderr on a terminal and returns the raw output.
 func (sh shell) onTerminal(line string, args ...string) string {
 	terminal := newPTY(sh.t)
 	sh.stdout, sh.stderr = terminal.device, terminal.device
@@ -81,10 +81,10 @@ func (sh shell) onTerminal(line string, args ...string) string {
 
 func TestColor_Selection(t *testing.T) {
 	t.Parallel()
-	prefix := map[bool]string{false: `^fanfare streams: [^\x1b]*$`, true: `^\x1b\[31;1mfanfare streams:\x1b`}
+	patternByColor := map[bool]string{false: `^fanfare streams: [^\x1b]*$`, true: `^\x1b\[31;1mfanfare streams:\x1b`}
 	for _, tc := range []struct {
-		env, flags         string
-		onTerminal, onPipe bool
+		env, flags                   string
+		colorOnTerminal, colorOnPipe bool
 	}{
 		{"", "", true, false},
 		{"TERM=xterm-256color CLICOLOR_FORCE=1 FORCE_COLOR=1 NO_COLOR=", "", true, false},
@@ -98,39 +98,40 @@ func TestColor_Selection(t *testing.T) {
 	} {
 		sh := newShell(t).withServer(deadAddress).withEnv(strings.Fields(tc.env)...)
 		for _, line := range []string{" streams", " streams --invalid"} {
-			require.Regexp(t, prefix[tc.onTerminal], sh.onTerminal(tc.flags+line), "%+v", tc)
-			require.Regexp(t, prefix[tc.onPipe], sh.run(tc.flags+line).stderr, "%+v", tc)
+			require.Regexp(t, patternByColor[tc.colorOnTerminal], sh.onTerminal(tc.flags+line), "%+v", tc)
+			require.Regexp(t, patternByColor[tc.colorOnPipe], sh.run(tc.flags+line).stderr, "%+v", tc)
 		}
 	}
 }
 
 func TestTerminal_EscapesUntrustedText(t *testing.T) {
 	t.Parallel()
-	const hostile = "\x1b]0;x\x07\u009b\x7f\u202e"
-	payloads := startServer(t).shell
-	payloads.withInput(hostile).mustRun("publish c s")
-	names := startFake(t, listStreams(hostile)).shell
-	messages := startFake(t, func(*fakeCall) error { return status.Error(codes.Internal, hostile) }).shell
-	notices := startFake(t, func(call *fakeCall) error {
+	const hostileText = "\x1b]0;x\x07\u009b\x7f\u202e"
+	// Each shell talks to a server that returns hostileText in a different place.
+	payloadShell := startServer(t).shell
+	payloadShell.withInput(hostileText).mustRun("publish c s")
+	streamNameShell := startFake(t, listStreams(hostileText)).shell
+	errorShell := startFake(t, func(*fakeCall) error { return status.Error(codes.Internal, hostileText) }).shell
+	noticeShell := startFake(t, func(call *fakeCall) error {
 		var request fanfarev1.SubscribeRequest
 		if call.RecvMsg(&request) == nil && request.GetAfter() == nil {
-			return cmp.Or(call.send(subscribedResponse(1, 1)), status.Error(codes.Unavailable, hostile))
+			return cmp.Or(call.send(subscribedResponse(1, 1)), status.Error(codes.Unavailable, hostileText))
 		}
 		return status.Error(codes.NotFound, "end of script")
 	}).shell
 	for line, sh := range map[string]shell{
-		"subscribe c s --count 1": payloads, "subscribe c s --count 1 --json": payloads, "subscribe c s": notices,
-		"streams": names, "streams --json": names, "close c s": messages, "publish c s --lines": messages,
+		"subscribe c s --count 1": payloadShell, "subscribe c s --count 1 --json": payloadShell, "subscribe c s": noticeShell,
+		"streams": streamNameShell, "streams --json": streamNameShell, "close c s": errorShell, "publish c s --lines": errorShell,
 	} {
-		shown := sh.withEnv("TERM=dumb").onTerminal(line)
-		require.Contains(t, shown, `\u202e`, line)
-		require.NotRegexp(t, `[^\n -~]`, shown, line)
+		output := sh.withEnv("TERM=dumb").onTerminal(line)
+		require.Contains(t, output, `\u202e`, line)
+		require.NotRegexp(t, `[^\n -~]`, output, line)
 		r := sh.run(line)
 		require.Contains(t, r.stdout+r.stderr, "\u202e", line)
 	}
 }
 
-func TestTerminal_ExtraMessages(t *testing.T) {
+func TestTerminal_ShowsStatusMessages(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
 	require.Equal(t, "\x1b[2mpublished, not stored\x1b[22m\n", s.onTerminal("publish c e --ephemeral"))
@@ -138,9 +139,9 @@ func TestTerminal_ExtraMessages(t *testing.T) {
 	s.mustRun("publish c s")
 	require.Regexp(t, `\x1b\[33mgap: .*: `+gapDetails[clientlib.EpochChanged], s.onTerminal("subscribe c s --count 1 --from 1-1"))
 
-	typing := s.withStdin(newPTY(t).device).start("publish c s")
-	typing.await("press Ctrl-D")
-	typing.stop().expect(exitFailed)
+	interactiveJob := s.withStdin(newPTY(t).device).start("publish c s")
+	interactiveJob.await("press Ctrl-D")
+	interactiveJob.stop().expect(exitFailed)
 }
 
 func TestProgress_PublishLines(t *testing.T) {
@@ -151,19 +152,19 @@ func TestProgress_PublishLines(t *testing.T) {
 		stdinIsPipe, stdoutIsPipe, interrupt bool
 		bar, screen, stdout                  string
 	}{
-		"file":         {bar: `60% \[=+>\.+\] \(6\.0/10 kB`, screen: positions + summary},
-		"unknown size": {stdinIsPipe: true, bar: `lines \(60, `, screen: positions + summary},
-		"redirected":   {stdoutIsPipe: true, bar: `60%`, screen: summary, stdout: positions},
-		"interrupted":  {interrupt: true, bar: `60%`, screen: `(7-\d+\n)+fanfare publish: interrupted; lines 1-60 were stored.*\n$`},
+		"stdin is a file":  {bar: `60% \[=+>\.+\] \(6\.0/10 kB`, screen: positions + summary},
+		"stdin is a pipe":  {stdinIsPipe: true, bar: `lines \(60, `, screen: positions + summary},
+		"stdout is a pipe": {stdoutIsPipe: true, bar: `60%`, screen: summary, stdout: positions},
+		"interrupted":      {interrupt: true, bar: `60%`, screen: `(7-\d+\n)+fanfare publish: interrupted; lines 1-60 were stored.*\n$`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			paused, resume := context.WithCancel(t.Context())
+			pauseCtx, resume := context.WithCancel(t.Context())
 			defer resume()
 			sh := startFake(t, func(call *fakeCall) error {
 				for line := uint64(1); call.recvLines(1) == 1 && call.send(storedResponse(line)) == nil; line++ {
 					if line == 60 {
-						<-paused.Done()
+						<-pauseCtx.Done()
 					}
 				}
 				return nil
@@ -215,7 +216,7 @@ func TestProgress_Disabled(t *testing.T) {
 	require.Nil(t, newProgram([]string{"FANFARE_COLOR=always"}, nil, nil, io.Discard).progressBar(io.Discard))
 }
 
-func TestSubscribe_ExitsWhenIdleOutputIsClosed(t *testing.T) {
+func TestSubscribe_ExitsWhenStdoutClosesWhileIdle(t *testing.T) {
 	t.Parallel()
 	sh := startServer(t).shell
 	pipeReader, pipeWriter, err := os.Pipe()
@@ -228,12 +229,12 @@ func TestSubscribe_ExitsWhenIdleOutputIsClosed(t *testing.T) {
 	} {
 		defer writer.Close()
 		sh.stdout = writer
-		interrupted, idle := sh.start("subscribe c s"), sh.start("subscribe c s")
-		interrupted.await("caught up")
-		interrupted.stop().expect(exitOK)
-		idle.await("caught up")
-		require.False(t, idle.exited())
+		interruptedJob, idleJob := sh.start("subscribe c s"), sh.start("subscribe c s")
+		interruptedJob.await("caught up")
+		interruptedJob.stop().expect(exitOK)
+		idleJob.await("caught up")
+		require.False(t, idleJob.exited())
 		require.NoError(t, reader.Close())
-		idle.wait().expect(exitOK)
+		idleJob.wait().expect(exitOK)
 	}
 }

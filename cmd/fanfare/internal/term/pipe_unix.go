@@ -11,9 +11,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// WatchPipe calls onClose when the reading end of w, a pipe or socket, is closed.
-// Without it, "fanfare subscribe | head -1" would run until its next write, which may
-// never come. The stop function waits for the watcher to exit.
+// WatchPipe calls onClose when the reading end of w is closed. It does nothing unless w is
+// a pipe or socket. Without WatchPipe, the first command in "fanfare subscribe | head -1"
+// would run until its next write, which may never come. The returned function stops the
+// watcher goroutine and waits for it to exit.
 func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 	noop := func() {}
 	file, ok := w.(*os.File)
@@ -28,7 +29,7 @@ func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 	if err != nil {
 		return noop
 	}
-	// stop interrupts poll by closing this pipe.
+	// The stop function closes stopWriter to wake the watcher from its poll(2) call.
 	stopReader, stopWriter, err := os.Pipe()
 	if err != nil {
 		return noop
@@ -48,11 +49,11 @@ func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 	}
 }
 
-// awaitHangUp blocks until one of two descriptors hangs up, and reports whether
-// the first did.
-func awaitHangUp(watched, other int32) bool {
+// awaitHangUp blocks until the other end of watchedFD or stopFD is closed. It reports
+// whether that happened only to watchedFD.
+func awaitHangUp(watchedFD, stopFD int32) bool {
 	// poll(2) always reports POLLERR and POLLHUP, so no events are requested.
-	fds := []unix.PollFd{{Fd: watched}, {Fd: other}}
+	fds := []unix.PollFd{{Fd: watchedFD}, {Fd: stopFD}}
 	for {
 		_, err := unix.Poll(fds, -1)
 		if errors.Is(err, unix.EINTR) || errors.Is(err, unix.EAGAIN) {

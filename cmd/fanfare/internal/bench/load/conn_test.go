@@ -29,9 +29,6 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// subscribedField is the protobuf field number of SubscribeResponse.subscribed.
-const subscribedField = 2
-
 // testHandler is a StreamHandler whose state a test can wait for.
 type testHandler struct {
 	mu      sync.Mutex

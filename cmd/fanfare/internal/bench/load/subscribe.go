@@ -13,6 +13,15 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
+// Protobuf field numbers from fanfare.proto.
+const (
+	framesField     = 1 // SubscribeResponse.frames
+	subscribedField = 2 // SubscribeResponse.subscribed
+	positionField   = 1 // Frame.position
+	ephemeralField  = 7 // Frame.ephemeral
+	sequenceField   = 2 // Position.sequence
+)
+
 // NoticeKind identifies a notice other than Subscribed.
 type NoticeKind int
 
@@ -75,7 +84,7 @@ func (c *Conn) subscribe(r *fanfarev1.SubscribeRequest, h StreamHandler, stalled
 	return err
 }
 
-// subscription is the receiver of a Subscribe call.
+// subscription decodes the responses of a Subscribe call and passes them to its handler.
 type subscription struct{ StreamHandler }
 
 func (s subscription) end(err error) { s.End(err) }
@@ -87,35 +96,35 @@ var errMalformed = status.Error(codes.Internal, "malformed SubscribeResponse")
 func (s subscription) handleMessage(b []byte, at time.Time) error {
 	var run frameRun
 	for len(b) > 0 {
-		number, kind, tag := protowire.ConsumeTag(b)
-		if tag < 0 {
+		number, wireType, tagLen := protowire.ConsumeTag(b)
+		if tagLen < 0 {
 			return errMalformed
 		}
-		if kind != protowire.BytesType {
-			n := protowire.ConsumeFieldValue(number, kind, b[tag:])
+		if wireType != protowire.BytesType {
+			n := protowire.ConsumeFieldValue(number, wireType, b[tagLen:])
 			if n < 0 {
 				return errMalformed
 			}
-			b = b[tag+n:]
+			b = b[tagLen+n:]
 			continue
 		}
-		value, n := protowire.ConsumeBytes(b[tag:])
+		value, n := protowire.ConsumeBytes(b[tagLen:])
 		if n < 0 {
 			return errMalformed
 		}
-		if number == 1 {
+		if number == framesField {
 			sequence, err := sequenceOf(value)
 			if err != nil {
 				return err
 			}
-			if !run.add(sequence, tag+n) {
+			if !run.add(sequence, tagLen+n) {
 				s.Frames(run.n, run.first, run.last, run.bytes, at)
-				run.begin(sequence, tag+n)
+				run.begin(sequence, tagLen+n)
 			}
 		} else if err := s.handleNotice(number, value, at); err != nil {
 			return err
 		}
-		b = b[tag+n:]
+		b = b[tagLen+n:]
 	}
 	if run.n > 0 {
 		s.Frames(run.n, run.first, run.last, run.bytes, at)
@@ -123,10 +132,10 @@ func (s subscription) handleMessage(b []byte, at time.Time) error {
 	return nil
 }
 
-// handleNotice reports a notice and ignores unknown ones.
+// handleNotice passes a notice to the handler. It ignores unknown notice types.
 func (s subscription) handleNotice(number protowire.Number, value []byte, at time.Time) error {
 	switch kind := NoticeKind(number); {
-	case kind == CaughtUp-1: // Subscribed
+	case number == subscribedField:
 		var subscribed fanfarev1.Subscribed
 		if proto.Unmarshal(value, &subscribed) != nil {
 			return errMalformed
@@ -160,27 +169,27 @@ func (r *frameRun) add(sequence uint64, bytes int) bool {
 
 func (r *frameRun) begin(sequence uint64, bytes int) { *r = frameRun{1, sequence, sequence, bytes} }
 
-// sequenceOf returns the sequence of an encoded Frame, or 0 if it is ephemeral. It stops
-// at the position, which servers write first.
+// sequenceOf returns the sequence of an encoded Frame, or 0 if the frame is ephemeral. It
+// stops decoding at the position field, which servers write first.
 func sequenceOf(frame []byte) (uint64, error) {
 	ephemeral := false
 	for len(frame) > 0 {
-		number, kind, tag := protowire.ConsumeTag(frame)
-		if tag < 0 {
+		number, wireType, tagLen := protowire.ConsumeTag(frame)
+		if tagLen < 0 {
 			return 0, errMalformed
 		}
-		n := protowire.ConsumeFieldValue(number, kind, frame[tag:])
+		n := protowire.ConsumeFieldValue(number, wireType, frame[tagLen:])
 		if n < 0 {
 			return 0, errMalformed
 		}
 		switch {
-		case number == 1 && kind == protowire.BytesType:
-			position, _ := protowire.ConsumeBytes(frame[tag:])
+		case number == positionField && wireType == protowire.BytesType:
+			position, _ := protowire.ConsumeBytes(frame[tagLen:])
 			return sequenceOfPosition(position)
-		case number == 7 && kind == protowire.VarintType:
-			ephemeral = frame[tag] != 0
+		case number == ephemeralField && wireType == protowire.VarintType:
+			ephemeral = frame[tagLen] != 0
 		}
-		frame = frame[tag+n:]
+		frame = frame[tagLen+n:]
 	}
 	if !ephemeral {
 		return 0, errMalformed
@@ -188,23 +197,23 @@ func sequenceOf(frame []byte) (uint64, error) {
 	return 0, nil
 }
 
-// sequenceOfPosition returns the sequence of an encoded Position, which must be at least
-// 1.
+// sequenceOfPosition returns the sequence of an encoded Position. A sequence of 0 is an
+// error, because frames are numbered from 1.
 func sequenceOfPosition(position []byte) (uint64, error) {
 	var sequence uint64
 	for len(position) > 0 {
-		number, kind, tag := protowire.ConsumeTag(position)
-		if tag < 0 {
+		number, wireType, tagLen := protowire.ConsumeTag(position)
+		if tagLen < 0 {
 			return 0, errMalformed
 		}
-		n := protowire.ConsumeFieldValue(number, kind, position[tag:])
+		n := protowire.ConsumeFieldValue(number, wireType, position[tagLen:])
 		if n < 0 {
 			return 0, errMalformed
 		}
-		if number == 2 && kind == protowire.VarintType {
-			sequence, _ = protowire.ConsumeVarint(position[tag:])
+		if number == sequenceField && wireType == protowire.VarintType {
+			sequence, _ = protowire.ConsumeVarint(position[tagLen:])
 		}
-		position = position[tag+n:]
+		position = position[tagLen+n:]
 	}
 	if sequence == 0 {
 		return 0, errMalformed
@@ -247,7 +256,7 @@ func (o *OrderChecker) Frames(n int, first, last uint64) {
 	}
 }
 
-// Notice records a notice. A Gap is a violation.
+// Notice records a notice. A Gap counts as a violation, because frames were missed.
 func (o *OrderChecker) Notice(kind NoticeKind) {
 	if kind == Gap {
 		o.fail("received a Gap after frame %d", o.last)

@@ -17,6 +17,7 @@ export interface Stream {
   scope?: string;
   /** The newest position. */
   head?: Position;
+  /** The oldest sequence number available for replay. */
   oldest?: string;
   closed?: boolean;
   sealed?: boolean;
@@ -33,8 +34,10 @@ export interface Health {
   reasons: string[];
   draining: boolean;
   warnings: { reason: string; message: string }[];
+  /** How the server learns of new frames (such as LISTEN). Unrelated to the channel of a stream. */
   channel: { kind: string; listening: boolean; since: string };
   store: { available: boolean; since: string };
+  /** Statistics of the server component that delivers frames to subscribers. */
   hub: {
     streams: number;
     subscribers: number;
@@ -69,6 +72,7 @@ export interface Published {
 
 export interface Page {
   streams: Stream[];
+  /** The token for the next page, or empty on the last page. */
   next: string;
 }
 
@@ -106,6 +110,7 @@ export function sealStream(name: StreamName): Promise<{ last?: Position; already
 }
 
 export function eventsUrl(name: StreamName): string {
+  // apiUrl omits empty parameters, so an empty scope is appended here.
   return apiUrl('v1/streams', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
 }
 
@@ -123,7 +128,7 @@ export function backlogSize(s: Stream): bigint {
   return s.closed || retained < 0n ? 0n : retained;
 }
 
-/** Returns a unique map key. Names cannot contain NUL. */
+/** Returns a unique map key for a stream. NUL is a safe separator because names cannot contain it. */
 export function streamKey(s: { channel: string; scope?: string }): string {
   return `${s.channel}\0${s.scope ?? ''}`;
 }
