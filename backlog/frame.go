@@ -15,8 +15,8 @@ type StreamName struct {
 // must not be modified.
 type Frame struct {
 	// Position locates a durable frame in its stream. For an ephemeral frame it is the
-	// stream's head at publish time, with sequence 0 if the current stream epoch has no
-	// durable frames.
+	// stream's head (newest position) at publish time. The sequence is 0 if no durable frame
+	// has been published since the stream was created or reopened.
 	Position Position
 	// Ephemeral frames are not stored and have no sequence number. They reach only the
 	// clients subscribed at commit time.
@@ -36,8 +36,8 @@ type Frame struct {
 // Publication is a request to publish one frame.
 type Publication struct {
 	Stream StreamName
-	// Ephemeral announces the frame without storing it. It cannot be combined with
-	// IdempotencyKey, Expected or Seal.
+	// Ephemeral delivers the frame to current subscribers without storing it. This option
+	// cannot be combined with IdempotencyKey, Expected or Seal.
 	Ephemeral   bool
 	Payload     []byte
 	ContentType string
@@ -47,12 +47,14 @@ type Publication struct {
 	// same stream with the same key returns the original frame's position.
 	IdempotencyKey string
 	// GeneratedKey marks an IdempotencyKey that a client generated only for its own retries.
-	// Such a key is kept for GeneratedKeyWindow. It is ignored without a key.
+	// Such a key is kept for GeneratedKeyWindow. GeneratedKey is ignored if IdempotencyKey
+	// is empty.
 	GeneratedKey bool
 	// Expected, if not nil, makes the publish conditional on the stream's head.
 	Expected *Expectation
-	// Seal seals the stream atomically with this frame. It is part of the content that an
-	// idempotency key identifies.
+	// Seal makes this frame the last one: the stream is atomically marked as complete, and
+	// later publishes fail. A retry with the same idempotency key must have the same value
+	// of Seal, or it is rejected as a conflict.
 	Seal bool
 }
 

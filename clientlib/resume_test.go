@@ -47,7 +47,9 @@ func progressMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{Progress: &fanfarev1.Progress{Position: p}}}
 }
 
-// summarizeItems formats each item as a short string for comparison.
+// summarizeItems formats each item as a short string for comparison. A frame appears as
+// its position, which is "0-0" for an ephemeral frame, and a discarded duplicate appears
+// as "dropped".
 func summarizeItems(items []item) (events []string) {
 	for _, item := range items {
 		switch e := item.event.(type) {
@@ -82,10 +84,10 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 	type responses = []*fanfarev1.SubscribeResponse
 	subscribed := subscribedMsg(pos(7, 2), pos(7, 9), true)
 	for name, test := range map[string]struct {
-		start     Start
-		responses responses
-		want      []string
-		violation bool
+		start          Start
+		responses      responses
+		want           []string
+		wantOrderError bool
 	}{
 		"frames in order": {
 			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(7, 4)), framesMsg(pos(7, 5))},
@@ -101,11 +103,11 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 		},
 		"skipped frame": {
 			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(7, 5))},
-			want: []string{"Subscribed", "7-3"}, violation: true,
+			want: []string{"Subscribed", "7-3"}, wantOrderError: true,
 		},
 		"skipped first frame": {
 			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 4))},
-			want: []string{"Subscribed"}, violation: true,
+			want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"duplicates": {
 			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(7, 3), pos(7, 2), pos(7, 4))},
@@ -113,16 +115,16 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 		},
 		"repeated sequence in another epoch": {
 			start: After(Position{7, 2}), responses: responses{subscribed, framesMsg(pos(7, 3), pos(8, 3))},
-			want: []string{"Subscribed", "7-3"}, violation: true,
+			want: []string{"Subscribed", "7-3"}, wantOrderError: true,
 		},
 		"frame before Subscribed": {
-			responses: responses{framesMsg(pos(7, 1))}, violation: true,
+			responses: responses{framesMsg(pos(7, 1))}, wantOrderError: true,
 		},
 		"Subscribed twice": {
-			start: After(Position{7, 2}), responses: responses{subscribed, subscribed}, want: []string{"Subscribed"}, violation: true,
+			start: After(Position{7, 2}), responses: responses{subscribed, subscribed}, want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"resumed from the wrong position": {
-			start: After(Position{7, 2}), responses: responses{subscribedMsg(pos(7, 3), pos(7, 9), true)}, violation: true,
+			start: After(Position{7, 2}), responses: responses{subscribedMsg(pos(7, 3), pos(7, 9), true)}, wantOrderError: true,
 		},
 		"stream created while disconnected": {
 			start: After(Position{}), responses: responses{subscribedMsg(pos(7, 0), pos(7, 1), true), framesMsg(pos(7, 1))},
@@ -142,7 +144,7 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 		},
 		"missing Gap after a failed resume": {
 			start: After(Position{7, 2}), responses: responses{subscribedMsg(pos(7, 2), pos(7, 9), false), framesMsg(pos(7, 3))},
-			want: []string{"Subscribed"}, violation: true,
+			want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"ephemeral frames maybe missed": {
 			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EphemeralMaybeMissed, pos(7, 2), pos(7, 9), pos(7, 2)), framesMsg(pos(7, 3))},
@@ -150,15 +152,15 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 		},
 		"CaughtUp ahead of received frames": {
 			start: After(Position{7, 2}), responses: responses{subscribed, caughtUpMsg(pos(7, 3))},
-			want: []string{"Subscribed"}, violation: true,
+			want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"Closed ahead of received frames": {
 			start: After(Position{7, 2}), responses: responses{subscribed, closedMsg(pos(7, 3))},
-			want: []string{"Subscribed"}, violation: true,
+			want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"Progress ahead of received frames": {
 			start: After(Position{7, 2}), responses: responses{subscribed, progressMsg(pos(7, 3))},
-			want: []string{"Subscribed"}, violation: true,
+			want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"unknown notice is ignored": {
 			start: After(Position{7, 2}), responses: responses{subscribed, {}, framesMsg(pos(7, 3))},
@@ -173,7 +175,7 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 			state := newResumeState(Stream{}, test.start)
 			got, err := runCall(&state, test.responses...)
 			require.Equal(t, test.want, got)
-			if test.violation {
+			if test.wantOrderError {
 				require.ErrorIs(t, err, ErrNotContiguous)
 			} else {
 				require.NoError(t, err)
@@ -187,7 +189,7 @@ func TestResumeState_NextRequest(t *testing.T) {
 	first := state.beginCall()
 	require.Equal(t, Stream{"c", "s"}, Stream{first.GetChannel(), first.GetScope()})
 	require.True(t, first.GetLive())
-	require.True(t, state.beginCall().GetLive(), "the start is repeated until Subscribed arrives")
+	require.True(t, state.beginCall().GetLive(), "requests must keep the original start option until Subscribed arrives")
 	expectResume := func(want Position, responses ...*fanfarev1.SubscribeResponse) {
 		t.Helper()
 		_, _ = runCall(&state, responses...)
@@ -197,7 +199,8 @@ func TestResumeState_NextRequest(t *testing.T) {
 	expectResume(Position{7, 6}, subscribedMsg(pos(7, 4), pos(7, 6), true), framesMsg(pos(7, 5), pos(7, 6)))
 	expectResume(Position{7, 7}, subscribedMsg(pos(7, 6), pos(7, 9), true), framesMsg(pos(7, 7), pos(7, 9)))
 	expectResume(Position{7, 20}, subscribedMsg(pos(7, 7), pos(7, 30), false), gapMsg(Trimmed, pos(7, 7), pos(7, 30), pos(7, 20)))
-	// The RPC ended before the Gap arrived, so the next one must get the Gap again.
+	// This RPC ends before the Gap arrives. The position must not change, so that the server
+	// sends the Gap again on the next RPC.
 	expectResume(Position{7, 20}, subscribedMsg(pos(7, 20), pos(9, 3), false))
 }
 
@@ -218,7 +221,9 @@ func TestResumeState_SuppressesGapWhileStreamStaysClosed(t *testing.T) {
 	require.Equal(t, []string{"Subscribed", "gap EPOCH_CHANGED"}, got)
 }
 
-// The server sees a reconnect as a new subscription, so the client must add this Gap.
+// Ephemeral frames may be lost during a reconnect. The server cannot report this, because
+// it sees the reconnect as a new subscription, so the client must generate the Gap
+// itself.
 func TestResumeState_ReportsEphemeralGapOnReconnect(t *testing.T) {
 	state := newResumeState(Stream{}, Live())
 	subscribed := subscribedMsg(pos(7, 2), pos(7, 2), true)

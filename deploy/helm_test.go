@@ -20,8 +20,8 @@ func helm(verb, values string, args ...string) *exec.Cmd {
 		"--set", "image.repository=fanfare,image.tag=dev,postgres.secretName=db,auth.secretName=auth", "--set", values}, args...)...)
 }
 
-// pod holds the fields of a pod's container that the tests use.
-type pod struct {
+// containerSpec holds the fields of a pod's container that the tests use.
+type containerSpec struct {
 	Args []string
 	Env  []struct {
 		Name, Value string
@@ -52,10 +52,12 @@ func (p probe) passes(c *container) bool {
 }
 
 // renderPod lints and renders the chart, and prepares the pod's environment and volumes.
-func renderPod(t *testing.T, values, database string) (pod, *container) {
+func renderPod(t *testing.T, values, database string) (containerSpec, *container) {
 	var deployment struct {
 		Spec struct {
-			Template struct{ Spec struct{ Containers []pod } }
+			Template struct {
+				Spec struct{ Containers []containerSpec }
+			}
 		}
 	}
 	run(t, helm("lint", values, "--strict"))
@@ -84,7 +86,7 @@ func renderPod(t *testing.T, values, database string) (pod, *container) {
 	return p, c
 }
 
-func TestHelm_ProbesFollowTheDatabase(t *testing.T) {
+func TestHelm_OnlyReadinessRequiresDatabase(t *testing.T) {
 	t.Parallel()
 	for name, values := range map[string]string{
 		"plaintext": "",
@@ -94,15 +96,15 @@ func TestHelm_ProbesFollowTheDatabase(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			database := pgtest.NewDatabase(t)
-			network := pgtest.Proxy(t, database)
-			network.Refuse()
-			p, c := renderPod(t, values, network.URL(database))
+			proxy := pgtest.Proxy(t, database)
+			proxy.Refuse()
+			p, c := renderPod(t, values, proxy.URL(database))
 			server := servicetest.Launch(t, c.command(p.Args...))
 			testenv.Eventually(t, "the pod is live without a database", func() bool { return p.Liveness.passes(c) })
 			require.False(t, p.Readiness.passes(c))
-			network.Restore()
+			proxy.Restore()
 			testenv.Eventually(t, "the pod is ready", func() bool { return p.Readiness.passes(c) })
-			require.Equal(t, name == "plaintext", c.command("health").Run() == nil, "plaintext gRPC works")
+			require.Equal(t, name == "plaintext", c.command("health").Run() == nil, "plaintext gRPC must work if and only if TLS is off")
 			_, ok := get("http://" + c.ip + ":7490/metrics")
 			require.True(t, ok)
 			stop(t, server)
@@ -124,6 +126,7 @@ func TestHelm_SQLite(t *testing.T) {
 func TestHelm_DrainSettings(t *testing.T) {
 	t.Parallel()
 	manifests := run(t, helm("template", "drainDelaySeconds=40"))
+	// The chart sets the grace period to the drain delay plus 25 seconds.
 	for _, want := range []string{"--drain-delay=40s", "terminationGracePeriodSeconds: 65", "kind: PodDisruptionBudget"} {
 		require.Contains(t, manifests, want)
 	}

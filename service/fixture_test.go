@@ -32,11 +32,13 @@ import (
 
 const maxTestPayload = 1 << 20
 
-var testPayloads = bytes.Repeat([]byte("0123456789abcdefghijklmnopqrstuvwxyz."), maxTestPayload/37+2)
+const payloadPattern = "0123456789abcdefghijklmnopqrstuvwxyz."
+
+var testPayloads = bytes.Repeat([]byte(payloadPattern), maxTestPayload/len(payloadPattern)+2)
 
 // payloadOf returns a payload that differs between consecutive sequence numbers.
 func payloadOf(sequence uint64, size int) []byte {
-	from := int(sequence % 37)
+	from := int(sequence % uint64(len(payloadPattern)))
 	return testPayloads[from : from+size]
 }
 
@@ -99,7 +101,7 @@ type fixture struct {
 	sendGate atomic.Pointer[chan struct{}]
 	// announceMu keeps announcements in sequence order.
 	announceMu sync.Mutex
-	tasks      sync.WaitGroup
+	goroutines sync.WaitGroup
 }
 
 // newFixture returns a running fixture whose bus is listening. configure may be nil.
@@ -108,8 +110,8 @@ func newFixture(t *testing.T, configure func(*Config)) *fixture {
 	return newFixtureWithHub(t, hub.Config{}, configure)
 }
 
-// newFixtureWithHub is like newFixture, but uses hubConfig except for its timeouts and
-// page size.
+// newFixtureWithHub is like newFixture, but configures the hub with hubConfig. It
+// overrides the timeouts, load delay and page size.
 func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Config)) *fixture {
 	t.Helper()
 	cfg := Config{Logger: slog.New(slog.DiscardHandler)}
@@ -118,7 +120,7 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	}
 	fx := &fixture{t: t, bus: &fakeBus{}, store: &payloadStore{size: 10, sizes: map[uint64]int{}}}
 	hubConfig.ListenTimeout, hubConfig.ReadTimeout, hubConfig.PageFrames = time.Hour, time.Hour, 8
-	hubConfig.MaxLoadDelay = -1 // synctest.Wait does not advance the clock
+	hubConfig.MaxLoadDelay = -1 // no delay, because synctest.Wait does not advance the clock
 	fx.hub = hub.New(fx.bus, fx.store, EncodeFrame, hubConfig)
 	fx.server = New(fx.store, fx.hub, fx.bus, work.New(&fx.taskStore, work.Config{}), cfg)
 	fx.server.sendPool.Spawn = func(worker func()) {
@@ -132,10 +134,10 @@ func newFixtureWithHub(t *testing.T, hubConfig hub.Config, configure func(*Confi
 	}
 	fx.listen(1)
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
-	fx.tasks.Go(func() { _ = fx.hub.Run(ctx) })
+	fx.goroutines.Go(func() { _ = fx.hub.Run(ctx) })
 	t.Cleanup(func() {
 		cancel()
-		fx.tasks.Wait()
+		fx.goroutines.Wait()
 		fx.server.goroutines.Wait()
 		fx.server.tasks.Close()
 	})
@@ -231,7 +233,7 @@ func (fx *fixture) subscribe(s backlog.StreamName, c *grpcsend.Conn) *fakeCall {
 		ended:   make(chan error, 1),
 	}
 	request := &fanfarev1.SubscribeRequest{Channel: s.Channel, Scope: s.Scope}
-	fx.tasks.Go(func() {
+	fx.goroutines.Go(func() {
 		err := fx.server.Subscribe(request, &grpc.GenericServerStream[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse]{ServerStream: call.stream})
 		call.stream.returned = true
 		call.ended <- err
@@ -242,6 +244,9 @@ func (fx *fixture) subscribe(s backlog.StreamName, c *grpcsend.Conn) *fakeCall {
 	})
 	return call
 }
+
+// grpcPrefixBytes is the size of the prefix that gRPC adds to each message.
+const grpcPrefixBytes = 5
 
 // quotaStream models grpc-go's write quota. It buffers messages until the test reads
 // them, and accepts no message while the quota is used up.
@@ -285,8 +290,7 @@ func (s *quotaStream) SendMsg(message any) error {
 		s.t.Errorf("SendMsg of %d bytes would block behind %d messages", data.Len(), len(s.unwritten))
 		return status.Error(codes.Internal, "blocked")
 	}
-	const header = 5
-	s.quota -= data.Len() + header
+	s.quota -= data.Len() + grpcPrefixBytes
 	data.Ref()
 	s.unwritten = append(s.unwritten, data)
 	if s.autoRead {
@@ -309,7 +313,7 @@ func (s *quotaStream) write(n int) [][]byte {
 	for i, data := range written {
 		messages[i] = data.Materialize()
 		s.mu.Lock()
-		s.quota += len(messages[i]) + 5
+		s.quota += len(messages[i]) + grpcPrefixBytes
 		s.mu.Unlock()
 		data.Free()
 	}
@@ -324,6 +328,8 @@ func (s *quotaStream) readContinuously() {
 	go s.write(len(s.unwritten))
 }
 
+// dropWithoutFree discards the unwritten messages without calling Free on their buffers,
+// so that only the garbage collector can release them.
 func (s *quotaStream) dropWithoutFree() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -466,7 +472,7 @@ type fakeSubscription struct {
 	credit *int64
 }
 
-// sessionStream is a quotaStream with requests.
+// sessionStream is a quotaStream that also receives the client's requests.
 type sessionStream struct {
 	*quotaStream
 	requests chan *fanfarev1.SessionRequest
@@ -493,7 +499,7 @@ func (fx *fixture) startSession(c *grpcsend.Conn) *fakeSession {
 		subs:     make(map[uint32]*fakeSubscription),
 	}
 	call := &sessionStream{s.stream, s.requests}
-	fx.tasks.Go(func() {
+	fx.goroutines.Go(func() {
 		// Like grpc-go, cancel the context when the handler returns.
 		defer cancel()
 		err := fx.server.Session(&grpc.GenericServerStream[fanfarev1.SessionRequest, fanfarev1.SessionResponse]{ServerStream: call})
@@ -513,11 +519,11 @@ func (s *fakeSession) subscribe(id uint32, name backlog.StreamName) {
 }
 
 func (s *fakeSession) subscribeWithCredit(id uint32, name backlog.StreamName, credit *uint64) {
-	m := &fakeSubscription{}
+	sub := &fakeSubscription{}
 	if credit != nil {
-		m.credit = new(int64(*credit))
+		sub.credit = new(int64(*credit))
 	}
-	s.subs[id] = m
+	s.subs[id] = sub
 	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: &fanfarev1.SessionSubscribe{
 		SubscriptionId: id, Request: &fanfarev1.SubscribeRequest{Channel: name.Channel, Scope: name.Scope}, Credit: credit,
 	}}}
@@ -528,8 +534,8 @@ func (s *fakeSession) unsubscribe(id uint32) {
 }
 
 func (s *fakeSession) addCredit(id uint32, credit uint64) {
-	if m := s.subs[id]; m != nil && m.credit != nil {
-		*m.credit += int64(credit)
+	if sub := s.subs[id]; sub != nil && sub.credit != nil {
+		*sub.credit += int64(credit)
 	}
 	s.requests <- &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Credit{Credit: &fanfarev1.SessionCredit{SubscriptionId: id, Bytes: credit}}}
 }
@@ -578,11 +584,11 @@ func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
 		return errors.New("duplicate subscription ID")
 	}
 	for _, id := range r.GetSubscriptionIds() {
-		m := s.subs[id]
-		if m == nil {
+		sub := s.subs[id]
+		if sub == nil {
 			return fmt.Errorf("unknown subscription %d", id)
 		}
-		if err := s.checkSubscription(m, r); err != nil {
+		if err := s.checkSubscription(sub, r); err != nil {
 			return fmt.Errorf("subscription %d: %w", id, err)
 		}
 		switch r.GetNotice().(type) {
@@ -593,22 +599,22 @@ func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
 	return nil
 }
 
-func (s *fakeSession) checkSubscription(m *fakeSubscription, r *fanfarev1.SessionResponse) error {
-	if m.credit != nil && len(r.GetFrames()) > 0 {
-		if *m.credit <= 0 {
-			return fmt.Errorf("frames sent with %d bytes of credit", *m.credit)
+func (s *fakeSession) checkSubscription(sub *fakeSubscription, r *fanfarev1.SessionResponse) error {
+	if sub.credit != nil && len(r.GetFrames()) > 0 {
+		if *sub.credit <= 0 {
+			return fmt.Errorf("frames sent with %d bytes of credit", *sub.credit)
 		}
-		*m.credit -= int64(proto.Size(&fanfarev1.SubscribeResponse{Frames: r.GetFrames()}))
+		*sub.credit -= int64(proto.Size(&fanfarev1.SubscribeResponse{Frames: r.GetFrames()}))
 	}
 	for _, f := range r.GetFrames() {
-		m.frameCount++
+		sub.frameCount++
 		sequence := f.GetPosition().GetSequence()
-		if sequence != uint64(m.frameCount) || !bytes.Equal(f.GetPayload(), s.fixture.store.payload(sequence)) {
-			return fmt.Errorf("frame %d has the wrong position (%v) or payload (%d bytes)", m.frameCount, f.GetPosition(), len(f.GetPayload()))
+		if sequence != uint64(sub.frameCount) || !bytes.Equal(f.GetPayload(), s.fixture.store.payload(sequence)) {
+			return fmt.Errorf("frame %d has the wrong position (%v) or payload (%d bytes)", sub.frameCount, f.GetPosition(), len(f.GetPayload()))
 		}
 	}
 	if r.GetNotice() == nil {
-		if len(m.notices) == 0 || len(r.GetFrames()) == 0 {
+		if len(sub.notices) == 0 || len(r.GetFrames()) == 0 {
 			return errors.New("empty response, or frames before Subscribed")
 		}
 		return nil
@@ -616,10 +622,10 @@ func (s *fakeSession) checkSubscription(m *fakeSubscription, r *fanfarev1.Sessio
 	name := string(r.ProtoReflect().WhichOneof(r.ProtoReflect().Descriptor().Oneofs().Get(0)).Name())
 	switch {
 	case name == "ended" || name == "unsubscribed":
-	case (len(m.notices) == 0) != (name == "subscribed"):
-		return fmt.Errorf("%s after %v", name, m.notices)
+	case (len(sub.notices) == 0) != (name == "subscribed"): // Subscribed must come first, and only once
+		return fmt.Errorf("unexpected %s notice after notices %v", name, sub.notices)
 	}
-	m.notices = append(m.notices, name)
+	sub.notices = append(sub.notices, name)
 	return nil
 }
 
@@ -627,10 +633,10 @@ func (s *fakeSession) checkSubscription(m *fakeSubscription, r *fanfarev1.Sessio
 // CaughtUp.
 func (s *fakeSession) requireFrames(id uint32, n int) {
 	s.fixture.t.Helper()
-	m := s.subs[id]
-	require.NotNil(s.fixture.t, m, "subscription %d has ended", id)
-	require.Equal(s.fixture.t, n, m.frameCount, "subscription %d", id)
-	require.Equal(s.fixture.t, []string{"subscribed", "caught_up"}, m.notices, "subscription %d", id)
+	sub := s.subs[id]
+	require.NotNil(s.fixture.t, sub, "subscription %d has ended", id)
+	require.Equal(s.fixture.t, n, sub.frameCount, "subscription %d", id)
+	require.Equal(s.fixture.t, []string{"subscribed", "caught_up"}, sub.notices, "subscription %d", id)
 }
 
 func countFrameMessages(responses []*fanfarev1.SessionResponse) (n int) {

@@ -22,7 +22,7 @@ const (
 	VerdictOK   Verdict = "ok"
 	VerdictWarn Verdict = "warn" // Fanfare can run, but the problem needs attention
 	VerdictFail Verdict = "fail" // Fanfare cannot run, or the check could not finish
-	VerdictSkip Verdict = "skip" // the check does not apply, or depends on a failed one
+	VerdictSkip Verdict = "skip" // the check does not apply, or depends on a check that failed
 )
 
 // Finding is the result of one check.
@@ -56,13 +56,15 @@ type DiagnoseConfig struct {
 	Timeout time.Duration
 	// MaxSnapshotAge is the age at which an open transaction is reported; default 5 minutes.
 	MaxSnapshotAge time.Duration
-	// CheckListen tests that a notification sent with notify reaches a listener, whose
-	// instance name should be DiagnoseInstance. originSQL is as in [Store.OriginSQL], or
-	// empty if the schema is unusable. Nil skips the check, for replicas that poll.
+	// CheckListen tests that a notification sent with notify reaches a listener. The
+	// listener should use DiagnoseInstance as its instance name. originSQL is the result of
+	// [Store.OriginSQL], or empty if the schema is unusable. Leave CheckListen nil to skip
+	// the check if the replicas poll instead of using LISTEN.
 	CheckListen func(ctx context.Context, originSQL string, notify NotifyFunc) Finding
 }
 
-// DiagnoseInstance is the instance name of listeners that Diagnose does not count.
+// DiagnoseInstance is the instance name for the test listener that CheckListen opens.
+// Diagnose excludes this name when it counts LISTEN connections.
 const DiagnoseInstance = "fanfare-doctor"
 
 // Diagnose runs the startup checks of [Open], looks for operational problems, and returns
@@ -80,7 +82,7 @@ func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 		return nil, err
 	}
 	d := &diagnosis{cfg: cfg}
-	d.forcesPrepared = cfg.Store.setsExecMode() && config.ConnConfig.DefaultQueryExecMode != poolerExecMode
+	d.urlEnablesPreparedStatements = cfg.Store.setsExecMode() && config.ConnConfig.DefaultQueryExecMode != poolerExecMode
 	lifetime, abort := context.WithCancel(ctx)
 	defer abort()
 	config.ConnConfig.DefaultQueryExecMode = poolerExecMode
@@ -97,9 +99,11 @@ func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 // diagnosis holds the state of one Diagnose call. Its checks return an error if they
 // cannot reach a verdict.
 type diagnosis struct {
-	cfg            DiagnoseConfig
-	pool           *pgxpool.Pool // replaces the connection after a check times out
-	forcesPrepared bool
+	cfg DiagnoseConfig
+	// pool holds one connection. Using a pool means that the connection is replaced
+	// automatically after a check times out.
+	pool                         *pgxpool.Pool
+	urlEnablesPreparedStatements bool
 
 	// Earlier checks set these fields for later ones.
 	server            serverInfo
@@ -109,7 +113,7 @@ type diagnosis struct {
 
 func (d *diagnosis) run(ctx context.Context) []Finding {
 	var findings []Finding
-	blockedBy := map[string]string{} // maps a check to the failed check that is responsible
+	blockedBy := map[string]string{} // maps each failed or blocked check to the check whose failure was the cause
 	for _, check := range []struct {
 		name, requires string
 		run            func(context.Context) (Finding, error)
@@ -147,13 +151,14 @@ func (d *diagnosis) runCheck(ctx context.Context, check func(context.Context) (F
 	defer cancel()
 	f, err := check(ctx)
 	if err != nil {
-		return observed("the check could not finish: %v", err).fail("look for errors and lock waits in the PostgreSQL log, or raise --timeout")
+		return newFinding("the check could not finish: %v", err).fail("look for errors and lock waits in the PostgreSQL log, or raise --timeout")
 	}
 	return f
 }
 
-// observed returns a passing finding with the given evidence.
-func observed(format string, args ...any) Finding {
+// newFinding returns a passing finding with the given evidence. Use warn or fail to
+// change the verdict.
+func newFinding(format string, args ...any) Finding {
 	return Finding{Verdict: VerdictOK, Evidence: fmt.Sprintf(format, args...)}
 }
 
@@ -169,13 +174,14 @@ func (f Finding) fail(remedy string) Finding {
 	return f
 }
 
-// startupFailure converts the error of a startup check, which reads "problem; remedy".
+// startupFailure converts the error of a startup check into a failed finding. Such errors
+// have the form "problem; remedy".
 func startupFailure(err error) (Finding, error) {
 	problem, remedy, ok := strings.Cut(err.Error(), "; ")
 	if !ok || errors.Is(err, backlog.ErrUnavailable) {
 		return Finding{}, err
 	}
-	return observed("%s", problem).fail(remedy), nil
+	return newFinding("%s", problem).fail(remedy), nil
 }
 
 // queryList runs a query that returns one text column, and joins the first ten rows.
@@ -203,10 +209,10 @@ func (d *diagnosis) connectivity(ctx context.Context) (Finding, error) {
 		d.pool.Close()
 		d.pool = pool
 	} else if err != nil {
-		return observed("%v", err).fail(connectRemedy(err)), nil
+		return newFinding("%v", err).fail(connectRemedy(err)), nil
 	}
 	d.server, err = readServerInfo(ctx, d.pool)
-	return observed("connected as role %q", config.ConnConfig.User), err
+	return newFinding("connected as role %q", config.ConnConfig.User), err
 }
 
 func connectRemedy(err error) string {
@@ -221,10 +227,10 @@ func (d *diagnosis) version(context.Context) (Finding, error) {
 	if err := d.server.checkSupported(); err != nil {
 		return startupFailure(err)
 	}
-	if fixed := d.server.listenBugFixedIn(); fixed != "" {
-		return observed("PostgreSQL %s has a bug that can make LISTEN fail", d.server.release).warn("update the server to " + fixed + " or newer"), nil
+	if fixedVersion := d.server.listenBugFixedIn(); fixedVersion != "" {
+		return newFinding("PostgreSQL %s has a bug that can make LISTEN fail", d.server.release).warn("update the server to " + fixedVersion + " or newer"), nil
 	}
-	return observed("PostgreSQL %s, encoding %s", d.server.release, d.server.encoding), nil
+	return newFinding("PostgreSQL %s, encoding %s", d.server.release, d.server.encoding), nil
 }
 
 func (d *diagnosis) primary(ctx context.Context) (Finding, error) {
@@ -235,10 +241,10 @@ func (d *diagnosis) primary(ctx context.Context) (Finding, error) {
 	var names string
 	err := d.pool.QueryRow(ctx, `select count(*), current_setting('synchronous_standby_names') from pg_stat_replication`).Scan(&standbys, &names)
 	if names != "" && standbys == 0 {
-		return observed("synchronous_standby_names is %q, but no standby is connected, so publishes will block", names).
+		return newFinding("synchronous_standby_names is %q, but no standby is connected, so publishes will block", names).
 			warn("start the standby, or clear synchronous_standby_names"), err
 	}
-	return observed("the server is a writable primary; replication connections: %d", standbys), err
+	return newFinding("the server is a writable primary; replication connections: %d", standbys), err
 }
 
 func (d *diagnosis) schema(ctx context.Context) (Finding, error) {
@@ -250,14 +256,14 @@ func (d *diagnosis) schema(ctx context.Context) (Finding, error) {
 		return startupFailure(d.schemaErr)
 	}
 	version, _, err := readVersion(ctx, d.pool, schema)
-	return observed("schema %q has version %d, this binary needs version %d", schema, version, schemaVersion), err
+	return newFinding("schema %q has version %d, this binary needs version %d", schema, version, schemaVersion), err
 }
 
 func (d *diagnosis) privileges(context.Context) (Finding, error) {
 	if d.schemaErr != nil {
 		return startupFailure(d.schemaErr)
 	}
-	return observed("the role can use the tables and functions for streams and tasks"), nil
+	return newFinding("the role can use the tables and functions for streams and tasks"), nil
 }
 
 func (d *diagnosis) pooler(ctx context.Context) (Finding, error) {
@@ -265,12 +271,12 @@ func (d *diagnosis) pooler(ctx context.Context) (Finding, error) {
 	case err != nil:
 		return Finding{}, err
 	case !pooled:
-		return observed("no pooler detected at the store URL"), nil
-	case d.forcesPrepared:
-		return observed("the store URL points to a pooler and turns on prepared statements").
+		return newFinding("no pooler detected at the store URL"), nil
+	case d.urlEnablesPreparedStatements:
+		return newFinding("the store URL points to a pooler and turns on prepared statements").
 			warn("remove default_query_exec_mode from the URL, unless the pooler is in session mode or has max_prepared_statements set"), nil
 	}
-	return observed("the store URL points to a pooler, so prepared statements are off"), nil
+	return newFinding("the store URL points to a pooler, so prepared statements are off"), nil
 }
 
 func (d *diagnosis) notify(ctx context.Context) (Finding, error) {
@@ -286,8 +292,9 @@ func (d *diagnosis) notify(ctx context.Context) (Finding, error) {
 	return d.cfg.CheckListen(ctx, originSQL, store.Notify), nil
 }
 
-// listenersSQL relies on the default instance names: HOST-PID for a replica and
-// local:HOST-PID for a worker. Unlike client_addr, they are visible to every role.
+// listenersSQL is a CTE that lists Fanfare's LISTEN connections. It takes the host from
+// the instance name in application_name, which by default is HOST-PID for a replica and
+// local:HOST-PID for a worker. It avoids client_addr, which is not visible to every role.
 const listenersSQL = `
 with listener as (
   select regexp_replace(application_name, '^fanfare-listen/(local:)?|-[0-9]+$', '', 'g') as host,
@@ -303,11 +310,11 @@ func (d *diagnosis) listeners(ctx context.Context) (Finding, error) {
 	if err != nil {
 		return Finding{}, err
 	}
-	f := observed("LISTEN connections: %d from replicas and host hubs, %d from workers without a hub; hosts: %d", d.replicas, d.workers, hosts)
-	redundant, err := d.queryList(ctx, listenersSQL+`
+	f := newFinding("LISTEN connections: %d from replicas and host hubs, %d from workers without a hub; hosts: %d", d.replicas, d.workers, hosts)
+	hostsWithExtraListeners, err := d.queryList(ctx, listenersSQL+`
 		select format('%s has %s', host, count(*)) from listener group by host having count(*) > 1 and bool_or(worker) order by count(*) desc, host`)
-	if redundant != "" {
-		f.Evidence += "; a host with a hub needs only one, but " + redundant
+	if hostsWithExtraListeners != "" {
+		f.Evidence += "; a host with a hub needs only one LISTEN connection, but " + hostsWithExtraListeners
 		f = f.warn("run a host hub on these hosts, then restart their workers or have them call ReturnToHub; every listener slows down NOTIFY")
 	}
 	return f, err
@@ -325,7 +332,7 @@ func (d *diagnosis) connections(ctx context.Context) (Finding, error) {
 	replicas, workers := max(d.replicas, d.cfg.Store.Replicas), max(d.workers, d.cfg.Workers)
 	perReplica := d.cfg.Store.maxConnections()
 	needed := replicas*perReplica + workers*admissionConns
-	f := observed("%d needed (replicas: %d, up to %d each; workers: %d, about %d each); %s allows %d; the server has %d free",
+	f := newFinding("%d needed (replicas: %d, up to %d each; workers: %d, about %d each); %s allows %d; the server has %d free",
 		needed, replicas, perReplica, workers, admissionConns, limit.setting, limit.allowed, max(free, 0))
 	switch {
 	case needed > limit.allowed:
@@ -342,7 +349,7 @@ func (d *diagnosis) notificationQueue(ctx context.Context) (Finding, error) {
 		return Finding{}, err
 	}
 	const remedy = "every publish fails while the queue is full; terminate the session, in any database, that ran LISTEN and is in a long transaction or not reading"
-	f := observed("the notification queue is %.1f%% full", 100*usage)
+	f := newFinding("the notification queue is %.1f%% full", 100*usage)
 	// The thresholds match the warnings of /healthz.
 	switch {
 	case usage >= 0.999:
@@ -358,9 +365,11 @@ func (d *diagnosis) notificationQueue(ctx context.Context) (Finding, error) {
 // and, without pg_read_all_stats, other roles.
 const maxSnapshotTransactions = 100_000
 
-// oldSnapshotsSQL lists the holders of snapshots older than $1 seconds or $2 transactions.
-// A snapshot matters only in this database or on a standby (null datname), but a
-// transaction ID holds back new snapshots in every database. VACUUM ignores other VACUUMs.
+// oldSnapshotsSQL lists the holders of snapshots older than $1 seconds or $2
+// transactions. A session's snapshot holds back VACUUM only if the session is in this
+// database or serves a standby (null datname). A session that has a transaction ID does
+// so from any database. Sessions that are running VACUUM are excluded, because they do
+// not hold back other VACUUMs.
 const oldSnapshotsSQL = `
 select format('%s (%s%s transactions old)', name, round(extract(epoch from now() - since)) || ' s and ', transactions)
   from (select format('session %s of role %s', pid, usename), xact_start, greatest(age(backend_xmin), age(backend_xid))
@@ -380,15 +389,15 @@ func (d *diagnosis) snapshots(ctx context.Context) (Finding, error) {
 		return Finding{}, err
 	}
 	if holders != "" {
-		return observed("VACUUM is held back by %s", holders).
+		return newFinding("VACUUM is held back by %s", holders).
 			warn("old snapshots slow down publishes and task claims; if they are not needed, end them with pg_terminate_backend, ROLLBACK PREPARED or pg_drop_replication_slot"), nil
 	}
 	var canReadAllStats bool
 	err = d.pool.QueryRow(ctx, `select pg_has_role('pg_read_all_stats', 'usage')`).Scan(&canReadAllStats)
 	if !canReadAllStats {
-		return observed("no snapshot is older than %d transactions; checking the duration of other roles' transactions needs pg_read_all_stats", maxSnapshotTransactions), err
+		return newFinding("no snapshot is older than %d transactions; checking the duration of other roles' transactions needs pg_read_all_stats", maxSnapshotTransactions), err
 	}
-	return observed("no snapshot is older than %s or %d transactions", d.cfg.MaxSnapshotAge, maxSnapshotTransactions), err
+	return newFinding("no snapshot is older than %s or %d transactions", d.cfg.MaxSnapshotAge, maxSnapshotTransactions), err
 }
 
 // bloatSQL uses the statistics views, which need no extension and do not scan the tables.
@@ -408,13 +417,13 @@ func (d *diagnosis) bloat(ctx context.Context) (Finding, error) {
 		return Finding{}, err
 	}
 	if problems != "" {
-		return observed("%s", problems).
+		return newFinding("%s", problems).
 			warn("keep autovacuum on, end old snapshots and run VACUUM; if dead rows build up again, lower autovacuum_naptime and raise autovacuum_vacuum_cost_limit"), nil
 	}
 	var dead, live int64
 	err = d.pool.QueryRow(ctx, `select coalesce(sum(n_dead_tup), 0)::bigint, coalesce(sum(n_live_tup), 0)::bigint from pg_stat_user_tables where schemaname = $1`,
 		d.cfg.Store.Schema).Scan(&dead, &live)
-	return observed("autovacuum is on; the tables have about %d dead and %d live rows", dead, live), err
+	return newFinding("autovacuum is on; the tables have about %d dead and %d live rows", dead, live), err
 }
 
 // maxOutboxLag matches the alert FanfareOutboxDelayed.
@@ -426,9 +435,9 @@ func (d *diagnosis) outbox(ctx context.Context) (Finding, error) {
 	err := d.pool.QueryRow(ctx, qualify(d.cfg.Store.Schema, `select channel, scope, greatest(now() - created, '0') from fanfare.outbox order by id limit 1`)).
 		Scan(&channel, &scope, &lag)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return observed("no send is waiting to be published"), nil
+		return newFinding("no outbox frame is waiting to be published"), nil
 	}
-	f := observed("the oldest unpublished send is %s old, for channel %q and scope %q", lag.Round(time.Millisecond), channel, scope)
+	f := newFinding("the oldest unpublished outbox frame is %s old, for channel %q and scope %q", lag.Round(time.Millisecond), channel, scope)
 	if lag > maxOutboxLag {
 		f = f.warn("make sure that a replica is running, check its log, and end any open transaction that has published to this stream or closed it")
 	}
@@ -440,15 +449,15 @@ func (d *diagnosis) deadLetters(ctx context.Context) (Finding, error) {
 	counts, err := d.queryList(ctx, qualify(schema, `
 		select format('%s in channel %L (%s)', count(*), channel, reason) from fanfare.dead_letters group by channel, reason order by count(*) desc, 1`))
 	if counts == "" {
-		return observed("there are no dead letters"), err
+		return newFinding("there are no dead letters"), err
 	}
-	return observed("sends could not be published: %s", counts).
+	return newFinding("outbox frames could not be published: %s", counts).
 		warn(qualify(schema, "fix the cause, then call fanfare.resend(id) for the rows of fanfare.dead_letters, or delete them")), err
 }
 
 // listenOnlyRolesSQL lists the roles that can connect, and therefore LISTEN, but cannot
-// read stored frames. pg_hba.conf may still reject them, but only superusers can read that
-// file.
+// read stored frames. The query ignores pg_hba.conf, which only superusers can read, so
+// it may list roles that the file rejects.
 const listenOnlyRolesSQL = `
 select quote_ident(rolname) from pg_roles
  where rolcanlogin and has_database_privilege(oid, current_database(), 'connect')
@@ -459,7 +468,7 @@ func (d *diagnosis) payloadVisibility(ctx context.Context) (Finding, error) {
 	schema := d.cfg.Store.Schema
 	roles, err := d.queryList(ctx, listenOnlyRolesSQL, schema)
 	if err != nil || roles == "" {
-		return observed("only roles that can read stored frames can connect to the database"), err
+		return newFinding("only roles that can read stored frames can connect to the database"), err
 	}
 	var database string
 	var inlineBytes int
@@ -469,10 +478,10 @@ func (d *diagnosis) payloadVisibility(ctx context.Context) (Finding, error) {
 	revoke := "run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC and grant CONNECT only to trusted roles"
 	switch {
 	case inlineBytes > 0:
-		return observed("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
+		return newFinding("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
 			warn(revoke + qualify(schema, ", or hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0")), err
 	case ephemeral:
-		return observed("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revoke + ", or publish only durable frames"), err
+		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revoke + ", or publish only durable frames"), err
 	}
-	return observed("inline_bytes is 0 and no stream has ephemeral frames, so these roles see stream names but no payloads: %s", roles), err
+	return newFinding("inline_bytes is 0 and no stream has ephemeral frames, so these roles see stream names but no payloads: %s", roles), err
 }

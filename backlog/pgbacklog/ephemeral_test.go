@@ -34,7 +34,8 @@ func listen(t *testing.T, s *Store, url string) *pgx.Conn {
 	return conn
 }
 
-// readAnnouncements reads n announcements and validates their envelopes.
+// readAnnouncements reads n announcements and validates the NOTIFY payloads (envelopes)
+// that carry them. See listener.Envelope for the format.
 func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announcement {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
@@ -44,11 +45,11 @@ func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announceme
 	for len(all) < n || split.next != 0 {
 		notification, err := conn.WaitForNotification(ctx)
 		require.NoError(t, err)
-		assert.LessOrEqual(t, len(notification.Payload), 7999)
+		assert.LessOrEqual(t, len(notification.Payload), 7999, "NOTIFY payloads must be shorter than 8000 bytes")
 		head, entries, _ := strings.Cut(notification.Payload, "\n")
 		for _, entry := range strings.Split(entries, "\n") {
 			if strings.HasPrefix(entry, "S\t") {
-				assert.Equal(t, entries, entry)
+				assert.Equal(t, entries, entry, "a part of a split entry must be alone in its notification")
 			}
 			entry, err = split.join(head, entry)
 			require.NoError(t, err)
@@ -73,7 +74,10 @@ type splitEntry struct {
 	text            string
 }
 
-// join returns the complete entry, or "" if more parts are expected.
+// join returns the complete entry, or "" if more parts are expected. head is the first
+// line of the envelope, with the fields F1 KEYID DIGEST ORIGIN PID TRANSACTION INDEX. A
+// part has the fields S ID PART PARTS CHUNK, where ID is the INDEX of the first part and
+// CHUNK is at most 7500 bytes long.
 func (s *splitEntry) join(head, entry string) (string, error) {
 	fields := strings.SplitN(entry, "\t", 5)
 	if fields[0] != "S" {
@@ -120,53 +124,55 @@ func TestEphemeral_Announcement(t *testing.T) {
 	url := newSchema(t)
 	s := startStore(t, url)
 	conn := listen(t, s, url)
-	full := ephemeral(backlog.Publication{
+	template := ephemeral(backlog.Publication{
 		Stream: backlog.StreamName{Channel: "ü", Scope: "s\"'\\"}, ContentType: "a/b", EventType: "t", Headers: map[string]string{"k": "tab\t, line\n", "é": ""},
 	})
-	first, reopened := full, full
+	first, reopened := template, template
 	reopened.Payload = []byte{0, 255, '\n', '\t'}
 	require.Equal(t, backlog.Outcome{}, mustPublish(t, s, first))
-	durable := full
+	durable := template
 	durable.Ephemeral = false
 	position := mustPublish(t, s, durable).Position
 	mustPublish(t, s, first)
-	_, err := s.CloseStream(t.Context(), full.Stream, nil)
+	_, err := s.CloseStream(t.Context(), template.Stream, nil)
 	require.NoError(t, err)
 	mustPublish(t, s, reopened)
 	all := readAnnouncements(t, conn, 5)
 	firstEpoch, secondEpoch := all[0].StreamEpoch, all[4].StreamEpoch
 	require.NotEqual(t, secondEpoch, firstEpoch)
 	require.Equal(t, query[uint64](t, url, "select epoch from fanfare.streams"), secondEpoch)
-	o := serverOrigin(t, url)
+	origin := serverOrigin(t, url)
 	for i, want := range []backlog.Announcement{
-		{StreamEpoch: firstEpoch, Frame: backlog.Frame{Position: backlog.Position{Epoch: firstEpoch ^ o}, Payload: first.Payload}},
+		{StreamEpoch: firstEpoch, Frame: backlog.Frame{Position: backlog.Position{Epoch: firstEpoch ^ origin}, Payload: first.Payload}},
 		{},
 		{StreamEpoch: firstEpoch, Frame: backlog.Frame{Position: position, Payload: first.Payload}},
 		{},
-		{StreamEpoch: secondEpoch, Frame: backlog.Frame{Position: backlog.Position{Epoch: secondEpoch ^ o}, Payload: reopened.Payload}},
+		{StreamEpoch: secondEpoch, Frame: backlog.Frame{Position: backlog.Position{Epoch: secondEpoch ^ origin}, Payload: reopened.Payload}},
 	} {
 		got, f := all[i], all[i].Frame
-		if i%2 == 1 {
-			require.False(t, f.Ephemeral, "i=%v", i)
+		if i%2 == 1 { // the announcements of the durable frame and of the close
+			require.False(t, f.Ephemeral, "announcement %d", i)
 			continue
 		}
-		require.Equal(t, backlog.AnnounceEphemeral, got.Kind, "i=%v", i)
-		require.True(t, f.Ephemeral, "i=%v", i)
-		require.Equal(t, o, got.Origin, "i=%v", i)
-		require.Equal(t, want.StreamEpoch, got.StreamEpoch, "i=%v", i)
-		require.Equal(t, full.Stream, got.Stream, "i=%v", i)
-		require.Equal(t, want.Frame.Position, f.Position, "i=%v", i)
-		require.Equal(t, string(want.Frame.Payload), string(f.Payload), "i=%v", i)
-		require.Equal(t, "a/b", f.ContentType, "i=%v", i)
-		require.Equal(t, "t", f.EventType, "i=%v", i)
-		require.Len(t, f.Headers, 2, "i=%v", i)
-		require.Equal(t, full.Headers["k"], f.Headers["k"], "i=%v", i)
-		require.LessOrEqual(t, time.Since(f.Created).Abs(), time.Minute, "i=%v", i)
+		require.Equal(t, backlog.AnnounceEphemeral, got.Kind, "announcement %d", i)
+		require.True(t, f.Ephemeral, "announcement %d", i)
+		require.Equal(t, origin, got.Origin, "announcement %d", i)
+		require.Equal(t, want.StreamEpoch, got.StreamEpoch, "announcement %d", i)
+		require.Equal(t, template.Stream, got.Stream, "announcement %d", i)
+		require.Equal(t, want.Frame.Position, f.Position, "announcement %d", i)
+		require.Equal(t, string(want.Frame.Payload), string(f.Payload), "announcement %d", i)
+		require.Equal(t, "a/b", f.ContentType, "announcement %d", i)
+		require.Equal(t, "t", f.EventType, "announcement %d", i)
+		require.Len(t, f.Headers, 2, "announcement %d", i)
+		require.Equal(t, template.Headers["k"], f.Headers["k"], "announcement %d", i)
+		require.LessOrEqual(t, time.Since(f.Created).Abs(), time.Minute, "announcement %d", i)
 	}
 }
 
-// After a failover, an ephemeral frame's position keeps the head's old origin, because
-// that is the position that subscribers hold.
+// A failover changes the server's origin, which is part of every position. An ephemeral
+// frame must still use the origin under which the newest durable frame was written, so
+// that its position matches the subscribers' position. The test simulates a failover by
+// overwriting head_origin.
 func TestEphemeral_KeepsHeadOrigin(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
@@ -178,11 +184,11 @@ func TestEphemeral_KeepsHeadOrigin(t *testing.T) {
 	require.NoError(t, err)
 	execute(t, url, `update fanfare.streams set head_origin = 5`)
 	mustPublish(t, s, ephemeral(publication("s", "z")))
-	all, o := readAnnouncements(t, conn, 5), serverOrigin(t, url)
-	for i, want := range []backlog.Position{{Epoch: o, Sequence: 1}, {Epoch: 5, Sequence: 1}, {Epoch: o, Sequence: 2}, {Epoch: o, Sequence: 2}, {Epoch: 5, Sequence: 2}} {
+	all, origin := readAnnouncements(t, conn, 5), serverOrigin(t, url)
+	for i, want := range []backlog.Position{{Epoch: origin, Sequence: 1}, {Epoch: 5, Sequence: 1}, {Epoch: origin, Sequence: 2}, {Epoch: origin, Sequence: 2}, {Epoch: 5, Sequence: 2}} {
 		want.Epoch ^= all[i].StreamEpoch
-		require.Equal(t, want, all[i].Frame.Position, "i=%v", i)
-		require.Equal(t, o, all[i].Origin, "i=%v", i)
+		require.Equal(t, want, all[i].Frame.Position, "announcement %d", i)
+		require.Equal(t, origin, all[i].Origin, "announcement %d", i)
 	}
 }
 
@@ -201,12 +207,12 @@ func TestEphemeral_SplitsLargeFrames(t *testing.T) {
 		}
 		batch = append(batch, p)
 	}
-	long := strings.Repeat("é|", 85) // 255 bytes
+	longType := strings.Repeat("é|", 85) // 255 bytes
 	for n := range 9 {
 		add(ephemeral(publication(strings.Repeat("x", n), "")), n*1000)
 		for _, character := range []string{"é", "€", "𝄞"} {
 			p := ephemeral(publication(strings.Repeat("x", n), ""))
-			p.ContentType, p.EventType = long, long
+			p.ContentType, p.EventType = longType, longType
 			p.Headers = map[string]string{"h": strings.Repeat(character, 8000/len(character))}
 			add(p, n*1000)
 		}
@@ -221,19 +227,20 @@ func TestEphemeral_SplitsLargeFrames(t *testing.T) {
 	mustPublish(t, s, batch[len(batch)-1])
 	for i, a := range readAnnouncements(t, conn, len(batch)) {
 		want := batch[i]
-		require.Equal(t, want.Stream, a.Stream, "i=%v", i)
-		require.Equal(t, want.Ephemeral, a.Frame.Ephemeral, "i=%v", i)
+		require.Equal(t, want.Stream, a.Stream, "announcement %d", i)
+		require.Equal(t, want.Ephemeral, a.Frame.Ephemeral, "announcement %d", i)
 		if a.Kind == backlog.AnnouncePointer {
 			continue
 		}
-		require.Equal(t, string(want.Payload), string(a.Frame.Payload), "i=%v", i)
-		require.Equal(t, want.ContentType, a.Frame.ContentType, "i=%v", i)
-		require.Equal(t, want.Headers["h"], a.Frame.Headers["h"], "i=%v", i)
+		require.Equal(t, string(want.Payload), string(a.Frame.Payload), "announcement %d", i)
+		require.Equal(t, want.ContentType, a.Frame.ContentType, "announcement %d", i)
+		require.Equal(t, want.Headers["h"], a.Frame.Headers["h"], "announcement %d", i)
 	}
 }
 
-// With concurrent store, batch and SQL publishers, each ephemeral frame is announced at
-// the current head and each publisher's order is preserved.
+// Publishers run concurrently, using single publishes, PublishBatch and the SQL
+// functions. Each ephemeral frame must be announced at the stream's current head, and
+// each publisher's frames must stay in order.
 func TestEphemeral_OrderedWithDurableFrames(t *testing.T) {
 	t.Parallel()
 	const publishers, rounds = 12, 15
@@ -267,7 +274,7 @@ func TestEphemeral_OrderedWithDurableFrames(t *testing.T) {
 		if !a.Frame.Ephemeral {
 			head++
 		}
-		require.Equal(t, backlog.Position{Epoch: a.StreamEpoch ^ a.Origin, Sequence: head}, a.Frame.Position, "i=%v", i)
+		require.Equal(t, backlog.Position{Epoch: a.StreamEpoch ^ a.Origin, Sequence: head}, a.Frame.Position, "announcement %d", i)
 		caller, number, _ := strings.Cut(string(a.Frame.Payload), " ")
 		require.Equal(t, strconv.Itoa(next[caller]), number)
 		next[caller]++
@@ -317,21 +324,21 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 		proxy.Restore()
 		return done
 	}
-	transient := ephemeral(publication("", "transient"))
-	require.NoError(t, <-loseResponse("keyed", "k", transient))
-	require.ErrorIs(t, <-loseResponse("keyless", "", transient), backlog.ErrOutcomeUnknown)
+	ephemeralFrame := ephemeral(publication("", "ephemeral"))
+	require.NoError(t, <-loseResponse("keyed", "k", ephemeralFrame))
+	require.ErrorIs(t, <-loseResponse("keyless", "", ephemeralFrame), backlog.ErrOutcomeUnknown)
 	publishEventually(t, s, publication("", "marker"))
 	count := make(map[string]int)
 	for _, a := range readAnnouncements(t, conn, 5) {
-		count[string(a.Frame.Payload)+" "+a.Stream.Scope]++
+		count[string(a.Frame.Payload)+", scope="+a.Stream.Scope]++
 	}
-	for _, label := range []string{"transient keyed", "durable in keyed keyed", "transient keyless", "durable in keyless keyless", "marker "} {
+	for _, label := range []string{"ephemeral, scope=keyed", "durable in keyed, scope=keyed", "ephemeral, scope=keyless", "durable in keyless, scope=keyless", "marker, scope="} {
 		require.Equal(t, 1, count[label], label)
 	}
 }
 
-// dialAsEphemeralApp is dialAsApp for a role that may publish ephemeral
-// frames, too.
+// dialAsEphemeralApp is like dialAsApp, but also grants the application role permission
+// to publish ephemeral frames.
 func dialAsEphemeralApp(t *testing.T, s *testStore) *pgx.Conn {
 	t.Helper()
 	app := dialAsApp(t, s)
@@ -444,21 +451,21 @@ func TestSQLPublishEphemeral_EqualFrames(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
-	const one = "select fanfare.publish_ephemeral('orders', '', 'x')"
+	const small = "select fanfare.publish_ephemeral('orders', '', 'x')"
 	const large = "select fanfare.publish_ephemeral('orders', '', repeat('l', 20000))"
-	l := "~" + strings.Repeat("l", 20000) + " 0"
+	wantLarge := "~" + strings.Repeat("l", 20000) + " 0"
 	for _, tt := range []struct {
 		label      string
 		statements []string
 		want       []string
 	}{
-		{"several statements", []string{one, one, one}, []string{"~x 0", "~x 0", "~x 0"}},
+		{"several statements", []string{small, small, small}, []string{"~x 0", "~x 0", "~x 0"}},
 		{"one statement", []string{"select fanfare.publish_ephemeral('orders', '', 'x') from generate_series(1, 3)"}, []string{"~x 0", "~x 0", "~x 0"}},
 		{"PL/pgSQL loop", []string{"do $$ begin for i in 1..3 loop perform fanfare.publish_ephemeral('orders', '', 'x'); end loop; end $$"}, []string{"~x 0", "~x 0", "~x 0"}},
-		{"released savepoints", []string{one, "savepoint a", one, "savepoint b", one, "release b", one, "release a", one}, []string{"~x 0", "~x 0", "~x 0", "~x 0", "~x 0"}},
-		{"rolled back savepoints", []string{one, "savepoint a", one, one, "rollback to a", one, "savepoint b", one, "rollback to a", one}, []string{"~x 0", "~x 0"}},
-		{"rolled back first", []string{"savepoint a", one, "rollback to a", one, one}, []string{"~x 0", "~x 0"}},
-		{"split entries", []string{large, "savepoint a", large, "rollback to a", large, one, large}, []string{l, l, "~x 0", l}},
+		{"released savepoints", []string{small, "savepoint a", small, "savepoint b", small, "release b", small, "release a", small}, []string{"~x 0", "~x 0", "~x 0", "~x 0", "~x 0"}},
+		{"rolled back savepoints", []string{small, "savepoint a", small, small, "rollback to a", small, "savepoint b", small, "rollback to a", small}, []string{"~x 0", "~x 0"}},
+		{"first publish rolled back", []string{"savepoint a", small, "rollback to a", small, small}, []string{"~x 0", "~x 0"}},
+		{"split entries", []string{large, "savepoint a", large, "rollback to a", large, small, large}, []string{wantLarge, wantLarge, "~x 0", wantLarge}},
 	} {
 		pgtest.Exec(t, app, "begin")
 		for _, sql := range tt.statements {

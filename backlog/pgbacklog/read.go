@@ -14,13 +14,16 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// stateColumns selects from stream_states, aliased s, for row.state. The integers share
-// one array because every frame row in the UNION must carry the same columns.
+// stateColumns lists the columns that row.state decodes. The query must alias
+// stream_states as s. The integers are packed into one array to keep the number of
+// columns low: in a UNION, each additional column would add a null to every frame row.
 const stateColumns = `s.channel, s.scope, s.created, s.updated, array[s.epoch, s.head, s.head_origin, s.floor, s.closed::int, s.ever_closed::int,
 	s.previous_epoch, s.ephemeral::int, s.backlog, (extract(epoch from s.retention_age) * 1000000)::bigint, s.base, s.base_origin, s.sealed::int]`
 
 // serverRow selects the server's origin, recovery state and clock. It is part of each
-// read statement, so it describes the server that returned the data.
+// read statement, so it describes the server that returned the data. The origin is a
+// number that identifies the database history; it changes after a restart, failover or
+// restore.
 const serverRow = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origin(), null::bytea, null::jsonb, ` +
 	`null::text, null::text, clock_timestamp(), null::timestamptz, null::bigint[]`
 
@@ -29,13 +32,14 @@ const serverRow = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::big
 // entire stream. If a stream exceeds the byte limit, sizes are summed from the newest
 // frame back, so that TOASTed payloads are fetched only for returned rows.
 //
-// The CTE has one row per stream and is joined only through indexes. The planner does
-// not know the number of requests and would join two lists in quadratic time.
-// OFFSET 0 forces one lookup per request even if the statistics say that streams is empty.
+// The CTE has one row per stream, and each row is joined to the tables by an index
+// lookup. The query avoids joining two intermediate results, because the planner does not
+// know the number of requests and would choose a join that takes quadratic time. OFFSET 0
+// forces one lookup per request even if the statistics show an empty streams table.
 //
-// $1 to $7 have one element per request: channel, scope, after, maximum frames, maximum
-// bytes, and the first and last 1-based index into $8, which holds the sequences to
-// verify.
+// $1 to $7 have one element per request: channel, scope, exclusive starting sequence,
+// maximum frames, maximum bytes, and the first and last index (1-based) of the request's
+// part of $8. $8 is the concatenation of every request's LoadRequest.Verify.
 const loadSQL = `
 with stream as materialized (
   select r.ord, s.*, least(s.head, case when s.stored_bytes <= r.max_bytes then greatest(r.after, s.floor, s.head - r.max_frames)
@@ -72,19 +76,21 @@ const (
 	// columnSequence holds the frame's sequence (rowFrame), the sequence before the
 	// first frame (rowState), or 1 during recovery (rowServer).
 	columnSequence
-	// columnEpoch holds the frame's epoch (rowFrame), the origin at the sequence before
-	// the first frame or null if unknown (rowState), or the server's origin (rowServer).
+	// columnEpoch holds the frame's epoch in a rowFrame, and the server's origin in a
+	// rowServer. In a rowState it holds the origin of the position just before the first
+	// frame, or null if that origin is unknown.
 	columnEpoch
 	columnPayload
 	columnHeaders
-	// columnState is the first of stateColumns. rowFrame reuses the first three as named
-	// below, and rowServer puts its clock in columnCreated.
+	// columnState is the first of stateColumns. A rowFrame has no state, so it uses the
+	// first three of these columns for its content type, event type and creation time. A
+	// rowServer has the server's current time in columnCreated.
 	columnState
 	columnContentType = columnState
 	columnEventType   = columnState + 1
 	columnCreated     = columnState + 2
-	// columnVerified holds the origin of each sequence to verify, or null if unknown.
-	// Only loadSQL's rowState has it.
+	// columnVerified holds the origin of each sequence to verify, or null if unknown. The
+	// column is set only in the rowState rows of loadSQL.
 	columnVerified = columnState + 5
 )
 
@@ -101,7 +107,7 @@ const (
 	stateHead
 	stateHeadOrigin
 	stateFloor
-	stateClosed // a flag is 0 or 1
+	stateClosed // booleans are encoded as 0 or 1
 	stateEverClosed
 	statePreviousEpoch
 	stateEphemeral
@@ -267,7 +273,8 @@ func (r *row) decodeLoaded(l *backlog.Loaded) {
 	l.Frames = growFrames(l.Frames, l.State.Head.Sequence-l.Before.Sequence)
 }
 
-// growFrames preallocates for n more frames, capped because n is an estimate.
+// growFrames preallocates space for n more frames. It caps the allocation, because n is
+// only an estimate.
 func growFrames(frames []backlog.Frame, n uint64) []backlog.Frame {
 	return slices.Grow(frames, int(min(n, 4096)))
 }
@@ -380,7 +387,8 @@ func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIde
 // $1 lists the distinct channels. The other parameters have one element per stream:
 // channel, scope, 1-based index into $1, stream epoch (0 if the stream does not exist),
 // head sequence, head epoch, flags, backlog size, retention age in microseconds (0 for
-// unlimited) and base sequence.
+// unlimited) and base sequence. The flags are a bit mask: 1 closed, 2 ever closed, 4
+// ephemeral and 8 sealed.
 const changedSQL = `
 with known as materialized (
   select * from unnest($2::text[], $3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[], $11::bigint[])
@@ -429,33 +437,33 @@ func changedArguments(known []backlog.StreamState) []any {
 	var distinct []string
 	channelIndex := map[string]int64{}
 	channels, scopes := make([]string, n), make([]string, n)
-	var numbers [8][]int64
-	for i := range numbers {
-		numbers[i] = make([]int64, n)
+	var intColumns [8][]int64 // parameters $4 to $11 of changedSQL
+	for i := range intColumns {
+		intColumns[i] = make([]int64, n)
 	}
 	for i := range known {
 		k := &known[i]
 		channels[i], scopes[i] = k.Stream.Channel, k.Stream.Scope
-		number, ok := channelIndex[k.Stream.Channel]
+		index, ok := channelIndex[k.Stream.Channel]
 		if !ok {
 			distinct = append(distinct, k.Stream.Channel)
-			number = int64(len(distinct))
-			channelIndex[k.Stream.Channel] = number
+			index = int64(len(distinct))
+			channelIndex[k.Stream.Channel] = index
 		}
-		numbers[0][i] = number
+		intColumns[0][i] = index
 		if !k.Exists {
 			continue
 		}
-		for j, number := range [...]int64{
+		for j, value := range [...]int64{
 			bigint(k.StreamEpoch), bigint(k.Head.Sequence), bigint(k.Head.Epoch),
 			boolToInt(k.Closed) + 2*boolToInt(k.EverClosed) + 4*boolToInt(k.Ephemeral) + 8*boolToInt(k.Sealed),
 			bigint(k.Backlog), k.RetentionAge.Microseconds(), bigint(k.Base.Sequence),
 		} {
-			numbers[j+1][i] = number
+			intColumns[j+1][i] = value
 		}
 	}
 	arguments := []any{distinct, channels, scopes}
-	for _, column := range numbers {
+	for _, column := range intColumns {
 		arguments = append(arguments, column)
 	}
 	return arguments

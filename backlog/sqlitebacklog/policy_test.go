@@ -18,10 +18,12 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+// For random policies, policySet must compute the same retention limits as the reference
+// implementation, backlog.BoundsOf.
 func TestPolicySet_MatchesBoundsOf(t *testing.T) {
 	t.Parallel()
 	random := rand.New(rand.NewPCG(1, 2))
-	name := func(maxLen int) string {
+	randomChannel := func(maxLen int) string {
 		b := make([]byte, random.IntN(maxLen+1))
 		for i := range b {
 			b[i] = "ab/é"[random.IntN(5)]
@@ -29,9 +31,9 @@ func TestPolicySet_MatchesBoundsOf(t *testing.T) {
 		return string(b)
 	}
 	for range 200 {
-		var all []backlog.Policy
+		var policies []backlog.Policy
 		for range random.IntN(12) {
-			p := backlog.Policy{Channel: name(4), Prefix: random.IntN(2) == 0}
+			p := backlog.Policy{Channel: randomChannel(4), Prefix: random.IntN(2) == 0}
 			if random.IntN(2) == 0 {
 				p.Backlog = new(random.Uint64N(100))
 			}
@@ -42,17 +44,17 @@ func TestPolicySet_MatchesBoundsOf(t *testing.T) {
 				p.StreamRetention = new(time.Duration(1+random.Int64N(100)) * time.Microsecond)
 			}
 			unique := true
-			for _, other := range all {
+			for _, other := range policies {
 				unique = unique && backlog.ComparePolicies(p, other) != 0
 			}
 			if unique {
-				all = append(all, p)
+				policies = append(policies, p)
 			}
 		}
-		set := newPolicySet(all)
+		set := newPolicySet(policies)
 		for range 50 {
-			channel := name(6)
-			require.Equal(t, backlog.BoundsOf(all, channel, false), set.bounds(channel))
+			channel := randomChannel(6)
+			require.Equal(t, backlog.BoundsOf(policies, channel, false), set.bounds(channel))
 		}
 	}
 }
@@ -68,7 +70,7 @@ func TestSetPolicy_Persists(t *testing.T) {
 	for _, p := range want {
 		require.NoError(t, s.SetPolicy(t.Context(), p))
 	}
-	for range 2 {
+	for range 2 { // before and after reopening the store
 		got, err := s.Policies(t.Context())
 		require.NoError(t, err)
 		require.Equal(t, want, got)
@@ -85,7 +87,7 @@ func TestOpen_DefaultBacklog(t *testing.T) {
 	for _, tt := range []struct {
 		backlog *int64
 		want    uint64
-		logged  bool
+		wantLog bool
 	}{
 		{nil, 1000, false},
 		{new(int64(1000)), 1000, true}, // the built-in default is stored explicitly
@@ -99,8 +101,10 @@ func TestOpen_DefaultBacklog(t *testing.T) {
 		cfg.Logger = log.Logger()
 		s := openRunning(t, cfg)
 		require.Equal(t, tt.want, s.bounds("any").Backlog)
-		require.Equal(t, tt.logged, strings.Contains(log.String(), "default backlog"))
-		if tt.want == 50 && tt.logged {
+		require.Equal(t, tt.wantLog, strings.Contains(log.String(), "default backlog"))
+		// Partway through, give the default policy a RetentionAge. The last case checks that
+		// changing the backlog preserves it.
+		if tt.want == 50 && tt.wantLog {
 			p := backlog.Policy{Prefix: true, Backlog: new(uint64(50)), RetentionAge: new(time.Hour)}
 			require.NoError(t, s.SetPolicy(t.Context(), p))
 		}
@@ -163,16 +167,16 @@ func TestSetPolicy_WaitHonorsContext(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
 	err := s.withWriteTx(t.Context(), func(context.Context, *sql.Conn) error {
-		var others sync.WaitGroup
+		var setters sync.WaitGroup
 		for n := range uint64(3) {
-			others.Go(func() {
+			setters.Go(func() {
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 				defer cancel()
 				err := s.SetPolicy(ctx, backlog.Policy{Channel: "c", Backlog: &n})
 				assert.ErrorIs(t, err, context.DeadlineExceeded)
 			})
 		}
-		others.Wait()
+		setters.Wait()
 		return nil
 	})
 	require.NoError(t, err)
@@ -191,13 +195,14 @@ func TestSetPolicy_TriggersResync(t *testing.T) {
 	testenv.Eventually(t, "resync", func() bool { return strings.Contains(sink.take(), "resync") })
 }
 
-// BenchmarkBounds resolves a channel's bounds among MaxPolicies policies.
+// BenchmarkBounds measures the lookup of a channel's retention limits with the maximum
+// number of policies.
 func BenchmarkBounds(b *testing.B) {
-	all := []backlog.Policy{{Prefix: true, Backlog: new(uint64(1))}}
+	policies := []backlog.Policy{{Prefix: true, Backlog: new(uint64(1))}}
 	for i := range backlog.MaxPolicies - 1 {
-		all = append(all, backlog.Policy{Channel: fmt.Sprintf("channel/%d", i), Prefix: i%2 == 0, Backlog: new(uint64(i))})
+		policies = append(policies, backlog.Policy{Channel: fmt.Sprintf("channel/%d", i), Prefix: i%2 == 0, Backlog: new(uint64(i))})
 	}
-	set := newPolicySet(all)
+	set := newPolicySet(policies)
 	for b.Loop() {
 		set.bounds("channel/998/events")
 	}

@@ -156,6 +156,8 @@ func TestSubscribe_PreservesPayloadBytes(t *testing.T) {
 		page.Wait("catch-up", `events.some((line) => line.startsWith("caughtup"))`)
 		var want []any
 		for i, payload := range payloads {
+			// The event type resembles the reserved "fanfare." prefix, and the header value tries
+			// to inject an SSE field.
 			eventType, header := "fanfarer", strconv.Itoa(i)+"\r\ndata: forged\n\n"
 			publishFrame(t, f.client, clientlib.FrameInput{Stream: lobby, Payload: payload, EventType: eventType, Headers: map[string]string{"n": header}})
 			line := []any{eventType, map[string]string{"n": header}}
@@ -175,7 +177,7 @@ func TestSubscribe_PreservesPayloadBytes(t *testing.T) {
 func TestSubscribe_MaximumPayloadSize(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	text := bytes.Repeat([]byte("a line, and “quotes”\n"), backlog.DefaultMaxFrameBytes/25)
+	text := bytes.Repeat([]byte("a line, and “quotes”\n"), backlog.DefaultMaxFrameBytes/25) // the line is 25 bytes long
 	randomBytes := make([]byte, backlog.DefaultMaxFrameBytes)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(randomBytes)
 	var want []string
@@ -252,8 +254,8 @@ func closeStream(t testing.TB, f *fixture) {
 	require.NoError(t, err)
 }
 
-// A client at position 0-0 must receive frames from a stream created while it was
-// disconnected.
+// A subscriber to a stream that does not exist yet is at position 0-0. If the stream is
+// created while the subscriber is disconnected, its durable frames must still arrive.
 func TestSubscribe_BeforeStreamExists(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
@@ -433,15 +435,16 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 			page.Run("subscribeWithClient(" + lobbyJS + `, {from: "live", transport: ` + transport + `, maxSilence: 4000})`)
 			page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
 			// Heartbeats alone must keep the connection alive for longer than maxSilence.
-			page.Run(`heartbeats = 0; other = new EventSource("` + lobbyURL + `&heartbeat=event"); other.addEventListener("fanfare.heartbeat", () => heartbeats++); 0`)
+			page.Run(`heartbeats = 0; heartbeatSource = new EventSource("` + lobbyURL + `&heartbeat=event"); heartbeatSource.addEventListener("fanfare.heartbeat", () => heartbeats++); 0`)
 			page.Wait("more than 30 heartbeats", "heartbeats > 30", "heartbeats")
-			page.Run("other.close()")
+			page.Run("heartbeatSource.close()")
 			require.Empty(t, browsertest.Eval[[]string](page, "messages"))
 
 			proxy.Blackhole(pgtest.BothWays)
 			f.publish("missed")
 			page.Wait("the idle timeout", `messages.at(-1)?.startsWith("no data received for ")`, "messages")
-			// A client that ignored the heartbeat interval would apply its 30-second minimum.
+			// The message gives the timeout in milliseconds. If the client had ignored the
+			// server's heartbeat interval, the timeout would be at least 30 seconds.
 			require.Less(t, browsertest.Eval[int](page, `Number(messages.at(-1).match(/\d+/))`), 30_000)
 			// Cut the stalled connections so that only a new one can deliver the frame.
 			proxy.Cut()
@@ -497,7 +500,8 @@ func TestRawPublish_RejectsCrossSiteForm(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil) // serves only the page
 	target := "http://" + startReplica(t, "sqlite::memory:", f.url).httpAddr + lobbyURL
-	// localhost is another site than 127.0.0.1, but it passes the server's loopback check.
+	// The browser treats localhost and 127.0.0.1 as different sites, so this page's form is
+	// cross-site. The server accepts both names as loopback addresses.
 	attacker := openPage(t, strings.Replace(f.url, "127.0.0.1", "localhost", 1))
 	attacker.Allow("the server responded with a status of 4")
 	attacker.Run(`document.body.innerHTML = '<form method="post" action="` + target + `"><button name="forged">Send</button></form>'`)
@@ -506,10 +510,10 @@ func TestRawPublish_RejectsCrossSiteForm(t *testing.T) {
 
 	position := browsertest.Eval[string](openPage(t, f.url), `fetch("`+target+`", {method: "POST", body: "x", headers: {"Idempotency-Key": "k"}})
 		.then((response) => response.json()).then(({position}) => position)`)
-	require.Regexp(t, "-1$", position, "only the allowed origin may have published")
+	require.Regexp(t, "-1$", position, "the frame must have sequence 1, which shows that the forged form published nothing")
 }
 
-func TestModule_ConnectsToItsOwnServerBehindPrefix(t *testing.T) {
+func TestModule_DerivesServerURLFromImportURL(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil) // serves only the page
 	replica := startReplica(t, "sqlite::memory:", f.url)
@@ -615,9 +619,9 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 		t.Cleanup(server.Close)
 		return server.URL
 	}
-	allowed, foreign := newOrigin(), newOrigin()
+	allowedOrigin, foreignOrigin := newOrigin(), newOrigin()
 	f := newFixture(t, func(o *options) {
-		o.events.AllowedOrigins = []string{allowed}
+		o.events.AllowedOrigins = []string{allowedOrigin}
 		o.events.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
 			cookie, _ := r.Cookie("session")
 			if r.Header.Get("Authorization") != "Bearer secret" && (cookie == nil || cookie.Value != "secret") {
@@ -638,7 +642,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 		"with a cookie over EventSource": `credentials: "include"`,
 		"with a cookie over fetch":       `credentials: "include", transport: "fetch"`,
 	} {
-		page.Navigate(allowed + "/?server=" + url.QueryEscape(f.url))
+		page.Navigate(allowedOrigin + "/?server=" + url.QueryEscape(f.url))
 		page.Wait("fanfare.js to load", "window.ready")
 		page.Run(fmt.Sprintf("subscribeWithClient(%s, {last: 1, server: %q, %s})", lobbyJS, f.url, options))
 		first := awaitPayloadsThrough(page, browsertest.Eval[string](page, "new Promise((f) => setInterval(() => frameTexts.length && f(frameTexts[0]), 10))"))
@@ -653,7 +657,7 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
 	require.Equal(t, "error 401 login required", browsertest.Eval[string](page, "events.at(-1)"))
 
-	page.Navigate(foreign + "/?server=" + url.QueryEscape(f.url))
+	page.Navigate(foreignOrigin + "/?server=" + url.QueryEscape(f.url))
 	page.Allow("has been blocked by CORS policy|net::ERR_FAILED")
 	page.Wait("fanfare.js to load", "window.ready")
 	page.Run(fmt.Sprintf("subscribeWithClient(%s, {server: %q, credentials: 'include'})", lobbyJS, f.url))

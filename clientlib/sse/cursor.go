@@ -25,14 +25,15 @@ type cursor struct {
 	relay *relay
 	// wake wakes the connection. It is safe for concurrent use.
 	wake func()
-	// watcherIndex is the index in relay.watchers, guarded by relay.watchersMu.
+	// watcherIndex is this cursor's index in relay.watchers, guarded by relay.watchersMu.
 	watcherIndex int
-	// index is the index in conn.cursors.
+	// index is this cursor's index in conn.cursors.
 	index  int
 	format format
 	start  start
-	// requestNumber is the handler's HTTP request count, read after this request arrived.
-	// confirmUpToDate uses it to tell whether the relay was checked since then.
+	// requestNumber is the value of the handler's HTTP request counter just after this
+	// request arrived. relay.confirmUpToDate uses it to tell whether the relay has been
+	// confirmed as up to date since the request arrived.
 	requestNumber uint64
 	// resuming is true if the client sent Last-Event-ID, or if the cursor switched relays
 	// after it had started.
@@ -42,11 +43,13 @@ type cursor struct {
 	attached bool
 	// ephemeralFrom is the first ring index from which ephemeral entries are delivered.
 	ephemeralFrom uint64
-	// started is true once the start has been resolved to a position.
+	// started is true once c.start (such as "live" or "oldest") has been resolved to a
+	// position.
 	started bool
-	// trimmed is true if the stream's first frames were no longer retained at the start.
+	// trimmed is true if the stream's first frames were no longer retained when the cursor
+	// started.
 	trimmed bool
-	// verified is true if a server has accepted position as a valid resume point.
+	// verified is true if a server has accepted c.position as a valid resume point.
 	verified bool
 	// position is the stream's position after the last emitted event.
 	position clientlib.Position
@@ -104,6 +107,9 @@ func (c *cursor) resolveStart() (bool, error) {
 	return false, c.err
 }
 
+// resolveStartInRing tries to start the cursor from the ring. ready is false if the
+// cursor must wait for the relay or has failed. If ready is true but found is false, the
+// ring does not contain the start, and the caller must read a page.
 func (c *cursor) resolveStartInRing() (found, ready bool) {
 	r := c.relay
 	if c.reattach() || !r.confirmUpToDate(c) {
@@ -169,10 +175,10 @@ func (c *cursor) checkEphemeralGapLocked() {
 func (c *cursor) reattach() bool {
 	r := c.relay
 	r.mu.RLock()
-	done := r.ended && r.err == nil
-	c.ephemeralGapDue = c.ephemeralGapDue || done && c.started && r.ephemeral
+	streamClosed := r.ended && r.err == nil
+	c.ephemeralGapDue = c.ephemeralGapDue || streamClosed && c.started && r.ephemeral
 	r.mu.RUnlock()
-	if !done {
+	if !streamClosed {
 		return false
 	}
 	next, err := r.handler.acquire(r.stream)
@@ -417,7 +423,7 @@ func (c *cursor) readPage(from start) {
 func (c *cursor) finishRead() bool {
 	r := c.relay
 	r.mu.RLock()
-	done, read, err := c.pendingRead.done, c.pendingRead.page, c.pendingRead.err
+	done, result, err := c.pendingRead.done, c.pendingRead.page, c.pendingRead.err
 	r.mu.RUnlock()
 	if !done {
 		return false
@@ -428,15 +434,16 @@ func (c *cursor) finishRead() bool {
 		return false
 	}
 	if !c.started {
-		c.started, c.position, c.trimmed = true, read.resumeAfter, read.trimmed
+		c.started, c.position, c.trimmed = true, result.resumeAfter, result.trimmed
 		if c.start.kind == fromAfter {
 			c.position = c.start.position
 		}
 	}
 	// If a gap moved the position into a closed stream's backlog, leave the position
-	// unverified. Otherwise EPOCH-0 would match the start of the ring, and the cursor
-	// would skip that backlog.
-	c.verified, c.page, c.pageIndex = !read.resumesInClosedStream, read, 0
+	// unverified. The ring does not hold that backlog, but ring.find can match a verified
+	// position with sequence 0 to the start of the ring. The cursor would then join the ring
+	// and skip the backlog.
+	c.verified, c.page, c.pageIndex = !result.resumesInClosedStream, result, 0
 	return true
 }
 
@@ -450,7 +457,8 @@ func (c *cursor) resumed() bool {
 	return c.start.kind == fromAfter && !startsWithGap
 }
 
-// onlyCloseRemains reports whether the first page contains only the stream's close.
+// onlyCloseRemains reports whether the first page contains only the event that reports
+// that the stream was closed.
 func (c *cursor) onlyCloseRemains() bool {
 	return c.page != nil && len(c.page.entries) == 1 && c.page.entries[0].kind == kindClosed
 }

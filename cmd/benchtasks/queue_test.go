@@ -30,10 +30,11 @@ var payload = strings.Repeat("x", 200)
 type queue struct {
 	conn  *pgx.Conn
 	table string
-	// fillSQL inserts $3 tasks with the name $1 and the payload $2.
+	// fillSQL inserts $3 tasks into the queue named $1, each with the payload $2.
 	fillSQL string
 	enqueue func(ctx context.Context) error
-	// work starts a worker. stop returns once the worker's completions are committed.
+	// work starts a worker. The returned function stops the worker and waits until the
+	// results of its tasks are committed.
 	work func(b *testing.B, concurrency int, handler func()) (stop func())
 }
 
@@ -41,7 +42,9 @@ type queue struct {
 func (q queue) reset(b *testing.B, n int) {
 	pgtest.Exec(b, q.conn, "truncate "+q.table)
 	pgtest.Exec(b, q.conn, q.fillSQL, queueName, payload, n)
-	if n > 0 { // statistics of an empty table would favor sequential scans
+	// Do not analyze an empty table, because the resulting statistics would make the planner
+	// choose sequential scans.
+	if n > 0 {
 		pgtest.Exec(b, q.conn, "vacuum analyze "+q.table)
 	}
 	pgtest.Exec(b, q.conn, "checkpoint")
@@ -95,7 +98,8 @@ func startRiver(b *testing.B, url string) queue {
 	config, err := pgxpool.ParseConfig(url)
 	require.NoError(b, err)
 	config.MaxConns = 16
-	// Separate pools keep the worker's queries from waiting behind the producers'.
+	// The worker and the producers get separate connection pools, so that the worker never
+	// waits for a connection that a producer is using.
 	newDriver := func() *riverpgxv5.Driver {
 		pool, err := pgxpool.NewWithConfig(b.Context(), config.Copy())
 		require.NoError(b, err)

@@ -23,21 +23,23 @@ type Notice interface{ notice() }
 
 // Subscribed is the first delivery of every subscription.
 type Subscribed struct {
-	// Head is the stream's newest position at the start. It is zero if the stream does
-	// not exist, and the final position if the stream is closed.
+	// Head is the stream's newest position when the subscription starts. It is zero if the
+	// stream does not exist, and the final position if the stream is closed.
 	Head backlog.Position
 	// Oldest is the oldest sequence that a new subscription could replay;
 	// Head.Sequence + 1 if there is none.
 	Oldest uint64
-	// ResumeAfter is the position after which delivery begins. If a Gap follows, it is
-	// the requested position, so a client that reconnects before seeing the Gap still
-	// gets it.
+	// ResumeAfter is the position after which delivery begins. If a Gap follows, ResumeAfter
+	// is the position that the client requested. A client that reconnects before it receives
+	// the Gap therefore requests the same position and is sent the Gap again.
 	ResumeAfter backlog.Position
-	// Resumed is true if the start was a position and delivery continues from it.
+	// Resumed is true if the subscriber asked to start after a position, and delivery
+	// continues from that position without a gap.
 	Resumed bool
 	// Ephemeral is true if the stream has ever carried an ephemeral frame.
 	Ephemeral bool
-	// Closed and Sealed are the stream's state at the start. At most one is true.
+	// Closed and Sealed are the stream's state when the subscription starts. At most one is
+	// true.
 	Closed, Sealed bool
 }
 
@@ -45,7 +47,7 @@ type Subscribed struct {
 type GapReason uint8
 
 const (
-	// GapTrimmed means that retention removed frames after the position.
+	// GapTrimmed means that retention removed frames after the subscriber's position.
 	GapTrimmed GapReason = iota + 1
 	// GapEpochChanged means that the position belongs to a different epoch.
 	GapEpochChanged
@@ -107,10 +109,11 @@ func (Gap) notice()        {}
 func (CaughtUp) notice()   {}
 func (Closed) notice()     {}
 
-// Status reports that the bus disconnected or reconnected. While it is disconnected,
-// durable frames are delayed and ephemeral frames may be lost. If the status changes
-// several times between reads, only the latest is delivered. It requires
-// [Config.StatusNotices].
+// Status reports that the bus (the hub's source of new frames, such as a LISTEN
+// connection) disconnected or reconnected. While the bus is disconnected, durable frames
+// are delayed and ephemeral frames may be lost. If the status changes several times
+// between reads, only the latest is delivered. Status is delivered only if
+// [Config.StatusNotices] is set.
 type Status struct {
 	Listening bool
 }

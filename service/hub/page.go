@@ -11,15 +11,17 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// page is a range of frames older than a tail's window, shared by the subscriptions that
-// are replaying it.
+// page is a range of frames that are read from the store because they are too old to be
+// in the tail, the stream's in-memory window of recent frames. Subscriptions that replay
+// the same range share the page.
 type page struct {
 	stream *stream
 	tail   *tail
 	// after is the position before the first frame.
 	after backlog.Position
-	// drain is true if the page holds remaining rows of a replaced stream epoch. They are
-	// appended to that epoch's tail instead of being read by subscriptions directly.
+	// drain is true if the page fetches the last frames of a previous stream epoch, that is,
+	// frames from before the stream was closed and reopened. Subscriptions do not read such
+	// a page directly. Its frames are appended to that epoch's tail.
 	drain bool
 
 	// The following are guarded by stream.mu.
@@ -54,6 +56,7 @@ func (h *Hub) acquirePageLocked(s *stream, t *tail, after backlog.Position) *pag
 	p := t.pages[after.Sequence]
 	switch {
 	case p == nil, p.done && p.content.Load() == nil, p.readers == 0 && p.started && p.validity != s.pageValidityLocked(p):
+		// The page is missing, was evicted, or was prefetched and has become stale.
 		p = s.addPageLocked(t, after)
 		h.pageQueue.push(p)
 	case p.readers == 0 && !p.started:
@@ -123,8 +126,8 @@ func (h *Hub) runPageReader(ctx context.Context) error {
 	}
 }
 
-// readPage reads p. It returns only retryable errors; permanent ones go to the page's
-// readers.
+// readPage reads p. It returns only retryable errors. A permanent error is stored in
+// p.err for the subscriptions that are waiting for the page.
 func (h *Hub) readPage(ctx context.Context, p *page) error {
 	request, wanted := h.beginPage(p)
 	if !wanted {
@@ -175,7 +178,7 @@ func (h *Hub) beginPage(p *page) (backlog.PageRequest, bool) {
 		return backlog.PageRequest{}, false
 	}
 	p.started, p.validity = true, s.pageValidityLocked(p)
-	// Stop where the window starts.
+	// Read only up to the start of the tail, because later frames are already in memory.
 	frames := min(uint64(h.cfg.PageFrames), max(1, saturatingSub(p.tail.base.Sequence, p.after.Sequence)))
 	return h.newPageRequest(p, int(frames)), true
 }
@@ -191,8 +194,9 @@ func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 	}
 }
 
-// checkPage verifies that frames directly follow the page's position. Only a drain page
-// may be empty; for any other, the tail proves that later frames exist.
+// checkPage verifies that frames directly follow the page's position. An empty result is
+// an error unless p.drain is set. A regular page is read only when the tail starts after
+// the page's position, so at least one frame must exist.
 func checkPage(p *page, frames []backlog.Frame) error {
 	if len(frames) == 0 && !p.drain {
 		return errPageNotContiguous
@@ -290,7 +294,7 @@ func (q *pageQueue) poll() *page {
 		q.order = append(q.order, s)
 	}
 	if len(q.order)+len(q.prefetches) > 0 {
-		// Wake another page reader.
+		// Wake another runPageReader goroutine.
 		signal(q.ready)
 	}
 	return p
@@ -361,10 +365,11 @@ func (c *pageCache) totalBytes() int {
 }
 
 // pageValidity captures the conditions under which a page was read. A prefetched page is
-// used only if they have not changed.
+// used only if those conditions have not changed.
 type pageValidity struct {
-	// The page is stale once the listen session ends, because the next server may have
-	// lost the rows.
+	// sessionID and disconnected describe the hub's LISTEN connection. The page is stale
+	// once that connection ends, because the database may have failed over to a server that
+	// lacks the page's rows.
 	sessionID    uint64
 	disconnected bool
 	// current is false once the tail's stream epoch has ended and its rows are due for

@@ -13,7 +13,8 @@ import (
 )
 
 // Package patterns are relative to the module root or are external import paths. A
-// trailing "/..." also matches subpackages.
+// trailing "/..." also matches subpackages. Each list ends with a space so that lists can
+// be concatenated.
 const (
 	drivers      = "github.com/jackc/... modernc.org/... database/sql "
 	stores       = "./backlog/pgbacklog/... ./backlog/sqlitebacklog/... "
@@ -28,11 +29,12 @@ var importBans = []struct {
 	packages  string // packages that the ban applies to
 	except    string // packages that are exempt
 	forbidden string // dependencies that are banned
-	// directOnly permits transitive dependencies.
+	// directOnly restricts the ban to direct imports, so transitive dependencies are
+	// allowed.
 	directOnly bool
 }{
 	{
-		reason:    "every package may import these, so they use only the standard library",
+		reason:    "the backlog and logsample packages are imported everywhere, so they may use only the standard library",
 		packages:  "./backlog ./service/logsample",
 		forbidden: "./... google.golang.org/... github.com/...",
 	},
@@ -113,7 +115,7 @@ var importBans = []struct {
 	{reason: "product code must not import test helpers", packages: "./...", except: testOnly, forbidden: testOnly},
 }
 
-func matches(patterns, pkg string) bool {
+func matchesAny(patterns, pkg string) bool {
 	return slices.ContainsFunc(strings.Fields(patterns), func(pattern string) bool {
 		base, recursive := strings.CutSuffix(pattern, "/...")
 		return pkg == base || recursive && strings.HasPrefix(pkg, base+"/")
@@ -139,13 +141,13 @@ func TestImportBans(t *testing.T) {
 			graph = direct
 		}
 		for pkg, dependencies := range graph {
-			if !matches(ban.packages, pkg) || matches(ban.except, pkg) {
+			if !matchesAny(ban.packages, pkg) || matchesAny(ban.except, pkg) {
 				continue
 			}
 			for _, dependency := range dependencies {
 				// Any package may use logsample, and the transcoder may use limits.
 				allowed := dependency == "./service/logsample" || pkg == "./service/gateway/transcode" && dependency == "./service/limits"
-				if !allowed && matches(ban.forbidden, dependency) {
+				if !allowed && matchesAny(ban.forbidden, dependency) {
 					t.Errorf("%s depends on %s: %s", pkg, dependency, ban.reason)
 				}
 			}

@@ -46,17 +46,18 @@ func newSendBench(b *testing.B, flushDelay time.Duration) *sendBench {
 	return s
 }
 
-// awaitSequenced waits until the newest outbox row has been published.
-func (s *sendBench) awaitSequenced() {
+// awaitOutboxPublished waits until the newest outbox row has been published.
+func (s *sendBench) awaitOutboxPublished() {
 	for pgtest.Query[bool](s, s.conn, "select exists (select from fanfare.outbox where id = (select last_value from fanfare.outbox_id_seq))", pgx.QueryExecModeExec) {
 		time.Sleep(5 * time.Millisecond)
 	}
 }
 
-// rate repeats fn on each connection and returns the sustained calls per second, including
-// the time to empty the outbox. The warm-up excludes each client's first send, which finds
-// the sequencer idle and notifies it.
-func (s *sendBench) rate(conns []*pgx.Conn, fn func(*pgx.Conn) error) float64 {
+// callsPerSecond calls fn repeatedly on each connection and returns the sustained rate.
+// The measured time includes emptying the outbox. A warm-up period keeps each client's
+// first send out of the result, because that send has the extra cost of waking the
+// sequencer (the background job that publishes outbox rows).
+func (s *sendBench) callsPerSecond(conns []*pgx.Conn, fn func(*pgx.Conn) error) float64 {
 	const warmUp, duration = 400 * time.Millisecond, 600 * time.Millisecond
 	var g errgroup.Group
 	var calls atomic.Int64
@@ -72,13 +73,13 @@ func (s *sendBench) rate(conns []*pgx.Conn, fn func(*pgx.Conn) error) float64 {
 		})
 	}
 	require.NoError(s, g.Wait())
-	s.awaitSequenced()
+	s.awaitOutboxPublished()
 	return float64(calls.Load()) / time.Since(start).Seconds()
 }
 
-// write returns a function that runs sql, either alone or in a transaction that also
+// writeFunc returns a function that runs sql, either alone or in a transaction that also
 // updates an application's row.
-func (s *sendBench) write(sql string, streams int, withUpdate bool) func(*pgx.Conn) error {
+func (s *sendBench) writeFunc(sql string, streams int, withUpdate bool) func(*pgx.Conn) error {
 	return func(conn *pgx.Conn) error {
 		run := func() error {
 			_, err := conn.Exec(s.Context(), sql, strconv.Itoa(rand.N(streams)), sendPayload)
@@ -117,8 +118,8 @@ func BenchmarkSendThroughput(b *testing.B) {
 			b.Run(fmt.Sprintf("update=%t/streams=%d", withUpdate, streams), func(b *testing.B) {
 				s := newSendBench(b, slowFlushDelay)
 				conns := generate(64, func(int) *pgx.Conn { return pgtest.Dial(b, s.url) })
-				s.compare("sends/s", func() float64 { return s.rate(conns, s.write(benchSendSQL, streams, withUpdate)) },
-					"inserts/s", func() float64 { return s.rate(conns, s.write(benchInsertSQL, streams, withUpdate)) })
+				s.compare("sends/s", func() float64 { return s.callsPerSecond(conns, s.writeFunc(benchSendSQL, streams, withUpdate)) },
+					"inserts/s", func() float64 { return s.callsPerSecond(conns, s.writeFunc(benchInsertSQL, streams, withUpdate)) })
 			})
 		}
 	}
@@ -177,7 +178,7 @@ func BenchmarkSendOldSnapshot(b *testing.B) {
 				<-tick
 				s.sendBulk(frames, streams)
 				start := time.Now()
-				s.awaitSequenced()
+				s.awaitOutboxPublished()
 				rates = append(rates, frames/time.Since(start).Seconds())
 			}
 			tenth := max(len(rates)/10, 1)

@@ -97,7 +97,8 @@ func TestResume_WithinOneTransaction(t *testing.T) {
 	})
 }
 
-// A float64 cannot represent every integer above 2^53.
+// Sequence numbers above 2^53 must stay exact. They would be rounded if any layer
+// converted them to float64.
 func TestResume_LargeSequenceNumbers(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
@@ -106,6 +107,7 @@ func TestResume_LargeSequenceNumbers(t *testing.T) {
 			fx.publish(durable(s, "first"))
 			db.SetHead(t, s, last-5)
 			for j, position := range fx.publishN(s, 5, 0) {
+				// position has the sequence last-4+j, so delivery starts at last-3+j.
 				fx.resume(s, position).requireSequences(last-3+uint64(j), last)
 			}
 		}
@@ -115,14 +117,16 @@ func TestResume_LargeSequenceNumbers(t *testing.T) {
 
 func TestResume_AfterClockStep(t *testing.T) {
 	parallel(t)
-	// After a step forward, the first five frames exceed the retention age.
-	for step, oldest := range map[time.Duration]uint64{-time.Hour: 1, time.Hour: 6} {
+	// Each case moves the database clock by step, and gives the oldest sequence expected
+	// under a 30-minute retention age. Moving the clock forward expires the first five
+	// frames.
+	for step, wantOldest := range map[time.Duration]uint64{-time.Hour: 1, time.Hour: 6} {
 		t.Run(step.String(), func(t *testing.T) {
 			onEachStore(t, func(t *testing.T, db servicetest.Database) {
 				fx := newFixture(t, db)
-				keyed := durable(testStream, "keyed")
-				keyed.IdempotencyKey = "key"
-				positions := append(fx.publishN(testStream, 4, 0), fx.publish(keyed))
+				keyedFrame := durable(testStream, "keyed")
+				keyedFrame.IdempotencyKey = "key"
+				positions := append(fx.publishN(testStream, 4, 0), fx.publish(keyedFrame))
 				require.NoError(t, fx.replicaA.Stop())
 				db.StepClock(t, step)
 				fx.restart()
@@ -130,9 +134,9 @@ func TestResume_AfterClockStep(t *testing.T) {
 				for _, position := range append(positions, fx.publishN(testStream, 5, 0)...) {
 					require.NoError(t, fx.resume(testStream, position).skipTo(10))
 				}
-				require.Equal(t, positions[4], fx.publish(keyed))
-				fx.setPolicy(&fanfarev1.Policy{Channel: testStream.Channel, RetentionAge: durationpb.New(30 * time.Minute)}, oldest)
-				fx.subscribe(fromOldest(testStream)).requireSequences(oldest, 10)
+				require.Equal(t, positions[4], fx.publish(keyedFrame))
+				fx.setPolicy(&fanfarev1.Policy{Channel: testStream.Channel, RetentionAge: durationpb.New(30 * time.Minute)}, wantOldest)
+				fx.subscribe(fromOldest(testStream)).requireSequences(wantOldest, 10)
 			})
 		})
 	}
@@ -156,7 +160,8 @@ func TestResume_OnRestoredSQLiteBackup(t *testing.T) {
 	fx.restart()
 	fx.resume(testStream, beforeBackup).requirePayloads(generate(20, strconv.Itoa)[10:]...)
 	fx.subscribe(after(testStream, afterBackup)).requireGap(gapAhead)
-	// The lost position stays invalid after its sequence number is reused.
+	// The frame at afterBackup is not in the backup. Its position must stay invalid even
+	// after a new frame reuses the sequence number.
 	fx.publishN(testStream, int(afterBackup.Sequence), 0)
 	fx.subscribe(after(testStream, afterBackup)).requireGap(gapEpochChanged)
 }

@@ -1,6 +1,7 @@
-// Package limits protects a server or an edge from clients that use too many resources.
-// [Quotas] bounds the usage of each identity, and a [Recorder] counts and logs the
-// rejections of every limit. The package is independent of gRPC and Prometheus.
+// Package limits protects a Fanfare server or edge relay from clients that use too many
+// resources. [Quotas] bounds the usage of each client identity, and a [Recorder] counts
+// and logs the requests that are rejected for exceeding a limit. The package is
+// independent of gRPC and Prometheus.
 package limits
 
 import (
@@ -52,12 +53,13 @@ func (r *Recorder) Declare(limits ...Limit) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, limit := range limits {
-		r.counts[limit] += 0
+		r.counts[limit] += 0 // creates the entry without resetting an existing count
 	}
 }
 
-// Record counts one rejection and logs a warning, sampled per limit. args are slog
-// attributes, which should identify the client and give the limit's value.
+// Record counts one rejection and logs a warning. Repeated warnings about the same limit
+// are sampled to avoid flooding the log. args are slog attributes, which should identify
+// the client and give the limit's value.
 func (r *Recorder) Record(ctx context.Context, limit Limit, args ...any) {
 	if r == nil {
 		return

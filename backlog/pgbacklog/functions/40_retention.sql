@@ -1,7 +1,12 @@
 -- Retention policies and trimming.
+--
+-- A stream's backlog consists of the frames that its policy keeps for replay. Trimming
+-- deletes older frames, but normally not before they reach a minimum age, called the
+-- grace period (settings.grace). This gives subscribers time to read them.
 
--- Ephemeral publishes refresh streams.updated at most once per this interval, to avoid
--- writes. Such streams are retained this much longer to compensate.
+-- Returns the minimum time between two updates of streams.updated by ephemeral publishes,
+-- which would otherwise write the row every time. Because the column can be out of date
+-- by this interval, streams with ephemeral frames are retained that much longer.
 create or replace function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
 
 -- Reports whether an ephemeral frame requires an update of an open stream's row.
@@ -37,9 +42,11 @@ language sql stable begin atomic
    join policies p on p.channel = c.channel and p.prefix = c.prefix;
 end;
 
--- Records the commit of an application transaction that took 100 ms or more. A faster one
--- uses little of the grace period. The commit time is rounded so that a transaction's
--- publishes to one stream can share a row.
+-- Records the commit of an application transaction that took 100 ms or more. A frame's
+-- grace period starts when the frame is written, so a long transaction could use up the
+-- period before the frame becomes visible. _earliest_recent_tx_start reads these records
+-- to extend the period. The commit time is rounded so that a transaction's publishes to
+-- one stream can share a row.
 create or replace function _record_late_commit() returns trigger
 language plpgsql security definer set search_path from current as $$
 declare
@@ -50,7 +57,8 @@ begin
   end if;
   return null;
 end $$;
--- Every durable publish and close sets streams.closed, which fires this trigger.
+-- The trigger fires on every durable publish and every close, because both assign to
+-- streams.closed, even if the value does not change.
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'streams'::regclass and tgname = 'fanfare_late_commit') then
     create constraint trigger fanfare_late_commit after update of closed on streams initially deferred for each row
@@ -62,7 +70,7 @@ end $$;
 -- Returns the earliest start time among the current transaction and the long transactions
 -- that committed to the stream since p_cutoff. Frames written from that time on may have
 -- only just become visible, so they must be kept regardless of their age. Likewise, a
--- close from that time on is still within the grace period.
+-- stream that was closed at or after that time is still within its grace period.
 create or replace function _earliest_recent_tx_start(p_channel text, p_scope text, p_cutoff timestamptz) returns timestamptz
 language plpgsql stable set search_path from current as $$
 begin
@@ -78,11 +86,11 @@ language plpgsql volatile set search_path from current as $$
 declare
   s              streams;
   p              record;
-  g              settings;
+  v_settings     settings;
   v_now          timestamptz := clock_timestamp();
   v_keep_from    timestamptz; -- see _earliest_recent_tx_start
   v_grace_cutoff timestamptz; -- earlier frames and closes are past the grace period
-  v_limit        bigint;      -- newest sequence that is outside the backlog
+  v_last_expired bigint;      -- newest sequence that is outside the backlog
   v_new_floor    bigint;      -- newest sequence to delete
   v_sequence     bigint;      -- result of the latest sequence lookup
   v_origin       bigint;
@@ -91,30 +99,31 @@ begin
   select * into s from streams where channel = p_channel and scope = p_scope for no key update;
   if not found or s.floor >= s.head then return 0; end if;
   select * into strict p from _policy(p_channel);
-  select * into g from settings;
+  select * into v_settings from settings;
   if not found then perform _raise_needs_repair(); end if;
-  v_keep_from := _earliest_recent_tx_start(p_channel, p_scope, v_now - g.grace);
-  v_grace_cutoff := least(v_now - g.grace, v_keep_from);
-  v_limit := s.head - p.backlog;
+  v_keep_from := _earliest_recent_tx_start(p_channel, p_scope, v_now - v_settings.grace);
+  v_grace_cutoff := least(v_now - v_settings.grace, v_keep_from);
+  v_last_expired := s.head - p.backlog;
   if s.closed and s.closed_at < v_grace_cutoff then
-    v_limit := s.head;
+    v_last_expired := s.head;
   elsif p.retention_age is not null then
     select f.sequence into v_sequence from channel_frames f
-     where f.stream_id = s.stream_id and f.sequence > greatest(s.floor, v_limit) and f.created >= v_now - p.retention_age
+     where f.stream_id = s.stream_id and f.sequence > greatest(s.floor, v_last_expired) and f.created >= v_now - p.retention_age
      order by f.sequence limit 1;
-    v_limit := greatest(v_limit, coalesce(v_sequence - 1, s.head));
+    v_last_expired := greatest(v_last_expired, coalesce(v_sequence - 1, s.head));
   end if;
-  if v_limit <= s.floor then return 0; end if;
+  if v_last_expired <= s.floor then return 0; end if;
   select f.sequence into v_sequence from channel_frames f
-   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_limit and f.created >= v_grace_cutoff
+   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_last_expired and f.created >= v_grace_cutoff
    order by f.sequence limit 1;
-  v_new_floor := greatest(coalesce(v_sequence - 1, v_limit), v_limit - g.grace_rows);
-  if s.stored_bytes > g.grace_bytes and v_new_floor < least(v_limit, s.floor + 4096) then
+  -- Keep the frames that are within the grace period, up to grace_rows and grace_bytes.
+  v_new_floor := greatest(coalesce(v_sequence - 1, v_last_expired), v_last_expired - v_settings.grace_rows);
+  if s.stored_bytes > v_settings.grace_bytes and v_new_floor < least(v_last_expired, s.floor + 4096) then
     select max(w.sequence) into v_sequence
       from (select f.sequence, sum(f.size) over (order by f.sequence desc) as bytes
               from channel_frames f
-             where f.stream_id = s.stream_id and f.sequence > v_new_floor and f.sequence <= v_limit) w
-     where w.bytes > g.grace_bytes;
+             where f.stream_id = s.stream_id and f.sequence > v_new_floor and f.sequence <= v_last_expired) w
+     where w.bytes > v_settings.grace_bytes;
     v_new_floor := greatest(v_new_floor, v_sequence);
   end if;
   v_new_floor := least(v_new_floor, s.floor + 4096);
@@ -123,8 +132,9 @@ begin
    where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_new_floor and f.created >= v_keep_from
    order by f.sequence limit 1;
   v_new_floor := least(v_new_floor, v_sequence - 1);
-  if s.stored_bytes > g.grace_bytes then
-    -- Limit the TOAST chunks deleted while the row is locked.
+  if s.stored_bytes > v_settings.grace_bytes then
+    -- Stop after about 128 MiB, because deleting large (TOASTed) payloads is slow and the
+    -- stream's row stays locked meanwhile.
     select min(w.sequence) into v_sequence
       from (select f.sequence, sum(f.size) over (order by f.sequence) as bytes
               from channel_frames f
@@ -152,7 +162,8 @@ declare
   c_max_policies constant int := 1000;
 begin
   perform _pin_settings(p_lock_timeout_ms);
-  -- Serialize changes, so that concurrent inserts cannot exceed the limit.
+  -- Serialize changes, so that concurrent inserts cannot exceed the limit. The hash seed
+  -- 4 distinguishes this lock from the schema's other advisory locks.
   perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4));
   if num_nonnulls(p_backlog, p_retention_age, p_stream_retention) = 0 then
     delete from policies p where p.channel = p_channel and p.prefix = p_prefix;
@@ -172,7 +183,7 @@ begin
         message = format('fanfare: too many policies: the limit is %s; remove one first', c_max_policies);
     end if;
   end if;
-  perform _announce(array['H'], _server_origin());
+  perform _announce(array['H'], _server_origin()); -- 'H' tells replicas to reread their streams
   return true;
 end $$;
 

@@ -8,22 +8,26 @@
 -- The origin identifies the database history, and changes after a restart, failover or
 -- restore. The epoch in a position is the stream's epoch XOR (#) the origin.
 --
--- Results are assigned to v_ignored because PERFORM would start an executor.
+-- Some calls assign an unused result to v_ignored instead of using PERFORM. The
+-- assignment is faster, because PL/pgSQL evaluates it without starting the query
+-- executor.
 
 -- Publishes frames that the caller has validated. Each array has one element per frame.
 -- p_headers and the arrays after it may be null.
 --
 -- Ephemeral frames have no idempotency key or expected position. They create or reopen a
 -- stream and are ordered like durable frames, but are not stored and do not advance the
--- head. p_by_pointer keeps a durable frame's content out of its announcement. Only the
--- outbox passes it. p_seal seals the stream after a durable frame.
+-- head. If p_by_pointer is true, a durable frame's announcement (its NOTIFY) carries a
+-- reference to the row instead of the content. p_by_pointer is null unless the frames
+-- come from the outbox. p_seal seals the stream after a durable frame.
 --
 -- p_mode is one of:
 --   - 'batch': skip locked streams, returning status 5 for their frames
 --   - 'lane': wait for locks (used to retry a stream that 'batch' skipped)
 --   - 'atomic': wait for locks, and raise an error if any frame is rejected
 --
--- Each frame gets a status and, as noted, a position in epoch and sequence:
+-- Each frame gets one of these statuses. The position named in parentheses is returned in
+-- the epoch and sequence arrays.
 --   0 stored (its position)
 --   1 duplicate (the original's position)
 --   2 key reused with different content (the original's position)
@@ -34,8 +38,9 @@
 --   7 stream sealed (the head)
 --
 -- The planner settings force index lookups. Otherwise a sequential scan planned while a
--- table was small would stay cached until the next ANALYZE. A custom plan would turn the
--- arrays into constants, whose subscripts take linear time.
+-- table was small would stay cached until the next ANALYZE. Generic plans are forced
+-- because a custom plan would turn the arrays into constants, and accessing an element of
+-- a constant array takes linear time.
 create or replace function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
   p_key text[], p_expected bigint[], p_expected_epoch bigint[], p_ephemeral boolean[], p_mode text, p_lock_timeout_ms int,
@@ -55,7 +60,9 @@ declare
   v_rows     streams[];
   r          record;
 begin
-  if true = any (p_seal) and p_by_pointer is null then -- the outbox already publishes its rows in order
+  -- Before sealing a stream, publish its pending outbox frames. This is unnecessary if
+  -- the batch itself comes from the outbox, which publishes its rows in order.
+  if true = any (p_seal) and p_by_pointer is null then
     v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_stream, p_seal, p_lock_timeout_ms);
     v_now := clock_timestamp();
     v_micros := _micros(v_now);
@@ -72,10 +79,13 @@ begin
   sequence := r.sequence;
   v_rows := r.rows;
 
-  if status && '{1,2,3,4,7}' then
+  if status && '{1,2,3,4,7}' then -- at least one frame is a duplicate or was rejected
     if p_mode = 'atomic' then
       if (select bool_and(f.code = 1) from unnest(status, p_ephemeral) f(code, ephemeral) where f.ephemeral is not true) then
-        status := array_replace(status, 7::smallint, 6::smallint); -- a duplicate batch announced its ephemeral frames before the seal
+        -- Every durable frame is a duplicate, so this is a retry, and the first attempt
+        -- already announced the ephemeral frames. Report them as announced (6) even if
+        -- the stream is now sealed (7).
+        status := array_replace(status, 7::smallint, 6::smallint);
       end if;
       perform _raise_if_rejected(status, epoch, sequence);
       perform _delete_unused_streams(v_locked.rows, v_locked.tids);
@@ -89,6 +99,8 @@ begin
          p_payload[i], octet_length(p_payload[i]), p_content_type[i], p_event_type[i], p_headers[i]::jsonb, v_origin, v_now
     from generate_subscripts(status, 1) i where status[i] = 0;
   if v_digest is not null then
+    -- For a generated key, "created" is backdated so that the periodic cleanup, which
+    -- deletes keys older than idempotency_window, removes the key at keep_until.
     insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, keep_until, created)
     select p_channel[i], p_scope[i], p_key[i], v_digest[i], epoch[i], sequence[i], _keep_until(p_generated_key[i], v_now),
            coalesce(_keep_until(p_generated_key[i], v_now) - (select idempotency_window from settings where only_row), v_now)
@@ -110,9 +122,10 @@ begin
 end $$;
 
 -- Decides the status and position of each frame, in order, without accessing any table.
--- "rows" holds the locked streams, and is returned in its new state. changed[n] is true if
--- rows[n] must be saved. See _lock_streams for p_stream, and _find_keys for p_known and
--- p_last_use.
+-- "rows" holds the locked streams, and is returned in its new state. changed[n] is true
+-- if rows[n] must be saved. For frame i, p_stream[i] is the index of its stream in
+-- "rows", p_known[i] is the stored row of its idempotency key, if any, and p_last_use[i]
+-- is the index of the last frame in the batch with the same stream and key.
 create or replace function _number_frames(inout rows streams[], p_stream int[], p_payload bytea[], p_ephemeral boolean[], p_seal boolean[],
   p_expected bigint[], p_expected_epoch bigint[], p_digest bytea[], p_known idempotency_keys[], p_last_use int[], p_origin bigint, p_now timestamptz,
   out changed boolean[], out status smallint[], out epoch bigint[], out sequence bigint[])
@@ -252,9 +265,10 @@ begin
       array[p_key], array[p_expected], array[p_expected_epoch], array[p_ephemeral], p_mode, p_lock_timeout_ms, array[p_generated_key], null, array[p_seal]) r;
 end $$;
 
--- Prepares the transaction for a publish. 'batch' mode raises 40001 unless the isolation
--- level is READ COMMITTED. If it has to wait for another batch, it sets fanfare.lock_wait
--- to the microseconds waited, which the replica uses to time its next batch.
+-- Prepares the transaction for a publish. 'batch' mode raises serialization_failure
+-- (40001) unless the isolation level is READ COMMITTED. If the function has to wait for
+-- another batch, it sets fanfare.lock_wait to the microseconds waited, which the replica
+-- uses to time its next batch.
 create or replace function _begin_publish(p_mode text, p_lock_timeout_ms int) returns void language plpgsql volatile as $$
 declare
   v_ignored text := _pin_settings(p_lock_timeout_ms);
@@ -264,7 +278,8 @@ begin
   if current_setting('transaction_isolation') <> 'read committed' then
     raise exception using errcode = '40001', message = 'fanfare: a batch needs an isolation level of READ COMMITTED';
   end if;
-  -- Serialize batches per schema, or replicas would skip each other's streams as busy.
+  -- Run one batch at a time per schema. Otherwise a batch would find streams locked by
+  -- another replica's batch and skip them.
   if pg_try_advisory_xact_lock(hashtextextended(current_schema(), 0)) then return; end if;
   v_start := clock_timestamp();
   v_ignored := pg_advisory_xact_lock(hashtextextended(current_schema(), 0));

@@ -55,7 +55,7 @@ Connection = TypeVar("Connection")
 
 
 class Stub(FanfareServiceStub, WorkServiceStub):
-    """The RPCs of both services, and a health check that serves to open the connection."""
+    """The FanfareService and WorkService RPCs, plus a health check used to open the connection."""
 
     def __init__(self, channel: Any) -> None:
         FanfareServiceStub.__init__(self, channel)
@@ -65,7 +65,11 @@ class Stub(FanfareServiceStub, WorkServiceStub):
 
 @contextlib.contextmanager
 def only_connection_errors() -> Iterator[None]:
-    """Ignores other RPC errors, since a proxy need not route the health check."""
+    """Raises connection errors and suppresses all other RPC errors.
+
+    It wraps the health check that opens a connection. A proxy may reject that RPC, but
+    even a rejection shows that the connection works.
+    """
     try:
         yield
     except grpc.RpcError as error:
@@ -132,8 +136,9 @@ class Targets(Generic[Connection]):
     def current(self, group: int = 0, affinity: bool = False) -> tuple[int, Connection]:
         """Returns the current target's index and connection.
 
-        With ``affinity``, the target is the first that has not failed recently or, if all
-        have, the one that failed longest ago.
+        Publishes set ``affinity`` to get the first target, in sorted order, that has not
+        failed recently. If every target has failed recently, the target with the oldest
+        failure is used.
         """
         with self._lock:
             if self._closed:
@@ -147,7 +152,7 @@ class Targets(Generic[Connection]):
             return index, self._connections[index, group]
 
     def fail_over(self, index: int, affinity: bool = False) -> None:
-        """Moves to the next target, unless another call already did."""
+        """Moves away from the failed target at ``index``, unless another call has already done so."""
         with self._lock:
             if affinity:
                 self._avoid_until[index] = time.monotonic() + COOLDOWN_SECONDS
@@ -177,7 +182,7 @@ class ClientBase(Generic[Connection]):
         has_token: bool,
         publish_affinity: bool,
     ) -> None:
-        Backoff(*backoff)  # validates the bounds
+        Backoff(*backoff)  # raises if the delays are invalid
         for name, seconds in (
             ("timeout", timeout),
             ("attempt_timeout", attempt_timeout),
@@ -203,14 +208,14 @@ class ClientBase(Generic[Connection]):
         if timeout is None:
             timeout = self._timeout
         check_seconds("timeout", timeout)
-        generated = any(frame.generated_key for frame in request_frames(request))
+        has_generated_key = any(frame.generated_key for frame in request_frames(request))
         read_only = isinstance(request, (pb.GetStreamRequest, pb.ReadFramesRequest))
         return RetryState(
             idempotent,
             timeout,
             self._attempt_timeout,
             Backoff(*self._backoff),
-            generated_key=generated,
+            generated_key=has_generated_key,
             read_only=read_only,
         )
 
@@ -280,8 +285,8 @@ class SubscriptionBase(Generic[Connection]):
         """Schedules the next call, or finishes the subscription if it cannot be retried."""
         try:
             interrupted = self._resumption.handle_end(error, refreshing=self._auth.try_refresh(error))
-        except FanfareError as final:
-            self._failure = final
+        except FanfareError as permanent_error:
+            self._failure = permanent_error
             interrupted = None
         if interrupted is None:
             self._finished = True

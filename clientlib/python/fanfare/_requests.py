@@ -16,7 +16,7 @@ from .tasks import MAX_DELAY_SECONDS, Task
 from .v1 import fanfare_pb2 as pb
 from .v1 import work_pb2 as work
 
-# The server stores no more of a task's error than this.
+# The server truncates a task's error message to this many bytes.
 _MAX_ERROR_BYTES = 4096
 
 
@@ -29,9 +29,11 @@ def publish_request(frame: FrameInput) -> tuple[pb.PublishRequest, bool]:
 def batch_request(frames: Iterable[FrameInput]) -> tuple[pb.PublishBatchRequest, bool]:
     """Returns the request and whether it is idempotent.
 
-    If every durable frame is a duplicate, the server also skips the ephemeral ones.
+    A batch is idempotent if it has durable frames and each has an idempotency key. Its
+    ephemeral frames need no key, because the server skips them when every durable frame
+    is a duplicate.
     """
-    messages = [_frame_to_proto(f"frames[{number}]", frame) for number, frame in enumerate(frames)]
+    messages = [_frame_to_proto(f"frames[{index}]", frame) for index, frame in enumerate(frames)]
     durable = [message for message in messages if not message.ephemeral]
     idempotent = bool(durable) and all(message.idempotency_key for message in durable)
     return pb.PublishBatchRequest(frames=messages), idempotent
@@ -66,7 +68,10 @@ def _frame_to_proto(path: str, frame: FrameInput) -> pb.FrameInput:
 
 
 def _check_frame(path: str, frame: FrameInput) -> None:
-    """Rejects values that protobuf would coerce, or reject without naming the field."""
+    """Validates the fields of a frame.
+
+    Protobuf would silently convert some invalid values, and its errors do not name the field.
+    """
     for name in ("channel", "scope", "content_type", "event_type"):
         _check_text(f"{path}.{name}", getattr(frame, name))
     _check_headers(f"{path}.", frame.headers)
@@ -96,7 +101,7 @@ def _check_headers(prefix: str, headers: object) -> None:
 
 
 def check_stream(channel: str, scope: str) -> None:
-    """Validates the types of a stream's name. Protobuf would treat None as empty."""
+    """Checks that channel and scope are valid strings, because protobuf would treat None as empty."""
     _check_text("channel", channel)
     _check_text("scope", scope)
 

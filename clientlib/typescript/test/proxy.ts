@@ -5,8 +5,8 @@ import type { TestContext } from 'node:test';
 /** A TCP proxy that can drop responses and cut connections. */
 export class Proxy {
   readonly #listener: NetServer;
-  readonly #pairs = new Set<{ downstream: Socket; upstream: Socket }>();
-  #dropping = false;
+  readonly #socketPairs = new Set<{ downstream: Socket; upstream: Socket }>();
+  #dropsResponses = false;
   address = '';
   /** Bytes received from the server. */
   received = 0;
@@ -16,19 +16,19 @@ export class Proxy {
     this.#listener = createServer((downstream) => {
       const upstream = connect(Number(port), host);
       const pair = { downstream, upstream };
-      this.#pairs.add(pair);
-      const end = () => {
+      this.#socketPairs.add(pair);
+      const closePair = () => {
         downstream.destroy();
         upstream.destroy();
-        this.#pairs.delete(pair);
+        this.#socketPairs.delete(pair);
       };
       for (const socket of [downstream, upstream]) {
-        socket.on('error', end).on('close', end);
+        socket.on('error', closePair).on('close', closePair);
       }
       downstream.pipe(upstream);
       upstream.on('data', (chunk: Buffer) => {
         this.received += chunk.length;
-        if (!this.#dropping && !downstream.write(chunk)) {
+        if (!this.#dropsResponses && !downstream.write(chunk)) {
           upstream.pause();
           downstream.once('drain', () => upstream.resume());
         }
@@ -47,18 +47,18 @@ export class Proxy {
 
   /** The number of open connections. */
   get openConnections(): number {
-    return this.#pairs.size;
+    return this.#socketPairs.size;
   }
 
   /** Discards all data from the server until cut() is called. */
   dropResponses(): void {
-    this.#dropping = true;
+    this.#dropsResponses = true;
   }
 
-  /** Closes all connections. New ones work normally. */
+  /** Closes all open connections and stops dropping responses. New connections are still accepted. */
   cut(): void {
-    this.#dropping = false;
-    for (const { downstream, upstream } of this.#pairs) {
+    this.#dropsResponses = false;
+    for (const { downstream, upstream } of this.#socketPairs) {
       downstream.destroy();
       upstream.destroy();
     }

@@ -12,17 +12,20 @@ import (
 )
 
 func TestCodec_RejectsMalformedInput(t *testing.T) {
+	// The inputs are a truncated tag, a field that is shorter than its declared length, and
+	// a tag without a length.
 	for _, input := range [][]byte{{0xff}, {0x0a, 0x05, 'a'}, {0x0a}} {
 		require.Error(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(input)}, &fanfarev1.PublishRequest{}), "%x", input)
 	}
 }
 
-// FuzzReplaceInvalidText checks that one pass replaces every invalid string.
+// FuzzReplaceInvalidText checks that a single call to replaceInvalidText replaces every
+// string that is not valid UTF-8.
 func FuzzReplaceInvalidText(f *testing.F) {
 	valid, err := proto.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "c", Payload: []byte{0xff}, Headers: map[string]string{"a": "b"}}})
 	require.NoError(f, err)
 	f.Add(valid)
-	f.Add([]byte{0x0a, 0x04, 0x0a, 0x02, 0xc3, 0x28})
+	f.Add([]byte{0x0a, 0x04, 0x0a, 0x02, 0xc3, 0x28}) // a frame whose channel is not valid UTF-8
 	descriptor := (&fanfarev1.PublishRequest{}).ProtoReflect().Descriptor()
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if sanitizedData, found := replaceInvalidText(b, descriptor); found {
@@ -32,7 +35,8 @@ func FuzzReplaceInvalidText(f *testing.F) {
 	})
 }
 
-func TestCodec_LimitsFields(t *testing.T) {
+func TestCodec_RejectsTooManyFields(t *testing.T) {
+	// Each pair of bytes encodes an empty frame: the tag of field 1, then a length of 0.
 	emptyFrames := bytes.Repeat([]byte{0x0a, 0}, maxRequestFields+1)
 	require.ErrorIs(t, NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(emptyFrames)}, &fanfarev1.PublishBatchRequest{}), errTooManyFields)
 }

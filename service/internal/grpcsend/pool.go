@@ -10,8 +10,10 @@ import (
 	"google.golang.org/grpc"
 )
 
-// These limits keep SendMsg from blocking. Three messages of MaxMessageBytes, each with a
-// Suffix of up to MaxSuffixBytes, stay below WriteQuota, so grpc-go accepts a fourth.
+// These limits keep SendMsg from blocking. grpc-go blocks a send once a stream's
+// unwritten messages add up to WriteQuota bytes. MaxInFlight-1 messages of the largest
+// size (MaxMessageBytes plus MaxSuffixBytes) add up to less than that, so one more
+// message can always be sent.
 const (
 	// WriteQuota mirrors grpc-go's private per-stream write quota.
 	WriteQuota = 64 << 10
@@ -34,8 +36,8 @@ type Flusher interface {
 	// Flush sends pending messages for as long as [Stream.CanSend] allows. now is the time
 	// at which the worker started its current batch, so it may be slightly stale.
 	Flush(now time.Time)
-	// CheckIdle reports whether the stream needs a Flush to send a heartbeat, and the
-	// latest time at which to check again. That must be within Pool.IdleInterval.
+	// CheckIdle reports whether the stream needs a Flush to send a heartbeat, and the latest
+	// time at which to check again. next must be at most Pool.IdleInterval after now.
 	CheckIdle(now time.Time) (due bool, next time.Time)
 }
 
@@ -66,7 +68,7 @@ func (s *Stream) Open(pool *Pool, conn *Conn, flusher Flusher) {
 	s.index = len(q.streams)
 	q.streams = append(q.streams, s)
 	switch {
-	case len(q.streams) > 1: // the timer is running and fires before this stream is due
+	case len(q.streams) > 1: // the timer is already running and will fire within IdleInterval
 	case q.idleTimer == nil:
 		q.idleTimer = time.AfterFunc(pool.IdleInterval, func() { pool.requestIdleCheck(q) })
 	default:
@@ -104,7 +106,8 @@ func (s *Stream) Wake() {
 }
 
 // CanSend reports whether a message of size bytes can be sent without blocking, and the
-// number of messages in flight. If it cannot, a Flush follows once they are all written.
+// number of messages in flight. If ok is false, the pool calls Flush again once all
+// messages in flight have been written.
 func (s *Stream) CanSend(size int) (ok bool, inFlight int64) {
 	inFlight = s.tracker.InFlight()
 	if inFlight == 0 {
@@ -156,7 +159,8 @@ type Pool struct {
 	idle *sync.Cond
 }
 
-// Wait blocks until no worker is running. A late Wake may start another one afterwards.
+// Wait blocks until no worker is running. A later call to Stream.Wake may still start a
+// new worker.
 func (p *Pool) Wait() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -211,8 +215,8 @@ func (p *Pool) work() {
 	}
 }
 
-// pop returns the first ready queue, after moving its argument (if not nil) to the back
-// of the list. If no queue is ready, it returns nil and the worker must exit.
+// pop appends requeue, if not nil, to p.ready, and then removes and returns the first
+// queue in p.ready. If no queue is ready, it returns nil and the worker must exit.
 func (p *Pool) pop(requeue *writeQueue) *writeQueue {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -246,8 +250,9 @@ type writeQueue struct {
 	scheduled bool
 	// streams holds the connection's open streams.
 	streams []*Stream
-	// idleTimer sets idleCheckDue while there are open streams. Sharing one timer batches
-	// heartbeats; sent separately, each would cost as much as a frame.
+	// idleTimer sets idleCheckDue while there are open streams. The streams share one timer
+	// so that their heartbeats are written together. A heartbeat written on its own would
+	// cost as much as sending a frame.
 	idleTimer    *time.Timer
 	idleCheckDue bool
 }
@@ -262,8 +267,8 @@ func (q *writeQueue) add(s *Stream) bool {
 	return !wasScheduled
 }
 
-// nextBatch returns the next streams to flush. The caller must requeue q if and only if ok
-// is true. That includes an empty batch, which occurs when only an idle check is pending.
+// nextBatch returns the next streams to flush. The caller must requeue q if and only if
+// ok is true. If only an idle check is pending, ok is true and the batch is empty.
 func (q *writeQueue) nextBatch(now time.Time) (batch []*Stream, ok bool) {
 	if q.next == len(q.round) {
 		q.checkIdle(now)

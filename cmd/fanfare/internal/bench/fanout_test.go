@@ -18,8 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// measureReplica runs a case against an in-process replica and returns its results, keyed
-// by metric name.
+// measureReplica runs the named case of a benchmark scenario against an in-process
+// replica and returns its results, keyed by metric name.
 func measureReplica(t *testing.T, scenario, name string, sizes Sizes) map[string]Line {
 	t.Helper()
 	replica := servicetest.Start(t, "sqlite::memory:")
@@ -38,16 +38,16 @@ func measureReplica(t *testing.T, scenario, name string, sizes Sizes) map[string
 }
 
 func TestFanout_ReportsMetrics(t *testing.T) {
-	small := Sizes{Subscribers: 30, Connections: 4, Bytes: 100}
-	paced := Sizes{Subscribers: 30, Connections: 4, Bytes: 100, Rate: 100}
+	smallSizes := Sizes{Subscribers: 30, Connections: 4, Bytes: 100}
+	fixedRateSizes := Sizes{Subscribers: 30, Connections: 4, Bytes: 100, Rate: 100}
 	for _, c := range []struct {
 		scenario, name string
 		sizes          Sizes
 		want           []string
 	}{
-		{"fanout", "1000-subscribers", small, []string{"server CPU per million deliveries", "deliveries", "frames per message"}},
-		{"fanout", "lagging-subscribers", small, []string{"server CPU per million deliveries", "frames per message"}},
-		{"fanout", "1000-fixed-rate", paced, []string{"server CPU per million deliveries", "publish to receive, p50", "publish to receive, p99"}},
+		{"fanout", "1000-subscribers", smallSizes, []string{"server CPU per million deliveries", "deliveries", "frames per message"}},
+		{"fanout", "lagging-subscribers", smallSizes, []string{"server CPU per million deliveries", "frames per message"}},
+		{"fanout", "1000-fixed-rate", fixedRateSizes, []string{"server CPU per million deliveries", "publish to receive, p50", "publish to receive, p99"}},
 		{"latency", "one-subscriber", Sizes{}, []string{"publish to receive, p50", "publish to receive, p99"}},
 	} {
 		t.Run(c.scenario+" "+c.name, func(t *testing.T) {
@@ -63,8 +63,9 @@ func TestFanout_ReportsMetrics(t *testing.T) {
 	}
 }
 
-func TestSlow_ComparesWithBaseline(t *testing.T) {
-	// A few of these payloads fill the flow-control window.
+func TestSlowScenario_ComparesWithBaseline(t *testing.T) {
+	// With 5000-byte payloads, a subscriber that stops reading fills its HTTP/2 flow-control
+	// window after a few frames, and stalls.
 	lines := measureReplica(t, "slow", "10-percent-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
 	l, ok := lines["publish to receive with 10% stalled, p99"]
 	require.True(t, ok)
@@ -72,7 +73,7 @@ func TestSlow_ComparesWithBaseline(t *testing.T) {
 	require.NotNil(t, l.Ratio)
 }
 
-func TestSlow_FailsIfNoSubscriberStalls(t *testing.T) {
+func TestSlowScenario_FailsIfNoSubscriberStalls(t *testing.T) {
 	replica := servicetest.Start(t, "sqlite::memory:")
 	s := Find("slow")
 	err := s.Measure(t.Context(), Config{

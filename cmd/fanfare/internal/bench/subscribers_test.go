@@ -11,8 +11,8 @@ import (
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench/load"
 )
 
-// fakePool returns a pool without sockets, given the number of subscribers per
-// connection.
+// fakePool returns a pool that opens no sockets. It has one fake connection for each
+// element of subscribers, which gives the number of subscribers on that connection.
 func fakePool(limiter *publishLimiter, subscribers ...int) *subscriberPool {
 	pool := &subscriberPool{limiter: limiter, ready: make(chan struct{}), failed: make(chan error, 1)}
 	for _, n := range subscribers {
@@ -32,14 +32,15 @@ func (s *subscriber) receive(first, last uint64) {
 
 func TestSubscriberPool_WaitsForSlowestSubscriber(t *testing.T) {
 	pool := fakePool(newPublishLimiter(10, 1), 2, 1)
+	// Take one token per frame, as a publisher would. A token is returned once every
+	// subscriber has received the frame.
 	for range 3 {
 		<-pool.limiter.tokens
 	}
 	for _, step := range []struct {
 		conn, subscriber int
-		first            uint64
-		last             uint64
-		delivered        uint64
+		first, last      uint64 // sequences that the subscriber receives
+		wantDelivered    uint64 // frames that all subscribers have received
 	}{
 		{0, 0, 1, 3, 0},
 		{1, 0, 1, 2, 0},
@@ -48,7 +49,7 @@ func TestSubscriberPool_WaitsForSlowestSubscriber(t *testing.T) {
 		{1, 0, 3, 3, 3},
 	} {
 		pool.conns[step.conn].subscribers[step.subscriber].receive(step.first, step.last)
-		require.Equal(t, step.delivered, pool.limiter.delivered.Load())
+		require.Equal(t, step.wantDelivered, pool.limiter.delivered.Load())
 	}
 	require.Len(t, pool.limiter.tokens, 10)
 	require.Equal(t, uint64(5), pool.messages())
@@ -64,8 +65,8 @@ func TestSubscriberPool_VerifiesDeliveries(t *testing.T) {
 		{"skipped frame", func(s *subscriber) { s.receive(1, 1); s.receive(3, 3) }, "frame 3 after frame 1"},
 		{"duplicate frame", func(s *subscriber) { s.receive(1, 1); s.receive(1, 1) }, "frame 1 after frame 1"},
 		{"gap", func(s *subscriber) { s.Notice(load.Gap, time.Now()) }, "Gap"},
-		{"error status", func(s *subscriber) { s.End(errors.New("slow")) }, "slow"},
-		{"OK status", func(s *subscriber) { s.End(nil) }, "EOF"},
+		{"call ends with an error", func(s *subscriber) { s.End(errors.New("slow")) }, "slow"},
+		{"call ends with OK", func(s *subscriber) { s.End(nil) }, "EOF"},
 		{"closed locally", func(s *subscriber) { s.End(load.ErrClosed) }, ""},
 	} {
 		pool := fakePool(newPublishLimiter(100, 1), 1)
@@ -97,7 +98,7 @@ func TestSubscriberPool_VerifiesStalledSubscribers(t *testing.T) {
 	require.NoError(t, pool.verifyStalled())
 	require.NoError(t, pool.failure())
 	stalled.Frames(1, 3, 3, 100, time.Now())
-	require.Error(t, pool.verifyStalled(), "the subscriber received every frame")
+	require.Error(t, pool.verifyStalled(), "a subscriber that received every frame must not count as stalled")
 	stalled.Frames(1, 5, 5, 100, time.Now())
 	require.ErrorContains(t, pool.failure(), "frame 5 after frame 3")
 }
@@ -135,11 +136,11 @@ func TestReplayGroup_VerifiesDeliveries(t *testing.T) {
 		{"duplicate frame", []func(*replayMember){subscribed, frames(1, 2), frames(2, 5)}, "frame 2 after frame 2"},
 		{"skipped frame", []func(*replayMember){subscribed, frames(1, 2), frames(4, 5)}, "frame 4 after frame 2"},
 		{"extra frame", []func(*replayMember){subscribed, frames(1, 6)}, "only 5"},
-		{"before Subscribed", []func(*replayMember){frames(1, 5)}, "before Subscribed"},
-		{"wrong start", []func(*replayMember){func(m *replayMember) { m.Subscribed(2, now) }}, "after frame 2"},
+		{"frames before Subscribed", []func(*replayMember){frames(1, 5)}, "before Subscribed"},
+		{"wrong start position", []func(*replayMember){func(m *replayMember) { m.Subscribed(2, now) }}, "after frame 2"},
 		{"gap", []func(*replayMember){subscribed, notice(load.Gap)}, "Gap"},
-		{"error status", []func(*replayMember){subscribed, func(m *replayMember) { m.End(errors.New("slow")) }}, "slow"},
-		{"OK status", []func(*replayMember){subscribed, func(m *replayMember) { m.End(nil) }}, "EOF"},
+		{"call ends with an error", []func(*replayMember){subscribed, func(m *replayMember) { m.End(errors.New("slow")) }}, "slow"},
+		{"call ends with OK", []func(*replayMember){subscribed, func(m *replayMember) { m.End(nil) }}, "EOF"},
 		{"closed locally", []func(*replayMember){subscribed, func(m *replayMember) { m.End(load.ErrClosed) }}, "waiting"},
 	} {
 		group := &replayGroup{frames: 5, members: make([]replayMember, 1), done: make(chan struct{}), failed: make(chan error, 1)}

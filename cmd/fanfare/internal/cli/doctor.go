@@ -87,21 +87,23 @@ func (p *program) runDoctor(ctx context.Context, o *doctorOptions) error {
 	if err != nil {
 		return err
 	}
-	var problems []string
+	var failedChecks []string
 	for _, f := range findings {
 		if err := o.printFinding(p.stdout, p.display(p.stdout), f); err != nil {
 			return &outputError{err}
 		}
 		if f.Verdict == pgbacklog.VerdictFail || o.strict && f.Verdict == pgbacklog.VerdictWarn {
-			problems = append(problems, f.Check)
+			failedChecks = append(failedChecks, f.Check)
 		}
 	}
-	if len(problems) > 0 {
-		return fmt.Errorf("checks did not pass: %s", strings.Join(problems, ", "))
+	if len(failedChecks) > 0 {
+		return fmt.Errorf("checks did not pass: %s", strings.Join(failedChecks, ", "))
 	}
 	return nil
 }
 
+// checkListen implements pgbacklog.DiagnoseConfig.CheckListen. It verifies that a test
+// notification reaches a LISTEN connection.
 func (o *doctorOptions) checkListen(ctx context.Context, originSQL string, notify pgbacklog.NotifyFunc) pgbacklog.Finding {
 	err := listener.Verify(ctx, listener.Config{URL: o.serve.listenURL, Instance: pgbacklog.DiagnoseInstance, OriginSQL: originSQL, Probe: notify})
 	if err == nil {
@@ -131,6 +133,7 @@ func (o *doctorOptions) printFinding(out io.Writer, d term.Display, f pgbacklog.
 	verdict := d.Paint(verdictStyles[f.Verdict], fmt.Sprintf("%-4s", f.Verdict))
 	text := fmt.Sprintf("%s  %-18s  %s\n", verdict, f.Check, d.Escape(oneLine(f.Evidence)))
 	if f.Remedy != "" {
+		// Indent the remedy by 26 columns to align it with the evidence.
 		text += fmt.Sprintf("%26s%s %s\n", "", d.Paint(term.Bold, "remedy:"), d.Escape(oneLine(f.Remedy)))
 	}
 	_, err := io.WriteString(out, text)

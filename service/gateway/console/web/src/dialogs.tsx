@@ -4,7 +4,7 @@ import { Dialog, Notice } from './components';
 import { closeStream, formatPosition, sealStream, streamName, type Stream } from './protocol';
 import { StreamText, Text } from './text';
 
-function dismiss() {
+function closeTokenDialog() {
   tokenDialogOpen.value = false;
 }
 
@@ -18,19 +18,19 @@ export function TokenDialog() {
     }
   };
   return (
-    <Dialog title="Sign in with a token" onClose={dismiss}>
+    <Dialog title="Sign in with a token" onClose={closeTokenDialog}>
       <form onSubmit={submit}>
         <p role="alert">{tokenPrompt.value}</p>
         <p>
           The token needs <i>subscribe</i> permission to view streams, <i>publish</i> to publish, <i>seal</i> to seal
-          streams and <i>admin</i> to close them. It is stored only until you close this tab.
+          streams and <i>admin</i> to close them. The token is stored only until you close this tab.
         </p>
         <div class="field">
           <label for="token">Token</label>
           <input id="token" name="token" type="password" autocomplete="off" required autofocus spellcheck={false} />
         </div>
         <div class="dialog-buttons">
-          <button type="button" onClick={dismiss}>
+          <button type="button" onClick={closeTokenDialog}>
             Not now
           </button>
           <button type="submit" class="primary">
@@ -42,6 +42,7 @@ export function TokenDialog() {
   );
 }
 
+/** The two ways to end a stream, each with its dialog text and API call. */
 const endActions = {
   close: {
     label: 'Close',

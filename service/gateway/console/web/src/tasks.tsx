@@ -1,4 +1,4 @@
-// The view of task groups and dead tasks.
+// The view of task groups and dead tasks (tasks that failed and will not be retried).
 import type { ComponentChildren } from 'preact';
 import { useState } from 'preact/hooks';
 import { errorMessage, get, post, token, tokenPrompt } from './api';
@@ -22,7 +22,7 @@ interface GroupStats extends Record<(typeof states)[number][0], string> {
   channel: string;
   group: string;
   oldestWaitingId: string;
-  /** Seconds, such as "1.5s". */
+  /** A duration in seconds, such as "1.5s". */
   oldestWaitingAge?: string;
 }
 
@@ -30,17 +30,20 @@ interface Task {
   id: string;
   channel: string;
   group: string;
-  /** Base64. */
+  /** The payload, encoded as base64. */
   payload: string;
   attempt: number;
   lastError: string;
   finished: string;
 }
 
-/** Longer than in other views, because the server counts the stored tasks for each request. */
+/**
+ * The minimum time between refreshes, in milliseconds. It is longer than in other views, because the server counts the
+ * stored tasks for each request.
+ */
 const refreshInterval = 5000;
 /** The delay before a refresh, as a multiple of the last request's duration. Limits the load on a large table. */
-const idleRatio = 50;
+const refreshDelayFactor = 50;
 const maxRefreshInterval = 120_000;
 const pageSize = 25;
 
@@ -137,7 +140,7 @@ function PagedList<T>(props: {
         setError(errorMessage(err));
       }
     }
-    return Math.min(idleRatio * (performance.now() - start), maxRefreshInterval);
+    return Math.min(refreshDelayFactor * (performance.now() - start), maxRefreshInterval);
   };
   usePoll(load, [pageToken, props.refreshKey], refreshInterval);
   const changePage = (tokens: string[]) => {
