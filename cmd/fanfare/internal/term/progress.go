@@ -211,8 +211,8 @@ func (l *StatusLine) Show(text string) {
 	}
 	l.Clear()
 	// Truncate the text so that it does not wrap, because Clear erases only one row.
-	if width := terminalWidth(l.Out); width > 0 && uniseg.StringWidth(text) >= width {
-		text = string([]rune(text)[:width-1])
+	if width := terminalWidth(l.Out); width > 0 {
+		text = truncate(text, width-1)
 	}
 	fmt.Fprint(l.Out, l.Display.Paint(Dim, text))
 	l.drawn = true
@@ -224,4 +224,16 @@ func (l *StatusLine) Clear() {
 		fmt.Fprint(l.Out, "\r\x1b[K") // move to the start of the line and erase it
 		l.drawn = false
 	}
+}
+
+// truncate returns the longest prefix of text that fits in the given number of terminal
+// columns. Some characters, such as CJK characters and emoji, occupy two columns.
+func truncate(text string, columns int) string {
+	for characters := uniseg.NewGraphemes(text); characters.Next(); {
+		if columns -= characters.Width(); columns < 0 {
+			start, _ := characters.Positions()
+			return text[:start]
+		}
+	}
+	return text
 }

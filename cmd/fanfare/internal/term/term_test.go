@@ -99,3 +99,9 @@ func TestProgressBar_Draw(t *testing.T) {
 		require.Equal(t, io.Discard, bar.Wrap(io.Discard))
 	})
 }
+
+func TestTruncate_CountsTerminalColumns(t *testing.T) {
+	require.Equal(t, "abc", truncate("abc", 3))
+	require.Equal(t, "ab", truncate("abc", 2))
+	require.Equal(t, "注文", truncate("注文一覧", 5))
+}
