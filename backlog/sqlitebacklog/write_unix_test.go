@@ -83,11 +83,11 @@ func (d *disk) fill(s *Store, channel string) (stored int, err error) {
 	}
 	stored, err = publishUntilError(s, channel)
 	// Later attempts overwrite the failed attempt's WAL pages and must fail the same way.
-	for range 3 {
-		if !errors.Is(err, d.wantErr) {
-			return stored, fmt.Errorf("after %d frames: %w, want %w", stored, err, d.wantErr)
-		}
+	for i := 0; i < 3 && errors.Is(err, d.wantErr); i++ {
 		_, err = publishText(s, backlog.StreamName{Channel: channel}, strings.Repeat("x", 10_000))
+	}
+	if !errors.Is(err, d.wantErr) {
+		return stored, fmt.Errorf("after %d frames: %w, want %w", stored, err, d.wantErr)
 	}
 	return stored, nil
 }
