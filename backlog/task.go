@@ -19,9 +19,9 @@ type TaskStore interface {
 
 	// ClaimTasks leases up to limit (1 to MaxClaimTasks) due tasks of a group, in order of
 	// due time and ID. A running task is due once its lease has expired; if it has no
-	// attempts left, it becomes dead instead. No more tasks are added once their total size
-	// reaches MaxClaimBytes. more reports that a limit was reached, so further tasks may be
-	// due.
+	// attempts left, it becomes dead instead. ClaimTasks stops early once the total size
+	// of the claimed tasks reaches MaxClaimBytes. The result "more" is true if the count
+	// or size limit was reached, in which case further tasks may be due.
 	ClaimTasks(ctx context.Context, group GroupName, limit int, lease time.Duration) (claims []Claim, more bool, err error)
 
 	// ClaimTask leases one task, even if it is delayed. It returns a *TaskNotOpenError if
@@ -36,16 +36,17 @@ type TaskStore interface {
 	// TaskGroup returns the group to which a task belongs.
 	TaskGroup(ctx context.Context, id int64) (GroupName, error)
 
-	// ListTasks returns matching tasks in ID order. No more tasks are added once their total
-	// size reaches 1 MiB. more reports that further tasks match.
+	// ListTasks returns matching tasks in ID order. It stops early once their total size
+	// reaches 1 MiB. The result "more" is true if further tasks match.
 	ListTasks(ctx context.Context, filter TaskFilter) (tasks []Task, more bool, err error)
 
 	// ListGroups returns up to limit (1 to MaxListedTasks) groups that follow the cursor
 	// "after", ordered bytewise. A non-empty channel restricts the result to that channel.
 	ListGroups(ctx context.Context, channel string, after GroupName, limit int) ([]GroupStats, error)
 
-	// TaskSummary reads one index entry for each group with unfinished tasks, so its cost
-	// does not grow with the number of tasks. It covers the first MaxSummaryGroups such groups.
+	// TaskSummary returns statistics for monitoring. It reads one index entry for each
+	// group with unfinished tasks, up to MaxSummaryGroups groups, so its cost does not
+	// grow with the number of tasks.
 	TaskSummary(ctx context.Context) (TaskSummary, error)
 
 	// RequeueTask makes a dead or canceled task due now and resets its attempt count. It
@@ -83,7 +84,8 @@ var (
 	// ErrTaskNotFound means the task never existed or has passed its retention period.
 	ErrTaskNotFound = errors.New("task not found")
 	// ErrTaskNotRequeueable means the task is neither dead nor canceled, or an unfinished
-	// task has its unique key. The wrapping error says which, and may be sent to clients.
+	// task has the same unique key. It is wrapped in an error that gives the cause and is
+	// safe to send to clients.
 	ErrTaskNotRequeueable = errors.New("task cannot be requeued")
 )
 
@@ -162,8 +164,9 @@ type Task struct {
 // Claim is a leased task.
 type Claim struct {
 	Task
-	// LeaseToken is random, because a counter could repeat after a database failover. It
-	// stays valid after the lease expires, until the task is claimed again or finishes.
+	// LeaseToken identifies this claim in a ClaimUpdate. The token stays valid after the
+	// lease expires, until the task is claimed again or finishes. It is random, because a
+	// counter could repeat after a database failover.
 	LeaseToken string
 }
 
@@ -211,7 +214,7 @@ type ClaimResult struct {
 type TaskFilter struct {
 	Channel, Group string
 	State          TaskState
-	// AfterID is an exclusive cursor.
+	// AfterID selects only tasks with a greater ID. Use it for pagination.
 	AfterID int64
 	// Limit is 1 to MaxListedTasks.
 	Limit int

@@ -17,7 +17,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// fakeCluster has replicas at the addresses "a", "b" and "c". Others are unreachable.
+// replicaCooldown is how long publishes avoid a replica after a failure.
+const replicaCooldown = 30 * time.Second
+
+// fakeCluster has replicas at the addresses "a", "b" and "c". All other addresses are
+// unreachable.
 type fakeCluster struct {
 	a, b, c   fakeServer
 	listeners map[string]*bufconn.Listener
@@ -44,7 +48,8 @@ func (f *fakeCluster) client(t *testing.T, addresses []string, options ...grpc.D
 	return clienttest.FromConn(t, conn)
 }
 
-// publish publishes three frames and returns each replica's total number of attempts.
+// publish publishes three frames and returns the number of publish attempts that
+// replicas a, b and c have received since the test began.
 func (f *fakeCluster) publish(t *testing.T, client *clientlib.Client) []int {
 	for _, method := range []string{"unary", "batch", "unary"} {
 		require.NoError(t, publishMethods[method](t.Context(), client, frame("s", "")))
@@ -52,7 +57,9 @@ func (f *fakeCluster) publish(t *testing.T, client *clientlib.Client) []int {
 	return []int{len(f.a.frames()), len(f.b.frames()), len(f.c.frames())}
 }
 
-func TestBalancer_SharesReplicaOnlyForPublishes(t *testing.T) {
+// Every client publishes to the reachable address that sorts first, which is "a". The
+// address "0" sorts earlier but is unreachable.
+func TestBalancer_PublishesToOneReplicaAndSpreadsSubscriptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var f fakeCluster
 		client := f.client(t, []string{"c", "b", "a"})
@@ -67,7 +74,7 @@ func TestBalancer_SharesReplicaOnlyForPublishes(t *testing.T) {
 	})
 }
 
-func TestBalancer_FailsOverAndReturns(t *testing.T) {
+func TestBalancer_FailsOverAndReturnsAfterCooldown(t *testing.T) {
 	for name, test := range map[string]struct {
 		err         error
 		attemptsOnB int
@@ -82,8 +89,9 @@ func TestBalancer_FailsOverAndReturns(t *testing.T) {
 			var f fakeCluster
 			f.a.onPublish = func(_ context.Context, attempt int) error { return map[int]error{1: test.err}[attempt] }
 			client := f.client(t, []string{"c", "a", "b"})
+			// The first attempt fails, so three frames take four attempts.
 			require.Equal(t, []int{4 - test.attemptsOnB, test.attemptsOnB, 0}, f.publish(t, client))
-			time.Sleep(30 * time.Second)
+			time.Sleep(replicaCooldown)
 			require.Equal(t, []int{7 - test.attemptsOnB, test.attemptsOnB, 0}, f.publish(t, client))
 		})
 	}
@@ -104,7 +112,11 @@ func TestBalancer_DelaysReconnectsWhileAnotherReplicaIsReady(t *testing.T) {
 		client := f.client(t, []string{"a", "b"})
 		require.NoError(t, f.listeners["a"].Close())
 		time.Sleep(lifetimeOfA - time.Second)
+		// With exponential backoff the client dials b about 14 times. Without backoff it
+		// would dial every 50 ms.
 		require.InDelta(t, 14, dialsToB.Load(), 4)
+		// Once the connection to a has closed, the client must reconnect to b without
+		// delay.
 		time.Sleep(time.Second)
 		synctest.Wait()
 		start := time.Now()
@@ -113,7 +125,7 @@ func TestBalancer_DelaysReconnectsWhileAnotherReplicaIsReady(t *testing.T) {
 	})
 }
 
-func TestBalancer_MovesPublisherInOrder(t *testing.T) {
+func TestBalancer_PublisherKeepsOrderWhenSwitchingReplicas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var f fakeCluster
 		p := f.client(t, []string{"c", "b", "a"}).NewPublisher(t.Context())
@@ -124,10 +136,10 @@ func TestBalancer_MovesPublisherInOrder(t *testing.T) {
 		call = f.b.acceptPublishStream()
 		call.expect("1")
 
-		time.Sleep(30 * time.Second)
+		time.Sleep(replicaCooldown)
 		pending = append(pending, enqueue(t, p, "s", "2")...)
 		synctest.Wait()
-		require.Empty(t, f.a.calls, "the publisher moved with a frame in flight")
+		require.Empty(t, f.a.calls, "the publisher switched replicas with a frame in flight")
 		call.ack("1")
 		f.a.acceptPublishStream().expectAndAck("2")
 		requirePublished(t, pending...)

@@ -13,14 +13,15 @@ type queue struct {
 	items []item
 	// bytes is the size of the frames in items.
 	bytes int
-	// uncredited is the size of consumed frames not yet credited to the server. It is
-	// negative if the queue was over its limit when the RPC started.
-	uncredited int
+	// pendingCredit is the number of bytes that have been consumed but not yet granted to
+	// the server as credit. It can be negative; see resetCredit.
+	pendingCredit int
 	// position is the position after the last consumed event.
 	position Position
 	// err is returned once items is drained. It is nil while the queue is open.
 	err error
 
+	// limit is the number of buffered bytes at which the queue is full.
 	limit int
 	// readable wakes a consumer, and writable wakes the producer.
 	readable, writable chan struct{}
@@ -44,24 +45,24 @@ func (q *queue) push(items ...item) {
 	if q.err != nil {
 		return
 	}
-	for _, i := range items {
-		if i.event == nil {
-			q.uncredited += i.size
+	for _, entry := range items {
+		if entry.event == nil { // a discarded duplicate, which counts only toward flow control
+			q.pendingCredit += entry.size
 			continue
 		}
-		if _, ok := i.event.(*Interrupted); ok {
+		if _, ok := entry.event.(*Interrupted); ok {
 			q.coalesceLocked()
 		}
-		q.items = append(q.items, i)
-		q.bytes += i.size
+		q.items = append(q.items, entry)
+		q.bytes += entry.size
 	}
 	signal(q.readable)
 }
 
-// coalesceLocked removes the most recent Interrupted event and the events after it,
-// unless those include a frame or a gap in durable frames. The new Interrupted event
-// replaces them, which bounds the queue when the connection flaps and the consumer is
-// not reading.
+// coalesceLocked is called before an Interrupted event is appended. It removes the
+// previous Interrupted event and all later events, unless they include a frame or a gap in
+// durable frames. This keeps the queue from growing without limit when the connection
+// fails repeatedly and the consumer is not reading.
 func (q *queue) coalesceLocked() {
 	for n := len(q.items) - 1; n >= 0; n-- {
 		switch e := q.items[n].event.(type) {
@@ -80,7 +81,8 @@ func (q *queue) coalesceLocked() {
 	}
 }
 
-// finish ends the queue after the buffered items. The first error wins.
+// finish ends the queue. Consumers receive the buffered items and then err. If the queue
+// has already ended, it keeps its earlier error.
 func (q *queue) finish(err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -128,16 +130,16 @@ func (q *queue) tryPop() (Event, error) {
 	if len(q.items) == 0 {
 		return nil, q.err
 	}
-	i := q.items[0]
+	entry := q.items[0]
 	q.items[0] = item{}
 	if q.items = q.items[1:]; len(q.items) == 0 {
 		q.items = nil
 	}
-	q.bytes -= i.size
-	q.uncredited += i.size
-	q.position = i.position
+	q.bytes -= entry.size
+	q.pendingCredit += entry.size
+	q.position = entry.position
 	signal(q.writable)
-	return i.event, nil
+	return entry.event, nil
 }
 
 // waitForSpace blocks until the queue is below its limit or ctx is done.
@@ -161,28 +163,29 @@ func (q *queue) full() bool {
 func (q *queue) creditDue() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.uncredited*creditDivisor >= q.limit
+	return q.pendingCredit*creditDivisor >= q.limit
 }
 
 // collectCredit returns and clears the credit owed to the server.
 func (q *queue) collectCredit() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.uncredited <= 0 {
+	if q.pendingCredit <= 0 {
 		return 0
 	}
-	bytes := q.uncredited
-	q.uncredited = 0
+	bytes := q.pendingCredit
+	q.pendingCredit = 0
 	return bytes
 }
 
-// resetCredit returns the initial credit for a new RPC, which is the free space. Bytes
-// above the limit must be consumed before further credit accrues.
+// resetCredit returns the initial credit for a new RPC, which equals the queue's free
+// space. If the queue is over its limit, pendingCredit becomes negative, so that the
+// server gets no credit until the excess has been consumed.
 func (q *queue) resetCredit() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	free := q.limit - q.bytes
-	q.uncredited = min(free, 0)
+	q.pendingCredit = min(free, 0)
 	return max(free, 0)
 }
 

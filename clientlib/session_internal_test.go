@@ -7,6 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// When the subscription ID counter wraps around, it must skip zero, IDs that are in use,
+// and IDs whose unsubscribe request the server has not confirmed yet.
 func TestSession_SkipsReservedIDsOnWraparound(t *testing.T) {
 	c := New(nil)
 	defer c.Close()
@@ -18,17 +20,17 @@ func TestSession_SkipsReservedIDsOnWraparound(t *testing.T) {
 		s.enqueueLocked(m)
 		return m, s.nextRequest().GetSubscribe().GetSubscriptionId()
 	}
-	removed, first := subscribe()
-	_, second := subscribe()
-	s.unsubscribeLocked(removed)
-	require.Equal(t, first, s.nextRequest().GetUnsubscribe().GetSubscriptionId())
+	firstMember, firstID := subscribe()
+	_, secondID := subscribe()
+	s.unsubscribeLocked(firstMember)
+	require.Equal(t, firstID, s.nextRequest().GetUnsubscribe().GetSubscriptionId())
 
 	s.lastID = math.MaxUint32
 	_, id := subscribe()
-	require.NotContains(t, []uint32{0, first, second}, id)
+	require.NotContains(t, []uint32{0, firstID, secondID}, id)
 
-	s.handleUnsubscribedLocked([]uint32{first})
+	s.handleUnsubscribedLocked([]uint32{firstID})
 	s.lastID = math.MaxUint32
 	_, id = subscribe()
-	require.Equal(t, first, id, "the ID is free once the server confirms")
+	require.Equal(t, firstID, id, "the ID must be reusable once the server confirms the unsubscribe")
 }

@@ -18,27 +18,31 @@ import (
 type callQuota struct {
 	account *limits.Account
 	limit   limits.Limit
-	// releaseSlot releases the semaphore that a unary call acquired with Account.Read or
-	// Account.Upload. It may be nil.
-	releaseSlot func()
+	// semaphoreDone releases the semaphore that limits an identity's concurrent large
+	// queries (Account.Read) or incoming publish requests (Account.Upload). It is nil if
+	// the call holds neither semaphore.
+	semaphoreDone func()
 }
 
 type callQuotaKey struct{}
 
-// exemptCall is shared by all calls that are exempt from quotas. It is never modified.
-var exemptCall callQuota
+// exemptQuota is shared by all calls that are exempt from quotas. It is never modified.
+var exemptQuota callQuota
 
 func quotaFromContext(ctx context.Context) *callQuota {
 	if q, ok := ctx.Value(callQuotaKey{}).(*callQuota); ok {
 		return q
 	}
-	return &exemptCall
+	return &exemptQuota
 }
 
 // acquireQuota counts an authenticated call against its identity's quota and waits until
-// the call may proceed. It runs before the request is read, so that flow control keeps
-// most of a waiting request on the client. On success, the caller must pass the returned
-// context to releaseQuota.
+// the call may proceed. On success, the caller must pass the returned context to
+// releaseQuota.
+//
+// acquireQuota runs before the request is read. While a call waits, HTTP/2 flow control
+// therefore stops the client from sending most of a large request, which saves server
+// memory.
 func (s *Server) acquireQuota(ctx context.Context, method string) (context.Context, error) {
 	m, limit := methods[method], limits.QuotaCalls
 	if m.Streaming && m.action == auth.Subscribe {
@@ -54,9 +58,9 @@ func (s *Server) acquireQuota(ctx context.Context, method string) (context.Conte
 	q := &callQuota{account: account, limit: limit}
 	switch {
 	case m.largeResponse:
-		q.releaseSlot, err = account.Read(ctx)
+		q.semaphoreDone, err = account.Read(ctx)
 	case m.Publishes && !m.Streaming:
-		q.releaseSlot, err = account.Upload(ctx)
+		q.semaphoreDone, err = account.Upload(ctx)
 	}
 	if err != nil {
 		account.Release(limit)
@@ -67,26 +71,28 @@ func (s *Server) acquireQuota(ctx context.Context, method string) (context.Conte
 
 func releaseQuota(ctx context.Context) {
 	q := quotaFromContext(ctx)
-	q.freeSlot()
+	q.releaseSemaphore()
 	q.account.Release(q.limit)
 }
 
-func (q *callQuota) freeSlot() {
-	if q.releaseSlot != nil {
-		q.releaseSlot()
-		q.releaseSlot = nil
+func (q *callQuota) releaseSemaphore() {
+	if q.semaphoreDone != nil {
+		q.semaphoreDone()
+		q.semaphoreDone = nil
 	}
 }
 
-// retainQuota counts a call against its quota until release is called. It is for calls that
-// end before the client has read their responses.
+// retainQuota keeps counting a call against its quota, even after releaseQuota, until
+// release is called. Use it when a call ends before the client has read its responses,
+// because those responses still occupy memory.
 func retainQuota(ctx context.Context) (release func()) {
 	q := quotaFromContext(ctx)
 	q.account.Retain(q.limit)
 	return func() { q.account.Release(q.limit) }
 }
 
-// throttlePublishes applies the publish rate to unary calls. Invalid requests count too.
+// throttlePublishes applies the identity's publish rate limit to unary calls. Invalid
+// requests also count toward the limit.
 func throttlePublishes(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	q := quotaFromContext(ctx)
 	if q.account == nil || !methods[info.FullMethod].Publishes {
@@ -97,12 +103,12 @@ func throttlePublishes(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 		return nil, toRPCError(err)
 	}
 	defer done()
-	q.freeSlot()
+	q.releaseSemaphore()
 	return handler(ctx, req)
 }
 
-// waitToPublish waits until the identity's publish rate allows the request. Call done when
-// the store has finished; see [limits.Account.Publish].
+// waitToPublish waits until the identity's publish rate limit allows the request. Call done
+// when the store has processed the request; see [limits.Account.Publish].
 func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (done func(), err error) {
 	if q.account == nil {
 		return func() {}, nil
@@ -112,16 +118,16 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 
 // quotaError converts a [*limits.Error] to an RPC error. It returns nil for other errors.
 func quotaError(err error) *rpcError {
-	exhausted, ok := errors.AsType[*limits.Error](err)
+	limitErr, ok := errors.AsType[*limits.Error](err)
 	if !ok {
 		return nil
 	}
 	return &rpcError{
 		code:     codes.ResourceExhausted,
 		reason:   fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED,
-		message:  exhausted.Error(),
-		retryIn:  quotaRetryDelays[exhausted.Limit],
-		limit:    exhausted.Limit,
-		identity: exhausted.Identity,
+		message:  limitErr.Error(),
+		retryIn:  quotaRetryDelays[limitErr.Limit],
+		limit:    limitErr.Limit,
+		identity: limitErr.Identity,
 	}
 }

@@ -16,8 +16,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// publishTo publishes n frames to each of the scopes of a channel.
-func (s *testStore) publishTo(t *testing.T, channel string, scopes, n int) {
+// publishTo publishes framesPerStream frames to each of streamCount streams in a channel.
+// The streams have the scopes "0", "1" and so on.
+func (s *testStore) publishTo(t *testing.T, channel string, streamCount, framesPerStream int) {
 	t.Helper()
 	var batch []backlog.Publication
 	flush := func() {
@@ -29,8 +30,8 @@ func (s *testStore) publishTo(t *testing.T, channel string, scopes, n int) {
 		require.NoError(t, err)
 		batch = batch[:0]
 	}
-	for i := range scopes {
-		for range n {
+	for i := range streamCount {
+		for range framesPerStream {
 			batch = append(batch, backlog.Publication{Stream: backlog.StreamName{Channel: channel, Scope: fmt.Sprint(i)}, Payload: []byte("x")})
 			if len(batch) == backlog.MaxBatchFrames {
 				flush()
@@ -45,7 +46,8 @@ func (s *testStore) countRows(t *testing.T, table string) int {
 	return query[int](t, s.url, "select count(*) from fanfare."+table)
 }
 
-// Every kind of cleanup needs more than one transaction here.
+// The test creates so many rows that the janitor (the retention job) needs more than one
+// transaction for each kind of cleanup.
 func TestJanitor_SweepsInBatches(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -55,7 +57,7 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	execute(t, s.url, `insert into fanfare.idempotency_keys select 'c', '', n::text, '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepDeleteBatch+5)
 	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'fresh', '', 1, 1, now())`)
 
-	// Reopening retires an epoch.
+	// Closing and reopening a stream moves its previous epoch to retired_streams.
 	for _, name := range []backlog.StreamName{{Channel: "long", Scope: "0"}, {Channel: "many", Scope: "7"}} {
 		_, err := s.CloseStream(t.Context(), name, nil)
 		require.NoError(t, err)
@@ -64,19 +66,20 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	}
 	execute(t, s.url, `insert into fanfare.retired_streams select n, 'r', n::text, 1, 1, 1, 0, 1, now(), now() from generate_series(1, 3 * $1) n`, sweepRetiredBatch)
 
-	// During the grace period only keys are deleted.
+	// Frames are always kept for a grace period after they are published, so this sweep
+	// deletes only the expired idempotency keys.
 	frames := s.countRows(t, "channel_frames")
 	require.NoError(t, s.janitor.sweep(t.Context()))
 	require.Equal(t, 1, s.countRows(t, "idempotency_keys"))
 	require.Equal(t, frames, s.countRows(t, "channel_frames"))
 
-	execute(t, s.url, `select fanfare.set_policy('', true, 1)`)
+	execute(t, s.url, `select fanfare.set_policy('', prefix => true, backlog => 1)`)
 	s.sweep(t)
 	require.Zero(t, s.countRows(t, "retired_streams"))
 	require.Equal(t, streams+1, s.countRows(t, "channel_frames"))
 	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.streams where floor <> head - 1"))
 
-	execute(t, s.url, `select fanfare.set_policy('', true, 0, null, '1 hour'); update fanfare.streams set updated = now() - interval '2 hours'`)
+	execute(t, s.url, `select fanfare.set_policy('', prefix => true, backlog => 0, stream_retention => '1 hour'); update fanfare.streams set updated = now() - interval '2 hours'`)
 	s.sweep(t)
 	s.sweep(t)
 	n := s.countRows(t, "streams") + s.countRows(t, "channel_frames")
@@ -87,14 +90,15 @@ func TestJanitor_SkipsLockedStreams(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	s.publishTo(t, "locked", 3, 10)
-	execute(t, s.url, `select fanfare.set_policy('', true, 0, null, '1 microsecond')`)
-	holder := pgtest.Dial(t, s.url)
-	pgtest.Exec(t, holder, "begin")
-	pgtest.Exec(t, holder, "select fanfare.publish('locked', '1', '')")
+	execute(t, s.url, `select fanfare.set_policy('', prefix => true, backlog => 0, stream_retention => '1 microsecond')`)
+	lockHolder := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, lockHolder, "begin")
+	pgtest.Exec(t, lockHolder, "select fanfare.publish('locked', '1', '')")
 	s.sweep(t)
 	s.sweep(t)
-	require.Equal(t, "1 0", query[string](t, s.url, "select string_agg(scope || ' ' || floor, ',') from fanfare.streams"))
-	pgtest.Exec(t, holder, "commit")
+	require.Equal(t, "1 0", query[string](t, s.url, "select string_agg(scope || ' ' || floor, ',') from fanfare.streams"),
+		"only the locked stream (scope 1) must remain, with no frames trimmed (floor 0)")
+	pgtest.Exec(t, lockHolder, "commit")
 	s.sweep(t)
 	s.sweep(t)
 	require.Zero(t, s.countRows(t, "streams"))
@@ -104,9 +108,9 @@ func TestJanitor_OnePerSchema(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
-	other := pgtest.Dial(t, s.url)
-	pgtest.Exec(t, other, "begin")
-	require.True(t, pgtest.Query[bool](t, other, janitorLockSQL, DefaultSchema))
+	otherJanitor := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, otherJanitor, "begin")
+	require.True(t, pgtest.Query[bool](t, otherJanitor, janitorLockSQL, DefaultSchema))
 	require.NoError(t, s.janitor.sweep(t.Context()))
 	require.Equal(t, 1, s.countRows(t, "idempotency_keys"))
 	// The lock is per schema.
@@ -114,7 +118,7 @@ func TestJanitor_OnePerSchema(t *testing.T) {
 	execute(t, s.url, `insert into second.idempotency_keys values ('c', '', 'old', '', 1, 1, now() - interval '2 days')`)
 	assert.NoError(t, openStoreOn(t, Config{URL: s.url, Schema: "second"}).janitor.sweep(t.Context()))
 	require.Zero(t, query[int](t, s.url, "select count(*) from second.idempotency_keys"))
-	pgtest.Exec(t, other, "rollback")
+	pgtest.Exec(t, otherJanitor, "rollback")
 	assert.NoError(t, s.janitor.sweep(t.Context()))
 	require.Zero(t, s.countRows(t, "idempotency_keys"))
 }
@@ -133,24 +137,26 @@ func TestJanitor_RunsPeriodically(t *testing.T) {
 	require.NoError(t, <-done)
 }
 
+// grace_rows and grace_bytes limit how much the grace period keeps beyond the backlog.
+// Each case publishes 100 frames of 100 bytes to a stream with a backlog of 10 frames.
 func TestTrim_GraceLimits(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
-		setting string
-		floor   int
+		setting   string
+		wantFloor int // sequence of the last trimmed frame
 	}{
 		{"grace_rows = 20", 100 - 10 - 20},
 		{"grace_bytes = 1500", 100 - 10 - 15},
 		{"grace_rows = 20, grace_bytes = 100000", 100 - 10 - 20},
 	} {
 		s := openStore(t)
-		execute(t, s.url, "select fanfare.set_policy('', true, 10); update fanfare.settings set "+tt.setting)
+		execute(t, s.url, "select fanfare.set_policy('', prefix => true, backlog => 10); update fanfare.settings set "+tt.setting)
 		for range 100 {
 			_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: make([]byte, 100)})
 			require.NoError(t, err)
 		}
 		execute(t, s.url, "select fanfare._trim('failover', '')")
-		require.Equal(t, tt.floor, query[int](t, s.url, "select floor from fanfare.streams"), tt.setting)
+		require.Equal(t, tt.wantFloor, query[int](t, s.url, "select floor from fanfare.streams"), tt.setting)
 	}
 }
 
@@ -159,7 +165,7 @@ func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	require.Equal(t, backlog.LastUsedUpdateInterval, query[time.Duration](t, s.url, `select fanfare._last_used_update_interval()`))
-	execute(t, s.url, `select fanfare.set_policy('', true, null, null, '1 hour')`)
+	execute(t, s.url, `select fanfare.set_policy('', prefix => true, stream_retention => '1 hour')`)
 	used, idle := ephemeral(publication("used", "x")), ephemeral(publication("idle", "x"))
 	for _, p := range []backlog.Publication{used, idle} {
 		mustPublish(t, s.Store, p)
@@ -196,11 +202,12 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			s := openStore(t)
-			const frames = "channel_frames where payload = 'x'"
+			const originalFrames = "channel_frames where payload = 'x'"
 			s.execute(t, tt.setup)
 			s.execute(t, `update fanfare.settings set grace = '0'`)
+			// A transaction that takes 100 ms or more is recorded in late_commits.
 			s.execute(t, tt.transaction+`select pg_sleep(0.11)`)
-			require.Equal(t, 100, s.countRows(t, frames), "after the commit")
+			require.Equal(t, 100, s.countRows(t, originalFrames), "after the commit")
 
 			// Make the transaction appear to have started an hour ago.
 			s.execute(t, `update fanfare.settings set grace = '10 minutes';
@@ -209,18 +216,19 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 				update fanfare.retired_streams set retired = retired - interval '1 hour';
 				update fanfare.late_commits set started = started - interval '1 hour'`)
 			require.NoError(t, s.janitor.sweep(t.Context()))
-			require.Equal(t, 100, s.countRows(t, frames), "after a sweep")
+			require.Equal(t, 100, s.countRows(t, originalFrames), "after a sweep")
+			// Publishers trim a stream once every 64 frames.
 			require.NoError(t, publishBatch(t.Context(), s.Store, "later", slices.Repeat([]string{"s"}, 64)...))
-			require.Equal(t, 100, s.countRows(t, frames), "after another publisher's trim")
+			require.Equal(t, 100, s.countRows(t, originalFrames), "after another publisher's trim")
 
 			s.sweep(t)
-			require.Zero(t, s.countRows(t, frames), "after the grace period")
+			require.Zero(t, s.countRows(t, originalFrames), "after the grace period")
 			require.Zero(t, s.countRows(t, "late_commits"))
 		})
 	}
 }
 
-func TestJanitor_ShorterWindowKeepsGeneratedKeys(t *testing.T) {
+func TestJanitor_ShorterIdempotencyWindowKeepsGeneratedKeys(t *testing.T) {
 	t.Parallel()
 	s := openStoreOn(t, Config{URL: newSchema(t)})
 	p := keyed(publication("s", "x"), "key")

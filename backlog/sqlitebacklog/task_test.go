@@ -17,6 +17,8 @@ func TestTasks_UpgradeAndConfiguredRetention(t *testing.T) {
 	cfg.TaskRetention = time.Microsecond
 	s := openRunning(t, cfg)
 	publish(t, s, "c", "from version 1")
+	// Revert the file to schema version 1, which has no tasks, so that reopening upgrades
+	// it.
 	s.execute(t, `drop table tasks; drop table task_contents; delete from goose_db_version where version_id >= 2; alter table streams drop column sealed; update settings set schema_version = 1`)
 	s = s.reopen(t)
 	require.Equal(t, []string{"from version 1"}, payloads(t, s, "c"))
@@ -36,6 +38,7 @@ func TestTasks_QueryPlans(t *testing.T) {
 	for statement, index := range map[string]string{
 		nextDueTaskSQL: "tasks_due", taskByKeySQL: "tasks_unique_key", listGroupTasksSQL: "tasks_state", sweepTasksSQL: "tasks_finished",
 	} {
+		// The arguments are dummy values for the statements' parameters.
 		rows, err := s.reader.QueryContext(t.Context(), "explain query plan "+statement, 1, 1, 1, 1)
 		require.NoError(t, err)
 		var plan, step string
@@ -49,7 +52,7 @@ func TestTasks_QueryPlans(t *testing.T) {
 	}
 }
 
-func TestTasks_FullQueueAcceptsClaimUpdates(t *testing.T) {
+func TestTasks_FullPublishQueueAcceptsClaimUpdates(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath, MaxQueuedFrames: 1})
 	task, err := s.Enqueue(t.Context(), testTask)
@@ -57,14 +60,14 @@ func TestTasks_FullQueueAcceptsClaimUpdates(t *testing.T) {
 	claim, err := s.ClaimTask(t.Context(), task.ID, time.Hour)
 	require.NoError(t, err)
 
-	conn, err := s.writer.Conn(t.Context()) // Holding the connection blocks commits.
+	conn, err := s.writer.Conn(t.Context()) // Holding the only write connection blocks commits.
 	require.NoError(t, err)
 	s.Submit(t.Context(), frame("c", "fills the queue"), func(backlog.Outcome, error) {})
-	_, err = s.Enqueue(t.Context(), testTask)
+	_, enqueueErr := s.Enqueue(t.Context(), testTask)
 	done := make(chan error, 1)
 	update := backlog.ClaimUpdate{ID: claim.ID, Group: claim.Group, LeaseToken: claim.LeaseToken, Action: backlog.ActionComplete}
 	s.UpdateClaim(t.Context(), update, func(_ backlog.ClaimResult, err error) { done <- err })
 	require.NoError(t, conn.Close())
-	require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
+	require.ErrorIs(t, enqueueErr, backlog.ErrPublishQueueFull)
 	require.NoError(t, <-done)
 }

@@ -45,7 +45,8 @@ func Example() {
 	}
 }
 
-// Use HubOnly for workers without database access, and LocalOnly on hosts without a hub.
+// The hub is a Fanfare server that the worker processes on a host share. Use HubOnly for
+// workers without database access, and LocalOnly on hosts without a hub.
 func ExampleMode() {
 	for _, cfg := range []failover.Config{
 		{Hub: "unix:///run/fanfare/fanfare.sock", Mode: failover.HubOnly},
@@ -81,7 +82,7 @@ func ExampleConn_State() {
 	// Output: using the hub
 }
 
-// Return to the hub when an operator sends SIGHUP.
+// After a failover, this program switches back to the hub when an operator sends SIGHUP.
 func ExampleConn_ReturnToHub() {
 	conn, err := failover.New(failover.Config{
 		Hub:      "unix:///run/fanfare/fanfare.sock",

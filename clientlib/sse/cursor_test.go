@@ -18,7 +18,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-func TestCursor_Starts(t *testing.T) {
+func TestCursor_StartsAtRequestedPosition(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
 	second := f.publish("1", "a", "b").String()
@@ -55,7 +55,7 @@ func TestCursor_UnknownPositionProducesGap(t *testing.T) {
 	}
 }
 
-func TestCursor_GapReplaysClosedStream(t *testing.T) {
+func TestCursor_ReplaysClosedStreamAfterGap(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
 	head := f.publish("1", "a")
@@ -72,32 +72,34 @@ func TestCursor_GapReplaysClosedStream(t *testing.T) {
 	}
 }
 
-// After a gap, the event cache (ring) holds the same sequence numbers in two epochs.
-func TestCursor_FindsPositionInRingAfterGap(t *testing.T) {
+// After a gap, the event cache holds the same sequence numbers in two epochs.
+func TestCursor_FindsPositionInCacheAfterGap(t *testing.T) {
 	f, u := newFakeFixture(t, sse.Config{})
 	u.publish(5)
 	b := f.openCaughtUp(streamPath)
 	u.loseCommits(5)
 	u.publish(3)
 	b.await("2-3")
-	pages := f.Stats().Pages
+	pagesBefore := f.Stats().Pages
 	for id, want := range map[string][]string{"2-0": {"2-1", "2-2", "2-3"}, "2-1": {"2-2", "2-3"}, "2-2": {"2-3"}} {
 		f.open(streamPath, "Last-Event-ID", id).expect(want...)
 	}
-	require.Equal(t, pages, f.Stats().Pages)
+	require.Equal(t, pagesBefore, f.Stats().Pages, "clients must be served from the cache, without reading the backlog")
 	f.open(streamPath, "Last-Event-ID", "1-3").expect(
 		`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPOCH_CHANGED","requested":"1-3","oldest":"1","head":"2-3","resume_after":"2-0"}`)
 }
 
 func isPageRead(r *fanfarev1.SubscribeRequest) bool { return !r.GetLive() }
 
-// Ephemeral frames come only from the shared upstream subscription (the relay), so a
-// backlog read (a page) must not deliver frames that the relay has not received yet.
+// A client gets frames from two sources: the relay, which is the upstream subscription
+// that all clients of a stream share, and pages read from the backlog. Only the relay
+// carries ephemeral frames. To keep them in order with durable frames, a page must not
+// deliver frames that the relay has not received yet.
 func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})
 		u.publish(3)
-		earlier := f.openCaughtUp(streamPath)
+		existingClient := f.openCaughtUp(streamPath)
 		u.pauseCalls(true)
 		// Publish after the handler has checked that the relay is at the stream's head,
 		// and before the page is read.
@@ -116,27 +118,29 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		u.pauseCalls(false)
 		u.publish(1)
 
+		// "N after P" is the payload of the Nth ephemeral frame, published after position
+		// P.
 		want := []string{"1 after 1-4", "1-5", "2 after 1-5", "1-6"}
-		earlier.expect("1-4")
-		earlier.expect(want...)
+		existingClient.expect("1-4")
+		existingClient.expect(want...)
 		b.await("1-6")
 		require.Equal(t, want, slices.DeleteFunc(b.seen, func(e string) bool { return strings.HasPrefix(e, "fanfare.caught_up") }))
 	})
 }
 
-// Only the relay's subscription guarantees delivery of new frames. A successful page
-// read must not start the response.
+// New frames reach a client only while the relay is subscribed upstream. Until then the
+// handler must tell the client to reconnect, even if it could read the backlog.
 func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: time.Second, RelayBytes: 1})
 		u.publish(3)
-		fromRelay := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() && !r.GetLive() }
-		u.holdMatching(fromRelay)
+		isRelayRequest := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() && !r.GetLive() }
+		u.holdMatching(isRelayRequest)
 		f.open(streamPath).expectReconnect("UNAVAILABLE", "")
 		u.holdSubscribes(false)
 		b := f.openCaughtUp(streamPath)
 
-		u.holdMatching(fromRelay)
+		u.holdMatching(isRelayRequest)
 		u.interrupt()
 		b.await(`"listening":false`)
 		for _, query := range []string{"", "?from=live", "?after=1-3"} {
@@ -149,7 +153,7 @@ func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 	})
 }
 
-func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
+func TestCursor_CancelsPageReadWhenLastClientDisconnects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxReplays: 1, RelayBytes: 1})
 		u.publish(3)
@@ -162,10 +166,12 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 			require.Equal(t, waiting, stats.ReplaysWaiting)
 		}
 		var conns []net.Conn
-		for i := range 40 { // two distinct starts
+		for i := range 40 { // the requests alternate between two start positions, so they need two reads
 			conns = append(conns, f.rawGet(fmt.Sprint(streamPath, "?last=", 2+i%2), "HTTP/1.1"))
 		}
-		time.Sleep(time.Second) // a burst of requests delays the next check of the stream's head
+		// Before it reads a page, the handler checks the stream's head. Wait for that
+		// check, which is delayed after a burst of requests.
+		time.Sleep(time.Second)
 		requireReads(1, 1)
 		for _, conn := range conns[1:] {
 			require.NoError(t, conn.Close())
@@ -179,7 +185,7 @@ func TestCursor_LastWaiterCancelsPageRead(t *testing.T) {
 }
 
 // An ephemeral-only stream has an epoch, but no durable frame that a cursor could look
-// up in the ring.
+// up in the event cache.
 func TestCursor_JoinsEphemeralOnlyStream(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
@@ -202,14 +208,14 @@ func TestCursor_EphemeralGapAfterClientReconnects(t *testing.T) {
 
 	// The second handler's relay has never seen an ephemeral frame.
 	for _, handler := range []*fixture{f, serveOn(t, newPipeListener(), f.client, sse.Config{})} {
-		fresh := handler.openCaughtUp(streamPath)
-		resumed := handler.open(streamPath, "Last-Event-ID", b.id())
-		resumed.expect(fmt.Sprintf(`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPHEMERAL_MAYBE_MISSED",`+
+		newClient := handler.openCaughtUp(streamPath)
+		resumedClient := handler.open(streamPath, "Last-Event-ID", b.id())
+		resumedClient.expect(fmt.Sprintf(`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPHEMERAL_MAYBE_MISSED",`+
 			`"requested":"%[1]s","oldest":"1","head":"%[1]s","resume_after":"%[1]s"}`, head), caughtUpEvent(head))
 		f.publishEphemeral("1", "y")
-		resumed.expect("y")
-		fresh.expect("y")
-		require.Zero(t, fresh.ephemeralGaps())
+		resumedClient.expect("y")
+		newClient.expect("y")
+		require.Zero(t, newClient.ephemeralGaps())
 	}
 }
 
@@ -237,7 +243,9 @@ func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
 }
 
 func TestCursor_ReportsTrimmedStart(t *testing.T) {
-	for _, relayBytes := range []int{0, 1} { // from the cache and from the backlog
+	// With the default cache size (0), frames come from the cache. With a 1-byte cache,
+	// they come from the backlog.
+	for _, relayBytes := range []int{0, 1} {
 		f, u := newFakeFixture(t, sse.Config{RelayBytes: relayBytes})
 		u.publish(5)
 		require.Contains(t, f.openCaughtUp(streamPath).subscribed[0], `"resumed":false,"trimmed":false`)

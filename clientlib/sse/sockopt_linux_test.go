@@ -13,7 +13,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Heartbeats to an unreachable client fit in the socket buffer, so no write ever times out.
+// A write timeout cannot detect an unreachable client, because heartbeats fit in the
+// socket buffer and so writes never block. ConnContext must make the kernel close the
+// connection when sent data stays unacknowledged.
 func TestConnContext_ClosesUnreachableConnection(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{Heartbeat: 100 * time.Millisecond, Linger: time.Millisecond}, func(s *http.Server) {
@@ -32,6 +34,7 @@ func dropPackets(t *testing.T, c *net.TCPConn) {
 	t.Helper()
 	raw, err := c.SyscallConn()
 	require.NoError(t, err)
+	// This one-instruction socket filter means "return 0", which drops the packet.
 	dropAll := unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}
 	require.NoError(t, raw.Control(func(fd uintptr) {
 		err = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: 1, Filter: &dropAll})

@@ -57,14 +57,15 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Equal(t, "2", closed.field(t, "last", "sequence"))
 }
 
+// A raw publish is a POST to a stream's URL, with the request body as the payload.
 func TestRawPublish_StoresBodyUnchanged(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
 	const payload = "scope=other&a+b%\r\n\xff\x00"
-	path, query := f.url+"/v1/streams/a%2Fb/", f.url+"/v1/streams?channel=a/b"
+	pathURL, queryURL := f.url+"/v1/streams/a%2Fb/", f.url+"/v1/streams?channel=a/b"
 	for i, contentType := range []string{"application/x-www-form-urlencoded", "text/plain; charset=latin1", "application/json", "application/grpc", ""} {
 		options := []requestOption{withHeader("Content-Type", contentType), withHeader("Idempotency-Key", fmt.Sprint(i))}
-		first, retry := send(t, path+"?event_type=e", payload, options...), send(t, query+"&event_type=e", payload, options...)
+		first, retry := send(t, pathURL+"?event_type=e", payload, options...), send(t, queryURL+"&event_type=e", payload, options...)
 		page, err := fanfarev1.NewFanfareServiceClient(f.conn).ReadFrames(t.Context(), &fanfarev1.ReadFramesRequest{Channel: "a/b"})
 		require.NoError(t, err)
 		require.Len(t, page.GetFrames(), i+1, first.body)
@@ -75,26 +76,27 @@ func TestRawPublish_StoresBodyUnchanged(t *testing.T) {
 		require.Equal(t, map[string]any{"position": position, "duplicate": true}, retry.field(t))
 		require.Equal(t, "application/json", first.header.Get("Content-Type"))
 	}
-	require.JSONEq(t, `{"duplicate": false}`, send(t, path+"?ephemeral=true", "x").body)
-	require.Equal(t, 200, send(t, path, strings.Repeat("x", 1<<20)).status)
-	send(t, path, strings.Repeat("x", 1<<20+1)).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
-	send(t, path, "x", withHeader("Content-Encoding", "br")).requireJSONError(t, 415, "invalid_argument", "INVALID_FIELD")
+	require.JSONEq(t, `{"duplicate": false}`, send(t, pathURL+"?ephemeral=true", "x").body)
+	require.Equal(t, 200, send(t, pathURL, strings.Repeat("x", 1<<20)).status)
+	send(t, pathURL, strings.Repeat("x", 1<<20+1)).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
+	send(t, pathURL, "x", withHeader("Content-Encoding", "br")).requireJSONError(t, 415, "invalid_argument", "INVALID_FIELD")
 	send(t, f.startEdge(t, Config{})+"/v1/streams/c/s", "x").requireJSONError(t, 405, "unimplemented", "")
-	require.Regexp(t, "-7$", send(t, path+"?seal=true", "", withMethod(http.MethodPost)).field(t, "position"))
-	send(t, path, "x").requireJSONError(t, 400, "failed_precondition", "STREAM_SEALED")
+	// Six durable frames were published above, so the sealing frame has sequence 7.
+	require.Regexp(t, "-7$", send(t, pathURL+"?seal=true", "", withMethod(http.MethodPost)).field(t, "position"))
+	send(t, pathURL, "x").requireJSONError(t, 400, "failed_precondition", "STREAM_SEALED")
 }
 
 func TestRawPublish_RequiresBearerToken(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
-	url, writer := f.url+"/v1/streams/c/room-1", withToken(f.writerToken)
-	signed := send(t, f.url+signPath, signBody, withToken(f.readerToken)).field(t, "url").(string)
-	assert.Equal(t, 401, send(t, f.url+signed, "x").status)
+	url, withWriterToken := f.url+"/v1/streams/c/room-1", withToken(f.writerToken)
+	signedPath := send(t, f.url+signPath, signBody, withToken(f.readerToken)).field(t, "url").(string)
+	assert.Equal(t, 401, send(t, f.url+signedPath, "x").status)
 	assert.Equal(t, 401, send(t, url, "x", withCookies(f.writerToken)).status)
 	assert.Equal(t, 403, send(t, url, "x", withToken(f.readerToken)).status)
-	assert.Equal(t, 403, send(t, url+"?seal=true", "x", writer).status)
-	assert.Equal(t, 403, send(t, url, "x", writer, withHeader("Origin", "https://attacker.example")).status)
-	assert.Regexp(t, "-1$", send(t, url, "x", writer).field(t, "position"))
+	assert.Equal(t, 403, send(t, url+"?seal=true", "x", withWriterToken).status)
+	assert.Equal(t, 403, send(t, url, "x", withWriterToken, withHeader("Origin", "https://attacker.example")).status)
+	assert.Regexp(t, "-1$", send(t, url, "x", withWriterToken).field(t, "position"))
 }
 
 func TestRawPublish_RejectsUnlistedOrigins(t *testing.T) {
@@ -143,7 +145,7 @@ func TestREST_ServesTasks(t *testing.T) {
 func TestREST_InvalidFields(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
-	for _, tc := range []struct{ name, path, body, field, inMessage string }{
+	for _, tc := range []struct{ name, path, body, field, wantInMessage string }{
 		{"empty channel", "/v1/publish", publishBody("", "s", "x"), "frame.channel", ""},
 		{"payload too large", "/v1/publish", publishBody("c", "s", strings.Repeat("x", 1<<20+1)), "frame.payload", ""},
 		{"unknown field", "/v1/publish", `{"frame": {"bogus": "c"}}`, "", "bogus"},
@@ -156,26 +158,26 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"malformed position", "/v1/frames?channel=c&after=7", "", "after", ""},
 		{"empty position", "/v1/frames?channel=c&after=", "", "after", ""},
 		{"duplicate position", "/v1/frames?channel=c&after=1-1&after=1-2", "", "after", ""},
-		{"position in both forms", "/v1/frames?channel=c&after=1-1&after.epoch=1&after.sequence=1", "", "after", ""},
+		{"position as both after and after.epoch", "/v1/frames?channel=c&after=1-1&after.epoch=1&after.sequence=1", "", "after", ""},
 		{"position without epoch", "/v1/frames?channel=c&after.sequence=1", "", "after", ""},
 		{"unexpected position", "/v1/stream?channel=c&after=1-1", "", "after", "after"},
 		{"duplicate parameter", "/v1/frames?channel=c&limit=1&limit=2", "", "limit", ""},
-		{"parameter in both spellings", "/v1/list-streams?page_size=1&pageSize=2", "", "page_size", ""},
+		{"parameter in both snake case and camel case", "/v1/list-streams?page_size=1&pageSize=2", "", "page_size", ""},
 		{"invalid escape", "/v1/stream?channel=c%zz", "", "", "%zz"},
-		{"raw without channel", "/v1/streams", "x", "frame.channel", ""},
-		{"raw without scope", "/v1/streams/c", "x", "path", "CHANNEL/SCOPE"},
-		{"raw with both forms", "/v1/streams/c/s?scope=t", "x", "scope", "not both"},
-		{"raw with unknown parameter", "/v1/streams/c/s?event=e", "x", "event", "event_type"},
-		{"raw with duplicate parameter", "/v1/streams?channel=c&channel=d", "x", "channel", ""},
-		{"raw with invalid boolean", "/v1/streams/c/s?seal", "x", "seal", "true or false"},
-		{"raw with invalid UTF-8", "/v1/streams/c/%ff", "x", "", "scope"},
+		{"raw publish without channel", "/v1/streams", "x", "frame.channel", ""},
+		{"raw publish without scope", "/v1/streams/c", "x", "path", "CHANNEL/SCOPE"},
+		{"raw publish with scope in both path and query", "/v1/streams/c/s?scope=t", "x", "scope", "not both"},
+		{"raw publish with unknown parameter", "/v1/streams/c/s?event=e", "x", "event", "event_type"},
+		{"raw publish with duplicate parameter", "/v1/streams?channel=c&channel=d", "x", "channel", ""},
+		{"raw publish with invalid boolean", "/v1/streams/c/s?seal", "x", "seal", "true or false"},
+		{"raw publish with invalid UTF-8", "/v1/streams/c/%ff", "x", "", "scope"},
 		{"invalid enum", "/v1/tasks?state=dead", "", "state", "TASK_STATE_DEAD"},
 		{"invalid number", "/v1/frames?channel=c&limit=many", "", "limit", "limit"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			problem := send(t, f.url+tc.path, tc.body).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 			require.Equal(t, tc.field, problem.Field)
-			require.Contains(t, problem.Message, tc.inMessage)
+			require.Contains(t, problem.Message, tc.wantInMessage)
 		})
 	}
 }
@@ -185,10 +187,10 @@ func TestRouter_ProtocolErrorsAreJSON(t *testing.T) {
 	f := newFixture(t, Config{})
 	withType := func(value string) requestOption { return withHeader("Content-Type", value) }
 	for _, tc := range []struct {
-		name, path      string
-		option          requestOption
-		status          int
-		code, inMessage string
+		name, path          string
+		option              requestOption
+		status              int
+		code, wantInMessage string
 	}{
 		{"REST without content type", "/v1/publish", withType(""), 415, "invalid_argument", "Content-Type"},
 		{"REST as plain text", "/v1/publish", withType("text/plain"), 415, "invalid_argument", "Content-Type"},
@@ -211,7 +213,7 @@ func TestRouter_ProtocolErrorsAreJSON(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			problem := send(t, f.url+tc.path, "{}", tc.option).requireJSONError(t, tc.status, tc.code, "")
-			require.Contains(t, problem.Message, tc.inMessage)
+			require.Contains(t, problem.Message, tc.wantInMessage)
 		})
 	}
 }
@@ -311,9 +313,9 @@ func TestRPC_ClientStreamingNeedsGRPCPort(t *testing.T) {
 func TestRPC_LogsRealPeerAddress(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
-	spoofed := withHeader("X-Forwarded-For", "192.0.2.1")
-	get(t, f.url+"/v1/stream?channel=missing", spoofed)
-	send(t, f.url+fanfarev1.FanfareService_CloseStream_FullMethodName, "{}", spoofed)
+	spoofedHeader := withHeader("X-Forwarded-For", "192.0.2.1")
+	get(t, f.url+"/v1/stream?channel=missing", spoofedHeader)
+	send(t, f.url+fanfarev1.FanfareService_CloseStream_FullMethodName, "{}", spoofedHeader)
 	for _, method := range []string{"GetStream", "CloseStream"} {
 		f.awaitLog(t, "grpc.method="+method, "peer.address=127.0.0.1:", "peer.via=http")
 	}
@@ -384,12 +386,12 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
 	token := withToken(f.readerToken)
-	served := get(t, f.url+"/openapi.json").body
-	require.Equal(t, string(openapi.Document), served)
+	servedDocument := get(t, f.url+"/openapi.json").body
+	require.Equal(t, string(openapi.Document), servedDocument)
 	var doc openAPIDocument
 	require.NoError(t, json.Unmarshal(openapi.Document, &doc))
 
-	t.Run("every rule is documented", func(t *testing.T) {
+	t.Run("every HTTP transcoding rule is documented", func(t *testing.T) {
 		var config struct {
 			Rules []struct{ Get, Post, Put string }
 		}
@@ -411,24 +413,24 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 			}
 		}
 	})
-	t.Run("a position is one parameter", func(t *testing.T) {
+	t.Run("a position is documented as a single query parameter", func(t *testing.T) {
 		require.Contains(t, doc.queryParameters("/v1/frames"), "after")
 		require.NotContains(t, doc.queryParameters("/v1/frames"), "after.epoch")
 	})
 	t.Run("event stream parameters", func(t *testing.T) {
 		// The error for an unknown parameter ends with a list of the valid ones.
 		problem := get(t, f.url+"/v1/streams?channel=c&bogus=1", token).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
-		valid := strings.Split(regexp.MustCompile(`(\w+, )+\w+$`).FindString(problem.Message), ", ")
-		require.ElementsMatch(t, valid, doc.queryParameters("/v1/streams"))
-		require.ElementsMatch(t, valid, append(doc.queryParameters("/v1/streams/{channel}/{scope}"), "channel", "scope", "stream"))
-		require.Contains(t, served, "fanfare.heartbeat")
+		validNames := strings.Split(regexp.MustCompile(`(\w+, )+\w+$`).FindString(problem.Message), ", ")
+		require.ElementsMatch(t, validNames, doc.queryParameters("/v1/streams"))
+		require.ElementsMatch(t, validNames, append(doc.queryParameters("/v1/streams/{channel}/{scope}"), "channel", "scope", "stream"))
+		require.Contains(t, servedDocument, "fanfare.heartbeat")
 	})
 }
 
 func TestUnavailableHandler(t *testing.T) {
 	t.Parallel()
-	const allowed = "https://app.example.com"
-	server := httptest.NewServer(unavailableHandler(http.NotFoundHandler(), sse.Config{AllowedOrigins: []string{allowed}},
+	const allowedOrigin = "https://app.example.com"
+	server := httptest.NewServer(unavailableHandler(http.NotFoundHandler(), sse.Config{AllowedOrigins: []string{allowedOrigin}},
 		transcode.Problem{Reason: "STORE_UNAVAILABLE", Message: "starting"}))
 	defer server.Close()
 
@@ -453,15 +455,15 @@ func TestUnavailableHandler(t *testing.T) {
 	t.Run("responses carry CORS headers", func(t *testing.T) {
 		for _, path := range []string{"/v1/streams?channel=c", "/v1/streams/c/s", "/v1/publish"} {
 			url := server.URL + path
-			header := get(t, url, withHeader("Origin", allowed)).header
-			require.Equal(t, allowed, header.Get("Access-Control-Allow-Origin"), path)
+			header := get(t, url, withHeader("Origin", allowedOrigin)).header
+			require.Equal(t, allowedOrigin, header.Get("Access-Control-Allow-Origin"), path)
 			require.Equal(t, "true", header.Get("Access-Control-Allow-Credentials"), path)
 			for _, origin := range []string{"https://attacker.example", ""} {
 				require.Empty(t, get(t, url, withHeader("Origin", origin)).header.Get("Access-Control-Allow-Origin"), path)
 			}
-			r := preflight(t, url, http.MethodGet, allowed)
+			r := preflight(t, url, http.MethodGet, allowedOrigin)
 			require.Less(t, r.status, 300, path)
-			require.Equal(t, allowed, r.header.Get("Access-Control-Allow-Origin"), path)
+			require.Equal(t, allowedOrigin, r.header.Get("Access-Control-Allow-Origin"), path)
 		}
 	})
 }

@@ -35,32 +35,33 @@ func TestCloseStream_ReachesLiveAndReplayingSubscribers(t *testing.T) {
 func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		old := fx.publishN(testStream, 3, 0)
+		oldPositions := fx.publishN(testStream, 3, 0)
 		sub := fx.subscribe(fromOldest(testStream))
-		request := &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope, ExpectedEpoch: &old[2].Epoch}
+		request := &fanfarev1.CloseStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope, ExpectedEpoch: &oldPositions[2].Epoch}
 		response, err := fx.replicaA.Client.CloseStream(fx.ctx, request)
 		require.NoError(t, err)
-		require.Equal(t, old[2], toPosition(response.GetLast()))
+		require.Equal(t, oldPositions[2], toPosition(response.GetLast()))
 		require.False(t, response.GetAlreadyClosed())
-		sub.requireClosed(old[2])
-		fx.resume(testStream, old[1]).requireClosed(old[2])
+		sub.requireClosed(oldPositions[2])
+		fx.resume(testStream, oldPositions[1]).requireClosed(oldPositions[2])
 
 		subscribedWhileClosed := fx.subscribe(fromOldest(testStream))
 		reopened := fx.publish(durable(testStream, "reopened"))
 		require.EqualValues(t, 1, reopened.Sequence)
-		require.NotEqual(t, old[0].Epoch, reopened.Epoch)
+		require.NotEqual(t, oldPositions[0].Epoch, reopened.Epoch)
 		subscribedWhileClosed.requirePayloads("reopened")
-		for _, start := range []backlog.Position{old[1], {}} {
-			stale := fx.subscribe(after(testStream, start))
-			stale.requireGap(gapEpochChanged)
-			stale.requirePayloads("reopened")
+		for _, start := range []backlog.Position{oldPositions[1], {}} {
+			staleSub := fx.subscribe(after(testStream, start))
+			staleSub.requireGap(gapEpochChanged)
+			staleSub.requirePayloads("reopened")
 		}
 		_, err = fx.replicaA.Client.CloseStream(fx.ctx, request)
 		require.Error(t, err, "a late retry must not close the new epoch")
 	})
 }
 
-// The frame must either arrive before Closed or start the next epoch.
+// A frame that is published concurrently with a close must either arrive before the Closed
+// notice or reopen the stream as the first frame of a new epoch.
 func TestCloseStream_RacesWithPublish(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
@@ -68,13 +69,13 @@ func TestCloseStream_RacesWithPublish(t *testing.T) {
 			s := nthStream(round)
 			first := fx.publish(durable(s, "first"))
 			sub := fx.subscribe(fromOldest(s))
-			closed := async(func() error {
+			closeResult := async(func() error {
 				time.Sleep(rand.N(2 * time.Millisecond))
 				return fx.closeStream(s)
 			})
 			time.Sleep(rand.N(2 * time.Millisecond))
 			second := fx.publish(durable(s, "second"))
-			require.NoError(t, <-closed)
+			require.NoError(t, <-closeResult)
 			if second.Epoch == first.Epoch {
 				sub.requireClosed(second)
 			} else {
@@ -102,13 +103,13 @@ func TestCloseStream_WaitsForPublishingTransaction(t *testing.T) {
 	sub := fx.subscribe(fromOldest(testStream))
 	conn := fx.dialSQL()
 	pgtest.Exec(t, conn, "begin; select fanfare.publish('test', 'main', 'second')")
-	closed := async(func() error { return fx.closeStream(testStream) })
+	closeResult := async(func() error { return fx.closeStream(testStream) })
 	fx.awaitLockWait()
 	fx.awaitReconnect(func() { fx.killListener(fx.dialSQL()) })
-	require.Empty(t, closed)
+	require.Empty(t, closeResult, "the close must wait for the transaction")
 
 	pgtest.Exec(t, conn, "commit")
-	require.NoError(t, <-closed)
+	require.NoError(t, <-closeResult)
 	sub.requireClosed(backlog.Position{Epoch: first.Epoch, Sequence: 2})
 }
 
@@ -118,11 +119,11 @@ func TestCloseStream_InTransactionBlocksPublish(t *testing.T) {
 	conn := fx.dialSQL()
 	publishDuringClose := func(outcome string) {
 		pgtest.Exec(t, conn, "begin; select fanfare.close_stream('test', 'main')")
-		published := async(func() error { return fx.tryPublish(durable(testStream, "after "+outcome)) })
+		publishResult := async(func() error { return fx.tryPublish(durable(testStream, "after "+outcome)) })
 		fx.awaitLockWait()
-		require.Empty(t, published)
+		require.Empty(t, publishResult, "the publish must wait for the transaction")
 		pgtest.Exec(t, conn, outcome)
-		require.NoError(t, <-published)
+		require.NoError(t, <-publishResult)
 	}
 	fx.publish(durable(testStream, "first"))
 	sub := fx.subscribe(fromOldest(testStream))
@@ -138,18 +139,19 @@ func TestSubscribe_ReopenedStreamOnLaggingReplica(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
 	fx.startWithListenerProxy().Delay(500 * time.Millisecond)
-	polling := fx.startReplica(fx.db.URL, func(c *servicetest.Config) { c.PollInterval = time.Hour })
+	pollingReplica := fx.startReplica(fx.db.URL, func(c *servicetest.Config) { c.PollInterval = time.Hour })
 	session := servicetest.NewSessionClient(fx.replicaB.Client)
 	defer session.Close()
-	for name, client := range map[string]fanfarev1.FanfareServiceClient{"Subscribe": fx.replicaB.Client, "Session": session, "polling": polling.Client} {
+	for name, client := range map[string]fanfarev1.FanfareServiceClient{"Subscribe": fx.replicaB.Client, "Session": session, "polling": pollingReplica.Client} {
+		// want holds the payloads expected for the i-th request in the list below.
 		for i, want := range [][]string{{"0", "1", "2"}, {"0", "1", "2"}, {"2"}, {}} {
 			s := backlog.StreamName{Channel: name, Scope: strconv.Itoa(i)}
-			old := fx.publish(durable(s, "old"))
-			fx.subscribeVia(client, live(s)) // makes the stream resident
+			oldPosition := fx.publish(durable(s, "old"))
+			fx.subscribeVia(client, live(s)) // makes the replica hold the old epoch in memory
 			require.NoError(t, fx.closeStream(s))
 			head := fx.publishAll(durable(s, "0"), durable(s, "1"), durable(s, "2"))[2]
 
-			request := []*fanfarev1.SubscribeRequest{after(s, old), fromOldest(s), lastN(s, 1), live(s)}[i]
+			request := []*fanfarev1.SubscribeRequest{after(s, oldPosition), fromOldest(s), lastN(s, 1), live(s)}[i]
 			sub := fx.subscribeVia(client, request)
 			require.Equal(t, head, toPosition(sub.subscribed.GetHead()), request)
 			if request.GetAfter() != nil {

@@ -12,11 +12,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
-func (s *subscription) requireSealed(last backlog.Position, want ...string) {
+func (s *subscription) requireSealed(last backlog.Position, wantPayloads ...string) {
 	s.t.Helper()
 	s.requireClosed(last)
 	require.True(s.t, s.notices[len(s.notices)-1].GetClosed().GetSealed())
-	require.Equal(s.t, want, payloads(s.frames))
+	require.Equal(s.t, wantPayloads, payloads(s.frames))
 }
 
 func (fx *fixture) sealStream(s backlog.StreamName) *fanfarev1.SealStreamResponse {
@@ -31,41 +31,43 @@ func TestSealStream_Lifecycle(t *testing.T) {
 		fx := newCluster(t, db, noResync)
 		session := servicetest.NewSessionClient(fx.replicaB.Client)
 		defer session.Close()
-		// The two subscriptions of the session share a cursor.
+		// subscribeAll opens one subscription with the Subscribe RPC and two on the
+		// session. Using two covers the case in which a session's subscriptions share a
+		// read cursor.
 		subscribeAll := func() []*subscription {
 			request := fromOldest(testStream)
 			return []*subscription{fx.subscribe(request), fx.subscribeVia(session, request), fx.subscribeVia(session, request)}
 		}
-		early := subscribeAll()
+		subsBeforeSeal := subscribeAll()
 		fx.publish(durable(testStream, "first"))
 		frame := durable(testStream, "last")
 		frame.Seal, frame.IdempotencyKey = true, "key"
 		last := fx.publish(frame)
-		for _, sub := range early {
+		for _, sub := range subsBeforeSeal {
 			sub.requireSealed(last, "first", "last")
 		}
 		for _, sub := range subscribeAll() {
 			require.True(t, sub.subscribed.GetSealed())
 			sub.requireSealed(last, "first", "last")
 		}
-		require.Equal(t, last, fx.publish(frame))
+		require.Equal(t, last, fx.publish(frame), "a retry of the sealing frame must return its original position")
 		requireStatus(t, fx.tryPublish(durable(testStream, "late")), codes.FailedPrecondition, "STREAM_SEALED")
 		require.True(t, fx.sealStream(testStream).GetAlreadySealed())
 		require.True(t, fx.getStream(testStream).GetSealed())
 		require.True(t, fx.readFrames(testStream, nil).GetSealed())
 
 		require.NoError(t, fx.closeStream(testStream))
-		waiting := subscribeAll()
+		subsBeforeReopen := subscribeAll()
 		fx.publish(durable(testStream, "reopened"))
 		last = toPosition(fx.sealStream(testStream).GetLast())
-		for _, sub := range waiting {
+		for _, sub := range subsBeforeReopen {
 			require.True(t, sub.subscribed.GetClosed())
 			sub.requireSealed(last, "reopened")
 		}
 	})
 }
 
-func TestSealStream_FoundByPolling(t *testing.T) {
+func TestSealStream_DetectedByPollingReplica(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), func(c *servicetest.Config) { c.PollInterval = 20 * time.Millisecond })
 	last := fx.publish(durable(testStream, "only"))

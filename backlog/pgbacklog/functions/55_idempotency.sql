@@ -1,7 +1,9 @@
--- Idempotency keys. A stream's row lock also protects its keys.
+-- Idempotency keys. Keys have no locks of their own: the lock on a stream's row in the
+-- streams table also protects that stream's keys.
 
--- Returns the digest that distinguishes a retry from different content under the same key.
--- A retry may belong to another trace, so the W3C trace headers are not part of the content.
+-- Returns a digest of a frame's content. When an idempotency key is used again, the digest
+-- shows whether the publish is a retry or a different frame. The W3C trace headers are
+-- excluded, because a retry may belong to another trace.
 create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_seal boolean) returns bytea
 language sql stable as $$
   select sha256(sha256(p_payload) || convert_to(concat(p_content_type, E'\n', p_event_type, E'\n',
@@ -13,8 +15,11 @@ create or replace function _keep_until(p_generated boolean, p_now timestamptz) r
   select case when p_generated then p_now + interval '15 minutes' end
 $$;
 
--- Looks up the keys of a batch. For each frame, "known" has the key's row if there is one,
--- and last_use has the index of the batch's last frame with the same stream and key.
+-- Looks up the idempotency keys of a batch. All arrays have one element per frame, and
+-- p_stream[i] is a number that identifies the stream of frame i within the batch.
+--
+-- known[i] is the stored row for the key of frame i, or null if there is none. last_use[i]
+-- is the index of the last frame in the batch with the same stream and key as frame i.
 create or replace function _find_keys(p_channel text[], p_scope text[], p_key text[], p_stream int[],
   out known idempotency_keys[], out last_use int[])
 language plpgsql volatile as $$

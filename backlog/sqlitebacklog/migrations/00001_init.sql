@@ -3,30 +3,36 @@
 
 -- +goose Up
 
--- One row.
+-- Store-wide settings, in a single row. Frames that have left the backlog are kept until
+-- they are older than the grace period, unless a stream has so many of them that it
+-- exceeds grace_rows or grace_bytes.
 create table settings (
   only_row           integer primary key check (only_row = 1),
   schema_version     integer not null,
   oldest_binary      integer not null, -- oldest schemaVersion of a binary that may use this file
   max_frame_bytes    integer not null default 1048576,
   grace              integer not null default 30000000, -- minimum age of a frame before it is trimmed
-  grace_rows         integer not null default 16384,    -- overrides grace: maximum rows per stream beyond the backlog
-  grace_bytes        integer not null default 67108864, -- overrides grace: maximum bytes per stream beyond the backlog
+  grace_rows         integer not null default 16384,    -- maximum rows kept per stream beyond the backlog
+  grace_bytes        integer not null default 67108864, -- maximum bytes kept per stream beyond the backlog
   idempotency_window integer not null default 86400000000
 ) strict;
 insert into settings (only_row, schema_version, oldest_binary) values (1, 1, 1);
 
--- Retention policies; see backlog.Policy. NULL inherits the value.
+-- Retention policies; see backlog.Policy. A NULL setting is inherited from a more general
+-- policy or from the defaults.
 create table policies (
   channel          text    not null,
   prefix           integer not null check (prefix in (0, 1)),
   backlog          integer check (backlog >= 0),
-  retention_age    integer check (retention_age >= 0), -- 0: any age
+  retention_age    integer check (retention_age >= 0), -- 0 means no age limit
   stream_retention integer check (stream_retention > 0),
   primary key (channel, prefix),
   check (channel <> '' or prefix = 1)
 ) strict, without rowid;
 
+-- An origin is a number that identifies the database history in which a frame was written.
+-- It distinguishes a frame that was lost in a restore from a new frame with the same
+-- sequence.
 create table streams (
   channel        text    not null,
   scope          text    not null,
@@ -35,7 +41,7 @@ create table streams (
   previous_epoch integer,                    -- epoch before the last reopen
   head           integer not null default 0, -- newest sequence
   head_origin    integer not null,           -- origin of the frame at head
-  floor          integer not null default 0, -- frames at or below it may be gone
+  floor          integer not null default 0, -- frames up to this sequence may have been deleted
   floor_origin   integer not null,           -- origin of the frame at floor
   closed         integer not null default 0,
   ever_closed    integer not null default 0,
@@ -48,7 +54,7 @@ create table streams (
 ) strict, without rowid;
 
 -- Rows are never updated; id follows commit order across all streams. The payload is
--- last so that the other columns can be read without its overflow pages.
+-- last so that the other columns can be read without loading the payload's overflow pages.
 create table channel_frames (
   id           integer primary key,
   stream_id    integer not null,
@@ -58,7 +64,7 @@ create table channel_frames (
   created      integer not null,
   content_type text    not null,
   event_type   text    not null,
-  headers      text,             -- a JSON object; null: none
+  headers      text,             -- a JSON object, or null if there are no headers
   payload      blob    not null
 ) strict;
 create unique index channel_frames_position on channel_frames (stream_id, sequence);
@@ -79,7 +85,8 @@ create table retired_streams (
 create index retired_streams_name on retired_streams (channel, scope);
 create index retired_streams_retired on retired_streams (retired);
 
--- Keyed by stream name instead of stream_id, so keys survive a close, reopen or trim.
+-- Rows refer to a stream by name rather than by stream_id, so that idempotency keys survive
+-- closing, reopening and trimming.
 create table idempotency_keys (
   channel  text    not null,
   scope    text    not null,

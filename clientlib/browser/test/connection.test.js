@@ -5,7 +5,7 @@ import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
-test('backoff doubles with jitter and resets after stream data', async () => {
+test('backoff doubles with jitter and resets once stream data arrives', async () => {
   const { env, subscription } = await subscribe(stream, viaFetch);
   const delays = [];
   for (let i = 1; i <= 8; i++) {
@@ -28,6 +28,8 @@ test('backoff doubles with jitter and resets after stream data', async () => {
   subscription.close();
 });
 
+// Each expected delay is the server's requested delay plus the client's own backoff, which
+// is 100 ms at first and 200 ms after a second consecutive failure.
 test('honors the retry field, reconnect events and Retry-After', async () => {
   const { env, subscription } = await subscribe(stream, viaFetch);
   await env.lastRequest(1).open('retry: 4000\n\n' + sseBlock.id('7-1'));
@@ -112,7 +114,7 @@ test('pauseWhenHidden disconnects a hidden page and resumes when it is visible',
   await env.advance(29_000);
   await env.show();
   await env.advance(29_000);
-  assert.deepEqual(drainEvents(), [], 'the page became visible before the timeout');
+  assert.deepEqual(drainEvents(), [], 'must not pause if the page becomes visible before the timeout');
   await env.hide();
   await env.advance(30_000);
   assert.deepEqual(drainEvents(), ['paused']);
@@ -152,7 +154,7 @@ for (const [suspendEvent, resumeEvent, target] of [
   ['pagehide', 'pageshow', 'window'],
   ['freeze', 'resume', 'document'],
 ]) {
-  test(`a page holds no connection from ${suspendEvent} to ${resumeEvent}`, async () => {
+  test(`disconnects on the ${suspendEvent} event and reconnects on the ${resumeEvent} event`, async () => {
     const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
     await env.lastRequest(1).open(sseBlock.id('7-1'));
     drainEvents();
@@ -209,7 +211,7 @@ test('falls back to fetch when EventSource stops reconnecting', async () => {
   const source = env.lastRequest(1);
   await source.open();
   await source.emit('message', { stream, position: '7-2', payload: 'two' }, '7-2');
-  await source.disconnect(true);
+  await source.disconnect(/* permanent */ true);
   drainEvents();
   await env.advance(100);
   assert.equal(env.lastRequest(2).kind, 'fetch');
@@ -224,13 +226,13 @@ test('falls back to fetch when EventSource stops reconnecting', async () => {
 test('detects a closed stream after EventSource fails on a 204', async () => {
   const { env, drainEvents } = await subscribe(stream, { after: '7-2' });
   assert.equal(env.lastRequest(1).url.searchParams.get('after'), '7-2');
-  await env.lastRequest().disconnect(true);
+  await env.lastRequest().disconnect(/* permanent */ true);
   await env.advance(100);
   await env.lastRequest(2).respond(204);
   assert.deepEqual(drainEvents(), ['connecting', 'waiting', 'connecting', 'closed 7-2', 'ended']);
 });
 
-test('recovers from a skipped frame over fetch', async () => {
+test('reconnects with fetch when EventSource skips a frame', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream);
   await env.lastRequest(1).open();
   await env.lastRequest().emit('message', { stream, position: '7-2', payload: 'two' }, '7-2');
@@ -242,7 +244,7 @@ test('recovers from a skipped frame over fetch', async () => {
   subscription.close();
 });
 
-test('skips the EventSource delay when the network returns', async () => {
+test('does not wait for EventSource to reconnect when the network returns', async () => {
   const { env, subscription } = await subscribe(stream);
   await env.lastRequest(1).open();
   await env.lastRequest().emit('fanfare.caught_up', { stream, position: '7-1' }, '7-1');
@@ -289,18 +291,18 @@ test('a 200 without stream data does not report the "open" state', async () => {
   assert.deepEqual(drainEvents(), ['open', 'caught up 7-1']);
   subscription.close();
 
-  const other = await subscribe(stream, viaFetch);
-  await other.env.lastRequest(1).open('retry: 4000\n\n');
-  await other.env.lastRequest().end();
-  assert.deepEqual(other.drainEvents(), ['connecting', 'waiting']);
-  await other.env.advance(4100);
-  await other.env.lastRequest(2).open('retry: 4000\n' + sseBlock.id('7-1'));
-  assert.deepEqual(other.drainEvents(), ['connecting', 'open'], 'an event ID counts as stream data');
-  await other.env.lastRequest().end();
-  await other.env.advance(5_000);
-  await other.env.lastRequest(3).open(sseBlock.id('7-1') + 'retry: 2000\n' + sseBlock.event('fanfare.reconnect', { reason: 'UNAVAILABLE', retry_in_ms: 2000 }));
-  assert.deepEqual(other.drainEvents(), ['waiting', 'connecting'], 'an immediate reconnect event must not report the "open" state');
-  other.subscription.close();
+  const fetchClient = await subscribe(stream, viaFetch);
+  await fetchClient.env.lastRequest(1).open('retry: 4000\n\n');
+  await fetchClient.env.lastRequest().end();
+  assert.deepEqual(fetchClient.drainEvents(), ['connecting', 'waiting']);
+  await fetchClient.env.advance(4100);
+  await fetchClient.env.lastRequest(2).open('retry: 4000\n' + sseBlock.id('7-1'));
+  assert.deepEqual(fetchClient.drainEvents(), ['connecting', 'open'], 'an event ID counts as stream data');
+  await fetchClient.env.lastRequest().end();
+  await fetchClient.env.advance(5_000);
+  await fetchClient.env.lastRequest(3).open(sseBlock.id('7-1') + 'retry: 2000\n' + sseBlock.event('fanfare.reconnect', { reason: 'UNAVAILABLE', retry_in_ms: 2000 }));
+  assert.deepEqual(fetchClient.drainEvents(), ['waiting', 'connecting'], 'an immediate reconnect event must not report the "open" state');
+  fetchClient.subscription.close();
 });
 
 test('rounds retry delays to whole milliseconds', async () => {

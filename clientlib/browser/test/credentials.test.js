@@ -5,15 +5,18 @@ import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
-/** The minimum timeout for the `url` and `token` callbacks, including the grace period. */
-const callbackTimeout = 30_500;
+/** How long the client waits after a timeout before it acts, so that pending data can arrive. */
+const gracePeriod = 500;
+
+/** The minimum timeout for the `url` and `token` callbacks, in milliseconds. */
+const callbackTimeout = 30_000 + gracePeriod;
 
 test('sends the token on each connection and refreshes it once after a 401', async () => {
-  const refreshes = [];
-  let tokens = 0;
+  const refreshFlags = [];
+  let tokenVersion = 0;
   const token = async ({ refresh }) => {
-    refreshes.push(refresh);
-    return `token-${refresh ? ++tokens : tokens}`;
+    refreshFlags.push(refresh);
+    return `token-${refresh ? ++tokenVersion : tokenVersion}`;
   };
   const { env, subscription, events } = await subscribe(stream, { token });
   assert.deepEqual([env.lastRequest(1).kind, env.lastRequest().headers.Authorization], ['fetch', 'Bearer token-0']);
@@ -29,7 +32,7 @@ test('sends the token on each connection and refreshes it once after a 401', asy
   await env.advance(100);
   await env.lastRequest(4).respond(401);
   await env.lastRequest(5).respond(401, { message: 'access revoked' });
-  assert.deepEqual(refreshes, [false, false, true, false, true]);
+  assert.deepEqual(refreshFlags, [false, false, true, false, true]);
   assert.deepEqual(events.slice(-2), ['ended', 'error access revoked']);
   await env.advance(60_000);
   assert.equal(env.requests.length, 5);
@@ -37,10 +40,10 @@ test('sends the token on each connection and refreshes it once after a 401', asy
 });
 
 test('keeps requesting a refresh until the callback returns a token', async () => {
-  const refreshes = [];
+  const refreshFlags = [];
   const failures = [() => Promise.reject(new Error('the login server is unavailable')), () => new Promise(() => {}), () => new Promise(() => {})];
   const token = ({ refresh }) => {
-    refreshes.push(refresh);
+    refreshFlags.push(refresh);
     return refresh && failures.length > 0 ? failures.shift()() : `token-${refresh}`;
   };
   const { env, subscription } = await subscribe(stream, { token, maxSilence: 3000 });
@@ -52,7 +55,7 @@ test('keeps requesting a refresh until the callback returns a token', async () =
   await env.advance(200);
   await env.fire('pagehide');
   await env.fire('pageshow');
-  assert.deepEqual(refreshes, [false, true, true, true, true]);
+  assert.deepEqual(refreshFlags, [false, true, true, true, true]);
   assert.equal(env.lastRequest(2).headers.Authorization, 'Bearer token-true');
   await env.lastRequest().respond(401, { message: 'access revoked' });
   assert.equal(subscription.status.state, 'ended');
@@ -77,7 +80,7 @@ test('retries a token callback that throws', async () => {
 
 test('retries a token callback that hangs', async () => {
   const resolvers = [];
-  const { env, subscription, drainEvents } = await subscribe(stream, { token: () => new Promise((f) => resolvers.push(f)), maxSilence: 3000 });
+  const { env, subscription, drainEvents } = await subscribe(stream, { token: () => new Promise((resolve) => resolvers.push(resolve)), maxSilence: 3000 });
   await env.advance(callbackTimeout - 1);
   assert.deepEqual(drainEvents(), ['connecting'], 'the callback timeout must exceed a short maxSilence');
   await env.advance(1);
@@ -95,10 +98,10 @@ test('retries a token callback that hangs', async () => {
 });
 
 test('ignores a token that arrives after close', async () => {
-  let resolve;
-  const { env, subscription } = await subscribe(stream, { token: () => new Promise((f) => (resolve = f)) });
+  let resolveToken;
+  const { env, subscription } = await subscribe(stream, { token: () => new Promise((resolve) => (resolveToken = resolve)) });
   subscription.close();
-  resolve('late');
+  resolveToken('late');
   await env.settle();
   assert.equal(env.requests.length, 0);
 });
@@ -106,33 +109,34 @@ test('ignores a token that arrives after close', async () => {
 test('renews a signed URL before expiry while the old connection stays open', async () => {
   const env = new FakeBrowser();
   env.randomValue = 0;
-  const refreshes = [];
+  const refreshFlags = [];
   let pendingUrl;
   const url = ({ refresh }) => {
-    refreshes.push(refresh);
+    refreshFlags.push(refresh);
     return new Promise((resolve, reject) => (pendingUrl = { resolve, reject }));
   };
-  const sign = (seconds) => `/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + seconds}&signature=s${refreshes.length}`;
+  const urlExpiringIn = (seconds) => `/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + seconds}&signature=s${refreshFlags.length}`;
   const { subscription, drainEvents } = await subscribe({ url }, { maxSilence: Infinity }, env);
   assert.equal(env.requests.length, 0);
-  pendingUrl.resolve(sign(100));
+  pendingUrl.resolve(urlExpiringIn(100));
   await env.settle();
   assert.equal(env.lastRequest(1).url.searchParams.get('signature'), 's1');
   await env.lastRequest().open(sseBlock.id('7-1'));
   drainEvents();
 
+  // With randomValue 0, the client renews the URL halfway through its 100 s lifetime.
   await env.advance(49_000);
-  assert.equal(refreshes.length, 1);
+  assert.equal(refreshFlags.length, 1);
   await env.advance(1_000);
-  assert.equal(refreshes.length, 2);
+  assert.equal(refreshFlags.length, 2);
   await env.lastRequest(1).send(sseBlock.frame('7-2'));
   assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2']);
   pendingUrl.reject(new Error('signer unavailable'));
   await env.settle();
   await env.advance(0);
-  assert.equal(refreshes.length, 3, 'the renewal must be retried');
+  assert.equal(refreshFlags.length, 3, 'the renewal must be retried');
   assert.deepEqual(drainEvents(), [], 'the connection must stay open');
-  pendingUrl.resolve(sign(100));
+  pendingUrl.resolve(urlExpiringIn(100));
   await env.settle();
   assert.ok(env.requests[0].aborted);
   assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's3');
@@ -142,11 +146,11 @@ test('renews a signed URL before expiry while the old connection stays open', as
 
   await env.lastRequest().end();
   await env.advance(0);
-  pendingUrl.resolve(sign(-1));
+  pendingUrl.resolve(urlExpiringIn(-1));
   await env.settle();
   await env.lastRequest(3).respond(401);
-  assert.deepEqual(refreshes, [false, false, false, false, true], 'a 401 must request a refresh');
-  pendingUrl.resolve(sign(-1));
+  assert.deepEqual(refreshFlags, [false, false, false, false, true], 'a 401 must request a refresh');
+  pendingUrl.resolve(urlExpiringIn(-1));
   await env.settle();
   await env.lastRequest(4).respond(401);
   assert.equal(subscription.status.state, 'ended');
@@ -157,28 +161,29 @@ test('retries a hanging renewal while the old connection stays open', async () =
   env.randomValue = 0;
   const resolvers = [];
   const { subscription, drainEvents } = await subscribe({ url: () => new Promise((resolve) => resolvers.push(resolve)) }, { maxSilence: 3000 }, env);
-  const sign = (n) => resolvers[n](`/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + 100}&signature=s${n}`);
-  sign(0);
+  const resolveUrlCall = (n) => resolvers[n](`/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + 100}&signature=s${n}`);
+  resolveUrlCall(0);
   await env.settle();
   await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.heartbeat(60_000));
   drainEvents();
   await env.advance(50_000);
   assert.equal(resolvers.length, 2);
   await env.lastRequest(1).send(sseBlock.heartbeat(60_000));
+  // The callback times out after two heartbeat intervals (120 s) plus the grace period.
   await env.advance(119_999);
   assert.equal(resolvers.length, 2);
   await env.lastRequest(1).send(sseBlock.frame('7-2'));
   env.randomValue = 1;
-  await env.advance(1 + callbackTimeout - 30_000);
+  await env.advance(1 + gracePeriod);
   await env.fire('online');
   await env.advance(100);
   assert.equal(resolvers.length, 3);
   env.randomValue = 0;
   assert.deepEqual(drainEvents(), ['frame 7-2 payload 7-2'], 'the status must not change');
-  sign(1);
+  resolveUrlCall(1);
   await env.settle();
   assert.equal(env.requests.length, 1);
-  sign(2);
+  resolveUrlCall(2);
   await env.settle();
   assert.equal(env.lastRequest(2).url.searchParams.get('signature'), 's2');
   await env.lastRequest().open(sseBlock.frame('7-3'));

@@ -6,7 +6,8 @@ import { frameToProto, isIdempotent, type FrameInput, type Published } from './p
 const maxBatchFrames = 1000;
 const maxBatchBytes = 1 << 20;
 
-// With these codes nothing was stored, and a single frame may have caused the rejection.
+// Error codes that a single frame can cause. When a batch fails with one of these codes,
+// none of its frames were stored, so it is safe to split the batch and send it again.
 const frameErrorCodes: ReadonlySet<Code> = new Set(['INVALID_ARGUMENT', 'ALREADY_EXISTS', 'ABORTED', 'FAILED_PRECONDITION', 'PERMISSION_DENIED']);
 
 interface QueuedFrame {
@@ -30,7 +31,7 @@ export class Publisher {
   /** The unacknowledged frames, starting with the batch in flight. */
   readonly #queue: QueuedFrame[] = [];
   /** Resolves when the newest queued frame has succeeded or failed. */
-  #settled: Promise<unknown> = Promise.resolve();
+  #lastFrameSettled: Promise<unknown> = Promise.resolve();
   #failure: FanfareError | undefined;
 
   /** Use {@link Client.publisher}. @internal */
@@ -38,7 +39,7 @@ export class Publisher {
     this.#send = send;
   }
 
-  /** The number of unacknowledged frames. To limit memory, await {@link flush} when it is high. */
+  /** The number of unacknowledged frames. To limit memory, await {@link flush} when this number is high. */
   get pending(): number {
     return this.#queue.length;
   }
@@ -49,12 +50,13 @@ export class Publisher {
    * The promise may be ignored, because {@link flush} also reports the failure.
    */
   publish(frame: FrameInput): Promise<Published> {
-    const queued = this.#queue.length;
+    const lengthBefore = this.#queue.length;
     const result = new Promise<Published>((resolve, reject) => this.#queue.push({ ...this.#prepare(frame), resolve, reject }));
     const settled = result.catch(() => {});
-    if (this.#queue.length > queued) {
-      this.#settled = settled;
-      if (queued === 0) {
+    // If #prepare threw, the frame was not queued and result is already rejected.
+    if (this.#queue.length > lengthBefore) {
+      this.#lastFrameSettled = settled;
+      if (lengthBefore === 0) {
         void this.#drain();
       }
     }
@@ -63,7 +65,7 @@ export class Publisher {
 
   /** Waits for the frames queued so far. Rejects with the error that stopped the publisher. */
   async flush(): Promise<void> {
-    await this.#settled;
+    await this.#lastFrameSettled;
     if (this.#failure) {
       throw this.#failure;
     }
@@ -93,21 +95,24 @@ export class Publisher {
       } catch (thrown) {
         const error = toFanfareError(thrown);
         if (batch.length > 1 && frameErrorCodes.has(error.code)) {
-          // Smaller batches isolate the rejected frame, and separate duplicates from new frames.
+          // Retry with half of the batch to find the rejected frame. Splitting also helps
+          // if the batch was rejected because it mixed already published frames with new
+          // ones.
           limit = Math.floor(batch.length / 2);
           continue;
         }
         this.#failure = error;
-        const stopped = stoppedError(error);
-        this.#queue.splice(0).forEach(({ reject }, i) => reject(i < batch.length ? error : stopped));
+        const unsentError = stoppedError(error);
+        this.#queue.splice(0).forEach(({ reject }, i) => reject(i < batch.length ? error : unsentError));
       }
     }
   }
 
   /**
-   * Frames with and without idempotency keys go in separate batches. A durable frame without
-   * a key would prevent retries, and the server skips a batch's ephemeral frames if its
-   * durable frames are duplicates.
+   * Returns up to `limit` frames from the front of the queue. Frames with and without
+   * idempotency keys go in separate batches, for two reasons. A durable frame without a key
+   * would make the whole batch unsafe to retry. An ephemeral frame, which has no key, would be
+   * skipped by the server if the durable frames in its batch were duplicates.
    */
   #nextBatch(limit: number): WireFrameInput[] {
     const batch: WireFrameInput[] = [];

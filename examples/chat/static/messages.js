@@ -3,15 +3,15 @@ import { createAvatar, myName, nameField, fillAvatar } from './names.js';
 import { fetchJSON, byId, element, room } from './page.js';
 
 const list = byId('messages');
-const scroll = byId('scroll');
+const scrollArea = byId('scroll');
 
 const timeFormat = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit' });
 const dayFormat = new Intl.DateTimeFormat(undefined, { weekday: 'short', hour: '2-digit', minute: '2-digit' });
 
 function showTime(time) {
   const sent = new Date(time.dateTime);
-  const today = sent.toDateString() === new Date().toDateString();
-  time.textContent = (today ? timeFormat : dayFormat).format(sent);
+  const isToday = sent.toDateString() === new Date().toDateString();
+  time.textContent = (isToday ? timeFormat : dayFormat).format(sent);
   time.title = sent.toLocaleString();
 }
 
@@ -33,10 +33,10 @@ function createMessage({ key, author, body, sent, server, sequence }) {
 // Applies the local time zone and marks the user's own messages.
 function personalize(item) {
   showTime(item.querySelector('time'));
-  markMine(item);
+  markIfOwnMessage(item);
 }
 
-const markMine = (item) => item.classList.toggle('mine', item.dataset.author === myName());
+const markIfOwnMessage = (item) => item.classList.toggle('mine', item.dataset.author === myName());
 
 const shownKeys = new Set();
 for (const item of list.querySelectorAll('.message')) {
@@ -45,18 +45,19 @@ for (const item of list.querySelectorAll('.message')) {
   personalize(item);
 }
 
-nameField.addEventListener('change', () => list.querySelectorAll('.message').forEach(markMine));
+nameField.addEventListener('change', () => list.querySelectorAll('.message').forEach(markIfOwnMessage));
 
 // Keep the list scrolled to the bottom, even on resize, unless the user has scrolled up.
+const bottomTolerancePx = 80;
 let atBottom = true;
 export function scrollToBottom() {
-  scroll.scrollTop = scroll.scrollHeight;
+  scrollArea.scrollTop = scrollArea.scrollHeight;
   atBottom = true;
 }
-scroll.addEventListener('scroll', () => {
-  atBottom = scroll.scrollHeight - scroll.scrollTop - scroll.clientHeight < 80;
+scrollArea.addEventListener('scroll', () => {
+  atBottom = scrollArea.scrollHeight - scrollArea.scrollTop - scrollArea.clientHeight < bottomTolerancePx;
 });
-new ResizeObserver(() => atBottom && scrollToBottom()).observe(scroll);
+new ResizeObserver(() => atBottom && scrollToBottom()).observe(scrollArea);
 
 function append(item) {
   byId('empty').hidden = true;
@@ -70,13 +71,14 @@ function append(item) {
 export const addNotice = (text) => append(element('li', { className: 'notice', textContent: text }));
 
 // Messages received during a history reload, or null if no reload is in progress.
-let pending = null;
-// Set by every gap. A gap during a reload requires another fetch.
+let pendingMessages = null;
+// Set whenever the subscription reports missed messages (a gap). If that happens during a
+// reload, the history being fetched may lack those messages, so it is fetched again.
 let historyStale = false;
 
 export function addMessage(message) {
-  if (pending) {
-    pending.push(message);
+  if (pendingMessages) {
+    pendingMessages.push(message);
     return;
   }
   if (shownKeys.has(message.key)) {
@@ -91,10 +93,10 @@ export function addMessage(message) {
 /** Replaces the list with the server's history after a gap. */
 export async function reloadHistory() {
   historyStale = true;
-  if (pending) {
+  if (pendingMessages) {
     return;
   }
-  pending = [];
+  pendingMessages = [];
   try {
     let history;
     while (historyStale) {
@@ -111,7 +113,7 @@ export async function reloadHistory() {
   } catch {
     addNotice('Some messages are missing. Reload the page to see them.');
   }
-  const received = pending;
-  pending = null;
-  received.forEach(addMessage);
+  const messages = pendingMessages;
+  pendingMessages = null;
+  messages.forEach(addMessage);
 }

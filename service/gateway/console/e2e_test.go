@@ -95,8 +95,8 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 // requireSameOrigin checks that the page loaded resources only from its own origin.
 func requireSameOrigin(t *testing.T, page *browsertest.Page) {
 	t.Helper()
-	foreign := browsertest.Eval[[]string](page, `performance.getEntriesByType("resource").map((e) => e.name).filter((n) => !n.startsWith(location.origin + "/"))`)
-	require.Empty(t, foreign)
+	crossOriginURLs := browsertest.Eval[[]string](page, `performance.getEntriesByType("resource").map((e) => e.name).filter((n) => !n.startsWith(location.origin + "/"))`)
+	require.Empty(t, crossOriginURLs)
 	require.GreaterOrEqual(t, browsertest.Eval[int](page, `performance.getEntriesByType("resource").length`), 4, "resource timings were not recorded")
 }
 
@@ -240,7 +240,7 @@ func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
 	id := s.addDeadTask("email", "receipts", "order 4711", "<b>mailbox full</b>")
 	s.addDeadTask("images", "resize", "\xff\xd8", "unsupported format")
 	page.Reload()
-	page.Wait("the dead count", cellText("receipts", "Dead")+" === '1'")
+	page.Wait("the count of dead tasks", cellText("receipts", "Dead")+" === '1'")
 	for _, text := range []string{"order 4711", "<b>mailbox full</b>", "ff d8"} {
 		page.Wait(text, hasText(".dead-tasks", text))
 	}
@@ -248,7 +248,7 @@ func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
 	page.Wait("only the first group's task", `document.querySelectorAll(".dead-tasks li").length === 1`)
 	page.Click(".dead-tasks button")
 	page.Wait("an empty list", hasText("main", "No dead tasks"))
-	page.Wait("the waiting count", cellText("receipts", "Waiting")+" === '1'")
+	page.Wait("the count of waiting tasks", cellText("receipts", "Waiting")+" === '1'")
 	page.Wait("the oldest waiting task", fmt.Sprintf("%s.includes('task %d')", cellText("receipts", "Oldest waiting"), id))
 }
 
@@ -323,9 +323,9 @@ func TestStreamList_PaginatesAndSearches(t *testing.T) {
 	search("order-1987")
 	page.Wait("the scope match", rows+" === 1 && "+hasText(".streams tbody tr", "order-1987"), rows)
 	s.publish(textFrame("tenant/19", "order-1987", "y"))
-	page.Wait("the match to update", cellText("order-1987", "Head")+" === '2'")
+	page.Wait("the head of the matching stream to update", cellText("order-1987", "Head")+" === '2'")
 	// A rate appears only if the head advances between two recent polls.
-	testenv.Eventually(t, "the match's rate", func() bool {
+	testenv.Eventually(t, "a nonzero rate for the matching stream", func() bool {
 		time.Sleep(100 * time.Millisecond) // pace the traffic
 		s.publish(textFrame("tenant/19", "order-1987", "y"))
 		return browsertest.Eval[bool](page, "Number("+cellText("order-1987", "Frames/s")+") > 0")
@@ -349,9 +349,11 @@ func TestConsole_StopsPollingWhileHidden(t *testing.T) {
 	page.Hide()
 	page.Run("fetches = 0; realFetch = fetch; fetch = (...args) => (fetches++, realFetch(...args)); 0")
 	s.publish(textFrame("c", "s", "second"))
-	visible := s.openConsole(browser, "#/streams")
-	visible.Wait("a full poll interval in a visible page", requestCount("/v1/list-streams")+" >= 3")
-	visible.Close()
+	// Open a second page as a clock. By the time it has polled repeatedly, the hidden page
+	// would have polled too if polling had not stopped.
+	visiblePage := s.openConsole(browser, "#/streams")
+	visiblePage.Wait("a full poll interval in a visible page", requestCount("/v1/list-streams")+" >= 3")
+	visiblePage.Close()
 	require.Zero(t, browsertest.Eval[int](page, "fetches"))
 	page.Show()
 	page.Wait("polling to resume", cellText("s", "Head")+" === '2'")
@@ -367,7 +369,7 @@ func TestConsole_PromptsForTokenWithoutLeakingIt(t *testing.T) {
 	token := strings.TrimSpace(string(out))
 	page := s.openConsole(browsertest.Start(t), "#/publish?channel=c&scope=s")
 	page.Allow("401|403")
-	page.Wait("health without a token", hasText(".state", "ready"))
+	page.Wait("the ready state, which needs no token", hasText(".state", "ready"))
 	page.Navigate(s.url + "/console/#/streams")
 	page.Wait("the token dialog", hasText("dialog", "requires a token"))
 	fill(page, "#token", "not a token")
@@ -435,10 +437,10 @@ func TestConsole_ReportsOutagesAndRecovers(t *testing.T) {
 	s := serve(t, proxy.URL(database), "--http", address)
 	s.publish(textFrame("c", "s", "before"))
 	browser := browsertest.Start(t)
-	tail := s.openConsole(browser, "#/stream?channel=c&scope=s")
-	tail.Wait("the frame", hasText(".tail-list", "before"))
+	streamPage := s.openConsole(browser, "#/stream?channel=c&scope=s")
+	streamPage.Wait("the frame", hasText(".tail-list", "before"))
 	page := s.openConsole(browser, "#/health")
-	for _, page := range []*browsertest.Page{page, tail} {
+	for _, page := range []*browsertest.Page{page, streamPage} {
 		page.Allow("503|Failed to load|ERR_")
 	}
 	page.Wait("a healthy replica", hasText(".checks", "Database: connected")+" && "+hasText("#health-title", "is ready"))
@@ -452,18 +454,18 @@ func TestConsole_ReportsOutagesAndRecovers(t *testing.T) {
 	s.process.Kill()
 	page.Wait("the connection error", hasText("main .notice", "Connection lost"))
 	page.Wait("the offline state", hasText(".state", "offline"))
-	page.Wait("the stale health to disappear", hasText("#health-title", "unreachable")+" && !"+hasText(".checks", "Database: connected"), "document.querySelector('main').innerText")
+	page.Wait("the stale health checks to disappear", hasText("#health-title", "unreachable")+" && !"+hasText(".checks", "Database: connected"), "document.querySelector('main').innerText")
 	requireCompactHeader(t, page)
-	tail.Wait("the tail to disconnect", hasText(".tail-state", "Reconnecting"))
-	tail.Wait("a single error notice", "document.querySelectorAll('main .notice').length === 1", "document.querySelector('main').innerText")
+	streamPage.Wait("the tail to disconnect", hasText(".tail-state", "Reconnecting"))
+	streamPage.Wait("a single error notice", "document.querySelectorAll('main .notice').length === 1", "document.querySelector('main').innerText")
 
 	s = serve(t, database, "--http", address)
 	page.Wait("recovery", hasText("#health-title", "is ready")+" && !document.querySelector('main .notice')")
 	s.publish(textFrame("c", "s", "after"))
-	tail.Wait("the tail to resume", hasText(".tail-list > li", "after")+" && "+hasText(".tail-list", "before"))
+	streamPage.Wait("the tail to resume", hasText(".tail-list > li", "after")+" && "+hasText(".tail-list", "before"))
 }
 
-// requireCompactHeader checks the header's height on a phone screen.
+// requireCompactHeader checks that the header is at most 105 pixels high on a phone screen.
 func requireCompactHeader(t *testing.T, page *browsertest.Page) {
 	t.Helper()
 	page.SetViewport(360, 740, true)
@@ -471,7 +473,8 @@ func requireCompactHeader(t *testing.T, page *browsertest.Page) {
 	page.SetViewport(1280, 800, false)
 }
 
-// views lists each route with a selector that appears once it has loaded.
+// views lists each route with the selector of an element that appears once
+// the route's view has loaded.
 var views = []struct{ route, selector string }{
 	{"#/streams", ".streams"},
 	{"#/streams?q=no+match", ".filter-summary"},
@@ -481,8 +484,8 @@ var views = []struct{ route, selector string }{
 	{"#/health", ".checks"},
 }
 
-// hostile contains injection attempts. U+202E is the right-to-left override.
-var hostile = struct{ channel, scope, eventType, payload string }{
+// hostileInput contains injection attempts. U+202E is the right-to-left override.
+var hostileInput = struct{ channel, scope, eventType, payload string }{
 	channel:   `<img src=x onerror="window.injected=1">`,
 	scope:     "\u202egnp.exe\u2066 <script>window.injected=2</script> " + strings.Repeat("long", 30),
 	eventType: `"><svg onload=window.injected=3>`,
@@ -498,15 +501,15 @@ func serveSamples(t *testing.T) *server {
 	}
 	s.publish(textFrame("deployments", "", strings.Repeat("a very long line ", 400)))
 	s.publish(clientlib.FrameInput{
-		Stream:  clientlib.Stream{Channel: hostile.channel, Scope: hostile.scope},
-		Payload: []byte(hostile.payload), EventType: hostile.eventType, ContentType: "text/html",
+		Stream:  clientlib.Stream{Channel: hostileInput.channel, Scope: hostileInput.scope},
+		Payload: []byte(hostileInput.payload), EventType: hostileInput.eventType, ContentType: "text/html",
 		Headers: map[string]string{"<b>name</b>": "<i>value\u202e</i>"},
 	})
 	s.publish(clientlib.FrameInput{
 		Stream:  clientlib.Stream{Channel: "binary", Scope: "b"},
 		Payload: []byte{0xff, 0xfe, 0x00, 0x01},
 	})
-	s.addDeadTask(hostile.channel, hostile.scope, hostile.payload, hostile.payload)
+	s.addDeadTask(hostileInput.channel, hostileInput.scope, hostileInput.payload, hostileInput.payload)
 	return s
 }
 
@@ -523,12 +526,12 @@ func TestConsole_FitsPhoneScreen(t *testing.T) {
 			page.Navigate(s.url + "/console/" + view.route)
 			page.Wait(view.route, fmt.Sprintf("document.querySelector(%s)", quoteJS(view.selector)))
 			require.LessOrEqual(t, browsertest.Eval[int](page, "document.documentElement.scrollWidth"), width, view.route)
-			small := browsertest.Eval[[]string](page, `[...document.querySelectorAll("button, select, input, summary, nav a")]
+			smallTargets := browsertest.Eval[[]string](page, `[...document.querySelectorAll("button, select, input, summary, nav a")]
 				.map((e) => [e, e.getBoundingClientRect()]).filter(([e, r]) => r.width > 0 && (r.height < 24 || r.width < 24) && !e.closest("label")).map(([e]) => e.outerHTML.slice(0, 100))`)
-			require.Empty(t, small, "undersized touch targets in %s", view.route)
+			require.Empty(t, smallTargets, "undersized touch targets in %s", view.route)
 		}
 	}
-	hostileRoute := fmt.Sprintf("#/stream?channel=%s&scope=%s", url.QueryEscape(hostile.channel), url.QueryEscape(hostile.scope))
+	hostileRoute := fmt.Sprintf("#/stream?channel=%s&scope=%s", url.QueryEscape(hostileInput.channel), url.QueryEscape(hostileInput.scope))
 	page.Navigate(s.url + "/console/" + hostileRoute)
 	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
 	page.Click(".tail-list summary")
@@ -549,14 +552,14 @@ const lowContrastJS = `(() => {
 	const blend = (top, below) => top.slice(0, 3).map((c, i) => c * top[3] + below[i] * (1 - top[3]));
 	const backgroundOf = (e) => {
 		const layers = [];
-		for (let at = e; at; at = at.parentElement) layers.push(rgba(getComputedStyle(at).backgroundColor));
+		for (let node = e; node; node = node.parentElement) layers.push(rgba(getComputedStyle(node).backgroundColor));
 		return layers.reverse().reduce((below, layer) => blend(layer, below), [255, 255, 255]);
 	};
 	const luminance = (c) => {
 		const [r, g, b] = c.map((v) => ((v /= 255) <= 0.04045 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4));
 		return 0.2126 * r + 0.7152 * g + 0.0722 * b;
 	};
-	const bad = [];
+	const violations = [];
 	let checked = 0;
 	const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
 	for (let node = walker.nextNode(); node; node = walker.nextNode()) {
@@ -564,14 +567,14 @@ const lowContrastJS = `(() => {
 		if (!node.data.trim() || e.closest(":disabled, [aria-disabled=true], noscript") || !e.checkVisibility()) continue;
 		const style = getComputedStyle(e);
 		const below = backgroundOf(e);
-		const [a, b] = [luminance(blend(rgba(style.color), below)), luminance(below)].sort((x, y) => y - x);
+		const [lighter, darker] = [luminance(blend(rgba(style.color), below)), luminance(below)].sort((x, y) => y - x);
 		const size = parseFloat(style.fontSize);
 		const large = size >= 24 || (size >= 18.66 && style.fontWeight >= 700);
-		const contrast = (a + 0.05) / (b + 0.05);
+		const contrast = (lighter + 0.05) / (darker + 0.05);
 		checked++;
-		if (contrast < (large ? 3 : 4.5)) bad.push(contrast.toFixed(2) + " " + node.data.trim().slice(0, 40) + " <" + e.tagName + " " + e.className + ">");
+		if (contrast < (large ? 3 : 4.5)) violations.push(contrast.toFixed(2) + " " + node.data.trim().slice(0, 40) + " <" + e.tagName + " " + e.className + ">");
 	}
-	return checked > 10 ? bad : ["only " + checked + " text nodes were checked"];
+	return checked > 10 ? violations : ["only " + checked + " text nodes were checked"];
 })()`
 
 func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
@@ -618,7 +621,7 @@ func TestConsole_KeyboardNavigation(t *testing.T) {
 	s := serveSamples(t)
 	page := s.openConsole(browsertest.Start(t), "#/streams")
 	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 4`)
-	focused := func() string {
+	focusedLabel := func() string {
 		t.Helper()
 		return browsertest.Eval[string](page, `(document.activeElement.labels?.[0]?.innerText || document.activeElement.ariaLabel || document.activeElement.innerText || "").trim()`)
 	}
@@ -628,12 +631,12 @@ func TestConsole_KeyboardNavigation(t *testing.T) {
 		var visited []string
 		for range 40 {
 			page.Press(kb.Tab)
-			current := focused()
-			outlined := browsertest.Eval[bool](page, `(() => {
+			current := focusedLabel()
+			hasOutline := browsertest.Eval[bool](page, `(() => {
 				const style = getComputedStyle(document.activeElement);
 				return document.activeElement === document.body || (style.outlineStyle !== "none" && parseFloat(style.outlineWidth) >= 2);
 			})()`)
-			require.True(t, outlined, "no focus outline on %q", current)
+			require.True(t, hasOutline, "no focus outline on %q", current)
 			if strings.HasPrefix(current, name) {
 				return
 			}
@@ -658,11 +661,11 @@ func TestConsole_KeyboardNavigation(t *testing.T) {
 	page.Press(kb.Enter)
 	page.Wait("the new sort order", `[...document.querySelectorAll("th[aria-sort]")].find((h) => h.ariaSort === "descending")?.innerText.startsWith("Subscribers")`)
 	page.Run("document.querySelector('.streams tbody a').focus()")
-	first := focused()
+	first := focusedLabel()
 	page.Press(kb.ArrowDown)
-	require.NotEqual(t, first, focused())
+	require.NotEqual(t, first, focusedLabel())
 	page.Press(kb.ArrowUp)
-	require.Equal(t, first, focused())
+	require.Equal(t, first, focusedLabel())
 	page.Run(`[...document.querySelectorAll(".streams tbody a")].find((a) => a.innerText.includes("chat/messages")).focus()`)
 	page.Press(kb.Enter)
 	page.Wait("the stream view", hasText(".tail-list", "frame 11"))
@@ -677,16 +680,16 @@ func TestConsole_KeyboardNavigation(t *testing.T) {
 	page.Press(kb.Enter)
 	page.Wait("the publish result", hasText("form.publish .notice.good", "Published at"))
 	page.Wait("the frame in the tail", hasText(".tail-list > li", "typed"))
-	unnamed := browsertest.Eval[[]string](page, `[...document.querySelectorAll("input, select, textarea, button, a[href]")]
+	unnamedControls := browsertest.Eval[[]string](page, `[...document.querySelectorAll("input, select, textarea, button, a[href]")]
 		.filter((e) => !(e.labels?.length || e.ariaLabel || e.innerText.trim())).map((e) => e.outerHTML)`)
-	require.Empty(t, unnamed, "controls without an accessible name")
+	require.Empty(t, unnamedControls, "controls without an accessible name")
 }
 
 func TestConsole_RendersWhitespaceAndLongNames(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)
-	long := strings.Repeat("long", 60)
-	for _, scope := range []string{"", "  ", "a b", "a  b", " a b", long + "1"} {
+	longScope := strings.Repeat("long", 60)
+	for _, scope := range []string{"", "  ", "a b", "a  b", " a b", longScope + "1"} {
 		s.publish(textFrame("c", scope, "x"))
 	}
 	page := s.openConsole(browsertest.Start(t), "#/streams")
@@ -702,7 +705,7 @@ func TestConsole_RendersWhitespaceAndLongNames(t *testing.T) {
 		height := browsertest.Eval[int](page, `Math.max(...[...document.querySelectorAll(".streams tbody tr")].map((r) => r.offsetHeight))`)
 		require.LessOrEqual(t, height, maxHeight, "row height at width %d", width)
 	}
-	require.Contains(t, browsertest.Eval[string](page, `document.querySelector(".streams [title]").title`), long+"1")
+	require.Contains(t, browsertest.Eval[string](page, `document.querySelector(".streams [title]").title`), longScope+"1")
 }
 
 func TestConsole_EscapesUntrustedContent(t *testing.T) {
@@ -710,26 +713,26 @@ func TestConsole_EscapesUntrustedContent(t *testing.T) {
 	s := serveSamples(t)
 	page := s.openConsole(browsertest.Start(t), "#/streams")
 	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 4`)
-	page.Wait("the escaped channel", hasText(".streams", hostile.channel))
+	page.Wait("the escaped channel", hasText(".streams", hostileInput.channel))
 	page.Wait("the escaped scope", hasText(".streams", `\u202egnp.exe\u2066 <script>`))
 	page.Run(`[...document.querySelectorAll(".streams tbody a")].find((a) => a.innerText.includes("onerror")).click()`)
-	page.Wait("the stream view", hasText("#stream-title", hostile.channel))
+	page.Wait("the stream view", hasText("#stream-title", hostileInput.channel))
 	page.Wait("the frame", `document.querySelector(".tail-list summary")`)
 	page.Click(".tail-list summary")
 	page.Wait("the escaped payload", hasText(".tail-details pre", `<script>window.injected=4</script>\u0000\u001b[31m\r`), `document.querySelector(".tail-details pre")?.innerText`)
-	page.Wait("the escaped event type", hasText(".tail-details", hostile.eventType))
+	page.Wait("the escaped event type", hasText(".tail-details", hostileInput.eventType))
 	page.Wait("the escaped headers", hasText(".tail-details", `<i>value\u202e</i>`))
 	page.Click(".stream-head .danger")
 	page.Wait("the escaped name in the dialog", hasText("dialog", `\u202egnp.exe`))
 	page.Press(kb.Escape)
 	require.NotContains(t, browsertest.Eval[string](page, "document.title"), "\u202e")
-	raw := browsertest.Eval[[]string](page, `(() => {
-		const bad = [];
+	unescapedTexts := browsertest.Eval[[]string](page, `(() => {
+		const violations = [];
 		const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
-		for (let n = walker.nextNode(); n; n = walker.nextNode()) if (/[\u202a-\u202e\u2066-\u2069\u0000\u001b]/.test(n.data)) bad.push(n.data);
-		return bad;
+		for (let n = walker.nextNode(); n; n = walker.nextNode()) if (/[\u202a-\u202e\u2066-\u2069\u0000\u001b]/.test(n.data)) violations.push(n.data);
+		return violations;
 	})()`)
-	require.Empty(t, raw, "unescaped control characters")
+	require.Empty(t, unescapedTexts, "unescaped control characters")
 	require.Equal(t, "undefined", browsertest.Eval[string](page, "String(window.injected)"))
 	require.Zero(t, browsertest.Eval[int](page, `document.querySelectorAll("main img, main script, main svg[onload], main a[href^=javascript]").length`))
 

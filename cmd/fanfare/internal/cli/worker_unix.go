@@ -7,11 +7,13 @@ import (
 	"syscall"
 )
 
-// useProcessGroup makes cmd start in a new process group, so that Ctrl-C does not reach it
-// and cancellation reaches its descendants. The returned function kills the group.
+// useProcessGroup makes cmd start in a new process group. As a result, Ctrl-C in the
+// terminal does not interrupt cmd, and canceling cmd also signals its descendants. The
+// returned function kills the group.
 //
-// The group's leader is a shell that kills the group when its input closes. Commands thus
-// do not outlive a worker that crashes or is killed. Without a shell, cmd is the leader.
+// The group's leader is a helper shell that reads from a pipe held open by this process.
+// If this process crashes or is killed, the pipe closes and the shell kills the group, so
+// cmd is not left running. If the shell cannot be started, cmd itself leads the group.
 func useProcessGroup(cmd *exec.Cmd) (kill func()) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	leader := exec.Command("/bin/sh", "-c", "trap '' TERM; read line; kill -KILL 0")

@@ -2,8 +2,8 @@
 // CPU than the server being measured.
 //
 // It speaks HTTP/2 using the framer from golang.org/x/net/http2. Each [Conn]
-// has one read and one write goroutine. Responses are parsed in place, decoding only
-// each frame's sequence, and concurrent requests share socket writes.
+// has one read and one write goroutine. Responses are parsed in place, and only the
+// sequence number of each Fanfare frame is decoded. Concurrent requests share socket writes.
 //
 // Flow-control windows are as large as HTTP/2 allows. Real clients use smaller windows,
 // which cost the server more. [Conn.SubscribeStalled] simulates a client that stops
@@ -38,8 +38,8 @@ const (
 	// half the window, updates are infrequent but are sent early enough that the server
 	// never blocks.
 	windowUpdateThreshold = maxWindow / 2
-	// maxReadFrame is the default SETTINGS_MAX_FRAME_SIZE (RFC 9113, section 6.5.2).
-	maxReadFrame = 16 << 10
+	// defaultMaxFrameSize is the default SETTINGS_MAX_FRAME_SIZE (RFC 9113, section 6.5.2).
+	defaultMaxFrameSize = 16 << 10
 	// maxWriteBuffer limits the bytes buffered for a server that stops reading.
 	maxWriteBuffer = 64 << 20
 	maxStreamID    = 1<<31 - 1
@@ -69,8 +69,8 @@ type Options struct {
 type Conn struct {
 	socket  net.Conn
 	options Options
-	// running tracks the read and write goroutines.
-	running sync.WaitGroup
+	// goroutines tracks the read and write goroutines.
+	goroutines sync.WaitGroup
 	// ready is closed when the server's SETTINGS arrive.
 	ready chan struct{}
 	// ended is closed when the connection has failed or was closed.
@@ -84,7 +84,7 @@ type Conn struct {
 	// fields accumulates the current header block.
 	fields      headerFields
 	gotSettings bool
-	consumed    uint32
+	consumed    uint32 // bytes received since the last WINDOW_UPDATE for the connection
 
 	// mu guards the remaining fields and is never held during I/O.
 	mu  sync.Mutex
@@ -98,10 +98,10 @@ type Conn struct {
 	writeBuffer bytes.Buffer
 	framer      *http2.Framer
 	encoder     *hpack.Encoder
-	block       bytes.Buffer
+	headerBlock bytes.Buffer // output of encoder
 	// Limits set by the server.
 	maxStreams   uint32
-	maxFrame     int
+	maxFrameSize int
 	streamWindow int64
 	connWindow   int64
 	// blocked lists the streams waiting for flow control, oldest first.
@@ -146,12 +146,12 @@ func newConn(socket net.Conn, o Options) *Conn {
 		ready: make(chan struct{}), ended: make(chan struct{}), wake: make(chan struct{}, 1),
 		reader:  newReadBuffer(socket),
 		streams: map[uint32]*stream{}, nextID: 1,
-		maxStreams: maxStreamID, maxFrame: 16 << 10, streamWindow: initialWindow, connWindow: initialWindow,
+		maxStreams: maxStreamID, maxFrameSize: defaultMaxFrameSize, streamWindow: initialWindow, connWindow: initialWindow,
 	}
 	c.decoder = hpack.NewDecoder(4096, c.fields.add)
 	c.decoder.SetMaxStringLength(maxHeaderBytes)
 	c.framer = http2.NewFramer(&c.writeBuffer, nil)
-	c.encoder = hpack.NewEncoder(&c.block)
+	c.encoder = hpack.NewEncoder(&c.headerBlock)
 
 	c.writeBuffer.WriteString(http2.ClientPreface)
 	c.must(c.framer.WriteSettings(
@@ -160,8 +160,8 @@ func newConn(socket net.Conn, o Options) *Conn {
 	))
 	c.must(c.framer.WriteWindowUpdate(0, maxWindow-initialWindow))
 	c.wakeWriter()
-	c.running.Go(c.readLoop)
-	c.running.Go(c.writeLoop)
+	c.goroutines.Go(c.readLoop)
+	c.goroutines.Go(c.writeLoop)
 	return c
 }
 
@@ -169,7 +169,7 @@ func newConn(socket net.Conn, o Options) *Conn {
 // must not be called from a handler.
 func (c *Conn) Close() error {
 	c.fail(ErrClosed)
-	c.running.Wait()
+	c.goroutines.Wait()
 	return nil
 }
 
@@ -195,7 +195,7 @@ func (c *Conn) fail(err error) {
 
 // writeLoop flushes writeBuffer to the socket until the connection ends.
 func (c *Conn) writeLoop() {
-	var sending bytes.Buffer
+	var sendBuffer bytes.Buffer
 	for {
 		select {
 		case <-c.wake:
@@ -203,9 +203,9 @@ func (c *Conn) writeLoop() {
 			return
 		}
 		c.mu.Lock()
-		c.writeBuffer, sending = sending, c.writeBuffer
+		c.writeBuffer, sendBuffer = sendBuffer, c.writeBuffer
 		c.mu.Unlock()
-		if _, err := sending.WriteTo(c.socket); err != nil {
+		if _, err := sendBuffer.WriteTo(c.socket); err != nil {
 			c.fail(connectionLost(err))
 			return
 		}
@@ -219,7 +219,8 @@ func (c *Conn) wakeWriter() {
 	}
 }
 
-// must checks a write to a memory buffer, which fails only if the frame is invalid.
+// must panics if err is not nil. Use it for writes to a memory buffer, which fail only if
+// the HTTP/2 frame is invalid.
 func (c *Conn) must(err error) {
 	if err != nil {
 		panic(err)
@@ -230,13 +231,13 @@ func connectionLost(err error) error {
 	return status.Errorf(codes.Unavailable, "connection lost: %v", err)
 }
 
-// readBuffer is a buffered reader that grows whenever a read fills it, so idle
-// connections stay small.
+// readBuffer is a buffered reader. Its buffer starts small, so that idle connections use
+// little memory, and doubles whenever a socket read fills it.
 type readBuffer struct {
 	socket net.Conn
 	buffer []byte
-	from   int
-	to     int
+	// buffer[start:end] holds the unread bytes.
+	start, end int
 	// readTime is when the bytes in the buffer were read.
 	readTime time.Time
 }
@@ -250,19 +251,19 @@ func newReadBuffer(socket net.Conn) *readBuffer {
 	return &readBuffer{socket: socket, buffer: make([]byte, minReadBuffer)}
 }
 
-func (i *readBuffer) Read(p []byte) (int, error) {
-	if i.from == i.to {
-		if i.to == len(i.buffer) && i.to < maxReadBuffer {
-			i.buffer = make([]byte, 2*len(i.buffer))
+func (r *readBuffer) Read(p []byte) (int, error) {
+	if r.start == r.end {
+		if r.end == len(r.buffer) && r.end < maxReadBuffer {
+			r.buffer = make([]byte, 2*len(r.buffer))
 		}
-		n, err := i.socket.Read(i.buffer)
+		n, err := r.socket.Read(r.buffer)
 		if n == 0 {
 			return 0, err
 		}
-		i.from, i.to, i.readTime = 0, n, time.Now()
+		r.start, r.end, r.readTime = 0, n, time.Now()
 	}
-	n := copy(p, i.buffer[i.from:i.to])
-	i.from += n
+	n := copy(p, r.buffer[r.start:r.end])
+	r.start += n
 	return n, nil
 }
 
@@ -271,7 +272,7 @@ func (i *readBuffer) Read(p []byte) (int, error) {
 func (c *Conn) readLoop() {
 	framer := http2.NewFramer(nil, c.reader)
 	framer.SetReuseFrames()
-	framer.SetMaxReadFrameSize(maxReadFrame)
+	framer.SetMaxReadFrameSize(defaultMaxFrameSize)
 	for {
 		frame, err := framer.ReadFrame()
 		if err == nil {
@@ -301,11 +302,11 @@ func (c *Conn) endStreamsIfClosed() bool {
 		return false
 	}
 	c.mu.Lock()
-	open, err := c.streams, c.err
+	streams, err := c.streams, c.err
 	c.streams = nil
 	c.blocked = nil
 	c.mu.Unlock()
-	for _, s := range open {
+	for _, s := range streams {
 		s.receiver.end(err)
 	}
 	return true
@@ -348,8 +349,8 @@ func (c *Conn) handleFrame(frame http2.Frame) error {
 	return nil
 }
 
-// queueControl buffers a control frame. It must not block, because the server may be
-// waiting for the read goroutine.
+// queueControl buffers a control frame. It runs on the read goroutine and must not block,
+// because the server may not read again until the client has read its responses.
 func (c *Conn) queueControl(write func() error) error {
 	c.mu.Lock()
 	c.must(write())
@@ -373,14 +374,14 @@ func (c *Conn) handleSettings(f *http2.SettingsFrame) error {
 		}
 		switch s.ID {
 		case http2.SettingInitialWindowSize:
-			for _, open := range c.streams {
-				open.window += int64(s.Val) - c.streamWindow
+			for _, openStream := range c.streams {
+				openStream.window += int64(s.Val) - c.streamWindow
 			}
 			c.streamWindow = int64(s.Val)
 		case http2.SettingMaxConcurrentStreams:
 			c.maxStreams = s.Val
 		case http2.SettingMaxFrameSize:
-			c.maxFrame = int(s.Val)
+			c.maxFrameSize = int(s.Val)
 		case http2.SettingHeaderTableSize:
 			c.encoder.SetMaxDynamicTableSizeLimit(s.Val)
 		}
@@ -435,8 +436,8 @@ func (c *Conn) handleData(f *http2.DataFrame) error {
 
 // handleHeaders decodes a header fragment. It does so even for canceled streams, because
 // the HPACK table is shared by the connection.
-func (c *Conn) handleHeaders(id uint32, fragment []byte, complete, last bool) error {
-	c.fields.endStream = last
+func (c *Conn) handleHeaders(id uint32, fragment []byte, endHeaders, endStream bool) error {
+	c.fields.endStream = endStream
 	c.fields.bytes += len(fragment)
 	if c.fields.bytes > maxHeaderBytes {
 		return protocolError("header block exceeds %d bytes", maxHeaderBytes)
@@ -444,7 +445,7 @@ func (c *Conn) handleHeaders(id uint32, fragment []byte, complete, last bool) er
 	if _, err := c.decoder.Write(fragment); err != nil {
 		return protocolError("decode headers: %v", err)
 	}
-	if !complete {
+	if !endHeaders {
 		return nil
 	}
 	if err := c.decoder.Close(); err != nil {
@@ -459,7 +460,7 @@ func (c *Conn) handleHeaders(id uint32, fragment []byte, complete, last bool) er
 	switch err := block.check(s.hasHeaders); {
 	case err != nil:
 		c.abort(id, err)
-	case last:
+	case endStream:
 		if s := c.remove(id); s != nil {
 			s.receiver.end(block.statusError(len(s.partial)))
 		}
@@ -487,14 +488,15 @@ func (c *Conn) handleWindowUpdate(id uint32, increment int64) error {
 	return nil
 }
 
-// handleGoAway rejects new streams and ends those that the server did not accept.
-func (c *Conn) handleGoAway(last uint32, code http2.ErrCode, text string) {
+// handleGoAway prevents new streams from starting, and ends the open streams that the
+// server did not accept.
+func (c *Conn) handleGoAway(lastStreamID uint32, code http2.ErrCode, text string) {
 	err := status.Errorf(codes.Unavailable, "server sent GOAWAY: %v %s", code, text)
 	var rejected []*stream
 	c.mu.Lock()
 	c.goAwayErr = err
 	for id, s := range c.streams {
-		if id > last {
+		if id > lastStreamID {
 			rejected = append(rejected, s)
 			delete(c.streams, id)
 		}

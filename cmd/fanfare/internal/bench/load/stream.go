@@ -129,7 +129,7 @@ func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*s
 // request has sent as one byte, unless the header is too large for HPACK's 4 KiB dynamic
 // table.
 func (c *Conn) encodeHeadersLocked(method string) []byte {
-	c.block.Reset()
+	c.headerBlock.Reset()
 	scheme := "http"
 	if c.options.TLS != nil {
 		scheme = "https"
@@ -148,14 +148,14 @@ func (c *Conn) encodeHeadersLocked(method string) []byte {
 	for name, value := range c.options.Metadata {
 		c.must(c.encoder.WriteField(hpack.HeaderField{Name: name, Value: value}))
 	}
-	return c.block.Bytes()
+	return c.headerBlock.Bytes()
 }
 
 // sendLocked sends as much of the request as flow control allows and reports whether the
 // whole request has been sent.
 func (c *Conn) sendLocked(s *stream) bool {
 	for len(s.unsent) > 0 {
-		n := min(len(s.unsent), c.maxFrame, int(s.window), int(c.connWindow))
+		n := min(len(s.unsent), c.maxFrameSize, int(s.window), int(c.connWindow))
 		if n <= 0 {
 			return false
 		}

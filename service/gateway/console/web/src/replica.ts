@@ -11,8 +11,11 @@ export const connectionError = signal('');
 /** How far the server's clock is ahead of this machine's, in milliseconds. */
 export const clockOffset = signal(0);
 
+/** Frames published through this replica. */
 export const published = new Counter();
+/** Frames that this replica received for fan-out to its subscribers. */
 export const liveFrames = new Counter();
+/** Recent subscriber counts. `at` is a `performance.now()` timestamp. */
 export const subscribers: { at: number; value: number }[] = [];
 
 export function serverNow(): number {
@@ -32,13 +35,15 @@ export function watchReplica(): () => void {
         throw err;
       }
       if (health.value && health.value.started !== latest.started) {
+        // The replica restarted or a different one responded, so the recorded history no
+        // longer applies.
         published.readings.length = liveFrames.readings.length = subscribers.length = 0;
       }
-      const at = performance.now();
-      published.record(BigInt(latest.published), at);
-      liveFrames.record(BigInt(latest.hub.frames), at);
-      subscribers.push({ at, value: latest.hub.subscribers });
-      while (subscribers[0] && subscribers[0].at < at - chartWindow) {
+      const now = performance.now();
+      published.record(BigInt(latest.published), now);
+      liveFrames.record(BigInt(latest.hub.frames), now);
+      subscribers.push({ at: now, value: latest.hub.subscribers });
+      while (subscribers[0] && subscribers[0].at < now - chartWindow) {
         subscribers.shift();
       }
       connectionError.value = '';
@@ -46,6 +51,6 @@ export function watchReplica(): () => void {
       health.value = latest;
     },
     pollInterval,
-    true,
+    /* isPublic */ true,
   );
 }

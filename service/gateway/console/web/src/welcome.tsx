@@ -1,4 +1,4 @@
-// The first screen of a server without streams.
+// The welcome screen, which the console shows while the server has no streams.
 import { apiUrl, token } from './api';
 import { Command } from './components';
 import { PublishForm } from './publish';
@@ -23,7 +23,7 @@ export function Welcome() {
         />
       </section>
       <section class="panel">
-        <h2>Or from a terminal</h2>
+        <h2>Or use a terminal</h2>
         <p>Subscribe in one terminal and publish from another. The stream will appear on this page.</p>
         <Command label="Subscribe with the CLI" text="fanfare subscribe chat/messages lobby" />
         <Command label="Subscribe with curl" text={`curl -N '${apiUrl('v1/streams', { ...exampleStream })}'`} />
