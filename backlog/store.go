@@ -21,8 +21,8 @@ type Store interface {
 	//
 	// If ctx ends before the publication is sent to the database, it is withdrawn and
 	// done gets the context's error. If ctx ends later, done gets ErrOutcomeUnknown.
-	// Once a publication is withdrawn, later ones with the same context are never
-	// stored. This is not guaranteed if ctx has a deadline, because the store stops
+	// Once a publication is withdrawn, later publications with the same context are never
+	// stored. That guarantee does not hold if ctx has a deadline, because the store stops
 	// retrying slightly before the deadline.
 	//
 	// Any other error means nothing was stored: *LimitError, *KeyConflictError,
@@ -31,9 +31,10 @@ type Store interface {
 	Submit(ctx context.Context, p Publication, done func(Outcome, error))
 
 	// PublishBatch atomically publishes up to MaxBatchFrames frames and MaxBatchBytes.
-	// Frames are numbered in batch order, and expectations see the batch's earlier
-	// frames. A batch of only duplicates succeeds; a mix of duplicate and new frames
-	// returns ErrPartlyDuplicate. A *BatchError identifies a rejected frame.
+	// Frames are numbered in batch order, and each frame's Expectation is checked after the
+	// batch's earlier frames have been applied. A batch of only duplicates succeeds; a mix
+	// of duplicate and new frames returns ErrPartlyDuplicate. A *BatchError identifies a
+	// rejected frame.
 	//
 	// If another transaction has locked one of the streams, PublishBatch waits until
 	// ctx's deadline (30 seconds if it has none) and then returns ErrUnavailable. It
@@ -52,9 +53,9 @@ type Store interface {
 	SealStream(ctx context.Context, stream StreamName) (SealOutcome, error)
 
 	// SetPolicy replaces the policy for p's channel or prefix, or removes it if p sets
-	// no bounds. The new bounds apply to replay immediately; frames outside them are
-	// deleted after the store's grace period, which lets running subscriptions finish
-	// reading them. It may return ErrTooManyPolicies.
+	// no bounds. The new bounds apply to replay immediately; frames outside the bounds are
+	// deleted after a grace period, so that running subscriptions can finish reading.
+	// SetPolicy may return ErrTooManyPolicies.
 	SetPolicy(ctx context.Context, p Policy) error
 
 	// Run commits submitted publications and enforces retention until ctx ends. It then
@@ -78,7 +79,7 @@ type Reader interface {
 	// snapshot, and returns the ascending indexes of those that are stale according to
 	// [StreamState.ChangedFrom]. It is much cheaper than Load for unchanged streams.
 	// origin is checked as in Load.
-	Changed(ctx context.Context, origin uint64, known []StreamState) ([]int, error)
+	Changed(ctx context.Context, origin uint64, cached []StreamState) ([]int, error)
 
 	// ReadPage reads frames that follow a position, oldest first. Errors:
 	// ErrEpochGone, ErrTrimmed, ErrOriginMismatch.
@@ -122,8 +123,9 @@ type StreamState struct {
 	// Sealed is true if the stream is complete and rejects publishes. It is never true
 	// together with Closed.
 	Sealed bool
-	// EverClosed is true if the stream has been closed at least once. Position 0-0 then
-	// belongs to an earlier epoch.
+	// EverClosed is true if the stream has been closed at least once. The zero position
+	// (0-0), which means the start of the first epoch, then refers to an epoch that has
+	// ended.
 	EverClosed bool
 	// PreviousStreamEpoch is the stream epoch before the last reopen, or 0.
 	PreviousStreamEpoch uint64
@@ -143,17 +145,17 @@ type StreamState struct {
 // ChangedFrom reports whether a cached state is stale compared with s: the stream epoch,
 // head, flags or bounds differ, or frames that the cached state considers replayable may
 // have been deleted. Other fields are ignored.
-func (s *StreamState) ChangedFrom(known *StreamState) bool {
-	if s.Exists != known.Exists || !s.Exists {
-		return s.Exists != known.Exists
+func (s *StreamState) ChangedFrom(cached *StreamState) bool {
+	if s.Exists != cached.Exists || !s.Exists {
+		return s.Exists != cached.Exists
 	}
-	replayBase := known.Base.Sequence
+	replayBase := cached.Base.Sequence
 	if s.Head.Sequence > s.Backlog {
 		replayBase = max(replayBase, s.Head.Sequence-s.Backlog)
 	}
-	return s.StreamEpoch != known.StreamEpoch || s.Head != known.Head || s.Floor > replayBase ||
-		s.Closed != known.Closed || s.Sealed != known.Sealed || s.EverClosed != known.EverClosed || s.Ephemeral != known.Ephemeral ||
-		s.Backlog != known.Backlog || s.RetentionAge != known.RetentionAge
+	return s.StreamEpoch != cached.StreamEpoch || s.Head != cached.Head || s.Floor > replayBase ||
+		s.Closed != cached.Closed || s.Sealed != cached.Sealed || s.EverClosed != cached.EverClosed || s.Ephemeral != cached.Ephemeral ||
+		s.Backlog != cached.Backlog || s.RetentionAge != cached.RetentionAge
 }
 
 // LoadRequest asks for a stream's state and newest frames.
@@ -164,7 +166,7 @@ type LoadRequest struct {
 	// MaxFrames and MaxBytes (of payload) limit the result to the newest frames. The
 	// newest frame is returned even if it exceeds MaxBytes, unless MaxFrames is 0.
 	MaxFrames, MaxBytes int
-	// Verify lists sequences whose positions to return in Loaded.Verified.
+	// Verify lists sequences to look up. Their positions are returned in Loaded.Verified.
 	Verify []uint64
 }
 
@@ -172,11 +174,12 @@ type LoadRequest struct {
 type Loaded struct {
 	State StreamState
 	// NotBefore is the RetentionAge cutoff at the time of the read, by the store's
-	// clock: frames created earlier may not be replayed. Callers advance it by monotonic
-	// elapsed time. It is zero if there is no age limit.
+	// clock: frames created earlier may not be replayed. To get the cutoff at a later time,
+	// add the time elapsed on the monotonic clock. NotBefore is zero if there is no age
+	// limit.
 	NotBefore time.Time
-	// Before is the position before Frames[0], or Head if there are none. Its
-	// epoch is 0 if the row is gone, which happens only below State.Base.
+	// Before is the position before Frames[0], or State.Head if Frames is empty. Its epoch
+	// is 0 if the frame at that position was deleted, which happens only below State.Base.
 	Before Position
 	// Frames are contiguous, ascending, and end at State.Head.
 	Frames []Frame
@@ -211,7 +214,8 @@ type PageRequest struct {
 // Page is the result of a PageRequest.
 type Page struct {
 	State StreamState
-	// Frames are contiguous and begin at After.Sequence+1. Empty at the head.
+	// Frames are contiguous and begin at After.Sequence+1. Frames is empty if After is the
+	// head.
 	Frames []Frame
 }
 
@@ -246,8 +250,9 @@ func Publish(ctx context.Context, s Store, p Publication) (Outcome, error) {
 }
 
 // KeepContiguous is a helper for Store implementations. It reduces l.Frames, which must
-// be ascending, to the contiguous run that ends at the head. Trimming never leaves
-// holes, but a manually deleted row does, and must not be skipped silently.
+// be ascending, to the contiguous run that ends at the head. Trimming never leaves holes,
+// but deleting a row by hand does. Dropping the frames before a hole prevents subscribers
+// from silently skipping the missing frame.
 func (l *Loaded) KeepContiguous() {
 	next := l.State.Head.Sequence
 	for i := len(l.Frames) - 1; i >= 0; i-- {
@@ -270,11 +275,11 @@ func (l *Loaded) KeepContiguous() {
 }
 
 // Resolve is a helper for Store implementations. It verifies that page continues from
-// r.After and truncates it at the first missing frame. The "after" argument is the
-// stored position at r.After.Sequence, with epoch 0 if there is none. The error is
-// ErrEpochGone or ErrTrimmed.
-func (r *PageRequest) Resolve(page *Page, after Position) error {
-	err := r.checkState(&page.State, after)
+// r.After and truncates it at the first missing frame. storedAfter is the stored position
+// at r.After.Sequence, with epoch 0 if there is none. The error is ErrEpochGone or
+// ErrTrimmed.
+func (r *PageRequest) Resolve(page *Page, storedAfter Position) error {
+	err := r.checkState(&page.State, storedAfter)
 	if err == nil {
 		err = r.truncateAtHole(page)
 	}
@@ -284,7 +289,7 @@ func (r *PageRequest) Resolve(page *Page, after Position) error {
 	return nil
 }
 
-func (r *PageRequest) checkState(state *StreamState, after Position) error {
+func (r *PageRequest) checkState(state *StreamState, storedAfter Position) error {
 	switch {
 	case !state.Exists && r.StreamEpoch == 0 && r.After.IsZero():
 		return nil
@@ -298,7 +303,7 @@ func (r *PageRequest) checkState(state *StreamState, after Position) error {
 		if r.StreamEpoch == 0 && state.EverClosed {
 			return ErrEpochGone
 		}
-	case after.Epoch != r.After.Epoch:
+	case storedAfter.Epoch != r.After.Epoch:
 		return ErrEpochGone
 	}
 	if !r.SubscriptionEstablished && r.After.Sequence < state.Base.Sequence {

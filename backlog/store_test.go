@@ -4,27 +4,27 @@ import "testing"
 
 func TestLoaded_KeepContiguous(t *testing.T) {
 	head := Position{Epoch: 7, Sequence: 9}
-	before := Position{Epoch: 7, Sequence: 4}
+	initialBefore := Position{Epoch: 7, Sequence: 4}
 	for _, tt := range []struct {
-		name   string
-		stored []uint64 // sequences after 4
-		first  uint64   // first sequence kept; 10 means none
-		before Position
+		name       string
+		stored     []uint64 // sequences of the frames that the store returned
+		wantFirst  uint64   // first sequence kept; 10 (past the head) if no frame is kept
+		wantBefore Position
 	}{
-		{"nothing missing", []uint64{5, 6, 7, 8, 9}, 5, before},
+		{"nothing missing", []uint64{5, 6, 7, 8, 9}, 5, initialBefore},
 		{"oldest frames missing", []uint64{7, 8, 9}, 7, Position{Sequence: 6}},
 		{"middle frame missing", []uint64{5, 6, 8, 9}, 8, Position{Sequence: 7}},
 		{"oldest and middle frames missing", []uint64{6, 8, 9}, 8, Position{Sequence: 7}},
 		{"newest frame missing", []uint64{5, 6, 7, 8}, 10, head},
 		{"all missing", nil, 10, head},
 	} {
-		l := Loaded{State: StreamState{Head: head}, Before: before}
+		l := Loaded{State: StreamState{Head: head}, Before: initialBefore}
 		for _, sequence := range tt.stored {
 			l.Frames = append(l.Frames, Frame{Position: Position{Epoch: 7, Sequence: sequence}})
 		}
 		l.KeepContiguous()
-		if n := uint64(len(l.Frames)); n != head.Sequence+1-tt.first || (n > 0 && l.Frames[0].Position.Sequence != tt.first) || l.Before != tt.before {
-			t.Errorf("%s: got frames %v after %v, want frames from sequence %d after %v", tt.name, l.Frames, l.Before, tt.first, tt.before)
+		if n := uint64(len(l.Frames)); n != head.Sequence+1-tt.wantFirst || (n > 0 && l.Frames[0].Position.Sequence != tt.wantFirst) || l.Before != tt.wantBefore {
+			t.Errorf("%s: got frames %v after %v, want frames from sequence %d after %v", tt.name, l.Frames, l.Before, tt.wantFirst, tt.wantBefore)
 		}
 	}
 }

@@ -29,11 +29,12 @@ func (c *config) newBackoff() retryBackoff {
 	}
 }
 
-// next returns the next delay. requested is the server's minimum delay, or zero.
-func (b *retryBackoff) next(requested time.Duration) time.Duration {
+// next returns the next delay. serverDelay is the minimum delay that the server asked
+// for, or zero.
+func (b *retryBackoff) next(serverDelay time.Duration) time.Duration {
 	maxDelay := b.ceiling.NextBackOff()
-	if requested > 0 {
-		return requested + rand.N(maxDelay+1)
+	if serverDelay > 0 {
+		return serverDelay + rand.N(maxDelay+1)
 	}
 	return b.minDelay + rand.N(maxDelay-b.minDelay+1)
 }
@@ -75,8 +76,8 @@ func (r *retryPolicy) onAccepted() {
 	r.auth.onAccepted()
 }
 
-// onProgress resets the backoff after an RPC delivers data. Acceptance alone does not
-// reset it, because every retry could be accepted and then fail on the same frame.
+// onProgress resets the backoff after an RPC delivers data. onAccepted does not reset the
+// backoff, because the server could accept every retry and then fail on the same frame.
 func (r *retryPolicy) onProgress() {
 	r.failures = 0
 	r.backoff.reset()
@@ -85,6 +86,7 @@ func (r *retryPolicy) onProgress() {
 // onFailure returns the delay before the next attempt. If permanent is true, the RPC
 // must not be retried.
 func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) {
+	// An RPC that stayed open for a long time was healthy, even if it delivered no data.
 	if !r.acceptedAt.IsZero() && time.Since(r.acceptedAt) >= r.client.maxBackoff {
 		r.onProgress()
 	}
@@ -96,8 +98,8 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 	return r.backoff.next(e.RetryIn), false
 }
 
-// logFailure logs a failed RPC when the number of consecutive failures is a power of
-// two.
+// logFailure logs a failed RPC. To keep an outage from flooding the log, it logs only
+// when the number of consecutive failures is a power of two.
 func (r *retryPolicy) logFailure(msg string, e *Error, delay time.Duration, args ...any) {
 	if !r.shouldLog() {
 		return

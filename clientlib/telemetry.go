@@ -19,7 +19,8 @@ const (
 
 	publishOperation = "publish"
 
-	// The server's header limits, which include the injected trace context.
+	// The server's limits on a frame's headers. Injected trace headers count toward these
+	// limits.
 	maxHeaders     = 32
 	maxHeaderBytes = 8 << 10
 )
@@ -32,10 +33,10 @@ type telemetry struct {
 	tracer     trace.Tracer
 	propagator propagation.TextMapPropagator // may be nil
 
-	duration      metric.Float64Histogram
-	consumed      metric.Int64Counter
-	interruptions metric.Int64Counter
-	gaps          metric.Int64Counter
+	duration       metric.Float64Histogram
+	consumedFrames metric.Int64Counter
+	interruptions  metric.Int64Counter
+	gaps           metric.Int64Counter
 }
 
 func (c *config) newTelemetry() telemetry {
@@ -50,12 +51,12 @@ func (c *config) newTelemetry() telemetry {
 		metric.WithExplicitBucketBoundaries(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10))
 	c.logInstrumentError(err)
 	return telemetry{
-		tracer:        c.tracers.Tracer(instrumentationScope, trace.WithSchemaURL(semconv.SchemaURL)),
-		propagator:    c.propagator,
-		duration:      duration,
-		consumed:      counter("messaging.client.consumed.messages", "{message}", "Frames received by subscriptions."),
-		interruptions: counter("fanfare.client.interruptions", "{interruption}", "Streaming RPCs that failed and were retried."),
-		gaps:          counter("fanfare.client.gaps", "{gap}", "Gaps reported to subscriptions."),
+		tracer:         c.tracers.Tracer(instrumentationScope, trace.WithSchemaURL(semconv.SchemaURL)),
+		propagator:     c.propagator,
+		duration:       duration,
+		consumedFrames: counter("messaging.client.consumed.messages", "{message}", "Frames received by subscriptions."),
+		interruptions:  counter("fanfare.client.interruptions", "{interruption}", "Streaming RPCs that failed and were retried."),
+		gaps:           counter("fanfare.client.gaps", "{gap}", "Gaps reported to subscriptions."),
 	}
 }
 
@@ -98,9 +99,9 @@ func (t *telemetry) startPublish(ctx context.Context, frames []FrameInput) (cont
 func (p publishSpan) end(ctx context.Context, err error) {
 	attributes := []attribute.KeyValue{messagingSystem, semconv.MessagingOperationName(publishOperation)}
 	if err != nil {
-		kind := semconv.ErrorTypeKey.String(errorType(err))
-		attributes = append(attributes, kind)
-		p.span.SetAttributes(kind)
+		errorAttr := semconv.ErrorTypeKey.String(errorType(err))
+		attributes = append(attributes, errorAttr)
+		p.span.SetAttributes(errorAttr)
 		p.span.SetStatus(otelcodes.Error, err.Error())
 	}
 	p.telemetry.duration.Record(ctx, time.Since(p.start).Seconds(), metric.WithAttributes(attributes...))
@@ -116,34 +117,35 @@ func errorType(err error) string {
 	return e.Code.String()
 }
 
-// inject returns a copy of headers with the trace context, unless they already contain a
-// trace context or would exceed the limits. If the caller supplied an idempotency key, it
-// adds only the W3C headers, which the server ignores when it compares a retry with the
-// original frame.
+// inject returns a copy of headers with the trace context added. It returns headers
+// unchanged if they already contain a trace context, or if the result would exceed the
+// header limits. A frame with a caller-supplied idempotency key gets only the W3C trace
+// headers. The server ignores those headers when it compares a retry with the original
+// frame, whereas any other trace header could cause a key conflict.
 func (t *telemetry) inject(ctx context.Context, headers map[string]string, idempotencyKey string) map[string]string {
 	if t.propagator == nil {
 		return headers
 	}
-	added := propagation.MapCarrier{}
-	t.propagator.Inject(ctx, added)
+	traceHeaders := propagation.MapCarrier{}
+	t.propagator.Inject(ctx, traceHeaders)
 	if idempotencyKey != "" {
-		maps.DeleteFunc(added, func(name, _ string) bool { return name != "traceparent" && name != "tracestate" && name != "baggage" })
+		maps.DeleteFunc(traceHeaders, func(name, _ string) bool { return name != "traceparent" && name != "tracestate" && name != "baggage" })
 	}
-	bytes := 0
+	totalBytes := 0
 	for name, value := range headers {
-		if _, has := added[name]; has {
+		if _, exists := traceHeaders[name]; exists {
 			return headers
 		}
-		bytes += len(name) + len(value)
+		totalBytes += len(name) + len(value)
 	}
-	for name, value := range added {
-		bytes += len(name) + len(value)
+	for name, value := range traceHeaders {
+		totalBytes += len(name) + len(value)
 	}
-	if len(added) == 0 || len(headers)+len(added) > maxHeaders || bytes > maxHeaderBytes {
+	if len(traceHeaders) == 0 || len(headers)+len(traceHeaders) > maxHeaders || totalBytes > maxHeaderBytes {
 		return headers
 	}
-	maps.Copy(added, headers)
-	return added
+	maps.Copy(traceHeaders, headers)
+	return traceHeaders
 }
 
 func (t *telemetry) extract(ctx context.Context, headers map[string]string) context.Context {
@@ -174,6 +176,6 @@ func (t *telemetry) recordReceived(items []item) {
 		}
 	}
 	if frames > 0 {
-		t.consumed.Add(context.Background(), frames, metric.WithAttributes(messagingSystem, semconv.MessagingOperationName("subscribe")))
+		t.consumedFrames.Add(context.Background(), frames, metric.WithAttributes(messagingSystem, semconv.MessagingOperationName("subscribe")))
 	}
 }

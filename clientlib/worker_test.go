@@ -40,22 +40,22 @@ func (s *fakeServer) Work(stream fanfarev1.WorkService_WorkServer) error {
 // workerFixture is a worker with a concurrency of 2, and the server side of its current RPC.
 type workerFixture struct {
 	workCall
-	server   fakeServer
-	client   *clientlib.Client
-	stop     context.CancelFunc
-	actions  chan func() error // a running handler returns the result of the next action
-	causes   chan error        // why handlers were canceled
-	returned chan error        // the result of Work
+	server       fakeServer
+	client       *clientlib.Client
+	stop         context.CancelFunc
+	actions      chan func() error // a running handler receives one function, calls it and returns its error
+	cancelCauses chan error        // why handlers were canceled
+	workErr      chan error        // the result of Work
 }
 
 // runWorkerTest runs test in virtual time, with a worker that has just started task 1.
 func runWorkerTest(t *testing.T, name string, test func(*testing.T, *workerFixture)) {
 	runSynctest(t, name, func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
-		f := &workerFixture{stop: stop, actions: make(chan func() error), causes: make(chan error, 2), returned: make(chan error, 1)}
+		f := &workerFixture{stop: stop, actions: make(chan func() error), cancelCauses: make(chan error, 2), workErr: make(chan error, 1)}
 		f.client = f.server.client(t)
 		go func() {
-			f.returned <- f.client.Work(ctx, "c", "g", f.handle, clientlib.WorkOptions{Concurrency: 2, StopTimeout: fakeLease / 2})
+			f.workErr <- f.client.Work(ctx, "c", "g", f.handle, clientlib.WorkOptions{Concurrency: 2, StopTimeout: fakeLease / 2})
 		}()
 		f.accept(2)
 		f.claim(1)
@@ -68,7 +68,7 @@ func (f *workerFixture) handle(ctx context.Context, _ *clientlib.Task) error {
 	case action := <-f.actions:
 		return action()
 	case <-ctx.Done():
-		f.causes <- context.Cause(ctx)
+		f.cancelCauses <- context.Cause(ctx)
 		return ctx.Err()
 	}
 }
@@ -94,7 +94,8 @@ func (f *workerFixture) answer(request *fanfarev1.WorkRequest, e *fanfarev1.Erro
 	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: &fanfarev1.WorkResult{RequestId: request.GetRequestId(), Error: e}}})
 }
 
-// expect asserts the action and credits of the next request.
+// expect receives the worker's next request and checks its action and credits. Credits
+// are the number of additional tasks that the worker asks for.
 func (f *workerFixture) expect(action string, credits uint32) *fanfarev1.WorkRequest {
 	f.t.Helper()
 	request, err := f.stream.Recv()
@@ -115,7 +116,7 @@ func (f *workerFixture) expectEOF() {
 }
 
 func TestWork_Results(t *testing.T) {
-	runWorkerTest(t, "failures", func(t *testing.T, f *workerFixture) {
+	runWorkerTest(t, "handler errors and panics fail the task", func(t *testing.T, f *workerFixture) {
 		fail := func(action func() error) *fanfarev1.FailRequest {
 			f.actions <- action
 			defer f.claim(1)
@@ -125,9 +126,10 @@ func TestWork_Results(t *testing.T) {
 		require.Equal(t, time.Hour, fail(func() error { return clientlib.RetryAfter(io.EOF, time.Hour) }).GetRetryAfter().AsDuration())
 		require.Contains(t, fail(func() error { panic("broken") }).GetError(), "panic: broken")
 		require.Contains(t, fail(func() error { runtime.Goexit(); return nil }).GetError(), "Goexit")
+		// A long error message with invalid UTF-8 must still be sent, in truncated form.
 		require.Less(t, len(fail(func() error { return errors.New("\xff" + strings.Repeat("x", 9000)) }).GetError()), 5000)
 	})
-	runWorkerTest(t, "resent until answered", func(t *testing.T, f *workerFixture) {
+	runWorkerTest(t, "a result is resent until the server gives a final answer", func(t *testing.T, f *workerFixture) {
 		f.finish(nil)
 		f.answer(f.expect("complete", 1), storeUnavailable)
 		f.expect("complete", 0)
@@ -137,7 +139,7 @@ func TestWork_Results(t *testing.T) {
 		f.stop()
 		f.expectEOF()
 		f.end(nil)
-		require.NoError(t, <-f.returned)
+		require.NoError(t, <-f.workErr)
 	})
 }
 
@@ -150,33 +152,34 @@ func TestWork_Lease(t *testing.T) {
 			f.accept(1)
 			f.answer(f.expect("extend", 0), nil)
 		}
-		require.Empty(t, f.causes)
+		require.Empty(t, f.cancelCauses)
 	})
 	runWorkerTest(t, "extension rejected", func(t *testing.T, f *workerFixture) {
 		f.answer(f.expect("extend", 0), taskNotOpen)
-		require.Len(t, f.causes, 1)
-		require.ErrorIs(t, <-f.causes, clientlib.ErrLeaseLost)
+		require.Len(t, f.cancelCauses, 1)
+		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrLeaseLost)
 		f.expect("fail", 1)
 	})
-	runWorkerTest(t, "expires a lease after the last confirmed request", func(t *testing.T, f *workerFixture) {
+	runWorkerTest(t, "expires one lease duration after the last confirmed extension was sent", func(t *testing.T, f *workerFixture) {
 		start := time.Now()
 		request := f.expect("extend", 0)
 		time.Sleep(time.Second)
 		f.answer(request, nil)
-		require.ErrorIs(t, <-f.causes, clientlib.ErrLeaseLost)
+		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrLeaseLost)
+		// The worker sent the extension a third of the way through the first lease.
 		require.Equal(t, fakeLease/3+fakeLease, time.Since(start))
 	})
 }
 
 func TestWork_Stop(t *testing.T) {
-	runWorkerTest(t, "releases late claims and canceled tasks", func(t *testing.T, f *workerFixture) {
+	runWorkerTest(t, "releases tasks that arrive after the stop or outlast the stop timeout", func(t *testing.T, f *workerFixture) {
 		f.stop()
 		f.claim(2)
 		f.answer(f.expect("release", 0), nil)
 		f.answer(f.expect("extend", 0), nil)
 		f.expect("release", 0)
-		require.ErrorIs(t, <-f.causes, clientlib.ErrWorkerStopped)
-		require.ErrorIs(t, <-f.returned, clientlib.ErrOutcomeUnknown, "the last release was not answered")
+		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrWorkerStopped)
+		require.ErrorIs(t, <-f.workErr, clientlib.ErrOutcomeUnknown, "the last release was not answered")
 	})
 	runWorkerTest(t, "releases a claim that arrives after CloseSend", func(t *testing.T, f *workerFixture) {
 		f.stop()
@@ -189,16 +192,16 @@ func TestWork_Stop(t *testing.T) {
 		f.answer(f.expect("release", 0), nil)
 		f.expectEOF()
 		f.end(nil)
-		require.NoError(t, <-f.returned)
+		require.NoError(t, <-f.workErr)
 	})
 	runWorkerTest(t, "permanent error", func(t *testing.T, f *workerFixture) {
 		f.end(plainError(codes.PermissionDenied))
-		requireCode(t, <-f.returned, codes.PermissionDenied)
-		require.Len(t, f.causes, 1)
+		requireCode(t, <-f.workErr, codes.PermissionDenied)
+		require.Len(t, f.cancelCauses, 1)
 	})
 	runWorkerTest(t, "client closed", func(t *testing.T, f *workerFixture) {
 		go f.client.Close()
 		f.expect("release", 0)
-		require.ErrorIs(t, <-f.returned, clientlib.ErrClosed)
+		require.ErrorIs(t, <-f.workErr, clientlib.ErrClosed)
 	})
 }

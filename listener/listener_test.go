@@ -28,15 +28,15 @@ func TestListener_DeliversToAllConsumers(t *testing.T) {
 	require.EqualValues(t, 1, first.ID)
 	require.EqualValues(t, 77, first.Origin)
 	r := attach(t, l, "a")
-	other := attach(t, l, "a")
+	otherConsumer := attach(t, l, "a")
 	require.Equal(t, first, ensure(t, l, "a"))
 	testenv.Eventually(t, "OnListen on both consumers", func() bool {
 		a, _ := r.counts()
-		b, _ := other.counts()
+		b, _ := otherConsumer.counts()
 		return a == 1 && b == 1
 	})
 	notify(t, db, "a", "one")
-	testenv.Eventually(t, "delivery to both consumers", func() bool { return r.has("one") && other.has("one") })
+	testenv.Eventually(t, "delivery to both consumers", func() bool { return r.has("one") && otherConsumer.has("one") })
 
 	name := pgtest.Query[string](t, db, "select application_name from pg_stat_activity where application_name like 'fanfare-listen/%' and datname = current_database()")
 	require.True(t, strings.HasPrefix(name, "fanfare-listen/r"))
@@ -86,31 +86,31 @@ func TestListener_Release(t *testing.T) {
 	l.Release("released") // an unbalanced Release is ignored
 	testenv.Eventually(t, "OnListen", func() bool { listens, _ := r.counts(); return listens == 1 })
 	notify(t, db, "released", "still wanted")
-	testenv.Eventually(t, "the consumer to keep the channel", func() bool { return r.has("still wanted") })
+	testenv.Eventually(t, "delivery to the consumer that is still attached", func() bool { return r.has("still wanted") })
 	detach()
 	detach()
 
 	// Ensure right after the last Release must not race with the UNLISTEN.
 	for i := range 50 {
-		ensure(t, l, "flaps")
-		l.Release("flaps")
-		marker := fmt.Sprintf("flap %d", i)
+		ensure(t, l, "toggled")
+		l.Release("toggled")
+		marker := fmt.Sprintf("round %d", i)
 		consumer := &recorder{}
-		detach, err := l.Attach("flaps", consumer)
+		detach, err := l.Attach("toggled", consumer)
 		require.NoError(t, err)
-		ensure(t, l, "flaps")
-		notify(t, db, "flaps", marker)
+		ensure(t, l, "toggled")
+		notify(t, db, "toggled", marker)
 		testenv.Eventually(t, marker, func() bool { return consumer.has(marker) })
-		l.Release("flaps")
+		l.Release("toggled")
 		detach()
 	}
 
 	// The marker proves that the earlier notification was not delivered.
-	kept := attach(t, l, "kept")
+	keptConsumer := attach(t, l, "kept")
 	ensure(t, l, "kept")
 	notify(t, db, "released", "unwanted")
 	notify(t, db, "kept", "marker")
-	testenv.Eventually(t, "the marker", func() bool { return kept.has("marker") })
+	testenv.Eventually(t, "the marker", func() bool { return keptConsumer.has("marker") })
 	require.False(t, r.has("unwanted"))
 }
 
@@ -127,7 +127,7 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 	}
 	sessionID := l.Current().ID
 	for round := range 10 {
-		testenv.Eventually(t, "one listener to terminate", func() bool { return countListeners(t, db) == 1 })
+		testenv.Eventually(t, "exactly one listener connection", func() bool { return countListeners(t, db) == 1 })
 		killListeners(t, db)
 		if round%2 == 1 { // also terminate the replacement connection
 			testenv.Eventually(t, "the next connection", func() bool { return l.Current().ID > sessionID })
@@ -146,7 +146,7 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 	}
 	testenv.Eventually(t, "one connection", func() bool { return countListeners(t, db) == 1 })
 	require.NotZero(t, len(logs.Lines("channel reconnect a, b, c")))
-	require.NotEmpty(t, logs.Lines("57P01"))
+	require.NotEmpty(t, logs.Lines("57P01")) // SQLSTATE admin_shutdown
 	require.GreaterOrEqual(t, l.State().Reconnects, uint64(10))
 	sessions, disconnects := consumers["a"].counts()
 	require.Equal(t, sessionID, uint64(sessions))
@@ -199,6 +199,7 @@ func TestListener_RepeatedTermination(t *testing.T) {
 	})
 	require.NoError(t, r.result())
 	elapsed := time.Since(startTime)
+	// Allow one session per 100 ms, plus a few quick reconnects before the backoff grows.
 	n, limit := l.Current().ID, uint64(elapsed/(100*time.Millisecond))+6
 	require.LessOrEqual(t, n, limit)
 	require.LessOrEqual(t, len(logs.Lines()), int(elapsed/time.Second)*2+12, "logs must be rate-limited")
@@ -207,12 +208,12 @@ func TestListener_RepeatedTermination(t *testing.T) {
 // gapChecker is a Consumer that verifies that numbered payloads are contiguous within
 // each session.
 type gapChecker struct {
-	mu        sync.Mutex
-	up        bool
-	sessionID uint64
-	last      int
-	fresh     bool // no notification since OnListen
-	err       error
+	mu             sync.Mutex
+	connected      bool
+	sessionID      uint64
+	lastNumber     int
+	firstInSession bool // no notification since OnListen
+	err            error
 }
 
 func (g *gapChecker) fail(format string, args ...any) {
@@ -224,19 +225,19 @@ func (g *gapChecker) fail(format string, args ...any) {
 func (g *gapChecker) OnListen(c Connected) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.up || c.Session.ID != g.sessionID+1 {
-		g.fail("session %d follows %d (up: %t)", c.Session.ID, g.sessionID, g.up)
+	if g.connected || c.Session.ID != g.sessionID+1 {
+		g.fail("session %d follows %d (connected: %t)", c.Session.ID, g.sessionID, g.connected)
 	}
-	g.up, g.sessionID, g.fresh = true, c.Session.ID, true
+	g.connected, g.sessionID, g.firstInSession = true, c.Session.ID, true
 }
 
 func (g *gapChecker) OnDisconnect(error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if !g.up {
+	if !g.connected {
 		g.fail("OnDisconnect without a session")
 	}
-	g.up = false
+	g.connected = false
 }
 
 func (g *gapChecker) OnNotify(n Notification) {
@@ -246,16 +247,16 @@ func (g *gapChecker) OnNotify(n Notification) {
 	if _, err := fmt.Sscan(n.Payload, &v); err != nil {
 		g.fail("non-numeric payload %q", n.Payload)
 	}
-	if !g.up || v <= g.last || !g.fresh && v != g.last+1 {
-		g.fail("unexpected payload %d after %d (up: %t, first in session: %t)", v, g.last, g.up, g.fresh)
+	if !g.connected || v <= g.lastNumber || !g.firstInSession && v != g.lastNumber+1 {
+		g.fail("unexpected payload %d after %d (connected: %t, first in session: %t)", v, g.lastNumber, g.connected, g.firstInSession)
 	}
-	g.last, g.fresh = v, false
+	g.lastNumber, g.firstInSession = v, false
 }
 
 func (g *gapChecker) lastPayload() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.last
+	return g.lastNumber
 }
 
 func (g *gapChecker) result() error {
@@ -270,14 +271,14 @@ func TestListener_ServerRestart(t *testing.T) {
 	url := server.URL("postgres")
 	l, _ := startListener(t, Config{URL: url})
 	r := attach(t, l, "a")
-	for _, stop := range []func(){
+	for _, restart := range []func(){
 		func() { server.Stop("fast"); server.StartAgain() },
 		func() { server.Stop("immediate"); server.StartAgain() },
 		func() { crashBackend(t, url) },
 	} {
 		before := ensure(t, l, "a")
 		l.Release("a")
-		stop()
+		restart()
 		testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > before.ID })
 		r.requireDelivery(t, l, pgtest.Dial(t, url), "a", fmt.Sprintf("after %d", before.ID))
 	}
@@ -311,11 +312,11 @@ func TestListener_ServerUnavailable(t *testing.T) {
 func TestListener_StopsInAnyState(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	blackhole := pgtest.Proxy(t, url)
-	blackhole.Blackhole(pgtest.BothWays)
-	silent := pgtest.Proxy(t, url)
-	refusing := pgtest.Proxy(t, url)
-	refusing.Refuse()
+	blackholeProxy := pgtest.Proxy(t, url)
+	blackholeProxy.Blackhole(pgtest.BothWays)
+	silentProxy := pgtest.Proxy(t, url)
+	refusingProxy := pgtest.Proxy(t, url)
+	refusingProxy.Refuse()
 	var probing atomic.Bool
 	probe := func(ctx context.Context, _, _ string) error {
 		probing.Store(true)
@@ -328,30 +329,30 @@ func TestListener_StopsInAnyState(t *testing.T) {
 		ready func(*Listener) bool
 	}{
 		"waiting":               {url, nil, func(l *Listener) bool { return l.Current().ID > 0 }},
-		"connecting":            {blackhole.URL(url), nil, func(*Listener) bool { return blackhole.Connections() > 0 }},
+		"connecting":            {blackholeProxy.URL(url), nil, func(*Listener) bool { return blackholeProxy.Connections() > 0 }},
 		"probing":               {url, probe, func(*Listener) bool { return probing.Load() }},
-		"pinging a dead server": {silent.URL(url), nil, func(l *Listener) bool { return l.Current().ID > 0 }},
-		"in backoff":            {refusing.URL(url), nil, func(l *Listener) bool { return l.State().Err != nil }},
+		"pinging a dead server": {silentProxy.URL(url), nil, func(l *Listener) bool { return l.Current().ID > 0 }},
+		"in backoff":            {refusingProxy.URL(url), nil, func(l *Listener) bool { return l.State().Err != nil }},
 	} {
 		l, err := New(Config{URL: test.url, Probe: test.probe, PingInterval: 20 * time.Millisecond, PingTimeout: time.Hour, ConnectTimeout: time.Hour})
 		require.NoError(t, err)
 		stop := run(t, l.Run)
-		ensured := make(chan error, 1)
-		go func() { _, err := l.Ensure(context.Background(), "a"); ensured <- err }()
+		ensureErr := make(chan error, 1)
+		go func() { _, err := l.Ensure(context.Background(), "a"); ensureErr <- err }()
 		testenv.Eventually(t, "the state to test: "+name, func() bool { return test.ready(l) })
 		if name == "pinging a dead server" {
-			silent.Blackhole(pgtest.BothWays)
+			silentProxy.Blackhole(pgtest.BothWays)
 			time.Sleep(100 * time.Millisecond) // let a ping start
 		}
 		stop()
-		<-ensured //nolint:errcheck // Ensure must return, with or without an error
+		<-ensureErr //nolint:errcheck // Ensure must return, with or without an error
 		_, err = l.Ensure(t.Context(), "a")
 		require.ErrorIs(t, err, ErrNotListening, name)
 		require.Error(t, l.Run(t.Context()), name)
 	}
 	db := pgtest.Dial(t, url)
-	silent.Restore()
-	blackhole.Restore()
+	silentProxy.Restore()
+	blackholeProxy.Restore()
 	testenv.Eventually(t, "all connections to end", func() bool { return countListeners(t, db) == 0 })
 }
 
@@ -399,9 +400,9 @@ func TestListener_CanceledEnsureReleasesReference(t *testing.T) {
 	notify(t, db, "a", "alive")
 	testenv.Eventually(t, "a notification", func() bool { return r.has("alive") })
 	l.mu.Lock()
-	left := len(l.channels)
+	channelCount := len(l.channels)
 	l.mu.Unlock()
-	require.Equal(t, 1, left)
+	require.Equal(t, 1, channelCount)
 }
 
 func TestListener_HonorsSSLMode(t *testing.T) {
@@ -428,12 +429,13 @@ func TestNew_ParsesURL(t *testing.T) {
 	ensure(t, l, "a")
 }
 
-// Interrupting the read to add or remove channels must lose no notifications. The long
-// ping interval ensures that only the interrupt can wake the session.
+// To add or remove a channel, the listener interrupts its wait for notifications. This
+// must not lose any notification. The ping interval is long, so that a ping cannot end
+// the wait and hide a missing interrupt.
 func TestListener_EnsureUnderLoad(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	flood := pgtest.Dial(t, url)
+	publisher := pgtest.Dial(t, url)
 	l, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
 	r := &gapChecker{}
 	detach, err := l.Attach("steady", r)
@@ -450,7 +452,7 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 				return
 			default:
 			}
-			if _, err := flood.Exec(context.Background(), "select pg_notify('steady', $1)", fmt.Sprint(n)); err != nil {
+			if _, err := publisher.Exec(context.Background(), "select pg_notify('steady', $1)", fmt.Sprint(n)); err != nil {
 				t.Errorf("publish: %v", err)
 				return
 			}
@@ -484,7 +486,7 @@ func TestListener_EnsureDuringStartup(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	for boot := range testenv.Scale(3, 10) {
+	for round := range testenv.Scale(3, 10) {
 		l, err := New(Config{URL: url})
 		require.NoError(t, err)
 		stop := run(t, l.Run)
@@ -501,7 +503,7 @@ func TestListener_EnsureDuringStartup(t *testing.T) {
 				defer cancel()
 				_, err := l.Ensure(ctx, fmt.Sprintf("boot_%d", i))
 				if err != nil {
-					assert.NotZero(t, i%2, "boot=%v", boot)
+					assert.NotZero(t, i%2, "round %d: caller %d failed despite its long timeout", round, i)
 				}
 			})
 		}
@@ -520,7 +522,7 @@ func TestListener_EnsureDuringStartup(t *testing.T) {
 }
 
 // A stalled listener would eventually block every NOTIFY in the cluster, so
-// tcp_user_timeout must make the server terminate it.
+// tcp_user_timeout must make the server terminate the listener's session.
 func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	t.Parallel()
 	if runtime.GOOS != "linux" {
@@ -533,8 +535,8 @@ func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	pause := make(chan struct{})
 	resume := sync.OnceFunc(func() { close(pause) })
 	t.Cleanup(resume) // before the listener is stopped
-	paused := &recorder{block: func() { <-pause }}
-	detach, err := l.Attach("flood", paused)
+	pausedConsumer := &recorder{block: func() { <-pause }}
+	detach, err := l.Attach("flood", pausedConsumer)
 	require.NoError(t, err)
 	defer detach()
 	sessionID := ensure(t, l, "flood").ID
@@ -546,25 +548,26 @@ func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	})
 	resume()
 	testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > sessionID })
-	paused.requireDelivery(t, l, db, "flood", "after")
+	pausedConsumer.requireDelivery(t, l, db, "flood", "after")
 }
 
 func TestListener_ReportsQueueUsage(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
 	url := server.URL("postgres")
-	db, idle := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	db, idleConn := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	l, _ := startListener(t, Config{URL: url, PingInterval: 20 * time.Millisecond})
 	ensure(t, l, "a")
 	// A listening session that is idle in a transaction prevents queue cleanup.
-	pgtest.Exec(t, idle, "listen a")
-	pgtest.Exec(t, idle, "begin; select 1")
+	pgtest.Exec(t, idleConn, "listen a")
+	pgtest.Exec(t, idleConn, "begin; select 1")
+	// Queue about 8 MB, which is 0.001 of PostgreSQL's 8 GB notification queue.
 	pgtest.Exec(t, db, "select pg_notify('a', g || repeat('x', 7900)) from generate_series(1, 1050) g")
 	testenv.Eventually(t, "queue usage to rise", func() bool { return l.State().QueueUsage > 0.0005 })
-	late, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
-	ensure(t, late, "a")
-	require.Greater(t, late.State().QueueUsage, 0.0005, "usage before the first ping")
-	pgtest.Exec(t, idle, "rollback")
+	newListener, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
+	ensure(t, newListener, "a")
+	require.Greater(t, newListener.State().QueueUsage, 0.0005, "queue usage must be known before the first ping")
+	pgtest.Exec(t, idleConn, "rollback")
 	testenv.Eventually(t, "queue usage to fall", func() bool { return l.State().QueueUsage < 0.0005 })
 }
 
@@ -587,7 +590,8 @@ func TestReconnectBackoff(t *testing.T) {
 	for range 5 {
 		require.Zero(t, r.nextDelay(time.Minute, time.Second))
 	}
-	// A session's uptime counts toward the delay.
+	// A session's uptime is subtracted from the delay. Jitter varies each delay by up to
+	// 50%.
 	for _, uptime := range []time.Duration{0, time.Millisecond, 50 * time.Millisecond} {
 		var total time.Duration
 		for range 100 {
@@ -599,6 +603,7 @@ func TestReconnectBackoff(t *testing.T) {
 		require.LessOrEqual(t, total, 100*maxReconnectDelay*5/4)
 	}
 	require.Zero(t, r.nextDelay(maxReconnectDelay*3/2+1, time.Second))
+	// An uptime of -1 means that the connection attempt failed.
 	var total time.Duration
 	attempts := 0
 	for total < time.Minute {

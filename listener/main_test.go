@@ -38,14 +38,14 @@ func TestMain(m *testing.M) {
 func run(t testing.TB, f func(context.Context) error) (stop func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- f(ctx) }()
+	runErr := make(chan error, 1)
+	go func() { runErr <- f(ctx) }()
 	var once sync.Once
 	stop = func() {
 		once.Do(func() {
 			cancel()
 			select {
-			case err := <-ended:
+			case err := <-runErr:
 				assert.NoError(t, err)
 			case <-time.After(testenv.Timeout):
 				t.Error("Run did not return")
@@ -56,9 +56,9 @@ func run(t testing.TB, f func(context.Context) error) (stop func()) {
 	return stop
 }
 
-// startListener runs a Listener until the test ends. Unset timeouts are generous, so
-// that a busy machine causes no reconnects. The channels are registered before it
-// first connects.
+// startListener runs a Listener until the test ends. Timeouts that config leaves unset
+// default to testenv.Timeout, so that a busy machine causes no reconnects. The channels
+// are registered before the Listener first connects.
 func startListener(t testing.TB, config Config, channels ...string) (*Listener, *testenv.Logs) {
 	t.Helper()
 	logs := &testenv.Logs{}
@@ -82,9 +82,9 @@ func startListener(t testing.TB, config Config, channels ...string) (*Listener, 
 
 func ensure(t testing.TB, l *Listener, name string) backlog.ListenSession {
 	t.Helper()
-	active, err := l.Ensure(t.Context(), name)
+	listenSession, err := l.Ensure(t.Context(), name)
 	require.NoError(t, err)
-	return active
+	return listenSession
 }
 
 // requireDelivery sends payload and waits for r to receive it, resending after a
@@ -92,12 +92,12 @@ func ensure(t testing.TB, l *Listener, name string) backlog.ListenSession {
 func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, name, payload string) {
 	t.Helper()
 	for deadline := time.Now().Add(testenv.Timeout); !r.has(payload); {
-		require.False(t, time.Now().After(deadline))
-		active := ensure(t, l, name)
+		require.False(t, time.Now().After(deadline), "timed out waiting for %q", payload)
+		listenSession := ensure(t, l, name)
 		l.Release(name)
 		notify(t, conn, name, payload)
-		testenv.Eventually(t, fmt.Sprintf("%q, or another connection", payload), func() bool {
-			return r.has(payload) || l.Current().ID > active.ID
+		testenv.Eventually(t, fmt.Sprintf("delivery of %q or a reconnect", payload), func() bool {
+			return r.has(payload) || l.Current().ID > listenSession.ID
 		})
 	}
 }
@@ -193,20 +193,21 @@ func crashBackend(t testing.TB, url string) {
 // wireProxy rewrites PostgreSQL protocol messages to simulate poolers and faulty
 // servers.
 type wireProxy struct {
-	t        testing.TB
-	listener net.Listener
-	server   string
-	tasks    sync.WaitGroup
+	t          testing.TB
+	listener   net.Listener
+	server     string
+	goroutines sync.WaitGroup
 
 	mu sync.Mutex
-	// respond may return a response to a query instead of forwarding it.
+	// respond, if set, is called for each query. If it returns messages, the proxy sends
+	// them to the client and does not forward the query.
 	respond func(sql string) []pgproto3.BackendMessage
 	// filter may replace a server message, or drop it by returning nil.
 	filter func(m pgproto3.BackendMessage) pgproto3.BackendMessage
 	conns  []*proxiedConn
 }
 
-// proxiedConn is one proxied connection.
+// proxiedConn pairs a client's connection with the proxy's connection to PostgreSQL.
 type proxiedConn struct {
 	client, server net.Conn
 	writeMu        sync.Mutex // guards writes to the client
@@ -220,19 +221,19 @@ func newWireProxy(t testing.TB, databaseURL string) *wireProxy {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	w := &wireProxy{t: t, listener: l, server: u.Host}
-	w.tasks.Go(func() {
+	w.goroutines.Go(func() {
 		for {
 			client, err := l.Accept()
 			if err != nil {
 				return
 			}
-			w.tasks.Go(func() { w.serve(client) })
+			w.goroutines.Go(func() { w.serve(client) })
 		}
 	})
 	t.Cleanup(func() {
 		_ = l.Close()
-		w.forEachConn(func(k *proxiedConn) { _, _ = k.client.Close(), k.server.Close() })
-		w.tasks.Wait()
+		w.forEachConn(func(conn *proxiedConn) { _, _ = conn.client.Close(), conn.server.Close() })
+		w.goroutines.Wait()
 	})
 	return w
 }
@@ -261,22 +262,22 @@ func (w *wireProxy) forEachConn(f func(*proxiedConn)) {
 	w.mu.Lock()
 	conns := append([]*proxiedConn(nil), w.conns...)
 	w.mu.Unlock()
-	for _, l := range conns {
-		f(l)
+	for _, conn := range conns {
+		f(conn)
 	}
 }
 
-func (w *wireProxy) add(l *proxiedConn) {
+func (w *wireProxy) add(conn *proxiedConn) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.conns = append(w.conns, l)
+	w.conns = append(w.conns, conn)
 }
 
-func (w *wireProxy) drop(l *proxiedConn) {
+func (w *wireProxy) drop(conn *proxiedConn) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i, other := range w.conns {
-		if other == l {
+		if other == conn {
 			w.conns = append(w.conns[:i], w.conns[i+1:]...)
 			return
 		}
@@ -290,10 +291,10 @@ func (w *wireProxy) serve(client net.Conn) {
 		return
 	}
 	defer server.Close()
-	l := &proxiedConn{client: client, server: server, backend: pgproto3.NewBackend(client, client)}
-	w.add(l)
-	defer w.drop(l)
-	startup, err := l.backend.ReceiveStartupMessage()
+	conn := &proxiedConn{client: client, server: server, backend: pgproto3.NewBackend(client, client)}
+	w.add(conn)
+	defer w.drop(conn)
+	startup, err := conn.backend.ReceiveStartupMessage()
 	if err != nil {
 		return
 	}
@@ -305,22 +306,22 @@ func (w *wireProxy) serve(client net.Conn) {
 		return // TLS and cancel requests are not supported
 	}
 	var wg sync.WaitGroup
-	wg.Go(func() { w.forwardToClient(l, frontend); _ = client.Close() })
-	w.forwardToServer(l, frontend)
+	wg.Go(func() { w.forwardToClient(conn, frontend); _ = client.Close() })
+	w.forwardToServer(conn, frontend)
 	_ = server.Close()
 	wg.Wait()
 }
 
-func (w *wireProxy) forwardToServer(l *proxiedConn, frontend *pgproto3.Frontend) {
+func (w *wireProxy) forwardToServer(conn *proxiedConn, frontend *pgproto3.Frontend) {
 	for {
-		m, err := l.backend.Receive()
+		m, err := conn.backend.Receive()
 		if err != nil {
 			return
 		}
 		if q, ok := m.(*pgproto3.Query); ok {
 			if respond, _ := w.hooks(); respond != nil {
 				if messages := respond(q.String); messages != nil {
-					l.write(messages...)
+					conn.write(messages...)
 					continue
 				}
 			}
@@ -332,7 +333,7 @@ func (w *wireProxy) forwardToServer(l *proxiedConn, frontend *pgproto3.Frontend)
 	}
 }
 
-func (w *wireProxy) forwardToClient(l *proxiedConn, frontend *pgproto3.Frontend) {
+func (w *wireProxy) forwardToClient(conn *proxiedConn, frontend *pgproto3.Frontend) {
 	for {
 		m, err := frontend.Receive()
 		if err != nil {
@@ -343,26 +344,26 @@ func (w *wireProxy) forwardToClient(l *proxiedConn, frontend *pgproto3.Frontend)
 				continue
 			}
 		}
-		if !l.write(m) {
+		if !conn.write(m) {
 			return
 		}
 	}
 }
 
-func (l *proxiedConn) write(messages ...pgproto3.BackendMessage) bool {
-	l.writeMu.Lock()
-	defer l.writeMu.Unlock()
+func (conn *proxiedConn) write(messages ...pgproto3.BackendMessage) bool {
+	conn.writeMu.Lock()
+	defer conn.writeMu.Unlock()
 	for _, m := range messages {
-		l.backend.Send(m)
+		conn.backend.Send(m)
 	}
-	return l.backend.Flush() == nil
+	return conn.backend.Flush() == nil
 }
 
 // writeRaw sends arbitrary bytes to the client.
-func (l *proxiedConn) writeRaw(b []byte) {
-	l.writeMu.Lock()
-	defer l.writeMu.Unlock()
-	_, _ = l.client.Write(b)
+func (conn *proxiedConn) writeRaw(b []byte) {
+	conn.writeMu.Lock()
+	defer conn.writeMu.Unlock()
+	_, _ = conn.client.Write(b)
 }
 
 func errorResponse(code, message string) []pgproto3.BackendMessage {

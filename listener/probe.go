@@ -24,9 +24,10 @@ func (e *ProbeError) Error() string {
 	return "LISTEN does not work: a test notification was committed but not received. " + e.Cause + ". " + e.Remedy
 }
 
-// Verify connects once and runs the startup test of [Listener.Run]: a notification sent
-// by config.Probe, which must be set, has to arrive. It returns a *ProbeError if the
-// notification was committed but not received. Unlike Run, it does not retry.
+// Verify connects once and runs the same check that [Listener.Run] runs at startup: it
+// sends a test notification with config.Probe and waits to receive it. config.Probe must
+// be set. Verify returns a *ProbeError if the notification was committed but not
+// received. Unlike Run, it does not retry.
 func Verify(ctx context.Context, config Config) error {
 	l, err := New(config)
 	if err != nil {
@@ -52,18 +53,19 @@ const (
 	probeCommitTimeout = 5 * time.Second
 )
 
-// probe is a test notification sent through the publishers' pool.
+// probe is a test notification that checks that LISTEN works. It is sent through the
+// connection pool that publishers use.
 type probe struct {
 	// notifyChannel is random, so that it carries no other traffic.
 	notifyChannel string
 	payload       string
 	// arrived is written and read by the listener's goroutine.
-	arrived   bool
-	committed chan error // buffered; the outcome of the NOTIFY
-	cancel    context.CancelFunc
+	arrived      bool
+	commitResult chan error // buffered; the outcome of the NOTIFY
+	cancel       context.CancelFunc
 	// deadline is when the probe must have arrived; zero until it has been committed.
 	deadline time.Time
-	err      error // the value received from committed
+	err      error // the value received from commitResult
 }
 
 func (p *probe) recordPayload(payload string) { p.arrived = p.arrived || payload == p.payload }
@@ -71,7 +73,7 @@ func (p *probe) recordPayload(payload string) { p.arrived = p.arrived || payload
 // checkCommit starts the delivery timeout once the NOTIFY has finished.
 func (p *probe) checkCommit(timeout time.Duration) {
 	select {
-	case p.err = <-p.committed:
+	case p.err = <-p.commitResult:
 		p.deadline = time.Now().Add(timeout)
 	default:
 	}
@@ -81,16 +83,16 @@ func (p *probe) checkCommit(timeout time.Duration) {
 // calls onSent when the NOTIFY has succeeded or failed.
 func (s *session) startProbe(ctx context.Context, onSent func()) error {
 	l := s.listener
-	p := &probe{notifyChannel: probePrefix + strings.ToLower(rand.Text()), payload: rand.Text(), committed: make(chan error, 1)}
+	p := &probe{notifyChannel: probePrefix + strings.ToLower(rand.Text()), payload: rand.Text(), commitResult: make(chan error, 1)}
 	if _, err := s.execute(ctx, "listen "+quote(p.notifyChannel)); err != nil {
 		return withAdvice(err)
 	}
 	s.listened[p.notifyChannel] = nil
-	commit, cancel := context.WithTimeout(ctx, probeCommitTimeout)
+	commitCtx, cancel := context.WithTimeout(ctx, probeCommitTimeout)
 	p.cancel = cancel
 	s.probe = p
 	go func() {
-		p.committed <- l.config.Probe(commit, p.notifyChannel, p.payload)
+		p.commitResult <- l.config.Probe(commitCtx, p.notifyChannel, p.payload)
 		onSent()
 	}()
 	return nil
@@ -113,7 +115,7 @@ func (s *session) cancelProbe() {
 	s.probe = nil
 	p.cancel()
 	if p.deadline.IsZero() {
-		<-p.committed //nolint:errcheck // the result no longer matters
+		<-p.commitResult //nolint:errcheck // the result no longer matters
 	}
 }
 
@@ -123,12 +125,12 @@ func (s *session) runInitialProbe(ctx context.Context) error {
 	if s.listener.config.Probe == nil {
 		return nil
 	}
-	sent, markSent := context.WithCancel(ctx)
+	sendingCtx, markSent := context.WithCancel(ctx)
 	defer markSent()
 	if err := s.startProbe(ctx, markSent); err != nil {
 		return err
 	}
-	if err := s.awaitProbe(ctx, sent); err != nil {
+	if err := s.awaitProbe(ctx, sendingCtx); err != nil {
 		return err
 	}
 	if s.pooled && s.probe.arrived {
@@ -141,12 +143,14 @@ func (s *session) runInitialProbe(ctx context.Context) error {
 }
 
 // awaitProbe waits for the probe. It returns nil if the probe arrives or fails to
-// commit, and a *ProbeError if it commits but does not arrive in time.
-func (s *session) awaitProbe(ctx, sent context.Context) error {
+// commit, and a *ProbeError if it commits but does not arrive in time. sendingCtx must be
+// canceled when the NOTIFY finishes, which wakes awaitProbe to start the delivery
+// timeout.
+func (s *session) awaitProbe(ctx, sendingCtx context.Context) error {
 	p := s.probe
 	for {
 		p.checkCommit(s.listener.config.ProbeTimeout)
-		wait, cancel := sent, context.CancelFunc(func() {})
+		waitCtx, cancel := sendingCtx, context.CancelFunc(func() {})
 		switch {
 		case p.arrived || !p.deadline.IsZero() && p.err != nil:
 			return nil
@@ -154,11 +158,11 @@ func (s *session) awaitProbe(ctx, sent context.Context) error {
 		case !time.Now().Before(p.deadline):
 			return s.diagnose(ctx)
 		default:
-			wait, cancel = context.WithDeadline(ctx, p.deadline)
+			waitCtx, cancel = context.WithDeadline(ctx, p.deadline)
 		}
-		err := s.conn.WaitForNotification(wait)
+		err := s.conn.WaitForNotification(waitCtx)
 		s.deliver()
-		interrupted := wait.Err() != nil && !s.conn.IsClosed()
+		interrupted := waitCtx.Err() != nil && !s.conn.IsClosed()
 		cancel()
 		switch {
 		case ctx.Err() != nil:
@@ -185,11 +189,11 @@ func (s *session) diagnose(ctx context.Context) error {
 	if s.probe.arrived {
 		return nil // it arrived late
 	}
-	pid, handshake := string(row[0]), strconv.FormatUint(uint64(s.conn.PID()), 10)
-	if pid != handshake || string(row[2]) != "1" {
+	pid, handshakePID := string(row[0]), strconv.FormatUint(uint64(s.conn.PID()), 10)
+	if pid != handshakePID || string(row[2]) != "1" {
 		return &ProbeError{
 			Cause: fmt.Sprintf("The connection appears to use a pooler in transaction mode, which does not support LISTEN "+
-				"(handshake PID %s, backend PID %s)", handshake, pid),
+				"(handshake PID %s, backend PID %s)", handshakePID, pid),
 			Remedy: "Set --listen-database-url to a URL that reaches PostgreSQL directly, or a pooler in session mode",
 		}
 	}
@@ -199,9 +203,10 @@ func (s *session) diagnose(ctx context.Context) error {
 	}
 }
 
-// probeInBackground advances a probe by one step per ping, until a probe has committed
-// for this connection. It does not delay the session, and short-lived connections are
-// never probed.
+// probeInBackground is called once per ping. Each call starts a probe or checks on the
+// pending probe, without waiting for it. Probing stops once a probe has committed and has
+// either arrived or timed out. A connection that ends before its first ping is never
+// probed this way.
 func (s *session) probeInBackground(ctx context.Context) error {
 	switch {
 	case s.listener.config.Probe == nil || s.probed:

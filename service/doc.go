@@ -12,18 +12,18 @@
 //
 // The Subscribe and Session handlers only wait for their call to end. A shared pool of
 // goroutines sends the messages without ever blocking (see streamWriter and package
-// grpcsend), so a stalled client costs a cursor and a few buffered messages and delays
-// no other client.
+// grpcsend). A stalled client therefore delays no other client. The server keeps only
+// that client's position in the stream and a few buffered messages.
 //
 // PublishStream has its own sending goroutine, which blocks while the client does not
-// read. The handler supervises it and returns after the write timeout, which makes
-// grpc-go abort the blocked send.
+// read. If a send stays blocked for longer than the write timeout, the handler returns,
+// which makes grpc-go abort the send.
 //
 // # Encoding
 //
 // [EncodeFrame] encodes each frame once, as one element of SubscribeResponse.frames. All
-// subscribers share those bytes, and a message with several frames is their
-// concatenation.
+// subscribers share those bytes, and a message with several frames is built by
+// concatenating the encoded frames.
 //
 // # Errors
 //
@@ -32,6 +32,6 @@
 //
 // # Adding an RPC
 //
-// Declare it in proto/fanfare/v1/fanfare.proto, add it to the table in methods.go, and
-// implement it as a method of [Server].
+// Declare the RPC in proto/fanfare/v1/fanfare.proto, add it to the table in methods.go,
+// and implement it as a method of [Server].
 package service

@@ -61,11 +61,12 @@ func (s *Server) SetPolicy(ctx context.Context, req *fanfarev1.SetPolicyRequest)
 	if err := s.store.SetPolicy(ctx, policy); err != nil {
 		return nil, toPolicyError(err)
 	}
-	// A policy can delete frames permanently, so leave an audit trail.
+	// A policy can delete frames permanently, so log every change for auditing.
 	s.logger.InfoContext(ctx, "policy set", policyAttrs(policy)...)
 	policies, err := s.store.Policies(ctx)
 	if err != nil {
-		// Not UNAVAILABLE, which would promise that nothing was stored.
+		// The policy has already been stored. Report an unknown outcome, because UNAVAILABLE
+		// would tell the client that nothing was stored.
 		return nil, toPolicyError(fmt.Errorf("%w: read policies after update: %w", backlog.ErrOutcomeUnknown, err))
 	}
 	return &fanfarev1.SetPolicyResponse{
@@ -101,15 +102,15 @@ func parsePolicy(p *fanfarev1.Policy) (backlog.Policy, error) {
 	return policy, policy.Validate()
 }
 
-// parseDuration returns nil if d is unset. A value that overflows time.Duration
-// saturates, and then fails policy validation.
+// parseDuration returns nil if d is unset. A value too large for time.Duration is clamped
+// to that type's range, and policy validation rejects it later.
 func parseDuration(field string, d *durationpb.Duration) (*time.Duration, error) {
 	if d == nil {
 		return nil, nil
 	}
-	const second = int32(time.Second)
+	const nanosPerSecond = int32(time.Second)
 	seconds, nanos := d.GetSeconds(), d.GetNanos()
-	if nanos <= -second || nanos >= second || seconds > 0 && nanos < 0 || seconds < 0 && nanos > 0 {
+	if nanos <= -nanosPerSecond || nanos >= nanosPerSecond || seconds > 0 && nanos < 0 || seconds < 0 && nanos > 0 {
 		return nil, &backlog.LimitError{Field: field, Message: "must have nanos below one second and with the same sign as seconds"}
 	}
 	value := d.AsDuration()

@@ -43,7 +43,8 @@ func frameProto(f backlog.Frame) *fanfarev1.Frame {
 func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 	oldest := state.Base.Sequence + 1
 	if state.Closed {
-		// A closed stream has no backlog. New subscriptions wait for it to reopen.
+		// A closed stream has no backlog. An oldest sequence past the head tells the client
+		// that there is nothing to replay.
 		oldest = state.Head.Sequence + 1
 	}
 	return &fanfarev1.Stream{
@@ -60,8 +61,9 @@ func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 	}
 }
 
-// noticeProto converts a hub notice. Sessions use it too: appending subscription IDs to
-// an encoded SubscribeResponse yields a valid SessionResponse.
+// noticeProto converts a hub notice to a SubscribeResponse. The Session RPC also uses the
+// result. SessionResponse has the same field numbers, so appending subscription IDs to an
+// encoded SubscribeResponse yields a valid SessionResponse.
 func noticeProto(n hub.Notice) *fanfarev1.SubscribeResponse {
 	switch n := n.(type) {
 	case hub.Subscribed:
@@ -120,7 +122,8 @@ func gapProto(g hub.Gap) *fanfarev1.Gap {
 	}
 }
 
-// gapReason maps unknown reasons to UNSPECIFIED, which clients treat as data loss.
+// gapReason converts r to its protobuf value. An unknown reason becomes UNSPECIFIED,
+// which clients treat as data loss.
 func gapReason(r hub.GapReason) fanfarev1.GapReason {
 	switch r {
 	case hub.GapTrimmed:

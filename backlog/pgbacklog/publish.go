@@ -34,7 +34,7 @@ func (s *Store) PublishBatch(ctx context.Context, batch []backlog.Publication) (
 	return s.committer.publishAtomic(ctx, batch)
 }
 
-// CloseStream implements backlog.Store. It waits as PublishBatch does.
+// CloseStream implements backlog.Store. Like PublishBatch, it waits for a locked stream.
 func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoch *uint64) (backlog.CloseOutcome, error) {
 	if err := backlog.ValidateClose(stream, epoch); err != nil {
 		return backlog.CloseOutcome{}, err
@@ -42,8 +42,9 @@ func (s *Store) CloseStream(ctx context.Context, stream backlog.StreamName, epoc
 	return s.committer.closeStream(ctx, stream, epoch)
 }
 
-// SealStream implements backlog.Store. It waits as PublishBatch does. It does not retry
-// after an unknown outcome, because the stream may have been closed and reopened in between.
+// SealStream implements backlog.Store. Like PublishBatch, it waits for a locked stream.
+// It does not retry if the commit's outcome is unknown, because the stream may have been
+// closed and reopened since the first attempt.
 func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (backlog.SealOutcome, error) {
 	if err := stream.Validate(); err != nil {
 		return backlog.SealOutcome{}, err
@@ -65,7 +66,7 @@ func (s *Store) SealStream(ctx context.Context, stream backlog.StreamName) (back
 	return backlog.SealOutcome{Last: position(epoch, sequence), AlreadySealed: alreadySealed}, nil
 }
 
-// Errors that _publish raises for an atomic batch.
+// SQLSTATE codes with which the SQL function _publish rejects an atomic batch.
 const (
 	codeKeyConflict       = "FN001"
 	codeExpectationFailed = "FN002"
@@ -74,21 +75,22 @@ const (
 	codeSealed            = "FN007"
 )
 
-// publishAtomic publishes a batch atomically. After an unknown outcome it retries only if
-// the batch has durable frames and all of them have idempotency keys. A retry that finds
-// duplicates announces nothing, not even the batch's ephemeral frames.
+// publishAtomic publishes a batch atomically. If the commit's outcome is unknown, it
+// retries only if the batch has durable frames and all of them have idempotency keys.
+// This is safe even for the batch's ephemeral frames: if the keys show that the first
+// attempt committed, the retry delivers nothing.
 func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
 	items := make([]*item, len(batch))
-	var keys, keyless int
+	var framesWithKey, durableWithoutKey int
 	var size int64
 	var streams []backlog.StreamName
 	for i, p := range batch {
 		items[i] = newItem(p, nil)
 		switch {
 		case p.IdempotencyKey != "":
-			keys++
+			framesWithKey++
 		case !p.Ephemeral:
-			keyless++
+			durableWithoutKey++
 		}
 		size += items[i].Bytes + itemOverheadBytes
 		streams = append(streams, p.Stream)
@@ -98,7 +100,7 @@ func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publicati
 	err := c.runOperation(ctx, &operation{
 		streams:   slices.Compact(streams),
 		size:      size,
-		retryable: keys > 0 && keyless == 0,
+		retryable: framesWithKey > 0 && durableWithoutKey == 0,
 		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) (err error) {
 			results, err = c.publish(ctx, conn, modeAtomic, items, timeouts)
 			return batchRejection(err)
@@ -116,8 +118,8 @@ func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publicati
 	return outcomes, nil
 }
 
-// rejectedError is a definitive result, such as a key conflict, that the schema reports
-// by raising an error. It is not a database failure and is not retried.
+// rejectedError is a definitive result, such as a key conflict, that a SQL function
+// reports by raising an error. It is not a database failure and is not retried.
 type rejectedError struct{ err error }
 
 func (e *rejectedError) Error() string { return e.err.Error() }
@@ -125,21 +127,21 @@ func (e *rejectedError) Error() string { return e.err.Error() }
 // batchRejection converts _publish's custom SQLSTATEs to a
 // *rejectedError and returns other errors unchanged.
 func batchRejection(err error) error {
-	var pg *pgconn.PgError
-	if !errors.As(err, &pg) {
+	var pgErr *pgconn.PgError
+	if !errors.As(err, &pgErr) {
 		return err
 	}
-	switch pg.Code {
+	switch pgErr.Code {
 	case codePartlyDuplicate:
 		return &rejectedError{backlog.ErrPartlyDuplicate}
 	case codeKeyConflict, codeExpectationFailed, codeExhausted, codeSealed:
 		var detail struct {
 			Index    int
 			Status   int16
-			Epoch    int64 // absent or null: 0
+			Epoch    int64 // 0 if the field is absent or null
 			Sequence int64
 		}
-		if json.Unmarshal([]byte(pg.Detail), &detail) != nil {
+		if json.Unmarshal([]byte(pgErr.Detail), &detail) != nil {
 			return err
 		}
 		return &rejectedError{&backlog.BatchError{Index: detail.Index, Err: statusError(detail.Status, position(detail.Epoch, detail.Sequence))}}
@@ -151,7 +153,7 @@ func compareStreams(a, b backlog.StreamName) int {
 	return cmp.Or(strings.Compare(a.Channel, b.Channel), strings.Compare(a.Scope, b.Scope))
 }
 
-// Outcomes of the schema's _close.
+// Result codes of the SQL function _close.
 const (
 	closeDone          = 0
 	closeNoop          = 1 // already closed, or does not exist
@@ -161,10 +163,10 @@ const (
 // closeStream closes a stream. It does not retry after an unknown outcome, because a
 // publish may have reopened the stream in between.
 func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, epoch *uint64) (backlog.CloseOutcome, error) {
-	var expected *int64
+	var expectedEpoch *int64
 	if epoch != nil {
 		e := int64(*epoch)
-		expected = &e
+		expectedEpoch = &e
 	}
 	var outcome int16
 	var headEpoch, headSequence int64
@@ -173,7 +175,7 @@ func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, 
 		size:    itemOverheadBytes,
 		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
 			return c.transact(ctx, conn, timeouts, []any{&outcome, &headEpoch, &headSequence}, c.closeSQL,
-				stream.Channel, stream.Scope, expected, c.rowLockTimeoutMillis(timeouts))
+				stream.Channel, stream.Scope, expectedEpoch, c.rowLockTimeoutMillis(timeouts))
 		},
 	})
 	if err != nil {

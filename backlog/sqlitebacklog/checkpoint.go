@@ -10,13 +10,15 @@ import (
 // Commits append pages to the WAL. A checkpoint copies them into the database so that
 // the WAL can be reused from its start.
 const (
-	// checkpointPages is the WAL length that triggers a checkpoint. Larger values lower
-	// the total cost, because hot pages are copied once, but stall publishers longer.
+	// checkpointPages is the WAL length that triggers a checkpoint. A larger value lowers
+	// the total cost, because a page that changes many times between checkpoints is copied
+	// only once. However, each checkpoint then stalls publishers for longer.
 	// BenchmarkCheckpoints measured stalls of 8 ms (10% of total time) at 1,000 pages,
 	// 11 ms (4%) at 4,000 and 24 ms (3%) at 16,000.
 	checkpointPages = 4000
 	// Readers of old snapshots prevent a checkpoint from completing. Once the WAL
-	// reaches restartFactor times checkpointPages, checkpoints wait for them.
+	// reaches restartFactor times checkpointPages, checkpoints use SQLite's RESTART mode,
+	// which waits for those readers.
 	restartFactor = 4
 	// maxWALBytes is the size to which the WAL file is truncated when it is reused.
 	maxWALBytes = restartFactor * checkpointPages * 4096
@@ -25,7 +27,8 @@ const (
 	readerWaitTimeout = 500 * time.Millisecond
 )
 
-// checkpointSchedule schedules WAL checkpoints. It is guarded by the write connection.
+// checkpointSchedule schedules WAL checkpoints. Only the goroutine that holds the write
+// connection may access it.
 type checkpointSchedule struct {
 	// threshold is the WAL length in pages that triggers a checkpoint. Tests lower it.
 	threshold int64
@@ -43,8 +46,8 @@ func (s *Store) checkpoint(ctx context.Context, conn *sql.Conn) {
 		return
 	}
 	c := &s.checkpoints
-	pages, moved, err := s.runCheckpoint(ctx, conn, "noop")
-	if err != nil || pages < max(c.threshold, c.retryAtPages) || moved == pages {
+	pages, copiedPages, err := s.runCheckpoint(ctx, conn, "noop") // only reads the page counts
+	if err != nil || pages < max(c.threshold, c.retryAtPages) || copiedPages == pages {
 		return
 	}
 	mode := "passive"
@@ -54,9 +57,9 @@ func (s *Store) checkpoint(ctx context.Context, conn *sql.Conn) {
 		defer s.setBusyTimeout(ctx, conn, busyTimeout)
 	}
 	start := time.Now()
-	pages, moved, err = s.runCheckpoint(ctx, conn, mode)
-	finished := err == nil && moved == pages
-	s.logger.Debug("checkpoint", "mode", mode, "pages", pages, "moved", moved, "duration", time.Since(start), "error", err)
+	pages, copiedPages, err = s.runCheckpoint(ctx, conn, mode)
+	finished := err == nil && copiedPages == pages
+	s.logger.Debug("checkpoint", "mode", mode, "pages", pages, "moved", copiedPages, "duration", time.Since(start), "error", err)
 	switch {
 	case finished:
 		c.retryAtPages, c.restartAtPages = 0, 0
@@ -69,13 +72,13 @@ func (s *Store) checkpoint(ctx context.Context, conn *sql.Conn) {
 	}
 }
 
-// runCheckpoint returns the WAL's length in pages and how many of those have been copied
-// to the database.
-func (s *Store) runCheckpoint(ctx context.Context, conn *sql.Conn, mode string) (pages, moved int64, err error) {
+// runCheckpoint runs a checkpoint in the given mode. It returns the WAL's length in pages
+// and how many of those pages have been copied to the database.
+func (s *Store) runCheckpoint(ctx context.Context, conn *sql.Conn, mode string) (pages, copiedPages int64, err error) {
 	var busy int64
-	err = conn.QueryRowContext(ctx, "pragma wal_checkpoint("+mode+")").Scan(&busy, &pages, &moved)
+	err = conn.QueryRowContext(ctx, "pragma wal_checkpoint("+mode+")").Scan(&busy, &pages, &copiedPages)
 	s.recordCorruption(err)
-	return pages, moved, err
+	return pages, copiedPages, err
 }
 
 func (s *Store) setBusyTimeout(ctx context.Context, conn *sql.Conn, d time.Duration) {

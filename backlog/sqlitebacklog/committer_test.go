@@ -17,7 +17,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// pausedStore holds the write connection, so items queue up until release.
+// pausedStore holds the write connection, so writes queue up until release is called.
 type pausedStore struct {
 	*runningStore
 	conn *sql.Conn
@@ -76,32 +76,33 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 	t.Parallel()
 	s := openPaused(t, Config{})
 	ctx, cancel := context.WithCancel(t.Context())
-	single := submit(ctx, s, frame("a", "withdrawn"))
-	kept := submit(t.Context(), s, frame("a", "kept"))
-	others := make(chan error, 2)
+	singleResult := submit(ctx, s, frame("a", "withdrawn"))
+	keptResult := submit(t.Context(), s, frame("a", "kept"))
+	batchAndCloseErrs := make(chan error, 2)
 	go func() {
 		_, err := s.PublishBatch(ctx, []backlog.Publication{frame("a", "1"), frame("a", "2")})
-		others <- err
+		batchAndCloseErrs <- err
 	}()
 	go func() {
 		_, err := s.CloseStream(ctx, backlog.StreamName{Channel: "a"}, nil)
-		others <- err
+		batchAndCloseErrs <- err
 	}()
-	testenv.Eventually(t, "all are queued", func() bool { return s.queuedFrames() == 5 })
+	testenv.Eventually(t, "four frames and the close to be queued", func() bool { return s.queuedFrames() == 5 })
 	cancel()
-	require.ErrorIs(t, awaitResult(t, single).err, context.Canceled)
-	require.ErrorIs(t, <-others, context.Canceled)
-	require.ErrorIs(t, <-others, context.Canceled)
+	require.ErrorIs(t, awaitResult(t, singleResult).err, context.Canceled)
+	require.ErrorIs(t, <-batchAndCloseErrs, context.Canceled)
+	require.ErrorIs(t, <-batchAndCloseErrs, context.Canceled)
 	require.Equal(t, 1, s.queuedFrames())
 	s.release()
-	r := awaitResult(t, kept)
+	r := awaitResult(t, keptResult)
 	require.NoError(t, r.err)
 	require.EqualValues(t, 1, r.outcome.Position.Sequence)
 	require.Equal(t, []string{"kept"}, payloads(t, s, "a"))
 }
 
 // openWithFullBus opens a store whose transactions commit but are not acknowledged until
-// unblock is called.
+// unblock is called. It fills the bus (the queue of commit announcements), so that each
+// later commit blocks while announcing its frames.
 func openWithFullBus(t *testing.T, cfg Config) (s *runningStore, unblock func()) {
 	t.Helper()
 	cfg.Path = tempPath(t)
@@ -117,17 +118,18 @@ func openWithFullBus(t *testing.T, cfg Config) (s *runningStore, unblock func())
 	return s, unblock
 }
 
-// Canceling in flight immediately returns ErrOutcomeUnknown. The frame is stored, and
-// holds its queue slot until the transaction finishes.
+// A publish that is canceled after its transaction has started fails immediately with
+// ErrOutcomeUnknown. The frame is still stored, and holds its queue slot until the
+// transaction finishes.
 func TestCommitter_CancelInFlight(t *testing.T) {
 	t.Parallel()
 	s, unblock := openWithFullBus(t, Config{MaxQueuedFrames: 3})
 	ctx, cancel := context.WithCancel(t.Context())
-	inFlight := submit(ctx, s, frame("a", "late"))
+	inFlightResult := submit(ctx, s, frame("a", "late"))
 	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
 	queued := []<-chan result{submit(t.Context(), s, frame("a", "1")), submit(t.Context(), s, frame("a", "2"))}
 	cancel()
-	require.ErrorIs(t, awaitResult(t, inFlight).err, backlog.ErrOutcomeUnknown)
+	require.ErrorIs(t, awaitResult(t, inFlightResult).err, backlog.ErrOutcomeUnknown)
 	require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, frame("a", "3"))).err, backlog.ErrPublishQueueFull)
 	unblock()
 	for i, w := range queued {
@@ -137,7 +139,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 	}
 	require.Equal(t, []string{"late", "1", "2"}, payloads(t, s, "a"))
 	select {
-	case r := <-inFlight:
+	case r := <-inFlightResult:
 		t.Errorf("duplicate callback: %+v", r)
 	default:
 	}
@@ -151,12 +153,12 @@ func TestCommitter_QueueLimits(t *testing.T) {
 	} {
 		t.Run(label, func(t *testing.T) {
 			s := openPaused(t, cfg)
-			p := frame("a", strings.Repeat("x", 1000)) // 1,001 bytes with the name
+			p := frame("a", strings.Repeat("x", 1000)) // 1,001 bytes including the channel name
 			ctx, cancel := context.WithCancel(t.Context())
 			first := submit(ctx, s, p)
-			var accepted []<-chan result
+			var acceptedResults []<-chan result
 			for range 4 {
-				accepted = append(accepted, submit(t.Context(), s, p))
+				acceptedResults = append(acceptedResults, submit(t.Context(), s, p))
 			}
 			require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, p)).err, backlog.ErrPublishQueueFull)
 			_, err := s.PublishBatch(t.Context(), []backlog.Publication{p})
@@ -165,9 +167,9 @@ func TestCommitter_QueueLimits(t *testing.T) {
 			require.ErrorIs(t, awaitResult(t, first).err, context.Canceled)
 			_, err = s.PublishBatch(t.Context(), []backlog.Publication{p, p})
 			require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
-			accepted = append(accepted, submit(t.Context(), s, p))
+			acceptedResults = append(acceptedResults, submit(t.Context(), s, p))
 			s.release()
-			for i, a := range accepted {
+			for i, a := range acceptedResults {
 				r := awaitResult(t, a)
 				require.NoError(t, r.err)
 				require.Equal(t, uint64(i+1), r.outcome.Position.Sequence)
@@ -184,19 +186,19 @@ func TestCommitter_CallbackMaySubmit(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})
 	const frames = 50
-	all := make(chan error, frames)
-	var next func(i int)
-	next = func(i int) {
+	errs := make(chan error, frames)
+	var submitFrom func(i int)
+	submitFrom = func(i int) {
 		s.Submit(t.Context(), frame("a", fmt.Sprint(i)), func(_ backlog.Outcome, err error) {
-			all <- err
+			errs <- err
 			if i < frames {
-				next(i + 1)
+				submitFrom(i + 1)
 			}
 		})
 	}
-	next(1)
+	submitFrom(1)
 	for range frames {
-		require.NoError(t, <-all)
+		require.NoError(t, <-errs)
 	}
 	require.Len(t, payloads(t, s, "a"), frames)
 }
@@ -206,23 +208,23 @@ func TestCommitter_Shutdown(t *testing.T) {
 	t.Parallel()
 	s := openPaused(t, Config{})
 	queued := submit(t.Context(), s, frame("a", "queued"))
-	ended := make(chan struct{})
+	stopDone := make(chan struct{})
 	go func() {
-		defer close(ended)
+		defer close(stopDone)
 		s.stop()
 	}()
 	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)
 	require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, frame("a", "later"))).err, backlog.ErrUnavailable)
 	s.release()
-	<-ended
+	<-stopDone
 
-	stuck, _ := openWithFullBus(t, Config{})
-	inFlight := submit(t.Context(), stuck, frame("a", "in flight"))
-	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, stuck, "a")) == 1 })
-	queued = submit(t.Context(), stuck, frame("a", "queued"))
-	go stuck.stop()
+	blockedStore, _ := openWithFullBus(t, Config{})
+	inFlightResult := submit(t.Context(), blockedStore, frame("a", "in flight"))
+	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, blockedStore, "a")) == 1 })
+	queued = submit(t.Context(), blockedStore, frame("a", "queued"))
+	go blockedStore.stop()
 	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)
-	r := awaitResult(t, inFlight)
+	r := awaitResult(t, inFlightResult)
 	require.NoError(t, r.err)
 	require.EqualValues(t, 1, r.outcome.Position.Sequence)
 }
@@ -232,15 +234,15 @@ func TestSubmit_CopiesPublication(t *testing.T) {
 	s := openPaused(t, Config{})
 	p := frame("a", "payload")
 	p.Headers = map[string]string{"name": "value"}
-	first := uint64(0) // the epoch of a nonexistent stream
-	p.Expected = &backlog.Expectation{Sequence: 0, Epoch: &first}
-	pending := submit(t.Context(), s, p)
+	epoch := uint64(0) // the epoch of a nonexistent stream
+	p.Expected = &backlog.Expectation{Sequence: 0, Epoch: &epoch}
+	pendingResult := submit(t.Context(), s, p)
 	clear(p.Payload)
 	p.Headers["name"] = "other"
-	first = 7
+	epoch = 7
 	*p.Expected = backlog.Expectation{Sequence: 7}
 	s.release()
-	require.NoError(t, awaitResult(t, pending).err)
+	require.NoError(t, awaitResult(t, pendingResult).err)
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 1, MaxBytes: 1}})
 	require.NoError(t, err)
 	stored := result.Streams[0].Frames[0]
@@ -254,28 +256,29 @@ func TestCommitter_IsolatesBrokenStream(t *testing.T) {
 	s := openPaused(t, Config{})
 	s.release()
 	publish(t, s, "broken", "1")
+	// Occupy sequence 2, so that the stream's next publish fails with a duplicate key.
 	s.execute(t, `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, payload)
 		select stream_id, 2, 0, 0, 0, '', '', x'' from streams`)
 	s.pause(t)
-	var broken, good []<-chan result
+	var brokenResults, goodResults []<-chan result
 	for i := range 40 {
-		good = append(good, submit(t.Context(), s, frame(fmt.Sprint("good ", i%3), "x")))
+		goodResults = append(goodResults, submit(t.Context(), s, frame(fmt.Sprint("good ", i%3), "x")))
 		if i%10 == 5 {
-			broken = append(broken, submit(t.Context(), s, frame("broken", "2")))
+			brokenResults = append(brokenResults, submit(t.Context(), s, frame("broken", "2")))
 		}
 	}
 	s.release()
-	for _, b := range broken {
+	for _, b := range brokenResults {
 		require.ErrorIs(t, awaitResult(t, b).err, backlog.ErrUnavailable)
 	}
-	for i, g := range good {
+	for i, g := range goodResults {
 		r := awaitResult(t, g)
 		require.NoError(t, r.err)
 		require.Equal(t, uint64(i/3+1), r.outcome.Position.Sequence)
 	}
 }
 
-func TestCommitter_PreparesAfterReconnect(t *testing.T) {
+func TestCommitter_PreparesStatementsAfterReconnect(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: tempPath(t)})
 	for i := range 3 {

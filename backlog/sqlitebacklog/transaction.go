@@ -23,20 +23,20 @@ type transaction struct {
 	now        int64 // microseconds
 
 	rows map[backlog.StreamName]*streamRow
-	// order lists rows in order of first use.
-	order []*streamRow
-	keys  map[keyName]keyRow
+	// orderedRows holds the values of the rows map in order of first use.
+	orderedRows []*streamRow
+	keys        map[keyName]keyRow
 
 	frames        []pendingFrame
 	newKeys       []keyName
-	retired       []streamRow // rows just before they were reopened
+	retired       []streamRow // the last state of each closed stream that was reopened
 	announcements []backlog.Announcement
 	changedTasks  bool
 
-	// atomic is true while applying an atomic batch. undo then holds a copy of each row
-	// before each change.
-	atomic bool
-	undo   []streamRow
+	// inAtomicBatch is true while applying an atomic batch. undo then holds a copy of each
+	// row before each change.
+	inAtomicBatch bool
+	undo          []streamRow
 }
 
 // pendingFrame is a row to insert into channel_frames.
@@ -69,12 +69,12 @@ func (t *transaction) begin(s *Store, statements *statements) {
 	}
 	clear(t.rows)
 	clear(t.keys)
-	clear(t.order)
+	clear(t.orderedRows)
 	clear(t.frames)
 	clear(t.newKeys)
-	t.order, t.frames, t.newKeys, t.retired, t.undo = t.order[:0], t.frames[:0], t.newKeys[:0], t.retired[:0], t.undo[:0]
+	t.orderedRows, t.frames, t.newKeys, t.retired, t.undo = t.orderedRows[:0], t.frames[:0], t.newKeys[:0], t.retired[:0], t.undo[:0]
 	t.changedTasks = false
-	t.announcements = nil // now owned by the bus
+	t.announcements = nil // not reused, because the bus may still hold the previous slice
 }
 
 // run applies and writes items. On error the transaction must be rolled back.
@@ -114,14 +114,14 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 	// Check the key first: a retry gets its original result even if the stream has
 	// advanced or ended.
 	if p.digest != nil {
-		known, err := t.lookupKey(ctx, keyName{p.Stream, p.IdempotencyKey})
+		keyRecord, err := t.lookupKey(ctx, keyName{p.Stream, p.IdempotencyKey})
 		switch {
 		case err != nil:
 			return nil, err
-		case known.digest != nil && !bytes.Equal(known.digest, p.digest):
-			return &backlog.KeyConflictError{Position: known.position}, nil
-		case known.digest != nil:
-			p.outcome = backlog.Outcome{Position: known.position, Duplicate: true}
+		case keyRecord.digest != nil && !bytes.Equal(keyRecord.digest, p.digest):
+			return &backlog.KeyConflictError{Position: keyRecord.position}, nil
+		case keyRecord.digest != nil:
+			p.outcome = backlog.Outcome{Position: keyRecord.position, Duplicate: true}
 			return nil, nil
 		}
 	}
@@ -204,26 +204,27 @@ func (t *transaction) announce(kind backlog.AnnouncementKind, row *streamRow, p 
 	})
 }
 
-// applyBatch applies all of a batch or none of it. If its durable frames are all
-// duplicates it succeeds without republishing its ephemeral frames, even if their streams
-// have been sealed since.
+// applyBatch applies all of a batch or none of it. If all of the durable frames are
+// duplicates, the batch is a retry and succeeds without effect. Its ephemeral frames are
+// not sent again, and are not rejected even if their streams have been sealed since the
+// first attempt.
 func (t *transaction) applyBatch(ctx context.Context, batch []publication) (rejection, err error) {
-	before := t.savepoint()
-	t.atomic = true
-	defer func() { t.atomic, t.undo = false, t.undo[:0] }()
+	batchStart := t.savepoint()
+	t.inAtomicBatch = true
+	defer func() { t.inAtomicBatch, t.undo = false, t.undo[:0] }()
 	durable, duplicates := 0, 0
 	for i := range batch {
-		rejected, err := t.applyPublication(ctx, &batch[i])
+		frameRejection, err := t.applyPublication(ctx, &batch[i])
 		if err != nil {
 			return nil, err
 		}
-		if rejected != nil && rejection == nil {
-			rejection = &backlog.BatchError{Index: i, Err: rejected}
+		if frameRejection != nil && rejection == nil {
+			rejection = &backlog.BatchError{Index: i, Err: frameRejection}
 		}
 		if !batch[i].Ephemeral {
 			durable++
 		}
-		if rejected == nil && batch[i].outcome.Duplicate {
+		if frameRejection == nil && batch[i].outcome.Duplicate {
 			duplicates++
 		}
 	}
@@ -235,11 +236,12 @@ func (t *transaction) applyBatch(ctx context.Context, batch []publication) (reje
 	case rejection == nil:
 		rejection = backlog.ErrPartlyDuplicate
 	}
-	t.rollbackTo(before)
+	t.rollbackTo(batchStart)
 	return rejection, nil
 }
 
-// savepoint records the lengths of a transaction's pending changes.
+// savepoint records the length of each slice of pending changes, so that rollbackTo can
+// discard later additions.
 type savepoint struct{ frames, newKeys, retired, announcements int }
 
 func (t *transaction) savepoint() savepoint {
@@ -260,7 +262,7 @@ func (t *transaction) rollbackTo(to savepoint) {
 
 // saveUndo must be called before a publication changes row.
 func (t *transaction) saveUndo(row *streamRow) {
-	if t.atomic {
+	if t.inAtomicBatch {
 		t.undo = append(t.undo, *row)
 	}
 }
@@ -323,14 +325,14 @@ func (t *transaction) loadRow(ctx context.Context, name backlog.StreamName) (*st
 		return nil, err
 	}
 	t.rows[name] = row
-	t.order = append(t.order, row)
+	t.orderedRows = append(t.orderedRows, row)
 	return row, nil
 }
 
 // lookupKey looks up an idempotency key. The digest is nil if the key is unused.
 func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, error) {
-	if known, ok := t.keys[name]; ok {
-		return known, nil
+	if keyRecord, ok := t.keys[name]; ok {
+		return keyRecord, nil
 	}
 	s := t.statements
 	values, err := s.query(ctx, s.selectKey, 3, name.Channel, name.Scope, name.key)
@@ -343,14 +345,14 @@ func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, erro
 	if !ok || !ok1 || !ok2 {
 		return keyRow{}, fmt.Errorf("idempotency_keys row has unexpected types %T, %T and %T", values[0], values[1], values[2])
 	}
-	known := keyRow{digest: digest, position: backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}}
-	t.keys[name] = known
-	return known, nil
+	keyRecord := keyRow{digest: digest, position: backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}}
+	t.keys[name] = keyRecord
+	return keyRecord, nil
 }
 
 // hasWrites reports whether the transaction changes any stored data.
 func (t *transaction) hasWrites() bool {
-	return t.changedTasks || slices.ContainsFunc(t.order, func(row *streamRow) bool { return row.changed })
+	return t.changedTasks || slices.ContainsFunc(t.orderedRows, func(row *streamRow) bool { return row.changed })
 }
 
 // write executes the pending changes.
@@ -369,13 +371,13 @@ func (t *transaction) write(ctx context.Context) error {
 	}
 	t.store.keysAdded.Add(int64(len(t.newKeys)))
 	for _, k := range t.newKeys {
-		known := t.keys[k]
+		keyRecord := t.keys[k]
 		var lifetime driver.Value
-		if known.generated {
+		if keyRecord.generated {
 			lifetime = backlog.GeneratedKeyWindow.Microseconds()
 		}
-		if err := s.exec(ctx, s.insertKey, k.Channel, k.Scope, k.key, known.digest,
-			int64(known.position.Epoch), int64(known.position.Sequence), t.now, lifetime); err != nil {
+		if err := s.exec(ctx, s.insertKey, k.Channel, k.Scope, k.key, keyRecord.digest,
+			int64(keyRecord.position.Epoch), int64(keyRecord.position.Sequence), t.now, lifetime); err != nil {
 			return err
 		}
 	}
@@ -386,7 +388,7 @@ func (t *transaction) write(ctx context.Context) error {
 			return err
 		}
 	}
-	for _, row := range t.order {
+	for _, row := range t.orderedRows {
 		if row.changed {
 			if err := row.write(ctx, s); err != nil {
 				return err
@@ -398,7 +400,7 @@ func (t *transaction) write(ctx context.Context) error {
 
 // trim trims each stream whose head crossed a multiple of trimEvery.
 func (t *transaction) trim(ctx context.Context, conn *sql.Conn) error {
-	for _, row := range t.order {
+	for _, row := range t.orderedRows {
 		if !row.changed || row.initialHead/trimEvery == row.head/trimEvery {
 			continue
 		}
@@ -412,7 +414,7 @@ func (t *transaction) trim(ctx context.Context, conn *sql.Conn) error {
 	return nil
 }
 
-// streamRow is a write transaction's working copy of a row of streams.
+// streamRow is a write transaction's working copy of a row in the streams table.
 type streamRow struct {
 	name   backlog.StreamName
 	exists bool
@@ -427,8 +429,9 @@ type streamRow struct {
 
 	stored     bool // the row is already in the table
 	changed    bool // the row must be written back
-	fullUpdate bool // advanceStreamSQL does not cover the changes
-	// initialHead is the head before this transaction, or 0 if it started the epoch.
+	fullUpdate bool // write every column; an ordinary append updates only a few
+	// initialHead is the head before this transaction, or 0 if this transaction created or
+	// reopened the stream.
 	initialHead int64
 }
 
@@ -489,8 +492,8 @@ func (r *streamRow) position() backlog.Position {
 	return backlog.Position{Epoch: uint64(r.epoch ^ r.headOrigin), Sequence: uint64(r.head)}
 }
 
-// expectedHead returns the position that an Expectation must match: 0-0 if the stream is
-// closed or does not exist.
+// expectedHead returns the position that an Expectation must match: the head, or the zero
+// position if the stream is closed or does not exist.
 func (r *streamRow) expectedHead() backlog.Position {
 	if r.closed || r.head == 0 && !r.ephemeral {
 		return backlog.Position{}

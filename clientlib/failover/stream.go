@@ -18,7 +18,8 @@ import (
 // errSwitched cancels calls when the Conn switches to another server.
 var errSwitched = errors.New("connection switched to another server; retry the call")
 
-// switchRetryDelay is minimal because the new server is already running.
+// switchRetryDelay is the retry delay suggested to callers after a switch. It is very
+// short because the new server is already running.
 const switchRetryDelay = time.Millisecond
 
 // cancellationStatus returns the status for a call that this package canceled, or nil.
@@ -27,8 +28,8 @@ func cancellationStatus(cause error) error {
 	case errors.Is(cause, errClosed):
 		return status.Error(codes.Canceled, errClosed.Error())
 	case errors.Is(cause, errSwitched), errors.Is(cause, errNotAcknowledged):
-		// The status has no ErrorInfo reason, because the outcome of a publish in flight
-		// is unknown.
+		// Omit the ErrorInfo reason. Clients would take a reason to mean that nothing was
+		// stored, but a publish that was in flight may have committed.
 		st, err := status.New(codes.Unavailable, cause.Error()).WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(switchRetryDelay)})
 		if err != nil {
 			return status.Error(codes.Unavailable, cause.Error())
@@ -58,14 +59,16 @@ type stream struct {
 func newStream(ctx context.Context, c *Conn, call *call, s grpc.ClientStream, acks *ackTimer) *stream {
 	handleError := func(err error) error { return c.handleError(ctx, call.route, err) }
 	wrapped := &stream{ClientStream: s, handleError: handleError, conn: c, call: call, acks: acks}
-	// A caller may cancel the context and never call RecvMsg again.
+	// End the call when its context is canceled, because the caller may never call RecvMsg
+	// again.
 	wrapped.stopAfterFunc = context.AfterFunc(s.Context(), call.end)
 	return wrapped
 }
 
 // SendMsg implements grpc.ClientStream.
 func (s *stream) SendMsg(m any) error {
-	// Register first: another goroutine can receive the ack before SendMsg returns.
+	// Mark the subscription as pending before sending, because another goroutine can
+	// receive the ack before SendMsg returns.
 	s.acks.onSend(m)
 	return s.ClientStream.SendMsg(m)
 }
@@ -92,20 +95,23 @@ func (s *stream) end() {
 	s.call.cancel(nil)
 }
 
-// ackTimer times out when the hub fails to acknowledge one of a call's subscriptions. It
-// counts only the time the client spends blocked on the hub, so a client that is slow to
-// call Recv does not trigger a failover. A nil *ackTimer does nothing.
+// ackTimer times out when the hub (the server that a host's workers share) fails to
+// acknowledge one of a call's subscriptions. It counts only the time the client spends
+// waiting for the hub, so a client that is slow to call Recv does not trigger a failover.
+// A nil *ackTimer does nothing.
 type ackTimer struct {
-	timeout   time.Duration
-	onTimeout func()
-	session   bool
+	timeout      time.Duration
+	onTimeout    func()
+	isSessionRPC bool
 
 	mu sync.Mutex // guards the fields below
-	// pending holds the IDs of unacknowledged subscriptions. Subscribe and Work use ID 0.
+	// pending holds the IDs of unacknowledged subscriptions. The Subscribe and Work RPCs
+	// have no subscription IDs, so they use 0.
 	pending map[uint32]struct{}
 	// waiting is true while the client waits for a message.
 	waiting bool
-	// waited is the time spent waiting since the last ack, excluding the running timer.
+	// waited is the time spent waiting since the last ack, not counting the current wait,
+	// which began at timerStart.
 	waited time.Duration
 	// timer is nil unless the client is waiting for an ack.
 	timer      *time.Timer
@@ -119,7 +125,7 @@ func newAckTimer(method string, timeout time.Duration, onTimeout func()) *ackTim
 	case fanfarev1.FanfareService_Subscribe_FullMethodName, fanfarev1.WorkService_Work_FullMethodName:
 		a.pending[0] = struct{}{}
 	case fanfarev1.FanfareService_Session_FullMethodName:
-		a.session = true
+		a.isSessionRPC = true
 	default:
 		return nil
 	}
@@ -163,7 +169,7 @@ func (a *ackTimer) onReceive(m any) (evicted bool) {
 	defer a.mu.Unlock()
 	response, ok := m.(*fanfarev1.SessionResponse)
 	switch {
-	case !a.session:
+	case !a.isSessionRPC:
 		clear(a.pending)
 	case ok && isAck(response):
 		for _, id := range response.GetSubscriptionIds() {

@@ -14,7 +14,7 @@ import (
 
 const ackTimeout = 30 * time.Second
 
-// newTestTimer returns an ackTimer and a flag that is set when it expires.
+// newTestTimer returns an ackTimer and a flag that is set when the timer expires.
 func newTestTimer(method string) (*ackTimer, *atomic.Bool) {
 	expired := new(atomic.Bool)
 	return newAckTimer(method, ackTimeout, func() { expired.Store(true) }), expired
@@ -36,27 +36,27 @@ func advance(d time.Duration) {
 
 func TestAckTimer_CountsOnlyTimeSpentWaiting(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, expired := newTestTimer(fanfarev1.FanfareService_Subscribe_FullMethodName)
+		timer, expired := newTestTimer(fanfarev1.FanfareService_Subscribe_FullMethodName)
 		advance(10 * ackTimeout)
-		a.setWaiting(true)
+		timer.setWaiting(true)
 		advance(ackTimeout - time.Second)
-		a.setWaiting(false)
+		timer.setWaiting(false)
 		advance(10 * ackTimeout)
 		require.False(t, expired.Load())
-		a.setWaiting(true)
+		timer.setWaiting(true)
 		advance(2 * time.Second)
 		require.True(t, expired.Load())
 	})
 }
 
-func TestAckTimer_AnyResponseAcksSubscribe(t *testing.T) {
+func TestAckTimer_AnyResponseAcknowledgesSubscribeRPC(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, expired := newTestTimer(fanfarev1.FanfareService_Subscribe_FullMethodName)
-		a.setWaiting(true)
+		timer, expired := newTestTimer(fanfarev1.FanfareService_Subscribe_FullMethodName)
+		timer.setWaiting(true)
 		advance(time.Second)
-		a.setWaiting(false)
-		a.onReceive(&fanfarev1.SubscribeResponse{})
-		a.setWaiting(true)
+		timer.setWaiting(false)
+		timer.onReceive(&fanfarev1.SubscribeResponse{})
+		timer.setWaiting(true)
 		advance(10 * ackTimeout)
 		require.False(t, expired.Load())
 	})
@@ -64,18 +64,18 @@ func TestAckTimer_AnyResponseAcksSubscribe(t *testing.T) {
 
 func TestAckTimer_TracksEachSessionSubscription(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
-		a.setWaiting(true)
+		timer, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
+		timer.setWaiting(true)
 		advance(10 * ackTimeout) // nothing is pending yet
-		a.onSend(subscribeRequest(1))
-		a.onSend(subscribeRequest(2))
+		timer.onSend(subscribeRequest(1))
+		timer.onSend(subscribeRequest(2))
 		advance(ackTimeout - time.Second)
-		a.onReceive(subscribedResponse(1))
-		a.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{2}, Notice: &fanfarev1.SessionResponse_Progress{}})
+		timer.onReceive(subscribedResponse(1))
+		timer.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{2}, Notice: &fanfarev1.SessionResponse_Progress{}})
 		advance(ackTimeout - time.Second)
-		require.False(t, expired.Load(), "an ack restarts the timeout")
+		require.False(t, expired.Load(), "acknowledging subscription 1 must restart the timeout")
 		advance(2 * time.Second)
-		require.True(t, expired.Load(), "Progress is not an ack")
+		require.True(t, expired.Load(), "a Progress notice must not acknowledge subscription 2")
 	})
 }
 
@@ -87,10 +87,10 @@ func TestAckTimer_FinalNoticesAreAcks(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				a, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
-				a.onSend(subscribeRequest(1))
-				a.setWaiting(true)
-				require.False(t, a.onReceive(response))
+				timer, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
+				timer.onSend(subscribeRequest(1))
+				timer.setWaiting(true)
+				require.False(t, timer.onReceive(response), "the notice must not be reported as an eviction")
 				advance(10 * ackTimeout)
 				require.False(t, expired.Load())
 			})
@@ -99,17 +99,17 @@ func TestAckTimer_FinalNoticesAreAcks(t *testing.T) {
 }
 
 func TestAckTimer_ReportsEviction(t *testing.T) {
-	a, _ := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
+	timer, _ := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
 	ended := &fanfarev1.Ended{Error: &fanfarev1.Error{Reason: fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER}}
-	require.True(t, a.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: ended}}))
+	require.True(t, timer.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: ended}}))
 }
 
-func TestAckTimer_NilForOtherMethods(t *testing.T) {
-	a, _ := newTestTimer(fanfarev1.FanfareService_PublishStream_FullMethodName)
-	require.Nil(t, a)
-	a.onSend(subscribeRequest(1))
-	a.setWaiting(true)
-	require.False(t, a.onReceive(subscribedResponse(1)))
+func TestAckTimer_IsNilAndDoesNothingForPublishStream(t *testing.T) {
+	timer, _ := newTestTimer(fanfarev1.FanfareService_PublishStream_FullMethodName)
+	require.Nil(t, timer)
+	timer.onSend(subscribeRequest(1))
+	timer.setWaiting(true)
+	require.False(t, timer.onReceive(subscribedResponse(1)))
 }
 
 // instantAckStream acknowledges subscription 1 before SendMsg returns.
@@ -125,9 +125,9 @@ func (s instantAckStream) SendMsg(any) error {
 
 func TestAckTimer_AckBeforeSendReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
-		a.setWaiting(true)
-		s := &stream{ClientStream: instantAckStream{acks: a}, acks: a}
+		timer, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
+		timer.setWaiting(true)
+		s := &stream{ClientStream: instantAckStream{acks: timer}, acks: timer}
 		require.NoError(t, s.SendMsg(subscribeRequest(1)))
 		advance(10 * ackTimeout)
 		require.False(t, expired.Load())

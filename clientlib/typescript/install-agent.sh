@@ -8,7 +8,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")"
 ./setup.sh
 npm pack --ignore-scripts --loglevel=error --pack-destination "$project"
 cp build/js/agent/agent.js "$project/agent.mjs"
-# The lock file only pins versions: npm omits the packages that the tarball does not need.
+# Copy the lock file to pin dependency versions. It also lists development dependencies,
+# but npm installs only the packages that the tarball needs.
 cp package-lock.json "$project"
 cd "$project"
 echo '{}' >package.json

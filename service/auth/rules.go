@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// maxExpansions limits the permissions that array claims can produce from one entry of a
-// rule.
+// maxExpansions limits how many permissions one entry of a rule may expand to. An entry
+// that refers to an array claim yields one permission per element.
 const maxExpansions = 256
 
 // Rule grants permissions to valid tokens according to their claims. See [ParseRules].
@@ -21,16 +21,16 @@ type Rule struct {
 }
 
 // ParseRules parses a JSON array of rules. A rule has the fields of [Permissions] and an
-// optional "when" object, which lists values that claims must equal or, if they are
-// arrays, contain:
+// optional "when" object that maps claim names to required values. The rule applies if
+// each claim equals the required value, or is an array that contains it:
 //
 //	[{"when": {"role": "member"}, "subscribe": [{"channel": "inbox", "scope": "{sub}"}]}]
 //
 // Claims are named as in [Config.PermissionsClaim]. In a channel or scope, {CLAIM} stands
-// for the claim's value, or for each element of an array. The value is a literal even if
-// it ends in "*". The entry grants nothing if the value is missing, is empty or contains
-// the character that follows the placeholder, so that with "{tenant}/*" the tenant "a/b"
-// cannot reach the streams of the tenant "a".
+// for the claim's value, or for each element of an array. A trailing "*" in the value is
+// not a wildcard. The entry grants nothing if the value is missing, is empty or contains
+// the character that follows the placeholder. For example, "{tenant}/*" grants nothing to
+// the tenant "a/b", which could otherwise reach streams that belong to the tenant "a".
 func ParseRules(text []byte) ([]Rule, error) {
 	var elements []json.RawMessage
 	if err := json.Unmarshal(text, &elements); err != nil {
@@ -87,15 +87,15 @@ func (r *Rule) parseConditions(text []byte) error {
 }
 
 // apply adds the permissions that the rule grants for a token's payload.
-func (r *Rule) apply(payload []byte, to *Permissions) error {
+func (r *Rule) apply(payload []byte, permissions *Permissions) error {
 	for name, want := range r.when {
 		if !slices.Contains(claimValues(payload, name), want) {
 			return nil
 		}
 	}
-	to.Admin = to.Admin || r.grant.Admin
-	to.Quota = to.Quota.Max(r.grant.Quota)
-	for dest, templates := range map[*[]Permission][]Permission{&to.Subscribe: r.grant.Subscribe, &to.Publish: r.grant.Publish, &to.Seal: r.grant.Seal, &to.Work: r.grant.Work} {
+	permissions.Admin = permissions.Admin || r.grant.Admin
+	permissions.Quota = permissions.Quota.Max(r.grant.Quota)
+	for dest, templates := range map[*[]Permission][]Permission{&permissions.Subscribe: r.grant.Subscribe, &permissions.Publish: r.grant.Publish, &permissions.Seal: r.grant.Seal, &permissions.Work: r.grant.Work} {
 		for _, template := range templates {
 			granted, err := expand(template, payload)
 			if err != nil {
@@ -162,8 +162,9 @@ func substitute(template string, values map[string]string) string {
 	})
 }
 
-// findClaim returns the claim with a top-level name or at a JSON Pointer, or nil if it is
-// absent. It fails if a parent is neither an object nor null, or has duplicate fields.
+// findClaim returns the named claim, or nil if it is absent. name is a top-level claim
+// name or, if it starts with "/", a JSON Pointer. findClaim fails if a value that
+// encloses the claim has duplicate fields, or is neither an object nor null.
 func findClaim(payload []byte, name string) (value json.RawMessage, err error) {
 	pointer, ok := strings.CutPrefix(name, "/")
 	if !ok {
@@ -205,8 +206,8 @@ func claimValues(payload []byte, name string) (values []string) {
 	}
 }
 
-// scalarText returns a string's value, or a number or boolean as written, which keeps
-// large IDs exact. It returns "" for anything else.
+// scalarText converts a JSON string, number or boolean to text. Numbers are returned as
+// written, so that large IDs are not rounded. It returns "" for anything else.
 func scalarText(text json.RawMessage) string {
 	var value any
 	_ = json.Unmarshal(text, &value) // an absent claim leaves value nil

@@ -20,9 +20,9 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		start func(i int, head backlog.Position) Start
-		// pages is the maximum number of page reads. After a Gap, each stream's backlog
-		// is read in shared pages.
-		pages int
+		// maxPages is the maximum number of page reads. If subscribers cannot resume, they
+		// replay the backlog from the store, but must share those reads.
+		maxPages int
 	}{
 		{"oldest", func(int, backlog.Position) Start { return Oldest() }, 0},
 		{"positions", func(i int, head backlog.Position) Start {
@@ -60,30 +60,30 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 				require.NoError(t, group.Wait())
 				loads, pages := fx.store.loadCount(), fx.store.pageCount()
 				require.LessOrEqual(t, loads, 10)
-				require.LessOrEqual(t, pages, tt.pages)
+				require.LessOrEqual(t, pages, tt.maxPages)
 			})
 		})
 	}
 }
 
 func TestLoad_ConcurrentPublish(t *testing.T) {
-	for _, phase := range []string{"before", "after"} {
-		for _, stored := range []int{0, 5} {
+	for _, phase := range []string{"before the read", "after the read"} {
+		for _, initialFrames := range []int{0, 5} {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, stored)
+				fx.publishMany(orders, 0, initialFrames)
 				head := fx.store.head(orders)
 				publish := func(op string) {
 					fx.store.setBeforeRead(nil)
 					fx.store.afterRead = nil
-					fx.publishMany(orders, stored, 3)
+					fx.publishMany(orders, initialFrames, 3)
 				}
-				if phase == "before" {
+				if phase == "before the read" {
 					fx.store.setBeforeRead(publish)
 				} else {
 					fx.store.afterRead = publish
 				}
 				s := fx.subscribe(orders, After(head))
-				expectPayloads(t, s.readFrames(3), durablePayloads(stored, 3))
+				expectPayloads(t, s.readFrames(3), durablePayloads(initialFrames, 3))
 				s.expectCaughtUpAndIdle()
 				require.LessOrEqual(t, fx.store.loadCount(), 2)
 			})
@@ -91,7 +91,8 @@ func TestLoad_ConcurrentPublish(t *testing.T) {
 	}
 }
 
-// The load must be retried, because commits after it may never be announced.
+// If the bus disconnects during a load (the store read that starts a subscription), the
+// load must be retried. Frames committed after the read may never be announced.
 func TestLoad_DisconnectDuringRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 2)
@@ -110,8 +111,9 @@ func TestLoad_DisconnectDuringRead(t *testing.T) {
 	})
 }
 
-// The reconnect's refresh skips a stream that is still loading, so the load must be
-// retried.
+// The bus reconnects after a load has read the store but before the result is applied. On
+// a reconnect the hub rereads only streams that have finished loading, so the load itself
+// must be retried to find the unannounced frame.
 func TestLoad_ReconnectBeforeApply(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1)
@@ -168,13 +170,13 @@ func TestLoad_TimeoutIsUnavailable(t *testing.T) {
 
 func TestLoad_SubscriberCancels(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		gate := make(chan struct{})
-		fx.store.setBeforeRead(func(string) { <-gate })
+		unblockRead := make(chan struct{})
+		fx.store.setBeforeRead(func(string) { <-unblockRead })
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, cancel)
 		_, _, err := subscribe(ctx, fx.hub, orders, Oldest())
 		require.ErrorIs(t, err, context.Canceled)
-		close(gate)
+		close(unblockRead)
 		fx.bus.publish(orders, "0")
 		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(1), durablePayloads(0, 1))
 		require.Equal(t, 1, fx.hub.Subscribers(orders))
@@ -198,9 +200,9 @@ func TestLoad_PrunesClosedSubscriptions(t *testing.T) {
 			sub.Close()
 		}
 		s.mu.Lock()
-		waiting := len(s.pending)
+		pendingCount := len(s.pending)
 		s.mu.Unlock()
-		require.LessOrEqual(t, waiting, 100)
+		require.LessOrEqual(t, pendingCount, 100)
 	})
 }
 

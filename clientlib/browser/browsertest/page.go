@@ -21,7 +21,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Page is a window of a [Browser] with one page in it.
+// Page is a [Browser] window with a single tab.
 type Page struct {
 	t testing.TB
 	// withTimeout returns the tab's context, limited to testenv.Timeout.
@@ -89,8 +89,8 @@ func (p *Page) Back() {
 	p.Run("history.back()")
 }
 
-// Close closes the window and checks its console output. It also runs when the test
-// ends.
+// Close closes the window and fails the test if the page logged unexpected warnings or
+// errors. It is called automatically when the test ends.
 func (p *Page) Close() { p.close() }
 
 // Run executes JavaScript in the page, awaiting the result if it is a promise.
@@ -242,7 +242,7 @@ func (p *Page) Freeze() {
 	p.setLifecycleState("frozen")
 }
 
-// Thaw resumes a frozen page. It stays hidden.
+// Thaw resumes a frozen page. The page stays hidden.
 func (p *Page) Thaw() {
 	p.t.Helper()
 	p.setLifecycleState("active")
@@ -256,8 +256,8 @@ func (p *Page) setLifecycleState(state string) {
 	}))
 }
 
-// SetOffline emulates losing or regaining the network. It affects only new requests; close
-// existing connections from the server side.
+// SetOffline emulates losing or regaining the network. It affects only new requests. To
+// break an existing connection, the test must close it on the server.
 func (p *Page) SetOffline(offline bool) {
 	p.t.Helper()
 	p.do("going offline or online", chromedp.Func(func(ctx context.Context, tab *chromedp.Target) error {
@@ -294,8 +294,8 @@ type console struct {
 	flushed chan struct{}
 }
 
-// flushMarker is logged before a page closes, to detect that all earlier output was
-// read.
+// flushMarker is logged just before a page closes. Console messages arrive in order, so
+// receiving the marker proves that all earlier output has been read.
 const flushMarker = "browsertest: the page is closed"
 
 func watchConsole(t testing.TB, tab context.Context) *console {

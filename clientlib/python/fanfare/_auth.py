@@ -18,22 +18,24 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 class TokenCache:
-    """Holds the latest token, so that calls rejected together share one refresh.
+    """Holds the latest token, so that concurrent calls can share one refresh.
 
     The caller must hold the client's token lock.
     """
 
     def __init__(self) -> None:
-        self._last = ""
+        self._latest_token = ""
 
-    def newer_than(self, rejected: str) -> Optional[str]:
-        """Returns a newer token than ``rejected``, if another call already fetched one."""
-        return self._last if rejected and self._last != rejected else None
+    def newer_than(self, rejected_token: str) -> Optional[str]:
+        """Returns the cached token if another call has replaced ``rejected_token``."""
+        if rejected_token and self._latest_token != rejected_token:
+            return self._latest_token
+        return None
 
     def store(self, token: str) -> None:
         if not isinstance(token, str):
             raise TypeError(f"the token callback returned {type(token).__name__}, not str")
-        self._last = token
+        self._latest_token = token
 
 
 class AuthState:
@@ -43,30 +45,30 @@ class AuthState:
         self._has_token = has_token
         self._sent_token = ""
         # The token that the server rejected, until a replacement is sent.
-        self.rejected = ""
-        # Set when the server rejects a token and cleared when it accepts one. A second
-        # consecutive rejection is permanent.
-        self._refreshed = False
+        self.rejected_token = ""
+        # Set when the server rejects a token and cleared when it accepts a token. If the
+        # refreshed token is rejected too, the call fails without another retry.
+        self._refresh_attempted = False
 
     def metadata(self, token: Optional[str]) -> Metadata:
         """Returns the metadata for the next attempt."""
         if token is None:
             return ()
-        self._sent_token, self.rejected = token, ""
+        self._sent_token, self.rejected_token = token, ""
         return (("authorization", "Bearer " + token),)
 
     def try_refresh(self, error: Optional[FanfareError]) -> bool:
         """Reports whether to retry with a new token, and if so records the rejection."""
         if error is None or error.code is not grpc.StatusCode.UNAUTHENTICATED:
             return False
-        if not self._has_token or self._refreshed:
+        if not self._has_token or self._refresh_attempted:
             return False
-        self.rejected, self._refreshed = self._sent_token, True
+        self.rejected_token, self._refresh_attempted = self._sent_token, True
         return True
 
     def mark_accepted(self) -> None:
         """Records that the server accepted the token."""
-        self._refreshed = False
+        self._refresh_attempted = False
 
 
 def token_error(cause: Exception) -> FanfareError:

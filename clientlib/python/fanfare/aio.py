@@ -323,11 +323,11 @@ class Client(ClientBase[_Connection]):
         if self._token_lock is None:
             self._token_lock = asyncio.Lock()
         async with self._token_lock:
-            token = self._token_cache.newer_than(auth.rejected)
+            token = self._token_cache.newer_than(auth.rejected_token)
             if token is None:
                 try:
-                    token = await self._fetch_token(bool(auth.rejected))
-                    if not auth.rejected and expires_soon(token):
+                    token = await self._fetch_token(bool(auth.rejected_token))
+                    if not auth.rejected_token and expires_soon(token):
                         token = await self._fetch_token(True)
                     self._token_cache.store(token)
                 except Exception as cause:

@@ -24,7 +24,7 @@ export async function serve(t: TestContext, handlers: Handlers, maxStreams = 100
   });
 }
 
-/** Responds to a publish with position 7-1. */
+/** Responds to a publish with a fixed position: epoch 7, sequence 1. */
 export function ackPublish(_: PublishCall, done: sendUnaryData<PublishResponse>): void {
   done(null, create(PublishResponseSchema, { position: { epoch: 7n, sequence: 1n } }));
 }

@@ -32,8 +32,8 @@ import (
 
 // TestTaskChaos runs tasks on eight worker processes and two replicas while injecting
 // faults. Half of the tasks insert a row into the effects table and call complete_task in
-// the same transaction, and the others complete on the Work stream. "make chaos-tasks" runs
-// it at full size.
+// the same transaction, and the other half are completed through the Work RPC.
+// "make chaos-tasks" runs the test at full size.
 func TestTaskChaos(t *testing.T) {
 	c := newTaskCampaign(t)
 	faults := []func(chaosFault) error{
@@ -52,7 +52,8 @@ func TestTaskChaos(t *testing.T) {
 	c.checkTasks()
 }
 
-// taskAuditSQL has no unique constraints, so that duplicates are recorded.
+// taskAuditSQL creates tables that record each task's side effect and completion. The
+// tables have no unique constraints, so that duplicates are recorded.
 const taskAuditSQL = `
 	create table effects (task_id bigint, attempt int);
 	create table completions (task_id bigint);
@@ -77,8 +78,8 @@ type taskCampaign struct {
 	workers     map[int]*servicetest.Process // by process ID
 	lastPayload atomic.Int64
 
-	confirmedMu sync.Mutex
-	confirmed   [][]byte // payloads of acknowledged tasks
+	ackedMu       sync.Mutex
+	ackedPayloads [][]byte // payloads of acknowledged tasks
 }
 
 func newTaskCampaign(t *testing.T) *taskCampaign {
@@ -132,9 +133,9 @@ func (c *taskCampaign) enqueue(contentType string) error {
 		if err != nil {
 			return false
 		}
-		c.confirmedMu.Lock()
-		defer c.confirmedMu.Unlock()
-		c.confirmed = append(c.confirmed, payload)
+		c.ackedMu.Lock()
+		defer c.ackedMu.Unlock()
+		c.ackedPayloads = append(c.ackedPayloads, payload)
 		return true
 	})
 }
@@ -168,11 +169,12 @@ func (c *taskCampaign) signalBusyWorker(signal syscall.Signal) *servicetest.Proc
 	}))
 	require.NoError(c.t, c.workers[pid].Signal(signal))
 	if signal == syscall.SIGSTOP {
-		// Signals are asynchronous. A worker that stopped after complete_task would keep its
-		// task locked.
+		// Signals are asynchronous, so hold the table lock until the worker has stopped.
+		// Otherwise the worker might call complete_task first, which would lock the task's
+		// row and keep other workers from taking over the task.
 		require.NoError(c.t, c.await("the worker to stop", func() bool {
-			stopped, _ := syscall.Wait4(pid, nil, syscall.WUNTRACED|syscall.WNOHANG, nil)
-			return stopped == pid
+			stoppedPID, _ := syscall.Wait4(pid, nil, syscall.WUNTRACED|syscall.WNOHANG, nil)
+			return stoppedPID == pid
 		}))
 	}
 	return c.workers[pid]
@@ -184,8 +186,8 @@ func (c *taskCampaign) killWorker(chaosFault) error {
 	return nil
 }
 
-// suspendWorker stops a worker until others have finished its tasks. The worker then
-// tries to commit with a stale lease token.
+// suspendWorker stops a worker until other workers have finished its tasks. The resumed
+// worker then tries to commit with a stale lease token.
 func (c *taskCampaign) suspendWorker(chaosFault) error {
 	p := c.signalBusyWorker(syscall.SIGSTOP)
 	c.awaitFinished()
@@ -200,17 +202,17 @@ func (c *taskCampaign) checkTasks() {
 		return pgtest.Query[int](t, conn, "select count(*) from ("+query+") found", args...)
 	}
 	const (
-		completed   = "select id from fanfare.tasks where state = 'completed'"
-		wantEffects = "select id, attempt from fanfare.tasks where state = 'completed' and content_type = $1"
+		completedSQL   = "select id from fanfare.tasks where state = 'completed'"
+		wantEffectsSQL = "select id, attempt from fanfare.tasks where state = 'completed' and content_type = $1"
 	)
-	assert.Zero(t, count("select unnest($1::bytea[]) except select payload from fanfare.tasks where state = 'completed'", c.confirmed), "lost tasks")
+	assert.Zero(t, count("select unnest($1::bytea[]) except select payload from fanfare.tasks where state = 'completed'", c.ackedPayloads), "lost tasks")
 	assert.Zero(t, count("select from fanfare.tasks group by payload having count(*) > 1"), "tasks stored twice")
-	assert.Zero(t, count("table completions except all "+completed), "extra completions")
-	assert.Zero(t, count(wantEffects+" except all table effects", completeInSQL), "missing effects")
-	assert.Zero(t, count("table effects except all "+wantEffects, completeInSQL), "extra effects")
-	retried := count(completed + " and attempt > 1")
+	assert.Zero(t, count("table completions except all "+completedSQL), "extra completions")
+	assert.Zero(t, count(wantEffectsSQL+" except all table effects", completeInSQL), "missing effects")
+	assert.Zero(t, count("table effects except all "+wantEffectsSQL, completeInSQL), "extra effects")
+	retried := count(completedSQL + " and attempt > 1")
 	assert.Positive(t, retried, "no fault interrupted a task")
-	t.Logf("%d tasks acknowledged, %d completed, %d retried, %d effects", len(c.confirmed), count(completed), retried, count("table effects"))
+	t.Logf("%d tasks acknowledged, %d completed, %d retried, %d effects", len(c.ackedPayloads), count(completedSQL), retried, count("table effects"))
 	c.checkReplicaLogs()
 	for pid, p := range c.workers {
 		assert.NotRegexp(t, "DATA RACE|panic:|fatal error:|worker exited", p.Log(), "worker %d", pid)
@@ -233,7 +235,8 @@ func runChaosWorker(ctx context.Context, databaseURL string, addresses []string)
 	if err != nil {
 		return err
 	}
-	// The handler ignores cancellation, so only the lease token can prevent a second effect.
+	// The handler ignores cancellation, so only the lease token can prevent a duplicate row
+	// in the effects table.
 	handler := func(_ context.Context, task *clientlib.Task) error {
 		if task.ContentType == completeOnStream {
 			return nil

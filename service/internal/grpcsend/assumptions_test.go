@@ -28,6 +28,7 @@ import (
 )
 
 // These tests check the assumptions in the package documentation against real grpc-go.
+// Each test is named after one assumption in doc.go.
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
@@ -159,13 +160,13 @@ func TestGRPC_HandlerReturn(t *testing.T) {
 		c := startStalledCall(t)
 		tracker := NewTracker(c.conn)
 		c.send(tracker, 1<<20)
-		blocked := c.startSend(tracker, 100)
-		require.Empty(t, blocked)
+		sendResult := c.startSend(tracker, 100)
+		require.Empty(t, sendResult)
 
 		close(c.finish)
 		synctest.Wait()
-		require.Len(t, blocked, 1, "SendMsg is still blocked")
-		require.Error(t, <-blocked)
+		require.Len(t, sendResult, 1, "SendMsg is still blocked")
+		require.Error(t, <-sendResult)
 		require.EqualValues(t, 1, tracker.InFlight())
 
 		require.NoError(t, c.receive())
@@ -180,31 +181,31 @@ func TestGRPC_Cancellation(t *testing.T) {
 		c := startStalledCall(t)
 		tracker := NewTracker(c.conn)
 		c.send(tracker, 100)
-		state, buffer := tracker.trackerState, weak.Make(tracker)
+		state, weakTracker := tracker.trackerState, weak.Make(tracker)
 
 		c.cancel()
 		synctest.Wait()
 		require.ErrorIs(t, c.server.Context().Err(), context.Canceled)
 		runtime.GC()
-		require.True(t, state.refs.Load() == 0 || buffer.Value() == nil, "grpc-go still holds the message")
+		require.True(t, state.refs.Load() == 0 || weakTracker.Value() == nil, "grpc-go still holds the message")
 	})
 }
 
 func TestGRPC_ConnectionIdentity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		startCall := startServer(t)
-		first, second, other := startCall(), startCall(), startServer(t)()
+		first, second, otherConnCall := startCall(), startCall(), startServer(t)()
 		require.Same(t, first.conn, second.conn)
-		require.NotSame(t, first.conn, other.conn)
+		require.NotSame(t, first.conn, otherConnCall.conn)
 
 		require.NoError(t, first.conn.Close())
 		require.Equal(t, codes.Unavailable, status.Code(second.receive()))
 		require.Error(t, second.server.Context().Err())
 
-		require.False(t, isClosed(other.conn))
-		require.NoError(t, other.clientConn.Close())
+		require.False(t, isClosed(otherConnCall.conn))
+		require.NoError(t, otherConnCall.clientConn.Close())
 		synctest.Wait()
-		require.True(t, isClosed(other.conn))
+		require.True(t, isClosed(otherConnCall.conn))
 	})
 }
 
@@ -219,13 +220,13 @@ func TestGRPC_Codec(t *testing.T) {
 			Frames:          []*fanfarev1.Frame{{Payload: bytes.Repeat([]byte("a"), 40_000)}, {Payload: []byte("b")}},
 			SubscriptionIds: []uint32{1, 2},
 		}
-		shared := [][]byte{encode(&fanfarev1.SessionResponse{Frames: want.Frames[:1]}), encode(&fanfarev1.SessionResponse{Frames: want.Frames[1:]})}
+		sharedFrames := [][]byte{encode(&fanfarev1.SessionResponse{Frames: want.Frames[:1]}), encode(&fanfarev1.SessionResponse{Frames: want.Frames[1:]})}
 		suffix := encode(&fanfarev1.SessionResponse{SubscriptionIds: want.SubscriptionIds})
 
 		startCall := startServer(t)
 		for range 2 { // the second call would expose any change to the shared bytes
 			c := startCall()
-			require.NoError(t, c.server.SendMsg(&Message{Encoded: shared, Suffix: &suffix, Tracker: NewTracker(c.conn)}))
+			require.NoError(t, c.server.SendMsg(&Message{Encoded: sharedFrames, Suffix: &suffix, Tracker: NewTracker(c.conn)}))
 			got := &fanfarev1.SessionResponse{}
 			require.NoError(t, c.client.RecvMsg(got))
 			require.True(t, proto.Equal(want, got))
@@ -233,6 +234,8 @@ func TestGRPC_Codec(t *testing.T) {
 	})
 }
 
+// Valid, malformed and unfinished calls arrive in a single write. The limiter must match
+// each HTTP/2 frame to its call, and must release every call's memory when the call ends.
 func TestGRPC_FrameOrder(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		c := s.dialWithoutReading("a")
@@ -252,35 +255,40 @@ func TestGRPC_FrameOrder(t *testing.T) {
 	})
 }
 
+// grpc-go must not extend a call's flow-control window until the handler reads.
 func TestGRPC_DeferredReads(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		c := s.dial("throttled")
+		c := s.dial("throttled") // with this token, calls block before reading their request
 		require.False(t, c.windowExtended(c.send(c.open(unaryMethod), request(1 << 20)[:streamWindow], false)))
-		// grpc-go must not withhold so much of the window that a small request cannot arrive.
+		// Once a handler has read, grpc-go must extend the window before the remaining space
+		// is too small for another small request.
 		c.token = "a"
 		require.True(t, c.windowExtended(c.send(c.open(streamMethod), request(streamWindow-maxSmallRequestBytes-100), false)))
 	})
 }
 
+// WriteStatus must end the call and interrupt a blocked RecvMsg.
 func TestGRPC_Status(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := startServer(t)()
-		received := make(chan error)
-		go func() { received <- c.server.RecvMsg(&wrapperspb.BytesValue{}) }()
+		recvErr := make(chan error)
+		go func() { recvErr <- c.server.RecvMsg(&wrapperspb.BytesValue{}) }()
 		synctest.Wait()
 		stream := grpc.ServerTransportStreamFromContext(c.server.Context()).(transportStream)
 		require.NoError(t, stream.WriteStatus(status.New(codes.ResourceExhausted, "")))
-		require.Error(t, <-received)
+		require.Error(t, <-recvErr)
 		require.Equal(t, codes.ResourceExhausted, status.Code(c.receive()))
 	})
 }
 
+// grpc-go must write less than a full buffer only when its queue is empty. The limiter
+// takes such a write as the sign that queued responses no longer use memory.
 func TestGRPC_Flushing(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		s.responseBudget.size = minBudgetBytes
 		c := s.dialWithoutReading("a")
 		c.call(unaryMethod)
-		for range 20 { // each error response quotes the header
+		for range 20 { // each error response is large, because it quotes the invalid header
 			c.open(unaryMethod, "grpc-timeout", strings.Repeat("x", 8000))
 		}
 		_, err := io.CopyN(io.Discard, c, 2*writeBufferBytes)

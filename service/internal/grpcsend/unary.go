@@ -19,24 +19,27 @@ func DeferReads(registrar grpc.ServiceRegistrar) grpc.ServiceRegistrar {
 type deferringRegistrar struct{ grpc.ServiceRegistrar }
 
 func (r deferringRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	deferred := *desc
-	deferred.Methods = slices.Clone(desc.Methods)
+	wrappedDesc := *desc
+	wrappedDesc.Methods = slices.Clone(desc.Methods)
 	for i, method := range desc.Methods {
-		deferred.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
+		wrappedDesc.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
 			if _, err := FromContext(ctx); err != nil {
-				return nil, err // the server is misconfigured and would never read the request
+				return nil, err // the server was built without ServerOptions, so nothing would read the request
 			}
+			// Give the generated handler a no-op decoder, and pass the real decoder to
+			// ReadRequest in the context.
 			return method.Handler(srv, context.WithValue(ctx, decodeKey{}, decode), func(any) error { return nil }, chain)
 		}
 	}
-	r.ServiceRegistrar.RegisterService(&deferred, impl)
+	r.ServiceRegistrar.RegisterService(&wrappedDesc, impl)
 }
 
 // ReadRequest is the interceptor that reads the request of a method registered through
-// [DeferReads]. grpc-go has already read the requests of other methods.
+// [DeferReads]. For any other method, grpc-go has already read the request, so
+// ReadRequest does not decode it again.
 func ReadRequest(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	decode, deferred := ctx.Value(decodeKey{}).(func(any) error)
-	if !deferred {
+	decode, ok := ctx.Value(decodeKey{}).(func(any) error)
+	if !ok {
 		decode = func(any) error { return nil }
 	}
 	var err error

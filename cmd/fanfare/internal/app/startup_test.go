@@ -12,10 +12,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
-// Liveness probes use TLS even while the server waits for the database.
+// The temporary server that answers health checks while Fanfare waits for the database
+// must use the configured TLS certificates.
 func TestStartupServer_TLS(t *testing.T) {
-	f, logger := tlstest.New(t), slog.New(slog.DiscardHandler)
-	certificates, err := LoadCertificates(TLSFiles{Cert: f.Cert, Key: f.Key, CA: f.CA}, logger)
+	files, logger := tlstest.New(t), slog.New(slog.DiscardHandler)
+	certificates, err := LoadCertificates(TLSFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, logger)
 	require.NoError(t, err)
 	lis, err := listen(t.Context(), "grpc", "127.0.0.1:0", logger)
 	require.NoError(t, err)

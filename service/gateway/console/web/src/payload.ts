@@ -30,12 +30,14 @@ function format(payload: Uint8Array, limit: number): FormattedPayload {
   // Truncate at a character boundary, or valid UTF-8 would be mistaken for binary.
   const truncated = payload.length > limit;
   let end = Math.min(limit, payload.length);
-  for (let back = 0; truncated && back < 3 && (payload[end]! & 0xc0) === 0x80; back++) {
+  // A UTF-8 character has at most 3 continuation bytes, each of the form 10xxxxxx.
+  for (let bytesDropped = 0; truncated && bytesDropped < 3 && (payload[end]! & 0xc0) === 0x80; bytesDropped++) {
     end--;
   }
   try {
     return { text: decoder.decode(payload.subarray(0, end)), binary: false, truncated };
   } catch {
+    // Each byte takes 3 characters in the hex dump: two digits and a space.
     return {
       text: toHex(payload.subarray(0, Math.ceil(limit / 3))),
       binary: true,
@@ -68,6 +70,7 @@ export function indentJSON(text: string): string {
       case '}':
       case ']':
         depth--;
+        // Keep an empty object or array on one line.
         out = /[{[]\s*$/.test(out) ? out.trimEnd() + token : out + newline() + token;
         break;
       case ',':
