@@ -12,13 +12,13 @@ import (
 )
 
 func TestPolicy_Validate(t *testing.T) {
-	long := strings.Repeat("é", 127) + "x" // 255 bytes
+	maxLengthChannel := strings.Repeat("é", 127) + "x" // 255 bytes
 	for _, p := range []Policy{
 		{Channel: "c"},
 		{Channel: "c", Prefix: true},
 		{Prefix: true},
-		{Channel: long},
-		{Channel: long, Prefix: true},
+		{Channel: maxLengthChannel},
+		{Channel: maxLengthChannel, Prefix: true},
 		{Channel: "%_\\ \u00a0"},
 		{Channel: "c", Backlog: new(uint64(0)), RetentionAge: new(time.Duration(0)), StreamRetention: new(time.Microsecond)},
 		{Channel: "c", Backlog: new(uint64(MaxPositionValue)), RetentionAge: new(MaxPolicyAge), StreamRetention: new(MaxPolicyAge)},
@@ -26,12 +26,12 @@ func TestPolicy_Validate(t *testing.T) {
 		require.NoError(t, p.Validate(), "%+v", p)
 	}
 	for _, c := range []struct {
-		field  string
-		policy Policy
+		invalidField string
+		policy       Policy
 	}{
 		{"channel", Policy{}},
-		{"channel", Policy{Channel: long + "x"}},
-		{"channel", Policy{Channel: long + "x", Prefix: true}},
+		{"channel", Policy{Channel: maxLengthChannel + "x"}},
+		{"channel", Policy{Channel: maxLengthChannel + "x", Prefix: true}},
 		{"channel", Policy{Channel: "\xff"}},
 		{"channel", Policy{Channel: "a\xc3", Prefix: true}},
 		{"channel", Policy{Channel: "a\n", Prefix: true}},
@@ -42,10 +42,10 @@ func TestPolicy_Validate(t *testing.T) {
 		{"retention_age", Policy{Channel: "c", RetentionAge: new(MaxPolicyAge + time.Microsecond)}},
 		{"stream_retention", Policy{Channel: "c", StreamRetention: new(time.Duration(0))}},
 		{"stream_retention", Policy{Channel: "c", StreamRetention: new(-time.Microsecond)}},
-		{"stream_retention", Policy{Channel: "c", StreamRetention: new(time.Second + 1)}},
+		{"stream_retention", Policy{Channel: "c", StreamRetention: new(time.Second + time.Nanosecond)}}, // not a whole number of microseconds
 		{"stream_retention", Policy{Channel: "c", StreamRetention: new(time.Duration(math.MaxInt64))}},
 	} {
-		requireLimitError(t, c.policy.Validate(), c.field)
+		requireLimitError(t, c.policy.Validate(), c.invalidField)
 	}
 }
 
@@ -56,6 +56,7 @@ func TestPolicy_HasBounds(t *testing.T) {
 	require.False(t, (&Policy{Channel: "c", Prefix: true}).HasBounds())
 }
 
+// Each retention limit (bound) comes from the most specific matching policy that sets it.
 func TestBoundsOf(t *testing.T) {
 	hours := func(n int) time.Duration { return time.Duration(n) * time.Hour }
 	policies := []Policy{
@@ -69,7 +70,7 @@ func TestBoundsOf(t *testing.T) {
 	for _, c := range []struct {
 		channel string
 		prefix  bool
-		want    Bounds
+		want    Bounds // Backlog, RetentionAge, StreamRetention
 	}{
 		{"shop/orders/eu", false, Bounds{5, 0, hours(3)}},
 		{"shop/orders/us", false, Bounds{3, hours(2), hours(3)}},
@@ -95,12 +96,12 @@ func TestBoundsOf(t *testing.T) {
 }
 
 func TestComparePolicies(t *testing.T) {
-	ordered := []Policy{
+	sortedPolicies := []Policy{
 		{Prefix: true}, {Channel: "A"}, {Channel: "B", Prefix: true}, {Channel: "a"}, {Channel: "a", Prefix: true}, {Channel: "a/b"},
 		{Channel: "ab", Prefix: true}, {Channel: "é"}, {Channel: "\uffff"}, {Channel: "😀"},
 	}
-	for i, a := range ordered {
-		for j, b := range ordered {
+	for i, a := range sortedPolicies {
+		for j, b := range sortedPolicies {
 			require.Equal(t, cmp.Compare(i, j), ComparePolicies(a, b), "%+v, %+v", a, b)
 		}
 	}

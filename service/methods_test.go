@@ -12,19 +12,21 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 )
 
+// The method table that Methods returns is written by hand. It must list exactly the
+// registered RPCs, with attributes that agree with their gRPC descriptors.
 func TestMethods_MatchServiceDescriptors(t *testing.T) {
 	t.Parallel()
-	g := grpc.NewServer()
-	defer g.Stop()
-	testServer(nil).Register(g)
-	unmatched := Methods()
-	for service, info := range g.GetServiceInfo() {
+	grpcServer := grpc.NewServer()
+	defer grpcServer.Stop()
+	testServer(nil).Register(grpcServer)
+	remainingMethods := Methods()
+	for service, info := range grpcServer.GetServiceInfo() {
 		for _, desc := range info.Methods {
 			name := "/" + service + "/" + desc.Name
-			m, ok := unmatched[name]
+			m, ok := remainingMethods[name]
 			require.True(t, ok, "add %s to the method table", name)
 			require.Contains(t, validRequests, name, "the auth tests need a request for every method")
-			delete(unmatched, name)
+			delete(remainingMethods, name)
 
 			assert.Equal(t, desc.IsClientStream || desc.IsServerStream, m.Streaming, "%s: Streaming", name)
 			assert.Equal(t, service == grpc_health_v1.Health_ServiceDesc.ServiceName, m.Public, "%s: Public", name)
@@ -33,10 +35,10 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			assert.Equal(t, desc.IsClientStream, m.GRPCOnly, "%s: GRPCOnly", name)
 			isFanfare := strings.HasPrefix(service, "fanfare.")
 			assert.Equal(t, isFanfare && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
-			paged := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
+			isPaginated := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
 			returnsTask := desc.Name == "Claim" || desc.Name == "Requeue" || desc.Name == "Cancel"
-			assert.Equal(t, isFanfare && paged || returnsTask, m.largeResponse, "%s: largeResponse", name)
+			assert.Equal(t, isFanfare && isPaginated || returnsTask, m.largeResponse, "%s: largeResponse", name)
 		}
 	}
-	require.Empty(t, unmatched, "the table lists methods that are not registered")
+	require.Empty(t, remainingMethods, "the table lists methods that are not registered")
 }

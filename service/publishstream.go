@@ -38,7 +38,8 @@ func (s *Server) PublishStream(stream fanfarev1.FanfareService_PublishStreamServ
 }
 
 // unreadAcksError returns the status for a publisher that has stopped reading responses.
-// The code is not RESOURCE_EXHAUSTED or UNAVAILABLE, which promise that nothing was stored.
+// It uses the code UNKNOWN, because RESOURCE_EXHAUSTED and UNAVAILABLE would tell the
+// client that nothing was stored.
 func unreadAcksError() *rpcError {
 	return &rpcError{
 		code:    codes.Unknown,
@@ -48,9 +49,12 @@ func unreadAcksError() *rpcError {
 }
 
 // publishPipeline is the state of one PublishStream. One goroutine reads requests and
-// submits them in order, and the send loop sends acks as they complete. A request holds
-// a slot from before submission until its ack is sent, so the acks channel never fills
-// up and the store's callback never blocks.
+// submits them to the store in order. Another goroutine, the send loop, sends an ack as
+// each request completes.
+//
+// A request takes a slot before it is submitted and keeps the slot until its ack is sent.
+// The slots and acks channels have the same capacity, so the store's callback never blocks
+// when it adds an ack.
 type publishPipeline struct {
 	server     *Server
 	stream     fanfarev1.FanfareService_PublishStreamServer
@@ -60,7 +64,7 @@ type publishPipeline struct {
 	acks       chan ack
 
 	mu sync.Mutex // guards the fields below
-	// admitted counts the requests that are guaranteed an ack.
+	// admitted counts the requests accepted for processing. Each of them must get an ack.
 	admitted int
 	// stopped is set when no further request may be admitted.
 	stopped bool
@@ -77,17 +81,17 @@ type ack struct {
 func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
 	// Requests that arrive while the call is closing are neither published nor
 	// acknowledged.
-	received := make(chan error, 1)
+	receiveResult := make(chan error, 1)
 	p.server.goroutines.Go(func() {
-		received <- catchPanic(func() error { return p.receive(closeCtx) })
+		receiveResult <- catchPanic(func() error { return p.receive(closeCtx) })
 	})
 	var (
-		sent           int
-		total          = -1 // unknown until admission stops
+		acksSent       int
+		acksTotal      = -1 // unknown until admission stops
 		result         error
 		closeRequested = closeCtx.Done()
 	)
-	for total < 0 || sent < total {
+	for acksTotal < 0 || acksSent < acksTotal {
 		select {
 		case a := <-p.acks:
 			if err := w.send(a.response); err != nil {
@@ -95,20 +99,20 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx c
 			}
 			p.byteBudget.Release(a.weight)
 			<-p.slots
-			sent++
-		case err := <-received:
-			received = nil
-			if total >= 0 {
+			acksSent++
+		case err := <-receiveResult:
+			receiveResult = nil
+			if acksTotal >= 0 {
 				break
 			}
-			total, result = p.stop(), err
+			acksTotal, result = p.stopAdmitting(), err
 			if closeErr := closeCause(closeCtx); err != nil && closeErr != nil && ctx.Err() == nil {
 				result = closeErr // closing interrupted a request that was waiting for a slot
 			}
 		case <-closeRequested:
 			closeRequested = nil
-			if closeErr := closeCause(closeCtx); total < 0 && closeErr != nil && ctx.Err() == nil {
-				total, result = p.stop(), closeErr
+			if closeErr := closeCause(closeCtx); acksTotal < 0 && closeErr != nil && ctx.Err() == nil {
+				acksTotal, result = p.stopAdmitting(), closeErr
 			}
 		case <-ctx.Done():
 			return toRPCError(ctx.Err())
@@ -120,9 +124,10 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx c
 // receive reads and submits requests until ctx is canceled. It returns nil when the
 // client half-closes.
 func (p *publishPipeline) receive(ctx context.Context) error {
-	// Publishes are canceled with the call, not with ctx, so that admitted requests
-	// complete while the call is closing. They do not inherit the call's deadline
-	// either, because the store could then drop an earlier frame and commit a later one.
+	// publishCtx is canceled when the call ends rather than when ctx is canceled, so that
+	// admitted requests still complete while the call is closing. publishCtx does not
+	// inherit the call's deadline, because the store could then drop an earlier frame and
+	// commit a later one.
 	publishCtx, cancel := context.WithCancel(context.WithoutCancel(p.stream.Context()))
 	context.AfterFunc(p.stream.Context(), cancel)
 	if err := p.quota.account.Ready(ctx); err != nil {
@@ -143,7 +148,7 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 }
 
 // submit waits for capacity, or for ctx to be canceled, and passes one request to the
-// store. The store may withdraw the frame if publishCtx is canceled.
+// store. The store may discard the frame if publishCtx is canceled.
 func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.PublishStreamRequest) error {
 	id := request.GetRequestId()
 	publication, rejectErr := p.server.parseFrame("frame", request.GetFrame())
@@ -212,8 +217,8 @@ func (p *publishPipeline) admit() bool {
 	return true
 }
 
-// stop ends admission and returns how many requests have been admitted.
-func (p *publishPipeline) stop() int {
+// stopAdmitting makes later calls to admit fail, and returns the number of admitted requests.
+func (p *publishPipeline) stopAdmitting() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.stopped = true
@@ -223,8 +228,9 @@ func (p *publishPipeline) stop() int {
 // errCallEnded is returned by ackWriter.send after the handler has returned.
 var errCallEnded = errors.New("the call has ended")
 
-// ackWriter sends the responses of one PublishStream or Work call. The send loop may block
-// in send, while the handler monitors it and may end the call at any time.
+// ackWriter sends the responses of one PublishStream or Work call. The send loop calls the
+// send method, which may block. Meanwhile, the RPC handler's goroutine checks how long the
+// send has been blocked, and may end the call at any time.
 type ackWriter struct {
 	stream  grpc.ServerStream
 	tracker *grpcsend.Tracker
@@ -238,7 +244,8 @@ type ackWriter struct {
 	sendStart time.Time
 }
 
-// send blocks while the client is not reading, until the call ends.
+// send sends a message. If the client has stopped reading, send blocks until the client
+// reads again or the call ends.
 func (w *ackWriter) send(message proto.Message) error {
 	w.mu.Lock()
 	if w.ended {
@@ -310,37 +317,37 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, timeoutErr
 }
 
 // superviseSendLoop waits for the loop's result and enforces the write timeout. It calls
-// requestClose at the maximum age, on token expiry and on drain.
+// requestClose when the call reaches MaxStreamAge, its token expires or the server drains.
 func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose context.CancelCauseFunc, timeoutErr error) error {
 	timeout := s.cfg.WriteTimeout
 	stallTimer := time.NewTimer(timeout)
 	defer stallTimer.Stop()
-	maxAge := afterUnlessZero(s.jitteredMaxAge())
-	expired := s.tokenExpiry(w.stream.Context())
+	maxAgeTimer := afterUnlessZero(s.jitteredMaxAge())
+	tokenExpired := s.tokenExpiry(w.stream.Context())
 	serverClosing := s.closing
-	var drainClose <-chan time.Time
+	var drainTimer <-chan time.Time
 	for {
 		select {
 		case err := <-done:
 			return err
 		case <-stallTimer.C:
-			blocked := w.blockedFor()
-			if blocked >= timeout {
+			blockedFor := w.blockedFor()
+			if blockedFor >= timeout {
 				return timeoutErr
 			}
-			stallTimer.Reset(timeout - blocked)
-		case <-maxAge:
+			stallTimer.Reset(timeout - blockedFor)
+		case <-maxAgeTimer:
 			// Unlike a drain, reaching MaxStreamAge is not urgent, so the full write timeout
 			// still applies.
 			requestClose(maxAgeError(reconnectDelay()))
-		case <-expired:
+		case <-tokenExpired:
 			requestClose(tokenExpiredError())
 		case <-serverClosing:
 			// Ignore the maximum age from now on: the call must not close before GOAWAY
 			// is sent.
-			serverClosing, maxAge = nil, nil
-			drainClose = time.After(s.drainJitter())
-		case <-drainClose:
+			serverClosing, maxAgeTimer = nil, nil
+			drainTimer = time.After(s.drainJitter())
+		case <-drainTimer:
 			requestClose(drainingError(reconnectDelay()))
 			timeout = min(timeout, drainWriteTimeout)
 			stallTimer.Reset(timeout)

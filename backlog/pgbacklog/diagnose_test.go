@@ -20,7 +20,7 @@ func requireFinding(t *testing.T, cfg DiagnoseConfig, check string, verdict Verd
 	f := findings[slices.IndexFunc(findings, func(f Finding) bool { return f.Check == check })]
 	require.Equal(t, verdict, f.Verdict, "%+v", f)
 	require.Contains(t, f.Evidence, evidence)
-	require.Equal(t, verdict == VerdictWarn || verdict == VerdictFail, f.Remedy != "", "%+v", f)
+	require.Equal(t, verdict == VerdictWarn || verdict == VerdictFail, f.Remedy != "", "warnings and failures, and only those, must have a remedy: %+v", f)
 }
 
 // Roles and transactions are cluster-wide, so this test has its own server. Package
@@ -36,6 +36,7 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 		verdict    Verdict
 		evidence   string
 	}{
+		// A bare "select" does nothing, so the role does not exist yet.
 		{"select", "connectivity", VerdictFail, `"server" does not exist`},
 		{"create role server login connection limit 0", "connectivity", VerdictFail, "too many connections"},
 		{"alter role server connection limit 20", "connections", VerdictWarn, "CONNECTION LIMIT (20)"},
@@ -47,6 +48,7 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 		{"revoke connect on database postgres from public; grant connect on database postgres to server", "payload-visibility", VerdictOK, "only roles"},
 		{"alter table fanfare.tasks set (autovacuum_enabled = off)", "bloat", VerdictWarn, "off for tasks"},
 		{"select fanfare.send('c', 's', 'x'); update fanfare.outbox set created = now() - '1 hour'::interval", "outbox", VerdictWarn, `scope "s"`},
+		// A newline (chr(10)) is an invalid scope, so the frame cannot be published.
 		{"select fanfare.send_change('c', chr(10), '{}', 0)", "dead-letters", VerdictWarn, "1 in channel 'c'"},
 		{"begin; prepare transaction 'forgotten'", "snapshots", VerdictWarn, "forgotten"},
 		{"grant pg_read_all_stats to server; delete from fanfare.settings", "schema", VerdictFail, "needs repair"},
@@ -58,7 +60,7 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 	}
 }
 
-func TestDiagnose_ReleaseWithListenBug(t *testing.T) {
+func TestDiagnose_WarnsAboutVersionWithListenBug(t *testing.T) {
 	t.Parallel()
 	d := diagnosis{server: serverInfo{version: 160012, release: "16.12", encoding: "UTF8"}}
 	f, err := d.version(t.Context())

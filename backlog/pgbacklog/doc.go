@@ -6,27 +6,31 @@
 //
 // # Writing
 //
-// Publications that arrive while a transaction is in flight share the next one (group
-// commit). A stream locked by another transaction gets a separate queue, its lane, so
-// that it does not delay other streams. Atomic batches and closes run in their own
-// transactions.
+// Publications that arrive while a transaction is in flight share the next transaction
+// (group commit). A stream locked by another transaction gets a separate queue, called a
+// lane, so that it does not delay other streams. Each PublishBatch or CloseStream call runs
+// in its own transaction.
 //
 // # Reading
 //
 // Load and ReadPage each use one statement, so stream state, frames and the server's
-// origin come from the same snapshot. A result from a standby or an unexpected origin is
-// discarded, and the pools reconnect. Frames are read only by (stream_id, sequence),
-// because no ordering across streams matches commit order.
+// origin come from the same snapshot. The origin is a number that changes when the
+// database restarts, fails over or is restored. If a result comes from a standby or has an
+// unexpected origin, the store discards it and reconnects its pools.
+//
+// Frames are read only by (stream_id, sequence). No column orders the frames of different
+// streams by commit time, so a scan across streams could skip frames that commit late.
 //
 // # Retention
 //
 // The replayable range is computed from the policies at read time. Rows outside it are
-// kept for a grace period so that established subscriptions can finish. Publishing trims
-// busy streams, and a background janitor, on one replica at a time, trims the rest.
+// kept for a grace period so that established subscriptions can finish. Busy streams are
+// trimmed as part of publishing. Other streams are trimmed by the janitor, a background job
+// that runs on one replica at a time.
 //
 // # Lifecycle
 //
-// [Migrate] creates or upgrades the schema. [Open] connects and validates it.
+// [Migrate] creates or upgrades the schema. [Open] connects and validates the schema.
 // [Store.Run] runs the background work, and [Store.Close] closes the pools after Run has
 // returned.
 package pgbacklog

@@ -44,7 +44,7 @@ func publishMany(t *testing.T, s *runningStore, channel string, n int) {
 	}
 }
 
-func TestCheckpoint_BoundsWALUnderReads(t *testing.T) {
+func TestCheckpoint_LimitsWALSizeDuringConcurrentReads(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	var log testenv.Logs
@@ -65,37 +65,39 @@ func TestCheckpoint_BoundsWALUnderReads(t *testing.T) {
 			}
 		})
 	}
-	// Each publish writes about six pages, so the WAL passes the restart threshold
-	// several times. It may grow beyond that only if a wait for readers times out,
-	// which can happen on a busy machine. Each timeout doubles the threshold.
+	// Once the WAL reaches restartFactor*testCheckpointPages pages, a checkpoint waits for
+	// the readers so that the WAL can be reused. Each publish writes about six pages, so
+	// the WAL reaches that threshold several times. On a busy machine the wait can time
+	// out. Each timeout doubles the threshold, and therefore the size allowed below.
 	publishMany(t, s, "a", 60)
 	timeouts := len(log.Lines("checkpoint incomplete"))
-	const walPageBytes = 4096 + 24
+	const walPageBytes = 4096 + 24 // a page and its WAL frame header
 	require.LessOrEqual(t, s.walBytes(t), int64(2*restartFactor*testCheckpointPages*walPageBytes)<<timeouts)
 }
 
-// A long external read grows the WAL and logs a warning, but does not stop publishing.
+// While another program holds a read transaction open, the WAL grows and the store logs a
+// warning, but publishing continues.
 func TestCheckpoint_LongExternalReader(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	var log testenv.Logs
 	s := openSmallWAL(t, &log)
 	publish(t, s, "a", "x")
-	other, err := sql.Open("sqlite", s.path)
+	externalDB, err := sql.Open("sqlite", s.path)
 	require.NoError(t, err)
-	defer other.Close()
-	tx, err := other.BeginTx(t.Context(), nil)
+	defer externalDB.Close()
+	tx, err := externalDB.BeginTx(t.Context(), nil)
 	require.NoError(t, err)
 	var n int
 	require.NoError(t, tx.QueryRow("select count(*) from streams").Scan(&n))
 	publishMany(t, s, "a", 30)
-	grown := s.walBytes(t)
-	require.Greater(t, grown, int64(restartFactor*testCheckpointPages*4096))
-	require.Contains(t, []int{1, 2, 3}, len(log.Lines("checkpoint incomplete")), "one warning each time the WAL doubles")
+	peakWALBytes := s.walBytes(t)
+	require.Greater(t, peakWALBytes, int64(restartFactor*testCheckpointPages*4096))
+	require.Contains(t, []int{1, 2, 3}, len(log.Lines("checkpoint incomplete")), "want one warning each time the WAL doubles")
 	require.NoError(t, tx.Rollback())
 	publishMany(t, s, "a", 30)
 	require.LessOrEqual(t, s.walPages(t), int64(restartFactor*testCheckpointPages))
-	require.LessOrEqual(t, s.walBytes(t), grown+2*testCheckpointPages*4096)
+	require.LessOrEqual(t, s.walBytes(t), peakWALBytes+2*testCheckpointPages*4096)
 }
 
 // walPages returns the number of WAL pages in use.

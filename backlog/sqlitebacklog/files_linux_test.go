@@ -9,9 +9,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A second process is rejected even through a hard link or after the lock file is
-// removed.
-func TestLock_DatabaseInode(t *testing.T) {
+// On Linux the store locks the database file itself, in addition to the lock file. A
+// second process therefore cannot open the database through a hard link, or after the lock
+// file has been removed.
+func TestLock_HoldsWithHardLinkOrRemovedLockFile(t *testing.T) {
 	path := tempPath(t)
 	link := filepath.Join(filepath.Dir(path), "link.db")
 	s := openRunning(t, Config{Path: path})
@@ -31,7 +32,7 @@ func TestLock_DatabaseInode(t *testing.T) {
 	require.NoError(t, err)
 	for _, e := range entries {
 		if strings.HasPrefix(e.Name(), "link.db-") || strings.HasSuffix(e.Name(), ".lock") {
-			t.Errorf("%s was created", e.Name())
+			t.Errorf("a rejected Open created the file %s", e.Name())
 		}
 	}
 	require.Len(t, payloads(t, s, "a"), 2)

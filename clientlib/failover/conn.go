@@ -25,10 +25,10 @@ import (
 // concurrent use. Create one per process and share it.
 type Conn struct {
 	cfg Config
-	// running counts the goroutines that Close waits for.
-	running sync.WaitGroup
-	// returning is a semaphore that serializes ReturnToHub.
-	returning chan struct{}
+	// goroutines tracks the goroutines that Close waits for.
+	goroutines sync.WaitGroup
+	// returnToHubSem is a semaphore that serializes ReturnToHub.
+	returnToHubSem chan struct{}
 
 	mu sync.Mutex // guards the fields below; never held while blocking
 	// route is the server connection that receives new calls. In LocalOnly mode it is nil
@@ -58,7 +58,7 @@ func New(cfg Config) (*Conn, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	c := &Conn{cfg: cfg, returning: make(chan struct{}, 1), routes: map[*route]struct{}{}, since: time.Now(), backoff: newStartBackoff()}
+	c := &Conn{cfg: cfg, returnToHubSem: make(chan struct{}, 1), routes: map[*route]struct{}{}, since: time.Now(), backoff: newStartBackoff()}
 	if cfg.Mode == LocalOnly {
 		return c, nil
 	}
@@ -66,19 +66,19 @@ func New(cfg Config) (*Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.setRouteLocked(c.hubRoute(h)) // c is not shared yet
+	c.setRouteLocked(c.newHubRoute(h)) // c is not shared yet
 	return c, nil
 }
 
-func (c *Conn) hubRoute(h *hubConn) *route {
+func (c *Conn) newHubRoute(h *hubConn) *route {
 	return newRoute(h.conn, h, func() { _ = h.conn.Close() })
 }
 
-// setRouteLocked sends new calls to r and makes Close wait for it.
+// setRouteLocked sends new calls to r and makes Close wait until r has closed.
 func (c *Conn) setRouteLocked(r *route) {
 	c.route = r
 	c.routes[r] = struct{}{}
-	c.running.Go(func() {
+	c.goroutines.Go(func() {
 		<-r.closed
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -92,8 +92,8 @@ type State struct {
 	Hub bool
 	// Since is the time of the last switch, or of New if there was none.
 	Since time.Time
-	// Reason and Err explain the failover. They are zero while the hub is in use, and in
-	// LocalOnly mode.
+	// Reason and Err explain the failover. They are zero if the hub is in use or the mode
+	// is LocalOnly.
 	Reason Reason
 	Err    error
 }
@@ -110,9 +110,10 @@ func (c *Conn) UsesHub() bool { return c.State().Hub }
 
 func (c *Conn) usesHubLocked() bool { return c.cfg.Mode != LocalOnly && c.route.hub != nil }
 
-// Close cancels all calls, including unary calls that started before a switch, stops the
-// local server and waits for it. Later calls fail with CANCELED. Close is idempotent and
-// always returns nil. It waits about 3 s at most for an unresponsive database.
+// Close cancels all calls, including unary calls still running on a previously used
+// server. It then stops the local server and waits for it to exit, which takes at most
+// about 3 s even if the database is unresponsive. Later calls fail with CANCELED. Close is
+// idempotent and always returns nil.
 func (c *Conn) Close() error {
 	c.mu.Lock()
 	c.closed = true
@@ -124,7 +125,7 @@ func (c *Conn) Close() error {
 	for _, r := range routes {
 		r.retire(errClosed, true)
 	}
-	c.running.Wait()
+	c.goroutines.Wait()
 	return nil
 }
 
@@ -173,21 +174,23 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 		cancel(nil)
 		return nil, err
 	}
-	acks := c.ackTimerFor(call, method)
-	// NewStream blocks while the connection is at the hub's concurrent stream limit.
-	acks.setWaiting(true)
+	timer := c.ackTimerFor(call, method)
+	// NewStream blocks while the connection is at the hub's concurrent stream limit, so
+	// the timeout must cover this wait too.
+	timer.setWaiting(true)
 	s, err := call.route.conn.NewStream(ctx, desc, method, c.callOptions(call.route, opts)...)
-	acks.setWaiting(false)
+	timer.setWaiting(false)
 	if err != nil {
 		err = c.handleError(ctx, call.route, err)
 		call.end()
 		cancel(nil)
 		return nil, err
 	}
-	return newStream(ctx, c, call, s, acks), nil
+	return newStream(ctx, c, call, s, timer), nil
 }
 
-// ackTimerFor returns nil if the call needs no ack timeout.
+// ackTimerFor returns a timer that cancels the call if the hub does not acknowledge a
+// subscription within AckTimeout. It returns nil if the call needs no such timeout.
 func (c *Conn) ackTimerFor(call *call, method string) *ackTimer {
 	if !c.canFailOver(call.route) {
 		return nil
@@ -253,14 +256,14 @@ func (c *Conn) connectHub(ctx context.Context, r *route) (*startup, error) {
 		c.expectRestart()
 		err = r.hub.connect(ctx, c.hubRestartDeadline)
 	}
-	var denied *permissionError
+	var permissionErr *permissionError
 	switch {
 	case err == nil, errors.Is(err, errHubConnClosed):
 		return nil, nil
 	case ctx.Err() != nil:
 		return nil, status.FromContextError(ctx.Err()).Err()
-	case errors.As(err, &denied):
-		return nil, status.Error(codes.PermissionDenied, denied.Error())
+	case errors.As(err, &permissionErr):
+		return nil, status.Error(codes.PermissionDenied, permissionErr.Error())
 	default:
 		return c.failOver(r, Absent, err), nil
 	}
@@ -279,11 +282,11 @@ func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 		return nil
 	}
 	cause := context.Cause(ctx)
-	if canceled := cancellationStatus(cause); canceled != nil {
+	if cancelErr := cancellationStatus(cause); cancelErr != nil {
 		if errors.Is(cause, errNotAcknowledged) {
 			c.failOver(r, NotAcknowledged, errNotAcknowledged)
 		}
-		return canceled
+		return cancelErr
 	}
 	if r.hub == nil || cause != nil {
 		return err
@@ -292,8 +295,8 @@ func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 	case classDraining:
 		c.expectRestart()
 	case classConnectionLost:
-		if denied := r.hub.permissionDenied(); denied != nil {
-			return status.Error(codes.PermissionDenied, denied.Error())
+		if permissionErr := r.hub.permissionDenied(); permissionErr != nil {
+			return status.Error(codes.PermissionDenied, permissionErr.Error())
 		}
 		if r.hub.detectDrain(nil) {
 			c.expectRestart()
@@ -308,7 +311,8 @@ func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 	return err
 }
 
-// expectRestart makes calls wait for an unreachable hub for up to RestartWait.
+// expectRestart records that the hub is restarting. Until Config.RestartWait has passed,
+// calls wait for the hub instead of failing over.
 func (c *Conn) expectRestart() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -328,8 +332,8 @@ func (c *Conn) ReturnToHub(ctx context.Context) error {
 		return fmt.Errorf("cannot return to the hub in %s mode", LocalOnly)
 	}
 	select {
-	case c.returning <- struct{}{}:
-		defer func() { <-c.returning }()
+	case c.returnToHubSem <- struct{}{}:
+		defer func() { <-c.returnToHubSem }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -395,7 +399,7 @@ func (c *Conn) switchToHub(h *hubConn) (previous *route, err error) {
 		return nil, errors.Join(errors.New("local server is starting; try again"), h.conn.Close())
 	}
 	previous = c.route
-	c.setRouteLocked(c.hubRoute(h))
+	c.setRouteLocked(c.newHubRoute(h))
 	c.since, c.reason, c.cause = time.Now(), "", nil
 	c.restartDeadline = time.Time{}
 	return previous, nil
@@ -417,7 +421,7 @@ const (
 
 var errNotAcknowledged = errors.New("timed out waiting for the hub to acknowledge a subscription")
 
-// errorClass is the meaning of a call's error for failover.
+// errorClass groups call errors by how they affect failover.
 type errorClass int
 
 const (
@@ -428,7 +432,8 @@ const (
 )
 
 // classify classifies the error of a call to the hub. Server errors always carry a
-// reason, so UNAVAILABLE without one comes from grpc-go and means a broken connection.
+// reason, so UNAVAILABLE without a reason comes from grpc-go and means a broken
+// connection.
 func classify(err error) errorClass {
 	st, _ := status.FromError(err)
 	for _, detail := range st.Details() {

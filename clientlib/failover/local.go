@@ -164,7 +164,7 @@ func (c *Conn) beginStartupLocked(oldRoute *route, reason Reason, cause error) *
 	s := &startup{cancel: cancel, done: make(chan struct{})}
 	c.startup = s
 	remainingBackoff := time.Until(c.backoff.retryAt)
-	c.running.Go(func() {
+	c.goroutines.Go(func() {
 		defer cancel()
 		local, err := c.tryStart(ctx, remainingBackoff)
 		c.finishStartup(s, local, err, oldRoute, reason, cause)
@@ -261,7 +261,7 @@ func (c *Conn) localRoute(local *localServer) *route {
 			c.cfg.Logger.Error("local server did not stop cleanly", "error", err)
 		}
 	})
-	c.running.Go(func() {
+	c.goroutines.Go(func() {
 		select {
 		case <-stopping:
 		case err := <-local.replica.Failed():

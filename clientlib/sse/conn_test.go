@@ -37,7 +37,7 @@ func TestConn_Headers(t *testing.T) {
 	} {
 		require.Equal(t, want, b.response.Header.Get(name), name)
 	}
-	require.InDelta(t, 4, b.parser.retry.Seconds(), 2)
+	require.InDelta(t, 4, b.parser.retry.Seconds(), 2, "the randomized retry delay must be 2 to 6 seconds")
 	require.Equal(t, "0-0", b.id())
 }
 
@@ -46,10 +46,10 @@ func TestConn_ReplayLiveAndClose(t *testing.T) {
 	f := newFixture(t, sse.Config{})
 	head := f.publish("1", "a", "b\nc\n", "")
 	// nginx uses HTTP/1.0 for upstream requests by default.
-	http10, err := http.ReadResponse(bufio.NewReader(f.rawGet(streamPath, "HTTP/1.0")), nil)
+	http10Response, err := http.ReadResponse(bufio.NewReader(f.rawGet(streamPath, "HTTP/1.0")), nil)
 	require.NoError(t, err)
-	require.Empty(t, http10.TransferEncoding)
-	browsers := []*browser{f.open(streamPath), {t: t, parser: newParser(http10.Body)}}
+	require.Empty(t, http10Response.TransferEncoding)
+	browsers := []*browser{f.open(streamPath), {t: t, parser: newParser(http10Response.Body)}}
 	for _, b := range browsers {
 		b.expect("a", "b\nc\n", "", caughtUpEvent(head))
 		require.Equal(t, head.String(), b.id())
@@ -67,7 +67,8 @@ func TestConn_ReplayLiveAndClose(t *testing.T) {
 	require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", last.String()))
 }
 
-// "Connection: close" would shut down the shared HTTP/2 connection.
+// The handler must not set "Connection: close" on HTTP/2 responses, because that would
+// shut down the connection that all of a browser's event streams share.
 func TestConn_HTTP2SharesOneConnection(t *testing.T) {
 	t.Parallel()
 	var connections atomic.Int64
@@ -111,11 +112,11 @@ func TestConn_MultipleStreams(t *testing.T) {
 
 	positions[7] = f.publish("a/%b 7", "second").String()
 	b = f.open(target, "Last-Event-ID", b.id())
-	second := b.await(`"second"`)
-	require.Equal(t, strings.Join(positions, ","), second.id)
-	require.Contains(t, second.data, `"stream":{"channel":"orders","scope":"a/%b 7"}`)
+	secondFrame := b.await(`"second"`)
+	require.Equal(t, strings.Join(positions, ","), secondFrame.id)
+	require.Contains(t, secondFrame.data, `"stream":{"channel":"orders","scope":"a/%b 7"}`)
 	f.publishEphemeral("a/%b 8", "typing")
-	require.Equal(t, second.id, b.await(`"ephemeral":true`).id)
+	require.Equal(t, secondFrame.id, b.await(`"ephemeral":true`).id)
 }
 
 // Clients may assume that every frame committed after the response's first byte is
@@ -129,7 +130,7 @@ func TestConn_SendsNothingUntilSubscribed(t *testing.T) {
 		b := f.open(streamPath)
 		require.Equal(t, time.Second, time.Since(start))
 		u.publishEphemeral()
-		b.await("1 after")
+		b.await("1 after") // the start of the first ephemeral frame's payload
 	})
 }
 
@@ -157,7 +158,7 @@ func TestConn_EndsWhenGrantExpires(t *testing.T) {
 	})
 }
 
-func TestConn_HeartbeatsOutliveServerTimeouts(t *testing.T) {
+func TestConn_HeartbeatsContinuePastServerTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{Heartbeat: 3 * time.Second}, func(s *http.Server) {
 			s.ReadTimeout, s.WriteTimeout, s.IdleTimeout = time.Second, time.Second, time.Second
@@ -176,14 +177,14 @@ func TestConn_HeartbeatEvents(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{Heartbeat: time.Second})
 		start := time.Now()
 		b := f.open(streamPath + "?heartbeat=event")
-		first := b.next()
+		heartbeat := b.next()
 		data := fmt.Sprintf(`{"interval_ms":1000,"retry_in_ms":%d}`, b.parser.retry.Milliseconds())
-		require.Equal(t, event{"fanfare.heartbeat", data, "0-0"}, first)
+		require.Equal(t, event{"fanfare.heartbeat", data, "0-0"}, heartbeat)
 		b.await("caught_up")
 
 		time.Sleep(time.Second / 2)
 		u.publish(1) // must not delay the next heartbeat
-		b.expect("1-1", first.String(), first.String())
+		b.expect("1-1", heartbeat.String(), heartbeat.String())
 		require.Equal(t, 2*time.Second, time.Since(start))
 		require.Equal(t, "1-1", b.id())
 	})
@@ -194,10 +195,10 @@ func TestConn_StalledClientIsDisconnected(t *testing.T) {
 		const relayBytes = 256 << 10
 		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second, RelayBytes: relayBytes})
 		u.publish(1)
-		stalled, healthy := f.openCaughtUp(streamPath), f.openCaughtUp(streamPath)
+		stalledClient, healthyClient := f.openCaughtUp(streamPath), f.openCaughtUp(streamPath)
 		for n := 2; n <= 10; n++ {
 			u.publishPadded(1, 50<<10)
-			require.Equal(t, fmt.Sprint("1-", n), healthy.next().id)
+			require.Equal(t, fmt.Sprint("1-", n), healthyClient.next().id)
 		}
 		require.Zero(t, f.Stats().Slow, "the healthy client must not have waited for the timeout")
 		time.Sleep(time.Second)
@@ -206,9 +207,9 @@ func TestConn_StalledClientIsDisconnected(t *testing.T) {
 		require.Equal(t, 1, stats.Connections)
 		require.LessOrEqual(t, stats.RelayBytes, int64(relayBytes))
 
-		resumed := f.open(streamPath, "Last-Event-ID", stalled.id())
+		resumedClient := f.open(streamPath, "Last-Event-ID", stalledClient.id())
 		for n := 2; n <= 10; n++ {
-			require.Equal(t, fmt.Sprint("1-", n), resumed.next().id)
+			require.Equal(t, fmt.Sprint("1-", n), resumedClient.next().id)
 		}
 	})
 }
@@ -228,7 +229,8 @@ func TestConn_WriteTimeoutOverTCP(t *testing.T) {
 	})
 }
 
-// The write timeout applies per chunk. Otherwise a slow client would restart a large frame forever.
+// The write timeout applies to each chunk of a frame, not to the whole frame. Otherwise a
+// slow client would time out on a large frame, reconnect and time out again, forever.
 func TestConn_SlowClientReceivesLargeFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})

@@ -12,8 +12,9 @@
 //
 //	'stream=' + encodeURIComponent(encodeURIComponent(channel) + '/' + encodeURIComponent(scope))
 //
-// Delivery resumes after the Last-Event-ID header or the lastEventId parameter. Otherwise
-// at most one of these parameters selects the start:
+// Delivery resumes after the position in the Last-Event-ID header or the lastEventId
+// parameter. If the request has neither, at most one of these parameters selects the
+// start:
 //
 //	after=POSITION   after the given position
 //	last=N           up to N of each stream's newest frames
@@ -28,8 +29,8 @@
 // # The event stream
 //
 // The response starts only when all streams are subscribed, so every frame committed
-// after its first byte is delivered. It opens with a retry: field and one
-// fanfare.subscribed event per stream. The first of them carries the initial id.
+// after its first byte is delivered. The response begins with a retry: field and one
+// fanfare.subscribed event per stream. The first of those events carries the initial id.
 //
 // Each frame is one event. A durable frame's id is the position to resume from. An
 // ephemeral frame has no id and leaves lastEventId unchanged.
@@ -57,7 +58,7 @@
 //
 //	fanfare.subscribed {"stream", "resumed", "trimmed"}
 //	                   resumed is true if delivery continues from a position without a
-//	                   gap. trimmed is true if the stream's first frames are gone.
+//	                   gap. trimmed is true if the stream's first frames were deleted.
 //	fanfare.gap        {"stream", "reason", "requested", "oldest", "head", "resume_after"}
 //	                   Frames are missing. reason is TRIMMED, EPOCH_CHANGED, AHEAD or
 //	                   EPHEMERAL_MAYBE_MISSED; treat other values as data loss. The
@@ -87,16 +88,16 @@
 //
 // With heartbeat=event, fanfare.heartbeat is sent at the start and then at every
 // interval, even while frames are flowing. If none arrives for two or three intervals,
-// reopen the stream after the last id. retry_in_ms repeats the retry: field, which
+// reconnect with the last event id. retry_in_ms repeats the retry: field, which
 // EventSource also hides, so that a script can allow for the reconnect delay.
 //
 // # Status codes
 //
 // EventSource stops reconnecting after any status other than 200. A transient failure
 // therefore gets a short 200 response with the request's Last-Event-ID, a retry: field
-// and a fanfare.reconnect event. These responses are final:
+// and a fanfare.reconnect event. Other statuses are used only for permanent conditions:
 //
-//	204       all streams have ended, and the client has every frame and seal
+//	204       all streams have ended, and the client has received all frames and seal events
 //	400       invalid field or unknown query parameter
 //	401       reason TOKEN_EXPIRED if a fresh token would work, else UNAUTHENTICATED
 //	403       permission denied
@@ -117,8 +118,9 @@
 //
 // # Implementation
 //
-// A relay holds one upstream subscription per stream and caches recent events, encoded
-// once, in a ring buffer. Each client has a cursor into the ring rather than its own
+// For each stream, the handler keeps a relay: one upstream subscription that all of the
+// stream's clients share. The relay encodes each event once and caches recent events
+// in a ring buffer. Each client has a cursor into the ring rather than its own
 // queue. A client whose position is not in the ring first reads the backlog in chunks
 // called replay pages. Each page is fetched by a short-lived subscription and shared by
 // clients at the same position. [Config] limits the memory used by rings and pages, and
@@ -126,5 +128,5 @@
 //
 // A relay can lag behind the stream. Before a request uses an existing relay, the handler
 // asks a server for the stream's head and waits until the relay has reached it. This
-// check is called a confirmation, and concurrent requests share one.
+// check is called a confirmation. Concurrent requests share a single confirmation.
 package sse

@@ -194,7 +194,7 @@ func (r *relay) readWithinLimits(ctx context.Context, from start, read *pageRead
 
 // subscribePage reads a page through a temporary subscription.
 func (r *relay) subscribePage(ctx context.Context, from start) (*page, error) {
-	s := r.handler.client.Subscribe(ctx, r.stream, from.upstream(), clientlib.WithReadAhead(pageBytes))
+	s := r.handler.client.Subscribe(ctx, r.stream, from.toClientStart(), clientlib.WithReadAhead(pageBytes))
 	defer func() { _ = s.Close() }()
 	builder := pageBuilder{relay: r, from: from, page: &page{}}
 	nextCtx := ctx

@@ -42,12 +42,13 @@ type streamRequest struct {
 	heartbeatEvents bool
 }
 
-// start mirrors clientlib.Start, whose fields are unexported. Clients with equal starts
-// share backlog reads.
+// start is the point in a stream at which delivery begins. It duplicates clientlib.Start,
+// because that type's fields are unexported. Clients that begin at the same point share
+// backlog reads.
 type start struct {
 	kind     startKind
 	position clientlib.Position
-	last     uint64
+	last     uint64 // number of frames, for fromLast
 }
 
 type startKind uint8
@@ -63,7 +64,7 @@ const (
 
 func startAfter(p clientlib.Position) start { return start{kind: fromAfter, position: p} }
 
-func (s start) upstream() clientlib.Start {
+func (s start) toClientStart() clientlib.Start {
 	switch s.kind {
 	case fromLive:
 		return clientlib.Live()
@@ -100,17 +101,18 @@ func parseRequest(r *http.Request, maxStreams int, extra []string) (streamReques
 	return req, err
 }
 
-// parameters lists the known query parameters, apart from those of signed URLs.
-var parameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat"}
+// streamParameters lists the query parameters that select the streams and how they are sent.
+var streamParameters = []string{"channel", "scope", "stream", "after", "last", "from", "format", "heartbeat"}
 
-// lastEventIDParameters replace the Last-Event-ID header in EventSource polyfills.
+// lastEventIDParameters lists the query parameters that EventSource polyfills send instead
+// of the Last-Event-ID header.
 var lastEventIDParameters = []string{"lastEventId", "lastEventID", "evs_last_event_id"}
 
 // ignoredParameters are added by client libraries, mostly to bypass caches or to request
 // padding for old browsers.
 var ignoredParameters = []string{"r", "t", "padding", "evs_preamble", "evs_buffer_size_limit", "datastar", "org.htmx.cache-buster"}
 
-var acceptedParameters = slices.Concat(parameters, signedURLFields, lastEventIDParameters, ignoredParameters)
+var acceptedParameters = slices.Concat(streamParameters, signedURLFields, lastEventIDParameters, ignoredParameters)
 
 // lastEventIDs returns the values of the Last-Event-ID header or, if there is none, of an
 // equivalent query parameter.
@@ -123,13 +125,13 @@ func lastEventIDs(header http.Header, query url.Values) []string {
 	return header.Values("Last-Event-ID")
 }
 
-// checkParameters rejects unknown parameters. A misspelled one would otherwise silently
-// select the wrong stream.
+// checkParameters rejects unknown parameters. A misspelled parameter could otherwise
+// silently select the wrong stream.
 func checkParameters(query url.Values, extra []string) error {
 	for _, name := range slices.Sorted(maps.Keys(query)) {
 		if !strings.HasPrefix(name, "_") && !slices.Contains(acceptedParameters, name) && !slices.Contains(extra, name) {
-			known := strings.Join(append(slices.Clone(parameters), extra...), ", ")
-			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, known)}
+			validNames := strings.Join(append(slices.Clone(streamParameters), extra...), ", ")
+			return &fieldError{name, fmt.Sprintf("unknown query parameter %.64q (start its name with an underscore to have it ignored); valid parameters are %s", name, validNames)}
 		}
 	}
 	return nil
@@ -215,22 +217,22 @@ func checkName(field, name string) error {
 	if !utf8.ValidString(name) {
 		return badField(field, "is not valid UTF-8")
 	}
-	if at := strings.IndexFunc(name, unicode.IsControl); at >= 0 {
-		r, _ := utf8.DecodeRuneInString(name[at:])
+	if i := strings.IndexFunc(name, unicode.IsControl); i >= 0 {
+		r, _ := utf8.DecodeRuneInString(name[i:])
 		return badField(field, "contains the control character U+%04X", r)
 	}
 	return nil
 }
 
-func wantsJSON(query url.Values, streams int) (bool, error) {
+func wantsJSON(query url.Values, streamCount int) (bool, error) {
 	text, err := singleValue(query, "format")
 	switch {
 	case err != nil:
 		return false, err
 	case text == "json":
 		return true, nil
-	case text == "" || text == "plain" && streams == 1:
-		return streams > 1, nil
+	case text == "" || text == "plain" && streamCount == 1:
+		return streamCount > 1, nil
 	default:
 		return false, badField("format", `%.32q is invalid; use "json" or, for a single stream, "plain"`, text)
 	}
@@ -252,33 +254,33 @@ func wantsHeartbeatEvents(query url.Values) (bool, error) {
 
 // parseStarts returns each stream's start. Last-Event-ID overrides the query, because
 // EventSource reuses the original URL when it reconnects.
-func parseStarts(lastEventID []string, query url.Values, streams int) (starts []start, resuming bool, err error) {
+func parseStarts(lastEventID []string, query url.Values, streamCount int) (starts []start, resuming bool, err error) {
 	if len(lastEventID) > 1 {
 		return nil, false, badField("Last-Event-ID", "appears %d times; send it once", len(lastEventID))
 	}
 	if len(lastEventID) == 1 && lastEventID[0] != "" {
-		starts, err = parsePositions("Last-Event-ID", lastEventID[0], streams)
+		starts, err = parsePositions("Last-Event-ID", lastEventID[0], streamCount)
 		return starts, true, err
 	}
-	given := 0
+	startParameterCount := 0
 	for _, field := range []string{"after", "last", "from"} {
 		text, err := singleValue(query, field)
 		if err != nil {
 			return nil, false, err
 		}
 		if text != "" {
-			given++
+			startParameterCount++
 		}
 	}
-	if given > 1 {
+	if startParameterCount > 1 {
 		return nil, false, &fieldError{"after", `the parameters "after", "last" and "from" are mutually exclusive`}
 	}
 	if text := query.Get("after"); text != "" {
-		starts, err = parsePositions("after", text, streams)
+		starts, err = parsePositions("after", text, streamCount)
 		return starts, false, err
 	}
 	s, err := parseStart(query)
-	for range streams {
+	for range streamCount {
 		starts = append(starts, s)
 	}
 	return starts, false, err
@@ -303,12 +305,12 @@ func parseStart(query url.Values) (start, error) {
 }
 
 // parsePositions parses a comma-separated list with one position per stream.
-func parsePositions(field, text string, streams int) ([]start, error) {
+func parsePositions(field, text string, streamCount int) ([]start, error) {
 	parts := strings.Split(text, ",")
-	if len(parts) != streams {
-		return nil, badField(field, "must have one position per stream: got %d, want %d", len(parts), streams)
+	if len(parts) != streamCount {
+		return nil, badField(field, "must have one position per stream: got %d, want %d", len(parts), streamCount)
 	}
-	starts := make([]start, streams)
+	starts := make([]start, streamCount)
 	for i, part := range parts {
 		part, sealed := strings.CutSuffix(part, sealedSuffix)
 		p, err := clientlib.ParsePosition(part)

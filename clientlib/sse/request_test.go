@@ -12,13 +12,13 @@ import (
 
 func TestRequest_Invalid(t *testing.T) {
 	h := sse.New(nil, sse.Config{MaxStreams: 2})
-	long := strings.Repeat("x", 256)
+	tooLongName := strings.Repeat("x", 256)
 	for _, c := range []struct {
-		target, lastEventID, field, message string
+		target, lastEventID, wantField, wantInMessage string
 	}{
 		{"/v1/streams", "", "channel", "channel is empty"},
-		{"/v1/streams?channel=" + long, "", "channel", "256 bytes; the limit is 255"},
-		{"/v1/streams?channel=a&scope=" + long, "", "scope", "256 bytes; the limit is 255"},
+		{"/v1/streams?channel=" + tooLongName, "", "channel", "256 bytes; the limit is 255"},
+		{"/v1/streams?channel=a&scope=" + tooLongName, "", "scope", "256 bytes; the limit is 255"},
 		{"/v1/streams?channel=a%0Ab", "", "channel", "control character U+000A"},
 		{"/v1/streams?channel=a%C2%85b", "", "channel", "control character U+0085"},
 		{"/v1/streams?channel=%FF", "", "channel", "UTF-8"},
@@ -54,14 +54,14 @@ func TestRequest_Invalid(t *testing.T) {
 		w := record(h, http.MethodGet, c.target, "Last-Event-ID", c.lastEventID)
 		require.Equal(t, http.StatusBadRequest, w.Code, c.target)
 		body := decodeError(t, w)
-		require.Equal(t, errorBody{"invalid_argument", "INVALID_FIELD", c.field, body.Message}, body, c.target)
-		require.Contains(t, body.Message, c.message)
+		require.Equal(t, errorBody{"invalid_argument", "INVALID_FIELD", c.wantField, body.Message}, body, c.target)
+		require.Contains(t, body.Message, c.wantInMessage)
 	}
 	require.Positive(t, h.Stats().Rejected)
 	require.Equal(t, h.Stats().Requests, h.Stats().Rejected)
 }
 
-func TestRequest_ExtraParameters(t *testing.T) {
+func TestRequest_AcceptsConfiguredParameters(t *testing.T) {
 	h := sse.New(nil, sse.Config{Parameters: []string{"ticket"}})
 	require.Equal(t, http.StatusOK, record(h, http.MethodGet, streamPath+"?ticket=7").Code)
 	require.Equal(t, http.StatusBadRequest, record(h, http.MethodGet, streamPath+"?tickets=7").Code)

@@ -1,4 +1,6 @@
-# Run with "promtool test rules". Every alert must fire for fanfare-bad, and none for fanfare-good.
+# Run with "promtool test rules". Every alert must fire for the job fanfare-bad, and no
+# alert may fire for the job fanfare-good. The notation A+BxN means a series that starts
+# at A and increases by B in each of N intervals.
 rule_files: [alerts.yml]
 tests:
   - interval: 1m
@@ -7,6 +9,7 @@ tests:
       - {series: 'up{job="fanfare-good",instance="0"}', values: 1+0x30}
       - {series: 'fanfare_ready{job="fanfare-bad",instance="1"}', values: 0+0x30}
       - {series: 'fanfare_ready{job="fanfare-good",instance="1"}', values: 1+0x30}
+      # The certificates expire 6 days (bad) and 8 days (good) after the test starts.
       - {series: 'fanfare_tls_certificate_expiry_timestamp_seconds{job="fanfare-bad",instance="1"}', values: 518400+0x30}
       - {series: 'fanfare_tls_certificate_expiry_timestamp_seconds{job="fanfare-good",instance="1"}', values: 691200+0x30}
       - {series: 'fanfare_store_up{job="fanfare-bad",instance="2"}', values: 0+0x30}

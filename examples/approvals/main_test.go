@@ -22,7 +22,8 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(pgtest.Run(m)) }
 
-// startDemo returns the URLs that the demo prints, by variable name.
+// startDemo starts the demo and parses the NAME=URL pairs that it prints. The names "A",
+// "B" and "C" are the application's replicas, and "FANFARE" is the Fanfare server.
 func startDemo(t *testing.T, database string) (urls map[string]string, stop func()) {
 	t.Helper()
 	binary := testenv.Build(t, "cmd/fanfare")
@@ -35,7 +36,7 @@ func startDemo(t *testing.T, database string) (urls map[string]string, stop func
 		cancel()
 		wg.Wait()
 	}
-	testenv.Eventually(t, "the demo is ready", func() bool { return out.String() != "" })
+	testenv.Eventually(t, "the demo to be ready", func() bool { return out.String() != "" })
 	urls = map[string]string{}
 	for _, match := range regexp.MustCompile(`(\w+)=(http\S+)`).FindAllStringSubmatch(out.String(), -1) {
 		urls[match[1]] = match[2]

@@ -25,24 +25,26 @@ func TestMaxLag_ReportsSlowestSubscription(t *testing.T) {
 		fx.expectLag(name, 0, "unknown stream")
 		fx.publishMany(name, 0, 10)
 		fx.expectLag(name, 0, "a stream without subscriptions")
-		slow := fx.subscribe(name, Oldest())
+		slowSub := fx.subscribe(name, Oldest())
 		fx.expectLag(name, 10, "nothing read yet")
-		fast := fx.subscribe(name, Live())
-		fast.expectCaughtUp()
-		slow.readFrames(10)
-		slow.expectCaughtUp()
+		fastSub := fx.subscribe(name, Live())
+		fastSub.expectCaughtUp()
+		slowSub.readFrames(10)
+		slowSub.expectCaughtUp()
 		fx.expectLag(name, 0, "both caught up")
 		fx.publishMany(name, 10, 5)
-		fast.readFrames(5)
-		fx.expectLag(name, 5, "one of two caught up")
+		fastSub.readFrames(5)
+		fx.expectLag(name, 5, "only the fast subscription is caught up")
 		fx.bus.publishEphemeral(name, "e")
 		fx.expectLag(name, 5, "ephemeral frames do not count")
-		slow.sub.Close()
-		fast.readUntil("the ephemeral frame", func() bool { return len(fast.ephemeral) == 1 })
+		slowSub.sub.Close()
+		fastSub.readUntil("the ephemeral frame", func() bool { return len(fastSub.ephemeral) == 1 })
 		fx.expectLag(name, 0, "slow subscription closed")
 	})
 }
 
+// A frame counts toward the lag as soon as it is stored, even if its announcement (the
+// notification that tells the hub about it) has not arrived yet.
 func TestMaxLag_IncludesUnannouncedFrames(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
@@ -51,14 +53,14 @@ func TestMaxLag_IncludesUnannouncedFrames(t *testing.T) {
 		fx.bus.hold()
 		fx.bus.publish(name, "0")
 		fx.expectLag(name, 1, "the first frame is not announced")
-		fx.bus.release(false)
+		fx.bus.release(false /* shuffled */)
 		sub.readFrames(1)
 		fx.expectLag(name, 0, "after the announcement")
 		fx.bus.hold()
 		fx.bus.publish(name, "1")
 		fx.bus.publish(name, "2")
 		fx.expectLag(name, 2, "two unannounced frames")
-		fx.bus.release(false)
+		fx.bus.release(false /* shuffled */)
 		sub.readFrames(3)
 		fx.expectLag(name, 0, "after the announcements")
 	})
@@ -84,18 +86,18 @@ func TestMaxLag_AcrossClose(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
 		fx.publishMany(name, 0, 4)
-		slow := fx.subscribe(name, Oldest())
+		slowSub := fx.subscribe(name, Oldest())
 		fx.bus.close(name)
 		fx.expectLag(name, 4, "frames before the close")
-		next := fx.subscribe(name, Live())
-		next.expectCaughtUp()
+		newEpochSub := fx.subscribe(name, Live())
+		newEpochSub.expectCaughtUp()
 		fx.publishMany(name, 4, 3)
 		fx.expectLag(name, 4, "the closed epoch's subscription is slowest")
-		slow.readFrames(4)
-		slow.expectCaughtUp()
-		slow.expectClosed()
+		slowSub.readFrames(4)
+		slowSub.expectCaughtUp()
+		slowSub.expectClosed()
 		fx.expectLag(name, 3, "the new epoch's subscription is slowest")
-		next.readFrames(3)
+		newEpochSub.readFrames(3)
 		fx.expectLag(name, 0, "caught up")
 	})
 }
@@ -106,23 +108,24 @@ func TestMaxLag_AcrossLostCommits(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
 		fx.publishMany(name, 0, 4)
-		sub, other := fx.subscribe(name, Oldest()), fx.subscribe(name, Oldest())
-		other.readFrames(4)
-		other.expectCaughtUp()
+		sub, otherSub := fx.subscribe(name, Oldest()), fx.subscribe(name, Oldest())
+		otherSub.readFrames(4)
+		otherSub.expectCaughtUp()
 		fx.bus.disconnect()
 		fx.store.loseCommits(name, 2)
 		fx.store.restart()
-		// Publish before reconnecting: a refresh that sees a head below 4 reports GapAhead.
+		// Publish before the bus reconnects. Otherwise the hub would find the stream's
+		// head below sequence 4 and report GapAhead instead of GapEpochChanged.
 		fx.publishMany(name, 10, 3)
 		fx.bus.listen()
-		gap := other.expectGap(GapEpochChanged)
-		remaining := fx.store.head(name).Sequence - gap.ResumeAfter.Sequence
-		fx.expectLag(name, 4+remaining, "nothing read yet")
+		gap := otherSub.expectGap(GapEpochChanged)
+		framesAfterGap := fx.store.head(name).Sequence - gap.ResumeAfter.Sequence
+		fx.expectLag(name, 4+framesAfterGap, "nothing read yet")
 		sub.readFrames(4)
 		sub.expectCaughtUp()
 		sub.expectGap(GapEpochChanged)
-		sub.readFrames(4 + int(remaining))
-		other.readFrames(4 + int(remaining))
+		sub.readFrames(4 + int(framesAfterGap))
+		otherSub.readFrames(4 + int(framesAfterGap))
 		fx.expectLag(name, 0, "both caught up")
 	})
 }
@@ -135,17 +138,17 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 			var subs []*subscriber
 			published := 0
 			for step := range 300 {
-				switch k := random.IntN(6); {
-				case k == 0 || len(subs) == 0:
+				switch operation := random.IntN(6); {
+				case operation == 0 || len(subs) == 0:
 					subs = append(subs, fx.subscribe(name, Oldest()))
-				case k == 1:
+				case operation == 1:
 					fx.publishMany(name, published, 3)
 					published += 3
-				case k == 2:
+				case operation == 2:
 					i := random.IntN(len(subs))
 					subs[i].sub.Close()
 					subs = append(subs[:i], subs[i+1:]...)
-				case k == 3:
+				case operation == 3: // merge two subscriptions and split them again
 					a, b := subs[random.IntN(len(subs))], subs[random.IntN(len(subs))]
 					if a.sub.Join(b.sub) {
 						b.sub = a.sub.Split(1)
@@ -160,28 +163,28 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 				}
 				fx.expectLag(name, want, fmt.Sprintf("seed %d, step %d, %d subscriptions", seed, step, len(subs)))
 			}
-			resident := fx.hub.lookupStream(name)
-			resident.mu.Lock()
-			setSize := len(resident.subscribers.list)
-			resident.mu.Unlock()
-			require.Equal(t, len(subs), setSize)
+			hubStream := fx.hub.lookupStream(name)
+			hubStream.mu.Lock()
+			subscriberCount := len(hubStream.subscribers.list)
+			hubStream.mu.Unlock()
+			require.Equal(t, len(subs), subscriberCount)
 		})
 	}
 }
 
 func TestWake_OnlyWaitingSubscriptions(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		atHead := fx.subscribe(orders, Live())
-		behind := fx.subscribe(orders, Live())
+		atHeadSub := fx.subscribe(orders, Live())
+		behindSub := fx.subscribe(orders, Live())
 		wakes := map[string]int{}
-		atHead.sub.SetWake(func() { wakes["atHead"]++ })
-		behind.sub.SetWake(func() { wakes["behind"]++ })
-		_, ok, _ := atHead.sub.TryNext(1)
+		atHeadSub.sub.SetWake(func() { wakes["atHead"]++ })
+		behindSub.sub.SetWake(func() { wakes["behind"]++ })
+		_, ok, _ := atHeadSub.sub.TryNext(1)
 		require.True(t, ok)
-		atHead.expectIdle()
+		atHeadSub.expectIdle()
 		fx.bus.hold()
 		fx.publishMany(orders, 0, 10)
-		fx.bus.release(false)
+		fx.bus.release(false /* shuffled */)
 		synctest.Wait()
 		require.Equal(t, 1, wakes["atHead"])
 		require.Zero(t, wakes["behind"])
@@ -192,18 +195,18 @@ func TestWake_OnlyWaitingSubscriptions(t *testing.T) {
 }
 
 // BenchmarkMaxLag measures 100,000 subscriptions that are all caught up or all one frame
-// behind. locked-ns is the time per lock acquisition.
+// behind. The locked-ns metric is how long MaxLag holds the stream's lock at a time.
 func BenchmarkMaxLag(b *testing.B) {
 	const subscribers = 100_000
-	for _, waiting := range []bool{true, false} {
-		b.Run(fmt.Sprintf("waiting=%t", waiting), func(b *testing.B) {
+	for _, caughtUp := range []bool{true, false} {
+		b.Run(fmt.Sprintf("caughtUp=%t", caughtUp), func(b *testing.B) {
 			fx := newFixture(b, Config{})
 			fx.bus.publish(orders, "first")
 			for range subscribers {
 				drain(b, fx.subscribe(orders, Live()).sub)
 			}
 			want := uint64(0)
-			if !waiting {
+			if !caughtUp {
 				fx.bus.publish(orders, "second")
 				want = 1
 			}
@@ -216,7 +219,7 @@ func BenchmarkMaxLag(b *testing.B) {
 				}
 				chunks += (subscribers + lagScanChunk - 1) / lagScanChunk
 			}
-			if !waiting {
+			if !caughtUp {
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(chunks), "locked-ns")
 			}
 		})

@@ -17,24 +17,24 @@ import (
 // publishes and tasks. Call it once, before [replica.Start].
 func (m *Server) InstrumentStore(store *replica.Store) {
 	if backend, ok := store.Backend.(*pgbacklog.Store); ok {
-		m.add(func(s sampleWriter) { s.pools(backend) })
+		m.add(func(s sampleWriter) { s.writePoolStats(backend) })
 	}
 	if bus, ok := store.Bus.(*listener.Bus); ok {
-		m.add(func(s sampleWriter) { s.listener(store.Listener.State(), bus.Stats()) })
+		m.add(func(s sampleWriter) { s.writeListenerStats(store.Listener.State(), bus.Stats()) })
 	}
 	factory := promauto.With(m.registry)
-	events := factory.NewCounterVec(prometheus.CounterOpts{Name: "fanfare_task_events_total", Help: "Task changes made through this server."}, []string{"event"})
+	taskEvents := factory.NewCounterVec(prometheus.CounterOpts{Name: "fanfare_task_events_total", Help: "Task changes made through this server."}, []string{"event"})
 	store.Backend = &measuredBackend{
 		Backend: store.Backend,
 		publishDuration: factory.NewHistogram(prometheus.HistogramOpts{
 			Name: "fanfare_publish_duration_seconds", Help: "Time from queuing a frame or an atomic batch until it commits or fails.", Buckets: latencyBuckets,
 		}),
-		enqueued: events.WithLabelValues("enqueued"), claimed: events.WithLabelValues("claimed"), released: events.WithLabelValues("released"),
-		completed: events.WithLabelValues("completed"), failed: events.WithLabelValues("failed"),
+		enqueued: taskEvents.WithLabelValues("enqueued"), claimed: taskEvents.WithLabelValues("claimed"), released: taskEvents.WithLabelValues("released"),
+		completed: taskEvents.WithLabelValues("completed"), failed: taskEvents.WithLabelValues("failed"),
 	}
 }
 
-func (s sampleWriter) pools(store *pgbacklog.Store) {
+func (s sampleWriter) writePoolStats(store *pgbacklog.Store) {
 	for name, pool := range store.PoolStats() {
 		s.gauge("fanfare_pool_connections_used", "Database connections in use.", float64(pool.AcquiredConns()), "pool", name)
 		s.gauge("fanfare_pool_connections_open", "Open database connections.", float64(pool.TotalConns()), "pool", name)
@@ -43,7 +43,7 @@ func (s sampleWriter) pools(store *pgbacklog.Store) {
 	}
 }
 
-func (s sampleWriter) listener(state listener.State, bus listener.BusStats) {
+func (s sampleWriter) writeListenerStats(state listener.State, bus listener.BusStats) {
 	s.counter("fanfare_listener_reconnects_total", "LISTEN connections after the first.", state.Reconnects)
 	s.gauge("fanfare_notification_queue_usage_ratio", "Used fraction of PostgreSQL's notification queue.", state.QueueUsage)
 	s.counter("fanfare_notifications_total", "Verified notifications.", bus.Envelopes)
@@ -51,11 +51,12 @@ func (s sampleWriter) listener(state listener.State, bus listener.BusStats) {
 	s.counter("fanfare_notification_overflows_total", "Overflows of this server's notification buffer.", bus.Overflows)
 }
 
-// measuredBackend measures writes at the store, so that both unary and streaming RPCs are
-// covered.
+// measuredBackend wraps a store to record publish and task metrics. Measuring here rather
+// than in the RPC handlers covers both unary and streaming RPCs.
 type measuredBackend struct {
 	replica.Backend
-	publishDuration                                prometheus.Histogram
+	publishDuration prometheus.Histogram
+	// Counters of task events.
 	enqueued, claimed, released, completed, failed prometheus.Counter
 }
 

@@ -24,7 +24,8 @@ func contentNumber(n uint64) Content { return Content{byte(n)} }
 //   - 1 to 5 are confirmed.
 //   - 6 was stored, but its outcome is unknown.
 //   - 7 was rejected and 8 was rolled back.
-//   - 23 to 25 are ephemeral and follow 3 to 5. No subscriber was connected for 23.
+//   - 23, 24 and 25 are ephemeral and were published after 3, 4 and 5, respectively. No
+//     subscriber was connected when 23 was published.
 //   - 27 is ephemeral and was rejected.
 //
 // Subscriber "oldest" reconnects after frame 3. Subscriber "live" starts before frame 4.
@@ -79,71 +80,71 @@ func TestCheck_ValidRun(t *testing.T) { Check(t, validRun(), Gapless) }
 func TestCheck_DetectsViolations(t *testing.T) {
 	// Event indexes of the "live" subscriber: 0 is Subscribed; 1, 3 and 5 are durable
 	// frames 4 to 6; 2 and 4 are ephemeral frames.
-	oldest := func(r *Run) *[]Event { return &r.Subscribers[0].Events }
-	live := func(r *Run) *[]Event { return &r.Subscribers[1].Events }
+	oldestEvents := func(r *Run) *[]Event { return &r.Subscribers[0].Events }
+	liveEvents := func(r *Run) *[]Event { return &r.Subscribers[1].Events }
 	for name, test := range map[string]struct {
-		mutate   func(r *Run)
-		violated []string
+		mutate       func(r *Run)
+		wantViolated []string // names of guarantees; see Checks
 	}{
 		"a rolled back frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(8)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(8)})
 		}, []string{"Atomic"}},
 		"a rejected frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(7)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(7)})
 		}, []string{"Atomic"}},
 		"an unpublished frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(99)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(99)})
 		}, []string{"Atomic"}},
 		"a payload was changed": {func(r *Run) {
-			(*live(r))[1].Content = contentNumber(99)
+			(*liveEvents(r))[1].Content = contentNumber(99)
 		}, []string{"Atomic", "Acked", "Ordered", "Resumable"}},
 		"the last frame is lost": {func(r *Run) {
-			*live(r) = slices.Delete((*live(r))[:5], 3, 4) // frame 5 was confirmed
+			*liveEvents(r) = slices.Delete((*liveEvents(r))[:5], 3, 4) // remove frames 5 and 6; only frame 5 was confirmed
 		}, []string{"Acked", "Resumable"}},
 		"a frame in the middle is lost": {func(r *Run) {
-			*live(r) = slices.Delete(*live(r), 3, 4)
+			*liveEvents(r) = slices.Delete(*liveEvents(r), 3, 4)
 		}, []string{"Acked", "Resumable", "Explicit"}},
-		"a frame before the subscription is lost": {func(r *Run) {
-			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // frames 1 and 2
-			(*oldest(r))[0].Tick = 25                    // after both were sent
+		"a frame published before the subscription is lost": {func(r *Run) {
+			*oldestEvents(r) = slices.Delete(*oldestEvents(r), 1, 3) // frames 1 and 2
+			(*oldestEvents(r))[0].Tick = 25                          // subscribe after both frames were published
 		}, []string{"Resumable", "Explicit"}},
-		"a frame is lost after a first call that failed": {func(r *Run) {
-			*oldest(r) = slices.Delete(*oldest(r), 1, 3) // frames 1 and 2
-			(*oldest(r))[0].Tick = 25                    // after both were sent
-			*oldest(r) = slices.Insert(*oldest(r), 0, Event{Tick: 4, Kind: EventEnd, HasKnownCause: true})
+		"a frame is lost after the first Subscribe call failed": {func(r *Run) {
+			*oldestEvents(r) = slices.Delete(*oldestEvents(r), 1, 3) // frames 1 and 2
+			(*oldestEvents(r))[0].Tick = 25                          // subscribe after both frames were published
+			*oldestEvents(r) = slices.Insert(*oldestEvents(r), 0, Event{Tick: 4, Kind: EventEnd, HasKnownCause: true})
 		}, []string{"Resumable", "Explicit"}},
 		"two frames are swapped": {func(r *Run) {
-			e := *live(r)
+			e := *liveEvents(r)
 			e[1], e[3] = e[3], e[1]
-		}, []string{"Ordered", "Explicit", "Kept"}}, // the ephemeral one is late, too
+		}, []string{"Ordered", "Explicit", "Kept"}}, // "Kept" fails because the swap also puts frame 5 before ephemeral frame 24
 		"a frame arrives twice": {func(r *Run) {
-			*live(r) = slices.Insert(*live(r), 2, (*live(r))[1])
+			*liveEvents(r) = slices.Insert(*liveEvents(r), 2, (*liveEvents(r))[1])
 		}, []string{"Ordered", "Once"}},
 		"a frame arrives twice across a resume": {func(r *Run) {
-			*oldest(r) = slices.Insert(*oldest(r), 7, Event{Tick: 35, Kind: EventFrame, Position: positionAt(3), Content: contentNumber(3)})
+			*oldestEvents(r) = slices.Insert(*oldestEvents(r), 7, Event{Tick: 35, Kind: EventFrame, Position: positionAt(3), Content: contentNumber(3)})
 		}, []string{"Ordered", "Once"}},
 		"a frame is stored twice": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(5)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(5)})
 			r.Subscribers[0].Complete = false
 		}, []string{"Once"}},
 		"two frames share a position": {func(r *Run) {
-			(*live(r))[5].Content = contentNumber(5)
-			*live(r) = slices.Delete(*live(r), 3, 5)
+			(*liveEvents(r))[5].Content = contentNumber(5)
+			*liveEvents(r) = slices.Delete(*liveEvents(r), 3, 5)
 			r.Publishes = slices.Delete(r.Publishes, 7, 8) // remove the ephemeral frame that follows frame 5
-			*oldest(r) = slices.Delete(*oldest(r), 10, 11)
+			*oldestEvents(r) = slices.Delete(*oldestEvents(r), 10, 11)
 		}, []string{"Ordered", "Once", "Explicit"}},
 		"a publisher's frames are numbered backwards": {func(r *Run) {
 			p := r.Publishes
 			p[0], p[1] = p[1], p[0]
 		}, []string{"Ordered"}},
 		"resumed at the wrong position": {func(r *Run) {
-			(*oldest(r))[6].Position = positionAt(2)
+			(*oldestEvents(r))[6].Position = positionAt(2)
 		}, []string{"Resumable", "Explicit"}},
-		"not resumed and no gap": {func(r *Run) {
-			(*oldest(r))[6].Resumed = false
+		"a subscription fails to resume but reports no gap": {func(r *Run) {
+			(*oldestEvents(r))[6].Resumed = false
 		}, []string{"Resumable"}},
 		"a call ends without a reason": {func(r *Run) {
-			(*oldest(r))[5].HasKnownCause = false
+			(*oldestEvents(r))[5].HasKnownCause = false
 		}, []string{"Explicit"}},
 		"two listener connections": {func(r *Run) {
 			r.ListenerSamples[0].Connections = 2
@@ -152,33 +153,33 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			r.Memory[1].Bytes = 11
 		}, []string{"Bounded"}},
 		"an ephemeral frame is lost": {func(r *Run) {
-			*live(r) = slices.Delete(*live(r), 2, 3)
+			*liveEvents(r) = slices.Delete(*liveEvents(r), 2, 3)
 		}, []string{"Kept"}},
 		"an ephemeral frame is lost before a subscription ends": {func(r *Run) {
-			*live(r) = append(slices.Delete(*live(r), 2, 3), Event{Tick: 70, Kind: EventEnd, HasKnownCause: true})
+			*liveEvents(r) = append(slices.Delete(*liveEvents(r), 2, 3), Event{Tick: 70, Kind: EventEnd, HasKnownCause: true})
 		}, []string{"Kept"}},
 		"an ephemeral frame published after a gap is lost": {func(r *Run) {
-			*live(r) = slices.Insert(slices.Delete(*live(r), 2, 3), 1, ephemeralGap(36, 3))
+			*liveEvents(r) = slices.Insert(slices.Delete(*liveEvents(r), 2, 3), 1, ephemeralGap(36, 3))
 		}, []string{"Kept"}},
 		"an ephemeral frame arrives twice": {func(r *Run) {
-			*live(r) = slices.Insert(*live(r), 3, (*live(r))[2])
+			*liveEvents(r) = slices.Insert(*liveEvents(r), 3, (*liveEvents(r))[2])
 		}, []string{"Kept"}},
 		"ephemeral frames are swapped": {func(r *Run) {
-			e := *live(r)
-			*live(r) = append(e[:2:2], e[3], e[4], e[2], e[5])
+			e := *liveEvents(r)
+			*liveEvents(r) = append(e[:2:2], e[3], e[4], e[2], e[5])
 		}, []string{"Kept"}},
 		"an ephemeral frame is early": {func(r *Run) {
-			e := *live(r)
+			e := *liveEvents(r)
 			e[3], e[4] = e[4], e[3]
 		}, []string{"Kept"}},
 		"a rejected ephemeral frame arrives": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(27)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(27)})
 		}, []string{"Atomic"}},
 		"a durable frame arrives again as ephemeral": {func(r *Run) {
-			*live(r) = append(*live(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(5)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(5)})
 		}, []string{"Atomic", "Kept"}},
 		"a gap in durable frames": {func(r *Run) {
-			*live(r) = slices.Insert(*live(r), 1, Event{Tick: 36, Kind: EventGap, Position: positionAt(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
+			*liveEvents(r) = slices.Insert(*liveEvents(r), 1, Event{Tick: 36, Kind: EventGap, Position: positionAt(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
 		}, []string{"Gapless"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -190,7 +191,7 @@ func TestCheck_DetectsViolations(t *testing.T) {
 					violated = append(violated, g.Name)
 				}
 			}
-			require.Equal(t, test.violated, violated)
+			require.Equal(t, test.wantViolated, violated)
 		})
 	}
 }
@@ -260,7 +261,7 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 // After a Gap, durable and ephemeral frames that predate the Gap may arrive out of
 // order. Ordering applies again once a newer frame arrives. Content numbers above 20 are
 // ephemeral.
-func TestCheck_KeptOrder(t *testing.T) {
+func TestCheck_EphemeralFrameOrder(t *testing.T) {
 	publish := func(publisher string, start Tick, n uint64) Publish {
 		return Publish{
 			Publisher: publisher, Stream: testStream, Content: contentNumber(n), Ephemeral: n > 20,
@@ -274,7 +275,7 @@ func TestCheck_KeptOrder(t *testing.T) {
 	gap := func(tick Tick, reason fanfarev1.GapReason) Event {
 		return Event{Tick: tick, Kind: EventGap, Reason: reason}
 	}
-	missed, changed := fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
+	maybeMissed, epochChanged := fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 	frame := func(tick Tick, n uint64) Event {
 		if n > 20 {
 			return Event{Tick: tick, Kind: EventEphemeral, Content: contentNumber(n)}
@@ -282,27 +283,27 @@ func TestCheck_KeptOrder(t *testing.T) {
 		return Event{Tick: tick, Kind: EventFrame, Position: positionAt(n), Content: contentNumber(n)}
 	}
 	for name, test := range map[string]struct {
-		events     []Event
-		violations int
+		events         []Event
+		wantViolations int
 	}{
 		"in order":                       {[]Event{frame(60, 1), frame(61, 21), frame(62, 2), frame(63, 6), frame(64, 23), frame(65, 4), frame(66, 25)}, 0},
 		"ephemeral frame late":           {[]Event{frame(60, 1), frame(61, 2), frame(62, 21)}, 1},
 		"second ephemeral frame late":    {[]Event{frame(60, 21), frame(61, 2), frame(62, 4), frame(63, 23)}, 1},
 		"overtaken by another publisher": {[]Event{frame(60, 1), frame(61, 6), frame(62, 21), frame(63, 2)}, 0},
 		"ephemeral frame early":          {[]Event{frame(60, 21), frame(61, 23), frame(62, 2)}, 1},
-		"late after a gap":               {[]Event{gap(60, missed), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
-		"late after an epoch change":     {[]Event{gap(60, changed), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
-		"late before a gap":              {[]Event{frame(60, 1), frame(61, 2), frame(62, 21), gap(63, missed)}, 1},
-		"late across a gap":              {[]Event{frame(60, 1), frame(61, 2), gap(62, missed), frame(63, 21)}, 0},
-		"both published after the gap":   {[]Event{frame(12, 1), gap(22, missed), frame(42, 4), frame(43, 23)}, 1},
-		"overtaken by a post-gap frame":  {[]Event{frame(12, 1), gap(22, missed), frame(42, 4), frame(43, 21)}, 1},
-		"both published before the gap":  {[]Event{frame(12, 1), gap(22, missed), frame(23, 2), frame(24, 21), frame(42, 4)}, 0},
+		"late after a gap":               {[]Event{gap(60, maybeMissed), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
+		"late after an epoch change":     {[]Event{gap(60, epochChanged), frame(61, 1), frame(62, 2), frame(63, 21)}, 0},
+		"late before a gap":              {[]Event{frame(60, 1), frame(61, 2), frame(62, 21), gap(63, maybeMissed)}, 1},
+		"late across a gap":              {[]Event{frame(60, 1), frame(61, 2), gap(62, maybeMissed), frame(63, 21)}, 0},
+		"both published after the gap":   {[]Event{frame(12, 1), gap(22, maybeMissed), frame(42, 4), frame(43, 23)}, 1},
+		"overtaken by a post-gap frame":  {[]Event{frame(12, 1), gap(22, maybeMissed), frame(42, 4), frame(43, 21)}, 1},
+		"both published before the gap":  {[]Event{frame(12, 1), gap(22, maybeMissed), frame(23, 2), frame(24, 21), frame(42, 4)}, 0},
 		"late across a reconnect":        {append([]Event{frame(60, 1), frame(61, 2)}, append(reconnect(62, 2), frame(65, 21))...), 0},
 	} {
 		events := append([]Event{{Tick: 59, Kind: EventSubscribed, Start: StartOldest}}, test.events...)
 		events[0].Tick = min(59, events[1].Tick-1)
 		run := Run{Publishes: publishes, Subscribers: []Subscriber{{Name: "s", Stream: testStream, Events: events}}}
-		assert.Len(t, checkKept(run), test.violations, name)
+		assert.Len(t, checkKept(run), test.wantViolations, name)
 	}
 }
 
@@ -334,19 +335,22 @@ func isolationRun() Run {
 	return run
 }
 
+// During an IsolationWindow, the Isolated guarantee allows 5 s for a publish to complete
+// and another 5 s for the frame to arrive. Locked streams and stalled subscribers are
+// exempt.
 func TestCheck_Isolated(t *testing.T) {
 	const frame4, frame5 = 4, 6 // indexes in Run.Publishes
-	live := func(r *Run) []Event { return r.Subscribers[1].Events }
+	liveEvents := func(r *Run) []Event { return r.Subscribers[1].Events }
 	for name, test := range map[string]struct {
-		change     func(r *Run)
-		violations int
+		change         func(r *Run)
+		wantViolations int
 	}{
 		"unchanged":                              {func(*Run) {}, 0},
-		"no window":                              {func(r *Run) { live(r)[2].At = time.Hour; r.IsolationWindows = nil }, 0},
-		"a frame arrives late":                   {func(r *Run) { live(r)[2].At = 47 * time.Second }, 1},
-		"a frame is missing":                     {func(r *Run) { r.Subscribers[1].Events = slices.Delete(live(r), 4, 5) }, 1},
-		"a frame arrives just in time":           {func(r *Run) { live(r)[2].At = 46 * time.Second }, 0},
-		"a slow subscriber":                      {func(r *Run) { live(r)[2].At = time.Minute; r.Subscribers[1].Slow = true }, 0},
+		"no window":                              {func(r *Run) { liveEvents(r)[2].At = time.Hour; r.IsolationWindows = nil }, 0},
+		"a frame arrives late":                   {func(r *Run) { liveEvents(r)[2].At = 47 * time.Second }, 1},
+		"a frame is missing":                     {func(r *Run) { r.Subscribers[1].Events = slices.Delete(liveEvents(r), 4, 5) }, 1},
+		"a frame arrives just in time":           {func(r *Run) { liveEvents(r)[2].At = 46 * time.Second }, 0},
+		"a slow subscriber":                      {func(r *Run) { liveEvents(r)[2].At = time.Minute; r.Subscribers[1].Slow = true }, 0},
 		"a publish is slow":                      {func(r *Run) { r.Publishes[frame5].EndedAt = 56 * time.Second }, 1},
 		"a publish is rejected":                  {func(r *Run) { r.Publishes[frame5].Result = Rejected }, 1},
 		"a publish gets no response":             {func(r *Run) { r.Publishes[frame4].Result, r.Publishes[frame4].EndedAt = Unknown, 0 }, 1},
@@ -354,20 +358,22 @@ func TestCheck_Isolated(t *testing.T) {
 		"an ephemeral publish is slow":           {func(r *Run) { r.Publishes[frame4+1].EndedAt = 58 * time.Second }, 1},
 		"a publish blocks on an unlocked stream": {func(r *Run) { r.IsolationWindows[0].Locked = nil }, 1},
 		"a non-stalled subscriber misses frames": {func(r *Run) { r.IsolationWindows[0].Stalled = nil }, 2},
-		"deadline after the window":              {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
+		"the window ends before the 5 s limit":   {func(r *Run) { r.Publishes[frame5].StartedAt, r.Publishes[frame5].EndedAt = 55*time.Second, time.Hour }, 0},
 		"a subscription ends": {func(r *Run) {
-			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 45 * time.Second, Kind: EventEnd, HasKnownCause: true})
+			r.Subscribers[1].Events = append(liveEvents(r)[:2:2], Event{At: 45 * time.Second, Kind: EventEnd, HasKnownCause: true})
 		}, 0},
 		"a subscription has not caught up after a gap": {func(r *Run) {
-			r.Subscribers[1].Events = append(live(r)[:2:2], Event{At: 38 * time.Second, Kind: EventGap, Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
+			r.Subscribers[1].Events = append(liveEvents(r)[:2:2], Event{At: 38 * time.Second, Kind: EventGap, Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
 		}, 0},
 	} {
 		run := isolationRun()
 		test.change(&run)
-		assert.Len(t, checkIsolated(run), test.violations, name)
+		assert.Len(t, checkIsolated(run), test.wantViolations, name)
 	}
 }
 
+// A send is a frame published with the SQL function fanfare.send. Sends with the same
+// SendTransaction belong to one transaction.
 func TestCheck_Sends(t *testing.T) {
 	sends := []Publish{
 		{SendTransaction: 1, Started: 2, Ended: 20, Result: Confirmed}, // commits late
@@ -381,8 +387,8 @@ func TestCheck_Sends(t *testing.T) {
 		sends[i].Stream, sends[i].Content = testStream, contentNumber(uint64(i))
 	}
 	for name, test := range map[string]struct {
-		received []uint64 // indexes into sends
-		violated []string
+		received     []uint64 // indexes into sends
+		wantViolated []string // names of guarantees; see Checks
 	}{
 		"call order":                    {[]uint64{0, 1, 2, 3}, nil},
 		"commit order":                  {[]uint64{1, 2, 3, 4, 0}, nil},
@@ -402,6 +408,6 @@ func TestCheck_Sends(t *testing.T) {
 				violated = append(violated, result.Name)
 			}
 		}
-		assert.Equal(t, test.violated, violated, name)
+		assert.Equal(t, test.wantViolated, violated, name)
 	}
 }

@@ -2,11 +2,11 @@
 //
 // Most tests need only [NewDatabase], an empty database on a server that the test
 // process shares. [Start] gives a test its own server to stop, crash or reconfigure,
-// and [Proxy] injects network faults. Tests that need a server skip under -short.
+// and [Proxy] injects network faults. Tests that need a server are skipped under -short.
 //
 // Servers listen on a random loopback port, trust all connections and keep their data
 // in a temporary directory, which is removed even if the test process is killed. fsync
-// is off for tests and on for benchmarks. Crash tests remain valid without it, because
+// is off for tests and on for benchmarks. Crash tests remain valid without fsync, because
 // the kernel's page cache survives a PostgreSQL crash.
 //
 // Two environment variables are optional:
@@ -66,8 +66,8 @@ func Run(m *testing.M) int {
 // isTest distinguishes tests from benchmarks and from benchmark tools that implement
 // testing.TB.
 func isTest(t testing.TB) bool {
-	_, benchmark := t.(*testing.B)
-	return testing.Testing() && !benchmark
+	_, isBenchmark := t.(*testing.B)
+	return testing.Testing() && !isBenchmark
 }
 
 // NewDatabase creates an empty database on the shared server and returns its URL.
@@ -88,7 +88,7 @@ func NewDatabase(t testing.TB) string {
 	})
 	require.NoError(t, shared.err)
 	serverURL := shared.server.URL("postgres")
-	name := createDatabase(t, serverURL, fileCopy)
+	name := createDatabase(t, serverURL, fileCopyStrategy)
 	t.Cleanup(func() { require.NoError(t, dropInBackground(serverURL, name)) })
 	return shared.server.URL(name)
 }
@@ -101,7 +101,8 @@ func newExternalDatabase(t testing.TB, serverURL string) string {
 	}
 	name := createDatabase(t, serverURL, "")
 	t.Cleanup(func() {
-		// PostgreSQL waits only 5 s for sessions to exit, too short on a busy machine.
+		// Retry, because DROP DATABASE waits only 5 s for sessions to exit, which can be
+		// too short on a busy machine.
 		testenv.Eventually(t, "the test database to be dropped", func() bool {
 			err := execute(serverURL, "drop database if exists "+name+" with (force)")
 			if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok && pgErr.Code == "55006" { // object_in_use
@@ -115,8 +116,8 @@ func newExternalDatabase(t testing.TB, serverURL string) string {
 	return u.String()
 }
 
-// fileCopy makes CREATE DATABASE copy the template without writing it to the WAL.
-const fileCopy = "strategy file_copy"
+// fileCopyStrategy makes CREATE DATABASE copy the template without writing it to the WAL.
+const fileCopyStrategy = "strategy file_copy"
 
 // createDatabase creates a database and returns its name. It copies template0, which
 // has no sessions that could block the copy.
@@ -127,9 +128,10 @@ func createDatabase(t testing.TB, serverURL, options string) string {
 	return name
 }
 
-// dropInBackground sends DROP DATABASE and disconnects, leaving the server to finish.
-// The statement waits for a checkpoint and for every other backend, including those
-// that a parallel test has stalled on purpose.
+// dropInBackground sends DROP DATABASE and disconnects without waiting for the result. The
+// statement can be slow, because it waits for a checkpoint and for a response from every
+// other PostgreSQL backend process, including processes that a parallel test has stalled
+// on purpose.
 func dropInBackground(serverURL, name string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 	defer cancel()

@@ -4,6 +4,8 @@ import { test } from 'node:test';
 import { Position } from '@fanfare/client';
 
 test('positions round-trip without losing precision', () => {
+  // 9223372036854775807 (2^63 - 1) is the largest valid value. 9007199254740993 (2^53 + 1)
+  // is the smallest positive integer that a JavaScript number cannot represent.
   for (const text of ['0-0', '7-5', '9223372036854775807-9223372036854775807', '9007199254740993-9007199254740995']) {
     const position = Position.parse(text);
     assert.equal(String(position), text);

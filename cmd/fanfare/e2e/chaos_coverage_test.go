@@ -46,9 +46,9 @@ func (c *campaign) ensureCoverage() {
 	c.causeUnknownOutcome(ctx, p, replica, true)
 
 	// A replica that cannot reach the database rejects publishes.
-	replica.pool.Refuse()
-	defer replica.pool.Restore()
-	replica.pool.Cut()
+	replica.poolProxy.Refuse()
+	defer replica.poolProxy.Restore()
+	replica.poolProxy.Cut()
 	c.awaitPublishCode(p, false, codes.Unavailable)
 	c.awaitPublishCode(p, true, codes.Unavailable)
 }
@@ -85,8 +85,8 @@ func (c *campaign) causeUnknownOutcome(ctx context.Context, p *chaosPublisher, r
 	f.Payload = bytes.TrimRight(f.Payload, "x")
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	requestSent := r.clients.HoldReply(string(f.GetPayload()))
-	defer r.clients.Restore()
+	requestSent := r.clientProxy.HoldReply(string(f.GetPayload()))
+	defer r.clientProxy.Restore()
 	go func() {
 		select {
 		case <-requestSent:

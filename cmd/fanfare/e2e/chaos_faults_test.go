@@ -211,7 +211,7 @@ func blackhole(direction pgtest.Direction) func(p *pgtest.ProxyServer) {
 // is delivered afterward in half of the cases, and lost in the others.
 func (c *campaign) breakNetwork(f chaosFault, part string, fault networkFault) error {
 	r := c.replicas[f.replica]
-	p := map[string]*pgtest.ProxyServer{resourceListener: r.listen, resourcePool: r.pool, resourceClients: r.clients}[part]
+	p := map[string]*pgtest.ProxyServer{resourceListener: r.listenProxy, resourcePool: r.poolProxy, resourceClients: r.clientProxy}[part]
 	if err := c.await("connections to break", func() bool { return p.Connections() > 0 }); err != nil {
 		return err
 	}
@@ -226,7 +226,7 @@ func (c *campaign) breakNetwork(f chaosFault, part string, fault networkFault) e
 
 // dropCommitResponse lets a publish reach PostgreSQL and drops the response.
 func (c *campaign) dropCommitResponse(f chaosFault) error {
-	p := c.replicas[f.replica].pool
+	p := c.replicas[f.replica].poolProxy
 	select {
 	case <-p.HoldReply(unaryPayloadPrefix):
 	case <-time.After(chaosTimeout):

@@ -88,7 +88,7 @@ func newTaskCampaign(t *testing.T) *taskCampaign {
 		workers:  map[int]*servicetest.Process{},
 	}
 	c.startReplicas()
-	c.addresses = []string{c.replicas[0].clients.Addr(), c.replicas[1].clients.Addr()}
+	c.addresses = []string{c.replicas[0].clientProxy.Addr(), c.replicas[1].clientProxy.Addr()}
 	c.client = fanfarev1.NewWorkServiceClient(clienttest.Connect(t, c.addresses))
 	pgtest.Exec(t, pgtest.Dial(t, c.db.URL), taskAuditSQL)
 	var err error

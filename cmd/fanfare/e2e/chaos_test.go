@@ -37,7 +37,8 @@ import (
 // run against the guarantees. FANFARE_CHAOS_SEED and FANFARE_CHAOS_TIME determine the
 // fault schedule; "make chaos" sets both.
 func TestChaosCampaign(t *testing.T) {
-	// Not parallel: load from other tests would count against the Isolated guarantee.
+	// This test is not parallel, because load from other tests could make it exceed the
+	// latency limit of the Isolated guarantee.
 	seed, length := chaosSettings(t)
 	c := newCampaign(t, seed, length)
 	c.ensureCoverage()
@@ -52,8 +53,8 @@ func TestChaosCampaign(t *testing.T) {
 	c.checkCoverage(run)
 }
 
-// chaosSettings defaults to a short campaign with a fixed seed. Setting only the time
-// selects a random seed.
+// chaosSettings defaults to a short campaign with a fixed seed. If FANFARE_CHAOS_TIME is
+// set and FANFARE_CHAOS_SEED is not, the seed is random.
 func chaosSettings(t *testing.T) (seed uint64, length time.Duration) {
 	t.Helper()
 	seed, length = 1, 25*time.Second
@@ -87,7 +88,7 @@ type campaign struct {
 	stopTraffic context.CancelFunc
 	trafficCtx  context.Context
 
-	following     errgroup.Group
+	followerGroup errgroup.Group
 	stopFollowing context.CancelFunc
 	followCtx     context.Context
 	followers     []*chaosFollower
@@ -100,8 +101,9 @@ type campaign struct {
 // replica from starting.
 const chaosTimeout = 3 * time.Minute
 
-// memoryBound returns the limit on a replica's resident memory. The campaign's streams
-// are far too small to fill the hub's in-memory buffers of recent frames.
+// memoryBound returns the limit on a replica's resident memory. The limit can be low,
+// because the campaign's streams are far too small to fill the replica's cache of recent
+// frames.
 func memoryBound() int64 {
 	if raceEnabled() {
 		return 2 << 30 // the race detector needs extra memory
@@ -145,8 +147,8 @@ func (c *campaign) startReplicas() {
 func (c *campaign) stop() {
 	c.stopTraffic()
 	c.stopFollowing()
-	_ = c.traffic.Wait() // finish reports errors
-	_ = c.following.Wait()
+	_ = c.traffic.Wait() // errors are reported by the finish method
+	_ = c.followerGroup.Wait()
 }
 
 // runRound injects the scheduled faults, waits for recovery, and runs the isolation
@@ -191,12 +193,12 @@ func (c *campaign) runIsolationWindow(r chaosRound) {
 
 // inject runs a fault once the resources that it uses are free.
 func (c *campaign) inject(f chaosFault) {
-	uses := slices.Clone(f.kind.resources)
+	resourceNames := slices.Clone(f.kind.resources)
 	for _, p := range f.kind.replicaResources {
-		uses = append(uses, replicaResource(p, f.replica))
+		resourceNames = append(resourceNames, replicaResource(p, f.replica))
 	}
-	slices.Sort(uses) // a fixed lock order prevents deadlock
-	for _, name := range uses {
+	slices.Sort(resourceNames) // a fixed lock order prevents deadlock
+	for _, name := range resourceNames {
 		m := c.resource(name)
 		m.Lock()
 		defer m.Unlock()
@@ -255,7 +257,8 @@ func (c *campaign) finish() {
 	if err := c.traffic.Wait(); err != nil {
 		c.t.Errorf("publish: %v", err)
 	}
-	// The last frames could otherwise overtake sends.
+	// Frames from fanfare.send wait in the outbox table before they are published. Let the
+	// outbox drain, so that the markers below really are the last frames.
 	assert.NoError(c.t, c.db.Retry(c.ctx, "wait for an empty outbox", func(ctx context.Context, conn *pgx.Conn) error {
 		return conn.QueryRow(ctx, "select where not exists (select from fanfare.outbox)").Scan()
 	}))
@@ -275,7 +278,7 @@ func (c *campaign) finish() {
 		}
 	}
 	c.stopFollowing()
-	if err := c.following.Wait(); err != nil {
+	if err := c.followerGroup.Wait(); err != nil {
 		c.t.Errorf("follow: %v", err)
 	}
 }
@@ -384,31 +387,33 @@ const deadAddress = "127.0.0.1:1"
 // connsPerReplica is the number of client connections to each replica.
 const connsPerReplica = 3
 
-// chaosReplica is a replica across restarts of its process. All of its connections pass
-// through fault-injecting proxies.
+// chaosReplica represents one replica, whose process may be restarted many times. All of
+// its connections pass through fault-injecting proxies.
 type chaosReplica struct {
-	name                  string
-	pool, listen, clients *pgtest.ProxyServer
-	// stubs connect through the clients proxy. Those with an odd index multiplex their
-	// subscriptions on a Session.
+	name string
+	// The proxies carry the replica's pooled database connections, its LISTEN connection
+	// and its clients' connections, respectively.
+	poolProxy, listenProxy, clientProxy *pgtest.ProxyServer
+	// stubs are gRPC clients that connect through clientProxy. The stubs at odd indexes
+	// multiplex their subscriptions on a Session.
 	stubs [connsPerReplica]fanfarev1.FanfareServiceClient
 	url   string
 
-	mu      sync.Mutex // guards the fields below
-	current *servicetest.Process
-	started []*servicetest.Process
+	mu        sync.Mutex // guards the fields below
+	current   *servicetest.Process
+	processes []*servicetest.Process // every process started so far
 }
 
 func newChaosReplica(t *testing.T, name string, db servicetest.Database) *chaosReplica {
 	r := &chaosReplica{
-		name:    name,
-		url:     db.URL,
-		pool:    pgtest.Proxy(t, db.URL),
-		listen:  pgtest.Proxy(t, db.URL),
-		clients: pgtest.Proxy(t, deadAddress),
+		name:        name,
+		url:         db.URL,
+		poolProxy:   pgtest.Proxy(t, db.URL),
+		listenProxy: pgtest.Proxy(t, db.URL),
+		clientProxy: pgtest.Proxy(t, deadAddress),
 	}
 	for i := range r.stubs {
-		r.stubs[i] = dialWithFastReconnect(t, r.clients.Addr())
+		r.stubs[i] = dialWithFastReconnect(t, r.clientProxy.Addr())
 		if i%2 == 1 {
 			r.stubs[i] = servicetest.NewSessionClient(r.stubs[i])
 		}
@@ -426,9 +431,9 @@ func newChaosReplica(t *testing.T, name string, db servicetest.Database) *chaosR
 	return r
 }
 
-// start launches a process and routes clients to it once it is ready. An early exit
-// fails the test, whatever the state of the database, and the process is restarted so
-// that the campaign can continue.
+// start launches a process and routes clients to it once it is ready. A process must not
+// exit during startup, even if the database is down. If it does, start marks the test as
+// failed and launches another process, so that the campaign can continue.
 func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 	ctx, cancel := context.WithTimeout(ctx, chaosTimeout)
 	defer cancel()
@@ -442,7 +447,7 @@ func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 			address, err = p.AwaitReady(ctx) // AwaitReady's timeout is shorter than chaosTimeout
 		}
 		if err == nil {
-			r.clients.SetTarget(t, address)
+			r.clientProxy.SetTarget(t, address)
 			return nil
 		}
 		if ctx.Err() != nil {
@@ -454,7 +459,7 @@ func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 }
 
 func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
-	command, err := selfCommand(t, roleFanfare, "serve", "--store", r.pool.URL(r.url), "--listen-database-url", r.listen.URL(r.url),
+	command, err := selfCommand(t, roleFanfare, "serve", "--store", r.poolProxy.URL(r.url), "--listen-database-url", r.listenProxy.URL(r.url),
 		"--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "200ms", "--replicas", "2",
 		"--backlog", "1000000000", "--instance", r.nextInstance())
 	if err != nil {
@@ -466,7 +471,7 @@ func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.current, r.started = p, append(r.started, p)
+	r.current, r.processes = p, append(r.processes, p)
 	return p, nil
 }
 
@@ -474,7 +479,7 @@ func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
 func (r *chaosReplica) nextInstance() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return fmt.Sprint(r.name, "-", len(r.started))
+	return fmt.Sprint(r.name, "-", len(r.processes))
 }
 
 func (r *chaosReplica) process() *servicetest.Process {
@@ -485,7 +490,7 @@ func (r *chaosReplica) process() *servicetest.Process {
 
 func (r *chaosReplica) kill(t *testing.T) {
 	r.process().Kill()
-	r.clients.SetTarget(t, deadAddress) // another process may reuse the port
+	r.clientProxy.SetTarget(t, deadAddress) // another process may reuse the port
 }
 
 func (r *chaosReplica) drain(ctx context.Context, t *testing.T) error {
@@ -499,7 +504,7 @@ func (r *chaosReplica) drain(ctx context.Context, t *testing.T) error {
 	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
 		err = p.AwaitExit(ctx)
 	}
-	r.clients.SetTarget(t, deadAddress)
+	r.clientProxy.SetTarget(t, deadAddress)
 	return err
 }
 
@@ -507,7 +512,7 @@ func (r *chaosReplica) drain(ctx context.Context, t *testing.T) error {
 func (r *chaosReplica) logs() (logs []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, p := range r.started {
+	for _, p := range r.processes {
 		logs = append(logs, p.Log())
 	}
 	return logs
@@ -620,17 +625,17 @@ func (c *campaign) replicaTally(run servicetest.Run) (rows tally) {
 	rows.add("processes", processes)
 	rows.add("peak memory, KiB", int(peak>>10))
 	rows.add("errors logged", errorCount)
-	var windows time.Duration
+	var isolationTime time.Duration
 	for _, window := range run.IsolationWindows {
-		windows += window.To - window.From
+		isolationTime += window.To - window.From
 	}
-	rows.add("seconds of isolation windows", int(windows.Seconds()))
+	rows.add("seconds of isolation windows", int(isolationTime.Seconds()))
 	return rows
 }
 
 // checkCoverage fails the test if the campaign missed a kind of fault, event or publish
-// outcome, or if a replica crashed. No expectation may depend on the schedule; see
-// ensureCoverage.
+// outcome, or if a replica crashed. These checks must pass with any random fault schedule,
+// so ensureCoverage deliberately causes the events that a schedule might not produce.
 func (c *campaign) checkCoverage(run servicetest.Run) {
 	for _, kind := range faultKinds() {
 		if c.faults[kind.name] == 0 {
@@ -658,9 +663,9 @@ func (c *campaign) checkCoverage(run servicetest.Run) {
 func (c *campaign) checkReplicaLogs() {
 	for _, r := range c.replicas {
 		for i, log := range r.logs() {
-			for _, bad := range []string{"DATA RACE", "panic:", "fatal error:"} {
-				if _, after, found := strings.Cut(log, bad); found {
-					c.t.Errorf("replica %s-%d: %s%s", r.name, i, bad, after[:min(len(after), 4000)])
+			for _, crashText := range []string{"DATA RACE", "panic:", "fatal error:"} {
+				if _, after, found := strings.Cut(log, crashText); found {
+					c.t.Errorf("replica %s-%d: %s%s", r.name, i, crashText, after[:min(len(after), 4000)])
 				}
 			}
 		}

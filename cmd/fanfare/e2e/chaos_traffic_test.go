@@ -109,7 +109,7 @@ func (c *campaign) startFollower(kind string, s backlog.StreamName, cfg servicet
 		steady:   kind == "steady" || kind == "live",
 	}
 	c.followers = append(c.followers, f)
-	c.following.Go(func() error { return f.Run(c.followCtx) })
+	c.followerGroup.Go(func() error { return f.Run(c.followCtx) })
 	return f
 }
 

@@ -21,10 +21,10 @@ func TestPublishLines_LargeRoundTrip(t *testing.T) {
 	t.Parallel()
 	count := testenv.Scale(20_000, 100_000)
 	var input strings.Builder
-	special := []string{"", "carriage return\r", "\x00\x1b\xff", strings.Repeat("long ", 1000)}
+	edgeCaseLines := []string{"", "carriage return\r", "\x00\x1b\xff", strings.Repeat("long ", 1000)}
 	for i := range count {
-		if i%100 < len(special) {
-			fmt.Fprintln(&input, special[i%100])
+		if i%100 < len(edgeCaseLines) {
+			fmt.Fprintln(&input, edgeCaseLines[i%100])
 		} else {
 			fmt.Fprintln(&input, i)
 		}
@@ -40,18 +40,19 @@ func TestPublishLines_ServerKilled(t *testing.T) {
 	t.Parallel()
 	server, address := serveInMemory(t)
 	publisher := servicetest.Launch(t, endlessPublisher(t, address))
-	await(t, publisher, `-3\n`)
+	await(t, publisher, `-3\n`) // the position of the third frame
 	server.Kill()
 	require.EqualError(t, publisher.AwaitExit(t.Context()), "exit status 1")
 	require.Regexp(t, `connection to \S+ lost; lines 1-\d+ were stored; .*input after line \d+ was not sent`, publisher.Stderr.String())
 }
 
-// publish must survive SIGPIPE to report the frames it stored. Read-only commands die
-// silently, like other Unix tools.
+// When standard output is a closed pipe, "fanfare publish" must survive SIGPIPE so that it
+// can report which frames it stored. Read-only commands exit silently, like other Unix
+// tools.
 func TestBrokenPipe(t *testing.T) {
 	t.Parallel()
 	_, address := serveInMemory(t)
-	stderrOf := func(cmd *exec.Cmd, wantExit string) string {
+	runWithBrokenStdout := func(cmd *exec.Cmd, wantExit string) string {
 		reader, writer, err := os.Pipe()
 		require.NoError(t, err)
 		defer writer.Close()
@@ -61,11 +62,11 @@ func TestBrokenPipe(t *testing.T) {
 		require.EqualError(t, cmd.Run(), wantExit)
 		return stderr.String()
 	}
-	stderr := stderrOf(endlessPublisher(t, address), "exit status 1")
-	stored := headSequence(t, address)
-	require.Contains(t, stderr, fmt.Sprintf("stored; input after line %d was not sent; to resume: tail -n +%d ", stored, stored+1))
-	require.Contains(t, stderrOf(command(t, "publish c s --server", address), "exit status 1"), "broken pipe; the frame was stored")
-	require.Empty(t, stderrOf(command(t, "streams --server", address), "signal: broken pipe"))
+	stderr := runWithBrokenStdout(endlessPublisher(t, address), "exit status 1")
+	storedCount := headSequence(t, address)
+	require.Contains(t, stderr, fmt.Sprintf("stored; input after line %d was not sent; to resume: tail -n +%d ", storedCount, storedCount+1))
+	require.Contains(t, runWithBrokenStdout(command(t, "publish c s --server", address), "exit status 1"), "broken pipe; the frame was stored")
+	require.Empty(t, runWithBrokenStdout(command(t, "streams --server", address), "signal: broken pipe"))
 }
 
 func TestCompletion_Bash(t *testing.T) {
@@ -90,11 +91,13 @@ complete_words fanfare strea
 `
 	dir := t.TempDir()
 	var words []string
-	testenv.Eventually(t, "server responds within the completion timeout", func() bool {
+	testenv.Eventually(t, "the server to respond within the completion timeout", func() bool {
 		bash := exec.Command("bash", "--norc", "-c", script)
 		bash.Dir = dir
 		bash.Env = append(os.Environ(), "FANFARE_TEST_BINARY="+testenv.Build(t, "cmd/fanfare"), "FANFARE_SERVER="+address)
 		words = strings.Fields(output(t, bash))
+		// Two of the completions need no server. If only those appear, the channel lookup
+		// timed out, so try again.
 		return len(words) != 2
 	})
 	require.Equal(t, []string{"chat/messages", "live", "streams"}, words)

@@ -20,33 +20,39 @@ import (
 
 const streamsPath = "/v1/streams"
 
-// rawParameters lists the query parameters of a raw publish. Each is a FrameInput field.
+// rawParameters lists the query parameters of a raw publish, which is a POST whose body is
+// the frame's payload. Each parameter sets the FrameInput field of the same name.
 var rawParameters = []string{"channel", "scope", "event_type", "seal", "ephemeral"}
 
-// ServeRawPublish publishes the body of a POST to /v1/streams/CHANNEL/SCOPE or
-// /v1/streams?channel=CHANNEL&scope=SCOPE, with the credentials, limits and errors of
-// Publish. It accepts any Content-Type, so the caller must prevent cross-site request
-// forgery.
+// ServeRawPublish publishes the request body as a frame. It serves POST requests for
+// /v1/streams/CHANNEL/SCOPE and /v1/streams?channel=CHANNEL&scope=SCOPE. Authentication,
+// limits and errors are the same as for the Publish RPC.
+//
+// Any Content-Type is accepted, so a form on another site could send such a request. The
+// caller must therefore prevent cross-site request forgery.
 func (h *Handler) ServeRawPublish(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cache-Control", "no-store")
 	h.serveCall(w, r, Method{}, http.HandlerFunc(h.publishRaw))
 }
 
-// publishRaw converts an authorized and buffered request to POST /v1/publish.
+// publishRaw rewrites the request as a JSON request for POST /v1/publish and serves it.
+// serveCall has already authorized the request and buffered its body.
 func (h *Handler) publishRaw(w http.ResponseWriter, r *http.Request) {
 	query, field, err := parseRawURL(r.URL)
 	if err != nil {
 		RejectField(w, field, err.Error())
 		return
 	}
-	payload, _ := io.ReadAll(r.Body) // reads from memory
+	payload, _ := io.ReadAll(r.Body) // cannot fail, because the body is in memory
 	body, err := protojson.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
 		Channel: query.Get("channel"), Scope: query.Get("scope"), Payload: payload,
 		ContentType: r.Header.Get("Content-Type"), IdempotencyKey: r.Header.Get("Idempotency-Key"),
 		EventType: query.Get("event_type"), Seal: query.Get("seal") == "true", Ephemeral: query.Get("ephemeral") == "true",
 	}})
 	if err != nil {
-		RejectField(w, "", malformedRequest(err).Message()) // names the field with invalid UTF-8
+		// Marshal fails if a string field is not valid UTF-8. The message names that
+		// field.
+		RejectField(w, "", malformedRequest(err).Message())
 		return
 	}
 	r = r.Clone(r.Context())
@@ -55,14 +61,14 @@ func (h *Handler) publishRaw(w http.ResponseWriter, r *http.Request) {
 	r.Header.Set("Content-Type", "application/json")
 	r.Header.Del("Accept-Encoding")
 	r.Header.Del("Connect-Protocol-Version")
-	callStateFrom(r.Context()).needsValidation = false
+	callStateFrom(r.Context()).needsValidation = false // only binary requests need it, and the body is now JSON
 	response := &bufferedResponse{header: w.Header(), status: http.StatusOK}
 	h.rest.ServeHTTP(response, r)
 	writeRawResponse(w, response)
 }
 
 // parseRawURL returns the query, including any channel and scope from the path. On failure
-// it returns the invalid field.
+// it returns the name of the invalid field.
 func parseRawURL(u *url.URL) (query url.Values, field string, err error) {
 	if query, err = url.ParseQuery(u.RawQuery); err != nil {
 		return nil, "query", fmt.Errorf("malformed query: %w", err)
@@ -78,11 +84,11 @@ func parseRawURL(u *url.URL) (query url.Values, field string, err error) {
 			return nil, name, err
 		}
 	}
-	rest, inPath := strings.CutPrefix(u.EscapedPath(), streamsPath+"/")
+	streamPath, inPath := strings.CutPrefix(u.EscapedPath(), streamsPath+"/")
 	if !inPath {
 		return query, "", nil
 	}
-	segments := strings.Split(rest, "/")
+	segments := strings.Split(streamPath, "/")
 	if len(segments) != 2 {
 		return nil, "path", errors.New("path must be CHANNEL/SCOPE; encode a slash within a name as %2F")
 	}
@@ -97,7 +103,7 @@ func parseRawURL(u *url.URL) (query url.Values, field string, err error) {
 }
 
 // writeRawResponse writes the response of Publish with the position as EPOCH-SEQUENCE.
-// Errors are unchanged.
+// Error responses are passed through unchanged.
 func writeRawResponse(w http.ResponseWriter, response *bufferedResponse) {
 	var published fanfarev1.PublishResponse
 	if response.status != http.StatusOK || protojson.Unmarshal(response.Bytes(), &published) != nil {

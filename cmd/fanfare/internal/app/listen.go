@@ -26,7 +26,8 @@ const (
 	// socketMode restricts a Unix socket to its owner, because clients on it are not
 	// authenticated.
 	socketMode fs.FileMode = 0o600
-	// tempNameLength is the length of a socket's name before it is renamed into place.
+	// tempNameLength is the length of the temporary file name that makeSocket uses: a dot
+	// and eight hexadecimal digits.
 	tempNameLength = 9
 	// dirLockTimeout bounds the wait for a directory lock, which is normally held for
 	// milliseconds.
@@ -35,7 +36,7 @@ const (
 
 // ListenError reports that a server could not open one of its addresses.
 type ListenError struct {
-	// Protocol is "grpc", "http" or "metrics-addr".
+	// Protocol names the flag that set the address: "grpc", "http" or "metrics-addr".
 	Protocol string
 	Address  string
 	Err      error
@@ -60,7 +61,7 @@ func listen(ctx context.Context, protocol, address string, logger *slog.Logger) 
 		lis, err = new(net.ListenConfig).Listen(ctx, "tcp", address)
 	}
 	if errors.Is(err, syscall.EADDRINUSE) {
-		err = syscall.EADDRINUSE // the wrapper only repeats the address
+		err = syscall.EADDRINUSE // unwrap, because ListenError already includes the address
 	}
 	if err != nil {
 		return nil, &ListenError{protocol, address, err}
@@ -76,8 +77,8 @@ func dialAddress(lis net.Listener) string {
 	return lis.Addr().String()
 }
 
-// warnIfExposed logs a warning if other hosts can reach address without both
-// authentication and TLS.
+// warnIfExposed logs a warning if other hosts can reach address and either authentication
+// or TLS is off.
 func warnIfExposed(address net.Addr, authenticated, encrypted bool, logger *slog.Logger) {
 	tcp, ok := address.(*net.TCPAddr)
 	switch {
@@ -89,8 +90,8 @@ func warnIfExposed(address net.Addr, authenticated, encrypted bool, logger *slog
 	}
 }
 
-// CheckSocketPath returns an error if path, or the temporary name next to it, does not
-// fit in a sockaddr_un.
+// CheckSocketPath returns an error if path is too long for a Unix socket address. It also
+// checks the temporary path in the same directory at which the socket is first created.
 func CheckSocketPath(path string) error {
 	limit := len(syscall.RawSockaddrUnix{}.Path) - 1
 	if n := max(len(path), len(filepath.Dir(path))+1+tempNameLength); n > limit {
@@ -121,9 +122,9 @@ func listenUnix(ctx context.Context, path string, logger *slog.Logger) (socket, 
 }
 
 // lockDirectory serializes socket creation and removal across processes. Otherwise two
-// servers starting together could both find a stale socket, and the second would remove
-// the first one's replacement. It is best effort: the race is rare, so a directory that
-// cannot be locked does not prevent startup.
+// servers starting together could both find a stale socket, and the second server would
+// remove the socket that the first had just created. That race is rare, so a failure to
+// lock the directory is ignored.
 func lockDirectory(ctx context.Context, dir string) (unlock func()) {
 	ctx, cancel := context.WithTimeout(ctx, dirLockTimeout)
 	defer cancel()
@@ -132,13 +133,14 @@ func lockDirectory(ctx context.Context, dir string) (unlock func()) {
 	return func() { _ = lock.Close() }
 }
 
-// makeSocket binds a temporary name, sets the mode and renames the socket, so that path
-// never has wider permissions. Setting the umask instead would affect the whole process.
+// makeSocket binds a temporary name, sets the mode and renames the socket, so that the
+// file at path is never accessible to other users. Setting the umask instead would affect
+// the whole process.
 func makeSocket(path string) (socket, error) {
 	var name [(tempNameLength - 1) / 2]byte
 	_, _ = rand.Read(name[:]) // never fails
-	// The name is random because containers that share a directory often have the same
-	// PID.
+	// The name is random rather than based on the PID, because processes in different
+	// containers can share the directory and often have the same PID.
 	tempPath := filepath.Join(filepath.Dir(path), "."+hex.EncodeToString(name[:]))
 	lis, err := bindSocket(tempPath)
 	if err != nil {
@@ -167,15 +169,16 @@ type unixListener struct {
 	*net.UnixListener
 	path string
 	// file identifies the socket file, in case path is later replaced.
-	file   fs.FileInfo
-	remove sync.Once
+	file       fs.FileInfo
+	removeOnce sync.Once
 }
 
-// Close removes the file before closing the socket, while no other server can claim the
-// path. A missing file tells clients that the server shut down cleanly.
+// Close removes the socket file and then closes the socket. In the opposite order, another
+// server could consider the file stale and replace it in between. A missing file tells
+// clients that the server shut down cleanly.
 func (l *unixListener) Close() error {
 	var err error
-	l.remove.Do(func() { err = l.removeFile() })
+	l.removeOnce.Do(func() { err = l.removeFile() })
 	return errors.Join(err, l.UnixListener.Close())
 }
 

@@ -29,18 +29,19 @@ type TLSFiles struct {
 }
 
 // Certificates supplies TLS settings from files, and checks the files for changes at each
-// handshake. Open connections are unaffected. It is safe for concurrent use.
+// handshake. A change does not affect open connections. Certificates is safe for
+// concurrent use.
 type Certificates struct {
 	files  TLSFiles
 	logger *slog.Logger
 
 	mu        sync.Mutex // guards the fields below
-	loaded    tlsMaterial
+	material  tlsMaterial
 	lastError string // keeps a persistent failure from being logged at each handshake
 }
 
 type tlsMaterial struct {
-	versions     []fs.FileInfo
+	fileInfos    []fs.FileInfo
 	certificates []tls.Certificate
 	authorities  *x509.CertPool
 }
@@ -48,29 +49,29 @@ type tlsMaterial struct {
 // LoadCertificates reads the files. If a later reload fails, the error is logged and the
 // previous contents remain in use.
 func LoadCertificates(files TLSFiles, logger *slog.Logger) (*Certificates, error) {
-	loaded, err := files.load()
+	material, err := files.load()
 	if err != nil {
 		return nil, err
 	}
-	return &Certificates{files: files, logger: logger, loaded: loaded}, nil
+	return &Certificates{files: files, logger: logger, material: material}, nil
 }
 
-func (f TLSFiles) stat() (versions []fs.FileInfo) {
+func (f TLSFiles) stat() (fileInfos []fs.FileInfo) {
 	for _, path := range []string{f.Cert, f.Key, f.CA} {
 		if info, err := os.Stat(path); err == nil {
-			versions = append(versions, info)
+			fileInfos = append(fileInfos, info)
 		}
 	}
-	return versions
+	return fileInfos
 }
 
-func sameVersion(a, b fs.FileInfo) bool {
+func fileUnchanged(a, b fs.FileInfo) bool {
 	return os.SameFile(a, b) && a.ModTime().Equal(b.ModTime()) && a.Size() == b.Size()
 }
 
 func (f TLSFiles) load() (tlsMaterial, error) {
 	// Stat first, so that a write during the reads causes another reload.
-	m := tlsMaterial{versions: f.stat()}
+	m := tlsMaterial{fileInfos: f.stat()}
 	if f.Cert != "" {
 		pair, err := tls.LoadX509KeyPair(f.Cert, f.Key)
 		if err != nil {
@@ -93,18 +94,18 @@ func (f TLSFiles) load() (tlsMaterial, error) {
 func (c *Certificates) current() tlsMaterial {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if slices.EqualFunc(c.loaded.versions, c.files.stat(), sameVersion) {
-		return c.loaded
+	if slices.EqualFunc(c.material.fileInfos, c.files.stat(), fileUnchanged) {
+		return c.material
 	}
-	switch loaded, err := c.files.load(); {
+	switch material, err := c.files.load(); {
 	case err == nil:
-		c.loaded, c.lastError = loaded, ""
+		c.material, c.lastError = material, ""
 		c.logger.Info("TLS files reloaded", "certificate", c.files.Cert, "ca", c.files.CA)
 	case err.Error() != c.lastError:
 		c.lastError = err.Error()
 		c.logger.Warn("TLS reload failed; using the previous certificates", "error", err)
 	}
-	return c.loaded
+	return c.material
 }
 
 // expiry returns the earliest expiry in the chain that the next handshake would present, or
@@ -129,14 +130,17 @@ func (c *Certificates) ServerConfig() *tls.Config {
 		config := &tls.Config{MinVersion: tls.VersionTLS12, Certificates: m.certificates, NextProtos: []string{"h2", "http/1.1"}}
 		if m.authorities != nil {
 			config.ClientAuth, config.ClientCAs = tls.RequireAndVerifyClientCert, m.authorities
-			config.SessionTicketsDisabled = true // a session must not outlive the removal of its CA
+			// Otherwise a client could resume a TLS session after its CA was removed from
+			// the CA file.
+			config.SessionTicketsDisabled = true
 		}
 		return config, nil
 	}}
 }
 
-// ServerCredentials returns gRPC credentials that log a sample of failed handshakes. A
-// rejected client often sees only a broken connection.
+// ServerCredentials returns gRPC credentials that log a sample of failed handshakes. The
+// log is needed for diagnosis, because a rejected client often sees only a broken
+// connection.
 func ServerCredentials(config *tls.Config, logger *slog.Logger) credentials.TransportCredentials {
 	return serverCredentials{credentials.NewTLS(config), logger, new(logsample.Sampler)}
 }
@@ -149,7 +153,9 @@ type serverCredentials struct {
 
 func (c serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	conn, info, err := c.TransportCredentials.ServerHandshake(raw)
-	if err != nil && strings.Contains(err.Error(), "tls: ") { // TCP probes cause only network errors
+	// Log only TLS errors. A TCP health probe also fails the handshake, but with a network
+	// error.
+	if err != nil && strings.Contains(err.Error(), "tls: ") {
 		c.sampler.Log(context.Background(), c.logger, slog.LevelWarn, "TLS handshake failed", "peer.address", raw.RemoteAddr().String(), "error", err)
 	}
 	return conn, info, err
@@ -177,8 +183,9 @@ func (c clientCredentials) ClientHandshake(ctx context.Context, authority string
 	m := c.source.current()
 	config := &tls.Config{RootCAs: m.authorities}
 	if len(m.certificates) > 0 {
-		// Config.Certificates would withhold a certificate from an untrusted CA, and both
-		// sides would report it as missing.
+		// Always send the certificate. With Config.Certificates, crypto/tls would omit a
+		// certificate whose CA the server does not trust, and both sides would then
+		// misleadingly report a missing certificate.
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &m.certificates[0], nil }
 	}
 	return credentials.NewTLS(config).ClientHandshake(ctx, cmp.Or(c.serverName, authority), raw)

@@ -61,7 +61,7 @@ if there is a problem. The exit code is 1 if any check fails.`,
 
 func (o *doctorOptions) check(env map[string]string, flags *pflag.FlagSet) error {
 	switch {
-	case o.serve.embedded():
+	case o.serve.isSQLite():
 		return usagef("--store or FANFARE_STORE must have the form %s; for SQLite, use \"fanfare health\"", postgresURLSyntax)
 	case o.serve.replicas < 1:
 		return usagef("--replicas must be at least 1")

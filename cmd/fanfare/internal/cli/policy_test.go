@@ -12,10 +12,10 @@ import (
 
 func TestPolicy_Transcript(t *testing.T) {
 	t.Parallel()
-	succeeds := func(r result) { r.expect(exitOK) }
-	t.Run("sqlite", func(t *testing.T) { startServer(t).runTranscript("testdata/policy.txt", succeeds) })
+	expectSuccess := func(r result) { r.expect(exitOK) }
+	t.Run("sqlite", func(t *testing.T) { startServer(t).runTranscript("testdata/policy.txt", expectSuccess) })
 	t.Run("postgresql", func(t *testing.T) {
-		startServer(t, "--store", pgtest.NewDatabase(t)).runTranscript("testdata/policy.txt", succeeds)
+		startServer(t, "--store", pgtest.NewDatabase(t)).runTranscript("testdata/policy.txt", expectSuccess)
 	})
 }
 
@@ -33,6 +33,7 @@ func TestPolicySet_UsesServerBuiltInLimits(t *testing.T) {
 
 func TestParseDuration(t *testing.T) {
 	t.Parallel()
+	// Each input is parsed and then formatted, so want is its canonical form.
 	for text, want := range map[string]string{
 		"7d": "7d", "1d12h": "36h", "0d": "0s", "0": "0s", "36500d": "36500d", "1d0h": "1d", "1d90m": "25h30m", "24h": "1d",
 		"1.5h": "1h30m", "-1d": "-1d", "1d1µs": "24h0m0.000001s", "10m": "10m", "10s": "10s", "90s": "1m30s", "500ms": "500ms",
@@ -41,14 +42,16 @@ func TestParseDuration(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, want, formatDuration(d))
 	}
-	for _, invalid := range []string{"", "d", "7", "1.5d", "1h1d", "1d-1h", "1d+1h", "-1d1h", "d7", "7 d", "7d ", "1d1", "1d1d", "９d", "99999999999999999999d", "1e3d"} {
-		_, err := parseDuration(invalid)
-		require.Error(t, err, invalid)
+	for _, text := range []string{"", "d", "7", "1.5d", "1h1d", "1d-1h", "1d+1h", "-1d1h", "d7", "7 d", "7d ", "1d1", "1d1d", "９d", "99999999999999999999d", "1e3d"} {
+		_, err := parseDuration(text)
+		require.Error(t, err, text)
 	}
-	for _, huge := range []string{"36501d", "999999999d", "9223372036854775807d", "36500d1h", "36500d2562047h"} {
-		d, err := parseDuration(huge)
+	// Durations above the maximum must parse to a value above the maximum, rather than
+	// overflow to a value that would pass validation.
+	for _, text := range []string{"36501d", "999999999d", "9223372036854775807d", "36500d1h", "36500d2562047h"} {
+		d, err := parseDuration(text)
 		require.NoError(t, err)
-		require.Greater(t, d, backlog.MaxPolicyAge, "%s overflowed", huge)
+		require.Greater(t, d, backlog.MaxPolicyAge, "%s overflowed", text)
 	}
 }
 

@@ -177,7 +177,7 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 		return usagef("--max-session-subscriptions must be between 1 and %d", subscriptionsCeiling)
 	}
 	checkStore := o.checkPostgreSQL
-	if o.embedded() {
+	if o.isSQLite() {
 		checkStore = o.checkEmbedded
 	}
 	if err := cmp.Or(checkStore(), o.checkTasks()); err != nil {
@@ -300,7 +300,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 	if o.backlogSet {
 		defaultBacklog = &o.backlog
 	}
-	if o.embedded() {
+	if o.isSQLite() {
 		cfg.SQLite = &sqlitebacklog.Config{
 			Path: o.path, Backlog: defaultBacklog, MaxFrameBytes: o.maxFrameBytes, Logger: logger,
 			TaskRetention: o.taskRetention, DeadTaskRetention: o.deadTaskRetention,

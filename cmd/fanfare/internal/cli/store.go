@@ -31,7 +31,7 @@ type storeOptions struct {
 	dataDir string
 
 	// path is the absolute path of the SQLite file, sqlitebacklog.MemoryPath, or empty
-	// for PostgreSQL. It is set by check.
+	// for PostgreSQL. It is set by the check method.
 	path string
 	// inDataDir is true if path is in the data directory.
 	inDataDir bool
@@ -51,7 +51,7 @@ func (o *storeOptions) check(env map[string]string, flags *pflag.FlagSet) error 
 		return usagef("--data-dir must not be empty")
 	case o.store != "" && o.store != sqlitePrefix && onCommandLine(flags, "store") && onCommandLine(flags, "data-dir"):
 		return usagef("--data-dir and --store both specify a location; use only one")
-	case o.embedded():
+	case o.isSQLite():
 		if err := o.resolvePath(env); err != nil || !flags.Changed("schema") {
 			return err
 		}
@@ -68,8 +68,8 @@ func (o *storeOptions) check(env map[string]string, flags *pflag.FlagSet) error 
 	return nil
 }
 
-// embedded reports whether the store is SQLite.
-func (o *storeOptions) embedded() bool {
+// isSQLite reports whether the store is SQLite, which is the default.
+func (o *storeOptions) isSQLite() bool {
 	return o.store == "" || strings.HasPrefix(o.store, sqlitePrefix)
 }
 
@@ -88,10 +88,11 @@ func (o *storeOptions) resolvePath(env map[string]string) error {
 		o.path = path
 		return nil
 	case strings.HasPrefix(path, "//") && !strings.HasPrefix(path, "///"):
-		// Tools disagree on whether such a path is relative or absolute.
+		// Tools disagree on whether the path in sqlite://PATH is relative or absolute.
 		return usagef("--store %s is ambiguous; use sqlite:PATH, such as sqlite:%s or sqlite:/var/lib/fanfare/%s", o.store, dataFile, dataFile)
 	case strings.Trim(path, ":") == strings.Trim(sqlitebacklog.MemoryPath, ":") && path != "memory":
-		// Almost certainly a typo, which would otherwise create a file with this name.
+		// A path such as ":memory" is almost certainly a misspelling of ":memory:". Accepting
+		// it would create a file with that name.
 		return &usageError{fmt.Sprintf("invalid --store %s", o.store), didYouMean([]string{sqlitePrefix + sqlitebacklog.MemoryPath})}
 	case strings.HasPrefix(path, "file:"):
 		return usagef("invalid --store %s: SQLite file: URIs are not supported; use sqlite:PATH, such as sqlite:%s", o.store, dataFile)
@@ -130,11 +131,11 @@ const (
 	dataDirMode = 0o700
 )
 
-// dataDir returns the absolute path of the given directory, or of the default from the
-// XDG Base Directory Specification. The directory may not exist.
-func dataDir(given string, env map[string]string) (string, error) {
-	if given != "" {
-		return filepath.Abs(given)
+// dataDir returns the absolute path of the data directory, which need not exist yet. If
+// flagValue is empty, it uses the default from the XDG Base Directory Specification.
+func dataDir(flagValue string, env map[string]string) (string, error) {
+	if flagValue != "" {
+		return filepath.Abs(flagValue)
 	}
 	// The specification requires ignoring relative paths.
 	if base := env["XDG_DATA_HOME"]; filepath.IsAbs(base) {
@@ -231,7 +232,7 @@ func (o *storeOptions) printMigration(w io.Writer) error {
 
 // migrateStore updates the schema and returns the store's name for display.
 func (o *storeOptions) migrateStore(ctx context.Context, logger *slog.Logger) (string, error) {
-	if !o.embedded() {
+	if !o.isSQLite() {
 		return fmt.Sprintf("schema %q", o.schema), pgbacklog.Migrate(ctx, o.store, o.schema, logger)
 	}
 	if err := o.createDataDir(); err != nil {
@@ -264,7 +265,7 @@ cannot lock that table within 2 seconds. A SQLite store does not need this comma
 		Example: `  fanfare rotate-origin --store postgres://owner@localhost/app`,
 		Args:    requireNoArgs,
 		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
-			if o.embedded() {
+			if o.isSQLite() {
 				return usagef("--store or FANFARE_STORE must have the form %s", postgresURLSyntax)
 			}
 			if err := o.check(p.env, cmd.Flags()); err != nil {

@@ -4,5 +4,6 @@ package term
 
 import "io"
 
-// WatchPipe does nothing on this platform. The next write reports the closed pipe.
+// WatchPipe does nothing on this platform. On Unix it detects that the reading end of a
+// pipe has been closed. Here the program finds out only when its next write fails.
 func WatchPipe(_ io.Writer, _ func()) (stop func()) { return func() {} }
