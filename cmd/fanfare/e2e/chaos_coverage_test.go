@@ -20,10 +20,15 @@ import (
 // events are ensured by closeStream, closeWhileHealthy, shrinkBacklog and
 // publishFiniteStream.
 func (c *campaign) ensureCoverage() {
-	require.NoError(c.t, c.awaitRecovery("start"))
-	c.recordMemory()
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
+	// A subscriber that starts without replay would miss a marker frame published before
+	// its subscription is acknowledged.
+	for _, f := range c.followers {
+		require.NoError(c.t, f.AwaitSubscribed(ctx))
+	}
+	require.NoError(c.t, c.awaitRecovery("start"))
+	c.recordMemory()
 	replica, stream := c.replicas[0], chaosStream("chat", 0)
 	p := c.newPublisher("coverage", 0)
 	p.Client = func() fanfarev1.FanfareServiceClient { return replica.stubs[0] }
