@@ -118,6 +118,6 @@ func TestAppendBigints_RejectsMalformedArrays(t *testing.T) {
 	_, ok = appendBigints(nil, append(slices.Clone(valid), 0)) // a trailing byte
 	require.False(t, ok)
 	valid[3] = 2 // two dimensions
-	_, ok = appendBigints(nil, append(valid, 0))
+	_, ok = appendBigints(nil, valid)
 	require.False(t, ok)
 }

@@ -241,6 +241,7 @@ func runEphemeralPublishingChild(path string) error {
 				outcomes, err := s.PublishBatch(context.Background(), []backlog.Publication{ephemeralFrame(channel, "not stored"), frame(channel, payload), ephemeralFrame(channel, "not stored")})
 				if err != nil {
 					errs <- err
+					return
 				}
 				mu.Lock()
 				fmt.Printf("%s\t%s\t%s\n", channel, outcomes[1].Position, payload)

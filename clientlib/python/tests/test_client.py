@@ -301,8 +301,9 @@ class ClientTest(unittest.TestCase):
         with ThreadPoolExecutor(8) as pool:
             followers = [pool.submit(follow, number) for number in range(4)]
             for payload in numbered_payloads(1, 20):
-                for number in range(4):
-                    pool.submit(client.publish, "c", f"{self.scope}/{number}", payload).result(TIMEOUT)
+                publishes = [pool.submit(client.publish, "c", f"{self.scope}/{n}", payload) for n in range(4)]
+                for publish in publishes:
+                    publish.result(TIMEOUT)
             for follower in followers:
                 self.assertEqual(follower.result(TIMEOUT), numbered_payloads(1, 20))
 
