@@ -50,6 +50,9 @@ function toHex(bytes: Uint8Array): string {
   return Array.from(bytes, (b) => b.toString(16).padStart(2, '0')).join(' ');
 }
 
+// Without a limit, the output would grow with the square of the nesting depth.
+const maxIndentLevels = 16;
+
 /** Indents JSON token by token, because re-serializing would round large numbers. */
 export function indentJSON(text: string): string {
   try {
@@ -59,8 +62,9 @@ export function indentJSON(text: string): string {
   }
   let out = '';
   let depth = 0;
-  const newline = () => '\n' + '  '.repeat(depth);
-  for (const [token] of text.matchAll(/"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g)) {
+  const newline = () => '\n' + '  '.repeat(Math.min(depth, maxIndentLevels));
+  // An empty object or array is a single token, so that it stays on one line.
+  for (const [token] of text.matchAll(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g)) {
     switch (token) {
       case '{':
       case '[':
@@ -70,8 +74,7 @@ export function indentJSON(text: string): string {
       case '}':
       case ']':
         depth--;
-        // Keep an empty object or array on one line.
-        out = /[{[]\s*$/.test(out) ? out.trimEnd() + token : out + newline() + token;
+        out += newline() + token;
         break;
       case ',':
         out += token + newline();
