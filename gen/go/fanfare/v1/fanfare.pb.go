@@ -266,10 +266,10 @@ func (GapReason) EnumDescriptor() ([]byte, []int) {
 // frame. The text form is EPOCH-SEQUENCE in decimal. Both values are below 2^63.
 type Position struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Opaque identifier of the stream's lifetime and the database history in which the
-	// frame was stored. It changes when the stream is reopened, and also between
-	// consecutive frames after a database restart. Compare it only for equality. A new
-	// epoch does not imply loss, which is always reported by Gap.
+	// An opaque number that distinguishes frames with the same sequence number. It changes
+	// when the stream is reopened. It also changes when the database restarts, so
+	// consecutive frames can have different epochs. Compare it only for equality. A new
+	// epoch does not imply that frames were lost; a loss is always reported by Gap.
 	Epoch uint64 `protobuf:"fixed64,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// The frame's sequence number. Numbers are contiguous and start at 1; 0 is the
 	// position before the first frame.
@@ -447,8 +447,8 @@ type FrameInput struct {
 	// Makes retries safe. If the key was already used on this stream, nothing is stored
 	// and the response has the original position and duplicate = true. Reusing a key with
 	// different content fails with ALREADY_EXISTS. Keys are kept for 24 hours by default.
-	// The comparison includes seal, and ignores the trace headers traceparent, tracestate
-	// and baggage, so a retry may belong to a different trace.
+	// The content comparison includes the seal field. It ignores the headers traceparent,
+	// tracestate and baggage, so a retry may belong to a different trace.
 	// 0 to 255 bytes of UTF-8 without control characters; empty means no key.
 	IdempotencyKey string `protobuf:"bytes,7,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// If set, the frame is stored only if the stream's head has this sequence number. 0
@@ -1171,8 +1171,9 @@ func (*SubscribeRequest_After) isSubscribeRequest_Start() {}
 
 func (*SubscribeRequest_Last) isSubscribeRequest_Start() {}
 
-// SubscribeResponse holds either frames or one notice. Clients must ignore a response
-// with neither, which is a notice type added by a newer server.
+// SubscribeResponse holds either frames or one notice. A response appears to hold neither
+// if a newer server sends a notice type that the client does not know. Clients must ignore
+// such a response.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Frames in order. Durable frames are contiguous. Ephemeral frames are interleaved
@@ -1354,8 +1355,8 @@ func (*SubscribeResponse_Closed) isSubscribeResponse_Notice() {}
 
 func (*SubscribeResponse_Closing) isSubscribeResponse_Notice() {}
 
-// Subscribed acknowledges a subscription. Every frame committed after it was sent will
-// be delivered.
+// Subscribed acknowledges a subscription. Every frame that commits after the server sends
+// this notice will be delivered.
 type Subscribed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The stream's newest position; 0-0 if it does not exist.
@@ -2132,9 +2133,9 @@ func (x *SessionAuthenticate) GetToken() string {
 	return ""
 }
 
-// SessionResponse holds either frames or one notice for one or more subscriptions. It is
-// a wire-compatible superset of SubscribeResponse. Clients must ignore a response with
-// neither, which is a notice type added by a newer server.
+// SessionResponse holds either frames or one notice, for one or more subscriptions. It is
+// a wire-compatible superset of SubscribeResponse. As with SubscribeResponse, clients must
+// ignore a response that has neither frames nor a known notice.
 type SessionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Frames in order, as in SubscribeResponse. All listed subscriptions are on the same
@@ -3268,11 +3269,11 @@ type Policy struct {
 	Prefix bool `protobuf:"varint,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The number of recent frames available for replay, below 2^63. 0 disables replay.
 	Backlog *uint64 `protobuf:"varint,3,opt,name=backlog,proto3,oneof" json:"backlog,omitempty"`
-	// The maximum age of replayable frames, in whole microseconds, up to 876,000 hours. 0
-	// means no limit.
+	// The maximum age of replayable frames, in whole microseconds, up to 876,000 hours
+	// (100 years). 0 means no limit.
 	RetentionAge *durationpb.Duration `protobuf:"bytes,4,opt,name=retention_age,json=retentionAge,proto3" json:"retention_age,omitempty"`
 	// How long a closed, sealed or empty stream is kept. Must be positive, in whole
-	// microseconds, up to 876,000 hours.
+	// microseconds, up to 876,000 hours (100 years).
 	StreamRetention *durationpb.Duration `protobuf:"bytes,5,opt,name=stream_retention,json=streamRetention,proto3" json:"stream_retention,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

@@ -317,11 +317,11 @@ type EnqueueRequest struct {
 	Payload []byte `protobuf:"bytes,3,opt,name=payload,proto3" json:"payload,omitempty"`
 	// 0 to 255 bytes of UTF-8 without control characters, by convention a media type.
 	ContentType string `protobuf:"bytes,4,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
-	// The same limits apply as to a frame's headers: 32 entries and 8 KiB.
+	// At most 32 entries and 8 KiB, the same limits as for a frame's headers.
 	Headers map[string]string `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// How long to wait before the first attempt: 0 to 365 days.
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// 1 to 1,000; 0 means 10.
+	// The maximum number of attempts: 1 to 1,000. Zero means 10.
 	MaxAttempts uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
 	// If the group has a waiting or running task with this key, nothing is stored. 0 to 255
 	// bytes of UTF-8 without control characters; empty means no key.
@@ -1426,7 +1426,8 @@ type ListTasksRequest struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// If set, only tasks in this state are listed.
 	State TaskState `protobuf:"varint,3,opt,name=state,proto3,enum=fanfare.v1.TaskState" json:"state,omitempty"`
-	// 1 to 1,000; 0 means 100. A page also ends once it holds 1 MiB.
+	// The maximum number of tasks to return: 1 to 1,000. Zero means 100. A page also ends
+	// once it holds 1 MiB.
 	PageSize uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The next_page_token of the previous response.
 	PageToken     string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
@@ -1559,7 +1560,7 @@ type ListGroupsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If set, only this channel's groups are listed.
 	Channel string `protobuf:"bytes,1,opt,name=channel,proto3" json:"channel,omitempty"`
-	// 1 to 1,000; 0 means 100.
+	// The maximum number of groups to return: 1 to 1,000. Zero means 100.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The next_page_token of the previous response.
 	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`

@@ -44,17 +44,20 @@ const (
 // FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
 // (TASK_NOT_FOUND). All times come from the store's clock.
 //
-// Permissions match a task's channel and group as they match a stream's channel and
-// scope. Calls that take a task ID are authorized against the stored task.
+// Permissions apply to tasks in the same way as to streams, with the task's group in
+// place of the stream's scope. Calls that take a task ID are authorized against the
+// channel and group of the stored task.
 type WorkServiceClient interface {
 	// Enqueue stores a task and returns after the commit. It needs the publish permission.
-	// After UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been stored.
+	// If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
+	// stored.
 	Enqueue(ctx context.Context, in *EnqueueRequest, opts ...grpc.CallOption) (*EnqueueResponse, error)
 	// Work delivers a group's tasks to a worker. It needs the work permission.
 	//
-	// The first request must be start. The server then sends one claim per credit, oldest
-	// due task first, and one result for each complete, fail or extend request. A failed
-	// request does not end the call.
+	// The first request must set the start field. The worker grants credits (see
+	// WorkRequest.credits), and the server sends one claimed task per credit, beginning
+	// with the task that has been due the longest. The server also sends one result for
+	// each complete, fail or extend request. A failed request does not end the call.
 	//
 	// When the worker closes its side, the server stops claiming, sends the remaining
 	// results and ends the call with OK. Leases outlive the call: a worker that reconnects
@@ -210,17 +213,20 @@ func (c *workServiceClient) Cancel(ctx context.Context, in *CancelRequest, opts 
 // FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
 // (TASK_NOT_FOUND). All times come from the store's clock.
 //
-// Permissions match a task's channel and group as they match a stream's channel and
-// scope. Calls that take a task ID are authorized against the stored task.
+// Permissions apply to tasks in the same way as to streams, with the task's group in
+// place of the stream's scope. Calls that take a task ID are authorized against the
+// channel and group of the stored task.
 type WorkServiceServer interface {
 	// Enqueue stores a task and returns after the commit. It needs the publish permission.
-	// After UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been stored.
+	// If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
+	// stored.
 	Enqueue(context.Context, *EnqueueRequest) (*EnqueueResponse, error)
 	// Work delivers a group's tasks to a worker. It needs the work permission.
 	//
-	// The first request must be start. The server then sends one claim per credit, oldest
-	// due task first, and one result for each complete, fail or extend request. A failed
-	// request does not end the call.
+	// The first request must set the start field. The worker grants credits (see
+	// WorkRequest.credits), and the server sends one claimed task per credit, beginning
+	// with the task that has been due the longest. The server also sends one result for
+	// each complete, fail or extend request. A failed request does not end the call.
 	//
 	// When the worker closes its side, the server stops claiming, sends the remaining
 	// results and ends the call with OK. Leases outlive the call: a worker that reconnects

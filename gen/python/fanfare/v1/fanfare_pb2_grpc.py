@@ -32,14 +32,18 @@ class FanfareServiceStub(object):
     replay. Names are compared byte by byte. The first publish creates a stream, and
     clients may subscribe before it exists.
 
+    A stream's head is its newest position, and its backlog is the frames available for
+    replay. A replica is one server process. Each frame is announced to all replicas (on
+    PostgreSQL, with NOTIFY), and each replica's listener receives these announcements.
+
     A durable frame is stored and has a position. An ephemeral frame has no position,
     reaches only current subscribers, and is never replayed. The same RPCs publish both
     kinds.
 
     A stream's ephemeral frames are delivered in order, and never overtake an earlier
-    durable frame. A later durable frame can overtake an ephemeral frame only if the
-    server had to read it from the store: after an outage, during replay, or because it is
-    large.
+    durable frame. A later durable frame can overtake an ephemeral frame only if the server
+    had to read the durable frame from the store. That happens after an outage, during
+    replay, and for large frames.
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
@@ -126,14 +130,18 @@ class FanfareServiceServicer(object):
     replay. Names are compared byte by byte. The first publish creates a stream, and
     clients may subscribe before it exists.
 
+    A stream's head is its newest position, and its backlog is the frames available for
+    replay. A replica is one server process. Each frame is announced to all replicas (on
+    PostgreSQL, with NOTIFY), and each replica's listener receives these announcements.
+
     A durable frame is stored and has a position. An ephemeral frame has no position,
     reaches only current subscribers, and is never replayed. The same RPCs publish both
     kinds.
 
     A stream's ephemeral frames are delivered in order, and never overtake an earlier
-    durable frame. A later durable frame can overtake an ephemeral frame only if the
-    server had to read it from the store: after an outage, during replay, or because it is
-    large.
+    durable frame. A later durable frame can overtake an ephemeral frame only if the server
+    had to read the durable frame from the store. That happens after an outage, during
+    replay, and for large frames.
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
@@ -221,15 +229,15 @@ class FanfareServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Session(self, request_iterator, context):
-        """Session multiplexes many subscriptions over one call, for edge servers and host
-        hubs. Each subscription has a client-chosen ID and the same guarantees as Subscribe.
-        A frame for several subscriptions is sent once, with all their IDs. A failed
-        subscription receives Ended and does not affect the others.
+        """Session multiplexes many subscriptions over one call, for clients such as edge
+        servers. Each subscription has a client-chosen ID and the same guarantees as
+        Subscribe. A frame for several subscriptions is sent once, with all their IDs. A
+        failed subscription receives Ended and does not affect the others.
 
-        The server processes requests in order. It sends notices ahead of frames where that
-        preserves each subscription's order. A subscription without credit pauses while the
-        others continue. When the client half-closes, all subscriptions end and the call
-        ends with OK.
+        The server processes requests in order. It gives notices priority over frames, but
+        never reorders the responses of one subscription. A subscription without flow-control
+        credit pauses while the others continue. When the client half-closes, all
+        subscriptions end and the call ends with OK.
 
         On shutdown or at the maximum age, the server sends one Closing for the entire
         session. Resume each subscription from its last position.
@@ -289,8 +297,9 @@ class FanfareServiceServicer(object):
         subscribers receive the retained frames and then Closed with sealed = true. Publishes
         fail with STREAM_SEALED, except for retries under a known idempotency key.
 
-        The backlog and age limits still apply. The stream and its frames are deleted when the
-        stream retention has passed since the seal. The name is then unused.
+        The policy's backlog and retention_age limits still apply. Once the stream has been
+        sealed for the policy's stream_retention period, the stream and its frames are
+        deleted, and the name can be reused.
 
         Sealing a sealed stream has no effect. Sealing a closed or nonexistent stream creates
         an empty sealed stream with a new epoch. The call requires the seal permission.
@@ -419,14 +428,18 @@ class FanfareService(object):
     replay. Names are compared byte by byte. The first publish creates a stream, and
     clients may subscribe before it exists.
 
+    A stream's head is its newest position, and its backlog is the frames available for
+    replay. A replica is one server process. Each frame is announced to all replicas (on
+    PostgreSQL, with NOTIFY), and each replica's listener receives these announcements.
+
     A durable frame is stored and has a position. An ephemeral frame has no position,
     reaches only current subscribers, and is never replayed. The same RPCs publish both
     kinds.
 
     A stream's ephemeral frames are delivered in order, and never overtake an earlier
-    durable frame. A later durable frame can overtake an ephemeral frame only if the
-    server had to read it from the store: after an outage, during replay, or because it is
-    large.
+    durable frame. A later durable frame can overtake an ephemeral frame only if the server
+    had to read the durable frame from the store. That happens after an outage, during
+    replay, and for large frames.
 
     Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
     (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and

@@ -25,10 +25,10 @@ export const file_fanfare_v1_fanfare: GenFile = /*@__PURE__*/
  */
 export type Position = Message<"fanfare.v1.Position"> & {
   /**
-   * Opaque identifier of the stream's lifetime and the database history in which the
-   * frame was stored. It changes when the stream is reopened, and also between
-   * consecutive frames after a database restart. Compare it only for equality. A new
-   * epoch does not imply loss, which is always reported by Gap.
+   * An opaque number that distinguishes frames with the same sequence number. It changes
+   * when the stream is reopened. It also changes when the database restarts, so
+   * consecutive frames can have different epochs. Compare it only for equality. A new
+   * epoch does not imply that frames were lost; a loss is always reported by Gap.
    *
    * @generated from field: fixed64 epoch = 1;
    */
@@ -172,8 +172,8 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
    * Makes retries safe. If the key was already used on this stream, nothing is stored
    * and the response has the original position and duplicate = true. Reusing a key with
    * different content fails with ALREADY_EXISTS. Keys are kept for 24 hours by default.
-   * The comparison includes seal, and ignores the trace headers traceparent, tracestate
-   * and baggage, so a retry may belong to a different trace.
+   * The content comparison includes the seal field. It ignores the headers traceparent,
+   * tracestate and baggage, so a retry may belong to a different trace.
    * 0 to 255 bytes of UTF-8 without control characters; empty means no key.
    *
    * @generated from field: string idempotency_key = 7;
@@ -528,8 +528,9 @@ export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*
   messageDesc(file_fanfare_v1_fanfare, 10);
 
 /**
- * SubscribeResponse holds either frames or one notice. Clients must ignore a response
- * with neither, which is a notice type added by a newer server.
+ * SubscribeResponse holds either frames or one notice. A response appears to hold neither
+ * if a newer server sends a notice type that the client does not know. Clients must ignore
+ * such a response.
  *
  * @generated from message fanfare.v1.SubscribeResponse
  */
@@ -614,8 +615,8 @@ export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE_
   messageDesc(file_fanfare_v1_fanfare, 11);
 
 /**
- * Subscribed acknowledges a subscription. Every frame committed after it was sent will
- * be delivered.
+ * Subscribed acknowledges a subscription. Every frame that commits after the server sends
+ * this notice will be delivered.
  *
  * @generated from message fanfare.v1.Subscribed
  */
@@ -1019,9 +1020,9 @@ export const SessionAuthenticateSchema: GenMessage<SessionAuthenticate> = /*@__P
   messageDesc(file_fanfare_v1_fanfare, 23);
 
 /**
- * SessionResponse holds either frames or one notice for one or more subscriptions. It is
- * a wire-compatible superset of SubscribeResponse. Clients must ignore a response with
- * neither, which is a notice type added by a newer server.
+ * SessionResponse holds either frames or one notice, for one or more subscriptions. It is
+ * a wire-compatible superset of SubscribeResponse. As with SubscribeResponse, clients must
+ * ignore a response that has neither frames nor a known notice.
  *
  * @generated from message fanfare.v1.SessionResponse
  */
@@ -1648,8 +1649,8 @@ export type Policy = Message<"fanfare.v1.Policy"> & {
   backlog?: bigint | undefined;
 
   /**
-   * The maximum age of replayable frames, in whole microseconds, up to 876,000 hours. 0
-   * means no limit.
+   * The maximum age of replayable frames, in whole microseconds, up to 876,000 hours
+   * (100 years). 0 means no limit.
    *
    * @generated from field: google.protobuf.Duration retention_age = 4;
    */
@@ -1657,7 +1658,7 @@ export type Policy = Message<"fanfare.v1.Policy"> & {
 
   /**
    * How long a closed, sealed or empty stream is kept. Must be positive, in whole
-   * microseconds, up to 876,000 hours.
+   * microseconds, up to 876,000 hours (100 years).
    *
    * @generated from field: google.protobuf.Duration stream_retention = 5;
    */
@@ -2130,14 +2131,18 @@ export const GapReasonSchema: GenEnum<GapReason> = /*@__PURE__*/
  * replay. Names are compared byte by byte. The first publish creates a stream, and
  * clients may subscribe before it exists.
  *
+ * A stream's head is its newest position, and its backlog is the frames available for
+ * replay. A replica is one server process. Each frame is announced to all replicas (on
+ * PostgreSQL, with NOTIFY), and each replica's listener receives these announcements.
+ *
  * A durable frame is stored and has a position. An ephemeral frame has no position,
  * reaches only current subscribers, and is never replayed. The same RPCs publish both
  * kinds.
  *
  * A stream's ephemeral frames are delivered in order, and never overtake an earlier
- * durable frame. A later durable frame can overtake an ephemeral frame only if the
- * server had to read it from the store: after an outage, during replay, or because it is
- * large.
+ * durable frame. A later durable frame can overtake an ephemeral frame only if the server
+ * had to read the durable frame from the store. That happens after an outage, during
+ * replay, and for large frames.
  *
  * Errors use the standard gRPC status codes. Their details include google.rpc.ErrorInfo
  * (domain "fanfare.dev"; see ErrorReason), RetryInfo if a retry can succeed, and
@@ -2239,15 +2244,15 @@ export const FanfareService: GenService<{
     output: typeof SubscribeResponseSchema;
   },
   /**
-   * Session multiplexes many subscriptions over one call, for edge servers and host
-   * hubs. Each subscription has a client-chosen ID and the same guarantees as Subscribe.
-   * A frame for several subscriptions is sent once, with all their IDs. A failed
-   * subscription receives Ended and does not affect the others.
+   * Session multiplexes many subscriptions over one call, for clients such as edge
+   * servers. Each subscription has a client-chosen ID and the same guarantees as
+   * Subscribe. A frame for several subscriptions is sent once, with all their IDs. A
+   * failed subscription receives Ended and does not affect the others.
    *
-   * The server processes requests in order. It sends notices ahead of frames where that
-   * preserves each subscription's order. A subscription without credit pauses while the
-   * others continue. When the client half-closes, all subscriptions end and the call
-   * ends with OK.
+   * The server processes requests in order. It gives notices priority over frames, but
+   * never reorders the responses of one subscription. A subscription without flow-control
+   * credit pauses while the others continue. When the client half-closes, all
+   * subscriptions end and the call ends with OK.
    *
    * On shutdown or at the maximum age, the server sends one Closing for the entire
    * session. Resume each subscription from its last position.
@@ -2322,8 +2327,9 @@ export const FanfareService: GenService<{
    * subscribers receive the retained frames and then Closed with sealed = true. Publishes
    * fail with STREAM_SEALED, except for retries under a known idempotency key.
    *
-   * The backlog and age limits still apply. The stream and its frames are deleted when the
-   * stream retention has passed since the seal. The name is then unused.
+   * The policy's backlog and retention_age limits still apply. Once the stream has been
+   * sealed for the policy's stream_retention period, the stream and its frames are
+   * deleted, and the name can be reused.
    *
    * Sealing a sealed stream has no effect. Sealing a closed or nonexistent stream creates
    * an empty sealed stream with a new epoch. The call requires the seal permission.

@@ -191,7 +191,7 @@ export type EnqueueRequest = Message<"fanfare.v1.EnqueueRequest"> & {
   contentType: string;
 
   /**
-   * The same limits apply as to a frame's headers: 32 entries and 8 KiB.
+   * At most 32 entries and 8 KiB, the same limits as for a frame's headers.
    *
    * @generated from field: map<string, string> headers = 5;
    */
@@ -205,7 +205,7 @@ export type EnqueueRequest = Message<"fanfare.v1.EnqueueRequest"> & {
   delay?: Duration | undefined;
 
   /**
-   * 1 to 1,000; 0 means 10.
+   * The maximum number of attempts: 1 to 1,000. Zero means 10.
    *
    * @generated from field: uint32 max_attempts = 7;
    */
@@ -755,7 +755,8 @@ export type ListTasksRequest = Message<"fanfare.v1.ListTasksRequest"> & {
   state: TaskState;
 
   /**
-   * 1 to 1,000; 0 means 100. A page also ends once it holds 1 MiB.
+   * The maximum number of tasks to return: 1 to 1,000. Zero means 100. A page also ends
+   * once it holds 1 MiB.
    *
    * @generated from field: uint32 page_size = 4;
    */
@@ -818,7 +819,7 @@ export type ListGroupsRequest = Message<"fanfare.v1.ListGroupsRequest"> & {
   channel: string;
 
   /**
-   * 1 to 1,000; 0 means 100.
+   * The maximum number of groups to return: 1 to 1,000. Zero means 100.
    *
    * @generated from field: uint32 page_size = 2;
    */
@@ -1093,15 +1094,17 @@ export const TaskStateSchema: GenEnum<TaskState> = /*@__PURE__*/
  * FAILED_PRECONDITION (TASK_NOT_OPEN). An unknown task ID gives NOT_FOUND
  * (TASK_NOT_FOUND). All times come from the store's clock.
  *
- * Permissions match a task's channel and group as they match a stream's channel and
- * scope. Calls that take a task ID are authorized against the stored task.
+ * Permissions apply to tasks in the same way as to streams, with the task's group in
+ * place of the stream's scope. Calls that take a task ID are authorized against the
+ * channel and group of the stored task.
  *
  * @generated from service fanfare.v1.WorkService
  */
 export const WorkService: GenService<{
   /**
    * Enqueue stores a task and returns after the commit. It needs the publish permission.
-   * After UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been stored.
+   * If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
+   * stored.
    *
    * @generated from rpc fanfare.v1.WorkService.Enqueue
    */
@@ -1113,9 +1116,10 @@ export const WorkService: GenService<{
   /**
    * Work delivers a group's tasks to a worker. It needs the work permission.
    *
-   * The first request must be start. The server then sends one claim per credit, oldest
-   * due task first, and one result for each complete, fail or extend request. A failed
-   * request does not end the call.
+   * The first request must set the start field. The worker grants credits (see
+   * WorkRequest.credits), and the server sends one claimed task per credit, beginning
+   * with the task that has been due the longest. The server also sends one result for
+   * each complete, fail or extend request. A failed request does not end the call.
    *
    * When the worker closes its side, the server stops claiming, sends the remaining
    * results and ends the call with OK. Leases outlive the call: a worker that reconnects
