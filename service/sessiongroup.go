@@ -42,9 +42,9 @@ type subscriptionGroup struct {
 	// members has at most maxIDsPerMessage entries. It is empty once the group has ended
 	// or merged into another.
 	members []*member
-	// statusVersion tracks whether the group missed the latest Status notice that the
-	// session broadcast to all subscriptions. It equals session.statusVersion if some member
-	// subscribed after that broadcast and has not received a Status since.
+	// statusVersion is copied from session.statusVersion when a member subscribes. While the
+	// two are equal, that member is newer than the last Status broadcast, so the group may
+	// need its own Status notice. Sending the notice makes the versions differ.
 	statusVersion uint32
 	// paused is true if no member has credit. Otherwise, all members have credit.
 	paused bool

@@ -56,7 +56,7 @@
 // into one query.
 //
 //	load     updates a tail and resolves the start positions of new subscriptions
-//	refresh  updates a tail after a held announcement, a resync or a reconnect
+//	refresh  updates a tail after a held announcement, a Hub.Resync call or a reconnect
 //	check    finds changes whose announcement was lost, once per ResyncInterval
 //	page     fetches frames older than the window
 //

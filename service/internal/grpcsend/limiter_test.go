@@ -309,7 +309,7 @@ func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
 			require.True(t, c.windowExtended(c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)), "another identity must not wait")
 
 			// A small compressed request waits while all decompression slots are taken.
-			decompressions := s.decompressions.addUsers(slotOwner{}, 1)
+			decompressions := s.decompressions.addRefs(slotOwner{}, 1)
 			require.True(t, decompressions.TryAcquire(maxDecompressions))
 			small := c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)
 			require.Equal(t, stillOpen, c.result(small))

@@ -26,13 +26,13 @@ type slotOwner struct {
 
 type ownerSlots struct {
 	*semaphore.Weighted
-	users int // goroutines holding or awaiting a slot
+	refs int // goroutines holding or awaiting a slot
 }
 
 // run calls fn while holding one of owner's slots. It returns a gRPC error if ctx ends first.
 func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error {
-	sem := s.addUsers(owner, 1)
-	defer s.addUsers(owner, -1)
+	sem := s.addRefs(owner, 1)
+	defer s.addRefs(owner, -1)
 	if err := sem.Acquire(ctx, 1); err != nil {
 		return status.FromContextError(err).Err()
 	}
@@ -40,8 +40,8 @@ func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error
 	return fn()
 }
 
-// addUsers adds n to the reference count of owner's semaphore and returns the semaphore.
-func (s *slots) addUsers(owner slotOwner, n int) *ownerSlots {
+// addRefs adds n to the reference count of owner's semaphore and returns the semaphore.
+func (s *slots) addRefs(owner slotOwner, n int) *ownerSlots {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.owners == nil {
@@ -52,7 +52,7 @@ func (s *slots) addUsers(owner slotOwner, n int) *ownerSlots {
 		sem = &ownerSlots{Weighted: semaphore.NewWeighted(s.size)}
 		s.owners[owner] = sem
 	}
-	if sem.users += n; sem.users == 0 {
+	if sem.refs += n; sem.refs == 0 {
 		delete(s.owners, owner)
 	}
 	return sem
