@@ -25,7 +25,7 @@ import (
 
 const publishMethod = fanfarev1.FanfareService_Publish_FullMethodName
 
-var errStoreDown = fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText)
+var errStoreDown = fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverErrorText)
 
 func TestCallLog_Sampling(t *testing.T) {
 	t.Parallel()
@@ -65,7 +65,7 @@ func TestCallLog_Sampling(t *testing.T) {
 
 		time.Sleep(logsample.DefaultInterval)
 		l.logCall(t.Context(), publishMethod, toRPCError(errStoreDown), 0)
-		require.Len(t, logs.Lines("grpc.method=Publish", "grpc.code=Unavailable", "reason=STORE_UNAVAILABLE", driverText, "suppressed=49"), 1)
+		require.Len(t, logs.Lines("grpc.method=Publish", "grpc.code=Unavailable", "reason=STORE_UNAVAILABLE", driverErrorText, "suppressed=49"), 1)
 	})
 }
 
@@ -154,9 +154,9 @@ func TestCallLog_LevelAndCause(t *testing.T) {
 		wantText string
 	}{
 		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"},
-		{func() error { return fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText) }, codes.Unavailable, "WARN", driverText},
+		{func() error { return fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverErrorText) }, codes.Unavailable, "WARN", driverErrorText},
 		{func() error { return &backlog.ExpectationError{} }, codes.Aborted, "DEBUG", "grpc.code=Aborted"},
-		{func() error { return fmt.Errorf("%w: %s", backlog.ErrOutcomeUnknown, driverText) }, codes.Unknown, "WARN", driverText},
+		{func() error { return fmt.Errorf("%w: %s", backlog.ErrOutcomeUnknown, driverErrorText) }, codes.Unknown, "WARN", driverErrorText},
 		{func() error { panic("a bug") }, codes.Internal, "ERROR", "calllog_test.go"},
 		{func() error { return nil }, codes.OK, "DEBUG", "grpc.code=OK"}, // the server survives the panic
 	} {
@@ -183,7 +183,7 @@ func TestCallLog_RejectedFrames(t *testing.T) {
 		{backlog.ErrDiskFull, "WARN", "reason=DISK_FULL"},
 		{backlog.ErrUnavailable, "WARN", "reason=STORE_UNAVAILABLE"},
 		{backlog.ErrOutcomeUnknown, "WARN", "reason=OUTCOME_UNKNOWN"},
-		{errStoreDown, "WARN", driverText},
+		{errStoreDown, "WARN", driverErrorText},
 		{errors.New("a bug"), "ERROR", "a bug"},
 		{&backlog.LimitError{Field: "channel"}, "DEBUG", "reason=INVALID_FIELD"},
 		{&backlog.KeyConflictError{}, "DEBUG", "reason=KEY_CONFLICT"},

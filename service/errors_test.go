@@ -21,11 +21,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/hub"
 )
 
-// driverText is a typical driver error, with details that clients must not see.
-const driverText = "dial tcp 10.0.0.7:5432: password authentication failed for user fanfare"
+// driverErrorText is a typical driver error, with details that clients must not see.
+const driverErrorText = "dial tcp 10.0.0.7:5432: password authentication failed for user fanfare"
 
 func withDriverError(sentinel error) error {
-	return fmt.Errorf("publish: %w: %w", sentinel, errors.New(driverText))
+	return fmt.Errorf("publish: %w: %w", sentinel, errors.New(driverErrorText))
 }
 
 func TestRPCError_Mapping(t *testing.T) {
@@ -60,9 +60,9 @@ func TestRPCError_Mapping(t *testing.T) {
 		"canceled":                {err: context.Canceled, code: codes.Canceled},
 		"deadline":                {err: context.DeadlineExceeded, code: codes.DeadlineExceeded},
 		"gRPC status":             {err: status.Error(codes.ResourceExhausted, "message too large"), code: codes.ResourceExhausted},
-		"unknown error":           {err: errors.New(driverText), code: codes.Internal, reason: "INTERNAL"},
+		"unknown error":           {err: errors.New(driverErrorText), code: codes.Internal, reason: "INTERNAL"},
 		"wrapped EOF":             {err: fmt.Errorf("read: %w", io.EOF), code: codes.Internal, reason: "INTERNAL"},
-		"panic":                   {err: catchPanic(func() error { panic(driverText) }), code: codes.Internal, reason: "INTERNAL"},
+		"panic":                   {err: catchPanic(func() error { panic(driverErrorText) }), code: codes.Internal, reason: "INTERNAL"},
 		"draining":                {err: drainingError(time.Second), code: codes.Unavailable, reason: "DRAINING", retry: true},
 		"write timeout":           {err: writeTimeoutError(time.Second, head), code: codes.ResourceExhausted, reason: "SLOW_SUBSCRIBER", retry: true, head: "3-4"},
 		"server limit":            {err: serverLimitError(1), code: codes.ResourceExhausted, reason: "LIMIT_REACHED", retry: true},
@@ -75,8 +75,8 @@ func TestRPCError_Mapping(t *testing.T) {
 			require.NotContains(t, st.String()+protoErr.String(), "10.0.0.7")
 			// The error text is written to the log, so it includes the cause.
 			// PUBLISH_QUEUE_FULL deliberately omits the cause.
-			if strings.Contains(test.err.Error(), driverText) && test.reason != "PUBLISH_QUEUE_FULL" {
-				require.ErrorContains(t, rpcErr, driverText, "the log must include the cause")
+			if strings.Contains(test.err.Error(), driverErrorText) && test.reason != "PUBLISH_QUEUE_FULL" {
+				require.ErrorContains(t, rpcErr, driverErrorText, "the log must include the cause")
 			}
 			var got struct {
 				reason, field, position string
@@ -111,18 +111,18 @@ func TestRPCError_DoesNotRepeatSentinelText(t *testing.T) {
 	t.Parallel()
 	const publishUnknownText = "outcome unknown; retry the publish with the same idempotency key"
 	const taskUnknownText = "outcome unknown: the task may or may not have been updated"
-	err := fmt.Errorf("%w: load: %w", backlog.ErrUnavailable, fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverText))
+	err := fmt.Errorf("%w: load: %w", backlog.ErrUnavailable, fmt.Errorf("%w: %s", backlog.ErrUnavailable, driverErrorText))
 	unavailableText := backlog.ErrUnavailable.Error()
 	for _, c := range []struct {
 		err          *rpcError
 		message, log string
 	}{
-		{toRPCError(err), storeUnavailableMessage, storeUnavailableMessage + ": load: " + driverText},
-		{toReadError(err), unavailableText, unavailableText + ": load: " + driverText},
+		{toRPCError(err), storeUnavailableMessage, storeUnavailableMessage + ": load: " + driverErrorText},
+		{toReadError(err), unavailableText, unavailableText + ": load: " + driverErrorText},
 		{toRPCError(backlog.ErrUnavailable), storeUnavailableMessage, storeUnavailableMessage},
 		{toReadError(backlog.ErrOriginMismatch), unavailableText, unavailableText + ": " + backlog.ErrOriginMismatch.Error()},
-		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), publishUnknownText, publishUnknownText + ": publish: " + driverText},
-		{toTaskError(withDriverError(backlog.ErrOutcomeUnknown)), taskUnknownText, taskUnknownText + ": publish: " + driverText},
+		{toRPCError(withDriverError(backlog.ErrOutcomeUnknown)), publishUnknownText, publishUnknownText + ": publish: " + driverErrorText},
+		{toTaskError(withDriverError(backlog.ErrOutcomeUnknown)), taskUnknownText, taskUnknownText + ": publish: " + driverErrorText},
 	} {
 		assert.Equal(t, c.message, status.Convert(c.err).Message())
 		assert.EqualError(t, c.err, c.log)

@@ -258,7 +258,7 @@ func TestHealthz_ReportsOutagesAndRecovery(t *testing.T) {
 			require.True(t, document.Bus.Listening)
 			require.GreaterOrEqual(t, document.Bus.Since.Sub(start), 2*time.Minute)
 
-			store.setErr(fmt.Errorf("ping: %w: %s", backlog.ErrUnavailable, driverText))
+			store.setErr(fmt.Errorf("ping: %w: %s", backlog.ErrUnavailable, driverErrorText))
 			document = check(time.Minute, false, 3*time.Minute, storeDownReason)
 			require.False(t, document.Store.Available)
 			require.LessOrEqual(t, document.Store.Since, document.Since)
@@ -317,7 +317,7 @@ func TestHealthz_HidesDriverErrors(t *testing.T) {
 		h.store.markUnhealthy(time.Now().Add(-time.Minute), toReadError(withDriverError(backlog.ErrUnavailable)))
 	})
 	require.NotContains(t, serveHTTP(t, s, http.MethodGet, "/healthz").Body.String(), "10.0.0.7", "/healthz exposes the database address from the driver error")
-	require.Len(t, logs.Lines(driverText, "bus=healthy"), 1)
+	require.Len(t, logs.Lines(driverErrorText, "bus=healthy"), 1)
 }
 
 func TestHealthz_MethodsAndHeaders(t *testing.T) {

@@ -31,7 +31,7 @@ func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
 	sub := fx.subscribe(live(testStream))
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	notificationsBefore := fx.replicaB.ListenerBus.Stats().Envelopes
 	restore := fx.disableAnnouncements()
 	fx.publish(durable(testStream, "unannounced"))
@@ -39,14 +39,14 @@ func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
 	fx.publish(durable(testStream, "announced"))
 	sub.requirePayloads("unannounced", "announced")
 	require.Equal(t, notificationsBefore+1, fx.replicaB.ListenerBus.Stats().Envelopes)
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 }
 
 func TestAnnouncement_LossRepairedByResync(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.ResyncInterval = 100 * time.Millisecond })
 	sub := fx.subscribe(live(testStream))
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	fx.disableAnnouncements()
 	last := fx.publish(durable(testStream, "unannounced"))
 	sub.requirePayloads("unannounced")
@@ -63,7 +63,7 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	attacker := fx.dialSQL()
 	pgtest.Exec(t, attacker, "listen fanfare_fanfare")
 	sub := fx.subscribe(fromOldest(testStream))
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	genuine, err := attacker.WaitForNotification(fx.ctx)
 	require.NoError(t, err)
 	var epoch, origin int64
@@ -100,7 +100,7 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 		_, err := attacker.Exec(fx.ctx, "select pg_notify('fanfare_fanfare', $1)", payload)
 		require.NoError(t, err, name)
 	}
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 	require.Positive(t, fx.replicaB.ListenerBus.Stats().Forged)
 }
@@ -149,7 +149,7 @@ func TestPollMode_EphemeralFramesAndClose(t *testing.T) {
 	for _, sub := range subs {
 		sub.requireGap(gapEphemeral)
 	}
-	fx.requireMarkerNext(testStream, subs...)
+	fx.publishAndExpectMarker(testStream, subs...)
 	require.NoError(t, fx.closeStream(testStream))
 	for _, sub := range subs {
 		sub.requireClosed(sub.position)

@@ -71,7 +71,7 @@ func TestPublish_StatusCodes(t *testing.T) {
 			_, err := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "rejected"), conflictingFrame}})
 			requireCode(t, err, code)
 		}
-		fx.requireMarkerNext(testStream, sub)
+		fx.publishAndExpectMarker(testStream, sub)
 		require.EqualValues(t, 2, sub.position.Sequence)
 	})
 }
@@ -162,7 +162,7 @@ func TestStream_BeforeFirstPublish(t *testing.T) {
 		_, err = fx.replicaA.Client.GetStream(fx.ctx, &fanfarev1.GetStreamRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 		requireCode(t, err, codes.NotFound)
 		require.Empty(t, fx.listStreams(""))
-		fx.requireMarkerNext(testStream, subs...)
+		fx.publishAndExpectMarker(testStream, subs...)
 	})
 }
 
@@ -231,7 +231,7 @@ func TestSetPolicy_TrimsResidentStream(t *testing.T) {
 		trimmedSub.requireSequences(16, 20)
 		require.Len(t, fx.readFrames(testStream, nil).GetFrames(), 5)
 
-		fx.requireMarkerNext(testStream, existingSub)
+		fx.publishAndExpectMarker(testStream, existingSub)
 		require.Empty(t, existingSub.gaps())
 		fx.publishN(otherStream, 20, 0)
 		fx.subscribe(fromOldest(otherStream)).requireSequences(1, 20)

@@ -30,7 +30,7 @@ func TestStalledSubscriber_DoesNotBlockConnection(t *testing.T) {
 		concurrently(t, len(active), func(i int) error { return active[i].skipTo(last.Sequence) })
 		concurrently(t, len(stalled), func(i int) error { return stalled[i].skipTo(last.Sequence) })
 	}
-	fx.requireMarkerNext(testStream, slices.Concat(active, stalled)...)
+	fx.publishAndExpectMarker(testStream, slices.Concat(active, stalled)...)
 	require.Positive(t, fx.replicaB.Hub.Stats().Pages)
 }
 
@@ -44,7 +44,7 @@ func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
 	fx.publishN(testStream, frames, 4000)
 	require.NoError(t, <-activeDone)
 	fx.awaitSubscribers(1)
-	fx.requireMarkerNext(testStream, active)
+	fx.publishAndExpectMarker(testStream, active)
 	for _, sub := range stalled {
 		sub.requireEvicted()
 		require.NoError(t, fx.resume(testStream, sub.position).skipTo(frames))
@@ -67,7 +67,7 @@ func TestStalledSubscriber_EvictedWhenEphemeralFramesExpire(t *testing.T) {
 	stalled.requireEvicted()
 	require.NotEmpty(t, stalled.frames)
 	require.Equal(t, generate(len(stalled.frames), strconv.Itoa), payloads(stalled.frames))
-	fx.requireMarkerNext(testStream, active, fx.resume(testStream, stalled.position))
+	fx.publishAndExpectMarker(testStream, active, fx.resume(testStream, stalled.position))
 }
 
 func TestStalledSubscriber_RemovedOnConnectionReset(t *testing.T) {
@@ -105,7 +105,7 @@ func TestStalledConnection_IsClosed(t *testing.T) {
 	active.requireSequences(1, frames)
 	stalled.awaitClosed()
 	fx.awaitSubscribers(1)
-	fx.requireMarkerNext(testStream, active)
+	fx.publishAndExpectMarker(testStream, active)
 }
 
 // The transport keeps an ended call's unread frames in memory, so the call must count

@@ -126,9 +126,9 @@ func liveRequests(n int) []*fanfarev1.SubscribeRequest {
 	return generate(n, func(i int) *fanfarev1.SubscribeRequest { return live(nthStream(i)) })
 }
 
-// requireMarkerNext publishes a marker frame to s and requires that each subscription
+// publishAndExpectMarker publishes a marker frame to s and requires that each subscription
 // receives it next, which proves that no other frame was pending.
-func (fx *fixture) requireMarkerNext(s backlog.StreamName, subs ...*subscription) {
+func (fx *fixture) publishAndExpectMarker(s backlog.StreamName, subs ...*subscription) {
 	fx.t.Helper()
 	fx.publish(durable(s, "marker"))
 	for _, sub := range subs {

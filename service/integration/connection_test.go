@@ -30,7 +30,7 @@ func TestKeepalive_KeepsIdleConnections(t *testing.T) {
 	sub := fx.subscribe(live(testStream))
 	state := dialRaw(t, fx.replicaB.Addr).await("three pings", func(s rawState) bool { return s.pings >= 3 })
 	require.Empty(t, state.goAways)
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 }
 
 func TestKeepalive_RejectsPingFlood(t *testing.T) {
@@ -43,7 +43,7 @@ func TestKeepalive_RejectsPingFlood(t *testing.T) {
 		flooder.write(func(f *http2.Framer) error { return f.WritePing(false, [8]byte{}) })
 	}
 	require.Contains(t, flooder.awaitClosed().goAways, http2.ErrCodeEnhanceYourCalm)
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 }
 
 func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
@@ -55,7 +55,7 @@ func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
 	defer proxy.Cut()
 	fx.subscribeN(dial(t, proxy.Addr()), n, liveRequests(n)...)
 	proxy.Blackhole(pgtest.BothWays)
-	fx.requireMarkerNext(testStream, reachableSub)
+	fx.publishAndExpectMarker(testStream, reachableSub)
 	testenv.Eventually(t, "eviction of the unreachable client's streams", func() bool { return fx.replicaB.Hub.Stats().Streams == 1 })
 	fx.requireFreeSlots(n)
 }
@@ -73,7 +73,7 @@ func TestHeartbeat_KeepsStreamOpenThroughProxy(t *testing.T) {
 	subWithoutHeartbeat := subscribeViaProxy(newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Hour }))
 
 	requireCode(t, subWithoutHeartbeat.readToEnd(), codes.Unavailable)
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	require.Positive(t, sub.heartbeats)
 }
 
@@ -106,7 +106,7 @@ func TestConnection_IncompleteHandshakeTimesOut(t *testing.T) {
 		_, err := io.Copy(io.Discard, conn)
 		require.NotErrorIs(t, err, os.ErrDeadlineExceeded, name)
 	}
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 }
 
 func TestConnection_MaxConcurrentStreams(t *testing.T) {

@@ -31,7 +31,7 @@ func TestEphemeral_DeliveredLiveButNeverReplayed(t *testing.T) {
 		replaySub, resumedSub := fx.subscribe(fromOldest(testStream)), fx.resume(testStream, first)
 		replaySub.requirePayloads("d1", "d2")
 		resumedSub.requirePayloads("d2")
-		fx.requireMarkerNext(testStream, append(subs, replaySub, resumedSub)...)
+		fx.publishAndExpectMarker(testStream, append(subs, replaySub, resumedSub)...)
 	})
 }
 
@@ -82,7 +82,7 @@ func TestEphemeral_DeliveredBeforeCloseAndReopensClosedStream(t *testing.T) {
 		fx.publish(ephemeral(testStream, "after close"))
 		sub.requirePayloads("after close")
 		require.False(t, fx.getStream(testStream).GetClosed())
-		fx.requireMarkerNext(testStream, sub)
+		fx.publishAndExpectMarker(testStream, sub)
 		require.EqualValues(t, 1, sub.position.Sequence)
 		require.NotEqual(t, last.Epoch, sub.position.Epoch)
 	})

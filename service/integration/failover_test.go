@@ -141,14 +141,14 @@ func TestFailover_VacuumFullIsHarmless(t *testing.T) {
 	first := fx.publish(durable(testStream, "first"))
 	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
 	for _, firstCall := range []func(){
-		func() {}, // the first call is the publish in requireMarkerNext
+		func() {}, // the first call is the publish in publishAndExpectMarker
 		func() { fx.getStream(testStream) },
 		func() { fx.readFrames(testStream, toProto(first)) },
 		func() { fx.subscribe(live(otherStream)) },
 	} {
 		pgtest.Exec(t, conn, "vacuum full fanfare.streams, fanfare.channel_frames")
 		firstCall()
-		fx.requireMarkerNext(testStream, sub)
+		fx.publishAndExpectMarker(testStream, sub)
 	}
 	require.Empty(t, sub.gaps())
 	fx.resume(testStream, first).requireSequences(2, 5)
@@ -163,7 +163,7 @@ func TestFailover_NeedsNoAdministrativeFunctions(t *testing.T) {
 	}
 	fx := newFixture(t, db)
 	sub := fx.subscribeEphemeral()
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	pgtest.Exec(t, conn, publish15SQL)
 	sub.requireSequences(2, 16)
 	require.NoError(t, fx.closeStream(testStream))
@@ -206,7 +206,7 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	for _, r := range []*servicetest.Replica{fx.replicaA, pollingReplica, fx.startReplica(url), fx.startReplica(multiHostURL(t, primary, standby))} {
 		subs = append(subs, fx.subscribeVia(r.Client, live(testStream)))
 	}
-	fx.requireMarkerNext(testStream, subs...)
+	fx.publishAndExpectMarker(testStream, subs...)
 
 	switchOver(t, primary, standby)
 	proxy.SetTarget(t, standby.URL("postgres"))

@@ -57,7 +57,7 @@ func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
 		requireLimitReached(t, fx.subscribeError(live(nthStream(limit+i))))
 	}
 	require.Equal(t, limit, fx.replicaB.Hub.Stats().Streams)
-	fx.requireMarkerNext(testStream, existing)
+	fx.publishAndExpectMarker(testStream, existing)
 	require.NoError(t, heavyClient.Close())
 	fx.requireFreeSlots(limit - 1)
 }

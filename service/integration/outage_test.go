@@ -68,7 +68,7 @@ func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 	fx := newFixture(t, postgres(t), noResync)
 	proxy := fx.startWithListenerProxy()
 	sub, durableOnlySub := fx.subscribeEphemeral(), fx.subscribe(live(otherStream))
-	fx.requireMarkerNext(otherStream, durableOnlySub)
+	fx.publishAndExpectMarker(otherStream, durableOnlySub)
 	for _, disconnect := range []func(){proxy.Cut, proxy.Reset, func() { fx.killListener(fx.dialSQL()) }} {
 		proxy.Refuse()
 		disconnect()
@@ -86,14 +86,14 @@ func TestListener_ReconnectReportsOneGapAtCurrentPosition(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
 	sub := fx.subscribeEphemeral()
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	head := sub.position
 	fx.killListener(fx.dialSQL())
 	gap := sub.requireGap(gapEphemeral)
 	for _, position := range []*fanfarev1.Position{gap.GetRequested(), gap.GetResumeAfter(), gap.GetHead()} {
 		require.Equal(t, head, toPosition(position))
 	}
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	require.Len(t, sub.gaps(), 1)
 }
 
@@ -141,7 +141,7 @@ func TestListener_IgnoresIdleSessionTimeout(t *testing.T) {
 	sub := fx.subscribeEphemeral()
 	session := fx.replicaB.Bus.Current()
 	time.Sleep(testenv.Scale(3*time.Second, time.Minute)) // stay idle beyond the timeout
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	require.Equal(t, session, fx.replicaB.Bus.Current())
 	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 }
@@ -234,7 +234,7 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 		require.Equal(t, []bool{false, true}, listening)
 		require.Empty(t, sub.gaps())
 	}
-	fx.requireMarkerNext(testStream, fx.subscribe(live(testStream)))
+	fx.publishAndExpectMarker(testStream, fx.subscribe(live(testStream)))
 }
 
 // awaitHealthz waits until replica B's /healthz has the status code and contains text.

@@ -36,7 +36,7 @@ func TestSend_AlwaysWakesSequencer(t *testing.T) {
 		})
 		sub.next(senders * frames)
 	}
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 }
 
 func TestSend_PollMode(t *testing.T) {

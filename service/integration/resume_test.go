@@ -57,7 +57,7 @@ func TestResume_UnknownPositionReportsGap(t *testing.T) {
 			require.Equal(t, reason, page.GetGap().GetReason())
 			require.Len(t, page.GetFrames(), 3)
 		}
-		fx.requireMarkerNext(testStream, subs...)
+		fx.publishAndExpectMarker(testStream, subs...)
 
 		outOfRange := backlog.Position{Epoch: epoch, Sequence: 1 << 63}
 		requireCode(t, fx.subscribeError(after(testStream, outOfRange)), codes.InvalidArgument)

@@ -146,8 +146,8 @@ func TestSession_IndependentStartPositions(t *testing.T) {
 		subs[i].requireSequences(first, 100)
 		subs[i].awaitCaughtUp()
 	}
-	fx.requireMarkerNext(otherStream, fx.subscribeVia(client, live(otherStream)))
-	fx.requireMarkerNext(testStream, subs...)
+	fx.publishAndExpectMarker(otherStream, fx.subscribeVia(client, live(otherStream)))
+	fx.publishAndExpectMarker(testStream, subs...)
 }
 
 func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {
@@ -164,7 +164,7 @@ func TestSession_ClosedStreamFreesSubscriptionID(t *testing.T) {
 	}
 
 	// Reopen the stream with a "marker" frame, and wait until replica B has seen the new epoch.
-	fx.requireMarkerNext(testStream, fx.subscribe(fromOldest(testStream)))
+	fx.publishAndExpectMarker(testStream, fx.subscribe(fromOldest(testStream)))
 	session.subscribe(after(testStream, positionBeforeClose))
 	require.Equal(t, gapEpochChanged, session.notices[1][1].GetGap().GetReason())
 	require.Equal(t, []string{"marker"}, session.awaitFrames(1, 1))

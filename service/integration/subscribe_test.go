@@ -26,7 +26,7 @@ func TestSubscribe_ReceivesFramePublishedRightAfterSubscribed(t *testing.T) {
 		fx := newCluster(t, db, noResync)
 		for i := range testenv.Scale(40, 300) {
 			sub := fx.subscribe(live(nthStream(i)))
-			fx.requireMarkerNext(nthStream(i), sub)
+			fx.publishAndExpectMarker(nthStream(i), sub)
 			sub.cancel()
 		}
 	})
@@ -89,7 +89,7 @@ func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 		proxy.Restore()
 		require.NoError(t, <-subscribeResult)
 		sub.requirePayloads("0", "1", "2")
-		fx.requireMarkerNext(s, sub)
+		fx.publishAndExpectMarker(s, sub)
 	}
 }
 
@@ -113,7 +113,7 @@ func TestSubscribe_WaitsForListener(t *testing.T) {
 
 	proxy.Restore()
 	require.NoError(t, <-subscribeResult)
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	fx.awaitSubscribers(1)
 }
 
@@ -156,7 +156,7 @@ func TestSubscribe_ReplayPrecedesLiveFrames(t *testing.T) {
 		require.GreaterOrEqual(t, sub.position.Sequence, uint64(storedFrames))
 		sub.requireSequences(11, storedFrames)
 		sub.requirePayloads(generate(20, strconv.Itoa)...)
-		fx.requireMarkerNext(testStream, sub)
+		fx.publishAndExpectMarker(testStream, sub)
 		require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 	})
 }

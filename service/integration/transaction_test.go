@@ -28,7 +28,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	sub := fx.subscribe(live(testStream))
 	fx.publish(ephemeral(testStream, "first"))
 	sub.requirePayloads("first")
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 	statsBefore := fx.replicaB.Hub.Stats()
 
 	pgtest.Exec(t, fx.dialSQL(), `
@@ -46,7 +46,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 		select fanfare.publish_ephemeral('test', 'main', 'ephemeral') from generate_series(1, 2);
 		commit`)
 	sub.requirePayloads("durable", "durable", "durable", "ephemeral", "ephemeral")
-	fx.requireMarkerNext(testStream, sub)
+	fx.publishAndExpectMarker(testStream, sub)
 
 	hubStats, busStats := fx.replicaB.Hub.Stats(), fx.replicaB.ListenerBus.Stats()
 	require.Equal(t, statsBefore.Appended+4, hubStats.Appended, "durable frames taken from announcements")
