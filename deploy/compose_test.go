@@ -27,7 +27,7 @@ func TestCompose(t *testing.T) {
 	instances := map[string]bool{}
 	testenv.Eventually(t, "the proxy reaches every replica", func() bool {
 		var health struct{ Instance string }
-		if body, ok := get("http://" + proxy.ip + ":7480/healthz"); ok {
+		if body, ok := httpGet("http://" + proxy.ip + ":7480/healthz"); ok {
 			require.NoError(t, json.Unmarshal([]byte(body), &health))
 			instances[health.Instance] = true
 		}
@@ -38,7 +38,7 @@ func TestCompose(t *testing.T) {
 	require.Error(t, proxy.command(publishArgs...).Run(), "a token must be required")
 	proxy.env = append(proxy.env, "FANFARE_TOKEN="+run(t, replicas[0].command("token", "--publish", "*", "--subscribe", "*")))
 	run(t, proxy.command(publishArgs...))
-	stop(t, servers[0])
+	stopAndCheckLog(t, servers[0])
 	require.Contains(t, run(t, proxy.command("subscribe", "news", "sport", "--count", "1")), "hello")
 	run(t, proxy.command("work", "enqueue", "mail", "senders", "--data", "hello"))
 
@@ -47,7 +47,7 @@ func TestCompose(t *testing.T) {
 	for _, server := range servers {
 		server.Kill()
 	}
-	body, ok := get("http://" + proxy.ip + ":7480/v1/streams?channel=news")
+	body, ok := httpGet("http://" + proxy.ip + ":7480/v1/streams?channel=news")
 	require.True(t, ok)
 	require.Equal(t, "retry: 3000\n", body)
 }
@@ -74,7 +74,7 @@ func startComposeReplicas(t *testing.T) (replicas []*container, servers []*servi
 		replicas, servers = append(replicas, c), append(servers, servicetest.Launch(t, c.command("serve")))
 	}
 	for _, c := range replicas {
-		c.await(service.Healthcheck.Test[2:]...) // skips "CMD" and "fanfare"
+		c.retryCommand(service.Healthcheck.Test[2:]...) // skips "CMD" and "fanfare"
 	}
 	return replicas, servers
 }
@@ -91,7 +91,7 @@ func startComposeProxy(t *testing.T, replicas []*container) *container {
 	caddy := exec.Command("caddy", "run", "--config", writeFile(t, proxy.root+"/Caddyfile", config))
 	caddy.Env = []string{"HOME=" + proxy.root}
 	servicetest.Launch(t, caddy)
-	proxy.await("health")
+	proxy.retryCommand("health")
 	return proxy
 }
 

@@ -62,8 +62,8 @@ func directiveValue(t *testing.T, text, prefix string) string {
 	return matches[len(matches)-1][1]
 }
 
-// get returns the body of a response, and whether its status is 200.
-func get(url string) (string, bool) {
+// httpGet returns the body of a response, and whether its status is 200.
+func httpGet(url string) (string, bool) {
 	response, err := (&http.Client{Timeout: testenv.Timeout}).Get(url)
 	if err != nil {
 		return "", false
@@ -73,8 +73,9 @@ func get(url string) (string, bool) {
 	return string(body), err == nil && response.StatusCode == http.StatusOK
 }
 
-// stop drains a server and checks that it recognized every FANFARE_ environment variable.
-func stop(t *testing.T, server *servicetest.Process) {
+// stopAndCheckLog drains a server and checks that it recognized every FANFARE_
+// environment variable.
+func stopAndCheckLog(t *testing.T, server *servicetest.Process) {
 	t.Helper()
 	require.NoError(t, server.Signal(syscall.SIGTERM))
 	require.NoError(t, server.AwaitExit(t.Context()))
@@ -97,43 +98,43 @@ func newContainer(t *testing.T) *container {
 }
 
 func (c *container) command(args ...string) *exec.Cmd {
-	hostReplacer := strings.NewReplacer("0.0.0.0", c.ip, "/var/lib", c.root+"/var/lib", "/etc/", c.root+"/etc/", "/run/secrets", c.root+"/run/secrets")
+	containerToHost := strings.NewReplacer("0.0.0.0", c.ip, "/var/lib", c.root+"/var/lib", "/etc/", c.root+"/etc/", "/run/secrets", c.root+"/run/secrets")
 	cmd := servicetest.Command(c.t)
 	for _, arg := range args {
-		cmd.Args = append(cmd.Args, hostReplacer.Replace(arg))
+		cmd.Args = append(cmd.Args, containerToHost.Replace(arg))
 	}
 	for _, variable := range c.env {
-		cmd.Env = append(cmd.Env, hostReplacer.Replace(variable))
+		cmd.Env = append(cmd.Env, containerToHost.Replace(variable))
 	}
 	return cmd
 }
 
-// await repeats a command until it succeeds.
-func (c *container) await(args ...string) {
+// retryCommand repeats a command until it succeeds.
+func (c *container) retryCommand(args ...string) {
 	c.t.Helper()
 	testenv.Eventually(c.t, strings.Join(args, " "), func() bool { return c.command(args...).Run() == nil })
 }
 
 func TestDockerfile(t *testing.T) {
 	t.Parallel()
-	dockerfile, sources, c := readFile(t, "Dockerfile"), t.TempDir(), newContainer(t)
+	dockerfile, buildContext, c := readFile(t, "Dockerfile"), t.TempDir(), newContainer(t)
 	// Recreate the Docker build context from the paths that .dockerignore includes with "!".
 	for _, line := range strings.Split(readFile(t, "../.dockerignore"), "\n") {
 		if name, ok := strings.CutPrefix(line, "!"); ok {
-			require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), name), filepath.Join(sources, name)))
+			require.NoError(t, os.Symlink(filepath.Join(testenv.Root(t), name), filepath.Join(buildContext, name)))
 		}
 	}
 	build := exec.Command("sh", "-c", strings.ReplaceAll(directiveValue(t, dockerfile, "RUN "), "/out", c.root))
-	build.Dir, build.Env = sources, append(os.Environ(), "VERSION=v1.2.3")
+	build.Dir, build.Env = buildContext, append(os.Environ(), "VERSION=v1.2.3")
 	run(t, build)
 	require.Contains(t, run(t, exec.Command(c.root+"/fanfare", "version")), "v1.2.3")
 
 	serve := c.command(strings.Trim(directiveValue(t, dockerfile, "CMD "), `["]`))
 	serve.Path = c.root + "/fanfare"
 	server := servicetest.Launch(t, serve)
-	c.await("health")
+	c.retryCommand("health")
 	require.FileExists(t, c.root+"/var/lib/fanfare/fanfare.db")
-	stop(t, server)
+	stopAndCheckLog(t, server)
 }
 
 func TestGoReleaser(t *testing.T) {
@@ -169,5 +170,5 @@ func TestSystemd(t *testing.T) {
 	hub, err := start()
 	require.NoError(t, err)
 	run(t, servicetest.Command(t, "publish", "news", "sport", "--data", "hello", "--server", "unix://"+socket))
-	stop(t, hub)
+	stopAndCheckLog(t, hub)
 }

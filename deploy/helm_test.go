@@ -47,7 +47,7 @@ func (p probe) passes(c *container) bool {
 	if p.GRPC != nil {
 		return c.command("health", p.GRPC.Service, "--server", c.ip+":"+p.GRPC.Port).Run() == nil
 	}
-	_, ok := get("http://" + c.ip + ":" + p.HTTP.Port + p.HTTP.Path)
+	_, ok := httpGet("http://" + c.ip + ":" + p.HTTP.Port + p.HTTP.Path)
 	return ok
 }
 
@@ -105,9 +105,9 @@ func TestHelm_OnlyReadinessRequiresDatabase(t *testing.T) {
 			proxy.Restore()
 			testenv.Eventually(t, "the pod is ready", func() bool { return p.Readiness.passes(c) })
 			require.Equal(t, name == "plaintext", c.command("health").Run() == nil, "plaintext gRPC must work if and only if TLS is off")
-			_, ok := get("http://" + c.ip + ":7490/metrics")
+			_, ok := httpGet("http://" + c.ip + ":7490/metrics")
 			require.True(t, ok)
-			stop(t, server)
+			stopAndCheckLog(t, server)
 		})
 	}
 }
@@ -120,7 +120,7 @@ func TestHelm_SQLite(t *testing.T) {
 	server := servicetest.Launch(t, c.command(p.Args...))
 	testenv.Eventually(t, "the pod is ready", func() bool { return p.Readiness.passes(c) })
 	require.FileExists(t, filepath.Join(c.root, p.Mounts[0].Path, "fanfare.db"))
-	stop(t, server)
+	stopAndCheckLog(t, server)
 }
 
 func TestHelm_DrainSettings(t *testing.T) {

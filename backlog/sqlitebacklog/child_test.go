@@ -21,7 +21,7 @@ import (
 )
 
 // Tests that need a separate process, user or resource limit re-execute the test binary.
-// These variables make it run one of childRoles instead of the tests.
+// These environment variables make the binary run one of childRoles instead of the tests.
 const (
 	childRoleEnv = "FANFARE_TEST_CHILD"
 	childPathEnv = "FANFARE_TEST_PATH"
@@ -30,9 +30,9 @@ const (
 )
 
 var childRoles = map[string]func(path string) error{
-	"count":   childCountsFrames,
-	"open":    childOpens,
-	"hold":    childKeepsStoreOpen,
+	"count":   printFrameCount,
+	"open":    openAndCloseStore,
+	"hold":    keepStoreOpen,
 	"publish": runPublishingChild,
 }
 
@@ -110,8 +110,8 @@ func startChild(t *testing.T, c *exec.Cmd) *bufio.Scanner {
 	return bufio.NewScanner(stdout)
 }
 
-// childOpens opens a store and closes it.
-func childOpens(path string) error {
+// openAndCloseStore opens a store and closes it.
+func openAndCloseStore(path string) error {
 	s, err := Open(context.Background(), Config{Path: path})
 	if err != nil {
 		return err
@@ -120,8 +120,8 @@ func childOpens(path string) error {
 	return nil
 }
 
-// childKeepsStoreOpen keeps a store open until its standard input ends.
-func childKeepsStoreOpen(path string) error {
+// keepStoreOpen keeps a store open until its standard input ends.
+func keepStoreOpen(path string) error {
 	s, err := Open(context.Background(), Config{Path: path})
 	if err != nil {
 		return err
@@ -132,26 +132,27 @@ func childKeepsStoreOpen(path string) error {
 	return err
 }
 
-// openInChild opens a store that runs until stop is called.
-func openInChild(cfg Config) (s *Store, stop func(), err error) {
+// openAndRunStore opens a store and runs it until stop is called. It is for child
+// processes, which have no testing.T.
+func openAndRunStore(cfg Config) (s *Store, stop func(), err error) {
 	if s, err = Open(context.Background(), cfg); err != nil {
 		return nil, nil, err
 	}
-	return s, runInChild(s), nil
+	return s, runStoreInBackground(s), nil
 }
 
-// runInChild runs s in a goroutine of the child process. The returned function stops
-// and closes the store.
-func runInChild(s *Store) (stop func()) {
+// runStoreInBackground runs s in a new goroutine. The returned function
+// stops and closes the store.
+func runStoreInBackground(s *Store) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan struct{})
+	done := make(chan struct{})
 	go func() {
-		defer close(ended)
+		defer close(done)
 		_ = s.Run(ctx)
 	}()
 	return func() {
 		cancel()
-		<-ended
+		<-done
 		s.Close()
 	}
 }
@@ -171,7 +172,7 @@ func countFramesInChild(t *testing.T, path string) int {
 	return n
 }
 
-func childCountsFrames(path string) error {
+func printFrameCount(path string) error {
 	db, err := sql.Open("sqlite", path)
 	if err != nil {
 		return err

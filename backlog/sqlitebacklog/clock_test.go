@@ -37,7 +37,7 @@ func (c *fakeClock) advance(d time.Duration) {
 
 // step makes the wall clock jump by d and leaves monotonic time unchanged.
 func (c *fakeClock) step(d time.Duration) {
-	c.now() // take a reading just before the step
+	c.now() // the clock detects a jump by comparing with its previous reading
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wall = c.wall.Add(d)
@@ -52,11 +52,12 @@ func (c *fakeClock) timestamp() timestamp {
 	return timestamp{c.now().UnixMicro(), c.elapsed.Microseconds()}
 }
 
-// Rows never expire early. They expire late only if the wall clock is set back, and by at
-// most the amount it was set back.
+// A step (a sudden jump of the wall clock) must never make rows expire early. Rows may
+// expire late only if the wall clock is set back, and by at most the amount it was set
+// back.
 func TestClock_Steps(t *testing.T) {
 	t.Parallel()
-	const age = time.Hour
+	const maxAge = time.Hour
 	for name, tt := range map[string]struct {
 		steps []time.Duration
 		// maxExtraRetention is how long a row may outlive the age limit.
@@ -81,13 +82,13 @@ func TestClock_Steps(t *testing.T) {
 					c.step(tt.steps[minute/100])
 				}
 				rowTimes = append(rowTimes, c.timestamp())
-				cutoff := c.cutoff(age)
+				cutoff := c.cutoff(maxAge)
 				for _, row := range rowTimes {
 					elapsed := c.elapsed - time.Duration(row.elapsed)*time.Microsecond
-					if expired := row.wall < cutoff; expired && elapsed <= age-time.Second {
-						t.Fatalf("minute %d: row aged %v expired before %v", minute, elapsed, age)
-					} else if !expired && elapsed > age+tt.maxExtraRetention+time.Second {
-						t.Fatalf("minute %d: row aged %v did not expire after %v", minute, elapsed, age)
+					if expired := row.wall < cutoff; expired && elapsed <= maxAge-time.Second {
+						t.Fatalf("minute %d: row aged %v expired before %v", minute, elapsed, maxAge)
+					} else if !expired && elapsed > maxAge+tt.maxExtraRetention+time.Second {
+						t.Fatalf("minute %d: row aged %v did not expire after %v", minute, elapsed, maxAge)
 					}
 				}
 				c.advance(time.Minute)
@@ -147,8 +148,8 @@ func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
 			}
 			expectReplay(t, h, "a", 5)
 			testClock.step(jump)
-			// Subscribing to a new stream makes the hub read the store, and so receive a retention
-			// cutoff that was computed after the step.
+			// Subscribing to a new stream makes the hub read the store. That read returns a
+			// retention cutoff that was computed after the step.
 			expectReplay(t, h, "another", 0)
 			for range 5 {
 				publish(t, s, "a", "after")

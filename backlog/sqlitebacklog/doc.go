@@ -5,17 +5,17 @@
 //
 // The database uses a write-ahead log (WAL) with synchronous=FULL. Every commit is
 // flushed before it is acknowledged or announced, so it survives a crash or power loss
-// and its sequence numbers are never reused. synchronous=NORMAL, the usual choice with a
-// WAL, could lose the newest commits. Concurrent publishes share one commit, and
-// therefore one flush. Where fdatasync is available, [Open] makes SQLite use it. That
-// setting applies to the whole process.
+// and its sequence numbers are never reused. The usual setting with a WAL,
+// synchronous=NORMAL, could lose the newest commits. Concurrent publishes share one
+// commit, and therefore one flush. Where fdatasync is available, [Open] makes SQLite use
+// it. That setting applies to the whole process.
 //
 // # Concurrency
 //
 // One connection performs all writes. Reads use other connections, each in its own
 // snapshot. The file PATH.lock keeps a second process from opening the database. On Linux
-// the database file is locked too, which protects it even if the second process uses a
-// hard link or the lock file has been deleted.
+// the database file is locked too, in case the lock file has been deleted or the second
+// process opens the database through a hard link.
 //
 // The WAL (PATH-wal) is checkpointed between transactions at about 16 MiB. Active readers
 // can delay a checkpoint and let the WAL grow. At about 64 MiB the store briefly waits
@@ -30,9 +30,8 @@
 //
 //   - Disk full: publishes fail with [backlog.ErrDiskFull] until space is freed. Reads
 //     continue.
-//   - I/O error during COMMIT: the transaction is retried once. If the retry also fails,
-//     a write error means that nothing was stored, and a flush error means that the
-//     outcome is unknown.
+//   - I/O error during COMMIT: the transaction is retried once. If the retry fails while
+//     writing, nothing was stored. If it fails while flushing, the outcome is unknown.
 //   - Database, WAL or lock file removed, moved or replaced: the transaction in flight
 //     has an unknown outcome, and writes and pings fail until the store is reopened.
 //     Close leaves any replacement files untouched.

@@ -315,7 +315,7 @@ func killSelf() error {
 
 // childLeavesWAL publishes frames and crashes before a checkpoint.
 func childLeavesWAL(path string) error {
-	s, _, err := openInChild(Config{Path: path})
+	s, _, err := openAndRunStore(Config{Path: path})
 	if err != nil {
 		return err
 	}
@@ -329,7 +329,7 @@ func childLeavesWAL(path string) error {
 
 // childLeavesNewerWAL crashes with a newer schema version recorded only in the WAL.
 func childLeavesNewerWAL(path string) error {
-	s, _, err := openInChild(Config{Path: path})
+	s, _, err := openAndRunStore(Config{Path: path})
 	if err != nil {
 		return err
 	}

@@ -115,7 +115,7 @@ const (
 // runPublishingChild publishes to several streams until it is killed, and prints a
 // line for each frame once it is acknowledged.
 func runPublishingChild(path string) error {
-	s, _, err := openInChild(Config{Path: path})
+	s, _, err := openAndRunStore(Config{Path: path})
 	if err != nil {
 		return err
 	}
@@ -222,7 +222,7 @@ var _ = registerChildRole("publish ephemeral", runEphemeralPublishingChild)
 // runEphemeralPublishingChild is like runPublishingChild, but also publishes ephemeral
 // frames. One stream receives only ephemeral frames.
 func runEphemeralPublishingChild(path string) error {
-	s, _, err := openInChild(Config{Path: path})
+	s, _, err := openAndRunStore(Config{Path: path})
 	if err != nil {
 		return err
 	}

@@ -44,7 +44,7 @@ const unlimitedSpace = 1 << 30
 // check fills the disk, frees space, fills it again and restarts the store while the disk
 // is full.
 func (d *disk) check() error {
-	s, stop, err := openInChild(Config{Path: d.path})
+	s, stop, err := openAndRunStore(Config{Path: d.path})
 	if err != nil {
 		return err
 	}
@@ -97,7 +97,7 @@ func (d *disk) checkOpenWhenFull(stored int) error {
 	if err := d.setFree(0); err != nil {
 		return err
 	}
-	s, stop, err := openInChild(Config{Path: d.path})
+	s, stop, err := openAndRunStore(Config{Path: d.path})
 	if err != nil {
 		return fmt.Errorf("open on a full disk: %w", err)
 	}
@@ -190,7 +190,7 @@ func childRetriesCommits(path string) error {
 	if err != nil {
 		return err
 	}
-	defer runInChild(s)()
+	defer runStoreInBackground(s)()
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	sink := newCollectingSink()
@@ -380,7 +380,7 @@ func childOverwritesCommit(path string) error {
 // three more on a copy of the database, and appends the copy's new WAL pages to the
 // original WAL.
 func openWithUnflushedCommit(path string) (*Store, error) {
-	s, _, err := openInChild(Config{Path: path})
+	s, _, err := openAndRunStore(Config{Path: path})
 	if err != nil {
 		return nil, err
 	}
@@ -399,7 +399,7 @@ func openWithUnflushedCommit(path string) (*Store, error) {
 	if err := errors.Join(os.WriteFile(copyPath, content, 0o600), os.WriteFile(copyPath+"-wal", originalWAL, 0o600)); err != nil {
 		return nil, err
 	}
-	copyStore, stop, err := openInChild(Config{Path: copyPath})
+	copyStore, stop, err := openAndRunStore(Config{Path: copyPath})
 	if err != nil {
 		return nil, err
 	}
@@ -460,7 +460,7 @@ func TestTransact_WriteErrorsAreDefinite(t *testing.T) {
 // lifting a file size limit.
 func childReportsOutcomes(path string) error {
 	signal.Ignore(syscall.SIGXFSZ) // exceeding the file size limit must fail the write, not signal the process
-	s, _, err := openInChild(Config{Path: path})
+	s, _, err := openAndRunStore(Config{Path: path})
 	if err != nil {
 		return err
 	}

@@ -27,9 +27,9 @@ const (
 
 // Config configures a [Handler]. Zero or negative values select the defaults.
 type Config struct {
-	// Authorize decides whether a request may read all the given streams. Return a *[Rejection]
-	// to deny it permanently. Any other error is logged, and the client is told to
-	// reconnect later.
+	// Authorize decides whether a request may read all the given streams. Return a
+	// *[Rejection] to deny the request permanently. Any other error is logged, and the
+	// client is told to reconnect later.
 	//
 	// Authorize is called concurrently, should honor the request's context, and must not
 	// retain the slice. If Authorize is nil, all requests are allowed.
@@ -67,12 +67,13 @@ type Config struct {
 	MaxConnections int
 	// MaxStreams limits the streams in one request. Default: 50.
 	MaxStreams int
-	// MaxRelays limits the number of distinct streams that have an upstream
-	// subscription. At the limit, a client that requests a new stream is told to
-	// reconnect later. Keep it below the server's subscription limit. Default: 50,000.
+	// MaxRelays limits the number of relays. The handler keeps one relay per stream: an
+	// upstream subscription and an event cache that the stream's clients share. At the
+	// limit, a client that requests a new stream is told to reconnect later. Keep MaxRelays
+	// below the server's subscription limit. Default: 50,000.
 	MaxRelays int
-	// OnMaxRelays, if not nil, is called with the value of MaxRelays for each request that
-	// exceeds it. It is called concurrently and must not block.
+	// OnMaxRelays, if not nil, is called whenever a request is refused because of MaxRelays,
+	// and receives that limit. It is called concurrently and must not block.
 	OnMaxRelays func(ctx context.Context, limit int)
 	// RelayBytes limits each stream's cache of recent events. The newest event is cached
 	// regardless of size. Default: 1 MiB.
@@ -83,9 +84,9 @@ type Config struct {
 	// reads wait. A replay page is a batch of stored frames, read for a client that needs
 	// events older than the cached ones. Default: 32.
 	MaxReplays int
-	// MaxReplayBytes limits the memory held by replay pages that have been read but not yet
-	// written, and by cached events above 16 KiB while they are written. Data that several
-	// clients share is counted once.
+	// MaxReplayBytes limits the memory held by data that is waiting to be written to
+	// clients. It counts replay pages, and cached events larger than 16 KiB whose write is
+	// in progress. Data that several clients share is counted once.
 	//
 	// At the limit, page reads and large writes wait. To free memory for them, the
 	// client with the oldest blocked write is disconnected if it has read less than 16

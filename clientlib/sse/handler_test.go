@@ -36,7 +36,7 @@ func TestHandler_Methods(t *testing.T) {
 		{http.MethodGet, "/v1/streams2", 404},
 		{http.MethodGet, "/", 404},
 	} {
-		w := record(f, c.method, c.target)
+		w := recordResponse(f, c.method, c.target)
 		require.Equal(t, c.want, w.Code, "%+v", c)
 		if c.want >= 404 {
 			require.Equal(t, "unimplemented", decodeError(t, w).Code)
@@ -56,7 +56,7 @@ func failWith(err *error) func(*http.Request, []clientlib.Stream) (sse.Grant, er
 func TestHandler_AuthorizeErrors(t *testing.T) {
 	var authErr error
 	f, _ := newFakeFixture(t, sse.Config{Authorize: failWith(&authErr)})
-	reject := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.Reject(w, r, authErr) })
+	rejectHandler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.Reject(w, r, authErr) })
 	deniedBody := errorBody{Code: "permission_denied", Reason: "PERMISSION_DENIED"}
 	for _, c := range []struct {
 		err    error
@@ -70,8 +70,8 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 		{&sse.Rejection{Status: 500}, 403, deniedBody},
 	} {
 		authErr = c.err
-		for _, h := range []http.Handler{f, reject} {
-			w := record(h, http.MethodGet, streamPath)
+		for _, h := range []http.Handler{f, rejectHandler} {
+			w := recordResponse(h, http.MethodGet, streamPath)
 			require.Equal(t, c.status, w.Code)
 			require.Equal(t, c.body, decodeError(t, w))
 			require.Equal(t, c.status == 401, w.Header().Get("WWW-Authenticate") == "Bearer")
@@ -83,14 +83,15 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 	// with 503.
 	authErr = assert.AnError
 	f.open("/v1/streams?stream=a/1&stream=b/2", "Last-Event-ID", "1-2,3-4").expectReconnect("UNAVAILABLE", "1-2,3-4")
-	w := record(reject, http.MethodPost, "/v1/signed-url")
+	w := recordResponse(rejectHandler, http.MethodPost, "/v1/signed-url")
 	require.Equal(t, http.StatusServiceUnavailable, w.Code)
 	require.Equal(t, "UNAVAILABLE", decodeError(t, w).Reason)
 	require.NotEmpty(t, w.Header().Get("Retry-After"))
 }
 
 func TestHandler_NilClientSendsReconnectWithJitter(t *testing.T) {
-	var authErr error = &sse.Rejection{} // causes a 403, and fails the test, if Authorize is called
+	// Authorize must not be called. If it is, this error causes a 403, which fails the test.
+	var authErr error = &sse.Rejection{}
 	f := serveOn(t, newPipeListener(), nil, sse.Config{Retry: time.Minute, Authorize: failWith(&authErr)})
 	delays := map[time.Duration]bool{}
 	for range 20 {
@@ -120,15 +121,15 @@ func TestHandler_Drain(t *testing.T) {
 		}
 		f.openCaughtUp(streamPath) // This client stops reading, so Drain waits for the write timeout.
 		ctx := clienttest.Context(t)
-		var drain sync.WaitGroup
-		drain.Go(func() { f.Drain(ctx) })
+		var wg sync.WaitGroup
+		wg.Go(func() { f.Drain(ctx) })
 		delays := map[time.Duration]bool{}
 		for _, b := range browsers {
 			b.expectReconnect("DRAINING", "1-1")
 			delays[b.parser.retry] = true
 		}
 		require.GreaterOrEqual(t, len(delays), 15, "jitter must give most clients different retry delays")
-		drain.Wait()
+		wg.Wait()
 		require.NoError(t, ctx.Err())
 		require.Zero(t, f.Stats().Connections)
 		f.open(streamPath, "Last-Event-ID", "1-1").expectReconnect("DRAINING", "1-1")
@@ -154,7 +155,7 @@ func TestHandler_Close(t *testing.T) {
 		require.Zero(t, stats.Streams)
 		require.Zero(t, stats.RelayBytes)
 		require.Zero(t, stats.Slow)
-		require.Contains(t, record(f, http.MethodGet, streamPath).Body.String(), `"reason":"DRAINING"`)
+		require.Contains(t, recordResponse(f, http.MethodGet, streamPath).Body.String(), `"reason":"DRAINING"`)
 	})
 }
 
@@ -169,7 +170,7 @@ func TestHandler_LogOmitsCredentials(t *testing.T) {
 	}})
 	signedURL := sign(t, signer, streamPath)
 	credentials := []string{"Authorization", "Bearer topsecret", "Cookie", "session=topsecret"}
-	record(f, http.MethodHead, signedURL, credentials...)
+	recordResponse(f, http.MethodHead, signedURL, credentials...)
 	require.Equal(t, 400, f.status(signedURL+"&last=x", credentials...))
 	require.Equal(t, 401, f.status(signedURL+"x", credentials...))
 	f.openCaughtUp(signedURL, credentials...)
@@ -200,11 +201,12 @@ func TestHandler_LogSampling(t *testing.T) {
 			{&sse.Rejection{Status: 401, Reason: "TOKEN_EXPIRED"}, []string{"level=DEBUG", "reason=TOKEN_EXPIRED"}},
 			{&sse.Rejection{Status: 403}, []string{"level=WARN", "reason=PERMISSION_DENIED", "peer.address=192.0.2.1:1234"}},
 		}
+		// Each kind of error is logged once per 5-second window. Its nine repeats are suppressed.
 		for window := 1; window <= 2; window++ {
 			for _, c := range cases {
 				authErr = c.err
 				for range 10 {
-					record(f, http.MethodGet, streamPath)
+					recordResponse(f, http.MethodGet, streamPath)
 				}
 				require.Len(t, logs.Lines(c.want...), window, logs.String())
 			}
@@ -236,16 +238,16 @@ func TestCORS_Origins(t *testing.T) {
 	} {
 		h := sse.New(nil, sse.Config{AllowedOrigins: c.allowed})
 		const headers = "authorization,cache-control,last-event-id"
-		preflight := record(h, http.MethodOptions, streamPath, "Origin", c.origin, "Access-Control-Request-Method", "GET", "Access-Control-Request-Headers", headers)
+		preflight := recordResponse(h, http.MethodOptions, streamPath, "Origin", c.origin, "Access-Control-Request-Method", "GET", "Access-Control-Request-Headers", headers)
 		if c.want != "" {
 			require.Equal(t, headers, preflight.Header().Get("Access-Control-Allow-Headers"))
 			require.Equal(t, "7200", preflight.Header().Get("Access-Control-Max-Age"))
 		}
 		for code, w := range map[int]*httptest.ResponseRecorder{
-			200: record(h, http.MethodGet, streamPath, "Origin", c.origin),
+			200: recordResponse(h, http.MethodGet, streamPath, "Origin", c.origin),
 			204: preflight,
-			400: record(h, http.MethodHead, streamPath+"?last=x", "Origin", c.origin),
-			404: record(h, http.MethodGet, "/unknown", "Origin", c.origin),
+			400: recordResponse(h, http.MethodHead, streamPath+"?last=x", "Origin", c.origin),
+			404: recordResponse(h, http.MethodGet, "/unknown", "Origin", c.origin),
 		} {
 			require.Equal(t, code, w.Code)
 			require.Equal(t, c.want, w.Header().Get("Access-Control-Allow-Origin"), "%+v", c)

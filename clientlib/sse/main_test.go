@@ -137,9 +137,9 @@ func withHeaders(r *http.Request, headers []string) *http.Request {
 	return r
 }
 
-// record calls h with a ResponseRecorder. It blocks until h returns, so it cannot be used
-// for a stream that stays open.
-func record(h http.Handler, method, target string, headers ...string) *httptest.ResponseRecorder {
+// recordResponse calls h with a ResponseRecorder. It blocks until h returns, so it cannot
+// be used for a stream that stays open.
+func recordResponse(h http.Handler, method, target string, headers ...string) *httptest.ResponseRecorder {
 	w := httptest.NewRecorder()
 	h.ServeHTTP(w, withHeaders(httptest.NewRequest(method, target, nil), headers))
 	return w

@@ -51,7 +51,7 @@ func TestRequest_Invalid(t *testing.T) {
 		{"/v1/streams?stream=a/1&stream=a/2", "1-1", "Last-Event-ID", "got 1, want 2"},
 		{"/v1/streams?stream=a/1&stream=a/2&format=plain", "", "format", "plain"},
 	} {
-		w := record(h, http.MethodGet, c.target, "Last-Event-ID", c.lastEventID)
+		w := recordResponse(h, http.MethodGet, c.target, "Last-Event-ID", c.lastEventID)
 		require.Equal(t, http.StatusBadRequest, w.Code, c.target)
 		body := decodeError(t, w)
 		require.Equal(t, errorBody{"invalid_argument", "INVALID_FIELD", c.wantField, body.Message}, body, c.target)
@@ -63,6 +63,6 @@ func TestRequest_Invalid(t *testing.T) {
 
 func TestRequest_AcceptsConfiguredParameters(t *testing.T) {
 	h := sse.New(nil, sse.Config{Parameters: []string{"ticket"}})
-	require.Equal(t, http.StatusOK, record(h, http.MethodGet, streamPath+"?ticket=7").Code)
-	require.Equal(t, http.StatusBadRequest, record(h, http.MethodGet, streamPath+"?tickets=7").Code)
+	require.Equal(t, http.StatusOK, recordResponse(h, http.MethodGet, streamPath+"?ticket=7").Code)
+	require.Equal(t, http.StatusBadRequest, recordResponse(h, http.MethodGet, streamPath+"?tickets=7").Code)
 }

@@ -123,7 +123,7 @@ func TestSigner_PrefixResemblingRoute(t *testing.T) {
 		"/v1/streams": streamPath, "/v1/streams/api": streamPath, "/v1/streamsfoo": streamPath, "/a/v1/streams/b/c": "/v1/streams?channel=v1&scope=streams", "": "/v1/streams/v1/streams",
 	} {
 		stripped := strings.TrimPrefix(sign(t, s, prefix+target), prefix)
-		require.Equal(t, http.StatusOK, record(h, http.MethodHead, stripped).Code, prefix)
+		require.Equal(t, http.StatusOK, recordResponse(h, http.MethodHead, stripped).Code, prefix)
 	}
 }
 

@@ -67,8 +67,8 @@ func (s *tempSchema) execute(ctx context.Context, sql string) error {
 // SQL.
 func (s *tempSchema) notifyChannel() string { return s.schema }
 
-// origin is an arbitrary value for the origin column.
-const origin int64 = 1 << 61
+// placeholderOrigin is an arbitrary value for the origin column.
+const placeholderOrigin int64 = 1 << 61
 
 // insertAndNotifySQL returns a statement that stores one frame and sends it with NOTIFY.
 // Its parameters are stream, sequence, payload and origin.

@@ -85,7 +85,7 @@ func TestPublish_StoresEveryFrame(t *testing.T) {
 	} {
 		s, err := newTempSchema(testContext(t), url)
 		require.NoError(t, err)
-		publish := map[string]func(context.Context, *tempSchema) (publishStats, error){"row-notify": o.publishWithNotify, "rows": o.batchInsert}[o.mode]
+		publish := map[string]func(context.Context, *tempSchema) (publishStats, error){"row-notify": o.publishWithNotify, "rows": o.publishInBatches}[o.mode]
 		stats, err := publish(testContext(t), s)
 		require.NoError(t, err)
 		var stored struct{ Rows, Streams, Bytes, SequenceGaps int }

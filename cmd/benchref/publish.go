@@ -56,7 +56,7 @@ func (o *publishOptions) run(ctx context.Context) (stats publishStats, err error
 	switch o.mode {
 	case "row-notify":
 	case "rows":
-		publish = o.batchInsert
+		publish = o.publishInBatches
 	default:
 		return stats, fmt.Errorf("invalid --mode %q: must be \"row-notify\" or \"rows\"", o.mode)
 	}
@@ -94,8 +94,8 @@ func (g *keyGenerator) nextKey() (stream, sequence int64) {
 // constant. This spreads inserts across the index, as Fanfare's random stream IDs do.
 func scrambleID(i int64) int64 { return i * 0x1e3779b97f4a7c15 & (1<<62 - 1) }
 
-// publishWithNotify publishes one frame per transaction. It also listens, because NOTIFY is
-// unrealistically cheap without a listener.
+// publishWithNotify publishes one frame per transaction. It also opens a LISTEN
+// connection, because NOTIFY is unrealistically cheap without a listener.
 func (o *publishOptions) publishWithNotify(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
 	config, err := pgxpool.ParseConfig(s.url)
 	if err != nil {
@@ -116,13 +116,13 @@ func (o *publishOptions) publishWithNotify(ctx context.Context, s *tempSchema) (
 	insert, keys, payload := s.insertAndNotifySQL(), o.newKeyGenerator(), make([]byte, o.bytes)
 	publish := func(ctx context.Context, db executor) error {
 		stream, sequence := keys.nextKey()
-		_, err := db.Exec(ctx, insert, stream, sequence, payload, origin)
+		_, err := db.Exec(ctx, insert, stream, sequence, payload, placeholderOrigin)
 		return err
 	}
 	if err := warmUpPool(ctx, pool, publish); err != nil {
 		return stats, err
 	}
-	stats, err = publishFor(ctx, o.duration, o.callers, func(ctx context.Context) error { return publish(ctx, pool) })
+	stats, err = measurePublishes(ctx, o.duration, o.callers, func(ctx context.Context) error { return publish(ctx, pool) })
 	if err != nil {
 		return stats, err
 	}
@@ -150,9 +150,10 @@ func warmUpPool(ctx context.Context, pool *pgxpool.Pool, publish func(context.Co
 	return nil
 }
 
-// batchInsert inserts batches of rows on a single connection, one batch per transaction.
+// publishInBatches inserts batches of rows on a single connection, one batch per
+// transaction.
 // A batch has one row per simulated caller, up to --rows.
-func (o *publishOptions) batchInsert(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
+func (o *publishOptions) publishInBatches(ctx context.Context, s *tempSchema) (stats publishStats, err error) {
 	conn, err := pgx.Connect(ctx, s.url)
 	if err != nil {
 		return stats, err
@@ -169,21 +170,22 @@ func (o *publishOptions) batchInsert(ctx context.Context, s *tempSchema) (stats 
 		for i := range batchRows {
 			streams[i], sequences[i] = keys.nextKey()
 		}
-		_, err := conn.Exec(ctx, insert, streams, sequences, payloads, origin)
+		_, err := conn.Exec(ctx, insert, streams, sequences, payloads, placeholderOrigin)
 		return err
 	}
 	// Insert two warm-up batches, so that preparing the statement is not measured.
 	if err := errors.Join(insertBatch(ctx), insertBatch(ctx)); err != nil {
 		return stats, err
 	}
-	stats, err = publishFor(ctx, o.duration, 1, insertBatch)
+	stats, err = measurePublishes(ctx, o.duration, 1, insertBatch)
 	stats.Publishes *= batchRows
 	stats.PerSecond *= float64(batchRows)
 	return stats, err
 }
 
-// publishFor calls publish in concurrent loops for the given duration.
-func publishFor(ctx context.Context, duration time.Duration, callers int, publish func(context.Context) error) (publishStats, error) {
+// measurePublishes calls publish in concurrent loops for the given duration, and returns
+// the throughput and latency.
+func measurePublishes(ctx context.Context, duration time.Duration, callers int, publish func(context.Context) error) (publishStats, error) {
 	latencies := make([][]time.Duration, callers)
 	startedAt := time.Now()
 	end := startedAt.Add(duration)
@@ -242,7 +244,7 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
 	arrivalTimes := make(map[int]time.Time) // by sequence
 	notifications, err := listen(ctx, s.url, s.notifyChannel(), func(n *pgconn.Notification) {
-		if sequence, err := sequenceOf(n.Payload); err == nil {
+		if sequence, err := parseSequence(n.Payload); err == nil {
 			arrivalTimes[sequence] = time.Now()
 		}
 	})
@@ -252,7 +254,7 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 	defer func() { err = errors.Join(err, notifications.close(ctx)) }()
 
 	insert, payload := s.insertAndNotifySQL(), make([]byte, o.bytes)
-	if _, err := conn.Exec(ctx, insert, scrambleID(1), 0, payload, origin); err != nil { // prepares the statement
+	if _, err := conn.Exec(ctx, insert, scrambleID(1), 0, payload, placeholderOrigin); err != nil { // a warm-up frame prepares the statement
 		return stats, err
 	}
 	var sentAt []time.Time // sentAt[i] is for the frame with sequence i+1
@@ -267,12 +269,12 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 			return stats, context.Cause(ctx)
 		}
 		sentAt = append(sentAt, time.Now())
-		if _, err := conn.Exec(ctx, insert, scrambleID(1), len(sentAt), payload, origin); err != nil {
+		if _, err := conn.Exec(ctx, insert, scrambleID(1), len(sentAt), payload, placeholderOrigin); err != nil {
 			return stats, err
 		}
 	}
 	elapsed := time.Since(startedAt)
-	if err := notifications.await(ctx, len(sentAt)+1); err != nil {
+	if err := notifications.await(ctx, len(sentAt)+1); err != nil { // +1 for the warm-up frame
 		return stats, err
 	}
 	var latencies []time.Duration
@@ -286,8 +288,8 @@ func (o *latencyOptions) run(ctx context.Context) (stats publishStats, err error
 	return newPublishStats(len(sentAt), elapsed, latencies), nil
 }
 
-// sequenceOf parses a notification sent by insertAndNotifySQL.
-func sequenceOf(payload string) (int, error) {
+// parseSequence returns the sequence number in a notification sent by insertAndNotifySQL.
+func parseSequence(payload string) (int, error) {
 	_, rest, _ := strings.Cut(payload, "\t")
 	sequence, _, _ := strings.Cut(rest, "\t")
 	return strconv.Atoi(sequence)

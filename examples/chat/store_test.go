@@ -80,7 +80,7 @@ func testContext(t *testing.T) context.Context {
 // in a subscription that starts after the history. The test fails if postMessage assigns
 // message IDs before it locks the stream, or if loadHistory reads the position and the
 // messages in separate queries.
-func TestLoadHistory_ContinuesIntoStream(t *testing.T) {
+func TestLoadHistory_SubscriptionContinuesWithoutGapOrDuplicate(t *testing.T) {
 	pool, replica := newChat(t)
 	client, ctx := newClient(t, replica), testContext(t)
 	const writers, perWriter = 4, 15
@@ -113,7 +113,8 @@ func TestLoadHistory_ContinuesIntoStream(t *testing.T) {
 }
 
 // checkContiguous subscribes after the last message in history, as a browser does, and
-// checks that the combined sequence numbers are contiguous up to lastSequence.
+// checks that the sequence numbers from history, followed by those from the subscription,
+// are contiguous up to lastSequence.
 func checkContiguous(ctx context.Context, client *clientlib.Client, history []storedMessage, lastSequence uint64) error {
 	var seen []uint64
 	for _, m := range history {

@@ -31,15 +31,16 @@
 //
 //  1. The store is the source of truth. An announced durable frame is appended only if
 //     it directly follows the tail's head, in the same stream epoch and from the same
-//     origin. Duplicates are ignored. Otherwise the announcement is held until a read
-//     that started after its arrival confirms or refutes it.
+//     origin. Duplicates are ignored. Otherwise the announcement is held until it can be
+//     checked against a store read that started after the announcement arrived.
 //  2. A stream becomes resident before it is first read, and a load or refresh (see
 //     Reads below) is applied only if the listen session in which it started is still
 //     active. Every commit is therefore visible to that read or announced afterward.
 //  3. Every load or refresh verifies the position at the tail's head. A mismatch means
 //     that the database lost commits or the stream was replaced, and subscribers get a
 //     [Gap]. After a change of origin nothing is appended until the head is verified,
-//     because a frame with the next sequence would hide the loss.
+//     because a new frame that happened to have the next sequence would hide any lost
+//     commits.
 //  4. A subscription's start position is resolved by a load that began after the call
 //     to Subscribe. The tail may lag the store, so it is used only as a source of frames.
 //     The load determines where the head is, whether a position is valid, and whether
@@ -77,11 +78,11 @@
 // stream has ever carried an ephemeral frame. If so, the outage is queued among the
 // ephemeral frames and delivered as a Gap with the reason [GapEphemeralMaybeMissed].
 //
-// A read can overtake announcements and return a durable frame while an earlier ephemeral
-// frame is still in transit. To preserve commit order, a stream with ephemeral frames
-// withholds unannounced frames, closes and seals until they are announced. If the
-// announcements do not arrive within about a second, or the listen session changes, the
-// hub reports an outage and delivers everything that it withheld.
+// A read can return a durable frame before the announcement of an earlier ephemeral frame
+// has arrived. To preserve commit order, a stream with ephemeral frames withholds
+// unannounced frames, closes and seals until they are announced. If the announcements do
+// not arrive within about a second, or the listen session changes, the hub reports an
+// outage and delivers everything that it withheld.
 //
 // # Tail states
 //
@@ -90,8 +91,8 @@
 //
 //	waiting   the stream does not exist or is closed; sequence 1 comes next
 //	active    frames of one stream epoch are being appended
-//	sealed    subscriptions end at the head, and new ones may still start
-//	closing   a read showed the epoch's end; the close is not announced yet
+//	sealed    subscriptions end at the head, and new subscriptions are still allowed
+//	closing   a read found that the epoch ended; the close is not announced yet
 //	draining  the epoch was replaced; its remaining rows are being read
 //	closed    subscriptions get the remaining frames, Closed and io.EOF
 //	diverged  subscriptions get the remaining frames and a Gap, then move on
@@ -100,9 +101,9 @@
 // # Concurrency
 //
 // [Hub.Run] owns the loader, refresher, checker, scheduler, sweeper and page reader
-// goroutines. Subscribe starts a goroutine only while there is no listen session; it
-// exits after [Config.ListenTimeout] or [Subscription.Close] at the latest. The bus
-// calls the Sink methods from its own goroutine.
+// goroutines. Subscribe starts a goroutine only while there is no listen session. That
+// goroutine exits after [Config.ListenTimeout] or [Subscription.Close] at the latest. The
+// bus calls the Sink methods from its own goroutine.
 //
 //	Hub.mu     guards the stream map, reference counts and the idle list
 //	stream.mu  guards one stream with its tails, pages and subscriptions
@@ -110,8 +111,8 @@
 // At most one of these locks is held at a time. The mutexes of streamQueue, pageQueue and
 // pageCache are leaf locks: they may be acquired under stream.mu, but no other lock is
 // acquired under them. The bus, the store and [Subscription.SetWake] callbacks are never
-// called with a lock held. Except on those three types, a method whose name ends in
-// Locked requires stream.mu.
+// called with a lock held. A method whose name ends in Locked requires stream.mu, unless
+// it belongs to one of those three types.
 //
 // # Non-goals
 //

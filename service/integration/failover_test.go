@@ -162,7 +162,7 @@ func TestFailover_NeedsNoAdministrativeFunctions(t *testing.T) {
 		pgtest.Exec(t, conn, fmt.Sprintf("alter function %s rename to unavailable_%[1]s", name))
 	}
 	fx := newFixture(t, db)
-	sub := fx.subscribeEphemeral()
+	sub := fx.subscribeAndPublishEphemeral()
 	fx.publishAndExpectMarker(testStream, sub)
 	pgtest.Exec(t, conn, publish15SQL)
 	sub.requireSequences(2, 16)
@@ -260,7 +260,7 @@ func TestFailover_SkipsStandbyUntilPromoted(t *testing.T) {
 	standby := primary.Standby()
 	fx := newFixture(t, servicetest.Database{URL: multiHostURL(t, standby, primary)}, shortListenTimeout)
 	fx.awaitReadiness(true)
-	sub := fx.subscribeEphemeral()
+	sub := fx.subscribeAndPublishEphemeral()
 	positions := fx.publishN(testStream, 10, 0)
 	sub.requireSequences(1, 10)
 

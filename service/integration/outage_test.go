@@ -22,9 +22,10 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// subscribeEphemeral subscribes to testStream and publishes an ephemeral frame to it. A
-// listener outage causes a Gap only on streams that have carried an ephemeral frame.
-func (fx *fixture) subscribeEphemeral() *subscription {
+// subscribeAndPublishEphemeral subscribes to testStream and publishes an ephemeral frame
+// to it. A listener outage causes a Gap only on streams that have carried an ephemeral
+// frame.
+func (fx *fixture) subscribeAndPublishEphemeral() *subscription {
 	fx.t.Helper()
 	sub := fx.subscribe(live(testStream))
 	fx.publish(ephemeral(testStream, "x"))
@@ -32,8 +33,8 @@ func (fx *fixture) subscribeEphemeral() *subscription {
 	return sub
 }
 
-// requireRecovered checks that a subscription from subscribeEphemeral got a Gap for the
-// last outage and receives live frames again.
+// requireRecovered checks that a subscription from subscribeAndPublishEphemeral got a Gap
+// for the last outage and receives live frames again.
 func (fx *fixture) requireRecovered(sub *subscription) {
 	fx.t.Helper()
 	sub.requireGap(gapEphemeral)
@@ -50,8 +51,8 @@ func (fx *fixture) isServing(healthService string) bool {
 	return response.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
 }
 
-// awaitReadiness waits until replica B has the given readiness, and checks that its
-// liveness probe still passes.
+// awaitReadiness waits until replica B is ready (or not ready, if want is false), and
+// checks that its liveness probe still passes.
 func (fx *fixture) awaitReadiness(want bool) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, fmt.Sprint("readiness = ", want), func() bool {
@@ -67,7 +68,7 @@ func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
 	proxy := fx.startWithListenerProxy()
-	sub, durableOnlySub := fx.subscribeEphemeral(), fx.subscribe(live(otherStream))
+	sub, durableOnlySub := fx.subscribeAndPublishEphemeral(), fx.subscribe(live(otherStream))
 	fx.publishAndExpectMarker(otherStream, durableOnlySub)
 	for _, disconnect := range []func(){proxy.Cut, proxy.Reset, func() { fx.killListener(fx.dialSQL()) }} {
 		proxy.Refuse()
@@ -85,7 +86,7 @@ func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 func TestListener_ReconnectReportsOneGapAtCurrentPosition(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noResync)
-	sub := fx.subscribeEphemeral()
+	sub := fx.subscribeAndPublishEphemeral()
 	fx.publishAndExpectMarker(testStream, sub)
 	head := sub.position
 	fx.killListener(fx.dialSQL())
@@ -104,7 +105,7 @@ func TestListener_DetectsHalfOpenConnection(t *testing.T) {
 		c.Listener.PingInterval, c.Listener.PingTimeout = 500*time.Millisecond, 2*time.Second
 	})
 	fx.awaitReadiness(true)
-	sub := fx.subscribeEphemeral()
+	sub := fx.subscribeAndPublishEphemeral()
 
 	proxy.Blackhole(pgtest.BothWays)
 	fx.publish(durable(testStream, "during outage"))
@@ -121,7 +122,7 @@ func TestListener_DetectsHalfOpenConnection(t *testing.T) {
 func TestListener_KilledRepeatedlyUnderLoad(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), noResync)
-	sub, conn := fx.subscribeEphemeral(), fx.dialSQL()
+	sub, conn := fx.subscribeAndPublishEphemeral(), fx.dialSQL()
 	clients := []fanfarev1.FanfareServiceClient{fx.replicaA.Client, fx.replicaB.Client, sessionClient(t, fx.replicaB)}
 	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return clients[rand.N(len(clients))] })
 	for range testenv.Scale(3, 50) {
@@ -138,7 +139,7 @@ func TestListener_IgnoresIdleSessionTimeout(t *testing.T) {
 	conn := pgtest.Dial(t, db.URL)
 	pgtest.Exec(t, conn, "alter database "+pgx.Identifier{conn.Config().Database}.Sanitize()+" set idle_session_timeout = '2s'")
 	fx := newFixture(t, db, noJanitor)
-	sub := fx.subscribeEphemeral()
+	sub := fx.subscribeAndPublishEphemeral()
 	session := fx.replicaB.Bus.Current()
 	time.Sleep(testenv.Scale(3*time.Second, time.Minute)) // stay idle beyond the timeout
 	fx.publishAndExpectMarker(testStream, sub)
@@ -146,7 +147,7 @@ func TestListener_IgnoresIdleSessionTimeout(t *testing.T) {
 	require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 }
 
-func TestOutage_PoolsUnreachable(t *testing.T) {
+func TestOutage_PoolsCannotReachDatabase(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	proxy := fx.startWithPoolProxy()
@@ -174,7 +175,7 @@ func TestOutage_PoolsUnreachable(t *testing.T) {
 	fx.subscribe(fromOldest(testStream)).requirePayloads("before", "after")
 }
 
-func TestOutage_HungPoolsFailReadiness(t *testing.T) {
+func TestOutage_NotReadyWhilePoolConnectionsHang(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	proxy := fx.startWithPoolProxy()
@@ -195,8 +196,9 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 
 	fx.db.Server.Stop("fast")
 	fx.awaitListening(false)
-	// Wait until every subscription has reported the outage. A subscription that does not
-	// run until the database is back would never report it.
+	// Wait until every subscription has reported the outage. If the database restarted
+	// before the server had sent a subscription its Status notice, the notice would never be
+	// sent.
 	for _, sub := range subs {
 		sub.awaitNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetStatus() != nil })
 	}
@@ -237,7 +239,8 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, fx.subscribe(live(testStream)))
 }
 
-// awaitHealthz waits until replica B's /healthz has the status code and contains text.
+// awaitHealthz waits until replica B's /healthz responds with the given status code and a
+// body that contains text.
 func (fx *fixture) awaitHealthz(code int, text string) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, "/healthz to report "+text, func() bool {
@@ -274,9 +277,9 @@ func TestHealthz_ReportsNotificationQueueWithoutPublishes(t *testing.T) {
 	conn := fx.dialSQL()
 	pgtest.Exec(t, conn, `alter function pg_notification_queue_usage rename to original_queue_usage;
 		create function pg_catalog.pg_notification_queue_usage() returns float8 return 0`)
-	for _, step := range [][2]string{{"0.6", "NOTIFICATION_QUEUE_FILLING"}, {"1", "NOTIFICATION_QUEUE_FULL"}, {"0", `"warnings": []`}} {
-		pgtest.Exec(t, conn, `create or replace function pg_catalog.pg_notification_queue_usage() returns float8 return `+step[0])
-		fx.awaitHealthz(http.StatusOK, step[1])
+	for _, step := range []struct{ queueUsage, want string }{{"0.6", "NOTIFICATION_QUEUE_FILLING"}, {"1", "NOTIFICATION_QUEUE_FULL"}, {"0", `"warnings": []`}} {
+		pgtest.Exec(t, conn, `create or replace function pg_catalog.pg_notification_queue_usage() returns float8 return `+step.queueUsage)
+		fx.awaitHealthz(http.StatusOK, step.want)
 	}
 }
 

@@ -35,7 +35,7 @@ class CloseTest(unittest.TestCase):
 
     def test_publish_in_flight_raises_outcome_unknown(self) -> None:
         for targets in ([self.target], [self.target] * 3):
-            for key in (None, ""):
+            for key in (None, ""):  # None generates an idempotency key; "" sends no key
                 with self.subTest(targets=len(targets), key=key):
                     self.server.got_request.clear()
                     client = Client(targets)

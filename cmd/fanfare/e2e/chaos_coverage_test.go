@@ -14,12 +14,12 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
-// ensureCoverage runs before the first round of faults. checkCoverage requires a chaos
+// causeRequiredEvents runs before the first round of faults. checkCoverage requires a chaos
 // run to produce certain events and publish outcomes. Random faults produce some of these
-// only by chance, so ensureCoverage causes them deliberately. The remaining required
+// only by chance, so causeRequiredEvents causes them deliberately. The remaining required
 // events are ensured by closeStream, closeWhileHealthy, shrinkBacklog and
 // publishFiniteStream.
-func (c *campaign) ensureCoverage() {
+func (c *campaign) causeRequiredEvents() {
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
 	// A subscriber that starts without replay would miss a marker frame published before

@@ -66,7 +66,7 @@ func (f chaosFault) String() string {
 type chaosRound struct {
 	faults          []chaosFault
 	isolationFaults []chaosFault
-	window          time.Duration
+	isolationTime   time.Duration
 }
 
 const (
@@ -91,7 +91,7 @@ func planChaos(seed uint64, length time.Duration) []chaosRound {
 
 // planRound schedules each kind of fault once, at a random offset within length.
 func planRound(rng *rand.Rand, length time.Duration) chaosRound {
-	r := chaosRound{window: isolationWindow}
+	r := chaosRound{isolationTime: isolationWindow}
 	kinds := faultKinds()
 	rng.Shuffle(len(kinds), func(i, j int) { kinds[i], kinds[j] = kinds[j], kinds[i] })
 	for _, kind := range kinds {
@@ -347,7 +347,7 @@ func (c *campaign) lockedStream(f chaosFault) backlog.StreamName {
 // holdStreamCreationLock creates a stream in an open transaction, publishes to the stream
 // concurrently, and then rolls the transaction back.
 func (c *campaign) holdStreamCreationLock(f chaosFault) error {
-	s := createdStream(f)
+	s := streamCreatedBy(f)
 	return c.withLock(f, func() (func(), error) {
 		release, err := c.db.CreateStreamUncommitted(c.ctx, s)
 		if err == nil {
@@ -357,7 +357,7 @@ func (c *campaign) holdStreamCreationLock(f chaosFault) error {
 	})
 }
 
-func createdStream(f chaosFault) backlog.StreamName {
+func streamCreatedBy(f chaosFault) backlog.StreamName {
 	return backlog.StreamName{Channel: "created", Scope: fmt.Sprint(f.random)}
 }
 

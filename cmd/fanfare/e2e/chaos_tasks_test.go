@@ -102,7 +102,7 @@ func newTaskCampaign(t *testing.T) *taskCampaign {
 }
 
 func (c *taskCampaign) startWorker() {
-	cmd, err := selfCommand(c.t, roleWorker, append([]string{c.db.URL}, c.addresses...)...)
+	cmd, err := testBinaryCommand(c.t, roleWorker, append([]string{c.db.URL}, c.addresses...)...)
 	require.NoError(c.t, err)
 	p := servicetest.Launch(c.t, cmd)
 	c.workers[p.PID()] = p

@@ -37,11 +37,12 @@ import (
 // run against the guarantees. FANFARE_CHAOS_SEED and FANFARE_CHAOS_TIME determine the
 // fault schedule; "make chaos" sets both.
 func TestChaosCampaign(t *testing.T) {
-	// This test is not parallel, because load from other tests could make it exceed the
-	// latency limit of the Isolated guarantee.
+	// This test is not parallel, because load from other tests could delay deliveries enough
+	// to fail the check of the Isolated guarantee (a stalled subscriber or locked stream
+	// must not delay other subscribers or streams).
 	seed, length := chaosSettings(t)
 	c := newCampaign(t, seed, length)
-	c.ensureCoverage()
+	c.causeRequiredEvents()
 	for i, round := range planChaos(seed, length) {
 		c.runRound(i, round)
 	}
@@ -81,8 +82,8 @@ type campaign struct {
 	db       servicetest.Database
 	recorder *servicetest.Recorder
 	replicas [2]*chaosReplica
-	// resources serializes faults that use the same resource. The map is guarded by mu.
-	resources map[string]*sync.Mutex
+	// resourceLocks serializes faults that use the same resource. The map is guarded by mu.
+	resourceLocks map[string]*sync.Mutex
 
 	traffic     errgroup.Group
 	stopTraffic context.CancelFunc
@@ -122,10 +123,10 @@ func newCampaign(t *testing.T, seed uint64, length time.Duration) *campaign {
 	t.Cleanup(cancel)
 	c := &campaign{
 		t: t, ctx: ctx, seed: seed, length: length,
-		db:        servicetest.NewPostgreSQL(t),
-		recorder:  servicetest.NewRecorder(),
-		resources: map[string]*sync.Mutex{},
-		faults:    map[string]int{},
+		db:            servicetest.NewPostgreSQL(t),
+		recorder:      servicetest.NewRecorder(),
+		resourceLocks: map[string]*sync.Mutex{},
+		faults:        map[string]int{},
 	}
 	c.trafficCtx, c.stopTraffic = context.WithCancel(ctx)
 	c.followCtx, c.stopFollowing = context.WithCancel(ctx)
@@ -151,8 +152,8 @@ func (c *campaign) stop() {
 	_ = c.followerGroup.Wait()
 }
 
-// runRound injects the scheduled faults, waits for recovery, and runs the isolation
-// window.
+// runRound injects the round's scheduled faults and waits for recovery. It then closes a
+// stream and calls runIsolationWindow.
 func (c *campaign) runRound(i int, r chaosRound) {
 	start := time.Now()
 	var wg sync.WaitGroup
@@ -181,11 +182,11 @@ func (c *campaign) runIsolationWindow(r chaosRound) {
 		case "subscriber stalled":
 			w.Stalled = append(w.Stalled, c.followerToStall(f).Name())
 		default:
-			w.Locked = append(w.Locked, c.lockedStream(f), createdStream(f))
+			w.Locked = append(w.Locked, c.lockedStream(f), streamCreatedBy(f))
 		}
 		wg.Go(func() { c.inject(f) })
 	}
-	c.sleep(r.window)
+	c.sleep(r.isolationTime)
 	w.To = c.recorder.Elapsed()
 	c.recorder.RecordIsolationWindow(w)
 	wg.Wait()
@@ -199,7 +200,7 @@ func (c *campaign) inject(f chaosFault) {
 	}
 	slices.Sort(resourceNames) // a fixed lock order prevents deadlock
 	for _, name := range resourceNames {
-		m := c.resource(name)
+		m := c.resourceLock(name)
 		m.Lock()
 		defer m.Unlock()
 	}
@@ -214,19 +215,19 @@ func (c *campaign) inject(f chaosFault) {
 	c.t.Logf("%8.3f to %8.3f s: %s", start.Seconds(), c.recorder.Elapsed().Seconds(), f)
 }
 
-func (c *campaign) resource(name string) *sync.Mutex {
+func (c *campaign) resourceLock(name string) *sync.Mutex {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.resources[name] == nil {
-		c.resources[name] = &sync.Mutex{}
+	if c.resourceLocks[name] == nil {
+		c.resourceLocks[name] = &sync.Mutex{}
 	}
-	return c.resources[name]
+	return c.resourceLocks[name]
 }
 
 // awaitRecovery publishes a marker to each stream and waits until the marker has reached
-// every subscriber that stays connected and reads promptly. LISTEN connections are
-// counted only after that, because during a network fault PostgreSQL may still hold a
-// dead connection.
+// every subscriber that stays connected and reads promptly. It then records the number of
+// LISTEN connections per replica. An earlier count could include a dead connection that
+// PostgreSQL still holds because of a network fault.
 func (c *campaign) awaitRecovery(marker string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, testenv.Timeout)
 	defer cancel()
@@ -251,7 +252,8 @@ func (c *campaign) awaitRecovery(marker string) error {
 }
 
 // finish stops the publishers and waits until every follower has the last frame of its
-// stream. It adds one follower per stream that replays from the beginning.
+// stream. For each stream, it also starts a new follower, which replays the stream from
+// the beginning.
 func (c *campaign) finish() {
 	c.stopTraffic()
 	if err := c.traffic.Wait(); err != nil {
@@ -311,8 +313,8 @@ func sleepContext(ctx context.Context, d time.Duration) {
 	}
 }
 
-// await is like testenv.Eventually but returns an error, because faults run in their own
-// goroutines.
+// await is like testenv.Eventually but returns an error instead of failing the test.
+// Faults run in their own goroutines, which must not call t.FailNow.
 func (c *campaign) await(description string, condition func() bool) error {
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
@@ -339,9 +341,10 @@ func (c *campaign) callWithRetry(description string, replica int, call func(ctx 
 	return nil
 }
 
-// roleEnv makes the test binary act as fanfare or as a worker, so that under go test -race
-// those processes also run with the race detector. Such a process exits when its standard
-// input closes, so it cannot outlive a killed test.
+// roleEnv is the environment variable that makes the test binary run as the fanfare
+// command or as a task worker. Because child processes use the test binary, go test -race
+// checks them for data races too. A child process exits when its standard input closes,
+// so it cannot outlive a killed test.
 const (
 	roleEnv     = "TEST_BINARY_ROLE"
 	roleFanfare = "fanfare"
@@ -364,8 +367,8 @@ func init() {
 	os.Exit(cli.Main(""))
 }
 
-// selfCommand returns a command that runs the test binary in the given role.
-func selfCommand(t *testing.T, role string, args ...string) (*exec.Cmd, error) {
+// testBinaryCommand returns a command that runs the test binary in the given role.
+func testBinaryCommand(t *testing.T, role string, args ...string) (*exec.Cmd, error) {
 	executable, err := os.Executable()
 	if err != nil {
 		return nil, err
@@ -459,9 +462,9 @@ func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 }
 
 func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
-	command, err := selfCommand(t, roleFanfare, "serve", "--store", r.poolProxy.URL(r.url), "--listen-database-url", r.listenProxy.URL(r.url),
+	command, err := testBinaryCommand(t, roleFanfare, "serve", "--store", r.poolProxy.URL(r.url), "--listen-database-url", r.listenProxy.URL(r.url),
 		"--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "200ms", "--replicas", "2",
-		"--backlog", "1000000000", "--instance", r.nextInstance())
+		"--backlog", "1000000000", "--instance", r.nextInstanceName())
 	if err != nil {
 		return nil, err
 	}
@@ -475,8 +478,8 @@ func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
 	return p, nil
 }
 
-// nextInstance returns a name that identifies the next process in pg_stat_activity.
-func (r *chaosReplica) nextInstance() string {
+// nextInstanceName returns a name that identifies the next process in pg_stat_activity.
+func (r *chaosReplica) nextInstanceName() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return fmt.Sprint(r.name, "-", len(r.processes))
@@ -635,7 +638,7 @@ func (c *campaign) replicaTally(run servicetest.Run) (rows tally) {
 
 // checkCoverage fails the test if the campaign missed a kind of fault, event or publish
 // outcome, or if a replica crashed. These checks must pass with any random fault schedule,
-// so ensureCoverage deliberately causes the events that a schedule might not produce.
+// so causeRequiredEvents deliberately causes the events that a schedule might not produce.
 func (c *campaign) checkCoverage(run servicetest.Run) {
 	for _, kind := range faultKinds() {
 		if c.faults[kind.name] == 0 {

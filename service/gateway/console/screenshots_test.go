@@ -110,17 +110,17 @@ func TestScreenshots(t *testing.T) {
 	s.startDemoTraffic()
 	browser := browsertest.Start(t)
 
-	light := s.openConsole(browser, "")
-	light.SetViewport(1280, 860, false)
-	light.EmulateMedia("prefers-color-scheme", "light")
-	dark := s.openConsole(browser, "#/stream?channel=chat/messages&scope=lobby")
-	dark.SetViewport(1280, 860, false)
-	dark.EmulateMedia("prefers-color-scheme", "dark")
-	phone := s.openConsole(browser, "")
-	phone.SetViewport(390, 844, true)
-	phone.EmulateMedia("prefers-color-scheme", "light")
+	lightPage := s.openConsole(browser, "")
+	lightPage.SetViewport(1280, 860, false)
+	lightPage.EmulateMedia("prefers-color-scheme", "light")
+	darkPage := s.openConsole(browser, "#/stream?channel=chat/messages&scope=lobby")
+	darkPage.SetViewport(1280, 860, false)
+	darkPage.EmulateMedia("prefers-color-scheme", "dark")
+	phonePage := s.openConsole(browser, "")
+	phonePage.SetViewport(390, 844, true)
+	phonePage.EmulateMedia("prefers-color-scheme", "light")
 	time.Sleep(5 * time.Minute) // let the charts collect data
-	for name, page := range map[string]*browsertest.Page{"light": light, "dark": dark, "phone": phone} {
+	for name, page := range map[string]*browsertest.Page{"light": lightPage, "dark": darkPage, "phone": phonePage} {
 		page.Screenshot(filepath.Join(directory, "console-"+name+".png"))
 	}
 }

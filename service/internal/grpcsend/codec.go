@@ -12,9 +12,10 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// Message is a response whose delivery is tracked. On the wire it is Proto or Encoded,
-// followed by Suffix; protobuf decodes the concatenation as one message. The Message may
-// be reused after SendMsg returns, but the slices it refers to must never change.
+// Message is a response whose delivery is tracked. Its wire encoding is the bytes of
+// either Proto or Encoded, followed by the bytes of Suffix. Protobuf decodes the
+// concatenation as one message. The Message may be reused after SendMsg returns, but the
+// slices it refers to must never change.
 type Message struct {
 	// Proto is marshaled as usual. If it is nil, Encoded is sent instead.
 	Proto proto.Message
@@ -102,10 +103,10 @@ const InvalidText = "\x00invalid UTF-8"
 // grpc-go then ends the call with INTERNAL. Unmarshal substitutes [InvalidText] instead,
 // so that validation can report the field and a streaming call can continue.
 func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
-	message, ok := v.(proto.Message)
+	message, isProto := v.(proto.Message)
 	// An encoded field takes at least two bytes, so a short request cannot have too many
 	// fields and is not checked.
-	if ok && data.Len() > 2*maxRequestFields {
+	if isProto && data.Len() > 2*maxRequestFields {
 		// countFields needs contiguous bytes. Merging the buffers here costs no extra copy,
 		// because the protobuf codec would otherwise merge them itself.
 		data = mem.BufferSlice{data.MaterializeToBuffer(mem.DefaultBufferPool())}
@@ -115,7 +116,7 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		}
 	}
 	err := c.CodecV2.Unmarshal(data, v)
-	if err == nil || !ok {
+	if err == nil || !isProto {
 		return err
 	}
 	sanitizedData, found := replaceInvalidText(data.Materialize(), message.ProtoReflect().Descriptor())
@@ -153,7 +154,7 @@ func countFields(b []byte, message protoreflect.MessageDescriptor, count int) in
 }
 
 // replaceInvalidText copies an encoded message, replacing invalid strings with InvalidText.
-// found is false if there were none or the encoding is malformed.
+// found is false if all strings are valid or the encoding is malformed.
 func replaceInvalidText(b []byte, message protoreflect.MessageDescriptor) (sanitizedData []byte, found bool) {
 	out := make([]byte, 0, len(b))
 	for len(b) > 0 {

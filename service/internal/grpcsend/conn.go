@@ -65,17 +65,18 @@ type Conn struct {
 	transport io.Closer
 	closed    chan struct{}
 	closeOnce sync.Once
-	// flushes is incremented whenever grpc-go has finished with all of a call's pending
+	// flushes is incremented whenever grpc-go has written or dropped all of a call's pending
 	// messages. If the counter advances, the client is still reading.
 	flushes atomic.Uint64
-	// unreadCalls counts finished calls that still have messages in flight.
+	// unreadCalls counts calls that have finished but whose messages are still buffered,
+	// because the client has not read them.
 	unreadCalls   atomic.Int64
 	responseSlots *semaphore.Weighted
 	queue         writeQueue
 }
 
-// NewConn returns a Conn that closes transport when it is closed. Servers built with
-// [ServerOptions] create one for each connection.
+// NewConn returns a Conn whose Close method closes transport. Servers built with
+// [ServerOptions] create a Conn for each connection.
 func NewConn(transport io.Closer) *Conn {
 	return &Conn{transport: transport, closed: make(chan struct{}), responseSlots: semaphore.NewWeighted(MaxUnreadResponses)}
 }

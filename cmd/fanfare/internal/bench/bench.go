@@ -36,9 +36,9 @@ type Case struct {
 	// Sizes are the default workload sizes. Performance targets apply only at these
 	// sizes.
 	Sizes Sizes
-	// Restarts is true if every round needs a fresh server. An external server cannot be
-	// restarted, so such a case measures it for only one round.
-	Restarts bool
+	// NeedsFreshServer is true if every round needs a fresh server. An external server
+	// cannot be restarted, so such a case measures it for only one round.
+	NeedsFreshServer bool
 	// NeedsPID is true if the case cannot run without the server's CPU or memory usage.
 	NeedsPID bool
 	Run      func(ctx context.Context, r *Run) error
@@ -160,7 +160,7 @@ func (c *Case) prepare(r *Run) error {
 	if r.External() && c.NeedsPID && r.PID == 0 {
 		return errors.New("server process ID is required to measure CPU and memory; pass --pid or use --self")
 	}
-	if r.External() && c.Restarts {
+	if r.External() && c.NeedsFreshServer {
 		r.Rounds = 1
 		r.Notef("%s %s: a running server is not restarted; measuring one round only", r.Scenario, r.Case)
 	}

@@ -187,7 +187,7 @@ func TestMeasure_ExternalServer(t *testing.T) {
 	require.Error(t, err)
 	require.Contains(t, err.Error(), "--pid")
 	require.Zero(t, rounds)
-	require.NoError(t, (&Scenario{Name: "s"}).Measure(t.Context(), config, &Case{Name: "restart", Restarts: true, Run: run}))
+	require.NoError(t, (&Scenario{Name: "s"}).Measure(t.Context(), config, &Case{Name: "restart", NeedsFreshServer: true, Run: run}))
 	require.Equal(t, 1, rounds)
 	require.Len(t, notes, 1)
 	require.NoError(t, (&Scenario{Name: "s"}).Measure(t.Context(), config, &Case{Name: "rate", Run: run}))

@@ -46,9 +46,9 @@ func fanoutScenario() Scenario {
 	}
 }
 
-// naiveReference names "benchref serve --mode naive" in reports. A reference is a minimal
+// naiveServerLabel names "benchref serve --mode naive" in reports. A reference is a minimal
 // implementation that Fanfare is compared with.
-const naiveReference = "grpc-go, encoding per subscriber"
+const naiveServerLabel = "grpc-go, encoding per subscriber"
 
 const (
 	// defaultMaxLead is how many frames the publisher may get ahead of the slowest
@@ -64,7 +64,7 @@ type fanoutCase struct {
 	// bareTarget is the target for CPU time relative to "benchref serve --mode bare", a
 	// minimal grpc-go server that encodes each frame once.
 	bareTarget Target
-	// naiveTarget is the target for CPU time relative to naiveReference.
+	// naiveTarget is the target for CPU time relative to the naive reference server.
 	naiveTarget Target
 	// batchSize is the number of frames per publish call (default 1).
 	batchSize int
@@ -101,7 +101,7 @@ func (f fanoutCase) run(ctx context.Context, r *Run) error {
 	}
 	variants := []Variant[fanoutResult]{{Fanfare, fanfareLoad.measure}}
 	if r.Reference != "" {
-		for _, ref := range []struct{ name, mode string }{{bareReference, "bare"}, {naiveReference, "naive"}} {
+		for _, ref := range []struct{ name, mode string }{{bareServerLabel, "bare"}, {naiveServerLabel, "naive"}} {
 			reference, err := r.StartReferenceServer(ctx, "--mode", ref.mode, "--buffer", strconv.Itoa(f.maxLeadForRate(r.Sizes.Rate)))
 			if err != nil {
 				return err
@@ -145,7 +145,7 @@ func (f fanoutCase) report(r *Run, results *Results[fanoutResult]) error {
 	references := []struct {
 		name   string
 		target Target
-	}{{naiveReference, f.naiveTarget}, {bareReference, f.bareTarget}}
+	}{{naiveServerLabel, f.naiveTarget}, {bareServerLabel, f.bareTarget}}
 	var metrics []Metric
 	add := func(metricName, unit string, value func(fanoutResult) float64, hasTarget bool) {
 		values := results.Values(Fanfare, value)

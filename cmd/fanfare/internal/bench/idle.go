@@ -17,28 +17,29 @@ func idleScenario() Scenario {
 			{
 				Name: "shared-connections", Short: "10,000 subscriptions to one stream on 100 connections",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 1},
-				Run:   idleRunner("memory per idle subscription", AtMost(0.9)), Restarts: true, NeedsPID: true,
+				Run:   idleRunner("memory per idle subscription", AtMost(0.9)), NeedsFreshServer: true, NeedsPID: true,
 			},
 			{
 				Name: "many-streams", Short: "10,000 subscriptions to separate streams on 100 connections",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 10_000},
-				Run:   idleRunner("memory per idle subscription and its stream", Target{}), Restarts: true, NeedsPID: true,
+				Run:   idleRunner("memory per idle subscription and its stream", Target{}), NeedsFreshServer: true, NeedsPID: true,
 			},
 			{
 				Name: "dedicated-connections", Short: "10,000 connections with one subscription each",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 10_000, Streams: 1},
-				Run:   idleRunner("memory per connection with one idle subscription", AtMost(1.2)), Restarts: true, NeedsPID: true,
+				Run:   idleRunner("memory per connection with one idle subscription", AtMost(1.2)), NeedsFreshServer: true, NeedsPID: true,
 			},
 		},
 	}
 }
 
-// bareReference is the label in reports for the minimal grpc-go server that Fanfare is
-// compared with. The command "benchref serve --mode bare" runs that server.
-const bareReference = "bare grpc-go"
+// bareServerLabel is the name that reports use for the reference server, a minimal
+// grpc-go server that Fanfare is compared with. The command "benchref serve --mode bare"
+// runs that server.
+const bareServerLabel = "bare grpc-go"
 
-// idleRunner returns a benchmark that measures memory per idle subscription. target applies
-// to the ratio of Fanfare's memory use to the reference server's.
+// idleRunner returns a benchmark that measures memory per idle subscription. target is
+// the goal for the ratio of Fanfare's memory use to the reference server's.
 func idleRunner(metricName string, target Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
 		measureOnNewServer := func(start func(context.Context) (*Server, error)) func(context.Context) (float64, error) {
@@ -55,7 +56,7 @@ func idleRunner(metricName string, target Target) func(context.Context, *Run) er
 		// server.
 		variants := []Variant[float64]{{Fanfare, measureOnNewServer(func(ctx context.Context) (*Server, error) { return r.EnsureServer(ctx) })}}
 		if r.Reference != "" {
-			variants = append(variants, Variant[float64]{bareReference, measureOnNewServer(func(ctx context.Context) (*Server, error) {
+			variants = append(variants, Variant[float64]{bareServerLabel, measureOnNewServer(func(ctx context.Context) (*Server, error) {
 				return r.StartReferenceServer(ctx, "--mode", "bare")
 			})})
 		}
@@ -64,7 +65,7 @@ func idleRunner(metricName string, target Target) func(context.Context, *Run) er
 			return err
 		}
 		identity := func(kilobytes float64) float64 { return kilobytes }
-		return r.ReportMetric(Metric{Name: metricName, Unit: "KiB", Values: results.Values(Fanfare, identity), ComparedWith: bareReference, References: results.Values(bareReference, identity), Target: target})
+		return r.ReportMetric(Metric{Name: metricName, Unit: "KiB", Values: results.Values(Fanfare, identity), ComparedWith: bareServerLabel, References: results.Values(bareServerLabel, identity), Target: target})
 	}
 }
 
@@ -98,7 +99,8 @@ func liveRequests(channel string, streams int) func(int) *fanfarev1.SubscribeReq
 const (
 	settleInterval = 250 * time.Millisecond
 	settleTimeout  = 5 * time.Second
-	// settleTolerance is the relative change between samples that counts as stable.
+	// settleTolerance is the largest relative change between two samples at which memory use
+	// counts as stable.
 	settleTolerance = 0.002
 )
 

@@ -133,12 +133,12 @@ func stormScenario() Scenario {
 			{
 				Name: "many-streams", Short: "10,000 subscribers on separate streams, 5 frames each to replay",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 10_000, Frames: 5, Bytes: 200},
-				Run:   stormRunner("bare grpc-go, no replay", false), Restarts: true,
+				Run:   stormRunner("bare grpc-go, no replay", false), NeedsFreshServer: true,
 			},
 			{
 				Name: "one-stream", Short: "10,000 subscribers of one stream with 1,000 frames to replay",
 				Sizes: Sizes{Subscribers: 10_000, Connections: 100, Streams: 1, Frames: 1000, Bytes: 200},
-				Run:   stormRunner("bare grpc-go, same replay", true), Restarts: true,
+				Run:   stormRunner("bare grpc-go, same replay", true), NeedsFreshServer: true,
 			},
 		},
 	}

@@ -68,7 +68,8 @@ func (p *ProgressBar) Start(total int64, u Unit) {
 		progressbar.OptionSetTheme(progressbar.ThemeASCII),
 		progressbar.OptionSetWidth(barWidth),
 		progressbar.OptionShowCount(),
-		// With a nonzero interval, the library starts a goroutine that Stop could not wait for.
+		// Disable the spinner's timer. Otherwise the library starts a goroutine, and Stop has
+		// no way to wait for that goroutine to exit.
 		progressbar.OptionSetSpinnerChangeInterval(0),
 	}
 	if u == Bytes {
@@ -98,8 +99,9 @@ func (p *ProgressBar) Set(done int64) {
 	defer p.mu.Unlock()
 	p.done = max(p.done, done)
 	if p.total > 0 {
-		// The library ends the bar when it reaches the total. Stay below the total,
-		// because an input file can grow while it is read.
+		// The library stops updating the bar once progress reaches the total. The operation may
+		// continue past that point, for example if an input file grows while it is read, so
+		// keep the count below the total.
 		p.done = min(p.done, p.total-1)
 	}
 }

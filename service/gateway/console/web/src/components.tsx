@@ -75,7 +75,7 @@ export function Stat({ name, wide, children }: { name: string; wide?: boolean; c
   );
 }
 
-/** Previous and Next buttons. `tokens` holds the page tokens that led to the current page. */
+/** Previous and Next buttons. `tokens` holds one page token per page after the first, up to the current page. */
 export function Pagination(props: { tokens: string[]; next: string; onChange: (tokens: string[]) => void }) {
   const { tokens, next, onChange } = props;
   if (tokens.length === 0 && next === '') {
