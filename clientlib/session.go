@@ -287,8 +287,7 @@ func (s *session) endCall() (interrupted []*member) {
 	return interrupted
 }
 
-// endAll ends every subscription with err. If discard is true, buffered events are
-// dropped.
+// endAll ends every subscription with err. If discard is true, buffered events are dropped.
 func (s *session) endAll(err error, discard bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -300,8 +299,8 @@ func (s *session) endAll(err error, discard bool) {
 	}
 }
 
-// fallBack permanently switches to one Subscribe RPC per subscription.
-func (s *session) fallBack() {
+// fallBackToSubscribeRPCs permanently switches to one Subscribe RPC per subscription.
+func (s *session) fallBackToSubscribeRPCs() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.unsupported = true
@@ -349,7 +348,7 @@ func (s *session) run(ctx context.Context) {
 		}
 		if e.Code == codes.Unimplemented {
 			s.client.logger.Info("server does not support Session; using one Subscribe RPC per subscription")
-			s.fallBack()
+			s.fallBackToSubscribeRPCs()
 			return
 		}
 		if e.RetryIn == 0 {
@@ -530,9 +529,9 @@ func (s *session) handleUnsubscribedLocked(ids []uint32) {
 	}
 }
 
-// handleEndedLocked retries or fails the subscriptions in an Ended notice. If they ended
-// with UNAUTHENTICATED and there is a token source, it returns that error instead, so
-// that the session reconnects with a new token.
+// handleEndedLocked retries or fails the subscriptions in an Ended notice. If the notice's
+// error is UNAUTHENTICATED and the client has a token source, handleEndedLocked returns
+// that error instead, so that the session reconnects with a new token.
 func (s *session) handleEndedLocked(response *fanfarev1.SessionResponse, r *retryPolicy) *Error {
 	for _, id := range response.GetSubscriptionIds() {
 		m := s.byID[id]
@@ -616,8 +615,8 @@ func (s *session) renewTokens(ctx context.Context, a *authState) {
 		select {
 		case expires = <-s.newTokenExpiry:
 			// If a scheduled renewal did not extend the expiry, another renewal would not
-			// help, so do not schedule one. After PERMISSION_DENIED, schedule a renewal for
-			// any new token that expires.
+			// help, so do not schedule one. If PERMISSION_DENIED caused this renewal,
+			// schedule the next one as long as the new token has an expiry time.
 			renewBeforeExpiry = expires.After(previousExpiry) || denied && !expires.IsZero()
 		case <-ctx.Done():
 			return

@@ -211,8 +211,9 @@ func TestServerOptions_TLS(t *testing.T) {
 	require.Equal(t, codes.Unavailable, status.Code(listStreams(insecure.NewCredentials())))
 }
 
-// Passing grpc.Creds replaces the server's own credentials, which track each connection.
-// Calls must then fail, or the per-connection limits would silently stop applying.
+// The server tracks connections by wrapping its transport credentials, and passing
+// grpc.Creds replaces that wrapper. Calls must then fail, because otherwise the
+// per-connection limits would silently stop applying.
 func TestServerOptions_UntrackedConnectionIsAnError(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)

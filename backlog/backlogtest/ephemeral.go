@@ -143,7 +143,7 @@ func testEphemeralReopens(h *harness) {
 	if s.StreamEpoch == oldEpoch {
 		h.Error("the reopened stream reused its epoch")
 	}
-	page := h.page(asEstablished(pageAfter(stream, old[0]), oldEpoch))
+	page := h.page(forEstablishedSubscription(pageAfter(stream, old[0]), oldEpoch))
 	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[1:])
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[0]))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "an old position")
@@ -174,11 +174,11 @@ func testCloseEphemeralOnly(h *harness) {
 	h.publishEphemeral(ephemeral(stream, "x"))
 	reopened := h.expectEmpty(stream)
 	equal(h, "previous stream epoch", reopened.PreviousStreamEpoch, s.StreamEpoch)
-	page := h.page(asEstablished(pageAfter(stream, s.Head), s.StreamEpoch))
+	page := h.page(forEstablishedSubscription(pageAfter(stream, s.Head), s.StreamEpoch))
 	equal(h, "head of the old stream epoch", page.State.Head, s.Head)
 	equal(h, "frames of the old stream epoch", len(page.Frames), 0)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, s.Head), s.StreamEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, s.Head), s.StreamEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the old stream epoch after the grace period")
 	equal(h, "state after the grace period", h.expectEmpty(stream), reopened)
 }

@@ -328,7 +328,7 @@ func testPolicyImmediate(h *harness) {
 		equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), int(n))
 		equal(h, "base of another channel", h.state(other).Base.Sequence, 0)
 		// Established subscriptions are unaffected.
-		equalAll(h, "page of an established subscription", framePositions(h.page(asEstablished(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
+		equalAll(h, "page of an established subscription", framePositions(h.page(forEstablishedSubscription(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
 	}
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[6]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")

@@ -16,8 +16,8 @@ import (
 var loadTests = []test{
 	{"ManyStreams", testLoadMany},
 	{"KeepsNewestWithinSizeLimits", testLoadSizeLimits},
-	{"OversizedFrame", testLoadLarge},
-	{"ReturnsPositionsToVerify", testVerify},
+	{"OversizedFrame", testLoadOversizedFrame},
+	{"ReturnsPositionsToVerify", testLoadVerifiedPositions},
 	{"ReadsConsistentSnapshot", testLoadSnapshot},
 	{"OriginMismatch", testOriginMismatch},
 	{"Ping", testPing},
@@ -99,14 +99,16 @@ func testLoadSizeLimits(h *harness) {
 	}
 }
 
-func testLoadLarge(h *harness) {
+func testLoadOversizedFrame(h *harness) {
 	stream := streamName("large")
 	h.publish(durable(stream, "small"))
 	h.roundTrip(backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.DefaultMaxFrameBytes)})
 	equal(h, "frames", len(h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 5, MaxBytes: 1000}).Frames), 1)
 }
 
-func testVerify(h *harness) {
+// Load returns the full position of each sequence number in LoadRequest.Verify. The epoch
+// is zero if the stream has not reached that sequence number.
+func testLoadVerifiedPositions(h *harness) {
 	stream := streamName("verify")
 	positions := h.publishMany(stream, 3)
 	loaded := h.load(backlog.LoadRequest{Stream: stream, Verify: []uint64{3, 0, 1, 4, 2, 2, 1<<64 - 1}})
@@ -147,6 +149,8 @@ func testLoadSnapshot(h *harness) {
 	}
 }
 
+// An origin identifies a database history and changes after a restart or failover. Reads
+// that specify a different origin must fail.
 func testOriginMismatch(h *harness) {
 	stream := streamName("other")
 	position := h.publish(durable(stream, "x"))
@@ -176,7 +180,7 @@ func testPing(h *harness) {
 
 var pageTests = []test{
 	{"FromStartToHead", testPages},
-	{"PositionsAreExclusive", testExclusive},
+	{"PositionsAreExclusive", testPageExcludesStartPosition},
 	{"SizeLimits", testPageSizeLimits},
 	{"WrongPositions", testWrongPositions},
 	{"StreamThatNeverExisted", testPageOfMissingStream},
@@ -200,7 +204,7 @@ func testPages(h *harness) {
 	equalAll(h, "positions", got, positions)
 }
 
-func testExclusive(h *harness) {
+func testPageExcludesStartPosition(h *harness) {
 	stream := streamName("exclusive")
 	positions := h.publishMany(stream, 5)
 	for i, want := range map[int]int{1: 4, 4: 1, 5: 0} {
@@ -233,18 +237,18 @@ func testWrongPositions(h *harness) {
 	positions := h.publishMany(stream, 3)
 	otherPositions := h.publishMany(other, 3)
 	for label, after := range map[string]backlog.Position{
-		"ahead":                      {Epoch: positions[2].Epoch, Sequence: 4},
-		"far ahead":                  {Epoch: positions[2].Epoch, Sequence: 1 << 63},
+		"past the head":              {Epoch: positions[2].Epoch, Sequence: 4},
+		"far past the head":          {Epoch: positions[2].Epoch, Sequence: 1 << 63},
 		"wrong epoch":                {Epoch: positions[1].Epoch ^ 1, Sequence: 2},
-		"wrong epoch, head":          {Epoch: positions[2].Epoch ^ 1, Sequence: 3},
-		"wrong epoch, start":         {Epoch: positions[2].Epoch ^ 1, Sequence: 0},
+		"wrong epoch at the head":    {Epoch: positions[2].Epoch ^ 1, Sequence: 3},
+		"wrong epoch at the start":   {Epoch: positions[2].Epoch ^ 1, Sequence: 0},
 		"no epoch":                   {Sequence: 2},
 		"position in another stream": otherPositions[1],
 		"start of another stream":    h.startPosition(other),
 	} {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label)
-		_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, after), h.state(stream).StreamEpoch))
+		_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, after), h.state(stream).StreamEpoch))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", on an established subscription")
 	}
 }
@@ -256,7 +260,7 @@ func testPageOfMissingStream(h *harness) {
 	equal(h, "frames", len(page.Frames), 0)
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: 5, Sequence: 3}))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "nonzero position in a missing stream")
-	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, backlog.Position{}), 7))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, backlog.Position{}), 7))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "established subscription to a missing stream")
 }
 
@@ -265,12 +269,12 @@ func testPageOfMissingStream(h *harness) {
 func testPageOfNewStream(h *harness) {
 	stream := streamName("new")
 	h.publishMany(stream, 3)
-	page := h.page(asEstablished(pageAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
+	page := h.page(forEstablishedSubscription(pageAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
 	equal(h, "frames", len(page.Frames), 3)
 }
 
 var changedTests = []test{
-	{"DetectsEachOperation", testChanges},
+	{"DetectsEachOperation", testChangedDetectsEachOperation},
 	{"ComparedFields", testChangedFields},
 	{"ManyStreams", testChangedMany},
 	{"OriginMismatch", testChangedOriginMismatch},
@@ -292,7 +296,7 @@ func (h *harness) changed(known ...backlog.StreamState) []int {
 }
 
 // Each operation marks its own stream as changed, and no other stream.
-func testChanges(h *harness) {
+func testChangedDetectsEachOperation(h *harness) {
 	stream, other := streamName("changing", "s"), streamName("others", "s")
 	h.publishMany(other, 3)
 	steps := []struct {

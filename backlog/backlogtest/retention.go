@@ -41,7 +41,7 @@ func testBacklog(h *harness) {
 	equalAll(h, "page after the base", framePositions(page.Frames), positions[7:])
 	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[5]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
-	page = h.page(asEstablished(pageAfter(stream, positions[5]), 0))
+	page = h.page(forEstablishedSubscription(pageAfter(stream, positions[5]), 0))
 	equalAll(h, "page of an established subscription", framePositions(page.Frames), positions[6:])
 	// An epoch mismatch takes precedence over ErrTrimmed.
 	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: positions[5].Epoch ^ 1, Sequence: 6}))
@@ -58,7 +58,7 @@ func testNoBacklog(h *harness) {
 	state := h.state(stream)
 	equal(h, "base", state.Base, positions[2])
 	equal(h, "head", state.Head, positions[2])
-	equalAll(h, "frames within the grace period", framePositions(h.page(asEstablished(pageAfter(stream, positions[0]), state.StreamEpoch)).Frames), positions[1:])
+	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageAfter(stream, positions[0]), state.StreamEpoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
 	equal(h, "frames after the grace period", len(loaded.Frames), 0)
@@ -104,7 +104,7 @@ func testTrim(h *harness) {
 	h.setBounds(backlog.Bounds{Backlog: 10})
 	positions := h.publishMany(stream, 200)
 	epoch := h.state(stream).StreamEpoch
-	equalAll(h, "frames within the grace period", framePositions(h.page(asEstablished(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
+	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})
 	equal(h, "floor", loaded.State.Floor, 190)
@@ -250,20 +250,20 @@ func testOldEpoch(h *harness) {
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	h.publish(durable(stream, "new"))
-	page := h.page(asEstablished(pageAfter(stream, old[1]), oldEpoch))
+	page := h.page(forEstablishedSubscription(pageAfter(stream, old[1]), oldEpoch))
 	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[2:])
 	equal(h, "head of the old epoch", page.State.Head, old[4])
 	equal(h, "stream epoch", page.State.StreamEpoch, oldEpoch)
 	equal(h, "closed", page.State.Closed, true)
-	equal(h, "frames after the old epoch's head", len(h.page(asEstablished(pageAfter(stream, old[4]), oldEpoch)).Frames), 0)
-	equal(h, "frames from the old epoch's start", len(h.page(asEstablished(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
-	_, err := h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, old[1]), oldEpoch^1))
+	equal(h, "frames after the old epoch's head", len(h.page(forEstablishedSubscription(pageAfter(stream, old[4]), oldEpoch)).Frames), 0)
+	equal(h, "frames from the old epoch's start", len(h.page(forEstablishedSubscription(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
+	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, old[1]), oldEpoch^1))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "unknown stream epoch")
-	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(streamName("another"), old[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(streamName("another"), old[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the stream epoch of another stream")
 
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, old[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, old[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "old stream epoch after the grace period")
 	equalAll(h, "new stream epoch after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"new"})
 }
@@ -273,11 +273,11 @@ func testClosedFrames(h *harness) {
 	positions := h.publishMany(stream, 5)
 	epoch := h.state(stream).StreamEpoch
 	h.close(stream)
-	page := h.page(asEstablished(pageAfter(stream, positions[1]), epoch))
+	page := h.page(forEstablishedSubscription(pageAfter(stream, positions[1]), epoch))
 	equalAll(h, "frames within the grace period", framePositions(page.Frames), positions[2:])
 	equal(h, "closed", page.State.Closed, true)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err := h.ReadPage(h.context(), 0, asEstablished(pageAfter(stream, positions[1]), epoch))
+	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, positions[1]), epoch))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "after the grace period")
 }
 
@@ -302,7 +302,7 @@ func testStreamRetention(h *harness) {
 	equal(h, "idle stream with frames exists", h.state(withFrames).Exists, true)
 	expectGone := func(when string) {
 		h.Helper()
-		for _, request := range []backlog.PageRequest{pageAfter(closed, old), asEstablished(pageAfter(closed, old), oldEpoch)} {
+		for _, request := range []backlog.PageRequest{pageAfter(closed, old), forEstablishedSubscription(pageAfter(closed, old), oldEpoch)} {
 			_, err := h.ReadPage(h.context(), 0, request)
 			require.ErrorIs(h, err, backlog.ErrEpochGone, when+": a position of the removed stream")
 		}

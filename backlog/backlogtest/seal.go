@@ -82,7 +82,7 @@ func testSealUnusedAndClosed(h *harness) {
 		equal(h, "close", h.close(stream), backlog.CloseOutcome{Last: o.Last})
 	}
 	equal(h, "previous stream epoch", h.state(closedStream).PreviousStreamEpoch, oldEpoch)
-	equalAll(h, "rest of the closed epoch", framePositions(h.page(asEstablished(pageAfter(closedStream, oldPositions[0]), oldEpoch)).Frames), oldPositions[1:])
+	equalAll(h, "rest of the closed epoch", framePositions(h.page(forEstablishedSubscription(pageAfter(closedStream, oldPositions[0]), oldEpoch)).Frames), oldPositions[1:])
 }
 
 func testSealWithLastFrame(h *harness) {
@@ -146,7 +146,7 @@ func testSealedRetention(h *harness) {
 	}
 	h.setBounds(backlog.Bounds{Backlog: 2, StreamRetention: time.Hour})
 	wantPositions := h.publishMany(stream, 3)
-	pageRequest := asEstablished(pageAfter(stream, wantPositions[0]), h.state(stream).StreamEpoch)
+	pageRequest := forEstablishedSubscription(pageAfter(stream, wantPositions[0]), h.state(stream).StreamEpoch)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
 	h.seal(stream)
 	sweepAfter(40 * time.Minute)

@@ -209,9 +209,10 @@ func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRe
 	return backlog.PageRequest{Stream: stream, After: after, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
-// asEstablished marks r as coming from a subscription that has already started. Such a
-// subscription may read frames that are past the retention limits but not yet deleted.
-func asEstablished(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
+// forEstablishedSubscription marks r as coming from a subscription that has already
+// started. Such a subscription may read frames that are past the retention limits but not
+// yet deleted.
+func forEstablishedSubscription(r backlog.PageRequest, streamEpoch uint64) backlog.PageRequest {
 	r.SubscriptionEstablished, r.StreamEpoch = true, streamEpoch
 	return r
 }

@@ -20,7 +20,7 @@ import (
 func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a1")
 		first := f.next().expect(t, "batch: a1")
 		p.publish(t.Context(), "a2", "b1", "a3")
@@ -35,12 +35,15 @@ func TestCommitter_GroupsWaitingFrames(t *testing.T) {
 }
 
 // After a transaction has waited for another replica's lock, the committer delays the next
-// batch to collect more frames. After each commit, the delay moves a third of the way
-// toward min((delay+lockWait)*4/5, maxBatchDelay); see nextBatchDelayLocked.
+// batch to collect more frames. The expected delays follow from the formula that
+// nextBatchDelayLocked applies after each commit:
+//
+//	target = min((delay+lockWait)*4/5, maxBatchDelay)
+//	delay += (target - delay) / 3
 func TestCommitter_DelaysBatchAfterLockWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a0")
 		tx := f.next()
 		const ms = time.Millisecond
@@ -71,8 +74,9 @@ func TestCommitter_DelaysBatchAfterLockWait(t *testing.T) {
 			tx = f.next().expect(t, "batch: "+strings.Join(want, " "))
 		}
 
-		// The replica's own outbox sequencer takes the same lock. If the sequencer has run,
-		// the committer ignores the lock wait and does not delay the batch.
+		// The sequencer, which publishes frames from the outbox table, takes the same lock.
+		// If this replica's sequencer has run, it may have caused the wait, so the
+		// committer ignores the lock wait and does not delay the batch.
 		p.publish(t.Context(), "c1")
 		c.lockWaitMicros.Store(time.Second.Microseconds())
 		c.sequencerRan.Store(true)
@@ -84,7 +88,7 @@ func TestCommitter_DelaysBatchAfterLockWait(t *testing.T) {
 func TestCommitter_BatchLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{MaxBatchFrames: 3, MaxBatchBytes: 100})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		large := "a1" + strings.Repeat("x", 200)
 		p.publish(t.Context(), "b1")
 		f.next().commit()
@@ -104,7 +108,7 @@ func TestCommitter_BatchLimits(t *testing.T) {
 func TestCommitter_QueueLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{MaxQueuedFrames: 3})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
 		p.publish(t.Context(), "a2", "a3", "a4")
@@ -120,9 +124,9 @@ func TestCommitter_QueueLimit(t *testing.T) {
 func TestCommitter_QueueByteLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{MaxQueuedBytes: 100})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		oversized := "a1" + strings.Repeat("x", 200)
-		p.publish(t.Context(), oversized) // an oversized item fits into an empty queue
+		p.publish(t.Context(), oversized) // an empty queue accepts even an oversized item
 		tx := f.next()
 		p.publish(t.Context(), "a2")
 		p.expect(backlog.ErrPublishQueueFull, "a2")
@@ -134,7 +138,7 @@ func TestCommitter_QueueByteLimit(t *testing.T) {
 func TestCommitter_CancelWhileQueued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
 		ctx, cancel := context.WithCancel(t.Context())
@@ -153,7 +157,7 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 func TestCommitter_CancelInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		p.publish(ctx, "a1")
@@ -171,7 +175,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 func TestCommitter_RetriesLockTimeoutAtCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		p.publish(ctx, "a1")
@@ -194,7 +198,7 @@ func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 	for _, position := range []int{1, 77, 300, 512} {
 		synctest.Test(t, func(t *testing.T) {
 			c, f := startFakeCommitter(t, committerConfig{})
-			p := newCaller(t, c)
+			p := newTestPublisher(t, c)
 			p.publish(t.Context(), "a1")
 			blocker := f.next()
 			p.publish(t.Context(), numberedNames("b", 1, 512)...)
@@ -202,7 +206,7 @@ func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 			invalidPayload := numberedNames("b", position, position)[0]
 			transactions := 0
 			for range 100 {
-				if p.completed() == 513 { // a1 and b1 to b512
+				if p.completedCount() == 513 { // a1 and b1 to b512
 					break
 				}
 				transactions++
@@ -227,7 +231,7 @@ func TestCommitter_IsolatesRejectedFrame(t *testing.T) {
 func TestCommitter_NoConnectionFailsQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
 		p.publish(t.Context(), "a2", "b1")
@@ -246,7 +250,7 @@ func TestCommitter_NoConnectionFailsQueue(t *testing.T) {
 func TestCommitter_RollbackFailsBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a1")
 		tx := f.next()
 		p.publish(t.Context(), "a2")
@@ -269,7 +273,7 @@ func TestCommitter_Stop(t *testing.T) {
 			defer close(done)
 			_ = stoppableCommitter.run(ctx)
 		}()
-		p := newCaller(t, stoppableCommitter)
+		p := newTestPublisher(t, stoppableCommitter)
 		p.publish(t.Context(), "a1")
 		batch := f.next().expect(t, "batch: a1")
 		p.publish(t.Context(), "b1")
@@ -371,7 +375,8 @@ func (f *fakeTransactions) next() *fakeTransaction {
 	}
 }
 
-// requireIdle fails the test if a transaction is in flight that next has not returned.
+// requireIdle fails the test if the committer has started a transaction that f.next has not
+// yet returned.
 func (f *fakeTransactions) requireIdle() {
 	f.t.Helper()
 	synctest.Wait()
@@ -430,8 +435,8 @@ func serverError(severity, code string) error {
 	return &pgconn.PgError{Severity: severity, SeverityUnlocalized: severity, Code: code, Message: "test"}
 }
 
-// caller records the outcomes of publications by their payload.
-type caller struct {
+// testPublisher submits publications to a committer and records each outcome by payload.
+type testPublisher struct {
 	t *testing.T
 	c *committer
 
@@ -439,13 +444,13 @@ type caller struct {
 	outcomes map[string]error
 }
 
-func newCaller(t *testing.T, c *committer) *caller {
-	return &caller{t: t, c: c, outcomes: make(map[string]error)}
+func newTestPublisher(t *testing.T, c *committer) *testPublisher {
+	return &testPublisher{t: t, c: c, outcomes: make(map[string]error)}
 }
 
 // publish submits one publication per payload. The payload "a1" goes to scope "a", and
 // the suffix "k", as in "a1k", adds an idempotency key.
-func (p *caller) publish(ctx context.Context, payloads ...string) {
+func (p *testPublisher) publish(ctx context.Context, payloads ...string) {
 	for _, payload := range payloads {
 		publication := backlog.Publication{
 			Stream:  backlog.StreamName{Channel: "c", Scope: payload[:strings.IndexAny(payload, "0123456789")]},
@@ -465,7 +470,7 @@ func (p *caller) publish(ctx context.Context, payloads ...string) {
 }
 
 // expect checks that each payload has completed with an error that matches want.
-func (p *caller) expect(want error, payloads ...string) {
+func (p *testPublisher) expect(want error, payloads ...string) {
 	p.t.Helper()
 	synctest.Wait()
 	for _, payload := range payloads {
@@ -477,7 +482,7 @@ func (p *caller) expect(want error, payloads ...string) {
 }
 
 // expectPending checks that payloads have no outcome yet.
-func (p *caller) expectPending(payloads ...string) {
+func (p *testPublisher) expectPending(payloads ...string) {
 	p.t.Helper()
 	synctest.Wait()
 	for _, payload := range payloads {
@@ -487,14 +492,14 @@ func (p *caller) expectPending(payloads ...string) {
 }
 
 // outcome reports whether payload has completed, and its error.
-func (p *caller) outcome(payload string) (bool, error) {
+func (p *testPublisher) outcome(payload string) (bool, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	err, completed := p.outcomes[payload]
 	return completed, err
 }
 
-func (p *caller) completed() int {
+func (p *testPublisher) completedCount() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return len(p.outcomes)

@@ -28,7 +28,7 @@ import (
 func TestLane_LockedStreamMovesToLaneAndBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a0")
 		blocker := db.next()
 		p.publish(t.Context(), "a1", "b1", "a2")
@@ -94,7 +94,7 @@ func TestLane_CallbacksRunBeforeStreamMoves(t *testing.T) {
 func TestLane_ReturnsItemsToFrontOfSharedQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a1")
 		db.next().commit("a")
 		lane := db.next().expect(t, "lane: a1")
@@ -111,7 +111,7 @@ func TestLane_ReturnsItemsToFrontOfSharedQueue(t *testing.T) {
 func TestLane_RoundRobin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{Lanes: 2})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := db.next()
 		p.publish(t.Context(), "a1", "b1", "c1", "d1", "e1")
@@ -135,7 +135,7 @@ func TestLane_RoundRobin(t *testing.T) {
 		for len(openTxs) > 0 {
 			openTxs[0].commit()
 			openTxs = openTxs[1:]
-			if p.completed() < 5 {
+			if p.completedCount() < 5 {
 				openTxs = append(openTxs, db.next())
 			}
 		}
@@ -146,7 +146,7 @@ func TestLane_RoundRobin(t *testing.T) {
 func TestLane_QueueLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{MaxQueuedFrames: 40})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := db.next()
 		p.publish(t.Context(), "a1", "b1", "c1")
@@ -175,7 +175,7 @@ func TestLane_QueueLimits(t *testing.T) {
 func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 		defer cancel()
 		p.publish(ctx, "a1")
@@ -197,7 +197,7 @@ func TestLane_LockTimeoutPrecedesDeadline(t *testing.T) {
 func TestLane_CancelWhileQueued(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a1")
 		db.next().commit("a")
 		lane := db.next()
@@ -217,7 +217,7 @@ func TestLane_CancelWhileQueued(t *testing.T) {
 func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := db.next()
 		p.publish(t.Context(), "a1k", "a2", "a3k", "b1")
@@ -245,7 +245,7 @@ func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{RetryTimeout: 10 * time.Second})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		p.publish(ctx, "a1k")
@@ -274,7 +274,7 @@ func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 func TestLane_IsolatesRejectedFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "a0")
 		blocker := db.next()
 		p.publish(t.Context(), "a1", "a2", "a3", "a4")
@@ -299,7 +299,7 @@ func TestLane_IsolatesRejectedFrame(t *testing.T) {
 func TestLane_WaitsForInFlightBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
-		p := newCaller(t, c)
+		p := newTestPublisher(t, c)
 		p.publish(t.Context(), "x0")
 		blocker := db.next()
 		p.publish(t.Context(), "a1", "a2", "b1")

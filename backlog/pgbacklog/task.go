@@ -28,8 +28,8 @@ const (
 	taskGroupSQL = `select channel, group_name from fanfare._task_group($1::bigint)`
 )
 
-// listTasksSQL returns up to $5 tasks and $6 bytes. The last column reports whether another
-// task follows.
+// listTasksSQL returns up to $5 tasks and stops once their total size reaches $6 bytes. The
+// last column reports whether another task follows.
 const listTasksSQL = `
 select ` + taskColumns + `, t.more from (
   select p.*, lead(p.id) over w is not null as more, sum(p.size) over w - p.size as preceding_bytes
@@ -55,8 +55,8 @@ select g.*, coalesce(oldest.id, 0), coalesce(now() - oldest.due, '0')
  order by 1, 2`
 
 // taskSummarySQL returns how long the oldest due task has been due, and when a task last
-// became dead. To avoid a table scan, the recursive query reads only each group's first
-// entry in the tasks_due index.
+// became dead (failed permanently). To avoid a table scan, the recursive query reads only
+// each group's first entry in the tasks_due index.
 const taskSummarySQL = `
 with recursive oldest as (
   (select channel, group_name, due from fanfare.tasks where state in ('waiting', 'running') order by 1, 2, 3 limit 1)
@@ -83,7 +83,7 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 	if err := backlog.ValidateClaimTasks(group, limit, lease); err != nil {
 		return nil, false, err
 	}
-	err = s.taskCall(ctx, claimTasksSQL, []any{group.Channel, group.Group, limit, backlog.MaxClaimBytes, lease}, func(rows pgx.Rows) (err error) {
+	err = s.runTaskStatement(ctx, claimTasksSQL, []any{group.Channel, group.Group, limit, backlog.MaxClaimBytes, lease}, func(rows pgx.Rows) (err error) {
 		claims, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (claim backlog.Claim, err error) {
 			err = scanTask(row, &claim, &more)
 			return claim, err
@@ -141,12 +141,13 @@ func (s *Store) CancelTask(ctx context.Context, id int64) (backlog.Task, error) 
 	return claim.Task, err
 }
 
-// changeTask calls the SQL function _change_task.
+// changeTask applies action ("claim", "requeue" or "cancel") to a task. It returns the task
+// and reports whether the action changed it.
 func (s *Store) changeTask(ctx context.Context, id int64, action string, lease time.Duration) (claim backlog.Claim, changed bool, err error) {
 	if err := backlog.ValidateTaskID(id); err != nil {
 		return claim, false, err
 	}
-	err = s.taskCall(ctx, changeTaskSQL, []any{id, action, lease}, scanEach(func(_ int, row pgx.Row) error { return scanTask(row, &claim, &changed) }))
+	err = s.runTaskStatement(ctx, changeTaskSQL, []any{id, action, lease}, scanEach(func(_ int, row pgx.Row) error { return scanTask(row, &claim, &changed) }))
 	if err != nil || claim.ID == 0 {
 		return backlog.Claim{}, false, cmp.Or(err, backlog.ErrTaskNotFound)
 	}
@@ -158,7 +159,7 @@ func (s *Store) TaskGroup(ctx context.Context, id int64) (group backlog.GroupNam
 	if err := backlog.ValidateTaskID(id); err != nil {
 		return group, err
 	}
-	err = s.taskCall(ctx, taskGroupSQL, []any{id}, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&group.Channel, &group.Group) }))
+	err = s.runTaskStatement(ctx, taskGroupSQL, []any{id}, scanEach(func(_ int, row pgx.Row) error { return row.Scan(&group.Channel, &group.Group) }))
 	if err == nil && group.Channel == "" {
 		return group, backlog.ErrTaskNotFound
 	}

@@ -34,14 +34,15 @@ const (
 	maxLockRetryDelay = 250 * time.Millisecond
 	// minNotifyInterval limits the use of PostgreSQL's cluster-wide NOTIFY lock under load.
 	minNotifyInterval = 2 * time.Millisecond
-	// updateInterval spaces out small batches of concurrent updates, which would otherwise
-	// compete with claims for WAL flushes. The delay does not slow workers down, because
-	// they take new tasks without waiting for their updates to commit.
-	updateInterval = 5 * time.Millisecond
-	// cancelGrace is how long a statement may outlive its caller's context. Interrupting a
+	// updateBatchInterval is the minimum time between small batches of claim updates, such
+	// as task completions. Without it, these batches would compete for WAL flushes with the
+	// transactions that claim tasks. The delay does not slow workers down, because they
+	// take new tasks without waiting for their updates to commit.
+	updateBatchInterval = 5 * time.Millisecond
+	// cancelGracePeriod is how long a statement may outlive its caller's context. Interrupting a
 	// statement closes the connection and discards its result. Any tasks that the statement
 	// claimed would then be unavailable until their leases expire.
-	cancelGrace = time.Second
+	cancelGracePeriod = time.Second
 )
 
 // errTaskLocked means that an attempt changed nothing and should be repeated.
@@ -54,23 +55,24 @@ type (
 
 // taskQueues holds a store's pending task writes and notifications.
 type taskQueues struct {
-	// A locked unique key stalls its batch until the lock timeout. Retries therefore have
-	// their own queue, where they cannot delay first attempts.
+	// If another transaction has locked a task's unique key, the task's whole batch waits
+	// until the lock timeout. Retries therefore have their own queue, where they cannot
+	// delay first attempts.
 	enqueues, enqueueRetries *taskBatcher[backlog.NewTask, backlog.Enqueued]
 	updates                  *taskBatcher[backlog.ClaimUpdate, backlog.ClaimResult]
-	callSlots                slots
+	statementSlots           slots // limits concurrent calls to runTaskStatement
 	notifyReady              chan struct{}
 
 	mu sync.Mutex
-	// lastUpdate holds a channel that closes when a claim's newest update finishes.
-	lastUpdate     map[claimKey]chan struct{}
+	// lastUpdateDone holds a channel that closes when a claim's newest update finishes.
+	lastUpdateDone map[claimKey]chan struct{}
 	pendingUpdates int
 	groupsToNotify map[string]bool
 }
 
-// claimKey identifies a claim, which is one worker's lease on a task. Task IDs can be
-// guessed, so ordering updates by ID alone would let any worker delay the updates of
-// another group's task.
+// claimKey identifies a claim, which is one worker's lease on a task. Updates with the same
+// key run one at a time. The key includes the group and lease token because task IDs can be
+// guessed: with the ID alone, any worker could delay the updates of another group's task.
 type claimKey struct {
 	id    int64
 	group backlog.GroupName
@@ -82,9 +84,9 @@ func newTaskQueues(s *Store) *taskQueues {
 		enqueues:       newTaskBatcher(s, s.commitEnqueues),
 		enqueueRetries: newTaskBatcher(s, s.commitEnqueues),
 		updates:        newTaskBatcher(s, s.commitUpdates),
-		callSlots:      make(slots, taskCallConns),
+		statementSlots: make(slots, taskCallConns),
 		notifyReady:    make(chan struct{}, 1),
-		lastUpdate:     map[claimKey]chan struct{}{},
+		lastUpdateDone: map[claimKey]chan struct{}{},
 		groupsToNotify: map[string]bool{},
 	}
 }
@@ -94,7 +96,7 @@ func (s *Store) runTaskQueues(ctx context.Context) {
 	var wg sync.WaitGroup
 	wg.Go(func() { s.tasks.enqueues.run(ctx, 0) })
 	wg.Go(func() { s.tasks.enqueueRetries.run(ctx, 0) })
-	wg.Go(func() { s.tasks.updates.run(ctx, updateInterval) })
+	wg.Go(func() { s.tasks.updates.run(ctx, updateBatchInterval) })
 	s.runTaskNotifier(ctx)
 	wg.Wait()
 }
@@ -129,7 +131,7 @@ func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []
 		}
 	}
 	args := []any{channels, groups, payloads, contentTypes, headers, delays, attempts, keys}
-	err := s.taskTransaction(ctx, conn, enqueueTasksSQL, args, scanEach(func(i int, row pgx.Row) error {
+	err := s.runTaskTransaction(ctx, conn, enqueueTasksSQL, args, scanEach(func(i int, row pgx.Row) error {
 		r := batch[i]
 		err := row.Scan((*zeronull.Int8)(&r.output.ID), &r.output.Duplicate)
 		if r.output.ID == 0 {
@@ -158,7 +160,7 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 	}
 	update.Error = update.StoredError()
 	start := time.Now()
-	previous, finish, err := s.tasks.orderUpdate(claimKey{update.ID, update.Group, update.LeaseToken}, s.cfg.MaxQueuedFrames)
+	previous, finish, err := s.tasks.serializeUpdate(claimKey{update.ID, update.Group, update.LeaseToken}, s.cfg.MaxQueuedFrames)
 	if err != nil {
 		done(backlog.ClaimResult{}, err)
 		return
@@ -180,19 +182,20 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 	}()
 }
 
-// orderUpdate serializes a claim's updates, which keeps their order across retries and
-// puts them in separate batches. The caller waits for previous, unless it is nil, and
-// calls finish after its own update. The commit queue's limit does not cover updates that
-// wait for previous, so orderUpdate rejects them once pendingUpdates reaches limit.
-func (q *taskQueues) orderUpdate(key claimKey, limit int) (previous <-chan struct{}, finish func(), err error) {
+// serializeUpdate makes a claim's updates run one at a time, so that they stay in order
+// across retries and never share a batch. If the previous channel is not nil, the caller
+// must wait for it to close before starting the update. The caller must call finish
+// afterward. Waiting updates do not count toward the commit queue's limit, so
+// serializeUpdate rejects them once pendingUpdates reaches limit.
+func (q *taskQueues) serializeUpdate(key claimKey, limit int) (previous <-chan struct{}, finish func(), err error) {
 	finished := make(chan struct{})
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	previous = q.lastUpdate[key]
+	previous = q.lastUpdateDone[key]
 	if previous != nil && q.pendingUpdates >= limit {
 		return nil, nil, backlog.ErrPublishQueueFull
 	}
-	q.lastUpdate[key] = finished
+	q.lastUpdateDone[key] = finished
 	q.pendingUpdates++
 	return previous, func() {
 		if previous != nil {
@@ -200,8 +203,8 @@ func (q *taskQueues) orderUpdate(key claimKey, limit int) (previous <-chan struc
 		}
 		q.mu.Lock()
 		defer q.mu.Unlock()
-		if q.lastUpdate[key] == finished {
-			delete(q.lastUpdate, key)
+		if q.lastUpdateDone[key] == finished {
+			delete(q.lastUpdateDone, key)
 		}
 		q.pendingUpdates--
 		close(finished)
@@ -218,7 +221,7 @@ func (s *Store) commitUpdates(ctx context.Context, conn *pgxpool.Conn, batch []*
 		ids[i], durations[i] = u.ID, u.Duration
 	}
 	args := []any{ids, channels, groups, tokens, actions, durations, messages}
-	err := s.taskTransaction(ctx, conn, updateClaimsSQL, args, scanEach(func(i int, row pgx.Row) error { return scanUpdate(row, batch[i]) }))
+	err := s.runTaskTransaction(ctx, conn, updateClaimsSQL, args, scanEach(func(i int, row pgx.Row) error { return scanUpdate(row, batch[i]) }))
 	if err != nil {
 		return err
 	}
@@ -279,7 +282,7 @@ func (s *Store) runTaskNotifier(ctx context.Context) {
 		if len(groups) == 0 {
 			continue
 		}
-		err := s.taskCall(ctx, notifyGroupsSQL, []any{s.TaskNotifyChannel(), groups}, pgx.Rows.Err)
+		err := s.runTaskStatement(ctx, notifyGroupsSQL, []any{s.TaskNotifyChannel(), groups}, pgx.Rows.Err)
 		// Log only the first failure of an outage.
 		if err != nil && !lastAttemptFailed && ctx.Err() == nil {
 			s.logger.Warn("failed to send task notification; other replicas will find the tasks by polling", "error", err)
@@ -384,14 +387,14 @@ func (s *Store) retryWhileLocked(ctx context.Context, start time.Time, attempt f
 	}
 }
 
-// taskCall runs one statement in its own transaction, without batching. It retries while
-// the task is locked, and converts failures to the errors of package backlog.
-func (s *Store) taskCall(ctx context.Context, sql string, args []any, scan func(pgx.Rows) error) error {
+// runTaskStatement runs one statement in its own transaction, without batching. It retries
+// while the task is locked, and converts failures to the errors of package backlog.
+func (s *Store) runTaskStatement(ctx context.Context, sql string, args []any, scan func(pgx.Rows) error) error {
 	return s.retryWhileLocked(ctx, time.Now(), func() error {
-		if _, err := s.tasks.callSlots.acquire(ctx); err != nil {
+		if _, err := s.tasks.statementSlots.acquire(ctx); err != nil {
 			return err
 		}
-		defer func() { <-s.tasks.callSlots }()
+		defer func() { <-s.tasks.statementSlots }()
 		conn, err := s.committer.acquire(ctx)
 		if err != nil {
 			return readError(ctx, "connect", err)
@@ -399,14 +402,14 @@ func (s *Store) taskCall(ctx context.Context, sql string, args []any, scan func(
 		defer conn.Release()
 		txCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()
-		defer context.AfterFunc(ctx, func() { time.AfterFunc(cancelGrace, cancel) })()
-		return taskError(s.taskTransaction(txCtx, conn, sql, args, scan))
+		defer context.AfterFunc(ctx, func() { time.AfterFunc(cancelGracePeriod, cancel) })()
+		return taskError(s.runTaskTransaction(txCtx, conn, sql, args, scan))
 	})
 }
 
-// taskTransaction runs and commits one statement in one round trip. The explicit BEGIN
+// runTaskTransaction runs and commits one statement in one round trip. The explicit BEGIN
 // overrides the role's isolation level.
-func (s *Store) taskTransaction(ctx context.Context, conn *pgxpool.Conn, sql string, args []any, scan func(pgx.Rows) error) error {
+func (s *Store) runTaskTransaction(ctx context.Context, conn *pgxpool.Conn, sql string, args []any, scan func(pgx.Rows) error) error {
 	ctx, cancel := context.WithTimeout(ctx, s.committer.cfg.TxTimeout)
 	defer cancel()
 	return s.committer.withConnRecovery(ctx, conn, func() error {

@@ -282,7 +282,7 @@ func TestTaskNotifications(t *testing.T) {
 	// Stall the notifier by occupying every connection slot. Enqueue must still return,
 	// and notifications that accumulate for the same group must be merged into one.
 	for range taskCallConns {
-		s.tasks.callSlots <- struct{}{}
+		s.tasks.statementSlots <- struct{}{}
 	}
 	s.mustEnqueue(t, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "stalled"}})
 	testenv.Eventually(t, "the notifier to dequeue the pending notification", func() bool {
@@ -293,7 +293,7 @@ func TestTaskNotifications(t *testing.T) {
 	for range 3 {
 		s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	}
-	<-s.tasks.callSlots
+	<-s.tasks.statementSlots
 	expect("stalled")
 	expect("g")
 	s.mustEnqueue(t, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "marker"}})

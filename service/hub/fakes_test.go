@@ -38,7 +38,8 @@ type fakeStream struct {
 	ephemeral  bool
 }
 
-// fakeEpoch is one stream epoch. rows[i] has the sequence floor+1+i.
+// fakeEpoch holds a stream's frames from its creation or reopening until it is closed.
+// floor is the sequence of the last trimmed frame, so rows[i] has the sequence floor+1+i.
 type fakeEpoch struct {
 	streamEpoch uint64
 	rows        []backlog.Frame
@@ -52,15 +53,15 @@ type fakeEpoch struct {
 
 func newFakeStore() *fakeStore {
 	return &fakeStore{
-		origin:       newID(),
+		origin:       randomID(),
 		backlogLimit: 1000,
 		streams:      make(map[backlog.StreamName]*fakeStream),
 		committed:    make(map[backlog.StreamName]map[backlog.Position]string),
 	}
 }
 
-// newID returns a random, nonzero 63-bit number, for use as an origin or stream epoch.
-func newID() uint64 { return rand.Uint64()>>1 | 1 }
+// randomID returns a random, nonzero 63-bit number, for use as an origin or stream epoch.
+func randomID() uint64 { return rand.Uint64()>>1 | 1 }
 
 // openLocked returns the stream and its open epoch, creating them if necessary.
 func (f *fakeStore) openLocked(name backlog.StreamName) (*fakeStream, *fakeEpoch) {
@@ -74,7 +75,7 @@ func (f *fakeStore) openLocked(name backlog.StreamName) (*fakeStream, *fakeEpoch
 		if epoch != nil {
 			s.retired = append(s.retired, epoch)
 		}
-		s.current = &fakeEpoch{streamEpoch: newID(), floorOrigin: f.origin, headOrigin: f.origin}
+		s.current = &fakeEpoch{streamEpoch: randomID(), floorOrigin: f.origin, headOrigin: f.origin}
 	}
 	return s, s.current
 }
@@ -108,6 +109,7 @@ func (f *fakeStore) publishEphemeral(name backlog.StreamName, payload string) ba
 	}
 }
 
+// pointerTo converts a frame announcement to one that only refers to the stored row.
 func pointerTo(a backlog.Announcement) backlog.Announcement {
 	a.Kind = backlog.AnnouncePointer
 	a.RowID = "row-" + a.Frame.Position.String()
@@ -171,7 +173,7 @@ func (f *fakeStore) remove(name backlog.StreamName) {
 func (f *fakeStore) restart() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.origin = newID()
+	f.origin = randomID()
 }
 
 // loseCommits simulates failover to a lagging standby: it changes the origin and drops
@@ -187,7 +189,7 @@ func (f *fakeStore) loseCommits(name backlog.StreamName, n int) {
 	if k := len(current.rows); k > 0 {
 		current.headOrigin = current.rows[k-1].Position.Epoch ^ current.streamEpoch
 	}
-	f.origin = newID()
+	f.origin = randomID()
 }
 
 func (f *fakeStore) head(name backlog.StreamName) backlog.Position {
@@ -643,17 +645,17 @@ func (b *fakeBus) reportMissed() {
 	b.sink.OnMissed()
 }
 
-// announceThenMiss calls Announce and OnMissed with no read in between. Reads cannot
-// start while b.mu is held.
-func (b *fakeBus) announceThenMiss(a backlog.Announcement) {
+// announceThenReportMissed calls Announce and OnMissed while holding b.mu, which prevents
+// the hub from starting a store read between the two calls.
+func (b *fakeBus) announceThenReportMissed(a backlog.Announcement) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.sink.Announce([]backlog.Announcement{a})
 	b.sink.OnMissed()
 }
 
-// missThenAnnounce is like announceThenMiss, but calls OnMissed first.
-func (b *fakeBus) missThenAnnounce(a backlog.Announcement) {
+// reportMissedThenAnnounce is like announceThenReportMissed, but calls OnMissed first.
+func (b *fakeBus) reportMissedThenAnnounce(a backlog.Announcement) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.sink.OnMissed()
@@ -671,7 +673,7 @@ func (b *fakeBus) setDropAll(all bool) {
 }
 
 // listenAndAnnounce starts a listen session and announces a change before the hub can
-// refresh.
+// reread its streams from the store.
 func (b *fakeBus) listenAndAnnounce(change func() []backlog.Announcement) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -11,7 +11,8 @@ import (
 
 var _ backlog.Sink = (*Hub)(nil)
 
-// minResyncDelay rate-limits resyncs, because any database role can trigger one with
+// minResyncDelay is the minimum time between resyncs. A resync rereads all in-memory
+// streams from the store. It is rate-limited because any database role can trigger it with
 // NOTIFY.
 const minResyncDelay = time.Second
 
@@ -21,9 +22,9 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 	// Announcements may have been lost before this session. Increment the outage count
 	// first, so that every store read in this session sees the new count.
 	h.outages.Add(1)
-	// Store the ID before scheduling refreshes. A concurrent stream load then either sees
-	// the new ID and retries, or has already put the stream's frames in memory, in which
-	// case the refresh updates them.
+	// Set the session ID before scheduling refreshes, so that no concurrent stream load
+	// keeps stale data. A load that finishes after this point sees the new ID and retries.
+	// If a load finished earlier, the refresh updates its stream.
 	h.sessionID.Store(session.ID)
 	h.origin.Store(session.Origin)
 	h.disconnected.Store(false)
@@ -148,8 +149,9 @@ func (h *Hub) setStatus(listening bool) {
 }
 
 // initialStatusVersion returns the most recent statusVersion at which the bus was
-// connected. A new subscription starts from this version, so that it receives a Status
-// notice if the bus has disconnected since the stream was loaded.
+// connected, by rounding down to an even number. A new subscription starts from this
+// version, so that it receives a Status notice if the bus has disconnected since the stream
+// was loaded.
 func (h *Hub) initialStatusVersion() uint32 { return h.statusVersion.Load() &^ 1 }
 
 // wakeAll wakes every waiting subscription to deliver a status change.

@@ -330,7 +330,7 @@ func TestOutage_BetweenBufferedFrames(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
-		fx.bus.announceThenMiss(fx.store.publishEphemeral(orders, "e0"))
+		fx.bus.announceThenReportMissed(fx.store.publishEphemeral(orders, "e0"))
 		fx.publishEphemerals(orders, 1, 1)
 		s.expectGap(GapEphemeralMaybeMissed)
 		expectPayloads(t, s.ephemeral, ephemeralPayloads(0, 1))
@@ -463,7 +463,7 @@ func TestOutage_PrecedesClosed(t *testing.T) {
 				fx.store.publishEphemeral(orders, "missed")
 			}
 			a, _ := fx.store.close(orders)
-			fx.bus.missThenAnnounce(a)
+			fx.bus.reportMissedThenAnnounce(a)
 			startedAt := time.Now()
 			if hasEphemerals {
 				s.expectGap(GapEphemeralMaybeMissed)

@@ -444,7 +444,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		s.advanceTailLocked(t, snap, l, newEntries, outageReported, hooks)
 	}
 	s.setStateLocked(l)
-	s.awaitWithheldLocked(loaded)
+	s.startGracePeriodLocked(loaded)
 	s.applySealLocked(snap, loaded.State, outageReported, hooks)
 	return true
 }

@@ -92,8 +92,9 @@ func (h *heldQueue) maxAnnouncedSequence(streamEpoch uint64) (upTo uint64) {
 // entries to apply, and whether an outage (a possible loss of ephemeral frames) has been
 // reported to subscribers.
 //
-// After the grace period, or on the first load of a listen session, the announcements
-// may never arrive. withholdLocked then reports an outage and returns the complete load.
+// After the grace period, or on the first load of a listen session (one uninterrupted
+// LISTEN connection), the announcements may never arrive. withholdLocked then reports an
+// outage and returns the complete load.
 func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, newEntries []*entry, sessionID uint64, outageReported bool, hooks *wakeHooks) (backlog.Loaded, []*entry, bool) {
 	t := s.current
 	upTo, truncate := s.truncationPointLocked(snap, l)
@@ -120,10 +121,10 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.streamEpoch == 0 && t.previousEpoch == l.State.StreamEpoch) {
 		return upTo, false
 	}
-	// Truncating requires a full position, including the epoch. candidates[0], the highest
-	// sequence announced so far, is preferred, but the load may not include its position. The
-	// fallback, candidates[1], is a sequence whose position was requested with the load or is
-	// known from the tail.
+	// Prefer to truncate at candidates[0], the highest sequence announced so far. That
+	// requires the sequence's epoch, which the load may not include. In that case, fall
+	// back to candidates[1], whose epoch was either requested with the load or is known
+	// from the tail.
 	candidates := [2]uint64{s.held.maxAnnouncedSequence(l.State.StreamEpoch), 0}
 	if t.streamEpoch == l.State.StreamEpoch {
 		candidates = [2]uint64{t.maxAnnouncedSequence(), max(snap.announcedSeq, t.head.Sequence)}
@@ -161,8 +162,8 @@ func truncateLoad(l backlog.Loaded, head backlog.Position) backlog.Loaded {
 	return l
 }
 
-// awaitWithheldLocked starts the grace period for the withheld part of a load.
-func (s *stream) awaitWithheldLocked(l backlog.Loaded) {
+// startGracePeriodLocked starts the grace period for the withheld part of a load.
+func (s *stream) startGracePeriodLocked(l backlog.Loaded) {
 	if !s.isBehindLocked(l) {
 		return
 	}
@@ -272,8 +273,9 @@ func (s *stream) requeueLocked(start deferredStart) {
 	}
 }
 
-// requeueDeferredStarts requeues all deferred starts after a disconnect. If the bus stays
-// disconnected, a deferred start would wait forever, whereas a load times out.
+// requeueDeferredStarts requeues all deferred starts after a disconnect. No announcements
+// arrive while disconnected, so a deferred start could wait forever. A requeued start waits
+// for a load instead, and loads have a timeout.
 func (s *stream) requeueDeferredStarts() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

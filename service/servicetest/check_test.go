@@ -18,7 +18,7 @@ func positionAt(sequence uint64) backlog.Position {
 	return backlog.Position{Epoch: 9, Sequence: sequence}
 }
 
-func contentNumber(n uint64) Content { return Content{byte(n)} }
+func numberedContent(n uint64) Content { return Content{byte(n)} }
 
 // validRun returns a run without violations. Its frames, by content number:
 //   - 1 to 5 are confirmed.
@@ -33,27 +33,27 @@ func validRun() Run {
 	var run Run
 	for n := uint64(1); n <= 5; n++ {
 		run.Publishes = append(run.Publishes, Publish{
-			Publisher: "p", Stream: testStream, Content: contentNumber(n),
+			Publisher: "p", Stream: testStream, Content: numberedContent(n),
 			Started: Tick(10 * n), Ended: Tick(10*n + 1), Result: Confirmed, Position: positionAt(n),
 		})
 		if n >= 3 {
 			run.Publishes = append(run.Publishes, Publish{
-				Publisher: "p", Stream: testStream, Content: contentNumber(20 + n), Ephemeral: true,
+				Publisher: "p", Stream: testStream, Content: numberedContent(20 + n), Ephemeral: true,
 				Started: Tick(10*n + 3), Ended: Tick(10*n + 4), Result: Confirmed,
 			})
 		}
 	}
 	run.Publishes = append(run.Publishes,
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(6), Started: 60},
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(7), Started: 62, Ended: 63, Result: Rejected},
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(8), Started: 64, Ended: 65, Result: RolledBack},
-		Publish{Publisher: "q", Stream: testStream, Content: contentNumber(27), Ephemeral: true, Started: 66, Ended: 67, Result: Rejected},
+		Publish{Publisher: "q", Stream: testStream, Content: numberedContent(6), Started: 60},
+		Publish{Publisher: "q", Stream: testStream, Content: numberedContent(7), Started: 62, Ended: 63, Result: Rejected},
+		Publish{Publisher: "q", Stream: testStream, Content: numberedContent(8), Started: 64, Ended: 65, Result: RolledBack},
+		Publish{Publisher: "q", Stream: testStream, Content: numberedContent(27), Ephemeral: true, Started: 66, Ended: 67, Result: Rejected},
 	)
 	frame := func(tick Tick, n uint64) Event {
-		return Event{Tick: tick, Kind: EventFrame, Position: positionAt(n), Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventFrame, Position: positionAt(n), Content: numberedContent(n)}
 	}
 	ephemeral := func(tick Tick, n uint64) Event {
-		return Event{Tick: tick, Kind: EventEphemeral, Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventEphemeral, Content: numberedContent(n)}
 	}
 	run.Subscribers = []Subscriber{
 		{Name: "oldest", Stream: testStream, Complete: true, Events: []Event{
@@ -87,16 +87,16 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		wantViolated []string // names of guarantees; see Checks
 	}{
 		"a rolled back frame arrives": {func(r *Run) {
-			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(8)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: numberedContent(8)})
 		}, []string{"Atomic"}},
 		"a rejected frame arrives": {func(r *Run) {
-			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(7)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: numberedContent(7)})
 		}, []string{"Atomic"}},
 		"an unpublished frame arrives": {func(r *Run) {
-			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(99)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: numberedContent(99)})
 		}, []string{"Atomic"}},
 		"a payload was changed": {func(r *Run) {
-			(*liveEvents(r))[1].Content = contentNumber(99)
+			(*liveEvents(r))[1].Content = numberedContent(99)
 		}, []string{"Atomic", "Acked", "Ordered", "Resumable"}},
 		"the last frame is lost": {func(r *Run) {
 			*liveEvents(r) = slices.Delete((*liveEvents(r))[:5], 3, 4) // remove frames 5 and 6; only frame 5 was confirmed
@@ -120,20 +120,20 @@ func TestCheck_DetectsViolations(t *testing.T) {
 		"a frame arrives twice": {func(r *Run) {
 			*liveEvents(r) = slices.Insert(*liveEvents(r), 2, (*liveEvents(r))[1])
 		}, []string{"Ordered", "Once"}},
-		"a frame arrives twice across a resume": {func(r *Run) {
-			*oldestEvents(r) = slices.Insert(*oldestEvents(r), 7, Event{Tick: 35, Kind: EventFrame, Position: positionAt(3), Content: contentNumber(3)})
+		"a frame arrives again after resuming": {func(r *Run) {
+			*oldestEvents(r) = slices.Insert(*oldestEvents(r), 7, Event{Tick: 35, Kind: EventFrame, Position: positionAt(3), Content: numberedContent(3)})
 		}, []string{"Ordered", "Once"}},
 		"a frame is stored twice": {func(r *Run) {
-			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: contentNumber(5)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventFrame, Position: positionAt(7), Content: numberedContent(5)})
 			r.Subscribers[0].Complete = false
 		}, []string{"Once"}},
 		"two frames share a position": {func(r *Run) {
-			(*liveEvents(r))[5].Content = contentNumber(5)
+			(*liveEvents(r))[5].Content = numberedContent(5)
 			*liveEvents(r) = slices.Delete(*liveEvents(r), 3, 5)
 			r.Publishes = slices.Delete(r.Publishes, 7, 8) // remove the ephemeral frame that follows frame 5
 			*oldestEvents(r) = slices.Delete(*oldestEvents(r), 10, 11)
 		}, []string{"Ordered", "Once", "Explicit"}},
-		"a publisher's frames are numbered backwards": {func(r *Run) {
+		"sequence numbers contradict the publish order": {func(r *Run) {
 			p := r.Publishes
 			p[0], p[1] = p[1], p[0]
 		}, []string{"Ordered"}},
@@ -173,10 +173,10 @@ func TestCheck_DetectsViolations(t *testing.T) {
 			e[3], e[4] = e[4], e[3]
 		}, []string{"Kept"}},
 		"a rejected ephemeral frame arrives": {func(r *Run) {
-			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(27)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventEphemeral, Content: numberedContent(27)})
 		}, []string{"Atomic"}},
 		"a durable frame arrives again as ephemeral": {func(r *Run) {
-			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventEphemeral, Content: contentNumber(5)})
+			*liveEvents(r) = append(*liveEvents(r), Event{Tick: 70, Kind: EventEphemeral, Content: numberedContent(5)})
 		}, []string{"Atomic", "Kept"}},
 		"a gap in durable frames": {func(r *Run) {
 			*liveEvents(r) = slices.Insert(*liveEvents(r), 1, Event{Tick: 36, Kind: EventGap, Position: positionAt(3), Reason: fanfarev1.GapReason_GAP_REASON_TRIMMED})
@@ -224,8 +224,8 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 		"missed durable frames are reported by a gap": func(r *Run) {
 			r.Subscribers[1].Events = []Event{
 				{Tick: 35, Kind: EventSubscribed, Start: StartLive, Position: positionAt(3)},
-				{Tick: 44, Kind: EventEphemeral, Content: contentNumber(24)},
-				{Tick: 54, Kind: EventEphemeral, Content: contentNumber(25)},
+				{Tick: 44, Kind: EventEphemeral, Content: numberedContent(24)},
+				{Tick: 54, Kind: EventEphemeral, Content: numberedContent(25)},
 				{Tick: 66, Kind: EventGap, Position: positionAt(6)},
 			}
 		},
@@ -243,8 +243,8 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 			r.Subscribers[1].Events = slices.Insert(e, 3, append(reconnect(45, 4), e[2])...)
 		},
 		"a retried ephemeral frame arrives twice": func(r *Run) {
-			r.Publishes = append(r.Publishes, Publish{Publisher: "p", Stream: testStream, Content: contentNumber(25), Ephemeral: true, Started: 66})
-			r.Subscribers[1].Events = append(r.Subscribers[1].Events, Event{Tick: 67, Kind: EventEphemeral, Content: contentNumber(25)})
+			r.Publishes = append(r.Publishes, Publish{Publisher: "p", Stream: testStream, Content: numberedContent(25), Ephemeral: true, Started: 66})
+			r.Subscribers[1].Events = append(r.Subscribers[1].Events, Event{Tick: 67, Kind: EventEphemeral, Content: numberedContent(25)})
 		},
 		"a frame stored before a live subscription began": func(r *Run) {
 			r.Publishes[4].Started = 34
@@ -258,13 +258,13 @@ func TestCheck_AllowedAnomalies(t *testing.T) {
 	}
 }
 
-// After a Gap, durable and ephemeral frames that predate the Gap may arrive out of
-// order. Ordering applies again once a newer frame arrives. Content numbers above 20 are
-// ephemeral.
+// A publisher's durable and ephemeral frames must arrive in publish order. After a Gap,
+// frames published before the Gap may arrive out of order, but only until a frame published
+// after the Gap arrives. In this test, frames with content numbers above 20 are ephemeral.
 func TestCheck_EphemeralFrameOrder(t *testing.T) {
 	publish := func(publisher string, start Tick, n uint64) Publish {
 		return Publish{
-			Publisher: publisher, Stream: testStream, Content: contentNumber(n), Ephemeral: n > 20,
+			Publisher: publisher, Stream: testStream, Content: numberedContent(n), Ephemeral: n > 20,
 			Started: start, Ended: start + 1, Result: Confirmed,
 		}
 	}
@@ -278,9 +278,9 @@ func TestCheck_EphemeralFrameOrder(t *testing.T) {
 	maybeMissed, epochChanged := fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
 	frame := func(tick Tick, n uint64) Event {
 		if n > 20 {
-			return Event{Tick: tick, Kind: EventEphemeral, Content: contentNumber(n)}
+			return Event{Tick: tick, Kind: EventEphemeral, Content: numberedContent(n)}
 		}
-		return Event{Tick: tick, Kind: EventFrame, Position: positionAt(n), Content: contentNumber(n)}
+		return Event{Tick: tick, Kind: EventFrame, Position: positionAt(n), Content: numberedContent(n)}
 	}
 	for name, test := range map[string]struct {
 		events         []Event
@@ -314,7 +314,7 @@ func isolationRun() Run {
 	run := validRun()
 	locked := backlog.StreamName{Channel: "c", Scope: "locked"}
 	run.Publishes = append(run.Publishes, Publish{
-		Publisher: "h", Stream: locked, Content: contentNumber(40), Started: 41, Ended: 61, Result: Confirmed, Position: positionAt(1),
+		Publisher: "h", Stream: locked, Content: numberedContent(40), Started: 41, Ended: 61, Result: Confirmed, Position: positionAt(1),
 	})
 	live := &run.Subscribers[1]
 	live.Events = slices.Insert(live.Events, 1, Event{Tick: 36, Kind: EventCaughtUp, Position: positionAt(3)})
@@ -384,7 +384,7 @@ func TestCheck_Sends(t *testing.T) {
 		{SendTransaction: 13, Started: 14, Ended: 15, Result: RolledBack},
 	}
 	for i := range sends {
-		sends[i].Stream, sends[i].Content = testStream, contentNumber(uint64(i))
+		sends[i].Stream, sends[i].Content = testStream, numberedContent(uint64(i))
 	}
 	for name, test := range map[string]struct {
 		received     []uint64 // indexes into sends
@@ -400,7 +400,7 @@ func TestCheck_Sends(t *testing.T) {
 	} {
 		s := Subscriber{Stream: testStream, Complete: true, Events: []Event{{Tick: 30, Kind: EventSubscribed, Start: StartOldest}}}
 		for i, n := range test.received {
-			s.Events = append(s.Events, Event{Kind: EventFrame, Position: positionAt(uint64(i + 1)), Content: contentNumber(n)})
+			s.Events = append(s.Events, Event{Kind: EventFrame, Position: positionAt(uint64(i + 1)), Content: numberedContent(n)})
 		}
 		var violated []string
 		for _, result := range Validate(Run{Publishes: sends, Subscribers: []Subscriber{s}}) {

@@ -161,12 +161,12 @@ func (s *Server) start() error {
 	if s.running() {
 		return errors.New("postgres is already running")
 	}
-	log, err := os.OpenFile(s.dir.log(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+	log, err := os.OpenFile(s.dir.logFile(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
 	}
 	defer log.Close()
-	process := s.dir.command(filepath.Join(s.dir.bin, "postgres"), "-D", s.dir.data())
+	process := s.dir.command(filepath.Join(s.dir.binDir, "postgres"), "-D", s.dir.dataDir())
 	process.Stdout, process.Stderr = log, log
 	if err := process.Start(); err != nil {
 		return fmt.Errorf("start postgres: %w", err)
@@ -226,7 +226,7 @@ func (s *Server) remove() error {
 }
 
 func (s *Server) logTail() string {
-	log := readFile(s.dir.log())
+	log := readFile(s.dir.logFile())
 	const limit = 4000
 	if len(log) > limit {
 		log = "…" + log[len(log)-limit:]
@@ -239,11 +239,11 @@ func (s *Server) baseBackup(dir *workDir) error {
 	conn := Dial(s.t, s.URL("postgres"))
 	defer conn.Close(context.Background())
 	Exec(s.t, conn, "select pg_backup_start('pgtest', true)")
-	if err := copyDataDir(s.dir.data(), dir.data(), dir.owner); err != nil {
+	if err := copyDataDir(s.dir.dataDir(), dir.dataDir(), dir.owner); err != nil {
 		return err
 	}
 	label := Query[string](s.t, conn, "select labelfile from pg_backup_stop(false)")
-	return errors.Join(dir.write("backup_label", label), dir.write("standby.signal", ""))
+	return errors.Join(dir.writeDataFile("backup_label", label), dir.writeDataFile("standby.signal", ""))
 }
 
 // readFile returns "" if the file does not exist yet.
@@ -290,6 +290,6 @@ func freePort() (int, error) {
 // fails the test if the program fails.
 func (s *Server) RunClient(t testing.TB, program string, args ...string) {
 	t.Helper()
-	output, err := exec.CommandContext(t.Context(), filepath.Join(s.dir.bin, program), args...).CombinedOutput()
+	output, err := exec.CommandContext(t.Context(), filepath.Join(s.dir.binDir, program), args...).CombinedOutput()
 	require.NoError(t, err, "%s: %s", program, output)
 }

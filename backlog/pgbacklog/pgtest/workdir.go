@@ -96,9 +96,9 @@ func serverUser() (*syscall.Credential, error) {
 
 // workDir is the temporary directory that holds one server's data directory and log.
 type workDir struct {
-	bin   string
-	path  string
-	owner *syscall.Credential // nil for the current user
+	binDir string
+	path   string
+	owner  *syscall.Credential // nil for the current user
 
 	watchdog *exec.Cmd // runs watchdogScript
 	// watchdogStdin must stay referenced. Otherwise the garbage collector would close the
@@ -116,7 +116,7 @@ cd / && rm -rf -- "$0"`
 
 func newWorkDir() (d *workDir, err error) {
 	d = &workDir{}
-	if d.bin, err = binDir(); err != nil {
+	if d.binDir, err = binDir(); err != nil {
 		return nil, err
 	}
 	if d.owner, err = serverUser(); err != nil {
@@ -135,9 +135,9 @@ func newWorkDir() (d *workDir, err error) {
 	return d, nil
 }
 
-func (d *workDir) data() string    { return filepath.Join(d.path, "data") }
-func (d *workDir) log() string     { return filepath.Join(d.path, "log") }
-func (d *workDir) pidFile() string { return filepath.Join(d.data(), "postmaster.pid") }
+func (d *workDir) dataDir() string { return filepath.Join(d.path, "data") }
+func (d *workDir) logFile() string { return filepath.Join(d.path, "log") }
+func (d *workDir) pidFile() string { return filepath.Join(d.dataDir(), "postmaster.pid") }
 
 func (d *workDir) remove() error {
 	_ = d.watchdogStdin.Close()
@@ -145,16 +145,17 @@ func (d *workDir) remove() error {
 	return os.RemoveAll(d.path)
 }
 
-// write creates a file in the data directory.
-func (d *workDir) write(name, content string) error {
-	path := filepath.Join(d.data(), name)
+// writeDataFile creates a file in the data directory.
+func (d *workDir) writeDataFile(name, content string) error {
+	path := filepath.Join(d.dataDir(), name)
 	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
 		return err
 	}
 	return chown(path, d.owner)
 }
 
-// configure writes "name=value" settings. Later ones override earlier ones.
+// configure writes "name=value" settings to postgresql.auto.conf. If a name is repeated,
+// the last value applies.
 func (d *workDir) configure(settings []string) error {
 	var b strings.Builder
 	for _, s := range settings {
@@ -164,7 +165,7 @@ func (d *workDir) configure(settings []string) error {
 		}
 		fmt.Fprintf(&b, "%s = '%s'\n", name, strings.ReplaceAll(value, "'", "''"))
 	}
-	return d.write("postgresql.auto.conf", b.String())
+	return d.writeDataFile("postgresql.auto.conf", b.String())
 }
 
 // command prepares a command that runs as the directory's owner. It gets its own
@@ -179,26 +180,27 @@ func (d *workDir) command(name string, args ...string) *exec.Cmd {
 
 var initdbArgs = []string{"-U", "postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync", "-D", "data"}
 
-// initialize creates an empty data directory. initdb takes seconds, so its output is
-// kept in the user's cache directory, keyed by the server binary.
+// initialize creates an empty data directory. initdb takes seconds, so the directory that
+// it creates is saved in the user's cache directory and reused until the postgres binary
+// changes.
 func (d *workDir) initialize() error {
-	binary, err := os.Stat(filepath.Join(d.bin, "postgres"))
+	binary, err := os.Stat(filepath.Join(d.binDir, "postgres"))
 	if err != nil {
 		return err
 	}
-	key := sha256.Sum256(fmt.Append(nil, d.bin, binary.Size(), binary.ModTime().Unix(), initdbArgs))
+	key := sha256.Sum256(fmt.Append(nil, d.binDir, binary.Size(), binary.ModTime().Unix(), initdbArgs))
 	cacheRoot, cacheErr := os.UserCacheDir()
 	cachedDir := filepath.Join(cacheRoot, "fanfare-pgtest", fmt.Sprintf("%x", key[:8]))
 	if cacheErr == nil && exists(cachedDir) {
-		return copyDataDir(cachedDir, d.data(), d.owner)
+		return copyDataDir(cachedDir, d.dataDir(), d.owner)
 	}
-	if out, err := d.command(filepath.Join(d.bin, "initdb"), initdbArgs...).CombinedOutput(); err != nil {
+	if out, err := d.command(filepath.Join(d.binDir, "initdb"), initdbArgs...).CombinedOutput(); err != nil {
 		return fmt.Errorf("initdb: %w\n%s", err, out)
 	}
 	if cacheErr == nil {
 		// Caching is best effort. The rename hides partial copies from other processes.
 		staging := cachedDir + "." + filepath.Base(d.path)
-		if copyDataDir(d.data(), staging, nil) != nil || os.Rename(staging, cachedDir) != nil {
+		if copyDataDir(d.dataDir(), staging, nil) != nil || os.Rename(staging, cachedDir) != nil {
 			_ = os.RemoveAll(staging)
 		}
 	}

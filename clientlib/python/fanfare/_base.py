@@ -64,7 +64,7 @@ class Stub(FanfareServiceStub, WorkServiceStub):
 
 
 @contextlib.contextmanager
-def only_connection_errors() -> Iterator[None]:
+def suppress_non_connection_errors() -> Iterator[None]:
     """Raises connection errors and suppresses all other RPC errors.
 
     It wraps the health check that opens a connection. A proxy may reject that RPC, but

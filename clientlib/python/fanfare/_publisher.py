@@ -49,7 +49,7 @@ class PublisherBase(abc.ABC):
         self._queue: deque[_QueuedFrame] = deque()
         self._bytes = 0
         self._sending = False
-        self._newest: Optional[Future[Published]] = None
+        self._last_future: Optional[Future[Published]] = None
         self._failure: Optional[Exception] = None
 
     @abc.abstractmethod
@@ -72,7 +72,7 @@ class PublisherBase(abc.ABC):
             self._raise_if_failed()
             self._queue.append(queued)
             self._bytes += queued.size
-            self._newest = queued.result
+            self._last_future = queued.result
             was_sending, self._sending = self._sending, True
         if not was_sending:
             self._start_sender()

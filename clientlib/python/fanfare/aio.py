@@ -29,7 +29,7 @@ import grpc
 import grpc.aio
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, only_connection_errors
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
@@ -293,7 +293,7 @@ class Client(ClientBase[_Connection]):
                 metadata = await self._auth_metadata(auth)
                 index, connection = self._targets.current(affinity=affinity)
                 if retries.connect_first:
-                    with only_connection_errors():
+                    with suppress_non_connection_errors():
                         await _await_response(connection.stub.check_health(b"", timeout=retries.timeout()))
                 call = getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
                 return await _await_response(call)
@@ -381,8 +381,8 @@ class Publisher(PublisherBase):
 
     async def flush(self) -> None:
         """Waits for the frames queued so far. Raises the error that stopped the publisher."""
-        if self._newest is not None:
-            await asyncio.wait((_wrap_result(self._newest),))
+        if self._last_future is not None:
+            await asyncio.wait((_wrap_result(self._last_future),))
         self._raise_if_failed()
 
     async def __aenter__(self) -> Publisher:

@@ -16,7 +16,7 @@ from typing import Any, Callable, NamedTuple, Optional, Union
 import grpc
 
 from ._auth import AuthState, Metadata, expires_soon, token_error
-from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, only_connection_errors
+from ._base import CHANNEL_OPTIONS, ClientBase, ClientClosed, Stub, SubscriptionBase, suppress_non_connection_errors
 from ._publisher import PublisherBase
 from ._requests import (
     batch_from_proto,
@@ -78,7 +78,7 @@ class Client(ClientBase[_Connection]):
         credentials: Enables TLS, for example ``grpc.ssl_channel_credentials()``.
         options: gRPC channel options. They take precedence over the client's defaults.
         timeout: Seconds allowed for a unary call, including retries. A publish with a
-            generated idempotency key stops after 10 minutes at the latest.
+            generated idempotency key is retried for at most 10 minutes.
         attempt_timeout: Seconds allowed for each attempt of an idempotent call.
         idle_timeout: Seconds a subscription waits for a message before it reconnects.
             Servers send a heartbeat every 15 seconds.
@@ -89,9 +89,10 @@ class Client(ClientBase[_Connection]):
             server rejected the last token, or that token is a JWT with under 10 seconds left.
             If the new token is also rejected, the call fails. If the callback raises an
             exception, a publish fails, whereas a subscription retries.
-        publish_affinity: Publishes use the target that sorts first, and avoid a target for
-            30 seconds after it fails. One replica can then commit the frames of all clients
-            in large batches. If false, publishes use the same target as other calls.
+        publish_affinity: If true, publishes go to the first target in sorted order, so
+            that all clients use the same replica and it can commit their frames in large
+            batches. A target that fails is skipped for 30 seconds. If false, publishes use
+            the same target as other calls.
     """
 
     def __init__(
@@ -231,7 +232,8 @@ class Client(ClientBase[_Connection]):
     def subscribe(self, channel: str, scope: str = "", start: Start = Start.oldest()) -> Subscription:
         """Subscribes to a stream, which need not exist yet.
 
-        Blocks only on the token callback. Server errors are raised during iteration.
+        This method runs the token callback but does not wait for the server. Server errors
+        are raised during iteration.
         """
         subscription = Subscription(self, self._new_resumption(channel, scope, start), self._new_auth_state())
         with self._lock:
@@ -384,7 +386,7 @@ class Client(ClientBase[_Connection]):
                 metadata = self._auth_metadata(auth)
                 index, connection = self._targets.current(affinity=affinity)
                 if retries.connect_first:
-                    with only_connection_errors():
+                    with suppress_non_connection_errors():
                         connection.stub.check_health(b"", timeout=retries.timeout())
                 return getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)
             except FanfareError as error_before_send:
@@ -455,8 +457,8 @@ class Publisher(PublisherBase):
 
     def flush(self) -> None:
         """Waits for the frames queued so far. Raises the error that stopped the publisher."""
-        if self._newest is not None:
-            self._newest.exception()
+        if self._last_future is not None:
+            self._last_future.exception()  # waits without raising
         self._raise_if_failed()
 
     def __enter__(self) -> Publisher:
@@ -670,7 +672,7 @@ class Worker(WorkerBase):
                     return None
                 self._target_index, connection = self._targets.current(self._connection_group)
                 self._call = connection.stub.Work(iter(requests.get, None), metadata=metadata)
-            # Work has no heartbeats, so the idle timeout applies only to the first response.
+            # The Work RPC has no heartbeats, so the idle timeout applies only to the first response.
             watchdog.begin(self._call)
             try:
                 response = next(self._call, None)

@@ -144,7 +144,7 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
         got: list[bytes] = []
         for payload in numbered_payloads(1, 50):
             publish_task = asyncio.ensure_future(self.publish(payload))
-            # The short timeout cancels waits at varying points of the delivery.
+            # The short timeout cancels __anext__ at varying stages of the frame's delivery.
             while True:
                 try:
                     event = await asyncio.wait_for(subscription.__anext__(), 0.001)

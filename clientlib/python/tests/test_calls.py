@@ -22,8 +22,8 @@ STORE_DOWN = FanfareError(CODES.UNAVAILABLE, "", reason="STORE_UNAVAILABLE", ret
 QUEUE_FULL = FanfareError(CODES.RESOURCE_EXHAUSTED, "", reason="PUBLISH_QUEUE_FULL", retry_in=0.2)
 OUTCOME_UNKNOWN = OutcomeUnknown(CODES.UNKNOWN, "", reason="OUTCOME_UNKNOWN")
 TIMED_OUT = FanfareError(CODES.DEADLINE_EXCEEDED, "Deadline Exceeded")
-CONFLICT = FanfareError(CODES.ABORTED, "", reason="EXPECTATION_FAILED")
-FORBIDDEN = FanfareError(CODES.PERMISSION_DENIED, "", reason="PERMISSION_DENIED")
+EXPECTATION_FAILED = FanfareError(CODES.ABORTED, "", reason="EXPECTATION_FAILED")
+PERMISSION_DENIED = FanfareError(CODES.PERMISSION_DENIED, "", reason="PERMISSION_DENIED")
 SERVER_ERROR = FanfareError(CODES.INTERNAL, "", reason="INTERNAL")
 
 
@@ -50,7 +50,7 @@ class RetryStateTest(unittest.TestCase):
                 self.new_retry_state(idempotent=False).record_failure(error)
 
     def test_does_not_retry_rejections(self) -> None:
-        for error in (CONFLICT, FORBIDDEN):
+        for error in (EXPECTATION_FAILED, PERMISSION_DENIED):
             for idempotent in (True, False):
                 with self.assertRaises(FanfareError) as raised:
                     self.new_retry_state(idempotent).record_failure(error)
@@ -74,7 +74,7 @@ class RetryStateTest(unittest.TestCase):
     def test_outcome_stays_unknown_unless_retry_proves_nothing_was_stored(self) -> None:
         # Authorization runs before the idempotency key lookup, so PERMISSION_DENIED does
         # not prove that an earlier attempt failed.
-        for error, expected in ((CONFLICT, CONFLICT), (FORBIDDEN, None)):
+        for error, expected in ((EXPECTATION_FAILED, EXPECTATION_FAILED), (PERMISSION_DENIED, None)):
             retries = self.new_retry_state(idempotent=True)
             retries.record_failure(DISCONNECTED)
             with self.assertRaises(FanfareError) as raised:
@@ -122,7 +122,8 @@ class RequestsTest(unittest.TestCase):
         self.assertEqual((request.frame.idempotency_key, idempotent), ("", False))
 
     def test_type_errors_name_the_field(self) -> None:
-        # Protobuf would treat None as empty and publish to the wrong stream.
+        # Protobuf would treat None as an empty string, so the frame would go to the wrong
+        # stream.
         invalid: Any = None
         for frame, field in (
             (FrameInput(invalid), "frame.channel"),
@@ -176,23 +177,28 @@ class RequestsTest(unittest.TestCase):
         self.assertTrue(publish_request(FrameInput("c", expected_sequence=0))[0].frame.HasField("expected_sequence"))
 
 
+def empty_message(name: str) -> Any:
+    """Returns an empty google.rpc message of the named type."""
+    return _parse(name, b"")
+
+
 class DetailsTest(unittest.TestCase):
     def encode_and_parse(self, *messages: tuple[str, bytes]) -> Details:
-        status = _parse("Status", b"")
+        status = empty_message("Status")
         for name, data in messages:
             status.details.add(type_url="type.googleapis.com/google.rpc." + name, value=data)
         return parse_details([("other", "x"), ("grpc-status-details-bin", status.SerializeToString())])
 
     def encoded_error_info(self, domain: str = "fanfare.dev") -> bytes:
-        info = _parse("ErrorInfo", b"")
+        info = empty_message("ErrorInfo")
         info.reason, info.domain = "EXPECTATION_FAILED", domain
         info.metadata.add(key="head", value="7-5")
         return bytes(info.SerializeToString())
 
     def test_parses_known_details(self) -> None:
-        request = _parse("BadRequest", b"")
+        request = empty_message("BadRequest")
         request.violations.add(field="frame.channel")
-        retry = _parse("RetryInfo", b"")
+        retry = empty_message("RetryInfo")
         retry.delay.seconds, retry.delay.nanos = 1, 500_000_000
         self.assertEqual(
             self.encode_and_parse(
@@ -238,9 +244,9 @@ class ErrorTest(unittest.TestCase):
         self.assertEqual(str(from_rpc_error(FakeRpcError(message=message))), f"UNAVAILABLE: {message}")
 
     def test_keeps_server_message_unchanged(self) -> None:
-        info = _parse("ErrorInfo", b"")
+        info = empty_message("ErrorInfo")
         info.reason, info.domain = "DRAINING", "fanfare.dev"
-        status = _parse("Status", b"")
+        status = empty_message("Status")
         status.details.add(type_url="type.googleapis.com/google.rpc.ErrorInfo", value=info.SerializeToString())
         self.assertEqual(
             str(from_rpc_error(FakeRpcError(status.SerializeToString()))), "UNAVAILABLE (DRAINING): Socket closed"

@@ -85,7 +85,7 @@ func TestBench_PostgreSQL(t *testing.T) {
 		allResults = append(allResults, results...)
 	}
 	queryMetricIndex := slices.IndexFunc(allResults, func(result bench.Line) bool { return strings.Contains(result.Metric, "queries") })
-	require.NotEqual(t, -1, queryMetricIndex, "the storm benchmark should count queries")
+	require.NotEqual(t, -1, queryMetricIndex, "the reconnect storm benchmark should report its number of database queries")
 	require.Positive(t, allResults[queryMetricIndex].Value)
 	require.LessOrEqual(t, allResults[queryMetricIndex].Value, 40.0, "expected at most one query for each of the 40 subscribers")
 	require.Zero(t, pgtest.Query[int](t, pgtest.Dial(t, database),

@@ -6,12 +6,12 @@ const list = byId('messages');
 const scrollArea = byId('scroll');
 
 const timeFormat = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit' });
-const dayFormat = new Intl.DateTimeFormat(undefined, { weekday: 'short', hour: '2-digit', minute: '2-digit' });
+const weekdayTimeFormat = new Intl.DateTimeFormat(undefined, { weekday: 'short', hour: '2-digit', minute: '2-digit' });
 
-function showTime(time) {
+function showLocalTime(time) {
   const sent = new Date(time.dateTime);
   const isToday = sent.toDateString() === new Date().toDateString();
-  time.textContent = (isToday ? timeFormat : dayFormat).format(sent);
+  time.textContent = (isToday ? timeFormat : weekdayTimeFormat).format(sent);
   time.title = sent.toLocaleString();
 }
 
@@ -32,7 +32,7 @@ function createMessage({ key, author, body, sent, server, sequence }) {
 
 // Applies the local time zone and marks the user's own messages.
 function personalize(item) {
-  showTime(item.querySelector('time'));
+  showLocalTime(item.querySelector('time'));
   markIfOwnMessage(item);
 }
 

@@ -34,10 +34,10 @@ const (
 	// count.
 	requestTimeout = time.Minute
 
-	// streamBytes estimates the memory of grpc-go's state for a call. handlerBytes is the
-	// estimate including the call's goroutines.
-	streamBytes  = 4 << 10
-	handlerBytes = 20 << 10
+	// streamOverheadBytes estimates the memory of grpc-go's state for a call.
+	// runningCallOverheadBytes also includes the call's goroutines.
+	streamOverheadBytes      = 4 << 10
+	runningCallOverheadBytes = 20 << 10
 	// The first unchargedCallBytes of a call do not count toward a memory budget, so that idle
 	// streaming calls are never evicted.
 	unchargedCallBytes = 4 << 10
@@ -71,14 +71,15 @@ type call struct {
 	headerBytes int
 	identity    string // set by admit, before any request is received
 
-	// conn.mu guards the fields below. kind and stream do not change after begin.
+	// conn.mu guards the fields below. kind and stream do not change after the begin method
+	// has set them.
 
 	kind     callKind
 	stream   transportStream
 	requests requestQueue
 	// dataArrived is closed when data arrives. It is nil unless the handler is waiting.
 	dataArrived     chan struct{}
-	uploadTimeout   *time.Timer // not nil while a large request arrives
+	uploadTimer     *time.Timer // not nil while a large request arrives
 	admitted        bool        // the call has passed authentication and the connection limits
 	requestReceived bool        // the handler has received a request
 	finished        bool        // the handler has returned or the call was aborted
@@ -115,7 +116,7 @@ func (m *meteredConn) newCall(info *tap.Info) *call {
 	}
 	m.calls[c.id] = c
 	if !m.admitted {
-		m.unverified = c
+		m.unverifiedCall = c
 	}
 	c.chargeLocked()
 	return c
@@ -133,30 +134,31 @@ func (c *call) chargeLocked() {
 		// One call per connection is exempt from the fixed overhead, so that a flood of
 		// anonymous calls cannot evict a health probe.
 		if m.exemptCall = cmp.Or(m.exemptCall, c); m.exemptCall != c {
-			bytes += handlerBytes + unchargedCallBytes
+			bytes += runningCallOverheadBytes + unchargedCallBytes
 		}
 		c.charge.set(&l.anonymousBudget, bytes+c.headerBytes, c)
 	case c.finished:
 		if c.kind == unaryCall || c.public {
-			// The subscription limit does not bound the number of these calls, so their
+			// Unary and public calls do not count toward the subscription limit, so their
 			// fixed overhead must count toward the budget.
-			bytes += unchargedCallBytes + streamBytes
+			bytes += unchargedCallBytes + streamOverheadBytes
 		}
 		c.charge.set(&l.responseBudget, bytes+c.headerBytes+c.responseBytes, c)
 	case c.stream == nil: // the call has not reached its handler
 		c.charge.set(&l.requestBudget, bytes+c.headerBytes, c)
 	case !c.requestReceived && (c.kind == unaryCall || c.kind == serverStreamingCall && c.dataArrived != nil):
-		c.charge.set(&l.requestBudget, bytes+c.headerBytes+handlerBytes, c)
+		c.charge.set(&l.requestBudget, bytes+c.headerBytes+runningCallOverheadBytes, c)
 	default:
 		c.charge.set(&l.requestBudget, bytes, c)
 	}
 }
 
 func (c *call) addDataLocked(header *frameHeader, payload []byte) {
+	// Restart the upload timer each time another streamWindow bytes have arrived.
 	missingWindows := c.requests.missingBytes / streamWindow
 	c.requests.add(header, payload)
-	if c.uploadTimeout != nil && c.requests.missingBytes/streamWindow < missingWindows {
-		c.uploadTimeout.Reset(requestTimeout)
+	if c.uploadTimer != nil && c.requests.missingBytes/streamWindow < missingWindows {
+		c.uploadTimer.Reset(requestTimeout)
 	}
 	if c.dataArrived != nil {
 		close(c.dataArrived)
@@ -170,8 +172,9 @@ func (c *call) removeLocked() {
 	c.removed = true
 	c.charge.clear()
 	delete(m.calls, c.id)
-	// Reads from an anonymous connection pause while a call's token is verified. A running
-	// handler may still be verifying the token, so in that case pin or finish resumes them.
+	// Reads from an anonymous connection pause while a call's token is verified. Resume
+	// reading now, unless the handler is running and may still be verifying the token. In
+	// that case, c.pinConn or c.finish resumes reading later.
 	if c.stream == nil || c.handlerReturned {
 		m.resumeReadsLocked(c)
 	}
@@ -185,7 +188,8 @@ func (c *call) removeLocked() {
 	}
 }
 
-// begin runs when the call reaches its handler's goroutine.
+// begin records that the call has reached its handler. If the server does not authenticate
+// calls, begin also applies the connection limits to non-public methods.
 func (c *call) begin(ctx context.Context, kind callKind) error {
 	stream, ok := grpc.ServerTransportStreamFromContext(ctx).(transportStream)
 	if !ok {
@@ -218,14 +222,14 @@ func (c *call) admit(identity string, maxConns int) error {
 	if !m.admit(identity, maxConns) {
 		return c.abort(limitIdentityConns, fmt.Sprintf("limit of %d connections for identity %q reached; reuse connections, or raise quota.calls in the token", maxConns, identity))
 	}
-	if !c.pin() {
+	if !c.pinConn() {
 		return c.abort(limitConns, m.limiter.connLimitMessage())
 	}
 	return nil
 }
 
-// pin protects the connection from eviction until the call is removed.
-func (c *call) pin() (ok bool) {
+// pinConn protects the connection from eviction until the call is removed.
+func (c *call) pinConn() (ok bool) {
 	m := c.conn
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -247,7 +251,8 @@ func (c *call) pin() (ok bool) {
 	return true
 }
 
-// finish runs when the handler returns err. It returns the call's final error.
+// finish records that the handler has returned with err, and returns the call's final
+// error.
 func (c *call) finish(responseBytes int, err error) error {
 	m := c.conn
 	defer m.limiter.enforce()
@@ -300,7 +305,7 @@ func (c *call) abortAndUnlock(limit limits.Limit, message string) {
 	}
 }
 
-func (c *call) startTimeout() *time.Timer {
+func (c *call) startRequestTimer() *time.Timer {
 	return time.AfterFunc(requestTimeout, func() {
 		_ = c.abort(limitRequestTimeout, fmt.Sprintf("request stalled: less than %d KiB received in %s; retry with fewer or smaller requests", streamWindow>>10, requestTimeout))
 	})
@@ -361,28 +366,29 @@ func (c *call) withSlots(ctx context.Context, large bool, read func() error) err
 // upload calls read, and aborts the call if the request stalls for requestTimeout.
 func (c *call) upload(read func() error) error {
 	c.conn.mu.Lock()
-	c.uploadTimeout = c.startTimeout()
+	c.uploadTimer = c.startRequestTimer()
 	c.conn.mu.Unlock()
 	defer func() {
 		c.conn.mu.Lock()
 		defer c.conn.mu.Unlock()
-		c.uploadTimeout.Stop()
-		c.uploadTimeout = nil
+		c.uploadTimer.Stop()
+		c.uploadTimer = nil
 	}()
 	return read()
 }
 
 // awaitRequest waits until RecvMsg would not block, or until the next request turns out to
-// be large. A large request arrives only when RecvMsg extends the stream window.
+// be large. It cannot wait for all of a large request, because the client may be unable to
+// send the rest until RecvMsg extends the flow-control window.
 func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
 	var timeout *time.Timer
 	for {
-		large, partial, dataArrived := c.poll()
+		large, partial, dataArrived := c.pollRequest()
 		if dataArrived == nil {
 			return large, nil
 		}
 		if partial && timeout == nil {
-			timeout = c.startTimeout()
+			timeout = c.startRequestTimer()
 			defer timeout.Stop()
 		}
 		select {
@@ -393,35 +399,36 @@ func (c *call) awaitRequest(ctx context.Context) (large bool, err error) {
 	}
 }
 
-// poll checks the state of the next request. If awaitRequest must wait, dataArrived is a channel
-// that is closed when more data arrives. partial reports that a request is incomplete, so
-// that requestTimeout applies; it is false between the requests of a client stream.
-func (c *call) poll() (large, partial bool, dataArrived <-chan struct{}) {
+// pollRequest checks the state of the next request. If awaitRequest must wait, dataArrived
+// is a channel that is closed when more data arrives. partial reports that a request is
+// incomplete, so that requestTimeout applies; it is false between the requests of a client
+// stream.
+func (c *call) pollRequest() (large, partial bool, dataArrived <-chan struct{}) {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	q, streaming := &c.requests, c.kind == clientStreamingCall
 	switch {
-	case c.public && (q.size > maxPublicRequestBytes || len(q.completeBytes) > 1):
+	case c.public && (q.size > maxPublicRequestBytes || len(q.completeMessageBytes) > 1):
 		return true, false, nil
-	case q.ended || streaming && len(q.completeBytes) > 0:
+	case q.ended || streaming && len(q.completeMessageBytes) > 0:
 		return false, false, nil
 	case q.size > maxSmallRequestBytes:
 		return true, false, nil
 	}
 	c.dataArrived = make(chan struct{})
 	c.chargeLocked()
-	return false, !streaming || q.prefixFilled > 0, c.dataArrived
+	return false, !streaming || q.prefixBytesRead > 0, c.dataArrived
 }
 
 // requestQueue tracks the messages that have arrived for a call and are not yet decoded.
 type requestQueue struct {
-	bytes         int   // estimated memory of all queued messages
-	partialBytes  int   // estimated memory of the incomplete message
-	completeBytes []int // estimated memory of each complete message
+	bytes                int   // estimated memory of all queued messages
+	partialMessageBytes  int   // estimated memory of the incomplete message
+	completeMessageBytes []int // estimated memory of each complete message
 	// size is the declared size of the latest message. missingBytes is the number of its
 	// bytes that have not arrived.
 	size, missingBytes int
-	prefixFilled       int // the number of bytes of prefix that have arrived
+	prefixBytesRead    int // the number of bytes of prefix that have arrived
 	prefix             [grpcHeaderBytes]byte
 	ended              bool // the client has closed its side of the stream
 }
@@ -435,15 +442,15 @@ func (q *requestQueue) add(header *frameHeader, data []byte) {
 	}
 	for len(data) > 0 {
 		data = q.consume(data)
-		cost := 16 // an int in q.completeBytes, doubled for the slice's spare capacity
+		cost := 16 // an int in q.completeMessageBytes, doubled for the slice's spare capacity
 		if len(data) == 0 {
 			cost = frameOverheadBytes + bufferBytes(header.length())
 		}
 		q.bytes += cost
-		q.partialBytes += cost
-		if q.prefixFilled == grpcHeaderBytes && q.missingBytes == 0 {
-			q.completeBytes = append(q.completeBytes, q.partialBytes)
-			q.partialBytes, q.prefixFilled = 0, 0
+		q.partialMessageBytes += cost
+		if q.prefixBytesRead == grpcHeaderBytes && q.missingBytes == 0 {
+			q.completeMessageBytes = append(q.completeMessageBytes, q.partialMessageBytes)
+			q.partialMessageBytes, q.prefixBytesRead = 0, 0
 		}
 	}
 }
@@ -451,8 +458,8 @@ func (q *requestQueue) add(header *frameHeader, data []byte) {
 // consume advances over the bytes of data that belong to the current message, and returns
 // the remaining bytes.
 func (q *requestQueue) consume(data []byte) []byte {
-	n := copy(q.prefix[q.prefixFilled:], data)
-	if q.prefixFilled += n; n > 0 && q.prefixFilled == grpcHeaderBytes {
+	n := copy(q.prefix[q.prefixBytesRead:], data)
+	if q.prefixBytesRead += n; n > 0 && q.prefixBytesRead == grpcHeaderBytes {
 		q.size = int(min(binary.BigEndian.Uint32(q.prefix[1:]), math.MaxInt32))
 		q.missingBytes = q.size
 	}
@@ -462,12 +469,12 @@ func (q *requestQueue) consume(data []byte) []byte {
 }
 
 func (q *requestQueue) pop() {
-	if len(q.completeBytes) > 0 {
-		q.bytes -= q.completeBytes[0]
-		q.completeBytes = q.completeBytes[1:]
+	if len(q.completeMessageBytes) > 0 {
+		q.bytes -= q.completeMessageBytes[0]
+		q.completeMessageBytes = q.completeMessageBytes[1:]
 	}
-	if len(q.completeBytes) == 0 && q.missingBytes == 0 {
-		q.completeBytes, q.size = nil, 0
+	if len(q.completeMessageBytes) == 0 && q.missingBytes == 0 {
+		q.completeMessageBytes, q.size = nil, 0
 	}
 }
 

@@ -439,7 +439,7 @@ func TestRequestQueue_FindsMessagesAtAnyFrameSize(t *testing.T) {
 			require.NoError(t, http2.NewFramer(&frame, nil).WriteDataPadded(1, false, chunk, make([]byte, size%3)))
 			q.add((*frameHeader)(frame.Next(frameHeaderBytes)), frame.Bytes())
 		}
-		require.Len(t, q.completeBytes, 4)
+		require.Len(t, q.completeMessageBytes, 4)
 		for range 4 {
 			q.pop()
 		}

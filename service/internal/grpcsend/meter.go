@@ -68,10 +68,10 @@ type meteredConn struct {
 
 	mu    sync.Mutex // guards the fields below and the connection's calls
 	calls map[uint32]*call
-	// unverified is the call whose token is awaiting verification. Reading is paused while
+	// unverifiedCall is the call whose token is awaiting verification. Reading is paused while
 	// it is set. The condition variable resumed is signaled when it is cleared.
-	unverified *call
-	resumed    sync.Cond
+	unverifiedCall *call
+	resumed        sync.Cond
 	// exemptCall is the one call whose fixed overhead is not charged to the anonymous
 	// budget, so that a flood of anonymous requests cannot evict a health probe.
 	exemptCall       *call
@@ -130,7 +130,7 @@ func (m *meteredConn) nextFrame() error {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for m.unverified != nil {
+	for m.unverifiedCall != nil {
 		m.resumed.Wait()
 	}
 	if !m.admitted {
@@ -158,7 +158,7 @@ func (m *meteredConn) nextFrame() error {
 func (m *meteredConn) throttle(header *frameHeader) {
 	l, cost := m.limiter, frameOverheadBytes+header.length()
 	if header.kind() == http2.FrameHeaders {
-		cost += streamBytes
+		cost += streamOverheadBytes
 	}
 	if m.anonymousBytes += int64(cost); m.anonymousBytes > unthrottledBytes && l.anonymousRateLock.Acquire(m.ctx, 1) == nil {
 		_ = l.anonymousRate.WaitN(m.ctx, cost)
@@ -277,7 +277,7 @@ func (m *meteredConn) release() bool {
 	for _, c := range m.calls {
 		c.removeLocked()
 	}
-	m.resumeReadsLocked(m.unverified)
+	m.resumeReadsLocked(m.unverifiedCall)
 	if m.admitted {
 		m.limiter.releaseIdentityConn(m.identity)
 	}
@@ -286,8 +286,8 @@ func (m *meteredConn) release() bool {
 
 // resumeReadsLocked resumes reading if it is paused for c.
 func (m *meteredConn) resumeReadsLocked(c *call) {
-	if m.unverified == c {
-		m.unverified = nil
+	if m.unverifiedCall == c {
+		m.unverifiedCall = nil
 		m.resumed.Signal()
 	}
 }

@@ -8,14 +8,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// slots limits each owner (a connection, an authenticated identity or the whole server)
-// to size concurrent operations. An owner's semaphore is created on demand and deleted
-// when no goroutine holds or awaits it.
+// slots limits the number of concurrent operations per owner. An owner is a connection, an
+// authenticated identity or the whole server. An owner's semaphore is created on demand and
+// deleted when no goroutine holds or awaits it.
 type slots struct {
-	size int64
+	size int64 // maximum concurrent operations per owner
 
 	mu     sync.Mutex
-	owners map[slotOwner]*ownerSlots
+	owners map[slotOwner]*refCountedSemaphore
 }
 
 // slotOwner selects a semaphore. The zero value stands for the whole server.
@@ -24,7 +24,7 @@ type slotOwner struct {
 	identity string
 }
 
-type ownerSlots struct {
+type refCountedSemaphore struct {
 	*semaphore.Weighted
 	refs int // goroutines holding or awaiting a slot
 }
@@ -41,15 +41,15 @@ func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error
 }
 
 // addRefs adds n to the reference count of owner's semaphore and returns the semaphore.
-func (s *slots) addRefs(owner slotOwner, n int) *ownerSlots {
+func (s *slots) addRefs(owner slotOwner, n int) *refCountedSemaphore {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.owners == nil {
-		s.owners = make(map[slotOwner]*ownerSlots)
+		s.owners = make(map[slotOwner]*refCountedSemaphore)
 	}
 	sem := s.owners[owner]
 	if sem == nil {
-		sem = &ownerSlots{Weighted: semaphore.NewWeighted(s.size)}
+		sem = &refCountedSemaphore{Weighted: semaphore.NewWeighted(s.size)}
 		s.owners[owner] = sem
 	}
 	if sem.refs += n; sem.refs == 0 {

@@ -5,12 +5,14 @@ import { getStream, streamKey, maxPageSize, listStreams, streamName, sequenceOf,
 import { Counter } from './rates';
 
 export const pageSize = 50;
+/** The maximum number of streams that a search returns. */
 const maxMatches = 25;
 /** The maximum number of pages that a search scans. */
 const maxSearchPages = 20;
 
 export interface Row {
   stream: Stream;
+  /** Samples the stream's newest sequence number to compute its publish rate. */
   counter: Counter;
 }
 
