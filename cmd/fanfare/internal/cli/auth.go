@@ -46,12 +46,12 @@ type authOptions struct {
 
 func (o *authOptions) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in the file `[KID=]PATH`, where KID is a key ID (repeatable)")
-	f.StringArrayVar(&o.publicKeyFiles, "jwt-public-key-file", nil, "require JWTs verified by a PEM public key in the file `[KID=]PATH` (repeatable)")
-	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JWKS at this `URL` (https, or http on loopback)")
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "require JWTs signed with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID (repeatable)")
+	f.StringArrayVar(&o.publicKeyFiles, "jwt-public-key-file", nil, "require JWTs verified by a PEM public key in a file, given as `[KID=]PATH` where KID is an optional key ID (repeatable)")
+	f.StringVar(&o.jwksURL, "jwt-jwks-url", "", "require JWTs verified by the JSON Web Key Set at `URL`, which must use https unless the host is a loopback address")
 	f.StringVar(&o.issuer, "jwt-issuer", "", "accept only JWTs with this \"iss\" claim (default: not checked)")
 	f.StringVar(&o.audience, "jwt-audience", "", "accept only JWTs with this \"aud\" claim (default: not checked)")
-	f.StringVar(&o.permissionsClaim, "jwt-permissions-claim", "", "read permissions from `CLAIM`: a name, or a JSON Pointer such as /app_metadata/fanfare (default: fanfare)")
+	f.StringVar(&o.permissionsClaim, "jwt-permissions-claim", "", "read permissions from this JWT `CLAIM`: a claim name, or a JSON Pointer such as /app_metadata/fanfare (default: fanfare)")
 	f.StringVar(&o.rulesFile, "jwt-rules-file", "", "grant additional permissions to valid JWTs according to the JSON rules at `PATH`")
 	f.DurationVar(&o.leeway, "jwt-leeway", 30*time.Second, "allowed clock skew when validating JWTs")
 }
@@ -200,7 +200,7 @@ type fileState struct {
 
 func (t *clientToken) addFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
-	f.StringVar(&t.file, tokenFileFlag, "", "read the bearer token from `PATH`, reloading it on change (or set FANFARE_TOKEN)")
+	f.StringVar(&t.file, tokenFileFlag, "", "read the bearer token from `PATH` and reload it when the file changes; alternatively, set FANFARE_TOKEN to the token")
 	f.StringVar(&t.envToken, tokenFlag, "", "bearer token; accepted only from the environment")
 	_ = f.MarkHidden(tokenFlag) // fails only for an unknown flag
 }
@@ -301,19 +301,19 @@ func (p *program) tokenCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "token",
 		Short: "Sign a JWT for development and testing",
-		Long: `Sign a JWT with the server's --jwt-secret-file and print it. The token grants the
-permissions given by the flags until it expires. In production, issue tokens with
-the same claims from your own identity service.
+		Long: `Sign a JWT and print it. Pass the same --jwt-secret-file that the server uses.
+The token grants the permissions given by the flags until it expires. In
+production, issue tokens with the same claims from your own identity service.
 
---subscribe, --publish and --seal accept CHANNEL=SCOPE, or CHANNEL for all scopes.
-For tasks, --publish and --work accept CHANNEL=GROUP in the same way.
-A trailing "*" matches any suffix. Names that contain "=" are not supported here.`,
+--subscribe, --publish and --seal accept CHANNEL=SCOPE, or CHANNEL for all
+scopes. For tasks, --publish and --work accept CHANNEL=GROUP in the same way. A
+trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
 		Example: `  head -c 32 /dev/urandom | base64 > secret
   fanfare serve --jwt-secret-file secret
   fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
   fanfare publish chat/messages lobby --data hello --token-file token
 
-  # An edge acts for many users, so it needs more than the default quotas:
+  # An edge (a relay for browsers) serves many users, so it needs higher quotas:
   fanfare token --jwt-secret-file secret --subject edge --subscribe '*' --quota-subscriptions 50000`,
 		Args: requireNoArgs,
 		RunE: markRunErrors(func(*cobra.Command, []string) error {
@@ -328,7 +328,7 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 		}),
 	}
 	f := cmd.Flags()
-	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in the file `[KID=]PATH`; if repeated, only the first file is used")
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID; if repeated, only the first file is used")
 	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing and enqueuing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.seal, "seal", nil, "allow sealing `CHANNEL[=SCOPE]` (repeatable)")
@@ -338,7 +338,7 @@ A trailing "*" matches any suffix. Names that contain "=" are not supported here
 	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the \"iss\" claim")
 	f.StringVar(&o.audience, "jwt-audience", "", "value of the \"aud\" claim")
 	f.DurationVar(&o.expiresIn, "expires-in", time.Hour, "token lifetime")
-	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions and event streams to `N`")
+	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions, including Server-Sent Events, to `N`")
 	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of concurrent non-subscription calls to `N`")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", 0, "raise the quota for publishing and enqueuing to `BYTES` per second")
 	markCommandLineOnly(cmd, "subscribe", "publish", "seal", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")

@@ -52,9 +52,9 @@ func (p *program) benchCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench SCENARIO [CASE]...",
 		Short: "Benchmark a server",
-		Long: `Measure a server's throughput, latency, CPU time and memory, and verify that every
-frame arrives once and in order. SCENARIO selects what to measure, and each CASE
-is one workload of that scenario. Both are listed below.
+		Long: `Measure a server's throughput, latency, CPU time and memory, and verify that
+every frame arrives once and in order. SCENARIO selects what to measure, and each
+CASE is one workload of that scenario. The scenarios and cases are listed below.
 
 Choose the server with one of these flags:
 
@@ -70,9 +70,9 @@ those channels. The token's quotas must be high enough for the workload (see
 and memory.
 
 Each case runs several times (see --rounds), and the median is reported. With
---reference, each round also measures a minimal reference implementation, and the
-report adds the ratio of Fanfare's result to the reference's. On a busy machine,
-rely on these ratios instead of the absolute numbers.
+--reference, each round also measures a minimal reference implementation as a
+baseline, and the report adds the ratio of Fanfare's result to that baseline. On
+a busy machine, rely on these ratios instead of the absolute numbers.
 
 The TARGET column shows Fanfare's performance goal for a result. Targets apply
 only to a case's default workload, and a missed target does not fail the command.
@@ -97,7 +97,7 @@ only to a case's default workload, and a missed target does not fail the command
 	f := cmd.Flags()
 	f.BoolVar(&o.self, "self", false, "start a server on a temporary SQLite file")
 	f.IntVar(&o.pid, "pid", 0, "process ID of the local server at --server, for CPU and memory measurements")
-	f.StringVar(&o.database, "database", "", "start a server on this PostgreSQL `URL`")
+	f.StringVar(&o.database, "database", "", "start a temporary server that uses the PostgreSQL database at `URL`")
 	f.StringVar(&o.reference, "reference", "", "`PATH` of the reference implementation's binary, built from cmd/benchref")
 	f.IntVar(&o.rounds, "rounds", defaultRounds, "number of times to measure each case")
 	f.DurationVar(&o.time, "time", defaultBenchTime, "duration of each measurement in a round")

@@ -145,7 +145,7 @@ Exit codes: 0 success, 1 failure, 2 usage error.`,
 	root.SetIn(p.stdin)
 	root.SetOut(p.stdout)
 	root.SetErr(p.stderr)
-	root.PersistentFlags().Var(&p.color, "color", "`WHEN` to use color: \"always\", \"never\", or \"auto\" for terminals unless NO_COLOR is set (default \"auto\")")
+	root.PersistentFlags().Var(&p.color, "color", "`WHEN` to use color: \"always\", \"never\", or \"auto\" (only on a terminal, and only if NO_COLOR is not set) (default \"auto\")")
 	root.Flags().BoolVar(&showVersion, "version", false, "print the version")
 	p.addCommands(root)
 	return root

@@ -116,8 +116,8 @@ func (p *program) flagCompletion(name string) cobra.CompletionFunc {
 func documentCompletion(completion *cobra.Command) {
 	completion.Short = "Generate a shell completion script"
 	completion.Long = `Print a script that completes commands, flags, and the channels and scopes on the
-server. Names that would need quoting are not offered. Bash requires the
-bash-completion package.`
+server. Channels and scopes that would need shell quoting are not suggested. Bash
+requires the bash-completion package.`
 	completion.Example = `  source <(fanfare completion bash)         # in ~/.bashrc
   source <(fanfare completion zsh)          # in ~/.zshrc, after compinit
   fanfare completion fish | source          # in ~/.config/fish/config.fish

@@ -26,12 +26,18 @@ func (p *program) doctorCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Check a PostgreSQL database for problems",
-		Long: `Check connectivity, versions, standbys, the schema, privileges, poolers, NOTIFY
-delivery, LISTEN connections, the connection limit, the notification queue, old
-snapshots, bloat, and which roles can read payloads through LISTEN.
+		Long: `Check that a PostgreSQL database is set up correctly for Fanfare. The checks
+cover connectivity, versions, standby servers, the schema, privileges, connection
+poolers, NOTIFY delivery, LISTEN connections, the connection limit, the NOTIFY
+queue, transactions that hold back VACUUM, table bloat, and which roles can read
+payloads through LISTEN.
 
-Use the same role and database flags as for "fanfare serve". The command changes
-no data and needs no running server.
+Connect as the same database role as "fanfare serve", and pass the same database
+flags. The command changes no data and needs no running Fanfare server.
+
+The connection limit check assumes the number of processes given by --replicas
+and --failover-workers. If more processes are connected now, it uses the actual
+number.
 
 Each check prints a verdict (ok, warn, fail or skip), its evidence, and a remedy
 if there is a problem. The exit code is 1 if any check fails.`,
@@ -48,10 +54,10 @@ if there is a problem. The exit code is 1 if any check fails.`,
 	f := cmd.Flags()
 	f.StringVar(&o.serve.store, "store", "", "store `URL`: "+postgresURLSyntax+" (required)")
 	f.StringVar(&o.serve.schema, "schema", pgbacklog.DefaultSchema, "schema for Fanfare's tables and functions")
-	f.StringVar(&o.serve.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a pooler")
-	f.DurationVar(&o.serve.pollInterval, "poll-interval", 0, "the servers' poll interval; if set, NOTIFY delivery is not checked")
-	f.IntVar(&o.serve.replicas, "replicas", 1, "number of servers and host hubs to include in the connection limit check; the number connected now is used if it is higher")
-	f.IntVar(&o.config.Workers, "failover-workers", 0, "number of worker processes to include in the connection limit check; workers connect directly to the database if their shared server (host hub) fails; the number connected now is used if it is higher")
+	f.StringVar(&o.serve.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a connection pooler")
+	f.DurationVar(&o.serve.pollInterval, "poll-interval", 0, "the --poll-interval that your servers use; if set, NOTIFY delivery is not checked")
+	f.IntVar(&o.serve.replicas, "replicas", 1, "number of Fanfare servers that share the database")
+	f.IntVar(&o.config.Workers, "failover-workers", 0, "number of application processes that connect directly to the database when their local Fanfare server fails (see docs/guides/host-hub.md)")
 	f.DurationVar(&o.config.MaxSnapshotAge, "max-snapshot-age", pgbacklog.DefaultMaxSnapshotAge, "warn about transactions that hold back VACUUM for this long")
 	f.DurationVar(&o.config.Timeout, "timeout", pgbacklog.DefaultCheckTimeout, "time limit for each check")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per check, with the fields check, verdict, evidence and remedy")

@@ -28,9 +28,10 @@ func (p *program) edgeCommand() *cobra.Command {
 		Short: "Relay streams from servers to browsers",
 		Long: `Relay streams from Fanfare servers to browsers as Server-Sent Events.
 
-An edge holds one subscription per stream, however many browsers watch it, and
-fails over between servers. It stores nothing, and browsers can resume on any
-edge, so you can run as many as you need.
+This relay process is called an edge. All browsers that watch a stream through an
+edge share one subscription to a server. If that server fails, the edge switches
+to another. An edge stores nothing, and browsers can resume on any edge, so you
+can run as many edges as you need.
 
 --tls-cert-file and --tls-key-file enable HTTPS for browsers. --tls or
 --tls-ca-file enables TLS on the connections to the servers.
@@ -41,9 +42,10 @@ An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /metri
 accepts the edge's token.
 
 The edge's own token (--token-file or FANFARE_TOKEN) must allow subscribing to
-every stream that the edge relays. Because all browsers share this token's
-quotas, set them higher than the defaults; see "fanfare token --help".
-The edge authorizes each browser by one of:
+every stream that the edge relays. All browsers share this token's quotas, so
+issue the token with higher quotas than the defaults; see "fanfare token --help".
+
+The edge authorizes each browser in one of two ways:
 
   - a JWT in the Authorization header or in a cookie (--jwt-*, --http-cookie)
   - a signed URL (--signed-url-key-file)
@@ -72,7 +74,7 @@ edge exits immediately.`,
 	f := cmd.Flags()
 	o.upstreamTLS.addFlags(f)
 	f.StringArrayVar(&o.servers, "server", []string{defaultAddress}, "server `ADDRESS`: HOST:PORT (repeatable), unix:///PATH, or dns:///NAME:PORT for every address that NAME resolves to")
-	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
+	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT or unix:///PATH for a Unix socket with file mode 0600")
 	return cmd
 }
 

@@ -22,9 +22,9 @@ func (p *program) healthCommand() *cobra.Command {
 		Long: `Query the server's grpc.health.v1 service and print the status. The exit code is 0
 for SERVING and 1 otherwise.
 
-Without SERVICE, check readiness: the store is reachable and, on PostgreSQL, the
-LISTEN connection is active. The service "liveness" reports SERVING for as long
-as the process runs.`,
+Without SERVICE, check readiness: the database is reachable and, on PostgreSQL,
+the LISTEN connection is active. The service "liveness" reports SERVING for as
+long as the process runs.`,
 		Example: `  fanfare health
   fanfare health liveness --server 127.0.0.1:7421`,
 		Args: func(_ *cobra.Command, args []string) error {

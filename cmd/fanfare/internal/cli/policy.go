@@ -25,15 +25,16 @@ func (p *program) policyCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "policy",
 		Short: "Show and change retention policies",
-		Long: `A policy sets retention limits for one channel, for all channels with a prefix,
-or as the default for all channels. There are three limits:
+		Long: `A policy sets retention limits for one channel, for all channels that start with
+a prefix, or for every channel (the default policy). There are three limits:
 
   backlog            number of frames kept for replay per stream
   retention-age      maximum age of those frames ("any" means no age limit)
   stream-retention   how long a closed, sealed or empty stream is kept
 
-Each limit comes from the first of these that sets it: the channel's policy, the
-matching prefix policies (longest first), the default policy, the built-in value.
+If a channel's own policy does not set a limit, the channel inherits that limit.
+Fanfare looks first at the matching prefix policies (longest prefix first), then
+at the default policy, and finally uses a built-in value.
 
 Without a subcommand, list all policies. Inherited limits are in parentheses.`,
 		Example: `  fanfare policy
@@ -73,11 +74,11 @@ func (p *program) policyListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
 		Short: "List all policies",
-		Long: `List the built-in limits and all policies, sorted bytewise by channel. Inherited
-limits are in parentheses.
+		Long: `List the built-in limits and all policies, sorted by channel in byte order.
+Inherited limits are in parentheses.
 
 With --json, inherited limits are null, a retention age of 0 means unlimited, and
-"effective" holds the resolved values.`,
+"effective" holds the limits that apply after inheritance.`,
 		Example: `  fanfare policy list
   fanfare policy list --json | jq -r 'select(.prefix) | .channel'`,
 		Args: requireNoArgs,
@@ -326,8 +327,9 @@ func (p *program) policySetCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set CHANNEL",
 		Short: "Change the limits of a policy",
-		Long: `Change the given limits, keep the others, and show the result. The value "inherit"
-unsets a limit. A policy with no limits left is removed.
+		Long: `Change the limits given by the flags and show the resulting policy. Other limits
+stay unchanged. The value "inherit" unsets a limit, so that a more general policy
+applies. A policy is removed once all of its limits are unset.
 
 Changes apply to existing streams immediately. Frames outside the new limits are
 deleted soon afterward, and raising a limit does not restore them.

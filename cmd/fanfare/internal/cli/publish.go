@@ -49,8 +49,12 @@ func (p *program) publishCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "publish CHANNEL SCOPE",
 		Short: "Publish a frame, or one frame per input line",
-		Long: `Publish a frame and print its position (EPOCH-SEQUENCE) once it is committed. The
-payload comes from --data, --file or standard input.
+		Long: `Publish a frame and print its position once the frame is committed. The payload
+comes from --data, --file or standard input.
+
+A position has the form EPOCH-SEQUENCE. SEQUENCE is the frame's number within the
+stream, starting at 1. EPOCH distinguishes frames that reuse a sequence number,
+for example after the stream is closed and reopened.
 
 With --lines, each line of standard input becomes a frame, including empty lines.
 Only the trailing line feed is removed. Positions are printed in input order.
@@ -58,8 +62,9 @@ Sending stops at the first failure, but lines already in flight may still be
 stored. The error lists which lines were stored, which were not, and which have
 an unknown outcome.
 
-With --seal, the frame is the stream's last; see "fanfare seal". With --lines, the
-stream is sealed at the end of the input, and only if every line was stored.
+With --seal, the stream is marked as complete after this frame; see
+"fanfare seal". With both --seal and --lines, the stream is sealed at the end of
+the input, and only if every line was stored.
 
 With --ephemeral, the frame is delivered to current subscribers but not stored.
 It has no position, so none is printed (null with --json).`,

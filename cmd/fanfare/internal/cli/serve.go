@@ -71,13 +71,13 @@ func (p *program) serveCommand() *cobra.Command {
 		Long: `Run a Fanfare server.
 
 By default, streams are stored in the SQLite file fanfare.db in the data
-directory, which only one server can use at a time. With a PostgreSQL URL in
---store, any number of servers can share one schema. Each delivers the frames
-published through any server or through SQL.
+directory. Only one server can use that file at a time. With a PostgreSQL URL in
+--store, any number of servers can share one schema. Each server delivers the
+frames published through any server or through SQL.
 
-The HTTP port serves the web console, Server-Sent Events, a JSON API, Connect and
-gRPC-Web; see /openapi.json. If --http is not set and the default port is in use,
-HTTP is disabled.
+The HTTP port serves the web console, Server-Sent Events, a JSON API (described
+at /openapi.json), and the Connect and gRPC-Web protocols. If --http is not set
+and the default port is in use, HTTP is disabled.
 
 --tls-cert-file and --tls-key-file enable TLS on the gRPC and HTTP ports. Unix
 sockets stay in plaintext.
@@ -87,15 +87,16 @@ sockets. Set --jwt-secret-file, --jwt-public-key-file or --jwt-jwks-url to requi
 tokens and allow other addresses. gRPC clients on a Unix socket need no token; the
 socket's file permissions control access.
 
-If your database or pooler does not support LISTEN, use --poll-interval. Frames
-are then delayed by up to that interval, and ephemeral frames are rejected.
+If your database or connection pooler does not support LISTEN, use
+--poll-interval. Frames are then delayed by up to that interval, and ephemeral
+frames are rejected.
 
 Set OTEL_EXPORTER_OTLP_ENDPOINT to export OpenTelemetry traces. The other standard
 OTEL_* variables select the protocol, sampler and service name.
 
-On SIGTERM or SIGINT, the server reports NOT_SERVING, keeps serving for
---drain-delay, sends each subscriber its resume position, and exits with code 0.
-A second signal exits immediately.`,
+On SIGTERM or SIGINT, the server's health check starts to report NOT_SERVING. The
+server keeps serving for --drain-delay, sends each subscriber the position to
+resume from, and exits with code 0. On a second signal, it exits immediately.`,
 		Example: `  fanfare serve
   fanfare serve --data-dir /var/lib/fanfare --grpc unix:///run/fanfare.sock --http off
   fanfare serve --store postgres://localhost/app
@@ -123,20 +124,20 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	o.serverOptions.addFlags(cmd)
 	f := cmd.Flags()
 	f.IntVar(&o.replicas, "replicas", 1, "number of servers sharing the database, used to check its connection limit at startup (PostgreSQL only)")
-	f.StringVar(&o.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a pooler (PostgreSQL only)")
+	f.StringVar(&o.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a connection pooler (PostgreSQL only)")
 	f.StringVar(&o.migrate, "migrate", "auto", "schema migration `MODE`: \"auto\" migrates at startup; with \"off\", run \"fanfare migrate\" yourself first (PostgreSQL only)")
-	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH (mode 0600)")
+	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH for a Unix socket with file mode 0600")
 	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT, unix:///PATH, or \"off\" to disable HTTP")
-	f.Int64Var(&o.backlog, "backlog", 1000, "frames kept for replay per stream; if set, it is saved as the store's default")
-	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes (default: the store's setting, initially 1 MiB)")
+	f.Int64Var(&o.backlog, "backlog", 1000, "number of frames kept for replay per stream; if set, the value is saved in the database as the default for all channels")
+	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes (default: the limit saved in the database, initially 1 MiB)")
 	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
 	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
-	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum total of open streaming RPCs and subscriptions within Session RPCs")
-	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions within one Session RPC")
-	f.IntVar(&o.quota.Calls, "quota-calls", limits.DefaultCalls, "maximum concurrent calls, other than subscriptions, per authenticated identity, unless its token allows more")
-	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", limits.DefaultPublishRate, "`BYTES` per second that an authenticated identity may publish and enqueue, unless its token allows more")
+	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
+	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions in one Session RPC, the gRPC call that carries many subscriptions at once")
+	f.IntVar(&o.quota.Calls, "quota-calls", limits.DefaultCalls, "maximum concurrent calls, other than subscriptions, per user (JWT subject), unless the user's token allows more")
+	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", limits.DefaultPublishRate, "`BYTES` per second that each user (JWT subject) may publish and enqueue, unless the user's token allows more")
 	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
-	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks from other servers and SQL are found by polling (PostgreSQL only)")
+	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks enqueued through other servers or SQL are found by polling (PostgreSQL only)")
 	f.DurationVar(&o.taskRetention, "task-retention", backlog.DefaultTaskRetention, "how long to keep completed and canceled tasks")
 	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", backlog.DefaultDeadTaskRetention, "how long to keep dead (permanently failed) tasks")
 	f.StringVar(&o.instance, "instance", "", "server name in logs and pg_stat_activity (default: HOSTNAME-PID)")

@@ -176,12 +176,13 @@ func (p *program) migrateCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "migrate",
 		Short: "Create or update the database schema",
-		Long: `Create or update Fanfare's tables and functions. It is safe to run concurrently
-and while servers are running. It also repairs a PostgreSQL schema that was
-renamed, truncated, or restored from a dump without data or privileges.
+		Long: `Create or update Fanfare's tables and functions. It is safe to run this command
+while servers or other migrations are running. The command also repairs a
+PostgreSQL schema that was renamed, truncated, or restored from a dump without
+data or privileges.
 
-Fanfare needs a schema of its own. Use a role that owns it or can create it.
-Servers can then run with "--migrate off" and a less privileged role.
+Fanfare needs a schema of its own. Connect as a role that owns the schema or can
+create it. Servers can then run with "--migrate off" and a less privileged role.
 
 "fanfare serve" always migrates a SQLite store itself, so for SQLite this command
 is only useful to try an upgrade in advance.`,
@@ -251,13 +252,15 @@ func (p *program) rotateOriginCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "rotate-origin",
 		Short: "Tell replicas and clients that PostgreSQL was restored",
-		Long: `Change the database's origin, so that clients whose positions were lost in a
-restore get a gap instead of skipping frames. Run it after the restore and before
-publishing resumes. It is required if rows were restored with DELETE and INSERT.
+		Long: `Run this command after restoring PostgreSQL from a backup, before publishing
+resumes. Fanfare detects most restores by itself, but not all. For example, it
+cannot detect rows that were restored with DELETE and INSERT.
 
-The origin is a number that identifies the database's current history. It is
-encoded in positions, to tell lost frames from new ones with the same sequence
-number.
+A restore loses the newest frames, and later frames reuse their sequence numbers.
+A client that resumes from the position of a lost frame could therefore skip
+frames without noticing. To prevent this, the command changes the database's
+origin, a number that is encoded in the position of each new frame. Such a client
+then receives a notice that it has missed frames.
 
 Positions of stored frames remain valid, and servers can keep running. Publishes
 and reads wait while the table of streams is rewritten. The command fails if it

@@ -26,9 +26,9 @@ func (p *program) streamsCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "streams",
 		Short: "List streams",
-		Long: `List streams, sorted bytewise by channel and scope. HEAD is the newest position,
-and OLDEST is the oldest sequence number that can be replayed. The table
-truncates long names; --json prints them in full.`,
+		Long: `List streams, sorted by channel and scope in byte order. The HEAD column is the
+stream's newest position, and OLDEST is the oldest sequence number that can be
+replayed. The table truncates long names; --json prints them in full.`,
 		Example: `  fanfare streams
   fanfare streams --channel chat/messages
   fanfare streams --json | jq -r 'select(.closed) | .scope'`,
@@ -165,9 +165,10 @@ func (p *program) sealCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "seal CHANNEL SCOPE",
 		Short: "Mark a stream as complete and keep its frames",
-		Long: `Seal a stream and print its final position. Current and future subscribers receive
-the retained frames, and then their subscriptions end. Publishing fails until the
-stream is closed or its retention ends; see "fanfare policy".
+		Long: `Seal a stream, which marks it as complete, and print its final position. Current
+and future subscribers receive the retained frames, and then their subscriptions
+end. Publishing to the stream fails until you close it with "fanfare close" or
+its stream-retention period ends (see "fanfare policy --help").
 
 Sealing a sealed stream is not an error. A stream that is closed or does not exist
 becomes an empty sealed stream.`,
@@ -207,8 +208,11 @@ func (p *program) closeCommand() *cobra.Command {
 		Short: "Close a stream and end its subscriptions",
 		Long: `Close a stream and print its last position. Current subscribers receive every
 frame up to that position, and then their subscriptions end. Publishing again
-reopens the stream with a new epoch, starting at sequence 1. Closing discards the
-stored frames; to keep them, use "fanfare seal".
+reopens the stream, and its sequence numbers restart at 1.
+
+The stored frames are discarded after a 30-second grace period. During that
+period, a subscriber can still read them by resuming from a position. To end a
+stream and keep its frames, use "fanfare seal".
 
 Closing a stream that is already closed or does not exist is not an error.`,
 		Example: `  fanfare close orders 4711`,

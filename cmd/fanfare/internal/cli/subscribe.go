@@ -45,30 +45,42 @@ func (p *program) subscribeCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "subscribe CHANNEL SCOPE",
 		Short: "Print a stream's frames as they are published",
-		Long: `Print a stream's stored frames, then each new frame as it is published. The command
-exits on Ctrl-C, after --count frames, at the end of a sealed stream, or when the
-stream or the output pipe is closed. If the stream is already closed, the command
-waits for a publish to reopen it. To read a closed stream's frames, pass one of its
-positions to --from.
+		Long: `Print a stream's stored frames, then each new frame as it is published. The
+command exits on Ctrl-C, after --count frames, at the end of a sealed stream, or
+when the stream or the output pipe is closed.
+
+If the stream is already closed, the command waits for a publish to reopen it.
+The exception is when --from is a position in the closed stream: the command then
+prints the remaining frames and exits. A closed stream's frames are discarded
+after a 30-second grace period.
 
 Payloads go to standard output, each followed by a newline, and status messages go
 to standard error. On a terminal, control characters in payloads are shown as
 escapes such as \x1b. Files and pipes receive the exact bytes.
 
-With --json, every event is one JSON object on standard output. Its "type" is
-"subscribed", "frame", "caught_up", "gap", "status", "interrupted" or "closed".
-To resume after an event, pass its "position" to --from. Ephemeral frames have no
-position. The other fields depend on the type:
+With --json, every event is one JSON object on standard output. To resume after
+an event, pass its "position" to --from. Ephemeral (unstored) frames have no
+position. These are the values of "type", each with its additional fields:
 
-  subscribed   head, oldest, resumed, trimmed, closed, sealed
-  frame        data (data_base64 if not UTF-8), created, and, if set,
-               content_type, event_type, headers, ephemeral
-  gap          reason, requested, oldest, head
-  status       listening
-  interrupted  error, retry_in_ms
-  closed       sealed
+  subscribed   The server accepted the subscription.
+               Fields: head, oldest, resumed, trimmed, closed, sealed
+  frame        A frame arrived.
+               Fields: data (or data_base64 if not UTF-8), created
+               Optional fields: content_type, event_type, headers, ephemeral
+  caught_up    The stored frames have been replayed, and new frames follow.
+  gap          Frames after the requested position may have been missed.
+               Fields: reason, requested, oldest, head
+  status       The server lost or restored its LISTEN connection to PostgreSQL.
+               Fields: listening
+  interrupted  The subscription failed, and the command will reconnect.
+               Fields: error, retry_in_ms
+  closed       The stream was closed or sealed.
+               Fields: sealed
 
-The command fails if the first attempt to subscribe fails. After that, it
+"head" is the stream's newest position, "oldest" is the oldest sequence number
+that can be replayed, and "trimmed" is true if earlier frames have been discarded.
+
+The command fails if the first attempt to subscribe fails. Once subscribed, it
 reconnects automatically and resumes without skipping or repeating stored frames.
 When its token expires, it rereads --token-file.`,
 		Example: `  fanfare subscribe chat/messages lobby
@@ -86,7 +98,7 @@ When its token expires, it rereads --token-file.`,
 	}
 	o.addFlags(cmd)
 	f := cmd.Flags()
-	f.StringVar(&o.from, "from", "oldest", "`START` point: \"oldest\" (all stored frames), \"live\" (new frames only), or a position (EPOCH-SEQUENCE) to resume after")
+	f.StringVar(&o.from, "from", "oldest", "where to `START`: \"oldest\" (all stored frames), \"live\" (new frames only), or a position (EPOCH-SEQUENCE) to resume after")
 	f.Uint64Var(&o.last, "last", 0, "start with the newest `N` frames (not with --from)")
 	f.Uint64Var(&o.count, "count", 0, "exit after `N` frames (default: no limit)")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per event")

@@ -22,7 +22,7 @@ type serverTLS struct {
 }
 
 func (o *serverTLS) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&o.files.Cert, "tls-cert-file", "", "serve TLS with the PEM certificate chain at `PATH`; TLS files are reloaded on change")
+	f.StringVar(&o.files.Cert, "tls-cert-file", "", "serve TLS with the PEM certificate chain at `PATH`; certificate and key files are reloaded when they change")
 	f.StringVar(&o.files.Key, "tls-key-file", "", "`PATH` of the PEM private key for --tls-cert-file")
 	f.StringVar(&o.files.CA, "tls-client-ca-file", "", "require client certificates issued by a CA in the PEM file at `PATH`")
 }
@@ -54,8 +54,8 @@ type clientTLS struct {
 
 func (o *clientTLS) addFlags(f *pflag.FlagSet) {
 	f.BoolVar(&o.enabled, "tls", false, "connect to --server with TLS, unless it is a Unix socket")
-	f.StringVar(&o.files.CA, "tls-ca-file", "", "verify --server with the PEM CA file at `PATH` instead of the system's roots; implies --tls")
-	f.StringVar(&o.files.Cert, "tls-client-cert-file", "", "present the PEM certificate at `PATH` to --server; implies --tls")
+	f.StringVar(&o.files.CA, "tls-ca-file", "", "verify the server's certificate with the CAs in the PEM file at `PATH` instead of the system's CAs; implies --tls")
+	f.StringVar(&o.files.Cert, "tls-client-cert-file", "", "present the PEM client certificate at `PATH` to the server; implies --tls")
 	f.StringVar(&o.files.Key, "tls-client-key-file", "", "`PATH` of the PEM private key for --tls-client-cert-file")
 	f.StringVar(&o.serverName, "tls-server-name", "", "verify the server's certificate against `NAME` instead of the host in --server; implies --tls")
 }

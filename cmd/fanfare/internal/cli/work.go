@@ -29,9 +29,12 @@ func (p *program) workCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "work",
 		Short: "Enqueue, run and manage tasks",
-		Long: `A task belongs to a channel and a group, and is leased to one worker of that
-group at a time. A failed task is retried with backoff until it runs out of
-attempts and becomes dead. A task may run more than once if its worker dies.`,
+		Long: `A task is a background job that belongs to a channel and a group of workers. Only
+one worker at a time holds a lease (a time-limited claim) on the task and runs
+it. A task may run more than once if its worker crashes.
+
+A failed task is retried with backoff. If its last attempt fails, the task is
+marked as dead and is not retried again.`,
 		Example: `  fanfare work enqueue mail senders --data ann@example.com
   fanfare work run mail senders -- cat
   fanfare work list mail senders`,
@@ -94,7 +97,7 @@ func (p *program) workEnqueueCommand() *cobra.Command {
 	f.StringVar(&o.task.ContentType, "content-type", "", "media type of the payload, such as application/json")
 	f.StringArrayVar(&o.headers, "header", nil, "add the header `NAME=VALUE` (repeatable)")
 	f.StringVar(&o.delay, "delay", "", "postpone the first attempt by `DURATION`, up to 365d")
-	f.IntVar(&o.task.MaxAttempts, "max-attempts", backlog.DefaultMaxAttempts, "number of attempts before the task becomes dead, up to 1000")
+	f.IntVar(&o.task.MaxAttempts, "max-attempts", backlog.DefaultMaxAttempts, "number of attempts before the task fails permanently, up to 1000")
 	f.StringVar(&o.task.UniqueKey, "unique-key", "", "if a waiting or running task of the group has this `KEY`, store nothing and print that task's ID")
 	f.BoolVar(&o.json, "json", false, "print the result as a JSON object")
 	return cmd
@@ -152,9 +155,9 @@ func (p *program) workListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list [CHANNEL [GROUP]]",
 		Short: "List tasks",
-		Long: `List tasks in ID order. DUE is when a waiting task can run or a running task's
-lease expires. The table truncates long names and errors; --json prints them in
-full, with the payload.`,
+		Long: `List tasks in ID order. For a waiting task, the DUE column shows when the task
+can run. For a running task, it shows when the lease expires. The table truncates
+long names and errors; --json prints them in full, with the payload.`,
 		Example: `  fanfare work list
   fanfare work list mail senders --state dead --json`,
 		Args: cobra.MaximumNArgs(2),
@@ -284,9 +287,10 @@ func newTaskJSON(t *fanfarev1.Task) taskJSON {
 
 func (p *program) workRequeueCommand() *cobra.Command {
 	return p.taskUpdateCommand(&cobra.Command{
-		Use:     "requeue ID",
-		Short:   "Run a dead or canceled task again",
-		Long:    "Schedule a dead or canceled task to run now, reset its attempts, and print the task.",
+		Use:   "requeue ID",
+		Short: "Run a dead or canceled task again",
+		Long: `Schedule a dead (permanently failed) or canceled task to run now, reset its
+attempt count, and print the task.`,
 		Example: "  fanfare work requeue 17",
 	}, func(ctx context.Context, client fanfarev1.WorkServiceClient, id int64) (*fanfarev1.Task, error) {
 		response, err := client.Requeue(ctx, &fanfarev1.RequeueRequest{TaskId: id})
@@ -298,8 +302,9 @@ func (p *program) workCancelCommand() *cobra.Command {
 	return p.taskUpdateCommand(&cobra.Command{
 		Use:   "cancel ID",
 		Short: "Cancel a task",
-		Long: `Cancel a waiting, running or dead task and print it. A running task is stopped
-when its worker next extends the lease. Canceling twice is not an error.`,
+		Long: `Cancel a waiting, running or dead (permanently failed) task and print it. If the
+task is running, its worker stops it the next time the worker tries to extend the
+task's lease. Canceling twice is not an error.`,
 		Example: "  fanfare work cancel 17",
 	}, func(ctx context.Context, client fanfarev1.WorkServiceClient, id int64) (*fanfarev1.Task, error) {
 		response, err := client.Cancel(ctx, &fanfarev1.CancelRequest{TaskId: id})

@@ -44,8 +44,9 @@ func (p *program) workRunCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "run CHANNEL GROUP [flags] -- COMMAND [ARG...]",
 		Short: "Run a command for each task",
-		Long: `Run COMMAND once per task, with the payload on standard input. Its output is
-passed through. Exit status 0 completes the task. Any other status fails the
+		Long: `Start a worker that runs COMMAND once per task, with the task's payload on
+standard input. The command's output goes to the worker's standard output and
+standard error. Exit status 0 completes the task. Any other status fails the
 attempt and stores the last 1 KiB of standard error as the task's error.
 
 The command inherits the environment, with these additions:
@@ -56,14 +57,16 @@ The command inherits the environment, with these additions:
   FANFARE_TASK_UNIQUE_KEY    FANFARE_TASK_HEADERS (a JSON object)
   FANFARE_TASK_LEASE_TOKEN
 
-The worker extends leases and reconnects automatically. If a lease is lost or the
+The worker holds a lease (a time-limited claim) on each running task. It extends
+its leases and reconnects to the server automatically. If a lease is lost or the
 task is canceled, the command's process group gets SIGTERM, then SIGKILL within
-5s. Background processes in the group are killed when the task ends. On Windows,
-only the command itself is killed.
+5s. Background processes in that process group are killed when the task ends. On
+Windows, only the command itself is killed.
 
 On Ctrl-C or SIGTERM, the worker takes no new tasks and waits for running
-commands. After --stop-timeout it stops them and releases their tasks. A second
-signal exits at once, and the tasks run again when their leases expire.`,
+commands. After --stop-timeout, it stops the commands and returns their tasks to
+the queue. On a second signal, the worker exits at once, and the tasks run again
+when their leases expire.`,
 		Example: `  fanfare work run mail senders -- cat
   fanfare work run mail senders --concurrency 4 -- sh -c 'echo "task $FANFARE_TASK_ID: $(cat)"'`,
 		Args: func(cmd *cobra.Command, args []string) error {
@@ -96,7 +99,7 @@ signal exits at once, and the tasks run again when their leases expire.`,
 	o.addTimeoutFlag(cmd, defaultTimeout, "timeout for the first connection")
 	f := cmd.Flags()
 	f.IntVar(&o.Concurrency, "concurrency", 1, "run up to `N` commands at once")
-	f.DurationVar(&o.Lease, "lease", backlog.DefaultLease, "how long a task stays claimed after its worker dies, from 100ms to 24h")
+	f.DurationVar(&o.Lease, "lease", backlog.DefaultLease, "lease duration, from 100ms to 24h; if this worker crashes, its tasks stay claimed for up to this long")
 	f.DurationVar(&o.StopTimeout, "stop-timeout", clientlib.DefaultStopTimeout, "how long to wait for running commands after a signal; 0 stops them at once")
 	f.BoolVar(&o.json, "json", false, "write the worker's log to standard error as JSON lines")
 	return cmd
