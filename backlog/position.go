@@ -17,9 +17,9 @@ const MaxPositionValue = 1<<63 - 1
 // has never existed.
 type Position struct {
 	// Epoch distinguishes frames that have the same sequence number. It is the XOR of two
-	// values: the stream epoch, which changes when a closed stream reopens, and the
-	// frame's origin, which identifies the database history in which the frame was
-	// written.
+	// values: the stream epoch, which changes when a closed stream reopens, and the frame's
+	// origin, an ID that the database had when the frame was written. That ID changes when
+	// the database restarts, fails over or is restored.
 	Epoch uint64
 	// Sequence counts frames from 1. Zero is the position before the first frame.
 	Sequence uint64

@@ -55,7 +55,8 @@ type Subscribed struct {
 	Trimmed bool
 	// Closed is true if the stream is currently closed. The next publish reopens it.
 	Closed bool
-	// Sealed is true if the stream is sealed, so a Closed event follows the replay.
+	// Sealed is true if the stream is sealed, which means that it is complete and accepts no
+	// more frames. A Closed event then follows the replay.
 	Sealed bool
 }
 

@@ -224,8 +224,8 @@ func TestPublish_HonorsServerRetryDelay(t *testing.T) {
 }
 
 // grpc-go reports an oversized response with the same code as a rejected request, so a
-// stored frame would look rejected. The client must therefore override the connection's
-// receive limit.
+// successful publish could be mistaken for a failure. The client must therefore override
+// the connection's receive limit.
 func TestPublish_OverridesReceiveLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{dialOptions: []grpc.DialOption{grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1))}}
@@ -306,8 +306,8 @@ var publishMethods = map[string]func(context.Context, *clientlib.Client, clientl
 	},
 }
 
-// publishViaUnary makes the server handle each PublishStream request like a Publish call.
-// An error ends the RPC.
+// publishViaUnary is a stream interceptor that passes the first request of a PublishStream
+// RPC to the server's unary Publish method. An error ends the RPC.
 func (s *fakeServer) publishViaUnary(_ any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, _ grpc.StreamHandler) error {
 	var r fanfarev1.PublishStreamRequest
 	if err := stream.RecvMsg(&r); err != nil {
@@ -329,13 +329,13 @@ func TestPublish_LongOutage(t *testing.T) {
 		outage, clockJump                     time.Duration
 		retryStalls, wantTimeout, wantUnknown bool
 	}{
-		"outage ends in time": {firstErr: errConnectionLost, outage: 9 * time.Minute},
-		"caller's key":        {key: "k", firstErr: errConnectionLost, outage: 20 * time.Minute},
-		"never stored":        {firstErr: errStoreUnavailable, outage: 11 * time.Minute, wantTimeout: true},
-		"response lost":       {firstErr: errConnectionLost, outage: 11 * time.Minute, wantTimeout: true, wantUnknown: true},
-		"retry stalls":        {firstErr: errConnectionLost, retryStalls: true, wantTimeout: true, wantUnknown: true},
-		"system suspended":    {firstErr: errConnectionLost, clockJump: time.Hour, wantTimeout: true, wantUnknown: true},
-		"clock set back":      {firstErr: errStoreUnavailable, outage: 11 * time.Minute, clockJump: -time.Hour, wantTimeout: true},
+		"outage ends in time":    {firstErr: errConnectionLost, outage: 9 * time.Minute},
+		"caller's key":           {key: "k", firstErr: errConnectionLost, outage: 20 * time.Minute},
+		"every attempt rejected": {firstErr: errStoreUnavailable, outage: 11 * time.Minute, wantTimeout: true},
+		"response lost":          {firstErr: errConnectionLost, outage: 11 * time.Minute, wantTimeout: true, wantUnknown: true},
+		"retry stalls":           {firstErr: errConnectionLost, retryStalls: true, wantTimeout: true, wantUnknown: true},
+		"system suspended":       {firstErr: errConnectionLost, clockJump: time.Hour, wantTimeout: true, wantUnknown: true},
+		"clock set back":         {firstErr: errStoreUnavailable, outage: 11 * time.Minute, clockJump: -time.Hour, wantTimeout: true},
 	} {
 		for method, publish := range publishMethods {
 			runSynctest(t, name+"/"+method, func(t *testing.T) {

@@ -41,8 +41,8 @@ func TestTask_UnaryCalls(t *testing.T) {
 	require.NoError(t, c.Complete(ctx, secondAttempt.ID, secondAttempt.LeaseToken))
 }
 
-// Enqueue delegates to Publish, so that onPublish supplies its result and s.frames has one
-// entry per call.
+// Enqueue delegates to the fake server's Publish method. Tests can therefore set the
+// result with the onPublish hook, and count the calls with len(s.frames()).
 func (s *fakeServer) Enqueue(ctx context.Context, _ *fanfarev1.EnqueueRequest) (*fanfarev1.EnqueueResponse, error) {
 	_, err := s.Publish(ctx, nil)
 	return &fanfarev1.EnqueueResponse{}, err

@@ -120,8 +120,8 @@ func errorType(err error) string {
 // inject returns a copy of headers with the trace context added. It returns headers
 // unchanged if they already contain a trace context, or if the result would exceed the
 // header limits. A frame with a caller-supplied idempotency key gets only the W3C trace
-// headers. The server ignores those headers when it compares a retry with the original
-// frame, whereas any other trace header could cause a key conflict.
+// headers. The server rejects a retry that differs from the original frame, and the W3C
+// headers are the only headers that it ignores in that comparison.
 func (t *telemetry) inject(ctx context.Context, headers map[string]string, idempotencyKey string) map[string]string {
 	if t.propagator == nil {
 		return headers

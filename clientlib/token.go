@@ -13,7 +13,8 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// expiryMargin is the minimum remaining token lifetime at the start of an RPC.
+// expiryMargin is how long a token must remain valid when an RPC starts. A token that
+// expires sooner is refreshed first.
 const expiryMargin = 10 * time.Second
 
 // tokenCache remembers the latest token, so that RPCs rejected at the same time share

@@ -97,7 +97,8 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler Handle
 	return <-result
 }
 
-// worker is the state of one Client.Work call. It outlives each Work RPC.
+// worker is the state of one Client.Work call. The state is kept across reconnects, each
+// of which starts a new Work RPC.
 type worker struct {
 	client        *Client
 	handler       Handler
@@ -109,7 +110,8 @@ type worker struct {
 	wake          chan struct{} // signals the sending goroutine
 
 	mu sync.Mutex // guards the fields below and the mutable fields of each claim
-	// claims holds the tasks whose result the server has not confirmed, by requestID.
+	// claims holds each task until the server confirms its result. The key is
+	// claim.requestID.
 	claims        map[uint64]*claim
 	lastRequestID uint64
 	sendQueue     []*fanfarev1.WorkRequest
@@ -125,13 +127,15 @@ type claim struct {
 	taskID     int64
 	leaseToken string
 	cancel     context.CancelCauseFunc
-	// timer fires when an extension or a retry is due, or the lease expires.
+	// timer fires when it is time to extend the lease or to retry a failed request, and when
+	// the lease expires.
 	timer   *time.Timer
 	expires time.Time
 	// requestID changes with each request, so that responses to earlier requests are ignored.
 	requestID uint64
-	// sentAt is when the unanswered request was queued, or zero if there is none.
-	sentAt time.Time
+	// queuedAt is when the latest request was queued. It is zero if no request is awaiting a
+	// response.
+	queuedAt time.Time
 	// finished is true once the result is known. failure is nil if the task succeeded.
 	finished bool
 	failure  *fanfarev1.FailRequest
@@ -223,7 +227,7 @@ func (w *worker) reconnectLoop(ctx context.Context) error {
 			return nil
 		}
 		if err == nil {
-			continue // claims arrived after CloseSend and must be released
+			continue // tasks arrived after CloseSend, so start another RPC to release them
 		}
 		e := toError(err)
 		delay, permanent := retry.onFailure(e)
@@ -271,7 +275,7 @@ func (w *worker) beginCall() {
 	w.connected, w.credits = true, 0
 	w.sendQueue = []*fanfarev1.WorkRequest{{Action: &fanfarev1.WorkRequest_Start{Start: w.start}}}
 	for _, c := range slices.Collect(maps.Values(w.claims)) {
-		if !c.sentAt.IsZero() {
+		if !c.queuedAt.IsZero() {
 			w.queueRequestLocked(c)
 		}
 	}
@@ -313,9 +317,10 @@ func (w *worker) send(ctx context.Context, call fanfarev1.WorkService_WorkClient
 	}
 }
 
-// takeRequests empties the send queue. The first request carries the credits for all free
-// slots, so that the server can claim that many tasks in one query. last is true if the
-// worker is stopping and will have nothing more to send.
+// takeRequests empties the send queue. The first request grants the server one credit
+// (permission to send one task) for each free handler slot that has no credit yet. The
+// credits are sent together so that the server can claim that many tasks in one query.
+// last is true if the worker is stopping and will have nothing more to send.
 func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -343,7 +348,8 @@ func (w *worker) receive(call fanfarev1.WorkService_WorkClient, retry *retryPoli
 			w.handleClaim(taskFromProto(item.Claim))
 		case *fanfarev1.WorkResponse_Result:
 			retry.onProgress()
-			// TASK_NOT_OPEN is expected after complete_task and for a resent result.
+			// TASK_NOT_OPEN is not logged. It is expected if the handler completed the task in
+			// SQL, or if the worker resent a result that the server had already applied.
 			if e := w.handleResult(item.Result); e != nil && e.Reason != ReasonTaskNotOpen {
 				w.logger.Warn("task update failed", "task", item.Result.GetTaskId(), "error", e)
 			}
@@ -418,10 +424,11 @@ func (w *worker) assignRequestIDLocked(c *claim) {
 	w.claims[c.requestID] = c
 }
 
-// queueRequestLocked queues the claim's result or, while its handler runs, an extension.
+// queueRequestLocked queues a request that reports the task's result. If the handler is
+// still running, it queues a lease extension instead.
 func (w *worker) queueRequestLocked(c *claim) {
 	w.assignRequestIDLocked(c)
-	c.sentAt = time.Now()
+	c.queuedAt = time.Now()
 	request := &fanfarev1.WorkRequest{RequestId: c.requestID}
 	switch {
 	case !c.finished:
@@ -448,7 +455,7 @@ func (w *worker) handleTimer(c *claim) {
 		}
 		c.timer.Reset(remaining)
 	}
-	if c.sentAt.IsZero() && w.claims[c.requestID] == c {
+	if c.queuedAt.IsZero() && w.claims[c.requestID] == c {
 		w.queueRequestLocked(c)
 	}
 }
@@ -480,11 +487,11 @@ func (w *worker) handleResult(result *fanfarev1.WorkResult) (e *Error) {
 		c.timer.Stop()
 		c.cancel(fmt.Errorf("%w: %w", ErrLeaseLost, e))
 	default:
-		// The lease was extended at some time after sentAt, so counting from sentAt never
+		// The lease was extended at some time after queuedAt, so counting from queuedAt never
 		// overestimates the expiry.
-		c.expires = c.sentAt.Add(w.lease)
-		c.timer.Reset(w.lease/3 - time.Since(c.sentAt))
+		c.expires = c.queuedAt.Add(w.lease)
+		c.timer.Reset(w.lease/3 - time.Since(c.queuedAt))
 	}
-	c.sentAt = time.Time{}
+	c.queuedAt = time.Time{}
 	return e
 }

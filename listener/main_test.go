@@ -80,6 +80,7 @@ func startListener(t testing.TB, config Config, channels ...string) (*Listener, 
 	return l, logs
 }
 
+// ensure waits until l is listening on the named notify channel.
 func ensure(t testing.TB, l *Listener, name string) backlog.ListenSession {
 	t.Helper()
 	listenSession, err := l.Ensure(t.Context(), name)
@@ -87,8 +88,8 @@ func ensure(t testing.TB, l *Listener, name string) backlog.ListenSession {
 	return listenSession
 }
 
-// requireDelivery sends payload and waits for r to receive it, resending after a
-// reconnect.
+// requireDelivery sends payload on the named notify channel and waits for r to receive it.
+// A reconnect can lose the notification, so the payload is sent again if l reconnects.
 func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, name, payload string) {
 	t.Helper()
 	for deadline := time.Now().Add(testenv.Timeout); !r.has(payload); {
@@ -183,7 +184,7 @@ func attach(t testing.TB, l *Listener, name string) *recorder {
 	return r
 }
 
-// crashBackend sends SIGKILL to a backend, which forces crash recovery.
+// crashBackend sends SIGKILL to a PostgreSQL backend process, which forces crash recovery.
 func crashBackend(t testing.TB, url string) {
 	t.Helper()
 	pid := pgtest.Query[int](t, pgtest.Dial(t, url), "select pg_backend_pid()")
@@ -267,13 +268,13 @@ func (w *wireProxy) forEachConn(f func(*proxiedConn)) {
 	}
 }
 
-func (w *wireProxy) add(conn *proxiedConn) {
+func (w *wireProxy) addConn(conn *proxiedConn) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.conns = append(w.conns, conn)
 }
 
-func (w *wireProxy) drop(conn *proxiedConn) {
+func (w *wireProxy) removeConn(conn *proxiedConn) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i, other := range w.conns {
@@ -292,8 +293,8 @@ func (w *wireProxy) serve(client net.Conn) {
 	}
 	defer server.Close()
 	conn := &proxiedConn{client: client, server: server, backend: pgproto3.NewBackend(client, client)}
-	w.add(conn)
-	defer w.drop(conn)
+	w.addConn(conn)
+	defer w.removeConn(conn)
 	startup, err := conn.backend.ReceiveStartupMessage()
 	if err != nil {
 		return

@@ -316,7 +316,7 @@ func (s *session) writeTimeoutErrorLocked() *rpcError {
 	return sessionWriteTimeoutError(s.server.cfg.WriteTimeout)
 }
 
-func (s *session) exitError(err error) error {
+func (s *session) finalStatus(err error) error {
 	if ctx := s.stream.Context(); ctx.Err() != nil {
 		return toRPCError(ctx.Err())
 	}

@@ -23,23 +23,23 @@ type messageSource interface {
 	// onSentLocked is called after the pending message was passed to grpc-go. It reports
 	// whether more messages may be ready.
 	onSentLocked() bool
-	// startedLocked reports whether the call may send Progress and Closing messages, which
-	// must not precede a Subscribe call's acknowledgment.
+	// startedLocked reports whether the call may send Progress and Closing messages. A
+	// Subscribe call must send its Subscribed message first.
 	startedLocked() bool
 	// queueHeartbeatLocked schedules a Progress notice.
 	queueHeartbeatLocked()
 	// writeTimeoutErrorLocked returns the status for a client that has stopped reading.
 	writeTimeoutErrorLocked() *rpcError
-	// exitError returns the call's status after a failed send.
-	exitError(err error) error
+	// finalStatus returns the call's status after a failed send.
+	finalStatus(err error) error
 	// discardLocked drops frames that were fetched from the hub but not yet sent.
 	discardLocked()
 }
 
 // streamWriter is the sending side of a Subscribe or Session call. It handles heartbeats,
-// the write timeout, the maximum age, token expiry and draining. It has no goroutine: the
-// send pool calls Flush when the source has new messages, a write completes or a timer
-// fires.
+// the write timeout, the maximum call age, token expiry and draining (closing calls during
+// a graceful shutdown). It has no goroutine of its own. A shared pool of goroutines calls
+// Flush when the source has new messages, a write completes or a timer fires.
 type streamWriter struct {
 	server *Server
 	stream grpc.ServerStream
@@ -63,11 +63,13 @@ type streamWriter struct {
 	blockedAt time.Time
 	// blockedInFlight is the number of messages that were in flight at blockedAt.
 	blockedInFlight int64
-	// closeAt is when to start closing the call, or zero for never. It is set by a drain if
-	// draining is true, and from MaxStreamAge otherwise.
+	// closeAt is when to start closing the call, or zero for never. It is initially derived
+	// from MaxStreamAge. When the server starts to shut down, drainAfter overwrites closeAt
+	// and sets draining.
 	closeAt  time.Time
 	draining bool
-	// closingForDrain is true once a drain has set closeErr. It shortens the write timeout.
+	// closingForDrain is true once the call has started closing because of a shutdown. A
+	// shorter write timeout then applies.
 	closingForDrain bool
 	// closeErr is the call's final status, set when closing starts.
 	closeErr *rpcError
@@ -161,7 +163,7 @@ func (w *streamWriter) Flush(now time.Time) {
 		w.checkDeadlinesLocked(now)
 	}
 	if w.caller.Expired(now) {
-		w.expireLocked(now)
+		w.handleTokenExpiryLocked(now)
 	}
 	for !w.ended && w.source.prepareNextLocked() && w.canSendLocked(now) {
 		if !w.sendLocked(now) {
@@ -205,7 +207,7 @@ func (w *streamWriter) sendLocked(now time.Time) bool {
 	w.clearPendingLocked()
 	switch {
 	case err != nil:
-		w.endLocked(w.source.exitError(err))
+		w.endLocked(w.source.finalStatus(err))
 		return false
 	case w.pendingIsFinal:
 		w.endLocked(w.closeErr)
@@ -235,8 +237,10 @@ func (w *streamWriter) checkDeadlinesLocked(now time.Time) {
 	w.setTimerLocked(now)
 }
 
-// startClosingLocked sets closeErr, which makes the source send Closing. If the cause is
-// MaxStreamAge, the close is postponed while the client would be unable to resubscribe.
+// startClosingLocked sets closeErr, which makes the source send a Closing message. A close
+// due to MaxStreamAge is postponed if the call has not started yet. It is also postponed
+// while the server is not receiving database notifications, because the client would be
+// unable to resubscribe.
 func (w *streamWriter) startClosingLocked(now time.Time) {
 	if !w.draining && (!w.source.startedLocked() || w.server.bus.Current().ID == 0) {
 		w.closeAt = now.Add(time.Second + rand.N(w.server.cfg.MaxStreamAge/10+1))
@@ -253,9 +257,10 @@ func (w *streamWriter) startClosingLocked(now time.Time) {
 	}
 }
 
-// expireLocked ends a call whose token has expired, without sending more frames. The
-// client receives Closing only if it can be sent immediately.
-func (w *streamWriter) expireLocked(now time.Time) {
+// handleTokenExpiryLocked ends a call whose token has expired, without sending more
+// frames. The client receives a Closing message only if that message can be sent
+// immediately.
+func (w *streamWriter) handleTokenExpiryLocked(now time.Time) {
 	if w.ended || w.pendingIsFinal {
 		return
 	}
@@ -292,8 +297,8 @@ func (w *streamWriter) heartbeatDueLocked(now time.Time) bool {
 // calls on a connection can be sent together.
 func (s *Server) heartbeatSlack() time.Duration { return s.cfg.Heartbeat / 8 }
 
-// CheckIdle implements grpcsend.Flusher. It also starts the timer when a deadline gets
-// close.
+// CheckIdle implements grpcsend.Flusher. It also starts the timer if a deadline is less
+// than one heartbeat interval away.
 func (w *streamWriter) CheckIdle(now time.Time) (due bool, next time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -67,7 +67,7 @@ func (c *subscribeCall) prepareNextLocked() bool {
 	}
 	next, ok, err := c.sub.TryNext(grpcsend.MaxMessageBytes)
 	if err != nil {
-		c.endLocked(c.exitError(err))
+		c.endLocked(c.finalStatus(err))
 		return false
 	}
 	if !ok {
@@ -118,9 +118,9 @@ func (c *subscribeCall) writeTimeoutErrorLocked() *rpcError {
 	return writeTimeoutError(c.server.cfg.WriteTimeout, c.sentPosition)
 }
 
-// exitError returns the call's status after a send or the hub subscription fails. The
+// finalStatus returns the call's status after a send or the hub subscription fails. The
 // subscription returns io.EOF after its Closed notice, and the call then ends with OK.
-func (c *subscribeCall) exitError(err error) error {
+func (c *subscribeCall) finalStatus(err error) error {
 	ctx := c.stream.Context()
 	switch {
 	case ctx.Err() != nil:

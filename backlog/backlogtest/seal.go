@@ -60,7 +60,7 @@ func testSealKeepsFrames(h *harness) {
 	h.hooks.Sweep(h.T, h.Store)
 	page := h.page(pageAfter(stream, backlog.Position{}))
 	equalAll(h, "frames after a retention sweep", framePositions(page.Frames), wantPositions)
-	equal(h, "page is sealed", page.State.Sealed, true)
+	equal(h, "page reports the stream as sealed", page.State.Sealed, true)
 
 	equal(h, "close", h.close(stream), backlog.CloseOutcome{Last: wantPositions[2]})
 	equal(h, "sealed after the close", h.state(stream).Sealed, false)
@@ -82,7 +82,7 @@ func testSealUnusedAndClosed(h *harness) {
 		equal(h, "close", h.close(stream), backlog.CloseOutcome{Last: o.Last})
 	}
 	equal(h, "previous stream epoch", h.state(closedStream).PreviousStreamEpoch, oldEpoch)
-	equalAll(h, "rest of the closed epoch", framePositions(h.page(forEstablishedSubscription(pageAfter(closedStream, oldPositions[0]), oldEpoch)).Frames), oldPositions[1:])
+	equalAll(h, "unread frames from before the first close", framePositions(h.page(forEstablishedSubscription(pageAfter(closedStream, oldPositions[0]), oldEpoch)).Frames), oldPositions[1:])
 }
 
 func testSealWithLastFrame(h *harness) {
@@ -110,14 +110,14 @@ func testSealWithLastFrame(h *harness) {
 		equal(h, "retry", o, backlog.Outcome{Position: storedPositions[i], Duplicate: true})
 		p.Seal = !p.Seal
 		_, err = h.tryPublish(p)
-		equal(h, "conflict", asError[*backlog.KeyConflictError](h, "retry with a different seal", err).Position, storedPositions[i])
+		equal(h, "conflict", asError[*backlog.KeyConflictError](h, "retry with the Seal flag inverted", err).Position, storedPositions[i])
 	}
 
 	h.close(stream)
 	h.publish(durable(stream, "reopened"))
 	_, err = h.tryPublish(withSeal(lastFrame))
 	require.NoError(h, err)
-	equal(h, "new epoch sealed by a retry", h.state(stream).Sealed, false)
+	equal(h, "reopened stream is sealed after a retry of the old final frame", h.state(stream).Sealed, false)
 }
 
 func testSealInBatch(h *harness) {
@@ -150,12 +150,12 @@ func testSealedRetention(h *harness) {
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
 	h.seal(stream)
 	sweepAfter(40 * time.Minute)
-	equalAll(h, "frames within the retention", framePositions(h.load(allFrames(stream)).Frames), wantPositions[1:])
+	equalAll(h, "frames within the retention period", framePositions(h.load(allFrames(stream)).Frames), wantPositions[1:])
 
-	expectSealed(h, stream, wantPositions[2]) // seals again, which must not extend the retention
+	expectSealed(h, stream, wantPositions[2]) // seals again, which must not extend the retention period
 	sweepAfter(40 * time.Minute)
-	equal(h, "exists after the retention", h.state(stream).Exists, false)
-	equalAll(h, "frames of an established subscription", framePositions(h.page(pageRequest).Frames), wantPositions[1:])
+	equal(h, "exists after the retention period", h.state(stream).Exists, false)
+	equalAll(h, "frames still readable by a subscription that started earlier", framePositions(h.page(pageRequest).Frames), wantPositions[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	_, err := h.ReadPage(h.context(), 0, pageRequest)
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the second sweep must delete the frames")

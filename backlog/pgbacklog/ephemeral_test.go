@@ -41,22 +41,22 @@ func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announceme
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	var all []backlog.Announcement
-	var split splitEntry
-	for len(all) < n || split.next != 0 {
+	var assembler entryAssembler
+	for len(all) < n || assembler.nextPart != 0 {
 		notification, err := conn.WaitForNotification(ctx)
 		require.NoError(t, err)
 		assert.LessOrEqual(t, len(notification.Payload), 7999, "NOTIFY payloads must be shorter than 8000 bytes")
-		head, entries, _ := strings.Cut(notification.Payload, "\n")
+		headerLine, entries, _ := strings.Cut(notification.Payload, "\n")
 		for _, entry := range strings.Split(entries, "\n") {
 			if strings.HasPrefix(entry, "S\t") {
 				assert.Equal(t, entries, entry, "a part of a split entry must be alone in its notification")
 			}
-			entry, err = split.join(head, entry)
+			entry, err = assembler.addPart(headerLine, entry)
 			require.NoError(t, err)
 			if entry == "" {
 				continue
 			}
-			e, err := listener.DecodeEnvelope(head + "\n" + entry)
+			e, err := listener.DecodeEnvelope(headerLine + "\n" + entry)
 			require.NoError(t, err, entry)
 			require.Len(t, e.Announcements, 1, entry)
 			all = append(all, e.Announcements...)
@@ -66,27 +66,31 @@ func readAnnouncements(t *testing.T, conn *pgx.Conn, n int) []backlog.Announceme
 	return all
 }
 
-// splitEntry reassembles an announcement that was split across several notifications,
-// checking the format more strictly than the listener.
-type splitEntry struct {
-	transaction     string // backend PID and transaction ID
-	id, next, parts int
-	text            string
+// entryAssembler reassembles an entry (an encoded announcement) that was split across
+// several notifications. It checks the format more strictly than the listener does.
+type entryAssembler struct {
+	transaction         string // backend PID and transaction ID
+	id, nextPart, parts int
+	text                string
 }
 
-// join returns the complete entry, or "" if more parts are expected. head is the first
-// line of the envelope, with the fields F1 KEYID DIGEST ORIGIN PID TRANSACTION INDEX. A
-// part has the fields S ID PART PARTS CHUNK, where ID is the INDEX of the first part and
-// CHUNK is at most 7500 bytes long.
-func (s *splitEntry) join(head, entry string) (string, error) {
+// addPart returns the complete entry, or "" if more parts are expected. An entry that was
+// not split is returned unchanged.
+//
+// headerLine is the envelope's first line. Its last three fields are the backend PID, the
+// transaction ID and the envelope's index within the transaction.
+//
+// A part has five fields: the letter S, an ID, the part number, the number of parts and up
+// to 7500 bytes of text. The ID is the index of the envelope that holds the first part.
+func (s *entryAssembler) addPart(headerLine, entry string) (string, error) {
 	fields := strings.SplitN(entry, "\t", 5)
 	if fields[0] != "S" {
-		if s.next != 0 {
-			return "", fmt.Errorf("got %.100q, want part %d of %d", entry, s.next, s.parts)
+		if s.nextPart != 0 {
+			return "", fmt.Errorf("got %.100q, want part %d of %d", entry, s.nextPart, s.parts)
 		}
 		return entry, nil
 	}
-	header := strings.Split(head, "\t")
+	header := strings.Split(headerLine, "\t")
 	transaction := strings.Join(header[4:6], " ")
 	var numbers []int
 	for _, f := range append(slices.Clone(fields[1:4]), header[6]) {
@@ -97,19 +101,19 @@ func (s *splitEntry) join(head, entry string) (string, error) {
 		numbers = append(numbers, n)
 	}
 	id, part, parts, index := numbers[0], numbers[1], numbers[2], numbers[3]
-	if s.next == 0 {
-		*s = splitEntry{transaction: transaction, id: index, next: 1, parts: parts}
+	if s.nextPart == 0 {
+		*s = entryAssembler{transaction: transaction, id: index, nextPart: 1, parts: parts}
 	}
-	if transaction != s.transaction || id != s.id || part != s.next || parts != s.parts || parts < 2 || index != id+part-1 || len(fields[4]) > 7500 {
+	if transaction != s.transaction || id != s.id || part != s.nextPart || parts != s.parts || parts < 2 || index != id+part-1 || len(fields[4]) > 7500 {
 		return "", fmt.Errorf("invalid part of %d bytes (%.100q) in envelope %d; state %+v", len(fields[4]), entry, index, *s)
 	}
 	s.text += fields[4]
-	s.next++
+	s.nextPart++
 	if part < parts {
 		return "", nil
 	}
 	text := s.text
-	*s = splitEntry{}
+	*s = entryAssembler{}
 	return text, nil
 }
 
@@ -192,8 +196,9 @@ func TestEphemeral_KeepsHeadOrigin(t *testing.T) {
 	}
 }
 
-// Parts must fit NOTIFY's byte limit without splitting a UTF-8 character. Varying the
-// scope length moves the cut through every byte of a multibyte character.
+// A large frame is split into parts that fit NOTIFY's byte limit, but never in the middle
+// of a UTF-8 character. The test varies the scope's length so that the limit falls on each
+// byte of a multibyte character in turn.
 func TestEphemeral_SplitsLargeFrames(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
@@ -298,12 +303,12 @@ func (p *sqlPublisher) publish(ctx context.Context, delay time.Duration, frames 
 }
 
 // After a lost response, a batch is retried only if its durable frames have idempotency
-// keys. In neither case is an ephemeral frame announced twice.
+// keys. With or without a retry, an ephemeral frame must be announced only once.
 func TestEphemeral_ResponseLost(t *testing.T) {
 	t.Parallel()
 	s, proxy, url := startBehindProxy(t)
 	admin, conn := pgtest.Dial(t, url), listen(t, s, url)
-	loseResponse := func(scope, key string, batch ...backlog.Publication) (done chan error) {
+	publishAndLoseResponse := func(scope, key string, batch ...backlog.Publication) (done chan error) {
 		t.Helper()
 		done = make(chan error, 1)
 		for i := range batch {
@@ -325,8 +330,8 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 		return done
 	}
 	ephemeralFrame := ephemeral(publication("", "ephemeral"))
-	require.NoError(t, <-loseResponse("keyed", "k", ephemeralFrame))
-	require.ErrorIs(t, <-loseResponse("keyless", "", ephemeralFrame), backlog.ErrOutcomeUnknown)
+	require.NoError(t, <-publishAndLoseResponse("keyed", "k", ephemeralFrame))
+	require.ErrorIs(t, <-publishAndLoseResponse("keyless", "", ephemeralFrame), backlog.ErrOutcomeUnknown)
 	publishEventually(t, s, publication("", "marker"))
 	count := make(map[string]int)
 	for _, a := range readAnnouncements(t, conn, 5) {
@@ -337,9 +342,9 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 	}
 }
 
-// dialAsEphemeralApp is like dialAsApp, but also grants the application role permission
+// dialAsEphemeralPublisher is like dialAsApp, but also grants the application role permission
 // to publish ephemeral frames.
-func dialAsEphemeralApp(t *testing.T, s *testStore) *pgx.Conn {
+func dialAsEphemeralPublisher(t *testing.T, s *testStore) *pgx.Conn {
 	t.Helper()
 	app := dialAsApp(t, s)
 	execute(t, s.url, "grant execute on function fanfare.publish_ephemeral to "+query[string](t, s.url, "select current_database() || '_app'"))
@@ -364,7 +369,7 @@ func requireAnnounced(t *testing.T, conn *pgx.Conn, want ...string) {
 func TestSQLPublishEphemeral_Transactional(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
+	app, conn := dialAsEphemeralPublisher(t, s), listen(t, s.Store, s.url)
 	call := func(statements ...string) {
 		t.Helper()
 		for _, sql := range statements {
@@ -402,7 +407,7 @@ func TestSQLPublishEphemeral_Transactional(t *testing.T) {
 func TestSQLPublishEphemeral_RepeatableRead(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
+	app, conn := dialAsEphemeralPublisher(t, s), listen(t, s.Store, s.url)
 	mustPublish(t, s.Store, ephemeral(publication("s", "first")))
 	pgtest.Exec(t, app, "begin isolation level repeatable read")
 	pgtest.Exec(t, app, "select count(*) from orders") // takes the snapshot
@@ -421,7 +426,7 @@ func TestSQLPublishEphemeral_RepeatableRead(t *testing.T) {
 func TestSQLPublishEphemeral_Limits(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := dialAsEphemeralApp(t, s)
+	app := dialAsEphemeralPublisher(t, s)
 	for arguments, field := range map[string]string{
 		"'', '', 'x'":                           "channel",
 		"null, '', 'x'":                         "channel",
@@ -445,12 +450,13 @@ func TestSQLPublishEphemeral_Limits(t *testing.T) {
 	require.Equal(t, 1, query[int](t, s.url, "select count(*) from fanfare.streams"))
 }
 
-// PostgreSQL deduplicates equal notifications within a transaction. Equal frames must
-// all be announced, even after a savepoint rollback resets the envelope index.
+// PostgreSQL deduplicates equal notifications within a transaction. Equal frames must all
+// be announced, even after a savepoint rollback resets the counter that makes each
+// notification unique.
 func TestSQLPublishEphemeral_EqualFrames(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app, conn := dialAsEphemeralApp(t, s), listen(t, s.Store, s.url)
+	app, conn := dialAsEphemeralPublisher(t, s), listen(t, s.Store, s.url)
 	const small = "select fanfare.publish_ephemeral('orders', '', 'x')"
 	const large = "select fanfare.publish_ephemeral('orders', '', repeat('l', 20000))"
 	wantLarge := "~" + strings.Repeat("l", 20000) + " 0"

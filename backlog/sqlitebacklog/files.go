@@ -28,8 +28,9 @@ var errFileReplaced = errors.New("file was removed, moved or replaced while in u
 // list is empty for an in-memory database.
 type files struct {
 	opened []openedFile
-	// replacedErr is the error for the first file found missing. It is never cleared: the file
-	// may be restored, but something else may have been opened at its path meanwhile.
+	// replacedErr is the error for the first file that was removed or replaced. The error is
+	// kept even if the file is restored, because a different file may have been opened at
+	// the same path in the meantime.
 	replacedErr atomic.Pointer[error]
 }
 
@@ -54,9 +55,9 @@ const (
 )
 
 // checkFiles fails if any of the store's files has been removed, moved or replaced,
-// because the next process would not see new writes. It takes about 5 µs. It must not
-// open the database: closing any descriptor for a file releases all of the process's
-// fcntl(2) locks on it, including SQLite's.
+// because further writes would then be lost at the next restart. The check takes about 5
+// µs. It must not open the database: closing any descriptor for a file releases all of the
+// process's fcntl(2) locks on it, including SQLite's.
 func (s *Store) checkFiles() error {
 	if replacedErr := s.files.replacedErr.Load(); replacedErr != nil {
 		return *replacedErr
@@ -70,14 +71,15 @@ func (s *Store) checkFiles() error {
 			return fmt.Errorf("stat %q: %w", f.path, err)
 		}
 		if err != nil || !os.SameFile(info, f.info) {
-			return s.recordMissing(f)
+			return s.recordReplacedFile(f)
 		}
 	}
 	return nil
 }
 
-// recordMissing records and logs the first missing file.
-func (s *Store) recordMissing(f *openedFile) error {
+// recordReplacedFile records and logs that f was removed or replaced. If such an error has
+// already been recorded, it only returns the earlier error.
+func (s *Store) recordReplacedFile(f *openedFile) error {
 	replacedErr := fmt.Errorf("%q: %w; %s", f.path, errFileReplaced, f.advice)
 	if s.files.replacedErr.CompareAndSwap(nil, &replacedErr) {
 		s.logger.Error("database file was removed or replaced; writes and readiness checks will fail",
@@ -86,9 +88,10 @@ func (s *Store) recordMissing(f *openedFile) error {
 	return *s.files.replacedErr.Load()
 }
 
-// openDatabases tracks the database files open in this process. A second store must not even
-// open the same file under another name, because closing it would release the first
-// store's fcntl locks.
+// openDatabases tracks the database files open in this process. It prevents a second store
+// from opening the same file under another name, such as a hard link. Even opening the
+// file briefly is unsafe, because closing the descriptor would release the first store's
+// fcntl locks.
 var openDatabases struct {
 	mu    sync.Mutex // guards files; held while opening a file
 	files map[*Store]os.FileInfo
@@ -144,10 +147,10 @@ func (s *Store) unlockDatabaseFile() {
 	delete(openDatabases.files, s)
 }
 
-// checkOrphanedWAL rejects a WAL whose database is missing or empty. SQLite would create
-// a new database and delete the WAL, which holds all data until the first checkpoint. An
-// interrupted first start cannot cause this state, because the database's first page is
-// written before the WAL exists.
+// checkOrphanedWAL rejects a WAL whose database is missing or empty. SQLite would create a
+// new database and delete the WAL, which holds all data until the first checkpoint. A
+// crash while the database is being created cannot cause this state, because the
+// database's first page is written before the WAL exists.
 func checkOrphanedWAL(path string) error {
 	wal, err := os.Stat(path + walSuffix)
 	if err != nil || wal.Size() == 0 {
@@ -181,7 +184,7 @@ func (s *Store) trackWAL() error {
 type guardedConnector struct {
 	driver.Connector
 	store *Store
-	// keepsWAL applies keepWAL to each connection.
+	// keepsWAL is true if connections must not delete the WAL when they close.
 	keepsWAL bool
 }
 

@@ -26,7 +26,7 @@ func (s *Store) Ping(ctx context.Context) error {
 	}
 	err := s.read(ctx, s.reads.limits.pings, "ping", func(snap *snapshot) error {
 		var version int
-		return snap.each(ctx, snap.statements.ping, nil, []any{&version}, func() error { return nil })
+		return snap.forEachRow(ctx, snap.statements.ping, nil, []any{&version}, func() error { return nil })
 	})
 	if err != nil || s.cfg.inMemory() {
 		return err

@@ -301,14 +301,14 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 	var page streamPage
 	err := j.store.read(ctx, j.store.reads.limits.pages, "find expired streams", func(snap *snapshot) error {
 		var grace, window int64
-		err := snap.each(ctx, snap.statements.sweepSettings, nil, []any{&grace, &window}, func() error { return nil })
+		err := snap.forEachRow(ctx, snap.statements.sweepSettings, nil, []any{&grace, &window}, func() error { return nil })
 		if err != nil {
 			return err
 		}
 		graceCutoff := j.store.clock.cutoff(microseconds(grace))
 		var c candidate
 		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.sealed, &c.oldestCreated}
-		return snap.each(ctx, snap.statements.sweepCandidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
+		return snap.forEachRow(ctx, snap.statements.sweepCandidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
 			page.add(&c, j.store, graceCutoff)
 			return nil
 		})
@@ -330,7 +330,7 @@ func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
 	if !c.oldestCreated.Valid || c.oldestCreated.Int64 >= graceCutoff {
 		return
 	}
-	notReplayable := c.head-bigint(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceCutoff
+	notReplayable := c.head-clampToInt64(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceCutoff
 	if age := bounds.RetentionAge; notReplayable || age > 0 && c.oldestCreated.Int64 < s.clock.cutoff(age) {
 		p.trim = append(p.trim, c.name)
 	}

@@ -185,7 +185,7 @@ func writePolicy(ctx context.Context, conn *sql.Conn, p backlog.Policy) error {
 		_, err := conn.ExecContext(ctx, deletePolicySQL, p.Channel, p.Prefix)
 		return err
 	}
-	_, err := conn.ExecContext(ctx, setPolicySQL, p.Channel, p.Prefix, nullable(p.Backlog, bigint),
+	_, err := conn.ExecContext(ctx, setPolicySQL, p.Channel, p.Prefix, nullable(p.Backlog, clampToInt64),
 		nullable(p.RetentionAge, time.Duration.Microseconds), nullable(p.StreamRetention, time.Duration.Microseconds))
 	return err
 }

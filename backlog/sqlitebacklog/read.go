@@ -107,7 +107,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 	for i := range rows {
 		result.Streams[i].State = rows[i].state()
 		if age := rows[i].bounds.RetentionAge; rows[i].exists && age > 0 {
-			result.Streams[i].NotBefore = timeOf(s.clock.cutoff(age))
+			result.Streams[i].NotBefore = timeFromMicros(s.clock.cutoff(age))
 		}
 		result.Streams[i].KeepContiguous()
 	}
@@ -118,7 +118,7 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 // sequenceBeforeLoad returns the sequence just before the first frame to load.
 func (snap *snapshot) sequenceBeforeLoad(ctx context.Context, row *epochRow, request *backlog.LoadRequest) (uint64, error) {
 	maxFrames := int64(max(request.MaxFrames, 0))
-	after := max(bigint(request.After), row.floor, row.head-maxFrames)
+	after := max(clampToInt64(request.After), row.floor, row.head-maxFrames)
 	if after >= row.head {
 		return uint64(row.head), nil
 	}
@@ -140,7 +140,7 @@ var errStopScan = errors.New("stop scan")
 // included whatever its size. The result is 0 if there are no frames.
 func (snap *snapshot) lastSequenceWithin(ctx context.Context, statement *sql.Stmt, streamID, after, maxFrames int64, maxBytes int) (int64, error) {
 	var last, sequence, size, totalBytes int64
-	err := snap.each(ctx, statement, []any{streamID, after, maxFrames}, []any{&sequence, &size}, func() error {
+	err := snap.forEachRow(ctx, statement, []any{streamID, after, maxFrames}, []any{&sequence, &size}, func() error {
 		totalBytes += size
 		if last != 0 && totalBytes > int64(maxBytes) {
 			return errStopScan
@@ -171,7 +171,7 @@ func (snap *snapshot) readFrames(ctx context.Context, ranges []frameRange) error
 		}
 	}
 	var row frameRow
-	err := eachInBatch(ctx, snap, snap.statements.frames, &batch, row.columns(), func(r *frameRange) error {
+	err := forEachBatchRow(ctx, snap, snap.statements.frames, &batch, row.columns(), func(r *frameRange) error {
 		f, err := row.frame(r.row)
 		*r.frames = append(*r.frames, f)
 		return err
@@ -200,7 +200,7 @@ func (r *frameRow) frame(epoch *epochRow) (backlog.Frame, error) {
 		ContentType: r.contentType,
 		EventType:   r.eventType,
 		Payload:     r.payload,
-		Created:     timeOf(r.created),
+		Created:     timeFromMicros(r.created),
 	}
 	if r.headers != nil {
 		if err := json.Unmarshal(r.headers, &f.Headers); err != nil {
@@ -254,8 +254,8 @@ func (s *Store) findEpoch(ctx context.Context, snap *snapshot, request *backlog.
 		return &rows[0], lookups, err
 	}
 	row := epochRow{name: request.Stream}
-	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.StreamEpoch)}
-	err = snap.each(ctx, snap.statements.retired, args, row.columns(), func() error {
+	args := []any{request.Stream.Channel, request.Stream.Scope, clampToInt64(request.StreamEpoch)}
+	err = snap.forEachRow(ctx, snap.statements.retired, args, row.columns(), func() error {
 		row.exists = true
 		row.base = row.position(row.floor, row.floorOrigin)
 		return nil
@@ -265,7 +265,7 @@ func (s *Store) findEpoch(ctx context.Context, snap *snapshot, request *backlog.
 
 // framesAfter reads the oldest frames that follow the request's position.
 func (snap *snapshot) framesAfter(ctx context.Context, row *epochRow, request *backlog.PageRequest) ([]backlog.Frame, error) {
-	after := bigint(request.After.Sequence)
+	after := clampToInt64(request.After.Sequence)
 	if after < row.floor || after >= row.head {
 		return nil, nil
 	}
@@ -348,7 +348,7 @@ func (s *Store) ListStreams(ctx context.Context, channel string, after backlog.S
 func (s *Store) list(ctx context.Context, snap *snapshot, statement *sql.Stmt, args []any) ([]backlog.StreamState, error) {
 	var rows []epochRow
 	row := epochRow{exists: true}
-	err := snap.each(ctx, statement, args, row.columns(), func() error {
+	err := snap.forEachRow(ctx, statement, args, row.columns(), func() error {
 		rows = append(rows, row)
 		return nil
 	})

@@ -81,7 +81,7 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})
 	for name, statement := range map[string]string{
-		"streams": streamsSQL, "retired": retiredSQL, "unexpired": unexpiredSQL, "origins": originsSQL, "newest sizes": newestSizesSQL,
+		"streams": streamsSQL, "retired": retiredSQL, "unexpired": oldestUnexpiredSQL, "origins": originsSQL, "newest sizes": newestSizesSQL,
 		"oldest sizes": oldestSizesSQL, "frames": framesSQL, "list": listAllSQL, "list of a channel": listChannelSQL,
 		"candidates": sweepCandidatesSQL, "keys": sweepKeysSQL, "trim": firstUnexpiredSQL, "delete": deleteFramesSQL,
 		"expired epochs": sweepRetiredSQL, "advance epoch": advanceRetiredFloorSQL, "remove epoch": removeRetiredSQL, "remove stream": removeStreamSQL,
@@ -215,7 +215,7 @@ func TestRead_CancelInterruptsQuery(t *testing.T) {
 		for range 10 {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 			err = s.read(ctx, s.reads.limits.pages, "count", func(snap *snapshot) error {
-				return snap.each(ctx, endlessQuery, nil, nil, func() error { return nil })
+				return snap.forEachRow(ctx, endlessQuery, nil, nil, func() error { return nil })
 			})
 			cancel()
 			require.ErrorIs(t, err, context.DeadlineExceeded)

@@ -20,7 +20,7 @@ type readState struct {
 
 // readStatements are prepared once per read connection.
 type readStatements struct {
-	streams, retired, unexpired, origins                       *sql.Stmt
+	streams, retired, oldestUnexpired, origins                 *sql.Stmt
 	newestSizes, oldestSizes, frames                           *sql.Stmt
 	listAll, listChannel, sweepCandidates, sweepSettings, ping *sql.Stmt
 	taskGroup, listTasks, listGroupTasks, listGroups           *sql.Stmt
@@ -35,7 +35,7 @@ func (s *Store) initReads(ctx context.Context) error {
 		statement **sql.Stmt
 		sql       string
 	}{
-		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.unexpired, unexpiredSQL}, {&r.origins, originsSQL},
+		{&r.streams, streamsSQL}, {&r.retired, retiredSQL}, {&r.oldestUnexpired, oldestUnexpiredSQL}, {&r.origins, originsSQL},
 		{&r.newestSizes, newestSizesSQL}, {&r.oldestSizes, oldestSizesSQL}, {&r.frames, framesSQL},
 		{&r.listAll, listAllSQL}, {&r.listChannel, listChannelSQL}, {&r.sweepCandidates, sweepCandidatesSQL},
 		{&r.sweepSettings, sweepSettingsSQL}, {&r.ping, pingSQL},
@@ -90,8 +90,8 @@ func readError(ctx context.Context, op string, err error) error {
 	return fmt.Errorf("%w: %s: %w", backlog.ErrUnavailable, op, err)
 }
 
-// each runs a query and calls fn after scanning each row into dest.
-func (snap *snapshot) each(ctx context.Context, statement *sql.Stmt, args, dest []any, fn func() error) error {
+// forEachRow runs a query and calls fn after scanning each row into dest.
+func (snap *snapshot) forEachRow(ctx context.Context, statement *sql.Stmt, args, dest []any, fn func() error) error {
 	rows, err := snap.tx.StmtContext(ctx, statement).QueryContext(ctx, args...)
 	if err != nil {
 		return err
@@ -120,12 +120,12 @@ func (batch *queryBatch[T]) add(target T, tuple ...any) {
 	batch.targets = append(batch.targets, target)
 }
 
-// eachInBatch runs a query with the batch's tuples as its only parameter. The first
+// forEachBatchRow runs a query with the batch's tuples as its only parameter. The first
 // column must be a tuple's index. For each row it scans the other columns into dest and
 // calls fn with that tuple's target.
 //
 // The tuples are passed as JSON, which preserves 64-bit integers and valid UTF-8.
-func eachInBatch[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt, batch *queryBatch[T], dest []any, fn func(target T) error) error {
+func forEachBatchRow[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt, batch *queryBatch[T], dest []any, fn func(target T) error) error {
 	if len(batch.tuples) == 0 {
 		return nil
 	}
@@ -134,7 +134,7 @@ func eachInBatch[T any](ctx context.Context, snap *snapshot, statement *sql.Stmt
 		return err
 	}
 	var i int
-	return snap.each(ctx, statement, []any{string(parameter)}, append([]any{&i}, dest...), func() error { return fn(batch.targets[i]) })
+	return snap.forEachRow(ctx, statement, []any{string(parameter)}, append([]any{&i}, dest...), func() error { return fn(batch.targets[i]) })
 }
 
 // checkOrigin returns an error if origin, which identifies a database history, is set and
@@ -150,16 +150,17 @@ func (s *Store) checkOrigin(origin uint64) error {
 // readLimits caps concurrent reads by kind, so that heavy replay cannot delay new
 // subscriptions (loads) or health checks (pings).
 //
-// An in-memory database has one connection, which database/sql hands to waiters in
-// random order. Each limit is then 1, so a write competes with at most three reads.
+// An in-memory database has one connection, which database/sql hands to waiters in random
+// order. For such a database, each of the three limits is 1, so that a write competes with
+// at most three reads for the connection.
 type readLimits struct {
-	pages semaphore // ReadPage, task lists and the janitor's scan
+	pages semaphore // ReadPage, task lists and the scan for expired data
 	loads semaphore // Load, Changed, ListStreams and TaskGroup
 	pings semaphore
 }
 
-// maxConcurrentLoads can be small: the hub batches loads, and one connection reads
-// hundreds of streams in a few milliseconds.
+// maxConcurrentLoads can be small: the server loads many streams in each call, and one
+// connection reads hundreds of streams in a few milliseconds.
 const maxConcurrentLoads = 2
 
 func newReadLimits(cfg *Config) readLimits {
@@ -199,14 +200,14 @@ const (
 	streamsSQL = `select j.key, ` + streamColumns + `
 		from json_each(?1) j cross join streams s on s.channel = j.value->>0 and s.scope = j.value->>1`
 	// retiredSQL reads an earlier epoch of a reopened stream and returns the same columns as
-	// streamColumns. The epoch's size is not recorded, so the query reports the largest int64
-	// as stored_bytes.
+	// streamColumns. The total size of that epoch's frames is not recorded, so the query
+	// reports the largest int64 as stored_bytes.
 	retiredSQL = `select r.channel, r.scope, r.stream_id, r.epoch, null, r.head, r.head_origin, r.floor, r.floor_origin,
 		1, 0, 1, 0, 9223372036854775807, r.created, r.retired
 		from retired_streams r where r.channel = ?1 and r.scope = ?2 and r.epoch = ?3`
-	// unexpiredSQL takes [stream_id, after, cutoff] tuples and finds the first frame
+	// oldestUnexpiredSQL takes [stream_id, after, cutoff] tuples and finds the first frame
 	// created at or after cutoff. Timestamps never decrease within a stream.
-	unexpiredSQL = `select j.key, (select f.sequence from channel_frames f
+	oldestUnexpiredSQL = `select j.key, (select f.sequence from channel_frames f
 		where f.stream_id = j.value->>0 and f.sequence > j.value->>1 and f.created >= j.value->>2 order by f.sequence limit 1)
 		from json_each(?1) j`
 	// originsSQL takes [stream_id, sequence] tuples.
@@ -258,8 +259,8 @@ func (r *epochRow) state() backlog.StreamState {
 		Ephemeral:           r.ephemeral,
 		Backlog:             r.bounds.Backlog,
 		RetentionAge:        r.bounds.RetentionAge,
-		Created:             timeOf(r.created),
-		Updated:             timeOf(r.updated),
+		Created:             timeFromMicros(r.created),
+		Updated:             timeFromMicros(r.updated),
 	}
 }
 
@@ -267,10 +268,10 @@ func (r *epochRow) position(sequence, origin int64) backlog.Position {
 	return backlog.Position{Epoch: uint64(r.epoch ^ origin), Sequence: uint64(sequence)}
 }
 
-func timeOf(microseconds int64) time.Time { return time.UnixMicro(microseconds).UTC() }
+func timeFromMicros(microseconds int64) time.Time { return time.UnixMicro(microseconds).UTC() }
 
-// bigint clamps n to SQLite's integer range, which covers every valid sequence.
-func bigint(n uint64) int64 { return int64(min(n, math.MaxInt64)) }
+// clampToInt64 clamps n to SQLite's integer range, which covers every valid sequence.
+func clampToInt64(n uint64) int64 { return int64(min(n, math.MaxInt64)) }
 
 // readStreams returns a row for each name, in order. For a missing stream only the name is
 // set.
@@ -282,7 +283,7 @@ func (snap *snapshot) readStreams(ctx context.Context, names []backlog.StreamNam
 		batch.add(&found[i], name.Channel, name.Scope)
 	}
 	var row epochRow
-	err := eachInBatch(ctx, snap, snap.statements.streams, &batch, row.columns(), func(target *epochRow) error {
+	err := forEachBatchRow(ctx, snap, snap.statements.streams, &batch, row.columns(), func(target *epochRow) error {
 		row.exists = true
 		*target = row
 		return nil
@@ -290,7 +291,7 @@ func (snap *snapshot) readStreams(ctx context.Context, names []backlog.StreamNam
 	return found, err
 }
 
-// positionLookup asks for the epoch of a position whose sequence is known.
+// positionLookup is a request to find the epoch of a position whose sequence is known.
 type positionLookup struct {
 	row *epochRow
 	// position.Epoch is filled in if position.Sequence belongs to a stored frame or equals
@@ -302,7 +303,7 @@ type positionLookup struct {
 func (snap *snapshot) resolveEpochs(ctx context.Context, lookups []positionLookup) error {
 	var batch queryBatch[positionLookup]
 	for _, lookup := range lookups {
-		switch sequence := bigint(lookup.position.Sequence); {
+		switch sequence := clampToInt64(lookup.position.Sequence); {
 		case !lookup.row.exists || lookup.position.Sequence > backlog.MaxPositionValue:
 		case sequence == lookup.row.head:
 			lookup.position.Epoch = uint64(lookup.row.epoch ^ lookup.row.headOrigin)
@@ -313,7 +314,7 @@ func (snap *snapshot) resolveEpochs(ctx context.Context, lookups []positionLooku
 		}
 	}
 	var origin int64
-	return eachInBatch(ctx, snap, snap.statements.origins, &batch, []any{&origin}, func(lookup positionLookup) error {
+	return forEachBatchRow(ctx, snap, snap.statements.origins, &batch, []any{&origin}, func(lookup positionLookup) error {
 		lookup.position.Epoch = uint64(lookup.row.epoch ^ origin)
 		return nil
 	})
@@ -330,7 +331,7 @@ func (s *Store) applyBounds(ctx context.Context, snap *snapshot, rows []epochRow
 			continue
 		}
 		row.bounds = s.bounds(row.name.Channel)
-		base := max(row.floor, row.head-bigint(row.bounds.Backlog))
+		base := max(row.floor, row.head-clampToInt64(row.bounds.Backlog))
 		if age := row.bounds.RetentionAge; age > 0 && base < row.head {
 			batch.add(row, row.id, base, s.clock.cutoff(age))
 		}
@@ -338,7 +339,7 @@ func (s *Store) applyBounds(ctx context.Context, snap *snapshot, rows []epochRow
 		lookups = append(lookups, positionLookup{row: row, position: &row.base})
 	}
 	var first sql.NullInt64
-	err := eachInBatch(ctx, snap, snap.statements.unexpired, &batch, []any{&first}, func(target *epochRow) error {
+	err := forEachBatchRow(ctx, snap, snap.statements.oldestUnexpired, &batch, []any{&first}, func(target *epochRow) error {
 		target.base.Sequence = uint64(target.head)
 		if first.Valid {
 			target.base.Sequence = uint64(first.Int64 - 1)

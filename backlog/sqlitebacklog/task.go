@@ -165,7 +165,7 @@ func (s *Store) TaskGroup(ctx context.Context, id int64) (group backlog.GroupNam
 		return group, err
 	}
 	err = s.read(ctx, s.reads.limits.loads, "find task", func(snap *snapshot) error {
-		return snap.each(ctx, snap.statements.taskGroup, []any{id}, []any{&group.Channel, &group.Group}, func() error { return nil })
+		return snap.forEachRow(ctx, snap.statements.taskGroup, []any{id}, []any{&group.Channel, &group.Group}, func() error { return nil })
 	})
 	if err == nil && group.Channel == "" {
 		err = backlog.ErrTaskNotFound
@@ -190,7 +190,7 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 	}
 	bytes := 0
 	err = s.read(ctx, s.reads.limits.pages, "list tasks", func(snap *snapshot) error {
-		return snap.each(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID}, dest, func() error {
+		return snap.forEachRow(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID}, dest, func() error {
 			if more = len(tasks) == filter.Limit || bytes >= backlog.MaxClaimBytes; more {
 				return errPageFull
 			}
@@ -214,7 +214,7 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 		now := s.clock.now().UnixMicro()
 		for n, found := 0, true; found && n < backlog.MaxSummaryGroups; n++ {
 			found = false
-			err := snap.each(ctx, snap.statements.nextGroupDue, []any{channel, group}, []any{&channel, &group, &due}, func() error {
+			err := snap.forEachRow(ctx, snap.statements.nextGroupDue, []any{channel, group}, []any{&channel, &group, &due}, func() error {
 				found, summary.OldestDueAge = true, max(summary.OldestDueAge, microseconds(now-due))
 				return nil
 			})
@@ -222,7 +222,7 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 				return err
 			}
 		}
-		return snap.each(ctx, snap.statements.lastDeadTaskTime, nil, []any{&finished}, func() error {
+		return snap.forEachRow(ctx, snap.statements.lastDeadTaskTime, nil, []any{&finished}, func() error {
 			summary.LastDead = time.UnixMicro(finished)
 			return nil
 		})
@@ -244,7 +244,7 @@ func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.Gr
 		var age int64
 		args := []any{after.Channel, after.Group, cmp.Or(channel, afterAllChannels), limit, s.clock.now().UnixMicro()}
 		dest := []any{&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.OldestWaitingID, &age}
-		return snap.each(ctx, snap.statements.listGroups, args, dest, func() error {
+		return snap.forEachRow(ctx, snap.statements.listGroups, args, dest, func() error {
 			g.OldestWaitingAge = microseconds(age)
 			groups = append(groups, g)
 			return nil

@@ -40,10 +40,10 @@ func (r *taskRow) decode(values []driver.Value) error {
 	r.Task = backlog.Task{
 		ID: number(0), Group: backlog.GroupName{Channel: text(1), Group: text(2)}, UniqueKey: text(3),
 		State: backlog.TaskState(text(4)), Attempt: int(number(5)), MaxAttempts: int(number(6)),
-		Created: timeOf(number(7)), Due: timeOf(number(8)),
+		Created: timeFromMicros(number(7)), Due: timeFromMicros(number(8)),
 	}
 	if values[9] != nil {
-		r.Finished = timeOf(number(9))
+		r.Finished = timeFromMicros(number(9))
 	}
 	r.LeaseToken, r.LastError, r.ContentType = text(10), text(11), text(12)
 	r.Payload, _ = values[14].([]byte)

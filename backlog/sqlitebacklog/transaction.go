@@ -90,7 +90,7 @@ func (t *transaction) run(ctx context.Context, items []*item) error {
 func (t *transaction) apply(ctx context.Context, it *item) (err error) {
 	switch {
 	case it.task != nil:
-		it.Err, err = it.task(ctx, taskTx{t.statements, timeOf(t.now)})
+		it.Err, err = it.task(ctx, taskTx{t.statements, timeFromMicros(t.now)})
 		t.changedTasks = t.changedTasks || it.Err == nil
 	case it.close != nil:
 		it.Err, err = t.applyClose(ctx, it.close)
@@ -199,7 +199,7 @@ func (t *transaction) announce(kind backlog.AnnouncementKind, row *streamRow, p 
 		Kind: kind, Stream: p.Stream, StreamEpoch: uint64(row.epoch), Origin: t.store.origin,
 		Frame: backlog.Frame{
 			Position: row.position(), Ephemeral: p.Ephemeral, ContentType: p.ContentType, EventType: p.EventType,
-			Headers: p.Headers, Payload: p.Payload, Created: timeOf(created),
+			Headers: p.Headers, Payload: p.Payload, Created: timeFromMicros(created),
 		},
 	})
 }

@@ -127,7 +127,7 @@ func (t *trimmer) lastUnreplayable(ctx context.Context, channel string) (int64, 
 		return t.head, nil
 	}
 	bounds := t.store.bounds(channel)
-	limit := max(t.floor, t.head-bigint(bounds.Backlog))
+	limit := max(t.floor, t.head-clampToInt64(bounds.Backlog))
 	if bounds.RetentionAge == 0 {
 		return limit, nil
 	}

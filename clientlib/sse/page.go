@@ -28,7 +28,8 @@ type page struct {
 	resumeAfter clientlib.Position
 	// trimmed is true if the stream's first frames are no longer retained.
 	trimmed bool
-	// entries holds durable frames, gaps that move the position, and the Closed event, if any.
+	// entries holds durable frames, gaps that change the client's position, and the Closed
+	// event, if any.
 	entries []*entry
 	// nextFrame, if not zero, is the position of the first frame after the page. That
 	// frame and the ephemeral frames before it are delivered from the ring.
@@ -47,7 +48,8 @@ type page struct {
 	refs   atomic.Int32
 }
 
-// retain charges the page to b until release has been called refs times.
+// retain adds the page's size to the memory budget b. refs is the number of clients that
+// share the page. The size is subtracted again once each client has called release.
 func (p *page) retain(b *budget, refs int) {
 	p.budget = b
 	p.refs.Store(int32(refs))
@@ -62,8 +64,9 @@ func (p *page) release() {
 	}
 }
 
-// pageRead is a pending or completed read shared by its waiters. The relay's mutex
-// guards it.
+// pageRead is a pending or completed read of one page. Its result is shared by all waiting
+// cursors, each of which tracks one client's position in the stream. The relay's mutex
+// guards the fields.
 type pageRead struct {
 	waiters map[*cursor]struct{}
 	cancel  context.CancelFunc
@@ -77,9 +80,10 @@ type pageRead struct {
 func newPageRead() *pageRead { return &pageRead{waiters: map[*cursor]struct{}{}} }
 
 // readQueue serializes the page reads that have the same start. A cursor that arrives
-// after the current read has started waits for the next read. The reason is that the
-// cursor's client may have seen newer frames on another server, so the client's position
-// must be checked by a read that began after the client's request.
+// after the current read has started waits for the next read. The cursor cannot share the
+// current read, because its client may have received frames from another server since that
+// read began. The current read would then check the client's position against outdated
+// stream state.
 type readQueue struct{ current, next *pageRead }
 
 // readPage requests the page at the given start and wakes c when the page is ready. It
@@ -101,8 +105,8 @@ func (r *relay) readPage(c *cursor, from start) (*pageRead, bool) {
 		queue.current.waiters[c] = struct{}{}
 		return queue.current, true
 	case !queue.current.started && len(queue.current.waiters) > 0:
-		// Join the current read. The check for waiters excludes a read that was canceled or
-		// that failed before it started.
+		// Join the current read. A read without waiters cannot be joined, because it was
+		// canceled or it failed before it started.
 		queue.current.waiters[c] = struct{}{}
 		return queue.current, true
 	case queue.next == nil:
@@ -131,7 +135,7 @@ func (r *relay) abandonRead(c *cursor, read *pageRead) {
 // readPages runs the reads in queue until it is empty.
 func (r *relay) readPages(ctx context.Context, from start, queue *readQueue) {
 	for {
-		r.readNext(ctx, from, queue)
+		r.runCurrentRead(ctx, from, queue)
 		r.mu.Lock()
 		queue.current, queue.next = queue.next, nil
 		done := queue.current == nil
@@ -145,7 +149,7 @@ func (r *relay) readPages(ctx context.Context, from start, queue *readQueue) {
 	}
 }
 
-func (r *relay) readNext(ctx context.Context, from start, queue *readQueue) {
+func (r *relay) runCurrentRead(ctx context.Context, from start, queue *readQueue) {
 	ctx, cancel := context.WithTimeoutCause(ctx, r.handler.config.SubscribeTimeout, errors.New("timed out reading a replay page"))
 	defer cancel()
 	r.mu.Lock()

@@ -15,7 +15,7 @@ func TestReadPage_DoesNotJoinCanceledRead(t *testing.T) {
 	h.replaySlots <- struct{}{} // take the only slot, so that the read cannot start
 	queue := &readQueue{current: newPageRead()}
 	r := &relay{handler: h, reads: map[start]*readQueue{{}: queue}}
-	r.readNext(t.Context(), start{}, queue) // cancels the read, because no subscriber is waiting for it
+	r.runCurrentRead(t.Context(), start{}, queue) // cancels the read, because no subscriber is waiting for it
 	require.ErrorIs(t, queue.current.err, context.Canceled)
 
 	read, ok := r.readPage(&cursor{}, start{})

@@ -38,13 +38,13 @@ type streamRequest struct {
 	// resuming is true if the request has a Last-Event-ID.
 	resuming bool
 	json     bool
-	// heartbeatEvents is true for heartbeat=event.
+	// heartbeatEvents is true if heartbeats are sent as SSE events instead of SSE comments.
 	heartbeatEvents bool
 }
 
 // start is the point in a stream at which delivery begins. It duplicates clientlib.Start,
-// because that type's fields are unexported. Clients that begin at the same point share
-// backlog reads.
+// because that type's fields are unexported. It is also used as a map key, so that clients
+// with the same start can share backlog reads.
 type start struct {
 	kind     startKind
 	position clientlib.Position
@@ -77,8 +77,8 @@ func (s start) toClientStart() clientlib.Start {
 	}
 }
 
-// parseRequest parses r, allowing the query parameters in extra. The error is a
-// *fieldError.
+// parseRequest parses r. extra lists query parameters to allow in addition to the standard
+// parameters. Any returned error is a *fieldError.
 func parseRequest(r *http.Request, maxStreams int, extra []string) (streamRequest, error) {
 	query, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
@@ -279,14 +279,14 @@ func parseStarts(lastEventID []string, query url.Values, streamCount int) (start
 		starts, err = parsePositions("after", text, streamCount)
 		return starts, false, err
 	}
-	s, err := parseStart(query)
+	s, err := parseLastOrFrom(query)
 	for range streamCount {
 		starts = append(starts, s)
 	}
 	return starts, false, err
 }
 
-func parseStart(query url.Values) (start, error) {
+func parseLastOrFrom(query url.Values) (start, error) {
 	if text := query.Get("last"); text != "" {
 		n, err := strconv.ParseUint(text, 10, 63)
 		if err != nil {

@@ -52,8 +52,9 @@ func (s *Subscription) AddCredits(n uint32) error {
 	return nil
 }
 
-// Next returns the next claim or the error of a failed claim query, without blocking. Both
-// are nil if there is nothing to send. An error does not end the subscription.
+// Next returns the next claim or a database error from claiming tasks. It does not block.
+// Both results are nil if there is nothing to send. An error does not end the
+// subscription.
 func (s *Subscription) Next() (claim *backlog.Claim, err error) {
 	s.group.mu.Lock()
 	defer s.group.mu.Unlock()
@@ -106,7 +107,8 @@ func (s *Subscription) releaseQueueLocked() {
 	s.queue = nil
 }
 
-// updateWaitingLocked keeps the subscription in group.waiting while it can take claims.
+// updateWaitingLocked adds the subscription to group.waiting if it is ready for another
+// batch of claims, and removes it otherwise.
 func (s *Subscription) updateWaitingLocked() {
 	switch waiting := s.credits > 0 && !s.sending; {
 	case waiting && s.element == nil:

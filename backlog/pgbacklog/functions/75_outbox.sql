@@ -52,8 +52,9 @@ do $$ begin
   end if;
 end $$;
 
--- Schedules the trigger fanfare_wake by updating the caller's new row. Any scan other than
--- by ctid would make SERIALIZABLE senders conflict with each other.
+-- Schedules the trigger fanfare_wake by updating the caller's new row. The row is looked
+-- up by ctid, because an index or table scan would take predicate locks that make
+-- SERIALIZABLE senders conflict with each other.
 create or replace function _wake_at_commit(p_row tid) returns void
 language plpgsql volatile set enable_seqscan = off as $$
 begin
@@ -88,9 +89,10 @@ begin
     -- no error and the loop retries the insert.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
   end loop;
-  -- One notification per transaction and schema is enough. fanfare.wake_scheduled holds
-  -- the search_path of the schema that was last notified. A rollback to a savepoint
-  -- undoes both the notification and the setting.
+  -- One notification per transaction and schema is enough. The setting
+  -- fanfare.wake_scheduled records the search_path at the time of the last notification,
+  -- which identifies the schema. A rollback to a savepoint undoes both the notification
+  -- and the setting.
   if current_setting('fanfare.wake_scheduled', true) = current_setting('search_path') then return true; end if;
   -- Notify if the sequencer requested it or the sender lock is unavailable. The second
   -- call to _wake_requested detects a sequencer that became idle just before the lock was
@@ -136,7 +138,8 @@ begin
   v_ignored := _send(channel, scope, payload, content_type, event_type, headers, false, seal);
 end $$;
 
--- Moves a dead letter to the end of the outbox. Error: 22023 if it does not exist.
+-- Moves a dead letter (a frame that could not be published) to the end of the outbox.
+-- Error: 22023 if it does not exist.
 create or replace function resend(dead_letter_id bigint) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
@@ -149,8 +152,8 @@ begin
   perform _send(d.channel, d.scope, d.payload, d.content_type, d.event_type, d.headers, d.by_pointer, d.seal);
 end $$;
 
--- The maximum rows per batch. It equals the size limit of a replica's group commit, which
--- may have to wait for an outbox batch to finish.
+-- The maximum rows per batch. A replica's own publishes may have to wait for an outbox
+-- batch to finish, so the limit is the same as for a batch of those publishes.
 create or replace function _outbox_batch_rows() returns int language sql immutable as $$ select 512 $$;
 
 -- Moves an outbox row to dead_letters.
@@ -163,9 +166,10 @@ begin
 end $$;
 
 -- Publishes and deletes outbox rows from the start of p_ids, which must be in ascending
--- order. It handles at least one row, and up to about 1 MiB. p_mode is as for _publish.
--- last_id is the last row handled. locked maps "CHANNEL<tab>SCOPE" to the first row left
--- behind for each locked stream, or is null.
+-- order. It handles at least one row, and up to about 1 MiB. last_id is the last row
+-- handled. p_mode is 'lane' to wait for locked streams, or 'batch' to skip them. "locked"
+-- maps each skipped stream, as "CHANNEL<tab>SCOPE", to the ID of its first unpublished
+-- row. It is null if no stream was skipped.
 --
 -- If a row's content causes an error, the first half of the batch is retried, repeatedly,
 -- until the batch succeeds or only the bad row remains. That row is moved to
@@ -248,9 +252,9 @@ begin
   return v_next > 1;
 end $$;
 
--- Returns the IDs of the next batch of outbox rows, given the fields of a cursor (see
--- _sequence), and the cursor's new snapshot and locked streams. The function is STABLE so
--- that all its statements use that one snapshot.
+-- Returns the IDs of the next batch of outbox rows. The arguments are the fields of a
+-- cursor (see _sequence). The function also returns new values for the cursor's "snapshot"
+-- and "locked" fields. It is STABLE so that all its statements use the same snapshot.
 create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, inout locked jsonb, out snapshot pg_snapshot, out ids bigint[])
 language plpgsql stable as $$
 begin
@@ -269,9 +273,9 @@ begin
   ids := array(select id from outbox where id >= p_next and not locked ? (channel || E'\t' || scope) order by id limit _outbox_batch_rows());
 end $$;
 
--- Runs one round of the sequencer, alone in a READ COMMITTED transaction. Unless state is
--- 'more' or 'busy', it asks senders to notify for the next p_notify_ms milliseconds. Pass 0
--- if the caller is not listening.
+-- Runs one round of the sequencer. The call must be the only statement in a READ COMMITTED
+-- transaction. Unless the returned state is 'more' or 'busy', the function asks senders to
+-- notify for the next p_notify_ms milliseconds. Pass 0 if the caller is not listening.
 --
 -- state tells the caller when to run the next round:
 --   'more'     at once, because rows remain
@@ -290,18 +294,18 @@ create or replace function _sequence(inout cursor jsonb, p_notify_ms bigint, p_l
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
 declare
-  v_origin   bigint;
-  v_next     bigint;
-  v_may_idle boolean;
-  v_busy     int; -- remaining rounds without notifications
-  v_scan     record;
-  v_result   record;
-  v_ignored  text;
+  v_origin      bigint;
+  v_next        bigint;
+  v_may_idle    boolean;
+  v_poll_rounds int; -- how many more rounds to poll before requesting notifications
+  v_scan        record;
+  v_result      record;
+  v_ignored     text;
 begin
   state := 'idle';
   if not pg_try_advisory_xact_lock(hashtextextended(current_schema(), 10)) then return; end if;
   v_ignored := set_config('lock_timeout', p_lock_timeout_ms::text, true);
-  lock table outbox in access share mode; -- wait for a restore before reading the origin
+  lock table outbox in access share mode; -- wait for any database restore to finish
   v_origin := _server_origin();
   if (cursor->'origin')::bigint is distinct from v_origin then
     cursor := '{"next": 0, "locked": {}}'; -- IDs can repeat after a restore or failover
@@ -319,11 +323,12 @@ begin
   v_may_idle := case when p_notify_ms = 0 then true when _wake_requested() then _sender_lock_is_free() else false end;
   v_scan := _scan_outbox(v_next, (cursor->>'snapshot')::pg_snapshot, cursor->'locked');
   v_next := coalesce(pg_sequence_last_value('outbox_id_seq'), 0) + 1;
-  -- IDs allocated after the batch's first row show that senders are active, even if they
-  -- have not committed. Keep polling for one round per 4 such IDs, up to 20 rounds, so
-  -- that a brief pause in traffic does not make every sender notify.
-  v_busy := greatest((cursor->'busy')::int - 1, least(coalesce(ceil((v_next - 1 - v_scan.ids[1]) / 4.0), 0), 20));
-  if v_busy > 0 then state := 'busy'; end if;
+  -- While senders are active, keep polling, so that a brief pause in traffic does not make
+  -- every sender notify. Activity is measured as the number of IDs allocated since the
+  -- batch's first row, which includes uncommitted rows. Poll for one round per 4 IDs, up
+  -- to 20 rounds.
+  v_poll_rounds := greatest((cursor->'busy')::int - 1, least(coalesce(ceil((v_next - 1 - v_scan.ids[1]) / 4.0), 0), 20));
+  if v_poll_rounds > 0 then state := 'busy'; end if;
   if v_scan.ids <> '{}' then
     v_result := _publish_outbox(v_scan.ids, 'batch', p_lock_timeout_ms);
     v_scan.locked := v_scan.locked || coalesce(v_result.locked, '{}');
@@ -336,5 +341,5 @@ begin
     v_ignored := setval('outbox_notify_until', case state when 'idle' then ceil(date_part('epoch', clock_timestamp()) + p_notify_ms / 1000.0)::bigint else 0 end);
   end if;
   if state = 'idle' and (not v_may_idle or v_scan.locked <> '{}') then state := 'waiting'; end if;
-  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', v_scan.snapshot, 'locked', v_scan.locked, 'busy', v_busy);
+  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', v_scan.snapshot, 'locked', v_scan.locked, 'busy', v_poll_rounds);
 end $$;

@@ -83,9 +83,9 @@ begin
   select * from leased l order by array_position(p_ids, l.id);
 end $$;
 
--- Passes a group's due tasks to _lease_tasks. "more" is true if a limit was reached. The
--- tasks are selected by a separate statement, because a subquery with LIMIT and SKIP
--- LOCKED can be rescanned and so exceed its limit.
+-- Locks and leases the tasks of a group that are due to run. "more" is true if p_limit or
+-- p_max_bytes was reached. The tasks are selected by a separate statement, because a
+-- subquery with LIMIT and SKIP LOCKED can be rescanned and so exceed its limit.
 create or replace function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval)
 returns table (task tasks, more boolean)
 language plpgsql volatile security definer set search_path from current
@@ -112,9 +112,10 @@ begin
   end if;
 end $$;
 
--- Applies one worker action to each claim, and returns one row per claim in input order.
--- The claims must be distinct. status is 'updated', 'not_found', 'not_open' (the lease
--- token is stale) or 'locked' (the caller must retry).
+-- Applies one worker action, such as 'complete' or 'extend', to each claim (a task ID with
+-- a lease token). Returns one row per claim, in input order. The claims must be distinct.
+-- status is 'updated', 'not_found', 'not_open' (the lease token is stale) or 'locked' (the
+-- caller must retry).
 create or replace function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[], p_action text[], p_duration interval[], p_error text[])
 returns table (status text, state text, due timestamptz)
 language plpgsql volatile security definer set search_path from current
@@ -128,10 +129,10 @@ declare
   v_dues    timestamptz[];
   v_index   int;
 begin
-  -- Lock the tasks. v_locked[i] is p_id[i] if the lock was acquired. It is null if
-  -- another transaction holds the lock, or if no task matches the ID, group and lease
-  -- token. p_id can contain a task several times, but at most one of those entries can
-  -- match, so the IDs in v_locked are unique.
+  -- Lock the tasks. v_locked[i] is p_id[i] if the lock was acquired. It is null if another
+  -- transaction holds the lock, or if no task matches the ID, group and lease token. p_id
+  -- can contain a task several times with different tokens. Only one token can be current,
+  -- so the IDs in v_locked are unique.
   v_locked := array(
     select (select t.id from tasks t
              where t.id = u.id and t.channel = u.channel and t.group_name = u.group_name and t.lease_token::text = u.token
@@ -176,9 +177,9 @@ begin
 end $$;
 
 -- Claims, requeues or cancels one task. It returns no row for an unknown task, and
--- "changed" is false if the task's state rules out the action. It raises
--- lock_not_available (55P03) if the task or its unique key is locked, and
--- unique_violation (23505) if an unfinished task has the same unique key.
+-- "changed" is false if the action is not allowed in the task's current state. It raises
+-- lock_not_available (55P03) if the task or its unique key is locked, and unique_violation
+-- (23505) if an unfinished task has the same unique key.
 create or replace function _change_task(p_id bigint, p_action text, p_lease interval) returns table (task tasks, changed boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$

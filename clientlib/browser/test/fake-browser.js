@@ -53,7 +53,7 @@ export class FakeBrowser {
     };
   }
 
-  /** Returns the latest request. If n is given, asserts that there have been exactly n. */
+  /** Returns the latest request. If n is given, asserts that exactly n requests were made. */
   lastRequest(n) {
     if (n !== undefined) {
       assert.equal(this.requests.length, n, 'number of requests');
@@ -240,7 +240,7 @@ export async function subscribe(source, options = {}, env = new FakeBrowser()) {
 
 export const stream = { channel: 'chat/messages', scope: 'lobby' };
 
-/** Builders for SSE blocks in the server's format. */
+/** Functions that format server-sent events as the server does. Each block of text ends with a blank line. */
 export const sseBlock = {
   id: (position) => `id: ${position}\n\n`,
   event: (type, body) => `event: ${type}\ndata: ${JSON.stringify({ stream, ...body })}\n\n`,

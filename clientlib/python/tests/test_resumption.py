@@ -59,7 +59,7 @@ class ResumptionTest(unittest.TestCase):
         self.now = 0.0
 
     def new_resumption(self, start: Start = Start.oldest()) -> Resumption:
-        # Always use the maximum jitter.
+        # Always use the maximum jitter, so that retry delays are predictable.
         backoff = Backoff(0.1, 5.0, uniform=lambda low, high: high)
         return Resumption("c", "s", start, backoff, clock=lambda: self.now)
 
@@ -93,7 +93,7 @@ class ResumptionTest(unittest.TestCase):
         resumption.handle_end(disconnect_error())
         self.assertEqual(resumption.next_request().after, position(9))
 
-    def test_rejects_notice_ahead_of_last_frame(self) -> None:
+    def test_rejects_position_beyond_last_received_frame(self) -> None:
         for notice in (
             pb.SubscribeResponse(progress=pb.Progress(position=position(4))),
             pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(4))),
@@ -152,7 +152,7 @@ class ResumptionTest(unittest.TestCase):
         resumption.handle(frames(1, 2, 3))
         self.assertEqual(payloads(resumption.handle(frames(2, 3, 4))), [b"4"])
 
-    def test_resumes_before_skipped_frame(self) -> None:
+    def test_requests_missing_frame_after_sequence_error(self) -> None:
         resumption = self.subscribed_resumption()
         with self.assertRaises(SequenceError) as raised:
             resumption.handle(frames(1, 2, 4))
@@ -246,7 +246,7 @@ class ResumptionTest(unittest.TestCase):
         ):
             self.assertIsNotNone(self.subscribed_resumption().handle_end(error))
 
-    def retry_delay(self, resumption: Resumption, error: FanfareError, duration: float = 0.0) -> Optional[float]:
+    def delay_after_error(self, resumption: Resumption, error: FanfareError, duration: float = 0.0) -> Optional[float]:
         resumption.next_request()
         self.now += duration
         interrupted = resumption.handle_end(error)
@@ -255,7 +255,7 @@ class ResumptionTest(unittest.TestCase):
     def test_backoff_doubles_up_to_maximum(self) -> None:
         resumption = self.subscribed_resumption()
         with self.assertLogs("fanfare", "WARNING"):
-            delays = [self.retry_delay(resumption, disconnect_error()) for _ in range(8)]
+            delays = [self.delay_after_error(resumption, disconnect_error()) for _ in range(8)]
         self.assertEqual(delays, [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0])
 
     def test_adds_jitter_to_server_delay(self) -> None:
@@ -265,13 +265,13 @@ class ResumptionTest(unittest.TestCase):
         assert interrupted is not None
         self.assertAlmostEqual(interrupted.retry_in, 2.1)  # 2 s from the Closing notice plus 0.1 s of jitter
         with self.assertLogs("fanfare", "WARNING"):
-            self.assertEqual(self.retry_delay(resumption, FanfareError(UNAVAILABLE, "", retry_in=3.0)), 3.2)
+            self.assertEqual(self.delay_after_error(resumption, FanfareError(UNAVAILABLE, "", retry_in=3.0)), 3.2)
 
     def test_healthy_call_resets_backoff(self) -> None:
         resumption = self.subscribed_resumption()
         with self.assertLogs("fanfare", "WARNING"):
             for _ in range(5):
-                self.retry_delay(resumption, disconnect_error())
+                self.delay_after_error(resumption, disconnect_error())
         resumption.next_request()
         resumption.handle(subscribed(0, resumed=True))
         resumption.handle(frames(1))
@@ -294,17 +294,17 @@ class ResumptionTest(unittest.TestCase):
         self.assertEqual(interrupted, Interrupted(failure, 0.1))
         self.assertIn("connection refused", logs.output[0])
 
-    def test_samples_repeated_failure_logs(self) -> None:
+    def test_logs_repeated_failures_less_and_less_often(self) -> None:
         resumption = self.new_resumption()
         with self.assertLogs("fanfare", "WARNING") as logs:
             for _ in range(100):
-                self.retry_delay(resumption, disconnect_error())
+                self.delay_after_error(resumption, disconnect_error())
         self.assertEqual(len(logs.output), 7)  # failures 1, 2, 4, 8, 16, 32 and 64
         resumption.next_request()
         resumption.handle(subscribed(0))
         resumption.handle_end(disconnect_error())
         with self.assertLogs("fanfare", "WARNING") as logs:
-            self.retry_delay(resumption, disconnect_error())
+            self.delay_after_error(resumption, disconnect_error())
         self.assertIn("(attempt 1)", logs.output[0])
 
     def test_yields_caught_up(self) -> None:
@@ -344,7 +344,7 @@ class SkippedFrameTest(unittest.TestCase):
         self.assertEqual(next_payloads(subscription, 3), [b"3", b"4", b"5"])
         self.assertEqual(servicer.requests[1].after, position(2))
 
-    def test_persistent_skip_ends_subscription(self) -> None:
+    def test_fails_if_server_keeps_skipping_a_frame(self) -> None:
         servicer = SkippingService(faulty_calls=100)
         subscription = self.connect(servicer).subscribe("c", "s")
         self.assertEqual(next_payloads(subscription, 2), [b"1", b"2"])

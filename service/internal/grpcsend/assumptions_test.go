@@ -100,8 +100,9 @@ func startStalledCall(t *testing.T) *testCall {
 	return c
 }
 
-// startSend starts sending a message with the given encoded size. When it returns, the
-// channel holds SendMsg's result, or is empty if SendMsg is blocked.
+// startSend starts sending a message with the given encoded size. It waits until SendMsg
+// either returns or blocks. The returned channel holds SendMsg's result, or is empty if
+// SendMsg is blocked.
 func (c *testCall) startSend(tracker *Tracker, size int) chan error {
 	value := wrapperspb.Bytes(make([]byte, size))
 	for proto.Size(value) > size {
@@ -131,7 +132,7 @@ func TestGRPC_WriteQuota(t *testing.T) {
 		c := startStalledCall(t)
 		tracker := NewTracker(c.conn)
 		c.send(tracker, WriteQuota-grpcHeaderBytes-1)
-		c.send(tracker, 1<<20) // one byte of quota admits a message of any size
+		c.send(tracker, 1<<20) // while any quota remains, grpc-go accepts a message of any size
 		require.Empty(t, c.startSend(tracker, 0), "SendMsg should block once the quota is used up")
 	})
 }
@@ -260,8 +261,8 @@ func TestGRPC_DeferredReads(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		c := s.dial("throttled") // with this token, calls block before reading their request
 		require.False(t, c.windowExtended(c.send(c.open(unaryMethod), request(1 << 20)[:streamWindow], false)))
-		// Once a handler has read, grpc-go must extend the window before the remaining space
-		// is too small for another small request.
+		// With an ordinary token, the handler reads the request. grpc-go must then extend the
+		// window, so that there is always room for a request of maxSmallRequestBytes.
 		c.token = "a"
 		require.True(t, c.windowExtended(c.send(c.open(streamMethod), request(streamWindow-maxSmallRequestBytes-100), false)))
 	})
@@ -281,8 +282,9 @@ func TestGRPC_Status(t *testing.T) {
 	})
 }
 
-// grpc-go must write less than a full buffer only when its queue is empty. The limiter
-// takes such a write as the sign that queued responses no longer use memory.
+// grpc-go must write full buffers for as long as it has more data queued. After a shorter
+// write, the limiter assumes that the queue is empty and stops counting the memory of the
+// queued responses.
 func TestGRPC_Flushing(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		s.responseBudget.size = minBudgetBytes

@@ -78,7 +78,7 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 		template: template,
 		window:   make(chan int64, maxLinesInFlight),
 		failed:   make(chan struct{}),
-		outcomes: newLineOutcomes(o.verb()),
+		outcomes: newLineOutcomes(o.successVerb()),
 		out:      out,
 		printer:  positionPrinter{out, o.json},
 		bar:      bar,

@@ -62,7 +62,7 @@ func TestMetrics_CountActivity(t *testing.T) {
 	}
 }
 
-func TestMetrics_PrivateAddress(t *testing.T) {
+func TestMetrics_ServedOnSeparateAddress(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "--metrics-addr", "127.0.0.1:0", "--pprof")
 	edge := s.start(edgeOnFreePort, "--metrics-addr", "127.0.0.1:0")

@@ -31,13 +31,14 @@ type publishOptions struct {
 	eventType, contentType string
 	headers                []string
 	key                    string
-	expected               uint64
+	expectedSequence       uint64
 	ephemeral, seal        bool
 	json                   bool
 }
 
-// verb returns the word that messages use for a successful publish.
-func (o *publishOptions) verb() string {
+// successVerb returns the word that describes a successful publish in the command's
+// output.
+func (o *publishOptions) successVerb() string {
 	if o.ephemeral {
 		return "published"
 	}
@@ -104,7 +105,7 @@ It has no position, so none is printed (null with --json).`,
 	f.StringVar(&o.contentType, "content-type", "", "media type of the payload, such as application/json")
 	f.StringArrayVar(&o.headers, "header", nil, "add the header `NAME=VALUE` (repeatable)")
 	f.StringVar(&o.key, "key", "", "idempotency key; a retry with the same key stores nothing and prints the original position")
-	f.Uint64Var(&o.expected, "expected", 0, "publish only if the stream's newest sequence number is `N` (0 for an empty stream)")
+	f.Uint64Var(&o.expectedSequence, "expected", 0, "publish only if the stream's newest sequence number is `N` (0 for an empty stream)")
 	f.BoolVar(&o.ephemeral, "ephemeral", false, "deliver without storing (not with --key or --expected)")
 	f.BoolVar(&o.seal, "seal", false, "seal the stream after the last frame (not with --ephemeral)")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per published frame")
@@ -124,7 +125,7 @@ func (o *publishOptions) buildFrame(cmd *cobra.Command, args []string) (*fanfare
 		Seal:           o.seal && !o.lines,
 	}
 	if cmd.Flags().Changed("expected") {
-		frame.ExpectedSequence = &o.expected
+		frame.ExpectedSequence = &o.expectedSequence
 	}
 	var err error
 	if frame.Headers, err = parseHeaders(o.headers); err != nil {
@@ -252,7 +253,7 @@ func (p *program) loadPayload(ctx context.Context, cmd *cobra.Command, data, pat
 		if term.IsTerminal(p.stdin) {
 			fmt.Fprintln(p.stderr, "reading payload from the terminal; press Ctrl-D to finish, or use --data")
 		}
-		return interruptible(ctx, func() ([]byte, error) { return readPayload(p.stdin) })
+		return readUntilCanceled(ctx, func() ([]byte, error) { return readPayload(p.stdin) })
 	}
 }
 
@@ -267,9 +268,10 @@ func readPayload(r io.Reader) ([]byte, error) {
 	return payload, nil
 }
 
-// interruptible runs read but returns early if ctx is canceled. A read from standard
-// input cannot be canceled, so its goroutine then lasts until the process exits.
-func interruptible[T any](ctx context.Context, read func() (T, error)) (T, error) {
+// readUntilCanceled runs read but returns early if ctx is canceled. A read from standard
+// input cannot be canceled, so after an early return the reading goroutine may stay
+// blocked until the process exits.
+func readUntilCanceled[T any](ctx context.Context, read func() (T, error)) (T, error) {
 	c := make(chan readResult[T], 1)
 	go func() {
 		value, err := read()
