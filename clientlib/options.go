@@ -30,8 +30,8 @@ const (
 //   - was rejected with UNAUTHENTICATED,
 //   - is a JWT that expires within 10 s, or
 //   - is used by a session (see [WithSession]) and is due for renewal. A session renews
-//     its token when a fifth of the token's lifetime remains, but no earlier than one
-//     minute before expiry.
+//     its token when the time left is one minute or a fifth of the token's lifetime,
+//     whichever is shorter.
 //
 // After a subscription in a session fails with PERMISSION_DENIED, the source is also
 // called with refresh set to false. If it returns a different token, the session
@@ -86,8 +86,8 @@ func WithSession() Option { return func(c *config) { c.multiplexed = true } }
 // and 3*minDelay, and the upper bound triples with each attempt up to maxDelay. If the
 // server requests a delay, the client waits for that delay plus a random jitter.
 //
-// Values of zero or less select the defaults, 100 ms and 5 s. maxDelay is raised to
-// minDelay if it is smaller.
+// Values of zero or less select the defaults, 100 ms and 5 s. If maxDelay is less than
+// minDelay, minDelay is used for both.
 func WithBackoff(minDelay, maxDelay time.Duration) Option {
 	return func(c *config) {
 		c.minBackoff, c.maxBackoff = orDefault(minDelay, defaultMinBackoff), orDefault(maxDelay, defaultMaxBackoff)
@@ -106,8 +106,8 @@ func WithAttemptTimeout(d time.Duration) Option {
 //
 // For subscriptions, the timeout must span several server heartbeats, which are 15 s apart
 // by default. Time spent waiting for the consumer does not count. For a [Publisher], the
-// timeout applies only while frames await acknowledgment, which can take the server up to
-// 30 s.
+// timeout applies only while frames await acknowledgment. The server can take up to 30 s
+// to acknowledge a frame.
 func WithIdleTimeout(d time.Duration) Option {
 	return func(c *config) { c.idleTimeout = orDefault(d, defaultIdleTimeout) }
 }
@@ -193,8 +193,8 @@ type publisherConfig struct {
 }
 
 // WithWindow limits a publisher's unacknowledged frames by count and by payload bytes. A
-// frame larger than the byte limit is allowed, and counts as exactly that limit. Values of
-// zero or less select the defaults, 1,024 frames and 4 MiB.
+// frame larger than the byte limit is allowed, and is counted as if its size were equal to
+// the limit. Values of zero or less select the defaults, 1,024 frames and 4 MiB.
 func WithWindow(frames, bytes int) PublisherOption {
 	return func(c *publisherConfig) {
 		if frames > 0 {

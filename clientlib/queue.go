@@ -6,8 +6,8 @@ import (
 )
 
 // queue buffers events for Subscription.Next. It has a single producer; any goroutine may
-// consume from it or end it. In a session it also tracks flow control credit, the number
-// of additional bytes that the server may send.
+// consume from it or end it. When subscriptions share a Session RPC, the queue also tracks
+// flow control credit, which is the number of additional bytes that the server may send.
 type queue struct {
 	mu    sync.Mutex // guards the fields below
 	items []item
@@ -51,7 +51,7 @@ func (q *queue) push(items ...item) {
 			continue
 		}
 		if _, ok := entry.event.(*Interrupted); ok {
-			q.coalesceLocked()
+			q.dropPreviousInterruptionLocked()
 		}
 		q.items = append(q.items, entry)
 		q.bytes += entry.size
@@ -59,11 +59,11 @@ func (q *queue) push(items ...item) {
 	signal(q.readable)
 }
 
-// coalesceLocked is called before an Interrupted event is appended. It removes the
-// previous Interrupted event and all later events, unless they include a frame or a gap in
-// durable frames. This keeps the queue from growing without limit when the connection
-// fails repeatedly and the consumer is not reading.
-func (q *queue) coalesceLocked() {
+// dropPreviousInterruptionLocked is called before an Interrupted event is appended. It
+// removes the previous Interrupted event and all later events, unless those events include
+// a frame or a Gap that reports lost durable frames. This keeps the queue from growing
+// without limit when the connection fails repeatedly and the consumer is not reading.
+func (q *queue) dropPreviousInterruptionLocked() {
 	for n := len(q.items) - 1; n >= 0; n-- {
 		switch e := q.items[n].event.(type) {
 		case *Subscribed, *CaughtUp, *Status:
@@ -159,7 +159,8 @@ func (q *queue) full() bool {
 	return q.bytes >= q.limit
 }
 
-// creditDue reports whether enough bytes were consumed to send flow control credit.
+// creditDue reports whether it is time to grant the server more credit. Credit is granted
+// once the consumed bytes reach 1/creditDivisor of the queue's limit.
 func (q *queue) creditDue() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()

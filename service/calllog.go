@@ -22,8 +22,9 @@ import (
 // It is above 1 because internal errors with the same code can have different causes.
 const errorLogBurst = 10
 
-// callLog logs finished calls. Warnings and errors are sampled, because every call and
-// every retry fails during a database outage. DEBUG records are not sampled.
+// callLog logs finished calls. Warnings and errors are sampled, so only a few similar
+// records are logged per interval. Otherwise a database outage, which fails every call,
+// would flood the log. DEBUG records are not sampled.
 //
 // The sampling key is the method, code and reason. The number of keys is bounded,
 // because grpc-go rejects unknown methods before any interceptor runs.
@@ -60,13 +61,13 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 	var reason fanfarev1.ErrorReason
 	if rpcErr, ok := errors.AsType[*rpcError](err); ok {
 		reason = rpcErr.reason
-		l.callErrorHook(reason)
+		l.runErrorHook(reason)
 		if rpcErr.limit != "" {
 			l.recordRejection(ctx, rpcErr)
 			return
 		}
 	}
-	level := callLevel(code, reason)
+	level := logLevelForStatus(code, reason)
 	if !l.logger.Enabled(ctx, level) {
 		return
 	}
@@ -86,14 +87,14 @@ func (l *callLog) logCall(ctx context.Context, fullMethod string, err error, dur
 // logInBandError logs the failure of one frame or subscription within a streaming call.
 // message must be a constant, because it is part of the sampling key.
 func (l *callLog) logInBandError(ctx context.Context, message string, err *rpcError) {
-	l.callErrorHook(err.reason)
+	l.runErrorHook(err.reason)
 	if err.limit != "" {
 		l.recordRejection(ctx, err)
 		return
 	}
 	code, reason := err.code.String(), reasonName(err.reason)
 	fields := append(peerFields(ctx), "grpc.code", code, "reason", reason, "grpc.error", err.Error())
-	l.write(ctx, callLevel(err.code, err.reason), message+code+reason, message, fields)
+	l.write(ctx, logLevelForStatus(err.code, err.reason), message+code+reason, message, fields)
 }
 
 // recordRejection counts and logs a request that was rejected because it exceeded a limit.
@@ -106,7 +107,7 @@ func (l *callLog) recordRejection(ctx context.Context, err *rpcError) {
 	l.rejections.Record(ctx, err.limit, fields...)
 }
 
-func (l *callLog) callErrorHook(reason fanfarev1.ErrorReason) {
+func (l *callLog) runErrorHook(reason fanfarev1.ErrorReason) {
 	if l.onError != nil && reason != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
 		l.onError(reason)
 	}
@@ -123,9 +124,9 @@ func (l *callLog) write(ctx context.Context, level slog.Level, key, message stri
 	}
 }
 
-// callLevel returns the log level for a status. Routine disconnects and client mistakes
+// logLevelForStatus returns the log level for a status. Routine disconnects and client mistakes
 // are DEBUG, so that they do not fill the log of a busy server.
-func callLevel(code codes.Code, reason fanfarev1.ErrorReason) slog.Level {
+func logLevelForStatus(code codes.Code, reason fanfarev1.ErrorReason) slog.Level {
 	switch reason {
 	case fanfarev1.ErrorReason_ERROR_REASON_DRAINING, fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE,
 		fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED:
@@ -146,8 +147,8 @@ const (
 	// inProcessNetwork is the network name of in-memory listeners
 	// (google.golang.org/grpc/test/bufconn), which only this process can dial.
 	inProcessNetwork = "bufconn"
-	// httpNetwork is the network name of a peer that an HTTP handler added to the
-	// context.
+	// httpNetwork is the network name of callers that connect over HTTP. The HTTP handler
+	// stores such a caller in the context as a gRPC peer.
 	httpNetwork = "http"
 	// forwardedForKey is the metadata key in which the HTTP gateway passes the client's
 	// address. It is trusted only from in-process peers.

@@ -72,7 +72,7 @@ func (s *Server) newLimiter() *grpcsend.Limiter {
 			if started && methods[method].Publishes { // unacknowledged frames may have been stored
 				err.code, err.reason = codes.Unknown, fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN
 			}
-			s.callLog.callErrorHook(err.reason)
+			s.callLog.runErrorHook(err.reason)
 			return err
 		},
 	})

@@ -9,11 +9,12 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/internal/commitqueue"
 )
 
-// A lane queues all items (pending publishes, atomic batches and closes) of one stream,
-// so that they do not delay other streams. A stream gets a lane when another transaction
-// has locked it, or when an item must be retried because its commit was not confirmed.
-// The lane exists until it is empty or the stream returns to the shared queue. At any
-// time it is parked (waiting for the shared queue's current batch), waiting for a worker,
+// A lane is a separate queue for one stream's items (pending publishes, atomic batches and
+// closes). Streams normally share one queue, in which a blocked stream would delay all the
+// others. A stream gets a lane when another transaction has locked it, or when an item
+// must be retried because its commit was not confirmed. The lane exists until it is empty
+// or the stream returns to the shared queue. A lane is always in one of four states:
+// parked (waiting for the shared queue's current batch to finish), waiting for a worker,
 // running or backing off.
 type lane struct {
 	queue
@@ -208,12 +209,13 @@ func (c *committer) scheduleLaneAfterLocked(l *lane, d time.Duration) {
 	})
 }
 
-const minLaneTimeout = 10 * time.Millisecond
+const minLaneLockTimeout = 10 * time.Millisecond
 
-// laneTimeout returns a lane's row lock timeout, or 0 for the default. It shrinks as
-// more lanes wait, so that trying every lane once takes roughly constant time and an
-// unlocked stream is served promptly.
-func (c *committer) laneTimeout() time.Duration {
+// laneLockTimeout returns a lane's row lock timeout, or 0 for the default. The timeout
+// gets shorter as more lanes wait for a worker, so that one pass over all lanes takes
+// roughly constant time. A stream whose lock has been released is therefore retried
+// promptly.
+func (c *committer) laneLockTimeout() time.Duration {
 	c.mu.Lock()
 	waiting := len(c.ready)
 	c.mu.Unlock()
@@ -221,5 +223,5 @@ func (c *committer) laneTimeout() time.Duration {
 		return 0
 	}
 	share := time.Duration(c.lockTimeout.Load()) * time.Duration(c.cfg.Lanes) / time.Duration(c.cfg.Lanes+waiting)
-	return max(share, minLaneTimeout)
+	return max(share, minLaneLockTimeout)
 }

@@ -143,7 +143,7 @@ func (c *committer) nextRowLockTimeout(opItem *item) time.Duration {
 // runInLane runs an operation from a lane. It locks the lane's stream first, so that it
 // holds no other locks during the long wait.
 func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, opItem *item, limit time.Duration) error {
-	timeouts := lockTimeouts{limit: limit, rowLock: c.laneTimeout()}
+	timeouts := lockTimeouts{limit: limit, rowLock: c.laneLockTimeout()}
 	if len(opItem.op.streams) > 1 {
 		stream := opItem.lane.stream
 		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowLockTimeout(opItem)

@@ -288,7 +288,7 @@ func TestOperation_ManyLockedStreams(t *testing.T) {
 	awaitLaneItems(t, s, len(scopes)+1)
 	require.LessOrEqual(t, pgtest.Query[int](t, admin, blockedSessionsSQL), s.cfg.Lanes)
 	testenv.Eventually(t, "a shortened lane timeout", func() bool {
-		timeout := s.committer.laneTimeout()
+		timeout := s.committer.laneLockTimeout()
 		return timeout > 0 && timeout < maxLockTimeout/4
 	})
 	pgtest.Exec(t, otherLockingConn, "commit")

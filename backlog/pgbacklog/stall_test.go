@@ -27,9 +27,9 @@ type stall struct {
 	wantErr error
 }
 
-// allows reports whether a publish with a deadline may fail with err. An unknown outcome
-// is possible if the commit hangs or the machine is busy.
-func (s stall) allows(err error) bool {
+// isExpectedError reports whether a publish with a deadline may fail with err.
+// ErrOutcomeUnknown is possible if the commit hangs or the machine is busy.
+func (s stall) isExpectedError(err error) bool {
 	if s.wantErr != nil {
 		return errors.Is(err, s.wantErr)
 	}
@@ -67,8 +67,9 @@ var stalls = map[string]stall{
 	},
 }
 
-// During any stall, deadlines and the memory limit apply and reads work. Afterwards,
-// publishing recovers and the stored frames match the reported results.
+// During any stall, the store must still enforce deadlines and the memory limit, and must
+// still serve reads. Afterwards, publishing must recover, and the stored frames must match
+// the reported results.
 func TestPublish_Stalled(t *testing.T) {
 	t.Parallel()
 	for name, stall := range stalls {
@@ -123,7 +124,7 @@ func testStall(t *testing.T, stall stall) {
 		case errors.Is(err, backlog.ErrPublishQueueFull):
 			rejected++
 		case fillCtx.Err() != nil && errors.Is(err, context.Canceled):
-		case !stall.allows(err):
+		case !stall.isExpectedError(err):
 			t.Errorf("publish %d ended with %v", i, err)
 		}
 	}
@@ -137,7 +138,8 @@ func testStall(t *testing.T, stall stall) {
 		assert.Zero(t, queuedBytes(s))
 	}
 
-	// Canceled items occupy the queue until their transaction ends.
+	// Canceled publishes occupy the queue until their transaction ends, so retry until the
+	// queue accepts a new publish.
 	var waitingPublish *pendingPublish
 	testenv.Eventually(t, "free queue capacity", func() bool {
 		waitingPublish = submit(t.Context(), s, publication("s", "waiting"))
@@ -145,7 +147,7 @@ func testStall(t *testing.T, stall stall) {
 	})
 	if stall.wantErr != nil {
 		_, err := waitingPublish.wait(t)
-		assert.True(t, stall.allows(err))
+		assert.True(t, stall.isExpectedError(err))
 	}
 	endStall()
 	if stall.wantErr == nil {
@@ -214,7 +216,7 @@ func holdNotifyLock(t *testing.T, url string) (release func()) {
 		}
 		notifierResult <- err
 	}()
-	awaitStandbyWait(t, admin)
+	awaitBlockedCommit(t, admin)
 	stop.Store(true)
 	return func() {
 		unblockCommits()
@@ -222,15 +224,16 @@ func holdNotifyLock(t *testing.T, url string) (release func()) {
 	}
 }
 
-func awaitStandbyWait(t *testing.T, admin *pgx.Conn) {
+func awaitBlockedCommit(t *testing.T, admin *pgx.Conn) {
 	t.Helper()
 	testenv.Eventually(t, "a commit to wait for the standby", func() bool {
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
 }
 
-// While another commit holds the NOTIFY lock, deadlines and queue limits apply and reads
-// work. Afterwards, the queued frames are published exactly once.
+// While another commit holds the NOTIFY lock, the store must still enforce deadlines and
+// queue limits, and must still serve reads. Afterwards, the queued frames are published
+// exactly once.
 func TestPublish_NotifyLockHeld(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
@@ -295,6 +298,8 @@ func TestPublish_NotifyLockHeld(t *testing.T) {
 	readNotifications(t, listener, 1)
 }
 
+// awaitOperations waits until n operations, such as batch publishes or closes, are
+// pending.
 func awaitOperations(t *testing.T, s *Store, n int) {
 	t.Helper()
 	testenv.Eventually(t, "the operations to start", func() bool {
@@ -345,15 +350,15 @@ func TestPublish_CommitHangs(t *testing.T) {
 		}
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
-	queuedPublish := submit(ctx, s, keyed(publication("s", "behind"), "behind"))
+	queuedPublish := submit(ctx, s, keyed(publication("s", "queued"), "queued"))
 	require.ErrorIs(t, retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
-		return publishBatch(ctx, s, "behind", "t", "u")
+		return publishBatch(ctx, s, "queued", "t", "u")
 	}), context.DeadlineExceeded)
 	var rejected int
 	for range 30 {
-		p := submit(ctx, s, publication("s", "behind"))
+		p := submit(ctx, s, publication("s", "queued"))
 		if !p.isPending() {
 			_, err := p.wait(t)
 			require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
@@ -373,7 +378,7 @@ func TestPublish_CommitHangs(t *testing.T) {
 
 	release()
 	require.True(t, mustPublish(t, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey))).Duplicate)
-	require.False(t, mustPublish(t, s, keyed(publication("s", "behind"), "behind")).Duplicate)
-	// The stream holds "0", the frames numbered 1 to lastKey, and "behind".
+	require.False(t, mustPublish(t, s, keyed(publication("s", "queued"), "queued")).Duplicate)
+	// The stream holds "0", the frames numbered 1 to lastKey, and "queued".
 	require.Equal(t, 1+lastKey+1, len(storedPayloads(t, admin, "s")))
 }

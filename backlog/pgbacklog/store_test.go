@@ -38,7 +38,7 @@ func withUser(t *testing.T, databaseURL, user, password string) string {
 	return u.String()
 }
 
-// openError returns the error of an Open that must fail.
+// openError calls Open and returns its error. The test fails if Open succeeds.
 func openError(t *testing.T, cfg Config) error {
 	t.Helper()
 	setDefault(&cfg.Logger, discardLogger)
@@ -123,30 +123,30 @@ func TestOpen_ConnectionLost(t *testing.T) {
 	migrate := func() error { return Migrate(t.Context(), proxy.URL(u), "", discardLogger) }
 	open := func() error { return openError(t, Config{URL: proxy.URL(u)}) }
 	for _, tt := range []struct {
-		start   func() error
-		trigger string // identifies the statement whose response is lost
+		start       func() error
+		sqlFragment string // part of the statement whose response is lost
 	}{
 		{migrate, "server_version_num"}, {migrate, "begin isolation"}, {migrate, "pg_namespace"},
 		{migrate, "create table streams"},
 		{open, "server_version_num"}, {open, "max_connections"}, {open, "oldest_binary"}, {open, "aclexplode"}, {open, "max_frame_bytes"}, {open, "has_table_privilege"},
 	} {
-		if tt.trigger == "max_connections" {
+		if tt.sqlFragment == "max_connections" {
 			// The remaining cases need the schema.
 			require.NoError(t, migrate())
 		}
 		for _, disconnect := range []func(){proxy.Cut, proxy.Reset} {
-			held := proxy.HoldReply(tt.trigger)
+			held := proxy.HoldReply(tt.sqlFragment)
 			done := make(chan error, 1)
 			go func() { done <- tt.start() }()
 			select {
 			case <-held:
 				disconnect()
 			case err := <-done:
-				t.Fatalf("%q was never sent: %v", tt.trigger, err)
+				t.Fatalf("%q was never sent: %v", tt.sqlFragment, err)
 			case <-time.After(testenv.Timeout):
-				t.Fatalf("%q was never sent", tt.trigger)
+				t.Fatalf("%q was never sent", tt.sqlFragment)
 			}
-			require.ErrorIs(t, <-done, backlog.ErrUnavailable, tt.trigger)
+			require.ErrorIs(t, <-done, backlog.ErrUnavailable, tt.sqlFragment)
 			proxy.Restore()
 		}
 	}
@@ -333,7 +333,7 @@ func TestStore_RunTwice(t *testing.T) {
 	requireErrorContains(t, s.Run(t.Context()), "already running")
 }
 
-func TestStore_NotifyAndKeys(t *testing.T) {
+func TestStore_NotifyAndAnnouncementKeys(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	listener := pgtest.Dial(t, s.url)
@@ -376,7 +376,7 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 	appConn := pgtest.Dial(t, url)
 	s := startStore(t, url+"&bytea_output=escape&datestyle=German&default_query_exec_mode="+mode)
 	head := mustPublish(t, s, keyed(publication("s", "1"), "k")).Position
-	publishWithoutPreparedStatements(t, s, url)
+	checkParameterTextEncoding(t, s, url)
 	lockStreams(t, appConn, "s", "new")
 	errs := runConcurrently(3, func(i int) error {
 		switch i {
@@ -411,9 +411,10 @@ func testWithoutPreparedStatements(t *testing.T, mode string) {
 	}
 }
 
-// publishWithoutPreparedStatements mixes ephemeral and durable frames, to exercise the
-// text encoding of all parameters, including the nullable boolean array.
-func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
+// checkParameterTextEncoding checks that publish parameters are encoded correctly as text,
+// the format that pgx uses without prepared statements. It mixes ephemeral and durable
+// frames, so that the optional array of ephemeral flags is also sent.
+func checkParameterTextEncoding(t *testing.T, s *Store, url string) {
 	t.Helper()
 	conn := listen(t, s, url)
 	content := ephemeral(publication("mixed", "\\x00\x00é'\\\n\"{,}"))
@@ -427,7 +428,7 @@ func publishWithoutPreparedStatements(t *testing.T, s *Store, url string) {
 	assert.Equal(t, content.Headers, a.Headers)
 	for i, p := range []backlog.Publication{publication("mixed", "1"), ephemeral(publication("mixed", "x")), ephemeral(publication("mixed", "x")), publication("mixed", "2")} {
 		_, err := submit(t.Context(), s, p).wait(t)
-		assert.NoError(t, err, "i=%v", i)
+		assert.NoError(t, err, "publish %d", i)
 	}
 	batch := []backlog.Publication{ephemeral(publication("mixed", "y")), keyed(publication("mixed", "3"), "k"), ephemeral(publication("mixed", "y"))}
 	for range 2 { // the second call is a duplicate

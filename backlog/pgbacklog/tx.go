@@ -135,7 +135,7 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	}
 	timeouts := lockTimeouts{limit: limit}
 	if mode == modeLane {
-		timeouts.rowLock = c.laneTimeout()
+		timeouts.rowLock = c.laneLockTimeout()
 	}
 	return c.publish(ctx, conn, mode, items, timeouts)
 }

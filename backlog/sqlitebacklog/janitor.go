@@ -241,7 +241,7 @@ func (j *janitor) findRetired(ctx context.Context, conn *sql.Conn, before int64)
 // deleteRetired deletes a batch of a retired epoch's frames. With the last batch, it also
 // deletes the epoch's row in retired_streams.
 func (t *trimmer) deleteRetired(ctx context.Context) error {
-	newFloor, err := t.withinBudget(ctx, t.head)
+	newFloor, err := t.clampToBudget(ctx, t.head)
 	if err != nil {
 		return err
 	}
@@ -356,7 +356,7 @@ func (j *janitor) trim(ctx context.Context, names []backlog.StreamName) error {
 	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
 		budget := sweepBudget
 		for trims := 0; trims < trimBatchSize && len(names) > 0 && !budget.exhausted(); trims++ {
-			deleted, err := j.store.trimUpTo(ctx, conn, names[0].Channel, names[0].Scope, &budget)
+			deleted, err := j.store.trimWithBudget(ctx, conn, names[0].Channel, names[0].Scope, &budget)
 			if err != nil {
 				return false, err
 			}

@@ -144,7 +144,7 @@ func TestTrim_Budget(t *testing.T) {
 	} {
 		err := s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
 			budget := tt.budget
-			got, err := s.trimUpTo(ctx, conn, testStream.Channel, testStream.Scope, &budget)
+			got, err := s.trimWithBudget(ctx, conn, testStream.Channel, testStream.Scope, &budget)
 			require.Equal(t, tt.want, got)
 			require.Equal(t, trimBudget{tt.budget.frames - got, tt.budget.bytes - 100*got}, budget)
 			return err

@@ -36,7 +36,7 @@ type taskRow backlog.Claim
 
 func (r *taskRow) decode(values []driver.Value) error {
 	text := func(i int) string { s, _ := values[i].(string); return s }
-	number := func(i int) int64 { return integer(values[i]).Int64 }
+	number := func(i int) int64 { return toNullInt64(values[i]).Int64 }
 	r.Task = backlog.Task{
 		ID: number(0), Group: backlog.GroupName{Channel: text(1), Group: text(2)}, UniqueKey: text(3),
 		State: backlog.TaskState(text(4)), Attempt: int(number(5)), MaxAttempts: int(number(6)),
@@ -109,7 +109,7 @@ func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key str
 	if values == nil {
 		return 0, err
 	}
-	return integer(values[0]).Int64, nil
+	return toNullInt64(values[0]).Int64, nil
 }
 
 // claimDue leases up to limit tasks that are due. To keep the transaction short, it

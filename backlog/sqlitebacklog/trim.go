@@ -11,9 +11,9 @@ type trimBudget struct{ frames, bytes int64 }
 
 func (b *trimBudget) exhausted() bool { return b.frames <= 0 || b.bytes <= 0 }
 
-// publishTrimBudget limits a trim that runs as part of a publish, which happens once
-// every trimEvery frames. The budget is enough to delete that many frames of the maximum
-// size, so trimming keeps up with publishing.
+// publishTrimBudget limits a trim that runs as part of a publish. Such a trim runs each
+// time a stream has grown by trimEvery frames. The budget is enough to delete trimEvery
+// frames of the maximum size, so trimming keeps up with publishing.
 var publishTrimBudget = trimBudget{frames: 2048, bytes: 256 << 20}
 
 const (
@@ -60,15 +60,16 @@ type trimmer struct {
 // remain.
 func (s *Store) trim(ctx context.Context, conn *sql.Conn, channel, scope string) (deleted int64, err error) {
 	budget := publishTrimBudget
-	return s.trimUpTo(ctx, conn, channel, scope, &budget)
+	return s.trimWithBudget(ctx, conn, channel, scope, &budget)
 }
 
-// trimUpTo is like trim but charges its deletions to budget.
+// trimWithBudget is like trim but is limited by budget, from which it subtracts the
+// deleted frames and bytes.
 //
-// Frames that are no longer replayable are still kept until they reach the age in the
-// grace setting. The grace_rows and grace_bytes settings limit the number and total size
-// of these frames.
-func (s *Store) trimUpTo(ctx context.Context, conn *sql.Conn, channel, scope string, budget *trimBudget) (deleted int64, err error) {
+// Frames that new subscriptions can no longer replay are kept until they are older than
+// the "grace" setting, so that slow subscribers can still read them. The grace_rows and
+// grace_bytes settings limit the number and total size of these frames.
+func (s *Store) trimWithBudget(ctx context.Context, conn *sql.Conn, channel, scope string, budget *trimBudget) (deleted int64, err error) {
 	err = s.withStatements(ctx, conn, func(prepared *statements) error {
 		t := trimmer{store: s, statements: prepared, budget: budget}
 		deleted, err = t.trim(ctx, channel, scope)
@@ -98,7 +99,7 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 	if err != nil || limit <= t.floor {
 		return 0, err
 	}
-	newFloor, err := t.newFloor(ctx, limit)
+	newFloor, err := t.lastDeletable(ctx, limit)
 	if err != nil || newFloor <= t.floor {
 		return 0, err
 	}
@@ -112,10 +113,10 @@ func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, 
 	if err != nil || row == nil {
 		return false, err
 	}
-	t.closedAt = integer(row[3])
+	t.closedAt = toNullInt64(row[3])
 	for i, v := range []*int64{0: &t.id, 1: &t.head, 2: &t.floor, 4: &t.storedBytes, 5: &t.grace, 6: &t.graceRows, 7: &t.graceBytes} {
 		if v != nil {
-			*v = integer(row[i]).Int64
+			*v = toNullInt64(row[i]).Int64
 		}
 	}
 	return true, nil
@@ -134,15 +135,15 @@ func (t *trimmer) lastUnreplayable(ctx context.Context, channel string) (int64, 
 	return t.lastExpired(ctx, limit, t.head, t.store.clock.cutoff(bounds.RetentionAge))
 }
 
-// newFloor returns the highest sequence, up to limit, that can be deleted now.
-func (t *trimmer) newFloor(ctx context.Context, limit int64) (int64, error) {
+// lastDeletable returns the highest sequence, up to limit, that can be deleted now.
+func (t *trimmer) lastDeletable(ctx context.Context, limit int64) (int64, error) {
 	newFloor, err := t.lastExpired(ctx, t.floor, limit, t.store.clock.cutoff(microseconds(t.grace)))
 	if err != nil {
 		return 0, err
 	}
 	newFloor = max(newFloor, limit-t.graceRows)
 	if t.storedBytes > t.graceBytes && newFloor < limit {
-		newestOverLimit, err := t.find(ctx, newestOverLimitSQL, newFloor, limit, t.graceBytes)
+		newestOverLimit, err := t.querySequence(ctx, newestOverLimitSQL, newFloor, limit, t.graceBytes)
 		if err != nil {
 			return 0, err
 		}
@@ -150,14 +151,14 @@ func (t *trimmer) newFloor(ctx context.Context, limit int64) (int64, error) {
 			newFloor = max(newFloor, newestOverLimit.Int64)
 		}
 	}
-	return t.withinBudget(ctx, newFloor)
+	return t.clampToBudget(ctx, newFloor)
 }
 
-// withinBudget lowers newFloor until the deletion fits the budget.
-func (t *trimmer) withinBudget(ctx context.Context, newFloor int64) (int64, error) {
+// clampToBudget lowers newFloor until the deletion fits the budget.
+func (t *trimmer) clampToBudget(ctx context.Context, newFloor int64) (int64, error) {
 	newFloor = min(newFloor, t.floor+t.budget.frames)
 	if t.storedBytes > t.budget.bytes {
-		budgetEnd, err := t.find(ctx, oldestAtLimitSQL, t.floor, newFloor, t.budget.bytes)
+		budgetEnd, err := t.querySequence(ctx, oldestAtLimitSQL, t.floor, newFloor, t.budget.bytes)
 		if err != nil {
 			return 0, err
 		}
@@ -171,20 +172,20 @@ func (t *trimmer) withinBudget(ctx context.Context, newFloor int64) (int64, erro
 // lastExpired returns the highest sequence in (afterSeq, lastSeq] created before cutoff.
 // It returns afterSeq if there is none.
 func (t *trimmer) lastExpired(ctx context.Context, afterSeq, lastSeq, cutoff int64) (int64, error) {
-	first, err := t.find(ctx, firstUnexpiredSQL, afterSeq, lastSeq, cutoff)
+	first, err := t.querySequence(ctx, firstUnexpiredSQL, afterSeq, lastSeq, cutoff)
 	if err != nil || !first.Valid {
 		return lastSeq, err
 	}
 	return first.Int64 - 1, nil
 }
 
-// find runs a query that selects one sequence in (afterSeq, lastSeq].
-func (t *trimmer) find(ctx context.Context, query string, afterSeq, lastSeq, value int64) (found sql.NullInt64, err error) {
+// querySequence runs a query that selects one sequence in (afterSeq, lastSeq].
+func (t *trimmer) querySequence(ctx context.Context, query string, afterSeq, lastSeq, value int64) (found sql.NullInt64, err error) {
 	row, err := t.statements.querySQL(ctx, query, 1, t.id, afterSeq, lastSeq, value)
 	if err != nil || row == nil {
 		return found, err
 	}
-	return integer(row[0]), nil
+	return toNullInt64(row[0]), nil
 }
 
 // delete removes the frames up to newFloor and advances the stream's floor.
@@ -205,7 +206,7 @@ func (t *trimmer) charge(ctx context.Context, newFloor int64) (bytes int64, err 
 	if err != nil || row == nil {
 		return 0, err
 	}
-	bytes = integer(row[0]).Int64
+	bytes = toNullInt64(row[0]).Int64
 	t.budget.frames -= newFloor - t.floor
 	t.budget.bytes -= bytes
 	return bytes, nil
@@ -216,8 +217,8 @@ func (t *trimmer) exec(ctx context.Context, query string, values ...driver.Value
 	return err
 }
 
-// integer converts a column that, in a STRICT table, is either an integer or NULL.
-func integer(v driver.Value) sql.NullInt64 {
+// toNullInt64 converts a column that, in a STRICT table, is either an integer or NULL.
+func toNullInt64(v driver.Value) sql.NullInt64 {
 	n, ok := v.(int64)
 	return sql.NullInt64{Int64: n, Valid: ok}
 }

@@ -109,8 +109,9 @@ func (h *Handler) awaitCapacity(ctx context.Context) error {
 	}
 }
 
-// evictStalled aborts the oldest write that holds budgeted memory, if it has exceeded
-// stallTimeout. It returns the delay until the next check.
+// evictStalled finds the longest-running write whose data counts against the budget. If
+// that write has taken longer than stallTimeout, evictStalled aborts it. The result is the
+// delay until the next check.
 func (h *Handler) evictStalled(now time.Time) (recheck time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -135,8 +136,8 @@ func (h *Handler) evictStalled(now time.Time) (recheck time.Duration) {
 	return evictionInterval
 }
 
-// waitQueue is a FIFO of relays (shared upstream subscriptions) whose clients are waiting
-// for budget capacity to write a large event.
+// waitQueue is a FIFO of relays (shared upstream subscriptions) that have a large event to
+// send to their clients but must wait until the budget has capacity.
 type waitQueue struct {
 	mu     sync.Mutex // guards the fields below and relay.queued
 	relays []*relay

@@ -55,7 +55,7 @@ func runJSON[T any](t *testing.T, args ...string) (result T) {
 	return result
 }
 
-func TestTempSchema_MatchesChannelFrames(t *testing.T) {
+func TestTempSchema_MatchesChannelFramesTable(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	conn := pgtest.Dial(t, url)

@@ -14,8 +14,8 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newAuthFixtureOn(t, listenInMemory(t))
 		newClient := func() *http.Client { return &http.Client{Transport: &http.Transport{DialContext: dialListener}} }
-		// keptAlive publishes a frame and reports whether the server left the connection open.
-		keptAlive := func(client *http.Client) bool {
+		// publishKeepsConnOpen publishes a frame and reports whether the server left the connection open.
+		publishKeepsConnOpen := func(client *http.Client) bool {
 			r := roundTrip(t, client, f.url+"/v1/publish", publishBody("c", "room-1", "x"), withToken(f.writerToken))
 			require.Equal(t, http.StatusOK, r.StatusCode)
 			_, err := io.Copy(io.Discard, r.Body)
@@ -24,19 +24,19 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 			return !r.Close
 		}
 		var lastClient *http.Client
-		// An identity may keep as many connections open as the sum of its quotas. The fixture
-		// allows 20 subscriptions and 20 other calls.
+		// The connection limit for an identity (an authenticated caller) is the sum of its
+		// quotas. The fixture allows 20 subscriptions and 20 other calls.
 		const maxConnections = 20 + 20
 		for range maxConnections {
 			lastClient = newClient()
-			require.True(t, keptAlive(lastClient))
+			require.True(t, publishKeepsConnOpen(lastClient))
 		}
-		require.False(t, keptAlive(newClient()))
+		require.False(t, publishKeepsConnOpen(newClient()))
 		f.awaitLog(t, "limit=http_identity_connections")
-		require.True(t, keptAlive(lastClient))
+		require.True(t, publishKeepsConnOpen(lastClient))
 
 		lastClient.CloseIdleConnections()
 		synctest.Wait()
-		require.True(t, keptAlive(newClient()))
+		require.True(t, publishKeepsConnOpen(newClient()))
 	})
 }

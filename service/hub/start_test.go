@@ -23,10 +23,13 @@ func pos(origin, sequence uint64) backlog.Position {
 	return backlog.Position{Epoch: sampleEpoch ^ origin, Sequence: sequence}
 }
 
-// sampleLoad describes a stream of 20 frames whose origin changes after frame 10. Frames
-// 1 to 3 are deleted (the floor is 3). Frames 4 and 5 are still stored, but only the frames
-// after the base, which is 5, can be replayed. If change is not nil, it modifies this state.
-// verify lists the sequence numbers whose positions the result includes.
+// sampleLoad returns the result of loading a stream of 20 frames from the store:
+//   - Frames 1 to 3 are deleted, so Floor is 3.
+//   - Frames 4 and 5 are stored but too old to replay, so Base is 5.
+//   - The origin changes after frame 10, as it does when the database restarts.
+//
+// If change is not nil, it modifies this state. The result's Verified field holds a
+// position for each sequence number in verify.
 func sampleLoad(change func(*backlog.StreamState), verify ...uint64) backlog.Loaded {
 	l := backlog.Loaded{State: backlog.StreamState{
 		Exists: true, StreamEpoch: sampleEpoch, Head: pos(laterOrigin, 20), Base: pos(firstOrigin, 5), Floor: 3, Backlog: 15,
@@ -58,27 +61,27 @@ func TestResolveStart(t *testing.T) {
 	zero := backlog.Position{}
 
 	tests := []struct {
-		name           string
-		state          func(*backlog.StreamState)
-		start          Start
-		wantAfter      backlog.Position
-		wantGap        GapReason
-		wantResumed    bool
-		wantWait       bool
-		wantUnverified uint64
+		name              string
+		state             func(*backlog.StreamState)
+		start             Start
+		wantAfter         backlog.Position
+		wantGap           GapReason
+		wantResumed       bool
+		wantWaitsForEpoch bool
+		wantUnverified    uint64
 	}{
 		{name: "oldest", start: Oldest(), wantAfter: pos(firstOrigin, 5)},
-		{name: "zero start is oldest", start: Start{}, wantAfter: pos(firstOrigin, 5)},
+		{name: "zero Start value behaves like Oldest", start: Start{}, wantAfter: pos(firstOrigin, 5)},
 		{name: "oldest, nothing to replay", state: emptyBacklog, start: Oldest(), wantAfter: pos(laterOrigin, 20)},
-		{name: "oldest, missing stream", state: missing, start: Oldest(), wantWait: true},
-		{name: "oldest, closed", state: closed, start: Oldest(), wantWait: true},
+		{name: "oldest, missing stream", state: missing, start: Oldest(), wantWaitsForEpoch: true},
+		{name: "oldest, closed", state: closed, start: Oldest(), wantWaitsForEpoch: true},
 		{name: "live", start: Live(), wantAfter: pos(laterOrigin, 20)},
-		{name: "live, missing stream", state: missing, start: Live(), wantWait: true},
-		{name: "last 0 is live", start: Last(0), wantAfter: pos(laterOrigin, 20)},
+		{name: "live, missing stream", state: missing, start: Live(), wantWaitsForEpoch: true},
+		{name: "Last(0) behaves like Live", start: Last(0), wantAfter: pos(laterOrigin, 20)},
 		{name: "last, starting frame was not loaded", start: Last(4), wantUnverified: 16},
 		{name: "last, more than the backlog", start: Last(100), wantAfter: pos(firstOrigin, 5)},
 		{name: "last, exactly the backlog", start: Last(15), wantAfter: pos(firstOrigin, 5)},
-		{name: "last, closed", state: closed, start: Last(3), wantWait: true},
+		{name: "last, closed", state: closed, start: Last(3), wantWaitsForEpoch: true},
 		{name: "after sequence, verified", start: afterSequence(16), wantAfter: pos(laterOrigin, 16)},
 		{name: "after sequence, trimmed", start: afterSequence(2), wantAfter: pos(firstOrigin, 5)},
 		{name: "head", start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
@@ -96,11 +99,11 @@ func TestResolveStart(t *testing.T) {
 		{name: "largest position", start: After(backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}), wantGap: GapAhead},
 		{name: "zero position, trimmed", start: After(zero), wantGap: GapTrimmed},
 		{name: "zero position, untrimmed", state: untrimmed, start: After(zero), wantAfter: pos(firstOrigin, 0), wantResumed: true},
-		{name: "zero position, missing stream", state: missing, start: After(zero), wantWait: true, wantResumed: true},
+		{name: "zero position, missing stream", state: missing, start: After(zero), wantWaitsForEpoch: true, wantResumed: true},
 		{name: "zero position, reopened", state: reopened, start: After(zero), wantGap: GapEpochChanged},
-		{name: "zero position, closed", state: closed, start: After(zero), wantGap: GapEpochChanged, wantWait: true},
-		{name: "missing stream", state: missing, start: After(otherEpoch(4)), wantGap: GapAhead, wantWait: true},
-		{name: "missing stream, zero sequence", state: missing, start: After(otherEpoch(0)), wantGap: GapEpochChanged, wantWait: true},
+		{name: "zero position, closed", state: closed, start: After(zero), wantGap: GapEpochChanged, wantWaitsForEpoch: true},
+		{name: "missing stream", state: missing, start: After(otherEpoch(4)), wantGap: GapAhead, wantWaitsForEpoch: true},
+		{name: "missing stream, zero sequence", state: missing, start: After(otherEpoch(0)), wantGap: GapEpochChanged, wantWaitsForEpoch: true},
 		{name: "closed, within the backlog", state: closed, start: After(pos(laterOrigin, 18)), wantAfter: pos(laterOrigin, 18), wantResumed: true},
 		{name: "closed, head", state: closed, start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
 		{name: "closed, below base", state: closed, start: After(pos(firstOrigin, 4)), wantGap: GapTrimmed},
@@ -123,12 +126,12 @@ func TestResolveStart(t *testing.T) {
 			}
 			result := ResolveStart(tt.start, l)
 			after := tt.wantAfter
-			if tt.wantGap != 0 && !tt.wantWait {
+			if tt.wantGap != 0 && !tt.wantWaitsForEpoch {
 				after = l.State.Base
 			}
 			require.Equal(t, after, result.After)
 			require.Equal(t, tt.wantResumed, result.Resumed)
-			require.Equal(t, tt.wantWait, result.WaitsForEpoch)
+			require.Equal(t, tt.wantWaitsForEpoch, result.WaitsForEpoch)
 			require.Equal(t, tt.wantUnverified, result.Unverified)
 			checkGap(t, result, tt.wantGap, tt.start, l.State)
 		})
@@ -259,8 +262,8 @@ func TestStart_WaitsForMissingStream(t *testing.T) {
 	})
 }
 
-// If a live start were resolved lazily at the first read, a frame published right after
-// Subscribed would be skipped.
+// If a Live subscription's start position were chosen at its first read, a frame published
+// right after Subscribed would be skipped.
 func TestStart_LivePositionIsChosenWhenSubscribing(t *testing.T) {
 	for i := range 300 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -268,14 +271,14 @@ func TestStart_LivePositionIsChosenWhenSubscribing(t *testing.T) {
 				fx.publishMany(orders, 0, 3)
 			}
 			s := fx.subscribe(orders, Live())
-			fx.bus.publish(orders, "after the ack")
-			expectPayloads(t, s.readFrames(1), []string{"after the ack"})
+			fx.bus.publish(orders, "after Subscribed")
+			expectPayloads(t, s.readFrames(1), []string{"after Subscribed"})
 			s.expectCaughtUpAndIdle()
 		})
 	}
 }
 
-func TestStart_LastExceedsTail(t *testing.T) {
+func TestStart_LastExceedsCachedFrames(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 7}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 100)
 		s := fx.subscribe(orders, Last(50))
@@ -287,7 +290,7 @@ func TestStart_LastExceedsTail(t *testing.T) {
 	})
 }
 
-func TestStart_IgnoresTailFromEarlierSession(t *testing.T) {
+func TestStart_IgnoresStateCachedBeforeReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 5)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
@@ -304,16 +307,16 @@ func TestRetention_AgeLimitAppliesOnlyToNewSubscriptions(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.store.retentionAge = time.Minute
 		fx.publishMany(orders, 0, 10)
-		slow := fx.subscribe(orders, Oldest())
+		existingSub := fx.subscribe(orders, Oldest())
 		time.Sleep(45 * time.Second)
 		fx.publishMany(orders, 10, 5)
 		time.Sleep(30 * time.Second)
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable, durablePayloads(10, 5))
-		late := fx.subscribe(orders, After(slow.position))
-		late.expectGap(GapTrimmed)
-		expectPayloads(t, slow.readFrames(15), durablePayloads(0, 15))
+		resumedSub := fx.subscribe(orders, After(existingSub.position))
+		resumedSub.expectGap(GapTrimmed)
+		expectPayloads(t, existingSub.readFrames(15), durablePayloads(0, 15))
 		time.Sleep(time.Minute)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
 	})
@@ -400,16 +403,16 @@ func TestRetention_ChangesOnClosedStream(t *testing.T) {
 	})
 }
 
-// A read that started before a policy change and finishes after a later read must not
-// restore the old limits.
+// One store read starts before a policy change, and another starts after it. If the older
+// read finishes last, it must not restore the old limits.
 func TestRetention_ReadsFinishOutOfOrder(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 20)
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
 		fx.store.trim(orders, 15)
-		var fired atomic.Bool
+		var policyChanged atomic.Bool
 		fx.store.afterRead = func(string) {
-			if !fired.Swap(true) { // change the policy once, before the hub applies the first read
+			if !policyChanged.Swap(true) { // change the policy once, before the hub applies the first read
 				fx.setRetention(3, 0)
 			}
 		}
@@ -422,9 +425,9 @@ func TestRetention_ReadsFinishOutOfOrder(t *testing.T) {
 func TestRetention_ChangesDuringFirstLoad(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 20)
-		var fired atomic.Bool
+		var policyChanged atomic.Bool
 		fx.store.afterRead = func(string) {
-			if !fired.Swap(true) {
+			if !policyChanged.Swap(true) {
 				fx.setRetention(3, 0)
 			}
 		}
@@ -434,12 +437,13 @@ func TestRetention_ChangesDuringFirstLoad(t *testing.T) {
 	})
 }
 
-// setRetention changes the retention policy of all streams and waits for the resync.
+// setRetention changes the retention policy of all streams and waits until the hub has
+// reread the streams from the store.
 func (fx *fixture) setRetention(backlogFrames uint64, age time.Duration) {
 	fx.t.Helper()
 	fx.store.setRetention(backlogFrames, age)
 	fx.bus.resync()
-	time.Sleep(minResyncDelay) // resyncs are rate-limited
+	time.Sleep(minResyncDelay) // the hub limits how often it rereads streams
 	synctest.Wait()
 }
 
@@ -486,8 +490,9 @@ func (fx *fixture) expectResume(name backlog.StreamName, p backlog.Position, bas
 	expectPayloads(fx.t, s.durable, durablePayloads(from, head-from))
 }
 
-// When announcements are delayed, the hub's in-memory frames (the tail) lag behind the store.
-// A new subscription must still receive the same events as on a hub with nothing cached.
+// When announcements (notifications of changes to a stream) are delayed, the hub's
+// in-memory frames (the tail) lag behind the store. A new subscription must still receive
+// the same events as on a hub with nothing cached.
 func TestStart_UnaffectedByLaggingTail(t *testing.T) {
 	publish := func(fx *fixture) { fx.publishMany(orders, 0, 3) }
 	closeStream := func(fx *fixture) { fx.bus.close(orders) }
@@ -599,7 +604,7 @@ func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
 
 // The stream is created, closed and reopened, but no announcement arrives. The hub must
 // stop waiting for the announcements and send the existing subscriber a gap.
-func TestStart_StopsWaitingForLostEpoch(t *testing.T) {
+func TestStart_StopsWaitingForLostAnnouncements(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()

@@ -180,8 +180,8 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 	})
 }
 
-// TryNotice delivers notices but no frames. When a frame is next, the subscription is
-// paused until the caller reads frames again.
+// TryNotice delivers notices, such as CaughtUp, but no frames. If the next undelivered
+// item is a frame, the subscription is paused until the caller reads frames again.
 func TestSubscription_TryNotice(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
@@ -207,7 +207,7 @@ func TestSubscription_TryNotice(t *testing.T) {
 		fx.bus.publish(name, "3")
 		expectNoNotice(t, sub)
 		wakesBefore := wakeCount()
-		for i := range 10 { // more than the tail holds
+		for i := range 10 { // more frames than the hub keeps in memory
 			fx.bus.publish(name, fmt.Sprint(4+i))
 			expectNoNotice(t, sub)
 		}
@@ -223,7 +223,7 @@ func TestSubscription_TryNotice(t *testing.T) {
 			fx.bus.publishEphemeral(name, fmt.Sprint("e", i))
 			expectNoNotice(t, sub)
 		}
-		require.Equal(t, wakesBefore, wakeCount(), "ephemeral frames must not wake a paused subscription until one is evicted")
+		require.Equal(t, wakesBefore, wakeCount(), "ephemeral frames must not wake a paused subscription until an unread frame is evicted from memory")
 		fx.bus.publishEphemeral(name, "too many")
 		fx.bus.publishEphemeral(name, "too many")
 		require.Equal(t, wakesBefore+1, wakeCount(), "eviction must wake the subscription once")
@@ -291,10 +291,10 @@ func TestJoin_DifferentStarts(t *testing.T) {
 	})
 }
 
-// Reads from the store can bring two subscriptions to the same position while the
-// announcement of an ephemeral frame is still in transit. If that frame was published
-// before the later subscription started, only the earlier subscription may receive it.
-// The subscriptions must therefore not join until the frame has arrived.
+// Two subscriptions can reach the same position by reading from the store, while the
+// announcement (NOTIFY) that carries an ephemeral frame is still in transit. If that frame
+// was published before the later subscription started, only the earlier subscription may
+// receive it. The subscriptions must therefore not join until the frame has arrived.
 func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 	for _, joinTarget := range []string{"earlier", "later"} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -312,7 +312,7 @@ func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 			fx.bus.hold()
 			fx.publishEphemerals(orders, 0, 1)
 			fx.publishMany(orders, 1, 1)
-			fx.bus.resync()
+			fx.bus.resync() // makes the hub reread the stream from the store
 			earlierSub.readFrames(1)
 			laterSub := fx.subscribe(orders, Live())
 			laterSub.expectCaughtUp()
@@ -324,15 +324,15 @@ func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 				}
 				return earlierSub.sub.Join(laterSub.sub)
 			}
-			require.False(t, tryJoin(), "join into %s before any announcement", joinTarget)
+			require.False(t, tryJoin(), "join into the %s subscription before any announcement", joinTarget)
 			fx.publishMany(orders, 2, 1)
 			fx.bus.resync()
 			earlierSub.readFrames(2)
 			laterSub.readFrames(1)
-			require.False(t, tryJoin(), "join into %s after another unannounced frame", joinTarget)
+			require.False(t, tryJoin(), "join into the %s subscription after another unannounced frame", joinTarget)
 			fx.bus.release(false)
 			expectPayloads(t, earlierSub.readEphemerals(1), ephemeralPayloads(0, 1))
-			require.True(t, tryJoin(), "join into %s after all announcements", joinTarget)
+			require.True(t, tryJoin(), "join into the %s subscription after all announcements", joinTarget)
 		})
 	}
 }

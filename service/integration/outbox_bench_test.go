@@ -29,7 +29,8 @@ const (
 
 var sendPayload = strings.Repeat("x", 200)
 
-// sendBench is a replica with default settings on a dedicated PostgreSQL server.
+// sendBench is the fixture for benchmarks of the SQL function fanfare.send. It runs one
+// Fanfare server with default settings on a dedicated PostgreSQL server.
 type sendBench struct {
 	*testing.B
 	url    string
@@ -97,7 +98,8 @@ func (s *sendBench) writeFunc(sql string, streams int, withUpdate bool) func(*pg
 	}
 }
 
-// compare alternates two measurements and reports their medians and the medians' ratio.
+// compare calls measure and baseline alternately. It reports the median of each, and the
+// ratio of the two medians.
 func (s *sendBench) compare(unit string, measure func() float64, baselineUnit string, baseline func() float64) {
 	var values, baselines []float64
 	for s.Loop() {
@@ -125,8 +127,9 @@ func BenchmarkSendThroughput(b *testing.B) {
 	}
 }
 
-// BenchmarkSendLatency compares the time from a send's commit to its delivery with the time
-// from the start of a Publish call to its delivery. Run it with -benchtime 200x.
+// BenchmarkSendLatency compares the delivery latency of fanfare.send and the Publish RPC.
+// Latency is measured from the commit for fanfare.send, and from the start of the call for
+// Publish. Run it with -benchtime 200x.
 func BenchmarkSendLatency(b *testing.B) {
 	for _, flushDelay := range []time.Duration{0, slowFlushDelay} {
 		b.Run(fmt.Sprint("flush=", flushDelay), func(b *testing.B) {
@@ -188,9 +191,9 @@ func BenchmarkSendOldSnapshot(b *testing.B) {
 	}
 }
 
-// BenchmarkSendBacklog measures Publish calls while the sequencer drains a large number of
+// BenchmarkSendBulkImpactOnPublish measures Publish calls while the sequencer drains a large number of
 // outbox rows into another stream. Run it with -benchtime 100x.
-func BenchmarkSendBacklog(b *testing.B) {
+func BenchmarkSendBulkImpactOnPublish(b *testing.B) {
 	s := newSendBench(b, slowFlushDelay)
 	s.sendBulk(100_000, 1)
 	for b.Loop() {

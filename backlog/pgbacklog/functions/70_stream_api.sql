@@ -67,10 +67,11 @@ begin
   end if;
 end $$;
 
--- Called when the seal argument of a publish is true or null. Rejects null, and requires
--- EXECUTE on seal_stream, so that permission to publish does not imply permission to seal.
--- A SECURITY DEFINER function cannot identify its direct caller, so this function checks
--- the session's role.
+-- Validates a publish function's seal argument, which marks the stream as complete.
+-- Callers skip this check if the argument is false. Null is rejected. True requires the
+-- EXECUTE privilege on seal_stream, so that permission to publish does not imply
+-- permission to seal. A SECURITY DEFINER function cannot identify its direct caller, so
+-- this function checks the session's role.
 create or replace function _check_seal(p_seal boolean) returns void
 language plpgsql stable as $$
 declare
@@ -112,8 +113,9 @@ begin
   end if;
 end $$;
 
--- Like publish_bytes, for an ephemeral frame. The frame is announced at commit, in stream
--- order, but is neither numbered nor stored. Errors: 22023 invalid argument, FN007 stream sealed.
+-- Like publish_bytes, for an ephemeral frame. The frame is sent to current subscribers at
+-- commit, in order with the stream's other frames, but is neither numbered nor stored.
+-- Errors: 22023 invalid argument, FN007 stream sealed.
 create or replace function publish_ephemeral_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
   headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
@@ -127,10 +129,11 @@ begin
   end if;
 end $$;
 
--- Publishes up to 1,000 frames atomically in the caller's transaction. Streams are
--- locked in sorted order, so batches cannot deadlock each other. Each array has one
--- element per frame; optional arrays may be null. Errors are those of publish, with the
--- 0-based frame index in DETAIL, and FN003 if only some frames are duplicates.
+-- Publishes up to 1,000 frames atomically in the caller's transaction. Streams are locked
+-- in sorted order, so batches cannot deadlock each other. Each array has one element per
+-- frame; optional arrays may be null. It raises the same errors as publish_bytes, with the
+-- 0-based frame index in DETAIL. It also raises FN003 if some frames are duplicates and
+-- others are not.
 create or replace function publish_batch_bytes(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
   headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
   seals boolean[] default null)
@@ -237,6 +240,7 @@ declare
 begin
   perform _check_text('channel', channel, 1, 255);
   perform _check_text('scope', scope, 0, 255);
+  -- The outcome is 0 (closed), 1 (already closed or nonexistent) or 3 (epoch mismatch).
   select * into strict r from _close(channel, scope, expected_epoch, null);
   epoch := r.epoch;
   sequence := r.sequence;

@@ -1,8 +1,9 @@
 // Package pgtest runs real PostgreSQL servers (version 15 or later) for tests.
 //
-// Most tests need only [NewDatabase], an empty database on a server that the test
-// process shares. [Start] gives a test its own server to stop, crash or reconfigure,
-// and [Proxy] injects network faults. Tests that need a server are skipped under -short.
+// Most tests need only [NewDatabase], which creates an empty database on a server shared
+// by all tests in the process. [Start] gives a test its own server to stop, crash or
+// reconfigure, and [Proxy] injects network faults. Tests that need a server are skipped
+// under -short.
 //
 // Servers listen on a random loopback port, trust all connections and keep their data
 // in a temporary directory, which is removed even if the test process is killed. fsync
@@ -63,8 +64,8 @@ func Run(m *testing.M) int {
 	return code
 }
 
-// isTest distinguishes tests from benchmarks and from benchmark tools that implement
-// testing.TB.
+// isTest reports whether t belongs to a test. It returns false for benchmarks, and for
+// standalone benchmark programs that supply their own testing.TB.
 func isTest(t testing.TB) bool {
 	_, isBenchmark := t.(*testing.B)
 	return testing.Testing() && !isBenchmark

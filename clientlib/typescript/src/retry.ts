@@ -28,14 +28,14 @@ function isAmbiguous(error: FanfareError): boolean {
 }
 
 /** Reports whether the error is transient and the call definitely had no effect. */
-function isRetryableWithoutEffect(error: FanfareError, sent: boolean): boolean {
+function isTransientAndHadNoEffect(error: FanfareError, sent: boolean): boolean {
   if (error.code === 'RESOURCE_EXHAUSTED') {
     return error.retryIn !== undefined; // otherwise permanent, such as an oversized frame
   }
   return error.code === 'UNAVAILABLE' && (error.reason !== '' || !sent);
 }
 
-/** A call that stays up this long resets the backoff. */
+/** The backoff is reset if a call stays connected for this long. */
 export const backoffResetMs = 5000;
 
 /** Configures exponential backoff. */
@@ -91,8 +91,8 @@ export function sleep(milliseconds: number, signal: AbortSignal): Promise<void> 
 // store the frame again. Retries stop after 10 minutes to leave a safety margin.
 const generatedKeyRetryMs = 600_000;
 
-/** Returns a function that throws if it is called generatedKeyRetryMs or more from now. */
-function keyExpiryCheck(): () => void {
+/** Returns a function that throws once generatedKeyRetryMs has elapsed since its creation. */
+function createKeyExpiryCheck(): () => void {
   // Check both clocks: the monotonic clock stops during a system suspend, and the wall
   // clock can be set back.
   const [monotonic, wall] = [performance.now(), Date.now()];
@@ -135,7 +135,7 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
   const controller = new AbortController();
   const abort = () => controller.abort();
   const timer = setTimeout(abort, Math.min(timeout, generatedKey ? generatedKeyRetryMs : maxTimerMs));
-  const checkKey = generatedKey ? keyExpiryCheck() : undefined;
+  const throwIfKeyExpired = generatedKey ? createKeyExpiryCheck() : undefined;
   const cleanups = signals.map((signal) => onAbort(signal, abort));
   let maybeExecuted = false;
   try {
@@ -143,9 +143,9 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
       let sent = false;
       let failure: FanfareError;
       try {
-        checkKey?.();
+        throwIfKeyExpired?.();
         return await attempt(controller.signal, () => {
-          checkKey?.();
+          throwIfKeyExpired?.();
           sent = true;
         });
       } catch (thrown) {
@@ -156,7 +156,7 @@ export async function withRetries<T>(attempt: Attempt<T>, { idempotent, readOnly
       }
       const ambiguous = sent && isAmbiguous(failure);
       maybeExecuted ||= ambiguous && !readOnly;
-      if (ambiguous ? idempotent : isRetryableWithoutEffect(failure, sent)) {
+      if (ambiguous ? idempotent : isTransientAndHadNoEffect(failure, sent)) {
         await sleep(backoff.next(failure.retryIn), controller.signal);
         if (!controller.signal.aborted) {
           continue;

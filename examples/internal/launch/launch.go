@@ -101,8 +101,8 @@ type Process struct {
 	process *os.Process // nil when not running
 }
 
-// Run starts the process and waits for it. Canceling ctx stops the process and returns
-// nil; any other exit is an error.
+// Run starts the process and waits for it. If ctx is canceled, Run stops the process and
+// returns nil. If the process exits for any other reason, Run returns an error.
 func (p *Process) Run(ctx context.Context) error {
 	command := exec.CommandContext(ctx, p.Binary, p.Args...)
 	command.Env = p.Env

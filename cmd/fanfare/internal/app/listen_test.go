@@ -26,7 +26,7 @@ func mustListenUnix(t *testing.T, path string, logger *slog.Logger) socket {
 	return lis
 }
 
-func requireSocketMode(t *testing.T, path string) {
+func requireOwnerOnlySocket(t *testing.T, path string) {
 	t.Helper()
 	info, err := os.Lstat(path)
 	require.NoError(t, err)
@@ -61,7 +61,7 @@ func TestListenUnix_LeavesNoFiles(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "s")
 	lis := mustListenUnix(t, path, discardLogger)
-	requireSocketMode(t, path)
+	requireOwnerOnlySocket(t, path)
 	require.NoError(t, lis.Close())
 	entries, err := os.ReadDir(dir)
 	require.NoError(t, err)
@@ -98,7 +98,7 @@ func TestBindSocket_CreatesFileWithMode0600(t *testing.T) {
 	lis, err := bindSocket(path)
 	require.NoError(t, err)
 	defer lis.Close()
-	requireSocketMode(t, path)
+	requireOwnerOnlySocket(t, path)
 }
 
 func TestWarnIfExposed(t *testing.T) {

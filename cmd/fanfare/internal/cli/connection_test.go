@@ -132,7 +132,7 @@ func TestConnection_WorksOnHTTPPort(t *testing.T) {
 	require.NotContains(t, r.stderr, "may have been")
 }
 
-func TestConnection_RejectsRepeatedServer(t *testing.T) {
+func TestConnection_RejectsRepeatedServerFlag(t *testing.T) {
 	t.Parallel()
 	newShell(t).run("subscribe c s --server a:1 --server b:1").expectError(exitUsage, "--server", "only once")
 }

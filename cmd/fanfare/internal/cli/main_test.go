@@ -32,13 +32,13 @@ var update = flag.Bool("update", false, "rewrite golden files")
 // deadAddress refuses all connections.
 const deadAddress = "127.0.0.1:1"
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(withPostgreSQL{m}) }
+func TestMain(m *testing.M) { goleak.VerifyTestMain(pgtestRunner{m}) }
 
-// withPostgreSQL makes goleak run the tests through pgtest.Run, so that the leak check
+// pgtestRunner makes goleak run the tests through pgtest.Run, so that the leak check
 // happens after pgtest has cleaned up.
-type withPostgreSQL struct{ m *testing.M }
+type pgtestRunner struct{ m *testing.M }
 
-func (w withPostgreSQL) Run() int { return pgtest.Run(w.m) }
+func (w pgtestRunner) Run() int { return pgtest.Run(w.m) }
 
 // shell runs fanfare commands in this process. Its methods take a command line, which is
 // split on spaces, and optional extra arguments, which are passed on without splitting.
@@ -150,7 +150,7 @@ func (j *job) await(pattern string) (match []string) {
 	return match
 }
 
-// url returns the HTTP base URL from the banner of a server or edge.
+// url returns the HTTP base URL that "fanfare serve" or "fanfare edge" prints at startup.
 func (j *job) url() string { return j.await(`health on (https?://\S+)/healthz\n`)[1] }
 
 // result is a finished command.

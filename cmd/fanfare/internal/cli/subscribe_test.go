@@ -106,7 +106,7 @@ func framesResponse(first, last uint64) proto.Message {
 	return response
 }
 
-func TestSubscribe_RereadsRejectedToken(t *testing.T) {
+func TestSubscribe_RereadsTokenFileAfterRejection(t *testing.T) {
 	t.Parallel()
 	file := tempFile(t, "first")
 	tokens := make(chan string, 3)

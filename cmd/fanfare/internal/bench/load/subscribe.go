@@ -22,7 +22,8 @@ const (
 	sequenceField   = 2 // Position.sequence
 )
 
-// NoticeKind identifies a notice other than Subscribed.
+// NoticeKind is the type of a notice, which is a response that carries no frames. The
+// Subscribed notice has no NoticeKind, because it has its own StreamHandler method.
 type NoticeKind int
 
 // The values are the field numbers in SubscribeResponse.
@@ -154,7 +155,8 @@ type frameRun struct {
 	bytes       int
 }
 
-// add extends the run if the frame continues it. sequence is 0 for an ephemeral frame.
+// add adds a frame to the run and returns true, unless the frame is not consecutive with
+// the run's last frame. sequence is 0 for an ephemeral frame.
 func (r *frameRun) add(sequence uint64, bytes int) bool {
 	switch {
 	case r.n == 0:
