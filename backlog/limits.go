@@ -155,7 +155,7 @@ func ValidateKnown(known []StreamState) error {
 // ValidateList checks the arguments of ListStreams. The error is a *LimitError.
 func ValidateList(channel string, after StreamName, limit int) error {
 	if limit < 1 || limit > MaxListedStreams {
-		return &LimitError{"limit", fmt.Sprintf("is %d, it must be 1 to %d", limit, MaxListedStreams)}
+		return &LimitError{"limit", fmt.Sprintf("must be 1 to %d, got %d", MaxListedStreams, limit)}
 	}
 	if after != (StreamName{}) {
 		if err := after.Validate(); err != nil {

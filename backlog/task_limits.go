@@ -72,7 +72,7 @@ func (f TaskFilter) Validate() error {
 	switch f.State {
 	case "", TaskWaiting, TaskRunning, TaskCompleted, TaskDead, TaskCanceled:
 	default:
-		return &LimitError{"state", fmt.Sprintf("is %q, it must be waiting, running, completed, dead or canceled", f.State)}
+		return &LimitError{"state", fmt.Sprintf("must be waiting, running, completed, dead or canceled, got %q", f.State)}
 	}
 	return cmp.Or(
 		checkName("channel", f.Channel, MaxChannelBytes),
@@ -84,7 +84,7 @@ func (f TaskFilter) Validate() error {
 // ValidateTaskID checks that a task ID is positive. The error is a *LimitError.
 func ValidateTaskID(id int64) error {
 	if id < 1 {
-		return &LimitError{"task_id", fmt.Sprintf("is %d, it must be positive", id)}
+		return &LimitError{"task_id", fmt.Sprintf("must be positive, got %d", id)}
 	}
 	return nil
 }
@@ -118,7 +118,7 @@ func checkRequired(field, s string, maxBytes int) error {
 
 func checkRange[T int | time.Duration](field string, value, low, high T) error {
 	if value < low || value > high {
-		return &LimitError{field, fmt.Sprintf("is %v, it must be %v to %v", value, low, high)}
+		return &LimitError{field, fmt.Sprintf("must be %v to %v, got %v", low, high, value)}
 	}
 	return nil
 }

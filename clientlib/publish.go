@@ -24,8 +24,8 @@ import (
 // key is retried after any transient error. A frame without a key is retried only if it
 // was definitely not stored.
 //
-// Retries follow [WithBackoff] and continue until ctx is done, so give ctx a deadline.
-// When ctx ends the retries, the error wraps both the context's cause and the last
+// Retries follow [WithBackoff] and continue until ctx is done, so give ctx a deadline. If
+// retries stop because ctx is done, the error wraps both the context's cause and the last
 // *[Error]. [Client.Close] stops retries with [ErrClosed] once the current attempt ends.
 // With a generated key, retries stop after 10 minutes with [ErrRetryTimeout].
 //
@@ -93,8 +93,9 @@ type preparedFrame struct {
 	preparedAt, preparedAtWall time.Time
 }
 
-// generatedKeyLifetime is how long a generated idempotency key may be sent. The server
-// keeps such a key for 15 minutes, after which a retry could store the frame again.
+// generatedKeyLifetime is how long the client may retry with a generated idempotency key.
+// The server keeps such a key for 15 minutes, after which a retry could store the frame
+// again.
 const generatedKeyLifetime = 10 * time.Minute
 
 // keyExpired reports whether p has a generated key that must no longer be sent. It checks
@@ -120,9 +121,9 @@ func (c *Client) prepare(ctx context.Context, path string, f FrameInput) (prepar
 	return preparedFrame{frame: frame, preparedAt: time.Now(), preparedAtWall: c.wallClock().Round(0)}, nil
 }
 
-// idempotent reports whether the frame can be resent even if it may have been stored.
-// This includes conditional publishes: the server checks the key before the expected
-// head.
+// idempotent reports whether the frame can be resent even if it may have been stored. A
+// frame with an Expected precondition can be resent too, because the server detects the
+// duplicate key before it checks the precondition.
 func (p preparedFrame) idempotent() bool { return p.frame.GetIdempotencyKey() != "" }
 
 // batchIdempotent reports whether the batch has durable frames and all of them have keys.
@@ -318,14 +319,14 @@ func (c hookCodec) Marshal(v any) (mem.BufferSlice, error) {
 	return c.CodecV2.Marshal(v)
 }
 
-// minStreamWait is how long an unsent call must have waited for its timeout to be
-// reported as ErrStreamLimit. A shorter deadline may simply have left no time to send the
-// call.
+// minStreamWait applies to calls that time out before they are sent. Such a call fails with
+// ErrStreamLimit only if it waited at least this long for an HTTP/2 stream. A shorter
+// deadline may simply have left no time to send the call.
 const minStreamWait = 100 * time.Millisecond
 
-// publishCallOptions returns options that record the peer in server and override the
-// connection's receive limit. With too low a limit, grpc-go would fail a successful call
-// with RESOURCE_EXHAUSTED, which would make a stored frame look rejected.
+// publishCallOptions returns options that store the peer's address in *server and override
+// the connection's maximum response size. With too low a limit, grpc-go would fail a
+// successful call with RESOURCE_EXHAUSTED, which would make a stored frame look rejected.
 func publishCallOptions(server *peer.Peer) []grpc.CallOption {
 	return []grpc.CallOption{grpc.Peer(server), grpc.MaxCallRecvMsgSize(maxMessageBytes)}
 }

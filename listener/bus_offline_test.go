@@ -62,8 +62,8 @@ func (ts *traceSink) Announce(announcements []backlog.Announcement) {
 	}
 }
 
-// trace returns the calls recorded since the previous trace.
-func (ts *traceSink) trace() string {
+// takeTrace returns the recorded calls and clears the record.
+func (ts *traceSink) takeTrace() string {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
 	trace := strings.Join(ts.entries, " ")
@@ -90,7 +90,7 @@ func newOfflineBus(t *testing.T) *offlineBus {
 	run(t, func(ctx context.Context) error { return o.bus.Run(ctx, o.sink) })
 	o.connect()
 	synctest.Wait()
-	require.Equal(t, "listening", o.sink.trace())
+	require.Equal(t, "listening", o.sink.takeTrace())
 	return o
 }
 
@@ -128,8 +128,9 @@ func largeEphemeral(sequence uint64) backlog.Announcement {
 	return ephemeral(sequence, make([]byte, 30_000))
 }
 
-// A dropped notification that could have held an ephemeral frame causes OnMissed before
-// any later announcement. Other invalid notifications cause only a resync.
+// A dropped notification that could have held an ephemeral frame causes OnMissed before any
+// later announcement. Other invalid notifications cause only a call to Resync, which makes
+// the sink reread its streams from the store.
 func TestBus_ReportsPossibleLoss(t *testing.T) {
 	t.Parallel()
 	const missedTrace, resyncTrace = "d1 missed e1", "d1 e1"
@@ -180,7 +181,7 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 				o.publish(ephemeral(1, nil))
 				synctest.Wait()
 				// The position of Resync in the trace is not deterministic.
-				got := strings.ReplaceAll(o.sink.trace(), " resync", "")
+				got := strings.ReplaceAll(o.sink.takeTrace(), " resync", "")
 				require.Equal(t, test.want, got)
 				wantResync := test.want == resyncTrace && name != "no fault"
 				s := o.bus.Stats()
@@ -190,21 +191,22 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 				require.LessOrEqual(t, s.Missed, uint64(1))
 				time.Sleep(time.Minute)
 				synctest.Wait()
-				require.Empty(t, o.sink.trace())
+				require.Empty(t, o.sink.takeTrace())
 			})
 		})
 	}
 }
 
-// notifyWithNewKey signs with a new key while reloads are still rate-limited.
+// notifyWithNewKey sends a notification signed with a new key. The bus cannot load that key
+// yet, because key reloads are rate-limited.
 func (o *offlineBus) notifyWithNewKey() {
 	newKey := Key{ID: 77, Secret: []byte("next")}
 	o.keys.set(testKey, newKey)
 	o.notify(EncodeEnvelope(newKey, Envelope{Origin: 5, PID: 1, Transaction: o.transaction + 1, Index: 1}))
 }
 
-// An envelope that still fails verification after a key reload must be forged, so
-// dropping it loses no frame.
+// An envelope that still fails verification after a key reload is a forgery, so dropping it
+// loses no frame.
 func TestBus_ForgeryDoesNotCauseOnMissed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
@@ -212,7 +214,7 @@ func TestBus_ForgeryDoesNotCauseOnMissed(t *testing.T) {
 			time.Sleep(2 * reloadInterval)
 			o.notify(EncodeEnvelope(key, Envelope{Origin: 5, PID: 1, Transaction: 200, Index: 1}))
 			synctest.Wait()
-			require.Equal(t, "resync", o.sink.trace())
+			require.Equal(t, "resync", o.sink.takeTrace())
 		}
 	})
 }
@@ -231,7 +233,7 @@ func TestBus_ReassemblesAmongForgeries(t *testing.T) {
 			o.notify(p) // a replay
 		}
 		synctest.Wait()
-		got := o.sink.trace()
+		got := o.sink.takeTrace()
 		if !strings.HasPrefix(got, "missed e1") {
 			require.True(t, strings.HasPrefix(got, "e1"))
 		}
@@ -272,7 +274,7 @@ func TestBus_ResyncDoesNotDelayOnMissed(t *testing.T) {
 		synctest.Wait()
 		o.notify("F2\tx")
 		synctest.Wait()
-		require.Equal(t, "resync missed", o.sink.trace())
+		require.Equal(t, "resync missed", o.sink.takeTrace())
 	})
 }
 
@@ -286,20 +288,20 @@ func TestBus_PartTimeout(t *testing.T) {
 		o.notify(parts[1])
 		time.Sleep(partTimeout - time.Second)
 		synctest.Wait()
-		require.Empty(t, o.sink.trace())
+		require.Empty(t, o.sink.takeTrace())
 		time.Sleep(2 * time.Second)
 		synctest.Wait()
-		got := o.sink.trace()
+		got := o.sink.takeTrace()
 		require.Equal(t, "missed", got)
 		require.Zero(t, o.bus.assembler.text.Cap())
-		// Late parts must not count the entry as broken again.
+		// Parts that arrive after the timeout must not increment BrokenEntries again.
 		for _, part := range parts[2:] {
 			o.notify(part)
 		}
 		o.publish(largeEphemeral(2))
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		got = o.sink.trace()
+		got = o.sink.takeTrace()
 		require.Equal(t, "e2", got)
 		require.EqualValues(t, 1, o.bus.Stats().BrokenEntries)
 	})
@@ -321,7 +323,7 @@ func TestBus_BlockedSinkBetweenParts(t *testing.T) {
 		}
 		close(o.sink.gate)
 		synctest.Wait()
-		require.Equal(t, "d1 e1", o.sink.trace())
+		require.Equal(t, "d1 e1", o.sink.takeTrace())
 	})
 }
 
@@ -340,7 +342,7 @@ func TestBus_DisconnectBetweenParts(t *testing.T) {
 		o.publish(largeEphemeral(2))
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		got := o.sink.trace()
+		got := o.sink.takeTrace()
 		require.Equal(t, "disconnected listening e2", got)
 		require.EqualValues(t, 1, o.bus.Stats().BrokenEntries)
 	})
@@ -364,15 +366,15 @@ func TestBus_OverflowBetweenParts(t *testing.T) {
 			}
 			o.publish(largeEphemeral(2))
 			synctest.Wait()
-			got := o.sink.trace()
+			got := o.sink.takeTrace()
 			require.Equal(t, test.want, got)
 			require.Equal(t, test.wantBrokenEntries, o.bus.Stats().BrokenEntries)
 		})
 	}
 }
 
-// The assembler relies on PostgreSQL never interleaving the notifications of concurrent
-// transactions.
+// Reassembling split frames works only because PostgreSQL never interleaves the
+// notifications of concurrent transactions.
 func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	t.Parallel()
 	s := &traceSink{}
@@ -381,7 +383,7 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	run(t, func(ctx context.Context) error { return tracedBus.Run(ctx, s) })
 	_, err := tracedBus.Ensure(t.Context())
 	require.NoError(t, err)
-	s.trace()
+	s.takeTrace()
 	const publishers, rounds = 3, 20
 	var wg sync.WaitGroup
 	for range publishers {
@@ -408,7 +410,7 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	const want = 4 * publishers * rounds
 	var frames []string
 	testenv.Eventually(t, "all frames", func() bool {
-		frames = append(frames, strings.Fields(strings.ReplaceAll(s.trace(), "resync", ""))...)
+		frames = append(frames, strings.Fields(strings.ReplaceAll(s.takeTrace(), "resync", ""))...)
 		return len(frames) >= want && len(b.sink.seen()) == want
 	})
 	for i := 0; i+3 < len(frames); i += 4 {
@@ -467,7 +469,7 @@ func TestBus_FastPathSkipsNonResident(t *testing.T) {
 		o.publish(nonResidentFrame(3))
 		o.publish(frame(3, nil, nil))
 		synctest.Wait()
-		require.Equal(t, "d1 d2 d3", o.sink.trace())
+		require.Equal(t, "d1 d2 d3", o.sink.takeTrace())
 		s := o.bus.Stats()
 		require.EqualValues(t, 8, s.Envelopes)
 		require.EqualValues(t, 16, s.Announcements)
@@ -484,7 +486,7 @@ func TestBus_FastPathStillVerifies(t *testing.T) {
 		o.notify(payload)
 		o.notify(strings.Replace(payload, "D\t", "C\t", 1))
 		synctest.Wait()
-		require.Equal(t, "resync", o.sink.trace())
+		require.Equal(t, "resync", o.sink.takeTrace())
 		s := o.bus.Stats()
 		require.EqualValues(t, 1, s.Envelopes)
 		require.EqualValues(t, 1, s.Replayed)
@@ -493,7 +495,7 @@ func TestBus_FastPathStillVerifies(t *testing.T) {
 		for _, entry := range []string{"H", "Z\tunknown kind"} {
 			o.notify(o.signEntry(entry))
 			time.Sleep(resyncInterval)
-			got := o.sink.trace()
+			got := o.sink.takeTrace()
 			if !strings.Contains(got, "resync") {
 				require.Contains(t, got, "missed", entry)
 			}
@@ -519,7 +521,7 @@ func TestBus_FastPathPreservesOrder(t *testing.T) {
 		for n := range 11 {
 			want = append(want, fmt.Sprint("d", n+1))
 		}
-		require.Equal(t, strings.Join(want, " "), o.sink.trace())
+		require.Equal(t, strings.Join(want, " "), o.sink.takeTrace())
 		s := o.bus.Stats()
 		require.EqualValues(t, 10, s.NonResident)
 		require.Zero(t, s.Replayed)
@@ -534,12 +536,12 @@ func TestBus_NonResidentFrameBetweenParts(t *testing.T) {
 			o.notify(p)
 		}
 		synctest.Wait()
-		require.Equal(t, "d1", o.sink.trace())
+		require.Equal(t, "d1", o.sink.takeTrace())
 		o.notify(o.nextPayloads(large)[0])
 		synctest.Wait()
 		o.publish(nonResidentFrame(1))
 		synctest.Wait()
-		require.Equal(t, "missed", o.sink.trace())
+		require.Equal(t, "missed", o.sink.takeTrace())
 		s := o.bus.Stats()
 		require.EqualValues(t, 1, s.BrokenEntries)
 		require.EqualValues(t, 1, s.NonResident)

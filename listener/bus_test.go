@@ -35,7 +35,7 @@ func TestBus_AnnouncesAcrossReconnect(t *testing.T) {
 	require.NoError(t, err)
 	b.pub.publish(4)
 	b.expect(t, 1, 2, 3, 4)
-	require.Equal(t, "listening 1, disconnected, listening 2", b.sink.trace())
+	require.Equal(t, "listening 1, disconnected, listening 2", b.sink.takeTrace())
 	s := b.bus.Stats()
 	require.EqualValues(t, 3, s.Envelopes)
 	require.EqualValues(t, 4, s.Announcements)
@@ -122,10 +122,10 @@ func TestBus_ReloadsKeys(t *testing.T) {
 				bus.publish(frame(1, nil, nil))
 				synctest.Wait()
 				bus.publish(frame(2, nil, nil))
-				require.Empty(t, bus.sink.trace())
+				require.Empty(t, bus.sink.takeTrace())
 				close(bus.keys.gate)
 				synctest.Wait()
-				require.Equal(t, "d1 d2", bus.sink.trace())
+				require.Equal(t, "d1 d2", bus.sink.takeTrace())
 			})
 		})
 	}
@@ -142,7 +142,7 @@ func TestBus_RetriesFailedKeyReload(t *testing.T) {
 			bus.publish(frame(uint64(i+1), nil, nil))
 			synctest.Wait()
 		}
-		require.Equal(t, "missed d2", bus.sink.trace())
+		require.Equal(t, "missed d2", bus.sink.takeTrace())
 	})
 }
 
@@ -329,7 +329,7 @@ func (s *recordingSink) missedTimes() []time.Time {
 	return append([]time.Time(nil), s.missed...)
 }
 
-func (s *recordingSink) trace() string {
+func (s *recordingSink) takeTrace() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return strings.Join(s.events, ", ")

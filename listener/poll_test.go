@@ -79,7 +79,7 @@ func TestPoll_ReportsSessions(t *testing.T) {
 			step.do()
 			time.Sleep(step.after)
 			synctest.Wait()
-			require.Equal(t, step.want, sink.trace(), step.name)
+			require.Equal(t, step.want, sink.takeTrace(), step.name)
 			sessionCount := strings.Count(step.want, "listening")
 			wantListening := strings.HasSuffix(step.want, fmt.Sprint("listening ", sessionCount)) && sessionCount > 0
 			got := p.Current()

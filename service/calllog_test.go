@@ -120,7 +120,7 @@ func TestCallLog_PeerAddress(t *testing.T) {
 
 func TestCallLog_FailedSessionSubscription(t *testing.T) {
 	t.Parallel()
-	s, log := loggedServer(nil)
+	s, log := serverWithLogs(nil)
 	client, _, _ := serve(t, s)
 	session, err := client.Session(t.Context())
 	require.NoError(t, err)
@@ -137,7 +137,7 @@ func TestCallLog_FailedSessionSubscription(t *testing.T) {
 func TestCallLog_LevelAndCause(t *testing.T) {
 	t.Parallel()
 	store := &fakeStore{}
-	s, log := loggedServer(store)
+	s, log := serverWithLogs(store)
 	client, _, _ := serve(t, s)
 	var outcome func() error
 	store.onSubmit = func(_ context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
@@ -190,7 +190,7 @@ func TestCallLog_RejectedFrames(t *testing.T) {
 		{backlog.ErrSequenceExhausted, "DEBUG", "reason=SEQUENCE_EXHAUSTED"},
 		{context.Canceled, "DEBUG", "grpc.code=Canceled"},
 	} {
-		s, log := loggedServer(nil)
+		s, log := serverWithLogs(nil)
 		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 1, 2, 3), Port: 4567}})
 		stream := &grpc.GenericServerStream[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]{ServerStream: &stalledStream{ctx: ctx}}
 		p := &publishPipeline{server: s, stream: stream}

@@ -311,7 +311,7 @@ func TestHealthz_BusKind(t *testing.T) {
 
 func TestHealthz_HidesDriverErrors(t *testing.T) {
 	t.Parallel()
-	s, logs := loggedServer(nil)
+	s, logs := serverWithLogs(nil)
 	makeReady(s, time.Now())
 	s.health.updateState(func(h *healthState) {
 		h.store.markUnhealthy(time.Now().Add(-time.Minute), toReadError(withDriverError(backlog.ErrUnavailable)))

@@ -311,7 +311,7 @@ func configuredServer(store backlog.Store, cfg Config) *Server {
 	return New(store, hub.New(bus, store, EncodeFrame, hub.Config{}), bus, nil, cfg)
 }
 
-func loggedServer(store backlog.Store) (*Server, *testenv.Logs) {
+func serverWithLogs(store backlog.Store) (*Server, *testenv.Logs) {
 	logs := &testenv.Logs{}
 	return configuredServer(store, Config{Logger: logs.Logger()}), logs
 }

@@ -161,7 +161,7 @@ func TestPolicy_StoreErrors(t *testing.T) {
 
 func TestPolicy_ChangeIsLogged(t *testing.T) {
 	t.Parallel()
-	s, log := loggedServer(nil)
+	s, log := serverWithLogs(nil)
 	setPolicy(t, s, &fanfarev1.Policy{Channel: "chat/", Prefix: true, Backlog: proto.Uint64(3), RetentionAge: durationpb.New(time.Hour)})
 	require.Len(t, log.Lines(`msg="policy set"`, "channel=chat/", "prefix=true", "backlog=3", "retention_age=1h0m0s"), 1)
 	require.NotContains(t, log.String(), "stream_retention")
@@ -169,7 +169,7 @@ func TestPolicy_ChangeIsLogged(t *testing.T) {
 
 // The hub caches the limits of each resident (in-memory) stream. After a policy change,
 // Subscribe must report the same oldest frame as GetStream and ReadFrames, without waiting
-// for the hub's periodic resync with the store.
+// for the hub's periodic resync, which rereads those streams from the store.
 func TestPolicy_AppliesToResidentStreams(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -177,13 +177,13 @@ func TestPolicy_AppliesToResidentStreams(t *testing.T) {
 		fx.store.onSetPolicy = fx.hub.Resync // in production, a policy change triggers a resync
 		s, name := fx.server, backlog.StreamName{Channel: "chat/x"}
 		fx.publish(name, 10)
-		subscribedOldest := func() uint64 {
+		oldestFromSubscribe := func() uint64 {
 			call := fx.subscribe(name, newConn())
 			synctest.Wait()
 			call.read(1)
 			return call.responses[0].GetSubscribed().GetOldest()
 		}
-		require.EqualValues(t, 1, subscribedOldest())
+		require.EqualValues(t, 1, oldestFromSubscribe())
 		for _, step := range []struct {
 			policy *fanfarev1.Policy
 			oldest uint64
@@ -201,7 +201,7 @@ func TestPolicy_AppliesToResidentStreams(t *testing.T) {
 			require.NoError(t, err)
 			require.Len(t, page.GetFrames(), 11-int(step.oldest))
 			time.Sleep(3 * time.Second) // the hub rate-limits resyncs
-			require.Equal(t, step.oldest, subscribedOldest())
+			require.Equal(t, step.oldest, oldestFromSubscribe())
 		}
 	})
 }

@@ -76,8 +76,8 @@ type ack struct {
 	weight int64
 }
 
-// sendAcks is the call's sendLoop. It returns once admission has stopped and every
-// admitted request has been acknowledged.
+// sendAcks is the call's sendLoop. It returns once the pipeline has stopped accepting
+// requests and has acknowledged every request that it accepted.
 func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
 	// Requests that arrive while the call is closing are neither published nor
 	// acknowledged.
@@ -87,7 +87,7 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx c
 	})
 	var (
 		acksSent       int
-		acksTotal      = -1 // unknown until admission stops
+		acksTotal      = -1 // unknown until stopAdmitting is called
 		result         error
 		closeRequested = closeCtx.Done()
 	)
@@ -126,8 +126,8 @@ func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx c
 func (p *publishPipeline) receive(ctx context.Context) error {
 	// publishCtx is canceled when the call ends rather than when ctx is canceled, so that
 	// admitted requests still complete while the call is closing. publishCtx does not
-	// inherit the call's deadline, because the store could then drop an earlier frame and
-	// commit a later one.
+	// inherit the call's deadline, because an expiring deadline could make the store drop
+	// an earlier frame but commit a later one.
 	publishCtx, cancel := context.WithCancel(context.WithoutCancel(p.stream.Context()))
 	context.AfterFunc(p.stream.Context(), cancel)
 	if err := p.quota.account.Ready(ctx); err != nil {
@@ -169,21 +169,21 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 		return ctx.Err()
 	}
 	// A quota error ends the call. Rejecting only this frame would let later ones overtake it.
-	done, err := p.quota.waitToPublish(ctx, request)
+	releaseQuota, err := p.quota.waitToPublish(ctx, request)
 	if err != nil {
 		return err
 	}
 	if !p.admit() {
-		done()
+		releaseQuota()
 		return context.Canceled
 	}
 	if rejectErr != nil {
-		done()
+		releaseQuota()
 		p.acks <- p.reject(id, weight, rejectErr)
 		return nil
 	}
 	p.server.store.Submit(publishCtx, publication, func(o backlog.Outcome, err error) {
-		done()
+		releaseQuota()
 		if err != nil {
 			p.acks <- p.reject(id, weight, p.server.recordPublishError(err, publication))
 			return
@@ -343,8 +343,9 @@ func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose
 		case <-tokenExpired:
 			requestClose(tokenExpiredError())
 		case <-serverClosing:
-			// Ignore the maximum age from now on: the call must not close before GOAWAY
-			// is sent.
+			// Ignore the maximum age from now on: the call must stay open until the server
+			// has sent the HTTP/2 GOAWAY frame, which stops the client from retrying on
+			// this connection.
 			serverClosing, maxAgeTimer = nil, nil
 			drainTimer = time.After(s.drainJitter())
 		case <-drainTimer:

@@ -305,9 +305,9 @@ func (s *stalledStream) SendMsg(any) error {
 	return status.FromContextError(s.ctx.Err()).Err()
 }
 
-// runStalled runs loop on a stalledStream. Like grpc-go, it cancels the stream when the
+// runOnStalledStream runs loop on a stalledStream. Like grpc-go, it cancels the stream when the
 // handler returns.
-func runStalled(ctx context.Context, s *Server, loop sendLoop) error {
+func runOnStalledStream(ctx context.Context, s *Server, loop sendLoop) error {
 	ctx, cancel := context.WithCancel(grpcsend.NewContext(ctx, newConn()))
 	defer cancel()
 	return s.runSendLoop(&stalledStream{ctx: ctx}, loop, unreadAcksError())
@@ -329,7 +329,7 @@ func TestSendLoop_WriteTimeout(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s := configuredServer(nil, Config{MaxStreamAge: maxAge})
 			start := time.Now()
-			requireReason(t, runStalled(t.Context(), s, sendOnce), "OUTCOME_UNKNOWN")
+			requireReason(t, runOnStalledStream(t.Context(), s, sendOnce), "OUTCOME_UNKNOWN")
 			require.Equal(t, s.cfg.WriteTimeout, time.Since(start))
 		})
 	}
@@ -340,7 +340,7 @@ func TestSendLoop_IdleCallDoesNotTimeOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		require.Equal(t, codes.DeadlineExceeded, status.Code(runStalled(ctx, testServer(nil), waitForCancel)))
+		require.Equal(t, codes.DeadlineExceeded, status.Code(runOnStalledStream(ctx, testServer(nil), waitForCancel)))
 	})
 }
 
@@ -349,7 +349,7 @@ func TestSendLoop_BlockedSendDoesNotDelayDrain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := testServer(nil)
 		ended := make(chan error, 1)
-		go func() { ended <- runStalled(t.Context(), s, sendOnce) }()
+		go func() { ended <- runOnStalledStream(t.Context(), s, sendOnce) }()
 		synctest.Wait()
 		start := time.Now()
 		close(s.closing)
@@ -367,7 +367,7 @@ func TestAckWriter_SendAfterHandlerReturned(t *testing.T) {
 
 func TestSendLoop_RecoversPanic(t *testing.T) {
 	t.Parallel()
-	err := runStalled(t.Context(), testServer(nil), func(context.Context, *ackWriter, context.Context) error { panic("a bug") })
+	err := runOnStalledStream(t.Context(), testServer(nil), func(context.Context, *ackWriter, context.Context) error { panic("a bug") })
 	requireReason(t, err, "INTERNAL")
 }
 
@@ -388,7 +388,7 @@ func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 		ended := make(chan time.Duration, n)
 		for range n {
 			go func() {
-				assert.Equal(t, "MAX_STREAM_AGE", reasonOf(runStalled(t.Context(), s, waitForClosing)))
+				assert.Equal(t, "MAX_STREAM_AGE", reasonOf(runOnStalledStream(t.Context(), s, waitForClosing)))
 				ended <- time.Since(start)
 			}()
 		}
@@ -413,7 +413,7 @@ func TestSendLoop_DrainOverridesMaxAge(t *testing.T) {
 		s := testServer(nil)
 		s.cfg.MaxStreamAge = time.Hour
 		ended := make(chan error, 1)
-		go func() { ended <- runStalled(t.Context(), s, waitForClosing) }()
+		go func() { ended <- runOnStalledStream(t.Context(), s, waitForClosing) }()
 		// Jitter can end the call as early as 90% of MaxStreamAge. Sleep until just before then.
 		time.Sleep(s.cfg.MaxStreamAge*9/10 - time.Nanosecond)
 		s.cfg.DrainGrace = 10 * s.cfg.MaxStreamAge

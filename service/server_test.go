@@ -23,8 +23,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// A drain sends NOT_SERVING to each health Watch call and then ends the call, so that the
-// call does not delay the shutdown.
+// A drain (graceful shutdown) sends NOT_SERVING to each health Watch call and then ends the
+// call, so that the call does not delay the shutdown.
 func TestDrain_EndsHealthWatchers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -76,11 +76,11 @@ func TestDrain_RejectsNewCalls(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)
 	close(s.closing)
-	requireReason(t, runStalled(t.Context(), s, sendOnce), "DRAINING")
+	requireReason(t, runOnStalledStream(t.Context(), s, sendOnce), "DRAINING")
 }
 
-// The drain jitter is the random time for which a call stays open during a drain. With
-// many calls, it is spread over the first two thirds of DrainGrace.
+// The drain jitter is the random time for which a call stays open during a drain. With many
+// calls, these times are spread over the first two thirds of DrainGrace.
 func TestDrain_Jitter(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)
@@ -121,8 +121,8 @@ func TestDrain_SendsClosing(t *testing.T) {
 	})
 }
 
-// A stalled call ends drainWriteTimeout after the drain starts to close it, regardless of
-// when the client stopped reading.
+// Once the drain starts to close a stalled call, the server waits for drainWriteTimeout and
+// then ends the call. It does not matter when the client stopped reading.
 func TestDrain_StalledSubscriber(t *testing.T) {
 	t.Parallel()
 	for name, blockedBeforeDrain := range map[string]bool{"blocked on a frame": true, "blocked on Closing": false} {
@@ -251,7 +251,7 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 		call := func(loop sendLoop) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 45*time.Second)
 			defer cancel()
-			return runStalled(ctx, s, func(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
+			return runOnStalledStream(ctx, s, func(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
 				mu.Lock()
 				running++
 				peak = max(peak, running)

@@ -52,8 +52,8 @@ var _ backlog.Store = (*Store)(nil)
 
 // Open connects to a migrated schema and validates the server's version, encoding and
 // writability, the schema's version and objects, and the role's privileges. Connection
-// failures wrap backlog.ErrUnavailable. The caller must call Run, and Close after Run
-// returns.
+// failures wrap backlog.ErrUnavailable. The caller must call Run, and must call Close after
+// Run returns.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
 	cfg = cfg.withDefaults()
 	if err := cfg.validate(); err != nil {
@@ -180,8 +180,9 @@ const (
 	closeTimeout = 500 * time.Millisecond
 )
 
-// Run implements backlog.Store. It returns nil after ctx has ended. Transactions still in
-// flight 2 s later fail with backlog.ErrOutcomeUnknown, and the store is then unusable.
+// Run implements backlog.Store. It returns nil after ctx has ended. Transactions that are
+// still in flight 2 s after ctx ends fail with backlog.ErrOutcomeUnknown, and the store is
+// then unusable.
 func (s *Store) Run(ctx context.Context) error {
 	if s.started.Swap(true) {
 		return errors.New("store is already running")
@@ -276,7 +277,8 @@ func (s *Store) resetPools() {
 	}
 }
 
-// serverIdentity identifies the server that executed a read.
+// serverIdentity identifies the server that executed a read. The origin is an ID that
+// changes when the database restarts, fails over or is restored.
 type serverIdentity struct {
 	origin   int64
 	recovery bool
@@ -307,9 +309,9 @@ func (id serverIdentity) mismatches(wantOrigin uint64) bool {
 
 // plannerSettingsSQL tunes the planner for reads and cleanup queries, which consist of many
 // small index lookups. The planner greatly overestimates their row counts, so by default it
-// would choose sequential scans and JIT compilation. A generic plan is forced because planning
-// costs more than reading a stream. The settings are transaction-local and therefore safe
-// behind a pooler.
+// would choose sequential scans and JIT compilation. A generic plan is forced because
+// planning a query takes longer than running it for one stream. The settings are
+// transaction-local and therefore safe behind a pooler.
 const plannerSettingsSQL = "select set_config('jit', 'off', true), set_config('random_page_cost', '0', true), set_config('plan_cache_mode', 'force_generic_plan', true), " +
 	"set_config('enable_bitmapscan', 'off', true), set_config('enable_seqscan', 'off', true), " +
 	"set_config('enable_hashjoin', 'off', true), set_config('enable_mergejoin', 'off', true)"
@@ -348,8 +350,8 @@ func scanSecondResult(results pgx.BatchResults, scan func(pgx.Rows) (serverIdent
 	return scan(rows)
 }
 
-// maxReadAttempts allows several retries, because a stale statement fails once on each
-// connection that prepared it.
+// maxReadAttempts allows several retries, because a stale prepared statement (see
+// isStaleStatement) fails once on each connection that prepared it.
 const maxReadAttempts = 5
 
 // retryRead retries immediately after a stale statement or serialization failure.

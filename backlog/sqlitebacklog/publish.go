@@ -31,7 +31,7 @@ func (s *Store) Submit(ctx context.Context, p backlog.Publication, done func(bac
 
 // submitAndWait submits an item and returns its error.
 func (s *Store) submitAndWait(ctx context.Context, it *item) error {
-	// Buffered, so that done never blocks.
+	// Buffered, so that the callback never blocks.
 	done := make(chan error, 1)
 	it.done = func(_ *item, err error) { done <- err }
 	s.committer.queue.Submit(ctx, it)
@@ -106,8 +106,8 @@ func (it *item) Done(err error) { it.done(it, err) }
 // publication is one frame of an item.
 type publication struct {
 	backlog.Publication
-	// headers is the JSON encoding of Headers, or empty if there are none.
-	headers string
+	// headersJSON is the JSON encoding of Headers, or empty if there are none.
+	headersJSON string
 	// digest is a hash of the content, used to detect an idempotency key that is reused with
 	// different content. It is nil if the publication has no idempotency key.
 	digest  []byte
@@ -136,20 +136,20 @@ func newPublication(p backlog.Publication) publication {
 	clone.Payload = append(make([]byte, 0, len(p.Payload)), p.Payload...) // nil would be stored as NULL
 	if len(p.Headers) > 0 {
 		clone.Headers = maps.Clone(p.Headers)
-		clone.headers = encodeHeaders(p.Headers)
+		clone.headersJSON = encodeHeaders(p.Headers)
 	} else {
 		clone.Headers = nil
 	}
 	if p.IdempotencyKey != "" {
-		clone.digest = clone.newDigest()
+		clone.digest = clone.computeDigest()
 	}
 	return clone
 }
 
-// newDigest hashes the frame's content. The separators are unambiguous because content
+// computeDigest hashes the frame's content. The separators are unambiguous because content
 // types and event types cannot contain line breaks. Digests are stored, so the format
 // must not change.
-func (p *publication) newDigest() []byte {
+func (p *publication) computeDigest() []byte {
 	// A retry may belong to a different trace, so leave the W3C tracing headers out of the
 	// hash.
 	headers := maps.Clone(p.Headers)

@@ -361,8 +361,8 @@ func (t *transaction) write(ctx context.Context) error {
 	for i := range t.frames {
 		f := &t.frames[i]
 		var headers driver.Value
-		if f.headers != "" {
-			headers = f.headers
+		if f.headersJSON != "" {
+			headers = f.headersJSON
 		}
 		if err := s.exec(ctx, s.insertFrame, f.streamID, f.sequence, int64(len(f.Payload)), int64(t.store.origin), f.created,
 			f.ContentType, f.EventType, headers, f.Payload); err != nil {

@@ -49,10 +49,10 @@ func TestSigner_Verify(t *testing.T) {
 		want         int
 	}{
 		{"unchanged", sign(t, s, streamPath), 200},
-		{"with another start, format and heartbeat", sign(t, s, streamPath) + "&from=live&format=json&heartbeat=event", 200},
+		{"unsigned from, format and heartbeat parameters added", sign(t, s, streamPath) + "&from=live&format=json&heartbeat=event", 200},
 		{"stream moved from path to query", strings.Replace(sign(t, s, streamPath), streamPath+"?", "/v1/streams?channel=orders&scope=1&", 1), 200},
 		{"reordered streams", strings.Replace(twoStreams, "stream=orders%2F1&stream=orders%2F2", "stream=orders%2F2&stream=orders%2F1", 1), 200},
-		{"behind a prefix that is stripped", strings.TrimPrefix(sign(t, s, "/api"+streamPath), "/api"), 200},
+		{"path prefix stripped by a proxy", strings.TrimPrefix(sign(t, s, "/api"+streamPath), "/api"), 200},
 		{"stream replaced", strings.Replace(sign(t, s, streamPath), "orders/1", "orders/2", 1), 401},
 		{"with an identity", sign(t, s, streamPath+"?identity=ann"), 200},
 		{"identity removed", strings.Replace(sign(t, s, streamPath+"?identity=ann"), "&identity=ann", "", 1), 401},
@@ -116,6 +116,8 @@ func TestSigner_RejectsInvalidInput(t *testing.T) {
 	}
 }
 
+// A signed URL stays valid after a proxy strips its path prefix, even if the prefix looks
+// like the /v1/streams route.
 func TestSigner_PrefixResemblingRoute(t *testing.T) {
 	s := newSigner(t, key1)
 	h, _ := newFakeFixture(t, sse.Config{Authorize: s.Verify})

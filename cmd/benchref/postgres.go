@@ -14,8 +14,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// benchSettings enable statement counting and avoid checkpoints, whose rate would differ
-// between the implementations being compared. Commit durability is unchanged.
+// benchSettings enable statement counting and postpone checkpoints. Checkpoints would skew
+// the results, because the implementations being compared trigger them at different rates.
+// Commit durability is unchanged.
 var benchSettings = []string{
 	"fsync=on", // --flush sets commit_delay, which has no effect without fsync
 	"max_connections=300",

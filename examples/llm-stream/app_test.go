@@ -61,7 +61,7 @@ func TestAnswer_CompleteAfterReloadCrashAndSeal(t *testing.T) {
 	}
 
 	kill()
-	d.restartAfterGracePeriod()
+	d.restartAndAwaitCleanup()
 	pageAfterSeal := browser.Open(answerURL)
 	d.requireComplete(pageAfterSeal)
 	d.requireNoReconnect(pageAfterSeal)
@@ -83,7 +83,8 @@ func awaitStatus(page *browsertest.Page, want string, tokens int) {
 	page.Wait("the status", fmt.Sprintf("%s === %q && %s === %d", statusJS, want, tokenCountJS, tokens), statusJS, tokenCountJS)
 }
 
-// demo runs Fanfare on PostgreSQL and the backend through testdata/backend.py.
+// demo runs two processes: a Fanfare server on PostgreSQL, and the example's backend, which
+// is started by testdata/backend.py.
 type demo struct {
 	t                                *testing.T
 	binary, database, transcriptPath string
@@ -153,11 +154,12 @@ func (d *demo) requireComplete(page *browsertest.Page) {
 	page.Wait("the end of the subscription", `document.body.dataset.connection === 'ended'`)
 }
 
-// restartAfterGracePeriod starts a new server, whose cache is empty, and waits until its
-// janitor (the retention job) has run. The sealed answer must survive that run. To detect
-// the run, it shortens the grace period for which discarded frames are kept, closes a marker
-// stream, and waits for the marker's frame to be deleted.
-func (d *demo) restartAfterGracePeriod() {
+// restartAndAwaitCleanup starts a new server, whose cache is empty, and waits until the
+// server's cleanup job (the janitor) has run. The sealed answer must survive the cleanup.
+// To detect the cleanup, this method closes a marker stream and waits for the marker's
+// frame to be deleted. It first shortens the grace period, so that the frame can be deleted
+// at once.
+func (d *demo) restartAndAwaitCleanup() {
 	conn := pgtest.Dial(d.t, d.database)
 	pgtest.Exec(d.t, conn, `update fanfare.settings set grace = '1 millisecond'`)
 	pgtest.Exec(d.t, conn, `select fanfare.publish('marker', '', 'x'); select fanfare.close_stream('marker', '')`)

@@ -205,9 +205,9 @@ func TestSign(t *testing.T) {
 
 var p256Curve = elliptic.P256()
 
-// forge builds a token with all permissions. If the sign function is nil, the signature
+// forgeToken builds a token with all permissions. If the sign function is nil, the signature
 // is empty.
-func forge(header map[string]any, sign func(text string) []byte) string {
+func forgeToken(header map[string]any, sign func(text string) []byte) string {
 	claims := map[string]any{"exp": time.Now().Add(time.Hour).Unix(), "sub": "root", "fanfare": allPermissions()}
 	encodeSegment := func(v any) string { return base64.RawURLEncoding.EncodeToString(must(json.Marshal(v))) }
 	text := encodeSegment(header) + "." + encodeSegment(claims)
@@ -217,8 +217,8 @@ func forge(header map[string]any, sign func(text string) []byte) string {
 	return text + "." + base64.RawURLEncoding.EncodeToString(sign(text))
 }
 
-// A token's header must not be able to disable verification, supply its own key or have
-// a public key used as an HMAC secret.
+// A token's header must not be able to disable verification, supply its own key, or make
+// the verifier use a public key as an HMAC secret.
 func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 	t.Parallel()
 	for _, s := range []signer{rsaSigner(), p256Signer(), ed25519Signer()} {
@@ -227,19 +227,19 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 		withID := newVerifier(t, Config{Keys: s.keys(t, "current")})
 		block, _ := pem.Decode(s.publicKeyPEM())
 		forgedTokens := map[string]string{
-			"an empty signature":   forge(map[string]any{"alg": alg}, nil),
-			"a signature of zeros": forge(map[string]any{"alg": alg}, func(string) []byte { return make([]byte, 64) }),
-			"no alg":               forge(map[string]any{}, nil),
-			"alg as a number":      forge(map[string]any{"alg": 256}, nil),
-			"alg as a list":        forge(map[string]any{"alg": []string{alg}}, nil),
-			"crit header":          forge(map[string]any{"alg": alg, "crit": []string{"exp"}}, nil),
+			"an empty signature":   forgeToken(map[string]any{"alg": alg}, nil),
+			"a signature of zeros": forgeToken(map[string]any{"alg": alg}, func(string) []byte { return make([]byte, 64) }),
+			"no alg":               forgeToken(map[string]any{}, nil),
+			"alg as a number":      forgeToken(map[string]any{"alg": 256}, nil),
+			"alg as a list":        forgeToken(map[string]any{"alg": []string{alg}}, nil),
+			"crit header":          forgeToken(map[string]any{"alg": alg, "crit": []string{"exp"}}, nil),
 			"one segment":          "token",
 			"four segments":        s.sign(t) + ".x",
 			"two segments":         s.sign(t)[:strings.LastIndexByte(s.sign(t), '.')],
-			"a JWE algorithm":      forge(map[string]any{"alg": "RSA-OAEP", "enc": "A256GCM"}, nil),
+			"a JWE algorithm":      forgeToken(map[string]any{"alg": "RSA-OAEP", "enc": "A256GCM"}, nil),
 		}
 		for _, none := range []string{"none", "None", "NONE", "nOnE", ""} {
-			forgedTokens["alg "+none] = forge(map[string]any{"alg": none}, nil)
+			forgedTokens["alg "+none] = forgeToken(map[string]any{"alg": none}, nil)
 		}
 		for name, secret := range map[string][]byte{
 			"PEM":                       s.publicKeyPEM(),
@@ -248,7 +248,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 			"empty secret":              {},
 		} {
 			for _, method := range []*jwt.SigningMethodHMAC{jwt.SigningMethodHS256, jwt.SigningMethodHS384, jwt.SigningMethodHS512} {
-				forgedTokens[method.Alg()+" with "+name] = forge(map[string]any{"alg": method.Alg()}, func(text string) []byte { return must(method.Sign(text, secret)) })
+				forgedTokens[method.Alg()+" with "+name] = forgeToken(map[string]any{"alg": method.Alg()}, func(text string) []byte { return must(method.Sign(text, secret)) })
 			}
 		}
 		attacker := newEd25519Signer()
@@ -259,7 +259,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 			{"kid": []string{"current"}}, {"kid": map[string]string{}},
 		} {
 			h["alg"] = "EdDSA"
-			forgedTokens[fmt.Sprint(h)] = forge(h, func(text string) []byte { return must(attacker.method.Sign(text, attacker.key)) })
+			forgedTokens[fmt.Sprint(h)] = forgeToken(h, func(text string) []byte { return must(attacker.method.Sign(text, attacker.key)) })
 		}
 		for name, token := range forgedTokens {
 			for _, v := range []*Verifier{withoutID, withID} {
@@ -291,7 +291,7 @@ func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
 			method := jwt.GetSigningMethod(alg)
 			signature, err := method.Sign("x", c.signer.key)
 			canSign := err == nil && len(signature) > 0
-			token := forge(map[string]any{"alg": alg}, func(text string) []byte {
+			token := forgeToken(map[string]any{"alg": alg}, func(text string) []byte {
 				signature, _ := method.Sign(text, c.signer.key)
 				return signature
 			})
@@ -308,7 +308,7 @@ func TestVerifier_RejectsWrongCurve(t *testing.T) {
 	v := newVerifier(t, Config{Keys: append(p256Signer().keys(t, ""), p384Signer().keys(t, "")...)})
 	// Sign an ES384 token with a P-256 key, which is the wrong curve. golang-jwt would
 	// accept this signature but refuses to create it, so the test builds it by hand.
-	token := forge(map[string]any{"alg": "ES384"}, func(text string) []byte {
+	token := forgeToken(map[string]any{"alg": "ES384"}, func(text string) []byte {
 		digest := sha512.Sum384([]byte(text))
 		r, s, err := ecdsa.Sign(rand.Reader, p256Signer().key.(*ecdsa.PrivateKey), digest[:])
 		require.NoError(t, err)
@@ -339,7 +339,7 @@ func TestVerifier_RejectsInsertedCharacters(t *testing.T) {
 func FuzzVerify(f *testing.F) {
 	v := newVerifier(f, Config{Keys: append(secretSigner().keys(f, ""), p256Signer().keys(f, "id")...)})
 	validToken := secretSigner().sign(f)
-	for _, seed := range []string{"", ".", "..", "...", "e30.e30.", validToken, validToken + "=", validToken + "\n", validToken[1:], forge(map[string]any{"alg": "none"}, nil), forge(map[string]any{"alg": "ES256", "kid": "id"}, nil)} {
+	for _, seed := range []string{"", ".", "..", "...", "e30.e30.", validToken, validToken + "=", validToken + "\n", validToken[1:], forgeToken(map[string]any{"alg": "none"}, nil), forgeToken(map[string]any{"alg": "ES256", "kid": "id"}, nil)} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, token string) {

@@ -212,7 +212,7 @@ func (s *stream) beginLoad(maxBytes int) (streamLoad, bool) {
 		return streamLoad{}, false
 	}
 	if s.current == nil {
-		s.refreshWanted = false // this load covers earlier refresh requests
+		s.refreshForced = false // this load covers earlier refresh requests
 	}
 	load := streamLoad{stream: s, snapshot: s.snapshotLocked(), starts: s.pending}
 	s.pending = nil
@@ -228,7 +228,7 @@ func (s *stream) beginRefresh(session backlog.ListenSession, maxBytes int) (stre
 	if s.removed || s.current == nil || !s.refreshDueLocked() {
 		return streamLoad{}, false
 	}
-	s.refreshWanted = false
+	s.refreshForced = false
 	return streamLoad{stream: s, snapshot: s.snapshotLocked(), request: s.loadRequestLocked(nil, maxBytes)}, true
 }
 
@@ -333,7 +333,7 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	s.verifiedSession, s.origin = session.ID, session.Origin
 	s.lastUsed = time.Now()
 	s.resolveStartsLocked(load.starts, loaded, session.ID, hooks)
-	s.endOverdueLocked(session.ID, hooks)
+	s.endOverdueTailsLocked(session.ID, hooks)
 	s.reconcileHeldLocked(load.snapshot, loaded, s.hub.origin.Load(), hooks)
 	s.completeDeferredStartsLocked(hooks)
 	if len(s.pending) > 0 {
@@ -365,17 +365,17 @@ func (s *stream) shouldAwaitMissedEpochLocked(state backlog.StreamState) bool {
 // retention limits.
 func (s *stream) refreshIfStaleLocked(readID uint64) {
 	if readID < s.appliedReadID {
-		s.refreshWanted = true
+		s.refreshForced = true
 	}
 	s.appliedReadID = max(s.appliedReadID, readID)
-	if s.refreshWanted {
+	if s.refreshForced {
 		s.queueRefreshLocked()
 	}
 }
 
 func (s *stream) retryLoadLocked(load *streamLoad) {
 	if len(load.starts) == 0 {
-		s.refreshWanted = true
+		s.refreshForced = true
 		s.queueRefreshLocked()
 		return
 	}

@@ -53,7 +53,7 @@ func (s *stream) applySealLocked(snap readSnapshot, state backlog.StreamState, o
 		// (Otherwise the read may simply predate the seal.) Clear the seal and request another
 		// read, because the stream may have been sealed again in the meantime.
 		if snap.sealKnown && t == snap.tail {
-			t.seal, s.refreshWanted = sealState{}, true
+			t.seal, s.refreshForced = sealState{}, true
 		}
 	case t.seal.last == state.Head:
 		// The tail is already sealed at this position.

@@ -317,10 +317,10 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Load
 // could grow the list without bound while the store is slow.
 func (s *stream) prunePendingLocked() {
 	const minBatch = 64
-	if s.abandoned++; s.abandoned < max(minBatch, len(s.pending)/2) {
+	if s.closedPendingCount++; s.closedPendingCount < max(minBatch, len(s.pending)/2) {
 		return
 	}
-	s.abandoned = 0
+	s.closedPendingCount = 0
 	s.pending = slices.DeleteFunc(s.pending, func(p *pendingStart) bool { return p.sub.closed })
 }
 

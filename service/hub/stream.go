@@ -35,8 +35,9 @@ type stream struct {
 	state       backlog.StreamState // from the last read; a close also updates it
 	notBefore   time.Time           // age cutoff for replay at the last read
 	stateReadAt time.Time           // when the last read was applied
-	// verifiedSession is the listen session in which the last read ran, and origin is the
-	// database history that the session was connected to.
+	// verifiedSession is the ID of the listen session (one uninterrupted LISTEN connection)
+	// in which the last read ran. origin identifies that session's database history, and
+	// changes after a restart, failover or restore.
 	verifiedSession, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
@@ -54,13 +55,13 @@ type stream struct {
 	// deferred holds the subscriptions that are waiting for the tail to reach the state
 	// that their load found in the store.
 	deferred []deferredStart
-	// abandoned is an upper bound on the number of closed subscriptions in pending.
-	abandoned int
+	// closedPendingCount is an upper bound on the number of closed subscriptions in pending.
+	closedPendingCount int
 	// loadQueued and refreshQueued are true while the stream is in Hub.loads and
 	// Hub.refreshes, respectively.
 	loadQueued, refreshQueued bool
-	// refreshWanted forces a refresh even if no announcement is held.
-	refreshWanted bool
+	// refreshForced forces a refresh even if no announcement is held.
+	refreshForced bool
 	// awaitingAnnouncements is true while the scheduler checks the stream for overdue
 	// announcements.
 	awaitingAnnouncements bool
@@ -208,21 +209,22 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
 }
 
 // closeLocked replaces the current tail t with an empty tail that waits for the stream to
-// reopen. The caller sets endNow if no more ephemeral frames can arrive for t, or if an
-// outage was just reported. Otherwise a read discovered the close before it was
-// announced. If earlier ephemeral frames may then still be in transit, t does not end
-// until the close is announced.
+// reopen. A store read can discover a close before the close is announced, while earlier
+// ephemeral frames are still in transit. If t's readers may be expecting such frames, t
+// does not end until the close is announced. The caller sets endNow to skip this wait,
+// either because no more ephemeral frames can arrive or because their possible loss was
+// just reported.
 func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
 	t.seal = sealState{}
-	s.releaseClosedLocked()
+	s.releaseClosedTailLocked()
 	s.closedTail = t
 	s.current = newWaitingTail(t.streamEpoch)
 	awaitAnnouncement := !endNow && s.expectsEphemeralsLocked(t)
 	s.formerTails = append(s.formerTails, t)
 	s.completeDeferredStartsLocked(hooks)
 	if awaitAnnouncement {
-		s.awaitCloseLocked(t)
+		s.startCloseGracePeriodLocked(t)
 		return
 	}
 	s.endTailLocked(t, endedClosed, hooks)
@@ -240,8 +242,8 @@ func (s *stream) expectsAnnouncementsLocked() bool {
 	return !s.hub.cfg.PollOnly && s.verifiedSession == s.hub.sessionID.Load()
 }
 
-// awaitCloseLocked starts the grace period for the announcement of t's close.
-func (s *stream) awaitCloseLocked(t *tail) {
+// startCloseGracePeriodLocked starts the limited wait for the announcement of t's close.
+func (s *stream) startCloseGracePeriodLocked(t *tail) {
 	t.closingSince, t.closingSession = time.Now(), s.hub.sessionID.Load()
 	if !t.closeReadAt.IsZero() {
 		t.closingSince = t.closeReadAt
@@ -249,9 +251,9 @@ func (s *stream) awaitCloseLocked(t *tail) {
 	s.scheduleOverdueCheckLocked()
 }
 
-// endOverdueLocked stops waiting for close announcements whose grace period or listen
+// endOverdueTailsLocked stops waiting for close announcements whose grace period or listen
 // session has ended. It reports an outage, then drains or ends the tail.
-func (s *stream) endOverdueLocked(sessionID uint64, hooks *wakeHooks) {
+func (s *stream) endOverdueTailsLocked(sessionID uint64, hooks *wakeHooks) {
 	for _, t := range slices.Clone(s.formerTails) {
 		if t.closingSince.IsZero() || (t.closingSession == sessionID && !isOverdue(t.closingSince, time.Now())) {
 			continue
@@ -266,15 +268,15 @@ func (s *stream) endOverdueLocked(sessionID uint64, hooks *wakeHooks) {
 	}
 }
 
-// releaseClosedLocked releases the closed tail after the stream is reopened or deleted.
-func (s *stream) releaseClosedLocked() {
+// releaseClosedTailLocked releases the closed tail after the stream is reopened or deleted.
+func (s *stream) releaseClosedTailLocked() {
 	if t := s.closedTail; t != nil {
 		s.closedTail = nil
 		s.freeIfUnusedLocked(t)
 	}
 }
 
-// endTailLocked ends a former tail.
+// endTailLocked records why the former tail t ended, and wakes its waiting readers.
 func (s *stream) endTailLocked(t *tail, end tailEnd, hooks *wakeHooks) {
 	t.draining, t.closingSince, t.end = false, time.Time{}, end
 	if t.streamEpoch != 0 {
@@ -376,19 +378,20 @@ func (s *stream) markRefreshQueuedLocked() bool {
 func (s *stream) markForcedRefresh() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.refreshWanted = true
+	s.refreshForced = true
 	return s.markRefreshQueuedLocked()
 }
 
 // refreshDueLocked reports whether a queued refresh is still needed. A concurrent read
 // may already have covered the held announcements.
 func (s *stream) refreshDueLocked() bool {
-	return s.refreshWanted || !s.held.isEmpty() || (s.current != nil && s.current.ephemerals.maxPredecessorSeq > s.current.head.Sequence)
+	return s.refreshForced || !s.held.isEmpty() || (s.current != nil && s.current.ephemerals.maxPredecessorSeq > s.current.head.Sequence)
 }
 
 // readSnapshot is a stream's state at the start of a read. The stream may advance during
-// the read, so the read's result can be older than the current state. The result is
-// therefore compared with the snapshot, which cannot be newer than the result.
+// the read, so the read's result can be older than the current state. Comparing the two
+// could wrongly suggest that the store lost frames, so the result is compared with this
+// snapshot instead.
 type readSnapshot struct {
 	tail         *tail
 	streamEpoch  uint64
@@ -485,13 +488,13 @@ func (s *stream) openLocked(l backlog.Loaded, newEntries []*entry, hooks *wakeHo
 	}
 }
 
-// activateTailLocked binds the waiting tail t to a new stream epoch, provided that no
-// other epoch started and ended while t was waiting.
+// activateTailLocked assigns a new stream epoch to the empty, waiting tail t, provided that
+// no other epoch started and ended while t was waiting.
 func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	switch {
 	case !l.State.Exists:
 		// The stream never existed, or retention removed it.
-		s.releaseClosedLocked()
+		s.releaseClosedTailLocked()
 		t.previousEpoch = 0
 		return
 	case l.State.Closed && l.State.StreamEpoch == t.previousEpoch:
@@ -504,7 +507,7 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 		s.endTailLocked(t, endedDiverged, hooks)
 		return
 	}
-	s.releaseClosedLocked()
+	s.releaseClosedTailLocked()
 	t.streamEpoch = l.State.StreamEpoch
 	t.epochAtSeqZero = positionIn(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
@@ -521,9 +524,9 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 }
 
 // recoverMissedEpochLocked handles a stream epoch that started, closed and was replaced
-// between two reads. If a held announcement identifies the missed epoch and t has
-// readers, the method binds t to that epoch, so that t delivers the epoch's stored rows,
-// and returns true.
+// between two reads. It assigns the missed epoch to t, so that t delivers the epoch's
+// stored rows. It returns false and does nothing if t has no readers or no held
+// announcement identifies the epoch.
 func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) bool {
 	first := s.held.findEpochStart(func(streamEpoch uint64) bool {
 		return streamEpoch != l.State.StreamEpoch && !s.endedEpochs.has(streamEpoch)
@@ -585,7 +588,7 @@ func checkDivergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) 
 
 // replaceTailLocked creates the successor of t from a load.
 func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, hooks *wakeHooks) {
-	s.releaseClosedLocked()
+	s.releaseClosedTailLocked()
 	s.formerTails = append(s.formerTails, t)
 	// Encode all loaded frames, since none of t's entries can be reused.
 	s.openLocked(l, s.hub.newEntries(l.Frames), hooks)
@@ -606,7 +609,7 @@ func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks
 	}
 	t.draining, t.closesWhenDrained = true, t.next.streamEpoch != 0 && s.expectsAnnouncementsLocked()
 	if !outageReported && s.expectsEphemeralsLocked(t) && s.held.closePosition(t.streamEpoch).IsZero() {
-		s.awaitCloseLocked(t)
+		s.startCloseGracePeriodLocked(t)
 		return
 	}
 	s.startDrainLocked(t)

@@ -29,7 +29,7 @@ func (fx *fixture) disableAnnouncements() (restore func()) {
 
 func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	sub := fx.subscribe(live(testStream))
 	fx.publishAndExpectMarker(testStream, sub)
 	notificationsBefore := fx.replicaB.ListenerBus.Stats().Envelopes

@@ -218,7 +218,7 @@ func (fx *fixture) setPolicy(policy *fanfarev1.Policy, wantOldest uint64) {
 
 func TestSetPolicy_TrimsResidentStream(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db, noResync)
+		fx := newCluster(t, db, noPeriodicResync)
 		positions := fx.publishN(testStream, 20, 0)
 		existingSub := fx.subscribe(fromOldest(testStream))
 		existingSub.requireSequences(1, 20)

@@ -24,10 +24,10 @@ import (
 )
 
 const (
-	benchCallers = 64
-	benchClients = 8 // connections that the callers share
-	benchStreams = 1000
-	benchRound   = 500 * time.Millisecond
+	benchCallers       = 64
+	benchClients       = 8 // connections that the callers share
+	benchStreams       = 1000
+	benchRoundDuration = 500 * time.Millisecond
 )
 
 var benchPayload = make([]byte, 200)
@@ -36,8 +36,8 @@ var benchPayload = make([]byte, 200)
 // a slow disk. Each iteration measures every cluster once. Run it with -benchtime 7x to get
 // the median of seven measurements.
 func BenchmarkReplicas(b *testing.B) {
-	b.Run("stubs", func(b *testing.B) { benchmarkReplicas(b, roundRobinStubs) })
-	b.Run("clients", func(b *testing.B) { benchmarkReplicas(b, goClients) })
+	b.Run("stubs", func(b *testing.B) { benchmarkReplicas(b, newRoundRobinPublisher) })
+	b.Run("clients", func(b *testing.B) { benchmarkReplicas(b, newClientPublisher) })
 }
 
 func benchmarkReplicas(b *testing.B, connect func(*testing.B, []string) publishFunc) {
@@ -48,7 +48,7 @@ func benchmarkReplicas(b *testing.B, connect func(*testing.B, []string) publishF
 		clusters[i] = connect(b, startCluster(b, server.NewDatabase(b), n))
 		measureRates(b, benchCallers, clusters[i]) // warm up
 	}
-	results := medians{}
+	results := metricSamples{}
 	for b.Loop() {
 		singleReplicaRate := measureRates(b, benchCallers, clusters[0])[0]
 		results.add("publishes/s@1", singleReplicaRate)
@@ -69,10 +69,10 @@ func BenchmarkPublishDuringSQL(b *testing.B) {
 	}{{"publish", "publish", 0}, {"send", "send", 0}, {"send-paced", "send", 60 * time.Millisecond}} {
 		b.Run(load.name, func(b *testing.B) {
 			url := startSlowPostgres(b).NewDatabase(b)
-			rpc, sql := goClients(b, startCluster(b, url, 1)), sqlClients(b, url, load.function, load.pause)
-			results := medians{}
+			rpc, sql := newClientPublisher(b, startCluster(b, url, 1)), newSQLPublisher(b, url, load.function, load.pause)
+			results := metricSamples{}
 			for b.Loop() {
-				measureRates(b, benchCallers, rpc) // warm-up, while frames from earlier SQL calls are published
+				measureRates(b, benchCallers, rpc) // warm-up, so that the server finishes publishing earlier SQL frames
 				ratesWithoutSQL := measureRates(b, benchCallers, rpc)
 				measureRates(b, benchCallers, rpc, sql) // warm-up, so that the server is already processing SQL sends
 				ratesWithSQL := measureRates(b, benchCallers, rpc, sql)
@@ -92,9 +92,9 @@ func BenchmarkKeys(b *testing.B) {
 	for _, callers := range []int{1, 512} {
 		b.Run(fmt.Sprint("callers=", callers), func(b *testing.B) {
 			addresses := startCluster(b, pgtest.Start(b, "fsync=on", "shared_buffers=512MB").NewDatabase(b), 1)
-			keyed, unkeyed := goClients(b, addresses), goClientsWith(b, addresses, clientlib.WithoutIdempotencyKeys())
+			keyed, unkeyed := newClientPublisher(b, addresses), newClientPublisherWithOptions(b, addresses, clientlib.WithoutIdempotencyKeys())
 			measureRates(b, 512, keyed, unkeyed) // warm-up, which creates the streams
-			results := medians{}
+			results := metricSamples{}
 			for b.Loop() {
 				keyedRate, unkeyedRate := measureRates(b, callers, keyed)[0], measureRates(b, callers, unkeyed)[0]
 				results.add("keyed/s", keyedRate)
@@ -128,7 +128,7 @@ func dialCluster(b *testing.B, addresses []string, options ...grpc.DialOption) *
 	return conn
 }
 
-func roundRobinStubs(b *testing.B, addresses []string) publishFunc {
+func newRoundRobinPublisher(b *testing.B, addresses []string) publishFunc {
 	var stubs [benchClients]fanfarev1.FanfareServiceClient
 	for i := range stubs {
 		stubs[i] = fanfarev1.NewFanfareServiceClient(dialCluster(b, addresses, grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`)))
@@ -139,9 +139,11 @@ func roundRobinStubs(b *testing.B, addresses []string) publishFunc {
 	}
 }
 
-func goClients(b *testing.B, addresses []string) publishFunc { return goClientsWith(b, addresses) }
+func newClientPublisher(b *testing.B, addresses []string) publishFunc {
+	return newClientPublisherWithOptions(b, addresses)
+}
 
-func goClientsWith(b *testing.B, addresses []string, options ...clientlib.Option) publishFunc {
+func newClientPublisherWithOptions(b *testing.B, addresses []string, options ...clientlib.Option) publishFunc {
 	var clients [benchClients]*clientlib.Client
 	for i := range clients {
 		// Simulate DNS, which gives each client the addresses in a different order.
@@ -155,9 +157,9 @@ func goClientsWith(b *testing.B, addresses []string, options ...clientlib.Option
 	}
 }
 
-// sqlClients returns a publishFunc that sleeps for a random time between 0 and 2*pause and
-// then calls the named SQL function.
-func sqlClients(b *testing.B, url, function string, pause time.Duration) publishFunc {
+// newSQLPublisher returns a publishFunc that sleeps for a random time between 0 and 2*pause
+// and then calls the named SQL function.
+func newSQLPublisher(b *testing.B, url, function string, pause time.Duration) publishFunc {
 	var conns [benchCallers]*pgx.Conn
 	for i := range conns {
 		conns[i] = pgtest.Dial(b, url)
@@ -169,8 +171,8 @@ func sqlClients(b *testing.B, url, function string, pause time.Duration) publish
 	}
 }
 
-// measureRates runs the workloads concurrently for benchRound, each with the given number of
-// callers, and returns each workload's calls per second.
+// measureRates runs the workloads concurrently for benchRoundDuration, each with the given
+// number of callers, and returns each workload's calls per second.
 func measureRates(b *testing.B, callers int, workloads ...publishFunc) (rates []float64) {
 	var group errgroup.Group
 	calls := make([]atomic.Int64, len(workloads))
@@ -178,7 +180,7 @@ func measureRates(b *testing.B, callers int, workloads ...publishFunc) (rates []
 	for i, publish := range workloads {
 		for caller := range callers {
 			group.Go(func() (err error) {
-				for err == nil && time.Since(start) < benchRound {
+				for err == nil && time.Since(start) < benchRoundDuration {
 					err = publish(b.Context(), caller, strconv.Itoa(rand.IntN(benchStreams)))
 					calls[i].Add(1)
 				}
@@ -193,12 +195,13 @@ func measureRates(b *testing.B, callers int, workloads ...publishFunc) (rates []
 	return rates
 }
 
-// medians collects one value per round for each unit, and reports their medians.
-type medians map[string][]float64
+// metricSamples collects one value per round for each metric, and reports each metric's
+// median.
+type metricSamples map[string][]float64
 
-func (m medians) add(unit string, value float64) { m[unit] = append(m[unit], value) }
+func (m metricSamples) add(unit string, value float64) { m[unit] = append(m[unit], value) }
 
-func (m medians) report(b *testing.B) {
+func (m metricSamples) report(b *testing.B) {
 	b.ReportMetric(0, "ns/op")
 	for unit, values := range m {
 		slices.Sort(values)

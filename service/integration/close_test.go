@@ -98,7 +98,7 @@ func (fx *fixture) awaitLockWait() {
 
 func TestCloseStream_WaitsForPublishingTransaction(t *testing.T) {
 	parallel(t)
-	fx := newCluster(t, postgres(t), noResync)
+	fx := newCluster(t, postgres(t), noPeriodicResync)
 	first := fx.publish(durable(testStream, "first"))
 	sub := fx.subscribe(fromOldest(testStream))
 	conn := fx.dialSQL()
@@ -137,7 +137,7 @@ func TestCloseStream_InTransactionBlocksPublish(t *testing.T) {
 
 func TestSubscribe_ReopenedStreamOnLaggingReplica(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	fx.startWithListenerProxy().Delay(500 * time.Millisecond)
 	pollingReplica := fx.startReplica(fx.db.URL, func(c *servicetest.Config) { c.PollInterval = time.Hour })
 	session := servicetest.NewSessionClient(fx.replicaB.Client)

@@ -45,7 +45,7 @@ func TestCredentials_ReadForEachConnection(t *testing.T) {
 			}
 			rotatePassword("old")
 			db.URL = strings.Replace(db.URL, "postgres@", "app@", 1) + "&" + tt.urlParameter + file
-			fx := newFixture(t, db, noResync)
+			fx := newFixture(t, db, noPeriodicResync)
 			sub := fx.subscribe(live(testStream))
 
 			fx.awaitReconnect(func() { rotatePassword("new") })

@@ -32,7 +32,7 @@ type backup struct {
 }
 
 func newBackup(t *testing.T, server *pgtest.Server) *backup {
-	fx := newFixture(t, servicetest.Database{URL: server.NewDatabase(t), Server: server}, noResync, noJanitor)
+	fx := newFixture(t, servicetest.Database{URL: server.NewDatabase(t), Server: server}, noPeriodicResync, noJanitor)
 	b := &backup{fx, filepath.Join(t.TempDir(), "archive"), filepath.Join(t.TempDir(), "rows")}
 	b.publishN(testStream, 10, 0)
 	b.run("pg_dump", "-Fc", "--no-sync", "-f", b.archive)
@@ -137,7 +137,7 @@ func TestFailover_PublishBlockedByRestoreUsesNewOrigin(t *testing.T) {
 // call is the first to use the tables afterward.
 func TestFailover_VacuumFullIsHarmless(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	first := fx.publish(durable(testStream, "first"))
 	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
 	for _, firstCall := range []func(){
@@ -200,7 +200,7 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	standby := primary.Standby()
 	proxy := pgtest.Proxy(t, primary.URL("postgres"))
 	url := proxy.URL(primary.URL("postgres"))
-	fx := newFixture(t, servicetest.Database{URL: url}, noResync)
+	fx := newFixture(t, servicetest.Database{URL: url}, noPeriodicResync)
 	pollingReplica := fx.startReplica(url, func(c *servicetest.Config) { c.PollInterval = 100 * time.Millisecond })
 	var subs []*subscription
 	for _, r := range []*servicetest.Replica{fx.replicaA, pollingReplica, fx.startReplica(url), fx.startReplica(multiHostURL(t, primary, standby))} {
@@ -227,7 +227,7 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 // PostgreSQL servers.
 func TestFailover_NotReadyWhileOriginsDiffer(t *testing.T) {
 	parallel(t)
-	fx, otherDB := newFixture(t, postgres(t), noResync), servicetest.NewPostgreSQL(t)
+	fx, otherDB := newFixture(t, postgres(t), noPeriodicResync), servicetest.NewPostgreSQL(t)
 	// The other server needs a migrated database of the same name.
 	database := fx.dialSQL().Config().Database
 	pgtest.Exec(t, pgtest.Dial(t, otherDB.URL), "create database "+database)

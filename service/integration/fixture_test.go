@@ -90,9 +90,9 @@ func evictIdleStreamsQuickly(c *servicetest.Config) { c.Hub.Linger = 10 * time.M
 // smallTail makes lagging subscribers fall back to the store, a few frames at a time.
 func smallTail(c *servicetest.Config) { c.Hub.TailFrames, c.Hub.PageFrames = 30, 30 }
 
-// noResync disables the hub's periodic reread of the store, which would hide a lost
+// noPeriodicResync disables the hub's periodic reread of the store, which would hide a lost
 // announcement.
-func noResync(c *servicetest.Config) { c.Hub.ResyncInterval = 10_000 * time.Hour }
+func noPeriodicResync(c *servicetest.Config) { c.Hub.ResyncInterval = 10_000 * time.Hour }
 
 // noJanitor disables the store's background cleanup. The first cleanup runs at a random
 // point within the interval, so the interval must be very long.

@@ -178,7 +178,7 @@ func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 	// Not parallel: CPU contention would spread the subscriptions over more batches.
 	db := servicetest.NewPostgreSQL(t, "shared_preload_libraries=pg_stat_statements")
-	fx := newFixture(t, db, noJanitor, noResync)
+	fx := newFixture(t, db, noJanitor, noPeriodicResync)
 	proxy, conn := fx.startWithListenerProxy(), fx.dialSQL()
 	pgtest.Exec(t, conn, "create extension pg_stat_statements")
 	requireAtMostQueries := func(name string, limit int, action func()) {

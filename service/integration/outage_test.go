@@ -66,7 +66,7 @@ func shortListenTimeout(c *servicetest.Config) { c.Hub.ListenTimeout = 500 * tim
 
 func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	proxy := fx.startWithListenerProxy()
 	sub, durableOnlySub := fx.subscribeAndPublishEphemeral(), fx.subscribe(live(otherStream))
 	fx.publishAndExpectMarker(otherStream, durableOnlySub)
@@ -85,7 +85,7 @@ func TestListener_RecoversFromEachKindOfDisconnect(t *testing.T) {
 
 func TestListener_ReconnectReportsOneGapAtCurrentPosition(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	sub := fx.subscribeAndPublishEphemeral()
 	fx.publishAndExpectMarker(testStream, sub)
 	head := sub.position
@@ -100,7 +100,7 @@ func TestListener_ReconnectReportsOneGapAtCurrentPosition(t *testing.T) {
 
 func TestListener_DetectsHalfOpenConnection(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	proxy := fx.startWithListenerProxy(shortListenTimeout, func(c *servicetest.Config) {
 		c.Listener.PingInterval, c.Listener.PingTimeout = 500*time.Millisecond, 2*time.Second
 	})
@@ -121,7 +121,7 @@ func TestListener_DetectsHalfOpenConnection(t *testing.T) {
 
 func TestListener_KilledRepeatedlyUnderLoad(t *testing.T) {
 	parallel(t)
-	fx := newCluster(t, postgres(t), noResync)
+	fx := newCluster(t, postgres(t), noPeriodicResync)
 	sub, conn := fx.subscribeAndPublishEphemeral(), fx.dialSQL()
 	clients := []fanfarev1.FanfareServiceClient{fx.replicaA.Client, fx.replicaB.Client, sessionClient(t, fx.replicaB)}
 	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return clients[rand.N(len(clients))] })

@@ -23,7 +23,7 @@ func noOutboxPoll(c *servicetest.Config) { c.OutboxPollInterval = 10_000 * time.
 // make sends and commits race with the sequencer becoming idle.
 func TestSend_AlwaysWakesSequencer(t *testing.T) {
 	parallel(t)
-	fx := newCluster(t, postgres(t), noOutboxPoll, noResync)
+	fx := newCluster(t, postgres(t), noOutboxPoll, noPeriodicResync)
 	sub := fx.subscribe(live(testStream))
 	conns := generate(3, func(int) *pgx.Conn { return fx.dialSQL() })
 	for range testenv.Scale(50, 1000) {

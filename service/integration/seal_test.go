@@ -28,12 +28,12 @@ func (fx *fixture) sealStream(s backlog.StreamName) *fanfarev1.SealStreamRespons
 
 func TestSealStream_Lifecycle(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db, noResync)
+		fx := newCluster(t, db, noPeriodicResync)
 		session := servicetest.NewSessionClient(fx.replicaB.Client)
 		defer session.Close()
 		// subscribeAll opens one subscription with the Subscribe RPC and two on the
-		// session. Using two covers the case in which a session's subscriptions share a
-		// read cursor.
+		// session. The session gets two because the server can serve both from one shared
+		// read position, and that path must report the seal too.
 		subscribeAll := func() []*subscription {
 			request := fromOldest(testStream)
 			return []*subscription{fx.subscribe(request), fx.subscribeVia(session, request), fx.subscribeVia(session, request)}

@@ -23,7 +23,7 @@ import (
 
 func TestSubscribe_ReceivesFramePublishedRightAfterSubscribed(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db, noResync)
+		fx := newCluster(t, db, noPeriodicResync)
 		for i := range testenv.Scale(40, 300) {
 			sub := fx.subscribe(live(nthStream(i)))
 			fx.publishAndExpectMarker(nthStream(i), sub)
@@ -35,7 +35,7 @@ func TestSubscribe_ReceivesFramePublishedRightAfterSubscribed(t *testing.T) {
 // Each round publishes a single frame, because more traffic would hide a lost wake-up.
 func TestSubscribe_RacesWithPublish(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newCluster(t, db, noResync)
+		fx := newCluster(t, db, noPeriodicResync)
 		clients := []fanfarev1.FanfareServiceClient{fx.replicaB.Client, sessionClient(t, fx.replicaB)}
 		concurrently(t, 10, func(worker int) error {
 			for round := range testenv.Scale(12, 100) {
@@ -65,7 +65,7 @@ func TestSubscribe_RacesWithPublish(t *testing.T) {
 // is stale when it reaches the replica.
 func TestSubscribe_FramesCommittedDuringLoad(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
 	head := fx.publish(durable(nthStream(1), "head"))
 	for i, request := range []*fanfarev1.SubscribeRequest{fromOldest(nthStream(0)), after(nthStream(1), head)} {

@@ -24,7 +24,7 @@ import (
 // every committed frame without having to reread the stream from the store (a resync).
 func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	sub := fx.subscribe(live(testStream))
 	fx.publish(ephemeral(testStream, "first"))
 	sub.requirePayloads("first")
@@ -85,7 +85,7 @@ func TestTransaction_LateCommitIsNotSkipped(t *testing.T) {
 // be visible when the announcement arrives.
 func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), noResync)
+	fx := newFixture(t, postgres(t), noPeriodicResync)
 	publishers, frames := testenv.Scale(8, 16), testenv.Scale(15, 50)
 	subs := fx.subscribeN(fx.replicaB.Client, publishers, liveRequests(publishers)...)
 	conns := generate(publishers, func(int) *pgx.Conn { return fx.dialSQL() })

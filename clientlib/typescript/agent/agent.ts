@@ -55,7 +55,7 @@ async function run(command: Command): Promise<void> {
       client = new Client({
         targets: command.targets,
         channelOptions: { 'grpc.enable_http_proxy': 0 },
-        ...(command.tokens && { token }),
+        ...(command.tokens && { token: currentToken }),
       });
       emit('connected', undefined, { language: 'typescript', features: [] });
       break;
@@ -101,8 +101,8 @@ async function run(command: Command): Promise<void> {
   }
 }
 
-/** Returns the current token, advancing to the next on refresh. */
-function token(refresh: boolean): string {
+/** Returns the current token. If refresh is true, it first moves to the next token, if any. */
+function currentToken(refresh: boolean): string {
   if (refresh && tokens.length > 1) {
     tokens.shift();
   }

@@ -12,7 +12,8 @@ const idleGraceMs = 1_000;
 /** Appended to the error message when a call times out without any response. */
 export const streamLimitHint = "the connection may have reached a proxy's limit on concurrent HTTP/2 streams; allow at least 100";
 
-const identity = (bytes: Buffer): Buffer => bytes;
+/** The serializer for requests, which are already encoded. */
+const passThrough = (bytes: Buffer): Buffer => bytes;
 
 /** Encodes a request, or throws INVALID_ARGUMENT. */
 export function encode<I extends DescMessage>(schema: I, request: MessageShape<I>): Buffer {
@@ -51,7 +52,7 @@ export function callUnary<I extends DescMessage, O extends DescMessage>(
 ): Promise<MessageShape<O>> {
   return new Promise((resolve, reject) => {
     const done = (error: ServiceError | null, response?: MessageShape<O>) => {
-      unregister();
+      removeAbortListener();
       if (error) {
         reject(toFanfareError(error));
       } else {
@@ -59,15 +60,15 @@ export function callUnary<I extends DescMessage, O extends DescMessage>(
       }
     };
     const call = client.makeUnaryRequest(
-      methodPath(method), identity, (bytes: Buffer) => decode(method.output, bytes), request, metadata,
+      methodPath(method), passThrough, (bytes: Buffer) => decode(method.output, bytes), request, metadata,
       timeout === Infinity ? {} : { deadline: Date.now() + timeout }, done);
-    const unregister = onAbort(signal, () => call.cancel());
+    const removeAbortListener = onAbort(signal, () => call.cancel());
   });
 }
 
 /**
  * Makes a server-streaming call with backpressure. Throws a FanfareError if the call
- * fails or if no message, including heartbeats, arrives for idleTimeout milliseconds.
+ * fails or if neither a message nor a heartbeat arrives for idleTimeout milliseconds.
  */
 export async function* callServerStreaming<I extends DescMessage, O extends DescMessage>(
   client: Client,
@@ -77,7 +78,7 @@ export async function* callServerStreaming<I extends DescMessage, O extends Desc
   idleTimeout: number,
 ): AsyncGenerator<MessageShape<O>, void, undefined> {
   const call = client.makeServerStreamRequest<Buffer, MessageShape<O>>(
-    methodPath(method), identity, (bytes) => decode(method.output, bytes), request, metadata);
+    methodPath(method), passThrough, (bytes) => decode(method.output, bytes), request, metadata);
   yield* readResponses(call, signal, idleTimeout, true);
 }
 
@@ -93,7 +94,7 @@ export async function* callBidiStreaming<I extends DescMessage, O extends DescMe
   idleTimeout: number,
 ): AsyncGenerator<MessageShape<O>, void, undefined> {
   const call = client.makeBidiStreamRequest<Buffer, MessageShape<O>>(
-    methodPath(method), identity, (bytes) => decode(method.output, bytes), metadata);
+    methodPath(method), passThrough, (bytes) => decode(method.output, bytes), metadata);
   requests.pipe<Writable>(call);
   yield* readResponses<MessageShape<O>>(call, signal, idleTimeout, false);
 }
@@ -103,7 +104,7 @@ async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSig
   // The iterator reports errors only while it is being read. Without this listener, a
   // later cancellation error would crash the process.
   call.on('error', () => {});
-  const unregister = onAbort(signal, cancel);
+  const removeAbortListener = onAbort(signal, cancel);
   let timedOut = false;
   let hint = `; ${streamLimitHint}`;
   try {
@@ -127,7 +128,7 @@ async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSig
   } catch (thrown) {
     throw timedOut ? new FanfareError('UNAVAILABLE', `idle timeout: no frame or heartbeat for ${idleTimeout} ms${hint}`) : toFanfareError(thrown);
   } finally {
-    unregister();
+    removeAbortListener();
     cancel();
   }
 }

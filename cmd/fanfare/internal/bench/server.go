@@ -81,9 +81,9 @@ func (r *Run) serverEnv(ctx context.Context) ([]string, error) {
 // Schema is the PostgreSQL schema used by servers that the benchmark starts.
 const Schema = "fanfare_bench"
 
-// clearSchema drops Schema now and again when the benchmark case ends. This package
-// runs no SQL itself, so it calls the reference binary (cmd/benchref) to do so. Without
-// that binary, clearSchema only tells the user to drop the schema.
+// clearSchema drops Schema immediately, and a second time when the benchmark case ends.
+// This package runs no SQL itself, so it calls the reference binary (cmd/benchref) to do
+// so. Without that binary, clearSchema only tells the user to drop the schema.
 func (r *Run) clearSchema(ctx context.Context) error {
 	if r.schemaCleared {
 		return nil
@@ -196,25 +196,25 @@ func startProcess(ctx context.Context, path string, env []string, args ...string
 		reader.Close()
 		return nil, fmt.Errorf("start server: %w", err)
 	}
-	serving := make(chan string, 1)
+	addressCh := make(chan string, 1)
 	go func() {
-		readAddress(reader, serving)
+		readAddress(reader, addressCh)
 		reader.Close()
 		if p.err = p.command.Wait(); p.err == nil {
 			p.err = errors.New("exit status 0")
 		}
 		close(p.exited)
 	}()
-	return p, p.await(ctx, serving)
+	return p, p.awaitAddress(ctx, addressCh)
 }
 
-// await waits for the server's address, and stops the process on timeout or
+// awaitAddress waits for the server's address, and stops the process on timeout or
 // cancellation.
-func (p *process) await(ctx context.Context, serving <-chan string) error {
+func (p *process) awaitAddress(ctx context.Context, addressCh <-chan string) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, startTimeout, fmt.Errorf("not ready after %s", startTimeout))
 	defer cancel()
 	select {
-	case p.address = <-serving:
+	case p.address = <-addressCh:
 		return nil
 	case <-p.exited:
 		return fmt.Errorf("server %s exited during startup: %w: %s", p.command.Path, p.err, p.stderr)
@@ -224,14 +224,14 @@ func (p *process) await(ctx context.Context, serving <-chan string) error {
 	}
 }
 
-// readAddress finds the address in the server's output and sends it on the serving
-// channel. It then discards the rest of the output.
-func readAddress(out io.Reader, serving chan<- string) {
+// readAddress finds the address in the server's output and sends it on addressCh. It then
+// discards the rest of the output.
+func readAddress(out io.Reader, addressCh chan<- string) {
 	lines := bufio.NewScanner(out)
 	for lines.Scan() {
 		if address, ok := strings.CutPrefix(lines.Text(), "serving on "); ok {
 			address, _, _ = strings.Cut(address, ";")
-			serving <- strings.TrimSpace(address)
+			addressCh <- strings.TrimSpace(address)
 			break
 		}
 	}
@@ -361,16 +361,16 @@ func (s *Server) removeChannel(ctx context.Context, channel string) error {
 	if _, err := client.SetPolicy(ctx, &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: channel}}); err != nil {
 		return fmt.Errorf("remove the policy of %s: %w", channel, err)
 	}
-	closers, ctx := errgroup.WithContext(ctx)
-	closers.SetLimit(maxConcurrentCloses)
+	closeGroup, ctx := errgroup.WithContext(ctx)
+	closeGroup.SetLimit(maxConcurrentCloses)
 	request := &fanfarev1.ListStreamsRequest{Channel: channel, PageSize: 1000}
 	for {
 		page, err := client.ListStreams(ctx, request)
 		if err != nil {
-			return fmt.Errorf("close the streams of %s: %w", channel, cmp.Or(closers.Wait(), err))
+			return fmt.Errorf("close the streams of %s: %w", channel, cmp.Or(closeGroup.Wait(), err))
 		}
 		for _, stream := range page.GetStreams() {
-			closers.Go(func() error {
+			closeGroup.Go(func() error {
 				_, err := client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: channel, Scope: stream.GetScope()})
 				return err
 			})
@@ -379,7 +379,7 @@ func (s *Server) removeChannel(ctx context.Context, channel string) error {
 			break
 		}
 	}
-	if err := closers.Wait(); err != nil {
+	if err := closeGroup.Wait(); err != nil {
 		return fmt.Errorf("close the streams of %s: %w", channel, err)
 	}
 	return nil

@@ -25,8 +25,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// maxKeyFileBytes guards against reading a large file named by mistake.
-const maxKeyFileBytes = 1 << 20
+// maxSmallFileBytes limits the size of key, rules and token files, in case a flag points to a
+// large file by mistake.
+const maxSmallFileBytes = 1 << 20
 
 // authOptions are the JWT verification flags of the serve and edge commands.
 type authOptions struct {
@@ -127,7 +128,7 @@ const (
 	jwtKeyFlags = "--jwt-secret-file, --jwt-public-key-file or --jwt-jwks-url"
 )
 
-// keyFilePattern matches KID=PATH.
+// keyFilePattern matches KID=PATH, where KID is a key ID.
 var keyFilePattern = regexp.MustCompile(`^([A-Za-z0-9._-]+)=(.+)$`)
 
 // readKeyFile reads the file named by a [KID=]PATH flag value and passes it to parse.
@@ -146,16 +147,16 @@ func readKeyFile(flag, value string, parse func(id string, text []byte) error) e
 	return nil
 }
 
-// readSmallFile reads a file of at most maxKeyFileBytes.
+// readSmallFile reads a file of at most maxSmallFileBytes.
 func readSmallFile(path string) ([]byte, error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, errors.Unwrap(err) // callers add the path
 	}
 	defer file.Close()
-	text, err := io.ReadAll(io.LimitReader(file, maxKeyFileBytes+1))
-	if err == nil && len(text) > maxKeyFileBytes {
-		err = fmt.Errorf("file exceeds %d bytes", maxKeyFileBytes)
+	text, err := io.ReadAll(io.LimitReader(file, maxSmallFileBytes+1))
+	if err == nil && len(text) > maxSmallFileBytes {
+		err = fmt.Errorf("file exceeds %d bytes", maxSmallFileBytes)
 	}
 	return text, err
 }
@@ -216,7 +217,7 @@ func (t *clientToken) check() error {
 	return nil
 }
 
-// source returns the token for use with clientlib, or nil if none is configured.
+// source returns a token source for clientlib, or nil if no token is configured.
 func (t *clientToken) source() clientlib.TokenSource {
 	if t.credentials() == nil {
 		return nil
@@ -224,7 +225,8 @@ func (t *clientToken) source() clientlib.TokenSource {
 	return func(context.Context, bool) (string, error) { return t.current() }
 }
 
-// credentials returns the token for use with gRPC, or nil if none is configured.
+// credentials returns gRPC credentials that send the token, or nil if no token is
+// configured.
 func (t *clientToken) credentials() credentials.PerRPCCredentials {
 	if t.file == "" && t.envToken == "" {
 		return nil

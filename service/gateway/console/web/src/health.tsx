@@ -10,7 +10,7 @@ type Severity = 'good' | 'warn' | 'bad';
 interface Check {
   kind: Severity;
   title: string;
-  /** The impact and the remedy. */
+  /** Explains what the result means and what to do about it. */
   advice: string;
 }
 

@@ -41,7 +41,9 @@ export interface Health {
   hub: {
     streams: number;
     subscribers: number;
+    /** Memory used to cache recent frames. */
     tail_bytes: number;
+    /** Memory used by frames read from the database for replay. */
     page_bytes: number;
     frames: number;
     ephemeral: number;
