@@ -41,7 +41,7 @@ func TestClient_RejectsInvalidUTF8(t *testing.T) {
 		ctx := clienttest.Context(t)
 		requireInvalid := func(err error, field string) {
 			t.Helper()
-			e := errorWithCode(t, err, codes.InvalidArgument)
+			e := requireClientError(t, err, codes.InvalidArgument)
 			require.Equal(t, clientlib.ReasonInvalidField, e.Reason)
 			require.Equal(t, field, e.Field)
 		}
@@ -195,7 +195,7 @@ func TestClient_TokenExpiry(t *testing.T) {
 		time.Sleep(50 * time.Millisecond)
 	}
 	require.NoError(t, p.Close())
-	require.Equal(t, "TOKEN_EXPIRED", errorWithCode(t, <-expiryErr, codes.Unauthenticated).Reason)
+	require.Equal(t, "TOKEN_EXPIRED", requireClientError(t, <-expiryErr, codes.Unauthenticated).Reason)
 	require.Contains(t, standaloneSub.seen, "interrupted")
 	require.NotContains(t, sessionSub.seen, "interrupted")
 }

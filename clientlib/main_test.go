@@ -43,9 +43,9 @@ func numbers(first, last int) (payloads []string) {
 	return payloads
 }
 
-// errorWithCode asserts that err wraps a *clientlib.Error with the given code, and
+// requireClientError asserts that err wraps a *clientlib.Error with the given code, and
 // returns the wrapped error.
-func errorWithCode(t *testing.T, err error, code codes.Code) *clientlib.Error {
+func requireClientError(t *testing.T, err error, code codes.Code) *clientlib.Error {
 	t.Helper()
 	var e *clientlib.Error
 	require.ErrorAs(t, err, &e)
@@ -55,7 +55,7 @@ func errorWithCode(t *testing.T, err error, code codes.Code) *clientlib.Error {
 
 func requireCode(t *testing.T, err error, code codes.Code) {
 	t.Helper()
-	_ = errorWithCode(t, err, code)
+	_ = requireClientError(t, err, code)
 }
 
 // fixture is an in-memory replica with two clients.

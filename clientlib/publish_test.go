@@ -105,7 +105,7 @@ func TestPublish_ErrorDetails(t *testing.T) {
 	f := frame("s", "2")
 	f.Expected = &clientlib.Expected{Sequence: 7}
 	_, err := c.Publish(t.Context(), f)
-	e := errorWithCode(t, err, codes.Aborted)
+	e := requireClientError(t, err, codes.Aborted)
 	require.Equal(t, clientlib.ReasonExpectationFailed, e.Reason)
 	require.Equal(t, head, e.Position)
 
@@ -122,12 +122,12 @@ func TestPublish_ErrorDetails(t *testing.T) {
 
 	f.Payload = []byte("different")
 	_, err = c.Publish(t.Context(), f)
-	e = errorWithCode(t, err, codes.AlreadyExists)
+	e = requireClientError(t, err, codes.AlreadyExists)
 	require.Equal(t, clientlib.ReasonKeyConflict, e.Reason)
 	require.Equal(t, secondPosition, e.Position)
 
 	_, err = c.Publish(t.Context(), clientlib.FrameInput{})
-	require.Equal(t, "frame.channel", errorWithCode(t, err, codes.InvalidArgument).Field)
+	require.Equal(t, "frame.channel", requireClientError(t, err, codes.InvalidArgument).Field)
 }
 
 func TestPublish_LostResponseStoresOnce(t *testing.T) {
@@ -180,7 +180,7 @@ func TestPublish_StopsWhenClientCloses(t *testing.T) {
 		time.AfterFunc(time.Second, func() { _ = c.Close() })
 		_, err := c.Publish(clienttest.Context(t), frame("s", ""))
 		require.ErrorIs(t, err, clientlib.ErrClosed)
-		require.Equal(t, "STORE_UNAVAILABLE", errorWithCode(t, err, codes.Unavailable).Reason)
+		require.Equal(t, "STORE_UNAVAILABLE", requireClientError(t, err, codes.Unavailable).Reason)
 
 		_, err = c.Publish(t.Context(), frame("s", ""))
 		require.ErrorIs(t, err, clientlib.ErrClosed)
@@ -264,7 +264,7 @@ func TestPublishBatch_Atomic(t *testing.T) {
 	invalid := frame("a", "")
 	invalid.EventType = "fanfare.reserved"
 	_, err = c.PublishBatch(t.Context(), []clientlib.FrameInput{frame("a", "4"), invalid})
-	require.Equal(t, "frames[1].event_type", errorWithCode(t, err, codes.InvalidArgument).Field)
+	require.Equal(t, "frames[1].event_type", requireClientError(t, err, codes.InvalidArgument).Field)
 	require.EqualValues(t, 3, publish(t, c, "a", "marker").Sequence)
 }
 

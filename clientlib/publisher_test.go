@@ -168,7 +168,7 @@ func TestPublisher_RetriesRejectedFramesUnlessOvertaken(t *testing.T) {
 			call.expectAndAck(test.retried...)
 			for i, payload := range payloads {
 				if slices.Contains(test.rejected, payload) && !slices.Contains(test.retried, payload) {
-					require.Equal(t, clientlib.ReasonPublishQueueFull, errorWithCode(t, waitErr(t, pending[i]), codes.ResourceExhausted).Reason)
+					require.Equal(t, clientlib.ReasonPublishQueueFull, requireClientError(t, waitErr(t, pending[i]), codes.ResourceExhausted).Reason)
 				} else {
 					requirePublished(t, pending[i])
 				}
@@ -409,7 +409,7 @@ func TestPublisher_ClientSideRejection(t *testing.T) {
 			laterFrame := enqueueFrame(t, p, ephemeral("s", "3"))
 			server.acceptPublishStream().expectAndAck("2", "3")
 
-			require.NotErrorIs(t, errorWithCode(t, waitErr(t, rejectedFrame), test.code), clientlib.ErrOutcomeUnknown)
+			require.NotErrorIs(t, requireClientError(t, waitErr(t, rejectedFrame), test.code), clientlib.ErrOutcomeUnknown)
 			require.ErrorIs(t, waitErr(t, frameWithoutKey), clientlib.ErrOutcomeUnknown)
 			requirePublished(t, frameWithKey, laterFrame)
 		})
@@ -452,7 +452,7 @@ func TestPublisher_Shutdown(t *testing.T) {
 		server, p := newFakePublisher(t)
 		pending := enqueue(t, p, "s", "1")
 		server.acceptPublishStream().end(plainError(codes.PermissionDenied))
-		permissionErr := errorWithCode(t, p.Close(), codes.PermissionDenied)
+		permissionErr := requireClientError(t, p.Close(), codes.PermissionDenied)
 		require.ErrorIs(t, waitErr(t, pending[0]), permissionErr)
 		_, err := p.Publish(t.Context(), frame("s", "2"))
 		require.ErrorIs(t, err, permissionErr)

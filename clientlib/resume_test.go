@@ -146,7 +146,7 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 			start: After(Position{7, 2}), responses: responses{subscribedMsg(pos(7, 2), pos(7, 9), false), framesMsg(pos(7, 3))},
 			want: []string{"Subscribed"}, wantOrderError: true,
 		},
-		"ephemeral frames maybe missed": {
+		"gap for ephemeral frames": {
 			start: After(Position{7, 2}), responses: responses{subscribed, gapMsg(EphemeralMaybeMissed, pos(7, 2), pos(7, 9), pos(7, 2)), framesMsg(pos(7, 3))},
 			want: []string{"Subscribed", "gap EPHEMERAL_MAYBE_MISSED", "7-3"},
 		},

@@ -26,7 +26,7 @@ func TestStreamCalls_Errors(t *testing.T) {
 	_, err = c.CloseStream(ctx, stream, clientlib.CloseOptions{ExpectedEpoch: wrongEpoch})
 	requireCode(t, err, codes.Aborted)
 	_, err = c.ReadFrames(ctx, clienttest.Stream("\xff"), clientlib.ReadOptions{})
-	require.Equal(t, "scope", errorWithCode(t, err, codes.InvalidArgument).Field)
+	require.Equal(t, "scope", requireClientError(t, err, codes.InvalidArgument).Field)
 }
 
 func (*fakeServer) GetStream(context.Context, *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {

@@ -30,8 +30,8 @@ const (
 	initialRowLockTimeout = 50 * time.Millisecond
 	// minRowLockTimeout is the shortest timeout that nextRowLockTimeout returns.
 	minRowLockTimeout = 5 * time.Millisecond
-	// lockedTTL is how long a stream is assumed to stay locked after a lock timeout.
-	lockedTTL = time.Second
+	// lockedStreamTTL is how long a stream is assumed to stay locked after a lock timeout.
+	lockedStreamTTL = time.Second
 	// maxLockedStreams limits the size of committer.lockedUntil.
 	maxLockedStreams = 1000
 )
@@ -198,7 +198,7 @@ func (c *committer) recordContentionLocked(stream backlog.StreamName, now time.T
 		}
 	}
 	if len(c.lockedUntil) < maxLockedStreams {
-		c.lockedUntil[stream] = now.Add(lockedTTL)
+		c.lockedUntil[stream] = now.Add(lockedStreamTTL)
 	}
 }
 

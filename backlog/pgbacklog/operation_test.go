@@ -39,15 +39,15 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
-	mustPublish(t, s, publication("row", "0"))
+	mustPublish(t, s, publication("existing", "0"))
 	mustPublish(t, s, publication("shared", "0"))
 	lockingConn := pgtest.Dial(t, url)
-	lockStreams(t, lockingConn, "row", "new") // the stream "row" already exists, and this transaction creates "new"
+	lockStreams(t, lockingConn, "existing", "new")
 
 	const callers = 20
-	closeResults := runConcurrently(callers, func(i int) error { return closeStream(context.Background(), s, []string{"row", "new"}[i%2]) })
+	closeResults := runConcurrently(callers, func(i int) error { return closeStream(context.Background(), s, []string{"existing", "new"}[i%2]) })
 	batchResults := runConcurrently(callers, func(i int) error {
-		return publishBatch(context.Background(), s, "batch", "shared", []string{"row", "new"}[i%2])
+		return publishBatch(context.Background(), s, "batch", "shared", []string{"existing", "new"}[i%2])
 	})
 	testenv.Eventually(t, "all operations to wait in the two locked streams' lanes", func() bool {
 		s.committer.mu.Lock()
@@ -57,7 +57,8 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	for i := range 10 {
-		require.LessOrEqual(t, pgtest.Query[int](t, admin, blockedSessionsSQL+" and wait_event <> 'object'"), 2, "one session per locked stream")
+		// Ignore sessions that are waiting for the NOTIFY lock, whose wait event is 'object'.
+		require.LessOrEqual(t, pgtest.Query[int](t, admin, blockedSessionsSQL+" and wait_event <> 'object'"), 2, "at most one session may wait for each locked stream")
 		mustPublish(t, s, publication("shared", fmt.Sprint(i)))
 		require.NoError(t, publishBatch(ctx, s, "free", "a", "shared", "z"))
 		require.NoError(t, closeStream(ctx, s, "a"))
@@ -95,7 +96,7 @@ func TestOperation_CachesLockedStreams(t *testing.T) {
 		require.True(t, cached)
 		require.Less(t, c.nextRowLockTimeout(&item{}), initialRowLockTimeout)
 
-		time.Sleep(lockedTTL + time.Millisecond)
+		time.Sleep(lockedStreamTTL + time.Millisecond)
 		_, cached = c.knownLockedStream(op)
 		require.False(t, cached)
 		c.recordContentionLocked(backlog.StreamName{Channel: "other"}, time.Now())
@@ -137,7 +138,7 @@ func TestOperation_RetryTimeout(t *testing.T) {
 }
 
 // Deadlines and cancellation apply whether an operation waits for a lock or for the
-// operationSlots semaphore.
+// semaphore that limits the number of concurrent operations.
 func TestOperation_DeadlineAndCancel(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)
@@ -275,7 +276,8 @@ func TestOperation_OrderedWithPublishesInLane(t *testing.T) {
 	require.NotEqual(t, position.Epoch, reopenedPosition.Epoch)
 }
 
-// With more lanes than workers, lock timeouts shrink so that every lane runs soon.
+// When there are more lanes than workers, the workers use shorter lock timeouts. Otherwise
+// a lane whose stream has been unlocked could wait a long time for a free worker.
 func TestOperation_ManyLockedStreams(t *testing.T) {
 	t.Parallel()
 	url := newSchema(t)

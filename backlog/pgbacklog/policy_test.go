@@ -48,7 +48,7 @@ func TestPolicy_SQLAndGoResolutionAgree(t *testing.T) {
 				channels[i] = policies[rand.IntN(len(policies))].Channel + randomName(1)
 			}
 		}
-		for i, got := range sqlBounds(t, conn, channels) {
+		for i, got := range queryBounds(t, conn, channels) {
 			require.Equal(t, backlog.BoundsOf(policies, channels[i], false), got, "round=%v", round)
 		}
 	}
@@ -73,9 +73,9 @@ func randomPolicy(channel string) backlog.Policy {
 	return p
 }
 
-// sqlBounds returns each channel's effective limits, as computed by the SQL function
+// queryBounds returns each channel's effective limits, as computed by the SQL function
 // fanfare._policy.
-func sqlBounds(t testing.TB, conn *pgx.Conn, channels []string) []backlog.Bounds {
+func queryBounds(t testing.TB, conn *pgx.Conn, channels []string) []backlog.Bounds {
 	t.Helper()
 	rows, _ := conn.Query(t.Context(), `
 		select p.backlog, coalesce((extract(epoch from p.retention_age) * 1000000)::bigint, 0), (extract(epoch from p.stream_retention) * 1000000)::bigint
@@ -199,12 +199,12 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 	pgtest.Exec(t, listener, `listen "fanfare_fanfare"`)
 	app := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, app, "begin")
-	pgtest.Exec(t, app, "select fanfare.set_policy('undone', false, 1)")
+	pgtest.Exec(t, app, "select fanfare.set_policy('rolled back', false, 1)")
 	pgtest.Exec(t, app, "rollback")
 	pgtest.Exec(t, app, "begin")
 	pgtest.Exec(t, app, "select fanfare.set_policy('kept', false, 1, '1 day')")
 	pgtest.Exec(t, app, "commit")
-	for _, noOpArgs := range []string{"'kept', false, 1, '24 hours'", "'undone'", "'undone', true"} {
+	for _, noOpArgs := range []string{"'kept', false, 1, '24 hours'", "'rolled back'", "'rolled back', true"} {
 		pgtest.Exec(t, app, "select fanfare.set_policy("+noOpArgs+")")
 	}
 	pgtest.Exec(t, app, "select fanfare.set_policy('kept')")
@@ -226,7 +226,8 @@ func TestSQLSetPolicy_Transactional(t *testing.T) {
 	require.Equal(t, "HHD", strings.Join(kinds, ""))
 }
 
-// Open changes only the default policy's backlog, and logs the change.
+// Open stores Config.Backlog in the default policy and logs the change. The policy's other
+// settings stay the same.
 func TestOpen_SetsDefaultBacklog(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
@@ -394,19 +395,19 @@ func TestPolicy_LookupUsesIndex(t *testing.T) {
 		sql  string
 		args []any
 	}{
-		"load":       {s.sql.load, loadArguments(requests)},
-		"list":       {s.sql.listAll, []any{"", "", 1000}},
-		"candidates": {s.sql.janitor.candidates, []any{"", "", sweepPageSize}},
+		"load":               {s.sql.load, loadArguments(requests)},
+		"list":               {s.sql.listAll, []any{"", "", 1000}},
+		"cleanup candidates": {s.sql.janitor.candidates, []any{"", "", sweepPageSize}},
 	} {
-		rows := scannedPolicies(t, s.url, statement.sql, statement.args)
+		rows := countPolicyRowsRead(t, s.url, statement.sql, statement.args)
 		// The limit allows for a few rows per stream, plus one full scan in which the
 		// statement collects the lengths of the channel prefixes.
 		require.LessOrEqual(t, rows, 5*backlog.MaxPolicies, label)
 	}
 }
 
-// scannedPolicies returns the number of policy rows that a statement reads.
-func scannedPolicies(t *testing.T, url, sql string, args []any) int {
+// countPolicyRowsRead returns the number of policy rows that a statement reads.
+func countPolicyRowsRead(t *testing.T, url, sql string, args []any) int {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
@@ -414,7 +415,7 @@ func scannedPolicies(t *testing.T, url, sql string, args []any) int {
 	rows, _ := conn.Query(ctx, "explain (analyze, format json) "+sql, args...)
 	plans, err := pgx.CollectRows(rows, pgx.RowTo[[]struct{ Plan planNode }])
 	require.NoError(t, err)
-	return plans[0][0].Plan.rowsOf("policies")
+	return plans[0][0].Plan.rowsReadFrom("policies")
 }
 
 // planNode is a node of EXPLAIN ANALYZE output.
@@ -426,13 +427,13 @@ type planNode struct {
 	Plans    []planNode
 }
 
-func (p planNode) rowsOf(relation string) int {
+func (p planNode) rowsReadFrom(relation string) int {
 	n := 0
 	if strings.EqualFold(p.Relation, relation) {
 		n = int((p.Rows + p.Removed) * p.Loops)
 	}
 	for _, child := range p.Plans {
-		n += child.rowsOf(relation)
+		n += child.rowsReadFrom(relation)
 	}
 	return n
 }

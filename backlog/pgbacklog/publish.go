@@ -24,9 +24,10 @@ func (s *Store) Submit(ctx context.Context, p backlog.Publication, done func(bac
 	s.committer.submit(ctx, p, done)
 }
 
-// PublishBatch implements backlog.Store. It waits for locked streams until ctx ends.
-// Without a deadline it fails with backlog.ErrUnavailable after 30 s. Waiting batches
-// count against the queue limits, so it may also return backlog.ErrPublishQueueFull.
+// PublishBatch implements backlog.Store. If another transaction has locked one of the
+// streams, PublishBatch waits until the lock is released or ctx ends. If ctx has no
+// deadline, the wait fails with backlog.ErrUnavailable after 30 s. Waiting batches count
+// against the queue limits, so PublishBatch may also return backlog.ErrPublishQueueFull.
 func (s *Store) PublishBatch(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
 	if err := backlog.ValidateBatch(batch, s.maxFrameBytes); err != nil {
 		return nil, err
@@ -71,14 +72,14 @@ const (
 	codeKeyConflict       = "FN001"
 	codeExpectationFailed = "FN002"
 	codePartlyDuplicate   = "FN003"
-	codeExhausted         = "FN004"
+	codeSequenceExhausted = "FN004"
 	codeSealed            = "FN007"
 )
 
 // publishAtomic publishes a batch atomically. If the commit's outcome is unknown, it
 // retries only if the batch has durable frames and all of them have idempotency keys.
-// This is safe even for the batch's ephemeral frames: if the keys show that the first
-// attempt committed, the retry delivers nothing.
+// Ephemeral frames have no keys, but a retry cannot duplicate them: if the keys of the
+// durable frames show that the first attempt committed, the whole batch is skipped.
 func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
 	items := make([]*item, len(batch))
 	var framesWithKey, durableWithoutKey int
@@ -103,7 +104,7 @@ func (c *committer) publishAtomic(ctx context.Context, batch []backlog.Publicati
 		retryable: framesWithKey > 0 && durableWithoutKey == 0,
 		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) (err error) {
 			results, err = c.publish(ctx, conn, modeAtomic, items, timeouts)
-			return batchRejection(err)
+			return convertBatchError(err)
 		},
 	})
 	if err != nil {
@@ -124,9 +125,9 @@ type rejectedError struct{ err error }
 
 func (e *rejectedError) Error() string { return e.err.Error() }
 
-// batchRejection converts _publish's custom SQLSTATEs to a
-// *rejectedError and returns other errors unchanged.
-func batchRejection(err error) error {
+// convertBatchError returns a *rejectedError if err has one of _publish's custom SQLSTATE
+// codes. Other errors are returned unchanged.
+func convertBatchError(err error) error {
 	var pgErr *pgconn.PgError
 	if !errors.As(err, &pgErr) {
 		return err
@@ -134,7 +135,7 @@ func batchRejection(err error) error {
 	switch pgErr.Code {
 	case codePartlyDuplicate:
 		return &rejectedError{backlog.ErrPartlyDuplicate}
-	case codeKeyConflict, codeExpectationFailed, codeExhausted, codeSealed:
+	case codeKeyConflict, codeExpectationFailed, codeSequenceExhausted, codeSealed:
 		var detail struct {
 			Index    int
 			Status   int16

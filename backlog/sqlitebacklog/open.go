@@ -28,9 +28,10 @@ import (
 // not block it.
 const busyTimeout = 5 * time.Second
 
-// epochBit keeps the epoch of a position from being 0. That epoch is the XOR of two
-// random numbers: the stream's own epoch and the origin, which is chosen each time the
-// store is opened. The bit is always set in a stream's epoch and never in an origin.
+// epochBit ensures that a position's epoch is never 0. A position's epoch is the XOR of
+// two random numbers: the stream's own epoch, and the origin, which is chosen each time
+// the store is opened. The bit is set in every stream epoch and clear in every origin, so
+// it is always set in their XOR.
 const epochBit = 1 << 62
 
 // Open opens or creates the database and migrates its schema. The caller must then call
@@ -62,7 +63,7 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 		}
 	}()
 	if !cfg.inMemory() {
-		if err := s.claimFile(); err != nil {
+		if err := s.validateAndLockFile(); err != nil {
 			return nil, err
 		}
 	}
@@ -85,9 +86,11 @@ func newOrigin() uint64 {
 	}
 }
 
-// claimFile resolves, validates and locks the database path. The database must not be
-// opened before the lock file is held; see openDatabases.
-func (s *Store) claimFile() (err error) {
+// validateAndLockFile resolves, validates and locks the database path. The database must
+// not be opened before the lock file is held. Another store in this process may be using
+// the database, and closing a second descriptor for the file would release that store's
+// fcntl locks.
+func (s *Store) validateAndLockFile() (err error) {
 	if s.path, err = resolvePath(s.cfg.Path); err != nil {
 		return err
 	}
@@ -303,7 +306,7 @@ func (s *Store) inspect(ctx context.Context) error {
 	if err != nil || info.Size() == 0 {
 		return err
 	}
-	if sizeOf(s.path+"-journal") > 0 {
+	if fileSize(s.path+"-journal") > 0 {
 		return s.inspectHotJournal(info.Size())
 	}
 	db, err := sql.Open("sqlite", s.inspectDSN())
@@ -315,19 +318,19 @@ func (s *Store) inspect(ctx context.Context) error {
 	return s.checkDatabase(ctx, db)
 }
 
-// inspectDSN returns a read-only DSN. Without a WAL there is nothing to recover, so
-// immutable mode avoids creating any files. If there is a WAL, SQLite may create a -shm
-// file next to the database.
+// inspectDSN returns a read-only DSN. If there is no WAL to recover, the DSN selects
+// immutable mode, in which SQLite creates no files. If there is a WAL, SQLite may create a
+// -shm file next to the database.
 func (s *Store) inspectDSN() string {
 	values := map[string]string{"mode": "ro"}
-	if sizeOf(s.path+walSuffix) == 0 {
+	if fileSize(s.path+walSuffix) == 0 {
 		values["immutable"] = "1"
 	}
 	return s.buildDSN(values, fmt.Sprintf("busy_timeout(%d)", busyTimeout.Milliseconds()), "query_only(1)", "trusted_schema(0)")
 }
 
-// sizeOf returns the size of a file, 0 if it is missing.
-func sizeOf(path string) int64 {
+// fileSize returns the size of a file, 0 if it is missing.
+func fileSize(path string) int64 {
 	info, err := os.Stat(path)
 	if err != nil {
 		return 0
@@ -353,7 +356,7 @@ func (s *Store) checkDatabase(ctx context.Context, db *sql.DB) error {
 	if _, err := s.checkApplicationID(ctx, db); err != nil {
 		return err
 	}
-	if err := s.checkPages(ctx, db); err != nil {
+	if err := s.checkIntegrity(ctx, db); err != nil {
 		return err
 	}
 	return s.checkTables(ctx, db)
@@ -379,11 +382,11 @@ func (s *Store) otherApplicationError() error {
 	return fmt.Errorf("%q belongs to another application; use another path", s.path)
 }
 
-// maxCheckedBytes is the largest database that gets an integrity check on Open. The
-// check takes about 2 ms per MiB.
-const maxCheckedBytes = 64 << 20
+// maxIntegrityCheckBytes is the size of the largest database that gets an integrity check
+// on Open. The check takes about 2 ms per MiB.
+const maxIntegrityCheckBytes = 64 << 20
 
-func (s *Store) checkPages(ctx context.Context, db *sql.DB) error {
+func (s *Store) checkIntegrity(ctx context.Context, db *sql.DB) error {
 	var pages, pageBytes int64
 	if err := db.QueryRowContext(ctx, "pragma page_count").Scan(&pages); err != nil {
 		return err
@@ -391,7 +394,7 @@ func (s *Store) checkPages(ctx context.Context, db *sql.DB) error {
 	if err := db.QueryRowContext(ctx, "pragma page_size").Scan(&pageBytes); err != nil {
 		return err
 	}
-	if pages*pageBytes > maxCheckedBytes {
+	if pages*pageBytes > maxIntegrityCheckBytes {
 		return nil
 	}
 	var result string
@@ -404,15 +407,15 @@ func (s *Store) checkPages(ctx context.Context, db *sql.DB) error {
 	return nil
 }
 
-// tables lists the tables present in every schema version.
-var tables = []string{"channel_frames", "idempotency_keys", "policies", "retired_streams", "settings", "streams"}
+// requiredTables lists the tables present in every schema version.
+var requiredTables = []string{"channel_frames", "idempotency_keys", "policies", "retired_streams", "settings", "streams"}
 
 // checkTables rejects an incompatible or incomplete schema. Migrations are atomic, so a
 // valid database has either all tables or none.
 func (s *Store) checkTables(ctx context.Context, db *sql.DB) error {
 	var found int
 	var missing []string
-	for _, table := range tables {
+	for _, table := range requiredTables {
 		var exists bool
 		err := db.QueryRowContext(ctx, "select exists (select 1 from sqlite_schema where type = 'table' and name = ?)", table).Scan(&exists)
 		switch {
@@ -439,13 +442,13 @@ func (s *Store) checkTables(ctx context.Context, db *sql.DB) error {
 }
 
 func (s *Store) checkVersion(ctx context.Context, db *sql.DB) error {
-	version, oldest, err := readVersion(ctx, db)
+	version, minBinaryVersion, err := readVersion(ctx, db)
 	if err != nil {
 		return err
 	}
-	if version > schemaVersion && oldest > schemaVersion {
+	if version > schemaVersion && minBinaryVersion > schemaVersion {
 		return fmt.Errorf("%q has schema version %d and requires support for version %d or later, but this binary supports version %d; use a newer fanfare or another path",
-			s.path, version, oldest, schemaVersion)
+			s.path, version, minBinaryVersion, schemaVersion)
 	}
 	return nil
 }
@@ -453,8 +456,8 @@ func (s *Store) checkVersion(ctx context.Context, db *sql.DB) error {
 //go:embed migrations/*.sql
 var migrationFiles embed.FS
 
-// schemaVersion is the version that this binary creates. It can also use a newer schema
-// if settings.oldest_binary allows it.
+// schemaVersion is the version that this binary creates. The binary can also use a newer
+// schema, provided that the settings.oldest_binary column is at most schemaVersion.
 const schemaVersion = 3
 
 // migrate creates or upgrades the schema. A compatible newer schema is left unchanged.
@@ -483,16 +486,16 @@ func (s *Store) migrate(ctx context.Context) error {
 	return nil
 }
 
-// readVersion returns the schema version (0 for an empty database) and the oldest
-// version that it is compatible with.
-func readVersion(ctx context.Context, db *sql.DB) (version, oldest int, err error) {
+// readVersion returns the schema version (0 for an empty database) and the lowest
+// schemaVersion that a binary needs in order to use the database.
+func readVersion(ctx context.Context, db *sql.DB) (version, minBinaryVersion int, err error) {
 	var exists bool
 	err = db.QueryRowContext(ctx, "select exists (select 1 from sqlite_schema where name = 'settings')").Scan(&exists)
 	if err != nil || !exists {
 		return 0, 0, err
 	}
-	err = db.QueryRowContext(ctx, "select schema_version, oldest_binary from settings").Scan(&version, &oldest)
-	return version, oldest, err
+	err = db.QueryRowContext(ctx, "select schema_version, oldest_binary from settings").Scan(&version, &minBinaryVersion)
+	return version, minBinaryVersion, err
 }
 
 func (s *Store) runMigrations(ctx context.Context) error {

@@ -364,7 +364,7 @@ func leaveWAL(t *testing.T, role, path string) {
 	if output, failed := runChild(t, c); output != "" || !failed {
 		t.Fatalf("the child was not killed: %s", output)
 	}
-	if sizeOf(path+"-wal") == 0 {
+	if fileSize(path+"-wal") == 0 {
 		t.Fatal("no WAL was written")
 	}
 }
@@ -379,7 +379,7 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 		"corrupt": {func(t *testing.T) string {
 			path := createLargeDatabase(t)
 			leaveWAL(t, "leave a WAL", path)
-			overwrite(t, path, sizeOf(path)/2/4096*4096, bytes.Repeat([]byte{0xa5}, 4096))
+			overwrite(t, path, fileSize(path)/2/4096*4096, bytes.Repeat([]byte{0xa5}, 4096))
 			return path
 		}, "is corrupt"},
 		"corrupt header": {func(t *testing.T) string {

@@ -88,7 +88,8 @@ func (s *Store) ClaimTasks(ctx context.Context, group backlog.GroupName, limit i
 	return claims, more, nil
 }
 
-// changeTask loads a task with its content and passes it to change.
+// changeTask loads a task, including its payload and headers, and calls the change
+// function on it in the same transaction.
 func (s *Store) changeTask(ctx context.Context, id int64, change func(taskTx, context.Context, *taskRow) (rejection, err error)) (backlog.Claim, error) {
 	if err := backlog.ValidateTaskID(id); err != nil {
 		return backlog.Claim{}, err
@@ -138,8 +139,9 @@ const (
 		and tasks.id > ?4 order by tasks.id`
 	listGroupTasksSQL = selectTasksSQL + `where channel = ?1 and group_name = ?2 and state = ?3 and tasks.id > ?4 order by tasks.id`
 
-	// nextGroupDueSQL finds the first unfinished task of the next group. Comparing due with
-	// the maximum int64 makes SQLite seek past the current group instead of scanning it.
+	// nextGroupDueSQL finds the next group after (?1, ?2) that has unfinished tasks, and
+	// returns their earliest due time. Comparing the due column with the maximum int64
+	// makes SQLite seek past group (?1, ?2) instead of scanning its tasks.
 	nextGroupDueSQL = `select channel, group_name, due from tasks indexed by tasks_due
 		where finished is null and (channel, group_name, due) > (?1, ?2, 9223372036854775807) order by 1, 2, 3 limit 1`
 	lastDeadTaskTimeSQL = `select finished from tasks indexed by tasks_finished where state = 'dead' and finished is not null order by 1 desc limit 1`

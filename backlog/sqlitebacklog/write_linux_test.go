@@ -57,8 +57,8 @@ func checkFullTmpfs(dir string) error {
 		return err
 	}
 	d := disk{path: filepath.Join(dir, "fanfare.db"), wantErr: backlog.ErrDiskFull}
-	d.setFree = func(bytes int64) error { return setFreeSpace(filepath.Join(dir, "filler"), bytes) }
-	d.whenFull = func() error {
+	d.setFreeSpace = func(bytes int64) error { return setFreeSpace(filepath.Join(dir, "filler"), bytes) }
+	d.checkWhenFull = func() error {
 		newPath := filepath.Join(dir, "other.db")
 		_, err := Open(context.Background(), Config{Path: newPath})
 		if err == nil || !strings.Contains(err.Error(), strconv.Quote(newPath)) || !strings.Contains(err.Error(), "full") || !strings.Contains(err.Error(), "free some space") {
@@ -66,7 +66,7 @@ func checkFullTmpfs(dir string) error {
 		}
 		return nil
 	}
-	return d.check()
+	return d.checkFillAndRecover()
 }
 
 // setFreeSpace fills the file system by writing to fillerPath, then truncates that file

@@ -33,17 +33,17 @@ type disk struct {
 	path string // database path
 	// wantErr is the expected publish error when the disk is full.
 	wantErr error
-	// setFree sets the approximate free space.
-	setFree func(bytes int64) error
-	// whenFull optionally runs extra checks on the full disk.
-	whenFull func() error
+	// setFreeSpace sets the approximate free space.
+	setFreeSpace func(bytes int64) error
+	// checkWhenFull optionally runs extra checks on the full disk.
+	checkWhenFull func() error
 }
 
 const unlimitedSpace = 1 << 30
 
-// check fills the disk, frees space, fills it again and restarts the store while the disk
-// is full.
-func (d *disk) check() error {
+// checkFillAndRecover fills the disk, frees space, fills it again and restarts the store
+// while the disk is full.
+func (d *disk) checkFillAndRecover() error {
 	s, stop, err := openAndRunStore(Config{Path: d.path})
 	if err != nil {
 		return err
@@ -58,7 +58,7 @@ func (d *disk) check() error {
 	if stored == 0 {
 		return errors.New("nothing could be stored")
 	}
-	if err := errors.Join(checkFrameCount(s, "a", stored), d.setFree(unlimitedSpace), checkRecovered(s, "a", stored)); err != nil {
+	if err := errors.Join(checkFrameCount(s, "a", stored), d.setFreeSpace(unlimitedSpace), checkRecovered(s, "a", stored)); err != nil {
 		return err
 	}
 	if _, err := d.fill(s, "b"); err != nil {
@@ -67,8 +67,8 @@ func (d *disk) check() error {
 	if err := checkFrameCount(s, "a", stored+1); err != nil {
 		return err
 	}
-	if d.whenFull != nil {
-		if err := d.whenFull(); err != nil {
+	if d.checkWhenFull != nil {
+		if err := d.checkWhenFull(); err != nil {
 			return err
 		}
 	}
@@ -78,7 +78,7 @@ func (d *disk) check() error {
 
 // fill publishes until the disk is full.
 func (d *disk) fill(s *Store, channel string) (stored int, err error) {
-	if err := d.setFree(200 << 10); err != nil {
+	if err := d.setFreeSpace(200 << 10); err != nil {
 		return 0, err
 	}
 	stored, err = publishUntilError(s, channel)
@@ -94,7 +94,7 @@ func (d *disk) fill(s *Store, channel string) (stored int, err error) {
 
 // checkOpenWhenFull verifies that the store can be opened and read with no free space.
 func (d *disk) checkOpenWhenFull(stored int) error {
-	if err := d.setFree(0); err != nil {
+	if err := d.setFreeSpace(0); err != nil {
 		return err
 	}
 	s, stop, err := openAndRunStore(Config{Path: d.path})
@@ -108,15 +108,15 @@ func (d *disk) checkOpenWhenFull(stored int) error {
 	if _, err := publishText(s, backlog.StreamName{Channel: "a"}, strings.Repeat("x", 1_000_000)); !errors.Is(err, d.wantErr) {
 		return fmt.Errorf("publish on a full disk: %w, want %w", err, d.wantErr)
 	}
-	return errors.Join(checkFrameCount(s, "a", stored), d.setFree(unlimitedSpace), checkRecovered(s, "a", stored))
+	return errors.Join(checkFrameCount(s, "a", stored), d.setFreeSpace(unlimitedSpace), checkRecovered(s, "a", stored))
 }
 
 // childHitsFileLimit makes WAL writes fail during COMMIT, before the flush.
 func childHitsFileLimit(path string) error {
 	signal.Ignore(syscall.SIGXFSZ) // exceeding the file size limit must fail the write, not signal the process
 	d := disk{path: path, wantErr: backlog.ErrUnavailable}
-	d.setFree = func(bytes int64) error { return limitFileSize(largestFileSize(path) + bytes) }
-	return d.check()
+	d.setFreeSpace = func(bytes int64) error { return limitFileSize(largestFileSize(path) + bytes) }
+	return d.checkFillAndRecover()
 }
 
 // largestFileSize returns the size of the database or its WAL, whichever is larger.
@@ -176,7 +176,7 @@ func childRetriesCommits(path string) error {
 	clockReads := 0
 	var limitErr error
 	setSizeLimit := func(bytes int64) { limitErr = errors.Join(limitErr, limitFileSize(bytes)) }
-	const faultStart = -1000 // negative, so ordinary clock reads never reach it
+	const faultStart = -1000 // negative, so that counting up from 0 never triggers the fault
 	clock := &clock{read: func() (time.Time, time.Duration) {
 		switch clockReads++; clockReads {
 		case faultStart + 1:
@@ -249,7 +249,7 @@ func checkAnnouncedOnce(announced []backlog.Announcement, acked []string, round 
 	acked = slices.Clone(acked)
 	slices.Sort(acked)
 	slices.Sort(durable)
-	for i := range ephemeralPerRound {
+	for i := range ephemeralFramesPerRound {
 		want = append(want, ephemeralPayload(i, round))
 	}
 	if !slices.Equal(durable, acked) || !slices.Equal(ephemeral, want) {
@@ -258,8 +258,8 @@ func checkAnnouncedOnce(announced []backlog.Announcement, acked []string, round 
 	return nil
 }
 
-// ephemeralPerRound is the number of ephemeral frames that submitRound publishes.
-const ephemeralPerRound = 12
+// ephemeralFramesPerRound is the number of ephemeral frames that submitRound publishes.
+const ephemeralFramesPerRound = 12
 
 func ephemeralPayload(i, round int) string { return fmt.Sprintf("ephemeral %d of round %d", i, round) }
 
@@ -269,7 +269,7 @@ func submitRound(s *Store, round int) <-chan []string {
 	const singleFrames = 30
 	// There is one result per single frame and one for the batch. Two of the ephemeral
 	// frames are in the batch and have no result of their own.
-	results := make(chan []string, singleFrames+1+ephemeralPerRound-2)
+	results := make(chan []string, singleFrames+1+ephemeralFramesPerRound-2)
 	formatResult := func(p *backlog.Publication, o backlog.Outcome, err error) string {
 		if err != nil || o.Duplicate || p.Ephemeral {
 			return fmt.Sprintf("%q: %v, duplicate %v", p.Payload, err, o.Duplicate)
@@ -337,9 +337,10 @@ func storedFrames(ctx context.Context, s *Store) (lines []string) {
 	return lines
 }
 
-// This verifies the SQLite behavior that transact relies on. A complete but unflushed
-// transaction in the WAL is invisible to the running process. A restart recovers it,
-// unless a later transaction has overwritten it.
+// This verifies the SQLite behavior that transact relies on. If a transaction was fully
+// written to the WAL but its flush failed, the running process does not see the
+// transaction. After a restart, SQLite recovers the transaction, unless a later one has
+// overwritten its WAL pages.
 func TestTransact_UnflushedCommit(t *testing.T) {
 	for role, want := range map[string][]string{
 		"unflushed commit":   {"before", "lost 1", "lost 2", "lost 3"},
@@ -423,9 +424,9 @@ func openWithUnflushedCommit(path string) (*Store, error) {
 
 var _ = registerChildRole("report outcomes", childReportsOutcomes)
 
-// Write errors have a definite outcome: after a crash, exactly the acknowledged frames
-// are stored.
-func TestTransact_WriteErrorsAreDefinite(t *testing.T) {
+// A publish that fails with a write error must not be stored: after a crash, exactly the
+// acknowledged frames are stored.
+func TestTransact_FailedWritesAreNeverStored(t *testing.T) {
 	path := tempPath(t)
 	c := childCommand(t, "report outcomes", path)
 	lines := startChild(t, c)

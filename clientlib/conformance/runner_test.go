@@ -32,8 +32,9 @@ type frameRecord struct {
 	ephemeral              bool
 }
 
-// runner executes one conformance case. It sends commands to the agent, the child process
-// that drives the client under test, and checks the agent's events.
+// runner executes one conformance case. It sends commands to the agent and checks the
+// events that the agent reports. The agent is a child process that drives the client under
+// test.
 type runner struct {
 	t          *testing.T
 	cluster    *cluster
@@ -46,9 +47,9 @@ type runner struct {
 	renewsWithoutReconnect bool
 	scopes                 map[string]string // by subscription ID
 	closed                 map[string]bool   // scopes that were closed after their newest frame
-	disconnected           map[string]bool   // subscriptions that may report further interruptions
+	disconnected           map[string]bool   // by subscription ID; while true, repeated "interrupted" events are ignored
 	lastCommandID          int
-	lastPosition           string // the "last" field of the newest call result
+	lastPosition           string // the position in the "last" field of the latest call step's result
 }
 
 func (r *runner) runStep(s step) {
@@ -149,7 +150,7 @@ func (r *runner) publish(p publishStep) {
 	m["op"], m["id"] = "publish", r.nextCommandID()
 	r.agent.send(m)
 	response := r.agent.next(m.text("id"))
-	if r.checkError(response, p.Error) {
+	if r.checkExpectedError(response, p.Error) {
 		return
 	}
 	require.Equal(r.t, "published", response.text("event"), response)
@@ -165,7 +166,7 @@ func (r *runner) publishBatch(b batchStep) {
 	}
 	r.agent.send(message{"op": "publish_batch", "id": id, "frames": frames})
 	response := r.agent.next(id)
-	if r.checkError(response, b.Error) {
+	if r.checkExpectedError(response, b.Error) {
 		return
 	}
 	results, _ := response["results"].([]any)
@@ -179,18 +180,18 @@ func (r *runner) publishBatch(b batchStep) {
 
 func (r *runner) pipeline(p pipelineStep) {
 	r.t.Helper()
-	var pending []func()
+	var waitFuncs []func()
 	for n := 1; n <= p.Frames; n++ {
-		pending = append(pending, r.sendPipelined(publishStep{Scope: p.Scope, Payload: payload(strconv.Itoa(n)), Seal: n == p.Frames}))
+		waitFuncs = append(waitFuncs, r.sendPipelined(publishStep{Scope: p.Scope, Payload: payload(strconv.Itoa(n)), Seal: n == p.Frames}))
 		if n == p.KillAfter {
-			pending[0]() // wait for the first result, so that the publisher is connected before the kill
-			pending = pending[1:]
+			waitFuncs[0]() // wait for the first result, so that the publisher is connected before the kill
+			waitFuncs = waitFuncs[1:]
 			// Clients publish to the replica whose address sorts first.
 			preferred := slices.MinFunc(r.cluster.running(), func(a, b *replica) int { return strings.Compare(a.address, b.address) })
 			r.cluster.kill([]*replica{preferred})
 		}
 	}
-	for _, wait := range pending {
+	for _, wait := range waitFuncs {
 		wait()
 	}
 }
@@ -218,7 +219,7 @@ func (r *runner) call(c callStep) {
 	}
 	r.agent.send(command)
 	response := r.agent.next(command.text("id"))
-	if r.checkError(response, c.Error) {
+	if r.checkExpectedError(response, c.Error) {
 		return
 	}
 	require.Equal(r.t, "result", response.text("event"), response)
@@ -237,9 +238,9 @@ func (r *runner) markClosed(scope string) {
 	r.closed[scope] = true
 }
 
-// checkError asserts that the response is the expected error. It returns false if no
-// error is expected.
-func (r *runner) checkError(response message, want string) bool {
+// checkExpectedError asserts that the response is the error described by want, and returns
+// true. If want is empty, it checks nothing and returns false.
+func (r *runner) checkExpectedError(response message, want string) bool {
 	r.t.Helper()
 	if want == "" {
 		return false
@@ -417,8 +418,9 @@ func (r *runner) expect(e expectStep) {
 	for _, want := range e.Events {
 		m.expect(want)
 	}
-	// All expected events may have arrived before the interruption, or before the replay that
-	// follows it has finished. Keep reading until the subscription has caught up again.
+	// If the step expects a reconnect, that reconnect may not have finished, or even
+	// begun, when the last expected event arrives. Keep reading until the subscription has
+	// caught up again.
 	for m.expectResume && !m.recovered {
 		msg := r.agent.next(e.ID)
 		require.True(r.t, m.skip(msg, ""), "%s: unexpected event while waiting for the subscription to resume: %v", e.ID, msg)
@@ -483,7 +485,8 @@ func (m *matcher) next(kind string) message {
 	}
 }
 
-// skip reports whether msg may be ignored while waiting for an event of the given kind.
+// skip reports whether msg may be ignored while waiting for an event of the given kind. It
+// also records the progress of an expected reconnect.
 func (m *matcher) skip(msg message, kind string) bool {
 	m.runner.t.Helper()
 	switch event := msg.text("event"); {
@@ -519,7 +522,8 @@ func (m *matcher) checkFields(msg message, want map[string]any) {
 	}
 }
 
-// checkPage checks that a result has exactly the frames in the range want, which may be empty.
+// checkPage checks that a result has exactly the frames in want, a range such as "1-3". An
+// empty string means no frames.
 func (m *matcher) checkPage(result message, want string) {
 	m.runner.t.Helper()
 	frames, _ := result["frames"].([]any)

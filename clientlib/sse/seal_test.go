@@ -54,7 +54,7 @@ func TestSeal_EndsResponseForEveryStartPosition(t *testing.T) {
 			"?after=" + first.String():      {"b", "c"},
 			"?last=1":                       {"c"},
 			"?from=live":                    nil,
-			"?lastEventId=" + last.String(): nil, // disconnected just before fanfare.closed
+			"?lastEventId=" + last.String(): nil, // a browser that disconnected just before fanfare.closed
 		} {
 			f.open(streamPath+query).expectSealed(last, want...)
 			serveOn(t, newPipeListener(), f.client, config).open(streamPath+query).expectSealed(last, want...)
@@ -66,7 +66,7 @@ func TestSeal_EndsResponseForEveryStartPosition(t *testing.T) {
 func TestSeal_EmptyStream(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
-	for range 2 { // first seals a stream that never existed, then a stream that was closed
+	for range 2 { // the first iteration seals a nonexistent stream, and the second seals a closed stream
 		waitingBrowser := f.openCaughtUp(streamPath)
 		last := f.seal("1")
 		waitingBrowser.expectSealed(last)
@@ -99,7 +99,7 @@ func TestSeal_MultipleStreams(t *testing.T) {
 	require.Equal(t, http.StatusNoContent, f.status(target, "Last-Event-ID", b.id()))
 }
 
-func TestSeal_CacheIsSharedUntilStreamIsDiscarded(t *testing.T) {
+func TestSeal_CacheIsSharedUntilStreamIsClosed(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{Linger: time.Hour})
 	for _, payload := range []string{"old", "new"} {

@@ -139,27 +139,32 @@ type Hub struct {
 	sessionID, origin atomic.Uint64
 	// disconnected is true once that session has ended.
 	disconnected atomic.Bool
-	// outages counts the events in which announcements may have been lost: calls to
-	// OnListen and OnMissed.
+	// outages counts the events in which announcements may have been lost: a new listen
+	// session (OnListen) or a loss reported by the bus (OnMissed).
 	outages atomic.Uint64
-	// sinkHooks is a reusable buffer in which Announce collects the callbacks that wake
+	// announceWakeHooks is a reusable buffer in which Announce collects the callbacks that wake
 	// subscriptions. Only the bus's goroutine uses it.
-	sinkHooks wakeHooks
+	announceWakeHooks wakeHooks
 
+	// loads queues the streams that must be read from the store so that a subscription can
+	// start. refreshes queues the streams whose tails may be out of date.
 	loads, refreshes *streamQueue
 	// newSubscriptions counts the subscriptions queued since runLoader last began a
 	// batch.
 	newSubscriptions atomic.Int64
-	// checks passes one batch of streams at a time from runScheduler to runChecker.
+	// checks passes one batch of streams at a time from runScheduler to runChecker, which
+	// compares their cached state with the store.
 	checks chan []*stream
-	// awaitingAnnouncements passes streams that are waiting for announcements to
-	// runScheduler.
+	// awaitingAnnouncements queues the streams that have read frames from the store before
+	// those frames were announced. runScheduler limits how long each stream waits for the
+	// announcements.
 	awaitingAnnouncements *streamQueue
 	pageQueue             *pageQueue
 	pages                 *pageCache
 	tailBytes             atomic.Int64
 
-	// Wake-up channels of capacity 1; see signal.
+	// These channels wake the background goroutines. Each has capacity 1, so repeated
+	// signals are coalesced.
 	listenSignal, disconnectSignal, resyncSignal, statusSignal, idleSignal, overLimitSignal chan struct{}
 	// stopped is closed when Run returns.
 	stopped chan struct{}
@@ -169,8 +174,8 @@ type Hub struct {
 	sampler logsample.Sampler
 }
 
-// New returns a hub that reads from reader. The caller must register it as the sink of
-// bus and call [Hub.Run].
+// New returns a hub that reads from reader. The caller must register the hub as the sink
+// of bus and call [Hub.Run].
 //
 // encode returns the bytes that subscribers receive for a frame. It is called once each
 // time a frame enters a tail or a page. It must be safe for concurrent use and must not
@@ -242,13 +247,14 @@ func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 	sub.cancel = cancel
 	go func() {
 		defer cancel()
-		h.awaitSession(ctx, p)
+		h.startWhenListening(ctx, p)
 	}()
 	return sub
 }
 
-// awaitSession starts p once a listen session is active.
-func (h *Hub) awaitSession(ctx context.Context, p *pendingStart) {
+// startWhenListening waits for an active listen session and then queues the start of p's
+// subscription. If ctx ends first, the subscription fails.
+func (h *Hub) startWhenListening(ctx context.Context, p *pendingStart) {
 	_, err := h.bus.Ensure(ctx)
 	if err == nil {
 		p.sub.stream.queueStart(p)
@@ -359,7 +365,7 @@ func (h *Hub) runSweeper(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-h.overLimitSignal:
-			h.shrinkLRUTails()
+			h.evictLRUTails()
 			continue
 		case <-h.idleSignal:
 		case <-timer.C:
@@ -403,9 +409,9 @@ func (h *Hub) addTailBytes(delta int) {
 	}
 }
 
-// shrinkLRUTails empties the least recently used tails until the total size is at most 7/8
-// of MaxTailBytes. The headroom keeps it from running again for every new frame.
-func (h *Hub) shrinkLRUTails() {
+// evictLRUTails empties the least recently used tails until the total size is at most 7/8
+// of MaxTailBytes. The headroom prevents every new frame from triggering another eviction.
+func (h *Hub) evictLRUTails() {
 	goal := h.cfg.MaxTailBytes - h.cfg.MaxTailBytes/8
 	streams := h.residentStreams()
 	lastUsed := make(map[*stream]time.Time, len(streams))
@@ -445,8 +451,8 @@ type Stats struct {
 	Loads, Checks, Pages uint64
 	// Refreshes counts the loads that only updated existing tails.
 	Refreshes uint64
-	// Appended and Read count the durable frames appended to existing tails from
-	// announcements and from the store, respectively.
+	// Appended and Read count the durable frames added to existing tails. Appended counts
+	// frames that came from announcements, and Read counts frames read from the store.
 	Appended, Read uint64
 	// Ephemeral counts ephemeral frames added to tails.
 	Ephemeral uint64
@@ -457,7 +463,8 @@ type Stats struct {
 	Missed uint64
 	// Dropped counts announced frames that were not in the store.
 	Dropped uint64
-	// Resyncs counts calls to Resync and OnMissed.
+	// Resyncs counts the requests to reread all resident streams from the store, which are
+	// the calls to Resync and OnMissed.
 	Resyncs uint64
 	// TailEvictions counts streams whose tails were emptied to enforce MaxTailBytes.
 	TailEvictions uint64

@@ -55,12 +55,12 @@ func (h *Hub) Announce(announcements []backlog.Announcement) {
 	for i := range announcements {
 		a := &announcements[i]
 		if s := h.lookupStream(a.Stream); s != nil {
-			s.announce(a, arrivalInfo, &h.sinkHooks)
+			s.announce(a, arrivalInfo, &h.announceWakeHooks)
 		}
 	}
 	// Wake subscriptions only after the whole batch, so that they receive all of the
 	// batch's frames in one delivery.
-	h.sinkHooks.call()
+	h.announceWakeHooks.call()
 }
 
 // Resync implements [backlog.Sink]. It schedules a refresh of every resident stream, at

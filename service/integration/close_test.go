@@ -45,11 +45,11 @@ func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 		sub.requireClosed(oldPositions[2])
 		fx.resume(testStream, oldPositions[1]).requireClosed(oldPositions[2])
 
-		subscribedWhileClosed := fx.subscribe(fromOldest(testStream))
-		reopened := fx.publish(durable(testStream, "reopened"))
-		require.EqualValues(t, 1, reopened.Sequence)
-		require.NotEqual(t, oldPositions[0].Epoch, reopened.Epoch)
-		subscribedWhileClosed.requirePayloads("reopened")
+		waitingSub := fx.subscribe(fromOldest(testStream))
+		newPosition := fx.publish(durable(testStream, "reopened"))
+		require.EqualValues(t, 1, newPosition.Sequence)
+		require.NotEqual(t, oldPositions[0].Epoch, newPosition.Epoch)
+		waitingSub.requirePayloads("reopened")
 		for _, start := range []backlog.Position{oldPositions[1], {}} {
 			staleSub := fx.subscribe(after(testStream, start))
 			staleSub.requireGap(gapEpochChanged)
@@ -113,16 +113,16 @@ func TestCloseStream_WaitsForPublishingTransaction(t *testing.T) {
 	sub.requireClosed(backlog.Position{Epoch: first.Epoch, Sequence: 2})
 }
 
-func TestCloseStream_InTransactionBlocksPublish(t *testing.T) {
+func TestCloseStream_UncommittedCloseBlocksPublish(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t))
 	conn := fx.dialSQL()
-	publishDuringClose := func(outcome string) {
+	publishDuringClose := func(commitOrRollback string) {
 		pgtest.Exec(t, conn, "begin; select fanfare.close_stream('test', 'main')")
-		publishResult := async(func() error { return fx.tryPublish(durable(testStream, "after "+outcome)) })
+		publishResult := async(func() error { return fx.tryPublish(durable(testStream, "after "+commitOrRollback)) })
 		fx.awaitLockWait()
 		require.Empty(t, publishResult, "the publish must wait for the transaction")
-		pgtest.Exec(t, conn, outcome)
+		pgtest.Exec(t, conn, commitOrRollback)
 		require.NoError(t, <-publishResult)
 	}
 	fx.publish(durable(testStream, "first"))

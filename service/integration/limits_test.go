@@ -51,14 +51,14 @@ func TestMaxSubscriptions_RejectsOnlyNewStreamingCalls(t *testing.T) {
 	parallel(t)
 	limit := testenv.Scale(50, 9000)
 	fx := newFixture(t, sqlite(t), maxSubscriptions(limit), evictIdleStreamsQuickly)
-	existing, heavyClient := fx.subscribe(live(testStream)), dial(t, fx.replicaB.Addr)
-	fx.subscribeN(heavyClient, limit-1, liveRequests(limit)...)
+	existingSub, bulkClient := fx.subscribe(live(testStream)), dial(t, fx.replicaB.Addr)
+	fx.subscribeN(bulkClient, limit-1, liveRequests(limit)...)
 	for i := range 20 {
 		requireLimitReached(t, fx.subscribeError(live(nthStream(limit+i))))
 	}
 	require.Equal(t, limit, fx.replicaB.Hub.Stats().Streams)
-	fx.publishAndExpectMarker(testStream, existing)
-	require.NoError(t, heavyClient.Close())
+	fx.publishAndExpectMarker(testStream, existingSub)
+	require.NoError(t, bulkClient.Close())
 	fx.requireFreeSlots(limit - 1)
 }
 
@@ -111,13 +111,13 @@ func TestMaxSubscriptions_CountIsCorrectWhenCancelRacesWithClose(t *testing.T) {
 func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
-	monitor, killer := fx.dialSQL(), fx.dialSQL()
+	monitorConn, killConn := fx.dialSQL(), fx.dialSQL()
 	// Terminated backends stay in pg_stat_activity briefly, so they are excluded by PID.
-	pgtest.Exec(t, killer, "create table killed (pid int)")
+	pgtest.Exec(t, killConn, "create table killed (pid int)")
 	var maxTotal, maxListeners int
 	stopMonitor := repeat(t, 20*time.Millisecond, func() error {
 		var total, listeners int
-		err := monitor.QueryRow(fx.ctx, `select count(*), count(*) filter (where application_name like 'fanfare-listen/%') from pg_stat_activity
+		err := monitorConn.QueryRow(fx.ctx, `select count(*), count(*) filter (where application_name like 'fanfare-listen/%') from pg_stat_activity
 			where datname = current_database() and application_name like 'fanfare-%' and pid not in (table killed)`).Scan(&total, &listeners)
 		maxTotal, maxListeners = max(maxTotal, total), max(maxListeners, listeners)
 		return err
@@ -134,8 +134,8 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 			})
 		})
 		fx.awaitReconnect(func() {
-			pgtest.Exec(t, killer, "insert into killed select pid from pg_stat_activity where datname = current_database() and application_name like $1", appNamePattern)
-			pgtest.Exec(t, killer, "select pg_terminate_backend(pid) from killed")
+			pgtest.Exec(t, killConn, "insert into killed select pid from pg_stat_activity where datname = current_database() and application_name like $1", appNamePattern)
+			pgtest.Exec(t, killConn, "select pg_terminate_backend(pid) from killed")
 		})
 		for _, result := range requestResults {
 			require.NoError(t, <-result)
@@ -176,7 +176,8 @@ func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 // when the clients reconnect and when the server's LISTEN connection reconnects. The test
 // counts queries with pg_stat_statements.
 func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
-	// Not parallel: CPU contention would spread the subscriptions over more batches.
+	// Not parallel: under CPU contention, the subscriptions would arrive further apart, so
+	// fewer of them would share each query.
 	db := servicetest.NewPostgreSQL(t, "shared_preload_libraries=pg_stat_statements")
 	fx := newFixture(t, db, noJanitor, noPeriodicResync)
 	proxy, conn := fx.startWithListenerProxy(), fx.dialSQL()

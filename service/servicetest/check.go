@@ -29,7 +29,7 @@ var Checks = []Guarantee{
 	{"Resumable", "A subscription resumes at the requested position or reports a Gap, and delivers every confirmed frame after that position.", checkResumable},
 	{"Explicit", "A Gap precedes every jump in position, and every call ends with a reason.", checkExplicit},
 	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
-	{"Sent", "Every frame from a committed fanfare.send call is delivered. It follows the frames sent earlier in the same transaction, and the frames whose sends committed before the call began.", checkSent},
+	{"Sent", "Every frame from a committed fanfare.send call is delivered. It arrives after the frames sent earlier in the same transaction, and after the frames of any send that committed before the call began.", checkSent},
 	{"Sealed", "A sealed stream accepts no more frames, and its subscriptions end with the seal after the last frame.", checkSealed},
 	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
 	{"Bounded", "No replica exceeds its memory limit.", checkBounded},
@@ -144,7 +144,8 @@ func checkAcked(run Run) []string {
 		}
 		got := receivedContents(s)
 		for _, p := range byStream[s.Stream] {
-			// A duplicate may have been stored before the subscription started.
+			// If the publish was a duplicate, the original frame may have been stored
+			// before the subscription started.
 			if p.Started > since && !p.Duplicate && !got[p.Content] {
 				v.add("%s on %s missed %s, which was published after Subscribed", s.Name, s.Stream, p.Position)
 			}
@@ -153,8 +154,9 @@ func checkAcked(run Run) []string {
 	return v
 }
 
-// deliveryStart returns the logical time after which s must receive every frame. This is the
-// time of its last Gap in durable frames or, if it had none, of its first Subscribed notice.
+// deliveryStart returns the logical time after which s must receive every frame. This is
+// the time of the last Gap that reported missed durable frames. If there was no such Gap,
+// it is the time of the first Subscribed notice.
 func deliveryStart(s Subscriber) Tick {
 	var since Tick
 	for _, e := range s.Events {
@@ -179,7 +181,8 @@ func confirmedByStream(run Run) map[backlog.StreamName][]Publish {
 // isStored reports whether p is a confirmed durable publish.
 func (p *Publish) isStored() bool { return p.Result == Confirmed && !p.Ephemeral }
 
-// hasPosition reports whether p is stored at a position that the publisher knows.
+// hasPosition reports whether p is stored at a position that the publisher knows. The SQL
+// function fanfare.send does not return a position.
 func (p *Publish) hasPosition() bool { return p.isStored() && p.SendTransaction == 0 }
 
 func receivedContents(s Subscriber) map[Content]bool {
@@ -224,6 +227,7 @@ func checkOnce(run Run) []string {
 	return v
 }
 
+// checkFrugal verifies that no replica had more than one LISTEN connection.
 func checkFrugal(run Run) []string {
 	var v violations
 	for _, sample := range run.ListenerSamples {
@@ -492,11 +496,11 @@ func checkKept(run Run) []string {
 	publishedFrames := indexPublishedFrames(run)
 	for _, s := range run.Subscribers {
 		for _, events := range splitBySubscription(s) {
-			k := keptChecker{
+			c := ephemeralChecker{
 				Subscriber: s, publishedFrames: publishedFrames[s.Stream], violations: &v,
 				receiveCounts: map[Content]int{}, maxEphemeralOrder: map[string]int{}, maxDurableOrder: map[string]int{},
 			}
-			k.check(events)
+			c.check(events)
 		}
 	}
 	return v
@@ -546,14 +550,15 @@ func splitBySubscription(s Subscriber) (out [][]Event) {
 	return out
 }
 
-// keptChecker checks the Kept guarantee for one subscription.
-type keptChecker struct {
+// ephemeralChecker checks the delivery of ephemeral frames (the Kept guarantee) for one
+// subscription.
+type ephemeralChecker struct {
 	Subscriber
 	publishedFrames map[Content]publishedFrame
 	*violations
 	receiveCounts map[Content]int
-	// maxEphemeralOrder is the highest publishedFrame.order of the received ephemeral frames, by
-	// publisher.
+	// maxEphemeralOrder maps each publisher to the highest publishedFrame.order among the
+	// ephemeral frames received from that publisher.
 	maxEphemeralOrder map[string]int
 	// latestEphemeralStart is the latest Publish.Started of the received ephemeral frames.
 	latestEphemeralStart Tick
@@ -565,50 +570,50 @@ type keptChecker struct {
 	lastEphemeralGap Tick
 }
 
-func (k *keptChecker) check(events []Event) {
+func (c *ephemeralChecker) check(events []Event) {
 	for _, e := range events[1:] {
 		switch e.Kind {
 		case EventFrame, EventEphemeral:
-			k.checkFrame(e)
+			c.checkFrame(e)
 		case EventGap:
-			k.lastGap = e.Tick
-			clear(k.maxDurableOrder)
+			c.lastGap = e.Tick
+			clear(c.maxDurableOrder)
 			if !e.isDurableGap() {
-				k.lastEphemeralGap = e.Tick
+				c.lastEphemeralGap = e.Tick
 			}
 		}
 	}
 	since := events[0].Tick
-	for content, f := range k.publishedFrames {
-		if f.order > 0 && f.Ephemeral && f.Started > max(since, k.lastEphemeralGap) && f.Ended < k.latestEphemeralStart && k.receiveCounts[content] == 0 {
-			k.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", k.Name, k.Stream, since, f.Publisher, f.Started)
+	for content, f := range c.publishedFrames {
+		if f.order > 0 && f.Ephemeral && f.Started > max(since, c.lastEphemeralGap) && f.Ended < c.latestEphemeralStart && c.receiveCounts[content] == 0 {
+			c.add("%s on %s, subscribed at tick %d, missed the ephemeral frame that %s published at tick %d", c.Name, c.Stream, since, f.Publisher, f.Started)
 		}
 	}
 }
 
 // checkFrame detects repeated and reordered ephemeral frames. The Once and Ordered
 // checks cover the order among durable frames.
-func (k *keptChecker) checkFrame(e Event) {
-	f, ephemeral := k.publishedFrames[e.Content], e.Kind == EventEphemeral
-	k.receiveCounts[e.Content]++
-	if ephemeral && k.receiveCounts[e.Content] > max(1, f.attempts) {
-		k.add("%s on %s received an ephemeral frame from %s %d times in one subscription", k.Name, k.Stream, f.Publisher, k.receiveCounts[e.Content])
+func (c *ephemeralChecker) checkFrame(e Event) {
+	f, ephemeral := c.publishedFrames[e.Content], e.Kind == EventEphemeral
+	c.receiveCounts[e.Content]++
+	if ephemeral && c.receiveCounts[e.Content] > max(1, f.attempts) {
+		c.add("%s on %s received an ephemeral frame from %s %d times in one subscription", c.Name, c.Stream, f.Publisher, c.receiveCounts[e.Content])
 	}
-	if f.order == 0 || !ephemeral && k.receiveCounts[e.Content] > 1 {
+	if f.order == 0 || !ephemeral && c.receiveCounts[e.Content] > 1 {
 		return
 	}
-	if f.order < k.maxEphemeralOrder[f.Publisher] {
-		k.add("%s on %s: a later ephemeral frame overtook the frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Started)
+	if f.order < c.maxEphemeralOrder[f.Publisher] {
+		c.add("%s on %s: a later ephemeral frame overtook the frame that %s published at tick %d", c.Name, c.Stream, f.Publisher, f.Started)
 	}
-	if ephemeral && f.order < k.maxDurableOrder[f.Publisher] {
-		k.add("%s on %s: a later durable frame overtook the ephemeral frame that %s published at tick %d", k.Name, k.Stream, f.Publisher, f.Started)
+	if ephemeral && f.order < c.maxDurableOrder[f.Publisher] {
+		c.add("%s on %s: a later durable frame overtook the ephemeral frame that %s published at tick %d", c.Name, c.Stream, f.Publisher, f.Started)
 	}
-	if !ephemeral && f.Started > k.lastGap {
-		k.maxDurableOrder[f.Publisher] = max(k.maxDurableOrder[f.Publisher], f.order)
+	if !ephemeral && f.Started > c.lastGap {
+		c.maxDurableOrder[f.Publisher] = max(c.maxDurableOrder[f.Publisher], f.order)
 	}
 	if ephemeral {
-		k.maxEphemeralOrder[f.Publisher] = max(k.maxEphemeralOrder[f.Publisher], f.order)
-		k.latestEphemeralStart = max(k.latestEphemeralStart, f.Started)
+		c.maxEphemeralOrder[f.Publisher] = max(c.maxEphemeralOrder[f.Publisher], f.order)
+		c.latestEphemeralStart = max(c.latestEphemeralStart, f.Started)
 	}
 }
 
@@ -648,8 +653,8 @@ func checkIsolated(run Run) []string {
 	return v
 }
 
-// checkLatency reports frames that were late or missing although s was caught up from
-// the publish until the deadline.
+// checkLatency reports frames that s received late or not at all. A frame is checked only
+// if s stayed caught up from the start of the publish until the delivery deadline.
 func checkLatency(s Subscriber, stored []Publish) []string {
 	if len(stored) == 0 {
 		return nil

@@ -1,8 +1,8 @@
 -- Locking, creating, reopening, closing and sealing streams. A stream's head is its newest
--- sequence number, and its floor is the newest one that has been trimmed. The origin
--- is a number that changes when the database restarts, fails over or is restored. The epoch
--- in a position is the stream's epoch XOR (#) the origin. A stream's epoch is random, but
--- always has bit 62 (4611686018427387904) set.
+-- sequence number, and its floor is the highest sequence number that has been trimmed. The
+-- origin is a number that changes when the database restarts, fails over or is restored.
+-- The epoch in a position is the stream's epoch XOR (#) the origin. A stream's epoch is
+-- random, but always has bit 62 (4611686018427387904) set.
 
 -- Returns 62 random bits. The planner inlines this function.
 create or replace function _random() returns bigint language sql volatile as $$
@@ -11,11 +11,13 @@ $$;
 
 -- Forces synchronous commit and sets lock_timeout for the rest of the transaction. An
 -- asynchronous commit could be lost in a crash, and other frames would then reuse its
--- sequence numbers. Both settings must still apply during COMMIT, which flushes the WAL and
--- waits for the NOTIFY lock. A function's SET clause would be reverted too early.
+-- sequence numbers. Both settings must still apply during COMMIT, which flushes the WAL
+-- and waits for the NOTIFY lock. They cannot go in a function's SET clause, which is
+-- reverted when the function returns.
 --
--- A null timeout means that the caller is an application, not a replica. Its transaction may
--- commit much later, so the fanfare_late_commit trigger is activated to record the commit time.
+-- A null timeout means that the caller is an application, not a replica. An application's
+-- transaction may commit long after it publishes, so this function also enables the
+-- fanfare_late_commit trigger, which records the commit time.
 create or replace function _pin_settings(p_lock_timeout_ms int) returns void
 language plpgsql volatile as $$
 declare
@@ -59,8 +61,9 @@ begin
 end $$;
 
 -- Locks the streams of a batch, creating them as needed, and returns their rows and ctids.
--- frame_stream has each frame's index into "rows". Unless p_wait is true, a stream that
--- another transaction has locked is skipped, and its frames have a null index.
+-- frame_stream[i] is the index in "rows" of the stream that frame i belongs to. Unless
+-- p_wait is true, a stream that another transaction has locked is skipped, and its frames
+-- have a null index.
 create or replace function _lock_streams(p_channel text[], p_scope text[], p_wait boolean, p_origin bigint,
   out rows streams[], out tids tid[], out frame_stream int[])
 language plpgsql volatile as $$
@@ -154,7 +157,8 @@ begin
 end $$;
 
 -- Returns the 1-based index of the first stream that another transaction has locked or is
--- creating, or 0. It takes shared locks, so concurrent calls do not conflict.
+-- creating. Returns 0 if there is no such stream. The function takes shared locks, so
+-- concurrent calls do not conflict.
 create or replace function _first_locked_stream(p_channel text[], p_scope text[]) returns int
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
@@ -174,9 +178,11 @@ end $$;
 -- Creates the missing streams, skipping those that another transaction is creating.
 -- Returns the new rows, which are implicitly locked, and their ctids.
 --
--- INSERT has no SKIP LOCKED, so this uses the shortest lock timeout and bisects after a
--- conflict. To limit the delay of a group commit, it skips all remaining streams after 32
--- conflicts. The replica then retries each skipped stream in a separate transaction.
+-- INSERT has no SKIP LOCKED, so this function uses the shortest possible lock timeout.
+-- After a conflict, it retries with half as many streams until it finds the conflicting
+-- stream. After 32 conflicts it skips all remaining streams, to avoid delaying the other
+-- frames in the transaction. The replica then retries each skipped stream in a separate
+-- transaction.
 create or replace function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out new_rows streams[], out tids tid[])
 language plpgsql volatile set lock_timeout = '1ms' as $$
 declare
@@ -247,8 +253,9 @@ begin
   row_tid := v.row_tid;
 end $$;
 
--- Publishes the outbox frames of the locked streams that a batch will seal. It takes the
--- result of _lock_streams and returns it updated.
+-- For each locked stream that a batch will seal, publishes the frames that are still in
+-- the outbox. The first three parameters are the results of _lock_streams, and are
+-- returned with their new values.
 create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[], p_seal boolean[], p_lock_timeout_ms int)
 language plpgsql volatile as $$
 declare

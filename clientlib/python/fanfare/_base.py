@@ -24,7 +24,7 @@ from .v1 import fanfare_pb2 as pb
 from .v1.fanfare_pb2_grpc import FanfareServiceStub
 from .v1.work_pb2_grpc import WorkServiceStub
 
-# Keepalives detect a dead connection within 20 s, inside the default publish timeout.
+# Keepalives detect a dead connection within 20 s, before the default publish timeout.
 # The server allows one ping per 10 s. Connection attempts time out after 5 s.
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.keepalive_time_ms", 15_000),
@@ -87,12 +87,12 @@ class ClientClosed(ValueError):
 class Targets(Generic[Connection]):
     """A thread-safe set of lazily created connections, one per target and group.
 
+    A target is a server address. A group is a set of subscriptions that share a
+    connection. Unary calls use the connection of group 0.
+
     Calls use the current target until it fails. The initial target is chosen at random to
     spread load. Publishes instead prefer the target that sorts first, so that one replica
-    can commit the frames of all clients in large batches.
-
-    A group is a set of subscriptions that share a connection.
-    Unary calls use the connection of group 0.
+    can commit the frames of all clients in large batches. This is called publish affinity.
     """
 
     def __init__(self, targets: Union[str, Sequence[str]], connect: Callable[[str], Connection]) -> None:
@@ -201,7 +201,7 @@ class ClientBase(Generic[Connection]):
     def _new_auth_state(self) -> AuthState:
         return AuthState(self._has_token)
 
-    def _has_affinity(self, request: object) -> bool:
+    def _uses_publish_affinity(self, request: object) -> bool:
         return self._publish_affinity and bool(request_frames(request))
 
     def _new_retry_state(self, request: object, idempotent: bool, timeout: Optional[float]) -> RetryState:

@@ -379,7 +379,7 @@ class Client(ClientBase[_Connection]):
 
     def _call(self, method: str, request: Any, idempotent: bool, timeout: Optional[float]) -> Any:
         retries, auth = self._new_retry_state(request, idempotent, timeout), self._new_auth_state()
-        affinity = self._has_affinity(request)
+        affinity = self._uses_publish_affinity(request)
         error: Optional[FanfareError] = None
         while True:
             try:

@@ -19,7 +19,7 @@ from .helpers import reject, serve
 
 
 class Replica(rpc.FanfareServiceServicer):
-    """Records publishes, and rejects one publish for each entry in ``reasons``.
+    """Records publishes, and rejects one call for each error reason in ``reasons``.
 
     An empty reason leaves the client unable to tell whether the call took effect.
     """
@@ -55,12 +55,12 @@ def publish_async(targets: list[str], key: Any = None, **options: Any) -> None:
 
 
 class PublishTest(unittest.TestCase):
-    def replicas(self) -> list[Replica]:
+    def start_sorted_replicas(self) -> list[Replica]:
         return sorted((Replica(self), Replica(self)), key=lambda replica: replica.target)
 
     def test_clients_prefer_the_same_replica(self) -> None:
         for publish in (publish_sync, publish_async):
-            first, second = self.replicas()
+            first, second = self.start_sorted_replicas()
             with mock.patch("random.randrange", return_value=1):
                 publish([first.target, second.target])
                 publish([second.target, first.target])
@@ -78,7 +78,7 @@ class PublishTest(unittest.TestCase):
         self.assertTrue(never_sent(from_rpc_error(raised.exception)), raised.exception)
 
     def test_returns_to_preferred_replica_after_cooldown(self) -> None:
-        first, second = self.replicas()
+        first, second = self.start_sorted_replicas()
         first.reasons.append("DRAINING")
         with Client([first.target, second.target]) as client, mock.patch("fanfare._base.time") as clock:
             # The client avoids a failed replica for 30 seconds.
@@ -92,8 +92,8 @@ class PublishTest(unittest.TestCase):
             for reason, expected in (("", OutcomeUnknown), ("DRAINING", FanfareError)):
                 replica = Replica(self, reason, reason)
                 with mock.patch("fanfare._retry.time") as clock:
-                    # Each attempt advances the wall clock by 10 minutes, which is the
-                    # retry limit for a generated idempotency key.
+                    # Each attempt advances the wall clock by 10 minutes, which is how long
+                    # the client may keep retrying with a key that it generated.
                     clock.time = lambda: time.time() + 600 * len(replica.frames)
                     with self.assertRaises(FanfareError) as raised:
                         publish([replica.target])

@@ -18,9 +18,9 @@ interface QueuedFrame {
 }
 
 /**
- * Publishes frames in call order, without making the caller wait for each one. Frames that
- * are queued while a request is in flight form the next batch, so retries cannot reorder
- * them.
+ * Publishes frames in call order, without making the caller wait for each one. Only one
+ * request is in flight at a time, so retries cannot reorder frames. Frames that are queued
+ * in the meantime form the next batch.
  *
  * The publisher stops at the first frame that fails. It therefore never skips a frame or
  * seals an incomplete stream. Use separate publishers for streams that should fail

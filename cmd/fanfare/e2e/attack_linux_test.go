@@ -135,7 +135,7 @@ func (a attack) measure(b *testing.B, d *deployment) {
 func (a attack) run(d *deployment, size int) {
 	a.start(d, size)
 	if a.limit != "" {
-		await(d.t, d.target, `limit reached.*limit\W+`+a.limit)
+		awaitOutput(d.t, d.target, `limit reached.*limit\W+`+a.limit)
 		d.awaitMetric(`fanfare_rejections_total{limit="` + a.limit + `"}`)
 	} else if size == a.fullSize { // on a busy CI machine, a smaller attack may stay below the rate limit
 		d.awaitMetric(`fanfare_(throttled_publishes_total|rejections_total{limit="http_uploads"})`)

@@ -40,7 +40,7 @@ func TestPublishLines_ServerKilled(t *testing.T) {
 	t.Parallel()
 	server, address := serveInMemory(t)
 	publisher := servicetest.Launch(t, endlessPublisher(t, address))
-	await(t, publisher, `-3\n`) // the position of the third frame
+	awaitOutput(t, publisher, `-3\n`) // the position of the third frame
 	server.Kill()
 	require.EqualError(t, publisher.AwaitExit(t.Context()), "exit status 1")
 	require.Regexp(t, `connection to \S+ lost; lines 1-\d+ were stored; .*input after line \d+ was not sent`, publisher.Stderr.String())

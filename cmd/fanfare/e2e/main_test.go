@@ -23,15 +23,16 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(withPostgreSQL{m}) }
+func TestMain(m *testing.M) { goleak.VerifyTestMain(postgresTestRunner{m}) }
 
-// withPostgreSQL lets goleak run the tests through pgtest.Run, which manages the shared
+// postgresTestRunner lets goleak run the tests through pgtest.Run, which manages the shared
 // PostgreSQL server.
-type withPostgreSQL struct{ m *testing.M }
+type postgresTestRunner struct{ m *testing.M }
 
-func (w withPostgreSQL) Run() int { return pgtest.Run(w.m) }
+func (r postgresTestRunner) Run() int { return pgtest.Run(r.m) }
 
-// command returns a fanfare command. line is split on spaces, and args are appended unchanged.
+// command returns a fanfare command. Its arguments are the space-separated words of line,
+// followed by args, which are not split.
 func command(t testing.TB, line string, args ...string) *exec.Cmd {
 	t.Helper()
 	return servicetest.Command(t, append(strings.Fields(line), args...)...)
@@ -45,7 +46,7 @@ func output(t testing.TB, cmd *exec.Cmd) string {
 	return p.Stdout.String()
 }
 
-func await(t testing.TB, p *servicetest.Process, pattern string) []string {
+func awaitOutput(t testing.TB, p *servicetest.Process, pattern string) []string {
 	t.Helper()
 	match, err := p.AwaitOutput(t.Context(), pattern)
 	require.NoError(t, err)
@@ -61,7 +62,7 @@ func awaitReady(t testing.TB, p *servicetest.Process) (address string) {
 
 func httpURL(t testing.TB, p *servicetest.Process) string {
 	t.Helper()
-	return await(t, p, `health on (https?://\S+)/healthz\n`)[1]
+	return awaitOutput(t, p, `health on (https?://\S+)/healthz\n`)[1]
 }
 
 func serveInMemory(t testing.TB, flags ...string) (p *servicetest.Process, address string) {
@@ -100,10 +101,10 @@ type numberedLineReader struct {
 	buffer bytes.Buffer
 }
 
-func (c *numberedLineReader) Read(p []byte) (int, error) {
-	for c.buffer.Len() < len(p) {
-		c.n++
-		fmt.Fprintln(&c.buffer, c.n)
+func (r *numberedLineReader) Read(p []byte) (int, error) {
+	for r.buffer.Len() < len(p) {
+		r.n++
+		fmt.Fprintln(&r.buffer, r.n)
 	}
-	return c.buffer.Read(p)
+	return r.buffer.Read(p)
 }

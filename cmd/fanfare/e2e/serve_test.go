@@ -35,15 +35,15 @@ func TestServe_SIGTERMUnderLoad(t *testing.T) {
 			flags := []string{"--store", store, "--grpc", "unix://" + filepath.Join(t.TempDir(), "s"), "--drain-delay", "100ms", "--backlog", "1000000"}
 			server, address := servicetest.Serve(t, flags...)
 			subscriber := servicetest.Launch(t, command(t, "subscribe c s --server", address))
-			await(t, subscriber, "caught up")
+			awaitOutput(t, subscriber, "caught up")
 			publisher := servicetest.Launch(t, endlessPublisher(t, address))
-			await(t, publisher, `-1000\n`) // the position (EPOCH-SEQUENCE) of the 1000th frame
+			awaitOutput(t, publisher, `-1000\n`) // the position (EPOCH-SEQUENCE) of the 1000th frame
 
 			require.NoError(t, server.Signal(syscall.SIGTERM))
 			require.NoError(t, server.AwaitExit(t.Context()))
 			require.NotRegexp(t, "level=ERROR|closed pool|database is closed", server.Log())
 			require.EqualError(t, publisher.AwaitExit(t.Context()), "exit status 1")
-			await(t, subscriber, "DRAINING")
+			awaitOutput(t, subscriber, "DRAINING")
 
 			servicetest.Serve(t, flags...)
 			storedFrames := headSequence(t, address)
@@ -100,7 +100,7 @@ func TestDrainDelay_ServesUntilSecondSignal(t *testing.T) {
 		})
 	}
 	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, edge)+"/v1/streams/c/s"))
-	await(t, browser, "caught_up")
+	awaitOutput(t, browser, "caught_up")
 
 	for _, p := range []*servicetest.Process{edge, server} {
 		require.NoError(t, p.Signal(syscall.SIGTERM))
@@ -109,7 +109,7 @@ func TestDrainDelay_ServesUntilSecondSignal(t *testing.T) {
 	}
 	awaitResponse(edge, "/healthz", "503.*no ready server")
 	output(t, command(t, "publish c s --data x --server", address))
-	await(t, browser, "data: x\n")
+	awaitOutput(t, browser, "data: x\n")
 
 	for _, p := range []*servicetest.Process{edge, server} {
 		require.NoError(t, p.Signal(os.Interrupt))

@@ -128,10 +128,10 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 	secondReplica, secondAddress := serveWithTracing(t, store, receiver.url, "http/protobuf")
 	subscriber := servicetest.Launch(t, command(t, "subscribe c s --json --server", secondAddress))
 	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, secondReplica)+"/v1/streams/c/s?format=json"))
-	await(t, browser, "caught_up")
+	awaitOutput(t, browser, "caught_up")
 	awaitDelivery := func(header string) {
-		await(t, subscriber, header)
-		await(t, browser, header)
+		awaitOutput(t, subscriber, header)
+		awaitOutput(t, browser, header)
 	}
 	const publish = "fanfare.v1.FanfareService/Publish"
 
@@ -196,5 +196,5 @@ func TestTracing_LogsExportFailure(t *testing.T) {
 	t.Parallel()
 	server, address := serveWithTracing(t, "sqlite::memory:", startOTLPReceiver(t).url+"/wrong", "http/protobuf")
 	output(t, command(t, "publish c s --data x --server", address))
-	await(t, server, `level=WARN msg="tracing error"`)
+	awaitOutput(t, server, `level=WARN msg="tracing error"`)
 }
