@@ -28,7 +28,7 @@ type fakeCluster struct {
 	onDial    func(address string, conn net.Conn)
 }
 
-func (f *fakeCluster) client(t *testing.T, addresses []string, options ...grpc.DialOption) *clientlib.Client {
+func (f *fakeCluster) newClient(t *testing.T, addresses []string, options ...grpc.DialOption) *clientlib.Client {
 	if f.listeners == nil {
 		f.listeners = map[string]*bufconn.Listener{"a": f.a.start(t), "b": f.b.start(t), "c": f.c.start(t)}
 	}
@@ -48,9 +48,9 @@ func (f *fakeCluster) client(t *testing.T, addresses []string, options ...grpc.D
 	return clienttest.FromConn(t, conn)
 }
 
-// publish publishes three frames and returns the number of publish attempts that
-// replicas a, b and c have received since the test began.
-func (f *fakeCluster) publish(t *testing.T, client *clientlib.Client) []int {
+// publishAndCountAttempts publishes three frames and returns the number of publish
+// attempts that replicas a, b and c have received since the test began.
+func (f *fakeCluster) publishAndCountAttempts(t *testing.T, client *clientlib.Client) []int {
 	for _, method := range []string{"unary", "batch", "unary"} {
 		require.NoError(t, publishMethods[method](t.Context(), client, frame("s", "")))
 	}
@@ -62,10 +62,10 @@ func (f *fakeCluster) publish(t *testing.T, client *clientlib.Client) []int {
 func TestBalancer_PublishesToOneReplicaAndSpreadsSubscriptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var f fakeCluster
-		client := f.client(t, []string{"c", "b", "a"})
-		require.Equal(t, []int{3, 0, 0}, f.publish(t, client))
-		require.Equal(t, []int{6, 0, 0}, f.publish(t, f.client(t, []string{"b", "0", "a", "c"})))
-		require.Equal(t, []int{7, 1, 1}, f.publish(t, f.client(t, []string{"a", "b", "c"}, clientlib.WithoutPublishAffinity())))
+		client := f.newClient(t, []string{"c", "b", "a"})
+		require.Equal(t, []int{3, 0, 0}, f.publishAndCountAttempts(t, client))
+		require.Equal(t, []int{6, 0, 0}, f.publishAndCountAttempts(t, f.newClient(t, []string{"b", "0", "a", "c"})))
+		require.Equal(t, []int{7, 1, 1}, f.publishAndCountAttempts(t, f.newClient(t, []string{"a", "b", "c"}, clientlib.WithoutPublishAffinity())))
 		for range 3 {
 			subscribe(t, client, "s", clientlib.Oldest())
 		}
@@ -88,39 +88,39 @@ func TestBalancer_FailsOverAndReturnsAfterCooldown(t *testing.T) {
 		runSynctest(t, name, func(t *testing.T) {
 			var f fakeCluster
 			f.a.onPublish = func(_ context.Context, attempt int) error { return map[int]error{1: test.err}[attempt] }
-			client := f.client(t, []string{"c", "a", "b"})
+			client := f.newClient(t, []string{"c", "a", "b"})
 			// The first attempt fails, so three frames take four attempts.
-			require.Equal(t, []int{4 - test.attemptsOnB, test.attemptsOnB, 0}, f.publish(t, client))
+			require.Equal(t, []int{4 - test.attemptsOnB, test.attemptsOnB, 0}, f.publishAndCountAttempts(t, client))
 			time.Sleep(replicaCooldown)
-			require.Equal(t, []int{7 - test.attemptsOnB, test.attemptsOnB, 0}, f.publish(t, client))
+			require.Equal(t, []int{7 - test.attemptsOnB, test.attemptsOnB, 0}, f.publishAndCountAttempts(t, client))
 		})
 	}
 }
 
 func TestBalancer_DelaysReconnectsWhileAnotherReplicaIsReady(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const lifetimeOfA = 3 * time.Minute
+		const connLifetimeA = 3 * time.Minute
 		var dialsToB atomic.Int64
 		f := fakeCluster{onDial: func(address string, conn net.Conn) {
-			lifetime := lifetimeOfA
+			lifetime := connLifetimeA
 			if address == "b" {
 				lifetime = 50 * time.Millisecond
 				dialsToB.Add(1)
 			}
 			time.AfterFunc(lifetime, func() { _ = conn.Close() })
 		}}
-		client := f.client(t, []string{"a", "b"})
+		client := f.newClient(t, []string{"a", "b"})
 		require.NoError(t, f.listeners["a"].Close())
-		time.Sleep(lifetimeOfA - time.Second)
-		// With exponential backoff the client dials b about 14 times. Without backoff it
+		time.Sleep(connLifetimeA - time.Second)
+		// With exponential backoff the client dials replica "b" about 14 times. Without backoff it
 		// would dial every 50 ms.
 		require.InDelta(t, 14, dialsToB.Load(), 4)
-		// Once the connection to a has closed, the client must reconnect to b without
+		// Once the connection to replica "a" has closed, the client must reconnect to "b" without
 		// delay.
 		time.Sleep(time.Second)
 		synctest.Wait()
 		start := time.Now()
-		require.Equal(t, []int{0, 3, 0}, f.publish(t, client))
+		require.Equal(t, []int{0, 3, 0}, f.publishAndCountAttempts(t, client))
 		require.Zero(t, time.Since(start))
 	})
 }
@@ -128,7 +128,7 @@ func TestBalancer_DelaysReconnectsWhileAnotherReplicaIsReady(t *testing.T) {
 func TestBalancer_PublisherKeepsOrderWhenSwitchingReplicas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var f fakeCluster
-		p := f.client(t, []string{"c", "b", "a"}).NewPublisher(t.Context())
+		p := f.newClient(t, []string{"c", "b", "a"}).NewPublisher(t.Context())
 		pending := enqueue(t, p, "s", "1")
 		call := f.a.acceptPublishStream()
 		call.expect("1")

@@ -56,7 +56,7 @@ func Example() {
 func ExampleNew() {
 	address, _, stop := serve()
 	defer stop()
-	conn, err := grpc.NewClient(address, append(clientlib.DialOptions(), insecureConnection)...)
+	conn, err := grpc.NewClient(address, append(clientlib.DialOptions(), withoutTLS)...)
 	if err != nil {
 		log.Panic(err)
 	}
@@ -80,7 +80,7 @@ func ExampleNew() {
 func ExampleConnect() {
 	address, _, stop := serve()
 	defer stop()
-	conn, err := clientlib.Connect([]string{"127.0.0.1:1", address}, insecureConnection)
+	conn, err := clientlib.Connect([]string{"127.0.0.1:1", address}, withoutTLS)
 	if err != nil {
 		log.Panic(err)
 	}
@@ -95,7 +95,8 @@ func ExampleConnect() {
 	// Output: <nil>
 }
 
-// Optimistic concurrency: store a frame only if the stream's head has not changed.
+// Optimistic concurrency: store a frame only if the stream's head (its newest position)
+// has not changed.
 func ExampleClient_Publish_expected() {
 	_, client, stop := serve()
 	defer stop()
@@ -374,7 +375,7 @@ func ExampleError() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	advice := func(err error) string {
+	adviceFor := func(err error) string {
 		var e *clientlib.Error
 		switch {
 		case err == nil:
@@ -407,11 +408,11 @@ func ExampleError() {
 		{Stream: news, EventType: "two\nlines"},
 	} {
 		_, err := client.Publish(ctx, frame)
-		fmt.Println(advice(err))
+		fmt.Println(adviceFor(err))
 	}
 	client.Close()
 	_, err := client.Subscribe(ctx, news, clientlib.Live()).Next(ctx)
-	fmt.Println(advice(err))
+	fmt.Println(adviceFor(err))
 	// Output:
 	// published
 	// use a different idempotency key
@@ -485,8 +486,8 @@ func ExampleInterrupted() {
 	// true
 }
 
-// insecureConnection is suitable only for a local server. Use TLS otherwise.
-var insecureConnection = grpc.WithTransportCredentials(insecure.NewCredentials())
+// withoutTLS is suitable only for a local server. Use TLS otherwise.
+var withoutTLS = grpc.WithTransportCredentials(insecure.NewCredentials())
 
 // serve starts an in-memory server and a client for an example. stop shuts down both.
 func serve(options ...clientlib.Option) (address string, client *clientlib.Client, stop func()) {

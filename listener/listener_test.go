@@ -49,7 +49,7 @@ func TestListener_DeliversToAllConsumers(t *testing.T) {
 	require.NoError(t, s.Err)
 }
 
-// LISTEN would silently truncate a name longer than 63 bytes.
+// Names longer than 63 bytes must be rejected, because LISTEN would silently truncate them.
 func TestListener_ChannelNames(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
@@ -90,7 +90,8 @@ func TestListener_Release(t *testing.T) {
 	detach()
 	detach()
 
-	// Ensure right after the last Release must not race with the UNLISTEN.
+	// A channel's last Release causes an UNLISTEN. If Ensure is called right afterward, the
+	// channel must still receive notifications.
 	for i := range 50 {
 		ensure(t, l, "toggled")
 		l.Release("toggled")
@@ -105,7 +106,8 @@ func TestListener_Release(t *testing.T) {
 		detach()
 	}
 
-	// The marker proves that the earlier notification was not delivered.
+	// Notifications arrive in order. If "unwanted" has not arrived by the time "marker"
+	// does, it was never delivered.
 	keptConsumer := attach(t, l, "kept")
 	ensure(t, l, "kept")
 	notify(t, db, "released", "unwanted")
@@ -153,8 +155,9 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 	require.Equal(t, sessions-1, disconnects)
 }
 
-// Under repeated termination the reconnect rate is limited, session IDs are consecutive,
-// and no notification is lost within a session.
+// The test repeatedly terminates the listener's connection. Reconnects must be
+// rate-limited, session IDs must be consecutive, and no notification may be lost within a
+// session.
 func TestListener_RepeatedTermination(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
@@ -167,7 +170,7 @@ func TestListener_RepeatedTermination(t *testing.T) {
 	ensure(t, l, "a")
 
 	startTime := time.Now()
-	published := make(chan int, 1)
+	sentCount := make(chan int, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Scale(time.Second, 3*time.Second))
 	defer cancel()
 	go func() {
@@ -179,7 +182,7 @@ func TestListener_RepeatedTermination(t *testing.T) {
 				break
 			}
 		}
-		published <- n
+		sentCount <- n
 	}()
 	tick := time.NewTicker(150 * time.Millisecond)
 	defer tick.Stop()
@@ -190,14 +193,15 @@ func TestListener_RepeatedTermination(t *testing.T) {
 		case <-ctx.Done():
 		}
 	}
-	last := <-published
-	// Notifications sent between sessions are lost, so keep sending.
+	last := <-sentCount
+	// Notifications sent between sessions are lost, so keep sending until one of the most
+	// recent notifications arrives.
 	testenv.Eventually(t, "a notification after the last termination", func() bool {
 		last++
 		notify(t, db, "a", fmt.Sprint(last))
 		return r.lastPayload() > 0 && r.lastPayload() >= last-5
 	})
-	require.NoError(t, r.result())
+	require.NoError(t, r.firstError())
 	elapsed := time.Since(startTime)
 	// Allow one session per 100 ms, plus a few quick reconnects before the backoff grows.
 	n, limit := l.Current().ID, uint64(elapsed/(100*time.Millisecond))+6
@@ -259,7 +263,7 @@ func (g *gapChecker) lastPayload() int {
 	return g.lastNumber
 }
 
-func (g *gapChecker) result() error {
+func (g *gapChecker) firstError() error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.err
@@ -312,9 +316,9 @@ func TestListener_ServerUnavailable(t *testing.T) {
 func TestListener_StopsInAnyState(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	blackholeProxy := pgtest.Proxy(t, url)
-	blackholeProxy.Blackhole(pgtest.BothWays)
-	silentProxy := pgtest.Proxy(t, url)
+	stalledConnectProxy := pgtest.Proxy(t, url)
+	stalledConnectProxy.Blackhole(pgtest.BothWays)
+	stalledPingProxy := pgtest.Proxy(t, url)
 	refusingProxy := pgtest.Proxy(t, url)
 	refusingProxy.Refuse()
 	var probing atomic.Bool
@@ -324,14 +328,14 @@ func TestListener_StopsInAnyState(t *testing.T) {
 		return ctx.Err()
 	}
 	for name, test := range map[string]struct {
-		url   string
-		probe func(ctx context.Context, notifyChannel, payload string) error
-		ready func(*Listener) bool
+		url     string
+		probe   func(ctx context.Context, notifyChannel, payload string) error
+		inState func(*Listener) bool
 	}{
 		"waiting":               {url, nil, func(l *Listener) bool { return l.Current().ID > 0 }},
-		"connecting":            {blackholeProxy.URL(url), nil, func(*Listener) bool { return blackholeProxy.Connections() > 0 }},
+		"connecting":            {stalledConnectProxy.URL(url), nil, func(*Listener) bool { return stalledConnectProxy.Connections() > 0 }},
 		"probing":               {url, probe, func(*Listener) bool { return probing.Load() }},
-		"pinging a dead server": {silentProxy.URL(url), nil, func(l *Listener) bool { return l.Current().ID > 0 }},
+		"pinging a dead server": {stalledPingProxy.URL(url), nil, func(l *Listener) bool { return l.Current().ID > 0 }},
 		"in backoff":            {refusingProxy.URL(url), nil, func(l *Listener) bool { return l.State().Err != nil }},
 	} {
 		l, err := New(Config{URL: test.url, Probe: test.probe, PingInterval: 20 * time.Millisecond, PingTimeout: time.Hour, ConnectTimeout: time.Hour})
@@ -339,9 +343,9 @@ func TestListener_StopsInAnyState(t *testing.T) {
 		stop := run(t, l.Run)
 		ensureErr := make(chan error, 1)
 		go func() { _, err := l.Ensure(context.Background(), "a"); ensureErr <- err }()
-		testenv.Eventually(t, "the state to test: "+name, func() bool { return test.ready(l) })
+		testenv.Eventually(t, "the state to test: "+name, func() bool { return test.inState(l) })
 		if name == "pinging a dead server" {
-			silentProxy.Blackhole(pgtest.BothWays)
+			stalledPingProxy.Blackhole(pgtest.BothWays)
 			time.Sleep(100 * time.Millisecond) // let a ping start
 		}
 		stop()
@@ -351,8 +355,8 @@ func TestListener_StopsInAnyState(t *testing.T) {
 		require.Error(t, l.Run(t.Context()), name)
 	}
 	db := pgtest.Dial(t, url)
-	silentProxy.Restore()
-	blackholeProxy.Restore()
+	stalledPingProxy.Restore()
+	stalledConnectProxy.Restore()
 	testenv.Eventually(t, "all connections to end", func() bool { return countListeners(t, db) == 0 })
 }
 
@@ -477,7 +481,7 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 	close(stop)
 	wg.Wait()
 	testenv.Eventually(t, "the last notification", func() bool { return int64(r.lastPayload()) == sent.Load() })
-	require.NoError(t, r.result())
+	require.NoError(t, r.firstError())
 	require.EqualValues(t, 1, l.Current().ID)
 }
 
@@ -521,8 +525,9 @@ func TestListener_EnsureDuringStartup(t *testing.T) {
 	}
 }
 
-// A stalled listener would eventually block every NOTIFY in the cluster, so
-// tcp_user_timeout must make the server terminate the listener's session.
+// If a listener stops reading, PostgreSQL's notification queue eventually fills and every
+// NOTIFY fails. The listener sets tcp_user_timeout so that PostgreSQL terminates such a
+// session instead.
 func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	t.Parallel()
 	if runtime.GOOS != "linux" {
@@ -530,7 +535,8 @@ func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	}
 	url := pgtest.Start(t).URL("postgres") // the notification queue is cluster-wide
 	db := pgtest.Dial(t, url)
-	// OriginSQL runs in the listener's session, so it can shorten the timeout.
+	// The test uses OriginSQL to shorten tcp_user_timeout, because that query runs in the
+	// listener's session.
 	l, _ := startListener(t, Config{URL: url, OriginSQL: "select set_config('tcp_user_timeout', '1000', false)"})
 	pause := make(chan struct{})
 	resume := sync.OnceFunc(func() { close(pause) })
@@ -540,6 +546,7 @@ func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	require.NoError(t, err)
 	defer detach()
 	sessionID := ensure(t, l, "flood").ID
+	// Send about 64 MB, more than the socket buffers can hold.
 	for range 8 {
 		pgtest.Exec(t, db, "select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 1050) g")
 	}
@@ -590,8 +597,8 @@ func TestReconnectBackoff(t *testing.T) {
 	for range 5 {
 		require.Zero(t, r.nextDelay(time.Minute, time.Second))
 	}
-	// A session's uptime is subtracted from the delay. Jitter varies each delay by up to
-	// 50%.
+	// nextDelay subtracts the previous session's uptime from the delay, so the checks add it
+	// back. Jitter varies each delay by up to 50%.
 	for _, uptime := range []time.Duration{0, time.Millisecond, 50 * time.Millisecond} {
 		var total time.Duration
 		for range 100 {
@@ -628,7 +635,7 @@ func TestListener_RefreshOriginReconnects(t *testing.T) {
 	pgtest.Exec(t, db, "update origin set id = 2")
 
 	l.RefreshOrigin(7)
-	require.Equal(t, first, ensure(t, l, "b"), "a request about another origin is ignored")
+	require.Equal(t, first, ensure(t, l, "b"), "RefreshOrigin must not reconnect unless it is given the session's origin")
 
 	l.RefreshOrigin(first.Origin)
 	testenv.Eventually(t, "a session with the new origin", func() bool { return l.Current().Origin == 2 })

@@ -91,7 +91,7 @@ var validRequests = map[string]proto.Message{
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:    &fanfarev1.GetPolicyRequest{Channel: "chat"},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName: &fanfarev1.ListPoliciesRequest{},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:    &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: "chat"}},
-	fanfarev1.WorkService_Work_FullMethodName:            workStart(0),
+	fanfarev1.WorkService_Work_FullMethodName:            workStartRequest(0),
 	fanfarev1.WorkService_Enqueue_FullMethodName:         &fanfarev1.EnqueueRequest{Channel: "chat", Group: "lobby"},
 	fanfarev1.WorkService_ListTasks_FullMethodName:       &fanfarev1.ListTasksRequest{},
 	fanfarev1.WorkService_ListGroups_FullMethodName:      &fanfarev1.ListGroupsRequest{},

@@ -94,7 +94,7 @@ type fixture struct {
 	hub       *hub.Hub
 	bus       *fakeBus
 	store     *payloadStore
-	taskStore fakeTasks
+	taskStore fakeTaskStore
 	// caller is the identity used for new calls.
 	caller *auth.Identity
 	// sendGate, if set, delays new send workers until it is closed.

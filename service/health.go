@@ -23,11 +23,13 @@ import (
 )
 
 // LivenessService is the gRPC health service name that reports SERVING for as long as
-// the process runs. Use it for probes that restart the process: readiness depends on the
-// store, and restarting replicas does not fix a database outage.
+// the process runs. Use it for probes that restart the process. Such probes should not
+// check readiness, because readiness depends on the store, and restarting replicas does
+// not fix a database outage.
 const LivenessService = "liveness"
 
-// Values for [Config.BusKind].
+// Values for [Config.BusKind]. The bus delivers announcements, which tell the server
+// about new frames.
 const (
 	// BusPostgreSQL receives announcements over a LISTEN connection.
 	BusPostgreSQL = "postgresql"
@@ -127,7 +129,7 @@ func newHealthService(ping func(context.Context) error, bus hub.Bus, busKind str
 		bus:   dependencyState{since: now, err: h.notListeningError()},
 	}
 	h.SetServingStatus(LivenessService, grpc_health_v1.HealthCheckResponse_SERVING)
-	h.publishReadinessLocked()
+	h.setGRPCStatusLocked()
 	return h
 }
 
@@ -213,7 +215,7 @@ func (h *healthService) watchBus(ctx context.Context) {
 	}
 }
 
-// awaitListening waits for a listen session. It gives up after busPollInterval so that the
+// awaitListening waits for the bus to connect. It gives up after busPollInterval so that the
 // caller can check whether the outage has exceeded outageTolerance.
 func (h *healthService) awaitListening(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, busPollInterval)
@@ -232,7 +234,8 @@ func sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-// updateState applies a change to the state and publishes any change in readiness.
+// updateState applies a change to the state and recomputes readiness. If readiness has
+// changed, it updates the gRPC health status.
 func (h *healthService) updateState(change func(s *healthState)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -256,7 +259,7 @@ func (h *healthService) updateState(change func(s *healthState)) {
 	} else {
 		h.logger.Warn("not ready", "store", s.store.String(), "bus", s.bus.String())
 	}
-	h.publishReadinessLocked()
+	h.setGRPCStatusLocked()
 }
 
 // drain permanently marks the server as not ready. Liveness is unaffected.
@@ -264,10 +267,10 @@ func (h *healthService) drain() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.state.ready, h.state.draining, h.state.since = false, true, time.Now()
-	h.publishReadinessLocked()
+	h.setGRPCStatusLocked()
 }
 
-func (h *healthService) publishReadinessLocked() {
+func (h *healthService) setGRPCStatusLocked() {
 	status := grpc_health_v1.HealthCheckResponse_NOT_SERVING
 	if h.state.ready {
 		status = grpc_health_v1.HealthCheckResponse_SERVING
@@ -277,7 +280,7 @@ func (h *healthService) publishReadinessLocked() {
 	h.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, status)
 }
 
-// reasons describes the unhealthy dependencies, without driver messages.
+// reasons describes the unhealthy dependencies, omitting the database driver's error text.
 func (s *healthState) reasons() []string {
 	reasons := []string{}
 	for _, d := range []dependencyState{s.store, s.bus} {
@@ -377,8 +380,9 @@ type healthz struct {
 	Now time.Time `json:"now"`
 }
 
-// healthzWarning is a condition that breaks publishing but does not affect readiness. All
-// replicas share the condition, so failing readiness would only cut off the subscribers.
+// healthzWarning is a condition that breaks publishing but does not affect readiness. The
+// condition affects all replicas, so reporting not ready would not help publishers and
+// would leave subscribers with no replica to use.
 type healthzWarning struct {
 	Reason string `json:"reason"`
 	// Message states the impact and the remedy.
@@ -389,9 +393,10 @@ const (
 	// These warning thresholds are fractions of PostgreSQL's notification queue. The queue is
 	// normally almost empty, so 10% already indicates a problem. Usage is measured in pages,
 	// so a full queue may report slightly less than 1.
-	queueFillingUsage, queueFullUsage = 0.1, 0.999
-	queueRemedy                       = "terminate the PostgreSQL session that runs LISTEN and is idle in a transaction or not reading"
-	// publishFailureTTL is how long a failure is reported if no other publish follows.
+	queueFillingThreshold, queueFullThreshold = 0.1, 0.999
+	queueRemedy                               = "terminate the PostgreSQL session that runs LISTEN and is idle in a transaction or not reading"
+	// publishFailureTTL is how long /healthz warns about a failed publish if no other
+	// publish follows.
 	publishFailureTTL = 5 * time.Minute
 )
 
@@ -413,9 +418,9 @@ type publishFailure struct {
 func (s *Server) healthzWarnings() []healthzWarning {
 	warnings := []healthzWarning{}
 	switch usage := s.cfg.NotificationQueueUsage(); {
-	case usage >= queueFullUsage:
+	case usage >= queueFullThreshold:
 		return append(warnings, healthzWarning{"NOTIFICATION_QUEUE_FULL", "every publish fails because the PostgreSQL notification queue is full; " + queueRemedy})
-	case usage >= queueFillingUsage:
+	case usage >= queueFillingThreshold:
 		warnings = append(warnings, healthzWarning{"NOTIFICATION_QUEUE_FILLING",
 			fmt.Sprintf("the PostgreSQL notification queue is %.0f%% full, and every publish will fail at 100%%; %s", 100*usage, queueRemedy)})
 	}

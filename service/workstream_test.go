@@ -16,67 +16,67 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 )
 
-// fakeTasks is a task store that never runs out of tasks. All tasks belong to channel
+// fakeTaskStore is a task store that never runs out of tasks. All tasks belong to channel
 // "chat" and group "lobby".
-type fakeTasks struct {
+type fakeTaskStore struct {
 	claimErr error
-	// latency delays the results of updates.
-	latency          time.Duration
-	claimed, updated atomic.Int64
+	// latency is how long UpdateClaim takes to report its result.
+	latency                 time.Duration
+	claimCount, updateCount atomic.Int64
 }
 
-func (f *fakeTasks) ClaimTasks(context.Context, backlog.GroupName, int, time.Duration) ([]backlog.Claim, bool, error) {
+func (f *fakeTaskStore) ClaimTasks(context.Context, backlog.GroupName, int, time.Duration) ([]backlog.Claim, bool, error) {
 	if f.claimErr != nil {
 		return nil, false, f.claimErr
 	}
-	return []backlog.Claim{{Task: backlog.Task{ID: f.claimed.Add(1), Payload: payloadOf(0, 256<<10)}}}, true, nil
+	return []backlog.Claim{{Task: backlog.Task{ID: f.claimCount.Add(1), Payload: payloadOf(0, 256<<10)}}}, true, nil
 }
 
-func (f *fakeTasks) UpdateClaim(_ context.Context, _ backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
-	f.updated.Add(1)
+func (f *fakeTaskStore) UpdateClaim(_ context.Context, _ backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
+	f.updateCount.Add(1)
 	time.AfterFunc(f.latency, func() { done(backlog.ClaimResult{}, nil) })
 }
 
-func (*fakeTasks) TaskGroup(context.Context, int64) (backlog.GroupName, error) {
+func (*fakeTaskStore) TaskGroup(context.Context, int64) (backlog.GroupName, error) {
 	return backlog.GroupName{Channel: "chat", Group: "lobby"}, nil
 }
 
-func (*fakeTasks) Enqueue(context.Context, backlog.NewTask) (backlog.Enqueued, error) {
+func (*fakeTaskStore) Enqueue(context.Context, backlog.NewTask) (backlog.Enqueued, error) {
 	return backlog.Enqueued{}, nil
 }
 
-func (*fakeTasks) ClaimTask(context.Context, int64, time.Duration) (backlog.Claim, error) {
+func (*fakeTaskStore) ClaimTask(context.Context, int64, time.Duration) (backlog.Claim, error) {
 	return backlog.Claim{}, nil
 }
 
-func (*fakeTasks) ListTasks(context.Context, backlog.TaskFilter) ([]backlog.Task, bool, error) {
+func (*fakeTaskStore) ListTasks(context.Context, backlog.TaskFilter) ([]backlog.Task, bool, error) {
 	return nil, false, nil
 }
 
-func (*fakeTasks) TaskSummary(context.Context) (backlog.TaskSummary, error) {
+func (*fakeTaskStore) TaskSummary(context.Context) (backlog.TaskSummary, error) {
 	return backlog.TaskSummary{}, nil
 }
 
-func (*fakeTasks) ListGroups(context.Context, string, backlog.GroupName, int) ([]backlog.GroupStats, error) {
+func (*fakeTaskStore) ListGroups(context.Context, string, backlog.GroupName, int) ([]backlog.GroupStats, error) {
 	return nil, nil
 }
 
-func (*fakeTasks) RequeueTask(context.Context, int64) (backlog.Task, error) {
+func (*fakeTaskStore) RequeueTask(context.Context, int64) (backlog.Task, error) {
 	return backlog.Task{}, nil
 }
 
-func (*fakeTasks) CancelTask(context.Context, int64) (backlog.Task, error) {
+func (*fakeTaskStore) CancelTask(context.Context, int64) (backlog.Task, error) {
 	return backlog.Task{}, nil
 }
 
-func workStart(credits uint32) *fanfarev1.WorkRequest {
+func workStartRequest(credits uint32) *fanfarev1.WorkRequest {
 	return &fanfarev1.WorkRequest{Credits: credits, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{Channel: "chat", Group: "lobby"}}}
 }
 
-var workComplete = &fanfarev1.WorkRequest{RequestId: 7, Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: 1, LeaseToken: "token"}}}
+var completeTaskRequest = &fanfarev1.WorkRequest{RequestId: 7, Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: 1, LeaseToken: "token"}}}
 
-// work opens a Work call and sends requests. It must be called inside synctest.Test.
-func (fx *fixture) work(requests ...*fanfarev1.WorkRequest) fanfarev1.WorkService_WorkClient {
+// openWorkCall opens a Work call and sends requests. It must be called inside synctest.Test.
+func (fx *fixture) openWorkCall(requests ...*fanfarev1.WorkRequest) fanfarev1.WorkService_WorkClient {
 	token := signToken(fx.t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Work: []auth.Permission{{Channel: "chat", Scope: "*"}}}})
 	client := fanfarev1.NewWorkServiceClient(serveInMemory(fx.t, fx.server, insecure.NewCredentials()))
 	stream, err := client.Work(withAuthorization(fx.t.Context(), "Bearer "+token))
@@ -88,9 +88,9 @@ func (fx *fixture) work(requests ...*fanfarev1.WorkRequest) fanfarev1.WorkServic
 	return stream
 }
 
-// readWork returns a call's responses and final status. If the call started successfully,
-// the first response acknowledges the start request.
-func readWork(stream fanfarev1.WorkService_WorkClient) (responses []*fanfarev1.WorkResponse, err error) {
+// readAllWorkResponses returns a call's responses and final status. If the call started
+// successfully, the first response acknowledges the start request.
+func readAllWorkResponses(stream fanfarev1.WorkService_WorkClient) (responses []*fanfarev1.WorkResponse, err error) {
 	for {
 		response, err := stream.Recv()
 		if err != nil {
@@ -110,11 +110,11 @@ func TestWork_SendsPendingResultsBeforeClosing(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			fx := newFixture(t, configure)
 			fx.taskStore.latency = 2 * testLifetime
-			stream := fx.work(workStart(0), workComplete)
+			stream := fx.openWorkCall(workStartRequest(0), completeTaskRequest)
 			if reason == "DRAINING" {
 				close(fx.server.closing)
 			}
-			responses, err := readWork(stream)
+			responses, err := readAllWorkResponses(stream)
 			require.Equal(t, reason, reasonOf(err))
 			require.Len(t, responses, 2)
 			requireProtoEqual(t, &fanfarev1.WorkResult{RequestId: 7, TaskId: 1}, responses[1].GetResult())
@@ -126,8 +126,8 @@ func TestWork_ProtocolErrorsEndCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
-		for _, requests := range [][]*fanfarev1.WorkRequest{{workComplete}, {{}}, {workStart(0), workStart(0)}, {workStart(10_001)}} {
-			_, err := readWork(fx.work(requests...))
+		for _, requests := range [][]*fanfarev1.WorkRequest{{completeTaskRequest}, {{}}, {workStartRequest(0), workStartRequest(0)}, {workStartRequest(10_001)}} {
+			_, err := readAllWorkResponses(fx.openWorkCall(requests...))
 			require.Equal(t, "INVALID_FIELD", reasonOf(err))
 		}
 		fx.requireUsedSlots(0)
@@ -138,9 +138,9 @@ func TestWork_CountsTowardServerLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, func(c *Config) { c.MaxSubscriptions = 1 })
-		fx.work(workStart(0))
+		fx.openWorkCall(workStartRequest(0))
 		require.EqualValues(t, 1, fx.server.buildHealthz(&healthState{ready: true}).Work.Subscriptions)
-		_, err := readWork(fx.work())
+		_, err := readAllWorkResponses(fx.openWorkCall())
 		require.Equal(t, "LIMIT_REACHED", reasonOf(err))
 	})
 }
@@ -150,9 +150,9 @@ func TestWork_ReportsClaimErrorWithoutEndingCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		fx.taskStore.claimErr = backlog.ErrUnavailable
-		stream := fx.work(workStart(1))
+		stream := fx.openWorkCall(workStartRequest(1))
 		require.NoError(t, stream.CloseSend())
-		responses, err := readWork(stream)
+		responses, err := readAllWorkResponses(stream)
 		require.ErrorIs(t, err, io.EOF)
 		require.Len(t, responses, 2)
 		require.Equal(t, "STORE_UNAVAILABLE", reasonName(responses[1].GetError().GetReason()))
@@ -163,11 +163,12 @@ func TestWork_StalledWorkerIsDisconnected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
-		stream := fx.work(workStart(10_000))
+		stream := fx.openWorkCall(workStartRequest(10_000))
 		time.Sleep(fx.server.cfg.WriteTimeout + time.Second)
-		responses, err := readWork(stream)
+		responses, err := readAllWorkResponses(stream)
 		require.Equal(t, "SLOW_SUBSCRIBER", reasonOf(err))
-		claimed, released := fx.taskStore.claimed.Load(), fx.taskStore.updated.Load()
+		// The worker sent no updates, so every UpdateClaim call released a task.
+		claimed, released := fx.taskStore.claimCount.Load(), fx.taskStore.updateCount.Load()
 		require.Less(t, claimed, int64(100), "flow control must stop the server from claiming more tasks")
 		require.EqualValues(t, claimed-released, len(responses)-1, "each claimed task must be either sent to the worker or released")
 	})
@@ -178,14 +179,14 @@ func TestWork_LimitsPendingRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
 		fx.taskStore.latency = time.Second
-		stream := fx.work(workStart(0))
+		stream := fx.openWorkCall(workStartRequest(0))
 		for range maxPendingUpdates + 10 {
-			require.NoError(t, stream.Send(workComplete))
+			require.NoError(t, stream.Send(completeTaskRequest))
 		}
 		require.NoError(t, stream.CloseSend())
 		synctest.Wait()
-		require.EqualValues(t, maxPendingUpdates, fx.taskStore.updated.Load())
-		responses, err := readWork(stream)
+		require.EqualValues(t, maxPendingUpdates, fx.taskStore.updateCount.Load())
+		responses, err := readAllWorkResponses(stream)
 		require.ErrorIs(t, err, io.EOF)
 		require.Len(t, responses, 1+maxPendingUpdates+10)
 	})

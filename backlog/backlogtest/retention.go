@@ -13,16 +13,17 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-var boundTests = []test{
-	{"BacklogIsExact", testBacklog},
+var retentionLimitTests = []test{
+	{"BacklogLimitAppliesImmediately", testBacklog},
 	{"NoBacklog", testNoBacklog},
 	{"RetentionAge", testRetentionAge},
 	{"TrimmedAfterGracePeriod", testTrim},
 	{"TrimmingWhilePaging", testTrimWhilePaging},
 }
 
-// The base (the position before the oldest replayable frame) advances with every publish,
-// regardless of when rows are deleted.
+// The base (the position before the oldest replayable frame) advances with every publish
+// once the backlog is full, even if the older rows have not been deleted yet. Only an
+// established subscription (one that has already started) may still read those rows.
 func testBacklog(h *harness) {
 	stream := streamName("backlog")
 	h.setBounds(backlog.Bounds{Backlog: 5})
@@ -49,8 +50,7 @@ func testBacklog(h *harness) {
 }
 
 // A backlog limit of 0 disables replay. Frames are still stored for a grace period, so that
-// subscriptions that have already started (established subscriptions) can catch up. The
-// Sweep hook ends the grace period.
+// established subscriptions can catch up. The Sweep hook ends the grace period.
 func testNoBacklog(h *harness) {
 	stream := streamName("none")
 	h.setBounds(backlog.Bounds{Backlog: 0})
@@ -69,27 +69,27 @@ func testNoBacklog(h *harness) {
 func testRetentionAge(h *harness) {
 	stream := streamName("age")
 	h.setBounds(backlog.Bounds{Backlog: 100, RetentionAge: time.Hour})
-	old := h.publishMany(stream, 4)
+	oldPositions := h.publishMany(stream, 4)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
-	equal(h, "base when all frames are too old", h.state(stream).Base, old[3])
-	fresh := h.publishMany(stream, 2)
+	equal(h, "base when all frames are too old", h.state(stream).Base, oldPositions[3])
+	newPositions := h.publishMany(stream, 2)
 	state := h.state(stream)
-	equal(h, "base", state.Base, old[3])
+	equal(h, "base", state.Base, oldPositions[3])
 	equal(h, "retention age", state.RetentionAge, time.Hour)
 	loaded := h.load(allFrames(stream))
-	equalAll(h, "frames that are not too old", framePositions(createdSince(loaded.Frames, loaded.NotBefore)), fresh)
+	equalAll(h, "frames that are not too old", framePositions(createdSince(loaded.Frames, loaded.NotBefore)), newPositions)
 	if wantNotBefore := loaded.Frames[5].Created.Add(-time.Hour); loaded.NotBefore.Before(wantNotBefore) || loaded.NotBefore.After(wantNotBefore.Add(testenv.Timeout)) {
 		h.Errorf("NotBefore is %s, want %s or slightly later", loaded.NotBefore, wantNotBefore)
 	}
 	h.setBounds(backlog.Bounds{Backlog: 100})
 	equal(h, "NotBefore without an age limit", h.load(allFrames(stream)).NotBefore, time.Time{})
 	h.setBounds(backlog.Bounds{Backlog: 100, RetentionAge: time.Hour})
-	equalAll(h, "page", framePositions(h.page(pageAfter(stream, state.Base)).Frames), fresh)
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[2]))
+	equalAll(h, "page", framePositions(h.page(pageAfter(stream, state.Base)).Frames), newPositions)
+	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, oldPositions[2]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position that is too old")
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "floor after the sweep", h.state(stream).Floor, 4)
-	equalAll(h, "frames after the sweep", framePositions(h.load(allFrames(stream)).Frames), fresh)
+	equalAll(h, "frames after the sweep", framePositions(h.load(allFrames(stream)).Frames), newPositions)
 }
 
 // createdSince returns the frames created at or after t.
@@ -166,7 +166,7 @@ func testTrimWhilePaging(h *harness) {
 }
 
 var closingTests = []test{
-	{"CloseAndTombstone", testClose},
+	{"ClosedStreamKeepsItsHead", testClose},
 	{"MissingStream", testCloseMissing},
 	{"ExpectedEpoch", testCloseEpoch},
 	{"ReopeningStartsNewEpoch", testReopening},
@@ -209,7 +209,7 @@ func testCloseEpoch(h *harness) {
 	first := h.publish(durable(stream, "x"))
 	wrongEpoch := first.Epoch ^ 1
 	_, err := h.CloseStream(h.context(), stream, &wrongEpoch)
-	expectHeadMismatch(h, "wrongEpoch epoch", err, first)
+	expectHeadMismatch(h, "wrong epoch", err, first)
 	equal(h, "closed", h.state(stream).Closed, false)
 	if _, err := h.CloseStream(h.context(), stream, &first.Epoch); err != nil {
 		h.Fatal(err)
@@ -222,13 +222,13 @@ func testCloseEpoch(h *harness) {
 
 func testReopening(h *harness) {
 	stream := streamName("reopening")
-	old := h.publishMany(stream, 5)
+	oldPositions := h.publishMany(stream, 5)
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	position := h.publish(durable(stream, "new"))
 	equal(h, "sequence", position.Sequence, 1)
 	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{1, 5}})
-	if loaded.State.StreamEpoch == oldEpoch || position.Epoch == old[0].Epoch {
+	if loaded.State.StreamEpoch == oldEpoch || position.Epoch == oldPositions[0].Epoch {
 		h.Error("the reopened stream reused its epoch")
 	}
 	equal(h, "closed", loaded.State.Closed, false)
@@ -236,34 +236,35 @@ func testReopening(h *harness) {
 	equal(h, "previous stream epoch", loaded.State.PreviousStreamEpoch, oldEpoch)
 	equalAll(h, "payloads", payloads(loaded.Frames), []string{"new"})
 	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{position, {Sequence: 5}})
-	for _, after := range []backlog.Position{old[0], old[4], {}, {Sequence: 1}} {
+	for _, after := range []backlog.Position{oldPositions[0], oldPositions[4], {}, {Sequence: 1}} {
 		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, "page after "+after.String())
 	}
 	equalAll(h, "page of the new stream epoch", payloads(h.page(pageAfter(stream, loaded.State.Base)).Frames), []string{"new"})
 }
 
-// An established subscription can finish reading its epoch after the stream reopens.
+// An established subscription can finish reading the old epoch's frames after the stream
+// has been closed and reopened.
 func testOldEpoch(h *harness) {
 	stream := streamName("old")
-	old := h.publishMany(stream, 5)
+	oldPositions := h.publishMany(stream, 5)
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	h.publish(durable(stream, "new"))
-	page := h.page(forEstablishedSubscription(pageAfter(stream, old[1]), oldEpoch))
-	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[2:])
-	equal(h, "head of the old epoch", page.State.Head, old[4])
+	page := h.page(forEstablishedSubscription(pageAfter(stream, oldPositions[1]), oldEpoch))
+	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), oldPositions[2:])
+	equal(h, "head of the old epoch", page.State.Head, oldPositions[4])
 	equal(h, "stream epoch", page.State.StreamEpoch, oldEpoch)
 	equal(h, "closed", page.State.Closed, true)
-	equal(h, "frames after the old epoch's head", len(h.page(forEstablishedSubscription(pageAfter(stream, old[4]), oldEpoch)).Frames), 0)
+	equal(h, "frames after the old epoch's head", len(h.page(forEstablishedSubscription(pageAfter(stream, oldPositions[4]), oldEpoch)).Frames), 0)
 	equal(h, "frames from the old epoch's start", len(h.page(forEstablishedSubscription(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
-	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, old[1]), oldEpoch^1))
+	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, oldPositions[1]), oldEpoch^1))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "unknown stream epoch")
-	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(streamName("another"), old[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(streamName("another"), oldPositions[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the stream epoch of another stream")
 
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, old[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, oldPositions[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "old stream epoch after the grace period")
 	equalAll(h, "new stream epoch after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"new"})
 }
@@ -282,39 +283,39 @@ func testClosedFrames(h *harness) {
 }
 
 func testStreamRetention(h *harness) {
-	closed, idle, withFrames := streamName("retention", "closed"), streamName("retention", "idle"), streamName("retention", "full")
+	closedStream, idleStream, streamWithFrames := streamName("retention", "closed"), streamName("retention", "idle"), streamName("retention", "full")
 	h.setBounds(backlog.Bounds{Backlog: 0, StreamRetention: time.Hour})
-	old := h.publish(durable(closed, "x"))
-	oldEpoch := h.state(closed).StreamEpoch
-	h.publish(durable(idle, "x"))
-	h.close(closed)
+	oldPosition := h.publish(durable(closedStream, "x"))
+	oldEpoch := h.state(closedStream).StreamEpoch
+	h.publish(durable(idleStream, "x"))
+	h.close(closedStream)
 	h.hooks.Sweep(h.T, h.Store)
-	equal(h, "kept within the retention", h.state(closed).Exists && h.state(idle).Exists, true)
+	equal(h, "streams exist during the retention period", h.state(closedStream).Exists && h.state(idleStream).Exists, true)
 
 	h.setBounds(backlog.Bounds{Backlog: 10, StreamRetention: time.Hour})
-	h.publish(durable(withFrames, "x"))
-	for _, s := range []backlog.StreamName{closed, idle, withFrames} {
+	h.publish(durable(streamWithFrames, "x"))
+	for _, s := range []backlog.StreamName{closedStream, idleStream, streamWithFrames} {
 		h.hooks.Age(h.T, h.Store, s, 2*time.Hour)
 	}
 	h.hooks.Sweep(h.T, h.Store)
-	equal(h, "closed stream exists after the retention", h.state(closed).Exists, false)
-	equal(h, "idle empty stream exists after the retention", h.state(idle).Exists, false)
-	equal(h, "idle stream with frames exists", h.state(withFrames).Exists, true)
+	equal(h, "closed stream exists after the retention period", h.state(closedStream).Exists, false)
+	equal(h, "idle empty stream exists after the retention period", h.state(idleStream).Exists, false)
+	equal(h, "idle stream with frames exists", h.state(streamWithFrames).Exists, true)
 	expectGone := func(when string) {
 		h.Helper()
-		for _, request := range []backlog.PageRequest{pageAfter(closed, old), forEstablishedSubscription(pageAfter(closed, old), oldEpoch)} {
+		for _, request := range []backlog.PageRequest{pageAfter(closedStream, oldPosition), forEstablishedSubscription(pageAfter(closedStream, oldPosition), oldEpoch)} {
 			_, err := h.ReadPage(h.context(), 0, request)
 			require.ErrorIs(h, err, backlog.ErrEpochGone, when+": a position of the removed stream")
 		}
 	}
 	expectGone("removed")
 	// The recreated stream reuses sequence numbers, but not positions.
-	position := h.publish(durable(closed, "y"))
-	equal(h, "sequence", position.Sequence, old.Sequence)
-	if position.Epoch == old.Epoch {
+	position := h.publish(durable(closedStream, "y"))
+	equal(h, "sequence", position.Sequence, oldPosition.Sequence)
+	if position.Epoch == oldPosition.Epoch {
 		h.Error("the recreated stream reused its epoch")
 	}
 	expectGone("created again")
-	h.publish(durable(closed, "z"))
+	h.publish(durable(closedStream, "z"))
 	expectGone("with more frames")
 }

@@ -47,7 +47,7 @@ func Run(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) {
 	}{
 		{"Sequences", sequenceTests}, {"Content", contentTests}, {"Limits", limitTests},
 		{"Idempotency", idempotencyTests}, {"Expectations", expectationTests}, {"Batches", batchTests},
-		{"Closing", closingTests}, {"Bounds", boundTests}, {"Policies", policyTests}, {"Loads", loadTests}, {"Changes", changedTests},
+		{"Closing", closingTests}, {"Bounds", retentionLimitTests}, {"Policies", policyTests}, {"Loads", loadTests}, {"Changes", changedTests},
 		{"Sealing", sealingTests}, {"Pages", pageTests}, {"Lists", listTests}, {"Deadlines", deadlineTests},
 	} {
 		runGroup(t, group.name, group.tests, open, hooks)

@@ -21,7 +21,7 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 	runGroup(t, "Tasks", []test{
 		{"content and lease survive a restart", testTaskContent},
 		{"claim order and limits", testClaimOrder},
-		{"lease expiry and fencing", testLeases},
+		{"lease expiry and stale lease tokens", testLeases},
 		{"claim updates", testClaimUpdates},
 		{"backoff", testBackoff},
 		{"claim, requeue and cancel in each state", testTaskStates},
@@ -34,15 +34,15 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 	}, open, hooks)
 }
 
-// lease is long enough never to expire in real time. Tests simulate the passage of time
-// with Hooks.AgeTasks.
+// lease is the lease duration that the tests use. It is too long to expire during a test.
+// Tests simulate the passage of time with Hooks.AgeTasks.
 const lease = time.Hour
 
 var (
-	emails     = backlog.GroupName{Channel: "jobs", Group: "emails"}
-	reports    = backlog.GroupName{Channel: "jobs", Group: "reports"}
-	newsEmails = backlog.GroupName{Channel: "news", Group: "emails"}
-	taskStates = []backlog.TaskState{backlog.TaskWaiting, backlog.TaskRunning, backlog.TaskCompleted, backlog.TaskDead, backlog.TaskCanceled}
+	emailsGroup     = backlog.GroupName{Channel: "jobs", Group: "emails"}
+	reportsGroup    = backlog.GroupName{Channel: "jobs", Group: "reports"}
+	newsEmailsGroup = backlog.GroupName{Channel: "news", Group: "emails"}
+	taskStates      = []backlog.TaskState{backlog.TaskWaiting, backlog.TaskRunning, backlog.TaskCompleted, backlog.TaskDead, backlog.TaskCanceled}
 )
 
 func testTaskContent(h *harness) {
@@ -62,53 +62,53 @@ func testTaskContent(h *harness) {
 	group, err := h.tasks().TaskGroup(h.context(), id)
 	require.NoError(h, err)
 	assert.Equal(h, task.Group, group)
-	h.update(claim, backlog.ActionComplete, 0)
+	h.updateClaim(claim, backlog.ActionComplete, 0)
 
-	emptyTask := h.task(h.enqueue(backlog.NewTask{Group: emails, Headers: map[string]string{}}))
+	emptyTask := h.task(h.enqueue(backlog.NewTask{Group: emailsGroup, Headers: map[string]string{}}))
 	assert.Empty(h, emptyTask.Payload)
 	assert.Nil(h, emptyTask.Headers)
 	assert.Equal(h, backlog.DefaultMaxAttempts, emptyTask.MaxAttempts)
 }
 
 func testClaimOrder(h *harness) {
-	lateID := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 2})
-	earlyID := h.enqueue(backlog.NewTask{Group: emails, Delay: lease / 4})
-	h.enqueue(backlog.NewTask{Group: newsEmails})
+	lateID := h.enqueue(backlog.NewTask{Group: emailsGroup, Delay: lease / 2})
+	earlyID := h.enqueue(backlog.NewTask{Group: emailsGroup, Delay: lease / 4})
+	h.enqueue(backlog.NewTask{Group: newsEmailsGroup})
 	var smallIDs, largeIDs []int64
 	for range 3 {
-		smallIDs = append(smallIDs, h.enqueue(backlog.NewTask{Group: emails}))
-		largeIDs = append(largeIDs, h.enqueue(backlog.NewTask{Group: reports, Payload: make([]byte, backlog.MaxClaimBytes/2)}))
+		smallIDs = append(smallIDs, h.enqueue(backlog.NewTask{Group: emailsGroup}))
+		largeIDs = append(largeIDs, h.enqueue(backlog.NewTask{Group: reportsGroup, Payload: make([]byte, backlog.MaxClaimBytes/2)}))
 	}
-	h.expectClaims(emails, 2, true, smallIDs[:2]...)
-	h.expectClaims(emails, 2, false, smallIDs[2])
+	h.expectClaims(emailsGroup, 2, true, smallIDs[:2]...)
+	h.expectClaims(emailsGroup, 2, false, smallIDs[2])
 	h.ageTasks(lease / 2)
-	h.expectClaims(emails, 10, false, earlyID, lateID)
-	h.expectClaims(reports, 10, true, largeIDs[:2]...)
-	h.expectTasks(backlog.TaskFilter{Group: reports.Group, Limit: 10}, true, largeIDs[:2]...)
+	h.expectClaims(emailsGroup, 10, false, earlyID, lateID)
+	h.expectClaims(reportsGroup, 10, true, largeIDs[:2]...)
+	h.expectTasks(backlog.TaskFilter{Group: reportsGroup.Group, Limit: 10}, true, largeIDs[:2]...)
 }
 
 func testLeases(h *harness) {
-	id := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: 2})
+	id := h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: 2})
 	// Make the task overdue, to verify that its lease starts at the claim and not at the
 	// due time.
 	h.ageTasks(2 * lease)
-	firstClaim := h.expectClaims(emails, 10, false, id)[0]
-	h.expectClaims(emails, 10, false)
+	firstClaim := h.expectClaims(emailsGroup, 10, false, id)[0]
+	h.expectClaims(emailsGroup, 10, false)
 	h.ageTasks(lease)
 	// An expired lease can still be extended if no other worker has claimed the task.
-	h.update(firstClaim, backlog.ActionExtend, lease)
-	h.expectClaims(emails, 10, false)
+	h.updateClaim(firstClaim, backlog.ActionExtend, lease)
+	h.expectClaims(emailsGroup, 10, false)
 
 	h.ageTasks(lease)
-	secondClaim := h.expectClaims(emails, 10, false, id)[0]
+	secondClaim := h.expectClaims(emailsGroup, 10, false, id)[0]
 	assert.Equal(h, 2, secondClaim.Attempt)
 	for _, action := range []backlog.ClaimAction{backlog.ActionComplete, backlog.ActionExtend, backlog.ActionFail, backlog.ActionRelease} {
-		h.expectNotOpen(errorOf(h.tryUpdate(firstClaim, action, lease)), backlog.TaskRunning)
+		h.expectNotOpen(errorOf(h.tryUpdateClaim(firstClaim, action, lease)), backlog.TaskRunning)
 	}
 	h.ageTasks(lease)
-	nextID := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: 2})
-	h.expectClaims(emails, 10, false, nextID)
-	h.expectNotOpen(errorOf(h.tryUpdate(secondClaim, backlog.ActionComplete, 0)), backlog.TaskDead)
+	nextID := h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: 2})
+	h.expectClaims(emailsGroup, 10, false, nextID)
+	h.expectNotOpen(errorOf(h.tryUpdateClaim(secondClaim, backlog.ActionComplete, 0)), backlog.TaskDead)
 	assert.NotEmpty(h, h.task(id).LastError)
 
 	// Claims by ID treat expired leases in the same way.
@@ -136,8 +136,8 @@ func testClaimUpdates(h *harness) {
 		{backlog.ActionFailPermanently, 2, 1, backlog.TaskDead, 0, sanitizedError},
 		{backlog.ActionRelease, 1, 0, backlog.TaskWaiting, 0, ""},
 	} {
-		claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: tt.maxAttempts}))
-		result := h.update(claim, tt.action, duration)
+		claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: tt.maxAttempts}))
+		result := h.updateClaim(claim, tt.action, duration)
 		task := h.task(claim.ID)
 		assert.Equal(h, backlog.ClaimResult{State: tt.state, Due: task.Due}, result, tt.action)
 		assert.Equal(h, []any{tt.state, tt.attempt, tt.lastError}, []any{task.State, task.Attempt, task.LastError}, tt.action)
@@ -148,24 +148,24 @@ func testClaimUpdates(h *harness) {
 		}
 		assert.WithinRange(h, updatedAt, task.Created, h.storeTime(), tt.action)
 		if tt.state != backlog.TaskRunning {
-			h.expectNotOpen(errorOf(h.tryUpdate(claim, backlog.ActionComplete, 0)), tt.state)
+			h.expectNotOpen(errorOf(h.tryUpdateClaim(claim, backlog.ActionComplete, 0)), tt.state)
 		}
 	}
 }
 
 func testBackoff(h *harness) {
-	id := h.enqueue(backlog.NewTask{Group: emails, MaxAttempts: backlog.MaxAttempts})
+	id := h.enqueue(backlog.NewTask{Group: emailsGroup, MaxAttempts: backlog.MaxAttempts})
 	for i := range 14 {
 		delay := min(time.Second<<i, time.Hour)
 		claim := h.claimTask(id)
-		result := h.update(claim, backlog.ActionFail, 0)
+		result := h.updateClaim(claim, backlog.ActionFail, 0)
 		assert.WithinRange(h, result.Due, claim.Due.Add(delay-lease), h.storeTime().Add(delay+delay/4), "attempt %d", i+1)
 	}
 }
 
 func testTaskStates(h *harness) {
 	for _, state := range taskStates {
-		id := h.taskInState(backlog.NewTask{Group: emails, Delay: lease}, state)
+		id := h.createTaskInState(backlog.NewTask{Group: emailsGroup, Delay: lease}, state)
 		if state != backlog.TaskWaiting {
 			h.expectNotOpen(errorOf(h.tasks().ClaimTask(h.context(), id, lease)), state)
 		}
@@ -174,39 +174,39 @@ func testTaskStates(h *harness) {
 			require.NoError(h, err)
 			assert.Equal(h, h.task(id), task)
 			assert.Zero(h, task.Finished)
-			assert.Equal(h, 1, h.expectClaims(emails, 10, false, id)[0].Attempt)
+			assert.Equal(h, 1, h.expectClaims(emailsGroup, 10, false, id)[0].Attempt)
 		} else {
 			assert.ErrorIs(h, err, backlog.ErrTaskNotRequeueable, state)
 		}
 
-		task, err = h.tasks().CancelTask(h.context(), h.taskInState(backlog.NewTask{Group: emails}, state))
+		task, err = h.tasks().CancelTask(h.context(), h.createTaskInState(backlog.NewTask{Group: emailsGroup}, state))
 		if state == backlog.TaskCompleted {
 			h.expectNotOpen(err, state)
 			continue
 		}
 		require.NoError(h, err)
 		assert.Equal(h, backlog.TaskCanceled, task.State)
-		h.expectClaims(emails, 10, false)
+		h.expectClaims(emailsGroup, 10, false)
 	}
-	claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emails}))
+	claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup}))
 	require.NoError(h, errorOf(h.tasks().CancelTask(h.context(), claim.ID)))
-	h.expectNotOpen(errorOf(h.tryUpdate(claim, backlog.ActionExtend, lease)), backlog.TaskCanceled)
+	h.expectNotOpen(errorOf(h.tryUpdateClaim(claim, backlog.ActionExtend, lease)), backlog.TaskCanceled)
 }
 
 func testUniqueKeys(h *harness) {
 	for _, state := range taskStates {
-		task := backlog.NewTask{Group: emails, UniqueKey: string(state)}
-		id := h.taskInState(task, state)
+		task := backlog.NewTask{Group: emailsGroup, UniqueKey: string(state)}
+		id := h.createTaskInState(task, state)
 		secondResult, err := h.tasks().Enqueue(h.context(), task)
 		require.NoError(h, err)
 		assert.Equal(h, h.task(id).Finished.IsZero(), secondResult.Duplicate, state)
 		assert.Equal(h, secondResult.Duplicate, secondResult.ID == id, state)
 		assert.ErrorIs(h, errorOf(h.tasks().RequeueTask(h.context(), id)), backlog.ErrTaskNotRequeueable, state)
 	}
-	h.enqueue(backlog.NewTask{Group: newsEmails, UniqueKey: "waiting"})
+	h.enqueue(backlog.NewTask{Group: newsEmailsGroup, UniqueKey: "waiting"})
 
 	results := inParallel(20, func(int) backlog.Enqueued {
-		result, err := h.tasks().Enqueue(h.context(), backlog.NewTask{Group: reports, UniqueKey: "waiting"})
+		result, err := h.tasks().Enqueue(h.context(), backlog.NewTask{Group: reportsGroup, UniqueKey: "waiting"})
 		assert.NoError(h, err)
 		return result
 	})
@@ -219,23 +219,24 @@ func testUniqueKeys(h *harness) {
 
 func testConcurrentWorkers(h *harness) {
 	ids := inParallel(40, func(i int) int64 {
-		result, err := h.tasks().Enqueue(h.context(), backlog.NewTask{Group: emails, Payload: []byte{byte(i)}})
+		result, err := h.tasks().Enqueue(h.context(), backlog.NewTask{Group: emailsGroup, Payload: []byte{byte(i)}})
 		assert.NoError(h, err)
 		return result.ID
 	})
-	claims := slices.Concat(inParallel(4, func(int) (all []backlog.Claim) {
+	claims := slices.Concat(inParallel(4, func(int) (workerClaims []backlog.Claim) {
 		for {
-			claims, more, err := h.tasks().ClaimTasks(h.context(), emails, 3, lease)
+			claims, more, err := h.tasks().ClaimTasks(h.context(), emailsGroup, 3, lease)
 			assert.NoError(h, err)
 			assert.LessOrEqual(h, len(claims), 3)
-			if all = append(all, claims...); !more {
-				return all
+			if workerClaims = append(workerClaims, claims...); !more {
+				return workerClaims
 			}
 		}
 	})...)
 	require.Len(h, claims, len(ids))
-	// Two completions race for each task, often within one transaction.
-	errs := inParallel(2*len(claims), func(i int) error { return errorOf(h.tryUpdate(claims[i/2], backlog.ActionComplete, 0)) })
+	// Complete each task twice, concurrently. Exactly one call must succeed, even if the
+	// store batches both calls into one transaction.
+	errs := inParallel(2*len(claims), func(i int) error { return errorOf(h.tryUpdateClaim(claims[i/2], backlog.ActionComplete, 0)) })
 	for i, claim := range claims {
 		assert.Equal(h, ids[claim.Payload[0]], claim.ID)
 		assert.Contains(h, errs[2*i:2*i+2], nil)
@@ -246,13 +247,13 @@ func testConcurrentWorkers(h *harness) {
 func testTaskLists(h *harness) {
 	var ids []int64
 	for _, state := range taskStates {
-		ids = append(ids, h.taskInState(backlog.NewTask{Group: emails, Delay: lease}, state))
+		ids = append(ids, h.createTaskInState(backlog.NewTask{Group: emailsGroup, Delay: lease}, state))
 	}
-	oldestID := h.enqueue(backlog.NewTask{Group: emails})
+	oldestID := h.enqueue(backlog.NewTask{Group: emailsGroup})
 	h.ageTasks(2 * lease)
 	uppercaseGroup := backlog.GroupName{Channel: "jobs", Group: "Z"} // "Z" sorts before "emails" in byte order.
 	delayedID := h.enqueue(backlog.NewTask{Group: uppercaseGroup, Delay: lease})
-	newsID := h.taskInState(backlog.NewTask{Group: newsEmails}, backlog.TaskDead)
+	newsID := h.createTaskInState(backlog.NewTask{Group: newsEmailsGroup}, backlog.TaskDead)
 
 	h.expectTasks(backlog.TaskFilter{Limit: 5}, true, ids...)
 	h.expectTasks(backlog.TaskFilter{AfterID: ids[4], Limit: 3}, false, oldestID, delayedID, newsID)
@@ -271,14 +272,14 @@ func testTaskLists(h *harness) {
 	}
 	want := []backlog.GroupStats{
 		{Group: uppercaseGroup, Waiting: 1},
-		{Group: emails, Waiting: 2, Running: 1, Completed: 1, Dead: 1, Canceled: 1, OldestWaitingID: oldestID, OldestWaitingAge: 2 * lease},
-		{Group: newsEmails, Dead: 1},
+		{Group: emailsGroup, Waiting: 2, Running: 1, Completed: 1, Dead: 1, Canceled: 1, OldestWaitingID: oldestID, OldestWaitingAge: 2 * lease},
+		{Group: newsEmailsGroup, Dead: 1},
 	}
 	assert.Equal(h, want, list("", backlog.GroupName{}, 9))
 	assert.Equal(h, want[1:2], list("", uppercaseGroup, 1))
 	assert.Equal(h, want[:2], list("jobs", backlog.GroupName{}, 9))
 	assert.Equal(h, want[2:], list("news", uppercaseGroup, 9))
-	assert.Empty(h, list("jobs", emails, 9))
+	assert.Empty(h, list("jobs", emailsGroup, 9))
 }
 
 func testTaskSummary(h *harness) {
@@ -288,16 +289,16 @@ func testTaskSummary(h *harness) {
 		return summary
 	}
 	assert.Zero(h, summarize())
-	h.enqueue(backlog.NewTask{Group: emails, Delay: 9 * lease})
-	h.taskInState(backlog.NewTask{Group: emails}, backlog.TaskCompleted)
-	h.taskInState(backlog.NewTask{Group: reports}, backlog.TaskRunning)
+	h.enqueue(backlog.NewTask{Group: emailsGroup, Delay: 9 * lease})
+	h.createTaskInState(backlog.NewTask{Group: emailsGroup}, backlog.TaskCompleted)
+	h.createTaskInState(backlog.NewTask{Group: reportsGroup}, backlog.TaskRunning)
 	assert.Zero(h, summarize(), "no task is due")
 
-	h.taskInState(backlog.NewTask{Group: emails}, backlog.TaskDead)
-	waitingID := h.enqueue(backlog.NewTask{Group: newsEmails})
+	h.createTaskInState(backlog.NewTask{Group: emailsGroup}, backlog.TaskDead)
+	waitingID := h.enqueue(backlog.NewTask{Group: newsEmailsGroup})
 	h.ageTasks(3 * lease)
 	assert.Equal(h, 3*lease, summarize().OldestDueAge.Round(lease))
-	h.update(h.claimTask(waitingID), backlog.ActionFailPermanently, 0)
+	h.updateClaim(h.claimTask(waitingID), backlog.ActionFailPermanently, 0)
 	assert.Equal(h, 2*lease, summarize().OldestDueAge.Round(lease), "a task whose lease has expired counts as due")
 	assert.WithinDuration(h, h.task(waitingID).Finished, summarize().LastDead, 0)
 }
@@ -305,7 +306,7 @@ func testTaskSummary(h *harness) {
 func testTaskRetention(h *harness) {
 	var ids []int64
 	for _, state := range taskStates {
-		ids = append(ids, h.taskInState(backlog.NewTask{Group: emails}, state))
+		ids = append(ids, h.createTaskInState(backlog.NewTask{Group: emailsGroup}, state))
 	}
 	expectRemainingAfter := func(d time.Duration, want ...int64) {
 		h.ageTasks(d)
@@ -315,32 +316,32 @@ func testTaskRetention(h *harness) {
 	expectRemainingAfter(backlog.DefaultTaskRetention-time.Hour, ids...)
 	expectRemainingAfter(2*time.Hour, ids[0], ids[1], ids[3]) // the waiting, running and dead tasks
 	expectRemainingAfter(backlog.DefaultDeadTaskRetention-backlog.DefaultTaskRetention, ids[0], ids[1])
-	assert.Greater(h, h.enqueue(backlog.NewTask{Group: emails}), ids[4], "IDs must not be reused")
+	assert.Greater(h, h.enqueue(backlog.NewTask{Group: emailsGroup}), ids[4], "IDs must not be reused")
 }
 
 func testRejectedTaskCalls(h *harness) {
 	s, ctx := h.tasks(), h.context()
-	claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emails}))
+	claim := h.claimTask(h.enqueue(backlog.NewTask{Group: emailsGroup}))
 	complete := func(id int64, group backlog.GroupName, token string) error {
-		return errorOf(h.tryUpdate(backlog.Claim{Task: backlog.Task{ID: id, Group: group}, LeaseToken: token}, backlog.ActionComplete, 0))
+		return errorOf(h.tryUpdateClaim(backlog.Claim{Task: backlog.Task{ID: id, Group: group}, LeaseToken: token}, backlog.ActionComplete, 0))
 	}
-	callsByID := func(id int64) []error {
+	errorsForTaskID := func(id int64) []error {
 		return []error{errorOf(s.ClaimTask(ctx, id, lease)), errorOf(s.TaskGroup(ctx, id)), errorOf(s.RequeueTask(ctx, id)),
-			errorOf(s.CancelTask(ctx, id)), complete(id, emails, claim.LeaseToken)}
+			errorOf(s.CancelTask(ctx, id)), complete(id, emailsGroup, claim.LeaseToken)}
 	}
-	for i, err := range append(callsByID(claim.ID+1), complete(claim.ID, reports, claim.LeaseToken), complete(claim.ID, newsEmails, claim.LeaseToken)) {
+	for i, err := range append(errorsForTaskID(claim.ID+1), complete(claim.ID, reportsGroup, claim.LeaseToken), complete(claim.ID, newsEmailsGroup, claim.LeaseToken)) {
 		assert.ErrorIs(h, err, backlog.ErrTaskNotFound, "call %d", i)
 	}
-	h.expectNotOpen(complete(claim.ID, emails, "malformed"), backlog.TaskRunning)
+	h.expectNotOpen(complete(claim.ID, emailsGroup, "malformed"), backlog.TaskRunning)
 
 	enqueue := func(task backlog.NewTask) error {
-		task.Group = cmp.Or(task.Group, emails)
+		task.Group = cmp.Or(task.Group, emailsGroup)
 		return errorOf(s.Enqueue(ctx, task))
 	}
-	_, _, limitErr := s.ClaimTasks(ctx, emails, backlog.MaxClaimTasks+1, lease)
+	_, _, limitErr := s.ClaimTasks(ctx, emailsGroup, backlog.MaxClaimTasks+1, lease)
 	_, _, stateErr := s.ListTasks(ctx, backlog.TaskFilter{State: "done", Limit: 1})
 	for field, errs := range map[string][]error{
-		"task_id":      callsByID(0),
+		"task_id":      errorsForTaskID(0),
 		"channel":      {enqueue(backlog.NewTask{Group: backlog.GroupName{Group: "g"}})},
 		"group":        {enqueue(backlog.NewTask{Group: backlog.GroupName{Channel: "c"}})},
 		"payload":      {enqueue(backlog.NewTask{Payload: make([]byte, backlog.DefaultMaxFrameBytes+1)})},
@@ -349,10 +350,10 @@ func testRejectedTaskCalls(h *harness) {
 		"delay":        {enqueue(backlog.NewTask{Delay: -1}), enqueue(backlog.NewTask{Delay: backlog.MaxTaskDelay + 1})},
 		"max_attempts": {enqueue(backlog.NewTask{MaxAttempts: backlog.MaxAttempts + 1})},
 		"unique_key":   {enqueue(backlog.NewTask{UniqueKey: strings.Repeat("k", backlog.MaxUniqueKeyBytes+1)})},
-		"lease":        {errorOf(s.ClaimTask(ctx, claim.ID, backlog.MinLease-1)), errorOf(h.tryUpdate(claim, backlog.ActionExtend, backlog.MaxLease+1))},
-		"lease_token":  {complete(claim.ID, emails, ""), complete(claim.ID, emails, "\x00")},
-		"retry_after":  {errorOf(h.tryUpdate(claim, backlog.ActionRetryAfter, -1))},
-		"action":       {errorOf(h.tryUpdate(claim, "", 0))},
+		"lease":        {errorOf(s.ClaimTask(ctx, claim.ID, backlog.MinLease-1)), errorOf(h.tryUpdateClaim(claim, backlog.ActionExtend, backlog.MaxLease+1))},
+		"lease_token":  {complete(claim.ID, emailsGroup, ""), complete(claim.ID, emailsGroup, "\x00")},
+		"retry_after":  {errorOf(h.tryUpdateClaim(claim, backlog.ActionRetryAfter, -1))},
+		"action":       {errorOf(h.tryUpdateClaim(claim, "", 0))},
 		"limit":        {limitErr},
 		"state":        {stateErr},
 		"page_size":    {errorOf(s.ListGroups(ctx, "", backlog.GroupName{}, 0))},
@@ -364,7 +365,7 @@ func testRejectedTaskCalls(h *harness) {
 	}
 	canceledCtx, cancel := context.WithCancel(ctx)
 	cancel()
-	assert.ErrorIs(h, errorOf(s.Enqueue(canceledCtx, backlog.NewTask{Group: emails})), context.Canceled)
+	assert.ErrorIs(h, errorOf(s.Enqueue(canceledCtx, backlog.NewTask{Group: emailsGroup})), context.Canceled)
 	h.expectTasks(backlog.TaskFilter{Limit: 9}, false, claim.ID)
 	assert.Equal(h, claim.Task, h.task(claim.ID))
 }
@@ -375,7 +376,7 @@ func (h *harness) ageTasks(d time.Duration) { h.hooks.AgeTasks(h.T, h.Store, d) 
 
 // storeTime reads the store's clock by enqueuing a task.
 func (h *harness) storeTime() time.Time {
-	return h.task(h.enqueue(backlog.NewTask{Group: reports})).Created
+	return h.task(h.enqueue(backlog.NewTask{Group: reportsGroup})).Created
 }
 
 func (h *harness) enqueue(task backlog.NewTask) int64 {
@@ -385,15 +386,15 @@ func (h *harness) enqueue(task backlog.NewTask) int64 {
 	return result.ID
 }
 
-func (h *harness) taskInState(task backlog.NewTask, state backlog.TaskState) int64 {
+func (h *harness) createTaskInState(task backlog.NewTask, state backlog.TaskState) int64 {
 	id := h.enqueue(task)
 	switch state {
 	case backlog.TaskRunning:
 		h.claimTask(id)
 	case backlog.TaskCompleted:
-		h.update(h.claimTask(id), backlog.ActionComplete, 0)
+		h.updateClaim(h.claimTask(id), backlog.ActionComplete, 0)
 	case backlog.TaskDead:
-		h.update(h.claimTask(id), backlog.ActionFailPermanently, 0)
+		h.updateClaim(h.claimTask(id), backlog.ActionFailPermanently, 0)
 	case backlog.TaskCanceled:
 		require.NoError(h, errorOf(h.tasks().CancelTask(h.context(), id)))
 	}
@@ -414,9 +415,9 @@ func (h *harness) claimTask(id int64) backlog.Claim {
 	return claim
 }
 
-// tryUpdate calls UpdateClaim and waits for the result. The update's Error field contains
-// a NUL and invalid UTF-8, which stores must replace with U+FFFD.
-func (h *harness) tryUpdate(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) (result backlog.ClaimResult, err error) {
+// tryUpdateClaim calls UpdateClaim and waits for the result. The update's Error field
+// contains a NUL and invalid UTF-8, which stores must replace with U+FFFD.
+func (h *harness) tryUpdateClaim(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) (result backlog.ClaimResult, err error) {
 	update := backlog.ClaimUpdate{ID: claim.ID, Group: claim.Group, LeaseToken: claim.LeaseToken, Action: action, Duration: d, Error: "failed \x00 \xff"}
 	done := make(chan struct{})
 	h.tasks().UpdateClaim(h.context(), update, func(r backlog.ClaimResult, e error) {
@@ -427,8 +428,8 @@ func (h *harness) tryUpdate(claim backlog.Claim, action backlog.ClaimAction, d t
 	return result, err
 }
 
-func (h *harness) update(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) backlog.ClaimResult {
-	result, err := h.tryUpdate(claim, action, d)
+func (h *harness) updateClaim(claim backlog.Claim, action backlog.ClaimAction, d time.Duration) backlog.ClaimResult {
+	result, err := h.tryUpdateClaim(claim, action, d)
 	require.NoError(h, err, action)
 	return result
 }

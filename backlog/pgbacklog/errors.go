@@ -16,15 +16,15 @@ import (
 type txOutcome uint8
 
 const (
-	// txCommitted means that each item (queued write) in the transaction has a
-	// definitive result.
+	// txCommitted means that the transaction ran to completion. Each of its items (queued
+	// writes) was either stored or rejected, and needs no retry.
 	txCommitted txOutcome = iota
-	// txNotSent means that no connection was available. Nothing was stored, and queued
-	// items would fail the same way.
+	// txNotSent means that no connection was available. Nothing was stored, and the items
+	// still in the queue would fail for the same reason.
 	txNotSent
 	// txLocked is a rollback caused by lock contention.
 	txLocked
-	// txDataError is a rollback that the content of a single item may have caused.
+	// txDataError is a rollback that may have been caused by one item's content.
 	txDataError
 	// txFailed is a rollback unrelated to any particular item.
 	txFailed
@@ -90,7 +90,8 @@ func hasCode(err error, code string) bool {
 	return errors.As(err, &pgErr) && pgErr.Code == code
 }
 
-// classifyTxError returns the outcome of a transaction and the error for its callers.
+// classifyTxError returns the outcome of a transaction and the error to report to the
+// callers whose writes it contained.
 func classifyTxError(err error) (txOutcome, error) {
 	var notSent *notSentError
 	var rejected *rejectedError
@@ -99,7 +100,9 @@ func classifyTxError(err error) (txOutcome, error) {
 	case err == nil:
 		return txCommitted, nil
 	case errors.As(err, &rejected):
-		return txCommitted, rejected.err // nothing was written, but a rejection such as a key conflict is final
+		// A rejection, such as an idempotency key conflict, stores nothing. It still counts as
+		// txCommitted, because the result is final.
+		return txCommitted, rejected.err
 	case errors.As(err, &notSent):
 		return txNotSent, unavailable(err)
 	case errors.Is(err, errStatementTimeout):
@@ -138,8 +141,8 @@ func classifyRollback(pgErr *pgconn.PgError, err error) (txOutcome, error) {
 		// A single item can cause these SQLSTATE classes: cardinality violation (21), data
 		// exception (22), constraint violation (23), transaction rollback (40), check
 		// option violation (44), program limit (54), PL/pgSQL error (P0) and Fanfare's own
-		// errors (FN). Internal errors (XX) are included so that a corrupt page in one
-		// stream does not fail writes to other streams.
+		// errors (FN). Internal errors (XX) are included because a corrupt page may affect only
+		// one stream, and writes to other streams should still succeed.
 		return txDataError, fmt.Errorf("database rejected the write: %w", err)
 	}
 	return txFailed, unavailable(err)

@@ -51,26 +51,26 @@ func requirePayloads(t *testing.T, s *testStore, channel string, want ...string)
 func TestSQLPublish_Transactional(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := dialAsApp(t, s)
+	appConn := dialAsApp(t, s)
 	const channel = "orders"
 
-	pgtest.Exec(t, app, "begin")
-	pgtest.Exec(t, app, "insert into orders values (1, 'new')")
-	pgtest.Exec(t, app, "select fanfare.publish('orders', '', 'committed', 'text/plain', 'created', '{\"a\":\"b\"}')")
-	pgtest.Exec(t, app, "commit")
+	pgtest.Exec(t, appConn, "begin")
+	pgtest.Exec(t, appConn, "insert into orders values (1, 'new')")
+	pgtest.Exec(t, appConn, "select fanfare.publish('orders', '', 'committed', 'text/plain', 'created', '{\"a\":\"b\"}')")
+	pgtest.Exec(t, appConn, "commit")
 
-	pgtest.Exec(t, app, "begin")
-	pgtest.Exec(t, app, "insert into orders values (2, 'new')")
-	pgtest.Exec(t, app, "select fanfare.publish('orders', '', 'rolled back')")
-	pgtest.Exec(t, app, "rollback")
+	pgtest.Exec(t, appConn, "begin")
+	pgtest.Exec(t, appConn, "insert into orders values (2, 'new')")
+	pgtest.Exec(t, appConn, "select fanfare.publish('orders', '', 'rolled back')")
+	pgtest.Exec(t, appConn, "rollback")
 
-	pgtest.Exec(t, app, "begin")
-	pgtest.Exec(t, app, "select fanfare.publish('orders', '', 'before the savepoint')")
-	pgtest.Exec(t, app, "savepoint s")
-	pgtest.Exec(t, app, "select fanfare.publish('orders', '', 'undone')")
-	pgtest.Exec(t, app, "rollback to s")
-	pgtest.Exec(t, app, "select fanfare.publish('orders', '', 'after the savepoint')")
-	pgtest.Exec(t, app, "commit")
+	pgtest.Exec(t, appConn, "begin")
+	pgtest.Exec(t, appConn, "select fanfare.publish('orders', '', 'before the savepoint')")
+	pgtest.Exec(t, appConn, "savepoint s")
+	pgtest.Exec(t, appConn, "select fanfare.publish('orders', '', 'undone')")
+	pgtest.Exec(t, appConn, "rollback to s")
+	pgtest.Exec(t, appConn, "select fanfare.publish('orders', '', 'after the savepoint')")
+	pgtest.Exec(t, appConn, "commit")
 
 	_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: channel}, Payload: []byte("by RPC")})
 	require.NoError(t, err)
@@ -84,13 +84,14 @@ func TestSQLPublish_Transactional(t *testing.T) {
 
 	var epoch, sequence uint64
 	var alreadyClosed bool
-	require.NoError(t, app.QueryRow(t.Context(), "select * from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &alreadyClosed))
+	require.NoError(t, appConn.QueryRow(t.Context(), "select * from fanfare.close_stream('orders', '')").Scan(&epoch, &sequence, &alreadyClosed))
 	last := (backlog.Position{Epoch: epoch, Sequence: sequence})
 	require.Equal(t, result.Streams[0].State.Head, last)
 	require.False(t, alreadyClosed)
 }
 
-// If the update of the stream's head has no effect, publishing must fail. Otherwise the
+// A publish records the stream's head (its newest position) with an UPDATE. If that
+// UPDATE has no effect, here because of a trigger, the publish must fail. Otherwise the
 // frame would be acknowledged but never delivered.
 func TestSQLPublish_FailsIfHeadNotUpdated(t *testing.T) {
 	t.Parallel()
@@ -122,7 +123,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 		t.Run(isolation, func(t *testing.T) {
 			t.Parallel()
 			s := openStore(t)
-			app := dialAsApp(t, s)
+			appConn := dialAsApp(t, s)
 			for _, channel := range []string{"old", "new"} {
 				publish := func(payload string) {
 					t.Helper()
@@ -134,16 +135,16 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 					publish("first")
 					want = append(want, "first")
 				}
-				pgtest.Exec(t, app, "begin isolation level "+isolation)
-				pgtest.Exec(t, app, "select count(*) from orders") // takes the snapshot
+				pgtest.Exec(t, appConn, "begin isolation level "+isolation)
+				pgtest.Exec(t, appConn, "select count(*) from orders") // takes the snapshot
 				publish("between")
 				want = append(want, "between")
-				_, err := app.Exec(t.Context(), "select fanfare.publish($1, '', 'stale')", channel)
+				_, err := appConn.Exec(t.Context(), "select fanfare.publish($1, '', 'stale')", channel)
 				requireCode(t, err, "40001") // serialization_failure
-				pgtest.Exec(t, app, "rollback")
-				pgtest.Exec(t, app, "begin isolation level "+isolation)
-				pgtest.Exec(t, app, "select fanfare.publish($1, '', 'retried')", channel)
-				pgtest.Exec(t, app, "commit")
+				pgtest.Exec(t, appConn, "rollback")
+				pgtest.Exec(t, appConn, "begin isolation level "+isolation)
+				pgtest.Exec(t, appConn, "select fanfare.publish($1, '', 'retried')", channel)
+				pgtest.Exec(t, appConn, "commit")
 				requirePayloads(t, s, channel, append(want, "retried")...)
 			}
 		})
@@ -153,7 +154,7 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 func TestSQL_RequiresPrivileges(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := dialAsApp(t, s)
+	appConn := dialAsApp(t, s)
 	for _, sql := range []string{
 		"select * from fanfare.announcement_keys", "select * from fanfare.channel_frames", "select * from fanfare.streams", "select * from fanfare.stream_states",
 		"delete from fanfare.streams", "insert into fanfare.policies values ('x', false, 1)", "select * from fanfare.policies", "select fanfare.set_policy('x', false, 1)",
@@ -164,7 +165,7 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 		"select fanfare._batch_frame('a', '', '', '', '', null, null, 1)",
 		"select fanfare._batch_frames(array['a'], array[''], array[1], array[1], null, array[1], array[1], null, array['a'], array[''], array[''::bytea], array[''], array[''], null, 1)",
 	} {
-		_, err := app.Exec(t.Context(), sql)
+		_, err := appConn.Exec(t.Context(), sql)
 		requireCode(t, err, codeInsufficientPrivilege)
 	}
 }
@@ -173,7 +174,7 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 func TestSQL_SearchPathAttack(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := dialAsApp(t, s)
+	appConn := dialAsApp(t, s)
 	role := query[string](t, s.url, "select current_database() || '_app'")
 	execute(t, s.url, "create schema evil authorization "+role+"; grant execute on function fanfare.set_policy, fanfare.publish_ephemeral to "+role)
 	for _, statement := range []string{
@@ -196,17 +197,17 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 		"create type pg_temp.uuid as (x int)",
 		"set search_path = evil, pg_temp, fanfare, pg_catalog",
 	} {
-		pgtest.Exec(t, app, statement)
+		pgtest.Exec(t, appConn, statement)
 	}
 	for _, key := range []string{"", "key"} {
-		pgtest.Exec(t, app, "select fanfare.publish('attack', '', 'x', idempotency_key => nullif($1::pg_catalog.text, '')::pg_catalog.text)", key)
+		pgtest.Exec(t, appConn, "select fanfare.publish('attack', '', 'x', idempotency_key => nullif($1::pg_catalog.text, '')::pg_catalog.text)", key)
 	}
-	pgtest.Exec(t, app, "select fanfare.publish_ephemeral('attack', '', 'x')")
-	pgtest.Exec(t, app, "select fanfare.publish_batch(array['attack'], array[''], array['x'])")
+	pgtest.Exec(t, appConn, "select fanfare.publish_ephemeral('attack', '', 'x')")
+	pgtest.Exec(t, appConn, "select fanfare.publish_batch(array['attack'], array[''], array['x'])")
 	requirePayloads(t, s, "attack", "x", "x", "x")
-	pgtest.Exec(t, app, "select fanfare.set_policy('attack', backlog => 2)")
+	pgtest.Exec(t, appConn, "select fanfare.set_policy('attack', backlog => 2)")
 	require.Equal(t, 1, query[int](t, s.url, "select base from fanfare.stream_states where channel = 'attack'"))
-	pgtest.Exec(t, app, "select fanfare.close_stream('attack', '')")
+	pgtest.Exec(t, appConn, "select fanfare.close_stream('attack', '')")
 }
 
 // fanfare.publish turns synchronous_commit on. The setting must stay on after the
@@ -214,37 +215,37 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 // ends.
 func TestSQLPublish_ForcesSynchronousCommit(t *testing.T) {
 	t.Parallel()
-	app := pgtest.Dial(t, newSchema(t))
-	pgtest.Exec(t, app, "set synchronous_commit = off")
-	pgtest.Exec(t, app, "begin; select fanfare.publish('c', '', 'x')")
-	require.Equal(t, "on", pgtest.Query[string](t, app, "show synchronous_commit"))
-	pgtest.Exec(t, app, "commit")
-	require.Equal(t, "off", pgtest.Query[string](t, app, "show synchronous_commit"))
+	appConn := pgtest.Dial(t, newSchema(t))
+	pgtest.Exec(t, appConn, "set synchronous_commit = off")
+	pgtest.Exec(t, appConn, "begin; select fanfare.publish('c', '', 'x')")
+	require.Equal(t, "on", pgtest.Query[string](t, appConn, "show synchronous_commit"))
+	pgtest.Exec(t, appConn, "commit")
+	require.Equal(t, "off", pgtest.Query[string](t, appConn, "show synchronous_commit"))
 }
 
 func TestSQLPublish_PayloadsArriveUnchanged(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := dialAsApp(t, s)
+	appConn := dialAsApp(t, s)
 	for i, payload := range []string{`{"t":"C:\\new"}`, `\074b\076`, `{"q":"\""}`, `\x4142`, `\`, "", "NULL", " é😀\r\n"} {
 		channel := fmt.Sprint("text", i)
 		for _, sql := range []string{"select fanfare.publish($1, '', $2)", "select fanfare.publish_batch(array[$1], array[''], array[$2])"} {
-			pgtest.Exec(t, app, sql, pgx.QueryExecModeSimpleProtocol, channel, payload)
-			pgtest.Exec(t, app, sql, channel, payload)
+			pgtest.Exec(t, appConn, sql, pgx.QueryExecModeSimpleProtocol, channel, payload)
+			pgtest.Exec(t, appConn, sql, channel, payload)
 			require.Equal(t, payload, s.payloads(t, channel)[0])
 		}
 		require.Equal(t, []string{payload, payload, payload, payload}, s.payloads(t, channel))
 	}
 
-	owner := pgtest.Dial(t, s.url)
+	ownerConn := pgtest.Dial(t, s.url)
 	const binary = "\x00\xff\\074"
-	pgtest.Exec(t, owner, "select fanfare.publish_bytes('binary', '', $1)", []byte(binary))
-	pgtest.Exec(t, owner, "select fanfare.publish_batch_bytes('{binary,binary}', array['', ''], $1)", [][]byte{{}, []byte(binary)})
+	pgtest.Exec(t, ownerConn, "select fanfare.publish_bytes('binary', '', $1)", []byte(binary))
+	pgtest.Exec(t, ownerConn, "select fanfare.publish_batch_bytes('{binary,binary}', array['', ''], $1)", [][]byte{{}, []byte(binary)})
 	require.Equal(t, []string{binary, "", binary}, s.payloads(t, "binary"))
 
-	pgtest.Exec(t, owner, `select fanfare.publish_json('json', '', '{"t":"C:\\new\""}')`)
+	pgtest.Exec(t, ownerConn, `select fanfare.publish_json('json', '', '{"t":"C:\\new\""}')`)
 	require.Equal(t, []string{`{"t": "C:\\new\""}`}, s.payloads(t, "json"))
-	require.Equal(t, 1, pgtest.Query[int](t, owner, "select count(*) from fanfare.channel_frames where content_type = 'application/json'"))
+	require.Equal(t, 1, pgtest.Query[int](t, ownerConn, "select count(*) from fanfare.channel_frames where content_type = 'application/json'"))
 }
 
 // The expected SQLSTATEs are 22021 (invalid byte sequence), 22023 (invalid parameter
@@ -294,25 +295,25 @@ func TestSQL_BulkTransactionHoldsFewLocks(t *testing.T) {
 			t.Parallel()
 			s := openStore(t)
 			mustPublish(t, s.Store, publication("existing", "x"))
-			app := pgtest.Dial(t, s.url)
-			_, err := app.Exec(t.Context(), "begin; "+tt.sql)
+			appConn := pgtest.Dial(t, s.url)
+			_, err := appConn.Exec(t.Context(), "begin; "+tt.sql)
 			require.NoError(t, err)
-			require.Less(t, pgtest.Query[int](t, app, `select count(*) from pg_locks where pid = pg_backend_pid()`), 40)
+			require.Less(t, pgtest.Query[int](t, appConn, `select count(*) from pg_locks where pid = pg_backend_pid()`), 40)
 
 			// The open transaction blocks publishes only to the streams that it has locked.
-			var blocked []*pendingPublish
+			var blockedPublishes []*pendingPublish
 			for i := range 100 {
-				blocked = append(blocked, submit(t.Context(), s.Store, publication(fmt.Sprint(i+1), "x")))
+				blockedPublishes = append(blockedPublishes, submit(t.Context(), s.Store, publication(fmt.Sprint(i+1), "x")))
 			}
 			mustPublish(t, s.Store, publication("new", "x"))
 			mustPublish(t, s.Store, publication("existing", "x"))
 			require.NoError(t, publishBatch(t.Context(), s.Store, "x", "existing", "new in batch"))
 			require.NoError(t, closeStream(t.Context(), s.Store, "missing"))
-			require.True(t, blocked[0].isPending())
+			require.True(t, blockedPublishes[0].isPending())
 
-			_, err = app.Exec(t.Context(), "commit")
+			_, err = appConn.Exec(t.Context(), "commit")
 			require.NoError(t, err)
-			for _, p := range blocked {
+			for _, p := range blockedPublishes {
 				p.requireSuccess(t)
 			}
 			// The three extra streams are "existing", "new" and "new in batch".
@@ -328,15 +329,15 @@ func TestSQL_RestrictRoleToChannels(t *testing.T) {
 	url := newSchema(t)
 	doc, err := os.ReadFile("../../docs/reference/sql.md")
 	require.NoError(t, err)
-	recipe := regexp.MustCompile("(?s)### Restrict a role to certain channels.*?```sql(.*?)```").FindStringSubmatch(string(doc))
-	require.NotNil(t, recipe)
+	example := regexp.MustCompile("(?s)### Restrict a role to certain channels.*?```sql(.*?)```").FindStringSubmatch(string(doc))
+	require.NotNil(t, example)
 	role := query[string](t, url, "select current_database() || '_billing'")
 	execute(t, url, fmt.Sprintf("create role %[1]s login password 'x'; create schema own authorization %[1]s", role))
 	t.Cleanup(func() { execute(t, url, "drop owned by "+role+"; drop role "+role) })
-	execute(t, url, strings.ReplaceAll(recipe[1], "to billing;", "to "+role+";"))
+	execute(t, url, strings.ReplaceAll(example[1], "to billing;", "to "+role+";"))
 
-	app := pgtest.Dial(t, withUser(t, url, role, "x"))
-	pgtest.Exec(t, app, `select billing_api.publish('invoices', '1', 'x'), billing_api.publish('billing/eu', '', 'x'), billing_api.enqueue('emails', 'x'), billing_api.send('1', 'x')`)
+	appConn := pgtest.Dial(t, withUser(t, url, role, "x"))
+	pgtest.Exec(t, appConn, `select billing_api.publish('invoices', '1', 'x'), billing_api.publish('billing/eu', '', 'x'), billing_api.enqueue('emails', 'x'), billing_api.send('1', 'x')`)
 	for _, sql := range []string{
 		`select billing_api.publish('orders', '', 'x')`,
 		`select billing_api.publish('invoices2', '', 'x')`,
@@ -351,7 +352,7 @@ func TestSQL_RestrictRoleToChannels(t *testing.T) {
 		`select fanfare.enqueue('orders', 'emails', 'x')`,
 		`select from fanfare.channel_frames`,
 	} {
-		_, err := app.Exec(t.Context(), sql)
+		_, err := appConn.Exec(t.Context(), sql)
 		requireCode(t, err, codeInsufficientPrivilege)
 	}
 	require.Equal(t, []string{"billing/eu", "invoices"}, query[[]string](t, url, `select array_agg(channel order by channel) from fanfare.streams`))

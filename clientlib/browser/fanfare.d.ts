@@ -1,8 +1,8 @@
 // Type declarations for fanfare.js. See README.md for usage.
 
 /**
- * Identifies a stream. The channel names a kind of event and the scope one instance,
- * such as a room.
+ * Identifies a stream. The channel names a kind of event and the scope names one
+ * instance, such as a room.
  */
 export interface Stream {
   /** 1 to 255 bytes of UTF-8 without control characters. */
@@ -44,8 +44,8 @@ export interface ConnectionOptions {
   /**
    * Returns a bearer token. The callback runs before each connection, so it should cache
    * its result. After a 401, it is called with `refresh: true` until it returns a new
-   * token. If the callback throws, it is called again. A subscription also calls it again
-   * when a call times out (see `maxSilence`).
+   * token. If the callback throws, it is called again. For a subscription, the callback
+   * is also retried if it takes too long (see `maxSilence`).
    */
   token?: (request: { refresh: boolean }) => string | Promise<string>;
   /** The cookie policy, as for `fetch`. Default: `same-origin`. */
@@ -67,9 +67,9 @@ export interface SubscribeOptions extends ConnectionOptions {
   from?: 'oldest' | 'live';
 
   /**
-   * Called once per stream and connection, before its frames. `trimmed` is true if the
-   * stream's first frames are no longer retained. `resumed` is true if delivery continues
-   * from a position without a gap.
+   * Called once for each stream on every connection, before that stream's frames.
+   * `trimmed` is true if the stream's first frames are no longer retained. `resumed` is
+   * true if delivery continues from a position without a gap.
    */
   onsubscribed?: (subscribed: { readonly stream: Stream; readonly resumed: boolean; readonly trimmed: boolean }, subscription: Subscription) => void;
   /** Receives each frame. Durable frames arrive once, in order. */
@@ -132,8 +132,8 @@ export function subscribe(source: Source, options?: SubscribeOptions): Subscript
 export class Subscription {
   private constructor();
   /**
-   * The position after the latest delivered event, for use as {@link
-   * SubscribeOptions.after}. Undefined until the start position is known.
+   * The position that the subscription has reached. To resume from there, pass it as
+   * {@link SubscribeOptions.after}. Undefined until the start position is known.
    */
   readonly position: string | undefined;
   /** The status last passed to `onstatus`. */
@@ -213,8 +213,8 @@ export class FanfareError extends Error {
   readonly code: string;
   /**
    * The server's error reason, such as `EXPECTATION_FAILED`, or empty. With status 401,
-   * `TOKEN_EXPIRED` means that the token must be refreshed, and `UNAUTHENTICATED` that
-   * the user must log in.
+   * `TOKEN_EXPIRED` means that the token must be refreshed, and `UNAUTHENTICATED` means
+   * that the user must log in.
    */
   readonly reason: string;
   /** The path of the invalid field, or empty. */
@@ -250,7 +250,7 @@ export interface FrameInput {
    * durable frame gets a random key, and the publish is retried for at most 10 minutes.
    */
   idempotencyKey?: string;
-  /** Publishes only if the stream's head has this sequence and, if given, this epoch. */
+  /** Publishes only if the stream's newest position has this sequence and, if given, this epoch. */
   expected?: { sequence: bigint | number; epoch?: bigint };
 }
 
@@ -282,7 +282,7 @@ export class EventStreamParser {
   constructor(
     on: {
       event(event: { readonly type: string; readonly data: string; readonly lastEventId: string }): void;
-      /** Called for a block without data, which may still change the last event ID. */
+      /** Called for an event that has no data field. Such an event may still change the last event ID. */
       id?(lastEventId: string): void;
       retry?(milliseconds: number): void;
     },

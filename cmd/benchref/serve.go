@@ -22,12 +22,12 @@ import (
 )
 
 const (
-	// maxStreams is the limit on HTTP/2 streams per connection. It is high enough for any
-	// benchmark to use a single connection.
-	maxStreams = 100_000
-	// defaultBuffer matches the number of frames by which the benchmark's publisher can
-	// get ahead of a subscriber, so publishers never block. A larger buffer would
-	// inflate memory per idle subscription.
+	// maxConcurrentStreams is the limit on HTTP/2 streams per connection. It is high enough
+	// for any benchmark to use a single connection.
+	maxConcurrentStreams = 100_000
+	// defaultBuffer is the default number of frames buffered per subscription. The
+	// benchmark's publisher never gets further ahead of a subscriber than this, so it never
+	// blocks. A larger buffer would inflate memory per idle subscription.
 	defaultBuffer = 64
 )
 
@@ -69,7 +69,7 @@ func serveCommand() *cobra.Command {
 
 // serve runs the server until ctx ends, then aborts all calls.
 func serve(ctx context.Context, l net.Listener, h *hub) error {
-	g := grpc.NewServer(grpc.ForceServerCodecV2(newCodec()), grpc.MaxConcurrentStreams(maxStreams))
+	g := grpc.NewServer(grpc.ForceServerCodecV2(newCodec()), grpc.MaxConcurrentStreams(maxConcurrentStreams))
 	fanfarev1.RegisterFanfareServiceServer(g, &server{hub: h})
 	stop := context.AfterFunc(ctx, g.Stop)
 	defer stop()
@@ -125,9 +125,9 @@ func (s *server) Subscribe(r *fanfarev1.SubscribeRequest, call grpc.ServerStream
 	if r.GetChannel() == "" {
 		return status.Error(codes.InvalidArgument, "channel is empty")
 	}
-	sub, initial := s.hub.subscribe(r)
+	sub, initialMessages := s.hub.subscribe(r)
 	defer sub.unsubscribe()
-	if err := initial.send(call, s.hub.encoder); err != nil {
+	if err := initialMessages.send(call, s.hub.encoder); err != nil {
 		return err
 	}
 	for {
@@ -166,7 +166,7 @@ type stream struct {
 	// full channel.
 	mu            sync.Mutex
 	head          uint64
-	recent        []*message // the newest frames, at most twice the backlog; elements never change
+	recent        []*message // the newest frames, up to 2*hub.backlog; elements are never overwritten
 	subscriptions []*subscription
 }
 
@@ -249,8 +249,8 @@ func (h *hub) position(sequence uint64) *fanfarev1.Position {
 	return &fanfarev1.Position{Epoch: h.epoch, Sequence: sequence}
 }
 
-// appendToBacklog stores m for replay. It trims by copying, because replaying
-// subscriptions still use the old slice.
+// appendToBacklog stores m for replay. To drop old frames it allocates a new slice,
+// because subscriptions may still be replaying from the old slice.
 func (s *stream) appendToBacklog(m *message) {
 	if len(s.recent) >= 2*s.hub.backlog {
 		s.recent = slices.Clone(s.recent[len(s.recent)-s.hub.backlog+1:])
@@ -288,8 +288,8 @@ func (h *hub) subscribe(r *fanfarev1.SubscribeRequest) (*subscription, preamble)
 	}
 }
 
-// requestedStart returns the sequence after which the request asks to start, ignoring the
-// backlog limit.
+// requestedStart returns the sequence number just before the first frame that r asks for,
+// whether or not that frame is still in the backlog.
 func requestedStart(r *fanfarev1.SubscribeRequest, head uint64) uint64 {
 	switch from := r.GetStart().(type) {
 	case *fanfarev1.SubscribeRequest_Live:
@@ -302,7 +302,7 @@ func requestedStart(r *fanfarev1.SubscribeRequest, head uint64) uint64 {
 	return 0
 }
 
-// send sends Subscribed, the batched replay and CaughtUp.
+// send sends the Subscribed notice, the replayed frames in batches, and the CaughtUp notice.
 func (p preamble) send(call grpc.ServerStream, enc encoder) error {
 	err := call.SendMsg(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: p.subscribed}})
 	if err != nil {
@@ -334,7 +334,7 @@ func (sub *subscription) unsubscribe() {
 	s.subscriptions = s.subscriptions[:len(s.subscriptions)-1]
 }
 
-// encoder determines when frames are encoded.
+// encoder is the strategy for encoding frames: once per frame, or once per subscriber.
 type encoder interface {
 	// newMessage prepares a frame that many subscriptions will send concurrently.
 	newMessage(*fanfarev1.Frame) (*message, error)
@@ -352,8 +352,8 @@ func encoderFor(mode string) (encoder, error) {
 	return nil, fmt.Errorf("invalid --mode %q: must be \"bare\" or \"naive\"", mode)
 }
 
-// encodedResponse is a serialized SubscribeResponse. It is safe to share because mem.SliceBuffer
-// is not reference counted.
+// encodedResponse is a serialized SubscribeResponse. Subscriptions can share it, because
+// grpc-go never frees or reuses a mem.SliceBuffer.
 type encodedResponse struct{ buffers mem.BufferSlice }
 
 // encodeOnce encodes each frame when it is published.

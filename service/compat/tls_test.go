@@ -25,10 +25,10 @@ func TestTLS_HealthProbeAndGrpcurl(t *testing.T) {
 	require.NoError(t, os.WriteFile(secretFile, []byte("0123456789abcdefghijklmnopqrstuvwxyz"), 0o600))
 	_, address := servicetest.Serve(t, append(certs.ServerFlags(), "--store", "sqlite::memory:", "--jwt-secret-file", secretFile, "--max-subscriptions", "1")...)
 	probe := cmp.Or(os.Getenv("FANFARE_TEST_HEALTH_PROBE"), "grpc-health-probe")
-	requireSuccess(t, exec.Command(probe, "-addr", address, "-connect-timeout", "1m", "-rpc-timeout", "1m",
+	mustRunCommand(t, exec.Command(probe, "-addr", address, "-connect-timeout", "1m", "-rpc-timeout", "1m",
 		"-tls", "-tls-ca-cert", certs.CA, "-tls-client-cert", certs.Cert, "-tls-client-key", certs.Key))
 
-	token := requireSuccess(t, servicetest.Command(t, "token", "--jwt-secret-file", secretFile, "--subscribe", "c"))
+	token := mustRunCommand(t, servicetest.Command(t, "token", "--jwt-secret-file", secretFile, "--subscribe", "c"))
 	// The first grpcurl process stays subscribed, so the second exceeds --max-subscriptions.
 	for _, want := range []string{`"subscribed"`, "ResourceExhausted"} {
 		grpcurl := servicetest.Launch(t, exec.Command(cmp.Or(os.Getenv("FANFARE_TEST_GRPCURL"), "grpcurl"),
@@ -52,11 +52,11 @@ func TestTLS_GuideExamples(t *testing.T) {
 		require.NotNil(t, example, language)
 		cmd := exec.Command("sh", "-c", script)
 		cmd.Dir, cmd.Stdin = filepath.Join(root, "clientlib", language), strings.NewReader(rewrite.Replace(example[1]))
-		requireSuccess(t, cmd)
+		mustRunCommand(t, cmd)
 	}
 }
 
-func requireSuccess(t *testing.T, cmd *exec.Cmd) string {
+func mustRunCommand(t *testing.T, cmd *exec.Cmd) string {
 	t.Helper()
 	out, err := cmd.CombinedOutput()
 	require.NoError(t, err, "%s: %s", cmd, out)

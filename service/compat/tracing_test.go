@@ -37,7 +37,7 @@ func TestTracing_GuideExamples(t *testing.T) {
 		require.NotNil(t, example, language)
 		cmd := exec.Command("sh", "-ec", script, filepath.Join(root, "clientlib", language))
 		cmd.Dir, cmd.Stdin = t.TempDir(), strings.NewReader(strings.ReplaceAll(example[1], "127.0.0.1:7420", address))
-		traceIDs := regexp.MustCompile(`(?m)^[0-9a-f]{32}$`).FindAllString(requireSuccess(t, cmd), -1)
+		traceIDs := regexp.MustCompile(`(?m)^[0-9a-f]{32}$`).FindAllString(mustRunCommand(t, cmd), -1)
 		require.Len(t, traceIDs, 2, language)
 		require.NotEqual(t, strings.Repeat("0", 32), traceIDs[0], language)
 		require.Equal(t, traceIDs[0], traceIDs[1], language)

@@ -86,7 +86,7 @@ func (w *trackingWriter) FlushError() error {
 func (w *trackingWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // originMatcher returns a function that matches an origin against the allowed patterns,
-// or nil if there are none.
+// or nil if allowed is empty.
 func originMatcher(allowed []string) func(origin string) bool {
 	if len(allowed) == 0 {
 		return nil
@@ -122,7 +122,8 @@ func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http
 }
 
 // rejectUnlistedOrigins rejects cross-origin writes by browsers unless the origin is
-// allowed. CORS is not enough, because a browser submits a form without a preflight.
+// allowed. CORS is not enough, because browsers submit cross-origin forms without first
+// sending a CORS preflight request.
 func rejectUnlistedOrigins(next http.Handler, allowed []string) http.Handler {
 	protection, isAllowed := http.NewCrossOriginProtection(), originMatcher(allowed)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -141,8 +142,8 @@ func rejectUnlistedOrigins(next http.Handler, allowed []string) http.Handler {
 //
 // Host must be localhost or a loopback address, with an optional port. A missing Host
 // header, which HTTP/1.0 permits, is accepted because browsers always send the header.
-// Origin, if present, must also name localhost or a loopback address, or satisfy
-// isAllowedOrigin, which may be nil.
+// An Origin header, if present, must either name localhost or a loopback address, or be
+// accepted by isAllowedOrigin. isAllowedOrigin may be nil.
 func LoopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Host != "" && !isLoopback(r.Host) {

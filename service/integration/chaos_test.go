@@ -33,41 +33,41 @@ func TestChaos(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db.OnDedicatedServer(t), func(c *servicetest.Config) { c.Service.WriteTimeout = 30 * time.Second })
 		c := &chaos{recording: fx.startRecording()}
-		c.switchReplicas()
+		c.useCurrentReplicas()
 		for i := range testenv.Scale(60, 200) {
 			c.startFollower(i)
 		}
-		stops := []func(){repeat(t, 0, c.stallFollower), repeat(t, 100*time.Millisecond, c.sampleMemory)}
+		stopFuncs := []func(){repeat(t, 0, c.stallFollower), repeat(t, 100*time.Millisecond, c.sampleMemory)}
 		for i := range chaosPublishers {
-			stops = append(stops, c.startPublisher(i))
+			stopFuncs = append(stopFuncs, c.startPublisher(i))
 		}
 		stopAll := func() {
-			for _, stop := range stops {
+			for _, stop := range stopFuncs {
 				stop()
 			}
 		}
 		defer stopAll()
 
-		restarts := slices.Repeat([]func(){func() { fx.restart(); c.switchReplicas() }}, testenv.Scale(4, 10))
+		restarts := slices.Repeat([]func(){func() { fx.restart(); c.useCurrentReplicas() }}, testenv.Scale(4, 10))
 		if db.Has(servicetest.Outages) {
-			stops = append(stops, repeat(t, 200*time.Millisecond, c.killListeners))
+			stopFuncs = append(stopFuncs, repeat(t, 200*time.Millisecond, c.killListeners))
 			restarts = []func(){func() { fx.db.Server.Restart("fast") }, func() { fx.db.Server.Restart("immediate") }}
 		}
-		framesPerPhase := int64(testenv.Scale(1000, 100_000) / (len(restarts) + 1))
-		runPhase := func() {
-			targetFrames, targetKills := c.confirmed.Load()+framesPerPhase, c.kills.Load()+2
-			for c.confirmed.Load() < targetFrames || db.Has(servicetest.Outages) && c.kills.Load() < targetKills {
+		framesBetweenRestarts := int64(testenv.Scale(1000, 100_000) / (len(restarts) + 1))
+		awaitProgress := func() {
+			targetFrames, targetKills := c.confirmedFrames.Load()+framesBetweenRestarts, c.listenerKills.Load()+2
+			for c.confirmedFrames.Load() < targetFrames || db.Has(servicetest.Outages) && c.listenerKills.Load() < targetKills {
 				require.NoError(t, fx.ctx.Err())
 				time.Sleep(5 * time.Millisecond)
 			}
 		}
 		for _, restart := range restarts {
-			runPhase()
+			awaitProgress()
 			restart()
 		}
-		runPhase()
+		awaitProgress()
 		stopAll()
-		t.Logf("%d frames confirmed, %d listeners killed", c.confirmed.Load(), c.kills.Load())
+		t.Logf("%d frames confirmed, %d listeners killed", c.confirmedFrames.Load(), c.listenerKills.Load())
 		c.finish()
 	})
 }
@@ -80,13 +80,13 @@ type chaos struct {
 	replicas [2]atomic.Pointer[servicetest.Replica]
 	sessions [2]atomic.Pointer[servicetest.SessionClient]
 
-	lastID    atomic.Int64 // source of unique payloads and idempotency keys
-	confirmed atomic.Int64 // frames published successfully
-	kills     atomic.Int64 // LISTEN connections terminated
+	lastID          atomic.Int64 // source of unique payloads and idempotency keys
+	confirmedFrames atomic.Int64 // frames published successfully
+	listenerKills   atomic.Int64 // LISTEN connections terminated
 }
 
-// switchReplicas directs new calls to the fixture's current replicas.
-func (c *chaos) switchReplicas() {
+// useCurrentReplicas directs new calls to the fixture's current replicas.
+func (c *chaos) useCurrentReplicas() {
 	for i, replica := range []*servicetest.Replica{c.fx.replicaA, c.fx.replicaB} {
 		c.replicas[i].Store(replica)
 		c.sessions[i].Store(servicetest.NewSessionClient(replica.Client))
@@ -118,7 +118,8 @@ func (c *chaos) startFollower(i int) {
 
 // stallFollower makes a random follower stop reading, and resumes it after a delay.
 func (c *chaos) stallFollower() error {
-	defer c.followers[rand.N(len(c.followers))].Stall()()
+	resume := c.followers[rand.N(len(c.followers))].Stall()
+	defer resume()
 	time.Sleep(testenv.Scale(500*time.Millisecond, 2*time.Second))
 	return nil
 }
@@ -144,7 +145,7 @@ func (c *chaos) killListeners() error {
 		var n int
 		_, err = pgx.ForEachRow(rows, []any{&replica, &n}, func() error {
 			c.RecordListenerConnections(replica, n)
-			c.kills.Add(int64(n))
+			c.listenerKills.Add(int64(n))
 			return nil
 		})
 		return err
@@ -169,7 +170,7 @@ func (c *chaos) randomFrames(maxFrames int) []*fanfarev1.FrameInput {
 func (c *chaos) startPublisher(i int) (stop func()) {
 	publisher := c.publisher(i)
 	publisher.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[i%2].Load().Client }
-	publisher.OnConfirmed = func() { c.confirmed.Add(1) }
+	publisher.OnConfirmed = func() { c.confirmedFrames.Add(1) }
 	var conn *pgx.Conn
 	c.fx.t.Cleanup(func() {
 		if conn != nil {

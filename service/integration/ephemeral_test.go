@@ -103,12 +103,13 @@ func TestEphemeral_BurstCreatesStream(t *testing.T) {
 	})
 }
 
-// A store read can return a durable frame before an earlier ephemeral frame is announced,
-// but subscribers must still receive the two frames in publish order.
+// A replica may read a durable frame from the store before it is notified of an earlier
+// ephemeral frame. Subscribers must still receive the two frames in publish order.
 //
-// This test provokes such reads with large frames, subscribers that switch replicas,
-// frequent resyncs and invalid notifications.
-func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
+// The test makes replicas read the store often. It publishes large frames, moves
+// subscribers between replicas, shortens the interval between periodic reads
+// (ResyncInterval), and sends invalid notifications.
+func TestEphemeral_StoreReadsPreservePublishOrder(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, func(c *servicetest.Config) { c.Hub.ResyncInterval = 5 * time.Millisecond })
 		rec := fx.startRecording()
@@ -126,7 +127,8 @@ func TestEphemeral_NotOvertakenByStoreReads(t *testing.T) {
 		}
 		var lastID atomic.Int64
 		// Frames alternate between ephemeral and durable. Every second pair is padded to 6000
-		// bytes, so that its durable frame is too large to announce inline.
+		// bytes, so that its durable frame is too large for a notification and must be read
+		// from the store.
 		nextFrame := func(i int) *fanfarev1.FrameInput {
 			frame := durable(testStream, padded(int(lastID.Add(1)), i/2%2*6000))
 			frame.Ephemeral = i%2 == 0

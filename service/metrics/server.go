@@ -22,9 +22,9 @@ type Server struct {
 	batchFrames prometheus.Histogram
 }
 
-// NewServer returns the metrics of a replica, and adds to cfg the interceptors and error
-// callback that update the metrics. readStats returns the service's statistics and must
-// not block.
+// NewServer returns the metrics of a replica. It also modifies cfg, adding interceptors
+// and an error callback that update the metrics. readStats returns the service's
+// statistics and must not block.
 func NewServer(cfg *service.Config, readStats func() service.Stats) *Server {
 	r := NewRegistry("server", cfg.Version)
 	factory := promauto.With(r.registry)
@@ -68,7 +68,7 @@ func newErrorCounter(factory promauto.Factory) func(fanfarev1.ErrorReason) {
 		return counters.WithLabelValues(strings.TrimPrefix(reason.String(), "ERROR_REASON_"))
 	}
 	for number := range fanfarev1.ErrorReason_name {
-		if number != 0 {
+		if number != 0 { // 0 is ERROR_REASON_UNSPECIFIED
 			counter(fanfarev1.ErrorReason(number))
 		}
 	}

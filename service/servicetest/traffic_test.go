@@ -65,5 +65,5 @@ func TestTraffic_DetectsLostFrame(t *testing.T) {
 	traffic := StartTraffic(recorder, func() fanfarev1.FanfareServiceClient { return client })
 	traffic.AwaitAcknowledged(100)
 	traffic.Finish()
-	require.Contains(t, recorder.failures, "Resumable violated 3 times", "each of the stream's three subscribers must violate the Resumable guarantee")
+	require.Contains(t, recorder.failures, "Resumable violated 3 times", "the lost frame must be reported once for each of the stream's three subscribers")
 }

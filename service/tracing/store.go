@@ -79,7 +79,7 @@ func (b *tracedBackend) Enqueue(ctx context.Context, task backlog.NewTask) (back
 // last for days, so its frames are traced individually.
 func (b *tracedBackend) startSpan(ctx context.Context, name string, headers map[string]string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
 	if !trace.SpanContextFromContext(ctx).IsValid() {
-		ctx = extract(ctx, headers)
+		ctx = extractTraceContext(ctx, headers)
 	}
 	return b.tracer.Start(ctx, name, trace.WithSpanKind(trace.SpanKindProducer),
 		trace.WithAttributes(append(attributes, semconv.MessagingSystemKey.String("fanfare"))...))
@@ -98,7 +98,7 @@ func endSpan(span trace.Span, err error) {
 func propagate(ctx context.Context, headers map[string]string) map[string]string {
 	span := trace.SpanFromContext(ctx)
 	if _, ok := headers[traceparent]; ok {
-		link := trace.LinkFromContext(extract(ctx, headers))
+		link := trace.LinkFromContext(extractTraceContext(ctx, headers))
 		if link.SpanContext.TraceID() != span.SpanContext().TraceID() {
 			span.AddLink(link)
 		}

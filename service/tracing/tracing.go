@@ -27,9 +27,10 @@ const traceparent = "traceparent"
 var propagator propagation.TraceContext
 
 // UnaryInterceptor records a span for each RPC with a trace context in its metadata, except
-// for health checks. It never starts a new trace, for two reasons. A publish without trace
-// metadata may already belong to a trace through its frame's headers. Also, each browser
-// subscription makes read RPCs, and a trace for each of those RPCs would be noise.
+// for health checks. It never starts a new trace, for two reasons. First, a publish may
+// carry its trace context in the frame's headers instead of the metadata. Second, each
+// browser subscription makes read RPCs, and a trace for each of those RPCs would be
+// noise.
 func UnaryInterceptor(provider trace.TracerProvider) grpc.UnaryServerInterceptor {
 	// The interceptor calls the otelgrpc stats handler directly. Installing it with
 	// grpc.StatsHandler would make grpc-go allocate a stats event for every message sent to a
@@ -52,6 +53,6 @@ func hasTraceMetadata(ctx context.Context) bool {
 	return len(metadata.ValueFromIncomingContext(ctx, traceparent)) > 0
 }
 
-func extract(ctx context.Context, headers map[string]string) context.Context {
+func extractTraceContext(ctx context.Context, headers map[string]string) context.Context {
 	return propagator.Extract(ctx, propagation.MapCarrier(headers))
 }

@@ -1,19 +1,21 @@
 -- Functions for the origin, a number that identifies the database's current history. It is
 -- encoded in positions, because a failover or restore can cause sequence numbers to be reused.
 
--- Returns the 62-bit origin. It changes whenever history may have been rewound, so a
+-- Returns the 62-bit origin. It changes whenever committed data may have been lost, so a
 -- reused sequence number never yields the same position. Its inputs are:
 --
---   * The server's start time, for failovers and physical restores. A server process
---     accepts writes on only one timeline, so a new timeline implies a different start time.
+--   * The server's start time, for failovers and physical restores. After either event,
+--     writes go to a different server process, which has its own start time.
 --   * The file path of the streams table, for logical restores. It contains the database
 --     OID and the filenode, which changes when the table is recreated or truncated.
 --
--- A dump contains neither input, so restoring a dump cannot bring back an old origin. Both
--- can be read without the WAL and control file functions, which hosted services restrict.
+-- A dump contains neither input, so restoring a dump cannot bring back an old origin.
+-- Both inputs are readable on hosted PostgreSQL services, which restrict the functions
+-- that inspect the WAL and the control file.
 --
--- A position's epoch is the origin XOR the stream's epoch. The mask (2^62 - 1) clears bit 62,
--- which is set in every stream epoch, so the XOR is never 0.
+-- A position's epoch is the origin XOR the stream's epoch. Bit 62 is set in every stream
+-- epoch, and the mask below (2^62 - 1) clears that bit in the origin, so a position's
+-- epoch is never 0.
 --
 -- The planner inlines this function.
 create or replace function _server_origin() returns bigint language sql stable as $$
@@ -22,7 +24,8 @@ create or replace function _server_origin() returns bigint language sql stable a
 $$;
 
 -- Returns the origin and keeps it from changing until the transaction ends. Without the
--- lock, a publisher could read the origin, wait for a restore, and store the old value.
+-- lock, a publisher could read the origin, block while a restore replaces the table, and
+-- then store the outdated origin.
 create or replace function _lock_origin() returns bigint language plpgsql volatile as $$
 begin
   lock table streams in row exclusive mode;

@@ -10,7 +10,8 @@ language sql stable as $$
     nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}'), case when p_seal then E'\nseal' end), 'UTF8'))
 $$;
 
--- Returns the expiry time of a key that a client library generated, or null for any other key.
+-- Returns the expiry time for a key that a client library generated automatically.
+-- Returns null for a key that the application supplied.
 create or replace function _keep_until(p_generated boolean, p_now timestamptz) returns timestamptz language sql stable as $$
   select case when p_generated then p_now + interval '15 minutes' end
 $$;

@@ -112,7 +112,8 @@ func awaitEvent(event string, workers ...*worker) {
 func awaitProgress(workers ...*worker) {
 	for _, w := range workers {
 		w.t.Helper()
-		// Wait for two more lines, because the first may have been written before this call.
+		// Workers print a line as they publish. Wait for two more lines, because the first may
+		// report a publish from before this call.
 		want := len(w.Stdout.Lines(eventPublished)) + 2
 		testenv.Eventually(w.t, "more publishes", func() bool { return len(w.Stdout.Lines(eventPublished)) >= want })
 	}
@@ -142,10 +143,10 @@ func (h *host) finish() {
 		require.NoError(h.t, w.AwaitExit(h.t.Context()))
 		data, err := os.ReadFile(w.historyFile)
 		require.NoError(h.t, err)
-		var recorded servicetest.Run
-		require.NoError(h.t, gob.NewDecoder(bytes.NewReader(data)).Decode(&recorded))
-		run.Publishes = append(run.Publishes, recorded.Publishes...)
-		run.Subscribers = append(run.Subscribers, recorded.Subscribers...)
+		var workerRun servicetest.Run
+		require.NoError(h.t, gob.NewDecoder(bytes.NewReader(data)).Decode(&workerRun))
+		run.Publishes = append(run.Publishes, workerRun.Publishes...)
+		run.Subscribers = append(run.Subscribers, workerRun.Subscribers...)
 	}
 	servicetest.Check(h.t, run, servicetest.Gapless)
 }
@@ -199,15 +200,15 @@ func TestWorker_Frozen(t *testing.T) {
 	lis, err := net.Listen("unix", h.socket)
 	require.NoError(t, err)
 	hub.Serve(lis)
-	healthy, frozen := h.startWorkers(2, workerConfig{Publishes: true}), h.startWorkers(1, workerConfig{})[0]
+	healthyWorkers, frozenWorker := h.startWorkers(2, workerConfig{Publishes: true}), h.startWorkers(1, workerConfig{})[0]
 
-	require.NoError(t, frozen.Signal(syscall.SIGSTOP))
-	testenv.Eventually(t, "the hub to disconnect the worker", func() bool { return hub.Hub.Subscribers(workerStream(0)) == len(healthy) })
-	awaitProgress(healthy...)
-	require.NoError(t, frozen.Signal(syscall.SIGCONT))
+	require.NoError(t, frozenWorker.Signal(syscall.SIGSTOP))
+	testenv.Eventually(t, "the hub to disconnect the worker", func() bool { return hub.Hub.Subscribers(workerStream(0)) == len(healthyWorkers) })
+	awaitProgress(healthyWorkers...)
+	require.NoError(t, frozenWorker.Signal(syscall.SIGCONT))
 	h.finish()
-	require.Len(t, frozen.Stdout.Lines(eventFailover), 1)
-	for _, w := range healthy {
+	require.Len(t, frozenWorker.Stdout.Lines(eventFailover), 1)
+	for _, w := range healthyWorkers {
 		require.Empty(t, w.Stdout.Lines(eventFailover))
 	}
 }
@@ -237,16 +238,16 @@ func TestWorker_ChurnLeaksNoHubResources(t *testing.T) {
 		}
 	}
 	startAndStopWorkers() // warm up
-	files, connections := openFiles(), h.countConnections("fanfare-")
+	filesBefore, connectionsBefore := openFiles(), h.countConnections("fanfare-")
 	for range testenv.Scale(9, 100) {
 		startAndStopWorkers()
 	}
 	// Allow a few extra connections, because the hub's pool grows when the database is slow.
-	// There are more rounds than poolGrowth, so a leak of one connection per round still
-	// fails the test.
-	const poolGrowth = 8
-	testenv.Eventually(t, "the hub to close its sockets", func() bool { return openFiles() <= files+poolGrowth })
-	require.LessOrEqual(t, h.countConnections("fanfare-"), connections+poolGrowth)
+	// The loop above runs more than maxPoolGrowth rounds, so a leak of one connection per
+	// round still fails the test.
+	const maxPoolGrowth = 8
+	testenv.Eventually(t, "the hub to close its sockets", func() bool { return openFiles() <= filesBefore+maxPoolGrowth })
+	require.LessOrEqual(t, h.countConnections("fanfare-"), connectionsBefore+maxPoolGrowth)
 }
 
 func TestWorker_SocketPermissionDenied(t *testing.T) {

@@ -9,7 +9,7 @@ export class Proxy {
   #dropsResponses = false;
   address = '';
   /** Bytes received from the server. */
-  received = 0;
+  bytesReceived = 0;
 
   private constructor(target: string) {
     const [host, port] = target.split(':') as [string, string];
@@ -27,7 +27,7 @@ export class Proxy {
       }
       downstream.pipe(upstream);
       upstream.on('data', (chunk: Buffer) => {
-        this.received += chunk.length;
+        this.bytesReceived += chunk.length;
         if (!this.#dropsResponses && !downstream.write(chunk)) {
           upstream.pause();
           downstream.once('drain', () => upstream.resume());

@@ -275,11 +275,11 @@ test('a slow reader buffers little and does not block other subscriptions', asyn
     await publisher.publish({ channel: 'c', scope: 'other', payload: String(i) });
     assert.deepEqual(await nextPayloads(other, 1), [String(i)]);
   }
-  assert.ok(proxy.received < 2_000_000, `the server sent ${proxy.received} bytes of a 20 MB backlog to a stalled reader`);
+  assert.ok(proxy.bytesReceived < 2_000_000, `sent ${proxy.bytesReceived} bytes of a 20 MB backlog to a stalled reader`);
   for (let sequence = 2n; sequence <= 2000n; sequence++) {
     assert.equal((await nextEvent(slow, 'frame')).position!.sequence, sequence);
   }
-  assert.ok(proxy.received > 20_000_000);
+  assert.ok(proxy.bytesReceived > 20_000_000);
 });
 
 test('close, abort and break all cancel the call on the server', async (t) => {
