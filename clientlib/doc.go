@@ -33,9 +33,10 @@
 //
 // # Tasks
 //
-// [Client.Enqueue] stores a task for one worker of a group, and [Client.Work] runs a
-// worker. A task may run more than once, but only one completion is accepted. To list,
-// requeue or cancel tasks, use the generated WorkServiceClient.
+// [Client.Enqueue] stores a task, which is delivered to one of the workers in a named
+// group. [Client.Work] runs a worker. A task may run more than once, but only one
+// completion is accepted. To list, requeue or cancel tasks, use the generated
+// WorkServiceClient.
 //
 // # Goroutines and memory
 //

@@ -107,7 +107,7 @@ func (p *Publisher) Publish(ctx context.Context, frame FrameInput) (*Pending, er
 func (p *Publisher) acquire(ctx context.Context, size int64) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(p.failed, func() { cancel(context.Cause(p.failed)) })()
+	defer context.AfterFunc(p.failureCtx, func() { cancel(context.Cause(p.failureCtx)) })()
 	if p.frameWindow.Acquire(ctx, 1) != nil {
 		return context.Cause(ctx)
 	}
@@ -224,7 +224,7 @@ func (p *Publisher) awaitWork(ctx context.Context) bool {
 			return true
 		}
 		select {
-		case <-p.work:
+		case <-p.wake:
 		case <-ctx.Done():
 		}
 	}
@@ -283,7 +283,7 @@ var errReplicaChanged = &Error{Code: codes.Canceled, Message: "the preferred rep
 func (p *Publisher) newIdleTimer(onTimeout func()) watchdog {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.timeOutCall = onTimeout
+	p.cancelCallAsIdle = onTimeout
 	p.idleTimer = newWatchdog(p.client.idleTimeout, onTimeout)
 	p.idleTimer.stop()
 	return p.idleTimer
@@ -301,7 +301,7 @@ func unsentError(err error) *Error {
 func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]) *Error {
 	for {
 		if p.route.stale() {
-			return p.leaveReplica(ctx)
+			return p.drainBeforeReplicaChange(ctx)
 		}
 		f, finished := p.next()
 		switch {
@@ -319,20 +319,20 @@ func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanf
 			continue
 		}
 		select {
-		case <-p.work:
+		case <-p.wake:
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-// leaveReplica waits until no frame is in flight and then returns errReplicaChanged.
-// Without the wait, frames sent on the next RPC could overtake frames sent on this one. It
-// returns nil if the RPC ends first.
-func (p *Publisher) leaveReplica(ctx context.Context) *Error {
+// drainBeforeReplicaChange waits until no frame is in flight, and then returns
+// errReplicaChanged. Without the wait, frames sent on the next RPC could overtake frames
+// sent on this one. It returns nil if the RPC ends first.
+func (p *Publisher) drainBeforeReplicaChange(ctx context.Context) *Error {
 	for p.hasInFlight() {
 		select {
-		case <-p.work:
+		case <-p.wake:
 		case <-ctx.Done():
 			return nil
 		}
@@ -383,7 +383,8 @@ type pipeline struct {
 	// inFlight holds the current RPC's unacknowledged frames by request ID.
 	inFlight map[uint64]*Pending
 	streams  map[Stream]*streamState
-	// firstFailedID holds the request ID of each incomplete stream's earliest failed frame.
+	// firstFailedID maps a stream to the request ID of its earliest failed frame. Such a
+	// stream is incomplete and must not be sealed.
 	firstFailedID map[Stream]uint64
 	// unresolved counts queued, in-flight and held frames.
 	unresolved int
@@ -397,18 +398,19 @@ type pipeline struct {
 	poisonAttempts int
 	// idleTimer cancels the current RPC if acknowledgments stop.
 	idleTimer watchdog
-	// timeOutCall cancels the current RPC as idleTimer would.
-	timeOutCall func()
-	// callError is the error of the previous RPC, until the server responds again.
+	// cancelCallAsIdle cancels the current RPC as if idleTimer had fired.
+	cancelCallAsIdle func()
+	// callError is the error that ended the previous RPC. It is cleared when the server
+	// responds again.
 	callError *Error
 	backoff   retryBackoff
 	closed    bool
-	// work wakes the sender.
-	work chan struct{}
+	// wake signals the sending goroutine.
+	wake chan struct{}
 
-	// failed is canceled with the error that stopped the publisher.
-	failed context.Context
-	fail   context.CancelCauseFunc
+	// failureCtx is canceled when an error stops the publisher. Its cause is that error.
+	failureCtx context.Context
+	fail       context.CancelCauseFunc
 }
 
 // streamState tracks a stream that has in-flight or held frames.
@@ -430,15 +432,15 @@ func (s *streamState) blocks(f *Pending) bool {
 }
 
 func newPipeline(c *Client) pipeline {
-	failed, fail := context.WithCancelCause(context.Background())
+	failureCtx, fail := context.WithCancelCause(context.Background())
 	return pipeline{
-		client:   c,
-		inFlight: map[uint64]*Pending{},
-		streams:  map[Stream]*streamState{},
-		backoff:  c.newBackoff(),
-		work:     make(chan struct{}, 1),
-		failed:   failed,
-		fail:     fail,
+		client:     c,
+		inFlight:   map[uint64]*Pending{},
+		streams:    map[Stream]*streamState{},
+		backoff:    c.newBackoff(),
+		wake:       make(chan struct{}, 1),
+		failureCtx: failureCtx,
+		fail:       fail,
 
 		firstFailedID: map[Stream]uint64{},
 	}
@@ -447,8 +449,8 @@ func newPipeline(c *Client) pipeline {
 // addLocked queues f, or fails it immediately if validationErr is not nil.
 func (p *Publisher) addLocked(f *Pending, validationErr error) error {
 	switch {
-	case p.failed.Err() != nil:
-		return context.Cause(p.failed)
+	case p.failureCtx.Err() != nil:
+		return context.Cause(p.failureCtx)
 	case p.closed:
 		return ErrClosed
 	}
@@ -460,13 +462,13 @@ func (p *Publisher) addLocked(f *Pending, validationErr error) error {
 		return nil
 	}
 	p.queue = append(p.queue, f)
-	signal(p.work)
+	signal(p.wake)
 	return nil
 }
 
 func (p *Publisher) closeLocked() {
 	p.closed = true
-	signal(p.work)
+	signal(p.wake)
 }
 
 // next returns the next frame to send and marks it in flight. It returns nil if no frame
@@ -482,7 +484,7 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 		}
 		p.queue[0] = nil
 		p.queue = p.queue[1:]
-		if p.expireLocked(f) || p.rejectSealLocked(f) {
+		if p.failIfKeyExpiredLocked(f) || p.rejectSealIfIncompleteLocked(f) {
 			continue
 		}
 		state := p.streams[f.input.Stream]
@@ -504,8 +506,9 @@ func (p *Publisher) next() (f *Pending, finished bool) {
 	return nil, p.closed && p.unresolved == 0
 }
 
-// rejectSealLocked fails f and returns true if it would seal an incomplete stream.
-func (p *Publisher) rejectSealLocked(f *Pending) bool {
+// rejectSealIfIncompleteLocked checks whether f would seal an incomplete stream. If so, it
+// fails f and returns true.
+func (p *Publisher) rejectSealIfIncompleteLocked(f *Pending) bool {
 	if !f.input.Seal {
 		return false
 	}
@@ -537,17 +540,18 @@ const expiryInterval = 5 * time.Second
 func (p *Publisher) expireFrames() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.queue = slices.DeleteFunc(p.queue, p.expireLocked)
+	p.queue = slices.DeleteFunc(p.queue, p.failIfKeyExpiredLocked)
 	for _, f := range p.inFlight {
 		if f.maybeStored && p.client.keyExpired(f.preparedFrame) {
-			p.timeOutCall()
+			p.cancelCallAsIdle()
 			return
 		}
 	}
 }
 
-// expireLocked fails f and returns true if its generated key has expired.
-func (p *Publisher) expireLocked(f *Pending) bool {
+// failIfKeyExpiredLocked checks whether f's generated idempotency key has expired. If so,
+// it fails f and returns true.
+func (p *Publisher) failIfKeyExpiredLocked(f *Pending) bool {
 	if !p.client.keyExpired(f.preparedFrame) {
 		return false
 	}
@@ -581,7 +585,7 @@ func (p *Publisher) handleResponse(r *fanfarev1.PublishStreamResponse) {
 	p.idleTimer.start()
 	if len(p.inFlight) == 0 {
 		p.idleTimer.stop()
-		signal(p.work) // the sender may be waiting until no frame is in flight
+		signal(p.wake) // the sender may be waiting until no frame is in flight
 	}
 	state := p.streams[f.input.Stream]
 	state.inFlight--
@@ -634,7 +638,8 @@ func (p *Publisher) advanceStreamLocked(s Stream, state *streamState) {
 	}
 }
 
-// requeueHeld requeues a stream's held frames, unless handleCallError already has.
+// requeueHeld requeues a stream's held frames, unless handleCallError has already requeued
+// them.
 func (p *Publisher) requeueHeld(s Stream, state *streamState) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -649,7 +654,7 @@ func (p *Publisher) requeueHeld(s Stream, state *streamState) {
 // queued frames of the same streams are newer.
 func (p *Publisher) requeueLocked(frames []*Pending) {
 	p.queue = slices.Concat(frames, p.queue)
-	signal(p.work)
+	signal(p.wake)
 }
 
 func byRequestID(a, b *Pending) int { return cmp.Compare(a.id, b.id) }
@@ -663,7 +668,7 @@ func (p *Publisher) handleCallError(e *Error) {
 	defer p.mu.Unlock()
 	p.callError = e
 	if e.mayBeCausedByOneFrame() {
-		p.isolatePoisonLocked(e)
+		p.isolatePoisonFrameLocked(e)
 	} else {
 		p.poisonAttempts = 0
 	}
@@ -691,10 +696,11 @@ func (p *Publisher) handleCallError(e *Error) {
 	p.requeueLocked(resend)
 }
 
-// isolatePoisonLocked searches for the frame that aborts the RPC, so that it cannot
-// block the others forever. It marks in-flight frames as suspects, and fails a frame
-// that aborts maxPoisonAttempts RPCs on its own.
-func (p *Publisher) isolatePoisonLocked(e *Error) {
+// isolatePoisonFrameLocked searches for the frame that aborts the RPC, so that one bad
+// frame cannot block all other frames forever. The in-flight frames are marked to be
+// resent one at a time. A frame fails once it has aborted maxPoisonAttempts RPCs while no
+// other frame was in flight.
+func (p *Publisher) isolatePoisonFrameLocked(e *Error) {
 	for id, f := range p.inFlight {
 		if !p.isolating {
 			p.lastSuspectID = max(p.lastSuspectID, id)
@@ -751,7 +757,7 @@ func (p *Publisher) failAll(err error) {
 	clear(p.streams)
 }
 
-// rejectionError returns the caller's error for a frame that the server rejected with e.
+// rejectionError returns the error to report for a frame that the server rejected with e.
 func (p *Pending) rejectionError(e *Error) *Error {
 	if p.maybeStored && !e.provesNotStored() {
 		return e.outcomeUnknown()
@@ -759,7 +765,7 @@ func (p *Pending) rejectionError(e *Error) *Error {
 	return e
 }
 
-// abortError returns the caller's error for a frame that the client stopped sending.
+// abortError returns the error to report for a frame that the client stopped sending.
 func (p *Pending) abortError(err error) error {
 	if p.maybeStored {
 		return toError(err).outcomeUnknown()
@@ -771,7 +777,7 @@ func (p *Pending) abortError(err error) error {
 func (p *Publisher) failure() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return context.Cause(p.failed)
+	return context.Cause(p.failureCtx)
 }
 
 func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
@@ -783,6 +789,6 @@ func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
 	f.span.end(context.Background(), err)
 	p.release(f.size)
 	if p.unresolved--; p.unresolved == 0 {
-		signal(p.work)
+		signal(p.wake)
 	}
 }

@@ -54,6 +54,8 @@ func (o *fakeOrigin) takeCalls() int {
 	return n
 }
 
+// A session is a period in which the query keeps succeeding and returns the same origin.
+// The sink records "listening N" when session N starts, and "disconnected" when it ends.
 func TestPoll_ReportsSessions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		errUnavailable := errors.New("connection refused")

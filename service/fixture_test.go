@@ -48,7 +48,7 @@ type payloadStore struct {
 	// size is the default payload size. sizes overrides it by sequence number.
 	size  int
 	sizes map[uint64]int
-	// loadGate, if set, blocks Load until it is closed.
+	// If loadGate is set, Load blocks until the channel is closed.
 	loadGate chan struct{}
 }
 
@@ -86,8 +86,9 @@ func (s *payloadStore) ReadPage(ctx context.Context, origin uint64, r backlog.Pa
 	return page, err
 }
 
-// fixture is a Server with a real hub, a fake store and a fake bus. Tests call its
-// streaming handlers directly with fake streams, usually under synctest.
+// fixture is a Server with a real hub (the fan-out component), a fake store and a fake bus
+// (the source of notifications). Tests call its streaming handlers directly with fake
+// streams, usually under synctest.
 type fixture struct {
 	t         *testing.T
 	server    *Server
@@ -97,7 +98,8 @@ type fixture struct {
 	taskStore fakeTaskStore
 	// caller is the identity used for new calls.
 	caller *auth.Identity
-	// sendGate, if set, delays new send workers until it is closed.
+	// If sendGate is set, the server's new sending goroutines wait until the channel is
+	// closed.
 	sendGate atomic.Pointer[chan struct{}]
 	// announceMu keeps announcements in sequence order.
 	announceMu sync.Mutex
@@ -157,6 +159,7 @@ func (fx *fixture) pauseSends() (resume func()) {
 	return func() { close(gate) }
 }
 
+// requireUsedSlots checks how much of the server's subscription limit is in use.
 func (fx *fixture) requireUsedSlots(want int64) {
 	fx.t.Helper()
 	synctest.Wait()
@@ -174,7 +177,7 @@ func (fx *fixture) head(s backlog.StreamName) uint64 {
 	return fx.store.heads[s]
 }
 
-// publish announces n new frames in one batch.
+// publish adds n frames to the store and passes them to the hub in one batch.
 func (fx *fixture) publish(s backlog.StreamName, n int) {
 	fx.announceMu.Lock()
 	defer fx.announceMu.Unlock()
@@ -248,8 +251,9 @@ func (fx *fixture) subscribe(s backlog.StreamName, c *grpcsend.Conn) *fakeCall {
 // grpcPrefixBytes is the size of the prefix that gRPC adds to each message.
 const grpcPrefixBytes = 5
 
-// quotaStream models grpc-go's write quota. It buffers messages until the test reads
-// them, and accepts no message while the quota is used up.
+// quotaStream is a fake grpc.ServerStream that models grpc-go's write quota, the limit on
+// a call's unwritten bytes. It buffers messages until the test reads them, and accepts no
+// message while the quota is used up.
 type quotaStream struct {
 	grpc.ServerStream // nil, so unexpected calls panic
 	t                 testing.TB
@@ -299,7 +303,7 @@ func (s *quotaStream) SendMsg(message any) error {
 	return nil
 }
 
-// setSendHook makes every SendMsg call hook first.
+// setSendHook sets a function that runs at the start of every SendMsg.
 func (s *quotaStream) setSendHook(hook func()) { s.onSend.Store(&hook) }
 
 // write simulates the transport writing up to n messages, and returns them.
@@ -362,7 +366,8 @@ func (c *fakeCall) wait() error {
 	}
 }
 
-// requireEndsAfter is like wait, and checks how much fake time passes.
+// requireEndsAfter is like wait, and also checks that the wait takes exactly the given
+// duration on the synctest clock.
 func (c *fakeCall) requireEndsAfter(want time.Duration) error {
 	c.fixture.t.Helper()
 	start := time.Now()
@@ -468,7 +473,7 @@ type fakeSubscription struct {
 	frameCount int
 	// notices holds the field names of the notices received.
 	notices []string
-	// credit is the remaining credit, or nil if unlimited.
+	// credit is how many more bytes the server may send, or nil if unlimited.
 	credit *int64
 }
 

@@ -64,8 +64,8 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 	})
 }
 
-// Each request uses about one second of the publish rate, so the last of Alice's eight
-// requests waits about seven seconds. Bob has his own quota and is not delayed.
+// The quota allows 1 KiB per second and each request carries 1 KiB, so the last of Alice's
+// eight requests waits about seven seconds. Bob has his own quota and is not delayed.
 func TestQuota_PublishRate(t *testing.T) {
 	t.Parallel()
 	const rate = 1 << 10

@@ -20,8 +20,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// With random frame sizes and an erratic reader, no send blocks and every frame arrives
-// once, in order.
+// Frames have random sizes, and the client reads at random times. The server's sends must
+// never block, and every frame must arrive once, in order.
 func TestSubscribe_SendsNeverBlock(t *testing.T) {
 	t.Parallel()
 	for seed := range testenv.Scale[uint64](4, 12) {
@@ -53,9 +53,10 @@ func TestSubscribe_SendsNeverBlock(t *testing.T) {
 	}
 }
 
-// A large message uses up grpc-go's write quota for the call. Even a small send after it
-// would then block the sending goroutine, which also serves other calls. So nothing else
-// is sent until the client has read the large message.
+// A large message uses up the call's write quota, which is the number of unwritten bytes
+// that grpc-go will buffer. Even a small send would then block the sending goroutine,
+// which also serves other calls. So nothing else is sent until the client has read the
+// large message.
 func TestSubscribe_LargeFrameIsSentAlone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

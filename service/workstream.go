@@ -16,9 +16,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/work"
 )
 
-// maxPendingUpdates limits the unanswered requests of one Work call. At the limit, the
+// maxPendingRequests limits the unanswered requests of one Work call. At the limit, the
 // server stops reading requests.
-const maxPendingUpdates = 2048
+const maxPendingRequests = 2048
 
 // Work implements WorkService.
 func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
@@ -26,7 +26,7 @@ func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
 		server:   s,
 		stream:   stream,
 		requests: make(chan *fanfarev1.WorkRequest),
-		results:  make(chan *fanfarev1.WorkResult, maxPendingUpdates),
+		results:  make(chan *fanfarev1.WorkResult, maxPendingRequests),
 	}
 	return s.runSendLoop(stream, c.run, &rpcError{
 		code:    codes.ResourceExhausted,
@@ -108,7 +108,7 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 	}()
 	for err == nil && ctx.Err() == nil {
 		requests := c.requests
-		if c.pending == maxPendingUpdates {
+		if c.pending == maxPendingRequests {
 			requests = nil
 		}
 		select {
@@ -169,7 +169,8 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 	}}})
 }
 
-// submit passes an update to the store, or rejects it if parseErr is not nil.
+// submit passes a task update (complete, fail or extend) to the store, or rejects the
+// update if parseErr is not nil. In both cases, the response is queued on c.results.
 func (c *workCall) submit(ctx context.Context, requestID uint64, update backlog.ClaimUpdate, parseErr error) {
 	c.pending++
 	result := &fanfarev1.WorkResult{RequestId: requestID, TaskId: update.ID}

@@ -180,14 +180,14 @@ func TestWork_LimitsPendingRequests(t *testing.T) {
 		fx := newFixture(t, nil)
 		fx.taskStore.latency = time.Second
 		stream := fx.openWorkCall(workStartRequest(0))
-		for range maxPendingUpdates + 10 {
+		for range maxPendingRequests + 10 {
 			require.NoError(t, stream.Send(completeTaskRequest))
 		}
 		require.NoError(t, stream.CloseSend())
 		synctest.Wait()
-		require.EqualValues(t, maxPendingUpdates, fx.taskStore.updateCount.Load())
+		require.EqualValues(t, maxPendingRequests, fx.taskStore.updateCount.Load())
 		responses, err := readAllWorkResponses(stream)
 		require.ErrorIs(t, err, io.EOF)
-		require.Len(t, responses, 1+maxPendingUpdates+10)
+		require.Len(t, responses, 1+maxPendingRequests+10)
 	})
 }

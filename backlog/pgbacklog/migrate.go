@@ -26,9 +26,10 @@ var migrationFiles embed.FS
 //go:embed migrations/repairs.sql
 var repairsSQL string
 
-// beginMigrationSQL overrides the role's defaults for one transaction. lock_timeout is
-// short because a waiting migration blocks all later queries on the table.
-// transaction_timeout was added in PostgreSQL 17, so it is set only if it exists.
+// beginMigrationSQL starts the migration's transaction and overrides the database role's
+// timeouts. lock_timeout is short because a migration that waits for a table lock blocks
+// all later queries on that table. transaction_timeout was added in PostgreSQL 17, so it
+// is set only if it exists.
 const beginMigrationSQL = `begin isolation level read committed;
 	set local statement_timeout = 0;
 	set local idle_in_transaction_session_timeout = 0;
@@ -70,7 +71,7 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 	retryBackoff.InitialInterval, retryBackoff.MaxInterval = 100*time.Millisecond, 5*time.Second
 	_, err = backoff.Retry(ctx, func() (struct{}, error) {
 		err := pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{BeginQuery: beginMigrationSQL}, func(tx pgx.Tx) error {
-			return migrateOnce(ctx, tx, cfg)
+			return migrateIfNeeded(ctx, tx, cfg)
 		})
 		if err != nil && !hasCode(err, codeLockNotAvailable) && !hasCode(err, codeDeadlockDetected) {
 			err = backoff.Permanent(err)
@@ -83,8 +84,9 @@ func Migrate(ctx context.Context, url, schema string, logger *slog.Logger) error
 	return nil
 }
 
-// migrateOnce runs MigrationSQL if the schema needs it.
-func migrateOnce(ctx context.Context, tx pgx.Tx, cfg Config) error {
+// migrateIfNeeded runs MigrationSQL if the schema is missing, outdated or in need of
+// repair.
+func migrateIfNeeded(ctx context.Context, tx pgx.Tx, cfg Config) error {
 	if err := checkServer(ctx, tx, cfg.Logger); err != nil {
 		return err
 	}
@@ -138,8 +140,8 @@ func migrationSQL(files fs.FS, schema string) (string, error) {
 	return out.String(), err
 }
 
-// readNumberedFiles returns the contents of the files named dir/NUMBER_topic.sql, by number.
-// Files that share a number are concatenated in name order.
+// readNumberedFiles returns the contents of the files named dir/NUMBER_topic.sql, keyed by
+// NUMBER. Files that share a number are concatenated in name order.
 func readNumberedFiles(files fs.FS, dir string) (map[int]string, error) {
 	names, err := fs.Glob(files, dir+"/[0-9]*")
 	if err != nil {

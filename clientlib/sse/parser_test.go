@@ -77,8 +77,8 @@ func (p *parser) readLine() (string, error) {
 		} else {
 			p.searchOffset = len(p.rest)
 		}
-		// A CR at the end of the buffer may be half of a CRLF, so it needs another read
-		// first.
+		// A CR at the end of the buffer may be half of a CRLF, so read more input before
+		// returning that line.
 		if i >= 0 && (p.rest[i] == '\n' || i+1 < len(p.rest) || p.err != nil) {
 			line, end := p.rest[:i], i+1
 			if p.rest[i] == '\r' && end < len(p.rest) && p.rest[end] == '\n' {

@@ -31,18 +31,18 @@ func TestVerifier_RejectsCritHeader(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
 	for _, crit := range []any{[]string{"https://example.com/bound-to"}, []string{"b64"}, []string{"exp"}, []string{}, "exp", nil} {
-		token := secretSigner().signText(t, map[string]any{"crit": crit, "https://example.com/bound-to": "x"}, expiringIn(600))
+		token := secretSigner().signText(t, map[string]any{"crit": crit, "https://example.com/bound-to": "x"}, claimsExpiringIn(600))
 		err := verifyError(t, v, token)
 		assert.ErrorIs(t, err, ErrInvalid, "crit=%v", crit)
 		assert.ErrorContains(t, err, "crit")
 	}
-	assert.NoError(t, verifyError(t, v, secretSigner().signText(t, map[string]any{"CRIT": []string{"x"}}, expiringIn(600))))
+	assert.NoError(t, verifyError(t, v, secretSigner().signText(t, map[string]any{"CRIT": []string{"x"}}, claimsExpiringIn(600))))
 }
 
-// expiringIn returns JSON claims that expire in the given number of seconds, with any
-// extra members appended.
-func expiringIn(seconds int, extraMembers ...string) string {
-	return fmt.Sprintf(`{"exp": %d%s}`, time.Now().Unix()+int64(seconds), strings.Join(append([]string{""}, extraMembers...), ", "))
+// claimsExpiringIn returns JSON claims that expire in the given number of seconds,
+// followed by any extra claims, each written as `"name": value`.
+func claimsExpiringIn(seconds int, extraClaims ...string) string {
+	return fmt.Sprintf(`{"exp": %d%s}`, time.Now().Unix()+int64(seconds), strings.Join(append([]string{""}, extraClaims...), ", "))
 }
 
 // encoding/json matches names case-insensitively and keeps the last duplicate. Users who
@@ -54,28 +54,28 @@ func TestClaims_NamesAreExactAndUnique(t *testing.T) {
 		name, claims string
 		want         error
 	}{
-		{"uppercase EXP does not override exp", expiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"EXP": %d`, time.Now().Unix()+600)), ErrExpired},
+		{"uppercase EXP does not override exp", claimsExpiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"EXP": %d`, time.Now().Unix()+600)), ErrExpired},
 		{"uppercase EXP without exp", fmt.Sprintf(`{"EXP": %d, "iss": "test-issuer"}`, time.Now().Unix()+600), ErrInvalid},
-		{"NBF is ignored", expiringIn(600, `"iss": "test-issuer"`, `"NBF": 99999999999`), nil},
-		{"Iss does not override iss", expiringIn(600, `"iss": "other-issuer"`, `"Iss": "test-issuer"`), ErrInvalid},
-		{"duplicate exp", expiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"exp": %d`, time.Now().Unix()+600)), ErrInvalid},
-		{"duplicate exp with a Unicode escape", expiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"\u0065xp": %d`, time.Now().Unix()+600)), ErrInvalid},
-		{"duplicate fanfare claim", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {}`, `"fanfare": {"admin": true}`), ErrInvalid},
-		{"duplicate unknown claim", expiringIn(600, `"iss": "test-issuer"`, `"x": 1`, `"x": 1`), ErrInvalid},
-		{"capitalized Fanfare after the real claim is ignored", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {}`, `"Fanfare": {"admin": true}`), nil},
-		{"capitalized Fanfare before the real claim is ignored", expiringIn(600, `"iss": "test-issuer"`, `"Fanfare": {"admin": true}`, `"fanfare": {}`), nil},
-		{"capitalized Fanfare grants nothing", expiringIn(600, `"iss": "test-issuer"`, `"Fanfare": {"admin": true}`), nil},
-		{"capitalized Admin key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"Admin": true}`), ErrInvalid},
-		{"capitalized Subscribe key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"Subscribe": [{"channel": "a"}]}`), ErrInvalid},
-		{"Unicode case folding", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"ſubscribe": [{"channel": "a"}]}`), ErrInvalid},
-		{"duplicate publish key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"publish": [], "publish": [{"channel": "a"}]}`), ErrInvalid},
-		{"capitalized Scope key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [{"channel": "a", "Scope": "*"}]}`), ErrInvalid},
-		{"duplicate channel key", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [{"channel": "a", "channel": "*"}]}`), ErrInvalid},
-		{"null permission", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [null]}`), ErrInvalid},
-		{"very long name", expiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"`+strings.Repeat("x", 4000)+`": 1}`), ErrInvalid},
+		{"NBF is ignored", claimsExpiringIn(600, `"iss": "test-issuer"`, `"NBF": 99999999999`), nil},
+		{"Iss does not override iss", claimsExpiringIn(600, `"iss": "other-issuer"`, `"Iss": "test-issuer"`), ErrInvalid},
+		{"duplicate exp", claimsExpiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"exp": %d`, time.Now().Unix()+600)), ErrInvalid},
+		{"duplicate exp with a Unicode escape", claimsExpiringIn(-1000, `"iss": "test-issuer"`, fmt.Sprintf(`"\u0065xp": %d`, time.Now().Unix()+600)), ErrInvalid},
+		{"duplicate fanfare claim", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {}`, `"fanfare": {"admin": true}`), ErrInvalid},
+		{"duplicate unknown claim", claimsExpiringIn(600, `"iss": "test-issuer"`, `"x": 1`, `"x": 1`), ErrInvalid},
+		{"capitalized Fanfare after the real claim is ignored", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {}`, `"Fanfare": {"admin": true}`), nil},
+		{"capitalized Fanfare before the real claim is ignored", claimsExpiringIn(600, `"iss": "test-issuer"`, `"Fanfare": {"admin": true}`, `"fanfare": {}`), nil},
+		{"capitalized Fanfare grants nothing", claimsExpiringIn(600, `"iss": "test-issuer"`, `"Fanfare": {"admin": true}`), nil},
+		{"capitalized Admin key", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"Admin": true}`), ErrInvalid},
+		{"capitalized Subscribe key", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"Subscribe": [{"channel": "a"}]}`), ErrInvalid},
+		{"Unicode case folding", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"ſubscribe": [{"channel": "a"}]}`), ErrInvalid},
+		{"duplicate publish key", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"publish": [], "publish": [{"channel": "a"}]}`), ErrInvalid},
+		{"capitalized Scope key", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [{"channel": "a", "Scope": "*"}]}`), ErrInvalid},
+		{"duplicate channel key", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [{"channel": "a", "channel": "*"}]}`), ErrInvalid},
+		{"null permission", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"subscribe": [null]}`), ErrInvalid},
+		{"very long name", claimsExpiringIn(600, `"iss": "test-issuer"`, `"fanfare": {"`+strings.Repeat("x", 4000)+`": 1}`), ErrInvalid},
 		{"array instead of an object", `[]`, ErrInvalid},
 		{"null", `null`, ErrInvalid},
-		{"trailing data", expiringIn(600, `"iss": "test-issuer"`) + "{}", ErrInvalid},
+		{"trailing data", claimsExpiringIn(600, `"iss": "test-issuer"`) + "{}", ErrInvalid},
 	} {
 		identity, err := v.Verify(t.Context(), secretSigner().signText(t, nil, c.claims))
 		assert.ErrorIs(t, err, c.want, c.name)
@@ -92,28 +92,29 @@ func TestClaims_TimestampRange(t *testing.T) {
 	t.Parallel()
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
 	for claims, want := range map[string]error{
-		expiringIn(600, `"nbf": 1e300`):                     ErrInvalid,
-		expiringIn(600, `"nbf": 9223372036854775808`):       ErrInvalid,
-		expiringIn(600, `"nbf": -1e300`):                    ErrInvalid,
-		expiringIn(600, `"nbf": 1e400`):                     ErrInvalid,
-		expiringIn(600, `"iat": 1e19`):                      ErrInvalid,
-		expiringIn(600, `"iat": -1e19`):                     ErrInvalid,
-		expiringIn(600, `"nbf": 253402300800`):              ErrInvalid,
-		expiringIn(600, `"nbf": "0"`):                       ErrInvalid,
-		expiringIn(600, `"nbf": 0`, `"iat": -253402300799`): nil,
-		expiringIn(600, `"nbf": null`, `"iat": 1.5`):        nil,
-		`{"exp": 253402300799.5}`:                           nil,
-		`{"exp": 253402300800}`:                             ErrInvalid,
-		`{"exp": -253402300799}`:                            ErrExpired,
-		`{"exp": -1e19}`:                                    ErrInvalid,
-		`{"exp": -9223372036854775809}`:                     ErrInvalid,
-		`{"exp": "253402300799"}`:                           ErrInvalid,
+		claimsExpiringIn(600, `"nbf": 1e300`):                     ErrInvalid,
+		claimsExpiringIn(600, `"nbf": 9223372036854775808`):       ErrInvalid,
+		claimsExpiringIn(600, `"nbf": -1e300`):                    ErrInvalid,
+		claimsExpiringIn(600, `"nbf": 1e400`):                     ErrInvalid,
+		claimsExpiringIn(600, `"iat": 1e19`):                      ErrInvalid,
+		claimsExpiringIn(600, `"iat": -1e19`):                     ErrInvalid,
+		claimsExpiringIn(600, `"nbf": 253402300800`):              ErrInvalid,
+		claimsExpiringIn(600, `"nbf": "0"`):                       ErrInvalid,
+		claimsExpiringIn(600, `"nbf": 0`, `"iat": -253402300799`): nil,
+		claimsExpiringIn(600, `"nbf": null`, `"iat": 1.5`):        nil,
+		`{"exp": 253402300799.5}`:                                 nil,
+		`{"exp": 253402300800}`:                                   ErrInvalid,
+		`{"exp": -253402300799}`:                                  ErrExpired,
+		`{"exp": -1e19}`:                                          ErrInvalid,
+		`{"exp": -9223372036854775809}`:                           ErrInvalid,
+		`{"exp": "253402300799"}`:                                 ErrInvalid,
 	} {
 		assert.ErrorIs(t, verifyError(t, v, secretSigner().signText(t, nil, claims)), want, claims)
 	}
 }
 
-// Accepted claims must agree with a case-sensitive decoding of the same JSON.
+// If the JSON decodes into a claims struct without error, the result must match a
+// case-sensitive decoding of the same JSON.
 func FuzzClaims(f *testing.F) {
 	for _, seed := range []string{
 		`{}`, `null`, `{"exp": 1e300}`, `{"exp": 1, "EXP": 2, "nbf": -1.5, "aud": ["a"]}`, `{"exp": 1, "exp": 2}`,

@@ -95,9 +95,10 @@ func TestIdentity_Deadline(t *testing.T) {
 
 func TestIdentity_Caller(t *testing.T) {
 	t.Parallel()
-	callerID := func(fields string) string { return must(verifyFields(t, Config{}, fields)).Caller().ID }
+	callerID := func(fields string) string { return must(signAndVerifyClaims(t, Config{}, fields)).Caller().ID }
 	require.Zero(t, Trusted().Caller())
 	require.Equal(t, callerID(`"sub": "a"`), callerID(`"sub": "a", "fanfare": {"admin": true}`))
+	// Each set of claims must produce a distinct, non-empty caller ID.
 	seenIDs := []string{""}
 	for _, fields := range []string{
 		`"sub": "a"`, `"sub": "a", "iss": "b"`, `"sub": "a,iss:b"`, `"sub": ""`,

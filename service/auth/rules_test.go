@@ -12,9 +12,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// verifyFields signs and then verifies a token that expires in an hour. fields holds the
-// remaining claims, as the contents of a JSON object without the braces.
-func verifyFields(t *testing.T, config Config, fields string) (*Identity, error) {
+// signAndVerifyClaims signs and then verifies a token that expires in an hour. fields
+// holds the claims other than exp, as the contents of a JSON object without the braces.
+func signAndVerifyClaims(t *testing.T, config Config, fields string) (*Identity, error) {
 	config.Keys = secretSigner().keys(t, "")
 	payload := fmt.Sprintf(`{"exp": %d, %s}`, time.Now().Add(time.Hour).Unix(), fields)
 	return newVerifier(t, config).Verify(t.Context(), secretSigner().signText(t, nil, payload))
@@ -38,7 +38,7 @@ func TestPermissionsClaim(t *testing.T) {
 		{"/a/b", `"a": {"b": {}, "b": {"admin": true}}`, false, ErrInvalid},
 		{"/a/b", `"a": {"b": ["admin"]}`, false, ErrInvalid},
 	} {
-		identity, err := verifyFields(t, Config{PermissionsClaim: c.location}, c.fields)
+		identity, err := signAndVerifyClaims(t, Config{PermissionsClaim: c.location}, c.fields)
 		assert.ErrorIs(t, err, c.err, c.fields)
 		assert.Equal(t, c.admin, identity.AllowsAny(Admin), c.fields)
 	}
@@ -64,7 +64,7 @@ func TestRules_Substitution(t *testing.T) {
 	} {
 		for name, action := range map[string]Action{"subscribe": Subscribe, "publish": Publish, "seal": Seal, "work": Work} {
 			rules := must(ParseRules(fmt.Appendf(nil, `[{%q: [{"channel": %q, "scope": %q}]}]`, name, c.channel, c.scope)))
-			identity := must(verifyFields(t, Config{Rules: rules}, c.fields))
+			identity := must(signAndVerifyClaims(t, Config{Rules: rules}, c.fields))
 			for want, streams := range map[bool]string{true: c.allowed, false: c.denied} {
 				for stream := range strings.FieldsSeq(streams) {
 					channel, scope, _ := strings.Cut(stream, "=")
@@ -97,7 +97,7 @@ func TestRules_Conditions(t *testing.T) {
 		`"role": "authenticated"`:                        false,
 		`"fanfare": {"admin": true}`:                     true,
 	} {
-		assert.Equal(t, want, must(verifyFields(t, Config{Rules: rules}, fields)).AllowsAny(Admin), fields)
+		assert.Equal(t, want, must(signAndVerifyClaims(t, Config{Rules: rules}, fields)).AllowsAny(Admin), fields)
 	}
 }
 
@@ -105,7 +105,7 @@ func TestRules_Conditions(t *testing.T) {
 func TestRules_RaiseQuota(t *testing.T) {
 	t.Parallel()
 	config := Config{Rules: must(ParseRules([]byte(`[{"quota": {"calls": 5, "subscriptions": 5}}, {"when": {"a": 1}, "quota": {"calls": 99}}]`)))}
-	identity := must(verifyFields(t, config, `"fanfare": {"quota": {"calls": 1, "subscriptions": 7, "publish_rate": 9}}`))
+	identity := must(signAndVerifyClaims(t, config, `"fanfare": {"quota": {"calls": 1, "subscriptions": 7, "publish_rate": 9}}`))
 	require.Equal(t, limits.Quota{Subscriptions: 7, Calls: 5, PublishRate: 9}, identity.Caller().Quota)
 }
 
@@ -114,7 +114,7 @@ func TestRules_ExpansionLimit(t *testing.T) {
 	config := Config{Rules: must(ParseRules([]byte(`[{"work": [{"channel": "{a}", "scope": "{b}"}]}]`)))}
 	// The rule expands once for each combination of the 2 values of a and the n values of b.
 	for n, want := range map[int]error{maxExpansions / 2: nil, maxExpansions/2 + 1: ErrInvalid} {
-		_, err := verifyFields(t, config, `"a": [1, 2], "b": [`+strings.Repeat("1,", n-1)+`1]`)
+		_, err := signAndVerifyClaims(t, config, `"a": [1, 2], "b": [`+strings.Repeat("1,", n-1)+`1]`)
 		require.ErrorIs(t, err, want)
 	}
 }

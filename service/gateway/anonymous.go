@@ -259,7 +259,7 @@ func (c *clientConn) onIdle() {
 // markAuthenticated also applies caller's connection limit, which may set a response header,
 // so call it before writing the response.
 func markAuthenticated(r *http.Request, caller limits.Caller) {
-	if applyConnLimit, ok := r.Context().Value(keepAliveKey{}).(func(limits.Caller)); ok {
+	if applyConnLimit, ok := r.Context().Value(connLimitFuncKey{}).(func(limits.Caller)); ok {
 		applyConnLimit(caller)
 	}
 	if c := anonymousConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {

@@ -26,7 +26,7 @@ const (
 	// connection.
 	defaultSignedURLLifetime = time.Minute
 	maxSignedURLStreams      = 50
-	// maxSignRequestBytes fits 50 streams with fully escaped 255-byte names.
+	// maxSignRequestBytes is large enough for 50 streams with fully escaped 255-byte names.
 	maxSignRequestBytes = 256 << 10
 	// quotaFormat encodes the fields of a limits.Quota in a signed URL.
 	quotaFormat = "%d-%d-%d"
@@ -70,8 +70,8 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	return sse.Grant{Expires: identity.Deadline()}, identity.Caller(), checkSubscribe(identity, streams)
 }
 
-// signedURLCaller returns the caller whose quota applies to a verified URL. A URL that
-// names no identity has a quota of its own.
+// signedURLCaller returns the caller whose quota applies to a verified URL. A URL without
+// an identity parameter is treated as a separate caller, with its own quota.
 func signedURLCaller(query url.Values) limits.Caller {
 	caller := limits.Caller{ID: query.Get("identity")}
 	if caller.ID == "" {
@@ -97,8 +97,9 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 			markAuthenticated(r, identity.Caller())
 			return identity, nil
 		}
-		// Prefer an error that the client can recover from: a transient error, which is not a
-		// Rejection, or an expired token, which is the only Rejection with a Reason.
+		// If all tokens fail, prefer to report an error that the client can recover from: a
+		// transient failure or an expired token. Any error other than a Rejection is
+		// transient. A Rejection has a Reason only if the token has expired.
 		if rejection := (*sse.Rejection)(nil); bestErr == nil || !errors.As(err, &rejection) || rejection.Reason != "" {
 			bestErr = err
 		}
@@ -169,8 +170,8 @@ type signedStream struct {
 	Scope   string `json:"scope"`
 }
 
-// serveSignedURL handles POST /v1/signed-url. A signed URL grants no more than the
-// caller's token, so the endpoint requires token authentication.
+// serveSignedURL handles POST /v1/signed-url. A signed URL must not grant more access than
+// the caller's token does, so the endpoint requires token authentication.
 func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cache-Control", "no-store")
 	access := routes.access

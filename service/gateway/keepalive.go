@@ -57,17 +57,17 @@ func (c *identityConns) remove(conn net.Conn) {
 	delete(c.owners, conn)
 }
 
-// keepAliveKey is the context key for a function that applies the per-identity connection
-// limit. markAuthenticated calls the function once the caller is known.
-type keepAliveKey struct{}
+// connLimitFuncKey is the context key for a function that applies the per-identity
+// connection limit. markAuthenticated calls that function once the caller is known.
+type connLimitFuncKey struct{}
 
-// withKeepAliveLimit returns a copy of r whose context holds the function described at
-// keepAliveKey. If the caller has too many connections, that function arranges for the
-// connection to close after the response. The request is still served, because a caller
-// behind a proxy does not control which connection is used. On HTTP/2, net/http sends
-// GOAWAY and lets the connection's other requests finish.
+// withKeepAliveLimit returns a copy of r whose context holds a function that applies the
+// per-identity connection limit. If the authenticated caller has too many connections,
+// that function arranges for the connection to close after the response. The request is
+// still served, because a caller behind a proxy does not control which connection is used.
+// On HTTP/2, net/http sends GOAWAY and lets the connection's other requests finish.
 func (g *Gateway) withKeepAliveLimit(w http.ResponseWriter, r *http.Request) *http.Request {
-	return r.WithContext(context.WithValue(r.Context(), keepAliveKey{}, func(caller limits.Caller) {
+	return r.WithContext(context.WithValue(r.Context(), connLimitFuncKey{}, func(caller limits.Caller) {
 		maxConns := g.config.Quotas.MaxConns(caller, g.config.MaxConnections)
 		if !g.identityConns.assign(requestConn(r), caller.ID, maxConns) {
 			w.Header().Set("Connection", "close")

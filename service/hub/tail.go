@@ -33,17 +33,20 @@ const (
 	endedDiverged
 )
 
-// tail is the in-memory window of the newest frames of one stream epoch. The package
-// comment lists its states. It is guarded by stream.mu.
+// tail is the in-memory window of the newest frames of one stream epoch. A stream epoch
+// lasts from the stream's creation or reopening until its close. Frames reach the tail
+// through announcements (NOTIFY messages) or through reads from the store. The package
+// comment lists a tail's states. stream.mu guards all fields.
 type tail struct {
 	// streamEpoch is 0 while the tail is waiting for the stream to be created or
 	// reopened.
 	streamEpoch uint64
-	// previousEpoch is the closed stream epoch that a waiting tail follows, or 0.
+	// previousEpoch is the stream epoch that had been closed when this tail started waiting,
+	// or 0 if there was none.
 	previousEpoch uint64
-	// epochAtSeqZero is the epoch of the position before sequence 1, or 0 if unknown.
-	// Subscriptions that started before the stream epoch began need it to read older
-	// frames from the store.
+	// epochAtSeqZero is the epoch of the position before sequence 1, or 0 if unknown. A
+	// subscription that started before the stream was created or reopened has no epoch in
+	// its position, so it uses this value to read frames from the store.
 	epochAtSeqZero uint64
 
 	// base is the position before entries[0]; its epoch is 0 if not known. The
@@ -55,18 +58,18 @@ type tail struct {
 	ephemerals ephemeralQueue
 	// bytes is the size of entries and ephemerals.
 	bytes int
-	// accountedBytes is the part of that size included in Hub.tailBytes.
+	// accountedBytes is how much of that size has been added to the total in Hub.tailBytes.
 	accountedBytes int
 
 	// start is the position at which subscriptions enter this tail after their previous
 	// tail has diverged.
 	start backlog.Position
-	// backlogBase is the store's base sequence at the last read. New subscriptions
-	// cannot replay frames at or below it.
+	// backlogBase is the highest sequence that new subscriptions cannot replay, as of the
+	// last read from the store.
 	backlogBase uint64
 
-	// maxHeldSequence is the highest sequence of an announcement that could not be
-	// applied on arrival.
+	// maxHeldSequence is the highest sequence among announcements that were held for later,
+	// for example because they arrived out of order.
 	maxHeldSequence uint64
 	// unannounced tracks frames that were read from the store but are withheld from the
 	// tail until their announcements arrive.
@@ -74,27 +77,30 @@ type tail struct {
 	// closeReadAt is when a read first found the stream closed while frames were still
 	// being withheld.
 	closeReadAt time.Time
-	// busSequence is the highest sequence announced in this listen session; reads do not
-	// advance it. Ephemeral frames committed before that sequence have arrived or are
-	// lost.
+	// busSequence is the highest sequence announced on the current LISTEN connection. Reads
+	// from the store do not advance it. Ephemeral frames committed before that sequence have
+	// arrived or are lost.
 	busSequence uint64
-	// closePosition is the position of a reported close. It takes effect only once the head
-	// reaches it.
+	// closePosition is the position at which the stream was closed, if known. The close
+	// takes effect only once head reaches this position.
 	closePosition backlog.Position
-	// draining is true until the remaining rows of a replaced epoch have been read.
+	// draining is true if this tail's stream epoch has been replaced, but its last frames
+	// must still be read from the store.
 	draining bool
-	// closesWhenDrained is true if the epoch was replaced while the bus was connected. In
-	// that case the close announcement is probably in transit, so subscriptions get Closed
-	// instead of a Gap after the remaining rows.
+	// closesWhenDrained is true if the epoch was replaced while the hub was receiving
+	// announcements. In that case the close announcement is probably in transit, so
+	// subscriptions get Closed instead of a Gap after the remaining rows.
 	closesWhenDrained bool
-	// epochMissedAt is when a load first found that a waiting tail missed a stream epoch.
+	// epochMissedAt is when a read first showed that an entire stream epoch began and ended,
+	// unannounced, while this tail was waiting.
 	epochMissedAt time.Time
-	// closingSince and closingSession record when, and in which listen session, the tail
+	// closingSince and closingSession record when, and on which LISTEN connection, the tail
 	// started waiting for its close announcement; see closeLocked and retireTailLocked.
 	closingSince   time.Time
 	closingSession uint64
 	end            tailEnd
-	// reason and next are the Gap reason and successor of a diverged or draining tail.
+	// reason and next are set if the tail has diverged or is draining. reason is reported in
+	// the Gap, and next is the tail that the subscriptions move to.
 	reason GapReason
 	next   *tail
 
@@ -110,7 +116,8 @@ type tail struct {
 	pages map[uint64]*page
 }
 
-// newTail creates an active tail from a load and its encoded frames.
+// newTail creates an active tail from the result of a store read. newEntries holds that
+// result's frames, encoded.
 func newTail(l backlog.Loaded, newEntries []*entry) *tail {
 	t := &tail{
 		streamEpoch: l.State.StreamEpoch,
@@ -123,8 +130,8 @@ func newTail(l backlog.Loaded, newEntries []*entry) *tail {
 	return t
 }
 
-// isFinishing reports whether the tail's stream epoch has ended but its remaining rows or
-// its close announcement are outstanding.
+// isFinishing reports whether the tail's stream epoch has ended, but the tail is still
+// waiting for its last frames or its close announcement.
 func (t *tail) isFinishing() bool { return t.draining || !t.closingSince.IsZero() }
 
 func newWaitingTail(previousEpoch uint64) *tail { return &tail{previousEpoch: previousEpoch} }
@@ -180,8 +187,9 @@ func (t *tail) prepend(loadBase backlog.Position, newEntries []*entry) {
 func (t *tail) trim(maxFrames, maxBytes int) {
 	frames, bytes := len(t.entries)+t.ephemerals.frames, t.bytes
 	list := t.ephemerals.list
-	// nextDurable and nextEphemeral index the next candidates for eviction.
-	// ephemeralsToDrop advances only at a frame, so that trailing outage markers are kept.
+	// nextDurable and nextEphemeral index the next candidates for eviction. ephemeralsToDrop
+	// is updated only when an ephemeral frame is evicted, so that outage markers after the
+	// last evicted frame are kept.
 	nextDurable, nextEphemeral, ephemeralsToDrop := 0, 0, 0
 	for frames > 1 && (frames > maxFrames || bytes > maxBytes) {
 		var oldest *entry
@@ -236,8 +244,9 @@ func (t *tail) positionAt(sequence uint64) (p backlog.Position, ok bool) {
 	}
 }
 
-// replayBase returns the sequence after which a new subscription may replay. The result
-// is exact inside the window and a lower bound otherwise.
+// replayBase returns the sequence after which a new subscription may replay. If that
+// sequence is older than the frames in memory, the result is only a lower bound, because
+// the creation times of older frames are unknown.
 func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
 	replayBase := max(t.backlogBase, saturatingSub(t.head.Sequence, backlogFrames))
 	if notBefore.IsZero() {
@@ -252,7 +261,8 @@ func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
 	return max(replayBase, t.base.Sequence+uint64(expired))
 }
 
-// framesAfter returns one batch of the frames that follow a sequence inside the window.
+// framesAfter returns one batch of the frames that follow the given sequence, which must
+// be inside the window.
 func (t *tail) framesAfter(after, maxSequence uint64, maxBytes int) ([][]byte, backlog.Position) {
 	entries := t.entries[after-t.base.Sequence:]
 	return collectFrames(entries, maxSequence, maxBytes)
@@ -278,8 +288,8 @@ func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte
 	return frames, last
 }
 
-// pageStart converts a cursor to a page request's position, replacing the zero position
-// with sequence 0 of the tail's epoch.
+// pageStart returns the position after which to read from the store for a subscription at
+// cursor. The zero position is replaced with sequence 0 of the tail's epoch.
 func (t *tail) pageStart(cursor backlog.Position) backlog.Position {
 	if cursor.IsZero() {
 		return backlog.Position{Epoch: t.epochAtSeqZero}

@@ -258,7 +258,8 @@ func (s *subscription) gaps() (reasons []fanfarev1.GapReason) {
 	return reasons
 }
 
-// requireFinalNotice requires exactly one matching notice, after all other notices.
+// requireFinalNotice checks that the last notice satisfies match and that no earlier
+// notice does.
 func (s *subscription) requireFinalNotice(match func(*fanfarev1.SubscribeResponse) bool) *fanfarev1.SubscribeResponse {
 	s.t.Helper()
 	require.NotEmpty(s.t, s.notices)
@@ -266,8 +267,8 @@ func (s *subscription) requireFinalNotice(match func(*fanfarev1.SubscribeRespons
 	return s.notices[len(s.notices)-1]
 }
 
-// requireClosed requires all frames up to the given position, then a Closed notice, then
-// status OK.
+// requireClosed reads to the end of the call. It checks that all frames up to last
+// arrived, followed by a Closed notice, and that the call ended with status OK.
 func (s *subscription) requireClosed(last backlog.Position) {
 	s.t.Helper()
 	require.ErrorIs(s.t, s.readToEnd(), io.EOF)
@@ -276,7 +277,8 @@ func (s *subscription) requireClosed(last backlog.Position) {
 	require.Equal(s.t, last, s.position)
 }
 
-// requireClosing requires a Closing notice with the resume position, then UNAVAILABLE.
+// requireClosing checks that the server asks the client to reconnect. The server must send
+// a Closing notice with the resume position, and then end the call with UNAVAILABLE.
 func (s *subscription) requireClosing(reason string) {
 	s.t.Helper()
 	err := s.readToEnd()
@@ -289,7 +291,8 @@ func (s *subscription) requireClosing(reason string) {
 	require.LessOrEqual(s.t, retryIn, time.Second)
 }
 
-// requireEvicted requires that the call ends with SLOW_SUBSCRIBER and the resume position.
+// requireEvicted requires that the call ends with a SLOW_SUBSCRIBER error that includes
+// the resume position.
 func (s *subscription) requireEvicted() {
 	s.t.Helper()
 	err := s.readToEnd()

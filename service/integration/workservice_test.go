@@ -100,6 +100,8 @@ func TestWorkService_NotificationsShareListenConnection(t *testing.T) {
 	connections, err := fx.db.ListenerConnections(fx.ctx)
 	require.NoError(t, err)
 	require.Equal(t, map[string]int{"fanfare-listen/" + fx.replicaB.Instance: 1}, connections)
+	// Each of these events must wake the worker: a notification for its group, a reconnect
+	// of the LISTEN connection, and a notification that names no group.
 	for _, wake := range []func(){
 		func() { pgtest.Exec(t, conn, `notify fanfare_fanfare_tasks, 'emails'`) },
 		func() { fx.killListener(conn) },

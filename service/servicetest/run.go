@@ -26,7 +26,8 @@ type Run struct {
 }
 
 // Tick is a logical timestamp that orders a run's events. It starts at 1; 0 means never.
-// Fields of type time.Duration hold the real time since the run started.
+// In contrast, the time.Duration fields of the recorded events hold the real time since
+// the run started.
 type Tick uint64
 
 // IsolationWindow is a period in which the only faults were locked streams and stalled
@@ -55,8 +56,8 @@ const (
 
 // Publish is one attempt to publish.
 type Publish struct {
-	// Publisher names the sender. A publisher sends its attempts for any one stream in the
-	// order of their Started ticks.
+	// Publisher names the sender. For each publisher and stream, sorting the attempts by
+	// Started gives the order in which they were sent.
 	Publisher string
 	Stream    backlog.StreamName
 	Ephemeral bool
@@ -64,7 +65,8 @@ type Publish struct {
 	// and is 0 for other publishes. That function returns no position, so Position stays
 	// zero.
 	SendTransaction Tick
-	// Content is unique within a run, except among retries of the same frame.
+	// Content is the frame's hash. Within a run, only retries of the same frame have the
+	// same hash.
 	Content Content
 	Started Tick // recorded before the request is sent
 	Ended   Tick // recorded after the response arrives
@@ -278,7 +280,7 @@ func (r *Recorder) RecordIsolationWindow(w IsolationWindow) {
 	r.windows = append(r.windows, w)
 }
 
-// Run returns the recorded history. Stop all publishers and followers first.
+// Run returns the recorded history. Stop all publishers and subscribers first.
 func (r *Recorder) Run() Run {
 	r.mu.Lock()
 	defer r.mu.Unlock()

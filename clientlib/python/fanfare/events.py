@@ -13,7 +13,7 @@ from .v1 import fanfare_pb2 as pb
 
 @dataclass(frozen=True)
 class Subscribed:
-    """The subscription is active. This event starts each successful connection.
+    """The subscription is active. This is the first event after each successful connection.
 
     Attributes:
         head: The stream's newest position.
@@ -42,7 +42,7 @@ class Subscribed:
 
 @dataclass(frozen=True)
 class CaughtUp:
-    """All frames that were stored before Subscribed have been yielded."""
+    """The replay is complete: all frames stored before the `Subscribed` event have been yielded."""
 
     position: Position
 

@@ -191,7 +191,7 @@ class ClientTest(unittest.TestCase):
         self.assertEqual((gap.reason, gap.requested, gap.oldest), (GapReason.TRIMMED, first, 102))
         self.assertEqual(next_event(subscription, Frame).payload, b"102")
 
-    def test_resumes_exactly_after_each_disconnect(self) -> None:
+    def test_resumes_without_loss_or_duplicates(self) -> None:
         proxy = self.new_proxy()
         publisher = self.new_client()
         subscription = self.new_client(proxy.target).subscribe("c", self.scope)
@@ -245,7 +245,7 @@ class ClientTest(unittest.TestCase):
         for _ in range(5):
             subscription = client.subscribe("c", self.scope)
             seen: list[Event] = []
-            # map() is lazy, so deque() drains it. Each event is appended to seen as it arrives.
+            # The thread appends each event to seen. deque() is used only to consume the lazy map().
             reader = threading.Thread(target=collections.deque, args=(map(seen.append, subscription),))
             reader.start()
             eventually("the reader has caught up", lambda: len(seen) == 2)

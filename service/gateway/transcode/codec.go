@@ -91,8 +91,8 @@ func (c jsonCodec) Unmarshal(text []byte, message proto.Message) error {
 	return nil
 }
 
-// MarshalAppend implements vanguard.Codec. If base is empty, it removes protojson's
-// whitespace, which varies between builds.
+// MarshalAppend implements vanguard.Codec. The whitespace in protojson's output varies
+// between builds, so MarshalAppend removes it. This is possible only if base is empty.
 func (c jsonCodec) MarshalAppend(base []byte, message proto.Message) ([]byte, error) {
 	if len(base) > 0 {
 		// MarshalAppendStable would parse the existing bytes of base as JSON too.
@@ -103,9 +103,9 @@ func (c jsonCodec) MarshalAppend(base []byte, message proto.Message) ([]byte, er
 
 func newCompressor() connect.Compressor { return gzip.NewWriter(io.Discard) }
 
-// newDecompressor returns a factory for gzip readers that fail after limit bytes of
-// output, which protects against decompression bombs.
-func newDecompressor(limit int64) func() connect.Decompressor {
+// newDecompressorFactory returns a function that creates gzip readers that fail after
+// limit bytes of output, which protects against decompression bombs.
+func newDecompressorFactory(limit int64) func() connect.Decompressor {
 	return func() connect.Decompressor { return &limitedGzipReader{limit: limit} }
 }
 

@@ -211,7 +211,7 @@ func (h *Handler) newTranscoder(discardUnknown bool, services ...*vanguard.Servi
 		vanguard.WithCodec(func(types vanguard.TypeResolver) vanguard.Codec {
 			return newJSONCodec(types, discardUnknown)
 		}),
-		vanguard.WithCompression(vanguard.CompressionGzip, newCompressor, newDecompressor(h.maxBodyBytes)),
+		vanguard.WithCompression(vanguard.CompressionGzip, newCompressor, newDecompressorFactory(h.maxBodyBytes)),
 		vanguard.WithDefaultServiceOptions(
 			vanguard.WithTargetProtocols(vanguard.ProtocolGRPC),
 			vanguard.WithTargetCodecs(vanguard.CodecProto),

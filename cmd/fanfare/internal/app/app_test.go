@@ -47,8 +47,8 @@ func TestRunWithShutdownDeadline(t *testing.T) {
 			return nil
 		})
 		require.ErrorIs(t, err, errShutdownTimeout)
-		// The wait is an hour until ctx ends, then the drain delay, then
-		// shutdownTimeout.
+		// ctx ends after an hour. The call then waits for the one-minute drain delay and for
+		// shutdownTimeout before it gives up.
 		require.Equal(t, time.Hour+time.Minute+shutdownTimeout, time.Since(start))
 	})
 }

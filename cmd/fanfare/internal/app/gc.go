@@ -44,10 +44,11 @@ func setGCPercent(percent int) {
 	debug.SetGCPercent(percent)
 }
 
-// newRecorder returns a recorder of limit rejections that also suspends [TuneGC] while
-// anonymous clients exceed their limits. A flood grows the heap faster than the tuning
-// reacts, so a high GOGC would multiply the memory that those limits allow.
-func newRecorder(logger *slog.Logger) *limits.Recorder {
+// newRejectionRecorder returns a recorder for requests that are rejected because of a
+// limit. The recorder also suspends [TuneGC] while anonymous clients exceed their limits.
+// Such a flood grows the heap faster than TuneGC can react. If GOGC stayed high, the
+// process could use several times as much memory as those limits allow.
+func newRejectionRecorder(logger *slog.Logger) *limits.Recorder {
 	recorder := limits.NewRecorder(logger)
 	recorder.OnRecord = func(limit limits.Limit) {
 		if !strings.Contains(string(limit), "anonymous") {

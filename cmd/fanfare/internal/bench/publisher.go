@@ -16,8 +16,8 @@ import (
 )
 
 // publishLimiter limits how far the publisher can get ahead of the slowest subscriber.
-// Each publish call acquires a token, which is returned when all subscribers have the
-// call's frames.
+// Each publish call acquires a token, which is returned when all subscribers have received
+// the call's frames.
 type publishLimiter struct {
 	tokens        chan struct{}
 	framesPerCall uint64
@@ -72,7 +72,7 @@ func (l *publishLimiter) drain(ctx context.Context) error {
 	return nil
 }
 
-// publisher publishes to the stream of a subscriberPool.
+// publisher publishes frames to the stream that the subscribers in pool are reading.
 type publisher struct {
 	conn    *load.Conn
 	pool    *subscriberPool
@@ -200,8 +200,7 @@ func (p *publisher) publish(ctx context.Context, calledAt time.Time) error {
 	return nil
 }
 
-// withDelayedCancel returns a context that is canceled once ctx has been done for the given
-// delay.
+// withDelayedCancel returns a context that is canceled later than ctx, by the given delay.
 func withDelayedCancel(ctx context.Context, delay time.Duration) (context.Context, func()) {
 	delayedCtx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, func() { time.AfterFunc(delay, func() { cancel(context.Cause(ctx)) }) })
