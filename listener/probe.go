@@ -63,14 +63,16 @@ type probe struct {
 	arrived      bool
 	commitResult chan error // buffered; the outcome of the NOTIFY
 	cancel       context.CancelFunc
-	// deadline is when the probe must have arrived; zero until it has been committed.
+	// deadline is the time by which the notification must arrive. It is zero until a value
+	// has been received from commitResult.
 	deadline time.Time
 	err      error // the value received from commitResult
 }
 
-func (p *probe) recordPayload(payload string) { p.arrived = p.arrived || payload == p.payload }
+func (p *probe) markArrivedIfMatches(payload string) { p.arrived = p.arrived || payload == p.payload }
 
-// checkCommit starts the delivery timeout once the NOTIFY has finished.
+// checkCommit checks, without blocking, whether the NOTIFY has finished. If so, it stores
+// the result and sets the delivery deadline.
 func (p *probe) checkCommit(timeout time.Duration) {
 	select {
 	case p.err = <-p.commitResult:
@@ -133,12 +135,14 @@ func (s *session) runInitialProbe(ctx context.Context) error {
 	if err := s.awaitProbe(ctx, sendingCtx); err != nil {
 		return err
 	}
+	// Behind a connection pooler, sessionSettings are applied only once the probe has shown
+	// that no other client shares the server connection.
 	if s.pooled && s.probe.arrived {
 		if _, err := s.execute(ctx, "select "+sessionSettings); err != nil {
 			return withAdvice(err)
 		}
 	}
-	s.recordProbe()
+	s.recordProbeResult()
 	return s.endProbe(ctx)
 }
 
@@ -230,12 +234,13 @@ func (s *session) probeInBackground(ctx context.Context) error {
 			return s.endProbe(ctx)
 		}
 	}
-	s.recordProbe()
+	s.recordProbeResult()
 	return s.endProbe(ctx)
 }
 
-// recordProbe records a probe that arrived or could not be committed.
-func (s *session) recordProbe() {
+// recordProbeResult records success if the probe arrived. Otherwise it records and logs
+// the error that prevented the probe from committing.
+func (s *session) recordProbeResult() {
 	if s.probe.arrived {
 		s.probed = true
 		s.listener.setProbeResult(s, nil)
@@ -245,8 +250,9 @@ func (s *session) recordProbe() {
 	s.listener.log(slog.LevelWarn, "listener probe failed to commit; notification delivery is unverified", "error", s.probe.err)
 }
 
-// setProbeResult stores a probe's result. Success through a pooler proves that the
-// pooler is in session mode.
+// setProbeResult stores a probe's result. If the probe succeeded through a connection
+// pooler, the pooler must be in session mode, because LISTEN does not work in transaction
+// mode.
 func (l *Listener) setProbeResult(s *session, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -387,7 +387,7 @@ func (l *Listener) clearInterrupt() {
 func (s *session) deliver() {
 	for _, n := range s.received {
 		if s.probe != nil && n.Channel == s.probe.notifyChannel {
-			s.probe.recordPayload(n.Payload)
+			s.probe.markArrivedIfMatches(n.Payload)
 			continue
 		}
 		for _, a := range s.listened[n.Channel] {

@@ -424,7 +424,7 @@ func (s *Server) healthzWarnings() []healthzWarning {
 		warnings = append(warnings, healthzWarning{"NOTIFICATION_QUEUE_FILLING",
 			fmt.Sprintf("the PostgreSQL notification queue is %.0f%% full, and every publish will fail at 100%%; %s", 100*usage, queueRemedy)})
 	}
-	if f := s.publishFailure.Load(); f != nil && time.Since(f.at) < publishFailureTTL {
+	if f := s.lastPublishFailure.Load(); f != nil && time.Since(f.at) < publishFailureTTL {
 		warnings = append(warnings, healthzWarning{strings.TrimPrefix(f.reason.String(), "ERROR_REASON_"),
 			fmt.Sprintf("the latest publish failed %s ago because %s", time.Since(f.at).Round(time.Second), publishFailureAdvice[f.reason])})
 	}

@@ -53,7 +53,7 @@ func (s *Server) PublishBatch(ctx context.Context, req *fanfarev1.PublishBatchRe
 func (s *Server) recordPublishError(err error, publications ...backlog.Publication) *rpcError {
 	rpcErr := toRPCError(err)
 	if _, ok := publishFailureAdvice[rpcErr.reason]; ok {
-		s.publishFailure.Store(&publishFailure{reason: rpcErr.reason, at: time.Now()})
+		s.lastPublishFailure.Store(&publishFailure{reason: rpcErr.reason, at: time.Now()})
 	}
 	for _, p := range publications {
 		if p.IdempotencyKey == "" {
@@ -112,8 +112,8 @@ func (s *Server) recordPublish(o backlog.Outcome) *fanfarev1.PublishResponse {
 		s.publishes.Add(1)
 		// Clear the failure that /healthz reports. An ephemeral frame can succeed on a full
 		// disk, so only a durable frame clears DISK_FULL.
-		if f := s.publishFailure.Load(); f != nil && (!o.Position.IsZero() || f.reason != fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL) {
-			s.publishFailure.CompareAndSwap(f, nil)
+		if f := s.lastPublishFailure.Load(); f != nil && (!o.Position.IsZero() || f.reason != fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL) {
+			s.lastPublishFailure.CompareAndSwap(f, nil)
 		}
 	}
 	response := &fanfarev1.PublishResponse{Duplicate: o.Duplicate}

@@ -347,7 +347,7 @@ func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose
 			// has sent the HTTP/2 GOAWAY frame, which stops the client from retrying on
 			// this connection.
 			serverClosing, maxAgeTimer = nil, nil
-			drainTimer = time.After(s.drainJitter())
+			drainTimer = time.After(s.drainCloseDelay())
 		case <-drainTimer:
 			requestClose(drainingError(reconnectDelay()))
 			timeout = min(timeout, drainWriteTimeout)

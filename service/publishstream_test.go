@@ -354,7 +354,7 @@ func TestSendLoop_BlockedSendDoesNotDelayDrain(t *testing.T) {
 		start := time.Now()
 		close(s.closing)
 		requireReason(t, <-ended, "OUTCOME_UNKNOWN")
-		require.Equal(t, minDrainJitter+drainWriteTimeout, time.Since(start))
+		require.Equal(t, minDrainCloseDelay+drainWriteTimeout, time.Since(start))
 	})
 }
 

@@ -53,9 +53,9 @@ type Config struct {
 	// MaxConcurrentStreams limits the concurrent calls per connection. gRPC clients
 	// silently queue additional calls. Default: 10,000.
 	MaxConcurrentStreams uint32
-	// MaxConnections limits the connections on all listeners, except in-process ones. It
-	// should fit the open file limit. At the limit, new connections replace idle ones.
-	// Default: MaxSubscriptions plus [SpareConnections].
+	// MaxConnections limits the connections on all listeners, except in-process ones. Keep
+	// it below the process's open file limit. At the limit, new connections replace idle
+	// ones. Default: MaxSubscriptions plus [SpareConnections].
 	MaxConnections int
 	// MaxSubscriptions limits the number of streaming calls (Subscribe, PublishStream, Work
 	// and Session) on the server. Each subscription within a Session call also counts.
@@ -67,12 +67,14 @@ type Config struct {
 	MaxSessionSubscriptions int
 	// MaxStreamAge limits the duration of a streaming call. Each call ends with
 	// MAX_STREAM_AGE at a random 90-100% of this value, so that clients do not all reconnect
-	// together. A stalled call ends when its client reads again, or after WriteTimeout.
-	// Subscriptions stay open while the bus is disconnected from the database, because their
-	// clients could not resubscribe. Default: no limit.
+	// together. A call can outlive the limit in two cases. If its client has stopped
+	// reading, the call ends when the client reads again, or after WriteTimeout. And while
+	// the server is not receiving notifications from the database, subscriptions stay open,
+	// because their clients could not resubscribe. Default: no limit.
 	MaxStreamAge time.Duration
 	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
-	// if the bus polls instead of receiving announcements.
+	// if the server polls the database, because ephemeral frames are delivered only through
+	// notifications.
 	RejectEphemeral bool
 	// Keepalive is how long a connection may be idle before the server pings it (at least
 	// 1s). The connection is closed if no reply arrives within KeepaliveTimeout. Keepalive
@@ -82,12 +84,12 @@ type Config struct {
 	// DrainDelay is how long Drain keeps accepting calls after reporting not ready, so
 	// that probes and load balancers notice. Negative means no delay. Default: 5s.
 	DrainDelay time.Duration
-	// DrainGrace is how long Drain then waits for calls to finish. It closes about 500
-	// streaming calls per second, or more if needed to close all within two thirds of
-	// this period. Default: 15s.
+	// DrainGrace is how long Drain waits for calls to finish after DrainDelay. Drain closes
+	// about 500 streaming calls per second, or more if needed to close them all within two
+	// thirds of this period. Default: 15s.
 	DrainGrace time.Duration
-	// BusKind is BusPostgreSQL, BusPoll or BusInProcess. /healthz reports it as
-	// channel.kind. Default: BusPostgreSQL.
+	// BusKind says how the server learns of new frames: BusPostgreSQL, BusPoll or
+	// BusInProcess. /healthz reports it as channel.kind. Default: BusPostgreSQL.
 	BusKind string
 	// NotificationQueueUsage returns the used fraction of PostgreSQL's notification queue,
 	// from 0 to 1, for /healthz. It must not block. Default: always 0.
@@ -116,7 +118,7 @@ type Config struct {
 	// a goroutine shared with other calls. It must not block or retain the message.
 	UnaryInterceptors  []grpc.UnaryServerInterceptor
 	StreamInterceptors []grpc.StreamServerInterceptor
-	// OnError, if not nil, receives the reason of each error that has one. This includes
+	// OnError, if not nil, is called for each error that carries an ErrorReason. This includes
 	// errors for a single frame, subscription or task within a streaming call, which
 	// interceptors do not see. It must not block.
 	OnError func(fanfarev1.ErrorReason)
@@ -174,8 +176,9 @@ type Server struct {
 	usedSlots atomic.Int64
 	// publishes counts the frames published through this server.
 	publishes atomic.Uint64
-	// publishFailure is the latest failure of the store, or nil after a successful publish.
-	publishFailure atomic.Pointer[publishFailure]
+	// lastPublishFailure is the latest publish that failed because of the store. /healthz
+	// reports it until a successful publish resets it to nil.
+	lastPublishFailure atomic.Pointer[publishFailure]
 	// listSem enforces maxConcurrentListScans.
 	listSem *semaphore.Weighted
 	// goroutines tracks the goroutines started by streaming calls, which can outlive
@@ -301,9 +304,9 @@ var ErrDrainIncomplete = errors.New("drain incomplete: calls are still running a
 //  1. Readiness changes to NOT_SERVING. Calls are still accepted for DrainDelay, so that
 //     probes and load balancers notice before any call is rejected.
 //  2. GracefulStop closes the listeners and sends GOAWAY. Streaming calls then receive
-//     Closing at times spread over DrainGrace. If they closed earlier, their clients
-//     would reconnect to this server; if they never closed, GracefulStop would block
-//     forever.
+//     a Closing notice and end, at random times within DrainGrace. They must end after
+//     the GOAWAY, or their clients would reconnect to this server. The server has to end
+//     them itself, because GracefulStop would otherwise wait forever.
 //  3. After DrainGrace, the remaining connections are closed.
 //
 // Canceling ctx skips the rest of the delay and the grace period. The store, hub and bus
@@ -351,19 +354,19 @@ func (s *Server) stop(g *grpc.Server, gracefulStopDone <-chan struct{}) error {
 	}
 }
 
-// drainWriteTimeout replaces the write timeout once a drain is closing the call, so that
-// a stalled client cannot delay shutdown.
+// drainWriteTimeout replaces WriteTimeout for a call that Drain has started to close, so
+// that a stalled client cannot delay shutdown.
 const drainWriteTimeout = 2 * time.Second
 
-// minDrainJitter gives the server time to send GOAWAY before it closes any call.
+// minDrainCloseDelay gives the server time to send GOAWAY before it closes any call.
 // Otherwise, the client would retry on the same connection.
-const minDrainJitter = 50 * time.Millisecond
+const minDrainCloseDelay = 50 * time.Millisecond
 
-// drainJitter returns how long a call stays open during a drain. Calls close at about
+// drainCloseDelay returns how long a call stays open during a drain. Calls close at about
 // 500 per second, or faster if needed to finish within two thirds of the grace period,
 // so that clients do not hit the other replicas all at once.
-func (s *Server) drainJitter() time.Duration {
+func (s *Server) drainCloseDelay() time.Duration {
 	const perCall = 2 * time.Millisecond
 	spread := min(s.cfg.DrainGrace*2/3, time.Duration(s.usedSlots.Load())*perCall)
-	return minDrainJitter + rand.N(max(1, spread-minDrainJitter))
+	return minDrainCloseDelay + rand.N(max(1, spread-minDrainCloseDelay))
 }

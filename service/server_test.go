@@ -84,12 +84,12 @@ func TestDrain_RejectsNewCalls(t *testing.T) {
 func TestDrain_Jitter(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)
-	require.Equal(t, minDrainJitter, s.drainJitter())
+	require.Equal(t, minDrainCloseDelay, s.drainCloseDelay())
 	s.usedSlots.Store(1e6)
 	var early, late int
 	for range 1000 {
-		d := s.drainJitter()
-		requireBetween(t, d, minDrainJitter, s.cfg.DrainGrace*2/3)
+		d := s.drainCloseDelay()
+		requireBetween(t, d, minDrainCloseDelay, s.cfg.DrainGrace*2/3)
 		if d < s.cfg.DrainGrace/3 {
 			early++
 		} else {
@@ -114,7 +114,7 @@ func TestDrain_SendsClosing(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 		fx.publish(s, 1)
 		rpcErr := requireRPCError(t, call.wait(), "DRAINING")
-		require.Equal(t, minDrainJitter, time.Since(start))
+		require.Equal(t, minDrainCloseDelay, time.Since(start))
 		call.readAll()
 		call.requireFrames(3)
 		call.requireClosing(3, rpcErr.retryIn)
@@ -138,7 +138,7 @@ func TestDrain_StalledSubscriber(t *testing.T) {
 					time.Sleep(fx.server.cfg.WriteTimeout / 3)
 				}
 				close(fx.server.closing)
-				requireReason(t, call.requireEndsAfter(minDrainJitter+drainWriteTimeout), "DRAINING")
+				requireReason(t, call.requireEndsAfter(minDrainCloseDelay+drainWriteTimeout), "DRAINING")
 				call.readAll()
 				call.requireFrames(grpcsend.MaxInFlight)
 			})
@@ -190,7 +190,7 @@ func TestDrain_OverridesMaxAge(t *testing.T) {
 		fx.publishEach(s, grpcsend.MaxInFlight+1)
 		time.Sleep(15 * time.Second) // past the maximum age, but the Closing notice cannot be sent
 		close(fx.server.closing)
-		requireReason(t, call.requireEndsAfter(minDrainJitter+drainWriteTimeout), "DRAINING")
+		requireReason(t, call.requireEndsAfter(minDrainCloseDelay+drainWriteTimeout), "DRAINING")
 	})
 }
 
@@ -220,7 +220,7 @@ func TestDrain_SpreadsDisconnects(t *testing.T) {
 		const spread = n * time.Second / 500 // a drain closes about 500 calls per second
 		var histogram [buckets]int
 		for _, d := range elapsed {
-			requireBetween(t, d, minDrainJitter, spread)
+			requireBetween(t, d, minDrainCloseDelay, spread)
 			histogram[min(buckets-1, int(d*buckets/spread))]++
 		}
 		for _, count := range histogram {

@@ -114,7 +114,7 @@ func (w *streamWriter) wait() error {
 			return toRPCError(w.stream.Context().Err())
 		case <-serverClosing:
 			serverClosing = nil
-			w.drainAfter(w.server.drainJitter())
+			w.drainAfter(w.server.drainCloseDelay())
 		}
 	}
 }

@@ -40,7 +40,7 @@ func BenchmarkPublishers(b *testing.B) {
 		{"callers=512/new-streams", 512, cycleScopes(1 << 62)},
 	} {
 		b.Run(c.name, func(b *testing.B) {
-			url := newSchema(b)
+			url := newMigratedDatabase(b)
 			s := startStore(b, url)
 			payload := make([]byte, 200)
 			var next atomic.Int64
@@ -203,7 +203,7 @@ func BenchmarkPublishWithOpenTransaction(b *testing.B) {
 		{"locked-stream", "begin; select fanfare.publish('c', 'locked', '')"},
 	} {
 		b.Run(c.name, func(b *testing.B) {
-			url := newSchema(b)
+			url := newMigratedDatabase(b)
 			s := startStore(b, url)
 			pgtest.Exec(b, pgtest.Dial(b, url), c.sql)
 			submit(b.Context(), s, publication("locked", "x"))
@@ -231,7 +231,7 @@ func BenchmarkPublishWithOpenTransaction(b *testing.B) {
 func BenchmarkLoadWithPolicies(b *testing.B) {
 	for _, policies := range []int{0, 1, 10, 100, backlog.MaxPolicies} {
 		b.Run(fmt.Sprint("policies=", policies), func(b *testing.B) {
-			url := newSchema(b)
+			url := newMigratedDatabase(b)
 			s := startStore(b, url)
 			requests := seedStreamsAndPolicies(b, url, policies)
 			for b.Loop() {
@@ -248,7 +248,7 @@ func BenchmarkLoadWithPolicies(b *testing.B) {
 func BenchmarkSweepKeys(b *testing.B) {
 	const keys, expiredKeys = 500_000, 100_000
 	for b.Loop() {
-		url := newSchema(b)
+		url := newMigratedDatabase(b)
 		pgtest.Exec(b, pgtest.Dial(b, url), `insert into fanfare.idempotency_keys
 			select 'bench', i % 1000, upper(md5(i::text)), sha256(''), 1, i, clock_timestamp() - (i <= $2::int)::int * interval '2 days'
 			  from generate_series(1, $1::int) i`, keys, expiredKeys)

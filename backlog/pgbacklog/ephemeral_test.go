@@ -125,7 +125,7 @@ func serverOrigin(t *testing.T, url string) uint64 {
 // An ephemeral announcement carries the content, stream epoch and head position.
 func TestEphemeral_Announcement(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url)
 	conn := listen(t, s, url)
 	template := ephemeral(backlog.Publication{
@@ -179,7 +179,7 @@ func TestEphemeral_Announcement(t *testing.T) {
 // overwriting head_origin.
 func TestEphemeral_KeepsHeadOrigin(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url)
 	conn := listen(t, s, url)
 	mustPublish(t, s, publication("s", "1"))
@@ -201,7 +201,7 @@ func TestEphemeral_KeepsHeadOrigin(t *testing.T) {
 // byte of a multibyte character in turn.
 func TestEphemeral_SplitsLargeFrames(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url)
 	conn := listen(t, s, url)
 	var batch []backlog.Publication
@@ -249,7 +249,7 @@ func TestEphemeral_SplitsLargeFrames(t *testing.T) {
 func TestEphemeral_OrderedWithDurableFrames(t *testing.T) {
 	t.Parallel()
 	const publishers, rounds = 12, 15
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	conn := listen(t, stores[0], url)
 	applications := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
@@ -315,7 +315,7 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 			batch[i].Stream.Scope = scope
 		}
 		durable := publication(scope, "durable in "+scope)
-		batch = append(batch, keyed(durable, key))
+		batch = append(batch, withIdempotencyKey(durable, key))
 		holdResponse(t, proxy, admin, string(durable.Payload), func() {
 			go func() {
 				outcomes, err := s.PublishBatch(t.Context(), batch)

@@ -230,8 +230,8 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 
 func TestJanitor_ShorterIdempotencyWindowKeepsGeneratedKeys(t *testing.T) {
 	t.Parallel()
-	s := openStoreOn(t, Config{URL: newSchema(t)})
-	p := keyed(publication("s", "x"), "key")
+	s := openStoreOn(t, Config{URL: newMigratedDatabase(t)})
+	p := withIdempotencyKey(publication("s", "x"), "key")
 	p.GeneratedKey = true
 	mustPublish(t, s.Store, p)
 	s.execute(t, `update fanfare.settings set idempotency_window = '1 hour'`)

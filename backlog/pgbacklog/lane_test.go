@@ -360,7 +360,7 @@ func TestLane_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			t.Parallel()
-			url := newSchema(t)
+			url := newMigratedDatabase(t)
 			s, appConn := startStore(t, url), pgtest.Dial(t, url)
 			if test.setupSQL != "" {
 				pgtest.Exec(t, appConn, test.setupSQL)
@@ -408,7 +408,7 @@ func mustPublishRound(t *testing.T, s *Store, round int) {
 // DeadlineExceeded, not with an unknown outcome.
 func TestLane_Deadline(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, appConn := startStore(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, appConn, "begin")
 	pgtest.Exec(t, appConn, `select fanfare.publish('c', 'locked', 'external')`)
@@ -432,7 +432,7 @@ func TestLane_Deadline(t *testing.T) {
 
 func TestLane_MoreLanesThanWorkers(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url)
 	lockedConn, freedConn := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	for conn, scope := range map[*pgx.Conn]string{lockedConn: "locked", freedConn: "freed"} {
@@ -463,7 +463,7 @@ func TestLane_MoreLanesThanWorkers(t *testing.T) {
 // The store must release its locks before deadlock_timeout, so that the application is
 // never the deadlock victim. The test is serial because it races with that timeout.
 func TestLane_ApplicationWinsDeadlocks(t *testing.T) {
-	url := newSchema(t) + "&deadlock_timeout=500ms"
+	url := newMigratedDatabase(t) + "&deadlock_timeout=500ms"
 	s, appConn := startStore(t, url), pgtest.Dial(t, url)
 	require.EqualValues(t, 1, mustPublish(t, s, publication("a", "0")).Position.Sequence)
 	require.Equal(t, 400*time.Millisecond, time.Duration(s.committer.lockTimeout.Load())) // 80% of deadlock_timeout
@@ -492,7 +492,7 @@ func TestLane_ApplicationWinsDeadlocks(t *testing.T) {
 // after a lock timeout, whereas a statement timeout fails the publish.
 func TestLockTimeout_StaysBelowStatementTimeout(t *testing.T) {
 	t.Parallel()
-	s := startStore(t, newSchema(t)+"&statement_timeout=1900")
+	s := startStore(t, newMigratedDatabase(t)+"&statement_timeout=1900")
 	mustPublish(t, s, publication("s", "1"))
 	require.EqualValues(t, 760, s.committer.lockTimeoutMillis(0)) // 80% of half the statement_timeout
 }

@@ -34,8 +34,8 @@ func run(m *testing.M) int {
 	return code
 }
 
-// newSchema returns the URL of a new, migrated database.
-func newSchema(t testing.TB) string {
+// newMigratedDatabase returns the URL of a new, migrated database.
+func newMigratedDatabase(t testing.TB) string {
 	t.Helper()
 	return migrateDefaultSchema(t, pgtest.NewDatabase(t))
 }
@@ -46,15 +46,16 @@ func migrateDefaultSchema(t testing.TB, url string) string {
 	return url
 }
 
-// startStore runs a store until the test ends. tune can adjust the committer's limits.
+// startStore runs a store until the test ends. The tune functions can adjust the limits
+// of the committer, which batches publishes into transactions.
 func startStore(t testing.TB, url string, tune ...func(*committerConfig)) *Store {
 	t.Helper()
 	return openStoreOn(t, Config{URL: url}, tune...).Store
 }
 
-// expectDeadlineExceeded collects the results of runConcurrently and returns an error
+// checkAllDeadlineExceeded collects the results of runConcurrently and returns an error
 // unless all are context.DeadlineExceeded.
-func expectDeadlineExceeded(results chan error) error {
+func checkAllDeadlineExceeded(results chan error) error {
 	var errs []error
 	for range cap(results) {
 		if err := <-results; !errors.Is(err, context.DeadlineExceeded) {
@@ -76,10 +77,10 @@ func requireCode(t *testing.T, err error, code string) {
 	require.True(t, hasCode(err, code), "got %v, want SQLSTATE %s", err, code)
 }
 
-// retryIfOutcomeUnknown repeats fn while it returns ErrOutcomeUnknown. The store normally
-// gets a definite result by making PostgreSQL time out up to maxDeadlineMargin before the
-// caller's deadline. On a busy machine the response can still arrive too late, and
-// ErrOutcomeUnknown is then correct.
+// retryIfOutcomeUnknown repeats fn while it returns ErrOutcomeUnknown. The store tells
+// PostgreSQL to time out slightly before the caller's deadline, so the caller normally
+// learns that nothing was stored. On a busy machine PostgreSQL's response can still miss
+// the deadline, and ErrOutcomeUnknown is then correct.
 func retryIfOutcomeUnknown(timeout time.Duration, fn func(timeout time.Duration) error) error {
 	start := time.Now()
 	for {
@@ -87,7 +88,8 @@ func retryIfOutcomeUnknown(timeout time.Duration, fn func(timeout time.Duration)
 		if !errors.Is(err, backlog.ErrOutcomeUnknown) || time.Since(start) > 2*testenv.Timeout {
 			return err
 		}
-		timeout = max(timeout, time.Second) // shorter timeouts get less than maxDeadlineMargin
+		// A longer timeout leaves more time between PostgreSQL's timeout and the deadline.
+		timeout = max(timeout, time.Second)
 	}
 }
 
@@ -95,7 +97,7 @@ func publication(scope, payload string) backlog.Publication {
 	return backlog.Publication{Stream: backlog.StreamName{Channel: "c", Scope: scope}, Payload: []byte(payload)}
 }
 
-func keyed(p backlog.Publication, key string) backlog.Publication {
+func withIdempotencyKey(p backlog.Publication, key string) backlog.Publication {
 	p.IdempotencyKey = key
 	return p
 }
@@ -203,7 +205,7 @@ type testStore struct {
 // openStore opens a running store on a new database.
 func openStore(t *testing.T) *testStore {
 	t.Helper()
-	return openStoreOn(t, Config{URL: newSchema(t)})
+	return openStoreOn(t, Config{URL: newMigratedDatabase(t)})
 }
 
 // openStoreOn runs a store on a migrated schema. The janitor's interval is set so high that

@@ -78,7 +78,7 @@ func TestMigrate_UpgradePreservesPrivileges(t *testing.T) {
 
 func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
 	t.Parallel()
-	upgradedURL, freshURL := newSchema(t), pgtest.NewDatabase(t)
+	upgradedURL, freshURL := newMigratedDatabase(t), pgtest.NewDatabase(t)
 	execute(t, upgradedURL, "create table fanfare.extra (); create view dependent as select * from fanfare.publish('c', 's', 'x')")
 	firstUpgrade := futureScript(t, "create table future ()")
 	_, err := pgtest.Dial(t, upgradedURL).Exec(t.Context(), firstUpgrade)
@@ -93,7 +93,7 @@ func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
 
 func TestMigrate_ReplacingFunctionsDoesNotWaitForApplications(t *testing.T) {
 	t.Parallel()
-	dbURL := newSchema(t)
+	dbURL := newMigratedDatabase(t)
 	app := pgtest.Dial(t, dbURL)
 	lockStreams(t, app, "s")
 	pgtest.Exec(t, app, "select fanfare.enqueue('c', 'g', 'x')")
@@ -104,7 +104,7 @@ func TestMigrate_ReplacingFunctionsDoesNotWaitForApplications(t *testing.T) {
 
 func TestMigrate_RunningPublishSurvivesUpgrade(t *testing.T) {
 	t.Parallel()
-	dbURL := newSchema(t)
+	dbURL := newMigratedDatabase(t)
 	app, migrator := pgtest.Dial(t, dbURL), pgtest.Dial(t, dbURL)
 	publish := func(int) error {
 		_, err := app.Exec(t.Context(), "select * from fanfare.publish('c', 's', $1)", "x")
@@ -378,7 +378,7 @@ func TestMigrate_RepairsTruncatedTables(t *testing.T) {
 
 func TestMigrate_RepairsRenamedSchema(t *testing.T) {
 	t.Parallel()
-	cfg := Config{URL: newSchema(t), Schema: "New name"}
+	cfg := Config{URL: newMigratedDatabase(t), Schema: "New name"}
 	execute(t, cfg.URL, `update fanfare.settings set max_frame_bytes = 10; alter schema fanfare rename to "New name"`)
 	requireErrorContains(t, openError(t, cfg), `run fanfare migrate --schema "New name"`)
 	migrate(t, cfg.URL, cfg.Schema)

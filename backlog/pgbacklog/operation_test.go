@@ -37,7 +37,7 @@ const blockedSessionsSQL = `select count(*) from pg_stat_activity
 // occupy all connections nor keep their other streams locked.
 func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("existing", "0"))
 	mustPublish(t, s, publication("shared", "0"))
@@ -107,7 +107,7 @@ func TestOperation_CachesLockedStreams(t *testing.T) {
 // Without a deadline, operations fail with ErrUnavailable after RetryTimeout.
 func TestOperation_RetryTimeout(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, lockingConn := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("locked", "0"))
 	lockStreams(t, lockingConn, "locked")
@@ -141,14 +141,14 @@ func TestOperation_RetryTimeout(t *testing.T) {
 // semaphore that limits the number of concurrent operations.
 func TestOperation_DeadlineAndCancel(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, lockingConn := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("locked", "0"))
 	lockStreams(t, lockingConn, "locked")
 	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
-		return expectDeadlineExceeded(runConcurrently(12, func(i int) error {
+		return checkAllDeadlineExceeded(runConcurrently(12, func(i int) error {
 			if i%2 == 0 {
 				return closeStream(ctx, s, "locked")
 			}
@@ -172,7 +172,7 @@ func TestOperation_DeadlineAndCancel(t *testing.T) {
 // One locked stream may use only a quarter of the queue.
 func TestOperation_QueueLimit(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedFrames = 40 })
 	lockingConn := pgtest.Dial(t, url)
 	lockStreams(t, lockingConn, "locked")
@@ -190,7 +190,7 @@ func TestOperation_QueueLimit(t *testing.T) {
 
 func TestOperation_QueueByteLimit(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url, func(c *committerConfig) { c.MaxQueuedBytes = 4 << 20 })
 	lockingConn := pgtest.Dial(t, url)
 	lockStreams(t, lockingConn, "locked")
@@ -213,7 +213,7 @@ func TestOperation_QueueByteLimit(t *testing.T) {
 // A batch waits for each locked stream in turn without locking its other streams.
 func TestOperation_MovesBetweenLanes(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, connLockingB, connLockingC := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	for _, scope := range []string{"a", "b", "c"} {
 		mustPublish(t, s, publication(scope, "0"))
@@ -246,7 +246,7 @@ func TestOperation_MovesBetweenLanes(t *testing.T) {
 
 func TestOperation_OrderedWithPublishesInLane(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, lockingConn := startStore(t, url), pgtest.Dial(t, url)
 	lockStreams(t, lockingConn, "locked")
 	queuedCount := 0
@@ -280,7 +280,7 @@ func TestOperation_OrderedWithPublishesInLane(t *testing.T) {
 // a lane whose stream has been unlocked could wait a long time for a free worker.
 func TestOperation_ManyLockedStreams(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, lockingConn, otherLockingConn, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	scopes := numberedNames("locked", 1, 100)
 	lockStreams(t, lockingConn, scopes...)

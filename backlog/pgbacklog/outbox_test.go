@@ -97,7 +97,7 @@ func numberedPayloads(n int) (payloads []string) {
 
 func TestSend_ArgumentsAndPrivileges(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	app := dialAsApp(t, fx.testStore)
 	_, err := app.Exec(t.Context(), "select fanfare.send('c', '', '')")
 	requireCode(t, err, codeInsufficientPrivilege)
@@ -124,7 +124,7 @@ func TestSend_ArgumentsAndPrivileges(t *testing.T) {
 
 func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	require.False(t, fx.sendNotifies(), "send must not notify before any sequencer has run")
 	fx.runUntil(sequencerIdle)
 	require.True(t, fx.sendNotifies())
@@ -172,7 +172,7 @@ func TestSend_PreparedTransactions(t *testing.T) {
 
 func TestSequencer_LateCommits(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	for _, isolation := range []string{"read committed", "repeatable read", "serializable"} {
 		lateTx, rolledBackTx, oldSnapshotTx := fx.begin(isolation), fx.begin(isolation), fx.begin(isolation)
 		pgtest.Exec(t, lateTx, "savepoint s")
@@ -194,7 +194,7 @@ func TestSequencer_LateCommits(t *testing.T) {
 
 func TestSequencer_SkipsLockedStreams(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	mustPublish(t, fx.Store, publication("existing", "old"))
 	locker, creator, lateTx := pgtest.Dial(t, fx.url), pgtest.Dial(t, fx.url), fx.begin("read committed")
 	lockStreams(t, locker, "existing")
@@ -220,7 +220,7 @@ func TestSequencer_SkipsLockedStreams(t *testing.T) {
 // exceed the backlog limit, but are kept for the configured grace period.
 func TestSequencer_BulkSend(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	fx.execute(t, "update fanfare.settings set grace_rows = 1, grace = '1 hour'; select fanfare.set_policy('c', backlog => 1)")
 	mustPublish(t, fx.Store, publication("a", "first"))
 	fx.send(fx.conn, "a", numberedPayloads(1100)...)
@@ -241,7 +241,7 @@ func TestSequencer_BulkSend(t *testing.T) {
 
 func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	oldTx := fx.begin("repeatable read")
 	fx.send(oldTx, "a", "uncommitted")
 	pgtest.Exec(t, oldTx, "select fanfare.publish('c', 'locked', '')")
@@ -260,7 +260,7 @@ func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 
 func TestSequencer_FindsRestoredRows(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	const restore = `insert into fanfare.outbox (id, xid, created, by_pointer, channel, scope, content_type, event_type, payload)
 		overriding system value values (1, $1::text::xid8, now(), false, 'c', 'a', '', '', $2)`
 	fx.send(fx.conn, "a", "sent")
@@ -288,7 +288,7 @@ func TestSequencer_FindsRestoredRows(t *testing.T) {
 
 func TestSequencer_DeadLetters(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	mustPublish(t, fx.Store, publication("full", ""))
 	// Cause two kinds of failure: the stream "full" runs out of sequence numbers, and the
 	// payload "poison" violates a check constraint (SQLSTATE 23514).
@@ -315,7 +315,7 @@ func TestSequencer_DeadLetters(t *testing.T) {
 
 func TestClose_FlushesOutbox(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	fx.send(fx.conn, "sql", numberedPayloads(600)...)
 	fx.send(fx.conn, "rpc", "1")
 	pgtest.Exec(t, fx.conn, "select fanfare.send('c', 'sql', 'own'), fanfare.close_stream('c', 'sql')")

@@ -74,7 +74,7 @@ func (s *testStore) runRecurringQueries(t *testing.T) {
 	require.NoError(t, publishBatch(ctx, s.Store, "x", "a", "a", "b"))
 	require.NoError(t, closeStream(ctx, s.Store, "a"))
 	require.NoError(t, closeStream(ctx, s.Store, "b"))
-	first := mustPublish(t, s.Store, keyed(p, fmt.Sprint(time.Now().UnixNano())))
+	first := mustPublish(t, s.Store, withIdempotencyKey(p, fmt.Sprint(time.Now().UnixNano())))
 	mustPublish(t, s.Store, p)
 	mustPublish(t, s.Store, ephemeral(p))
 	loaded, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 10, MaxBytes: 1, Verify: []uint64{1}}})

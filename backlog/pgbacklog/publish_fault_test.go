@@ -21,7 +21,7 @@ import (
 // startBehindProxy runs a store behind a proxy and warms up its connection.
 func startBehindProxy(t *testing.T, tune ...func(*committerConfig)) (s *Store, proxy *pgtest.ProxyServer, url string) {
 	t.Helper()
-	url = newSchema(t)
+	url = newMigratedDatabase(t)
 	proxy = pgtest.Proxy(t, url)
 	s = startStore(t, proxy.URL(url), tune...)
 	mustPublish(t, s, publication("warm", "up"))
@@ -56,7 +56,7 @@ func TestPublish_ConnectionLostAfterCommit(t *testing.T) {
 		payload := "with a key in " + scope
 		var unkeyedPublish, keyedPublish, queuedPublish *pendingPublish
 		holdResponse(t, proxy, admin, payload, func() {
-			keyedPublish = submit(t.Context(), s, keyed(publication(scope, payload), "k"))
+			keyedPublish = submit(t.Context(), s, withIdempotencyKey(publication(scope, payload), "k"))
 			unkeyedPublish = submit(t.Context(), s, publication(scope+" plain", "plain"))
 		})
 		queuedPublish = submit(t.Context(), s, publication(scope, "queued"))
@@ -95,12 +95,12 @@ func TestPublish_CancelDuringCommit(t *testing.T) {
 	admin := pgtest.Dial(t, url)
 	ctx, cancel := context.WithCancel(t.Context())
 	var p *pendingPublish
-	holdResponse(t, proxy, admin, "in a commit", func() { p = submit(ctx, s, keyed(publication("s", "in a commit"), "k")) })
+	holdResponse(t, proxy, admin, "in a commit", func() { p = submit(ctx, s, withIdempotencyKey(publication("s", "in a commit"), "k")) })
 	cancel()
 	_, err := p.wait(t)
 	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 	proxy.Restore()
-	o := mustPublish(t, s, keyed(publication("s", "in a commit"), "k"))
+	o := mustPublish(t, s, withIdempotencyKey(publication("s", "in a commit"), "k"))
 	require.True(t, o.Duplicate)
 	require.EqualValues(t, 1, o.Position.Sequence)
 }
@@ -177,7 +177,7 @@ func TestPublish_AcknowledgedFramesSurviveCrash(t *testing.T) {
 // The store must drop its connections to a read-only server, such as a demoted primary.
 func TestPublish_ReadOnlyServer(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	mustPublish(t, s, publication("s", "0"))
 	database := pgx.Identifier{pgtest.Query[string](t, admin, `select current_database()`)}.Sanitize()
@@ -195,7 +195,7 @@ func TestPublish_ReadOnlyServer(t *testing.T) {
 // Cancellations must not affect other publishers or leave transactions open.
 func TestPublish_ConcurrentCancellations(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	ctx, cancel := context.WithCancel(t.Context())
 	canceledPublishersDone := make(chan error, 1)
@@ -333,7 +333,7 @@ func TestPublish_NotificationQueueFull(t *testing.T) {
 	mustPublish(t, s, publication("s", "0"))
 
 	drainQueue := fillQueue(t, url)
-	for _, p := range []backlog.Publication{publication("s", "lost"), keyed(publication("s", "lost"), "k"), publication("new", "lost")} {
+	for _, p := range []backlog.Publication{publication("s", "lost"), withIdempotencyKey(publication("s", "lost"), "k"), publication("new", "lost")} {
 		_, err := submit(t.Context(), s, p).wait(t)
 		require.ErrorIs(t, err, backlog.ErrNotificationQueueFull)
 	}
@@ -345,7 +345,7 @@ func TestPublish_NotificationQueueFull(t *testing.T) {
 	require.Equal(t, codeProgramLimit, pgErr.Code)
 	drainQueue()
 
-	o := mustPublish(t, s, keyed(publication("s", "1"), "k"))
+	o := mustPublish(t, s, withIdempotencyKey(publication("s", "1"), "k"))
 	require.False(t, o.Duplicate)
 	require.EqualValues(t, 2, o.Position.Sequence)
 	require.Equal(t, []string{"0", "1"}, storedPayloads(t, app, "s"))

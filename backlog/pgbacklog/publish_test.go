@@ -27,7 +27,7 @@ import (
 func TestPublish_ConcurrentOnOneStream(t *testing.T) {
 	t.Parallel()
 	const publishers, frames = 16, 20
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	admin := pgtest.Dial(t, url)
 	var positions sync.Map // payload → backlog.Position
@@ -67,7 +67,7 @@ func TestPublish_ConcurrentOnOneStream(t *testing.T) {
 
 func TestPublish_PipelinedOrder(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url)
 	var publishes []*pendingPublish
 	for i := range 3000 {
@@ -80,7 +80,7 @@ func TestPublish_PipelinedOrder(t *testing.T) {
 
 func TestPublish_ConcurrentStreamCreation(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	var sqlPublishers []*sqlPublisher
 	for range 4 {
@@ -103,7 +103,7 @@ func TestPublish_ConcurrentStreamCreation(t *testing.T) {
 
 func TestPublish_OneOfConcurrentConditionalPublishesSucceeds(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	var head backlog.Position
 	for round := range uint64(20) {
@@ -141,7 +141,7 @@ func TestPublish_NoDeadlocks(t *testing.T) {
 	t.Parallel()
 	const callers, streams = 12, 20
 	rounds := testenv.Scale(15, 60)
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	stores := []*Store{startStore(t, url), startStore(t, url), startStore(t, url)}
 	sqlPublishers := []*sqlPublisher{newSQLPublisher(t, url), newSQLPublisher(t, url)}
 	var published atomic.Int64
@@ -185,7 +185,7 @@ func TestPublish_NoDeadlocks(t *testing.T) {
 
 func TestPublish_WorksWhenDefaultIsolationIsSerializable(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t) + "&options=-c%20default_transaction_isolation%3Dserializable"
+	url := newMigratedDatabase(t) + "&options=-c%20default_transaction_isolation%3Dserializable"
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	err := publishConcurrently(t.Context(), 8, 30, func(ctx context.Context, caller, i int) error {
 		_, err := backlog.Publish(ctx, stores[caller%2], publication(fmt.Sprint("s", i%3), "x"))
@@ -196,11 +196,11 @@ func TestPublish_WorksWhenDefaultIsolationIsSerializable(t *testing.T) {
 
 func TestPublish_ConcurrentIdempotencyKeys(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	stores := []*Store{startStore(t, url), startStore(t, url)}
 	var newFrames atomic.Int64
 	err := publishConcurrently(t.Context(), 8, 30, func(ctx context.Context, caller, i int) error {
-		outcome, err := backlog.Publish(ctx, stores[caller%2], keyed(publication("s", fmt.Sprint(i)), fmt.Sprint("key ", i)))
+		outcome, err := backlog.Publish(ctx, stores[caller%2], withIdempotencyKey(publication("s", fmt.Sprint(i)), fmt.Sprint("key ", i)))
 		if !outcome.Duplicate {
 			newFrames.Add(1)
 		}
@@ -213,7 +213,7 @@ func TestPublish_ConcurrentIdempotencyKeys(t *testing.T) {
 
 func TestPublish_RejectedFrameFailsAlone(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	admin := pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `alter table fanfare.channel_frames add check (payload <> 'poison')`)
 	s := startStore(t, url)
@@ -251,7 +251,7 @@ func newSQLPublisher(t *testing.T, url string) *sqlPublisher {
 // payloads must still be announced individually.
 func TestPublishBatch_AnnouncesEqualFrames(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, listener := startStore(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
 	_, err := s.PublishBatch(t.Context(), slices.Repeat([]backlog.Publication{publication("s", "same")}, 3))
@@ -274,7 +274,7 @@ func TestPublishBatch_ResponseLost(t *testing.T) {
 			go func() {
 				p, q := publication(scope, firstPayload), publication(scope, "2")
 				if key != "" {
-					p, q = keyed(p, "1"), keyed(q, "2")
+					p, q = withIdempotencyKey(p, "1"), withIdempotencyKey(q, "2")
 				}
 				var err error
 				outcomes, err = s.PublishBatch(t.Context(), []backlog.Publication{p, q})
@@ -296,7 +296,7 @@ func TestPublishBatch_ResponseLost(t *testing.T) {
 // The frame must either precede the close or reopen the stream.
 func TestCloseStream_RacesWithPublish(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	for round := range testenv.Scale(30, 100) {
 		scope := fmt.Sprint("s", round)
@@ -320,7 +320,7 @@ func TestCloseStream_RacesWithPublish(t *testing.T) {
 // carrying a pointer to the stored row. No publish may fail.
 func TestAnnounce_PointerAtSizeLimit(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `update fanfare.settings set inline_bytes = 8000`)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
@@ -368,7 +368,7 @@ func sizesAroundLimit(p backlog.Publication) (lengths []int) {
 // frame. The fifth field of an entry is the frame's sequence number.
 func TestAnnounce_PacksEntriesIntoEnvelopes(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, listener := startStore(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
 	const frames = 900

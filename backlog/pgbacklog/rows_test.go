@@ -19,7 +19,7 @@ import (
 // The hand-written binary decoder must agree with pgx's decoding of the text format.
 func TestRow_BinaryMatchesText(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	binaryStore := startStore(t, url)
 	longPayload := strings.Repeat("x", 2*maxChunk)
 	for i, payload := range []string{"", "\x00\xff", "x", strings.Repeat("y", maxChunk/8), longPayload, "z"} {

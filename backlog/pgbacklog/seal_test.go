@@ -15,7 +15,7 @@ import (
 // waiting in the outbox table have been published, and it triggers a NOTIFY.
 func TestSeal_SQL(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	app, notifications := dialAsApp(t, fx.testStore), listen(t, fx.Store, fx.url)
 	role := app.Config().User
 	fx.execute(t, "grant execute on all functions in schema fanfare to "+role)
@@ -59,7 +59,7 @@ func TestSeal_SQL(t *testing.T) {
 
 func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 	t.Parallel()
-	fx := newOutboxFixture(t, newSchema(t))
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
 	pgtest.Exec(t, fx.conn, "select fanfare.send('c', 'a', i::text, seal => i % 2 = 0) from generate_series(1, 4) i")
 	fx.runUntilStored("a", "1", "2")
 	require.Equal(t, OutboxStats{DeadLetters: 2}, fx.stats())
@@ -80,7 +80,7 @@ func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 // digest that was stored before an upgrade.
 func TestDigest_FormatWithoutSeal(t *testing.T) {
 	t.Parallel()
-	conn := pgtest.Dial(t, newSchema(t))
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	pgtest.Exec(t, conn, `select fanfare.publish('c', '', 'x', 't', 'e', '{"a": "b"}', 'key')`)
 	payloadHash := sha256.Sum256([]byte("x"))
 	want := sha256.Sum256(append(payloadHash[:], "t\ne\n"+`{"a": "b"}`...))

@@ -22,7 +22,7 @@ func sendRowTrigger(arguments string) string {
 
 func TestSendRow_Frames(t *testing.T) {
 	t.Parallel()
-	conn := pgtest.Dial(t, newSchema(t))
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	pgtest.Exec(t, conn, "update fanfare.settings set max_frame_bytes = 1000")
 	const (
 		plain          = "(id int primary key, s text)"
@@ -131,7 +131,7 @@ func TestHead(t *testing.T) {
 // a trigger that inserts the same JSON into a plain table. The variants take turns, and the
 // benchmark reports the median of all rounds.
 func BenchmarkSendRow(b *testing.B) {
-	conn := pgtest.Dial(b, newSchema(b))
+	conn := pgtest.Dial(b, newMigratedDatabase(b))
 	pgtest.Exec(b, conn, `
 		select setval('fanfare.outbox_notify_until', 1e15::bigint); -- make sends call NOTIFY, as they do when the sequencer is idle
 		create table plain_outbox (id bigint generated always as identity primary key, channel text, scope text, payload jsonb);

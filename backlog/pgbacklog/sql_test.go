@@ -215,7 +215,7 @@ func TestSQL_SearchPathAttack(t *testing.T) {
 // ends.
 func TestSQLPublish_ForcesSynchronousCommit(t *testing.T) {
 	t.Parallel()
-	appConn := pgtest.Dial(t, newSchema(t))
+	appConn := pgtest.Dial(t, newMigratedDatabase(t))
 	pgtest.Exec(t, appConn, "set synchronous_commit = off")
 	pgtest.Exec(t, appConn, "begin; select fanfare.publish('c', '', 'x')")
 	require.Equal(t, "on", pgtest.Query[string](t, appConn, "show synchronous_commit"))
@@ -252,7 +252,7 @@ func TestSQLPublish_PayloadsArriveUnchanged(t *testing.T) {
 // value), 22P05 (untranslatable character) and 42883 (no matching function).
 func TestSQLPublish_RejectsInvalidInput(t *testing.T) {
 	t.Parallel()
-	conn := pgtest.Dial(t, newSchema(t))
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	for _, tt := range []struct {
 		name, call string
 		value      any
@@ -326,7 +326,7 @@ func TestSQL_BulkTransactionHoldsFewLocks(t *testing.T) {
 // reference, and verifies that the restricted role cannot use other channels.
 func TestSQL_RestrictRoleToChannels(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	doc, err := os.ReadFile("../../docs/reference/sql.md")
 	require.NoError(t, err)
 	example := regexp.MustCompile("(?s)### Restrict a role to certain channels.*?```sql(.*?)```").FindStringSubmatch(string(doc))

@@ -255,7 +255,7 @@ func TestPublish_NotifyLockHeld(t *testing.T) {
 	require.NoError(t, retryIfOutcomeUnknown(2*time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
-		return expectDeadlineExceeded(runConcurrently(9, func(i int) (err error) {
+		return checkAllDeadlineExceeded(runConcurrently(9, func(i int) (err error) {
 			switch i % 3 {
 			case 0:
 				err = closeStream(ctx, s, "s")
@@ -346,11 +346,11 @@ func TestPublish_CommitHangs(t *testing.T) {
 	testenv.Eventually(t, "the store's commit to wait for the standby", func() bool {
 		if committingPublish == nil || !committingPublish.isPending() {
 			lastKey++
-			committingPublish = submit(ctx, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey)))
+			committingPublish = submit(ctx, s, withIdempotencyKey(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey)))
 		}
 		return pgtest.Query[bool](t, admin, `select exists (select from pg_stat_activity where wait_event = 'SyncRep')`)
 	})
-	queuedPublish := submit(ctx, s, keyed(publication("s", "queued"), "queued"))
+	queuedPublish := submit(ctx, s, withIdempotencyKey(publication("s", "queued"), "queued"))
 	require.ErrorIs(t, retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
@@ -377,8 +377,8 @@ func TestPublish_CommitHangs(t *testing.T) {
 	require.NoError(t, err)
 
 	release()
-	require.True(t, mustPublish(t, s, keyed(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey))).Duplicate)
-	require.False(t, mustPublish(t, s, keyed(publication("s", "queued"), "queued")).Duplicate)
+	require.True(t, mustPublish(t, s, withIdempotencyKey(publication("s", fmt.Sprint(lastKey)), fmt.Sprint(lastKey))).Duplicate)
+	require.False(t, mustPublish(t, s, withIdempotencyKey(publication("s", "queued"), "queued")).Duplicate)
 	// The stream holds "0", the frames numbered 1 to lastKey, and "queued".
 	require.Equal(t, 1+lastKey+1, len(storedPayloads(t, admin, "s")))
 }

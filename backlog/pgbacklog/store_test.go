@@ -372,10 +372,10 @@ func TestStore_WithoutPreparedStatements(t *testing.T) {
 }
 
 func testWithoutPreparedStatements(t *testing.T, mode string) {
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	appConn := pgtest.Dial(t, url)
 	s := startStore(t, url+"&bytea_output=escape&datestyle=German&default_query_exec_mode="+mode)
-	head := mustPublish(t, s, keyed(publication("s", "1"), "k")).Position
+	head := mustPublish(t, s, withIdempotencyKey(publication("s", "1"), "k")).Position
 	checkParameterTextEncoding(t, s, url)
 	lockStreams(t, appConn, "s", "new")
 	errs := runConcurrently(3, func(i int) error {
@@ -430,7 +430,7 @@ func checkParameterTextEncoding(t *testing.T, s *Store, url string) {
 		_, err := submit(t.Context(), s, p).wait(t)
 		assert.NoError(t, err, "publish %d", i)
 	}
-	batch := []backlog.Publication{ephemeral(publication("mixed", "y")), keyed(publication("mixed", "3"), "k"), ephemeral(publication("mixed", "y"))}
+	batch := []backlog.Publication{ephemeral(publication("mixed", "y")), withIdempotencyKey(publication("mixed", "3"), "k"), ephemeral(publication("mixed", "y"))}
 	for range 2 { // the second call is a duplicate
 		_, err := s.PublishBatch(t.Context(), batch)
 		assert.NoError(t, err)

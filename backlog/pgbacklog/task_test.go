@@ -99,7 +99,7 @@ func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
 
 func TestTaskSQL_RejectsInvalidTasks(t *testing.T) {
 	t.Parallel()
-	conn := pgtest.Dial(t, newSchema(t))
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	for _, tt := range []struct{ field, args string }{
 		{"channel", `'', 'g', ''`}, {"group_name", `'c', null, ''`}, {"payload", `'c', 'g', repeat('x', 1048577)`},
 		{"headers", `'c', 'g', '', headers => '[]'`}, {"delay", `'c', 'g', '', delay => '-1s'`}, {"delay", `'c', 'g', '', delay => '366 days'`},
@@ -177,7 +177,7 @@ func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {
 // full queue does not block an update of a different claim.
 func TestUpdateClaim_LimitsQueuedUpdatesOfSameClaim(t *testing.T) {
 	t.Parallel()
-	s, ctx := openStoreOn(t, Config{URL: newSchema(t), MaxQueuedFrames: 2}), t.Context()
+	s, ctx := openStoreOn(t, Config{URL: newMigratedDatabase(t), MaxQueuedFrames: 2}), t.Context()
 	s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	claim, app := s.claimOne(t), pgtest.Dial(t, s.url)
 	pgtest.Exec(t, app, `begin; select from fanfare.tasks for update`)

@@ -49,7 +49,7 @@ func groupCommit(t *testing.T, s *Store, publications ...backlog.Publication) ma
 
 func TestGroupCommit_ReportsLockWait(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, lockHolder := startStore(t, url), pgtest.Dial(t, url)
 	c := s.committer
 	conn, err := c.acquire(t.Context())
@@ -80,7 +80,7 @@ func TestGroupCommit_ReportsLockWait(t *testing.T) {
 // announcements must match the results.
 func TestGroupCommit_MixedStreamStates(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, lockHolder, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	for _, scope := range []string{"plain", "locked", "closed", "exhausted"} {
 		mustPublish(t, s, publication(scope, "0"))
@@ -141,9 +141,9 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 // frames of the same transaction into account.
 func TestGroupCommit_KeysAndExpectations(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s := startStore(t, url)
-	mustPublish(t, s, keyed(publication("a", "x"), "old"))
+	mustPublish(t, s, withIdempotencyKey(publication("a", "x"), "old"))
 	cases := []struct {
 		scope, key, payload string
 		expected            *backlog.Expectation
@@ -163,7 +163,7 @@ func TestGroupCommit_KeysAndExpectations(t *testing.T) {
 	}
 	var items []*item
 	for _, c := range cases {
-		p := keyed(publication(c.scope, c.payload), c.key)
+		p := withIdempotencyKey(publication(c.scope, c.payload), c.key)
 		p.Expected = c.expected
 		items = append(items, newItem(p, nil))
 	}
@@ -190,7 +190,7 @@ func requireConsistentStreams(t *testing.T, admin *pgx.Conn) {
 
 func TestGroupCommit_SingleFrame(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, lockHolder, admin := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	for _, scope := range []string{"plain", "locked", "closed"} {
 		mustPublish(t, s, publication(scope, "0"))
@@ -230,7 +230,7 @@ func TestGroupCommit_SingleFrame(t *testing.T) {
 // therefore trim the frames up to sequence 54, which the floor column records.
 func TestGroupCommit_Trims(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, admin := startStore(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, admin, `update fanfare.settings set grace = '0'; select fanfare.set_policy('c', backlog => 10)`)
 	for _, batched := range []bool{false, true} {
@@ -254,7 +254,7 @@ func TestGroupCommit_Trims(t *testing.T) {
 // Otherwise announcements could be signed with a deleted key, and replicas would reject them.
 func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 	t.Parallel()
-	url := newSchema(t)
+	url := newMigratedDatabase(t)
 	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
 	// prefix holds the format version (F1) and the ID of the signing key. kind is "D" if the

@@ -52,7 +52,7 @@ func (s *Store) checkWritable() error {
 	if info.Mode().Perm()&0o222 == 0 {
 		return fmt.Errorf("%q: %w", s.path, errReadOnly)
 	}
-	if err := checkAccess(s.path); err != nil {
+	if err := checkWriteAccess(s.path); err != nil {
 		return fmt.Errorf("%q: %w: %w", s.path, errReadOnly, err)
 	}
 	return nil

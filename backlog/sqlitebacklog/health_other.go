@@ -2,6 +2,6 @@
 
 package sqlitebacklog
 
-// checkAccess does nothing on non-Unix systems, where the file mode check in
+// checkWriteAccess does nothing on non-Unix systems, where the file mode check in
 // Store.checkWritable is sufficient.
-func checkAccess(string) error { return nil }
+func checkWriteAccess(string) error { return nil }

@@ -4,6 +4,6 @@ package sqlitebacklog
 
 import "golang.org/x/sys/unix"
 
-// checkAccess fails if the process cannot write to path, for example after a read-only
+// checkWriteAccess fails if the process cannot write to path, for example after a read-only
 // remount.
-func checkAccess(path string) error { return unix.Access(path, unix.W_OK) }
+func checkWriteAccess(path string) error { return unix.Access(path, unix.W_OK) }

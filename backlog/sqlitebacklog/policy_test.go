@@ -79,8 +79,9 @@ func TestSetPolicy_Persists(t *testing.T) {
 	}
 }
 
-// Config.Backlog is persisted, leaves the default policy's other fields alone, and is
-// logged only when it changes.
+// Open stores Config.Backlog in the default policy without changing the policy's other
+// fields. It logs the value only if the stored value changes. The cases run in order on
+// one database.
 func TestOpen_DefaultBacklog(t *testing.T) {
 	t.Parallel()
 	cfg := fileConfig(t)
@@ -90,7 +91,7 @@ func TestOpen_DefaultBacklog(t *testing.T) {
 		wantLog bool
 	}{
 		{nil, 1000, false},
-		{new(int64(1000)), 1000, true}, // the built-in default is stored explicitly
+		{new(int64(1000)), 1000, true}, // equal to the built-in default, but not stored until now
 		{new(int64(50)), 50, true},
 		{new(int64(50)), 50, false},
 		{nil, 50, false},
@@ -130,7 +131,7 @@ func TestOpen_DefaultBacklogAtPolicyLimit(t *testing.T) {
 	require.EqualValues(t, 5, openRunning(t, cfg).bounds("channel 7").Backlog)
 }
 
-// After concurrent updates, the cache must match the table.
+// After concurrent updates, the in-memory policy cache must match the policies table.
 func TestSetPolicy_Concurrent(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
@@ -163,7 +164,7 @@ func TestSetPolicy_FailureLeavesCacheUnchanged(t *testing.T) {
 	require.EqualValues(t, 1, s.bounds("c").Backlog)
 }
 
-func TestSetPolicy_WaitHonorsContext(t *testing.T) {
+func TestSetPolicy_HonorsDeadlineWhileWaitingForWriteLock(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
 	err := s.withWriteTx(t.Context(), func(context.Context, *sql.Conn) error {
@@ -184,6 +185,8 @@ func TestSetPolicy_WaitHonorsContext(t *testing.T) {
 	require.EqualValues(t, 5, s.bounds("c").Backlog)
 }
 
+// A policy change must make the bus call Resync, which tells the sink to reread its
+// streams from the store.
 func TestSetPolicy_TriggersResync(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))

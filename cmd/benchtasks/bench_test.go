@@ -27,7 +27,8 @@ var (
 )
 
 func TestMain(m *testing.M) {
-	// servicetest builds the server from the module in the working directory.
+	// Change to the repository root, because package servicetest builds the server from the
+	// module in the working directory.
 	if err := os.Chdir("../.."); err != nil {
 		log.Fatal(err)
 	}
@@ -45,18 +46,18 @@ func BenchmarkRiver(b *testing.B) {
 	}
 	for _, concurrency := range []int{10, 100, 2000} {
 		run(fmt.Sprint("drain-", concurrency), "tasks/s", fanfare, func(b *testing.B, q queue) float64 {
-			return drain(b, q, min(500*concurrency, 20_000), concurrency)
+			return measureDrainRate(b, q, min(500*concurrency, 20_000), concurrency)
 		})
 	}
 	run("enqueue-and-work", "tasks/s", fanfare, func(b *testing.B, q queue) float64 {
 		q.reset(b, 0)
-		return enqueueAndWork(b, q, time.Second)
+		return measureThroughput(b, q, time.Second)
 	})
-	run("latency", "p50-µs", fanfare, startLatency)
+	run("latency", "p50-µs", fanfare, measureStartLatency)
 	// Enqueue through a second replica while the worker stays connected to the first.
-	twoReplicas, _ := startFanfare(b, url)
-	twoReplicas.work = fanfare.work
-	run("latency-across-replicas", "p50-µs", twoReplicas, startLatency)
+	crossReplicaQueue, _ := startFanfare(b, url)
+	crossReplicaQueue.work = fanfare.work
+	run("latency-across-replicas", "p50-µs", crossReplicaQueue, measureStartLatency)
 }
 
 // BenchmarkBacklog compares claim latency and server memory between a database with a
@@ -77,11 +78,11 @@ func BenchmarkBacklog(b *testing.B) {
 		queues[i], stores[i], memory[i] = q, store, server.Memory
 	}
 	b.Run("claim", func(b *testing.B) {
-		compare(b, [2]string{"million-p50-µs", "thousand-p50-µs"}, func(i int) float64 { return claimLatency(b, queues[i], stores[i]) })
+		compare(b, [2]string{"million-p50-µs", "thousand-p50-µs"}, func(i int) float64 { return measureClaimLatency(b, queues[i], stores[i]) })
 	})
 	b.Run("memory", func(b *testing.B) {
 		compare(b, [2]string{"million-MiB", "thousand-MiB"}, func(i int) float64 {
-			enqueueAndWork(b, queues[i], time.Second)
+			measureThroughput(b, queues[i], time.Second)
 			bytes, err := memory[i]()
 			require.NoError(b, err)
 			return float64(bytes) / (1 << 20)
@@ -98,21 +99,21 @@ func BenchmarkOldSnapshot(b *testing.B) {
 		b.Run([]string{"fanfare", "river"}[i], func(b *testing.B) {
 			const intervals = 6
 			interval := *snapshotTime / intervals
-			b.Logf("before: %.0f tasks/s", enqueueAndWork(b, q, interval/2))
+			b.Logf("before: %.0f tasks/s", measureThroughput(b, q, interval/2))
 			conn := pgtest.Dial(b, url)
 			pgtest.Exec(b, conn, "begin isolation level repeatable read; select 1")
 			for n := range intervals {
-				b.Logf("held for %s: %.0f tasks/s", time.Duration(n+1)*interval, enqueueAndWork(b, q, interval))
+				b.Logf("held for %s: %.0f tasks/s", time.Duration(n+1)*interval, measureThroughput(b, q, interval))
 			}
 			pgtest.Exec(b, conn, "rollback")
-			b.Logf("released: %.0f tasks/s", enqueueAndWork(b, q, interval/2))
+			b.Logf("released: %.0f tasks/s", measureThroughput(b, q, interval/2))
 			q.reset(b, 0)
 		})
 	}
 }
 
-// compare runs measure(0) and measure(1) in an order that reverses every round. It reports
-// their medians and the median of their ratios.
+// compare runs measure(0) and measure(1) once per round, alternating which goes first. It
+// reports the median of each measurement and the median of the per-round ratios.
 func compare(b *testing.B, units [2]string, measure func(i int) float64) {
 	var values [2][]float64
 	var ratios []float64
@@ -131,8 +132,8 @@ func compare(b *testing.B, units [2]string, measure func(i int) float64) {
 
 func median(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }
 
-// drain returns the rate at which a worker completes n waiting tasks.
-func drain(b *testing.B, q queue, n, concurrency int) float64 {
+// measureDrainRate returns the rate at which a worker completes n waiting tasks.
+func measureDrainRate(b *testing.B, q queue, n, concurrency int) float64 {
 	q.reset(b, n)
 	var started atomic.Int64
 	done := make(chan struct{})
@@ -149,15 +150,15 @@ func drain(b *testing.B, q queue, n, concurrency int) float64 {
 	return float64(n) / elapsed.Seconds()
 }
 
-// enqueueAndWork returns the completion rate with 64 producers and 100 handlers. The
+// measureThroughput returns the completion rate with 64 producers and 100 handlers. The
 // producers stay at most 1,000 tasks ahead, so that they cannot starve the worker of CPU.
-func enqueueAndWork(b *testing.B, q queue, duration time.Duration) float64 {
+func measureThroughput(b *testing.B, q queue, duration time.Duration) float64 {
 	before, start := q.completed(b), time.Now()
 	pending := make(chan struct{}, 1000)
 	stop := q.work(b, 100, func() {
 		select {
 		case <-pending:
-		default: // the task was already queued when enqueueAndWork started
+		default: // the task was already queued when measureThroughput started
 		}
 	})
 	var producers errgroup.Group
@@ -176,9 +177,9 @@ func enqueueAndWork(b *testing.B, q queue, duration time.Duration) float64 {
 	return float64(q.completed(b)-before) / elapsed.Seconds()
 }
 
-// startLatency returns the median microseconds from calling enqueue to the start of the
-// handler on an idle worker.
-func startLatency(b *testing.B, q queue) float64 {
+// measureStartLatency returns the median microseconds from calling enqueue to the start
+// of the handler on an idle worker.
+func measureStartLatency(b *testing.B, q queue) float64 {
 	q.reset(b, 0)
 	started := make(chan time.Time, 1)
 	defer q.work(b, 100, func() { started <- time.Now() })()
@@ -192,9 +193,9 @@ func startLatency(b *testing.B, q queue) float64 {
 	return median(samples)
 }
 
-// claimLatency returns the median microseconds to claim ten tasks. After each claim it
-// inserts ten new tasks to keep the backlog constant.
-func claimLatency(b *testing.B, q queue, store *pgbacklog.Store) float64 {
+// measureClaimLatency returns the median microseconds to claim ten tasks. After each
+// claim it inserts ten new tasks to keep the backlog constant.
+func measureClaimLatency(b *testing.B, q queue, store *pgbacklog.Store) float64 {
 	const limit = 10
 	samples := make([]float64, 100)
 	for i := range samples {

@@ -49,10 +49,10 @@ func TestQueriesReturnData(t *testing.T) {
 		return cmd
 	}
 	edge := servicetest.Launch(t, command("edge --http 127.0.0.1:0"))
-	const banner = `health on http://(\S+)/healthz`
-	serverHTTP, edgeHTTP := awaitOutput(t, server, banner), awaitOutput(t, edge, banner)
+	const httpAddrPattern = `health on http://(\S+)/healthz`
+	serverHTTP, edgeHTTP := awaitOutput(t, server, httpAddrPattern), awaitOutput(t, edge, httpAddrPattern)
 	tlsServer, _ := servicetest.Serve(t, append(tlstest.New(t).ServerFlags(), "--store", "sqlite::memory:", "--metrics-addr", "127.0.0.1:0")...)
-	prometheus := startPrometheus(t, serverHTTP, edgeHTTP, awaitOutput(t, tlsServer, `"serving metrics" address=(\S+) `))
+	prometheusAddr := startPrometheus(t, serverHTTP, edgeHTTP, awaitOutput(t, tlsServer, `"serving metrics" address=(\S+) `))
 
 	servicetest.Launch(t, command("bench fanout 1000-fixed-rate --subscribers 100 --rate 20 --time 1m"))
 	// The worker runs each payload as a shell script, so one task succeeds and one fails.
@@ -67,14 +67,14 @@ func TestQueriesReturnData(t *testing.T) {
 		`fanfare_task_events_total{event="claimed"} == 2`, `fanfare_task_events_total{event="completed"} == 1`,
 		`fanfare_task_events_total{event="failed"} == 1`, "fanfare_task_last_dead_timestamp_seconds > 0")
 	variables := strings.NewReplacer("$job", "fanfare", "$instance", ".+", "$__rate_interval", "1m")
-	for _, quoted := range findAll(t, "dashboard.json", `"expr": ("(?:\\.|[^"\\])*")`) {
-		query, err := strconv.Unquote(variables.Replace(quoted))
+	for _, quotedQuery := range findAll(t, "dashboard.json", `"expr": ("(?:\\.|[^"\\])*")`) {
+		query, err := strconv.Unquote(variables.Replace(quotedQuery))
 		require.NoError(t, err)
 		queries = append(queries, query)
 	}
 	for _, query := range queries {
 		testenv.Eventually(t, "data for "+query, func() bool {
-			if hasData(t, prometheus, query) {
+			if hasData(t, prometheusAddr, query) {
 				return true
 			}
 			_ = command("publish c s --data x").Run()
@@ -89,8 +89,8 @@ func TestQueriesReturnData(t *testing.T) {
 	}
 }
 
-// startPrometheus scrapes the targets until the test ends, and returns the address of
-// Prometheus.
+// startPrometheus starts a Prometheus server and returns its address. The server scrapes
+// the targets until the test ends.
 func startPrometheus(t *testing.T, targets ...string) string {
 	config := filepath.Join(t.TempDir(), "prometheus.yml")
 	const format = "scrape_configs: [{job_name: fanfare, scrape_interval: 1s, static_configs: [{targets: ['%s']}]}]"
@@ -101,8 +101,8 @@ func startPrometheus(t *testing.T, targets ...string) string {
 }
 
 // hasData reports whether a query returns a number other than NaN.
-func hasData(t *testing.T, prometheus, query string) bool {
-	response := get(t, "http://"+prometheus+"/api/v1/query?query="+url.QueryEscape("("+query+") >= 0"))
+func hasData(t *testing.T, prometheusAddr, query string) bool {
+	response := get(t, "http://"+prometheusAddr+"/api/v1/query?query="+url.QueryEscape("("+query+") >= 0"))
 	require.Equal(t, http.StatusOK, response.StatusCode, query)
 	var body struct{ Data struct{ Result []any } }
 	require.NoError(t, json.NewDecoder(response.Body).Decode(&body))

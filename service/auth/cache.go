@@ -9,7 +9,7 @@ import (
 const (
 	// cacheGenerationSize is the capacity of each of the cache's two maps (generations).
 	cacheGenerationSize = 8192
-	// cacheTTL is how long a verification is reused, and therefore how long a token may
+	// cacheTTL is how long a verification result is reused, and therefore how long a token may
 	// still be accepted after its signing key has been removed.
 	cacheTTL = time.Minute
 )

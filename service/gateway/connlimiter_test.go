@@ -87,7 +87,7 @@ func flood(t *testing.T, url string, capacity int, data string) {
 		defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 		_, _ = io.WriteString(conn, data)
 		if data == http1PartialHeader {
-			wg.Go(func() { _ = trickle(conn, "x") })
+			wg.Go(func() { _ = writeSlowlyUntilError(conn, "x") })
 		}
 		_, _ = io.Copy(io.Discard, conn)
 		evictions.Add(1)

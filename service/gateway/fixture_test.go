@@ -242,8 +242,8 @@ func preflight(t *testing.T, url, method, origin string) response {
 		withHeader("Access-Control-Request-Method", method), withHeader("Access-Control-Request-Headers", "authorization"))
 }
 
-// field asserts that the status is 200 and returns a value from the JSON body. Each key
-// selects a field of the next nested object.
+// field asserts that the status is 200 and returns a value from the JSON body. keys is
+// the path to the value through nested objects.
 func (r response) field(t *testing.T, keys ...string) (value any) {
 	t.Helper()
 	require.Equal(t, http.StatusOK, r.status, r.body)
@@ -370,7 +370,8 @@ func dialRaw(t *testing.T, url, data string) net.Conn {
 	return conn
 }
 
-// subscribeRaw starts a Connect subscription to scope "s" of channel on a new connection.
+// subscribeRaw opens a new connection and subscribes to scope "s" of channel, using the
+// Connect protocol.
 func subscribeRaw(t *testing.T, url, channel string) net.Conn {
 	t.Helper()
 	message := fmt.Sprintf(`{"channel": %q, "scope": "s"}`, channel)
@@ -394,8 +395,9 @@ func readUntil(r io.Reader, text string) error {
 	return nil
 }
 
-// trickle writes data at intervals until a write fails, and returns that error.
-func trickle(conn net.Conn, data string) error {
+// writeSlowlyUntilError writes data at intervals until a write fails, and returns that
+// error.
+func writeSlowlyUntilError(conn net.Conn, data string) error {
 	for {
 		if _, err := io.WriteString(conn, data); err != nil {
 			return err
@@ -404,7 +406,8 @@ func trickle(conn net.Conn, data string) error {
 	}
 }
 
-// closedByServer discards input and reports whether conn was closed before its deadline.
+// closedByServer reads and discards data until conn is closed or its deadline passes. It
+// reports whether conn was closed.
 func closedByServer(conn net.Conn) bool {
 	_, err := io.Copy(io.Discard, conn)
 	return !os.IsTimeout(err)

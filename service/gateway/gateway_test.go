@@ -76,7 +76,7 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 		"unread responses": {strings.Repeat(largeRead, 30), largeRead},
 	} {
 		conn := dialRaw(t, f.url, client.initial)
-		wg.Go(func() { assert.ErrorIs(t, trickle(conn, client.repeated), io.ErrClosedPipe, name) })
+		wg.Go(func() { assert.ErrorIs(t, writeSlowlyUntilError(conn, client.repeated), io.ErrClosedPipe, name) })
 	}
 	wg.Wait()
 

@@ -29,9 +29,9 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 		prepare func(fx *fixture)
 		want    []string
 	}{
-		"new stream":    {func(*fixture) {}, nil},
-		"closed stream": {func(fx *fixture) { fx.bus.publish(orders, "old"); fx.bus.close(orders) }, nil},
-		"paged backlog": {func(fx *fixture) { fx.publishMany(orders, 0, 20) }, durablePayloads(0, 20)},
+		"new stream":                   {func(*fixture) {}, nil},
+		"closed stream":                {func(fx *fixture) { fx.bus.publish(orders, "old"); fx.bus.close(orders) }, nil},
+		"backlog too large for memory": {func(fx *fixture) { fx.publishMany(orders, 0, 20) }, durablePayloads(0, 20)},
 	} {
 		for _, mode := range []string{"announcements delivered", "announcements lost", "polling"} {
 			t.Run(name+"/"+mode, func(t *testing.T) {
@@ -41,7 +41,7 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 					liveSubscriber, sealedAt := fx.subscribeAndCatchUp(Live()), time.Now()
 					last := fx.bus.seal(orders)
 					liveSubscriber.expectSealed(last)
-					require.Equal(t, mode == "announcements delivered", time.Since(sealedAt) == 0, "the seal must arrive immediately if announced, and otherwise with the next resync")
+					require.Equal(t, mode == "announcements delivered", time.Since(sealedAt) == 0, "the seal must arrive immediately if announced, and otherwise with the next periodic check of the store")
 
 					for _, replica := range []*fixture{fx, newFixtureOn(t, fx.store, Config{})} {
 						for start, want := range map[Start][]string{Oldest(): c.want, Live(): nil, After(last): nil} {
@@ -53,22 +53,23 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 					}
 					loads := fx.store.loadCount()
 					time.Sleep(3 * time.Second)
-					require.Equal(t, loads, fx.store.loadCount(), "periodic resyncs must not reload a sealed stream")
+					require.Equal(t, loads, fx.store.loadCount(), "periodic checks must not reload a sealed stream")
 				})
 			})
 		}
 	}
 }
 
-// A seal must not overtake ephemeral frames. The cases vary the kind of the last frame
-// before the seal, and whether and when the announcements arrive.
+// Subscribers must receive a seal after the ephemeral frames that were published before
+// it. The cases vary the kind of the last frame before the seal, and whether the bus's
+// announcements (notifications of frames and seals) arrive on time, late or never.
 func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 	// publishMixed cycles through the kinds of frame, so the number of frames determines the
 	// kind of the last frame.
 	for name, frames := range map[string]int{
-		"last frame is ephemeral":              1,
-		"last frame is announced inline":       2,
-		"last frame is announced as a pointer": 5,
+		"last frame is ephemeral":                     1,
+		"last frame is announced with its payload":    2,
+		"last frame is announced without its payload": 5,
 	} {
 		for _, mode := range []string{"announced on time", "announced late", "announcements lost", "disconnected"} {
 			t.Run(name+"/"+mode, func(t *testing.T) {
@@ -79,7 +80,7 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 					want := fx.publishMixed(orders, 2, frames)
 					last := fx.bus.seal(orders)
 					if mode != "announced on time" {
-						fx.bus.resync()
+						fx.bus.resync() // makes the hub read the seal from the store before it is announced
 						synctest.Wait()
 						s.expectIdle()
 					}
@@ -167,7 +168,7 @@ func TestSeal_CloseLetsStreamReopen(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.bus.publish(orders, "old")
 			last := fx.bus.seal(orders)
-			fx.subscribe(orders, Live()) // makes the stream resident
+			fx.subscribe(orders, Live()) // makes the hub keep the stream in memory
 			fx.bus.setDropAll(dropCloseAnnouncement)
 			fx.bus.close(orders)
 			fx.bus.setDropAll(false)

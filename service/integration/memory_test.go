@@ -20,7 +20,8 @@ import (
 // The tests in this file measure the whole process, so they must not run in parallel.
 
 func heapBytes() int {
-	// Finalized objects and sync.Pool contents are freed by the second collection.
+	// Collect twice, because objects with finalizers and sync.Pool contents survive the
+	// first collection.
 	runtime.GC()
 	runtime.GC()
 	var stats runtime.MemStats
@@ -44,7 +45,8 @@ func (fx *fixture) startLeakCheck() (awaitCleanup func()) {
 }
 
 // churnStreams subscribes to the streams in [from, to) and ends each subscription in one
-// of three ways: canceled while the stream is empty, canceled after a frame, or closed.
+// of three ways: by canceling it while the stream is empty, by canceling it after a
+// frame, or by closing the stream.
 func (fx *fixture) churnStreams(from, to int) {
 	fx.t.Helper()
 	var g errgroup.Group
@@ -98,10 +100,10 @@ func TestMemory_LongLivedSubscription(t *testing.T) {
 		}
 	}
 	deliver(1000)
-	heap, goroutines := heapBytes(), runtime.NumGoroutine()
+	heapBefore, goroutinesBefore := heapBytes(), runtime.NumGoroutine()
 	deliver(testenv.Scale(5000, 2_000_000))
-	require.Less(t, heapBytes()-heap, 512<<10)
-	testenv.Eventually(t, "a stable goroutine count", func() bool { return runtime.NumGoroutine() <= goroutines+2 })
+	require.Less(t, heapBytes()-heapBefore, 512<<10)
+	testenv.Eventually(t, "a stable goroutine count", func() bool { return runtime.NumGoroutine() <= goroutinesBefore+2 })
 }
 
 func TestMemory_StalledSubscribers(t *testing.T) {
@@ -122,8 +124,8 @@ func TestMemory_StalledSubscribers(t *testing.T) {
 	require.Less(t, heapBytes()-before, tailBytes+stalledCalls*bytesPerCall+slack)
 }
 
-// If a client does not read its responses, the server must not load a page for each of
-// its ReadFrames calls.
+// If a client does not read its responses, the server must not load a page of frames into
+// memory for every ReadFrames call that the client makes.
 func TestMemory_UnreadPages(t *testing.T) {
 	fx := newFixture(t, postgres(t))
 	const calls, pageBytes = 100, 1_000_000
@@ -136,7 +138,7 @@ func TestMemory_UnreadPages(t *testing.T) {
 	for range calls {
 		require.Len(t, fx.readFrames(otherStream, nil).GetFrames(), 1)
 	}
-	require.Less(t, heapBytes()-before, calls*pageBytes*6/10, "the heap must grow by less than 60% of the requested pages")
+	require.Less(t, heapBytes()-before, calls*pageBytes*6/10, "the heap must grow by less than 60% of the total size of the requested pages")
 
 	// Cancel most calls and enlarge the flow-control windows so that the rest can
 	// finish.
@@ -221,9 +223,9 @@ func TestMemory_SessionSubscriptions(t *testing.T) {
 	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly)
 	n, maxBytesPerSubscription := testenv.Scale(2000, 20_000), testenv.Scale(2048, 1024)
 	awaitCleanup := fx.startLeakCheck()
-	// exchange sends one request per subscription, then reads until each subscription has
-	// received a response for which match returns true.
-	exchange := func(call fanfarev1.FanfareService_SessionClient, request func(id int) *fanfarev1.SessionRequest, match func(*fanfarev1.SessionResponse) bool) {
+	// sendAndAwaitAll sends one request per subscription, then reads until each subscription
+	// has received a response for which match returns true.
+	sendAndAwaitAll := func(call fanfarev1.FanfareService_SessionClient, request func(id int) *fanfarev1.SessionRequest, match func(*fanfarev1.SessionResponse) bool) {
 		sendErr := async(func() (err error) {
 			for id := 1; id <= n && err == nil; id++ {
 				err = call.Send(request(id))
@@ -245,11 +247,11 @@ func TestMemory_SessionSubscriptions(t *testing.T) {
 		session := fx.openSession(fx.replicaB.Client)
 		defer session.cancel()
 		before := heapBytes()
-		exchange(session.call, func(id int) *fanfarev1.SessionRequest { return subscribeRequest(id, live(nthStream(id%streams))) },
+		sendAndAwaitAll(session.call, func(id int) *fanfarev1.SessionRequest { return subscribeRequest(id, live(nthStream(id%streams))) },
 			func(r *fanfarev1.SessionResponse) bool { return r.GetCaughtUp() != nil })
 		require.Equal(t, n, fx.replicaB.Hub.Stats().Subscribers)
 		used = heapBytes() - before
-		exchange(session.call, unsubscribeRequest, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
+		sendAndAwaitAll(session.call, unsubscribeRequest, func(r *fanfarev1.SessionResponse) bool { return r.GetUnsubscribed() != nil })
 		awaitCleanup()
 		return used, heapBytes() - before
 	}

@@ -45,7 +45,8 @@ func NewRecorder(logger *slog.Logger) *Recorder {
 }
 
 // Declare starts the counts of the given limits at zero, so that a monitoring system sees
-// the first rejection as an increase. Components call it when they are created.
+// the first rejection as an increase. A component that enforces a limit declares it in
+// its constructor.
 func (r *Recorder) Declare(limits ...Limit) {
 	if r == nil {
 		return

@@ -88,7 +88,7 @@ func newSession(client fanfarev1.FanfareServiceClient) (*session, error) {
 	go func() {
 		defer close(s.done)
 		defer cancel()
-		s.receive()
+		s.receiveLoop()
 	}()
 	return s, nil
 }
@@ -138,7 +138,7 @@ func (s *session) grantCredit(stream *sessionStream, bytes int) {
 	}
 }
 
-func (s *session) receive() {
+func (s *session) receiveLoop() {
 	for {
 		response, err := s.call.Recv()
 		if errors.Is(err, io.EOF) {
@@ -172,7 +172,7 @@ func (s *session) dispatch(response *fanfarev1.SessionResponse) error {
 	if len(response.GetSubscriptionIds()) == 0 {
 		for _, stream := range s.streams {
 			if response.GetStatus() != nil {
-				stream.add(toSubscribeResponse(response))
+				stream.enqueue(toSubscribeResponse(response))
 			}
 		}
 		return nil
@@ -188,10 +188,10 @@ func (s *session) dispatch(response *fanfarev1.SessionResponse) error {
 		case *fanfarev1.SessionResponse_Ended:
 			stream.end(statusError(n.Ended.GetError()))
 		case *fanfarev1.SessionResponse_Closed:
-			stream.add(toSubscribeResponse(response))
+			stream.enqueue(toSubscribeResponse(response))
 			stream.end(io.EOF)
 		default:
-			stream.add(toSubscribeResponse(response))
+			stream.enqueue(toSubscribeResponse(response))
 			continue
 		}
 		delete(s.streams, id)
@@ -250,7 +250,7 @@ type sessionStream struct {
 	err   error
 }
 
-func (stream *sessionStream) add(response *fanfarev1.SubscribeResponse) {
+func (stream *sessionStream) enqueue(response *fanfarev1.SubscribeResponse) {
 	stream.mu.Lock()
 	defer stream.mu.Unlock()
 	stream.queue = append(stream.queue, response)
@@ -274,7 +274,7 @@ func (stream *sessionStream) notify() {
 // Recv implements grpc.ServerStreamingClient.
 func (stream *sessionStream) Recv() (*fanfarev1.SubscribeResponse, error) {
 	for {
-		response, err := stream.poll()
+		response, err := stream.tryDequeue()
 		if len(response.GetFrames()) > 0 {
 			stream.session.grantCredit(stream, proto.Size(&fanfarev1.SubscribeResponse{Frames: response.GetFrames()}))
 		}
@@ -289,7 +289,7 @@ func (stream *sessionStream) Recv() (*fanfarev1.SubscribeResponse, error) {
 	}
 }
 
-func (stream *sessionStream) poll() (*fanfarev1.SubscribeResponse, error) {
+func (stream *sessionStream) tryDequeue() (*fanfarev1.SubscribeResponse, error) {
 	stream.mu.Lock()
 	defer stream.mu.Unlock()
 	if len(stream.queue) == 0 {

@@ -22,15 +22,15 @@ import (
 
 const (
 	trafficStreams    = 4
-	trafficPublishers = 4  // publishers of each kind (unary and pipelined)
-	trafficBurst      = 64 // frames per PublishStream call
+	publishersPerKind = 4  // the kinds are unary and pipelined
+	framesPerBurst    = 64 // frames per PublishStream call
 )
 
 // Traffic generates client load on a few streams while a test injects faults.
 //
-// Half of its publishers retry unary calls with idempotency keys. The others pipeline
-// durable and ephemeral frames without retries. Each stream has two subscribers (see
-// [Follower]): one stays connected and one keeps reconnecting.
+// Half of its publishers retry unary calls with idempotency keys. The other half send
+// durable and ephemeral frames through PublishStream, without retries. Each stream has
+// two subscribers (see [Follower]): one stays connected and one keeps reconnecting.
 type Traffic struct {
 	t        testing.TB
 	recorder *Recorder
@@ -66,8 +66,8 @@ func StartTraffic(t testing.TB, client func() fanfarev1.FanfareServiceClient) *T
 		tr.follow(followCtx, i, "steady", 0)
 		tr.follow(followCtx, i, "reconnecting", 200*time.Millisecond)
 	}
-	for i := range trafficPublishers {
-		tr.startPublisher(fmt.Sprint("unary ", i), (*trafficPublisher).publishKeyed)
+	for i := range publishersPerKind {
+		tr.startPublisher(fmt.Sprint("unary ", i), (*trafficPublisher).publishWithKey)
 		tr.startPublisher(fmt.Sprint("pipeline ", i), (*trafficPublisher).publishPipelined)
 	}
 	return tr
@@ -90,8 +90,8 @@ func (tr *Traffic) AddUnkeyedPublishers() {
 // traffic has stopped.
 func (tr *Traffic) AddSQLPublisher(conn *pgx.Conn) {
 	tr.startPublisher(fmt.Sprint("SQL ", len(tr.publishers)), func(p *trafficPublisher, ctx context.Context) error {
-		// Each transaction locks a stream. Pause between transactions, so that the server's
-		// batched commits for the other publishers often find the stream unlocked.
+		// Each transaction locks a stream. Pause between transactions, so that the other
+		// publishers often find the stream unlocked and use the server's normal commit path.
 		sleep(ctx, rand.N(5*time.Millisecond))
 		return p.PublishInTransaction(context.WithoutCancel(ctx), conn, []*fanfarev1.FrameInput{p.nextFrame()}, 0, rand.N(8) != 0)
 	})
@@ -208,8 +208,8 @@ func (p *trafficPublisher) nextFrame() *fanfarev1.FrameInput {
 	}
 }
 
-// publishKeyed publishes one frame with an idempotency key, retrying on transient errors.
-func (p *trafficPublisher) publishKeyed(ctx context.Context) error {
+// publishWithKey publishes one frame with an idempotency key, retrying on transient errors.
+func (p *trafficPublisher) publishWithKey(ctx context.Context) error {
 	f := p.nextFrame()
 	f.IdempotencyKey = fmt.Sprint(p.Name, "/", p.sent)
 	_, err := p.PublishWithRetry(ctx, f)
@@ -218,7 +218,7 @@ func (p *trafficPublisher) publishKeyed(ctx context.Context) error {
 
 // publishPipelined publishes frames through one PublishStream call, without retries.
 func (p *trafficPublisher) publishPipelined(ctx context.Context) error {
-	frames := make([]*fanfarev1.FrameInput, trafficBurst)
+	frames := make([]*fanfarev1.FrameInput, framesPerBurst)
 	for i := range frames {
 		frames[i] = p.nextFrame()
 		frames[i].Ephemeral = rand.N(8) == 0

@@ -33,7 +33,7 @@ type tracedBackend struct {
 func (b *tracedBackend) Submit(ctx context.Context, p backlog.Publication, done func(backlog.Outcome, error)) {
 	ctx, span := b.startSpan(ctx, "store frame", p.Headers, semconv.MessagingDestinationName(p.Stream.Channel), semconv.MessagingMessageBodySize(len(p.Payload)),
 		attribute.String("fanfare.scope", p.Stream.Scope), attribute.Bool("fanfare.ephemeral", p.Ephemeral))
-	p.Headers = propagate(ctx, p.Headers)
+	p.Headers = injectTraceContext(ctx, p.Headers)
 	b.Backend.Submit(ctx, p, func(outcome backlog.Outcome, err error) {
 		if span.IsRecording() && !outcome.Position.IsZero() {
 			span.SetAttributes(semconv.MessagingMessageID(outcome.Position.String()), duplicateAttribute.Bool(outcome.Duplicate))
@@ -51,7 +51,7 @@ func (b *tracedBackend) PublishBatch(ctx context.Context, batch []backlog.Public
 	ctx, span := b.startSpan(ctx, "store batch", headers, semconv.MessagingBatchMessageCount(len(batch)))
 	tracedBatch, size := slices.Clone(batch), 0
 	for i := range tracedBatch {
-		tracedBatch[i].Headers = propagate(ctx, tracedBatch[i].Headers)
+		tracedBatch[i].Headers = injectTraceContext(ctx, tracedBatch[i].Headers)
 		size += tracedBatch[i].Size()
 	}
 	if size <= backlog.MaxBatchBytes {
@@ -65,7 +65,7 @@ func (b *tracedBackend) PublishBatch(ctx context.Context, batch []backlog.Public
 func (b *tracedBackend) Enqueue(ctx context.Context, task backlog.NewTask) (backlog.Enqueued, error) {
 	ctx, span := b.startSpan(ctx, "store task", task.Headers, semconv.MessagingDestinationName(task.Group.Channel),
 		semconv.MessagingMessageBodySize(len(task.Payload)), semconv.MessagingConsumerGroupName(task.Group.Group))
-	task.Headers = propagate(ctx, task.Headers)
+	task.Headers = injectTraceContext(ctx, task.Headers)
 	result, err := b.Backend.Enqueue(ctx, task)
 	if err == nil {
 		span.SetAttributes(semconv.MessagingMessageID(strconv.FormatInt(result.ID, 10)), duplicateAttribute.Bool(result.Duplicate))
@@ -75,8 +75,8 @@ func (b *tracedBackend) Enqueue(ctx context.Context, task backlog.NewTask) (back
 }
 
 // startSpan begins a span whose parent is the RPC's span. If the RPC has no span, the
-// parent is the trace context in headers. That is the case for PublishStream: the call can
-// last for days, so its frames are traced individually.
+// parent is the trace context in headers. For example, a PublishStream call has no span
+// because it can last for days; its frames are traced individually instead.
 func (b *tracedBackend) startSpan(ctx context.Context, name string, headers map[string]string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
 	if !trace.SpanContextFromContext(ctx).IsValid() {
 		ctx = extractTraceContext(ctx, headers)
@@ -92,10 +92,10 @@ func endSpan(span trace.Span, err error) {
 	span.End()
 }
 
-// propagate returns a copy of headers with the trace context of ctx. Headers that already
-// have a trace context are returned unchanged. If they belong to a different trace, the
-// current span gets a link to that trace.
-func propagate(ctx context.Context, headers map[string]string) map[string]string {
+// injectTraceContext returns a copy of headers with the trace context of ctx. Headers
+// that already have a trace context are returned unchanged. If they belong to a different
+// trace, the current span gets a link to that trace.
+func injectTraceContext(ctx context.Context, headers map[string]string) map[string]string {
 	span := trace.SpanFromContext(ctx)
 	if _, ok := headers[traceparent]; ok {
 		link := trace.LinkFromContext(extractTraceContext(ctx, headers))

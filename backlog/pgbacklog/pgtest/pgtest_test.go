@@ -177,12 +177,12 @@ func TestProxy_HoldReply(t *testing.T) {
 func TestProxy_TriggerSpansChunks(t *testing.T) {
 	p := &ProxyServer{}
 	p.HoldReply("abcd")
-	var l link
+	var pair connPair
 	for _, chunk := range []string{"xxab", "c", "abcabc", "d"} {
-		require.False(t, l.holdsReply)
-		p.matchTrigger(&l, []byte(chunk))
+		require.False(t, pair.holdsReply)
+		p.matchTrigger(&pair, []byte(chunk))
 	}
-	require.True(t, l.holdsReply)
+	require.True(t, pair.holdsReply)
 }
 
 func TestHostPort(t *testing.T) {

@@ -27,8 +27,8 @@ const (
 // ProxyServer is a TCP proxy that injects network faults. It is safe for concurrent
 // use.
 type ProxyServer struct {
-	listener net.Listener
-	tasks    sync.WaitGroup
+	listener   net.Listener
+	goroutines sync.WaitGroup
 
 	idleTimeout   atomic.Int64 // a time.Duration
 	bytesToClient atomic.Int64
@@ -36,7 +36,7 @@ type ProxyServer struct {
 	// mu guards the fields below.
 	mu     sync.Mutex
 	target string
-	links  map[*link]struct{}
+	pairs  map[*connPair]struct{}
 	// changed is closed and replaced to wake goroutines blocked in awaitUnblocked.
 	changed           chan struct{}
 	blockedDirections Direction
@@ -48,8 +48,8 @@ type ProxyServer struct {
 	triggered chan struct{} // closed when trigger matches
 }
 
-// link is one proxied connection.
-type link struct {
+// connPair is one proxied connection: the client's socket and the socket to the server.
+type connPair struct {
 	client, server net.Conn
 	once           sync.Once
 	done           chan struct{} // closed when both sides have been closed
@@ -66,12 +66,12 @@ func Proxy(t testing.TB, target string) *ProxyServer {
 	t.Helper()
 	address, err := hostPort(target)
 	require.NoError(t, err)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatalf("start a proxy: %v", err)
 	}
-	p := &ProxyServer{listener: l, target: address, links: map[*link]struct{}{}, changed: make(chan struct{})}
-	p.tasks.Go(p.accept)
+	p := &ProxyServer{listener: listener, target: address, pairs: map[*connPair]struct{}{}, changed: make(chan struct{})}
+	p.goroutines.Go(p.accept)
 	t.Cleanup(p.close)
 	return p
 }
@@ -160,8 +160,8 @@ func (p *ProxyServer) Restore() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.blockedDirections, p.refuse, p.delay, p.trigger = 0, false, 0, nil
-	for l := range p.links {
-		l.holdsReply = false
+	for pair := range p.pairs {
+		pair.holdsReply = false
 	}
 	p.wakeLocked()
 }
@@ -177,7 +177,7 @@ func (p *ProxyServer) BytesToClient() int64 { return p.bytesToClient.Load() }
 func (p *ProxyServer) Connections() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return len(p.links)
+	return len(p.pairs)
 }
 
 func (p *ProxyServer) wakeLocked() {
@@ -188,8 +188,8 @@ func (p *ProxyServer) wakeLocked() {
 func (p *ProxyServer) cut(reset bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for l := range p.links {
-		l.close(reset)
+	for pair := range p.pairs {
+		pair.close(reset)
 	}
 }
 
@@ -200,7 +200,7 @@ func (p *ProxyServer) close() {
 	p.wakeLocked()
 	p.mu.Unlock()
 	p.Cut()
-	p.tasks.Wait()
+	p.goroutines.Wait()
 }
 
 func (p *ProxyServer) accept() {
@@ -209,13 +209,13 @@ func (p *ProxyServer) accept() {
 		if err != nil {
 			return // closed
 		}
-		p.tasks.Go(func() { p.serve(client) })
+		p.goroutines.Go(func() { p.serve(client) })
 	}
 }
 
 func (p *ProxyServer) serve(client net.Conn) {
 	defer client.Close()
-	target, ok := p.admit()
+	target, ok := p.targetIfAccepting()
 	if !ok {
 		return
 	}
@@ -224,62 +224,63 @@ func (p *ProxyServer) serve(client net.Conn) {
 		return
 	}
 	defer server.Close()
-	l := &link{client: client, server: server, done: make(chan struct{})}
-	if !p.add(l) {
+	pair := &connPair{client: client, server: server, done: make(chan struct{})}
+	if !p.add(pair) {
 		return
 	}
-	defer p.remove(l)
+	defer p.remove(pair)
 	var wg sync.WaitGroup
-	wg.Go(func() { p.copy(l, server, client, ToServer) })
-	p.copy(l, client, server, ToClient)
+	wg.Go(func() { p.copy(pair, server, client, ToServer) })
+	p.copy(pair, client, server, ToClient)
 	wg.Wait()
 }
 
-func (p *ProxyServer) admit() (target string, ok bool) {
+func (p *ProxyServer) targetIfAccepting() (target string, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.target, !p.refuse && !p.closed
 }
 
-func (p *ProxyServer) add(l *link) bool {
+func (p *ProxyServer) add(pair *connPair) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed || p.refuse {
 		return false
 	}
-	p.links[l] = struct{}{}
+	p.pairs[pair] = struct{}{}
 	return true
 }
 
-func (p *ProxyServer) remove(l *link) {
+func (p *ProxyServer) remove(pair *connPair) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	delete(p.links, l)
+	delete(p.pairs, pair)
 }
 
 // copy forwards one direction until either side closes, then closes both sides. While
 // Blackhole is in effect, the close is not forwarded either, because a real network outage
 // would also drop the FIN packet.
-func (p *ProxyServer) copy(l *link, to, from net.Conn, direction Direction) {
-	defer l.close(false)
+func (p *ProxyServer) copy(pair *connPair, to, from net.Conn, direction Direction) {
+	defer pair.close(false)
 	buffer := make([]byte, 32<<10)
 	for {
 		if idle := time.Duration(p.idleTimeout.Load()); idle > 0 && direction == ToClient {
 			_ = from.SetReadDeadline(time.Now().Add(idle))
 		}
 		n, err := from.Read(buffer)
-		if !p.awaitUnblocked(l, direction) {
+		if !p.awaitUnblocked(pair, direction) {
 			return
 		}
 		if n > 0 {
 			if direction == ToServer {
-				p.matchTrigger(l, buffer[:n])
+				p.matchTrigger(pair, buffer[:n])
 			} else {
 				p.bytesToClient.Add(int64(n))
 			}
 			if _, err := to.Write(buffer[:n]); err != nil {
-				// The sender must not see the close while the opposite direction is blocked.
-				p.awaitUnblocked(l, BothWays&^direction)
+				// Returning closes the sender's socket. That close travels in the opposite direction,
+				// so wait until that direction is unblocked.
+				p.awaitUnblocked(pair, BothWays&^direction)
 				return
 			}
 		}
@@ -290,22 +291,22 @@ func (p *ProxyServer) copy(l *link, to, from net.Conn, direction Direction) {
 }
 
 // awaitUnblocked sleeps for the configured delay, and then waits while Blackhole or
-// HoldReply blocks the direction. It returns false if the link has closed.
-func (p *ProxyServer) awaitUnblocked(l *link, direction Direction) bool {
+// HoldReply blocks the direction. It returns false if the connection has closed.
+func (p *ProxyServer) awaitUnblocked(pair *connPair, direction Direction) bool {
 	p.mu.Lock()
 	delay := p.delay
 	p.mu.Unlock()
 	if delay > 0 {
 		select {
 		case <-time.After(delay):
-		case <-l.done:
+		case <-pair.done:
 			return false
 		}
 	}
 	for {
 		p.mu.Lock()
 		blocked, closed, changed := p.blockedDirections, p.closed, p.changed
-		if l.holdsReply {
+		if pair.holdsReply {
 			blocked |= ToClient
 		}
 		p.mu.Unlock()
@@ -317,38 +318,39 @@ func (p *ProxyServer) awaitUnblocked(l *link, direction Direction) bool {
 		}
 		select {
 		case <-changed:
-		case <-l.done:
+		case <-pair.done:
 			return false
 		}
 	}
 }
 
-// matchTrigger starts holding the link's responses if chunk completes the trigger.
-func (p *ProxyServer) matchTrigger(l *link, chunk []byte) {
+// matchTrigger looks for the HoldReply pattern in chunk and the bytes just before it. On
+// a match, it starts holding the connection's responses.
+func (p *ProxyServer) matchTrigger(pair *connPair, chunk []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.trigger == nil {
-		l.recentBytes = nil
+		pair.recentBytes = nil
 		return
 	}
-	l.recentBytes = append(l.recentBytes, chunk...)
-	if bytes.Contains(l.recentBytes, p.trigger) {
-		l.holdsReply, l.recentBytes, p.trigger = true, nil, nil
+	pair.recentBytes = append(pair.recentBytes, chunk...)
+	if bytes.Contains(pair.recentBytes, p.trigger) {
+		pair.holdsReply, pair.recentBytes, p.trigger = true, nil, nil
 		close(p.triggered)
 		return
 	}
-	l.recentBytes = l.recentBytes[max(0, len(l.recentBytes)-len(p.trigger)+1):]
+	pair.recentBytes = pair.recentBytes[max(0, len(pair.recentBytes)-len(p.trigger)+1):]
 }
 
 // close closes both sides, with a TCP RST if reset is set.
-func (l *link) close(reset bool) {
-	l.once.Do(func() {
-		for _, c := range []net.Conn{l.client, l.server} {
+func (pair *connPair) close(reset bool) {
+	pair.once.Do(func() {
+		for _, c := range []net.Conn{pair.client, pair.server} {
 			if tcp, ok := c.(*net.TCPConn); ok && reset {
 				_ = tcp.SetLinger(0)
 			}
 			_ = c.Close()
 		}
-		close(l.done)
+		close(pair.done)
 	})
 }

@@ -51,7 +51,7 @@ class InvalidField(FanfareError):
 
 
 class KeyConflict(FanfareError):
-    """The idempotency key belongs to a different frame, stored at ``position``."""
+    """The idempotency key was already used for a different frame, which is stored at ``position``."""
 
 
 class ExpectationFailed(FanfareError):

@@ -78,8 +78,8 @@ const channelDefaults: ChannelOptions = {
 const maxSubscriptionsPerConnection = 90;
 
 /**
- * Publishes frames and subscribes to streams. Calls use one of the targets and fail over
- * to the next. The client opens one connection for every 90 subscriptions.
+ * Publishes frames and subscribes to streams. Calls go to one target (server address) and
+ * fail over to the next. The client opens one connection for every 90 subscriptions.
  *
  * ```ts
  * const client = new Client({ targets: '127.0.0.1:7420' });
@@ -175,8 +175,8 @@ export class Client {
 
   /**
    * Marks a stream as complete and returns its final position. Current and future subscribers
-   * receive the retained frames, then a `closed` event, and publishes reject with `STREAM_SEALED`.
-   * The call is idempotent and requires the seal permission.
+   * receive the retained frames, then a `closed` event. Later publishes reject with
+   * `STREAM_SEALED`. The call is idempotent and requires the seal permission.
    */
   async sealStream(stream: StreamName, options: PublishOptions = {}): Promise<Position> {
     const response = await this.#callWithRetries(FanfareService.method.sealStream, streamToProto(stream), true, options);
@@ -196,8 +196,8 @@ export class Client {
   }
 
   /**
-   * Subscribes to a stream. The call starts on the first iteration. Every frame
-   * committed after the `subscribed` event is delivered.
+   * Subscribes to a stream. The RPC starts when you first iterate over the subscription.
+   * Every frame committed after the `subscribed` event is delivered.
    *
    * @throws SyntaxError if `start.after` is a malformed position string.
    */
@@ -328,7 +328,8 @@ export class Client {
   async *#openStreamingCall<T>(signal: AbortSignal, auth: AuthState, call: (replica: Replica, options: CallOptions) => AsyncIterable<T>): AsyncGenerator<T, void, undefined> {
     this.#checkOpen();
     const metadata = await auth.metadata(signal);
-    signal.throwIfAborted(); // after close(), nothing would close a group created below
+    // close() may have run during the await. Stop here, because a group created after that would never be closed.
+    signal.throwIfAborted();
     let group = this.#connectionGroups.find(({ subscriptions }) => subscriptions < maxSubscriptionsPerConnection);
     if (group === undefined) {
       group = this.#newConnectionGroup();
@@ -355,7 +356,7 @@ export class Client {
     }
   }
 
-  /** Converts an error, and fails over if the replica may be at fault. */
+  /** Converts `thrown` to a FanfareError, and switches to another replica if this one may be at fault. */
   #recordFailure(group: Replicas, replica: Replica, thrown: unknown, affinity = false): FanfareError {
     const error = toFanfareError(thrown);
     if (!isPermanent(error) && error.code !== 'CANCELLED' && error.code !== 'ABORTED' && error.reason !== 'SLOW_SUBSCRIBER') {
@@ -365,7 +366,7 @@ export class Client {
   }
 }
 
-// Zero is rejected because callers may expect it to mean "no limit".
+// Zero is rejected because callers may expect it to mean "no limit", whereas it would expire immediately.
 function checkDurations(durations: Record<string, number | undefined>): void {
   for (const [name, milliseconds] of Object.entries(durations)) {
     if (milliseconds !== undefined && !(milliseconds > 0)) {

@@ -20,9 +20,9 @@ const sortLast = (address: string) => `ipv4:${address}`;
 // The server keeps sending on an abandoned call until the client cancels it.
 test('cancels the call if the server skips a sequence number', async (t) => {
   const calls: SubscribeCall[] = [];
-  const canceled: SubscribeCall[] = [];
+  const canceledCalls: SubscribeCall[] = [];
   const address = await serve(t, { subscribe(call) {
-    call.on('cancelled', () => canceled.push(call));
+    call.on('cancelled', () => canceledCalls.push(call));
     if (calls.push(call) === 1) {
       [subscribed('7-0'), frames('7-2')].forEach((response) => call.write(response));
     } else {
@@ -31,7 +31,7 @@ test('cancels the call if the server skips a sequence number', async (t) => {
     }
   } });
   assert.deepEqual(await collect(subscribe(newClient(t, address))), ['subscribed after 7-0', 'interrupted DATA_LOSS', 'subscribed after 7-0, resumed', '7-1', 'closed at 7-1']);
-  await waitUntil('the first call is canceled', () => canceled.includes(calls[0]!));
+  await waitUntil('the first call is canceled', () => canceledCalls.includes(calls[0]!));
 });
 
 test('ignores error details that are malformed or from another domain', async (t) => {
@@ -53,11 +53,11 @@ test('ignores error details that are malformed or from another domain', async (t
 
 test('fails over after the attempt timeout', async (t) => {
   let attempts = 0;
-  const unresponsive = await serve(t, { publish: () => attempts++ });
+  const unresponsiveServer = await serve(t, { publish: () => attempts++ });
   const server = await serve(t, { publish: ackPublish });
-  // On a busy machine, an attempt can time out before it reaches the server.
+  // On a busy machine, an attempt can time out before it reaches the unresponsive server. Repeat until one arrives.
   for (let i = 0; i < 10 && attempts === 0; i++) {
-    const client = newClient(t, [unresponsive, sortLast(server)], { attemptTimeout: 500 });
+    const client = newClient(t, [unresponsiveServer, sortLast(server)], { attemptTimeout: 500 });
     assert.equal((await client.publish({ channel: 'c' })).position!.sequence, 1n);
   }
   assert.ok(attempts > 0);
@@ -66,12 +66,12 @@ test('fails over after the attempt timeout', async (t) => {
 test('does not retry a publish that has no idempotency key and gets no response', async (t) => {
   const controller = new AbortController();
   let attempts = 0;
-  const unresponsive = await serve(t, { publish: () => {
+  const unresponsiveServer = await serve(t, { publish: () => {
     attempts++;
     setTimeout(() => controller.abort(), 300); // well after attemptTimeout
   } });
   const server = await serve(t, { publish: ackPublish });
-  const client = newClient(t, [unresponsive, sortLast(server)], { attemptTimeout: 100 });
+  const client = newClient(t, [unresponsiveServer, sortLast(server)], { attemptTimeout: 100 });
   await assert.rejects(client.publish({ channel: 'c', idempotencyKey: '' }, { signal: controller.signal }), { reason: 'OUTCOME_UNKNOWN' });
   assert.equal(attempts, 1);
 });
@@ -102,7 +102,7 @@ test('a blocked event loop does not trigger the idle timeout', async (t) => {
     call.write(subscribed('7-0'));
   } });
   const subscription = subscribe(newClient(t, address, { idleTimeout: 300 }));
-  // On a busy machine, the first calls can time out.
+  // On a busy machine, the first calls can time out. Skip the resulting 'interrupted' events.
   while ((await subscription.next()).value?.type === 'interrupted');
   const callsBefore = calls.length;
   const next = subscription.next();
@@ -135,16 +135,16 @@ test('timeout errors mention the HTTP/2 stream limit', async (t) => {
 });
 
 test('publishes prefer one replica, fail over, and return to the preferred replica after 30 s', async (t) => {
-  let attempts = ''; // the name of the replica that received each attempt, in order
+  let attempts = ''; // one letter per attempt, naming the replica ('a' or 'b') that received it
   const start = (name: string) => serve(t, { publish(call, done) {
     attempts += name;
-    // Only the third attempt on replica a fails.
+    // Only the third attempt on replica 'a' fails.
     return attempts === 'baaa' ? done({ code: status.UNAVAILABLE }) : ackPublish(call, done);
   } });
   const [a, b] = [await start('a'), sortLast(await start('b'))];
   let now = 0;
   t.mock.method(performance, 'now', () => now);
-  t.mock.method(Math, 'random', () => 0.9); // without publish affinity, a client starts with replica b
+  t.mock.method(Math, 'random', () => 0.9); // without publish affinity, a client starts with replica 'b'
   await newClient(t, [a, b], { publishAffinity: false }).publish({ channel: 'c' });
   await newClient(t, [a, b]).publish({ channel: 'c' });
   const client = newClient(t, [b, a]);

@@ -8,8 +8,9 @@
 // block, so a small [Pool] of goroutines can serve all streams.
 //
 // Separately, a [Limiter] caps the number of connections and the memory that clients can
-// make grpc-go hold. It observes each connection's HTTP/2 frames and charges every call to
-// one of three budgets: anonymous calls, unread requests or unwritten responses.
+// make grpc-go hold. It observes each connection's HTTP/2 frames and counts each call's
+// memory against one of three limits: for unauthenticated calls, for requests that no
+// handler has read, or for responses that have not been written.
 //
 // # Assumptions about grpc-go
 //
@@ -25,19 +26,20 @@
 //     a blocked SendMsg returns when the handler returns.
 //  4. Cancellation: grpc-go drops the unwritten messages of a canceled call. It frees
 //     them or leaves them to the garbage collector.
-//  5. Connection identity: the AuthInfo from ServerHandshake is visible to the tap handle
-//     (the grpc.InTapHandle callback), and the context that the callback returns is passed
-//     to the handler. Closing the handshake's net.Conn ends the connection's calls, and
+//  5. Connection identity: the AuthInfo from ServerHandshake is visible to the
+//     grpc.InTapHandle callback, and the context that the callback returns is passed to
+//     the handler. Closing the handshake's net.Conn ends the connection's calls, and
 //     grpc-go closes that net.Conn when the client disconnects.
 //  6. Codec: grpc-go passes messages to the server's codec unchanged, and sends the
 //     returned buffers in order without modifying them.
-//  7. Frame order: the tap handle runs on the reader goroutine before the next frame is
-//     read, and every stream ends with trailers or a reset.
+//  7. Frame order: the grpc.InTapHandle callback runs on the connection's reader goroutine
+//     before the next HTTP/2 frame is read. Every stream ends with trailers or a reset.
 //  8. Deferred reads: until the handler reads, a client can send at most one HTTP/2
 //     flow-control window of data on the stream. A request of up to half a window can
 //     always arrive in full before the handler reads.
 //  9. Status: the transport stream's WriteStatus method ends a call and interrupts RecvMsg.
-//  10. Flushing: grpc-go writes less than a full buffer only when its queue is empty.
+//  10. Flushing: grpc-go flushes a partly filled write buffer only when it has nothing
+//     else to send.
 //  11. Receive buffers: pooled buffers for DATA frames are 4 KiB or 16 KiB in size.
 //
 // Assumption 2 holds only for uncompressed responses, because compression copies the

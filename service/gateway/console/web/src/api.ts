@@ -2,10 +2,10 @@
 import { batch, signal } from '@preact/signals';
 
 /** The API root, one directory above the console. */
-export const base = new URL('..', document.baseURI);
+export const apiRoot = new URL('..', document.baseURI);
 
 export function apiUrl(path: string, query: Record<string, string | number | undefined> = {}): string {
-  const url = new URL(path, base);
+  const url = new URL(path, apiRoot);
   for (const [name, value] of Object.entries(query)) {
     if (value !== undefined && value !== '') {
       url.searchParams.set(name, String(value));
@@ -140,7 +140,7 @@ export async function post<T>(path: string, body: unknown): Promise<T> {
   return (await response.json()) as T;
 }
 
-/** Fetches /healthz. A server that is not ready responds with 503, but its health report is still returned. */
+/** Fetches /healthz. It returns the health report even for status 503, which means that the server is not ready. */
 export async function getHealth<T>(signal: AbortSignal): Promise<T> {
   const response = await request(apiUrl('healthz'), { signal });
   if (!response.ok && response.status !== 503) {

@@ -1,7 +1,7 @@
 // Replica-wide statistics and charts.
 import { Chart } from './chart';
 import { abbreviate, formatBytes, formatRate } from './format';
-import { health, liveFrames, published, subscribers } from './replica';
+import { health, receivedFrames, published, subscribers } from './replica';
 
 function Tile({ label, value, unit, hint }: { label: string; value: string; unit?: string; hint: string }) {
   return (
@@ -22,7 +22,7 @@ export function Overview({ compact }: { compact?: boolean }) {
     <section class={`overview ${compact ? 'compact' : ''}`} aria-label="This replica">
       <dl class="tiles">
         <Tile label="Published" value={formatRate(published.rate())} unit="/s" hint="through this replica" />
-        <Tile label="Live" value={formatRate(liveFrames.rate())} unit="/s" hint="frames received for fan-out" />
+        <Tile label="Live" value={formatRate(receivedFrames.rate())} unit="/s" hint="frames received for fan-out" />
         <Tile label="Subscribers" value={status ? abbreviate(status.hub.subscribers) : '–'} hint="on this replica" />
         <Tile label="Streams" value={status ? abbreviate(status.hub.streams) : '–'} hint="in memory" />
         <Tile label="Frame cache" value={status ? formatBytes(status.hub.tail_bytes) : '–'} hint="newest frames, in memory" />
@@ -33,7 +33,7 @@ export function Overview({ compact }: { compact?: boolean }) {
           unit="/s"
           series={[
             { label: 'published', color: '--series-1', points: published.rates() },
-            { label: 'live', color: '--series-2', points: liveFrames.rates() },
+            { label: 'live', color: '--series-2', points: receivedFrames.rates() },
           ]}
         />
         <Chart title="Subscribers" unit="" series={[{ label: 'now', color: '--series-2', points: subscribers }]} />

@@ -14,7 +14,7 @@ export const clockOffset = signal(0);
 /** Frames published through this replica. */
 export const published = new Counter();
 /** Frames that this replica received for fan-out to its subscribers. */
-export const liveFrames = new Counter();
+export const receivedFrames = new Counter();
 /** Recent subscriber counts. `at` is a `performance.now()` timestamp. */
 export const subscribers: { at: number; value: number }[] = [];
 
@@ -37,11 +37,11 @@ export function watchReplica(): () => void {
       if (health.value && health.value.started !== latest.started) {
         // The replica restarted or a different one responded, so the recorded history no
         // longer applies.
-        published.readings.length = liveFrames.readings.length = subscribers.length = 0;
+        published.readings.length = receivedFrames.readings.length = subscribers.length = 0;
       }
       const now = performance.now();
       published.record(BigInt(latest.published), now);
-      liveFrames.record(BigInt(latest.hub.frames), now);
+      receivedFrames.record(BigInt(latest.hub.frames), now);
       subscribers.push({ at: now, value: latest.hub.subscribers });
       while (subscribers[0] && subscribers[0].at < now - chartWindow) {
         subscribers.shift();
