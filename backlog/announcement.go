@@ -4,7 +4,8 @@ package backlog
 type ListenSession struct {
 	// ID counts sessions from 1. Zero means not listening.
 	ID uint64
-	// Origin identifies the database server.
+	// Origin identifies the database server. It changes when the database restarts, fails
+	// over or is restored.
 	Origin uint64
 }
 
@@ -38,8 +39,8 @@ type Announcement struct {
 	Kind   AnnouncementKind
 	Stream StreamName
 	// StreamEpoch changes when a closed stream reopens. Frame.Position.Epoch normally
-	// equals StreamEpoch XOR Origin. For AnnounceEphemeral, it is computed from the
-	// origin of the preceding durable frame instead.
+	// equals StreamEpoch XOR Origin. For AnnounceEphemeral, Frame.Position.Epoch is
+	// computed from the origin of the preceding durable frame instead.
 	StreamEpoch uint64
 	// Origin identifies the database server on which the frame was published.
 	Origin uint64
@@ -52,8 +53,9 @@ type Announcement struct {
 }
 
 // Sink receives events from a bus, which is a source of announcements such as a LISTEN
-// connection. The hub implements Sink. All methods except IsResident are called by one
-// goroutine at a time, in order, and must not block on a store or a subscriber.
+// connection. The hub, which delivers frames to subscribers, implements Sink. All methods
+// except IsResident are called by one goroutine at a time, in order, and must not block on
+// a store or a subscriber.
 type Sink interface {
 	// OnListen reports a new listen session. Announcements of earlier commits may have
 	// been lost.

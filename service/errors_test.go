@@ -73,8 +73,8 @@ func TestRPCError_Mapping(t *testing.T) {
 			st, protoErr := status.Convert(rpcErr), rpcErr.toProto()
 			require.Equal(t, test.code, st.Code())
 			require.NotContains(t, st.String()+protoErr.String(), "10.0.0.7")
-			// The error text is written to the log, so it includes the cause.
-			// PUBLISH_QUEUE_FULL deliberately omits the cause.
+			// Unlike the status, rpcErr.Error() is written to the server's log, so it must
+			// include the cause. The one exception is PUBLISH_QUEUE_FULL.
 			if strings.Contains(test.err.Error(), driverErrorText) && test.reason != "PUBLISH_QUEUE_FULL" {
 				require.ErrorContains(t, rpcErr, driverErrorText, "the log must include the cause")
 			}

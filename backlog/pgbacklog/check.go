@@ -18,18 +18,18 @@ import (
 // newer schema if fanfare_version.oldest_binary does not exceed schemaVersion.
 const schemaVersion = 3
 
-// oldestCompatibleBinary is the lowest schemaVersion of a binary that can use the newest
-// schema. Additive migrations leave it unchanged.
+// oldestCompatibleBinary is the lowest schemaVersion that a Fanfare binary needs in order
+// to use the newest schema. Migrations that only add objects leave it unchanged.
 const oldestCompatibleBinary = 1
 
 // minServerVersion is the oldest supported PostgreSQL version, in the format of
 // server_version_num.
 const minServerVersion = 150000
 
-// fixedServerVersions maps each major version to the first minor release that fixes a
-// LISTEN bug without a known regression. The bug allowed VACUUM to truncate commit logs
+// listenBugFixVersions maps each major version to the first minor release that fixes a
+// LISTEN bug and has no known regression. The bug allowed VACUUM to truncate commit logs
 // that the notification queue still referenced.
-var fixedServerVersions = map[int]int{15: 150017, 16: 160013, 17: 170009, 18: 180003}
+var listenBugFixVersions = map[int]int{15: 150017, 16: 160013, 17: 170009, 18: 180003}
 
 // querier is a pool, a connection or a transaction.
 type querier interface {
@@ -92,7 +92,7 @@ func (s serverInfo) checkWritable() error {
 
 // listenBugFixedIn returns the release to update to, or "" if the server has the fix.
 func (s serverInfo) listenBugFixedIn() string {
-	if fixedVersion := fixedServerVersions[s.version/10000]; s.version < fixedVersion {
+	if fixedVersion := listenBugFixVersions[s.version/10000]; s.version < fixedVersion {
 		return fmt.Sprintf("%d.%d", fixedVersion/10000, fixedVersion%10000)
 	}
 	return ""

@@ -12,25 +12,25 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-var failoverStream = backlog.StreamName{Channel: "failover"}
+var testStream = backlog.StreamName{Channel: "failover"}
 
 func (s *testStore) publishPayloads(t *testing.T, payloads ...string) []backlog.Position {
 	t.Helper()
 	var positions []backlog.Position
 	for _, p := range payloads {
-		outcome, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: []byte(p)})
+		outcome, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: testStream, Payload: []byte(p)})
 		require.NoError(t, err)
 		positions = append(positions, outcome.Position)
 	}
 	return positions
 }
 
-// loadAll loads failoverStream and also returns the origin, a number that changes when the
+// loadAll loads testStream and also returns the origin, a number that changes when the
 // database restarts, fails over or is restored. Loaded.Verified holds the position of each
 // sequence number in verify.
 func (s *testStore) loadAll(t *testing.T, verify ...uint64) (backlog.Loaded, uint64) {
 	t.Helper()
-	request := backlog.LoadRequest{Stream: failoverStream, MaxFrames: 100, MaxBytes: 1000, Verify: verify}
+	request := backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, Verify: verify}
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{request})
 	require.NoError(t, err)
 	return result.Streams[0], result.Origin
@@ -38,7 +38,7 @@ func (s *testStore) loadAll(t *testing.T, verify ...uint64) (backlog.Loaded, uin
 
 func requirePage(t *testing.T, s *testStore, after backlog.Position, want ...string) {
 	t.Helper()
-	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: after, MaxFrames: 100, MaxBytes: 1000})
+	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: after, MaxFrames: 100, MaxBytes: 1000})
 	require.NoError(t, err)
 	var got []string
 	for _, f := range page.Frames {
@@ -49,7 +49,7 @@ func requirePage(t *testing.T, s *testStore, after backlog.Position, want ...str
 
 func requirePageError(t *testing.T, s *testStore, after backlog.Position, want error) {
 	t.Helper()
-	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: after, MaxFrames: 100, MaxBytes: 1000})
+	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: after, MaxFrames: 100, MaxBytes: 1000})
 	assert.ErrorIs(t, err, want)
 }
 
@@ -83,7 +83,7 @@ func TestFailover_RestartKeepsPositions(t *testing.T) {
 	}
 	requirePage(t, s, backlog.Position{}, "1", "2", "3", "4", "5")
 	epoch := newPositions[1].Epoch
-	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Expected: &backlog.Expectation{Sequence: 5, Epoch: &epoch}})
+	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: testStream, Expected: &backlog.Expectation{Sequence: 5, Epoch: &epoch}})
 	assert.NoError(t, err)
 }
 
@@ -165,7 +165,7 @@ func TestFailover_OriginMismatchResetsPools(t *testing.T) {
 	_, oldOrigin := s.loadAll(t)
 	direct := openStoreOn(t, Config{URL: second.URL("postgres")})
 	_, wantOrigin := direct.loadAll(t)
-	_, err := s.ReadPage(t.Context(), oldOrigin, backlog.PageRequest{Stream: failoverStream})
+	_, err := s.ReadPage(t.Context(), oldOrigin, backlog.PageRequest{Stream: testStream})
 	require.NoError(t, err)
 
 	proxy.SetTarget(t, second.URL("postgres")) // existing connections stay on the first server
@@ -174,7 +174,7 @@ func TestFailover_OriginMismatchResetsPools(t *testing.T) {
 	result, err := s.Load(t.Context(), wantOrigin, nil)
 	require.NoError(t, err)
 	require.Equal(t, wantOrigin, result.Origin)
-	_, err = s.ReadPage(t.Context(), wantOrigin, backlog.PageRequest{Stream: failoverStream})
+	_, err = s.ReadPage(t.Context(), wantOrigin, backlog.PageRequest{Stream: testStream})
 	require.NoError(t, err)
 	direct.publishPayloads(t, "published directly")
 	positions := s.publishPayloads(t, "published through the proxy")
@@ -195,7 +195,7 @@ func TestFailover_RejectsStandbyReads(t *testing.T) {
 	s.pagePool.Reset()
 	_, err := s.Load(t.Context(), 0, nil)
 	require.ErrorIs(t, err, backlog.ErrOriginMismatch)
-	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream})
+	_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream})
 	require.ErrorIs(t, err, backlog.ErrOriginMismatch)
 	require.ErrorIs(t, s.Ping(t.Context()), backlog.ErrUnavailable)
 }

@@ -152,7 +152,7 @@ func TestTrim_GraceLimits(t *testing.T) {
 		s := openStore(t)
 		execute(t, s.url, "select fanfare.set_policy('', prefix => true, backlog => 10); update fanfare.settings set "+tt.setting)
 		for range 100 {
-			_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: failoverStream, Payload: make([]byte, 100)})
+			_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: testStream, Payload: make([]byte, 100)})
 			require.NoError(t, err)
 		}
 		execute(t, s.url, "select fanfare._trim('failover', '')")

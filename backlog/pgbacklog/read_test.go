@@ -68,7 +68,7 @@ func TestRead_MissingRows(t *testing.T) {
 	require.Len(t, loaded.Frames, 2)
 	require.Equal(t, backlog.Position{Sequence: 3}, loaded.Before)
 	requirePage(t, s, backlog.Position{}, "1", "2")
-	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: backlog.Position{Epoch: loaded.State.Head.Epoch, Sequence: 2}, MaxFrames: 9, MaxBytes: 99})
+	_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: backlog.Position{Epoch: loaded.State.Head.Epoch, Sequence: 2}, MaxFrames: 9, MaxBytes: 99})
 	assert.ErrorIs(t, err, backlog.ErrTrimmed)
 	execute(t, s.url, "delete from fanfare.channel_frames where sequence = 5")
 	loaded, _ = s.loadAll(t)
@@ -76,7 +76,8 @@ func TestRead_MissingRows(t *testing.T) {
 	require.Equal(t, loaded.State.Head, loaded.Before)
 }
 
-// A plan cached while the tables were small must not scan them after they grow.
+// A query plan that was cached while the tables were small must not use sequential scans,
+// which become slow once the tables grow.
 func TestRead_UsesPrimaryKey(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -84,11 +85,11 @@ func TestRead_UsesPrimaryKey(t *testing.T) {
 	runReads := func() {
 		t.Helper()
 		for range 10 { // PostgreSQL may switch to a generic plan after five executions
-			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, After: 1, MaxFrames: 2, MaxBytes: 9, Verify: []uint64{1, 2}}})
+			_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream, After: 1, MaxFrames: 2, MaxBytes: 9, Verify: []uint64{1, 2}}})
 			require.NoError(t, err)
-			_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: failoverStream, After: p[0], MaxFrames: 2, MaxBytes: 9})
+			_, err = s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: p[0], MaxFrames: 2, MaxBytes: 9})
 			require.NoError(t, err)
-			_, err = s.ListStreams(t.Context(), "failover", backlog.StreamName{}, 5)
+			_, err = s.ListStreams(t.Context(), testStream.Channel, backlog.StreamName{}, 5)
 			require.NoError(t, err)
 		}
 	}
@@ -136,11 +137,11 @@ func TestRead_Deadline(t *testing.T) {
 	pgtest.Exec(t, lockHolder, "lock table fanfare.channel_frames in access exclusive mode")
 	for label, read := range map[string]func(context.Context) error{
 		"load": func(ctx context.Context) error {
-			_, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: failoverStream, MaxFrames: 1}})
+			_, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: testStream, MaxFrames: 1}})
 			return err
 		},
 		"page": func(ctx context.Context) error {
-			_, err := s.ReadPage(ctx, 0, backlog.PageRequest{Stream: failoverStream, MaxFrames: 1})
+			_, err := s.ReadPage(ctx, 0, backlog.PageRequest{Stream: testStream, MaxFrames: 1})
 			return err
 		},
 	} {
@@ -228,7 +229,7 @@ func TestRead_UsesGenericPlan(t *testing.T) {
 	s := openStore(t)
 	p := s.publishPayloads(t, "1", "2")
 	for range 3 {
-		_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: failoverStream, MaxFrames: 9, MaxBytes: 9}})
+		_, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: testStream, MaxFrames: 9, MaxBytes: 9}})
 		require.NoError(t, err)
 		requirePage(t, s, p[0], "2")
 	}

@@ -22,7 +22,7 @@ import (
 type row struct {
 	types  *pgtype.Map
 	fields []pgconn.FieldDescription
-	values [][]byte // aliases the connection's buffer until the next row
+	values [][]byte // points into the connection's buffer; valid only until the next row
 	err    error
 
 	previousText []string // each column's previous string, reused if the value repeats
@@ -94,7 +94,7 @@ func (r *row) time(column int) time.Time {
 // jsonbVersion is the first byte of binary jsonb. The JSON text follows it.
 const jsonbVersion = 1
 
-// headers returns a frame's headers, nil for null.
+// headers returns a frame's headers, or nil if the column is null.
 func (r *row) headers(column int) map[string]string {
 	raw := r.values[column]
 	if raw == nil {
@@ -183,23 +183,23 @@ func (r *row) fail(column int, err error) {
 	}
 }
 
-// arena packs small byte slices into shared chunks, which double in size up to maxChunk.
-// Retaining a slice retains its entire chunk.
+// arena packs small byte slices into shared chunks, which double in size up to
+// maxChunkBytes. Retaining a slice retains its entire chunk.
 type arena struct {
 	free      []byte // unused part of the current chunk
 	chunkSize int    // size of the current chunk
 }
 
-const minChunk, maxChunk = 1 << 10, 32 << 10
+const minChunkBytes, maxChunkBytes = 1 << 10, 32 << 10
 
 // copyOf returns a non-nil copy of b.
 func (a *arena) copyOf(b []byte) []byte {
 	n := len(b)
-	if n > maxChunk/8 { // large slices would leave too much of a chunk unused
+	if n > maxChunkBytes/8 { // large slices would leave too much of a chunk unused
 		return bytes.Clone(b)
 	}
 	if n > len(a.free) || a.free == nil {
-		a.chunkSize = min(max(2*a.chunkSize, minChunk, n), maxChunk)
+		a.chunkSize = min(max(2*a.chunkSize, minChunkBytes, n), maxChunkBytes)
 		a.free = make([]byte, a.chunkSize)
 	}
 	copied := a.free[:n:n]

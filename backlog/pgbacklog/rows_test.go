@@ -21,8 +21,8 @@ func TestRow_BinaryMatchesText(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	binaryStore := startStore(t, url)
-	longPayload := strings.Repeat("x", 2*maxChunk)
-	for i, payload := range []string{"", "\x00\xff", "x", strings.Repeat("y", maxChunk/8), longPayload, "z"} {
+	longPayload := strings.Repeat("x", 2*maxChunkBytes)
+	for i, payload := range []string{"", "\x00\xff", "x", strings.Repeat("y", maxChunkBytes/8), longPayload, "z"} {
 		p := backlog.Publication{
 			Stream: backlog.StreamName{Channel: "c", Scope: "é"}, Payload: []byte(payload),
 			ContentType: []string{"", "text/plain", "äöü"}[i%3], EventType: strconv.Itoa(i / 3),
@@ -80,7 +80,7 @@ func TestArena_SlicesDoNotOverlap(t *testing.T) {
 	var a arena
 	var copies, wants [][]byte
 	for i := range 300 {
-		want := slices.Repeat([]byte{byte(i)}, []int{i, 0, maxChunk / 8, maxChunk, 100}[i%5])
+		want := slices.Repeat([]byte{byte(i)}, []int{i, 0, maxChunkBytes / 8, maxChunkBytes, 100}[i%5])
 		copies, wants = append(copies, a.copyOf(want)), append(wants, want)
 	}
 	for i := range copies {

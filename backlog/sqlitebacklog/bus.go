@@ -18,10 +18,10 @@ var (
 	errBusStopped = errors.New("bus stopped")
 )
 
-// Bus delivers a store's commits to an in-process sink, in commit order. Every
-// announcement of a frame includes the payload, whatever its size. Commits wait for the
-// sink only when the bus's queue is full. No announcement is dropped, so each call of Run
-// is one uninterrupted listen session.
+// Bus delivers a store's commits to an in-process sink, in commit order. Every announcement
+// of a frame includes the payload, whatever its size. Commits wait for the sink only when
+// the bus's queue is full. No announcement is dropped, so the sink sees each call of Run as
+// one uninterrupted connection (a listen session).
 //
 // A Bus is safe for concurrent use.
 type Bus struct {
@@ -44,7 +44,7 @@ type Bus struct {
 	queue          []backlog.Announcement
 	// bytes is the total size of the announcements that are queued or being delivered.
 	bytes int64
-	// freed is closed and replaced when bytes shrinks.
+	// freed is closed and replaced whenever space is freed in the queue.
 	freed     chan struct{}
 	resyncDue bool
 }
@@ -185,7 +185,8 @@ func (b *Bus) enqueue(announcements []backlog.Announcement, size int64, force bo
 	return true, nil
 }
 
-// requestResync schedules a Sink.Resync call. Pending requests are coalesced.
+// requestResync schedules a Sink.Resync call, which makes the sink reread its streams from
+// the store. Pending requests are coalesced.
 func (b *Bus) requestResync() {
 	b.mu.Lock()
 	defer b.mu.Unlock()

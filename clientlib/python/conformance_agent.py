@@ -95,10 +95,10 @@ class Agent:
         elif op == "tokens":
             self.tokens.remaining = command["tokens"]
         elif op in UNARY_OPS:
-            self.executor.submit(run_command, command, lambda: call_client(self.client, command))
+            self.executor.submit(emit_outcome, command, lambda: call_client(self.client, command))
         elif op == "publish_pipelined":
             future = self.publisher.publish(parse_frame(command))
-            future.add_done_callback(lambda _: run_command(command, future.result))
+            future.add_done_callback(lambda _: emit_outcome(command, future.result))
         elif op == "subscribe":
             subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
             reader = threading.Thread(target=emit_events, args=(id, subscription))
@@ -117,10 +117,10 @@ class Agent:
             reader.join()
 
 
-def run_command(command: Message, work: Callable[[], Any]) -> None:
-    """Runs a command and emits its result or error."""
+def emit_outcome(command: Message, get_result: Callable[[], Any]) -> None:
+    """Calls get_result and emits its return value or error as the reply to a command."""
     try:
-        emit_result(command, work())
+        emit_result(command, get_result())
     except FanfareError as error:
         emit_error(error, id=command["id"])
     except Exception:
@@ -172,7 +172,7 @@ class AioAgent:
             self.tasks.append(asyncio.create_task(self.run_command(command)))
         elif op == "publish_pipelined":
             future = await self.publisher.publish(parse_frame(command))
-            future.add_done_callback(lambda _: run_command(command, future.result))
+            future.add_done_callback(lambda _: emit_outcome(command, future.result))
         elif op == "subscribe":
             subscription = self.client.subscribe(command["channel"], command["scope"], parse_start(command["start"]))
             self.subscriptions[id] = subscription
@@ -243,7 +243,7 @@ def format_position(position: Optional[Position]) -> Optional[str]:
 
 
 def call_client(client: Union[Client, aio.Client], command: Message) -> Any:
-    """Calls the client method named by a command. The asyncio client returns an awaitable."""
+    """Calls the client method named by a command. For the asyncio client, the result is an awaitable."""
     if command["op"] == "publish":
         return client.publish(**vars(parse_frame(command)))
     if command["op"] == "publish_batch":

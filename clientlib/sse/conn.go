@@ -16,8 +16,8 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// writeChunkBytes is the chunk size to which the write timeout applies. Smaller chunks would
-// cost more system calls.
+// writeChunkBytes is the maximum size of one write. The write timeout restarts for each
+// chunk. Smaller chunks would cost more system calls.
 const writeChunkBytes = 16 << 10
 
 // closeTimeout is how long Close waits for stalled writes.
@@ -50,15 +50,15 @@ type conn struct {
 	heartbeat     []byte
 	lastHeartbeat time.Time
 	timer         *time.Timer
-	// rotation determines which cursor collect reads first. It advances on every call, so
-	// that a busy stream cannot starve the others.
+	// rotation determines which cursor the collect method reads first. It advances on every
+	// call, so that a busy stream cannot starve the others.
 	rotation int
-	// holdsBudget is true while writing a batch that is charged to the handler's memory
+	// batchIsCharged is true while writing a batch that is charged to the handler's memory
 	// budget (Config.MaxReplayBytes).
-	holdsBudget bool
-	// writingSince is the start of the current write in Unix nanoseconds, if the
-	// connection holds or is waiting for memory charged to the budget. Otherwise it is
-	// zero. evictStalled reads it from other goroutines.
+	batchIsCharged bool
+	// writingSince is when the current write started, in Unix nanoseconds. evictStalled
+	// reads it from other goroutines to find stalled connections. It is zero between
+	// writes, and also if the connection is neither using nor waiting for budgeted memory.
 	writingSince atomic.Int64
 }
 
@@ -135,7 +135,7 @@ func (c *conn) begin(ctx context.Context) bool {
 }
 
 // attach creates a cursor on each requested stream's relay (its shared upstream
-// subscription). It skips the streams whose seal the client has already received.
+// subscription). It skips sealed streams that the client has already read to the end.
 func (c *conn) attach() error {
 	encoding := formatPlain
 	if c.request.json {
@@ -361,7 +361,7 @@ func (c *conn) sendReconnect(reason string) bool {
 // writeBatch writes the events and their ids. It then releases the batch's memory, so
 // that the memory is not held if a later heartbeat write blocks.
 func (c *conn) writeBatch(b *batch) bool {
-	c.holdsBudget = b.pinned != nil || len(b.finishedPages) > 0
+	c.batchIsCharged = b.pinned != nil || len(b.finishedPages) > 0
 	b.buf = b.buf[:0]
 	frames := uint64(0)
 	for _, o := range b.events {
@@ -389,14 +389,14 @@ func (c *conn) writeBatch(b *batch) bool {
 		return false
 	}
 	b.reset()
-	c.holdsBudget = false
+	c.batchIsCharged = false
 	return true
 }
 
 // write writes b in chunks, each with its own deadline. The write counts as in progress
 // until the following flush completes.
 func (c *conn) write(b []byte) bool {
-	evictable := c.holdsBudget || slices.ContainsFunc(c.cursors, (*cursor).replaying)
+	evictable := c.batchIsCharged || slices.ContainsFunc(c.cursors, (*cursor).replaying)
 	for len(b) > 0 {
 		chunk := b[:min(len(b), writeChunkBytes)]
 		b = b[len(chunk):]
@@ -414,8 +414,9 @@ func (c *conn) write(b []byte) bool {
 	return true
 }
 
-// applyCloseDeadline shortens the write deadline if the handler is closed. Both write and
-// Close call it, so that write cannot replace the short deadline with a longer one.
+// applyCloseDeadline shortens the write deadline if the handler is closed. Handler.Close
+// calls it for writes in progress. conn.write also calls it after setting a new deadline,
+// which might otherwise replace the shortened deadline.
 func (c *conn) applyCloseDeadline() {
 	if deadline := c.handler.closeDeadline.Load(); deadline != nil {
 		_ = c.control.SetWriteDeadline(*deadline)
@@ -450,26 +451,27 @@ func (h *Handler) retryDelay() time.Duration {
 	return h.config.Retry + rand.N(2*h.config.Retry)
 }
 
-// batchBytes is the size at which a batch is full; its last event may exceed it. A stalled
-// connection keeps two or three times this much memory in use. It may also hold one larger
-// event, and only that event is charged to the handler's memory budget.
+// batchBytes is the size at which a batch stops accepting events. The last event may take
+// the batch past this size. A stalled connection uses two or three times this much memory,
+// which is not charged to the handler's memory budget. Only an event that is itself larger
+// than batchBytes is charged.
 const batchBytes = 16 << 10
 
-// outKind determines how an event affects the SSE id.
-type outKind uint8
+// outEventKind determines how an event affects the SSE id.
+type outEventKind uint8
 
 const (
-	outFrame        outKind = iota // durable frame; carries the new id
-	outEphemeral                   // ephemeral frame; no id
-	outNotice                      // control event; no id
-	outGap                         // moves the position; carries the new id
-	outSealed                      // ends a sealed stream; carries the new id
-	outEphemeralGap                // ephemeral frames may be missing; no id
+	outFrame        outEventKind = iota // durable frame; carries the new id
+	outEphemeral                        // ephemeral frame; no id
+	outNotice                           // control event; no id
+	outGap                              // moves the position; carries the new id
+	outSealed                           // ends a sealed stream; carries the new id
+	outEphemeralGap                     // ephemeral frames may be missing; no id
 )
 
 // outEvent is an encoded event queued for one connection.
 type outEvent struct {
-	kind   outKind
+	kind   outEventKind
 	stream int
 	// after is the stream's position after the event.
 	after clientlib.Position
@@ -484,8 +486,8 @@ type batch struct {
 	// finishedPages holds the replay pages (chunks of the backlog) that end in this
 	// batch. They are released once the batch is written.
 	finishedPages []*page
-	// pinned is the batch's cached event larger than batchBytes, if any. It is charged to
-	// budget.
+	// pinned is set if the batch includes a cached event that is larger than batchBytes.
+	// That event is charged to the budget until the batch is reset.
 	pinned *entry
 	budget *budget
 }
@@ -529,7 +531,7 @@ func (b *batch) release() {
 
 func (b *batch) hasSpace() bool { return b.bytes < batchBytes }
 
-func (b *batch) add(c *cursor, kind outKind, block []byte) {
+func (b *batch) add(c *cursor, kind outEventKind, block []byte) {
 	b.events = append(b.events, outEvent{kind, c.index, c.position, block})
 	b.bytes += len(block)
 }

@@ -306,7 +306,8 @@ func (h *Handler) logAuthorizeError(r *http.Request, err error) {
 	h.logError(r.Context(), slog.LevelError, "SSE authorization failed", err)
 }
 
-// logError writes a sampled log record. Errors caused by a client disconnecting are ignored.
+// logError writes a rate-limited log record. Errors caused by a client disconnecting are
+// ignored.
 func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, err error, args ...any) {
 	if ctx.Err() == nil && !errors.Is(err, context.Canceled) {
 		h.sampler.Log(ctx, h.config.Logger, level, msg, append(args, "error", err)...)
@@ -326,8 +327,9 @@ func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejecti
 	if body.Reason == reasonTokenExpired { // expiry is routine
 		level = slog.LevelDebug
 	}
-	// Rejections that have a Cause get their own log sampling key, so that a flood of
-	// anonymous requests does not suppress log records about invalid credentials.
+	// Logging is rate-limited per key. Rejections that have a Cause get a separate key, so
+	// that a flood of anonymous requests does not suppress log records about invalid
+	// credentials.
 	key, err := body.Reason, error(rejection)
 	if rejection.Cause != nil {
 		key, err = key+" with cause", rejection.Cause
@@ -366,9 +368,9 @@ func (h *Handler) writeError(w http.ResponseWriter, status int, body errorBody) 
 	_, _ = w.Write(append(jsonLine(body), '\n'))
 }
 
-// preflightSeconds is the cache lifetime of a preflight response. Chromium caps it at
+// preflightMaxAgeSeconds is the cache lifetime of a preflight response. Chromium caps it at
 // two hours.
-const preflightSeconds = 7200
+const preflightMaxAgeSeconds = 7200
 
 // withCORS handles preflight requests and adds CORS headers to all responses, including
 // errors. It panics if an origin is invalid.
@@ -387,12 +389,13 @@ func withCORS(allowedOrigins []string, next http.Handler) http.Handler {
 			"HX-Current-URL", "HX-Request", "HX-Request-Type", "HX-Source", "HX-Target", // sent by htmx
 		},
 		AllowCredentials: !slices.Contains(allowedOrigins, "*"),
-		MaxAge:           preflightSeconds,
+		MaxAge:           preflightMaxAgeSeconds,
 	}).Handler(next)
 }
 
-// originPattern matches scheme://host[:port]. The host may start with "*." if at least
-// two labels follow and the last starts with a letter, which excludes IP addresses.
+// originPattern matches scheme://host[:port]. The host may start with "*." if at least two
+// DNS labels follow. The last label must then start with a letter, so that a wildcard
+// cannot match IP addresses.
 var originPattern = regexp.MustCompile(`^[A-Za-z][A-Za-z0-9+.-]*://` +
 	`([^*/?#@\s]+|\*\.[^*/?#@:.\s]+(\.[^*/?#@:.\s]+)*\.[A-Za-z][^*/?#@:.\s]*(:[0-9]+)?)$`)
 
@@ -461,9 +464,9 @@ func (h *Handler) Stats() Stats {
 // data stays unacknowledged for timeout; 30 s is a good value. It has an effect only on
 // TCP connections on Linux.
 //
-// With the hook, a client that silently loses its network is detected within one
-// heartbeat plus timeout. Without the hook, small writes keep succeeding while the kernel
-// retransmits for about 15 minutes.
+// With the hook, a client that silently loses its network is detected after at most the
+// heartbeat interval plus the timeout. Without the hook, small writes keep succeeding while
+// the kernel retransmits for about 15 minutes.
 func ConnContext(timeout time.Duration) func(ctx context.Context, c net.Conn) context.Context {
 	return func(ctx context.Context, c net.Conn) context.Context {
 		if t, ok := c.(*tls.Conn); ok {

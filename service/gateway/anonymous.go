@@ -42,17 +42,19 @@ const (
 	// requestCost covers a request's goroutines, its decompressed HTTP/2 header and a
 	// response that the client does not read.
 	requestCost = 128 << 10
-	// Input of up to unchargedInputBytes, enough for a TLS handshake or a health probe, does
-	// not count toward maxAnonymousMemory. maxAnonymousConns bounds the total of such input.
+	// Input of up to unchargedInputBytes, enough for a TLS handshake or a health probe,
+	// does not count toward maxAnonymousMemory. The total is still bounded, because there
+	// are at most maxAnonymousConns connections.
 	unchargedInputBytes = 2500
-	// headerExpansion is the number of bytes that net/http allocates for each byte of an
-	// HTTP/1.1 header with many tiny fields.
-	headerExpansion = 40
+	// headerExpansionFactor is the number of bytes that net/http allocates for each byte of
+	// an HTTP/1.1 header with many tiny fields.
+	headerExpansionFactor = 40
 )
 
 // anonymousListener limits the number and the memory of connections that have not yet
-// presented a valid credential. At either limit it closes such a connection instead of
-// rejecting new work, because health probes and new clients are also anonymous.
+// presented a valid credential. When either limit is reached, it closes an existing
+// anonymous connection. It does not reject new connections, because health probes and new
+// clients are also anonymous.
 type anonymousListener struct {
 	net.Listener
 	limiter    *limits.ConnLimiter
@@ -74,7 +76,7 @@ type anonymousUsage struct {
 func (u *anonymousUsage) memory() int {
 	memory := u.requests * requestCost
 	if u.inputBytes > unchargedInputBytes {
-		memory += u.inputBytes + min(u.inputBytes, maxHeaderBytes)*headerExpansion
+		memory += u.inputBytes + min(u.inputBytes, maxHeaderBytes)*headerExpansionFactor
 	}
 	return memory
 }
@@ -107,8 +109,9 @@ func (l *anonymousListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// update changes c's usage and returns the connections that must be closed to make room.
-func (l *anonymousListener) update(c *clientConn, change func(*anonymousUsage)) (evicted []*clientConn) {
+// updateUsage changes c's usage and returns the connections that must be closed to make
+// room.
+func (l *anonymousListener) updateUsage(c *clientConn, change func(*anonymousUsage)) (evicted []*clientConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	usage := l.conns[c]
@@ -131,9 +134,8 @@ func (l *anonymousListener) update(c *clientConn, change func(*anonymousUsage)) 
 
 // costliestLocked returns the connection with the largest product of memory and age. To
 // exhaust the memory limit, an attacker's connections must either use a lot of memory or
-// hold it for a long time. The product therefore tends to select them rather than
-// legitimate connections. The age is padded by 0.1 s so that a new connection has a
-// nonzero cost.
+// hold it for a long time. They therefore tend to have a larger product than legitimate
+// connections. The age is padded by 0.1 s so that a new connection has a nonzero cost.
 func (l *anonymousListener) costliestLocked() (costliest *clientConn) {
 	now, highest := time.Now(), 0.0
 	for c, usage := range l.conns {
@@ -184,7 +186,7 @@ func (c *clientConn) Read(p []byte) (int, error) {
 		return n, err
 	}
 	var throttled bool
-	c.update(func(u *anonymousUsage) {
+	c.updateUsage(func(u *anonymousUsage) {
 		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
 		throttled = u.inputBytes > unthrottledBytes
 	})
@@ -220,8 +222,8 @@ func (c *clientConn) Close() error {
 	return c.Conn.Close()
 }
 
-func (c *clientConn) update(change func(*anonymousUsage)) {
-	for _, evicted := range c.listener.update(c, change) {
+func (c *clientConn) updateUsage(change func(*anonymousUsage)) {
+	for _, evicted := range c.listener.updateUsage(c, change) {
 		_ = evicted.Close()
 		recordEviction(c.listener.rejections, limitAnonymousMemory, maxAnonymousMemory, evicted)
 	}
@@ -232,7 +234,7 @@ func (c *clientConn) update(change func(*anonymousUsage)) {
 // has returned.
 func (c *clientConn) onRequest() {
 	var throttled bool
-	c.update(func(u *anonymousUsage) {
+	c.updateUsage(func(u *anonymousUsage) {
 		u.requests++
 		throttled = u.requests > unthrottledRequests
 	})
@@ -249,7 +251,7 @@ func (c *clientConn) onRequest() {
 // onIdle resets c's memory estimate. The bytes of the last read still count, because they
 // may contain the next request.
 func (c *clientConn) onIdle() {
-	c.update(func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
+	c.updateUsage(func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
 }
 
 // markAuthenticated permanently exempts r's connection from the anonymous limits. The

@@ -59,8 +59,9 @@ const (
 	maxHTTP2Streams = 250
 	// http2WindowBytes limits the unread body of an HTTP/2 request.
 	http2WindowBytes = 64 << 10
-	// maxHTTP2FrameBytes is the smallest limit that HTTP/2 allows, because net/http
-	// allocates a frame's declared size before the frame arrives.
+	// maxHTTP2FrameBytes limits the size of incoming HTTP/2 frames. It is set to the lowest
+	// value that HTTP/2 allows, because net/http allocates a buffer of a frame's declared
+	// size before the payload arrives.
 	maxHTTP2FrameBytes = 16 << 10
 	// deadPeerTimeout is how long an HTTP/2 connection may be silent before it is
 	// pinged, and how long sent TCP data may remain unacknowledged.
@@ -178,9 +179,10 @@ func New(lis net.Listener, config Config) *Gateway {
 		HTTP2: &http.HTTP2Config{
 			MaxConcurrentStreams: maxHTTP2Streams, SendPingTimeout: deadPeerTimeout, WriteByteTimeout: timeouts.write,
 			MaxReadFrameSize: maxHTTP2FrameBytes, MaxReceiveBufferPerStream: http2WindowBytes,
-			// The connection's flow-control window must fit the windows of all its requests.
-			// Otherwise the unread bodies of requests that are waiting for memory could fill it.
-			// The requests that hold the memory could then never finish reading their bodies.
+			// The connection's flow-control window must fit the windows of all its
+			// requests. Otherwise there could be a deadlock: requests that are waiting for
+			// buffer memory would fill the window with unread data, and the requests that
+			// hold the memory could not receive the rest of their bodies.
 			MaxReceiveBufferPerConnection: maxHTTP2Streams * http2WindowBytes,
 		},
 		ReadHeaderTimeout: timeouts.header,
@@ -273,8 +275,8 @@ func (g *Gateway) acquireRPCStream(r *http.Request, method transcode.Method) (re
 	return g.acquireStream(r)
 }
 
-// beginEventStream takes a stream slot and one unit of the caller's subscription quota
-// for each stream that the request subscribes to.
+// beginEventStream takes one slot for the streaming response. It also counts each requested
+// stream toward the caller's subscription quota.
 func (g *Gateway) beginEventStream(r *http.Request, caller limits.Caller, streams int) (end func(), err error) {
 	var accounts []*limits.Account
 	releaseQuota := func() {
@@ -426,8 +428,9 @@ func transcodeMethods() map[string]transcode.Method {
 	return methods
 }
 
-// AttachEdge starts serving only event streams, from remote replicas. The health handler
-// serves /healthz and /livez and may call Stats. The caller closes client after Detach.
+// AttachEdge starts serving event streams, which client reads from remote replicas. An edge
+// serves no RPCs. The health handler serves /healthz and /livez and may call Stats. The
+// caller closes client after Detach.
 func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
 	g.attach(client, 0, health)
 }

@@ -174,7 +174,7 @@ func TestProxy_HoldReply(t *testing.T) {
 
 // The proxy must recognize the text passed to HoldReply even if the text is split across
 // several reads.
-func TestProxy_TriggerSpansChunks(t *testing.T) {
+func TestProxy_HoldReplyMatchesAcrossReads(t *testing.T) {
 	p := &ProxyServer{}
 	p.HoldReply("abcd")
 	var pair connPair

@@ -5,7 +5,7 @@ import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
 const viaFetch = { transport: 'fetch' };
 
-/** How long the client waits after a timeout before it acts, so that pending data can arrive. */
+/** The client extends each timeout by this many milliseconds, so that pending data can arrive. */
 const gracePeriod = 500;
 
 /** The minimum timeout for the `url` and `token` callbacks, in milliseconds. */
@@ -82,7 +82,7 @@ test('retries a token callback that hangs', async () => {
   const resolvers = [];
   const { env, subscription, drainEvents } = await subscribe(stream, { token: () => new Promise((resolve) => resolvers.push(resolve)), maxSilence: 3000 });
   await env.advance(callbackTimeout - 1);
-  assert.deepEqual(drainEvents(), ['connecting'], 'the callback timeout must exceed a short maxSilence');
+  assert.deepEqual(drainEvents(), ['connecting'], 'a short maxSilence must not shorten the callback timeout');
   await env.advance(1);
   assert.deepEqual(drainEvents(), ['waiting']);
   assert.match(subscription.status.error.message, /callback timed out after 30500 ms/);
@@ -156,7 +156,7 @@ test('renews a signed URL before expiry while the old connection stays open', as
   assert.equal(subscription.status.state, 'ended');
 });
 
-test('retries a hanging renewal while the old connection stays open', async () => {
+test('retries a hanging signed URL renewal while the old connection stays open', async () => {
   const env = new FakeBrowser();
   env.randomValue = 0;
   const resolvers = [];

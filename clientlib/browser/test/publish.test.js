@@ -9,7 +9,10 @@ const frame = { channel: 'chat/messages', scope: 'lobby', json: { text: 'hello' 
 // The numbers exceed Number.MAX_SAFE_INTEGER, to detect a loss of precision.
 const successBody = { position: { epoch: '9007199254740993', sequence: '9007199254740994' }, duplicate: false };
 
-/** Starts a publish. outcome() returns its result once it has settled. */
+/**
+ * Starts a publish. The returned outcome() gives { value } or { error }, and fails the
+ * test if the publish is still pending.
+ */
 async function startPublish(frame, options, env = new FakeBrowser()) {
   const settled = publish(frame, options, env).then(
     (value) => ({ value }),
@@ -18,7 +21,7 @@ async function startPublish(frame, options, env = new FakeBrowser()) {
   let result;
   settled.then((r) => (result = r));
   await env.settle();
-  return { env, outcome: () => result ?? assert.fail('publish is still pending'), pending: () => result === undefined };
+  return { env, outcome: () => result ?? assert.fail('publish is still pending'), isPending: () => result === undefined };
 }
 
 const sentFrame = (request) => JSON.parse(request.requestBody).frame;
@@ -65,13 +68,13 @@ test('encodes every payload type', async () => {
 });
 
 test('retries with the same idempotency key', async () => {
-  const { env, outcome, pending } = await startPublish(frame);
+  const { env, outcome, isPending } = await startPublish(frame);
   const key = sentFrame(env.lastRequest(1)).idempotencyKey;
   await env.lastRequest().fail();
   await env.advance(100);
   await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retryIn: 1 });
   await env.advance(1199); // 1 ms less than retryIn (1 s) plus the 200 ms backoff
-  assert.ok(pending());
+  assert.ok(isPending());
   await env.advance(1);
   assert.equal(sentFrame(env.lastRequest(3)).idempotencyKey, key);
   await env.lastRequest().respond(200, { ...successBody, duplicate: true });
@@ -161,7 +164,7 @@ test('timeout and abort interrupt a hanging token callback', async () => {
   const token = () => new Promise(() => {});
   const timedOut = await startPublish(frame, { token, timeout: 2000 });
   await timedOut.env.advance(1999);
-  assert.ok(timedOut.pending());
+  assert.ok(timedOut.isPending());
   await timedOut.env.advance(1);
   assert.deepEqual([timedOut.outcome().error.code, timedOut.env.requests.length, timedOut.env.pendingTimers], ['DEADLINE_EXCEEDED', 0, 0]);
 
@@ -173,7 +176,7 @@ test('timeout and abort interrupt a hanging token callback', async () => {
   assert.equal(getEventListeners(controller.signal, 'abort').length, 0);
 });
 
-test('retries leak no abort listeners', async () => {
+test('does not leak abort listeners when it retries', async () => {
   const env = new FakeBrowser();
   const { fetch } = env;
   let signal;
@@ -203,9 +206,9 @@ test('a 503 with an error reason is not reported as OUTCOME_UNKNOWN', async () =
 });
 
 test('reports the outcome on timeout and abort', async () => {
-  const { env, outcome, pending } = await startPublish(frame, { timeout: 2000 });
+  const { env, outcome, isPending } = await startPublish(frame, { timeout: 2000 });
   await env.advance(1999);
-  assert.ok(pending());
+  assert.ok(isPending());
   await env.advance(1);
   assert.equal(outcome().error.reason, 'OUTCOME_UNKNOWN');
   assert.ok(env.lastRequest(1).aborted);
@@ -225,9 +228,9 @@ test('reports the outcome on timeout and abort', async () => {
 
 // A captive portal or login page may respond 200 with unrelated JSON.
 test('does not treat a response without a position as success', async () => {
-  const { env, outcome, pending } = await startPublish(frame);
+  const { env, outcome, isPending } = await startPublish(frame);
   await env.lastRequest(1).respond(200, {});
-  assert.ok(pending());
+  assert.ok(isPending());
   await env.advance(100);
   await env.lastRequest(2).respond(200, successBody);
   assert.ok(outcome().value.position);
@@ -257,12 +260,12 @@ test('does not retry with a generated idempotency key after 10 minutes of system
 
 test('aborts a pending request after 10 minutes only if its key is generated', async () => {
   for (const idempotencyKey of [undefined, 'k']) {
-    const { env, pending } = await startPublish({ ...frame, idempotencyKey }, { timeout: Infinity });
+    const { env, isPending } = await startPublish({ ...frame, idempotencyKey }, { timeout: Infinity });
     env.sleep(598_000);
     await env.advance(1000);
-    assert.ok(pending());
+    assert.ok(isPending());
     await env.advance(1000);
-    assert.equal(pending(), idempotencyKey === 'k');
+    assert.equal(isPending(), idempotencyKey === 'k');
   }
 });
 

@@ -1,4 +1,4 @@
-"""The queue of an ordered publisher. It does no I/O; the clients send its batches."""
+"""The queue of an ordered publisher. This module does no I/O; subclasses send the batches."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class PublisherBase(abc.ABC):
     """Keeps one batch in flight at a time, so that retries cannot reorder frames."""
 
     def __init__(self) -> None:
-        self._batch_limit = MAX_BATCH_FRAMES  # used only by the sender
+        self._batch_limit = MAX_BATCH_FRAMES  # used only by the background sender, so it needs no lock
         self._lock = threading.Lock()  # guards the fields below
         # The unacknowledged frames, starting with the batch in flight.
         self._queue: deque[_QueuedFrame] = deque()
@@ -108,9 +108,9 @@ class PublisherBase(abc.ABC):
     def _handle_error(self, request: pb.PublishBatchRequest, error: Exception) -> None:
         sent = len(request.frames)
         if sent > 1 and isinstance(error, FanfareError) and error.code in _FRAME_ERROR_CODES:
-            # Retry with half as many frames, until the rejected frame is sent alone. This
-            # also splits a batch that was rejected for mixing already published frames
-            # with new frames.
+            # Retry with half as many frames, until the rejected frame is sent alone. The
+            # server also rejects a batch that contains both duplicates and new frames, and
+            # halving the batch separates them.
             self._batch_limit = sent // 2
             return
         with self._lock:

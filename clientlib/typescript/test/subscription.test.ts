@@ -25,7 +25,7 @@ test('resumes after the last frame', async () => {
   assert.deepEqual(server.starts, ['oldest true', 'after 7-2']);
 });
 
-test('reuses the start point if the call fails before Subscribed', async () => {
+test('repeats the original start option if the call fails before Subscribed', async () => {
   const server = new ScriptedServer([disconnected], [disconnected], [subscribed('7-4'), closed('7-4')]);
   await collect(server.subscribe({ start: { last: 3 } }));
   assert.deepEqual(server.starts, ['last 3', 'last 3', 'last 3']);
@@ -37,8 +37,8 @@ test('a live subscription resumes from its initial position', async () => {
   assert.deepEqual(server.starts, ['live true', 'after 7-4']);
 });
 
-// If Subscribed advanced the position, a disconnect between Subscribed and the gap would
-// lose the gap.
+// The Subscribed notice must not advance the position. Otherwise, if the connection failed
+// before the gap notice arrived, the client would resume without ever reporting the gap.
 test('keeps its position until the gap arrives', async () => {
   const server = new ScriptedServer(
     [subscribed('9-4'), disconnected],
@@ -52,7 +52,7 @@ test('keeps its position until the gap arrives', async () => {
   assert.deepEqual(server.starts, ['after 7-2', 'after 7-2']);
 });
 
-test('the position advances per yielded frame', async () => {
+test('the position advances as each frame is yielded', async () => {
   const server = new ScriptedServer([subscribed('7-0'), frames('7-1', '7-2', '7-3'), 'wait']);
   const subscription = server.subscribe();
   assert.equal(subscription.position, undefined);

@@ -15,10 +15,10 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// largeReservationBytes is the memory reserved for a 32 KiB body (readAll reserves three
-// times the body's size). A request that needs more counts as an upload, and waits if the
-// caller is at its limit of concurrent uploads.
-const largeReservationBytes = 3 * 32 << 10
+// uploadThresholdBytes is the reservation size above which a request counts toward the
+// caller's limit on concurrent uploads. It corresponds to a 32 KiB body, because readAll
+// reserves three times the body's size.
+const uploadThresholdBytes = 3 * 32 << 10
 
 // memoryLimiter caps the buffer memory of all requests. One client may use at most half of
 // the limit, so that it cannot starve other clients.
@@ -34,7 +34,8 @@ type memoryLimiter struct {
 	shares map[string]*clientShare
 }
 
-// clientShare is one client's quota. It is deleted when its last reservation closes.
+// clientShare is one client's part of the memory limit. It is deleted when its last
+// reservation closes.
 type clientShare struct {
 	*semaphore.Weighted
 	// unarySlots limits the client's concurrent unary calls, so that one authenticated
@@ -123,7 +124,7 @@ func (r *reservation) grow(ctx context.Context, size int64) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.timeout)
 	defer cancel()
-	if size > largeReservationBytes && r.endUpload == nil {
+	if size > uploadThresholdBytes && r.endUpload == nil {
 		var err error
 		if r.endUpload, err = r.account.Upload(ctx); err != nil {
 			return errUploadLimit

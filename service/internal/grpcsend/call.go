@@ -101,8 +101,8 @@ func callFromContext(ctx context.Context) *call {
 
 // newCall creates the call for the HEADERS frame that grpc-go has just read.
 func (m *meteredConn) newCall(info *tap.Info) *call {
-	c := &call{conn: m, id: m.headers.streamID(), method: info.FullMethodName, public: m.limiter.config.Public(info.FullMethodName)}
-	c.requests.ended, m.headers = m.headers.has(http2.FlagHeadersEndStream), frameHeader{}
+	c := &call{conn: m, id: m.pendingHeaders.streamID(), method: info.FullMethodName, public: m.limiter.config.Public(info.FullMethodName)}
+	c.requests.ended, m.pendingHeaders = m.pendingHeaders.has(http2.FlagHeadersEndStream), frameHeader{}
 	c.headerBytes = len(c.method)
 	for key, values := range info.Header {
 		for _, value := range values {

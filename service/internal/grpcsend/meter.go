@@ -22,9 +22,9 @@ const (
 	// rejectedHeadersBytes is the largest error response that grpc-go queues for invalid
 	// headers. The response is large because it quotes the headers.
 	rejectedHeadersBytes = 64 << 10
-	// The first unchargedControlBytes of grpc-go's write queue do not count toward a memory
-	// budget.
-	unchargedControlBytes = 4 << 10
+	// The first unchargedWriteQueueBytes of grpc-go's write queue do not count toward a
+	// memory budget.
+	unchargedWriteQueueBytes = 4 << 10
 )
 
 // frameHeader is the header of an HTTP/2 frame (RFC 9113, section 4.1).
@@ -53,9 +53,9 @@ type meteredConn struct {
 	// Only grpc-go's reader goroutine uses these fields.
 	reader      *bufio.Reader
 	unreadBytes int // bytes left in the current frame
-	// headers is the header of the latest HEADERS frame. It is cleared when grpc-go starts
-	// a call for that frame.
-	headers frameHeader
+	// pendingHeaders is the frame header of the latest HEADERS frame. It is cleared when
+	// grpc-go starts a call for that frame.
+	pendingHeaders frameHeader
 	// anonymousBytes is the cost of the frames read before admission.
 	anonymousBytes int64
 	// trusted is true if the connection needs no token and is admitted at its first frame.
@@ -68,23 +68,23 @@ type meteredConn struct {
 
 	mu    sync.Mutex // guards the fields below and the connection's calls
 	calls map[uint32]*call
-	// unverifiedCall is the call whose token is awaiting verification. Reading is paused while
-	// it is set. The condition variable resumed is signaled when it is cleared.
+	// unverifiedCall is the call whose token is awaiting verification. While it is not nil,
+	// Read waits on readsResumed.
 	unverifiedCall *call
-	resumed        sync.Cond
+	readsResumed   sync.Cond
 	// exemptCall is the one call whose fixed overhead is not charged to the anonymous
 	// budget, so that a flood of anonymous requests cannot evict a health probe.
 	exemptCall       *call
 	admitted, closed bool
 	identity         string
 	admittedCalls    int
-	// unpin lets the connection be evicted as idle again once its admitted calls have
-	// ended.
+	// unpin ends the connection's protection from eviction. It is called when the last
+	// admitted call ends.
 	unpin func()
-	// controlBytes estimates the size of grpc-go's write queue. control charges that memory
-	// to a budget.
-	controlBytes int
-	control      charge
+	// writeQueueBytes estimates the size of grpc-go's write queue. writeQueueCharge records
+	// that memory in a budget.
+	writeQueueBytes  int
+	writeQueueCharge charge
 }
 
 func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
@@ -96,7 +96,7 @@ func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
 		calls:       make(map[uint32]*call),
 	}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
-	m.resumed.L = &m.mu
+	m.readsResumed.L = &m.mu
 	l.metered.Store(raw, m)
 	return m
 }
@@ -131,7 +131,7 @@ func (m *meteredConn) nextFrame() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for m.unverifiedCall != nil {
-		m.resumed.Wait()
+		m.readsResumed.Wait()
 	}
 	if !m.admitted {
 		m.mu.Unlock()
@@ -142,10 +142,10 @@ func (m *meteredConn) nextFrame() error {
 		return net.ErrClosed
 	}
 	m.unreadBytes = len(frame)
-	m.chargeControlLocked(&header)
+	m.chargeWriteQueueLocked(&header)
 	switch c := m.calls[header.streamID()]; {
 	case header.kind() == http2.FrameHeaders:
-		m.headers = header
+		m.pendingHeaders = header
 	case c != nil && header.kind() == http2.FrameData:
 		c.addDataLocked(&header, frame[frameHeaderBytes:])
 	case c != nil && header.kind() == http2.FrameRSTStream:
@@ -154,7 +154,8 @@ func (m *meteredConn) nextFrame() error {
 	return nil
 }
 
-// throttle waits until an anonymous connection may deliver a frame, or is released.
+// throttle waits until the rate limit for anonymous connections allows the frame. It
+// returns early if the connection is released.
 func (m *meteredConn) throttle(header *frameHeader) {
 	l, cost := m.limiter, frameOverheadBytes+header.length()
 	if header.kind() == http2.FrameHeaders {
@@ -166,26 +167,26 @@ func (m *meteredConn) throttle(header *frameHeader) {
 	}
 }
 
-// chargeControlLocked accounts for the replies that a frame adds to grpc-go's write queue.
-// If the client does not read, the queue can grow to 10,000 items of any size. Small items
-// are not counted on an admitted connection, where normal traffic may keep the queue from
-// ever emptying.
-func (m *meteredConn) chargeControlLocked(header *frameHeader) {
-	if m.headers.kind() == http2.FrameHeaders && header.kind() != http2.FrameContinuation {
+// chargeWriteQueueLocked accounts for the replies that a frame adds to grpc-go's write
+// queue. If the client does not read, the queue can grow to 10,000 items of any size. The
+// estimate is reset only when the queue empties, which may never happen on a busy
+// connection. Small items are therefore counted only while the connection is anonymous.
+func (m *meteredConn) chargeWriteQueueLocked(header *frameHeader) {
+	if m.pendingHeaders.kind() == http2.FrameHeaders && header.kind() != http2.FrameContinuation {
 		// The previous HEADERS frame did not start a call, so assume that grpc-go rejected
 		// it and queued an error response.
-		m.headers = frameHeader{}
-		m.controlBytes += rejectedHeadersBytes
+		m.pendingHeaders = frameHeader{}
+		m.writeQueueBytes += rejectedHeadersBytes
 	}
 	if header.kind() == http2.FrameSettings {
-		m.controlBytes += 2 * header.length()
+		m.writeQueueBytes += 2 * header.length()
 	}
 	b := &m.limiter.responseBudget
 	if !m.admitted {
 		b = &m.limiter.anonymousBudget
-		m.controlBytes += frameOverheadBytes
+		m.writeQueueBytes += frameOverheadBytes
 	}
-	m.control.set(b, m.controlBytes-unchargedControlBytes, m)
+	m.writeQueueCharge.set(b, m.writeQueueBytes-unchargedWriteQueueBytes, m)
 }
 
 func (m *meteredConn) Write(p []byte) (int, error) {
@@ -201,8 +202,8 @@ func (m *meteredConn) observeWrite(p []byte) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(p) < writeBufferBytes { // grpc-go flushes a partial buffer only when it has nothing more to write
-		m.controlBytes = 0
-		m.control.clear()
+		m.writeQueueBytes = 0
+		m.writeQueueCharge.clear()
 	}
 	for len(p) > m.unwrittenBytes {
 		n := copy(m.outHeader[m.outHeaderLen:], p[m.unwrittenBytes:])
@@ -245,7 +246,8 @@ func (m *meteredConn) admit(identity string, maxConns int) bool {
 
 // evict closes the connection, which is the only way to discard unwritten responses.
 func (m *meteredConn) evict(b *budget) {
-	// Closing first would let grpc-go release the connection, and the eviction go unrecorded.
+	// Call release before closing the socket. Otherwise grpc-go could notice the closed
+	// socket and trigger the release first, and the eviction would not be recorded.
 	released := m.release()
 	_ = m.raw.Close()
 	if released {
@@ -273,7 +275,7 @@ func (m *meteredConn) release() bool {
 	m.closed = true
 	m.cancel()
 	m.limiter.metered.Delete(m.raw)
-	m.control.clear()
+	m.writeQueueCharge.clear()
 	for _, c := range m.calls {
 		c.removeLocked()
 	}
@@ -288,7 +290,7 @@ func (m *meteredConn) release() bool {
 func (m *meteredConn) resumeReadsLocked(c *call) {
 	if m.unverifiedCall == c {
 		m.unverifiedCall = nil
-		m.resumed.Signal()
+		m.readsResumed.Signal()
 	}
 }
 

@@ -112,10 +112,10 @@ func (o *serverOptions) check(ctx context.Context, flags *pflag.FlagSet) error {
 	return o.loadSigner()
 }
 
-// authenticated reports whether clients need a token or a signed URL.
-func (o *serverOptions) authenticated() bool { return o.auth.configured() || o.signer != nil }
+// authRequired reports whether clients need a token or a signed URL.
+func (o *serverOptions) authRequired() bool { return o.auth.configured() || o.signer != nil }
 
-func (o *serverOptions) remoteAllowed() bool { return o.allowRemote || o.authenticated() }
+func (o *serverOptions) remoteAllowed() bool { return o.allowRemote || o.authRequired() }
 
 func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) gateway.Config {
 	cfg := gateway.Config{
@@ -123,7 +123,7 @@ func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) gateway.Config {
 		// --insecure-allow-remote applies only to an explicit --http address. A user may pass
 		// the flag just to allow remote gRPC clients, and the default HTTP port must then
 		// keep its protection against DNS rebinding.
-		LoopbackOnly: !o.authenticated() && (!o.allowRemote || !o.httpSet),
+		LoopbackOnly: !o.authRequired() && (!o.allowRemote || !o.httpSet),
 		TLS:          o.tls.config,
 		Verifier:     verifier,
 		Cookie:       o.cookie,
@@ -232,7 +232,7 @@ func checkAddress(ctx context.Context, flag, address string, allowRemote bool) e
 	}
 	loopback, err := isLoopback(ctx, host)
 	if err != nil {
-		return usagef("invalid --%s %q: cannot resolve %s (%s); use a local address such as 127.0.0.1", flag, address, host, lookupCause(err))
+		return usagef("invalid --%s %q: cannot resolve %s (%s); use a local address such as 127.0.0.1", flag, address, host, dnsErrorMessage(err))
 	}
 	if loopback {
 		return nil
@@ -254,8 +254,8 @@ func isLoopback(ctx context.Context, host string) (bool, error) {
 	return len(ips) > 0 && !hasRemote, nil
 }
 
-// lookupCause returns a DNS error's message without the host and resolver names.
-func lookupCause(err error) string {
+// dnsErrorMessage returns a DNS error's message without the host and resolver names.
+func dnsErrorMessage(err error) string {
 	var dnsErr *net.DNSError
 	if errors.As(err, &dnsErr) {
 		return dnsErr.Err

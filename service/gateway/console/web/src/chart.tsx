@@ -65,7 +65,7 @@ function plotOptions(width: number, series: Series[]): uPlot.Options {
           }
           return ticks;
         },
-        values: (u, splits) => splits.map((s) => minutesAgo((u.scales['x']!.max ?? 0) - s)),
+        values: (u, splits) => splits.map((s) => formatMinutesAgo((u.scales['x']!.max ?? 0) - s)),
       },
       { ...axis, size: 46, space: 30, incrs: integerSteps, values: (_, splits) => splits.map(abbreviate) },
     ],
@@ -83,7 +83,7 @@ function plotOptions(width: number, series: Series[]): uPlot.Options {
   };
 }
 
-function minutesAgo(seconds: number): string {
+function formatMinutesAgo(seconds: number): string {
   return seconds < 1 ? 'now' : `−${Math.round(seconds / 60)} min`;
 }
 
@@ -138,7 +138,8 @@ export function Chart(props: ChartProps) {
 export function Sparkline({ points }: { points: { value: number }[] }) {
   const recent = points.slice(-30);
   const max = Math.max(1, ...recent.map((p) => p.value));
-  // Points are 2.5 px apart and right-aligned. The y coordinate runs from 17 (zero) to 2 (max).
+  // Points are 2.5 px apart and right-aligned. A value of zero is drawn at y = 17, and the
+  // largest value at y = 2.
   const path = recent
     .map((p, i) => `${i === 0 ? 'M' : 'L'}${(i + 30 - recent.length) * 2.5} ${(17 - (p.value / max) * 15).toFixed(1)}`)
     .join('');

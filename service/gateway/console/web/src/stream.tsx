@@ -62,7 +62,7 @@ export function StreamView({ name }: { name: StreamName }) {
             <a class="button" href={link('streams', { channel: name.channel })}>
               Streams in this channel
             </a>
-            {/* These buttons use aria-disabled, because a disabled button loses keyboard focus. */}
+            {/* These buttons use aria-disabled, because the disabled attribute would remove keyboard focus. */}
             <button
               type="button"
               name="seal"
