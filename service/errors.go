@@ -111,8 +111,8 @@ func (e *rpcError) GRPCStatus() *status.Status {
 	return detailed
 }
 
-// toProto returns the equivalent of GRPCStatus for one frame or subscription in a
-// streaming call.
+// toProto returns the same information as GRPCStatus in a protobuf message. A streaming
+// call sends this message when a single frame or subscription fails.
 func (e *rpcError) toProto() *fanfarev1.Error {
 	out := &fanfarev1.Error{Code: int32(e.code), Message: e.message, Reason: e.reason, Field: e.field}
 	if e.positionKey != "" {
@@ -157,8 +157,8 @@ func internalError(err error) *rpcError {
 	}
 }
 
-// toReadError is toRPCError for read-only calls. It omits "nothing was stored" from the
-// STORE_UNAVAILABLE message.
+// toReadError is like toRPCError but is meant for read-only calls. It omits "nothing was
+// stored" from the STORE_UNAVAILABLE message.
 func toReadError(err error) *rpcError {
 	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, backlog.ErrUnavailable.Error())
 }
@@ -234,8 +234,8 @@ func taskStateError(err error) *rpcError {
 	return nil
 }
 
-// storeErrors maps the sentinel errors of stores and buses to statuses. The first match
-// wins.
+// storeErrors maps the sentinel errors of the store and the hub to gRPC statuses. The
+// first match wins.
 var storeErrors = []struct {
 	sentinel error
 	code     codes.Code

@@ -226,8 +226,8 @@ func (c *fakePublishCall) send(id uint64) {
 	synctest.Wait()
 }
 
-// requireWaiting checks that the call is open and has no new responses.
-func (c *fakePublishCall) requireWaiting() {
+// requireOpenWithNoResponse checks that the call is open and has no new responses.
+func (c *fakePublishCall) requireOpenWithNoResponse() {
 	c.t.Helper()
 	synctest.Wait()
 	select {
@@ -255,7 +255,7 @@ func TestPublishStream_AcksBeforeClosing(t *testing.T) {
 			startClosing(s)
 			time.Sleep(s.cfg.DrainGrace + 10*drainWriteTimeout)
 			call.send(2)
-			call.requireWaiting()
+			call.requireOpenWithNoResponse()
 			store.complete(0, 5)
 			response := <-call.responses
 			require.EqualValues(t, 1, response.GetRequestId())
@@ -266,9 +266,9 @@ func TestPublishStream_AcksBeforeClosing(t *testing.T) {
 	}
 }
 
-// A request that is held back by the maxPipelinedFrames limit when the drain starts is not
-// published.
-func TestPublishStream_DrainWhileFull(t *testing.T) {
+// The server submits at most maxPipelinedFrames requests at a time. Requests that are
+// still waiting to be submitted when a drain starts must not be published.
+func TestPublishStream_DrainWithFullPipeline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		store := newManualStore()
@@ -280,7 +280,7 @@ func TestPublishStream_DrainWhileFull(t *testing.T) {
 		synctest.Wait()
 		close(s.closing)
 		time.Sleep(s.cfg.DrainGrace) // the call is now closing
-		call.requireWaiting()
+		call.requireOpenWithNoResponse()
 		require.Equal(t, maxPipelinedFrames, store.submitCount())
 		for i := range maxPipelinedFrames {
 			store.complete(i, uint64(i+1))
@@ -305,8 +305,8 @@ func (s *stalledStream) SendMsg(any) error {
 	return status.FromContextError(s.ctx.Err()).Err()
 }
 
-// runOnStalledStream runs loop on a stalledStream. Like grpc-go, it cancels the stream when the
-// handler returns.
+// runOnStalledStream runs the given send loop on a stalledStream. Like grpc-go, it cancels
+// the stream when the handler returns.
 func runOnStalledStream(ctx context.Context, s *Server, loop sendLoop) error {
 	ctx, cancel := context.WithCancel(grpcsend.NewContext(ctx, newConn()))
 	defer cancel()
@@ -376,8 +376,9 @@ func waitForClosing(_ context.Context, _ *ackWriter, closeCtx context.Context) e
 	return context.Cause(closeCtx)
 }
 
-// Without jitter, clients that connected together would reach MaxStreamAge and reconnect at
-// the same time, again and again. Calls must end evenly over the last tenth of MaxStreamAge.
+// Without jitter, clients that connected together would reach MaxStreamAge and reconnect
+// at the same time, again and again. The calls' end times must be spread evenly over the
+// last tenth of MaxStreamAge.
 func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

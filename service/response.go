@@ -43,8 +43,8 @@ func frameProto(f backlog.Frame) *fanfarev1.Frame {
 func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
 	oldest := state.Base.Sequence + 1
 	if state.Closed {
-		// A closed stream has no backlog. An oldest sequence past the head tells the client
-		// that there is nothing to replay.
+		// A closed stream has no backlog. Setting Oldest to one past the head sequence
+		// tells the client that there is nothing to replay.
 		oldest = state.Head.Sequence + 1
 	}
 	return &fanfarev1.Stream{

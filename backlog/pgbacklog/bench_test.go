@@ -18,10 +18,11 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// BenchmarkPublishers compares Store publishes with two baselines: one INSERT and NOTIFY
-// transaction per frame, and 512-row transactions without NOTIFY. Each iteration runs
-// all three for a second, alternating the order to even out disk effects. It reports
-// median rates and ratios; use -benchtime 7x or more.
+// BenchmarkPublishers compares Store publishes with two baselines. The first baseline
+// inserts one row and sends one NOTIFY per transaction. The second inserts 512 rows per
+// transaction, without NOTIFY. Each iteration runs the store and both baselines for one
+// second each, alternating the order to even out disk effects. It reports median rates and
+// ratios; use -benchtime 7x or more.
 func BenchmarkPublishers(b *testing.B) {
 	const runTime = time.Second
 	cycleScopes := func(n int) func(i int) string {
@@ -58,7 +59,7 @@ func BenchmarkPublishers(b *testing.B) {
 				func() float64 { return baselineBatchSize * measureRate(b, 1, runTime, baseline.insertMany) },
 			}
 			rates := make([][]float64, len(runs))
-			var ratiosToSingle, ratiosToBatch []float64
+			var ratiosToSingleInsert, ratiosToBatchInsert []float64
 			for backwards := false; b.Loop(); backwards = !backwards {
 				iterationRates := make([]float64, len(runs))
 				for i := range runs {
@@ -68,13 +69,14 @@ func BenchmarkPublishers(b *testing.B) {
 					iterationRates[i] = runs[i]()
 					rates[i] = append(rates[i], iterationRates[i])
 				}
-				ratiosToSingle, ratiosToBatch = append(ratiosToSingle, iterationRates[0]/iterationRates[1]), append(ratiosToBatch, iterationRates[0]/iterationRates[2])
+				ratiosToSingleInsert = append(ratiosToSingleInsert, iterationRates[0]/iterationRates[1])
+				ratiosToBatchInsert = append(ratiosToBatchInsert, iterationRates[0]/iterationRates[2])
 			}
 			b.ReportMetric(median(rates[0]), "publishes/s")
 			b.ReportMetric(median(rates[1]), "row-and-notify/s")
 			b.ReportMetric(median(rates[2]), "rows/s")
-			b.ReportMetric(median(ratiosToSingle), "ratio-to-row-and-notify")
-			b.ReportMetric(median(ratiosToBatch), "ratio-to-rows")
+			b.ReportMetric(median(ratiosToSingleInsert), "ratio-to-row-and-notify")
+			b.ReportMetric(median(ratiosToBatchInsert), "ratio-to-rows")
 			b.ReportMetric(0, "ns/op")
 		})
 	}
@@ -243,8 +245,9 @@ func BenchmarkLoadWithPolicies(b *testing.B) {
 	}
 }
 
-// BenchmarkSweepKeys measures how fast the janitor deletes the oldest fifth of 500,000 keys
-// while 512 callers add more. Run it with -benchtime 1x.
+// BenchmarkSweepKeys measures how fast the background cleanup deletes 100,000 expired
+// idempotency keys out of 500,000, while 512 publishers add new keys. Run it with
+// -benchtime 1x.
 func BenchmarkSweepKeys(b *testing.B) {
 	const keys, expiredKeys = 500_000, 100_000
 	for b.Loop() {

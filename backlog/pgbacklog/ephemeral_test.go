@@ -316,7 +316,7 @@ func TestEphemeral_ResponseLost(t *testing.T) {
 		}
 		durable := publication(scope, "durable in "+scope)
 		batch = append(batch, withIdempotencyKey(durable, key))
-		holdResponse(t, proxy, admin, string(durable.Payload), func() {
+		publishAndHoldResponse(t, proxy, admin, string(durable.Payload), func() {
 			go func() {
 				outcomes, err := s.PublishBatch(t.Context(), batch)
 				if err == nil && (outcomes[0] != backlog.Outcome{} || outcomes[1].Position.Sequence != 1) {

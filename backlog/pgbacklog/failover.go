@@ -39,18 +39,20 @@ type Listener interface {
 	RefreshOrigin(origin uint64)
 }
 
-// SetListener makes the store check that its connection pools and l see the same origin.
-// The origin identifies the database history, and changes after a restart, failover or
-// restore. If the two origins differ, either may be stale, so the pools and l both
-// reconnect. Ping fails with backlog.ErrOriginMismatch until the origins match.
+// SetListener makes the store check that its connection pools and the listener see the
+// same origin. The origin identifies the database history, and changes after a restart,
+// failover or restore. If the two origins differ, either may be stale, so the pools and
+// the listener both reconnect. Ping fails with backlog.ErrOriginMismatch until the origins
+// match.
 //
 // Call SetListener before using the store.
 func (s *Store) SetListener(l Listener) { s.listener = l }
 
-// compareWithListener checks the origin of a pooled connection against the listener's.
-// While the listener is reconnecting, the result of the previous check is returned.
-// Otherwise, a persistent mismatch would make the replica look ready during each reconnect.
-func (s *Store) compareWithListener(poolOrigin uint64) error {
+// checkOriginMatchesListener checks the origin of a pooled connection against the
+// listener's. While the listener is reconnecting, it has no origin to compare, so the
+// result of the previous check is returned. Returning nil instead would make a replica
+// with a persistent mismatch look ready during each reconnect.
+func (s *Store) checkOriginMatchesListener(poolOrigin uint64) error {
 	if s.listener == nil {
 		return nil
 	}
@@ -78,8 +80,8 @@ func (s *Store) reconnectAll(listenOrigin uint64) {
 // RotateOrigin changes the schema's origin, so that positions issued after a restore
 // differ from those that the restore discarded. Positions of stored frames remain valid.
 //
-// It rewrites the streams table, which blocks publishes and reads meanwhile, and fails if
-// it cannot lock the table within 2 s. An empty schema name means DefaultSchema.
+// It rewrites the streams table, which blocks publishes and reads until it finishes. It
+// fails if it cannot lock the table within 2 s. An empty schema name means DefaultSchema.
 func RotateOrigin(ctx context.Context, url, schema string) error {
 	cfg := Config{URL: url, Schema: schema}.withDefaults()
 	if err := cfg.validate(); err != nil {

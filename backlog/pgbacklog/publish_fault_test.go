@@ -28,10 +28,11 @@ func startBehindProxy(t *testing.T, tune ...func(*committerConfig)) (s *Store, p
 	return s, proxy, url
 }
 
-// holdResponse calls publish, which must send payload, and returns once the server has
-// committed the frame. payload must be unique. The proxy withholds responses only after
-// it has seen payload, so earlier pings and statement preparation still succeed.
-func holdResponse(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payload string, publish func()) {
+// publishAndHoldResponse calls publish and returns once the frame has committed, while the
+// proxy withholds PostgreSQL's response. The publish function must send the given payload,
+// which must be unique. The proxy withholds responses only after it has seen that payload,
+// so earlier pings and statement preparation still succeed.
+func publishAndHoldResponse(t *testing.T, proxy *pgtest.ProxyServer, admin *pgx.Conn, payload string, publish func()) {
 	t.Helper()
 	sent := proxy.HoldReply(payload)
 	publish()
@@ -55,7 +56,7 @@ func TestPublish_ConnectionLostAfterCommit(t *testing.T) {
 		scope := fmt.Sprint("s", round)
 		payload := "with a key in " + scope
 		var unkeyedPublish, keyedPublish, queuedPublish *pendingPublish
-		holdResponse(t, proxy, admin, payload, func() {
+		publishAndHoldResponse(t, proxy, admin, payload, func() {
 			keyedPublish = submit(t.Context(), s, withIdempotencyKey(publication(scope, payload), "k"))
 			unkeyedPublish = submit(t.Context(), s, publication(scope+" plain", "plain"))
 		})
@@ -80,7 +81,7 @@ func TestPublish_TxTimeout(t *testing.T) {
 	s, proxy, url := startBehindProxy(t, func(c *committerConfig) { c.TxTimeout = 2 * time.Second })
 	admin := pgtest.Dial(t, url)
 	var unkeyedPublish *pendingPublish
-	holdResponse(t, proxy, admin, "response lost", func() { unkeyedPublish = submit(t.Context(), s, publication("s", "response lost")) })
+	publishAndHoldResponse(t, proxy, admin, "response lost", func() { unkeyedPublish = submit(t.Context(), s, publication("s", "response lost")) })
 	_, err := unkeyedPublish.wait(t)
 	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
 	proxy.Restore()
@@ -95,7 +96,7 @@ func TestPublish_CancelDuringCommit(t *testing.T) {
 	admin := pgtest.Dial(t, url)
 	ctx, cancel := context.WithCancel(t.Context())
 	var p *pendingPublish
-	holdResponse(t, proxy, admin, "in a commit", func() { p = submit(ctx, s, withIdempotencyKey(publication("s", "in a commit"), "k")) })
+	publishAndHoldResponse(t, proxy, admin, "in a commit", func() { p = submit(ctx, s, withIdempotencyKey(publication("s", "in a commit"), "k")) })
 	cancel()
 	_, err := p.wait(t)
 	require.ErrorIs(t, err, backlog.ErrOutcomeUnknown)
@@ -227,9 +228,9 @@ func TestPublish_ConcurrentCancellations(t *testing.T) {
 	testenv.Eventually(t, "the queue to drain", func() bool { return queuedBytes(s) == 0 })
 }
 
-// A prepared statement fails once after a migration changes its result type, or after a
-// connection pooler discards the statement. The store must retry instead of returning
-// that error.
+// After a migration changes the result type of a prepared statement, or a connection
+// pooler discards the statement, its next execution fails. The store must retry instead of
+// returning that error.
 func TestPublish_StaleStatements(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -363,7 +364,8 @@ func fillNotificationQueue(t *testing.T, url string) (drainQueue func()) {
 	pgtest.Exec(t, notifier, `select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 20) g`)
 	requireFinding(t, diagnoseConfig, "notification-queue", VerdictWarn, "% full")
 	var pgErr *pgconn.PgError
-	// Fill with large payloads first, then top up the last page.
+	// Fill the queue with large payloads first, then fill its last page with small
+	// payloads.
 	for _, bytes := range []int{7900, 1} {
 		var err error
 		for err == nil {

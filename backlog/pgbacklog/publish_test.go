@@ -270,7 +270,7 @@ func TestPublishBatch_ResponseLost(t *testing.T) {
 		firstPayload := "first of " + scope
 		done := make(chan error, 1)
 		var outcomes []backlog.Outcome
-		holdResponse(t, proxy, admin, firstPayload, func() {
+		publishAndHoldResponse(t, proxy, admin, firstPayload, func() {
 			go func() {
 				p, q := publication(scope, firstPayload), publication(scope, "2")
 				if key != "" {

@@ -225,7 +225,7 @@ func (s *Store) Ping(ctx context.Context) error {
 		s.resetPools()
 		return unavailable(backlog.ErrReadOnly)
 	}
-	return s.compareWithListener(origin)
+	return s.checkOriginMatchesListener(origin)
 }
 
 // Key is a secret with which the schema's functions sign announcements.

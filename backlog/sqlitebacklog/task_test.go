@@ -17,7 +17,7 @@ func TestTasks_UpgradeAndConfiguredRetention(t *testing.T) {
 	cfg.TaskRetention = time.Microsecond
 	s := openRunning(t, cfg)
 	publish(t, s, "c", "from version 1")
-	// Revert the file to schema version 1, which has no tasks, so that reopening upgrades
+	// Revert the file to schema version 1, which has no task tables, so that reopening upgrades
 	// it.
 	s.execute(t, `drop table tasks; drop table task_contents; delete from goose_db_version where version_id >= 2; alter table streams drop column sealed; update settings set schema_version = 1`)
 	s = s.reopen(t)
@@ -52,7 +52,7 @@ func TestTasks_QueryPlans(t *testing.T) {
 	}
 }
 
-func TestTasks_FullPublishQueueAcceptsClaimUpdates(t *testing.T) {
+func TestTasks_UpdateClaimSucceedsWhilePublishQueueIsFull(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath, MaxQueuedFrames: 1})
 	task, err := s.Enqueue(t.Context(), testTask)

@@ -14,7 +14,9 @@ import (
 
 const ackTimeout = 30 * time.Second
 
-// newTestTimer returns an ackTimer and a flag that is set when the timer expires.
+// newTestTimer returns an ackTimer and a flag that is set when the timer expires. It
+// expires once the client has waited ackTimeout for the server to acknowledge a
+// subscription.
 func newTestTimer(method string) (*ackTimer, *atomic.Bool) {
 	expired := new(atomic.Bool)
 	return newAckTimer(method, ackTimeout, func() { expired.Store(true) }), expired
@@ -79,7 +81,7 @@ func TestAckTimer_TracksEachSessionSubscription(t *testing.T) {
 	})
 }
 
-func TestAckTimer_FinalNoticesAreAcks(t *testing.T) {
+func TestAckTimer_EndOfSubscriptionCountsAsAck(t *testing.T) {
 	for name, response := range map[string]*fanfarev1.SessionResponse{
 		"ended":        {SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: &fanfarev1.Ended{}}},
 		"unsubscribed": {SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Unsubscribed{Unsubscribed: &fanfarev1.Unsubscribed{}}},
@@ -90,7 +92,7 @@ func TestAckTimer_FinalNoticesAreAcks(t *testing.T) {
 				timer, expired := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
 				timer.onSend(subscribeRequest(1))
 				timer.setWaiting(true)
-				require.False(t, timer.onReceive(response), "the notice must not be reported as an eviction")
+				require.False(t, timer.onReceive(response), "the notice must not be reported as the eviction of a slow subscriber")
 				advance(10 * ackTimeout)
 				require.False(t, expired.Load())
 			})
@@ -98,7 +100,7 @@ func TestAckTimer_FinalNoticesAreAcks(t *testing.T) {
 	}
 }
 
-func TestAckTimer_ReportsEviction(t *testing.T) {
+func TestAckTimer_ReportsSlowSubscriberEviction(t *testing.T) {
 	timer, _ := newTestTimer(fanfarev1.FanfareService_Session_FullMethodName)
 	ended := &fanfarev1.Ended{Error: &fanfarev1.Error{Reason: fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER}}
 	require.True(t, timer.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: ended}}))

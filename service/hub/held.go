@@ -8,10 +8,10 @@ import (
 
 // An announcement that cannot be applied yet is held (buffered) until the stream is next
 // read from the store. These constants limit the durable announcements held per stream.
-// Holding them is only an optimization. Without it, the frames announced during one read
-// would need another read, and a busy stream would be read continuously. Ephemeral frames
-// cannot be read from the store, so they are held up to the larger limits of the tail
-// (the stream's in-memory window of recent frames).
+// Holding them is only an optimization. If they were discarded, the frames announced
+// during one read would need another read, and a busy stream would be read continuously.
+// Ephemeral frames cannot be read from the store, so they are held up to the larger limits
+// of the tail (the stream's in-memory window of recent frames).
 const (
 	maxHeldCount = 128
 	maxHeldBytes = 256 << 10
@@ -23,7 +23,8 @@ type heldQueue struct {
 	list []heldAnnouncement
 	// Durable announcements and ephemeral frames have separate limits.
 	durable, ephemeral heldSize
-	// accountedBytes is the part of ephemeral.bytes included in Hub.tailBytes.
+	// accountedBytes is the value of ephemeral.bytes that was last counted in the hub's
+	// memory total, Hub.tailBytes.
 	accountedBytes int
 	// lastID is the ID of the newest announcement ever held.
 	lastID uint64
@@ -33,11 +34,13 @@ type heldQueue struct {
 }
 
 type heldAnnouncement struct {
-	id      uint64
-	outages uint64 // value of the Hub.outages counter when the announcement arrived
+	id uint64
+	// outages is the hub's outage count when the announcement arrived. An outage is an
+	// event, such as a reconnect, in which announcements may have been lost.
+	outages uint64
 	backlog.Announcement
-	// frame is the encoded ephemeral frame, or nil for other kinds.
-	frame *entry
+	// ephemeralFrame is the encoded frame. It is nil for durable announcements.
+	ephemeralFrame *entry
 }
 
 type heldSize struct{ count, bytes int }
@@ -48,10 +51,10 @@ func (h heldSize) wouldOverflow(bytes, maxCount, maxBytes int) bool {
 	return h.count >= maxCount || (h.count > 0 && h.bytes+bytes > maxBytes)
 }
 
-// add holds a durable announcement. On overflow it evicts all older durable
+// addDurable holds a durable announcement. On overflow it evicts all older durable
 // announcements. That is safe because reading the newest frame from the store also finds
 // the earlier frames.
-func (h *heldQueue) add(a *backlog.Announcement, at arrival) {
+func (h *heldQueue) addDurable(a *backlog.Announcement, at arrival) {
 	announcement := *a
 	if len(announcement.Frame.Payload) > maxHeldBytes/4 {
 		// Keep only the position and read the payload from the store.
@@ -60,7 +63,7 @@ func (h *heldQueue) add(a *backlog.Announcement, at arrival) {
 	}
 	bytes := len(announcement.Frame.Payload)
 	if h.durable.wouldOverflow(bytes, maxHeldCount, maxHeldBytes) {
-		h.evict(&h.durable, func(a *heldAnnouncement) bool { return a.frame == nil })
+		h.evict(&h.durable, func(a *heldAnnouncement) bool { return a.ephemeralFrame == nil })
 	}
 	h.append(&h.durable, bytes, heldAnnouncement{outages: at.outages, Announcement: announcement})
 }
@@ -74,7 +77,7 @@ func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, at arriv
 	if h.ephemeral.wouldOverflow(bytes, maxFrames, maxBytes) {
 		evictedCount = h.evictEphemerals()
 	}
-	h.append(&h.ephemeral, bytes, heldAnnouncement{outages: at.outages, Announcement: announcement, frame: frame})
+	h.append(&h.ephemeral, bytes, heldAnnouncement{outages: at.outages, Announcement: announcement, ephemeralFrame: frame})
 	return evictedCount
 }
 
@@ -82,7 +85,7 @@ func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, at arriv
 func (h *heldQueue) evictEphemerals() (evictedCount int) {
 	if evictedCount = h.ephemeral.count; evictedCount > 0 {
 		h.lossUnreported = true
-		h.evict(&h.ephemeral, func(a *heldAnnouncement) bool { return a.frame != nil })
+		h.evict(&h.ephemeral, func(a *heldAnnouncement) bool { return a.ephemeralFrame != nil })
 	}
 	return evictedCount
 }
@@ -107,12 +110,12 @@ func (h *heldQueue) takeAll() []heldAnnouncement {
 	return list
 }
 
-// isEmpty reports whether there is nothing to reconcile and no loss to report.
+// isEmpty reports whether there are no held announcements and no evicted frames to report.
 func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.lossUnreported }
 
-// findEpochStart returns the earliest announcement that starts a stream epoch for which
-// match returns true, or nil if there is none. An epoch starts with frame 1, or with an
-// ephemeral frame or a seal at sequence 0.
+// findEpochStart returns the earliest announcement that starts a stream epoch, or nil if
+// there is none. It considers only the epochs for which match returns true. An epoch
+// starts with frame 1, or with an ephemeral frame or a seal at sequence 0.
 func (h *heldQueue) findEpochStart(match func(streamEpoch uint64) bool) *backlog.Announcement {
 	for i := range h.list {
 		a := &h.list[i]
@@ -159,11 +162,12 @@ func (e *recentEpochs) add(streamEpoch uint64) {
 
 func (e *recentEpochs) has(streamEpoch uint64) bool { return slices.Contains(e.epochs[:], streamEpoch) }
 
-// outagesBeforeEphemerals returns the smaller of count and the value that Hub.outages
-// had when the first held ephemeral frame arrived.
-func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
+// capOutageCount limits count to the hub's outage count at the time the first held
+// ephemeral frame arrived. This keeps a later outage from being reported before that frame
+// is delivered.
+func (h *heldQueue) capOutageCount(count uint64) uint64 {
 	for i := range h.list {
-		if a := &h.list[i]; a.frame != nil {
+		if a := &h.list[i]; a.ephemeralFrame != nil {
 			return min(a.outages, count)
 		}
 	}
@@ -173,8 +177,8 @@ func (h *heldQueue) outagesBeforeEphemerals(count uint64) uint64 {
 // reconcileHeldLocked processes the held announcements after a read. If a frame was
 // announced before the read started (as recorded in snap) and the read did not find it,
 // the frame does not exist. Later announcements are handled as if they had just arrived.
-// Ephemeral frames go to the tail of their stream epoch, keeping their order relative to
-// outages (points at which announcements may have been lost).
+// Each ephemeral frame goes to the tail of its stream epoch. Ephemeral frames and outages
+// are passed on to subscribers in the order in which they occurred.
 func (s *stream) reconcileHeldLocked(snap readSnapshot, loaded backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.lossUnreported {
 		s.held.lossUnreported, s.hasEphemerals = false, true
@@ -182,10 +186,12 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, loaded backlog.Loaded, o
 	}
 	list := s.held.takeAll()
 	s.accountHeldLocked()
-	for len(list) > 0 && list[0].id <= snap.heldID {
+	for len(list) > 0 && list[0].id <= snap.lastHeldID {
 		a := &list[0]
 		if s.isWithheldLocked(a, loaded) {
-			break // this and later announcements need another read
+			// The read found this frame, but did not add it to the tail yet. This
+			// announcement and the later ones are handled below as new arrivals.
+			break
 		}
 		list = list[1:]
 		if !s.applyHeldLocked(a, arrival{origin, a.outages}, hooks) {
@@ -194,7 +200,7 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, loaded backlog.Loaded, o
 	}
 	s.syncOutagesLocked(snap.outages, hooks)
 	for i := range list {
-		s.announceLocked(&list[i].Announcement, list[i].frame, arrival{origin, list[i].outages}, hooks)
+		s.announceLocked(&list[i].Announcement, list[i].ephemeralFrame, arrival{origin, list[i].outages}, hooks)
 	}
 }
 
@@ -203,16 +209,16 @@ func (s *stream) reconcileHeldLocked(snap readSnapshot, loaded backlog.Loaded, o
 // It reports whether it applied an ephemeral frame.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
-		s.applyToFinishingTailLocked(t, &a.Announcement, a.frame, at, hooks)
-		return a.frame != nil
+		s.applyToFinishingTailLocked(t, &a.Announcement, a.ephemeralFrame, at, hooks)
+		return a.ephemeralFrame != nil
 	}
 	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.seal.readAt.IsZero() {
 		t.sealAt(t.head, hooks)
 	}
-	if a.frame == nil || s.current.streamEpoch == 0 || s.current.streamEpoch != a.StreamEpoch {
+	if a.ephemeralFrame == nil || s.current.streamEpoch == 0 || s.current.streamEpoch != a.StreamEpoch {
 		return false
 	}
-	s.announceEphemeralLocked(s.current, &a.Announcement, a.frame, at, hooks)
+	s.announceEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, at, hooks)
 	return true
 }
 
@@ -224,7 +230,8 @@ func (s *stream) logDroppedLocked(a *backlog.Announcement) {
 	if a.Kind == backlog.AnnounceClosed || a.Kind == backlog.AnnounceSealed || !isCurrentEpoch || a.Frame.Position.Sequence <= t.head.Sequence {
 		return
 	}
-	t.busSequence = 0 // this invalid announcement may have raised busSequence
+	// Forget the highest announced sequence, which may come from this invalid announcement.
+	t.busSequence = 0
 	id := a.RowID
 	if id == "" {
 		id = a.Frame.Position.String()

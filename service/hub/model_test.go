@@ -34,7 +34,7 @@ type modelRun struct {
 	// It disables the ordering checks for ephemeral frames.
 	shuffled bool
 	// Totals for the test log.
-	slowSubscribers, outageGaps, ephemeralFrames atomic.Int64
+	slowSubscriberCount, ephemeralGapCount, ephemeralFrameCount atomic.Int64
 }
 
 type modelStream struct {
@@ -55,8 +55,8 @@ func TestModel(t *testing.T) {
 		"closes":            "close disconnect shuffle",
 		"trims":             "trim drop",
 		"lost commits":      "failover disconnect",
-		"lossless bus":      "close trim lag resync fail duplicate",
-		"all faults":        "drop duplicate shuffle forge disconnect restart close trim failover resync fail lag",
+		"lossless bus":      "close trim lag resync read-error duplicate",
+		"all faults":        "drop duplicate shuffle forge disconnect restart close trim failover resync read-error lag",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -82,7 +82,7 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 	}
 	// Make a publish eight times as likely as each fault.
 	for range 8 {
-		m.ops = append(m.ops, m.publishSome)
+		m.ops = append(m.ops, m.publishRandomFrames)
 	}
 	m.addFaults(faults)
 	return m
@@ -93,23 +93,23 @@ func (m *modelRun) addFaults(names string) {
 		// A bus filter returns the number of times to deliver an announcement.
 		"drop":      func() { m.bus.setFilter(func() int { return rand.IntN(2) }) },
 		"duplicate": func() { m.bus.setFilter(func() int { return 1 + rand.IntN(2) }) },
-		"shuffle":   func() { m.bus.hold(); m.publishSome(); m.publishSome(); m.bus.release(true) },
+		"shuffle":   func() { m.bus.hold(); m.publishRandomFrames(); m.publishRandomFrames(); m.bus.release(true) },
 		"lag": func() {
 			m.bus.hold()
-			m.publishSome()
-			m.close()
+			m.publishRandomFrames()
+			m.closeRandomStream()
 			m.randomDelay()
-			m.publishSome()
+			m.publishRandomFrames()
 			m.bus.release(false)
 		},
 		"forge":      m.forge,
-		"disconnect": func() { m.bus.disconnect(); m.publishSome(); m.bus.listen() },
-		"restart":    func() { m.bus.disconnect(); m.store.restart(); m.publishSome(); m.bus.listen() },
-		"close":      m.close,
+		"disconnect": func() { m.bus.disconnect(); m.publishRandomFrames(); m.bus.listen() },
+		"restart":    func() { m.bus.disconnect(); m.store.restart(); m.publishRandomFrames(); m.bus.listen() },
+		"close":      m.closeRandomStream,
 		"trim":       m.trim,
 		"failover":   m.failover,
-		"resync":     m.bus.resync,
-		"fail":       func() { m.store.setReadError(backlog.ErrUnavailable); m.randomDelay(); m.store.setReadError(nil) },
+		"resync":     m.bus.resync, // makes the hub reread its streams from the store
+		"read-error": func() { m.store.setReadError(backlog.ErrUnavailable); m.randomDelay(); m.store.setReadError(nil) },
 	}
 	for name := range strings.FieldsSeq(names) {
 		m.ops = append(m.ops, faults[name])
@@ -117,17 +117,17 @@ func (m *modelRun) addFaults(names string) {
 	m.ops = append(m.ops, func() { m.bus.setFilter(nil) })
 }
 
-// randomStream picks a stream at random. If destructive is true, it excludes the first
-// stream.
-func (m *modelRun) randomStream(destructive bool) *modelStream {
+// randomStream picks a stream at random. Faults that lose frames set excludeFirst, because
+// the first stream must keep every frame.
+func (m *modelRun) randomStream(excludeFirst bool) *modelStream {
 	first := 0
-	if destructive {
+	if excludeFirst {
 		first = 1
 	}
 	return m.streams[first+m.random.IntN(len(m.streams)-first)]
 }
 
-func (m *modelRun) publishSome() {
+func (m *modelRun) publishRandomFrames() {
 	for range 1 + m.random.IntN(20) {
 		s, payload := m.randomStream(false), fmt.Sprint(m.payloadCounter.Add(1))
 		switch m.random.IntN(6) {
@@ -141,12 +141,12 @@ func (m *modelRun) publishSome() {
 	}
 }
 
-func (m *modelRun) close() {
+func (m *modelRun) closeRandomStream() {
 	s := m.randomStream(true)
 	s.closes.Add(1)
 	m.closeAndRecord(s)
 	if m.random.IntN(2) == 0 {
-		m.publishSome()
+		m.publishRandomFrames()
 	}
 }
 
@@ -166,16 +166,16 @@ func (m *modelRun) failover() {
 		m.store.loseCommits(s.name, 1+m.random.IntN(n))
 	}
 	if m.random.IntN(2) == 0 {
-		m.publishSome()
+		m.publishRandomFrames()
 	}
 	m.bus.listen()
 }
 
 // forge sends an announcement for a frame or a stream close that was never committed. If
 // the announcement only points to a stored frame, the hub reads the store and detects the
-// forgery, so the sequence number can be just past the head. The hub trusts the other kinds
-// of announcement if they directly follow the head, so they get a sequence number that the
-// stream never reaches.
+// forgery, so the sequence number can be just past the head. For the other kinds of
+// announcement, the hub skips that read if the sequence number directly follows the head.
+// Those announcements therefore get a sequence number that the stream never reaches.
 func (m *modelRun) forge() {
 	s := m.randomStream(false)
 	head := m.store.head(s.name)
@@ -216,7 +216,7 @@ func (m *modelRun) run(rounds int) {
 		m.bus.publish(s.name, "final")
 	}
 	assert.NoError(m.t, group.Wait())
-	m.t.Logf("%d ephemeral frames delivered, %d outage gaps, %d slow subscribers", m.ephemeralFrames.Load(), m.outageGaps.Load(), m.slowSubscribers.Load())
+	m.t.Logf("%d ephemeral frames delivered, %d gaps in ephemeral frames, %d slow subscribers", m.ephemeralFrameCount.Load(), m.ephemeralGapCount.Load(), m.slowSubscriberCount.Load())
 }
 
 // modelClient reads a stream up to the final frame, stalling and resubscribing at
@@ -242,7 +242,7 @@ func (c *modelClient) follow(ctx context.Context) error {
 		}
 		final, err := c.read(ctx, sub, subscribed)
 		if errors.Is(err, ErrSlowSubscriber) {
-			c.slowSubscribers.Add(1)
+			c.slowSubscriberCount.Add(1)
 			c.position, err = sub.Position(), nil
 		}
 		sub.Close()
@@ -323,7 +323,7 @@ func (c *modelClient) checkNotice(n Notice) error {
 		return nil
 	}
 	if g.Reason == GapEphemeralMaybeMissed && (c.bus.outages.Load() > 0 || c.hub.Stats().Missed > 0) {
-		c.outageGaps.Add(1)
+		c.ephemeralGapCount.Add(1)
 		return nil
 	}
 	closed, trimmed, lost := c.stream.closes.Load() > 0, c.stream.trims.Load() > 0, c.stream.commitLosses.Load() > 0
@@ -383,8 +383,8 @@ type ephemeralTracker struct {
 	log *ephemeralLog
 	// next is the index of the next expected frame.
 	next int
-	// start is the log's length when the subscription started. Earlier frames may have
-	// raced with Subscribe and are optional.
+	// start is the log's length when the subscription started. The subscription may or may
+	// not receive earlier frames, which can race with Subscribe.
 	start int
 	// gapReported is true after a Gap, which permits skipping frames once.
 	gapReported bool
@@ -405,7 +405,7 @@ func (c *modelClient) checkEphemeral(tracker *ephemeralTracker, s *subscriber, n
 	tracker.log.mu.Lock()
 	defer tracker.log.mu.Unlock()
 	for _, payload := range s.ephemeral[tracker.checked:] {
-		c.ephemeralFrames.Add(1)
+		c.ephemeralFrameCount.Add(1)
 		if err := tracker.record(payload, c.shuffled); err != nil {
 			return err
 		}
@@ -485,9 +485,9 @@ type orderState struct {
 }
 
 // checkOrder verifies that durable and ephemeral frames arrive in publish order. It skips
-// frames that were published before a Gap. It also skips streams that lost commits, because
-// the durable frame that preceded an ephemeral frame may have been replaced by a newer
-// frame.
+// frames that were published before a Gap. It also skips streams that lost commits. An
+// ephemeral frame is delivered after the durable frame with a given sequence number, and
+// in such a stream a newer frame may have reused that number.
 func (c *modelClient) checkOrder(order *orderState, d Delivery) error {
 	if _, ok := d.Notice.(Gap); ok {
 		order.lastBeforeGap, order.latest = int(c.payloadCounter.Load()), 0

@@ -196,7 +196,7 @@ func (s *stream) holdAndRefreshLocked(a *backlog.Announcement, frame *entry, at 
 // holdLocked holds an announcement until the next read.
 func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
 	if a.Kind != backlog.AnnounceEphemeral {
-		s.held.add(a, at)
+		s.held.addDurable(a, at)
 		return
 	}
 	if frame == nil {
@@ -397,7 +397,7 @@ type readSnapshot struct {
 	streamEpoch  uint64
 	base, head   backlog.Position
 	readID       uint64 // orders the stream's reads by start time
-	heldID       uint64 // ID of the newest held announcement
+	lastHeldID   uint64 // ID of the newest held announcement
 	ephemeralID  uint64 // ID of the tail's newest ephemeral item
 	outages      uint64 // Hub.outages
 	announcedSeq uint64 // highest announced sequence
@@ -407,7 +407,7 @@ type readSnapshot struct {
 
 func (s *stream) snapshotLocked() readSnapshot {
 	s.lastReadID++
-	snap := readSnapshot{tail: s.current, heldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
+	snap := readSnapshot{tail: s.current, lastHeldID: s.held.lastID, readID: s.lastReadID, outages: s.hub.outages.Load(), startedAt: time.Now()}
 	if t := s.current; t != nil {
 		snap.streamEpoch, snap.base, snap.head, snap.ephemeralID = t.streamEpoch, t.base, t.head, t.ephemerals.lastID
 		snap.announcedSeq, snap.sealKnown = t.maxAnnouncedSequence(), t.seal != sealState{}
@@ -438,7 +438,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	}
 	// Report outages before the loaded frames, because the missed ephemeral frames could
 	// belong anywhere among them.
-	outageReported := s.syncOutagesLocked(s.held.outagesBeforeEphemerals(snap.outages), hooks)
+	outageReported := s.syncOutagesLocked(s.held.capOutageCount(snap.outages), hooks)
 	l, newEntries, outageReported := s.withholdLocked(snap, loaded, newEntries, sessionID, outageReported, hooks)
 	outageReported = outageReported && s.held.ephemeral.count == 0
 	if t.streamEpoch == 0 {

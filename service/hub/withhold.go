@@ -185,7 +185,7 @@ func (s *stream) isBehindLocked(l backlog.Loaded) bool {
 // load.
 func (s *stream) isWithheldLocked(a *heldAnnouncement, l backlog.Loaded) bool {
 	sequence := a.Frame.Position.Sequence
-	return a.frame == nil && a.StreamEpoch == l.State.StreamEpoch && s.isBehindLocked(l) &&
+	return a.ephemeralFrame == nil && a.StreamEpoch == l.State.StreamEpoch && s.isBehindLocked(l) &&
 		sequence > s.current.head.Sequence && sequence <= l.State.Head.Sequence
 }
 

@@ -46,7 +46,7 @@ func TestKeepalive_RejectsPingFlood(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, sub)
 }
 
-func TestKeepalive_ReleasesUnreachableClients(t *testing.T) {
+func TestKeepalive_EndsSubscriptionsOfUnreachableClients(t *testing.T) {
 	parallel(t)
 	n := testenv.Scale(50, 1000)
 	fx := newFixture(t, sqlite(t), shortKeepalive, evictIdleStreamsQuickly, maxSubscriptions(n+1))

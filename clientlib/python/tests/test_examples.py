@@ -34,12 +34,12 @@ class ReadmeTest(unittest.TestCase):
         self.snippets = read_snippets(PACKAGE_DIR / "README.md")
         self.stdout = io.StringIO()
 
-    def run_snippet(self, search_text: str) -> str:
+    def capture_snippet_output(self, search_text: str) -> str:
         with contextlib.redirect_stdout(self.stdout):
-            self.execute(search_text)
+            self.run_snippet(search_text)
         return self.stdout.getvalue()
 
-    def execute(self, search_text: str) -> dict[str, Any]:
+    def run_snippet(self, search_text: str) -> dict[str, Any]:
         """Runs the snippet that contains search_text, and returns its globals."""
         (snippet,) = [snippet for snippet in self.snippets if search_text in snippet]
         code = re.sub(r"127\.0\.0\.1:742\d", self.server.target, snippet)
@@ -55,29 +55,29 @@ class ReadmeTest(unittest.TestCase):
         self.snippets = read_snippets(PACKAGE_DIR.parent.parent / "README.md")
         with Client(self.server.target) as client, ThreadPoolExecutor(1) as pool:
             first = client.publish("chat/messages", "lobby", b"first").position
-            output = pool.submit(self.run_snippet, "Start.oldest")
+            output = pool.submit(self.capture_snippet_output, "Start.oldest")
             eventually("the snippet has printed a frame", lambda: output.done() or self.stdout.tell() > 0)
             last = client.close_stream("chat/messages", "lobby")
             self.assertEqual(output.result(TIMEOUT), f"{first} b'first'\n{last} b'hello'\n")
 
     def test_publish(self) -> None:
-        position, head_line = self.run_snippet("publish_batch").splitlines()
+        position, head_line = self.capture_snippet_output("publish_batch").splitlines()
         epoch = Position.parse(position).epoch
         self.assertEqual((position, head_line), (f"{epoch}-1", f"the head is {epoch}-2"))
 
     def test_subscribe(self) -> None:
         with Client(self.server.target) as client, ThreadPoolExecutor(1) as pool:
             client.publish("orders/events", "42", b"paid")
-            output = pool.submit(self.run_snippet, "Start.after")
+            output = pool.submit(self.capture_snippet_output, "Start.after")
             eventually("the snippet has printed a frame", lambda: output.done() or self.stdout.tell() > 0)
             last = client.close_stream("orders/events", "42")
             self.assertEqual(output.result(TIMEOUT), f"{last} b'paid'\nthe order is done\n")
 
     def test_finite_stream(self) -> None:
-        self.assertEqual(self.run_snippet("read_frames"), "Hello, world! True\n")
+        self.assertEqual(self.capture_snippet_output("read_frames"), "Hello, world! True\n")
 
     def test_asyncio(self) -> None:
-        self.assertEqual(self.run_snippet("asyncio.run"), "b'created'\n")
+        self.assertEqual(self.capture_snippet_output("asyncio.run"), "b'created'\n")
 
     def test_tasks(self) -> None:
         (snippet,) = [snippet for snippet in self.snippets if "client.work" in snippet]
@@ -89,7 +89,7 @@ class ReadmeTest(unittest.TestCase):
         self.assertEqual((line, process.returncode), ("sending to ann@example.com\n", 0))
 
     def test_tokens(self) -> None:
-        snippet_globals = self.execute("refresh")
+        snippet_globals = self.run_snippet("refresh")
         with tempfile.NamedTemporaryFile("w") as file:
             file.write("a token\n")
             file.flush()
@@ -98,7 +98,7 @@ class ReadmeTest(unittest.TestCase):
         snippet_globals["client"].close()
 
     def test_credentials(self) -> None:
-        self.assertEqual(self.run_snippet("backoff="), "")
+        self.assertEqual(self.capture_snippet_output("backoff="), "")
 
 
 class ExampleTest(unittest.TestCase):
@@ -106,7 +106,7 @@ class ExampleTest(unittest.TestCase):
         self.server = Server()
         self.addCleanup(self.server.close)
 
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
+    def start_example(self, *arguments: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             [sys.executable, str(PACKAGE_DIR / "example.py"), *arguments],
             env={**os.environ, "FANFARE_SERVER": self.server.target},
@@ -122,13 +122,13 @@ class ExampleTest(unittest.TestCase):
         return process
 
     def test_follow_command_prints_published_messages(self) -> None:
-        publisher = self.start("say", "lobby", "hello", "there")
+        publisher = self.start_example("say", "lobby", "hello", "there")
         self.assertRegex(publisher.communicate(timeout=TIMEOUT)[0], r"^published at \d+-1\n$")
-        follower = self.start("follow", "lobby")
+        follower = self.start_example("follow", "lobby")
         assert follower.stdout is not None
         lines = [follower.stdout.readline() for _ in range(2)]
         self.assertEqual(lines, ["hello there\n", "(caught up)\n"])
-        self.start("say", "lobby", "again").communicate(timeout=TIMEOUT)
+        self.start_example("say", "lobby", "again").communicate(timeout=TIMEOUT)
         self.assertEqual(follower.stdout.readline(), "again\n")
         follower.send_signal(signal.SIGINT)
         output, _ = follower.communicate(timeout=TIMEOUT)

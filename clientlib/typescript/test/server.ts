@@ -29,7 +29,7 @@ export class Server {
 
   /** The server is killed when the test ends. */
   constructor(t: TestContext) {
-    t.after(() => this.#remove());
+    t.after(() => this.#cleanUp());
   }
 
   static async start(t: TestContext, ...flags: string[]): Promise<Server> {
@@ -76,7 +76,7 @@ export class Server {
 
   /** Simulates a crash. */
   kill(): Promise<void> {
-    return this.#signal('SIGKILL');
+    return this.#stopWithSignal('SIGKILL');
   }
 
   /** Makes the server unresponsive until it is killed. */
@@ -86,10 +86,10 @@ export class Server {
 
   /** Shuts the server down gracefully. */
   drain(): Promise<void> {
-    return this.#signal('SIGTERM');
+    return this.#stopWithSignal('SIGTERM');
   }
 
-  async #signal(signal: NodeJS.Signals): Promise<void> {
+  async #stopWithSignal(signal: NodeJS.Signals): Promise<void> {
     const child = this.#child;
     if (child && child.exitCode === null && child.signalCode === null) {
       const exited = once(child, 'exit');
@@ -98,7 +98,7 @@ export class Server {
     }
   }
 
-  async #remove(): Promise<void> {
+  async #cleanUp(): Promise<void> {
     await this.kill();
     rmSync(this.#directory, { recursive: true, force: true });
   }

@@ -137,7 +137,7 @@ func TestServeStream_LimitsResponseMemory(t *testing.T) {
 
 	f := newFixture(t, server, Config{WriteTimeout: time.Millisecond})
 	f.client = &http.Client{Transport: recorderTransport{f.handler}} // only the wait for memory can time out
-	exhaustMemory(t, f.handler.responseMemory)
+	acquireAllMemory(t, f.handler.responseMemory)
 	count, err = receiveAll(f)
 	requireRPCError(t, err, connect.CodeResourceExhausted, "LIMIT_REACHED")
 	require.Equal(t, 1, count, "only the message before the large one is delivered")

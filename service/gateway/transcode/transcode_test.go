@@ -96,7 +96,8 @@ func newFixture(t *testing.T, server fakeServer, config Config) *fixture {
 }
 
 // newMemoryFixture is like newFixture but uses no sockets, so it works under synctest. It
-// does not reuse connections, because bufconn can apply a deadline after it was cleared.
+// does not reuse connections, because a bufconn deadline can still fire after it has been
+// cleared, which would fail the connection's next request.
 func newMemoryFixture(t *testing.T, server fakeServer, config Config) *fixture {
 	t.Helper()
 	f, lis := newUnstartedFixture(t, server, config), bufconn.Listen(1<<20)
@@ -210,8 +211,8 @@ func requireRPCError(t *testing.T, err error, code connect.Code, reason string) 
 	require.Equal(t, reason, detail.(*errdetails.ErrorInfo).GetReason())
 }
 
-// exhaustMemory waits until all of the limiter's memory is free, and then acquires it.
-func exhaustMemory(t *testing.T, m *memoryLimiter) {
+// acquireAllMemory waits until all of the limiter's memory is free, and then acquires it.
+func acquireAllMemory(t *testing.T, m *memoryLimiter) {
 	t.Helper()
 	testenv.Eventually(t, "all memory is released", func() bool { return m.total.TryAcquire(m.limit) })
 }
@@ -219,7 +220,7 @@ func exhaustMemory(t *testing.T, m *memoryLimiter) {
 // requireMemoryReleased fails the test if a request has leaked its reservation.
 func requireMemoryReleased(t *testing.T, m *memoryLimiter) {
 	t.Helper()
-	exhaustMemory(t, m)
+	acquireAllMemory(t, m)
 	m.total.Release(m.limit)
 }
 
@@ -314,8 +315,9 @@ func TestHandler_LimitsDecompressedSize(t *testing.T) {
 	testenv.Integration(t)
 	f := newFixture(t, fakeServer{}, Config{})
 	oversizedBody := paddedJSON(int(f.handler.maxBodyBytes) + 1)
-	// Build a gzip body that expands beyond the limit. Repeating one compressed chunk is
-	// valid gzip, and is faster than compressing the whole body.
+	// Build a gzip body that expands beyond the limit. The gzip format allows compressed
+	// chunks to be concatenated, and repeating one chunk is faster than compressing the
+	// whole body.
 	const chunkSize = 64 << 10
 	compressed := slices.Concat(compress(t, "{}"), bytes.Repeat(compress(t, strings.Repeat(" ", chunkSize)), len(oversizedBody)/chunkSize+1))
 	for _, path := range []string{"/v1/publish", publishMethod} {
@@ -372,7 +374,7 @@ func TestHandler_UnaryTimeout(t *testing.T) {
 			f.post(t, call.path, call.contentType, stalledBody).requireJSONError(t, 408, "deadline_exceeded", "")
 		})
 	}
-	t.Run("waiting for a slot", func(t *testing.T) {
+	t.Run("waiting at the concurrency limit", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			f := newMemoryFixture(t, fakeServer{}, config)
 			require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))

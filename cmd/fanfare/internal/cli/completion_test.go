@@ -34,7 +34,7 @@ func TestCompletion_NamesFromServer(t *testing.T) {
 		s.mustRun("publish orders", scope)
 	}
 	s.mustRun("policy set metrics/ --prefix --backlog 1")
-	pagingServer := startFake(t, listStreams("b", "a\x1b[31m", "a"))
+	pagingServer := startFake(t, listStreamsHandler("b", "a\x1b[31m", "a"))
 	for line, want := range map[string]string{
 		"publish ":            "chat/x orders urn:x :4",
 		"streams --channel ":  "chat/x orders urn:x :4",

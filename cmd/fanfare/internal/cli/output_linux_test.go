@@ -60,8 +60,8 @@ func (p *pty) close() string {
 	return p.output.String()
 }
 
-// screen closes the terminal and returns its output without the erased progress bars.
-func (p *pty) screen() string {
+// finalScreen closes the terminal and returns its output without the erased progress bars.
+func (p *pty) finalScreen() string {
 	return regexp.MustCompile(`.*\x1b\[2K\r`).ReplaceAllString(p.close(), "")
 }
 
@@ -71,8 +71,8 @@ func (p *pty) await(pattern string) {
 	testenv.Eventually(p.t, "terminal shows "+pattern, func() bool { return re.MatchString(p.output.String()) })
 }
 
-// onTerminal runs a command with stdout and stderr on a terminal and returns the raw output.
-func (sh shell) onTerminal(line string, args ...string) string {
+// runOnTerminal runs a command with stdout and stderr on a terminal and returns the raw output.
+func (sh shell) runOnTerminal(line string, args ...string) string {
 	terminal := newPTY(sh.t)
 	sh.stdout, sh.stderr = terminal.device, terminal.device
 	sh.run(line, args...)
@@ -98,7 +98,7 @@ func TestColor_Selection(t *testing.T) {
 	} {
 		sh := newShell(t).withServer(deadAddress).withEnv(strings.Fields(tc.env)...)
 		for _, line := range []string{" streams", " streams --invalid"} {
-			require.Regexp(t, patternByColor[tc.colorOnTerminal], sh.onTerminal(tc.flags+line), "%+v", tc)
+			require.Regexp(t, patternByColor[tc.colorOnTerminal], sh.runOnTerminal(tc.flags+line), "%+v", tc)
 			require.Regexp(t, patternByColor[tc.colorOnPipe], sh.run(tc.flags+line).stderr, "%+v", tc)
 		}
 	}
@@ -110,7 +110,7 @@ func TestTerminal_EscapesUntrustedText(t *testing.T) {
 	// Each shell talks to a server that returns hostileText in a different place.
 	payloadShell := startServer(t).shell
 	payloadShell.withInput(hostileText).mustRun("publish c s")
-	streamNameShell := startFake(t, listStreams(hostileText)).shell
+	streamNameShell := startFake(t, listStreamsHandler(hostileText)).shell
 	errorShell := startFake(t, func(*fakeCall) error { return status.Error(codes.Internal, hostileText) }).shell
 	noticeShell := startFake(t, func(call *fakeCall) error {
 		var request fanfarev1.SubscribeRequest
@@ -123,7 +123,7 @@ func TestTerminal_EscapesUntrustedText(t *testing.T) {
 		"subscribe c s --count 1": payloadShell, "subscribe c s --count 1 --json": payloadShell, "subscribe c s": noticeShell,
 		"streams": streamNameShell, "streams --json": streamNameShell, "close c s": errorShell, "publish c s --lines": errorShell,
 	} {
-		output := sh.withEnv("TERM=dumb").onTerminal(line)
+		output := sh.withEnv("TERM=dumb").runOnTerminal(line)
 		require.Contains(t, output, `\u202e`, line)
 		require.NotRegexp(t, `[^\n -~]`, output, line)
 		r := sh.run(line)
@@ -134,10 +134,10 @@ func TestTerminal_EscapesUntrustedText(t *testing.T) {
 func TestTerminal_ShowsStatusMessages(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
-	require.Equal(t, "\x1b[2mpublished, not stored\x1b[22m\n", s.onTerminal("publish c e --ephemeral"))
-	require.Contains(t, s.withInput("a\nb\n").onTerminal("publish c e --ephemeral --lines"), "2 lines published, not stored")
+	require.Equal(t, "\x1b[2mpublished, not stored\x1b[22m\n", s.runOnTerminal("publish c e --ephemeral"))
+	require.Contains(t, s.withInput("a\nb\n").runOnTerminal("publish c e --ephemeral --lines"), "2 lines published, not stored")
 	s.mustRun("publish c s")
-	require.Regexp(t, `\x1b\[33mgap: .*: `+gapDetails[clientlib.EpochChanged], s.onTerminal("subscribe c s --count 1 --from 1-1"))
+	require.Regexp(t, `\x1b\[33mgap: .*: `+gapDetails[clientlib.EpochChanged], s.runOnTerminal("subscribe c s --count 1 --from 1-1"))
 
 	interactiveJob := s.withStdin(newPTY(t).device).start("publish c s")
 	interactiveJob.await("press Ctrl-D")
@@ -150,12 +150,12 @@ func TestProgress_PublishLines(t *testing.T) {
 	input, positions := numberedLines("%099d", 1, 100), numberedLines("7-%d", 1, 100)
 	for name, tc := range map[string]struct {
 		stdinIsPipe, stdoutIsPipe, interrupt bool
-		bar, screen, stdout                  string
+		wantBar, wantScreen, wantStdout      string
 	}{
-		"stdin is a file":  {bar: `60% \[=+>\.+\] \(6\.0/10 kB`, screen: positions + summary},
-		"stdin is a pipe":  {stdinIsPipe: true, bar: `lines \(60, `, screen: positions + summary},
-		"stdout is a pipe": {stdoutIsPipe: true, bar: `60%`, screen: summary, stdout: positions},
-		"interrupted":      {interrupt: true, bar: `60%`, screen: `(7-\d+\n)+fanfare publish: interrupted; lines 1-60 were stored.*\n$`},
+		"stdin is a file":  {wantBar: `60% \[=+>\.+\] \(6\.0/10 kB`, wantScreen: positions + summary},
+		"stdin is a pipe":  {stdinIsPipe: true, wantBar: `lines \(60, `, wantScreen: positions + summary},
+		"stdout is a pipe": {stdoutIsPipe: true, wantBar: `60%`, wantScreen: summary, wantStdout: positions},
+		"interrupted":      {interrupt: true, wantBar: `60%`, wantScreen: `(7-\d+\n)+fanfare publish: interrupted; lines 1-60 were stored.*\n$`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -181,30 +181,30 @@ func TestProgress_PublishLines(t *testing.T) {
 				sh.stdin = file
 			}
 			j := sh.start("publish c s --lines")
-			terminal.await(tc.bar)
+			terminal.await(tc.wantBar)
 			if tc.interrupt {
 				j.interrupt()
 			} else {
 				resume()
 			}
-			require.Equal(t, tc.stdout, j.wait().stdout)
-			require.Regexp(t, "^"+tc.screen, terminal.screen())
+			require.Equal(t, tc.wantStdout, j.wait().stdout)
+			require.Regexp(t, "^"+tc.wantScreen, terminal.finalScreen())
 		})
 	}
 }
 
 func TestProgress_Replay(t *testing.T) {
 	t.Parallel()
-	for count, bar := range map[string]string{"0": `50% \[=+>\.+\] \(500/1000, `, "625": `80% \[=+>\.+\] \(500/625, `} {
+	for count, wantBar := range map[string]string{"0": `50% \[=+>\.+\] \(500/1000, `, "625": `80% \[=+>\.+\] \(500/625, `} {
 		sh := startFake(t, func(call *fakeCall) error {
 			return cmp.Or(call.send(subscribedResponse(200, 1200), framesResponse(201, 700)), call.hang())
 		}).withEnv("NO_COLOR=1")
 		terminal := newPTY(t)
 		sh.stderr = terminal.device
 		j := sh.start("subscribe c s --count", count)
-		terminal.await(bar)
+		terminal.await(wantBar)
 		require.Equal(t, numberedLines("%d", 201, 700), j.stop().expect(exitOK).stdout)
-		require.Equal(t, "subscribed after 7-200; newest position is 7-1200\n", terminal.screen())
+		require.Equal(t, "subscribed after 7-200; newest position is 7-1200\n", terminal.finalScreen())
 	}
 }
 

@@ -45,9 +45,9 @@ func TestSeal(t *testing.T) {
 	require.Equal(t, []any{true, true, true, true, false}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "sealed"))
 }
 
-// listStreams returns a handler that lists one stream per page. Each name is used as both
+// listStreamsHandler returns a handler that lists one stream per page. Each name is used as both
 // channel and scope.
-func listStreams(names ...string) func(*fakeCall) error {
+func listStreamsHandler(names ...string) func(*fakeCall) error {
 	return func(call *fakeCall) error {
 		var request fanfarev1.ListStreamsRequest
 		if err := call.RecvMsg(&request); err != nil {
@@ -66,7 +66,7 @@ func listStreams(names ...string) func(*fakeCall) error {
 func TestStreams_FetchesAllPagesAndTruncatesLongNames(t *testing.T) {
 	t.Parallel()
 	longName := strings.Repeat("ä", 120)
-	s := startFake(t, listStreams("a", "b", longName))
+	s := startFake(t, listStreamsHandler("a", "b", longName))
 	require.Equal(t, []any{"a", "b", longName}, fieldValues(decodeLines(t, s.mustRun("streams --json")), "scope"))
 	// The table truncates names to 40 characters, including the ellipsis.
 	require.Regexp(t, `^CHANNEL.*\na .*\nb .*\nä{39}…  ä{39}…  .*\n$`, s.mustRun("streams"))
