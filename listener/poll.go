@@ -21,8 +21,8 @@ const DefaultPollInterval = time.Second
 const (
 	// pollTimeout limits one query. A timeout ends the session.
 	pollTimeout = DefaultPingTimeout
-	// maxPollBackoff caps the retry delay regardless of the interval, because the replica
-	// is not ready until a query succeeds.
+	// maxPollBackoff caps the retry delay, even if PollConfig.Interval is longer. Retries must
+	// be prompt, because Fanfare reports that it is not ready until a query succeeds.
 	maxPollBackoff = maxDialBackoff
 )
 
@@ -31,8 +31,8 @@ var errOriginChanged = errors.New("database origin changed")
 // PollConfig configures a Poll. Origin is required.
 type PollConfig struct {
 	// Origin queries the database's origin, a number that changes when the database restarts,
-	// fails over or is restored. The query must fail on a server in recovery, because that
-	// server may return older data than the replica has already read.
+	// fails over or is restored. The query must fail if PostgreSQL is in recovery, because
+	// it may then return older data than Fanfare has already read.
 	Origin func(ctx context.Context) (origin uint64, err error)
 	// Interval is the time between successful queries. Default 1 s.
 	Interval time.Duration
@@ -51,7 +51,7 @@ type Poll struct {
 	wake   chan struct{} // ends the wait between two queries
 
 	// Owned by Run's goroutine.
-	logs          logsample.Sampler
+	logSampler    logsample.Sampler
 	lastSessionID uint64
 
 	// mu guards the fields below. Nothing blocks while it is held.
@@ -70,7 +70,7 @@ func NewPoll(cfg PollConfig) *Poll {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	return &Poll{config: cfg, logger: cfg.Logger, wake: make(chan struct{}, 1), logs: logsample.Sampler{Burst: logBurst}, changed: make(chan struct{})}
+	return &Poll{config: cfg, logger: cfg.Logger, wake: make(chan struct{}, 1), logSampler: logsample.Sampler{Burst: logBurst}, changed: make(chan struct{})}
 }
 
 // Run polls until ctx ends and then returns nil. It reports a new session to sink after
@@ -168,15 +168,16 @@ func (p *Poll) handleSuccess(sink backlog.Sink, origin uint64) {
 	session := backlog.ListenSession{ID: p.lastSessionID, Origin: origin}
 	sink.OnListen(session)
 	p.setSession(session, nil)
-	p.logs.Log(context.Background(), p.logger, slog.LevelInfo, "channel poll", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
+	p.logSampler.Log(context.Background(), p.logger, slog.LevelInfo, "channel poll", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
 }
 
 func (p *Poll) handleFailure(sink backlog.Sink, err error, wait time.Duration) {
 	p.endSession(sink, err)
-	p.logs.Log(context.Background(), p.logger, slog.LevelWarn, "channel poll failed", "error", err, "retry_in", wait)
+	p.logSampler.Log(context.Background(), p.logger, slog.LevelWarn, "channel poll failed", "error", err, "retry_in", wait)
 }
 
-// endSession clears the session and only then notifies the sink.
+// endSession clears the session before it calls OnDisconnect, so that Current never returns
+// a session that the sink knows has ended.
 func (p *Poll) endSession(sink backlog.Sink, err error) {
 	wasActive := p.Current().ID != 0
 	p.setSession(backlog.ListenSession{}, err)

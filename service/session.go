@@ -229,7 +229,7 @@ func (s *session) pollGroupLocked(g *subscriptionGroup) {
 	if g.isEmpty() {
 		return // the group ended or merged after it was queued
 	}
-	d, ok, err := g.next()
+	d, ok, err := g.nextDelivery()
 	switch {
 	case err != nil:
 		s.failGroupLocked(g, err)
@@ -405,7 +405,7 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 		account.Release(limits.QuotaSubscriptions)
 		return serverLimitError(s.server.cfg.MaxSubscriptions)
 	}
-	m := &member{id: r.GetSubscriptionId(), account: account, limited: r.Credit != nil, credit: int64(r.GetCredit())}
+	m := &member{id: r.GetSubscriptionId(), account: account, flowControlled: r.Credit != nil, credit: int64(r.GetCredit())}
 	s.members.set(m.id, m)
 	g := s.newGroupLocked(s.server.hub.Subscribe(name, start), m)
 	g.paused = !m.hasCredit()
@@ -437,7 +437,7 @@ func (s *session) addCreditLocked(r *fanfarev1.SessionCredit) error {
 		return err
 	}
 	m := s.members.entries[r.GetSubscriptionId()]
-	if m == nil || !m.limited {
+	if m == nil || !m.flowControlled {
 		return nil
 	}
 	if r.GetBytes() > math.MaxInt64 || int64(r.GetBytes()) > math.MaxInt64-max(0, m.credit) {

@@ -11,7 +11,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// member is one subscription in a session.
+// member is one subscription in a session. A session is a gRPC call that carries many
+// subscriptions.
 type member struct {
 	id uint32
 	// index is the member's position in group.members.
@@ -20,14 +21,14 @@ type member struct {
 	// account is the quota that the member counts against, even if the session later
 	// switches to another token.
 	account *limits.Account
-	// If limited is true, flow control applies: credit is the number of bytes that the
-	// client has agreed to receive, and frames are sent only while it is positive. A message
-	// larger than the remaining credit is still sent, so credit can become negative.
-	limited bool
-	credit  int64
+	// If flowControlled is true, credit is the number of bytes that the client has agreed to
+	// receive, and frames are sent only while credit is positive. A message larger than the
+	// remaining credit is still sent, so credit can become negative.
+	flowControlled bool
+	credit         int64
 }
 
-func (m *member) hasCredit() bool { return !m.limited || m.credit > 0 }
+func (m *member) hasCredit() bool { return !m.flowControlled || m.credit > 0 }
 
 // subscriptionGroup holds the members of a session that are at the same position in the
 // same stream. They share one hub subscription, so each message is sent once for all of
@@ -42,14 +43,14 @@ type subscriptionGroup struct {
 	// members has at most maxIDsPerMessage entries. It is empty once the group has ended
 	// or merged into another.
 	members []*member
-	// statusVersion is copied from session.statusVersion when a member subscribes. While the
-	// two are equal, that member is newer than the last Status broadcast, so the group may
-	// need its own Status notice. Sending the notice makes the versions differ.
+	// statusVersion tracks whether the group may need its own Status notice, because a member
+	// subscribed after the session last broadcast a Status. In that case, statusVersion equals
+	// session.statusVersion. Once the group has been sent a Status, the values differ.
 	statusVersion uint32
 	// paused is true if no member has credit. Otherwise, all members have credit.
 	paused bool
-	// joinable is true while the group is in session.joinable, which holds for each stream
-	// the one group that other groups may merge into.
+	// joinable is true if other groups may merge into this group. Each stream has at most one
+	// such group, which is stored in session.joinable.
 	joinable bool
 	// queued is true while the group is in session.ready.
 	queued atomic.Bool
@@ -80,7 +81,7 @@ func (g *subscriptionGroup) add(members []*member) {
 	}
 }
 
-func (g *subscriptionGroup) next() (hub.Delivery, bool, error) {
+func (g *subscriptionGroup) nextDelivery() (hub.Delivery, bool, error) {
 	if g.paused {
 		return g.sub.TryNotice()
 	}
@@ -104,7 +105,7 @@ func (g *subscriptionGroup) encodeIDs() *[]byte {
 
 func (g *subscriptionGroup) spendCredit(bytes int64) {
 	for _, m := range g.members {
-		if m.limited {
+		if m.flowControlled {
 			m.credit -= bytes
 		}
 	}

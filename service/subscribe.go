@@ -44,12 +44,13 @@ type subscribeCall struct {
 	streamWriter
 	sub *hub.Subscription
 
-	// streamWriter.mu guards the fields below.
+	// streamWriter.mu guards the fields below. The pending message is the next message to
+	// send.
 
-	// subscribed is true once the initial Subscribed message has been sent.
-	subscribed bool
-	// atEnd is true if the hub had no further messages when the pending message (the next
-	// message to send) was fetched. The current flush can then stop after sending it.
+	// subscribedSent is true once the initial Subscribed message has been sent.
+	subscribedSent bool
+	// atEnd is true if the pending message was the last message available from the hub.
+	// streamWriter can then stop after sending that message, without asking the hub again.
 	atEnd bool
 	// pendingPosition is the client's position after the pending message.
 	pendingPosition backlog.Position
@@ -90,7 +91,7 @@ func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, las
 // queueClosingLocked queues a Closing notice, which tells the client where to resume, and
 // returns true. If Subscribed was never sent, it ends the call and returns false instead.
 func (c *subscribeCall) queueClosingLocked() bool {
-	if !c.subscribed {
+	if !c.subscribedSent {
 		c.endLocked(c.closeErr)
 		return false
 	}
@@ -99,13 +100,13 @@ func (c *subscribeCall) queueClosingLocked() bool {
 	return true
 }
 
-func (c *subscribeCall) onSentLocked() bool {
-	c.subscribed = true
+func (c *subscribeCall) onSentLocked() (mayHaveMore bool) {
+	c.subscribedSent = true
 	c.sentPosition = c.pendingPosition
 	return !c.atEnd || c.closeErr != nil
 }
 
-func (c *subscribeCall) startedLocked() bool { return c.subscribed }
+func (c *subscribeCall) startedLocked() bool { return c.subscribedSent }
 
 func (c *subscribeCall) discardLocked() {}
 

@@ -18,11 +18,11 @@ var sequenceTests = []test{
 	{"StartAtOne", testStartAtOne},
 	{"StreamsAreIndependent", testIndependentStreams},
 	{"SubmitKeepsOrder", testSubmitOrder},
-	{"ManyPublishersOfNewStreams", testNewStreams},
+	{"ConcurrentStreamCreation", testConcurrentStreamCreation},
 	{"IdenticalFrames", testIdenticalFrames},
 	{"LargeSequences", testLargeSequences},
-	{"LastSequence", testLastSequence},
-	{"LastSequenceInBatches", testLastSequenceInBatches},
+	{"MaxSequence", testMaxSequence},
+	{"MaxSequenceInBatches", testMaxSequenceInBatches},
 	{"ContinueAfterRestart", testSequencesContinueAfterRestart},
 }
 
@@ -48,7 +48,7 @@ func testStartAtOne(h *harness) {
 		equal(h, "epoch", f.Position.Epoch, loaded.State.Head.Epoch)
 		// The store's clock may be on another machine, so the tolerance is large.
 		if d := f.Created.Sub(start).Abs(); d > time.Hour {
-			h.Errorf("frame %s was created %v from now", f.Position, d)
+			h.Errorf("the creation time of frame %s is off by %v", f.Position, d)
 		}
 		if f.Created.Location() != time.UTC {
 			h.Errorf("frame's time is in %v, want UTC", f.Created.Location())
@@ -128,7 +128,7 @@ func concurrently(h *harness, n int, fn func(ctx context.Context, i int) error) 
 }
 
 // Publishers race to create each stream.
-func testNewStreams(h *harness) {
+func testConcurrentStreamCreation(h *harness) {
 	const publishers, streams = 16, 8
 	errs := concurrently(h, publishers, func(ctx context.Context, i int) error {
 		for n := range streams {
@@ -171,7 +171,7 @@ func testLargeSequences(h *harness) {
 	expectContiguous(h, page.Frames, head+6)
 }
 
-func testLastSequence(h *harness) {
+func testMaxSequence(h *harness) {
 	stream := streamName("last")
 	h.publish(durable(stream, "x"))
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
@@ -179,24 +179,24 @@ func testLastSequence(h *harness) {
 	equal(h, "sequence", last.Sequence, backlog.MaxPositionValue)
 	for range 2 {
 		_, err := h.tryPublish(durable(stream, "overflow"))
-		require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence")
+		require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the maximum sequence")
 	}
 	_, err := h.tryPublish(withExpectedHead(durable(stream, "overflow"), last.Sequence))
-	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the last sequence with an expected head")
+	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the maximum sequence with an expected head")
 	page := h.page(pageAfter(stream, h.state(stream).Base))
 	equalAll(h, "payloads", payloads(page.Frames), []string{"last"})
-	equal(h, "frames after the last", len(h.page(pageAfter(stream, last)).Frames), 0)
+	equal(h, "frames after the maximum sequence", len(h.page(pageAfter(stream, last)).Frames), 0)
 	equal(h, "other streams' sequence", h.publish(durable(streamName("last", "other"), "x")).Sequence, 1)
 	h.close(stream)
 	equal(h, "sequence after closing", h.publish(durable(stream, "again")).Sequence, 1)
 }
 
-func testLastSequenceInBatches(h *harness) {
+func testMaxSequenceInBatches(h *harness) {
 	stream := streamName("last")
 	h.publish(durable(stream, "x"))
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
 	_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(stream, "fits"), durable(stream, "overflows")})
-	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "batch that exceeds the last sequence")
+	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "batch that exceeds the maximum sequence")
 	equal(h, "index", asError[*backlog.BatchError](h, "batch", err).Index, 1)
 	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxPositionValue-1)
 }
@@ -328,12 +328,12 @@ var idempotencyTests = []test{
 	{"DifferentContentConflicts", testConflict},
 	{"TraceHeadersDoNotConflict", testDuplicateInOtherTrace},
 	{"KeysAreScopedToStream", testKeysPerStream},
-	{"ClosedStreamStaysClosed", testDuplicateOnClosed},
-	{"TrimmedFrame", testDuplicateOfTrimmed},
-	{"CheckedBeforeExpectation", testDuplicateBeforeExpectation},
+	{"ClosedStreamStaysClosed", testDuplicateOnClosedStream},
+	{"TrimmedFrame", testDuplicateOfTrimmedFrame},
+	{"KeyIsCheckedBeforeExpectedHead", testDuplicateBeforeExpectation},
 	{"Race", testKeyRace},
-	{"KeysExpire", testKeyWindow},
-	{"GeneratedKeysExpireSooner", testGeneratedKeyWindow},
+	{"KeysExpire", testKeysExpire},
+	{"GeneratedKeysExpireSooner", testGeneratedKeysExpireSooner},
 }
 
 // expectDuplicate republishes p and returns the original frame's position.
@@ -407,7 +407,7 @@ func testKeysPerStream(h *harness) {
 
 // A retry returns the original position without reopening a closed stream. The key also
 // survives a reopen.
-func testDuplicateOnClosed(h *harness) {
+func testDuplicateOnClosedStream(h *harness) {
 	stream := streamName("closed")
 	first := h.publish(keyed(stream, "key", "x"))
 	h.close(stream)
@@ -419,14 +419,14 @@ func testDuplicateOnClosed(h *harness) {
 	equal(h, "head", h.state(stream).Head.Sequence, 1)
 }
 
-func testDuplicateOfTrimmed(h *harness) {
+func testDuplicateOfTrimmedFrame(h *harness) {
 	stream := streamName("trimmed")
 	h.setBounds(backlog.Bounds{Backlog: 1})
 	first := h.publish(keyed(stream, "key", "x"))
 	h.publishMany(stream, 5)
 	h.hooks.Sweep(h.T, h.Store)
 	if floor := h.state(stream).Floor; floor < first.Sequence {
-		h.Fatalf("floor is %d, want the first frame to be gone", floor)
+		h.Fatalf("the first frame was not deleted: the highest deleted sequence is %d", floor)
 	}
 	equal(h, "position", h.expectDuplicate(keyed(stream, "key", "x")), first)
 	h.expectConflict(keyed(stream, "key", "y"), first)
@@ -468,7 +468,7 @@ func testKeyRace(h *harness) {
 	equal(h, "head", h.state(stream).Head.Sequence, keys)
 }
 
-func testKeyWindow(h *harness) {
+func testKeysExpire(h *harness) {
 	stream := streamName("window")
 	first := h.publish(keyed(stream, "key", "x"))
 	h.hooks.Age(h.T, h.Store, stream, IdempotencyWindow/2)
@@ -479,12 +479,12 @@ func testKeyWindow(h *harness) {
 	equal(h, "sequence after the window", h.publish(keyed(stream, "key", "x")).Sequence, 2)
 }
 
-func testGeneratedKeyWindow(h *harness) {
+func testGeneratedKeysExpireSooner(h *harness) {
 	stream := streamName("generated")
-	single, batched, callerKeyed := keyed(stream, "single", "x"), keyed(stream, "batched", "x"), keyed(stream, "chosen by the caller", "x")
+	single, batched, withCallerKey := keyed(stream, "single", "x"), keyed(stream, "batched", "x"), keyed(stream, "chosen by the caller", "x")
 	single.GeneratedKey, batched.GeneratedKey = true, true
 	h.publish(single)
-	_, err := h.PublishBatch(h.Context(), []backlog.Publication{batched, callerKeyed})
+	_, err := h.PublishBatch(h.Context(), []backlog.Publication{batched, withCallerKey})
 	require.NoError(h, err)
 
 	h.hooks.Age(h.T, h.Store, stream, backlog.GeneratedKeyWindow-2*time.Minute)
@@ -494,7 +494,7 @@ func testGeneratedKeyWindow(h *harness) {
 
 	h.hooks.Age(h.T, h.Store, stream, 3*time.Minute)
 	h.hooks.Sweep(h.T, h.Store)
-	h.expectDuplicate(callerKeyed)
+	h.expectDuplicate(withCallerKey)
 	equal(h, "sequence after the window", h.publish(single).Sequence, 4)
 	equal(h, "sequence after the window", h.publish(batched).Sequence, 5)
 }
@@ -504,7 +504,7 @@ func testGeneratedKeyWindow(h *harness) {
 var expectationTests = []test{
 	{"Sequence", testExpectedSequence},
 	{"Epoch", testExpectedEpoch},
-	{"ClosedStreamHasNoHead", testExpectationOnClosed},
+	{"ClosedStreamHasNoHead", testExpectationOnClosedStream},
 	{"RejectionCreatesNoStream", testRejectionCreatesNoStream},
 	{"Race", testExpectationRace},
 }
@@ -531,7 +531,7 @@ func testExpectedEpoch(h *harness) {
 	h.publish(withExpectedHead(durable(stream, "2"), first.Sequence, first.Epoch))
 }
 
-func testExpectationOnClosed(h *harness) {
+func testExpectationOnClosedStream(h *harness) {
 	stream := streamName("closed")
 	old := h.publish(durable(stream, "1"))
 	h.close(stream)
@@ -651,14 +651,14 @@ func testCancellationIsolated(h *harness) {
 	loaded := h.load(allFrames(stream))
 	expectContiguous(h, loaded.Frames, 1)
 	if head := loaded.State.Head.Sequence; head < stored || head > stored+unknown {
-		h.Errorf("%d frames are stored, %d were acknowledged and %d are unknown", head, stored, unknown)
+		h.Errorf("%d frames are stored, %d were acknowledged and %d have an unknown outcome", head, stored, unknown)
 	}
 }
 
 // When frames share a context that is canceled, the stored frames must be a prefix of the
 // submitted frames. Cancellation removes each frame from the store's queue in a separate
-// goroutine, in no fixed order. A transaction that starts at that moment must not store a
-// frame that is still queued if an earlier frame has already been removed.
+// goroutine, in no fixed order. A frame can therefore still be queued after an earlier frame
+// has been removed, and the store must not commit that later frame.
 func testCancellationKeepsPrefix(h *harness) {
 	const frames = 100
 	rounds := testenv.Scale(10, 40)

@@ -19,7 +19,7 @@ import (
 type model struct {
 	streams       map[backlog.StreamName]*modelStream
 	retiredEpochs []*modelEpoch // epochs that were replaced when their stream reopened
-	keys          map[string]*modelKey
+	keys          map[string]*modelIdempotencyKey
 	policies      map[string]backlog.Policy // by channel; "" is the default
 }
 
@@ -31,17 +31,18 @@ type modelStream struct {
 	lastUsed      time.Duration
 }
 
-// modelEpoch is one epoch of a stream.
+// modelEpoch is one epoch of a stream. A new epoch begins when the stream is created, and
+// each time it is reopened after a close.
 type modelEpoch struct {
-	name        backlog.StreamName
-	streamEpoch uint64
-	start       backlog.Position // position before the first frame
-	frames      []modelFrame     // including trimmed frames
-	closed      bool
-	closedAt    time.Duration
-	retiredAt   time.Duration
-	deletable   uint64 // highest sequence that the store was ever allowed to delete
-	floor       uint64 // highest sequence that the store has deleted
+	name          backlog.StreamName
+	streamEpoch   uint64
+	start         backlog.Position // position before the first frame
+	frames        []modelFrame     // including trimmed frames
+	closed        bool
+	closedAt      time.Duration
+	retiredAt     time.Duration
+	deletableUpTo uint64 // highest sequence that the store was ever allowed to delete
+	floor         uint64 // highest sequence that the store has deleted
 }
 
 type modelFrame struct {
@@ -50,7 +51,7 @@ type modelFrame struct {
 	createdAt time.Duration
 }
 
-type modelKey struct {
+type modelIdempotencyKey struct {
 	position  backlog.Position
 	payload   string
 	createdAt time.Duration
@@ -91,7 +92,7 @@ func (m *model) base(epoch *modelEpoch, now time.Duration) uint64 {
 	return base
 }
 
-// maxDeletable is the sequence up to which the store may delete now.
+// maxDeletable returns the highest sequence that the store may delete at the given time.
 func (m *model) maxDeletable(epoch *modelEpoch, now time.Duration) uint64 {
 	limit := m.base(epoch, now)
 	if epoch.closed && now-epoch.closedAt > modelGracePeriod {
@@ -130,7 +131,7 @@ func TestStore_MatchesModel(t *testing.T) {
 				fake := newFakeClock()
 				r := &modelRun{
 					T:     t,
-					model: model{streams: map[backlog.StreamName]*modelStream{}, keys: map[string]*modelKey{}, policies: map[string]backlog.Policy{}},
+					model: model{streams: map[backlog.StreamName]*modelStream{}, keys: map[string]*modelIdempotencyKey{}, policies: map[string]backlog.Policy{}},
 					store: openRunningWithClock(t, tt.cfg, &fake.clock), clock: fake, random: rand.New(rand.NewPCG(seed, seed)),
 				}
 				for range tt.steps {
@@ -143,7 +144,8 @@ func TestStore_MatchesModel(t *testing.T) {
 
 func (r *modelRun) step() {
 	r.Helper()
-	// Frames can become deletable both before and after the operation.
+	// The operation may change the time or a policy, so record which frames the store may
+	// delete both before and after the operation.
 	r.updateDeletable()
 	switch n := r.random.IntN(100); {
 	case n < 30:
@@ -151,9 +153,9 @@ func (r *modelRun) step() {
 	case n < 40:
 		r.publishEphemeral()
 	case n < 50:
-		r.publishMany()
+		r.publishBatch()
 	case n < 60:
-		r.publishKeyed()
+		r.publishWithIdempotencyKey()
 	case n < 68:
 		r.close()
 	case n < 76:
@@ -176,7 +178,7 @@ func (r *modelRun) step() {
 
 func (r *modelRun) updateDeletable() {
 	for _, s := range r.streams {
-		s.deletable = max(s.deletable, r.maxDeletable(s.modelEpoch, r.clock.elapsed))
+		s.deletableUpTo = max(s.deletableUpTo, r.maxDeletable(s.modelEpoch, r.clock.elapsed))
 	}
 }
 
@@ -249,11 +251,11 @@ func (r *modelRun) publishEphemeral() {
 	if o, err := backlog.Publish(r.Context(), r.store, p); err != nil || o != (backlog.Outcome{}) {
 		r.Fatalf("publish an ephemeral frame: %v, %v", o, err)
 	}
-	r.markEphemeral(p.Stream)
+	r.recordEphemeralPublish(p.Stream)
 }
 
-// markEphemeral records an ephemeral publish in the model.
-func (r *modelRun) markEphemeral(name backlog.StreamName) {
+// recordEphemeralPublish records an ephemeral publish in the model.
+func (r *modelRun) recordEphemeralPublish(name backlog.StreamName) {
 	epoch := r.state(name).StreamEpoch
 	if old := r.streams[name]; old != nil && old.closed && old.streamEpoch == epoch {
 		r.Fatalf("%v was reopened with its old epoch", name)
@@ -264,7 +266,7 @@ func (r *modelRun) markEphemeral(name backlog.StreamName) {
 	}
 }
 
-func (r *modelRun) publishMany() {
+func (r *modelRun) publishBatch() {
 	var batch []backlog.Publication
 	for range 1 + r.random.IntN(30) {
 		p := r.publication(r.randomStream())
@@ -277,14 +279,14 @@ func (r *modelRun) publishMany() {
 	}
 	for i, o := range outcomes {
 		if batch[i].Ephemeral {
-			r.markEphemeral(batch[i].Stream)
+			r.recordEphemeralPublish(batch[i].Stream)
 		} else {
 			r.recordPublish(batch[i], o.Position)
 		}
 	}
 }
 
-func (r *modelRun) publishKeyed() {
+func (r *modelRun) publishWithIdempotencyKey() {
 	p := r.publication(r.randomStream())
 	p.IdempotencyKey = fmt.Sprint(r.random.IntN(10))
 	id := fmt.Sprint(p.Stream, p.IdempotencyKey)
@@ -304,7 +306,7 @@ func (r *modelRun) publishKeyed() {
 		r.Fatalf("key expired after only %v", r.clock.elapsed-existingKey.createdAt)
 	case !o.Duplicate:
 		r.recordPublish(p, o.Position)
-		r.keys[id] = &modelKey{o.Position, string(p.Payload), r.clock.elapsed}
+		r.keys[id] = &modelIdempotencyKey{o.Position, string(p.Payload), r.clock.elapsed}
 	}
 }
 
@@ -410,8 +412,8 @@ func (r *modelRun) compareStream(s *modelStream, listedState backlog.StreamState
 	loaded := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, Verify: []uint64{sequenceToVerify}})
 	state := loaded.State
 	require.Equal(r, listedState, state, "Load and ListStreams must agree")
-	if state.Floor < s.floor || state.Floor > s.deletable {
-		r.Fatalf("floor of %v = %d, want %d to %d", s.name, state.Floor, s.floor, s.deletable)
+	if state.Floor < s.floor || state.Floor > s.deletableUpTo {
+		r.Fatalf("floor of %v = %d, want %d to %d", s.name, state.Floor, s.floor, s.deletableUpTo)
 	}
 	s.floor = state.Floor
 	want := backlog.StreamState{

@@ -18,9 +18,10 @@
 //
 // "publish --mode row-notify" inserts one row and sends it with NOTIFY in a single
 // statement per frame. The table matches Fanfare's, but the client assigns sequences, so
-// no stream row is locked. Callers share 64 connections. PostgreSQL commits transactions
-// that call NOTIFY one at a time, so more connections would not help: on two cores with a
-// fast disk, 16 connections were up to a third faster than 64.
+// no stream row is locked. The publishers share 64 connections. More connections would
+// not help, because PostgreSQL serializes the commits of transactions that call NOTIFY.
+// Fewer can be faster: on two cores with a fast disk, 16 connections were up to a third
+// faster than 64.
 //
 // "publish --mode rows" inserts the same rows in sequential batches without NOTIFY,
 // which gives an upper bound for storage throughput.

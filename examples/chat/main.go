@@ -50,7 +50,7 @@ func serveCommand() *cobra.Command {
 	addDatabaseFlag(command, &databaseURL)
 	flags := command.Flags()
 	flags.StringVar(&listenAddr, "listen", "127.0.0.1:8081", "address to listen on")
-	flags.StringVar(&name, "name", "chat", "server name shown beside the messages it stores")
+	flags.StringVar(&name, "name", "chat", "name of this server, shown beside each message posted through it")
 	flags.BoolVar(&demo, "demo", false, "show the replica controls (set by \"chat demo\")")
 	return command
 }

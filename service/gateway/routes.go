@@ -113,10 +113,10 @@ func serveOpenAPI(w http.ResponseWriter, _ *http.Request) {
 	_, _ = w.Write(openapi.Document)
 }
 
-// unavailableHandler serves the health endpoints and rejects all other requests as
-// retryable. The rejections carry CORS headers, because an EventSource never reconnects
-// after a CORS failure.
-func unavailableHandler(health http.Handler, events sse.Config, problem transcode.Problem) http.Handler {
+// unavailableHandler serves the health endpoints and tells all other callers to retry later.
+// The rejections carry CORS headers, because an EventSource never reconnects after a CORS
+// failure.
+func unavailableHandler(health http.Handler, sseConfig sse.Config, problem transcode.Problem) http.Handler {
 	problem.Code, problem.RetryIn = connect.CodeUnavailable.String(), 1
 	body, err := json.Marshal(problem)
 	if err != nil {
@@ -126,7 +126,7 @@ func unavailableHandler(health http.Handler, events sse.Config, problem transcod
 	mux := http.NewServeMux()
 	mux.Handle("/healthz", health)
 	mux.Handle("/livez", health)
-	reject := corsMiddleware(events.AllowedOrigins, true)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	reject := corsMiddleware(sseConfig.AllowedOrigins, true)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		header := w.Header()
 		header.Set("Retry-After", "1")
 		header.Set("Content-Type", "application/json")
@@ -135,7 +135,7 @@ func unavailableHandler(health http.Handler, events sse.Config, problem transcod
 		_, _ = w.Write(body)
 	}))
 	mux.Handle("/", reject)
-	// Without a client, the SSE handler tells each subscriber to reconnect later.
-	handleStreams(mux, sse.New(nil, events), reject)
+	// An SSE handler with a nil Fanfare client tells each subscriber to reconnect later.
+	handleStreams(mux, sse.New(nil, sseConfig), reject)
 	return mux
 }

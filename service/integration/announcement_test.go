@@ -42,7 +42,8 @@ func TestAnnouncement_LossRepairedByNextAnnouncement(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, sub)
 }
 
-func TestAnnouncement_LossRepairedByResync(t *testing.T) {
+// In a resync, the replica rereads the state of its streams from the database.
+func TestAnnouncement_LossRepairedByPeriodicResync(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.ResyncInterval = 100 * time.Millisecond })
 	sub := fx.subscribe(live(testStream))
@@ -71,10 +72,10 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 
 	// A NOTIFY payload, called an envelope, is a header line followed by one line per
 	// entry. The header starts with the format version, "F1". The entry kinds used here
-	// are "D" (a durable frame), "P" (a pointer to a stored frame) and "C" (a close).
+	// are "D" (a durable frame), "P" (a pointer to a stored frame) and "C" (stream closed).
 	firstLine, _, _ := strings.Cut(genuine.Payload, "\n")
 	fields := strings.Split(firstLine, "\t")
-	fields[4], fields[5] = fmt.Sprint(attacker.PgConn().PID()), "9000000000000000000" // sender and transaction ID
+	fields[4], fields[5] = fmt.Sprint(attacker.PgConn().PID()), "9000000000000000000" // the sender's process ID and transaction ID
 	header := strings.Join(fields, "\t")
 	entry := func(kind string, epoch, sequence int64, rest any) string {
 		return fmt.Sprintf("\n%s\t%s\t%s\t%d\t%d\t%v", kind, testStream.Channel, testStream.Scope, epoch, sequence, rest)
@@ -105,11 +106,11 @@ func TestAnnouncement_ForgeriesAreIgnored(t *testing.T) {
 	require.Positive(t, fx.replicaB.ListenerBus.Stats().Forged)
 }
 
-func pollMode(c *servicetest.Config) { c.PollInterval = 50 * time.Millisecond }
+func usePollMode(c *servicetest.Config) { c.PollInterval = 50 * time.Millisecond }
 
 func TestPollMode_SurvivesDatabaseRestarts(t *testing.T) {
 	parallel(t)
-	fx := newCluster(t, servicetest.NewPostgreSQL(t), pollMode)
+	fx := newCluster(t, servicetest.NewPostgreSQL(t), usePollMode)
 	rec := fx.startRecording()
 	const streams = 3
 	for i := range 4 * streams {
@@ -137,12 +138,11 @@ func TestPollMode_SurvivesDatabaseRestarts(t *testing.T) {
 
 func TestPollMode_EphemeralFramesAndClose(t *testing.T) {
 	parallel(t)
-	fx := newFixture(t, postgres(t), pollMode)
+	fx := newFixture(t, postgres(t), usePollMode)
 	requireStatus(t, fx.tryPublish(ephemeral(testStream, "x")), codes.FailedPrecondition, "EPHEMERAL_UNAVAILABLE")
 
-	// A polling replica cannot deliver ephemeral frames, but it cannot prevent
-	// applications from publishing them through SQL. Each subscriber gets one Gap instead
-	// of the frames.
+	// Applications can still publish ephemeral frames through SQL. A polling replica cannot
+	// deliver these frames, so each subscriber gets one Gap notice instead.
 	subs := []*subscription{fx.subscribe(live(testStream))}
 	pgtest.Exec(t, fx.dialSQL(), "select fanfare.publish_ephemeral('test', 'main', 'x')")
 	subs = append(subs, fx.subscribe(live(testStream)))

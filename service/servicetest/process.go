@@ -140,8 +140,8 @@ func (p *Process) Kill() {
 // Log returns the standard output and standard error written so far.
 func (p *Process) Log() string { return p.combined.String() }
 
-// Memory returns the resident set size in bytes. It requires Linux; see proc(5).
-func (p *Process) Memory() (int64, error) {
+// ResidentBytes returns the resident set size in bytes. It requires Linux; see proc(5).
+func (p *Process) ResidentBytes() (int64, error) {
 	statm, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", p.PID()))
 	if err != nil {
 		return 0, err

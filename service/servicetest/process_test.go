@@ -17,7 +17,7 @@ func TestProcess_GracefulExit(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:99", addr)
 	if runtime.GOOS == "linux" {
-		residentBytes, err := p.Memory()
+		residentBytes, err := p.ResidentBytes()
 		require.NoError(t, err)
 		require.Greater(t, residentBytes, int64(100<<10))
 	}

@@ -23,31 +23,31 @@ const (
 // group claims the tasks of one task group from the store and distributes them to the
 // workers that have subscribed on this replica.
 type group struct {
-	dispatcher *Dispatcher
-	name       backlog.GroupName
-	listening  <-chan struct{} // closed once LISTEN is active or has timed out
-	wake       chan struct{}   // signals that tasks may be due
-	demand     chan struct{}   // signals that a subscription was added to the waiting list
-	done       chan struct{}   // closed when the last subscription closes
+	dispatcher     *Dispatcher
+	name           backlog.GroupName
+	listenWaitDone <-chan struct{} // closed once LISTEN is active, or after listenTimeout
+	wake           chan struct{}   // signals that tasks may be due
+	waiterAdded    chan struct{}   // signals that a subscription was added to the waiting list
+	done           chan struct{}   // closed when the last subscription closes
 
 	mu sync.Mutex // guards the fields below and the state of the subscriptions
-	// waiting lists the subscriptions that can take claims, longest waiting first.
+	// waiting lists the subscriptions that can accept tasks, in the order they began waiting.
 	waiting list.List
 	// pollIntervals counts the subscriptions by poll interval.
 	pollIntervals map[time.Duration]int
 	timers        map[time.Time]*time.Timer
 }
 
-func newGroup(d *Dispatcher, name backlog.GroupName, listening <-chan struct{}) *group {
+func newGroup(d *Dispatcher, name backlog.GroupName, listenWaitDone <-chan struct{}) *group {
 	return &group{
-		dispatcher:    d,
-		name:          name,
-		listening:     listening,
-		wake:          make(chan struct{}, 1),
-		demand:        make(chan struct{}, 1),
-		done:          make(chan struct{}),
-		pollIntervals: map[time.Duration]int{},
-		timers:        map[time.Time]*time.Timer{},
+		dispatcher:     d,
+		name:           name,
+		listenWaitDone: listenWaitDone,
+		wake:           make(chan struct{}, 1),
+		waiterAdded:    make(chan struct{}, 1),
+		done:           make(chan struct{}),
+		pollIntervals:  map[time.Duration]int{},
+		timers:         map[time.Time]*time.Timer{},
 	}
 }
 
@@ -80,10 +80,10 @@ func (g *group) remove(s *Subscription) (empty bool) {
 }
 
 func (g *group) run() {
-	for running := g.wait(g.listening, nil); running; {
-		limit, lease := g.nextClaim()
+	for running := g.wait(g.listenWaitDone, nil); running; {
+		limit, lease := g.nextClaimParams()
 		if limit == 0 {
-			running = g.wait(g.demand, nil)
+			running = g.wait(g.waiterAdded, nil)
 			continue
 		}
 		more, err := g.claim(limit, lease)
@@ -108,10 +108,10 @@ func (g *group) wait(event <-chan struct{}, timeout <-chan time.Time) bool {
 	return true
 }
 
-// nextClaim returns the parameters of the next claim query. A query has a single lease
+// nextClaimParams returns the parameters of the next claim query. A query has a single lease
 // duration, so lease is taken from the subscription that has waited longest. limit is the
 // number of tasks that the waiting subscriptions with that duration can accept.
-func (g *group) nextClaim() (limit int, lease time.Duration) {
+func (g *group) nextClaimParams() (limit int, lease time.Duration) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for e := g.waiting.Front(); e != nil && limit < backlog.MaxClaimTasks; e = e.Next() {
@@ -123,8 +123,8 @@ func (g *group) nextClaim() (limit int, lease time.Duration) {
 }
 
 func (g *group) claim(limit int, lease time.Duration) (more bool, err error) {
-	// Discard any pending wake-up, because this query will find its tasks. A wake-up that
-	// arrives during the query stays pending and triggers another query.
+	// Discard any pending wake-up, because this query will see every task that is already due.
+	// A wake-up that arrives during the query stays pending and triggers another query.
 	select {
 	case <-g.wake:
 	default:

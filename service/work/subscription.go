@@ -113,7 +113,7 @@ func (s *Subscription) updateWaitingLocked() {
 	switch waiting := s.credits > 0 && !s.sending; {
 	case waiting && s.element == nil:
 		s.element = s.group.waiting.PushBack(s)
-		signal(s.group.demand)
+		signal(s.group.waiterAdded)
 	case !waiting && s.element != nil:
 		s.group.waiting.Remove(s.element)
 		s.element = nil

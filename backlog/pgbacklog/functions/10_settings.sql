@@ -2,7 +2,8 @@
 
 -- Adds a random key, which signs all later announcements (NOTIFY payloads). It also
 -- precomputes the inner and outer pads of HMAC-SHA256 (RFC 2104): the key is padded to 64
--- bytes, and each byte is XORed (#) with 54 (0x36) or 92 (0x5c), respectively.
+-- bytes, and each byte is XORed with 54 (0x36) for the inner pad and with 92 (0x5c) for the
+-- outer pad. "#" is PostgreSQL's XOR operator.
 create or replace function _add_announcement_key() returns void language plpgsql volatile as $$
 declare
   v_key bytea := sha256(convert_to(gen_random_uuid()::text || gen_random_uuid()::text, 'UTF8'));
@@ -28,7 +29,7 @@ begin
   on conflict (only_row) do update
     set notify_channel = excluded.notify_channel, inline_bytes = excluded.inline_bytes, prefix = excluded.prefix,
         inner_prefix = excluded.inner_prefix, outer_pad = excluded.outer_pad;
-  -- Without a key nothing can be announced, and publishing fails.
+  -- If the settings or all keys have been deleted, remove the cached copy so that publishes fail.
   delete from announcement_config where not exists (select from settings) or not exists (select from announcement_keys);
   return null;
 end $$;

@@ -1,7 +1,7 @@
--- Signed announcements, sent with NOTIFY, tell replicas about frames, closes and seals. An
--- entry is one announcement encoded as a line. An envelope is a signed NOTIFY payload that
--- holds entries. An origin identifies the database history, and changes after a restart,
--- failover or restore.
+-- Announcements tell replicas that a frame was published, or that a stream was closed or
+-- sealed. An entry is one announcement encoded as a line, whose first letter identifies its
+-- kind. An envelope is a signed NOTIFY payload that holds entries. The origin is a number that
+-- changes when the database restarts, fails over or is restored.
 
 -- Returns the number of envelopes that this transaction has sent.
 create or replace function _envelope_count() returns bigint language sql volatile as $$
@@ -27,12 +27,12 @@ end $$;
 create or replace function _announce(p_entries text[], p_origin bigint) returns int
 language plpgsql volatile as $$
 declare
-  c_space   constant int := 7830; -- NOTIFY's 7,999 bytes, minus the longest envelope header
-  v_config  announcement_config;
-  v_pending text[];
-  v_bytes   int := 0; -- the size of the pending entries and their separators
-  v_sent    int := 0;
-  v_ignored text;
+  c_max_bytes constant int := 7830; -- NOTIFY's 7,999 bytes, minus the longest envelope header
+  v_config    announcement_config;
+  v_pending   text[];
+  v_bytes     int := 0; -- the size of the pending entries and their separators
+  v_sent      int := 0;
+  v_ignored   text;
 begin
   if p_entries is null then return 0; end if;
   -- The table has one row. The WHERE clause allows an index scan, so the same cached plan works
@@ -42,8 +42,8 @@ begin
   for i in 1 .. cardinality(p_entries) loop
     v_pending := v_pending || p_entries[i];
     v_bytes := v_bytes + octet_length(p_entries[i]) + 1;
-    continue when v_bytes + octet_length(p_entries[i + 1]) < c_space; -- there is a next entry, and it fits
-    if v_bytes > c_space then -- entry i is the only pending entry, and is too large for one envelope
+    continue when v_bytes + octet_length(p_entries[i + 1]) < c_max_bytes; -- there is a next entry, and it fits
+    if v_bytes > c_max_bytes then -- entry i is the only pending entry, and is too large for one envelope
       v_sent := v_sent + _announce_parts(p_entries[i], p_origin, _envelope_count() + 1);
     else
       v_ignored := _send_envelope(v_config, p_origin, array_to_string(v_pending, E'\n'));
@@ -107,7 +107,8 @@ create or replace function _frame_id(p_stream bigint, p_sequence bigint) returns
   select encode(int8send(p_stream) || int8send(p_sequence), 'hex')::uuid
 $$;
 
--- Returns an entry without the frame's content, which replicas then read from the table.
+-- Returns an entry that only identifies a stored frame. Replicas read the frame's content from
+-- the table.
 create or replace function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint, p_sequence bigint) returns text
 language sql stable as $$
   select concat_ws(E'\t', 'P', p_channel, p_scope, p_epoch, p_sequence, _frame_id(p_stream, p_sequence))
@@ -115,7 +116,7 @@ $$;
 
 -- Returns the entry for an ephemeral frame. It always includes the payload, which is
 -- stored nowhere else. p_epoch is the stream epoch; p_sequence and p_head_origin
--- describe the current head. The planner inlines this function.
+-- identify the stream's newest durable frame. The planner inlines this function.
 create or replace function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_head_origin bigint, p_micros bigint,
   p_content_type text, p_event_type text, p_headers text, p_payload bytea) returns text language sql stable as $$
   select concat_ws(E'\t', 'E', p_channel, p_scope, p_epoch, p_sequence, p_head_origin, p_micros, p_content_type, p_event_type, coalesce(p_headers, ''),

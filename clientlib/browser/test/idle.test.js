@@ -8,7 +8,7 @@ const viaFetch = { transport: 'fetch' };
 /** Extra milliseconds that the client waits for pending data after the idle timeout. */
 const gracePeriod = 500;
 
-/** The minimum wait for a response: two default heartbeat intervals. */
+/** How long the client waits for a response, at minimum. It is twice the default heartbeat interval. */
 const responseTimeout = 30_000;
 
 /** Subscribes over EventSource and delivers the first heartbeat. */
@@ -127,7 +127,7 @@ test('a short heartbeat interval does not shorten the wait for a response', asyn
     await env.advance(idleTimeout + gracePeriod - 1);
     assert.deepEqual(drainEvents(), []);
     await env.advance(1);
-    assert.deepEqual(drainEvents(), ['waiting'], 'the heartbeat interval applies after the response');
+    assert.deepEqual(drainEvents(), ['waiting'], 'the shorter idle timeout must apply once the response arrives');
     subscription.close();
   }
 });
@@ -143,7 +143,7 @@ test('a late response restarts the idle timeout', async () => {
   subscription.close();
 });
 
-test('the requested reconnect delay does not count as idle time', async () => {
+test('the server-requested reconnect delay does not count as idle time', async () => {
   const scenarios = {
     'connection lost': async () => {},
     'server draining': (source) => source.emit('fanfare.reconnect', { reason: 'DRAINING', retry_in_ms: 120_000 }, '7-1'),
@@ -170,14 +170,14 @@ test('the requested reconnect delay does not count as idle time', async () => {
   }
 });
 
-test('applies the requested reconnect delay after an idle timeout', async () => {
+test('applies the server-requested reconnect delay after an idle timeout', async () => {
   const { env, subscription } = await connectEventSource({}, 1000, 4000);
   await env.advance(3000 + gracePeriod);
   assert.equal(subscription.status.retryIn, 4100);
   subscription.close();
 });
 
-test('the idle timeout defaults to three heartbeats', async () => {
+test('the idle timeout defaults to three heartbeat intervals', async () => {
   for (const [interval, want] of [
     [200, 600],
     [60_000, 180_000],
@@ -194,7 +194,7 @@ test('the idle timeout defaults to three heartbeats', async () => {
   }
 });
 
-test('assumes the default heartbeat interval until one is reported', async () => {
+test('assumes the default heartbeat interval until the server reports its interval', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, { ...viaFetch, maxSilence: 10 });
   await env.lastRequest(1).open(sseBlock.id('7-1'));
   drainEvents();
@@ -205,7 +205,7 @@ test('assumes the default heartbeat interval until one is reported', async () =>
   subscription.close();
 });
 
-test('the idle timeout is at least two heartbeats', async () => {
+test('the idle timeout is at least two heartbeat intervals', async () => {
   const { env, subscription, drainEvents } = await connectEventSource({ maxSilence: 10 });
   await env.advance(1999 + gracePeriod);
   assert.deepEqual(drainEvents(), []);
@@ -239,7 +239,7 @@ test('ignores invalid intervals and delays', async () => {
   }
 });
 
-// After a freeze or a breakpoint, timers fire before pending data is delivered.
+// When a frozen or paused page resumes, its timers fire before pending data is delivered.
 test('a suspended page processes pending data before timing out', async () => {
   const { env, subscription, drainEvents, source, sendHeartbeat } = await connectEventSource();
   env.suspend(600_000);

@@ -7,7 +7,7 @@ const stream = { channel: 'answers', scope: String(Date.now()) };
 const publisher = client.publisher();
 for (const word of ['One', ' word', ' at', ' a', ' time']) {
   publisher.publish({ ...stream, payload: word });
-  if (publisher.pending >= 1000) await publisher.flush(); // limits memory
+  if (publisher.pending >= 1000) await publisher.flush(); // limit the number of frames held in memory
 }
 publisher.publish({ ...stream, payload: '.', seal: true });
 await publisher.flush();

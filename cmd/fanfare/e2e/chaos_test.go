@@ -296,7 +296,7 @@ func (c *campaign) sampleMemory() error {
 
 func (c *campaign) recordMemory() {
 	for _, r := range c.replicas {
-		if bytes, err := r.process().Memory(); err == nil { // fails while the replica is down
+		if bytes, err := r.process().ResidentBytes(); err == nil { // fails while the replica is down
 			c.recorder.RecordMemory(r.name, bytes, memoryBound())
 		}
 	}

@@ -1,6 +1,6 @@
 // The connection status indicator and reconnect notices.
 import { addNotice } from './messages.js';
-import { byId, demo } from './page.js';
+import { byId, isDemo } from './page.js';
 import { markConnected } from './replicas.js';
 
 // In the demo, nginx reports the chosen replica in a cookie. Each window subscribes
@@ -8,7 +8,7 @@ import { markConnected } from './replicas.js';
 const windowId = crypto.randomUUID().slice(0, 8);
 
 /** The base URL for subscriptions. Undefined means the page's origin. */
-export const server = demo ? `/window/${windowId}` : undefined;
+export const server = isDemo ? `/window/${windowId}` : undefined;
 
 let replica;
 // When the current outage began, and which replica the page was connected to before it.

@@ -1,6 +1,6 @@
 // The message list, including the messages rendered by the server.
 import { createAvatar, myName, nameField, fillAvatar } from './names.js';
-import { fetchJSON, byId, element, room } from './page.js';
+import { fetchJSON, byId, createElement, room } from './page.js';
 
 const list = byId('messages');
 const scrollArea = byId('scroll');
@@ -16,13 +16,13 @@ function showLocalTime(time) {
 }
 
 function createMessage({ key, author, body, sent, server, sequence }) {
-  const item = element('li', { className: 'message' },
+  const item = createElement('li', { className: 'message' },
     createAvatar(author),
-    element('p', { className: 'meta' },
-      element('bdi', { className: 'author', textContent: author }),
-      element('time', { dateTime: sent }),
-      element('span', { className: 'delivery' }, `#${sequence}`, element('span', { className: 'server', textContent: ` via ${server}` }))),
-    element('p', { className: 'body', dir: 'auto', textContent: body }));
+    createElement('p', { className: 'meta' },
+      createElement('bdi', { className: 'author', textContent: author }),
+      createElement('time', { dateTime: sent }),
+      createElement('span', { className: 'delivery' }, `#${sequence}`, createElement('span', { className: 'server', textContent: ` via ${server}` }))),
+    createElement('p', { className: 'body', dir: 'auto', textContent: body }));
   item.dataset.key = key;
   item.dataset.author = author;
   item.dataset.sequence = sequence;
@@ -68,7 +68,7 @@ function append(item) {
 }
 
 /** Appends a status notice to the list. */
-export const addNotice = (text) => append(element('li', { className: 'notice', textContent: text }));
+export const addNotice = (text) => append(createElement('li', { className: 'notice', textContent: text }));
 
 // Messages received during a history reload, or null if no reload is in progress.
 let pendingMessages = null;

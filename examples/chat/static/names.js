@@ -1,5 +1,5 @@
 // Manages the user's display name and renders avatars.
-import { byId, element } from './page.js';
+import { byId, createElement } from './page.js';
 
 const adjectives = ['Quick', 'Calm', 'Bright', 'Brave', 'Merry', 'Quiet', 'Clever', 'Gentle'];
 const animals = ['Otter', 'Heron', 'Badger', 'Wren', 'Lynx', 'Hare', 'Finch', 'Marten'];
@@ -34,7 +34,7 @@ export function fillAvatar(avatar, name) {
 }
 
 export function createAvatar(name) {
-  const avatar = element('span', { className: 'avatar' });
+  const avatar = createElement('span', { className: 'avatar' });
   avatar.setAttribute('aria-hidden', 'true');
   return fillAvatar(avatar, name);
 }

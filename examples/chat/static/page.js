@@ -4,12 +4,12 @@
 export const { room } = document.body.dataset;
 
 /** True if the `chat demo` command serves the page. The demo lets the user kill replicas. */
-export const demo = 'demo' in document.body.dataset;
+export const isDemo = 'demo' in document.body.dataset;
 
 export const byId = (id) => document.getElementById(id);
 
 /** Creates an element. String children become text nodes and are never parsed as HTML. */
-export function element(tag, properties = {}, ...children) {
+export function createElement(tag, properties = {}, ...children) {
   const node = document.createElement(tag);
   Object.assign(node, properties);
   node.append(...children);

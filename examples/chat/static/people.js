@@ -1,6 +1,6 @@
 // Presence and typing indicators, built on ephemeral frames (messages that are not stored).
 import { createAvatar, myName, nameField } from './names.js';
-import { byId, element, postOptions, room } from './page.js';
+import { byId, createElement, postOptions, room } from './page.js';
 
 const presenceInterval = 20_000;
 const presenceTimeout = 50_000;
@@ -41,7 +41,7 @@ export function stopTyping(name) {
 function showPeople() {
   const names = [...people.keys()].sort((a, b) => a.localeCompare(b));
   byId('people').replaceChildren(...[myName(), ...names].map((name, i) =>
-    element('li', {}, createAvatar(name), element('bdi', { textContent: name }), i === 0 ? '(you)' : '')));
+    createElement('li', {}, createAvatar(name), createElement('bdi', { textContent: name }), i === 0 ? '(you)' : '')));
 }
 showPeople();
 
@@ -49,7 +49,7 @@ function showTyping() {
   const names = [...typing.keys()];
   const line = byId('typing');
   line.replaceChildren();
-  names.slice(0, 3).forEach((name, i) => line.append(i ? ', ' : '', element('bdi', { textContent: name })));
+  names.slice(0, 3).forEach((name, i) => line.append(i ? ', ' : '', createElement('bdi', { textContent: name })));
   if (names.length) {
     line.append(names.length > 3 ? ` and ${names.length - 3} more are typing…` : names.length > 1 ? ' are typing…' : ' is typing…');
   }

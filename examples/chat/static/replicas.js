@@ -1,5 +1,5 @@
 // The demo's replica list and its Kill buttons.
-import { fetchJSON, byId, demo, element } from './page.js';
+import { fetchJSON, byId, isDemo, createElement } from './page.js';
 
 let replicas = [];
 let connectedReplicaName;
@@ -25,26 +25,26 @@ function showReplicas() {
     item.toggleAttribute('data-up', pid !== 0);
     item.toggleAttribute('data-connected', name === connectedReplicaName);
     const detail = !pid ? ' (down)' : name === connectedReplicaName ? ' (connected)' : '';
-    item.querySelector('.label').replaceChildren(name, element('span', { className: 'detail', textContent: detail }));
+    item.querySelector('.label').replaceChildren(name, createElement('span', { className: 'detail', textContent: detail }));
     item.querySelector('button').disabled = !pid;
   }
 }
 
 function createReplicaItem(name) {
-  const indicator = element('span', { className: 'indicator' });
+  const indicator = createElement('span', { className: 'indicator' });
   indicator.setAttribute('aria-hidden', 'true');
-  const killButton = element('button', { type: 'button', textContent: 'Kill' });
+  const killButton = createElement('button', { type: 'button', textContent: 'Kill' });
   killButton.setAttribute('aria-label', `Kill replica ${name}`);
   killButton.addEventListener('click', async () => {
     await fetchJSON(`/demo/replicas/${name}/kill`, { method: 'POST' }).catch(() => {});
     await refreshReplicas();
   });
-  const item = element('li', { className: 'replica' }, indicator, element('span', { className: 'label' }), killButton);
+  const item = createElement('li', { className: 'replica' }, indicator, createElement('span', { className: 'label' }), killButton);
   item.dataset.name = name;
   return item;
 }
 
-if (demo) {
+if (isDemo) {
   refreshReplicas();
   setInterval(() => document.hidden || refreshReplicas(), 2_000);
 }

@@ -26,9 +26,9 @@ const (
 	MaxInFlight = 4
 )
 
-// maxBatch is the number of streams that a worker flushes before it moves on to the next
+// maxBatchStreams is the number of streams that a worker flushes before it moves on to the next
 // connection.
-const maxBatch = 256
+const maxBatchStreams = 256
 
 // Flusher produces the messages of a [Stream]. The pool calls its methods from one
 // goroutine at a time, possibly after [Stream.Close]. They must not block.
@@ -36,8 +36,8 @@ type Flusher interface {
 	// Flush sends pending messages for as long as [Stream.CanSend] allows. now is the time
 	// at which the worker started its current batch, so it may be slightly stale.
 	Flush(now time.Time)
-	// CheckIdle reports whether the stream needs a Flush to send a heartbeat, and the latest
-	// time at which to check again. next must be at most Pool.IdleInterval after now.
+	// CheckIdle reports whether the stream needs a Flush to send a heartbeat. It also returns
+	// the deadline for the next check, which must be at most Pool.IdleInterval after now.
 	CheckIdle(now time.Time) (due bool, next time.Time)
 }
 
@@ -105,9 +105,9 @@ func (s *Stream) Wake() {
 	}
 }
 
-// CanSend reports whether a message of size bytes can be sent without blocking, and the
-// number of messages in flight. If ok is false, the pool calls Flush again once all
-// messages in flight have been written.
+// CanSend reports whether a message of size bytes can be sent without blocking. It also
+// returns the number of messages in flight. If ok is false, the pool calls Flush again once
+// all messages in flight have been written.
 func (s *Stream) CanSend(size int) (ok bool, inFlight int64) {
 	inFlight = s.tracker.InFlight()
 	if inFlight == 0 {
@@ -127,7 +127,7 @@ func (s *Stream) CanSend(size int) (ok bool, inFlight int64) {
 	return false, inFlight
 }
 
-// Send sets m.Tracker and sends m on stream. CanSend must have accepted size first.
+// Send sets m.Tracker and sends m on stream. Call it only after CanSend(size) returns true.
 func (s *Stream) Send(stream grpc.ServerStream, m *Message, size int) error {
 	s.largeInFlight = s.largeInFlight || size > MaxMessageBytes
 	m.Tracker = s.tracker
@@ -141,14 +141,16 @@ func (s *Stream) onFlushed() {
 }
 
 // Pool flushes streams on at most GOMAXPROCS workers, which exit when there is no work.
-// Waking one goroutine per stream would cost more than the send itself. Workers flush a
-// connection's streams in batches, which also lets grpc-go combine their writes.
+// Streams share workers because waking a goroutine for each stream would cost more than the
+// send itself. Workers flush a connection's streams in batches, which also lets grpc-go
+// combine their writes.
 //
 // Set the exported fields before first use. A Pool is safe for concurrent use.
 type Pool struct {
 	// IdleInterval is the maximum time between a stream's CheckIdle calls. Required.
 	IdleInterval time.Duration
-	// Spawn starts a worker, and lets tests control scheduling. Nil uses a go statement.
+	// Spawn starts a worker, and lets tests control scheduling. If Spawn is nil, each worker
+	// runs in a new goroutine.
 	Spawn func(worker func())
 
 	mu sync.Mutex // guards the fields below
@@ -199,11 +201,11 @@ func (p *Pool) push(q *writeQueue) {
 }
 
 func (p *Pool) work() {
-	for q := p.pop(nil); q != nil; {
+	for q := p.nextQueue(nil); q != nil; {
 		now := time.Now()
 		batch, ok := q.nextBatch(now)
 		if !ok {
-			q = p.pop(nil)
+			q = p.nextQueue(nil)
 			continue
 		}
 		for i, s := range batch {
@@ -211,17 +213,18 @@ func (p *Pool) work() {
 			s.woken.Store(false) // clear before Flush, so that a concurrent Wake schedules another Flush
 			s.flusher.Flush(now)
 		}
-		q = p.pop(q)
+		q = p.nextQueue(q)
 	}
 }
 
-// pop appends requeue, if not nil, to p.ready, and then removes and returns the first
-// queue in p.ready. If no queue is ready, it returns nil and the worker must exit.
-func (p *Pool) pop(requeue *writeQueue) *writeQueue {
+// nextQueue removes and returns the first queue in p.ready. If unfinishedQueue is not nil, it
+// is appended to p.ready beforehand. If no queue is ready, nextQueue returns nil and the
+// worker must exit.
+func (p *Pool) nextQueue(unfinishedQueue *writeQueue) *writeQueue {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if requeue != nil {
-		p.ready = append(p.ready, requeue)
+	if unfinishedQueue != nil {
+		p.ready = append(p.ready, unfinishedQueue)
 	}
 	if len(p.ready) == 0 {
 		p.ready = nil
@@ -236,10 +239,11 @@ func (p *Pool) pop(requeue *writeQueue) *writeQueue {
 	return q
 }
 
-// writeQueue tracks which streams of one connection need a Flush.
+// writeQueue tracks which streams of one connection need a Flush. Streams are flushed in
+// rounds: a stream that is woken during a round waits for the next round.
 type writeQueue struct {
 	// round[next:] holds the streams still to be flushed in the current round. Only the
-	// worker that popped the queue accesses these two fields.
+	// worker that holds the queue accesses these two fields.
 	round []*Stream
 	next  int
 
@@ -276,7 +280,7 @@ func (q *writeQueue) nextBatch(now time.Time) (batch []*Stream, ok bool) {
 			return nil, false
 		}
 	}
-	batch = q.round[q.next:min(q.next+maxBatch, len(q.round))]
+	batch = q.round[q.next:min(q.next+maxBatchStreams, len(q.round))]
 	q.next += len(batch)
 	return batch, true
 }

@@ -38,14 +38,14 @@ func TestPool_BusyConnectionDelaysOthersByOneBatch(t *testing.T) {
 	pool := &Pool{IdleInterval: time.Hour, Spawn: func(worker func()) { workers = append(workers, worker) }}
 	busyConn, quietConn := newTestConn(), newTestConn()
 	var order []*Conn
-	for _, conn := range append(slices.Repeat([]*Conn{busyConn}, 4*maxBatch), quietConn) {
+	for _, conn := range append(slices.Repeat([]*Conn{busyConn}, 4*maxBatchStreams), quietConn) {
 		openStream(t, pool, conn, hookFlusher{onFlush: func() { order = append(order, conn) }}).Wake()
 	}
 	for _, worker := range workers {
 		worker()
 	}
-	require.Len(t, order, 4*maxBatch+1)
-	require.Equal(t, maxBatch, slices.Index(order, quietConn))
+	require.Len(t, order, 4*maxBatchStreams+1)
+	require.Equal(t, maxBatchStreams, slices.Index(order, quietConn))
 }
 
 func TestPool_LimitsWorkers(t *testing.T) {

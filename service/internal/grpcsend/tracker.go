@@ -11,9 +11,9 @@ import (
 )
 
 // maxUnreadCalls limits how many finished calls on one connection may still have messages
-// that the client has not read. Each such call can keep a full grpc-go per-stream write
-// buffer, plus one message, in memory. If the limit is exceeded when the timeout given to
-// Finish expires, the connection is closed, even though that also ends its healthy calls.
+// that the client has not read. For each such call, grpc-go can keep a full write buffer
+// and one more message in memory. A connection that exceeds the limit is closed, even though
+// that also ends its healthy calls. See Finish for when the limit is checked.
 const maxUnreadCalls = 100
 
 // Tracker counts a call's in-flight messages, which have been passed to grpc-go but not

@@ -66,10 +66,10 @@ func failedResponse(line uint64, code codes.Code) *fanfarev1.PublishStreamRespon
 	}}
 }
 
-func rejectedResponse(line uint64) proto.Message { return failedResponse(line, codes.Unavailable) }
-func unknownResponse(line uint64) proto.Message  { return failedResponse(line, codes.Unknown) }
+func rejectedResponse(line uint64) proto.Message       { return failedResponse(line, codes.Unavailable) }
+func unknownOutcomeResponse(line uint64) proto.Message { return failedResponse(line, codes.Unknown) }
 
-// recvLines receives up to limit requests and returns their number.
+// recvLines receives up to limit requests and returns how many it received.
 func (c *fakeCall) recvLines(limit int) (n int) {
 	for n < limit && c.RecvMsg(new(fanfarev1.PublishStreamRequest)) == nil {
 		n++
@@ -83,51 +83,52 @@ func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 	require.NoError(t, err)
 	type responses = []proto.Message
 	for name, tc := range map[string]struct {
-		flags           string
-		responses       responses             // the server's responses to the four input lines
-		end             func(*fakeCall) error // how the server ends the call; nil means OK
-		positions, want string                // the expected standard output and error message
+		flags         string
+		responses     responses             // the server's responses to the four input lines
+		end           func(*fakeCall) error // how the server ends the call; nil means OK
+		wantPositions string                // on standard output
+		wantError     string
 	}{
-		"responses out of order": {responses: responses{storedResponse(3), storedResponse(2), storedResponse(4), storedResponse(1)}, positions: "7-1 7-2 7-3 7-4"},
+		"responses out of order": {responses: responses{storedResponse(3), storedResponse(2), storedResponse(4), storedResponse(1)}, wantPositions: "7-1 7-2 7-3 7-4"},
 		"one rejected": {
-			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(3), storedResponse(4)}, positions: "7-1 7-3 7-4",
-			want: "line 2 was not stored: failure (Unavailable); lines 1 and 3-4 were stored",
+			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(3), storedResponse(4)}, wantPositions: "7-1 7-3 7-4",
+			wantError: "line 2 was not stored: failure (Unavailable); lines 1 and 3-4 were stored",
 		},
 		"last two rejected": {
-			responses: responses{storedResponse(1), storedResponse(2), rejectedResponse(3), rejectedResponse(4)}, positions: "7-1 7-2",
-			want: "line 3 was not stored: failure (Unavailable); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
+			responses: responses{storedResponse(1), storedResponse(2), rejectedResponse(3), rejectedResponse(4)}, wantPositions: "7-1 7-2",
+			wantError: "line 3 was not stored: failure (Unavailable); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
 		},
 		"all rejected, ephemeral": {
 			flags: "--ephemeral", responses: responses{rejectedResponse(1), rejectedResponse(2), rejectedResponse(3), rejectedResponse(4)},
-			want: "line 1 was not published: failure (Unavailable); lines 2-4 were not published either; no line was published",
+			wantError: "line 1 was not published: failure (Unavailable); lines 2-4 were not published either; no line was published",
 		},
 		"earliest failed line has an unknown outcome": {
-			responses: responses{rejectedResponse(4), rejectedResponse(3), unknownResponse(2), storedResponse(1)}, positions: "7-1",
-			want: "line 2 may have been stored: failure (Unknown); lines 3-4 were not stored; line 1 was stored",
+			responses: responses{rejectedResponse(4), rejectedResponse(3), unknownOutcomeResponse(2), storedResponse(1)}, wantPositions: "7-1",
+			wantError: "line 2 may have been stored: failure (Unknown); lines 3-4 were not stored; line 1 was stored",
 		},
 		"several lines have unknown outcomes": {
-			responses: responses{storedResponse(1), unknownResponse(2), storedResponse(3), unknownResponse(4)}, positions: "7-1 7-3",
-			want: "line 2 may have been stored: failure (Unknown); lines 1 and 3 were stored; line 4 may have been stored",
+			responses: responses{storedResponse(1), unknownOutcomeResponse(2), storedResponse(3), unknownOutcomeResponse(4)}, wantPositions: "7-1 7-3",
+			wantError: "line 2 may have been stored: failure (Unknown); lines 1 and 3 were stored; line 4 may have been stored",
 		},
 		"disconnect": {
-			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(4)}, end: (*fakeCall).disconnect, positions: "7-1 7-4",
-			want: "line 2 was not stored: failure (Unavailable); connection to ADDRESS lost; lines 1 and 4 were stored; line 3 may have been stored",
+			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(4)}, end: (*fakeCall).disconnect, wantPositions: "7-1 7-4",
+			wantError: "line 2 was not stored: failure (Unavailable); connection to ADDRESS lost; lines 1 and 4 were stored; line 3 may have been stored",
 		},
 		"disconnect before any response": {
-			end:  (*fakeCall).disconnect,
-			want: "connection to ADDRESS lost; no line is known to be stored; lines 1-4 may have been stored",
+			end:       (*fakeCall).disconnect,
+			wantError: "connection to ADDRESS lost; no line is known to be stored; lines 1-4 may have been stored",
 		},
 		"server drains": {
-			responses: responses{storedResponse(1), storedResponse(2)}, end: func(*fakeCall) error { return drainingStatus.Err() }, positions: "7-1 7-2",
-			want: "draining (Unavailable, DRAINING); lines 3-4 were not stored; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
+			responses: responses{storedResponse(1), storedResponse(2)}, end: func(*fakeCall) error { return drainingStatus.Err() }, wantPositions: "7-1 7-2",
+			wantError: "draining (Unavailable, DRAINING); lines 3-4 were not stored; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
 		},
 		"call ends early": {
-			responses: responses{storedResponse(1)}, positions: "7-1",
-			want: "server at ADDRESS ended the call early; line 1 was stored; lines 2-4 may have been stored",
+			responses: responses{storedResponse(1)}, wantPositions: "7-1",
+			wantError: "server at ADDRESS ended the call early; line 1 was stored; lines 2-4 may have been stored",
 		},
 		"response to an unsent line": {
-			responses: responses{storedResponse(1), storedResponse(2), storedResponse(3), storedResponse(4), unknownResponse(5)}, positions: "7-1 7-2 7-3 7-4",
-			want: "line 5 may have been stored: failure (Unknown); server responded to a line that is not in flight; lines 1-4 were stored",
+			responses: responses{storedResponse(1), storedResponse(2), storedResponse(3), storedResponse(4), unknownOutcomeResponse(5)}, wantPositions: "7-1 7-2 7-3 7-4",
+			wantError: "line 5 may have been stored: failure (Unknown); server responded to a line that is not in flight; lines 1-4 were stored",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -139,11 +140,11 @@ func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 				return tc.end(call)
 			})
 			r := s.withInput("a\nb\nc\nd\n").run("publish c s --lines " + tc.flags)
-			require.Equal(t, tc.positions, oneLine(r.stdout))
-			if tc.want == "" {
+			require.Equal(t, tc.wantPositions, oneLine(r.stdout))
+			if tc.wantError == "" {
 				require.Empty(t, r.expect(exitOK).stderr)
 			} else {
-				r.expect(exitFailed, "fanfare publish: "+strings.ReplaceAll(tc.want, "ADDRESS", s.address)+"\n")
+				r.expect(exitFailed, "fanfare publish: "+strings.ReplaceAll(tc.wantError, "ADDRESS", s.address)+"\n")
 			}
 		})
 	}

@@ -46,8 +46,8 @@ func TestParseDuration(t *testing.T) {
 		_, err := parseDuration(text)
 		require.Error(t, err, text)
 	}
-	// Durations above the maximum must parse to a value above the maximum, rather than
-	// overflow to a value that would pass validation.
+	// These durations exceed MaxPolicyAge. Parsing must not overflow, because the result could
+	// then be small enough to pass validation.
 	for _, text := range []string{"36501d", "999999999d", "9223372036854775807d", "36500d1h", "36500d2562047h"} {
 		d, err := parseDuration(text)
 		require.NoError(t, err)

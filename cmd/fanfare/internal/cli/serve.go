@@ -51,9 +51,9 @@ type serveOptions struct {
 const (
 	defaultMaxSubscriptions        = 100_000
 	defaultMaxSessionSubscriptions = 100_000
-	// subscriptionsCeiling is the largest value that the subscription limit flags accept.
+	// maxSubscriptionLimit is the largest value that the subscription limit flags accept.
 	// It is well above the capacity of one machine.
-	subscriptionsCeiling = 10_000_000
+	maxSubscriptionLimit = 10_000_000
 	// minStreamAge is the smallest nonzero --max-stream-age. With a shorter limit, clients
 	// would spend all their time reconnecting.
 	minStreamAge = time.Second
@@ -172,14 +172,14 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 		return usagef("--max-frame-bytes must be between 0 and %d", backlog.MaxBatchBytes)
 	case o.maxStreamAge != 0 && o.maxStreamAge < minStreamAge:
 		return usagef("--max-stream-age must be at least %s, or 0 for no limit", minStreamAge)
-	case o.maxSubscriptions < 1 || o.maxSubscriptions > subscriptionsCeiling:
-		return usagef("--max-subscriptions must be between 1 and %d", subscriptionsCeiling)
-	case o.maxSessionSubscriptions < 1 || o.maxSessionSubscriptions > subscriptionsCeiling:
-		return usagef("--max-session-subscriptions must be between 1 and %d", subscriptionsCeiling)
+	case o.maxSubscriptions < 1 || o.maxSubscriptions > maxSubscriptionLimit:
+		return usagef("--max-subscriptions must be between 1 and %d", maxSubscriptionLimit)
+	case o.maxSessionSubscriptions < 1 || o.maxSessionSubscriptions > maxSubscriptionLimit:
+		return usagef("--max-session-subscriptions must be between 1 and %d", maxSubscriptionLimit)
 	}
 	checkStore := o.checkPostgreSQL
 	if o.isSQLite() {
-		checkStore = o.checkEmbedded
+		checkStore = o.checkSQLite
 	}
 	if err := cmp.Or(checkStore(), o.checkTasks()); err != nil {
 		return err
@@ -215,9 +215,9 @@ func (o *serveOptions) checkPostgreSQL() error {
 	return nil
 }
 
-// checkEmbedded validates the flags for the embedded SQLite store. It rejects any flag
+// checkSQLite validates the flags for the embedded SQLite store. It rejects any flag
 // that requires PostgreSQL.
-func (o *serveOptions) checkEmbedded() error {
+func (o *serveOptions) checkSQLite() error {
 	switch {
 	case o.replicas > 1:
 		return o.requiresPostgreSQLError(fmt.Sprintf("--replicas %d", o.replicas))
@@ -337,14 +337,14 @@ func (o *serveOptions) banner(addresses app.Addresses) string {
 	case o.http != httpOff:
 		fmt.Fprintf(&b, "HTTP disabled: %s is in use; use --http to choose another address\n", o.http)
 	}
-	serverFlag := ""
+	clientFlags := ""
 	if addresses.GRPC != defaultAddress {
-		serverFlag = " --server " + addresses.GRPC
+		clientFlags = " --server " + addresses.GRPC
 	}
 	if o.tls.config != nil {
-		serverFlag += " --tls"
+		clientFlags += " --tls"
 	}
-	fmt.Fprintf(&b, "serving on %s; try: fanfare subscribe chat/messages lobby%s\n", addresses.GRPC, serverFlag)
+	fmt.Fprintf(&b, "serving on %s; try: fanfare subscribe chat/messages lobby%s\n", addresses.GRPC, clientFlags)
 	return b.String()
 }
 
