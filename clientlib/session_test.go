@@ -108,7 +108,7 @@ func TestSession_SlowConsumerDoesNotBlockOthers(t *testing.T) {
 	const readAhead, maxMessage = 32 << 10, 16 << 10
 	// Bytes received and unused flow control credit, indexed by subscription ID.
 	var receivedBytes, unusedCredit [3]atomic.Int64
-	countBytes := withStreamHooks(func(message any) error {
+	countBytesOption := withStreamHooks(func(message any) error {
 		r := message.(*fanfarev1.SessionRequest)
 		unusedCredit[r.GetSubscribe().GetSubscriptionId()].Add(int64(r.GetSubscribe().GetCredit()))
 		unusedCredit[r.GetCredit().GetSubscriptionId()].Add(int64(r.GetCredit().GetBytes()))
@@ -122,7 +122,7 @@ func TestSession_SlowConsumerDoesNotBlockOthers(t *testing.T) {
 		}
 	})
 	f := newFixture(t)
-	c := clienttest.FromConn(t, clienttest.Connect(t, []string{f.replica.Addr}, countBytes), clientlib.WithSession())
+	c := clienttest.FromConn(t, clienttest.Connect(t, []string{f.replica.Addr}, countBytesOption), clientlib.WithSession())
 	slow := subscribe(t, c, "slow", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
 	await[*clientlib.Subscribed](slow) // ensures that the slow subscription has ID 1
 	fast := subscribe(t, c, "fast", clientlib.Oldest(), clientlib.WithReadAhead(readAhead))
@@ -234,7 +234,7 @@ func TestSession_ReconnectsWhenHeartbeatsStop(t *testing.T) {
 			time.Sleep(2 * time.Second)
 			call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Progress{Progress: &fanfarev1.Progress{}}})
 		}
-		require.Empty(t, server.calls)
+		require.Empty(t, server.calls, "the client must not reconnect while heartbeats arrive")
 		server.acceptSession().acceptSubscribe(2)
 		r.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2")
 	})
@@ -283,7 +283,7 @@ func TestSession_RenewsTokenBeforeExpiry(t *testing.T) {
 // PERMISSION_DENIED, the client must therefore check its token source for a new token.
 func TestSession_SwitchesTokenAfterPermissionDenied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		token := "narrow"
+		token := "fewer-permissions"
 		server, c := newFakeSession(t, clientlib.WithTokenSource(func(_ context.Context, refresh bool) (string, error) {
 			assert.False(t, refresh, "a valid token must not be refreshed")
 			return token, nil
@@ -293,10 +293,10 @@ func TestSession_SwitchesTokenAfterPermissionDenied(t *testing.T) {
 		call.sendEnded(call.acceptSubscribe(), codes.PermissionDenied)
 		synctest.Wait() // the token is unchanged, so the client sends nothing
 
-		token = "wide"
+		token = "more-permissions"
 		subscribe(t, c, "s", clientlib.Oldest())
 		call.sendEnded(call.acceptSubscribe(), codes.PermissionDenied)
-		call.acceptToken("wide", nil)
+		call.acceptToken("more-permissions", nil)
 
 		r := subscribe(t, c, "s", clientlib.Oldest())
 		call.acceptSubscribe(1)

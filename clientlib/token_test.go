@@ -25,15 +25,15 @@ func TestAuthState_ConcurrentRejectionsShareOneRefresh(t *testing.T) {
 			}
 			return fmt.Sprint("token-", refreshes), nil
 		})
-		var subscriptions [100]authState
-		for i := range subscriptions {
-			subscriptions[i].tokens = &cache
-			_, err := subscriptions[i].authorize(t.Context())
+		var states [100]authState
+		for i := range states {
+			states[i].tokens = &cache
+			_, err := states[i].authorize(t.Context())
 			require.NoError(t, err)
 		}
 		var wg sync.WaitGroup
-		for i := range subscriptions {
-			a := &subscriptions[i]
+		for i := range states {
+			a := &states[i]
 			wg.Go(func() {
 				rejection := &Error{Code: codes.Unauthenticated}
 				assert.True(t, a.requestRefresh(rejection))
@@ -77,6 +77,7 @@ func TestTokenCache_RefreshesExpiringJWT(t *testing.T) {
 		})
 		_, err := cache.get(t.Context(), "")
 		require.NoError(t, err)
+		// The cache refreshes a token by calling the source a second time, with refresh set.
 		require.Equal(t, test.wantRefresh, len(refreshArgs) == 2 && refreshArgs[1], test.token)
 	}
 }

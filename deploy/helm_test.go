@@ -64,8 +64,8 @@ func renderPod(t *testing.T, values, database string) (containerSpec, *container
 	manifest := run(t, helm("template", values, "--show-only", "templates/deployment.yaml",
 		"--set-json", `flags.max-subscriptions=2000000,flags.http-allowed-origin=["https://a.example","https://b.example"]`))
 	require.NoError(t, yaml.Unmarshal([]byte(manifest), &deployment))
-	p, c := deployment.Spec.Template.Spec.Containers[0], newContainer(t)
-	for _, variable := range p.Env {
+	spec, c := deployment.Spec.Template.Spec.Containers[0], newContainer(t)
+	for _, variable := range spec.Env {
 		if variable.From.Secret.Key == "url" {
 			variable.Value = database
 		}
@@ -78,12 +78,12 @@ func renderPod(t *testing.T, values, database string) (containerSpec, *container
 		"tls":       {"tls.crt": cert, "tls.key": readFile(t, c.root+"/key")},
 		"client-ca": {"ca.crt": cert},
 	}
-	for _, mount := range p.Mounts {
+	for _, mount := range spec.Mounts {
 		for name, content := range volumes[mount.Name] {
 			writeFile(t, filepath.Join(c.root, mount.Path, name), content)
 		}
 	}
-	return p, c
+	return spec, c
 }
 
 func TestHelm_OnlyReadinessRequiresDatabase(t *testing.T) {
@@ -98,12 +98,12 @@ func TestHelm_OnlyReadinessRequiresDatabase(t *testing.T) {
 			database := pgtest.NewDatabase(t)
 			proxy := pgtest.Proxy(t, database)
 			proxy.Refuse()
-			p, c := renderPod(t, values, proxy.URL(database))
-			server := servicetest.Launch(t, c.command(p.Args...))
-			testenv.Eventually(t, "the pod is live without a database", func() bool { return p.Liveness.passes(c) })
-			require.False(t, p.Readiness.passes(c))
+			spec, c := renderPod(t, values, proxy.URL(database))
+			server := servicetest.Launch(t, c.command(spec.Args...))
+			testenv.Eventually(t, "the pod is live without a database", func() bool { return spec.Liveness.passes(c) })
+			require.False(t, spec.Readiness.passes(c))
 			proxy.Restore()
-			testenv.Eventually(t, "the pod is ready", func() bool { return p.Readiness.passes(c) })
+			testenv.Eventually(t, "the pod is ready", func() bool { return spec.Readiness.passes(c) })
 			require.Equal(t, name == "plaintext", c.command("health").Run() == nil, "plaintext gRPC must work if and only if TLS is off")
 			_, ok := httpGet("http://" + c.ip + ":7490/metrics")
 			require.True(t, ok)
@@ -116,10 +116,10 @@ func TestHelm_SQLite(t *testing.T) {
 	t.Parallel()
 	const values = "store=sqlite,replicaCount=1"
 	require.Contains(t, run(t, helm("template", values)), "type: Recreate")
-	p, c := renderPod(t, values, "")
-	server := servicetest.Launch(t, c.command(p.Args...))
-	testenv.Eventually(t, "the pod is ready", func() bool { return p.Readiness.passes(c) })
-	require.FileExists(t, filepath.Join(c.root, p.Mounts[0].Path, "fanfare.db"))
+	spec, c := renderPod(t, values, "")
+	server := servicetest.Launch(t, c.command(spec.Args...))
+	testenv.Eventually(t, "the pod is ready", func() bool { return spec.Readiness.passes(c) })
+	require.FileExists(t, filepath.Join(c.root, spec.Mounts[0].Path, "fanfare.db"))
 	stopAndCheckLog(t, server)
 }
 

@@ -16,12 +16,12 @@ import (
 // encoded announcement. If it is too large for one NOTIFY payload, it is split into parts.
 func sampleTransaction() Envelope {
 	return Envelope{KeyID: testKey.ID, Origin: 5, PID: 4242, Transaction: 99, Index: 3, Announcements: []backlog.Announcement{
-		frame(1, []byte("before"), nil),
-		ephemeral(1, bytes.Repeat([]byte("large "), 40_000)),
-		ephemeral(1, []byte("small")),
-		frame(2, []byte("between"), nil),
-		ephemeral(2, bytes.Repeat([]byte{0xff}, 6000)),
-		ephemeral(2, bytes.Repeat([]byte{0}, 1<<20)),
+		frameAnnouncement(1, []byte("before"), nil),
+		ephemeralAnnouncement(1, bytes.Repeat([]byte("large "), 40_000)),
+		ephemeralAnnouncement(1, []byte("small")),
+		frameAnnouncement(2, []byte("between"), nil),
+		ephemeralAnnouncement(2, bytes.Repeat([]byte{0xff}, 6000)),
+		ephemeralAnnouncement(2, bytes.Repeat([]byte{0}, 1<<20)),
 		announcement(backlog.AnnounceClosed, 5, 2, func(*backlog.Announcement) {}),
 	}}
 }
@@ -87,13 +87,13 @@ func TestSplit_KeepsCharactersIntact(t *testing.T) {
 // An entry is broken if its parts cannot be reassembled. The assembler must count such an
 // entry, free its buffer, and still deliver the entries before and after it.
 func TestAssembler_BrokenEntries(t *testing.T) {
-	text := encodeEntry(ephemeral(1, []byte("broken")))
+	text := encodeEntry(ephemeralAnnouncement(1, []byte("broken")))
 	part := func(transaction, id uint64, number, total uint32, chunk string) Envelope {
 		return Envelope{Origin: 5, PID: 1, Transaction: transaction, Parts: []Part{{ID: id, Number: number, Total: total, Chunk: chunk}}}
 	}
-	frameEnvelope := Envelope{Origin: 5, PID: 1, Transaction: 7, Announcements: []backlog.Announcement{frame(1, nil, nil)}}
+	frameEnvelope := Envelope{Origin: 5, PID: 1, Transaction: 7, Announcements: []backlog.Announcement{frameAnnouncement(1, nil, nil)}}
 	frameThenPart := part(7, 1, 2, 2, text[9:])
-	frameThenPart.Announcements, frameThenPart.Parts[0].Offset = []backlog.Announcement{frame(1, nil, nil)}, 1
+	frameThenPart.Announcements, frameThenPart.Parts[0].Offset = []backlog.Announcement{frameAnnouncement(1, nil, nil)}, 1
 	otherProcess := part(7, 1, 2, 2, text[9:])
 	otherProcess.PID = 2
 	halfLimitChunk := strings.Repeat("x", maxSplitBytes/2)
@@ -120,7 +120,7 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 		"malformed entry":           {[]Envelope{part(7, 1, 1, 1, "E\tx")}, 1, 0},
 		"empty entry":               {[]Envelope{part(7, 1, 1, 1, "")}, 1, 0},
 		"entry is itself a part":    {[]Envelope{part(7, 1, 1, 1, "S\t9\t1\t1\tx")}, 1, 0},
-		"valid durable frame":       {[]Envelope{part(7, 1, 1, 1, encodeEntry(frame(1, nil, nil)))}, 0, 1},
+		"valid durable frame":       {[]Envelope{part(7, 1, 1, 1, encodeEntry(frameAnnouncement(1, nil, nil)))}, 0, 1},
 		"all parts in order":        {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 2, text[9:])}, 0, 1},
 		"two parts in one envelope": {[]Envelope{{Origin: 5, Parts: []Part{{ID: 1, Number: 1, Total: 2, Chunk: text[:9]}, {ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
 		"resync between parts":      {[]Envelope{part(7, 1, 1, 2, text[:9]), {Origin: 5, PID: 1, Transaction: 7, Resync: true, Parts: []Part{{ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
@@ -129,7 +129,7 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 		got, brokenCount := reassembleAll(a, test.envelopes)
 		// A valid transaction must still be delivered. It also makes the assembler discard and
 		// count any entry that is still incomplete.
-		nextTransaction := Envelope{Origin: 5, Announcements: []backlog.Announcement{frame(1, []byte("x"), nil), largeEphemeral(1)}}
+		nextTransaction := Envelope{Origin: 5, Announcements: []backlog.Announcement{frameAnnouncement(1, []byte("x"), nil), largeEphemeral(1)}}
 		gotNext, brokenLater := reassembleAll(a, decodeAll(t, EncodeTransaction(testKey, nextTransaction)))
 		require.Equal(t, test.wantBroken, brokenCount+brokenLater, name)
 		require.Len(t, got, test.wantAnnouncements, name)
@@ -161,7 +161,7 @@ func FuzzSplit(f *testing.F) {
 			Ephemeral: true, ContentType: contentType, EventType: eventType, Headers: p.Headers, Payload: payload,
 			Created: time.UnixMicro(micros).UTC(),
 		}}
-		neighbor := frame(1, []byte("around"), nil)
+		neighbor := frameAnnouncement(1, []byte("around"), nil)
 		e := Envelope{Origin: 5, PID: 1<<32 - 1, Transaction: 1<<64 - 1, Index: 1 << 63, Announcements: []backlog.Announcement{neighbor, want, want, neighbor}}
 		payloads := EncodeTransaction(Key{ID: 1<<63 - 1}, e)
 		for _, p := range payloads {
@@ -183,14 +183,14 @@ func FuzzAssembler(f *testing.F) {
 	var pool []Envelope
 	var originals []backlog.Announcement
 	for i := range uint64(entries) {
-		a := ephemeral(i, []byte("payload"))
+		a := ephemeralAnnouncement(i, []byte("payload"))
 		originals = append(originals, a)
 		for _, p := range split(encodeEntry(a), i, len(encodeEntry(a))/parts+1) {
 			pool = append(pool, Envelope{Origin: 5, PID: 1, Transaction: 1 + i/2, Parts: []Part{p}})
 		}
 	}
 	require.Len(f, pool, entries*parts)
-	pool = append(pool, Envelope{Origin: 5, Announcements: []backlog.Announcement{frame(1, nil, nil)}}, Envelope{Resync: true})
+	pool = append(pool, Envelope{Origin: 5, Announcements: []backlog.Announcement{frameAnnouncement(1, nil, nil)}}, Envelope{Resync: true})
 	f.Fuzz(func(t *testing.T, order []byte) {
 		a := newAssembler()
 		partReceived, announced := map[int]bool{}, map[int]bool{}

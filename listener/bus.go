@@ -13,8 +13,9 @@ import (
 )
 
 const (
-	// resyncInterval rate-limits Sink.Resync and Sink.OnMissed. Each call makes the hub
-	// read all its stream heads, and any database user can trigger a call with NOTIFY.
+	// resyncInterval rate-limits Sink.Resync and Sink.OnMissed. Each call causes a resync,
+	// in which the sink rereads the state of its streams from the database. The limit is
+	// needed because any database user can trigger a call with NOTIFY.
 	resyncInterval = time.Second
 	// reloadInterval rate-limits reloads of the signing keys, which NOTIFY can also trigger.
 	reloadInterval = time.Second
@@ -31,8 +32,8 @@ type BusStats struct {
 	Envelopes uint64
 	// Announcements counts the announcements in verified envelopes.
 	Announcements uint64
-	// NonResident counts announcements skipped because the sink does not track their
-	// stream.
+	// NonResident counts announcements that were skipped because their stream is not
+	// resident (held in memory by the sink).
 	NonResident uint64
 	// Rejected notifications, by reason.
 	Unreadable, UnknownVersion, UnknownKey, Forged, Replayed uint64
@@ -62,14 +63,14 @@ type Bus struct {
 	inbox         *inbox
 	counters      busCounters
 
-	// These fields belong to Run's goroutine. The exception is fastPath, which uses
-	// authenticator and assembler under inbox.mu while that goroutine is idle.
-	authenticator *Authenticator
-	assembler     *assembler
-	logs          logsample.Sampler
-	lastReload    time.Time
-	resyncs       coalescer // schedules Sink.Resync
-	missed        coalescer // schedules Sink.OnMissed
+	// Only Run's goroutine uses these fields, with one exception: while that goroutine is
+	// idle, the fastPath method uses authenticator and assembler with inbox.mu held.
+	authenticator  *Authenticator
+	assembler      *assembler
+	logSampler     logsample.Sampler
+	lastReload     time.Time
+	resyncSchedule callSchedule // for Sink.Resync
+	missedSchedule callSchedule // for Sink.OnMissed
 
 	// mu guards the fields below.
 	mu sync.Mutex
@@ -126,9 +127,10 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 		items := b.inbox.drain()
 		b.dispatch(ctx, sink, items)
 		if len(items) == 0 {
-			// Expire a split entry only when the inbox is empty. Otherwise its next part
-			// may have arrived on time and been queued while the sink was busy.
-			b.expireParts()
+			// A large entry is split across notifications, and expires if its next part is
+			// late. Check for expiry only when the inbox is empty, because the part may
+			// have arrived on time and been queued while the sink was busy.
+			b.expireSplitEntry()
 		}
 		if wait := b.runDueCallbacks(sink); wait > 0 {
 			timer.Reset(wait)
@@ -140,13 +142,13 @@ func (b *Bus) Run(ctx context.Context, sink backlog.Sink) error {
 // notified, and returns that session. It fails with ErrNotListening when ctx ends or
 // Config.EnsureTimeout expires. Run must be running.
 func (b *Bus) Ensure(ctx context.Context) (backlog.ListenSession, error) {
-	return b.listener.awaitSession(ctx, b.current)
+	return b.listener.awaitSession(ctx, b.watchSession)
 }
 
 // Current returns the active session. Its ID is 0 if there is none or the sink has not
 // been notified yet.
 func (b *Bus) Current() backlog.ListenSession {
-	current, _ := b.current()
+	current, _ := b.watchSession()
 	return current
 }
 
@@ -162,8 +164,9 @@ func (b *Bus) Stats() BusStats {
 	}
 }
 
-// current is like Current, and also returns a channel that is closed at the next change.
-func (b *Bus) current() (backlog.ListenSession, <-chan struct{}) {
+// watchSession is like Current, and also returns a channel that is closed when the session
+// changes.
+func (b *Bus) watchSession() (backlog.ListenSession, <-chan struct{}) {
 	b.mu.Lock()
 	reportedSession, sessionChanged := b.reportedSession, b.sessionChanged
 	b.mu.Unlock()
@@ -197,7 +200,7 @@ func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 			continue
 		}
 		announcements := b.verify(ctx, sink, i)
-		if b.missed.isDue() {
+		if b.missedSchedule.isDue() {
 			flush()
 			b.reportMissed(sink)
 		}
@@ -212,7 +215,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 	switch i.kind {
 	case itemListen:
 		b.authenticator.Connected(i.connected)
-		b.missed.pending = false // OnListen itself tells the sink that frames may have been missed
+		b.missedSchedule.pending = false // OnListen itself tells the sink that frames may have been missed
 		sink.OnListen(i.connected.Session)
 		b.setSession(i.connected.Session)
 		if !b.authenticator.HasKeys() {
@@ -229,7 +232,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 		b.log("notification buffer overflow; resyncing streams from the database")
 		b.recordBrokenEntries(b.assembler.discardPartial())
 		b.scheduleOnMissed()
-		if b.missed.isDue() {
+		if b.missedSchedule.isDue() {
 			b.reportMissed(sink) // must precede later announcements
 		}
 	}
@@ -285,7 +288,7 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 	b.countEnvelope(&envelope)
 	b.counters.skippedEntries.Add(uint64(envelope.Skipped))
 	if envelope.Resync {
-		b.resyncs.pending = true
+		b.resyncSchedule.pending = true
 	}
 	if envelope.Skipped > 0 {
 		b.scheduleOnMissed() // a skipped entry of an unknown kind may have been an ephemeral frame
@@ -293,8 +296,8 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 	return envelope.Announcements
 }
 
-// expireParts discards a split entry whose next part is overdue.
-func (b *Bus) expireParts() {
+// expireSplitEntry discards a split entry whose next part is overdue.
+func (b *Bus) expireSplitEntry() {
 	if remaining, waiting := b.assembler.timeUntilExpiry(time.Now()); waiting && remaining <= 0 {
 		b.recordBrokenEntries(b.assembler.discardPartial())
 	}
@@ -309,7 +312,7 @@ func (b *Bus) recordBrokenEntries(entries int) {
 	b.log("dropped an incomplete or malformed split announcement")
 }
 
-func (b *Bus) scheduleOnMissed() { b.missed.pending = true }
+func (b *Bus) scheduleOnMissed() { b.missedSchedule.pending = true }
 
 // reloadKeys loads the keys, at most once per reloadInterval, and reports whether it did.
 // Notifications queue in the inbox meanwhile.
@@ -345,7 +348,7 @@ func (b *Bus) reject(n Notification, err error) {
 	default:
 		c.unreadable.Add(1)
 	}
-	b.resyncs.pending = true
+	b.resyncSchedule.pending = true
 	// With these errors the notification may be genuine, so an ephemeral frame may have
 	// been lost.
 	if errors.Is(err, ErrUnknownVersion) || errors.Is(err, errUnreadableEntry) || errors.Is(err, errTooOld) {
@@ -355,17 +358,17 @@ func (b *Bus) reject(n Notification, err error) {
 }
 
 func (b *Bus) log(message string, attributes ...any) {
-	b.logs.Log(context.Background(), b.logger, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
+	b.logSampler.Log(context.Background(), b.logger, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
 }
 
 // runDueCallbacks makes the OnMissed and Resync calls that are due. It returns the time
 // until the next deadline, or 0 if there is none.
 func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
-	if b.missed.isDue() {
+	if b.missedSchedule.isDue() {
 		b.reportMissed(sink)
 	}
-	if b.resyncs.isDue() {
-		b.resyncs.markRun()
+	if b.resyncSchedule.isDue() {
+		b.resyncSchedule.markRun()
 		b.counters.resyncs.Add(1)
 		sink.Resync()
 	}
@@ -375,7 +378,7 @@ func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 			wait = d
 		}
 	}
-	for _, c := range []*coalescer{&b.missed, &b.resyncs} {
+	for _, c := range []*callSchedule{&b.missedSchedule, &b.resyncSchedule} {
 		if c.pending {
 			wakeWithin(c.timeUntilDue())
 		}
@@ -386,10 +389,11 @@ func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 	return wait
 }
 
-// reportMissed calls Sink.OnMissed, which also satisfies a pending resync.
+// reportMissed calls Sink.OnMissed. It also cancels any pending Sink.Resync call, because
+// OnMissed does everything that Resync does.
 func (b *Bus) reportMissed(sink backlog.Sink) {
-	b.missed.markRun()
-	b.resyncs.markRun()
+	b.missedSchedule.markRun()
+	b.resyncSchedule.markRun()
 	b.counters.missed.Add(1)
 	sink.OnMissed()
 }
@@ -503,20 +507,21 @@ func (in *inbox) drain() []item {
 	return items
 }
 
-// coalescer limits an action to once per resyncInterval. The zero value is ready to use.
-type coalescer struct {
+// callSchedule records whether a call to the sink is pending, and allows at most one call
+// per resyncInterval. The zero value is ready to use.
+type callSchedule struct {
 	pending bool
 	lastRun time.Time
 }
 
-// timeUntilDue returns the time until the action may run again.
-func (c *coalescer) timeUntilDue() time.Duration {
+// timeUntilDue returns the time until the next call is allowed.
+func (c *callSchedule) timeUntilDue() time.Duration {
 	if c.lastRun.IsZero() {
 		return 0
 	}
 	return resyncInterval - time.Since(c.lastRun)
 }
 
-func (c *coalescer) isDue() bool { return c.pending && c.timeUntilDue() <= 0 }
+func (c *callSchedule) isDue() bool { return c.pending && c.timeUntilDue() <= 0 }
 
-func (c *coalescer) markRun() { c.pending, c.lastRun = false, time.Now() }
+func (c *callSchedule) markRun() { c.pending, c.lastRun = false, time.Now() }

@@ -125,7 +125,7 @@ func (o *offlineBus) signEntry(entry string) string {
 // largeEphemeral returns a frame that is too large for one NOTIFY and is split into
 // parts.
 func largeEphemeral(sequence uint64) backlog.Announcement {
-	return ephemeral(sequence, make([]byte, 30_000))
+	return ephemeralAnnouncement(sequence, make([]byte, 30_000))
 }
 
 // A dropped notification that could have held an ephemeral frame causes OnMissed before any
@@ -176,9 +176,9 @@ func TestBus_ReportsPossibleLoss(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				o := newOfflineBus(t)
-				o.publish(frame(1, nil, nil))
+				o.publish(frameAnnouncement(1, nil, nil))
 				test.inject(o)
-				o.publish(ephemeral(1, nil))
+				o.publish(ephemeralAnnouncement(1, nil))
 				synctest.Wait()
 				// The position of Resync in the trace is not deterministic.
 				got := strings.ReplaceAll(o.sink.takeTrace(), " resync", "")
@@ -312,7 +312,7 @@ func TestBus_BlockedSinkBetweenParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newOfflineBus(t)
 		o.sink.gate = make(chan struct{})
-		parts := o.nextPayloads(frame(1, nil, nil), largeEphemeral(1))
+		parts := o.nextPayloads(frameAnnouncement(1, nil, nil), largeEphemeral(1))
 		o.notify(parts[0])
 		o.notify(parts[1])
 		synctest.Wait()
@@ -379,7 +379,7 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	t.Parallel()
 	s := &traceSink{}
 	b := newBusFixture(t, &recordingSink{})
-	tracedBus := NewBus(b.l, busChannel, b.keys.load, nil)
+	tracedBus := NewBus(b.listener, busChannel, b.keys.load, nil)
 	run(t, func(ctx context.Context) error { return tracedBus.Run(ctx, s) })
 	_, err := tracedBus.Ensure(t.Context())
 	require.NoError(t, err)
@@ -390,7 +390,7 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 		p := &publisher{t: t, conn: pgtest.Dial(t, b.url), key: testKey}
 		wg.Go(func() {
 			for i := range uint64(rounds) {
-				if err := p.announceInTransaction(t.Context(), frame(i, nil, nil), largeEphemeral(i), frame(i, []byte("next"), nil), ephemeral(i, nil)); err != nil {
+				if err := p.announceInTransaction(t.Context(), frameAnnouncement(i, nil, nil), largeEphemeral(i), frameAnnouncement(i, []byte("next"), nil), ephemeralAnnouncement(i, nil)); err != nil {
 					t.Error(err)
 					return
 				}
@@ -411,7 +411,7 @@ func TestBus_ConcurrentSplitFrames(t *testing.T) {
 	var frames []string
 	testenv.Eventually(t, "all frames", func() bool {
 		frames = append(frames, strings.Fields(strings.ReplaceAll(s.takeTrace(), "resync", ""))...)
-		return len(frames) >= want && len(b.sink.seen()) == want
+		return len(frames) >= want && len(b.sink.announcedSequences()) == want
 	})
 	for i := 0; i+3 < len(frames); i += 4 {
 		n := frames[i][1:]
@@ -441,7 +441,7 @@ func (p *publisher) announceInTransaction(ctx context.Context, announcements ...
 }
 
 func nonResidentFrame(sequence uint64) backlog.Announcement {
-	a := frame(sequence, []byte("payload"), nil)
+	a := frameAnnouncement(sequence, []byte("payload"), nil)
 	a.Stream.Scope = "non-resident"
 	return a
 }
@@ -465,9 +465,9 @@ func TestBus_FastPathSkipsNonResident(t *testing.T) {
 			require.Equal(t, s.Announcements, s.NonResident)
 			require.Zero(t, len(o.bus.inbox.ready))
 		}
-		o.publish(nonResidentFrame(1), frame(1, nil, nil), nonResidentFrame(2), frame(2, nil, nil))
+		o.publish(nonResidentFrame(1), frameAnnouncement(1, nil, nil), nonResidentFrame(2), frameAnnouncement(2, nil, nil))
 		o.publish(nonResidentFrame(3))
-		o.publish(frame(3, nil, nil))
+		o.publish(frameAnnouncement(3, nil, nil))
 		synctest.Wait()
 		require.Equal(t, "d1 d2 d3", o.sink.takeTrace())
 		s := o.bus.Stats()
@@ -508,11 +508,11 @@ func TestBus_FastPathPreservesOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newFilteringBus(t)
 		o.sink.gate = make(chan struct{})
-		o.publish(frame(1, nil, nil))
+		o.publish(frameAnnouncement(1, nil, nil))
 		synctest.Wait()
 		for n := range uint64(10) {
 			o.publish(nonResidentFrame(n))
-			o.publish(frame(n+2, nil, nil))
+			o.publish(frameAnnouncement(n+2, nil, nil))
 		}
 		require.Zero(t, o.bus.Stats().NonResident)
 		close(o.sink.gate)
@@ -531,7 +531,7 @@ func TestBus_FastPathPreservesOrder(t *testing.T) {
 func TestBus_NonResidentFrameBetweenParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := newFilteringBus(t)
-		large := frame(1, make([]byte, 3*maxEnvelopeBytes), nil)
+		large := frameAnnouncement(1, make([]byte, 3*maxEnvelopeBytes), nil)
 		for _, p := range o.nextPayloads(large) {
 			o.notify(p)
 		}

@@ -42,13 +42,15 @@ func TestBus_AnnouncesAcrossReconnect(t *testing.T) {
 	require.EqualValues(t, 1, s.Reloads)
 }
 
-func TestBus_ResyncEntry(t *testing.T) {
+// An envelope is a signed NOTIFY payload. It can request a resync, which tells the sink to
+// reread the state of its streams from the database.
+func TestBus_EnvelopeCanRequestResync(t *testing.T) {
 	t.Parallel()
 	b := newBusFixture(t, &recordingSink{})
 	b.pub.send(Envelope{Resync: true})
 	testenv.Eventually(t, "a resync", func() bool { return len(b.sink.resyncTimes()) == 1 })
 	// Frames in the same envelope are still announced.
-	b.pub.send(Envelope{Resync: true, Announcements: []backlog.Announcement{frame(1, nil, nil)}})
+	b.pub.send(Envelope{Resync: true, Announcements: []backlog.Announcement{frameAnnouncement(1, nil, nil)}})
 	b.expect(t, 1)
 	testenv.Eventually(t, "a second resync", func() bool { return len(b.sink.resyncTimes()) == 2 })
 	s := b.bus.Stats()
@@ -86,7 +88,7 @@ func TestBus_RejectsForgeries(t *testing.T) {
 		}
 	}
 	// This replay comes from the original PostgreSQL backend, so its process ID is valid.
-	// The bus detects it by remembering the latest transaction from each backend.
+	// The bus detects the replay by remembering the latest transaction from each backend.
 	pgtest.Exec(t, b.pub.conn, "select pg_notify($1, $2)", busChannel, genuinePayload)
 	b.pub.publish(2)
 	b.expect(t, 1, 2)
@@ -108,8 +110,8 @@ func TestBus_RejectsForgeries(t *testing.T) {
 	require.LessOrEqual(t, len(b.logs.Lines()), 12+elapsedIntervals)
 }
 
-// Envelopes (signed NOTIFY payloads) that arrive while the signing keys are being reloaded
-// are delivered afterwards, in order. In the trace, "d1" means durable frame 1.
+// Envelopes that arrive while the signing keys are being reloaded are delivered afterwards,
+// in order. In the trace, "d1" means durable frame 1.
 func TestBus_ReloadsKeys(t *testing.T) {
 	for name, id := range map[string]int64{"new key ID": testKey.ID + 1, "replaced secret": testKey.ID} {
 		t.Run(name, func(t *testing.T) {
@@ -119,9 +121,9 @@ func TestBus_ReloadsKeys(t *testing.T) {
 				bus.keys.set(bus.key)
 				bus.keys.gate = make(chan struct{})
 				time.Sleep(reloadInterval)
-				bus.publish(frame(1, nil, nil))
+				bus.publish(frameAnnouncement(1, nil, nil))
 				synctest.Wait()
-				bus.publish(frame(2, nil, nil))
+				bus.publish(frameAnnouncement(2, nil, nil))
 				require.Empty(t, bus.sink.takeTrace())
 				close(bus.keys.gate)
 				synctest.Wait()
@@ -139,21 +141,22 @@ func TestBus_RetriesFailedKeyReload(t *testing.T) {
 		for i, err := range []error{errors.New("database unavailable"), nil} {
 			bus.keys.err = err
 			time.Sleep(reloadInterval)
-			bus.publish(frame(uint64(i+1), nil, nil))
+			bus.publish(frameAnnouncement(uint64(i+1), nil, nil))
 			synctest.Wait()
 		}
 		require.Equal(t, "missed d2", bus.sink.takeTrace())
 	})
 }
 
-// A blocked sink must not stop the listener from reading or make the inbox grow.
+// A blocked sink must not stop the listener from reading or make the bus's buffer (the
+// inbox) exceed its limits.
 func TestBus_BlockedSink(t *testing.T) {
 	t.Parallel()
 	gate := make(chan struct{})
 	b := newBusFixture(t, &recordingSink{gate: gate})
 	b.pub.publish(1)
-	otherConsumer := attach(t, b.l, "other")
-	ensure(t, b.l, "other")
+	otherConsumer := attach(t, b.listener, "other")
+	ensure(t, b.listener, "other")
 	largePayload := strings.Repeat("x", 7000)
 	for range 40 {
 		pgtest.Exec(t, b.db, "select pg_notify($1, g || $2) from generate_series(1, 100) g", busChannel, largePayload)
@@ -254,10 +257,11 @@ func TestBus_ReconnectsUnderLoad(t *testing.T) {
 	testenv.Eventually(t, "a frame after the reconnects", func() bool {
 		last++
 		b.pub.publish(last)
-		got := b.sink.seen()
+		got := b.sink.announcedSequences()
+		// Delivery is asynchronous, so accept any of the five most recent frames.
 		return got[len(got)-1] > last-5
 	})
-	got := b.sink.seen()
+	got := b.sink.announcedSequences()
 	for i := 1; i < len(got); i++ {
 		require.Greater(t, got[i], got[i-1])
 	}
@@ -278,11 +282,13 @@ type recordingSink struct {
 	gate      chan struct{} // if not nil, Announce blocks until it is closed
 }
 
-func (s *recordingSink) OnListen(l backlog.ListenSession)   { s.event(fmt.Sprintf("listening %d", l.ID)) }
+func (s *recordingSink) OnListen(l backlog.ListenSession) {
+	s.recordEvent(fmt.Sprintf("listening %d", l.ID))
+}
 func (s *recordingSink) IsResident(backlog.StreamName) bool { return true }
-func (s *recordingSink) OnDisconnect(error)                 { s.event("disconnected") }
+func (s *recordingSink) OnDisconnect(error)                 { s.recordEvent("disconnected") }
 
-func (s *recordingSink) event(e string) {
+func (s *recordingSink) recordEvent(e string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.events = append(s.events, e)
@@ -311,7 +317,7 @@ func (s *recordingSink) OnMissed() {
 	s.missed = append(s.missed, time.Now())
 }
 
-func (s *recordingSink) seen() []uint64 {
+func (s *recordingSink) announcedSequences() []uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return append([]uint64(nil), s.sequences...)
@@ -380,7 +386,7 @@ func (p *publisher) publish(sequences ...uint64) string {
 	p.t.Helper()
 	var e Envelope
 	for _, n := range sequences {
-		e.Announcements = append(e.Announcements, frame(n, []byte("payload"), nil))
+		e.Announcements = append(e.Announcements, frameAnnouncement(n, []byte("payload"), nil))
 	}
 	return p.send(e)
 }
@@ -399,21 +405,21 @@ func (p *publisher) send(e Envelope) string {
 }
 
 type busFixture struct {
-	url  string
-	l    *Listener
-	bus  *Bus
-	sink *recordingSink
-	keys *keyStore
-	pub  *publisher
-	db   *pgx.Conn
-	logs *testenv.Logs
+	url      string
+	listener *Listener
+	bus      *Bus
+	sink     *recordingSink
+	keys     *keyStore
+	pub      *publisher
+	db       *pgx.Conn
+	logs     *testenv.Logs
 }
 
 func newBusFixture(t *testing.T, s *recordingSink) *busFixture {
 	t.Helper()
 	b := &busFixture{url: pgtest.NewDatabase(t), sink: s, keys: &keyStore{keys: []Key{testKey}}, logs: &testenv.Logs{}}
-	b.l, _ = startListener(t, Config{URL: b.url, OriginSQL: "select 5"})
-	b.bus = NewBus(b.l, busChannel, b.keys.load, b.logs.Logger())
+	b.listener, _ = startListener(t, Config{URL: b.url, OriginSQL: "select 5"})
+	b.bus = NewBus(b.listener, busChannel, b.keys.load, b.logs.Logger())
 	run(t, func(ctx context.Context) error { return b.bus.Run(ctx, s) })
 	b.pub = &publisher{t: t, conn: pgtest.Dial(t, b.url), key: testKey}
 	b.db = pgtest.Dial(t, b.url)
@@ -425,6 +431,6 @@ func newBusFixture(t *testing.T, s *recordingSink) *busFixture {
 // expect waits until the sink has exactly these sequences.
 func (b *busFixture) expect(t *testing.T, want ...uint64) {
 	t.Helper()
-	testenv.Eventually(t, fmt.Sprintf("sequences %v", want), func() bool { return len(b.sink.seen()) >= len(want) })
-	require.Equal(t, want, b.sink.seen())
+	testenv.Eventually(t, fmt.Sprintf("sequences %v", want), func() bool { return len(b.sink.announcedSequences()) >= len(want) })
+	require.Equal(t, want, b.sink.announcedSequences())
 }

@@ -15,14 +15,14 @@ import (
 
 var testKey = Key{ID: 12, Secret: []byte("0123456789abcdef0123456789abcdef")}
 
-func frame(sequence uint64, payload []byte, headers map[string]string) backlog.Announcement {
+func frameAnnouncement(sequence uint64, payload []byte, headers map[string]string) backlog.Announcement {
 	return announcement(backlog.AnnounceFrame, 5, sequence, func(a *backlog.Announcement) {
 		a.Frame.ContentType, a.Frame.EventType, a.Frame.Headers, a.Frame.Payload = "text/plain", "greeting", headers, payload
 		a.Frame.Created = time.UnixMicro(1796000000123456).UTC()
 	})
 }
 
-func announcement(kind backlog.AnnouncementKind, origin, sequence uint64, change func(*backlog.Announcement)) backlog.Announcement {
+func announcement(kind backlog.AnnouncementKind, origin, sequence uint64, customize func(*backlog.Announcement)) backlog.Announcement {
 	a := backlog.Announcement{
 		Kind:        kind,
 		Stream:      backlog.StreamName{Channel: "chat/messages", Scope: "räum 1"},
@@ -30,13 +30,14 @@ func announcement(kind backlog.AnnouncementKind, origin, sequence uint64, change
 		Origin:      origin,
 	}
 	a.Frame.Position = backlog.Position{Epoch: a.StreamEpoch ^ origin, Sequence: sequence}
-	change(&a)
+	customize(&a)
 	return a
 }
 
-// ephemeral returns the announcement of an ephemeral frame. The announcement's origin (5)
-// differs from the origin of the stream's head (7), as it does after a database restart.
-func ephemeral(sequence uint64, payload []byte) backlog.Announcement {
+// ephemeralAnnouncement returns the announcement of an ephemeral frame that was published
+// after a database restart. The origin is a number that changes at each restart: it is now
+// 5, and was 7 when the stream's last durable frame was stored.
+func ephemeralAnnouncement(sequence uint64, payload []byte) backlog.Announcement {
 	return announcement(backlog.AnnounceEphemeral, 5, sequence, func(a *backlog.Announcement) {
 		a.Frame.Position.Epoch = a.StreamEpoch ^ 7
 		a.Frame.Ephemeral = true
@@ -55,14 +56,14 @@ func sampleEnvelope() Envelope {
 	return Envelope{
 		KeyID: testKey.ID, Origin: 5, PID: 4242, Transaction: 1 << 40, Index: 1,
 		Announcements: []backlog.Announcement{
-			frame(1, allBytes, map[string]string{"a": "tab\t line\n quote\" ü", "b": ""}),
-			frame(2, []byte{}, nil),
+			frameAnnouncement(1, allBytes, map[string]string{"a": "tab\t line\n quote\" ü", "b": ""}),
+			frameAnnouncement(2, []byte{}, nil),
 			announcement(backlog.AnnouncePointer, 5, 3, func(a *backlog.Announcement) {
 				a.RowID = "7d444840-9dc0-11d1-b245-5ffdce74fad2"
 				a.Stream.Scope = ""
 			}),
 			announcement(backlog.AnnounceClosed, 9, 3, func(*backlog.Announcement) {}),
-			ephemeral(0, allBytes),
+			ephemeralAnnouncement(0, allBytes),
 			announcement(backlog.AnnounceSealed, 9, 3, func(*backlog.Announcement) {}),
 		},
 		Parts: []Part{
@@ -139,8 +140,9 @@ func TestDecodeEnvelope_ForwardCompatible(t *testing.T) {
 	require.Equal(t, "id", got.Announcements[3].RowID)
 }
 
-// The first letter of each entry is its kind: D is a durable frame, P a pointer, C a close,
-// E an ephemeral frame and S a part of a split entry. See Envelope for the fields.
+// The first letter of each entry is its kind: D is a durable frame, P is a pointer to a
+// stored frame, C reports a closed stream, E is an ephemeral frame, and S is one part of a
+// split entry. See Envelope for the fields.
 func TestDecodeEnvelope_Malformed(t *testing.T) {
 	header := "F1\t1\tdigest\t2\t3\t4\t1"
 	for name, test := range map[string]struct {

@@ -16,8 +16,8 @@ import (
 )
 
 // A probe is a test NOTIFY that checks whether the LISTEN connection receives notifications.
-// The proxy imitates a transaction-mode pooler, which reports its own PID and drops
-// notifications.
+// The proxy imitates a transaction-mode pooler: it drops notifications, and replaces the
+// PostgreSQL backend's process ID (PID) with its own.
 func TestProbe_DetectsTransactionPooler(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
@@ -31,7 +31,7 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 		}
 		return m
 	})
-	l, err := New(Config{URL: proxy.url(url), Probe: prober(url), ProbeTimeout: 300 * time.Millisecond})
+	l, err := New(Config{URL: proxy.url(url), Probe: newProbeFunc(url), ProbeTimeout: 300 * time.Millisecond})
 	require.NoError(t, err)
 	ensureErr := make(chan error, 1)
 	go func() { _, err := l.Ensure(context.Background(), "a"); ensureErr <- err }()
@@ -56,7 +56,7 @@ func TestProbe_AcceptsSessionPooler(t *testing.T) {
 		}
 		return m
 	})
-	l, logs := startListener(t, Config{URL: proxy.url(url), Probe: prober(url)})
+	l, logs := startListener(t, Config{URL: proxy.url(url), Probe: newProbeFunc(url)})
 	ensure(t, l, "a")
 	s := l.State()
 	require.True(t, s.Pooled)
@@ -73,7 +73,7 @@ func TestProbe_AcceptsSessionPooler(t *testing.T) {
 func TestProbe_DetectsWrongDatabase(t *testing.T) {
 	t.Parallel()
 	url, otherURL := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
-	l, err := New(Config{URL: url, Probe: prober(otherURL), ProbeTimeout: 300 * time.Millisecond})
+	l, err := New(Config{URL: url, Probe: newProbeFunc(otherURL), ProbeTimeout: 300 * time.Millisecond})
 	require.NoError(t, err)
 	var probeErr *ProbeError
 	err = l.Run(t.Context())
@@ -89,7 +89,7 @@ func TestProbe_CommitFailure(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	var failProbe atomic.Bool
 	failProbe.Store(true)
-	probeSameDB := prober(url)
+	probeSameDB := newProbeFunc(url)
 	l, _ := startListener(t, Config{URL: url, PingInterval: 50 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
 		if failProbe.Load() {
 			return errors.New("pool unavailable")
@@ -100,7 +100,7 @@ func TestProbe_CommitFailure(t *testing.T) {
 	err := l.State().ProbeErr
 	require.ErrorContains(t, err, "pool unavailable")
 	failProbe.Store(false)
-	testenv.Eventually(t, "a probe to get through", func() bool { return l.State().ProbeErr == nil })
+	testenv.Eventually(t, "a probe to succeed", func() bool { return l.State().ProbeErr == nil })
 	require.Equal(t, firstSession, l.Current())
 }
 
@@ -108,7 +108,7 @@ func TestProbe_FailureAfterReconnectIsNotFatal(t *testing.T) {
 	t.Parallel()
 	url, otherURL := pgtest.NewDatabase(t), pgtest.NewDatabase(t)
 	var useOtherDB atomic.Bool
-	probeSameDB, probeOtherDB := prober(url), prober(otherURL)
+	probeSameDB, probeOtherDB := newProbeFunc(url), newProbeFunc(otherURL)
 	l, logs := startListener(t, Config{URL: url, PingInterval: 50 * time.Millisecond, ProbeTimeout: 100 * time.Millisecond, Probe: func(ctx context.Context, name, payload string) error {
 		if useOtherDB.Load() {
 			return probeOtherDB(ctx, name, payload)
@@ -133,8 +133,8 @@ func TestProbe_FailureAfterReconnectIsNotFatal(t *testing.T) {
 	})
 }
 
-// prober returns a Config.Probe that sends its NOTIFY through url.
-func prober(url string) func(context.Context, string, string) error {
+// newProbeFunc returns a Config.Probe that sends its NOTIFY through url.
+func newProbeFunc(url string) func(context.Context, string, string) error {
 	return func(ctx context.Context, name, payload string) error {
 		conn, err := pgx.Connect(ctx, url)
 		if err != nil {

@@ -82,7 +82,7 @@ func TestSession_PingTimeoutAppliesToAllCommands(t *testing.T) {
 			url := pgtest.NewDatabase(t)
 			proxy := pgtest.Proxy(t, url)
 			l, _ := startListener(t, Config{
-				URL: proxy.URL(url), Probe: prober(url),
+				URL: proxy.URL(url), Probe: newProbeFunc(url),
 				PingInterval: test.interval, PingTimeout: 200 * time.Millisecond, CommandTimeout: time.Hour,
 			})
 			ensure(t, l, "a")

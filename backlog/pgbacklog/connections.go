@@ -107,8 +107,8 @@ func (l connectionLimits) lowest() connectionLimit {
 }
 
 const (
-	// admissionConns is the number of connections a store and listener open at startup.
-	admissionConns = 4
+	// startupConnections is the number of connections a store and listener open at startup.
+	startupConnections = 4
 	// admissionTimeout limits the wait for the admission lock, so that one stalled
 	// process cannot keep the others out.
 	admissionTimeout      = 3 * time.Second
@@ -158,7 +158,7 @@ func Admit(ctx context.Context, cfg Config, open func(context.Context) error) er
 	if err := tx.QueryRow(ctx, freeConnectionsSQL).Scan(&allowed, &free); err != nil {
 		return classifyStartupError(fmt.Errorf("count connections: %w", err))
 	}
-	if reserved := connectionHeadroom(allowed); free < reserved+admissionConns {
+	if reserved := connectionHeadroom(allowed); free < reserved+startupConnections {
 		return fmt.Errorf("%w: too few free PostgreSQL connections: %d of %d left, %d reserved for other clients; raise max_connections",
 			backlog.ErrUnavailable, free, allowed, reserved)
 	}

@@ -83,15 +83,15 @@ func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 	}
 	d := &diagnosis{cfg: cfg}
 	d.urlEnablesPreparedStatements = cfg.Store.setsExecMode() && config.ConnConfig.DefaultQueryExecMode != poolerExecMode
-	lifetime, abort := context.WithCancel(ctx)
-	defer abort()
+	connCtx, abortConnections := context.WithCancel(ctx)
+	defer abortConnections()
 	config.ConnConfig.DefaultQueryExecMode = poolerExecMode
-	config.ConnConfig.DialFunc = dialUntil(lifetime, config.ConnConfig.DialFunc)
+	config.ConnConfig.DialFunc = dialUntil(connCtx, config.ConnConfig.DialFunc)
 	if d.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 		return nil, fmt.Errorf("open connection pool: %w", err)
 	}
 	findings := d.run(ctx)
-	defer time.AfterFunc(closeTimeout, abort).Stop()
+	defer time.AfterFunc(closeTimeout, abortConnections).Stop()
 	d.pool.Close()
 	return findings, ctx.Err()
 }
@@ -113,30 +113,32 @@ type diagnosis struct {
 
 func (d *diagnosis) run(ctx context.Context) []Finding {
 	var findings []Finding
-	blockedBy := map[string]string{} // maps each failed or blocked check to the check whose failure was the cause
+	// A failed check blocks the checks that depend on it, directly or indirectly. blockedBy
+	// maps a blocked check to the check that failed, and a failed check to itself.
+	blockedBy := map[string]string{}
 	for _, check := range []struct {
 		name, requires string
 		run            func(context.Context) (Finding, error)
 	}{
-		{"connectivity", "", d.connectivity},
-		{"version", "connectivity", d.version},
-		{"primary", "connectivity", d.primary},
-		{"schema", "connectivity", d.schema},
-		{"privileges", "schema", d.privileges},
-		{"pooler", "connectivity", d.pooler},
-		{"notify", "primary", d.notify},
-		{"listeners", "primary", d.listeners},
-		{"connections", "primary", d.connections},
-		{"notification-queue", "primary", d.notificationQueue},
-		{"snapshots", "primary", d.snapshots},
-		{"bloat", "primary", d.bloat},
-		{"outbox", "privileges", d.outbox},
-		{"dead-letters", "privileges", d.deadLetters},
-		{"payload-visibility", "privileges", d.payloadVisibility},
+		{"connectivity", "", d.checkConnectivity},
+		{"version", "connectivity", d.checkVersion},
+		{"primary", "connectivity", d.checkPrimary},
+		{"schema", "connectivity", d.checkSchema},
+		{"privileges", "schema", d.checkPrivileges},
+		{"pooler", "connectivity", d.checkPooler},
+		{"notify", "primary", d.checkNotify},
+		{"listeners", "primary", d.checkListeners},
+		{"connections", "primary", d.checkConnections},
+		{"notification-queue", "primary", d.checkNotificationQueue},
+		{"snapshots", "primary", d.checkSnapshots},
+		{"bloat", "primary", d.checkBloat},
+		{"outbox", "privileges", d.checkOutbox},
+		{"dead-letters", "privileges", d.checkDeadLetters},
+		{"payload-visibility", "privileges", d.checkPayloadVisibility},
 	} {
 		var f Finding
 		if cause := blockedBy[check.requires]; cause != "" {
-			f, blockedBy[check.name] = skipped("the "+cause+" check failed"), cause
+			f, blockedBy[check.name] = skippedFinding("the "+cause+" check failed"), cause
 		} else if f = d.runCheck(ctx, check.run); f.Verdict == VerdictFail {
 			blockedBy[check.name] = check.name
 		}
@@ -162,7 +164,7 @@ func newFinding(format string, args ...any) Finding {
 	return Finding{Verdict: VerdictOK, Evidence: fmt.Sprintf(format, args...)}
 }
 
-func skipped(reason string) Finding { return Finding{Verdict: VerdictSkip, Evidence: reason} }
+func skippedFinding(reason string) Finding { return Finding{Verdict: VerdictSkip, Evidence: reason} }
 
 func (f Finding) warn(remedy string) Finding {
 	f.Verdict, f.Remedy = VerdictWarn, remedy
@@ -174,9 +176,9 @@ func (f Finding) fail(remedy string) Finding {
 	return f
 }
 
-// startupFailure converts the error of a startup check into a failed finding. Such errors
-// have the form "problem; remedy".
-func startupFailure(err error) (Finding, error) {
+// findingFromStartupError converts the error of a startup check into a failed finding.
+// Such errors have the form "problem; remedy".
+func findingFromStartupError(err error) (Finding, error) {
 	problem, remedy, ok := strings.Cut(err.Error(), "; ")
 	if !ok || errors.Is(err, backlog.ErrUnavailable) {
 		return Finding{}, err
@@ -184,8 +186,8 @@ func startupFailure(err error) (Finding, error) {
 	return newFinding("%s", problem).fail(remedy), nil
 }
 
-// queryList runs a query that returns one text column, and joins the first ten rows.
-func (d *diagnosis) queryList(ctx context.Context, sql string, args ...any) (string, error) {
+// queryCommaSeparated runs a query that returns one text column, and joins the first ten rows.
+func (d *diagnosis) queryCommaSeparated(ctx context.Context, sql string, args ...any) (string, error) {
 	// CollectRows also returns any error from Query.
 	rows, _ := d.pool.Query(ctx, sql, args...)
 	items, err := pgx.CollectRows(rows, pgx.RowTo[string])
@@ -196,11 +198,11 @@ func (d *diagnosis) queryList(ctx context.Context, sql string, args ...any) (str
 	return strings.Join(items, ", "), err
 }
 
-func (d *diagnosis) connectivity(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkConnectivity(ctx context.Context) (Finding, error) {
 	config := d.pool.Config()
 	err := d.pool.Ping(ctx)
 	if errors.Is(err, errStandby) || errors.Is(err, errReadOnly) || errors.Is(err, pgconn.ErrReadOnlyConnection) || errors.Is(err, pgconn.ErrStandbyConnection) {
-		// No host is writable. Accept any host, so that the primary check can give the reason.
+		// No host is writable. Accept any host, so that checkPrimary can give the reason.
 		config.ConnConfig.ValidateConnect = nil
 		pool, err := pgxpool.NewWithConfig(ctx, config)
 		if err != nil {
@@ -223,9 +225,9 @@ func connectRemedy(err error) string {
 	return strings.TrimSuffix(remedy, ": "+err.Error())
 }
 
-func (d *diagnosis) version(context.Context) (Finding, error) {
+func (d *diagnosis) checkVersion(context.Context) (Finding, error) {
 	if err := d.server.checkSupported(); err != nil {
-		return startupFailure(err)
+		return findingFromStartupError(err)
 	}
 	if fixedVersion := d.server.listenBugFixedIn(); fixedVersion != "" {
 		return newFinding("PostgreSQL %s has a bug that can make LISTEN fail", d.server.release).warn("update the server to " + fixedVersion + " or newer"), nil
@@ -233,9 +235,9 @@ func (d *diagnosis) version(context.Context) (Finding, error) {
 	return newFinding("PostgreSQL %s, encoding %s", d.server.release, d.server.encoding), nil
 }
 
-func (d *diagnosis) primary(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkPrimary(ctx context.Context) (Finding, error) {
 	if err := d.server.checkWritable(); err != nil {
-		return startupFailure(err)
+		return findingFromStartupError(err)
 	}
 	var standbys int
 	var names string
@@ -247,26 +249,27 @@ func (d *diagnosis) primary(ctx context.Context) (Finding, error) {
 	return newFinding("the server is a writable primary; replication connections: %d", standbys), err
 }
 
-func (d *diagnosis) schema(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkSchema(ctx context.Context) (Finding, error) {
 	schema := d.cfg.Store.Schema
 	switch d.schemaErr = checkSchema(ctx, d.pool, schema); {
 	case errors.Is(d.schemaErr, errPermissionDenied):
-		return skipped("the privileges check failed"), nil
+		// checkPrivileges runs next and reports this error.
+		return skippedFinding("the privileges check failed"), nil
 	case d.schemaErr != nil:
-		return startupFailure(d.schemaErr)
+		return findingFromStartupError(d.schemaErr)
 	}
 	version, _, err := readVersion(ctx, d.pool, schema)
 	return newFinding("schema %q has version %d, this binary needs version %d", schema, version, schemaVersion), err
 }
 
-func (d *diagnosis) privileges(context.Context) (Finding, error) {
+func (d *diagnosis) checkPrivileges(context.Context) (Finding, error) {
 	if d.schemaErr != nil {
-		return startupFailure(d.schemaErr)
+		return findingFromStartupError(d.schemaErr)
 	}
 	return newFinding("the role can use the tables and functions for streams and tasks"), nil
 }
 
-func (d *diagnosis) pooler(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkPooler(ctx context.Context) (Finding, error) {
 	switch pooled, err := detectPooler(ctx, d.pool); {
 	case err != nil:
 		return Finding{}, err
@@ -279,9 +282,9 @@ func (d *diagnosis) pooler(ctx context.Context) (Finding, error) {
 	return newFinding("the store URL points to a pooler, so prepared statements are off"), nil
 }
 
-func (d *diagnosis) notify(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkNotify(ctx context.Context) (Finding, error) {
 	if d.cfg.CheckListen == nil {
-		return skipped("polling mode does not use LISTEN"), nil
+		return skippedFinding("polling mode does not use LISTEN"), nil
 	}
 	// OriginSQL and Notify need only these two fields.
 	store := &Store{cfg: d.cfg.Store, publishPool: d.pool}
@@ -303,7 +306,7 @@ with listener as (
    where datname = current_database() and starts_with(application_name, 'fanfare-listen/')
      and application_name <> 'fanfare-listen/` + DiagnoseInstance + `') `
 
-func (d *diagnosis) listeners(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkListeners(ctx context.Context) (Finding, error) {
 	var hosts int
 	err := d.pool.QueryRow(ctx, listenersSQL+`select count(*) filter (where not worker), count(*) filter (where worker), count(distinct host) from listener`).
 		Scan(&d.replicas, &d.workers, &hosts)
@@ -311,7 +314,7 @@ func (d *diagnosis) listeners(ctx context.Context) (Finding, error) {
 		return Finding{}, err
 	}
 	f := newFinding("LISTEN connections: %d from replicas and host hubs, %d from workers without a hub; hosts: %d", d.replicas, d.workers, hosts)
-	hostsWithExtraListeners, err := d.queryList(ctx, listenersSQL+`
+	hostsWithExtraListeners, err := d.queryCommaSeparated(ctx, listenersSQL+`
 		select format('%s has %s', host, count(*)) from listener group by host having count(*) > 1 and bool_or(worker) order by count(*) desc, host`)
 	if hostsWithExtraListeners != "" {
 		f.Evidence += "; a host with a hub needs only one LISTEN connection, but " + hostsWithExtraListeners
@@ -320,7 +323,7 @@ func (d *diagnosis) listeners(ctx context.Context) (Finding, error) {
 	return f, err
 }
 
-func (d *diagnosis) connections(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkConnections(ctx context.Context) (Finding, error) {
 	limit, err := readConnectionLimit(ctx, d.pool)
 	if err != nil {
 		return Finding{}, err
@@ -331,9 +334,9 @@ func (d *diagnosis) connections(ctx context.Context) (Finding, error) {
 	}
 	replicas, workers := max(d.replicas, d.cfg.Store.Replicas), max(d.workers, d.cfg.Workers)
 	perReplica := d.cfg.Store.maxConnections()
-	needed := replicas*perReplica + workers*admissionConns
+	needed := replicas*perReplica + workers*startupConnections
 	f := newFinding("%d needed (replicas: %d, up to %d each; workers: %d, about %d each); %s allows %d; the server has %d free",
-		needed, replicas, perReplica, workers, admissionConns, limit.setting, limit.allowed, max(free, 0))
+		needed, replicas, perReplica, workers, startupConnections, limit.setting, limit.allowed, max(free, 0))
 	switch {
 	case needed > limit.allowed:
 		f = f.warn("raise " + limit.setting + ", run fewer replicas, or make sure that a transaction pooler caps the connections")
@@ -343,7 +346,7 @@ func (d *diagnosis) connections(ctx context.Context) (Finding, error) {
 	return f, nil
 }
 
-func (d *diagnosis) notificationQueue(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkNotificationQueue(ctx context.Context) (Finding, error) {
 	var usage float64
 	if err := d.pool.QueryRow(ctx, `select pg_notification_queue_usage()`).Scan(&usage); err != nil {
 		return Finding{}, err
@@ -360,16 +363,16 @@ func (d *diagnosis) notificationQueue(ctx context.Context) (Finding, error) {
 	return f, nil
 }
 
-// maxSnapshotTransactions is the age, in transactions, at which a snapshot is reported. It
-// detects old snapshots whose start time is unknown: those of standbys, replication slots
-// and, without pg_read_all_stats, other roles.
+// maxSnapshotTransactions is the age, in transactions, at which a snapshot is reported. This
+// threshold detects old snapshots whose start time is unknown. Standbys and replication slots
+// have no start time, and reading it for another role's session requires pg_read_all_stats.
 const maxSnapshotTransactions = 100_000
 
 // oldSnapshotsSQL lists the holders of snapshots older than $1 seconds or $2
 // transactions. A session's snapshot holds back VACUUM only if the session is in this
-// database or serves a standby (null datname). A session that has a transaction ID does
-// so from any database. Sessions that are running VACUUM are excluded, because they do
-// not hold back other VACUUMs.
+// database or serves a standby (null datname). A session that has a transaction ID holds
+// back VACUUM in every database. Sessions that are running VACUUM are excluded, because they
+// do not hold back other VACUUMs.
 const oldSnapshotsSQL = `
 select format('%s (%s%s transactions old)', name, round(extract(epoch from now() - since)) || ' s and ', transactions)
   from (select format('session %s of role %s', pid, usename), xact_start, greatest(age(backend_xmin), age(backend_xid))
@@ -383,8 +386,8 @@ select format('%s (%s%s transactions old)', name, round(extract(epoch from now()
  where transactions is not null and (extract(epoch from now() - since) >= $1::float8 or transactions >= $2::int)
  order by transactions desc`
 
-func (d *diagnosis) snapshots(ctx context.Context) (Finding, error) {
-	holders, err := d.queryList(ctx, oldSnapshotsSQL, d.cfg.MaxSnapshotAge.Seconds(), maxSnapshotTransactions)
+func (d *diagnosis) checkSnapshots(ctx context.Context) (Finding, error) {
+	holders, err := d.queryCommaSeparated(ctx, oldSnapshotsSQL, d.cfg.MaxSnapshotAge.Seconds(), maxSnapshotTransactions)
 	if err != nil {
 		return Finding{}, err
 	}
@@ -400,7 +403,8 @@ func (d *diagnosis) snapshots(ctx context.Context) (Finding, error) {
 	return newFinding("no snapshot is older than %s or %d transactions", d.cfg.MaxSnapshotAge, maxSnapshotTransactions), err
 }
 
-// bloatSQL uses the statistics views, which need no extension and do not scan the tables.
+// bloatSQL lists settings that disable autovacuum, and tables with many dead rows. It uses
+// the statistics views, which need no extension and do not scan the tables.
 const bloatSQL = `
 select format('%s is off', name) from unnest(array['autovacuum', 'track_counts']) name where not current_setting(name)::boolean
 union all
@@ -411,8 +415,8 @@ union all
 select format('%s has %s dead and %s live rows in %s', relname, n_dead_tup, n_live_tup, pg_size_pretty(pg_total_relation_size(relid)))
   from pg_stat_user_tables where schemaname = $1 and n_dead_tup >= 100000 and n_dead_tup > n_live_tup`
 
-func (d *diagnosis) bloat(ctx context.Context) (Finding, error) {
-	problems, err := d.queryList(ctx, bloatSQL, d.cfg.Store.Schema)
+func (d *diagnosis) checkBloat(ctx context.Context) (Finding, error) {
+	problems, err := d.queryCommaSeparated(ctx, bloatSQL, d.cfg.Store.Schema)
 	if err != nil {
 		return Finding{}, err
 	}
@@ -426,10 +430,10 @@ func (d *diagnosis) bloat(ctx context.Context) (Finding, error) {
 	return newFinding("autovacuum is on; the tables have about %d dead and %d live rows", dead, live), err
 }
 
-// maxOutboxLag matches the alert FanfareOutboxDelayed.
+// maxOutboxLag matches the threshold of the Prometheus alert FanfareOutboxDelayed.
 const maxOutboxLag = time.Minute
 
-func (d *diagnosis) outbox(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkOutbox(ctx context.Context) (Finding, error) {
 	var channel, scope string
 	var lag time.Duration
 	err := d.pool.QueryRow(ctx, qualify(d.cfg.Store.Schema, `select channel, scope, greatest(now() - created, '0') from fanfare.outbox order by id limit 1`)).
@@ -444,9 +448,9 @@ func (d *diagnosis) outbox(ctx context.Context) (Finding, error) {
 	return f, err
 }
 
-func (d *diagnosis) deadLetters(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkDeadLetters(ctx context.Context) (Finding, error) {
 	schema := d.cfg.Store.Schema
-	counts, err := d.queryList(ctx, qualify(schema, `
+	counts, err := d.queryCommaSeparated(ctx, qualify(schema, `
 		select format('%s in channel %L (%s)', count(*), channel, reason) from fanfare.dead_letters group by channel, reason order by count(*) desc, 1`))
 	if counts == "" {
 		return newFinding("there are no dead letters"), err
@@ -464,9 +468,9 @@ select quote_ident(rolname) from pg_roles
    and not (has_schema_privilege(oid, $1::text, 'usage') and has_table_privilege(oid, format('%I.channel_frames', $1::text), 'select'))
  order by 1`
 
-func (d *diagnosis) payloadVisibility(ctx context.Context) (Finding, error) {
+func (d *diagnosis) checkPayloadVisibility(ctx context.Context) (Finding, error) {
 	schema := d.cfg.Store.Schema
-	roles, err := d.queryList(ctx, listenOnlyRolesSQL, schema)
+	roles, err := d.queryCommaSeparated(ctx, listenOnlyRolesSQL, schema)
 	if err != nil || roles == "" {
 		return newFinding("only roles that can read stored frames can connect to the database"), err
 	}
@@ -475,13 +479,13 @@ func (d *diagnosis) payloadVisibility(ctx context.Context) (Finding, error) {
 	var ephemeral bool
 	err = d.pool.QueryRow(ctx, qualify(schema, `select quote_ident(current_database()), inline_bytes, exists (select from fanfare.streams where ephemeral) from fanfare.settings`)).
 		Scan(&database, &inlineBytes, &ephemeral)
-	revoke := "run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC and grant CONNECT only to trusted roles"
+	revokeRemedy := "run REVOKE CONNECT ON DATABASE " + database + " FROM PUBLIC and grant CONNECT only to trusted roles"
 	switch {
 	case inlineBytes > 0:
 		return newFinding("these roles can read ephemeral payloads, and durable ones of up to %d bytes, through LISTEN: %s", inlineBytes, roles).
-			warn(revoke + qualify(schema, ", or hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0")), err
+			warn(revokeRemedy + qualify(schema, ", or hide durable payloads with UPDATE fanfare.settings SET inline_bytes = 0")), err
 	case ephemeral:
-		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revoke + ", or publish only durable frames"), err
+		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revokeRemedy + ", or publish only durable frames"), err
 	}
 	return newFinding("inline_bytes is 0 and no stream has ephemeral frames, so these roles see stream names but no payloads: %s", roles), err
 }

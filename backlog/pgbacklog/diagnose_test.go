@@ -63,7 +63,7 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 func TestDiagnose_WarnsAboutVersionWithListenBug(t *testing.T) {
 	t.Parallel()
 	d := diagnosis{server: serverInfo{version: 160012, release: "16.12", encoding: "UTF8"}}
-	f, err := d.version(t.Context())
+	f, err := d.checkVersion(t.Context())
 	require.NoError(t, err)
 	require.Equal(t, VerdictWarn, f.Verdict)
 	require.Contains(t, f.Remedy, "16.13")

@@ -13,7 +13,7 @@ import (
 // It returns an error only if the file is already locked. After any other failure, such as
 // missing flock support, it returns (false, nil), and only the store's separate lock file
 // protects the database.
-func flockDatabase(file *os.File) (held bool, err error) {
+func flockDatabase(file *os.File) (locked bool, err error) {
 	err = unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 	if errors.Is(err, unix.EWOULDBLOCK) {
 		return false, err

@@ -7,4 +7,4 @@ import "os"
 // flockDatabase does nothing outside Linux, because on macOS and the BSDs a flock(2) lock
 // would conflict with SQLite's fcntl(2) locks. Only the store's separate lock file keeps
 // a second server from opening the database.
-func flockDatabase(*os.File) (held bool, err error) { return false, nil }
+func flockDatabase(*os.File) (locked bool, err error) { return false, nil }

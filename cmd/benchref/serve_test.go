@@ -125,9 +125,9 @@ func TestServe_StartPositions(t *testing.T) {
 		publish(t, c, "s", "a", "b", "c", "d", "e", "f", "g", "h")
 		const channel, scope = "c", "s"
 		starts := []struct {
-			request *fanfarev1.SubscribeRequest
-			after   uint64
-			want    []string
+			request         *fanfarev1.SubscribeRequest
+			wantResumeAfter uint64
+			want            []string
 		}{
 			{&fanfarev1.SubscribeRequest{}, 5, []string{"6 f", "7 g", "8 h", "caught up 8"}},
 			{&fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Oldest{Oldest: true}}, 5, []string{"6 f", "7 g", "8 h", "caught up 8"}},
@@ -144,7 +144,7 @@ func TestServe_StartPositions(t *testing.T) {
 			got := sub.subscribed
 			require.Equal(t, uint64(8), got.GetHead().GetSequence())
 			require.Equal(t, uint64(6), got.GetOldest())
-			require.Equal(t, tc.after, got.GetResumeAfter().GetSequence())
+			require.Equal(t, tc.wantResumeAfter, got.GetResumeAfter().GetSequence())
 			sub.expect(tc.want...)
 			subscribers = append(subscribers, sub)
 		}

@@ -15,7 +15,7 @@ func TestCache_HonorsTokenExpiry(t *testing.T) {
 		token := secretSigner().sign(t, claim("exp", time.Now().Add(20*time.Second).Unix()))
 		first, err := v.Verify(t.Context(), token)
 		require.NoError(t, err)
-		time.Sleep(30*time.Second - time.Nanosecond) // just under the lifetime plus the leeway
+		time.Sleep(30*time.Second - time.Nanosecond) // just under the token's 20 s lifetime plus the 10 s leeway
 		second, err := v.Verify(t.Context(), token)
 		require.NoError(t, err)
 		require.Same(t, first, second, "the identity must come from the cache")

@@ -47,7 +47,7 @@ func TestHeld_DurableOverflowIsReadFromStore(t *testing.T) {
 
 // When a new stream begins with a burst of ephemeral frames, the hub holds the frames until
 // it has read the stream from the store. No frame may be lost as long as the burst is within
-// the limits of the stream's in-memory tail.
+// the TailFrames and TailBytes limits.
 func TestHeld_EphemeralBurst(t *testing.T) {
 	for _, n := range []int{900, 4000} {
 		for name, trigger := range map[string]func(fx *fixture, burst func()){
@@ -114,7 +114,8 @@ func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
 			})
 		})
 	}
-	// Durable announcements have a separate limit, and their overflow causes no Gap.
+	// Announcements of durable frames have a separate limit. Exceeding that limit causes no
+	// Gap, because the hub can read durable frames from the store.
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.afterRead = func(string) {
 			fx.store.afterRead = nil

@@ -111,7 +111,7 @@ func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize)
 	defer hooks.call()
 	for _, load := range loads {
 		load.stream.mu.Lock()
-		willRetry = load.stream.failLoadLocked(load.starts, err, &hooks) || willRetry
+		willRetry = load.stream.retryOrFailStartsLocked(load.starts, err, &hooks) || willRetry
 		load.stream.mu.Unlock()
 	}
 	return willRetry

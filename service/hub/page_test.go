@@ -175,8 +175,8 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 					}
 				}
 				gaps += s.gapCount()
-				complete := len(s.durable) == n-50*i+1
-				require.Equal(t, complete, s.gapCount() == 0, "subscription %d", i)
+				receivedAllFrames := len(s.durable) == n-50*i+1
+				require.Equal(t, receivedAllFrames, s.gapCount() == 0, "subscription %d", i)
 			}
 			require.NotZero(t, gaps, "the test must trim unread rows")
 		})
@@ -244,7 +244,7 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 	})
 }
 
-func TestPageCache_EvictsStalledReaders(t *testing.T) {
+func TestPageCache_EvictsPagesOfStalledSubscribers(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 64, PageBytes: 32 << 10, MaxPageBytes: 64 << 10}, func(t *testing.T, fx *fixture) {
 		payload := strings.Repeat("x", 1000)
 		for range 900 {
@@ -299,7 +299,8 @@ func TestPageQueue_PrefetchHasLowPriority(t *testing.T) {
 	require.False(t, q.pushPrefetch(&page{stream: &stream{}}), "a prefetch must be rejected when the prefetch queue is full")
 }
 
-// Prefetching starts halfway through the first page and stays one page ahead.
+// The hub starts prefetching when the subscriber is halfway through the first page, and then
+// stays one page ahead of the subscriber.
 func TestPrefetch_OnePageAhead(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 1000)
@@ -365,11 +366,11 @@ func TestPrefetch_EvictedFirst(t *testing.T) {
 		b := fx.subscribe(orders, Last(700))
 		b.readOneByOne(1)
 		expectReadsAndCacheLimit(3)
-		b.readOneByOne(25) // no capacity to prefetch
+		b.readOneByOne(25) // the cache is full, so nothing is prefetched
 		expectReadsAndCacheLimit(3)
 		a.readOneByOne(14) // a's current page is still cached
 		expectReadsAndCacheLimit(3)
-		a.readOneByOne(1) // but its prefetched page was evicted
+		a.readOneByOne(1) // a's prefetched page was evicted and must be read again
 		expectReadsAndCacheLimit(4)
 		b.readOneByOne(6)
 		expectReadsAndCacheLimit(4)

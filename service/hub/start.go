@@ -9,6 +9,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
+// In this file, a load is a call to Reader.Load, which reads a stream's state from the
+// store. A tail is a stream's in-memory window of recent frames.
+
 // Start selects where a subscription begins. The zero value is [Oldest].
 type Start struct {
 	kind startKind
@@ -26,8 +29,8 @@ const (
 	startLive
 	startAfter
 	startLast
-	// startAfterSequence replaces startLast if a first load (a call to Reader.Load) found
-	// the sequence to start after, but not its epoch. A second load looks up the epoch.
+	// startAfterSequence is used when resolving startLast takes two loads. The first load
+	// finds the starting sequence number, and the second looks up that frame's epoch.
 	startAfterSequence
 )
 
@@ -79,10 +82,10 @@ type StartResult struct {
 	// reopened. That is the case if the stream does not exist, or if it is closed and the
 	// start is not a position in the closed epoch. After is then zero.
 	WaitsForEpoch bool
-	// Unverified, if nonzero, is a sequence whose position the load did not include. The
-	// caller must add this sequence to LoadRequest.Verify and load again. This happens
-	// only for [Last].
-	Unverified uint64
+	// UnverifiedSequence is nonzero if delivery should begin after this sequence, but the
+	// load did not return that frame's epoch. The caller must add the sequence to
+	// LoadRequest.Verify and load again. This happens only for [Last].
+	UnverifiedSequence uint64
 }
 
 // ResolveStart decides where delivery begins. The load must have started after the
@@ -127,7 +130,7 @@ func resolveLast(n uint64, loaded backlog.Loaded) StartResult {
 	if p := positionIn(loaded, sequence); p.Epoch != 0 {
 		return StartResult{After: p}
 	}
-	return StartResult{Unverified: sequence}
+	return StartResult{UnverifiedSequence: sequence}
 }
 
 func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
@@ -282,20 +285,20 @@ func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) 
 
 // resolveStartsLocked sets the cursors of the subscriptions that were waiting for a load.
 //
-// The hub may keep some loaded frames out of the tail until their announcements arrive.
-// The subscriptions must then wait for those announcements too. If the bus is
-// disconnected, no announcements will arrive, so the subscriptions wait for another load
-// instead.
+// The tail can be behind the load, because the hub may keep loaded frames out of the tail
+// until their announcements (normally NOTIFY messages) arrive. The subscriptions are then
+// deferred until the tail catches up. A disconnected hub receives no announcements, so in
+// that case the subscriptions wait for another load instead.
 func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Loaded, sessionID uint64, hooks *wakeHooks) {
-	withheld := s.isBehindLocked(loaded)
-	canDefer := withheld && !s.hub.disconnected.Load()
+	tailIsBehind := s.isBehindLocked(loaded)
+	canDefer := tailIsBehind && !s.hub.disconnected.Load()
 	for _, p := range starts {
 		res := ResolveStart(p.start, loaded)
-		if res.Unverified != 0 {
-			// The load omits the frames that are already in the tail, so look there.
-			after, ok := s.current.positionAt(res.Unverified)
+		if res.UnverifiedSequence != 0 {
+			// The load omits the frames that are already in the tail, so search the tail.
+			after, ok := s.current.positionAt(res.UnverifiedSequence)
 			if !ok {
-				p.start = afterSequence(res.Unverified)
+				p.start = afterSequence(res.UnverifiedSequence)
 				s.pending = append(s.pending, p)
 				continue
 			}
@@ -304,7 +307,7 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Load
 		switch {
 		case canDefer:
 			s.deferred = append(s.deferred, deferredStart{p, res, loaded.State, s.current, sessionID})
-		case withheld:
+		case tailIsBehind:
 			s.pending = append(s.pending, p)
 		default:
 			p.placeLocked(s.placementForLocked(res, loaded.State), hooks)
@@ -333,11 +336,11 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 	hooks.add(p.sub)
 }
 
-// failLoadLocked handles the subscriptions that were waiting for a load that failed, and
-// reports whether any subscription is left to retry. Established subscriptions always
-// retry. New subscriptions end with err, unless it is ErrOriginMismatch. That error stops
-// once the store has reconnected, so they retry until their deadline.
-func (s *stream) failLoadLocked(starts []*pendingStart, err error, hooks *wakeHooks) (waiting bool) {
+// retryOrFailStartsLocked handles the subscriptions whose load failed, and reports whether it
+// queued another load. Established subscriptions always retry. New subscriptions end with
+// err, unless err is ErrOriginMismatch. That error lasts only until the store reconnects,
+// so new subscriptions retry until their deadline.
+func (s *stream) retryOrFailStartsLocked(starts []*pendingStart, err error, hooks *wakeHooks) (willRetry bool) {
 	now := time.Now()
 	for _, p := range starts {
 		switch {

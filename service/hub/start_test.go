@@ -132,7 +132,7 @@ func TestResolveStart(t *testing.T) {
 			require.Equal(t, after, result.After)
 			require.Equal(t, tt.wantResumed, result.Resumed)
 			require.Equal(t, tt.wantWaitsForEpoch, result.WaitsForEpoch)
-			require.Equal(t, tt.wantUnverified, result.Unverified)
+			require.Equal(t, tt.wantUnverified, result.UnverifiedSequence)
 			checkGap(t, result, tt.wantGap, tt.start, l.State)
 		})
 	}
@@ -161,7 +161,7 @@ func TestResolveStart_LastUsesLoadedFrames(t *testing.T) {
 	for n, want := range map[uint64]uint64{1: 19, 3: 17, 4: 16} {
 		result := ResolveStart(Last(n), l)
 		require.Equal(t, pos(laterOrigin, want), result.After)
-		require.Zero(t, result.Unverified)
+		require.Zero(t, result.UnverifiedSequence)
 	}
 }
 

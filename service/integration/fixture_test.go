@@ -245,7 +245,7 @@ func (fx *fixture) publishWithRetry(frame *fanfarev1.FrameInput) {
 	frame.IdempotencyKey = string(frame.GetPayload())
 	testenv.Eventually(fx.t, "a successful publish", func() bool {
 		err := fx.tryPublish(frame)
-		require.True(fx.t, servicetest.IsTransient(err), "publish: %v", err)
+		require.True(fx.t, servicetest.IsNilOrTransient(err), "publish: %v", err)
 		return err == nil
 	})
 }

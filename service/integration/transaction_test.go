@@ -125,7 +125,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 		defer repeat(t, 20*time.Millisecond, func() error {
 			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(15*time.Millisecond))
 			defer cancel()
-			if _, err := fx.replicaA.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.IsTransient(err) {
+			if _, err := fx.replicaA.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.IsNilOrTransient(err) {
 				return err
 			}
 			return nil

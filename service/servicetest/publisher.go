@@ -41,7 +41,7 @@ func (p *Publisher) Publish(ctx context.Context, f *fanfarev1.FrameInput) (*fanf
 	switch {
 	case err == nil:
 		p.confirm(attempt, response)
-	case nothingStored(err):
+	case isDefiniteFailure(err):
 		attempt.Rejected()
 	}
 	return response, err
@@ -56,7 +56,7 @@ func (p *Publisher) PublishWithRetry(ctx context.Context, f *fanfarev1.FrameInpu
 func retryTransient[T any](ctx context.Context, call func() (T, error)) (T, error) {
 	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, 200*time.Millisecond) {
 		response, err := call()
-		if err == nil || ctx.Err() != nil || !IsTransient(err) {
+		if err == nil || ctx.Err() != nil || !IsNilOrTransient(err) {
 			return response, err
 		}
 		sleep(ctx, rand.N(backoff))
@@ -73,7 +73,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, frames []*fanfarev1.FrameI
 		switch {
 		case err == nil:
 			p.confirm(a, response.GetResults()[i])
-		case nothingStored(err):
+		case isDefiniteFailure(err):
 			a.Rejected()
 		}
 	}
@@ -109,7 +109,7 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameI
 		if err != nil {
 			return err
 		}
-		if err := p.recordAck(attempts[response.GetRequestId()], response); !IsTransient(err) {
+		if err := p.recordAck(attempts[response.GetRequestId()], response); !IsNilOrTransient(err) {
 			return err
 		}
 	}
@@ -122,7 +122,7 @@ func (p *Publisher) recordAck(a *Attempt, response *fanfarev1.PublishStreamRespo
 		return nil
 	}
 	err := statusError(response.GetError())
-	if nothingStored(err) {
+	if isDefiniteFailure(err) {
 		a.Rejected()
 	}
 	return err
@@ -160,14 +160,14 @@ func (p *Publisher) PublishInTransaction(ctx context.Context, conn *pgx.Conn, fr
 // publishBySQL publishes the frames in tx. It stops at the first error, such as a
 // deadlock or a lost connection.
 func (p *Publisher) publishBySQL(ctx context.Context, tx pgx.Tx, frames []*fanfarev1.FrameInput) (attempts []*Attempt, positions []backlog.Position, err error) {
-	// A tick of the recorder's logical clock is unique, so it serves as the transaction's
-	// ID.
-	var sendTransaction Tick
+	// Outbox frames are recorded with an ID for their transaction. The recorder's logical
+	// clock never repeats a value, so its next tick serves as that ID.
+	var outboxTransactionID Tick
 	if p.UseSend {
-		sendTransaction = p.Recorder.nextTick()
+		outboxTransactionID = p.Recorder.nextTick()
 	}
 	for _, f := range frames {
-		attempts = append(attempts, p.Recorder.begin(p.Name, f, sendTransaction))
+		attempts = append(attempts, p.Recorder.begin(p.Name, f, outboxTransactionID))
 		var position backlog.Position
 		switch {
 		case p.UseSend:
@@ -197,9 +197,9 @@ func (p *Publisher) confirmAt(a *Attempt, position backlog.Position, duplicate b
 	}
 }
 
-// IsTransient reports whether err is nil or an error that clients must expect while a
+// IsNilOrTransient reports whether err is nil or an error that clients must expect while a
 // server or database restarts.
-func IsTransient(err error) bool {
+func IsNilOrTransient(err error) bool {
 	switch status.Code(err) {
 	case codes.OK, codes.Unavailable, codes.ResourceExhausted, codes.Canceled, codes.DeadlineExceeded:
 		return true
@@ -210,9 +210,9 @@ func IsTransient(err error) bool {
 	}
 }
 
-// nothingStored reports whether err guarantees that the publish had no effect. A
+// isDefiniteFailure reports whether err guarantees that the publish had no effect. A
 // transport error has no ErrorInfo reason and gives no such guarantee.
-func nothingStored(err error) bool {
+func isDefiniteFailure(err error) bool {
 	reason := reasonOf(err)
 	return reason != "" && reason != "OUTCOME_UNKNOWN" && reason != "INTERNAL"
 }

@@ -228,7 +228,7 @@ func (p *trafficPublisher) publishPipelined(ctx context.Context) error {
 
 // ignoreTransient pauses and returns nil if err is transient. Otherwise it returns err.
 func ignoreTransient(ctx context.Context, err error) error {
-	if err == nil || !IsTransient(err) {
+	if err == nil || !IsNilOrTransient(err) {
 		return err
 	}
 	sleep(ctx, rand.N(10*time.Millisecond))

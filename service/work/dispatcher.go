@@ -1,10 +1,10 @@
 // Package work claims tasks for the workers that are connected to one replica.
 //
-// A [Dispatcher] runs one goroutine for each group that has subscriptions. The goroutine
-// claims tasks for all of the group's subscriptions in one statement and distributes the
-// result round-robin, so idle workers add no database load. A worker grants one credit for
-// each task that it can accept. Credits that arrive during a claim query are used by the
-// next query, so batches grow with the load.
+// A [Dispatcher] runs one goroutine for each group (task queue) that has subscriptions. The
+// goroutine claims tasks for all of the group's subscriptions in one statement, so idle
+// workers add no database load. It distributes the tasks round-robin. A worker grants one
+// credit for each task that it can accept. Credits that arrive during a claim query are
+// used by the next query, so batches grow with the load.
 //
 // If a query reaches its count or size limit, the goroutine claims again as soon as a
 // worker has credits. Otherwise, it waits for the poll interval or a wake-up.
@@ -56,8 +56,8 @@ type Config struct {
 	Logger *slog.Logger
 }
 
-// Dispatcher wraps a TaskStore with subscriptions, and wakes them after each write that
-// makes a task due. It is safe for concurrent use.
+// Dispatcher wraps a TaskStore and lets workers subscribe to tasks. When a write makes a task
+// ready to claim, the Dispatcher wakes the task's group. It is safe for concurrent use.
 type Dispatcher struct {
 	backlog.TaskStore
 	cfg  Config
@@ -66,9 +66,9 @@ type Dispatcher struct {
 	// ctx is used for the store calls that claim and release tasks. Closing a subscription does
 	// not cancel ctx, because a canceled claim query may still commit. Its tasks would then be
 	// leased, but no worker would receive them.
-	ctx     context.Context
-	cancel  context.CancelFunc
-	running sync.WaitGroup
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
 
 	subscriptions         atomic.Int64
 	claimQueries, claimed atomic.Uint64
@@ -77,10 +77,10 @@ type Dispatcher struct {
 	// groups is keyed by group name and then by channel, because a notification names only
 	// the group.
 	groups map[string]map[string]*group
-	// listening is closed once LISTEN is active or listenTimeout has passed.
-	listening     <-chan struct{}
-	stopListening func()
-	closed        bool
+	// listenWaitDone is closed once LISTEN is active or listenTimeout has passed.
+	listenWaitDone <-chan struct{}
+	stopListening  func()
+	closed         bool
 }
 
 // New returns a Dispatcher. Close it before stopping the store.
@@ -101,7 +101,7 @@ func (d *Dispatcher) Close() {
 	d.mu.Unlock()
 	defer d.cancel()
 	defer time.AfterFunc(closeTimeout, d.cancel).Stop()
-	d.running.Wait()
+	d.wg.Wait()
 }
 
 // Stats is a snapshot of a Dispatcher's activity.
@@ -122,9 +122,9 @@ func (d *Dispatcher) Stats() Stats {
 	return Stats{Subscriptions: d.subscriptions.Load(), ClaimQueries: d.claimQueries.Load(), Claimed: d.claimed.Load()}
 }
 
-// Subscribe opens a subscription without credits. The caller validates the arguments and
-// closes the subscription. A zero pollInterval selects Config.PollInterval; a group polls at
-// the shortest interval of its subscriptions.
+// Subscribe opens a subscription, which starts with no credits. The caller must validate the
+// arguments and eventually close the subscription. A zero pollInterval selects
+// Config.PollInterval; a group polls at the shortest interval of its subscriptions.
 func (d *Dispatcher) Subscribe(name backlog.GroupName, lease, pollInterval time.Duration) (*Subscription, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -139,9 +139,9 @@ func (d *Dispatcher) Subscribe(name backlog.GroupName, lease, pollInterval time.
 	}
 	g := d.groups[name.Group][name.Channel]
 	if g == nil {
-		g = newGroup(d, name, d.listening)
+		g = newGroup(d, name, d.listenWaitDone)
 		d.groups[name.Group][name.Channel] = g
-		d.running.Go(g.run)
+		d.wg.Go(g.run)
 	}
 	d.subscriptions.Add(1)
 	return g.add(lease, cmp.Or(pollInterval, d.cfg.PollInterval)), nil
@@ -166,7 +166,7 @@ func (d *Dispatcher) unsubscribe(s *Subscription) {
 
 func (d *Dispatcher) listenLocked() {
 	waitCtx, endWait := context.WithTimeout(d.ctx, listenTimeout)
-	d.listening, d.stopListening = waitCtx.Done(), endWait
+	d.listenWaitDone, d.stopListening = waitCtx.Done(), endWait
 	if d.cfg.Listen == nil {
 		endWait()
 		return
@@ -251,11 +251,11 @@ func (d *Dispatcher) release(claims []backlog.Claim) {
 		return
 	}
 	// Use a new goroutine, because callers hold locks that the UpdateClaim callback may need.
-	d.running.Go(func() {
-		d.running.Add(len(claims))
+	d.wg.Go(func() {
+		d.wg.Add(len(claims))
 		for _, c := range claims {
 			update := backlog.ClaimUpdate{ID: c.ID, Group: c.Group, LeaseToken: c.LeaseToken, Action: backlog.ActionRelease}
-			finish := sync.OnceFunc(d.running.Done)
+			finish := sync.OnceFunc(d.wg.Done)
 			// Stop waiting when d.ctx is canceled. The store might not run the callback until
 			// it shuts down, which happens only after Close returns.
 			stop := context.AfterFunc(d.ctx, finish)

@@ -134,7 +134,7 @@ func (h *host) finish() {
 	awaitEvent(eventQuiesced, h.workers...)
 	var run servicetest.Run
 	for i := range workerStreams {
-		s, start := workerStream(i), now()
+		s, start := workerStream(i), monotonicNow()
 		position := h.db.PublishSQL(h.t, s, finalPayload)
 		run.Publishes = append(run.Publishes, confirmedPublish("test", s, []byte(finalPayload), start, position))
 	}

@@ -50,11 +50,12 @@ func TestMain(m *testing.M) {
 // workerConfig configures a worker process, which subscribes to all streams and
 // optionally publishes to them.
 type workerConfig struct {
-	Name          string
-	Hub, Database string
-	Mode          failover.Mode
-	Session       bool // multiplex the subscriptions over one Session call
-	Publishes     bool
+	Name      string
+	Hub       string // address of the Fanfare server that the host's workers share
+	Database  string // PostgreSQL URL, used when the worker runs without the hub
+	Mode      failover.Mode
+	Session   bool // multiplex the subscriptions over one Session call
+	Publishes bool
 	// HistoryFile is the file to which the worker writes its publishes and received
 	// events, as a gob-encoded servicetest.Run.
 	HistoryFile string
@@ -79,8 +80,8 @@ func workerStream(i int) backlog.StreamName {
 	return backlog.StreamName{Channel: "work", Scope: fmt.Sprint(i)}
 }
 
-// now returns a timestamp that is comparable across the processes of one host.
-func now() servicetest.Tick {
+// monotonicNow returns a timestamp that is comparable across the processes of one host.
+func monotonicNow() servicetest.Tick {
 	var ts unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &ts); err != nil {
 		panic(err)
@@ -110,18 +111,18 @@ func runWorker(cfg workerConfig) error {
 	var subscribers, publishers sync.WaitGroup
 	for i := range workerStreams {
 		subscribed := make(chan struct{})
-		subscribers.Go(func() { run.Subscribers[i] = follow(client, cfg.Name, workerStream(i), subscribed) })
+		subscribers.Go(func() { run.Subscribers[i] = recordSubscription(client, cfg.Name, workerStream(i), subscribed) })
 		<-subscribed
 	}
 	fmt.Println(eventReady)
-	var quiesce atomic.Bool
+	var stopPublishing atomic.Bool
 	if cfg.Publishes {
-		publishers.Go(func() { run.Publishes = publish(client, cfg.Name, &quiesce) })
+		publishers.Go(func() { run.Publishes = publish(client, cfg.Name, &stopPublishing) })
 	}
 	for commands := bufio.NewScanner(os.Stdin); commands.Scan(); {
 		switch commands.Text() {
 		case commandQuiesce:
-			quiesce.Store(true)
+			stopPublishing.Store(true)
 			publishers.Wait()
 			fmt.Println(eventQuiesced)
 		case commandFinish:
@@ -140,7 +141,7 @@ func runWorker(cfg workerConfig) error {
 func publish(client *clientlib.Client, name string, stop *atomic.Bool) (history []servicetest.Publish) {
 	for n := 1; !stop.Load(); n++ {
 		s, payload := workerStream(rand.N(workerStreams)), fmt.Appendf(nil, "%s/%d", name, n)
-		start := now()
+		start := monotonicNow()
 		result, err := client.Publish(context.Background(), clientlib.FrameInput{Stream: clientlib.Stream(s), Payload: payload})
 		if err != nil {
 			log.Fatal(err)
@@ -157,13 +158,14 @@ func publish(client *clientlib.Client, name string, stop *atomic.Bool) (history 
 func confirmedPublish(publisher string, s backlog.StreamName, payload []byte, start servicetest.Tick, position backlog.Position) servicetest.Publish {
 	return servicetest.Publish{
 		Publisher: publisher, Stream: s, Content: servicetest.ContentOf(&fanfarev1.FrameInput{Payload: payload}),
-		Started: start, Ended: now(), Result: servicetest.Confirmed, Position: position,
+		Started: start, Ended: monotonicNow(), Result: servicetest.Confirmed, Position: position,
 	}
 }
 
-// follow subscribes to a stream and records its events up to the final frame. It closes
-// the subscribed channel when the first event arrives, and exits the process on any error.
-func follow(client *clientlib.Client, name string, s backlog.StreamName, subscribed chan<- struct{}) servicetest.Subscriber {
+// recordSubscription subscribes to a stream and records its events up to the final frame.
+// It closes the subscribed channel when the first event arrives, and exits the process on
+// any error.
+func recordSubscription(client *clientlib.Client, name string, s backlog.StreamName, subscribed chan<- struct{}) servicetest.Subscriber {
 	ctx := context.Background()
 	sub := client.Subscribe(ctx, clientlib.Stream(s), clientlib.Oldest())
 	defer sub.Close()
@@ -181,7 +183,7 @@ func follow(client *clientlib.Client, name string, s backlog.StreamName, subscri
 		if position == nil {
 			close(subscribed)
 		}
-		position, checkerEvent.Tick = new(sub.Position()), now()
+		position, checkerEvent.Tick = new(sub.Position()), monotonicNow()
 		history.Events = append(history.Events, checkerEvent)
 		frame, isFrame := event.(*clientlib.Frame)
 		history.Complete = isFrame && string(frame.Payload) == finalPayload

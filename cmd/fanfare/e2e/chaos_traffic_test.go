@@ -209,7 +209,7 @@ func (p *chaosPublisher) randomFrames(limit int) []*fanfarev1.FrameInput {
 // ignoreTransient backs off and returns nil if an injected fault could have caused err.
 // It returns other errors unchanged.
 func (p *chaosPublisher) ignoreTransient(ctx context.Context, err error) error {
-	if !servicetest.IsTransient(err) {
+	if !servicetest.IsNilOrTransient(err) {
 		return err
 	}
 	if err != nil {
@@ -386,7 +386,7 @@ func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
 
 func (p *chaosPublisher) publishAndSeal(ctx context.Context, s backlog.StreamName) error {
 	for range p.rng.IntN(5) {
-		if _, err := p.Publish(ctx, p.frame(s, p.rng.IntN(4) == 0)); !servicetest.IsTransient(err) {
+		if _, err := p.Publish(ctx, p.frame(s, p.rng.IntN(4) == 0)); !servicetest.IsNilOrTransient(err) {
 			return err
 		}
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-func reserveFor(m *memoryLimiter, address string) *reservation {
+func newClientReservation(m *memoryLimiter, address string) *reservation {
 	return m.newReservation(&http.Request{RemoteAddr: address}, time.Second)
 }
 
@@ -22,8 +22,8 @@ func TestMemoryLimiter_EnforcesClientAndTotalLimits(t *testing.T) {
 		ctx, m := t.Context(), newMemoryLimiter(1000)
 		// One client may use half of the total. The two IPv6 addresses are in the same /64
 		// network, so they count as one client. "@" is the address of a Unix socket peer.
-		clientA1, clientA2 := reserveFor(m, "[2001:db8::1]:1"), reserveFor(m, "[2001:db8::2]:2")
-		clientB, clientC := reserveFor(m, "192.0.2.2:1"), reserveFor(m, "@")
+		clientA1, clientA2 := newClientReservation(m, "[2001:db8::1]:1"), newClientReservation(m, "[2001:db8::2]:2")
+		clientB, clientC := newClientReservation(m, "192.0.2.2:1"), newClientReservation(m, "@")
 		require.NoError(t, clientA1.grow(ctx, 500))
 		require.ErrorIs(t, clientA2.grow(ctx, 1), errMemoryLimit, "client A has used its half of the memory")
 		require.NoError(t, clientB.grow(ctx, 500))
@@ -43,7 +43,7 @@ func TestMemoryLimiter_EnforcesClientAndTotalLimits(t *testing.T) {
 func TestMemoryLimiter_SeparatesIdentitiesBehindOneAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, m, quotas := t.Context(), newMemoryLimiter(8<<20), limits.NewQuotas(limits.Quota{Calls: 10})
-		reserve := func(id string) *reservation {
+		newUserReservation := func(id string) *reservation {
 			caller := limits.Caller{ID: id}
 			r := m.newReservation(new(http.Request).WithContext(context.WithValue(ctx, callerKey{}, caller)), time.Second)
 			var err error
@@ -51,15 +51,15 @@ func TestMemoryLimiter_SeparatesIdentitiesBehindOneAddress(t *testing.T) {
 			require.NoError(t, err)
 			return r
 		}
-		annReservation := reserve("ann")
+		annReservation := newUserReservation("ann")
 		require.NoError(t, annReservation.grow(ctx, 2<<20))
-		require.NoError(t, reserve("ann").grow(ctx, 2<<20))
-		require.ErrorIs(t, reserve("ann").grow(ctx, 1), errMemoryLimit, "ann has used her half of the memory")
-		require.ErrorIs(t, reserve("ann").grow(ctx, 1<<20), errUploadLimit, "ann may upload only two large requests at a time")
+		require.NoError(t, newUserReservation("ann").grow(ctx, 2<<20))
+		require.ErrorIs(t, newUserReservation("ann").grow(ctx, 1), errMemoryLimit, "ann has used her half of the memory")
+		require.ErrorIs(t, newUserReservation("ann").grow(ctx, 1<<20), errUploadLimit, "ann may upload only two large requests at a time")
 		require.False(t, annReservation.share.unarySlots.TryAcquire(maxUnaryCalls), "one identity must not be able to take every call slot")
-		require.NoError(t, reserve("bob").grow(ctx, 4<<20))
+		require.NoError(t, newUserReservation("bob").grow(ctx, 4<<20))
 		annReservation.close()
-		require.NoError(t, reserve("ann").grow(ctx, 1<<20))
+		require.NoError(t, newUserReservation("ann").grow(ctx, 1<<20))
 	})
 }
 
@@ -68,7 +68,7 @@ func TestReservation_WaitsForMemory(t *testing.T) {
 		m := newMemoryLimiter(1000)
 		require.True(t, m.total.TryAcquire(1000))
 		time.AfterFunc(time.Second/2, func() { m.total.Release(1000) })
-		require.NoError(t, reserveFor(m, "192.0.2.1:1").grow(t.Context(), 500))
+		require.NoError(t, newClientReservation(m, "192.0.2.1:1").grow(t.Context(), 500))
 	})
 }
 

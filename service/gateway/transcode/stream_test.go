@@ -100,7 +100,7 @@ func TestServeStream_IdleStreamsRetainNoMessages(t *testing.T) {
 		_, err = io.CopyN(io.Discard, response.Body, int64(envelope.Size))
 		require.NoError(t, err)
 	}
-	subscribe() // excludes one-time allocations from the measurement
+	subscribe() // warm up, so that one-time allocations are not measured
 	before := liveHeapBytes()
 	for range streams {
 		subscribe()
@@ -136,7 +136,9 @@ func TestServeStream_LimitsResponseMemory(t *testing.T) {
 	require.Equal(t, 3, count)
 
 	f := newFixture(t, server, Config{WriteTimeout: time.Millisecond})
-	f.client = &http.Client{Transport: recorderTransport{f.handler}} // only the wait for memory can time out
+	// WriteTimeout limits both network writes and the wait for memory. Bypass the network, so
+	// that only the wait for memory can time out.
+	f.client = &http.Client{Transport: recorderTransport{f.handler}}
 	acquireAllMemory(t, f.handler.responseMemory)
 	count, err = receiveAll(f)
 	requireRPCError(t, err, connect.CodeResourceExhausted, "LIMIT_REACHED")

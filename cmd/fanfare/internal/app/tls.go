@@ -37,7 +37,7 @@ type Certificates struct {
 
 	mu        sync.Mutex // guards the fields below
 	material  tlsMaterial
-	lastError string // keeps a persistent failure from being logged at each handshake
+	lastError string // the last reload error, kept so that a repeated error is logged only once
 }
 
 type tlsMaterial struct {
@@ -122,16 +122,16 @@ func (c *Certificates) expiry() (earliest time.Time) {
 	return earliest
 }
 
-// ServerConfig returns settings that offer HTTP/2 and HTTP/1.1. With a CA file, they
-// require a client certificate.
+// ServerConfig returns settings that offer HTTP/2 and HTTP/1.1. If a CA file is set,
+// clients must present a certificate.
 func (c *Certificates) ServerConfig() *tls.Config {
 	return &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		m := c.current()
 		config := &tls.Config{MinVersion: tls.VersionTLS12, Certificates: m.certificates, NextProtos: []string{"h2", "http/1.1"}}
 		if m.authorities != nil {
 			config.ClientAuth, config.ClientCAs = tls.RequireAndVerifyClientCert, m.authorities
-			// Otherwise a client could resume a TLS session after its CA was removed from
-			// the CA file.
+			// With session tickets, a client could resume a TLS session even after the
+			// client's CA was removed from the CA file.
 			config.SessionTicketsDisabled = true
 		}
 		return config, nil
@@ -165,8 +165,9 @@ func (c serverCredentials) Clone() credentials.TransportCredentials {
 	return serverCredentials{c.TransportCredentials.Clone(), c.logger, c.sampler}
 }
 
-// ClientCredentials returns gRPC credentials that verify the server against the CA file,
-// or else the system's roots. An empty serverName means the host that is dialed.
+// ClientCredentials returns gRPC credentials that verify the server against the CA file.
+// Without a CA file, the system's root certificates are used. serverName defaults to the
+// host that is dialed.
 func (c *Certificates) ClientCredentials(serverName string) credentials.TransportCredentials {
 	return clientCredentials{credentials.NewTLS(nil), c, serverName}
 }

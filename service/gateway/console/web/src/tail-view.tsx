@@ -159,7 +159,7 @@ function FrameDetails({ item: { frame, payload } }: { item: FrameItem }) {
         ))}
       </dl>
       <pre tabIndex={0} role="group" aria-label={formatted.binary ? 'Payload in hexadecimal' : 'Payload'}>
-        <Text value={formatted.text} keep={'\n\t'} />
+        <Text value={formatted.text} unescapedChars={'\n\t'} />
       </pre>
       <p class="tail-state">
         {formatted.binary && 'The payload is not UTF-8: its bytes are shown in hexadecimal. '}

@@ -41,8 +41,8 @@ interface Task {
  * The minimum time between refreshes, in milliseconds. It is longer than in other views, because the server counts the
  * stored tasks for each request.
  */
-const refreshInterval = 5000;
-/** The delay before a refresh, as a multiple of the last request's duration. Limits the load on a large table. */
+const minRefreshInterval = 5000;
+/** The delay before a refresh, as a multiple of the last request's duration, so that slow queries run less often. */
 const refreshDelayFactor = 50;
 const maxRefreshInterval = 120_000;
 const pageSize = 25;
@@ -50,20 +50,20 @@ const pageSize = 25;
 export function TasksView() {
   const channel = route.value.query.get('channel') ?? '';
   const group = route.value.query.get('group') ?? '';
-  const [outcome, setOutcome] = useState<{ kind: 'good' | 'bad'; message: string }>();
+  const [requeueResult, setRequeueResult] = useState<{ kind: 'good' | 'bad'; message: string }>();
   const requeue = async (taskId: string) => {
     try {
       await post('v1/tasks/requeue', { taskId });
-      setOutcome({ kind: 'good', message: `Task ${taskId} was requeued.` });
+      setRequeueResult({ kind: 'good', message: `Task ${taskId} was requeued.` });
     } catch (err) {
-      setOutcome({ kind: 'bad', message: `Could not requeue task ${taskId}: ${errorMessage(err)}` });
+      setRequeueResult({ kind: 'bad', message: `Could not requeue task ${taskId}: ${errorMessage(err)}` });
     }
   };
   return (
     <>
       <section class="panel" aria-labelledby="groups-title">
         <h2 id="groups-title">Task groups</h2>
-        <PagedList<{ groups: GroupStats[] }> key={token.value} path="v1/task-groups" refreshKey={outcome}>
+        <PagedList<{ groups: GroupStats[] }> key={token.value} path="v1/task-groups" refreshKey={requeueResult}>
           {({ groups }) =>
             groups.length > 0 ? (
               <GroupTable groups={groups} />
@@ -89,16 +89,16 @@ export function TasksView() {
             </a>
           )}
         </div>
-        {outcome && (
-          <Notice kind={outcome.kind}>
-            <Text value={outcome.message} />
+        {requeueResult && (
+          <Notice kind={requeueResult.kind}>
+            <Text value={requeueResult.message} />
           </Notice>
         )}
         <PagedList<{ tasks: Task[] }>
           key={`${token.value}\0${channel}\0${group}`}
           path="v1/tasks"
           query={{ channel, group, state: 'TASK_STATE_DEAD' }}
-          refreshKey={outcome}
+          refreshKey={requeueResult}
         >
           {({ tasks }) =>
             tasks.length > 0 ? (
@@ -130,6 +130,7 @@ function PagedList<T>(props: {
   const [page, setPage] = useState<Page>();
   const [error, setError] = useState('');
   const pageToken = pageTokens.at(-1);
+  /** Fetches the page and returns the delay before the next refresh, in milliseconds. */
   const load = async (signal: AbortSignal) => {
     const start = performance.now();
     try {
@@ -142,7 +143,7 @@ function PagedList<T>(props: {
     }
     return Math.min(refreshDelayFactor * (performance.now() - start), maxRefreshInterval);
   };
-  usePoll(load, [pageToken, props.refreshKey], refreshInterval);
+  usePoll(load, [pageToken, props.refreshKey], minRefreshInterval);
   const changePage = (tokens: string[]) => {
     setPage(undefined);
     setPageTokens(tokens);
@@ -228,7 +229,7 @@ function DeadTask({ task, onRequeue }: { task: Task; onRequeue: (id: string) => 
         </button>
       </div>
       <pre class="task-error">
-        <Text value={task.lastError || 'No error message'} keep={'\n\t'} />
+        <Text value={task.lastError || 'No error message'} unescapedChars={'\n\t'} />
       </pre>
       <code>
         <Text value={preview.text} />

@@ -10,12 +10,12 @@ export interface Part {
 const unsafeCharacters =
   /[\u0000-\u001f\u007f-\u009f\u00ad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u2064\u2066-\u206f\ufeff\ufff9-\ufffb\u{e0000}-\u{e007f}]|[\ud800-\udfff]/gu;
 
-/** Splits text into ordinary runs and escaped characters. Characters in `keep` are not escaped. */
-export function escapeParts(text: string, keep = ''): Part[] {
+/** Splits text into ordinary runs and escaped characters. Characters in `unescapedChars` are not escaped. */
+export function escapeParts(text: string, unescapedChars = ''): Part[] {
   const out: Part[] = [];
   let runStart = 0;
   for (const match of text.matchAll(unsafeCharacters)) {
-    if (keep.includes(match[0])) {
+    if (unescapedChars.includes(match[0])) {
       continue;
     }
     if (match.index > runStart) {
@@ -59,8 +59,8 @@ function escape(character: string): string {
 }
 
 /** Renders untrusted text with escapes and bidirectional isolation. */
-export function Text({ value, keep }: { value: string; keep?: string }) {
-  return <BidiIsolated parts={escapeParts(value, keep)} />;
+export function Text({ value, unescapedChars }: { value: string; unescapedChars?: string }) {
+  return <BidiIsolated parts={escapeParts(value, unescapedChars)} />;
 }
 
 function BidiIsolated({ parts }: { parts: Part[] }) {
