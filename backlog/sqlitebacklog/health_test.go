@@ -81,8 +81,8 @@ func TestPing_ReadOnlyFile(t *testing.T) {
 }
 
 // Ping must not open and close the database file, because closing any descriptor of a file
-// releases all of the process's POSIX locks on that file. Another process would then appear
-// to be the last user of the database and would delete the WAL on exit.
+// releases all of the process's POSIX locks on that file. If another process then opened
+// the database, it would appear to be the only user, and would delete the WAL on exit.
 func TestPing_KeepsFileLocks(t *testing.T) {
 	s := openRunning(t, fileConfig(t))
 	s.publishPayloads(t, "1")
@@ -96,9 +96,9 @@ func TestPing_KeepsFileLocks(t *testing.T) {
 	s.publishPayloads(t, "2")
 }
 
-// openCorrupt opens a store and then corrupts the payloads of channel "bad". Channel
+// openAndCorrupt opens a store and then corrupts the payloads of channel "bad". Channel
 // "good" stays readable.
-func openCorrupt(t *testing.T, log *testenv.Logs) *runningStore {
+func openAndCorrupt(t *testing.T, log *testenv.Logs) *runningStore {
 	t.Helper()
 	s := openRunning(t, fileConfig(t))
 	for range 3 {
@@ -107,7 +107,8 @@ func openCorrupt(t *testing.T, log *testenv.Logs) *runningStore {
 	}
 	s.cfg.Logger = log.Logger()
 	s = s.reopen(t) // checkpoints the WAL and empties the caches
-	// The three 100 KiB payloads occupy about 75 overflow pages of 4 KiB.
+	// The three 100 KiB payloads occupy about 75 overflow pages, the 4 KiB pages in which
+	// SQLite stores large values.
 	if n := corruptPages(t, s.path, 'x'); n < 60 {
 		t.Fatalf("only %d overflow pages were corrupted", n)
 	}
@@ -135,7 +136,7 @@ func requireCorruptionReported(t *testing.T, s *runningStore, log *testenv.Logs)
 func TestLoad_Corruption(t *testing.T) {
 	t.Parallel()
 	var log testenv.Logs
-	s := openCorrupt(t, &log)
+	s := openAndCorrupt(t, &log)
 	bad, good := backlog.StreamName{Channel: "bad"}, backlog.StreamName{Channel: "good"}
 	for range 3 {
 		result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{allFrames(bad), allFrames(good), allFrames(testStream)})
@@ -159,7 +160,7 @@ func TestLoad_Corruption(t *testing.T) {
 func TestReadPage_Corruption(t *testing.T) {
 	t.Parallel()
 	var log testenv.Logs
-	s := openCorrupt(t, &log)
+	s := openAndCorrupt(t, &log)
 	for range 3 {
 		_, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: backlog.StreamName{Channel: "bad"}, MaxFrames: 9, MaxBytes: 1 << 30})
 		require.ErrorIs(t, err, backlog.ErrUnavailable)
@@ -173,7 +174,7 @@ func TestReadPage_Corruption(t *testing.T) {
 func TestTransact_Corruption(t *testing.T) {
 	t.Parallel()
 	var log testenv.Logs
-	s := openCorrupt(t, &log)
+	s := openAndCorrupt(t, &log)
 	s.execute(t, "pragma shrink_memory") // evict intact pages from the writer's cache
 	for range 3 {
 		err := s.withWriteTx(t.Context(), func(ctx context.Context, conn *sql.Conn) error {
@@ -194,7 +195,7 @@ func TestTransact_Corruption(t *testing.T) {
 // so parallel tests could evict the header page.
 func TestStore_CorruptHeader(t *testing.T) {
 	var log testenv.Logs
-	s := openCorrupt(t, &log)
+	s := openAndCorrupt(t, &log)
 	file, err := os.OpenFile(s.path, os.O_RDWR, 0)
 	require.NoError(t, err)
 	t.Cleanup(func() { file.Close() }) // closing earlier would release SQLite's locks

@@ -137,10 +137,10 @@ func TestOpen_Corrupt(t *testing.T) {
 		"first page":         {func(t *testing.T, path string, _ int64) { overwrite(t, path, 100, garbage[:3996]) }, "corrupt"},
 		"page in the middle": {func(t *testing.T, path string, size int64) { overwrite(t, path, size/2/4096*4096, garbage) }, "corrupt"},
 		"last page":          {func(t *testing.T, path string, size int64) { overwrite(t, path, size-4096, garbage) }, "corrupt"},
-		"truncated in the middle": {func(t *testing.T, path string, size int64) {
+		"truncated at a page boundary": {func(t *testing.T, path string, size int64) {
 			require.NoError(t, os.Truncate(path, size/2/4096*4096))
 		}, "corrupt"},
-		"truncated in a page": {func(t *testing.T, path string, size int64) {
+		"truncated within a page": {func(t *testing.T, path string, size int64) {
 			require.NoError(t, os.Truncate(path, size-5000))
 		}, "corrupt"},
 	} {
@@ -165,8 +165,8 @@ func TestOpen_RejectsFilesOfOtherApplications(t *testing.T) {
 		require.NoError(t, err)
 	}
 	createDatabase("tables.db", "create table settings (x); insert into settings values (1)")
-	createDatabase("marked.db", "pragma application_id = 7")
-	createDatabase("log.db", "pragma journal_mode = wal; create table t (x)")
+	createDatabase("application-id.db", "pragma application_id = 7")
+	createDatabase("wal-mode.db", "pragma journal_mode = wal; create table t (x)")
 	nonDatabaseFiles := map[string]string{
 		"text.txt": "not a database", "empty line.txt": "\n", "long.txt": strings.Repeat("text ", 10_000), "zeros.db": strings.Repeat("\x00", 8192),
 	}
@@ -220,16 +220,15 @@ func TestOpen_PartiallyCreated(t *testing.T) {
 func TestOpen_NewerSchema(t *testing.T) {
 	t.Parallel()
 	path := createSmallDatabase(t, realTempDir(t))
-	setVersions := func(version, oldestBinary int) {
+	simulateNewerMigration := func(version, oldestBinary int) {
 		t.Helper()
 		db, err := sql.Open("sqlite", path)
 		require.NoError(t, err)
 		defer db.Close()
-		// Simulate a migration by a newer binary.
-		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column later text`, version, oldestBinary)
+		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column future_column text`, version, oldestBinary)
 		require.NoError(t, err)
 	}
-	setVersions(schemaVersion+3, schemaVersion+1)
+	simulateNewerMigration(schemaVersion+3, schemaVersion+1)
 	requireContains(t, openError(t, path), fmt.Sprint("version ", schemaVersion+3), fmt.Sprint("version ", schemaVersion+1), "newer fanfare")
 	db, err := sql.Open("sqlite", path)
 	require.NoError(t, err)
@@ -297,8 +296,8 @@ func TestStore_RunTwice(t *testing.T) {
 
 var (
 	_ = registerChildRole("leave a WAL", childLeavesWAL)
-	_ = registerChildRole("leave a newer WAL", childLeavesNewerWAL)
-	_ = registerChildRole("leave a foreign WAL", childLeavesForeignWAL)
+	_ = registerChildRole("leave a WAL with a newer schema", childLeavesWALWithNewerSchema)
+	_ = registerChildRole("leave another application's WAL", childLeavesOtherApplicationWAL)
 )
 
 // killSelf simulates a crash.
@@ -327,8 +326,8 @@ func childLeavesWAL(path string) error {
 	return killSelf()
 }
 
-// childLeavesNewerWAL crashes with a newer schema version recorded only in the WAL.
-func childLeavesNewerWAL(path string) error {
+// childLeavesWALWithNewerSchema crashes with a newer schema version recorded only in the WAL.
+func childLeavesWALWithNewerSchema(path string) error {
 	s, _, err := openAndRunStore(Config{Path: path})
 	if err != nil {
 		return err
@@ -343,9 +342,9 @@ func childLeavesNewerWAL(path string) error {
 	return killSelf()
 }
 
-// childLeavesForeignWAL creates another application's database and crashes before its
-// first checkpoint.
-func childLeavesForeignWAL(path string) error {
+// childLeavesOtherApplicationWAL creates a database that does not belong to Fanfare, and
+// crashes before the first checkpoint.
+func childLeavesOtherApplicationWAL(path string) error {
 	db, err := sql.Open("sqlite", path)
 	if err != nil {
 		return err
@@ -357,8 +356,9 @@ func childLeavesForeignWAL(path string) error {
 	return killSelf()
 }
 
-// leaveWAL runs a child that crashes and leaves a WAL behind.
-func leaveWAL(t *testing.T, role, path string) {
+// runCrashingChild runs the function registered as role in a child process. It checks that
+// the process crashed and left a WAL behind.
+func runCrashingChild(t *testing.T, role, path string) {
 	t.Helper()
 	c := childCommand(t, role, path)
 	if output, failed := runChild(t, c); output != "" || !failed {
@@ -378,49 +378,49 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 	}{
 		"corrupt": {func(t *testing.T) string {
 			path := createLargeDatabase(t)
-			leaveWAL(t, "leave a WAL", path)
+			runCrashingChild(t, "leave a WAL", path)
 			overwrite(t, path, fileSize(path)/2/4096*4096, bytes.Repeat([]byte{0xa5}, 4096))
 			return path
 		}, "is corrupt"},
 		"corrupt header": {func(t *testing.T) string {
 			path := createLargeDatabase(t)
-			leaveWAL(t, "leave a WAL", path)
+			runCrashingChild(t, "leave a WAL", path)
 			overwrite(t, path, 0, bytes.Repeat([]byte{0xa5}, 16))
 			return path
 		}, "header is corrupt"},
 		"newer schema": {func(t *testing.T) string {
 			path := createLargeDatabase(t)
-			leaveWAL(t, "leave a newer WAL", path)
+			runCrashingChild(t, "leave a WAL with a newer schema", path)
 			return path
 		}, "newer fanfare"},
 		"newer schema, never checkpointed": {func(t *testing.T) string {
 			path := tempPath(t)
-			leaveWAL(t, "leave a newer WAL", path)
+			runCrashingChild(t, "leave a WAL with a newer schema", path)
 			return path
 		}, "newer fanfare"},
 		"another application's database": {func(t *testing.T) string {
 			path := tempPath(t)
-			leaveWAL(t, "leave a foreign WAL", path)
+			runCrashingChild(t, "leave another application's WAL", path)
 			return path
 		}, "another application"},
 		"empty": {func(t *testing.T) string {
 			path := createLargeDatabase(t)
-			leaveWAL(t, "leave a WAL", path)
+			runCrashingChild(t, "leave a WAL", path)
 			require.NoError(t, os.Truncate(path, 0))
 			return path
 		}, "is empty"},
 	}
 	for name, tt := range tests {
 		for _, shmFile := range []string{"kept", "removed"} {
-			t.Run(name+", shared memory "+shmFile, func(t *testing.T) {
+			t.Run(name+", -shm file "+shmFile, func(t *testing.T) {
 				path := tt.prepare(t)
 				if shmFile == "removed" { // as if only the database and WAL had been copied
 					require.NoError(t, os.Remove(path+"-shm"))
 				}
-				before := readFiles(t, path)
+				before := readDatabaseAndWAL(t, path)
 				for range 2 {
 					requireContains(t, openError(t, path), tt.wantText)
-					if after := readFiles(t, path); !slices.EqualFunc(before, after, bytes.Equal) {
+					if after := readDatabaseAndWAL(t, path); !slices.EqualFunc(before, after, bytes.Equal) {
 						t.Errorf("Open modified the files: database is %d bytes (was %d), WAL is %d bytes (was %d)",
 							len(after[0]), len(before[0]), len(after[1]), len(before[1]))
 					}
@@ -430,8 +430,8 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 	}
 }
 
-// readFiles returns the contents of a closed database and its WAL.
-func readFiles(t *testing.T, path string) (contents [][]byte) {
+// readDatabaseAndWAL returns the contents of a closed database and its WAL.
+func readDatabaseAndWAL(t *testing.T, path string) (contents [][]byte) {
 	t.Helper()
 	for _, suffix := range []string{"", "-wal"} {
 		content, err := os.ReadFile(path + suffix)
@@ -443,7 +443,7 @@ func readFiles(t *testing.T, path string) (contents [][]byte) {
 
 func TestOpen_OrphanedWAL(t *testing.T) {
 	path := tempPath(t)
-	leaveWAL(t, "leave a WAL", path)
+	runCrashingChild(t, "leave a WAL", path)
 	wal, err := os.ReadFile(path + "-wal")
 	require.NoError(t, err)
 	movedPath := path + ".moved"

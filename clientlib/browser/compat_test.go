@@ -75,7 +75,7 @@ func TestThirdPartyClients(t *testing.T) {
 func clientsDir() string { return os.Getenv("FANFARE_TEST_SSE_CLIENTS") }
 
 func (c thirdPartyClient) check(t *testing.T, snippet string) {
-	f := newFixture(t, func(o *options) { o.events.Heartbeat = 50 * time.Millisecond })
+	f := newFixture(t, func(o *options) { o.sseConfig.Heartbeat = 50 * time.Millisecond })
 	stream := &interruptedStream{fixture: f, payloadFormat: cmp.Or(c.payloadFormat, "%s")}
 	f.mux.Handle(newsPath, stream)
 	// Subscribe with from=live to check that the client resumes from the position in its
@@ -148,7 +148,7 @@ type interruptedStream struct {
 func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	n := int(s.requests.Add(1)) - 1
 	if n >= len(interruptions) {
-		s.events.ServeHTTP(w, r)
+		s.sseHandler.ServeHTTP(w, r)
 		return
 	}
 	writer := &cutWriter{ResponseWriter: w, cutBefore: interruptions[n].cutBefore}
@@ -162,7 +162,7 @@ func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		// mistake the heartbeat for a frame.
 		writer.onHeartbeat = sync.OnceFunc(func() { s.send("four", true) })
 	}
-	s.events.ServeHTTP(writer, r)
+	s.sseHandler.ServeHTTP(writer, r)
 	_ = http.NewResponseController(w).Flush()
 	if !interruptions[n].clean {
 		// Give the client time to read the response before the connection breaks, because fetch

@@ -367,7 +367,7 @@ func TestSubscribe_StaysConnectedWhenHiddenByDefault(t *testing.T) {
 	page := openHidden(f, "{}")
 	f.publish("hidden")
 	awaitPayloadsThrough(page, "hidden")
-	require.Equal(t, []string{"connecting", "open"}, states(page))
+	require.Equal(t, []string{"connecting", "open"}, subscriptionStates(page))
 }
 
 func TestSubscribe_ResumesFromBackForwardCache(t *testing.T) {
@@ -387,7 +387,7 @@ func TestSubscribe_ResumesFromBackForwardCache(t *testing.T) {
 	page.Back()
 	page.Wait("the cached page", "window.saved")
 	require.Equal(t, []string{"before", "while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
-	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, states(page))
+	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, subscriptionStates(page))
 }
 
 func TestSubscribe_ResumesAfterFreeze(t *testing.T) {
@@ -402,12 +402,12 @@ func TestSubscribe_ResumesAfterFreeze(t *testing.T) {
 	f.publish("while disconnected")
 	page.Thaw()
 	require.Equal(t, []string{"before", "while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
-	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, states(page))
+	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, subscriptionStates(page))
 }
 
 func TestSubscribe_SkipsBackoffWhenNetworkReturns(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, func(o *options) { o.events.Retry = time.Hour })
+	f := newFixture(t, func(o *options) { o.sseConfig.Retry = time.Hour })
 	page := openPage(t, f.url)
 	page.Allow("ERR_INTERNET_DISCONNECTED|" + disconnectErrors)
 	for _, transport := range []string{"undefined", `"fetch"`} {
@@ -428,7 +428,7 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 	for name, transport := range map[string]string{"EventSource": "undefined", "fetch": `"fetch"`} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			f := newFixture(t, func(o *options) { o.events.Heartbeat = 200 * time.Millisecond })
+			f := newFixture(t, func(o *options) { o.sseConfig.Heartbeat = 200 * time.Millisecond })
 			proxy := pgtest.Proxy(t, f.server.Listener.Addr().String())
 			page := openPage(t, "http://"+proxy.Addr())
 			page.Allow(disconnectErrors)
@@ -466,7 +466,7 @@ func TestSubscribe_ResumesAfterDrain(t *testing.T) {
 	f.activeHandler.Store(second)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	f.events.Drain(ctx)
+	f.sseHandler.Drain(ctx)
 	f.publish("after drain")
 	require.Equal(t, []string{"before drain", "after drain"}, awaitPayloadsThrough(page, "after drain"))
 	require.Equal(t, []string{"DRAINING"}, browsertest.Eval[[]string](page, "reasons"))
@@ -536,7 +536,7 @@ func TestSubscribe_RefreshesExpiredToken(t *testing.T) {
 	var validToken atomic.Value
 	validToken.Store("first")
 	f := newFixture(t, func(o *options) {
-		o.events.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
+		o.sseConfig.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
 			switch token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "); {
 			case token != validToken.Load():
 				return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "rejected " + token}
@@ -571,7 +571,7 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 	t.Parallel()
 	signer, err := sse.NewSigner(bytes.Repeat([]byte("k"), sse.MinKeyBytes))
 	require.NoError(t, err)
-	f := newFixture(t, func(o *options) { o.events.Authorize = signer.Verify })
+	f := newFixture(t, func(o *options) { o.sseConfig.Authorize = signer.Verify })
 	f.mux.HandleFunc("/sign", func(w http.ResponseWriter, r *http.Request) {
 		u, err := url.Parse(lobbyURL)
 		if err == nil {
@@ -621,8 +621,8 @@ func TestSubscribe_CrossOrigin(t *testing.T) {
 	}
 	allowedOrigin, foreignOrigin := newOrigin(), newOrigin()
 	f := newFixture(t, func(o *options) {
-		o.events.AllowedOrigins = []string{allowedOrigin}
-		o.events.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
+		o.sseConfig.AllowedOrigins = []string{allowedOrigin}
+		o.sseConfig.Authorize = func(r *http.Request, _ []clientlib.Stream) (sse.Grant, error) {
 			cookie, _ := r.Cookie("session")
 			if r.Header.Get("Authorization") != "Bearer secret" && (cookie == nil || cookie.Value != "secret") {
 				return sse.Grant{}, &sse.Rejection{Status: http.StatusUnauthorized, Message: "login required"}

@@ -50,12 +50,12 @@ var pageHTML string
 
 // fixture serves the test page, fanfare.js and event streams from an in-memory replica.
 type fixture struct {
-	t       testing.TB
-	url     string
-	replica *servicetest.Replica
-	client  *clientlib.Client
-	events  *sse.Handler
-	// activeHandler serves event streams. It starts as f.events; tests may replace it.
+	t          testing.TB
+	url        string
+	replica    *servicetest.Replica
+	client     *clientlib.Client
+	sseHandler *sse.Handler
+	// activeHandler serves event streams. It starts as f.sseHandler; tests may replace it.
 	activeHandler atomic.Pointer[sse.Handler]
 	server        *httptest.Server
 	// mux is the server's router. Tests may add their own routes to it.
@@ -63,21 +63,21 @@ type fixture struct {
 }
 
 type options struct {
-	events sse.Config
+	sseConfig sse.Config
 	// tls enables HTTP/2 over TLS.
 	tls bool
 }
 
 func newFixture(t testing.TB, configure func(*options)) *fixture {
 	t.Helper()
-	o := options{events: sse.Config{Retry: 50 * time.Millisecond, Linger: time.Second}}
+	o := options{sseConfig: sse.Config{Retry: 50 * time.Millisecond, Linger: time.Second}}
 	if configure != nil {
 		configure(&o)
 	}
 	f := &fixture{t: t, mux: http.NewServeMux(), replica: servicetest.Start(t, "sqlite::memory:", func(*servicetest.Config) {})}
 	f.client = newClient(t, f.replica.Addr)
-	f.events = sse.New(f.client, o.events)
-	f.activeHandler.Store(f.events)
+	f.sseHandler = sse.New(f.client, o.sseConfig)
+	f.activeHandler.Store(f.sseHandler)
 	serveStreams := func(w http.ResponseWriter, r *http.Request) { f.activeHandler.Load().ServeHTTP(w, r) }
 	f.mux.HandleFunc("/v1/streams", serveStreams)
 	f.mux.HandleFunc("/v1/streams/", serveStreams)
@@ -92,7 +92,7 @@ func newFixture(t testing.TB, configure func(*options)) *fixture {
 	}
 	f.url = f.server.URL
 	t.Cleanup(f.server.Close)
-	t.Cleanup(f.events.Close)
+	t.Cleanup(f.sseHandler.Close)
 	return f
 }
 
@@ -159,14 +159,14 @@ func numbers(first, last int) []string {
 	return all
 }
 
-// states returns the subscription states that the page has gone through. The page logs
-// a state change as a single word, whereas all other log lines contain a space.
-func states(page *browsertest.Page) []string {
+// subscriptionStates returns the subscription states that the page has gone through. The
+// page logs a state change as a single word, whereas all other log lines contain a space.
+func subscriptionStates(page *browsertest.Page) []string {
 	return browsertest.Eval[[]string](page, `events.filter((line) => !line.includes(" "))`)
 }
 
 // awaitConnections waits until exactly n event streams are open.
 func (f *fixture) awaitConnections(n int) {
 	f.t.Helper()
-	testenv.Eventually(f.t, fmt.Sprintf("%d connections", n), func() bool { return f.events.Stats().Connections == n })
+	testenv.Eventually(f.t, fmt.Sprintf("%d connections", n), func() bool { return f.sseHandler.Stats().Connections == n })
 }

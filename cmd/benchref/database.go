@@ -291,8 +291,8 @@ select coalesce(sum(q.calls), 0)::bigint
 	return c, err
 }
 
-// benchSchemaPrefix restricts the "drop" command to benchmark schemas, to protect real
-// data.
+// benchSchemaPrefix starts the name of every benchmark schema. To protect real data, the
+// "drop" command refuses any other schema.
 const benchSchemaPrefix = "fanfare_bench"
 
 func dropCommand() *cobra.Command {

@@ -12,9 +12,9 @@ type Delivery struct {
 	Last backlog.Position
 	// Notice is nil if there are Frames.
 	Notice Notice
-	// AtEnd is true if nothing more is available. The hook set with
-	// [Subscription.SetWake] will be called when there is more, so the caller can skip
-	// the next TryNext.
+	// AtEnd is true if nothing more is available. The caller need not call TryNext again
+	// until the callback set with [Subscription.SetWake] signals that there is more to
+	// read.
 	AtEnd bool
 }
 
@@ -88,9 +88,9 @@ type Gap struct {
 	ResumeAfter backlog.Position
 }
 
-// CaughtUp marks the end of replay. It is delivered once after Subscribed and once after
-// each Gap other than GapEphemeralMaybeMissed, when all durable frames stored at that
-// time have been delivered.
+// CaughtUp marks the end of replay. A replay starts after Subscribed and after each Gap
+// other than GapEphemeralMaybeMissed. It ends once all the durable frames that were stored
+// at its start have been delivered.
 type CaughtUp struct {
 	// Position is the subscriber's current position.
 	Position backlog.Position

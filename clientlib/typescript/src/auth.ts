@@ -58,7 +58,7 @@ export class TokenCache {
   }
 }
 
-/** Reports whether `token` is a JWT (RFC 7519) near expiry. Ignores the signature. */
+/** Reports whether `token` is a JWT (RFC 7519) near expiry. The signature is not verified. */
 export function expiresSoon(token: unknown): boolean {
   const parts = typeof token === 'string' ? token.split('.') : [];
   if (parts.length !== 3) {
@@ -77,7 +77,7 @@ export function expiresSoon(token: unknown): boolean {
 export class AuthState {
   readonly #tokens: TokenCache | undefined;
   #sentToken: string | undefined;
-  /** The token that the server rejected, until a replacement is sent. */
+  /** The token that the server rejected. It is cleared when a replacement is sent. */
   #rejectedToken: string | undefined;
   /**
    * Set when the server rejects a token and cleared when it accepts one. If a token is
@@ -100,7 +100,10 @@ export class AuthState {
     return metadata;
   }
 
-  /** Reports whether to retry with a new token, and if so records the rejection. */
+  /**
+   * Reports whether the failed call should be retried with a new token. If so, it marks the
+   * current token as rejected, so that the next attempt fetches a replacement.
+   */
   tryRefresh(error: FanfareError): boolean {
     if (error.code !== 'UNAUTHENTICATED' || this.#tokens === undefined || this.#refreshAttempted) {
       return false;

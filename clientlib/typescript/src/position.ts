@@ -1,4 +1,4 @@
-const limit = 1n << 63n;
+const exclusiveUpperBound = 1n << 63n;
 
 /**
  * A position in a stream. As a starting point it is exclusive: delivery begins with
@@ -20,10 +20,10 @@ export class Position {
   /** The frame's number in the stream, from 1; 0 is before the first frame. */
   readonly sequence: bigint;
 
-  /** @throws RangeError if a number is negative or not below 2^63. */
+  /** @throws RangeError if a number is negative or greater than 2^63-1. */
   constructor(epoch: bigint, sequence: bigint) {
     for (const part of [epoch, sequence]) {
-      if (part < 0n || part >= limit) {
+      if (part < 0n || part >= exclusiveUpperBound) {
         throw new RangeError(`epoch and sequence must be from 0 to 2^63-1, got ${part}`);
       }
     }
@@ -35,7 +35,7 @@ export class Position {
    * Parses EPOCH-SEQUENCE.
    *
    * @throws SyntaxError if the text is malformed.
-   * @throws RangeError if a number is not below 2^63.
+   * @throws RangeError if a number is greater than 2^63-1.
    */
   static parse(text: string): Position {
     const parts = /^(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})$/.exec(text);
@@ -55,7 +55,7 @@ export class Position {
     return `${this.epoch}-${this.sequence}`;
   }
 
-  /** The text form, since JSON has no bigint. */
+  /** Returns the text form, because JSON cannot represent a bigint. */
   toJSON(): string {
     return this.toString();
   }

@@ -36,8 +36,8 @@ const (
 
 // ListenError reports that a server could not open one of its addresses.
 type ListenError struct {
-	// Protocol names the flag that set the address: "grpc", "http" or "metrics-addr".
-	Protocol string
+	// FlagName is the flag that set the address: "grpc", "http" or "metrics-addr".
+	FlagName string
 	Address  string
 	Err      error
 }
@@ -45,14 +45,14 @@ type ListenError struct {
 func (e *ListenError) Error() string { return fmt.Sprintf("cannot listen on %s: %v", e.Address, e.Err) }
 func (e *ListenError) Unwrap() error { return e.Err }
 
-// socket is a listener whose Accept can be interrupted.
+// socket is a listener whose Accept can be interrupted by setting a deadline.
 type socket interface {
 	net.Listener
 	SetDeadline(time.Time) error
 }
 
 // listen opens HOST:PORT or unix:///PATH. Errors are of type *ListenError.
-func listen(ctx context.Context, protocol, address string, logger *slog.Logger) (socket, error) {
+func listen(ctx context.Context, flagName, address string, logger *slog.Logger) (socket, error) {
 	var lis net.Listener
 	var err error
 	if path, ok := strings.CutPrefix(address, UnixPrefix); ok {
@@ -64,7 +64,7 @@ func listen(ctx context.Context, protocol, address string, logger *slog.Logger) 
 		err = syscall.EADDRINUSE // unwrap, because ListenError already includes the address
 	}
 	if err != nil {
-		return nil, &ListenError{protocol, address, err}
+		return nil, &ListenError{flagName, address, err}
 	}
 	return lis.(socket), nil
 }
@@ -90,8 +90,9 @@ func warnIfExposed(address net.Addr, authenticated, encrypted bool, logger *slog
 	}
 }
 
-// CheckSocketPath returns an error if path is too long for a Unix socket address. It also
-// checks the temporary path in the same directory at which the socket is first created.
+// CheckSocketPath returns an error if path is too long for a Unix socket address. The
+// socket is first created under a temporary name in the same directory, so that temporary
+// path must fit too.
 func CheckSocketPath(path string) error {
 	limit := len(syscall.RawSockaddrUnix{}.Path) - 1
 	if n := max(len(path), len(filepath.Dir(path))+1+tempNameLength); n > limit {
@@ -168,7 +169,8 @@ func bindSocket(path string) (*net.UnixListener, error) {
 type unixListener struct {
 	*net.UnixListener
 	path string
-	// file identifies the socket file, in case path is later replaced.
+	// file identifies the socket file that this listener created, so that Close does not
+	// remove a different file at the same path.
 	file       fs.FileInfo
 	removeOnce sync.Once
 }

@@ -34,10 +34,10 @@ func newPublishLimiter(maxLead, framesPerCall int) *publishLimiter {
 	return l
 }
 
-// advance records that n more frames were delivered, and releases a token for each call
-// whose frames are now all delivered. It never blocks, because it releases only tokens that
-// were acquired.
-func (l *publishLimiter) advance(n uint64) {
+// recordDelivered counts n more delivered frames, and releases a token for each call whose
+// frames are now all delivered. It never blocks, because it releases only tokens that were
+// acquired.
+func (l *publishLimiter) recordDelivered(n uint64) {
 	total := l.delivered.Add(n)
 	for completedCalls := total/l.framesPerCall - (total-n)/l.framesPerCall; completedCalls > 0; completedCalls-- {
 		l.tokens <- struct{}{}

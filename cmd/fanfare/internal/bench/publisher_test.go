@@ -11,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestPublishLimiter_ReturnsOneTokenPerCall(t *testing.T) {
-	l := newPublishLimiter(512, 64) // 8 calls of 64 frames each
+func TestPublishLimiter_ReleasesTokenForEachFullyDeliveredCall(t *testing.T) {
+	l := newPublishLimiter(512, 64) // 512 frames may be undelivered, which allows 8 publish calls of 64 frames
 	require.Equal(t, 8, cap(l.tokens))
 	for range 8 {
 		<-l.tokens
@@ -21,7 +21,7 @@ func TestPublishLimiter_ReturnsOneTokenPerCall(t *testing.T) {
 		deliveredFrames uint64
 		wantTokens      int
 	}{{63, 0}, {1, 1}, {130, 3}, {61, 3}, {1, 4}, {256, 8}} {
-		l.advance(step.deliveredFrames)
+		l.recordDelivered(step.deliveredFrames)
 		require.Len(t, l.tokens, step.wantTokens)
 	}
 }
@@ -32,8 +32,8 @@ func TestPublishLimiter_Drain(t *testing.T) {
 		<-l.tokens
 		<-l.tokens
 		startedAt := time.Now()
-		time.AfterFunc(time.Second, func() { l.advance(1) })
-		time.AfterFunc(2*time.Second, func() { l.advance(1) })
+		time.AfterFunc(time.Second, func() { l.recordDelivered(1) })
+		time.AfterFunc(2*time.Second, func() { l.recordDelivered(1) })
 		require.NoError(t, l.drain(t.Context()))
 		require.Equal(t, 2*time.Second, time.Since(startedAt))
 		require.Len(t, l.tokens, 4)
@@ -42,7 +42,7 @@ func TestPublishLimiter_Drain(t *testing.T) {
 	})
 }
 
-func TestPublisher_StopsWhenPoolFails(t *testing.T) {
+func TestPublisher_StopsWhenSubscriberFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		errSubscriber := errors.New("subscriber failed")
 		p := &publisher{pool: fakePool(newPublishLimiter(1, 1), 1)}
@@ -71,13 +71,13 @@ func TestWithDelayedCancel(t *testing.T) {
 func TestPublisher_Latencies(t *testing.T) {
 	startedAt := time.Now()
 	p := &publisher{calls: []publishCall{{8, startedAt.Add(20 * time.Millisecond)}, {7, startedAt.Add(10 * time.Millisecond)}}}
-	recorded := []*arrivals{
+	recordedArrivals := []*arrivals{
 		{all: []arrival{{7, 15 * time.Millisecond}, {8, 21 * time.Millisecond}}},
 		{all: []arrival{{7, 12 * time.Millisecond}}},
 	}
-	latencies, err := p.latencies(startedAt, recorded)
+	latencies, err := p.latencies(startedAt, recordedArrivals)
 	require.NoError(t, err)
 	require.Equal(t, []time.Duration{time.Millisecond, 2 * time.Millisecond, 5 * time.Millisecond}, latencies)
-	_, err = p.latencies(startedAt, recorded)
-	require.Error(t, err, "the first latencies call must clear the recorded publish calls")
+	_, err = p.latencies(startedAt, recordedArrivals)
+	require.Error(t, err, "latencies must clear p.calls, so calling it again must fail")
 }

@@ -19,14 +19,15 @@ type Line struct {
 	Value float64 `json:"value"`
 	// Values summarizes the measurements of all rounds.
 	Values Spread `json:"values"`
-	// ComparedWith names the baseline that Value is compared with. Reference is the
-	// baseline's median, References summarizes its rounds, and Ratio summarizes the
-	// per-round ratios of value to baseline. If ComparedWith is empty, these three fields
-	// are nil and Target applies to Value instead of Ratio.
-	ComparedWith string   `json:"compared_with,omitempty"`
-	Reference    *float64 `json:"reference"`
-	References   *Spread  `json:"references"`
-	Ratio        *Spread  `json:"ratio"`
+	// ComparedWith names the baseline that Value is compared with. If it is empty, the
+	// next three fields are nil, and Target applies to Value instead of Ratio.
+	ComparedWith string `json:"compared_with,omitempty"`
+	// Reference is the median of the baseline's measurements.
+	Reference *float64 `json:"reference"`
+	// References summarizes the baseline's measurements of all rounds.
+	References *Spread `json:"references"`
+	// Ratio summarizes each round's measurement divided by that round's baseline.
+	Ratio *Spread `json:"ratio"`
 	// Target is a lower bound if AtLeast is true, and otherwise an upper bound. It is
 	// nil if no target applies.
 	Target  *float64 `json:"target"`
@@ -68,7 +69,7 @@ var errInvalidMeasurement = errors.New("missing or non-finite measurement")
 
 // ReportMetric summarizes a metric and passes it to Config.Report.
 func (r *Run) ReportMetric(m Metric) error {
-	if len(m.Values) == 0 || !finite(m.Values) {
+	if len(m.Values) == 0 || !allFinite(m.Values) {
 		return fmt.Errorf("%s: %w: %v", m.Name, errInvalidMeasurement, m.Values)
 	}
 	values := spreadOf(m.Values)
@@ -80,7 +81,7 @@ func (r *Run) ReportMetric(m Metric) error {
 	actual := values.Median
 	if m.References != nil {
 		roundRatios := ratios(m.Values, m.References)
-		if !finite(m.References) || !finite(roundRatios) {
+		if !allFinite(m.References) || !allFinite(roundRatios) {
 			return fmt.Errorf("%s of %s: %w: %v", m.Name, m.ComparedWith, errInvalidMeasurement, m.References)
 		}
 		references, ratio := spreadOf(m.References), spreadOf(roundRatios)
@@ -92,7 +93,7 @@ func (r *Run) ReportMetric(m Metric) error {
 	canCheckTarget := m.ComparedWith == "" || m.References != nil
 	if m.Target.set && canCheckTarget && r.Sizes == r.defaults {
 		line.Target, line.AtLeast = &m.Target.bound, m.Target.atLeast
-		met := m.Target.met(actual)
+		met := m.Target.isMetBy(actual)
 		line.Met = &met
 	}
 	if r.Report != nil {
@@ -101,14 +102,14 @@ func (r *Run) ReportMetric(m Metric) error {
 	return nil
 }
 
-func (t Target) met(value float64) bool {
+func (t Target) isMetBy(value float64) bool {
 	if t.atLeast {
 		return value >= t.bound
 	}
 	return value <= t.bound
 }
 
-func finite(values []float64) bool {
+func allFinite(values []float64) bool {
 	for _, v := range values {
 		if math.IsNaN(v) || math.IsInf(v, 0) {
 			return false
@@ -119,7 +120,7 @@ func finite(values []float64) bool {
 
 // parameters returns the store, duration and nonzero workload sizes of the run.
 func (r *Run) parameters() map[string]any {
-	parameters := map[string]any{"store": r.store(), "seconds": r.Time.Seconds()}
+	parameters := map[string]any{"store": r.storeName(), "seconds": r.Time.Seconds()}
 	for name, size := range r.Sizes.byName() {
 		if size != 0 {
 			parameters[name] = size
@@ -135,7 +136,7 @@ func (s Sizes) byName() map[string]int {
 	}
 }
 
-func (r *Run) store() string {
+func (r *Run) storeName() string {
 	switch {
 	case r.External():
 		return "running server"

@@ -227,7 +227,7 @@ func (pc *poolConn) markReceived(first, last uint64) {
 		pc.received[i] = 0
 		if int(pool.completeConns[i].Add(1)) == len(pool.conns) {
 			pool.completeConns[i].Store(0)
-			pool.limiter.advance(1)
+			pool.limiter.recordDelivered(1)
 		}
 	}
 }

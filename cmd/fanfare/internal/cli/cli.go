@@ -63,7 +63,7 @@ func (p *program) run(ctx context.Context, args []string) int {
 		p.report(term.Error, cmd, runErr.Error())
 		return exitFailed
 	}
-	if message := errorText(err); message != "" {
+	if message := usageErrorText(err); message != "" {
 		p.report(term.Error, cmd, fmt.Sprintf("%s; %s", message, strings.TrimSpace(hintText(cmd, err)+" see "+cmd.CommandPath()+" --help")))
 	}
 	return exitUsage

@@ -59,8 +59,8 @@ var acceptedValues = map[string]string{
 	"bool":     "true or false",
 }
 
-// errorText returns the message for a usage error.
-func errorText(err error) string {
+// usageErrorText returns the message for a usage error.
+func usageErrorText(err error) string {
 	var invalidValueErr *pflag.InvalidValueError
 	if errors.As(err, &invalidValueErr) {
 		if text := invalidValueText("--"+invalidValueErr.GetFlag().Name, invalidValueErr); text != "" {

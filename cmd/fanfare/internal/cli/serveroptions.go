@@ -267,7 +267,7 @@ func dnsErrorMessage(err error) string {
 // address. It returns other errors unchanged.
 func withListenHint(err error) error {
 	if listenErr, ok := errors.AsType[*app.ListenError](err); ok {
-		return fmt.Errorf("%w; use --%s to choose another address", err, listenErr.Protocol)
+		return fmt.Errorf("%w; use --%s to choose another address", err, listenErr.FlagName)
 	}
 	return err
 }

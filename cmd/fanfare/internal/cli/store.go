@@ -19,8 +19,8 @@ import (
 
 const (
 	postgresURLSyntax = "postgres://USER:PASSWORD@HOST:PORT/DATABASE"
-	// sqlitePrefix is followed by a file path. On its own, it selects the file in the
-	// data directory.
+	// sqlitePrefix starts a --store value of the form sqlite:PATH. If PATH is empty, the
+	// default file in the data directory is used.
 	sqlitePrefix = "sqlite:"
 )
 
@@ -30,8 +30,8 @@ type storeOptions struct {
 	schema  string
 	dataDir string
 
-	// path is the absolute path of the SQLite file, sqlitebacklog.MemoryPath, or empty
-	// for PostgreSQL. It is set by the check method.
+	// path is the absolute path of the SQLite file. It is sqlitebacklog.MemoryPath for an
+	// in-memory store, and empty for PostgreSQL. It is set by the check method.
 	path string
 	// inDataDir is true if path is in the data directory.
 	inDataDir bool

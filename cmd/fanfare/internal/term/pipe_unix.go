@@ -49,8 +49,8 @@ func WatchPipe(w io.Writer, onClose func()) (stop func()) {
 	}
 }
 
-// awaitHangUp blocks until the other end of watchedFD or stopFD is closed. It reports
-// whether that happened only to watchedFD.
+// awaitHangUp blocks until the other end of watchedFD or stopFD is closed. It returns true
+// if the other end of watchedFD was closed and the other end of stopFD is still open.
 func awaitHangUp(watchedFD, stopFD int32) bool {
 	// poll(2) always reports POLLERR and POLLHUP, so no events are requested.
 	fds := []unix.PollFd{{Fd: watchedFD}, {Fd: stopFD}}
