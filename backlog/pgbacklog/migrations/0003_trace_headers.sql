@@ -1,3 +1,0 @@
--- Starting with schema version 3, a retried publish is recognized as a duplicate even
--- if its trace headers differ from the first attempt. This file has no statements,
--- because the change affects only the _digest function in functions/55_idempotency.sql.
