@@ -125,16 +125,18 @@ func runWithInput(t *testing.T, input string, command ...string) string {
 
 // interruptions lists where successive responses end.
 var interruptions = []struct {
-	// cutBefore is the text at which the response is cut off.
-	cutBefore string
+	// cutAt is a regular expression. The response ends just before the text that matches the
+	// expression's capturing group.
+	cutAt string
 	// clean ends the response properly instead of breaking the connection.
 	clean bool
 }{
-	{cutBefore: "event: fanfare.subscribed"},
-	{cutBefore: "event: fanfare.caught_up"},
-	{cutBefore: "lines"},
-	{cutBefore: "event: fanfare.caught_up", clean: true},
-	{cutBefore: "event: fanfare.closed"},
+	{cutAt: "(event: fanfare.subscribed)"},
+	{cutAt: "(event: fanfare.caught_up)"},
+	{cutAt: "(lines)"},
+	{cutAt: `(?s)three.*?\n(\n)`}, // the last byte of the third frame, which follows the id field
+	{cutAt: "(event: fanfare.caught_up)", clean: true},
+	{cutAt: "(event: fanfare.closed)"},
 }
 
 // interruptedStream serves an event stream with interruptions, and publishes frames while
@@ -151,13 +153,13 @@ func (s *interruptedStream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.sseHandler.ServeHTTP(w, r)
 		return
 	}
-	writer := &cutWriter{ResponseWriter: w, cutBefore: interruptions[n].cutBefore}
+	writer := &cutWriter{ResponseWriter: w, cutAt: regexp.MustCompile(interruptions[n].cutAt)}
 	switch n {
 	case 2: // this response is cut off in the middle of the second frame
 		for _, text := range []string{"one", "two\r\nlines", "three"} {
 			s.send(text, false)
 		}
-	case 4:
+	case 5:
 		// Publish the last frame only after a heartbeat, to check that the client does not
 		// mistake the heartbeat for a frame.
 		writer.onHeartbeat = sync.OnceFunc(func() { s.send("four", true) })
@@ -178,10 +180,10 @@ func (s *interruptedStream) send(text string, seal bool) {
 	assert.NoError(s.t, err)
 }
 
-// cutWriter writes a response up to the text cutBefore and then returns an error.
+// cutWriter writes a response up to the capturing group of cutAt and then returns an error.
 type cutWriter struct {
 	http.ResponseWriter
-	cutBefore   string
+	cutAt       *regexp.Regexp
 	onHeartbeat func()
 }
 
@@ -191,10 +193,11 @@ func (w *cutWriter) Write(p []byte) (int, error) {
 	if w.onHeartbeat != nil && bytes.HasPrefix(p, []byte(":")) {
 		w.onHeartbeat()
 	}
-	p, _, cut := bytes.Cut(p, []byte(w.cutBefore))
-	n, err := w.ResponseWriter.Write(p)
-	if cut {
-		return n, io.ErrClosedPipe
+	match := w.cutAt.FindSubmatchIndex(p)
+	if match == nil {
+		return w.ResponseWriter.Write(p)
 	}
-	return n, err
+	groupStart := match[2]
+	n, _ := w.ResponseWriter.Write(p[:groupStart])
+	return n, io.ErrClosedPipe
 }
