@@ -163,6 +163,38 @@ func TestConn_HubCrash(t *testing.T) {
 	fx.awaitListeners(0, 1)
 }
 
+func TestConn_SealedStream(t *testing.T) {
+	fx := newFixture(t)
+	hub, w := fx.startHub(), fx.newWorker(failover.Config{})
+	client := clienttest.FromConn(t, w)
+	requireSealed := func(sub *subscription) {
+		t.Helper()
+		sub.requirePayloads("a")
+		var closed *fanfarev1.Closed
+		for closed == nil {
+			response, err := sub.call.Recv()
+			require.NoError(t, err)
+			closed = response.GetClosed()
+		}
+		require.True(t, closed.GetSealed())
+		require.ErrorIs(t, sub.readToEnd(), io.EOF)
+		requireCode(t, <-w.publishAsync("rejected"), codes.FailedPrecondition)
+	}
+	sub := w.subscribe(nil)
+	w.publish("a")
+	hubPosition, err := client.SealStream(fx.ctx, clientlib.Stream{Channel: "c"})
+	require.NoError(t, err)
+	requireSealed(sub)
+	w.requireOnHub() // neither the end of the subscription nor the rejected publish causes a failover
+
+	require.NoError(t, hub.crash())
+	localPosition, err := client.SealStream(fx.ctx, clientlib.Stream{Channel: "c"})
+	require.NoError(t, err)
+	require.Equal(t, hubPosition, localPosition)
+	require.False(t, w.UsesHub())
+	requireSealed(w.subscribe(nil))
+}
+
 // The hub evicts a subscriber that stops reading. The worker receives the eviction error
 // only if it resumes reading. Otherwise the hub closes the connection. Either way, all of
 // the worker's subscriptions move to its local server, while other workers stay on the

@@ -22,7 +22,8 @@ import (
 
 // modelRun applies random publishes and faults while clients verify their deliveries.
 // The first stream is never closed, trimmed or rolled back, so its clients must receive
-// every durable frame exactly once.
+// every durable frame exactly once. The run ends by sealing all streams, and every client
+// must receive that seal.
 type modelRun struct {
 	*fixture
 	random  *rand.Rand
@@ -41,6 +42,17 @@ type modelStream struct {
 	name                        backlog.StreamName
 	closes, trims, commitLosses atomic.Int64
 	log                         ephemeralLog
+	// sealed is true while the store would reject a publish. Clients must not read this field.
+	sealed bool
+	// sealPositions is the set of positions at which the stream has been sealed. It is
+	// guarded by log.mu.
+	sealPositions map[backlog.Position]bool
+}
+
+func (s *modelStream) wasSealedAt(p backlog.Position) bool {
+	s.log.mu.Lock()
+	defer s.log.mu.Unlock()
+	return s.sealPositions[p]
 }
 
 func TestModel(t *testing.T) {
@@ -53,10 +65,11 @@ func TestModel(t *testing.T) {
 		"bad announcements": "drop duplicate shuffle forge",
 		"reconnects":        "disconnect restart",
 		"closes":            "close disconnect shuffle",
+		"seals":             "seal close drop disconnect failover",
 		"trims":             "trim drop",
 		"lost commits":      "failover disconnect",
-		"lossless bus":      "close trim lag resync read-error duplicate",
-		"all faults":        "drop duplicate shuffle forge disconnect restart close trim failover resync read-error lag",
+		"lossless bus":      "seal close trim lag resync read-error duplicate",
+		"all faults":        "drop duplicate shuffle forge disconnect restart seal close trim failover resync read-error lag",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -78,7 +91,11 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 	}
 	m.store.backlogLimit = 1 << 40
 	for i := range 4 {
-		m.streams = append(m.streams, &modelStream{name: streamName(i)})
+		m.streams = append(m.streams, &modelStream{
+			name:          streamName(i),
+			log:           ephemeralLog{countAtClose: map[backlog.Position]int{}},
+			sealPositions: map[backlog.Position]bool{},
+		})
 	}
 	// Make a publish eight times as likely as each fault.
 	for range 8 {
@@ -106,6 +123,7 @@ func (m *modelRun) addFaults(names string) {
 		"disconnect": func() { m.bus.disconnect(); m.publishRandomFrames(); m.bus.listen() },
 		"restart":    func() { m.bus.disconnect(); m.store.restart(); m.publishRandomFrames(); m.bus.listen() },
 		"close":      m.closeRandomStream,
+		"seal":       func() { m.seal(m.randomStream(true)) },
 		"trim":       m.trim,
 		"failover":   m.failover,
 		"resync":     m.bus.resync, // makes the hub reread its streams from the store
@@ -130,6 +148,9 @@ func (m *modelRun) randomStream(excludeFirst bool) *modelStream {
 func (m *modelRun) publishRandomFrames() {
 	for range 1 + m.random.IntN(20) {
 		s, payload := m.randomStream(false), fmt.Sprint(m.payloadCounter.Add(1))
+		if s.sealed {
+			continue
+		}
 		switch m.random.IntN(6) {
 		case 0:
 			m.bus.publishPointer(s.name, payload)
@@ -142,9 +163,7 @@ func (m *modelRun) publishRandomFrames() {
 }
 
 func (m *modelRun) closeRandomStream() {
-	s := m.randomStream(true)
-	s.closes.Add(1)
-	m.closeAndRecord(s)
+	m.closeAndRecord(m.randomStream(true))
 	if m.random.IntN(2) == 0 {
 		m.publishRandomFrames()
 	}
@@ -164,6 +183,7 @@ func (m *modelRun) failover() {
 			other.commitLosses.Add(1)
 		}
 		m.store.loseCommits(s.name, 1+m.random.IntN(n))
+		s.sealed = false
 	}
 	if m.random.IntN(2) == 0 {
 		m.publishRandomFrames()
@@ -213,7 +233,11 @@ func (m *modelRun) run(rounds int) {
 	}
 	m.bus.setFilter(nil)
 	for _, s := range m.streams {
+		if s.sealed {
+			m.closeAndRecord(s) // allows the final publish to reopen the stream
+		}
 		m.bus.publish(s.name, "final")
+		m.seal(s)
 	}
 	assert.NoError(m.t, group.Wait())
 	m.t.Logf("%d ephemeral frames delivered, %d gaps in ephemeral frames, %d slow subscribers", m.ephemeralFrameCount.Load(), m.ephemeralGapCount.Load(), m.slowSubscriberCount.Load())
@@ -247,7 +271,8 @@ func (c *modelClient) follow(ctx context.Context) error {
 		}
 		sub.Close()
 		switch {
-		case errors.Is(err, io.EOF):
+		case errors.Is(err, io.EOF) && !final:
+			c.stall() // avoids a busy loop while the stream is sealed
 			start = After(c.position)
 			if c.random.IntN(2) == 0 {
 				start, c.position = Oldest(), backlog.Position{}
@@ -301,7 +326,7 @@ func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Su
 			if err := c.checkComplete(); err != nil {
 				return false, err
 			}
-			return true, c.drainEphemerals(ctx, tracker, s)
+			return true, c.readToSeal(ctx, tracker, s)
 		}
 		if c.random.IntN(8) == 0 {
 			c.stall()
@@ -312,12 +337,16 @@ func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Su
 
 func (c *modelClient) stall() { time.Sleep(time.Duration(c.random.IntN(5000)) * time.Microsecond) }
 
-// checkNotice verifies that every Gap is explained by an injected fault.
+// checkNotice verifies that every Gap is explained by an injected fault, and that every
+// reported seal was committed.
 func (c *modelClient) checkNotice(n Notice) error {
 	if n == nil {
 		return nil
 	}
 	c.notices = append(c.notices, n)
+	if closed, ok := n.(Closed); ok && closed.Sealed && !c.stream.wasSealedAt(closed.Last) {
+		return fmt.Errorf("the stream was never sealed at %s", closed.Last)
+	}
 	g, ok := n.(Gap)
 	if !ok {
 		return nil
@@ -348,8 +377,8 @@ func (c *modelClient) checkComplete() error {
 type ephemeralLog struct {
 	mu       sync.Mutex
 	payloads []string
-	// countAtClose records len(payloads) each time the stream is closed, keyed by the
-	// stream's final position.
+	// countAtClose records len(payloads) each time the stream is closed or sealed, keyed by
+	// the stream's final position.
 	countAtClose map[backlog.Position]int
 }
 
@@ -362,16 +391,27 @@ func (m *modelRun) publishEphemeral(s *modelStream, payload string) {
 	})
 }
 
+func (m *modelRun) seal(s *modelStream) {
+	s.sealed = true
+	m.bus.commit(func() []backlog.Announcement {
+		s.log.mu.Lock()
+		defer s.log.mu.Unlock()
+		a := m.store.seal(s.name)
+		s.sealPositions[a.Frame.Position] = true
+		s.log.countAtClose[a.Frame.Position] = len(s.log.payloads)
+		return []backlog.Announcement{a}
+	})
+}
+
 func (m *modelRun) closeAndRecord(s *modelStream) {
+	s.closes.Add(1)
+	s.sealed = false
 	m.bus.commit(func() []backlog.Announcement {
 		s.log.mu.Lock()
 		defer s.log.mu.Unlock()
 		a, ok := m.store.close(s.name)
 		if !ok {
 			return nil
-		}
-		if s.log.countAtClose == nil {
-			s.log.countAtClose = make(map[backlog.Position]int)
 		}
 		s.log.countAtClose[a.Frame.Position] = len(s.log.payloads)
 		return []backlog.Announcement{a}
@@ -422,25 +462,20 @@ func (c *modelClient) checkEphemeral(tracker *ephemeralTracker, s *subscriber, n
 	return nil
 }
 
-// drainEphemerals reads past the final frame until all ephemeral frames or a Gap have
-// arrived.
-func (c *modelClient) drainEphemerals(ctx context.Context, tracker *ephemeralTracker, s *subscriber) error {
-	for !c.shuffled && !tracker.gapReported && !tracker.complete() {
+// readToSeal reads past the final frame and verifies that the subscription ends with a seal.
+func (c *modelClient) readToSeal(ctx context.Context, tracker *ephemeralTracker, s *subscriber) error {
+	for {
 		d, err := s.next(ctx)
 		if err != nil {
-			return fmt.Errorf("received %d of %d ephemeral frames after the final frame: %w", tracker.next, len(tracker.log.payloads), err)
+			return fmt.Errorf("no seal after the final frame: %w", err)
 		}
 		if err := c.checkEphemeral(tracker, s, d.Notice); err != nil {
 			return err
 		}
+		if d.Notice == (Closed{Last: c.position, Sealed: true}) {
+			return nil
+		}
 	}
-	return nil
-}
-
-func (tracker *ephemeralTracker) complete() bool {
-	tracker.log.mu.Lock()
-	defer tracker.log.mu.Unlock()
-	return tracker.next == len(tracker.log.payloads)
 }
 
 func (tracker *ephemeralTracker) record(payload string, shuffled bool) error {
