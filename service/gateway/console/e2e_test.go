@@ -136,11 +136,12 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	fill(page, "[name=payload]", "another")
 	submit()
 	requireError("", "key")
+	page.Click("[name=seal-after]") // has no effect while Ephemeral is checked
 	page.Click("[name=ephemeral]")
 	submit()
 	page.Wait("the ephemeral result", hasText("form.publish .notice.good", "not stored"))
 
-	// Upload a binary file.
+	// Upload a binary file and seal the stream.
 	page.Click("[name=ephemeral]")
 	page.Run(`[...document.querySelectorAll("[name=source]")].at(-1).click()`)
 	page.Wait("the file input", `document.querySelector("[type=file]")`)
@@ -154,6 +155,8 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	fill(page, "[name=key]", "")
 	submit()
 	page.Wait("the upload result", hasText("form.publish .notice.good", "Published at"))
+	submit()
+	requireError("", "sealed")
 	var frames struct {
 		Frames []struct {
 			Payload     []byte

@@ -65,6 +65,7 @@ export interface FrameInput {
   idempotencyKey?: string;
   headers?: Record<string, string>;
   ephemeral?: boolean;
+  seal?: boolean;
 }
 
 export interface Published {

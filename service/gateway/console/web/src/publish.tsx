@@ -75,6 +75,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
         headers,
         idempotencyKey: ephemeral ? '' : value('key'),
         ephemeral,
+        seal: fields.has('seal-after'),
       };
       const response = await publish(frame);
       setResult({ frame, response });
@@ -192,6 +193,13 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
             <small>Deliver to current subscribers without storing</small>
           </span>
         </label>
+        <label class="check">
+          <input type="checkbox" name="seal-after" disabled={ephemeral} />
+          <span>
+            Seal the stream
+            <small>{ephemeral ? 'Not for ephemeral frames' : 'Accept no more frames after this one'}</small>
+          </span>
+        </label>
       </details>
       <div class="submit">
         <button type="submit" class="primary" aria-disabled={busy}>
@@ -247,6 +255,7 @@ function Outcome(props: {
         <>
           {response.duplicate ? 'Already published at ' : 'Published at '}
           <code class="position">{formatPosition(response.position)}</code>
+          {frame.seal && ' and sealed.'}
         </>
       )}
       {!props.fixedStream && (
