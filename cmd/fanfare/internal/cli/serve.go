@@ -258,6 +258,9 @@ func (p *program) serve(ctx context.Context, o *serveOptions) error {
 		if err := o.createDataDir(); err != nil {
 			return err
 		}
+		if names := unsupportedPropagators(p.env); protocol != "" && len(names) > 0 {
+			logger.Warn("unsupported OTEL_PROPAGATORS values are ignored; the server always uses W3C Trace Context", "values", names)
+		}
 		cfg := o.config(logger, verifier)
 		cfg.Service.Version = p.version
 		cfg.TraceProtocol = protocol

@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"net/url"
+	"slices"
 	"strings"
 
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
@@ -32,6 +33,15 @@ func traceProtocol(env map[string]string) (string, error) {
 		return "", usagef("%s must be an http or https URL, such as http://localhost:4318", endpointVar)
 	}
 	return protocol, nil
+}
+
+// unsupportedPropagators returns the entries of OTEL_PROPAGATORS other than the
+// OpenTelemetry defaults, "tracecontext" and "baggage". The server's format is not
+// configurable, because the stores exclude only the W3C headers when they compare a retried
+// publish with the original.
+func unsupportedPropagators(env map[string]string) []string {
+	names := strings.Fields(strings.ReplaceAll(strings.ToLower(env["OTEL_PROPAGATORS"]), ",", " "))
+	return slices.DeleteFunc(names, func(name string) bool { return name == "tracecontext" || name == "baggage" })
 }
 
 // otlpSetting returns the variable OTEL_EXPORTER_OTLP_TRACES_<suffix> if it is set, or else

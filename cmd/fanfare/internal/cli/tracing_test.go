@@ -7,6 +7,18 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+func TestUnsupportedPropagators(t *testing.T) {
+	t.Parallel()
+	for value, want := range map[string][]string{
+		"":                      nil,
+		"TraceContext, baggage": nil,
+		"b3,tracecontext,xray":  {"b3", "xray"},
+		"none":                  {"none"},
+	} {
+		require.ElementsMatch(t, want, unsupportedPropagators(map[string]string{"OTEL_PROPAGATORS": value}), value)
+	}
+}
+
 func TestTraceProtocol(t *testing.T) {
 	t.Parallel()
 	const endpoint = "OTEL_EXPORTER_OTLP_ENDPOINT=http://collector "
