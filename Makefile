@@ -77,10 +77,10 @@ test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FA
 
 .PHONY: test-python-versions
 test-python-versions: $(GRPCIO_TOOLS)/installed ## Test the Python client with the oldest supported and newest grpcio and protobuf
-	FANFARE_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
+	FANFARE_TEST_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
 	rm -rf '$(TOOLS)/python-newest'
 	deploy/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
-	FANFARE_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
+	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
 .PHONY: test-upgrade
 test-upgrade: ## Test a rolling upgrade from the git ref FROM (default: the commit before the newest migration)
@@ -118,7 +118,7 @@ bench: build ## Run the system benchmarks described in docs/benchmarks
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
 
 bench-tasks: ## Compare the task queue with River; see docs/benchmarks/tasks.md
-	$(WITH_POSTGRES) go test -C cmd/benchtasks -mod=mod -v -bench . -benchtime 1x $(TESTFLAGS)
+	$(WITH_POSTGRES) go test -C cmd/benchtasks -v -bench . -benchtime 1x $(TESTFLAGS)
 
 bench-go: ## Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...
@@ -127,9 +127,10 @@ bench-go: ## Run the Go benchmarks
 
 lint: lint-go lint-docs lint-proto lint-python lint-console lint-actions ## Run all linters
 
-lint-go: $(GOLANGCI_LINT) ## Run golangci-lint
+lint-go: $(GOLANGCI_LINT) ## Run golangci-lint, and go vet on the task benchmark
 	$(GOLANGCI_LINT) run
 	cd proto/openapi && $(GOLANGCI_LINT) run
+	go vet -C cmd/benchtasks
 
 lint-docs: ## Check links, flags and error reasons in the documentation
 	go test -tags lint ./docs
@@ -140,8 +141,9 @@ lint-proto: $(GENERATORS) ## Lint the protobuf files and check that gen/ is up t
 	@$(MAKE) --silent generate OUT='$(abspath $(BIN))/_generated'
 	@diff -r -x __pycache__ '$(BIN)/_generated/gen' gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
-lint-python: $(PYTHON_LINT)/installed ## Check the Python client with ruff and mypy
-	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && ruff check && ruff format --diff && mypy
+lint-python: $(PYTHON_LINT)/installed ## Check the Python client and examples/llm-stream with ruff and mypy
+	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && \
+		ruff check . ../../examples/llm-stream && ruff format --diff . ../../examples/llm-stream && python -m mypy
 
 lint-console: ## Type-check the web console and check that its bundle is up to date
 	@$(CONSOLE)/setup.sh

@@ -9,10 +9,12 @@ from functools import partial
 from http import HTTPStatus
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qs
 
 import grpc
 import model
+
 from fanfare import Client, FrameInput
 from fanfare.v1 import fanfare_pb2, fanfare_pb2_grpc
 
@@ -47,7 +49,7 @@ def write_answer(client: Client, answer_id: str, prompt: str) -> None:
 class Handler(SimpleHTTPRequestHandler):
     """Serves the page and starts generating answers. Browsers read the answers directly from Fanfare."""
 
-    def __init__(self, client: Client, fanfare_url: str, *args) -> None:
+    def __init__(self, client: Client, fanfare_url: str, *args: Any) -> None:
         self.client = client
         self.fanfare_url = fanfare_url
         super().__init__(*args, directory=str(Path(__file__).parent / "static"))

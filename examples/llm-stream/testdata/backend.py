@@ -6,6 +6,7 @@ command-line argument.
 """
 
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
@@ -17,7 +18,7 @@ transcript_path = sys.argv.pop(1)
 generate = model.generate
 
 
-def generate_on_request(prompt, max_tokens):
+def generate_on_request(prompt: str, max_tokens: int) -> Iterator[str]:
     with open(transcript_path, "a", encoding="utf-8") as transcript:
         for index, token in enumerate(generate(prompt, max_tokens)):
             if index % 1000 == 0:
