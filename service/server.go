@@ -40,7 +40,7 @@ type Config struct {
 	// Default: 1 MiB.
 	MaxFrameBytes int
 	// Heartbeat is how long a subscription may be idle before it receives a Progress
-	// message. Default: 15s.
+	// message. It is also the interval between the heartbeats of a Work call. Default: 15s.
 	Heartbeat time.Duration
 	// WriteTimeout ends a streaming call whose client reads nothing for this long while
 	// messages are pending. Default: 30s.

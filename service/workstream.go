@@ -53,10 +53,11 @@ type workCall struct {
 	results chan *fanfarev1.WorkResult
 
 	// The first request sets the fields below.
-	group       backlog.GroupName
-	lease       time.Duration
-	sub         *work.Subscription
-	claimsReady <-chan struct{}
+	group        backlog.GroupName
+	lease        time.Duration
+	sub          *work.Subscription
+	claimsReady  <-chan struct{}
+	heartbeatDue <-chan time.Time
 }
 
 // run sends the call's responses and returns its final status. When closeCtx is canceled,
@@ -99,7 +100,8 @@ func (c *workCall) receive(ctx context.Context) error {
 	}
 }
 
-// serve accepts requests and sends claimed tasks. It returns the reason the call must end.
+// serve accepts requests and sends claimed tasks and heartbeats. It returns the reason the
+// call must end.
 func (c *workCall) serve(ctx context.Context) (err error) {
 	defer func() {
 		if c.sub != nil {
@@ -121,6 +123,8 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 			err = c.sendResult(result)
 		case <-c.claimsReady:
 			err = c.sendClaims(ctx)
+		case <-c.heartbeatDue:
+			err = c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Heartbeat{Heartbeat: &fanfarev1.WorkHeartbeat{}}})
 		case <-ctx.Done():
 		}
 	}
@@ -163,6 +167,7 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 		return err
 	}
 	c.group, c.lease, c.sub, c.claimsReady = group, lease, sub, sub.Ready()
+	c.heartbeatDue = time.Tick(c.server.cfg.Heartbeat)
 	return c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
 		Lease:        durationpb.New(lease),
 		PollInterval: durationpb.New(sub.PollInterval()),

@@ -88,16 +88,39 @@ func (fx *fixture) openWorkCall(requests ...*fanfarev1.WorkRequest) fanfarev1.Wo
 	return stream
 }
 
-// readAllWorkResponses returns a call's responses and final status. If the call started
-// successfully, the first response acknowledges the start request.
+// readAllWorkResponses returns a call's responses, except for heartbeats, and its final
+// status. If the call started successfully, the first response acknowledges the start
+// request.
 func readAllWorkResponses(stream fanfarev1.WorkService_WorkClient) (responses []*fanfarev1.WorkResponse, err error) {
 	for {
 		response, err := stream.Recv()
 		if err != nil {
 			return responses, err
 		}
-		responses = append(responses, response)
+		if response.GetHeartbeat() == nil {
+			responses = append(responses, response)
+		}
 	}
+}
+
+func TestWork_SendsHeartbeatsAfterStart(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, func(c *Config) { c.Heartbeat = time.Second })
+		stream := fx.openWorkCall()
+		time.Sleep(2 * time.Second)
+		require.NoError(t, stream.Send(workStartRequest(0)))
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		require.NotNil(t, response.GetStarted())
+		for range 2 {
+			waitStart := time.Now()
+			response, err := stream.Recv()
+			require.NoError(t, err)
+			require.NotNil(t, response.GetHeartbeat())
+			require.Equal(t, time.Second, time.Since(waitStart))
+		}
+	})
 }
 
 func TestWork_SendsPendingResultsBeforeClosing(t *testing.T) {

@@ -69,9 +69,7 @@ func (fx *fixture) openShortLeaseWorker(ctx context.Context, credits uint32) (fa
 func awaitTask(t *testing.T, stream fanfarev1.WorkService_WorkClient) *fanfarev1.Task {
 	t.Helper()
 	for {
-		response, err := stream.Recv()
-		require.NoError(t, err)
-		if claim := response.GetClaim(); claim != nil {
+		if claim := nextWorkResponse(t, stream).GetClaim(); claim != nil {
 			return claim.GetTask()
 		}
 	}
@@ -98,9 +96,7 @@ func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
 
 	stream, err := fx.openShortLeaseWorker(fx.ctx, 1)
 	require.NoError(t, err)
-	response, err := stream.Recv()
-	require.NoError(t, err)
-	require.EqualValues(t, codes.Unavailable, response.GetError().GetCode())
+	require.EqualValues(t, codes.Unavailable, nextWorkResponse(t, stream).GetError().GetCode())
 	proxy.Restore()
 	task := awaitTask(t, stream)
 	require.Equal(t, id, task.GetId())

@@ -44,12 +44,23 @@ func (fx *fixture) enqueueInGroup(group string) int64 {
 	return response.GetTaskId()
 }
 
+// nextWorkResponse returns the next response that is not a heartbeat.
+func nextWorkResponse(t *testing.T, stream fanfarev1.WorkService_WorkClient) *fanfarev1.WorkResponse {
+	t.Helper()
+	for {
+		response, err := stream.Recv()
+		require.NoError(t, err)
+		if response.GetHeartbeat() == nil {
+			return response
+		}
+	}
+}
+
 // receiveClaim asserts that the next response assigns task id to the worker, and returns
 // the lease token.
 func receiveClaim(t *testing.T, stream fanfarev1.WorkService_WorkClient, id int64) string {
 	t.Helper()
-	response, err := stream.Recv()
-	require.NoError(t, err)
+	response := nextWorkResponse(t, stream)
 	require.Equal(t, id, response.GetClaim().GetTask().GetId(), "%v", response)
 	return response.GetClaim().GetLeaseToken()
 }
@@ -75,8 +86,7 @@ func TestWorkService_TaskLifecycle(t *testing.T) {
 
 		complete := func(id int64, token string) *fanfarev1.Error {
 			require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: id, LeaseToken: token}}}))
-			response, err := stream.Recv()
-			require.NoError(t, err)
+			response := nextWorkResponse(t, stream)
 			require.Equal(t, id, response.GetResult().GetTaskId())
 			return response.GetResult().GetError()
 		}

@@ -629,7 +629,7 @@ class Worker(WorkerBase):
         writer = asyncio.create_task(_write_requests(call, requests))
         read = asyncio.create_task(call.read())
         try:
-            # Work has no heartbeats, so the idle timeout applies only to the first response.
+            # For a Work call, the idle timeout applies only to the first response.
             await asyncio.wait((read,), timeout=self._client._idle_timeout)
             if not read.done():
                 raise self._start_timeout_error()

@@ -672,7 +672,7 @@ class Worker(WorkerBase):
                     return None
                 self._target_index, connection = self._targets.current(self._connection_group)
                 self._call = connection.stub.Work(iter(requests.get, None), metadata=metadata)
-            # The Work RPC has no heartbeats, so the idle timeout applies only to the first response.
+            # For a Work call, the idle timeout applies only to the first response.
             watchdog.begin(self._call)
             try:
                 response = next(self._call, None)

@@ -99,7 +99,7 @@ export async function* callBidiStreaming<I extends DescMessage, O extends DescMe
   yield* readResponses<MessageShape<O>>(call, signal, idleTimeout, false);
 }
 
-async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSignal, idleTimeout: number, hasHeartbeats: boolean): AsyncGenerator<T, void, undefined> {
+async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSignal, idleTimeout: number, timeoutOnEveryRead: boolean): AsyncGenerator<T, void, undefined> {
   const cancel = () => call.cancel();
   // The iterator reports errors only while it is being read. Without this listener, a
   // later cancellation error would crash the process.
@@ -110,7 +110,7 @@ async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSig
   try {
     const responses = call[Symbol.asyncIterator]() as AsyncIterator<T>;
     for (let first = true; ; first = false) {
-      let timer = !first && !hasHeartbeats ? undefined : setTimeout(() => {
+      let timer = !first && !timeoutOnEveryRead ? undefined : setTimeout(() => {
         // Wait a little longer before canceling. If this process was busy or suspended,
         // messages may have arrived that it has not read yet.
         timer = setTimeout(() => {

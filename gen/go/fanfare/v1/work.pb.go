@@ -696,6 +696,7 @@ type WorkResponse struct {
 	//	*WorkResponse_Claim
 	//	*WorkResponse_Result
 	//	*WorkResponse_Error
+	//	*WorkResponse_Heartbeat
 	Item          isWorkResponse_Item `protobuf_oneof:"item"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -774,6 +775,15 @@ func (x *WorkResponse) GetError() *Error {
 	return nil
 }
 
+func (x *WorkResponse) GetHeartbeat() *WorkHeartbeat {
+	if x != nil {
+		if x, ok := x.Item.(*WorkResponse_Heartbeat); ok {
+			return x.Heartbeat
+		}
+	}
+	return nil
+}
+
 type isWorkResponse_Item interface {
 	isWorkResponse_Item()
 }
@@ -798,6 +808,11 @@ type WorkResponse_Error struct {
 	Error *Error `protobuf:"bytes,4,opt,name=error,proto3,oneof"`
 }
 
+type WorkResponse_Heartbeat struct {
+	// Sent every 15 seconds. Workers can ignore it.
+	Heartbeat *WorkHeartbeat `protobuf:"bytes,5,opt,name=heartbeat,proto3,oneof"`
+}
+
 func (*WorkResponse_Started) isWorkResponse_Item() {}
 
 func (*WorkResponse_Claim) isWorkResponse_Item() {}
@@ -805,6 +820,45 @@ func (*WorkResponse_Claim) isWorkResponse_Item() {}
 func (*WorkResponse_Result) isWorkResponse_Item() {}
 
 func (*WorkResponse_Error) isWorkResponse_Item() {}
+
+func (*WorkResponse_Heartbeat) isWorkResponse_Item() {}
+
+// WorkHeartbeat prevents proxies from closing an idle Work call.
+type WorkHeartbeat struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkHeartbeat) Reset() {
+	*x = WorkHeartbeat{}
+	mi := &file_fanfare_v1_work_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkHeartbeat) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkHeartbeat) ProtoMessage() {}
+
+func (x *WorkHeartbeat) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_work_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkHeartbeat.ProtoReflect.Descriptor instead.
+func (*WorkHeartbeat) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{7}
+}
 
 // WorkStarted acknowledges WorkStart.
 type WorkStarted struct {
@@ -819,7 +873,7 @@ type WorkStarted struct {
 
 func (x *WorkStarted) Reset() {
 	*x = WorkStarted{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[7]
+	mi := &file_fanfare_v1_work_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -831,7 +885,7 @@ func (x *WorkStarted) String() string {
 func (*WorkStarted) ProtoMessage() {}
 
 func (x *WorkStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[7]
+	mi := &file_fanfare_v1_work_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -844,7 +898,7 @@ func (x *WorkStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkStarted.ProtoReflect.Descriptor instead.
 func (*WorkStarted) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{7}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WorkStarted) GetLease() *durationpb.Duration {
@@ -876,7 +930,7 @@ type WorkResult struct {
 
 func (x *WorkResult) Reset() {
 	*x = WorkResult{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[8]
+	mi := &file_fanfare_v1_work_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -888,7 +942,7 @@ func (x *WorkResult) String() string {
 func (*WorkResult) ProtoMessage() {}
 
 func (x *WorkResult) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[8]
+	mi := &file_fanfare_v1_work_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -901,7 +955,7 @@ func (x *WorkResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkResult.ProtoReflect.Descriptor instead.
 func (*WorkResult) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{8}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WorkResult) GetRequestId() uint64 {
@@ -938,7 +992,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[9]
+	mi := &file_fanfare_v1_work_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -950,7 +1004,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[9]
+	mi := &file_fanfare_v1_work_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -963,7 +1017,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{9}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ClaimRequest) GetTaskId() int64 {
@@ -991,7 +1045,7 @@ type ClaimResponse struct {
 
 func (x *ClaimResponse) Reset() {
 	*x = ClaimResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[10]
+	mi := &file_fanfare_v1_work_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1003,7 +1057,7 @@ func (x *ClaimResponse) String() string {
 func (*ClaimResponse) ProtoMessage() {}
 
 func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[10]
+	mi := &file_fanfare_v1_work_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1016,7 +1070,7 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
 func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{10}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ClaimResponse) GetClaim() *TaskClaim {
@@ -1039,7 +1093,7 @@ type CompleteRequest struct {
 
 func (x *CompleteRequest) Reset() {
 	*x = CompleteRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[11]
+	mi := &file_fanfare_v1_work_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1105,7 @@ func (x *CompleteRequest) String() string {
 func (*CompleteRequest) ProtoMessage() {}
 
 func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[11]
+	mi := &file_fanfare_v1_work_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1118,7 @@ func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{11}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CompleteRequest) GetTaskId() int64 {
@@ -1090,7 +1144,7 @@ type CompleteResponse struct {
 
 func (x *CompleteResponse) Reset() {
 	*x = CompleteResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[12]
+	mi := &file_fanfare_v1_work_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1102,7 +1156,7 @@ func (x *CompleteResponse) String() string {
 func (*CompleteResponse) ProtoMessage() {}
 
 func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[12]
+	mi := &file_fanfare_v1_work_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1115,7 +1169,7 @@ func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteResponse.ProtoReflect.Descriptor instead.
 func (*CompleteResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{12}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{13}
 }
 
 // FailRequest is the request for Fail.
@@ -1142,7 +1196,7 @@ type FailRequest struct {
 
 func (x *FailRequest) Reset() {
 	*x = FailRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[13]
+	mi := &file_fanfare_v1_work_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1208,7 @@ func (x *FailRequest) String() string {
 func (*FailRequest) ProtoMessage() {}
 
 func (x *FailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[13]
+	mi := &file_fanfare_v1_work_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1221,7 @@ func (x *FailRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailRequest.ProtoReflect.Descriptor instead.
 func (*FailRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{13}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FailRequest) GetTaskId() int64 {
@@ -1264,7 +1318,7 @@ type FailResponse struct {
 
 func (x *FailResponse) Reset() {
 	*x = FailResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[14]
+	mi := &file_fanfare_v1_work_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1276,7 +1330,7 @@ func (x *FailResponse) String() string {
 func (*FailResponse) ProtoMessage() {}
 
 func (x *FailResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[14]
+	mi := &file_fanfare_v1_work_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1289,7 +1343,7 @@ func (x *FailResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailResponse.ProtoReflect.Descriptor instead.
 func (*FailResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{14}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FailResponse) GetState() TaskState {
@@ -1322,7 +1376,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[15]
+	mi := &file_fanfare_v1_work_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1388,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[15]
+	mi := &file_fanfare_v1_work_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1401,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{15}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ExtendRequest) GetTaskId() int64 {
@@ -1382,7 +1436,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[16]
+	mi := &file_fanfare_v1_work_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1394,7 +1448,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[16]
+	mi := &file_fanfare_v1_work_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1407,7 +1461,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{16}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ExtendResponse) GetExpires() *timestamppb.Timestamp {
@@ -1437,7 +1491,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[17]
+	mi := &file_fanfare_v1_work_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1449,7 +1503,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[17]
+	mi := &file_fanfare_v1_work_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1462,7 +1516,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{17}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListTasksRequest) GetChannel() string {
@@ -1513,7 +1567,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[18]
+	mi := &file_fanfare_v1_work_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1525,7 +1579,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[18]
+	mi := &file_fanfare_v1_work_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1538,7 +1592,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{18}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListTasksResponse) GetTasks() []*Task {
@@ -1570,7 +1624,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[19]
+	mi := &file_fanfare_v1_work_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1582,7 +1636,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[19]
+	mi := &file_fanfare_v1_work_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1595,7 +1649,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{19}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListGroupsRequest) GetChannel() string {
@@ -1632,7 +1686,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[20]
+	mi := &file_fanfare_v1_work_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1644,7 +1698,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[20]
+	mi := &file_fanfare_v1_work_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1657,7 +1711,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{20}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupStats {
@@ -1701,7 +1755,7 @@ type GroupStats struct {
 
 func (x *GroupStats) Reset() {
 	*x = GroupStats{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[21]
+	mi := &file_fanfare_v1_work_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1713,7 +1767,7 @@ func (x *GroupStats) String() string {
 func (*GroupStats) ProtoMessage() {}
 
 func (x *GroupStats) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[21]
+	mi := &file_fanfare_v1_work_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1726,7 +1780,7 @@ func (x *GroupStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStats.ProtoReflect.Descriptor instead.
 func (*GroupStats) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{21}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GroupStats) GetChannel() string {
@@ -1803,7 +1857,7 @@ type RequeueRequest struct {
 
 func (x *RequeueRequest) Reset() {
 	*x = RequeueRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[22]
+	mi := &file_fanfare_v1_work_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1815,7 +1869,7 @@ func (x *RequeueRequest) String() string {
 func (*RequeueRequest) ProtoMessage() {}
 
 func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[22]
+	mi := &file_fanfare_v1_work_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1828,7 +1882,7 @@ func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueRequest.ProtoReflect.Descriptor instead.
 func (*RequeueRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{22}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RequeueRequest) GetTaskId() int64 {
@@ -1849,7 +1903,7 @@ type RequeueResponse struct {
 
 func (x *RequeueResponse) Reset() {
 	*x = RequeueResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[23]
+	mi := &file_fanfare_v1_work_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1861,7 +1915,7 @@ func (x *RequeueResponse) String() string {
 func (*RequeueResponse) ProtoMessage() {}
 
 func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[23]
+	mi := &file_fanfare_v1_work_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +1928,7 @@ func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueResponse.ProtoReflect.Descriptor instead.
 func (*RequeueResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{23}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RequeueResponse) GetTask() *Task {
@@ -1895,7 +1949,7 @@ type CancelRequest struct {
 
 func (x *CancelRequest) Reset() {
 	*x = CancelRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[24]
+	mi := &file_fanfare_v1_work_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1907,7 +1961,7 @@ func (x *CancelRequest) String() string {
 func (*CancelRequest) ProtoMessage() {}
 
 func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[24]
+	mi := &file_fanfare_v1_work_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1920,7 +1974,7 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
 func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{24}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CancelRequest) GetTaskId() int64 {
@@ -1941,7 +1995,7 @@ type CancelResponse struct {
 
 func (x *CancelResponse) Reset() {
 	*x = CancelResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[25]
+	mi := &file_fanfare_v1_work_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1953,7 +2007,7 @@ func (x *CancelResponse) String() string {
 func (*CancelResponse) ProtoMessage() {}
 
 func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[25]
+	mi := &file_fanfare_v1_work_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1966,7 +2020,7 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
 func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{25}
+	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CancelResponse) GetTask() *Task {
@@ -2036,13 +2090,15 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +
 	"\x05lease\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x12>\n" +
-	"\rpoll_interval\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\fpollInterval\"\xd7\x01\n" +
+	"\rpoll_interval\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\fpollInterval\"\x92\x02\n" +
 	"\fWorkResponse\x123\n" +
 	"\astarted\x18\x01 \x01(\v2\x17.fanfare.v1.WorkStartedH\x00R\astarted\x12-\n" +
 	"\x05claim\x18\x02 \x01(\v2\x15.fanfare.v1.TaskClaimH\x00R\x05claim\x120\n" +
 	"\x06result\x18\x03 \x01(\v2\x16.fanfare.v1.WorkResultH\x00R\x06result\x12)\n" +
-	"\x05error\x18\x04 \x01(\v2\x11.fanfare.v1.ErrorH\x00R\x05errorB\x06\n" +
-	"\x04item\"~\n" +
+	"\x05error\x18\x04 \x01(\v2\x11.fanfare.v1.ErrorH\x00R\x05error\x129\n" +
+	"\theartbeat\x18\x05 \x01(\v2\x19.fanfare.v1.WorkHeartbeatH\x00R\theartbeatB\x06\n" +
+	"\x04item\"\x0f\n" +
+	"\rWorkHeartbeat\"~\n" +
 	"\vWorkStarted\x12/\n" +
 	"\x05lease\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x12>\n" +
 	"\rpoll_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\fpollInterval\"m\n" +
@@ -2154,7 +2210,7 @@ func file_fanfare_v1_work_proto_rawDescGZIP() []byte {
 }
 
 var file_fanfare_v1_work_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fanfare_v1_work_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_fanfare_v1_work_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_fanfare_v1_work_proto_goTypes = []any{
 	(TaskState)(0),                // 0: fanfare.v1.TaskState
 	(*Task)(nil),                  // 1: fanfare.v1.Task
@@ -2164,91 +2220,93 @@ var file_fanfare_v1_work_proto_goTypes = []any{
 	(*WorkRequest)(nil),           // 5: fanfare.v1.WorkRequest
 	(*WorkStart)(nil),             // 6: fanfare.v1.WorkStart
 	(*WorkResponse)(nil),          // 7: fanfare.v1.WorkResponse
-	(*WorkStarted)(nil),           // 8: fanfare.v1.WorkStarted
-	(*WorkResult)(nil),            // 9: fanfare.v1.WorkResult
-	(*ClaimRequest)(nil),          // 10: fanfare.v1.ClaimRequest
-	(*ClaimResponse)(nil),         // 11: fanfare.v1.ClaimResponse
-	(*CompleteRequest)(nil),       // 12: fanfare.v1.CompleteRequest
-	(*CompleteResponse)(nil),      // 13: fanfare.v1.CompleteResponse
-	(*FailRequest)(nil),           // 14: fanfare.v1.FailRequest
-	(*FailResponse)(nil),          // 15: fanfare.v1.FailResponse
-	(*ExtendRequest)(nil),         // 16: fanfare.v1.ExtendRequest
-	(*ExtendResponse)(nil),        // 17: fanfare.v1.ExtendResponse
-	(*ListTasksRequest)(nil),      // 18: fanfare.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),     // 19: fanfare.v1.ListTasksResponse
-	(*ListGroupsRequest)(nil),     // 20: fanfare.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),    // 21: fanfare.v1.ListGroupsResponse
-	(*GroupStats)(nil),            // 22: fanfare.v1.GroupStats
-	(*RequeueRequest)(nil),        // 23: fanfare.v1.RequeueRequest
-	(*RequeueResponse)(nil),       // 24: fanfare.v1.RequeueResponse
-	(*CancelRequest)(nil),         // 25: fanfare.v1.CancelRequest
-	(*CancelResponse)(nil),        // 26: fanfare.v1.CancelResponse
-	nil,                           // 27: fanfare.v1.Task.HeadersEntry
-	nil,                           // 28: fanfare.v1.EnqueueRequest.HeadersEntry
-	(*timestamppb.Timestamp)(nil), // 29: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 30: google.protobuf.Duration
-	(*Error)(nil),                 // 31: fanfare.v1.Error
+	(*WorkHeartbeat)(nil),         // 8: fanfare.v1.WorkHeartbeat
+	(*WorkStarted)(nil),           // 9: fanfare.v1.WorkStarted
+	(*WorkResult)(nil),            // 10: fanfare.v1.WorkResult
+	(*ClaimRequest)(nil),          // 11: fanfare.v1.ClaimRequest
+	(*ClaimResponse)(nil),         // 12: fanfare.v1.ClaimResponse
+	(*CompleteRequest)(nil),       // 13: fanfare.v1.CompleteRequest
+	(*CompleteResponse)(nil),      // 14: fanfare.v1.CompleteResponse
+	(*FailRequest)(nil),           // 15: fanfare.v1.FailRequest
+	(*FailResponse)(nil),          // 16: fanfare.v1.FailResponse
+	(*ExtendRequest)(nil),         // 17: fanfare.v1.ExtendRequest
+	(*ExtendResponse)(nil),        // 18: fanfare.v1.ExtendResponse
+	(*ListTasksRequest)(nil),      // 19: fanfare.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),     // 20: fanfare.v1.ListTasksResponse
+	(*ListGroupsRequest)(nil),     // 21: fanfare.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),    // 22: fanfare.v1.ListGroupsResponse
+	(*GroupStats)(nil),            // 23: fanfare.v1.GroupStats
+	(*RequeueRequest)(nil),        // 24: fanfare.v1.RequeueRequest
+	(*RequeueResponse)(nil),       // 25: fanfare.v1.RequeueResponse
+	(*CancelRequest)(nil),         // 26: fanfare.v1.CancelRequest
+	(*CancelResponse)(nil),        // 27: fanfare.v1.CancelResponse
+	nil,                           // 28: fanfare.v1.Task.HeadersEntry
+	nil,                           // 29: fanfare.v1.EnqueueRequest.HeadersEntry
+	(*timestamppb.Timestamp)(nil), // 30: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 31: google.protobuf.Duration
+	(*Error)(nil),                 // 32: fanfare.v1.Error
 }
 var file_fanfare_v1_work_proto_depIdxs = []int32{
-	27, // 0: fanfare.v1.Task.headers:type_name -> fanfare.v1.Task.HeadersEntry
+	28, // 0: fanfare.v1.Task.headers:type_name -> fanfare.v1.Task.HeadersEntry
 	0,  // 1: fanfare.v1.Task.state:type_name -> fanfare.v1.TaskState
-	29, // 2: fanfare.v1.Task.created:type_name -> google.protobuf.Timestamp
-	29, // 3: fanfare.v1.Task.due:type_name -> google.protobuf.Timestamp
-	29, // 4: fanfare.v1.Task.finished:type_name -> google.protobuf.Timestamp
+	30, // 2: fanfare.v1.Task.created:type_name -> google.protobuf.Timestamp
+	30, // 3: fanfare.v1.Task.due:type_name -> google.protobuf.Timestamp
+	30, // 4: fanfare.v1.Task.finished:type_name -> google.protobuf.Timestamp
 	1,  // 5: fanfare.v1.TaskClaim.task:type_name -> fanfare.v1.Task
-	28, // 6: fanfare.v1.EnqueueRequest.headers:type_name -> fanfare.v1.EnqueueRequest.HeadersEntry
-	30, // 7: fanfare.v1.EnqueueRequest.delay:type_name -> google.protobuf.Duration
+	29, // 6: fanfare.v1.EnqueueRequest.headers:type_name -> fanfare.v1.EnqueueRequest.HeadersEntry
+	31, // 7: fanfare.v1.EnqueueRequest.delay:type_name -> google.protobuf.Duration
 	6,  // 8: fanfare.v1.WorkRequest.start:type_name -> fanfare.v1.WorkStart
-	12, // 9: fanfare.v1.WorkRequest.complete:type_name -> fanfare.v1.CompleteRequest
-	14, // 10: fanfare.v1.WorkRequest.fail:type_name -> fanfare.v1.FailRequest
-	16, // 11: fanfare.v1.WorkRequest.extend:type_name -> fanfare.v1.ExtendRequest
-	30, // 12: fanfare.v1.WorkStart.lease:type_name -> google.protobuf.Duration
-	30, // 13: fanfare.v1.WorkStart.poll_interval:type_name -> google.protobuf.Duration
-	8,  // 14: fanfare.v1.WorkResponse.started:type_name -> fanfare.v1.WorkStarted
+	13, // 9: fanfare.v1.WorkRequest.complete:type_name -> fanfare.v1.CompleteRequest
+	15, // 10: fanfare.v1.WorkRequest.fail:type_name -> fanfare.v1.FailRequest
+	17, // 11: fanfare.v1.WorkRequest.extend:type_name -> fanfare.v1.ExtendRequest
+	31, // 12: fanfare.v1.WorkStart.lease:type_name -> google.protobuf.Duration
+	31, // 13: fanfare.v1.WorkStart.poll_interval:type_name -> google.protobuf.Duration
+	9,  // 14: fanfare.v1.WorkResponse.started:type_name -> fanfare.v1.WorkStarted
 	2,  // 15: fanfare.v1.WorkResponse.claim:type_name -> fanfare.v1.TaskClaim
-	9,  // 16: fanfare.v1.WorkResponse.result:type_name -> fanfare.v1.WorkResult
-	31, // 17: fanfare.v1.WorkResponse.error:type_name -> fanfare.v1.Error
-	30, // 18: fanfare.v1.WorkStarted.lease:type_name -> google.protobuf.Duration
-	30, // 19: fanfare.v1.WorkStarted.poll_interval:type_name -> google.protobuf.Duration
-	31, // 20: fanfare.v1.WorkResult.error:type_name -> fanfare.v1.Error
-	30, // 21: fanfare.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
-	2,  // 22: fanfare.v1.ClaimResponse.claim:type_name -> fanfare.v1.TaskClaim
-	30, // 23: fanfare.v1.FailRequest.retry_after:type_name -> google.protobuf.Duration
-	0,  // 24: fanfare.v1.FailResponse.state:type_name -> fanfare.v1.TaskState
-	29, // 25: fanfare.v1.FailResponse.due:type_name -> google.protobuf.Timestamp
-	30, // 26: fanfare.v1.ExtendRequest.lease:type_name -> google.protobuf.Duration
-	29, // 27: fanfare.v1.ExtendResponse.expires:type_name -> google.protobuf.Timestamp
-	0,  // 28: fanfare.v1.ListTasksRequest.state:type_name -> fanfare.v1.TaskState
-	1,  // 29: fanfare.v1.ListTasksResponse.tasks:type_name -> fanfare.v1.Task
-	22, // 30: fanfare.v1.ListGroupsResponse.groups:type_name -> fanfare.v1.GroupStats
-	30, // 31: fanfare.v1.GroupStats.oldest_waiting_age:type_name -> google.protobuf.Duration
-	1,  // 32: fanfare.v1.RequeueResponse.task:type_name -> fanfare.v1.Task
-	1,  // 33: fanfare.v1.CancelResponse.task:type_name -> fanfare.v1.Task
-	3,  // 34: fanfare.v1.WorkService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
-	5,  // 35: fanfare.v1.WorkService.Work:input_type -> fanfare.v1.WorkRequest
-	10, // 36: fanfare.v1.WorkService.Claim:input_type -> fanfare.v1.ClaimRequest
-	12, // 37: fanfare.v1.WorkService.Complete:input_type -> fanfare.v1.CompleteRequest
-	14, // 38: fanfare.v1.WorkService.Fail:input_type -> fanfare.v1.FailRequest
-	16, // 39: fanfare.v1.WorkService.Extend:input_type -> fanfare.v1.ExtendRequest
-	18, // 40: fanfare.v1.WorkService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
-	20, // 41: fanfare.v1.WorkService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
-	23, // 42: fanfare.v1.WorkService.Requeue:input_type -> fanfare.v1.RequeueRequest
-	25, // 43: fanfare.v1.WorkService.Cancel:input_type -> fanfare.v1.CancelRequest
-	4,  // 44: fanfare.v1.WorkService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
-	7,  // 45: fanfare.v1.WorkService.Work:output_type -> fanfare.v1.WorkResponse
-	11, // 46: fanfare.v1.WorkService.Claim:output_type -> fanfare.v1.ClaimResponse
-	13, // 47: fanfare.v1.WorkService.Complete:output_type -> fanfare.v1.CompleteResponse
-	15, // 48: fanfare.v1.WorkService.Fail:output_type -> fanfare.v1.FailResponse
-	17, // 49: fanfare.v1.WorkService.Extend:output_type -> fanfare.v1.ExtendResponse
-	19, // 50: fanfare.v1.WorkService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
-	21, // 51: fanfare.v1.WorkService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
-	24, // 52: fanfare.v1.WorkService.Requeue:output_type -> fanfare.v1.RequeueResponse
-	26, // 53: fanfare.v1.WorkService.Cancel:output_type -> fanfare.v1.CancelResponse
-	44, // [44:54] is the sub-list for method output_type
-	34, // [34:44] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	10, // 16: fanfare.v1.WorkResponse.result:type_name -> fanfare.v1.WorkResult
+	32, // 17: fanfare.v1.WorkResponse.error:type_name -> fanfare.v1.Error
+	8,  // 18: fanfare.v1.WorkResponse.heartbeat:type_name -> fanfare.v1.WorkHeartbeat
+	31, // 19: fanfare.v1.WorkStarted.lease:type_name -> google.protobuf.Duration
+	31, // 20: fanfare.v1.WorkStarted.poll_interval:type_name -> google.protobuf.Duration
+	32, // 21: fanfare.v1.WorkResult.error:type_name -> fanfare.v1.Error
+	31, // 22: fanfare.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
+	2,  // 23: fanfare.v1.ClaimResponse.claim:type_name -> fanfare.v1.TaskClaim
+	31, // 24: fanfare.v1.FailRequest.retry_after:type_name -> google.protobuf.Duration
+	0,  // 25: fanfare.v1.FailResponse.state:type_name -> fanfare.v1.TaskState
+	30, // 26: fanfare.v1.FailResponse.due:type_name -> google.protobuf.Timestamp
+	31, // 27: fanfare.v1.ExtendRequest.lease:type_name -> google.protobuf.Duration
+	30, // 28: fanfare.v1.ExtendResponse.expires:type_name -> google.protobuf.Timestamp
+	0,  // 29: fanfare.v1.ListTasksRequest.state:type_name -> fanfare.v1.TaskState
+	1,  // 30: fanfare.v1.ListTasksResponse.tasks:type_name -> fanfare.v1.Task
+	23, // 31: fanfare.v1.ListGroupsResponse.groups:type_name -> fanfare.v1.GroupStats
+	31, // 32: fanfare.v1.GroupStats.oldest_waiting_age:type_name -> google.protobuf.Duration
+	1,  // 33: fanfare.v1.RequeueResponse.task:type_name -> fanfare.v1.Task
+	1,  // 34: fanfare.v1.CancelResponse.task:type_name -> fanfare.v1.Task
+	3,  // 35: fanfare.v1.WorkService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
+	5,  // 36: fanfare.v1.WorkService.Work:input_type -> fanfare.v1.WorkRequest
+	11, // 37: fanfare.v1.WorkService.Claim:input_type -> fanfare.v1.ClaimRequest
+	13, // 38: fanfare.v1.WorkService.Complete:input_type -> fanfare.v1.CompleteRequest
+	15, // 39: fanfare.v1.WorkService.Fail:input_type -> fanfare.v1.FailRequest
+	17, // 40: fanfare.v1.WorkService.Extend:input_type -> fanfare.v1.ExtendRequest
+	19, // 41: fanfare.v1.WorkService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
+	21, // 42: fanfare.v1.WorkService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
+	24, // 43: fanfare.v1.WorkService.Requeue:input_type -> fanfare.v1.RequeueRequest
+	26, // 44: fanfare.v1.WorkService.Cancel:input_type -> fanfare.v1.CancelRequest
+	4,  // 45: fanfare.v1.WorkService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
+	7,  // 46: fanfare.v1.WorkService.Work:output_type -> fanfare.v1.WorkResponse
+	12, // 47: fanfare.v1.WorkService.Claim:output_type -> fanfare.v1.ClaimResponse
+	14, // 48: fanfare.v1.WorkService.Complete:output_type -> fanfare.v1.CompleteResponse
+	16, // 49: fanfare.v1.WorkService.Fail:output_type -> fanfare.v1.FailResponse
+	18, // 50: fanfare.v1.WorkService.Extend:output_type -> fanfare.v1.ExtendResponse
+	20, // 51: fanfare.v1.WorkService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
+	22, // 52: fanfare.v1.WorkService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
+	25, // 53: fanfare.v1.WorkService.Requeue:output_type -> fanfare.v1.RequeueResponse
+	27, // 54: fanfare.v1.WorkService.Cancel:output_type -> fanfare.v1.CancelResponse
+	45, // [45:55] is the sub-list for method output_type
+	35, // [35:45] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_work_proto_init() }
@@ -2268,8 +2326,9 @@ func file_fanfare_v1_work_proto_init() {
 		(*WorkResponse_Claim)(nil),
 		(*WorkResponse_Result)(nil),
 		(*WorkResponse_Error)(nil),
+		(*WorkResponse_Heartbeat)(nil),
 	}
-	file_fanfare_v1_work_proto_msgTypes[13].OneofWrappers = []any{
+	file_fanfare_v1_work_proto_msgTypes[14].OneofWrappers = []any{
 		(*FailRequest_RetryAfter)(nil),
 		(*FailRequest_Permanent)(nil),
 		(*FailRequest_Release)(nil),
@@ -2280,7 +2339,7 @@ func file_fanfare_v1_work_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_work_proto_rawDesc), len(file_fanfare_v1_work_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

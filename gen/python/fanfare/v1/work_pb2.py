@@ -27,7 +27,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66\x61nfare/v1/work.proto\x12\nfanfare.v1\x1a\x18\x66\x61nfare/v1/fanfare.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb2\x03\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0f\n\x07\x63hannel\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12.\n\x07headers\x18\x06 \x03(\x0b\x32\x1d.fanfare.v1.Task.HeadersEntry\x12\x12\n\nunique_key\x18\x07 \x01(\t\x12$\n\x05state\x18\x08 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x0f\n\x07\x61ttempt\x18\t \x01(\r\x12\x14\n\x0cmax_attempts\x18\n \x01(\r\x12\x12\n\nlast_error\x18\x0b \x01(\t\x12+\n\x07\x63reated\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x64ue\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x66inished\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"@\n\tTaskClaim\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\x95\x02\n\x0e\x45nqueueRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\x38\n\x07headers\x18\x05 \x03(\x0b\x32\'.fanfare.v1.EnqueueRequest.HeadersEntry\x12(\n\x05\x64\x65lay\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cmax_attempts\x18\x07 \x01(\r\x12\x12\n\nunique_key\x18\x08 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"5\n\x0f\x45nqueueResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x11\n\tduplicate\x18\x02 \x01(\x08\"\xeb\x01\n\x0bWorkRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x63redits\x18\x02 \x01(\r\x12&\n\x05start\x18\x03 \x01(\x0b\x32\x15.fanfare.v1.WorkStartH\x00\x12/\n\x08\x63omplete\x18\x04 \x01(\x0b\x32\x1b.fanfare.v1.CompleteRequestH\x00\x12\'\n\x04\x66\x61il\x18\x05 \x01(\x0b\x32\x17.fanfare.v1.FailRequestH\x00\x12+\n\x06\x65xtend\x18\x06 \x01(\x0b\x32\x19.fanfare.v1.ExtendRequestH\x00\x42\x08\n\x06\x61\x63tion\"\x87\x01\n\tWorkStart\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xb8\x01\n\x0cWorkResponse\x12*\n\x07started\x18\x01 \x01(\x0b\x32\x17.fanfare.v1.WorkStartedH\x00\x12&\n\x05\x63laim\x18\x02 \x01(\x0b\x32\x15.fanfare.v1.TaskClaimH\x00\x12(\n\x06result\x18\x03 \x01(\x0b\x32\x16.fanfare.v1.WorkResultH\x00\x12\"\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x11.fanfare.v1.ErrorH\x00\x42\x06\n\x04item\"i\n\x0bWorkStarted\x12(\n\x05lease\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"S\n\nWorkResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x03\x12 \n\x05\x65rror\x18\x03 \x01(\x0b\x32\x11.fanfare.v1.Error\"I\n\x0c\x43laimRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12(\n\x05lease\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"5\n\rClaimResponse\x12$\n\x05\x63laim\x18\x01 \x01(\x0b\x32\x15.fanfare.v1.TaskClaim\"7\n\x0f\x43ompleteRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\x12\n\x10\x43ompleteResponse\"\xa5\x01\n\x0b\x46\x61ilRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x30\n\x0bretry_after\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationH\x00\x12\x13\n\tpermanent\x18\x05 \x01(\x08H\x00\x12\x11\n\x07release\x18\x06 \x01(\x08H\x00\x42\x07\n\x05retry\"]\n\x0c\x46\x61ilResponse\x12$\n\x05state\x18\x01 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\'\n\x03\x64ue\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"_\n\rExtendRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"=\n\x0e\x45xtendResponse\x12+\n\x07\x65xpires\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x7f\n\x10ListTasksRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"M\n\x11ListTasksResponse\x12\x1f\n\x05tasks\x18\x01 \x03(\x0b\x32\x10.fanfare.v1.Task\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"K\n\x11ListGroupsRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"U\n\x12ListGroupsResponse\x12&\n\x06groups\x18\x01 \x03(\x0b\x32\x16.fanfare.v1.GroupStats\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xd3\x01\n\nGroupStats\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x0f\n\x07running\x18\x04 \x01(\x04\x12\x11\n\tcompleted\x18\x05 \x01(\x04\x12\x0c\n\x04\x64\x65\x61\x64\x18\x06 \x01(\x04\x12\x10\n\x08\x63\x61nceled\x18\x07 \x01(\x04\x12\x19\n\x11oldest_waiting_id\x18\x08 \x01(\x03\x12\x35\n\x12oldest_waiting_age\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\"!\n\x0eRequeueRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"1\n\x0fRequeueResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\" \n\rCancelRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"0\n\x0e\x43\x61ncelResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task*\x9f\x01\n\tTaskState\x12\x1a\n\x16TASK_STATE_UNSPECIFIED\x10\x00\x12\x16\n\x12TASK_STATE_WAITING\x10\x01\x12\x16\n\x12TASK_STATE_RUNNING\x10\x02\x12\x18\n\x14TASK_STATE_COMPLETED\x10\x03\x12\x13\n\x0fTASK_STATE_DEAD\x10\x04\x12\x17\n\x13TASK_STATE_CANCELED\x10\x05\x32\xad\x05\n\x0bWorkService\x12\x42\n\x07\x45nqueue\x12\x1a.fanfare.v1.EnqueueRequest\x1a\x1b.fanfare.v1.EnqueueResponse\x12=\n\x04Work\x12\x17.fanfare.v1.WorkRequest\x1a\x18.fanfare.v1.WorkResponse(\x01\x30\x01\x12<\n\x05\x43laim\x12\x18.fanfare.v1.ClaimRequest\x1a\x19.fanfare.v1.ClaimResponse\x12\x45\n\x08\x43omplete\x12\x1b.fanfare.v1.CompleteRequest\x1a\x1c.fanfare.v1.CompleteResponse\x12\x39\n\x04\x46\x61il\x12\x17.fanfare.v1.FailRequest\x1a\x18.fanfare.v1.FailResponse\x12?\n\x06\x45xtend\x12\x19.fanfare.v1.ExtendRequest\x1a\x1a.fanfare.v1.ExtendResponse\x12H\n\tListTasks\x12\x1c.fanfare.v1.ListTasksRequest\x1a\x1d.fanfare.v1.ListTasksResponse\x12K\n\nListGroups\x12\x1d.fanfare.v1.ListGroupsRequest\x1a\x1e.fanfare.v1.ListGroupsResponse\x12\x42\n\x07Requeue\x12\x1a.fanfare.v1.RequeueRequest\x1a\x1b.fanfare.v1.RequeueResponse\x12?\n\x06\x43\x61ncel\x12\x19.fanfare.v1.CancelRequest\x1a\x1a.fanfare.v1.CancelResponseBd\n\rio.fanfare.v1B\tWorkProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\nFanfare.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66\x61nfare/v1/work.proto\x12\nfanfare.v1\x1a\x18\x66\x61nfare/v1/fanfare.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb2\x03\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\x03\x12\x0f\n\x07\x63hannel\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\t\x12\x0f\n\x07payload\x18\x04 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x05 \x01(\t\x12.\n\x07headers\x18\x06 \x03(\x0b\x32\x1d.fanfare.v1.Task.HeadersEntry\x12\x12\n\nunique_key\x18\x07 \x01(\t\x12$\n\x05state\x18\x08 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x0f\n\x07\x61ttempt\x18\t \x01(\r\x12\x14\n\x0cmax_attempts\x18\n \x01(\r\x12\x12\n\nlast_error\x18\x0b \x01(\t\x12+\n\x07\x63reated\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x64ue\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x66inished\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"@\n\tTaskClaim\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\x95\x02\n\x0e\x45nqueueRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x14\n\x0c\x63ontent_type\x18\x04 \x01(\t\x12\x38\n\x07headers\x18\x05 \x03(\x0b\x32\'.fanfare.v1.EnqueueRequest.HeadersEntry\x12(\n\x05\x64\x65lay\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cmax_attempts\x18\x07 \x01(\r\x12\x12\n\nunique_key\x18\x08 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"5\n\x0f\x45nqueueResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x11\n\tduplicate\x18\x02 \x01(\x08\"\xeb\x01\n\x0bWorkRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07\x63redits\x18\x02 \x01(\r\x12&\n\x05start\x18\x03 \x01(\x0b\x32\x15.fanfare.v1.WorkStartH\x00\x12/\n\x08\x63omplete\x18\x04 \x01(\x0b\x32\x1b.fanfare.v1.CompleteRequestH\x00\x12\'\n\x04\x66\x61il\x18\x05 \x01(\x0b\x32\x17.fanfare.v1.FailRequestH\x00\x12+\n\x06\x65xtend\x18\x06 \x01(\x0b\x32\x19.fanfare.v1.ExtendRequestH\x00\x42\x08\n\x06\x61\x63tion\"\x87\x01\n\tWorkStart\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xe8\x01\n\x0cWorkResponse\x12*\n\x07started\x18\x01 \x01(\x0b\x32\x17.fanfare.v1.WorkStartedH\x00\x12&\n\x05\x63laim\x18\x02 \x01(\x0b\x32\x15.fanfare.v1.TaskClaimH\x00\x12(\n\x06result\x18\x03 \x01(\x0b\x32\x16.fanfare.v1.WorkResultH\x00\x12\"\n\x05\x65rror\x18\x04 \x01(\x0b\x32\x11.fanfare.v1.ErrorH\x00\x12.\n\theartbeat\x18\x05 \x01(\x0b\x32\x19.fanfare.v1.WorkHeartbeatH\x00\x42\x06\n\x04item\"\x0f\n\rWorkHeartbeat\"i\n\x0bWorkStarted\x12(\n\x05lease\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x30\n\rpoll_interval\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"S\n\nWorkResult\x12\x12\n\nrequest_id\x18\x01 \x01(\x04\x12\x0f\n\x07task_id\x18\x02 \x01(\x03\x12 \n\x05\x65rror\x18\x03 \x01(\x0b\x32\x11.fanfare.v1.Error\"I\n\x0c\x43laimRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12(\n\x05lease\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"5\n\rClaimResponse\x12$\n\x05\x63laim\x18\x01 \x01(\x0b\x32\x15.fanfare.v1.TaskClaim\"7\n\x0f\x43ompleteRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\"\x12\n\x10\x43ompleteResponse\"\xa5\x01\n\x0b\x46\x61ilRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x30\n\x0bretry_after\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationH\x00\x12\x13\n\tpermanent\x18\x05 \x01(\x08H\x00\x12\x11\n\x07release\x18\x06 \x01(\x08H\x00\x42\x07\n\x05retry\"]\n\x0c\x46\x61ilResponse\x12$\n\x05state\x18\x01 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\'\n\x03\x64ue\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"_\n\rExtendRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\x12\x13\n\x0blease_token\x18\x02 \x01(\t\x12(\n\x05lease\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"=\n\x0e\x45xtendResponse\x12+\n\x07\x65xpires\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x7f\n\x10ListTasksRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12$\n\x05state\x18\x03 \x01(\x0e\x32\x15.fanfare.v1.TaskState\x12\x11\n\tpage_size\x18\x04 \x01(\r\x12\x12\n\npage_token\x18\x05 \x01(\t\"M\n\x11ListTasksResponse\x12\x1f\n\x05tasks\x18\x01 \x03(\x0b\x32\x10.fanfare.v1.Task\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"K\n\x11ListGroupsRequest\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"U\n\x12ListGroupsResponse\x12&\n\x06groups\x18\x01 \x03(\x0b\x32\x16.fanfare.v1.GroupStats\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xd3\x01\n\nGroupStats\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\x0f\n\x07running\x18\x04 \x01(\x04\x12\x11\n\tcompleted\x18\x05 \x01(\x04\x12\x0c\n\x04\x64\x65\x61\x64\x18\x06 \x01(\x04\x12\x10\n\x08\x63\x61nceled\x18\x07 \x01(\x04\x12\x19\n\x11oldest_waiting_id\x18\x08 \x01(\x03\x12\x35\n\x12oldest_waiting_age\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\"!\n\x0eRequeueRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"1\n\x0fRequeueResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task\" \n\rCancelRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\x03\"0\n\x0e\x43\x61ncelResponse\x12\x1e\n\x04task\x18\x01 \x01(\x0b\x32\x10.fanfare.v1.Task*\x9f\x01\n\tTaskState\x12\x1a\n\x16TASK_STATE_UNSPECIFIED\x10\x00\x12\x16\n\x12TASK_STATE_WAITING\x10\x01\x12\x16\n\x12TASK_STATE_RUNNING\x10\x02\x12\x18\n\x14TASK_STATE_COMPLETED\x10\x03\x12\x13\n\x0fTASK_STATE_DEAD\x10\x04\x12\x17\n\x13TASK_STATE_CANCELED\x10\x05\x32\xad\x05\n\x0bWorkService\x12\x42\n\x07\x45nqueue\x12\x1a.fanfare.v1.EnqueueRequest\x1a\x1b.fanfare.v1.EnqueueResponse\x12=\n\x04Work\x12\x17.fanfare.v1.WorkRequest\x1a\x18.fanfare.v1.WorkResponse(\x01\x30\x01\x12<\n\x05\x43laim\x12\x18.fanfare.v1.ClaimRequest\x1a\x19.fanfare.v1.ClaimResponse\x12\x45\n\x08\x43omplete\x12\x1b.fanfare.v1.CompleteRequest\x1a\x1c.fanfare.v1.CompleteResponse\x12\x39\n\x04\x46\x61il\x12\x17.fanfare.v1.FailRequest\x1a\x18.fanfare.v1.FailResponse\x12?\n\x06\x45xtend\x12\x19.fanfare.v1.ExtendRequest\x1a\x1a.fanfare.v1.ExtendResponse\x12H\n\tListTasks\x12\x1c.fanfare.v1.ListTasksRequest\x1a\x1d.fanfare.v1.ListTasksResponse\x12K\n\nListGroups\x12\x1d.fanfare.v1.ListGroupsRequest\x1a\x1e.fanfare.v1.ListGroupsResponse\x12\x42\n\x07Requeue\x12\x1a.fanfare.v1.RequeueRequest\x1a\x1b.fanfare.v1.RequeueResponse\x12?\n\x06\x43\x61ncel\x12\x19.fanfare.v1.CancelRequest\x1a\x1a.fanfare.v1.CancelResponseBd\n\rio.fanfare.v1B\tWorkProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\nFanfare.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,8 +39,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TASK_HEADERSENTRY']._serialized_options = b'8\001'
   _globals['_ENQUEUEREQUEST_HEADERSENTRY']._loaded_options = None
   _globals['_ENQUEUEREQUEST_HEADERSENTRY']._serialized_options = b'8\001'
-  _globals['_TASKSTATE']._serialized_start=3108
-  _globals['_TASKSTATE']._serialized_end=3267
+  _globals['_TASKSTATE']._serialized_start=3173
+  _globals['_TASKSTATE']._serialized_end=3332
   _globals['_TASK']._serialized_start=129
   _globals['_TASK']._serialized_end=563
   _globals['_TASK_HEADERSENTRY']._serialized_start=517
@@ -58,45 +58,47 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WORKSTART']._serialized_start=1205
   _globals['_WORKSTART']._serialized_end=1340
   _globals['_WORKRESPONSE']._serialized_start=1343
-  _globals['_WORKRESPONSE']._serialized_end=1527
-  _globals['_WORKSTARTED']._serialized_start=1529
-  _globals['_WORKSTARTED']._serialized_end=1634
-  _globals['_WORKRESULT']._serialized_start=1636
-  _globals['_WORKRESULT']._serialized_end=1719
-  _globals['_CLAIMREQUEST']._serialized_start=1721
-  _globals['_CLAIMREQUEST']._serialized_end=1794
-  _globals['_CLAIMRESPONSE']._serialized_start=1796
-  _globals['_CLAIMRESPONSE']._serialized_end=1849
-  _globals['_COMPLETEREQUEST']._serialized_start=1851
-  _globals['_COMPLETEREQUEST']._serialized_end=1906
-  _globals['_COMPLETERESPONSE']._serialized_start=1908
-  _globals['_COMPLETERESPONSE']._serialized_end=1926
-  _globals['_FAILREQUEST']._serialized_start=1929
-  _globals['_FAILREQUEST']._serialized_end=2094
-  _globals['_FAILRESPONSE']._serialized_start=2096
-  _globals['_FAILRESPONSE']._serialized_end=2189
-  _globals['_EXTENDREQUEST']._serialized_start=2191
-  _globals['_EXTENDREQUEST']._serialized_end=2286
-  _globals['_EXTENDRESPONSE']._serialized_start=2288
-  _globals['_EXTENDRESPONSE']._serialized_end=2349
-  _globals['_LISTTASKSREQUEST']._serialized_start=2351
-  _globals['_LISTTASKSREQUEST']._serialized_end=2478
-  _globals['_LISTTASKSRESPONSE']._serialized_start=2480
-  _globals['_LISTTASKSRESPONSE']._serialized_end=2557
-  _globals['_LISTGROUPSREQUEST']._serialized_start=2559
-  _globals['_LISTGROUPSREQUEST']._serialized_end=2634
-  _globals['_LISTGROUPSRESPONSE']._serialized_start=2636
-  _globals['_LISTGROUPSRESPONSE']._serialized_end=2721
-  _globals['_GROUPSTATS']._serialized_start=2724
-  _globals['_GROUPSTATS']._serialized_end=2935
-  _globals['_REQUEUEREQUEST']._serialized_start=2937
-  _globals['_REQUEUEREQUEST']._serialized_end=2970
-  _globals['_REQUEUERESPONSE']._serialized_start=2972
-  _globals['_REQUEUERESPONSE']._serialized_end=3021
-  _globals['_CANCELREQUEST']._serialized_start=3023
-  _globals['_CANCELREQUEST']._serialized_end=3055
-  _globals['_CANCELRESPONSE']._serialized_start=3057
-  _globals['_CANCELRESPONSE']._serialized_end=3105
-  _globals['_WORKSERVICE']._serialized_start=3270
-  _globals['_WORKSERVICE']._serialized_end=3955
+  _globals['_WORKRESPONSE']._serialized_end=1575
+  _globals['_WORKHEARTBEAT']._serialized_start=1577
+  _globals['_WORKHEARTBEAT']._serialized_end=1592
+  _globals['_WORKSTARTED']._serialized_start=1594
+  _globals['_WORKSTARTED']._serialized_end=1699
+  _globals['_WORKRESULT']._serialized_start=1701
+  _globals['_WORKRESULT']._serialized_end=1784
+  _globals['_CLAIMREQUEST']._serialized_start=1786
+  _globals['_CLAIMREQUEST']._serialized_end=1859
+  _globals['_CLAIMRESPONSE']._serialized_start=1861
+  _globals['_CLAIMRESPONSE']._serialized_end=1914
+  _globals['_COMPLETEREQUEST']._serialized_start=1916
+  _globals['_COMPLETEREQUEST']._serialized_end=1971
+  _globals['_COMPLETERESPONSE']._serialized_start=1973
+  _globals['_COMPLETERESPONSE']._serialized_end=1991
+  _globals['_FAILREQUEST']._serialized_start=1994
+  _globals['_FAILREQUEST']._serialized_end=2159
+  _globals['_FAILRESPONSE']._serialized_start=2161
+  _globals['_FAILRESPONSE']._serialized_end=2254
+  _globals['_EXTENDREQUEST']._serialized_start=2256
+  _globals['_EXTENDREQUEST']._serialized_end=2351
+  _globals['_EXTENDRESPONSE']._serialized_start=2353
+  _globals['_EXTENDRESPONSE']._serialized_end=2414
+  _globals['_LISTTASKSREQUEST']._serialized_start=2416
+  _globals['_LISTTASKSREQUEST']._serialized_end=2543
+  _globals['_LISTTASKSRESPONSE']._serialized_start=2545
+  _globals['_LISTTASKSRESPONSE']._serialized_end=2622
+  _globals['_LISTGROUPSREQUEST']._serialized_start=2624
+  _globals['_LISTGROUPSREQUEST']._serialized_end=2699
+  _globals['_LISTGROUPSRESPONSE']._serialized_start=2701
+  _globals['_LISTGROUPSRESPONSE']._serialized_end=2786
+  _globals['_GROUPSTATS']._serialized_start=2789
+  _globals['_GROUPSTATS']._serialized_end=3000
+  _globals['_REQUEUEREQUEST']._serialized_start=3002
+  _globals['_REQUEUEREQUEST']._serialized_end=3035
+  _globals['_REQUEUERESPONSE']._serialized_start=3037
+  _globals['_REQUEUERESPONSE']._serialized_end=3086
+  _globals['_CANCELREQUEST']._serialized_start=3088
+  _globals['_CANCELREQUEST']._serialized_end=3120
+  _globals['_CANCELRESPONSE']._serialized_start=3122
+  _globals['_CANCELRESPONSE']._serialized_end=3170
+  _globals['_WORKSERVICE']._serialized_start=3335
+  _globals['_WORKSERVICE']._serialized_end=4020
 # @@protoc_insertion_point(module_scope)

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file fanfare/v1/work.proto.
  */
 export const file_fanfare_v1_work: GenFile = /*@__PURE__*/
-  fileDesc("ChVmYW5mYXJlL3YxL3dvcmsucHJvdG8SCmZhbmZhcmUudjEisgMKBFRhc2sSCgoCaWQYASABKAMSDwoHY2hhbm5lbBgCIAEoCRINCgVncm91cBgDIAEoCRIPCgdwYXlsb2FkGAQgASgMEhQKDGNvbnRlbnRfdHlwZRgFIAEoCRIuCgdoZWFkZXJzGAYgAygLMh0uZmFuZmFyZS52MS5UYXNrLkhlYWRlcnNFbnRyeRISCgp1bmlxdWVfa2V5GAcgASgJEiQKBXN0YXRlGAggASgOMhUuZmFuZmFyZS52MS5UYXNrU3RhdGUSDwoHYXR0ZW1wdBgJIAEoDRIUCgxtYXhfYXR0ZW1wdHMYCiABKA0SEgoKbGFzdF9lcnJvchgLIAEoCRIrCgdjcmVhdGVkGAwgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBInCgNkdWUYDSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiwKCGZpbmlzaGVkGA4gASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBouCgxIZWFkZXJzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJACglUYXNrQ2xhaW0SHgoEdGFzaxgBIAEoCzIQLmZhbmZhcmUudjEuVGFzaxITCgtsZWFzZV90b2tlbhgCIAEoCSKVAgoORW5xdWV1ZVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVncm91cBgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRI4CgdoZWFkZXJzGAUgAygLMicuZmFuZmFyZS52MS5FbnF1ZXVlUmVxdWVzdC5IZWFkZXJzRW50cnkSKAoFZGVsYXkYBiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X2F0dGVtcHRzGAcgASgNEhIKCnVuaXF1ZV9rZXkYCCABKAkaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEiNQoPRW5xdWV1ZVJlc3BvbnNlEg8KB3Rhc2tfaWQYASABKAMSEQoJZHVwbGljYXRlGAIgASgIIusBCgtXb3JrUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgEEg8KB2NyZWRpdHMYAiABKA0SJgoFc3RhcnQYAyABKAsyFS5mYW5mYXJlLnYxLldvcmtTdGFydEgAEi8KCGNvbXBsZXRlGAQgASgLMhsuZmFuZmFyZS52MS5Db21wbGV0ZVJlcXVlc3RIABInCgRmYWlsGAUgASgLMhcuZmFuZmFyZS52MS5GYWlsUmVxdWVzdEgAEisKBmV4dGVuZBgGIAEoCzIZLmZhbmZhcmUudjEuRXh0ZW5kUmVxdWVzdEgAQggKBmFjdGlvbiKHAQoJV29ya1N0YXJ0Eg8KB2NoYW5uZWwYASABKAkSDQoFZ3JvdXAYAiABKAkSKAoFbGVhc2UYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMAoNcG9sbF9pbnRlcnZhbBgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiK4AQoMV29ya1Jlc3BvbnNlEioKB3N0YXJ0ZWQYASABKAsyFy5mYW5mYXJlLnYxLldvcmtTdGFydGVkSAASJgoFY2xhaW0YAiABKAsyFS5mYW5mYXJlLnYxLlRhc2tDbGFpbUgAEigKBnJlc3VsdBgDIAEoCzIWLmZhbmZhcmUudjEuV29ya1Jlc3VsdEgAEiIKBWVycm9yGAQgASgLMhEuZmFuZmFyZS52MS5FcnJvckgAQgYKBGl0ZW0iaQoLV29ya1N0YXJ0ZWQSKAoFbGVhc2UYASABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMAoNcG9sbF9pbnRlcnZhbBgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiJTCgpXb3JrUmVzdWx0EhIKCnJlcXVlc3RfaWQYASABKAQSDwoHdGFza19pZBgCIAEoAxIgCgVlcnJvchgDIAEoCzIRLmZhbmZhcmUudjEuRXJyb3IiSQoMQ2xhaW1SZXF1ZXN0Eg8KB3Rhc2tfaWQYASABKAMSKAoFbGVhc2UYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iNQoNQ2xhaW1SZXNwb25zZRIkCgVjbGFpbRgBIAEoCzIVLmZhbmZhcmUudjEuVGFza0NsYWltIjcKD0NvbXBsZXRlUmVxdWVzdBIPCgd0YXNrX2lkGAEgASgDEhMKC2xlYXNlX3Rva2VuGAIgASgJIhIKEENvbXBsZXRlUmVzcG9uc2UipQEKC0ZhaWxSZXF1ZXN0Eg8KB3Rhc2tfaWQYASABKAMSEwoLbGVhc2VfdG9rZW4YAiABKAkSDQoFZXJyb3IYAyABKAkSMAoLcmV0cnlfYWZ0ZXIYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb25IABITCglwZXJtYW5lbnQYBSABKAhIABIRCgdyZWxlYXNlGAYgASgISABCBwoFcmV0cnkiXQoMRmFpbFJlc3BvbnNlEiQKBXN0YXRlGAEgASgOMhUuZmFuZmFyZS52MS5UYXNrU3RhdGUSJwoDZHVlGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJfCg1FeHRlbmRSZXF1ZXN0Eg8KB3Rhc2tfaWQYASABKAMSEwoLbGVhc2VfdG9rZW4YAiABKAkSKAoFbGVhc2UYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iPQoORXh0ZW5kUmVzcG9uc2USKwoHZXhwaXJlcxgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAifwoQTGlzdFRhc2tzUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBWdyb3VwGAIgASgJEiQKBXN0YXRlGAMgASgOMhUuZmFuZmFyZS52MS5UYXNrU3RhdGUSEQoJcGFnZV9zaXplGAQgASgNEhIKCnBhZ2VfdG9rZW4YBSABKAkiTQoRTGlzdFRhc2tzUmVzcG9uc2USHwoFdGFza3MYASADKAsyEC5mYW5mYXJlLnYxLlRhc2sSFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIksKEUxpc3RHcm91cHNSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSEQoJcGFnZV9zaXplGAIgASgNEhIKCnBhZ2VfdG9rZW4YAyABKAkiVQoSTGlzdEdyb3Vwc1Jlc3BvbnNlEiYKBmdyb3VwcxgBIAMoCzIWLmZhbmZhcmUudjEuR3JvdXBTdGF0cxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAki0wEKCkdyb3VwU3RhdHMSDwoHY2hhbm5lbBgBIAEoCRINCgVncm91cBgCIAEoCRIPCgd3YWl0aW5nGAMgASgEEg8KB3J1bm5pbmcYBCABKAQSEQoJY29tcGxldGVkGAUgASgEEgwKBGRlYWQYBiABKAQSEAoIY2FuY2VsZWQYByABKAQSGQoRb2xkZXN0X3dhaXRpbmdfaWQYCCABKAMSNQoSb2xkZXN0X3dhaXRpbmdfYWdlGAkgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIiEKDlJlcXVldWVSZXF1ZXN0Eg8KB3Rhc2tfaWQYASABKAMiMQoPUmVxdWV1ZVJlc3BvbnNlEh4KBHRhc2sYASABKAsyEC5mYW5mYXJlLnYxLlRhc2siIAoNQ2FuY2VsUmVxdWVzdBIPCgd0YXNrX2lkGAEgASgDIjAKDkNhbmNlbFJlc3BvbnNlEh4KBHRhc2sYASABKAsyEC5mYW5mYXJlLnYxLlRhc2sqnwEKCVRhc2tTdGF0ZRIaChZUQVNLX1NUQVRFX1VOU1BFQ0lGSUVEEAASFgoSVEFTS19TVEFURV9XQUlUSU5HEAESFgoSVEFTS19TVEFURV9SVU5OSU5HEAISGAoUVEFTS19TVEFURV9DT01QTEVURUQQAxITCg9UQVNLX1NUQVRFX0RFQUQQBBIXChNUQVNLX1NUQVRFX0NBTkNFTEVEEAUyrQUKC1dvcmtTZXJ2aWNlEkIKB0VucXVldWUSGi5mYW5mYXJlLnYxLkVucXVldWVSZXF1ZXN0GhsuZmFuZmFyZS52MS5FbnF1ZXVlUmVzcG9uc2USPQoEV29yaxIXLmZhbmZhcmUudjEuV29ya1JlcXVlc3QaGC5mYW5mYXJlLnYxLldvcmtSZXNwb25zZSgBMAESPAoFQ2xhaW0SGC5mYW5mYXJlLnYxLkNsYWltUmVxdWVzdBoZLmZhbmZhcmUudjEuQ2xhaW1SZXNwb25zZRJFCghDb21wbGV0ZRIbLmZhbmZhcmUudjEuQ29tcGxldGVSZXF1ZXN0GhwuZmFuZmFyZS52MS5Db21wbGV0ZVJlc3BvbnNlEjkKBEZhaWwSFy5mYW5mYXJlLnYxLkZhaWxSZXF1ZXN0GhguZmFuZmFyZS52MS5GYWlsUmVzcG9uc2USPwoGRXh0ZW5kEhkuZmFuZmFyZS52MS5FeHRlbmRSZXF1ZXN0GhouZmFuZmFyZS52MS5FeHRlbmRSZXNwb25zZRJICglMaXN0VGFza3MSHC5mYW5mYXJlLnYxLkxpc3RUYXNrc1JlcXVlc3QaHS5mYW5mYXJlLnYxLkxpc3RUYXNrc1Jlc3BvbnNlEksKCkxpc3RHcm91cHMSHS5mYW5mYXJlLnYxLkxpc3RHcm91cHNSZXF1ZXN0Gh4uZmFuZmFyZS52MS5MaXN0R3JvdXBzUmVzcG9uc2USQgoHUmVxdWV1ZRIaLmZhbmZhcmUudjEuUmVxdWV1ZVJlcXVlc3QaGy5mYW5mYXJlLnYxLlJlcXVldWVSZXNwb25zZRI/CgZDYW5jZWwSGS5mYW5mYXJlLnYxLkNhbmNlbFJlcXVlc3QaGi5mYW5mYXJlLnYxLkNhbmNlbFJlc3BvbnNlQmQKDWlvLmZhbmZhcmUudjFCCVdvcmtQcm90b1ABWjlnaXRodWIuY29tL2ZhbmZhcmUtaW8vZmFuZmFyZS9nZW4vZ28vZmFuZmFyZS92MTtmYW5mYXJldjGqAgpGYW5mYXJlLlYxYgZwcm90bzM", [file_fanfare_v1_fanfare, file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChVmYW5mYXJlL3YxL3dvcmsucHJvdG8SCmZhbmZhcmUudjEisgMKBFRhc2sSCgoCaWQYASABKAMSDwoHY2hhbm5lbBgCIAEoCRINCgVncm91cBgDIAEoCRIPCgdwYXlsb2FkGAQgASgMEhQKDGNvbnRlbnRfdHlwZRgFIAEoCRIuCgdoZWFkZXJzGAYgAygLMh0uZmFuZmFyZS52MS5UYXNrLkhlYWRlcnNFbnRyeRISCgp1bmlxdWVfa2V5GAcgASgJEiQKBXN0YXRlGAggASgOMhUuZmFuZmFyZS52MS5UYXNrU3RhdGUSDwoHYXR0ZW1wdBgJIAEoDRIUCgxtYXhfYXR0ZW1wdHMYCiABKA0SEgoKbGFzdF9lcnJvchgLIAEoCRIrCgdjcmVhdGVkGAwgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBInCgNkdWUYDSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEiwKCGZpbmlzaGVkGA4gASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBouCgxIZWFkZXJzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4ASJACglUYXNrQ2xhaW0SHgoEdGFzaxgBIAEoCzIQLmZhbmZhcmUudjEuVGFzaxITCgtsZWFzZV90b2tlbhgCIAEoCSKVAgoORW5xdWV1ZVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVncm91cBgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRI4CgdoZWFkZXJzGAUgAygLMicuZmFuZmFyZS52MS5FbnF1ZXVlUmVxdWVzdC5IZWFkZXJzRW50cnkSKAoFZGVsYXkYBiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFAoMbWF4X2F0dGVtcHRzGAcgASgNEhIKCnVuaXF1ZV9rZXkYCCABKAkaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEiNQoPRW5xdWV1ZVJlc3BvbnNlEg8KB3Rhc2tfaWQYASABKAMSEQoJZHVwbGljYXRlGAIgASgIIusBCgtXb3JrUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgEEg8KB2NyZWRpdHMYAiABKA0SJgoFc3RhcnQYAyABKAsyFS5mYW5mYXJlLnYxLldvcmtTdGFydEgAEi8KCGNvbXBsZXRlGAQgASgLMhsuZmFuZmFyZS52MS5Db21wbGV0ZVJlcXVlc3RIABInCgRmYWlsGAUgASgLMhcuZmFuZmFyZS52MS5GYWlsUmVxdWVzdEgAEisKBmV4dGVuZBgGIAEoCzIZLmZhbmZhcmUudjEuRXh0ZW5kUmVxdWVzdEgAQggKBmFjdGlvbiKHAQoJV29ya1N0YXJ0Eg8KB2NoYW5uZWwYASABKAkSDQoFZ3JvdXAYAiABKAkSKAoFbGVhc2UYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMAoNcG9sbF9pbnRlcnZhbBgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLoAQoMV29ya1Jlc3BvbnNlEioKB3N0YXJ0ZWQYASABKAsyFy5mYW5mYXJlLnYxLldvcmtTdGFydGVkSAASJgoFY2xhaW0YAiABKAsyFS5mYW5mYXJlLnYxLlRhc2tDbGFpbUgAEigKBnJlc3VsdBgDIAEoCzIWLmZhbmZhcmUudjEuV29ya1Jlc3VsdEgAEiIKBWVycm9yGAQgASgLMhEuZmFuZmFyZS52MS5FcnJvckgAEi4KCWhlYXJ0YmVhdBgFIAEoCzIZLmZhbmZhcmUudjEuV29ya0hlYXJ0YmVhdEgAQgYKBGl0ZW0iDwoNV29ya0hlYXJ0YmVhdCJpCgtXb3JrU3RhcnRlZBIoCgVsZWFzZRgBIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIwCg1wb2xsX2ludGVydmFsGAIgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIlMKCldvcmtSZXN1bHQSEgoKcmVxdWVzdF9pZBgBIAEoBBIPCgd0YXNrX2lkGAIgASgDEiAKBWVycm9yGAMgASgLMhEuZmFuZmFyZS52MS5FcnJvciJJCgxDbGFpbVJlcXVlc3QSDwoHdGFza19pZBgBIAEoAxIoCgVsZWFzZRgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI1Cg1DbGFpbVJlc3BvbnNlEiQKBWNsYWltGAEgASgLMhUuZmFuZmFyZS52MS5UYXNrQ2xhaW0iNwoPQ29tcGxldGVSZXF1ZXN0Eg8KB3Rhc2tfaWQYASABKAMSEwoLbGVhc2VfdG9rZW4YAiABKAkiEgoQQ29tcGxldGVSZXNwb25zZSKlAQoLRmFpbFJlcXVlc3QSDwoHdGFza19pZBgBIAEoAxITCgtsZWFzZV90b2tlbhgCIAEoCRINCgVlcnJvchgDIAEoCRIwCgtyZXRyeV9hZnRlchgEIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbkgAEhMKCXBlcm1hbmVudBgFIAEoCEgAEhEKB3JlbGVhc2UYBiABKAhIAEIHCgVyZXRyeSJdCgxGYWlsUmVzcG9uc2USJAoFc3RhdGUYASABKA4yFS5mYW5mYXJlLnYxLlRhc2tTdGF0ZRInCgNkdWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIl8KDUV4dGVuZFJlcXVlc3QSDwoHdGFza19pZBgBIAEoAxITCgtsZWFzZV90b2tlbhgCIAEoCRIoCgVsZWFzZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI9Cg5FeHRlbmRSZXNwb25zZRIrCgdleHBpcmVzGAEgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJ/ChBMaXN0VGFza3NSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFZ3JvdXAYAiABKAkSJAoFc3RhdGUYAyABKA4yFS5mYW5mYXJlLnYxLlRhc2tTdGF0ZRIRCglwYWdlX3NpemUYBCABKA0SEgoKcGFnZV90b2tlbhgFIAEoCSJNChFMaXN0VGFza3NSZXNwb25zZRIfCgV0YXNrcxgBIAMoCzIQLmZhbmZhcmUudjEuVGFzaxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiSwoRTGlzdEdyb3Vwc1JlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRIRCglwYWdlX3NpemUYAiABKA0SEgoKcGFnZV90b2tlbhgDIAEoCSJVChJMaXN0R3JvdXBzUmVzcG9uc2USJgoGZ3JvdXBzGAEgAygLMhYuZmFuZmFyZS52MS5Hcm91cFN0YXRzEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSLTAQoKR3JvdXBTdGF0cxIPCgdjaGFubmVsGAEgASgJEg0KBWdyb3VwGAIgASgJEg8KB3dhaXRpbmcYAyABKAQSDwoHcnVubmluZxgEIAEoBBIRCgljb21wbGV0ZWQYBSABKAQSDAoEZGVhZBgGIAEoBBIQCghjYW5jZWxlZBgHIAEoBBIZChFvbGRlc3Rfd2FpdGluZ19pZBgIIAEoAxI1ChJvbGRlc3Rfd2FpdGluZ19hZ2UYCSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iIQoOUmVxdWV1ZVJlcXVlc3QSDwoHdGFza19pZBgBIAEoAyIxCg9SZXF1ZXVlUmVzcG9uc2USHgoEdGFzaxgBIAEoCzIQLmZhbmZhcmUudjEuVGFzayIgCg1DYW5jZWxSZXF1ZXN0Eg8KB3Rhc2tfaWQYASABKAMiMAoOQ2FuY2VsUmVzcG9uc2USHgoEdGFzaxgBIAEoCzIQLmZhbmZhcmUudjEuVGFzayqfAQoJVGFza1N0YXRlEhoKFlRBU0tfU1RBVEVfVU5TUEVDSUZJRUQQABIWChJUQVNLX1NUQVRFX1dBSVRJTkcQARIWChJUQVNLX1NUQVRFX1JVTk5JTkcQAhIYChRUQVNLX1NUQVRFX0NPTVBMRVRFRBADEhMKD1RBU0tfU1RBVEVfREVBRBAEEhcKE1RBU0tfU1RBVEVfQ0FOQ0VMRUQQBTKtBQoLV29ya1NlcnZpY2USQgoHRW5xdWV1ZRIaLmZhbmZhcmUudjEuRW5xdWV1ZVJlcXVlc3QaGy5mYW5mYXJlLnYxLkVucXVldWVSZXNwb25zZRI9CgRXb3JrEhcuZmFuZmFyZS52MS5Xb3JrUmVxdWVzdBoYLmZhbmZhcmUudjEuV29ya1Jlc3BvbnNlKAEwARI8CgVDbGFpbRIYLmZhbmZhcmUudjEuQ2xhaW1SZXF1ZXN0GhkuZmFuZmFyZS52MS5DbGFpbVJlc3BvbnNlEkUKCENvbXBsZXRlEhsuZmFuZmFyZS52MS5Db21wbGV0ZVJlcXVlc3QaHC5mYW5mYXJlLnYxLkNvbXBsZXRlUmVzcG9uc2USOQoERmFpbBIXLmZhbmZhcmUudjEuRmFpbFJlcXVlc3QaGC5mYW5mYXJlLnYxLkZhaWxSZXNwb25zZRI/CgZFeHRlbmQSGS5mYW5mYXJlLnYxLkV4dGVuZFJlcXVlc3QaGi5mYW5mYXJlLnYxLkV4dGVuZFJlc3BvbnNlEkgKCUxpc3RUYXNrcxIcLmZhbmZhcmUudjEuTGlzdFRhc2tzUmVxdWVzdBodLmZhbmZhcmUudjEuTGlzdFRhc2tzUmVzcG9uc2USSwoKTGlzdEdyb3VwcxIdLmZhbmZhcmUudjEuTGlzdEdyb3Vwc1JlcXVlc3QaHi5mYW5mYXJlLnYxLkxpc3RHcm91cHNSZXNwb25zZRJCCgdSZXF1ZXVlEhouZmFuZmFyZS52MS5SZXF1ZXVlUmVxdWVzdBobLmZhbmZhcmUudjEuUmVxdWV1ZVJlc3BvbnNlEj8KBkNhbmNlbBIZLmZhbmZhcmUudjEuQ2FuY2VsUmVxdWVzdBoaLmZhbmZhcmUudjEuQ2FuY2VsUmVzcG9uc2VCZAoNaW8uZmFuZmFyZS52MUIJV29ya1Byb3RvUAFaOWdpdGh1Yi5jb20vZmFuZmFyZS1pby9mYW5mYXJlL2dlbi9nby9mYW5mYXJlL3YxO2ZhbmZhcmV2MaoCCkZhbmZhcmUuVjFiBnByb3RvMw", [file_fanfare_v1_fanfare, file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * Task is a stored unit of work.
@@ -409,6 +409,14 @@ export type WorkResponse = Message<"fanfare.v1.WorkResponse"> & {
      */
     value: Error;
     case: "error";
+  } | {
+    /**
+     * Sent every 15 seconds. Workers can ignore it.
+     *
+     * @generated from field: fanfare.v1.WorkHeartbeat heartbeat = 5;
+     */
+    value: WorkHeartbeat;
+    case: "heartbeat";
   } | { case: undefined; value?: undefined };
 };
 
@@ -418,6 +426,21 @@ export type WorkResponse = Message<"fanfare.v1.WorkResponse"> & {
  */
 export const WorkResponseSchema: GenMessage<WorkResponse> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_work, 6);
+
+/**
+ * WorkHeartbeat prevents proxies from closing an idle Work call.
+ *
+ * @generated from message fanfare.v1.WorkHeartbeat
+ */
+export type WorkHeartbeat = Message<"fanfare.v1.WorkHeartbeat"> & {
+};
+
+/**
+ * Describes the message fanfare.v1.WorkHeartbeat.
+ * Use `create(WorkHeartbeatSchema)` to create a new message.
+ */
+export const WorkHeartbeatSchema: GenMessage<WorkHeartbeat> = /*@__PURE__*/
+  messageDesc(file_fanfare_v1_work, 7);
 
 /**
  * WorkStarted acknowledges WorkStart.
@@ -445,7 +468,7 @@ export type WorkStarted = Message<"fanfare.v1.WorkStarted"> & {
  * Use `create(WorkStartedSchema)` to create a new message.
  */
 export const WorkStartedSchema: GenMessage<WorkStarted> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 7);
+  messageDesc(file_fanfare_v1_work, 8);
 
 /**
  * WorkResult answers one WorkRequest. Results for different tasks may arrive in any order.
@@ -480,7 +503,7 @@ export type WorkResult = Message<"fanfare.v1.WorkResult"> & {
  * Use `create(WorkResultSchema)` to create a new message.
  */
 export const WorkResultSchema: GenMessage<WorkResult> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 8);
+  messageDesc(file_fanfare_v1_work, 9);
 
 /**
  * ClaimRequest is the request for Claim.
@@ -508,7 +531,7 @@ export type ClaimRequest = Message<"fanfare.v1.ClaimRequest"> & {
  * Use `create(ClaimRequestSchema)` to create a new message.
  */
 export const ClaimRequestSchema: GenMessage<ClaimRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 9);
+  messageDesc(file_fanfare_v1_work, 10);
 
 /**
  * ClaimResponse is the response from Claim.
@@ -529,7 +552,7 @@ export type ClaimResponse = Message<"fanfare.v1.ClaimResponse"> & {
  * Use `create(ClaimResponseSchema)` to create a new message.
  */
 export const ClaimResponseSchema: GenMessage<ClaimResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 10);
+  messageDesc(file_fanfare_v1_work, 11);
 
 /**
  * CompleteRequest is the request for Complete.
@@ -557,7 +580,7 @@ export type CompleteRequest = Message<"fanfare.v1.CompleteRequest"> & {
  * Use `create(CompleteRequestSchema)` to create a new message.
  */
 export const CompleteRequestSchema: GenMessage<CompleteRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 11);
+  messageDesc(file_fanfare_v1_work, 12);
 
 /**
  * CompleteResponse is the response from Complete.
@@ -572,7 +595,7 @@ export type CompleteResponse = Message<"fanfare.v1.CompleteResponse"> & {
  * Use `create(CompleteResponseSchema)` to create a new message.
  */
 export const CompleteResponseSchema: GenMessage<CompleteResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 12);
+  messageDesc(file_fanfare_v1_work, 13);
 
 /**
  * FailRequest is the request for Fail.
@@ -640,7 +663,7 @@ export type FailRequest = Message<"fanfare.v1.FailRequest"> & {
  * Use `create(FailRequestSchema)` to create a new message.
  */
 export const FailRequestSchema: GenMessage<FailRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 13);
+  messageDesc(file_fanfare_v1_work, 14);
 
 /**
  * FailResponse is the response from Fail.
@@ -668,7 +691,7 @@ export type FailResponse = Message<"fanfare.v1.FailResponse"> & {
  * Use `create(FailResponseSchema)` to create a new message.
  */
 export const FailResponseSchema: GenMessage<FailResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 14);
+  messageDesc(file_fanfare_v1_work, 15);
 
 /**
  * ExtendRequest is the request for Extend.
@@ -704,7 +727,7 @@ export type ExtendRequest = Message<"fanfare.v1.ExtendRequest"> & {
  * Use `create(ExtendRequestSchema)` to create a new message.
  */
 export const ExtendRequestSchema: GenMessage<ExtendRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 15);
+  messageDesc(file_fanfare_v1_work, 16);
 
 /**
  * ExtendResponse is the response from Extend.
@@ -725,7 +748,7 @@ export type ExtendResponse = Message<"fanfare.v1.ExtendResponse"> & {
  * Use `create(ExtendResponseSchema)` to create a new message.
  */
 export const ExtendResponseSchema: GenMessage<ExtendResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 16);
+  messageDesc(file_fanfare_v1_work, 17);
 
 /**
  * ListTasksRequest is the request for ListTasks.
@@ -775,7 +798,7 @@ export type ListTasksRequest = Message<"fanfare.v1.ListTasksRequest"> & {
  * Use `create(ListTasksRequestSchema)` to create a new message.
  */
 export const ListTasksRequestSchema: GenMessage<ListTasksRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 17);
+  messageDesc(file_fanfare_v1_work, 18);
 
 /**
  * ListTasksResponse is the response from ListTasks.
@@ -803,7 +826,7 @@ export type ListTasksResponse = Message<"fanfare.v1.ListTasksResponse"> & {
  * Use `create(ListTasksResponseSchema)` to create a new message.
  */
 export const ListTasksResponseSchema: GenMessage<ListTasksResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 18);
+  messageDesc(file_fanfare_v1_work, 19);
 
 /**
  * ListGroupsRequest is the request for ListGroups.
@@ -838,7 +861,7 @@ export type ListGroupsRequest = Message<"fanfare.v1.ListGroupsRequest"> & {
  * Use `create(ListGroupsRequestSchema)` to create a new message.
  */
 export const ListGroupsRequestSchema: GenMessage<ListGroupsRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 19);
+  messageDesc(file_fanfare_v1_work, 20);
 
 /**
  * ListGroupsResponse is the response from ListGroups.
@@ -866,7 +889,7 @@ export type ListGroupsResponse = Message<"fanfare.v1.ListGroupsResponse"> & {
  * Use `create(ListGroupsResponseSchema)` to create a new message.
  */
 export const ListGroupsResponseSchema: GenMessage<ListGroupsResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 20);
+  messageDesc(file_fanfare_v1_work, 21);
 
 /**
  * GroupStats counts a group's stored tasks by state.
@@ -943,7 +966,7 @@ export type GroupStats = Message<"fanfare.v1.GroupStats"> & {
  * Use `create(GroupStatsSchema)` to create a new message.
  */
 export const GroupStatsSchema: GenMessage<GroupStats> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 21);
+  messageDesc(file_fanfare_v1_work, 22);
 
 /**
  * RequeueRequest is the request for Requeue.
@@ -964,7 +987,7 @@ export type RequeueRequest = Message<"fanfare.v1.RequeueRequest"> & {
  * Use `create(RequeueRequestSchema)` to create a new message.
  */
 export const RequeueRequestSchema: GenMessage<RequeueRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 22);
+  messageDesc(file_fanfare_v1_work, 23);
 
 /**
  * RequeueResponse is the response from Requeue.
@@ -985,7 +1008,7 @@ export type RequeueResponse = Message<"fanfare.v1.RequeueResponse"> & {
  * Use `create(RequeueResponseSchema)` to create a new message.
  */
 export const RequeueResponseSchema: GenMessage<RequeueResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 23);
+  messageDesc(file_fanfare_v1_work, 24);
 
 /**
  * CancelRequest is the request for Cancel.
@@ -1006,7 +1029,7 @@ export type CancelRequest = Message<"fanfare.v1.CancelRequest"> & {
  * Use `create(CancelRequestSchema)` to create a new message.
  */
 export const CancelRequestSchema: GenMessage<CancelRequest> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 24);
+  messageDesc(file_fanfare_v1_work, 25);
 
 /**
  * CancelResponse is the response from Cancel.
@@ -1027,7 +1050,7 @@ export type CancelResponse = Message<"fanfare.v1.CancelResponse"> & {
  * Use `create(CancelResponseSchema)` to create a new message.
  */
 export const CancelResponseSchema: GenMessage<CancelResponse> = /*@__PURE__*/
-  messageDesc(file_fanfare_v1_work, 25);
+  messageDesc(file_fanfare_v1_work, 26);
 
 /**
  * TaskState is a stage in a task's lifecycle.
