@@ -14,9 +14,9 @@ type StreamName struct {
 // Frame is a published message. Payload and Headers are shared between receivers and
 // must not be modified.
 type Frame struct {
-	// Position locates a durable frame in its stream. For an ephemeral frame it is the
-	// stream's head (newest position) at publish time. The sequence is 0 if no durable frame
-	// has been published since the stream was created or reopened.
+	// Position locates a durable (stored) frame in its stream. An ephemeral frame instead
+	// carries the stream's head (newest position) at publish time. The head's sequence is 0 if
+	// no durable frame has been published since the stream was created or reopened.
 	Position Position
 	// Ephemeral frames are not stored and have no sequence number. They reach only the
 	// clients subscribed at commit time.
@@ -26,7 +26,7 @@ type Frame struct {
 	EventType   string
 	// Headers is nil if the publisher set none.
 	Headers map[string]string
-	// Payload is opaque, up to the store's limit; it may be empty.
+	// Payload is opaque to Fanfare and may be empty. The store limits its size.
 	Payload []byte
 	// Created is the publish time by the store's clock, in UTC with microsecond
 	// precision. Clocks can jump, so order frames by sequence instead.

@@ -22,8 +22,8 @@ type Store interface {
 	// If ctx ends before the publication is sent to the database, it is withdrawn and
 	// done gets the context's error. If ctx ends later, done gets ErrOutcomeUnknown.
 	// Once a publication is withdrawn, later publications with the same context are never
-	// stored. That guarantee does not hold if ctx has a deadline, because the store stops
-	// retrying slightly before the deadline.
+	// stored. That guarantee does not hold if ctx has a deadline: the store stops retrying a
+	// publication slightly before the deadline, when a later publication can still succeed.
 	//
 	// Any other error means nothing was stored: *LimitError, *KeyConflictError,
 	// *ExpectationError, ErrStreamSealed, ErrSequenceExhausted, ErrPublishQueueFull,
@@ -70,9 +70,11 @@ type Store interface {
 // Reader is the read-only part of a Store.
 type Reader interface {
 	// Load returns the state and newest frames of up to MaxLoadRequests streams, in
-	// request order. Each stream is read in one snapshot. If origin is not 0 and the
-	// server has a different origin or is in recovery, Load resets its connections and
-	// returns ErrOriginMismatch.
+	// request order. Each stream is read in one snapshot.
+	//
+	// A database's origin is a number that changes after a restart, failover or restore.
+	// Pass the expected origin, or 0 to skip the check. If the database has a different
+	// origin or is in recovery, Load resets its connections and returns ErrOriginMismatch.
 	Load(ctx context.Context, origin uint64, requests []LoadRequest) (LoadResult, error)
 
 	// Changed compares up to MaxLoadRequests cached states with the store, in one
@@ -114,7 +116,7 @@ type StreamState struct {
 	// Head is the newest position.
 	Head Position
 	// Base is the position before the oldest frame that a new subscription may
-	// replay: Head if there is none.
+	// replay. If no frame may be replayed, Base equals Head.
 	Base Position
 	// Floor is the sequence at or below which frames may have been deleted.
 	Floor uint64
@@ -183,8 +185,8 @@ type Loaded struct {
 	Before Position
 	// Frames are contiguous, ascending, and end at State.Head.
 	Frames []Frame
-	// Verified has a position for each sequence in Verify. The epoch is 0 if the frame
-	// is not stored and its sequence is neither the head nor the floor.
+	// Verified has a position for each sequence in Verify. An epoch of 0 means unknown. The
+	// epoch is known only for stored frames, State.Head and State.Floor.
 	Verified []Position
 }
 
@@ -221,8 +223,7 @@ type Page struct {
 
 // CloseOutcome is the result of CloseStream.
 type CloseOutcome struct {
-	// Last is the position after which the stream is closed; 0-0 if the stream
-	// does not exist.
+	// Last is the stream's final position, or the zero position if the stream does not exist.
 	Last Position
 	// AlreadyClosed is true if the stream was already closed or does not exist.
 	AlreadyClosed bool

@@ -25,8 +25,10 @@ import (
 // address sorts first as text, and balances all other calls round-robin. Independent
 // processes therefore publish through the same replica, which commits their frames in
 // larger batches. Publishes avoid a replica for 30 s after it was unavailable, draining,
-// overloaded or too slow. While any replica is connected, the policy waits up to a minute
-// before it reconnects to another replica that keeps closing the connection.
+// overloaded or too slow.
+//
+// If a replica keeps closing the connection, the policy waits up to a minute before it
+// reconnects. It does not wait if no other replica is connected.
 const BalancerName = "fanfare_publish_affinity"
 
 // replicaCooldown is how long publishes avoid a replica after a failure.
@@ -78,9 +80,9 @@ type affinity struct {
 }
 
 // reconnectState holds the reconnect backoff for one address. A busy server closes
-// connections on which it has not received a token, and a client sends no token to
-// replicas that it does not call. By default gRPC would reconnect immediately, so a few
-// hundred clients would flood the server with connections.
+// unauthenticated connections. That includes a client's unused connections, because tokens
+// are sent only with calls. By default gRPC would reconnect immediately, so a few hundred
+// clients would flood the server with connections.
 type reconnectState struct {
 	idle      bool
 	attemptAt time.Time     // time of the latest scheduled attempt
@@ -145,7 +147,8 @@ func (a *affinity) preferred() (readyReplica, bool) {
 	}), true
 }
 
-// recordError starts the replica's cooldown if another replica might have succeeded.
+// recordError starts the replica's cooldown if the publish that failed with e might have
+// succeeded on another replica.
 func (r readyReplica) recordError(e *Error) {
 	unavailable := e.Code == codes.Unavailable && e.Reason != ReasonMaxStreamAge
 	if unavailable || e.mayHaveStored() && e.Code != codes.Canceled || e.Reason == ReasonPublishQueueFull {
@@ -176,7 +179,7 @@ func (r readyReplica) pick(info balancer.PickInfo) (balancer.PickResult, error) 
 	if route, ok := info.Ctx.Value(routeKey{}).(*publishRoute); ok {
 		route.replica.Store(&r)
 	}
-	result, err := r.picker.Pick(info) // pick_first sets no Done callback
+	result, err := r.picker.Pick(info) // gRPC's pick_first picker leaves Done nil, so it is safe to overwrite
 	result.Done = func(done balancer.DoneInfo) {
 		if done.Err != nil {
 			r.recordError(toError(done.Err))
@@ -186,9 +189,10 @@ func (r readyReplica) pick(info balancer.PickInfo) (balancer.PickResult, error) 
 }
 
 // publishRoute records which replica serves a Publisher's streaming RPC. The balancer
-// cannot see errors inside that RPC or move it, so the Publisher uses the route to report
-// errors and to learn when to switch replicas. The picker finds the route in the RPC's
-// context under routeKey. With any other balancer, the route's methods have no effect.
+// cannot see errors inside a running RPC, or move the RPC to another replica. The Publisher
+// therefore uses the route to report errors and to learn when to switch replicas. The picker
+// finds the route in the RPC's context under routeKey. With any other balancer, the route's
+// methods have no effect.
 type publishRoute struct{ replica atomic.Pointer[readyReplica] }
 
 type routeKey struct{}
@@ -199,8 +203,8 @@ func (p *publishRoute) recordError(e *Error) {
 	}
 }
 
-// stale reports whether a new RPC would go to a different replica.
-func (p *publishRoute) stale() bool {
+// isStale reports whether a new RPC would go to a different replica.
+func (p *publishRoute) isStale() bool {
 	r := p.replica.Load()
 	if r == nil {
 		return false

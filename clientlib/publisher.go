@@ -300,7 +300,7 @@ func unsentError(err error) *Error {
 // only client-side errors; receive reports the RPC's status.
 func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]) *Error {
 	for {
-		if p.route.stale() {
+		if p.route.isStale() {
 			return p.drainBeforeReplicaChange(ctx)
 		}
 		f, finished := p.next()

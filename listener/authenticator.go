@@ -20,8 +20,8 @@ var (
 	// ErrForged means that the digest is wrong, or that the envelope names a different
 	// backend than the one that sent it.
 	ErrForged = errors.New("envelope verification failed")
-	// ErrReplayed means that the envelope is no newer than its backend's previous one, or
-	// predates the connection.
+	// ErrReplayed means that the envelope is no newer than the previous envelope from the same
+	// backend, or was sent before the listener connected.
 	ErrReplayed = errors.New("replayed envelope")
 )
 
@@ -60,7 +60,7 @@ type Authenticator struct {
 	// minTransaction is the lowest transaction ID accepted from any backend.
 	minTransaction uint64
 	watermarks     map[uint32]watermark
-	limit          int
+	watermarkLimit int
 }
 
 // watermark identifies the latest envelope accepted from a backend.
@@ -68,7 +68,7 @@ type watermark struct{ transaction, index uint64 }
 
 // NewAuthenticator returns an Authenticator without keys.
 func NewAuthenticator() *Authenticator {
-	return &Authenticator{watermarks: map[uint32]watermark{}, limit: maxWatermarks}
+	return &Authenticator{watermarks: map[uint32]watermark{}, watermarkLimit: maxWatermarks}
 }
 
 // SetKeys replaces all keys.
@@ -82,10 +82,11 @@ func (a *Authenticator) SetKeys(keys []Key) {
 // HasKeys reports whether there is any key.
 func (a *Authenticator) HasKeys() bool { return len(a.signers) > 0 }
 
-// Connected prepares for a new connection. It discards the recorded transaction IDs if
-// the database may have restarted or failed over, as indicated by a changed or unknown
-// origin. This is necessary because a promoted standby may issue lower transaction IDs.
-func (a *Authenticator) Connected(c Connected) {
+// OnConnect prepares for a new connection. The session's origin is a number that changes
+// when the database restarts or fails over. If the origin has changed or is unknown,
+// OnConnect discards the recorded transaction IDs, because a promoted standby may issue
+// lower IDs.
+func (a *Authenticator) OnConnect(c Connected) {
 	if c.Session.Origin != a.origin || c.Session.Origin == 0 {
 		clear(a.watermarks)
 		a.minTransaction = 0
@@ -116,7 +117,7 @@ func (a *Authenticator) open(n Notification, isResident func(backlog.StreamName)
 	if !signer.verify(h.prefix, h.rest, h.digest) {
 		return Envelope{}, ErrForged
 	}
-	if err := a.advance(h.PID, watermark{h.Transaction, h.Index}); err != nil {
+	if err := a.advanceWatermark(h.PID, watermark{h.Transaction, h.Index}); err != nil {
 		return Envelope{}, err
 	}
 	e, err := h.decode(isResident)
@@ -126,15 +127,15 @@ func (a *Authenticator) open(n Notification, isResident func(backlog.StreamName)
 	return e, nil
 }
 
-// advance raises a backend's watermark, or fails if next is not newer.
-func (a *Authenticator) advance(pid uint32, next watermark) error {
+// advanceWatermark raises a backend's watermark, or fails if next is not newer.
+func (a *Authenticator) advanceWatermark(pid uint32, next watermark) error {
 	last, known := a.watermarks[pid]
 	switch {
 	case known && !next.newerThan(last):
 		return ErrReplayed
 	case next.transaction < a.minTransaction:
 		return errTooOld
-	case !known && len(a.watermarks) >= a.limit:
+	case !known && len(a.watermarks) >= a.watermarkLimit:
 		a.evictOldest()
 	}
 	a.watermarks[pid] = next

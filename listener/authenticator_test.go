@@ -14,7 +14,7 @@ import (
 func newTestAuthenticator(oldestTransaction uint64) *Authenticator {
 	a := NewAuthenticator()
 	a.SetKeys([]Key{{ID: 3, Secret: []byte("other")}, testKey})
-	a.Connected(Connected{Session: backlog.ListenSession{ID: 1, Origin: 5}, OldestTransaction: oldestTransaction})
+	a.OnConnect(Connected{Session: backlog.ListenSession{ID: 1, Origin: 5}, OldestTransaction: oldestTransaction})
 	return a
 }
 
@@ -85,23 +85,23 @@ func TestAuthenticator_Reconnect(t *testing.T) {
 	a := newTestAuthenticator(100)
 	_, err := a.Open(signedNotification(1, 500, 1))
 	require.NoError(t, err)
-	a.Connected(Connected{Session: backlog.ListenSession{ID: 2, Origin: 5}, OldestTransaction: 100})
+	a.OnConnect(Connected{Session: backlog.ListenSession{ID: 2, Origin: 5}, OldestTransaction: 100})
 	_, err = a.Open(signedNotification(1, 500, 1))
 	require.ErrorIs(t, err, ErrReplayed)
-	a.Connected(Connected{Session: backlog.ListenSession{ID: 3, Origin: 6}, OldestTransaction: 50})
+	a.OnConnect(Connected{Session: backlog.ListenSession{ID: 3, Origin: 6}, OldestTransaction: 50})
 	_, err = a.Open(signedNotification(1, 60, 1))
 	require.NoError(t, err)
 }
 
 func TestAuthenticator_RejectsReplaysAfterEviction(t *testing.T) {
 	a := newTestAuthenticator(1)
-	a.limit = 8
+	a.watermarkLimit = 8
 	notifications := make([]Notification, 100)
 	for i := range notifications {
 		notifications[i] = signedNotification(uint32(i+1), uint64(1000+i), 1)
 		_, err := a.Open(notifications[i])
 		require.NoError(t, err, "notification %d", i)
-		require.LessOrEqual(t, len(a.watermarks), a.limit)
+		require.LessOrEqual(t, len(a.watermarks), a.watermarkLimit)
 	}
 	for i, n := range notifications {
 		_, err := a.Open(n)

@@ -214,7 +214,7 @@ func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 	switch i.kind {
 	case itemListen:
-		b.authenticator.Connected(i.connected)
+		b.authenticator.OnConnect(i.connected)
 		b.missedSchedule.pending = false // OnListen itself tells the sink that frames may have been missed
 		sink.OnListen(i.connected.Session)
 		b.setSession(i.connected.Session)

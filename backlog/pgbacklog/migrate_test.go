@@ -28,9 +28,9 @@ func TestMigrate_RecordsSchemaVersion(t *testing.T) {
 	require.Equal(t, schemaVersion, query[int](t, dbURL, "select version from fanfare.fanfare_version"))
 }
 
-// futureScript returns the migration script of a simulated future release. That release
+// futureMigrationScript returns the script of a simulated future release. That release
 // adds the given migrations, and adds a parameter named "future" to fanfare.publish.
-func futureScript(t *testing.T, migrations ...string) string {
+func futureMigrationScript(t *testing.T, migrations ...string) string {
 	t.Helper()
 	names, err := fs.Glob(migrationFiles, "*/*")
 	require.NoError(t, err)
@@ -67,7 +67,7 @@ func TestMigrate_UpgradePreservesPrivileges(t *testing.T) {
 		where p.oid = 'fanfare.publish'::regproc and c.oid = 'fanfare.stream_states'::regclass`
 	before := query[[]string](t, dbURL, privilegesSQL)
 
-	execute(t, dbURL, futureScript(t, "create table future (); drop function if exists _policy cascade"))
+	execute(t, dbURL, futureMigrationScript(t, "create table future (); drop function if exists _policy cascade"))
 
 	require.ElementsMatch(t, before, query[[]string](t, dbURL, privilegesSQL))
 	// The upgrade keeps the old publish function under the name publish_obsolete.
@@ -80,11 +80,11 @@ func TestMigrate_UpgradeRemovesObsoleteObjects(t *testing.T) {
 	t.Parallel()
 	upgradedURL, freshURL := newMigratedDatabase(t), pgtest.NewDatabase(t)
 	execute(t, upgradedURL, "create table fanfare.extra (); create view dependent as select * from fanfare.publish('c', 's', 'x')")
-	firstUpgrade := futureScript(t, "create table future ()")
+	firstUpgrade := futureMigrationScript(t, "create table future ()")
 	_, err := pgtest.Dial(t, upgradedURL).Exec(t.Context(), firstUpgrade)
 	require.ErrorContains(t, wrapMigrationError(DefaultSchema, err), "view public.dependent")
 
-	secondUpgrade := futureScript(t, "create table future ()", "drop table future")
+	secondUpgrade := futureMigrationScript(t, "create table future ()", "drop table future")
 	execute(t, upgradedURL, "drop view dependent;"+firstUpgrade+secondUpgrade)
 	execute(t, freshURL, secondUpgrade)
 	const versionSQL = "select v::text from fanfare.fanfare_version v"
@@ -97,9 +97,9 @@ func TestMigrate_ReplacingFunctionsDoesNotWaitForApplications(t *testing.T) {
 	app := pgtest.Dial(t, dbURL)
 	lockStreams(t, app, "s")
 	pgtest.Exec(t, app, "select fanfare.enqueue('c', 'g', 'x')")
-	execute(t, dbURL, "set lock_timeout = '30s';"+futureScript(t, ""))
+	execute(t, dbURL, "set lock_timeout = '30s';"+futureMigrationScript(t, ""))
 	pgtest.Exec(t, app, "commit")
-	require.Equal(t, []string{"external"}, storedPayloads(t, app, "s"))
+	require.Equal(t, []string{"external"}, storedPayloads(t, app, "s"), "the frame that lockStreams published must be stored")
 }
 
 func TestMigrate_RunningPublishSurvivesUpgrade(t *testing.T) {
@@ -111,7 +111,7 @@ func TestMigrate_RunningPublishSurvivesUpgrade(t *testing.T) {
 		return err
 	}
 	require.NoError(t, publish(0))
-	pgtest.Exec(t, migrator, "begin;"+futureScript(t, "alter table streams add future int"))
+	pgtest.Exec(t, migrator, "begin;"+futureMigrationScript(t, "alter table streams add future int"))
 	done := runConcurrently(1, publish)
 	testenv.Eventually(t, "the publish to wait for the migration", func() bool {
 		return pgtest.Query[bool](t, migrator, "select pg_blocking_pids($1) <> '{}'", app.PgConn().PID())
@@ -325,16 +325,16 @@ func publicObjects(t *testing.T, url string) []string {
 
 func TestMigrate_RepairsRestoredDump(t *testing.T) {
 	t.Parallel()
-	const defaults = `alter default privileges grant all on tables to public; alter default privileges grant all on sequences to public`
+	const defaultPrivilegesSQL = `alter default privileges grant all on tables to public; alter default privileges grant all on sequences to public`
 	server := pgtest.Start(t)
 	source := server.NewDatabase(t)
-	execute(t, source, defaults)
+	execute(t, source, defaultPrivilegesSQL)
 	migrate(t, source, "")
 	require.Empty(t, publicObjects(t, source))
 	for _, flags := range []string{"--schema-only", "--schema-only --no-acl --no-owner --no-comments --quote-all-identifiers", "--no-acl"} {
 		t.Run(flags, func(t *testing.T) {
 			dbURL, dump := server.NewDatabase(t), filepath.Join(t.TempDir(), "dump.sql")
-			execute(t, dbURL, defaults)
+			execute(t, dbURL, defaultPrivilegesSQL)
 			server.RunClient(t, "pg_dump", append(strings.Fields(flags), "-f", dump, source)...)
 			server.RunClient(t, "psql", "-X", "-v", "ON_ERROR_STOP=1", "-f", dump, dbURL)
 			requireErrorContains(t, openError(t, Config{URL: dbURL}), "run fanfare migrate")
@@ -345,8 +345,8 @@ func TestMigrate_RepairsRestoredDump(t *testing.T) {
 	}
 }
 
-// Announcements depend on the contents of these tables. After a table is truncated and until
-// Migrate repairs it, every write must fail rather than commit without an announcement.
+// A write needs these tables to announce its change with NOTIFY. If a table is truncated, writes
+// must fail until Migrate repairs the table, rather than commit without an announcement.
 func TestMigrate_RepairsTruncatedTables(t *testing.T) {
 	t.Parallel()
 	for _, tables := range []string{"settings", "announcement_keys", "announcement_config", "settings, announcement_keys, announcement_config, policies"} {

@@ -96,7 +96,7 @@ func (c *committer) runOperation(ctx context.Context, op *operation) error {
 func (c *committer) reserve(opItem *item) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err := c.items.AdmitLocked(opItem); err != nil {
+	if err := c.items.CheckAdmissionLocked(opItem); err != nil {
 		return err
 	}
 	if !c.operations.Fits(opItem.Size(), c.cfg.queueShare(2)) {
@@ -213,7 +213,7 @@ func (c *committer) waitInLane(ctx context.Context, opItem *item, stream backlog
 // enqueueOperation appends an operation to a stream's lane. The caller must have reserved
 // queue capacity. If the operation cannot be queued, its done callback receives the error.
 func (c *committer) enqueueOperation(ctx context.Context, opItem *item, stream backlog.StreamName) {
-	opItem.Alone = true
+	opItem.NeedsOwnBatch = true
 	c.items.Watch(ctx, opItem)
 	var completed completions
 	c.mu.Lock()

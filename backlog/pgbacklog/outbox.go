@@ -33,10 +33,10 @@ const (
 
 // States that the SQL function _sequence returns.
 const (
-	sequencerMore    = "more"    // rows remain in the outbox
-	sequencerBusy    = "busy"    // senders are active and are not sending NOTIFY
-	sequencerWaiting = "waiting" // another transaction must end first
-	sequencerIdle    = "idle"    // there is nothing to do until the next notification or poll
+	sequencerMoreRows = "more"    // rows remain in the outbox
+	sequencerBusy     = "busy"    // senders are active and are not sending NOTIFY
+	sequencerWaiting  = "waiting" // another transaction must end first
+	sequencerIdle     = "idle"    // there is nothing to do until the next notification or poll
 )
 
 // sequenceSQL is sent as one simple query, which the server runs and commits without
@@ -142,7 +142,7 @@ func (q *sequencer) delayAfter(state string) time.Duration {
 	backoff := max(2*q.backoff, time.Millisecond)
 	q.backoff = 0
 	switch state {
-	case sequencerMore:
+	case sequencerMoreRows:
 		return 0
 	case sequencerBusy:
 		return busyDelay

@@ -15,7 +15,7 @@ import (
 )
 
 // outboxFixture has a sequencer, which moves frames from the outbox table into streams. The
-// test runs its rounds (one transaction each) manually.
+// sequencer works in rounds of one transaction each, and the test starts each round manually.
 type outboxFixture struct {
 	*testStore
 	t         *testing.T
@@ -30,9 +30,9 @@ func newOutboxFixture(t *testing.T, url string) *outboxFixture {
 	}}
 }
 
-// round runs one sequencer round and returns the resulting state. It retries after a lock
+// runRound runs one sequencer round and returns the resulting state. It retries after a lock
 // timeout, because other tests compete for PostgreSQL's server-wide NOTIFY lock.
-func (fx *outboxFixture) round() (state string) {
+func (fx *outboxFixture) runRound() (state string) {
 	fx.t.Helper()
 	var err error
 	testenv.Eventually(fx.t, "a round without a lock timeout", func() bool {
@@ -45,7 +45,7 @@ func (fx *outboxFixture) round() (state string) {
 
 func (fx *outboxFixture) runUntil(state string) {
 	fx.t.Helper()
-	testenv.Eventually(fx.t, "sequencer state "+state, func() bool { return fx.round() == state })
+	testenv.Eventually(fx.t, "sequencer state "+state, func() bool { return fx.runRound() == state })
 }
 
 // runUntilStored runs rounds until a stream has len(want) frames, and then checks that
@@ -53,7 +53,7 @@ func (fx *outboxFixture) runUntil(state string) {
 func (fx *outboxFixture) runUntilStored(scope string, want ...string) {
 	fx.t.Helper()
 	testenv.Eventually(fx.t, "frames in "+scope, func() bool {
-		fx.round()
+		fx.runRound()
 		return len(storedPayloads(fx.t, fx.conn, scope)) >= len(want)
 	})
 	require.Equal(fx.t, want, storedPayloads(fx.t, fx.conn, scope))
@@ -71,8 +71,8 @@ func (fx *outboxFixture) send(conn *pgx.Conn, scope string, payloads ...string) 
 	pgtest.Exec(fx.t, conn, "select fanfare.send('c', $1, p) from unnest($2::text[]) p", scope, payloads)
 }
 
-// sendNotifies commits a fanfare.send call and reports whether the call issued a NOTIFY.
-func (fx *outboxFixture) sendNotifies() bool {
+// sendTriggersNotify commits a fanfare.send call and reports whether the call issued a NOTIFY.
+func (fx *outboxFixture) sendTriggersNotify() bool {
 	conn := pgtest.Dial(fx.t, fx.url)
 	pgtest.Exec(fx.t, conn, "listen "+fx.OutboxNotifyChannel())
 	fx.send(conn, "wake", "x")
@@ -125,30 +125,30 @@ func TestSend_ArgumentsAndPrivileges(t *testing.T) {
 func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
-	require.False(t, fx.sendNotifies(), "send must not notify before any sequencer has run")
+	require.False(t, fx.sendTriggersNotify(), "send must not notify before any sequencer has run")
 	fx.runUntil(sequencerIdle)
-	require.True(t, fx.sendNotifies())
-	require.True(t, fx.sendNotifies())
-	require.Equal(t, sequencerBusy, fx.round())
-	require.False(t, fx.sendNotifies())
+	require.True(t, fx.sendTriggersNotify())
+	require.True(t, fx.sendTriggersNotify())
+	require.Equal(t, sequencerBusy, fx.runRound())
+	require.False(t, fx.sendTriggersNotify())
 
 	nonNotifyingTx := fx.begin("read committed")
 	fx.send(nonNotifyingTx, "a", "1")
 	fx.runUntil(sequencerWaiting)
 	for range 3 {
-		require.Equal(t, sequencerWaiting, fx.round(), "the sequencer must keep polling, because the open transaction will commit without notifying")
+		require.Equal(t, sequencerWaiting, fx.runRound(), "the sequencer must keep polling, because the open transaction will commit without notifying")
 	}
 	pgtest.Exec(t, nonNotifyingTx, "commit")
 	fx.runUntil(sequencerIdle)
 	require.Zero(t, fx.stats())
-	require.Equal(t, time.Hour, fx.sequencer.delayAfter(fx.round()), "an idle sequencer runs one round per poll interval")
+	require.Equal(t, time.Hour, fx.sequencer.delayAfter(fx.runRound()), "an idle sequencer runs one round per poll interval")
 
 	fx.sequencer.cfg.PollInterval = time.Millisecond
-	fx.round()
+	fx.runRound()
 	testenv.Eventually(t, "the sequencer's request for notifications to expire", func() bool {
 		return !pgtest.Query[bool](t, fx.conn, "select last_value > extract(epoch from now()) from fanfare.outbox_notify_until")
 	})
-	require.False(t, fx.sendNotifies())
+	require.False(t, fx.sendTriggersNotify())
 }
 
 func TestSend_PreparedTransactions(t *testing.T) {
@@ -162,7 +162,7 @@ func TestSend_PreparedTransactions(t *testing.T) {
 	}
 	pgtest.Exec(t, conns[0], "PREPARE TRANSACTION 'first'")
 	pgtest.Exec(t, conns[1], "prepare transaction 'second'")
-	require.True(t, fx.sendNotifies(), "a transaction that is not prepared must still notify")
+	require.True(t, fx.sendTriggersNotify(), "a transaction that is not prepared must still notify")
 	fx.runUntil(sequencerIdle)
 	pgtest.Exec(t, fx.conn, "commit prepared 'second'")
 	fx.runUntilStored("a", "1", "3")
@@ -182,7 +182,7 @@ func TestSequencer_LateCommits(t *testing.T) {
 		fx.runUntilStored(isolation, "first")
 		fx.send(oldSnapshotTx, isolation, "old snapshot")
 		fx.send(lateTx, isolation, "late again")
-		fx.round()
+		fx.runRound()
 		pgtest.Exec(t, oldSnapshotTx, "commit")
 		fx.runUntilStored(isolation, "first", "old snapshot")
 		pgtest.Exec(t, rolledBackTx, "rollback")
@@ -206,12 +206,13 @@ func TestSequencer_SkipsLockedStreams(t *testing.T) {
 	fx.runUntilStored("free", "1")
 	pgtest.Exec(t, lateTx, "commit")
 	fx.runUntil(sequencerWaiting)
-	require.Equal(t, sequencerWaiting, fx.round())
+	require.Equal(t, sequencerWaiting, fx.runRound())
 
 	pgtest.Exec(t, creator, "rollback")
 	fx.send(fx.conn, "new", "2")
 	fx.runUntilStored("new", "1", "2")
 	pgtest.Exec(t, locker, "commit")
+	// "external" is the frame that lockStreams published to take the lock.
 	fx.runUntilStored("existing", append([]string{"old", "external", "late"}, numberedPayloads(600)...)...)
 	fx.runUntil(sequencerIdle)
 }
@@ -224,7 +225,7 @@ func TestSequencer_BulkSend(t *testing.T) {
 	fx.execute(t, "update fanfare.settings set grace_rows = 1, grace = '1 hour'; select fanfare.set_policy('c', backlog => 1)")
 	mustPublish(t, fx.Store, publication("a", "first"))
 	fx.send(fx.conn, "a", numberedPayloads(1100)...)
-	require.Equal(t, sequencerMore, fx.round())
+	require.Equal(t, sequencerMoreRows, fx.runRound())
 	// A round moves 512 frames, which follow "first" as sequences 2 to 513.
 	require.EqualValues(t, 514, mustPublish(t, fx.Store, publication("a", "between rounds")).Position.Sequence)
 	fx.runUntil(sequencerIdle)
@@ -233,9 +234,9 @@ func TestSequencer_BulkSend(t *testing.T) {
 	// A round also stops once it has moved 1 MiB.
 	largePayload := strings.Repeat("x", 600<<10)
 	fx.send(fx.conn, "a", largePayload, largePayload, largePayload)
-	require.Equal(t, sequencerMore, fx.round())
+	require.Equal(t, sequencerMoreRows, fx.runRound())
 	require.EqualValues(t, 1, fx.stats().Pending)
-	fx.round()
+	fx.runRound()
 	require.Zero(t, fx.stats())
 }
 
@@ -258,17 +259,20 @@ func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 		"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 9, "rows and index entries read")
 }
 
+// Restoring a dump can insert rows into a part of the outbox that the sequencer has already
+// scanned. The sequencer must find these rows when the origin (a number that identifies the
+// database's history) changes, or otherwise at its next periodic rescan.
 func TestSequencer_FindsRestoredRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
-	const restore = `insert into fanfare.outbox (id, xid, created, by_pointer, channel, scope, content_type, event_type, payload)
+	const insertRestoredRowSQL = `insert into fanfare.outbox (id, xid, created, by_pointer, channel, scope, content_type, event_type, payload)
 		overriding system value values (1, $1::text::xid8, now(), false, 'c', 'a', '', '', $2)`
 	fx.send(fx.conn, "a", "sent")
 	fx.runUntil(sequencerIdle)
-	fx.execute(t, restore, "99999999999", []byte("new origin"))
+	fx.execute(t, insertRestoredRowSQL, "99999999999", []byte("new origin"))
 	fx.execute(t, "select fanfare.rotate_origin()")
 	fx.runUntilStored("a", "sent", "new origin")
-	fx.execute(t, restore, "3", []byte("same origin"))
+	fx.execute(t, insertRestoredRowSQL, "3", []byte("same origin"))
 
 	restorer := fx.begin("read committed")
 	pgtest.Exec(t, restorer, "lock table fanfare.outbox")
@@ -280,7 +284,7 @@ func TestSequencer_FindsRestoredRows(t *testing.T) {
 
 	testenv.Eventually(t, "a successful rescan", func() bool {
 		fx.sequencer.rescanAt = time.Time{}
-		fx.round()
+		fx.runRound()
 		return fx.stats().Pending == 0
 	})
 	require.Equal(t, []string{"sent", "new origin", "same origin"}, storedPayloads(t, fx.conn, "a"))
@@ -305,7 +309,8 @@ func TestSequencer_DeadLetters(t *testing.T) {
 	_, err := fx.conn.Exec(t.Context(), "select fanfare.resend(0)")
 	requireCode(t, err, "22023") // invalid_parameter_value
 
-	// Dead letters are kept for 14 days, so the remaining one survives 8 days but not 16.
+	// Dead letters are kept for 14 days. Each iteration makes the remaining dead letter 8 days
+	// older, so the second sweep deletes it.
 	for _, want := range []int64{1, 0} {
 		fx.execute(t, "update fanfare.dead_letters set rejected = rejected - interval '8 days'")
 		fx.sweep(t)
@@ -331,12 +336,12 @@ func TestClose_FlushesOutbox(t *testing.T) {
 	closer, conn := fx.begin("read committed"), pgtest.Dial(t, fx.url)
 	pgtest.Exec(t, closer, "select pg_advisory_xact_lock(hashtextextended('fanfare', 0))")
 	pid := conn.PgConn().PID()
-	round := runConcurrently(1, func(int) error {
+	roundErr := runConcurrently(1, func(int) error {
 		_, err := conn.Exec(t.Context(), "select fanfare._sequence(null, 0, 0)")
 		return err
 	})
 	testenv.Eventually(t, "the round to wait", func() bool { return pgtest.Query[bool](t, fx.conn, "select pg_blocking_pids($1) <> '{}'", pid) })
 	pgtest.Exec(t, closer, "select fanfare.close_stream('c', 'race'); commit")
-	requireCode(t, <-round, codeSerializationFailure)
+	requireCode(t, <-roundErr, codeSerializationFailure)
 	require.Equal(t, 3, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.streams where closed"))
 }

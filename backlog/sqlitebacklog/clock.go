@@ -9,7 +9,7 @@ const (
 	// stepTolerance is the drift between wall and monotonic time that is treated as
 	// measurement noise.
 	stepTolerance = time.Second
-	// maxSteps limits the recorded clock steps.
+	// maxSteps limits how many steps (jumps of the wall clock) are recorded.
 	maxSteps = 64
 )
 
@@ -57,24 +57,25 @@ func (c *clock) now() time.Time {
 	return c.lastWall.UTC().Truncate(time.Microsecond)
 }
 
-// cutoff returns the timestamp, in Unix microseconds, before which rows are older than
-// age.
+// cutoff returns a timestamp in Unix microseconds. Rows with an earlier timestamp are older
+// than age.
 func (c *clock) cutoff(age time.Duration) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sampleLocked()
-	return c.lastWall.Add(-age - c.maxForwardDriftLocked(age)).UnixMicro()
+	return c.lastWall.Add(-age - c.maxForwardJumpLocked(age)).UnixMicro()
 }
 
-// maxForwardDriftLocked returns the largest net forward jump of the wall clock between
-// now and any moment in the interval [now-age, now].
-func (c *clock) maxForwardDriftLocked(age time.Duration) time.Duration {
-	maxDrift, sum := time.Duration(0), time.Duration(0)
+// maxForwardJumpLocked returns how much older a row can appear because of clock steps, if
+// the row's true age is at most age. A row is affected by the sum of the steps since it was
+// written, so the result is the largest such sum.
+func (c *clock) maxForwardJumpLocked(age time.Duration) time.Duration {
+	maxJump, sum := time.Duration(0), time.Duration(0)
 	for i := len(c.steps) - 1; i >= 0 && c.lastElapsed-c.steps[i].at <= age; i-- {
 		sum += c.steps[i].size
-		maxDrift = max(maxDrift, sum)
+		maxJump = max(maxJump, sum)
 	}
-	return maxDrift
+	return maxJump
 }
 
 // sampleLocked reads both clocks and records any step since the previous call.

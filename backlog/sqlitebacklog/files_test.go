@@ -10,9 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// openError asserts that Open fails with a one-line error that contains path. It returns
+// requireOpenError asserts that Open fails with a one-line error that contains path. It returns
 // the error message.
-func openError(t *testing.T, path string) string {
+func requireOpenError(t *testing.T, path string) string {
 	t.Helper()
 	s, err := Open(t.Context(), Config{Path: path})
 	if err == nil {
@@ -39,7 +39,7 @@ func TestLock_SecondProcess(t *testing.T) {
 	if !lines.Scan() {
 		t.Fatal("the child did not open the store")
 	}
-	requireContains(t, openError(t, path), "in use by another process", "process "+strconv.Itoa(child.Process.Pid), path+".lock", "--store sqlite:"+path)
+	requireContains(t, requireOpenError(t, path), "in use by another process", "process "+strconv.Itoa(child.Process.Pid), path+".lock", "--store sqlite:"+path)
 	// A crash releases the lock.
 	require.NoError(t, child.Process.Kill())
 	_ = child.Wait()
@@ -53,7 +53,7 @@ func TestLock_SecondProcess(t *testing.T) {
 func TestLock_SameProcess(t *testing.T) {
 	path := tempPath(t)
 	s := openRunning(t, Config{Path: path})
-	requireContains(t, openError(t, path), "already open in this process")
+	requireContains(t, requireOpenError(t, path), "already open in this process")
 	// The failed Open must not have released the first store's locks.
 	output, failed := runChild(t, childCommand(t, "open", path))
 	require.True(t, failed, "a second process opened the file")
@@ -101,7 +101,7 @@ func TestLock_FileRemovedOnClose(t *testing.T) {
 	s.stop()
 	textFile := filepath.Join(dir, "text.txt")
 	require.NoError(t, os.WriteFile(textFile, []byte("not a database"), 0o600))
-	openError(t, textFile)
+	requireOpenError(t, textFile)
 	entries, err := os.ReadDir(dir)
 	require.NoError(t, err)
 	for _, e := range entries {

@@ -195,7 +195,7 @@ func TestLock_HardLinkInSameProcess(t *testing.T) {
 	require.NoError(t, os.Link(s.path, link))
 	before, err := os.Stat(s.path + "-wal")
 	require.NoError(t, err)
-	requireContains(t, openError(t, link), "already open in this process")
+	requireContains(t, requireOpenError(t, link), "already open in this process")
 	require.Equal(t, 1, countFramesInChild(t, s.path))
 	if after, err := os.Stat(s.path + "-wal"); err != nil || !os.SameFile(before, after) {
 		t.Errorf("the WAL was deleted: %v", err)

@@ -79,8 +79,8 @@ func TestOpen_CreatesPrivateFiles(t *testing.T) {
 func TestOpen_NotAFile(t *testing.T) {
 	t.Parallel()
 	dir := realTempDir(t)
-	requireContains(t, openError(t, dir), "is a directory", filepath.Join(dir, "fanfare.db"))
-	requireContains(t, openError(t, filepath.Join(dir, "missing", "fanfare.db")), "directory", "does not exist")
+	requireContains(t, requireOpenError(t, dir), "is a directory", filepath.Join(dir, "fanfare.db"))
+	requireContains(t, requireOpenError(t, filepath.Join(dir, "missing", "fanfare.db")), "directory", "does not exist")
 	file := filepath.Join(dir, "file")
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
 	_, err := Open(t.Context(), Config{Path: filepath.Join(file, "fanfare.db")})
@@ -149,7 +149,7 @@ func TestOpen_Corrupt(t *testing.T) {
 			info, err := os.Stat(path)
 			require.NoError(t, err)
 			tt.corrupt(t, path, info.Size())
-			requireContains(t, openError(t, path), tt.wantText, "backup")
+			requireContains(t, requireOpenError(t, path), tt.wantText, "backup")
 		})
 	}
 }
@@ -183,7 +183,7 @@ func TestOpen_RejectsFilesOfOtherApplications(t *testing.T) {
 		if _, ok := nonDatabaseFiles[e.Name()]; ok {
 			want = "is not an SQLite database"
 		}
-		requireContains(t, openError(t, path), want, "use another path")
+		requireContains(t, requireOpenError(t, path), want, "use another path")
 		after, err := os.ReadFile(path)
 		if err != nil || !bytes.Equal(after, content) {
 			t.Errorf("%s was changed (%v)", path, err)
@@ -229,7 +229,7 @@ func TestOpen_NewerSchema(t *testing.T) {
 		require.NoError(t, err)
 	}
 	simulateNewerMigration(schemaVersion+3, schemaVersion+1)
-	requireContains(t, openError(t, path), fmt.Sprint("version ", schemaVersion+3), fmt.Sprint("version ", schemaVersion+1), "newer fanfare")
+	requireContains(t, requireOpenError(t, path), fmt.Sprint("version ", schemaVersion+3), fmt.Sprint("version ", schemaVersion+1), "newer fanfare")
 	db, err := sql.Open("sqlite", path)
 	require.NoError(t, err)
 	_, err = db.Exec(`update settings set oldest_binary = ?`, schemaVersion)
@@ -419,7 +419,7 @@ func TestOpen_LeavesRejectedFilesUnchanged(t *testing.T) {
 				}
 				before := readDatabaseAndWAL(t, path)
 				for range 2 {
-					requireContains(t, openError(t, path), tt.wantText)
+					requireContains(t, requireOpenError(t, path), tt.wantText)
 					if after := readDatabaseAndWAL(t, path); !slices.EqualFunc(before, after, bytes.Equal) {
 						t.Errorf("Open modified the files: database is %d bytes (was %d), WAL is %d bytes (was %d)",
 							len(after[0]), len(before[0]), len(after[1]), len(before[1]))
@@ -449,7 +449,7 @@ func TestOpen_OrphanedWAL(t *testing.T) {
 	movedPath := path + ".moved"
 	require.NoError(t, os.Rename(path, movedPath))
 	for range 2 {
-		requireContains(t, openError(t, path), "is missing", path+"-wal", "restore the matching database")
+		requireContains(t, requireOpenError(t, path), "is missing", path+"-wal", "restore the matching database")
 		require.NoFileExists(t, path)
 		if after, err := os.ReadFile(path + "-wal"); err != nil || !bytes.Equal(after, wal) {
 			t.Fatalf("the WAL was changed: %v", err)
@@ -494,7 +494,7 @@ func TestOpen_AlteredSchema(t *testing.T) {
 			_, err = db.Exec(statement)
 			require.NoError(t, err)
 			db.Close()
-			requireContains(t, openError(t, path), "is corrupt", "backup")
+			requireContains(t, requireOpenError(t, path), "is corrupt", "backup")
 		})
 	}
 }
@@ -507,7 +507,7 @@ func TestOpen_PathTooLong(t *testing.T) {
 	}
 	require.NoError(t, os.MkdirAll(dir, 0o700))
 	longestPath := filepath.Join(dir, strings.Repeat("f", maxPathBytes-len(dir)-1))
-	requireContains(t, openError(t, longestPath+"f"), fmt.Sprint(maxPathBytes+1, " bytes"), fmt.Sprint("limit is ", maxPathBytes), "shorter")
+	requireContains(t, requireOpenError(t, longestPath+"f"), fmt.Sprint(maxPathBytes+1, " bytes"), fmt.Sprint("limit is ", maxPathBytes), "shorter")
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) > 0 {
 		t.Errorf("unexpected files %v, error %v", entries, err)
 	}

@@ -17,7 +17,7 @@ func TestOpen_NamedPipe(t *testing.T) {
 	t.Parallel()
 	pipe := filepath.Join(realTempDir(t), "pipe")
 	require.NoError(t, syscall.Mkfifo(pipe, 0o600))
-	requireContains(t, openError(t, pipe), "not a regular file")
+	requireContains(t, requireOpenError(t, pipe), "not a regular file")
 }
 
 // worldReadableDir returns a temporary directory that any user can traverse.

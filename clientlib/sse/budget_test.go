@@ -30,19 +30,19 @@ func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 		const clients, size, limit, replays = 32, 128 << 10, 512 << 10, 2
 		// Each concurrent replay may exceed the limit by one entry. An entry holds the payload,
 		// an encoded copy of the payload and up to 1 KiB of overhead.
-		const bound int64 = limit + replays*(2*size+1<<10)
-		f, u := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, MaxReplays: replays, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour})
-		u.publishPadded(clients+4, size)
+		const maxExpectedBytes int64 = limit + replays*(2*size+1<<10)
+		f, server := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, MaxReplays: replays, RelayBytes: 1, WriteTimeout: time.Hour, SubscribeTimeout: time.Hour})
+		server.publishPadded(clients+4, size)
 		f.openCaughtUp(streamPath + "?from=live") // leaves only the newest frame in the ring
 		before := heapBytes()
 		for i := range clients {
 			f.rawGet(fmt.Sprint(streamPath, "?after=1-", i), "HTTP/1.1")
 		}
 		testenv.Eventually(t, "stalled clients to be evicted", func() bool {
-			require.LessOrEqual(t, f.Stats().ReplayBytes, bound)
+			require.LessOrEqual(t, f.Stats().ReplayBytes, maxExpectedBytes)
 			return f.Stats().Slow >= clients/4
 		})
-		require.Less(t, heapBytes()-before, 4*bound)
+		require.Less(t, heapBytes()-before, 4*maxExpectedBytes)
 		healthyClient := f.open(fmt.Sprint(streamPath, "?after=1-", clients))
 		for n := 1; n <= 4; n++ {
 			require.Equal(t, fmt.Sprint("1-", clients+n), healthyClient.next().id)
@@ -55,18 +55,18 @@ func TestBudget_BoundsPagesOfStalledClients(t *testing.T) {
 func TestBudget_BoundsRingEntriesOfStalledClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const clients, size, limit = 6, 90 << 10, 200 << 10
-		f, u := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, WriteTimeout: time.Hour})
+		f, server := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, WriteTimeout: time.Hour})
 		for i := range clients {
 			f.openCaughtUp(fmt.Sprint("/v1/streams/stalled/", i))
 		}
-		u.publishPadded(1, size)
+		server.publishPadded(1, size)
 		testenv.Eventually(t, "stalled clients to be evicted", func() bool {
 			require.LessOrEqual(t, f.Stats().ReplayBytes, int64(limit+2*size+1<<10))
 			return f.Stats().Slow >= clients/2
 		})
 		pages := f.Stats().Pages
 		healthyClient := f.openCaughtUp(streamPath + "?from=live")
-		u.publishPadded(1, size)
+		server.publishPadded(1, size)
 		require.Equal(t, "1-2", healthyClient.next().id)
 		require.Equal(t, pages, f.Stats().Pages, "the healthy client must be served from the ring, without page reads")
 	})
@@ -74,22 +74,22 @@ func TestBudget_BoundsRingEntriesOfStalledClients(t *testing.T) {
 
 func TestBudget_ReleasedOnDisconnect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{RelayBytes: 1})
-		u.publishPadded(4, 100<<10)
+		f, server := newFakeFixture(t, sse.Config{RelayBytes: 1})
+		server.publishPadded(4, 100<<10)
 		liveClient := f.openCaughtUp(streamPath)
-		require.Zero(t, f.idleStats().ReplayBytes)
+		require.Zero(t, f.statsWhenIdle().ReplayBytes)
 
 		replayClient := f.open(streamPath) // stalls while receiving a replay page
-		require.Positive(t, f.idleStats().ReplayBytes)
+		require.Positive(t, f.statsWhenIdle().ReplayBytes)
 		replayClient.disconnect()
-		require.Zero(t, f.idleStats().ReplayBytes)
+		require.Zero(t, f.statsWhenIdle().ReplayBytes)
 
-		u.publishPadded(1, 100<<10) // the live client stalls while receiving a ring entry
+		server.publishPadded(1, 100<<10) // the live client stalls while receiving a ring entry
 		synctest.Wait()
-		u.publish(1) // evicts that entry
-		require.Positive(t, f.idleStats().ReplayBytes)
+		server.publish(1) // evicts that entry
+		require.Positive(t, f.statsWhenIdle().ReplayBytes)
 		liveClient.disconnect()
-		require.Zero(t, f.idleStats().ReplayBytes)
+		require.Zero(t, f.statsWhenIdle().ReplayBytes)
 	})
 }
 
@@ -101,24 +101,24 @@ func TestBudget_StalledHeartbeat(t *testing.T) {
 		largeFrames, smallFrames int
 		holdsMemory              bool
 	}{
-		"within a page":      {3, 1, true},
-		"after a page":       {1, 1, false},
-		"after a ring entry": {1, 0, false},
+		"in the middle of a replay page":      {3, 1, true},
+		"after a replay page":                 {1, 1, false},
+		"after an event from the ring buffer": {1, 0, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f, u := newFakeFixture(t, sse.Config{Heartbeat: time.Second, MaxReplayBytes: 1, RelayBytes: 1, WriteTimeout: time.Hour})
-				u.publishPadded(c.largeFrames, 20<<10) // one batch each
-				u.publish(c.smallFrames)
+				f, server := newFakeFixture(t, sse.Config{Heartbeat: time.Second, MaxReplayBytes: 1, RelayBytes: 1, WriteTimeout: time.Hour})
+				server.publishPadded(c.largeFrames, 20<<10) // each frame is large enough to be written as its own batch
+				server.publish(c.smallFrames)
 				f.openCaughtUp(streamPath + "?from=live").disconnect() // leaves only the newest frame in the ring
 
 				conn := f.rawGet(streamPath+"?heartbeat=event", "HTTP/1.1")
 				readThrough(t, conn, "xxx")      // the start of the first frame's padding
 				time.Sleep(time.Second)          // a heartbeat becomes due
 				readThrough(t, conn, "\n\n\r\n") // the end of the batch and its HTTP chunk
-				require.Equal(t, c.holdsMemory, f.idleStats().ReplayBytes > 0)
+				require.Equal(t, c.holdsMemory, f.statsWhenIdle().ReplayBytes > 0)
 				f.openCaughtUp(streamPath)
-				require.Equal(t, c.holdsMemory, f.Stats().Slow == 1)
+				require.Equal(t, c.holdsMemory, f.Stats().Slow == 1, "the stalled client must be evicted if and only if it holds memory")
 			})
 		})
 	}

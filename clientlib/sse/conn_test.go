@@ -202,7 +202,7 @@ func TestConn_StalledClientIsDisconnected(t *testing.T) {
 		}
 		require.Zero(t, f.Stats().Slow, "the healthy client must not have waited for the timeout")
 		time.Sleep(time.Second)
-		stats := f.idleStats()
+		stats := f.statsWhenIdle()
 		require.EqualValues(t, 1, stats.Slow)
 		require.Equal(t, 1, stats.Connections)
 		require.LessOrEqual(t, stats.RelayBytes, int64(relayBytes))

@@ -161,7 +161,7 @@ func TestCursor_CancelsPageReadWhenLastClientDisconnects(t *testing.T) {
 		u.holdMatching(isPageRead)
 		requireReads := func(running, waiting int) {
 			t.Helper()
-			stats := f.idleStats()
+			stats := f.statsWhenIdle()
 			require.Equal(t, running, stats.Replays)
 			require.Equal(t, waiting, stats.ReplaysWaiting)
 		}

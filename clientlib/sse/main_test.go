@@ -123,8 +123,8 @@ func (f *fixture) publishEphemeral(scope, payload string) {
 	clienttest.PublishFrame(f.t, f.client, clienttest.Ephemeral(scope, payload))
 }
 
-// idleStats returns the stats once all goroutines in the synctest bubble are blocked.
-func (f *fixture) idleStats() sse.Stats {
+// statsWhenIdle returns the stats once all goroutines in the synctest bubble are blocked.
+func (f *fixture) statsWhenIdle() sse.Stats {
 	synctest.Wait()
 	return f.Stats()
 }

@@ -103,7 +103,7 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 		f.openCaughtUp(streamPath) // this client stops reading
 		u.publishPadded(3, 25<<10)
 		u.closeStream()
-		require.Zero(t, f.idleStats().Streams)
+		require.Zero(t, f.statsWhenIdle().Streams)
 		require.Greater(t, f.Stats().RelayBytes, int64(limit/2))
 
 		time.Sleep(time.Second)

@@ -146,9 +146,9 @@ func (s *Signer) Verify(r *http.Request, streams []clientlib.Stream) (Grant, err
 	return Grant{Expires: expires}, nil
 }
 
-// signature returns a base64url HMAC. Callers compare it in encoded form, because
-// several base64 strings decode to the same bytes. Fields are length-prefixed so that
-// different stream lists cannot collide.
+// signature returns a base64url HMAC. Callers compare signatures in encoded form. Several
+// base64 strings decode to the same bytes, so comparing decoded bytes would accept an altered
+// signature. Fields are length-prefixed so that different stream lists cannot collide.
 func signature(key []byte, streams []clientlib.Stream, query url.Values) string {
 	sorted := slices.SortedFunc(slices.Values(streams), func(a, b clientlib.Stream) int {
 		// Sort by channel, then scope. Doubling gives the channel comparison precedence.

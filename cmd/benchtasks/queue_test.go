@@ -92,7 +92,8 @@ type riverArgs struct{ Payload string }
 
 func (riverArgs) Kind() string { return queueName }
 
-// startRiver sets up River with its shortest fetch cooldown; the default of 100 ms would
+// startRiver sets up River, the job queue that Fanfare is compared with. It uses the lowest
+// FetchCooldown (River's minimum time between fetches), because the default of 100 ms would
 // dominate every result.
 func startRiver(b *testing.B, url string) queue {
 	config, err := pgxpool.ParseConfig(url)

@@ -56,7 +56,7 @@ class Handler(SimpleHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if self.path == "/fanfare.js":
-            # fanfare.js connects to the server that served it, so load it from Fanfare.
+            # The script connects to the origin that it was loaded from, so redirect the browser to Fanfare.
             self.redirect(self.fanfare_url + self.path)
         else:
             super().do_GET()
@@ -67,7 +67,7 @@ class Handler(SimpleHTTPRequestHandler):
             self.send_error(HTTPStatus.BAD_REQUEST, f"prompt is required, in a form of at most {MAX_FORM_BYTES} bytes")
             return
         answer_id = uuid.uuid4().hex
-        # Publish before redirecting, so that the page can treat an empty stream as an unknown answer.
+        # Publish before redirecting. The page can then assume that an empty stream means an unknown answer ID.
         self.client.publish(CHANNEL, answer_id, prompt, event_type="prompt")
         threading.Thread(target=write_answer, args=(self.client, answer_id, prompt), daemon=True).start()
         self.redirect(f"/?answer={answer_id}")

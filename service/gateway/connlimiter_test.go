@@ -32,7 +32,7 @@ func TestGateway_EventStreamsAndRPCsShareStreamLimit(t *testing.T) {
 // disabled, so the gateway can serve a new client only by evicting a stalled connection.
 func TestGateway_ServesDuringConnectionFlood(t *testing.T) {
 	testenv.Integration(t)
-	config := Config{MaxConnections: 10, timeouts: noReadTimeouts}
+	config := Config{MaxConnections: 10, timeouts: longTimeouts}
 	capacity := config.MaxConnections + reservedConns
 	for _, mode := range []string{"server", "edge"} {
 		for name, data := range map[string]string{

@@ -20,9 +20,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// noReadTimeouts has timeouts so long that the server never disconnects a slow client during
+// longTimeouts are so long that the server never disconnects a slow client during
 // a test.
-var noReadTimeouts = serverTimeouts{header: time.Hour, read: time.Hour, write: time.Hour, idle: time.Hour, shutdown: 100 * time.Millisecond}
+var longTimeouts = serverTimeouts{header: time.Hour, read: time.Hour, write: time.Hour, idle: time.Hour, shutdown: 100 * time.Millisecond}
 
 // publishLargeBacklog publishes more data than socket buffers can hold. It uses channel
 // "large" and scope "s".
@@ -35,7 +35,7 @@ func (f *fixture) publishLargeBacklog(t *testing.T) {
 
 func TestGateway_StopsDespiteIncompleteRequest(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, Config{timeouts: noReadTimeouts})
+	f := newFixture(t, Config{timeouts: longTimeouts})
 	conn := dialRaw(t, f.url, http1PartialHeader)
 	require.NoError(t, f.drain())
 	f.stop()
@@ -69,11 +69,11 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 		conn := dialRaw(t, f.url, data)
 		wg.Go(func() { assert.True(t, closedByServer(conn), name) })
 	}
-	largeRead := rawGet("/v1/frames?channel=large")
+	largeReadRequest := rawGet("/v1/frames?channel=large")
 	for name, client := range map[string]struct{ initial, repeated string }{
 		"slow header":      {http1PartialHeader, "x"},
 		"slow body":        {rawPostHeader("/v1/publish", "application/json", 10_000), " "},
-		"unread responses": {strings.Repeat(largeRead, 30), largeRead},
+		"unread responses": {strings.Repeat(largeReadRequest, 30), largeReadRequest},
 	} {
 		conn := dialRaw(t, f.url, client.initial)
 		wg.Go(func() { assert.ErrorIs(t, writeSlowlyUntilError(conn, client.repeated), io.ErrClosedPipe, name) })

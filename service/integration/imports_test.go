@@ -44,7 +44,7 @@ var importBans = []struct {
 		forbidden: grpcAndProto + drivers + stores + "./listener",
 	},
 	{
-		reason:    "the service works with any store and bus",
+		reason:    "the service works with any store and any source of notifications",
 		packages:  "./service",
 		forbidden: drivers + stores + "./listener",
 	},

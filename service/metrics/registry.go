@@ -1,8 +1,8 @@
-// Package metrics exports the statistics of servers and edges to Prometheus.
+// Package metrics exports the statistics of "fanfare serve" and "fanfare edge" to Prometheus.
 //
-// Components keep their own counters, which a scrape reads from memory. Delivery therefore
-// runs no Prometheus code, and a scrape never waits for the database. Label values come
-// from fixed sets and never contain the name of a stream, group or client.
+// Components keep their own counters, which a scrape reads from memory. Delivering a frame
+// therefore runs no Prometheus code, and a scrape never waits for the database. Label values
+// come from fixed sets and never contain the name of a stream, group or client.
 package metrics
 
 import (
@@ -83,7 +83,7 @@ func (r *Registry) render(compress bool) ([]byte, error) {
 
 // AddReadiness exports the result of ready, which must not block.
 func (r *Registry) AddReadiness(ready func() bool) {
-	r.add(func(s sampleWriter) { s.boolean("fanfare_ready", "1 if /healthz reports ready.", ready()) })
+	r.add(func(s sampleWriter) { s.boolGauge("fanfare_ready", "1 if /healthz reports ready.", ready()) })
 }
 
 // AddRejections exports the number of rejections that recorder has counted for each
@@ -96,11 +96,11 @@ func (r *Registry) AddRejections(recorder *limits.Recorder) {
 	})
 }
 
-// AddCertificates exports when the process's TLS certificates expire. Each function returns
-// the zero time if there is no such certificate.
-func (r *Registry) AddCertificates(server, client func() time.Time) {
+// AddCertificates exports the expiry times of the process's TLS server and client certificates.
+// Each callback must return the zero time if its certificate is not configured.
+func (r *Registry) AddCertificates(serverExpiry, clientExpiry func() time.Time) {
 	r.add(func(s sampleWriter) {
-		for usage, expiry := range map[string]time.Time{"server": server(), "client": client()} {
+		for usage, expiry := range map[string]time.Time{"server": serverExpiry(), "client": clientExpiry()} {
 			if !expiry.IsZero() {
 				s.gauge("fanfare_tls_certificate_expiry_timestamp_seconds", "Earliest expiry in the certificate chain in use.", float64(expiry.Unix()), "usage", usage)
 			}
@@ -154,7 +154,7 @@ func (s sampleWriter) gauge(name, help string, value float64, labels ...string) 
 	s.sample(prometheus.GaugeValue, name, help, value, labels...)
 }
 
-func (s sampleWriter) boolean(name, help string, value bool) {
+func (s sampleWriter) boolGauge(name, help string, value bool) {
 	var number float64
 	if value {
 		number = 1

@@ -76,8 +76,8 @@ func newErrorCounter(factory promauto.Factory) func(fanfarev1.ErrorReason) {
 }
 
 func (s sampleWriter) reportService(stats service.Stats) {
-	s.boolean("fanfare_store_up", "1 if the store responds and is writable.", stats.StoreAvailable)
-	s.boolean("fanfare_listener_up", "1 if LISTEN, polling or the in-process bus is active.", stats.Listening)
+	s.boolGauge("fanfare_store_up", "1 if the store responds and is writable.", stats.StoreAvailable)
+	s.boolGauge("fanfare_listener_up", "1 if LISTEN, polling or the in-process bus is active.", stats.Listening)
 	s.counter("fanfare_published_frames_total", "Frames published through this server, without duplicates.", stats.Published)
 	s.gauge("fanfare_subscription_slots_used", "Streaming RPCs and session subscriptions.", float64(stats.UsedSlots))
 	s.gauge("fanfare_subscription_slots_max", "Limit on streaming RPCs and session subscriptions.", float64(stats.MaxSlots))

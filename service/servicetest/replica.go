@@ -45,8 +45,8 @@ type Config struct {
 	ListenURL, MigrateURL string
 	// PollInterval, if positive, makes a PostgreSQL replica poll instead of using LISTEN.
 	PollInterval time.Duration
-	// OutboxPollInterval is the time between checks for frames from fanfare.send while the
-	// outbox table is empty.
+	// OutboxPollInterval is how often the replica polls the outbox table while the table is
+	// empty. The SQL function fanfare.send queues frames in that table.
 	OutboxPollInterval time.Duration
 
 	Hub        hub.Config

@@ -14,7 +14,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-var emails = backlog.GroupName{Channel: "jobs", Group: "emails"}
+var emailGroup = backlog.GroupName{Channel: "jobs", Group: "emails"}
 
 // fakeStore keeps only a count of the tasks that are due. It uses the lease duration as the
 // lease token, so that tests can check which duration a claim was made with.
@@ -57,7 +57,7 @@ func (s *fakeStore) Enqueue(_ context.Context, task backlog.NewTask) (backlog.En
 
 func (s *fakeStore) RequeueTask(context.Context, int64) (backlog.Task, error) {
 	s.addDueTaskAfter(0)
-	return backlog.Task{Group: emails}, nil
+	return backlog.Task{Group: emailGroup}, nil
 }
 
 func (s *fakeStore) UpdateClaim(_ context.Context, u backlog.ClaimUpdate, done func(backlog.ClaimResult, error)) {
@@ -74,7 +74,7 @@ type fixture struct {
 	store *fakeStore
 }
 
-func run(t *testing.T, test func(t *testing.T, fx *fixture)) {
+func withDispatcher(t *testing.T, test func(t *testing.T, fx *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		store := &fakeStore{}
 		d := New(store, Config{Logger: slog.New(slog.DiscardHandler)})
@@ -83,6 +83,8 @@ func run(t *testing.T, test func(t *testing.T, fx *fixture)) {
 	})
 }
 
+// subscribeTo opens a subscription and grants it credits. Each credit lets the subscription
+// receive one task.
 func (fx *fixture) subscribeTo(name backlog.GroupName, credits uint32, lease, interval time.Duration) *Subscription {
 	s, err := fx.Subscribe(name, lease, interval)
 	require.NoError(fx.t, err)
@@ -94,18 +96,18 @@ func (fx *fixture) subscribeTo(name backlog.GroupName, credits uint32, lease, in
 
 // subscribe opens a subscription whose poll interval is too long to elapse during a test.
 func (fx *fixture) subscribe(credits uint32) *Subscription {
-	return fx.subscribeTo(emails, credits, time.Minute, time.Hour)
+	return fx.subscribeTo(emailGroup, credits, time.Minute, time.Hour)
 }
 
 func (fx *fixture) enqueue(delay time.Duration) {
-	_, err := fx.Enqueue(fx.t.Context(), backlog.NewTask{Group: emails, Delay: delay})
+	_, err := fx.Enqueue(fx.t.Context(), backlog.NewTask{Group: emailGroup, Delay: delay})
 	require.NoError(fx.t, err)
 }
 
-// notify simulates another process that enqueues n tasks and sends a notification.
-func (fx *fixture) notify(n int64) {
+// enqueueRemotely simulates another process that enqueues n tasks and sends a notification.
+func (fx *fixture) enqueueRemotely(n int64) {
 	fx.store.due.Add(n)
-	fx.onNotify(emails.Group)
+	fx.onNotify(emailGroup.Group)
 }
 
 // requireClaims reads all claims that are ready on s and checks how many there are.
@@ -123,14 +125,14 @@ func (fx *fixture) requireClaims(s *Subscription, want int) {
 	}
 }
 
-// takeQueryCount returns the number of claim queries since the previous call.
+// takeQueryCount returns the number of claim queries so far, and resets the count.
 func (fx *fixture) takeQueryCount() int {
 	synctest.Wait()
 	return int(fx.claimQueries.Swap(0))
 }
 
 func TestClaim_QueriesAgainOnlyAfterFullBatch(t *testing.T) {
-	run(t, func(t *testing.T, fx *fixture) {
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
 		fx.store.due.Store(1500)
 		s := fx.subscribe(1200)
 		fx.requireClaims(s, backlog.MaxClaimTasks)
@@ -143,9 +145,9 @@ func TestClaim_QueriesAgainOnlyAfterFullBatch(t *testing.T) {
 }
 
 func TestPoll_OncePerShortestInterval(t *testing.T) {
-	run(t, func(t *testing.T, fx *fixture) {
-		s := fx.subscribeTo(emails, 1, time.Minute, 0)
-		fast := fx.subscribeTo(emails, 1, time.Minute, 100*time.Millisecond)
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
+		s := fx.subscribeTo(emailGroup, 1, time.Minute, 0)
+		fast := fx.subscribeTo(emailGroup, 1, time.Minute, 100*time.Millisecond)
 		fx.takeQueryCount()
 		time.Sleep(time.Second)
 		require.Equal(t, 10, fx.takeQueryCount())
@@ -163,10 +165,10 @@ func TestPoll_OncePerShortestInterval(t *testing.T) {
 }
 
 func TestWake_LocalWrites(t *testing.T) {
-	run(t, func(t *testing.T, fx *fixture) {
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(100)
 		update := func(action backlog.ClaimAction, d time.Duration) {
-			fx.UpdateClaim(t.Context(), backlog.ClaimUpdate{Group: emails, Action: action, Duration: d}, func(backlog.ClaimResult, error) {})
+			fx.UpdateClaim(t.Context(), backlog.ClaimUpdate{Group: emailGroup, Action: action, Duration: d}, func(backlog.ClaimResult, error) {})
 		}
 		fx.enqueue(0)
 		update(backlog.ActionFail, 0)
@@ -189,8 +191,8 @@ func TestWake_LocalWrites(t *testing.T) {
 }
 
 func TestWake_NotificationSelectsGroups(t *testing.T) {
-	run(t, func(t *testing.T, fx *fixture) {
-		for _, name := range []backlog.GroupName{emails, {Channel: "other", Group: "emails"}, {Channel: "jobs", Group: "reports"}} {
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
+		for _, name := range []backlog.GroupName{emailGroup, {Channel: "other", Group: "emails"}, {Channel: "jobs", Group: "reports"}} {
 			fx.subscribeTo(name, 1, time.Minute, 0)
 		}
 		fx.takeQueryCount()
@@ -202,7 +204,7 @@ func TestWake_NotificationSelectsGroups(t *testing.T) {
 }
 
 func TestWake_NotLostDuringClaim(t *testing.T) {
-	run(t, func(_ *testing.T, fx *fixture) {
+	withDispatcher(t, func(_ *testing.T, fx *fixture) {
 		fx.store.latency = time.Millisecond
 		s := fx.subscribe(1)
 		fx.enqueue(0)
@@ -212,7 +214,7 @@ func TestWake_NotLostDuringClaim(t *testing.T) {
 }
 
 func TestClaim_FailureIsReportedAndDelaysRetry(t *testing.T) {
-	run(t, func(t *testing.T, fx *fixture) {
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
 		fx.store.failing.Store(true)
 		s := fx.subscribe(1)
 		<-s.Ready()
@@ -228,7 +230,7 @@ func TestClaim_FailureIsReportedAndDelaysRetry(t *testing.T) {
 }
 
 func TestListen_PrecedesFirstClaimAndEndsWithLastSubscription(t *testing.T) {
-	run(t, func(t *testing.T, fx *fixture) {
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
 		var wake func(string)
 		listeners := 0
 		fx.cfg.Listen = func(w func(string)) (func(), error) {
@@ -258,10 +260,10 @@ func TestListen_PrecedesFirstClaimAndEndsWithLastSubscription(t *testing.T) {
 }
 
 func TestDistribute_IdleSubscriptionsShareOneQueryAndTakeTurns(t *testing.T) {
-	run(t, func(t *testing.T, fx *fixture) {
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
 		subs := make([]*Subscription, 200)
 		for i := range subs {
-			subs[i] = fx.subscribeTo(emails, 5, time.Duration(1+i%3)*time.Minute, 0)
+			subs[i] = fx.subscribeTo(emailGroup, 5, time.Duration(1+i%3)*time.Minute, 0)
 		}
 		fx.takeQueryCount()
 		for _, s := range subs {
@@ -273,9 +275,9 @@ func TestDistribute_IdleSubscriptionsShareOneQueryAndTakeTurns(t *testing.T) {
 }
 
 func TestDistribute_SplitsBatchWithinCredits(t *testing.T) {
-	run(t, func(_ *testing.T, fx *fixture) {
+	withDispatcher(t, func(_ *testing.T, fx *fixture) {
 		a, b, c := fx.subscribe(100), fx.subscribe(2), fx.subscribe(100)
-		fx.notify(12)
+		fx.enqueueRemotely(12)
 		fx.requireClaims(a, 5)
 		fx.requireClaims(b, 2)
 		fx.requireClaims(c, 5)
@@ -283,11 +285,11 @@ func TestDistribute_SplitsBatchWithinCredits(t *testing.T) {
 }
 
 func TestRelease_StalledOrClosedSubscription(t *testing.T) {
-	run(t, func(_ *testing.T, fx *fixture) {
+	withDispatcher(t, func(_ *testing.T, fx *fixture) {
 		stalled, closed, healthy := fx.subscribe(100), fx.subscribe(100), fx.subscribe(100)
-		fx.notify(3)
+		fx.enqueueRemotely(3)
 		fx.requireClaims(healthy, 1)
-		fx.notify(10)
+		fx.enqueueRemotely(10)
 		fx.requireClaims(healthy, 10)
 		closed.Close()
 		fx.requireClaims(healthy, 1)
@@ -296,7 +298,7 @@ func TestRelease_StalledOrClosedSubscription(t *testing.T) {
 
 		healthy.Close()
 		fx.requireClaims(stalled, 0)
-		fx.notify(200)
+		fx.enqueueRemotely(200)
 		fx.requireClaims(stalled, 100) // the claim that was released did not use up a credit
 	})
 }
@@ -305,14 +307,14 @@ func TestClose_WithClaimInProgress(t *testing.T) {
 	// If the claim query finishes within closeTimeout, its three tasks are released. A
 	// slower query is canceled, so no tasks are released.
 	for latency, wantReleased := range map[time.Duration]int64{time.Second: 3, time.Hour: 0} {
-		run(t, func(t *testing.T, fx *fixture) {
+		withDispatcher(t, func(t *testing.T, fx *fixture) {
 			fx.store.latency = latency
 			fx.store.due.Store(3)
 			fx.subscribe(10).Close()
 			fx.Close()
 			require.Equal(t, wantReleased, fx.store.due.Load())
 			require.Empty(t, fx.groups)
-			_, err := fx.Subscribe(emails, time.Minute, 0)
+			_, err := fx.Subscribe(emailGroup, time.Minute, 0)
 			require.ErrorIs(t, err, backlog.ErrUnavailable)
 		})
 	}

@@ -24,13 +24,13 @@ const (
 	stateFinished              // the result is final
 )
 
-// Entry holds an item's queue state. Set Count, Bytes and Alone before submitting.
+// Entry holds an item's queue state. Set Count, Bytes and NeedsOwnBatch before submitting.
 type Entry[T any] struct {
 	// Count and Bytes are the item's size for the queue and batch limits. A Count of 0 means 1.
 	Count int
 	Bytes int64
-	// Alone gives the item a batch of its own.
-	Alone bool
+	// NeedsOwnBatch gives the item a batch of its own.
+	NeedsOwnBatch bool
 	// Err is the error that Finish reports. Only the goroutine that took the item from the
 	// queue may access Err.
 	Err error

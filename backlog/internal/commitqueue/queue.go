@@ -52,7 +52,7 @@ func New[T Item[T]](limit Size) *Queue[T] {
 }
 
 // Submit queues an item without blocking. A rejected item's Done method is called before
-// Submit returns, with ctx's error or the error from AdmitLocked or Route.
+// Submit returns, with ctx's error or the error from CheckAdmissionLocked or Route.
 func (q *Queue[T]) Submit(ctx context.Context, item T) {
 	q.Watch(ctx, item)
 	q.Lock()
@@ -67,7 +67,7 @@ func (q *Queue[T]) Submit(ctx context.Context, item T) {
 func (q *Queue[T]) enqueueLocked(ctx context.Context, item T) error {
 	err := ctx.Err()
 	if err == nil {
-		err = q.AdmitLocked(item)
+		err = q.CheckAdmissionLocked(item)
 	}
 	if err == nil && q.Route != nil {
 		err = q.Route(item)
@@ -84,9 +84,9 @@ func (q *Queue[T]) enqueueLocked(ctx context.Context, item T) error {
 	return nil
 }
 
-// AdmitLocked returns backlog.ErrUnavailable if the queue has stopped, and
+// CheckAdmissionLocked returns backlog.ErrUnavailable if the queue has stopped, and
 // backlog.ErrPublishQueueFull if the item does not fit.
-func (q *Queue[T]) AdmitLocked(item T) error {
+func (q *Queue[T]) CheckAdmissionLocked(item T) error {
 	switch {
 	case q.stopped:
 		return backlog.ErrUnavailable
@@ -96,8 +96,9 @@ func (q *Queue[T]) AdmitLocked(item T) error {
 	return nil
 }
 
-// Watch cancels an item when ctx ends. Cancellation ignores an item that is not queued
-// yet, so the caller must check ctx under the lock before pushing the item to a list.
+// Watch arranges for an item to be canceled when ctx ends. If the item is not queued by then,
+// the cancellation has no effect. The caller must therefore check ctx under the lock before
+// pushing the item to a list.
 func (q *Queue[T]) Watch(ctx context.Context, item T) {
 	if ctx.Done() != nil {
 		e := item.entry()
@@ -121,7 +122,7 @@ func (q *Queue[T]) cancel(item T) {
 }
 
 // Run calls commit whenever items are waiting. When ctx ends, it stops the queue and
-// returns once the current call has returned.
+// returns once any running commit call has finished.
 func (q *Queue[T]) Run(ctx context.Context, commit func()) {
 	var stopper sync.WaitGroup
 	stopper.Go(func() {
@@ -147,7 +148,8 @@ func (q *Queue[T]) wait() bool {
 // Wake makes Run check Waiting again.
 func (q *Queue[T]) Wake() { q.ready.Signal() }
 
-// Stop fails the items in Waiting, and later submissions, with backlog.ErrUnavailable.
+// Stop fails the items in Waiting with backlog.ErrUnavailable. Later submissions fail with the
+// same error.
 func (q *Queue[T]) Stop() {
 	var completed Completions[T]
 	q.Lock()
@@ -190,14 +192,14 @@ func (q *Queue[T]) TakeLocked(completed *Completions[T], l *List[T], limit Size)
 			q.FinishLocked(completed, item, e.ErrOrUnknown(e.ctx.Err()))
 			continue
 		}
-		if !size.Fits(e.Size(), limit) || e.Alone && len(batch) > 0 {
+		if !size.Fits(e.Size(), limit) || e.NeedsOwnBatch && len(batch) > 0 {
 			break
 		}
 		unlink(item)
 		e.state = stateInFlight
 		size.Add(e.Size())
 		batch = append(batch, item)
-		if e.Alone {
+		if e.NeedsOwnBatch {
 			break
 		}
 	}

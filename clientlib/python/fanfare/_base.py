@@ -15,7 +15,7 @@ import grpc
 
 from ._auth import AuthState, TokenCache
 from ._requests import check_stream, request_frames
-from ._resumption import Received, Resumption, SequenceError
+from ._resumption import BufferedEvent, Resumption, SequenceError
 from ._retry import Backoff, RetryState
 from .errors import FanfareError, should_fail_over
 from .events import Event
@@ -235,7 +235,7 @@ class SubscriptionBase(Generic[Connection]):
         self._resumption = resumption
         self._auth = auth
         self._position = resumption.position
-        self._buffer: deque[Received] = deque()
+        self._buffer: deque[BufferedEvent] = deque()
         self._failure: Optional[FanfareError] = None
         self._finished = False
         self._call: Any = None
@@ -284,7 +284,7 @@ class SubscriptionBase(Generic[Connection]):
     def _schedule_retry(self, error: Optional[FanfareError]) -> None:
         """Schedules the next call, or finishes the subscription if it cannot be retried."""
         try:
-            interrupted = self._resumption.handle_end(error, refreshing=self._auth.try_refresh(error))
+            interrupted = self._resumption.handle_end(error, refreshing_token=self._auth.try_refresh(error))
         except FanfareError as permanent_error:
             self._failure = permanent_error
             interrupted = None
@@ -293,7 +293,7 @@ class SubscriptionBase(Generic[Connection]):
             self._targets.leave(self, self._group)
             return
         self._resume_at = time.monotonic() + interrupted.retry_in
-        self._buffer.append(Received(interrupted, self._resumption.position))
+        self._buffer.append(BufferedEvent(interrupted, self._resumption.position))
 
 
 def check_seconds(name: str, seconds: float) -> None:

@@ -29,7 +29,7 @@ MAX_SEQUENCE_ERRORS = 5
 BACKOFF_RESET_SECONDS = 5.0
 
 
-class Received(NamedTuple):
+class BufferedEvent(NamedTuple):
     """An optional event to yield, and the subscription's position after it."""
 
     event: Optional[Event]
@@ -39,7 +39,7 @@ class Received(NamedTuple):
 class SequenceError(FanfareError):
     """The server skipped frames without a Gap. ``received`` holds the preceding events."""
 
-    def __init__(self, received: list[Received], message: str) -> None:
+    def __init__(self, received: list[BufferedEvent], message: str) -> None:
         super().__init__(grpc.StatusCode.DATA_LOSS, message)
         self.received = received
 
@@ -62,14 +62,14 @@ class Resumption:
         self._clock = clock
         # None until the server reports the start position.
         self._position = start._value if isinstance(start._value, Position) else None
-        # The head of a closed stream, while waiting for it to be reopened.
+        # While the subscription waits for a closed stream to reopen, this is the stream's head (last position).
         self._closed_head = Position()
         self._seen_ephemeral = False
         self._sequence_errors = 0
-        # True from the loss of an established call until the next Subscribed.
+        # Set when an established call is lost, and cleared by the next Subscribed notice.
         self._interrupted = False
-        # Consecutive calls that ended before Subscribed.
-        self._failures = 0
+        # The number of consecutive calls that ended before their Subscribed notice.
+        self._subscribe_failures = 0
         self._begin_call()
 
     def _begin_call(self) -> None:
@@ -95,9 +95,9 @@ class Resumption:
         start = self._start if self._position is None else Start.after(self._position)
         return subscribe_request(self._channel, self._scope, start)
 
-    def handle(self, response: pb.SubscribeResponse) -> list[Received]:
+    def handle(self, response: pb.SubscribeResponse) -> list[BufferedEvent]:
         """Converts a response to events. Raises `SequenceError` if frames were skipped."""
-        received: list[Received] = []
+        received: list[BufferedEvent] = []
         for frame in response.frames:
             self._handle_frame(frame, received)
         kind = response.WhichOneof("notice")
@@ -105,7 +105,7 @@ class Resumption:
             self._handle_notice(kind, response, received)
         return received
 
-    def _handle_frame(self, message: pb.Frame, received: list[Received]) -> None:
+    def _handle_frame(self, message: pb.Frame, received: list[BufferedEvent]) -> None:
         if not self._subscribed:
             raise SequenceError(received, "received a frame before Subscribed")
         if message.ephemeral:
@@ -119,9 +119,9 @@ class Resumption:
             self._position, self._closed_head = position, Position()
             self._sequence_errors = 0
             self._backoff.reset()
-        received.append(Received(frame_from_proto(message), self.position))
+        received.append(BufferedEvent(frame_from_proto(message), self.position))
 
-    def _handle_notice(self, kind: str, response: pb.SubscribeResponse, received: list[Received]) -> None:
+    def _handle_notice(self, kind: str, response: pb.SubscribeResponse, received: list[BufferedEvent]) -> None:
         event: Optional[Event] = None
         if kind == "subscribed":
             self._handle_subscribed(response.subscribed, received)
@@ -129,31 +129,31 @@ class Resumption:
         if kind == "gap":
             event = self._handle_gap(response.gap)
         elif kind == "caught_up":
-            self._check_not_ahead(response.caught_up.position, received)
+            self._check_server_not_ahead(response.caught_up.position, received)
             event = CaughtUp(self.position)
         elif kind == "progress":
-            self._check_not_ahead(response.progress.position, received)
+            self._check_server_not_ahead(response.progress.position, received)
         elif kind == "status":
             event = Status(response.status.listening)
         elif kind == "closed":
-            self._check_not_ahead(response.closed.last, received)
+            self._check_server_not_ahead(response.closed.last, received)
             self._closed = True
             event = Closed(position_from_proto(response.closed.last), response.closed.sealed)
         elif kind == "closing":
             # The Closing notice repeats the current position, so only the delay is needed.
             self._retry_in = _to_seconds(response.closing.retry_in)
-        received.append(Received(event, self.position))
+        received.append(BufferedEvent(event, self.position))
 
-    def _check_not_ahead(self, server_position: pb.Position, received: list[Received]) -> None:
+    def _check_server_not_ahead(self, server_position: pb.Position, received: list[BufferedEvent]) -> None:
         """Raises `SequenceError` if the server's position is past the last frame received."""
         if server_position.sequence > self.position.sequence:
             raise SequenceError(
                 received, f"server position {position_from_proto(server_position)} is ahead of {self.position}"
             )
 
-    def _handle_subscribed(self, message: pb.Subscribed, received: list[Received]) -> None:
+    def _handle_subscribed(self, message: pb.Subscribed, received: list[BufferedEvent]) -> None:
         self._subscribed = True
-        self._failures = 0
+        self._subscribe_failures = 0
         event = Subscribed(
             head=position_from_proto(message.head),
             oldest=message.oldest,
@@ -165,12 +165,12 @@ class Resumption:
         )
         if self._position is None:
             # Only the first call adopts the server's position. If a later call cannot
-            # resume, the position stays unchanged until the Gap arrives. A disconnect
-            # between Subscribed and the Gap then makes the server send the Gap again.
+            # resume, the position stays unchanged until the Gap arrives. That way, if the
+            # connection is lost before the Gap arrives, the next call still receives the Gap.
             self._move_to(event.resume_after, event.head)
         elif not event.resumed:
             self._expects_gap = True
-        received.append(Received(event, self.position))
+        received.append(BufferedEvent(event, self.position))
         self._seen_ephemeral = self._seen_ephemeral or event.ephemeral
         if self._interrupted and self._seen_ephemeral:
             ephemeral_gap = Gap(
@@ -180,11 +180,11 @@ class Resumption:
                 head=event.head,
                 resume_after=self.position,
             )
-            received.append(Received(ephemeral_gap, self.position))
+            received.append(BufferedEvent(ephemeral_gap, self.position))
         self._interrupted = False
 
     def _move_to(self, position: Position, head: Position) -> None:
-        """Sets the position. 0-0 means delivery starts with the stream's next epoch."""
+        """Sets the position. At the zero position (0-0), delivery starts when the stream is created or reopened."""
         self._position = position
         self._closed_head = head if position == Position() else Position()
 
@@ -204,11 +204,11 @@ class Resumption:
         self._move_to(gap.resume_after, gap.head)
         return None if still_closed else gap
 
-    def handle_end(self, error: Optional[FanfareError], refreshing: bool = False) -> Optional[Interrupted]:
+    def handle_end(self, error: Optional[FanfareError], refreshing_token: bool = False) -> Optional[Interrupted]:
         """Handles the end of a call; ``error`` is None for status OK.
 
         Returns the event to yield, or None if the stream was closed. Raises permanent
-        errors, unless ``refreshing`` indicates that the next call will use a new token.
+        errors, unless ``refreshing_token`` indicates that the next call will use a new token.
         """
         if self._closed:
             return None
@@ -218,7 +218,7 @@ class Resumption:
             self._sequence_errors += 1
             if self._sequence_errors >= MAX_SEQUENCE_ERRORS:
                 raise error
-        elif is_permanent(error) and not refreshing:
+        elif is_permanent(error) and not refreshing_token:
             raise error
         if self._subscribed and self._clock() - self._started_at >= BACKOFF_RESET_SECONDS:
             self._backoff.reset()
@@ -233,13 +233,13 @@ class Resumption:
 
         This makes an outage visible in applications that ignore `Interrupted` events.
         """
-        self._failures += 1
-        if self._failures & (self._failures - 1) == 0:
+        self._subscribe_failures += 1
+        if self._subscribe_failures & (self._subscribe_failures - 1) == 0:
             logger.warning(
                 "subscribe to channel %r, scope %r failed (attempt %d): %s; retrying in %.1f s",
                 self._channel,
                 self._scope,
-                self._failures,
+                self._subscribe_failures,
                 error,
                 retry_in,
             )

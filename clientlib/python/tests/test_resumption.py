@@ -21,7 +21,7 @@ from fanfare import (
     Start,
     Subscribed,
 )
-from fanfare._resumption import BACKOFF_RESET_SECONDS, MAX_SEQUENCE_ERRORS, Received, Resumption, SequenceError
+from fanfare._resumption import BACKOFF_RESET_SECONDS, MAX_SEQUENCE_ERRORS, BufferedEvent, Resumption, SequenceError
 from fanfare._retry import Backoff
 from fanfare.v1 import fanfare_pb2 as pb
 from fanfare.v1 import fanfare_pb2_grpc as rpc
@@ -50,7 +50,7 @@ def disconnect_error(message: str = "connection lost") -> FanfareError:
     return FanfareError(UNAVAILABLE, message)
 
 
-def payloads(received: list[Received]) -> list[bytes]:
+def payloads(received: list[BufferedEvent]) -> list[bytes]:
     return [item.event.payload for item in received if isinstance(item.event, Frame)]
 
 
@@ -311,7 +311,7 @@ class ResumptionTest(unittest.TestCase):
         resumption = self.subscribed_resumption()
         resumption.handle(frames(1, 2, 3))
         (received,) = resumption.handle(pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(3))))
-        self.assertEqual(received, Received(CaughtUp(Position(7, 3)), Position(7, 3)))
+        self.assertEqual(received, BufferedEvent(CaughtUp(Position(7, 3)), Position(7, 3)))
 
 
 class SkippingService(rpc.FanfareServiceServicer):

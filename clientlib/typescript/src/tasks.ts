@@ -37,7 +37,7 @@ export interface Task extends TaskLease {
 
 /** Options of `Client.enqueue`. */
 export interface EnqueueOptions extends PublishOptions {
-  /** By convention a media type. Default: empty. */
+  /** The payload's format, by convention a media type. Default: empty. */
   contentType?: string | undefined;
   /** At most 32 entries and 8 KiB. */
   headers?: Readonly<Record<string, string>> | undefined;
@@ -45,7 +45,7 @@ export interface EnqueueOptions extends PublishOptions {
   delay?: number | undefined;
   /** The number of failures after which the task is dead (no longer retried), 1 to 1,000. Default 10. */
   maxAttempts?: number | undefined;
-  /** Nothing is stored if the group has a waiting or running task with this key. */
+  /** Prevents duplicates: the task is not enqueued if the group has a waiting or running task with this key. */
   uniqueKey?: string | undefined;
 }
 

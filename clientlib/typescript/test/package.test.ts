@@ -56,10 +56,10 @@ test('the examples publish and resume', async (t) => {
 
   // The subscriber must tolerate payloads that are not UTF-8.
   await newClient(t, server.address).publish({ channel: 'chat/messages', scope: 'lobby', payload: new Uint8Array([0x7b, 0xff]) });
-  const backlog = ['{\ufffd'];
-  for (const words of [['hello', 'how are you?'], ['fine'], ['bye']]) {
+  const earlierPayloads = ['{\ufffd'];
+  for (const messages of [['hello', 'how are you?'], ['fine'], ['bye']]) {
     const publisher = startExample('publish.js');
-    publisher.stdin.end(words.map((word) => `${word}\n`).join(''));
+    publisher.stdin.end(messages.map((message) => `${message}\n`).join(''));
     const [code] = await once(publisher, 'exit');
     assert.equal(code, 0);
 
@@ -68,12 +68,13 @@ test('the examples publish and resume', async (t) => {
     const got: string[] = [];
     for await (const line of lines) {
       got.push(line);
-      if (got.length === backlog.length + words.length) {
+      if (got.length === earlierPayloads.length + messages.length) {
         break;
       }
     }
-    // splice empties the backlog, because later runs resume from the saved position.
-    assert.deepEqual(got, [...backlog.splice(0), ...words]);
+    // Only the first run receives the non-UTF-8 frame, because later runs resume from the saved
+    // position. splice(0) therefore empties the array.
+    assert.deepEqual(got, [...earlierPayloads.splice(0), ...messages]);
     subscriber.kill('SIGTERM');
     assert.deepEqual(await once(subscriber, 'exit'), [0, null]);
   }

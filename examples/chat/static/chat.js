@@ -3,7 +3,7 @@
 // position and passes events to the UI modules.
 import { Position, subscribe } from '/fanfare.js';
 import './composer.js';
-import { clearOutage, server, showCaughtUp, showStatus } from './connection.js';
+import { clearOutage, serverURL, showCaughtUp, showStatus } from './connection.js';
 import { addMessage, reloadHistory, scrollToBottom } from './messages.js';
 import { room } from './page.js';
 import { stopTyping, handleActivity, sendActivity } from './people.js';
@@ -21,7 +21,7 @@ const scopes = [...rooms.keys()];
 const startPositions = scopes.map((scope) => (scope === room ? document.body : rooms.get(scope)).dataset.position || '0-0');
 
 subscribe({ streams: scopes.map((scope) => ({ channel, scope })) }, {
-  server,
+  server: serverURL,
   after: startPositions.join(','),
 
   onframe(frame) {

@@ -8,7 +8,7 @@ import { markConnected } from './replicas.js';
 const windowId = crypto.randomUUID().slice(0, 8);
 
 /** The base URL for subscriptions. Undefined means the page's origin. */
-export const server = isDemo ? `/window/${windowId}` : undefined;
+export const serverURL = isDemo ? `/window/${windowId}` : undefined;
 
 let replica;
 // When the current outage began, and which replica the page was connected to before it.

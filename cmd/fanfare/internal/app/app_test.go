@@ -32,7 +32,7 @@ func TestEdge_FailureInterruptsDrainDelay(t *testing.T) {
 		cancel()
 		e := &edge{cfg: EdgeConfig{DrainDelay: time.Hour, Logger: discardLogger}}
 		start := time.Now()
-		require.ErrorIs(t, e.run(ctx, serveErr), net.ErrClosed)
+		require.ErrorIs(t, e.awaitShutdown(ctx, serveErr), net.ErrClosed)
 		require.Equal(t, time.Second, time.Since(start))
 	})
 }

@@ -62,7 +62,7 @@ const (
 	tokenCheckInterval = 2 * time.Second
 	tokenCheckTimeout  = 5 * time.Second
 
-	noReadyServer = "no ready server is connected"
+	noReadyServerMessage = "no ready server is connected"
 )
 
 // Edge relays streams from remote replicas to browsers until ctx is canceled, and then
@@ -116,7 +116,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 		select {
 		case <-connected:
 			cfg.OnReady(Addresses{HTTP: dialAddress(lis)})
-			return e.run(ctx, lifecycle.Failed())
+			return e.awaitShutdown(ctx, lifecycle.Failed())
 		case <-startupWarning:
 			cfg.Logger.Warn("waiting for a ready server; browsers will retry", "servers", cfg.Servers)
 		case <-ctx.Done():
@@ -145,8 +145,8 @@ type edgeState struct {
 	draining     bool
 }
 
-// update modifies the state and reports whether it changed.
-func (e *edge) update(modify func(*edgeState)) bool {
+// updateState modifies the state and reports whether it changed.
+func (e *edge) updateState(modify func(*edgeState)) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	before := e.state
@@ -158,15 +158,16 @@ func (e *edge) update(modify func(*edgeState)) bool {
 	return true
 }
 
-// run blocks until a component fails, or until ctx is canceled and the drain is over.
-func (e *edge) run(ctx context.Context, failed <-chan error) error {
+// awaitShutdown waits until ctx is canceled and then drains the edge. It returns early if a
+// component fails.
+func (e *edge) awaitShutdown(ctx context.Context, failed <-chan error) error {
 	select {
 	case <-ctx.Done():
 	case err := <-failed:
 		return err
 	}
 	e.cfg.Logger.Info(shutdownMessage)
-	e.update(func(s *edgeState) { s.draining = true })
+	e.updateState(func(s *edgeState) { s.draining = true })
 	e.cfg.Logger.Info("draining", "delay", e.cfg.DrainDelay)
 	select {
 	case <-time.After(e.cfg.DrainDelay):
@@ -182,12 +183,12 @@ func (e *edge) watchConnection(ctx context.Context, onConnect func()) {
 	for {
 		state := e.conn.GetState()
 		connected := state == connectivity.Ready
-		if e.update(func(s *edgeState) { s.connected = connected }) {
+		if e.updateState(func(s *edgeState) { s.connected = connected }) {
 			if connected {
 				e.cfg.Logger.Info("connected to a server")
 				onConnect()
 			} else {
-				e.cfg.Logger.Warn(noReadyServer)
+				e.cfg.Logger.Warn(noReadyServerMessage)
 			}
 		}
 		if !e.conn.WaitForStateChange(ctx, state) {
@@ -206,12 +207,12 @@ func (e *edge) watchToken(ctx context.Context) error {
 		problem, err := e.checkToken(ctx)
 		checkCompleted := err == nil || problem != ""
 		if lastCheckCompleted && !checkCompleted && ctx.Err() == nil {
-			// Log the failure here because only an RPC error includes its cause, such as an
-			// untrusted certificate. watchConnection sees only the connection state.
+			// The RPC error says why the connection failed, for example an untrusted
+			// certificate. Log it here, because watchConnection sees only the connection state.
 			e.cfg.Logger.Warn("cannot reach a server", "error", err)
 		}
 		lastCheckCompleted = checkCompleted
-		if checkCompleted && ctx.Err() == nil && e.update(func(s *edgeState) { s.tokenProblem = problem }) {
+		if checkCompleted && ctx.Err() == nil && e.updateState(func(s *edgeState) { s.tokenProblem = problem }) {
 			if err != nil {
 				e.cfg.Logger.Warn("edge token is unusable; cannot serve streams", "reason", problem, "error", err)
 			} else {
@@ -226,7 +227,7 @@ func (e *edge) watchToken(ctx context.Context) error {
 	}
 }
 
-// checkToken tests the token by opening an empty Session, which is cheap for the server.
+// checkToken tests the token with a Session RPC that subscribes to nothing and so is cheap.
 // If the token is unusable, problem is a description that is safe to expose in /healthz.
 // If err is not nil but problem is empty, no server was reachable.
 func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
@@ -273,7 +274,7 @@ func (e *edge) readiness() service.Readiness {
 	defer e.mu.Unlock()
 	var reasons []string
 	if !e.state.connected {
-		reasons = append(reasons, noReadyServer)
+		reasons = append(reasons, noReadyServerMessage)
 	}
 	if e.state.tokenProblem != "" {
 		reasons = append(reasons, e.state.tokenProblem)

@@ -80,7 +80,7 @@ func TestToken_GrantsPermissions(t *testing.T) {
 func TestAuthOptions_PermissionsClaimAndRulesFile(t *testing.T) {
 	t.Parallel()
 	secret, rules := tempFile(t, testSecret), tempFile(t, `[{"publish": [{"channel": "inbox", "scope": "{sub}"}]}]`)
-	s := startServer(t, "--jwt-secret-file", secret, "--jwt-rules-file", rules, "--jwt-permissions-claim", "elsewhere")
+	s := startServer(t, "--jwt-secret-file", secret, "--jwt-rules-file", rules, "--jwt-permissions-claim", "missing_claim")
 	alice := s.withToken(signToken(t, "--subject alice --publish *"))
 	alice.mustRun("publish inbox alice --data x")
 	alice.run("publish inbox bob --data x").expectError(exitFailed, "PERMISSION_DENIED")
