@@ -55,9 +55,10 @@ type EdgeConfig struct {
 }
 
 const (
-	// healthCheckedRoundRobin is a gRPC service config that skips replicas that are
-	// draining or have lost their LISTEN connection.
-	healthCheckedRoundRobin = `{"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": ""}}`
+	// edgeServiceConfig is a gRPC service config that skips replicas that are
+	// draining or have lost their LISTEN connection. Unlike gRPC's round_robin policy, the
+	// client library's policy backs off when a replica keeps closing an unused connection.
+	edgeServiceConfig = `{"loadBalancingConfig": [{"` + clientlib.BalancerName + `": {}}], "healthCheckConfig": {"serviceName": ""}}`
 
 	tokenCheckInterval = 2 * time.Second
 	tokenCheckTimeout  = 5 * time.Second
@@ -77,7 +78,7 @@ func runEdge(ctx context.Context, cfg EdgeConfig) error {
 	defer lifecycle.Stop()
 
 	// The connection must never go idle, because /healthz reports its state.
-	conn, err := Dial(cfg.Servers, cfg.Credentials, grpc.WithDefaultServiceConfig(healthCheckedRoundRobin), grpc.WithIdleTimeout(0))
+	conn, err := Dial(cfg.Servers, cfg.Credentials, grpc.WithDefaultServiceConfig(edgeServiceConfig), grpc.WithIdleTimeout(0))
 	if err != nil {
 		return fmt.Errorf("connect to %s: %w", strings.Join(cfg.Servers, ", "), err)
 	}
