@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"net"
 	"net/netip"
+	"runtime"
 	"sync"
 	"time"
 )
@@ -22,6 +23,9 @@ const (
 	// seconds. The slow refill keeps repeated floods from stalling Add often enough to fail
 	// consecutive health probes.
 	waitRefillDivisor = 60
+	// handshakesPerCPU is the number of TLS handshakes per second and CPU that anonymous clients
+	// may start. A handshake takes roughly 1 ms of CPU time, depending on the server's key.
+	handshakesPerCPU = 100
 )
 
 // ConnConfig configures a [ConnLimiter].
@@ -42,6 +46,11 @@ type ConnConfig struct {
 	// restores 1/MaxConns of the budget. Apart from that, the budget refills slowly, so a flood
 	// of clients that never authenticate causes long waits only at its start.
 	LongGrace time.Duration
+	// HandshakeInterval is the average time between the TLS handshakes that
+	// [ConnLimiter.WaitHandshake] allows, after a burst of twice MaxConns. A handshake stops
+	// counting when its client authenticates, so the limit does not slow down a burst of
+	// legitimate clients. Zero means no limit.
+	HandshakeInterval time.Duration
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
 }
@@ -59,6 +68,7 @@ func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) Con
 	}
 	if usesTLS {
 		config.LongGrace = 4 * time.Second
+		config.HandshakeInterval = time.Second / time.Duration(handshakesPerCPU*runtime.GOMAXPROCS(0))
 	}
 	return config
 }
@@ -70,41 +80,55 @@ func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) Con
 //
 // It is safe for concurrent use. Methods ignore connections that have been evicted.
 type ConnLimiter struct {
-	config ConnConfig
+	config        ConnConfig
+	handshakeLock chan struct{} // see WaitHandshake
 
-	mu    sync.Mutex // guards the fields below
-	conns map[net.Conn]*trackedConn
-	// evictable lists the unpinned connections, least recently active first. bySource
-	// counts the same connections per client address.
+	mu      sync.Mutex // guards the fields below
+	conns   map[net.Conn]*trackedConn
+	sources map[netip.Prefix]*source
+	// evictable lists the unpinned connections, least recently active first.
 	evictable      list.List
-	bySource       map[netip.Prefix]int
 	pins           int
 	protectedCount int
 	// waitBudgetUsed is the budget spent as of lastRefill; see ConnConfig.LongGrace.
 	waitBudgetUsed time.Duration
 	lastRefill     time.Time
+	// handshakeBucketFullAt is the time at which the token bucket for handshakes will be full.
+	handshakeBucketFullAt time.Time
+}
+
+// source holds the state shared by the connections from one client address.
+type source struct {
+	prefix                netip.Prefix
+	conns, evictableConns int
+	handshakeLock         chan struct{} // see WaitHandshake
 }
 
 type trackedConn struct {
-	conn       net.Conn
-	source     netip.Prefix
-	lastActive time.Time
-	pins       int
-	protected  bool // see protectedDivisor
+	conn               net.Conn
+	source             *source
+	removed            chan struct{} // closed when the connection is unregistered
+	tookHandshakeToken bool
+	lastActive         time.Time
+	pins               int
+	protected          bool // see protectedDivisor
 	// element is the entry in ConnLimiter.evictable. It is valid only while pins is 0.
 	element *list.Element
 }
 
 // NewConnLimiter returns a limiter without connections.
 func NewConnLimiter(config ConnConfig) *ConnLimiter {
-	return &ConnLimiter{config: config, conns: make(map[net.Conn]*trackedConn), bySource: make(map[netip.Prefix]int)}
+	return &ConnLimiter{
+		config: config, handshakeLock: make(chan struct{}, 1),
+		conns: make(map[net.Conn]*trackedConn), sources: make(map[netip.Prefix]*source),
+	}
 }
 
 // Add registers a new connection. At the cap, it blocks until another connection is
 // removed or can be evicted. Call it on the accept loop, so that further clients wait in
 // the kernel's queue.
 func (l *ConnLimiter) Add(conn net.Conn) {
-	c := &trackedConn{conn: conn, source: sourceOf(conn)}
+	c := &trackedConn{conn: conn, removed: make(chan struct{})}
 	evicted, added := l.tryAdd(c)
 	for ; !added; evicted, added = l.tryAdd(c) {
 		l.wait()
@@ -153,6 +177,12 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 		c.protected = true
 		l.protectedCount++
 	}
+	prefix := sourceOf(c.conn)
+	if l.sources[prefix] == nil {
+		l.sources[prefix] = &source{prefix: prefix, handshakeLock: make(chan struct{}, 1)}
+	}
+	c.source = l.sources[prefix]
+	c.source.conns++
 	l.conns[c.conn] = c
 	l.addEvictableLocked(c)
 	return evicted, true
@@ -186,7 +216,7 @@ func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
 		if c.protected && time.Since(c.lastActive) >= l.config.LongGrace {
 			l.unprotectLocked(c)
 		}
-		if n := l.bySource[c.source]; n > maxCount && !c.protected {
+		if n := c.source.evictableConns; n > maxCount && !c.protected {
 			victim, maxCount = c, n
 		}
 	}
@@ -195,15 +225,13 @@ func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
 
 func (l *ConnLimiter) addEvictableLocked(c *trackedConn) {
 	c.lastActive, c.element = time.Now(), l.evictable.PushBack(c)
-	l.bySource[c.source]++
+	c.source.evictableConns++
 }
 
 func (l *ConnLimiter) removeEvictableLocked(c *trackedConn) {
 	l.unprotectLocked(c)
 	l.evictable.Remove(c.element)
-	if l.bySource[c.source]--; l.bySource[c.source] == 0 {
-		delete(l.bySource, c.source)
-	}
+	c.source.evictableConns--
 }
 
 // Touch records activity on a connection.
@@ -223,19 +251,30 @@ func (l *ConnLimiter) Remove(conn net.Conn) {
 	l.removeLocked(conn)
 }
 
-// Promote unregisters a connection that has authenticated, and restores part of the wait
-// budget described at [ConnConfig.LongGrace].
+// Promote unregisters a connection that has authenticated. It refunds the connection's
+// handshake and restores part of the wait budget described at [ConnConfig.LongGrace].
 func (l *ConnLimiter) Promote(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if c := l.conns[conn]; c != nil && c.tookHandshakeToken {
+		l.handshakeBucketFullAt = l.handshakeBucketFullAt.Add(-l.config.HandshakeInterval)
+	}
 	l.removeLocked(conn)
 	l.refillLocked(l.config.LongGrace / time.Duration(l.config.MaxConns))
 }
 
 func (l *ConnLimiter) removeLocked(conn net.Conn) {
-	if c := l.conns[conn]; c != nil && c.pins == 0 {
+	c := l.conns[conn]
+	if c == nil {
+		return
+	}
+	if c.pins == 0 {
 		l.removeEvictableLocked(c)
 	}
+	if c.source.conns--; c.source.conns == 0 {
+		delete(l.sources, c.source.prefix)
+	}
+	close(c.removed)
 	delete(l.conns, conn)
 }
 

@@ -3,8 +3,10 @@ package grpcsend
 import (
 	"bufio"
 	"context"
+	"errors"
 	"io"
 	"net"
+	"os"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -149,10 +151,15 @@ func (c trackingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 	creds := c.TransportCredentials
 	if raw.LocalAddr().Network() == "unix" || isInProcess(raw) {
 		creds = insecure.NewCredentials()
+	} else if err := c.limiter.waitHandshake(raw); err != nil {
+		return nil, nil, err
 	}
 	handshakeConn := &readerConn{raw, io.LimitReader(raw, maxHandshakeBytes)}
 	transport, info, err := creds.ServerHandshake(handshakeConn)
 	if err != nil {
+		if errors.Is(err, os.ErrDeadlineExceeded) {
+			c.limiter.record(limitHandshakeTimeout, raw, "TLS handshake timed out")
+		}
 		c.limiter.anonymousConns.Remove(raw)
 		return nil, nil, err
 	}

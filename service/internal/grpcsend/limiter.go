@@ -17,13 +17,15 @@ import (
 
 // Names of the limits in logs and metrics.
 const (
-	limitConns           limits.Limit = "grpc_connections"
-	limitIdentityConns   limits.Limit = "grpc_identity_connections"
-	limitAnonymousConns  limits.Limit = "grpc_anonymous_connections"
-	limitAnonymousMemory limits.Limit = "grpc_anonymous_memory"
-	limitRequestMemory   limits.Limit = "grpc_request_memory"
-	limitResponseMemory  limits.Limit = "grpc_response_memory"
-	limitRequestTimeout  limits.Limit = "grpc_request_timeout"
+	limitConns            limits.Limit = "grpc_connections"
+	limitIdentityConns    limits.Limit = "grpc_identity_connections"
+	limitAnonymousConns   limits.Limit = "grpc_anonymous_connections"
+	limitAnonymousMemory  limits.Limit = "grpc_anonymous_memory"
+	limitHandshakeRate    limits.Limit = "grpc_anonymous_handshakes"
+	limitHandshakeTimeout limits.Limit = "grpc_handshake_timeout"
+	limitRequestMemory    limits.Limit = "grpc_request_memory"
+	limitResponseMemory   limits.Limit = "grpc_response_memory"
+	limitRequestTimeout   limits.Limit = "grpc_request_timeout"
 )
 
 const (
@@ -108,7 +110,7 @@ type Limiter struct {
 func NewLimiter(config LimiterConfig) *Limiter {
 	config.MaxConns = max(config.MaxConns, 8)
 	config.Rejections.Declare(limitConns, limitIdentityConns, limitAnonymousConns, limitAnonymousMemory,
-		limitRequestMemory, limitResponseMemory, limitRequestTimeout)
+		limitHandshakeRate, limitHandshakeTimeout, limitRequestMemory, limitResponseMemory, limitRequestTimeout)
 	size := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
 		config:                    config,
@@ -154,6 +156,18 @@ func (l *Limiter) connLimitMessage() string {
 
 func (l *Limiter) record(limit limits.Limit, conn net.Conn, message string) {
 	l.config.Rejections.Record(context.Background(), limit, "peer.address", fmt.Sprint(conn.RemoteAddr()), "error", message)
+}
+
+// waitHandshake applies the rate limit for TLS handshakes. It fails if conn is evicted.
+func (l *Limiter) waitHandshake(conn net.Conn) error {
+	if !l.config.TLS {
+		return nil
+	}
+	throttled, err := l.anonymousConns.WaitHandshake(conn)
+	if throttled {
+		l.record(limitHandshakeRate, conn, "TLS handshake rate limit reached")
+	}
+	return err
 }
 
 // enforce evicts calls and connections until every memory budget is met. The response budget

@@ -1,0 +1,60 @@
+package limits
+
+import (
+	"net"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+var handshakeConfig = ConnConfig{MaxConns: 10, HandshakeInterval: time.Second}
+
+// runHandshakes connects n clients in sequence, calls end after each handshake, and returns
+// the total time taken.
+func runHandshakes(t *testing.T, limiter *ConnLimiter, n int, end func(net.Conn)) time.Duration {
+	start := time.Now()
+	for range n {
+		conn, connectedAt := &fakeConn{ip: "192.0.2.1"}, time.Now()
+		limiter.Add(conn)
+		throttled, err := limiter.WaitHandshake(conn)
+		require.NoError(t, err)
+		require.Equal(t, time.Since(connectedAt) > 0, throttled)
+		end(conn)
+	}
+	return time.Since(start)
+}
+
+func TestWaitHandshake_CountsOnlyAnonymousClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limiter := NewConnLimiter(handshakeConfig)
+		require.Zero(t, runHandshakes(t, limiter, 1000, limiter.Promote))
+		require.Zero(t, runHandshakes(t, limiter, 20, limiter.Remove), "the burst must not wait")
+		require.Equal(t, 5*time.Second, runHandshakes(t, limiter, 5, limiter.Remove))
+		require.Empty(t, limiter.sources)
+	})
+}
+
+func TestWaitHandshake_AddressesTakeTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		limiter := NewConnLimiter(handshakeConfig)
+		runHandshakes(t, limiter, 20, limiter.Remove) // uses up the burst
+		var attackers sync.WaitGroup
+		defer attackers.Wait()
+		for i := range 9 {
+			conn := &fakeConn{ip: "192.0.2.2"}
+			limiter.Add(conn)
+			defer limiter.Remove(conn)
+			attackers.Go(func() {
+				if _, err := limiter.WaitHandshake(conn); i > 0 {
+					assert.ErrorIs(t, err, net.ErrClosed, "Remove must end the wait")
+				}
+			})
+			synctest.Wait()
+		}
+		require.Equal(t, 2*time.Second, runHandshakes(t, limiter, 1, limiter.Remove))
+	})
+}
