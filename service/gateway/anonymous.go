@@ -3,7 +3,7 @@ package gateway
 import (
 	"bytes"
 	"context"
-	"crypto/tls"
+	"io"
 	"net"
 	"net/http"
 	"sync"
@@ -18,6 +18,7 @@ import (
 const (
 	limitAnonymousConns  limits.Limit = "http_anonymous_connections"
 	limitAnonymousMemory limits.Limit = "http_anonymous_memory"
+	limitHandshakeRate   limits.Limit = "http_anonymous_handshakes"
 
 	maxAnonymousConns  = 512
 	maxAnonymousMemory = 16 << 20
@@ -60,14 +61,21 @@ type anonymousListener struct {
 	limiter    *limits.ConnLimiter
 	rejections *limits.Recorder
 	inputRate  *rate.Limiter
+	usesTLS    bool
 
-	mu sync.Mutex // guards the fields below
-	// conns holds the connections that are open and anonymous.
-	conns  map[*clientConn]*anonymousUsage
+	mu     sync.Mutex // guards the fields below
+	usage  map[memoryHolder]*anonymousUsage
 	memory int
 }
 
-// anonymousUsage is a connection's activity since it was last idle.
+// memoryHolder is an anonymous *clientConn or an unauthenticated *meteredRequest. Closing
+// a holder frees its memory.
+type memoryHolder interface {
+	io.Closer
+	RemoteAddr() net.Addr
+}
+
+// anonymousUsage is a memoryHolder's activity since it was last idle.
 type anonymousUsage struct {
 	since                               time.Time
 	requests, inputBytes, lastReadBytes int
@@ -82,18 +90,18 @@ func (u *anonymousUsage) memory() int {
 }
 
 func newAnonymousListener(lis net.Listener, usesTLS bool, rejections *limits.Recorder) *anonymousListener {
-	rejections.Declare(limitAnonymousConns, limitAnonymousMemory)
+	rejections.Declare(limitAnonymousConns, limitAnonymousMemory, limitHandshakeRate)
 	return &anonymousListener{
-		Listener: lis, rejections: rejections, conns: make(map[*clientConn]*anonymousUsage),
+		Listener: lis, rejections: rejections, usesTLS: usesTLS, usage: make(map[memoryHolder]*anonymousUsage),
 		inputRate: rate.NewLimiter(anonymousInputRate, anonymousInputRate),
 		limiter: limits.NewConnLimiter(limits.AnonymousConnConfig(maxAnonymousConns, usesTLS, func(conn net.Conn) {
-			recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn)
+			recordEviction(rejections, limitAnonymousConns, maxAnonymousConns, conn.RemoteAddr())
 		})),
 	}
 }
 
-func recordEviction(rejections *limits.Recorder, limit limits.Limit, value int, conn net.Conn) {
-	rejections.Record(context.Background(), limit, "value", value, "peer.address", conn.RemoteAddr().String())
+func recordEviction(rejections *limits.Recorder, limit limits.Limit, value any, peer net.Addr) {
+	rejections.Record(context.Background(), limit, "value", value, "peer.address", peer.String())
 }
 
 func (l *anonymousListener) Accept() (net.Conn, error) {
@@ -102,19 +110,32 @@ func (l *anonymousListener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 	c := &clientConn{Conn: conn, listener: l, done: make(chan struct{})}
+	c.handshakePending.Store(l.usesTLS)
 	l.limiter.Add(c)
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.conns[c] = new(anonymousUsage)
+	l.add(c)
 	return c, nil
 }
 
-// updateUsage changes c's usage and returns the connections that must be closed to make
-// room.
-func (l *anonymousListener) updateUsage(c *clientConn, change func(*anonymousUsage)) (evicted []*clientConn) {
+func (l *anonymousListener) add(holder memoryHolder) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	usage := l.conns[c]
+	l.usage[holder] = new(anonymousUsage)
+}
+
+// updateUsage changes holder's usage, and then closes holders until the memory limit is met. It
+// does nothing if holder has been removed.
+func (l *anonymousListener) updateUsage(holder memoryHolder, change func(*anonymousUsage)) {
+	l.mu.Lock()
+	evicted := l.updateUsageLocked(holder, change)
+	l.mu.Unlock()
+	for _, victim := range evicted {
+		_ = victim.Close()
+		recordEviction(l.rejections, limitAnonymousMemory, maxAnonymousMemory, victim.RemoteAddr())
+	}
+}
+
+func (l *anonymousListener) updateUsageLocked(holder memoryHolder, change func(*anonymousUsage)) (evicted []memoryHolder) {
+	usage := l.usage[holder]
 	if usage == nil {
 		return nil
 	}
@@ -132,61 +153,85 @@ func (l *anonymousListener) updateUsage(c *clientConn, change func(*anonymousUsa
 	return evicted
 }
 
-// costliestLocked returns the connection with the largest product of memory and age. To
+// costliestLocked returns the holder with the largest product of memory and age. To
 // exhaust the memory limit, an attacker's connections must either use a lot of memory or
 // hold it for a long time. They therefore tend to have a larger product than legitimate
 // connections. The age is padded by 0.1 s so that a new connection has a nonzero cost.
-func (l *anonymousListener) costliestLocked() (costliest *clientConn) {
+func (l *anonymousListener) costliestLocked() (costliest memoryHolder) {
 	now, highest := time.Now(), 0.0
-	for c, usage := range l.conns {
+	for holder, usage := range l.usage {
 		if cost := float64(usage.memory()) * (now.Sub(usage.since).Seconds() + 0.1); cost > highest {
-			costliest, highest = c, cost
+			costliest, highest = holder, cost
 		}
 	}
 	return costliest
 }
 
-func (l *anonymousListener) remove(c *clientConn) {
+func (l *anonymousListener) remove(holder memoryHolder) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.removeLocked(c)
+	l.removeLocked(holder)
 }
 
-func (l *anonymousListener) removeLocked(c *clientConn) {
-	if usage := l.conns[c]; usage != nil {
+func (l *anonymousListener) removeLocked(holder memoryHolder) {
+	if usage := l.usage[holder]; usage != nil {
 		l.memory -= usage.memory()
-		delete(l.conns, c)
+		delete(l.usage, holder)
 	}
 }
 
-// clientConn is a connection accepted by an anonymousListener. If TLS is enabled, a
-// tls.Conn wraps the clientConn.
+// clientConn is a connection accepted by an anonymousListener. It is below the TLS layer.
 type clientConn struct {
 	net.Conn
 	listener              *anonymousListener
 	authenticated, closed atomic.Bool
+	handshakePending      atomic.Bool   // true until the first Read of a TLS connection
 	done                  chan struct{} // closed by Close
+	// earlyRequests is the set of unauthenticated *meteredRequest values that count as part of
+	// this connection while it is anonymous. They count individually once it authenticates.
+	earlyRequests sync.Map
 }
 
-// anonymousConn returns the clientConn under conn. It returns nil if conn has presented a
-// valid credential or needs none.
-func anonymousConn(conn net.Conn) *clientConn {
-	if tlsConn, ok := conn.(*tls.Conn); ok {
-		conn = tlsConn.NetConn()
+// asClientConn returns the clientConn under conn, or nil if authentication is disabled.
+func asClientConn(conn net.Conn) (c *clientConn) {
+	if outer := asHeaderTimeoutConn(conn); outer != nil {
+		c, _ = outer.Conn.(*clientConn)
 	}
-	if c, ok := conn.(*clientConn); ok && !c.authenticated.Load() {
-		return c
-	}
-	return nil
+	return c
+}
+
+// withAnonymousLimits counts unauthenticated requests toward the anonymous memory limit.
+func withAnonymousLimits(next http.HandlerFunc) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		c := asClientConn(requestConn(r))
+		if c == nil {
+			next(w, r)
+			return
+		}
+		if !c.authenticated.Load() {
+			c.onRequest()
+		}
+		request := &meteredRequest{ResponseWriter: w, conn: c, http2: r.ProtoMajor == 2}
+		request.serve(next, r)
+	})
 }
 
 func (c *clientConn) Read(p []byte) (int, error) {
+	if c.handshakePending.Swap(false) {
+		throttled, err := c.listener.limiter.WaitHandshake(c)
+		if throttled {
+			c.listener.rejections.Record(context.Background(), limitHandshakeRate, "peer.address", c.RemoteAddr().String())
+		}
+		if err != nil {
+			return 0, err
+		}
+	}
 	n, err := c.Conn.Read(p)
 	if n == 0 || c.authenticated.Load() {
 		return n, err
 	}
 	var throttled bool
-	c.updateUsage(func(u *anonymousUsage) {
+	c.listener.updateUsage(c, func(u *anonymousUsage) {
 		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
 		throttled = u.inputBytes > unthrottledBytes
 	})
@@ -222,19 +267,12 @@ func (c *clientConn) Close() error {
 	return c.Conn.Close()
 }
 
-func (c *clientConn) updateUsage(change func(*anonymousUsage)) {
-	for _, evicted := range c.listener.updateUsage(c, change) {
-		_ = evicted.Close()
-		recordEviction(c.listener.rejections, limitAnonymousMemory, maxAnonymousMemory, evicted)
-	}
-}
-
 // onRequest adds a request to c's memory estimate. The request counts until the connection
 // is idle, because net/http waits for the client to read the response even after the handler
 // has returned.
 func (c *clientConn) onRequest() {
 	var throttled bool
-	c.updateUsage(func(u *anonymousUsage) {
+	c.listener.updateUsage(c, func(u *anonymousUsage) {
 		u.requests++
 		throttled = u.requests > unthrottledRequests
 	})
@@ -251,12 +289,13 @@ func (c *clientConn) onRequest() {
 // onIdle resets c's memory estimate. The bytes of the last read still count, because they
 // may contain the next request.
 func (c *clientConn) onIdle() {
-	c.updateUsage(func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
+	c.listener.updateUsage(c, func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
 }
 
-// markAuthenticated permanently exempts r's connection from the anonymous limits. The
+// markAuthenticated exempts r and its connection from the anonymous limits. The connection's
 // exemption is permanent because a proxy shares a connection among many users, and one
-// unauthenticated user must not get that connection closed.
+// unauthenticated user must not get that connection closed. The connection's other requests
+// are still limited individually; see meteredRequest.
 //
 // markAuthenticated also applies caller's connection limit, which may set a response header,
 // so call it before writing the response.
@@ -264,8 +303,14 @@ func markAuthenticated(r *http.Request, caller limits.Caller) {
 	if applyConnLimit, ok := r.Context().Value(connLimitFuncKey{}).(func(limits.Caller)); ok {
 		applyConnLimit(caller)
 	}
-	if c := anonymousConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
+	if request, ok := r.Context().Value(meteredRequestKey{}).(*meteredRequest); ok {
+		request.authenticated.Store(true)
+	}
+	if c := asClientConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
 		c.listener.limiter.Promote(c)
 		c.listener.remove(c)
+		for request := range c.earlyRequests.Range {
+			request.(*meteredRequest).charge()
+		}
 	}
 }

@@ -149,14 +149,19 @@ func New(lis net.Listener, config Config) *Gateway {
 		lis: netutil.LimitListener(userTimeoutListener{lis}, connections+reservedConns+1),
 		limiter: limits.NewConnLimiter(limits.ConnConfig{
 			MaxConns: connections + reservedConns, MaxPins: connections, Grace: evictionGrace,
-			OnEvict: func(conn net.Conn) { recordEviction(config.Rejections, limitConns, connections+reservedConns, conn) },
+			OnEvict: func(conn net.Conn) {
+				recordEviction(config.Rejections, limitConns, connections+reservedConns, conn.RemoteAddr())
+			},
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreams, limitRelays)
+	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreams, limitRelays, limitHeaderTimeout)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
 	}
+	g.lis = headerTimeoutListener{g.lis, func(conn net.Conn) {
+		recordEviction(config.Rejections, limitHeaderTimeout, timeouts.header, conn.RemoteAddr())
+	}}
 	if config.TLS != nil {
 		g.lis = tls.NewListener(g.lis, config.TLS)
 	}
@@ -165,10 +170,7 @@ func New(lis net.Listener, config Config) *Gateway {
 	protocols.SetHTTP2(true)
 	protocols.SetUnencryptedHTTP2(true)
 	g.server = &http.Server{
-		Handler: withSecurityAndRecovery(http.HandlerFunc(func(response http.ResponseWriter, request *http.Request) {
-			if c := anonymousConn(requestConn(request)); c != nil {
-				c.onRequest()
-			}
+		Handler: withSecurityAndRecovery(withAnonymousLimits(func(response http.ResponseWriter, request *http.Request) {
 			if config.Metrics != nil && request.URL.Path == "/metrics" {
 				config.Metrics.ServeHTTP(response, request)
 				return
@@ -238,7 +240,8 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 		g.identityConns.add(conn)
 	case http.StateActive, http.StateIdle:
 		g.limiter.Touch(conn)
-		if c := anonymousConn(conn); c != nil && state == http.StateIdle {
+		asHeaderTimeoutConn(conn).setActive(state == http.StateActive)
+		if c := asClientConn(conn); c != nil && !c.authenticated.Load() && state == http.StateIdle {
 			c.onIdle()
 		}
 	case http.StateClosed, http.StateHijacked:

@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -69,15 +70,17 @@ func deploy(t testing.TB, a attack, store string) *deployment {
 	d.attackerToken = token("--subject attacker --subscribe attacker --publish attacker")
 	d.victimToken = token("--subject victim --subscribe victim/* --publish victim/*")
 
-	flags := []string{"--store", store, "--jwt-secret-file", secretFile}
+	flags := []string{"--jwt-secret-file", secretFile}
+	var edgeFlags []string
 	if a.tls {
 		files := tlstest.New(t)
 		flags = append(flags, "--tls-cert-file", files.Cert, "--tls-key-file", files.Key)
+		edgeFlags = []string{"--tls-ca-file", files.CA}
 		d.tls = &tls.Config{RootCAs: files.ClientConfig(t).RootCAs, ServerName: "localhost", NextProtos: []string{"h2"}}
 	}
-	d.target, d.grpcAddress = servicetest.Serve(t, flags...)
+	d.target, d.grpcAddress = servicetest.Serve(t, append(flags, "--store", store)...)
 	if a.port == edgePort {
-		edge := command(t, "edge --http 127.0.0.1:0 --server", d.grpcAddress, "--jwt-secret-file", secretFile)
+		edge := command(t, "edge --http 127.0.0.1:0 --server", slices.Concat([]string{d.grpcAddress}, flags, edgeFlags)...)
 		edge.Env = append(edge.Env, "FANFARE_TOKEN="+token("--subject edge --subscribe * --quota-subscriptions 50000 --quota-calls 20000"))
 		d.target = servicetest.Launch(t, edge)
 	}
@@ -103,6 +106,18 @@ func (d *deployment) memoryMiB(field string) float64 {
 	_, err = fmt.Sscan(value, &kib)
 	require.NoError(d.t, err)
 	return kib / 1024
+}
+
+// cpuSeconds returns the target's total CPU time from /proc/PID/stat; see proc_pid_stat(5).
+func (d *deployment) cpuSeconds() float64 {
+	const ticksPerSecond = 100
+	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", d.target.PID()))
+	require.NoError(d.t, err)
+	fields := strings.Fields(string(stat))
+	var userTicks, systemTicks float64
+	_, err = fmt.Sscan(fields[13]+" "+fields[14], &userTicks, &systemTicks)
+	require.NoError(d.t, err)
+	return (userTicks + systemTicks) / ticksPerSecond
 }
 
 // retry calls action until it succeeds, and fails the test if it still fails after 50

@@ -40,7 +40,7 @@ type attack struct {
 	// start begins the attack in the background, with n connections, calls or subscriptions.
 	start func(d *deployment, n int)
 	// size and fullSize are values for n. size is just enough to reach the limit. Long test
-	// runs and benchmarks use fullSize.
+	// runs and benchmarks use fullSize. An attack that is too costly for CI has no size.
 	size, fullSize int
 	// limit is the expected label of fanfare_rejections_total. It is empty for an attack
 	// that is throttled instead of rejected.
@@ -50,6 +50,7 @@ type attack struct {
 var attacks = []attack{
 	{name: "partial_messages", port: grpcPort, start: sendPartialMessages, size: 500, fullSize: 500, limit: "grpc_anonymous_memory"},
 	{name: "idle_connections", port: grpcPort, start: openIdleConns, size: 300, fullSize: 4000, limit: "grpc_anonymous_connections"},
+	{name: "tls_handshakes", port: grpcPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "grpc_anonymous_handshakes"},
 	{name: "subscriptions", port: grpcPort, start: fillSession, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 	{name: "large_publishes", port: grpcPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
 
@@ -57,18 +58,24 @@ var attacks = []attack{
 	{name: "partial_headers", port: httpPort, start: sendPartialHeaders, size: 100, fullSize: 2000, limit: "http_anonymous_memory"},
 	{name: "partial_bodies_tls", port: httpPort, tls: true, start: stallRequests("POST", healthCheckPath), size: 4, fullSize: 100, limit: "http_anonymous_memory"},
 	{name: "unread_metrics", port: httpPort, start: stallRequests("GET", "/metrics"), size: 4, fullSize: 100, limit: "http_anonymous_memory"},
+	{name: "unread_responses_after_token", port: httpPort, start: stallRequestsAfterToken, size: 4, fullSize: 100, limit: "http_anonymous_memory"},
+	{name: "tls_handshakes", port: httpPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "http_anonymous_handshakes"},
 	{name: "subscriptions", port: httpPort, start: openEventStreams, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 	{name: "large_publishes", port: httpPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
 	{name: "partial_publishes", port: httpPort, start: sendPartialPublishes, authenticated: true, size: 300, fullSize: 500, limit: "quota_calls"},
 
 	{name: "idle_connections", port: edgePort, start: openIdleConns, size: 550, fullSize: 4000, limit: "http_anonymous_connections"},
 	{name: "unread_responses", port: edgePort, start: stallRequests("GET", "/fanfare.js"), size: 4, fullSize: 100, limit: "http_anonymous_memory"},
+	{name: "tls_handshakes", port: edgePort, tls: true, start: replayClientHello, fullSize: 4000, limit: "http_anonymous_handshakes"},
 	{name: "subscriptions", port: edgePort, start: openEventStreams, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 }
 
 func TestAttack_OtherClientsAreServed(t *testing.T) {
 	t.Parallel()
 	for _, a := range attacks {
+		if a.size == 0 && !testenv.Long() {
+			continue
+		}
 		t.Run(string(a.port)+"/"+a.name, func(t *testing.T) {
 			if !testenv.Long() {
 				t.Parallel()
@@ -84,7 +91,8 @@ func TestAttack_OtherClientsAreServed(t *testing.T) {
 }
 
 // BenchmarkAttack runs each attack at full size. It reports the peak memory that the attack
-// adds, another tenant's time from publish to delivery, and the duration of health checks.
+// adds, the target's CPU use, another tenant's time from publish to delivery, and
+// the duration of health checks.
 func BenchmarkAttack(b *testing.B) {
 	for _, store := range []string{"sqlite", "postgresql"} {
 		for _, a := range attacks {
@@ -117,7 +125,9 @@ func (a attack) measure(b *testing.B, d *deployment) {
 	idleMillis := medianMillis(func() bool { remaining--; return remaining >= 0 })
 	baselineMiB := d.memoryMiB("VmRSS")
 	a.run(d, a.fullSize)
+	cpuBefore := d.cpuSeconds()
 	underAttackMillis := medianMillis(b.Loop)
+	b.ReportMetric((d.cpuSeconds()-cpuBefore)/b.Elapsed().Seconds(), "target-cores")
 	start := time.Now()
 	d.retry("probes succeed", d.probe)
 
@@ -175,9 +185,14 @@ func (d *deployment) repeat(n int, action func()) {
 }
 
 // holdConns opens n connections that send data and then stall. They reconnect when closed.
-func (d *deployment) holdConns(n int, data []byte) {
+// Their source address differs from that of the victim and the probes.
+func (d *deployment) holdConns(n int, data []byte) { d.holdConnsWithTLS(n, data, d.tls) }
+
+// holdConnsWithTLS is like holdConns, but uses the given TLS settings. Nil means plain TCP.
+func (d *deployment) holdConnsWithTLS(n int, data []byte, config *tls.Config) {
 	d.repeat(n, func() {
-		raw, err := new(net.Dialer).DialContext(d.ctx, "tcp", d.attackedAddress())
+		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
+		raw, err := dialer.DialContext(d.ctx, "tcp", d.attackedAddress())
 		if err != nil {
 			return
 		}
@@ -185,8 +200,8 @@ func (d *deployment) holdConns(n int, data []byte) {
 		defer context.AfterFunc(d.ctx, func() { _ = raw.Close() })()
 		_ = raw.(*net.TCPConn).SetLinger(0) // avoids TIME_WAIT, which would tie up ports that other tests need
 		conn := raw
-		if d.tls != nil {
-			conn = tls.Client(raw, d.tls)
+		if config != nil {
+			conn = tls.Client(raw, config)
 		}
 		_, _ = conn.Write(data)
 		_, _ = io.Copy(io.Discard, conn)
@@ -208,6 +223,19 @@ func openIdleConns(d *deployment, n int) {
 	d.holdConns(n, preface.Bytes())
 }
 
+// replayClientHello sends the same first message of a TLS handshake on every connection. The
+// server must compute a key exchange and a signature each time, while the attacker uses little
+// of the CPU that it shares with the victim.
+func replayClientHello(d *deployment, n int) {
+	client, server := net.Pipe()
+	defer server.Close()
+	d.attackers.Go(func() { _ = tls.Client(client, d.tls).HandshakeContext(d.ctx) })
+	hello := make([]byte, 16<<10)
+	size, err := server.Read(hello)
+	require.NoError(d.t, err)
+	d.holdConnsWithTLS(n, hello[:size], nil)
+}
+
 // sendPartialHeaders sends requests whose headers never end. The fields are tiny, which
 // costs the server the most memory per byte sent. 3900 fields nearly reach the size at
 // which the server would reject the request.
@@ -224,18 +252,37 @@ func sendPartialHeaders(d *deployment, n int) {
 func stallRequests(method, path string) func(*deployment, int) {
 	return func(d *deployment, n int) {
 		data, framer := startHTTP2()
-		var header bytes.Buffer
-		encoder := hpack.NewEncoder(&header)
 		for i := range uint32(100) {
-			header.Reset()
-			for _, field := range [][2]string{{":method", method}, {":scheme", "https"}, {":authority", "localhost"}, {":path", path}, {"content-type", "application/json"}} {
-				require.NoError(d.t, encoder.WriteField(hpack.HeaderField{Name: field[0], Value: field[1]}))
-			}
-			require.NoError(d.t, framer.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: header.Bytes(), EndHeaders: true}))
-			require.NoError(d.t, framer.WriteData(2*i+1, false, []byte("{")))
+			d.writePartialRequest(framer, 2*i+1, method, path, "")
 		}
 		d.holdConns(n, data.Bytes())
 	}
+}
+
+// stallRequestsAfterToken is like stallRequests, but each connection's first request has a
+// valid token.
+func stallRequestsAfterToken(d *deployment, n int) {
+	data, framer := startHTTP2()
+	d.writePartialRequest(framer, 1, "GET", "/v1/streams?channel=attacker", d.attackerToken)
+	for i := range uint32(100) {
+		d.writePartialRequest(framer, 2*i+3, "GET", "/metrics", "")
+	}
+	d.holdConns(n, data.Bytes())
+}
+
+// writePartialRequest writes an HTTP/2 request whose body never ends. token may be empty.
+func (d *deployment) writePartialRequest(framer *http2.Framer, streamID uint32, method, path, token string) {
+	fields := [][2]string{{":method", method}, {":scheme", "https"}, {":authority", "localhost"}, {":path", path}, {"content-type", "application/json"}}
+	if token != "" {
+		fields = append(fields, [2]string{"authorization", "Bearer " + token})
+	}
+	var header bytes.Buffer
+	encoder := hpack.NewEncoder(&header)
+	for _, field := range fields {
+		require.NoError(d.t, encoder.WriteField(hpack.HeaderField{Name: field[0], Value: field[1]}))
+	}
+	require.NoError(d.t, framer.WriteHeaders(http2.HeadersFrameParam{StreamID: streamID, BlockFragment: header.Bytes(), EndHeaders: true}))
+	require.NoError(d.t, framer.WriteData(streamID, false, []byte("{")))
 }
 
 // holdPosts starts n HTTP/2 requests that send data as the start of the body and then

@@ -1,0 +1,117 @@
+package gateway
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// meteredRequest applies the anonymous memory limit to one request once its connection has
+// authenticated. A proxy may share that connection among many users, so eviction
+// aborts only the request.
+//
+// The request starts to count toward the limit when its handler reads the body or writes the
+// response without having verified a credential, because from then on the client can stall
+// the handler. Handlers verify credentials first, so authenticated requests never count.
+type meteredRequest struct {
+	http.ResponseWriter
+	conn                     *clientConn
+	http2                    bool
+	authenticated, wroteBody atomic.Bool
+
+	mu                sync.Mutex // guards the fields below
+	charged, finished bool
+}
+
+// serve calls next with a response writer and a request body that report their use to m.
+func (m *meteredRequest) serve(next http.Handler, r *http.Request) {
+	defer m.finish()
+	r = r.WithContext(context.WithValue(r.Context(), meteredRequestKey{}, m))
+	r.Body = meteredBody{r.Body, m}
+	next.ServeHTTP(m, r)
+	if m.http2 && m.wroteBody.Load() && !m.authenticated.Load() {
+		// Wait for flow control here. Otherwise net/http would wait after the handler has
+		// returned, when the request can no longer be aborted.
+		m.Flush()
+	}
+}
+
+// meteredRequestKey is the context key for a request's *meteredRequest.
+type meteredRequestKey struct{}
+
+// charge counts the request toward the memory limit, unless the request is authenticated or
+// has already been counted.
+func (m *meteredRequest) charge() {
+	if m.authenticated.Load() {
+		return
+	}
+	m.mu.Lock()
+	if !m.charged && !m.finished {
+		// Store the request before checking the connection, so that a concurrent
+		// markAuthenticated cannot miss the request.
+		m.conn.earlyRequests.Store(m, nil)
+		if m.charged = m.conn.authenticated.Load(); m.charged {
+			m.conn.listener.add(m)
+		}
+	}
+	m.mu.Unlock()
+	m.conn.listener.updateUsage(m, func(u *anonymousUsage) { u.requests = 1 })
+}
+
+func (m *meteredRequest) finish() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.finished = true
+	m.conn.earlyRequests.Delete(m)
+	if m.charged {
+		m.conn.listener.remove(m)
+	}
+}
+
+// Close aborts the request. On HTTP/2, an expired write deadline resets only the request's
+// stream.
+func (m *meteredRequest) Close() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch {
+	case m.finished: // a ResponseWriter must not be used after its handler has returned
+		return nil
+	case m.http2:
+		return http.NewResponseController(m.ResponseWriter).SetWriteDeadline(time.Unix(1, 0))
+	default:
+		return m.conn.Close()
+	}
+}
+
+func (m *meteredRequest) RemoteAddr() net.Addr { return m.conn.RemoteAddr() }
+
+func (m *meteredRequest) Write(p []byte) (int, error) {
+	m.charge()
+	if len(p) > 0 {
+		m.wroteBody.Store(true)
+	}
+	return m.ResponseWriter.Write(p)
+}
+
+func (m *meteredRequest) Flush() { _ = m.FlushError() }
+
+func (m *meteredRequest) FlushError() error {
+	m.charge()
+	return http.NewResponseController(m.ResponseWriter).Flush()
+}
+
+func (m *meteredRequest) Unwrap() http.ResponseWriter { return m.ResponseWriter }
+
+type meteredBody struct {
+	io.ReadCloser
+	request *meteredRequest
+}
+
+func (b meteredBody) Read(p []byte) (int, error) {
+	b.request.charge()
+	return b.ReadCloser.Read(p)
+}
