@@ -137,7 +137,7 @@ func Permanent(err error) error {
 	if err == nil {
 		return nil
 	}
-	return &retryError{error: err, permanent: true}
+	return &retryOverrideError{error: err, permanent: true}
 }
 
 // RetryAfter wraps err so that the task's next attempt, if it has one left, is due after
@@ -146,26 +146,26 @@ func RetryAfter(err error, delay time.Duration) error {
 	if err == nil {
 		return nil
 	}
-	return &retryError{error: err, delay: min(max(delay, 0), maxRetryDelay)}
+	return &retryOverrideError{error: err, delay: min(max(delay, 0), maxRetryDelay)}
 }
 
-// retryError overrides the default backoff of a failed task.
-type retryError struct {
+// retryOverrideError overrides the default backoff of a failed task.
+type retryOverrideError struct {
 	error
 	permanent bool
 	delay     time.Duration
 }
 
-func (e *retryError) Unwrap() error { return e.error }
+func (e *retryOverrideError) Unwrap() error { return e.error }
 
 func newFailRequest(id int64, leaseToken string, cause error) *fanfarev1.FailRequest {
 	// Truncate and sanitize the error text. Workers send this request on the streaming Work
-	// RPC, which an oversized message or invalid UTF-8 would abort. Unlike cause.Error,
-	// fmt.Sprint tolerates a nil cause and an Error method that panics.
+	// RPC, and an oversized message or invalid UTF-8 would abort that RPC. Unlike
+	// cause.Error, fmt.Sprint tolerates a nil cause and an Error method that panics.
 	text := fmt.Sprint(cause)
 	text = strings.ToValidUTF8(text[:min(len(text), maxTaskErrorBytes)], "\uFFFD")
 	request := &fanfarev1.FailRequest{TaskId: id, LeaseToken: leaseToken, Error: text}
-	if retry, ok := errors.AsType[*retryError](cause); ok && retry.permanent {
+	if retry, ok := errors.AsType[*retryOverrideError](cause); ok && retry.permanent {
 		request.Retry = &fanfarev1.FailRequest_Permanent{Permanent: true}
 	} else if ok {
 		request.Retry = &fanfarev1.FailRequest_RetryAfter{RetryAfter: durationpb.New(retry.delay)}

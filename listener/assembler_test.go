@@ -74,7 +74,7 @@ func TestSplit_KeepsCharactersIntact(t *testing.T) {
 	const text = "E\tgrüße\t世界\t🎺\tend"
 	for size := utf8.UTFMax; size <= len(text)+1; size++ {
 		var joined strings.Builder
-		for _, p := range split(text, 1, size) {
+		for _, p := range splitEntry(text, 1, size) {
 			require.LessOrEqual(t, len(p.Chunk), size, p.Chunk)
 			require.NotEmpty(t, p.Chunk, p.Chunk)
 			require.True(t, utf8.ValidString(p.Chunk), p.Chunk)
@@ -142,7 +142,7 @@ func TestAssembler_SkipsUnknownKind(t *testing.T) {
 	e := Envelope{Parts: []Part{{ID: 1, Number: 1, Total: 1, Chunk: "Z\tx"}}}
 	brokenCount := newAssembler().reassemble(&e, time.Now())
 	require.Zero(t, brokenCount)
-	require.Equal(t, 1, e.Skipped)
+	require.Equal(t, 1, e.UnknownEntries)
 }
 
 func FuzzSplit(f *testing.F) {
@@ -185,7 +185,7 @@ func FuzzAssembler(f *testing.F) {
 	for i := range uint64(entries) {
 		a := ephemeralAnnouncement(i, []byte("payload"))
 		originals = append(originals, a)
-		for _, p := range split(encodeEntry(a), i, len(encodeEntry(a))/parts+1) {
+		for _, p := range splitEntry(encodeEntry(a), i, len(encodeEntry(a))/parts+1) {
 			pool = append(pool, Envelope{Origin: 5, PID: 1, Transaction: 1 + i/2, Parts: []Part{p}})
 		}
 	}

@@ -35,7 +35,7 @@ var (
 	errTooOld = fmt.Errorf("%w, or transaction too old to check", ErrReplayed)
 	// errUnreadableEntry means that the envelope is genuine but its entries cannot be
 	// parsed.
-	errUnreadableEntry = fmt.Errorf("%w: valid signature but invalid entry", ErrUnreadable)
+	errUnreadableEntry = fmt.Errorf("%w: valid signature but invalid entry", ErrMalformed)
 )
 
 // Key is a secret that publishers sign envelopes with.
@@ -96,7 +96,7 @@ func (a *Authenticator) OnConnect(c Connected) {
 }
 
 // Open verifies and decodes a notification. It fails with ErrUnknownVersion,
-// ErrUnreadable, ErrUnknownKey, ErrForged or ErrReplayed. After ErrUnknownKey or
+// ErrMalformed, ErrUnknownKey, ErrForged or ErrReplayed. After ErrUnknownKey or
 // ErrForged the notification may be retried with new keys.
 func (a *Authenticator) Open(n Notification) (Envelope, error) { return a.open(n, nil) }
 
@@ -114,7 +114,7 @@ func (a *Authenticator) open(n Notification, isResident func(backlog.StreamName)
 	if signer == nil {
 		return Envelope{}, ErrUnknownKey
 	}
-	if !signer.verify(h.prefix, h.rest, h.digest) {
+	if !signer.verify(h.beforeDigest, h.afterDigest, h.digest) {
 		return Envelope{}, ErrForged
 	}
 	if err := a.advanceWatermark(h.PID, watermark{h.Transaction, h.Index}); err != nil {

@@ -253,7 +253,7 @@ func (b *Bus) fastPath(sink backlog.Sink, i *item) (done bool) {
 
 // isEmpty reports whether the envelope has nothing for the sink.
 func (e *Envelope) isEmpty() bool {
-	return len(e.Announcements) == 0 && len(e.Parts) == 0 && !e.Resync && e.Skipped == 0
+	return len(e.Announcements) == 0 && len(e.Parts) == 0 && !e.Resync && e.UnknownEntries == 0
 }
 
 func (b *Bus) countEnvelope(e *Envelope) {
@@ -286,11 +286,11 @@ func (b *Bus) verify(ctx context.Context, sink backlog.Sink, i item) []backlog.A
 	}
 	b.recordBrokenEntries(b.assembler.reassemble(&envelope, time.Now()))
 	b.countEnvelope(&envelope)
-	b.counters.skippedEntries.Add(uint64(envelope.Skipped))
+	b.counters.skippedEntries.Add(uint64(envelope.UnknownEntries))
 	if envelope.Resync {
 		b.resyncSchedule.pending = true
 	}
-	if envelope.Skipped > 0 {
+	if envelope.UnknownEntries > 0 {
 		b.scheduleOnMissed() // a skipped entry of an unknown kind may have been an ephemeral frame
 	}
 	return envelope.Announcements

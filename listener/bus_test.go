@@ -155,8 +155,8 @@ func TestBus_BlockedSink(t *testing.T) {
 	gate := make(chan struct{})
 	b := newBusFixture(t, &recordingSink{gate: gate})
 	b.pub.publish(1)
-	otherConsumer := attach(t, b.listener, "other")
-	ensure(t, b.listener, "other")
+	otherConsumer := attachRecorder(t, b.listener, "other")
+	ensureListening(t, b.listener, "other")
 	largePayload := strings.Repeat("x", 7000)
 	for range 40 {
 		pgtest.Exec(t, b.db, "select pg_notify($1, g || $2) from generate_series(1, 100) g", busChannel, largePayload)

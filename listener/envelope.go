@@ -15,8 +15,8 @@ import (
 
 // Errors returned by [DecodeEnvelope].
 var (
-	// ErrUnreadable means that the payload is not a well-formed envelope.
-	ErrUnreadable = errors.New("malformed envelope")
+	// ErrMalformed means that the payload is not a well-formed envelope.
+	ErrMalformed = errors.New("malformed envelope")
 	// ErrUnknownVersion means that the envelope has an unsupported format version, for
 	// example during an upgrade.
 	ErrUnknownVersion = errors.New("unknown envelope version")
@@ -37,12 +37,12 @@ const versionPrefix = "F1\t"
 //	C CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN          stream closed
 //	L CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN          stream sealed
 //	E CHANNEL SCOPE STREAMEPOCH SEQUENCE HEADORIGIN CONTENT  ephemeral frame
-//	H                                                        resync after a policy change
+//	H                                                        retention policy changed
 //	S ID PART PARTS CHUNK                                    part of a split entry
 //
 // CONTENT stands for MICROSECONDS CONTENTTYPE EVENTTYPE HEADERS PAYLOAD. HEADORIGIN is the
-// origin (see the Origin field) under which the stream's newest durable frame was written.
-// An ephemeral frame has the SEQUENCE and HEADORIGIN of the durable frame before it.
+// value that ORIGIN had when the stream's newest durable frame was written; see the Origin
+// field. An ephemeral frame has the SEQUENCE and HEADORIGIN of the durable frame before it.
 //
 // Numbers are decimal, DIGEST is hexadecimal, HEADERS is a JSON object or empty, and
 // PAYLOAD is base64. Names and types contain no control characters, so nothing is
@@ -65,8 +65,8 @@ type Envelope struct {
 	Resync bool
 	// Parts holds the fragments of entries that are too large for an envelope, in order.
 	Parts []Part
-	// Skipped counts entries of an unknown kind.
-	Skipped int
+	// UnknownEntries counts entries of an unknown kind.
+	UnknownEntries int
 	// NonResident counts entries that were not decoded because their stream is not
 	// resident, that is, not held in this replica's memory.
 	NonResident int
@@ -87,7 +87,7 @@ type Part struct {
 }
 
 // DecodeEnvelope parses an envelope without verifying it; see [Authenticator]. It fails
-// with ErrUnknownVersion or ErrUnreadable. The announcements do not share memory with
+// with ErrUnknownVersion or ErrMalformed. The announcements do not share memory with
 // payload.
 func DecodeEnvelope(payload string) (Envelope, error) {
 	h, err := parseHeader(payload)
@@ -97,14 +97,14 @@ func DecodeEnvelope(payload string) (Envelope, error) {
 	return h.decode(nil)
 }
 
-// header is an envelope whose entries have not been read.
+// header holds an envelope's parsed header line and the unparsed text of its entries.
 type header struct {
 	Envelope
 
-	digest  string
-	prefix  string // the signed text that precedes the digest
-	rest    string // the signed text that follows the digest
-	entries string // the entry lines, each preceded by LF
+	digest       string
+	beforeDigest string // the signed text that precedes the digest
+	afterDigest  string // the signed text that follows the digest
+	entries      string // the entry lines, each preceded by LF
 }
 
 func parseHeader(payload string) (header, error) {
@@ -113,20 +113,20 @@ func parseHeader(payload string) (header, error) {
 	}
 	id, after, found := strings.Cut(payload[len(versionPrefix):], "\t")
 	if !found {
-		return header{}, ErrUnreadable
+		return header{}, ErrMalformed
 	}
-	h := header{prefix: payload[:len(versionPrefix)+len(id)+1]}
-	if h.digest, h.rest, found = strings.Cut(after, "\t"); !found {
-		return header{}, ErrUnreadable
+	h := header{beforeDigest: payload[:len(versionPrefix)+len(id)+1]}
+	if h.digest, h.afterDigest, found = strings.Cut(after, "\t"); !found {
+		return header{}, ErrMalformed
 	}
-	line := h.rest
+	line := h.afterDigest
 	if i := strings.IndexByte(line, '\n'); i >= 0 {
 		line, h.entries = line[:i], line[i:]
 	}
 	var fields [4]string
 	for i := range fields {
 		if fields[i], line, found = strings.Cut(line, "\t"); !found && i < len(fields)-1 {
-			return header{}, ErrUnreadable
+			return header{}, ErrMalformed
 		}
 	}
 	var n numberParser
@@ -136,7 +136,7 @@ func parseHeader(payload string) (header, error) {
 	h.Transaction = n.parse(fields[2], 64)
 	h.Index = n.parse(fields[3], 64)
 	if n.failed {
-		return header{}, ErrUnreadable
+		return header{}, ErrMalformed
 	}
 	return h, nil
 }
@@ -150,7 +150,7 @@ func versionError(payload string) error {
 			return ErrUnknownVersion
 		}
 	}
-	return ErrUnreadable
+	return ErrMalformed
 }
 
 // decode parses the entries, skipping those for which isResident returns false. A nil
@@ -206,7 +206,7 @@ func (e *Envelope) addEntry(entry string) error {
 	a, err := parseEntry(entry, e.Origin)
 	switch {
 	case errors.Is(err, errUnknownKind):
-		e.Skipped++
+		e.UnknownEntries++
 	case err != nil:
 		return err
 	default:
@@ -233,7 +233,7 @@ func parseEntry(entry string, origin uint64) (backlog.Announcement, error) {
 	case "P", "C", "L":
 		fields := strings.Split(strings.Clone(entry), "\t")
 		if len(fields) < 6 {
-			return backlog.Announcement{}, ErrUnreadable
+			return backlog.Announcement{}, ErrMalformed
 		}
 		if kind == "P" {
 			return parseCommon(backlog.AnnouncePointer, fields, origin, fields[5])
@@ -241,7 +241,7 @@ func parseEntry(entry string, origin uint64) (backlog.Announcement, error) {
 		var n numberParser
 		headOrigin := n.parse(fields[5], 63)
 		if n.failed {
-			return backlog.Announcement{}, ErrUnreadable
+			return backlog.Announcement{}, ErrMalformed
 		}
 		if kind == "L" {
 			return parseCommon(backlog.AnnounceSealed, fields, headOrigin, "")
@@ -263,7 +263,7 @@ func parseCommon(kind backlog.AnnouncementKind, fields []string, origin uint64, 
 	a.StreamEpoch = n.parse(fields[3], 63)
 	a.Frame.Position = backlog.Position{Epoch: a.StreamEpoch ^ origin, Sequence: n.parse(fields[4], 63)}
 	if n.failed || a.Stream.Validate() != nil {
-		return backlog.Announcement{}, ErrUnreadable
+		return backlog.Announcement{}, ErrMalformed
 	}
 	return a, nil
 }
@@ -295,7 +295,7 @@ func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
 	var n numberParser
 	a.Frame.Position.Epoch = a.StreamEpoch ^ n.parse(fields[5], 63)
 	if n.failed {
-		return backlog.Announcement{}, ErrUnreadable
+		return backlog.Announcement{}, ErrMalformed
 	}
 	a.Frame.Ephemeral = true
 	err = parseContent(&a.Frame, fields[6:], payload)
@@ -306,14 +306,15 @@ func parseEphemeral(entry string, origin uint64) (backlog.Announcement, error) {
 // entry has one fewer.
 const fieldsBeforePayload = 10
 
-// cutPayload splits an entry into its leading fields, which are copied, and its payload,
-// which is not. The caller supplies the fields slice to avoid an allocation per frame.
+// cutPayload splits an entry into its leading fields and its payload. The fields are
+// copies, whereas the payload shares memory with entry. The caller supplies the fields
+// slice to avoid an allocation per frame.
 func cutPayload(entry string, fields []string) (_ []string, payload string, err error) {
 	end := 0
 	for range fields {
 		i := strings.IndexByte(entry[end:], '\t')
 		if i < 0 {
-			return nil, "", ErrUnreadable
+			return nil, "", ErrMalformed
 		}
 		end += i + 1
 	}
@@ -329,17 +330,17 @@ func cutPayload(entry string, fields []string) (_ []string, payload string, err 
 func parseContent(f *backlog.Frame, fields []string, payload string) error {
 	micros, err := strconv.ParseInt(fields[0], 10, 64)
 	if err != nil {
-		return ErrUnreadable
+		return ErrMalformed
 	}
 	f.Created = time.UnixMicro(micros).UTC()
 	f.ContentType, f.EventType = fields[1], fields[2]
 	if fields[3] != "" {
 		if err := json.Unmarshal([]byte(fields[3]), &f.Headers); err != nil {
-			return ErrUnreadable
+			return ErrMalformed
 		}
 	}
 	if f.Payload, err = decodeBase64(payload); err != nil {
-		return ErrUnreadable
+		return ErrMalformed
 	}
 	return nil
 }
@@ -347,7 +348,7 @@ func parseContent(f *backlog.Frame, fields []string, payload string) error {
 func parsePart(entry string) (Part, error) {
 	fields := strings.SplitN(entry, "\t", 5)
 	if len(fields) < 5 {
-		return Part{}, ErrUnreadable
+		return Part{}, ErrMalformed
 	}
 	var n numberParser
 	p := Part{
@@ -357,7 +358,7 @@ func parsePart(entry string) (Part, error) {
 		Chunk:  fields[4],
 	}
 	if n.failed || p.Number < 1 || p.Number > p.Total {
-		return Part{}, ErrUnreadable
+		return Part{}, ErrMalformed
 	}
 	return p, nil
 }
@@ -367,7 +368,7 @@ var strictBase64 = base64.StdEncoding.Strict()
 func decodeBase64(s string) ([]byte, error) {
 	// Even the strict decoder ignores CR, which a valid entry never contains.
 	if strings.IndexByte(s, '\r') >= 0 {
-		return nil, ErrUnreadable
+		return nil, ErrMalformed
 	}
 	return strictBase64.DecodeString(s)
 }
@@ -390,7 +391,7 @@ const (
 )
 
 // EncodeEnvelope returns the text form of e, signed with key. It ignores e.KeyID and
-// e.Skipped. It is for tests and benchmarks; real envelopes are built in SQL.
+// e.UnknownEntries. It is for tests and benchmarks; real envelopes are built in SQL.
 func EncodeEnvelope(key Key, e Envelope) string {
 	var entries []string
 	parts := e.Parts
@@ -434,7 +435,7 @@ func EncodeTransaction(key Key, e Envelope) []string {
 			continue
 		}
 		flush()
-		for _, p := range split(entry, e.Index, maxChunkBytes) {
+		for _, p := range splitEntry(entry, e.Index, maxChunkBytes) {
 			entries = []string{encodePart(p)}
 			flush()
 		}
@@ -457,8 +458,8 @@ func signEnvelope(key Key, e *Envelope, entries []string) string {
 	return prefix + newSigner(key.Secret).digest(prefix, rest.String()) + "\t" + rest.String()
 }
 
-// split cuts an entry into parts of at most maxBytes, at UTF-8 character boundaries.
-func split(entry string, id uint64, maxBytes int) []Part {
+// splitEntry cuts an entry into parts of at most maxBytes, at UTF-8 character boundaries.
+func splitEntry(entry string, id uint64, maxBytes int) []Part {
 	var parts []Part
 	for entry != "" {
 		end := min(maxBytes, len(entry))

@@ -132,7 +132,7 @@ func TestSigner_MatchesSQL(t *testing.T) {
 func TestDecodeEnvelope_ForwardCompatible(t *testing.T) {
 	got, err := DecodeEnvelope("F1\t1\tdigest\t2\t3\t4\t1\tnew\nZ\twhat ever\nC\tc\ts\t8\t9\t10\tnew\nD\tc\ts\t8\t9\t99\t\t\t\taGk=\tnew\nH\tnew\nHZ\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk=\tnew\nP\tc\ts\t8\t9\tid\tnew")
 	require.NoError(t, err)
-	require.Equal(t, 2, got.Skipped)
+	require.Equal(t, 2, got.UnknownEntries)
 	require.True(t, got.Resync)
 	require.Len(t, got.Announcements, 4)
 	require.Equal(t, "hi", string(got.Announcements[1].Frame.Payload))
@@ -149,44 +149,44 @@ func TestDecodeEnvelope_Malformed(t *testing.T) {
 		payload string
 		want    error
 	}{
-		"empty":                  {"", ErrUnreadable},
-		"text":                   {"hello", ErrUnreadable},
-		"JSON":                   {`{"a":1}`, ErrUnreadable},
+		"empty":                  {"", ErrMalformed},
+		"text":                   {"hello", ErrMalformed},
+		"JSON":                   {`{"a":1}`, ErrMalformed},
 		"other version":          {"F2\t1\tdigest\t2\t3\t4\t1", ErrUnknownVersion},
 		"much later version":     {"F12345\tx", ErrUnknownVersion},
-		"no version":             {"F\tx", ErrUnreadable},
-		"version without fields": {"F1", ErrUnreadable},
-		"no digest":              {"F1\t1\t", ErrUnreadable},
-		"truncated header":       {"F1\t1\td\t2\t3\t4", ErrUnreadable},
-		"negative key ID":        {"F1\t-1\td\t2\t3\t4\t1", ErrUnreadable},
-		"origin above 2^63":      {"F1\t1\td\t9223372036854775808\t3\t4\t1", ErrUnreadable},
-		"process id above 2^32":  {"F1\t1\td\t2\t4294967296\t4\t1", ErrUnreadable},
-		"hexadecimal origin":     {"F1\t1\td\t0x2\t3\t4\t1", ErrUnreadable},
-		"truncated frame":        {header + "\nD\tc\ts\t8\t9\t99\t\t\t", ErrUnreadable},
-		"truncated pointer":      {header + "\nP\tc\ts\t8\t9", ErrUnreadable},
-		"truncated close":        {header + "\nC\tc\ts\t8\t9", ErrUnreadable},
-		"no channel":             {header + "\nC\t\ts\t8\t9\t10", ErrUnreadable},
-		"long scope":             {header + "\nC\tc\t" + strings.Repeat("s", 256) + "\t8\t9\t10", ErrUnreadable},
-		"invalid UTF-8":          {header + "\nC\t\xff\ts\t8\t9\t10", ErrUnreadable},
-		"negative sequence":      {header + "\nC\tc\ts\t8\t-9\t10", ErrUnreadable},
-		"huge sequence":          {header + "\nC\tc\ts\t8\t9223372036854775808\t10", ErrUnreadable},
-		"huge epoch":             {header + "\nP\tc\ts\t18446744073709551615\t9\tid", ErrUnreadable},
-		"bad base64":             {header + "\nD\tc\ts\t8\t9\t99\t\t\t\taGk", ErrUnreadable},
-		"base64 with CR":         {header + "\nD\tc\ts\t8\t9\t99\t\t\t\ta\rGk=", ErrUnreadable},
-		"bad headers":            {header + "\nD\tc\ts\t8\t9\t99\t\t\t[1]\taGk=", ErrUnreadable},
-		"truncated ephemeral":    {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\taGk=", ErrUnreadable},
-		"ephemeral, bad origin":  {header + "\nE\tc\ts\t8\t9\tx\t99\t\t\t\taGk=", ErrUnreadable},
-		"ephemeral, huge origin": {header + "\nE\tc\ts\t8\t9\t9223372036854775808\t99\t\t\t\taGk=", ErrUnreadable},
-		"ephemeral, bad base64":  {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk", ErrUnreadable},
-		"ephemeral, bad headers": {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\t{\taGk=", ErrUnreadable},
-		"ephemeral, bad time":    {header + "\nE\tc\ts\t8\t9\t7\t\t\t\t\taGk=", ErrUnreadable},
-		"ephemeral, no channel":  {header + "\nE\t\ts\t8\t9\t7\t99\t\t\t\taGk=", ErrUnreadable},
-		"truncated part":         {header + "\nS\t1\t1\t2", ErrUnreadable},
-		"part 0":                 {header + "\nS\t1\t0\t2\tx", ErrUnreadable},
-		"part after the last":    {header + "\nS\t1\t3\t2\tx", ErrUnreadable},
-		"too many parts":         {header + "\nS\t1\t1\t4294967296\tx", ErrUnreadable},
-		"part without an id":     {header + "\nS\t\t1\t2\tx", ErrUnreadable},
-		"bad time":               {header + "\nD\tc\ts\t8\t9\tnow\t\t\t\taGk=", ErrUnreadable},
+		"no version":             {"F\tx", ErrMalformed},
+		"version without fields": {"F1", ErrMalformed},
+		"no digest":              {"F1\t1\t", ErrMalformed},
+		"truncated header":       {"F1\t1\td\t2\t3\t4", ErrMalformed},
+		"negative key ID":        {"F1\t-1\td\t2\t3\t4\t1", ErrMalformed},
+		"origin above 2^63":      {"F1\t1\td\t9223372036854775808\t3\t4\t1", ErrMalformed},
+		"process id above 2^32":  {"F1\t1\td\t2\t4294967296\t4\t1", ErrMalformed},
+		"hexadecimal origin":     {"F1\t1\td\t0x2\t3\t4\t1", ErrMalformed},
+		"truncated frame":        {header + "\nD\tc\ts\t8\t9\t99\t\t\t", ErrMalformed},
+		"truncated pointer":      {header + "\nP\tc\ts\t8\t9", ErrMalformed},
+		"truncated close":        {header + "\nC\tc\ts\t8\t9", ErrMalformed},
+		"no channel":             {header + "\nC\t\ts\t8\t9\t10", ErrMalformed},
+		"long scope":             {header + "\nC\tc\t" + strings.Repeat("s", 256) + "\t8\t9\t10", ErrMalformed},
+		"invalid UTF-8":          {header + "\nC\t\xff\ts\t8\t9\t10", ErrMalformed},
+		"negative sequence":      {header + "\nC\tc\ts\t8\t-9\t10", ErrMalformed},
+		"huge sequence":          {header + "\nC\tc\ts\t8\t9223372036854775808\t10", ErrMalformed},
+		"huge epoch":             {header + "\nP\tc\ts\t18446744073709551615\t9\tid", ErrMalformed},
+		"bad base64":             {header + "\nD\tc\ts\t8\t9\t99\t\t\t\taGk", ErrMalformed},
+		"base64 with CR":         {header + "\nD\tc\ts\t8\t9\t99\t\t\t\ta\rGk=", ErrMalformed},
+		"bad headers":            {header + "\nD\tc\ts\t8\t9\t99\t\t\t[1]\taGk=", ErrMalformed},
+		"truncated ephemeral":    {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\taGk=", ErrMalformed},
+		"ephemeral, bad origin":  {header + "\nE\tc\ts\t8\t9\tx\t99\t\t\t\taGk=", ErrMalformed},
+		"ephemeral, huge origin": {header + "\nE\tc\ts\t8\t9\t9223372036854775808\t99\t\t\t\taGk=", ErrMalformed},
+		"ephemeral, bad base64":  {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\t\taGk", ErrMalformed},
+		"ephemeral, bad headers": {header + "\nE\tc\ts\t8\t9\t7\t99\t\t\t{\taGk=", ErrMalformed},
+		"ephemeral, bad time":    {header + "\nE\tc\ts\t8\t9\t7\t\t\t\t\taGk=", ErrMalformed},
+		"ephemeral, no channel":  {header + "\nE\t\ts\t8\t9\t7\t99\t\t\t\taGk=", ErrMalformed},
+		"truncated part":         {header + "\nS\t1\t1\t2", ErrMalformed},
+		"part 0":                 {header + "\nS\t1\t0\t2\tx", ErrMalformed},
+		"part after the last":    {header + "\nS\t1\t3\t2\tx", ErrMalformed},
+		"too many parts":         {header + "\nS\t1\t1\t4294967296\tx", ErrMalformed},
+		"part without an id":     {header + "\nS\t\t1\t2\tx", ErrMalformed},
+		"bad time":               {header + "\nD\tc\ts\t8\t9\tnow\t\t\t\taGk=", ErrMalformed},
 	} {
 		_, err := DecodeEnvelope(test.payload)
 		require.ErrorIs(t, err, test.want, name)
@@ -225,7 +225,7 @@ func FuzzDecodeEnvelope(f *testing.F) {
 	f.Fuzz(func(t *testing.T, payload string) {
 		e, err := DecodeEnvelope(payload)
 		if err != nil {
-			if !errors.Is(err, ErrUnreadable) {
+			if !errors.Is(err, ErrMalformed) {
 				require.ErrorIs(t, err, ErrUnknownVersion)
 			}
 			return
@@ -238,7 +238,7 @@ func FuzzDecodeEnvelope(f *testing.F) {
 				return // tabs and newlines are separators, so a field cannot contain them
 			}
 		}
-		e.Skipped = 0
+		e.UnknownEntries = 0
 		roundTripped, err := DecodeEnvelope(EncodeEnvelope(Key{ID: e.KeyID}, e))
 		require.NoError(t, err)
 		require.Len(t, roundTripped.Announcements, len(e.Announcements))

@@ -24,12 +24,12 @@ func TestListener_DeliversToAllConsumers(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
 	l, logs := startListener(t, Config{URL: url, Instance: "röplica-1", OriginSQL: "select 77"})
-	first := ensure(t, l, "a")
+	first := ensureListening(t, l, "a")
 	require.EqualValues(t, 1, first.ID)
 	require.EqualValues(t, 77, first.Origin)
-	r := attach(t, l, "a")
-	otherConsumer := attach(t, l, "a")
-	require.Equal(t, first, ensure(t, l, "a"))
+	r := attachRecorder(t, l, "a")
+	otherConsumer := attachRecorder(t, l, "a")
+	require.Equal(t, first, ensureListening(t, l, "a"))
 	testenv.Eventually(t, "OnListen on both consumers", func() bool {
 		a, _ := r.counts()
 		b, _ := otherConsumer.counts()
@@ -56,8 +56,8 @@ func TestListener_ChannelNames(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	l, _ := startListener(t, Config{URL: url})
 	for _, name := range []string{strings.Repeat("x", 63), `Mixed "Quotes" 'and' ; spaces`, "grüße", strings.Repeat("é", 31)} {
-		r := attach(t, l, name)
-		ensure(t, l, name)
+		r := attachRecorder(t, l, name)
+		ensureListening(t, l, name)
 		notify(t, db, name, "hello")
 		testenv.Eventually(t, "a notification on "+name, func() bool { return r.has("hello") })
 	}
@@ -75,9 +75,9 @@ func TestListener_Release(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
 	l, _ := startListener(t, Config{URL: url})
-	ensure(t, l, "kept")
-	ensure(t, l, "released")
-	ensure(t, l, "released")
+	ensureListening(t, l, "kept")
+	ensureListening(t, l, "released")
+	ensureListening(t, l, "released")
 	l.Release("released")
 	r := &recorder{}
 	detach, err := l.Attach("released", r)
@@ -93,13 +93,13 @@ func TestListener_Release(t *testing.T) {
 	// A channel's last Release causes an UNLISTEN. If Ensure is called right afterward, the
 	// channel must still receive notifications.
 	for i := range 50 {
-		ensure(t, l, "toggled")
+		ensureListening(t, l, "toggled")
 		l.Release("toggled")
 		marker := fmt.Sprintf("round %d", i)
 		consumer := &recorder{}
 		detach, err := l.Attach("toggled", consumer)
 		require.NoError(t, err)
-		ensure(t, l, "toggled")
+		ensureListening(t, l, "toggled")
 		notify(t, db, "toggled", marker)
 		testenv.Eventually(t, marker, func() bool { return consumer.has(marker) })
 		l.Release("toggled")
@@ -108,8 +108,8 @@ func TestListener_Release(t *testing.T) {
 
 	// Notifications arrive in order. If "unwanted" has not arrived by the time "marker"
 	// does, it was never delivered.
-	keptConsumer := attach(t, l, "kept")
-	ensure(t, l, "kept")
+	keptConsumer := attachRecorder(t, l, "kept")
+	ensureListening(t, l, "kept")
 	notify(t, db, "released", "unwanted")
 	notify(t, db, "kept", "marker")
 	testenv.Eventually(t, "the marker", func() bool { return keptConsumer.has("marker") })
@@ -124,8 +124,8 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 	names := []string{"a", "b", "c"}
 	consumers := map[string]*recorder{}
 	for _, name := range names {
-		consumers[name] = attach(t, l, name)
-		ensure(t, l, name)
+		consumers[name] = attachRecorder(t, l, name)
+		ensureListening(t, l, name)
 	}
 	sessionID := l.Current().ID
 	for round := range 10 {
@@ -138,7 +138,7 @@ func TestListener_ReconnectsAfterTermination(t *testing.T) {
 		}
 		testenv.Eventually(t, "a new session", func() bool { return l.Current().ID > sessionID })
 		for _, name := range names {
-			require.Greater(t, ensure(t, l, name).ID, sessionID, "round=%v", round)
+			require.Greater(t, ensureListening(t, l, name).ID, sessionID, "round=%v", round)
 			l.Release(name)
 			marker := fmt.Sprintf("round %d on %s", round, name)
 			notify(t, db, name, marker)
@@ -167,7 +167,7 @@ func TestListener_RepeatedTermination(t *testing.T) {
 	detach, err := l.Attach("a", r)
 	require.NoError(t, err)
 	defer detach()
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 
 	startTime := time.Now()
 	sentCount := make(chan int, 1)
@@ -274,13 +274,13 @@ func TestListener_ServerRestart(t *testing.T) {
 	server := pgtest.Start(t)
 	url := server.URL("postgres")
 	l, _ := startListener(t, Config{URL: url})
-	r := attach(t, l, "a")
+	r := attachRecorder(t, l, "a")
 	for _, restart := range []func(){
 		func() { server.Stop("fast"); server.StartAgain() },
 		func() { server.Stop("immediate"); server.StartAgain() },
 		func() { crashBackend(t, url) },
 	} {
-		before := ensure(t, l, "a")
+		before := ensureListening(t, l, "a")
 		l.Release("a")
 		restart()
 		testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > before.ID })
@@ -294,7 +294,7 @@ func TestListener_ServerUnavailable(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, url)
 	l, logs := startListener(t, Config{URL: proxy.URL(url), EnsureTimeout: 300 * time.Millisecond})
-	attach(t, l, "old")
+	attachRecorder(t, l, "old")
 	testenv.Eventually(t, "the first session", func() bool { return l.Current().ID == 1 })
 	startTime := time.Now()
 	proxy.Refuse()
@@ -383,7 +383,7 @@ func TestListener_CanceledEnsureReleasesReference(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
 	l, _ := startListener(t, Config{URL: url})
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 	var callers sync.WaitGroup
 	for i := range 200 {
 		callers.Go(func() {
@@ -399,8 +399,8 @@ func TestListener_CanceledEnsureReleasesReference(t *testing.T) {
 		})
 	}
 	callers.Wait()
-	r := attach(t, l, "a")
-	ensure(t, l, "a")
+	r := attachRecorder(t, l, "a")
+	ensureListening(t, l, "a")
 	notify(t, db, "a", "alive")
 	testenv.Eventually(t, "a notification", func() bool { return r.has("alive") })
 	l.mu.Lock()
@@ -430,7 +430,7 @@ func TestNew_ParsesURL(t *testing.T) {
 	// The URL may be shared with the pool, so pool settings must be ignored.
 	url := pgtest.NewDatabase(t) + "&pool_max_conns=3&application_name=mine&default_query_exec_mode=exec"
 	l, _ := startListener(t, Config{URL: url})
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 }
 
 // To add or remove a channel, the listener interrupts its wait for notifications. This
@@ -445,7 +445,7 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 	detach, err := l.Attach("steady", r)
 	require.NoError(t, err)
 	defer detach()
-	ensure(t, l, "steady")
+	ensureListening(t, l, "steady")
 	stop := make(chan struct{})
 	var sent atomic.Int64
 	var wg sync.WaitGroup
@@ -465,7 +465,7 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 	})
 
 	for i := range 50 {
-		ensure(t, l, fmt.Sprintf("one_%d", i))
+		ensureListening(t, l, fmt.Sprintf("one_%d", i))
 	}
 	for i := range 200 {
 		wg.Go(func() {
@@ -477,7 +477,7 @@ func TestListener_EnsureUnderLoad(t *testing.T) {
 	for i := range 50 {
 		l.Release(fmt.Sprintf("one_%d", i))
 	}
-	ensure(t, l, "last")
+	ensureListening(t, l, "last")
 	close(stop)
 	wg.Wait()
 	testenv.Eventually(t, "the last notification", func() bool { return int64(r.lastPayload()) == sent.Load() })
@@ -497,7 +497,7 @@ func TestListener_EnsureDuringStartup(t *testing.T) {
 		var callers sync.WaitGroup
 		recorders := make([]*recorder, 200)
 		for i := range recorders {
-			recorders[i] = attach(t, l, fmt.Sprintf("boot_%d", i))
+			recorders[i] = attachRecorder(t, l, fmt.Sprintf("boot_%d", i))
 			callers.Go(func() {
 				ctx, cancel := context.WithTimeout(context.Background(), testenv.Timeout)
 				if i%2 == 1 {
@@ -545,7 +545,7 @@ func TestListener_StalledSessionIsTerminated(t *testing.T) {
 	detach, err := l.Attach("flood", pausedConsumer)
 	require.NoError(t, err)
 	defer detach()
-	sessionID := ensure(t, l, "flood").ID
+	sessionID := ensureListening(t, l, "flood").ID
 	// Send about 64 MB, more than the socket buffers can hold.
 	for range 8 {
 		pgtest.Exec(t, db, "select pg_notify('flood', g || repeat('x', 7900)) from generate_series(1, 1050) g")
@@ -564,7 +564,7 @@ func TestListener_ReportsQueueUsage(t *testing.T) {
 	url := server.URL("postgres")
 	db, idleConn := pgtest.Dial(t, url), pgtest.Dial(t, url)
 	l, _ := startListener(t, Config{URL: url, PingInterval: 20 * time.Millisecond})
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 	// A listening session that is idle in a transaction prevents queue cleanup.
 	pgtest.Exec(t, idleConn, "listen a")
 	pgtest.Exec(t, idleConn, "begin; select 1")
@@ -572,7 +572,7 @@ func TestListener_ReportsQueueUsage(t *testing.T) {
 	pgtest.Exec(t, db, "select pg_notify('a', g || repeat('x', 7900)) from generate_series(1, 1050) g")
 	testenv.Eventually(t, "queue usage to rise", func() bool { return l.State().QueueUsage > 0.0005 })
 	newListener, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
-	ensure(t, newListener, "a")
+	ensureListening(t, newListener, "a")
 	require.Greater(t, newListener.State().QueueUsage, 0.0005, "queue usage must be known before the first ping")
 	pgtest.Exec(t, idleConn, "rollback")
 	testenv.Eventually(t, "queue usage to fall", func() bool { return l.State().QueueUsage < 0.0005 })
@@ -631,11 +631,11 @@ func TestListener_RefreshOriginReconnects(t *testing.T) {
 	db := pgtest.Dial(t, url)
 	pgtest.Exec(t, db, "create table origin as select 1::bigint as id")
 	l, _ := startListener(t, Config{URL: url, OriginSQL: "select id from origin", PingInterval: time.Hour})
-	first := ensure(t, l, "a")
+	first := ensureListening(t, l, "a")
 	pgtest.Exec(t, db, "update origin set id = 2")
 
 	l.RefreshOrigin(7)
-	require.Equal(t, first, ensure(t, l, "b"), "RefreshOrigin must not reconnect unless it is given the session's origin")
+	require.Equal(t, first, ensureListening(t, l, "b"), "RefreshOrigin must not reconnect unless it is given the session's origin")
 
 	l.RefreshOrigin(first.Origin)
 	testenv.Eventually(t, "a session with the new origin", func() bool { return l.Current().Origin == 2 })

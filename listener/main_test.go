@@ -69,7 +69,7 @@ func startListener(t testing.TB, config Config, channels ...string) (*Listener, 
 	l, err := New(config)
 	require.NoError(t, err)
 	for _, name := range channels {
-		attach(t, l, name)
+		attachRecorder(t, l, name)
 	}
 	run(t, l.Run)
 	t.Cleanup(func() {
@@ -80,8 +80,8 @@ func startListener(t testing.TB, config Config, channels ...string) (*Listener, 
 	return l, logs
 }
 
-// ensure waits until l is listening on the named notify channel.
-func ensure(t testing.TB, l *Listener, name string) backlog.ListenSession {
+// ensureListening waits until l is listening on the named notify channel.
+func ensureListening(t testing.TB, l *Listener, name string) backlog.ListenSession {
 	t.Helper()
 	listenSession, err := l.Ensure(t.Context(), name)
 	require.NoError(t, err)
@@ -94,7 +94,7 @@ func (r *recorder) requireDelivery(t testing.TB, l *Listener, conn *pgx.Conn, na
 	t.Helper()
 	for deadline := time.Now().Add(testenv.Timeout); !r.has(payload); {
 		require.False(t, time.Now().After(deadline), "timed out waiting for %q", payload)
-		listenSession := ensure(t, l, name)
+		listenSession := ensureListening(t, l, name)
 		l.Release(name)
 		notify(t, conn, name, payload)
 		testenv.Eventually(t, fmt.Sprintf("delivery of %q or a reconnect", payload), func() bool {
@@ -175,7 +175,7 @@ func (r *recorder) counts() (sessions, disconnects int) {
 	return len(r.sessions), r.disconnects
 }
 
-func attach(t testing.TB, l *Listener, name string) *recorder {
+func attachRecorder(t testing.TB, l *Listener, name string) *recorder {
 	t.Helper()
 	r := &recorder{}
 	detach, err := l.Attach(name, r)

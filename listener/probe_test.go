@@ -57,7 +57,7 @@ func TestProbe_AcceptsSessionPooler(t *testing.T) {
 		return m
 	})
 	l, logs := startListener(t, Config{URL: proxy.url(url), Probe: newProbeFunc(url)})
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 	s := l.State()
 	require.True(t, s.Pooled)
 	require.NoError(t, s.ProbeErr)
@@ -96,7 +96,7 @@ func TestProbe_CommitFailure(t *testing.T) {
 		}
 		return probeSameDB(ctx, name, payload)
 	}})
-	firstSession := ensure(t, l, "a")
+	firstSession := ensureListening(t, l, "a")
 	err := l.State().ProbeErr
 	require.ErrorContains(t, err, "pool unavailable")
 	failProbe.Store(false)
@@ -115,8 +115,8 @@ func TestProbe_FailureAfterReconnectIsNotFatal(t *testing.T) {
 		}
 		return probeSameDB(ctx, name, payload)
 	}})
-	r := attach(t, l, "a")
-	ensure(t, l, "a")
+	r := attachRecorder(t, l, "a")
+	ensureListening(t, l, "a")
 	useOtherDB.Store(true)
 	db := pgtest.Dial(t, url)
 	killListeners(t, db)

@@ -40,7 +40,7 @@ func TestSession_Settings(t *testing.T) {
 		// Use OriginSQL to read the setting, because that query runs in the listener's session.
 		// Its result is returned as Origin.
 		l, _ := startListener(t, Config{URL: url, OriginSQL: fmt.Sprintf("select setting::bigint from pg_settings where name = '%s'", name)})
-		require.Equal(t, want, ensure(t, l, "a").Origin, name)
+		require.Equal(t, want, ensureListening(t, l, "a").Origin, name)
 	}
 }
 
@@ -54,12 +54,12 @@ func TestSession_HalfOpenConnection(t *testing.T) {
 			url := pgtest.NewDatabase(t)
 			proxy := pgtest.Proxy(t, url)
 			l, _ := startListener(t, Config{URL: proxy.URL(url), PingInterval: 50 * time.Millisecond, PingTimeout: 500 * time.Millisecond}, "a")
-			r := attach(t, l, "a")
-			before := ensure(t, l, "a")
+			r := attachRecorder(t, l, "a")
+			oldSession := ensureListening(t, l, "a")
 			proxy.Blackhole(directions)
 			testenv.Eventually(t, "the disconnect", func() bool { return l.Current().ID == 0 })
 			proxy.Restore()
-			testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > before.ID })
+			testenv.Eventually(t, "the next session", func() bool { return l.Current().ID > oldSession.ID })
 			r.requireDelivery(t, l, pgtest.Dial(t, url), "a", "after")
 		})
 	}
@@ -69,10 +69,10 @@ func TestSession_HalfOpenConnection(t *testing.T) {
 func TestSession_PingTimeoutAppliesToAllCommands(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		// interval is the ping interval. It also triggers the probe (a test NOTIFY), which runs
-		// just before a ping.
-		interval time.Duration
-		command  func(*Listener)
+		// Before a ping, the listener probes a new connection by sending itself a test
+		// NOTIFY. The "probe" case therefore needs only a short pingInterval.
+		pingInterval time.Duration
+		command      func(*Listener)
 	}{
 		"probe":  {100 * time.Millisecond, func(*Listener) {}},
 		"listen": {time.Hour, func(l *Listener) { go func() { _, _ = l.Ensure(context.Background(), "b") }() }},
@@ -83,9 +83,9 @@ func TestSession_PingTimeoutAppliesToAllCommands(t *testing.T) {
 			proxy := pgtest.Proxy(t, url)
 			l, _ := startListener(t, Config{
 				URL: proxy.URL(url), Probe: newProbeFunc(url),
-				PingInterval: test.interval, PingTimeout: 200 * time.Millisecond, CommandTimeout: time.Hour,
+				PingInterval: test.pingInterval, PingTimeout: 200 * time.Millisecond, CommandTimeout: time.Hour,
 			})
-			ensure(t, l, "a")
+			ensureListening(t, l, "a")
 			killListeners(t, pgtest.Dial(t, url))
 			testenv.Eventually(t, "a connection that has not been probed", func() bool { return l.Current().ID >= 2 })
 			sessionID := l.Current().ID
@@ -104,15 +104,15 @@ func TestSession_SurvivesSlowNetwork(t *testing.T) {
 	proxy := pgtest.Proxy(t, url)
 	proxy.Delay(100 * time.Millisecond)
 	l, _ := startListener(t, Config{URL: proxy.URL(url), PingInterval: 50 * time.Millisecond})
-	r := attach(t, l, "a")
-	first := ensure(t, l, "a")
+	r := attachRecorder(t, l, "a")
+	firstSession := ensureListening(t, l, "a")
 	db := pgtest.Dial(t, url)
 	for i := range 3 {
 		marker := fmt.Sprint(i)
 		notify(t, db, "a", marker)
 		testenv.Eventually(t, "a notification over a slow network", func() bool { return r.has(marker) })
 	}
-	require.Equal(t, first, l.Current())
+	require.Equal(t, firstSession, l.Current())
 }
 
 func TestSession_ReconnectsOnAnyError(t *testing.T) {
@@ -120,8 +120,10 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 100 * time.Millisecond, PingTimeout: 500 * time.Millisecond, HealthyAfter: time.Nanosecond})
-	r := attach(t, l, "a")
+	r := attachRecorder(t, l, "a")
 	db := pgtest.Dial(t, url)
+	// The raw messages that start with 'A' are notifications. The next four bytes are the
+	// message length.
 	faults := map[string]func(*proxiedConn){
 		"end of file":                func(conn *proxiedConn) { _ = conn.client.Close() },
 		"reset":                      func(conn *proxiedConn) { _ = conn.client.(*net.TCPConn).SetLinger(0); _ = conn.client.Close() },
@@ -142,10 +144,10 @@ func TestSession_ReconnectsOnAnyError(t *testing.T) {
 		"a broken notification queue": func(conn *proxiedConn) { conn.write(fatalResponse("58P01")) },
 	}
 	for name, inject := range faults {
-		before := ensure(t, l, "a")
+		oldSession := ensureListening(t, l, "a")
 		l.Release("a")
 		proxy.forEachConn(inject)
-		testenv.Eventually(t, "the next session after: "+name, func() bool { return l.Current().ID > before.ID })
+		testenv.Eventually(t, "the next session after: "+name, func() bool { return l.Current().ID > oldSession.ID })
 		r.requireDelivery(t, l, db, "a", name)
 	}
 }
@@ -155,9 +157,12 @@ func TestSession_RetriesAnyConnectError(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, logs := startListener(t, Config{URL: proxy.url(url)})
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
+	// These SQLSTATEs mean: cannot connect now, too many connections, invalid
+	// authorization, wrong password, unknown database, insufficient privilege and internal
+	// error.
 	for _, code := range []string{"57P03", "53300", "28000", "28P01", "3D000", "42501", "XX000"} {
-		before := l.Current()
+		oldSession := l.Current()
 		proxy.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
 			if _, ok := m.(*pgproto3.ReadyForQuery); ok {
 				return fatalResponse(code)
@@ -170,7 +175,7 @@ func TestSession_RetriesAnyConnectError(t *testing.T) {
 			return err != nil && strings.Contains(err.Error(), code)
 		})
 		proxy.setHooks(nil, nil)
-		testenv.Eventually(t, "recovery from "+code, func() bool { return l.Current().ID > before.ID })
+		testenv.Eventually(t, "recovery from "+code, func() bool { return l.Current().ID > oldSession.ID })
 	}
 	require.NotEmpty(t, logs.Lines("channel reconnect a"))
 }
@@ -218,8 +223,8 @@ func TestSession_RecoversFromQueueBug(t *testing.T) {
 func TestSession_InitialQueryErrors(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
-	noSchema, _ := startListener(t, Config{URL: url, OriginSQL: "select gone.origin()", EnsureTimeout: 300 * time.Millisecond})
-	err := awaitEnsureError(t, noSchema, "a", "origin")
+	noSchemaListener, _ := startListener(t, Config{URL: url, OriginSQL: "select gone.origin()", EnsureTimeout: 300 * time.Millisecond})
+	err := awaitEnsureError(t, noSchemaListener, "a", "origin")
 	require.ErrorIs(t, err, ErrNotListening)
 	require.ErrorContains(t, err, "schema has been migrated")
 
@@ -254,8 +259,8 @@ func TestSession_LaterListenFails(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, _ := startListener(t, Config{URL: proxy.url(url)})
-	r := attach(t, l, "a")
-	ensure(t, l, "a")
+	r := attachRecorder(t, l, "a")
+	ensureListening(t, l, "a")
 	var failed atomic.Bool
 	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if isListen(sql) && failed.CompareAndSwap(false, true) {
@@ -263,8 +268,8 @@ func TestSession_LaterListenFails(t *testing.T) {
 		}
 		return nil
 	}, nil)
-	require.EqualValues(t, 2, ensure(t, l, "b").ID)
-	ensure(t, l, "a")
+	require.EqualValues(t, 2, ensureListening(t, l, "b").ID)
+	ensureListening(t, l, "a")
 	notify(t, pgtest.Dial(t, url), "a", "delivered")
 	testenv.Eventually(t, "a notification", func() bool { return r.has("delivered") })
 }
@@ -277,7 +282,7 @@ func TestSession_DetectsLostRegistration(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 50 * time.Millisecond})
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 	var listenDropped atomic.Bool
 	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if strings.Contains(sql, `listen "b"`) && listenDropped.CompareAndSwap(false, true) {
@@ -285,7 +290,7 @@ func TestSession_DetectsLostRegistration(t *testing.T) {
 		}
 		return nil
 	}, nil)
-	ensure(t, l, "b")
+	ensureListening(t, l, "b")
 	testenv.Eventually(t, "the next session", func() bool { return l.Current().ID >= 2 })
 }
 
@@ -295,14 +300,15 @@ func TestSession_RejectsStandby(t *testing.T) {
 	standby := primary.Standby()
 	host := func(u string) string { return strings.Split(strings.TrimPrefix(u, "postgres://postgres@"), "/")[0] }
 	multiHostURL := fmt.Sprintf("postgres://postgres@%s,%s/postgres?sslmode=disable", host(standby.URL("")), host(primary.URL("")))
+	// With this OriginSQL, Origin is the port of the server that the listener chose.
 	l, _ := startListener(t, Config{URL: multiHostURL, OriginSQL: "select inet_server_port()"})
-	require.Equal(t, strings.Split(host(primary.URL("")), ":")[1], fmt.Sprint(ensure(t, l, "a").Origin))
+	require.Equal(t, strings.Split(host(primary.URL("")), ":")[1], fmt.Sprint(ensureListening(t, l, "a").Origin))
 
-	standbyOnly, _ := startListener(t, Config{URL: standby.URL("postgres"), EnsureTimeout: 100 * time.Millisecond})
-	require.ErrorIs(t, awaitEnsureError(t, standbyOnly, "a", "in recovery"), ErrNotListening)
+	standbyListener, _ := startListener(t, Config{URL: standby.URL("postgres"), EnsureTimeout: 100 * time.Millisecond})
+	require.ErrorIs(t, awaitEnsureError(t, standbyListener, "a", "in recovery"), ErrNotListening)
 	primary.Stop("immediate")
 	pgtest.Exec(t, pgtest.Dial(t, standby.URL("postgres")), "select pg_promote()")
-	testenv.Eventually(t, "the switch to the new primary", func() bool { return standbyOnly.Current().ID == 1 && l.Current().ID == 2 })
+	testenv.Eventually(t, "the switch to the new primary", func() bool { return standbyListener.Current().ID == 1 && l.Current().ID == 2 })
 }
 
 // A demoted server keeps its connections, so only the ping can detect the demotion.
@@ -311,13 +317,14 @@ func TestSession_DetectsDemotion(t *testing.T) {
 	url := pgtest.NewDatabase(t)
 	proxy := newWireProxy(t, url)
 	l, _ := startListener(t, Config{URL: proxy.url(url), PingInterval: 50 * time.Millisecond})
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 	proxy.setHooks(func(sql string) []pgproto3.BackendMessage {
 		if !strings.HasPrefix(sql, "select pg_is_in_recovery(), pg_notification_queue_usage()") {
 			return nil
 		}
 		return []pgproto3.BackendMessage{
 			&pgproto3.RowDescription{Fields: []pgproto3.FieldDescription{{Name: []byte("a")}, {Name: []byte("b")}, {Name: []byte("c")}}},
+			// The first column reports that the server is in recovery.
 			&pgproto3.DataRow{Values: [][]byte{[]byte("t"), []byte("0"), []byte("1")}},
 			&pgproto3.CommandComplete{CommandTag: []byte("SELECT 1")},
 			&pgproto3.ReadyForQuery{TxStatus: 'I'},
@@ -328,7 +335,7 @@ func TestSession_DetectsDemotion(t *testing.T) {
 		return s.Reconnects > 0 || errors.Is(s.Err, errRecovery)
 	})
 	proxy.setHooks(nil, nil)
-	ensure(t, l, "a")
+	ensureListening(t, l, "a")
 }
 
 func TestSession_OverridesRoleDefaults(t *testing.T) {
@@ -339,12 +346,12 @@ func TestSession_OverridesRoleDefaults(t *testing.T) {
 		pgtest.Exec(t, db, "alter role current_user in database "+db.Config().Database+" set "+setting)
 	}
 	l, _ := startListener(t, Config{URL: url, PingInterval: time.Hour})
-	r := attach(t, l, "a")
-	first := ensure(t, l, "a")
+	r := attachRecorder(t, l, "a")
+	firstSession := ensureListening(t, l, "a")
 	time.Sleep(time.Second) // longer than idle_session_timeout
 	notify(t, db, "a", "grüße")
 	testenv.Eventually(t, "a notification", func() bool { return r.has("grüße") })
-	require.Equal(t, first, l.Current())
+	require.Equal(t, firstSession, l.Current())
 }
 
 func TestSession_TooManyConnections(t *testing.T) {

@@ -125,7 +125,7 @@ type committer struct {
 	// neither block nor run callbacks.
 	mu         *sync.Mutex
 	laneWork   sync.Cond        // signaled when a lane is ready, and on stop
-	inLanes    commitqueue.Size // capacity used by items in lanes
+	laneUsage  commitqueue.Size // capacity used by items in lanes
 	operations commitqueue.Size // capacity used by operations
 	shared     queue            // items of streams that have no lane
 	batchDelay time.Duration    // see nextBatchDelayLocked
@@ -295,7 +295,7 @@ func (c *committer) nextBatchDelayLocked() time.Duration {
 	}
 	target := min((c.batchDelay+lockWait)*4/5, maxBatchDelay)
 	c.batchDelay += (target - c.batchDelay) / 3 // a moving average, because commit times vary
-	if c.shared.waiting.Len() >= c.cfg.MaxBatchFrames || c.items.Used.Bytes-c.inLanes.Bytes >= c.cfg.MaxBatchBytes {
+	if c.shared.waiting.Len() >= c.cfg.MaxBatchFrames || c.items.Used.Bytes-c.laneUsage.Bytes >= c.cfg.MaxBatchBytes {
 		c.batchDelay = 0 // the batch is full
 	}
 	if c.batchDelay < time.Millisecond {

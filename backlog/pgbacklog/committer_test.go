@@ -336,7 +336,7 @@ func startFakeCommitter(t *testing.T, cfg committerConfig) (*committer, *fakeTra
 		cancel()
 		<-done
 		assert.Zero(t, c.items.Used)
-		assert.Zero(t, c.inLanes)
+		assert.Zero(t, c.laneUsage)
 		assert.Zero(t, c.operations)
 		assert.Zero(t, c.shared.waiting.Len())
 	})

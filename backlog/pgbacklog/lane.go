@@ -80,7 +80,7 @@ func (c *committer) moveItemsToLanesLocked() {
 // appendToLaneLocked appends an item to a lane if the lane limits allow it. One lane may
 // use a quarter of the committer's queue capacity, and all lanes together may use half.
 func (c *committer) appendToLaneLocked(it *item, l *lane) error {
-	if !l.usage.Fits(it.Size(), c.cfg.queueShare(4)) || !c.inLanes.Fits(it.Size(), c.cfg.queueShare(2)) {
+	if !l.usage.Fits(it.Size(), c.cfg.queueShare(4)) || !c.laneUsage.Fits(it.Size(), c.cfg.queueShare(2)) {
 		return backlog.ErrPublishQueueFull
 	}
 	c.assignLaneLocked(it, l)
@@ -91,13 +91,13 @@ func (c *committer) appendToLaneLocked(it *item, l *lane) error {
 // assignLaneLocked assigns an item to a lane and counts it against the lane limits.
 func (c *committer) assignLaneLocked(it *item, l *lane) {
 	it.lane = l
-	c.inLanes.Add(it.Size())
+	c.laneUsage.Add(it.Size())
 	l.usage.Add(it.Size())
 }
 
 // unassignLaneLocked undoes assignLaneLocked.
 func (c *committer) unassignLaneLocked(it *item) {
-	c.inLanes.Sub(it.Size())
+	c.laneUsage.Sub(it.Size())
 	it.lane.usage.Sub(it.Size())
 	it.lane = nil
 }

@@ -20,10 +20,10 @@ import (
 // A lane is a separate publish queue for a stream that another transaction has locked. All
 // other streams use the shared queue, which is committed in batches.
 //
-// In the tests with a fake database, "a1" is frame 1 of stream "a", and the suffix "k"
-// adds an idempotency key. db.next() returns the next transaction. Its method commit("a")
-// commits but reports stream "a" as locked. A transaction named blocker is held open so
-// that the frames published in the meantime form one batch.
+// In the tests with a fake database, "a1" is frame 1 of stream "a", and the suffix "k" adds
+// an idempotency key. db.next() returns the next transaction. Calling commit("a") on that
+// transaction commits it but reports stream "a" as locked. A transaction named blocker is
+// held open so that the frames published in the meantime form one batch.
 
 func TestLane_LockedStreamMovesToLaneAndBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -60,8 +60,8 @@ func TestLane_LockedStreamMovesToLaneAndBack(t *testing.T) {
 	})
 }
 
-// Callbacks must run before a stream moves between the shared queue and its lane.
-// Otherwise the callbacks of later frames could overtake them.
+// The callbacks of finished publishes must run before their stream moves between the shared
+// queue and its lane. Otherwise the callbacks of later publishes could run first.
 func TestLane_CallbacksRunBeforeStreamMoves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{})
@@ -117,7 +117,7 @@ func TestLane_RoundRobin(t *testing.T) {
 		p.publish(t.Context(), "a1", "b1", "c1", "d1", "e1")
 		blocker.commit()
 		db.next().commit("a", "b", "c", "d", "e")
-		var turns []string
+		var attemptOrder []string
 		openTxs := []*fakeTransaction{db.next(), db.next()}
 		stream := func(tx *fakeTransaction) string { return tx.items[0].publication.Stream.Scope }
 		if stream(openTxs[0]) > stream(openTxs[1]) { // the two workers start in either order
@@ -126,12 +126,12 @@ func TestLane_RoundRobin(t *testing.T) {
 		for range 10 {
 			db.requireIdle() // no third transaction starts while both lane workers are busy
 			tx := openTxs[0]
-			turns = append(turns, stream(tx))
+			attemptOrder = append(attemptOrder, stream(tx))
 			time.Sleep(time.Second) // simulate the lock wait
 			tx.fail(errLockTimeout)
 			openTxs = []*fakeTransaction{openTxs[1], db.next()}
 		}
-		require.Equal(t, "[a b c d e a b c d e]", fmt.Sprint(turns))
+		require.Equal(t, "[a b c d e a b c d e]", fmt.Sprint(attemptOrder))
 		for len(openTxs) > 0 {
 			openTxs[0].commit()
 			openTxs = openTxs[1:]
@@ -208,7 +208,7 @@ func TestLane_CancelWhileQueued(t *testing.T) {
 		p.expect(context.Canceled, "a2")
 		lane.commit()
 		db.next().expect(t, "batch: a3").commit()
-		require.Zero(t, c.inLanes)
+		require.Zero(t, c.laneUsage)
 	})
 }
 
@@ -241,7 +241,8 @@ func TestLane_RetriesUnknownOutcomes(t *testing.T) {
 	})
 }
 
-// During an outage, unsent items fail immediately and retries eventually time out.
+// During an outage, publishes that were never sent fail immediately. Publishes with an
+// unknown outcome are retried until they time out.
 func TestLane_UnknownOutcomeDuringOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, db := startFakeCommitter(t, committerConfig{RetryTimeout: 10 * time.Second})
@@ -374,7 +375,7 @@ func TestLane_LockedStreamDoesNotBlockOthers(t *testing.T) {
 				payload := fmt.Sprint("locked ", i)
 				want = append(want, payload)
 				blockedPublishes = append(blockedPublishes, submit(t.Context(), s, publication("locked", payload)))
-				mustPublishRound(t, s, i)
+				publishToUnlockedStreams(t, s, i)
 			}
 			for _, p := range blockedPublishes {
 				require.True(t, p.isPending())
@@ -392,8 +393,8 @@ func TestLane_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	}
 }
 
-// mustPublishRound publishes one frame to each of 50 unlocked streams.
-func mustPublishRound(t *testing.T, s *Store, round int) {
+// publishToUnlockedStreams publishes one frame to each of 50 unlocked streams.
+func publishToUnlockedStreams(t *testing.T, s *Store, round int) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
@@ -412,21 +413,21 @@ func TestLane_Deadline(t *testing.T) {
 	s, appConn := startStore(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, appConn, "begin")
 	pgtest.Exec(t, appConn, `select fanfare.publish('c', 'locked', 'external')`)
-	var latePublishes []*pendingPublish
+	var noDeadlinePublishes []*pendingPublish
 	err := retryIfOutcomeUnknown(time.Second, func(timeout time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
-		earlyPublish := submit(ctx, s, publication("locked", "early"))
-		latePublishes = append(latePublishes, submit(t.Context(), s, publication("locked", "late")))
-		_, err := earlyPublish.wait(t)
+		expiringPublish := submit(ctx, s, publication("locked", "expiring"))
+		noDeadlinePublishes = append(noDeadlinePublishes, submit(t.Context(), s, publication("locked", "no deadline")))
+		_, err := expiringPublish.wait(t)
 		return err
 	})
 	assert.ErrorIs(t, err, context.DeadlineExceeded)
 	pgtest.Exec(t, appConn, "commit")
-	for _, p := range latePublishes {
+	for _, p := range noDeadlinePublishes {
 		p.requireSuccess(t)
 	}
-	got, want := storedPayloads(t, appConn, "locked"), append([]string{"external"}, slices.Repeat([]string{"late"}, len(latePublishes))...)
+	got, want := storedPayloads(t, appConn, "locked"), append([]string{"external"}, slices.Repeat([]string{"no deadline"}, len(noDeadlinePublishes))...)
 	require.Equal(t, want, got)
 }
 
@@ -434,34 +435,35 @@ func TestLane_MoreLanesThanWorkers(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	s := startStore(t, url)
-	lockedConn, freedConn := pgtest.Dial(t, url), pgtest.Dial(t, url)
-	for conn, scope := range map[*pgx.Conn]string{lockedConn: "locked", freedConn: "freed"} {
+	longLockConn, shortLockConn := pgtest.Dial(t, url), pgtest.Dial(t, url)
+	for conn, scope := range map[*pgx.Conn]string{longLockConn: "locked", shortLockConn: "freed"} {
 		pgtest.Exec(t, conn, "begin")
 		for i := range 12 {
 			pgtest.Exec(t, conn, `select fanfare.publish('c', $1, 'external')`, fmt.Sprint(scope, i))
 		}
 	}
-	var lockedPublishes, freedPublishes []*pendingPublish
+	var longLockPublishes, shortLockPublishes []*pendingPublish
 	for i := range 12 {
-		lockedPublishes = append(lockedPublishes, submit(t.Context(), s, publication(fmt.Sprint("locked", i), "x")))
-		freedPublishes = append(freedPublishes, submit(t.Context(), s, publication(fmt.Sprint("freed", i), "x")))
+		longLockPublishes = append(longLockPublishes, submit(t.Context(), s, publication(fmt.Sprint("locked", i), "x")))
+		shortLockPublishes = append(shortLockPublishes, submit(t.Context(), s, publication(fmt.Sprint("freed", i), "x")))
 	}
-	mustPublishRound(t, s, 0)
-	pgtest.Exec(t, freedConn, "rollback")
-	for _, p := range freedPublishes {
+	publishToUnlockedStreams(t, s, 0)
+	pgtest.Exec(t, shortLockConn, "rollback")
+	for _, p := range shortLockPublishes {
 		p.requireSuccess(t)
 	}
-	for _, p := range lockedPublishes {
+	for _, p := range longLockPublishes {
 		require.True(t, p.isPending())
 	}
-	pgtest.Exec(t, lockedConn, "rollback")
-	for _, p := range lockedPublishes {
+	pgtest.Exec(t, longLockConn, "rollback")
+	for _, p := range longLockPublishes {
 		p.requireSuccess(t)
 	}
 }
 
 // The store must release its locks before deadlock_timeout, so that the application is
-// never the deadlock victim. The test is serial because it races with that timeout.
+// never the deadlock victim. The test does not run in parallel, because CPU contention
+// could delay the store beyond that timeout.
 func TestLane_ApplicationWinsDeadlocks(t *testing.T) {
 	url := newMigratedDatabase(t) + "&deadlock_timeout=500ms"
 	s, appConn := startStore(t, url), pgtest.Dial(t, url)

@@ -25,7 +25,7 @@ func awaitLaneItems(t *testing.T, s *Store, n int) {
 	testenv.Eventually(t, fmt.Sprint(n, " items in lanes"), func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.inLanes.Count == n
+		return s.committer.laneUsage.Count == n
 	})
 }
 
@@ -52,7 +52,7 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	testenv.Eventually(t, "all operations to wait in the two locked streams' lanes", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.inLanes.Count == 2*callers && len(s.committer.lanes) == 2
+		return s.committer.laneUsage.Count == 2*callers && len(s.committer.lanes) == 2
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
@@ -77,7 +77,7 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	testenv.Eventually(t, "all queue capacity to be released", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.items.Used == commitqueue.Size{} && s.committer.inLanes == commitqueue.Size{} && s.committer.operations == commitqueue.Size{} && len(s.committer.lanes) == 0
+		return s.committer.items.Used == commitqueue.Size{} && s.committer.laneUsage == commitqueue.Size{} && s.committer.operations == commitqueue.Size{} && len(s.committer.lanes) == 0
 	})
 }
 

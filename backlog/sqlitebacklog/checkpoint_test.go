@@ -17,8 +17,8 @@ import (
 
 const testCheckpointPages = 15
 
-// openSmallWAL opens a store that checkpoints every testCheckpointPages pages.
-func openSmallWAL(t *testing.T, log *testenv.Logs) *runningStore {
+// openWithSmallWAL opens a store that checkpoints every testCheckpointPages pages.
+func openWithSmallWAL(t *testing.T, log *testenv.Logs) *runningStore {
 	t.Helper()
 	s, err := open(t.Context(), Config{
 		Path: tempPath(t), Logger: log.Logger(), JanitorInterval: time.Hour,
@@ -48,7 +48,7 @@ func TestCheckpoint_LimitsWALSizeDuringConcurrentReads(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	var log testenv.Logs
-	s := openSmallWAL(t, &log)
+	s := openWithSmallWAL(t, &log)
 	publish(t, s, "a", "x")
 	ctx, cancel := context.WithCancel(t.Context())
 	var readers sync.WaitGroup
@@ -68,7 +68,8 @@ func TestCheckpoint_LimitsWALSizeDuringConcurrentReads(t *testing.T) {
 	// Once the WAL reaches restartFactor*testCheckpointPages pages, a checkpoint waits for
 	// the readers so that the WAL can be reused. Each publish writes about six pages, so
 	// the WAL reaches that threshold several times. On a busy machine the wait can time
-	// out. Each timeout doubles the threshold, and therefore the size allowed below.
+	// out. Each timeout doubles the threshold, so the assertion below doubles the allowed
+	// WAL size once per timeout.
 	publishMany(t, s, "a", 60)
 	timeouts := len(log.Lines("checkpoint incomplete"))
 	const walPageBytes = 4096 + 24 // a page and its WAL frame header
@@ -81,7 +82,7 @@ func TestCheckpoint_LongExternalReader(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
 	var log testenv.Logs
-	s := openSmallWAL(t, &log)
+	s := openWithSmallWAL(t, &log)
 	publish(t, s, "a", "x")
 	externalDB, err := sql.Open("sqlite", s.path)
 	require.NoError(t, err)

@@ -76,8 +76,8 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 	t.Parallel()
 	s := openPaused(t, Config{})
 	ctx, cancel := context.WithCancel(t.Context())
-	singleResult := submit(ctx, s, frame("a", "withdrawn"))
-	keptResult := submit(t.Context(), s, frame("a", "kept"))
+	singleResult := submit(ctx, s, frame("a", "canceled"))
+	uncanceledResult := submit(t.Context(), s, frame("a", "not canceled"))
 	batchAndCloseErrs := make(chan error, 2)
 	go func() {
 		_, err := s.PublishBatch(ctx, []backlog.Publication{frame("a", "1"), frame("a", "2")})
@@ -94,10 +94,10 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 	require.ErrorIs(t, <-batchAndCloseErrs, context.Canceled)
 	require.Equal(t, 1, s.queuedFrames())
 	s.release()
-	r := awaitResult(t, keptResult)
+	r := awaitResult(t, uncanceledResult)
 	require.NoError(t, r.err)
 	require.EqualValues(t, 1, r.outcome.Position.Sequence)
-	require.Equal(t, []string{"kept"}, payloads(t, s, "a"))
+	require.Equal(t, []string{"not canceled"}, payloads(t, s, "a"))
 }
 
 // openWithFullBus opens a store whose transactions commit but are not acknowledged until
@@ -125,19 +125,19 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 	t.Parallel()
 	s, unblock := openWithFullBus(t, Config{MaxQueuedFrames: 3})
 	ctx, cancel := context.WithCancel(t.Context())
-	inFlightResult := submit(ctx, s, frame("a", "late"))
-	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
+	inFlightResult := submit(ctx, s, frame("a", "in flight"))
+	testenv.Eventually(t, "the frame is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
 	queued := []<-chan result{submit(t.Context(), s, frame("a", "1")), submit(t.Context(), s, frame("a", "2"))}
 	cancel()
 	require.ErrorIs(t, awaitResult(t, inFlightResult).err, backlog.ErrOutcomeUnknown)
 	require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, frame("a", "3"))).err, backlog.ErrPublishQueueFull)
 	unblock()
-	for i, w := range queued {
-		r := awaitResult(t, w)
+	for i, pendingResult := range queued {
+		r := awaitResult(t, pendingResult)
 		require.NoError(t, r.err)
 		require.Equal(t, uint64(i+2), r.outcome.Position.Sequence)
 	}
-	require.Equal(t, []string{"late", "1", "2"}, payloads(t, s, "a"))
+	require.Equal(t, []string{"in flight", "1", "2"}, payloads(t, s, "a"))
 	select {
 	case r := <-inFlightResult:
 		t.Errorf("duplicate callback: %+v", r)
@@ -203,7 +203,7 @@ func TestCommitter_CallbackMaySubmit(t *testing.T) {
 	require.Len(t, payloads(t, s, "a"), frames)
 }
 
-// Shutdown finishes the transaction in flight, and fails queued and new items.
+// Shutdown finishes the transaction in flight, but queued and new publishes fail.
 func TestCommitter_Shutdown(t *testing.T) {
 	t.Parallel()
 	s := openPaused(t, Config{})
@@ -220,7 +220,7 @@ func TestCommitter_Shutdown(t *testing.T) {
 
 	blockedStore, _ := openWithFullBus(t, Config{})
 	inFlightResult := submit(t.Context(), blockedStore, frame("a", "in flight"))
-	testenv.Eventually(t, "the item is committed", func() bool { return len(payloads(t, blockedStore, "a")) == 1 })
+	testenv.Eventually(t, "the frame is committed", func() bool { return len(payloads(t, blockedStore, "a")) == 1 })
 	queued = submit(t.Context(), blockedStore, frame("a", "queued"))
 	go blockedStore.stop()
 	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)
@@ -286,6 +286,8 @@ func TestCommitter_PreparesStatementsAfterReconnect(t *testing.T) {
 		conn, err := s.writer.Conn(t.Context())
 		require.NoError(t, err)
 		s.committer.closeStatements(conn)
+		// ErrBadConn makes database/sql discard the connection, so the next publish
+		// reconnects.
 		require.ErrorIs(t, conn.Raw(func(any) error { return driver.ErrBadConn }), driver.ErrBadConn)
 		_ = conn.Close()
 	}

@@ -768,7 +768,7 @@ func TestREADME_ExamplesRun(t *testing.T) {
 			fmt.Fprint(w, `<!doctype html><link rel="icon" href="data:,"><script>shown = []; show = ({text}) => shown.push(text)</script><body>`, code)
 		})
 	}
-	page := browsertest.Start(t).Blank()
+	page := browsertest.Start(t).OpenBlank()
 	for i, block := range examples {
 		page.Navigate(fmt.Sprintf("%s/example/%d", f.url, i))
 		if strings.Contains(block[2], "publish(") {

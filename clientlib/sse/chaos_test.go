@@ -49,7 +49,8 @@ type edge struct {
 func (e *edge) start(t *testing.T) {
 	listener, err := net.Listen("tcp", e.addr)
 	require.NoError(t, err)
-	// Tiny event caches force clients to replay frames from the server.
+	// RelayBytes and MaxRelayBytes keep the handler's event caches tiny, so that
+	// reconnecting clients have to replay frames from a replica.
 	e.handler = sse.New(e.client, sse.Config{Retry: time.Millisecond, Linger: 200 * time.Millisecond, RelayBytes: 4 << 10, MaxRelayBytes: 12 << 10})
 	server := &http.Server{Handler: e.handler, ErrorLog: log.New(&e.errorLog, "", 0), Protocols: protocols(true, true)}
 	e.server = server
@@ -70,7 +71,7 @@ func (e *edge) restart(t *testing.T, drain bool) {
 }
 
 // Replicas and SSE servers crash, drain and lose connections under load. Clients resume
-// with Last-Event-ID on either server and over either HTTP version.
+// with Last-Event-ID on either SSE server and over either HTTP version.
 func TestHandler_GuaranteesHoldUnderChaos(t *testing.T) {
 	t.Parallel()
 	servicetest.OnEachStore(t, servicetest.Needs{servicetest.Replicas}, func(t *testing.T, db servicetest.Database) {

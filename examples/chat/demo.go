@@ -171,8 +171,9 @@ func (d *demo) run(ctx context.Context) error {
 
 // supervise runs p and, if it is a replica, restarts it whenever it exits.
 func (d *demo) supervise(ctx context.Context, p *launch.Process) error {
-	// Print the PID only after a restart. demo.run prints the initial PIDs.
-	for run := p.Run; ; run = d.runAndPrintPID(p) {
+	// The first iteration uses plain p.Run, because demo.run prints the initial PIDs. Each
+	// restart must print the new PID itself.
+	for run := p.Run; ; run = d.runnerThatPrintsPID(p) {
 		err := run(ctx)
 		if err == nil || !d.isReplica(p) {
 			return err
@@ -186,8 +187,8 @@ func (d *demo) supervise(ctx context.Context, p *launch.Process) error {
 	}
 }
 
-// runAndPrintPID returns a function that runs p and prints its PID once it is ready.
-func (d *demo) runAndPrintPID(p *launch.Process) func(context.Context) error {
+// runnerThatPrintsPID returns a function that runs p and prints its PID once it is ready.
+func (d *demo) runnerThatPrintsPID(p *launch.Process) func(context.Context) error {
 	return func(ctx context.Context) error {
 		readyCtx, cancel := context.WithCancel(ctx)
 		var wg sync.WaitGroup

@@ -526,18 +526,18 @@ func TestJWKS_DuplicateKeyIDs(t *testing.T) {
 	}
 }
 
-// The verifier tries at most maxTriedKeys keys per token, so it must try the key with the
+// The verifier tries at most maxKeysToTry keys per token, so it must try the key with the
 // matching ID before keys that have no ID.
 func TestJWKS_PrefersMatchingKeyID(t *testing.T) {
 	t.Parallel()
 	server := startIssuer(t)
 	var keys []map[string]any
-	for range maxTriedKeys {
+	for range maxKeysToTry {
 		keys = append(keys, jwk(newEd25519Signer(), ""))
 	}
 	server.serve(jwkSet(append(keys, jwk(ed25519Signer(), "last"))...))
 	var staticKeys []Key
-	for range maxTriedKeys {
+	for range maxKeysToTry {
 		staticKeys = append(staticKeys, newEd25519Signer().keys(t, "")...)
 	}
 	v := newVerifier(t, Config{JWKSURL: server.url, Keys: staticKeys})

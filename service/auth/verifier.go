@@ -20,8 +20,8 @@ import (
 // MaxTokenBytes is the size of the largest accepted token.
 const MaxTokenBytes = 8 << 10
 
-// maxTriedKeys limits the signature checks that one forged token can cause.
-const maxTriedKeys = 16
+// maxKeysToTry limits the signature checks that one forged token can cause.
+const maxKeysToTry = 16
 
 const defaultLeeway = 30 * time.Second
 
@@ -85,10 +85,10 @@ type Verifier struct {
 // If JWKSURL is set, NewVerifier waits up to 5 seconds for the first fetch of the keys. It
 // succeeds even if that fetch fails.
 //
-// Until ctx ends, a goroutine then refreshes the keys every 5 minutes, or 30
-// seconds after a failure. Tokens with an unknown key trigger at most one extra fetch per
-// 10 seconds. As an exception, a token that arrives during a fetch can trigger a second
-// fetch right away if the first did not return its key.
+// A goroutine then refreshes the keys every 5 minutes (30 seconds after a failure) until
+// ctx ends. Tokens with an unknown key trigger extra fetches, at most one every 10 seconds.
+// There is one exception to that limit: if a token arrives during a fetch and that fetch
+// does not return the token's key, another fetch can start immediately.
 func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 	config = config.withDefaults()
 	if len(config.Keys) == 0 && config.JWKSURL == "" {
@@ -164,7 +164,9 @@ func (v *Verifier) verify(ctx context.Context, token string) (*Identity, error) 
 		identity, _, err := v.verifyWithoutFetch(token)
 		return identity, classifyError(err)
 	}
-	// JWKS fetches are numbered from 1. Each counter is the number of a fetch, or 0.
+	// JWKS fetches are numbered from 1. These are the numbers of the latest fetches that
+	// had started, finished and succeeded when the token arrived. Zero means that there was
+	// no such fetch.
 	lastStartedAtArrival, lastFinished, lastSuccessful := v.jwks.counters()
 	identity, keyMissing, err := v.verifyWithoutFetch(token)
 	// Only a fetch that started after the token arrived is sure to include the token's
@@ -209,8 +211,8 @@ func (v *Verifier) verifyWithoutFetch(token string) (identity *Identity, keyMiss
 
 var errNoMatchingKey = errors.New("no key matches the token's alg and kid")
 
-// candidateKeys returns the keys to try. keyMissing means the token could come from the
-// JWKS issuer but matches none of its cached keys.
+// candidateKeys returns the keys to try. keyMissing is true if the token uses a public-key
+// algorithm and a JWKS is configured, but no cached JWKS key matches the token.
 func (v *Verifier) candidateKeys(t *jwt.Token) (set any, keyMissing bool, err error) {
 	// Unsupported critical extensions invalidate a token (RFC 7515, section 4.1.11), and
 	// this package supports none.
@@ -234,7 +236,7 @@ func (v *Verifier) candidateKeys(t *jwt.Token) (set any, keyMissing bool, err er
 	return selectKeys(keys, kid), keyMissing, nil
 }
 
-// selectKeys returns up to maxTriedKeys keys, exact ID matches first.
+// selectKeys returns up to maxKeysToTry keys, exact ID matches first.
 func selectKeys(keys []Key, kid string) jwt.VerificationKeySet {
 	slices.SortStableFunc(keys, func(a, b Key) int {
 		switch {
@@ -247,7 +249,7 @@ func selectKeys(keys []Key, kid string) jwt.VerificationKeySet {
 		}
 	})
 	var set jwt.VerificationKeySet
-	for _, k := range keys[:min(len(keys), maxTriedKeys)] {
+	for _, k := range keys[:min(len(keys), maxKeysToTry)] {
 		set.Keys = append(set.Keys, k.material)
 	}
 	return set
@@ -282,8 +284,8 @@ func classifyError(err error) error {
 	return fmt.Errorf("%w: %w", ErrInvalid, err)
 }
 
-// nonExpiryErrors take precedence over expiry, because renewing the token would not fix
-// them.
+// nonExpiryErrors are reported as ErrInvalid even if the token has also expired, because
+// renewing the token would not fix these errors.
 var nonExpiryErrors = []error{
 	jwt.ErrTokenMalformed, jwt.ErrTokenUnverifiable, jwt.ErrTokenSignatureInvalid, jwt.ErrTokenRequiredClaimMissing,
 	jwt.ErrTokenInvalidAudience, jwt.ErrTokenInvalidIssuer, jwt.ErrTokenUsedBeforeIssued, jwt.ErrTokenNotValidYet,

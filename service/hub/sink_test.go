@@ -40,10 +40,11 @@ func TestOnListen_RefreshesAllStreamsInOneLoad(t *testing.T) {
 	})
 }
 
-// After a failover that lost commits, the new server may announce a frame whose sequence
-// directly follows the hub's head. The refresh detects lost commits by checking that the
-// hub's head is in the store. If the hub appended the new frame first, that check would
-// pass and hide the loss.
+// A failover changes the origin (the ID of the database's history) and may lose commits.
+// The refresh detects the loss by checking whether the hub's newest frame is still in the
+// store. The hub must therefore not append frames from the new server before the refresh,
+// even if their sequence numbers continue the stream. An appended frame would be found in
+// the store, which would hide the loss.
 func TestOnListen_NewOriginWaitsForRefresh(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 7)
@@ -85,6 +86,7 @@ func TestOnListen_SameOriginKeepsAppending(t *testing.T) {
 	})
 }
 
+// A resync rereads the state of all streams from the store.
 func TestResync_RateLimited(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.subscribe(orders, Oldest()).expectCaughtUp()
@@ -184,16 +186,16 @@ func TestOutage_ReportedOnce(t *testing.T) {
 		},
 	}
 	for name, outage := range outages {
-		for _, firstLost := range []bool{false, true} { // the lost ephemeral frame is the stream's first
-			for _, beforeRefresh := range []bool{false, true} { // the next ephemeral frame arrives before the refresh
-				t.Run(fmt.Sprintf("%s/firstLost=%t/beforeRefresh=%t", name, firstLost, beforeRefresh), func(t *testing.T) {
+		for _, firstEphemeralLost := range []bool{false, true} { // the lost ephemeral frame is the stream's first
+			for _, publishBeforeRefresh := range []bool{false, true} { // the next ephemeral frame arrives before the refresh
+				t.Run(fmt.Sprintf("%s/firstEphemeralLost=%t/publishBeforeRefresh=%t", name, firstEphemeralLost, publishBeforeRefresh), func(t *testing.T) {
 					withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 						durableOnlyStream := streamName(7)
 						fx.publishMany(durableOnlyStream, 0, 1)
 						durableSub := fx.subscribe(durableOnlyStream, Oldest())
 						durableSub.readFrames(1)
 						s, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
-						if !firstLost {
+						if !firstEphemeralLost {
 							fx.publishEphemerals(orders, 0, 1)
 						}
 						fx.publishMany(orders, 0, 5)
@@ -201,7 +203,7 @@ func TestOutage_ReportedOnce(t *testing.T) {
 						s.expectCaughtUpAndIdle()
 						for i := range 3 {
 							outage(fx)
-							if !beforeRefresh {
+							if !publishBeforeRefresh {
 								time.Sleep(minResyncDelay)
 								synctest.Wait()
 							}
@@ -211,7 +213,7 @@ func TestOutage_ReportedOnce(t *testing.T) {
 							require.Equal(t, g.ResumeAfter, g.Requested)
 							require.Equal(t, uint64(1), g.Oldest)
 							require.GreaterOrEqual(t, g.Head.Sequence, uint64(5))
-							if firstLost {
+							if firstEphemeralLost {
 								require.Len(t, s.ephemeral, i)
 							} else {
 								require.Len(t, s.ephemeral, i+1)
@@ -304,7 +306,7 @@ func TestOutage_BeforeFirstFrame(t *testing.T) {
 }
 
 // The Gap must appear exactly where frames were lost, even if the frames around it were
-// buffered until a store read.
+// buffered while the hub waited for a store read.
 func TestOutage_BetweenBufferedFrames(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
@@ -340,7 +342,7 @@ func TestOutage_BetweenBufferedFrames(t *testing.T) {
 	})
 }
 
-func TestOutage_SurvivesEviction(t *testing.T) {
+func TestOutage_GapSurvivesFrameEviction(t *testing.T) {
 	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(orders, 0, 1)
 		s := fx.subscribe(orders, Live())
@@ -356,8 +358,8 @@ func TestOutage_SurvivesEviction(t *testing.T) {
 	})
 }
 
-// On a closed stream the current tail is empty, so the Gap for an outage must report the
-// closed epoch's positions, as Subscribed does.
+// The hub holds no current frames for a closed stream. The Gap for an outage must therefore
+// report the positions from before the close, as the Subscribed notice does.
 func TestOutage_OnClosedStream(t *testing.T) {
 	requireGapMatchesSubscribed := func(t *testing.T, s *subscriber, g Gap) {
 		t.Helper()
@@ -398,7 +400,7 @@ func TestOutage_OnClosedStream(t *testing.T) {
 	for _, resident := range []bool{true, false} {
 		t.Run(fmt.Sprint("reconnect/resident=", resident), func(t *testing.T) {
 			withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-				if resident { // the hub learns of the close from its announcement
+				if resident { // load the stream into the hub, so that the hub processes the close announcement
 					fx.publishMany(orders, 100, 1)
 					fx.publishEphemerals(orders, 100, 1)
 					fx.subscribe(orders, Oldest()).expectCaughtUp()

@@ -117,7 +117,7 @@ func TestPollMode_SurvivesDatabaseRestarts(t *testing.T) {
 		rec.follow(nthStream(i%streams), servicetest.FollowerConfig{Client: fx.randomClient})
 	}
 	var sent atomic.Int64
-	stop := repeat(t, 5*time.Millisecond, func() error {
+	stop := repeatInBackground(t, 5*time.Millisecond, func() error {
 		i := int(sent.Add(1))
 		frame := durable(nthStream(i%streams), strconv.Itoa(i))
 		frame.IdempotencyKey = strconv.Itoa(i)

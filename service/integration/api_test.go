@@ -60,7 +60,7 @@ func TestPublish_StatusCodes(t *testing.T) {
 			require.EqualValues(t, 1, response.GetPosition().GetSequence())
 		}
 		requireCode(t, fx.tryPublish(frameWithKey("different")), codes.AlreadyExists)
-		requireCode(t, fx.tryPublish(durable(testStream, padded(0, backlog.DefaultMaxFrameBytes))), codes.InvalidArgument)
+		requireCode(t, fx.tryPublish(durable(testStream, paddedNumber(0, backlog.DefaultMaxFrameBytes))), codes.InvalidArgument)
 		requireCode(t, fx.tryPublish(&fanfarev1.FrameInput{Channel: "a\x00b"}), codes.InvalidArgument)
 
 		sub := fx.subscribe(live(testStream))
@@ -88,7 +88,7 @@ func TestPublish_PreservesContent(t *testing.T) {
 		}
 		frames := []*fanfarev1.FrameInput{
 			{},
-			{Payload: generate(256, func(i int) byte { return byte(i) })},
+			{Payload: makeSlice(256, func(i int) byte { return byte(i) })},
 			{Payload: []byte(`{"nul":"\u0000"}`), ContentType: "application/json"},
 			{Headers: headers},
 			{Payload: []byte("x"), Headers: headers, ContentType: strings.Repeat("c", 255), EventType: strings.Repeat("é", 127)},
@@ -177,7 +177,7 @@ func TestReadFrames_Pagination(t *testing.T) {
 			require.LessOrEqual(t, len(page.GetFrames()), 10, "a page holds at most 1 MiB")
 			got = append(got, payloads(page.GetFrames())...)
 		}
-		require.Equal(t, generate(frames, strconv.Itoa), got)
+		require.Equal(t, makeSlice(frames, strconv.Itoa), got)
 
 		page, err := fx.replicaB.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope, Limit: 2})
 		require.NoError(t, err)

@@ -61,12 +61,12 @@ func TestStalledSubscriber_EvictedWhenEphemeralFramesExpire(t *testing.T) {
 	client := dial(t, fx.replicaB.Addr, grpc.WithStaticConnWindowSize(64<<10))
 	active, stalled := fx.subscribeVia(client, live(testStream)), fx.subscribeVia(client, live(testStream))
 	for i := range 70 {
-		fx.publish(ephemeral(testStream, padded(i, 16_000)))
+		fx.publish(ephemeral(testStream, paddedNumber(i, 16_000)))
 		active.requirePayloads(strconv.Itoa(i))
 	}
 	stalled.requireEvicted()
 	require.NotEmpty(t, stalled.frames)
-	require.Equal(t, generate(len(stalled.frames), strconv.Itoa), payloads(stalled.frames))
+	require.Equal(t, makeSlice(len(stalled.frames), strconv.Itoa), payloads(stalled.frames))
 	fx.publishAndExpectMarker(testStream, active, fx.resume(testStream, stalled.position))
 }
 
@@ -78,12 +78,12 @@ func TestStalledSubscriber_RemovedOnConnectionReset(t *testing.T) {
 		client := dial(t, fx.replicaB.Addr)
 		fx.subscribeN(client, 3, live(testStream))
 		const frames = 60
-		fx.publishAll(generate(frames, func(i int) *fanfarev1.FrameInput {
-			frame := durable(testStream, padded(i, 8000))
+		fx.publishAll(makeSlice(frames, func(i int) *fanfarev1.FrameInput {
+			frame := durable(testStream, paddedNumber(i, 8000))
 			frame.Ephemeral = round%2 == 1
 			return frame
 		})...)
-		active.requirePayloads(generate(frames, strconv.Itoa)...)
+		active.requirePayloads(makeSlice(frames, strconv.Itoa)...)
 		client.reset()
 		fx.awaitSubscribers(1)
 	}
@@ -129,7 +129,7 @@ func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
 	fx.publishN(testStream, 2, 100_000) // larger than the HTTP/2 stream window, so never fully sent
-	defer repeat(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })()
+	defer repeatInBackground(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })()
 	connect := func(unreadCalls int) (activeCallEnded <-chan error) {
 		client := dial(t, fx.replicaB.Addr)
 		activeCallEnded = async(fx.subscribeVia(client, live(otherStream)).readToEnd)

@@ -37,7 +37,7 @@ func TestChaos(t *testing.T) {
 		for i := range testenv.Scale(60, 200) {
 			c.startFollower(i)
 		}
-		stopFuncs := []func(){repeat(t, 0, c.stallFollower), repeat(t, 100*time.Millisecond, c.sampleMemory)}
+		stopFuncs := []func(){repeatInBackground(t, 0, c.stallFollower), repeatInBackground(t, 100*time.Millisecond, c.sampleMemory)}
 		for i := range chaosPublishers {
 			stopFuncs = append(stopFuncs, c.startPublisher(i))
 		}
@@ -50,7 +50,7 @@ func TestChaos(t *testing.T) {
 
 		restarts := slices.Repeat([]func(){func() { fx.restart(); c.useCurrentReplicas() }}, testenv.Scale(4, 10))
 		if db.Has(servicetest.Outages) {
-			stopFuncs = append(stopFuncs, repeat(t, 200*time.Millisecond, c.killListeners))
+			stopFuncs = append(stopFuncs, repeatInBackground(t, 200*time.Millisecond, c.killListeners))
 			restarts = []func(){func() { fx.db.Server.Restart("fast") }, func() { fx.db.Server.Restart("immediate") }}
 		}
 		framesBetweenRestarts := int64(testenv.Scale(1000, 100_000) / (len(restarts) + 1))
@@ -155,12 +155,12 @@ func (c *chaos) killListeners() error {
 // randomFrames returns between 1 and maxFrames frames. Some are too large to inline in a
 // NOTIFY, and half of the streams also carry ephemeral frames.
 func (c *chaos) randomFrames(maxFrames int) []*fanfarev1.FrameInput {
-	return generate(1+rand.N(maxFrames), func(int) *fanfarev1.FrameInput {
+	return makeSlice(1+rand.N(maxFrames), func(int) *fanfarev1.FrameInput {
 		stream, padding := rand.N(chaosStreams), rand.N(300)
 		if rand.N(10) == 0 {
 			padding = rand.N(20_000)
 		}
-		frame := durable(nthStream(stream), padded(int(c.lastID.Add(1)), padding))
+		frame := durable(nthStream(stream), paddedNumber(int(c.lastID.Add(1)), padding))
 		frame.Ephemeral = stream%2 == 0 && rand.N(4) == 0
 		return frame
 	})
@@ -198,7 +198,7 @@ func (c *chaos) startPublisher(i int) (stop func()) {
 		_, err = publish(c.ctx, frame)
 		return err
 	}
-	return repeat(c.fx.t, 5*time.Millisecond, func() error {
+	return repeatInBackground(c.fx.t, 5*time.Millisecond, func() error {
 		// Errors are expected during faults. The publisher records each outcome for the
 		// final checks.
 		if publishOnce() != nil {

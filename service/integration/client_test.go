@@ -123,7 +123,7 @@ func (fx *fixture) subscribeN(client fanfarev1.FanfareServiceClient, n int, requ
 
 // liveRequests returns a live-only SubscribeRequest for each of the first n streams.
 func liveRequests(n int) []*fanfarev1.SubscribeRequest {
-	return generate(n, func(i int) *fanfarev1.SubscribeRequest { return live(nthStream(i)) })
+	return makeSlice(n, func(i int) *fanfarev1.SubscribeRequest { return live(nthStream(i)) })
 }
 
 // publishAndExpectMarker publishes a marker frame to s and requires that each subscription
@@ -212,7 +212,7 @@ func (s *subscription) next(n int) []*fanfarev1.Frame {
 
 // payloads returns the frames' payloads with their padding removed.
 func payloads(frames []*fanfarev1.Frame) []string {
-	return generate(len(frames), func(i int) string { return strings.TrimRight(string(frames[i].GetPayload()), " ") })
+	return makeSlice(len(frames), func(i int) string { return strings.TrimRight(string(frames[i].GetPayload()), " ") })
 }
 
 func (s *subscription) requirePayloads(want ...string) {

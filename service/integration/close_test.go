@@ -105,7 +105,7 @@ func TestCloseStream_WaitsForPublishingTransaction(t *testing.T) {
 	pgtest.Exec(t, conn, "begin; select fanfare.publish('test', 'main', 'second')")
 	closeResult := async(func() error { return fx.closeStream(testStream) })
 	fx.awaitLockWait()
-	fx.awaitReconnect(func() { fx.killListener(fx.dialSQL()) })
+	fx.forceReconnect(func() { fx.killListener(fx.dialSQL()) })
 	require.Empty(t, closeResult, "the close must wait for the transaction")
 
 	pgtest.Exec(t, conn, "commit")

@@ -48,7 +48,7 @@ func TestCredentials_ReadForEachConnection(t *testing.T) {
 			fx := newFixture(t, db, noPeriodicResync)
 			sub := fx.subscribe(live(testStream))
 
-			fx.awaitReconnect(func() { rotatePassword("new") })
+			fx.forceReconnect(func() { rotatePassword("new") })
 			fx.publishWithRetry(durable(testStream, "rotated"))
 			sub.requirePayloads("rotated")
 		})

@@ -49,7 +49,7 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 	const streams = 20
 	fx.publishToStreams(streams, "first")
 	subs := fx.subscribeN(fx.replicaB.Client, testenv.Scale(200, 5000), liveRequests(streams)...)
-	stop := repeat(t, 10*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(rand.N(streams)), "x")) })
+	stop := repeatInBackground(t, 10*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(rand.N(streams)), "x")) })
 	defer stop()
 	require.NoError(t, fx.replicaB.Drain(fx.ctx))
 	stop()
@@ -87,7 +87,7 @@ func TestDrain_EndsStalledAndReplayingCalls(t *testing.T) {
 		const frames = 200
 		fx.publishN(testStream, frames, 4000)
 		subs := fx.subscribeN(dial(t, fx.replicaB.Addr), testenv.Scale(6, 50), fromOldest(testStream))
-		slowReaders := generate(len(subs)/2, func(i int) <-chan error {
+		slowReaders := makeSlice(len(subs)/2, func(i int) <-chan error {
 			return async(func() error {
 				return subs[i].readUntil(func() bool { time.Sleep(10 * time.Millisecond); return false })
 			})
@@ -137,7 +137,7 @@ func TestMaxStreamAge_ResumingSubscribersLoseNothing(t *testing.T) {
 	rec := fx.startRecording()
 	sent := 0
 	publish := func(n int) {
-		require.NoError(t, rec.publisher(0).PublishBatch(fx.ctx, generate(n, func(i int) *fanfarev1.FrameInput { return durable(testStream, strconv.Itoa(sent+i)) })))
+		require.NoError(t, rec.publisher(0).PublishBatch(fx.ctx, makeSlice(n, func(i int) *fanfarev1.FrameInput { return durable(testStream, strconv.Itoa(sent+i)) })))
 		sent += n
 	}
 	publish(300)

@@ -57,7 +57,7 @@ func TestEphemeral_PublishStreamPreservesOrder(t *testing.T) {
 				require.Nil(t, position)
 			}
 		}
-		sub.requirePayloads(generate(frames, strconv.Itoa)...)
+		sub.requirePayloads(makeSlice(frames, strconv.Itoa)...)
 
 		keyedFrame := ephemeral(testStream, "x")
 		keyedFrame.IdempotencyKey = "key"
@@ -94,11 +94,11 @@ func TestEphemeral_BurstCreatesStream(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		sub := fx.subscribe(live(testStream))
-		frames := generate(backlog.MaxBatchFrames, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, strconv.Itoa(i)) })
+		frames := makeSlice(backlog.MaxBatchFrames, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, strconv.Itoa(i)) })
 		_, err := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: frames})
 		require.NoError(t, err)
 		fx.publish(durable(testStream, "marker"))
-		sub.requirePayloads(append(generate(len(frames), strconv.Itoa), "marker")...)
+		sub.requirePayloads(append(makeSlice(len(frames), strconv.Itoa), "marker")...)
 		require.Empty(t, sub.gaps())
 	})
 }
@@ -120,7 +120,7 @@ func TestEphemeral_StoreReadsPreservePublishOrder(t *testing.T) {
 		}
 		if db.Has(servicetest.Notifications) {
 			conn := fx.dialSQL()
-			defer repeat(t, 100*time.Millisecond, func() error {
+			defer repeatInBackground(t, 100*time.Millisecond, func() error {
 				_, err := conn.Exec(fx.ctx, "notify fanfare_fanfare, 'invalid'")
 				return err
 			})()
@@ -130,14 +130,14 @@ func TestEphemeral_StoreReadsPreservePublishOrder(t *testing.T) {
 		// bytes, so that its durable frame is too large for a notification and must be read
 		// from the store.
 		nextFrame := func(i int) *fanfarev1.FrameInput {
-			frame := durable(testStream, padded(int(lastID.Add(1)), i/2%2*6000))
+			frame := durable(testStream, paddedNumber(int(lastID.Add(1)), i/2%2*6000))
 			frame.Ephemeral = i%2 == 0
 			return frame
 		}
 		concurrently(t, 3, func(p int) (err error) {
 			publisher := rec.publisher(p)
 			for round := 0; round < testenv.Scale(8, 1000) && err == nil; round++ {
-				err = publisher.PublishBatch(fx.ctx, generate(20, nextFrame))
+				err = publisher.PublishBatch(fx.ctx, makeSlice(20, nextFrame))
 				for i := 0; i < 4 && err == nil; i++ {
 					_, err = publisher.Publish(fx.ctx, nextFrame(i))
 				}

@@ -237,7 +237,7 @@ func TestFailover_NotReadyWhileOriginsDiffer(t *testing.T) {
 	fx.awaitReadiness(true)
 
 	proxy.SetTarget(t, otherDB.URL)
-	fx.awaitReconnect(proxy.Cut)
+	fx.forceReconnect(proxy.Cut)
 	fx.awaitReadiness(false)
 	fx.publish(durable(testStream, "during mismatch"))
 	reconnects := fx.replicaB.Listener.State().Reconnects

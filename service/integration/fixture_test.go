@@ -63,7 +63,7 @@ func postgres(t *testing.T) servicetest.Database {
 }
 func sqlite(t *testing.T) servicetest.Database { return servicetest.NewDatabase(t, servicetest.SQLite) }
 
-// Every test has its own database, so tests can share stream names.
+// Every test has its own database, so all tests can use the same stream names.
 var (
 	testStream  = backlog.StreamName{Channel: "test", Scope: "main"}
 	otherStream = backlog.StreamName{Channel: "other", Scope: "main"}
@@ -75,8 +75,9 @@ func nthStream(i int) backlog.StreamName {
 
 type option = func(*servicetest.Config)
 
-// applyTestDefaults retains every frame and raises the timeouts that a busy machine could
-// exceed. A test that exercises one of these timeouts sets its own shorter value.
+// applyTestDefaults configures a replica to retain every frame, and raises the timeouts
+// that a busy machine could exceed. A test that exercises one of these timeouts sets its
+// own shorter value.
 func applyTestDefaults(c *servicetest.Config) {
 	c.Backlog = new(int64(1 << 40))
 	c.Service.WriteTimeout, c.Service.UnreadTimeout = time.Hour, time.Hour
@@ -87,7 +88,8 @@ func applyTestDefaults(c *servicetest.Config) {
 // evictIdleStreamsQuickly evicts a stream from the hub soon after its last subscription ends.
 func evictIdleStreamsQuickly(c *servicetest.Config) { c.Hub.Linger = 10 * time.Millisecond }
 
-// smallTail makes lagging subscribers fall back to the store, a few frames at a time.
+// smallTail keeps only 30 frames per stream in memory, so that lagging subscribers must
+// read from the store, 30 frames at a time.
 func smallTail(c *servicetest.Config) { c.Hub.TailFrames, c.Hub.PageFrames = 30, 30 }
 
 // noPeriodicResync disables the hub's periodic reread of the store, which would hide a lost
@@ -192,8 +194,8 @@ func (fx *fixture) awaitListening(want bool) {
 	testenv.Eventually(fx.t, fmt.Sprint("listening = ", want), func() bool { return (fx.replicaB.Bus.Current().ID != 0) == want })
 }
 
-// awaitReconnect injects a fault and waits until replica B has a new listen session.
-func (fx *fixture) awaitReconnect(fault func()) {
+// forceReconnect injects a fault and waits until replica B has a new listen session.
+func (fx *fixture) forceReconnect(fault func()) {
 	fx.t.Helper()
 	fx.awaitListening(true)
 	previous := fx.replicaB.Bus.Current().ID
@@ -215,8 +217,8 @@ func ephemeral(s backlog.StreamName, payload string) *fanfarev1.FrameInput {
 	return &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: []byte(payload), Ephemeral: true}
 }
 
-// padded returns i in decimal, followed by the given number of spaces.
-func padded(i, padding int) string { return strconv.Itoa(i) + strings.Repeat(" ", padding) }
+// paddedNumber returns i in decimal, followed by the given number of spaces.
+func paddedNumber(i, padding int) string { return strconv.Itoa(i) + strings.Repeat(" ", padding) }
 
 func toPosition(p *fanfarev1.Position) backlog.Position {
 	return backlog.Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}
@@ -263,16 +265,16 @@ func (fx *fixture) publishAll(frames ...*fanfarev1.FrameInput) (positions []back
 	return positions
 }
 
-// publishN publishes n durable frames. Frame i has the payload padded(i, padding).
+// publishN publishes n durable frames. Frame i has the payload paddedNumber(i, padding).
 func (fx *fixture) publishN(s backlog.StreamName, n, padding int) []backlog.Position {
 	fx.t.Helper()
-	return fx.publishAll(generate(n, func(i int) *fanfarev1.FrameInput { return durable(s, padded(i, padding)) })...)
+	return fx.publishAll(makeSlice(n, func(i int) *fanfarev1.FrameInput { return durable(s, paddedNumber(i, padding)) })...)
 }
 
 // publishToStreams publishes one durable frame to each of the first n streams.
 func (fx *fixture) publishToStreams(n int, payload string) []backlog.Position {
 	fx.t.Helper()
-	return fx.publishAll(generate(n, func(i int) *fanfarev1.FrameInput { return durable(nthStream(i), payload) })...)
+	return fx.publishAll(makeSlice(n, func(i int) *fanfarev1.FrameInput { return durable(nthStream(i), payload) })...)
 }
 
 func (fx *fixture) closeStream(s backlog.StreamName) error {
@@ -334,7 +336,7 @@ func requireRetryable(t *testing.T, err error) {
 	require.Positive(t, retryIn)
 }
 
-func generate[T any](n int, item func(i int) T) []T {
+func makeSlice[T any](n int, item func(i int) T) []T {
 	items := make([]T, n)
 	for i := range items {
 		items[i] = item(i)
@@ -359,9 +361,9 @@ func async(fn func() error) <-chan error {
 	return result
 }
 
-// repeat calls fn in the background, at least once and with a delay between calls. The
-// test must call stop, which waits for the current call and reports any error.
-func repeat(t *testing.T, delay time.Duration, fn func() error) (stop func()) {
+// repeatInBackground calls fn in a goroutine, at least once and with a delay between calls.
+// The test must call stop, which waits for the current call and reports any error.
+func repeatInBackground(t *testing.T, delay time.Duration, fn func() error) (stop func()) {
 	stopped := make(chan struct{})
 	result := async(func() error {
 		for {
@@ -386,11 +388,11 @@ func repeat(t *testing.T, delay time.Duration, fn func() error) (stop func()) {
 // every disconnect.
 type recording struct {
 	*servicetest.Recorder
-	fx        *fixture
-	followers []*servicetest.Follower
-	running   errgroup.Group
-	ctx       context.Context // canceled to stop the followers
-	cancel    context.CancelFunc
+	fx            *fixture
+	followers     []*servicetest.Follower
+	followerGroup errgroup.Group
+	ctx           context.Context // canceled to stop the followers
+	cancel        context.CancelFunc
 }
 
 func (fx *fixture) startRecording() *recording {
@@ -402,11 +404,11 @@ func (fx *fixture) startRecording() *recording {
 func (r *recording) follow(s backlog.StreamName, cfg servicetest.FollowerConfig) *servicetest.Follower {
 	follower := r.NewFollower(fmt.Sprint("follower ", len(r.followers)), s, cfg)
 	r.followers = append(r.followers, follower)
-	r.running.Go(func() error { return follower.Run(r.ctx) })
+	r.followerGroup.Go(func() error { return follower.Run(r.ctx) })
 	return follower
 }
 
-// publisher returns a recorded publisher that uses fx.client(i).
+// publisher returns a publisher that uses fx.client(i) and records its publishes in r.
 func (r *recording) publisher(i int) *servicetest.Publisher {
 	return &servicetest.Publisher{
 		Name: fmt.Sprint("publisher ", i), Recorder: r.Recorder, Timeout: testenv.Timeout,
@@ -431,6 +433,6 @@ func (r *recording) finish() {
 		assert.NoError(t, follower.AwaitFinalPosition(r.ctx, finalPositions[s]))
 	}
 	r.cancel()
-	assert.NoError(t, r.running.Wait())
+	assert.NoError(t, r.followerGroup.Wait())
 	servicetest.Check(t, r.Run(), servicetest.Gapless)
 }

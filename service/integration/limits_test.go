@@ -68,7 +68,7 @@ func TestMaxSubscriptions_CountIsCorrectAfterListenerOutages(t *testing.T) {
 	fx := newFixture(t, postgres(t), maxSubscriptions(limit))
 	conn := fx.dialSQL()
 	for round := range testenv.Scale(5, 100) {
-		results := generate(limit+2, func(i int) <-chan error {
+		results := makeSlice(limit+2, func(i int) <-chan error {
 			return async(func() error {
 				if i%3 != 0 {
 					return fx.subscribeError(live(nthStream(round)))
@@ -79,7 +79,7 @@ func TestMaxSubscriptions_CountIsCorrectAfterListenerOutages(t *testing.T) {
 				return err
 			})
 		})
-		fx.awaitReconnect(func() { fx.killListener(conn) })
+		fx.forceReconnect(func() { fx.killListener(conn) })
 		for _, result := range results {
 			require.Contains(t, []codes.Code{codes.OK, codes.ResourceExhausted, codes.Unavailable}, status.Code(<-result))
 		}
@@ -115,7 +115,7 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 	// Terminated backends stay in pg_stat_activity briefly, so they are excluded by PID.
 	pgtest.Exec(t, killConn, "create table killed (pid int)")
 	var maxTotal, maxListeners int
-	stopMonitor := repeat(t, 20*time.Millisecond, func() error {
+	stopMonitor := repeatInBackground(t, 20*time.Millisecond, func() error {
 		var total, listeners int
 		err := monitorConn.QueryRow(fx.ctx, `select count(*), count(*) filter (where application_name like 'fanfare-listen/%') from pg_stat_activity
 			where datname = current_database() and application_name like 'fanfare-%' and pid not in (table killed)`).Scan(&total, &listeners)
@@ -126,14 +126,14 @@ func TestDatabaseConnections_BoundedWhileBeingKilled(t *testing.T) {
 	streams := testenv.Scale(40, 2500)
 	subs := fx.subscribeN(fx.replicaB.Client, 2*streams, liveRequests(streams)...)
 	for _, appNamePattern := range []string{"fanfare-listen/%", "fanfare-%", "fanfare-%"} {
-		requestResults := generate(30, func(int) <-chan error {
+		requestResults := makeSlice(30, func(int) <-chan error {
 			return async(func() error {
 				_, batchErr := fx.replicaA.Client.PublishBatch(fx.ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{durable(testStream, "x")}})
 				_, readErr := fx.replicaA.Client.ReadFrames(fx.ctx, &fanfarev1.ReadFramesRequest{Channel: testStream.Channel, Scope: testStream.Scope})
 				return errors.Join(slices.DeleteFunc([]error{batchErr, readErr, fx.tryPublish(durable(testStream, "x"))}, servicetest.IsNilOrTransient)...)
 			})
 		})
-		fx.awaitReconnect(func() {
+		fx.forceReconnect(func() {
 			pgtest.Exec(t, killConn, "insert into killed select pid from pg_stat_activity where datname = current_database() and application_name like $1", appNamePattern)
 			pgtest.Exec(t, killConn, "select pg_terminate_backend(pid) from killed")
 		})
@@ -161,7 +161,7 @@ func TestDatabaseConnections_PoolsDoNotListen(t *testing.T) {
 	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
 	fx.replicaA = fx.replicaB
 	fx.churnStreams(0, 20)
-	fx.awaitReconnect(func() { fx.killListener(conn) })
+	fx.forceReconnect(func() { fx.killListener(conn) })
 
 	const notifications, size = 1000, 1000
 	before := proxy.BytesToClient()
@@ -197,7 +197,7 @@ func TestDatabaseQueries_SharedDuringReconnectStorm(t *testing.T) {
 	fx.publishToStreams(streams, "second")
 	var subs []*subscription
 	for _, n := range []int{1, streams} {
-		requests := generate(n, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), firstPositions[i]) })
+		requests := makeSlice(n, func(i int) *fanfarev1.SubscribeRequest { return after(nthStream(i), firstPositions[i]) })
 		for _, state := range []string{"not yet in memory", "already in memory"} {
 			for _, sub := range subs {
 				sub.cancel()

@@ -92,7 +92,7 @@ func TestMemory_LongLivedSubscription(t *testing.T) {
 	const batchSize = 200
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Hub.TailFrames = batchSize })
 	sub := fx.subscribe(live(testStream))
-	frames := generate(batchSize, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, padded(i, 200)) })
+	frames := makeSlice(batchSize, func(i int) *fanfarev1.FrameInput { return ephemeral(testStream, paddedNumber(i, 200)) })
 	deliver := func(n int) {
 		for range n / batchSize {
 			fx.publishAll(frames...)
@@ -113,7 +113,7 @@ func TestMemory_StalledSubscribers(t *testing.T) {
 	fx.subscribeN(dial(t, fx.replicaB.Addr), stalledCalls, live(testStream))
 	before := heapBytes()
 	for i := range testenv.Scale(200, 3600) {
-		frame := durable(testStream, padded(i, frameBytes))
+		frame := durable(testStream, paddedNumber(i, frameBytes))
 		frame.Ephemeral = i%10 != 0
 		fx.publish(frame)
 		activeSub.next(1)
@@ -156,10 +156,10 @@ func TestMemory_UnreadPages(t *testing.T) {
 func TestMemory_SubscribersDisconnectDuringDelivery(t *testing.T) {
 	fx := newFixture(t, postgres(t), evictIdleStreamsQuickly)
 	awaitCleanup := fx.startLeakCheck()
-	stop := repeat(t, time.Millisecond, func() error { return fx.tryPublish(ephemeral(testStream, "x")) })
+	stop := repeatInBackground(t, time.Millisecond, func() error { return fx.tryPublish(ephemeral(testStream, "x")) })
 	defer stop()
 	for range testenv.Scale(4, 100) {
-		clients := generate(testenv.Scale(30, 200), func(int) *clientConn { return dial(t, fx.replicaB.Addr) })
+		clients := makeSlice(testenv.Scale(30, 200), func(int) *clientConn { return dial(t, fx.replicaB.Addr) })
 		concurrently(t, len(clients), func(i int) error {
 			defer clients[i].reset()
 			sub, err := fx.trySubscribe(fx.ctx, clients[i], live(testStream))

@@ -127,7 +127,7 @@ func TestListener_KilledRepeatedlyUnderLoad(t *testing.T) {
 	traffic := servicetest.StartTraffic(t, func() fanfarev1.FanfareServiceClient { return clients[rand.N(len(clients))] })
 	for range testenv.Scale(3, 50) {
 		traffic.AwaitAcknowledged(100)
-		fx.awaitReconnect(func() { fx.killListener(conn) })
+		fx.forceReconnect(func() { fx.killListener(conn) })
 		fx.requireRecovered(sub)
 	}
 	traffic.Finish()
@@ -211,7 +211,7 @@ func TestOutage_DatabaseRestart(t *testing.T) {
 	})
 	for range testenv.Scale(3, 60) {
 		requireRetryable(t, fx.subscribeError(live(testStream)))
-		for _, result := range generate(50, func(i int) <-chan error {
+		for _, result := range makeSlice(50, func(i int) <-chan error {
 			return async(func() error { return fx.tryPublish(durable(nthStream(i), "rejected")) })
 		}) {
 			requireRetryable(t, <-result)

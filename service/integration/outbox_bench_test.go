@@ -119,7 +119,7 @@ func BenchmarkSendThroughput(b *testing.B) {
 		for _, streams := range []int{1000, 1} {
 			b.Run(fmt.Sprintf("update=%t/streams=%d", withUpdate, streams), func(b *testing.B) {
 				s := newSendBench(b, slowFlushDelay)
-				conns := generate(64, func(int) *pgx.Conn { return pgtest.Dial(b, s.url) })
+				conns := makeSlice(64, func(int) *pgx.Conn { return pgtest.Dial(b, s.url) })
 				s.compare("sends/s", func() float64 { return s.callsPerSecond(conns, s.writeFunc(benchSendSQL, streams, withUpdate)) },
 					"inserts/s", func() float64 { return s.callsPerSecond(conns, s.writeFunc(benchInsertSQL, streams, withUpdate)) })
 			})

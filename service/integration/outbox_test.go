@@ -25,7 +25,7 @@ func TestSend_AlwaysWakesSequencer(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), noOutboxPoll, noPeriodicResync)
 	sub := fx.subscribe(live(testStream))
-	conns := generate(3, func(int) *pgx.Conn { return fx.dialSQL() })
+	conns := makeSlice(3, func(int) *pgx.Conn { return fx.dialSQL() })
 	for range testenv.Scale(50, 1000) {
 		senders, frames := 1+rand.N(len(conns)), 1+rand.N(2)
 		concurrently(t, senders, func(i int) error {
@@ -58,6 +58,6 @@ func TestSend_LiveSubscriberReceivesBulkSend(t *testing.T) {
 	sub, conn, n := fx.subscribe(live(testStream)), fx.dialSQL(), testenv.Scale(3000, 50_000)
 	pgtest.Exec(t, conn, "update fanfare.settings set inline_bytes = 0, grace_rows = least(grace_rows, $1)", n/3)
 	pgtest.Exec(t, conn, "select fanfare.send($1, $2, rpad(i::text, 200)) from generate_series(0, $3 - 1) i", testStream.Channel, testStream.Scope, n)
-	sub.requirePayloads(generate(n, strconv.Itoa)...)
+	sub.requirePayloads(makeSlice(n, strconv.Itoa)...)
 	require.Empty(t, sub.gaps())
 }

@@ -26,7 +26,7 @@ func TestResume_FromEveryPositionAfterRestart(t *testing.T) {
 			sub := fx.resume(testStream, start)
 			sub.awaitCaughtUp()
 			for _, frames := range [][]*fanfarev1.Frame{sub.frames, fx.readFrames(testStream, toProto(start)).GetFrames()} {
-				require.Equal(t, positions[i:], generate(len(frames), func(j int) backlog.Position { return toPosition(frames[j].GetPosition()) }))
+				require.Equal(t, positions[i:], makeSlice(len(frames), func(j int) backlog.Position { return toPosition(frames[j].GetPosition()) }))
 			}
 		}
 	})
@@ -71,7 +71,7 @@ func TestResume_AlternatingReplicasUnderLoad(t *testing.T) {
 		fx := newCluster(t, db)
 		position := fx.publish(durable(testStream, "first"))
 		for range 4 {
-			defer repeat(t, 0, func() error { return fx.tryPublish(durable(testStream, "x")) })()
+			defer repeatInBackground(t, 0, func() error { return fx.tryPublish(durable(testStream, "x")) })()
 		}
 		for round := range testenv.Scale(40, 400) {
 			sub := fx.subscribeVia(fx.client(round), after(testStream, position))
@@ -150,7 +150,7 @@ func TestResume_OnRestoredSQLiteBackup(t *testing.T) {
 	require.NoError(t, err)
 	defer conn.Close()
 	backup := filepath.Join(t.TempDir(), "backup.db")
-	stop := repeat(t, 0, func() error { return fx.tryPublish(durable(testStream, "x")) })
+	stop := repeatInBackground(t, 0, func() error { return fx.tryPublish(durable(testStream, "x")) })
 	_, err = conn.ExecContext(fx.ctx, "vacuum into $1", backup)
 	stop()
 	require.NoError(t, err)
@@ -158,7 +158,7 @@ func TestResume_OnRestoredSQLiteBackup(t *testing.T) {
 
 	fx.db.URL = "sqlite:" + backup
 	fx.restart()
-	fx.resume(testStream, beforeBackup).requirePayloads(generate(20, strconv.Itoa)[10:]...)
+	fx.resume(testStream, beforeBackup).requirePayloads(makeSlice(20, strconv.Itoa)[10:]...)
 	fx.subscribe(after(testStream, afterBackup)).requireGap(gapAhead)
 	// The frame at afterBackup is not in the backup. Its position must stay invalid even
 	// after a new frame reuses the sequence number.

@@ -124,7 +124,7 @@ func (s *sessionCall) subscribe(requests ...*fanfarev1.SubscribeRequest) {
 func (fx *fixture) requireSessionResumes(oldSession *sessionCall, streams, frames int) {
 	fx.t.Helper()
 	newSession := fx.openSession(fx.replicaA.Client)
-	newSession.subscribe(generate(streams, func(i int) *fanfarev1.SubscribeRequest {
+	newSession.subscribe(makeSlice(streams, func(i int) *fanfarev1.SubscribeRequest {
 		var position backlog.Position
 		if received := oldSession.frames[i+1]; len(received) > 0 {
 			position = toPosition(received[len(received)-1].GetPosition())
@@ -132,7 +132,7 @@ func (fx *fixture) requireSessionResumes(oldSession *sessionCall, streams, frame
 		return after(nthStream(i), position)
 	})...)
 	for id := 1; id <= streams; id++ {
-		require.Equal(fx.t, generate(frames, strconv.Itoa), payloads(slices.Concat(oldSession.frames[id], newSession.frames[id])))
+		require.Equal(fx.t, makeSlice(frames, strconv.Itoa), payloads(slices.Concat(oldSession.frames[id], newSession.frames[id])))
 	}
 }
 
@@ -216,8 +216,8 @@ func TestSession_SharedFramesAreSentOnce(t *testing.T) {
 	require.EqualValues(t, subscriptions, fx.getStream(testStream).GetSubscribers())
 	session.frameMessages = 0
 	for _, size := range []int{1, 3000, 200_000} {
-		deliver(durable(testStream, padded(0, size)))
-		deliver(ephemeral(testStream, padded(0, size)))
+		deliver(durable(testStream, paddedNumber(0, size)))
+		deliver(ephemeral(testStream, paddedNumber(0, size)))
 	}
 	require.Equal(t, frames, session.frameMessages)
 }

@@ -155,7 +155,7 @@ func TestSubscribe_ReplayPrecedesLiveFrames(t *testing.T) {
 		sub.awaitCaughtUp()
 		require.GreaterOrEqual(t, sub.position.Sequence, uint64(storedFrames))
 		sub.requireSequences(11, storedFrames)
-		sub.requirePayloads(generate(20, strconv.Itoa)...)
+		sub.requirePayloads(makeSlice(20, strconv.Itoa)...)
 		fx.publishAndExpectMarker(testStream, sub)
 		require.Len(t, sub.notices, 1, "CaughtUp must be the only notice")
 	})
@@ -171,7 +171,7 @@ func TestSubscribe_ConcurrentPublishersShareOneOrder(t *testing.T) {
 		concurrently(t, 16, func(publisher int) error {
 			for i := range testenv.Scale(15, 250) {
 				// Every other frame is too large to inline in a NOTIFY.
-				if _, err := recorder.publisher(publisher).Publish(fx.ctx, durable(testStream, padded(1000*publisher+i, i%2*9000))); err != nil {
+				if _, err := recorder.publisher(publisher).Publish(fx.ctx, durable(testStream, paddedNumber(1000*publisher+i, i%2*9000))); err != nil {
 					return err
 				}
 			}
@@ -209,7 +209,7 @@ func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Millisecond })
 	subs := fx.subscribeN(fx.replicaB.Client, 4, liveRequests(4)...)
 	concurrently(t, len(subs), func(i int) error {
-		defer repeat(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), padded(0, rand.N(20_000)))) })()
+		defer repeatInBackground(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), paddedNumber(0, rand.N(20_000)))) })()
 		defer subs[i].cancel()
 		return subs[i].readUntil(func() bool { return len(subs[i].frames) >= testenv.Scale(30, 150) && subs[i].heartbeats >= 3 })
 	})
@@ -223,7 +223,7 @@ func TestSubscribe_GzipClient(t *testing.T) {
 	client := dial(t, fx.replicaB.Addr, grpc.WithDefaultCallOptions(grpc.UseCompressor(gzip.Name)))
 	sub := fx.subscribeVia(client, live(testStream))
 	for i := range 3 {
-		_, err := client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, padded(i, 1000))})
+		_, err := client.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, paddedNumber(i, 1000))})
 		require.NoError(t, err)
 		sub.requirePayloads(strconv.Itoa(i))
 	}

@@ -88,15 +88,15 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	fx := newFixture(t, postgres(t), noPeriodicResync)
 	publishers, frames := testenv.Scale(8, 16), testenv.Scale(15, 50)
 	subs := fx.subscribeN(fx.replicaB.Client, publishers, liveRequests(publishers)...)
-	conns := generate(publishers, func(int) *pgx.Conn { return fx.dialSQL() })
+	conns := makeSlice(publishers, func(int) *pgx.Conn { return fx.dialSQL() })
 	concurrently(t, publishers, func(p int) (err error) {
 		for i := 0; i < frames && err == nil; i++ {
-			_, err = conns[p].Exec(fx.ctx, "select fanfare.publish($1, '', $2)", nthStream(p).Channel, padded(i, 9000))
+			_, err = conns[p].Exec(fx.ctx, "select fanfare.publish($1, '', $2)", nthStream(p).Channel, paddedNumber(i, 9000))
 		}
 		return err
 	})
 	for _, sub := range subs {
-		sub.requirePayloads(generate(frames, strconv.Itoa)...)
+		sub.requirePayloads(makeSlice(frames, strconv.Itoa)...)
 	}
 	require.Zero(t, fx.replicaB.Hub.Stats().Dropped)
 }
@@ -109,7 +109,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	fx.startWithPoolProxy().Delay(5 * time.Millisecond)
 	fx.replicaA = fx.replicaB // publish through the replica that was just started behind the proxy
 	conn := fx.dialSQL()
-	defer repeat(t, 5*time.Millisecond, func() error {
+	defer repeatInBackground(t, 5*time.Millisecond, func() error {
 		var queries []string
 		err := conn.QueryRow(fx.ctx, `select array_agg(query) from pg_stat_activity where datname = current_database()
 			and application_name like 'fanfare%' and state like 'idle in transaction%'`).Scan(&queries)
@@ -120,9 +120,9 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	for range 5 {
 		uploader := dial(t, fx.replicaA.Addr, wrapSocket(func(conn net.Conn) net.Conn { return throttledConn{conn, fx.ctx.Done()} }))
 		go func() {
-			_, _ = uploader.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, padded(0, 1_000_000))})
+			_, _ = uploader.Publish(fx.ctx, &fanfarev1.PublishRequest{Frame: durable(testStream, paddedNumber(0, 1_000_000))})
 		}()
-		defer repeat(t, 20*time.Millisecond, func() error {
+		defer repeatInBackground(t, 20*time.Millisecond, func() error {
 			ctx, cancel := context.WithTimeout(fx.ctx, rand.N(15*time.Millisecond))
 			defer cancel()
 			if _, err := fx.replicaA.Client.Publish(ctx, &fanfarev1.PublishRequest{Frame: durable(otherStream, "x")}); !servicetest.IsNilOrTransient(err) {

@@ -36,7 +36,7 @@ func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			completions := generate(2, func(replica int) <-chan error {
+			completions := makeSlice(2, func(replica int) <-chan error {
 				return async(func() error {
 					_, err := clients[replica].Complete(fx.ctx, &fanfarev1.CompleteRequest{TaskId: enqueueResponse.GetTaskId(), LeaseToken: claimResponse.GetClaim().GetLeaseToken()})
 					return err

@@ -193,7 +193,7 @@ func (s *Server) awaitReady() error {
 		case <-deadline:
 			return fmt.Errorf("postgres was not ready within %s:\n%s", testenv.Timeout, s.logTail())
 		}
-		lines := strings.Split(readFile(s.dir.pidFile()), "\n")
+		lines := strings.Split(readFileOrEmpty(s.dir.pidFile()), "\n")
 		if len(lines) >= 8 && lines[0] == fmt.Sprint(s.PID()) && strings.TrimSpace(lines[7]) == "ready" {
 			return nil
 		}
@@ -226,7 +226,7 @@ func (s *Server) remove() error {
 }
 
 func (s *Server) logTail() string {
-	log := readFile(s.dir.logFile())
+	log := readFileOrEmpty(s.dir.logFile())
 	const limit = 4000
 	if len(log) > limit {
 		log = "…" + log[len(log)-limit:]
@@ -246,14 +246,15 @@ func (s *Server) baseBackup(dir *workDir) error {
 	return errors.Join(dir.writeDataFile("backup_label", label), dir.writeDataFile("standby.signal", ""))
 }
 
-// readFile returns "" if the file does not exist yet.
-func readFile(path string) string {
+// readFileOrEmpty returns the contents of a file without trailing newlines, or "" if the
+// file cannot be read.
+func readFileOrEmpty(path string) string {
 	content, _ := os.ReadFile(path)
 	return strings.TrimRight(string(content), "\n")
 }
 
-// firstEphemeralPort is the start of Linux's ephemeral port range. Other systems start
-// at 49152.
+// firstEphemeralPort is the start of Linux's ephemeral port range. On other systems, the
+// range starts at 49152.
 const firstEphemeralPort = 32768
 
 var usedPorts sync.Map

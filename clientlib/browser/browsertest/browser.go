@@ -137,8 +137,8 @@ func (b *Browser) Open(url string) *Page {
 	return page
 }
 
-// Blank opens an empty page, so that a test can configure it before navigating.
-func (b *Browser) Blank() *Page {
+// OpenBlank opens an empty page, so that a test can configure it before navigating.
+func (b *Browser) OpenBlank() *Page {
 	b.t.Helper()
 	openMu.Lock()
 	defer openMu.Unlock()

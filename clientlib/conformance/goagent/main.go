@@ -51,7 +51,8 @@ type agent struct {
 
 	mu  sync.Mutex // guards the fields below
 	out io.Writer
-	// tokens holds the current token, followed by the unused ones.
+	// tokens holds the current token, followed by the tokens to switch to on later
+	// refreshes.
 	tokens []string
 }
 
@@ -108,7 +109,7 @@ func (a *agent) execute(ctx context.Context, c command) error {
 			return s.Close()
 		}
 	default:
-		a.emit(failure{ID: c.ID, Event: "error", Code: "UNIMPLEMENTED"})
+		a.emit(errorEvent{ID: c.ID, Event: "error", Code: "UNIMPLEMENTED"})
 	}
 	return nil
 }
@@ -166,7 +167,7 @@ func (a *agent) publish(ctx context.Context, c command) {
 func (a *agent) publishPipelined(ctx context.Context, c command) {
 	pending, err := a.publisher.Publish(ctx, c.frameInput())
 	if err != nil {
-		a.emit(encodeFailure(c.ID, err))
+		a.emit(encodeError(c.ID, err))
 		return
 	}
 	a.goroutines.Go(func() {
@@ -197,7 +198,7 @@ func (a *agent) runStreamCommand(ctx context.Context, c command) (map[string]any
 // respond emits event, or an error event if err is not nil.
 func (a *agent) respond(id string, event any, err error) {
 	if err != nil {
-		event = encodeFailure(id, err)
+		event = encodeError(id, err)
 	}
 	a.emit(event)
 }
@@ -209,7 +210,7 @@ func (a *agent) publishBatch(ctx context.Context, c command) {
 	}
 	results, err := a.client.PublishBatch(ctx, frames)
 	if err != nil {
-		a.emit(encodeFailure(c.ID, err))
+		a.emit(encodeError(c.ID, err))
 		return
 	}
 	batch := publishedBatchEvent{ID: c.ID, Event: "published_batch"}
@@ -223,7 +224,7 @@ func (a *agent) publishBatch(ctx context.Context, c command) {
 func (a *agent) forwardEvents(ctx context.Context, id string, s *clientlib.Subscription) {
 	for e, err := range s.All(ctx) {
 		if err != nil {
-			a.emit(encodeFailure(id, err))
+			a.emit(encodeError(id, err))
 			return
 		}
 		a.emit(encodeEvent(id, e))
@@ -246,13 +247,13 @@ func (a *agent) emit(event any) {
 // command is the union of all commands' fields. Bytes are base64, and 64-bit numbers are
 // strings.
 type command struct {
-	Op      string    `json:"op"`
-	ID      string    `json:"id"`
-	Targets []string  `json:"targets"`
-	Session bool      `json:"session"`
-	Tokens  tokens    `json:"tokens"`
-	Start   start     `json:"start"`
-	Frames  []command `json:"frames"`
+	Op      string      `json:"op"`
+	ID      string      `json:"id"`
+	Targets []string    `json:"targets"`
+	Session bool        `json:"session"`
+	Tokens  tokensField `json:"tokens"`
+	Start   start       `json:"start"`
+	Frames  []command   `json:"frames"`
 
 	After *clientlib.Position `json:"after"`
 	Limit uint32              `json:"limit"`
@@ -269,14 +270,14 @@ type command struct {
 	Seal             bool              `json:"seal"`
 }
 
-// tokens holds the "tokens" field, which is a boolean in the "connect" command and a
+// tokensField holds the "tokens" field, which is a boolean in the "connect" command and a
 // list in the "tokens" command.
-type tokens struct {
+type tokensField struct {
 	enabled bool
 	values  []string
 }
 
-func (t *tokens) UnmarshalJSON(raw []byte) error {
+func (t *tokensField) UnmarshalJSON(raw []byte) error {
 	if json.Unmarshal(raw, &t.enabled) == nil {
 		return nil
 	}
@@ -333,16 +334,16 @@ type notice struct {
 	Event string `json:"event"`
 }
 
-// failure reports a failed publish or subscription.
-type failure struct {
+// errorEvent reports a failed command or subscription.
+type errorEvent struct {
 	ID     string `json:"id"`
 	Event  string `json:"event"`
 	Code   string `json:"code"`
 	Reason string `json:"reason"`
 }
 
-func encodeFailure(id string, err error) failure {
-	f := failure{ID: id, Event: "error", Code: codeName(status.Code(err))}
+func encodeError(id string, err error) errorEvent {
+	f := errorEvent{ID: id, Event: "error", Code: codeName(status.Code(err))}
 	var clientErr *clientlib.Error
 	if errors.As(err, &clientErr) {
 		f.Code, f.Reason = codeName(clientErr.Code), clientErr.Reason

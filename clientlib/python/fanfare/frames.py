@@ -85,8 +85,8 @@ class Frame:
     """A delivered frame.
 
     ``position`` is None for an ephemeral frame, which cannot be replayed. ``created`` is
-    the store's time when the frame was stored (or published, if ephemeral); do not use
-    it for ordering.
+    when the frame was published, according to the database's clock. Do not use it for
+    ordering.
     """
 
     position: Optional[Position]
@@ -107,7 +107,7 @@ class FrameInput:
         idempotency_key: None generates a random key; "" publishes without one.
         expected_sequence: Publish only if the stream's newest position has this sequence
             number. Use 0 for a stream that has no frames yet.
-        expected_epoch: Publish only if that position also has this epoch.
+        expected_epoch: Publish only if the stream's newest position also has this epoch.
         ephemeral: Deliver without storing. Cannot be combined with ``idempotency_key``,
             ``expected_sequence`` or ``expected_epoch``.
         seal: Seal the stream atomically with this frame, which must be durable.

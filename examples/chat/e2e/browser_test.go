@@ -39,7 +39,7 @@ const connectionErrors = `ERR_INCOMPLETE_CHUNKED_ENCODING|ERR_EMPTY_RESPONSE|ERR
 // open opens a room as the named user and waits for the subscription to catch up.
 func (d *demo) open(t *testing.T, room, name string) *browsertest.Page {
 	t.Helper()
-	page := browsertest.Start(t).Blank()
+	page := browsertest.Start(t).OpenBlank()
 	page.Allow(connectionErrors)
 	page.EmulateMedia("prefers-reduced-motion", "reduce") // animations are slow without a GPU
 	// The name must be in localStorage before the chat's scripts run, so set it from a page

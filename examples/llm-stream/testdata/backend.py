@@ -15,12 +15,12 @@ import app
 import model
 
 transcript_path = sys.argv.pop(1)
-generate = model.generate
+original_generate = model.generate
 
 
-def generate_on_request(prompt: str, max_tokens: int) -> Iterator[str]:
+def generate_paced_by_stdin(prompt: str, max_tokens: int) -> Iterator[str]:
     with open(transcript_path, "a", encoding="utf-8") as transcript:
-        for index, token in enumerate(generate(prompt, max_tokens)):
+        for index, token in enumerate(original_generate(prompt, max_tokens)):
             if index % 1000 == 0:
                 input()
             transcript.write(token)
@@ -28,5 +28,5 @@ def generate_on_request(prompt: str, max_tokens: int) -> Iterator[str]:
 
 
 model.TOKEN_INTERVAL = 0
-model.generate = generate_on_request
+model.generate = generate_paced_by_stdin
 app.main()

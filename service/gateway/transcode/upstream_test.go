@@ -23,8 +23,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// callVariants describes an empty request in each protocol, and the header that sets a 100
-// ms timeout in that protocol.
+// callVariants describes an empty request in each protocol. timeoutHeader and timeout are
+// the header name and value that set a 100 ms timeout.
 var callVariants = map[string]struct{ path, contentType, body, timeoutHeader, timeout string }{
 	"REST":            {"/v1/publish", "application/json", "{}", "X-Server-Timeout", "0.1"},
 	"Connect unary":   {publishMethod, "application/json", "{}", "Connect-Timeout-Ms", "100"},

@@ -46,7 +46,7 @@ var flagValues = map[string][]cobra.Completion{
 // "postgres://", so the shell must not append a space.
 var prefixFlags = []string{"grpc", "server", "store", "database"}
 
-// Flags that complete to paths.
+// Flags for which the shell suggests file or directory paths.
 var (
 	fileFlags = []string{
 		"file", "reference", tokenFileFlag, "jwt-secret-file", "jwt-public-key-file", "jwt-rules-file", "signed-url-key-file",
@@ -70,17 +70,17 @@ func (p *program) addCompletion(root *cobra.Command) {
 				}
 			}
 		case "completion":
-			documentCompletion(command)
+			setCompletionHelp(command)
 		case "help":
 			command.Example = "  fanfare help publish\n  fanfare help policy set"
 		}
 	}
-	eachCommand(root, p.completeFlags)
+	eachCommand(root, p.addFlagCompletion)
 }
 
-// completeFlags registers completion for cmd's flags and turns off the shell's default
+// addFlagCompletion registers completion for cmd's flags and turns off the shell's default
 // of offering file names.
-func (p *program) completeFlags(cmd *cobra.Command) {
+func (p *program) addFlagCompletion(cmd *cobra.Command) {
 	if cmd.ValidArgsFunction == nil && cmd.ValidArgs == nil && !cmd.HasSubCommands() {
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
 	}
@@ -112,8 +112,8 @@ func (p *program) flagCompletion(name string) cobra.CompletionFunc {
 	}
 }
 
-// documentCompletion replaces the help of cobra's completion command.
-func documentCompletion(completion *cobra.Command) {
+// setCompletionHelp replaces the help of cobra's completion command.
+func setCompletionHelp(completion *cobra.Command) {
 	completion.Short = "Generate a shell completion script"
 	completion.Long = `Print a script that completes commands, flags, and the channels and scopes on the
 server. Channels and scopes that would need shell quoting are not suggested. Bash
@@ -165,9 +165,9 @@ func (p *program) completePolicy(cmd *cobra.Command, args []string, _ string) ([
 	return safeCompletions(names), cobra.ShellCompDirectiveNoFileComp
 }
 
-// streamNames lists the streams of channel (or of all channels, if it is empty) and
-// extracts a name from each. On an error or timeout it returns the names collected so
-// far.
+// streamNames lists the streams of channel (or of all channels, if it is empty) and returns
+// the result of nameOf for each stream. On an error or timeout it returns the names
+// collected so far.
 func (p *program) streamNames(cmd *cobra.Command, channel string, nameOf func(*fanfarev1.Stream) string) (names []string) {
 	c := p.completionConnection(cmd)
 	_ = c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -191,8 +191,8 @@ func (p *program) streamNames(cmd *cobra.Command, channel string, nameOf func(*f
 }
 
 // completionConnection builds a connection from the flags and the environment. It reads
-// environment variables directly, because applyEnvironment does not run during
-// completion.
+// environment variables directly, because applyEnvironment, which normally copies them into
+// the flags, does not run during completion.
 func (p *program) completionConnection(cmd *cobra.Command) *connection {
 	c := &connection{server: defaultAddress, timeout: completionTimeout}
 	if server := p.env[envVarName("server")]; server != "" {

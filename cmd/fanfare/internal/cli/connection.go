@@ -237,7 +237,7 @@ func validateStreamArgs(_ *cobra.Command, args []string) error {
 	if len(args) != 2 {
 		return usagef("expected CHANNEL and SCOPE, got %s (use '' for an empty scope)", pluralize(len(args), "argument"))
 	}
-	return limitToUsageError(streamFromArgs(args).Validate(), nil)
+	return usageErrorFromLimitError(streamFromArgs(args).Validate(), nil)
 }
 
 // pluralize formats a count and a noun, such as "1 argument" or "2 arguments".
@@ -248,9 +248,9 @@ func pluralize(n int, noun string) string {
 	return fmt.Sprintf("%d %ss", n, noun)
 }
 
-// limitToUsageError converts a backlog.LimitError to a usage error. flags maps protocol
-// field names to flag names; unmapped fields are positional arguments.
-func limitToUsageError(err error, flags map[string]string) error {
+// usageErrorFromLimitError converts a backlog.LimitError to a usage error. flags maps
+// protocol field names to flag names; unmapped fields are positional arguments.
+func usageErrorFromLimitError(err error, flags map[string]string) error {
 	var limit *backlog.LimitError
 	if !errors.As(err, &limit) {
 		return err

@@ -49,14 +49,15 @@ type linePublisher struct {
 	printer  positionPrinter
 	// outputErr is the first error from writing the output.
 	outputErr error
-	// bar counts settledBytes if byBytes is set, and settled lines otherwise.
-	bar          *term.ProgressBar
-	byBytes      bool
-	settledBytes int64
+	// bar shows progress as settledBytes if progressInBytes is set, and otherwise as the
+	// number of settled lines.
+	bar             *term.ProgressBar
+	progressInBytes bool
+	settledBytes    int64
 }
 
-// publishLines publishes each input line as a copy of template and prints the positions
-// in input order.
+// publishLines publishes one frame per input line, taking all fields except the payload
+// from template. It prints the positions in input order.
 func (p *program) publishLines(ctx context.Context, o *publishOptions, template *fanfarev1.FrameInput) error {
 	conn, err := o.dial()
 	if err != nil {
@@ -83,9 +84,9 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 		printer:  positionPrinter{out, o.json},
 		bar:      bar,
 	}
-	publisher.byBytes = startProgress(bar, p.stdin)
+	publisher.progressInBytes = startProgress(bar, p.stdin)
 	start := time.Now()
-	var sent sentLines
+	var sent sendResult
 	var sender sync.WaitGroup
 	sender.Go(func() {
 		sent = publisher.send(ctx, p.stdin)
@@ -123,7 +124,7 @@ func (p *program) publishLinesAndSeal(ctx context.Context, o *publishOptions, te
 
 // startProgress starts bar and reports whether it counts bytes, which is possible only
 // if the size of the input is known.
-func startProgress(bar *term.ProgressBar, input io.Reader) (byBytes bool) {
+func startProgress(bar *term.ProgressBar, input io.Reader) (progressInBytes bool) {
 	if size := bytesLeft(input); size > 0 {
 		bar.Start(size, term.Bytes)
 		return true
@@ -164,8 +165,8 @@ func cancelAfter(ctx context.Context, timeout time.Duration, cancel context.Canc
 	}
 }
 
-// sentLines is the result of linePublisher.send.
-type sentLines struct {
+// sendResult is the result of linePublisher.send.
+type sendResult struct {
 	// count is the number of lines sent.
 	count uint64
 	// reachedEOF is true if the entire input was sent.
@@ -176,7 +177,7 @@ type sentLines struct {
 
 // send sends lines until the input ends, a line fails or the call ends. It reads in a
 // separate goroutine because reads cannot be interrupted.
-func (r *linePublisher) send(ctx context.Context, input io.Reader) (sent sentLines) {
+func (r *linePublisher) send(ctx context.Context, input io.Reader) (sent sendResult) {
 	reader := bufio.NewReaderSize(input, 64<<10)
 	lines := receiveAsync(func() ([]byte, error) { return readLine(reader) }, ctx.Done())
 	for {
@@ -185,7 +186,7 @@ func (r *linePublisher) send(ctx context.Context, input io.Reader) (sent sentLin
 			if sent.reachedEOF = errors.Is(err, io.EOF); !sent.reachedEOF {
 				sent.err = err
 			}
-			// Recv reports any failure.
+			// Ignore the error, because Recv reports any failure of the call.
 			_ = r.call.CloseSend()
 			return sent
 		}
@@ -292,7 +293,7 @@ func (r *linePublisher) releaseSlots(lines int) bool {
 			return false
 		}
 	}
-	if r.byBytes {
+	if r.progressInBytes {
 		r.bar.Set(r.settledBytes)
 	} else {
 		r.bar.Set(int64(r.outcomes.next - 1))
@@ -316,7 +317,7 @@ func (r *linePublisher) print(settled []*fanfarev1.PublishStreamResponse) error 
 // finish prints the positions that were held back because an earlier line got no
 // response. Unless every line was published, it returns an error that states the outcome
 // of each line.
-func (r *linePublisher) finish(ctx context.Context, callErr error, sent sentLines, o *publishOptions) error {
+func (r *linePublisher) finish(ctx context.Context, callErr error, sent sendResult, o *publishOptions) error {
 	// A draining server responds to every request that it accepted, so lines without a
 	// response were not stored. The same is true if the server does not implement the RPC.
 	// After any other failure, the outcome of those lines is unknown.
@@ -350,9 +351,10 @@ func (r *linePublisher) finish(ctx context.Context, callErr error, sent sentLine
 // settled once it and all earlier lines have an outcome, so that positions can be
 // printed in input order.
 type lineOutcomes struct {
-	// next is the first unsettled line.
+	// next is the number of the first unsettled line.
 	next uint64
-	// pending holds the responses to later lines, at most maxLinesInFlight.
+	// pending holds the responses that arrived before the response to an earlier line. It
+	// has at most maxLinesInFlight entries.
 	pending map[uint64]*fanfarev1.PublishStreamResponse
 	// firstFailure is the first line whose response was an error. It is reported
 	// separately and is in none of the sets below.
@@ -425,7 +427,7 @@ func (o *lineOutcomes) settleRemaining(lastLine uint64, assumeRejected bool) (se
 
 // summary describes which lines were stored, which were rejected, and which have an
 // unknown outcome.
-func (o *lineOutcomes) summary(sent sentLines) []string {
+func (o *lineOutcomes) summary(sent sendResult) []string {
 	if sent.count == 0 {
 		return []string{"nothing was sent"}
 	}
@@ -435,11 +437,11 @@ func (o *lineOutcomes) summary(sent sentLines) []string {
 		if o.firstFailure != nil && !o.firstFailure.uncertain() {
 			suffix = " either"
 		}
-		summary = append(summary, o.rejected.withWasOrWere()+" not "+o.verb+suffix)
+		summary = append(summary, o.rejected.subjectAndVerb()+" not "+o.verb+suffix)
 	}
 	switch {
 	case !o.stored.empty():
-		summary = append(summary, o.stored.withWasOrWere()+" "+o.verb)
+		summary = append(summary, o.stored.subjectAndVerb()+" "+o.verb)
 	case o.unknown.empty() && (o.firstFailure == nil || !o.firstFailure.uncertain()):
 		summary = append(summary, "no line was "+o.verb)
 	default:
@@ -456,7 +458,7 @@ func (o *lineOutcomes) summary(sent sentLines) []string {
 
 // resumeHint suggests how to publish the remaining input. That is safe only if the
 // stored lines are a prefix of the input and no outcome is unknown.
-func (o *lineOutcomes) resumeHint(sent sentLines) []string {
+func (o *lineOutcomes) resumeHint(sent sendResult) []string {
 	uncertain := !o.unknown.empty() || o.firstFailure != nil && o.firstFailure.uncertain()
 	stored := o.stored.ranges
 	if uncertain || len(stored) != 1 || stored[0].first != 1 || sent.reachedEOF && stored[0].last == sent.count {
@@ -528,8 +530,8 @@ func (s *lineSet) String() string {
 	return "lines " + text
 }
 
-// withWasOrWere returns text such as "line 2 was" or "lines 1-3 were".
-func (s *lineSet) withWasOrWere() string {
+// subjectAndVerb returns text such as "line 2 was" or "lines 1-3 were".
+func (s *lineSet) subjectAndVerb() string {
 	if s.single() {
 		return s.String() + " was"
 	}

@@ -193,7 +193,7 @@ func (o *policyOptions) target(args []string) (policyTarget, error) {
 }
 
 func checkPolicy(p backlog.Policy) error {
-	return limitToUsageError(p.Validate(), map[string]string{
+	return usageErrorFromLimitError(p.Validate(), map[string]string{
 		"backlog": "backlog", "retention_age": "retention-age", "stream_retention": "stream-retention",
 	})
 }

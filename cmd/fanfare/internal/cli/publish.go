@@ -162,7 +162,7 @@ func checkFrame(frame *fanfarev1.FrameInput) error {
 	if frame.ExpectedSequence != nil {
 		publication.Expected = &backlog.Expectation{Sequence: frame.GetExpectedSequence()}
 	}
-	return limitToUsageError(publication.Validate(math.MaxInt), fieldFlags)
+	return usageErrorFromLimitError(publication.Validate(math.MaxInt), fieldFlags)
 }
 
 func parseHeaders(entries []string) (map[string]string, error) {

@@ -35,7 +35,7 @@ replayed. The table truncates long names; --json prints them in full.`,
 		Args: requireNoArgs,
 		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
 			if channel != "" {
-				if err := limitToUsageError(backlog.StreamName{Channel: channel}.Validate(), map[string]string{"channel": "channel"}); err != nil {
+				if err := usageErrorFromLimitError(backlog.StreamName{Channel: channel}.Validate(), map[string]string{"channel": "channel"}); err != nil {
 					return err
 				}
 			}

@@ -56,7 +56,7 @@ func validateGroupArgs(_ *cobra.Command, args []string) error {
 	if len(args) != 2 {
 		return usagef("expected CHANNEL and GROUP, got %s", pluralize(len(args), "argument"))
 	}
-	return limitToUsageError(backlog.GroupName{Channel: args[0], Group: args[1]}.Validate(), nil)
+	return usageErrorFromLimitError(backlog.GroupName{Channel: args[0], Group: args[1]}.Validate(), nil)
 }
 
 // enqueueOptions are the flags of fanfare work enqueue.
@@ -119,7 +119,7 @@ func (o *enqueueOptions) buildRequest(channel, group string) (_ *fanfarev1.Enque
 	return &fanfarev1.EnqueueRequest{
 		Channel: channel, Group: group, ContentType: t.ContentType, Headers: t.Headers,
 		Delay: durationpb.New(t.Delay), MaxAttempts: uint32(t.MaxAttempts), UniqueKey: t.UniqueKey,
-	}, limitToUsageError(t.Validate(math.MaxInt), fieldFlags)
+	}, usageErrorFromLimitError(t.Validate(math.MaxInt), fieldFlags)
 }
 
 func (p *program) enqueue(ctx context.Context, o *enqueueOptions, request *fanfarev1.EnqueueRequest) error {
@@ -164,11 +164,11 @@ long names and errors; --json prints them in full, with the payload.`,
 		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
 			args = append(args, "", "") // CHANNEL and GROUP default to empty, which matches all tasks
 			filter := backlog.TaskFilter{Channel: args[0], Group: args[1], State: backlog.TaskState(state), Limit: backlog.MaxListedTasks}
-			if err := limitToUsageError(filter.Validate(), fieldFlags); err != nil {
+			if err := usageErrorFromLimitError(filter.Validate(), fieldFlags); err != nil {
 				return err
 			}
 			out := bufio.NewWriter(p.stdout)
-			return cmp.Or(c.listTasks(cmd.Context(), filter, newTaskLister(out, p.display(p.stdout), asJSON)), flush(out))
+			return cmp.Or(c.listTasks(cmd.Context(), filter, newTaskPrinter(out, p.display(p.stdout), asJSON)), flush(out))
 		}),
 	}
 	c.addFlags(cmd)
@@ -202,8 +202,8 @@ func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, p
 	}
 }
 
-// newTaskLister returns a function that prints one page as JSON lines or table rows.
-func newTaskLister(out io.Writer, d term.Display, asJSON bool) func([]*fanfarev1.Task) error {
+// newTaskPrinter returns a function that prints one page as JSON lines or table rows.
+func newTaskPrinter(out io.Writer, d term.Display, asJSON bool) func([]*fanfarev1.Task) error {
 	if asJSON {
 		encoder := d.JSONEncoder(out)
 		return func(page []*fanfarev1.Task) error {
@@ -334,7 +334,7 @@ func (p *program) taskUpdateCommand(cmd *cobra.Command, update func(context.Cont
 		if err != nil {
 			return withRetryAdvice(err, "the task may have been changed; check fanfare work list")
 		}
-		if err := newTaskLister(p.stdout, p.display(p.stdout), *asJSON)([]*fanfarev1.Task{task}); err != nil {
+		if err := newTaskPrinter(p.stdout, p.display(p.stdout), *asJSON)([]*fanfarev1.Task{task}); err != nil {
 			return fmt.Errorf("%w; task %d is now %s", &outputError{err}, id, taskState(task))
 		}
 		return nil

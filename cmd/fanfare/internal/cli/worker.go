@@ -112,7 +112,7 @@ func (o *workerOptions) validate() error {
 	if o.StopTimeout < 0 {
 		return usagef("--stop-timeout must not be negative")
 	}
-	return limitToUsageError(backlog.ValidateLease(o.Lease), fieldFlags)
+	return usageErrorFromLimitError(backlog.ValidateLease(o.Lease), fieldFlags)
 }
 
 // checkReachable returns an error if the server cannot be reached. Without this check, a

@@ -78,7 +78,7 @@ export function EndStreamDialog({ action, stream, onDone }: { action: EndAction;
   };
   return (
     <Dialog title={`${label} this stream?`} onClose={onDone}>
-      <p class="named">
+      <p>
         <StreamText channel={stream.channel} scope={stream.scope ?? ''} />
       </p>
       <p>
