@@ -7,8 +7,9 @@ import (
 	"github.com/stretchr/testify/assert"
 )
 
-// Only one byte of each suffix fits within the limit, and characters must not be split.
-// NUL and invalid bytes become the three-byte U+FFFD, so they are dropped like "é".
+// StoredError truncates the message to MaxTaskErrorBytes without splitting a character. The
+// prefix leaves room for one more byte, so the two-byte "é" is dropped. NUL and invalid
+// UTF-8 are also dropped, because they are first replaced with the three-byte U+FFFD.
 func TestClaimUpdate_StoredError(t *testing.T) {
 	prefix := strings.Repeat("x", MaxTaskErrorBytes-1)
 	for suffix, wantSuffix := range map[string]string{"yz": "y", "é": "", "\x00": "", "\xff": ""} {

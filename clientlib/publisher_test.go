@@ -26,8 +26,8 @@ import (
 // publishCall is the server side of a PublishStream RPC. It identifies frames by payload.
 type publishCall struct {
 	fakeCall
-	stream fanfarev1.FanfareService_PublishStreamServer
-	ids    map[string]uint64
+	stream     fanfarev1.FanfareService_PublishStreamServer
+	requestIDs map[string]uint64 // by payload
 }
 
 func (s *fakeServer) PublishStream(stream fanfarev1.FanfareService_PublishStreamServer) error {
@@ -45,18 +45,18 @@ func (c *publishCall) expect(payloads ...string) {
 		r, err := c.stream.Recv()
 		require.NoError(c.t, err)
 		require.Equal(c.t, payload, string(r.GetFrame().GetPayload()))
-		c.ids[payload] = r.GetRequestId()
+		c.requestIDs[payload] = r.GetRequestId()
 	}
 }
 
 func (c *publishCall) ack(payload string) {
-	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.ids[payload], Outcome: &fanfarev1.PublishStreamResponse_Published{
-		Published: &fanfarev1.PublishResponse{Position: fakePosition(c.ids[payload])},
+	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishStreamResponse_Published{
+		Published: &fanfarev1.PublishResponse{Position: fakePosition(c.requestIDs[payload])},
 	}})
 }
 
 func (c *publishCall) reject(payload string, e *fanfarev1.Error) {
-	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.ids[payload], Outcome: &fanfarev1.PublishStreamResponse_Error{Error: e}})
+	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishStreamResponse_Error{Error: e}})
 }
 
 // respond sends r and waits until the client has processed it.
@@ -110,7 +110,7 @@ func requirePublished(t *testing.T, pending ...*clientlib.Pending) {
 	}
 }
 
-func TestPublisher_StoresOnceInOrderAcrossResets(t *testing.T) {
+func TestPublisher_StoresOnceInOrderAcrossConnectionResets(t *testing.T) {
 	t.Parallel()
 	servicetest.OnEachStore(t, nil, func(t *testing.T, db servicetest.Database) {
 		r := servicetest.Start(t, db.URL)
@@ -389,9 +389,9 @@ func failNthSend(n int, code codes.Code) grpc.DialOption {
 	}, nil)
 }
 
-// A client-side rejection aborts the RPC before the server can acknowledge earlier
-// frames, so the outcome of those frames is unknown. Only frames with an idempotency key
-// can be resent without risking a duplicate.
+// When the client's own gRPC stack rejects a frame, the RPC is aborted. The outcome of
+// earlier frames that the server has not yet acknowledged is then unknown. Only frames with
+// an idempotency key can be resent without risking a duplicate.
 func TestPublisher_ClientSideRejection(t *testing.T) {
 	for name, test := range map[string]struct {
 		option grpc.DialOption
@@ -519,9 +519,9 @@ func TestPublisher_DoesNotSealIncompleteStream(t *testing.T) {
 				require.ErrorIs(t, waitErr(t, seal), clientlib.ErrStreamIncomplete)
 				require.ErrorIs(t, waitErr(t, enqueueFrame(t, p, seal.Frame())), clientlib.ErrStreamIncomplete)
 
-				other := enqueueFrame(t, p, sealingFrame("b", "other"))
+				otherStreamSeal := enqueueFrame(t, p, sealingFrame("b", "other"))
 				call.expectAndAck("other")
-				requirePublished(t, other)
+				requirePublished(t, otherStreamSeal)
 			})
 		})
 	}

@@ -87,7 +87,7 @@ func TestCallLog_PeerAddress(t *testing.T) {
 		}
 		return ctx
 	}
-	read := func(conn *grpc.ClientConn, ctx context.Context) {
+	getStream := func(conn *grpc.ClientConn, ctx context.Context) {
 		_, _ = fanfarev1.NewFanfareServiceClient(conn).GetStream(ctx, &fanfarev1.GetStreamRequest{Channel: "chat", Scope: "kitchen"})
 	}
 	subscribe := func(conn *grpc.ClientConn, ctx context.Context) {
@@ -100,11 +100,11 @@ func TestCallLog_PeerAddress(t *testing.T) {
 		call          func()
 		want, notWant string
 	}{
-		{"over HTTP", func() { read(inProcessConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
+		{"over HTTP", func() { getStream(inProcessConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
 		{"a stream over HTTP", func() { subscribe(inProcessConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=192.0.2.7:1234 peer.via=http ", inProcessNetwork},
-		{"in-process", func() { read(inProcessConn, withForwardedFor()) }, "peer.address=in-process grpc", "http"},
-		{"several forwarded addresses", func() { read(inProcessConn, withForwardedFor("192.0.2.7:1", "192.0.2.8:1")) }, "peer.address=in-process grpc", "192.0.2"},
-		{"spoofed over TCP", func() { read(tcpConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=127.0.0.1:", "192.0.2"},
+		{"in-process", func() { getStream(inProcessConn, withForwardedFor()) }, "peer.address=in-process grpc", "http"},
+		{"several forwarded addresses", func() { getStream(inProcessConn, withForwardedFor("192.0.2.7:1", "192.0.2.8:1")) }, "peer.address=in-process grpc", "192.0.2"},
+		{"spoofed over TCP", func() { getStream(tcpConn, withForwardedFor("192.0.2.7:1234")) }, "peer.address=127.0.0.1:", "192.0.2"},
 		{"rejected by Authenticate", func() {
 			_, _ = fx.Authenticate(peer.NewContext(t.Context(), &peer.Peer{Addr: httpAddr("192.0.2.9:1")}))
 		}, "peer.address=192.0.2.9:1 peer.via=http ", inProcessNetwork},
@@ -124,8 +124,8 @@ func TestCallLog_FailedSessionSubscription(t *testing.T) {
 	client, _, _ := serve(t, s)
 	session, err := client.Session(t.Context())
 	require.NoError(t, err)
-	invalid := &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{}}
-	require.NoError(t, session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: invalid}}))
+	invalidSubscribe := &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{}}
+	require.NoError(t, session.Send(&fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{Subscribe: invalidSubscribe}}))
 	response, err := session.Recv()
 	require.NoError(t, err)
 	require.Equal(t, "request.channel", response.GetEnded().GetError().GetField())

@@ -222,10 +222,10 @@ func TestHealthz_ReportsOutagesAndRecovery(t *testing.T) {
 		start := time.Now().UTC()
 		const listenerDownReason = "listener is not connected"
 		storeDownReason := backlog.ErrUnavailable.Error()
-		// check sleeps for d, then verifies both /healthz and the gRPC health service.
-		// changedAt is the approximate time of the last readiness change, measured from the
-		// start of the test.
-		check := func(d time.Duration, ready bool, changedAt time.Duration, reasons ...string) healthz {
+		// sleepAndCheck sleeps for d, then verifies both /healthz and the gRPC health
+		// service. changedAt is the approximate time of the last readiness change, measured
+		// from the start of the test.
+		sleepAndCheck := func(d time.Duration, ready bool, changedAt time.Duration, reasons ...string) healthz {
 			t.Helper()
 			time.Sleep(d)
 			fx.requireReady(ready)
@@ -240,35 +240,35 @@ func TestHealthz_ReportsOutagesAndRecovery(t *testing.T) {
 			requireBetween(t, document.Since.Sub(start), changedAt, changedAt+pingInterval+outageTolerance)
 			return document
 		}
-		check(0, false, 0, "store has not responded yet", listenerDownReason)
+		sleepAndCheck(0, false, 0, "store has not responded yet", listenerDownReason)
 		fx.whileRunning(func() {
-			check(time.Minute, false, 0, listenerDownReason)
+			sleepAndCheck(time.Minute, false, 0, listenerDownReason)
 			bus.setSessionID(1)
-			check(time.Minute, true, time.Minute)
+			sleepAndCheck(time.Minute, true, time.Minute)
 
 			// A brief disconnect appears in /healthz but does not affect readiness.
 			bus.setSessionID(0)
-			document := check(500*time.Millisecond, true, time.Minute)
+			document := sleepAndCheck(500*time.Millisecond, true, time.Minute)
 			require.False(t, document.Bus.Listening)
 			require.WithinDuration(t, document.Now, document.Bus.Since, time.Second)
 			bus.setSessionID(2)
-			document = check(time.Minute, true, time.Minute)
-			// Operators detect a flapping listener by the recent value of its "since"
-			// field.
+			document = sleepAndCheck(time.Minute, true, time.Minute)
+			// A reconnect resets the "since" field, which lets operators detect a flapping
+			// listener.
 			require.True(t, document.Bus.Listening)
 			require.GreaterOrEqual(t, document.Bus.Since.Sub(start), 2*time.Minute)
 
 			store.setErr(fmt.Errorf("ping: %w: %s", backlog.ErrUnavailable, driverErrorText))
-			document = check(time.Minute, false, 3*time.Minute, storeDownReason)
+			document = sleepAndCheck(time.Minute, false, 3*time.Minute, storeDownReason)
 			require.False(t, document.Store.Available)
 			require.LessOrEqual(t, document.Store.Since, document.Since)
 			bus.setSessionID(0)
-			check(time.Minute, false, 3*time.Minute, storeDownReason, listenerDownReason)
+			sleepAndCheck(time.Minute, false, 3*time.Minute, storeDownReason, listenerDownReason)
 			store.setErr(nil)
 			bus.setSessionID(3)
-			check(time.Minute, true, 5*time.Minute)
+			sleepAndCheck(time.Minute, true, 5*time.Minute)
 			s.health.drain()
-			document = check(time.Minute, false, 6*time.Minute, "server is draining")
+			document = sleepAndCheck(time.Minute, false, 6*time.Minute, "server is draining")
 			require.True(t, document.Draining)
 			require.True(t, document.Store.Available)
 		})

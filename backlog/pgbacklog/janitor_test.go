@@ -16,9 +16,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// publishTo publishes framesPerStream frames to each of streamCount streams in a channel.
+// fillStreams publishes framesPerStream frames to each of streamCount streams in a channel.
 // The streams have the scopes "0", "1" and so on.
-func (s *testStore) publishTo(t *testing.T, channel string, streamCount, framesPerStream int) {
+func (s *testStore) fillStreams(t *testing.T, channel string, streamCount, framesPerStream int) {
 	t.Helper()
 	var batch []backlog.Publication
 	flush := func() {
@@ -52,8 +52,8 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	const streams = sweepPageSize + 500
-	s.publishTo(t, "many", streams, 2)
-	s.publishTo(t, "long", 1, 5000) // more rows than one trim deletes
+	s.fillStreams(t, "many", streams, 2)
+	s.fillStreams(t, "long", 1, 5000) // more rows than one trim deletes
 	execute(t, s.url, `insert into fanfare.idempotency_keys select 'c', '', n::text, '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepDeleteBatch+5)
 	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'fresh', '', 1, 1, now())`)
 
@@ -74,14 +74,14 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	require.Equal(t, frames, s.countRows(t, "channel_frames"))
 
 	execute(t, s.url, `select fanfare.set_policy('', prefix => true, backlog => 1)`)
-	s.sweep(t)
+	s.sweepWithoutGrace(t)
 	require.Zero(t, s.countRows(t, "retired_streams"))
 	require.Equal(t, streams+1, s.countRows(t, "channel_frames"))
 	require.Zero(t, query[int](t, s.url, "select count(*) from fanfare.streams where floor <> head - 1"))
 
 	execute(t, s.url, `select fanfare.set_policy('', prefix => true, backlog => 0, stream_retention => '1 hour'); update fanfare.streams set updated = now() - interval '2 hours'`)
-	s.sweep(t)
-	s.sweep(t)
+	s.sweepWithoutGrace(t)
+	s.sweepWithoutGrace(t)
 	n := s.countRows(t, "streams") + s.countRows(t, "channel_frames")
 	require.Zero(t, n)
 }
@@ -89,18 +89,18 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 func TestJanitor_SkipsLockedStreams(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	s.publishTo(t, "locked", 3, 10)
+	s.fillStreams(t, "locked", 3, 10)
 	execute(t, s.url, `select fanfare.set_policy('', prefix => true, backlog => 0, stream_retention => '1 microsecond')`)
 	lockHolder := pgtest.Dial(t, s.url)
 	pgtest.Exec(t, lockHolder, "begin")
 	pgtest.Exec(t, lockHolder, "select fanfare.publish('locked', '1', '')")
-	s.sweep(t)
-	s.sweep(t)
+	s.sweepWithoutGrace(t)
+	s.sweepWithoutGrace(t)
 	require.Equal(t, "1 0", query[string](t, s.url, "select string_agg(scope || ' ' || floor, ',') from fanfare.streams"),
 		"only the locked stream (scope 1) must remain, with no frames trimmed (floor 0)")
 	pgtest.Exec(t, lockHolder, "commit")
-	s.sweep(t)
-	s.sweep(t)
+	s.sweepWithoutGrace(t)
+	s.sweepWithoutGrace(t)
 	require.Zero(t, s.countRows(t, "streams"))
 }
 
@@ -137,8 +137,9 @@ func TestJanitor_RunsPeriodically(t *testing.T) {
 	require.NoError(t, <-done)
 }
 
-// grace_rows and grace_bytes limit how much the grace period keeps beyond the backlog.
-// Each case publishes 100 frames of 100 bytes to a stream with a backlog of 10 frames.
+// Recent frames are kept for a grace period even if they no longer fit in the backlog. The
+// settings grace_rows and grace_bytes limit these extra frames. Each case publishes 100
+// frames of 100 bytes to a stream with a backlog of 10 frames.
 func TestTrim_GraceLimits(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {
@@ -155,12 +156,13 @@ func TestTrim_GraceLimits(t *testing.T) {
 			_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: testStream, Payload: make([]byte, 100)})
 			require.NoError(t, err)
 		}
-		execute(t, s.url, "select fanfare._trim('failover', '')")
+		execute(t, s.url, "select fanfare._trim($1, $2)", testStream.Channel, testStream.Scope)
 		require.Equal(t, tt.wantFloor, query[int](t, s.url, "select floor from fanfare.streams"), tt.setting)
 	}
 }
 
-// A stream that is used between the scan and the delete must survive.
+// If a stream is published to after the janitor has found it expired, the janitor must not
+// delete it.
 func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -205,7 +207,8 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 			const originalFrames = "channel_frames where payload = 'x'"
 			s.execute(t, tt.setup)
 			s.execute(t, `update fanfare.settings set grace = '0'`)
-			// A transaction that takes 100 ms or more is recorded in late_commits.
+			// A transaction that takes 100 ms or more has its commit time recorded in the
+			// late_commits table, so the sleep makes this transaction count as long.
 			s.execute(t, tt.transaction+`select pg_sleep(0.11)`)
 			require.Equal(t, 100, s.countRows(t, originalFrames), "after the commit")
 
@@ -221,7 +224,7 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 			require.NoError(t, publishBatch(t.Context(), s.Store, "later", slices.Repeat([]string{"s"}, 64)...))
 			require.Equal(t, 100, s.countRows(t, originalFrames), "after another publisher's trim")
 
-			s.sweep(t)
+			s.sweepWithoutGrace(t)
 			require.Zero(t, s.countRows(t, originalFrames), "after the grace period")
 			require.Zero(t, s.countRows(t, "late_commits"))
 		})
@@ -235,6 +238,6 @@ func TestJanitor_ShorterIdempotencyWindowKeepsGeneratedKeys(t *testing.T) {
 	p.GeneratedKey = true
 	mustPublish(t, s.Store, p)
 	s.execute(t, `update fanfare.settings set idempotency_window = '1 hour'`)
-	s.sweep(t)
+	s.sweepWithoutGrace(t)
 	require.True(t, mustPublish(t, s.Store, p).Duplicate)
 }

@@ -276,9 +276,9 @@ func (s *testStore) execute(t *testing.T, sql string, args ...any) {
 	execute(t, s.url, qualify(s.cfg.Schema, sql), args...)
 }
 
-// sweep runs the janitor's cleanup once, without the grace period that normally delays
-// deletions.
-func (s *testStore) sweep(t *testing.T) {
+// sweepWithoutGrace runs the janitor's cleanup once, without the grace period that normally
+// delays deletions.
+func (s *testStore) sweepWithoutGrace(t *testing.T) {
 	t.Helper()
 	s.execute(t, `update fanfare.settings set grace = '0'`)
 	require.NoError(t, s.janitor.sweep(t.Context()))

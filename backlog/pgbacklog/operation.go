@@ -21,7 +21,7 @@ type operation struct {
 	size    int64
 	// retryable means that the operation is safe to repeat after an unknown outcome.
 	retryable bool
-	run       directFunc
+	run       attemptFunc
 }
 
 const (
@@ -58,8 +58,8 @@ func otherLockedStream(err error, stream backlog.StreamName) *backlog.StreamName
 	return nil
 }
 
-// isStreamLockTimeout reports whether err is a lock timeout before COMMIT. A timeout
-// during COMMIT concerns the cluster-wide NOTIFY lock instead.
+// isStreamLockTimeout reports whether err is a lock timeout before COMMIT. A timeout during
+// COMMIT comes from PostgreSQL's cluster-wide NOTIFY lock, not from a stream's lock.
 func isStreamLockTimeout(err error) bool {
 	var commitErr *commitError
 	return hasCode(err, codeLockNotAvailable) && !errors.As(err, &commitErr)
@@ -248,16 +248,16 @@ func (c *committer) moveOperationLocked(completed *completions, opItem *item, st
 	}
 }
 
-// directFunc runs one transaction on conn.
-type directFunc func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error
+// attemptFunc runs one transaction on conn.
+type attemptFunc func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error
 
 // slots is a counting semaphore: send to acquire, receive to release.
 type slots chan struct{}
 
-// acquire waits for a slot. The caller should start its first attempt only if its deadline
-// is at least the returned duration away. That duration is minAttemptTime if a slot was
-// free, and minRetryTime if acquire had to wait.
-func (s slots) acquire(ctx context.Context) (time.Duration, error) {
+// acquire waits for a slot. It returns how much time must remain before the caller's
+// deadline for an attempt to be worth starting: minAttemptTime if a slot was free, or
+// minRetryTime if acquire had to wait.
+func (s slots) acquire(ctx context.Context) (minRemaining time.Duration, err error) {
 	select {
 	case s <- struct{}{}:
 		return minAttemptTime, nil
@@ -274,7 +274,7 @@ func (s slots) acquire(ctx context.Context) (time.Duration, error) {
 // runDirect runs an operation outside the queues, using one slot per attempt. It retries
 // after lock contention and, if the operation is retryable, after an unknown outcome. It
 // stops at a final result, a *streamLockedError or ctx's deadline.
-func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, run directFunc) error {
+func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, run attemptFunc) error {
 	var q queue // used only for its backoff state
 	for first := true; ; first = false {
 		minRemaining, err := slots.acquire(ctx)
@@ -313,7 +313,7 @@ func (c *committer) runDirect(ctx context.Context, slots slots, opItem *item, ru
 var errDeadlineTooClose = errors.New("deadline too close for another attempt")
 
 // attempt runs one transaction, unless ctx's deadline is less than minRemaining away.
-func (c *committer) attempt(ctx context.Context, minRemaining time.Duration, run directFunc) (txOutcome, error) {
+func (c *committer) attempt(ctx context.Context, minRemaining time.Duration, run attemptFunc) (txOutcome, error) {
 	deadline, hasDeadline := ctx.Deadline()
 	if hasDeadline && time.Until(deadline) < minRemaining {
 		return classifyTxError(&notSentError{errDeadlineTooClose})
@@ -343,9 +343,9 @@ func withDefaultTimeout(ctx context.Context, d time.Duration) (context.Context, 
 	return context.WithTimeout(ctx, d)
 }
 
-// mapDefaultTimeout returns ErrUnavailable, wrapping cause, if err is the expiry of a
-// deadline that withDefaultTimeout added. A caller that set no deadline should not see
-// DeadlineExceeded. Other errors are returned unchanged.
+// mapDefaultTimeout hides DeadlineExceeded from a caller that set no deadline. If err comes
+// from the deadline that withDefaultTimeout added, it returns an ErrUnavailable that wraps
+// cause. Other errors are returned unchanged.
 func mapDefaultTimeout(ctx context.Context, err, cause error) error {
 	_, hasDeadline := ctx.Deadline()
 	if !hasDeadline && errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, backlog.ErrUnavailable) {

@@ -313,7 +313,7 @@ func TestSequencer_DeadLetters(t *testing.T) {
 	// older, so the second sweep deletes it.
 	for _, want := range []int64{1, 0} {
 		fx.execute(t, "update fanfare.dead_letters set rejected = rejected - interval '8 days'")
-		fx.sweep(t)
+		fx.sweepWithoutGrace(t)
 		require.Equal(t, OutboxStats{DeadLetters: want}, fx.stats())
 	}
 }

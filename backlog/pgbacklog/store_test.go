@@ -494,7 +494,7 @@ func TestStore_Conformance(t *testing.T) {
 		return openStoreOn(t, Config{URL: url, Schema: schema})
 	}
 	hooks := backlogtest.Hooks{
-		Sweep: func(t *testing.T, s backlog.Store) { s.(*testStore).sweep(t) },
+		Sweep: func(t *testing.T, s backlog.Store) { s.(*testStore).sweepWithoutGrace(t) },
 		Age: func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration) {
 			s.(*testStore).backdate(t, stream, d)
 		},

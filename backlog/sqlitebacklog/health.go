@@ -68,7 +68,7 @@ const pingWriterTimeout = 100 * time.Millisecond
 // lock is still held. It checks by trying to take the lock. Waiting for the next write
 // would not work, because a server that is not ready may receive no publishes.
 func (s *Store) pingExternalLock(ctx context.Context) error {
-	if !s.locked.Load() {
+	if !s.lockedExternally.Load() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, pingWriterTimeout)
@@ -89,7 +89,7 @@ func (s *Store) pingExternalLock(ctx context.Context) error {
 
 // lockedError returns an error if the last write attempt found the database locked.
 func (s *Store) lockedError() error {
-	if s.locked.Load() {
+	if s.lockedExternally.Load() {
 		return fmt.Errorf("%w: ping: %q: %w", backlog.ErrUnavailable, s.path, errLocked)
 	}
 	return nil

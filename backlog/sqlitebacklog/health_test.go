@@ -60,7 +60,7 @@ func TestPing_ExternalLock(t *testing.T) {
 func TestPing_DoesNotWaitForBlockedWriter(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
-	s.locked.Store(true)
+	s.lockedExternally.Store(true)
 	conn, err := s.writer.Conn(t.Context())
 	require.NoError(t, err)
 	require.ErrorIs(t, s.Ping(t.Context()), errLocked)

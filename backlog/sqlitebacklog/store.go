@@ -34,8 +34,9 @@ type Store struct {
 	// connection would see a separate database.
 	writer, reader *sql.DB
 	bus            *Bus
-	// origin is mixed into the epoch of new frames to distinguish them from frames written
-	// before a restart or restore. Open chooses it at random.
+	// origin is a random number chosen by Open. It is mixed into the epoch (the first part
+	// of a frame's position), so that new frames can be told from frames written before a
+	// restart or restore.
 	origin        uint64
 	clock         *clock
 	maxFrameBytes int
@@ -48,9 +49,9 @@ type Store struct {
 	keysAdded atomic.Int64
 	// corruption is the first corruption error detected.
 	corruption atomic.Pointer[error]
-	// locked is true while another process's lock is blocking writes.
-	locked  atomic.Bool
-	started atomic.Bool
+	// lockedExternally is true while another process's lock is blocking writes.
+	lockedExternally atomic.Bool
+	started          atomic.Bool
 }
 
 var _ backlog.Store = (*Store)(nil)
@@ -81,8 +82,9 @@ func (s *Store) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// Close implements backlog.Store. It checkpoints the WAL and then deletes the WAL file.
-// The WAL file is kept if any of the store's files was replaced.
+// Close implements backlog.Store. It checkpoints the WAL and then deletes the WAL file. If
+// one of the store's files was replaced on disk while the store was open, Close keeps the
+// WAL file, which may now belong to another database.
 func (s *Store) Close() {
 	// Errors are ignored: acknowledged data is already on disk, and the next Open
 	// recovers from an unclean close.
@@ -116,7 +118,8 @@ type Config struct {
 	// Path is the database file, or MemoryPath. A missing file is created with mode
 	// 0600; its directory must exist.
 	Path string
-	// Backlog, if not nil, is saved as the default policy's backlog, in frames.
+	// Backlog, if not nil, is the number of frames that each stream keeps for replay. It is
+	// saved in the default retention policy.
 	Backlog *int64
 	// MaxFrameBytes limits the payload size, up to backlog.MaxBatchBytes. The default
 	// comes from the settings table: 1 MiB in a new database.
@@ -130,8 +133,8 @@ type Config struct {
 	// a request of any size. Defaults: 10,000 frames, 64 MiB.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
-	// MaxAnnouncedBytes limits committed frames that the Bus has yet to deliver. Commits
-	// block at the limit. Default 16 MiB.
+	// MaxAnnouncedBytes limits the total size of committed frames that the Bus has yet to
+	// deliver. Commits block at the limit. Default 16 MiB.
 	MaxAnnouncedBytes int64
 	// ReadConns limits concurrent ReadPage calls. Other reads use separate connections.
 	// It is ignored for an in-memory database, which has one connection. Default 4.

@@ -181,11 +181,11 @@ func isDataError(err error) bool {
 // contention cannot fail a later statement.
 func (s *Store) begin(ctx context.Context, conn *sql.Conn) error {
 	_, err := conn.ExecContext(ctx, "begin immediate")
-	s.locked.Store(primaryCode(err) == sqlite3.SQLITE_BUSY)
+	s.lockedExternally.Store(primaryCode(err) == sqlite3.SQLITE_BUSY)
 	switch {
 	case err == nil:
 		return nil
-	case s.locked.Load():
+	case s.lockedExternally.Load():
 		return fmt.Errorf("begin: %w: %w", errLocked, err)
 	}
 	return fmt.Errorf("begin: %w", err)

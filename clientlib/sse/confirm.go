@@ -8,21 +8,21 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib"
 )
 
-// A relay (a stream's shared upstream subscription) can lag behind the stream. Before a
-// new request uses a relay, the handler asks a server for the stream's head and waits
-// until the relay has reached it. This check is called a confirmation, and each one costs
-// the server a read. If several requests shared a confirmation, the next confirmation is
-// delayed in proportion to the number of those requests, so that a reconnect storm causes
+// A relay (a stream's shared upstream subscription) can lag behind the stream. Before a new
+// request uses a relay, the handler asks a server for the stream's head and waits until the
+// relay has reached it. This check is called a confirmation, and each one costs the server
+// a read. Concurrent requests share one confirmation. The more requests shared it, the
+// longer the handler waits before the next confirmation, so that a reconnect storm causes
 // few reads.
 const (
 	confirmDelayPerRequest = time.Millisecond
 	maxConfirmDelay        = 250 * time.Millisecond
 )
 
-// confirmUpToDate reports whether c, a request's read position in the relay, may proceed.
+// confirmUpToDate reports whether the request that owns cursor c may read from the relay.
 // It returns true if the relay has received everything committed before the request
-// arrived, or if the relay has failed and c must report the error. Otherwise it queues c to
-// be woken after a confirmation.
+// arrived. It also returns true if the relay has failed, so that the request can report the
+// error. Otherwise it queues c to be woken after a confirmation.
 func (r *relay) confirmUpToDate(c *cursor) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -73,7 +73,8 @@ func (r *relay) runConfirmations(ctx context.Context) {
 	}
 }
 
-// continueConfirming reports whether a cursor is waiting. If none is, the caller must stop.
+// continueConfirming reports whether a cursor is waiting. If none is, it sets r.unconfirmed
+// to nil to record that runConfirmations has stopped, and the caller must return.
 func (r *relay) continueConfirming() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()

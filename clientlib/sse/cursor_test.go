@@ -21,7 +21,7 @@ import (
 func TestCursor_StartsAtRequestedPosition(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, sse.Config{})
-	second := f.publish("1", "a", "b").String()
+	secondPosition := f.publish("1", "a", "b").String()
 	head := f.publish("1", "c", "d", "e")
 	for _, c := range []struct{ query, lastEventID, want string }{
 		{"", "", "a b c d e"},
@@ -30,13 +30,13 @@ func TestCursor_StartsAtRequestedPosition(t *testing.T) {
 		{"?last=2", "", "d e"},
 		{"?last=0", "", ""},
 		{"?last=100", "", "a b c d e"},
-		{"?after=" + second, "", "c d e"},
+		{"?after=" + secondPosition, "", "c d e"},
 		{"?after=" + head.String(), "", ""},
-		{"?after=" + second, head.String(), ""},
-		{"?from=live", second, "c d e"},
-		{"?from=live&_=1&padding=true&lastEventId=" + second, "", "c d e"},
-		{"?lastEventId=" + second, head.String(), ""},
-		{"?last=1", second, "c d e"},
+		{"?after=" + secondPosition, head.String(), ""},
+		{"?from=live", secondPosition, "c d e"},
+		{"?from=live&_=1&padding=true&lastEventId=" + secondPosition, "", "c d e"},
+		{"?lastEventId=" + secondPosition, head.String(), ""},
+		{"?last=1", secondPosition, "c d e"},
 	} {
 		f.open(streamPath+c.query, "Last-Event-ID", c.lastEventID).expect(append(strings.Fields(c.want), caughtUpEvent(head))...)
 	}
@@ -72,7 +72,9 @@ func TestCursor_ReplaysClosedStreamAfterGap(t *testing.T) {
 	}
 }
 
-// After a gap, the event cache holds the same sequence numbers in two epochs.
+// After the database loses commits, the stream reuses sequence numbers in a new epoch. The
+// handler's event cache then holds each number twice, so a lookup must also match the
+// epoch.
 func TestCursor_FindsPositionInCacheAfterGap(t *testing.T) {
 	f, u := newFakeFixture(t, sse.Config{})
 	u.publish(5)
@@ -100,10 +102,10 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{})
 		u.publish(3)
 		existingClient := f.openCaughtUp(streamPath)
-		u.pauseCalls(true)
+		u.setDeliveryPaused(true)
 		// Publish after the handler has checked that the relay is at the stream's head,
 		// and before the page is read.
-		u.holdMatching(isPageRead)
+		u.holdSubscribesMatching(isPageRead)
 		time.AfterFunc(time.Millisecond, func() {
 			u.publish(1)
 			u.publishEphemeral()
@@ -115,7 +117,7 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "1-4", b.id())
 		u.publishEphemeral()
-		u.pauseCalls(false)
+		u.setDeliveryPaused(false)
 		u.publish(1)
 
 		// "N after P" is the payload of the Nth ephemeral frame, published after position
@@ -135,12 +137,12 @@ func TestCursor_RequiresSubscribedRelay(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: time.Second, RelayBytes: 1})
 		u.publish(3)
 		isRelayRequest := func(r *fanfarev1.SubscribeRequest) bool { return !r.GetOldest() && !r.GetLive() }
-		u.holdMatching(isRelayRequest)
+		u.holdSubscribesMatching(isRelayRequest)
 		f.open(streamPath).expectReconnect("UNAVAILABLE", "")
 		u.holdSubscribes(false)
 		b := f.openCaughtUp(streamPath)
 
-		u.holdMatching(isRelayRequest)
+		u.holdSubscribesMatching(isRelayRequest)
 		u.interrupt()
 		b.await(`"listening":false`)
 		for _, query := range []string{"", "?from=live", "?after=1-3"} {
@@ -158,7 +160,7 @@ func TestCursor_CancelsPageReadWhenLastClientDisconnects(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxReplays: 1, RelayBytes: 1})
 		u.publish(3)
 		f.openCaughtUp(streamPath + "?from=live")
-		u.holdMatching(isPageRead)
+		u.holdSubscribesMatching(isPageRead)
 		requireReads := func(running, waiting int) {
 			t.Helper()
 			stats := f.statsWhenIdle()
@@ -243,8 +245,8 @@ func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
 }
 
 func TestCursor_ReportsTrimmedStart(t *testing.T) {
-	// With the default cache size (0), frames come from the cache. With a 1-byte cache,
-	// they come from the backlog.
+	// RelayBytes is the size of the event cache. With the default size (selected by 0),
+	// frames come from the cache. With a 1-byte cache, they come from the backlog.
 	for _, relayBytes := range []int{0, 1} {
 		f, u := newFakeFixture(t, sse.Config{RelayBytes: relayBytes})
 		u.publish(5)

@@ -145,11 +145,11 @@ func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 						step(u)
 					}
 					f.openCaughtUp(streamPath).disconnect()
-					u.pauseCalls(true)
+					u.setDeliveryPaused(true)
 					for _, step := range tt.duringPause {
 						step(u)
 					}
-					time.AfterFunc(500*time.Millisecond, func() { u.pauseCalls(false) })
+					time.AfterFunc(500*time.Millisecond, func() { u.setDeliveryPaused(false) })
 					transcript := func() []string {
 						b := f.get(streamPath + "?" + query)
 						defer time.AfterFunc(5*time.Second, b.disconnect).Stop()
@@ -178,7 +178,7 @@ func TestRelay_ResumesInStreamReopenedByEphemeralFrame(t *testing.T) {
 		u.publish(1)
 		u.closeStream()
 		f.openCaughtUp(streamPath).disconnect()
-		u.pauseCalls(true)
+		u.setDeliveryPaused(true)
 		u.publishEphemeral()
 		f.open(streamPath + "?after=2-0").await("fanfare.caught_up")
 	})

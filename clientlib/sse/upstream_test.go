@@ -86,10 +86,10 @@ func startUpstream(t testing.TB) (*upstream, *clientlib.Client) {
 // holdSubscribes(true) blocks all new Subscribe requests until holdSubscribes(false) is
 // called.
 func (u *upstream) holdSubscribes(hold bool) {
-	u.holdMatching(func(*fanfarev1.SubscribeRequest) bool { return hold })
+	u.holdSubscribesMatching(func(*fanfarev1.SubscribeRequest) bool { return hold })
 }
 
-func (u *upstream) holdMatching(shouldHold func(*fanfarev1.SubscribeRequest) bool) {
+func (u *upstream) holdSubscribesMatching(shouldHold func(*fanfarev1.SubscribeRequest) bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.shouldHold = shouldHold
@@ -147,8 +147,8 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 	}
 }
 
-// pauseCalls pauses or resumes delivery on existing RPCs. New RPCs are unaffected.
-func (u *upstream) pauseCalls(paused bool) {
+// setDeliveryPaused pauses or resumes delivery on existing RPCs. New RPCs are unaffected.
+func (u *upstream) setDeliveryPaused(paused bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for c := range u.calls {

@@ -609,7 +609,8 @@ func (b *fakeBus) publishEphemeral(name backlog.StreamName, payload string) back
 	return p
 }
 
-func (b *fakeBus) publishPointer(name backlog.StreamName, payload string) {
+// publishByReference stores a frame and announces it without its payload.
+func (b *fakeBus) publishByReference(name backlog.StreamName, payload string) {
 	b.commit(func() []backlog.Announcement {
 		return []backlog.Announcement{pointerTo(b.store.publish(name, payload))}
 	})

@@ -318,7 +318,7 @@ func (fx *fixture) publishMixed(name backlog.StreamName, from, n int) []string {
 		case 0, 3:
 			fx.bus.publish(name, payload)
 		case 1:
-			fx.bus.publishPointer(name, payload)
+			fx.bus.publishByReference(name, payload)
 		default:
 			payload = "e" + payload
 			fx.bus.publishEphemeral(name, payload)

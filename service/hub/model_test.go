@@ -153,7 +153,7 @@ func (m *modelRun) publishRandomFrames() {
 		}
 		switch m.random.IntN(6) {
 		case 0:
-			m.bus.publishPointer(s.name, payload)
+			m.bus.publishByReference(s.name, payload)
 		case 1, 2:
 			m.publishEphemeral(s, payload)
 		default:

@@ -20,7 +20,7 @@ func TestAnnounce_PointersKeepOrder(t *testing.T) {
 		s := fx.subscribe(orders, Oldest())
 		for i := range 200 {
 			if i%3 == 0 {
-				fx.bus.publishPointer(orders, fmt.Sprint(i))
+				fx.bus.publishByReference(orders, fmt.Sprint(i))
 			} else {
 				fx.bus.publish(orders, fmt.Sprint(i))
 			}
@@ -187,7 +187,7 @@ func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
 					s.expectCaughtUp()
 					fx.bus.hold()
 					for i := range 4 {
-						fx.bus.publishPointer(orders, fmt.Sprint(5+i))
+						fx.bus.publishByReference(orders, fmt.Sprint(5+i))
 					}
 					fx.store.trim(orders, remaining)
 					loads, pages := fx.store.loadCount(), fx.store.pageCount()
@@ -334,8 +334,8 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 				s.expectCaughtUp()
 				fx.bus.hold()
 				fx.bus.publish(orders, "0")
-				fx.bus.publishPointer(orders, "1")
-				fx.bus.publishPointer(orders, "2")
+				fx.bus.publishByReference(orders, "1")
+				fx.bus.publishByReference(orders, "2")
 				last := fx.bus.close(orders)
 				if reopened {
 					fx.publishMany(orders, 100, 2)

@@ -38,7 +38,7 @@ func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
 			defer close(publishDone)
 			time.Sleep(delay)
 			if i%3 == 0 {
-				fx.bus.publishPointer(name, payload)
+				fx.bus.publishByReference(name, payload)
 			} else {
 				fx.bus.publish(name, payload)
 			}

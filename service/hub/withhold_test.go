@@ -19,7 +19,8 @@ import (
 // earlier ephemeral frame, which is not stored and arrives only on the bus.
 
 // readTriggers lists ways to make the hub read frames from the store before their
-// announcements arrive. Each returns a function to call before the test ends.
+// announcements arrive. In a resync, the bus asks the hub to reread its streams from the
+// store. Each trigger returns a cleanup function to call before the test ends.
 var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanup func()){
 	"resync": func(fx *fixture, _ backlog.StreamName) func() {
 		fx.bus.resync()
@@ -43,12 +44,12 @@ var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanu
 // ephemeral frame, and is delivered as soon as it is announced.
 func TestWithhold_PreservesCommitOrder(t *testing.T) {
 	for name, triggerRead := range readTriggers {
-		for _, exists := range []bool{true, false} {
-			for _, oneByOne := range []bool{false, true} {
+		for _, streamExists := range []bool{true, false} {
+			for _, releaseOneByOne := range []bool{false, true} {
 				for _, closed := range []bool{false, true} {
-					t.Run(fmt.Sprintf("%s/exists=%t/oneByOne=%t/closed=%t", name, exists, oneByOne, closed), func(t *testing.T) {
+					t.Run(fmt.Sprintf("%s/streamExists=%t/releaseOneByOne=%t/closed=%t", name, streamExists, releaseOneByOne, closed), func(t *testing.T) {
 						withHub(t, Config{ResyncInterval: 10 * time.Second}, func(t *testing.T, fx *fixture) {
-							if exists {
+							if streamExists {
 								fx.publishMany(orders, 1000, 3)
 								fx.publishEphemerals(orders, 1000, 1)
 							}
@@ -65,7 +66,7 @@ func TestWithhold_PreservesCommitOrder(t *testing.T) {
 							synctest.Wait()
 							s.expectIdle()
 							startedAt := time.Now()
-							for i := 0; oneByOne && i < 20; i++ {
+							for i := 0; releaseOneByOne && i < 20; i++ {
 								fx.bus.releaseFirst(1)
 								synctest.Wait()
 							}
@@ -92,10 +93,10 @@ func TestWithhold_PreservesCommitOrder(t *testing.T) {
 // is withheld.
 func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 	for _, hasEphemerals := range []bool{true, false} {
-		for _, exists := range []bool{true, false} {
-			t.Run(fmt.Sprintf("ephemeral=%t/exists=%t", hasEphemerals, exists), func(t *testing.T) {
+		for _, streamExists := range []bool{true, false} {
+			t.Run(fmt.Sprintf("ephemeral=%t/streamExists=%t", hasEphemerals, streamExists), func(t *testing.T) {
 				withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-					if exists {
+					if streamExists {
 						fx.publishMany(orders, 0, 1)
 						if hasEphemerals {
 							fx.publishEphemerals(orders, 0, 1)
@@ -241,9 +242,10 @@ func TestWithhold_SkippedAfterReconnect(t *testing.T) {
 	})
 }
 
-// After a reconnect, an announcement can trigger the Gap for the outage before the first
-// store read finishes. If that read returns a durable frame while an earlier ephemeral
-// frame is still unannounced, the subscriber must get a second Gap.
+// After the bus reconnects, the subscriber gets a Gap because ephemeral frames may have
+// been lost. Here an announcement triggers that Gap while the hub is still rereading the
+// stream. The read then returns a durable frame that overtakes an unannounced ephemeral
+// frame, so the subscriber must get a second Gap.
 func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishEphemerals(orders, 0, 1)
@@ -271,9 +273,9 @@ func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 // may have to be withheld. As the older frames are announced, the hub must fetch them
 // with separate page reads and still deliver them in commit order.
 func TestWithhold_AllLoadedFrames(t *testing.T) {
-	for _, exists := range []bool{true, false} {
+	for _, streamExists := range []bool{true, false} {
 		withHub(t, Config{TailBytes: 16 << 10}, func(t *testing.T, fx *fixture) {
-			if exists {
+			if streamExists {
 				fx.publishEphemerals(orders, 0, 1)
 			}
 			s := fx.subscribe(orders, Live())
@@ -283,7 +285,7 @@ func TestWithhold_AllLoadedFrames(t *testing.T) {
 			for i := range 40 {
 				payload := fmt.Sprint(i, strings.Repeat("x", 3000))
 				fx.bus.publishEphemeral(orders, fmt.Sprint("e", i))
-				fx.bus.publishPointer(orders, payload)
+				fx.bus.publishByReference(orders, payload)
 				want = append(want, fmt.Sprint("e", i), payload)
 			}
 			loadsBefore := fx.store.loadCount()
@@ -309,7 +311,7 @@ func TestWithhold_AllLoadedFramesOfNewStream(t *testing.T) {
 		fx.bus.hold()
 		fx.publishEphemerals(orders, 0, 1)
 		for i := range 40 {
-			fx.bus.publishPointer(orders, fmt.Sprint(i, strings.Repeat("x", 3000)))
+			fx.bus.publishByReference(orders, fmt.Sprint(i, strings.Repeat("x", 3000)))
 		}
 		startedAt := time.Now()
 		fx.bus.releaseFirst(3)
@@ -324,7 +326,8 @@ func TestWithhold_AllLoadedFramesOfNewStream(t *testing.T) {
 	})
 }
 
-// Continuous withholding must not cause extra reads or gaps.
+// On a busy stream, the store is always ahead of the announcements, so the hub withholds
+// frames continually. This must not cause extra store reads or gaps.
 func TestWithhold_BusyStream(t *testing.T) {
 	for _, payloadBytes := range []int{10, 3000} {
 		t.Run(fmt.Sprint(payloadBytes), func(t *testing.T) {
@@ -339,7 +342,7 @@ func TestWithhold_BusyStream(t *testing.T) {
 						i := next.Add(1)
 						payload := fmt.Sprint(i, strings.Repeat("x", payloadBytes))
 						fx.bus.publishEphemeral(orders, fmt.Sprint("e", i))
-						fx.bus.publishPointer(orders, payload)
+						fx.bus.publishByReference(orders, payload)
 						want = append(want, fmt.Sprint("e", i), payload)
 					}
 				}
@@ -420,7 +423,7 @@ func TestWithhold_ReopenedStream(t *testing.T) {
 // A client may resume from a position that it received from another replica. If that
 // position has not been announced on this replica yet, the subscription must wait instead
 // of reporting GapAhead.
-func TestDeferredStart_WaitsForTail(t *testing.T) {
+func TestDeferredStart_WaitsForAnnouncements(t *testing.T) {
 	for name, c := range map[string]struct {
 		start  func(head backlog.Position) Start
 		from   int
@@ -474,10 +477,11 @@ func TestDeferredStart_WaitsForTail(t *testing.T) {
 	}
 }
 
-// deferredSubscribe opens a subscription that cannot start until more announcements
-// arrive. It resumes after frame 43 of 45 while only 40 have been announced. Call the
-// returned function only after receiving a nil error from the channel.
-func (fx *fixture) deferredSubscribe(t *testing.T) (existingSub *subscriber, subscribeErr chan error, newSubscriber func() *subscriber) {
+// startBlockedSubscribe opens a subscription that cannot start until more announcements
+// arrive. The stream has 45 frames, of which only 40 have been announced, and the
+// subscription resumes after frame 43. Call newSubscriber only after receiving nil from
+// subscribeErr.
+func (fx *fixture) startBlockedSubscribe(t *testing.T) (existingSub *subscriber, subscribeErr chan error, newSubscriber func() *subscriber) {
 	t.Helper()
 	fx.publishMany(orders, 0, 40)
 	fx.publishEphemerals(orders, 0, 1)
@@ -508,7 +512,7 @@ func (fx *fixture) deferredSubscribe(t *testing.T) (existingSub *subscriber, sub
 // because the new primary may not have the frame at that position.
 func TestDeferredStart_Failover(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		_, subscribeErr, newSubscriber := fx.deferredSubscribe(t)
+		_, subscribeErr, newSubscriber := fx.startBlockedSubscribe(t)
 		fx.bus.queued = nil
 		fx.bus.disconnect()
 		fx.store.restart()
@@ -525,7 +529,7 @@ func TestDeferredStart_Failover(t *testing.T) {
 
 func TestDeferredStart_TimesOutWhileDisconnected(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		existingSub, subscribeErr, _ := fx.deferredSubscribe(t)
+		existingSub, subscribeErr, _ := fx.startBlockedSubscribe(t)
 		fx.bus.queued = nil
 		startedAt := time.Now()
 		fx.bus.disconnect()
@@ -540,7 +544,7 @@ func TestDeferredStart_TimesOutWhileDisconnected(t *testing.T) {
 
 func TestDeferredStart_SurvivesReconnect(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		_, subscribeErr, newSubscriber := fx.deferredSubscribe(t)
+		_, subscribeErr, newSubscriber := fx.startBlockedSubscribe(t)
 		fx.bus.queued = nil
 		fx.bus.disconnect()
 		fx.bus.release(false)

@@ -5,6 +5,9 @@ import { test } from 'node:test';
 import { Subscription } from '../fanfare.js';
 import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
+// Positions such as '7-2' are EPOCH-SEQUENCE. env is a FakeBrowser, and env.lastRequest(n)
+// returns its latest request after asserting that it has made n requests in total.
+
 const viaFetch = { transport: 'fetch' };
 
 test('delivers each durable frame once, in order', async () => {
@@ -31,7 +34,7 @@ test('resumes after the last position', async () => {
   drainEvents();
   await env.advance(100);
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-41');
-  assert.equal(env.lastRequest().url.searchParams.get('from'), null, 'from=live would skip frames published in between');
+  assert.equal(env.lastRequest().url.searchParams.get('from'), null, 'from=live would skip frames published while disconnected');
   await env.lastRequest().open(sseBlock.id('7-41') + sseBlock.frame('7-42'));
   await env.lastRequest().disconnect();
   await env.advance(100);

@@ -66,13 +66,13 @@ test('rejects unencodable values and names the field', () => {
 });
 
 // Runs withRetries on a call that throws each failure in turn, then succeeds. If
-// options.unsent is true, each failure occurs before the request is sent.
-async function runWithFailures(failures: FanfareError[], options: Partial<RetryOptions> & { unsent?: boolean } = {}) {
+// options.failBeforeSend is true, each failure occurs before the request is sent.
+async function runWithFailures(failures: FanfareError[], options: Partial<RetryOptions> & { failBeforeSend?: boolean } = {}) {
   let attempts = 0;
-  const { unsent, ...retryOptions } = options;
+  const { failBeforeSend, ...retryOptions } = options;
   const outcome = await withRetries(async (_, markSent) => {
     const failure = failures[attempts++];
-    if (!unsent) {
+    if (!failBeforeSend) {
       markSent();
     }
     if (failure) {
@@ -106,7 +106,7 @@ test('retries a non-idempotent call only if nothing was stored', async () => {
   for (const failure of notStoredErrors) {
     assert.deepEqual(await runWithFailures([failure, failure], { idempotent: false }), { attempts: 3, outcome: 'published' });
   }
-  assert.deepEqual(await runWithFailures([connectionError, connectionError], { idempotent: false, unsent: true }), { attempts: 3, outcome: 'published' });
+  assert.deepEqual(await runWithFailures([connectionError, connectionError], { idempotent: false, failBeforeSend: true }), { attempts: 3, outcome: 'published' });
   for (const failure of maybeStoredErrors) {
     const { attempts, outcome } = await runWithFailures([failure], { idempotent: false });
     assert.equal(attempts, 1);
@@ -139,16 +139,16 @@ test('retries without backoff after a token refresh', async () => {
   const tokenError = newError('UNAUTHENTICATED', 'TOKEN_EXPIRED');
   let refreshesLeft = 1;
   const tryRefresh = (error: FanfareError) => error.code === 'UNAUTHENTICATED' && refreshesLeft-- > 0;
-  const oneHour = new Backoff({ min: 3_600_000, max: 3_600_000 }, () => 1);
-  assert.deepEqual(await runWithFailures([tokenError], { tryRefresh, idempotent: false, backoff: oneHour }), { attempts: 2, outcome: 'published' });
+  const oneHourBackoff = new Backoff({ min: 3_600_000, max: 3_600_000 }, () => 1);
+  assert.deepEqual(await runWithFailures([tokenError], { tryRefresh, idempotent: false, backoff: oneHourBackoff }), { attempts: 2, outcome: 'published' });
   assert.deepEqual(await runWithFailures([tokenError, tokenError], { tryRefresh }), { attempts: 1, outcome: tokenError });
 });
 
 test('stops retrying at the timeout', async () => {
-  const outage = Array.from({ length: 1000 }, () => notStoredErrors[0]!);
+  const outageErrors = Array.from({ length: 1000 }, () => notStoredErrors[0]!);
   const fixedDelay = new Backoff({ min: 20, max: 20 }, () => 1);
-  assert.equal((await runWithFailures(outage, { timeout: 50, backoff: fixedDelay })).outcome, outage[0]);
-  const { outcome } = await runWithFailures([connectionError, ...outage], { timeout: 50, backoff: fixedDelay });
+  assert.equal((await runWithFailures(outageErrors, { timeout: 50, backoff: fixedDelay })).outcome, outageErrors[0]);
+  const { outcome } = await runWithFailures([connectionError, ...outageErrors], { timeout: 50, backoff: fixedDelay });
   assert.equal((outcome as FanfareError).reason, 'OUTCOME_UNKNOWN');
 });
 

@@ -64,12 +64,12 @@ const taskAuditSQL = `
 
 // Content types that select how a worker completes a task.
 const (
-	completeInSQL    = "sql"
-	completeOnStream = "stream"
+	completeInSQL  = "sql"
+	completeViaRPC = "stream"
 )
 
-// taskCampaign is the state of one TestTaskChaos run. It reuses the replicas and fault
-// injection of the stream chaos test (campaign), but publishes no frames.
+// taskCampaign is the state of one TestTaskChaos run. It embeds campaign, the state of the
+// stream chaos test, to reuse its replicas and fault injection.
 type taskCampaign struct {
 	*campaign
 	addresses   []string
@@ -115,7 +115,7 @@ func (c *taskCampaign) startProducers(n int) *errgroup.Group {
 	for first := range producers {
 		group.Go(func() (err error) {
 			for i := first; i < n && err == nil; i += producers {
-				err = c.enqueue([]string{completeInSQL, completeOnStream}[i%2])
+				err = c.enqueue([]string{completeInSQL, completeViaRPC}[i%2])
 			}
 			return err
 		})
@@ -123,7 +123,8 @@ func (c *taskCampaign) startProducers(n int) *errgroup.Group {
 	return &group
 }
 
-// enqueue sends new tasks until one is acknowledged.
+// enqueue calls Enqueue until it succeeds. Each attempt uses a new payload, because a
+// failed attempt may still have stored its task.
 func (c *taskCampaign) enqueue(contentType string) error {
 	return c.await("a successful Enqueue", func() bool {
 		payload := strconv.AppendInt(nil, c.lastPayload.Add(1), 10)
@@ -238,7 +239,7 @@ func runChaosWorker(ctx context.Context, databaseURL string, addresses []string)
 	// The handler ignores cancellation, so only the lease token can prevent a duplicate row
 	// in the effects table.
 	handler := func(_ context.Context, task *clientlib.Task) error {
-		if task.ContentType == completeOnStream {
+		if task.ContentType == completeViaRPC {
 			return nil
 		}
 		err := pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {

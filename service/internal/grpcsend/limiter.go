@@ -47,15 +47,15 @@ const (
 	// minBudgetBytes is the minimum size of the memory budgets for requests and
 	// responses.
 	minBudgetBytes = 256 << 20
-	// maxDecompressions limits the requests that are being decompressed, because a few
+	// maxDecompressions limits how many requests are decompressed at a time, because a few
 	// kilobytes can expand to the maximum request size.
 	maxDecompressions = 8
 	// maxUploads limits the large requests that one identity sends on one connection at a time.
 	// Further requests wait, and the server buffers at most one flow-control window for each.
 	maxUploads = 16
-	// maxCompressedUploads limits the large compressed requests that the server receives
-	// at a time. A request counts until its upload ends, so one slow client could use up
-	// the limit. maxCompressedUploadsPerIdentity prevents that.
+	// maxCompressedUploads limits the large compressed requests that the server receives at
+	// a time. A request holds its slot until its upload ends.
+	// maxCompressedUploadsPerIdentity keeps one slow client from holding all the slots.
 	maxCompressedUploads            = 32
 	maxCompressedUploadsPerIdentity = 4
 )
@@ -73,9 +73,9 @@ type LimiterConfig struct {
 	TLS bool
 	// Public reports whether a method needs no token.
 	Public func(method string) bool
-	// NewError returns the status for a call that is aborted because of a limit. started
-	// is true if the handler has already received a request.
-	NewError   func(method, message string, started bool) error
+	// NewError returns the status for a call that is aborted because of a limit.
+	// requestReceived is true if the handler has already received a request.
+	NewError   func(method, message string, requestReceived bool) error
 	Rejections *limits.Recorder
 }
 
@@ -111,12 +111,12 @@ func NewLimiter(config LimiterConfig) *Limiter {
 	config.MaxConns = max(config.MaxConns, 8)
 	config.Rejections.Declare(limitConns, limitIdentityConns, limitAnonymousConns, limitAnonymousMemory,
 		limitHandshakeRate, limitHandshakeTimeout, limitRequestMemory, limitResponseMemory, limitRequestTimeout)
-	size := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
+	budgetBytes := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
 		config:                    config,
 		anonymousBudget:           budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
-		requestBudget:             budget{limit: limitRequestMemory, size: size},
-		responseBudget:            budget{limit: limitResponseMemory, size: size},
+		requestBudget:             budget{limit: limitRequestMemory, size: budgetBytes},
+		responseBudget:            budget{limit: limitResponseMemory, size: budgetBytes},
 		decompressions:            slots{size: maxDecompressions},
 		compressedUploads:         slots{size: maxCompressedUploads},
 		identityCompressedUploads: slots{size: maxCompressedUploadsPerIdentity},
@@ -136,14 +136,16 @@ func NewLimiter(config LimiterConfig) *Limiter {
 	})
 	if !config.Authenticates {
 		// Without authentication every client is trusted, so use the full-size budget. A
-		// proxy with many health Watch calls could exceed the small budget.
-		l.anonymousBudget.size = size
+		// proxy that keeps many gRPC health Watch calls open could exceed
+		// anonymousBudgetBytes.
+		l.anonymousBudget.size = budgetBytes
 	}
 	l.anonymousConns = limits.NewConnLimiter(anonymousConfig)
 	admittedCap := config.MaxConns - anonymousCap
 	l.admittedConns = limits.NewConnLimiter(limits.ConnConfig{
-		// Pinned connections have calls in progress and cannot be evicted. MaxPins is
-		// below MaxConns so that there is always room for a new connection.
+		// MaxPins limits the connections that have calls in progress and therefore cannot
+		// be evicted. It is below MaxConns so that there is always room for a new
+		// connection.
 		MaxConns: admittedCap, MaxPins: admittedCap - anonymousCap/2, Grace: evictionGrace,
 		OnEvict: func(conn net.Conn) { l.record(limitConns, conn, l.connLimitMessage()) },
 	})
@@ -170,8 +172,9 @@ func (l *Limiter) waitHandshake(conn net.Conn) error {
 	return err
 }
 
-// enforce evicts calls and connections until every memory budget is met. The response budget
-// comes last, because calls evicted from the other budgets are charged to it.
+// enforce evicts calls and connections until memory use is within every budget. It checks
+// the response budget last, because evicting a call from another budget can move the memory
+// that the call still holds to the response budget.
 func (l *Limiter) enforce() {
 	l.anonymousBudget.enforce()
 	l.requestBudget.enforce()

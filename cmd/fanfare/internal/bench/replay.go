@@ -22,10 +22,9 @@ func replayScenario() Scenario {
 	}
 }
 
-// selectReference is the report label of the baseline that replay is compared with. The
-// baseline is measured by benchref, a separate program that reads the same frames
-// directly from PostgreSQL.
-const selectReference = "bare SELECT through pgx"
+// sqlBaselineLabel names the replay baseline in the report. The baseline is measured by
+// benchref, a separate program that reads the same frames directly from PostgreSQL.
+const sqlBaselineLabel = "bare SELECT through pgx"
 
 // replayResult is the result of one replay. benchref prints it as JSON.
 type replayResult struct {
@@ -35,6 +34,9 @@ type replayResult struct {
 // replaysPerRound is the number of replays in one round. Only the fastest is reported,
 // because a brief load spike can slow down an entire replay.
 const replaysPerRound = 3
+
+// maxReplayRatio is the target for the replay time, as a multiple of the baseline's time.
+const maxReplayRatio = 2
 
 func runReplay(ctx context.Context, r *Run) error {
 	// Each replay uses a different stream, so that the server cannot answer from its
@@ -64,7 +66,7 @@ func runReplay(ctx context.Context, r *Run) error {
 		return best, nil
 	}}}
 	if r.hasSQLReference() {
-		variants = append(variants, Variant[replayResult]{selectReference, func(ctx context.Context) (best replayResult, err error) {
+		variants = append(variants, Variant[replayResult]{sqlBaselineLabel, func(ctx context.Context) (best replayResult, err error) {
 			scope := strconv.Itoa(referenceRound * replaysPerRound)
 			referenceRound++
 			err = r.RunReference(ctx, &best, "replay", "--database", r.Database, "--schema", Schema, "--channel", channel,
@@ -79,13 +81,13 @@ func runReplay(ctx context.Context, r *Run) error {
 	milliseconds := func(a replayResult) float64 { return a.Seconds * 1000 }
 	return r.ReportMetric(Metric{
 		Name: "replay of " + strconv.Itoa(r.Sizes.Frames) + " frames", Unit: "ms", Values: results.Values(Fanfare, milliseconds),
-		ComparedWith: selectReference, References: results.Values(selectReference, milliseconds), Target: AtMost(2),
+		ComparedWith: sqlBaselineLabel, References: results.Values(sqlBaselineLabel, milliseconds), Target: AtMost(maxReplayRatio),
 	})
 }
 
 // replayOnce measures the time until all subscribers have replayed a stream.
 func replayOnce(ctx context.Context, r *Run, server *Server, channel string, scope int) (replayResult, error) {
-	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(r.Sizes.Frames), oldestRequests(channel, strconv.Itoa(scope)))
+	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(r.Sizes.Frames), fromOldestRequestBuilder(channel, strconv.Itoa(scope)))
 	if err := cmp.Or(err, group.close()); err != nil {
 		return replayResult{}, err
 	}
@@ -117,9 +119,9 @@ func (s *Server) warmUpBacklogs(ctx context.Context, channel string, scopes int)
 	return nil
 }
 
-// oldestRequests returns a function that builds the request for subscriber i. Subscribers
-// start at the oldest frame and are assigned to scopes round-robin.
-func oldestRequests(channel string, scopes ...string) func(int) *fanfarev1.SubscribeRequest {
+// fromOldestRequestBuilder returns a function that builds the request for subscriber i.
+// Subscribers start at the oldest frame and are assigned to scopes round-robin.
+func fromOldestRequestBuilder(channel string, scopes ...string) func(int) *fanfarev1.SubscribeRequest {
 	return func(i int) *fanfarev1.SubscribeRequest {
 		return &fanfarev1.SubscribeRequest{Channel: channel, Scope: scopes[i%len(scopes)], Start: &fanfarev1.SubscribeRequest_Oldest{Oldest: true}}
 	}
@@ -144,8 +146,9 @@ func stormScenario() Scenario {
 	}
 }
 
-// maxStormRatio is the target for the recovery time after a reconnect storm, as a
-// multiple of the reference server's time.
+// maxStormRatio is the target for the recovery time after a reconnect storm, as a multiple
+// of the recovery time of the reference server, a bare grpc-go server that serves as the
+// baseline.
 const maxStormRatio = 1.5
 
 // maxStormQueries is the target for the number of backlog reads in one round.
@@ -257,7 +260,7 @@ func measureStormRound(ctx context.Context, r *Run, server *Server, channel stri
 		scopes[i] = strconv.Itoa(i)
 	}
 	startedAt := time.Now()
-	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(frames), oldestRequests(channel, scopes...))
+	group, err := subscribeAll(ctx, server, r.Sizes.Connections, r.Sizes.Subscribers, uint64(frames), fromOldestRequestBuilder(channel, scopes...))
 	if err != nil {
 		return result, cmp.Or(err, group.close())
 	}
