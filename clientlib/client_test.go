@@ -37,7 +37,7 @@ import (
 // The client must reject such input first, because other frames or subscriptions may share
 // the RPC.
 func TestClient_RejectsInvalidUTF8(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		ctx := clienttest.Context(t)
 		requireInvalid := func(err error, field string) {
 			t.Helper()

@@ -76,7 +76,7 @@ func newFixture(t *testing.T, options ...clientlib.Option) *fixture {
 // subscription, or one shared Session RPC.
 var modes = map[string][]clientlib.Option{"subscribe": nil, "session": {clientlib.WithSession()}}
 
-func forEachMode(t *testing.T, test func(*testing.T, *fixture)) {
+func forEachSubscribeMode(t *testing.T, test func(*testing.T, *fixture)) {
 	t.Parallel()
 	for name, options := range modes {
 		t.Run(name, func(t *testing.T) {

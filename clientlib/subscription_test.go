@@ -43,30 +43,30 @@ func (s *fakeServer) acceptSubscribe(sequences ...uint64) *subscribeCall {
 // In this file, the arguments of expect describe events. Numbers are sequence numbers, and
 // a frame is written as "SEQUENCE PAYLOAD".
 func TestSubscription_StartOptions(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		secondPosition := publish(t, f.direct, "s", "a", "b")
 		publish(t, f.direct, "s", "c", "d")
-		oldest := subscribe(t, f.client, "s", clientlib.Oldest())
-		oldest.expect("subscribed after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
-		after := subscribe(t, f.client, "s", clientlib.After(secondPosition))
-		require.Equal(t, secondPosition, after.Position())
-		after.expect("resumed after 2", "3 c", "4 d", "caught up at 4")
-		last := subscribe(t, f.client, "s", clientlib.Last(1))
-		last.expect("subscribed after 3", "4 d", "caught up at 4")
-		live := subscribe(t, f.client, "s", clientlib.Live())
-		live.expect("subscribed after 4", "caught up at 4")
-		ahead := subscribe(t, f.client, "s", clientlib.After(clientlib.Position{Epoch: secondPosition.Epoch, Sequence: 1000}))
-		ahead.expect("subscribed after 1000", "gap AHEAD after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
+		oldestReader := subscribe(t, f.client, "s", clientlib.Oldest())
+		oldestReader.expect("subscribed after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
+		afterReader := subscribe(t, f.client, "s", clientlib.After(secondPosition))
+		require.Equal(t, secondPosition, afterReader.Position())
+		afterReader.expect("resumed after 2", "3 c", "4 d", "caught up at 4")
+		lastReader := subscribe(t, f.client, "s", clientlib.Last(1))
+		lastReader.expect("subscribed after 3", "4 d", "caught up at 4")
+		liveReader := subscribe(t, f.client, "s", clientlib.Live())
+		liveReader.expect("subscribed after 4", "caught up at 4")
+		aheadReader := subscribe(t, f.client, "s", clientlib.After(clientlib.Position{Epoch: secondPosition.Epoch, Sequence: 1000}))
+		aheadReader.expect("subscribed after 1000", "gap AHEAD after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
 
 		publish(t, f.direct, "s", "e")
-		for _, r := range []*reader{oldest, after, last, live, ahead} {
+		for _, r := range []*reader{oldestReader, afterReader, lastReader, liveReader, aheadReader} {
 			r.expect("5 e")
 		}
 	})
 }
 
 func TestSubscription_PreservesFrameFields(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		in := frame("s", "\x00\xff\n")
 		in.ContentType, in.EventType, in.Headers = "application/octet-stream", "paid", map[string]string{"a": "1", "b": ""}
 		position := clienttest.PublishFrame(t, f.direct, in)
@@ -79,13 +79,14 @@ func TestSubscription_PreservesFrameFields(t *testing.T) {
 }
 
 func TestSubscription_MissesNothingAfterSubscribed(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		for _, payload := range numbers(1, testenv.Scale(30, 100)) {
 			r := subscribe(t, f.client, "s", clientlib.Live())
 			await[*clientlib.Subscribed](r)
 			publish(t, f.direct, "s", payload)
 			r.expectFrames(payload)
-			// Closing before Subscribed must not leak a subscriber either.
+			// Also close a subscription before its Subscribed event arrives. The check after the loop
+			// verifies that neither subscription leaks on the server.
 			require.NoError(t, subscribe(t, f.client, "s", clientlib.Live()).Close())
 			require.NoError(t, r.Close())
 		}
@@ -94,7 +95,7 @@ func TestSubscription_MissesNothingAfterSubscribed(t *testing.T) {
 }
 
 func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		last := publish(t, f.direct, "s", "a")
 		r := subscribe(t, f.client, "s", clientlib.Oldest())
 		await[*clientlib.CaughtUp](r)
@@ -119,7 +120,7 @@ func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
 }
 
 func TestSubscription_ResumesAfterOutage(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		publish(t, f.direct, "s", "a")
 		// The subscription that starts with Live receives no durable frame before the outage. It
 		// must still resume from the position at which it started.
@@ -148,7 +149,7 @@ func TestSubscription_ResumesAfterOutage(t *testing.T) {
 }
 
 func TestSubscription_ReconnectsDuringReplay(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		publish(t, f.direct, "s", numbers(1, 50)...)
 		r := subscribe(t, f.client, "s", clientlib.Oldest(), clientlib.WithReadAhead(100))
 		for i, payload := range numbers(1, 50) {
@@ -164,7 +165,7 @@ func TestSubscription_ReconnectsDuringReplay(t *testing.T) {
 }
 
 func TestSubscription_RepeatedReconnects(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		r := subscribe(t, f.client, "s", clientlib.Oldest())
 		await[*clientlib.CaughtUp](r)
 		for range 6 {
@@ -176,7 +177,7 @@ func TestSubscription_RepeatedReconnects(t *testing.T) {
 		r.expectFrames("a", "b", "c")
 		f.awaitSubscribers(t, 1)
 
-		// Each failed attempt is reported, and Close does not need the server.
+		// Each failed attempt is reported, and Close works while the server is unreachable.
 		f.proxy.Refuse()
 		f.proxy.Reset()
 		for range 3 {
@@ -189,9 +190,9 @@ func TestSubscription_RepeatedReconnects(t *testing.T) {
 
 func TestSubscription_ManyResumeTogether(t *testing.T) {
 	testenv.Integration(t)
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		scopes := numbers(1, 20)
-		readers := make([]*reader, 1200) // more than a session's limit on pending subscribes
+		readers := make([]*reader, 1200) // exceeds the number of subscribe requests that a session may have pending
 		for i := range readers {
 			readers[i] = subscribe(t, f.client, scopes[i%len(scopes)], clientlib.Oldest())
 		}
@@ -211,7 +212,7 @@ func TestSubscription_ManyResumeTogether(t *testing.T) {
 }
 
 func TestSubscription_CanceledNextLosesNoEvent(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		r := subscribe(t, f.client, "s", clientlib.Oldest())
 		await[*clientlib.CaughtUp](r)
 		for _, payload := range numbers(1, 20) {
@@ -235,7 +236,7 @@ func TestSubscription_CanceledNextLosesNoEvent(t *testing.T) {
 }
 
 func TestSubscription_CloseDiscardsBufferedFrames(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		publish(t, f.direct, "s", numbers(1, 10)...)
 		r := subscribe(t, f.client, "s", clientlib.Oldest())
 		r.expectFrames(numbers(1, 3)...)
@@ -247,7 +248,7 @@ func TestSubscription_CloseDiscardsBufferedFrames(t *testing.T) {
 }
 
 func TestSubscription_EndsWithContextOrClient(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		ctx, cancel := context.WithCancelCause(t.Context())
 		canceledReader := &reader{Subscription: f.client.Subscribe(ctx, clienttest.Stream("s"), clientlib.Live()), t: t}
 		closedReader := subscribe(t, f.client, "s", clientlib.Live())
@@ -263,7 +264,7 @@ func TestSubscription_EndsWithContextOrClient(t *testing.T) {
 }
 
 func TestSubscription_InvalidRequestIsNotRetried(t *testing.T) {
-	forEachMode(t, func(t *testing.T, f *fixture) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		r := subscribe(t, f.client, "control\ncharacter", clientlib.Oldest())
 		for range 2 {
 			_, err := r.next()

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// Commits append pages to the WAL. A checkpoint copies them into the database so that
-// the WAL can be reused from its start.
+// Commits append pages to the write-ahead log (WAL). A checkpoint copies those pages into
+// the database so that the WAL can be reused from its start.
 const (
 	// checkpointPages is the WAL length that triggers a checkpoint. A larger value lowers
 	// the total cost, because a page that changes many times between checkpoints is copied
@@ -27,15 +27,15 @@ const (
 	readerWaitTimeout = 500 * time.Millisecond
 )
 
-// checkpointSchedule schedules WAL checkpoints. Only the goroutine that holds the write
-// connection may access it.
+// checkpointSchedule tracks when a checkpoint is due. Only the goroutine that holds the
+// write connection may access it.
 type checkpointSchedule struct {
 	// threshold is the WAL length in pages that triggers a checkpoint. Tests lower it.
 	threshold int64
 	// retryAtPages is the WAL length in pages at which to retry an incomplete checkpoint, or 0.
 	retryAtPages int64
-	// restartAtPages is the WAL length at which to wait for readers again. It doubles after
-	// each wait that times out.
+	// restartAtPages is the WAL length in pages at which to try RESTART mode again, or 0. When
+	// a RESTART checkpoint does not complete, it is set to twice the WAL's length.
 	restartAtPages int64
 }
 
@@ -59,7 +59,7 @@ func (s *Store) checkpoint(ctx context.Context, conn *sql.Conn) {
 	start := time.Now()
 	pages, copiedPages, err = s.runCheckpoint(ctx, conn, mode)
 	finished := err == nil && copiedPages == pages
-	s.logger.Debug("checkpoint", "mode", mode, "pages", pages, "moved", copiedPages, "duration", time.Since(start), "error", err)
+	s.logger.Debug("checkpoint", "mode", mode, "pages", pages, "copied", copiedPages, "duration", time.Since(start), "error", err)
 	switch {
 	case finished:
 		c.retryAtPages, c.restartAtPages = 0, 0

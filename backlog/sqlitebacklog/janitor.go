@@ -43,7 +43,7 @@ const (
 				union all select id from tasks where state = 'dead' and finished < ?2 limit ?3)))
 		where earlier_bytes < ?4)`
 
-	sweepRetiredSQL        = `select stream_id, head, floor from retired_streams where retired < ?1 limit ?2`
+	findRetiredSQL         = `select stream_id, head, floor from retired_streams where retired < ?1 limit ?2`
 	advanceRetiredFloorSQL = `update retired_streams
 		   set floor = ?2, floor_origin = coalesce((select f.origin from channel_frames f where f.stream_id = ?1 and f.sequence = ?2), floor_origin)
 		 where stream_id = ?1`
@@ -55,23 +55,24 @@ const (
 			where f.stream_id = s.stream_id and f.sequence > s.floor order by f.sequence limit 1) end
 		from streams s where (s.channel, s.scope) > (?1, ?2) order by s.channel, s.scope limit ?3`
 
-	// fromExpiredStream matches a stream that is empty (floor = head) or sealed, and was
-	// last used before ?3. Ephemeral publishes may leave the updated column up to ?4
-	// behind, so ?4 is added for unsealed streams with ephemeral frames.
-	fromExpiredStream = ` from streams where channel = ?1 and scope = ?2 and (floor = head or sealed)
+	// expiredStreamClause matches a stream that is empty (floor = head) or sealed, and was
+	// last used before ?3. Ephemeral publishes refresh the "updated" column at most once per
+	// interval ?4. An unsealed stream with ephemeral frames may therefore have been used up to
+	// ?4 later than the column says.
+	expiredStreamClause = ` from streams where channel = ?1 and scope = ?2 and (floor = head or sealed)
 		and coalesce(closed_at, updated) + (ephemeral and not sealed) * ?4 < ?3`
 	// retireStreamSQL copies an expired stream that still has frames to retired_streams.
 	// sweepRetired deletes the frames later, so readers never see a partly deleted
 	// stream.
 	retireStreamSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
-		select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, ?5` + fromExpiredStream + ` and floor < head`
-	removeStreamSQL = `delete` + fromExpiredStream
+		select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, ?5` + expiredStreamClause + ` and floor < head`
+	removeStreamSQL = `delete` + expiredStreamClause
 )
 
 // janitor enforces retention. It deletes expired idempotency keys, tasks, frames, empty
-// streams and retired epochs (earlier epochs of reopened streams). Frames and epochs are first
-// kept for a grace period, so that running subscriptions can finish reading them. Busy
-// streams are also trimmed on publish.
+// streams and retired epochs (earlier epochs of reopened streams). Frames and epochs are
+// deleted only after a grace period, so that running subscriptions can finish reading
+// them. Busy streams are also trimmed on publish.
 type janitor struct {
 	store *Store
 	// sleep is replaced in tests.
@@ -81,17 +82,17 @@ type janitor struct {
 // runJanitor calls sweep periodically until ctx ends, then returns nil.
 func (s *Store) runJanitor(ctx context.Context, sweep func(*janitor, context.Context) error) error {
 	j := &janitor{store: s, sleep: sleep}
-	failed := false
+	previousFailed := false
 	for j.sleep(ctx, s.cfg.JanitorInterval) {
 		err := sweep(j, ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
 		// Log only the first failure of an outage.
-		if err != nil && !failed {
+		if err != nil && !previousFailed {
 			s.logger.Warn("failed to remove expired frames and keys; will retry", "file", s.Path(), "error", err)
 		}
-		failed = err != nil
+		previousFailed = err != nil
 	}
 	return nil
 }
@@ -110,24 +111,25 @@ func sleep(ctx context.Context, d time.Duration) bool {
 
 // sweep runs one retention pass over everything but idempotency keys.
 func (j *janitor) sweep(ctx context.Context) error {
-	for _, part := range []struct {
+	for _, step := range []struct {
 		name string
-		do   func(context.Context) error
+		run  func(context.Context) error
 	}{
 		{"remove retired epochs", j.sweepRetired},
 		{"trim and remove streams", j.sweepStreams},
 		{"remove finished tasks", j.sweepTasks},
 	} {
-		if err := part.do(ctx); err != nil {
-			return fmt.Errorf("%s: %w", part.name, err)
+		if err := step.run(ctx); err != nil {
+			return fmt.Errorf("%s: %w", step.name, err)
 		}
 	}
 	return nil
 }
 
 // runBatches calls fn repeatedly until fn returns false. Each call runs in its own
-// transaction and is followed by a pause. If a COMMIT fails and is retried, fn may move
-// on to its next batch; the next sweep then redoes the batch that was rolled back.
+// transaction and is followed by a pause. If a COMMIT fails and the transaction is
+// retried, fn may skip the batch that was rolled back. That is harmless, because the next
+// sweep finds the same work again.
 func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.Conn) (more bool, err error)) error {
 	for more := true; more; {
 		var start time.Time // excludes the wait for the write connection
@@ -146,7 +148,8 @@ func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.
 	return nil
 }
 
-// cutoffs returns the expiry cutoffs for idempotency keys and the grace period.
+// cutoffs returns two times in Unix microseconds. Idempotency keys older than keyCutoff
+// have expired, and anything older than graceCutoff is past the grace period.
 func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keyCutoff, graceCutoff int64, err error) {
 	var window, graceMicroseconds int64
 	err = conn.QueryRowContext(ctx, sweepSettingsSQL).Scan(&graceMicroseconds, &window)
@@ -220,9 +223,10 @@ func (j *janitor) sweepRetired(ctx context.Context) error {
 	})
 }
 
-// findRetired returns up to trimBatchSize epochs that were retired before the given time.
+// findRetired finds up to trimBatchSize epochs that were retired before the given time,
+// and returns a trimmer for each.
 func (j *janitor) findRetired(ctx context.Context, conn *sql.Conn, before int64) ([]trimmer, error) {
-	rows, err := conn.QueryContext(ctx, sweepRetiredSQL, before, trimBatchSize)
+	rows, err := conn.QueryContext(ctx, findRetiredSQL, before, trimBatchSize)
 	if err != nil {
 		return nil, err
 	}
@@ -245,7 +249,7 @@ func (t *trimmer) deleteRetired(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if _, err := t.charge(ctx, newFloor); err != nil {
+	if _, err := t.deductFromBudget(ctx, newFloor); err != nil {
 		return err
 	}
 	if newFloor < t.head {
@@ -270,21 +274,22 @@ func (j *janitor) sweepStreams(ctx context.Context) error {
 		if !j.sleep(ctx, (throttleFactor-1)*time.Since(start)) {
 			return ctx.Err()
 		}
-		if err := j.trim(ctx, page.trim); err != nil {
+		if err := j.trim(ctx, page.toTrim); err != nil {
 			return err
 		}
-		if err := j.remove(ctx, page.remove); err != nil {
+		if err := j.remove(ctx, page.toRemove); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// streamPage is the work found in one page of sweepCandidatesSQL.
+// streamPage summarizes one page of sweepCandidatesSQL results: the number of streams
+// scanned, the last stream scanned, and the streams to trim or remove.
 type streamPage struct {
-	count        int
-	last         backlog.StreamName
-	trim, remove []backlog.StreamName
+	count            int
+	last             backlog.StreamName
+	toTrim, toRemove []backlog.StreamName
 }
 
 // candidate is a row of sweepCandidatesSQL.
@@ -309,22 +314,22 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 		var c candidate
 		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.sealed, &c.oldestCreated}
 		return snap.forEachRow(ctx, snap.statements.sweepCandidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {
-			page.add(&c, j.store, graceCutoff)
+			page.classify(&c, j.store, graceCutoff)
 			return nil
 		})
 	})
 	return page, err
 }
 
-// add marks a stream for removal if it is empty or sealed and has been idle for longer
-// than its StreamRetention. Otherwise, add marks the stream for trimming if its oldest
-// frame is past the grace period and no longer replayable.
-func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
+// classify marks a stream for removal if it is empty or sealed and has been idle for
+// longer than its StreamRetention. Otherwise, it marks the stream for trimming if its
+// oldest frame is past the grace period and no longer replayable.
+func (p *streamPage) classify(c *candidate, s *Store, graceCutoff int64) {
 	p.count++
 	p.last = c.name
 	bounds := s.bounds(c.name.Channel)
 	if (c.floor == c.head || c.sealed) && c.idleSince() < s.clock.cutoff(bounds.StreamRetention) {
-		p.remove = append(p.remove, c.name)
+		p.toRemove = append(p.toRemove, c.name)
 		return
 	}
 	if !c.oldestCreated.Valid || c.oldestCreated.Int64 >= graceCutoff {
@@ -332,7 +337,7 @@ func (p *streamPage) add(c *candidate, s *Store, graceCutoff int64) {
 	}
 	notReplayable := c.head-clampToInt64(bounds.Backlog) > c.floor || c.closedAt.Valid && c.closedAt.Int64 < graceCutoff
 	if age := bounds.RetentionAge; notReplayable || age > 0 && c.oldestCreated.Int64 < s.clock.cutoff(age) {
-		p.trim = append(p.trim, c.name)
+		p.toTrim = append(p.toTrim, c.name)
 	}
 }
 
@@ -348,7 +353,8 @@ func (c *candidate) idleSince() int64 {
 	return since
 }
 
-// trim fully trims the streams, several per transaction.
+// trim deletes all expired frames of the named streams. One transaction may cover several
+// streams.
 func (j *janitor) trim(ctx context.Context, names []backlog.StreamName) error {
 	if len(names) == 0 {
 		return nil

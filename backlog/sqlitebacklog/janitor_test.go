@@ -294,8 +294,8 @@ func TestJanitor_KeepsStreamUsedDuringSweep(t *testing.T) {
 	j := &janitor{store: s.Store, sleep: func(context.Context, time.Duration) bool { return true }}
 	page, err := j.scanCandidates(t.Context(), backlog.StreamName{})
 	require.NoError(t, err)
-	require.Len(t, page.remove, 2)
+	require.Len(t, page.toRemove, 2)
 	publish(used)
-	require.NoError(t, j.remove(t.Context(), page.remove))
+	require.NoError(t, j.remove(t.Context(), page.toRemove))
 	require.Equal(t, "used", query[string](t, s, "select group_concat(scope) from streams"))
 }

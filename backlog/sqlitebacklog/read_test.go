@@ -84,7 +84,7 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 		"streams": streamsSQL, "retired": retiredSQL, "unexpired": oldestUnexpiredSQL, "origins": originsSQL, "newest sizes": newestSizesSQL,
 		"oldest sizes": oldestSizesSQL, "frames": framesSQL, "list": listAllSQL, "list of a channel": listChannelSQL,
 		"candidates": sweepCandidatesSQL, "keys": sweepKeysSQL, "trim": firstUnexpiredSQL, "delete": deleteFramesSQL,
-		"expired epochs": sweepRetiredSQL, "advance epoch": advanceRetiredFloorSQL, "remove epoch": removeRetiredSQL, "remove stream": removeStreamSQL,
+		"expired epochs": findRetiredSQL, "advance epoch": advanceRetiredFloorSQL, "remove epoch": removeRetiredSQL, "remove stream": removeStreamSQL,
 	} {
 		rows, err := s.writer.QueryContext(t.Context(), "explain query plan "+statement, "[]", 0, 0, 0)
 		require.NoError(t, err, name)

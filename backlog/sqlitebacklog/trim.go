@@ -190,7 +190,7 @@ func (t *trimmer) querySequence(ctx context.Context, query string, afterSeq, las
 
 // delete removes the frames up to newFloor and advances the stream's floor.
 func (t *trimmer) delete(ctx context.Context, channel, scope string, newFloor int64) error {
-	bytes, err := t.charge(ctx, newFloor)
+	bytes, err := t.deductFromBudget(ctx, newFloor)
 	if err != nil {
 		return err
 	}
@@ -200,8 +200,8 @@ func (t *trimmer) delete(ctx context.Context, channel, scope string, newFloor in
 	return t.exec(ctx, deleteFramesSQL, t.id, t.floor, newFloor)
 }
 
-// charge deducts the frames up to newFloor from the budget and returns their size.
-func (t *trimmer) charge(ctx context.Context, newFloor int64) (bytes int64, err error) {
+// deductFromBudget deducts the frames up to newFloor from the budget and returns their size.
+func (t *trimmer) deductFromBudget(ctx context.Context, newFloor int64) (bytes int64, err error) {
 	row, err := t.statements.querySQL(ctx, trimmedBytesSQL, 1, t.id, t.floor, newFloor)
 	if err != nil || row == nil {
 		return 0, err

@@ -15,7 +15,8 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// errSwitched cancels calls when the Conn switches to another server.
+// errSwitched is the cause with which calls are canceled when the Conn switches to another
+// server.
 var errSwitched = errors.New("connection switched to another server; retry the call")
 
 // switchRetryDelay is the retry delay suggested to callers after a switch. It is very
@@ -28,8 +29,8 @@ func cancellationStatus(cause error) error {
 	case errors.Is(cause, errClosed):
 		return status.Error(codes.Canceled, errClosed.Error())
 	case errors.Is(cause, errSwitched), errors.Is(cause, errNotAcknowledged):
-		// Omit the ErrorInfo reason. Clients would take a reason to mean that nothing was
-		// stored, but a publish that was in flight may have committed.
+		// A publish that was in flight may have committed. Do not attach an ErrorInfo detail,
+		// because clients would then assume that the server rejected the call and stored nothing.
 		st, err := status.New(codes.Unavailable, cause.Error()).WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(switchRetryDelay)})
 		if err != nil {
 			return status.Error(codes.Unavailable, cause.Error())
@@ -40,13 +41,12 @@ func cancellationStatus(cause error) error {
 	}
 }
 
-// stream is a streaming call. It keeps its server connection (route) open until the call
-// ends.
+// stream is a streaming call. It keeps its server connection, call.route, open until the
+// call ends.
 type stream struct {
 	grpc.ClientStream
-	// handleError is Conn.handleError bound to the caller's context.
-	// ClientStream.Context cannot be used for that, because it is canceled whenever the
-	// call ends.
+	// handleError calls Conn.handleError with the caller's context. It cannot pass
+	// ClientStream.Context instead, because gRPC cancels that context whenever the call ends.
 	handleError func(err error) error
 	conn        *Conn
 	call        *call
@@ -159,8 +159,8 @@ func (a *ackTimer) setWaiting(waiting bool) {
 	a.updateLocked()
 }
 
-// onReceive records the acks in a response. It reports whether the response evicts a
-// session's subscription for being slow.
+// onReceive records the acks in a response. It reports whether the hub ended one of a
+// Session RPC's subscriptions because the client was reading too slowly.
 func (a *ackTimer) onReceive(m any) (evicted bool) {
 	if a == nil {
 		return false

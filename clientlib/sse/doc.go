@@ -22,15 +22,16 @@
 //	from=live        new frames only
 //
 // POSITION is EPOCH-SEQUENCE. For several streams it is a comma-separated list with one
-// position per stream, in URL order. A position from another epoch produces a gap. If
-// the stream is closed, the request waits for the stream to reopen, unless it resumes
-// from a position in the stream's most recent epoch.
+// position per stream, in URL order. A position from another epoch produces a gap. A
+// request for a closed stream normally waits for the stream to reopen. It does not wait if
+// its position is in the epoch that was closed most recently.
 //
 // # The event stream
 //
-// The response starts only when all streams are subscribed, so every frame committed
-// after its first byte is delivered. The response begins with a retry: field and one
-// fanfare.subscribed event per stream. The first of those events carries the initial id.
+// The response starts only when all streams are subscribed, so once the client has
+// received the first byte, it cannot miss a newly committed frame. The response begins
+// with a retry: field and one fanfare.subscribed event per stream. The first of those
+// events carries the initial id.
 //
 // Each frame is one event. A durable frame's id is the position to resume from. An
 // ephemeral frame has no id and leaves lastEventId unchanged.
@@ -86,10 +87,10 @@
 // interval. EventSource hides comments, so a script cannot tell an
 // idle connection from a dead one.
 //
-// With heartbeat=event, fanfare.heartbeat is sent at the start and then at every
-// interval, even while frames are flowing. If none arrives for two or three intervals,
-// reconnect with the last event id. retry_in_ms repeats the retry: field, which
-// EventSource also hides, so that a script can allow for the reconnect delay.
+// With heartbeat=event, fanfare.heartbeat is sent at the start and then at every interval,
+// even while frames are flowing. If none arrives for two or three intervals, reconnect
+// with the last event id. EventSource also hides the retry: field, so the heartbeat
+// repeats its value as retry_in_ms. A script can then allow for the reconnect delay.
 //
 // # Status codes
 //
@@ -127,6 +128,7 @@
 // how long a stalled client may hold that memory.
 //
 // A relay can lag behind the stream. Before a request uses an existing relay, the handler
-// asks a server for the stream's head and waits until the relay has reached it. This
-// check is called a confirmation. Concurrent requests share a single confirmation.
+// asks a server for the stream's newest position and waits until the relay has caught up
+// to that position. This check is called a confirmation. Concurrent requests share a
+// single confirmation.
 package sse

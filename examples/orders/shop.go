@@ -24,7 +24,7 @@ var shopSteps = []string{
 // dashboard.
 const initialRounds = 12
 
-// simulate runs one step per interval until ctx is canceled.
+// simulate cycles through shopSteps, one statement per interval, until ctx is canceled.
 func simulate(ctx context.Context, pool *pgxpool.Pool, interval time.Duration) {
 	for i := 0; ctx.Err() == nil; i++ {
 		if _, err := pool.Exec(ctx, shopSteps[i%len(shopSteps)]); err != nil && ctx.Err() == nil {

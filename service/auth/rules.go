@@ -10,8 +10,9 @@ import (
 	"strings"
 )
 
-// maxExpansions limits how many permissions one entry of a rule may expand to. An entry
-// that refers to an array claim yields one permission per element.
+// maxExpansions limits the number of permissions generated from one channel and scope pair
+// in a rule. A pair that refers to an array claim generates one permission per array
+// element.
 const maxExpansions = 256
 
 // Rule grants permissions to valid tokens according to their claims. See [ParseRules].
@@ -27,10 +28,11 @@ type Rule struct {
 //	[{"when": {"role": "member"}, "subscribe": [{"channel": "inbox", "scope": "{sub}"}]}]
 //
 // Claims are named as in [Config.PermissionsClaim]. In a channel or scope, {CLAIM} stands
-// for the claim's value, or for each element of an array. A trailing "*" in the value is
-// not a wildcard. The entry grants nothing if the value is missing, is empty or contains
-// the character that follows the placeholder. For example, "{tenant}/*" grants nothing to
-// the tenant "a/b", which could otherwise reach streams that belong to the tenant "a".
+// for the claim's value, or for each element of an array. A trailing "*" in the claim's
+// value is not a wildcard. The permission is not granted if the value is missing, is empty
+// or contains the character that follows the placeholder. For example, "{tenant}/*" grants
+// nothing to the tenant "a/b", which could otherwise reach streams that belong to the
+// tenant "a".
 func ParseRules(text []byte) ([]Rule, error) {
 	var elements []json.RawMessage
 	if err := json.Unmarshal(text, &elements); err != nil {
@@ -47,8 +49,8 @@ func ParseRules(text []byte) ([]Rule, error) {
 
 var (
 	// placeholderPattern captures a placeholder's claim and the separator after it, if any.
-	placeholderPattern = regexp.MustCompile(`\{([^{}]+)\}([^{}*]|$)`)
-	pointerUnescaper   = strings.NewReplacer("~1", "/", "~0", "~")
+	placeholderPattern   = regexp.MustCompile(`\{([^{}]+)\}([^{}*]|$)`)
+	jsonPointerUnescaper = strings.NewReplacer("~1", "/", "~0", "~")
 )
 
 func (r *Rule) parse(text []byte) error {
@@ -107,15 +109,16 @@ func (r *Rule) apply(payload []byte, permissions *Permissions) error {
 	return nil
 }
 
-// expand returns one permission for each combination of the values of template's claims.
+// expand replaces the placeholders in template with claim values from payload. If any of
+// the claims are arrays, it returns one permission for each combination of their elements.
 func expand(template Permission, payload []byte) ([]Permission, error) {
 	combinations := []map[string]string{{}}
-	for name, separators := range placeholders(template) {
+	for name, separators := range separatorsByClaim(template) {
 		values := slices.DeleteFunc(claimValues(payload, name), func(v string) bool { return v == "" || strings.ContainsAny(v, separators) })
 		if len(values) == 0 {
 			return nil, nil
 		}
-		combinations = combine(combinations, name, values)
+		combinations = extendCombinations(combinations, name, values)
 	}
 	if len(combinations) > maxExpansions {
 		return nil, fmt.Errorf("rule for channel %q expands to more than %d permissions", template.Channel, maxExpansions)
@@ -130,8 +133,8 @@ func expand(template Permission, payload []byte) ([]Permission, error) {
 	return granted, nil
 }
 
-// placeholders maps each claim in template to the separators that follow it.
-func placeholders(template Permission) map[string]string {
+// separatorsByClaim maps each claim in template to the separators that follow it.
+func separatorsByClaim(template Permission) map[string]string {
 	separators := make(map[string]string)
 	for _, text := range []string{template.Channel, template.Scope} {
 		for _, match := range placeholderPattern.FindAllStringSubmatch(text, -1) {
@@ -141,9 +144,10 @@ func placeholders(template Permission) map[string]string {
 	return separators
 }
 
-// combine extends each combination with each value. It stops once the result exceeds
-// maxExpansions.
-func combine(combinations []map[string]string, name string, values []string) (result []map[string]string) {
+// extendCombinations adds the named claim to the existing combinations of claim values. It
+// returns one copy of each combination per element of values, and stops once the result
+// exceeds maxExpansions.
+func extendCombinations(combinations []map[string]string, name string, values []string) (result []map[string]string) {
 	for _, combination := range combinations {
 		for _, value := range values {
 			combination[name] = value
@@ -163,8 +167,9 @@ func substitute(template string, values map[string]string) string {
 }
 
 // findClaim returns the named claim, or nil if it is absent. name is a top-level claim
-// name or, if it starts with "/", a JSON Pointer. findClaim fails if a value that
-// encloses the claim has duplicate fields, or is neither an object nor null.
+// name or, if it starts with "/", a JSON Pointer. Every value on the path to the claim
+// must be null or an object without duplicate fields; otherwise findClaim returns an
+// error.
 func findClaim(payload []byte, name string) (value json.RawMessage, err error) {
 	pointer, ok := strings.CutPrefix(name, "/")
 	if !ok {
@@ -172,7 +177,7 @@ func findClaim(payload []byte, name string) (value json.RawMessage, err error) {
 	}
 	value = payload
 	for field := range strings.SplitSeq(pointer, "/") {
-		value, err = objectField(value, pointerUnescaper.Replace(field))
+		value, err = objectField(value, jsonPointerUnescaper.Replace(field))
 		if err != nil || value == nil || string(value) == "null" {
 			return nil, err
 		}

@@ -102,8 +102,9 @@ func TestMaxLag_AcrossClose(t *testing.T) {
 	})
 }
 
-// Lag includes the unread frames from before the failover and all frames replayed after
-// the Gap.
+// When a database failover loses commits, subscriptions receive a Gap and the stream is
+// replayed. The lag must include both the unread frames from before the failover and the
+// frames replayed after the Gap.
 func TestMaxLag_AcrossLostCommits(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
@@ -194,8 +195,9 @@ func TestWake_OnlyWaitingSubscriptions(t *testing.T) {
 	})
 }
 
-// BenchmarkMaxLag measures 100,000 subscriptions that are all caught up or all one frame
-// behind. The locked-ns metric is how long MaxLag holds the stream's lock at a time.
+// BenchmarkMaxLag measures MaxLag on a stream with 100,000 subscriptions that are all
+// caught up or all one frame behind. MaxLag scans subscriptions in chunks, and the
+// locked-ns metric is how long it holds the stream's lock per chunk.
 func BenchmarkMaxLag(b *testing.B) {
 	const subscribers = 100_000
 	for _, caughtUp := range []bool{true, false} {

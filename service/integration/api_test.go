@@ -203,9 +203,9 @@ func TestGetStream_ReportsSlowestSubscriberLag(t *testing.T) {
 	testenv.Eventually(t, "zero lag", func() bool { return fx.getStream(testStream).GetBehind() == 0 })
 }
 
-// setPolicy sets a policy and waits until new subscriptions to testStream report
-// wantOldest as the oldest sequence number.
-func (fx *fixture) setPolicy(policy *fanfarev1.Policy, wantOldest uint64) {
+// setPolicyAndAwaitOldest sets a policy and waits until new subscriptions to testStream
+// report wantOldest as the oldest sequence number.
+func (fx *fixture) setPolicyAndAwaitOldest(policy *fanfarev1.Policy, wantOldest uint64) {
 	fx.t.Helper()
 	_, err := fx.replicaA.Client.SetPolicy(fx.ctx, &fanfarev1.SetPolicyRequest{Policy: policy})
 	require.NoError(fx.t, err)
@@ -223,7 +223,7 @@ func TestSetPolicy_TrimsResidentStream(t *testing.T) {
 		existingSub := fx.subscribe(fromOldest(testStream))
 		existingSub.requireSequences(1, 20)
 
-		fx.setPolicy(&fanfarev1.Policy{Channel: testStream.Channel, Backlog: new(uint64(5))}, 16)
+		fx.setPolicyAndAwaitOldest(&fanfarev1.Policy{Channel: testStream.Channel, Backlog: new(uint64(5))}, 16)
 		fx.subscribe(fromOldest(testStream)).requireSequences(16, 20)
 		fx.subscribe(lastN(testStream, 2)).requireSequences(19, 20)
 		trimmedSub := fx.subscribe(after(testStream, positions[2]))

@@ -107,7 +107,8 @@ func TestResume_LargeSequenceNumbers(t *testing.T) {
 			fx.publish(durable(s, "first"))
 			db.SetHead(t, s, last-5)
 			for j, position := range fx.publishN(s, 5, 0) {
-				// position has the sequence last-4+j, so delivery starts at last-3+j.
+				// The five frames are numbered last-4 to last. Resuming after frame j must deliver the
+				// remaining frames.
 				fx.resume(s, position).requireSequences(last-3+uint64(j), last)
 			}
 		}
@@ -117,9 +118,9 @@ func TestResume_LargeSequenceNumbers(t *testing.T) {
 
 func TestResume_AfterClockStep(t *testing.T) {
 	parallel(t)
-	// Each case moves the database clock by step, and gives the oldest sequence expected
-	// under a 30-minute retention age. Moving the clock forward expires the first five
-	// frames.
+	// Each case moves the database clock by step and then limits retention to 30 minutes.
+	// wantOldest is the oldest sequence number that must remain. Moving the clock forward
+	// expires the first five frames.
 	for step, wantOldest := range map[time.Duration]uint64{-time.Hour: 1, time.Hour: 6} {
 		t.Run(step.String(), func(t *testing.T) {
 			onEachStore(t, func(t *testing.T, db servicetest.Database) {
@@ -135,7 +136,7 @@ func TestResume_AfterClockStep(t *testing.T) {
 					require.NoError(t, fx.resume(testStream, position).skipTo(10))
 				}
 				require.Equal(t, positions[4], fx.publish(keyedFrame))
-				fx.setPolicy(&fanfarev1.Policy{Channel: testStream.Channel, RetentionAge: durationpb.New(30 * time.Minute)}, wantOldest)
+				fx.setPolicyAndAwaitOldest(&fanfarev1.Policy{Channel: testStream.Channel, RetentionAge: durationpb.New(30 * time.Minute)}, wantOldest)
 				fx.subscribe(fromOldest(testStream)).requireSequences(wantOldest, 10)
 			})
 		})

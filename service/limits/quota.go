@@ -32,9 +32,9 @@ const (
 	// minPublishBytes is the minimum charge for a request, because small frames cost the
 	// store more than their size suggests.
 	minPublishBytes = 256
-	// The requests waiting in Account.Publish may total minWaitingBytes or Quota.PublishRate
-	// bytes, whichever is larger.
-	minWaitingBytes = 64 << 20
+	// The requests waiting in Account.Publish may total baseQueueLimitBytes or
+	// Quota.PublishRate bytes, whichever is larger.
+	baseQueueLimitBytes = 64 << 20
 	// minSweepSize is the number of accounts that must exist before idle accounts are
 	// removed.
 	minSweepSize = 1024
@@ -250,7 +250,7 @@ func (a *Account) Publish(ctx context.Context, size int) (done func(), err error
 	perSecond := a.caller.Quota.PublishRate
 	bytesAlreadyWaiting := a.waitingBytes.Add(int64(size)) - int64(size)
 	defer a.waitingBytes.Add(-int64(size))
-	if bytesAlreadyWaiting >= int64(max(minWaitingBytes, perSecond)) {
+	if bytesAlreadyWaiting >= int64(max(baseQueueLimitBytes, perSecond)) {
 		return nil, &Error{Limit: QuotaPublishRate, Value: perSecond, Identity: a.caller.ID}
 	}
 	if err := a.waitForRate(ctx, size); err != nil {

@@ -33,7 +33,7 @@ func withTimeout(t *testing.T, d time.Duration) context.Context {
 func TestQuotas_Acquire(t *testing.T) {
 	t.Parallel()
 	q := NewQuotas(Quota{Calls: 2})
-	for caller, want := range map[Caller]int{
+	for caller, wantAdmitted := range map[Caller]int{
 		{}:                     10, // a caller without an ID is exempt
 		{ID: "a"}:              2,  // the default quota applies
 		{"b", Quota{Calls: 1}}: 2,  // a caller's quota cannot lower the default
@@ -44,10 +44,10 @@ func TestQuotas_Acquire(t *testing.T) {
 			if _, err := q.Acquire(caller, QuotaCalls); err == nil {
 				admitted++
 			} else {
-				require.Equal(t, &Error{QuotaCalls, want, caller.ID}, err)
+				require.Equal(t, &Error{QuotaCalls, wantAdmitted, caller.ID}, err)
 			}
 		}
-		require.Equal(t, want, admitted, caller)
+		require.Equal(t, wantAdmitted, admitted, caller)
 	}
 }
 
@@ -60,6 +60,7 @@ func TestQuotas_RemovesOnlyIdleAccounts(t *testing.T) {
 		activeAccount, recentAccount := openAccount(t, q, "active"), openAccount(t, q, "recent")
 		publish(t, recentAccount, 1)()
 		recentAccount.Release(QuotaCalls)
+		// Create enough idle accounts to trigger their removal.
 		for i := range 3 * minSweepSize {
 			openAccount(t, q, strconv.Itoa(i)).Release(QuotaCalls)
 		}
@@ -84,16 +85,16 @@ func TestAccount_Publish(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded, "Publish must block while too many bytes are uncommitted")
 		commit()
 
-		// While a request of minWaitingBytes is waiting for the rate limit, further requests are
+		// Fill the queue of throttled requests with one large request. Further requests must be
 		// rejected.
-		go func() { _, _ = a.Publish(withTimeout(t, time.Second), minWaitingBytes) }()
+		go func() { _, _ = a.Publish(withTimeout(t, time.Second), baseQueueLimitBytes) }()
 		synctest.Wait()
 		_, err = a.Publish(t.Context(), 1)
 		require.Equal(t, &Error{QuotaPublishRate, DefaultPublishRate, "a"}, err)
 
-		// The large request times out, but its 64 MiB still count against the rate limit. At 8
-		// MiB/s with an 8 MiB burst, they cause a delay of 7 seconds, so 5 seconds remain after
-		// this sleep.
+		// The large request times out, but still counts against the rate limit. Its size is 64
+		// MiB, of which the burst allowance covers 8 MiB. The other 56 MiB take 7 seconds at 8
+		// MiB/s, so 5 seconds remain after this sleep.
 		time.Sleep(2 * time.Second)
 		start = time.Now()
 		_, err = a.Upload(t.Context())

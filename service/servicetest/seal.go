@@ -7,8 +7,8 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-// Seal records one call to [Publisher.Seal], including its retries. [Check] assumes that the
-// stream is never closed and does not expire.
+// Seal is the record of one call to [Publisher.Seal], including its retries. [Check]
+// assumes that the stream is never closed and does not expire.
 type Seal struct {
 	// Started and Ended are logical timestamps, and Last is the stream's final position. Ended
 	// and Last are zero if the outcome is unknown.
@@ -42,7 +42,8 @@ func (p *Publisher) Seal(ctx context.Context, s backlog.StreamName, lastFrame *f
 	return err
 }
 
-// RejectedBySeal reports whether p was rejected after its stream's seal was confirmed.
+// RejectedBySeal reports whether p is a rejected publish that started after its stream had
+// been sealed.
 func (r *Run) RejectedBySeal(p Publish) bool {
 	sealedAt := r.Seals[p.Stream].Ended
 	return p.Result == Rejected && sealedAt != 0 && p.Started > sealedAt

@@ -38,9 +38,9 @@ func (b *fakeBackend) PublishBatch(_ context.Context, batch []backlog.Publicatio
 }
 
 func TestPropagation(t *testing.T) {
-	maxHeaders := map[string]string{}
+	headersAtCountLimit := map[string]string{}
 	for i := range backlog.MaxHeaders {
-		maxHeaders[strconv.Itoa(i)] = ""
+		headersAtCountLimit[strconv.Itoa(i)] = ""
 	}
 	for name, test := range map[string]struct {
 		metadata             string // the traceparent in the RPC's metadata
@@ -55,7 +55,7 @@ func TestPropagation(t *testing.T) {
 		"trace in frame header": {headers: map[string]string{traceparent: sampledParent}, wantSpans: 1},
 		"different traces":      {metadata: sampledParent, headers: map[string]string{traceparent: otherTraceParent}, wantSpans: 2, wantLinks: 1},
 		"malformed header":      {metadata: sampledParent, headers: map[string]string{traceparent: "x"}, wantSpans: 2},
-		"header count limit":    {metadata: sampledParent, headers: maxHeaders, wantSpans: 2},
+		"header count limit":    {metadata: sampledParent, headers: headersAtCountLimit, wantSpans: 2},
 		"header size limit":     {metadata: sampledParent, headers: map[string]string{"a": strings.Repeat("x", backlog.MaxHeaderBytes-1)}, wantSpans: 2},
 		"batch size limit":      {metadata: sampledParent, payloadBytes: backlog.MaxBatchBytes - 1, wantSpans: 2},
 	} {
@@ -91,7 +91,7 @@ func TestPropagation(t *testing.T) {
 	}
 }
 
-func TestUnaryInterceptor_SelectsCallsAndRecordsErrors(t *testing.T) {
+func TestUnaryInterceptor_SkipsUntracedCallsAndRecordsErrors(t *testing.T) {
 	spans := tracetest.NewSpanRecorder()
 	provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
 	tracedCtx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(traceparent, sampledParent))

@@ -1,8 +1,8 @@
 -- Version 3 adds the outbox. See functions/75_outbox.sql.
 
--- Frames from fanfare.send that are not yet in a stream. The id column uses "cache 1" so that
--- IDs follow the order of calls across sessions. With a larger cache, each session would
--- reserve its own range of IDs.
+-- The outbox holds frames from fanfare.send until they are moved into their streams. The
+-- id column uses "cache 1" so that IDs follow the order of calls across sessions. With a
+-- larger cache, each session would reserve its own range of IDs.
 --
 -- Truncation by VACUUM is off because its exclusive lock would block senders.
 create table outbox (
@@ -23,9 +23,10 @@ alter table outbox alter column payload set storage external;
 create index outbox_xid on outbox (xid);               -- for _scan_outbox
 create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
 
--- This sequence stores a deadline in Unix seconds. Until the deadline, fanfare.send sends a
--- NOTIFY to wake the replicas that read the outbox. A sequence is used instead of a row
--- because every snapshot sees its current value, and updating it leaves no dead tuples.
+-- This sequence stores a deadline in Unix seconds. Until the deadline, fanfare.send issues
+-- a NOTIFY to wake the replicas that read the outbox. A sequence is used instead of a row
+-- because its current value is visible to every transaction, and updates leave no dead
+-- tuples.
 create unlogged sequence outbox_notify_until minvalue 0;
 
 -- Outbox rows that could not be published.

@@ -43,8 +43,8 @@ export interface WorkOptions {
    */
   stopTimeout?: number | undefined;
   /**
-   * Receives handler errors, expired leases and failures that the worker retries. It must
-   * not throw. Default: logs with `console.warn`.
+   * Called when a handler throws, a lease expires or the worker retries after a failure. It
+   * must not throw. Default: logs with `console.warn`.
    */
   onError?: ((error: unknown, task?: Task) => void) | undefined;
 }
@@ -52,6 +52,7 @@ export interface WorkOptions {
 interface WorkerDeps {
   /** Opens a Work call that sends the encoded requests. */
   open(requests: Readable, signal: AbortSignal): AsyncIterable<WorkResponse>;
+  /** Reports whether the failed call should be retried with a new token. */
   tryRefresh(error: FanfareError): boolean;
   backoff: Backoff;
   releaseTimeout: number;
@@ -66,14 +67,16 @@ interface Lease {
   readonly task: Task;
   readonly controller: AbortController;
   expiresAt: number;
-  /** When to send the next request: the result if there is one, otherwise an extension. */
+  /** When to send the next request, which reports `result` if it is set and otherwise extends the lease. */
   sendAt: number;
   result?: Action;
-  /** The unanswered request on the current call. */
+  /** The request for this lease that is awaiting a response, if any. */
   request?: { id: bigint; sentAt: number } | undefined;
 }
 
-// The server's limit on unused credits. Each credit lets the server send one task.
+// The worker grants the server one credit for each task that it has room to run. The
+// server accepts at most this many unused credits, which therefore also limits
+// concurrency.
 const maxConcurrency = 10_000;
 
 /**
@@ -94,13 +97,13 @@ export class Worker {
   #runningHandlers = 0;
   #leaseMs = 0;
   #stopping = false;
-  #abortAt = Infinity;
+  #abortHandlersAt = Infinity;
   #lastRequestId = 0n;
   #timer: NodeJS.Timeout | undefined;
   #stepScheduled = false;
   // The state of the current call.
   #requests: Writable | undefined;
-  #credits = 0;
+  #unusedCredits = 0;
   readonly #leasesByRequestId = new Map<bigint, Lease>();
 
   constructor(channel: string, group: string, handler: TaskHandler, options: WorkOptions, deps: WorkerDeps) {
@@ -138,7 +141,7 @@ export class Worker {
       cleanups.forEach((unregister) => unregister());
       for (const lease of this.#leases) {
         const error = new FanfareError('CANCELLED', 'the worker exited with an unfinished task, which may run again');
-        this.#drop(lease, error);
+        this.#abandonLease(lease, error);
         this.#onError(error, lease.task);
       }
     }
@@ -146,7 +149,7 @@ export class Worker {
 
   #stop(): void {
     this.#stopping = true;
-    this.#abortAt = performance.now() + this.#stopTimeout;
+    this.#abortHandlersAt = performance.now() + this.#stopTimeout;
     this.#scheduleStep();
   }
 
@@ -193,7 +196,7 @@ export class Worker {
       }
     } finally {
       this.#requests = undefined;
-      this.#credits = 0;
+      this.#unusedCredits = 0;
       this.#leasesByRequestId.clear();
       this.#leases.forEach((lease) => (lease.request = undefined));
       this.#scheduleStep();
@@ -203,7 +206,7 @@ export class Worker {
   #handleClaim(task: Task): void {
     const now = performance.now();
     const lease = { task, controller: new AbortController(), expiresAt: now + this.#leaseMs, sendAt: now + this.#leaseMs / 3 };
-    this.#credits--;
+    this.#unusedCredits--;
     this.#leases.add(lease);
     if (this.#stopping || this.#exitController.signal.aborted) {
       release(lease);
@@ -246,13 +249,13 @@ export class Worker {
       // The task has finished or is no longer leased to this worker. That is normal if the
       // result was sent twice or the handler called the SQL function complete_task, so
       // onError is not called.
-      this.#drop(lease, error);
+      this.#abandonLease(lease, error);
     } else if (error) {
       this.#onError(error, lease.task);
       const now = performance.now();
       lease.sendAt = now + Math.min(1_000, this.#leaseMs / 10);
       if (now >= lease.expiresAt) {
-        this.#drop(lease, error);
+        this.#abandonLease(lease, error);
       }
     } else if (lease.result) {
       this.#leases.delete(lease);
@@ -262,7 +265,7 @@ export class Worker {
     }
   }
 
-  #drop(lease: Lease, reason: FanfareError): void {
+  #abandonLease(lease: Lease, reason: FanfareError): void {
     this.#leases.delete(lease);
     if (!lease.result) {
       lease.controller.abort(reason);
@@ -282,13 +285,13 @@ export class Worker {
     clearTimeout(this.#timer);
     const now = performance.now();
     this.#abortOverdue(now);
-    const exitAt = this.#abortAt + this.#deps.releaseTimeout;
-    const drained = this.#stopping && this.#leases.size + this.#runningHandlers + this.#credits === 0;
+    const exitAt = this.#abortHandlersAt + this.#deps.releaseTimeout;
+    const drained = this.#stopping && this.#leases.size + this.#runningHandlers + this.#unusedCredits === 0;
     if (drained || now >= exitAt || this.#exitController.signal.aborted) {
       this.#exitController.abort();
       return;
     }
-    if (this.#stopping && this.#credits > 0) {
+    if (this.#stopping && this.#unusedCredits > 0) {
       // Unused credits can be withdrawn only by ending the call. The worker then sends its
       // remaining requests on a new call, without granting credits.
       this.#requests?.end();
@@ -300,7 +303,7 @@ export class Worker {
     let wakeAt = exitAt;
     for (const lease of this.#leases) {
       if (!lease.result) {
-        wakeAt = Math.min(wakeAt, lease.expiresAt, this.#abortAt);
+        wakeAt = Math.min(wakeAt, lease.expiresAt, this.#abortHandlersAt);
       }
       if (this.#requests && !lease.request) {
         wakeAt = Math.min(wakeAt, lease.sendAt);
@@ -314,20 +317,20 @@ export class Worker {
       if (lease.result) {
         continue;
       }
-      if (now >= this.#abortAt) {
+      if (now >= this.#abortHandlersAt) {
         lease.controller.abort(new FanfareError('CANCELLED', 'the worker is stopping'));
         release(lease);
       } else if (now >= lease.expiresAt) {
         const error = new FanfareError('DEADLINE_EXCEEDED', 'the lease expired before it could be extended');
-        this.#drop(lease, error);
+        this.#abandonLease(lease, error);
         this.#onError(error, lease.task);
       }
     }
   }
 
   #sendDue(requests: Writable, now: number): void {
-    let credits = this.#stopping ? 0 : this.#concurrency - this.#runningHandlers - this.#credits;
-    this.#credits += credits;
+    let credits = this.#stopping ? 0 : this.#concurrency - this.#runningHandlers - this.#unusedCredits;
+    this.#unusedCredits += credits;
     for (const lease of this.#leases) {
       if (lease.request || now < lease.sendAt) {
         continue;

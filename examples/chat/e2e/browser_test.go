@@ -87,7 +87,7 @@ func (d *demo) testConversation(t *testing.T) {
 	require.NotEqual(t, connectedReplica(ann), connectedReplica(ben))
 	ann.Wait("Ann sees Ben", `document.querySelector("#people").textContent.includes("Ben")`)
 	ben.Wait("Ben sees Ann", `document.querySelector("#people").textContent.includes("Ann")`)
-	// The typing indicator expires, so polling could miss it.
+	// The typing indicator expires, so polling could miss it. Record every change instead.
 	ben.Run(`{
 		window.indicators = [];
 		const line = document.querySelector("#typing");
@@ -137,18 +137,19 @@ func (d *demo) testConversation(t *testing.T) {
 	requireMessages(t, ann, 3)
 }
 
-// Messages posted between rendering and subscribing must be replayed.
+// Messages posted after the server renders a page, but before the page subscribes, must be
+// replayed.
 func (d *demo) testStalePage(t *testing.T) {
-	for i, test := range []struct{ before, after int }{{0, 3}, {2, 3}} {
+	for i, test := range []struct{ beforeRender, afterRender int }{{0, 3}, {2, 3}} {
 		room := []string{"engine-room", "kitchen"}[i]
-		d.post(t, room, numberedMessages("before", test.before)...)
+		d.post(t, room, numberedMessages("before", test.beforeRender)...)
 		_, staleHTML := d.request(t, http.MethodGet, "/rooms/"+room, "")
-		d.post(t, room, numberedMessages("after", test.after)...)
+		d.post(t, room, numberedMessages("after", test.afterRender)...)
 
 		page := browsertest.Start(t).Open(d.url + "/rooms/lobby/history")
 		page.Run(fmt.Sprintf("document.open(); document.write(%q); document.close()", staleHTML))
 		page.Wait("the old page is connected", isLiveJS)
-		requireMessages(t, page, test.before+test.after)
+		requireMessages(t, page, test.beforeRender+test.afterRender)
 	}
 }
 
@@ -161,11 +162,11 @@ func numberedMessages(prefix string, n int) (bodies []string) {
 
 func (d *demo) testReloadDuringTraffic(t *testing.T) {
 	page := d.open(t, "garden", "Ann")
-	const perReload = 40
+	const messagesPerReload = 40
 	for round := 1; round <= 3; round++ {
 		var traffic errgroup.Group
 		traffic.Go(func() error {
-			for _, body := range numberedMessages("message", perReload) {
+			for _, body := range numberedMessages("message", messagesPerReload) {
 				if err := d.postAs("Ben", "garden", body); err != nil {
 					return err
 				}
@@ -175,21 +176,21 @@ func (d *demo) testReloadDuringTraffic(t *testing.T) {
 		})
 		page.Reload()
 		require.NoError(t, traffic.Wait())
-		requireMessages(t, page, round*perReload)
+		requireMessages(t, page, round*messagesPerReload)
 	}
 }
 
 func (d *demo) testUnreadCounts(t *testing.T) {
 	page := d.open(t, "lobby", "Ann")
-	badge := func(room, text string) string {
+	showsUnreadCountJS := func(room, text string) string {
 		return fmt.Sprintf(`document.querySelector("#rooms a[data-room='%s'] .unread").textContent === %q`, room, text)
 	}
 	d.post(t, "kitchen", "one", "two")
-	page.Wait("two unread messages", badge("kitchen", "2"), badgesJS, "localStorage")
+	page.Wait("two unread messages", showsUnreadCountJS("kitchen", "2"), badgesJS, "localStorage")
 	page.Click(`#rooms a[data-room="kitchen"]`)
 	page.Wait("the other room's page", isLiveJS+" && "+showsMessageJS("two"))
 	d.post(t, "lobby", "three")
-	page.Wait("one unread message", badge("lobby", "1")+" && "+badge("kitchen", "0"))
+	page.Wait("one unread message", showsUnreadCountJS("lobby", "1")+" && "+showsUnreadCountJS("kitchen", "0"))
 }
 
 // A plain EventSource must resume on another replica without help from fanfare.js.
@@ -211,7 +212,7 @@ func TestChat_NativeEventSourceFailsOver(t *testing.T) {
 	page.Run(`window.countBeforeTyping = seen.length`)
 	d.postActivity(t, "kitchen", "typing", "Ben")
 	page.Wait("the typing event", `seen.slice(countBeforeTyping).some(({ type }) => type === "activity")`)
-	page.Wait("the ephemeral frame keeps the last event ID", `seen.at(-1).id === seen.findLast(({ body }) => body === "first").id`, "seen")
+	page.Wait("the typing event leaves the last event ID unchanged", `seen.at(-1).id === seen.findLast(({ body }) => body === "first").id`, "seen")
 
 	killedReplica := browsertest.Eval[string](page, "replicas[0]")
 	d.kill(t, killedReplica)
@@ -255,13 +256,13 @@ func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 		new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=lobby&from=live").addEventListener("open", () => openCount++)`)
 	page.Wait("another EventSource is connected", "openCount === 1")
 	// Kill the page's replica last, so that the page cannot fail over between the kills.
-	serving := connectedReplica(page)
+	pageReplica := connectedReplica(page)
 	for name := range d.replicas(t) {
-		if name != serving {
+		if name != pageReplica {
 			d.kill(t, name)
 		}
 	}
-	d.kill(t, serving)
+	d.kill(t, pageReplica)
 	page.Wait("the page notices the outage", "!("+isLiveJS+")")
 	page.Run("openCount = 0")
 	page.Wait("three reconnect attempts", "openCount >= 3", "openCount")
@@ -293,9 +294,9 @@ func TestChat_Screenshots(t *testing.T) {
 	page := d.open(t, "lobby", "Ann")
 	page.SetViewport(1100, 720, false)
 	page.EmulateMedia("prefers-color-scheme", "light")
-	killButton := fmt.Sprintf(`document.querySelector(".replica[data-name=%s] button")`, connectedReplica(page))
-	page.Wait("the Kill button", killButton+" !== null")
-	page.Run(killButton + ".click()") // a real click would leave a hover effect
+	killButtonJS := fmt.Sprintf(`document.querySelector(".replica[data-name=%s] button")`, connectedReplica(page))
+	page.Wait("the Kill button", killButtonJS+" !== null")
+	page.Run(killButtonJS + ".click()") // a real click would leave a hover effect
 	page.Wait("the failover notice", isLiveJS+" && "+noticesJS+".length === 1", noticesJS)
 
 	post("Ann", "My tab reconnected by itself.")

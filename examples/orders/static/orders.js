@@ -1,5 +1,5 @@
 import { subscribe } from '/fanfare.js';
-import { render, showConnection, showFrame } from './view.js';
+import { render, showConnectionStatus, showFrame } from './view.js';
 
 // Loads a snapshot of the table, then applies the changes that follow it.
 async function load() {
@@ -25,7 +25,7 @@ async function load() {
     },
     ongap: () => subscription.close(),
     onstatus({ state }) {
-      showConnection(state === 'open');
+      showConnectionStatus(state === 'open');
       // fanfare.js resumes after a lost connection. Only an ended subscription needs a new snapshot.
       if (state === 'ended') scheduleReload();
     },

@@ -32,7 +32,7 @@ function cardFor(order) {
   return cards.get(order);
 }
 
-export function showConnection(live) {
+export function showConnectionStatus(live) {
   const badge = document.querySelector('#connection');
   badge.textContent = live ? 'Live' : 'Connecting';
   badge.classList.toggle('live', live);

@@ -65,9 +65,9 @@ func annotateServices(rulesJSON []byte) ([]protoreflect.ServiceDescriptor, error
 	return services, nil
 }
 
-// queryMessages maps each GET path of a service to the descriptor of the request message
-// that the path's query parameters fill in.
-func queryMessages(desc protoreflect.ServiceDescriptor) map[string]protoreflect.MessageDescriptor {
+// requestTypesByPath maps each GET path of a service to the descriptor of the request
+// message that the path's query parameters fill in.
+func requestTypesByPath(desc protoreflect.ServiceDescriptor) map[string]protoreflect.MessageDescriptor {
 	messages := map[string]protoreflect.MessageDescriptor{}
 	for i := range desc.Methods().Len() {
 		method := desc.Methods().Get(i)
@@ -145,7 +145,7 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 		RejectField(w, field, message)
 		return false
 	}
-	request := h.queryMessages[r.URL.Path]
+	request := h.requestTypesByPath[r.URL.Path]
 	if request == nil {
 		return true // not a known GET path; vanguard reports any routing error
 	}

@@ -45,14 +45,14 @@ import (
 )
 
 const (
-	// maxUnaryCalls caps concurrent unary calls, and thereby the memory held by
-	// responses (up to several MiB each) that clients read slowly.
+	// maxUnaryCalls caps concurrent unary calls. The cap bounds memory use, because a response
+	// can be several MiB and stays in memory until the client has read it.
 	maxUnaryCalls = 256
-	// acquireTimeout limits each wait for one of the maxUnaryCalls call slots or for
-	// request memory.
+	// acquireTimeout limits how long a request waits for buffer memory or for a call slot.
+	// Each of the maxUnaryCalls concurrent calls occupies one slot.
 	acquireTimeout = 5 * time.Second
-	// bufferMemoryBytes caps the total size of buffered request bodies and, separately, of
-	// large messages buffered for JSON streams.
+	// bufferMemoryBytes is the size of each of two memory budgets: one for buffered request
+	// bodies, and one for large response messages on JSON streams.
 	bufferMemoryBytes = 128 << 20
 	// maxPublicBodyBytes limits requests to public RPCs, such as health checks. These requests
 	// contain at most a service name.
@@ -136,11 +136,11 @@ type Handler struct {
 	rpc      http.Handler
 	// rpcErrors writes errors in the Connect, gRPC-Web and gRPC formats.
 	rpcErrors *connect.ErrorWriter
-	// queryMessages holds the request message of each REST GET path.
-	queryMessages  map[string]protoreflect.MessageDescriptor
-	unarySlots     *semaphore.Weighted
-	requestMemory  *memoryLimiter
-	responseMemory *memoryLimiter
+	// requestTypesByPath maps each REST GET path to the type of its request message.
+	requestTypesByPath map[string]protoreflect.MessageDescriptor
+	unarySlots         *semaphore.Weighted
+	requestMemory      *memoryLimiter
+	responseMemory     *memoryLimiter
 	// json is the codec for streaming calls.
 	json         vanguard.Codec
 	maxBodyBytes int64
@@ -156,15 +156,15 @@ func New(config Config) (*Handler, error) {
 	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
 	config.Rejections.Declare(errMemoryLimit.Limit, errCallLimit.Limit, errUploadLimit.Limit, limitBodyTimeout)
 	h := &Handler{
-		config:         config,
-		rpcErrors:      connect.NewErrorWriter(),
-		upstream:       newUpstream(config),
-		queryMessages:  map[string]protoreflect.MessageDescriptor{},
-		unarySlots:     semaphore.NewWeighted(maxUnaryCalls),
-		requestMemory:  newMemoryLimiter(bufferMemoryBytes),
-		responseMemory: newMemoryLimiter(bufferMemoryBytes),
-		json:           newJSONCodec(protoregistry.GlobalTypes, true),
-		maxBodyBytes:   maxBodyBytes(config.MaxFrameBytes),
+		config:             config,
+		rpcErrors:          connect.NewErrorWriter(),
+		upstream:           newUpstream(config),
+		requestTypesByPath: map[string]protoreflect.MessageDescriptor{},
+		unarySlots:         semaphore.NewWeighted(maxUnaryCalls),
+		requestMemory:      newMemoryLimiter(bufferMemoryBytes),
+		responseMemory:     newMemoryLimiter(bufferMemoryBytes),
+		json:               newJSONCodec(protoregistry.GlobalTypes, true),
+		maxBodyBytes:       maxBodyBytes(config.MaxFrameBytes),
 	}
 	annotatedServices, err := annotateServices(config.Rules)
 	if err != nil {
@@ -173,7 +173,7 @@ func New(config Config) (*Handler, error) {
 	var restServices []*vanguard.Service
 	for _, desc := range annotatedServices {
 		restServices = append(restServices, vanguard.NewServiceWithSchema(desc, h.upstream))
-		maps.Copy(h.queryMessages, queryMessages(desc))
+		maps.Copy(h.requestTypesByPath, requestTypesByPath(desc))
 	}
 	// REST requests are often written by hand, so an unknown field is probably a typo and is
 	// rejected. RPC requests come from generated clients, so an unknown field indicates a
@@ -290,8 +290,8 @@ func (h *Handler) serveCall(w http.ResponseWriter, r *http.Request, method Metho
 	if caller.ID != "" {
 		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
 		// The gRPC server counts a call against the caller's quota only once the whole request has
-		// arrived, so the gateway must count slow uploads and downloads itself. The prefix selects
-		// a separate quota account, so that no call is counted twice in the same account.
+		// arrived, so the gateway must count slow uploads and downloads itself. The "http:" prefix
+		// selects a separate quota account, so that no call is counted twice in the same account.
 		caller.ID = "http:" + caller.ID
 	}
 	limit := limits.QuotaCalls
@@ -446,8 +446,8 @@ func (h *Handler) acquireSlot(ctx context.Context, slots *semaphore.Weighted, w 
 }
 
 // readBody reads the request body before ctx's deadline and decompresses it if
-// Content-Encoding is gzip. For a compressed enveloped message, it reserves the memory
-// that decompression will need.
+// Content-Encoding is gzip. If the body is instead a length-prefixed message with its own
+// compression flag set, readBody only reserves the memory needed to decompress it later.
 func (h *Handler) readBody(ctx context.Context, memory *reservation, w http.ResponseWriter, r *http.Request) ([]byte, error) {
 	control := http.NewResponseController(w)
 	if deadline, ok := ctx.Deadline(); ok {

@@ -457,7 +457,7 @@ func (c *Conn) handleHeaders(id uint32, fragment []byte, endHeaders, endStream b
 	if s == nil {
 		return err
 	}
-	switch err := block.check(s.hasHeaders); {
+	switch err := block.validate(s.hasHeaders); {
 	case err != nil:
 		c.abort(id, err)
 	case endStream:

@@ -22,14 +22,15 @@ const (
 	prefixBytes = 5
 	// maxMessageBytes is the largest accepted message. Servers send much smaller messages.
 	maxMessageBytes = 64 << 20
-	// maxIdleBuffer is the largest empty reassembly buffer that a stream keeps.
+	// maxIdleBuffer limits the capacity, in bytes, that stream.partial keeps between messages.
+	// A larger buffer is released once it is empty.
 	maxIdleBuffer = 64 << 10
 )
 
 // receiver handles a call's responses on the read goroutine.
 type receiver interface {
 	// handleMessage handles one message and must not retain b.
-	handleMessage(b []byte, at time.Time) error
+	handleMessage(b []byte, receivedAt time.Time) error
 	// end is called once, after all messages. err is nil if the status is OK.
 	end(err error)
 }
@@ -51,17 +52,17 @@ type stream struct {
 
 // consume splits the payload of a DATA frame into gRPC messages and delivers them. It
 // buffers an incomplete message in s.partial until the rest arrives.
-func (s *stream) consume(b []byte, at time.Time) error {
+func (s *stream) consume(b []byte, receivedAt time.Time) error {
 	if !s.hasHeaders {
 		return status.Error(codes.Internal, "received a message before headers")
 	}
 	if len(s.partial) == 0 {
-		rest, err := s.deliverMessages(b, at)
+		rest, err := s.deliverMessages(b, receivedAt)
 		s.partial = append(s.partial, rest...)
 		return err
 	}
 	s.partial = append(s.partial, b...)
-	rest, err := s.deliverMessages(s.partial, at)
+	rest, err := s.deliverMessages(s.partial, receivedAt)
 	s.partial = s.partial[:copy(s.partial, rest)]
 	if len(rest) == 0 && cap(s.partial) > maxIdleBuffer {
 		s.partial = nil
@@ -70,7 +71,7 @@ func (s *stream) consume(b []byte, at time.Time) error {
 }
 
 // deliverMessages delivers the complete messages in b and returns the remainder.
-func (s *stream) deliverMessages(b []byte, at time.Time) ([]byte, error) {
+func (s *stream) deliverMessages(b []byte, receivedAt time.Time) ([]byte, error) {
 	for len(b) >= prefixBytes {
 		size := binary.BigEndian.Uint32(b[1:])
 		switch {
@@ -83,7 +84,7 @@ func (s *stream) deliverMessages(b []byte, at time.Time) ([]byte, error) {
 		if len(b) < end {
 			break
 		}
-		if err := s.receiver.handleMessage(b[prefixBytes:end], at); err != nil {
+		if err := s.receiver.handleMessage(b[prefixBytes:end], receivedAt); err != nil {
 			return nil, err
 		}
 		b = b[end:]
@@ -125,8 +126,8 @@ func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*s
 	return s, nil
 }
 
-// encodeHeadersLocked encodes request headers. HPACK encodes a header that an earlier
-// request has sent as one byte, unless the header is too large for HPACK's 4 KiB dynamic
+// encodeHeadersLocked encodes request headers. After the first request, HPACK compresses
+// each repeated header to one byte, provided that the header fits in the 4 KiB dynamic
 // table.
 func (c *Conn) encodeHeadersLocked(method string) []byte {
 	c.headerBlock.Reset()
@@ -167,8 +168,8 @@ func (c *Conn) sendLocked(s *stream) bool {
 	return true
 }
 
-// sendBlockedLocked retries the blocked streams in order, skipping those whose own
-// window is still empty.
+// sendBlockedLocked resumes sending, in order, on the streams that flow control has
+// blocked. A stream stays in c.blocked until its whole request has been sent.
 func (c *Conn) sendBlockedLocked() {
 	if len(c.blocked) == 0 {
 		return
@@ -263,13 +264,13 @@ func (f *headerFields) add(h hpack.HeaderField) {
 	}
 }
 
-// check validates response headers. For trailers it only checks that they end the
+// validate checks response headers. For trailers it only checks that they end the
 // stream.
-func (f *headerFields) check(trailers bool) error {
+func (f *headerFields) validate(isTrailers bool) error {
 	switch {
-	case trailers && !f.endStream:
+	case isTrailers && !f.endStream:
 		return status.Error(codes.Internal, "duplicate response headers")
-	case trailers:
+	case isTrailers:
 		return nil
 	case f.httpStatus != "200":
 		return status.Errorf(codes.Unknown, "unexpected HTTP status %q", f.httpStatus)
@@ -279,14 +280,14 @@ func (f *headerFields) check(trailers bool) error {
 	return nil
 }
 
-// statusError converts trailers to the call's error. leftover is the size of any
+// statusError converts trailers to the call's error. leftoverBytes is the size of any
 // incomplete message.
-func (f *headerFields) statusError(leftover int) error {
+func (f *headerFields) statusError(leftoverBytes int) error {
 	code, err := strconv.ParseUint(f.grpcStatus, 10, 32)
 	switch {
 	case err != nil:
 		return status.Errorf(codes.Internal, "invalid grpc-status %q", f.grpcStatus)
-	case code == 0 && leftover > 0:
+	case code == 0 && leftoverBytes > 0:
 		return status.Error(codes.Internal, "call ended with a truncated message")
 	case code == 0:
 		return nil

@@ -144,7 +144,7 @@ export function Sparkline({ points }: { points: { value: number }[] }) {
     .map((p, i) => `${i === 0 ? 'M' : 'L'}${(i + 30 - recent.length) * 2.5} ${(17 - (p.value / max) * 15).toFixed(1)}`)
     .join('');
   return (
-    <svg class="spark" viewBox="0 0 73 18" width="73" height="18" aria-hidden="true">
+    <svg class="sparkline" viewBox="0 0 73 18" width="73" height="18" aria-hidden="true">
       <path d={path} />
     </svg>
   );

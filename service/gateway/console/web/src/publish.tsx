@@ -104,7 +104,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
   return (
     <form ref={form} class="publish" onSubmit={submit} onKeyDown={handleKeyDown} noValidate>
       {!fixedStream && (
-        <div class="pair">
+        <div class="field-pair">
           <Field name="channel" label="Channel" hint="For example, chat/messages" failure={failure}>
             {(attrs) => <input {...attrs} defaultValue={stream.channel} autocomplete="off" spellcheck={false} />}
           </Field>
@@ -148,7 +148,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
       </fieldset>
       <details class="advanced" ref={advancedOptions} open={!collapsed}>
         <summary>Advanced options</summary>
-        <div class="pair">
+        <div class="field-pair">
           <Field name="content-type" label="Content type" failure={failure}>
             {(attrs) => (
               <input
@@ -181,7 +181,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
         <Field name="headers" label="Headers" hint="One per line, as name: value" failure={failure}>
           {(attrs) => <textarea {...attrs} rows={2} autocomplete="off" spellcheck={false} />}
         </Field>
-        <label class="check">
+        <label class="checkbox-field">
           <input
             type="checkbox"
             name="ephemeral"
@@ -193,7 +193,7 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
             <small>Deliver to current subscribers without storing</small>
           </span>
         </label>
-        <label class="check">
+        <label class="checkbox-field">
           <input type="checkbox" name="seal-after" disabled={ephemeral} />
           <span>
             Seal the stream
