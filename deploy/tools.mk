@@ -58,7 +58,8 @@ PLUGINS := $(PROTOC_GEN_GO) $(PROTOC_GEN_GO_GRPC) $(PROTOC_GEN_ES) $(PROTOC_GEN_
 GENERATORS := $(BUF) $(GRPCIO_TOOLS)/installed $(PLUGINS)
 BUF_GENERATE := PATH='$(subst $() ,:,$(dir $(PLUGINS)))':"$$PATH" $(BUF) generate
 
-# End-to-end tests use the installed browser and nginx, or unpack Debian's packages.
+# End-to-end tests use the installed browser and nginx if present. Otherwise the rules below
+# unpack Debian's packages.
 export FANFARE_TEST_CHROMIUM ?= $(or $(shell command -v google-chrome || command -v chromium),$(TOOLS)/chromium/chromium)
 export FANFARE_TEST_NGINX ?= $(or $(shell PATH="$$PATH:/usr/sbin" command -v nginx),$(TOOLS)/nginx/nginx)
 export FANFARE_TEST_HEALTH_PROBE ?= $(HEALTH_PROBE)
@@ -75,7 +76,7 @@ $(TOOLS)/nginx/nginx:
 	chmod +x '$@'
 
 # Prometheus comes from Debian, because conda-forge's package lacks promtool. Each WITH_*
-# variable is a command prefix that makes its tools available to the command.
+# variable is a command prefix that runs a command with access to the named tools.
 WITH_PROMETHEUS := $(TOOLS)/prometheus/run
 
 $(WITH_PROMETHEUS):
@@ -101,7 +102,8 @@ $(TOOLS)/psycopg-%/installed:
 $(WITH_JDBC):
 	deploy/debian.sh '$(@D)' libpostgresql-jdbc-java
 
-# A program from another Debian release needs that release's dynamic loader.
+# A program from another Debian release needs that release's dynamic loader, so the wrapper
+# script starts PgBouncer through the unpacked ld-linux.
 $(TOOLS)/pgbouncer-%/pgbouncer:
 	DEBIAN_SUITE=$* deploy/debian.sh '$(@D)' pgbouncer
 	printf '#!/bin/sh\nexec "$(@D)/run" "%s" "$(@D)/usr/sbin/pgbouncer" "$$@"\n' "$$(find '$(@D)' -type f -name 'ld-linux*')" >'$@'

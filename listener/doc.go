@@ -1,11 +1,12 @@
 // Package listener manages a replica's single LISTEN connection and turns PostgreSQL
-// notifications into announcements. [Listener] owns the connection, [Bus] verifies and
-// decodes notifications, and [Poll] replaces both where LISTEN is unavailable.
+// notifications into announcements, which are messages that describe a change to a stream.
+// [Listener] owns the connection, [Bus] verifies and decodes notifications, and [Poll]
+// replaces both where LISTEN is unavailable.
 //
 // # Concurrency
 //
 // Only the goroutine of [Listener.Run] uses the connection. The connection is never
-// pooled, because it would then deliver notifications to the pool's next user. Other
+// returned to a pool, because the pool's next user would receive its notifications. Other
 // goroutines update the set of notify channels under a mutex and then interrupt Run's
 // blocking read, so that Run applies the change. The interruption leaves the connection
 // usable and loses no data.
@@ -26,8 +27,8 @@
 //     in recovery are rejected because they deliver no notifications. Session settings
 //     override the role's defaults.
 //  2. LISTEN. PostgreSQL delivers notifications only for transactions that commit after
-//     LISTEN, so consumers learn of the session first and then read missed frames from
-//     the table.
+//     LISTEN, so consumers must read earlier frames from the table. They do so once
+//     they are told that the session has started.
 //  3. Probe. On the first connection, a test NOTIFY is sent through the database URL that
 //     publishers use. The notification must arrive before the session starts. If the
 //     NOTIFY commits but the notification does not arrive, Run returns a
@@ -39,11 +40,11 @@
 //
 // # Authentication
 //
-// Any role that can connect to a database can NOTIFY in it. The [Authenticator] accepts
-// an envelope (a signed NOTIFY payload) only if the signature is valid, the PID in the
-// envelope matches the sender's, and the envelope is not a replay. Other notifications
-// are counted as rejected and cause the streams to be reread from the database, at most
-// once per second.
+// Any role that can connect to a database can NOTIFY in it. The [Authenticator] accepts an
+// envelope (a signed NOTIFY payload) only if the signature is valid, the PID in the
+// envelope matches the PID of the PostgreSQL backend that sent it, and the envelope is not
+// a replay. Other notifications are counted as rejected and cause the streams to be reread
+// from the database, at most once per second.
 //
 // # Ephemeral frames
 //

@@ -77,11 +77,12 @@ func (s *Server) readFrames(ctx context.Context, r readFramesParams) (*fanfarev1
 // originRefreshTimeout limits how long loadStream waits for the listener to reconnect.
 const originRefreshTimeout = 5 * time.Second
 
-// loadStream reads one stream from the database that the listener is connected to, which
-// prevents reads from the old primary after a switchover. The origin, an ID of the database
-// history, tells the databases apart. If the read finds a different origin than the
-// listener's, the listener reconnects. Harmless operations such as VACUUM FULL also change
-// the origin, so the read is retried once after the reconnect.
+// loadStream reads one stream from the database that the listener (the replica's LISTEN
+// connection) uses. This prevents reads from the old primary after a switchover. Each
+// database is identified by its origin, a number that changes after a restart, failover or
+// restore. If the read finds a different origin than the listener's, the listener
+// reconnects. Harmless operations such as VACUUM FULL also change the origin, so the read
+// is retried once after the reconnect.
 func (s *Server) loadStream(ctx context.Context, request backlog.LoadRequest) (backlog.LoadResult, error) {
 	session, requests := s.bus.Current(), []backlog.LoadRequest{request}
 	result, err := s.store.Load(ctx, session.Origin, requests)
@@ -120,7 +121,7 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 	if err != nil {
 		return nil, err
 	}
-	response.Frames = truncatePage(page.Frames)
+	response.Frames = pageFrameProtos(page.Frames)
 	if n := len(response.Frames); n > 0 {
 		response.Next = response.Frames[n-1].GetPosition()
 	}
@@ -138,17 +139,17 @@ func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfa
 	if resolved.Gap != nil {
 		response.Gap = gapProto(*resolved.Gap)
 	} else if resolved.WaitsForEpoch {
-		// The stream is closed or does not exist. Return its last position, so that a client
-		// that continues from there gets a Gap if a closed stream has reopened.
+		// The stream is closed or does not exist. Return its last position as Next. If a closed
+		// stream later reopens, a client that continues from that position gets a Gap.
 		response.Next = response.GetHead()
 	}
 	return response
 }
 
-// truncatePage converts as many frames as fit in maxPageBytes, but at least one. The store
-// has already applied that limit, but only to payloads. Headers can make the encoded frames
-// several times larger.
-func truncatePage(frames []backlog.Frame) []*fanfarev1.Frame {
+// pageFrameProtos converts frames to protobuf messages. It returns as many as fit in
+// maxPageBytes, but at least one. The store has already applied that limit, but only to
+// payloads. Headers can make the encoded frames several times larger.
+func pageFrameProtos(frames []backlog.Frame) []*fanfarev1.Frame {
 	out := make([]*fanfarev1.Frame, 0, len(frames))
 	size := 0
 	for _, f := range frames {
@@ -265,8 +266,8 @@ func parsePageToken(channel, token string) (backlog.StreamName, error) {
 }
 
 const (
-	// maxListScanPages limits the store pages that one request may scan for streams that the
-	// caller is allowed to see.
+	// maxListScanPages limits how many pages one request may read from the store while it
+	// searches for streams that the caller is allowed to see.
 	maxListScanPages = 100
 	// maxConcurrentListScans limits concurrent scans, since each reads up to 100,000 streams.
 	maxConcurrentListScans = 4

@@ -44,7 +44,7 @@ func (h *harness) roundTrip(p backlog.Publication) {
 		h.Fatalf("load returned %v, want one frame at %s", framePositions(loaded.Frames), position)
 	}
 	expectSameContent(h, loaded.Frames[0], p)
-	page := h.page(pageAfter(p.Stream, loaded.Before))
+	page := h.page(pageRequestAfter(p.Stream, loaded.Before))
 	if len(page.Frames) != 1 || page.Frames[0].Position != position {
 		h.Fatalf("page returned %v, want one frame at %s", framePositions(page.Frames), position)
 	}
@@ -113,7 +113,7 @@ func testSpecialNames(h *harness) {
 	}
 	for i, s := range streams {
 		h.publish(durable(s, "second"))
-		loaded := h.load(allFrames(s))
+		loaded := h.load(allFramesRequest(s))
 		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(loaded.Frames), []string{string(batch[i].Payload), "second"})
 		equal(h, "name in the state", loaded.State.Stream, s)
 	}
@@ -127,7 +127,7 @@ func testNamesStayDistinct(h *harness) {
 		equal(h, fmt.Sprintf("sequence in %q", s), h.publish(durable(s, fmt.Sprint(i))).Sequence, 1)
 	}
 	for i, s := range streams {
-		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(h.load(allFrames(s)).Frames), []string{fmt.Sprint(i)})
+		equalAll(h, fmt.Sprintf("payloads of %q", s), payloads(h.load(allFramesRequest(s)).Frames), []string{fmt.Sprint(i)})
 	}
 }
 
@@ -144,7 +144,7 @@ func testManyScopes(h *harness) {
 		h.publishBatch(batch)
 		requests := make([]backlog.LoadRequest, len(batch))
 		for i := range batch {
-			requests[i] = allFrames(batch[i].Stream)
+			requests[i] = allFramesRequest(batch[i].Stream)
 		}
 		result, err := h.Load(h.context(), 0, requests)
 		require.NoError(h, err)
@@ -214,10 +214,10 @@ func testInvalidFields(h *harness) {
 		p := durable(streamName("rejected"), "x")
 		tc.change(&p)
 		_, err := h.tryPublish(p)
-		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, tc.field)
+		equal(h, label+": field", requireErrorAs[*backlog.LimitError](h, label, err).Field, tc.field)
 		_, err = h.PublishBatch(h.context(), []backlog.Publication{durable(streamName("good"), "x"), p})
-		equal(h, label+" in a batch: field", asError[*backlog.LimitError](h, label+" in a batch", err).Field, tc.field)
-		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 1)
+		equal(h, label+" in a batch: field", requireErrorAs[*backlog.LimitError](h, label+" in a batch", err).Field, tc.field)
+		equal(h, label+": index", requireErrorAs[*backlog.BatchError](h, label, err).Index, 1)
 	}
 	streams, err := h.ListStreams(h.context(), "", backlog.StreamName{}, 1000)
 	require.NoError(h, err)
@@ -264,7 +264,7 @@ func testNameValidation(h *harness) {
 		require.ErrorAs(h, err, new(*backlog.LimitError), "close %q", name)
 		_, err = h.Load(ctx, 0, []backlog.LoadRequest{{Stream: name}})
 		require.ErrorAs(h, err, new(*backlog.LimitError), "load %q", name)
-		_, err = h.ReadPage(ctx, 0, pageAfter(name, backlog.Position{}))
+		_, err = h.ReadPage(ctx, 0, pageRequestAfter(name, backlog.Position{}))
 		require.ErrorAs(h, err, new(*backlog.LimitError), "read %q", name)
 		if name != (backlog.StreamName{}) {
 			_, err = h.ListStreams(ctx, "", name, 1)
@@ -282,7 +282,7 @@ func testNameValidation(h *harness) {
 func testLoadRequestLimit(h *harness) {
 	requests := make([]backlog.LoadRequest, backlog.MaxLoadRequests+1)
 	for i := range requests {
-		requests[i] = allFrames(streamName("load", fmt.Sprint(i)))
+		requests[i] = allFramesRequest(streamName("load", fmt.Sprint(i)))
 	}
 	_, err := h.Load(h.context(), 0, requests)
 	require.ErrorAs(h, err, new(*backlog.LimitError), "too many requests")
@@ -311,7 +311,7 @@ func testRejectionIsolated(h *harness) {
 	for i, err := range errs {
 		switch i % 3 {
 		case 0:
-			equal(h, "position", asError[*backlog.KeyConflictError](h, "conflict", err).Position, first)
+			equal(h, "position", requireErrorAs[*backlog.KeyConflictError](h, "conflict", err).Position, first)
 		case 1:
 			require.ErrorAs(h, err, new(*backlog.ExpectationError), "publish with a wrong expected head")
 		default:

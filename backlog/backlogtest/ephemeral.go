@@ -67,7 +67,7 @@ func (h *harness) expectEmpty(stream backlog.StreamName) backlog.StreamState {
 	equal(h, "floor", s.Floor, 0)
 	equal(h, "frames", len(l.Frames), 0)
 	equalAll(h, "verified positions", l.Verified, []backlog.Position{start, {Sequence: 1}})
-	equal(h, "frames of a page", len(h.page(pageAfter(stream, start)).Frames), 0)
+	equal(h, "frames of a page", len(h.page(pageRequestAfter(stream, start)).Frames), 0)
 	return s
 }
 
@@ -84,11 +84,11 @@ func testEphemeralNotStored(h *harness) {
 	secondPosition := h.publish(durable(stream, "2"))
 	equal(h, "sequence", secondPosition.Sequence, 2)
 	h.publishEphemeral(ephemeral(stream, ""))
-	l := h.load(allFrames(stream))
+	l := h.load(allFramesRequest(stream))
 	equal(h, "head", l.State.Head, secondPosition)
 	equal(h, "Ephemeral flag", l.State.Ephemeral, true)
 	equalAll(h, "payloads", payloads(l.Frames), []string{"1", "2"})
-	for _, f := range append(l.Frames, h.page(pageAfter(stream, l.Before)).Frames...) {
+	for _, f := range append(l.Frames, h.page(pageRequestAfter(stream, l.Before)).Frames...) {
 		equal(h, "Ephemeral flag of a stored frame", f.Ephemeral, false)
 	}
 }
@@ -107,7 +107,7 @@ func testEphemeralCreates(h *harness) {
 	equalAll(h, "listed streams", streams, []backlog.StreamState{s})
 
 	equal(h, "first position", h.publish(durable(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
-	equalAll(h, "page from the start", payloads(h.page(pageAfter(stream, s.Head)).Frames), []string{"1"})
+	equalAll(h, "page from the start", payloads(h.page(pageRequestAfter(stream, s.Head)).Frames), []string{"1"})
 	equal(h, "Ephemeral flag", h.state(stream).Ephemeral, true)
 }
 
@@ -143,19 +143,19 @@ func testEphemeralReopens(h *harness) {
 	if s.StreamEpoch == oldEpoch {
 		h.Error("the reopened stream reused its epoch")
 	}
-	page := h.page(forEstablishedSubscription(pageAfter(stream, old[0]), oldEpoch))
+	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, old[0]), oldEpoch))
 	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[1:])
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, old[0]))
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, old[0]))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "an old position")
 	equal(h, "first position", h.publish(durable(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
-	equalAll(h, "payloads", payloads(h.load(allFrames(stream)).Frames), []string{"1"})
+	equalAll(h, "payloads", payloads(h.load(allFramesRequest(stream)).Frames), []string{"1"})
 
 	// The Ephemeral flag survives a reopen by a durable frame.
 	h.close(stream)
 	h.publish(durable(stream, "1"))
 	equal(h, "Ephemeral flag", h.state(stream).Ephemeral, true)
 	h.hooks.Sweep(h.T, h.Store)
-	equalAll(h, "payloads after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"1"})
+	equalAll(h, "payloads after the grace period", payloads(h.load(allFramesRequest(stream)).Frames), []string{"1"})
 }
 
 func testCloseEphemeralOnly(h *harness) {
@@ -174,11 +174,11 @@ func testCloseEphemeralOnly(h *harness) {
 	h.publishEphemeral(ephemeral(stream, "x"))
 	reopened := h.expectEmpty(stream)
 	equal(h, "previous stream epoch", reopened.PreviousStreamEpoch, s.StreamEpoch)
-	page := h.page(forEstablishedSubscription(pageAfter(stream, s.Head), s.StreamEpoch))
+	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, s.Head), s.StreamEpoch))
 	equal(h, "head of the old stream epoch", page.State.Head, s.Head)
 	equal(h, "frames of the old stream epoch", len(page.Frames), 0)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, s.Head), s.StreamEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, s.Head), s.StreamEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the old stream epoch after the grace period")
 	equal(h, "state after the grace period", h.expectEmpty(stream), reopened)
 }
@@ -276,10 +276,10 @@ func testEphemeralLimits(h *harness) {
 		p := ephemeral(streamName("rejected"), "x")
 		r.change(&p)
 		_, err := h.tryPublish(p)
-		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, r.field)
+		equal(h, label+": field", requireErrorAs[*backlog.LimitError](h, label, err).Field, r.field)
 		_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(streamName("good"), "x"), p})
-		equal(h, label+" in a batch: field", asError[*backlog.LimitError](h, label+" in a batch", err).Field, r.field)
-		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 1)
+		equal(h, label+" in a batch: field", requireErrorAs[*backlog.LimitError](h, label+" in a batch", err).Field, r.field)
+		equal(h, label+": index", requireErrorAs[*backlog.BatchError](h, label, err).Index, 1)
 	}
 	batch := make([]backlog.Publication, backlog.MaxBatchFrames+1)
 	for i := range batch {
@@ -318,7 +318,7 @@ func testEphemeralPublishers(h *harness) {
 	require.NoError(h, errors.Join(errs...))
 	total := 0
 	for n := range streams {
-		l := h.load(allFrames(streamName("race", fmt.Sprint(n))))
+		l := h.load(allFramesRequest(streamName("race", fmt.Sprint(n))))
 		expectContiguous(h, l.Frames, 1)
 		equal(h, "Ephemeral flag", l.State.Ephemeral, true)
 		equal(h, "epoch", l.State.Head.Epoch, l.State.StreamEpoch^h.origin())
@@ -348,7 +348,7 @@ func testEphemeralBatch(h *harness) {
 		stream   backlog.StreamName
 		payloads []string
 	}{{a, []string{"1", "2", "3", "4"}}, {b, []string{"1"}}, {closedStream, []string{"1"}}} {
-		l := h.load(allFrames(want.stream))
+		l := h.load(allFramesRequest(want.stream))
 		equalAll(h, "payloads", payloads(l.Frames), want.payloads)
 		equal(h, "Ephemeral flag", l.State.Ephemeral, true)
 	}
@@ -369,12 +369,12 @@ func testEphemeralBatchExpectations(h *harness) {
 	}))
 	equal(h, "last position", p[4], backlog.Position{Epoch: p[1].Epoch, Sequence: 2})
 	_, err := h.PublishBatch(h.context(), []backlog.Publication{ephemeral(stream, "x"), withExpectedHead(durable(stream, "3"), 3)})
-	equal(h, "index", asError[*backlog.BatchError](h, "rejected", err).Index, 1)
+	equal(h, "index", requireErrorAs[*backlog.BatchError](h, "rejected", err).Index, 1)
 	expectHeadMismatch(h, "rejected", err, p[4])
 
 	newStream := streamName("expectations", "fresh")
 	_, err = h.PublishBatch(h.context(), []backlog.Publication{ephemeral(newStream, "x"), withExpectedHead(durable(newStream, "1"), 0, 0)})
-	expectationErr := asError[*backlog.ExpectationError](h, "the epoch of a stream that does not exist", err)
+	expectationErr := requireErrorAs[*backlog.ExpectationError](h, "the epoch of a stream that does not exist", err)
 	if expectationErr.Head.Sequence != 0 || expectationErr.Head.Epoch == 0 {
 		h.Errorf("ExpectationError.Head = %s, want a nonzero epoch and sequence 0", expectationErr.Head)
 	}
@@ -441,7 +441,7 @@ func testEphemeralBatchRejected(h *harness) {
 		_, err := h.PublishBatch(h.context(), []backlog.Publication{
 			ephemeral(newStream, "x"), ephemeral(closedStream, "x"), ephemeral(durableOnly, "x"), durable(closedStream, "x"), bad, ephemeral(newStream, "x"),
 		})
-		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 4)
+		equal(h, label+": index", requireErrorAs[*backlog.BatchError](h, label, err).Index, 4)
 	}
 	equalAll(h, "states", h.states(durableOnly, closedStream, newStream), before)
 	h.publishEphemeral(ephemeral(closedStream, "x"))

@@ -247,7 +247,7 @@ func testPolicyInvalid(h *harness) {
 	} {
 		label := c.field + " " + c.reason
 		err := h.SetPolicy(h.context(), c.policy)
-		equal(h, label+": field", asError[*backlog.LimitError](h, label, err).Field, c.field)
+		equal(h, label+": field", requireErrorAs[*backlog.LimitError](h, label, err).Field, c.field)
 	}
 	equalPolicies(h, "policies", []backlog.Policy{existingPolicy})
 }
@@ -267,7 +267,7 @@ func testPolicyExactLimits(h *harness) {
 	equalPolicies(h, "policies", want)
 	p := h.publishMany(streamName("b"), 3)
 	equalBounds(h, streamName("b"), backlog.Bounds{Backlog: backlog.MaxPositionValue, RetentionAge: backlog.MaxPolicyAge})
-	equal(h, "frames", len(h.page(pageAfter(streamName("b"), h.startPosition(streamName("b")))).Frames), len(p))
+	equal(h, "frames", len(h.page(pageRequestAfter(streamName("b"), h.startPosition(streamName("b")))).Frames), len(p))
 	h.publish(durable(streamName(longestName), "x"))
 	equalBounds(h, streamName(longestName), backlog.Bounds{Backlog: 1})
 }
@@ -325,14 +325,14 @@ func testPolicyImmediate(h *harness) {
 		h.setPolicy(backlogPolicy("a", false, n))
 		state := h.state(stream)
 		equal(h, "base", state.Base.Sequence, 10-n)
-		equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), int(n))
+		equal(h, "frames", len(h.page(pageRequestAfter(stream, state.Base)).Frames), int(n))
 		equal(h, "base of another channel", h.state(other).Base.Sequence, 0)
 		// Established subscriptions are unaffected.
-		equalAll(h, "page of an established subscription", framePositions(h.page(forEstablishedSubscription(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
+		equalAll(h, "page of an established subscription", framePositions(h.page(forEstablishedSubscription(pageRequestAfter(stream, positions[0]), epoch)).Frames), positions[1:])
 	}
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[6]))
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, positions[6]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
-	equalAll(h, "page of another channel", framePositions(h.page(pageAfter(other, otherPositions[2])).Frames), otherPositions[3:])
+	equalAll(h, "page of another channel", framePositions(h.page(pageRequestAfter(other, otherPositions[2])).Frames), otherPositions[3:])
 }
 
 func testPolicyAgeImmediate(h *harness) {
@@ -350,7 +350,7 @@ func testPolicyAgeImmediate(h *harness) {
 		equal(h, "retention age", state.RetentionAge, c.age)
 	}
 	h.setPolicy(agePolicy("ag", true, time.Hour))
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, oldPositions[2]))
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, oldPositions[2]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position that is too old")
 }
 
@@ -367,12 +367,12 @@ func testPolicyCannotRestoreDeletedFrames(h *harness) {
 	h.setPolicy(backlogPolicy("deleted", false, 100))
 	state := h.state(stream)
 	equal(h, "base", state.Base, positions[3])
-	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), positions[4:])
-	equalAll(h, "loaded", framePositions(h.load(allFrames(stream)).Frames), positions[4:])
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[2]))
+	equalAll(h, "frames", framePositions(h.page(pageRequestAfter(stream, state.Base)).Frames), positions[4:])
+	equalAll(h, "loaded", framePositions(h.load(allFramesRequest(stream)).Frames), positions[4:])
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, positions[2]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a deleted position")
 	newPositions := h.publishMany(stream, 3)
-	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, state.Base)).Frames), append(positions[4:], newPositions...))
+	equalAll(h, "frames", framePositions(h.page(pageRequestAfter(stream, state.Base)).Frames), append(positions[4:], newPositions...))
 }
 
 func testPolicyReplayReenabled(h *harness) {
@@ -382,13 +382,13 @@ func testPolicyReplayReenabled(h *harness) {
 	positions := h.publishMany(stream, 5)
 	state := h.state(stream)
 	equal(h, "base", state.Base, positions[4])
-	equal(h, "frames", len(h.page(pageAfter(stream, state.Base)).Frames), 0)
+	equal(h, "frames", len(h.page(pageRequestAfter(stream, state.Base)).Frames), 0)
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "floor", h.state(stream).Floor, 10)
 	h.setPolicy(backlogPolicy("reenabled", false, 5))
 	equal(h, "base", h.state(stream).Base, positions[4])
 	newPositions := h.publishMany(stream, 7)
-	equalAll(h, "frames", framePositions(h.page(pageAfter(stream, h.state(stream).Base)).Frames), newPositions[2:])
+	equalAll(h, "frames", framePositions(h.page(pageRequestAfter(stream, h.state(stream).Base)).Frames), newPositions[2:])
 	equal(h, "head", newPositions[6].Sequence, 17)
 }
 
@@ -409,7 +409,7 @@ func testPolicySweep(h *harness) {
 	} {
 		state := h.state(stream)
 		equal(h, fmt.Sprintf("floor of %q", stream), state.Floor, floor)
-		equal(h, fmt.Sprintf("frames of %q", stream), len(h.load(allFrames(stream)).Frames), int(30-floor))
+		equal(h, fmt.Sprintf("frames of %q", stream), len(h.load(allFramesRequest(stream)).Frames), int(30-floor))
 	}
 }
 

@@ -37,7 +37,7 @@ func testStartAtOne(h *harness) {
 			h.Errorf("epoch %d of %s is not between 1 and 2^63-1", p.Epoch, p)
 		}
 	}
-	loaded := h.load(allFrames(stream))
+	loaded := h.load(allFramesRequest(stream))
 	expectContiguous(h, loaded.Frames, 1)
 	equal(h, "frames", len(loaded.Frames), 3)
 	equal(h, "head", loaded.State.Head, loaded.Frames[2].Position)
@@ -105,7 +105,7 @@ func testSubmitOrder(h *harness) {
 		}
 	}
 	for n := range streams {
-		loaded := h.load(allFrames(streamName("order", fmt.Sprint(n))))
+		loaded := h.load(allFramesRequest(streamName("order", fmt.Sprint(n))))
 		expectContiguous(h, loaded.Frames, loaded.Frames[0].Position.Sequence)
 		for i, f := range loaded.Frames {
 			if want := fmt.Sprint((int(loaded.Frames[0].Position.Sequence)-1+i)*streams + n); string(f.Payload) != want {
@@ -140,7 +140,7 @@ func testConcurrentStreamCreation(h *harness) {
 	})
 	require.NoError(h, errors.Join(errs...))
 	for n := range streams {
-		loaded := h.load(allFrames(streamName("new", fmt.Sprint(n))))
+		loaded := h.load(allFramesRequest(streamName("new", fmt.Sprint(n))))
 		expectContiguous(h, loaded.Frames, 1)
 		equal(h, "head", loaded.State.Head.Sequence, publishers)
 		equal(h, "frames", len(loaded.Frames), publishers)
@@ -152,7 +152,7 @@ func testIdenticalFrames(h *harness) {
 	stream := streamName("equal")
 	p := positions(h.publishBatch([]backlog.Publication{durable(stream, "same"), durable(stream, "same")}))
 	equal(h, "second sequence", p[1].Sequence, 2)
-	equalAll(h, "payloads", payloads(h.load(allFrames(stream)).Frames), []string{"same", "same"})
+	equalAll(h, "payloads", payloads(h.load(allFramesRequest(stream)).Frames), []string{"same", "same"})
 }
 
 // Sequences above 2^53 would lose precision in floating point.
@@ -164,10 +164,10 @@ func testLargeSequences(h *harness) {
 	for i := range uint64(10) {
 		equal(h, "sequence", h.publish(durable(stream, "x")).Sequence, head+1+i)
 	}
-	page := h.page(pageAfter(stream, h.state(stream).Base))
+	page := h.page(pageRequestAfter(stream, h.state(stream).Base))
 	expectContiguous(h, page.Frames, head+1)
 	equal(h, "frames", len(page.Frames), 10)
-	page = h.page(pageAfter(stream, page.Frames[4].Position))
+	page = h.page(pageRequestAfter(stream, page.Frames[4].Position))
 	expectContiguous(h, page.Frames, head+6)
 }
 
@@ -183,9 +183,9 @@ func testMaxSequence(h *harness) {
 	}
 	_, err := h.tryPublish(withExpectedHead(durable(stream, "overflow"), last.Sequence))
 	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "publish after the maximum sequence with an expected head")
-	page := h.page(pageAfter(stream, h.state(stream).Base))
+	page := h.page(pageRequestAfter(stream, h.state(stream).Base))
 	equalAll(h, "payloads", payloads(page.Frames), []string{"last"})
-	equal(h, "frames after the maximum sequence", len(h.page(pageAfter(stream, last)).Frames), 0)
+	equal(h, "frames after the maximum sequence", len(h.page(pageRequestAfter(stream, last)).Frames), 0)
 	equal(h, "other streams' sequence", h.publish(durable(streamName("last", "other"), "x")).Sequence, 1)
 	h.close(stream)
 	equal(h, "sequence after closing", h.publish(durable(stream, "again")).Sequence, 1)
@@ -197,7 +197,7 @@ func testMaxSequenceInBatches(h *harness) {
 	h.hooks.SetHead(h.T, h.Store, stream, backlog.MaxPositionValue-1)
 	_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(stream, "fits"), durable(stream, "overflows")})
 	require.ErrorIs(h, err, backlog.ErrSequenceExhausted, "batch that exceeds the maximum sequence")
-	equal(h, "index", asError[*backlog.BatchError](h, "batch", err).Index, 1)
+	equal(h, "index", requireErrorAs[*backlog.BatchError](h, "batch", err).Index, 1)
 	equal(h, "head", h.state(stream).Head.Sequence, backlog.MaxPositionValue-1)
 }
 
@@ -205,10 +205,10 @@ func testSequencesContinueAfterRestart(h *harness) {
 	stream := streamName("reopen")
 	before := h.publishMany(stream, 3)
 	h.Store = h.hooks.Reopen(h.T, h.Store)
-	loaded := h.load(allFrames(stream))
+	loaded := h.load(allFramesRequest(stream))
 	equalAll(h, "positions after reopening", framePositions(loaded.Frames), before)
 	equal(h, "next sequence", h.publish(durable(stream, "4")).Sequence, 4)
-	page := h.page(pageAfter(stream, before[1]))
+	page := h.page(pageRequestAfter(stream, before[1]))
 	equalAll(h, "frames after an old position", payloads(page.Frames), []string{"3", "4"})
 }
 
@@ -229,8 +229,8 @@ func testBatchOrder(h *harness) {
 		got = append(got, position.Sequence)
 	}
 	equalAll(h, "sequences", got, []uint64{1, 1, 2, 2, 3})
-	equalAll(h, "payloads of a", payloads(h.load(allFrames(a)).Frames), []string{"a1", "a2"})
-	equalAll(h, "payloads of b", payloads(h.load(allFrames(b)).Frames), []string{"b1", "b2", "b3"})
+	equalAll(h, "payloads of a", payloads(h.load(allFramesRequest(a)).Frames), []string{"a1", "a2"})
+	equalAll(h, "payloads of b", payloads(h.load(allFramesRequest(b)).Frames), []string{"b1", "b2", "b3"})
 }
 
 func testBatchAtomic(h *harness) {
@@ -241,13 +241,13 @@ func testBatchAtomic(h *harness) {
 		"conflict":    keyed(a, "key", "y"),
 	} {
 		_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(a, "x"), durable(newStream, "x"), bad, durable(b, "x")})
-		equal(h, label+": index", asError[*backlog.BatchError](h, label, err).Index, 2)
+		equal(h, label+": index", requireErrorAs[*backlog.BatchError](h, label, err).Index, 2)
 	}
 	equal(h, "head of a", h.state(a).Head, first)
 	equal(h, "b or the new stream exists", h.state(b).Exists || h.state(newStream).Exists, false)
 	// The rejected batch must not record its idempotency keys.
 	_, err := h.PublishBatch(h.context(), []backlog.Publication{keyed(b, "batch-key", "x"), withExpectedHead(durable(b, "x"), 7)})
-	expectHeadMismatch(h, "rejected", err, backlog.Position{Epoch: asError[*backlog.ExpectationError](h, "rejected", err).Head.Epoch, Sequence: 1})
+	expectHeadMismatch(h, "rejected", err, backlog.Position{Epoch: requireErrorAs[*backlog.ExpectationError](h, "rejected", err).Head.Epoch, Sequence: 1})
 	h.publish(keyed(b, "batch-key", "different content"))
 }
 
@@ -258,7 +258,7 @@ func testBatchExpectations(h *harness) {
 	})
 	equal(h, "last sequence", outcomes[3].Position.Sequence, 4)
 	_, err := h.PublishBatch(h.context(), []backlog.Publication{durable(stream, "5"), withExpectedHead(durable(stream, "6"), 4)})
-	equal(h, "index", asError[*backlog.BatchError](h, "expectation that ignores an earlier frame in the batch", err).Index, 1)
+	equal(h, "index", requireErrorAs[*backlog.BatchError](h, "expectation that ignores an earlier frame in the batch", err).Index, 1)
 	equal(h, "head", h.state(stream).Head.Sequence, 4)
 	epoch := h.state(stream).Head.Epoch
 	h.publishBatch([]backlog.Publication{withExpectedHead(durable(stream, "5"), 4, epoch), durable(stream, "6")})
@@ -287,7 +287,7 @@ func testBatchReopens(h *harness) {
 	h.close(a)
 	p := positions(h.publishBatch([]backlog.Publication{durable(b, "4"), durable(a, "1"), durable(a, "2")}))
 	equal(h, "sequences", [3]uint64{p[0].Sequence, p[1].Sequence, p[2].Sequence}, [3]uint64{4, 1, 2})
-	equalAll(h, "payloads", payloads(h.load(allFrames(a)).Frames), []string{"1", "2"})
+	equalAll(h, "payloads", payloads(h.load(allFramesRequest(a)).Frames), []string{"1", "2"})
 }
 
 // Batches that lock the same streams in opposite orders must not deadlock with each
@@ -316,7 +316,7 @@ func testOverlappingBatches(h *harness) {
 	require.NoError(h, errors.Join(errs...))
 	total := uint64(0)
 	for n := range streams {
-		loaded := h.load(allFrames(streamName("overlap", fmt.Sprint(n))))
+		loaded := h.load(allFramesRequest(streamName("overlap", fmt.Sprint(n))))
 		expectContiguous(h, loaded.Frames, 1)
 		total += loaded.State.Head.Sequence
 	}
@@ -348,7 +348,7 @@ func (h *harness) expectDuplicate(p backlog.Publication) backlog.Position {
 func (h *harness) expectConflict(p backlog.Publication, first backlog.Position) {
 	h.Helper()
 	_, err := h.tryPublish(p)
-	equal(h, "position in the conflict", asError[*backlog.KeyConflictError](h, "different content", err).Position, first)
+	equal(h, "position in the conflict", requireErrorAs[*backlog.KeyConflictError](h, "different content", err).Position, first)
 }
 
 func testDuplicate(h *harness) {
@@ -607,9 +607,9 @@ func (h *harness) expectAllMethodsFail(ctx context.Context, want error) {
 	require.ErrorIs(h, err, want, "batch")
 	_, err = h.CloseStream(ctx, stream, nil)
 	require.ErrorIs(h, err, want, "close")
-	_, err = h.Load(ctx, 0, []backlog.LoadRequest{allFrames(stream)})
+	_, err = h.Load(ctx, 0, []backlog.LoadRequest{allFramesRequest(stream)})
 	require.ErrorIs(h, err, want, "load")
-	_, err = h.ReadPage(ctx, 0, pageAfter(stream, backlog.Position{}))
+	_, err = h.ReadPage(ctx, 0, pageRequestAfter(stream, backlog.Position{}))
 	require.ErrorIs(h, err, want, "page")
 	_, err = h.ListStreams(ctx, "", backlog.StreamName{}, 1)
 	require.ErrorIs(h, err, want, "list")
@@ -648,7 +648,7 @@ func testCancellationIsolated(h *harness) {
 			require.ErrorIs(h, err, context.DeadlineExceeded, "canceled publish")
 		}
 	}
-	loaded := h.load(allFrames(stream))
+	loaded := h.load(allFramesRequest(stream))
 	expectContiguous(h, loaded.Frames, 1)
 	if head := loaded.State.Head.Sequence; head < stored || head > stored+unknown {
 		h.Errorf("%d frames are stored, %d were acknowledged and %d have an unknown outcome", head, stored, unknown)
@@ -674,7 +674,7 @@ func testCancellationKeepsPrefix(h *harness) {
 			}
 		}
 		pending.Wait()
-		for i, payload := range payloads(h.load(allFrames(stream)).Frames) {
+		for i, payload := range payloads(h.load(allFramesRequest(stream)).Frames) {
 			if payload != strconv.Itoa(i) {
 				h.Fatalf("frame %s has sequence %d: an earlier frame was skipped", payload, i+1)
 			}

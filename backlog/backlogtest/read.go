@@ -31,7 +31,7 @@ func testLoadMany(h *harness) {
 		if i%5 != 0 {
 			h.publishMany(stream, i)
 		}
-		requests = append(requests, allFrames(stream), backlog.LoadRequest{Stream: stream, MaxFrames: 1, MaxBytes: 100, Verify: []uint64{uint64(i), 0}})
+		requests = append(requests, allFramesRequest(stream), backlog.LoadRequest{Stream: stream, MaxFrames: 1, MaxBytes: 100, Verify: []uint64{uint64(i), 0}})
 	}
 	result, err := h.Load(h.context(), 0, requests)
 	require.NoError(h, err)
@@ -159,15 +159,15 @@ func testOriginMismatch(h *harness) {
 		h.Fatalf("origin = %d, want 1 to 2^63-1", origin)
 	}
 	wrongOrigin := origin ^ 1
-	_, err := h.Load(h.context(), wrongOrigin, []backlog.LoadRequest{allFrames(stream)})
+	_, err := h.Load(h.context(), wrongOrigin, []backlog.LoadRequest{allFramesRequest(stream)})
 	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "load")
-	_, err = h.ReadPage(h.context(), wrongOrigin, pageAfter(stream, backlog.Position{}))
+	_, err = h.ReadPage(h.context(), wrongOrigin, pageRequestAfter(stream, backlog.Position{}))
 	require.ErrorIs(h, err, backlog.ErrOriginMismatch, "page")
 	// The store still works afterwards.
-	if _, err = h.Load(h.context(), origin, []backlog.LoadRequest{allFrames(stream)}); err != nil {
+	if _, err = h.Load(h.context(), origin, []backlog.LoadRequest{allFramesRequest(stream)}); err != nil {
 		h.Error(err)
 	}
-	page, err := h.ReadPage(h.context(), origin, pageAfter(stream, backlog.Position{}))
+	page, err := h.ReadPage(h.context(), origin, pageRequestAfter(stream, backlog.Position{}))
 	require.NoError(h, err)
 	equalAll(h, "frames", framePositions(page.Frames), []backlog.Position{position})
 }
@@ -208,12 +208,12 @@ func testPageExcludesStartPosition(h *harness) {
 	stream := streamName("exclusive")
 	positions := h.publishMany(stream, 5)
 	for i, want := range map[int]int{1: 4, 4: 1, 5: 0} {
-		page := h.page(pageAfter(stream, positions[i-1]))
+		page := h.page(pageRequestAfter(stream, positions[i-1]))
 		equal(h, fmt.Sprintf("frames after %d", i), len(page.Frames), want)
 		expectContiguous(h, page.Frames, uint64(i)+1)
 	}
 	for _, start := range []backlog.Position{{}, h.startPosition(stream)} {
-		equalAll(h, "frames from the start", framePositions(h.page(pageAfter(stream, start)).Frames), positions)
+		equalAll(h, "frames from the start", framePositions(h.page(pageRequestAfter(stream, start)).Frames), positions)
 	}
 }
 
@@ -246,21 +246,21 @@ func testWrongPositions(h *harness) {
 		"position in another stream": otherPositions[1],
 		"start of another stream":    h.startPosition(other),
 	} {
-		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
+		_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label)
-		_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, after), h.state(stream).StreamEpoch))
+		_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, after), h.state(stream).StreamEpoch))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, label+", on an established subscription")
 	}
 }
 
 func testPageOfMissingStream(h *harness) {
 	stream := streamName("missing")
-	page := h.page(pageAfter(stream, backlog.Position{}))
+	page := h.page(pageRequestAfter(stream, backlog.Position{}))
 	equal(h, "state", page.State, backlog.StreamState{Stream: stream})
 	equal(h, "frames", len(page.Frames), 0)
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: 5, Sequence: 3}))
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, backlog.Position{Epoch: 5, Sequence: 3}))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "nonzero position in a missing stream")
-	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, backlog.Position{}), 7))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, backlog.Position{}), 7))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "established subscription to a missing stream")
 }
 
@@ -269,7 +269,7 @@ func testPageOfMissingStream(h *harness) {
 func testPageOfNewStream(h *harness) {
 	stream := streamName("new")
 	h.publishMany(stream, 3)
-	page := h.page(forEstablishedSubscription(pageAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
+	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, backlog.Position{}), h.state(stream).StreamEpoch))
 	equal(h, "frames", len(page.Frames), 3)
 }
 
@@ -379,7 +379,7 @@ func testChangedMany(h *harness) {
 	equalAll(h, "many streams", h.changed(known...), want)
 	equalAll(h, "no streams", h.changed(), nil)
 	_, err := h.Changed(h.context(), 0, make([]backlog.StreamState, backlog.MaxLoadRequests+1))
-	equal(h, "field named in the error", asError[*backlog.LimitError](h, "too many streams", err).Field, "known")
+	equal(h, "field named in the error", requireErrorAs[*backlog.LimitError](h, "too many streams", err).Field, "known")
 }
 
 func testChangedOriginMismatch(h *harness) {

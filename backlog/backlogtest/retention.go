@@ -38,14 +38,14 @@ func testBacklog(h *harness) {
 		equal(h, "backlog", state.Backlog, 5)
 		equal(h, "retention age", state.RetentionAge, 0)
 	}
-	page := h.page(pageAfter(stream, positions[6]))
+	page := h.page(pageRequestAfter(stream, positions[6]))
 	equalAll(h, "page after the base", framePositions(page.Frames), positions[7:])
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, positions[5]))
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, positions[5]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position below the base")
-	page = h.page(forEstablishedSubscription(pageAfter(stream, positions[5]), 0))
+	page = h.page(forEstablishedSubscription(pageRequestAfter(stream, positions[5]), 0))
 	equalAll(h, "page of an established subscription", framePositions(page.Frames), positions[6:])
 	// An epoch mismatch takes precedence over ErrTrimmed.
-	_, err = h.ReadPage(h.context(), 0, pageAfter(stream, backlog.Position{Epoch: positions[5].Epoch ^ 1, Sequence: 6}))
+	_, err = h.ReadPage(h.context(), 0, pageRequestAfter(stream, backlog.Position{Epoch: positions[5].Epoch ^ 1, Sequence: 6}))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "page after a position of another epoch")
 }
 
@@ -58,7 +58,7 @@ func testNoBacklog(h *harness) {
 	state := h.state(stream)
 	equal(h, "base", state.Base, positions[2])
 	equal(h, "head", state.Head, positions[2])
-	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageAfter(stream, positions[0]), state.StreamEpoch)).Frames), positions[1:])
+	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageRequestAfter(stream, positions[0]), state.StreamEpoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
 	equal(h, "frames after the grace period", len(loaded.Frames), 0)
@@ -76,20 +76,20 @@ func testRetentionAge(h *harness) {
 	state := h.state(stream)
 	equal(h, "base", state.Base, oldPositions[3])
 	equal(h, "retention age", state.RetentionAge, time.Hour)
-	loaded := h.load(allFrames(stream))
+	loaded := h.load(allFramesRequest(stream))
 	equalAll(h, "frames that are not too old", framePositions(createdSince(loaded.Frames, loaded.NotBefore)), newPositions)
 	if wantNotBefore := loaded.Frames[5].Created.Add(-time.Hour); loaded.NotBefore.Before(wantNotBefore) || loaded.NotBefore.After(wantNotBefore.Add(testenv.Timeout)) {
 		h.Errorf("NotBefore is %s, want %s or slightly later", loaded.NotBefore, wantNotBefore)
 	}
 	h.setBounds(backlog.Bounds{Backlog: 100})
-	equal(h, "NotBefore without an age limit", h.load(allFrames(stream)).NotBefore, time.Time{})
+	equal(h, "NotBefore without an age limit", h.load(allFramesRequest(stream)).NotBefore, time.Time{})
 	h.setBounds(backlog.Bounds{Backlog: 100, RetentionAge: time.Hour})
-	equalAll(h, "page", framePositions(h.page(pageAfter(stream, state.Base)).Frames), newPositions)
-	_, err := h.ReadPage(h.context(), 0, pageAfter(stream, oldPositions[2]))
+	equalAll(h, "page", framePositions(h.page(pageRequestAfter(stream, state.Base)).Frames), newPositions)
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, oldPositions[2]))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "page after a position that is too old")
 	h.hooks.Sweep(h.T, h.Store)
 	equal(h, "floor after the sweep", h.state(stream).Floor, 4)
-	equalAll(h, "frames after the sweep", framePositions(h.load(allFrames(stream)).Frames), newPositions)
+	equalAll(h, "frames after the sweep", framePositions(h.load(allFramesRequest(stream)).Frames), newPositions)
 }
 
 // createdSince returns the frames created at or after t.
@@ -104,7 +104,7 @@ func testTrim(h *harness) {
 	h.setBounds(backlog.Bounds{Backlog: 10})
 	positions := h.publishMany(stream, 200)
 	epoch := h.state(stream).StreamEpoch
-	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageAfter(stream, positions[0]), epoch)).Frames), positions[1:])
+	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageRequestAfter(stream, positions[0]), epoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
 	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})
 	equal(h, "floor", loaded.State.Floor, 190)
@@ -113,11 +113,11 @@ func testTrim(h *harness) {
 	equalAll(h, "frames", framePositions(loaded.Frames), positions[190:])
 	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{{Sequence: 100}, {Sequence: 189}, positions[189], positions[190], positions[199], {Sequence: 201}})
 	for _, established := range []bool{false, true} {
-		request := pageAfter(stream, positions[188])
+		request := pageRequestAfter(stream, positions[188])
 		request.SubscriptionEstablished = established
 		_, err := h.ReadPage(h.context(), 0, request)
 		require.ErrorIs(h, err, backlog.ErrTrimmed, "page below the floor")
-		request = pageAfter(stream, positions[189])
+		request = pageRequestAfter(stream, positions[189])
 		request.SubscriptionEstablished = established
 		equal(h, "page from the floor", len(h.page(request).Frames), 10)
 	}
@@ -191,7 +191,7 @@ func testClose(h *harness) {
 	equal(h, "frames after the grace period", len(loaded.Frames), 0)
 	equal(h, "position before the loaded frames", loaded.Before, positions[2])
 	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{positions[2], {Sequence: 2}})
-	equal(h, "page at the head", len(h.page(pageAfter(stream, positions[2])).Frames), 0)
+	equal(h, "page at the head", len(h.page(pageRequestAfter(stream, positions[2])).Frames), 0)
 }
 
 func testCloseMissing(h *harness) {
@@ -237,10 +237,10 @@ func testReopening(h *harness) {
 	equalAll(h, "payloads", payloads(loaded.Frames), []string{"new"})
 	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{position, {Sequence: 5}})
 	for _, after := range []backlog.Position{oldPositions[0], oldPositions[4], {}, {Sequence: 1}} {
-		_, err := h.ReadPage(h.context(), 0, pageAfter(stream, after))
+		_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, "page after "+after.String())
 	}
-	equalAll(h, "page of the new stream epoch", payloads(h.page(pageAfter(stream, loaded.State.Base)).Frames), []string{"new"})
+	equalAll(h, "page of the new stream epoch", payloads(h.page(pageRequestAfter(stream, loaded.State.Base)).Frames), []string{"new"})
 }
 
 // An established subscription can finish reading the old epoch's frames after the stream
@@ -251,22 +251,22 @@ func testOldEpoch(h *harness) {
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	h.publish(durable(stream, "new"))
-	page := h.page(forEstablishedSubscription(pageAfter(stream, oldPositions[1]), oldEpoch))
+	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, oldPositions[1]), oldEpoch))
 	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), oldPositions[2:])
 	equal(h, "head of the old epoch", page.State.Head, oldPositions[4])
 	equal(h, "stream epoch", page.State.StreamEpoch, oldEpoch)
 	equal(h, "closed", page.State.Closed, true)
-	equal(h, "frames after the old epoch's head", len(h.page(forEstablishedSubscription(pageAfter(stream, oldPositions[4]), oldEpoch)).Frames), 0)
-	equal(h, "frames from the old epoch's start", len(h.page(forEstablishedSubscription(pageAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
-	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, oldPositions[1]), oldEpoch^1))
+	equal(h, "frames after the old epoch's head", len(h.page(forEstablishedSubscription(pageRequestAfter(stream, oldPositions[4]), oldEpoch)).Frames), 0)
+	equal(h, "frames from the old epoch's start", len(h.page(forEstablishedSubscription(pageRequestAfter(stream, backlog.Position{}), oldEpoch)).Frames), 5)
+	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, oldPositions[1]), oldEpoch^1))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "unknown stream epoch")
-	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(streamName("another"), oldPositions[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(streamName("another"), oldPositions[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the stream epoch of another stream")
 
 	h.hooks.Sweep(h.T, h.Store)
-	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, oldPositions[1]), oldEpoch))
+	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, oldPositions[1]), oldEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "old stream epoch after the grace period")
-	equalAll(h, "new stream epoch after the grace period", payloads(h.load(allFrames(stream)).Frames), []string{"new"})
+	equalAll(h, "new stream epoch after the grace period", payloads(h.load(allFramesRequest(stream)).Frames), []string{"new"})
 }
 
 func testClosedFrames(h *harness) {
@@ -274,11 +274,11 @@ func testClosedFrames(h *harness) {
 	positions := h.publishMany(stream, 5)
 	epoch := h.state(stream).StreamEpoch
 	h.close(stream)
-	page := h.page(forEstablishedSubscription(pageAfter(stream, positions[1]), epoch))
+	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, positions[1]), epoch))
 	equalAll(h, "frames within the grace period", framePositions(page.Frames), positions[2:])
 	equal(h, "closed", page.State.Closed, true)
 	h.hooks.Sweep(h.T, h.Store)
-	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageAfter(stream, positions[1]), epoch))
+	_, err := h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, positions[1]), epoch))
 	require.ErrorIs(h, err, backlog.ErrTrimmed, "after the grace period")
 }
 
@@ -303,7 +303,7 @@ func testStreamRetention(h *harness) {
 	equal(h, "idle stream with frames exists", h.state(streamWithFrames).Exists, true)
 	expectGone := func(when string) {
 		h.Helper()
-		for _, request := range []backlog.PageRequest{pageAfter(closedStream, oldPosition), forEstablishedSubscription(pageAfter(closedStream, oldPosition), oldEpoch)} {
+		for _, request := range []backlog.PageRequest{pageRequestAfter(closedStream, oldPosition), forEstablishedSubscription(pageRequestAfter(closedStream, oldPosition), oldEpoch)} {
 			_, err := h.ReadPage(h.context(), 0, request)
 			require.ErrorIs(h, err, backlog.ErrEpochGone, when+": a position of the removed stream")
 		}

@@ -58,7 +58,7 @@ func testSealKeepsFrames(h *harness) {
 	equalAll(h, "indexes of the changed states", changed, []int{0})
 
 	h.hooks.Sweep(h.T, h.Store)
-	page := h.page(pageAfter(stream, backlog.Position{}))
+	page := h.page(pageRequestAfter(stream, backlog.Position{}))
 	equalAll(h, "frames after a retention sweep", framePositions(page.Frames), wantPositions)
 	equal(h, "page reports the stream as sealed", page.State.Sealed, true)
 
@@ -67,7 +67,7 @@ func testSealKeepsFrames(h *harness) {
 	equal(h, "sequence after the close", h.publish(durable(stream, "x")).Sequence, 1)
 
 	_, err = h.SealStream(h.context(), streamName(""))
-	equal(h, "invalid field", asError[*backlog.LimitError](h, "empty channel", err).Field, "channel")
+	equal(h, "invalid field", requireErrorAs[*backlog.LimitError](h, "empty channel", err).Field, "channel")
 }
 
 func testSealUnusedAndClosed(h *harness) {
@@ -82,7 +82,7 @@ func testSealUnusedAndClosed(h *harness) {
 		equal(h, "close", h.close(stream), backlog.CloseOutcome{Last: o.Last})
 	}
 	equal(h, "previous stream epoch", h.state(closedStream).PreviousStreamEpoch, oldEpoch)
-	equalAll(h, "unread frames from before the first close", framePositions(h.page(forEstablishedSubscription(pageAfter(closedStream, oldPositions[0]), oldEpoch)).Frames), oldPositions[1:])
+	equalAll(h, "unread frames from before the first close", framePositions(h.page(forEstablishedSubscription(pageRequestAfter(closedStream, oldPositions[0]), oldEpoch)).Frames), oldPositions[1:])
 }
 
 func testSealWithLastFrame(h *harness) {
@@ -100,7 +100,7 @@ func testSealWithLastFrame(h *harness) {
 	for _, want := range []error{nil, nil, backlog.ErrStreamSealed} {
 		require.ErrorIs(h, <-results, want)
 	}
-	storedPositions := framePositions(h.load(allFrames(stream)).Frames)
+	storedPositions := framePositions(h.load(allFramesRequest(stream)).Frames)
 	require.Len(h, storedPositions, 2)
 	expectSealed(h, stream, storedPositions[1])
 
@@ -110,7 +110,7 @@ func testSealWithLastFrame(h *harness) {
 		equal(h, "retry", o, backlog.Outcome{Position: storedPositions[i], Duplicate: true})
 		p.Seal = !p.Seal
 		_, err = h.tryPublish(p)
-		equal(h, "conflict", asError[*backlog.KeyConflictError](h, "retry with the Seal flag inverted", err).Position, storedPositions[i])
+		equal(h, "conflict", requireErrorAs[*backlog.KeyConflictError](h, "retry with the Seal flag inverted", err).Position, storedPositions[i])
 	}
 
 	h.close(stream)
@@ -126,7 +126,7 @@ func testSealInBatch(h *harness) {
 	for _, lateFrame := range []backlog.Publication{durable(stream, "late"), ephemeralFrame} {
 		_, err := h.PublishBatch(h.context(), []backlog.Publication{lastFrame, lateFrame, durable(otherStream, "x")})
 		require.ErrorIs(h, err, backlog.ErrStreamSealed)
-		equal(h, "index of the rejected frame", asError[*backlog.BatchError](h, "frame after the seal", err).Index, 1)
+		equal(h, "index of the rejected frame", requireErrorAs[*backlog.BatchError](h, "frame after the seal", err).Index, 1)
 		equal(h, "a stream exists after the rejected batch", h.state(stream).Exists || h.state(otherStream).Exists, false)
 	}
 	batch := []backlog.Publication{ephemeralFrame, lastFrame, keyed(otherStream, "k", "x")}
@@ -146,11 +146,11 @@ func testSealedRetention(h *harness) {
 	}
 	h.setBounds(backlog.Bounds{Backlog: 2, StreamRetention: time.Hour})
 	wantPositions := h.publishMany(stream, 3)
-	pageRequest := forEstablishedSubscription(pageAfter(stream, wantPositions[0]), h.state(stream).StreamEpoch)
+	pageRequest := forEstablishedSubscription(pageRequestAfter(stream, wantPositions[0]), h.state(stream).StreamEpoch)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
 	h.seal(stream)
 	sweepAfter(40 * time.Minute)
-	equalAll(h, "frames within the retention period", framePositions(h.load(allFrames(stream)).Frames), wantPositions[1:])
+	equalAll(h, "frames within the retention period", framePositions(h.load(allFramesRequest(stream)).Frames), wantPositions[1:])
 
 	expectSealed(h, stream, wantPositions[2]) // seals again, which must not extend the retention period
 	sweepAfter(40 * time.Minute)

@@ -21,8 +21,9 @@ import (
 // required. Each hook receives a store returned by Reopen or by the open function passed
 // to Run.
 type Hooks struct {
-	// Sweep deletes all data that is past its retention limits, without waiting for the
-	// grace period that normally protects running subscriptions.
+	// Sweep deletes all data that is past its retention limits, without waiting for the grace
+	// period. Normally the store keeps such data a little longer so that running
+	// subscriptions can finish reading it.
 	Sweep func(t *testing.T, s backlog.Store)
 	// Age makes a stream, its frames and its idempotency keys older by d.
 	Age func(t *testing.T, s backlog.Store, stream backlog.StreamName, d time.Duration)
@@ -171,7 +172,8 @@ func (h *harness) setPolicy(p backlog.Policy) {
 	}
 }
 
-// setBounds sets the store's default policy. A zero StreamRetention keeps the default.
+// setBounds sets the retention limits in the store's default policy. A zero StreamRetention
+// keeps the default.
 func (h *harness) setBounds(b backlog.Bounds) {
 	h.Helper()
 	if b.StreamRetention == 0 {
@@ -180,7 +182,7 @@ func (h *harness) setBounds(b backlog.Bounds) {
 	h.setPolicy(backlog.Policy{Prefix: true, Backlog: &b.Backlog, RetentionAge: &b.RetentionAge, StreamRetention: &b.StreamRetention})
 }
 
-func allFrames(stream backlog.StreamName) backlog.LoadRequest {
+func allFramesRequest(stream backlog.StreamName) backlog.LoadRequest {
 	return backlog.LoadRequest{Stream: stream, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
@@ -204,8 +206,8 @@ func (h *harness) page(request backlog.PageRequest) backlog.Page {
 	return p
 }
 
-// pageAfter requests all frames after a position.
-func pageAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRequest {
+// pageRequestAfter requests all frames after a position.
+func pageRequestAfter(stream backlog.StreamName, after backlog.Position) backlog.PageRequest {
 	return backlog.PageRequest{Stream: stream, After: after, MaxFrames: 1 << 20, MaxBytes: 1 << 30}
 }
 
@@ -243,7 +245,7 @@ func payloads(frames []backlog.Frame) []string {
 // startPosition returns the position before the first frame of the current epoch.
 func (h *harness) startPosition(stream backlog.StreamName) backlog.Position {
 	h.Helper()
-	loaded := h.load(allFrames(stream))
+	loaded := h.load(allFramesRequest(stream))
 	if loaded.Before.Sequence != 0 || loaded.Before.Epoch == 0 {
 		h.Fatalf("start position of %q = %s, want a nonzero epoch and sequence 0", stream, loaded.Before)
 	}
@@ -264,8 +266,8 @@ func equalAll[T comparable](h *harness, label string, got, want []T) {
 	}
 }
 
-// asError returns the error of type E in err's chain, or fails the test.
-func asError[E error](h *harness, label string, err error) E {
+// requireErrorAs returns the error of type E in err's chain, or fails the test.
+func requireErrorAs[E error](h *harness, label string, err error) E {
 	h.Helper()
 	var e E
 	require.ErrorAs(h, err, &e, label)
@@ -275,7 +277,7 @@ func asError[E error](h *harness, label string, err error) E {
 // expectHeadMismatch asserts that err is an ExpectationError with the given head.
 func expectHeadMismatch(h *harness, label string, err error, want backlog.Position) {
 	h.Helper()
-	equal(h, label+": the head in the error", asError[*backlog.ExpectationError](h, label, err).Head, want)
+	equal(h, label+": the head in the error", requireErrorAs[*backlog.ExpectationError](h, label, err).Head, want)
 }
 
 func expectSameContent(h *harness, f backlog.Frame, p backlog.Publication) {

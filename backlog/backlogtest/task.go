@@ -360,7 +360,7 @@ func testRejectedTaskCalls(h *harness) {
 		"page_token":   {errorOf(s.ListGroups(ctx, "", backlog.GroupName{Channel: "\xff"}, 1))},
 	} {
 		for _, err := range errs {
-			assert.Equal(h, field, asError[*backlog.LimitError](h, field, err).Field)
+			assert.Equal(h, field, requireErrorAs[*backlog.LimitError](h, field, err).Field)
 		}
 	}
 	canceledCtx, cancel := context.WithCancel(ctx)
@@ -460,7 +460,7 @@ func (h *harness) expectTasks(filter backlog.TaskFilter, wantMore bool, want ...
 // expectNotOpen asserts that err is a TaskNotOpenError with the given state. That error
 // means the task has finished or is not leased to the caller.
 func (h *harness) expectNotOpen(err error, state backlog.TaskState) {
-	assert.Equal(h, state, asError[*backlog.TaskNotOpenError](h, string(state), err).State)
+	assert.Equal(h, state, requireErrorAs[*backlog.TaskNotOpenError](h, string(state), err).State)
 }
 
 func errorOf[T any](_ T, err error) error { return err }

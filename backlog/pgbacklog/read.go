@@ -20,17 +20,18 @@ import (
 const stateColumns = `s.channel, s.scope, s.created, s.updated, array[s.epoch, s.head, s.head_origin, s.floor, s.closed::int, s.ever_closed::int,
 	s.previous_epoch, s.ephemeral::int, s.backlog, (extract(epoch from s.retention_age) * 1000000)::bigint, s.base, s.base_origin, s.sealed::int]`
 
-// serverRow selects the server's origin, recovery state and clock. It is part of each
+// serverRowSQL selects the server's origin, recovery state and clock. It is part of each
 // read statement, so it describes the server that returned the data. The origin is a
 // number that identifies the database history; it changes after a restart, failover or
 // restore.
-const serverRow = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origin(), null::bytea, null::jsonb, ` +
+const serverRowSQL = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origin(), null::bytea, null::jsonb, ` +
 	`null::text, null::text, clock_timestamp(), null::timestamptz, null::bigint[]`
 
-// loadSQL reads many streams in one snapshot. Frames are selected by primary key ranges
-// no larger than the request; with a wider range the planner may read and sort the
-// entire stream. If a stream exceeds the byte limit, sizes are summed from the newest
-// frame back, so that TOASTed payloads are fetched only for returned rows.
+// loadSQL reads many streams in one snapshot. It selects frames by a primary key range that
+// covers only the requested number of frames. With a wider range, the planner may read and
+// sort the entire stream. If a stream exceeds the byte limit, the query adds up the size
+// column, newest frame first, to find how many frames fit. This avoids fetching TOASTed
+// payloads that would not be returned.
 //
 // The CTE has one row per stream, and each row is joined to the tables by an index
 // lookup. The query avoids joining two intermediate results, because the planner does not
@@ -55,7 +56,7 @@ with stream as materialized (
     from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) with ordinality
            as r(channel, scope, after, max_frames, max_bytes, verify_first, verify_last, ord)
     cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope offset 0) s)
-` + serverRow + `, null::bigint[]
+` + serverRowSQL + `, null::bigint[]
 union all
 select 1, s.ord, s.start_after,
        case s.start_after when s.head then s.head_origin when s.floor then s.floor_origin
@@ -73,8 +74,8 @@ const (
 	columnKind = iota
 	// columnRequest is the 1-based request index. pageSQL leaves it null.
 	columnRequest
-	// columnSequence holds the frame's sequence (rowFrame), the sequence before the
-	// first frame (rowState), or 1 during recovery (rowServer).
+	// columnSequence holds the frame's sequence in a rowFrame, and the sequence just before
+	// the first frame in a rowState. In a rowServer it is 1 if the server is in recovery.
 	columnSequence
 	// columnEpoch holds the frame's epoch in a rowFrame, and the server's origin in a
 	// rowServer. In a rowState it holds the origin of the position just before the first
@@ -123,7 +124,7 @@ func (r *row) serverIdentity() serverIdentity {
 	return serverIdentity{origin: r.bigint(columnEpoch), recovery: r.bigint(columnSequence) == 1}
 }
 
-// state decodes stateColumns, starting at column first.
+// state decodes stateColumns, starting at the given column.
 func (r *row) state(first int) backlog.StreamState {
 	var array [stateFieldCount]pgtype.Int8
 	list := r.bigintArray(first+4, array[:0])
@@ -131,21 +132,21 @@ func (r *row) state(first int) backlog.StreamState {
 		r.fail(first+4, fmt.Errorf("unexpected array length %d", len(list)))
 		return backlog.StreamState{}
 	}
-	n := func(index int) int64 { return list[index].Int64 } // 0 for null
+	field := func(index int) int64 { return list[index].Int64 } // 0 for null
 	return backlog.StreamState{
 		Stream:              backlog.StreamName{Channel: r.text(first), Scope: r.text(first + 1)},
 		Exists:              true,
-		StreamEpoch:         uint64(n(stateEpoch)),
-		Head:                backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateHeadOrigin)), Sequence: uint64(n(stateHead))},
-		Base:                backlog.Position{Epoch: uint64(n(stateEpoch) ^ n(stateBaseOrigin)), Sequence: uint64(n(stateBase))},
-		Floor:               uint64(n(stateFloor)),
-		Closed:              n(stateClosed) == 1,
-		Sealed:              n(stateSealed) == 1,
-		EverClosed:          n(stateEverClosed) == 1,
-		PreviousStreamEpoch: uint64(n(statePreviousEpoch)),
-		Ephemeral:           n(stateEphemeral) == 1,
-		Backlog:             uint64(n(stateBacklog)),
-		RetentionAge:        microseconds(n(stateRetentionMicroseconds)),
+		StreamEpoch:         uint64(field(stateEpoch)),
+		Head:                backlog.Position{Epoch: uint64(field(stateEpoch) ^ field(stateHeadOrigin)), Sequence: uint64(field(stateHead))},
+		Base:                backlog.Position{Epoch: uint64(field(stateEpoch) ^ field(stateBaseOrigin)), Sequence: uint64(field(stateBase))},
+		Floor:               uint64(field(stateFloor)),
+		Closed:              field(stateClosed) == 1,
+		Sealed:              field(stateSealed) == 1,
+		EverClosed:          field(stateEverClosed) == 1,
+		PreviousStreamEpoch: uint64(field(statePreviousEpoch)),
+		Ephemeral:           field(stateEphemeral) == 1,
+		Backlog:             uint64(field(stateBacklog)),
+		RetentionAge:        microseconds(field(stateRetentionMicroseconds)),
 		Created:             r.time(first + 2),
 		Updated:             r.time(first + 3),
 	}
@@ -156,9 +157,9 @@ func microseconds(n int64) time.Duration {
 	return time.Duration(min(n, math.MaxInt64/int64(time.Microsecond))) * time.Microsecond
 }
 
-// position decodes the position before the first frame from a rowState. Its epoch is 0
+// startPosition decodes the position before the first frame from a rowState. Its epoch is 0
 // if that position is unknown.
-func (r *row) position(streamEpoch uint64) backlog.Position {
+func (r *row) startPosition(streamEpoch uint64) backlog.Position {
 	p := backlog.Position{Sequence: uint64(r.bigint(columnSequence))}
 	if !r.isNull(columnEpoch) {
 		p.Epoch = streamEpoch ^ uint64(r.bigint(columnEpoch))
@@ -201,19 +202,19 @@ func loadArguments(requests []backlog.LoadRequest) []any {
 	verifyFirst, verifyLast, verify := make([]int64, n), make([]int64, n), []int64{}
 	for i, r := range requests {
 		channels[i], scopes[i] = r.Stream.Channel, r.Stream.Scope
-		after[i] = bigint(r.After)
+		after[i] = clampToBigint(r.After)
 		maxFrames[i], maxBytes[i] = int64(max(r.MaxFrames, 0)), int64(max(r.MaxBytes, 0))
 		verifyFirst[i] = int64(len(verify) + 1)
 		for _, sequence := range r.Verify {
-			verify = append(verify, bigint(sequence))
+			verify = append(verify, clampToBigint(sequence))
 		}
 		verifyLast[i] = int64(len(verify))
 	}
 	return []any{channels, scopes, after, maxFrames, maxBytes, verifyFirst, verifyLast, verify}
 }
 
-// bigint clamps n to PostgreSQL's bigint range, which no sequence exceeds.
-func bigint(n uint64) int64 { return int64(min(n, math.MaxInt64)) }
+// clampToBigint clamps n to PostgreSQL's bigint range, which no sequence exceeds.
+func clampToBigint(n uint64) int64 { return int64(min(n, math.MaxInt64)) }
 
 // collectLoad reads the rows of loadSQL, in whatever order they come.
 func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity, backlog.LoadResult, error) {
@@ -263,7 +264,7 @@ func (r *row) resultEntry(streams []backlog.Loaded) *backlog.Loaded {
 // decodeLoaded decodes a row of kind rowState.
 func (r *row) decodeLoaded(l *backlog.Loaded) {
 	l.State = r.state(columnState)
-	l.Before = r.position(l.State.StreamEpoch)
+	l.Before = r.startPosition(l.State.StreamEpoch)
 	var array [4]pgtype.Int8
 	for i, origin := range r.bigintArray(columnVerified, array[:0]) {
 		if origin.Valid && i < len(l.Verified) {
@@ -289,11 +290,12 @@ func sortFrames(frames []backlog.Frame) {
 	}
 }
 
-// pageSQL reads a stream epoch's state, the starting position and a page of frames in
-// one snapshot. Frames are selected by a bounded primary key range; with an open range
-// the planner may read and sort the rest of the stream. The byte limit is checked before
-// payloads are fetched, cheapest test first: the stream's total, the range's total, and
-// then a running sum.
+// pageSQL reads a stream epoch's state, the starting position and a page of frames in one
+// snapshot. Frames are selected by a bounded primary key range; with an open range the
+// planner may read and sort the rest of the stream. The byte limit is applied before
+// payloads are fetched. The query first checks whether the whole stream fits, and then
+// whether the requested range fits. If neither fits, it computes a running sum of frame
+// sizes.
 //
 // A retired epoch (an earlier epoch of a reopened stream) is reported with the state it
 // had when it was closed.
@@ -311,7 +313,7 @@ with stream as materialized (
          null, 0, null, r.floor, r.floor_origin, r.created, r.retired, false
     from fanfare.retired_streams r
    where r.channel = $1::text and r.scope = $2::text and r.epoch = $3::bigint)
-` + serverRow + `
+` + serverRowSQL + `
 union all
 select 1, null, $4::bigint,
        case $4::bigint when s.head then s.head_origin when s.floor then s.floor_origin
@@ -335,15 +337,15 @@ select 2, null, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_
     select * from fanfare.channel_frames f
      where f.stream_id = s.stream_id and f.sequence > $4::bigint and f.sequence <= fit.last and $4::bigint >= s.floor order by f.sequence) f`
 
-// ReadPage implements backlog.Store. For a retired stream epoch, the page's state is
-// closed, with the epoch's last position as Head and the position before its oldest
-// stored frame as Base.
+// ReadPage implements backlog.Store. For a retired stream epoch, the page's state is marked
+// as closed. Head is then the epoch's last position, and Base is the position before the
+// epoch's oldest stored frame.
 func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.PageRequest) (backlog.Page, error) {
 	if err := request.Stream.Validate(); err != nil {
 		return backlog.Page{}, err
 	}
-	args := []any{request.Stream.Channel, request.Stream.Scope, bigint(request.StreamEpoch), bigint(request.After.Sequence),
-		bigint(request.After.Sequence + min(uint64(max(request.MaxFrames, 0)), math.MaxUint64-request.After.Sequence)), max(request.MaxBytes, 0)}
+	args := []any{request.Stream.Channel, request.Stream.Scope, clampToBigint(request.StreamEpoch), clampToBigint(request.After.Sequence),
+		clampToBigint(request.After.Sequence + min(uint64(max(request.MaxFrames, 0)), math.MaxUint64-request.After.Sequence)), max(request.MaxBytes, 0)}
 	page := backlog.Page{State: backlog.StreamState{Stream: request.Stream}}
 	var after backlog.Position // the stored position at request.After.Sequence
 	err := s.read(ctx, s.pagePool, origin, "read page", s.sql.page, args, func(rows pgx.Rows) (identity serverIdentity, err error) {
@@ -368,7 +370,7 @@ func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIde
 			identity = r.serverIdentity()
 		case rowState:
 			page.State = r.state(columnState)
-			after = r.position(page.State.StreamEpoch)
+			after = r.startPosition(page.State.StreamEpoch)
 			if head := page.State.Head.Sequence; head > after.Sequence {
 				page.Frames = growFrames(page.Frames, min(head-after.Sequence, uint64(max(request.MaxFrames, 0))))
 			}
@@ -381,8 +383,9 @@ func collectPage(rows pgx.Rows, request backlog.PageRequest) (identity serverIde
 }
 
 // changedSQL returns the streams whose rows differ from the caller's cached states. It
-// reads no frames. Policies are resolved once per channel into arrays, because a join
-// would compare every stream with every channel.
+// reads no frames. It looks up each channel's retention policy once and stores the results
+// in arrays, so that a stream's policy can be found by index. A join would compare every
+// stream with every channel.
 //
 // $1 lists the distinct channels. The other parameters have one element per stream:
 // channel, scope, 1-based index into $1, stream epoch (0 if the stream does not exist),
@@ -434,7 +437,7 @@ func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.Stre
 
 func changedArguments(known []backlog.StreamState) []any {
 	n := len(known)
-	var distinct []string
+	var distinctChannels []string
 	channelIndex := map[string]int64{}
 	channels, scopes := make([]string, n), make([]string, n)
 	var intColumns [8][]int64 // parameters $4 to $11 of changedSQL
@@ -446,8 +449,8 @@ func changedArguments(known []backlog.StreamState) []any {
 		channels[i], scopes[i] = k.Stream.Channel, k.Stream.Scope
 		index, ok := channelIndex[k.Stream.Channel]
 		if !ok {
-			distinct = append(distinct, k.Stream.Channel)
-			index = int64(len(distinct))
+			distinctChannels = append(distinctChannels, k.Stream.Channel)
+			index = int64(len(distinctChannels))
 			channelIndex[k.Stream.Channel] = index
 		}
 		intColumns[0][i] = index
@@ -455,14 +458,14 @@ func changedArguments(known []backlog.StreamState) []any {
 			continue
 		}
 		for j, value := range [...]int64{
-			bigint(k.StreamEpoch), bigint(k.Head.Sequence), bigint(k.Head.Epoch),
+			clampToBigint(k.StreamEpoch), clampToBigint(k.Head.Sequence), clampToBigint(k.Head.Epoch),
 			boolToInt(k.Closed) + 2*boolToInt(k.EverClosed) + 4*boolToInt(k.Ephemeral) + 8*boolToInt(k.Sealed),
-			bigint(k.Backlog), k.RetentionAge.Microseconds(), bigint(k.Base.Sequence),
+			clampToBigint(k.Backlog), k.RetentionAge.Microseconds(), clampToBigint(k.Base.Sequence),
 		} {
 			intColumns[j+1][i] = value
 		}
 	}
-	arguments := []any{distinct, channels, scopes}
+	arguments := []any{distinctChannels, channels, scopes}
 	for _, column := range intColumns {
 		arguments = append(arguments, column)
 	}

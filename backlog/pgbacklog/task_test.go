@@ -61,23 +61,23 @@ func (s *testStore) runTaskQueries(t *testing.T) {
 func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
-	app := dialAsApp(t, s)
+	appConn := dialAsApp(t, s)
 	s.execute(t, fmt.Sprintf(`grant execute on function fanfare.enqueue, fanfare.enqueue_json, fanfare.enqueue_bytes, fanfare.complete_task to %[1]s;
-		grant insert on fanfare.tasks to %[1]s`, app.Config().User))
-	pgtest.Exec(t, app, `begin; select fanfare.enqueue('c', 'g', 'rolled back'); rollback`)
+		grant insert on fanfare.tasks to %[1]s`, appConn.Config().User))
+	pgtest.Exec(t, appConn, `begin; select fanfare.enqueue('c', 'g', 'rolled back'); rollback`)
 	for _, tt := range []struct{ sql, payload, contentType string }{
 		{`select fanfare.enqueue('c', 'g', '\x41é')`, `\x41é`, ""},
 		{`select fanfare.enqueue_json('c', 'g', '{"a":1}')`, `{"a": 1}`, "application/json"},
 		{`select fanfare.enqueue_bytes('c', 'g', '\x00ff', 'image/png')`, "\x00\xff", "image/png"},
 		{`insert into fanfare.tasks (channel, group_name, payload) values ('c', 'g', 'plain')`, "plain", ""},
 	} {
-		pgtest.Exec(t, app, tt.sql)
+		pgtest.Exec(t, appConn, tt.sql)
 		claim := s.claimOne(t)
 		assert.Equal(t, tt.payload, string(claim.Payload))
 		assert.Equal(t, tt.contentType, claim.ContentType)
 		assert.Equal(t, backlog.DefaultMaxAttempts, claim.MaxAttempts)
 		complete := func(id int64, token string) error {
-			_, err := app.Exec(t.Context(), `select fanfare.complete_task($1, $2)`, id, token)
+			_, err := appConn.Exec(t.Context(), `select fanfare.complete_task($1, $2)`, id, token)
 			return err
 		}
 		requireCode(t, complete(claim.ID, "stale"), "FN006") // TASK_NOT_OPEN
@@ -87,8 +87,8 @@ func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
 	}
 
 	const enqueueWithOptionsSQL = `select fanfare.enqueue('c', 'g', '', headers => '{"a":"b"}', delay => '1 day', max_attempts => 3, unique_key => 'k')`
-	id := pgtest.Query[int64](t, app, enqueueWithOptionsSQL)
-	require.Equal(t, id, pgtest.Query[int64](t, app, enqueueWithOptionsSQL))
+	id := pgtest.Query[int64](t, appConn, enqueueWithOptionsSQL)
+	require.Equal(t, id, pgtest.Query[int64](t, appConn, enqueueWithOptionsSQL))
 	tasks, _, err := s.ListTasks(t.Context(), backlog.TaskFilter{State: backlog.TaskWaiting, Limit: 10})
 	require.NoError(t, err)
 	require.Len(t, tasks, 1)
@@ -137,12 +137,12 @@ func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {
 			s, ctx := openStore(t), t.Context()
 			s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 			claim := s.claimOne(t)
-			// Make the task due again, so that the claim in runTaskQueries has to skip it
-			// while the transaction below holds its lock.
+			// Make the task due again, so that it is eligible to be claimed. The transaction
+			// below locks the task, so runTaskQueries must skip it and claim a different task.
 			s.execute(t, `update fanfare.tasks set due = created`)
-			app := pgtest.Dial(t, s.url)
-			pgtest.Exec(t, app, "begin")
-			pgtest.Exec(t, app, `select fanfare.complete_task($1, $2), fanfare.enqueue('c', 'g', '', unique_key => 'k')`, claim.ID, claim.LeaseToken)
+			appConn := pgtest.Dial(t, s.url)
+			pgtest.Exec(t, appConn, "begin")
+			pgtest.Exec(t, appConn, `select fanfare.complete_task($1, $2), fanfare.enqueue('c', 'g', '', unique_key => 'k')`, claim.ID, claim.LeaseToken)
 
 			extendDone, completeDone := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
 			callers := s.cfg.publishConns() + 1
@@ -157,7 +157,7 @@ func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {
 			s.runTaskQueries(t)
 			require.Zero(t, len(extendDone)+len(completeDone)+len(enqueueDone), "these calls must wait for the transaction to end")
 
-			pgtest.Exec(t, app, endStatement)
+			pgtest.Exec(t, appConn, endStatement)
 			var want error
 			if endStatement == "commit" {
 				want = &backlog.TaskNotOpenError{ID: claim.ID, State: backlog.TaskCompleted}
@@ -168,7 +168,7 @@ func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {
 				require.NoError(t, <-enqueueDone)
 				require.ErrorIs(t, <-requeueDone, backlog.ErrTaskNotRequeueable)
 			}
-			require.Equal(t, 1, pgtest.Query[int](t, app, `select count(*) from fanfare.tasks where unique_key = 'k'`))
+			require.Equal(t, 1, pgtest.Query[int](t, appConn, `select count(*) from fanfare.tasks where unique_key = 'k'`))
 		})
 	}
 }
@@ -179,13 +179,13 @@ func TestUpdateClaim_LimitsQueuedUpdatesOfSameClaim(t *testing.T) {
 	t.Parallel()
 	s, ctx := openStoreOn(t, Config{URL: newMigratedDatabase(t), MaxQueuedFrames: 2}), t.Context()
 	s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
-	claim, app := s.claimOne(t), pgtest.Dial(t, s.url)
-	pgtest.Exec(t, app, `begin; select from fanfare.tasks for update`)
+	claim, appConn := s.claimOne(t), pgtest.Dial(t, s.url)
+	pgtest.Exec(t, appConn, `begin; select from fanfare.tasks for update`)
 	extendDone, completeDone := s.startUpdate(ctx, claim, backlog.ActionExtend), s.startUpdate(ctx, claim, backlog.ActionComplete)
 	require.ErrorIs(t, <-s.startUpdate(ctx, claim, backlog.ActionExtend), backlog.ErrPublishQueueFull)
 	claim.Group.Group = "other"
 	require.ErrorIs(t, <-s.startUpdate(ctx, claim, backlog.ActionExtend), backlog.ErrTaskNotFound)
-	pgtest.Exec(t, app, "rollback")
+	pgtest.Exec(t, appConn, "rollback")
 	require.NoError(t, <-extendDone)
 	require.NoError(t, <-completeDone)
 }
@@ -194,14 +194,14 @@ func TestUpdateClaim_BatchAppliesOnlyCurrentToken(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
-	stale := &updateRequest{input: backlog.ClaimUpdate{ID: id, Group: testGroup, LeaseToken: "stale", Action: backlog.ActionFailPermanently}}
-	current := &updateRequest{input: backlog.ClaimUpdate{ID: id, Group: testGroup, LeaseToken: s.claimOne(t).LeaseToken, Action: backlog.ActionComplete}}
+	staleUpdate := &updateRequest{input: backlog.ClaimUpdate{ID: id, Group: testGroup, LeaseToken: "stale", Action: backlog.ActionFailPermanently}}
+	currentUpdate := &updateRequest{input: backlog.ClaimUpdate{ID: id, Group: testGroup, LeaseToken: s.claimOne(t).LeaseToken, Action: backlog.ActionComplete}}
 	conn, err := s.committer.acquire(t.Context())
 	require.NoError(t, err)
 	defer conn.Release()
-	require.NoError(t, s.commitUpdates(t.Context(), conn, []*updateRequest{stale, current}))
-	require.Equal(t, &backlog.TaskNotOpenError{ID: id, State: backlog.TaskCompleted}, stale.Err)
-	require.NoError(t, current.Err)
+	require.NoError(t, s.commitUpdates(t.Context(), conn, []*updateRequest{staleUpdate, currentUpdate}))
+	require.Equal(t, &backlog.TaskNotOpenError{ID: id, State: backlog.TaskCompleted}, staleUpdate.Err)
+	require.NoError(t, currentUpdate.Err)
 }
 
 func TestEnqueue_BatchIsolatesFailures(t *testing.T) {
@@ -252,7 +252,7 @@ func TestTaskNotifications(t *testing.T) {
 	pgtest.Exec(t, conn, "listen fanfare_fanfare_tasks")
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
-	expect := func(group string) {
+	expectNotification := func(group string) {
 		t.Helper()
 		notification, err := conn.WaitForNotification(ctx)
 		require.NoError(t, err)
@@ -268,16 +268,16 @@ func TestTaskNotifications(t *testing.T) {
 	s.execute(t, `begin; select fanfare.enqueue('c', 'silent', ''); rollback`)
 
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
-	expect("g")
+	expectNotification("g")
 	require.NoError(t, <-s.startUpdate(ctx, s.claimOne(t), backlog.ActionRelease))
-	expect("g")
+	expectNotification("g")
 	_, err := s.CancelTask(ctx, id)
 	require.NoError(t, err)
 	_, err = s.RequeueTask(ctx, id)
 	require.NoError(t, err)
-	expect("g")
+	expectNotification("g")
 	s.execute(t, `select fanfare.enqueue('c', 'sql', '')`)
-	expect("sql")
+	expectNotification("sql")
 
 	// Stall the notifier by occupying every connection slot. Enqueue must still return,
 	// and notifications that accumulate for the same group must be merged into one.
@@ -294,17 +294,17 @@ func TestTaskNotifications(t *testing.T) {
 		s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	}
 	<-s.tasks.statementSlots
-	expect("stalled")
-	expect("g")
+	expectNotification("stalled")
+	expectNotification("g")
 	s.mustEnqueue(t, backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "marker"}})
-	expect("marker")
+	expectNotification("marker")
 }
 
 func TestEnqueue_SurvivesFailedNotification(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
 	var logs testenv.Logs
-	s.logger, s.notifyChannel = logs.Logger(), strings.Repeat("x", maxIdentifierBytes) // pg_notify rejects the resulting name as too long.
+	s.logger, s.notifyChannel = logs.Logger(), strings.Repeat("x", maxIdentifierBytes) // too long for pg_notify once "_tasks" is appended
 	id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
 	testenv.Eventually(t, "the warning", func() bool { return strings.Contains(logs.String(), "task notification") })
 	require.Equal(t, id, s.claimOne(t).ID)

@@ -18,8 +18,9 @@ import (
 
 // These tests are Unix-only because Windows cannot remove or rename open files.
 
-// fileFault removes or replaces a store's files. repair, if not nil, is the operator's
-// fix after stopping the server.
+// fileFault describes one way to damage a store's files. The inject function removes or
+// replaces a file. The repair function, if not nil, does what an operator would do to fix
+// the damage after stopping the server.
 type fileFault struct {
 	inject, repair func(path string) error
 	// suffix, appended to the database path, gives the file that the store's error message
@@ -100,8 +101,9 @@ func expectWritesRejected(t *testing.T, s *runningStore, path string, log *teste
 	require.Empty(t, log.Lines("level=WARN"))
 }
 
-// After a file goes missing, the store must not acknowledge writes that the next process
-// would not find. Earlier frames survive the repair.
+// After a file goes missing, the store must not acknowledge writes, because they could be
+// lost at the next restart. Frames written before the fault must still be readable once the
+// files are repaired.
 func TestFiles_MissingFileStopsWrites(t *testing.T) {
 	t.Parallel()
 	for name, fault := range fileFaults {
@@ -185,9 +187,10 @@ func TestFiles_ReplacementFilesAreNotModified(t *testing.T) {
 	}
 }
 
-// Opening the same database again through a hard link must fail before the file is
-// opened. Closing any descriptor of a file releases all of the process's fcntl(2) locks
-// on that file, including the first store's locks.
+// Opening the same database again through a hard link must fail without creating a file
+// descriptor, because that descriptor would then have to be closed. Closing any descriptor
+// of a file releases all of the process's fcntl(2) locks on that file, including the first
+// store's locks.
 func TestLock_HardLinkInSameProcess(t *testing.T) {
 	s := openRunning(t, Config{Path: tempPath(t)})
 	publish(t, s, "a", "1")

@@ -17,13 +17,14 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
+// A role is a function that the test binary runs when it is started as a child process.
 var (
 	_ = registerChildRole("mount", mountSmallTmpfs)
 	_ = registerChildRole("full disk", checkFullTmpfs)
 )
 
-// This test is skipped without permission to mount a tmpfs. TestStore_FileSizeLimit and
-// TestStore_DiskFull cover the same error paths and need no such permission.
+// This test is skipped if the user is not allowed to mount a tmpfs. TestStore_FileSizeLimit
+// and TestStore_DiskFull cover the same error paths and need no such permission.
 func TestStore_FullFileSystem(t *testing.T) {
 	childInMountNamespace := func(role string) *exec.Cmd {
 		c := childCommand(t, role, realTempDir(t))

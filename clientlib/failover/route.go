@@ -57,11 +57,11 @@ func (c *call) end() {
 	shouldClose := wasRegistered && r.retired && len(r.calls) == 0
 	r.mu.Unlock()
 	if shouldClose {
-		r.finish()
+		r.closeAsync()
 	}
 }
 
-// retire rejects new calls and cancels the streaming calls. Unary calls may finish
+// retire rejects new calls and cancels the streaming calls. Unary calls may closeAsync
 // unless force is set. retire does not wait for calls to end. It may be called again with
 // force set to cancel the remaining unary calls.
 func (r *route) retire(cause error, force bool) {
@@ -80,13 +80,13 @@ func (r *route) retire(cause error, force bool) {
 		c.cancel(cause)
 	}
 	if shouldClose {
-		r.finish()
+		r.closeAsync()
 	}
 }
 
-// finish closes the route and is called exactly once. It uses a new goroutine because
-// r.release may wait for the RPC that is calling finish.
-func (r *route) finish() {
+// closeAsync closes the route and is called exactly once. It uses a new goroutine because
+// r.release may wait for the RPC that is calling closeAsync.
+func (r *route) closeAsync() {
 	go func() {
 		defer close(r.closed)
 		r.release()

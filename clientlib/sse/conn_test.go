@@ -38,7 +38,7 @@ func TestConn_Headers(t *testing.T) {
 		require.Equal(t, want, b.response.Header.Get(name), name)
 	}
 	require.InDelta(t, 4, b.parser.retry.Seconds(), 2, "the randomized retry delay must be 2 to 6 seconds")
-	require.Equal(t, "0-0", b.id())
+	require.Equal(t, "0-0", b.lastEventID())
 }
 
 func TestConn_ReplayLiveAndClose(t *testing.T) {
@@ -52,12 +52,12 @@ func TestConn_ReplayLiveAndClose(t *testing.T) {
 	browsers := []*browser{f.open(streamPath), {t: t, parser: newParser(http10Response.Body)}}
 	for _, b := range browsers {
 		b.expect("a", "b\nc\n", "", caughtUpEvent(head))
-		require.Equal(t, head.String(), b.id())
+		require.Equal(t, head.String(), b.lastEventID())
 	}
 	last := f.publish("1", "d")
 	for _, b := range browsers {
 		b.expect("d")
-		require.Equal(t, last.String(), b.id())
+		require.Equal(t, last.String(), b.lastEventID())
 	}
 	clienttest.CloseStream(t, f.replica, "1")
 	for _, b := range browsers {
@@ -107,11 +107,11 @@ func TestConn_MultipleStreams(t *testing.T) {
 	for range 100 { // one frame and one caught_up per stream
 		b.next()
 	}
-	require.Equal(t, strings.Join(positions, ","), b.id())
+	require.Equal(t, strings.Join(positions, ","), b.lastEventID())
 	b.disconnect()
 
 	positions[7] = f.publish("a/%b 7", "second").String()
-	b = f.open(target, "Last-Event-ID", b.id())
+	b = f.open(target, "Last-Event-ID", b.lastEventID())
 	secondFrame := b.await(`"second"`)
 	require.Equal(t, strings.Join(positions, ","), secondFrame.id)
 	require.Contains(t, secondFrame.data, `"stream":{"channel":"orders","scope":"a/%b 7"}`)
@@ -119,30 +119,31 @@ func TestConn_MultipleStreams(t *testing.T) {
 	require.Equal(t, secondFrame.id, b.await(`"ephemeral":true`).id)
 }
 
-// Clients may assume that every frame committed after the response's first byte is
-// delivered.
+// Once a client has received the first byte of the response, it may assume that it will
+// receive every frame committed from then on. The handler must therefore subscribe before
+// it responds.
 func TestConn_SendsNothingUntilSubscribed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{})
-		u.holdSubscribes(true)
+		f, server := newFakeFixture(t, sse.Config{})
+		server.holdSubscribes(true)
 		start := time.Now()
-		time.AfterFunc(time.Second, func() { u.holdSubscribes(false) })
+		time.AfterFunc(time.Second, func() { server.holdSubscribes(false) })
 		b := f.open(streamPath)
 		require.Equal(t, time.Second, time.Since(start))
-		u.publishEphemeral()
-		b.await("1 after") // the start of the first ephemeral frame's payload
+		server.publishEphemeral()
+		b.await("1 after") // the fake server's first ephemeral payload starts with this text
 	})
 }
 
 func TestConn_SendsReconnectWhileUpstreamIsUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{SubscribeTimeout: 50 * time.Millisecond})
-		u.publish(2)
-		u.setListening(false)
+		f, server := newFakeFixture(t, sse.Config{SubscribeTimeout: 50 * time.Millisecond})
+		server.publish(2)
+		server.setListening(false)
 		for range 3 {
 			f.open(streamPath, "Last-Event-ID", "1-1").expectReconnect("UNAVAILABLE", "1-1")
 		}
-		u.setListening(true)
+		server.setListening(true)
 		f.open(streamPath, "Last-Event-ID", "1-1").expect("1-2")
 	})
 }
@@ -150,8 +151,8 @@ func TestConn_SendsReconnectWhileUpstreamIsUnavailable(t *testing.T) {
 func TestConn_EndsWhenGrantExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		grant := sse.Grant{Expires: time.Now().Add(4 * time.Second)}
-		f, u := newFakeFixture(t, sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return grant, nil }})
-		u.publish(1)
+		f, server := newFakeFixture(t, sse.Config{Authorize: func(*http.Request, []clientlib.Stream) (sse.Grant, error) { return grant, nil }})
+		server.publish(1)
 		f.openCaughtUp(streamPath).expectReconnect("TOKEN_EXPIRED", "1-1")
 		require.Zero(t, time.Until(grant.Expires))
 		require.Equal(t, 401, f.status(streamPath, "Last-Event-ID", "1-1"))
@@ -160,12 +161,12 @@ func TestConn_EndsWhenGrantExpires(t *testing.T) {
 
 func TestConn_HeartbeatsContinuePastServerTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{Heartbeat: 3 * time.Second}, func(s *http.Server) {
+		f, server := newFakeFixture(t, sse.Config{Heartbeat: 3 * time.Second}, func(s *http.Server) {
 			s.ReadTimeout, s.WriteTimeout, s.IdleTimeout = time.Second, time.Second, time.Second
 		})
 		b := f.openCaughtUp(streamPath)
 		for n := 1; n <= 3; n++ {
-			time.AfterFunc(4*time.Second, func() { u.publish(1) })
+			time.AfterFunc(4*time.Second, func() { server.publish(1) })
 			b.expect(fmt.Sprint("1-", n))
 			require.Equal(t, n, b.parser.comments)
 		}
@@ -174,7 +175,7 @@ func TestConn_HeartbeatsContinuePastServerTimeouts(t *testing.T) {
 
 func TestConn_HeartbeatEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{Heartbeat: time.Second})
+		f, server := newFakeFixture(t, sse.Config{Heartbeat: time.Second})
 		start := time.Now()
 		b := f.open(streamPath + "?heartbeat=event")
 		heartbeat := b.next()
@@ -183,21 +184,21 @@ func TestConn_HeartbeatEvents(t *testing.T) {
 		b.await("caught_up")
 
 		time.Sleep(time.Second / 2)
-		u.publish(1) // must not delay the next heartbeat
+		server.publish(1) // must not delay the next heartbeat
 		b.expect("1-1", heartbeat.String(), heartbeat.String())
 		require.Equal(t, 2*time.Second, time.Since(start))
-		require.Equal(t, "1-1", b.id())
+		require.Equal(t, "1-1", b.lastEventID())
 	})
 }
 
 func TestConn_StalledClientIsDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const relayBytes = 256 << 10
-		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second, RelayBytes: relayBytes})
-		u.publish(1)
+		f, server := newFakeFixture(t, sse.Config{WriteTimeout: time.Second, RelayBytes: relayBytes})
+		server.publish(1)
 		stalledClient, healthyClient := f.openCaughtUp(streamPath), f.openCaughtUp(streamPath)
 		for n := 2; n <= 10; n++ {
-			u.publishPadded(1, 50<<10)
+			server.publishPadded(1, 50<<10)
 			require.Equal(t, fmt.Sprint("1-", n), healthyClient.next().id)
 		}
 		require.Zero(t, f.Stats().Slow, "the healthy client must not have waited for the timeout")
@@ -207,7 +208,7 @@ func TestConn_StalledClientIsDisconnected(t *testing.T) {
 		require.Equal(t, 1, stats.Connections)
 		require.LessOrEqual(t, stats.RelayBytes, int64(relayBytes))
 
-		resumedClient := f.open(streamPath, "Last-Event-ID", stalledClient.id())
+		resumedClient := f.open(streamPath, "Last-Event-ID", stalledClient.lastEventID())
 		for n := 2; n <= 10; n++ {
 			require.Equal(t, fmt.Sprint("1-", n), resumedClient.next().id)
 		}
@@ -233,8 +234,8 @@ func TestConn_WriteTimeoutOverTCP(t *testing.T) {
 // slow client would time out on a large frame, reconnect and time out again, forever.
 func TestConn_SlowClientReceivesLargeFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})
-		u.publishPadded(1, 160<<10)
+		f, server := newFakeFixture(t, sse.Config{WriteTimeout: time.Second})
+		server.publishPadded(1, 160<<10)
 		conn := f.rawGet(streamPath, "HTTP/1.1")
 		for range 160 { // 40 KiB/s
 			_, err := io.CopyN(io.Discard, conn, 1<<10)

@@ -115,7 +115,7 @@ func TestCursor_WaitsForLaggingRelay(t *testing.T) {
 		b := f.open(streamPath + "?after=1-4")
 		_, err := b.parser.next()
 		require.NoError(t, err)
-		require.Equal(t, "1-4", b.id())
+		require.Equal(t, "1-4", b.lastEventID())
 		u.publishEphemeral()
 		u.setDeliveryPaused(false)
 		u.publish(1)
@@ -205,13 +205,13 @@ func TestCursor_EphemeralGapAfterClientReconnects(t *testing.T) {
 	b := f.openCaughtUp(streamPath)
 	f.publishEphemeral("1", "x")
 	b.expect("x")
-	require.Equal(t, head.String(), b.id(), "ephemeral frames must not change the id")
+	require.Equal(t, head.String(), b.lastEventID(), "ephemeral frames must not change the id")
 	b.disconnect()
 
 	// The second handler's relay has never seen an ephemeral frame.
 	for _, handler := range []*fixture{f, serveOn(t, newPipeListener(), f.client, sse.Config{})} {
 		newClient := handler.openCaughtUp(streamPath)
-		resumedClient := handler.open(streamPath, "Last-Event-ID", b.id())
+		resumedClient := handler.open(streamPath, "Last-Event-ID", b.lastEventID())
 		resumedClient.expect(fmt.Sprintf(`fanfare.gap {"stream":{"channel":"orders","scope":"1"},"reason":"EPHEMERAL_MAYBE_MISSED",`+
 			`"requested":"%[1]s","oldest":"1","head":"%[1]s","resume_after":"%[1]s"}`, head), caughtUpEvent(head))
 		f.publishEphemeral("1", "y")

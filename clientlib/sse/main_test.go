@@ -223,7 +223,7 @@ func (f *fixture) openCaughtUp(target string, headers ...string) *browser {
 	return b
 }
 
-func (b *browser) id() string { return b.parser.lastEventID }
+func (b *browser) lastEventID() string { return b.parser.lastEventID }
 
 func (b *browser) next() event {
 	b.t.Helper()

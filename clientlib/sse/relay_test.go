@@ -112,7 +112,7 @@ func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 		pageReadsBefore := f.Stats().Pages
 		// The reopened stream's events must still be cached, so resuming reads no pages
 		// from upstream.
-		require.Equal(t, "2-4", f.openCaughtUp(streamPath, "Last-Event-ID", "2-1").id())
+		require.Equal(t, "2-4", f.openCaughtUp(streamPath, "Last-Event-ID", "2-1").lastEventID())
 		require.Equal(t, pageReadsBefore, f.Stats().Pages)
 		require.LessOrEqual(t, f.Stats().RelayBytes, int64(limit))
 		require.Equal(t, 3, f.Stats().Connections)

@@ -59,7 +59,7 @@ func TestSeal_EndsResponseForEveryStartPosition(t *testing.T) {
 			f.open(streamPath+query).expectSealed(last, want...)
 			serveOn(t, newPipeListener(), f.client, config).open(streamPath+query).expectSealed(last, want...)
 		}
-		require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", liveBrowser.id()))
+		require.Equal(t, http.StatusNoContent, f.status(streamPath, "Last-Event-ID", liveBrowser.lastEventID()))
 	}
 }
 
@@ -92,11 +92,11 @@ func TestSeal_MultipleStreams(t *testing.T) {
 	clienttest.CloseStream(t, f.replica, "1")
 	f.publish("1", "the name is reused")
 	f.seal("2")
-	b = f.open(target, "Last-Event-ID", b.id())
+	b = f.open(target, "Last-Event-ID", b.lastEventID())
 	b.await(`"sealed":true`)
 	b.expectEnd()
 	require.NotContains(t, fmt.Sprint(b.subscribed, b.seen), `"scope":"1"`)
-	require.Equal(t, http.StatusNoContent, f.status(target, "Last-Event-ID", b.id()))
+	require.Equal(t, http.StatusNoContent, f.status(target, "Last-Event-ID", b.lastEventID()))
 }
 
 func TestSeal_CacheIsSharedUntilStreamIsClosed(t *testing.T) {

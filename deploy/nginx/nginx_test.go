@@ -312,10 +312,10 @@ func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
 		retries[string(body)] = true
 	}
 	require.Greater(t, len(retries), 1, "retry delay is not randomized")
-	crossOrigin, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/streams/orders", nil)
+	crossOriginRequest, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/streams/orders", nil)
 	require.NoError(t, err)
-	crossOrigin.Header.Set("Origin", "https://app.example.com")
-	response, err := httpClient.Do(crossOrigin)
+	crossOriginRequest.Header.Set("Origin", "https://app.example.com")
+	response, err := httpClient.Do(crossOriginRequest)
 	require.NoError(t, err)
 	response.Body.Close()
 	require.Equal(t, http.StatusOK, response.StatusCode)
@@ -416,8 +416,9 @@ func TestProxy_RoutesByContentType(t *testing.T) {
 func TestSSE_ReleasesConnectionSlots(t *testing.T) {
 	t.Parallel()
 	const maxConnections, clients = 10, 200
-	// Kill the LISTEN connection once per killEvery clients. Only long runs kill it often,
-	// because repeated failures make the replica wait longer before it reconnects.
+	// Kill the LISTEN connection once per killEvery clients. Frequent kills are reserved for
+	// long test runs, because repeated failures make the replica wait longer before it
+	// reconnects.
 	killEvery := testenv.Scale(50, 4)
 	database := pgtest.NewDatabase(t)
 	db := servicetest.Database{URL: database}
@@ -448,7 +449,8 @@ func TestSSE_ReleasesConnectionSlots(t *testing.T) {
 		return n == 0
 	})
 
-	// The limit is unchanged, and a disconnect frees a slot.
+	// Verify that exactly maxConnections clients can still connect, and that a disconnect
+	// frees a slot.
 	var connected []*eventStream
 	testenv.Eventually(t, "all slots are in use", func() bool {
 		// An aborted request may reach the server late and briefly occupy a slot.
@@ -524,8 +526,8 @@ func TestGRPC_UnaryAndStreamingCalls(t *testing.T) {
 	require.NoError(t, err)
 	publishStream, err := client.PublishStream(ctx)
 	require.NoError(t, err)
-	// The total exceeds nginx's default 1 MiB body limit. Waiting for each frame before
-	// publishing the next detects proxy buffering.
+	// The total size of the payloads exceeds nginx's default 1 MiB body limit. Waiting for
+	// each frame before publishing the next detects proxy buffering.
 	for n, payload := range []string{"a", "b", strings.Repeat("c", 1<<20), strings.Repeat("d", 1<<20), strings.Repeat("e", 1<<20)} {
 		publish(t, publishStream, uint64(n+1), payload)
 		require.Equal(t, payload, string(nextFrame(t, subscription).GetPayload()))
@@ -560,14 +562,15 @@ func TestGRPC_WorkerCompletesTask(t *testing.T) {
 	require.ErrorContains(t, err, "completed")
 }
 
-// An idle PublishStream call must stay open with this directory's configuration. For
-// comparison, an nginx with short timeouts must close a second idle call. With
-// FANFARE_LONG, the first call also outlasts nginx's default timeout of 60 s.
+// An idle PublishStream call must stay open with this directory's configuration. As a
+// control, a second idle call goes through an nginx with short timeouts and must be closed.
+// If FANFARE_LONG is set, the first call stays idle for longer than nginx's default timeout
+// of 60 s.
 func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
 	t.Parallel()
 	replica := newReplica(t)
-	shipped := startNginx(t, upstreams{grpc: []string{replica.Addr}})
-	shortTimeouts := startNginx(t, upstreams{grpc: []string{replica.Addr}},
+	shippedProxy := startNginx(t, upstreams{grpc: []string{replica.Addr}})
+	shortTimeoutProxy := startNginx(t, upstreams{grpc: []string{replica.Addr}},
 		"grpc_read_timeout 1d;", "grpc_read_timeout 5s;",
 		"client_body_timeout 1d;", "client_body_timeout 5s;")
 	open := func(p *proxy) grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse] {
@@ -577,13 +580,13 @@ func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
 		publish(t, stream, 1, "first")
 		return stream
 	}
-	idle, expiring := open(shipped), open(shortTimeouts)
-	_, err := expiring.Recv()
+	idleStream, expiringStream := open(shippedProxy), open(shortTimeoutProxy)
+	_, err := expiringStream.Recv()
 	require.Error(t, err)
 	if testenv.Long() {
 		time.Sleep(70 * time.Second)
 	}
-	publish(t, idle, 2, "second")
+	publish(t, idleStream, 2, "second")
 }
 
 // publish sends a frame and waits for its ack.

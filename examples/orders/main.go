@@ -38,7 +38,7 @@ func main() {
 	flag.StringVar(&cfg.database, "database", "", "PostgreSQL URL (env FANFARE_STORE)")
 	flag.StringVar(&cfg.binary, "fanfare", "bin/fanfare", "path to the fanfare binary")
 	flag.IntVar(&cfg.port, "port", 7490, "port of the dashboard on 127.0.0.1")
-	flag.DurationVar(&cfg.interval, "interval", 700*time.Millisecond, "time between simulated changes; 0 turns them off")
+	flag.DurationVar(&cfg.interval, "interval", 700*time.Millisecond, "time between simulated changes; 0 disables the simulation")
 	flag.Parse()
 	if cfg.database = cmp.Or(cfg.database, os.Getenv("FANFARE_STORE")); cfg.database == "" {
 		log.Fatal("--database or FANFARE_STORE is required")

@@ -23,19 +23,19 @@ type checkSchedule struct {
 }
 
 // next returns the streams to check now and the delay until the next call.
-func (r *checkSchedule) next(listStreams func() []*stream) ([]*stream, time.Duration) {
-	if len(r.remaining) == 0 {
-		r.remaining = listStreams()
-		chunks := max(1, (len(r.remaining)+r.chunkSize-1)/r.chunkSize)
-		r.delay = r.interval / time.Duration(chunks)
+func (c *checkSchedule) next(listStreams func() []*stream) ([]*stream, time.Duration) {
+	if len(c.remaining) == 0 {
+		c.remaining = listStreams()
+		chunks := max(1, (len(c.remaining)+c.chunkSize-1)/c.chunkSize)
+		c.delay = c.interval / time.Duration(chunks)
 	}
-	n := min(r.chunkSize, len(r.remaining))
-	due := r.remaining[:n]
-	r.remaining = r.remaining[n:]
-	if len(r.remaining) == 0 {
-		r.remaining = nil
+	n := min(c.chunkSize, len(c.remaining))
+	due := c.remaining[:n]
+	c.remaining = c.remaining[n:]
+	if len(c.remaining) == 0 {
+		c.remaining = nil
 	}
-	return due, r.delay
+	return due, c.delay
 }
 
 // queueCheck passes streams to runChecker. If runChecker is busy, queueCheck skips the
@@ -57,20 +57,20 @@ func (h *Hub) runChecker(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case streams := <-h.checks:
-			if changed := h.staleStreams(ctx, streams); len(changed) > 0 {
-				h.queueRefreshes(changed)
+			if stale := h.staleStreams(ctx, streams); len(stale) > 0 {
+				h.queueRefreshes(stale)
 			}
 		}
 	}
 }
 
-// staleStreams returns the streams that changed or cannot be checked. If the check
-// fails, it returns all of them.
+// staleStreams returns the streams that changed or cannot be checked. If the check fails,
+// it returns all of the given streams.
 func (h *Hub) staleStreams(ctx context.Context, streams []*stream) []*stream {
 	session := h.bus.Current()
 	if session.ID == 0 {
-		// The bus is disconnected, so no stream can be checked. The refreshes will run once
-		// it has reconnected.
+		// The bus, which delivers announcements, is disconnected, so no stream can be checked.
+		// The refreshes will run once the bus has reconnected.
 		return streams
 	}
 	toRefresh := make([]*stream, 0, 16)
@@ -102,9 +102,9 @@ func (h *Hub) staleStreams(ctx context.Context, streams []*stream) []*stream {
 }
 
 // cachedState returns the state to compare with the store. It returns false if the stream
-// must be refreshed whatever the comparison would show. That is the case if an announcement
-// has yet to arrive or be applied, if the last read is too old, or if the bus has
-// reconnected since that read.
+// must be refreshed regardless of the comparison. That is the case if an announcement has
+// yet to arrive or be applied, if the last read is too old, or if the bus has reconnected
+// since that read.
 func (s *stream) cachedState(sessionID uint64) (state backlog.StreamState, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

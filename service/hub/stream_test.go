@@ -36,7 +36,7 @@ func TestAnnounce_OutOfOrder(t *testing.T) {
 			s := fx.subscribe(orders, Oldest())
 			fx.bus.hold()
 			fx.publishMany(orders, 0, 20)
-			fx.bus.release(true)
+			fx.bus.release(true) // deliver in random order
 			expectPayloads(t, s.readFrames(20), durablePayloads(0, 20))
 			s.expectCaughtUpAndIdle()
 		})
@@ -83,7 +83,7 @@ func TestAnnounce_LossIsRepaired(t *testing.T) {
 			require.LessOrEqual(t, time.Since(startedAt), 30*time.Second)
 		})
 	})
-	t.Run("by a resync", func(t *testing.T) {
+	t.Run("when the bus asks the hub to reread its streams", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			s := fx.subscribe(orders, Oldest())
 			s.expectCaughtUp()
@@ -191,7 +191,7 @@ func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
 					}
 					fx.store.trim(orders, remaining)
 					loads, pages := fx.store.loadCount(), fx.store.pageCount()
-					fx.bus.release(false)
+					fx.bus.release(false) // deliver in the original order
 					g := s.expectGap(GapTrimmed)
 					require.Equal(t, uint64(9-remaining), g.ResumeAfter.Sequence)
 					require.Equal(t, uint64(10-remaining), g.Oldest)
@@ -289,14 +289,14 @@ func TestStream_CloseAndReopen(t *testing.T) {
 		// While the stream is closed, resuming from a position yields the remaining
 		// frames and Closed. Subscriptions with other start options wait for the stream
 		// to reopen.
-		middle := backlog.Position{Epoch: last.Epoch, Sequence: 3}
-		for _, resident := range []bool{true, false} {
-			if !resident {
+		middlePosition := backlog.Position{Epoch: last.Epoch, Sequence: 3}
+		for _, inMemory := range []bool{true, false} {
+			if !inMemory {
 				s.sub.Close()
 				time.Sleep(11 * time.Second) // longer than the default Config.Linger
 				require.Zero(t, fx.hub.Stats().Streams)
 			}
-			newSub := fx.subscribe(orders, After(middle))
+			newSub := fx.subscribe(orders, After(middlePosition))
 			got := newSub.subscribed
 			require.True(t, got.Resumed)
 			require.Equal(t, last, got.Head)
@@ -317,7 +317,7 @@ func TestStream_CloseAndReopen(t *testing.T) {
 		fx.publishMany(orders, 100, 3)
 		expectPayloads(t, waitingSub.readFrames(3), durablePayloads(100, 3))
 		expectPayloads(t, subFromZero.readFrames(3), durablePayloads(100, 3))
-		lateSub := fx.subscribe(orders, After(middle))
+		lateSub := fx.subscribe(orders, After(middlePosition))
 		lateSub.expectGap(GapEpochChanged)
 		expectPayloads(t, lateSub.readFrames(3), durablePayloads(100, 3))
 	})
@@ -428,6 +428,8 @@ func TestStream_ClosedWhileDisconnected(t *testing.T) {
 	})
 }
 
+// An epoch lasts from when a stream is created or reopened until it is closed. In the next
+// two tests, a whole epoch passes while the bus is disconnected.
 func TestStream_MissedEpochYieldsGap(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Oldest())
@@ -446,7 +448,7 @@ func TestStream_MissedEpochYieldsGap(t *testing.T) {
 	})
 }
 
-func TestStream_MissedEpochBeforeClosedEpoch(t *testing.T) {
+func TestStream_MissedEpochThenClosedAgain(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Oldest())
 		s.expectCaughtUp()
@@ -471,13 +473,14 @@ func TestStream_RecoversEpochAnnouncedLate(t *testing.T) {
 		fx.publishMany(orders, 0, 30)
 		last := fx.bus.close(orders)
 		fx.publishMany(orders, 100, 2)
-		fx.bus.release(false)
+		fx.bus.release(false) // deliver in the original order
 		expectPayloads(t, s.readFrames(30), durablePayloads(0, 30))
 		require.Equal(t, last, s.expectClosed())
 	})
 }
 
-// A read that is in flight during a close must not reopen the stream.
+// The stream is closed while a store read is in flight. The outdated result of that read
+// must not make the hub treat the stream as open again.
 func TestStream_CloseDuringRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 5)
@@ -510,17 +513,19 @@ func TestStream_DeletedWhileSubscriptionWaits(t *testing.T) {
 		fx.publishMany(orders, 10, 2)
 		expectPayloads(t, s.readFrames(2), durablePayloads(10, 2))
 		newSub := fx.subscribe(orders, After(backlog.Position{}))
-		require.True(t, newSub.subscribed.Resumed, "0-0 is valid in a recreated stream")
+		require.True(t, newSub.subscribed.Resumed, "resuming from the zero position must succeed in a recreated stream")
 	})
 }
 
+// The first frames of a stream arrive all at once and do not fit in the tail, the hub's
+// in-memory buffer of recent frames. All of them must still be delivered.
 func TestStream_FirstBurstExceedsTail(t *testing.T) {
 	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
 		fx.bus.hold()
 		fx.publishMany(orders, 0, 200)
-		fx.bus.release(false)
+		fx.bus.release(false) // deliver in the original order
 		expectPayloads(t, s.readFrames(200), durablePayloads(0, 200))
 	})
 }

@@ -49,7 +49,7 @@ func TestTransaction_AnnouncesOnlyCommittedFrames(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, sub)
 
 	hubStats, busStats := fx.replicaB.Hub.Stats(), fx.replicaB.ListenerBus.Stats()
-	require.Equal(t, statsBefore.Appended+4, hubStats.Appended, "durable frames taken from announcements")
+	require.Equal(t, statsBefore.Appended+4, hubStats.Appended, "the three durable frames and the marker must come directly from announcements")
 	require.Equal(t, statsBefore.Resyncs, hubStats.Resyncs)
 	require.Zero(t, busStats.Replayed+busStats.Forged+busStats.Unreadable)
 }
@@ -101,8 +101,9 @@ func TestTransaction_ConcurrentLargeFrames(t *testing.T) {
 	require.Zero(t, fx.replicaB.Hub.Stats().Dropped)
 }
 
-// A transaction that waited for a client or the network would hold its locks meanwhile.
-// Slow uploads, canceled calls and database latency must never leave a transaction open.
+// If a replica waited for a client or the network in the middle of a transaction, it would
+// hold database locks for the whole wait. Slow uploads, canceled calls and database latency
+// must never leave a transaction open.
 func TestTransaction_NeverWaitsForClient(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noJanitor)
@@ -113,7 +114,7 @@ func TestTransaction_NeverWaitsForClient(t *testing.T) {
 		var queries []string
 		err := conn.QueryRow(fx.ctx, `select array_agg(query) from pg_stat_activity where datname = current_database()
 			and application_name like 'fanfare%' and state like 'idle in transaction%'`).Scan(&queries)
-		assert.Empty(t, queries, "sessions are idle in a transaction")
+		assert.Empty(t, queries, "no session may be idle in a transaction")
 		return err
 	})()
 

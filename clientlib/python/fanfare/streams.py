@@ -72,7 +72,8 @@ def page_from_proto(request: pb.ReadFramesRequest, response: pb.ReadFramesRespon
     return Page(
         frames=[frame_from_proto(frame) for frame in response.frames],
         gap=gap_from_proto(response.gap) if response.HasField("gap") else None,
-        # Sequences start at 1. If the last sequence exceeds the frame count, earlier frames are gone.
+        # Sequences start at 1, so if nothing was trimmed, the first page's last sequence
+        # equals its frame count. A higher sequence means that earlier frames are gone.
         trimmed=starts_at_oldest and response.next.sequence > len(response.frames),
         next=position_from_proto(response.next),
         head=position_from_proto(response.head),

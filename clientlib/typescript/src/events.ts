@@ -48,7 +48,7 @@ export interface Subscribed {
   readonly oldest: bigint;
   /** Delivery begins after this position, unless a {@link Gap} event changes it. */
   readonly resumeAfter: Position;
-  /** True if the call started from a position and no frames are missing. */
+  /** True if the subscription started from a position and no frames after that position are missing. */
   readonly resumed: boolean;
   /** Whether the stream has ever carried an ephemeral frame. */
   readonly ephemeral: boolean;
@@ -83,7 +83,7 @@ export interface Gap {
    * - `EPHEMERAL_MAYBE_MISSED`: only ephemeral frames may be missing.
    */
   readonly reason: GapReason;
-  /** The position that could not be resumed from. */
+  /** The position from which the subscription tried to continue. */
   readonly requested: Position;
   /** The oldest sequence that can be replayed. */
   readonly oldest: bigint;
@@ -94,8 +94,8 @@ export interface Gap {
 }
 
 /**
- * The server lost or regained its database listener. Frames are delayed while the
- * listener is down.
+ * The server lost or regained the database connection that notifies it of new frames.
+ * Frames are delayed while that connection is down.
  */
 export interface Status {
   readonly type: 'status';

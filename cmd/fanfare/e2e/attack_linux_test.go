@@ -29,9 +29,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// maxAnonymousMiB is how much the attacked process's memory may grow during an
+// maxAnonymousGrowthMiB is how much the attacked process's memory may grow during an
 // unauthenticated attack.
-const maxAnonymousMiB = 128
+const maxAnonymousGrowthMiB = 128
 
 type attack struct {
 	name               string
@@ -40,7 +40,8 @@ type attack struct {
 	// start begins the attack in the background, with n connections, calls or subscriptions.
 	start func(d *deployment, n int)
 	// size and fullSize are values for n. size is just enough to reach the limit. Long test
-	// runs and benchmarks use fullSize. An attack that is too costly for CI has no size.
+	// runs and benchmarks use fullSize. If an attack is too costly for CI, size is zero and
+	// normal test runs skip the attack.
 	size, fullSize int
 	// limit is the expected label of fanfare_rejections_total. It is empty for an attack
 	// that is throttled instead of rejected.
@@ -51,7 +52,7 @@ var attacks = []attack{
 	{name: "partial_messages", port: grpcPort, start: sendPartialMessages, size: 500, fullSize: 500, limit: "grpc_anonymous_memory"},
 	{name: "idle_connections", port: grpcPort, start: openIdleConns, size: 300, fullSize: 4000, limit: "grpc_anonymous_connections"},
 	{name: "tls_handshakes", port: grpcPort, tls: true, start: replayClientHello, fullSize: 4000, limit: "grpc_anonymous_handshakes"},
-	{name: "subscriptions", port: grpcPort, start: fillSession, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
+	{name: "subscriptions", port: grpcPort, start: openSessionSubscriptions, authenticated: true, size: 1100, fullSize: 100_000, limit: "quota_subscriptions"},
 	{name: "large_publishes", port: grpcPort, start: publishLargeFrames, authenticated: true, size: 20, fullSize: 150},
 
 	{name: "idle_connections", port: httpPort, start: openIdleConns, size: 550, fullSize: 4000, limit: "http_anonymous_connections"},
@@ -84,15 +85,15 @@ func TestAttack_OtherClientsAreServed(t *testing.T) {
 			baselineMiB := d.memoryMiB("VmRSS")
 			a.run(d, testenv.Scale(a.size, a.fullSize))
 			if !a.authenticated {
-				require.Less(t, d.memoryMiB("VmHWM")-baselineMiB, float64(maxAnonymousMiB))
+				require.Less(t, d.memoryMiB("VmHWM")-baselineMiB, float64(maxAnonymousGrowthMiB))
 			}
 		})
 	}
 }
 
 // BenchmarkAttack runs each attack at full size. It reports the peak memory that the attack
-// adds, the target's CPU use, another tenant's time from publish to delivery, and
-// the duration of health checks.
+// adds, the target's CPU use, the publish-to-delivery latency of the victim (a well-behaved
+// client with a different identity), and the duration of health checks.
 func BenchmarkAttack(b *testing.B) {
 	for _, store := range []string{"sqlite", "postgresql"} {
 		for _, a := range attacks {
@@ -140,8 +141,8 @@ func (a attack) measure(b *testing.B, d *deployment) {
 	b.ReportMetric(float64(d.retries), "retries")
 }
 
-// run starts the attack, waits until the target reports it, and checks that new clients
-// are served. The attack continues until the test ends.
+// run starts the attack, waits until the target's metrics show that it is limiting the
+// attack, and checks that new clients are served. The attack continues until the test ends.
 func (a attack) run(d *deployment, size int) {
 	a.start(d, size)
 	if a.limit != "" {
@@ -184,8 +185,9 @@ func (d *deployment) repeat(n int, action func()) {
 	}
 }
 
-// holdConns opens n connections that send data and then stall. They reconnect when closed.
-// Their source address differs from that of the victim and the probes.
+// holdConns opens n connections that send data and then stall. A connection is reopened if
+// the server closes it. The connections come from 127.0.0.2, so that they do not share an
+// address with the victim or the health probes.
 func (d *deployment) holdConns(n int, data []byte) { d.holdConnsWithTLS(n, data, d.tls) }
 
 // holdConnsWithTLS is like holdConns, but uses the given TLS settings. Nil means plain TCP.
@@ -223,9 +225,10 @@ func openIdleConns(d *deployment, n int) {
 	d.holdConns(n, preface.Bytes())
 }
 
-// replayClientHello sends the same first message of a TLS handshake on every connection. The
-// server must compute a key exchange and a signature each time, while the attacker uses little
-// of the CPU that it shares with the victim.
+// replayClientHello sends the same first message of a TLS handshake on every connection.
+// The server must compute a key exchange and a signature each time. Replaying costs the
+// attacker almost no CPU, which matters because the attacker and the victim run on the same
+// machine.
 func replayClientHello(d *deployment, n int) {
 	client, server := net.Pipe()
 	defer server.Close()
@@ -315,7 +318,7 @@ func sendPartialPublishes(d *deployment, n int) {
 	d.holdPosts(n, "/v1/publish", header, bytes.Repeat([]byte(" "), 4_000_000))
 }
 
-func fillSession(d *deployment, n int) {
+func openSessionSubscriptions(d *deployment, n int) {
 	session, err := fanfarev1.NewFanfareServiceClient(d.newGRPCConn()).Session(d.withToken(d.attackerToken))
 	require.NoError(d.t, err)
 	d.attackers.Go(func() {

@@ -96,7 +96,7 @@ func newUpstream(config Config) *upstream {
 		ModifyResponse: u.wrapResponse,
 		ErrorHandler:   u.handleProxyError,
 		ErrorLog:       slog.NewLogLogger(config.Logger.Handler(), slog.LevelDebug),
-		BufferPool:     &copyBuffers{sync.Pool{New: func() any { return new([copyBufferBytes]byte) }}},
+		BufferPool:     &copyBufferPool{sync.Pool{New: func() any { return new([copyBufferBytes]byte) }}},
 	}
 	return u
 }
@@ -104,8 +104,8 @@ func newUpstream(config Config) *upstream {
 // ServeHTTP implements http.Handler.
 func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	call := callStateFrom(r.Context())
-	// vanguard decodes the body as it is read. Read it first, so that a malformed request
-	// never reaches the server.
+	// vanguard decodes the body as it is read. Read the whole body before forwarding it, so
+	// that a malformed request never reaches the server.
 	body, err := io.ReadAll(r.Body)
 	if err == nil && len(body) == 0 {
 		// Even an empty gRPC message has a 5-byte prefix, so an empty body holds no message.
@@ -130,8 +130,8 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // withDeadline applies the earlier of the client's timeout and the context's deadline to
 // both the context and the Grpc-Timeout header. The server's deadline must not expire
-// before the context's, or the server would reset the stream, which looks like a lost
-// connection.
+// before the context's deadline. Otherwise the server would reset the stream, and the
+// gateway would report a lost connection instead of a timeout.
 func withDeadline(r *http.Request) (*http.Request, context.CancelFunc) {
 	timeout, hasTimeout := parseGRPCTimeout(r.Header.Get("Grpc-Timeout"))
 	deadline, hasDeadline := r.Context().Deadline()
@@ -171,9 +171,9 @@ type dialError struct{ error }
 
 func (u *upstream) close() { u.transport.CloseIdleConnections() }
 
-// forwardedHeaders are sent to the server, along with Grpc-* headers. Other headers
-// could be mistaken for trusted metadata. Cookies are excluded because browsers attach
-// them automatically.
+// forwardedHeaders are sent to the server, along with Grpc-* headers. Other headers could
+// be mistaken for trusted metadata. Cookies are excluded because browsers attach them
+// automatically, even to requests that another site triggers.
 var forwardedHeaders = map[string]bool{
 	"Authorization": true, "Content-Type": true, "User-Agent": true,
 	"Traceparent": true, "Tracestate": true, "Baggage": true,
@@ -280,8 +280,8 @@ func (b *responseBody) Read(p []byte) (int, error) {
 	return n, io.EOF
 }
 
-// copyBuffers implements httputil.BufferPool.
-type copyBuffers struct{ pool sync.Pool }
+// copyBufferPool implements httputil.BufferPool.
+type copyBufferPool struct{ pool sync.Pool }
 
-func (b *copyBuffers) Get() []byte       { return b.pool.Get().(*[copyBufferBytes]byte)[:] }
-func (b *copyBuffers) Put(buffer []byte) { b.pool.Put((*[copyBufferBytes]byte)(buffer)) }
+func (b *copyBufferPool) Get() []byte       { return b.pool.Get().(*[copyBufferBytes]byte)[:] }
+func (b *copyBufferPool) Put(buffer []byte) { b.pool.Put((*[copyBufferBytes]byte)(buffer)) }

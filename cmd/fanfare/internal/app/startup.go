@@ -25,8 +25,8 @@ type startupServer struct {
 	done chan struct{}
 }
 
-// serveStartup starts a startupServer on lis. Stopping the server leaves lis open.
-// placeholder is a service that is never run. It supplies the gRPC options and connection
+// serveStartup starts a startupServer on lis. Stopping the server leaves lis open. The
+// placeholder service is never run; it only supplies the gRPC options and connection
 // limits.
 func serveStartup(lis socket, placeholder *service.Server) *startupServer {
 	healthServer := health.NewServer()
@@ -61,7 +61,8 @@ func rejectDuringStartup(_ any, stream grpc.ServerStream) error {
 	return st.Err()
 }
 
-// stop returns once another server can accept on the socket.
+// stop stops the server and waits for its accept loop to exit, so that the real server can
+// take over the socket.
 func (s *startupServer) stop() {
 	s.grpc.Stop()
 	<-s.done

@@ -43,7 +43,7 @@ const (
 	minBenchTime     = 10 * time.Millisecond
 	maxBenchTime     = time.Hour
 	// maxWorkloadSize is the largest value accepted by flags such as --subscribers and
-	// --streams. It is far more than one machine can handle.
+	// --streams. A workload of this size is already far more than one machine can handle.
 	maxWorkloadSize = 10_000_000
 )
 
@@ -101,8 +101,8 @@ only to a case's default workload, and a missed target does not fail the command
 	f.StringVar(&o.reference, "reference", "", "`PATH` of the reference implementation's binary, built from cmd/benchref")
 	f.IntVar(&o.rounds, "rounds", defaultRounds, "number of times to measure each case")
 	f.DurationVar(&o.time, "time", defaultBenchTime, "duration of each measurement in a round")
-	for _, size := range o.workloadFlags() {
-		f.IntVar(size.value, size.flag, 0, size.usage+" (default: set by the case)")
+	for _, flag := range o.workloadFlags() {
+		f.IntVar(flag.value, flag.name, 0, flag.usage+" (default: set by the case)")
 	}
 	f.BoolVar(&o.unkeyed, "unkeyed", false, "publish without the idempotency keys that client libraries generate by default")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per result")
@@ -111,7 +111,7 @@ only to a case's default workload, and a missed target does not fail the command
 
 // workloadFlag is an integer flag that overrides one parameter of a case's workload.
 type workloadFlag struct {
-	flag, usage string
+	name, usage string
 	value       *int
 }
 
@@ -195,9 +195,9 @@ func (o *benchOptions) check(hasTokenFile bool) error {
 	case o.pid > 0 && o.startsServer():
 		return usagef("--pid applies only to a running server, not to --self or --database")
 	}
-	for _, size := range o.workloadFlags() {
-		if *size.value < 0 || *size.value > maxWorkloadSize {
-			return usagef("--%s must be between 0 and %d", size.flag, maxWorkloadSize)
+	for _, flag := range o.workloadFlags() {
+		if *flag.value < 0 || *flag.value > maxWorkloadSize {
+			return usagef("--%s must be between 0 and %d", flag.name, maxWorkloadSize)
 		}
 	}
 	if o.database == "" {
@@ -237,8 +237,9 @@ func (o *benchOptions) config(ctx context.Context, report func(bench.Line)) (ben
 	return config, err
 }
 
-// withPermissionHint lists the required permissions in a PERMISSION_DENIED error. The
-// result is not a gRPC status, so explainError leaves it unchanged.
+// withPermissionHint lists the required permissions in a PERMISSION_DENIED error. It
+// returns a plain error instead of a gRPC status, so that explainError does not rewrite the
+// message before it is printed.
 func withPermissionHint(err error) error {
 	if status.Code(err) != codes.PermissionDenied {
 		return err

@@ -14,9 +14,11 @@ import (
 )
 
 // complete returns the suggestions for the last word of line, followed by cobra's
-// directive to the shell: ":0" to complete file names, ":4" not to complete file names,
-// ":6" like ":4" but without adding a trailing space, and ":16" to complete directory
-// names.
+// directive to the shell, which is one of:
+//   - ":0": complete file names
+//   - ":4": do not complete file names
+//   - ":6": do not complete file names, and do not add a trailing space
+//   - ":16": complete directory names
 func (sh shell) complete(line string) string {
 	sh.t.Helper()
 	return oneLine(sh.mustRun("__completeNoDesc", strings.Split(line, " ")...))
