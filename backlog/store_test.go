@@ -4,21 +4,21 @@ import "testing"
 
 func TestLoaded_KeepContiguous(t *testing.T) {
 	head := Position{Epoch: 7, Sequence: 9}
-	initialBefore := Position{Epoch: 7, Sequence: 4}
+	startPosition := Position{Epoch: 7, Sequence: 4}
 	for _, tt := range []struct {
 		name       string
 		stored     []uint64 // sequences of the frames that the store returned
 		wantFirst  uint64   // first sequence kept; 10 (past the head) if no frame is kept
-		wantBefore Position
+		wantBefore Position // the position just before the first frame kept
 	}{
-		{"nothing missing", []uint64{5, 6, 7, 8, 9}, 5, initialBefore},
+		{"nothing missing", []uint64{5, 6, 7, 8, 9}, 5, startPosition},
 		{"oldest frames missing", []uint64{7, 8, 9}, 7, Position{Sequence: 6}},
 		{"middle frame missing", []uint64{5, 6, 8, 9}, 8, Position{Sequence: 7}},
 		{"oldest and middle frames missing", []uint64{6, 8, 9}, 8, Position{Sequence: 7}},
 		{"newest frame missing", []uint64{5, 6, 7, 8}, 10, head},
 		{"all missing", nil, 10, head},
 	} {
-		l := Loaded{State: StreamState{Head: head}, Before: initialBefore}
+		l := Loaded{State: StreamState{Head: head}, Before: startPosition}
 		for _, sequence := range tt.stored {
 			l.Frames = append(l.Frames, Frame{Position: Position{Epoch: 7, Sequence: sequence}})
 		}

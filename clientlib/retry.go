@@ -15,7 +15,8 @@ const backoffMultiplier = 3
 // that fail together do not retry together.
 type retryBackoff struct {
 	minDelay time.Duration
-	ceiling  backoff.ExponentialBackOff
+	// ceiling generates the upper bound of each random delay.
+	ceiling backoff.ExponentialBackOff
 }
 
 func (c *config) newBackoff() retryBackoff {
@@ -58,7 +59,7 @@ type retryPolicy struct {
 	client  *Client
 	auth    authState
 	backoff retryBackoff
-	// failures counts consecutive RPCs that ended without progress.
+	// failures counts consecutive RPCs that failed. onProgress resets it.
 	failures int
 	// acceptedAt is when the server accepted the current RPC, or zero.
 	acceptedAt time.Time
@@ -92,6 +93,7 @@ func (r *retryPolicy) onFailure(e *Error) (delay time.Duration, permanent bool) 
 	}
 	r.acceptedAt = time.Time{}
 	r.failures++
+	// An authentication error is not permanent if a new token might fix it.
 	if !r.auth.requestRefresh(e) && e.isPermanent() {
 		return 0, true
 	}

@@ -66,33 +66,33 @@ find_or_install() {
   brew install postgresql@17           # macOS"
 }
 
-# choose_owner sets $owner to the user that runs PostgreSQL, which cannot be root. It
-# sets $as_owner to a prefix that runs a command as that user.
-choose_owner() {
-	owner=$(id -un)
-	as_owner=(env)
+# choose_server_user sets $server_user to the user that runs PostgreSQL, which must not be
+# root. It sets $as_server_user to a prefix that runs a command as that user.
+choose_server_user() {
+	server_user=$(id -un)
+	as_server_user=(env)
 	if [ "$(id -u)" = 0 ]; then
-		owner=postgres
-		id "$owner" >/dev/null 2>&1 || owner=nobody
-		as_owner=(setpriv "--reuid=$owner" "--regid=$(id -g "$owner")" --clear-groups)
+		server_user=postgres
+		id "$server_user" >/dev/null 2>&1 || server_user=nobody
+		as_server_user=(setpriv "--reuid=$server_user" "--regid=$(id -g "$server_user")" --clear-groups)
 	fi
 }
 
 run_with_server() {
 	local bin port=${POSTGRES_PORT:-7432} exit_code=0
 	bin=$(find_or_install)
-	choose_owner
+	choose_server_user
 	tmp=$(mktemp -d)
 	trap clean_up EXIT
-	chown "$owner" "$tmp"
-	# Change directory, because $owner may have no access to the current directory.
+	chown "$server_user" "$tmp"
+	# Change directory, because $server_user may have no access to the current directory.
 	cd "$tmp"
-	"${as_owner[@]}" "$bin/initdb" -D "$tmp/data" -U postgres --auth=trust --encoding=UTF8 --locale=C --no-sync --no-instructions >"$tmp/initdb.log" 2>&1 ||
+	"${as_server_user[@]}" "$bin/initdb" -D "$tmp/data" -U postgres --auth=trust --encoding=UTF8 --locale=C --no-sync --no-instructions >"$tmp/initdb.log" 2>&1 ||
 		fail "initdb failed: $(tail -n 3 "$tmp/initdb.log")"
-	# Job control gives the server and the command separate process groups, so Ctrl-C
-	# reaches only this script, which stops the command before the server.
+	# Job control gives the server and the command separate process groups, so Ctrl-C reaches
+	# only this script. The script then stops the command first and the server second.
 	set -m
-	"${as_owner[@]}" "$bin/postgres" -D "$tmp/data" -c "port=$port" -c listen_addresses=127.0.0.1 -c unix_socket_directories= \
+	"${as_server_user[@]}" "$bin/postgres" -D "$tmp/data" -c "port=$port" -c listen_addresses=127.0.0.1 -c unix_socket_directories= \
 		>"$tmp/postgres.log" 2>&1 &
 	server_pid=$!
 	await_server
@@ -117,7 +117,7 @@ await_server() {
 	for _ in $(seq 300); do
 		if ! kill -0 "$server_pid" 2>/dev/null; then
 			! grep -q 'could not bind.*Address already in use' "$tmp/postgres.log" ||
-				fail "port $port is in use; set POSTGRES_PORT to another one"
+				fail "port $port is in use; set POSTGRES_PORT to a free port"
 			fail "PostgreSQL did not start: $(cat "$tmp/postgres.log")"
 		fi
 		if grep -q '^ready' "$tmp/data/postmaster.pid" 2>/dev/null; then

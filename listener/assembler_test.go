@@ -94,36 +94,36 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 	frameEnvelope := Envelope{Origin: 5, PID: 1, Transaction: 7, Announcements: []backlog.Announcement{frameAnnouncement(1, nil, nil)}}
 	frameThenPart := part(7, 1, 2, 2, text[9:])
 	frameThenPart.Announcements, frameThenPart.Parts[0].Offset = []backlog.Announcement{frameAnnouncement(1, nil, nil)}, 1
-	otherProcess := part(7, 1, 2, 2, text[9:])
-	otherProcess.PID = 2
+	partFromOtherBackend := part(7, 1, 2, 2, text[9:])
+	partFromOtherBackend.PID = 2
 	halfLimitChunk := strings.Repeat("x", maxSplitBytes/2)
 	for name, test := range map[string]struct {
 		envelopes         []Envelope
 		wantBroken        int
 		wantAnnouncements int
 	}{
-		"first part missing":    {[]Envelope{part(7, 1, 2, 4, "b"), part(7, 1, 3, 4, "c"), part(7, 1, 4, 4, "d")}, 1, 0},
-		"part missing":          {[]Envelope{part(7, 1, 1, 4, "a"), part(7, 1, 3, 4, "c"), part(7, 1, 4, 4, "d")}, 1, 0},
-		"last part missing":     {[]Envelope{part(7, 1, 1, 2, text[:9])}, 1, 0},
-		"out of order":          {[]Envelope{part(7, 1, 2, 2, text[9:]), part(7, 1, 1, 2, text[:9])}, 2, 0},
-		"duplicate part":        {[]Envelope{part(7, 1, 1, 3, "a"), part(7, 1, 2, 3, "b"), part(7, 1, 2, 3, "b"), part(7, 1, 3, 3, "c")}, 1, 0},
-		"different total":       {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 3, text[9:])}, 1, 0},
-		"interleaved entries":   {[]Envelope{part(7, 1, 1, 2, "a"), part(7, 2, 1, 1, text), part(7, 1, 2, 2, "b")}, 2, 1},
-		"another entry's part":  {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 2, 2, 2, text[9:])}, 2, 0},
-		"different transaction": {[]Envelope{part(7, 1, 1, 2, text[:9]), part(8, 1, 2, 2, text[9:])}, 2, 0},
-		"different backend":     {[]Envelope{part(7, 1, 1, 2, text[:9]), otherProcess}, 2, 0},
-		"frame between parts":   {[]Envelope{part(7, 1, 1, 2, text[:9]), frameEnvelope, part(7, 1, 2, 2, text[9:])}, 1, 1},
-		"frame before the part": {[]Envelope{part(7, 1, 1, 2, text[:9]), frameThenPart}, 1, 1},
-		"empty envelope":        {[]Envelope{part(7, 1, 1, 2, text[:9]), {}, part(7, 1, 2, 2, text[9:])}, 1, 0},
+		"first part missing":            {[]Envelope{part(7, 1, 2, 4, "b"), part(7, 1, 3, 4, "c"), part(7, 1, 4, 4, "d")}, 1, 0},
+		"middle part missing":           {[]Envelope{part(7, 1, 1, 4, "a"), part(7, 1, 3, 4, "c"), part(7, 1, 4, 4, "d")}, 1, 0},
+		"last part missing":             {[]Envelope{part(7, 1, 1, 2, text[:9])}, 1, 0},
+		"out of order":                  {[]Envelope{part(7, 1, 2, 2, text[9:]), part(7, 1, 1, 2, text[:9])}, 2, 0},
+		"duplicate part":                {[]Envelope{part(7, 1, 1, 3, "a"), part(7, 1, 2, 3, "b"), part(7, 1, 2, 3, "b"), part(7, 1, 3, 3, "c")}, 1, 0},
+		"different total":               {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 3, text[9:])}, 1, 0},
+		"interleaved entries":           {[]Envelope{part(7, 1, 1, 2, "a"), part(7, 2, 1, 1, text), part(7, 1, 2, 2, "b")}, 2, 1},
+		"another entry's part":          {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 2, 2, 2, text[9:])}, 2, 0},
+		"different transaction":         {[]Envelope{part(7, 1, 1, 2, text[:9]), part(8, 1, 2, 2, text[9:])}, 2, 0},
+		"different backend PID":         {[]Envelope{part(7, 1, 1, 2, text[:9]), partFromOtherBackend}, 2, 0},
+		"frame between parts":           {[]Envelope{part(7, 1, 1, 2, text[:9]), frameEnvelope, part(7, 1, 2, 2, text[9:])}, 1, 1},
+		"frame in last part's envelope": {[]Envelope{part(7, 1, 1, 2, text[:9]), frameThenPart}, 1, 1},
+		"empty envelope":                {[]Envelope{part(7, 1, 1, 2, text[:9]), {}, part(7, 1, 2, 2, text[9:])}, 1, 0},
 		"too large": {[]Envelope{part(7, 1, 1, 4, halfLimitChunk), part(7, 1, 2, 4, halfLimitChunk), part(7, 1, 3, 4, "x"),
 			part(7, 1, 4, 4, halfLimitChunk)}, 1, 0},
-		"malformed entry":           {[]Envelope{part(7, 1, 1, 1, "E\tx")}, 1, 0},
-		"empty entry":               {[]Envelope{part(7, 1, 1, 1, "")}, 1, 0},
-		"entry is itself a part":    {[]Envelope{part(7, 1, 1, 1, "S\t9\t1\t1\tx")}, 1, 0},
-		"valid durable frame":       {[]Envelope{part(7, 1, 1, 1, encodeEntry(frameAnnouncement(1, nil, nil)))}, 0, 1},
-		"all parts in order":        {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 2, text[9:])}, 0, 1},
-		"two parts in one envelope": {[]Envelope{{Origin: 5, Parts: []Part{{ID: 1, Number: 1, Total: 2, Chunk: text[:9]}, {ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
-		"resync between parts":      {[]Envelope{part(7, 1, 1, 2, text[:9]), {Origin: 5, PID: 1, Transaction: 7, Resync: true, Parts: []Part{{ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
+		"malformed entry":               {[]Envelope{part(7, 1, 1, 1, "E\tx")}, 1, 0},
+		"empty entry":                   {[]Envelope{part(7, 1, 1, 1, "")}, 1, 0},
+		"entry is itself a part":        {[]Envelope{part(7, 1, 1, 1, "S\t9\t1\t1\tx")}, 1, 0},
+		"valid durable frame":           {[]Envelope{part(7, 1, 1, 1, encodeEntry(frameAnnouncement(1, nil, nil)))}, 0, 1},
+		"all parts in order":            {[]Envelope{part(7, 1, 1, 2, text[:9]), part(7, 1, 2, 2, text[9:])}, 0, 1},
+		"two parts in one envelope":     {[]Envelope{{Origin: 5, Parts: []Part{{ID: 1, Number: 1, Total: 2, Chunk: text[:9]}, {ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
+		"last part has the Resync flag": {[]Envelope{part(7, 1, 1, 2, text[:9]), {Origin: 5, PID: 1, Transaction: 7, Resync: true, Parts: []Part{{ID: 1, Number: 2, Total: 2, Chunk: text[9:]}}}}, 0, 1},
 	} {
 		a := newAssembler()
 		got, brokenCount := reassembleAll(a, test.envelopes)
@@ -161,7 +161,7 @@ func FuzzSplit(f *testing.F) {
 			Ephemeral: true, ContentType: contentType, EventType: eventType, Headers: p.Headers, Payload: payload,
 			Created: time.UnixMicro(micros).UTC(),
 		}}
-		neighbor := frameAnnouncement(1, []byte("around"), nil)
+		neighbor := frameAnnouncement(1, []byte("neighbor"), nil)
 		e := Envelope{Origin: 5, PID: 1<<32 - 1, Transaction: 1<<64 - 1, Index: 1 << 63, Announcements: []backlog.Announcement{neighbor, want, want, neighbor}}
 		payloads := EncodeTransaction(Key{ID: 1<<63 - 1}, e)
 		for _, p := range payloads {
@@ -174,30 +174,30 @@ func FuzzSplit(f *testing.F) {
 	})
 }
 
-// With parts reordered, duplicated and dropped, the assembler must emit only original
-// entries and count every entry that it received only partially.
+// The fuzzer reorders, duplicates and drops parts. Every entry that the assembler emits
+// must match an original entry, and every partly received entry must be counted as broken.
 func FuzzAssembler(f *testing.F) {
 	f.Add([]byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11})
 	f.Add([]byte{0, 1, 3, 4, 5, 8, 7, 6, 12, 0, 1, 2, 13})
 	const entries, parts = 4, 3
-	var pool []Envelope
+	var envelopes []Envelope
 	var originals []backlog.Announcement
 	for i := range uint64(entries) {
 		a := ephemeralAnnouncement(i, []byte("payload"))
 		originals = append(originals, a)
 		for _, p := range splitEntry(encodeEntry(a), i, len(encodeEntry(a))/parts+1) {
-			pool = append(pool, Envelope{Origin: 5, PID: 1, Transaction: 1 + i/2, Parts: []Part{p}})
+			envelopes = append(envelopes, Envelope{Origin: 5, PID: 1, Transaction: 1 + i/2, Parts: []Part{p}})
 		}
 	}
-	require.Len(f, pool, entries*parts)
-	pool = append(pool, Envelope{Origin: 5, Announcements: []backlog.Announcement{frameAnnouncement(1, nil, nil)}}, Envelope{Resync: true})
+	require.Len(f, envelopes, entries*parts)
+	envelopes = append(envelopes, Envelope{Origin: 5, Announcements: []backlog.Announcement{frameAnnouncement(1, nil, nil)}}, Envelope{Resync: true})
 	f.Fuzz(func(t *testing.T, order []byte) {
 		a := newAssembler()
 		partReceived, announced := map[int]bool{}, map[int]bool{}
 		brokenCount := 0
 		for _, b := range order {
-			i := int(b) % len(pool)
-			e := pool[i]
+			i := int(b) % len(envelopes)
+			e := envelopes[i]
 			partReceived[i/parts] = true
 			brokenCount += a.reassemble(&e, time.Now())
 			for _, got := range e.Announcements {

@@ -24,9 +24,9 @@ const (
 	connectionTimeout = 10 * time.Second
 	// maxHeaderListBytes bounds the metadata of a call.
 	maxHeaderListBytes = 16 << 10
-	// framingBytes is an upper bound on the protobuf overhead of a batch: the tags and
+	// maxBatchOverheadBytes is an upper bound on the protobuf overhead of a batch: the tags and
 	// lengths of 1,000 frames with 32 headers each.
-	framingBytes = 1 << 20
+	maxBatchOverheadBytes = 1 << 20
 )
 
 // ServerOptions returns the required options for the grpc.Server that serves s:
@@ -67,9 +67,9 @@ func (s *Server) newLimiter() *grpcsend.Limiter {
 		TLS:             s.cfg.Credentials.Info().SecurityProtocol != "insecure",
 		Public:          func(method string) bool { return methods[method].Public },
 		Rejections:      s.cfg.Rejections,
-		NewError: func(method, message string, started bool) error {
+		NewError: func(method, message string, requestReceived bool) error {
 			err := &rpcError{code: codes.ResourceExhausted, reason: fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED, message: message, retryIn: limitRetryDelay}
-			if started && methods[method].Publishes { // unacknowledged frames may have been stored
+			if requestReceived && methods[method].Publishes { // unacknowledged frames may have been stored
 				err.code, err.reason = codes.Unknown, fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN
 			}
 			s.callLog.runErrorHook(err.reason)
@@ -93,22 +93,23 @@ func (s *Server) transportOptions() []grpc.ServerOption {
 	)
 }
 
-// maxRequestBytes leaves headroom above the batch and frame limits, so that a moderately
-// oversized request gets a validation error naming the field instead of a transport
-// error.
+// maxRequestBytes returns the transport's request size limit. It leaves headroom above the
+// batch and frame limits, so that a moderately oversized request gets a validation error
+// naming the field instead of a transport error.
 func maxRequestBytes(maxFrameBytes int) int {
-	return max(2*backlog.MaxBatchBytes, maxFrameBytes) + framingBytes
+	return max(2*backlog.MaxBatchBytes, maxFrameBytes) + maxBatchOverheadBytes
 }
 
 // unaryInterceptors and streamInterceptors return the chains in this order, outermost
 // first:
 //
 //  1. Interceptors from Config, which see every call, including rejected ones.
-//  2. Transport limits, then logging, which sees recovered panics and authentication failures.
+//  2. Transport limits, then logging. Logging wraps the next two steps so that it records
+//     recovered panics and authentication failures.
 //  3. Panic recovery.
 //  4. Authentication and quotas, if enabled.
-//  5. Streaming only: closing on drain or token expiry, which needs the caller's
-//     identity.
+//  5. Streaming only: ending the call when the server drains or the token expires. This
+//     step needs the verified token from step 4.
 //  6. Unary only: the limit on unread responses. This limit is per connection, and
 //     several identities can share a connection. Quotas run first so that a call that is
 //     waiting for its own quota does not block the calls of other identities.
@@ -170,9 +171,9 @@ func disableCompressionStream(srv any, stream grpc.ServerStream, _ *grpc.StreamS
 }
 
 // disableCompression disables response compression. grpc-go would otherwise compress
-// responses whenever the client compresses its requests. Compression is repeated for each
-// subscriber and costs about twenty times as much as sending the message. It also
-// prevents grpcsend from detecting when a message has been written.
+// responses whenever the client compresses its requests. A message would be compressed
+// again for each subscriber, which costs about twenty times as much as sending it.
+// Compression also prevents grpcsend from detecting when a message has been written.
 func disableCompression(ctx context.Context) error {
 	err := grpc.SetSendCompressor(ctx, encoding.Identity)
 	switch {
@@ -194,10 +195,10 @@ func (s *Server) closeOnDrainOrExpiry(srv any, stream grpc.ServerStream, info *g
 	if methods[info.FullMethod].handlesDrainAndExpiry {
 		return handler(srv, stream)
 	}
-	return s.superviseHandler(srv, stream, handler)
+	return s.runUntilDrainOrExpiry(srv, stream, handler)
 }
 
-func (s *Server) superviseHandler(srv any, stream grpc.ServerStream, handler grpc.StreamHandler) error {
+func (s *Server) runUntilDrainOrExpiry(srv any, stream grpc.ServerStream, handler grpc.StreamHandler) error {
 	expired := s.tokenExpiry(stream.Context())
 	done := make(chan error, 1)
 	// When this function returns, grpc-go cancels the stream, which stops the handler.

@@ -28,7 +28,7 @@ func makeStreams(channel string, n int) []backlog.StreamState {
 	return states
 }
 
-// newLister returns a function that calls ListStreams with the given subscribe
+// newLister returns a function that calls ListStreams as a caller with the given subscribe
 // permissions.
 func newLister(t *testing.T, states []backlog.StreamState, allowed ...auth.Permission) func(r *fanfarev1.ListStreamsRequest) (*fanfarev1.ListStreamsResponse, error) {
 	t.Helper()

@@ -25,7 +25,7 @@ func TestPublish_Validation(t *testing.T) {
 	for i := range backlog.MaxHeaders + 1 {
 		manyHeaders[strings.Repeat("h", i+1)] = ""
 	}
-	tooLarge := uint64(1 << 63)
+	aboveMaxInt64 := uint64(1 << 63)
 	one := uint64(1)
 	for name, test := range map[string]struct {
 		frame *fanfarev1.FrameInput
@@ -44,8 +44,8 @@ func TestPublish_Validation(t *testing.T) {
 		"too many headers":        {&fanfarev1.FrameInput{Channel: "c", Headers: manyHeaders}, "frame.headers"},
 		"large headers":           {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"h": strings.Repeat("v", 8<<10)}}, "frame.headers"},
 		"large payload":           {&fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 1<<20+1)}, "frame.payload"},
-		"expected sequence 2^63":  {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &tooLarge}, "frame.expected_sequence"},
-		"expected epoch 2^63":     {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &tooLarge}, "frame.expected_epoch"},
+		"expected sequence 2^63":  {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &aboveMaxInt64}, "frame.expected_sequence"},
+		"expected epoch 2^63":     {&fanfarev1.FrameInput{Channel: "c", ExpectedSequence: &one, ExpectedEpoch: &aboveMaxInt64}, "frame.expected_epoch"},
 		"ephemeral with key":      {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, IdempotencyKey: "k"}, "frame.idempotency_key"},
 		"ephemeral with sequence": {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedSequence: &one}, "frame.expected_sequence"},
 		"ephemeral with epoch":    {&fanfarev1.FrameInput{Channel: "c", Ephemeral: true, ExpectedEpoch: &one}, "frame.expected_epoch"},
@@ -63,10 +63,10 @@ func TestPublish_Validation(t *testing.T) {
 
 func TestPublishBatch_Validation(t *testing.T) {
 	t.Parallel()
-	frames := func(n, payload int) []*fanfarev1.FrameInput {
+	frames := func(n, payloadBytes int) []*fanfarev1.FrameInput {
 		out := make([]*fanfarev1.FrameInput, n)
 		for i := range out {
-			out[i] = &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, payload)}
+			out[i] = &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, payloadBytes)}
 		}
 		return out
 	}
@@ -94,7 +94,7 @@ func TestPublishBatch_Validation(t *testing.T) {
 
 func TestSubscribe_Validation(t *testing.T) {
 	t.Parallel()
-	tooLarge := uint64(1 << 63)
+	aboveMaxInt64 := uint64(1 << 63)
 	for name, test := range map[string]struct {
 		req   *fanfarev1.SubscribeRequest
 		field string
@@ -102,8 +102,8 @@ func TestSubscribe_Validation(t *testing.T) {
 		"no channel":                          {&fanfarev1.SubscribeRequest{}, "channel"},
 		"oldest set to false":                 {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Oldest{}}, "oldest"},
 		"live set to false":                   {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_Live{}}, "live"},
-		"epoch 2^63":                          {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: tooLarge}}}, "after.epoch"},
-		"sequence 2^63":                       {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: tooLarge}}}, "after.sequence"},
+		"epoch 2^63":                          {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Epoch: aboveMaxInt64}}}, "after.epoch"},
+		"sequence 2^63":                       {&fanfarev1.SubscribeRequest{Channel: "c", Start: &fanfarev1.SubscribeRequest_After{After: &fanfarev1.Position{Sequence: aboveMaxInt64}}}, "after.sequence"},
 		"terminal escape sequence in channel": {&fanfarev1.SubscribeRequest{Channel: "a\x1b[2J"}, "channel"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -115,7 +115,7 @@ func TestSubscribe_Validation(t *testing.T) {
 func TestServer_ReadAndCloseValidation(t *testing.T) {
 	t.Parallel()
 	s := testServer(nil)
-	tooLarge := uint64(1 << 63)
+	aboveMaxInt64 := uint64(1 << 63)
 	for name, test := range map[string]struct {
 		call  func(context.Context) error
 		field string
@@ -129,7 +129,7 @@ func TestServer_ReadAndCloseValidation(t *testing.T) {
 			return err
 		}, "limit"},
 		"read position too large": {func(ctx context.Context) error {
-			_, err := s.ReadFrames(ctx, &fanfarev1.ReadFramesRequest{Channel: "c", After: &fanfarev1.Position{Sequence: tooLarge}})
+			_, err := s.ReadFrames(ctx, &fanfarev1.ReadFramesRequest{Channel: "c", After: &fanfarev1.Position{Sequence: aboveMaxInt64}})
 			return err
 		}, "after.sequence"},
 		"get without channel": {func(ctx context.Context) error {
@@ -145,7 +145,7 @@ func TestServer_ReadAndCloseValidation(t *testing.T) {
 			return err
 		}, "channel"},
 		"close epoch too large": {func(ctx context.Context) error {
-			_, err := s.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: "c", ExpectedEpoch: &tooLarge})
+			_, err := s.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: "c", ExpectedEpoch: &aboveMaxInt64})
 			return err
 		}, "expected_epoch"},
 	} {

@@ -25,12 +25,12 @@ func (s *testStore) publishPayloads(t *testing.T, payloads ...string) []backlog.
 	return positions
 }
 
-// loadAll loads testStream and also returns the origin, a number that changes when the
-// database restarts, fails over or is restored. Loaded.Verified holds the position of each
-// sequence number in verify.
-func (s *testStore) loadAll(t *testing.T, verify ...uint64) (backlog.Loaded, uint64) {
+// loadAll loads testStream and returns it with the origin, a number that changes when the
+// database restarts, fails over or is restored. It also looks up the position of each given
+// sequence number and returns those positions in Loaded.Verified.
+func (s *testStore) loadAll(t *testing.T, sequences ...uint64) (backlog.Loaded, uint64) {
 	t.Helper()
-	request := backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, Verify: verify}
+	request := backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, Verify: sequences}
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{request})
 	require.NoError(t, err)
 	return result.Streams[0], result.Origin
@@ -58,9 +58,9 @@ func requirePageError(t *testing.T, s *testStore, after backlog.Position, want e
 func TestFailover_RestartKeepsPositions(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
-	u := server.URL("postgres")
-	migrate(t, u, "")
-	s := openStoreOn(t, Config{URL: u})
+	dbURL := server.URL("postgres")
+	migrate(t, dbURL, "")
+	s := openStoreOn(t, Config{URL: dbURL})
 	oldPositions := s.publishPayloads(t, "1", "2", "3")
 	_, origin := s.loadAll(t)
 	for _, mode := range []string{"fast", "immediate"} {
@@ -99,57 +99,58 @@ func TestFailover_DetectsLostFrames(t *testing.T) {
 	primary := pgtest.Start(t)
 	migrate(t, primary.URL("postgres"), "")
 	oldStore := openStoreOn(t, Config{URL: primary.URL("postgres")})
-	kept := oldStore.publishPayloads(t, "1", "2", "3")
+	keptPositions := oldStore.publishPayloads(t, "1", "2", "3")
 	_, origin := oldStore.loadAll(t)
 	standby := primary.Standby()
-	u := standby.URL("postgres")
+	dbURL := standby.URL("postgres")
 	testenv.Eventually(t, "the first frames to replicate", func() bool {
-		return query[bool](t, u, "select to_regclass('fanfare.streams') is not null") && query[int](t, u, "select coalesce(max(head), 0) from fanfare.streams") == 3
+		return query[bool](t, dbURL, "select to_regclass('fanfare.streams') is not null") && query[int](t, dbURL, "select coalesce(max(head), 0) from fanfare.streams") == 3
 	})
-	execute(t, u, "alter system set primary_conninfo = ''")
-	execute(t, u, "select pg_reload_conf()")
+	execute(t, dbURL, "alter system set primary_conninfo = ''")
+	execute(t, dbURL, "select pg_reload_conf()")
 	testenv.Eventually(t, "replication to stop", func() bool {
-		return query[int](t, u, "select count(*) from pg_stat_wal_receiver") == 0
+		return query[int](t, dbURL, "select count(*) from pg_stat_wal_receiver") == 0
 	})
-	lost := oldStore.publishPayloads(t, "lost 4", "lost 5")
+	lostPositions := oldStore.publishPayloads(t, "lost 4", "lost 5")
 	oldStore.stop()
 	primary.Stop("immediate")
-	execute(t, u, "select pg_promote()")
+	execute(t, dbURL, "select pg_promote()")
 
-	newStore := openStoreOn(t, Config{URL: u})
+	newStore := openStoreOn(t, Config{URL: dbURL})
 	_, newOrigin := newStore.loadAll(t)
 	require.NotEqual(t, origin, newOrigin)
-	requirePageError(t, newStore, lost[0], backlog.ErrEpochGone) // past the stream's newest frame
-	republished := newStore.publishPayloads(t, "other 4", "other 5", "6")
-	require.Equal(t, lost[0].Sequence, republished[0].Sequence)
+	requirePageError(t, newStore, lostPositions[0], backlog.ErrEpochGone) // past the stream's newest frame
+	newPositions := newStore.publishPayloads(t, "other 4", "other 5", "6")
+	require.Equal(t, lostPositions[0].Sequence, newPositions[0].Sequence)
 	loaded, _ := newStore.loadAll(t, 3, 4, 5)
-	require.Equal(t, kept[2], loaded.Verified[0])
-	for i, p := range lost {
+	require.Equal(t, keptPositions[2], loaded.Verified[0])
+	for i, p := range lostPositions {
 		require.NotEqual(t, p, loaded.Verified[i+1])
 		require.NotZero(t, loaded.Verified[i+1].Epoch)
 		requirePageError(t, newStore, p, backlog.ErrEpochGone)
 	}
-	requirePage(t, newStore, kept[2], "other 4", "other 5", "6")
+	requirePage(t, newStore, keptPositions[2], "other 4", "other 5", "6")
 }
 
-// A restored disk snapshot keeps the database OID and filenodes, so the origin changes only
-// because the server has a new start time. The test simulates the restore by deleting the
-// last frame and restarting the server.
+// The inputs to the origin include the database OID, table filenodes and the server's start
+// time. Restoring a disk snapshot changes only the start time, which must be enough to
+// detect the restore. The test simulates the restore by deleting the last frame and
+// restarting the server.
 func TestFailover_DetectsRestoredSnapshot(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
-	u := server.URL("postgres")
-	migrate(t, u, "")
-	oldStore := openStoreOn(t, Config{URL: u})
+	dbURL := server.URL("postgres")
+	migrate(t, dbURL, "")
+	oldStore := openStoreOn(t, Config{URL: dbURL})
 	positions := oldStore.publishPayloads(t, "1", "2", "lost 3")
 	oldStore.stop()
-	execute(t, u, "delete from fanfare.channel_frames where sequence = 3")
-	execute(t, u, "update fanfare.streams set head = 2")
+	execute(t, dbURL, "delete from fanfare.channel_frames where sequence = 3")
+	execute(t, dbURL, "update fanfare.streams set head = 2")
 	server.Restart("fast")
-	newStore := openStoreOn(t, Config{URL: u})
-	republished := newStore.publishPayloads(t, "other 3")
-	require.EqualValues(t, 3, republished[0].Sequence)
-	require.NotEqual(t, positions[2], republished[0])
+	newStore := openStoreOn(t, Config{URL: dbURL})
+	newPositions := newStore.publishPayloads(t, "other 3")
+	require.EqualValues(t, 3, newPositions[0].Sequence)
+	require.NotEqual(t, positions[2], newPositions[0])
 	requirePageError(t, newStore, positions[2], backlog.ErrEpochGone)
 	requirePage(t, newStore, positions[1], "other 3")
 }
@@ -163,8 +164,8 @@ func TestFailover_OriginMismatchResetsPools(t *testing.T) {
 	proxy := pgtest.Proxy(t, first.URL("postgres"))
 	s := openStoreOn(t, Config{URL: proxy.URL(first.URL("postgres"))})
 	_, oldOrigin := s.loadAll(t)
-	direct := openStoreOn(t, Config{URL: second.URL("postgres")})
-	_, wantOrigin := direct.loadAll(t)
+	directStore := openStoreOn(t, Config{URL: second.URL("postgres")})
+	_, wantOrigin := directStore.loadAll(t)
 	_, err := s.ReadPage(t.Context(), oldOrigin, backlog.PageRequest{Stream: testStream})
 	require.NoError(t, err)
 
@@ -176,7 +177,7 @@ func TestFailover_OriginMismatchResetsPools(t *testing.T) {
 	require.Equal(t, wantOrigin, result.Origin)
 	_, err = s.ReadPage(t.Context(), wantOrigin, backlog.PageRequest{Stream: testStream})
 	require.NoError(t, err)
-	direct.publishPayloads(t, "published directly")
+	directStore.publishPayloads(t, "published directly")
 	positions := s.publishPayloads(t, "published through the proxy")
 	require.EqualValues(t, 2, positions[0].Sequence)
 }
@@ -188,7 +189,8 @@ func TestFailover_RejectsStandbyReads(t *testing.T) {
 	migrate(t, primary.URL("postgres"), "")
 	standby := primary.Standby()
 	proxy := pgtest.Proxy(t, primary.URL("postgres"))
-	// Allow connections to the standby, as a pooler could switch to one at any time.
+	// Allow connections to the standby, because a connection pooler could route queries to a
+	// standby at any time.
 	s := openStoreOn(t, Config{URL: proxy.URL(primary.URL("postgres")) + "&target_session_attrs=prefer-standby"})
 	proxy.SetTarget(t, standby.URL("postgres"))
 	s.loadPool.Reset()

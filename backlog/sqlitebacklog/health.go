@@ -34,7 +34,7 @@ func (s *Store) Ping(ctx context.Context) error {
 	if err := s.checkWritable(); err != nil {
 		return fmt.Errorf("%w: ping: %w", backlog.ErrUnavailable, err)
 	}
-	return s.pingExternalLock(ctx)
+	return s.checkExternalLock(ctx)
 }
 
 // errReadOnly means the database became read-only after Open.
@@ -64,10 +64,11 @@ var errLocked = errors.New("database is locked by another process; stop that pro
 // pingWriterTimeout is how long Ping waits for the write connection.
 const pingWriterTimeout = 100 * time.Millisecond
 
-// pingExternalLock fails if a write found the database locked by another process and the
-// lock is still held. It checks by trying to take the lock. Waiting for the next write
-// would not work, because a server that is not ready may receive no publishes.
-func (s *Store) pingExternalLock(ctx context.Context) error {
+// checkExternalLock fails if a write found the database locked by another process and the
+// lock is still held. It checks by trying to take the lock. It cannot rely on the next
+// write to notice that the lock is free, because a server that fails its readiness check
+// may receive no more writes.
+func (s *Store) checkExternalLock(ctx context.Context) error {
 	if !s.lockedExternally.Load() {
 		return nil
 	}

@@ -15,14 +15,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// publishTo publishes n frames to each of a channel's streams. scopes is the number of
-// streams, whose scopes are "0", "1" and so on.
-func (s *runningStore) publishTo(t *testing.T, channel string, scopes, n int) {
+// publishToStreams publishes framesPerStream frames to each of numStreams streams in a
+// channel. The streams have the scopes "0", "1" and so on.
+func (s *runningStore) publishToStreams(t *testing.T, channel string, numStreams, framesPerStream int) {
 	t.Helper()
 	var batch []backlog.Publication
-	for i := range scopes * n {
-		batch = append(batch, backlog.Publication{Stream: backlog.StreamName{Channel: channel, Scope: fmt.Sprint(i / n)}, Payload: []byte("x")})
-		if len(batch) == backlog.MaxBatchFrames || i == scopes*n-1 {
+	for i := range numStreams * framesPerStream {
+		batch = append(batch, backlog.Publication{Stream: backlog.StreamName{Channel: channel, Scope: fmt.Sprint(i / framesPerStream)}, Payload: []byte("x")})
+		if len(batch) == backlog.MaxBatchFrames || i == numStreams*framesPerStream-1 {
 			_, err := s.PublishBatch(t.Context(), batch)
 			require.NoError(t, err)
 			batch = batch[:0]
@@ -30,7 +30,7 @@ func (s *runningStore) publishTo(t *testing.T, channel string, scopes, n int) {
 	}
 }
 
-func (s *runningStore) count(t *testing.T, table string) int {
+func (s *runningStore) countRows(t *testing.T, table string) int {
 	t.Helper()
 	return query[int](t, s, "select count(*) from "+table)
 }
@@ -40,15 +40,16 @@ func (s *runningStore) setPolicy(t *testing.T, p backlog.Policy) {
 	require.NoError(t, s.SetPolicy(t.Context(), p))
 }
 
-// Every table has more expired rows than one janitor transaction deletes.
+// The janitor is the background job that deletes expired data. This test gives every table
+// more expired rows than one transaction deletes, so the janitor needs several batches.
 func TestJanitor_MultipleBatches(t *testing.T) {
 	t.Parallel()
 	testenv.Integration(t)
 	s := openRunning(t, Config{Path: MemoryPath})
 	const streams = scanPageSize + 20
-	s.publishTo(t, "many", streams, 1)
-	s.publishTo(t, "many", 3*trimBatchSize, 1)
-	s.publishTo(t, "long", 1, 2*int(sweepBudget.frames)+5)
+	s.publishToStreams(t, "many", streams, 1)
+	s.publishToStreams(t, "many", 3*trimBatchSize, 1)
+	s.publishToStreams(t, "long", 1, 2*int(sweepBudget.frames)+5)
 	now := time.Now().UnixMicro()
 	s.execute(t, `insert into idempotency_keys with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
 		select 'c', '', i, x'', 1, i, ?2 from n`, 2*minKeyBatchSize+5, now-(48*time.Hour).Microseconds())
@@ -66,22 +67,22 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 		select i, 'r', i, 1, 1, 1, 0, 1, ?2, ?2 from n`, 3*trimBatchSize, now)
 
 	// Expired frames are kept for a grace period, so this sweep deletes only idempotency keys.
-	frames := s.count(t, "channel_frames")
+	frames := s.countRows(t, "channel_frames")
 	s.sweep(t)
-	require.Equal(t, 1, s.count(t, "idempotency_keys"))
-	require.Equal(t, frames, s.count(t, "channel_frames"))
+	require.Equal(t, 1, s.countRows(t, "idempotency_keys"))
+	require.Equal(t, frames, s.countRows(t, "channel_frames"))
 
 	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(1))})
 	s.sweepAfterGrace(t)
-	require.Zero(t, s.count(t, "retired_streams"))
-	require.Equal(t, streams+1, s.count(t, "channel_frames"))
+	require.Zero(t, s.countRows(t, "retired_streams"))
+	require.Equal(t, streams+1, s.countRows(t, "channel_frames"))
 	require.Zero(t, query[int](t, s, "select count(*) from streams where floor <> head - 1 or stored_bytes <> (select coalesce(sum(size), 0) from channel_frames f where f.stream_id = streams.stream_id)"))
 
 	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(0)), StreamRetention: new(time.Hour)})
 	s.execute(t, "update streams set updated = updated - ?", (2 * time.Hour).Microseconds())
 	s.sweepAfterGrace(t)
 	s.sweep(t)
-	require.Zero(t, s.count(t, "streams")+s.count(t, "channel_frames"))
+	require.Zero(t, s.countRows(t, "streams")+s.countRows(t, "channel_frames"))
 }
 
 // The grace_rows and grace_bytes settings limit how many frames beyond the backlog are kept
@@ -135,7 +136,7 @@ func TestTrim_Budget(t *testing.T) {
 		budget trimBudget
 		want   int64
 	}{
-		// The rows run in order on the same stream, which starts with 49 expired frames.
+		// The cases run in order on the same stream, which starts with 49 expired frames.
 		{trimBudget{frames: 5, bytes: 1 << 20}, 5},
 		{trimBudget{frames: 100, bytes: 1000}, 10},
 		{trimBudget{frames: 100, bytes: 1}, 1},
@@ -159,9 +160,9 @@ func TestTrim_OnPublish(t *testing.T) {
 	s.setPolicy(t, backlog.Policy{Prefix: true, Backlog: new(uint64(10))})
 	s.execute(t, "update settings set grace = -1")
 	for range 4 {
-		s.publishTo(t, "busy", 1, 100)
+		s.publishToStreams(t, "busy", 1, 100)
 	}
-	require.LessOrEqual(t, s.count(t, "channel_frames"), 100+trimEvery)
+	require.LessOrEqual(t, s.countRows(t, "channel_frames"), 100+trimEvery)
 }
 
 func TestJanitor_RetriesAndLogsOnce(t *testing.T) {
@@ -176,7 +177,7 @@ func TestJanitor_RetriesAndLogsOnce(t *testing.T) {
 	const message = "remove idempotency keys"
 	testenv.Eventually(t, "the failure is logged", func() bool { return strings.Contains(log.String(), message) })
 	s.execute(t, "alter table hidden rename to idempotency_keys")
-	testenv.Eventually(t, "the key is removed", func() bool { return s.count(t, "idempotency_keys") == 0 })
+	testenv.Eventually(t, "the key is removed", func() bool { return s.countRows(t, "idempotency_keys") == 0 })
 	require.Len(t, log.Lines(message), 1)
 }
 
@@ -222,12 +223,12 @@ func TestSleep(t *testing.T) {
 
 // When the system clock jumps forward or backward, frames must not expire early or be kept
 // forever, and their timestamps must stay in order.
-func TestJanitor_ClockSteps(t *testing.T) {
+func TestJanitor_ClockJumps(t *testing.T) {
 	t.Parallel()
 	for _, jump := range []time.Duration{5 * time.Hour, -5 * time.Hour} {
 		t.Run(jump.String(), func(t *testing.T) {
-			fake := newFakeClock()
-			s := openRunningWithClock(t, fileConfig(t), &fake.clock)
+			testClock := newFakeClock()
+			s := openRunningWithClock(t, fileConfig(t), &testClock.clock)
 			s.setPolicy(t, backlog.Policy{Channel: "age-limited", RetentionAge: new(time.Hour)})
 			s.setPolicy(t, backlog.Policy{Channel: "no-backlog", Backlog: new(uint64(0))})
 			grace := 30 * time.Second
@@ -246,31 +247,31 @@ func TestJanitor_ClockSteps(t *testing.T) {
 				require.Equal(t, want, sweepAndCount(), when)
 			}
 			publish := func() {
-				s.publishTo(t, "age-limited", 1, 1)
-				s.publishTo(t, "no-backlog", 1, 1)
+				s.publishToStreams(t, "age-limited", 1, 1)
+				s.publishToStreams(t, "no-backlog", 1, 1)
 			}
 			publish()
-			fake.advance(grace - 5*time.Second)
+			testClock.advance(grace - 5*time.Second)
 			publish()
-			fake.step(jump)
+			testClock.step(jump)
 			expect("after the jump", [2]int{2, 2})
 			publish()
 			states, err := s.ListStreams(t.Context(), "age-limited", backlog.StreamName{}, 1)
 			require.NoError(t, err)
 			require.Zero(t, states[0].Base.Sequence)
 			require.Zero(t, query[int](t, s, "select count(*) from channel_frames f join channel_frames g using (stream_id) where f.sequence < g.sequence and f.created > g.created"))
-			fake.advance(4 * time.Second)
+			testClock.advance(4 * time.Second)
 			expect("within the grace period", [2]int{3, 3})
 			extraRetention := max(-jump, 0) // setting the clock back extends retention
-			fake.advance(2*time.Second + extraRetention)
+			testClock.advance(2*time.Second + extraRetention)
 			expect("after the first frame's grace period", [2]int{3, 2})
-			fake.advance(grace)
+			testClock.advance(grace)
 			expect("after the grace period", [2]int{3, 0})
-			fake.advance(time.Hour)
+			testClock.advance(time.Hour)
 			expect("after the retention age", [2]int{0, 0})
-			fake.advance(8 * 24 * time.Hour)
+			testClock.advance(8 * 24 * time.Hour)
 			sweepAndCount()
-			require.Zero(t, s.count(t, "streams"))
+			require.Zero(t, s.countRows(t, "streams"))
 		})
 	}
 }

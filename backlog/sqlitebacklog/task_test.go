@@ -28,7 +28,7 @@ func TestTasks_UpgradeAndConfiguredRetention(t *testing.T) {
 	_, err = s.CancelTask(t.Context(), task.ID)
 	require.NoError(t, err)
 	s.sweep(t)
-	require.Zero(t, s.count(t, "task_contents"))
+	require.Zero(t, s.countRows(t, "task_contents"))
 }
 
 // The cost of these queries must not grow with the number of stored tasks.

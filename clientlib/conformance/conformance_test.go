@@ -41,7 +41,7 @@ func TestConformance(t *testing.T) {
 	require.NoError(t, err)
 	// Authentication cases do not stop replicas, so all agents share one cluster for them.
 	authCluster := newCluster(t, authFlags(t)...)
-	for name, command := range agents(t) {
+	for name, command := range agentCommands(t) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			modes := []string{"subscribe"}
@@ -95,13 +95,13 @@ func runCase(t *testing.T, c *cluster, command []string, tc testCase, session bo
 	}
 }
 
-// agents returns the commands of the agents to test, by language.
-func agents(t *testing.T) map[string][]string {
+// agentCommands returns the commands of the agents to test, by language.
+func agentCommands(t *testing.T) map[string][]string {
 	if command := os.Getenv(agentEnvVar); command != "" {
 		return map[string][]string{"custom": strings.Fields(command)}
 	}
-	project := installAgent(t, "python")
-	python, script := filepath.Join(project, "bin", "python"), filepath.Join(project, "conformance_agent.py")
+	installDir := installAgent(t, "python")
+	python, script := filepath.Join(installDir, "bin", "python"), filepath.Join(installDir, "conformance_agent.py")
 	return map[string][]string{
 		"go":             {testenv.Build(t, "clientlib/conformance/goagent")},
 		"python":         {python, script},
@@ -112,10 +112,10 @@ func agents(t *testing.T) map[string][]string {
 
 // installAgent installs a client's built package and its agent into a new directory.
 func installAgent(t *testing.T, language string) string {
-	project := t.TempDir()
-	output, err := exec.CommandContext(t.Context(), filepath.Join("..", language, "install-agent.sh"), project).CombinedOutput()
+	installDir := t.TempDir()
+	output, err := exec.CommandContext(t.Context(), filepath.Join("..", language, "install-agent.sh"), installDir).CombinedOutput()
 	require.NoError(t, err, "%s", output)
-	return project
+	return installDir
 }
 
 //go:embed cases/*.json
@@ -216,7 +216,8 @@ type subscribeStep struct {
 	Start json.RawMessage `json:"start"`
 }
 
-// replicaStep selects all replicas, or the one serving the subscription to a scope.
+// replicaStep selects all replicas, or the replica that serves the subscription to the
+// scope named in Serving.
 type replicaStep struct {
 	Serving string `json:"serving"`
 	All     bool   `json:"all"`
@@ -225,7 +226,8 @@ type replicaStep struct {
 // expectStep lists a subscription's next events.
 type expectStep struct {
 	ID string `json:"id"`
-	// Resumed also waits until the subscription has been interrupted and has caught up again.
+	// If Resumed is true, the step also waits until the subscription has been interrupted and
+	// has caught up again.
 	Resumed bool          `json:"resumed"`
 	Events  []expectation `json:"events"`
 }

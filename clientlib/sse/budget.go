@@ -53,8 +53,8 @@ func (b *budget) acquire(e *entry) bool {
 		return false
 	}
 	e.refs++
-	b.addLocked(e.size - e.charged) // e.size grows each time the event is encoded in a new format
-	e.charged = e.size
+	b.addLocked(e.size - e.chargedBytes) // e.size grows each time the event is encoded in a new format
+	e.chargedBytes = e.size
 	return true
 }
 
@@ -63,8 +63,8 @@ func (b *budget) release(e *entry) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if e.refs--; e.refs == 0 {
-		b.addLocked(-e.charged)
-		e.charged = 0
+		b.addLocked(-e.chargedBytes)
+		e.chargedBytes = 0
 	}
 }
 

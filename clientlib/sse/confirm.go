@@ -154,7 +154,7 @@ func (r *relay) hasReached(state *clientlib.Subscribed) bool {
 	case !r.started:
 		return false
 	case r.sealedLocked() && state.Sealed:
-		return r.closedEvent.after == head
+		return r.closedEvent.position == head
 	case head.IsZero(): // the stream does not exist
 		return r.position.IsZero()
 	case state.ResumeAfter.IsZero(): // the stream is closed

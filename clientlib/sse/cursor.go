@@ -272,13 +272,13 @@ func (c *cursor) emitPage(b *batch) {
 func (c *cursor) emit(b *batch, e *entry) {
 	switch e.kind {
 	case kindDurable:
-		c.position = e.after
+		c.position = e.position
 		b.add(c, outFrame, e.blocks[c.format])
 	case kindGap:
-		c.position, c.caughtUp = e.after, false
+		c.position, c.caughtUp = e.position, false
 		b.add(c, outGap, e.blocks[c.format])
 	case kindSealed:
-		c.position, c.done = e.after, true
+		c.position, c.done = e.position, true
 		b.add(c, outSealed, e.blocks[c.format])
 	case kindClosed:
 		c.done = true

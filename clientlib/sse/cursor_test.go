@@ -217,7 +217,7 @@ func TestCursor_EphemeralGapAfterClientReconnects(t *testing.T) {
 		f.publishEphemeral("1", "y")
 		resumedClient.expect("y")
 		newClient.expect("y")
-		require.Zero(t, newClient.ephemeralGaps())
+		require.Zero(t, newClient.countEphemeralGaps())
 	}
 }
 
@@ -234,14 +234,14 @@ func TestCursor_EphemeralGapAfterRelayReconnects(t *testing.T) {
 	for _, frame := range []string{"2 after", "3 after"} {
 		u.publishEphemeral()
 		b.await(frame)
-		require.Equal(t, 1, b.ephemeralGaps())
+		require.Equal(t, 1, b.countEphemeralGaps())
 	}
 
 	u.interrupt()
 	b.await("EPHEMERAL_MAYBE_MISSED")
 	u.publishEphemeral()
 	b.await("4 after")
-	require.Equal(t, 2, b.ephemeralGaps())
+	require.Equal(t, 2, b.countEphemeralGaps())
 }
 
 func TestCursor_ReportsTrimmedStart(t *testing.T) {

@@ -33,7 +33,7 @@ type fixture struct {
 	*sse.Handler
 	t       *testing.T
 	client  *clientlib.Client
-	replica *servicetest.Replica // nil with a fake upstream
+	replica *servicetest.Replica // nil if the Fanfare server is a fake
 	addr    string
 	dial    func(ctx context.Context, network, addr string) (net.Conn, error)
 	http    *http.Client
@@ -272,7 +272,7 @@ func (b *browser) expectReconnect(reason, lastEventID string) {
 	b.expectEnd()
 }
 
-func (b *browser) ephemeralGaps() int {
+func (b *browser) countEphemeralGaps() int {
 	return strings.Count(strings.Join(b.seen, "\n"), "EPHEMERAL_MAYBE_MISSED")
 }
 

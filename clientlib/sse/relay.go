@@ -119,7 +119,7 @@ func (r *relay) sealedLocked() bool { return r.closedEvent != nil && r.closedEve
 // is not notified if the stream is later closed or removed.
 func (r *relay) expireIfUnsealed(state *clientlib.Subscribed) bool {
 	r.mu.RLock()
-	stale := r.sealedLocked() && (!state.Sealed || state.Head != r.closedEvent.after)
+	stale := r.sealedLocked() && (!state.Sealed || state.Head != r.closedEvent.position)
 	r.mu.RUnlock()
 	if !stale {
 		return false
@@ -203,11 +203,11 @@ func (r *relay) handleGapLocked(g *clientlib.Gap) {
 	r.oldest = g.Oldest
 	if g.Reason == clientlib.EphemeralMaybeMissed {
 		r.ephemeral = true
-		r.addLocked(newNotice(kindEphemeralGap, r.position, nil))
+		r.addLocked(newControlEntry(kindEphemeralGap, r.position, nil))
 		return
 	}
 	r.caughtUp = false
-	r.addLocked(newNotice(kindGap, g.ResumeAfter, gapBlock(r.stream, g)))
+	r.addLocked(newControlEntry(kindGap, g.ResumeAfter, gapBlock(r.stream, g)))
 	r.startSegmentLocked(g.ResumeAfter, g.Head)
 }
 
@@ -230,7 +230,7 @@ func (r *relay) setListeningLocked(listening bool) {
 	}
 	r.listening = listening
 	if r.ring.end > 0 || !listening {
-		r.addLocked(newNotice(kindStatus, r.position, statusBlock(r.stream, listening)))
+		r.addLocked(newControlEntry(kindStatus, r.position, statusBlock(r.stream, listening)))
 	}
 }
 

@@ -25,34 +25,36 @@ const (
 )
 
 // replayable reports whether ring entries of this kind can also appear in a page of older
-// frames fetched from a server. A client receives such entries only if they follow its
-// position. Other entries go to every client that was subscribed when they arrived.
+// frames fetched from a server. A replayable entry is sent to a client only if the entry
+// comes after the client's position. Any other entry is sent to every client that was
+// subscribed when the entry arrived.
 func (k entryKind) replayable() bool { return k == kindDurable || k == kindGap }
 
 // entry is an event encoded once for all clients. It is immutable once shared, except
 // that formats may be added under the relay's mutex.
 type entry struct {
 	kind entryKind
-	// after is the stream's position after the event.
-	after clientlib.Position
+	// position is the stream's position after the event.
+	position clientlib.Position
 	// frame is nil for control events.
 	frame *clientlib.Frame
 	// blocks holds the encoded event in each requested format.
 	blocks [numFormats][]byte
 	size   int
-	// refs counts the connections writing a large ring entry. budget.mu guards it.
+	// refs is the number of connections that are writing this entry to a client. It is
+	// tracked only for entries too large for a normal write batch. budget.mu guards it.
 	refs int
-	// charged is the number of bytes counted against Config.MaxReplayBytes. budget.mu
-	// guards it.
-	charged int
+	// chargedBytes is the number of bytes counted against Config.MaxReplayBytes while refs is
+	// positive. budget.mu guards it.
+	chargedBytes int
 }
 
 // entryOverhead approximates an entry's fixed memory cost.
 const entryOverhead = 256
 
 // newEntry encodes a frame in the given formats.
-func newEntry(stream clientlib.Stream, f *clientlib.Frame, after clientlib.Position, formats [numFormats]bool) *entry {
-	e := &entry{kind: kindDurable, after: after, frame: f, size: entryOverhead + len(f.Payload)}
+func newEntry(stream clientlib.Stream, f *clientlib.Frame, position clientlib.Position, formats [numFormats]bool) *entry {
+	e := &entry{kind: kindDurable, position: position, frame: f, size: entryOverhead + len(f.Payload)}
 	if f.Ephemeral {
 		e.kind = kindEphemeral
 	}
@@ -64,9 +66,9 @@ func newEntry(stream clientlib.Stream, f *clientlib.Frame, after clientlib.Posit
 	return e
 }
 
-// newNotice returns an entry for a control event, which is the same in all formats.
-func newNotice(k entryKind, after clientlib.Position, block []byte) *entry {
-	return &entry{kind: k, after: after, blocks: [numFormats][]byte{block, block}, size: entryOverhead + len(block)}
+// newControlEntry returns an entry for a control event, which is the same in all formats.
+func newControlEntry(k entryKind, position clientlib.Position, block []byte) *entry {
+	return &entry{kind: k, position: position, blocks: [numFormats][]byte{block, block}, size: entryOverhead + len(block)}
 }
 
 func newClosedEntry(stream clientlib.Stream, closed *clientlib.Closed) *entry {
@@ -74,10 +76,11 @@ func newClosedEntry(stream clientlib.Stream, closed *clientlib.Closed) *entry {
 	if closed.Sealed {
 		kind = kindSealed
 	}
-	return newNotice(kind, closed.Last, closedBlock(stream, closed))
+	return newControlEntry(kind, closed.Last, closedBlock(stream, closed))
 }
 
-// encode adds a format and returns the number of bytes added.
+// encode encodes the entry in the given format, unless it already has that format. It
+// returns the number of bytes by which the entry grew.
 func (e *entry) encode(stream clientlib.Stream, encoding format) int {
 	if e.frame == nil || e.blocks[encoding] != nil {
 		return 0
@@ -89,8 +92,8 @@ func (e *entry) encode(stream clientlib.Stream, encoding format) int {
 
 func (e *entry) isEphemeral() bool { return e.kind == kindEphemeral || e.kind == kindEphemeralGap }
 
-// ring caches a stream's newest entries. Indexes increase forever; the ring holds those
-// in [base, end).
+// ring caches a stream's newest entries. Each new entry gets the next index, and indexes
+// never wrap around. The ring holds the entries with indexes in [base, end).
 type ring struct {
 	entries   []*entry
 	base, end uint64
@@ -149,7 +152,7 @@ func (r *ring) evictOldest() {
 	case e.isEphemeral():
 		r.lostEphemeralEnd = max(r.lostEphemeralEnd, r.base+1)
 	case e.kind == kindDurable && r.base >= r.segmentStart:
-		r.basePosition, r.awaitsReopen = e.after, false
+		r.basePosition, r.awaitsReopen = e.position, false
 	}
 	r.base++
 	r.bytes -= e.size
@@ -182,13 +185,13 @@ func (r *ring) findFrame(p clientlib.Position) (index uint64, ok bool) {
 	first := max(r.segmentStart, r.base)
 	n := r.end - first
 	i := uint64(sort.Search(int(n), func(i int) bool {
-		return r.at(first+uint64(i)).after.Sequence >= p.Sequence
+		return r.at(first+uint64(i)).position.Sequence >= p.Sequence
 	}))
-	// Entries that are not durable frames repeat the preceding frame's position. If the
-	// search finds such an entry first, the frame itself has been evicted.
 	if i == n {
 		return 0, false
 	}
+	// Entries that are not durable frames repeat the preceding frame's position. If the
+	// search finds such an entry first, the frame itself has been evicted.
 	e := r.at(first + i)
-	return first + i, e.kind == kindDurable && e.after == p
+	return first + i, e.kind == kindDurable && e.position == p
 }

@@ -41,7 +41,8 @@ func startIssuer(t *testing.T) *issuerServer {
 	server := &issuerServer{}
 	httpServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		server.fetchCount.Add(1)
-		// Avoid pooled connections: closing any parallel test's server closes them wg.
+		// Disable connection reuse. When a parallel test closes its httptest.Server, all idle
+		// connections in http.DefaultTransport are closed too.
 		w.Header().Set("Connection", "close")
 		server.mu.Lock()
 		respond := server.respond
@@ -84,8 +85,8 @@ func jwkSet(keys ...map[string]any) []byte {
 	return must(json.Marshal(map[string]any{"keys": keys}))
 }
 
-// permitRefetch resets the on-demand fetch rate limit.
-func permitRefetch(v *Verifier) {
+// resetFetchRateLimit lets the next token with an unknown key trigger a fetch immediately.
+func resetFetchRateLimit(v *Verifier) {
 	v.jwks.mu.Lock()
 	defer v.jwks.mu.Unlock()
 	v.jwks.limiter = rate.NewLimiter(rate.Every(jwksMinInterval), 1)
@@ -101,7 +102,7 @@ func TestJWKS_KeySelection(t *testing.T) {
 		map[string]any{"kty": "FUTURE", "kid": "future"},
 	))
 	v := newVerifier(t, Config{JWKSURL: server.url})
-	psSigner := signer{jwt.SigningMethodPS256, rsaSigner().key}
+	pssSigner := signer{jwt.SigningMethodPS256, rsaSigner().key}
 	for _, c := range []struct {
 		name  string
 		token string
@@ -110,9 +111,9 @@ func TestJWKS_KeySelection(t *testing.T) {
 		{"RSA", rsaSigner().sign(t, header("kid", "rsa")), nil},
 		{"EC", p256Signer().sign(t, header("kid", "ec")), nil},
 		{"Ed25519", ed25519Signer().sign(t, header("kid", "ed")), nil},
-		{"without kid", p256Signer().sign(t), nil},
+		{"token without kid", p256Signer().sign(t), nil},
 		{"key without kid", otherSigner.sign(t, header("kid", "another")), nil},
-		{"wrong algorithm", psSigner.sign(t, header("kid", "rsa")), ErrInvalid},
+		{"wrong algorithm", pssSigner.sign(t, header("kid", "rsa")), ErrInvalid},
 		{"encryption key", p384Signer().sign(t, header("kid", "encryption")), ErrInvalid},
 		{"HMAC secret in the key set", secretSigner().sign(t, header("kid", "secret")), ErrInvalid},
 		{"the kid of another key", p256Signer().sign(t, header("kid", "ed")), ErrInvalid},
@@ -146,8 +147,9 @@ func TestJWKS_Rotation(t *testing.T) {
 	assert.ErrorIs(t, verifyError(t, v, oldSigner.sign(t, header("kid", "old"), claim("again", true))), ErrInvalid)
 }
 
-// A token with a known kid and the wrong algorithm must not consume the rate limit
-// without fetching, or an attacker could block key rotation.
+// A token with a known key ID (kid) and the wrong algorithm must not use up the fetch rate
+// limit unless it actually causes a fetch. Otherwise an attacker could send such tokens to
+// keep the verifier from fetching new keys.
 func TestJWKS_WrongAlgorithmDoesNotBlockRotation(t *testing.T) {
 	server := startIssuer(t)
 	nextSigner := ecSigner(jwt.SigningMethodES256, elliptic.P256())
@@ -186,12 +188,13 @@ func TestJWKS_EmptySetRevokesKeys(t *testing.T) {
 }
 
 // A key published while a fetch is in flight needs a follow-up fetch. Otherwise an attacker
-// could start a fetch with a forged key ID (kid) just before a rotation, and its outdated
-// result would cause a non-retryable error for valid tokens.
+// could start a fetch with a forged key ID (kid) just before a rotation. That fetch would
+// return the old key set, and valid tokens signed with the new key would get a
+// non-retryable error.
 func TestJWKS_FollowUpFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := newSlowIssuer(t, jwkSet(jwk(p256Signer(), "old")))
-		start := server.fetches()
+		fetchesBefore := server.fetches()
 		forgedResult := server.verify(t, p256Signer().sign(t, header("kid", "forged")))
 		server.set = jwkSet(jwk(ed25519Signer(), "next"))
 		newKeyResult := server.verify(t, ed25519Signer().sign(t, header("kid", "next")))
@@ -210,7 +213,7 @@ func TestJWKS_FollowUpFetch(t *testing.T) {
 			t.Errorf("unknown key: got %v, want a non-retryable ErrInvalid", err)
 		}
 		require.ErrorIs(t, <-duringFollowUpResult, ErrUnknownKey)
-		require.EqualValues(t, 2, server.fetches()-start)
+		require.EqualValues(t, 2, server.fetches()-fetchesBefore)
 	})
 }
 
@@ -230,7 +233,7 @@ func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
 	check("after a successful fetch", false)
 	check("while rate-limited", true)
 	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
-	permitRefetch(v)
+	resetFetchRateLimit(v)
 	check("while the issuer is unavailable", true)
 	token = p256Signer().sign(t, header("kid", "ec"), claim("exp", "soon"))
 	check("known key with invalid claims", false)
@@ -326,13 +329,15 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 			t.Errorf("%s: unexpected log output %q", name, log.String())
 		}
 		server.serve(jwkSet(jwk(p256Signer(), "ec")))
-		permitRefetch(v)
+		resetFetchRateLimit(v)
 		assert.NoError(t, verifyError(t, v, validToken), "%s, after recovery", name)
 		if name == "empty key set" {
 			continue // a second empty set would revoke the keys
 		}
 		server.setHandler(outageHandler)
-		permitRefetch(v)
+		resetFetchRateLimit(v)
+		// The first token triggers a fetch that fails. The second token must still be verified
+		// with the cached key.
 		for _, token := range []string{p256Signer().sign(t, header("kid", "unknown")), p256Signer().sign(t, header("kid", "ec"), claim("x", 1))} {
 			_, err = v.Verify(t.Context(), token)
 		}
@@ -354,7 +359,7 @@ func TestJWKS_RedactsURLInLogs(t *testing.T) {
 	require.NoError(t, err)
 	assert.Contains(t, log.String(), server.url)
 	assert.Contains(t, log.String(), "EOF")
-	assert.NotContains(t, log.String(), "unter") // also matches the percent-encoded secret
+	assert.NotContains(t, log.String(), "unter") // the common part of "hunter1" to "hunter3" and "%68unter4"
 	assert.NotContains(t, log.String(), "api_key")
 }
 
@@ -367,7 +372,7 @@ func TestJWKS_CombinedWithStaticKeys(t *testing.T) {
 	}
 	secondSigner := ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	server.serve(jwkSet(jwk(secondSigner, "second")))
-	permitRefetch(v)
+	resetFetchRateLimit(v)
 	for _, s := range []signer{secondSigner, p256Signer()} {
 		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "second"))))
 	}
@@ -412,13 +417,13 @@ func TestJWKS_RefreshSchedule(t *testing.T) {
 	defer func() { http.DefaultTransport = transport }()
 	synctest.Test(t, func(t *testing.T) {
 		v := newVerifier(t, Config{JWKSURL: "http://issuer.example/keys"})
-		check := func(label string, want int64, last time.Time) {
+		check := func(label string, wantFetches int64, wantFetchedAt time.Time) {
 			t.Helper()
 			synctest.Wait()
 			v.jwks.mu.Lock()
 			defer v.jwks.mu.Unlock()
-			assert.Equal(t, want, fetchCount.Load(), label)
-			assert.WithinDuration(t, last, v.jwks.fetchedAt, 0, label)
+			assert.Equal(t, wantFetches, fetchCount.Load(), label)
+			assert.WithinDuration(t, wantFetchedAt, v.jwks.fetchedAt, 0, label)
 			assert.Len(t, v.jwks.keys, 1, label)
 		}
 		time.Sleep(10*jwksRefreshInterval + time.Second)
@@ -508,7 +513,7 @@ func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
 func TestJWKS_IgnoresCertificates(t *testing.T) {
 	t.Parallel()
 	server := startIssuer(t)
-	server.serve(jwkSet(jwk(p256Signer(), "ec", "x5t", "not-a-thumbprint", "x5t#S256", "neither", "x5u", "http://127.0.0.1:1/")))
+	server.serve(jwkSet(jwk(p256Signer(), "ec", "x5t", "not-a-thumbprint", "x5t#S256", "not-a-thumbprint", "x5u", "http://127.0.0.1:1/")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
 	_, err := v.Verify(t.Context(), p256Signer().sign(t, header("kid", "ec")))
 	assert.NoError(t, err)
@@ -570,7 +575,7 @@ func TestJWKS_RetryableBeforeFirstFetch(t *testing.T) {
 	for _, token := range []string{issuer.sign(t), issuer.sign(t, header("kid", "issuer")), ed25519Signer().sign(t)} {
 		assert.ErrorIs(t, verifyError(t, v, token), ErrNoKeys)
 	}
-	for name, token := range map[string]string{"garbage": "token", "HMAC": secretSigner().sign(t), "crit": issuer.sign(t, header("crit", []string{"x"}))} {
+	for name, token := range map[string]string{"garbage": "token", "HMAC": secretSigner().sign(t), "unknown critical header": issuer.sign(t, header("crit", []string{"x"}))} {
 		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%s: no JWKS key could make this token valid", name)
 	}
 }
@@ -584,7 +589,7 @@ func TestJWKS_LogsFetchResults(t *testing.T) {
 	check := func(kid string, want string) {
 		t.Helper()
 		log.Reset()
-		permitRefetch(v)
+		resetFetchRateLimit(v)
 		_, _ = v.Verify(t.Context(), ed25519Signer().sign(t, header("kid", kid)))
 		if text := log.String(); want == "" && text != "" || !strings.Contains(text, want) {
 			t.Errorf("the log is %q, want %q", text, want)

@@ -13,9 +13,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// These tests cover the periodic check, which compares each stream held in memory with
-// the store and refreshes (rereads) the streams that changed. The default interval is 30
-// s, so sleeping for 31 s lets one check run.
+// These tests cover the periodic check, which compares each stream held in memory with the
+// store and refreshes (rereads) the streams that changed. The default interval is 30
+// seconds, so sleeping for 31 seconds lets one check run.
 
 // mutateStore edits the orders stream in the fake store without notifying the hub.
 func (fx *fixture) mutateStore(change func(s *fakeStream, epoch *fakeEpoch)) {
@@ -34,9 +34,9 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 			fx.bus.close(orders)
 			fx.publishMany(orders, 5, 5)
 		},
-		"stream removed":      func(fx *fixture) { fx.store.remove(orders) },
-		"head origin changed": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, epoch *fakeEpoch) { epoch.headOrigin ^= 1 }) },
-		"commits lost": func(fx *fixture) {
+		"stream removed":                         func(fx *fixture) { fx.store.remove(orders) },
+		"newest frame replaced after a failover": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, epoch *fakeEpoch) { epoch.headOrigin ^= 1 }) },
+		"newest frame lost": func(fx *fixture) {
 			fx.mutateStore(func(_ *fakeStream, epoch *fakeEpoch) {
 				epoch.head, epoch.rows = epoch.head-1, epoch.rows[:len(epoch.rows)-1]
 			})
@@ -57,8 +57,8 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				fx.publishMany(orders, 0, 5)
 				fx.subscribe(orders, Oldest()).expectCaughtUp()
-				// Drop the announcements silently. Reporting the loss through OnMissed
-				// would trigger a refresh before the periodic check runs.
+				// Drop the announcements silently. If the bus reported the loss, the hub would
+				// refresh the stream before the periodic check runs.
 				fx.bus.setDropAll(true)
 				change(fx)
 				fx.bus.setDropAll(false)
@@ -189,8 +189,8 @@ func TestCheck_LogsTimeout(t *testing.T) {
 
 func TestCheck_SpreadOverInterval(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		// This many streams need three check queries per 30 s interval, or one every 10
-		// s.
+		// One query checks a limited number of streams. Checking 2,500 streams takes three
+		// queries per 30-second interval, so the hub should run one query every 10 seconds.
 		const streams = 2500
 		var group errgroup.Group
 		for i := range streams {
@@ -255,6 +255,8 @@ func TestPollOnly_DeliversWithinInterval(t *testing.T) {
 	}
 }
 
+// Ephemeral frames are not stored, so a polling hub cannot deliver them. If a stream has
+// had an ephemeral frame, every subscription to it must start with a gap notice.
 func TestPollOnly_EphemeralStreamStartsWithGap(t *testing.T) {
 	withPollingHub(t, func(t *testing.T, fx *fixture) {
 		durableStream := streamName(7)

@@ -18,8 +18,9 @@
 -- Ephemeral frames have no idempotency key or expected position. They create or reopen a
 -- stream and are ordered like durable frames, but are not stored and do not advance the
 -- head. If p_by_pointer is true, a durable frame's announcement (its NOTIFY) carries a
--- reference to the row instead of the content. p_by_pointer is null unless the frames
--- come from the outbox. p_seal seals the stream after a durable frame.
+-- reference to the row instead of the content. p_by_pointer is null unless the frames come
+-- from the outbox. If p_seal is true for a durable frame, the stream is sealed after that
+-- frame.
 --
 -- p_mode is one of:
 --   - 'batch': skip locked streams, returning status 5 for their frames
@@ -52,7 +53,7 @@ declare
   v_origin   bigint := _lock_origin();
   v_locked   record := _lock_streams(p_channel, p_scope, p_mode <> 'batch', v_origin);
   v_stream   int[] := v_locked.frame_stream;
-  v_now      timestamptz := clock_timestamp(); -- read under the locks, so it increases with the sequence
+  v_now      timestamptz := clock_timestamp(); -- read after locking, so that timestamps follow sequence order
   v_micros   bigint := _micros(v_now);
   v_digest   bytea[];
   v_known    idempotency_keys[];
@@ -108,6 +109,9 @@ begin
   end if;
   v_ignored := _save_streams(v_locked.rows, v_rows, v_locked.tids, r.changed, v_now);
 
+  -- A stored frame is announced with its content (_entry) if the content fits the size
+  -- limit, and otherwise with a reference to its row (_pointer). A limit of -1 forces a
+  -- reference.
   perform _announce(array_agg(case status[i]
       when 0 then coalesce(
         _entry(p_channel[i], p_scope[i], epoch[i] # v_origin, sequence[i], v_micros, p_content_type[i], p_event_type[i], p_headers[i], p_payload[i],
@@ -194,9 +198,10 @@ begin
   end loop;
 end $$;
 
--- Like _publish for one frame, in 'batch' or 'lane' mode. Starting the set-based statements
--- costs more than storing a frame, so this function handles the common case with single-row
--- statements. It leaves all other cases to _publish.
+-- Like _publish for one frame, in 'batch' or 'lane' mode. The multi-row statements in
+-- _publish have a startup cost that exceeds the cost of storing one frame, so this function
+-- handles the common case with single-row statements. It leaves all other cases to
+-- _publish.
 create or replace function _publish_one(
   p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
   p_key text, p_expected bigint, p_expected_epoch bigint, p_ephemeral boolean, p_mode text, p_lock_timeout_ms int,
@@ -247,7 +252,7 @@ begin
     values (s.stream_id, sequence, _frame_id(s.stream_id, sequence), p_payload, octet_length(p_payload), p_content_type, p_event_type, p_headers::jsonb, v_origin, v_now);
     update streams t
        set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = v_now,
-           closed = false -- fires the trigger that records long transactions
+           closed = false -- unchanged, but assigning to this column fires the fanfare_late_commit trigger
      where t.ctid = v_locked.row_tid;
     if not found then perform _raise_row_not_updated(); end if;
     if _trim_is_due(s.head, sequence) then perform _trim(p_channel, p_scope); end if;
@@ -265,10 +270,10 @@ begin
       array[p_key], array[p_expected], array[p_expected_epoch], array[p_ephemeral], p_mode, p_lock_timeout_ms, array[p_generated_key], null, array[p_seal]) r;
 end $$;
 
--- Prepares the transaction for a publish. 'batch' mode raises serialization_failure
+-- Prepares the transaction for a publish. In 'batch' mode, it raises serialization_failure
 -- (40001) unless the isolation level is READ COMMITTED. If the function has to wait for
--- another batch, it sets fanfare.lock_wait to the microseconds waited, which the replica
--- uses to time its next batch.
+-- another batch, it sets fanfare.lock_wait to the length of the wait in microseconds. The
+-- replica uses that value to decide when to send its next batch.
 create or replace function _begin_publish(p_mode text, p_lock_timeout_ms int) returns void language plpgsql volatile as $$
 declare
   v_ignored text := _pin_settings(p_lock_timeout_ms);

@@ -66,8 +66,8 @@ class _Connection(NamedTuple):
 class Client(ClientBase[_Connection]):
     """The asyncio version of `fanfare.Client`, with the same arguments.
 
-    Blocking methods are coroutines, and ``token`` may be a coroutine function. A client is
-    bound to the event loop in which it is first used.
+    Methods that block in `fanfare.Client` are coroutines here, and ``token`` may be a
+    coroutine function. A client is bound to the event loop in which it is first used.
     """
 
     def __init__(
@@ -234,7 +234,7 @@ class Client(ClientBase[_Connection]):
         release: bool = False,
         timeout: Optional[float] = None,
     ) -> None:
-        """Ends an attempt. See `fanfare.Client.fail`."""
+        """Ends an attempt at a claimed task without completing the task. See `fanfare.Client.fail`."""
         request = fail_request(task_id, lease_token, error, retry_after, permanent, release)
         await self._call("Fail", request, False, timeout)
 
@@ -426,8 +426,8 @@ class Subscription(SubscriptionBase[_Connection]):
         self._closing = asyncio.Event()
         self._read: Optional[asyncio.Future[Any]] = None
         self._timed_out = False
-        # Fetching a token requires an await, so if there is a token callback, the call
-        # starts on the first iteration instead.
+        # Start the call now unless it needs a token. A constructor cannot await the token
+        # callback, so in that case __anext__ starts the call.
         if client._token is None:
             self._open_call(auth.metadata(None))
 
@@ -471,7 +471,7 @@ class Subscription(SubscriptionBase[_Connection]):
         try:
             metadata = await self._client._auth_metadata(self._auth)
         except FanfareError as error:
-            self._resumption.next_request()  # resets the per-call state
+            self._resumption.next_request()  # called only to reset the state of the previous call
             self._schedule_retry(error)
             return
         if not self._closing.is_set():
@@ -511,8 +511,8 @@ class Subscription(SubscriptionBase[_Connection]):
         loop, timeout = asyncio.get_running_loop(), self._client._idle_timeout
 
         def on_timeout() -> None:
-            # Allow a grace period: a busy event loop may have a message still to
-            # process.
+            # Wait a little longer before canceling. A message may already have arrived that
+            # a busy event loop has not processed yet.
             if not read.done():
                 loop.call_later(min(1.0, timeout / 10), cancel_read)
 
@@ -542,22 +542,22 @@ class Worker(WorkerBase):
         self._client = client
         self._handler = handler
         self._handlers: dict[Lease, asyncio.Task[None]] = {}
-        self._changed = asyncio.Event()
-        self._main = asyncio.create_task(self._run())
+        self._state_changed = asyncio.Event()
+        self._run_task = asyncio.create_task(self._run())
 
     def stop(self) -> None:
         """Starts a graceful stop. See `fanfare.Worker.stop`."""
         self._handle_stop()
-        self._changed.set()
+        self._state_changed.set()
 
     def close(self) -> None:
         """Cancels the handlers and exits. See `fanfare.Worker.close`."""
         self._handle_close()
-        self._changed.set()
+        self._state_changed.set()
 
     async def wait(self) -> None:
         """Waits until the worker exits. Raises `FanfareError` after a permanent error."""
-        await asyncio.shield(self._main)
+        await asyncio.shield(self._run_task)
         if self._failure is not None:
             raise self._failure
 
@@ -572,9 +572,9 @@ class Worker(WorkerBase):
         reconnect_task = asyncio.create_task(self._reconnect_loop())
         try:
             while (seconds := self._step()) is not None:
-                timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)
-                await self._changed.wait()
-                self._changed.clear()
+                timer = asyncio.get_running_loop().call_later(seconds, self._state_changed.set)
+                await self._state_changed.wait()
+                self._state_changed.clear()
                 timer.cancel()
         finally:
             self._handle_close()
@@ -591,7 +591,7 @@ class Worker(WorkerBase):
         def done(handler: asyncio.Task[None]) -> None:
             del self._handlers[lease]
             self._handle_return(lease, asyncio.CancelledError() if handler.cancelled() else handler.exception())
-            self._changed.set()
+            self._state_changed.set()
 
         self._handlers[lease] = asyncio.create_task(run())
         self._handlers[lease].add_done_callback(done)
@@ -613,11 +613,11 @@ class Worker(WorkerBase):
                 if self._closed:
                     return
                 self._handle_disconnect()
-                self._changed.set()
+                self._state_changed.set()
                 await asyncio.sleep(self._retry_delay(error, time.monotonic() - started_at))
         except Exception as failure:
             self._handle_close(failure)
-            self._changed.set()
+            self._state_changed.set()
 
     async def _run_call(self) -> None:
         """Runs one Work call. Raises `FanfareError` unless it ends with OK."""
@@ -637,7 +637,7 @@ class Worker(WorkerBase):
             while response is not grpc.aio.EOF:
                 self._auth.mark_accepted()
                 self._handle_response(response, requests.put_nowait)
-                self._changed.set()
+                self._state_changed.set()
                 response = await call.read()
         except grpc.RpcError as rpc_error:
             raise from_rpc_error(rpc_error) from rpc_error

@@ -20,19 +20,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// roleVariable names an environment variable. If it is set, the test binary acts as a fake
-// child process, and the value selects the behavior (see runRole).
-const roleVariable = "FANFARE_BENCH_TEST_ROLE"
+// roleEnvVar names an environment variable. If it is set, the test binary acts as a fake
+// child process, and the value selects the behavior (see runFakeChild).
+const roleEnvVar = "FANFARE_BENCH_TEST_ROLE"
 
 func TestMain(m *testing.M) {
-	if role, ok := os.LookupEnv(roleVariable); ok {
-		os.Exit(runRole(role))
+	if role, ok := os.LookupEnv(roleEnvVar); ok {
+		os.Exit(runFakeChild(role))
 	}
 	goleak.VerifyTestMain(m)
 }
 
-// runRole is the main function of a fake child process.
-func runRole(role string) int {
+// runFakeChild is the main function of a fake child process.
+func runFakeChild(role string) int {
 	switch role {
 	case "server":
 		fmt.Println("backlog in memory")
@@ -69,7 +69,7 @@ func awaitSIGTERM() {
 }
 
 // roleEnv returns the environment that selects a role.
-func roleEnv(role string) []string { return append(os.Environ(), roleVariable+"="+role) }
+func roleEnv(role string) []string { return append(os.Environ(), roleEnvVar+"="+role) }
 
 func executable(t *testing.T) string {
 	t.Helper()
@@ -78,7 +78,7 @@ func executable(t *testing.T) string {
 	return path
 }
 
-func alive(pid int) bool { return syscall.Kill(pid, 0) == nil }
+func processExists(pid int) bool { return syscall.Kill(pid, 0) == nil }
 
 func TestServer_RestartAndStop(t *testing.T) {
 	r := &Run{}
@@ -88,14 +88,14 @@ func TestServer_RestartAndStop(t *testing.T) {
 	server, err := r.startServer(t.Context(), start)
 	require.NoError(t, err)
 	require.Equal(t, "127.0.0.1:4711", server.Address)
-	require.True(t, alive(server.PID))
+	require.True(t, processExists(server.PID))
 	firstPID := server.PID
 	require.NoError(t, server.Restart(t.Context()))
-	require.False(t, alive(firstPID))
-	require.True(t, alive(server.PID))
+	require.False(t, processExists(firstPID))
+	require.True(t, processExists(server.PID))
 	require.NotEqual(t, firstPID, server.PID)
 	assert.NoError(t, r.runCleanups(t.Context()))
-	require.False(t, alive(server.PID))
+	require.False(t, processExists(server.PID))
 	require.NoError(t, server.Stop())
 }
 
@@ -117,7 +117,7 @@ func TestProcess_StartupFailure(t *testing.T) {
 		}
 		// The error must quote only the end of the child's stderr, plus a short prefix.
 		require.LessOrEqual(t, len(err.Error()), 3*tailBufferSize/2)
-		require.False(t, alive(p.command.Process.Pid))
+		require.False(t, processExists(p.command.Process.Pid))
 	}
 	_, err := startProcess(t.Context(), "/nowhere/fanfare", nil)
 	require.Error(t, err)
@@ -135,15 +135,15 @@ func TestProcess_ReportsCrash(t *testing.T) {
 
 func TestRunReference(t *testing.T) {
 	r := &Run{Config: Config{Reference: executable(t)}}
-	t.Setenv(roleVariable, "json")
+	t.Setenv(roleEnvVar, "json")
 	var result struct{ Args string }
 	require.NoError(t, r.RunReference(t.Context(), &result, "publish", "--callers", "3"))
 	require.Equal(t, "publish --callers 3", result.Args)
-	t.Setenv(roleVariable, "invalid-json")
+	t.Setenv(roleEnvVar, "invalid-json")
 	err := r.RunReference(t.Context(), &result, "publish")
 	require.Error(t, err)
 	require.Contains(t, err.Error(), `invalid JSON`)
-	t.Setenv(roleVariable, "startup-error")
+	t.Setenv(roleEnvVar, "startup-error")
 	err = r.RunReference(t.Context(), &result, "publish")
 	require.ErrorAs(t, err, new(*exec.ExitError))
 	require.ErrorContains(t, err, "the file is in use")

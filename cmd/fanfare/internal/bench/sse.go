@@ -36,8 +36,8 @@ func sseScenario() Scenario {
 	}
 }
 
-// grpcReference is the report label of the gRPC results that SSE is compared with.
-const grpcReference = "gRPC Subscribe"
+// grpcLabel is the report label of the gRPC results that SSE is compared with.
+const grpcLabel = "gRPC Subscribe"
 
 // runSSE compares SSE delivery by "fanfare edge" with gRPC delivery by the edge's
 // upstream server.
@@ -60,7 +60,7 @@ func runSSE(ctx context.Context, r *Run) error {
 	if err != nil {
 		return err
 	}
-	sseWorkload, sseMemory, err := openEventStreams(ctx, r, server, edge)
+	sseWorkload, sseMemory, err := openSSEWorkload(ctx, r, server, edge)
 	if err != nil {
 		return err
 	}
@@ -75,12 +75,12 @@ func runSSE(ctx context.Context, r *Run) error {
 		return err
 	}
 	grpcWorkload.publisher.payload = payload
-	results, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, sseWorkload.measure}, Variant[fanoutResult]{grpcReference, grpcWorkload.measure})
+	results, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, sseWorkload.measure}, Variant[fanoutResult]{grpcLabel, grpcWorkload.measure})
 	if err != nil {
 		return err
 	}
 	for _, metric := range []Metric{
-		{Name: "memory per connection", Unit: "KiB", Values: []float64{sseMemory / 1024}, ComparedWith: grpcReference, References: []float64{grpcMemory / 1024}},
+		{Name: "memory per connection", Unit: "KiB", Values: []float64{sseMemory / 1024}, ComparedWith: grpcLabel, References: []float64{grpcMemory / 1024}},
 		sseMetric(results, "CPU per million deliveries", "s", fanoutResult.serverCPUPerMillion),
 		sseMetric(results, "publish to receive, p50", "ms", func(f fanoutResult) float64 { return f.p50 }),
 		sseMetric(results, "publish to receive, p99", "ms", func(f fanoutResult) float64 { return f.p99 }),
@@ -96,11 +96,11 @@ func runSSE(ctx context.Context, r *Run) error {
 }
 
 func sseMetric(results *Results[fanoutResult], metricName, unit string, value func(fanoutResult) float64) Metric {
-	return Metric{Name: metricName, Unit: unit, Values: results.Values(Fanfare, value), ComparedWith: grpcReference, References: results.Values(grpcReference, value)}
+	return Metric{Name: metricName, Unit: unit, Values: results.Values(Fanfare, value), ComparedWith: grpcLabel, References: results.Values(grpcLabel, value)}
 }
 
-// startEdge starts "fanfare edge" in front of server. The result's Address is its HTTP
-// address.
+// startEdge starts "fanfare edge" in front of server. The Address of the returned Server is
+// the edge's HTTP address.
 func (r *Run) startEdge(ctx context.Context, server *Server) (*Server, error) {
 	// An edge needs no store settings. serverEnv is called only because it also removes
 	// the settings that the edge would inherit from this process.
@@ -122,23 +122,24 @@ func (r *Run) startEdge(ctx context.Context, server *Server) (*Server, error) {
 	return edge, nil
 }
 
-// eventReaders is a set of SSE clients with one connection each. They parse as little as
+// sseReaders is a set of SSE clients with one connection each. They parse as little as
 // possible, to keep client cost out of the measurement.
-type eventReaders struct {
+type sseReaders struct {
 	pool      *subscriberPool
 	sockets   []net.Conn
 	readLoops errgroup.Group
 }
 
-// openEventStreams sets up the SSE workload. It also returns the edge's memory growth
+// openSSEWorkload sets up the SSE workload. It also returns the edge's memory growth
 // per connection, in bytes.
-func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *workload, memory float64, err error) {
+func openSSEWorkload(ctx context.Context, r *Run, server, edge *Server) (w *workload, bytesPerConn float64, err error) {
 	channel, err := server.NewChannel(ctx, r, defaultBacklog)
 	if err != nil {
 		return nil, 0, err
 	}
 	r.Progressf("opening %d event streams", r.Sizes.Subscribers)
-	// Warm up, to exclude one-time allocations.
+	// Open and close one stream first, so that the edge's one-time allocations are not
+	// counted as memory per connection.
 	warmup, err := openReaders(ctx, edge.Address, channel, 1)
 	if err := cmp.Or(err, warmup.close()); err != nil {
 		return nil, 0, err
@@ -168,8 +169,8 @@ func openEventStreams(ctx context.Context, r *Run, server, edge *Server) (s *wor
 }
 
 // openReaders opens n event streams and returns when each has caught up.
-func openReaders(ctx context.Context, address, channel string, n int) (*eventReaders, error) {
-	readers := &eventReaders{
+func openReaders(ctx context.Context, address, channel string, n int) (*sseReaders, error) {
+	readers := &sseReaders{
 		pool:    &subscriberPool{conns: make([]*poolConn, n), limiter: newPublishLimiter(fixedRateMaxLead, 1), ready: make(chan struct{}), failed: make(chan error, 1)},
 		sockets: make([]net.Conn, n),
 	}
@@ -202,7 +203,7 @@ func openReaders(ctx context.Context, address, channel string, n int) (*eventRea
 }
 
 // close ends all event streams and returns any error that a reader reported to the pool.
-func (e *eventReaders) close() error {
+func (e *sseReaders) close() error {
 	for _, s := range e.sockets {
 		if s != nil {
 			_ = s.Close()
@@ -224,14 +225,14 @@ func (pc *poolConn) readEvents(socket net.Conn) error {
 			}
 			return nil
 		}
-		at := time.Now()
+		receivedAt := time.Now()
 		unparsed = append(unparsed, buffer[:n]...)
 		for {
 			block, rest, found := bytes.Cut(unparsed, []byte("\n\n"))
 			if !found {
 				break
 			}
-			if err := pc.handleEvent(block, at, &subscribed); err != nil {
+			if err := pc.handleEvent(block, receivedAt, &subscribed); err != nil {
 				pc.pool.fail(err)
 				return nil
 			}
@@ -241,13 +242,14 @@ func (pc *poolConn) readEvents(socket net.Conn) error {
 	}
 }
 
-// handleEvent processes one raw SSE block. A block may contain HTTP chunk framing, and
-// the first block also contains the response headers.
-func (pc *poolConn) handleEvent(block []byte, at time.Time, subscribed *bool) error {
+// handleEvent processes one block of the response, which is the text up to a blank line. A
+// block may contain HTTP chunk framing, and the first block also contains the response
+// headers.
+func (pc *poolConn) handleEvent(block []byte, receivedAt time.Time, subscribed *bool) error {
 	s := &pc.subscribers[0]
 	switch {
 	case bytes.Contains(block, []byte("event: fanfare.caught_up")):
-		s.Notice(load.CaughtUp, at)
+		s.Notice(load.CaughtUp, receivedAt)
 		return nil
 	case bytes.Contains(block, []byte("event: fanfare.")) && !bytes.Contains(block, []byte("event: fanfare.subscribed")):
 		return fmt.Errorf("unexpected event %q", block)
@@ -260,10 +262,10 @@ func (pc *poolConn) handleEvent(block []byte, at time.Time, subscribed *bool) er
 	}
 	if !*subscribed {
 		*subscribed = true
-		s.Subscribed(sequence, at)
+		s.Subscribed(sequence, receivedAt)
 		return nil
 	}
-	s.Frames(1, sequence, sequence, len(block), at)
+	s.Frames(1, sequence, sequence, len(block), receivedAt)
 	return nil
 }
 
