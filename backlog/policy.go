@@ -7,17 +7,18 @@ import (
 	"time"
 )
 
-// MaxPolicies limits the policies per store, because every read of a stream's state
-// scans them.
+// MaxPolicies limits the number of policies in a store, because all policies are scanned
+// whenever a stream's state is read.
 const MaxPolicies = 1000
 
 // MaxPolicyAge is the largest RetentionAge or StreamRetention that a policy may set.
 const MaxPolicyAge = 100 * 365 * 24 * time.Hour
 
-// Policy sets retention bounds for a channel or channel prefix. Each bound comes from the
-// most specific matching policy that sets it to a non-nil value. The order of precedence
-// is the exact channel, then prefixes from longest to shortest, then [DefaultBounds]. The
-// empty prefix matches every channel and so sets the store's defaults.
+// Policy sets retention bounds for a channel or channel prefix. If several policies match
+// a channel, each bound is taken from the most specific policy in which that bound is not
+// nil. The order of precedence is the exact channel, then prefixes from longest to
+// shortest, then [DefaultBounds]. The empty prefix matches every channel and so sets the
+// store's defaults.
 type Policy struct {
 	// Channel is a channel name or prefix. It may be empty only if Prefix is set.
 	Channel string

@@ -9,9 +9,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Protobuf field numbers for the hand-written encoders. Each name is a message followed by
-// one of its fields. Tests check that the encoders produce the same bytes as the generated
-// code.
+// Protobuf field numbers for the hand-written encoders. Each constant is named after a
+// message and a field: framePayload is the number of Frame.payload. Tests check that the
+// encoders produce the same bytes as the generated code.
 const (
 	responseFrames          = 1  // SubscribeResponse.frames and SessionResponse.frames
 	responseSubscriptionIDs = 15 // SessionResponse.subscription_ids
@@ -39,7 +39,8 @@ const (
 // is encoded once and reused for every subscriber and batch. The output matches that of
 // proto.Marshal with the Deterministic option.
 //
-// An ephemeral frame's Position refers to the preceding durable frame and is omitted.
+// For an ephemeral frame, f.Position is not encoded, because it is the position of the
+// preceding durable frame.
 func EncodeFrame(f backlog.Frame) []byte {
 	frameSize := sizeFrame(f)
 	b := make([]byte, 0, sizeBytesField(responseFrames, frameSize))
@@ -61,11 +62,11 @@ func EncodeFrame(f backlog.Frame) []byte {
 	if !f.Created.IsZero() {
 		seconds, nanos := f.Created.Unix(), f.Created.Nanosecond()
 		b = appendTagAndLength(b, frameCreated, sizeTimestamp(seconds, nanos))
-		b = appendVarint(b, timestampSeconds, uint64(seconds))
-		b = appendVarint(b, timestampNanos, uint64(nanos))
+		b = appendVarintField(b, timestampSeconds, uint64(seconds))
+		b = appendVarintField(b, timestampNanos, uint64(nanos))
 	}
 	if f.Ephemeral {
-		b = appendVarint(b, frameEphemeral, 1)
+		b = appendVarintField(b, frameEphemeral, 1)
 	}
 	return b
 }
@@ -73,7 +74,7 @@ func EncodeFrame(f backlog.Frame) []byte {
 func sizeFrame(f backlog.Frame) int {
 	n := 0
 	if f.Ephemeral {
-		n += sizeVarint(frameEphemeral, 1)
+		n += sizeVarintField(frameEphemeral, 1)
 	} else {
 		n += sizeBytesField(framePosition, sizePosition(f.Position))
 	}
@@ -96,11 +97,11 @@ func appendPosition(b []byte, p backlog.Position) []byte {
 		b = protowire.AppendTag(b, positionEpoch, protowire.Fixed64Type)
 		b = protowire.AppendFixed64(b, p.Epoch)
 	}
-	return appendVarint(b, positionSequence, p.Sequence)
+	return appendVarintField(b, positionSequence, p.Sequence)
 }
 
 func sizePosition(p backlog.Position) int {
-	n := sizeVarint(positionSequence, p.Sequence)
+	n := sizeVarintField(positionSequence, p.Sequence)
 	if p.Epoch != 0 {
 		n += protowire.SizeTag(positionEpoch) + protowire.SizeFixed64()
 	}
@@ -122,7 +123,7 @@ func sizeHeader(name, value string) int {
 }
 
 func sizeTimestamp(seconds int64, nanos int) int {
-	return sizeVarint(timestampSeconds, uint64(seconds)) + sizeVarint(timestampNanos, uint64(nanos))
+	return sizeVarintField(timestampSeconds, uint64(seconds)) + sizeVarintField(timestampNanos, uint64(nanos))
 }
 
 // appendTagAndLength writes the tag and length of a length-delimited field.
@@ -149,7 +150,7 @@ func sizeStringField(field protowire.Number, s string) int {
 	return sizeBytesField(field, len(s))
 }
 
-func appendVarint(b []byte, field protowire.Number, v uint64) []byte {
+func appendVarintField(b []byte, field protowire.Number, v uint64) []byte {
 	if v == 0 {
 		return b
 	}
@@ -157,7 +158,7 @@ func appendVarint(b []byte, field protowire.Number, v uint64) []byte {
 	return protowire.AppendVarint(b, v)
 }
 
-func sizeVarint(field protowire.Number, v uint64) int {
+func sizeVarintField(field protowire.Number, v uint64) int {
 	if v == 0 {
 		return 0
 	}

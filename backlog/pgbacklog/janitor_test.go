@@ -178,7 +178,7 @@ func TestJanitor_RechecksBeforeRemoving(t *testing.T) {
 	page, err := s.janitor.findCandidates(t.Context(), tx, backlog.StreamName{})
 	require.NoError(t, tx.Rollback(t.Context()))
 	require.NoError(t, err)
-	require.Len(t, page.remove, 2)
+	require.Len(t, page.toRemove, 2)
 	mustPublish(t, s.Store, used)
 	require.NoError(t, s.janitor.cleanPage(t.Context(), page))
 	require.Equal(t, "used", query[string](t, s.url, `select string_agg(scope, ',') from fanfare.streams`))

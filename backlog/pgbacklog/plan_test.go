@@ -17,8 +17,8 @@ import (
 // tables, even if the table statistics are missing or stale.
 func TestRecurringQueries_AreCheap(t *testing.T) {
 	t.Parallel()
-	// Lower the JIT threshold so that this small data set triggers JIT compilation where
-	// larger requests and tables would.
+	// The test's tables and requests are small. Lower the JIT threshold, so that a query that
+	// would be JIT-compiled in production is also compiled here.
 	server := pgtest.Start(t, "shared_preload_libraries=pg_stat_statements", "autovacuum=off", "jit=on", "jit_above_cost=1000")
 	const (
 		rows    = 5000
@@ -57,17 +57,19 @@ func TestRecurringQueries_AreCheap(t *testing.T) {
 			testenv.Eventually(t, "the backends to exit", func() bool {
 				return query[int](t, s.url, `select count(*) from pg_stat_activity where datname = current_database()`) == 1
 			})
-			// The janitor (background cleanup) reads every stream once and looks up each
-			// stream's policy. The check therefore doubles the limit for the streams table
-			// and skips the policies table.
+			// Fewer rows must have been read from each table than one full scan would read. However,
+			// the janitor (background cleanup) reads every stream once and looks up each stream's
+			// policy. The check therefore doubles the limit for the streams table and skips the
+			// policies table.
 			assert.Empty(t, query[[]string](t, s.url, `select array(select concat_ws(' ', relname, seq_tup_read, idx_tup_fetch) from pg_stat_user_tables
 				where relname <> 'policies' and seq_tup_read + idx_tup_fetch >= $1 * case relname when 'streams' then 2 else 1 end)`, rows), "too many rows were read from these tables")
 		})
 	}
 }
 
-// runRecurringQueries runs each query that a busy replica runs repeatedly. It ends with a
-// janitor sweep, after creating rows for every step of the sweep to clean up.
+// runRecurringQueries runs each query that a busy replica runs repeatedly. It also leaves
+// expired rows behind and then runs a janitor sweep, so that every cleanup query has work
+// to do.
 func (s *testStore) runRecurringQueries(t *testing.T) {
 	t.Helper()
 	ctx, p := t.Context(), publication("a", "x")

@@ -25,10 +25,10 @@ func TestSendRow_Frames(t *testing.T) {
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
 	pgtest.Exec(t, conn, "update fanfare.settings set max_frame_bytes = 1000")
 	const (
-		plain          = "(id int primary key, s text)"
-		partitioned    = plain + " partition by list (id); create table t1 partition of t for values in (1); create table t2 partition of t default"
-		withJSON       = `(id int primary key, s text, "J" json)`
-		insertLargeRow = "insert into t values (1, repeat('x', 1000));"
+		plainTable       = "(id int primary key, s text)"
+		partitionedTable = plainTable + " partition by list (id); create table t1 partition of t for values in (1); create table t2 partition of t default"
+		tableWithJSON    = `(id int primary key, s text, "J" json)`
+		insertLargeRow   = "insert into t values (1, repeat('x', 1000));"
 		// Each frame is shown as [SCOPE] OP OLD NEW OTHER_FIELDS, without quotes.
 		framesSQL = `select array(
 			select replace(format('[%s] %s %s %s %s', scope, j->'op', j->'old', j->'new', j - '{op,old,new}'::text[]), '"', '')
@@ -40,25 +40,25 @@ func TestSendRow_Frames(t *testing.T) {
 		name, table, arguments, sql string
 		want                        []string
 	}{
-		{"whole table", plain, "c", "insert into t values (1, 'a'); update t set s = null; delete from t", []string{
+		{"whole table", plainTable, "c", "insert into t values (1, 'a'); update t set s = null; delete from t", []string{
 			"[] insert null {s: a, id: 1} {table: t}", "[] update {s: a, id: 1} {s: null, id: 1} {table: t}", "[] delete {s: null, id: 1} null {table: t}"}},
-		{"columns without a scope", plain, "c, '', s", "insert into t values (1, null)", []string{"[] insert null {s: null} {table: t}"}},
-		{"scope change", plain, "c, s, id", "insert into t values (1, 'é'); update t set s = null; update t set s = ''", []string{
+		{"columns without a scope", plainTable, "c, '', s", "insert into t values (1, null)", []string{"[] insert null {s: null} {table: t}"}},
+		{"scope change", plainTable, "c, s, id", "insert into t values (1, 'é'); update t set s = null; update t set s = ''", []string{
 			"[é] insert null {id: 1} {table: t}", "[é] delete {id: 1} null {table: t}", "[] insert null {id: 1} {table: t}", "[] update {id: 1} {id: 1} {table: t}"}},
 		{"large row", "(id int, s text, k int default 7, primary key (id, k))", "c", insertLargeRow + "update t set id = 2", []string{
 			"[] insert null {k: 7, id: 1} {table: t, truncated: true}", "[] update {k: 7, id: 1} {k: 7, id: 2} {table: t, truncated: true}"}},
-		{"large unlisted column", plain, "c, id, id", insertLargeRow, []string{"[1] insert null {id: 1} {table: t}"}},
-		{"truncated row omits an unlisted primary key", plain, "c, '', s", insertLargeRow, []string{"[] insert null {} {table: t, truncated: true}"}},
+		{"large column that is not sent", plainTable, "c, id, id", insertLargeRow, []string{"[1] insert null {id: 1} {table: t}"}},
+		{"truncated row omits a primary key that is not in the column list", plainTable, "c, '', s", insertLargeRow, []string{"[] insert null {} {table: t, truncated: true}"}},
 		{"no primary key", "(id int, s text)", "c", insertLargeRow, []string{"[] insert null {} {table: t, truncated: true}"}},
 		{"oversized primary key", "(id int, s text primary key)", "c", insertLargeRow, []string{"fanfare: payload has 1080 bytes, the limit is 1000"}},
-		{"partitions", partitioned, "c", insertLargeRow + "update t set id = 2, s = 'a'", []string{
+		{"partitions", partitionedTable, "c", insertLargeRow + "update t set id = 2, s = 'a'", []string{
 			"[] insert null {id: 1} {table: t, truncated: true}", "[] delete {id: 1} null {table: t, truncated: true}", "[] insert null {s: a, id: 2} {table: t}"}},
-		{"values that jsonb rejects", withJSON, "c, s", `insert into t values (1, 'a', '"\u0000"'); update t set "J" = '1e999999'; delete from t`, []string{
+		{"values that jsonb rejects", tableWithJSON, "c, s", `insert into t values (1, 'a', '"\u0000"'); update t set "J" = '1e999999'; delete from t`, []string{
 			"[a] insert null {id: 1} {table: t, truncated: true}", "[a] update {id: 1} {id: 1} {table: t, truncated: true}", "[a] delete {id: 1} null {table: t, truncated: true}"}},
-		{"listed value that jsonb rejects", withJSON, "c, '', id, 'J'", `insert into t values (1, 'a', '"\ud800"')`, []string{"[] insert null {id: 1} {table: t, truncated: true}"}},
-		{"unlisted scope that jsonb rejects", withJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"[1e999999] insert null {s: a, id: 1} {table: t}"}},
-		{"long scope", plain, "c, s", "insert into t values (1, repeat('x', 256))", []string{"fanfare: scope has 256 bytes, the limit is 255"}},
-		{"update from an invalid scope to a valid scope", plain, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
+		{"jsonb rejects a value in the column list", tableWithJSON, "c, '', id, 'J'", `insert into t values (1, 'a', '"\ud800"')`, []string{"[] insert null {id: 1} {table: t, truncated: true}"}},
+		{"jsonb rejects the scope column, which is not sent", tableWithJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"[1e999999] insert null {s: a, id: 1} {table: t}"}},
+		{"long scope", plainTable, "c, s", "insert into t values (1, repeat('x', 256))", []string{"fanfare: scope has 256 bytes, the limit is 255"}},
+		{"update from an invalid scope to a valid scope", plainTable, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
 			"[a] insert null {id: 1} {table: t}", "fanfare: scope contains a control character", "fanfare: scope contains a control character"}},
 	} {
 		pgtest.Exec(t, conn, "begin; create table t "+tt.table+";"+sendRowTrigger(tt.arguments)+tt.sql)
@@ -77,13 +77,14 @@ func TestSendRow_Frames(t *testing.T) {
 		sendRowTrigger("c, missing"):     "42703", // undefined_column
 		sendRowTrigger("c, '', id, 'S'"): "42703", // undefined_column
 	} {
-		_, err := conn.Exec(t.Context(), "create table t "+plain+";"+trigger+`insert into t values (1, E'\n')`)
+		_, err := conn.Exec(t.Context(), "create table t "+plainTable+";"+trigger+`insert into t values (1, E'\n')`)
 		requireCode(t, err, code)
 	}
 }
 
-// Converting a row to JSON can run user-defined casts, so it must run as the role that changed
-// the row. The cast below returns current_user, which then appears as the frame's scope.
+// Converting a row to JSON can run user-defined casts, so the conversion must run as the
+// role that changed the row. The cast below returns current_user, which then appears as
+// the frame's scope.
 func TestSendRow_RunsWithCallerPrivileges(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)
@@ -113,6 +114,8 @@ func TestHead(t *testing.T) {
 	head := func() string { return query[string](t, s.url, "select fanfare.head('c', 's')") }
 	require.Equal(t, "0-0", head())
 	first := mustPublish(t, s.Store, publication("s", "x")).Position.String()
+	// A new origin changes the epoch of later frames, but not the position of the current
+	// head.
 	s.execute(t, "select fanfare.rotate_origin()")
 	require.Equal(t, first, head())
 	require.Equal(t, first, query[string](t, s.url, "select fanfare.head('c', 's') from fanfare.publish('c', 's', 'after the snapshot')"))
@@ -124,7 +127,7 @@ func TestHead(t *testing.T) {
 	require.Equal(t, reopened, head())
 
 	_, err := pgtest.Dial(t, s.url).Exec(t.Context(), "select fanfare.head('c', null)")
-	requireCode(t, err, "22023")
+	requireCode(t, err, "22023") // invalid_parameter_value
 }
 
 // BenchmarkSendRow times a bulk UPDATE of a table that has a send_row trigger. The baseline is
@@ -133,7 +136,7 @@ func TestHead(t *testing.T) {
 func BenchmarkSendRow(b *testing.B) {
 	conn := pgtest.Dial(b, newMigratedDatabase(b))
 	pgtest.Exec(b, conn, `
-		select setval('fanfare.outbox_notify_until', 1e15::bigint); -- make sends call NOTIFY, as they do when the sequencer is idle
+		select setval('fanfare.outbox_notify_until', 1e15::bigint); -- make sends call NOTIFY, as they do when the outbox is idle
 		create table plain_outbox (id bigint generated always as identity primary key, channel text, scope text, payload jsonb);
 		create function plain_send() returns trigger language plpgsql as $$ begin
 		  insert into plain_outbox (channel, scope, payload)

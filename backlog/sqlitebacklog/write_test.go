@@ -31,18 +31,17 @@ func publishUntilError(s *Store, channel string) (stored int, err error) {
 	return stored, errors.New("the disk never filled up")
 }
 
-// checkRecovered verifies that publishing works again after an outage, and that the new
-// frame directly follows the frames stored before the outage. stored is the number of
-// those frames.
-func checkRecovered(s *Store, channel string, stored int) error {
+// checkRecovered publishes a frame after an outage and verifies that no sequence number
+// was skipped. storedCount is the number of frames stored before the outage.
+func checkRecovered(s *Store, channel string, storedCount int) error {
 	o, err := publishText(s, backlog.StreamName{Channel: channel}, "last")
 	if err != nil {
 		return fmt.Errorf("publish after the outage: %w", err)
 	}
-	if o.Position.Sequence != uint64(stored+1) {
-		return fmt.Errorf("the sequence after the outage is %d, want %d", o.Position.Sequence, stored+1)
+	if o.Position.Sequence != uint64(storedCount+1) {
+		return fmt.Errorf("the sequence after the outage is %d, want %d", o.Position.Sequence, storedCount+1)
 	}
-	return checkFrameCount(s, channel, stored+1)
+	return checkFrameCount(s, channel, storedCount+1)
 }
 
 // checkFrameCount verifies that a stream has exactly frames 1 to n.
@@ -108,8 +107,8 @@ func TestStore_DiskFull(t *testing.T) {
 }
 
 const (
-	crashStreams    = 7
-	crashPublishers = 16
+	crashTestStreams    = 7
+	crashTestPublishers = 16
 )
 
 // runPublishingChild publishes to several streams until it is killed, and prints a
@@ -121,10 +120,10 @@ func runPublishingChild(path string) error {
 	}
 	var mu sync.Mutex // serializes output
 	var publishers sync.WaitGroup
-	for publisher := range crashPublishers {
+	for publisher := range crashTestPublishers {
 		publishers.Go(func() {
 			for i := publisher; ; i++ {
-				channel := fmt.Sprint("stream ", i%crashStreams)
+				channel := fmt.Sprint("stream ", i%crashTestStreams)
 				payload := fmt.Sprintf("%d of publisher %d of process %d", i, publisher, os.Getpid())
 				o, err := publishText(s, backlog.StreamName{Channel: channel}, payload)
 				if err != nil {
@@ -159,8 +158,8 @@ func TestCrash_KeepsAcknowledgedFrames(t *testing.T) {
 type ackedFrames map[string]map[backlog.Position]string
 
 // publishAndKill starts a child process that publishes frames, and kills it at a random
-// time after the first acknowledgment. It adds the frames that the child reported to
-// acknowledged.
+// time after the first acknowledgment. Each frame that the child reports is added to the
+// acknowledged map.
 func publishAndKill(t *testing.T, role, path string, acknowledged ackedFrames) {
 	t.Helper()
 	c := childCommand(t, role, path)
@@ -174,7 +173,7 @@ func publishAndKill(t *testing.T, role, path string, acknowledged ackedFrames) {
 	_ = c.Wait()
 }
 
-// recordAck parses a line printed by runPublishingChild.
+// recordAck parses a line printed by runPublishingChild and adds the frame to the map.
 func recordAck(t *testing.T, acknowledged ackedFrames, line string) {
 	t.Helper()
 	fields := strings.Split(line, "\t")
@@ -211,7 +210,7 @@ func checkAcknowledged(t *testing.T, s *runningStore, round int, acknowledged ac
 		ackedCount, stored = ackedCount+len(frames), stored+len(found)
 	}
 	// Each crash may also leave one unacknowledged frame per publisher.
-	if stored < ackedCount || stored > ackedCount+(round+1)*crashPublishers {
+	if stored < ackedCount || stored > ackedCount+(round+1)*crashTestPublishers {
 		t.Errorf("round %d: %d frames were acknowledged and %d are stored", round, ackedCount, stored)
 	}
 	t.Logf("round %d: %d frames", round, ackedCount)
@@ -228,10 +227,10 @@ func runEphemeralPublishingChild(path string) error {
 	}
 	var mu sync.Mutex // serializes output
 	errs := make(chan error)
-	for publisher := range crashPublishers {
+	for publisher := range crashTestPublishers {
 		go func() {
 			for i := publisher; ; i++ {
-				channel := fmt.Sprint("stream ", i%crashStreams)
+				channel := fmt.Sprint("stream ", i%crashTestStreams)
 				payload := fmt.Sprintf("%d of publisher %d of process %d", i, publisher, os.Getpid())
 				for _, p := range []backlog.Publication{ephemeralFrame("ephemeral-only", payload), ephemeralFrame(channel, "not stored")} {
 					if _, err := backlog.Publish(context.Background(), s, p); err != nil {

@@ -42,7 +42,7 @@ func TestConn_WorkersShareHub(t *testing.T) {
 	sub.requirePayloads("a")
 	subscriber.requireOnHub()
 	publisher.requireOnHub()
-	fx.awaitListeners(1, 0)
+	fx.awaitListeners(1 /* hub */, 0 /* local */)
 }
 
 func TestConn_HubAbsent(t *testing.T) {
@@ -59,8 +59,8 @@ func TestConn_HubAbsent(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			fx := newFixture(t)
 			setup(fx)
-			hubOnly := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond, Mode: failover.HubOnly})
-			requireCode(t, <-hubOnly.publishAsync("rejected"), codes.Unavailable)
+			hubOnlyWorker := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond, Mode: failover.HubOnly})
+			requireCode(t, <-hubOnlyWorker.publishAsync("rejected"), codes.Unavailable)
 
 			w := fx.newWorker(failover.Config{ConnectTimeout: 200 * time.Millisecond})
 			w.publish("a")
@@ -68,7 +68,7 @@ func TestConn_HubAbsent(t *testing.T) {
 			sub := w.subscribe(nil)
 			w.publish("b")
 			sub.requirePayloads("a", "b")
-			fx.awaitListeners(0, 1)
+			fx.awaitListeners(0 /* hub */, 1 /* local */)
 		})
 	}
 }
@@ -86,17 +86,17 @@ func TestConn_HubOnlyWaitsForHub(t *testing.T) {
 func TestConn_LocalOnly(t *testing.T) {
 	fx := newFixture(t)
 	w := fx.newWorker(failover.Config{Mode: failover.LocalOnly})
-	connections := func() int { return fx.countSessions("application_name like 'fanfare-%/local:%'") }
-	require.Zero(t, connections(), "the server starts on the first call")
+	countConnections := func() int { return fx.countSessions("application_name like 'fanfare-%/local:%'") }
+	require.Zero(t, countConnections(), "the server starts on the first call")
 	sub := w.subscribe(nil)
 	w.publish("a")
 	sub.requirePayloads("a")
-	fx.awaitListeners(0, 1)
+	fx.awaitListeners(0 /* hub */, 1 /* local */)
 	require.False(t, w.UsesHub())
 	require.Empty(t, w.failovers)
 	require.Error(t, w.ReturnToHub(fx.ctx))
 	require.NoError(t, w.Close())
-	testenv.Eventually(t, "connections to close", func() bool { return connections() == 0 })
+	testenv.Eventually(t, "connections to close", func() bool { return countConnections() == 0 })
 }
 
 func TestConn_HubAndDatabaseUnavailable(t *testing.T) {
@@ -127,7 +127,7 @@ func TestConn_UnsentPublishHasKnownOutcome(t *testing.T) {
 	fx := newFixture(t)
 	for _, mode := range []failover.Mode{failover.HubOnly, failover.Automatic} {
 		w := fx.newWorker(failover.Config{Mode: mode, Database: "postgres://postgres@127.0.0.1:1/db"})
-		// The token source ends the retries after one attempt.
+		// Limit the client to one attempt by making the token source fail on its second call.
 		attempts, errStop := 0, errors.New("stop")
 		client := clienttest.FromConn(t, w, clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
 			if attempts++; attempts > 1 {
@@ -160,7 +160,7 @@ func TestConn_HubCrash(t *testing.T) {
 	require.True(t, proto.Equal(first.GetPosition(), retryResponse.GetPosition()))
 	w.publish("b")
 	w.subscribe(sub.position).requirePayloads("b")
-	fx.awaitListeners(0, 1)
+	fx.awaitListeners(0 /* hub */, 1 /* local */)
 }
 
 func TestConn_SealedStream(t *testing.T) {
@@ -226,7 +226,7 @@ func TestConn_SlowSubscriber(t *testing.T) {
 			healthySub.requirePayloads("marker")
 			healthyWorker.requireOnHub()
 			slowWorker.subscribe(activeSub.position).requirePayloads("marker")
-			fx.awaitListeners(1, 1)
+			fx.awaitListeners(1 /* hub */, 1 /* local */)
 		})
 	}
 }
@@ -250,7 +250,7 @@ func TestConn_AckTimeoutOnWorkCallFailsOver(t *testing.T) {
 	fx := newFixture(t)
 	fx.startHungHub(nil)
 	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
-	start := func() error {
+	startWorkCall := func() error {
 		stream, err := fanfarev1.NewWorkServiceClient(w).Work(t.Context())
 		if err != nil {
 			return err
@@ -260,9 +260,9 @@ func TestConn_AckTimeoutOnWorkCallFailsOver(t *testing.T) {
 		_, err = stream.Recv()
 		return err
 	}
-	requireCode(t, start(), codes.Unavailable)
+	requireCode(t, startWorkCall(), codes.Unavailable)
 	w.requireFailover(failover.NotAcknowledged)
-	require.NoError(t, start())
+	require.NoError(t, startWorkCall())
 }
 
 func TestConn_AckTimeoutInSession(t *testing.T) {
@@ -280,7 +280,8 @@ func TestConn_AckTimeoutInSession(t *testing.T) {
 	w.requireFailover(failover.NotAcknowledged)
 }
 
-// grpc-go silently queues calls beyond the server's concurrent stream limit.
+// grpc-go silently queues calls beyond the server's concurrent stream limit. A queued
+// subscription is never acknowledged, so it must cause a failover.
 func TestConn_AckTimeoutAtStreamLimit(t *testing.T) {
 	fx := newFixture(t)
 	fx.startHub(func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = 1 })
@@ -414,7 +415,7 @@ func TestConn_ReturnToHub(t *testing.T) {
 	w.requireOnHub()
 	w.publish("b")
 	w.subscribe(sub.position).requirePayloads("b")
-	fx.awaitListeners(1, 0)
+	fx.awaitListeners(1 /* hub */, 0 /* local */)
 	require.NoError(t, w.ReturnToHub(fx.ctx))
 }
 
@@ -525,7 +526,7 @@ func TestConn_MaxMessageBytesDoesNotLimitSends(t *testing.T) {
 	}
 }
 
-// recordingConn records a copy of all outgoing bytes in sent.
+// recordingConn copies all outgoing bytes to a writer.
 type recordingConn struct {
 	net.Conn
 	sent io.Writer

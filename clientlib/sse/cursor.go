@@ -31,15 +31,16 @@ type cursor struct {
 	index  int
 	format format
 	start  start
-	// requestNumber is the value of the handler's HTTP request counter just after this
-	// request arrived. relay.confirmUpToDate uses it to tell whether the relay has been
-	// confirmed as up to date since the request arrived.
+	// requestNumber records when the HTTP request arrived, as a value of the handler's request
+	// counter. Before the cursor starts, a server must confirm that the relay is up to date.
+	// This number lets relay.confirmUpToDate ignore confirmations that predate the request.
 	requestNumber uint64
 	// resuming is true if the client sent Last-Event-ID, or if the cursor switched relays
 	// after it had started.
 	resuming bool
 
-	// attached is true once the relay is ready, so that all new frames reach this cursor.
+	// attached is true once the cursor has found the relay ready. From then on, every new
+	// frame reaches this cursor.
 	attached bool
 	// ephemeralFrom is the first ring index from which ephemeral entries are delivered.
 	ephemeralFrom uint64
@@ -49,8 +50,8 @@ type cursor struct {
 	// trimmed is true if the stream's first frames were no longer retained when the cursor
 	// started.
 	trimmed bool
-	// verified is true if a server has accepted c.position as a valid resume point.
-	verified bool
+	// positionVerified is true if a server has accepted c.position as a valid resume point.
+	positionVerified bool
 	// position is the stream's position after the last emitted event.
 	position clientlib.Position
 	// nextFrame, if not zero, is the position of the first frame after the last replay
@@ -82,8 +83,8 @@ type cursor struct {
 	ephemeralGapDue bool
 	// ephemeralGapChecked is true once checkEphemeralGapLocked has decided whether a gap is due.
 	ephemeralGapChecked bool
-	// resubscribes is the value of relay.resubscribes when the cursor attached.
-	resubscribes int
+	// resubscribesAtAttach is how many times the relay had resubscribed when the cursor attached.
+	resubscribesAtAttach int
 	// done is true after the last event.
 	done bool
 	// err is the error that ended the cursor, or nil if the stream was closed.
@@ -112,7 +113,7 @@ func (c *cursor) resolveStart() (bool, error) {
 // ring does not contain the start, and the caller must read a page.
 func (c *cursor) resolveStartInRing() (found, ready bool) {
 	r := c.relay
-	if c.reattach() || !r.confirmUpToDate(c) {
+	if c.switchRelayIfClosed() || !r.confirmUpToDate(c) {
 		return false, false
 	}
 	r.mu.RLock()
@@ -153,26 +154,27 @@ func (c *cursor) attachLocked() bool {
 		return false
 	}
 	c.attached, c.ephemeralFrom = true, r.ring.end
-	c.ephemeralGapChecked, c.resubscribes = false, r.resubscribes
+	c.ephemeralGapChecked, c.resubscribesAtAttach = false, r.resubscribes
 	c.checkEphemeralGapLocked()
 	return true
 }
 
 // checkEphemeralGapLocked decides whether ephemeral frames may have been missed because
-// the client or the relay reconnected. The decision waits until the relay learns that
-// the stream carries such frames.
+// the client or the relay reconnected. It does nothing until the relay has learned that
+// the stream carries ephemeral frames.
 func (c *cursor) checkEphemeralGapLocked() {
 	r := c.relay
 	if c.ephemeralGapChecked || !r.ephemeral {
 		return
 	}
 	c.ephemeralGapChecked = true
-	c.ephemeralGapDue = c.ephemeralGapDue || c.resuming || c.resubscribes != r.resubscribes
+	c.ephemeralGapDue = c.ephemeralGapDue || c.resuming || c.resubscribesAtAttach != r.resubscribes
 }
 
-// reattach switches to a new relay if the stream closed before the cursor reached the
-// current relay's ring. It returns true if it switched or failed.
-func (c *cursor) reattach() bool {
+// switchRelayIfClosed moves a cursor that is not reading from the ring to a new relay, if
+// the current relay has ended because the stream was closed. It returns false if no switch
+// was needed. If the switch fails, it ends the cursor with the error and returns true.
+func (c *cursor) switchRelayIfClosed() bool {
 	r := c.relay
 	r.mu.RLock()
 	streamClosed := r.ended && r.err == nil
@@ -346,7 +348,7 @@ func (c *cursor) joinRingLocked() bool {
 	if !c.attachLocked() {
 		return false
 	}
-	index, ok := c.relay.ring.find(c.position, c.verified)
+	index, ok := c.relay.ring.find(c.position, c.positionVerified)
 	if !ok && !c.nextFrame.IsZero() {
 		index, ok = c.relay.ring.findFrame(c.nextFrame)
 	}
@@ -370,13 +372,14 @@ func (c *cursor) seekLocked(index uint64) {
 // fallBackToReplayLocked returns to replay after the ring evicted the cursor's next entry.
 func (c *cursor) fallBackToReplayLocked() {
 	c.relay.handler.fellBehind.Add(1)
-	c.onRing, c.verified = false, true // the position came from a delivered event
+	c.onRing, c.positionVerified = false, true // the position came from a delivered event
 	c.skipLostEphemeralLocked(max(c.nextIndex, c.ephemeralFrom))
 }
 
-// skipLostEphemeralLocked skips ephemeral entries that were evicted or precede the ring's
-// most recent gap in durable frames. It schedules a gap if a skipped entry was at or
-// after fromIndex.
+// skipLostEphemeralLocked skips the ephemeral entries that can no longer be delivered,
+// either because they were evicted or because the ring has since had a gap in its durable
+// frames. If a skipped entry was at or after fromIndex, the client has missed it, so an
+// EPHEMERAL_MAYBE_MISSED gap is scheduled.
 func (c *cursor) skipLostEphemeralLocked(fromIndex uint64) {
 	ring := &c.relay.ring
 	first := max(ring.base, ring.segmentStart)
@@ -390,7 +393,7 @@ func (c *cursor) skipLostEphemeralLocked(fromIndex uint64) {
 // not in the ring. It returns true if advance should continue.
 func (c *cursor) catchUp(relayEnded bool, ringEnd uint64) bool {
 	if relayEnded {
-		if c.reattach() {
+		if c.switchRelayIfClosed() {
 			return !c.done && c.attached
 		}
 		c.fail(c.relay.err)
@@ -443,7 +446,7 @@ func (c *cursor) finishRead() bool {
 	// unverified. The ring does not hold that backlog, but ring.find can match a verified
 	// position with sequence 0 to the start of the ring. The cursor would then join the ring
 	// and skip the backlog.
-	c.verified, c.page, c.pageIndex = !result.resumesInClosedStream, result, 0
+	c.positionVerified, c.page, c.pageIndex = !result.resumesInClosedStream, result, 0
 	return true
 }
 
@@ -457,8 +460,8 @@ func (c *cursor) resumed() bool {
 	return c.start.kind == fromAfter && !startsWithGap
 }
 
-// onlyCloseRemains reports whether the first page contains only the event that reports
-// that the stream was closed.
+// onlyCloseRemains reports whether the cursor's page contains nothing but a fanfare.closed
+// event.
 func (c *cursor) onlyCloseRemains() bool {
 	return c.page != nil && len(c.page.entries) == 1 && c.page.entries[0].kind == kindClosed
 }

@@ -50,7 +50,7 @@ func run(ctx context.Context, database, binary string, out io.Writer) error {
 	if _, err := pool.Exec(ctx, schema); err != nil {
 		return err
 	}
-	addresses, err := launch.FreeAddresses(6)
+	addresses, err := launch.FreeAddresses(6) // an HTTP and a gRPC address for each replica
 	if err != nil {
 		return err
 	}

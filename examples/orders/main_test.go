@@ -20,8 +20,8 @@ import (
 
 func TestMain(m *testing.M) { os.Exit(browsertest.Run(postgresMain{m})) }
 
-// postgresMain wraps testing.M so that the PostgreSQL setup runs inside the browser
-// setup.
+// postgresMain lets TestMain use both browsertest.Run and pgtest.Run: browsertest.Run
+// calls its Run method, which runs the tests through pgtest.Run.
 type postgresMain struct{ m *testing.M }
 
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }

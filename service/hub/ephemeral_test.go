@@ -165,9 +165,10 @@ func TestEphemeral_RacesWithSubscribe(t *testing.T) {
 	}
 }
 
-// Ephemeral frames can arrive while the hub first loads a stream from the store. A frame
-// that precedes the loaded head is older than the subscription and is skipped. All other
-// frames are delivered.
+// Ephemeral frames can arrive while the hub first loads a stream from the store. The
+// subscription starts at the newest durable frame that the load returns (the loaded head).
+// Ephemeral frames published before that frame are skipped, and all later frames are
+// delivered.
 func TestEphemeral_DuringFirstLoad(t *testing.T) {
 	for _, storedCount := range []int{0, 5} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -204,10 +205,10 @@ func TestEphemeral_LateArrival(t *testing.T) {
 		fx.publishEphemerals(orders, 0, 1)
 		fx.publishMany(orders, 3, 2)
 		fx.publishEphemerals(orders, 1, 1)
-		fx.bus.resync()
+		fx.bus.resync() // makes the hub reread the stream from the store
 		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
 		laterSub := fx.subscribe(orders, Live())
-		fx.bus.release(false)
+		fx.bus.release(false /* shuffled */)
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
 		expectPayloads(t, laterSub.readEphemerals(1), ephemeralPayloads(1, 1))
 		s.expectIdle()
@@ -215,7 +216,7 @@ func TestEphemeral_LateArrival(t *testing.T) {
 	})
 }
 
-func TestEphemeral_TriggersReadOfPredecessors(t *testing.T) {
+func TestEphemeral_TriggersReadOfMissedDurableFrames(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
 		s := fx.subscribe(orders, Oldest())
@@ -252,10 +253,13 @@ func TestEphemeral_MissingPredecessor(t *testing.T) {
 	})
 }
 
+// smallFrameBytes is the approximate encoded size of a test frame.
+const smallFrameBytes = 40
+
 func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 	for name, cfg := range map[string]Config{
 		"frame limit": {TailFrames: 50},
-		"byte limit":  {TailBytes: 50 * (entryOverhead + 40)},
+		"byte limit":  {TailBytes: 50 * (entryOverhead + smallFrameBytes)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, cfg, func(t *testing.T, fx *fixture) {
@@ -269,7 +273,7 @@ func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 					fastSub.readUntil("all frames", func() bool { return len(fastSub.all) == len(want) })
 				}
 				expectPayloads(t, fastSub.all, want)
-				require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(2*50*(entryOverhead+40))) // two streams
+				require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(2*50*(entryOverhead+smallFrameBytes))) // two streams
 				slowSub.expectCaughtUp()
 				for range 2 {
 					_, _, err := slowSub.sub.TryNext(messageBytes)
@@ -287,9 +291,10 @@ func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 	}
 }
 
-// Ephemeral frames reach the hub late and are evicted from memory. A subscription that
-// started after their commit was never due to receive them, so it must not fail as slow.
-func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
+// Evicting an unread ephemeral frame from memory normally ends a subscription with
+// ErrSlowSubscriber. Here the frames reach the hub late. A subscription that started after
+// they were committed would not have received them anyway, so it must keep running.
+func TestEphemeral_EvictionDoesNotEndLaterSubscribers(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 3)
 		earlierSub := fx.subscribe(orders, Live())
@@ -312,7 +317,7 @@ func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
 		require.NoError(t, pausedSub.record(d))
 		require.Equal(t, 1, pausedSub.gapCount())
 		expectNoNotice(t, pausedSub.sub)
-		fx.bus.release(false)
+		fx.bus.release(false /* shuffled */)
 		expectNoNotice(t, pausedSub.sub)
 		for _, s := range []*subscriber{pausedSub, readingSub} {
 			expectPayloads(t, s.readFrames(1), durablePayloads(5, 1))
@@ -323,8 +328,8 @@ func TestEphemeral_EvictionSparesLaterSubscribers(t *testing.T) {
 		// This subscription had not read the Gap, which was evicted with the frames.
 		_, _, err = stalledSub.sub.TryNext(messageBytes)
 		require.ErrorIs(t, err, ErrSlowSubscriber)
-		// Both remaining subscriptions are due to receive new ephemeral frames, so evicting
-		// those frames does end them.
+		// The next ephemeral frames are published after the two remaining subscriptions started,
+		// so evicting these frames must end both subscriptions.
 		expectNoNotice(t, pausedSub.sub)
 		fx.publishEphemerals(orders, 8, 8)
 		for _, s := range []*subscriber{pausedSub, readingSub} {
@@ -351,12 +356,12 @@ func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 				s.expectIdle()
 			}
 		}
-		require.LessOrEqual(t, fx.hub.Stats().TailBytes-before, int64(2*(entryOverhead+40)))
+		require.LessOrEqual(t, fx.hub.Stats().TailBytes-before, int64(2*(entryOverhead+smallFrameBytes)))
 		pages := fx.store.pageCount()
 		newSub := fx.subscribe(orders, Oldest())
 		newSub.expectCaughtUp()
 		expectPayloads(t, newSub.durable, durablePayloads(0, 20))
-		require.Equal(t, pages, fx.store.pageCount(), "durable frames must stay in the tail")
+		require.Equal(t, pages, fx.store.pageCount(), "durable frames must be served from memory")
 		// A stream without subscriptions keeps no ephemeral frames.
 		for _, s := range append(subscribers, newSub) {
 			s.sub.Close()
@@ -410,7 +415,7 @@ func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 }
 
 func TestEphemeral_PrecedesClosed(t *testing.T) {
-	for _, name := range []string{"announced", "announced late", "close found by a resync", "close found by a new subscription"} {
+	for _, name := range []string{"announced", "announced late", "close found by rereading the store", "close found by a new subscription"} {
 		for _, atHead := range []bool{true, false} {
 			t.Run(fmt.Sprintf("%s/atHead=%t", name, atHead), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
@@ -428,15 +433,16 @@ func TestEphemeral_PrecedesClosed(t *testing.T) {
 					want = append(want, fx.publishMixed(orders, 3, 20)...)
 					last := fx.bus.close(orders)
 					switch name {
-					case "close found by a resync":
+					case "close found by rereading the store":
 						fx.bus.resync()
 						synctest.Wait()
 					case "close found by a new subscription":
-						// The subscription waits until the loaded frames are announced.
-						time.AfterFunc(announceGracePeriod/2, func() { fx.bus.release(false) })
+						// Subscribe blocks until the bus has announced the frames that the hub loaded from the
+						// store, so release the announcements from a timer.
+						time.AfterFunc(announceGracePeriod/2, func() { fx.bus.release(false /* shuffled */) })
 						fx.subscribe(orders, After(backlog.Position{Epoch: last.Epoch, Sequence: 77})).expectGap(GapAhead)
 					}
-					fx.bus.release(false)
+					fx.bus.release(false /* shuffled */)
 					s.expectCaughtUpThenClosed(last)
 					require.ElementsMatch(t, want, s.all)
 				})
@@ -487,7 +493,7 @@ func TestEphemeral_EpochAnnouncedLate(t *testing.T) {
 						fx.publishEphemerals(orders, 100, 2)
 						fx.publishMany(orders, 100, 2)
 					}
-					fx.bus.release(false)
+					fx.bus.release(false /* shuffled */)
 					expectPayloads(t, s.readEphemerals(4), ephemeralPayloads(0, 4))
 					expectPayloads(t, s.durable, durablePayloads(0, durableCount))
 					require.Equal(t, last, s.expectClosed())
@@ -575,7 +581,8 @@ func TestEphemeral_DeliveredBeforeGapFromDeletedFrames(t *testing.T) {
 	})
 }
 
-// evictDurable evicts the tail's durable frames and keeps the ephemeral frames.
+// evictDurable evicts a stream's durable frames from memory and keeps its ephemeral
+// frames.
 func (h *Hub) evictDurable(name backlog.StreamName) {
 	s := h.lookupStream(name)
 	s.mu.Lock()

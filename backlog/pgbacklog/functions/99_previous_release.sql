@@ -1,8 +1,9 @@
 -- These functions exist only for binaries built for schema version 2. Delete this file
 -- when oldestCompatibleBinary in check.go reaches 3.
 --
--- Those binaries do not know status 7 (stream sealed). They get status 3 (expected position
--- mismatch), which also tells their clients that nothing was stored.
+-- Those binaries do not know status 7 (stream sealed). These functions return status 3
+-- (expected position mismatch) instead, because both statuses tell the client that nothing
+-- was stored. Likewise, SQLSTATE FN007 is replaced by FN002.
 
 create or replace function _publish(
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],

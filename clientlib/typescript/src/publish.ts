@@ -22,9 +22,10 @@ export interface FrameInput {
   /** At most 32 entries and 8 KiB. */
   headers?: Readonly<Record<string, string>> | undefined;
   /**
-   * Makes retries safe: a repeated key returns the original frame's position. Set it to
-   * deduplicate across processes, or to `''` for at-most-once publishing. By default,
-   * each durable frame gets a random key, and the publish is retried for at most 10 minutes.
+   * Makes retries safe: a repeated key returns the original frame's position. Supply your
+   * own key to deduplicate across processes, or pass `''` for at-most-once publishing. By
+   * default, each durable frame gets a random key, and the publish is retried for at most 10
+   * minutes.
    */
   idempotencyKey?: string | undefined;
   /**
@@ -43,7 +44,7 @@ export interface Published {
   /** The frame's position; undefined if it is ephemeral. */
   readonly position: Position | undefined;
   /**
-   * True if an earlier publish, or an earlier attempt of this publish, already stored the
+   * True if an earlier call, or an earlier attempt within this call, already stored the
    * frame.
    */
   readonly duplicate: boolean;
@@ -51,7 +52,7 @@ export interface Published {
 
 /** Options of a publish or another unary call. */
 export interface PublishOptions {
-  /** Cancels the call. It may still take effect. */
+  /** Cancels the call. The server may still carry out a canceled call. */
   signal?: AbortSignal | undefined;
   /** Overrides the client's timeout, in milliseconds. */
   timeout?: number | undefined;
@@ -98,8 +99,8 @@ export function toBytes(payload: Uint8Array | string, field: string): Uint8Array
     checkText(field, payload);
     return new TextEncoder().encode(payload);
   }
-  // Check the tag, because instanceof rejects arrays that were created in another JavaScript
-  // context, such as a test runner's sandbox.
+  // Check Symbol.toStringTag, because instanceof rejects arrays that were created in another
+  // JavaScript context, such as a test runner's sandbox.
   if (payload[Symbol.toStringTag] !== 'Uint8Array') {
     throw invalidField(field, 'must be a Uint8Array or a string');
   }

@@ -13,16 +13,16 @@ export interface Replica {
 const cooldownMs = 30_000;
 
 /**
- * Chooses a replica for each call. By default, calls keep using one replica until it fails.
- * Publishes set `affinity` and instead prefer the target that is first in alphabetical order,
- * so that all clients publish through the same replica.
+ * Chooses a replica for each call. By default, calls keep using one replica until it
+ * fails. Publish calls pass `affinity = true`, which prefers the alphabetically first
+ * target instead, so that all clients publish through the same replica.
  */
 export class Replicas {
   /** The number of Subscribe and Work calls that use these connections. */
   subscriptions = 0;
   readonly #replicas: readonly Replica[];
   readonly #connectTimeout: number;
-  /** The time of each failed replica's latest failure, oldest first. If `affinity` is set, these replicas are tried last. */
+  /** Maps replicas to the time they last failed, oldest failure first. Calls that set `affinity` try these replicas last. */
   readonly #failedAt = new Map<Replica, number>();
   #current: number;
 
@@ -83,8 +83,8 @@ export class Replicas {
 }
 
 /**
- * Reports whether the channel becomes ready in time. Without the timeout, an unresponsive
- * host would block calls for minutes.
+ * Connects the gRPC channel, and reports whether it became ready within `timeout`
+ * milliseconds. Without the timeout, an unresponsive host would block calls for minutes.
  */
 async function connect(channel: ReturnType<Client['getChannel']>, timeout: number, signal: AbortSignal): Promise<boolean> {
   const deadline = Date.now() + timeout;

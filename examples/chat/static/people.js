@@ -6,23 +6,23 @@ const presenceInterval = 20_000;
 const presenceTimeout = 50_000;
 const typingTimeout = 4_000;
 
-// These two maps hold the time of each user's last update, keyed by user name.
-const people = new Map();
-const typing = new Map();
+// These maps hold the users who are present and the users who are typing, keyed by name.
+const lastSeenAt = new Map();
+const lastTypedAt = new Map();
 
 export function handleActivity({ kind, name }) {
   if (name === myName()) {
     return;
   }
-  const isNew = !people.has(name);
+  const isNew = !lastSeenAt.has(name);
   if (kind === 'left') {
-    people.delete(name);
-    typing.delete(name);
+    lastSeenAt.delete(name);
+    lastTypedAt.delete(name);
   } else {
-    people.set(name, Date.now());
+    lastSeenAt.set(name, Date.now());
   }
   if (kind === 'typing') {
-    typing.set(name, Date.now());
+    lastTypedAt.set(name, Date.now());
   }
   // Announce this user to the newcomer. Jitter keeps all browsers from replying at once.
   if (kind === 'joined' && isNew) {
@@ -34,19 +34,19 @@ export function handleActivity({ kind, name }) {
 
 /** Clears a user's typing indicator. */
 export function stopTyping(name) {
-  typing.delete(name);
+  lastTypedAt.delete(name);
   showTyping();
 }
 
 function showPeople() {
-  const names = [...people.keys()].sort((a, b) => a.localeCompare(b));
+  const names = [...lastSeenAt.keys()].sort((a, b) => a.localeCompare(b));
   byId('people').replaceChildren(...[myName(), ...names].map((name, i) =>
     createElement('li', {}, createAvatar(name), createElement('bdi', { textContent: name }), i === 0 ? '(you)' : '')));
 }
 showPeople();
 
 function showTyping() {
-  const names = [...typing.keys()];
+  const names = [...lastTypedAt.keys()];
   const line = byId('typing');
   line.replaceChildren();
   names.slice(0, 3).forEach((name, i) => line.append(i ? ', ' : '', createElement('bdi', { textContent: name })));
@@ -63,13 +63,13 @@ setInterval(() => {
       }
     }
   };
-  const [peopleBefore, typingBefore] = [people.size, typing.size];
-  expire(people, presenceTimeout);
-  expire(typing, typingTimeout);
-  if (peopleBefore !== people.size) {
+  const [peopleBefore, typingBefore] = [lastSeenAt.size, lastTypedAt.size];
+  expire(lastSeenAt, presenceTimeout);
+  expire(lastTypedAt, typingTimeout);
+  if (peopleBefore !== lastSeenAt.size) {
     showPeople();
   }
-  if (typingBefore !== typing.size) {
+  if (typingBefore !== lastTypedAt.size) {
     showTyping();
   }
 }, 1_000);

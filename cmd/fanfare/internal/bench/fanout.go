@@ -46,8 +46,8 @@ func fanoutScenario() Scenario {
 	}
 }
 
-// naiveServerLabel names "benchref serve --mode naive" in reports. A reference is a minimal
-// implementation that Fanfare is compared with.
+// naiveServerLabel is the report label for "benchref serve --mode naive", one of the
+// minimal reference servers that Fanfare is compared with.
 const naiveServerLabel = "grpc-go, encoding per subscriber"
 
 const (
@@ -68,7 +68,8 @@ type fanoutCase struct {
 	naiveTarget Target
 	// batchSize is the number of frames per publish call (default 1).
 	batchSize int
-	// maxLead replaces defaultMaxLead if it is larger.
+	// maxLead is how many frames the publisher may get ahead of the slowest subscriber. Values
+	// below defaultMaxLead are ignored.
 	maxLead int
 }
 
@@ -289,8 +290,8 @@ func latencyScenario() Scenario {
 	}
 }
 
-// listenReference names "benchref latency" in reports.
-const listenReference = "pgx commit and LISTEN"
+// listenReferenceLabel is the report label for the "benchref latency" reference.
+const listenReferenceLabel = "pgx commit and LISTEN"
 
 // runLatency measures an otherwise idle server, publishing and subscribing on separate
 // connections.
@@ -315,7 +316,7 @@ func runLatency(ctx context.Context, r *Run) error {
 		return publishResult{P50: result.p50 * 1000, P99: result.p99 * 1000}, err
 	}}}
 	if r.Reference != "" && r.Database != "" {
-		variants = append(variants, Variant[publishResult]{listenReference, func(ctx context.Context) (publishResult, error) {
+		variants = append(variants, Variant[publishResult]{listenReferenceLabel, func(ctx context.Context) (publishResult, error) {
 			var p publishResult
 			err := r.RunReference(ctx, &p, "latency", "--database", r.Database, "--bytes", strconv.Itoa(r.Sizes.Bytes),
 				"--rate", strconv.Itoa(r.Sizes.Rate), "--time", r.Time.String())
@@ -329,10 +330,10 @@ func runLatency(ctx context.Context, r *Run) error {
 	p50 := func(p publishResult) float64 { return p.P50 }
 	p99 := func(p publishResult) float64 { return p.P99 }
 	for _, metric := range []Metric{
-		{Name: "publish to receive, p50", Values: results.Values(Fanfare, p50), References: results.Values(listenReference, p50), Target: AtMost(1.3)},
-		{Name: "publish to receive, p99", Values: results.Values(Fanfare, p99), References: results.Values(listenReference, p99), Target: AtMost(2)},
+		{Name: "publish to receive, p50", Values: results.Values(Fanfare, p50), References: results.Values(listenReferenceLabel, p50), Target: AtMost(1.3)},
+		{Name: "publish to receive, p99", Values: results.Values(Fanfare, p99), References: results.Values(listenReferenceLabel, p99), Target: AtMost(2)},
 	} {
-		metric.Unit, metric.ComparedWith = "µs", listenReference
+		metric.Unit, metric.ComparedWith = "µs", listenReferenceLabel
 		if err := r.ReportMetric(metric); err != nil {
 			return err
 		}
@@ -352,8 +353,8 @@ func slowScenario() Scenario {
 	}
 }
 
-// noStallBaseline names the baseline, in which all subscribers read.
-const noStallBaseline = "no stalled subscribers"
+// noStallLabel is the report label for the baseline, in which all subscribers read.
+const noStallLabel = "no stalled subscribers"
 
 // runStalled measures delivery while 10% of the subscribers on the same connections stop
 // reading. Each round subscribes again, because the server eventually disconnects
@@ -366,7 +367,7 @@ func runStalled(ctx context.Context, r *Run) error {
 	variant := func(stalled int) func(context.Context) (fanoutResult, error) {
 		return func(ctx context.Context) (fanoutResult, error) { return measureStalledRound(ctx, r, server, stalled) }
 	}
-	results, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, variant(r.Sizes.Subscribers / 10)}, Variant[fanoutResult]{noStallBaseline, variant(0)})
+	results, err := MeasureRounds(ctx, r, Variant[fanoutResult]{Fanfare, variant(r.Sizes.Subscribers / 10)}, Variant[fanoutResult]{noStallLabel, variant(0)})
 	if err != nil {
 		return err
 	}
@@ -384,7 +385,7 @@ func runStalled(ctx context.Context, r *Run) error {
 		}
 		err := r.ReportMetric(Metric{
 			Name: metric.name, Unit: metric.unit, Values: values,
-			ComparedWith: noStallBaseline, References: results.Values(noStallBaseline, metric.value),
+			ComparedWith: noStallLabel, References: results.Values(noStallLabel, metric.value),
 		})
 		if err != nil {
 			return err

@@ -69,7 +69,7 @@ func TestSlowScenario_ComparesWithBaseline(t *testing.T) {
 	lines := measureReplica(t, "slow", "10-percent-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
 	l, ok := lines["publish to receive with 10% stalled, p99"]
 	require.True(t, ok)
-	require.Equal(t, noStallBaseline, l.ComparedWith)
+	require.Equal(t, noStallLabel, l.ComparedWith)
 	require.NotNil(t, l.Ratio)
 }
 

@@ -27,25 +27,25 @@ func TestBench_RunningServer(t *testing.T) {
 	admin := s.withToken(signToken(t, "--admin --publish * --subscribe *"))
 	admin.mustRun("publish orders 1")
 	ordersBefore := admin.mustRun("streams --channel orders")
-	openStreams := func() int { return strings.Count(admin.mustRun("streams --json"), `"closed":false`) }
+	countOpenStreams := func() int { return strings.Count(admin.mustRun("streams --json"), `"closed":false`) }
 
-	publish, subscribe := " --publish "+bench.ChannelPrefix+"*", " --subscribe "+bench.ChannelPrefix+"*"
-	for _, insufficientGrants := range []string{publish + subscribe, "--admin" + subscribe} {
+	publishGrant, subscribeGrant := " --publish "+bench.ChannelPrefix+"*", " --subscribe "+bench.ChannelPrefix+"*"
+	for _, insufficientGrants := range []string{publishGrant + subscribeGrant, "--admin" + subscribeGrant} {
 		s.withToken(signToken(t, insufficientGrants)).run("bench publish one-caller").expectError(exitFailed, "the token must grant")
 	}
-	sh := s.withToken(signToken(t, "--admin"+publish+subscribe))
+	benchUser := s.withToken(signToken(t, "--admin"+publishGrant+subscribeGrant))
 	for _, args := range smallBenchmarks {
-		results := decodeLines(t, sh.mustRun("bench --rounds 1 --json "+args))
+		results := decodeLines(t, benchUser.mustRun("bench --rounds 1 --json "+args))
 		require.NotEmpty(t, results, args)
 		require.Positive(t, results[0]["value"], args)
 	}
 
-	benchmark := sh.start("bench publish one-stream --callers 4 --connections 2 --time 1h")
-	testenv.Eventually(t, "benchmark opens its stream", func() bool { return openStreams() == 2 })
+	benchmark := benchUser.start("bench publish one-stream --callers 4 --connections 2 --time 1h")
+	testenv.Eventually(t, "benchmark opens its stream", func() bool { return countOpenStreams() == 2 })
 	benchmark.stop().expectError(exitFailed, "interrupted")
 
 	// The benchmarks must clean up their streams and policies, and leave "orders" unchanged.
-	require.Equal(t, 1, openStreams())
+	require.Equal(t, 1, countOpenStreams())
 	require.Equal(t, ordersBefore, admin.mustRun("streams --channel orders"))
 	require.NotContains(t, admin.mustRun("policy"), bench.ChannelPrefix)
 }

@@ -190,25 +190,25 @@ func TestCall_Concurrent(t *testing.T) {
 func TestSubscribeStalled_StopsAtWindow(t *testing.T) {
 	const window, frames = 8 << 10, 200
 	c := connect(t, startReplica(t).Addr, Options{StreamWindow: window})
-	stalled, active := newTestHandler(), newTestHandler()
-	err := c.SubscribeStalled(liveRequest("stalled"), stalled)
+	stalledHandler, activeHandler := newTestHandler(), newTestHandler()
+	err := c.SubscribeStalled(liveRequest("stalled"), stalledHandler)
 	require.NoError(t, err)
-	err = c.Subscribe(liveRequest("stalled"), active)
+	err = c.Subscribe(liveRequest("stalled"), activeHandler)
 	require.NoError(t, err)
-	for _, h := range []*testHandler{stalled, active} {
+	for _, h := range []*testHandler{stalledHandler, activeHandler} {
 		h.await(t, "CaughtUp", func() bool { return len(h.notices) > 0 })
 	}
 	for range frames {
 		publish(t, c, &fanfarev1.FrameInput{Channel: "stalled", Payload: make([]byte, 200)})
 	}
-	active.awaitFrame(t, frames)
-	stalled.mu.Lock()
-	received := stalled.bytes
-	stalled.mu.Unlock()
+	activeHandler.awaitFrame(t, frames)
+	stalledHandler.mu.Lock()
+	received := stalledHandler.bytes
+	stalledHandler.mu.Unlock()
 	require.Positive(t, received)
 	require.LessOrEqual(t, received, window)
-	stalled.assertInOrder(t)
-	active.assertInOrder(t)
+	stalledHandler.assertInOrder(t)
+	activeHandler.assertInOrder(t)
 }
 
 func TestSubscribeStalled_RequiresWindow(t *testing.T) {
@@ -235,21 +235,21 @@ func TestSubscribe_EndedByServer(t *testing.T) {
 	replica := startReplica(t, func(c *servicetest.Config) { c.Service.DrainDelay = -1 })
 	c := connect(t, replica.Addr, Options{})
 	publish(t, c, &fanfarev1.FrameInput{Channel: "closed"})
-	closed, drained := newTestHandler(), newTestHandler()
-	for channel, h := range map[string]*testHandler{"closed": closed, "drained": drained} {
+	closedHandler, drainedHandler := newTestHandler(), newTestHandler()
+	for channel, h := range map[string]*testHandler{"closed": closedHandler, "drained": drainedHandler} {
 		err := c.Subscribe(&fanfarev1.SubscribeRequest{Channel: channel}, h)
 		require.NoError(t, err)
 		h.await(t, "CaughtUp", func() bool { return len(h.notices) > 0 })
 	}
 	_, err := replica.Client.CloseStream(t.Context(), &fanfarev1.CloseStreamRequest{Channel: "closed"})
 	require.NoError(t, err)
-	require.NoError(t, closed.awaitEnd(t))
-	require.Equal(t, Closed, closed.notices[len(closed.notices)-1])
+	require.NoError(t, closedHandler.awaitEnd(t))
+	require.Equal(t, Closed, closedHandler.notices[len(closedHandler.notices)-1])
 	drainCtx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	require.NoError(t, replica.Drain(drainCtx))
-	require.Equal(t, codes.Unavailable, status.Code(drained.awaitEnd(t)))
-	require.Equal(t, Closing, drained.notices[len(drained.notices)-1])
+	require.Equal(t, codes.Unavailable, status.Code(drainedHandler.awaitEnd(t)))
+	require.Equal(t, Closing, drainedHandler.notices[len(drainedHandler.notices)-1])
 	require.Equal(t, codes.Unavailable, status.Code(c.Subscribe(liveRequest("drained"), newTestHandler())))
 }
 
@@ -287,8 +287,8 @@ func TestConn_Close(t *testing.T) {
 	require.ErrorIs(t, err, ErrClosed)
 }
 
-// script lets a test act as the server, one HTTP/2 frame at a time.
-type script struct {
+// scriptedServer lets a test act as the server, one HTTP/2 frame at a time.
+type scriptedServer struct {
 	*http2.Framer
 	t       *testing.T
 	block   bytes.Buffer
@@ -297,15 +297,15 @@ type script struct {
 
 // serveScript accepts one connection, sends SETTINGS, calls run and closes the
 // connection.
-func serveScript(t *testing.T, network, address string, settings []http2.Setting, run func(*script)) string {
+func serveScript(t *testing.T, network, address string, settings []http2.Setting, run func(*scriptedServer)) string {
 	t.Helper()
-	socket, err := net.Listen(network, address)
+	listener, err := net.Listen(network, address)
 	require.NoError(t, err)
 	done := make(chan struct{})
-	t.Cleanup(func() { socket.Close(); <-done })
+	t.Cleanup(func() { listener.Close(); <-done })
 	go func() {
 		defer close(done)
-		conn, err := socket.Accept()
+		conn, err := listener.Accept()
 		if err != nil {
 			return
 		}
@@ -315,21 +315,21 @@ func serveScript(t *testing.T, network, address string, settings []http2.Setting
 			t.Error(err)
 			return
 		}
-		s := &script{Framer: http2.NewFramer(conn, conn), t: t}
+		s := &scriptedServer{Framer: http2.NewFramer(conn, conn), t: t}
 		s.AllowIllegalWrites = true
 		s.encoder = hpack.NewEncoder(&s.block)
-		s.check(s.WriteSettings(settings...))
+		s.assertNoError(s.WriteSettings(settings...))
 		run(s)
 	}()
-	return socket.Addr().String()
+	return listener.Addr().String()
 }
 
-func (s *script) check(err error) {
+func (s *scriptedServer) assertNoError(err error) {
 	assert.NoError(s.t, err)
 }
 
 // await returns the next matching frame, or nil if the connection ends.
-func (s *script) await(match func(http2.Frame) bool) http2.Frame {
+func (s *scriptedServer) await(match func(http2.Frame) bool) http2.Frame {
 	for {
 		frame, err := s.ReadFrame()
 		if err != nil {
@@ -342,7 +342,7 @@ func (s *script) await(match func(http2.Frame) bool) http2.Frame {
 }
 
 // readRequest reads a complete request and returns its stream ID.
-func (s *script) readRequest() uint32 {
+func (s *scriptedServer) readRequest() uint32 {
 	frame := s.await(func(f http2.Frame) bool {
 		data, ok := f.(*http2.DataFrame)
 		return ok && data.StreamEnded()
@@ -355,26 +355,26 @@ func (s *script) readRequest() uint32 {
 }
 
 // readUntilClosed reads until the client closes the connection.
-func (s *script) readUntilClosed() { s.await(func(http2.Frame) bool { return false }) }
+func (s *scriptedServer) readUntilClosed() { s.await(func(http2.Frame) bool { return false }) }
 
-func (s *script) encode(fields ...string) []byte {
+func (s *scriptedServer) encodeHeaders(fields ...string) []byte {
 	s.block.Reset()
 	for i := 0; i < len(fields); i += 2 {
-		s.check(s.encoder.WriteField(hpack.HeaderField{Name: fields[i], Value: fields[i+1]}))
+		s.assertNoError(s.encoder.WriteField(hpack.HeaderField{Name: fields[i], Value: fields[i+1]}))
 	}
 	return s.block.Bytes()
 }
 
-func (s *script) writeHeaderFields(id uint32, endStream bool, fields ...string) {
-	s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: s.encode(fields...), EndHeaders: true, EndStream: endStream}))
+func (s *scriptedServer) writeHeaderFields(id uint32, endStream bool, fields ...string) {
+	s.assertNoError(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: s.encodeHeaders(fields...), EndHeaders: true, EndStream: endStream}))
 }
 
-func (s *script) writeResponseHeaders(id uint32) {
+func (s *scriptedServer) writeResponseHeaders(id uint32) {
 	s.writeHeaderFields(id, false, ":status", "200", "content-type", "application/grpc")
 }
 
-func (s *script) writeMessage(id uint32, b []byte) {
-	s.check(s.WriteData(id, false, withMessagePrefix(b)))
+func (s *scriptedServer) writeMessage(id uint32, b []byte) {
+	s.assertNoError(s.WriteData(id, false, withMessagePrefix(b)))
 }
 
 // withMessagePrefix adds the gRPC message prefix.
@@ -383,63 +383,66 @@ func withMessagePrefix(b []byte) []byte {
 	return append(out, b...)
 }
 
-func (s *script) writeOKTrailers(id uint32) {
+func (s *scriptedServer) writeOKTrailers(id uint32) {
 	s.writeHeaderFields(id, true, "grpc-status", "0", "grpc-message", "")
 }
 
 // connectScripted returns a connection to a scripted server.
-func connectScripted(t *testing.T, run func(*script)) *Conn {
+func connectScripted(t *testing.T, run func(*scriptedServer)) *Conn {
 	return connect(t, serveScript(t, "tcp", "127.0.0.1:0", nil, run), Options{})
 }
 
 func TestConn_StreamErrors(t *testing.T) {
 	for _, test := range []struct {
 		name    string
-		respond func(*script, uint32)
+		respond func(*scriptedServer, uint32)
 		code    codes.Code
 		text    string
 	}{
-		{"trailers only", func(s *script, id uint32) {
+		{"trailers only", func(s *scriptedServer, id uint32) {
 			s.writeHeaderFields(id, true, ":status", "200", "content-type", "application/grpc", "grpc-status", "9", "grpc-message", "not%20yet")
 		}, codes.FailedPrecondition, "not yet"},
-		{"stream reset", func(s *script, id uint32) { s.check(s.WriteRSTStream(id, http2.ErrCodeRefusedStream)) }, codes.Unavailable, "REFUSED_STREAM"},
-		{"HTML response", func(s *script, id uint32) {
+		{"stream reset", func(s *scriptedServer, id uint32) { s.assertNoError(s.WriteRSTStream(id, http2.ErrCodeRefusedStream)) }, codes.Unavailable, "REFUSED_STREAM"},
+		{"HTML response", func(s *scriptedServer, id uint32) {
 			s.writeHeaderFields(id, false, ":status", "200", "content-type", "text/html")
-			s.check(s.WriteData(id, true, []byte("<html>")))
+			s.assertNoError(s.WriteData(id, true, []byte("<html>")))
 		}, codes.Unknown, "text/html"},
-		{"HTTP error status", func(s *script, id uint32) { s.writeHeaderFields(id, true, ":status", "503") }, codes.Unknown, "503"},
-		{"no status", func(s *script, id uint32) { s.writeResponseHeaders(id); s.check(s.WriteData(id, true, nil)) }, codes.Internal, "without a status"},
-		{"non-numeric status", func(s *script, id uint32) {
+		{"HTTP error status", func(s *scriptedServer, id uint32) { s.writeHeaderFields(id, true, ":status", "503") }, codes.Unknown, "503"},
+		{"no status", func(s *scriptedServer, id uint32) {
+			s.writeResponseHeaders(id)
+			s.assertNoError(s.WriteData(id, true, nil))
+		}, codes.Internal, "without a status"},
+		{"non-numeric status", func(s *scriptedServer, id uint32) {
 			s.writeResponseHeaders(id)
 			s.writeHeaderFields(id, true, "grpc-status", "fine")
 		}, codes.Internal, "fine"},
-		{"no message", func(s *script, id uint32) { s.writeResponseHeaders(id); s.writeOKTrailers(id) }, codes.Internal, "without a response"},
-		{"two messages", func(s *script, id uint32) {
+		{"no message", func(s *scriptedServer, id uint32) { s.writeResponseHeaders(id); s.writeOKTrailers(id) }, codes.Internal, "without a response"},
+		{"two messages", func(s *scriptedServer, id uint32) {
 			s.writeResponseHeaders(id)
 			s.writeMessage(id, nil)
 			s.writeMessage(id, nil)
 		}, codes.Internal, "duplicate"},
-		{"truncated message", func(s *script, id uint32) {
+		{"truncated message", func(s *scriptedServer, id uint32) {
 			s.writeResponseHeaders(id)
-			s.check(s.WriteData(id, false, []byte{0, 0, 0, 0, 2, 1}))
+			s.assertNoError(s.WriteData(id, false, []byte{0, 0, 0, 0, 2, 1}))
 			s.writeOKTrailers(id)
 		}, codes.Internal, "truncated"},
-		{"message before headers", func(s *script, id uint32) { s.writeMessage(id, nil) }, codes.Internal, "before headers"},
-		{"compressed message", func(s *script, id uint32) {
+		{"message before headers", func(s *scriptedServer, id uint32) { s.writeMessage(id, nil) }, codes.Internal, "before headers"},
+		{"compressed message", func(s *scriptedServer, id uint32) {
 			s.writeResponseHeaders(id)
-			s.check(s.WriteData(id, false, []byte{1, 0, 0, 0, 0}))
+			s.assertNoError(s.WriteData(id, false, []byte{1, 0, 0, 0, 0}))
 		}, codes.Internal, "compressed"},
-		{"oversized message", func(s *script, id uint32) {
+		{"oversized message", func(s *scriptedServer, id uint32) {
 			s.writeResponseHeaders(id)
-			s.check(s.WriteData(id, false, []byte{0, 255, 255, 255, 255}))
+			s.assertNoError(s.WriteData(id, false, []byte{0, 255, 255, 255, 255}))
 		}, codes.Internal, "4294967295"},
-		{"duplicate headers", func(s *script, id uint32) { s.writeResponseHeaders(id); s.writeResponseHeaders(id) }, codes.Internal, "duplicate"},
-		{"zero window increment", func(s *script, id uint32) {
-			s.check(s.WriteRawFrame(http2.FrameWindowUpdate, 0, id, []byte{0, 0, 0, 0}))
+		{"duplicate headers", func(s *scriptedServer, id uint32) { s.writeResponseHeaders(id); s.writeResponseHeaders(id) }, codes.Internal, "duplicate"},
+		{"zero window increment", func(s *scriptedServer, id uint32) {
+			s.assertNoError(s.WriteRawFrame(http2.FrameWindowUpdate, 0, id, []byte{0, 0, 0, 0}))
 		}, codes.Internal, "protocol"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			c := connectScripted(t, func(s *script) {
+			c := connectScripted(t, func(s *scriptedServer) {
 				test.respond(s, s.readRequest())
 				// The connection must remain usable.
 				next := s.readRequest()
@@ -462,36 +465,36 @@ func TestConn_StreamErrors(t *testing.T) {
 func TestConn_ConnectionErrors(t *testing.T) {
 	for _, test := range []struct {
 		name  string
-		fault func(*script)
+		fault func(*scriptedServer)
 		code  codes.Code
 	}{
-		{"connection closed", func(*script) {}, codes.Unavailable},
-		{"headers for an unknown stream", func(s *script) { s.writeResponseHeaders(7) }, codes.Internal},
-		{"server-initiated stream", func(s *script) { s.writeResponseHeaders(2) }, codes.Internal},
-		{"data for an unknown stream", func(s *script) { s.writeMessage(9, nil) }, codes.Internal},
-		{"server push", func(s *script) {
-			s.check(s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2, EndHeaders: true}))
+		{"connection closed", func(*scriptedServer) {}, codes.Unavailable},
+		{"headers for an unknown stream", func(s *scriptedServer) { s.writeResponseHeaders(7) }, codes.Internal},
+		{"server-initiated stream", func(s *scriptedServer) { s.writeResponseHeaders(2) }, codes.Internal},
+		{"data for an unknown stream", func(s *scriptedServer) { s.writeMessage(9, nil) }, codes.Internal},
+		{"server push", func(s *scriptedServer) {
+			s.assertNoError(s.WritePushPromise(http2.PushPromiseParam{StreamID: 1, PromiseID: 2, EndHeaders: true}))
 		}, codes.Internal},
-		{"invalid header block", func(s *script) {
-			s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: []byte{0xff, 0xff, 0xff}, EndHeaders: true}))
+		{"invalid header block", func(s *scriptedServer) {
+			s.assertNoError(s.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: []byte{0xff, 0xff, 0xff}, EndHeaders: true}))
 		}, codes.Internal},
-		{"oversized header block", func(s *script) {
-			s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: make([]byte, 16<<10)}))
-			for range maxHeaderBytes >> 14 {
+		{"oversized header block", func(s *scriptedServer) {
+			s.assertNoError(s.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: make([]byte, 16<<10)}))
+			for range maxHeaderBytes / (16 << 10) {
 				// The client may already have closed the connection, so ignore the error.
 				_ = s.WriteContinuation(1, false, bytes.Repeat([]byte{0x82}, 16<<10))
 			}
 		}, codes.Internal},
-		{"window overflow", func(s *script) { s.check(s.WriteWindowUpdate(0, maxWindow)) }, codes.Internal},
-		{"invalid setting", func(s *script) {
-			s.check(s.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 31}))
+		{"window overflow", func(s *scriptedServer) { s.assertNoError(s.WriteWindowUpdate(0, maxWindow)) }, codes.Internal},
+		{"invalid setting", func(s *scriptedServer) {
+			s.assertNoError(s.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 31}))
 		}, codes.Internal},
-		{"oversized frame", func(s *script) {
+		{"oversized frame", func(s *scriptedServer) {
 			_ = s.WriteRawFrame(http2.FrameData, 0, 1, make([]byte, 1<<24-1))
 		}, codes.Internal},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			c := connectScripted(t, func(s *script) { s.readRequest(); test.fault(s) })
+			c := connectScripted(t, func(s *scriptedServer) { s.readRequest(); test.fault(s) })
 			_, err := c.Call(t.Context(), "/call", nil)
 			require.Equal(t, test.code, status.Code(err))
 			_, err = c.Call(t.Context(), "/call", nil)
@@ -501,11 +504,11 @@ func TestConn_ConnectionErrors(t *testing.T) {
 }
 
 func TestConn_GoAwayKeepsAcceptedStreams(t *testing.T) {
-	c := connectScripted(t, func(s *script) {
+	c := connectScripted(t, func(s *scriptedServer) {
 		subscribeStreamID := s.readRequest()
 		s.writeResponseHeaders(subscribeStreamID)
 		s.readRequest()
-		s.check(s.WriteGoAway(subscribeStreamID, http2.ErrCodeNo, []byte("maintenance")))
+		s.assertNoError(s.WriteGoAway(subscribeStreamID, http2.ErrCodeNo, []byte("maintenance")))
 		s.writeMessage(subscribeStreamID, encodeNotice(subscribedField, position(4)))
 		s.writeMessage(subscribeStreamID, encodeFrames(durableFrame(5)))
 		s.readUntilClosed()
@@ -531,11 +534,11 @@ func TestDial_InvalidHandshake(t *testing.T) {
 		"truncated SETTINGS": "\x00\x00\x06\x04\x00\x00",
 	} {
 		t.Run(name, func(t *testing.T) {
-			socket, err := net.Listen("tcp", "127.0.0.1:0")
+			listener, err := net.Listen("tcp", "127.0.0.1:0")
 			require.NoError(t, err)
-			defer socket.Close()
+			defer listener.Close()
 			go func() {
-				if conn, err := socket.Accept(); err == nil {
+				if conn, err := listener.Accept(); err == nil {
 					_, _ = io.WriteString(conn, greeting)
 					_ = conn.(*net.TCPConn).CloseWrite()
 					_, _ = io.Copy(io.Discard, conn)
@@ -544,7 +547,7 @@ func TestDial_InvalidHandshake(t *testing.T) {
 			}()
 			ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 			defer cancel()
-			_, err = Dial(ctx, socket.Addr().String(), Options{})
+			_, err = Dial(ctx, listener.Addr().String(), Options{})
 			require.Error(t, err)
 			require.NoError(t, ctx.Err(), "Dial must fail before the timeout")
 		})
@@ -552,19 +555,19 @@ func TestDial_InvalidHandshake(t *testing.T) {
 }
 
 func TestDial_Timeout(t *testing.T) {
-	socket, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	defer socket.Close()
+	defer listener.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	_, err = Dial(ctx, socket.Addr().String(), Options{})
+	_, err = Dial(ctx, listener.Addr().String(), Options{})
 	require.ErrorIs(t, err, context.DeadlineExceeded)
 }
 
 func TestCall_RespectsFlowControl(t *testing.T) {
 	const window, size = 100, 100_000
 	settings := []http2.Setting{{ID: http2.SettingInitialWindowSize, Val: window}}
-	address := serveScript(t, "tcp", "127.0.0.1:0", settings, func(s *script) {
+	address := serveScript(t, "tcp", "127.0.0.1:0", settings, func(s *scriptedServer) {
 		streamWindow, connWindow, got := window, initialWindow, 0
 		for {
 			data, ok := s.await(func(f http2.Frame) bool { return f.Header().Type == http2.FrameData }).(*http2.DataFrame)
@@ -582,11 +585,11 @@ func TestCall_RespectsFlowControl(t *testing.T) {
 				break
 			}
 			if connWindow == 0 {
-				s.check(s.WriteWindowUpdate(0, 50_000))
+				s.assertNoError(s.WriteWindowUpdate(0, 50_000))
 				connWindow += 50_000
 			}
 			if streamWindow == 0 {
-				s.check(s.WriteWindowUpdate(data.StreamID, 7_000))
+				s.assertNoError(s.WriteWindowUpdate(data.StreamID, 7_000))
 				streamWindow += 7_000
 			}
 		}
@@ -602,10 +605,10 @@ func TestCall_RespectsFlowControl(t *testing.T) {
 }
 
 func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
-	c := connectScripted(t, func(s *script) {
+	c := connectScripted(t, func(s *scriptedServer) {
 		id := s.readRequest()
-		s.check(s.WriteSettings(http2.Setting{ID: http2.SettingHeaderTableSize, Val: 0}))
-		s.check(s.WritePing(false, [8]byte{1, 2, 3}))
+		s.assertNoError(s.WriteSettings(http2.Setting{ID: http2.SettingHeaderTableSize, Val: 0}))
+		s.assertNoError(s.WritePing(false, [8]byte{1, 2, 3}))
 		acknowledged := false
 		s.await(func(f http2.Frame) bool {
 			if settings, ok := f.(*http2.SettingsFrame); ok && settings.IsAck() {
@@ -627,13 +630,13 @@ func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
 func TestConn_ReassemblesFragments(t *testing.T) {
 	frames := append(withMessagePrefix(encodeFrames(durableFrame(3), durableFrame(4), ephemeral)), withMessagePrefix(encodeFrames(durableFrame(5)))...)
 	frames = append(withMessagePrefix(encodeNotice(subscribedField, position(2))), frames...)
-	c := connectScripted(t, func(s *script) {
+	c := connectScripted(t, func(s *scriptedServer) {
 		id := s.readRequest()
-		block := s.encode(":status", "200", "content-type", "application/grpc+proto")
-		s.check(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block[:3]}))
-		s.check(s.WriteContinuation(id, true, block[3:]))
+		block := s.encodeHeaders(":status", "200", "content-type", "application/grpc+proto")
+		s.assertNoError(s.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block[:3]}))
+		s.assertNoError(s.WriteContinuation(id, true, block[3:]))
 		for _, b := range frames {
-			s.check(s.WriteDataPadded(id, false, []byte{b}, make([]byte, 3)))
+			s.assertNoError(s.WriteDataPadded(id, false, []byte{b}, make([]byte, 3)))
 		}
 		s.writeOKTrailers(id)
 		s.readUntilClosed()
@@ -650,6 +653,6 @@ func TestConn_ReassemblesFragments(t *testing.T) {
 
 func TestDial_UnixSocket(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "socket")
-	serveScript(t, "unix", path, nil, (*script).readUntilClosed)
+	serveScript(t, "unix", path, nil, (*scriptedServer).readUntilClosed)
 	connect(t, "unix://"+path, Options{})
 }

@@ -6,7 +6,7 @@ import type { StreamName } from './protocol';
 export interface Route {
   view: 'streams' | 'stream' | 'tasks' | 'publish' | 'health';
   query: URLSearchParams;
-  /** Tells the user why an invalid URL shows the stream list instead. Empty for a valid route. */
+  /** The message to show with the stream list if the URL is invalid. Empty for a valid URL. */
   warning: string;
 }
 
@@ -51,7 +51,7 @@ export function navigate(to: string) {
 }
 
 /** Navigates without adding a history entry. */
-export function replace(to: string) {
+export function replaceRoute(to: string) {
   history.replaceState(null, '', to);
   route.value = parseRoute(to);
 }

@@ -7,7 +7,7 @@ import { Notice, Pagination } from './components';
 import { usePoll } from './poll';
 import { backlogSize, sequenceOf, streamKey, streamName } from './protocol';
 import { serverNow, connectionError } from './replica';
-import { link, replace, route, streamLink } from './route';
+import { link, replaceRoute, route, streamLink } from './route';
 import { Overview } from './overview';
 import { Sparkline } from './chart';
 import { StreamText, Text } from './text';
@@ -65,7 +65,7 @@ function Search({ query, channel }: { query: string; channel: string }) {
   const submit = (event: Event) => {
     event.preventDefault();
     const text = String(new FormData(event.currentTarget as HTMLFormElement).get('q') ?? '').trim();
-    replace(link('streams', text === '' ? {} : { q: text }));
+    replaceRoute(link('streams', text === '' ? {} : { q: text }));
   };
   return (
     <form class="search" role="search" onSubmit={submit}>
