@@ -10,7 +10,7 @@ import (
 // flow control credit, which is the number of additional bytes that the server may send.
 type queue struct {
 	mu    sync.Mutex // guards the fields below
-	items []item
+	items []bufferedEvent
 	// bytes is the size of the frames in items.
 	bytes int
 	// pendingCredit is the number of bytes that have been consumed but not yet granted to
@@ -39,7 +39,7 @@ func signal(c chan struct{}) {
 }
 
 // push appends items, or drops them if the queue has ended.
-func (q *queue) push(items ...item) {
+func (q *queue) push(items ...bufferedEvent) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.err != nil {
@@ -131,7 +131,7 @@ func (q *queue) tryPop() (Event, error) {
 		return nil, q.err
 	}
 	entry := q.items[0]
-	q.items[0] = item{}
+	q.items[0] = bufferedEvent{}
 	if q.items = q.items[1:]; len(q.items) == 0 {
 		q.items = nil
 	}

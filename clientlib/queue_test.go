@@ -15,9 +15,9 @@ import (
 // testEpoch is an arbitrary epoch for the positions in these tests.
 const testEpoch = 7
 
-func frameItem(sequence uint64, size int) item {
+func frameItem(sequence uint64, size int) bufferedEvent {
 	p := Position{testEpoch, sequence}
-	return item{&Frame{Position: p}, p, size}
+	return bufferedEvent{&Frame{Position: p}, p, size}
 }
 
 func drain(q *queue) (events []string) {
@@ -26,7 +26,7 @@ func drain(q *queue) (events []string) {
 		if e == nil || err != nil {
 			return events
 		}
-		events = append(events, summarizeItems([]item{{event: e}})...)
+		events = append(events, summarizeItems([]bufferedEvent{{event: e}})...)
 	}
 }
 
@@ -46,7 +46,7 @@ func TestQueue_CoalescesInterruptions(t *testing.T) {
 	} {
 		q := newQueue(100, Position{})
 		for _, e := range test.events {
-			q.push(item{event: e})
+			q.push(bufferedEvent{event: e})
 		}
 		require.Equal(t, test.want, drain(&q), name)
 	}
@@ -117,7 +117,7 @@ func TestQueue_CreditMatchesFreeSpace(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, want, q.collectCredit())
 	}
-	q.push(item{size: 30, position: Position{testEpoch, 2}}) // a discarded duplicate
+	q.push(bufferedEvent{size: 30, position: Position{testEpoch, 2}}) // a discarded duplicate
 	require.True(t, q.creditDue())
 	require.Equal(t, 30, q.collectCredit())
 }

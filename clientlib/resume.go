@@ -27,8 +27,8 @@ type subscriptionResponse interface {
 	GetClosing() *fanfarev1.Closing
 }
 
-// item is a buffered event.
-type item struct {
+// bufferedEvent is an event that the application has not read yet.
+type bufferedEvent struct {
 	// event is nil for a discarded duplicate, which counts only toward flow control.
 	event Event
 	// position is the subscription's position after the event.
@@ -67,7 +67,7 @@ type resumeState struct {
 	retryIn time.Duration
 
 	// items is the buffer that handle reuses for its result.
-	items []item
+	items []bufferedEvent
 }
 
 func newResumeState(stream Stream, start Start) resumeState {
@@ -90,7 +90,7 @@ func (s *resumeState) beginCall() *fanfarev1.SubscribeRequest {
 
 // handle converts a response to events, which are valid until handle is called again.
 // After an error the returned events are still correct, but the caller must resubscribe.
-func (s *resumeState) handle(r subscriptionResponse) ([]item, error) {
+func (s *resumeState) handle(r subscriptionResponse) ([]bufferedEvent, error) {
 	clear(s.items)
 	s.items = s.items[:0]
 	for _, f := range r.GetFrames() {
@@ -106,20 +106,20 @@ func (s *resumeState) handleFrame(f *fanfarev1.Frame) error {
 	p := positionFromProto(f.GetPosition())
 	switch {
 	case !s.subscribed:
-		return s.violation("received a frame before Subscribed")
+		return s.recordViolation("received a frame before Subscribed")
 	case f.GetEphemeral():
 		s.ephemeral = true
 	case s.expectGap:
-		return s.violation("received frame %s without a Gap, although the server did not resume after %s", p, s.requested)
+		return s.recordViolation("received frame %s without a Gap, although the server did not resume after %s", p, s.requested)
 	case p.Sequence == s.position.Sequence+1:
 		s.position, s.closedHead, s.violations = p, Position{}, 0
 	case p.Sequence <= s.position.Sequence && p.Epoch == s.position.Epoch:
-		s.items = append(s.items, item{size: size, position: s.position})
+		s.items = append(s.items, bufferedEvent{size: size, position: s.position})
 		return nil
 	default:
-		return s.violation("received frame %s after %s without a Gap", p, s.position)
+		return s.recordViolation("received frame %s after %s without a Gap", p, s.position)
 	}
-	s.items = append(s.items, item{frameFromProto(f), s.position, size})
+	s.items = append(s.items, bufferedEvent{frameFromProto(f), s.position, size})
 	return nil
 }
 
@@ -139,14 +139,14 @@ func (s *resumeState) handleNotice(r subscriptionResponse) error {
 	case r.GetGap() != nil:
 		s.handleGap(r.GetGap())
 	case r.GetCaughtUp() != nil:
-		if err := s.checkReached("CaughtUp", r.GetCaughtUp().GetPosition()); err != nil {
+		if err := s.checkNotAhead("CaughtUp", r.GetCaughtUp().GetPosition()); err != nil {
 			return err
 		}
 		s.add(&CaughtUp{Position: s.position})
 	case r.GetProgress() != nil:
-		return s.checkReached("Progress", r.GetProgress().GetPosition())
+		return s.checkNotAhead("Progress", r.GetProgress().GetPosition())
 	case r.GetClosed() != nil:
-		if err := s.checkReached("Closed", r.GetClosed().GetLast()); err != nil {
+		if err := s.checkNotAhead("Closed", r.GetClosed().GetLast()); err != nil {
 			return err
 		}
 		s.closed = true
@@ -159,9 +159,9 @@ func (s *resumeState) handleSubscribed(n *fanfarev1.Subscribed) error {
 	after, head := positionFromProto(n.GetResumeAfter()), positionFromProto(n.GetHead())
 	switch {
 	case s.subscribed:
-		return s.violation("received Subscribed twice")
+		return s.recordViolation("received Subscribed twice")
 	case s.resuming && after.Sequence != s.requested.Sequence:
-		return s.violation("requested frames after %s, but the server resumed after %s", s.requested, after)
+		return s.recordViolation("requested frames after %s, but the server resumed after %s", s.requested, after)
 	}
 	reconnected := s.started
 	s.started, s.subscribed = true, true
@@ -209,21 +209,23 @@ func (s *resumeState) setPosition(p, head Position) {
 	}
 }
 
-// checkReached verifies that a notice's position is not ahead of the received frames.
-func (s *resumeState) checkReached(notice string, at *fanfarev1.Position) error {
+// checkNotAhead verifies that a notice's position is not ahead of the received frames.
+func (s *resumeState) checkNotAhead(notice string, at *fanfarev1.Position) error {
 	if at == nil {
 		return nil
 	}
 	if p := positionFromProto(at); p.Sequence > s.position.Sequence {
-		return s.violation("received %s at %s after %s without a Gap", notice, p, s.position)
+		return s.recordViolation("received %s at %s after %s without a Gap", notice, p, s.position)
 	}
 	return nil
 }
 
-func (s *resumeState) add(e Event) { s.items = append(s.items, item{event: e, position: s.position}) }
+func (s *resumeState) add(e Event) {
+	s.items = append(s.items, bufferedEvent{event: e, position: s.position})
+}
 
-// violation counts an ordering violation and returns its error.
-func (s *resumeState) violation(format string, args ...any) error {
+// recordViolation counts an ordering violation and returns its error.
+func (s *resumeState) recordViolation(format string, args ...any) error {
 	s.violations++
 	return &Error{Code: codes.DataLoss, Message: fmt.Sprintf(format, args...), cause: ErrNotContiguous}
 }

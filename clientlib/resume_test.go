@@ -50,7 +50,7 @@ func progressMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 // summarizeItems formats each item as a short string for comparison. A frame appears as
 // its position, which is "0-0" for an ephemeral frame, and a discarded duplicate appears
 // as "dropped".
-func summarizeItems(items []item) (events []string) {
+func summarizeItems(items []bufferedEvent) (events []string) {
 	for _, item := range items {
 		switch e := item.event.(type) {
 		case nil:
@@ -70,7 +70,7 @@ func summarizeItems(items []item) (events []string) {
 func runCall(state *resumeState, responses ...*fanfarev1.SubscribeResponse) (events []string, err error) {
 	state.beginCall()
 	for _, r := range responses {
-		var items []item
+		var items []bufferedEvent
 		items, err = state.handle(r)
 		events = append(events, summarizeItems(items)...)
 		if err != nil {

@@ -386,7 +386,7 @@ func (s *session) notifyInterrupted(members []*member, e *Error, delay time.Dura
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, m := range members {
-		m.queue.push(item{event: &Interrupted{Err: e, RetryIn: delay}, position: m.resume.position})
+		m.queue.push(bufferedEvent{event: &Interrupted{Err: e, RetryIn: delay}, position: m.resume.position})
 	}
 }
 

@@ -172,7 +172,7 @@ func (s *Subscription) reconnectLoop(ctx context.Context) error {
 func (s *Subscription) reportInterruption(retry *retryPolicy, e *Error, delay time.Duration) {
 	s.client.telemetry.recordInterruption(e)
 	retry.logFailure("subscription interrupted", e, delay, "stream", s.resume.stream.String())
-	s.queue.push(item{event: &Interrupted{Err: e, RetryIn: delay}, position: s.resume.position})
+	s.queue.push(bufferedEvent{event: &Interrupted{Err: e, RetryIn: delay}, position: s.resume.position})
 }
 
 // runCall runs one Subscribe RPC and returns the error that ended it. The error is
@@ -213,7 +213,7 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 }
 
 // deliver queues received events and updates the retry policy and metrics.
-func (s *Subscription) deliver(retry *retryPolicy, items []item) {
+func (s *Subscription) deliver(retry *retryPolicy, items []bufferedEvent) {
 	for _, entry := range items {
 		switch e := entry.event.(type) {
 		case *Subscribed:

@@ -165,7 +165,7 @@ func (t *telemetry) recordInterruption(e *Error) {
 	t.interruptions.Add(context.Background(), 1, metric.WithAttributes(messagingSystem, semconv.ErrorTypeKey.String(errorType(e))))
 }
 
-func (t *telemetry) recordReceived(items []item) {
+func (t *telemetry) recordReceived(items []bufferedEvent) {
 	frames := int64(0)
 	for _, i := range items {
 		switch e := i.event.(type) {

@@ -57,8 +57,8 @@ func runWorkerTest(t *testing.T, name string, test func(*testing.T, *workerFixtu
 		go func() {
 			f.workErr <- f.client.Work(ctx, "c", "g", f.handle, clientlib.WorkOptions{Concurrency: 2, StopTimeout: fakeLease / 2})
 		}()
-		f.accept(2)
-		f.claim(1)
+		f.acceptWorkCall(2)
+		f.assignTask(1)
 		test(t, f)
 	})
 }
@@ -73,24 +73,24 @@ func (f *workerFixture) handle(ctx context.Context, _ *clientlib.Task) error {
 	}
 }
 
-func (f *workerFixture) finish(err error) { f.actions <- func() error { return err } }
+func (f *workerFixture) finishHandler(err error) { f.actions <- func() error { return err } }
 
 func (f *workerFixture) send(response *fanfarev1.WorkResponse) {
 	require.NoError(f.t, f.stream.Send(response))
 	synctest.Wait()
 }
 
-func (f *workerFixture) accept(credits uint32) {
+func (f *workerFixture) acceptWorkCall(credits uint32) {
 	f.workCall = accept[workCall](&f.server)
 	f.expect("start", credits)
 	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{Lease: durationpb.New(fakeLease)}}})
 }
 
-func (f *workerFixture) claim(id int64) {
+func (f *workerFixture) assignTask(id int64) {
 	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Claim{Claim: &fanfarev1.TaskClaim{Task: &fanfarev1.Task{Id: id}}}})
 }
 
-func (f *workerFixture) answer(request *fanfarev1.WorkRequest, e *fanfarev1.Error) {
+func (f *workerFixture) respondTo(request *fanfarev1.WorkRequest, e *fanfarev1.Error) {
 	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: &fanfarev1.WorkResult{RequestId: request.GetRequestId(), Error: e}}})
 }
 
@@ -119,7 +119,7 @@ func TestWork_Results(t *testing.T) {
 	runWorkerTest(t, "handler errors and panics fail the task", func(t *testing.T, f *workerFixture) {
 		fail := func(action func() error) *fanfarev1.FailRequest {
 			f.actions <- action
-			defer f.claim(1)
+			defer f.assignTask(1)
 			return f.expect("fail", 1).GetFail()
 		}
 		require.True(t, fail(func() error { return fmt.Errorf("wrapped: %w", clientlib.Permanent(io.EOF)) }).GetPermanent())
@@ -130,12 +130,12 @@ func TestWork_Results(t *testing.T) {
 		require.Less(t, len(fail(func() error { return errors.New("\xff" + strings.Repeat("x", 9000)) }).GetError()), 5000)
 	})
 	runWorkerTest(t, "a result is resent until the server gives a final answer", func(t *testing.T, f *workerFixture) {
-		f.finish(nil)
-		f.answer(f.expect("complete", 1), storeUnavailable)
+		f.finishHandler(nil)
+		f.respondTo(f.expect("complete", 1), storeUnavailable)
 		f.expect("complete", 0)
 		f.end(plainError(codes.Unavailable))
-		f.accept(2)
-		f.answer(f.expect("complete", 0), taskNotOpen)
+		f.acceptWorkCall(2)
+		f.respondTo(f.expect("complete", 0), taskNotOpen)
 		f.stop()
 		f.expectEOF()
 		f.end(nil)
@@ -146,16 +146,16 @@ func TestWork_Results(t *testing.T) {
 func TestWork_Lease(t *testing.T) {
 	runWorkerTest(t, "survives errors and reconnects", func(t *testing.T, f *workerFixture) {
 		for range 5 {
-			f.answer(f.expect("extend", 0), storeUnavailable)
+			f.respondTo(f.expect("extend", 0), storeUnavailable)
 			f.expect("extend", 0)
 			f.end(serverError(codes.Unavailable, clientlib.ReasonDraining, fakeLease))
-			f.accept(1)
-			f.answer(f.expect("extend", 0), nil)
+			f.acceptWorkCall(1)
+			f.respondTo(f.expect("extend", 0), nil)
 		}
 		require.Empty(t, f.cancelCauses)
 	})
 	runWorkerTest(t, "extension rejected", func(t *testing.T, f *workerFixture) {
-		f.answer(f.expect("extend", 0), taskNotOpen)
+		f.respondTo(f.expect("extend", 0), taskNotOpen)
 		require.Len(t, f.cancelCauses, 1)
 		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrLeaseLost)
 		f.expect("fail", 1)
@@ -164,7 +164,7 @@ func TestWork_Lease(t *testing.T) {
 		start := time.Now()
 		request := f.expect("extend", 0)
 		time.Sleep(time.Second)
-		f.answer(request, nil)
+		f.respondTo(request, nil)
 		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrLeaseLost)
 		// The worker sent the extension a third of the way through the first lease.
 		require.Equal(t, fakeLease/3+fakeLease, time.Since(start))
@@ -174,22 +174,22 @@ func TestWork_Lease(t *testing.T) {
 func TestWork_Stop(t *testing.T) {
 	runWorkerTest(t, "releases tasks that arrive after the stop or outlast the stop timeout", func(t *testing.T, f *workerFixture) {
 		f.stop()
-		f.claim(2)
-		f.answer(f.expect("release", 0), nil)
-		f.answer(f.expect("extend", 0), nil)
+		f.assignTask(2)
+		f.respondTo(f.expect("release", 0), nil)
+		f.respondTo(f.expect("extend", 0), nil)
 		f.expect("release", 0)
 		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrWorkerStopped)
 		require.ErrorIs(t, <-f.workErr, clientlib.ErrOutcomeUnknown, "the last release was not answered")
 	})
-	runWorkerTest(t, "releases a claim that arrives after CloseSend", func(t *testing.T, f *workerFixture) {
+	runWorkerTest(t, "releases a task that arrives after CloseSend", func(t *testing.T, f *workerFixture) {
 		f.stop()
-		f.finish(nil)
-		f.answer(f.expect("complete", 0), nil)
+		f.finishHandler(nil)
+		f.respondTo(f.expect("complete", 0), nil)
 		f.expectEOF()
-		f.claim(2)
+		f.assignTask(2)
 		f.end(nil)
-		f.accept(0)
-		f.answer(f.expect("release", 0), nil)
+		f.acceptWorkCall(0)
+		f.respondTo(f.expect("release", 0), nil)
 		f.expectEOF()
 		f.end(nil)
 		require.NoError(t, <-f.workErr)

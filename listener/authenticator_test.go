@@ -123,8 +123,8 @@ func FuzzAuthenticator(f *testing.F) {
 	})
 }
 
-// BenchmarkAuthenticator_Open measures the per-frame cost of verifying and decoding a
-// full envelope of 200-byte frames.
+// BenchmarkAuthenticator_Open measures the per-frame cost of verifying and decoding an
+// envelope (a signed NOTIFY payload) that is filled with 200-byte frames.
 func BenchmarkAuthenticator_Open(b *testing.B) {
 	key := Key{ID: 1, Secret: make([]byte, 32)}
 	e := Envelope{Origin: 1 << 60, PID: 4711, Transaction: 1 << 20}

@@ -130,7 +130,7 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 	// an earlier frame but commit a later one.
 	publishCtx, cancel := context.WithCancel(context.WithoutCancel(p.stream.Context()))
 	context.AfterFunc(p.stream.Context(), cancel)
-	if err := p.quota.account.Ready(ctx); err != nil {
+	if err := p.quota.account.WaitUnthrottled(ctx); err != nil {
 		return toRPCError(err)
 	}
 	for {

@@ -19,8 +19,8 @@ type callQuota struct {
 	account *limits.Account
 	limit   limits.Limit
 	// semaphoreDone releases the semaphore that limits an identity's concurrent large
-	// queries (Account.Read) or incoming publish requests (Account.Upload). It is nil if
-	// the call holds neither semaphore.
+	// queries (Account.BeginRead) or incoming publish requests (Account.BeginUpload). It is
+	// nil if the call holds neither semaphore.
 	semaphoreDone func()
 }
 
@@ -58,9 +58,9 @@ func (s *Server) acquireQuota(ctx context.Context, method string) (context.Conte
 	q := &callQuota{account: account, limit: limit}
 	switch {
 	case m.largeResponse:
-		q.semaphoreDone, err = account.Read(ctx)
+		q.semaphoreDone, err = account.BeginRead(ctx)
 	case m.Publishes && !m.Streaming:
-		q.semaphoreDone, err = account.Upload(ctx)
+		q.semaphoreDone, err = account.BeginUpload(ctx)
 	}
 	if err != nil {
 		account.Release(limit)
@@ -108,12 +108,12 @@ func throttlePublishes(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 }
 
 // waitToPublish waits until the identity's publish rate limit allows the request. Call done
-// when the store has processed the request; see [limits.Account.Publish].
+// when the store has processed the request; see [limits.Account.BeginPublish].
 func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (done func(), err error) {
 	if q.account == nil {
 		return func() {}, nil
 	}
-	return q.account.Publish(ctx, proto.Size(request))
+	return q.account.BeginPublish(ctx, proto.Size(request))
 }
 
 // quotaError converts a [*limits.Error] to an RPC error. It returns nil for other errors.

@@ -15,7 +15,7 @@ var ephemeralTests = []test{
 	{"NothingIsStored", testEphemeralNotStored},
 	{"CreatesStream", testEphemeralCreates},
 	{"UpdatesStreamOnce", testEphemeralUpdatesStreamOnce},
-	{"ReopensAClosedStream", testEphemeralReopens},
+	{"ReopensClosedStream", testEphemeralReopens},
 	{"ClosingWithoutDurableFrames", testCloseEphemeralOnly},
 	{"StoreRestart", testEphemeralAfterRestart},
 	{"RemovedAfterStreamRetention", testEphemeralRetention},
@@ -53,9 +53,9 @@ func (h *harness) states(streams ...backlog.StreamName) []backlog.StreamState {
 	return states
 }
 
-// expectEmpty asserts that the stream's current epoch has carried only ephemeral frames,
-// and returns its state.
-func (h *harness) expectEmpty(stream backlog.StreamName) backlog.StreamState {
+// expectOnlyEphemeral asserts that the stream's current epoch has carried only ephemeral
+// frames, and returns its state.
+func (h *harness) expectOnlyEphemeral(stream backlog.StreamName) backlog.StreamState {
 	h.Helper()
 	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{0, 1}})
 	s := l.State
@@ -78,9 +78,9 @@ func testEphemeralNotStored(h *harness) {
 	withMetadata := ephemeral(stream, "not stored")
 	withMetadata.ContentType, withMetadata.EventType, withMetadata.Headers = "text/plain", "typing", map[string]string{"a": "b"}
 	h.publishEphemeral(withMetadata)
-	large := ephemeral(stream, "")
-	large.Payload = binaryPayload(backlog.DefaultMaxFrameBytes)
-	h.publishEphemeral(large)
+	largeFrame := ephemeral(stream, "")
+	largeFrame.Payload = binaryPayload(backlog.DefaultMaxFrameBytes)
+	h.publishEphemeral(largeFrame)
 	secondPosition := h.publish(durable(stream, "2"))
 	equal(h, "sequence", secondPosition.Sequence, 2)
 	h.publishEphemeral(ephemeral(stream, ""))
@@ -96,7 +96,7 @@ func testEphemeralNotStored(h *harness) {
 func testEphemeralCreates(h *harness) {
 	stream := streamName("created")
 	h.publishEphemeral(ephemeral(stream, "x"))
-	s := h.expectEmpty(stream)
+	s := h.expectOnlyEphemeral(stream)
 	equal(h, "ever closed", s.EverClosed, false)
 	equal(h, "previous stream epoch", s.PreviousStreamEpoch, 0)
 	if s.Created.IsZero() || s.Updated.Before(s.Created) {
@@ -133,24 +133,24 @@ func testEphemeralUpdatesStreamOnce(h *harness) {
 
 func testEphemeralReopens(h *harness) {
 	stream := streamName("reopened")
-	old := h.publishMany(stream, 3)
+	oldPositions := h.publishMany(stream, 3)
 	oldEpoch := h.state(stream).StreamEpoch
 	h.close(stream)
 	h.publishEphemeral(ephemeral(stream, "x"))
-	s := h.expectEmpty(stream)
+	s := h.expectOnlyEphemeral(stream)
 	equal(h, "ever closed", s.EverClosed, true)
 	equal(h, "previous stream epoch", s.PreviousStreamEpoch, oldEpoch)
 	if s.StreamEpoch == oldEpoch {
 		h.Error("the reopened stream reused its epoch")
 	}
-	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, old[0]), oldEpoch))
-	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), old[1:])
-	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, old[0]))
+	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, oldPositions[0]), oldEpoch))
+	equalAll(h, "rest of the old stream epoch", framePositions(page.Frames), oldPositions[1:])
+	_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, oldPositions[0]))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "an old position")
 	equal(h, "first position", h.publish(durable(stream, "1")), backlog.Position{Epoch: s.Head.Epoch, Sequence: 1})
 	equalAll(h, "payloads", payloads(h.load(allFramesRequest(stream)).Frames), []string{"1"})
 
-	// The Ephemeral flag survives a reopen by a durable frame.
+	// The Ephemeral flag stays set when a durable frame reopens the stream.
 	h.close(stream)
 	h.publish(durable(stream, "1"))
 	equal(h, "Ephemeral flag", h.state(stream).Ephemeral, true)
@@ -161,7 +161,7 @@ func testEphemeralReopens(h *harness) {
 func testCloseEphemeralOnly(h *harness) {
 	stream := streamName("closed")
 	h.publishEphemeral(ephemeral(stream, "x"))
-	s := h.expectEmpty(stream)
+	s := h.expectOnlyEphemeral(stream)
 	wrongEpoch := s.Head.Epoch ^ 1
 	_, err := h.CloseStream(h.context(), stream, &wrongEpoch)
 	expectHeadMismatch(h, "wrong epoch", err, s.Head)
@@ -172,7 +172,7 @@ func testCloseEphemeralOnly(h *harness) {
 	equal(h, "closed", closedState.Closed && closedState.EverClosed && closedState.Ephemeral, true)
 	equal(h, "head", closedState.Head, s.Head)
 	h.publishEphemeral(ephemeral(stream, "x"))
-	reopened := h.expectEmpty(stream)
+	reopened := h.expectOnlyEphemeral(stream)
 	equal(h, "previous stream epoch", reopened.PreviousStreamEpoch, s.StreamEpoch)
 	page := h.page(forEstablishedSubscription(pageRequestAfter(stream, s.Head), s.StreamEpoch))
 	equal(h, "head of the old stream epoch", page.State.Head, s.Head)
@@ -180,7 +180,7 @@ func testCloseEphemeralOnly(h *harness) {
 	h.hooks.Sweep(h.T, h.Store)
 	_, err = h.ReadPage(h.context(), 0, forEstablishedSubscription(pageRequestAfter(stream, s.Head), s.StreamEpoch))
 	require.ErrorIs(h, err, backlog.ErrEpochGone, "the old stream epoch after the grace period")
-	equal(h, "state after the grace period", h.expectEmpty(stream), reopened)
+	equal(h, "state after the grace period", h.expectOnlyEphemeral(stream), reopened)
 }
 
 func testEphemeralAfterRestart(h *harness) {
@@ -209,7 +209,7 @@ func testEphemeralRetention(h *harness) {
 	h.publishEphemeral(ephemeral(durableStream, "x"))
 	h.publishEphemeral(ephemeral(stream, "x"))
 	h.hooks.Sweep(h.T, h.Store)
-	old := h.expectEmpty(stream)
+	oldState := h.expectOnlyEphemeral(stream)
 	for _, s := range []backlog.StreamName{stream, durableStream} {
 		h.hooks.Age(h.T, h.Store, s, 2*time.Hour)
 	}
@@ -217,7 +217,7 @@ func testEphemeralRetention(h *harness) {
 	equal(h, "empty stream exists after the retention", h.state(stream).Exists, false)
 	equal(h, "stream with frames exists", h.state(durableStream).Exists, true)
 	h.publishEphemeral(ephemeral(stream, "x"))
-	if h.expectEmpty(stream).StreamEpoch == old.StreamEpoch {
+	if h.expectOnlyEphemeral(stream).StreamEpoch == oldState.StreamEpoch {
 		h.Error("the recreated stream reused its epoch")
 	}
 }
@@ -263,12 +263,12 @@ func testEphemeralExpectations(h *harness) {
 }
 
 func testEphemeralLimits(h *harness) {
-	extra := []invalidCase{
+	ephemeralCases := []invalidCase{
 		{"idempotency_key", "with an ephemeral frame", func(p *backlog.Publication) { p.IdempotencyKey = "key" }},
 		{"expected_sequence", "with an ephemeral frame", func(p *backlog.Publication) { *p = withExpectedHead(*p, 0) }},
 		{"expected_sequence", "and epoch with an ephemeral frame", func(p *backlog.Publication) { *p = withExpectedHead(*p, 1, 2) }},
 	}
-	for _, r := range append(invalidCases(), extra...) {
+	for _, r := range append(invalidCases(), ephemeralCases...) {
 		if r.field == "expected_epoch" { // expected_sequence is rejected first
 			continue
 		}
@@ -291,7 +291,7 @@ func testEphemeralLimits(h *harness) {
 	require.NoError(h, err)
 	require.Empty(h, streams, "rejected publishes must not create streams")
 	h.publishBatch(batch[1:])
-	h.expectEmpty(streamName("many"))
+	h.expectOnlyEphemeral(streamName("many"))
 }
 
 // Ephemeral frames, durable frames and mixed batches race to create the same streams.
@@ -352,12 +352,12 @@ func testEphemeralBatch(h *harness) {
 		equalAll(h, "payloads", payloads(l.Frames), want.payloads)
 		equal(h, "Ephemeral flag", l.State.Ephemeral, true)
 	}
-	h.expectEmpty(ephemeralOnly)
+	h.expectOnlyEphemeral(ephemeralOnly)
 
 	for _, o := range h.publishBatch([]backlog.Publication{ephemeral(streamName("new"), "1"), ephemeral(streamName("new"), "2"), ephemeral(b, "3")}) {
 		equal(h, "outcome in a batch of ephemeral frames", o, backlog.Outcome{})
 	}
-	h.expectEmpty(streamName("new"))
+	h.expectOnlyEphemeral(streamName("new"))
 }
 
 // An ephemeral frame earlier in the batch creates the stream but does not advance its head,
@@ -408,7 +408,7 @@ func testEphemeralBatchDuplicates(h *harness) {
 	}
 	equalAll(h, "states", h.states(a, b, durableOnly, closedStream, newStream), before)
 	h.publishEphemeral(ephemeral(newStream, "x"))
-	h.expectEmpty(newStream)
+	h.expectOnlyEphemeral(newStream)
 }
 
 func testEphemeralPartlyDuplicate(h *harness) {
@@ -434,18 +434,18 @@ func testEphemeralBatchRejected(h *harness) {
 	h.publishMany(closedStream, 2)
 	h.close(closedStream)
 	before := h.states(durableOnly, closedStream, newStream)
-	for label, bad := range map[string]backlog.Publication{
+	for label, rejectedFrame := range map[string]backlog.Publication{
 		"expectation": withExpectedHead(durable(durableOnly, "x"), 7),
 		"conflict":    keyed(durableOnly, "key", "y"),
 	} {
 		_, err := h.PublishBatch(h.context(), []backlog.Publication{
-			ephemeral(newStream, "x"), ephemeral(closedStream, "x"), ephemeral(durableOnly, "x"), durable(closedStream, "x"), bad, ephemeral(newStream, "x"),
+			ephemeral(newStream, "x"), ephemeral(closedStream, "x"), ephemeral(durableOnly, "x"), durable(closedStream, "x"), rejectedFrame, ephemeral(newStream, "x"),
 		})
 		equal(h, label+": index", requireErrorAs[*backlog.BatchError](h, label, err).Index, 4)
 	}
 	equalAll(h, "states", h.states(durableOnly, closedStream, newStream), before)
 	h.publishEphemeral(ephemeral(closedStream, "x"))
-	h.expectEmpty(closedStream)
+	h.expectOnlyEphemeral(closedStream)
 }
 
 // Ephemeral frames must count as activity. Otherwise background cleanup would remove a
@@ -490,14 +490,15 @@ func testEphemeralKeepsStreamAlive(h *harness) {
 	}
 	equal(h, "closed stream exists", h.state(closedStream).Exists, false)
 
-	// Activity within LastUsedUpdateInterval is not recorded, but must still keep the stream for
-	// its full retention.
+	// A publish does not update the stream's row if the previous update was less than
+	// LastUsedUpdateInterval ago. The stream must nevertheless be kept for the full
+	// retention period after that publish.
 	ageAndSweep(40 * time.Second)
-	recorded := h.states(streams...)
+	statesBeforePublish := h.states(streams...)
 	h.publishEphemeral(ephemeral(singleFrameStream, "x"))
 	h.publishEphemeral(ephemeral(trimmedStream, "x"))
 	h.publishBatch([]backlog.Publication{ephemeral(batchStream, "x"), ephemeral(mixedStream, "x")})
-	equalAll(h, "states within the interval", h.states(streams...), recorded)
+	equalAll(h, "states within the interval", h.states(streams...), statesBeforePublish)
 	ageAndSweep(retention - 20*time.Second)
 	for i, s := range h.states(streams...) {
 		equal(h, streams[i].Scope+" exists", s.Exists, true)

@@ -17,10 +17,10 @@ import (
 // listenerConns is the number of connections a replica uses outside the store's pools.
 const listenerConns = 1
 
-// sharedPublishConns is the number of connections in the publish pool that are reserved
+// auxiliaryConns is the number of connections in the publish pool that are reserved
 // for background cleanup, outbox processing, Ping and Notify. Without them, these
 // operations could wait behind publishes that are blocked on locked streams.
-const sharedPublishConns = 2
+const auxiliaryConns = 2
 
 // policyConns is the number of connections for changing retention policies. One is
 // enough, because the database runs these changes one at a time.
@@ -38,7 +38,7 @@ const (
 // publishConns returns the size of the publish pool. The 1 in the sum is the connection
 // for group commit, which writes concurrent publishes in one transaction.
 func (c Config) publishConns() int {
-	return 1 + c.Lanes + c.BatchConns + policyConns + sharedPublishConns + taskBatchConns + taskCallConns
+	return 1 + c.Lanes + c.BatchConns + policyConns + auxiliaryConns + taskBatchConns + taskCallConns
 }
 
 // maxConnections returns the maximum number of connections per replica.
@@ -109,13 +109,14 @@ func (l connectionLimits) lowest() connectionLimit {
 const (
 	// startupConnections is the number of connections a store and listener open at startup.
 	startupConnections = 4
-	// admissionTimeout limits the wait for the admission lock, so that one stalled
-	// process cannot keep the others out.
+	// admissionTimeout limits how long Admit waits for its turn, so that one stalled
+	// process cannot keep other processes from starting.
 	admissionTimeout      = 3 * time.Second
 	admissionPollInterval = 25 * time.Millisecond
 )
 
-// The seed 7 distinguishes this lock from the schema's other advisory locks. A
+// admissionLockSQL tries to take the advisory lock that makes callers of Admit run one at a
+// time. The hash seed 7 distinguishes this lock from the schema's other advisory locks. A
 // transaction-level lock also works through a transaction pooler.
 const admissionLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 7))`
 
@@ -126,9 +127,10 @@ select m.allowed, m.allowed - (select coalesce(sum(numbackends), 0) from pg_stat
   from (select current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
                - coalesce(current_setting('reserved_connections', true), '0')::int) m(allowed)`
 
-// Admit calls the open function, which should open a store and a listener, if the server
-// has enough free connections. At least 10% of the server's connections, and no fewer
-// than five, must remain free afterwards. Otherwise Admit returns backlog.ErrUnavailable.
+// Admit calls open if the PostgreSQL server has enough free connections. The open function
+// should open a store and a listener. At least 10% of the server's connections, and no
+// fewer than five, must remain free afterwards. Otherwise Admit returns
+// backlog.ErrUnavailable.
 //
 // Use it when many processes may connect at once, as during client failover, and could
 // exhaust the connections that applications need. Concurrent callers are admitted one at
@@ -185,10 +187,10 @@ func awaitAdmission(ctx context.Context, tx pgx.Tx, schema string) error {
 	}
 }
 
-// dialUntil wraps dial so that canceling the lifetime context interrupts dials and closes
-// all sockets. Canceling only the queries is not enough, because pgx then waits up to 15
-// s for the server to respond, and the pool cannot close during that time.
-func dialUntil(lifetime context.Context, dial pgconn.DialFunc) pgconn.DialFunc {
+// dialWithLifetime wraps dial so that canceling the lifetime context interrupts dials and
+// closes all sockets. Canceling only the queries is not enough, because pgx then waits up
+// to 15 seconds for the server to respond, and the pool cannot close during that time.
+func dialWithLifetime(lifetime context.Context, dial pgconn.DialFunc) pgconn.DialFunc {
 	return func(ctx context.Context, network, address string) (net.Conn, error) {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()

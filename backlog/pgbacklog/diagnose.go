@@ -86,7 +86,7 @@ func Diagnose(ctx context.Context, cfg DiagnoseConfig) ([]Finding, error) {
 	connCtx, abortConnections := context.WithCancel(ctx)
 	defer abortConnections()
 	config.ConnConfig.DefaultQueryExecMode = poolerExecMode
-	config.ConnConfig.DialFunc = dialUntil(connCtx, config.ConnConfig.DialFunc)
+	config.ConnConfig.DialFunc = dialWithLifetime(connCtx, config.ConnConfig.DialFunc)
 	if d.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 		return nil, fmt.Errorf("open connection pool: %w", err)
 	}

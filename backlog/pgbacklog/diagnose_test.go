@@ -20,7 +20,7 @@ func requireFinding(t *testing.T, cfg DiagnoseConfig, check string, verdict Verd
 	f := findings[slices.IndexFunc(findings, func(f Finding) bool { return f.Check == check })]
 	require.Equal(t, verdict, f.Verdict, "%+v", f)
 	require.Contains(t, f.Evidence, evidence)
-	require.Equal(t, verdict == VerdictWarn || verdict == VerdictFail, f.Remedy != "", "warnings and failures, and only those, must have a remedy: %+v", f)
+	require.Equal(t, verdict == VerdictWarn || verdict == VerdictFail, f.Remedy != "", "a finding must have a remedy if and only if it is a warning or failure: %+v", f)
 }
 
 // Roles and transactions are cluster-wide, so this test has its own server. Package

@@ -42,11 +42,11 @@ type notSentError struct{ err error }
 func (e *notSentError) Error() string { return e.err.Error() }
 func (e *notSentError) Unwrap() error { return e.err }
 
-// beginError wraps a failure of BEGIN or a setup statement.
-type beginError struct{ err error }
+// txSetupError wraps a failure of BEGIN or a setup statement.
+type txSetupError struct{ err error }
 
-func (e *beginError) Error() string { return "begin: " + e.err.Error() }
-func (e *beginError) Unwrap() error { return e.err }
+func (e *txSetupError) Error() string { return "begin: " + e.err.Error() }
+func (e *txSetupError) Unwrap() error { return e.err }
 
 // commitError wraps a failure of COMMIT itself.
 type commitError struct{ err error }

@@ -187,7 +187,7 @@ func (c *committer) commitLane(ctx context.Context, l *lane) {
 	defer c.mu.Unlock()
 	first := l.waiting.Front()
 	switch {
-	case first == nil, len(retry) == 0 && outcome == txCommitted && !first.Unresolved && l.limit == 0 && !l.hasOperation():
+	case first == nil, len(retry) == 0 && outcome == txCommitted && !first.Unresolved && l.batchLimit == 0 && !l.hasOperation():
 		// The lane is empty, or its transaction committed and the remaining items are ordinary
 		// publishes that the shared queue can handle.
 		c.closeLaneLocked(l)

@@ -170,9 +170,9 @@ func (c *committer) runOnce(ctx context.Context, conn *pgxpool.Conn, op *operati
 // identifyLockedStream returns the stream that caused the lock timeout err, or nil if
 // none is locked anymore.
 func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn, op *operation, timeouts lockTimeouts, err error) *backlog.StreamName {
-	var beginErr *beginError
+	var setupErr *txSetupError
 	switch {
-	case errors.As(err, &beginErr):
+	case errors.As(err, &setupErr):
 		return timeouts.firstStream
 	case len(op.streams) == 1:
 		return &op.streams[0]

@@ -24,8 +24,9 @@ type item struct {
 	headers *string
 	// expected and expectedEpoch are publication.Expected as nullable SQL parameters.
 	expected, expectedEpoch *int64
-	// deadline is the caller's deadline, or zero if there is none. In the latter case,
-	// markUnresolvedLocked sets a deadline so that the item is not retried forever.
+	// deadline is the caller's deadline, or zero if there is none. If an item without a
+	// deadline gets an unknown outcome, markUnresolvedLocked sets a deadline so that the
+	// item is not retried forever.
 	deadline time.Time
 	done     func(backlog.Outcome, error)
 
@@ -110,9 +111,9 @@ const (
 	maxBackoff = 250 * time.Millisecond
 )
 
-// A lock wait ends shortly before the earliest caller's deadline, so that the caller
-// gets a definite failure rather than an unknown outcome. The margin is 10% of the
-// remaining time, within these bounds.
+// A transaction stops waiting for a lock shortly before the earliest deadline of its items,
+// so that the caller gets a definite failure rather than an unknown outcome. The margin is
+// 10% of the remaining time, within these bounds.
 const (
 	minDeadlineMargin = 10 * time.Millisecond
 	maxDeadlineMargin = 100 * time.Millisecond
@@ -135,10 +136,11 @@ func waitBudget(remaining time.Duration) time.Duration {
 // queue, called a lane, so that it does not delay other streams.
 type queue struct {
 	waiting *itemList
-	// limit, if not 0, caps the items per transaction. After a data error (a rollback that
-	// one item's content may have caused), limit is set to half the batch size, so that the
-	// offending item eventually runs alone. Each successful commit doubles limit.
-	limit int
+	// batchLimit, if not 0, caps the items per transaction. It isolates an item whose
+	// content makes the transaction fail (a data error). Each data error sets batchLimit to
+	// half the batch size, until the offending item runs alone. Each successful commit
+	// doubles batchLimit.
+	batchLimit int
 	// failures counts consecutive failed transactions, excluding data errors.
 	failures int
 }
@@ -152,9 +154,9 @@ func (q *queue) hasOperation() bool {
 	return false
 }
 
-// lockTimeout returns the longest lock wait that the items' deadlines allow, or 0 for no
+// maxLockWait returns the longest lock wait that the items' deadlines allow, or 0 for no
 // limit.
-func lockTimeout(items []*item, now time.Time) time.Duration {
+func maxLockWait(items []*item, now time.Time) time.Duration {
 	var shortest time.Duration
 	for _, it := range items {
 		if it.deadline.IsZero() {
@@ -172,9 +174,9 @@ func (q *queue) recordOutcome(outcome txOutcome, n int) {
 	switch outcome {
 	case txCommitted:
 		q.failures = 0
-		q.limit *= 2
+		q.batchLimit *= 2
 	case txDataError:
-		q.limit = max(n/2, 1)
+		q.batchLimit = max(n/2, 1)
 	default:
 		q.failures++
 	}
@@ -243,15 +245,15 @@ func (c *committer) dequeueWithDeadlines(q *queue) ([]*item, time.Duration) {
 	batch := c.dequeueLocked(&completed, q)
 	c.mu.Unlock()
 	completed.Deliver()
-	return batch, lockTimeout(batch, now)
+	return batch, maxLockWait(batch, now)
 }
 
 // dequeueLocked returns the next batch and completes the canceled items it skips.
 func (c *committer) dequeueLocked(completed *completions, q *queue) []*item {
-	if q.limit >= c.cfg.MaxBatchFrames {
-		q.limit = 0
+	if q.batchLimit >= c.cfg.MaxBatchFrames {
+		q.batchLimit = 0
 	}
-	batch := c.items.TakeLocked(completed, q.waiting, commitqueue.Size{Count: cmp.Or(q.limit, c.cfg.MaxBatchFrames), Bytes: c.cfg.MaxBatchBytes})
+	batch := c.items.TakeLocked(completed, q.waiting, commitqueue.Size{Count: cmp.Or(q.batchLimit, c.cfg.MaxBatchFrames), Bytes: c.cfg.MaxBatchBytes})
 	if q == &c.shared {
 		c.inFlight = batch
 	}

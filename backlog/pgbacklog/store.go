@@ -97,7 +97,7 @@ func (s *Store) openPools(ctx context.Context) error {
 			}
 			return s.cfg.reloadCredentials(ctx, conn)
 		}
-		config.ConnConfig.DialFunc = dialUntil(lifetime, config.ConnConfig.DialFunc)
+		config.ConnConfig.DialFunc = dialWithLifetime(lifetime, config.ConnConfig.DialFunc)
 		if *p.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 			s.Close()
 			return fmt.Errorf("open connection pool: %w", err)

@@ -50,12 +50,13 @@ const (
 	commitLockTimeoutSQL = "select set_config('lock_timeout', $1::text, true)"
 )
 
-// The lock timeout is deadlockTimeoutFraction times the result of lockWaitLimitSQL, up to
-// maxLockTimeout. It is therefore shorter than deadlock_timeout, so Fanfare backs off and
-// retries before the deadlock detector can abort an application's transaction.
+// Fanfare's lock timeout is a fraction of the limit that lockWaitLimitSQL returns, capped
+// at maxLockTimeout. The timeout is therefore shorter than deadlock_timeout, so Fanfare
+// backs off and retries before the deadlock detector can abort an application's
+// transaction.
 const (
-	maxLockTimeout          = 800 * time.Millisecond
-	deadlockTimeoutFraction = 0.8
+	maxLockTimeout        = 800 * time.Millisecond
+	lockWaitLimitFraction = 0.8
 )
 
 // lockWaitLimitSQL returns the smallest of deadlock_timeout, statement_timeout/2 and
@@ -140,7 +141,7 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	return c.publish(ctx, conn, mode, items, timeouts)
 }
 
-// acquire returns a connection on which prepare has run, or a *notSentError.
+// acquire returns a connection on which initLockTimeout has run, or a *notSentError.
 func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.ConnectTimeout)
 	defer cancel()
@@ -148,30 +149,30 @@ func (c *committer) acquire(ctx context.Context) (*pgxpool.Conn, error) {
 	if err != nil {
 		return nil, &notSentError{err}
 	}
-	if err := c.prepare(ctx, conn); err != nil {
+	if err := c.initLockTimeout(ctx, conn); err != nil {
 		conn.Release()
 		return nil, &notSentError{err}
 	}
 	return conn, nil
 }
 
-// preparedKey is set in a connection's CustomData once prepare has run.
-const preparedKey = "fanfare.committer.prepared"
+// initializedKey is set in a connection's CustomData once initLockTimeout has run.
+const initializedKey = "fanfare.committer.prepared"
 
-// prepare derives the lock timeout from the server's settings. It does so for every new
-// connection, because the settings may have changed in a restart or failover.
-func (c *committer) prepare(ctx context.Context, conn *pgxpool.Conn) error {
+// initLockTimeout derives the lock timeout from the server's settings. It does so for every
+// new connection, because the settings may have changed in a restart or failover.
+func (c *committer) initLockTimeout(ctx context.Context, conn *pgxpool.Conn) error {
 	data := conn.Conn().PgConn().CustomData()
-	if data[preparedKey] != nil {
+	if data[initializedKey] != nil {
 		return nil
 	}
 	var limitMillis int64
 	if err := c.transact(ctx, conn, lockTimeouts{}, []any{&limitMillis}, lockWaitLimitSQL); err != nil {
 		return fmt.Errorf("prepare connection: %w", err)
 	}
-	timeout := time.Duration(deadlockTimeoutFraction * float64(time.Duration(limitMillis)*time.Millisecond))
+	timeout := time.Duration(lockWaitLimitFraction * float64(time.Duration(limitMillis)*time.Millisecond))
 	c.lockTimeout.Store(int64(max(min(timeout, maxLockTimeout), time.Millisecond)))
-	data[preparedKey] = true
+	data[initializedKey] = true
 	return nil
 }
 
@@ -402,7 +403,7 @@ func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeou
 func readTransaction(results pgx.BatchResults, setupCount, totalCount int, dest []any) error {
 	for range setupCount {
 		if _, err := results.Exec(); err != nil {
-			return &beginError{err}
+			return &txSetupError{err}
 		}
 	}
 	if err := results.QueryRow().Scan(dest...); err != nil {

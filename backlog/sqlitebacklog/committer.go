@@ -90,8 +90,8 @@ func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Q
 		c.failing.Store(false)
 		c.store.logger.Info("publishing recovered", "file", c.store.Path())
 	}
-	// Announce before acknowledging, so that a client that subscribes after its ack
-	// finds its frame already announced.
+	// Announce the frames to subscribers before acknowledging them to publishers. A client
+	// that publishes and then subscribes can thus rely on its frame having been announced.
 	c.store.bus.announce(ctx, c.tx.announcements)
 	c.reportCommit(items)
 	q.Finish(items)

@@ -12,8 +12,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// Frame queries. In a row, the size column precedes the payload, so the size queries do not
-// read the overflow pages in which SQLite stores large payloads.
+// Frame queries. The size column is stored before the payload column, so the size queries
+// do not read the overflow pages in which SQLite stores large payloads.
 const (
 	newestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence desc limit ?3`
 	oldestSizesSQL = `select sequence, size from channel_frames where stream_id = ?1 and sequence > ?2 order by sequence limit ?3`
@@ -47,10 +47,10 @@ func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.Load
 	return result, nil
 }
 
-// loadIndividually is the fallback for a corrupt database, so that one bad stream does
-// not fail the others. A stream with unreadable frames is returned without frames, and a
-// later ReadPage reports the error. An unreadable state or position still fails the
-// whole load.
+// loadIndividually is the fallback for a corrupt database, so that one bad stream does not
+// fail the others. A stream with unreadable frames is returned without frames, and a later
+// ReadPage reports the error. If a stream's state or positions cannot be read either, the
+// whole load fails.
 func (s *Store) loadIndividually(ctx context.Context, snap *snapshot, requests []backlog.LoadRequest) (backlog.LoadResult, error) {
 	var result backlog.LoadResult
 	for _, request := range requests {
@@ -132,7 +132,7 @@ func (snap *snapshot) sequenceBeforeLoad(ctx context.Context, row *epochRow, req
 	return uint64(oldestSequence - 1), nil
 }
 
-// errStopScan ends snapshot.each early.
+// errStopScan ends snapshot.forEachRow early.
 var errStopScan = errors.New("stop scan")
 
 // lastSequenceWithin adds up frame sizes in the statement's order, and returns the
@@ -333,7 +333,8 @@ func (s *Store) ListStreams(ctx context.Context, channel string, after backlog.S
 		statement, args := snap.statements.listAll, []any{after.Channel, after.Scope, limit}
 		if channel != "" {
 			// If "after" is in an earlier channel, the third argument disables the scope
-			// comparison, so that the list starts at the first scope, even if it is empty.
+			// comparison, so that the list starts at the channel's first stream, even if
+			// that stream's scope is "".
 			statement, args = snap.statements.listChannel, []any{channel, after.Scope, after.Channel < channel, limit}
 		}
 		states, err = s.list(ctx, snap, statement, args)

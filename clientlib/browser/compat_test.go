@@ -45,7 +45,7 @@ type thirdPartyClient struct {
 }
 
 func TestThirdPartyClients(t *testing.T) {
-	require.NotEmpty(t, clientsDir(), "run make test-sse-clients")
+	require.NotEmpty(t, clientsDir(), "FANFARE_TEST_SSE_CLIENTS is not set; run make test-sse-clients")
 	guide, err := os.ReadFile("../../docs/guides/sse-clients.md")
 	require.NoError(t, err)
 	clients := map[string]thirdPartyClient{
@@ -79,8 +79,8 @@ func (c thirdPartyClient) check(t *testing.T, snippet string) {
 	stream := &interruptedStream{fixture: f, payloadFormat: cmp.Or(c.payloadFormat, "%s")}
 	f.mux.Handle(newsPath, stream)
 	// Subscribe with from=live to check that the client resumes from the position in its
-	// first response. A client that does not would miss the frames published while it is
-	// disconnected.
+	// first response. A client that ignored that position would miss the frames published
+	// while it is disconnected.
 	snippet = strings.NewReplacer("http://127.0.0.1:7480", f.url, newsPath, newsPath+"?from=live").Replace(snippet)
 	wantRequests := int64(len(interruptions) + 1)
 	if !c.closesItself {
@@ -123,7 +123,8 @@ func runWithInput(t *testing.T, input string, command ...string) string {
 	return string(output)
 }
 
-// interruptions lists where successive responses end.
+// interruptions says where the test cuts off each response: the first element applies to
+// the first request, and so on.
 var interruptions = []struct {
 	// cutAt is a regular expression. The response ends just before the text that matches the
 	// expression's capturing group.

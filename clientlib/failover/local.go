@@ -138,8 +138,8 @@ func newStartBackoff() startBackoff {
 	}}
 }
 
-// failOver starts a failover if r is the current route and leads to the hub. It returns the
-// startup in progress, or nil.
+// failOver starts a local server if r is the connection currently in use and is connected
+// to the hub. It returns the startup in progress, or nil.
 func (c *Conn) failOver(r *route, reason Reason, cause error) *startup {
 	if !c.canFailOver(r) {
 		return nil

@@ -94,8 +94,9 @@ func TestRelay_SecondFormatRespectsLimits(t *testing.T) {
 	}
 }
 
-// A stalled client keeps a closed stream's ring alive. That ring must stay evictable, or
-// it would displace the rings of live streams.
+// A closed stream's ring stays in memory while a stalled client is reading it. The handler
+// must still be able to evict that ring. Otherwise it would have to evict the rings of open
+// streams to stay within MaxRelayBytes.
 func TestRelay_EvictsRingOfClosedStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 200 << 10

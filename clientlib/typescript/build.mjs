@@ -1,6 +1,6 @@
-// Builds the package into dist/ (ES modules and CommonJS), and the tests, examples and
-// the client program for the conformance tests into build/. The generated code and the
-// license are copied into this directory because an npm package cannot include files
+// Builds the package into dist/ (ES modules and CommonJS). The tests, the examples and the
+// client program for the conformance tests are built into build/. The generated code and
+// the license are copied into this directory because an npm package cannot include files
 // outside its directory.
 import { execFileSync } from 'node:child_process';
 import { cpSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';

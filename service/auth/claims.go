@@ -122,14 +122,14 @@ func (p *Permission) UnmarshalJSON(text []byte) error {
 func decodeObjectStrict(text []byte, fields map[string]any) error {
 	unknown, err := decodeObject(text, fields)
 	if err == nil && len(unknown) > 0 {
-		return fmt.Errorf("unknown field %.*q", maxLoggedName, unknown[0])
+		return fmt.Errorf("unknown field %.*q", maxLoggedNameLen, unknown[0])
 	}
 	return err
 }
 
-// maxLoggedName is the maximum length of a field name in an error. The names come from
+// maxLoggedNameLen is the maximum length of a field name in an error. The names come from
 // untrusted tokens, and the errors are logged.
-const maxLoggedName = 64
+const maxLoggedNameLen = 64
 
 // decodeObject decodes a JSON object into fields and returns the unknown names. Unlike
 // encoding/json, it matches names case-sensitively and rejects duplicates (RFC 7519,
@@ -147,7 +147,7 @@ func decodeObject(text []byte, fields map[string]any) (unknown []string, err err
 		}
 		name, _ := token.(string) // object keys are always strings
 		if seen[name] {
-			return nil, fmt.Errorf("duplicate field %.*q", maxLoggedName, name)
+			return nil, fmt.Errorf("duplicate field %.*q", maxLoggedNameLen, name)
 		}
 		seen[name] = true
 		value, known := fields[name]
@@ -156,7 +156,7 @@ func decodeObject(text []byte, fields map[string]any) (unknown []string, err err
 			value = new(json.RawMessage)
 		}
 		if err := d.Decode(value); err != nil {
-			return nil, fmt.Errorf("%.*q: %w", maxLoggedName, name, describeTypeError(err))
+			return nil, fmt.Errorf("%.*q: %w", maxLoggedNameLen, name, describeTypeError(err))
 		}
 	}
 	return unknown, nil
@@ -172,7 +172,7 @@ func describeTypeError(err error) error {
 	if !ok {
 		return err
 	}
-	return fmt.Errorf("got a JSON %.*s instead of %s", maxLoggedName, mismatch.Value, cmp.Or(jsonTypeNames[mismatch.Type.Kind()], "an object"))
+	return fmt.Errorf("got a JSON %.*s instead of %s", maxLoggedNameLen, mismatch.Value, cmp.Or(jsonTypeNames[mismatch.Type.Kind()], "an object"))
 }
 
 // maxTimestamp is the start of the year 10000 in Unix seconds, the limit of a protobuf

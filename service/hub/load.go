@@ -17,13 +17,14 @@ import (
 // in-memory window of recent frames.
 const extraLoadFrames = 64
 
-// streamLoad is one stream's part of a batch, which reads many streams from the store in
-// one query.
+// A streamLoad is the read of one stream from the store. Loads are grouped into batches,
+// and each batch is a single query.
 type streamLoad struct {
 	stream   *stream
 	snapshot readSnapshot
 	request  backlog.LoadRequest
-	// starts holds the subscriptions waiting for the load. It is empty for a refresh.
+	// starts holds the subscriptions waiting for the load. It is empty for a refresh, which
+	// only brings an already loaded stream up to date.
 	starts []*pendingStart
 }
 
@@ -55,9 +56,9 @@ const (
 	burstQuietTimeStep = 200 * time.Microsecond
 )
 
-// A batch of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, so
-// the delay reaches Config.MaxLoadDelay only at about 1,000 subscriptions per second or
-// more.
+// A batch of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, and never
+// by more than Config.MaxLoadDelay. Each subscription extends the delay by 1 ms, so the
+// delay keeps growing only if at least 1,000 subscriptions arrive per second.
 const (
 	burstDelay     = 20 * time.Millisecond
 	burstDelayStep = time.Millisecond
@@ -118,7 +119,8 @@ func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize)
 }
 
 // runRefresher rereads streams whose tails may be stale, one batch at a time. It blocks
-// while there is no listen session, since the next session refreshes every stream anyway.
+// while the bus is disconnected (there is no listen session), since every stream is
+// refreshed after the bus reconnects anyway.
 func (h *Hub) runRefresher(ctx context.Context) error {
 	retry, size := newBackoff(), h.newBatchSize()
 	for {
@@ -275,9 +277,10 @@ func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames 
 	return after, frames
 }
 
-// loadAfterLocked returns LoadRequest.After for a stream that has a tail. That is the
-// head, or an earlier sequence if the pending subscriptions need older frames and those
-// frames fit in the tail. Frames that do not fit are read as pages.
+// loadAfterLocked returns LoadRequest.After for a stream that has a tail. That is the head,
+// or an earlier sequence if the pending subscriptions need older frames and those frames
+// fit in the tail. If they do not fit, the subscriptions read them from the store later,
+// one page at a time.
 func (s *stream) loadAfterLocked(starts []*pendingStart) uint64 {
 	t := s.current
 	after := t.head.Sequence
@@ -342,10 +345,12 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	s.refreshIfStaleLocked(load.snapshot.readID)
 }
 
-// shouldAwaitMissedEpochLocked reports whether a load must be retried later because the
-// stream was opened, closed and reopened, and the announcements have not arrived yet.
-// Applying the load would give the waiting subscriptions a Gap instead of the closed
-// stream epoch's frames. The wait lasts about announceGracePeriod at most.
+// shouldAwaitMissedEpochLocked reports whether a load must be retried later because the hub
+// has missed a whole stream epoch. This happens when subscriptions are waiting for a stream
+// to open, and the stream is opened, closed and reopened before any announcement arrives.
+// Applying the load now would give those subscriptions a Gap instead of the frames
+// published before the close. The hub stops waiting for the announcements after about
+// announceGracePeriod.
 func (s *stream) shouldAwaitMissedEpochLocked(state backlog.StreamState) bool {
 	t := s.current
 	if t == nil || t.streamEpoch != 0 || t.readers == 0 || !s.expectsAnnouncementsLocked() {

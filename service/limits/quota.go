@@ -23,8 +23,8 @@ const (
 
 const (
 	// Two concurrency limits are derived from an identity's call quota. The limit on large
-	// queries (Account.Read) is Quota.Calls divided by readLimitDivisor. The limit on
-	// publish requests being received (Account.Upload) is Quota.Calls divided by
+	// queries (Account.BeginRead) is Quota.Calls divided by readLimitDivisor. The limit on
+	// publish requests being received (Account.BeginUpload) is Quota.Calls divided by
 	// uploadLimitDivisor. Both limits are at least minConcurrency.
 	readLimitDivisor   = 128
 	uploadLimitDivisor = 64
@@ -32,7 +32,7 @@ const (
 	// minPublishBytes is the minimum charge for a request, because small frames cost the
 	// store more than their size suggests.
 	minPublishBytes = 256
-	// The requests waiting in Account.Publish may total baseQueueLimitBytes or
+	// The requests waiting in Account.BeginPublish may total baseQueueLimitBytes or
 	// Quota.PublishRate bytes, whichever is larger.
 	baseQueueLimitBytes = 64 << 20
 	// minSweepSize is the number of accounts that must exist before idle accounts are
@@ -66,8 +66,8 @@ type Caller struct {
 	Quota Quota
 }
 
-// Error reports an exhausted quota. Its text is meant for the client. The code that sends
-// it must also call [Recorder.Record].
+// Error reports an exhausted quota. Its text is meant for the client. The code that returns
+// the error to the client must also call [Recorder.Record].
 type Error struct {
 	Limit Limit
 	// Value is the size of the quota.
@@ -167,8 +167,8 @@ func (q *Quotas) sweepLocked() {
 // Account is the usage of one identity. It is safe for concurrent use. A nil Account has
 // no limits.
 //
-// Methods that wait return ctx's error if ctx ends first. Otherwise the caller must call
-// the returned function exactly once.
+// Methods that wait return ctx's error if ctx ends first. If a Begin method succeeds, the
+// caller must call the returned done function exactly once.
 type Account struct {
 	caller                             Caller
 	subscriptions, calls, waitingBytes atomic.Int64
@@ -214,35 +214,35 @@ func (a *Account) Release(limit Limit) {
 	}
 }
 
-// Read waits until the identity may run another large query. This keeps one identity
+// BeginRead waits until the identity may run another large query. This keeps one identity
 // from occupying all of the store's connections.
-func (a *Account) Read(ctx context.Context) (done func(), err error) {
+func (a *Account) BeginRead(ctx context.Context) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
 	}
 	return acquire(ctx, a.reads, 1)
 }
 
-// Upload waits until the server may read another publish request from the identity. Call
-// done after Publish has returned, so that the server does not buffer more requests while
-// the identity is being throttled.
-func (a *Account) Upload(ctx context.Context) (done func(), err error) {
+// BeginUpload waits until the server may read another publish request from the identity.
+// Call done after BeginPublish has returned, so that the server does not buffer more requests
+// while the identity is being throttled.
+func (a *Account) BeginUpload(ctx context.Context) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
 	}
 	if done, err = acquire(ctx, a.uploads, 1); err != nil {
 		return nil, err
 	}
-	if err := a.Ready(ctx); err != nil {
+	if err := a.WaitUnthrottled(ctx); err != nil {
 		done()
 		return nil, err
 	}
 	return done, nil
 }
 
-// Publish waits until the identity may store size more bytes. Call done when the store has
-// finished. Publish returns an [*Error] if too many bytes are already waiting.
-func (a *Account) Publish(ctx context.Context, size int) (done func(), err error) {
+// BeginPublish waits until the identity may store size more bytes. Call done when the store
+// has finished. BeginPublish returns an [*Error] if too many bytes are already waiting.
+func (a *Account) BeginPublish(ctx context.Context, size int) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
 	}
@@ -274,9 +274,9 @@ func (a *Account) waitForRate(ctx context.Context, size int) error {
 	return sleep(ctx, delay)
 }
 
-// Ready waits until the rate-limit delay of all earlier requests, including canceled ones,
-// has passed. Call it before reading the first request of a streaming call.
-func (a *Account) Ready(ctx context.Context) error {
+// WaitUnthrottled waits until the rate-limit delay of all earlier requests, including
+// canceled ones, has passed. Call it before reading the first request of a streaming call.
+func (a *Account) WaitUnthrottled(ctx context.Context) error {
 	if a == nil {
 		return nil
 	}

@@ -19,7 +19,7 @@ func openAccount(t *testing.T, q *Quotas, id string) *Account {
 
 func publish(t *testing.T, a *Account, size int) (done func()) {
 	t.Helper()
-	done, err := a.Publish(t.Context(), size)
+	done, err := a.BeginPublish(t.Context(), size)
 	require.NoError(t, err)
 	return done
 }
@@ -81,15 +81,15 @@ func TestAccount_Publish(t *testing.T) {
 		require.Equal(t, 3*time.Second, time.Since(start))
 		require.EqualValues(t, 1, q.Throttled())
 
-		_, err := a.Publish(withTimeout(t, time.Hour), 1)
-		require.ErrorIs(t, err, context.DeadlineExceeded, "Publish must block while too many bytes are uncommitted")
+		_, err := a.BeginPublish(withTimeout(t, time.Hour), 1)
+		require.ErrorIs(t, err, context.DeadlineExceeded, "BeginPublish must block while too many bytes are uncommitted")
 		commit()
 
 		// Fill the queue of throttled requests with one large request. Further requests must be
 		// rejected.
-		go func() { _, _ = a.Publish(withTimeout(t, time.Second), baseQueueLimitBytes) }()
+		go func() { _, _ = a.BeginPublish(withTimeout(t, time.Second), baseQueueLimitBytes) }()
 		synctest.Wait()
-		_, err = a.Publish(t.Context(), 1)
+		_, err = a.BeginPublish(t.Context(), 1)
 		require.Equal(t, &Error{QuotaPublishRate, DefaultPublishRate, "a"}, err)
 
 		// The large request times out, but still counts against the rate limit. Its size is 64
@@ -97,7 +97,7 @@ func TestAccount_Publish(t *testing.T) {
 		// MiB/s, so 5 seconds remain after this sleep.
 		time.Sleep(2 * time.Second)
 		start = time.Now()
-		_, err = a.Upload(t.Context())
+		_, err = a.BeginUpload(t.Context())
 		require.NoError(t, err)
 		require.Equal(t, 5*time.Second, time.Since(start), "a canceled request must still count against the rate limit")
 	})

@@ -31,8 +31,8 @@ type Entry[T any] struct {
 	Bytes int64
 	// NeedsOwnBatch gives the item a batch of its own.
 	NeedsOwnBatch bool
-	// Err is the error that Finish reports. Only the goroutine that took the item from the
-	// queue may access Err.
+	// Err is the error that Queue.Finish passes to Done. Only the goroutine that took the
+	// item from the queue may access Err.
 	Err error
 
 	// ctx is the caller's context, and unwatch stops watching it for cancellation. Both are
@@ -99,8 +99,9 @@ func (s Size) Fits(item, limit Size) bool {
 // The queue's lock guards it. The zero value is an empty list.
 type List[T Item[T]] listHead[T]
 
-// listHead holds the fields of a List, without the Item constraint on T. Entry points to a
-// listHead because Item refers to Entry, so pointing to a List would create a type cycle.
+// listHead holds the fields of a List, without the Item constraint on T. Entry cannot point
+// to a List directly: List depends on Item, and Item depends on Entry, so the types would
+// form a cycle.
 type listHead[T any] struct {
 	front, back T
 	len         int

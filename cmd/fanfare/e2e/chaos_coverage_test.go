@@ -16,14 +16,14 @@ import (
 
 // causeRequiredEvents runs before the first round of faults. checkCoverage requires a chaos
 // run to produce certain events and publish outcomes. Random faults produce some of these
-// only by chance, so causeRequiredEvents causes them deliberately. The remaining required
-// events are ensured by closeStream, closeWhileHealthy, shrinkBacklog and
-// publishFiniteStream.
+// only by chance, so causeRequiredEvents causes them deliberately. The other required
+// events come from closeStream, closeWhileHealthy, shrinkBacklog and publishFiniteStream.
 func (c *campaign) causeRequiredEvents() {
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
-	// A subscriber that starts without replay would miss a marker frame published before
-	// its subscription is acknowledged.
+	// awaitRecovery publishes marker frames and waits for the subscribers (followers) to
+	// receive them. Wait for the subscriptions first, because a subscriber that starts
+	// without replay would miss a marker published earlier.
 	for _, f := range c.followers {
 		require.NoError(c.t, f.AwaitSubscribed(ctx))
 	}
@@ -35,9 +35,9 @@ func (c *campaign) causeRequiredEvents() {
 
 	require.True(c.t, p.connect(ctx))
 	defer p.disconnect()
-	// Use a separate publisher for fanfare.send. Its frames pass through the outbox, so a
-	// later direct publish could overtake them and break the order expected of one
-	// publisher.
+	// Use a separate publisher for the SQL function fanfare.send. Its frames are queued in
+	// the outbox table, so a later direct publish could overtake them. The test would
+	// report that as a failure if both frames came from the same publisher.
 	sender := c.newPublisher("coverage", 1)
 	sender.UseSend = true
 	for _, publisher := range []*chaosPublisher{p, sender} {

@@ -1,5 +1,5 @@
-// Entry point, and the only module that uses Fanfare. The server renders the room's
-// recent messages and the position of the last one. This module subscribes after that
+// Entry point, and the only module that uses Fanfare. The server renders the room's recent
+// messages and the position of the newest message. This module subscribes after that
 // position and passes events to the UI modules.
 import { Position, subscribe } from '/fanfare.js';
 import './composer.js';

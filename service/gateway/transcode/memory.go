@@ -126,7 +126,7 @@ func (r *reservation) grow(ctx context.Context, size int64) error {
 	defer cancel()
 	if size > uploadThresholdBytes && r.endUpload == nil {
 		var err error
-		if r.endUpload, err = r.account.Upload(ctx); err != nil {
+		if r.endUpload, err = r.account.BeginUpload(ctx); err != nil {
 			return errUploadLimit
 		}
 	}
