@@ -129,7 +129,7 @@ func (fx *authFixture) call(ctx context.Context, method string, request proto.Me
 	}
 	switch method {
 	case fanfarev1.FanfareService_Session_FullMethodName, fanfarev1.FanfareService_PublishStream_FullMethodName:
-		// Half-closing would end these calls.
+		// Do not call CloseSend, because it would end these calls.
 	default:
 		if err := stream.CloseSend(); err != nil {
 			return nil, err
@@ -187,8 +187,8 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
 	validToken := signToken(t, subscribeGrant("alice", "chat"))
-	tampered := []byte(validToken)
-	tampered[len(tampered)-5] ^= 1
+	tamperedToken := []byte(validToken)
+	tamperedToken[len(tamperedToken)-5] ^= 1
 	otherStreams := []auth.Permission{{Channel: "chat", Scope: "kitchen"}, {Channel: "orders", Scope: "*"}}
 	for name, c := range map[string]struct {
 		headers []string
@@ -202,7 +202,7 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 		"wrong scheme":    {[]string{"Basic " + validToken}, "UNAUTHENTICATED"},
 		"no scheme":       {[]string{validToken}, "UNAUTHENTICATED"},
 		"two tokens":      {[]string{"Bearer " + validToken, "Bearer " + validToken}, "UNAUTHENTICATED"},
-		"tampered token":  {[]string{"Bearer " + string(tampered)}, "UNAUTHENTICATED"},
+		"tampered token":  {[]string{"Bearer " + string(tamperedToken)}, "UNAUTHENTICATED"},
 		"expired token":   {[]string{"Bearer " + expiredToken(t)}, "TOKEN_EXPIRED"},
 		"no permissions":  {[]string{"Bearer " + signToken(t, subscribeGrant("alice"))}, "PERMISSION_DENIED"},
 		"other streams only": {[]string{"Bearer " + signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{
@@ -225,7 +225,8 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 	require.Empty(t, fx.store.submissions())
 }
 
-// expiredToken returns an admin token signed on synctest's clock, which starts in 2000.
+// expiredToken returns an admin token that expired long ago. It signs the token inside
+// synctest, where the clock starts in the year 2000.
 func expiredToken(t *testing.T) (token string) {
 	synctest.Test(t, func(t *testing.T) { token = signToken(t, adminGrant) })
 	return token
@@ -528,8 +529,8 @@ func signToken(t testing.TB, g auth.Grant) string {
 	return token
 }
 
-// newTokenFixture returns a fixture whose calls use alice's subscribeGrant for the
-// channels.
+// newTokenFixture returns a fixture whose calls are authenticated as the user "alice", with
+// permission to subscribe to the given channels.
 func newTokenFixture(t *testing.T, channels ...string) *fixture {
 	t.Helper()
 	var verifier *auth.Verifier
@@ -564,13 +565,14 @@ func TestTokenExpiry_EndsSubscribe(t *testing.T) {
 	})
 }
 
-// Expiry discards pending frames and does not wait for a stalled client.
+// When the token expires, the server discards the unsent frames and ends the call without
+// waiting for a stalled client.
 func TestTokenExpiry_DiscardsPendingFrames(t *testing.T) {
 	t.Parallel()
-	for _, large := range []bool{false, true} {
+	for _, largeFrames := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			fx := newTokenFixture(t, "chat")
-			if large {
+			if largeFrames {
 				fx.store.size = 100 << 10
 			}
 			call := fx.subscribe(chatLobby, newConn())
@@ -643,8 +645,8 @@ func TestReauthenticate_ExtendsSession(t *testing.T) {
 	})
 }
 
-// Subscriptions that the new token forbids receive no frames after the server's
-// Authenticated response.
+// If the new token does not permit a subscription, that subscription receives no frames
+// after the server's Authenticated response.
 func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -658,7 +660,7 @@ func TestReauthenticate_EndsForbiddenSubscriptions(t *testing.T) {
 			s.subscribe(uint32(i+1), streams[i%3])
 		}
 		s.readAll()
-		// Publish enough that a delivery has been fetched from the hub but not yet sent.
+		// Publish without reading, so that frames are waiting to be sent when the token changes.
 		for range 20 {
 			for _, stream := range streams {
 				fx.publish(stream, 1)
@@ -794,11 +796,11 @@ func TestReauthenticate_Backpressure(t *testing.T) {
 
 func TestTokenExpiry_TrustedCallerNeverExpires(t *testing.T) {
 	t.Parallel()
-	for _, authentication := range []bool{false, true} {
-		t.Run(fmt.Sprint("authentication=", authentication), func(t *testing.T) {
+	for _, authEnabled := range []bool{false, true} {
+		t.Run(fmt.Sprint("authentication=", authEnabled), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				fx := newFixture(t, func(c *Config) {
-					if authentication {
+					if authEnabled {
 						c.Verifier = testVerifier(t)
 					}
 				})
@@ -845,11 +847,11 @@ func TestTokenExpiry_EndsReflectionButNotHealth(t *testing.T) {
 // Measures the overhead of authentication on a unary call, over loopback with a no-op
 // store.
 func BenchmarkPublishWithAuthentication(b *testing.B) {
-	for _, authentication := range []bool{false, true} {
-		b.Run(fmt.Sprint("authentication=", authentication), func(b *testing.B) {
+	for _, authEnabled := range []bool{false, true} {
+		b.Run(fmt.Sprint("authentication=", authEnabled), func(b *testing.B) {
 			config := Config{Logger: slog.New(slog.DiscardHandler)}
 			ctx := b.Context()
-			if authentication {
+			if authEnabled {
 				config.Verifier = testVerifier(b)
 				ctx = withAuthorization(ctx, "Bearer "+signToken(b, lobbyPublishGrant))
 			}

@@ -186,7 +186,7 @@ func (s *Server) authorizeGroup(ctx context.Context, a auth.Action, group backlo
 	return nil
 }
 
-// authorizeTask returns a task's group if the caller has the work permission for it.
+// authorizeTask returns a task's group if the caller has the "work" permission on that group.
 func (s *Server) authorizeTask(ctx context.Context, id int64) (backlog.GroupName, error) {
 	group, err := s.tasks.TaskGroup(ctx, id)
 	if err != nil {
@@ -199,7 +199,7 @@ func (s *Server) authorizeTask(ctx context.Context, id int64) (backlog.GroupName
 	return group, nil
 }
 
-// toTaskError is toRPCError with messages that describe tasks instead of publishes.
+// toTaskError is like toRPCError, but its messages describe tasks instead of publishes.
 func toTaskError(err error) *rpcError {
 	return toRPCError(err).
 		withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, "outcome unknown: the task may or may not have been updated").

@@ -113,9 +113,9 @@ func (m *modelDatabase) store(mode string, items []*item) []result {
 	return results
 }
 
-// Under random faults and cancellations, each publication completes exactly once,
-// successes are stored at the reported position, definite failures are not stored, and
-// each stream keeps its order.
+// Under random faults and cancellations, each publication must complete exactly once, and
+// each stream must keep its order. A successful publication must be stored at the reported
+// position. A failed publication must not be stored, unless its error is ErrOutcomeUnknown.
 func TestCommitter_Model(t *testing.T) {
 	for seed := range testenv.Scale[uint64](30, 300) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
@@ -127,7 +127,7 @@ func TestCommitter_Model(t *testing.T) {
 type modelOutcome struct {
 	outcome     backlog.Outcome
 	err         error
-	isOperation bool // operations report no position
+	isOperation bool // submitted with submitOperation, so the outcome has no position
 }
 
 // submitOperation submits p as an operation (a write that needs its own transaction). The
@@ -194,8 +194,8 @@ func runModel(t *testing.T, seed uint64) {
 	time.Sleep(2 * time.Minute) // longer than any retry
 	mu.Lock()
 	defer mu.Unlock()
-	// A canceled publication's transaction may still write to m.stored after its callback has
-	// run, so reading m.stored requires m.mu.
+	// When a publication is canceled, its callback may run before its transaction writes to
+	// m.stored. Reading m.stored therefore still requires m.mu.
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	assert.Len(t, outcomes, publications)

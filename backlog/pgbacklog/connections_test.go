@@ -63,13 +63,14 @@ func TestOpen_WarnsAboutConnectionLimits(t *testing.T) {
 }
 
 // Admit requires nine free connections: four for the caller, and five to leave for other
-// clients. It uses one of the server's 12 for the check, so opening three more leaves too few.
+// clients. The server allows 12 connections, and Admit uses one of them for its check.
+// After the test opens three more, only eight are free.
 func TestAdmit_KeepsConnectionsFree(t *testing.T) {
 	t.Parallel()
 	cfg := Config{URL: pgtest.Start(t, "max_connections=12", "superuser_reserved_connections=0").URL("postgres")}
-	errOpened := errors.New("opened")
-	open := func(context.Context) error { return errOpened }
-	require.ErrorIs(t, Admit(t.Context(), cfg, open), errOpened)
+	errOpenCalled := errors.New("open was called")
+	open := func(context.Context) error { return errOpenCalled }
+	require.ErrorIs(t, Admit(t.Context(), cfg, open), errOpenCalled)
 	for range 3 {
 		pgtest.Dial(t, cfg.URL)
 	}

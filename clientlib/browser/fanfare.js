@@ -54,11 +54,11 @@ const defaultHeartbeatMs = 15_000;
 // maxSilence from causing a reconnect loop.
 const [defaultIdleHeartbeats, minIdleHeartbeats] = [3, 2];
 
-// After the idle timeout, a page that was suspended gets this long to process pending
-// data.
+// The extra time to wait after the idle timeout before a connection is considered dead. It
+// lets a page that was suspended process the data that arrived in the meantime.
 const idleGraceMs = 500;
 
-// Initial and maximum upper bound of the retry delay, in milliseconds.
+// A retry delay is random. Its upper bound starts at minBackoffMs and grows to maxBackoffMs.
 const [minBackoffMs, maxBackoffMs] = [100, 5_000];
 
 // How long publish may retry with an idempotency key that it generated. This is safely
@@ -79,10 +79,11 @@ export class Subscription {
   #env;
   #options;
   #source;
-  // Undefined until the first URL identifies the streams.
+  // The PositionTracker. It is created once the first URL is known, because the URL names
+  // the streams.
   #tracker;
-  // Last-Event-ID is sent only after an ID was received, because the server treats it as
-  // a reconnect and may report missed ephemeral frames.
+  // True once the server has sent an event ID. Last-Event-ID is not sent before then, because
+  // the server would take the request for a reconnect and might report missed ephemeral frames.
   #receivedId = false;
   // The current connection. Events from earlier connections are ignored.
   #conn;
@@ -100,7 +101,7 @@ export class Subscription {
   #needsRefresh = false;
   // True from the time the credentials are refreshed until the server accepts them. A 401
   // in that period ends the subscription.
-  #refreshed = false;
+  #justRefreshed = false;
   // A new EventSource cannot send Last-Event-ID; only its built-in reconnects can. Any
   // reconnect that this class starts must therefore use fetch.
   #useFetch;
@@ -183,8 +184,8 @@ export class Subscription {
     }
   }
 
-  // Called when the page becomes visible or the network returns. Skips any backoff, or
-  // checks that the connection is still alive.
+  // Called when the page becomes visible or the network returns. If a retry is pending,
+  // reconnects immediately. Otherwise checks that the connection is still alive.
   #checkConnection() {
     if (this.#status.state === 'waiting') {
       this.#useFetch = true;
@@ -195,8 +196,8 @@ export class Subscription {
     }
   }
 
-  // Both clocks are needed: the monotonic one may stop during system sleep, and the wall
-  // clock may be set back.
+  // Returns the monotonic time and the wall-clock time. Both are needed, because the
+  // monotonic clock may stop during system sleep, and the wall clock may be set back.
   get #clocks() {
     return [this.#env.now(), this.#env.date()];
   }
@@ -231,9 +232,9 @@ export class Subscription {
     return Math.max(maxSilence, minimum) + (responded ? 0 : retryIn);
   }
 
-  // Detects a silently dropped connection. A large, slow frame can exceed the idle
-  // timeout, because EventSource reports only complete events. The retry uses fetch,
-  // which counts every chunk as activity.
+  // Detects a silently dropped connection. EventSource reports only complete events, so
+  // the slow download of a large frame can also cause a timeout. That timeout does not
+  // repeat, because the retry uses fetch, for which every chunk counts as activity.
   #checkIdle(conn, afterGrace = false) {
     const idleTime = this.#idleTime(conn);
     const remaining = this.#idleTimeout(conn) - idleTime;
@@ -265,7 +266,7 @@ export class Subscription {
       const request = { refresh: this.#needsRefresh };
       const [url, token] = await Promise.all([this.#source.url(request), this.#options.token?.(request)]);
       if (attempt === this.#attempt) {
-        this.#refreshed ||= this.#needsRefresh;
+        this.#justRefreshed ||= this.#needsRefresh;
         this.#needsRefresh = false;
         this.#open(attempt, url, token);
       }
@@ -287,12 +288,12 @@ export class Subscription {
 
   #open(conn, url, token) {
     this.#tracker ??= new PositionTracker(parseStreams(url), this.#source.start.after);
-    const resumes = this.#receivedId && this.#tracker.known;
+    const isResuming = this.#receivedId && this.#tracker.allPositionsKnown;
     const headers = {};
     if (token !== undefined) {
       headers.Authorization = `Bearer ${token}`;
     }
-    if (resumes) {
+    if (isResuming) {
       headers['Last-Event-ID'] = this.#tracker.eventId;
     }
     this.#conn?.close();
@@ -301,7 +302,7 @@ export class Subscription {
     const connect = this.#useFetch ? openFetch : openEventSource;
     const { close } = connect(
       this.#env,
-      withQuery(url, { format: 'json', heartbeat: 'event', ...(resumes ? {} : this.#source.start) }),
+      withQuery(url, { format: 'json', heartbeat: 'event', ...(isResuming ? {} : this.#source.start) }),
       { headers, credentials: this.#options.credentials },
       {
         activity: ifCurrent(() => this.#recordActivity(conn)),
@@ -367,7 +368,7 @@ export class Subscription {
     if (lastEventId !== '') {
       this.#receivedId = true;
       this.#failures = 0;
-      this.#refreshed = false;
+      this.#justRefreshed = false;
       this.#tracker.applyId(lastEventId);
     }
   }
@@ -458,7 +459,7 @@ export class Subscription {
       for (const stream of this.#tracker.streams) {
         this.#handleClosed(stream, stream.position?.text);
       }
-    } else if (error.status === 401 && renewable && !this.#refreshed) {
+    } else if (error.status === 401 && renewable && !this.#justRefreshed) {
       this.#needsRefresh = true;
       this.#disconnect();
       this.#connect();
@@ -537,7 +538,7 @@ export class Subscription {
 
 const controlEvents = ['fanfare.subscribed', 'fanfare.gap', 'fanfare.caught_up', 'fanfare.status', 'fanfare.closed', 'fanfare.heartbeat', 'fanfare.reconnect'];
 
-// openEventSource and openFetch report to the same set of handlers, `on`.
+// openEventSource and openFetch take the same `on` argument, an object of event handlers.
 
 function openEventSource(env, url, { credentials }, on) {
   const source = new env.EventSource(url, { withCredentials: credentials === 'include' });
@@ -618,18 +619,18 @@ export async function publish(frame, options = {}, env = browser) {
         delete body.frame.generatedKey;
         continue;
       }
-      const renew = failure.status === 401 && token && !refresh;
-      // Any reason not listed here guarantees that nothing was stored.
+      const shouldRefreshToken = failure.status === 401 && token && !refresh;
+      // An error with any reason other than these three guarantees that nothing was stored.
       maybePublished ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
       const permanent = failure.final || (maybePublished && !body.frame.idempotencyKey);
-      if (!renew && !permanent && !controller.signal.aborted) {
+      if (!shouldRefreshToken && !permanent && !controller.signal.aborted) {
         await sleep(env, (failure.retryIn ?? 0) + env.random() * bound, controller.signal);
       }
-      if (controller.signal.aborted || (permanent && !renew)) {
+      if (controller.signal.aborted || (permanent && !shouldRefreshToken)) {
         throw finalError(failure, maybePublished, controller.signal.aborted && !signal?.aborted);
       }
       // If the token callback failed, the refresh is still pending.
-      refresh = Boolean(renew || (refresh && !sent));
+      refresh = Boolean(shouldRefreshToken || (refresh && !sent));
     }
   } finally {
     env.clearTimeout(timer);
@@ -760,12 +761,12 @@ class PositionTracker {
   }
 
   /** Whether every stream's position is known. */
-  get known() {
+  get allPositionsKnown() {
     return this.streams.every(({ position }) => position);
   }
 
   get position() {
-    return this.known ? this.streams.map(({ position }) => position.text).join(',') : undefined;
+    return this.allPositionsKnown ? this.streams.map(({ position }) => position.text).join(',') : undefined;
   }
 
   /** The Last-Event-ID value. Sealed streams get a suffix that tells the server to skip them. */
@@ -781,8 +782,9 @@ class PositionTracker {
     return stream;
   }
 
-  // An event ID sets unknown positions and may update an epoch. It never advances a
-  // sequence, because that could hide a skipped frame.
+  // Applies an event ID, which lists each stream's position. The ID initializes a position
+  // that is not yet known, and may change the epoch of a known position. It never advances
+  // a sequence number, because that could hide a skipped frame.
   applyId(text) {
     const parts = text.replaceAll(sealedSuffix, '').split(',').map(Position.parse);
     if (parts.length !== this.streams.length) {
@@ -997,7 +999,8 @@ function startParams({ after, last, from }) {
   return Object.fromEntries(Object.entries({ after: after || undefined, last, from }).filter(([, value]) => value !== undefined));
 }
 
-// Normalizes a URL, a URL callback or stream names to one form.
+// Converts a URL, a URL callback or stream names to { start, renewable, url }. `renewable`
+// is true if the source is a callback, which can supply a new URL for each connection.
 function normalizeSource(source, options, env) {
   const resolve = (address) => resolveURL(String(address), options.server ?? env.server, env.base);
   const start = startParams(options);
@@ -1005,7 +1008,7 @@ function normalizeSource(source, options, env) {
     return { start, renewable: true, url: async (request) => resolve(await source.url(request)) };
   }
   const href = resolve(typeof source === 'string' || source instanceof URL ? source : streamsPath(source));
-  parseStreams(href);
+  parseStreams(href); // throws if a stream name is malformed
   return { start, renewable: false, url: () => href };
 }
 
@@ -1052,7 +1055,8 @@ function parseStreams(url) {
   return query.has('stream') ? query.getAll('stream').map(parseName) : [{ channel: query.get('channel') ?? '', scope: query.get('scope') ?? '' }];
 }
 
-// Sets query parameters without re-encoding the others, which may be signed.
+// Sets the given query parameters. The URL's other parameters are not re-encoded, because
+// they may be signed.
 function withQuery(url, fields) {
   const [, before, query = '', hash = ''] = /^([^?#]*)(?:\?([^#]*))?(#.*)?$/.exec(url);
   // The start parameters are mutually exclusive, so setting one removes the others.

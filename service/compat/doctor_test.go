@@ -20,9 +20,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// doctor runs "fanfare doctor" and verifies its exit code. It returns a map from each
+// runDoctor runs "fanfare doctor" and verifies its exit code. It returns a map from each
 // check's name to its result, formatted as "verdict: evidence".
-func doctor(t *testing.T, url string, flags ...string) map[string]string {
+func runDoctor(t *testing.T, url string, flags ...string) map[string]string {
 	t.Helper()
 	cmd := servicetest.Command(t, append([]string{"doctor", "--json", "--store", url}, flags...)...)
 	out, err := cmd.Output()
@@ -56,12 +56,12 @@ func TestDoctor_Poolers(t *testing.T) {
 			for _, setting := range unusualDefaults {
 				pgtest.Exec(t, admin, "alter role current_user in database "+admin.Config().Database+" set "+setting)
 			}
-			require.Regexp(t, "^ok", doctor(t, startPgBouncer(t, pgBouncerVersion, "session", directURL))["notify"])
-			pooler := startPgBouncer(t, pgBouncerVersion, "transaction", directURL)
-			results := doctor(t, pooler)
+			require.Regexp(t, "^ok", runDoctor(t, startPgBouncer(t, pgBouncerVersion, "session", directURL))["notify"])
+			poolerURL := startPgBouncer(t, pgBouncerVersion, "transaction", directURL)
+			results := runDoctor(t, poolerURL)
 			require.Regexp(t, "^ok.*points to a pooler", results["pooler"])
 			require.Regexp(t, "^fail.*transaction mode", results["notify"])
-			results = doctor(t, pooler+"&default_query_exec_mode=cache_statement", "--listen-database-url", directURL)
+			results = runDoctor(t, poolerURL+"&default_query_exec_mode=cache_statement", "--listen-database-url", directURL)
 			require.Regexp(t, "^warn", results["pooler"])
 			require.NotContains(t, fmt.Sprint(results), "fail:")
 		})
@@ -73,12 +73,12 @@ func TestDoctor_WrongServerOrDatabase(t *testing.T) {
 	server := pgtest.Start(t)
 	url := migrateDatabase(t, server.URL("postgres"))
 	standby := server.Standby().URL("postgres")
-	require.Regexp(t, "^fail.*standby", doctor(t, standby)["primary"])
-	require.Regexp(t, "^fail.*recovery", doctor(t, url, "--listen-database-url", standby)["notify"])
-	require.Regexp(t, "^fail.*different databases", doctor(t, url, "--listen-database-url", migrateDatabase(t, server.NewDatabase(t)))["notify"])
-	require.Regexp(t, "^fail.*does not exist", doctor(t, server.URL("latin"))["connectivity"])
+	require.Regexp(t, "^fail.*standby", runDoctor(t, standby)["primary"])
+	require.Regexp(t, "^fail.*recovery", runDoctor(t, url, "--listen-database-url", standby)["notify"])
+	require.Regexp(t, "^fail.*different databases", runDoctor(t, url, "--listen-database-url", migrateDatabase(t, server.NewDatabase(t)))["notify"])
+	require.Regexp(t, "^fail.*does not exist", runDoctor(t, server.URL("latin"))["connectivity"])
 	pgtest.Exec(t, pgtest.Dial(t, url), "create database latin template template0 encoding 'LATIN1' locale 'C'")
-	require.Regexp(t, "^fail.*LATIN1", doctor(t, server.URL("latin"))["version"])
+	require.Regexp(t, "^fail.*LATIN1", runDoctor(t, server.URL("latin"))["version"])
 }
 
 func TestDoctor_ServerSettings(t *testing.T) {
@@ -89,19 +89,20 @@ func TestDoctor_ServerSettings(t *testing.T) {
 	for range 28 {
 		pgtest.Dial(t, url)
 	}
-	results := doctor(t, url)
+	results := runDoctor(t, url)
 	require.Regexp(t, "^warn.*absent", results["primary"])
 	require.Regexp(t, "^warn: autovacuum is off", results["bloat"])
 	require.Regexp(t, "^warn: 30 needed.*allows 32", results["connections"])
 }
 
-// Worker processes normally share one local replica, the host hub. Doctor must warn about
-// workers that connect directly to the database instead, and count their connections.
+// Worker processes normally share one local replica, the host hub. The doctor command
+// must warn about workers that connect directly to the database instead, and must count
+// their connections.
 func TestDoctor_WorkersWithoutHub(t *testing.T) {
 	t.Parallel()
 	url := pgtest.Start(t).URL("postgres")
 	servicetest.Serve(t, "--store", url)
-	for check, result := range doctor(t, url) {
+	for check, result := range runDoctor(t, url) {
 		if check != "version" { // this verdict depends on the installed PostgreSQL release
 			require.Regexp(t, "^ok", result, check)
 		}
@@ -112,15 +113,15 @@ func TestDoctor_WorkersWithoutHub(t *testing.T) {
 		t.Cleanup(func() { _ = conn.Close() })
 		clienttest.PublishFrame(t, clientlib.New(conn), clienttest.Frame("s", "x"))
 	}
-	results := doctor(t, url)
+	results := runDoctor(t, url)
 	require.Regexp(t, "^warn.*1 from replicas.*2 from workers", results["listeners"])
 	// The replica needs 30 connections, and each worker needs 4.
 	require.Regexp(t, "^ok: 38 needed", results["connections"])
-	require.Regexp(t, "^warn: 230 needed", doctor(t, url, "--failover-workers", "50")["connections"])
+	require.Regexp(t, "^warn: 230 needed", runDoctor(t, url, "--failover-workers", "50")["connections"])
 }
 
-// Doctor runs as an unprivileged role, which cannot see when other roles' transactions
-// started. It must recognize old snapshots by their age in transaction IDs instead.
+// Here the doctor command runs as an unprivileged role, which cannot see when other roles'
+// transactions started. It must instead measure a snapshot's age in transaction IDs.
 func TestDoctor_OldSnapshotsAndBloat(t *testing.T) {
 	t.Parallel()
 	server := pgtest.Start(t)
@@ -138,7 +139,7 @@ func TestDoctor_OldSnapshotsAndBloat(t *testing.T) {
 		insert into fanfare.tasks (channel, group_name, payload) select 'c', 'g', '' from generate_series(1, 110000);
 		delete from fanfare.tasks; select pg_stat_force_next_flush()`)
 
-	results := doctor(t, strings.Replace(url, "postgres@", "limited@", 1))
+	results := runDoctor(t, strings.Replace(url, "postgres@", "limited@", 1))
 	require.Regexp(t, fmt.Sprintf("^warn.*session %d ", reader.PgConn().PID()), results["snapshots"])
 	require.Contains(t, results["snapshots"], "replication slot abandoned")
 	require.Regexp(t, `^warn: tasks has \d+ dead`, results["bloat"])

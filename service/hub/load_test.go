@@ -25,7 +25,7 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 		maxPages int
 	}{
 		{"oldest", func(int, backlog.Position) Start { return Oldest() }, 0},
-		{"positions", func(i int, head backlog.Position) Start {
+		{"positions that can be resumed", func(i int, head backlog.Position) Start {
 			return After(backlog.Position{Epoch: head.Epoch, Sequence: uint64(20 + i%30)})
 		}, 0},
 		{"positions that cannot be resumed", func(_ int, head backlog.Position) Start {
@@ -92,7 +92,8 @@ func TestLoad_ConcurrentPublish(t *testing.T) {
 }
 
 // If the bus disconnects during a load (the store read that starts a subscription), the
-// load must be retried. Frames committed after the read may never be announced.
+// load must be retried. Otherwise the hub would miss frames that were committed after the
+// read, because a disconnected bus does not announce them.
 func TestLoad_DisconnectDuringRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.publishMany(orders, 0, 2)
@@ -104,7 +105,7 @@ func TestLoad_DisconnectDuringRead(t *testing.T) {
 		}
 		startedAt := time.Now()
 		s := fx.subscribe(orders, Oldest())
-		require.GreaterOrEqual(t, time.Since(startedAt), time.Second, "Subscribed must wait for a listen session")
+		require.GreaterOrEqual(t, time.Since(startedAt), time.Second, "Subscribed must wait until the bus reconnects")
 		require.Equal(t, uint64(3), s.subscribed.Head.Sequence)
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable, durablePayloads(0, 3))
@@ -188,7 +189,7 @@ func TestLoad_PrunesClosedSubscriptions(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
 		fx.publishMany(name, 0, 3)
-		fx.bus.disconnect() // stalls loads
+		fx.bus.disconnect() // no load can finish while the bus is disconnected
 		h := fx.hub
 		s := h.acquire(name)
 		defer h.release(s, 1)

@@ -32,7 +32,8 @@ func TestSubscribe_ReceivesFramePublishedRightAfterSubscribed(t *testing.T) {
 	})
 }
 
-// Each round publishes a single frame, because more traffic would hide a lost wake-up.
+// Each round publishes a single frame, because a later frame would wake the subscriber and
+// hide a missed wake-up for the first frame.
 func TestSubscribe_RacesWithPublish(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, noPeriodicResync)
@@ -209,7 +210,8 @@ func TestSubscribe_HeartbeatsInterleaveWithFrames(t *testing.T) {
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.Service.Heartbeat = time.Millisecond })
 	subs := fx.subscribeN(fx.replicaB.Client, 4, liveRequests(4)...)
 	concurrently(t, len(subs), func(i int) error {
-		defer repeatInBackground(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), paddedNumber(0, rand.N(20_000)))) })()
+		stopPublishing := repeatInBackground(t, 3*time.Millisecond, func() error { return fx.tryPublish(durable(nthStream(i), paddedNumber(0, rand.N(20_000)))) })
+		defer stopPublishing()
 		defer subs[i].cancel()
 		return subs[i].readUntil(func() bool { return len(subs[i].frames) >= testenv.Scale(30, 150) && subs[i].heartbeats >= 3 })
 	})

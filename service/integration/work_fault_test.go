@@ -22,8 +22,8 @@ func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 	fx := newCluster(t, postgres(t))
 	clients := []fanfarev1.WorkServiceClient{fx.replicaA.WorkClient, fx.replicaB.WorkClient}
 	// In each race, both replicas try to complete the same task. A replica writes
-	// concurrent completions in one batch, so run several races at once to make whole
-	// batches conflict too.
+	// concurrent completions in one batch. Run several races at once, so that the test
+	// also covers conflicts between batches of several tasks.
 	const races, concurrency = 1000, 10
 	var results [races][2]error
 	concurrently(t, concurrency, func(firstRace int) error {

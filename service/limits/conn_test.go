@@ -51,7 +51,7 @@ func TestConnLimiter_EvictsLongestIdle(t *testing.T) {
 		}
 		require.Len(t, limiter.conns, 4)
 
-		// The oldest connection is now 4 ms into its grace period.
+		// The oldest connection is 4 ms old, so Add must wait 6 ms for its grace period to end.
 		require.Equal(t, 6*time.Millisecond, add())
 		require.True(t, conns[4].closed)
 
@@ -121,11 +121,11 @@ func TestConnLimiter_EvictsFromBusiestSource(t *testing.T) {
 	}
 }
 
-var burstConfig = AnonymousConnConfig(256, false, nil)
+var anonymousConfig = AnonymousConnConfig(256, false, nil)
 
 func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		config := burstConfig
+		config := anonymousConfig
 		config.OnEvict = func(net.Conn) { t.Fatal("a legitimate client was evicted") }
 		limiter := NewConnLimiter(config)
 		for range 3 { // simulate a rolling restart, which causes several bursts
@@ -140,7 +140,8 @@ func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
 	})
 }
 
-// flood adds as many connections as Linux's accept queue holds, and returns the time taken.
+// flood adds 4,096 connections, which is the default capacity of Linux's accept queue. It
+// returns how long that took.
 func flood(limiter *ConnLimiter) time.Duration {
 	start := time.Now()
 	for range 4096 {
@@ -151,28 +152,29 @@ func flood(limiter *ConnLimiter) time.Duration {
 
 func TestConnLimiter_RepeatedFloodsStallOnlyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		limiter := NewConnLimiter(burstConfig)
+		limiter := NewConnLimiter(anonymousConfig)
 		require.Less(t, flood(limiter), 3*time.Second)
 		for _, pause := range []time.Duration{0, 3 * time.Second, 10 * time.Second} {
 			time.Sleep(pause)
 			require.Less(t, flood(limiter), time.Second)
 		}
-		time.Sleep(waitRefillDivisor * burstConfig.LongGrace)
-		require.Greater(t, flood(limiter), burstConfig.LongGrace, "LongGrace must apply again after a quiet period")
+		time.Sleep(waitRefillDivisor * anonymousConfig.LongGrace)
+		require.Greater(t, flood(limiter), anonymousConfig.LongGrace, "LongGrace must apply again after a quiet period")
 	})
 }
 
 func TestConnLimiter_SomeSlowClientsSurviveFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		limiter := NewConnLimiter(burstConfig)
-		// Simulate an ongoing flood: Add has used up the time that it may spend waiting. Only a
-		// few protected connections, starting with the first, still get the long grace period.
-		limiter.waitBudgetUsed, limiter.lastRefill = burstConfig.LongGrace, time.Now()
+		limiter := NewConnLimiter(anonymousConfig)
+		// Simulate an ongoing flood, in which Add has used up the time that it may spend
+		// waiting. The limiter then gives the long grace period to only a few "protected"
+		// connections. slowConn is protected because it is added first.
+		limiter.waitBudgetUsed, limiter.lastRefill = anonymousConfig.LongGrace, time.Now()
 		slowConn := &fakeConn{}
 		limiter.Add(slowConn)
 		flood(limiter)
 		require.False(t, slowConn.closed, "some slow clients must survive a flood")
-		time.Sleep(burstConfig.LongGrace)
+		time.Sleep(anonymousConfig.LongGrace)
 		limiter.Add(&fakeConn{})
 		require.True(t, slowConn.closed)
 		require.Equal(t, 1, limiter.protectedCount)

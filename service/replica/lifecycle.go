@@ -52,7 +52,8 @@ func (l *Lifecycle) fail(err error) {
 // the reverse of the order in which they were added.
 func (l *Lifecycle) OnStop(cleanup func()) { l.stops = append(l.stops, cleanup) }
 
-// Failed delivers an error for the first component that fails or returns before Stop.
+// Failed returns a channel that receives the first component failure. A component that
+// returns before Stop is called counts as failed.
 func (l *Lifecycle) Failed() <-chan error { return l.failed }
 
 // Stop stops the components, newest first, and waits for each.

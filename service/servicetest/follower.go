@@ -40,8 +40,8 @@ type Follower struct {
 
 // FollowerConfig configures a Follower. Only Client is required.
 type FollowerConfig struct {
-	// Start supplies the start option of the first call. The default is the oldest
-	// frame.
+	// Start selects where the first call begins; only the request's Start field is used.
+	// The default is the oldest frame.
 	Start *fanfarev1.SubscribeRequest
 	// Client returns the client for the next call.
 	Client func() fanfarev1.FanfareServiceClient
@@ -145,7 +145,7 @@ func hasKnownCause(ctx context.Context, err error) bool {
 		return true
 	}
 	switch status.Code(err) {
-	// The server may report that the client's deadline has passed before ctx does.
+	// The server may return DeadlineExceeded slightly before ctx itself expires.
 	case codes.Unavailable, codes.Canceled, codes.DeadlineExceeded:
 		return true
 	}
@@ -260,8 +260,7 @@ func (f *Follower) AwaitSubscribed(ctx context.Context) error {
 }
 
 // AwaitFinalPosition waits for the stream's final frame and sets [Subscriber.Complete].
-// When the recorded history is checked, any frame that this follower missed is then
-// reported.
+// That flag makes [Check] report any frame that this follower missed.
 func (f *Follower) AwaitFinalPosition(ctx context.Context, last backlog.Position) error {
 	err := f.await(ctx, last.String(), func() bool { return f.position != nil && f.position.Sequence >= last.Sequence })
 	f.markCompleteIf(err == nil)
@@ -291,15 +290,15 @@ func (f *Follower) AwaitClosed(ctx context.Context) error {
 
 // AwaitFrame waits for a durable frame.
 func (f *Follower) AwaitFrame(ctx context.Context, c Content) error {
-	return f.awaitEvent(ctx, "a durable frame", EventFrame, c)
+	return f.awaitContent(ctx, "a durable frame", EventFrame, c)
 }
 
 // AwaitEphemeral waits for an ephemeral frame.
 func (f *Follower) AwaitEphemeral(ctx context.Context, c Content) error {
-	return f.awaitEvent(ctx, "an ephemeral frame", EventEphemeral, c)
+	return f.awaitContent(ctx, "an ephemeral frame", EventEphemeral, c)
 }
 
-func (f *Follower) awaitEvent(ctx context.Context, description string, kind EventKind, c Content) error {
+func (f *Follower) awaitContent(ctx context.Context, description string, kind EventKind, c Content) error {
 	return f.Await(ctx, description, func(e Event) bool { return e.Kind == kind && e.Content == c })
 }
 

@@ -3,11 +3,11 @@
 -- problem. Run the statements in the order returned. They also set up the initial rows
 -- and privileges of a new schema.
 with relations as (
-  select c.oid, exists (select from aclexplode(c.relacl) a where a.grantee = 0) as public -- grantee 0 is PUBLIC
+  select c.oid, exists (select from aclexplode(c.relacl) a where a.grantee = 0) as granted_to_public -- grantee 0 is PUBLIC
     from pg_class c, fanfare.fanfare_version v
    where c.relnamespace = quote_ident($1)::regnamespace and c.relname = any (v.relations)),
 functions as (
-  select p.oid, p.proname, p.proconfig, has_function_privilege('public', p.oid, 'execute') as public
+  select p.oid, p.proname, p.proconfig, has_function_privilege('public', p.oid, 'execute') as granted_to_public
     from pg_proc p, fanfare.fanfare_version v
    where p.pronamespace = quote_ident($1)::regnamespace
      and p.proname || '(' || replace(replace(oidvectortypes(p.proargtypes), quote_ident($1) || '.', ''), '"', '') || ')' = any (v.functions))
@@ -23,17 +23,18 @@ select r.problem, r.statement from (
   select 3, 'the notification signing key is missing', 'select _add_announcement_key()'
    where not exists (select from fanfare.announcement_keys)
   union all
-  -- The no-op update fires the trigger that rebuilds announcement_config. outer_pad is
-  -- derived from the signing key, so comparing it detects a new key.
+  -- announcement_config caches the notification settings and the newest signing key. The
+  -- outer_pad column is derived from the key, so a mismatch means that the key has changed.
+  -- The repair is a no-op update, which fires the trigger that rebuilds the cache.
   select 4, 'the cached notification settings are out of date', 'update settings set notify_channel = notify_channel'
    where not exists (select from fanfare.announcement_config a join fanfare.settings g using (notify_channel, inline_bytes)
                       where a.outer_pad = (select k.outer_pad from fanfare.announcement_keys k order by k.key_id desc limit 1))
   union all
-  select 5, 'PUBLIC can access tables', format('revoke all on %s from public', t.oid::regclass) from relations t where t.public
+  select 5, 'PUBLIC can access tables', format('revoke all on %s from public', t.oid::regclass) from relations t where t.granted_to_public
   union all
   -- PostgreSQL's default lets PUBLIC execute every function. If PUBLIC cannot execute any
   -- internal function (named with a leading underscore), that default was already
   -- revoked. Any remaining grants are then deliberate and are kept.
   select 6, 'PUBLIC can execute internal functions', format('revoke all on function %s from public', f.oid::regprocedure)
-    from functions f where f.public and exists (select from functions i where i.public and starts_with(i.proname, '_'))
+    from functions f where f.granted_to_public and exists (select from functions i where i.granted_to_public and starts_with(i.proname, '_'))
 ) r(step, problem, statement) order by r.step

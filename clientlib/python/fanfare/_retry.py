@@ -41,7 +41,7 @@ class Backoff:
         return (retry_in or 0.0) + self._uniform(0.0, max_jitter)
 
     def reset(self) -> None:
-        """Returns to the minimum delay."""
+        """Resets the delay to its minimum."""
         self._max_jitter = self._minimum
 
 
@@ -58,9 +58,9 @@ _AMBIGUOUS_CODES = frozenset(
     )
 )
 
-# These codes prove that neither this attempt nor an earlier attempt succeeded: the
-# request is invalid, or the server looked up the idempotency key before rejecting the
-# request.
+# These codes prove that neither this attempt nor an earlier attempt succeeded. Either the
+# request is invalid, or the server checked the idempotency key before rejecting the request
+# and would have found an earlier success.
 _DEFINITIVE_CODES = frozenset(
     (
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -76,8 +76,9 @@ class RetryState:
 
     An idempotent call is retried on any transient error, and each attempt is limited to
     ``attempt_timeout`` seconds. Other calls are retried only if they definitely had no
-    effect; otherwise they fail with `OutcomeUnknown`. A call with a ``generated_key`` stops
-    after 10 minutes at the latest, including any time that the system was suspended.
+    effect; otherwise they fail with `OutcomeUnknown`. If the client generated the call's
+    idempotency key (``generated_key``), retries stop after 10 minutes at the latest. Time
+    during which the system was suspended counts toward that limit.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class RetryState:
         self._maybe_executed = False
 
     @property
-    def connect_first(self) -> bool:
+    def must_connect_first(self) -> bool:
         """Whether to connect before the next attempt.
 
         grpc queues a request until it has a connection. If the system is suspended during

@@ -385,7 +385,7 @@ class Client(ClientBase[_Connection]):
             try:
                 metadata = self._auth_metadata(auth)
                 index, connection = self._targets.current(affinity=affinity)
-                if retries.connect_first:
+                if retries.must_connect_first:
                     with suppress_non_connection_errors():
                         connection.stub.check_health(b"", timeout=retries.timeout())
                 return getattr(connection.stub, method)(request, timeout=retries.timeout(), metadata=metadata)

@@ -31,11 +31,12 @@ type faultKind struct {
 	inject                   func(c *campaign, f chaosFault) error
 	// resources lists the shared resources that the fault needs exclusively.
 	resources []string
-	// replicaResources is like resources, but for parts of the targeted replica.
+	// replicaResources lists the parts of the targeted replica, such as its connection
+	// pool, that the fault needs exclusively.
 	replicaResources []string
 }
 
-// Resources that faults use exclusively.
+// Resource names. Two faults that need the same resource never run at the same time.
 const (
 	resourceDatabase = "server"
 	resourceProcess  = "process"
@@ -102,7 +103,7 @@ func planRound(rng *rand.Rand, length time.Duration) chaosRound {
 		r.faults = append(r.faults, f)
 	}
 	slices.SortStableFunc(r.faults, func(a, b chaosFault) int { return int(a.offset - b.offset) })
-	for _, kind := range isolationKinds() {
+	for _, kind := range isolationFaultKinds() {
 		f := planFault(rng, kind, 1)
 		f.offset, f.duration = 0, isolationWindow
 		r.isolationFaults = append(r.isolationFaults, f)
@@ -135,7 +136,7 @@ func TestPlanChaos(t *testing.T) {
 			require.LessOrEqual(t, f.duration, f.kind.maxDuration)
 		}
 		require.Len(t, kinds, len(faultKinds()))
-		require.Len(t, r.isolationFaults, len(isolationKinds()))
+		require.Len(t, r.isolationFaults, len(isolationFaultKinds()))
 	}
 }
 
@@ -146,11 +147,11 @@ func faultKinds() []faultKind {
 	databaseOnly := []string{resourceDatabase}
 	databaseAndReplicas := []string{resourceDatabase, replicaResource(resourceProcess, 0), replicaResource(resourceProcess, 1)}
 	kinds := []faultKind{
-		{name: "listener backend killed", resources: databaseOnly, inject: (*campaign).killListener},
-		{name: "pool backends killed", resources: databaseOnly, inject: (*campaign).killPool},
-		{name: "all backends killed", resources: databaseOnly, inject: (*campaign).killAll},
-		{name: "PostgreSQL restarted, fast", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartServer("fast")},
-		{name: "PostgreSQL restarted, immediate", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartServer("immediate")},
+		{name: "listener backend killed", resources: databaseOnly, inject: (*campaign).killListenerBackend},
+		{name: "pool backends killed", resources: databaseOnly, inject: (*campaign).killPoolBackends},
+		{name: "all backends killed", resources: databaseOnly, inject: (*campaign).killAllBackends},
+		{name: "PostgreSQL restarted, fast", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartPostgres("fast")},
+		{name: "PostgreSQL restarted, immediate", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartPostgres("immediate")},
 		{name: "backend crashed", resources: databaseOnly, inject: (*campaign).crashBackend},
 		{name: "commit response lost", minDuration: shortestOutage, maxDuration: time.Second, replicaResources: []string{resourcePool}, inject: (*campaign).dropCommitResponse},
 		{name: "replica killed", minDuration: shortestOutage, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).killReplica},
@@ -162,7 +163,7 @@ func faultKinds() []faultKind {
 		{name: "database clock stepped", resources: databaseAndReplicas, inject: (*campaign).stepClock},
 		{name: "sequencing replica killed", minDuration: shortestOutage, maxDuration: time.Second, resources: databaseAndReplicas, inject: (*campaign).killSequencer},
 	}
-	kinds = append(kinds, isolationKinds()...)
+	kinds = append(kinds, isolationFaultKinds()...)
 	for _, p := range []struct{ name, part string }{
 		{"listener connection", resourceListener}, {"pool connections", resourcePool}, {"client connections", resourceClients},
 	} {
@@ -175,8 +176,8 @@ func faultKinds() []faultKind {
 	return kinds
 }
 
-// isolationKinds returns the faults that must not affect other streams or subscribers.
-func isolationKinds() []faultKind {
+// isolationFaultKinds returns the faults that must not affect other streams or subscribers.
+func isolationFaultKinds() []faultKind {
 	return []faultKind{
 		{name: "stream locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStreamLock},
 		{name: "stream creation locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStreamCreationLock},
@@ -207,8 +208,8 @@ func blackhole(direction pgtest.Direction) func(p *pgtest.ProxyServer) {
 	return func(p *pgtest.ProxyServer) { p.Blackhole(direction) }
 }
 
-// breakNetwork applies a fault to a proxy's open connections. Delayed or blackholed data
-// is delivered afterward in half of the cases, and lost in the others.
+// breakNetwork applies a fault to a proxy's open connections. When the fault ends, a random
+// choice decides whether the data that the proxy held back is delivered or lost.
 func (c *campaign) breakNetwork(f chaosFault, part string, fault networkFault) error {
 	r := c.replicas[f.replica]
 	p := map[string]*pgtest.ProxyServer{resourceListener: r.listenProxy, resourcePool: r.poolProxy, resourceClients: r.clientProxy}[part]
@@ -241,22 +242,22 @@ func (c *campaign) dropCommitResponse(f chaosFault) error {
 	return nil
 }
 
-func (c *campaign) killListener(f chaosFault) error {
+func (c *campaign) killListenerBackend(f chaosFault) error {
 	_, err := c.db.KillBackends(c.ctx, "^fanfare-listen/"+c.replicas[f.replica].name+"-")
 	return err
 }
 
-func (c *campaign) killPool(f chaosFault) error {
+func (c *campaign) killPoolBackends(f chaosFault) error {
 	_, err := c.db.KillBackends(c.ctx, "^fanfare-(?!listen)[a-z]+/"+c.replicas[f.replica].name+"-")
 	return err
 }
 
-func (c *campaign) killAll(chaosFault) error {
+func (c *campaign) killAllBackends(chaosFault) error {
 	_, err := c.db.KillBackends(c.ctx, "")
 	return err
 }
 
-func restartServer(mode string) func(*campaign, chaosFault) error {
+func restartPostgres(mode string) func(*campaign, chaosFault) error {
 	return func(c *campaign, f chaosFault) error {
 		c.db.Server.Stop(mode)
 		c.sleep(f.duration)

@@ -37,8 +37,8 @@ import (
 func TestTaskChaos(t *testing.T) {
 	c := newTaskCampaign(t)
 	faults := []func(chaosFault) error{
-		c.killWorker, c.killReplica, c.killListener, c.suspendWorker,
-		func(f chaosFault) error { return restartServer("immediate")(c.campaign, f) },
+		c.killWorker, c.killReplica, c.killListenerBackend, c.suspendWorker,
+		func(f chaosFault) error { return restartPostgres("immediate")(c.campaign, f) },
 	}
 	tasks, rounds := testenv.Scale(2_000, 100_000), testenv.Scale(1, 4)*len(faults)
 	perRound := tasks / rounds

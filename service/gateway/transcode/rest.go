@@ -178,9 +178,9 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 	return true
 }
 
-// findDuplicate returns the name of a parameter that appears more than once and an error
-// message, or empty strings if there is none. The snake_case and lowerCamelCase spellings
-// count as the same parameter.
+// findDuplicate looks for a parameter that appears more than once. It returns the
+// parameter's name and an error message, or empty strings if there is no duplicate. The
+// snake_case and lowerCamelCase spellings count as the same parameter.
 func findDuplicate(query url.Values) (field, message string) {
 	counts := map[string]int{}
 	for _, name := range slices.Sorted(maps.Keys(query)) {

@@ -37,7 +37,7 @@ func httpsGet(t *testing.T, config *tls.Config, httpVersion int, url string) (*h
 	return response, err
 }
 
-func openSecureEvents(t *testing.T, config *tls.Config, httpVersion int, base string) eventStream {
+func openHTTPSEventStream(t *testing.T, config *tls.Config, httpVersion int, base string) eventStream {
 	response, err := httpsGet(t, config, httpVersion, base+"/v1/streams/c/s")
 	require.NoError(t, err)
 	events := eventStream{t, bufio.NewScanner(response.Body)}
@@ -98,9 +98,9 @@ func TestTLS_LogsFailedHandshakes(t *testing.T) {
 	t.Parallel()
 	certs, otherCerts := tlstest.New(t), tlstest.New(t)
 	otherCerts.CA = certs.CA
-	// The server must request a client certificate from an issuer name that the client's
-	// certificate does not match. A second test CA would not work, because all test CAs have the
-	// same name, so the server's own certificate serves as the client CA.
+	// This test needs a client CA whose name differs from the issuer of the client's
+	// certificate. All test CAs have the same name, so use the server's own certificate as
+	// the client CA.
 	s := startServer(t, "--tls-cert-file", certs.Cert, "--tls-key-file", certs.Key, "--tls-client-ca-file", certs.Cert)
 	s.withTLS(otherCerts).run("health --timeout 0").expectError(exitFailed)
 	s.await(`"TLS handshake failed" peer.address=127.* unknown authority`)
@@ -117,14 +117,14 @@ func TestTLS_UnixSocketsStayPlaintext(t *testing.T) {
 	s.withTLS(certs).mustRun("health --timeout 0")
 }
 
-// The subscriptions use the generated client, which cannot hide a dropped stream by
-// reconnecting.
+// Rotating certificates must not interrupt open streams. The test subscribes with the
+// generated gRPC client, because clientlib would reconnect and hide an interruption.
 func TestTLS_RotationKeepsStreamsAndLimits(t *testing.T) {
 	t.Parallel()
 	certs := tlstest.New(t)
 	oldConfig := certs.ClientConfig(t)
 	s := startServer(t, append(certs.ServerFlags(), "--http-max-connections", "2")...)
-	browsers := []eventStream{openSecureEvents(t, oldConfig, 1, s.url()), openSecureEvents(t, oldConfig, 2, s.url())}
+	browsers := []eventStream{openHTTPSEventStream(t, oldConfig, 1, s.url()), openHTTPSEventStream(t, oldConfig, 2, s.url())}
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	var streams []fanfarev1.FanfareService_SubscribeClient
@@ -178,7 +178,7 @@ func TestTLS_EdgeReloadsServerAndClientCertificates(t *testing.T) {
 	proxy := pgtest.Proxy(t, s.address)
 	url := s.withTLS(internalCerts).withServer(proxy.Addr()).start(edgeOnFreePort, publicCerts.ServerFlags()...).url()
 	publicCerts.Rotate(t)
-	events := openSecureEvents(t, publicCerts.ClientConfig(t), 2, url)
+	events := openHTTPSEventStream(t, publicCerts.ClientConfig(t), 2, url)
 	internalCerts.Rotate(t)
 	proxy.Cut()
 	s.withTLS(internalCerts).mustRun("publish c s --data x")

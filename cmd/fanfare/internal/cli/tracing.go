@@ -36,9 +36,11 @@ func traceProtocol(env map[string]string) (string, error) {
 }
 
 // unsupportedPropagators returns the entries of OTEL_PROPAGATORS other than the
-// OpenTelemetry defaults, "tracecontext" and "baggage". The server's format is not
-// configurable, because the stores exclude only the W3C headers when they compare a retried
-// publish with the original.
+// OpenTelemetry defaults, "tracecontext" and "baggage".
+//
+// The server always propagates traces in W3C headers. When a store checks that a retried
+// publish matches the original, it ignores only those headers. Trace headers in another
+// format would make the retry look like a different frame.
 func unsupportedPropagators(env map[string]string) []string {
 	names := strings.Fields(strings.ReplaceAll(strings.ToLower(env["OTEL_PROPAGATORS"]), ",", " "))
 	return slices.DeleteFunc(names, func(name string) bool { return name == "tracecontext" || name == "baggage" })
