@@ -51,7 +51,7 @@ var (
 type LimitError struct {
 	// Field is the protocol's field name, such as "channel" or "payload".
 	Field string
-	// Message completes a sentence that starts with Field: "must not be empty".
+	// Message completes a sentence that starts with Field. An example is "must not be empty".
 	Message string
 }
 

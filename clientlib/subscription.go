@@ -45,9 +45,10 @@ type Subscription struct {
 //
 // Any other error produces an [Interrupted] event and a retry.
 //
-// The subscription buffers frames up to the [WithReadAhead] limit. A consumer that stops
-// calling Next keeps its position, but misses ephemeral frames once the server's write
-// timeout (30 s by default) ends the RPC.
+// The subscription buffers frames up to the [WithReadAhead] limit. If the caller stops
+// calling Next and the buffer fills, the server ends the RPC after its write timeout (30 s
+// by default). The subscription later resumes from its position, but misses the ephemeral
+// frames published in the meantime.
 func (c *Client) Subscribe(ctx context.Context, stream Stream, start Start, options ...SubscribeOption) *Subscription {
 	cfg := subscribeConfig{readAheadBytes: defaultReadAheadBytes}
 	for _, o := range options {
@@ -91,11 +92,11 @@ func (s *Subscription) run(ctx context.Context) {
 }
 
 // Next blocks until the next event. Once the subscription has ended and its buffer is
-// drained, Next always returns the error that ended it, which is io.EOF after a [Closed]
-// event. After Close it returns io.EOF immediately.
+// drained, Next always returns the error that ended the subscription. That error is io.EOF
+// after a [Closed] event. After a call to Close, Next returns io.EOF immediately.
 //
-// If ctx is done, Next returns context.Cause(ctx) without consuming an event. Concurrent
-// callers receive different events.
+// If ctx is done, Next returns context.Cause(ctx) without consuming an event. If several
+// goroutines call Next, each event goes to only one of them.
 func (s *Subscription) Next(ctx context.Context) (Event, error) {
 	e, err := s.queue.pop(ctx)
 	if s.sendCredit != nil && s.queue.creditDue() {
@@ -121,8 +122,8 @@ func (s *Subscription) All(ctx context.Context) iter.Seq2[Event, error] {
 // do not count. Pass it to [After] to resume. Save it only after processing the event,
 // or a crash could skip that event.
 //
-// Before the first [Subscribed] event it is the position given to After, or zero for
-// any other [Start].
+// Before the first [Subscribed] event, Position returns the position given to After, or
+// zero for any other [Start].
 func (s *Subscription) Position() Position { return s.queue.consumedPosition() }
 
 // Close stops the subscription and waits for it to finish. Buffered events are discarded
@@ -188,8 +189,8 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 	if err != nil {
 		return err
 	}
-	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
-	defer idle.stop()
+	idleTimer := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
+	defer idleTimer.stop()
 	call, err := openStream(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
 		return s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
@@ -197,9 +198,9 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 		return err
 	}
 	for {
-		idle.start()
+		idleTimer.start()
 		response, err := call.Recv()
-		idle.stop()
+		idleTimer.stop()
 		if err != nil {
 			return recvError(ctx, err)
 		}

@@ -80,9 +80,9 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 	c := server.client(t, clientlib.WithPropagator(propagation.TraceContext{}))
 	ctx, span := tracerProvider.Tracer("test").Start(t.Context(), "parent")
 	defer span.End()
-	fullHeaders := map[string]string{}
+	maxCountHeaders := map[string]string{}
 	for i := range 32 { // the maximum number of headers
-		fullHeaders[fmt.Sprint(i)] = ""
+		maxCountHeaders[fmt.Sprint(i)] = ""
 	}
 	for name, test := range map[string]struct {
 		headers          map[string]string
@@ -92,7 +92,7 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 		"other headers":                   {headers: map[string]string{"a": "b"}, wantTraceContext: true},
 		"no headers":                      {wantTraceContext: true},
 		"existing trace":                  {headers: map[string]string{"traceparent": "caller-trace"}},
-		"header count at limit":           {headers: fullHeaders},
+		"header count at limit":           {headers: maxCountHeaders},
 		"header size near limit":          {headers: map[string]string{"a": strings.Repeat("x", 8180)}},
 		"caller-supplied idempotency key": {key: "caller-key", wantTraceContext: true},
 	} {
@@ -120,7 +120,8 @@ func (vendorPropagator) Inject(_ context.Context, carrier propagation.TextMapCar
 }
 
 // If the caller supplies the idempotency key, the client must not add vendor trace headers.
-// They could differ when the caller retries, which would cause a key conflict.
+// Those headers could differ when the caller retries, and the server rejects a key that is
+// reused with different content.
 func TestTelemetry_CallerKeyOmitsVendorHeaders(t *testing.T) {
 	t.Parallel()
 	server := &fakeServer{}

@@ -22,8 +22,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// With two stores and SQL publishers on one stream, sequence numbers are contiguous,
-// each publisher's order is preserved and every reported position is correct.
+// Two stores and two SQL clients publish to the same stream. The sequence numbers must be
+// contiguous, each publisher's frames must stay in order, and every reported position must
+// be correct.
 func TestPublish_ConcurrentOnOneStream(t *testing.T) {
 	t.Parallel()
 	const publishers, frames = 16, 20
@@ -211,7 +212,7 @@ func TestPublish_ConcurrentIdempotencyKeys(t *testing.T) {
 	require.Equal(t, 30, len(storedPayloads(t, pgtest.Dial(t, url), "s")))
 }
 
-func TestPublish_RejectedFrameFailsAlone(t *testing.T) {
+func TestPublish_RejectedFrameDoesNotFailOthers(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	admin := pgtest.Dial(t, url)
@@ -293,7 +294,8 @@ func TestPublishBatch_ResponseLost(t *testing.T) {
 	}
 }
 
-// The frame must either precede the close or reopen the stream.
+// A frame that is published at the same time as a close must either be stored before the
+// close or reopen the stream afterward.
 func TestCloseStream_RacesWithPublish(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
@@ -310,7 +312,7 @@ func TestCloseStream_RacesWithPublish(t *testing.T) {
 		case position.Epoch == first.Epoch && position.Sequence == 2 && closeResult.Last == position && isClosed:
 		case position.Epoch != first.Epoch && position.Sequence == 1 && closeResult.Last == first && !isClosed:
 		default:
-			t.Errorf("first %v, second %v, closed after %v, closed now: %v", first, position, closeResult.Last, isClosed)
+			t.Errorf("inconsistent result: first frame at %v, second frame at %v, last position before the close %v, stream is closed: %v", first, position, closeResult.Last, isClosed)
 		}
 	}
 }
@@ -326,9 +328,9 @@ func TestAnnounce_PointerAtSizeLimit(t *testing.T) {
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
 	longName := strings.Repeat("é|", 85) // 255 bytes
 	for name, frame := range map[string]backlog.Publication{
-		"plain":   {Stream: backlog.StreamName{Channel: "c"}},
-		"names":   {Stream: backlog.StreamName{Channel: longName, Scope: longName}, ContentType: longName, EventType: longName},
-		"headers": {Stream: backlog.StreamName{Channel: "h"}, Headers: map[string]string{"ü": strings.Repeat("\"", 1000)}},
+		"plain":         {Stream: backlog.StreamName{Channel: "c"}},
+		"long names":    {Stream: backlog.StreamName{Channel: longName, Scope: longName}, ContentType: longName, EventType: longName},
+		"large headers": {Stream: backlog.StreamName{Channel: "h"}, Headers: map[string]string{"ü": strings.Repeat("\"", 1000)}},
 	} {
 		var inline, pointers, maxNotifyBytes int
 		for _, n := range sizesAroundLimit(frame) {
@@ -353,19 +355,20 @@ func TestAnnounce_PointerAtSizeLimit(t *testing.T) {
 // sizesAroundLimit returns payload sizes on both sides of the inline limit for p. A frame
 // is announced inline if its names, types, JSON headers and base64 payload fit in 7,600
 // bytes. The factor 3/4 accounts for base64.
-func sizesAroundLimit(p backlog.Publication) (lengths []int) {
+func sizesAroundLimit(p backlog.Publication) (sizes []int) {
 	space := 7600 - len(p.Stream.Channel) - len(p.Stream.Scope) - len(p.ContentType) - len(p.EventType)
 	for k, v := range p.Headers {
 		space -= len(k) + len(v) + strings.Count(v, `"`)
 	}
 	for n := space*3/4 - 30; n < space*3/4+20; n++ {
-		lengths = append(lengths, n)
+		sizes = append(sizes, n)
 	}
-	return lengths
+	return sizes
 }
 
-// An envelope is one NOTIFY payload: a header line followed by one line, or entry, per
-// frame. The fifth field of an entry is the frame's sequence number.
+// An envelope is one NOTIFY payload: a header line followed by one line per frame. Each
+// frame's line is called an entry. The fifth field of an entry is the frame's sequence
+// number.
 func TestAnnounce_PacksEntriesIntoEnvelopes(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)

@@ -24,9 +24,10 @@ const (
 	insertFrameSQL   = `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, headers, payload)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?)`
 	selectKeySQL = `select digest, epoch, sequence from idempotency_keys where channel = ? and scope = ? and key = ?`
-	// insertKeySQL stores an idempotency key. Every key expires idempotency_window after its
-	// created time, so a single index finds all expired keys. If the key has a custom lifetime
-	// (?8), created is shifted so that the key expires at the end of that lifetime.
+	// insertKeySQL stores an idempotency key. Every key expires idempotency_window after the
+	// time in its "created" column, so a single index finds all expired keys. If the key has
+	// a custom lifetime (?8), that time is shifted so that the key expires at the end of that
+	// lifetime.
 	insertKeySQL = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, created)
 		values (?1, ?2, ?3, ?4, ?5, ?6, ?7 + coalesce(?8 - (select idempotency_window from settings), 0))`
 	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
@@ -54,7 +55,7 @@ type statementDef struct {
 	sql       string
 }
 
-func (s *statements) all() []statementDef {
+func (s *statements) definitions() []statementDef {
 	return []statementDef{
 		{&s.selectStream, selectStreamSQL}, {&s.insertStream, insertStreamSQL}, {&s.updateStream, updateStreamSQL},
 		{&s.advanceStream, advanceStreamSQL}, {&s.insertFrame, insertFrameSQL}, {&s.selectKey, selectKeySQL}, {&s.insertKey, insertKeySQL},
@@ -72,7 +73,7 @@ func (s *statements) prepare(ctx context.Context, conn any) error {
 		return fmt.Errorf("driver connection %T does not support prepared statements", conn)
 	}
 	*s = statements{conn: conn, cache: map[string]driver.Stmt{}}
-	for _, p := range s.all() {
+	for _, p := range s.definitions() {
 		// Store the statement only on success. On error, the driver returns a nil pointer in a
 		// non-nil interface, which s.close would try to close.
 		statement, err := preparer.PrepareContext(ctx, p.sql)
@@ -90,7 +91,7 @@ func (s *statements) close(conn any) {
 	if s.conn != conn {
 		return
 	}
-	for _, p := range s.all() {
+	for _, p := range s.definitions() {
 		if *p.statement != nil {
 			_ = (*p.statement).Close() // an error here only repeats the error of the last execution
 		}
@@ -101,8 +102,8 @@ func (s *statements) close(conn any) {
 	*s = statements{}
 }
 
-// cached returns the statement for sql, preparing it on first use.
-func (s *statements) cached(ctx context.Context, sql string) (driver.Stmt, error) {
+// prepareCached returns the statement for sql, preparing it on first use.
+func (s *statements) prepareCached(ctx context.Context, sql string) (driver.Stmt, error) {
 	if statement := s.cache[sql]; statement != nil {
 		return statement, nil
 	}
@@ -115,20 +116,20 @@ func (s *statements) cached(ctx context.Context, sql string) (driver.Stmt, error
 
 // execSQL runs a cached statement.
 func (s *statements) execSQL(ctx context.Context, sql string, values ...driver.Value) (driver.Result, error) {
-	statement, err := s.cached(ctx, sql)
+	statement, err := s.prepareCached(ctx, sql)
 	if err != nil {
 		return nil, err
 	}
 	return statement.(driver.StmtExecContext).ExecContext(ctx, s.bind(values))
 }
 
-// querySQL is like query, but takes SQL text and caches the prepared statement.
-func (s *statements) querySQL(ctx context.Context, sql string, columns int, values ...driver.Value) ([]driver.Value, error) {
-	statement, err := s.cached(ctx, sql)
+// queryRowSQL is like queryRow, but takes SQL text and caches the prepared statement.
+func (s *statements) queryRowSQL(ctx context.Context, sql string, columns int, values ...driver.Value) ([]driver.Value, error) {
+	statement, err := s.prepareCached(ctx, sql)
 	if err != nil {
 		return nil, err
 	}
-	return s.query(ctx, statement, columns, values...)
+	return s.queryRow(ctx, statement, columns, values...)
 }
 
 // bind converts values to driver arguments. The result is valid until the next call.
@@ -144,9 +145,9 @@ func (s *statements) exec(ctx context.Context, statement driver.Stmt, values ...
 	return err
 }
 
-// query returns the first row, or nil if there is none. The row is valid until the next
+// queryRow returns the first row, or nil if there is none. The row is valid until the next
 // query.
-func (s *statements) query(ctx context.Context, statement driver.Stmt, columns int, values ...driver.Value) ([]driver.Value, error) {
+func (s *statements) queryRow(ctx context.Context, statement driver.Stmt, columns int, values ...driver.Value) ([]driver.Value, error) {
 	rows, err := statement.(driver.StmtQueryContext).QueryContext(ctx, s.bind(values))
 	if err != nil {
 		return nil, err

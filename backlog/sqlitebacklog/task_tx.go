@@ -105,7 +105,7 @@ func (tx taskTx) findByKey(ctx context.Context, group backlog.GroupName, key str
 	if key == "" {
 		return 0, nil
 	}
-	values, err := tx.statements.querySQL(ctx, taskByKeySQL, 1, group.Channel, group.Group, key)
+	values, err := tx.statements.queryRowSQL(ctx, taskByKeySQL, 1, group.Channel, group.Group, key)
 	if values == nil {
 		return 0, err
 	}
@@ -217,7 +217,7 @@ func (tx taskTx) cancel(ctx context.Context, row *taskRow) (rejection, err error
 }
 
 func (tx taskTx) load(ctx context.Context, row *taskRow, query string, args ...driver.Value) (found bool, err error) {
-	values, err := tx.statements.querySQL(ctx, query, taskColumnCount, args...)
+	values, err := tx.statements.queryRowSQL(ctx, query, taskColumnCount, args...)
 	if values == nil {
 		return false, err
 	}

@@ -335,7 +335,7 @@ func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, erro
 		return keyRecord, nil
 	}
 	s := t.statements
-	values, err := s.query(ctx, s.selectKey, 3, name.Channel, name.Scope, name.key)
+	values, err := s.queryRow(ctx, s.selectKey, 3, name.Channel, name.Scope, name.key)
 	if err != nil || values == nil {
 		return keyRow{}, err
 	}
@@ -441,7 +441,7 @@ const selectStreamColumns = 15
 // readRow reads a stream's row. If there is none, the result's "exists" field is false.
 func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*streamRow, error) {
 	r := &streamRow{name: name}
-	values, err := s.query(ctx, s.selectStream, selectStreamColumns, name.Channel, name.Scope)
+	values, err := s.queryRow(ctx, s.selectStream, selectStreamColumns, name.Channel, name.Scope)
 	if err != nil || values == nil {
 		return r, err
 	}

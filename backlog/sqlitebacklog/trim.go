@@ -109,7 +109,7 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 // read loads the stream's row and the grace settings.
 func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, err error) {
 	const columns = 8
-	row, err := t.statements.querySQL(ctx, trimStreamSQL, columns, channel, scope)
+	row, err := t.statements.queryRowSQL(ctx, trimStreamSQL, columns, channel, scope)
 	if err != nil || row == nil {
 		return false, err
 	}
@@ -181,7 +181,7 @@ func (t *trimmer) lastExpired(ctx context.Context, afterSeq, lastSeq, cutoff int
 
 // querySequence runs a query that selects one sequence in (afterSeq, lastSeq].
 func (t *trimmer) querySequence(ctx context.Context, query string, afterSeq, lastSeq, value int64) (found sql.NullInt64, err error) {
-	row, err := t.statements.querySQL(ctx, query, 1, t.id, afterSeq, lastSeq, value)
+	row, err := t.statements.queryRowSQL(ctx, query, 1, t.id, afterSeq, lastSeq, value)
 	if err != nil || row == nil {
 		return found, err
 	}
@@ -202,7 +202,7 @@ func (t *trimmer) delete(ctx context.Context, channel, scope string, newFloor in
 
 // deductFromBudget deducts the frames up to newFloor from the budget and returns their size.
 func (t *trimmer) deductFromBudget(ctx context.Context, newFloor int64) (bytes int64, err error) {
-	row, err := t.statements.querySQL(ctx, trimmedBytesSQL, 1, t.id, t.floor, newFloor)
+	row, err := t.statements.queryRowSQL(ctx, trimmedBytesSQL, 1, t.id, t.floor, newFloor)
 	if err != nil || row == nil {
 		return 0, err
 	}

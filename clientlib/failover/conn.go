@@ -62,7 +62,7 @@ func New(cfg Config) (*Conn, error) {
 	if cfg.Mode == LocalOnly {
 		return c, nil
 	}
-	h, err := dialHub(&c.cfg)
+	h, err := newHubConn(&c.cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -360,7 +360,7 @@ func (c *Conn) ReturnToHub(ctx context.Context) error {
 
 // connectReadyHub connects to the hub and verifies that it is ready.
 func (c *Conn) connectReadyHub(ctx context.Context) (*hubConn, error) {
-	h, err := dialHub(&c.cfg)
+	h, err := newHubConn(&c.cfg)
 	if err != nil {
 		return nil, err
 	}

@@ -42,7 +42,7 @@ type hubConn struct {
 	timeout time.Duration
 
 	mu sync.Mutex // guards the fields below
-	// dialErr is the result of the last dial.
+	// dialErr is the error from the last dial, or nil if that dial succeeded.
 	dialErr error
 	// everConnected is true once a handshake has succeeded.
 	everConnected bool
@@ -50,8 +50,8 @@ type hubConn struct {
 	drainReported bool
 }
 
-// dialHub returns a hubConn that connects lazily.
-func dialHub(cfg *Config) (*hubConn, error) {
+// newHubConn returns a hubConn that connects lazily.
+func newHubConn(cfg *Config) (*hubConn, error) {
 	network, name, err := parseAddress(cfg.Hub)
 	if err != nil {
 		return nil, err
@@ -170,8 +170,9 @@ func (h *hubConn) markConnected() {
 	h.everConnected, h.drainReported = true, false
 }
 
-// detectDrain reports whether the hub has removed its socket, which it does when it drains
-// but not when it crashes. The socket can disappear before any call gets a DRAINING error.
+// detectDrain reports whether the hub is draining (shutting down gracefully) by checking
+// whether its socket file is gone. A draining hub removes the file, but a crashed hub
+// leaves it behind. The socket can disappear before any call gets a DRAINING error.
 // detectDrain returns true once per drain.
 //
 // connectErr is the last connection error, if any. If it is fs.ErrNotExist, the socket
@@ -216,9 +217,9 @@ func (h *hubConn) permissionDenied() *permissionError {
 	return &permissionError{address: h.address, err: h.dialErr}
 }
 
-// permissionError means that the process lacks permission to open the hub's socket. It does
-// not trigger a failover, which would hide the misconfiguration and open database
-// connections from every worker.
+// permissionError means that the process lacks permission to open the hub's socket. This
+// error does not trigger a failover, because failing over would hide the misconfiguration
+// and make every worker open its own database connections.
 type permissionError struct {
 	address string
 	err     error

@@ -64,7 +64,7 @@ func (b *modelBrowser) connect(ctx context.Context) {
 	b.disconnect = cancel
 	id := b.lastEventID
 	b.mu.Unlock()
-	ephemeralCount := b.upstream.ephemeralPublished()
+	ephemeralCount := b.upstream.numEphemeralFrames()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+b.fixture.addr+streamPath+b.query, nil)
 	if err != nil {
 		b.t.Error(err)
@@ -114,7 +114,7 @@ func (b *modelBrowser) read(p *parser, id string) {
 	b.mu.Lock()
 	b.position, b.lastEventID = start, p.lastEventID
 	// Ephemeral frames published from now on must arrive. Earlier ones are optional.
-	b.lastEphemeral, b.sawGap = b.upstream.ephemeralPublished(), false
+	b.lastEphemeral, b.sawGap = b.upstream.numEphemeralFrames(), false
 	b.mu.Unlock()
 	ephemeralAtConnect, firstEphemeral := b.lastEphemeral, true
 	for {
@@ -264,7 +264,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 		case n < 84 && len(browsers) < 8:
 			addBrowser()
 		case n < 87:
-			u.changeOrigin()
+			u.simulateDatabaseRestart()
 		case n < 90:
 			u.trim(uint64(random.IntN(40)))
 		case n < 92:

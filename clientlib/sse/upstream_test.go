@@ -17,8 +17,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// upstream is a fake server that can simulate failovers, lost commits and lag. It has
-// one stream, which it serves under every name.
+// upstream is a fake server that can simulate failovers, lost commits and lag. It has only
+// one stream, and ignores the stream name in requests.
 type upstream struct {
 	fanfarev1.UnimplementedFanfareServiceServer
 
@@ -53,7 +53,7 @@ type upstreamCall struct {
 	paused bool
 }
 
-func (c *upstreamCall) send(r *fanfarev1.SubscribeResponse) {
+func (c *upstreamCall) enqueue(r *fanfarev1.SubscribeResponse) {
 	c.pending = append(c.pending, r)
 	c.signal()
 }
@@ -115,7 +115,7 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 	}
 	c := &upstreamCall{wakeup: make(chan struct{}, 1)}
 	u.calls[c] = true
-	u.beginLocked(c, r)
+	u.startCallLocked(c, r)
 	u.mu.Unlock()
 	defer func() {
 		u.mu.Lock()
@@ -170,8 +170,9 @@ func (u *upstream) positionAt(sequence uint64) *fanfarev1.Position {
 
 func (u *upstream) head() uint64 { return uint64(len(u.frames)) }
 
-// beginLocked queues a new RPC's Subscribed notice and replay.
-func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
+// startCallLocked queues the first responses of a new RPC: the Subscribed notice, a Gap if
+// needed, the replayed frames and CaughtUp.
+func (u *upstream) startCallLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 	head := u.positionAt(u.head())
 	subscribed := &fanfarev1.Subscribed{Head: head, Oldest: u.trimmedThrough + 1, Ephemeral: u.hasEphemeral}
 	var gap *fanfarev1.Gap
@@ -208,20 +209,20 @@ func (u *upstream) beginLocked(c *upstreamCall, r *fanfarev1.SubscribeRequest) {
 	if subscribed.ResumeAfter == nil {
 		subscribed.ResumeAfter = after
 	}
-	c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: subscribed}})
+	c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Subscribed{Subscribed: subscribed}})
 	if gap != nil {
 		gap.ResumeAfter = after
-		c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gap}})
+		c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: gap}})
 	}
 	if !awaitsReopen {
 		for _, f := range u.frames[afterSequence:] {
-			c.send(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
+			c.enqueue(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 		}
 		after = head
 	}
-	c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: after}}})
+	c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: after}}})
 	if u.closed && !awaitsReopen {
-		c.send(closedResponse(head))
+		c.enqueue(closedResponse(head))
 		c.finish(nil)
 	}
 }
@@ -230,10 +231,10 @@ func closedResponse(last *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{Closed: &fanfarev1.Closed{Last: last}}}
 }
 
-func (u *upstream) sendAllLocked(r *fanfarev1.SubscribeResponse) {
+func (u *upstream) broadcastLocked(r *fanfarev1.SubscribeResponse) {
 	for c := range u.calls {
 		if !c.done {
-			c.send(r)
+			c.enqueue(r)
 		}
 	}
 }
@@ -259,7 +260,7 @@ func (u *upstream) publishPadded(n, padding int) {
 		p := &fanfarev1.Position{Epoch: u.epoch, Sequence: u.head() + 1}
 		f := &fanfarev1.Frame{Position: p, Payload: []byte(positionText(p) + strings.Repeat("x", padding))}
 		u.frames = append(u.frames, f)
-		u.sendAllLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
+		u.broadcastLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 	}
 }
 
@@ -272,10 +273,10 @@ func (u *upstream) publishEphemeral() {
 	u.ephemeralCount++
 	u.hasEphemeral = true
 	f := &fanfarev1.Frame{Ephemeral: true, Payload: fmt.Appendf(nil, "%d after %s", u.ephemeralCount, positionText(u.positionAt(u.head())))}
-	u.sendAllLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
+	u.broadcastLocked(&fanfarev1.SubscribeResponse{Frames: []*fanfarev1.Frame{f}})
 }
 
-func (u *upstream) ephemeralPublished() int {
+func (u *upstream) numEphemeralFrames() int {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return u.ephemeralCount
@@ -289,7 +290,7 @@ func (u *upstream) closeStream() {
 	}
 	u.closed, u.everClosed = true, true
 	for c := range u.calls {
-		c.send(closedResponse(u.positionAt(u.head())))
+		c.enqueue(closedResponse(u.positionAt(u.head())))
 		c.finish(nil)
 	}
 }
@@ -301,8 +302,8 @@ func (u *upstream) trim(n uint64) {
 	u.trimmedThrough = max(u.trimmedThrough, u.head()-min(u.head(), n))
 }
 
-// changeOrigin changes the epoch of later frames, as a database restart does.
-func (u *upstream) changeOrigin() {
+// simulateDatabaseRestart changes the epoch of later frames, as a database restart does.
+func (u *upstream) simulateDatabaseRestart() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.lastEpoch++
@@ -324,10 +325,10 @@ func (u *upstream) loseCommits(n int) {
 		u.firstEpoch = u.epoch
 	}
 	after := u.positionAt(u.head())
-	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
+	u.broadcastLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
 		Reason: fanfarev1.GapReason_GAP_REASON_AHEAD, Requested: requested, Oldest: u.trimmedThrough + 1, Head: after, ResumeAfter: after,
 	}}})
-	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: after}}})
+	u.broadcastLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_CaughtUp{CaughtUp: &fanfarev1.CaughtUp{Position: after}}})
 }
 
 // interrupt ends all calls.
@@ -350,11 +351,11 @@ func (u *upstream) setListening(listening bool) {
 	if listening && u.hasEphemeral {
 		for c := range u.calls {
 			if p := u.positionAt(u.head()); !c.done {
-				c.send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
+				c.enqueue(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Gap{Gap: &fanfarev1.Gap{
 					Reason: fanfarev1.GapReason_GAP_REASON_EPHEMERAL_MAYBE_MISSED, Requested: p, Head: p, ResumeAfter: p,
 				}}})
 			}
 		}
 	}
-	u.sendAllLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Status{Status: &fanfarev1.Status{Listening: listening}}})
+	u.broadcastLocked(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Status{Status: &fanfarev1.Status{Listening: listening}}})
 }

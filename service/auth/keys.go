@@ -92,7 +92,7 @@ func parseBlock(block *pem.Block) (crypto.PublicKey, error) {
 	}
 }
 
-var publicAlgorithms = []string{"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
+var publicKeyAlgorithms = []string{"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
 
 // newPublicKey returns a Key that accepts only the signature algorithms that suit the type
 // of publicKey.
@@ -132,8 +132,8 @@ func checkKeyID(id string) error {
 	return nil
 }
 
-// algorithms returns the union of the keys' algorithms.
-func algorithms(keys []Key) []string {
+// supportedAlgorithms returns the union of the keys' algorithms.
+func supportedAlgorithms(keys []Key) []string {
 	var all []string
 	for _, k := range keys {
 		all = append(all, k.algorithms...)

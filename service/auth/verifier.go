@@ -95,13 +95,13 @@ func NewVerifier(ctx context.Context, config Config) (*Verifier, error) {
 		return nil, errors.New("token verification requires a key or a JWKS URL")
 	}
 	v := &Verifier{leeway: config.Leeway, keys: config.Keys, permissionsClaim: config.PermissionsClaim, rules: config.Rules, internalIdentity: Trusted()}
-	methods := algorithms(config.Keys)
+	methods := supportedAlgorithms(config.Keys)
 	if config.JWKSURL != "" {
 		var err error
 		if v.jwks, err = newJWKS(ctx, config.JWKSURL, config.Logger); err != nil {
 			return nil, err
 		}
-		methods = append(methods, publicAlgorithms...)
+		methods = append(methods, publicKeyAlgorithms...)
 	}
 	v.parser = newParser(methods, config)
 	secret := make([]byte, 32)
@@ -225,7 +225,7 @@ func (v *Verifier) candidateKeys(t *jwt.Token) (set any, keyMissing bool, err er
 	}
 	algorithm := t.Method.Alg()
 	keys := matchingKeys(v.keys, algorithm, kid)
-	if v.jwks != nil && slices.Contains(publicAlgorithms, algorithm) {
+	if v.jwks != nil && slices.Contains(publicKeyAlgorithms, algorithm) {
 		issuerKeys := v.jwks.matchingKeys(algorithm, kid)
 		keyMissing = len(issuerKeys) == 0
 		keys = append(keys, issuerKeys...)

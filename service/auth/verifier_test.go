@@ -287,7 +287,7 @@ func TestVerifier_AlgorithmMustMatchKey(t *testing.T) {
 		{ed25519Signer(), []string{"EdDSA"}},
 	} {
 		v := newVerifier(t, Config{Keys: c.signer.keys(t, "")})
-		for _, alg := range append(append([]string{}, publicAlgorithms...), "HS256", "HS384", "HS512", "none") {
+		for _, alg := range append(append([]string{}, publicKeyAlgorithms...), "HS256", "HS384", "HS512", "none") {
 			method := jwt.GetSigningMethod(alg)
 			signature, err := method.Sign("x", c.signer.key)
 			canSign := err == nil && len(signature) > 0

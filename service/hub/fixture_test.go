@@ -31,7 +31,7 @@ type fixture struct {
 // messageBytes is the size limit that tests normally pass to Next and TryNext.
 const messageBytes = 64 << 10
 
-// ephemeralPrefix starts the test encoding of an ephemeral frame.
+// ephemeralPrefix marks an ephemeral frame in the output of encodeForTest.
 const ephemeralPrefix = "ephemeral "
 
 func encodeForTest(f backlog.Frame) []byte {
@@ -61,9 +61,10 @@ func newFixtureOn(t testing.TB, store *fakeStore, cfg Config) *fixture {
 		cancel()
 		assert.NoError(t, <-done)
 	})
-	// Starting to listen makes the hub reread all its streams. Wait for that to finish, so that
-	// it does not affect query counts. An empty listenSignal shows only that the work has begun.
-	// Under synctest, the sleep also waits until the hub's goroutines are idle.
+	// Starting to listen makes the hub reread all its streams. Wait for that to finish, so
+	// that it does not affect query counts. Under synctest, the sleep is enough, because it
+	// returns only when all of the hub's goroutines are idle. Outside synctest, the test can
+	// only wait until the hub has taken the request from listenSignal and begun to reread.
 	time.Sleep(time.Millisecond)
 	testenv.Eventually(t, "the scheduler handles OnListen", func() bool { return len(fx.hub.listenSignal) == 0 })
 	return fx
@@ -86,8 +87,8 @@ func (fx *fixture) subscribe(name backlog.StreamName, start Start) *subscriber {
 	return &subscriber{fixture: fx, name: name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter}
 }
 
-// subscribeAsync subscribes in the background. The channel yields the subscriber, or
-// nil after reporting an error.
+// subscribeAsync subscribes in the background. The returned channel receives the
+// subscriber. If subscribing fails, the test is marked as failed and the channel is closed.
 func (fx *fixture) subscribeAsync(name backlog.StreamName, start Start) <-chan *subscriber {
 	result := make(chan *subscriber, 1)
 	go func() {
@@ -126,7 +127,8 @@ type subscriber struct {
 	sub        *Subscription
 	subscribed Subscribed
 	position   backlog.Position
-	// The payloads received so far. The all field holds both kinds, in delivery order.
+	// These fields hold the payloads received so far, in delivery order. "all" combines the
+	// durable and the ephemeral payloads.
 	durable, ephemeral, all []string
 	notices                 []Notice
 	// allowMissingPredecessor accepts an ephemeral frame even if the durable frame
@@ -158,7 +160,7 @@ func (s *subscriber) record(d Delivery) error {
 		s.all = append(s.all, payload)
 		if ephemeral {
 			if p.Sequence > s.position.Sequence && !s.allowMissingPredecessor {
-				return fmt.Errorf("ephemeral frame %q follows %s but was delivered at %s", payload, p, s.position)
+				return fmt.Errorf("ephemeral frame %q was published after position %s but delivered at position %s", payload, p, s.position)
 			}
 			s.ephemeral = append(s.ephemeral, payload)
 			continue
@@ -308,7 +310,7 @@ func ephemeralPayloads(from, n int) []string {
 }
 
 // publishMixed publishes n frames and returns their payloads. It mixes three kinds: durable
-// frames announced with their payload, durable frames announced by pointer (which the hub
+// frames announced with their payload, durable frames announced by reference (which the hub
 // must read from the store), and ephemeral frames.
 func (fx *fixture) publishMixed(name backlog.StreamName, from, n int) []string {
 	var all []string
@@ -335,7 +337,7 @@ func durableOnly(payloads []string) []string {
 
 // withoutAnnouncements runs change and drops its announcements.
 func (fx *fixture) withoutAnnouncements(change func()) {
-	fx.bus.setFilter(func() int { return 0 })
+	fx.bus.setFilter(func() int { return 0 }) // deliver zero copies of each announcement
 	change()
 	fx.bus.setFilter(nil)
 }
@@ -351,7 +353,7 @@ func (s *subscriber) readOneByOne(n int) {
 				err = s.record(d)
 			}
 			if err != nil || tries == 10 {
-				s.t.Fatalf("no frame after the first %d: %v", len(s.durable), err)
+				s.t.Fatalf("received %d frames, but the next frame did not arrive: %v", len(s.durable), err)
 			}
 			synctest.Wait()
 		}
@@ -422,7 +424,8 @@ func (s *subscriber) expectCaughtUpAndIdle() {
 	s.expectIdle()
 }
 
-// skipCaughtUpAndExpectIdle requires that nothing but one CaughtUp is available.
+// skipCaughtUpAndExpectIdle discards a pending CaughtUp notice, if any, and then requires
+// that no other delivery is available.
 func (s *subscriber) skipCaughtUpAndExpectIdle() {
 	s.t.Helper()
 	d, ok, err := s.sub.TryNext(messageBytes)

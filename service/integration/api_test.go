@@ -38,9 +38,9 @@ func TestPublish_ReachesOtherReplica(t *testing.T) {
 		require.EqualValues(t, 1, stream.GetSubscribers())
 		require.False(t, stream.GetClosed())
 		require.NoError(t, errors.Join(stream.GetCreated().CheckValid(), stream.GetUpdated().CheckValid()))
-		listed := fx.listStreams(testStream.Channel)
-		require.Len(t, listed, 1)
-		require.Equal(t, last, toPosition(listed[0].GetHead()))
+		listedStreams := fx.listStreams(testStream.Channel)
+		require.Len(t, listedStreams, 1)
+		require.Equal(t, last, toPosition(listedStreams[0].GetHead()))
 		require.Empty(t, fx.listStreams(otherStream.Channel))
 	})
 }
@@ -216,7 +216,7 @@ func (fx *fixture) setPolicyAndAwaitOldest(policy *fanfarev1.Policy, wantOldest 
 	})
 }
 
-func TestSetPolicy_TrimsResidentStream(t *testing.T) {
+func TestSetPolicy_TrimsStreamHeldInMemory(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db, noPeriodicResync)
 		positions := fx.publishN(testStream, 20, 0)

@@ -18,36 +18,36 @@ import (
 
 const (
 	truncateSQL = "truncate fanfare.streams, fanfare.channel_frames"
-	// publish15SQL publishes 15 frames to testStream. After a restore to sequence 10, they
+	// publish15FramesSQL publishes 15 frames to testStream. After a restore to sequence 10, they
 	// get the sequences 11 to 25, which reuses the numbers of the frames that were lost.
-	publish15SQL = "select fanfare.publish('test', 'main', 'new') from generate_series(1, 15)"
+	publish15FramesSQL = "select fanfare.publish('test', 'main', 'new') from generate_series(1, 15)"
 )
 
 // backup is a dump taken when testStream had 10 frames.
 type backup struct {
 	*fixture
-	// archive is the path of a dump of the whole database. rows is the path of a SQL script
-	// that loads only the streams and frames.
-	archive, rows string
+	// archivePath is the path of a dump of the whole database. rowsScriptPath is the path of
+	// a SQL script that loads only the streams and frames.
+	archivePath, rowsScriptPath string
 }
 
 func newBackup(t *testing.T, server *pgtest.Server) *backup {
 	fx := newFixture(t, servicetest.Database{URL: server.NewDatabase(t), Server: server}, noPeriodicResync, noJanitor)
 	b := &backup{fx, filepath.Join(t.TempDir(), "archive"), filepath.Join(t.TempDir(), "rows")}
 	b.publishN(testStream, 10, 0)
-	b.run("pg_dump", "-Fc", "--no-sync", "-f", b.archive)
-	server.RunClient(t, "pg_restore", "--data-only", "-t", "streams", "-t", "channel_frames", "-f", b.rows, b.archive)
+	b.runPGTool("pg_dump", "-Fc", "--no-sync", "-f", b.archivePath)
+	server.RunClient(t, "pg_restore", "--data-only", "-t", "streams", "-t", "channel_frames", "-f", b.rowsScriptPath, b.archivePath)
 	return b
 }
 
-func (b *backup) run(program string, args ...string) {
+func (b *backup) runPGTool(program string, args ...string) {
 	b.t.Helper()
 	b.db.Server.RunClient(b.t, program, append([]string{"-d", b.db.URL}, args...)...)
 }
 
-// reload runs sql and loads the dumped rows in one transaction.
-func (b *backup) reload(sql string) {
-	b.run("psql", "-X1", "-v", "ON_ERROR_STOP=1", "-c", sql, "-f", b.rows)
+// execAndRestoreRows runs sql and loads the dumped rows in one transaction.
+func (b *backup) execAndRestoreRows(sql string) {
+	b.runPGTool("psql", "-X1", "-v", "ON_ERROR_STOP=1", "-c", sql, "-f", b.rowsScriptPath)
 }
 
 // awaitGap waits for a Gap with any reason.
@@ -64,12 +64,12 @@ func TestFailover_RestoreReportsGap(t *testing.T) {
 			admin, database := pgtest.Dial(b.t, server.URL("postgres")), b.dialSQL().Config().Database
 			pgtest.Exec(b.t, admin, "drop database "+database+" with (force)")
 			pgtest.Exec(b.t, admin, "create database "+database)
-			b.run("pg_restore", b.archive)
+			b.runPGTool("pg_restore", b.archivePath)
 		},
-		"pg_restore --clean": func(b *backup) { b.run("pg_restore", "--clean", b.archive) },
-		"truncate":           func(b *backup) { b.reload(truncateSQL) },
+		"pg_restore --clean": func(b *backup) { b.runPGTool("pg_restore", "--clean", b.archivePath) },
+		"truncate":           func(b *backup) { b.execAndRestoreRows(truncateSQL) },
 		"delete": func(b *backup) {
-			b.reload("select fanfare.rotate_origin(); delete from fanfare.streams; delete from fanfare.channel_frames")
+			b.execAndRestoreRows("select fanfare.rotate_origin(); delete from fanfare.streams; delete from fanfare.channel_frames")
 		},
 	} {
 		for _, replicaRunning := range []bool{true, false} {
@@ -84,7 +84,7 @@ func TestFailover_RestoreReportsGap(t *testing.T) {
 					require.NoError(t, b.replicaA.Stop())
 				}
 				restore(b)
-				pgtest.Exec(t, b.dialSQL(), publish15SQL)
+				pgtest.Exec(t, b.dialSQL(), publish15FramesSQL)
 				if replicaRunning {
 					sub.awaitGap()
 					sub.requireSequences(1, 25)
@@ -106,8 +106,8 @@ func TestFailover_ReplicaSeesPartialRestore(t *testing.T) {
 	sub, conn := b.subscribe(live(testStream)), b.dialSQL()
 	pgtest.Exec(t, conn, truncateSQL)
 	sub.awaitGap()
-	b.reload("select") // the tables are already empty, so pass a statement that does nothing
-	pgtest.Exec(t, conn, publish15SQL)
+	b.execAndRestoreRows("select") // the tables are already empty, so pass a statement that does nothing
+	pgtest.Exec(t, conn, publish15FramesSQL)
 	sub.requireSequences(1, 25)
 }
 
@@ -117,11 +117,11 @@ func TestFailover_PublishBlockedByRestoreUsesNewOrigin(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), noJanitor)
 	restorer, publisher := fx.dialSQL(), fx.dialSQL()
-	pgtest.Exec(t, publisher, publish15SQL)
+	pgtest.Exec(t, publisher, publish15FramesSQL)
 	oldOrigin := pgtest.Query[int64](t, restorer, "select fanfare._origin()")
 	pgtest.Exec(t, restorer, "begin; "+truncateSQL)
 	publishErr := async(func() error {
-		_, err := publisher.Exec(fx.ctx, publish15SQL)
+		_, err := publisher.Exec(fx.ctx, publish15FramesSQL)
 		return err
 	})
 	testenv.Eventually(t, "the publisher to block", func() bool {
@@ -164,7 +164,7 @@ func TestFailover_NeedsNoAdministrativeFunctions(t *testing.T) {
 	fx := newFixture(t, db)
 	sub := fx.subscribeAndPublishEphemeral()
 	fx.publishAndExpectMarker(testStream, sub)
-	pgtest.Exec(t, conn, publish15SQL)
+	pgtest.Exec(t, conn, publish15FramesSQL)
 	sub.requireSequences(2, 16)
 	require.NoError(t, fx.closeStream(testStream))
 }
@@ -181,17 +181,17 @@ func multiHostURL(t *testing.T, first, second *pgtest.Server) string {
 // switchOver makes primary read-only without closing its sessions, and promotes standby
 // once it has caught up.
 func switchOver(t *testing.T, primary, standby *pgtest.Server) {
-	from, to := pgtest.Dial(t, primary.URL("postgres")), pgtest.Dial(t, standby.URL("postgres"))
-	lsn := pgtest.Query[string](t, from, "select pg_current_wal_flush_lsn()::text")
+	primaryConn, standbyConn := pgtest.Dial(t, primary.URL("postgres")), pgtest.Dial(t, standby.URL("postgres"))
+	lsn := pgtest.Query[string](t, primaryConn, "select pg_current_wal_flush_lsn()::text")
 	testenv.Eventually(t, "the standby to catch up", func() bool {
-		return pgtest.Query[bool](t, to, "select pg_last_wal_receive_lsn() >= $1::pg_lsn is true", lsn)
+		return pgtest.Query[bool](t, standbyConn, "select pg_last_wal_receive_lsn() >= $1::pg_lsn is true", lsn)
 	})
-	pgtest.Exec(t, from, "alter system set default_transaction_read_only = on")
-	pgtest.Exec(t, from, "select pg_reload_conf()")
+	pgtest.Exec(t, primaryConn, "alter system set default_transaction_read_only = on")
+	pgtest.Exec(t, primaryConn, "select pg_reload_conf()")
 	testenv.Eventually(t, "the primary to be read-only", func() bool {
 		return pgtest.Query[string](t, pgtest.Dial(t, primary.URL("postgres")), "show transaction_read_only") == "on"
 	})
-	pgtest.Exec(t, to, "select pg_promote()")
+	pgtest.Exec(t, standbyConn, "select pg_promote()")
 }
 
 func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
@@ -212,8 +212,8 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 	proxy.SetTarget(t, standby.URL("postgres"))
 	fx.publishWithRetry(durable(testStream, "first"))
 	publishedAt := time.Now()
-	// This publish reconnects the polling replica's publish pool to the new primary, but
-	// not the pool used for polling.
+	// Publish through the polling replica. This moves its publishing connections to the new
+	// primary. It polls through a separate pool, which must detect the switchover on its own.
 	fx.replicaA = pollingReplica
 	fx.publishWithRetry(durable(testStream, "second"))
 	for _, sub := range subs {
@@ -252,8 +252,8 @@ func TestFailover_NotReadyWhileOriginsDiffer(t *testing.T) {
 	require.Empty(t, sub.gaps())
 }
 
-// A standby never delivers notifications, so the replica must not listen there until it
-// is promoted.
+// A standby never delivers notifications, so the replica must not listen on the standby
+// until the standby is promoted.
 func TestFailover_SkipsStandbyUntilPromoted(t *testing.T) {
 	parallel(t)
 	primary := pgtest.Start(t)

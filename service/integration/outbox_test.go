@@ -14,8 +14,9 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// noOutboxPoll stops the sequencer, which moves frames from the outbox table into streams,
-// from polling that table. Polling would hide a send that failed to wake the sequencer.
+// noOutboxPoll disables polling of the outbox table. fanfare.send writes frames to that
+// table and wakes the sequencer, the job that moves the frames into their streams. Polling
+// would hide a missed wake-up.
 func noOutboxPoll(c *servicetest.Config) { c.OutboxPollInterval = 10_000 * time.Hour }
 
 // Each round waits for all its frames before the next round starts. Otherwise, a later send
@@ -45,13 +46,14 @@ func TestSend_PollMode(t *testing.T) {
 	sub, conn := fx.subscribe(live(testStream)), fx.dialSQL()
 	pgtest.Exec(t, conn, "select fanfare.send($1, $2, 'polled')", testStream.Channel, testStream.Scope)
 	sub.requirePayloads("polled")
-	// A replica asks for notifications by setting this sequence, which makes is_called true.
+	// A replica asks for notifications by setting the PostgreSQL sequence
+	// outbox_notify_until. Its is_called column stays false until then.
 	require.False(t, pgtest.Query[bool](t, conn, "select is_called from fanfare.outbox_notify_until"), "a polling replica must not ask fanfare.send for notifications")
 }
 
 // One transaction sends more frames than the stream retains, even with the extra rows that
 // the grace_rows setting allows. With inline_bytes = 0, notifications carry no payloads, so
-// the replica must read each frame from the table before it is trimmed.
+// the replica must read each frame from the table before the frame is trimmed.
 func TestSend_LiveSubscriberReceivesBulkSend(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t), func(c *servicetest.Config) { c.Backlog = nil })

@@ -1,8 +1,8 @@
 -- Version 1 stores streams and their frames.
 --
--- A frame's position consists of an epoch and a sequence. The epoch is the XOR (# in SQL) of
--- the stream epoch, which changes when a closed stream reopens, and the frame's origin,
--- which changes when the database restarts, fails over or is restored.
+-- A frame's position consists of an epoch and a sequence. The epoch is the XOR (# in SQL)
+-- of two numbers: the stream epoch and the origin. The stream epoch changes when a closed
+-- stream reopens. The origin changes when the database restarts, fails over or is restored.
 
 -- Schema-wide settings (one row). They are stored here because applications can publish
 -- through SQL without a Fanfare server.
@@ -10,16 +10,16 @@ create table settings (
   only_row           boolean  primary key default true check (only_row),
   envelope_version   int      not null default 1,
   notify_channel     text     collate "C" not null,
-  inline_bytes       int      not null default 4096,     -- NOTIFY carries only a reference to a larger payload
+  inline_bytes       int      not null default 4096,     -- largest payload sent inside a NOTIFY; larger payloads are read from the table
   max_frame_bytes    int      not null default 1048576,
   grace              interval not null default '30 seconds', -- minimum age of a frame before it is trimmed
-  grace_rows         int      not null default 16384,    -- maximum rows per stream that grace keeps beyond the backlog
-  grace_bytes        bigint   not null default 67108864, -- maximum bytes per stream that grace keeps beyond the backlog
+  grace_rows         int      not null default 16384,    -- maximum rows per stream kept beyond the backlog during the grace period
+  grace_bytes        bigint   not null default 67108864, -- maximum bytes per stream kept beyond the backlog during the grace period
   idempotency_window interval not null default '24 hours'
 );
 
--- Retention policies by channel or channel prefix, written by set_policy. Null fields
--- are inherited; see _policy. The empty prefix is the schema's default.
+-- Retention policies by channel or channel prefix, written by set_policy. Null fields are
+-- inherited; see _policy. The policy with an empty prefix is the default for all channels.
 create table policies (
   channel          text     collate "C" not null check (octet_length(channel) <= 255),
   prefix           boolean  not null,
@@ -102,9 +102,9 @@ create index retired_streams_name on retired_streams (channel, scope);
 create index retired_streams_retired on retired_streams (retired);
 
 -- Application transactions that took 100 ms or more, by stream. When such a transaction
--- publishes a frame or closes a stream, the recorded time can be long before the commit,
--- which would cut the grace period short. _earliest_recent_tx_start uses these rows to
--- extend the grace period.
+-- publishes a frame or closes a stream, the stored timestamp can be much earlier than the
+-- commit. The grace period is measured from that timestamp, so it would end too soon.
+-- _earliest_recent_tx_start uses these rows to extend the grace period.
 create table late_commits (
   channel   text collate "C" not null,
   scope     text collate "C" not null,
@@ -112,10 +112,10 @@ create table late_commits (
   started   timestamptz not null,
   primary key (channel, scope, committed, started)
 );
--- The janitor (the retention job) uses this index to find old rows. The predicate is
--- always true, but only a query that repeats it can use the index. Without the predicate,
--- the planner could choose this index for lookups by stream when the statistics say that
--- the table is empty.
+-- The janitor (the retention job) uses this index to find old rows. The predicate is always
+-- true, but only a query that includes the same predicate can use the index. Without the
+-- predicate, the planner could choose this index for lookups by stream when the statistics
+-- say that the table is empty.
 create index late_commits_committed on late_commits (committed) where started <> committed;
 
 -- Rows refer to a stream by name rather than by stream_id, so that idempotency keys survive

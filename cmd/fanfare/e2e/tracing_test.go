@@ -40,7 +40,7 @@ type otlpReceiver struct {
 }
 
 type receivedSpan struct {
-	name   string // the export protocol, a space and the span's name
+	name   string // the export protocol and the span's name, as in "grpc store frame"
 	parent string // the traceparent of the parent span
 }
 
@@ -133,7 +133,7 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 		awaitOutput(t, subscriber, header)
 		awaitOutput(t, browser, header)
 	}
-	const publish = "fanfare.v1.FanfareService/Publish"
+	const publishMethod = "fanfare.v1.FanfareService/Publish"
 
 	// A generated gRPC client publishes a frame, and then retries it in a different trace.
 	for n := 1; n <= 2; n++ {
@@ -142,13 +142,13 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, n == 2, response.GetDuplicate())
 	}
-	awaitDelivery(receiver.awaitDescendant(t, traceparent(1), "grpc "+publish, "grpc store frame"))
-	receiver.awaitDescendant(t, traceparent(2), "grpc "+publish, "grpc store frame")
+	awaitDelivery(receiver.awaitDescendant(t, traceparent(1), "grpc "+publishMethod, "grpc store frame"))
+	receiver.awaitDescendant(t, traceparent(2), "grpc "+publishMethod, "grpc store frame")
 
 	// Publish over HTTP.
 	output(t, exec.Command("curl", "-sf", httpURL(t, secondReplica)+"/v1/publish", "-H", "traceparent: "+traceparent(3),
 		"-H", "Content-Type: application/json", "-d", `{"frame": {"channel": "c", "scope": "s"}}`))
-	awaitDelivery(receiver.awaitDescendant(t, traceparent(3), "http/protobuf "+publish, "http/protobuf store frame"))
+	awaitDelivery(receiver.awaitDescendant(t, traceparent(3), "http/protobuf "+publishMethod, "http/protobuf store frame"))
 
 	// Publish through SQL, which creates no spans.
 	_, err := pgtest.Dial(t, store).Exec(t.Context(), `select fanfare.publish('c', 's', 'x', headers => jsonb_build_object('traceparent', $1::text))`, traceparent(4))

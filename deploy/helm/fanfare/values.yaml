@@ -15,7 +15,7 @@ postgres:
   secretName: ""
 sqlite:
   size: 10Gi
-  # The class must provide a block device, not a network file system.
+  # The storage class must provide a block device, not a network file system.
   storageClassName: ""
 
 auth:

@@ -226,7 +226,7 @@ func (w *workload) measure(ctx context.Context) (fanoutResult, error) {
 	w.publisher.resetCalls()
 	result := fanoutResult{p50: math.NaN(), p99: math.NaN()}
 	startedAt := time.Now()
-	var arrivalLogs []*arrivals
+	var arrivalLogs []*arrivalLog
 	if w.publisher.rate > 0 {
 		frames := int(w.duration.Seconds()*float64(w.publisher.rate)) + 1
 		arrivalLogs = w.pool.startRecording(startedAt, frames*w.pool.size()*5/4) // 25% spare capacity
@@ -235,7 +235,7 @@ func (w *workload) measure(ctx context.Context) (fanoutResult, error) {
 	if err != nil {
 		return result, err
 	}
-	messagesBefore := w.pool.messages()
+	messagesBefore := w.pool.messageCount()
 	frames, err := w.publisher.run(ctx, w.duration)
 	if err != nil {
 		return result, err
@@ -248,7 +248,7 @@ func (w *workload) measure(ctx context.Context) (fanoutResult, error) {
 	result.seconds = time.Since(startedAt).Seconds()
 	result.serverCPU, result.clientCPU = after.server-before.server, after.client-before.client
 	result.deliveries = float64(frames) * float64(w.pool.size())
-	result.messages = float64(w.pool.messages() - messagesBefore)
+	result.messages = float64(w.pool.messageCount() - messagesBefore)
 	if arrivalLogs != nil {
 		latencies, err := w.publisher.latencies(startedAt, arrivalLogs)
 		if err != nil {

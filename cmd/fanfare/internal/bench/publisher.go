@@ -232,7 +232,7 @@ func (p *publisher) resetCalls() {
 }
 
 // latencies returns the sorted publish-to-receive times and resets the recorded calls.
-func (p *publisher) latencies(startedAt time.Time, recorded []*arrivals) ([]time.Duration, error) {
+func (p *publisher) latencies(startedAt time.Time, recorded []*arrivalLog) ([]time.Duration, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	calledAt := make(map[uint64]time.Duration, len(p.calls))
@@ -242,7 +242,7 @@ func (p *publisher) latencies(startedAt time.Time, recorded []*arrivals) ([]time
 	p.calls = nil
 	var latencies []time.Duration
 	for _, r := range recorded {
-		for _, a := range r.all {
+		for _, a := range r.entries {
 			at, ok := calledAt[a.sequence]
 			if !ok {
 				return nil, fmt.Errorf("received frame %d, which no publish acknowledged", a.sequence)

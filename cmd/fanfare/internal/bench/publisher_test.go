@@ -71,9 +71,9 @@ func TestWithDelayedCancel(t *testing.T) {
 func TestPublisher_Latencies(t *testing.T) {
 	startedAt := time.Now()
 	p := &publisher{calls: []publishCall{{8, startedAt.Add(20 * time.Millisecond)}, {7, startedAt.Add(10 * time.Millisecond)}}}
-	recordedArrivals := []*arrivals{
-		{all: []arrival{{7, 15 * time.Millisecond}, {8, 21 * time.Millisecond}}},
-		{all: []arrival{{7, 12 * time.Millisecond}}},
+	recordedArrivals := []*arrivalLog{
+		{entries: []arrival{{7, 15 * time.Millisecond}, {8, 21 * time.Millisecond}}},
+		{entries: []arrival{{7, 12 * time.Millisecond}}},
 	}
 	latencies, err := p.latencies(startedAt, recordedArrivals)
 	require.NoError(t, err)

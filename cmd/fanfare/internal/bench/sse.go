@@ -199,7 +199,7 @@ func openReaders(ctx context.Context, address, channel string, n int) (*sseReade
 	if err := dialers.Wait(); err != nil {
 		return readers, err
 	}
-	return readers, pool.await(ctx)
+	return readers, pool.awaitCaughtUp(ctx)
 }
 
 // close ends all event streams and returns any error that a reader reported to the pool.

@@ -22,9 +22,9 @@ import (
 type subscriberPool struct {
 	conns   []*poolConn
 	limiter *publishLimiter
-	// completeConns holds one counter per frame, indexed by sequence % ringSize. It
+	// deliveredConnCounts holds one counter per frame, indexed by sequence % ringSize. It
 	// counts the connections on which every subscriber has received the frame.
-	completeConns [ringSize]atomic.Int32
+	deliveredConnCounts [ringSize]atomic.Int32
 
 	// remaining counts subscribers that have not caught up. The ready channel is closed
 	// when the count reaches zero.
@@ -50,16 +50,16 @@ type poolConn struct {
 	// this connection's subscribers that have received the frame.
 	received [ringSize]int32
 	// arrivals is nil unless latency is being recorded.
-	arrivals atomic.Pointer[arrivals]
+	arrivals atomic.Pointer[arrivalLog]
 }
 
-// arrivals logs one connection's deliveries. Read it only when no frames are in flight.
-type arrivals struct {
+// arrivalLog records one connection's deliveries. Read it only when no frames are in flight.
+type arrivalLog struct {
 	startedAt time.Time
-	all       []arrival
+	entries   []arrival
 }
 
-// arrival is one delivery, timed relative to arrivals.startedAt.
+// arrival is one delivery, timed relative to arrivalLog.startedAt.
 type arrival struct {
 	sequence uint64
 	elapsed  time.Duration
@@ -81,9 +81,9 @@ type poolConfig struct {
 	stalled int
 }
 
-// stalledWindow is the HTTP/2 flow-control window of a stalled subscription. The server
+// stalledWindowBytes is the HTTP/2 flow-control window of a stalled subscription. The server
 // can send this many bytes before it is blocked.
-const stalledWindow = 16 << 10
+const stalledWindowBytes = 16 << 10
 
 // open subscribes and waits until every subscription has caught up. The caller must
 // close the pool, even after an error.
@@ -105,12 +105,12 @@ func (cfg poolConfig) open(ctx context.Context, server *Server, limiter *publish
 	if err := dialers.Wait(); err != nil {
 		return pool, err
 	}
-	return pool, pool.await(ctx)
+	return pool, pool.awaitCaughtUp(ctx)
 }
 
 // openConn dials connection i and starts its share of the subscriptions.
 func (pool *subscriberPool) openConn(ctx context.Context, server *Server, cfg poolConfig, i int) error {
-	conn, err := server.dial(ctx, load.Options{StreamWindow: stalledWindow})
+	conn, err := server.dial(ctx, load.Options{StreamWindow: stalledWindowBytes})
 	if err != nil {
 		return err
 	}
@@ -135,8 +135,8 @@ func (pool *subscriberPool) openConn(ctx context.Context, server *Server, cfg po
 // partitionSize returns the size of part i when n items are distributed round-robin.
 func partitionSize(n, parts, i int) int { return (n - i + parts - 1) / parts }
 
-// await waits until every subscription has caught up.
-func (pool *subscriberPool) await(ctx context.Context) error {
+// awaitCaughtUp waits until every subscription has caught up.
+func (pool *subscriberPool) awaitCaughtUp(ctx context.Context) error {
 	timeout := time.NewTimer(catchUpTimeout)
 	defer timeout.Stop()
 	select {
@@ -158,7 +158,7 @@ func (pool *subscriberPool) fail(err error) {
 	}
 }
 
-// close ends all subscriptions and returns the pending error, if any.
+// close ends all subscriptions and returns the error recorded by fail, if any.
 func (pool *subscriberPool) close() error {
 	var closers sync.WaitGroup
 	for _, pc := range pool.conns {
@@ -170,7 +170,7 @@ func (pool *subscriberPool) close() error {
 	return pool.failure()
 }
 
-// failure returns the pending error, if any.
+// failure returns the error recorded by fail, if any.
 func (pool *subscriberPool) failure() error {
 	select {
 	case err := <-pool.failed:
@@ -182,10 +182,10 @@ func (pool *subscriberPool) failure() error {
 
 // startRecording starts logging arrivals. The logs are preallocated with the given total
 // capacity. Call it only when no frames are in flight.
-func (pool *subscriberPool) startRecording(startedAt time.Time, capacity int) []*arrivals {
-	recorded := make([]*arrivals, len(pool.conns))
+func (pool *subscriberPool) startRecording(startedAt time.Time, capacity int) []*arrivalLog {
+	recorded := make([]*arrivalLog, len(pool.conns))
 	for i, pc := range pool.conns {
-		recorded[i] = &arrivals{startedAt: startedAt, all: make([]arrival, 0, capacity/len(pool.conns))}
+		recorded[i] = &arrivalLog{startedAt: startedAt, entries: make([]arrival, 0, capacity/len(pool.conns))}
 		pc.arrivals.Store(recorded[i])
 	}
 	return recorded
@@ -208,7 +208,7 @@ func (s *subscriber) Frames(n int, first, last uint64, _ int, at time.Time) {
 	}
 	if r := s.conn.arrivals.Load(); r != nil {
 		for sequence := first; sequence <= last; sequence++ {
-			r.all = append(r.all, arrival{sequence, at.Sub(r.startedAt)})
+			r.entries = append(r.entries, arrival{sequence, at.Sub(r.startedAt)})
 		}
 	}
 	s.conn.markReceived(first, last)
@@ -225,8 +225,8 @@ func (pc *poolConn) markReceived(first, last uint64) {
 			continue
 		}
 		pc.received[i] = 0
-		if int(pool.completeConns[i].Add(1)) == len(pool.conns) {
-			pool.completeConns[i].Store(0)
+		if int(pool.deliveredConnCounts[i].Add(1)) == len(pool.conns) {
+			pool.deliveredConnCounts[i].Store(0)
 			pool.limiter.recordDelivered(1)
 		}
 	}
@@ -282,9 +282,9 @@ func (s *stalledSubscriber) Notice(kind load.NoticeKind, _ time.Time) {
 
 func (s *stalledSubscriber) End(error) {}
 
-// messages returns the total number of messages that contained frames. Call it only when
+// messageCount returns the total number of messages that contained frames. Call it only when
 // no frames are in flight.
-func (pool *subscriberPool) messages() (n uint64) {
+func (pool *subscriberPool) messageCount() (n uint64) {
 	for _, pc := range pool.conns {
 		n += pc.messages
 	}
@@ -356,7 +356,7 @@ func subscribeAll(ctx context.Context, server *Server, connections, n int, frame
 	if err := dialers.Wait(); err != nil {
 		return g, err
 	}
-	return g, g.await(ctx)
+	return g, g.awaitCaughtUp(ctx)
 }
 
 // open dials connection i and starts its share of the subscriptions.
@@ -381,7 +381,7 @@ func (g *replayGroup) open(ctx context.Context, server *Server, i int, request f
 // catchUpTimeout limits the wait for subscriptions to catch up.
 const catchUpTimeout = 60 * time.Second
 
-func (g *replayGroup) await(ctx context.Context) error {
+func (g *replayGroup) awaitCaughtUp(ctx context.Context) error {
 	ticker, previousRemaining := time.NewTicker(catchUpTimeout), g.remaining.Load()
 	defer ticker.Stop()
 	for {
@@ -402,7 +402,7 @@ func (g *replayGroup) await(ctx context.Context) error {
 	}
 }
 
-// failure returns the pending error, if any.
+// failure returns the error recorded by fail, if any.
 func (g *replayGroup) failure() error {
 	select {
 	case err := <-g.failed:
@@ -412,7 +412,7 @@ func (g *replayGroup) failure() error {
 	}
 }
 
-// close ends all subscriptions and returns the pending error, if any.
+// close ends all subscriptions and returns the error recorded by fail, if any.
 func (g *replayGroup) close() error {
 	var closers sync.WaitGroup
 	for _, conn := range g.conns {

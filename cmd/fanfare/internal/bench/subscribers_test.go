@@ -52,7 +52,7 @@ func TestSubscriberPool_WaitsForSlowestSubscriber(t *testing.T) {
 		require.Equal(t, step.wantDelivered, pool.limiter.delivered.Load())
 	}
 	require.Len(t, pool.limiter.tokens, 10)
-	require.Equal(t, uint64(5), pool.messages())
+	require.Equal(t, uint64(5), pool.messageCount())
 }
 
 func TestSubscriberPool_VerifiesDeliveries(t *testing.T) {

@@ -38,8 +38,9 @@ func Main(version string) int {
 }
 
 // watchSignals starts a graceful shutdown on the first signal and exits on the second. It
-// calls os.Exit instead of restoring the default signal handling, which would ignore the
-// signal if the process is PID 1 in a container or a shell's background job.
+// calls os.Exit instead of restoring the default signal handling. With default handling,
+// the signal would be ignored in a process that runs as PID 1 in a container, or that a
+// shell started in the background.
 func watchSignals(cancel context.CancelFunc) {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
@@ -89,11 +90,11 @@ func newProgram(env []string, stdin io.Reader, stdout, stderr io.Writer) *progra
 
 // Command groups in the help output.
 const (
-	serverGroup  = "server"
-	streamGroup  = "streams"
-	taskGroup    = "tasks"
-	settingGroup = "settings"
-	otherGroup   = "other"
+	serverGroup    = "server"
+	streamGroup    = "streams"
+	taskGroup      = "tasks"
+	retentionGroup = "settings"
+	otherGroup     = "other"
 )
 
 func (p *program) rootCommand() *cobra.Command {
@@ -129,7 +130,7 @@ Exit codes: 0 success, 1 failure, 2 usage error.`,
   fanfare policy set import --backlog 100000 --retention-age 7d`,
 		SilenceErrors:      true,
 		SilenceUsage:       true,
-		DisableSuggestions: true, // cobra's suggestions span several lines, so run prints its own
+		DisableSuggestions: true, // cobra's suggestions span several lines, so program.run prints a one-line hint instead
 		PersistentPreRunE:  func(cmd *cobra.Command, _ []string) error { return p.applyEnvironment(cmd) },
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if showVersion {
@@ -158,7 +159,7 @@ func (p *program) addCommands(root *cobra.Command) {
 	}{
 		{streamGroup, "Publish and subscribe:", []*cobra.Command{p.publishCommand(), p.subscribeCommand(), p.streamsCommand(), p.sealCommand(), p.closeCommand()}},
 		{taskGroup, "Run tasks:", []*cobra.Command{p.workCommand()}},
-		{settingGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
+		{retentionGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
 		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.doctorCommand(), p.migrateCommand(), p.rotateOriginCommand(), p.benchCommand()}},
 		{otherGroup, "Other commands:", []*cobra.Command{p.tokenCommand(), p.versionCommand()}},
 	} {
