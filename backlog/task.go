@@ -17,11 +17,11 @@ type TaskStore interface {
 	// transaction, and an error in one task does not affect the others.
 	Enqueue(ctx context.Context, task NewTask) (Enqueued, error)
 
-	// ClaimTasks leases up to limit (1 to MaxClaimTasks) due tasks of a group, in order of
-	// due time and ID. A running task is due once its lease has expired; if it has no
-	// attempts left, it becomes dead instead. ClaimTasks stops early once the total size
-	// of the claimed tasks reaches MaxClaimBytes. The result "more" is true if the count
-	// or size limit was reached, in which case further tasks may be due.
+	// ClaimTasks leases a group's due tasks, in order of due time and ID. A running task
+	// is due once its lease has expired; if it has no attempts left, it becomes dead
+	// instead. ClaimTasks stops when the number of claimed tasks reaches limit (1 to
+	// MaxClaimTasks) or their total size reaches MaxClaimBytes. In either case the result
+	// "more" is true, because further tasks may be due.
 	ClaimTasks(ctx context.Context, group GroupName, limit int, lease time.Duration) (claims []Claim, more bool, err error)
 
 	// ClaimTask leases one task, even if it is delayed. It returns a *TaskNotOpenError if
@@ -30,7 +30,7 @@ type TaskStore interface {
 
 	// UpdateClaim queues an update without blocking. Concurrent updates share a
 	// transaction. done is called exactly once, possibly before UpdateClaim returns, and
-	// must not block. A stale lease token gives a *TaskNotOpenError.
+	// must not block. If the lease token is stale, done receives a *TaskNotOpenError.
 	UpdateClaim(ctx context.Context, update ClaimUpdate, done func(ClaimResult, error))
 
 	// TaskGroup returns the group to which a task belongs.
@@ -40,8 +40,9 @@ type TaskStore interface {
 	// reaches 1 MiB. The result "more" is true if further tasks match.
 	ListTasks(ctx context.Context, filter TaskFilter) (tasks []Task, more bool, err error)
 
-	// ListGroups returns up to limit (1 to MaxListedTasks) groups that follow the cursor
-	// "after", ordered bytewise. A non-empty channel restricts the result to that channel.
+	// ListGroups returns the groups whose names sort after the given name, in byte order.
+	// The limit must be 1 to MaxListedTasks. A non-empty channel restricts the result to
+	// that channel.
 	ListGroups(ctx context.Context, channel string, after GroupName, limit int) ([]GroupStats, error)
 
 	// TaskSummary returns statistics for monitoring. It reads one index entry for each
@@ -71,7 +72,7 @@ const (
 	MaxLease           = 24 * time.Hour
 	MaxTaskErrorBytes  = 4 << 10
 	MaxClaimTasks      = 1000
-	MaxClaimBytes      = 1 << 20 // payloads, headers and errors in one ClaimTasks result
+	MaxClaimBytes      = 1 << 20 // total size of the payloads, headers and errors in one ClaimTasks result
 	MaxListedTasks     = 1000
 	MaxSummaryGroups   = 10_000
 
@@ -177,7 +178,7 @@ type ClaimAction string
 const (
 	// ActionComplete completes the task.
 	ActionComplete ClaimAction = "complete"
-	// ActionExtend makes the lease expire ClaimUpdate.Duration from now.
+	// ActionExtend sets the lease's expiry to the current time plus ClaimUpdate.Duration.
 	ActionExtend ClaimAction = "extend"
 	// ActionFail schedules a retry, or makes the task dead if it has no attempts left. The
 	// delay starts at 1 second, doubles up to 1 hour, and has up to 25% of jitter added.
@@ -193,8 +194,8 @@ const (
 // ClaimUpdate is a request to change a claimed task.
 type ClaimUpdate struct {
 	ID int64
-	// Group is the group for which the caller is authorized. A task of any other group
-	// gives ErrTaskNotFound.
+	// Group is the group for which the caller is authorized. If the task belongs to
+	// another group, the update fails with ErrTaskNotFound.
 	Group      GroupName
 	LeaseToken string
 	Action     ClaimAction

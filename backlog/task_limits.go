@@ -10,7 +10,7 @@ import (
 
 // Validate checks a group's name. The error is a *LimitError.
 func (n GroupName) Validate() error {
-	return cmp.Or(checkRequired("channel", n.Channel, MaxChannelBytes), checkRequired("group", n.Group, MaxGroupBytes))
+	return cmp.Or(checkRequiredName("channel", n.Channel, MaxChannelBytes), checkRequiredName("group", n.Group, MaxGroupBytes))
 }
 
 // Validate checks a task against every limit, using maxFrameBytes as the payload limit
@@ -32,7 +32,7 @@ func (t *NewTask) publication() Publication {
 	return Publication{Stream: StreamName{Channel: t.Group.Channel}, Payload: t.Payload, ContentType: t.ContentType, Headers: t.Headers}
 }
 
-// Size returns the bytes that t counts toward batch and queue limits.
+// Size returns the size of t in bytes, as used for batch and queue limits.
 func (t *NewTask) Size() int {
 	content := t.publication()
 	return content.Size() + len(t.Group.Group) + len(t.UniqueKey)
@@ -50,7 +50,7 @@ func (u *ClaimUpdate) Validate() error {
 	default:
 		err = &LimitError{"action", fmt.Sprintf("has the unknown value %q", u.Action)}
 	}
-	return cmp.Or(ValidateTaskID(u.ID), u.Group.Validate(), checkRequired("lease_token", u.LeaseToken, MaxLeaseTokenBytes), err)
+	return cmp.Or(ValidateTaskID(u.ID), u.Group.Validate(), checkRequiredName("lease_token", u.LeaseToken, MaxLeaseTokenBytes), err)
 }
 
 // StoredError returns a copy of u.Error in its stored form: valid UTF-8 without NUL, cut
@@ -109,7 +109,7 @@ func ValidateListGroups(channel string, after GroupName, limit int) error {
 	)
 }
 
-func checkRequired(field, s string, maxBytes int) error {
+func checkRequiredName(field, s string, maxBytes int) error {
 	if s == "" {
 		return &LimitError{field, "must not be empty"}
 	}

@@ -34,7 +34,8 @@ func (s Stream) String() string {
 // Compare positions for equality only. The epoch can change between consecutive frames
 // without data loss, for example after a database restart. Only a [Gap] indicates loss.
 type Position struct {
-	// Epoch identifies the stream history that Sequence belongs to. It is below 2^63.
+	// Epoch distinguishes frames that have the same Sequence. Sequence numbers can be
+	// reused after a stream is closed or the database is restored. Epoch is below 2^63.
 	Epoch uint64
 	// Sequence is the frame's number within the stream, and is below 2^63. Frames are
 	// numbered consecutively from 1, so 0 is the position before the first frame.

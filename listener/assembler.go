@@ -6,17 +6,19 @@ import (
 )
 
 const (
-	// maxSplitBytes limits a reassembled entry. It exceeds the base64 size of the
-	// largest frame.
-	maxSplitBytes = 8 << 20
+	// maxReassembledBytes limits the size of a reassembled entry. It leaves room for the
+	// largest frame after base64 encoding.
+	maxReassembledBytes = 8 << 20
 	// partTimeout is how long to wait for the next part. It should expire only if the part
 	// was never sent: PostgreSQL sends a transaction's notifications together, and the
 	// listener's ping detects a stalled connection before this timeout does.
 	partTimeout = 10 * time.Second
 )
 
-// assembler reassembles entries (encoded announcements) that are split across envelopes
-// (signed NOTIFY payloads). It buffers one entry at a time: PostgreSQL queues a
+// assembler joins the parts of an entry, which is an encoded announcement. An entry is split
+// into parts if it does not fit in one envelope, which is a signed NOTIFY payload.
+//
+// The assembler needs to buffer only one entry at a time. PostgreSQL queues a
 // transaction's notifications under one lock, so parts of different entries never
 // interleave. Callers must verify each envelope's signature first, so that a forged NOTIFY
 // can neither start nor interrupt an entry. An assembler is not safe for concurrent use.
@@ -26,22 +28,24 @@ type assembler struct {
 	// key identifies the current or most recent entry. It is kept after an entry is
 	// dropped, so that the entry's remaining parts are not counted as further dropped
 	// entries.
-	key        splitKey
+	key        entryKey
 	totalParts uint32
 	nextPart   uint32 // next expected part, or 0 when idle
 	text       strings.Builder
 	lastPartAt time.Time // arrival time of the latest part
 }
 
-type splitKey struct {
+// entryKey identifies the entry that a part belongs to.
+type entryKey struct {
 	pid             uint32
 	transaction, id uint64
 }
 
 func newAssembler() *assembler { return &assembler{timeout: partTimeout} }
 
-// reassemble consumes e.Parts and inserts the entries they complete into e.Announcements,
-// preserving order. It returns the number of incomplete or malformed entries dropped.
+// reassemble buffers the parts in e and removes them from e.Parts. When an entry is
+// complete, it is inserted into e.Announcements at the offset of its last part. The result
+// is the number of incomplete or malformed entries that were dropped.
 func (a *assembler) reassemble(e *Envelope, now time.Time) (dropped int) {
 	parts, announcements := e.Parts, e.Announcements
 	e.Parts = nil
@@ -59,7 +63,7 @@ func (a *assembler) reassemble(e *Envelope, now time.Time) (dropped int) {
 	}
 	for _, p := range parts {
 		copyUpTo(p.Offset)
-		text, newlyDropped := a.add(splitKey{e.PID, e.Transaction, p.ID}, p, now)
+		text, newlyDropped := a.add(entryKey{e.PID, e.Transaction, p.ID}, p, now)
 		dropped += newlyDropped
 		// A reassembled entry must not itself be a part (entry kind "S").
 		if text != "" && (kindOf(text) == "S" || e.addEntry(text) != nil) {
@@ -71,7 +75,7 @@ func (a *assembler) reassemble(e *Envelope, now time.Time) (dropped int) {
 }
 
 // add buffers a part and returns the entry's text once it is complete.
-func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, dropped int) {
+func (a *assembler) add(key entryKey, p Part, now time.Time) (text string, dropped int) {
 	if a.nextPart != 0 && (key != a.key || p.Number != a.nextPart || p.Total != a.totalParts) {
 		dropped = a.discardPartial()
 	}
@@ -85,7 +89,7 @@ func (a *assembler) add(key splitKey, p Part, now time.Time) (text string, dropp
 		a.key = key
 		return "", dropped + 1
 	}
-	if a.text.Len()+len(p.Chunk) > maxSplitBytes {
+	if a.text.Len()+len(p.Chunk) > maxReassembledBytes {
 		return "", dropped + a.discardPartial()
 	}
 	a.text.WriteString(p.Chunk)

@@ -96,7 +96,7 @@ func TestAssembler_BrokenEntries(t *testing.T) {
 	frameThenPart.Announcements, frameThenPart.Parts[0].Offset = []backlog.Announcement{frameAnnouncement(1, nil, nil)}, 1
 	partFromOtherBackend := part(7, 1, 2, 2, text[9:])
 	partFromOtherBackend.PID = 2
-	halfLimitChunk := strings.Repeat("x", maxSplitBytes/2)
+	halfLimitChunk := strings.Repeat("x", maxReassembledBytes/2)
 	for name, test := range map[string]struct {
 		envelopes         []Envelope
 		wantBroken        int

@@ -38,8 +38,8 @@ func (s *Server) authenticateUnary(ctx context.Context, req any, info *grpc.Unar
 }
 
 func (s *Server) authenticateStream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	// Verify on a temporary goroutine. Parsing a JWT would double this goroutine's stack to
-	// 16 KiB, and the goroutine would keep that memory for as long as the call lasts.
+	// Verify the token on a temporary goroutine. Parsing a JWT on the handler's goroutine
+	// would double its stack to 16 KiB, and that memory would be held until the call ends.
 	ctx := stream.Context()
 	result := make(chan error, 1)
 	go func() {
@@ -101,8 +101,9 @@ func (s *Server) verifyCaller(ctx context.Context) (*auth.Identity, error) {
 var errNoToken = fmt.Errorf("%w: no token provided", auth.ErrInvalid)
 
 // isUnixSocket reports whether a call arrived directly on one of this server's Unix
-// sockets. An HTTP handler can also put a Unix peer address in ctx, so ctx must carry one
-// of the gRPC server's own connections as well.
+// sockets. A Unix peer address is not enough, because an HTTP handler can also put such an
+// address in ctx. The function therefore also checks that the gRPC server accepted the
+// connection itself.
 func isUnixSocket(ctx context.Context) bool {
 	p, ok := peer.FromContext(ctx)
 	if !ok {

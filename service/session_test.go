@@ -221,7 +221,8 @@ func TestSession_RequestBackpressure(t *testing.T) {
 		synctest.Wait()
 		// The loop sent three requests for every two rounds. Requests that the server has
 		// not read are still in s.requests.
-		require.LessOrEqual(t, rounds*3/2-len(s.requests), 2*maxControlWeight, "requests read by the server")
+		requestsRead := rounds*3/2 - len(s.requests)
+		require.LessOrEqual(t, requestsRead, 2*maxControlWeight, "the server must stop reading requests when its response queue is full")
 		acked := 0
 		for len(s.requests) > 0 || s.inFlight() > 0 {
 			for _, message := range s.stream.write(1) {
@@ -283,8 +284,8 @@ func TestSession_Credit(t *testing.T) {
 	})
 }
 
-// A subscription that misses ephemeral frames receives Ended immediately, even without
-// credit.
+// A subscription without credit is paused. If ephemeral frames are dropped from memory
+// before it has received them, it gets an Ended notice without waiting for more credit.
 func TestSession_EndsSlowPausedSubscription(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -384,12 +385,12 @@ func TestSession_PanicIsIsolated(t *testing.T) {
 	})
 }
 
-// Every subscriptionGroup gets a copy of a Status notice. The session broadcasts the copy
-// that one group fetched and drops the remaining copies. The notice must therefore still be
-// sent if that group unsubscribes while the writer is blocked.
+// The hub gives each subscriptionGroup its own copy of a Status notice, but the session
+// sends only one group's copy to the client. If that group unsubscribes while the writer is
+// blocked, the notice must still be sent.
 func TestSession_StatusSurvivesUnsubscribe(t *testing.T) {
 	t.Parallel()
-	for survivor := range uint32(3) { // any group may be the one that fetched the notice
+	for survivor := range uint32(3) { // the session may have kept any group's copy
 		synctest.Test(t, func(t *testing.T) {
 			fx := newFixtureWithHub(t, hub.Config{StatusNotices: true}, nil)
 			s := fx.startSession(newConn())
@@ -443,8 +444,8 @@ func TestSession_StatusModel(t *testing.T) {
 	}
 }
 
-// statusModel drives a session at random and tracks each subscription's view of the
-// listener.
+// statusModel drives a session at random and tracks the state of the database listener
+// that was last reported to each subscription.
 type statusModel struct {
 	fixture   *fixture
 	session   *fakeSession
@@ -485,8 +486,8 @@ func (m *statusModel) step(random *rand.Rand) {
 	}
 }
 
-// apply updates each subscription's view. Subscribed implies that the listener is
-// connected.
+// apply updates m.listening from the responses. A Subscribed notice implies that the
+// listener is connected.
 func (m *statusModel) apply(responses []*fanfarev1.SessionResponse) {
 	for _, r := range responses {
 		switch r.GetNotice().(type) {
@@ -699,7 +700,7 @@ func TestSession_ControlResponsesOvertakeFrames(t *testing.T) {
 			}
 			require.LessOrEqual(t, bytesBeforeControl, max(grpcsend.WriteQuota, size))
 			require.LessOrEqual(t, messages, grpcsend.MaxInFlight+2)
-			s.unsubscribe(1) // while it has a delivery pending
+			s.unsubscribe(1) // subscription 1 still has frames waiting to be sent
 			for len(s.subs) > 0 {
 				synctest.Wait()
 				require.NotEmpty(t, s.read(1))

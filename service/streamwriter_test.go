@@ -60,7 +60,7 @@ func TestHeartbeat_BatchedPerConnection(t *testing.T) {
 			time.Sleep(rand.N(2 * interval / calls))
 		}
 		time.Sleep(rounds * interval)
-		batches := map[time.Time]bool{}
+		distinctSendTimes := map[time.Time]bool{}
 		total := 0
 		for _, s := range sent {
 			end := time.Now()
@@ -69,12 +69,12 @@ func TestHeartbeat_BatchedPerConnection(t *testing.T) {
 				if !at.Equal(end) {
 					require.GreaterOrEqual(t, gap, interval-slack)
 				}
-				batches[at] = true
+				distinctSendTimes[at] = true
 			})
 			total += len(s.at) - 1
 		}
 		require.GreaterOrEqual(t, total, calls*rounds)
-		require.LessOrEqual(t, len(batches), (rounds+2)*int(interval/slack))
+		require.LessOrEqual(t, len(distinctSendTimes), (rounds+2)*int(interval/slack))
 	})
 }
 
@@ -157,8 +157,8 @@ func TestHeartbeat_SentOnlyWhenIdle(t *testing.T) {
 	})
 }
 
-// The timeout starts each time a message blocks, and the error reports the last position
-// sent.
+// The write timeout starts whenever a message must wait for the client to read. When the
+// timeout expires, the error reports the position of the last frame that was sent.
 func TestWriteTimeout_EndsStalledCall(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -177,7 +177,7 @@ func TestWriteTimeout_EndsStalledCall(t *testing.T) {
 		time.Sleep(fx.server.cfg.Heartbeat / 3)
 		fx.publishEach(s, grpcsend.MaxInFlight)
 		time.Sleep(fx.server.cfg.Heartbeat / 3)
-		fx.publishEach(s, 3) // the first of these blocks
+		fx.publishEach(s, 3) // the in-flight limit has been reached, so these frames must wait
 		lastSent := fx.head(s) - 3
 		rpcErr := requireRPCError(t, call.requireEndsAfter(timeout), "SLOW_SUBSCRIBER")
 		require.Equal(t, lastSent, rpcErr.position.Sequence)
@@ -216,8 +216,9 @@ func TestWriteTimeout_StartedByBlockedHeartbeat(t *testing.T) {
 	})
 }
 
-// A flush at the in-flight limit must not start the write timeout if it has nothing to
-// send, because only a later send would stop the timeout.
+// A call that has MaxInFlight unread messages but nothing more to send must not start the
+// write timeout. Only a send stops the timeout, so it would expire even if the client read
+// every message.
 func TestWriteTimeout_NotStartedWithoutPendingMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -316,8 +317,8 @@ func TestMaxAge_SendsClosing(t *testing.T) {
 	})
 }
 
-// Clients cannot resubscribe while the listener is down, so calls that reach MaxStreamAge
-// stay open until the listener reconnects.
+// Clients cannot resubscribe while the database listener is down, so calls that reach
+// MaxStreamAge stay open until the listener reconnects.
 func TestMaxAge_PostponedWhileListenerIsDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -336,7 +337,7 @@ func TestMaxAge_PostponedWhileListenerIsDown(t *testing.T) {
 		pendingCall.requireRunning()
 		pendingCall.readAll()
 		require.Empty(t, pendingCall.responses)
-		fx.listen(2)
+		fx.listen(2) // reconnect, with listen session ID 2
 		reconnectedAt := time.Now()
 		for _, call := range []*fakeCall{subscribedCall, pendingCall} {
 			rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
@@ -365,9 +366,9 @@ func TestMaxAge_PostponedUntilSubscribed(t *testing.T) {
 	})
 }
 
-// A call's timer can fire while earlier calls in the same batch are being flushed. If
-// Flush used the batch's start time, it would miss the deadline and never close the
-// call.
+// The calls on a connection are flushed one after another, as a batch. A call's deadline
+// can pass while earlier calls are being flushed. If Flush compared the deadline with the
+// batch's start time, it would see the deadline as not yet reached and never close the call.
 func TestStreamWriter_TimerFiresDuringBatch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

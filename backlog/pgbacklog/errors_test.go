@@ -23,7 +23,7 @@ func TestClassifyTxError(t *testing.T) {
 		name    string
 		err     error
 		outcome txOutcome
-		want    error // nil means a non-retryable error
+		want    error // if nil, expect an error that is neither ErrUnavailable nor ErrOutcomeUnknown
 	}{
 		{"no connection", &notSentError{errors.New("connection refused")}, txNotSent, backlog.ErrUnavailable},
 		{"server starting up", &notSentError{serverError("FATAL", "57P03")}, txNotSent, backlog.ErrUnavailable},
@@ -127,7 +127,7 @@ func TestOpen_MissingClientCertificate(t *testing.T) {
 			if err != nil {
 				return
 			}
-			go requireClientCertificate(conn, certSource.TLS.Certificates)
+			go serveMutualTLS(conn, certSource.TLS.Certificates)
 		}
 	}()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
@@ -140,13 +140,14 @@ func TestOpen_MissingClientCertificate(t *testing.T) {
 	}
 }
 
-// requireClientCertificate accepts PostgreSQL's SSLRequest and then fails the handshake.
-func requireClientCertificate(conn net.Conn, certs []tls.Certificate) {
+// serveMutualTLS accepts PostgreSQL's SSLRequest and then runs a TLS handshake that fails
+// unless the client presents a certificate.
+func serveMutualTLS(conn net.Conn, certs []tls.Certificate) {
 	defer conn.Close()
 	if _, err := io.ReadFull(conn, make([]byte, 8)); err != nil { // SSLRequest
 		return
 	}
-	if _, err := conn.Write([]byte("S")); err != nil {
+	if _, err := conn.Write([]byte("S")); err != nil { // "S" means that TLS is supported
 		return
 	}
 	_ = tls.Server(conn, &tls.Config{Certificates: certs, ClientAuth: tls.RequireAnyClientCert}).Handshake()

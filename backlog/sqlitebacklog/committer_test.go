@@ -38,11 +38,11 @@ func (s *pausedStore) pause(t *testing.T) {
 	var err error
 	s.conn, err = s.writer.Conn(t.Context())
 	require.NoError(t, err)
-	t.Cleanup(s.release)
+	t.Cleanup(s.resume)
 }
 
-// release resumes commits. It is idempotent.
-func (s *pausedStore) release() { _ = s.conn.Close() }
+// resume lets commits proceed. It is idempotent.
+func (s *pausedStore) resume() { _ = s.conn.Close() }
 
 func (s *Store) queuedFrames() int {
 	s.committer.queue.Lock()
@@ -93,7 +93,7 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 	require.ErrorIs(t, <-batchAndCloseErrs, context.Canceled)
 	require.ErrorIs(t, <-batchAndCloseErrs, context.Canceled)
 	require.Equal(t, 1, s.queuedFrames())
-	s.release()
+	s.resume()
 	r := awaitResult(t, uncanceledResult)
 	require.NoError(t, r.err)
 	require.EqualValues(t, 1, r.outcome.Position.Sequence)
@@ -168,7 +168,7 @@ func TestCommitter_QueueLimits(t *testing.T) {
 			_, err = s.PublishBatch(t.Context(), []backlog.Publication{p, p})
 			require.ErrorIs(t, err, backlog.ErrPublishQueueFull)
 			acceptedResults = append(acceptedResults, submit(t.Context(), s, p))
-			s.release()
+			s.resume()
 			for i, a := range acceptedResults {
 				r := awaitResult(t, a)
 				require.NoError(t, r.err)
@@ -215,7 +215,7 @@ func TestCommitter_Shutdown(t *testing.T) {
 	}()
 	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)
 	require.ErrorIs(t, awaitResult(t, submit(t.Context(), s, frame("a", "later"))).err, backlog.ErrUnavailable)
-	s.release()
+	s.resume()
 	<-stopDone
 
 	blockedStore, _ := openWithFullBus(t, Config{})
@@ -241,7 +241,7 @@ func TestSubmit_CopiesPublication(t *testing.T) {
 	p.Headers["name"] = "other"
 	epoch = 7
 	*p.Expected = backlog.Expectation{Sequence: 7}
-	s.release()
+	s.resume()
 	require.NoError(t, awaitResult(t, pendingResult).err)
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 1, MaxBytes: 1}})
 	require.NoError(t, err)
@@ -254,7 +254,7 @@ func TestSubmit_CopiesPublication(t *testing.T) {
 func TestCommitter_IsolatesBrokenStream(t *testing.T) {
 	t.Parallel()
 	s := openPaused(t, Config{})
-	s.release()
+	s.resume()
 	publish(t, s, "broken", "1")
 	// Occupy sequence 2, so that the stream's next publish fails with a duplicate key.
 	s.execute(t, `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, payload)
@@ -267,7 +267,7 @@ func TestCommitter_IsolatesBrokenStream(t *testing.T) {
 			brokenResults = append(brokenResults, submit(t.Context(), s, frame("broken", "2")))
 		}
 	}
-	s.release()
+	s.resume()
 	for _, b := range brokenResults {
 		require.ErrorIs(t, awaitResult(t, b).err, backlog.ErrUnavailable)
 	}

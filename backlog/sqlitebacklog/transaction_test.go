@@ -22,12 +22,13 @@ import (
 
 // operation is a publish, an atomic batch or a close.
 type operation struct {
-	batch         []backlog.Publication // a single frame unless atomic
+	batch         []backlog.Publication // has several frames only if atomic is set
 	atomic        bool
 	streamToClose *backlog.StreamName
 }
 
-// randomOperations generates operations that collide on streams and keys.
+// randomOperations generates n operations. They share a few streams and idempotency keys,
+// so that conflicts are frequent.
 func randomOperations(random *rand.Rand, n int) []operation {
 	stream := func() backlog.StreamName { return backlog.StreamName{Channel: fmt.Sprint("s", random.IntN(3))} }
 	publication := func() backlog.Publication {
@@ -150,7 +151,7 @@ func TestTransaction_GroupedMatchesSeparate(t *testing.T) {
 			queued += max(1, len(ops[i].batch))
 			testenv.Eventually(t, "the item is queued", func() bool { return groupedStore.queuedFrames() == queued })
 		}
-		groupedStore.release()
+		groupedStore.resume()
 		for range ops {
 			<-done
 		}
@@ -179,7 +180,7 @@ func publishEphemeral(tb testing.TB, s backlog.Store, channel, payload string) {
 type collectingSink struct {
 	recordingSink
 	list []backlog.Announcement
-	// markerSeen signals that drain's marker has arrived.
+	// markerSeen signals that the marker frame published by drain has arrived.
 	markerSeen chan struct{}
 }
 
@@ -216,7 +217,8 @@ func (s *collectingSink) drain(ctx context.Context, store backlog.Store) ([]back
 	return list, nil
 }
 
-// collectAnnouncements runs the store's bus with a collectingSink and returns its drain function.
+// collectAnnouncements starts collecting the store's announcements. The returned function
+// returns the announcements made since its previous call.
 func collectAnnouncements(t *testing.T, s *Store) (drain func() []backlog.Announcement) {
 	t.Helper()
 	sink := newCollectingSink()
@@ -282,7 +284,7 @@ func TestTransaction_AnnouncementOrder(t *testing.T) {
 			})
 			testenv.Eventually(t, "the item is queued", func() bool { return s.queuedItems() == i+1 })
 		}
-		s.release()
+		s.resume()
 		wg.Wait()
 		require.Equal(t, 1, query[int](t, s.runningStore, "select count(distinct created) from channel_frames"))
 		require.Equal(t, want, summarize(drain()))
@@ -334,8 +336,8 @@ func TestTransaction_RolledBackBatchAnnouncesNothing(t *testing.T) {
 }
 
 // An ephemeral frame is announced unchanged, with the position of the stream's newest
-// durable frame. Reopening the store changes its origin, a number that is part of each
-// new position's epoch. The ephemeral frame must still carry the durable frame's epoch.
+// durable frame. This must hold even after the store is reopened. Reopening changes the
+// store's origin number, so new durable frames would get a different epoch.
 func TestEphemeral_Content(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
@@ -379,23 +381,23 @@ func TestEphemeral_Content(t *testing.T) {
 			t.Errorf("announced %.300q, want %.300q", fmt.Sprintf("%+v", got[0]), fmt.Sprintf("%+v", a))
 		}
 		if want.Position.Sequence != 1 || want.Position.Epoch == state.StreamEpoch^s.origin {
-			t.Errorf("head %v should have the previous origin", want.Position)
+			t.Errorf("head is %v, want sequence 1 in the epoch from before the store was reopened", want.Position)
 		}
 	}
 }
 
 func TestEphemeral_TimestampsAfterClockStep(t *testing.T) {
 	t.Parallel()
-	fake := newFakeClock()
-	s := openRunningWithClock(t, fileConfig(t), &fake.clock)
+	testClock := newFakeClock()
+	s := openRunningWithClock(t, fileConfig(t), &testClock.clock)
 	drain := collectAnnouncements(t, s.Store)
 	publishEphemeral(t, s, "a", "x")
-	fake.advance(time.Minute)
+	testClock.advance(time.Minute)
 	publish(t, s, "a", "1")
 	durableCreated := s.loadOne(t, allFrames(backlog.StreamName{Channel: "a"})).Frames[0].Created
-	fake.step(-time.Hour)
+	testClock.step(-time.Hour)
 	publishEphemeral(t, s, "a", "x")
-	fake.step(2 * time.Hour)
+	testClock.step(2 * time.Hour)
 	publishEphemeral(t, s, "a", "x")
 	var got []time.Duration
 	for _, a := range drain() {
@@ -452,8 +454,8 @@ func TestEphemeral_HubDelivery(t *testing.T) {
 	expectReplay(t, h, "a", 3)
 }
 
-// Binaries older than schema version 3 do not recognize sealed streams. The first seal
-// therefore sets oldest_binary to 3, which prevents them from opening the database.
+// Binaries that predate schema version 3 do not recognize sealed streams. The first seal
+// therefore sets oldest_binary to 3, which stops those binaries from opening the database.
 func TestSeal_LocksOutOlderBinaries(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})

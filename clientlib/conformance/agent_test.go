@@ -24,7 +24,7 @@ const startTimeout = 5 * time.Minute
 // maxLineBytes is large enough for an event with a 1 MiB payload in base64.
 const maxLineBytes = 4 << 20
 
-// message is a command or an event.
+// message is a JSON command sent to an agent, or a JSON event received from an agent.
 type message map[string]any
 
 func (m message) text(field string) string {
@@ -46,7 +46,8 @@ type agent struct {
 	changed chan struct{}        // closed and replaced when an event arrives or err is set
 }
 
-// startAgent starts an agent and connects it to targets. The agent gets one token for each
+// startAgent starts an agent and connects it to the server addresses in targets. If session
+// is true, the client subscribes through the Session RPC. The agent gets one token for each
 // entry in tokenLifetimes.
 func startAgent(t *testing.T, command []string, targets []string, session bool, tokenLifetimes []duration) *agent {
 	t.Helper()
@@ -62,7 +63,7 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 	outputDone := make(chan struct{})
 	go func() {
 		defer close(outputDone)
-		a.end(a.read(stdout))
+		a.setError(a.readEvents(stdout))
 	}()
 	t.Cleanup(func() {
 		a.quit(outputDone)
@@ -89,7 +90,7 @@ func startAgent(t *testing.T, command []string, targets []string, session bool, 
 
 func (a *agent) supports(feature string) bool { return slices.Contains(a.features, feature) }
 
-func (a *agent) read(stdout io.Reader) error {
+func (a *agent) readEvents(stdout io.Reader) error {
 	lines := bufio.NewScanner(stdout)
 	lines.Buffer(nil, maxLineBytes)
 	for lines.Scan() {
@@ -108,7 +109,7 @@ func (a *agent) read(stdout io.Reader) error {
 	return io.EOF
 }
 
-func (a *agent) end(err error) {
+func (a *agent) setError(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.err = err
@@ -163,7 +164,7 @@ func (a *agent) pop(id string) (m message, changed <-chan struct{}, err error) {
 	return nil, a.changed, a.err
 }
 
-// quit checks that the agent exits cleanly on request.
+// quit tells the agent to exit and checks that it exits cleanly.
 func (a *agent) quit(outputDone <-chan struct{}) {
 	_, _ = io.WriteString(a.stdin, `{"op":"quit"}`+"\n")
 	_ = a.stdin.Close()

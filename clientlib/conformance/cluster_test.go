@@ -88,15 +88,15 @@ func (c *cluster) start(t *testing.T) {
 	}
 }
 
-// selectReplicas returns the replicas that a kill or drain step targets.
+// selectReplicas returns the replicas that a test step should kill or drain.
 func (c *cluster) selectReplicas(t *testing.T, step replicaStep, channel string) []*replica {
 	t.Helper()
 	if step.All {
 		return c.running()
 	}
-	// Find the replica to which the client under test is subscribed. Poll, because
-	// another replica may briefly count a subscriber too: runner.awaitReplicas opens
-	// temporary subscriptions.
+	// Find the replica to which the client under test is subscribed. The test runner
+	// opens temporary subscriptions of its own (see runner.awaitReplicas), so poll until
+	// only one replica reports a subscriber.
 	var servingReplicas []*replica
 	testenv.Eventually(t, "exactly one replica to serve scope "+step.Serving, func() bool {
 		servingReplicas = slices.DeleteFunc(c.running(), func(r *replica) bool {

@@ -15,20 +15,20 @@
 //   - the connection breaks because the hub crashed, or because the hub or the worker
 //     froze ([Lost]);
 //   - a subscription gets no response within [Config.AckTimeout] ([NotAcknowledged]);
-//   - the hub ends a subscription for being too slow ([Evicted]).
+//   - the hub ends a subscription because the worker reads too slowly ([Evicted]).
 //
-// Once the local server is ready, new calls go to it and streaming calls on the hub end
+// Once the local server is ready, it receives all new calls. Streaming calls on the hub end
 // with UNAVAILABLE. Clients that resume from their last position, as clientlib does, miss
 // no durable frames. They may miss ephemeral frames, which clientlib reports with a Gap.
 //
 // The Conn stays on the local server until [Conn.ReturnToHub] is called, so an unstable
 // hub causes only one failover per worker.
 //
-// Other errors do not cause a failover. A draining hub is usually being restarted, so calls
-// wait for up to [Config.RestartWait]. A rejected request, or a call that reaches the
-// maximum RPC lifetime, does not indicate a faulty hub. If the hub reports that the
-// database is unavailable, a local server would not help, and the extra connections would
-// slow the recovery.
+// Other errors do not cause a failover. A hub that shuts down gracefully is usually being
+// restarted, so calls wait up to [Config.RestartWait] for it to return. A rejected request,
+// or a call that reaches the maximum RPC lifetime, does not indicate a faulty hub. If the
+// hub reports that the database is unavailable, a local server would not help, and its
+// extra connections would slow the database's recovery.
 //
 // # Database connections
 //

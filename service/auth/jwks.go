@@ -48,13 +48,14 @@ type jwks struct {
 	limiter *rate.Limiter
 	// inFlight is closed when the current fetch ends. It is nil between fetches.
 	inFlight chan struct{}
-	// started and finished count fetches. Fetches are numbered from 1.
-	started, finished uint64
+	// Fetches are numbered from 1. These fields hold the numbers of the last fetch that
+	// started and the last fetch that finished.
+	lastStarted, lastFinished uint64
 	// bypassedLimit is true if the latest fetch was exempt from the rate limit.
-	bypassedLimit bool
-	keys          []Key     // replaced on refresh, never modified in place
-	keysVersion   uint64    // number of the last successful fetch, or 0
-	fetchedAt     time.Time // time of the last successful fetch
+	bypassedLimit  bool
+	keys           []Key     // replaced on refresh, never modified in place
+	lastSuccessful uint64    // number of the last successful fetch, or 0
+	fetchedAt      time.Time // time of the last successful fetch
 }
 
 // newJWKS attempts one fetch and then refreshes in the background until ctx ends.
@@ -67,7 +68,7 @@ func newJWKS(ctx context.Context, address string, logger *slog.Logger) (*jwks, e
 		trigger: make(chan struct{}, 1), stopped: make(chan struct{}),
 		limiter: rate.NewLimiter(rate.Every(jwksMinInterval), 1), failing: true,
 	}
-	j.startLocked()
+	j.markFetchStartedLocked()
 	j.fetch(ctx)
 	go j.run(ctx)
 	return j, nil
@@ -88,20 +89,20 @@ func (j *jwks) matchingKeys(algorithm, kid string) []Key {
 	return matched
 }
 
-func (j *jwks) counters() (started, finished, keysVersion uint64) {
+func (j *jwks) fetchNumbers() (lastStarted, lastFinished, lastSuccessful uint64) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return j.started, j.finished, j.keysVersion
+	return j.lastStarted, j.lastFinished, j.lastSuccessful
 }
 
-// awaitFetch waits for a fetch whose number is higher than lastFinished, and reports
+// awaitFetch waits for a fetch whose number is higher than lastSeen, and reports
 // whether such a fetch completed. It starts a fetch if necessary and if the rate limit
 // allows. Callers share fetches, so canceling ctx ends the wait but not the fetch.
 //
-// followUp is true if the caller has already waited for a fetch that began before its
-// token arrived, and still lacks the token's key.
-func (j *jwks) awaitFetch(ctx context.Context, lastFinished uint64, followUp bool) bool {
-	inFlight, completed := j.startOrJoin(lastFinished, followUp)
+// followUp is true if the caller is waiting for a second time. That happens when the first
+// fetch began before the caller's token arrived and did not return the token's key.
+func (j *jwks) awaitFetch(ctx context.Context, lastSeen uint64, followUp bool) bool {
+	inFlight, completed := j.startOrJoin(lastSeen, followUp)
 	if inFlight == nil {
 		return completed
 	}
@@ -116,31 +117,31 @@ func (j *jwks) awaitFetch(ctx context.Context, lastFinished uint64, followUp boo
 
 // startOrJoin starts a fetch or joins the fetch in flight, and returns a channel that is
 // closed when that fetch ends. It returns nil instead of starting a fetch if a fetch
-// newer than lastFinished has completed or if the rate limit has been reached.
+// newer than lastSeen has completed or if the rate limit has been reached.
 //
-// A follow-up fetch (see awaitFetch) bypasses the rate limit. The issuer may have added
-// the caller's key after the previous fetch began, and an attacker who triggered that
-// fetch must not be able to get a valid token rejected. Two consecutive fetches cannot
+// A follow-up fetch (see awaitFetch) bypasses the rate limit. Otherwise an attacker could
+// use up the limit with a fetch that begins just before the issuer adds a key, and a valid
+// token signed with that key would be rejected. Two consecutive fetches cannot
 // both bypass the limit, because the fetch rate would then be unbounded.
-func (j *jwks) startOrJoin(lastFinished uint64, followUp bool) (inFlight chan struct{}, completed bool) {
+func (j *jwks) startOrJoin(lastSeen uint64, followUp bool) (inFlight chan struct{}, completed bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	if j.inFlight != nil || j.finished > lastFinished {
-		return j.inFlight, j.finished > lastFinished
+	if j.inFlight != nil || j.lastFinished > lastSeen {
+		return j.inFlight, j.lastFinished > lastSeen
 	}
 	bypass := followUp && !j.bypassedLimit
 	if !bypass && !j.limiter.Allow() {
 		return nil, false
 	}
-	j.startLocked()
+	j.markFetchStartedLocked()
 	j.bypassedLimit = bypass
 	j.trigger <- struct{}{} // never blocks: run empties the channel before each fetch
 	return j.inFlight, false
 }
 
-func (j *jwks) startLocked() {
+func (j *jwks) markFetchStartedLocked() {
 	j.inFlight = make(chan struct{})
-	j.started++
+	j.lastStarted++
 	j.bypassedLimit = false
 }
 
@@ -155,9 +156,9 @@ func (j *jwks) run(ctx context.Context) {
 		case <-time.After(j.refreshDelay()):
 			j.mu.Lock()
 			if j.inFlight == nil {
-				j.startLocked()
+				j.markFetchStartedLocked()
 			} else {
-				<-j.trigger // merge with the pending on-demand fetch
+				<-j.trigger // an on-demand fetch is pending, and the fetch below will serve it
 			}
 			j.mu.Unlock()
 		}
@@ -174,24 +175,24 @@ func (j *jwks) refreshDelay() time.Duration {
 
 // fetch refreshes the keys and wakes waiters.
 func (j *jwks) fetch(ctx context.Context) {
-	keys, skipped, err := j.get(ctx)
+	keys, skipped, err := j.download(ctx)
 	if ctx.Err() != nil {
 		return // run closes j.stopped, which wakes the waiters
 	}
-	j.log(ctx, len(keys), skipped, err)
+	j.logFetch(ctx, len(keys), skipped, err)
 	j.failing = err != nil
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.finished = j.started
+	j.lastFinished = j.lastStarted
 	if err == nil {
-		j.keys, j.keysVersion, j.fetchedAt = keys, j.finished, time.Now()
+		j.keys, j.lastSuccessful, j.fetchedAt = keys, j.lastFinished, time.Now()
 	}
 	close(j.inFlight)
 	j.inFlight = nil
 }
 
-// log reports a fetch's result, except for repeated successes.
-func (j *jwks) log(ctx context.Context, keys, skipped int, err error) {
+// logFetch logs the result of a fetch, except for repeated successes.
+func (j *jwks) logFetch(ctx context.Context, keys, skipped int, err error) {
 	j.mu.Lock()
 	lastSuccess := j.fetchedAt
 	j.mu.Unlock()
@@ -208,8 +209,8 @@ func (j *jwks) log(ctx context.Context, keys, skipped int, err error) {
 	}
 }
 
-// get downloads and parses the key set.
-func (j *jwks) get(ctx context.Context) (keys []Key, skipped int, err error) {
+// download retrieves and parses the key set.
+func (j *jwks) download(ctx context.Context) (keys []Key, skipped int, err error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, j.url, http.NoBody)
 	if err != nil {
 		return nil, 0, redactURL(err)

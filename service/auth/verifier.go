@@ -167,12 +167,12 @@ func (v *Verifier) verify(ctx context.Context, token string) (*Identity, error) 
 	// JWKS fetches are numbered from 1. These are the numbers of the latest fetches that
 	// had started, finished and succeeded when the token arrived. Zero means that there was
 	// no such fetch.
-	lastStartedAtArrival, lastFinished, lastSuccessful := v.jwks.counters()
+	lastStartedAtArrival, lastFinished, lastSuccessful := v.jwks.fetchNumbers()
 	identity, keyMissing, err := v.verifyWithoutFetch(token)
 	// Only a fetch that started after the token arrived is sure to include the token's
 	// key. While the key is missing, wait and retry until such a fetch has finished.
 	for followUp := false; keyMissing && lastFinished <= lastStartedAtArrival && v.jwks.awaitFetch(ctx, lastFinished, followUp); followUp = true {
-		_, lastFinished, lastSuccessful = v.jwks.counters()
+		_, lastFinished, lastSuccessful = v.jwks.fetchNumbers()
 		identity, keyMissing, err = v.verifyWithoutFetch(token)
 	}
 	switch {

@@ -31,7 +31,7 @@ func TestStalledSubscriber_DoesNotBlockConnection(t *testing.T) {
 		concurrently(t, len(stalled), func(i int) error { return stalled[i].skipTo(last.Sequence) })
 	}
 	fx.publishAndExpectMarker(testStream, slices.Concat(active, stalled)...)
-	require.Positive(t, fx.replicaB.Hub.Stats().Pages)
+	require.Positive(t, fx.replicaB.Hub.Stats().Pages, "the stalled subscribers must have caught up from the store")
 }
 
 func TestStalledSubscriber_EvictedAfterWriteTimeout(t *testing.T) {
@@ -108,8 +108,8 @@ func TestStalledConnection_IsClosed(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, active)
 }
 
-// The transport keeps an ended call's unread frames in memory, so the call must count
-// toward MaxSubscriptions until the frames are released.
+// After a call ends, the gRPC transport still holds the frames that the client has not
+// read. The call must count toward MaxSubscriptions until that memory is released.
 func TestUnreadCalls_CountTowardMaxSubscriptions(t *testing.T) {
 	parallel(t)
 	const limit = 5
@@ -129,7 +129,8 @@ func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), shortWriteTimeout, shortUnreadTimeout)
 	fx.publishN(testStream, 2, 100_000) // larger than the HTTP/2 stream window, so never fully sent
-	defer repeatInBackground(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })()
+	stopPublishing := repeatInBackground(t, 50*time.Millisecond, func() error { return fx.tryPublish(durable(otherStream, "x")) })
+	defer stopPublishing()
 	connect := func(unreadCalls int) (activeCallEnded <-chan error) {
 		client := dial(t, fx.replicaB.Addr)
 		activeCallEnded = async(fx.subscribeVia(client, live(otherStream)).readToEnd)
@@ -140,5 +141,5 @@ func TestUnreadCalls_LimitedPerConnection(t *testing.T) {
 	requireCode(t, <-aboveLimitEnded, codes.Unavailable)
 	fx.awaitSubscribers(1)
 	time.Sleep(2 * time.Second) // wait for one more UnreadTimeout
-	require.Empty(t, belowLimitEnded)
+	require.Empty(t, belowLimitEnded, "the connection below the limit must stay open")
 }

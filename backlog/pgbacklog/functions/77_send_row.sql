@@ -1,5 +1,5 @@
--- Functions for streaming a table's changes. send_row is the row trigger, and head returns the
--- position at which to subscribe after reading the table.
+-- Functions for streaming a table's changes. send_row is the row trigger, and head() returns
+-- the position at which to subscribe after reading the table.
 
 -- Returns the JSON object p_row with only the keys listed in p_keys. Returns null if p_row is
 -- not an object.
@@ -10,14 +10,15 @@ $$;
 -- Sends one row change. This is the part of send_row that needs the schema owner's privileges.
 -- Unlike internal functions, it has no leading underscore, because applications need EXECUTE on it.
 --
--- An error here would abort the application's write, so a row's values must never cause one.
+-- An error here would abort the application's write, so no row value may cause an error.
 -- If a change exceeds the frame size limit, it is truncated to the source table's primary key
 -- columns. A change that still cannot be sent, for example because its scope is invalid, is
 -- stored in dead_letters. Error: 22023 invalid channel.
 --
 -- send_row can also request truncation, by making "truncated" the first field of the change.
 --
--- The row's values are left out of the NOTIFY payload (by_pointer), because any role can LISTEN.
+-- Any role can LISTEN, so the NOTIFY payload must not contain the row's values. The frame is
+-- therefore sent with by_pointer set, which makes replicas read it from the database instead.
 create or replace function send_change(channel text, scope text, change text, source regclass) returns void
 language plpgsql volatile strict security definer set search_path from current as $$
 declare
@@ -67,10 +68,10 @@ declare
   v_old          jsonb;
   v_new_scope    text;
   v_old_scope    text;
-  v_listed_new   jsonb;
-  v_listed_old   jsonb;
+  v_selected_new jsonb;
+  v_selected_old jsonb;
   v_column       text;
-  v_ignored      text; -- assignment is cheaper than PERFORM, which starts an executor
+  v_ignored      text; -- unused result of send_change; an assignment is cheaper than PERFORM
 begin
   if tg_when <> 'AFTER' or tg_level <> 'ROW' then
     raise exception using errcode = '39P01', message = format('fanfare: trigger %I on %I must be AFTER ... FOR EACH ROW to use send_row', tg_name, tg_table_name);
@@ -97,7 +98,7 @@ begin
         execute format('select $1 || jsonb_build_object(%1$L, ($2).%1$I), $3 || jsonb_build_object(%1$L, ($4).%1$I)', v_column)
            into v_new, v_old using v_new, new, v_old, old;
       exception when data_exception then
-        -- Keep the value as text, since it may be the scope.
+        -- Convert the value to text instead of omitting it, since this may be the scope column.
         execute format('select $1 || jsonb_build_object(%1$L, ($2).%1$I::text), $3 || jsonb_build_object(%1$L, ($4).%1$I::text)', v_column)
            into v_new, v_old using v_new, new, v_old, old;
         if tg_nargs <= 2 or v_column = any (tg_argv[2:]) then
@@ -115,13 +116,14 @@ begin
       raise exception using errcode = '42703', message = format('fanfare: trigger %I on %I names column "%s", which does not exist', tg_name, tg_table_name, tg_argv[i]);
     end if;
     continue when i = 1;
-    -- jsonb_set returns null for the old row of an INSERT and the new row of a DELETE.
-    v_listed_new := jsonb_set(coalesce(v_listed_new, '{}'), tg_argv[i:i], v_new->tg_argv[i]);
-    v_listed_old := jsonb_set(coalesce(v_listed_old, '{}'), tg_argv[i:i], v_old->tg_argv[i]);
+    -- An INSERT has no old row and a DELETE has no new row. The missing row stays null, because
+    -- jsonb_set returns null when given a null value.
+    v_selected_new := jsonb_set(coalesce(v_selected_new, '{}'), tg_argv[i:i], v_new->tg_argv[i]);
+    v_selected_old := jsonb_set(coalesce(v_selected_old, '{}'), tg_argv[i:i], v_old->tg_argv[i]);
   end loop;
   if tg_nargs > 2 then
-    v_new := v_listed_new;
-    v_old := v_listed_old;
+    v_new := v_selected_new;
+    v_old := v_selected_old;
   end if;
 
   if v_new_scope = v_old_scope then

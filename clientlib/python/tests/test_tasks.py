@@ -1,4 +1,4 @@
-"""Tests the task API and the worker of the threaded and asyncio clients against a real server."""
+"""Tests the task API and the worker against a real server, with both the threaded and the asyncio client."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class ThreadedTest(unittest.TestCase):
     def adapt_handler(self, handler: Callable[[Task], object]) -> Any:
         return handler
 
-    def work(self, handler: Callable[[Task], object], lease: float = 3600, **options: Any) -> Any:
+    def start_worker(self, handler: Callable[[Task], object], lease: float = 3600, **options: Any) -> Any:
         worker = self.client.work(
             "c", self.group, self.adapt_handler(handler), lease=lease, poll_interval=0.05, **options
         )
@@ -66,7 +66,7 @@ class ThreadedTest(unittest.TestCase):
             return list(WorkServiceStub(channel).ListTasks(request).tasks)
 
     def states(self) -> list[str]:
-        """Returns each task's state and attempt count."""
+        """Returns each task's state and attempt count, such as "RUNNING 1"."""
         return [f"{pb.TaskState.Name(task.state).split('_')[-1]} {task.attempt}" for task in self.stored_tasks()]
 
     def wait_for_states(self, *states: str) -> None:
@@ -92,7 +92,7 @@ class ThreadedTest(unittest.TestCase):
         self.assertRaisesRegex(TypeError, "payload", self.enqueue, 7)
         self.assertRaisesRegex(InvalidField, "delay", self.enqueue, delay=float("nan"))
         self.assertRaisesRegex(InvalidField, "retry", self.client.fail, 1, "token", permanent=True, release=True)
-        self.assertRaisesRegex(ValueError, "concurrency", self.work, self.blocking_handler, concurrency=0)
+        self.assertRaisesRegex(ValueError, "concurrency", self.start_worker, self.blocking_handler, concurrency=0)
         self.assertRaisesRegex(InvalidField, "group", self.client.work("c", "", self.blocking_handler).wait)
 
     def test_enqueue_is_not_resent(self) -> None:
@@ -110,7 +110,7 @@ class ThreadedTest(unittest.TestCase):
     def test_concurrency(self) -> None:
         for _ in range(8):
             self.enqueue()
-        self.work(self.blocking_handler, concurrency=3)
+        self.start_worker(self.blocking_handler, concurrency=3)
         eventually("three handlers run", lambda: self.started_tasks.qsize() == 3)
         self.assertCountEqual(self.states(), ["RUNNING 1"] * 3 + ["WAITING 0"] * 5)
         self.finish.set()
@@ -124,7 +124,7 @@ class ThreadedTest(unittest.TestCase):
 
         for index, attempts in enumerate((2, 2, 2, 1)):
             self.enqueue(bytes([index]), max_attempts=attempts)
-        self.work(handler)
+        self.start_worker(handler)
         self.wait_for_states("DEAD 1", "WAITING 1", "DEAD 2", "DEAD 1")
         self.assertGreater(self.stored_tasks()[1].due.seconds, time.time() + 3000)
         self.assertRegex(self.stored_tasks()[3].last_error, r"^ValueError: \?x+$")
@@ -132,13 +132,13 @@ class ThreadedTest(unittest.TestCase):
     def test_worker_extends_lease(self) -> None:
         # On a busy machine the short lease can expire before it is extended, so allow many attempts.
         self.enqueue(max_attempts=1000)
-        self.work(lambda task: task.canceled.wait(0.7), lease=0.3)
-        eventually("a handler has outlived two leases", lambda: self.stored_tasks()[0].state == pb.TASK_STATE_COMPLETED)
+        self.start_worker(lambda task: task.canceled.wait(0.7), lease=0.3)
+        eventually("the slow task has completed", lambda: self.stored_tasks()[0].state == pb.TASK_STATE_COMPLETED)
 
     def test_lost_lease_cancels_handler_without_warnings(self) -> None:
         self.enqueue()
         with mock.patch("fanfare._worker.logger") as logger:
-            self.work(self.blocking_handler, lease=9)
+            self.start_worker(self.blocking_handler, lease=9)
             task = self.started_tasks.get(timeout=TIMEOUT)
             self.client.complete(task.id, task.lease_token)
             self.assertTrue(task.canceled.wait(TIMEOUT))
@@ -149,7 +149,7 @@ class ThreadedTest(unittest.TestCase):
 
     def test_unconfirmed_extension_cancels_handler(self) -> None:
         self.enqueue(max_attempts=1000)
-        self.work(self.blocking_handler, lease=0.2)
+        self.start_worker(self.blocking_handler, lease=0.2)
         task = self.started_tasks.get(timeout=TIMEOUT)
         self.proxy.drop_responses = True
         self.assertTrue(task.canceled.wait(TIMEOUT))
@@ -157,18 +157,19 @@ class ThreadedTest(unittest.TestCase):
 
     def test_graceful_stop(self) -> None:
         self.enqueue()
-        worker = self.work(self.blocking_handler, concurrency=4)
+        worker = self.start_worker(self.blocking_handler, concurrency=4)
         self.started_tasks.get(timeout=TIMEOUT)
         worker.stop()
         self.enqueue()
         self.finish.set()
         worker.wait()
         self.assertEqual(self.states()[0], "COMPLETED 1")
-        self.wait_for_states("COMPLETED 1", "WAITING 0")  # the server releases unsent claims in the background
+        # The server may have claimed the second task for this worker. If so, it releases the task in the background.
+        self.wait_for_states("COMPLETED 1", "WAITING 0")
 
     def test_stop_timeout_releases_tasks(self) -> None:
         self.enqueue()
-        worker = self.work(self.blocking_handler, concurrency=2, stop_timeout=0.01)
+        worker = self.start_worker(self.blocking_handler, concurrency=2, stop_timeout=0.01)
         task = self.started_tasks.get(timeout=TIMEOUT)
         worker.stop()
         worker.wait()
@@ -177,15 +178,15 @@ class ThreadedTest(unittest.TestCase):
 
     def test_closing_client_ends_worker(self) -> None:
         self.enqueue()
-        worker = self.work(self.blocking_handler)
+        worker = self.start_worker(self.blocking_handler)
         task = self.started_tasks.get(timeout=TIMEOUT)
         self.client.close()
         worker.wait()
         self.assertTrue(task.canceled.is_set())
 
-    def test_routine_reconnect_logs_at_info_and_precedes_lease_expiry(self) -> None:
+    def test_server_drain_logs_at_info_and_caps_retry_delay(self) -> None:
         self.enqueue()
-        worker = self.work(self.blocking_handler)
+        worker = self.start_worker(self.blocking_handler)
         self.started_tasks.get(timeout=TIMEOUT)
         error = FanfareError(grpc.StatusCode.UNAVAILABLE, "draining", reason="DRAINING", retry_in=7200)
         with self.assertLogs("fanfare", "INFO") as logs:
@@ -196,7 +197,7 @@ class ThreadedTest(unittest.TestCase):
 
     def test_reconnect_keeps_handlers_and_resends_results(self) -> None:
         self.enqueue()
-        self.work(self.blocking_handler, concurrency=2)
+        self.start_worker(self.blocking_handler, concurrency=2)
         self.started_tasks.get(timeout=TIMEOUT)
         self.server.terminate()
         self.server.wait()

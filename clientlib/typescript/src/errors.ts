@@ -51,8 +51,8 @@ export class FanfareError extends Error {
   }
 
   /**
-   * The stream's head for `EXPECTATION_FAILED`, or the original frame's position for
-   * `KEY_CONFLICT`.
+   * If the reason is `EXPECTATION_FAILED`, the stream's newest position. If the reason is
+   * `KEY_CONFLICT`, the position of the frame that first used the idempotency key.
    */
   get position(): Position | undefined {
     const text = this.metadata.head ?? this.metadata.position;
@@ -131,17 +131,17 @@ const typePrefix = 'type.googleapis.com/google.rpc.';
 
 function decodeStatus(encoded: Uint8Array): ErrorDetails {
   const details: ErrorDetails = {};
-  for (const detail of readBytesField(encoded, 3)) {
-    const value = readBytesField(detail, 2)[0] ?? new Uint8Array();
-    switch (readStringField(detail, 1)[0]) {
+  for (const detail of readBytesValues(encoded, 3)) {
+    const value = readBytesValues(detail, 2)[0] ?? new Uint8Array();
+    switch (readStringValues(detail, 1)[0]) {
       case `${typePrefix}ErrorInfo`:
         decodeErrorInfo(value, details);
         break;
       case `${typePrefix}RetryInfo`:
-        details.retryIn = decodeDurationMs(readBytesField(value, 1)[0] ?? new Uint8Array());
+        details.retryIn = decodeDurationMs(readBytesValues(value, 1)[0] ?? new Uint8Array());
         break;
       case `${typePrefix}BadRequest`:
-        details.field = readBytesField(value, 1).flatMap((violation) => readStringField(violation, 1))[0];
+        details.field = readBytesValues(value, 1).flatMap((violation) => readStringValues(violation, 1))[0];
         break;
     }
   }
@@ -149,12 +149,12 @@ function decodeStatus(encoded: Uint8Array): ErrorDetails {
 }
 
 function decodeErrorInfo(encoded: Uint8Array, details: ErrorDetails): void {
-  if (readStringField(encoded, 2)[0] !== 'fanfare.dev') {
-    return; // reasons from other domains have different meanings
+  if (readStringValues(encoded, 2)[0] !== 'fanfare.dev') {
+    return; // this ErrorInfo is not Fanfare's, so its reason is not an ErrorReason
   }
-  details.reason = readStringField(encoded, 1)[0] ?? '';
+  details.reason = readStringValues(encoded, 1)[0] ?? '';
   details.metadata = Object.fromEntries(
-    readBytesField(encoded, 3).map((entry) => [readStringField(entry, 1)[0] ?? '', readStringField(entry, 2)[0] ?? '']),
+    readBytesValues(encoded, 3).map((entry) => [readStringValues(entry, 1)[0] ?? '', readStringValues(entry, 2)[0] ?? '']),
   );
 }
 
@@ -177,7 +177,7 @@ function decodeDurationMs(encoded: Uint8Array): number {
 }
 
 /** Returns every value of a length-delimited field. */
-function readBytesField(encoded: Uint8Array, fieldNumber: number): Uint8Array[] {
+function readBytesValues(encoded: Uint8Array, fieldNumber: number): Uint8Array[] {
   const values: Uint8Array[] = [];
   forEachField(encoded, (field, reader) => {
     if (field !== fieldNumber) {
@@ -189,9 +189,9 @@ function readBytesField(encoded: Uint8Array, fieldNumber: number): Uint8Array[] 
   return values;
 }
 
-function readStringField(encoded: Uint8Array, fieldNumber: number): string[] {
+function readStringValues(encoded: Uint8Array, fieldNumber: number): string[] {
   const decoder = new TextDecoder();
-  return readBytesField(encoded, fieldNumber).map((value) => decoder.decode(value));
+  return readBytesValues(encoded, fieldNumber).map((value) => decoder.decode(value));
 }
 
 /** Calls `read` for each field, and skips the field if `read` returns false. */

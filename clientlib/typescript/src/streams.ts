@@ -45,7 +45,7 @@ export interface Page {
   readonly gap: Gap | undefined;
   /** True if the read skipped frames that are no longer retained. */
   readonly trimmed: boolean;
-  /** The position after which the next page, or a subscription, continues. */
+  /** The position to continue from, either by reading the next page or by subscribing. */
   readonly next: Position;
   /** The stream's newest position. Its epoch and sequence are 0 if the stream does not exist. */
   readonly head: Position;
@@ -71,7 +71,8 @@ export function pageFromProto(response: ReadFramesResponse, after: Position | un
   return {
     frames: response.frames.map(frameFromProto) as DurableFrame[],
     gap: response.gap && gapFromProto(response.gap),
-    // If the page started at frame 1, next.sequence equals the number of frames.
+    // If the page starts at frame 1, next.sequence equals the number of frames in the page.
+    // A larger value means that earlier frames are no longer retained.
     trimmed: startsAtOldest && next.sequence > response.frames.length,
     next,
     head: positionFromProto(response.head),

@@ -33,7 +33,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
-// port selects the port to attack: the server's gRPC or HTTP port, or an edge's HTTP port.
+// port selects the port to attack: the server's gRPC or HTTP port, or the HTTP port of a
+// "fanfare edge" relay.
 type port string
 
 const (
@@ -120,7 +121,7 @@ func (d *deployment) cpuSeconds() float64 {
 	return (userTicks + systemTicks) / ticksPerSecond
 }
 
-// retry calls action until it succeeds, and fails the test if it still fails after 50
+// retry calls action until it succeeds, and fails the test if no call succeeds in 50
 // retries (at least five seconds). Occasional failures are expected on a busy machine:
 // during a connection flood, the server may evict a new connection before the client has
 // sent its request, and a health check may time out.

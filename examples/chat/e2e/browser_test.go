@@ -257,7 +257,7 @@ func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 	page.Wait("another EventSource is connected", "openCount === 1")
 	// Kill the page's replica last, so that the page cannot fail over between the kills.
 	pageReplica := connectedReplica(page)
-	for name := range d.replicas(t) {
+	for name := range d.replicaPIDs(t) {
 		if name != pageReplica {
 			d.kill(t, name)
 		}

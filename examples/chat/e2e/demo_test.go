@@ -83,7 +83,8 @@ func (d *demo) stop() error {
 
 var httpClient = &http.Client{Timeout: testenv.Timeout}
 
-// request returns the response's status code and body. headers are name/value pairs.
+// request sends an HTTP request to the demo and returns the response's status code and
+// body. The headers argument holds alternating names and values.
 func (d *demo) request(t *testing.T, method, path, body string, headers ...string) (int, string) {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), method, d.url+path, strings.NewReader(body))
@@ -136,8 +137,8 @@ func (d *demo) kill(t *testing.T, replica string) {
 	require.Equal(t, http.StatusNoContent, status, body)
 }
 
-// replicas returns the PIDs of the running replicas by name.
-func (d *demo) replicas(t *testing.T) map[string]int {
+// replicaPIDs returns the PIDs of the running replicas by name.
+func (d *demo) replicaPIDs(t *testing.T) map[string]int {
 	t.Helper()
 	_, body := d.request(t, http.MethodGet, "/demo/replicas", "")
 	var states []struct {
@@ -157,12 +158,12 @@ func (d *demo) replicas(t *testing.T) map[string]int {
 func TestDemo_RestartsReplicasAndStopsCleanly(t *testing.T) {
 	d := startDemo(t, "--restart", "10ms")
 	t.Parallel()
-	oldPIDs := d.replicas(t)
+	oldPIDs := d.replicaPIDs(t)
 	require.Len(t, oldPIDs, 3)
 	d.kill(t, "B")
 	var newPIDs map[string]int
 	testenv.Eventually(t, "replica B restarts", func() bool {
-		newPIDs = d.replicas(t)
+		newPIDs = d.replicaPIDs(t)
 		return len(newPIDs) == 3 && newPIDs["B"] != oldPIDs["B"]
 	})
 	require.Equal(t, oldPIDs["A"], newPIDs["A"])

@@ -201,11 +201,11 @@ func TestConsole_CloseStreamNeedsConfirmation(t *testing.T) {
 	page.Click(".stream-head .danger")
 	page.Click("dialog .danger")
 	page.Wait("the closed notice", hasText(".stream-head", "The stream is closed."))
-	page.Wait("the closed entry in the tail", hasText(".tail-list", "The stream was closed after"))
+	page.Wait("the 'closed' notice in the frame list", hasText(".tail-list", "The stream was closed after"))
 	requireFocusRestored()
 	page.Press(kb.Enter)
 	s.publish(textFrame("c", "s", "opened again"))
-	page.Wait("a frame of the new epoch", hasText(".tail-list > li", "opened again"))
+	page.Wait("a frame of the reopened stream", hasText(".tail-list > li", "opened again"))
 	page.Wait("the closed notice to disappear", "!"+hasText(".stream-head", "The stream is closed."))
 	require.True(t, browsertest.Eval[bool](page, `!document.querySelector("dialog")`), "the close button must do nothing on a closed stream")
 	require.Contains(t, page.Text(".tail-list"), "before")
@@ -217,10 +217,10 @@ func TestConsole_SealTrimmedStream(t *testing.T) {
 	s.publish(textFrame("c", "s", "first payload"))
 	s.publish(textFrame("c", "s", "last payload"))
 	page := s.openConsole(browsertest.Start(t), "#/stream?channel=c&scope=s")
-	page.Wait("the trimmed entry in the tail", hasText(".tail-list", "were trimmed"))
+	page.Wait("the 'trimmed' notice in the frame list", hasText(".tail-list", "were trimmed"))
 	page.Click("[name=seal][aria-disabled=false]")
 	page.Click("dialog .danger")
-	page.Wait("the sealed entry in the tail", hasText(".tail-list > li", "The stream was sealed after"))
+	page.Wait("the 'sealed' notice in the frame list", hasText(".tail-list > li", "The stream was sealed after"))
 
 	page.Reload()
 	page.Wait("the sealed notice", hasText(".stream-head", "The stream is sealed."))
@@ -231,7 +231,7 @@ func TestConsole_SealTrimmedStream(t *testing.T) {
 	page.Click("dialog .danger")
 	page.Wait("the close to finish", `!document.querySelector("dialog")`)
 	s.publish(textFrame("c", "s", "opened again"))
-	page.Wait("a frame of the new epoch", hasText(".tail-list > li", "opened again"))
+	page.Wait("a frame of the reopened stream", hasText(".tail-list > li", "opened again"))
 }
 
 func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
@@ -352,8 +352,8 @@ func TestConsole_StopsPollingWhileHidden(t *testing.T) {
 	page.Hide()
 	page.Run("fetches = 0; realFetch = fetch; fetch = (...args) => (fetches++, realFetch(...args)); 0")
 	s.publish(textFrame("c", "s", "second"))
-	// Open a second page as a clock. By the time it has polled repeatedly, the hidden page
-	// would have polled too if polling had not stopped.
+	// Wait until a second, visible page has polled several times. If the hidden page were
+	// still polling, it would have sent a request by then.
 	visiblePage := s.openConsole(browser, "#/streams")
 	visiblePage.Wait("a full poll interval in a visible page", requestCount("/v1/list-streams")+" >= 3")
 	visiblePage.Close()
@@ -385,7 +385,7 @@ func TestConsole_PromptsForTokenWithoutLeakingIt(t *testing.T) {
 	fill(page, "form.publish [name=scope]", "s")
 	fill(page, "form.publish [name=payload]", "with a token")
 	page.Click("form.publish button[type=submit]")
-	page.Wait("the authenticated tail", hasText(".tail-list", "with a token"), "document.querySelector('.tail')?.innerText")
+	page.Wait("the frame published with the token", hasText(".tail-list", "with a token"), "document.querySelector('.tail')?.innerText")
 	page.Reload()
 	page.Wait("the token to survive a reload", hasText(".tail-list", "with a token"))
 	page.Run(`[...document.querySelectorAll("header button")].find((b) => b.innerText === "Sign out").click()`)
@@ -495,8 +495,9 @@ var hostileInput = struct{ channel, scope, eventType, payload string }{
 	payload:   "<script>window.injected=4</script>\x00\x1b[31m\r\n\u202egpj\u2069 <a href='javascript:window.injected=5'>x</a>",
 }
 
-// serveSamples starts a server with ordinary, long, hostile and binary frames, and a dead task.
-func serveSamples(t *testing.T) *server {
+// serveWithSampleData starts a server with ordinary, long, hostile and binary frames,
+// and a dead task.
+func serveWithSampleData(t *testing.T) *server {
 	t.Helper()
 	s := serve(t, memoryStore)
 	for i := range 12 {
@@ -520,7 +521,7 @@ func serveSamples(t *testing.T) *server {
 // (WCAG 2.5.8).
 func TestConsole_FitsPhoneScreen(t *testing.T) {
 	t.Parallel()
-	s := serveSamples(t)
+	s := serveWithSampleData(t)
 	browser := browsertest.Start(t)
 	page := s.openConsole(browser, "")
 	for _, width := range []int{320, 390} {
@@ -582,7 +583,7 @@ const lowContrastJS = `(() => {
 
 func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
 	t.Parallel()
-	s := serveSamples(t)
+	s := serveWithSampleData(t)
 	s.subscribe(clientlib.Stream{Channel: "chat/messages", Scope: "lobby"}, 1)
 	page := s.openConsole(browsertest.Start(t), "")
 	page.EmulateMedia("prefers-color-scheme", "light")
@@ -621,7 +622,7 @@ func TestConsole_ThemesHaveSufficientContrast(t *testing.T) {
 
 func TestConsole_KeyboardNavigation(t *testing.T) {
 	t.Parallel()
-	s := serveSamples(t)
+	s := serveWithSampleData(t)
 	page := s.openConsole(browsertest.Start(t), "#/streams")
 	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 4`)
 	focusedLabel := func() string {
@@ -713,7 +714,7 @@ func TestConsole_RendersWhitespaceAndLongNames(t *testing.T) {
 
 func TestConsole_EscapesUntrustedContent(t *testing.T) {
 	t.Parallel()
-	s := serveSamples(t)
+	s := serveWithSampleData(t)
 	page := s.openConsole(browsertest.Start(t), "#/streams")
 	page.Wait("the list", `document.querySelectorAll(".streams tbody a").length === 4`)
 	page.Wait("the escaped channel", hasText(".streams", hostileInput.channel))

@@ -86,7 +86,7 @@ func newJSONCodec(types vanguard.TypeResolver, discardUnknown bool) vanguard.Cod
 // Unmarshal implements vanguard.Codec. It is called only for requests.
 func (c jsonCodec) Unmarshal(text []byte, message proto.Message) error {
 	if err := c.JSONCodec.Unmarshal(text, message); err != nil {
-		return connectError(malformedRequest(err))
+		return toConnectError(malformedRequestStatus(err))
 	}
 	return nil
 }
@@ -125,7 +125,7 @@ func (r *limitedGzipReader) Read(p []byte) (int, error) {
 	// Read one extra byte to detect oversized input.
 	n, err := r.Reader.Read(p[:min(int64(len(p)), r.remaining+1)])
 	if r.remaining -= int64(n); r.remaining < 0 {
-		return 0, connectError(statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, tooLargeMessage(r.limit)))
+		return 0, toConnectError(statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, tooLargeMessage(r.limit)))
 	}
 	return n, err
 }

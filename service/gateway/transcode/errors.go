@@ -60,13 +60,13 @@ func statusWithReason(code codes.Code, reason, message string) *status.Status {
 	return withDetails
 }
 
-// malformedRequest converts an error from decoding a request to an INVALID_ARGUMENT status.
-func malformedRequest(err error) *status.Status {
+// malformedRequestStatus converts a request decoding error to an INVALID_ARGUMENT status.
+func malformedRequestStatus(err error) *status.Status {
 	if connectErr, ok := errors.AsType[*connect.Error](err); ok {
 		return statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, connectErr.Message())
 	}
-	// In some builds the protobuf module puts non-breaking spaces in its error messages, to
-	// discourage matching on them. Normalize the spaces before the checks below.
+	// In some builds the protobuf module puts non-breaking spaces in its error messages.
+	// Replace them with ordinary spaces, so that the substring checks below work.
 	text := strings.ReplaceAll(err.Error(), "\u00a0", " ")
 	text = strings.TrimSpace(strings.TrimPrefix(text, "proto:"))
 	if len(text) > maxDecodeErrorBytes {
@@ -81,7 +81,7 @@ func malformedRequest(err error) *status.Status {
 	return statusWithReason(codes.InvalidArgument, clientlib.ReasonInvalidField, "malformed request: "+text)
 }
 
-func connectError(st *status.Status) error {
+func toConnectError(st *status.Status) error {
 	e := connect.NewError(connect.Code(st.Code()), errors.New(st.Message()))
 	for _, detail := range st.Details() {
 		if message, ok := detail.(protoadapt.MessageV1); ok {
@@ -141,7 +141,7 @@ func tooLargeMessage(limit int64) string {
 // LimitError reports that a request exceeded one of the HTTP gateway's resource limits.
 type LimitError struct {
 	Limit limits.Limit
-	// Message gives the client the limit's value and the remedy.
+	// Message is sent to the client. It states the limit's value and the remedy.
 	Message string
 }
 
@@ -183,14 +183,15 @@ func limitStatus(limit limits.Limit, cause error) *status.Status {
 	return withDetails
 }
 
-// rejectLimit records err with [RecordLimit] and reports it in the request's protocol.
+// rejectLimit records err with [RecordLimit] and writes it to w in the error format of the
+// request's protocol.
 func (h *Handler) rejectLimit(w http.ResponseWriter, r *http.Request, err error) {
 	limit := RecordLimit(h.config.Rejections, r, callerFrom(r), err)
 	if strings.HasPrefix(r.URL.Path, "/v1/") {
 		RejectLimit(w, limit, err)
 		return
 	}
-	_ = h.rpcErrors.Write(w, r, connectError(limitStatus(limit, err)))
+	_ = h.rpcErrors.Write(w, r, toConnectError(limitStatus(limit, err)))
 }
 
 func writeProblem(w http.ResponseWriter, httpStatus int, p Problem) {
@@ -240,7 +241,7 @@ func withRESTErrors(next http.Handler) http.Handler {
 // request's protocol.
 func withProtocolErrors(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		e := &errorWriter{ResponseWriter: w, plainOnly: true}
+		e := &errorWriter{ResponseWriter: w, plainTextOnly: true}
 		if next.ServeHTTP(e, r); e.status != 0 {
 			writeProblem(w, e.status, e.plainTextProblem())
 		}
@@ -251,21 +252,21 @@ func withProtocolErrors(next http.Handler) http.Handler {
 // through.
 type errorWriter struct {
 	http.ResponseWriter
-	// plainOnly restricts buffering to text/plain errors.
-	plainOnly bool
+	// plainTextOnly restricts buffering to text/plain errors.
+	plainTextOnly bool
 	// status is the HTTP status of the buffered error, or 0.
-	status  int
-	body    bytes.Buffer
-	started bool
+	status      int
+	body        bytes.Buffer
+	wroteHeader bool
 }
 
 // WriteHeader implements http.ResponseWriter.
 func (e *errorWriter) WriteHeader(httpStatus int) {
-	if e.started {
+	if e.wroteHeader {
 		return
 	}
-	e.started = true
-	if httpStatus >= http.StatusBadRequest && (!e.plainOnly || strings.HasPrefix(e.Header().Get("Content-Type"), "text/plain")) {
+	e.wroteHeader = true
+	if httpStatus >= http.StatusBadRequest && (!e.plainTextOnly || strings.HasPrefix(e.Header().Get("Content-Type"), "text/plain")) {
 		e.status = httpStatus
 		return
 	}
@@ -274,7 +275,7 @@ func (e *errorWriter) WriteHeader(httpStatus int) {
 
 // Write implements http.ResponseWriter.
 func (e *errorWriter) Write(p []byte) (int, error) {
-	if e.started = true; e.status == 0 {
+	if e.wroteHeader = true; e.status == 0 {
 		return e.ResponseWriter.Write(p)
 	}
 	e.body.Write(p[:min(len(p), maxErrorBytes-e.body.Len())])

@@ -52,7 +52,7 @@ func (h *Handler) publishRaw(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		// Marshal fails if a string field is not valid UTF-8. The message names that
 		// field.
-		RejectField(w, "", malformedRequest(err).Message())
+		RejectField(w, "", malformedRequestStatus(err).Message())
 		return
 	}
 	r = r.Clone(r.Context())

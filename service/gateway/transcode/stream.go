@@ -78,7 +78,7 @@ func (h *Handler) readStreamRequest(w http.ResponseWriter, r *http.Request) (mes
 		return nil, false
 	}
 	if message, err = h.decodeStreamRequest(r, body); err != nil {
-		_ = h.rpcErrors.Write(w, r, connectError(malformedRequest(err)))
+		_ = h.rpcErrors.Write(w, r, toConnectError(malformedRequestStatus(err)))
 		return nil, false
 	}
 	return message, true

@@ -379,7 +379,7 @@ func (h *Handler) authorize(w http.ResponseWriter, r *http.Request, method Metho
 	}
 	st := status.Convert(err)
 	if !strings.HasPrefix(r.URL.Path, "/v1/") {
-		_ = h.rpcErrors.Write(w, r, connectError(st))
+		_ = h.rpcErrors.Write(w, r, toConnectError(st))
 		return caller, false
 	}
 	httpStatus, ok := authErrorStatuses[st.Code()]

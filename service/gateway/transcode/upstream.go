@@ -115,7 +115,7 @@ func (u *upstream) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		err = validateRequest(r.URL.Path, body)
 	}
 	if err != nil {
-		writeTrailersOnly(w, malformedRequest(err))
+		writeTrailersOnly(w, malformedRequestStatus(err))
 		return
 	}
 	call.forwarded = true

@@ -37,7 +37,8 @@ import (
 const (
 	checkMethod = healthgrpc.Health_Check_FullMethodName
 	watchMethod = healthgrpc.Health_Watch_FullMethodName
-	// In these tests, unaryMethod and streamMethod need a token, which is the identity's name.
+	// In these tests, unaryMethod and streamMethod need a token. A token is simply the name
+	// of the caller's identity.
 	unaryMethod  = healthgrpc.Health_List_FullMethodName
 	streamMethod = "/test.Service/Method"
 	// stillOpen is a placeholder code for a call that has not received a status yet.
@@ -53,17 +54,17 @@ func newTestLimiter(maxConns int) *Limiter {
 	})
 }
 
-// networkListener makes in-memory connections look like TCP, so that the limits apply.
-type networkListener struct{ net.Listener }
+// fakeTCPListener makes in-memory connections look like TCP, so that the limits apply.
+type fakeTCPListener struct{ net.Listener }
 
-func (l networkListener) Accept() (net.Conn, error) {
+func (l fakeTCPListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
-	return networkConn{conn}, err
+	return fakeTCPConn{conn}, err
 }
 
-type networkConn struct{ net.Conn }
+type fakeTCPConn struct{ net.Conn }
 
-func (networkConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
+func (fakeTCPConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
 
 type limitedServer struct {
 	*Limiter
@@ -71,8 +72,8 @@ type limitedServer struct {
 	listener *bufconn.Listener
 }
 
-// authenticate accepts any token as an identity. Two tokens block until the call ends:
-// "unverified" blocks before Admit, and "throttled" blocks after Admit.
+// authenticate accepts any token as an identity. For two special tokens, it blocks until
+// the call ends: for "unverified" before it calls Admit, and for "throttled" afterward.
 func authenticate(ctx context.Context) error {
 	token := metadata.ValueFromIncomingContext(ctx, "token")[0]
 	if callFromContext(ctx).public {
@@ -109,7 +110,7 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 				return err
 			}))...)
 		healthgrpc.RegisterHealthServer(DeferReads(server), health.NewServer())
-		go func() { _ = server.Serve(s.Listener(networkListener{s.listener})) }()
+		go func() { _ = server.Serve(s.Listener(fakeTCPListener{s.listener})) }()
 		defer server.Stop()
 		test(t, s)
 		server.Stop()
@@ -127,7 +128,7 @@ func (s *limitedServer) chargedBytes() int64 {
 }
 
 func (s *limitedServer) rejections(limit limits.Limit) int {
-	synctest.Wait() // an eviction is recorded after the client sees the close
+	synctest.Wait() // the server records an eviction only after it has closed the connection
 	return int(s.config.Rejections.Counts()[limit])
 }
 
@@ -139,8 +140,8 @@ type rawClient struct {
 	token  string
 	calls  uint32
 	// Both maps are keyed by HTTP/2 stream ID.
-	results sync.Map // the call's status code
-	windows sync.Map // the increment of the last WINDOW_UPDATE
+	results       sync.Map // the call's status code
+	windowUpdates sync.Map // the increment of the last WINDOW_UPDATE
 }
 
 func (s *limitedServer) dialWithoutReading(token string, settings ...http2.Setting) *rawClient {
@@ -168,7 +169,7 @@ func (s *limitedServer) dial(token string, settings ...http2.Setting) *rawClient
 func (c *rawClient) record(frame http2.Frame) {
 	switch frame := frame.(type) {
 	case *http2.WindowUpdateFrame:
-		c.windows.Store(frame.StreamID, frame.Increment)
+		c.windowUpdates.Store(frame.StreamID, frame.Increment)
 	case *http2.MetaHeadersFrame:
 		for _, field := range frame.Fields {
 			if code, _ := strconv.Atoi(field.Value); field.Name == "grpc-status" {
@@ -191,7 +192,7 @@ func (c *rawClient) open(method string, headers ...string) (id uint32) {
 	return id
 }
 
-// send writes data to stream id and returns id, so that calls can be nested.
+// send writes data to stream id and returns id, so that tests can write c.result(c.send(...)).
 func (c *rawClient) send(id uint32, data []byte, end bool) uint32 {
 	for len(data) > 0 {
 		n := min(len(data), 16<<10)
@@ -213,7 +214,7 @@ func (c *rawClient) result(id uint32) codes.Code {
 }
 
 func (c *rawClient) windowExtended(id uint32) bool {
-	_, ok := c.windows.Load(id)
+	_, ok := c.windowUpdates.Load(id)
 	return ok
 }
 
@@ -222,7 +223,7 @@ func (c *rawClient) closed() bool {
 	return c.framer.WriteSettingsAck() != nil
 }
 
-// request returns a message with its gRPC prefix and a string of the given size.
+// request returns a length-prefixed gRPC message that contains a string of the given size.
 func request(size int) []byte {
 	body, _ := proto.Marshal(wrapperspb.String(strings.Repeat("x", size)))
 	return append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(body))), body...)
@@ -261,16 +262,16 @@ func TestLimiter_EvictsOldestUnfinishedRequest(t *testing.T) {
 
 func TestLimiter_RequestTimeout(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		c, large := s.dial("a"), request(200<<10)
+		c, largeRequest := s.dial("a"), request(200<<10)
 		stalledCalls := []uint32{
 			c.open(unaryMethod), c.open(watchMethod),
 			c.send(c.open(unaryMethod), request(1), false),
 			c.send(c.open(streamMethod), append(request(1), 0), false),
-			c.send(c.open(streamMethod), large[:100], false),
+			c.send(c.open(streamMethod), largeRequest[:100], false),
 		}
-		healthyCalls := []uint32{c.open(streamMethod), c.send(c.open(streamMethod), large, false), c.send(c.open(watchMethod), request(0), true)}
+		healthyCalls := []uint32{c.open(streamMethod), c.send(c.open(streamMethod), largeRequest, false), c.send(c.open(watchMethod), request(0), true)}
 		c.token = "throttled"
-		healthyCalls = append(healthyCalls, c.send(c.open(unaryMethod), large[:100], false))
+		healthyCalls = append(healthyCalls, c.send(c.open(unaryMethod), largeRequest[:100], false))
 		time.Sleep(requestTimeout)
 		for _, id := range stalledCalls {
 			require.Equal(t, codes.ResourceExhausted, c.result(id), "stream %d", id)
@@ -311,10 +312,10 @@ func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
 			// A small compressed request waits while all decompression slots are taken.
 			decompressions := s.decompressions.addRefs(slotOwner{}, 1)
 			require.True(t, decompressions.TryAcquire(maxDecompressions))
-			small := c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)
-			require.Equal(t, stillOpen, c.result(small))
+			smallCall := c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)
+			require.Equal(t, stillOpen, c.result(smallCall))
 			decompressions.Release(1)
-			require.Equal(t, codes.OK, c.result(small))
+			require.Equal(t, codes.OK, c.result(smallCall))
 
 			// Canceling the first call frees its upload slot for the waiting call.
 			require.NoError(t, c.framer.WriteRSTStream(1, http2.ErrCodeCancel))
@@ -342,8 +343,8 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 	} {
 		for _, limit := range []limits.Limit{limitAnonymousMemory, limitResponseMemory} {
 			withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-				probe, c := s.dial(""), s.dialWithoutReading("a", http2.Setting{ID: http2.SettingInitialWindowSize})
-				check := probe.open(checkMethod)
+				healthClient, c := s.dial(""), s.dialWithoutReading("a", http2.Setting{ID: http2.SettingInitialWindowSize})
+				check := healthClient.open(checkMethod)
 				if limit == limitResponseMemory {
 					c.call(unaryMethod)
 				}
@@ -352,7 +353,7 @@ func TestLimiter_ClosesConnectionThatHoldsMemory(t *testing.T) {
 					attack(c)
 				}
 				require.Equal(t, 1, s.rejections(limit), name)
-				require.Equal(t, codes.OK, probe.result(probe.send(check, request(0), true)), name)
+				require.Equal(t, codes.OK, healthClient.result(healthClient.send(check, request(0), true)), name)
 			})
 		}
 	}
@@ -382,7 +383,7 @@ func TestLimiter_AnonymousConnections(t *testing.T) {
 		admittedClient, unverifiedClient := s.dial("a"), s.dial("unverified")
 		require.Equal(t, codes.OK, admittedClient.call(unaryMethod))
 		unverifiedClient.open(unaryMethod, "x", strings.Repeat("x", 2*unchargedCallBytes))
-		require.Equal(t, stillOpen, unverifiedClient.call(checkMethod), "reading must pause during verification")
+		require.Equal(t, stillOpen, unverifiedClient.call(checkMethod), "the server must stop reading from the connection while it verifies the token")
 		silentConn, err := s.listener.Dial()
 		require.NoError(t, err)
 		defer silentConn.Close()
@@ -397,11 +398,11 @@ func TestLimiter_AnonymousConnections(t *testing.T) {
 
 func TestLimiter_ThrottlesAnonymousConnections(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-		c, probe := s.dial(""), s.dial("")
+		c, healthClient := s.dial(""), s.dial("")
 		start := time.Now()
 		c.send(1, make([]byte, anonymousReadRate/4), false)
 		require.Greater(t, time.Since(start), 100*time.Millisecond)
-		require.Equal(t, codes.OK, probe.call(checkMethod))
+		require.Equal(t, codes.OK, healthClient.call(checkMethod))
 	})
 }
 

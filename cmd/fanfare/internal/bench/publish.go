@@ -68,9 +68,9 @@ type publishResult struct {
 	cpuMicros float64
 }
 
-// publishRateRunner returns a function that measures publishes per second. The targets
-// are ratios of Fanfare's rate to the rates of notifyReference and batchReference. If
-// batchTarget is the zero value, batchReference is not measured.
+// publishRateRunner returns a function that measures publishes per second. notifyTarget is
+// the required ratio of Fanfare's rate to the rate of notifyReference, and batchTarget is
+// the same for batchReference. If batchTarget is zero, batchReference is not measured.
 func publishRateRunner(notifyTarget, batchTarget Target) func(context.Context, *Run) error {
 	return func(ctx context.Context, r *Run) error {
 		results, err := measurePublishRounds(ctx, r, batchTarget.set)
@@ -140,16 +140,16 @@ func measurePublishRounds(ctx context.Context, r *Run, withBatch bool) (*Results
 	}
 	variants := []Variant[publishResult]{{Name: Fanfare, Measure: func(ctx context.Context) (publishResult, error) { return p.run(ctx, r.Time) }}}
 	if r.hasSQLReference() {
-		variants = append(variants, r.insertVariant(notifyReference, "row-notify"))
+		variants = append(variants, r.publishReferenceVariant(notifyReference, "row-notify"))
 		if withBatch {
-			variants = append(variants, r.insertVariant(batchReference, "rows"))
+			variants = append(variants, r.publishReferenceVariant(batchReference, "rows"))
 		}
 	}
 	return MeasureRounds(ctx, r, variants...)
 }
 
-// insertVariant returns a Variant that runs "benchref publish" in the given mode.
-func (r *Run) insertVariant(name, mode string) Variant[publishResult] {
+// publishReferenceVariant returns a Variant that runs "benchref publish" in the given mode.
+func (r *Run) publishReferenceVariant(name, mode string) Variant[publishResult] {
 	args := []string{
 		"publish", "--mode", mode, "--database", r.Database, "--callers", strconv.Itoa(r.Sizes.Callers),
 		"--bytes", strconv.Itoa(r.Sizes.Bytes), "--time", r.Time.String(),
@@ -253,7 +253,7 @@ func (p *publisherPool) run(ctx context.Context, duration time.Duration) (publis
 	if p.server.PID != 0 {
 		result.cpuMicros = micros(after.CPU-before.CPU) / float64(len(allLatencies))
 	}
-	return result, p.check()
+	return result, p.checkSequences()
 }
 
 func micros(d time.Duration) float64 { return float64(d) / float64(time.Microsecond) }
@@ -293,7 +293,7 @@ func (p *publisherPool) runCaller(ctx context.Context, caller int, deadline time
 			return nil, err
 		}
 		latencies = append(latencies, finishedAt.Sub(startedAt))
-		if err := p.record(stream, response); err != nil {
+		if err := p.recordSequence(stream, response); err != nil {
 			return nil, err
 		}
 		if finishedAt.After(deadline) || ctx.Err() != nil {
@@ -302,8 +302,8 @@ func (p *publisherPool) runCaller(ctx context.Context, caller int, deadline time
 	}
 }
 
-// record passes an acknowledged sequence to its stream's checker.
-func (p *publisherPool) record(stream int, response []byte) error {
+// recordSequence passes the sequence number in a publish response to the stream's checker.
+func (p *publisherPool) recordSequence(stream int, response []byte) error {
 	var result fanfarev1.PublishResponse
 	if err := proto.Unmarshal(response, &result); err != nil {
 		return err
@@ -319,8 +319,8 @@ func (p *publisherPool) record(stream int, response []byte) error {
 	return nil
 }
 
-// check verifies the sequences of every stream. No call may be in progress.
-func (p *publisherPool) check() error {
+// checkSequences verifies the sequence numbers of every stream. No call may be in progress.
+func (p *publisherPool) checkSequences() error {
 	for i := range p.streams {
 		if err := p.streams[i].check(); err != nil {
 			return fmt.Errorf("stream %d: %w", i, err)
@@ -329,8 +329,8 @@ func (p *publisherPool) check() error {
 	return nil
 }
 
-// sequenceChecker verifies a stream's acknowledged sequences, which may arrive in any
-// order. It is safe for concurrent use.
+// sequenceChecker verifies the sequence numbers that publishes to one stream returned.
+// The numbers may arrive in any order. It is safe for concurrent use.
 type sequenceChecker struct {
 	mu                  sync.Mutex
 	count, highest, sum uint64

@@ -35,13 +35,13 @@ const (
 // connection holds the flags and RPC state that all client commands share.
 type connection struct {
 	server string
-	// serverCount is the number of times that --server was given.
-	serverCount int
-	token       clientToken
-	timeout     time.Duration
-	progress    callProgress
-	tls         clientTLS
-	// transport is set by dialWith. It is nil for plaintext.
+	// serverFlagCount is the number of times that --server was given.
+	serverFlagCount int
+	token           clientToken
+	timeout         time.Duration
+	progress        callProgress
+	tls             clientTLS
+	// transport holds the TLS credentials, which dialWith loads. It is nil for plaintext.
 	transport credentials.TransportCredentials
 }
 
@@ -58,7 +58,7 @@ type serverFlag struct{ c *connection }
 
 func (f serverFlag) Set(value string) error {
 	f.c.server = value
-	f.c.serverCount++
+	f.c.serverFlagCount++
 	return nil
 }
 
@@ -69,7 +69,7 @@ func (c *connection) addTimeoutFlag(cmd *cobra.Command, timeout time.Duration, u
 	cmd.Flags().DurationVar(&c.timeout, "timeout", timeout, usage+"; 0 disables it")
 }
 
-// dial returns a lazy connection that adds the token to each RPC.
+// dial is like dialWith, but the connection also sends the token with each RPC.
 func (c *connection) dial() (*grpc.ClientConn, error) {
 	if token := c.token.credentials(); token != nil {
 		return c.dialWith(grpc.WithPerRPCCredentials(token))
@@ -77,12 +77,13 @@ func (c *connection) dial() (*grpc.ClientConn, error) {
 	return c.dialWith()
 }
 
-// dialWith validates the flags and returns a lazy connection. It does not add the token.
+// dialWith validates the flags and returns a ClientConn, which connects on its first RPC.
+// Unlike dial, it does not add the token to RPCs.
 func (c *connection) dialWith(options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	if c.timeout < 0 {
 		return nil, usagef("--timeout must not be negative")
 	}
-	if c.serverCount > 1 {
+	if c.serverFlagCount > 1 {
 		return nil, usagef("--server can be given only once")
 	}
 	if err := checkServer(c.server); err != nil {
@@ -120,8 +121,8 @@ func (c *connection) call(ctx context.Context, fn func(context.Context, *grpc.Cl
 
 var errInterrupted = errors.New("interrupted")
 
-// noResponseError means that a request was sent but no response arrived, so it may have
-// taken effect.
+// noResponseError means that a request was sent but no response arrived, so the request
+// may or may not have taken effect.
 type noResponseError struct{ message string }
 
 func (e *noResponseError) Error() string { return e.message }
@@ -248,8 +249,9 @@ func pluralize(n int, noun string) string {
 	return fmt.Sprintf("%d %ss", n, noun)
 }
 
-// usageErrorFromLimitError converts a backlog.LimitError to a usage error. flags maps
-// protocol field names to flag names; unmapped fields are positional arguments.
+// usageErrorFromLimitError converts a backlog.LimitError to a usage error. The flags map gives
+// the flag name for each protocol field. A field that is not in the map is assumed to come
+// from a positional argument.
 func usageErrorFromLimitError(err error, flags map[string]string) error {
 	var limit *backlog.LimitError
 	if !errors.As(err, &limit) {
@@ -324,7 +326,7 @@ func checkServer(server string) error {
 // protocol mismatch and its remedy, or returns "" if it finds none.
 func diagnoseProtocol(ctx context.Context, server string) string {
 	network, address := networkAddress(server)
-	// The RPC's deadline may already have passed.
+	// Ignore the deadline of the failed RPC, which may already have passed.
 	ctx = context.WithoutCancel(ctx)
 	response := probeHTTP2(ctx, network, address)
 	switch {
