@@ -127,12 +127,13 @@ export FANFARE_TEST_GRPCURL ?= $(call prebuilt,grpcurl,grpcurl)
 COMPAT_TOOLS += $(filter $(TOOLS)/%,$(FANFARE_TEST_GRPCURL) $(FANFARE_TEST_HEALTH_PROBE))
 
 # The OpenTelemetry SDKs for the examples in docs/operations/tracing.md.
-export FANFARE_TEST_OTEL_PYTHON := $(TOOLS)/otel-python-1.46.2/packages
+export FANFARE_TEST_OTEL_PYTHON := $(TOOLS)/otel-python-0.67b1/packages
 export FANFARE_TEST_OTEL_NODE := $(TOOLS)/otel-node-2.12.2/node_modules
 COMPAT_TOOLS += $(FANFARE_TEST_OTEL_PYTHON) $(FANFARE_TEST_OTEL_NODE)
 
+# The version of the gRPC instrumentation determines the version of the SDK.
 $(TOOLS)/otel-python-%/packages:
-	clientlib/python/python.sh -m pip install --quiet --disable-pip-version-check --target '$@' opentelemetry-sdk==$*
+	clientlib/python/python.sh -m pip install --quiet --disable-pip-version-check --target '$@' opentelemetry-sdk opentelemetry-instrumentation-grpc==$*
 
 $(TOOLS)/otel-node-%/node_modules:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' @opentelemetry/sdk-trace-node@$*

@@ -61,6 +61,14 @@ class Stub(FanfareServiceStub, WorkServiceStub):
         FanfareServiceStub.__init__(self, channel)
         WorkServiceStub.__init__(self, channel)
         self.check_health = channel.unary_unary("/grpc.health.v1.Health/Check")
+        # The blocking client calls Subscribe as a bidirectional RPC with one request, which is
+        # the same on the wire. OpenTelemetry's gRPC instrumentation would wrap a blocking
+        # server-streaming call in a generator, which cannot be canceled.
+        self.subscribe_bidirectional = channel.stream_stream(
+            "/fanfare.v1.FanfareService/Subscribe",
+            request_serializer=pb.SubscribeRequest.SerializeToString,
+            response_deserializer=pb.SubscribeResponse.FromString,
+        )
 
 
 @contextlib.contextmanager

@@ -543,7 +543,7 @@ class Subscription(SubscriptionBase[_Connection]):
         with self._lock:
             if not self._closing.is_set():
                 self._target_index, connection = self._targets.current(self._group)
-                self._call = connection.stub.Subscribe(request, metadata=metadata)
+                self._call = connection.stub.subscribe_bidirectional(iter([request]), metadata=metadata)
 
     def _receive(self) -> None:
         watchdog, timed_out = self._client._watchdog, False
