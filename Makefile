@@ -40,7 +40,7 @@ llm-stream: build ## Run examples/llm-stream, which streams generated text from 
 clean: ## Remove binaries and downloaded tools
 	rm -rf bin .tools examples/java/target
 
-# Most tests wait on I/O, so run more of them at once than there are cores.
+# Most tests wait on I/O, so use more parallelism than the number of CPU cores.
 GO_TEST := go test -parallel 8 $(TESTFLAGS)
 WITH_POSTGRES := deploy/postgres.sh env
 E2E_PACKAGES = $(sort $(dir $(shell grep -rlE --include='*_test.go' --exclude-dir=.tools --exclude-dir=node_modules '^//go:build.*e2e' .)))

@@ -64,18 +64,18 @@ var (
 	ErrClosed = errors.New("client or publisher is closed")
 	// ErrStreamSealed means that a frame was rejected because its stream is sealed.
 	ErrStreamSealed = errors.New("stream is sealed")
-	// ErrStreamIncomplete means that a [Publisher] did not send a frame that would seal
-	// the stream, because an earlier frame failed. To seal anyway, use
-	// [Client.Publish] or [Client.SealStream].
+	// ErrStreamIncomplete means that a [Publisher] refused to seal a stream because an earlier
+	// frame failed. The sealing frame was not sent. To seal anyway, use [Client.Publish] or
+	// [Client.SealStream].
 	ErrStreamIncomplete = errors.New("stream not sealed because an earlier frame failed")
 	// ErrStreamNotFound means that a stream was never used or has been deleted.
 	ErrStreamNotFound = errors.New("stream not found")
 	// ErrTaskNotOpen means that a task has finished or is not leased to the caller.
 	ErrTaskNotOpen = errors.New("task not open")
-	// ErrLeaseLost is the cause of a handler's cancellation when its lease could not be
-	// extended. Another worker may be running the task.
+	// ErrLeaseLost is the context.Cause of a task handler's context when the task's lease
+	// could not be extended. Another worker may be running the task.
 	ErrLeaseLost = errors.New("task lease lost")
-	// ErrWorkerStopped is the cause of a handler's cancellation when its worker stops.
+	// ErrWorkerStopped is the context.Cause of a task handler's context when the worker stops.
 	ErrWorkerStopped = errors.New("worker stopped")
 )
 
@@ -196,8 +196,8 @@ func validateUTF8(path string, fields ...stringField) *Error {
 
 type stringField struct{ field, value string }
 
-// isPermanent reports whether reconnecting cannot fix the error. UNAUTHENTICATED counts
-// as permanent, so callers must try a token refresh before they call isPermanent.
+// isPermanent reports whether the error would persist after reconnecting. UNAUTHENTICATED
+// counts as permanent, so callers must try a token refresh before they call isPermanent.
 func (e *Error) isPermanent() bool {
 	switch e.Code {
 	case codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated,

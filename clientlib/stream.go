@@ -125,8 +125,8 @@ func (c *Client) ReadFrames(ctx context.Context, stream Stream, options ReadOpti
 	if r.GetGap() != nil {
 		page.Gap = gapFromProto(r.GetGap())
 	}
-	// Sequences start at 1. If the page starts at the oldest retained frame and its last
-	// sequence exceeds its length, earlier frames were trimmed.
+	// Sequence numbers start at 1, so the first page of an untrimmed stream ends at sequence
+	// len(page.Frames). If it ends later, earlier frames were trimmed.
 	startsAtOldest := options.After == nil || page.Gap != nil
 	page.Trimmed = startsAtOldest && page.Next.Sequence > uint64(len(page.Frames))
 	return page, nil

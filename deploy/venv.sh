@@ -6,8 +6,8 @@ set -euo pipefail
 venv=$1
 shift
 mkdir -p "$venv"
-# Open the lock file as descriptor 9, and leave the caller's standard input and output
-# unused.
+# Open the lock file as descriptor 9. Also read from /dev/null and print to standard
+# error, so that pip does not interfere with the caller's standard input and output.
 exec 9>"$venv/lock" </dev/null >&2
 if command -v flock >/dev/null; then flock 9; fi
 if [ -e "$venv/installed" ]; then exit; fi

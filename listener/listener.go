@@ -40,7 +40,8 @@ type Connected struct {
 // Consumer receives the events of one notify channel. Its methods run on the listener's
 // goroutine, one at a time, and must not block.
 type Consumer interface {
-	// OnListen reports a new session. Notifications sent between sessions are lost.
+	// OnListen reports a new session, which lasts until the connection is lost. Notifications
+	// sent between sessions are lost.
 	OnListen(c Connected)
 	// OnNotify delivers notifications in commit order, between OnListen and
 	// OnDisconnect.
@@ -53,9 +54,10 @@ type Consumer interface {
 type State struct {
 	// Session has ID 0 while the listener is down.
 	Session backlog.ListenSession
-	// Since is when the listener went up or down; zero before it was ever up.
+	// Since is when the listener last connected or disconnected. It is zero until the first
+	// connection.
 	Since time.Time
-	// Err is the last error; nil if there was none since the listener went up.
+	// Err is the most recent error. It is reset to nil when the listener connects.
 	Err error
 	// Reconnects counts connections after the first.
 	Reconnects uint64
@@ -83,8 +85,9 @@ type Listener struct {
 	started  bool
 	stopped  bool
 	channels map[string]*registration
-	// dirty means that the session has not applied the latest change to channels or
-	// staleSession. Set it with wakeSessionLocked, which also interrupts the session's wait.
+	// dirty is true if the channels or staleSession field has changed and the session has not
+	// yet acted on the change. Set it with wakeSessionLocked, which also interrupts the
+	// session's wait.
 	dirty               bool
 	interrupt           context.CancelFunc // ends the session's wait for a notification; nil if it is not waiting
 	state               State
@@ -216,8 +219,8 @@ const minRefreshInterval = time.Second
 // RefreshOrigin reconnects in the background if the active session has the given origin.
 // An origin identifies a database history and changes on restart, failover or restore.
 // Call RefreshOrigin when another connection reports a different origin: the database may
-// have been restored, or the session may be on a former primary. Repeated calls with one
-// origin cause at most one reconnect per second.
+// have been restored, or the session may be on a former primary. Repeated calls with the
+// same origin cause at most one reconnect per second.
 func (l *Listener) RefreshOrigin(origin uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -402,11 +405,11 @@ func (l *Listener) channelNames() string {
 	return strings.Join(names, ", ")
 }
 
-// Reconnect delays. A connection that was healthy is replaced immediately, because frames
-// are delayed while the listener is disconnected. After a short-lived connection, the
-// backoff grows up to maxReconnectDelay, and the time that the connection lasted counts
-// toward the delay. This limits the reconnect rate without prolonging outages. Failed
-// attempts back off up to maxDialBackoff.
+// Frames are delayed while the listener is disconnected, so reconnect delays are short:
+//   - If the connection lasted at least Config.HealthyAfter, there is no delay.
+//   - If it was lost sooner, the delay grows exponentially up to maxReconnectDelay. The
+//     connection's uptime is subtracted, because the goal is only to space out reconnects.
+//   - If the attempt to connect failed, the delay grows exponentially up to maxDialBackoff.
 const (
 	minReconnectDelay = 5 * time.Millisecond
 	maxReconnectDelay = 200 * time.Millisecond
@@ -448,11 +451,11 @@ type outage struct {
 
 // keepConnected runs one session after another.
 func (l *Listener) keepConnected(ctx context.Context) error {
-	retries := newReconnectBackoff()
-	var sessionID uint64
+	retryBackoff := newReconnectBackoff()
+	var lastSessionID uint64
 	var lastOutage outage
 	for {
-		uptime, err := l.runSession(ctx, &sessionID, &lastOutage)
+		uptime, err := l.runSession(ctx, &lastSessionID, &lastOutage)
 		var probeErr *ProbeError
 		switch {
 		case ctx.Err() != nil:
@@ -464,7 +467,7 @@ func (l *Listener) keepConnected(ctx context.Context) error {
 			lastOutage = outage{since: time.Now()}
 		}
 		lastOutage.attempts++
-		delay := retries.nextDelay(uptime, l.config.HealthyAfter)
+		delay := retryBackoff.nextDelay(uptime, l.config.HealthyAfter)
 		l.log(slog.LevelWarn, "channel reconnect "+l.channelNames(), "error", err, "attempt", lastOutage.attempts, "retry_in", delay)
 		if !sleep(ctx, delay) {
 			return nil
@@ -485,14 +488,14 @@ func sleep(ctx context.Context, d time.Duration) bool {
 
 // runSession connects and serves until the connection fails. It returns the session's
 // uptime, or -1 if LISTEN never became active.
-func (l *Listener) runSession(ctx context.Context, sessionID *uint64, lastOutage *outage) (time.Duration, error) {
+func (l *Listener) runSession(ctx context.Context, lastSessionID *uint64, lastOutage *outage) (time.Duration, error) {
 	s, err := l.connect(ctx)
 	if err != nil {
 		l.markDown(err)
 		return -1, err
 	}
 	defer s.close()
-	if err := s.begin(ctx, sessionID); err != nil {
+	if err := s.begin(ctx, lastSessionID); err != nil {
 		l.markDown(err)
 		return -1, err
 	}
@@ -504,17 +507,17 @@ func (l *Listener) runSession(ctx context.Context, sessionID *uint64, lastOutage
 }
 
 // begin executes LISTEN, assigns the session ID and notifies consumers.
-func (s *session) begin(ctx context.Context, sessionID *uint64) error {
+func (s *session) begin(ctx context.Context, lastSessionID *uint64) error {
 	if err := s.initialListen(ctx); err != nil {
 		return err
 	}
-	if *sessionID == 0 {
+	if *lastSessionID == 0 {
 		if err := s.runInitialProbe(ctx); err != nil {
 			return err
 		}
 	}
-	*sessionID++
-	s.connected.Session.ID = *sessionID
+	*lastSessionID++
+	s.connected.Session.ID = *lastSessionID
 	s.activateConsumers()
 	s.listener.markUp(s)
 	s.listener.markReady(s)

@@ -33,8 +33,8 @@ type transaction struct {
 	announcements []backlog.Announcement
 	changedTasks  bool
 
-	// inAtomicBatch is true while applying an atomic batch. undo then holds a copy of each
-	// row before each change.
+	// inAtomicBatch is true while applying an atomic batch. During the batch, a row is copied
+	// to the undo slice before every change, so that the batch can be rolled back.
 	inAtomicBatch bool
 	undo          []streamRow
 }
@@ -54,11 +54,11 @@ type keyName struct {
 type keyRow struct {
 	digest    []byte
 	position  backlog.Position
-	generated bool // set only for new rows
+	generated bool // a client library generated the key; set only for rows added by this transaction
 }
 
-// trimEvery is the number of frames between trims of a stream, which amortizes the cost
-// of deleting.
+// trimEvery is the number of frames published to a stream between trims. Deleting old
+// frames in batches is cheaper than deleting one per publish.
 const trimEvery = 64
 
 // begin resets t for reuse.
@@ -111,7 +111,7 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 	if err != nil {
 		return nil, err
 	}
-	// Check the key first: a retry gets its original result even if the stream has
+	// Check the idempotency key first: a retry gets its original result even if the stream has
 	// advanced or ended.
 	if p.digest != nil {
 		keyRecord, err := t.lookupKey(ctx, keyName{p.Stream, p.IdempotencyKey})
@@ -132,7 +132,7 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 		t.applyEphemeral(row, p)
 		return nil, nil
 	}
-	head := row.expectedHead()
+	head := row.headForExpectation()
 	if e := p.Expected; e != nil && (e.Sequence != head.Sequence || e.Epoch != nil && *e.Epoch != head.Epoch) {
 		return &backlog.ExpectationError{Head: head}, nil
 	}
@@ -146,7 +146,7 @@ func (t *transaction) applyPublication(ctx context.Context, p *publication) (rej
 // appendFrame assigns the stream's next sequence number to p.
 func (t *transaction) appendFrame(row *streamRow, p *publication) {
 	t.saveUndo(row)
-	t.open(row)
+	t.ensureOpen(row)
 	row.head++
 	row.headOrigin = int64(t.store.origin)
 	row.storedBytes += int64(len(p.Payload))
@@ -170,7 +170,7 @@ func (t *transaction) appendFrame(row *streamRow, p *publication) {
 func (t *transaction) applyEphemeral(row *streamRow, p *publication) {
 	if !row.exists || row.closed || !row.ephemeral {
 		t.saveUndo(row)
-		t.open(row)
+		t.ensureOpen(row)
 		row.ephemeral, row.fullUpdate = true, true
 		row.touch(t.now)
 	}
@@ -182,8 +182,8 @@ func (t *transaction) applyEphemeral(row *streamRow, p *publication) {
 	t.announce(backlog.AnnounceEphemeral, row, p, max(row.updated, t.now))
 }
 
-// open creates or reopens the stream if necessary.
-func (t *transaction) open(row *streamRow) {
+// ensureOpen creates or reopens the stream if necessary.
+func (t *transaction) ensureOpen(row *streamRow) {
 	switch origin := int64(t.store.origin); {
 	case !row.exists:
 		row.create(origin, t.now)
@@ -260,7 +260,8 @@ func (t *transaction) rollbackTo(to savepoint) {
 	t.retired, t.announcements = t.retired[:to.retired], t.announcements[:to.announcements]
 }
 
-// saveUndo must be called before a publication changes row.
+// saveUndo saves a copy of row for rollbackTo. It must be called before a publication
+// changes row.
 func (t *transaction) saveUndo(row *streamRow) {
 	if t.inAtomicBatch {
 		t.undo = append(t.undo, *row)
@@ -293,7 +294,7 @@ func (t *transaction) applySeal(ctx context.Context, request *sealRequest) error
 	}
 	request.outcome.AlreadySealed = row.sealed
 	if !row.sealed {
-		t.open(row)
+		t.ensureOpen(row)
 		t.seal(row)
 	}
 	request.outcome.Last = row.position()
@@ -339,10 +340,10 @@ func (t *transaction) lookupKey(ctx context.Context, name keyName) (keyRow, erro
 	if err != nil || values == nil {
 		return keyRow{}, err
 	}
-	digest, ok := values[0].([]byte)
-	epoch, ok1 := values[1].(int64)
-	sequence, ok2 := values[2].(int64)
-	if !ok || !ok1 || !ok2 {
+	digest, digestOK := values[0].([]byte)
+	epoch, epochOK := values[1].(int64)
+	sequence, sequenceOK := values[2].(int64)
+	if !digestOK || !epochOK || !sequenceOK {
 		return keyRow{}, fmt.Errorf("idempotency_keys row has unexpected types %T, %T and %T", values[0], values[1], values[2])
 	}
 	keyRecord := keyRow{digest: digest, position: backlog.Position{Epoch: uint64(epoch), Sequence: uint64(sequence)}}
@@ -423,7 +424,7 @@ type streamRow struct {
 	head, headOrigin               int64
 	floor, floorOrigin             int64 // floor is the highest deleted sequence
 	closed, everClosed, ephemeral  bool
-	sealed, hasPrevious            bool
+	sealed, hasPreviousEpoch       bool
 	storedBytes                    int64
 	created, updated, closedAt     int64 // closedAt is null unless closed
 
@@ -453,7 +454,7 @@ func readRow(ctx context.Context, s *statements, name backlog.StreamName) (*stre
 		}
 	}
 	r.exists, r.stored = true, true
-	r.streamID, r.epoch, r.previousEpoch, r.hasPrevious = n[0], n[1], n[2], values[2] != nil
+	r.streamID, r.epoch, r.previousEpoch, r.hasPreviousEpoch = n[0], n[1], n[2], values[2] != nil
 	r.head, r.headOrigin, r.floor, r.floorOrigin, r.initialHead = n[3], n[4], n[5], n[6], n[3]
 	r.closed, r.everClosed, r.ephemeral, r.sealed = n[7] != 0, n[8] != 0, n[9] != 0, n[14] != 0
 	r.storedBytes, r.created, r.updated, r.closedAt = n[10], n[11], n[12], n[13]
@@ -474,7 +475,7 @@ func (r *streamRow) write(ctx context.Context, s *statements) error {
 		statement = s.insertStream
 	}
 	var previous, closedAt driver.Value
-	if r.hasPrevious {
+	if r.hasPreviousEpoch {
 		previous = r.previousEpoch
 	}
 	if r.closed {
@@ -492,9 +493,9 @@ func (r *streamRow) position() backlog.Position {
 	return backlog.Position{Epoch: uint64(r.epoch ^ r.headOrigin), Sequence: uint64(r.head)}
 }
 
-// expectedHead returns the position that an Expectation must match: the head, or the zero
-// position if the stream is closed or does not exist.
-func (r *streamRow) expectedHead() backlog.Position {
+// headForExpectation returns the position that a conditional publish must expect: the
+// head, or the zero position if the stream is closed or does not exist.
+func (r *streamRow) headForExpectation() backlog.Position {
 	if r.closed || r.head == 0 && !r.ephemeral {
 		return backlog.Position{}
 	}
@@ -508,7 +509,7 @@ func (r *streamRow) create(origin, now int64) {
 }
 
 func (r *streamRow) reopen(origin int64) {
-	r.previousEpoch, r.hasPrevious = r.epoch, true
+	r.previousEpoch, r.hasPreviousEpoch = r.epoch, true
 	r.closed = false
 	r.startEpoch(origin)
 }

@@ -28,13 +28,13 @@ type relay struct {
 	handler *Handler
 	stream  clientlib.Stream
 
-	// refs, linger and cancel are guarded by Handler.mu.
-	refs   int
-	linger *time.Timer
-	cancel context.CancelFunc
+	// refs, lingerTimer and cancel are guarded by Handler.mu.
+	refs        int
+	lingerTimer *time.Timer
+	cancel      context.CancelFunc
 
-	// queued is true while the relay is in the handler's waitQueue. This field is guarded by
-	// the waitQueue's mutex.
+	// queued is true while the relay is in the handler's waitQueue, waiting for memory. This
+	// field is guarded by the waitQueue's mutex.
 	queued bool
 
 	mu   sync.RWMutex // guards the fields below
@@ -53,8 +53,8 @@ type relay struct {
 	position clientlib.Position
 	// oldest is the oldest replayable sequence, as last reported by the server.
 	oldest uint64
-	// closedHead is the head of a closed stream while the relay waits for it to reopen,
-	// and zero otherwise.
+	// closedHead is the stream's last position before it was closed. It is zero unless the
+	// relay is waiting for the stream to reopen.
 	closedHead clientlib.Position
 	// ephemeral is true once the stream is known to carry ephemeral frames.
 	ephemeral bool
@@ -71,15 +71,15 @@ type relay struct {
 	// reads holds the running and queued backlog reads, keyed by their start point.
 	reads     map[start]*readQueue
 	updatedAt time.Time
-	// confirmedThrough is the number of the latest HTTP request (see cursor.requestNumber)
-	// for which the relay is known to be up to date: the relay has received every frame
-	// committed before that request arrived.
+	// The handler numbers HTTP requests in order of arrival. A request is confirmed once the
+	// relay is known to have received every frame committed before the request arrived.
+	// confirmedThrough is the highest confirmed request number.
 	confirmedThrough uint64
-	// confirmedState is the stream's state as reported by a server after request number
-	// confirmedThrough arrived.
+	// confirmedState is the stream's state as a server reported it for the latest
+	// confirmation.
 	confirmedState *clientlib.Subscribed
-	// unconfirmed holds the waiting cursors whose requestNumber is above
-	// confirmedThrough. It is nil unless runConfirmations is running.
+	// unconfirmed holds the cursors that are waiting for their requests to be confirmed. It is
+	// nil unless runConfirmations is running.
 	unconfirmed map[*cursor]struct{}
 
 	// watchersMu guards watchers. It is separate from mu so that woken cursors can read
@@ -113,10 +113,10 @@ func (r *relay) run(ctx context.Context) {
 
 func (r *relay) sealedLocked() bool { return r.closedEvent != nil && r.closedEvent.kind == kindSealed }
 
-// expireIfUnsealed stops the relay if it has cached a sealed stream, but state shows that
-// the stream is no longer sealed at the same position. It reports whether the cache was
-// stale. The check is needed because a seal ends the upstream subscription, so the relay
-// is not notified if the stream is later closed or removed.
+// expireIfUnsealed compares a cached seal with the stream's current state. If the stream
+// is no longer sealed at the same position, it stops the relay and returns true. The check
+// is needed because a seal ends the upstream subscription, so the relay is not notified if
+// the stream is later closed or removed.
 func (r *relay) expireIfUnsealed(state *clientlib.Subscribed) bool {
 	r.mu.RLock()
 	stale := r.sealedLocked() && (!state.Sealed || state.Head != r.closedEvent.position)
@@ -223,7 +223,8 @@ func (r *relay) startSegmentLocked(position, head clientlib.Position) {
 	r.ring.startSegment(position, !r.closedHead.IsZero())
 }
 
-// setListeningLocked adds a status event for each change except the initial connect.
+// setListeningLocked sets r.listening and reports any change to clients with a status
+// event. The initial change to true is not reported.
 func (r *relay) setListeningLocked(listening bool) {
 	if r.listening == listening {
 		return
@@ -241,8 +242,8 @@ func (r *relay) addLocked(e *entry) {
 	r.trimLocked(previousBytes)
 }
 
-// trimLocked enforces RelayBytes and updates the handler's total. previousBytes is the
-// ring's size before it grew.
+// trimLocked shrinks the ring to Config.RelayBytes and updates the handler's total of
+// cached bytes. previousBytes is the ring's size before it grew.
 func (r *relay) trimLocked(previousBytes int) {
 	r.ring.trim(r.handler.config.RelayBytes)
 	r.handler.relayBytes.Add(int64(r.ring.bytes - previousBytes))
@@ -353,9 +354,9 @@ func (h *Handler) evictLingeringLocked() bool {
 // stopLinger cancels the relay's idle expiry. The caller must hold Handler.mu.
 func (r *relay) stopLinger() {
 	delete(r.handler.lingering, r)
-	if r.linger != nil {
-		r.linger.Stop()
-		r.linger = nil
+	if r.lingerTimer != nil {
+		r.lingerTimer.Stop()
+		r.lingerTimer = nil
 	}
 }
 
@@ -370,7 +371,7 @@ func (h *Handler) release(r *relay) {
 	}
 	if unused && !ended {
 		h.lingering[r] = struct{}{}
-		r.linger = time.AfterFunc(h.config.Linger, func() { h.expire(r) })
+		r.lingerTimer = time.AfterFunc(h.config.Linger, func() { h.expire(r) })
 	}
 	h.mu.Unlock()
 	if unused && ended {

@@ -139,8 +139,9 @@ func TestPgBouncer_RejectsListenInTransactionMode(t *testing.T) {
 	}
 }
 
-// Repeated pgbacklog.Admit calls reuse the pooler's server connections, so a prepared
-// statement left by one call would make a later call fail.
+// pgbacklog.Admit checks that the database has room for another process's connections.
+// Repeated calls reuse the pooler's server connections, so a prepared statement left by
+// one call would make a later call fail.
 func TestPgBouncer_AdmitLeavesNoPreparedStatements(t *testing.T) {
 	t.Parallel()
 	cfg := pgbacklog.Config{URL: startPgBouncer(t, "OLD", "transaction", pgtest.NewDatabase(t))}
@@ -150,8 +151,8 @@ func TestPgBouncer_AdmitLeavesNoPreparedStatements(t *testing.T) {
 }
 
 // startPgBouncer starts a pooler in front of a database and returns the pooler's URL.
-// version is "OLD" or "NEW" and selects the PgBouncer release. Round-robin assignment of
-// server connections exposes any reliance on session state.
+// version is "OLD" or "NEW" and selects the PgBouncer release. The pooler assigns server
+// connections round-robin, so that tests fail if Fanfare relies on session state.
 func startPgBouncer(t *testing.T, version, mode, databaseURL string) string {
 	t.Helper()
 	binary := os.Getenv("FANFARE_TEST_PGBOUNCER_" + version)

@@ -22,7 +22,7 @@ func sessionClient(t *testing.T, replica *servicetest.Replica) fanfarev1.Fanfare
 	return client
 }
 
-// sessionCall is a Session call for tests that inspect the protocol itself.
+// sessionCall is a raw Session RPC, for tests that inspect individual responses.
 type sessionCall struct {
 	t      *testing.T
 	call   fanfarev1.FanfareService_SessionClient
@@ -121,7 +121,7 @@ func (s *sessionCall) subscribe(requests ...*fanfarev1.SubscribeRequest) {
 // requireSessionResumes opens a new session that continues each subscription of oldSession
 // after its last received frame. It checks that the two sessions together received every
 // frame. oldSession must have subscribed with liveRequests(streams).
-func (fx *fixture) requireSessionResumes(oldSession *sessionCall, streams, frames int) {
+func (fx *fixture) requireSessionResumes(oldSession *sessionCall, streams, framesPerStream int) {
 	fx.t.Helper()
 	newSession := fx.openSession(fx.replicaA.Client)
 	newSession.subscribe(makeSlice(streams, func(i int) *fanfarev1.SubscribeRequest {
@@ -132,7 +132,7 @@ func (fx *fixture) requireSessionResumes(oldSession *sessionCall, streams, frame
 		return after(nthStream(i), position)
 	})...)
 	for id := 1; id <= streams; id++ {
-		require.Equal(fx.t, makeSlice(frames, strconv.Itoa), payloads(slices.Concat(oldSession.frames[id], newSession.frames[id])))
+		require.Equal(fx.t, makeSlice(framesPerStream, strconv.Itoa), payloads(slices.Concat(oldSession.frames[id], newSession.frames[id])))
 	}
 }
 
@@ -203,7 +203,7 @@ func TestSession_SharedFramesAreSentOnce(t *testing.T) {
 	const subscriptions, frames = 200, 6
 	session := fx.openSession(fx.replicaB.Client)
 	session.subscribe(slices.Repeat([]*fanfarev1.SubscribeRequest{live(testStream)}, subscriptions)...)
-	deliver := func(frame *fanfarev1.FrameInput) {
+	publishAndReceive := func(frame *fanfarev1.FrameInput) {
 		want := len(session.frames[1]) + 1
 		fx.publish(frame)
 		for id := 1; id <= subscriptions; id++ {
@@ -212,12 +212,12 @@ func TestSession_SharedFramesAreSentOnce(t *testing.T) {
 			}
 		}
 	}
-	deliver(durable(testStream, "first"))
+	publishAndReceive(durable(testStream, "first"))
 	require.EqualValues(t, subscriptions, fx.getStream(testStream).GetSubscribers())
 	session.frameMessages = 0
 	for _, size := range []int{1, 3000, 200_000} {
-		deliver(durable(testStream, paddedNumber(0, size)))
-		deliver(ephemeral(testStream, paddedNumber(0, size)))
+		publishAndReceive(durable(testStream, paddedNumber(0, size)))
+		publishAndReceive(ephemeral(testStream, paddedNumber(0, size)))
 	}
 	require.Equal(t, frames, session.frameMessages)
 }

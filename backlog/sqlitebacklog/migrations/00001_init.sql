@@ -3,9 +3,9 @@
 
 -- +goose Up
 
--- Store-wide settings, in a single row. Frames that have left the backlog are kept until
--- they are older than the grace period, unless a stream has so many of them that it
--- exceeds grace_rows or grace_bytes.
+-- Store-wide settings, in a single row. A frame that has left the backlog is kept until it
+-- is older than the grace period, so that slow subscribers can still read it. grace_rows
+-- and grace_bytes limit how much of this extra data a stream may keep.
 create table settings (
   only_row           integer primary key check (only_row = 1),
   schema_version     integer not null,
@@ -30,9 +30,9 @@ create table policies (
   check (channel <> '' or prefix = 1)
 ) strict, without rowid;
 
--- An origin is a number that identifies the database history in which a frame was written.
--- It distinguishes a frame that was lost in a restore from a new frame with the same
--- sequence.
+-- One row per stream. An origin (see head_origin and floor_origin) is a number that
+-- changes whenever the database may have lost recent writes. It distinguishes a frame that
+-- was lost in a restore from a new frame with the same sequence.
 create table streams (
   channel        text    not null,
   scope          text    not null,

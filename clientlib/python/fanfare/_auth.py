@@ -26,7 +26,7 @@ class TokenCache:
     def __init__(self) -> None:
         self._latest_token = ""
 
-    def newer_than(self, rejected_token: str) -> Optional[str]:
+    def replacement_for(self, rejected_token: str) -> Optional[str]:
         """Returns the cached token if another call has replaced ``rejected_token``."""
         if rejected_token and self._latest_token != rejected_token:
             return self._latest_token

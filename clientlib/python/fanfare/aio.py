@@ -323,7 +323,7 @@ class Client(ClientBase[_Connection]):
         if self._token_lock is None:
             self._token_lock = asyncio.Lock()
         async with self._token_lock:
-            token = self._token_cache.newer_than(auth.rejected_token)
+            token = self._token_cache.replacement_for(auth.rejected_token)
             if token is None:
                 try:
                     token = await self._fetch_token(bool(auth.rejected_token))

@@ -418,7 +418,7 @@ class Client(ClientBase[_Connection]):
         if self._token is None:
             return auth.metadata(None)
         with self._token_lock:
-            token = self._token_cache.newer_than(auth.rejected_token)
+            token = self._token_cache.replacement_for(auth.rejected_token)
             if token is None:
                 try:
                     token = self._token(bool(auth.rejected_token))

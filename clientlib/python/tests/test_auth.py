@@ -27,7 +27,7 @@ UNAUTHENTICATED = grpc.StatusCode.UNAUTHENTICATED
 
 
 class AuthService(rpc.FanfareServiceServicer):
-    """Accepts "token 1" until `expire` ends its subscriptions, then accepts "token 2"."""
+    """Accepts "token 1" at first. Calling `expire` ends open subscriptions and switches to "token 2"."""
 
     def __init__(self) -> None:
         self.valid_token = "token 1"
@@ -147,12 +147,12 @@ class TokenTest(unittest.TestCase):
         self.assertEqual(self.server.auth_headers, ["Bearer token 1"] * 5 + ["Bearer token 2"] * 5)
 
     def test_subscription_retries_failed_callback(self) -> None:
-        fail = True
+        fail_next_call = True
 
         def source(refresh: bool) -> str:
-            nonlocal fail
-            if fail:
-                fail = False
+            nonlocal fail_next_call
+            if fail_next_call:
+                fail_next_call = False
                 raise ConnectionError("issuer unavailable")
             return "token 1"
 

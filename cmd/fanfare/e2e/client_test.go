@@ -96,8 +96,8 @@ complete_words fanfare strea
 		bash.Dir = dir
 		bash.Env = append(os.Environ(), "FANFARE_TEST_BINARY="+testenv.Build(t, "cmd/fanfare"), "FANFARE_SERVER="+address)
 		words = strings.Fields(output(t, bash))
-		// Two of the completions need no server. If only those appear, the channel lookup
-		// timed out, so try again.
+		// The completions "live" and "streams" need no server. If only those two appear, the
+		// channel lookup timed out, so try again.
 		return len(words) != 2
 	})
 	require.Equal(t, []string{"chat/messages", "live", "streams"}, words)

@@ -50,8 +50,7 @@ func (h *Handler) publishRaw(w http.ResponseWriter, r *http.Request) {
 		EventType: query.Get("event_type"), Seal: query.Get("seal") == "true", Ephemeral: query.Get("ephemeral") == "true",
 	}})
 	if err != nil {
-		// Marshal fails if a string field is not valid UTF-8. The message names that
-		// field.
+		// Marshal fails if a string field is not valid UTF-8. The error message names that field.
 		RejectField(w, "", malformedRequestStatus(err).Message())
 		return
 	}
@@ -61,7 +60,7 @@ func (h *Handler) publishRaw(w http.ResponseWriter, r *http.Request) {
 	r.Header.Set("Content-Type", "application/json")
 	r.Header.Del("Accept-Encoding")
 	r.Header.Del("Connect-Protocol-Version")
-	callStateFrom(r.Context()).needsValidation = false // only binary requests need it, and the body is now JSON
+	callStateFrom(r.Context()).needsValidation = false // only binary protobuf bodies need validation
 	response := &bufferedResponse{header: w.Header(), status: http.StatusOK}
 	h.rest.ServeHTTP(response, r)
 	writeRawResponse(w, response)
@@ -102,8 +101,8 @@ func parseRawURL(u *url.URL) (query url.Values, field string, err error) {
 	return query, "", nil
 }
 
-// writeRawResponse writes the response of Publish with the position as EPOCH-SEQUENCE.
-// Error responses are passed through unchanged.
+// writeRawResponse writes the Publish response as JSON, with the position formatted as an
+// EPOCH-SEQUENCE string. Error responses are passed through unchanged.
 func writeRawResponse(w http.ResponseWriter, response *bufferedResponse) {
 	var published fanfarev1.PublishResponse
 	if response.status != http.StatusOK || protojson.Unmarshal(response.Bytes(), &published) != nil {

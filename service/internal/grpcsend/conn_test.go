@@ -30,8 +30,8 @@ func isClosed(c *Conn) bool {
 	}
 }
 
-// respond runs a unary call through LimitUnread and encodes its response.
-func respond(ctx context.Context, c *Conn, text string) (mem.BufferSlice, error) {
+// encodedResponse runs a unary call through LimitUnread and returns the encoded response.
+func encodedResponse(ctx context.Context, c *Conn, text string) (mem.BufferSlice, error) {
 	response, err := c.LimitUnread(ctx, nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil }, func() {})
 	if err != nil {
 		return nil, err
@@ -43,17 +43,17 @@ func TestConn_LimitUnreadWaitsForSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestConn()
 		for range MaxUnreadResponses {
-			data, err := respond(t.Context(), c, "x")
+			data, err := encodedResponse(t.Context(), c, "x")
 			require.NoError(t, err)
 			time.AfterFunc(time.Minute, data.Free) // the client reads after a minute
 		}
 		start := time.Now()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := respond(ctx, c, "x")
+		_, err := encodedResponse(ctx, c, "x")
 		require.Equal(t, codes.DeadlineExceeded, status.Code(err))
 
-		data, err := respond(t.Context(), c, "x")
+		data, err := encodedResponse(t.Context(), c, "x")
 		require.NoError(t, err)
 		data.Free()
 		require.Equal(t, time.Minute, time.Since(start))
@@ -63,11 +63,11 @@ func TestConn_LimitUnreadWaitsForSlot(t *testing.T) {
 func TestConn_LimitUnreadReleasesSlot(t *testing.T) {
 	c := newTestConn()
 	for _, text := range []string{"x", ""} {
-		data, err := respond(t.Context(), c, text)
+		data, err := encodedResponse(t.Context(), c, text)
 		require.NoError(t, err)
 		data.Free()
 	}
-	_, err := respond(t.Context(), c, "\xff")
+	_, err := encodedResponse(t.Context(), c, "\xff")
 	require.Error(t, err, "invalid UTF-8 cannot be encoded")
 	_, err = c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return nil, assert.AnError }, func() {})
 	require.ErrorIs(t, err, assert.AnError)
@@ -77,7 +77,7 @@ func TestConn_LimitUnreadReleasesSlot(t *testing.T) {
 func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
 	c := newTestConn()
 	// Simulate grpc-go dropping an encoded response without freeing its buffers.
-	_, err := respond(t.Context(), c, "x")
+	_, err := encodedResponse(t.Context(), c, "x")
 	require.NoError(t, err)
 	// Simulate an outer interceptor that inspects a response and then discards it.
 	response, err := c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil }, func() {})

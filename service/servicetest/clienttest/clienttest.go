@@ -112,8 +112,9 @@ func CloseStream(t testing.TB, r *servicetest.Replica, scope string) {
 	require.NoError(t, err)
 }
 
-// Cluster is two replicas, each behind a proxy so that its address stays the same when it
-// is replaced. The replicas' backlog limit is large enough to retain every frame of a test.
+// Cluster runs two replicas. Each is behind a proxy, so that clients can keep using the
+// same address when a replica is replaced. The replicas' backlog limit is large enough to
+// retain every frame of a test.
 type Cluster struct {
 	Proxies [2]*pgtest.ProxyServer
 

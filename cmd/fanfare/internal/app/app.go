@@ -47,9 +47,9 @@ type Addresses struct{ GRPC, HTTP string }
 
 const shutdownMessage = "shutting down; send a second signal to exit immediately"
 
-// shutdownTimeout limits how long shutdown may take after the drain delay. It is longer
-// than the 15 s that the service waits for calls to finish, and just under the 20 s
-// within which the documentation says that the process exits.
+// shutdownTimeout limits how long shutdown may take after the drain delay. The service
+// waits up to 15 s for calls to finish, and the documentation promises an exit within 20
+// s, so the timeout must lie between the two.
 const shutdownTimeout = 19500 * time.Millisecond
 
 var errShutdownTimeout = errors.New("shutdown timed out")

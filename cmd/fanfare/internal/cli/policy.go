@@ -105,11 +105,11 @@ func (c *connection) listPolicies(ctx context.Context) (response *fanfarev1.List
 }
 
 func printPolicies(out io.Writer, d term.Display, asJSON bool, response *fanfarev1.ListPoliciesResponse) error {
-	set := decodePolicySet(response)
+	allPolicies := decodePolicySet(response)
 	if asJSON {
 		lines := d.JSONEncoder(out)
-		for _, policy := range set.policies {
-			if err := lines.Encode(newPolicyJSON(policy, set.effective(policyTarget{policy.Channel, policy.Prefix}))); err != nil {
+		for _, policy := range allPolicies.policies {
+			if err := lines.Encode(newPolicyJSON(policy, allPolicies.effectiveLimits(policyTarget{policy.Channel, policy.Prefix}))); err != nil {
 				return err
 			}
 		}
@@ -118,11 +118,11 @@ func printPolicies(out io.Writer, d term.Display, asJSON bool, response *fanfare
 	t := term.NewTable(out, d, term.Column{Title: "APPLIES TO"}, term.Column{Title: "CHANNEL"},
 		term.Column{Title: "BACKLOG", Numeric: true}, term.Column{Title: "RETENTION AGE", Numeric: true}, term.Column{Title: "STREAM RETENTION", Numeric: true})
 	t.Row(policyRow("built-in", "", backlog.Policy{
-		Backlog: &set.builtIn.Backlog, RetentionAge: &set.builtIn.RetentionAge, StreamRetention: &set.builtIn.StreamRetention,
-	}, set.builtIn)...)
-	for _, policy := range set.policies {
+		Backlog: &allPolicies.builtIn.Backlog, RetentionAge: &allPolicies.builtIn.RetentionAge, StreamRetention: &allPolicies.builtIn.StreamRetention,
+	}, allPolicies.builtIn)...)
+	for _, policy := range allPolicies.policies {
 		target := policyTarget{policy.Channel, policy.Prefix}
-		t.Row(policyRow(target.kind(), policy.Channel, policy, set.effective(target))...)
+		t.Row(policyRow(target.kind(), policy.Channel, policy, allPolicies.effectiveLimits(target))...)
 	}
 	return t.Flush()
 }
@@ -217,11 +217,11 @@ more specific policy.`,
 			if err != nil {
 				return err
 			}
-			set, err := o.fetchPolicies(cmd.Context())
+			allPolicies, err := o.fetchPolicies(cmd.Context())
 			if err != nil {
 				return err
 			}
-			return p.printPolicy(&o, set, target, set.effective(target))
+			return p.printPolicy(&o, allPolicies, target, allPolicies.effectiveLimits(target))
 		}),
 	}
 	o.addFlags(cmd)
@@ -245,29 +245,29 @@ func (o *policyOptions) setPolicy(ctx context.Context, policy backlog.Policy) (b
 }
 
 // printPolicy prints the limits set for t, the effective limits b, and their sources.
-func (p *program) printPolicy(o *policyOptions, set policySet, t policyTarget, b backlog.Bounds) error {
+func (p *program) printPolicy(o *policyOptions, allPolicies policySet, t policyTarget, b backlog.Bounds) error {
 	d := p.display(p.stdout)
-	policy, from := set.policy(t), set.sources(t)
+	policy, sources := allPolicies.policy(t), allPolicies.sources(t)
 	return p.writeOutput(func(out io.Writer) error {
 		if o.json {
 			object := newPolicyJSON(policy, b)
-			object.Source = newSourcesJSON(from)
+			object.Source = newSourcesJSON(sources)
 			return d.JSONEncoder(out).Encode(object)
 		}
 		rows := term.NewTable(out, d, term.Column{Title: "LIMIT"}, term.Column{Title: "SET", Numeric: true}, term.Column{Title: "EFFECTIVE", Numeric: true}, term.Column{Title: "SOURCE"})
-		rows.Row(limitRow("backlog", formatLimit(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), from.backlog)...)
-		rows.Row(limitRow("retention-age", formatLimit(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), from.retentionAge)...)
-		rows.Row(limitRow("stream-retention", formatLimit(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), from.streamRetention)...)
+		rows.Row(limitRow("backlog", formatLimit(policy.Backlog, formatBacklog), formatBacklog(b.Backlog), sources.backlog)...)
+		rows.Row(limitRow("retention-age", formatLimit(policy.RetentionAge, formatRetentionAge), formatRetentionAge(b.RetentionAge), sources.retentionAge)...)
+		rows.Row(limitRow("stream-retention", formatLimit(policy.StreamRetention, formatDuration), formatDuration(b.StreamRetention), sources.streamRetention)...)
 		return rows.Flush()
 	})
 }
 
-func limitRow(name, configured, effective string, from source) []term.Cell {
+func limitRow(name, configured, effective string, source limitSource) []term.Cell {
 	style := term.Dim
 	if configured != keywordInherit {
 		style = nil
 	}
-	return []term.Cell{{Text: name}, {Text: configured, Style: style}, {Text: effective, Style: term.Success}, {Text: formatSource(from), Style: term.Dim}}
+	return []term.Cell{{Text: name}, {Text: configured, Style: style}, {Text: effective, Style: term.Success}, {Text: formatSource(source), Style: term.Dim}}
 }
 
 // formatLimit formats a limit in the syntax that "policy set" accepts.
@@ -353,11 +353,11 @@ same policy can overwrite each other.`,
 			if err := limits.apply(cmd, &backlog.Policy{Channel: target.channel, Prefix: target.prefix}); err != nil {
 				return err
 			}
-			set, err := o.fetchPolicies(cmd.Context())
+			allPolicies, err := o.fetchPolicies(cmd.Context())
 			if err != nil {
 				return err
 			}
-			policy := set.policy(target)
+			policy := allPolicies.policy(target)
 			if err := limits.apply(cmd, &policy); err != nil {
 				return err
 			}
@@ -365,7 +365,7 @@ same policy can overwrite each other.`,
 			if err != nil {
 				return err
 			}
-			return withPolicyChangedNote(p.printPolicy(&o, set.with(policy), target, effective))
+			return withPolicyChangedNote(p.printPolicy(&o, allPolicies.withPolicy(policy), target, effective))
 		}),
 	}
 	o.addFlags(cmd)
@@ -397,19 +397,20 @@ an error.`,
 			if err != nil {
 				return err
 			}
-			set, err := o.fetchPolicies(cmd.Context())
+			allPolicies, err := o.fetchPolicies(cmd.Context())
 			if err != nil {
 				return err
 			}
-			removed := backlog.Policy{Channel: target.channel, Prefix: target.prefix}
-			effective, err := o.setPolicy(cmd.Context(), removed)
+			// Setting a policy that has no limits removes it.
+			emptyPolicy := backlog.Policy{Channel: target.channel, Prefix: target.prefix}
+			effective, err := o.setPolicy(cmd.Context(), emptyPolicy)
 			if err != nil {
 				return err
 			}
-			if before := set.policy(target); !before.HasBounds() {
+			if before := allPolicies.policy(target); !before.HasBounds() {
 				fmt.Fprintln(p.stderr, "policy does not exist")
 			}
-			return withPolicyChangedNote(p.printPolicy(&o, set.with(removed), target, effective))
+			return withPolicyChangedNote(p.printPolicy(&o, allPolicies.withPolicy(emptyPolicy), target, effective))
 		}),
 	}
 	o.addFlags(cmd)
@@ -443,8 +444,8 @@ func (s policySet) index(t policyTarget) int {
 	return slices.IndexFunc(s.policies, func(p backlog.Policy) bool { return policyTarget{p.Channel, p.Prefix} == t })
 }
 
-// with returns a copy of the set in which p is added or replaced.
-func (s policySet) with(p backlog.Policy) policySet {
+// withPolicy returns a copy of the set in which p is added or replaced.
+func (s policySet) withPolicy(p backlog.Policy) policySet {
 	s.policies = slices.Clone(s.policies)
 	if i := s.index(policyTarget{p.Channel, p.Prefix}); i >= 0 {
 		s.policies[i] = p
@@ -454,24 +455,25 @@ func (s policySet) with(p backlog.Policy) policySet {
 	return s
 }
 
-// effective resolves t's limits.
-func (s policySet) effective(t policyTarget) backlog.Bounds {
+// effectiveLimits returns the limits that apply to t after inheritance.
+func (s policySet) effectiveLimits(t policyTarget) backlog.Bounds {
 	// Model the built-in limits as a second default policy. It comes last in the list, so a
 	// default policy that the user configured takes precedence.
 	fallback := backlog.Policy{Prefix: true, Backlog: &s.builtIn.Backlog, RetentionAge: &s.builtIn.RetentionAge, StreamRetention: &s.builtIn.StreamRetention}
 	return backlog.BoundsOf(append(slices.Clip(s.policies), fallback), t.channel, t.prefix)
 }
 
-// source is the policy that a limit comes from, or nil for a built-in limit.
-type source *policyTarget
+// limitSource is the policy that a limit comes from, or nil for a built-in limit.
+type limitSource *policyTarget
 
-type sources struct{ backlog, retentionAge, streamRetention source }
+type limitSources struct{ backlog, retentionAge, streamRetention limitSource }
 
 // sources finds the policy that supplies each of t's effective limits.
-func (s policySet) sources(t policyTarget) sources {
-	// Replace each policy's limits with the policy's index and resolve them as usual.
-	// Each resolved value is then the index of the policy that supplied it. The built-in
-	// limits use the index after the last policy.
+func (s policySet) sources(t policyTarget) limitSources {
+	// effectiveLimits returns values, not the policies that they came from. To reuse its
+	// inheritance rules, run it on a copy in which every limit is replaced with its policy's
+	// index. Each resolved value is then the index of the policy that supplied it. The
+	// built-in limits use the index after the last policy.
 	count := len(s.policies)
 	indexed := policySet{builtIn: backlog.Bounds{Backlog: uint64(count), RetentionAge: time.Duration(count), StreamRetention: time.Duration(count)}}
 	for i, p := range s.policies {
@@ -488,18 +490,18 @@ func (s policySet) sources(t policyTarget) sources {
 		}
 		indexed.policies = append(indexed.policies, indexedPolicy)
 	}
-	sourceAt := func(i int) source {
+	sourceAt := func(i int) limitSource {
 		if i == count {
 			return nil
 		}
 		return &policyTarget{s.policies[i].Channel, s.policies[i].Prefix}
 	}
-	indexes := indexed.effective(t)
-	return sources{sourceAt(int(indexes.Backlog)), sourceAt(int(indexes.RetentionAge)), sourceAt(int(indexes.StreamRetention))}
+	indexes := indexed.effectiveLimits(t)
+	return limitSources{sourceAt(int(indexes.Backlog)), sourceAt(int(indexes.RetentionAge)), sourceAt(int(indexes.StreamRetention))}
 }
 
 // formatSource returns `channel`, `prefix "NAME"`, `default` or `built-in`.
-func formatSource(s source) string {
+func formatSource(s limitSource) string {
 	object := newSourceJSON(s)
 	if object.AppliesTo == "prefix" {
 		return fmt.Sprintf("prefix %q", object.Channel)
@@ -507,14 +509,14 @@ func formatSource(s source) string {
 	return object.AppliesTo
 }
 
-func newSourceJSON(s source) sourceJSON {
+func newSourceJSON(s limitSource) sourceJSON {
 	if s == nil {
 		return sourceJSON{AppliesTo: "built-in"}
 	}
 	return sourceJSON{(*policyTarget)(s).kind(), s.channel}
 }
 
-func newSourcesJSON(s sources) *sourcesJSON {
+func newSourcesJSON(s limitSources) *sourcesJSON {
 	return &sourcesJSON{newSourceJSON(s.backlog), newSourceJSON(s.retentionAge), newSourceJSON(s.streamRetention)}
 }
 
@@ -541,15 +543,15 @@ func parseBacklog(text string) (*uint64, error) {
 	return &n, nil
 }
 
-// parseDurationLimit parses a duration flag. It returns nil for "inherit". The error
-// message includes keywords, which lists the words that the flag accepts besides durations.
-func parseDurationLimit(flag, text, keywords string) (*time.Duration, error) {
+// parseDurationLimit parses a duration flag. It returns nil for "inherit". keywordHint is
+// used in the error message to list the words that the flag also accepts.
+func parseDurationLimit(flag, text, keywordHint string) (*time.Duration, error) {
 	if text == keywordInherit {
 		return nil, nil
 	}
 	d, err := parseDuration(text)
 	if err != nil {
-		return nil, usagef("--%s must be a duration (such as 90m or 7d), %s, got %q", flag, keywords, text)
+		return nil, usagef("--%s must be a duration (such as 90m or 7d), %s, got %q", flag, keywordHint, text)
 	}
 	return &d, nil
 }
@@ -670,12 +672,12 @@ func newPolicyJSON(p backlog.Policy, b backlog.Bounds) policyJSON {
 	return policyJSON{
 		Channel:        p.Channel,
 		Prefix:         p.Prefix,
-		configuredJSON: configuredJSON{p.Backlog, seconds(p.RetentionAge), seconds(p.StreamRetention)},
+		configuredJSON: configuredJSON{p.Backlog, optionalSeconds(p.RetentionAge), optionalSeconds(p.StreamRetention)},
 		Effective:      effectiveJSON{b.Backlog, b.RetentionAge.Seconds(), b.StreamRetention.Seconds()},
 	}
 }
 
-func seconds(d *time.Duration) *float64 {
+func optionalSeconds(d *time.Duration) *float64 {
 	if d == nil {
 		return nil
 	}

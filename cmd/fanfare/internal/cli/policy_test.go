@@ -26,9 +26,9 @@ func TestPolicySet_UsesServerBuiltInLimits(t *testing.T) {
 		builtIn:  backlog.Bounds{Backlog: 77, RetentionAge: time.Minute, StreamRetention: time.Second},
 	}
 	target := policyTarget{channel: "ab"}
-	require.Equal(t, backlog.Bounds{Backlog: 5, RetentionAge: time.Hour, StreamRetention: time.Second}, set.effective(target))
-	require.Equal(t, sources{backlog: &policyTarget{"a", true}, retentionAge: &policyTarget{"", true}}, set.sources(target))
-	require.EqualValues(t, 77, set.effective(policyTarget{prefix: true}).Backlog)
+	require.Equal(t, backlog.Bounds{Backlog: 5, RetentionAge: time.Hour, StreamRetention: time.Second}, set.effectiveLimits(target))
+	require.Equal(t, limitSources{backlog: &policyTarget{"a", true}, retentionAge: &policyTarget{"", true}}, set.sources(target))
+	require.EqualValues(t, 77, set.effectiveLimits(policyTarget{prefix: true}).Backlog)
 }
 
 func TestParseDuration(t *testing.T) {

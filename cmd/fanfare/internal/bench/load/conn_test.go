@@ -628,7 +628,7 @@ func TestConn_AcknowledgesPingAndSettings(t *testing.T) {
 }
 
 func TestConn_ReassemblesFragments(t *testing.T) {
-	frames := append(withMessagePrefix(encodeFrames(durableFrame(3), durableFrame(4), ephemeral)), withMessagePrefix(encodeFrames(durableFrame(5)))...)
+	frames := append(withMessagePrefix(encodeFrames(durableFrame(3), durableFrame(4), ephemeralFrame)), withMessagePrefix(encodeFrames(durableFrame(5)))...)
 	frames = append(withMessagePrefix(encodeNotice(subscribedField, position(2))), frames...)
 	c := connectScripted(t, func(s *scriptedServer) {
 		id := s.readRequest()

@@ -20,7 +20,7 @@ func durableFrame(sequence uint64) *fanfarev1.Frame {
 	return &fanfarev1.Frame{Position: position(sequence), Payload: []byte("payload"), Headers: map[string]string{"a": "b"}}
 }
 
-var ephemeral = &fanfarev1.Frame{Payload: []byte("payload"), Ephemeral: true}
+var ephemeralFrame = &fanfarev1.Frame{Payload: []byte("payload"), Ephemeral: true}
 
 func encodeFrames(frames ...*fanfarev1.Frame) []byte {
 	return marshal(&fanfarev1.SubscribeResponse{Frames: frames})
@@ -47,7 +47,7 @@ func marshal(m proto.Message) []byte {
 	return b
 }
 
-// recorder is a StreamHandler that saves its calls.
+// recorder is a StreamHandler that records the calls it receives.
 type recorder struct {
 	runs    []frameRun
 	notices []NoticeKind
@@ -73,7 +73,7 @@ func TestSubscription_GroupsConsecutiveFrames(t *testing.T) {
 		{"ascending", []*fanfarev1.Frame{durableFrame(7), durableFrame(8), durableFrame(9)}, []frameRun{{n: 3, first: 7, last: 9}}},
 		{"skipped sequence", []*fanfarev1.Frame{durableFrame(7), durableFrame(9)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 9, last: 9}}},
 		{"duplicate sequence", []*fanfarev1.Frame{durableFrame(7), durableFrame(7)}, []frameRun{{n: 1, first: 7, last: 7}, {n: 1, first: 7, last: 7}}},
-		{"durable and ephemeral", []*fanfarev1.Frame{ephemeral, ephemeral, durableFrame(1), durableFrame(2), ephemeral},
+		{"durable and ephemeral", []*fanfarev1.Frame{ephemeralFrame, ephemeralFrame, durableFrame(1), durableFrame(2), ephemeralFrame},
 			[]frameRun{{n: 2}, {n: 2, first: 1, last: 2}, {n: 1}}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -93,7 +93,8 @@ func TestSubscription_GroupsConsecutiveFrames(t *testing.T) {
 
 func TestSubscription_Notices(t *testing.T) {
 	var got recorder
-	// Notices start at field 2. The range also covers fields that the parser ignores.
+	// Send one message for each field number from 2 to 11. These include every notice and some
+	// fields that the parser must ignore. Field 1 holds the frames.
 	for field := range protowire.Number(12) {
 		if field < 2 {
 			continue
@@ -112,19 +113,19 @@ func TestSubscription_Notices(t *testing.T) {
 }
 
 func TestSubscription_MalformedMessages(t *testing.T) {
-	field := func(number protowire.Number, value []byte) []byte {
+	bytesField := func(number protowire.Number, value []byte) []byte {
 		return protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), value)
 	}
 	for name, b := range map[string][]byte{
 		"truncated tag":                  {0x80},
 		"length exceeds the message":     {0x0a, 5, 1},
-		"empty frame":                    field(1, nil),
-		"truncated tag in a frame":       field(1, []byte{0x80}),
-		"frame with sequence 0":          field(1, field(1, nil)),
-		"truncated position":             field(1, field(1, []byte{0x09, 1, 2})),
-		"invalid Subscribed":             field(subscribedField, []byte{0xff}),
+		"empty frame":                    bytesField(1, nil),
+		"truncated tag in a frame":       bytesField(1, []byte{0x80}),
+		"frame with sequence 0":          bytesField(1, bytesField(1, nil)),
+		"truncated position":             bytesField(1, bytesField(1, []byte{0x09, 1, 2})),
+		"invalid Subscribed":             bytesField(subscribedField, []byte{0xff}),
 		"invalid varint":                 {0x50, 0xff},
-		"durable frame without position": field(1, []byte{0x38, 0}),
+		"durable frame without position": bytesField(1, []byte{0x38, 0}),
 	} {
 		t.Run(name, func(t *testing.T) {
 			require.ErrorIs(t, (subscription{&recorder{}}).handleMessage(b, time.Time{}), errMalformed)
@@ -135,7 +136,7 @@ func TestSubscription_MalformedMessages(t *testing.T) {
 
 // FuzzMessage checks that handleMessage finds as many frames as proto.Unmarshal does.
 func FuzzMessage(f *testing.F) {
-	f.Add(encodeFrames(durableFrame(1), ephemeral, durableFrame(2)))
+	f.Add(encodeFrames(durableFrame(1), ephemeralFrame, durableFrame(2)))
 	f.Add(encodeNotice(subscribedField, position(3)))
 	f.Add([]byte{0x0a, 2, 0x0a, 0})
 	f.Fuzz(func(t *testing.T, b []byte) {
