@@ -25,8 +25,8 @@ const (
 	notifyChannelTasksSuffix = "_tasks"
 )
 
-// maxIdentifierBytes is NAMEDATALEN-1. LISTEN silently truncates a longer name, while
-// pg_notify rejects it.
+// maxIdentifierBytes is PostgreSQL's limit on the length of a name (NAMEDATALEN-1). LISTEN
+// silently truncates a longer name, while pg_notify rejects it.
 const maxIdentifierBytes = 63
 
 // Config configures a Store. URL is required; other zero values select the defaults.
@@ -207,8 +207,9 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	return p, nil
 }
 
-// reloadCredentials parses the URL again for a new connection. pgx reads the password,
-// service and certificate files only while parsing, and they may have been rotated.
+// reloadCredentials parses the URL again for a new connection. pgx reads the password file,
+// the connection service file and the certificates only while parsing, and these files may
+// have been rotated.
 func (c Config) reloadCredentials(_ context.Context, config *pgx.ConnConfig) error {
 	current, err := pgx.ParseConfig(c.URL)
 	if err != nil {
@@ -257,8 +258,8 @@ func urlError(url string, err error) error {
 	return fmt.Errorf("%s: %w", advice, reason)
 }
 
-// Check validates the URL, schema name and limits without connecting. Open does the
-// same.
+// Check validates the URL, schema name and limits without connecting. Open runs the same
+// checks.
 func (c Config) Check() error {
 	c = c.withDefaults()
 	if err := c.validate(); err != nil {

@@ -61,6 +61,7 @@ func TestGroupCommit_ReportsLockWait(t *testing.T) {
 			_, err := c.publish(t.Context(), conn, modeBatch, slices.Repeat([]*item{newItem(publication("s", "x"), nil)}, frames), lockTimeouts{})
 			return err
 		}
+		// Hold the advisory lock that makes batches run one at a time.
 		pgtest.Exec(t, lockHolder, `begin; select pg_advisory_xact_lock(hashtextextended('fanfare', 0))`)
 		done := runConcurrently(1, publish)
 		testenv.Eventually(t, "the batch to wait for the lock", func() bool {
@@ -87,7 +88,7 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 	}
 	require.NoError(t, closeStream(t.Context(), s, "closed"))
 	pgtest.Exec(t, admin, `update fanfare.streams set head = $1, floor = $1, stored_bytes = 0 where scope = 'exhausted'`, int64(math.MaxInt64-1))
-	lockStreams(t, lockHolder, "locked", "creating")
+	lockStreams(t, lockHolder, "locked", "creating") // "creating" exists only in this open transaction
 	conn := listen(t, s, url)
 
 	large := publication("plain", "large"+strings.Repeat("x", 5000))
@@ -196,7 +197,7 @@ func TestGroupCommit_SingleFrame(t *testing.T) {
 		mustPublish(t, s, publication(scope, "0"))
 	}
 	require.NoError(t, closeStream(t.Context(), s, "closed"))
-	lockStreams(t, lockHolder, "locked", "creating")
+	lockStreams(t, lockHolder, "locked", "creating") // "creating" exists only in this open transaction
 	conn := listen(t, s, url)
 	for _, c := range []struct {
 		scope    string
@@ -250,16 +251,18 @@ func TestGroupCommit_Trims(t *testing.T) {
 	}
 }
 
-// Changes to settings and announcement_keys must be copied to announcement_config.
-// Otherwise announcements could be signed with a deleted key, and replicas would reject them.
+// Publishers use announcement_config, a copy of values from the tables settings and
+// announcement_keys. The copy must follow every change to those tables. Otherwise
+// announcements could be signed with a deleted key, and replicas would reject them.
 func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 	t.Parallel()
 	url := newMigratedDatabase(t)
 	s, admin, listener := startStore(t, url), pgtest.Dial(t, url), pgtest.Dial(t, url)
 	pgtest.Exec(t, listener, "listen "+s.NotifyChannel())
-	// prefix holds the format version (F1) and the ID of the signing key. kind is "D" if the
-	// announcement contains the durable frame, or "P" if it only points to the stored frame.
-	publish := func(prefix, kind string) {
+	// publishAndCheck publishes frames and checks their notifications. prefix holds the
+	// format version (F1) and the ID of the signing key. kind is "D" if the announcement
+	// contains the durable frame, or "P" if it only points to the stored frame.
+	publishAndCheck := func(prefix, kind string) {
 		t.Helper()
 		groupCommit(t, s, publication("s", "one"))
 		groupCommit(t, s, publication("s", "a"), publication("t", "b"))
@@ -269,14 +272,14 @@ func TestAnnounce_UsesCurrentSettingsAndKeys(t *testing.T) {
 			require.Contains(t, payload, "\n"+kind+"\tc\t")
 		}
 	}
-	publish("F1\t1\t", "D")
+	publishAndCheck("F1\t1\t", "D")
 	pgtest.Exec(t, admin, `update fanfare.settings set inline_bytes = 0`)
-	publish("F1\t1\t", "P")
+	publishAndCheck("F1\t1\t", "P")
 	pgtest.Exec(t, admin, `update fanfare.settings set inline_bytes = 4096`)
 	pgtest.Exec(t, admin, `insert into fanfare.announcement_keys (key, inner_pad, outer_pad) select key, inner_pad, outer_pad from fanfare.announcement_keys`)
-	publish("F1\t2\t", "D")
+	publishAndCheck("F1\t2\t", "D")
 	pgtest.Exec(t, admin, `delete from fanfare.announcement_keys where key_id = 2`)
-	publish("F1\t1\t", "D")
+	publishAndCheck("F1\t1\t", "D")
 	pgtest.Exec(t, admin, `begin; update fanfare.settings set inline_bytes = 0; rollback`)
-	publish("F1\t1\t", "D")
+	publishAndCheck("F1\t1\t", "D")
 }

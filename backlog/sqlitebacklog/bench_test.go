@@ -21,9 +21,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// BenchmarkPublishers compares 200-byte publishes with plain group-committed inserts
-// that use the same driver and settings. Each iteration runs both, so they see similar
-// disk conditions. It reports medians; run it with about -benchtime 5x.
+// BenchmarkPublishers compares 200-byte publishes with plain group-committed inserts that
+// use the same driver and settings. Each iteration runs both workloads, so that they see
+// similar disk conditions. The benchmark reports medians; run it with about -benchtime 5x.
 func BenchmarkPublishers(b *testing.B) {
 	for _, streams := range []int{1, 1000} {
 		for _, callers := range []int{1, 64, 512} {
@@ -174,7 +174,7 @@ func BenchmarkCheckpoints(b *testing.B) {
 				slices.Sort(recorder.durations)
 				b.ReportMetric(float64(recorder.durations[len(recorder.durations)/2].Microseconds())/1000, "median-ms")
 			}
-			b.ReportMetric(100*checkpointTime.Seconds()/elapsed.Seconds(), "%-of-the-time")
+			b.ReportMetric(100*checkpointTime.Seconds()/elapsed.Seconds(), "%-time-in-checkpoints")
 			b.ReportMetric(0, "ns/op")
 		})
 	}

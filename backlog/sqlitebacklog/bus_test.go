@@ -152,7 +152,8 @@ func TestBus_Backpressure(t *testing.T) {
 }
 
 // An announce call that is blocked on a full queue returns when its context ends or when
-// the bus stops. If the context ends, the announcements are still queued.
+// the bus stops. If the context ends, the call adds its announcements to the queue anyway,
+// so they are not lost.
 func TestBus_ShutdownUnblocksAnnounce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -242,6 +243,8 @@ func TestBus_Ensure(t *testing.T) {
 	})
 }
 
+// A resync tells the sink to reread its streams from the store. Resyncs that are requested
+// while the sink is busy are delivered as one.
 func TestBus_CoalescesResyncs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -249,10 +252,10 @@ func TestBus_CoalescesResyncs(t *testing.T) {
 		stop := runBus(t, b, sink)
 		expectSeen(t, "after Run starts", sink, "listen-1-7")
 		b.requestResync()
-		expectSeen(t, "a resync", sink, "resync")
+		expectSeen(t, "after one resync request", sink, "resync")
 		b.announce(t.Context(), frameAnnouncements("a", 1, 1, 0))
 		b.requestResync()
-		expectSeen(t, "with an announcement", sink, "a1 resync")
+		expectSeen(t, "after an announcement and a resync request", sink, "a1 resync")
 		sink.hold = make(chan struct{})
 		b.announce(t.Context(), frameAnnouncements("a", 2, 2, 0))
 		synctest.Wait()

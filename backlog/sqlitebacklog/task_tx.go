@@ -134,6 +134,7 @@ func (tx taskTx) claimDue(ctx context.Context, group backlog.GroupName, limit in
 }
 
 func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (rejection, err error) {
+	// For a running task, Due is the time at which its lease expires.
 	if row.State == backlog.TaskRunning && !row.Due.After(tx.now) {
 		tx.fail(row, "lease expired", 0)
 		if row.State == backlog.TaskDead {

@@ -175,8 +175,8 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 		return nil, err
 	}
 	timer := c.ackTimerFor(call, method)
-	// NewStream blocks while the connection is at the hub's concurrent stream limit, so
-	// the timeout must cover this wait too.
+	// NewStream blocks while the connection is at the hub's concurrent stream limit, so the
+	// acknowledgment timeout must cover this wait too.
 	timer.setWaiting(true)
 	s, err := call.route.conn.NewStream(ctx, desc, method, c.callOptions(call.route, opts)...)
 	timer.setWaiting(false)
@@ -213,7 +213,7 @@ func (c *Conn) canFailOver(r *route) bool { return r.hub != nil && c.cfg.Mode ==
 // startCall registers a call on the current route, waiting for a failover if necessary.
 func (c *Conn) startCall(ctx context.Context, cancel context.CancelCauseFunc, unary bool) (*call, error) {
 	for {
-		r, s, err := c.pick()
+		r, s, err := c.currentRoute()
 		if err != nil {
 			return nil, err
 		}
@@ -234,8 +234,8 @@ func (c *Conn) startCall(ctx context.Context, cancel context.CancelCauseFunc, un
 	}
 }
 
-// pick returns the current route and the local server startup in progress, if any.
-func (c *Conn) pick() (*route, *startup, error) {
+// currentRoute returns the current route and the local server startup in progress, if any.
+func (c *Conn) currentRoute() (*route, *startup, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
@@ -248,12 +248,12 @@ func (c *Conn) pick() (*route, *startup, error) {
 	}
 }
 
-// connectHub waits until the hub is connected or r is retired. If the hub is
-// unreachable, it starts a failover and returns the startup to wait for.
+// connectHub waits until the hub is connected or the route r has been replaced. If the hub
+// is unreachable, it starts a failover and returns the startup to wait for.
 func (c *Conn) connectHub(ctx context.Context, r *route) (*startup, error) {
 	err := r.hub.connect(ctx, c.hubRestartDeadline)
 	if err != nil && r.hub.detectDrain(err) {
-		c.expectRestart()
+		c.beginRestartWait()
 		err = r.hub.connect(ctx, c.hubRestartDeadline)
 	}
 	var permissionErr *permissionError
@@ -293,15 +293,15 @@ func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 	}
 	switch classify(err) {
 	case classDraining:
-		c.expectRestart()
+		c.beginRestartWait()
 	case classConnectionLost:
 		if permissionErr := r.hub.permissionDenied(); permissionErr != nil {
 			return status.Error(codes.PermissionDenied, permissionErr.Error())
 		}
 		if r.hub.detectDrain(nil) {
-			c.expectRestart()
+			c.beginRestartWait()
 		}
-		if !c.expectsRestart() {
+		if !c.inRestartWait() {
 			c.failOver(r, Lost, errors.New(status.Convert(err).Message()))
 		}
 	case classEvicted:
@@ -311,15 +311,15 @@ func (c *Conn) handleError(ctx context.Context, r *route, err error) error {
 	return err
 }
 
-// expectRestart records that the hub is restarting. Until Config.RestartWait has passed,
+// beginRestartWait records that the hub is restarting. Until Config.RestartWait has passed,
 // calls wait for the hub instead of failing over.
-func (c *Conn) expectRestart() {
+func (c *Conn) beginRestartWait() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.restartDeadline = time.Now().Add(c.cfg.RestartWait)
 }
 
-func (c *Conn) expectsRestart() bool { return time.Now().Before(c.hubRestartDeadline()) }
+func (c *Conn) inRestartWait() bool { return time.Now().Before(c.hubRestartDeadline()) }
 
 // ReturnToHub switches back to the hub and waits until the local server has stopped.
 // Streaming calls on the local server end with UNAVAILABLE so that their clients resume;

@@ -251,8 +251,9 @@ func TestSignedURL_KeepsProxyPrefix(t *testing.T) {
 	}
 }
 
-// While the rate limit prevents a refresh of the issuer's key set (JWKS), an unknown key
-// may be a valid new key. The request must therefore fail with a retryable error.
+// A token signed with an unknown key makes the verifier refetch the issuer's key set
+// (JWKS), but refetches are rate limited. Until the next refetch is allowed, the verifier
+// cannot tell whether the key is invalid or merely new, so the error must be retryable.
 func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 	t.Parallel()
 	issuer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -294,7 +295,9 @@ func TestGateway_CredentialsOfOneIdentityShareQuota(t *testing.T) {
 	cookie := withHeader("Cookie", "session="+token)
 	firstResponse := open(27, withToken(token))
 	firstResponse.skipTo("fanfare.caught_up")
-	open(4, cookie).skipTo("fanfare.reconnect") // rejected: only 3 of 30 subscriptions are free, and they must stay free
+	// Only 3 of the 30 subscriptions remain, so a request for 4 is rejected. The next three
+	// requests show that the rejected request used none of the quota.
+	open(4, cookie).skipTo("fanfare.reconnect")
 	open(1, cookie).skipTo("fanfare.caught_up")
 	openSigned().skipTo("fanfare.caught_up")
 	open(1, withToken(token)).skipTo("fanfare.caught_up")

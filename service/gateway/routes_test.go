@@ -33,12 +33,12 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Empty(t, get(t, api+"/frames"+query).field(t, "frames"))
 	require.Equal(t, true, send(t, api+"/close", closeBody).field(t, "alreadyClosed"))
 
-	published := send(t, api+"/publish", publishBody("c", "s", "one"), withHeader("Content-Type", "application/json; charset=UTF-8"))
-	require.Equal(t, "1", published.field(t, "position", "sequence"), "64-bit integers are strings")
+	publishResponse := send(t, api+"/publish", publishBody("c", "s", "one"), withHeader("Content-Type", "application/json; charset=UTF-8"))
+	require.Equal(t, "1", publishResponse.field(t, "position", "sequence"), "64-bit integers are strings")
 	batch := send(t, api+"/publish-batch", `{"frames": [{"channel": "c", "scope": "s", "payload": "dHdv"}, {"channel": "d"}]}`)
 	require.Len(t, batch.field(t, "results"), 2)
 	for _, after := range []string{"&after=%s-1", "&after.epoch=%s&after.sequence=1"} {
-		r := get(t, api+"/frames"+query+fmt.Sprintf(after, published.field(t, "position", "epoch")))
+		r := get(t, api+"/frames"+query+fmt.Sprintf(after, publishResponse.field(t, "position", "epoch")))
 		require.Len(t, r.field(t, "frames"), 1, after)
 		require.Contains(t, r.body, `"payload":"dHdv"`, after)
 	}
@@ -52,9 +52,9 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Len(t, get(t, api+"/policies").field(t, "policies"), 1)
 
 	send(t, api+"/publish", `{"frame": {"channel": "c", "scope": "s", "expectedSequence": "7"}}`).requireJSONError(t, 409, "aborted", "EXPECTATION_FAILED")
-	closed := send(t, api+"/close", closeBody)
-	require.Equal(t, false, closed.field(t, "alreadyClosed"))
-	require.Equal(t, "2", closed.field(t, "last", "sequence"))
+	closeResponse := send(t, api+"/close", closeBody)
+	require.Equal(t, false, closeResponse.field(t, "alreadyClosed"))
+	require.Equal(t, "2", closeResponse.field(t, "last", "sequence"))
 }
 
 // A raw publish is a POST to a stream's URL, with the request body as the payload.
@@ -103,8 +103,8 @@ func TestRawPublish_RejectsUnlistedOrigins(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{AllowedOrigins: []string{"https://*.example.com"}})
 	for _, tc := range []struct {
-		origin, site string
-		status       int
+		origin, secFetchSite string
+		status               int
 	}{
 		{f.url, "", 200},
 		{"https://proxy.example", "same-origin", 200},
@@ -114,7 +114,7 @@ func TestRawPublish_RejectsUnlistedOrigins(t *testing.T) {
 		{"null", "", 403},
 		{"", "cross-site", 403},
 	} {
-		r := send(t, f.url+"/v1/streams/c/s", "x", withHeader("Origin", tc.origin), withHeader("Sec-Fetch-Site", tc.site))
+		r := send(t, f.url+"/v1/streams/c/s", "x", withHeader("Origin", tc.origin), withHeader("Sec-Fetch-Site", tc.secFetchSite))
 		assert.Equal(t, tc.status, r.status, "%+v", tc)
 	}
 }
@@ -129,17 +129,17 @@ func TestREST_ServesTasks(t *testing.T) {
 	claim := func() string {
 		return fmt.Sprintf(`, "leaseToken": %q`, call("claim", `, "lease": "3600s"`).field(t, "claim", "leaseToken"))
 	}
-	token := claim()
-	require.NotEmpty(t, call("extend", token).field(t, "expires"))
-	require.Equal(t, "TASK_STATE_DEAD", call("fail", token+`, "permanent": true`).field(t, "state"))
+	leaseTokenField := claim()
+	require.NotEmpty(t, call("extend", leaseTokenField).field(t, "expires"))
+	require.Equal(t, "TASK_STATE_DEAD", call("fail", leaseTokenField+`, "permanent": true`).field(t, "state"))
 	require.Contains(t, get(t, api+"/tasks?state=TASK_STATE_DEAD").body, `"payload":"b25l"`)
 	require.Empty(t, get(t, api+"/tasks?state=1").field(t, "tasks"))
 	require.Contains(t, get(t, api+"/task-groups").body, `"dead":"1"`)
 	require.Equal(t, "TASK_STATE_CANCELED", call("cancel", "").field(t, "task", "state"))
 	require.Equal(t, "TASK_STATE_WAITING", call("requeue", "").field(t, "task", "state"))
-	token = claim()
-	require.JSONEq(t, "{}", call("complete", token).body)
-	call("complete", token).requireJSONError(t, 400, "failed_precondition", "TASK_NOT_OPEN")
+	leaseTokenField = claim()
+	require.JSONEq(t, "{}", call("complete", leaseTokenField).body)
+	call("complete", leaseTokenField).requireJSONError(t, 400, "failed_precondition", "TASK_NOT_OPEN")
 }
 
 func TestREST_InvalidFields(t *testing.T) {

@@ -18,7 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// drainGrace sets the grace period and disables the drain delay.
+// drainGrace sets how long a draining replica waits for its calls to end. It also disables
+// the delay before draining starts.
 func drainGrace(grace time.Duration) option {
 	return func(c *servicetest.Config) { c.Service.DrainDelay, c.Service.DrainGrace = -1, grace }
 }
@@ -62,10 +63,11 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 	}
 }
 
-// A client that received the Closing notice before the HTTP/2 GOAWAY frame would retry on
-// the same connection. grpc-go does not report when GOAWAY is sent, so the server can
-// only delay the Closing notices briefly. The test is therefore not parallel and
-// tolerates some early notices.
+// A draining server should send the HTTP/2 GOAWAY frame before it sends subscribers the
+// Closing notice. Otherwise clients would retry on the same connection. grpc-go does not
+// report when GOAWAY is sent, so the server can only delay the Closing notices briefly.
+// Because the order depends on timing, the test does not run in parallel and tolerates some
+// early notices.
 func TestDrain_SendsGoAwayBeforeClosing(t *testing.T) {
 	fx := newFixture(t, sqlite(t), drainGrace(testenv.Timeout))
 	const calls = 400

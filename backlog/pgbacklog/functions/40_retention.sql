@@ -4,9 +4,9 @@
 -- deletes older frames, but normally not before they reach a minimum age, called the
 -- grace period (settings.grace). This gives subscribers time to read them.
 
--- Returns the minimum time between two updates of streams.updated by ephemeral publishes,
--- which would otherwise write the row every time. Because the column can be out of date
--- by this interval, streams with ephemeral frames are retained that much longer.
+-- Ephemeral publishes update the column streams.updated at most once per this interval, so
+-- that they do not write the stream's row every time. The column can therefore be out of
+-- date by this interval, and streams with ephemeral frames are retained that much longer.
 create or replace function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
 
 -- Reports whether an ephemeral frame requires an update of an open stream's row.
@@ -24,7 +24,7 @@ $$;
 -- that sets it: the exact channel, the longest prefix, then the built-in default. A null
 -- retention_age means unlimited.
 --
--- It does one primary key lookup per distinct prefix length, because scanning all
+-- The function does one primary key lookup per distinct prefix length, because scanning all
 -- policies for every stream would dominate large reads.
 --
 -- BEGIN ATOMIC resolves table names at creation, so the function works under any
@@ -77,10 +77,10 @@ begin
   return least(now(), (select min(l.started) from late_commits l where l.channel = p_channel and l.scope = p_scope and l.committed >= p_cutoff));
 end $$;
 
--- Deletes a stream's frames that are outside both the backlog and the grace period, up
--- to 4,096 rows or about 128 MiB, and returns their number. The caller holds the row
--- lock. Scans start at the floor (the highest deleted sequence) to skip dead index
--- entries of earlier trims.
+-- Deletes a stream's frames that are outside both the backlog and the grace period, and
+-- returns how many it deleted. One call deletes at most 4,096 rows or about 128 MiB. The
+-- caller must hold the lock on the stream's row. Scans start at the floor (the highest
+-- deleted sequence) to skip the dead index entries left by earlier trims.
 create or replace function _trim(p_channel text, p_scope text) returns bigint
 language plpgsql volatile set search_path from current as $$
 declare

@@ -3,6 +3,10 @@ import { test } from 'node:test';
 
 import { subscribe, stream, sseBlock, FakeBrowser } from './fake-browser.js';
 
+// env is a FakeBrowser. env.lastRequest(n) returns its latest request after asserting that
+// it has made n requests in total. env.randomValue (default 1) replaces Math.random(), and
+// so determines the jitter.
+
 const viaFetch = { transport: 'fetch' };
 
 test('backoff doubles with jitter and resets once stream data arrives', async () => {
@@ -277,8 +281,8 @@ test('overlapping lifecycle events pause only once', async () => {
   subscription.close();
 });
 
-// During an outage a proxy responds 200 with only a retry field, to keep EventSource
-// retrying.
+// During an outage, a proxy may respond with status 200 and a body that holds only an SSE
+// retry field. It does so because EventSource stops reconnecting after an error status.
 test('a 200 without stream data does not report the "open" state', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream);
   const source = env.lastRequest(1);

@@ -113,8 +113,7 @@ func (c *campaign) startFollower(kind string, s backlog.StreamName, cfg servicet
 	return f
 }
 
-// followerToStall chooses the follower that fault will stall from among the steady
-// followers.
+// followerToStall picks one of the steady followers, using the fault's random number.
 func (c *campaign) followerToStall(fault chaosFault) *chaosFollower {
 	var candidates []*chaosFollower
 	for _, f := range c.followers {
@@ -133,16 +132,16 @@ func (c *campaign) followerOf(s backlog.StreamName, kind string) *chaosFollower 
 
 type chaosPublisher struct {
 	servicetest.Publisher
-	run  *campaign
-	rng  *rand.Rand
-	sent int
-	conn *pgx.Conn
+	campaign *campaign
+	rng      *rand.Rand
+	sent     int
+	conn     *pgx.Conn
 }
 
 func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
 	return &chaosPublisher{
-		run: c,
-		rng: rand.New(rand.NewPCG(c.seed, rand.Uint64())),
+		campaign: c,
+		rng:      rand.New(rand.NewPCG(c.seed, rand.Uint64())),
 		Publisher: servicetest.Publisher{
 			Name: fmt.Sprint(name, " ", i), Recorder: c.recorder, Timeout: 20 * time.Second,
 			Client: func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[i%connsPerReplica] },
@@ -150,8 +149,8 @@ func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
 	}
 }
 
-// startPublisher starts a publisher that calls step repeatedly until traffic stops, and
-// at least once.
+// startPublisher starts a publisher that calls step repeatedly until traffic stops. It
+// calls step at least once.
 func (c *campaign) startPublisher(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
 	p := c.newPublisher(name, i)
 	c.traffic.Go(func() error {
@@ -170,7 +169,8 @@ func (p *chaosPublisher) randomDelay(limit time.Duration) time.Duration {
 	return time.Duration(p.rng.Int64N(int64(limit)))
 }
 
-// frame returns a unique frame for s. A few are too large to fit in a NOTIFY payload.
+// frame returns a unique frame for s. A few of the frames are too large to fit in a NOTIFY
+// payload.
 func (p *chaosPublisher) frame(s backlog.StreamName, ephemeral bool) *fanfarev1.FrameInput {
 	p.sent++
 	pad := p.rng.IntN(300)
@@ -263,8 +263,9 @@ func (p *chaosPublisher) publishSQL(ctx context.Context) error {
 	return nil
 }
 
-// sendSQL calls fanfare.send on streams in any order, including locked ones. One transaction
-// in five rolls back, and one in ten ends late, after newer sends have been published.
+// sendSQL calls fanfare.send on streams in any order, including locked ones. One
+// transaction in five rolls back. One in ten stays open long enough for frames from later
+// transactions to be published first.
 func (p *chaosPublisher) sendSQL(ctx context.Context) error {
 	if !p.connect(ctx) {
 		return nil
@@ -292,7 +293,7 @@ func (p *chaosPublisher) sendSQL(ctx context.Context) error {
 func (p *chaosPublisher) connect(ctx context.Context) bool {
 	var err error
 	if p.conn == nil || p.conn.IsClosed() {
-		p.conn, err = pgx.Connect(ctx, p.run.db.URL)
+		p.conn, err = pgx.Connect(ctx, p.campaign.db.URL)
 	}
 	return err == nil
 }
@@ -318,7 +319,8 @@ func (p *chaosPublisher) publishBulk(ctx context.Context) error {
 	return err
 }
 
-// readBulk replays more frames than the server keeps in memory, until it has caught up.
+// readBulk subscribes to the bulk stream and reads until it has caught up. It replays more
+// frames than the server keeps in memory.
 func (p *chaosPublisher) readBulk(ctx context.Context) error {
 	p.sent++
 	start := &fanfarev1.SubscribeRequest{Start: &fanfarev1.SubscribeRequest_Last{Last: 50 + p.rng.Uint64N(50)}}
@@ -367,7 +369,7 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 // ends, so that a follower that misses the seal fails with a timeout instead of being
 // canceled.
 func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
-	ctx, cancel := context.WithTimeout(p.run.ctx, chaosTimeout)
+	ctx, cancel := context.WithTimeout(p.campaign.ctx, chaosTimeout)
 	defer cancel()
 	s := chaosStream("finite", p.sent)
 	err := p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error {
@@ -379,7 +381,7 @@ func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
 	if err == nil {
 		err = p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error { return f.AwaitClosed(ctx) })
 	}
-	assert.NoError(p.run.t, err, s) // startPublisher ignores errors after the end of traffic
+	assert.NoError(p.campaign.t, err, s) // startPublisher ignores errors after the end of traffic
 	sleepContext(trafficCtx, p.randomDelay(300*time.Millisecond))
 	return err
 }

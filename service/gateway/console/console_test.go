@@ -33,7 +33,7 @@ func TestHandler_IndexUsesRelativeAssets(t *testing.T) {
 			require.Equal(t, http.StatusOK, doRequest(t, http.MethodGet, Path+name).Code, name)
 		}
 	}
-	require.NotRegexp(t, `<script[^>]*>[^<]|<style|\son[a-gzipReader]+=|\sstyle=`, page, "the Content-Security-Policy forbids inline scripts and styles")
+	require.NotRegexp(t, `<script[^>]*>[^<]|<style|\son[a-z]+=|\sstyle=`, page, "the Content-Security-Policy forbids inline scripts and styles")
 }
 
 func TestHandler_SetsContentTypeAndSecurityHeaders(t *testing.T) {

@@ -126,7 +126,8 @@ func TestEnvironment_Precedence(t *testing.T) {
 		// Kubernetes sets the first three variables for a Service named "fanfare".
 		{"FANFARE_SERVICE_HOST=x FANFARE_PORT=x FANFARE_PORT_7420_TCP=x FANFARE_TEST_X=x", "streams"},
 	} {
-		// Reaching the connection error, with no warning, shows that tc.env was ignored.
+		// The command must ignore the variables in tc.env. It should therefore print no
+		// warning or usage error, and fail only when it tries to connect.
 		sh.withEnv(strings.Fields(tc.env)...).run(tc.command).expectError(exitFailed, "cannot connect to "+deadAddress)
 	}
 }

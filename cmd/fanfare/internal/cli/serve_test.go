@@ -210,8 +210,8 @@ func TestServe_PostgreSQLReplicas(t *testing.T) {
 	execSQL(t, database, `select fanfare.publish('c', 's', 'sql')`)
 	require.Equal(t, "grpc\nsql\n", subscriber.wait().expect(exitOK).stdout)
 
-	// The second server was started without --backlog, so the default that the first
-	// server saved still applies.
+	// The second server was started without --backlog, so the backlog of 2 frames that the
+	// first server saved in the database still applies.
 	b.mustRun("publish c s --data last")
 	require.Equal(t, "sql\nlast\n", b.mustRun("subscribe c s --count 2"))
 }

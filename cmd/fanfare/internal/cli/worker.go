@@ -150,7 +150,7 @@ func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, grou
 	err = client.Work(ctx, channel, group, func(ctx context.Context, task *clientlib.Task) error {
 		err := p.runTask(ctx, command, task)
 		if errors.Is(err, errCommandStart) {
-			stop(err) // otherwise every task would fail until it ran out of attempts
+			stop(err) // stop the worker, or else every task would fail until it ran out of attempts
 		}
 		return err
 	}, options)

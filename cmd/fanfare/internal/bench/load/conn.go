@@ -34,9 +34,9 @@ const (
 	maxWindow = 1<<31 - 1
 	// initialWindow is the default flow-control window (RFC 9113, section 6.9.2).
 	initialWindow = 1<<16 - 1
-	// windowUpdateThreshold is the number of bytes consumed before a WINDOW_UPDATE. At
-	// half the window, updates are infrequent but are sent early enough that the server
-	// never blocks.
+	// windowUpdateThreshold is the number of bytes that the client receives before it sends
+	// a WINDOW_UPDATE. With a threshold of half the window, updates are infrequent but
+	// early enough that the server never blocks.
 	windowUpdateThreshold = maxWindow / 2
 	// defaultMaxFrameSize is the default SETTINGS_MAX_FRAME_SIZE (RFC 9113, section 6.5.2).
 	defaultMaxFrameSize = 16 << 10
@@ -93,8 +93,8 @@ type Conn struct {
 	goAwayErr error
 	streams   map[uint32]*stream
 	nextID    uint32
-	// writeBuffer holds frames for the write goroutine. HEADERS must enter it in stream
-	// ID order.
+	// writeBuffer holds frames for the write goroutine. HEADERS frames must be appended in
+	// order of stream ID, as HTTP/2 requires.
 	writeBuffer bytes.Buffer
 	framer      *http2.Framer
 	encoder     *hpack.Encoder
@@ -282,7 +282,7 @@ func (c *Conn) readLoop() {
 		switch {
 		case err == nil:
 		case errors.As(err, &streamErr):
-			c.abort(streamErr.StreamID, status.Errorf(codes.Internal, "HTTP/2 protocol error: %v", err))
+			c.abortStream(streamErr.StreamID, status.Errorf(codes.Internal, "HTTP/2 protocol error: %v", err))
 		case errors.As(err, new(http2.ConnectionError)), errors.Is(err, http2.ErrFrameTooLarge):
 			c.fail(status.Errorf(codes.Internal, "HTTP/2 protocol error: %v", err))
 		default:
@@ -332,7 +332,7 @@ func (c *Conn) handleFrame(frame http2.Frame) error {
 	case *http2.ContinuationFrame:
 		return c.handleHeaders(f.StreamID, f.HeaderBlockFragment(), f.HeadersEnded(), c.fields.endStream)
 	case *http2.RSTStreamFrame:
-		if s := c.remove(f.StreamID); s != nil {
+		if s := c.removeStream(f.StreamID); s != nil {
 			s.receiver.end(resetError(f.ErrCode))
 		}
 	case *http2.WindowUpdateFrame:
@@ -410,7 +410,7 @@ func (c *Conn) handleData(f *http2.DataFrame) error {
 			return err
 		}
 	}
-	s, err := c.find(f.StreamID)
+	s, err := c.findStream(f.StreamID)
 	if s == nil {
 		return err
 	}
@@ -423,11 +423,11 @@ func (c *Conn) handleData(f *http2.DataFrame) error {
 		}
 	}
 	if err := s.consume(f.Data(), c.reader.readTime); err != nil {
-		c.abort(f.StreamID, err)
+		c.abortStream(f.StreamID, err)
 		return nil
 	}
 	if f.StreamEnded() {
-		if s := c.remove(f.StreamID); s != nil {
+		if s := c.removeStream(f.StreamID); s != nil {
 			s.receiver.end(status.Error(codes.Internal, "call ended without a status"))
 		}
 	}
@@ -453,15 +453,15 @@ func (c *Conn) handleHeaders(id uint32, fragment []byte, endHeaders, endStream b
 	}
 	block := c.fields
 	c.fields = headerFields{}
-	s, err := c.find(id)
+	s, err := c.findStream(id)
 	if s == nil {
 		return err
 	}
 	switch err := block.validate(s.hasHeaders); {
 	case err != nil:
-		c.abort(id, err)
+		c.abortStream(id, err)
 	case endStream:
-		if s := c.remove(id); s != nil {
+		if s := c.removeStream(id); s != nil {
 			s.receiver.end(block.statusError(len(s.partial)))
 		}
 	default:
@@ -507,9 +507,9 @@ func (c *Conn) handleGoAway(lastStreamID uint32, code http2.ErrCode, text string
 	}
 }
 
-// find returns an open stream. It returns nil for a closed stream and an error for one
-// that never existed.
-func (c *Conn) find(id uint32) (*stream, error) {
+// findStream returns an open stream. It returns nil for a closed stream, and an error for a
+// stream that never existed.
+func (c *Conn) findStream(id uint32) (*stream, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if s := c.streams[id]; s != nil {
@@ -521,9 +521,9 @@ func (c *Conn) find(id uint32) (*stream, error) {
 	return nil, nil
 }
 
-// remove unregisters and returns a stream that the server ended, or nil if it is not
-// open. It sends RST_STREAM only if part of the request is unsent.
-func (c *Conn) remove(id uint32) *stream {
+// removeStream unregisters a stream that the server has ended. It returns the stream, or
+// nil if the stream is not open. It sends RST_STREAM only if part of the request is unsent.
+func (c *Conn) removeStream(id uint32) *stream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.streams[id]
@@ -539,15 +539,15 @@ func (c *Conn) remove(id uint32) *stream {
 	return s
 }
 
-// abort cancels a stream and ends its receiver with err.
-func (c *Conn) abort(id uint32, err error) {
-	if s := c.cancel(id); s != nil {
+// abortStream cancels a stream and ends its receiver with err.
+func (c *Conn) abortStream(id uint32, err error) {
+	if s := c.cancelStream(id); s != nil {
 		s.receiver.end(err)
 	}
 }
 
-// cancel unregisters and resets a stream. It returns nil if the stream is not open.
-func (c *Conn) cancel(id uint32) *stream {
+// cancelStream unregisters and resets a stream. It returns nil if the stream is not open.
+func (c *Conn) cancelStream(id uint32) *stream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.streams[id]

@@ -196,7 +196,7 @@ func (c *Conn) Call(ctx context.Context, method string, request []byte) ([]byte,
 	select {
 	case <-u.done:
 	case <-ctx.Done():
-		if c.cancel(s.id) != nil {
+		if c.cancelStream(s.id) != nil {
 			return nil, ctx.Err()
 		}
 		// cancel found no open stream, so the read goroutine is already finishing the call.

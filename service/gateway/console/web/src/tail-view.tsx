@@ -13,7 +13,7 @@ const announceInterval = 3000;
 export function TailView({ name, epoch }: { name: StreamName; epoch: string | undefined }) {
   const tail = useMemo(() => new Tail(name), [name.channel, name.scope]);
   useEffect(() => tail.watch(), [tail]);
-  useEffect(() => tail.observeEpoch(epoch), [tail, epoch]);
+  useEffect(() => tail.resubscribeIfRecreated(epoch), [tail, epoch]);
   const paused = tail.paused.value;
   return (
     <section class="panel tail" aria-labelledby="tail-title">

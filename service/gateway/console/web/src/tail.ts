@@ -69,7 +69,7 @@ export class Tail {
 
   constructor(private readonly name: StreamName) {}
 
-  /** Subscribes, and resumes when the token changes. Returns an unsubscribe function. */
+  /** Subscribes, and resubscribes whenever the auth token changes. Returns an unsubscribe function. */
   watch(): () => void {
     const dispose = effect(() => {
       void token.value; // reading the signal makes the effect run again when the token changes
@@ -87,10 +87,11 @@ export class Tail {
   }
 
   /**
-   * Takes the stream's current epoch. If the epoch has changed since the stream was sealed, a new
-   * stream has reused the name, and the tail subscribes to it.
+   * Subscribes again if a sealed stream has been replaced by a new stream with the same
+   * name. That is the case if `epoch`, the stream's current epoch, differs from
+   * sealedEpoch.
    */
-  observeEpoch(epoch: string | undefined) {
+  resubscribeIfRecreated(epoch: string | undefined) {
     if (epoch && this.sealedEpoch && epoch !== this.sealedEpoch) {
       this.unsubscribe();
       void this.open({ last: initialFrames });
