@@ -138,9 +138,9 @@ func ValidateLoad(requests []LoadRequest) error {
 	return nil
 }
 
-// ValidateKnown checks the stream states passed to [Reader.Changed] as its known
-// argument. The error is a *LimitError.
-func ValidateKnown(known []StreamState) error {
+// ValidateKnownStates checks the stream states passed to [Reader.Changed]. The error is a
+// *LimitError.
+func ValidateKnownStates(known []StreamState) error {
 	if n := len(known); n > MaxLoadRequests {
 		return &LimitError{"known", fmt.Sprintf("has %d entries, the limit is %d", n, MaxLoadRequests)}
 	}
@@ -168,7 +168,7 @@ func ValidateList(channel string, after StreamName, limit int) error {
 	return nil
 }
 
-// Size returns the bytes that p counts toward batch and queue limits.
+// Size returns the size of p in bytes, as counted toward batch and queue limits.
 func (p *Publication) Size() int {
 	n := len(p.Payload) + len(p.ContentType) + len(p.EventType) + len(p.IdempotencyKey) + len(p.Stream.Channel) + len(p.Stream.Scope)
 	for k, v := range p.Headers {

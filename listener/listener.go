@@ -356,7 +356,7 @@ func (l *Listener) markUp(s *session) {
 func (l *Listener) markReady(s *session) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for name, attachments := range s.listened {
+	for name, attachments := range s.activeChannels {
 		if reg := l.channels[name]; reg != nil {
 			reg.sessionID = s.connected.Session.ID
 		}

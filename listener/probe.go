@@ -86,10 +86,10 @@ func (p *probe) checkCommit(timeout time.Duration) {
 func (s *session) startProbe(ctx context.Context, onSent func()) error {
 	l := s.listener
 	p := &probe{notifyChannel: probePrefix + strings.ToLower(rand.Text()), payload: rand.Text(), commitResult: make(chan error, 1)}
-	if _, err := s.execute(ctx, "listen "+quote(p.notifyChannel)); err != nil {
+	if _, err := s.execute(ctx, "listen "+quoteIdentifier(p.notifyChannel)); err != nil {
 		return withAdvice(err)
 	}
-	s.listened[p.notifyChannel] = nil
+	s.activeChannels[p.notifyChannel] = nil
 	commitCtx, cancel := context.WithTimeout(ctx, probeCommitTimeout)
 	p.cancel = cancel
 	s.probe = p
@@ -104,8 +104,8 @@ func (s *session) startProbe(ctx context.Context, onSent func()) error {
 func (s *session) endProbe(ctx context.Context) error {
 	name := s.probe.notifyChannel
 	s.cancelProbe()
-	delete(s.listened, name)
-	if _, err := s.execute(ctx, "unlisten "+quote(name)); err != nil {
+	delete(s.activeChannels, name)
+	if _, err := s.execute(ctx, "unlisten "+quoteIdentifier(name)); err != nil {
 		return withAdvice(err)
 	}
 	return nil

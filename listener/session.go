@@ -18,13 +18,14 @@ import (
 )
 
 var (
-	errRecovery         = errors.New("server is in recovery (standby or demoted primary) and delivers no notifications")
+	errServerInRecovery = errors.New("server is in recovery (standby or demoted primary) and delivers no notifications")
 	errRegistrationLost = errors.New("connection lost its LISTEN registrations")
 )
 
-// sessionSettings override the server, database and role defaults. tcp_user_timeout
-// terminates a session that stops reading before it fills the notification queue.
-// idle_session_timeout is disabled because notifications do not reset it.
+// sessionSettings override the server, database and role defaults. tcp_user_timeout makes
+// the server end the session if this process stops reading, so that unread notifications
+// cannot fill the server's queue. idle_session_timeout is disabled because notifications do
+// not reset it.
 const sessionSettings = `set_config('tcp_user_timeout', '10000', false), ` +
 	`set_config('tcp_keepalives_idle', '10', false), ` +
 	`set_config('tcp_keepalives_interval', '5', false), ` +
@@ -47,10 +48,10 @@ type session struct {
 	connected  Connected
 	backendPID uint32
 	pooled     bool // connected through a pooler or proxy
-	// listened maps the notify channels with an active LISTEN to their consumers.
-	listened map[string][]*attachment
-	// received buffers notifications from pgconn's callback until they are delivered.
-	received []pgconn.Notification
+	// activeChannels maps the notify channels with an active LISTEN to their consumers.
+	activeChannels map[string][]*attachment
+	// inbox buffers notifications from pgconn's callback until they are delivered.
+	inbox    []pgconn.Notification
 	nextPing time.Time
 	probe    *probe // the test notification in flight, or nil
 	probed   bool   // a probe has been committed on this connection
@@ -59,14 +60,15 @@ type session struct {
 // connect dials, applies sessionSettings and rejects servers that are in recovery or do
 // not match target_session_attrs.
 func (l *Listener) connect(ctx context.Context) (*session, error) {
-	s := &session{listener: l, dialer: newDialer(), timeout: l.config.CommandTimeout, listened: map[string][]*attachment{}}
-	// Parsing reads the password, service and certificate files, which may have been rotated.
+	s := &session{listener: l, dialer: newDialer(), timeout: l.config.CommandTimeout, activeChannels: map[string][]*attachment{}}
+	// Parse the URL again for each connection. Parsing reads the password, service and
+	// certificate files, which may have been rotated.
 	config, err := l.config.connConfig()
 	if err != nil {
 		return nil, err
 	}
 	config.DialFunc = s.dialer.dial
-	config.OnNotification = func(_ *pgconn.PgConn, n *pgconn.Notification) { s.received = append(s.received, *n) }
+	config.OnNotification = func(_ *pgconn.PgConn, n *pgconn.Notification) { s.inbox = append(s.inbox, *n) }
 	checkSessionAttrs := config.ValidateConnect
 	if checkSessionAttrs == nil {
 		checkSessionAttrs = pgconn.ValidateConnectTargetSessionAttrsReadWrite
@@ -88,9 +90,9 @@ func (l *Listener) connect(ctx context.Context) (*session, error) {
 }
 
 // prepare is a pgconn.ValidateConnectFunc that rejects a server in recovery and applies
-// sessionSettings. It detects a pooler by a backend PID that differs from the PID in the
-// handshake. Behind a pooler the settings could leak to other clients, so they are applied
-// only if the pooler is known to be in session mode.
+// sessionSettings. If the backend PID differs from the PID in the handshake, the connection
+// goes through a pooler. Behind a pooler the settings could leak to other clients, so they
+// are applied only if the pooler is known to be in session mode.
 func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 	sql := fmt.Sprintf("select pg_is_in_recovery(), pg_backend_pid(), pg_snapshot_xmin(pg_current_snapshot()), pg_notification_queue_usage(); select %s where pg_backend_pid() = %d or %t",
 		sessionSettings, conn.PID(), s.listener.hasSessionPooler())
@@ -103,7 +105,7 @@ func (s *session) prepare(ctx context.Context, conn *pgconn.PgConn) error {
 		return err
 	}
 	if string(row[0]) != "f" {
-		return errRecovery
+		return errServerInRecovery
 	}
 	pid, err := strconv.ParseUint(string(row[1]), 10, 32)
 	if err != nil {
@@ -140,7 +142,7 @@ func (s *session) initialListen(ctx context.Context) error {
 	changes := s.diffChannels()
 	originSQL := s.listener.config.OriginSQL
 	if originSQL == "" {
-		return s.apply(ctx, changes)
+		return s.applyChannelDiff(ctx, changes)
 	}
 	results, err := s.execute(ctx, originSQL+";"+changes.sql)
 	if err != nil {
@@ -156,17 +158,18 @@ func (s *session) initialListen(ctx context.Context) error {
 	if s.connected.Session.Origin, err = strconv.ParseUint(string(row[0]), 10, 63); err != nil {
 		return fmt.Errorf("read the server's origin: %w", err)
 	}
-	s.listened = changes.wanted
+	s.activeChannels = changes.wanted
 	return nil
 }
 
-// listen applies pending LISTENs and UNLISTENs and returns the added channels.
-func (s *session) listen(ctx context.Context) ([]string, error) {
+// updateListens applies pending LISTENs and UNLISTENs and returns the added channels.
+func (s *session) updateListens(ctx context.Context) ([]string, error) {
 	changes := s.diffChannels()
-	return changes.added, s.apply(ctx, changes)
+	return changes.added, s.applyChannelDiff(ctx, changes)
 }
 
-// channelDiff is the difference between the session's channels and the registered ones.
+// channelDiff is the difference between the channels that the session listens on and the
+// channels registered with the Listener.
 type channelDiff struct {
 	wanted map[string][]*attachment
 	added  []string
@@ -177,17 +180,17 @@ func (s *session) diffChannels() channelDiff {
 	c := channelDiff{wanted: s.listener.snapshotChannels()}
 	var sql strings.Builder
 	for name := range c.wanted {
-		if _, ok := s.listened[name]; !ok {
+		if _, ok := s.activeChannels[name]; !ok {
 			c.added = append(c.added, name)
 		}
 	}
 	slices.Sort(c.added)
 	for _, name := range c.added {
-		sql.WriteString("listen " + quote(name) + ";")
+		sql.WriteString("listen " + quoteIdentifier(name) + ";")
 	}
-	for name := range s.listened {
+	for name := range s.activeChannels {
 		if _, ok := c.wanted[name]; !ok && (s.probe == nil || name != s.probe.notifyChannel) {
-			sql.WriteString("unlisten " + quote(name) + ";")
+			sql.WriteString("unlisten " + quoteIdentifier(name) + ";")
 		}
 	}
 	c.sql = sql.String()
@@ -197,21 +200,22 @@ func (s *session) diffChannels() channelDiff {
 	return c
 }
 
-func (s *session) apply(ctx context.Context, c channelDiff) error {
+func (s *session) applyChannelDiff(ctx context.Context, c channelDiff) error {
 	if c.sql != "" {
 		if _, err := s.execute(ctx, c.sql); err != nil {
 			return s.handleListenError(ctx, err)
 		}
 	}
-	s.listened = c.wanted
+	s.activeChannels = c.wanted
 	return nil
 }
 
-func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
+func quoteIdentifier(name string) string { return pgx.Identifier{name}.Sanitize() }
 
-// handleListenError works around a bug in PostgreSQL before 15.17, 16.13, 17.9 and 18.3,
-// where LISTEN reads queue entries whose commit log VACUUM has truncated. Querying the
-// queue usage advances the queue's tail, so the next attempt can succeed.
+// handleListenError works around a bug in PostgreSQL before 15.17, 16.13, 17.9 and 18.3. In
+// the affected versions, LISTEN fails if the notification queue holds entries so old that
+// VACUUM has removed their commit status. Querying the queue usage discards such entries,
+// so the next attempt can succeed.
 func (s *session) handleListenError(ctx context.Context, err error) error {
 	var pgErr *pgconn.PgError
 	if errors.As(err, &pgErr) && pgErr.Code == codeUndefinedFile {
@@ -237,7 +241,7 @@ func (l *Listener) snapshotChannels() map[string][]*attachment {
 // activateConsumers calls OnListen on new consumers. It must precede markReady, so that
 // consumers are told about a session before Listener.Ensure returns that session.
 func (s *session) activateConsumers() {
-	for _, attachments := range s.listened {
+	for _, attachments := range s.activeChannels {
 		for _, a := range attachments {
 			if !a.active {
 				a.active = true
@@ -251,7 +255,7 @@ func (s *session) activateConsumers() {
 func (s *session) disconnect(err error) {
 	s.deliver()
 	s.listener.markDown(err)
-	for _, attachments := range s.listened {
+	for _, attachments := range s.activeChannels {
 		for _, a := range attachments {
 			if a.active {
 				a.active = false
@@ -278,8 +282,9 @@ func (s *session) serve(ctx context.Context) error {
 		if err := s.syncChannels(ctx); err != nil {
 			return err
 		}
-		// RefreshOrigin marks the session as stale and wakes this loop by setting the dirty flag.
-		// syncChannels clears that flag, so checking before syncChannels could miss the request.
+		// RefreshOrigin marks the session as stale and wakes this loop by setting the dirty
+		// flag. syncChannels clears that flag, so this check must come after syncChannels.
+		// Otherwise a RefreshOrigin call between the two steps would be missed.
 		if s.listener.isStale(s.connected.Session) {
 			return backlog.ErrOriginMismatch
 		}
@@ -300,7 +305,7 @@ func (s *session) syncChannels(ctx context.Context) error {
 	if !s.listener.isDirty() {
 		return nil
 	}
-	added, err := s.listen(ctx)
+	added, err := s.updateListens(ctx)
 	s.deliver()
 	if err != nil {
 		return err
@@ -385,19 +390,19 @@ func (l *Listener) clearInterrupt() {
 
 // deliver dispatches buffered notifications, which can arrive during any command.
 func (s *session) deliver() {
-	for _, n := range s.received {
+	for _, n := range s.inbox {
 		if s.probe != nil && n.Channel == s.probe.notifyChannel {
 			s.probe.markArrivedIfMatches(n.Payload)
 			continue
 		}
-		for _, a := range s.listened[n.Channel] {
+		for _, a := range s.activeChannels[n.Channel] {
 			if a.active {
 				a.consumer.OnNotify(Notification{PID: n.PID, Payload: n.Payload})
 			}
 		}
 	}
-	clear(s.received) // release the payloads
-	s.received = s.received[:0]
+	clear(s.inbox) // release the payloads
+	s.inbox = s.inbox[:0]
 }
 
 // ping verifies that the server responds, is still a primary (a demoted server keeps its
@@ -416,10 +421,10 @@ func (s *session) ping(ctx context.Context) error {
 		return fmt.Errorf("ping: %w", err)
 	}
 	if string(row[0]) != "f" {
-		return errRecovery
+		return errServerInRecovery
 	}
 	// A mismatch means that a pooler swapped or reset the session.
-	if string(row[2]) != strconv.Itoa(len(s.listened)) {
+	if string(row[2]) != strconv.Itoa(len(s.activeChannels)) {
 		return errRegistrationLost
 	}
 	if usage, err := strconv.ParseFloat(string(row[1]), 64); err == nil {
@@ -507,8 +512,8 @@ func (d *dialer) abandon() {
 
 // close tries a graceful close and then closes the sockets.
 func (d *dialer) close(conn *pgconn.PgConn) {
-	// The caller's context is already canceled at shutdown, which would skip the
-	// Terminate message.
+	// Use a new context. At shutdown the caller's context is already canceled, and pgconn
+	// would not send the Terminate message.
 	ctx, cancel := context.WithTimeout(context.Background(), 250*time.Millisecond)
 	defer cancel()
 	_ = conn.Close(ctx)
@@ -537,7 +542,7 @@ func withAdvice(err error) error {
 }
 
 func adviceFor(err error) string {
-	if errors.Is(err, errRecovery) {
+	if errors.Is(err, errServerInRecovery) {
 		return "point --listen-database-url at the primary"
 	}
 	if errors.Is(err, pgconn.ErrReadOnlyConnection) {

@@ -332,7 +332,7 @@ func TestSession_DetectsDemotion(t *testing.T) {
 	}, nil)
 	testenv.Eventually(t, "the disconnect", func() bool {
 		s := l.State()
-		return s.Reconnects > 0 || errors.Is(s.Err, errRecovery)
+		return s.Reconnects > 0 || errors.Is(s.Err, errServerInRecovery)
 	})
 	proxy.setHooks(nil, nil)
 	ensureListening(t, l, "a")

@@ -160,12 +160,12 @@ func internalError(err error) *rpcError {
 // toReadError is like toRPCError but is meant for read-only calls. It omits "nothing was
 // stored" from the STORE_UNAVAILABLE message.
 func toReadError(err error) *rpcError {
-	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, backlog.ErrUnavailable.Error())
+	return toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE, backlog.ErrUnavailable.Error())
 }
 
-// withMessageFor replaces the message if the error has the given reason. The default
+// withMessageIfReason replaces the message if the error has the given reason. The default
 // messages describe a failed publish, so other calls use this method to reword them.
-func (e *rpcError) withMessageFor(reason fanfarev1.ErrorReason, message string) *rpcError {
+func (e *rpcError) withMessageIfReason(reason fanfarev1.ErrorReason, message string) *rpcError {
 	if e.reason == reason {
 		e.message = message
 	}

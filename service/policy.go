@@ -75,7 +75,7 @@ func (s *Server) SetPolicy(ctx context.Context, req *fanfarev1.SetPolicyRequest)
 }
 
 func toPolicyError(err error) *rpcError {
-	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+	return toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 		"outcome unknown: the policy may or may not have been set; setting it again is safe")
 }
 

@@ -57,7 +57,7 @@ func (s *Server) recordPublishError(err error, publications ...backlog.Publicati
 	}
 	for _, p := range publications {
 		if p.IdempotencyKey == "" {
-			return rpcErr.withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+			return rpcErr.withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 				"publish outcome unknown; retrying without an idempotency key may publish a duplicate")
 		}
 	}
@@ -84,7 +84,7 @@ func (s *Server) CloseStream(ctx context.Context, req *fanfarev1.CloseStreamRequ
 }
 
 func toCloseError(err error) *rpcError {
-	return toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+	return toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 		"outcome unknown: the stream may or may not have been closed; retrying with expected_epoch is safe")
 }
 
@@ -99,7 +99,7 @@ func (s *Server) SealStream(ctx context.Context, req *fanfarev1.SealStreamReques
 	}
 	outcome, err := s.store.SealStream(ctx, stream)
 	if err != nil {
-		return nil, toRPCError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+		return nil, toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 			"outcome unknown: the stream may or may not have been sealed; retrying is safe")
 	}
 	return &fanfarev1.SealStreamResponse{Last: positionProto(outcome.Last), AlreadySealed: outcome.AlreadySealed}, nil
@@ -110,8 +110,8 @@ func (s *Server) SealStream(ctx context.Context, req *fanfarev1.SealStreamReques
 func (s *Server) recordPublish(o backlog.Outcome) *fanfarev1.PublishResponse {
 	if !o.Duplicate {
 		s.publishes.Add(1)
-		// Clear the failure that /healthz reports. An ephemeral frame can succeed on a full
-		// disk, so only a durable frame clears DISK_FULL.
+		// Clear the failure that /healthz reports. An ephemeral frame is not stored and can
+		// be published even if the disk is full, so only a durable frame clears DISK_FULL.
 		if f := s.lastPublishFailure.Load(); f != nil && (!o.Position.IsZero() || f.reason != fanfarev1.ErrorReason_ERROR_REASON_DISK_FULL) {
 			s.lastPublishFailure.CompareAndSwap(f, nil)
 		}

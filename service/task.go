@@ -25,7 +25,7 @@ func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*f
 	}
 	result, err := s.tasks.Enqueue(ctx, task)
 	if err != nil {
-		return nil, toTaskError(err).withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
+		return nil, toTaskError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
 			"outcome unknown: the task may or may not have been stored; retrying may enqueue a duplicate")
 	}
 	return &fanfarev1.EnqueueResponse{TaskId: result.ID, Duplicate: result.Duplicate}, nil
@@ -202,8 +202,8 @@ func (s *Server) authorizeTask(ctx context.Context, id int64) (backlog.GroupName
 // toTaskError is like toRPCError, but its messages describe tasks instead of publishes.
 func toTaskError(err error) *rpcError {
 	return toRPCError(err).
-		withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, "outcome unknown: the task may or may not have been updated").
-		withMessageFor(fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL, "too many task writes are waiting to commit; nothing was stored")
+		withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN, "outcome unknown: the task may or may not have been updated").
+		withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_PUBLISH_QUEUE_FULL, "too many task writes are waiting to commit; nothing was stored")
 }
 
 func parseGroupName(channel, group string) (backlog.GroupName, error) {

@@ -17,16 +17,16 @@ import (
 var policyTests = []test{
 	{"DefaultsWithoutPolicies", testNoPolicies},
 	{"MostSpecificPolicyApplies", testPolicyResolution},
-	{"ZeroOverridesInheritedValue", testPolicyZero},
+	{"ZeroOverridesInheritedValue", testPolicyZeroOverrides},
 	{"SetReplacesAllFields", testPolicyReplaced},
 	{"SetWithoutBoundsRemovesPolicy", testPolicyRemoved},
 	{"SpecialNames", testPolicyUnusualNames},
 	{"ListedInByteOrder", testPolicyOrder},
 	{"Invalid", testPolicyInvalid},
-	{"AcceptsBoundaryValues", testPolicyExactLimits},
+	{"AcceptsBoundaryValues", testPolicyBoundaryValues},
 	{"MaxPolicies", testMaxPolicies},
-	{"BacklogAppliesImmediately", testPolicyImmediate},
-	{"AgeAppliesImmediately", testPolicyAgeImmediate},
+	{"BacklogAppliesImmediately", testPolicyBacklogAppliesImmediately},
+	{"AgeAppliesImmediately", testPolicyAgeAppliesImmediately},
 	{"CannotRestoreDeletedFrames", testPolicyCannotRestoreDeletedFrames},
 	{"ReplayReenabled", testPolicyReplayReenabled},
 	{"SweepUsesEachChannelsPolicy", testPolicySweep},
@@ -51,14 +51,14 @@ func (h *harness) policies() []backlog.Policy {
 	return p
 }
 
-func equalPolicies(h *harness, label string, want []backlog.Policy) {
+func checkPolicies(h *harness, label string, want []backlog.Policy) {
 	h.Helper()
 	equalAll(h, label, h.policies(), want)
 }
 
-// equalBounds checks the bounds that Load and ListStreams report for the stream. Neither
-// reports StreamRetention.
-func equalBounds(h *harness, stream backlog.StreamName, want backlog.Bounds) {
+// checkBounds checks the bounds (the effective retention limits) that Load and ListStreams
+// report for the stream. Neither reports StreamRetention.
+func checkBounds(h *harness, stream backlog.StreamName, want backlog.Bounds) {
 	h.Helper()
 	state := h.state(stream)
 	label := fmt.Sprintf("%q", stream)
@@ -73,10 +73,10 @@ func equalBounds(h *harness, stream backlog.StreamName, want backlog.Bounds) {
 }
 
 func testNoPolicies(h *harness) {
-	equalPolicies(h, "policies", nil)
+	checkPolicies(h, "policies", nil)
 	stream := streamName("none")
 	h.publish(durable(stream, "x"))
-	equalBounds(h, stream, backlog.DefaultBounds)
+	checkBounds(h, stream, backlog.DefaultBounds)
 }
 
 // Each bound comes from the most specific policy that sets it.
@@ -103,7 +103,7 @@ func testPolicyResolution(h *harness) {
 		"abc":   {Backlog: 10, RetentionAge: time.Hour},     // an exact match beats a prefix
 		"abcx":  {Backlog: 20, RetentionAge: time.Hour},     // the longest prefix
 		"abcd":  {Backlog: 20, RetentionAge: time.Minute},   // the exact match sets no backlog
-		"abcde": {Backlog: 20, RetentionAge: time.Hour},     // an exact policy is not a prefix
+		"abcde": {Backlog: 20, RetentionAge: time.Hour},     // the exact-match policy for "abcd" does not apply
 		"A":     {Backlog: 50, RetentionAge: 3 * time.Hour}, // case-sensitive
 		"xabc":  {Backlog: 50, RetentionAge: 3 * time.Hour}, // a prefix must match at the beginning
 		"é":     {Backlog: 50, RetentionAge: 3 * time.Hour},
@@ -119,7 +119,7 @@ func testPolicyResolution(h *harness) {
 		"aBc":   {Backlog: 40, RetentionAge: 3 * time.Hour},
 	} {
 		h.publish(durable(streamName(channel, "s"), "x"))
-		equalBounds(h, streamName(channel, "s"), want)
+		checkBounds(h, streamName(channel, "s"), want)
 		resolved := backlog.BoundsOf(h.policies(), channel, false)
 		resolved.StreamRetention = 0
 		equal(h, "BoundsOf "+channel, resolved, want)
@@ -127,7 +127,7 @@ func testPolicyResolution(h *harness) {
 }
 
 // An explicit zero overrides the inherited value.
-func testPolicyZero(h *harness) {
+func testPolicyZeroOverrides(h *harness) {
 	h.setBounds(backlog.Bounds{Backlog: 50, RetentionAge: time.Hour})
 	h.setPolicy(backlogPolicy("none", false, 0))
 	h.setPolicy(agePolicy("any age", false, 0))
@@ -135,21 +135,22 @@ func testPolicyZero(h *harness) {
 		"none": {Backlog: 0, RetentionAge: time.Hour}, "any age": {Backlog: 50}, "others": {Backlog: 50, RetentionAge: time.Hour},
 	} {
 		h.publish(durable(streamName(channel), "x"))
-		equalBounds(h, streamName(channel), want)
+		checkBounds(h, streamName(channel), want)
 	}
 	h.setPolicy(backlogPolicy("", true, 0))
-	equalBounds(h, streamName("others"), backlog.Bounds{})
+	checkBounds(h, streamName("others"), backlog.Bounds{})
 }
 
-// SetPolicy replaces all fields. Exact and prefix policies of one name are independent.
+// SetPolicy replaces all fields. An exact-match policy and a prefix policy are independent
+// even if they have the same channel name.
 func testPolicyReplaced(h *harness) {
 	stream := streamName("a")
 	h.publish(durable(stream, "x"))
 	h.setPolicy(backlog.Policy{Channel: "a", Backlog: new(uint64(1)), RetentionAge: new(time.Hour), StreamRetention: new(time.Hour)})
 	h.setPolicy(backlogPolicy("a", true, 2))
 	h.setPolicy(agePolicy("a", false, time.Minute))
-	equalPolicies(h, "policies", []backlog.Policy{agePolicy("a", false, time.Minute), backlogPolicy("a", true, 2)})
-	equalBounds(h, stream, backlog.Bounds{Backlog: 2, RetentionAge: time.Minute})
+	checkPolicies(h, "policies", []backlog.Policy{agePolicy("a", false, time.Minute), backlogPolicy("a", true, 2)})
+	checkBounds(h, stream, backlog.Bounds{Backlog: 2, RetentionAge: time.Minute})
 }
 
 func testPolicyRemoved(h *harness) {
@@ -157,7 +158,7 @@ func testPolicyRemoved(h *harness) {
 	h.publish(durable(stream, "x"))
 	h.setPolicy(backlog.Policy{Channel: "a"}) // removing a missing policy succeeds
 	h.setPolicy(backlog.Policy{Prefix: true})
-	equalPolicies(h, "policies", nil)
+	checkPolicies(h, "policies", nil)
 	h.setPolicy(backlogPolicy("a", false, 1))
 	h.setPolicy(backlogPolicy("a", true, 2))
 	h.setPolicy(backlogPolicy("", true, 3))
@@ -170,9 +171,9 @@ func testPolicyRemoved(h *harness) {
 		{backlog.Policy{Prefix: true}, backlog.DefaultBounds.Backlog},
 	} {
 		h.setPolicy(step.remove)
-		equalBounds(h, stream, backlog.Bounds{Backlog: step.want})
+		checkBounds(h, stream, backlog.Bounds{Backlog: step.want})
 	}
-	equalPolicies(h, "policies", nil)
+	checkPolicies(h, "policies", nil)
 }
 
 // Prefixes match bytewise, without wildcards, escapes or case folding.
@@ -217,7 +218,7 @@ func testPolicyOrder(h *harness) {
 	for i := range want {
 		h.setPolicy(want[(i*5+3)%len(want)]) // sets every policy once, out of order
 	}
-	equalPolicies(h, "policies", want)
+	checkPolicies(h, "policies", want)
 }
 
 func testPolicyInvalid(h *harness) {
@@ -249,10 +250,10 @@ func testPolicyInvalid(h *harness) {
 		err := h.SetPolicy(h.context(), c.policy)
 		equal(h, label+": field", requireErrorAs[*backlog.LimitError](h, label, err).Field, c.field)
 	}
-	equalPolicies(h, "policies", []backlog.Policy{existingPolicy})
+	checkPolicies(h, "policies", []backlog.Policy{existingPolicy})
 }
 
-func testPolicyExactLimits(h *harness) {
+func testPolicyBoundaryValues(h *harness) {
 	longestName := strings.Repeat("é", 127) + "x" // 255 bytes
 	want := []backlog.Policy{
 		{Channel: "a", Backlog: new(uint64(0)), RetentionAge: new(time.Microsecond), StreamRetention: new(time.Microsecond)},
@@ -264,12 +265,12 @@ func testPolicyExactLimits(h *harness) {
 	for _, p := range want {
 		h.setPolicy(p)
 	}
-	equalPolicies(h, "policies", want)
+	checkPolicies(h, "policies", want)
 	p := h.publishMany(streamName("b"), 3)
-	equalBounds(h, streamName("b"), backlog.Bounds{Backlog: backlog.MaxPositionValue, RetentionAge: backlog.MaxPolicyAge})
+	checkBounds(h, streamName("b"), backlog.Bounds{Backlog: backlog.MaxPositionValue, RetentionAge: backlog.MaxPolicyAge})
 	equal(h, "frames", len(h.page(pageRequestAfter(streamName("b"), h.startPosition(streamName("b")))).Frames), len(p))
 	h.publish(durable(streamName(longestName), "x"))
-	equalBounds(h, streamName(longestName), backlog.Bounds{Backlog: 1})
+	checkBounds(h, streamName(longestName), backlog.Bounds{Backlog: 1})
 }
 
 // MaxPolicies is enforced exactly, even with concurrent callers.
@@ -289,12 +290,12 @@ func testMaxPolicies(h *harness) {
 		}
 		return nil
 	})
-	sum := 0
+	totalRejected := 0
 	for caller, err := range errs {
 		require.NoError(h, err, "set a policy")
-		sum += rejected[caller]
+		totalRejected += rejected[caller]
 	}
-	equal(h, "rejected policies", sum, extra)
+	equal(h, "rejected policies", totalRejected, extra)
 	policies := h.policies()
 	equal(h, "policies", len(policies), backlog.MaxPolicies)
 
@@ -305,9 +306,9 @@ func testMaxPolicies(h *harness) {
 	h.setPolicy(last) // replacing an existing policy also succeeds at the limit
 	channel := last.Channel
 	h.publish(durable(streamName(channel), "x"))
-	equalBounds(h, streamName(channel), backlog.Bounds{Backlog: 77})
+	checkBounds(h, streamName(channel), backlog.Bounds{Backlog: 77})
 	h.publish(durable(streamName("other"), "x"))
-	equalBounds(h, streamName("other"), backlog.DefaultBounds)
+	checkBounds(h, streamName("other"), backlog.DefaultBounds)
 
 	h.setPolicy(backlog.Policy{Channel: last.Channel, Prefix: last.Prefix})
 	h.setPolicy(backlogPolicy("over-limit", false, 1))
@@ -316,7 +317,7 @@ func testMaxPolicies(h *harness) {
 
 // A new backlog limit moves the stream's base (the position before the oldest replayable
 // frame) at once, before any frame is deleted.
-func testPolicyImmediate(h *harness) {
+func testPolicyBacklogAppliesImmediately(h *harness) {
 	stream, other := streamName("a", "s"), streamName("b", "s")
 	positions := h.publishMany(stream, 10)
 	otherPositions := h.publishMany(other, 10)
@@ -335,7 +336,7 @@ func testPolicyImmediate(h *harness) {
 	equalAll(h, "page of another channel", framePositions(h.page(pageRequestAfter(other, otherPositions[2])).Frames), otherPositions[3:])
 }
 
-func testPolicyAgeImmediate(h *harness) {
+func testPolicyAgeAppliesImmediately(h *harness) {
 	stream := streamName("age")
 	oldPositions := h.publishMany(stream, 4)
 	h.hooks.Age(h.T, h.Store, stream, 2*time.Hour)
@@ -423,7 +424,7 @@ func testPolicyStreamRetention(h *harness) {
 	}
 	h.close(streamName("short"))
 	h.hooks.Sweep(h.T, h.Store)
-	expectRemaining := func(label string, want ...backlog.StreamName) {
+	ageAndExpectRemaining := func(label string, want ...backlog.StreamName) {
 		h.Helper()
 		for _, s := range streams {
 			h.hooks.Age(h.T, h.Store, s, 15*time.Hour)
@@ -431,10 +432,10 @@ func testPolicyStreamRetention(h *harness) {
 		h.hooks.Sweep(h.T, h.Store)
 		equalAll(h, label, h.list("", 10), want)
 	}
-	expectRemaining("after 15 hours", streamName("other"), streamName("short/long"))
-	expectRemaining("after 30 hours", streamName("short/long"))
+	ageAndExpectRemaining("after 15 hours", streamName("other"), streamName("short/long"))
+	ageAndExpectRemaining("after 30 hours", streamName("short/long"))
 	h.setPolicy(backlog.Policy{Channel: "short/long"})
-	expectRemaining("after removing the exact-channel policy")
+	ageAndExpectRemaining("after removing the exact-channel policy")
 }
 
 // Concurrent updates are atomic: the result never mixes fields from two calls.
@@ -480,7 +481,7 @@ func testPolicySurvivesRestart(h *harness) {
 		h.setPolicy(p)
 	}
 	h.Store = h.hooks.Reopen(h.T, h.Store)
-	equalPolicies(h, "policies", want)
+	checkPolicies(h, "policies", want)
 	equal(h, "base", h.state(stream).Base.Sequence, 7)
 }
 
@@ -494,6 +495,6 @@ func testPolicyPointersAreCopied(h *harness) {
 	*p.Backlog, *p.RetentionAge, *p.StreamRetention = 2, time.Minute, time.Minute
 	listed := h.policies()[0]
 	*listed.Backlog, *listed.RetentionAge, *listed.StreamRetention = 3, time.Second, time.Second
-	equalPolicies(h, "policies", []backlog.Policy{want})
-	equalBounds(h, stream, backlog.Bounds{Backlog: 1, RetentionAge: time.Hour})
+	checkPolicies(h, "policies", []backlog.Policy{want})
+	checkBounds(h, stream, backlog.Bounds{Backlog: 1, RetentionAge: time.Hour})
 }

@@ -413,7 +413,7 @@ select 1, k.ord, null, null
 
 // Changed implements backlog.Store.
 func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error) {
-	if err := backlog.ValidateKnown(known); err != nil {
+	if err := backlog.ValidateKnownStates(known); err != nil {
 		return nil, err
 	}
 	var changed []int

@@ -10,9 +10,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
-// Every SQL function that can seal a stream requires the EXECUTE privilege on
-// fanfare.seal_stream in order to do so. The seal takes effect after the frames that are
-// waiting in the outbox table have been published, and it triggers a NOTIFY.
+// Sealing a stream requires the EXECUTE privilege on fanfare.seal_stream, whichever SQL
+// function is used. The seal takes effect after the frames that are waiting in the outbox
+// table have been published, and it triggers a NOTIFY.
 func TestSeal_SQL(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
@@ -57,6 +57,7 @@ func TestSeal_SQL(t *testing.T) {
 	}
 }
 
+// Frames sent after the seal cannot be published, so they move to the dead_letters table.
 func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
@@ -66,8 +67,9 @@ func TestSeal_LaterSendsBecomeDeadLetters(t *testing.T) {
 
 	pgtest.Exec(t, fx.conn, `update fanfare.dead_letters set scope = 'b';
 		select fanfare.resend(id) from fanfare.dead_letters where reason = 'stream is sealed' order by id`)
-	// Frames 3 and 4 are back in the outbox, now addressed to stream b. Publish stores them
-	// before frame 5. Frame 4 seals the stream, so frame 5 is rejected.
+	// Frames 3 and 4 are back in the outbox, now addressed to stream b. Frame 5 asks for a
+	// seal, so Publish first stores those two frames. Frame 4 seals the stream, so frame 5
+	// is rejected.
 	last := publication("b", "5")
 	last.Seal = true
 	_, err := backlog.Publish(t.Context(), fx.Store, last)

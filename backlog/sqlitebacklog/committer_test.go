@@ -97,7 +97,7 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 	r := awaitResult(t, uncanceledResult)
 	require.NoError(t, r.err)
 	require.EqualValues(t, 1, r.outcome.Position.Sequence)
-	require.Equal(t, []string{"not canceled"}, payloads(t, s, "a"))
+	require.Equal(t, []string{"not canceled"}, storedPayloads(t, s, "a"))
 }
 
 // openWithFullBus opens a store whose transactions commit but are not acknowledged until
@@ -126,7 +126,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 	s, unblock := openWithFullBus(t, Config{MaxQueuedFrames: 3})
 	ctx, cancel := context.WithCancel(t.Context())
 	inFlightResult := submit(ctx, s, frame("a", "in flight"))
-	testenv.Eventually(t, "the frame is committed", func() bool { return len(payloads(t, s, "a")) == 1 })
+	testenv.Eventually(t, "the frame is committed", func() bool { return len(storedPayloads(t, s, "a")) == 1 })
 	queued := []<-chan result{submit(t.Context(), s, frame("a", "1")), submit(t.Context(), s, frame("a", "2"))}
 	cancel()
 	require.ErrorIs(t, awaitResult(t, inFlightResult).err, backlog.ErrOutcomeUnknown)
@@ -137,7 +137,7 @@ func TestCommitter_CancelInFlight(t *testing.T) {
 		require.NoError(t, r.err)
 		require.Equal(t, uint64(i+2), r.outcome.Position.Sequence)
 	}
-	require.Equal(t, []string{"in flight", "1", "2"}, payloads(t, s, "a"))
+	require.Equal(t, []string{"in flight", "1", "2"}, storedPayloads(t, s, "a"))
 	select {
 	case r := <-inFlightResult:
 		t.Errorf("duplicate callback: %+v", r)
@@ -200,7 +200,7 @@ func TestCommitter_CallbackMaySubmit(t *testing.T) {
 	for range frames {
 		require.NoError(t, <-errs)
 	}
-	require.Len(t, payloads(t, s, "a"), frames)
+	require.Len(t, storedPayloads(t, s, "a"), frames)
 }
 
 // Shutdown finishes the transaction in flight, but queued and new publishes fail.
@@ -220,7 +220,7 @@ func TestCommitter_Shutdown(t *testing.T) {
 
 	blockedStore, _ := openWithFullBus(t, Config{})
 	inFlightResult := submit(t.Context(), blockedStore, frame("a", "in flight"))
-	testenv.Eventually(t, "the frame is committed", func() bool { return len(payloads(t, blockedStore, "a")) == 1 })
+	testenv.Eventually(t, "the frame is committed", func() bool { return len(storedPayloads(t, blockedStore, "a")) == 1 })
 	queued = submit(t.Context(), blockedStore, frame("a", "queued"))
 	go blockedStore.stop()
 	require.ErrorIs(t, awaitResult(t, queued).err, backlog.ErrUnavailable)

@@ -35,5 +35,5 @@ func TestLock_HoldsWithHardLinkOrRemovedLockFile(t *testing.T) {
 			t.Errorf("a rejected Open created the file %s", e.Name())
 		}
 	}
-	require.Len(t, payloads(t, s, "a"), 2)
+	require.Len(t, storedPayloads(t, s, "a"), 2)
 }

@@ -121,13 +121,13 @@ func TestFiles_MissingFileStopsWrites(t *testing.T) {
 					want = append(want, "unknown") // the commit did succeed
 				}
 				expectWritesRejected(t, s, s.path+fault.suffix, &log)
-				require.Equal(t, want, payloads(t, s, "a"))
+				require.Equal(t, want, storedPayloads(t, s, "a"))
 				s.stop()
 				if fault.repair != nil {
 					require.NoError(t, fault.repair(s.path))
 				}
 				reopened := openRunning(t, Config{Path: s.path})
-				require.Equal(t, want, payloads(t, reopened, "a"))
+				require.Equal(t, want, storedPayloads(t, reopened, "a"))
 				publish(t, reopened, "a", "more")
 			})
 		}
@@ -205,7 +205,7 @@ func TestLock_HardLinkInSameProcess(t *testing.T) {
 	}
 	publish(t, s, "a", "2")
 	s.stop()
-	require.Equal(t, []string{"1", "2"}, payloads(t, openRunning(t, Config{Path: link}), "a"))
+	require.Equal(t, []string{"1", "2"}, storedPayloads(t, openRunning(t, Config{Path: link}), "a"))
 }
 
 func BenchmarkCheckFiles(b *testing.B) {

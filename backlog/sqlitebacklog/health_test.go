@@ -154,7 +154,7 @@ func TestLoad_Corruption(t *testing.T) {
 	}
 	requireCorruptionReported(t, s, &log)
 	publish(t, s, "good", "more")
-	require.Len(t, payloads(t, s, "good"), 4)
+	require.Len(t, storedPayloads(t, s, "good"), 4)
 }
 
 func TestReadPage_Corruption(t *testing.T) {

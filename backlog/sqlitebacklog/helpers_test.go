@@ -38,7 +38,8 @@ func runStore(tb testing.TB, s *Store) (stop func()) {
 	return stop
 }
 
-// publish publishes a durable frame to the channel's empty scope.
+// publish publishes a durable frame to the stream with the given channel and an empty
+// scope.
 func publish(tb testing.TB, s backlog.Store, channel, payload string) backlog.Position {
 	tb.Helper()
 	o, err := backlog.Publish(tb.Context(), s, frame(channel, payload))
@@ -50,8 +51,8 @@ func frame(channel, payload string) backlog.Publication {
 	return backlog.Publication{Stream: backlog.StreamName{Channel: channel}, Payload: []byte(payload)}
 }
 
-// payloads returns a stream's payloads, oldest first.
-func payloads(tb testing.TB, s backlog.Store, channel string) []string {
+// storedPayloads returns a stream's payloads, oldest first.
+func storedPayloads(tb testing.TB, s backlog.Store, channel string) []string {
 	tb.Helper()
 	result, err := s.Load(tb.Context(), 0, []backlog.LoadRequest{{
 		Stream: backlog.StreamName{Channel: channel}, MaxFrames: 1 << 20, MaxBytes: 1 << 30,
@@ -142,7 +143,7 @@ func query[T any](t *testing.T, s *runningStore, statement string, args ...any) 
 	return v
 }
 
-// sweep runs one janitor pass, without the usual pauses.
+// sweep runs one janitor pass, without sleeping between batches.
 func (s *runningStore) sweep(t *testing.T) {
 	t.Helper()
 	j := &janitor{store: s.Store, sleep: func(ctx context.Context, _ time.Duration) bool { return ctx.Err() == nil }}
@@ -171,7 +172,8 @@ func (s *runningStore) backdate(t *testing.T, stream backlog.StreamName, d time.
 	s.execute(t, `update idempotency_keys set created = created - ? where channel = ? and scope = ?`, micros, stream.Channel, stream.Scope)
 }
 
-// setHead implements backlogtest.Hooks.SetHead.
+// setHead deletes a stream's frames and sets its newest sequence number. It implements
+// backlogtest.Hooks.SetHead.
 func (s *runningStore) setHead(t *testing.T, stream backlog.StreamName, sequence uint64) {
 	t.Helper()
 	s.execute(t, `delete from channel_frames where stream_id = (select stream_id from streams where channel = ? and scope = ?)`,

@@ -153,7 +153,7 @@ func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.
 func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keyCutoff, graceCutoff int64, err error) {
 	var window, graceMicroseconds int64
 	err = conn.QueryRowContext(ctx, sweepSettingsSQL).Scan(&graceMicroseconds, &window)
-	return j.store.clock.cutoff(microseconds(window)), j.store.clock.cutoff(microseconds(graceMicroseconds)), err
+	return j.store.clock.cutoff(durationFromMicros(window)), j.store.clock.cutoff(durationFromMicros(graceMicroseconds)), err
 }
 
 // sweepKeys deletes expired idempotency keys. It must keep up with the publishers that
@@ -310,7 +310,7 @@ func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) 
 		if err != nil {
 			return err
 		}
-		graceCutoff := j.store.clock.cutoff(microseconds(grace))
+		graceCutoff := j.store.clock.cutoff(durationFromMicros(grace))
 		var c candidate
 		dest := []any{&c.name.Channel, &c.name.Scope, &c.head, &c.floor, &c.closedAt, &c.updated, &c.ephemeral, &c.sealed, &c.oldestCreated}
 		return snap.forEachRow(ctx, snap.statements.sweepCandidates, []any{after.Channel, after.Scope, scanPageSize}, dest, func() error {

@@ -56,7 +56,7 @@ func TestOpen_SpecialPaths(t *testing.T) {
 		s.stop()
 		require.FileExists(t, path)
 		s = openRunning(t, Config{Path: path})
-		require.Equal(t, []string{name}, payloads(t, s, "a"))
+		require.Equal(t, []string{name}, storedPayloads(t, s, "a"))
 		s.stop()
 	}
 	t.Chdir(dir)
@@ -258,7 +258,7 @@ func TestStore_Restart(t *testing.T) {
 		}
 	}
 	s := openRunning(t, Config{Path: path})
-	require.Equal(t, []string{"0", "1", "2"}, payloads(t, s, "a"))
+	require.Equal(t, []string{"0", "1", "2"}, storedPayloads(t, s, "a"))
 }
 
 func TestOpen_Settings(t *testing.T) {
@@ -456,7 +456,7 @@ func TestOpen_OrphanedWAL(t *testing.T) {
 		}
 	}
 	require.NoError(t, os.Rename(movedPath, path))
-	require.Len(t, payloads(t, openRunning(t, Config{Path: path}), "log"), 20)
+	require.Len(t, storedPayloads(t, openRunning(t, Config{Path: path}), "log"), 20)
 }
 
 func TestOpen_AfterCrashDuringCreation(t *testing.T) {

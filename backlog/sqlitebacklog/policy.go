@@ -99,8 +99,8 @@ func clonePointer[T any](p *T) *T {
 	return &v
 }
 
-// SetPolicy implements backlog.Store. It also requests a resync, so that streams cached
-// in memory are reread with their new bounds.
+// SetPolicy implements backlog.Store. It also asks the server to reread the streams held in
+// memory, so that their new retention bounds take effect.
 func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	if err := p.Validate(); err != nil {
 		return err
@@ -213,8 +213,8 @@ func readPolicies(ctx context.Context, db *sql.DB) ([]backlog.Policy, error) {
 			return nil, err
 		}
 		p.Backlog = fromNullable(frames, func(n int64) uint64 { return uint64(n) })
-		p.RetentionAge = fromNullable(age, microseconds)
-		p.StreamRetention = fromNullable(retention, microseconds)
+		p.RetentionAge = fromNullable(age, durationFromMicros)
+		p.StreamRetention = fromNullable(retention, durationFromMicros)
 		policies = append(policies, p)
 	}
 	return policies, rows.Err()
@@ -228,8 +228,8 @@ func fromNullable[T any](v sql.NullInt64, convert func(int64) T) *T {
 	return &converted
 }
 
-// microseconds converts n to a Duration of at most backlog.MaxPolicyAge. A larger value,
-// which could overflow, can come from a manual edit of the database.
-func microseconds(n int64) time.Duration {
+// durationFromMicros converts n to a Duration of at most backlog.MaxPolicyAge. The cap
+// prevents an overflow if someone has manually stored a larger value in the database.
+func durationFromMicros(n int64) time.Duration {
 	return time.Duration(min(n, int64(backlog.MaxPolicyAge/time.Microsecond))) * time.Microsecond
 }

@@ -284,7 +284,7 @@ func (snap *snapshot) framesAfter(ctx context.Context, row *epochRow, request *b
 
 // Changed implements backlog.Store.
 func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.StreamState) ([]int, error) {
-	if err := backlog.ValidateKnown(known); err != nil {
+	if err := backlog.ValidateKnownStates(known); err != nil {
 		return nil, err
 	}
 	if err := s.checkOrigin(origin); err != nil {

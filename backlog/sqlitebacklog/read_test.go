@@ -18,7 +18,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Manually deleted rows must surface as a gap.
+// If rows were deleted manually, reads must stop at the missing frame instead of silently
+// skipping it.
 func TestRead_ManuallyDeletedRows(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, fileConfig(t))
@@ -81,10 +82,23 @@ func TestQueries_AvoidScansAndSorts(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})
 	for name, statement := range map[string]string{
-		"streams": streamsSQL, "retired": retiredSQL, "unexpired": oldestUnexpiredSQL, "origins": originsSQL, "newest sizes": newestSizesSQL,
-		"oldest sizes": oldestSizesSQL, "frames": framesSQL, "list": listAllSQL, "list of a channel": listChannelSQL,
-		"candidates": sweepCandidatesSQL, "keys": sweepKeysSQL, "trim": firstUnexpiredSQL, "delete": deleteFramesSQL,
-		"expired epochs": findRetiredSQL, "advance epoch": advanceRetiredFloorSQL, "remove epoch": removeRetiredSQL, "remove stream": removeStreamSQL,
+		"streamsSQL":             streamsSQL,
+		"retiredSQL":             retiredSQL,
+		"oldestUnexpiredSQL":     oldestUnexpiredSQL,
+		"originsSQL":             originsSQL,
+		"newestSizesSQL":         newestSizesSQL,
+		"oldestSizesSQL":         oldestSizesSQL,
+		"framesSQL":              framesSQL,
+		"listAllSQL":             listAllSQL,
+		"listChannelSQL":         listChannelSQL,
+		"sweepCandidatesSQL":     sweepCandidatesSQL,
+		"sweepKeysSQL":           sweepKeysSQL,
+		"firstUnexpiredSQL":      firstUnexpiredSQL,
+		"deleteFramesSQL":        deleteFramesSQL,
+		"findRetiredSQL":         findRetiredSQL,
+		"advanceRetiredFloorSQL": advanceRetiredFloorSQL,
+		"removeRetiredSQL":       removeRetiredSQL,
+		"removeStreamSQL":        removeStreamSQL,
 	} {
 		rows, err := s.writer.QueryContext(t.Context(), "explain query plan "+statement, "[]", 0, 0, 0)
 		require.NoError(t, err, name)
@@ -110,8 +124,8 @@ func TestRead_SkipsUnneededPayloads(t *testing.T) {
 	largePayload := strings.Repeat("x", 200<<10)
 	positions := s.publishPayloads(t, largePayload, largePayload, largePayload, largePayload, largePayload, largePayload, "small", largePayload, "small")
 	s = s.reopen(t) // checkpoints the WAL and empties the caches
-	// The seven large payloads are stored in 4096-byte pages. The margin of 50 allows for
-	// pages that a payload fills only in part, which corruptPages skips.
+	// The seven large payloads are stored in 4096-byte pages. corruptPages skips partly
+	// filled pages, so allow for up to 50 fewer pages.
 	if n := corruptPages(t, s.path, 'x'); n < 7*len(largePayload)/4096-50 {
 		t.Fatalf("only %d overflow pages were corrupted", n)
 	}
@@ -136,7 +150,8 @@ func corruptPages(t *testing.T, path string, fill byte) (count int) {
 	const pageBytes, pointerBytes = 4096, 4
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
 	require.NoError(t, err)
-	// Closing the file earlier would release SQLite's locks.
+	// Keep the file open until the test ends. Closing any descriptor of a file releases all
+	// of the process's POSIX locks on it, including SQLite's.
 	t.Cleanup(func() { file.Close() })
 	content, err := io.ReadAll(file)
 	require.NoError(t, err)
@@ -238,7 +253,7 @@ func TestRead_DoesNotWaitForWriter(t *testing.T) {
 		loaded := s.loadOne(t, allFrames(testStream))
 		assert.Len(t, loaded.Frames, 2)
 		assert.Equal(t, positions[1], loaded.State.Head)
-		return errStopScan
+		return errStopScan // any error rolls the delete back
 	})
 	require.ErrorIs(t, err, errStopScan)
 }
@@ -257,7 +272,7 @@ func TestRead_AfterClose(t *testing.T) {
 }
 
 // Heavy replay must not block health checks, new subscriptions or writes.
-func TestReadLimits_PagesDoNotBlockOtherOperations(t *testing.T) {
+func TestReadLimits_PageReadsDoNotBlockOtherOperations(t *testing.T) {
 	t.Parallel()
 	for name, cfg := range map[string]Config{"file": fileConfig(t), "memory": {Path: MemoryPath}} {
 		t.Run(name, func(t *testing.T) {

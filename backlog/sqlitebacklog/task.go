@@ -217,7 +217,7 @@ func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, e
 		for n, found := 0, true; found && n < backlog.MaxSummaryGroups; n++ {
 			found = false
 			err := snap.forEachRow(ctx, snap.statements.nextGroupDue, []any{channel, group}, []any{&channel, &group, &due}, func() error {
-				found, summary.OldestDueAge = true, max(summary.OldestDueAge, microseconds(now-due))
+				found, summary.OldestDueAge = true, max(summary.OldestDueAge, durationFromMicros(now-due))
 				return nil
 			})
 			if err != nil {
@@ -247,7 +247,7 @@ func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.Gr
 		args := []any{after.Channel, after.Group, cmp.Or(channel, afterAllChannels), limit, s.clock.now().UnixMicro()}
 		dest := []any{&g.Group.Channel, &g.Group.Group, &g.Waiting, &g.Running, &g.Completed, &g.Dead, &g.Canceled, &g.OldestWaitingID, &age}
 		return snap.forEachRow(ctx, snap.statements.listGroups, args, dest, func() error {
-			g.OldestWaitingAge = microseconds(age)
+			g.OldestWaitingAge = durationFromMicros(age)
 			groups = append(groups, g)
 			return nil
 		})

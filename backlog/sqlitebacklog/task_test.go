@@ -21,7 +21,7 @@ func TestTasks_UpgradeAndConfiguredRetention(t *testing.T) {
 	// it.
 	s.execute(t, `drop table tasks; drop table task_contents; delete from goose_db_version where version_id >= 2; alter table streams drop column sealed; update settings set schema_version = 1`)
 	s = s.reopen(t)
-	require.Equal(t, []string{"from version 1"}, payloads(t, s, "c"))
+	require.Equal(t, []string{"from version 1"}, storedPayloads(t, s, "c"))
 
 	task, err := s.Enqueue(t.Context(), testTask)
 	require.NoError(t, err)

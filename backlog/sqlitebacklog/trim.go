@@ -124,7 +124,7 @@ func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, 
 
 // lastUnreplayable returns the highest sequence that new subscriptions cannot replay.
 func (t *trimmer) lastUnreplayable(ctx context.Context, channel string) (int64, error) {
-	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.cutoff(microseconds(t.grace)) {
+	if t.closedAt.Valid && t.closedAt.Int64 < t.store.clock.cutoff(durationFromMicros(t.grace)) {
 		return t.head, nil
 	}
 	bounds := t.store.bounds(channel)
@@ -137,7 +137,7 @@ func (t *trimmer) lastUnreplayable(ctx context.Context, channel string) (int64, 
 
 // lastDeletable returns the highest sequence, up to limit, that can be deleted now.
 func (t *trimmer) lastDeletable(ctx context.Context, limit int64) (int64, error) {
-	newFloor, err := t.lastExpired(ctx, t.floor, limit, t.store.clock.cutoff(microseconds(t.grace)))
+	newFloor, err := t.lastExpired(ctx, t.floor, limit, t.store.clock.cutoff(durationFromMicros(t.grace)))
 	if err != nil {
 		return 0, err
 	}

@@ -353,7 +353,7 @@ func TestTransact_UnflushedCommit(t *testing.T) {
 				t.Fatalf("the child was not killed: %s", output)
 			}
 			s := openRunning(t, Config{Path: path})
-			require.Equal(t, want, payloads(t, s, "a"))
+			require.Equal(t, want, storedPayloads(t, s, "a"))
 			require.Equal(t, uint64(len(want)+1), publish(t, s, "a", "next").Sequence)
 		})
 	}
@@ -448,7 +448,7 @@ func TestTransact_FailedWritesAreNeverStored(t *testing.T) {
 	}
 	require.GreaterOrEqual(t, len(stored), 20)
 	require.GreaterOrEqual(t, rejected, 20)
-	got := payloads(t, openRunning(t, Config{Path: path}), "a")
+	got := storedPayloads(t, openRunning(t, Config{Path: path}), "a")
 	for i := range got {
 		got[i], _, _ = strings.Cut(got[i], " ")
 	}

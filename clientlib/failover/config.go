@@ -48,10 +48,10 @@ type Config struct {
 	// Hub is the hub's --grpc address: unix:///PATH, or a loopback host:port. It is
 	// required unless Mode is LocalOnly.
 	Hub string
-	// Database is the PostgreSQL URL that the local server uses. It is required unless
-	// Mode is HubOnly. The URL must point to the same database that the hub uses, and the
-	// schema must already be migrated. The role needs the same privileges as any other
-	// Fanfare server.
+	// Database is the PostgreSQL URL that the local server uses. It is required unless Mode
+	// is HubOnly. The URL must point to the same database that the hub uses, and the schema
+	// must already be migrated. The database role needs the same privileges as the hub's
+	// role.
 	//
 	// The local server holds one LISTEN connection and up to 10 others (two or three
 	// under light load).
@@ -64,15 +64,16 @@ type Config struct {
 	// Mode defaults to Automatic.
 	Mode Mode
 
-	// ConnectTimeout limits connecting to the hub, including the HTTP/2 handshake. The
-	// default is 5 s.
+	// ConnectTimeout limits the time to connect to the hub, including the HTTP/2 handshake.
+	// The default is 5 s.
 	ConnectTimeout time.Duration
 	// AckTimeout limits the wait for the hub's first response to a subscription. A
 	// working hub responds within 20 s even if its database is down. The default is
 	// 30 s.
 	AckTimeout time.Duration
-	// RestartWait is how long calls wait for a draining hub to restart before the Conn
-	// fails over. The default is 5 s; a negative value disables waiting.
+	// RestartWait is how long calls wait for the hub to come back after a graceful
+	// shutdown. When the wait expires, the Conn fails over. The default is 5 s; a negative
+	// value disables waiting.
 	RestartWait time.Duration
 
 	// Instance identifies the local server's connections in pg_stat_activity. The

@@ -49,9 +49,9 @@ func newFixture(t *testing.T, settings ...string) *fixture {
 	if len(settings) == 0 {
 		t.Parallel()
 	} else {
-		// The tests that pass settings check connection limits. pgbacklog.Admit lets
-		// workers connect one at a time, but a worker that has waited 3 s proceeds anyway.
-		// Load from parallel tests could cause such a wait.
+		// Tests with custom settings check connection limits, so they rely on workers
+		// connecting one at a time (see pgbacklog.Admit). A worker waits at most 3 s for
+		// its turn, and load from parallel tests could make that wait time out.
 		newDatabase = pgtest.Start(t, settings...).NewDatabase
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 2*testenv.Timeout)
@@ -163,7 +163,8 @@ type worker struct {
 	failovers chan failover.Reason
 }
 
-// newWorker fills in cfg's hub address and database if they are empty.
+// newWorker creates a worker. cfg.Hub and cfg.Database default to the fixture's socket and
+// database.
 func (fx *fixture) newWorker(cfg failover.Config) *worker {
 	fx.t.Helper()
 	w := &worker{t: fx.t, ctx: fx.ctx, failovers: make(chan failover.Reason, 100)}
@@ -221,7 +222,8 @@ func (w *worker) publish(payload string) {
 	require.NoError(w.t, <-w.publishAsync(payload))
 }
 
-// subscribeError returns the error, if any, that precedes a subscription's first response.
+// subscribeError subscribes to channel and waits for the first response. It returns the
+// error, if any.
 func (w *worker) subscribeError(channel string) error {
 	call, err := w.Subscribe(w.ctx, &fanfarev1.SubscribeRequest{Channel: channel})
 	if err == nil {

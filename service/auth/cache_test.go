@@ -20,7 +20,7 @@ func TestCache_HonorsTokenExpiry(t *testing.T) {
 		require.NoError(t, err)
 		require.Same(t, first, second, "the identity must come from the cache")
 		time.Sleep(time.Nanosecond)
-		assert.ErrorIs(t, verifyError(t, v, token), ErrExpired)
+		assert.ErrorIs(t, tryVerify(t, v, token), ErrExpired)
 	})
 }
 
@@ -34,9 +34,9 @@ func TestCache_EntriesExpire(t *testing.T) {
 		require.NoError(t, err)
 		v.keys = ed25519Signer().keys(t, "")
 		time.Sleep(cacheTTL - time.Nanosecond)
-		assert.NoError(t, verifyError(t, v, token))
+		assert.NoError(t, tryVerify(t, v, token))
 		time.Sleep(time.Nanosecond)
-		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid)
+		assert.ErrorIs(t, tryVerify(t, v, token), ErrInvalid)
 	})
 }
 

@@ -32,11 +32,11 @@ func TestVerifier_RejectsCritHeader(t *testing.T) {
 	v := newVerifier(t, Config{Keys: secretSigner().keys(t, "")})
 	for _, crit := range []any{[]string{"https://example.com/bound-to"}, []string{"b64"}, []string{"exp"}, []string{}, "exp", nil} {
 		token := secretSigner().signText(t, map[string]any{"crit": crit, "https://example.com/bound-to": "x"}, claimsExpiringIn(600))
-		err := verifyError(t, v, token)
+		err := tryVerify(t, v, token)
 		assert.ErrorIs(t, err, ErrInvalid, "crit=%v", crit)
 		assert.ErrorContains(t, err, "crit")
 	}
-	assert.NoError(t, verifyError(t, v, secretSigner().signText(t, map[string]any{"CRIT": []string{"x"}}, claimsExpiringIn(600))))
+	assert.NoError(t, tryVerify(t, v, secretSigner().signText(t, map[string]any{"CRIT": []string{"x"}}, claimsExpiringIn(600))))
 }
 
 // claimsExpiringIn returns JSON claims that expire in the given number of seconds,
@@ -109,7 +109,7 @@ func TestClaims_TimestampRange(t *testing.T) {
 		`{"exp": -9223372036854775809}`:                           ErrInvalid,
 		`{"exp": "253402300799"}`:                                 ErrInvalid,
 	} {
-		assert.ErrorIs(t, verifyError(t, v, secretSigner().signText(t, nil, claims)), want, claims)
+		assert.ErrorIs(t, tryVerify(t, v, secretSigner().signText(t, nil, claims)), want, claims)
 	}
 }
 

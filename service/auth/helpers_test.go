@@ -66,7 +66,7 @@ func encodePublicKeyPEM(publicKey any) []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der})
 }
 
-// keys returns the signer's verification keys with the given ID.
+// keys returns the signer's verification keys, using id as their key ID.
 func (s signer) keys(t testing.TB, id string) []Key {
 	t.Helper()
 	if text, ok := s.key.([]byte); ok {
@@ -95,7 +95,7 @@ func claim(name string, value any) tokenOption {
 	}
 }
 
-// sign returns a token that, by default, may subscribe to chat/* for one hour.
+// sign returns a token that, by default, permits subscribing to chat/* for one hour.
 func (s signer) sign(t testing.TB, options ...tokenOption) string {
 	t.Helper()
 	token := jwt.NewWithClaims(s.method, jwt.MapClaims{
@@ -119,7 +119,7 @@ func newVerifier(t testing.TB, config Config) *Verifier {
 	return v
 }
 
-func verifyError(t testing.TB, v *Verifier, token string) error {
+func tryVerify(t testing.TB, v *Verifier, token string) error {
 	_, err := v.Verify(t.Context(), token)
 	return err
 }

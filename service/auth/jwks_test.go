@@ -120,7 +120,7 @@ func TestJWKS_KeySelection(t *testing.T) {
 		{"an unknown kid", p256Signer().sign(t, header("kid", "x")), ErrInvalid},
 		{"known kid signed by a different key", ecSigner(jwt.SigningMethodES256, elliptic.P256()).sign(t, header("kid", "ec")), ErrInvalid},
 	} {
-		assert.ErrorIs(t, verifyError(t, v, c.token), c.want, c.name)
+		assert.ErrorIs(t, tryVerify(t, v, c.token), c.want, c.name)
 	}
 }
 
@@ -139,12 +139,12 @@ func TestJWKS_Rotation(t *testing.T) {
 	for n := range 50 {
 		token := nextSigner.sign(t, header("kid", "next"), claim("n", n))
 		wg.Go(func() {
-			assert.NoError(t, verifyError(t, v, token))
+			assert.NoError(t, tryVerify(t, v, token))
 		})
 	}
 	wg.Wait()
 	require.EqualValues(t, 1, server.fetchCount.Load()-before)
-	assert.ErrorIs(t, verifyError(t, v, oldSigner.sign(t, header("kid", "old"), claim("again", true))), ErrInvalid)
+	assert.ErrorIs(t, tryVerify(t, v, oldSigner.sign(t, header("kid", "old"), claim("again", true))), ErrInvalid)
 }
 
 // A token with a known key ID (kid) and the wrong algorithm must not use up the fetch rate
@@ -156,8 +156,8 @@ func TestJWKS_WrongAlgorithmDoesNotBlockRotation(t *testing.T) {
 	server.serve(jwkSet(jwk(p256Signer(), "old")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
 	server.serve(jwkSet(jwk(p256Signer(), "old"), jwk(nextSigner, "next")))
-	assert.ErrorIs(t, verifyError(t, v, rsaSigner().sign(t, header("kid", "old"))), ErrInvalid)
-	assert.NoError(t, verifyError(t, v, nextSigner.sign(t, header("kid", "next"))))
+	assert.ErrorIs(t, tryVerify(t, v, rsaSigner().sign(t, header("kid", "old"))), ErrInvalid)
+	assert.NoError(t, tryVerify(t, v, nextSigner.sign(t, header("kid", "next"))))
 }
 
 // If canceling a Verify call also canceled its fetch, an attacker could block key rotation
@@ -174,7 +174,7 @@ func TestJWKS_FetchOutlivesCaller(t *testing.T) {
 	})
 	_, err := v.Verify(ctx, nextSigner.sign(t, header("kid", "next")))
 	assert.ErrorIs(t, err, context.Canceled)
-	assert.NoError(t, verifyError(t, v, nextSigner.sign(t, header("kid", "next"))))
+	assert.NoError(t, tryVerify(t, v, nextSigner.sign(t, header("kid", "next"))))
 }
 
 // An empty key set yields ErrInvalid, not the retryable ErrNoKeys.
@@ -183,8 +183,8 @@ func TestJWKS_EmptySetRevokesKeys(t *testing.T) {
 	server.serve(jwkSet(jwk(p256Signer(), "ec")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
 	server.serve(jwkSet())
-	assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "other"))), ErrInvalid)
-	assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), ErrInvalid)
+	assert.ErrorIs(t, tryVerify(t, v, p256Signer().sign(t, header("kid", "other"))), ErrInvalid)
+	assert.ErrorIs(t, tryVerify(t, v, p256Signer().sign(t, header("kid", "ec"))), ErrInvalid)
 }
 
 // A key published while a fetch is in flight needs a follow-up fetch. Otherwise an attacker
@@ -226,7 +226,7 @@ func TestJWKS_UnknownKeyIsRetryableUntilRefresh(t *testing.T) {
 	token := ed25519Signer().sign(t, header("kid", "unknown"))
 	check := func(label string, wantRetryable bool) {
 		t.Helper()
-		err := verifyError(t, v, token)
+		err := tryVerify(t, v, token)
 		assert.ErrorIs(t, err, ErrInvalid, label)
 		assert.Equal(t, wantRetryable, errors.Is(err, ErrUnknownKey), label)
 	}
@@ -289,7 +289,7 @@ func TestJWKS_RateLimitsFetches(t *testing.T) {
 	v := newVerifier(t, Config{JWKSURL: server.url})
 	start := time.Now()
 	for n := range 200 {
-		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", fmt.Sprint(n)))), ErrInvalid)
+		assert.ErrorIs(t, tryVerify(t, v, p256Signer().sign(t, header("kid", fmt.Sprint(n)))), ErrInvalid)
 	}
 	// Allow the fetch at startup, one immediate refetch, and one more per elapsed interval.
 	maxFetches := 2 + int64(time.Since(start)/jwksMinInterval)
@@ -324,13 +324,13 @@ func TestJWKS_IssuerOutage(t *testing.T) {
 		if name == "empty key set" {
 			want = ErrInvalid // the fetch succeeded, so the error is not retryable
 		}
-		assert.ErrorIs(t, verifyError(t, v, validToken), want, name)
+		assert.ErrorIs(t, tryVerify(t, v, validToken), want, name)
 		if logged := strings.Contains(log.String(), "JWKS fetch failed"); logged == (name == "empty key set") {
 			t.Errorf("%s: unexpected log output %q", name, log.String())
 		}
 		server.serve(jwkSet(jwk(p256Signer(), "ec")))
 		resetFetchRateLimit(v)
-		assert.NoError(t, verifyError(t, v, validToken), "%s, after recovery", name)
+		assert.NoError(t, tryVerify(t, v, validToken), "%s, after recovery", name)
 		if name == "empty key set" {
 			continue // a second empty set would revoke the keys
 		}
@@ -368,13 +368,13 @@ func TestJWKS_CombinedWithStaticKeys(t *testing.T) {
 	server.setHandler(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusBadGateway) })
 	v := newVerifier(t, Config{JWKSURL: server.url, Keys: append(p256Signer().keys(t, ""), secretSigner().keys(t, "")...)})
 	for _, s := range []signer{p256Signer(), secretSigner()} {
-		assert.NoError(t, verifyError(t, v, s.sign(t)), s.method.Alg())
+		assert.NoError(t, tryVerify(t, v, s.sign(t)), s.method.Alg())
 	}
 	secondSigner := ecSigner(jwt.SigningMethodES256, elliptic.P256())
 	server.serve(jwkSet(jwk(secondSigner, "second")))
 	resetFetchRateLimit(v)
 	for _, s := range []signer{secondSigner, p256Signer()} {
-		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "second"))))
+		assert.NoError(t, tryVerify(t, v, s.sign(t, header("kid", "second"))))
 	}
 }
 
@@ -434,7 +434,7 @@ func TestJWKS_RefreshSchedule(t *testing.T) {
 		time.Sleep(jwksRefreshInterval + 24*time.Hour)
 		failedFetches := 24*int64(time.Hour/jwksRetryInterval) + 1
 		check("after a 24-hour outage", 11+failedFetches, lastSuccess)
-		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))))
+		assert.NoError(t, tryVerify(t, v, p256Signer().sign(t, header("kid", "ec"))))
 		status.Store(http.StatusOK)
 		time.Sleep(jwksRetryInterval)
 		check("after recovery", 12+failedFetches, time.Now().Add(-time.Second))
@@ -467,9 +467,9 @@ func TestJWKS_InvalidResponseKeepsKeys(t *testing.T) {
 		server.serve([]byte(set))
 		v := newVerifier(t, Config{JWKSURL: server.url})
 		server.serve([]byte(response))
-		require.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "unknown"))), ErrInvalid, "response %q", response)
+		require.ErrorIs(t, tryVerify(t, v, p256Signer().sign(t, header("kid", "unknown"))), ErrInvalid, "response %q", response)
 		require.EqualValues(t, 2, server.fetchCount.Load(), "response %q", response)
-		assert.NoError(t, verifyError(t, v, p256Signer().sign(t, header("kid", "ec"))), "response %q must not clear the cached key", response)
+		assert.NoError(t, tryVerify(t, v, p256Signer().sign(t, header("kid", "ec"))), "response %q must not clear the cached key", response)
 	}
 }
 
@@ -505,8 +505,8 @@ func TestJWKS_SkipsUnsupportedKeys(t *testing.T) {
 		server := startIssuer(t)
 		server.serve(must(json.Marshal(map[string]any{"keys": []any{invalidJWK, jwk(ed25519Signer(), "good")}})))
 		v := newVerifier(t, Config{JWKSURL: server.url})
-		assert.NoError(t, verifyError(t, v, ed25519Signer().sign(t, header("kid", "good"))), "%s: the valid key must still work", name)
-		assert.ErrorIs(t, verifyError(t, v, p256Signer().sign(t, header("kid", "invalid"))), ErrInvalid, "%s: the invalid key must be skipped", name)
+		assert.NoError(t, tryVerify(t, v, ed25519Signer().sign(t, header("kid", "good"))), "%s: the valid key must still work", name)
+		assert.ErrorIs(t, tryVerify(t, v, p256Signer().sign(t, header("kid", "invalid"))), ErrInvalid, "%s: the invalid key must be skipped", name)
 	}
 }
 
@@ -527,7 +527,7 @@ func TestJWKS_DuplicateKeyIDs(t *testing.T) {
 	server.serve(jwkSet(jwk(ed25519Signer(), "same"), jwk(otherSigner, "same"), jwk(p256Signer(), "same")))
 	v := newVerifier(t, Config{JWKSURL: server.url})
 	for _, s := range []signer{ed25519Signer(), otherSigner, p256Signer()} {
-		assert.NoError(t, verifyError(t, v, s.sign(t, header("kid", "same"))), s.method.Alg())
+		assert.NoError(t, tryVerify(t, v, s.sign(t, header("kid", "same"))), s.method.Alg())
 	}
 }
 
@@ -573,10 +573,10 @@ func TestJWKS_RetryableBeforeFirstFetch(t *testing.T) {
 	v := newVerifier(t, Config{JWKSURL: server.url, Keys: p256Signer().keys(t, "")})
 	issuer := ecSigner(jwt.SigningMethodES256, p256Curve)
 	for _, token := range []string{issuer.sign(t), issuer.sign(t, header("kid", "issuer")), ed25519Signer().sign(t)} {
-		assert.ErrorIs(t, verifyError(t, v, token), ErrNoKeys)
+		assert.ErrorIs(t, tryVerify(t, v, token), ErrNoKeys)
 	}
 	for name, token := range map[string]string{"garbage": "token", "HMAC": secretSigner().sign(t), "unknown critical header": issuer.sign(t, header("crit", []string{"x"}))} {
-		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%s: no JWKS key could make this token valid", name)
+		assert.ErrorIs(t, tryVerify(t, v, token), ErrInvalid, "%s: no JWKS key could make this token valid", name)
 	}
 }
 

@@ -51,7 +51,7 @@ func TestParseSecret_TrimsNewline(t *testing.T) {
 		key, err := ParseSecret("", append(bytes.Clone(secret), ending...))
 		require.NoError(t, err)
 		v := newVerifier(t, Config{Keys: []Key{key}})
-		require.NoError(t, verifyError(t, v, secretSigner().sign(t)), "line ending %q", ending)
+		require.NoError(t, tryVerify(t, v, secretSigner().sign(t)), "line ending %q", ending)
 	}
 }
 

@@ -42,7 +42,7 @@ func TestVerifier_AllKeyTypes(t *testing.T) {
 			if s.method.Alg() == otherSigner.method.Alg() {
 				continue
 			}
-			assert.ErrorIs(t, verifyError(t, singleKeyVerifier, otherSigner.sign(t)), ErrInvalid, "%s key must reject %s token", s.method.Alg(), otherSigner.method.Alg())
+			assert.ErrorIs(t, tryVerify(t, singleKeyVerifier, otherSigner.sign(t)), ErrInvalid, "%s key must reject %s token", s.method.Alg(), otherSigner.method.Alg())
 		}
 	}
 }
@@ -67,7 +67,7 @@ func TestVerifier_KeyIDs(t *testing.T) {
 		{"numeric kid", signerWithoutID.sign(t, header("kid", 1)), ErrInvalid},
 		{"oversized kid", signerWithoutID.sign(t, header("kid", strings.Repeat("k", 257))), ErrInvalid},
 	} {
-		assert.ErrorIs(t, verifyError(t, v, c.token), c.want, c.name)
+		assert.ErrorIs(t, tryVerify(t, v, c.token), c.want, c.name)
 	}
 }
 
@@ -154,8 +154,8 @@ func TestVerifier_TokenSizeLimit(t *testing.T) {
 	paddedToken := func(n int) string { return secretSigner().sign(t, claim("x", strings.Repeat("x", n))) }
 	// Base64 encodes 3 bytes as 4, so the first token is just under the limit and the
 	// second is just over it.
-	assert.NoError(t, verifyError(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4-3)))
-	err := verifyError(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4+6))
+	assert.NoError(t, tryVerify(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4-3)))
+	err := tryVerify(t, v, paddedToken((MaxTokenBytes-unpaddedSize)*3/4+6))
 	assert.ErrorIs(t, err, ErrInvalid)
 	assert.ErrorContains(t, err, "8192")
 }
@@ -172,7 +172,7 @@ func TestVerifier_InternalToken(t *testing.T) {
 	assert.Zero(t, identity.Deadline())
 	assert.False(t, identity.Expired(time.Now().AddDate(1000, 0, 0)))
 	for _, token := range []string{other.InternalToken(), v.InternalToken() + "x", v.InternalToken()[:len(v.InternalToken())-1], "internal-", ""} {
-		assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid, "%q", token)
+		assert.ErrorIs(t, tryVerify(t, v, token), ErrInvalid, "%q", token)
 	}
 	assert.NotEqual(t, v.InternalToken(), other.InternalToken())
 	assert.GreaterOrEqual(t, len(v.InternalToken()), 40)
@@ -269,7 +269,7 @@ func TestVerifier_RejectsAlgorithmConfusion(t *testing.T) {
 				assert.False(t, leaksToken(err.Error(), token), "%s, %s: error leaks the token: %v", alg, name, err)
 			}
 		}
-		assert.NoError(t, verifyError(t, withID, s.sign(t, header("kid", "current"))), "%s: a valid token must be accepted", alg)
+		assert.NoError(t, tryVerify(t, withID, s.sign(t, header("kid", "current"))), "%s: a valid token must be accepted", alg)
 	}
 }
 
@@ -317,7 +317,7 @@ func TestVerifier_RejectsWrongCurve(t *testing.T) {
 		s.FillBytes(signature[48:])
 		return signature
 	})
-	assert.ErrorIs(t, verifyError(t, v, token), ErrInvalid)
+	assert.ErrorIs(t, tryVerify(t, v, token), ErrInvalid)
 }
 
 // encoding/base64 skips line breaks, but RFC 7515, section 2, forbids line breaks and
@@ -329,7 +329,7 @@ func TestVerifier_RejectsInsertedCharacters(t *testing.T) {
 		token := s.sign(t)
 		for offset := range len(token) + 1 {
 			for _, insertion := range []string{"\n", "\r", "\r\n", " ", "=", "\x00"} {
-				assert.ErrorIs(t, verifyError(t, v, token[:offset]+insertion+token[offset:]), ErrInvalid, "%s with %q at %d", s.method.Alg(), insertion, offset)
+				assert.ErrorIs(t, tryVerify(t, v, token[:offset]+insertion+token[offset:]), ErrInvalid, "%s with %q at %d", s.method.Alg(), insertion, offset)
 			}
 		}
 	}

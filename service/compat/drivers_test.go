@@ -24,7 +24,7 @@ type call struct {
 	function    string // the function's name; batch functions are called with one-element arrays
 	payloadType string // the payload's type in the driver's language: text, json or bytes
 	payload     string
-	mayFail     bool
+	mayFail     bool // the call may be rejected, but must not alter the payload
 }
 
 // driver runs the calls through a SQL driver with its default settings and returns "ok"

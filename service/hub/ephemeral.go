@@ -8,16 +8,16 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// maxReusedEphemerals is the largest capacity that an emptied ephemeralQueue keeps for
+// maxReusedQueueCapacity is the largest capacity that an emptied ephemeralQueue keeps for
 // reuse.
-const maxReusedEphemerals = 64
+const maxReusedQueueCapacity = 64
 
 // ephemeralQueue holds the ephemeral frames and outage markers of a tail (a stream's
 // in-memory window of recent frames), in arrival order. An outage marker records a point at
 // which announcements may have been lost, and is delivered as a Gap.
 //
-// An item is deliverable once the tail has its predecessor, the durable frame that was
-// published before it. The queue is guarded by stream.mu.
+// An item is deliverable once the tail holds the item's predecessor, which is the last
+// durable frame published before the item. The queue is guarded by stream.mu.
 type ephemeralQueue struct {
 	list []ephemeralItem
 	// frames counts the items that are not outages.
@@ -35,7 +35,7 @@ type ephemeralQueue struct {
 
 // ephemeralItem is an ephemeral frame or an outage marker.
 type ephemeralItem struct {
-	// id increases within a tail, possibly by more than one.
+	// id increases along the queue, but IDs are not always consecutive.
 	id uint64
 	// predecessorSeq is the sequence of the durable frame that precedes the item.
 	predecessorSeq uint64
@@ -48,8 +48,9 @@ func (e *ephemeralQueue) add(frame *entry) {
 	e.frames++
 }
 
-// addOutage queues an outage. It replaces a directly preceding outage, so a lagging
-// subscription gets one Gap for both and the queue stays bounded.
+// addOutage queues an outage marker. If the last item is also an outage marker, the new
+// marker replaces it. A lagging subscription then gets one Gap for both outages, and the
+// queue stays bounded.
 func (e *ephemeralQueue) addOutage(predecessorSeq uint64) {
 	if n := len(e.list); n > 0 && e.list[n-1].entry == nil {
 		e.list = e.list[:n-1]
@@ -103,7 +104,7 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 	switch {
 	case n < len(e.list):
 		e.list = e.list[n:]
-	case cap(e.list) <= maxReusedEphemerals:
+	case cap(e.list) <= maxReusedQueueCapacity:
 		e.list = e.list[:0]
 	default:
 		e.list = nil
@@ -145,9 +146,9 @@ func (t *tail) clearEphemerals() {
 	t.dropEphemerals(n)
 }
 
-// announceEphemeralLocked queues an announced ephemeral frame in t. frame is nil if it
+// handleEphemeralLocked queues an announced ephemeral frame in t. frame is nil if it
 // has not been encoded yet.
-func (s *stream) announceEphemeralLocked(t *tail, a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
+func (s *stream) handleEphemeralLocked(t *tail, a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
 	s.hasEphemerals, s.lastUsed = true, time.Now()
 	// Earlier outages must be delivered before this frame.
 	s.syncOutagesLocked(at.outages, hooks)
@@ -179,9 +180,10 @@ func (s *stream) refreshIfMissingLocked(t *tail, sequence uint64) {
 // after finishing an earlier tail of the stream.
 func (s *stream) hasReadersLocked(t *tail) bool { return t.readers > 0 || len(s.formerTails) > 0 }
 
-// markEphemeralLocked records that the stream carries ephemeral frames. A hub that polls
-// the store cannot receive such frames, so it sends each subscription one Gap instead.
-func (s *stream) markEphemeralLocked(ephemeral bool, hooks *wakeHooks) {
+// markHasEphemeralsLocked records that the stream carries ephemeral frames, unless
+// ephemeral is false. A hub that polls the store cannot receive such frames, so it sends
+// each subscription one Gap instead.
+func (s *stream) markHasEphemeralsLocked(ephemeral bool, hooks *wakeHooks) {
 	if s.hasEphemerals || !ephemeral {
 		return
 	}

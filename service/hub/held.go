@@ -218,7 +218,7 @@ func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHoo
 	if a.ephemeralFrame == nil || s.current.streamEpoch == 0 || s.current.streamEpoch != a.StreamEpoch {
 		return false
 	}
-	s.announceEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, at, hooks)
+	s.handleEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, at, hooks)
 	return true
 }
 

@@ -27,11 +27,11 @@ func (t *tail) sealAt(last backlog.Position, hooks *wakeHooks) {
 	t.headWaiters.wake(hooks)
 }
 
-// announceSealedLocked handles the announcement of a seal. It seals the current tail if the
+// handleSealedLocked handles the announcement of a seal. It seals the current tail if the
 // tail has every frame and subscribers have been told of all earlier outages (periods in which
 // announcements may have been lost). Otherwise it buffers the announcement until the stream
 // has been read from the store again.
-func (s *stream) announceSealedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
+func (s *stream) handleSealedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
 	if t := s.current; a.Frame.Position == t.head && s.outages >= at.outages {
 		t.sealAt(t.head, hooks)
 		return
@@ -49,9 +49,10 @@ func (s *stream) announceSealedLocked(a *backlog.Announcement, at arrival, hooks
 func (s *stream) applySealLocked(snap readSnapshot, state backlog.StreamState, outageReported bool, hooks *wakeHooks) {
 	switch t := s.current; {
 	case !state.Sealed:
-		// If the hub knew of a seal before the read started, the database has lost that seal.
-		// (Otherwise the read may simply predate the seal.) Clear the seal and request another
-		// read, because the stream may have been sealed again in the meantime.
+		// If the hub knew of a seal before the read started, the database has lost that
+		// seal. Clear the seal and request another read, because the stream may have been
+		// sealed again in the meantime. A seal that arrived during the read is kept,
+		// because the read may simply predate it.
 		if snap.sealKnown && t == snap.tail {
 			t.seal, s.refreshForced = sealState{}, true
 		}

@@ -111,11 +111,11 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 		// shown that no commits were lost.
 		s.holdAndRefreshLocked(a, frame, at)
 	case a.Kind == backlog.AnnounceClosed:
-		s.announceClosedLocked(a, at, hooks)
+		s.handleClosedLocked(a, at, hooks)
 	case a.Kind == backlog.AnnounceSealed:
-		s.announceSealedLocked(a, at, hooks)
+		s.handleSealedLocked(a, at, hooks)
 	case a.Kind == backlog.AnnounceEphemeral:
-		s.announceEphemeralLocked(t, a, frame, at, hooks)
+		s.handleEphemeralLocked(t, a, frame, at, hooks)
 	case a.Origin != at.origin:
 		s.holdAndRefreshLocked(a, nil, at)
 	case p.Sequence <= t.head.Sequence:
@@ -145,7 +145,7 @@ func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, fr
 	s.syncOutagesLocked(at.outages, hooks)
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
-		s.announceEphemeralLocked(t, a, frame, at, hooks)
+		s.handleEphemeralLocked(t, a, frame, at, hooks)
 	case a.Kind != backlog.AnnounceClosed:
 	case t.draining:
 		t.closePosition = a.Frame.Position
@@ -169,9 +169,9 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 	s.completeDeferredStartsLocked(hooks)
 }
 
-// announceClosedLocked closes the current tail if it has every frame and all outages
+// handleClosedLocked closes the current tail if it has every frame and all outages
 // have been reported. Otherwise it holds the announcement.
-func (s *stream) announceClosedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
+func (s *stream) handleClosedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
 	t, last := s.current, a.Frame.Position
 	if last == t.head && s.outages >= at.outages {
 		s.closeLocked(t, true, hooks)
@@ -426,7 +426,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	if t != snap.tail || (t != nil && t.streamEpoch != snap.streamEpoch) {
 		return false
 	}
-	s.markEphemeralLocked(loaded.State.Ephemeral, hooks)
+	s.markHasEphemeralsLocked(loaded.State.Ephemeral, hooks)
 	if t == nil {
 		// Use the outage count from the start of the read, so that an outage during the read
 		// is still reported.

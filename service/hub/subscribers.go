@@ -59,18 +59,19 @@ func (h *wakeHooks) call() {
 }
 
 // pausedSet holds subscriptions that have frames available but whose clients are out of
-// flow-control credit, and which therefore read only notices (see TryNotice). They are
-// woken only by a status change or by the eviction of an ephemeral frame that they have
-// not delivered yet. The set is guarded by stream.mu.
+// flow-control credit. These subscriptions read only notices (see TryNotice). They are
+// woken only by a status change or by the eviction of an ephemeral frame that they have not
+// delivered yet. The set is guarded by stream.mu.
 type pausedSet struct {
 	waitList
-	// minEphemeralID is a lower bound on the ephemeralID of the subscriptions in the set.
-	// They are all past any ephemeral frame up to this ID, so wakeSlowSubscribersLocked
-	// need not scan the set when such a frame is evicted.
+	// Every subscription in the set has delivered or skipped all ephemeral frames with IDs
+	// up to minEphemeralID. When such a frame is evicted, wakeSlowSubscribersLocked
+	// therefore need not scan the set.
 	minEphemeralID uint64
 }
 
-// pauseLocked adds s to its tail's paused set.
+// pauseLocked adds s to the paused set of its tail (the stream's in-memory window of recent
+// frames).
 func (s *Subscription) pauseLocked() (Delivery, stepResult) {
 	t := s.tail
 	if t.paused == nil {
@@ -108,10 +109,10 @@ func (t *tail) wakeSlowSubscribersLocked(hooks *wakeHooks) {
 	paused.minEphemeralID = minID
 }
 
-// lagScanChunk is the number of subscriptions that MaxLag scans per lock acquisition.
+// lagScanChunkSize is the number of subscriptions that MaxLag scans per lock acquisition.
 // Deliveries need the same lock, and a chunk of this size delays them by only tens of
 // microseconds.
-const lagScanChunk = 512
+const lagScanChunkSize = 512
 
 // subscriberSet holds a stream's started, open subscriptions in no particular order. It
 // is guarded by stream.mu and is not used on the delivery path.
@@ -173,7 +174,7 @@ func (s *stream) scanLag(state *backlog.StreamState, maxLag uint64, end int) (ui
 		end = n
 	}
 	end = min(end, n)
-	from := max(0, end-lagScanChunk)
+	from := max(0, end-lagScanChunkSize)
 	for _, sub := range s.subscribers.list[from:end] {
 		maxLag = max(maxLag, sub.lagLocked(state))
 	}
@@ -199,8 +200,8 @@ func (s *Subscription) lagLocked(state *backlog.StreamState) uint64 {
 }
 
 // lag returns the number of stored frames beyond the tail's head. If the tail is waiting
-// for the stream to be created or reopened (streamEpoch is 0), all frames of the new
-// stream epoch count.
+// for the stream to be created or reopened (streamEpoch is 0), the lag is the number of
+// frames published since the creation or reopening.
 func (t *tail) lag(state *backlog.StreamState) uint64 {
 	switch {
 	case t.end != 0 || !state.Exists:

@@ -219,7 +219,7 @@ func BenchmarkMaxLag(b *testing.B) {
 				if got := fx.hub.MaxLag(&state); got != want {
 					b.Fatalf("lag = %d, want %d", got, want)
 				}
-				chunks += (subscribers + lagScanChunk - 1) / lagScanChunk
+				chunks += (subscribers + lagScanChunkSize - 1) / lagScanChunkSize
 			}
 			if !caughtUp {
 				b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(chunks), "locked-ns")

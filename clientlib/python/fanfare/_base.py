@@ -14,7 +14,7 @@ from typing import Any, Callable, Generic, Optional, TypeVar, Union
 import grpc
 
 from ._auth import AuthState, TokenCache
-from ._requests import check_stream, request_frames
+from ._requests import check_stream, frames_in_request
 from ._resumption import BufferedEvent, Resumption, SequenceError
 from ._retry import Backoff, RetryState
 from .errors import FanfareError, should_fail_over
@@ -210,13 +210,13 @@ class ClientBase(Generic[Connection]):
         return AuthState(self._has_token)
 
     def _uses_publish_affinity(self, request: object) -> bool:
-        return self._publish_affinity and bool(request_frames(request))
+        return self._publish_affinity and bool(frames_in_request(request))
 
     def _new_retry_state(self, request: object, idempotent: bool, timeout: Optional[float]) -> RetryState:
         if timeout is None:
             timeout = self._timeout
         check_seconds("timeout", timeout)
-        has_generated_key = any(frame.generated_key for frame in request_frames(request))
+        has_generated_key = any(frame.generated_key for frame in frames_in_request(request))
         read_only = isinstance(request, (pb.GetStreamRequest, pb.ReadFramesRequest))
         return RetryState(
             idempotent,

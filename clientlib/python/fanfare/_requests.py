@@ -39,7 +39,7 @@ def batch_request(frames: Iterable[FrameInput]) -> tuple[pb.PublishBatchRequest,
     return pb.PublishBatchRequest(frames=messages), idempotent
 
 
-def request_frames(request: object) -> Sequence[pb.FrameInput]:
+def frames_in_request(request: object) -> Sequence[pb.FrameInput]:
     """Returns the frames that a request publishes, if any."""
     if isinstance(request, pb.PublishRequest):
         return [request.frame]
@@ -228,7 +228,7 @@ def fail_request(
     _check_claim(task_id, lease_token)
     if (retry_after is not None) + permanent + release > 1:
         raise _invalid_field("retry", "allows only one of retry_after, permanent and release")
-    # An oversized or malformed message must not prevent the failure from being recorded.
+    # An oversized or malformed error message must not prevent the failure from being recorded.
     text = str(error).encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")
     delay = _duration("retry_after", retry_after)
     request = work.FailRequest(task_id=task_id, lease_token=lease_token, error=text, retry_after=delay)

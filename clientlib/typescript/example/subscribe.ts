@@ -13,8 +13,8 @@ for (const signal of ['SIGINT', 'SIGTERM'] as const) {
   process.once(signal, () => shutdown.abort());
 }
 
-const stored = await readFile(file, 'utf8').catch(() => '');
-const start: Start = stored === '' ? 'oldest' : { after: stored };
+const savedPosition = await readFile(file, 'utf8').catch(() => '');
+const start: Start = savedPosition === '' ? 'oldest' : { after: savedPosition };
 
 const client = new Client({ targets: targets.split(',') });
 const subscription = client.subscribe({ channel: 'chat/messages', scope: room, start, signal: shutdown.signal });

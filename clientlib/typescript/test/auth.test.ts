@@ -17,7 +17,7 @@ function encodeStatus(reason: string): Buffer {
   return field(3, Buffer.concat([field(1, 'type.googleapis.com/google.rpc.ErrorInfo'), field(2, info)]));
 }
 
-function unauthenticated(reason: string) {
+function unauthenticatedError(reason: string) {
   const metadata = new Metadata();
   metadata.set('grpc-status-details-bin', encodeStatus(reason));
   return { code: status.UNAUTHENTICATED, details: 'injected error', metadata };
@@ -31,14 +31,14 @@ class AuthServer {
 
   start(t: TestContext): Promise<string> {
     return serve(t, {
-      publish: (call, done) => (this.#authorize(call) ? ackPublish(call, done) : done(unauthenticated('UNAUTHENTICATED'))),
+      publish: (call, done) => (this.#authorize(call) ? ackPublish(call, done) : done(unauthenticatedError('UNAUTHENTICATED'))),
       subscribe: (call) => this.#subscribe(call),
     });
   }
 
   expire(): void {
     this.validToken = 'token 2';
-    this.#calls.splice(0).forEach((call) => call.emit('error', unauthenticated('TOKEN_EXPIRED')));
+    this.#calls.splice(0).forEach((call) => call.emit('error', unauthenticatedError('TOKEN_EXPIRED')));
   }
 
   #authorize(call: PublishCall | SubscribeCall): boolean {
@@ -49,18 +49,19 @@ class AuthServer {
 
   #subscribe(call: SubscribeCall): void {
     if (!this.#authorize(call)) {
-      call.emit('error', unauthenticated('UNAUTHENTICATED'));
+      call.emit('error', unauthenticatedError('UNAUTHENTICATED'));
       return;
     }
     this.#calls.push(call);
     const { case: kind, value } = call.request.start;
     const after = kind === 'after' ? value.sequence : 0n;
+    // Positions have the form EPOCH-SEQUENCE. The epoch 7 is arbitrary.
     call.write(subscribed(`7-${after}`, undefined, kind === 'after'));
     call.write(frames(`7-${after + 1n}`));
   }
 }
 
-/** Returns a token source that advances to the next token on each refresh. refreshFlags records its arguments. */
+/** Returns a token source that advances to the next token on each refresh. refreshFlags records each call's argument. */
 function newTokenSource(...tokens: string[]) {
   const refreshFlags: boolean[] = [];
   const token = async (refresh: boolean): Promise<string> => {
@@ -86,6 +87,7 @@ async function nextEvent(subscription: Subscription, type: Event['type']): Promi
   }
 }
 
+// Serves both as a frame to publish and as the options of a subscription.
 const frame = { channel: 'c' };
 
 test('sends the token with each call', async (t) => {
@@ -127,11 +129,11 @@ test('shares one refresh between subscriptions', async (t) => {
   const { refreshFlags, token } = newTokenSource('token 1', 'token 2', 'token 3');
   const client = newClient(t, await server.start(t), { token });
   const subscriptions = Array.from({ length: 5 }, (_, i) => client.subscribe({ channel: 'c', scope: String(i) }));
-  const collect = (type: Event['type']) => Promise.all(subscriptions.map((subscription) => nextEvent(subscription, type)));
-  assert.deepEqual(await collect('frame'), Array(5).fill('7-1'));
+  const nextEventOfEach = (type: Event['type']) => Promise.all(subscriptions.map((subscription) => nextEvent(subscription, type)));
+  assert.deepEqual(await nextEventOfEach('frame'), Array(5).fill('7-1'));
   server.expire();
-  assert.deepEqual(await collect('interrupted'), Array(5).fill('interrupted UNAUTHENTICATED TOKEN_EXPIRED'));
-  assert.deepEqual(await collect('frame'), Array(5).fill('7-2'));
+  assert.deepEqual(await nextEventOfEach('interrupted'), Array(5).fill('interrupted UNAUTHENTICATED TOKEN_EXPIRED'));
+  assert.deepEqual(await nextEventOfEach('frame'), Array(5).fill('7-2'));
   assert.deepEqual(refreshFlags, [false, false, false, false, false, true]);
   assert.deepEqual(server.authHeaders.slice(5), Array(5).fill('Bearer token 2'));
 });

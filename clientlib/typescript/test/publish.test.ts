@@ -9,7 +9,7 @@ import { Proxy } from './proxy.js';
 import { call, newClient, Server, waitUntil } from './server.js';
 
 /** The sequence of the stream's newest frame. */
-async function head(t: TestContext, server: Server): Promise<bigint> {
+async function headSequence(t: TestContext, server: Server): Promise<bigint> {
   try {
     const { stream } = await call<GetStreamResponse>(t, server, 'getStream', create(GetStreamRequestSchema, { channel: 'c', scope: 's' }));
     return stream!.head!.sequence;
@@ -67,8 +67,8 @@ test('errors carry the code, reason and field', async (t) => {
 });
 
 // If the connection breaks, the client sees UNAVAILABLE even though the server may have
-// stored the frame. A retry is then safe only with an idempotency key. The client
-// generates a key if it is undefined, and sends no key if it is empty.
+// stored the frame. A retry is then safe only with an idempotency key. The client generates
+// a key if idempotencyKey is undefined, and sends no key if idempotencyKey is empty.
 for (const [name, key, outcome] of [
   ['a lost response does not duplicate the frame', undefined, 'published'],
   ['a lost response without an idempotency key is OUTCOME_UNKNOWN', '', 'unknown'],
@@ -82,7 +82,7 @@ for (const [name, key, outcome] of [
     proxy.dropResponses();
     const pendingPublish = client.publish({ channel: 'c', scope: 's', idempotencyKey: key });
     pendingPublish.catch(() => {});
-    await waitUntil('the frame is stored', async () => (await head(t, server)) === 1n);
+    await waitUntil('the frame is stored', async () => (await headSequence(t, server)) === 1n);
     proxy.cut();
     if (outcome === 'published') {
       const { position, duplicate } = await pendingPublish;
@@ -91,8 +91,8 @@ for (const [name, key, outcome] of [
     } else {
       await assert.rejects(pendingPublish, { code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN' });
     }
-    const marker = await client.publish({ channel: 'c', scope: 's' });
-    assert.equal(marker.position!.sequence, 2n, 'the frame must be stored only once');
+    const nextPublish = await client.publish({ channel: 'c', scope: 's' });
+    assert.equal(nextPublish.position!.sequence, 2n, 'the frame must be stored only once');
   });
 }
 
@@ -165,14 +165,14 @@ test('closeStream checks the expected epoch', async (t) => {
 
 test('rejects non-positive durations', async (t) => {
   const targets = '127.0.0.1:1';
-  for (const time of [0, -1, NaN]) {
+  for (const duration of [0, -1, NaN]) {
     for (const name of ['timeout', 'attemptTimeout', 'connectTimeout', 'idleTimeout']) {
-      assert.throws(() => new Client({ targets, [name]: time }), { name: 'RangeError', message: `${name} must be positive, got ${time}` });
+      assert.throws(() => new Client({ targets, [name]: duration }), { name: 'RangeError', message: `${name} must be positive, got ${duration}` });
     }
     for (const name of ['min', 'max']) {
-      assert.throws(() => new Client({ targets, backoff: { [name]: time } }), { name: 'RangeError' });
+      assert.throws(() => new Client({ targets, backoff: { [name]: duration } }), { name: 'RangeError' });
     }
-    await assert.rejects(newClient(t, targets).publish({ channel: 'c' }, { timeout: time }), { name: 'RangeError' });
+    await assert.rejects(newClient(t, targets).publish({ channel: 'c' }, { timeout: duration }), { name: 'RangeError' });
   }
 });
 

@@ -43,7 +43,7 @@ export function App() {
 
   return (
     <>
-      <a class="skip" href="#main" onClick={(e) => (e.preventDefault(), main.current?.focus())}>
+      <a class="skip-link" href="#main" onClick={(e) => (e.preventDefault(), main.current?.focus())}>
         Skip to content
       </a>
       <Header view={view} />
@@ -85,7 +85,7 @@ function Header({ view }: { view: Route['view'] }) {
     </a>
   );
   return (
-    <header class={`top ${token.value === '' ? '' : 'with-token'}`}>
+    <header class={`page-header ${token.value === '' ? '' : 'with-token'}`}>
       <h1>
         <a href={link('streams')} aria-label="Fanfare console">
           <svg viewBox="0 0 32 32" width="26" height="26" aria-hidden="true">
@@ -104,7 +104,7 @@ function Header({ view }: { view: Route['view'] }) {
         {navLink('publish', 'Publish')}
         {navLink('health', 'Health')}
       </nav>
-      <div class="top-end">
+      <div class="page-header-end">
         <ReplicaState />
         {token.value !== '' && (
           <button type="button" class="quiet small" onClick={() => setToken('')}>
