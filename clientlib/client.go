@@ -89,7 +89,7 @@ func (c *Client) isClosed() bool {
 }
 
 // spawn runs fn in a goroutine, or returns false if the client is closed. Close
-// cancels the goroutine's context with ErrClosed and waits for it to return.
+// cancels the goroutine's context with ErrClosed and waits for fn to return.
 func (c *Client) spawn(ctx context.Context, fn func(ctx context.Context)) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -153,8 +153,9 @@ const (
 	// keepaliveTime must exceed the server's minimum ping interval of 10 s.
 	keepaliveTime    = 20 * time.Second
 	keepaliveTimeout = 10 * time.Second
-	// Fixed window sizes turn off grpc-go's dynamic flow control, which costs server CPU: on
-	// a quiet connection, it sends a ping and a window update after nearly every message.
+	// Fixed window sizes turn off grpc-go's dynamic flow control, which wastes server CPU.
+	// With dynamic flow control, a client on a quiet connection sends a ping and a window
+	// update after nearly every message.
 	streamWindowBytes = 1 << 20
 	connWindowBytes   = 16 << 20
 )

@@ -45,8 +45,8 @@ func TestClient_RejectsInvalidUTF8(t *testing.T) {
 			require.Equal(t, clientlib.ReasonInvalidField, e.Reason)
 			require.Equal(t, field, e.Field)
 		}
-		siblingSub := subscribe(t, f.client, "s", clientlib.Oldest())
-		await[*clientlib.CaughtUp](siblingSub)
+		unaffectedSub := subscribe(t, f.client, "s", clientlib.Oldest())
+		await[*clientlib.CaughtUp](unaffectedSub)
 		p := f.client.NewPublisher(ctx)
 		validStream := clienttest.Stream("s")
 		for field, invalidFrame := range map[string]clientlib.FrameInput{
@@ -69,7 +69,7 @@ func TestClient_RejectsInvalidUTF8(t *testing.T) {
 		}
 		requirePublished(t, enqueue(t, p, "s", "marker")...)
 		require.NoError(t, p.Close())
-		siblingSub.expect("1 marker")
+		unaffectedSub.expect("1 marker")
 	})
 }
 
@@ -88,14 +88,14 @@ func withNumberedTokens() clientlib.Option {
 	})
 }
 
-func authorization(ctx context.Context) string {
+func authorizationHeader(ctx context.Context) string {
 	return strings.Join(metadata.ValueFromIncomingContext(ctx, "authorization"), ",")
 }
 
 func TestClient_RefreshesRejectedToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{onPublish: func(ctx context.Context, _ int) error {
-			if authorization(ctx) != "Bearer token-3" {
+			if authorizationHeader(ctx) != "Bearer token-3" {
 				return plainError(codes.Unauthenticated)
 			}
 			return nil
@@ -104,7 +104,7 @@ func TestClient_RefreshesRejectedToken(t *testing.T) {
 		r := subscribe(t, c, "s", clientlib.Oldest())
 		server.acceptSubscribe(1).end(plainError(codes.Unauthenticated))
 		server.acceptSubscribe(2).end(plainError(codes.Unauthenticated))
-		require.Equal(t, "Bearer token-2", authorization(server.acceptSubscribe(3).ctx))
+		require.Equal(t, "Bearer token-2", authorizationHeader(server.acceptSubscribe(3).ctx))
 		r.expect("subscribed after 0", "1 1", "interrupted", "resumed after 1", "2 2", "interrupted", "resumed after 2", "3 3")
 		publish(t, c, "s", "")
 	})
@@ -123,12 +123,12 @@ func TestClient_TokenSourceError(t *testing.T) {
 			}
 			return "token", nil
 		}))
-		// The source fails after an attempt that may have stored the frame.
+		// The token source fails after an attempt that may have stored the frame.
 		_, err := c.Publish(t.Context(), frame("s", ""))
 		require.ErrorIs(t, err, assert.AnError)
 		require.ErrorIs(t, err, clientlib.ErrOutcomeUnknown)
 
-		// The source fails before the first attempt.
+		// The token source fails before the first attempt.
 		_, err = c.Publish(t.Context(), frame("s", ""))
 		require.ErrorIs(t, err, assert.AnError)
 		require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
@@ -169,7 +169,7 @@ func TestClient_TokenExpiry(t *testing.T) {
 	withRenewal := func() clientlib.Option {
 		calls := 0
 		return clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
-			if calls++; calls <= 2 { // given a nearly expired token, the client immediately asks once more
+			if calls++; calls <= 2 { // the client asks twice at startup, because the first token is about to expire
 				return shortLivedToken, nil
 			}
 			return longLivedToken, nil
@@ -186,7 +186,7 @@ func TestClient_TokenExpiry(t *testing.T) {
 	go func() { expiryErr <- noRenewalSub.drain() }()
 	// Publish three more frames after noRenewalSub has failed. len(expiryErr) is 0 before
 	// that failure and 1 afterward.
-	for n, afterExpiry := 1, 0; afterExpiry < 3; n, afterExpiry = n+1, afterExpiry+len(expiryErr) {
+	for n, framesAfterExpiry := 1, 0; framesAfterExpiry < 3; n, framesAfterExpiry = n+1, framesAfterExpiry+len(expiryErr) {
 		require.Less(t, n, 1000, "the token did not expire")
 		payload := strconv.Itoa(n)
 		requirePublished(t, enqueue(t, p, "s", payload)...)

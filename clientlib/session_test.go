@@ -245,9 +245,9 @@ func TestSession_RefreshesRejectedToken(t *testing.T) {
 		server, c := newFakeSession(t, withNumberedTokens())
 		subscribe(t, c, "s", clientlib.Oldest())
 		call := server.acceptSession()
-		require.Equal(t, "Bearer token-0", authorization(call.ctx))
+		require.Equal(t, "Bearer token-0", authorizationHeader(call.ctx))
 		call.end(plainError(codes.Unauthenticated))
-		require.Equal(t, "Bearer token-1", authorization(server.acceptSession().ctx))
+		require.Equal(t, "Bearer token-1", authorizationHeader(server.acceptSession().ctx))
 	})
 }
 

@@ -28,8 +28,9 @@ type Method struct {
 	action auth.Action
 	// anyToken marks an RPC that needs a valid token but no permission.
 	anyToken bool
-	// largeResponse marks a unary RPC whose small request can produce a large response.
-	// The server limits the number of such responses that a connection has not yet read.
+	// largeResponse marks a unary RPC whose small request can produce a large response. The
+	// server limits the number of such responses that each client connection has left
+	// unread.
 	largeResponse bool
 	// handlesDrainAndExpiry marks a streaming RPC whose handler ends the call when the
 	// server drains or the token expires. For other streaming RPCs, the

@@ -13,14 +13,14 @@ import (
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// callQuota is the share of an identity's quota that one call holds. The zero value
-// represents a caller that is exempt from quotas.
+// callQuota records what one call has acquired from the quota of its identity (the
+// authenticated caller). The zero value represents a caller that is exempt from quotas.
 type callQuota struct {
 	account *limits.Account
 	limit   limits.Limit
-	// semaphoreDone releases the semaphore that limits an identity's concurrent large
-	// queries (Account.BeginRead) or incoming publish requests (Account.BeginUpload). It is
-	// nil if the call holds neither semaphore.
+	// semaphoreDone releases the semaphore that the call holds, or is nil if it holds none.
+	// Each identity has two semaphores: one limits concurrent large queries, and the other
+	// limits the publish requests that the server is receiving.
 	semaphoreDone func()
 }
 

@@ -35,7 +35,8 @@ type committerConfig struct {
 	MaxQueuedBytes  int64
 	// Lanes is the number of lane workers, each using one connection; default 8.
 	Lanes int
-	// BatchConns limits concurrent operations outside lanes; default 4.
+	// BatchConns is the number of connections for operations that are not in a lane;
+	// default 4.
 	BatchConns int
 	// ConnectTimeout bounds the wait for a connection; default 5 s.
 	ConnectTimeout time.Duration
@@ -72,10 +73,11 @@ func (c *committerConfig) queueShare(n int) commitqueue.Size {
 
 // A committer implements group commit: it publishes many frames per transaction.
 //
-// PostgreSQL serializes commits that NOTIFY, including their WAL flush, so one transaction
-// per frame would not scale. Publications accumulate while a transaction is in flight, and
-// the next transaction commits them all. An idle committer adds no latency. A committer
-// that competes with other replicas delays its next batch; see nextBatchDelayLocked.
+// In PostgreSQL, transactions that use NOTIFY commit and flush their WAL one at a time, so
+// one transaction per frame would not scale. Publications accumulate while a transaction is
+// in flight, and the next transaction commits them all. An idle committer adds no latency.
+// A committer that competes with other replicas delays its next batch; see
+// nextBatchDelayLocked.
 //
 // A stream's items are either in the shared queue or in the stream's lane. Transactions of
 // the shared queue skip streams that another transaction has locked. An item moves to a
@@ -113,28 +115,33 @@ type committer struct {
 	// policySlot limits concurrent policy changes. It is separate from operationSlots
 	// because one open set_policy transaction blocks all policy changes.
 	policySlot slots
-	// lockWaitMicros is the time that the last group commit waited for the schema lock.
+	// lockWaitMicros is the time that the last group commit waited for the schema lock, an
+	// advisory lock that makes the replicas commit their batches one at a time.
 	lockWaitMicros atomic.Int64
-	// sequencerRan is set each time this replica's outbox sequencer finishes a round.
-	// nextBatchDelayLocked reads and clears it.
+	// sequencerRan is set after each transaction of this replica's sequencer, the
+	// background job that publishes frames from the outbox table. nextBatchDelayLocked
+	// reads and clears it.
 	sequencerRan atomic.Bool
 
-	// items bounds and cancels all unfinished items. Its Waiting list is the shared queue.
+	// items tracks all unfinished items, enforces the queue limits and handles
+	// cancellation. Its Waiting list is the shared queue.
 	items *commitqueue.Queue[*item]
 	// mu is the lock of items, and also guards the fields below. Code that holds it must
 	// neither block nor run callbacks.
-	mu         *sync.Mutex
-	laneWork   sync.Cond        // signaled when a lane is ready, and on stop
-	laneUsage  commitqueue.Size // capacity used by items in lanes
-	operations commitqueue.Size // capacity used by operations
-	shared     queue            // items of streams that have no lane
-	batchDelay time.Duration    // see nextBatchDelayLocked
-	// inFlight holds the shared queue's current batch until its retries are requeued.
+	mu             *sync.Mutex
+	laneWork       sync.Cond        // signaled when a lane is ready, and on stop
+	laneUsage      commitqueue.Size // capacity used by items in lanes
+	operationUsage commitqueue.Size // capacity used by operations
+	shared         queue            // items of streams that have no lane
+	batchDelay     time.Duration    // see nextBatchDelayLocked
+	// inFlight holds the shared queue's current batch until the items that need a retry
+	// have been requeued.
 	inFlight []*item
 	lanes    map[backlog.StreamName]*lane
 	// ready holds the lanes waiting for a worker, each at most once.
 	ready []*lane
-	// lockedUntil caches streams recently found locked, with the entry's expiry time.
+	// lockedUntil caches the streams that were recently found to be locked. Each value is
+	// the time at which the cache entry expires.
 	lockedUntil map[backlog.StreamName]time.Time
 }
 
@@ -159,7 +166,7 @@ func newCommitter(pool *pgxpool.Pool, cfg committerConfig, logger *slog.Logger) 
 		lockedUntil:    make(map[backlog.StreamName]time.Time),
 	}
 	c.runTx = c.runPublish
-	c.items.Route, c.items.OnRelease = c.routeLocked, c.releaseSharesLocked
+	c.items.Route, c.items.OnRelease = c.routeLocked, c.releaseUsageLocked
 	c.mu, c.shared.waiting = &c.items.Mutex, &c.items.Waiting
 	c.laneWork.L = c.mu
 	return c
@@ -210,10 +217,10 @@ func (c *committer) routeLocked(it *item) error {
 	return nil
 }
 
-// releaseSharesLocked stops counting an item against the limits of operations and lanes.
-func (c *committer) releaseSharesLocked(it *item) {
+// releaseUsageLocked stops counting an item against the limits of operations and lanes.
+func (c *committer) releaseUsageLocked(it *item) {
 	if it.op != nil {
-		c.operations.Sub(it.Size())
+		c.operationUsage.Sub(it.Size())
 	}
 	if it.lane != nil {
 		c.unassignLaneLocked(it)
@@ -279,7 +286,8 @@ func (c *committer) commitBatch(ctx context.Context) time.Duration {
 // maxBatchDelay limits the latency that one long lock wait adds to the following batches.
 const maxBatchDelay = 20 * time.Millisecond
 
-// nextBatchDelayLocked returns the time to collect frames after a commit.
+// nextBatchDelayLocked returns how long to wait after a commit, so that more frames can
+// join the next batch.
 //
 // Replicas commit one at a time under the schema lock, and a batch cannot grow while it
 // waits for that lock. The committer therefore sleeps for four fifths of the expected lock

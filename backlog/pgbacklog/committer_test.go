@@ -337,7 +337,7 @@ func startFakeCommitter(t *testing.T, cfg committerConfig) (*committer, *fakeTra
 		<-done
 		assert.Zero(t, c.items.Used)
 		assert.Zero(t, c.laneUsage)
-		assert.Zero(t, c.operations)
+		assert.Zero(t, c.operationUsage)
 		assert.Zero(t, c.shared.waiting.Len())
 	})
 	return c, f

@@ -99,11 +99,11 @@ func (c *committer) reserve(opItem *item) error {
 	if err := c.items.CheckAdmissionLocked(opItem); err != nil {
 		return err
 	}
-	if !c.operations.Fits(opItem.Size(), c.cfg.queueShare(2)) {
+	if !c.operationUsage.Fits(opItem.Size(), c.cfg.queueShare(2)) {
 		return backlog.ErrPublishQueueFull
 	}
 	c.items.Used.Add(opItem.Size())
-	c.operations.Add(opItem.Size())
+	c.operationUsage.Add(opItem.Size())
 	return nil
 }
 
@@ -112,7 +112,7 @@ func (c *committer) release(opItem *item) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.items.Used.Sub(opItem.Size())
-	c.operations.Sub(opItem.Size())
+	c.operationUsage.Sub(opItem.Size())
 }
 
 // knownLockedStream returns one of op's streams that was recently found locked.

@@ -77,7 +77,7 @@ func TestOperation_LockedStreamDoesNotBlockOthers(t *testing.T) {
 	testenv.Eventually(t, "all queue capacity to be released", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.items.Used == commitqueue.Size{} && s.committer.laneUsage == commitqueue.Size{} && s.committer.operations == commitqueue.Size{} && len(s.committer.lanes) == 0
+		return s.committer.items.Used == commitqueue.Size{} && s.committer.laneUsage == commitqueue.Size{} && s.committer.operationUsage == commitqueue.Size{} && len(s.committer.lanes) == 0
 	})
 }
 

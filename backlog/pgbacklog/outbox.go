@@ -11,24 +11,27 @@ import (
 // DefaultOutboxPollInterval is the default of [SequencerConfig.PollInterval].
 const DefaultOutboxPollInterval = time.Second
 
+// The sequencer is the background job that publishes the frames in the outbox table.
+// Senders are the application transactions that write to that table with the SQL function
+// send.
 const (
-	// busyDelay is the time between rounds (calls of the SQL function _sequence) while
-	// applications are writing to the outbox. The sequencer polls this often because
-	// applications do not send NOTIFY while it is busy.
-	busyDelay = 5 * time.Millisecond
+	// busyPollInterval is the time between rounds (calls of the SQL function _sequence)
+	// while senders are writing to the outbox. Senders skip NOTIFY while the sequencer is
+	// busy, so it has to poll frequently.
+	busyPollInterval = 5 * time.Millisecond
 	// maxWaitingDelay limits the backoff while the sequencer waits for another transaction.
 	maxWaitingDelay = 100 * time.Millisecond
 	// When the sequencer runs out of work, it asks senders to wake it with NOTIFY. That
-	// request expires after notifyIntervals poll intervals.
-	notifyIntervals = 3
+	// request expires after notifyRequestIntervals poll intervals.
+	notifyRequestIntervals = 3
 
-	// The sequencer periodically discards its cursor and rescans the whole outbox, in case
-	// an undetected database restore has put rows behind the cursor. A rescan can be slow,
-	// because it also visits deleted rows that have not been vacuumed. The time until the
-	// next rescan is therefore rescanIdleRatio times the duration of the last one, and at
-	// least minRescanInterval.
-	minRescanInterval = time.Minute
-	rescanIdleRatio   = 1000
+	// The sequencer periodically discards its cursor (its position in the outbox) and
+	// rescans the whole outbox, in case an undetected database restore has put rows behind
+	// the cursor. A rescan can be slow, because it also visits deleted rows that have not
+	// been vacuumed. The time until the next rescan is therefore rescanIntervalFactor times
+	// the duration of the last one, and at least minRescanInterval.
+	minRescanInterval    = time.Minute
+	rescanIntervalFactor = 1000
 )
 
 // States that the SQL function _sequence returns.
@@ -40,7 +43,8 @@ const (
 )
 
 // sequenceSQL is sent as one simple query, which the server runs and commits without
-// further input. A replica that loses its network therefore cannot keep any locks.
+// further input. The transaction therefore releases its locks even if the replica loses its
+// network connection.
 const sequenceSQL = `set transaction isolation level read committed; set local statement_timeout = %d;
 select cursor, state from %s._sequence(nullif(%s, '')::jsonb, %d, %d)`
 
@@ -113,19 +117,19 @@ func (q *sequencer) round(ctx context.Context) (state string, err error) {
 		defer func() {
 			interval := minRescanInterval
 			// Ignore the duration of a failed scan. Multiplying a timeout by
-			// rescanIdleRatio would postpone the next scan by hours.
+			// rescanIntervalFactor would postpone the next scan by hours.
 			if err == nil {
-				interval = max(interval, rescanIdleRatio*time.Since(start))
+				interval = max(interval, rescanIntervalFactor*time.Since(start))
 			}
 			q.rescanAt = time.Now().Add(interval)
 		}()
 	}
-	var notifyFor time.Duration
+	var notifyRequestTTL time.Duration
 	if q.cfg.Wake != nil {
-		notifyFor = notifyIntervals * q.cfg.PollInterval
+		notifyRequestTTL = notifyRequestIntervals * q.cfg.PollInterval
 	}
 	sql := fmt.Sprintf(sequenceSQL, c.cfg.TxTimeout.Milliseconds(), pgx.Identifier{q.store.cfg.Schema}.Sanitize(),
-		quoteLiteral(cursor), notifyFor.Milliseconds(), c.lockTimeoutMillis(0))
+		quoteLiteral(cursor), notifyRequestTTL.Milliseconds(), c.lockTimeoutMillis(0))
 	err = c.withConnRecovery(ctx, conn, func() error {
 		results, err := conn.Conn().PgConn().Exec(ctx, sql).ReadAll()
 		if err == nil {
@@ -145,7 +149,7 @@ func (q *sequencer) delayAfter(state string) time.Duration {
 	case sequencerMoreRows:
 		return 0
 	case sequencerBusy:
-		return busyDelay
+		return busyPollInterval
 	case sequencerIdle:
 		return q.cfg.PollInterval
 	case sequencerWaiting:

@@ -305,7 +305,7 @@ func awaitOperations(t *testing.T, s *Store, n int) {
 	testenv.Eventually(t, "the operations to start", func() bool {
 		s.committer.mu.Lock()
 		defer s.committer.mu.Unlock()
-		return s.committer.operations.Count == n
+		return s.committer.operationUsage.Count == n
 	})
 }
 

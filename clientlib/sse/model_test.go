@@ -19,7 +19,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// modelBrowser reads one stream across reconnects and validates every event.
+// modelBrowser simulates a browser. It reads one stream across reconnects and validates
+// every event.
 type modelBrowser struct {
 	t        *testing.T
 	name     string
@@ -116,7 +117,7 @@ func (b *modelBrowser) read(p *parser, id string) {
 	// Ephemeral frames published from now on must arrive. Earlier ones are optional.
 	b.lastEphemeral, b.sawGap = b.upstream.numEphemeralFrames(), false
 	b.mu.Unlock()
-	ephemeralAtConnect, firstEphemeral := b.lastEphemeral, true
+	ephemeralsBeforeConnect, awaitingFirstEphemeral := b.lastEphemeral, true
 	for {
 		e, err := p.next()
 		if err != nil {
@@ -126,7 +127,7 @@ func (b *modelBrowser) read(p *parser, id string) {
 			return
 		}
 		b.logf("%s", e)
-		b.check(e, ephemeralAtConnect, &firstEphemeral)
+		b.check(e, ephemeralsBeforeConnect, &awaitingFirstEphemeral)
 		b.mu.Lock()
 		b.lastEventID = p.lastEventID
 		b.mu.Unlock()
@@ -136,10 +137,10 @@ func (b *modelBrowser) read(p *parser, id string) {
 	}
 }
 
-// check validates an event. ephemeralAtConnect is the number of ephemeral frames
-// published before the response started. *firstEphemeral is true until the connection's
-// first ephemeral frame arrives.
-func (b *modelBrowser) check(e event, ephemeralAtConnect int, firstEphemeral *bool) {
+// check validates an event. ephemeralsBeforeConnect is the number of ephemeral frames
+// published before the response started. *awaitingFirstEphemeral is true until the
+// connection's first ephemeral frame arrives.
+func (b *modelBrowser) check(e event, ephemeralsBeforeConnect int, awaitingFirstEphemeral *bool) {
 	switch {
 	case e.kind == "fanfare.gap":
 		_, text, _ := strings.Cut(e.data, `"resume_after":"`)
@@ -154,7 +155,7 @@ func (b *modelBrowser) check(e event, ephemeralAtConnect int, firstEphemeral *bo
 		b.position, b.sawGap = p, true
 	case e.kind == "fanfare.closed", e.kind == "fanfare.caught_up", e.kind == "fanfare.status", e.kind == "fanfare.reconnect":
 	case strings.Contains(e.data, " after "): // an ephemeral payload is "NUMBER after POSITION"
-		b.checkEphemeral(e, ephemeralAtConnect, firstEphemeral)
+		b.checkEphemeral(e, ephemeralsBeforeConnect, awaitingFirstEphemeral)
 	default:
 		p, err := clientlib.ParsePosition(e.data)
 		if err != nil || e.id != e.data {
@@ -167,7 +168,7 @@ func (b *modelBrowser) check(e event, ephemeralAtConnect int, firstEphemeral *bo
 	}
 }
 
-func (b *modelBrowser) checkEphemeral(e event, ephemeralAtConnect int, firstEphemeral *bool) {
+func (b *modelBrowser) checkEphemeral(e event, ephemeralsBeforeConnect int, awaitingFirstEphemeral *bool) {
 	var number int
 	var after string
 	if _, err := fmt.Sscanf(e.data, "%d after %s", &number, &after); err != nil {
@@ -181,14 +182,14 @@ func (b *modelBrowser) checkEphemeral(e event, ephemeralAtConnect int, firstEphe
 	switch {
 	case headAtPublish.Epoch == b.position.Epoch && b.position.Sequence < headAtPublish.Sequence:
 		b.errorf("ephemeral frame %q arrived too early, at %s", e.data, b.position)
-	case *firstEphemeral && number > ephemeralAtConnect+1 && !b.sawGap:
-		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, ephemeralAtConnect)
-	case !*firstEphemeral && number <= b.lastEphemeral:
+	case *awaitingFirstEphemeral && number > ephemeralsBeforeConnect+1 && !b.sawGap:
+		b.errorf("first ephemeral frame is %d, but only %d were published before connecting", number, ephemeralsBeforeConnect)
+	case !*awaitingFirstEphemeral && number <= b.lastEphemeral:
 		b.errorf("ephemeral frame %d came after %d", number, b.lastEphemeral)
-	case !*firstEphemeral && number > b.lastEphemeral+1 && !b.sawGap:
+	case !*awaitingFirstEphemeral && number > b.lastEphemeral+1 && !b.sawGap:
 		b.errorf("ephemeral frame %d came after %d without a gap", number, b.lastEphemeral)
 	}
-	b.lastEphemeral, b.sawGap, *firstEphemeral = number, false, false
+	b.lastEphemeral, b.sawGap, *awaitingFirstEphemeral = number, false, false
 }
 
 func (b *modelBrowser) resumePosition() clientlib.Position {
@@ -198,7 +199,7 @@ func (b *modelBrowser) resumePosition() clientlib.Position {
 	return p
 }
 
-func (b *modelBrowser) reload() {
+func (b *modelBrowser) forceReconnect() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.disconnect != nil {
@@ -214,8 +215,8 @@ func TestHandler_Model(t *testing.T) {
 	t.Parallel()
 	rounds, operations := testenv.Scale(6, 200), testenv.Scale(150, 400)
 	var total sse.Stats
-	// Whether a connection falls behind the cache depends on scheduling, so add rounds
-	// until at least one connection has fallen behind.
+	// The test needs a connection to lag so far that its next event has left the cache.
+	// That depends on scheduling, so run extra rounds until it has happened.
 	for i := 0; i < rounds || total.FellBehind == 0 && i < 20*rounds; i++ {
 		seed := rand.Uint64()
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -227,7 +228,7 @@ func TestHandler_Model(t *testing.T) {
 			return
 		}
 	}
-	// Guard against a model that no longer exercises cache misses, replay and gaps.
+	// Check that the random operations actually caused cache misses, replays and gaps.
 	require.Positive(t, total.FellBehind)
 	require.Positive(t, total.Pages)
 	require.Positive(t, total.Gaps)
@@ -260,7 +261,7 @@ func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 		case n < 60:
 			u.publishEphemeral()
 		case n < 80:
-			browsers[random.IntN(len(browsers))].reload()
+			browsers[random.IntN(len(browsers))].forceReconnect()
 		case n < 84 && len(browsers) < 8:
 			addBrowser()
 		case n < 87:

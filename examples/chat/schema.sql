@@ -1,6 +1,7 @@
--- The chat's tables and role. Run this after "fanfare serve" has created its schema, as a
--- user that owns that schema and can create roles. The script is idempotent. The advisory
--- lock below makes it safe for several servers to run the script at the same time.
+-- The chat's tables and role. Run this script after "fanfare serve" has created the fanfare
+-- schema. The user must own that schema and be allowed to create roles. The script is
+-- idempotent. The advisory lock below makes it safe for several servers to run the script
+-- at the same time.
 select pg_advisory_xact_lock(hashtext('chat'));
 
 create schema if not exists chat;

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// channel is the Fanfare channel of all rooms. Each room has its own stream, which is
-	// named by this channel and a scope equal to the room name.
+	// channel is the Fanfare channel of all rooms. Each room has its own stream in this
+	// channel, with the room name as the stream's scope.
 	channel = "chat/messages"
 	// historyLength is the number of recent messages rendered into a page.
 	historyLength = 100

@@ -231,7 +231,7 @@ func (s *stream) logDroppedLocked(a *backlog.Announcement) {
 		return
 	}
 	// Forget the highest announced sequence, which may come from this invalid announcement.
-	t.busSequence = 0
+	t.announcedSequence = 0
 	id := a.RowID
 	if id == "" {
 		id = a.Frame.Position.String()

@@ -331,7 +331,7 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	if t := s.current; s.verifiedSession != 0 && s.verifiedSession != session.ID {
 		// Commits announced in the previous session may have been lost in a failover, so forget
 		// the sequences that were announced.
-		t.maxHeldSequence, t.busSequence = t.head.Sequence, 0
+		t.maxHeldSequence, t.announcedSequence = t.head.Sequence, 0
 	}
 	s.verifiedSession, s.origin = session.ID, session.Origin
 	s.lastUsed = time.Now()

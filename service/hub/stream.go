@@ -481,7 +481,7 @@ func (s *stream) openLocked(l backlog.Loaded, newEntries []*entry, hooks *wakeHo
 	}
 	s.current = newTail(l, newEntries)
 	s.current.maxHeldSequence = s.held.maxAnnouncedSequence(s.current.streamEpoch)
-	s.current.busSequence = s.current.maxHeldSequence
+	s.current.announcedSequence = s.current.maxHeldSequence
 	s.enforceLimitsLocked(s.current, hooks)
 	if l.State.Closed {
 		s.closeLocked(s.current, true, hooks)
@@ -512,7 +512,7 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 	t.epochAtSeqZero = positionIn(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
 	t.maxHeldSequence = s.held.maxAnnouncedSequence(t.streamEpoch)
-	t.busSequence = t.maxHeldSequence
+	t.announcedSequence = t.maxHeldSequence
 	t.backlogBase = l.State.Base.Sequence
 	t.add(newEntries)
 	s.hub.counters.read.Add(t.head.Sequence - l.Before.Sequence)

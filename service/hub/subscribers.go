@@ -123,20 +123,20 @@ type subscriberSet struct {
 // add inserts s, which must not be in the set.
 func (set *subscriberSet) add(s *Subscription) {
 	set.list = append(set.list, s)
-	s.setIndex = int32(len(set.list)) // 1-based, because 0 means "not in the set"
+	s.subscriberIndex = int32(len(set.list)) // 1-based, because 0 means "not in the set"
 }
 
 // remove deletes s if it is in the set.
 func (set *subscriberSet) remove(s *Subscription) {
-	if s.setIndex == 0 {
+	if s.subscriberIndex == 0 {
 		return
 	}
 	last := len(set.list) - 1
 	moved := set.list[last]
-	set.list[s.setIndex-1], moved.setIndex = moved, s.setIndex
+	set.list[s.subscriberIndex-1], moved.subscriberIndex = moved, s.subscriberIndex
 	set.list[last] = nil
 	set.list = set.list[:last]
-	s.setIndex = 0
+	s.subscriberIndex = 0
 }
 
 // MaxLag returns the number of stored frames not yet delivered to the stream's slowest

@@ -17,7 +17,8 @@ var ErrSlowSubscriber = errors.New("slow subscriber: unread ephemeral frames wer
 
 // Subscription is a cursor into one stream. It reads recent frames from the stream's tail,
 // which is an in-memory window of the newest frames. It reads older frames from pages,
-// which are ranges of frames loaded from the store.
+// which are ranges of frames loaded from the store. A stream gets a new tail when its
+// history breaks, for example when the database loses commits.
 //
 // Only one goroutine at a time may call TryNext, TryNotice or Next. The other methods are
 // safe for concurrent use.
@@ -28,7 +29,7 @@ type Subscription struct {
 	hub    *Hub
 	stream *stream
 
-	// The rest is guarded by stream.mu.
+	// The remaining fields are guarded by stream.mu.
 
 	// tail is nil until the start position is resolved and after the subscription ends.
 	tail *tail
@@ -65,18 +66,18 @@ type Subscription struct {
 	hook      func()
 	waitList  *waitList
 	waitIndex int32
-	// setIndex is the 1-based index in stream.subscribers, or 0 if absent.
-	setIndex int32
+	// subscriberIndex is the 1-based index in stream.subscribers, or 0 if absent.
+	subscriberIndex int32
 	// cancel stops a new subscription's wait for the hub to start listening for
 	// announcements. It is nil if the subscription did not have to wait.
 	cancel context.CancelFunc
 
 	// wakeup is created by the first call to Next.
 	wakeup chan struct{}
-	// startSequence is the head sequence when the subscription started, or 0 if the
-	// subscription has since moved to another tail. An ephemeral frame whose
-	// predecessorSeq (the sequence of the preceding durable frame) is lower than
-	// startSequence was published before the subscription started.
+	// startSequence is the stream's head sequence when the subscription started. It is
+	// reset to 0 when the subscription moves to another tail. An ephemeral frame that was
+	// published before the durable frame with this sequence predates the subscription and
+	// is skipped.
 	startSequence uint64
 	// extraMembers is the number of subscriptions merged into this one by Join.
 	extraMembers int
@@ -96,10 +97,10 @@ func (s *Subscription) Position() backlog.Position {
 // SetWake sets the hook that signals when to call TryNext again. Call it before the
 // first TryNext, and do not combine it with Next, which installs its own hook.
 //
-// A TryNext call that returns false, or a delivery with AtEnd set, arms the hook. The hook
-// is then called once, when another delivery may be available. Calls may be spurious and
-// may race with Close. The hook runs on an arbitrary goroutine with no hub lock held, and
-// must not block.
+// The hook is armed when TryNext returns false or returns a delivery with AtEnd set. The
+// hook is then called once, when another delivery may be available. Calls may be spurious
+// and may race with Close. The hook runs on an arbitrary goroutine with no hub lock held,
+// and must not block.
 func (s *Subscription) SetWake(hook func()) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
@@ -131,8 +132,8 @@ func (s *Subscription) tryRead(maxBytes int) (Delivery, bool, error) {
 	for {
 		switch d, result := s.stepLocked(maxBytes); result {
 		case stepDelivered:
-			d.AtEnd = s.waitAtEndLocked()
-			s.countLocked(&d)
+			d.AtEnd = s.armWakeIfAtEndLocked()
+			s.countDeliveryLocked(&d)
 			return d, true, nil
 		case stepBlocked:
 			return Delivery{}, false, nil
@@ -146,7 +147,7 @@ func (s *Subscription) tryRead(maxBytes int) (Delivery, bool, error) {
 // Next is the blocking form of TryNext. It also returns ctx's error, or [ErrStopped] if
 // the hub has stopped and nothing is left to deliver.
 func (s *Subscription) Next(ctx context.Context, maxBytes int) (Delivery, error) {
-	wakeup := s.wakeOnChannel()
+	wakeup := s.ensureWakeupChannel()
 	for {
 		d, ok, err := s.TryNext(maxBytes)
 		if ok || err != nil {
@@ -162,7 +163,7 @@ func (s *Subscription) Next(ctx context.Context, maxBytes int) (Delivery, error)
 	}
 }
 
-func (s *Subscription) wakeOnChannel() chan struct{} {
+func (s *Subscription) ensureWakeupChannel() chan struct{} {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
 	if s.wakeup == nil {
@@ -222,8 +223,8 @@ func (s *Subscription) fail(err error) {
 	hooks.add(s)
 }
 
-// countLocked adds a delivery to the hub's statistics.
-func (s *Subscription) countLocked(d *Delivery) {
+// countDeliveryLocked adds a delivery to the hub's statistics.
+func (s *Subscription) countDeliveryLocked(d *Delivery) {
 	members := uint64(1 + s.extraMembers)
 	if d.Notice == nil {
 		s.hub.counters.delivered.Add(members * uint64(len(d.Frames)))
@@ -349,7 +350,7 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 	switch t := s.tail; {
 	case t.end == endedClosed, t.end == 0 && t.isSealed():
 		s.err = io.EOF
-		s.cursor = t.head // the cursor is still zero if the epoch had no durable frames
+		s.cursor = t.head // the cursor is still zero if the stream had no durable frames
 		s.leaveTailLocked()
 		return Delivery{Last: t.head, Notice: Closed{Last: t.head, Sealed: t.isSealed()}}, stepDelivered
 	case t.end == endedDiverged:
@@ -361,8 +362,8 @@ func (s *Subscription) handleEndOfTailLocked() (Delivery, stepResult) {
 	}
 }
 
-// waitAtEndLocked arms the wake hook and returns true if nothing is left to deliver.
-func (s *Subscription) waitAtEndLocked() bool {
+// armWakeIfAtEndLocked arms the wake hook and returns true if nothing is left to deliver.
+func (s *Subscription) armWakeIfAtEndLocked() bool {
 	t := s.tail
 	if t == nil || s.cursor.Sequence != t.head.Sequence || t.end != 0 || t.isSealed() || s.ephemeralID != t.ephemerals.lastID ||
 		s.subscribed != nil || !s.caughtUp || s.pendingGap != nil || s.repositioning || s.page != nil {
@@ -434,7 +435,8 @@ func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	return Delivery{Last: pending.after, Notice: pending.gap}, stepDelivered
 }
 
-// placeLocked moves the subscription to a resolved start.
+// placeLocked moves the subscription to target, the tail and position at which delivery
+// starts or continues.
 func (s *Subscription) placeLocked(target placement, isNew bool) {
 	s.repositioning = false
 	if isNew {
@@ -510,7 +512,7 @@ func (s *Subscription) joinWaitListLocked(w *waitList) {
 // returns stepContinue if it has nothing to deliver.
 func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
 	if s.missedEphemeralLocked() {
-		return s.endSlowLocked()
+		return s.failSlowSubscriberLocked()
 	}
 	position, next := s.cursor, s.pendingEphemeralsLocked()
 	if len(next) > 0 && next[0].entry == nil && s.isDueLocked(&next[0], position) {
@@ -523,7 +525,7 @@ func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
 		}
 		return Delivery{}, stepContinue
 	}
-	c := collector{maxBytes: maxBytes}
+	c := frameCollector{maxBytes: maxBytes}
 	for {
 		if len(next) > 0 && s.isDueLocked(&next[0], position) {
 			if next[0].entry == nil || !c.add(next[0].entry) {
@@ -617,7 +619,7 @@ func (s *Subscription) outageGapLocked() Delivery {
 	}}
 }
 
-func (s *Subscription) endSlowLocked() (Delivery, stepResult) {
+func (s *Subscription) failSlowSubscriberLocked() (Delivery, stepResult) {
 	s.hub.counters.slow.Add(1)
 	s.err = ErrSlowSubscriber
 	s.pendingGap = nil
@@ -626,14 +628,15 @@ func (s *Subscription) endSlowLocked() (Delivery, stepResult) {
 	return Delivery{}, stepEnded
 }
 
-// collector batches encoded frames up to maxBytes. It accepts a first frame of any size.
-type collector struct {
+// frameCollector batches encoded frames up to maxBytes. It accepts a first frame of any
+// size.
+type frameCollector struct {
 	maxBytes, bytes int
 	first           *entry
 	frames          [][]byte // allocated only for two or more frames
 }
 
-func (c *collector) add(e *entry) bool {
+func (c *frameCollector) add(e *entry) bool {
 	switch {
 	case c.first == nil:
 		c.first = e
@@ -649,7 +652,7 @@ func (c *collector) add(e *entry) bool {
 	return true
 }
 
-func (c *collector) collected() [][]byte {
+func (c *frameCollector) collected() [][]byte {
 	if c.frames == nil {
 		return c.first.frame[:]
 	}
@@ -694,10 +697,10 @@ func (s *Subscription) canJoinLocked(other *Subscription) bool {
 		// The subscriptions started at different sequences. An ephemeral frame committed
 		// between the two starts must reach only the earlier subscription, so they can
 		// merge only if no such frame is queued or still on its way to the hub.
-		// Announcements arrive in commit order, so nothing is on its way once the later
-		// start sequence has been announced (busSequence). t.head cannot be used for this
-		// check, because reads from the store also advance it.
-		return s.ephemeralID == t.ephemerals.lastID && t.busSequence >= max(s.startSequence, other.startSequence)
+		// Announcements arrive in commit order, so no such frame is on its way once the
+		// later start sequence has been announced. t.head cannot replace
+		// t.announcedSequence here, because reads from the store also advance t.head.
+		return s.ephemeralID == t.ephemerals.lastID && t.announcedSequence >= max(s.startSequence, other.startSequence)
 	}
 }
 
@@ -733,7 +736,7 @@ func (s *Subscription) Split(n int) *Subscription {
 		startSequence: s.startSequence,
 		extraMembers:  n - 1,
 	}
-	if s.setIndex > 0 {
+	if s.subscriberIndex > 0 {
 		s.stream.subscribers.add(other)
 	}
 	if s.pendingGap != nil {

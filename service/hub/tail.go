@@ -77,10 +77,10 @@ type tail struct {
 	// closeReadAt is when a read first found the stream closed while frames were still
 	// being withheld.
 	closeReadAt time.Time
-	// busSequence is the highest sequence announced on the current LISTEN connection. Reads
+	// announcedSequence is the highest sequence announced on the current LISTEN connection. Reads
 	// from the store do not advance it. Ephemeral frames committed before that sequence have
 	// arrived or are lost.
-	busSequence uint64
+	announcedSequence uint64
 	// closePosition is the position at which the stream was closed, if known. The close
 	// takes effect only once head reaches this position.
 	closePosition backlog.Position

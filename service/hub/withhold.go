@@ -68,12 +68,12 @@ func (t *tail) maxAnnouncedSequence() uint64 {
 	return max(t.head.Sequence, t.maxHeldSequence, t.ephemerals.maxPredecessorSeq)
 }
 
-// recordAnnouncement advances busSequence, the highest sequence announced in this listen
+// recordAnnouncement advances announcedSequence, the highest sequence announced in this listen
 // session. Ephemeral frames are ignored, because they only repeat the sequence of the
 // preceding durable frame.
 func (t *tail) recordAnnouncement(a *backlog.Announcement) {
 	if t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch && a.Kind != backlog.AnnounceEphemeral {
-		t.busSequence = max(t.busSequence, a.Frame.Position.Sequence)
+		t.announcedSequence = max(t.announcedSequence, a.Frame.Position.Sequence)
 	}
 }
 

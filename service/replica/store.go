@@ -56,7 +56,8 @@ type PostgreSQLConfig struct {
 	// Store configures the backend. Its URL may point to a transaction pooler.
 	Store pgbacklog.Config
 	// Listener configures the LISTEN connection. Its URL defaults to Store.URL and must
-	// point directly to PostgreSQL. Instance, Logger, OriginSQL and Probe are overwritten.
+	// point directly to PostgreSQL. NewPostgreSQLStore overwrites its Instance, Logger,
+	// OriginSQL and Probe fields.
 	Listener listener.Config
 	// PollInterval, if positive, selects poll mode, for databases where LISTEN is
 	// unavailable. Streams are then reread at this interval and Listener is ignored.
@@ -120,8 +121,8 @@ func runListeningSequencer(ctx context.Context, backend *pgbacklog.Store, l *lis
 }
 
 // wakeConsumer is a function that is called for each task or outbox notification, and
-// whenever listening starts. Unlike frame notifications, these are not signed, because a
-// forged notification would only cause an extra query.
+// whenever listening starts. Unlike frame notifications, task and outbox notifications are
+// not signed, because a forged notification would only cause an extra query.
 type wakeConsumer func(payload string)
 
 func (wake wakeConsumer) OnListen(listener.Connected)      { wake("") }

@@ -73,8 +73,8 @@ func (s Store) has(needs ...Capability) bool {
 	return true
 }
 
-// Database is a database created for one test. Its methods inspect the database and
-// inject faults. Unless they say otherwise, the fault methods require PostgreSQL.
+// Database is a database created for one test. Its methods inspect the database and inject
+// faults. The methods that inject faults require PostgreSQL unless documented otherwise.
 type Database struct {
 	// URL is the store URL to pass to Start.
 	URL string
@@ -151,8 +151,8 @@ func (db Database) PublishSQL(t testing.TB, s backlog.StreamName, payload string
 }
 
 // SetHead moves the head of an existing stream to sequence and deletes its frames, as if
-// they had been trimmed. No replica may have the stream in memory. SetHead works on all
-// stores.
+// they had been trimmed. Call it only while no replica has the stream in memory. SetHead
+// works on all stores.
 func (db Database) SetHead(t testing.TB, s backlog.StreamName, sequence uint64) {
 	t.Helper()
 	db.exec(t, "delete from channel_frames where stream_id = (select stream_id from streams where channel = $1 and scope = $2)", s.Channel, s.Scope)
@@ -308,11 +308,11 @@ func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, er
 		return nil, err
 	}
 	var released atomic.Bool
-	committed := make(chan struct{})
+	holderDone := make(chan struct{})
 	// synchronous_standby_names takes effect asynchronously, so keep committing until a
 	// commit blocks.
 	go func() {
-		defer close(committed)
+		defer close(holderDone)
 		defer closeConn(conn)
 		var err error // set if the session is killed, which also releases the lock
 		for err == nil && !released.Load() {
@@ -323,7 +323,7 @@ func (db Database) HoldNotifyLock(ctx context.Context) (release func() error, er
 		released.Store(true)
 		err := db.setSynchronousStandbys(context.WithoutCancel(ctx), "default")
 		if err == nil {
-			<-committed
+			<-holderDone
 		}
 		return err
 	}, nil
@@ -379,8 +379,8 @@ func (db Database) KillBackends(ctx context.Context, pattern string) (n int, err
 	return n, err
 }
 
-// CrashBackend sends SIGKILL to a backend, which makes PostgreSQL end all sessions and
-// run crash recovery, and waits for the recovery. The server must be local.
+// CrashBackend sends SIGKILL to a backend, which makes PostgreSQL end all sessions and run
+// crash recovery. It returns when the recovery has finished. The server must be local.
 func (db Database) CrashBackend(ctx context.Context) error {
 	err := db.Retry(ctx, "crash a backend", func(ctx context.Context, observer *pgx.Conn) error {
 		conn, err := pgx.Connect(ctx, db.URL)

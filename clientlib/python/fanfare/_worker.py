@@ -34,7 +34,8 @@ class Lease:
 
     task: Task
     expires_at: float
-    # When to send the next request: the result if there is one, otherwise an extension.
+    # When to send the next request. That request reports the task's result if there is one,
+    # and otherwise extends the lease.
     send_at: float
     result: Optional[work.WorkRequest] = None
     # The ID of the unanswered request on the current call, or 0.
@@ -73,8 +74,8 @@ class WorkerBase(abc.ABC):
         self._lease_seconds = 0.0
         self._stopping = False
         self._closed = False
-        # During a stop, when to cancel the remaining handlers, and when to exit
-        # regardless.
+        # Deadlines of a graceful stop. At _cancel_at, the worker cancels the remaining
+        # handlers. At _exit_at, it exits even if tasks are unfinished.
         self._cancel_at = math.inf
         self._exit_at = math.inf
         self._failure: Optional[Exception] = None
@@ -86,7 +87,7 @@ class WorkerBase(abc.ABC):
 
     @abc.abstractmethod
     def _start_handler(self, lease: Lease) -> None:
-        """Runs the handler in the background and calls `_handle_return` when the handler ends."""
+        """Runs the handler in the background and calls `_handle_handler_exit` when the handler ends."""
 
     def _cancel_handler(self, lease: Lease) -> None:
         lease.task.canceled.set()
@@ -132,26 +133,27 @@ class WorkerBase(abc.ABC):
     def _handle_result(self, result: work.WorkResult) -> None:
         lease = self._unanswered.pop(result.request_id, None)
         if lease is None or lease.request_id != result.request_id:
-            # This answers a lease extension that became obsolete when the task's result was set.
+            # Ignore the response to a lease extension that was superseded by a request to
+            # complete or fail the task.
             return
         lease.request_id = 0
         if result.error.reason in (pb.ERROR_REASON_TASK_NOT_OPEN, pb.ERROR_REASON_TASK_NOT_FOUND):
             # The task is already finished. This is expected if the worker sent its result
             # twice, or if the handler called the SQL function complete_task.
-            self._drop(lease)
+            self._drop_lease(lease)
         elif result.HasField("error"):
             logger.warning("%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
             now = time.monotonic()
             lease.send_at = now + min(1.0, self._lease_seconds / 10)
             if now >= lease.expires_at:
-                self._drop(lease)
+                self._drop_lease(lease)
         elif lease.result is not None:
-            self._drop(lease)
+            self._drop_lease(lease)
         else:
             lease.expires_at = lease.sent_at + self._lease_seconds
             lease.send_at = lease.sent_at + self._lease_seconds / 3
 
-    def _handle_return(self, lease: Lease, error: Optional[BaseException]) -> None:
+    def _handle_handler_exit(self, lease: Lease, error: Optional[BaseException]) -> None:
         self._running.remove(lease)
         task = lease.task
         if task.canceled.is_set():
@@ -166,7 +168,7 @@ class WorkerBase(abc.ABC):
         request = fail_request(task.id, task.lease_token, text, retry_after, isinstance(error, PermanentFailure))
         _set_result(lease, work.WorkRequest(fail=request))
 
-    def _drop(self, lease: Lease) -> None:
+    def _drop_lease(self, lease: Lease) -> None:
         self._leases.discard(lease)
         if lease.result is None and not lease.task.canceled.is_set():
             self._cancel_handler(lease)
@@ -174,7 +176,7 @@ class WorkerBase(abc.ABC):
     def _step(self) -> Optional[float]:
         """Handles timeouts and sends due requests. Returns the seconds to wait, or None to exit."""
         now = time.monotonic()
-        self._cancel_overdue(now)
+        self._cancel_overdue_handlers(now)
         drained = self._stopping and not (self._leases or self._running or self._credits)
         if drained or self._closed or now >= self._exit_at:
             return None
@@ -184,7 +186,7 @@ class WorkerBase(abc.ABC):
             self._send(None)
             self._send = None
         if self._send is not None:
-            self._send_due(self._send, now)
+            self._send_due_requests(self._send, now)
         wake_at = min(self._exit_at, now + 3600)
         for lease in self._leases:
             if lease.result is None:
@@ -193,16 +195,16 @@ class WorkerBase(abc.ABC):
                 wake_at = min(wake_at, lease.send_at)
         return wake_at - now
 
-    def _cancel_overdue(self, now: float) -> None:
+    def _cancel_overdue_handlers(self, now: float) -> None:
         for lease in [lease for lease in self._leases if lease.result is None]:
             if now >= self._cancel_at:
                 self._cancel_handler(lease)
                 _release(lease)
             elif now >= lease.expires_at:
                 logger.warning("%s: lease of task %d expired; canceling its handler", self._name, lease.task.id)
-                self._drop(lease)
+                self._drop_lease(lease)
 
-    def _send_due(self, send: Send, now: float) -> None:
+    def _send_due_requests(self, send: Send, now: float) -> None:
         credits = 0 if self._stopping else self._concurrency - len(self._running) - self._credits
         self._credits += credits
         for lease in self._leases:
@@ -225,7 +227,7 @@ class WorkerBase(abc.ABC):
         if self._leases:
             logger.warning("%s: exited with %d unfinished tasks, which may run again", self._name, len(self._leases))
         for lease in list(self._leases):
-            self._drop(lease)
+            self._drop_lease(lease)
 
     def _start_timeout_error(self) -> FanfareError:
         error = FanfareError(grpc.StatusCode.UNAVAILABLE, "idle timeout: the server did not answer the Work call")

@@ -590,7 +590,8 @@ class Worker(WorkerBase):
 
         def done(handler: asyncio.Task[None]) -> None:
             del self._handlers[lease]
-            self._handle_return(lease, asyncio.CancelledError() if handler.cancelled() else handler.exception())
+            error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
+            self._handle_handler_exit(lease, error)
             self._state_changed.set()
 
         self._handlers[lease] = asyncio.create_task(run())

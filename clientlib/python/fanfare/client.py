@@ -643,9 +643,9 @@ class Worker(WorkerBase):
                 if inspect.isawaitable(self._handler(lease.task)):
                     raise TypeError("the handler returned an awaitable; use fanfare.aio")
             except BaseException as error:
-                self._events.put(partial(self._handle_return, lease, error))
+                self._events.put(partial(self._handle_handler_exit, lease, error))
             else:
-                self._events.put(partial(self._handle_return, lease, None))
+                self._events.put(partial(self._handle_handler_exit, lease, None))
 
     def _reconnect_loop(self) -> None:
         try:

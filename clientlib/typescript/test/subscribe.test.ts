@@ -13,7 +13,7 @@ import { call, newClient, Server, waitUntil } from './server.js';
 const stream = { channel: 'c', scope: 's' };
 
 /** Publishes frames whose payloads are their sequence numbers. */
-async function publish(client: Client, first: number, last: number): Promise<void> {
+async function publishRange(client: Client, first: number, last: number): Promise<void> {
   for (let i = first; i <= last; i++) {
     await client.publish({ ...stream, payload: String(i) });
   }
@@ -39,7 +39,7 @@ async function nextPayloads(subscription: Subscription, count: number): Promise<
   return got;
 }
 
-function numbers(first: number, last: number): string[] {
+function numberedPayloads(first: number, last: number): string[] {
   return Array.from({ length: last - first + 1 }, (_, i) => String(first + i));
 }
 
@@ -73,9 +73,9 @@ test('delivers all frame fields', async (t) => {
 
 test('supports every start point', async (t) => {
   const client = newClient(t, (await Server.start(t)).address);
-  await publish(client, 1, 4);
+  await publishRange(client, 1, 4);
   const { position } = await client.publish({ ...stream, payload: '5' });
-  await publish(client, 6, 7);
+  await publishRange(client, 6, 7);
   const subscribeFrom = async (start: Start | undefined) => {
     const subscription = client.subscribe({ ...stream, ...(start && { start }) });
     const subscribed = await nextEvent(subscription, 'subscribed');
@@ -84,12 +84,12 @@ test('supports every start point', async (t) => {
     return { subscription, subscribed };
   };
   for (const [start, expected] of [
-    [undefined, numbers(1, 7)],
-    ['oldest', numbers(1, 7)],
-    [{ after: position! }, numbers(6, 7)],
-    [{ after: String(position) }, numbers(6, 7)],
-    [{ last: 2 }, numbers(6, 7)],
-    [{ last: 2n }, numbers(6, 7)],
+    [undefined, numberedPayloads(1, 7)],
+    ['oldest', numberedPayloads(1, 7)],
+    [{ after: position! }, numberedPayloads(6, 7)],
+    [{ after: String(position) }, numberedPayloads(6, 7)],
+    [{ last: 2 }, numberedPayloads(6, 7)],
+    [{ last: 2n }, numberedPayloads(6, 7)],
   ] as const) {
     const { subscription, subscribed } = await subscribeFrom(start);
     assert.equal(subscribed.resumed, typeof start === 'object' && 'after' in start);
@@ -97,9 +97,9 @@ test('supports every start point', async (t) => {
     assert.equal((await nextEvent(subscription, 'caughtUp')).position.sequence, 7n);
     await subscription.close();
   }
-  const live = await Promise.all([subscribeFrom('live'), subscribeFrom({ last: 0 })]);
-  await publish(client, 8, 8);
-  for (const { subscription } of live) {
+  const liveSubscriptions = await Promise.all([subscribeFrom('live'), subscribeFrom({ last: 0 })]);
+  await publishRange(client, 8, 8);
+  for (const { subscription } of liveSubscriptions) {
     assert.deepEqual(await nextPayloads(subscription, 1), ['8']);
   }
 });
@@ -120,7 +120,7 @@ test('delivers a frame published right after Subscribed', async (t) => {
 test('ends when the stream is closed', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
-  await publish(client, 1, 2);
+  await publishRange(client, 1, 2);
   const subscription = client.subscribe(stream);
   await nextEvent(subscription, 'caughtUp');
   await call(t, server, 'closeStream', create(CloseStreamRequestSchema, stream));
@@ -132,7 +132,7 @@ test('ends when the stream is closed', async (t) => {
 test('reports trimmed frames as a gap and continues', async (t) => {
   const client = newClient(t, (await Server.start(t, '--backlog', '2')).address);
   const { position } = await client.publish({ ...stream, payload: '1' });
-  await publish(client, 2, 5);
+  await publishRange(client, 2, 5);
   const subscription = client.subscribe({ ...stream, start: { after: position! } });
   const gap = await nextEvent(subscription, 'gap');
   assert.equal(gap.reason, 'TRIMMED');
@@ -154,16 +154,16 @@ for (const [description, stopMethod] of [['killed', 'kill'], ['drained', 'drain'
     const server = await Server.start(t);
     const client = newClient(t, server.address);
     const subscription = client.subscribe(stream);
-    await publish(client, 1, 20);
+    await publishRange(client, 1, 20);
     const got = await nextPayloads(subscription, 10);
     for (let round = 1; round <= 3; round++) {
       await server[stopMethod]();
       await server.start();
-      await publish(client, round * 20 + 1, round * 20 + 20);
+      await publishRange(client, round * 20 + 1, round * 20 + 20);
       got.push(...(await nextPayloads(subscription, 20)));
     }
     got.push(...(await nextPayloads(subscription, 10)));
-    assert.deepEqual(got, numbers(1, 80));
+    assert.deepEqual(got, numberedPayloads(1, 80));
   });
 }
 
@@ -201,8 +201,8 @@ test('repeated disconnects cause no loss or duplicates', async (t) => {
   t.after(() => clearInterval(disconnectTimer));
   let last = 0;
   while (disconnects < 40) {
-    const [got] = await Promise.all([nextPayloads(subscription, 20), publish(publisher, last + 1, last + 20)]);
-    assert.deepEqual(got, numbers(last + 1, last + 20));
+    const [got] = await Promise.all([nextPayloads(subscription, 20), publishRange(publisher, last + 1, last + 20)]);
+    assert.deepEqual(got, numberedPayloads(last + 1, last + 20));
     last += 20;
   }
   assert.equal(subscription.position!.sequence, BigInt(last));
@@ -213,13 +213,13 @@ test('fails over when the target goes down', async (t) => {
   const proxies = [await Proxy.start(t, server.address), await Proxy.start(t, server.address)];
   const client = newClient(t, proxies.map(({ address }) => address));
   const subscription = client.subscribe(stream);
-  await publish(client, 1, 1);
+  await publishRange(client, 1, 1);
   assert.deepEqual(await nextPayloads(subscription, 1), ['1']);
-  const activeProxy = proxies.find(({ received }) => received > 0)!;
+  const activeProxy = proxies.find(({ bytesReceived }) => bytesReceived > 0)!;
   activeProxy.close();
-  await publish(client, 2, 2);
+  await publishRange(client, 2, 2);
   assert.deepEqual(await nextPayloads(subscription, 1), ['2']);
-  assert.ok(proxies.every(({ received }) => received > 0));
+  assert.ok(proxies.every(({ bytesReceived }) => bytesReceived > 0));
 });
 
 test('fails over after the idle timeout', async (t) => {
@@ -229,8 +229,8 @@ test('fails over after the idle timeout', async (t) => {
   const subscription = client.subscribe(stream);
   await nextEvent(subscription, 'caughtUp');
   const publisher = newClient(t, server.address);
-  proxies.find(({ received }) => received > 0)!.dropResponses();
-  await publish(publisher, 1, 1);
+  proxies.find(({ bytesReceived }) => bytesReceived > 0)!.dropResponses();
+  await publishRange(publisher, 1, 1);
   const { error } = await nextEvent(subscription, 'interrupted');
   assert.match(error.message, /^idle timeout/);
   assert.equal((await subscription.next()).value?.type, 'subscribed', 'the first retry must use the other target');
@@ -243,7 +243,7 @@ test('resumes without loss after the maximum RPC lifetime', async (t) => {
   const subscription = client.subscribe(stream);
   let sequence = 0;
   for (let interruptions = 0; interruptions < 2; ) {
-    await publish(client, sequence + 1, sequence + 1);
+    await publishRange(client, sequence + 1, sequence + 1);
     for (;;) {
       const { value } = await subscription.next();
       if (value?.type === 'interrupted') {
@@ -266,18 +266,18 @@ test('a slow reader buffers little and does not block other subscriptions', asyn
   for (let i = 0; i < 10; i++) {
     await publisher.publishBatch(Array.from({ length: 200 }, () => ({ ...stream, payload })));
   }
-  const slow = client.subscribe(stream);
-  await nextEvent(slow, 'frame');
+  const slowSubscription = client.subscribe(stream);
+  await nextEvent(slowSubscription, 'frame');
   // Without backpressure, the server would send the slow subscription's whole backlog
   // during these round trips.
-  const other = client.subscribe({ channel: 'c', scope: 'other' });
+  const otherSubscription = client.subscribe({ channel: 'c', scope: 'other' });
   for (let i = 0; i < 100; i++) {
     await publisher.publish({ channel: 'c', scope: 'other', payload: String(i) });
-    assert.deepEqual(await nextPayloads(other, 1), [String(i)]);
+    assert.deepEqual(await nextPayloads(otherSubscription, 1), [String(i)]);
   }
   assert.ok(proxy.bytesReceived < 2_000_000, `sent ${proxy.bytesReceived} bytes of a 20 MB backlog to a stalled reader`);
   for (let sequence = 2n; sequence <= 2000n; sequence++) {
-    assert.equal((await nextEvent(slow, 'frame')).position!.sequence, sequence);
+    assert.equal((await nextEvent(slowSubscription, 'frame')).position!.sequence, sequence);
   }
   assert.ok(proxy.bytesReceived > 20_000_000);
 });
@@ -285,31 +285,31 @@ test('a slow reader buffers little and does not block other subscriptions', asyn
 test('close, abort and break all cancel the call on the server', async (t) => {
   const server = await Server.start(t);
   const client = newClient(t, server.address);
-  await publish(client, 1, 3);
-  const subscribers = async () => (await call<GetStreamResponse>(t, server, 'getStream', create(GetStreamRequestSchema, stream))).stream!.subscribers;
+  await publishRange(client, 1, 3);
+  const subscriberCount = async () => (await call<GetStreamResponse>(t, server, 'getStream', create(GetStreamRequestSchema, stream))).stream!.subscribers;
 
   const controller = new AbortController();
   const [endedByClose, endedBySignal, endedByBreak] = [client.subscribe(stream), client.subscribe({ ...stream, signal: controller.signal }), client.subscribe(stream)];
   for (const subscription of [endedByClose, endedBySignal, endedByBreak]) {
     await nextEvent(subscription, 'caughtUp');
   }
-  await waitUntil('there are three subscribers', async () => (await subscribers()) === 3);
+  await waitUntil('there are three subscribers', async () => (await subscriberCount()) === 3);
   const pending = [endedByClose.next(), endedBySignal.next()];
   await endedByClose.close();
   controller.abort();
-  await publish(client, 4, 4);
+  await publishRange(client, 4, 4);
   for await (const _ of endedByBreak) {
     break;
   }
   assert.deepEqual(await Promise.all(pending), [{ done: true, value: undefined }, { done: true, value: undefined }]);
-  await waitUntil('there are no subscribers', async () => (await subscribers()) === 0);
+  await waitUntil('there are no subscribers', async () => (await subscriberCount()) === 0);
 
   const endedByClient = client.subscribe(stream);
   await nextEvent(endedByClient, 'caughtUp');
   const pendingNext = endedByClient.next();
   client.close();
   assert.equal((await pendingNext).done, true);
-  await waitUntil('there are no subscribers', async () => (await subscribers()) === 0);
+  await waitUntil('there are no subscribers', async () => (await subscriberCount()) === 0);
   await assert.rejects(client.subscribe(stream).next(), { code: 'FAILED_PRECONDITION', message: 'the client is closed' });
 });
 

@@ -25,6 +25,8 @@ function showAnswer(id) {
       if (!element('prompt').textContent) fail('Answer not found');
     },
     ongap({ reason }) {
+      // Tokens are stored, so a gap that affects only ephemeral (unstored) frames is
+      // harmless.
       if (reason !== 'EPHEMERAL_MAYBE_MISSED') fail('Tokens are missing');
     },
     onclosed: ({ sealed }) => (sealed ? showStatus('Complete', 'complete') : fail('Answer deleted')),

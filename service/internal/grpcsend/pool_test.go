@@ -33,7 +33,8 @@ func openStream(t *testing.T, pool *Pool, conn *Conn, flusher hookFlusher) *Stre
 }
 
 func TestPool_BusyConnectionDelaysOthersByOneBatch(t *testing.T) {
-	// Run the workers one after another, once all streams have been woken.
+	// Spawn only collects the workers. The test runs them one after another once all
+	// streams have been woken.
 	var workers []func()
 	pool := &Pool{IdleInterval: time.Hour, Spawn: func(worker func()) { workers = append(workers, worker) }}
 	busyConn, quietConn := newTestConn(), newTestConn()
@@ -60,9 +61,9 @@ func TestPool_LimitsWorkers(t *testing.T) {
 	})
 }
 
-// A timer can wake the stream of a finished call, and so start a worker, while server
-// shutdown is blocked in Pool.Wait. If Pool tracked its workers with a sync.WaitGroup, that
-// would be a data race.
+// While server shutdown is blocked in Pool.Wait, a timer can still wake the stream of a
+// finished call, which starts a new worker. If Pool tracked its workers with a
+// sync.WaitGroup, that would be a data race.
 func TestPool_WakeDuringWait(t *testing.T) {
 	pool := &Pool{IdleInterval: time.Hour}
 	flushed := make(chan struct{}, 1)

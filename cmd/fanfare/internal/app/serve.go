@@ -52,8 +52,8 @@ type ServeConfig struct {
 	// It overrides Service.DrainDelay.
 	DrainDelay time.Duration
 
-	// Service must set MaxSubscriptions and MaxSessionSubscriptions, which also limit the
-	// gateway.
+	// Service.MaxSubscriptions and Service.MaxSessionSubscriptions are required. They also
+	// determine how many subscriptions the HTTP gateway may open.
 	Service    service.Config
 	Work       work.Config
 	Gateway    gateway.Config
@@ -73,7 +73,7 @@ type ServeConfig struct {
 // ErrOpenSQLite wraps errors from opening the embedded store.
 var ErrOpenSQLite = errors.New("cannot open SQLite store")
 
-const waitingForDatabase = "server is waiting for the database"
+const waitingForDatabaseMessage = "server is waiting for the database"
 
 var reasonStoreUnavailable = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE)
 
@@ -219,7 +219,7 @@ func (s *server) startGateway(ctx context.Context) error {
 	}
 	s.addresses.HTTP = dialAddress(lis)
 	s.gateway = newGateway(lis, s.cfg.Gateway, s.cfg.Logger)
-	s.gateway.SetUnavailable(s.service.Load().HTTPHandler(), reasonStoreUnavailable, waitingForDatabase)
+	s.gateway.SetUnavailable(s.service.Load().HTTPHandler(), reasonStoreUnavailable, waitingForDatabaseMessage)
 	s.lifecycle.Start("http", s.gateway.Run)
 	return nil
 }
@@ -256,7 +256,7 @@ func (s *server) placeholderService() *service.Server {
 // Other errors are not retried. During the wait, a temporary server answers gRPC calls on
 // lis.
 func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Store, error) {
-	startup := serveStartup(lis, s.service.Load())
+	tempServer := serveStartup(lis, s.service.Load())
 	store, err := backoff.Retry(ctx,
 		func() (*replica.Store, error) {
 			store, err := s.openPostgreSQL(ctx)
@@ -276,11 +276,12 @@ func (s *server) awaitPostgreSQL(ctx context.Context, lis socket) (*replica.Stor
 			message := strings.Join(strings.Fields(err.Error()), " ") // driver errors span lines
 			s.cfg.Logger.Warn("waiting for the database", "error", message, "retry_in", delay.Round(time.Millisecond))
 		}))
-	startup.stop()
+	tempServer.stop()
 	if err != nil {
 		return nil, err
 	}
-	// Clear the deadline that interrupted the startup server's Accept.
+	// Stopping the temporary server set a deadline on lis to interrupt Accept. Clear the
+	// deadline so that the replica can use lis.
 	if err := lis.SetDeadline(time.Time{}); err != nil {
 		store.Close()
 		return nil, err
@@ -304,10 +305,10 @@ func (s *server) run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
-	probe := bufconn.Listen(16 << 10)
-	s.replica.Serve(probe)
+	probeListener := bufconn.Listen(16 << 10)
+	s.replica.Serve(probeListener)
 	wg.Go(func() {
-		if awaitReady(ctx, probe) == nil {
+		if awaitReady(ctx, probeListener) == nil {
 			s.cfg.OnReady(s.addresses)
 		}
 	})

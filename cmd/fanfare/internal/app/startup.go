@@ -48,7 +48,7 @@ func serveStartup(lis socket, placeholder *service.Server) *startupServer {
 }
 
 func rejectDuringStartup(_ any, stream grpc.ServerStream) error {
-	message := waitingForDatabase
+	message := waitingForDatabaseMessage
 	if method, _ := grpc.MethodFromServerStream(stream); service.Methods()[method].Publishes {
 		message += "; nothing was stored"
 	}

@@ -1,9 +1,10 @@
 // Package bench implements the benchmarks behind "fanfare bench".
 //
-// Absolute numbers from a shared machine are unreliable, so each case measures Fanfare
-// and its reference implementations (cmd/benchref) in alternating rounds and reports the
-// median ratio with its spread. This process generates the traffic, using package load.
-// CPU time and memory usage are read from the operating system ([ReadUsage]).
+// Absolute numbers from a shared machine are unreliable, so each case compares Fanfare with
+// simple reference implementations (cmd/benchref) in alternating rounds. It reports the
+// median ratio of their results and how much that ratio varied. This process generates the
+// traffic, using package load. CPU time and memory usage are read from the operating system
+// ([ReadUsage]).
 //
 // A case stops the servers it started and closes the streams it created on an external
 // server. See docs/benchmarks/README.md for usage and results.
@@ -37,7 +38,7 @@ type Case struct {
 	// sizes.
 	Sizes Sizes
 	// NeedsFreshServer is true if every round needs a fresh server. An external server
-	// cannot be restarted, so such a case measures it for only one round.
+	// cannot be restarted, so such a case runs only one round against an external server.
 	NeedsFreshServer bool
 	// NeedsPID is true if the case cannot run without the server's CPU or memory usage.
 	NeedsPID bool
@@ -71,7 +72,8 @@ func (s Sizes) WithDefaults(d Sizes) Sizes {
 
 // Config selects the server to measure and how to measure it.
 type Config struct {
-	// Server is the address of an external server. If empty, each case starts its own.
+	// Server is the address of an external server, that is, one that is already running. If
+	// empty, each case starts its own server.
 	Server string
 	// Credentials, if set, authenticate calls to the external server.
 	Credentials credentials.PerRPCCredentials
@@ -94,8 +96,9 @@ type Config struct {
 	Time time.Duration
 	// Sizes override the cases' defaults.
 	Sizes Sizes
-	// Unkeyed omits the idempotency keys that the client libraries generate by default.
-	Unkeyed bool
+	// NoIdempotencyKeys omits the idempotency keys that the client libraries generate by
+	// default.
+	NoIdempotencyKeys bool
 	// Report, if set, receives each result.
 	Report func(Line)
 	// Note, if set, receives caveats about the results.
@@ -198,10 +201,10 @@ type Run struct {
 // own.
 func (r *Run) External() bool { return r.Server != "" }
 
-// hasSQLReference reports whether the PostgreSQL-based reference implementations can run,
+// checkSQLReference reports whether the PostgreSQL-based reference implementations can run,
 // which requires both --reference and --database. If only --database is missing, it also
 // tells the user how to include these implementations.
-func (r *Run) hasSQLReference() bool {
+func (r *Run) checkSQLReference() bool {
 	if r.Reference != "" && r.Database == "" {
 		r.Notef("%s: the reference implementations require PostgreSQL; pass --database to include them", r.Scenario)
 	}

@@ -211,7 +211,7 @@ func (cfg workloadConfig) open(ctx context.Context, r *Run, server *Server) (*wo
 	return &workload{
 		duration: r.Time, server: server, pool: pool,
 		publisher: &publisher{
-			unkeyed: r.Unkeyed,
+			unkeyed: r.NoIdempotencyKeys,
 			conn:    conn, pool: pool, channel: cfg.channel, payload: make([]byte, r.Sizes.Bytes),
 			rate: cfg.rate,
 		},

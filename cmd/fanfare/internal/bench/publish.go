@@ -139,7 +139,7 @@ func measurePublishRounds(ctx context.Context, r *Run, withBatch bool) (*Results
 		return nil, err
 	}
 	variants := []Variant[publishResult]{{Name: Fanfare, Measure: func(ctx context.Context) (publishResult, error) { return p.run(ctx, r.Time) }}}
-	if r.hasSQLReference() {
+	if r.checkSQLReference() {
 		variants = append(variants, r.publishReferenceVariant(notifyReference, "row-notify"))
 		if withBatch {
 			variants = append(variants, r.publishReferenceVariant(batchReference, "rows"))
@@ -181,7 +181,7 @@ type publisherPool struct {
 }
 
 func newPublisherPool(ctx context.Context, r *Run, server *Server) (*publisherPool, error) {
-	p := &publisherPool{server: server, unkeyed: r.Unkeyed, callers: r.Sizes.Callers, payload: make([]byte, r.Sizes.Bytes), streams: make([]sequenceChecker, r.Sizes.Streams)}
+	p := &publisherPool{server: server, unkeyed: r.NoIdempotencyKeys, callers: r.Sizes.Callers, payload: make([]byte, r.Sizes.Bytes), streams: make([]sequenceChecker, r.Sizes.Streams)}
 	var err error
 	if p.channel, err = server.NewChannel(ctx, r, 0); err != nil {
 		return nil, err

@@ -164,7 +164,7 @@ func openSSEWorkload(ctx context.Context, r *Run, server, edge *Server) (w *work
 	r.Cleanup(func(context.Context) error { return conn.Close() })
 	return &workload{
 		duration: r.Time, server: edge, pool: readers.pool,
-		publisher: &publisher{conn: conn, pool: readers.pool, channel: channel, rate: r.Sizes.Rate, unkeyed: r.Unkeyed},
+		publisher: &publisher{conn: conn, pool: readers.pool, channel: channel, rate: r.Sizes.Rate, unkeyed: r.NoIdempotencyKeys},
 	}, float64(after-before) / float64(r.Sizes.Subscribers), nil
 }
 

@@ -216,7 +216,7 @@ func (o *benchOptions) check(hasTokenFile bool) error {
 func (o *benchOptions) config(ctx context.Context, report func(bench.Line)) (bench.Config, error) {
 	config := bench.Config{
 		Database: o.database, Reference: o.reference, Rounds: o.rounds, Time: o.time, Sizes: o.sizes,
-		Unkeyed: o.unkeyed, Report: report,
+		NoIdempotencyKeys: o.unkeyed, Report: report,
 	}
 	if o.startsServer() {
 		var err error

@@ -68,15 +68,15 @@ func parseEnvironment(env []string) map[string]string {
 	return variables
 }
 
-// envVarName returns a flag's environment variable: drain-delay is
-// FANFARE_DRAIN_DELAY.
+// envVarName returns the name of a flag's environment variable, such as FANFARE_DRAIN_DELAY
+// for drain-delay.
 func envVarName(flag string) string {
 	return environmentPrefix + strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
 }
 
-// applyEnvironment sets the flags that are not on the command line from non-empty
-// environment variables. It warns about FANFARE_ variables that match no flag of any
-// command, since they are probably misspelled.
+// applyEnvironment copies non-empty environment variables into their flags, except for
+// flags that were given on the command line. It warns about FANFARE_ variables that match
+// no flag of any command, since they are probably misspelled.
 func (p *program) applyEnvironment(cmd *cobra.Command) error {
 	explicitFlags := commandLineFlags(cmd)
 	if explicitFlags[tokenFlag] {
@@ -96,7 +96,7 @@ func (p *program) applyEnvironment(cmd *cobra.Command) error {
 		return usagef("%s", strings.Join(errs, "; "))
 	}
 	p.warnUnknownVariables(cmd)
-	return checkExclusions(cmd)
+	return checkExclusiveFlags(cmd)
 }
 
 func commandLineFlags(cmd *cobra.Command) map[string]bool {
@@ -137,7 +137,7 @@ func envVarErrorText(f *pflag.Flag, err error) string {
 	return fmt.Sprintf("%s: %v", envVarName(f.Name), err)
 }
 
-func checkExclusions(cmd *cobra.Command) error {
+func checkExclusiveFlags(cmd *cobra.Command) error {
 	for _, pair := range exclusiveFlags {
 		if cmd.Flags().Changed(pair[0]) && cmd.Flags().Changed(pair[1]) {
 			return usagef("--%s and --%s are mutually exclusive", pair[0], pair[1])

@@ -86,8 +86,8 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
       if (advancedOptions.current?.querySelector(`[name="${control}"]`)) {
         advancedOptions.current.open = true;
       }
-      // The server names fields as in "frame.channel". Remove the "frame." prefix for
-      // display.
+      // Server errors use field paths such as "frame.channel". Remove the "frame." prefix
+      // for display.
       setFailure({ control, message: errorMessage(err).replace(/\bframe\.(?=[a-z])/, '') });
     } finally {
       setBusy(false);
@@ -273,10 +273,10 @@ interface FieldProps {
   label: string;
   hint?: string;
   failure: Failure | undefined;
-  children: (attributes: Attributes) => preact.JSX.Element;
+  children: (attributes: ControlAttributes) => preact.JSX.Element;
 }
 
-interface Attributes {
+interface ControlAttributes {
   id: string;
   name: string;
   'aria-invalid': boolean;
