@@ -33,9 +33,9 @@ const (
 // subscription is called a member. Members that are at the same position in the same
 // stream form a subscriptionGroup and share their responses.
 //
-// One goroutine handles requests, doing bounded work for each. The session implements
-// messageSource to supply the streamWriter with responses: control responses first, and
-// then one message per group in round-robin order.
+// One goroutine handles the client's requests. The session implements messageSource to
+// supply the streamWriter with responses. Control responses (Unsubscribed, Ended and
+// Authenticated) go first, followed by one message per group in round-robin order.
 type session struct {
 	streamWriter
 	requests grpc.BidiStreamingServer[fanfarev1.SessionRequest, fanfarev1.SessionResponse]
@@ -48,19 +48,19 @@ type session struct {
 	members shrinkingMap[uint32, *member]
 	// joinable holds, for each stream, the group that other groups may merge into.
 	joinable shrinkingMap[backlog.StreamName, *subscriptionGroup]
-	// control queues Unsubscribed, Ended and Authenticated responses. controlWeight is
-	// their total responseWeight.
+	// control holds the control responses that are waiting to be sent. controlWeight is
+	// the sum of their weights; see responseWeight.
 	control       []*fanfarev1.SessionResponse
 	controlWeight int
-	// current is the delivery that has been fetched from the hub but not yet sent. Its
-	// group is nil if there is none.
+	// current is the delivery that has been fetched from the hub but not yet sent. If
+	// there is no such delivery, current.group is nil.
 	current groupDelivery
 	// pendingKind is the kind of the writer's pending message.
 	pendingKind messageKind
 	// listenerDown is true if the latest Status notice sent to all subscriptions reported
 	// that the database listener was disconnected.
 	listenerDown bool
-	// statusVersion counts Status broadcasts.
+	// statusVersion counts the Status notices that were sent to all subscriptions.
 	statusVersion            uint32
 	heartbeatDue, halfClosed bool
 }
@@ -292,8 +292,9 @@ func (s *session) advanceGroupLocked() {
 	case hub.Closed:
 		s.removeGroupLocked(g)
 	case hub.Status:
-		// Equal versions mean that the group missed the latest broadcast. All members now
-		// know the status, so make the versions differ.
+		// If the two versions are equal, the group subscribed after the latest broadcast
+		// and may need its own Status notice. This group now knows the status, so
+		// give it an older version.
 		g.statusVersion = s.statusVersion - 1
 	}
 	s.splitByCreditLocked(g)
@@ -362,8 +363,8 @@ func (s *session) handleRequest(request *fanfarev1.SessionRequest) error {
 	}
 }
 
-// subscribeLocked starts a subscription or rejects it with Ended. Only an invalid ID
-// ends the session.
+// subscribeLocked starts a subscription or rejects it with an Ended response. Only an
+// invalid ID causes an error, which ends the session.
 func (s *session) subscribeLocked(r *fanfarev1.SessionSubscribe) error {
 	id := r.GetSubscriptionId()
 	if err := validateSubscriptionID("subscribe", id); err != nil {
@@ -413,8 +414,8 @@ func (s *session) addMemberLocked(r *fanfarev1.SessionSubscribe) error {
 	return nil
 }
 
-// unsubscribeLocked ignores unknown IDs, because the request may have raced with Ended
-// or Closed.
+// unsubscribeLocked ends a subscription. It ignores unknown IDs, because the server may
+// have ended the subscription while the request was in transit.
 func (s *session) unsubscribeLocked(id uint32) error {
 	if err := validateSubscriptionID("unsubscribe", id); err != nil {
 		return err
@@ -494,12 +495,12 @@ func (s *session) reauthenticate(ctx context.Context, r *fanfarev1.SessionAuthen
 	s.caller = caller
 	s.setTimerLocked(time.Now())
 	s.queueControlLocked(authenticatedProto(caller))
-	s.endForbiddenLocked()
+	s.endForbiddenSubscriptionsLocked()
 	return nil
 }
 
-// endForbiddenLocked ends the subscriptions that the token does not allow.
-func (s *session) endForbiddenLocked() {
+// endForbiddenSubscriptionsLocked ends the subscriptions that the token does not allow.
+func (s *session) endForbiddenSubscriptionsLocked() {
 	if s.caller.AllowsAll(auth.Subscribe) {
 		return
 	}

@@ -89,8 +89,8 @@ func testContentAndEventTypes(h *harness) {
 	}
 }
 
-// specialNames expose SQL injection, and collisions caused by escaping, normalization or
-// case folding.
+// specialNames are chosen to reveal SQL injection bugs. Some of the names would also collide
+// if a store applied faulty escaping, Unicode normalization or case folding.
 var specialNames = []string{
 	`a"b`, `a'b`, `a;b`, `a--b`, `"; NOTIFY x, 'y`, `pg_sleep(5)`, `$1`, `%s`, `a\b`, `😀`, `select`, `fanfare`, `fanfare.streams`,
 	"orders", "Orders", "ORDERS", "a:b", "a_b", "a-b", "a b", "a/b", "a.b", "a|b", "a,b", "{a,b}", `{"a"}`, "NULL", "null", " ", "  ",
@@ -98,8 +98,8 @@ var specialNames = []string{
 }
 
 func testSpecialNames(h *harness) {
-	longest := strings.Repeat("é", 127) + "x" // 255 bytes
-	names := append([]string{longest}, specialNames...)
+	longestName := strings.Repeat("é", 127) + "x" // 255 bytes
+	names := append([]string{longestName}, specialNames...)
 	var streams []backlog.StreamName
 	for _, name := range names {
 		streams = append(streams, streamName(name), streamName("fixed", name), streamName(name, name))
@@ -131,7 +131,8 @@ func testNamesStayDistinct(h *harness) {
 	}
 }
 
-// There are enough scopes to expose a store that keys streams by a 16-bit hash.
+// Streams with different scopes must stay distinct. The test uses enough scopes to cause
+// collisions if a store identified streams by a 16-bit hash.
 func testManyScopes(h *harness) {
 	total := testenv.Scale(1000, 5000)
 	for start := 0; start < total; start += backlog.MaxBatchFrames {
@@ -225,9 +226,9 @@ func testInvalidFields(h *harness) {
 }
 
 func testExactLimits(h *harness) {
-	longest := strings.Repeat("é", 127) + "x" // 255 bytes
+	longestName := strings.Repeat("é", 127) + "x" // 255 bytes
 	p := backlog.Publication{
-		Stream: streamName(longest, longest), ContentType: longest, EventType: longest, IdempotencyKey: longest, Payload: binaryPayload(backlog.DefaultMaxFrameBytes),
+		Stream: streamName(longestName, longestName), ContentType: longestName, EventType: longestName, IdempotencyKey: longestName, Payload: binaryPayload(backlog.DefaultMaxFrameBytes),
 		Headers: map[string]string{"h": strings.Repeat("v", backlog.MaxHeaderBytes-1)},
 	}
 	h.roundTrip(p)
@@ -248,8 +249,8 @@ func testBatchLimits(h *harness) {
 	equal(h, "last sequence of a full batch", h.publishBatch(batch[1:])[backlog.MaxBatchFrames-1].Position.Sequence, backlog.MaxBatchFrames)
 
 	// The stream name counts toward the batch size.
-	quarter := backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.MaxBatchBytes/4 - len(stream.Channel))}
-	batch = []backlog.Publication{quarter, quarter, quarter, quarter}
+	quarterOfLimit := backlog.Publication{Stream: stream, Payload: binaryPayload(backlog.MaxBatchBytes/4 - len(stream.Channel))}
+	batch = []backlog.Publication{quarterOfLimit, quarterOfLimit, quarterOfLimit, quarterOfLimit}
 	h.publishBatch(batch)
 	batch[3].EventType = "x"
 	_, err = h.PublishBatch(h.context(), batch)

@@ -23,8 +23,8 @@
 //
 // # Retention
 //
-// The replayable range is computed from the policies at read time. Rows outside it are
-// kept for a grace period so that established subscriptions can finish. Busy streams are
+// Each read uses the retention policies to decide which frames can be replayed. Older frames
+// are kept for a grace period so that replays in progress can finish. Busy streams are
 // trimmed as part of publishing. Other streams are trimmed by the janitor, a background job
 // that runs on one replica at a time.
 //

@@ -29,9 +29,9 @@ const (
 
 var errPoliciesLocked = errors.New("timed out waiting for policies locked by another transaction")
 
-// SetPolicy implements backlog.Store. It waits for open transactions that have called
-// set_policy, until ctx ends. Without a deadline it fails with backlog.ErrUnavailable
-// after 30 s.
+// SetPolicy implements backlog.Store. If an open transaction has called set_policy,
+// SetPolicy waits until that transaction or ctx ends. If ctx has no deadline, the wait fails
+// with backlog.ErrUnavailable after 30 s.
 func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	if err := p.Validate(); err != nil {
 		return err
@@ -39,9 +39,9 @@ func (s *Store) SetPolicy(ctx context.Context, p backlog.Policy) error {
 	return s.committer.setPolicy(ctx, p)
 }
 
-// setPolicy stores p. The write is idempotent, so it is retried if it is unknown whether
-// the commit succeeded. policySlot admits one caller at a time, so that blocked callers
-// do not use up the connection pool.
+// setPolicy stores p. The write is idempotent, so a commit with an unknown outcome is
+// retried. The semaphore c.policySlot admits one caller at a time, so that callers waiting
+// for the policy lock do not use up the connection pool.
 func (c *committer) setPolicy(ctx context.Context, p backlog.Policy) error {
 	var backlogFrames *int64
 	if p.Backlog != nil {
@@ -102,7 +102,8 @@ func optionalDuration(n *int64) *time.Duration {
 	return &d
 }
 
-// setDefaultBacklog stores Config.Backlog, keeping the default policy's other fields.
+// setDefaultBacklog sets the default policy's backlog limit to Config.Backlog. The policy's
+// other fields are unchanged.
 func (s *Store) setDefaultBacklog(ctx context.Context, conn *pgxpool.Conn) error {
 	if s.cfg.Backlog == nil {
 		return nil

@@ -59,7 +59,7 @@ func (c *committer) commitNext(ctx context.Context, q *commitqueue.Queue[*item])
 	}
 	items := q.Take(commitqueue.Size{Count: c.store.cfg.MaxBatchFrames, Bytes: c.store.cfg.MaxBatchBytes}) // empty if stopped
 	if err != nil {
-		c.fail(q, items, acquireError(ctx, err))
+		c.fail(q, items, mapAcquireError(ctx, err))
 		return
 	}
 	defer conn.Close()
@@ -81,7 +81,7 @@ func (c *committer) commit(ctx context.Context, conn *sql.Conn, q *commitqueue.Q
 		return
 	}
 	if err != nil {
-		c.fail(q, items, writeError("publish", err))
+		c.fail(q, items, mapWriteError("publish", err))
 		return
 	}
 	// Duplicates and most ephemeral frames write nothing and succeed even on a full

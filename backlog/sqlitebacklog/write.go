@@ -14,13 +14,13 @@ import (
 )
 
 // withWriteTx runs fn in its own write transaction and commits unless fn fails. fn must
-// be short, because it blocks all publishes. It may run twice (see transact). ctx limits
+// be short, because it blocks all publishes. fn may run twice (see transact). ctx limits
 // only the wait for the connection; a started transaction is not canceled. Errors are
-// mapped by writeError.
+// mapped by mapWriteError.
 func (s *Store) withWriteTx(ctx context.Context, fn func(ctx context.Context, conn *sql.Conn) error) error {
 	conn, err := s.writer.Conn(ctx)
 	if err != nil {
-		return acquireError(ctx, err)
+		return mapAcquireError(ctx, err)
 	}
 	defer conn.Close()
 	ctx = context.WithoutCancel(ctx)
@@ -28,11 +28,12 @@ func (s *Store) withWriteTx(ctx context.Context, fn func(ctx context.Context, co
 	if err == nil {
 		s.checkpoint(ctx, conn)
 	}
-	return writeError("write", err)
+	return mapWriteError("write", err)
 }
 
-// acquireError maps a failure to acquire the write connection.
-func acquireError(ctx context.Context, err error) error {
+// mapAcquireError converts a failure to acquire the write connection to ErrUnavailable, or
+// to ctx.Err() if ctx has ended.
+func mapAcquireError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -45,9 +46,9 @@ func acquireError(ctx context.Context, err error) error {
 //
 // The retry cannot apply fn twice. A failed flush may leave a complete transaction in
 // the WAL, but the WAL's end marker in shared memory (the -shm file) advances only after a
-// successful flush. No connection sees those pages, and the retry overwrites and flushes
-// them. After a crash, recovery finds the first attempt, the second or neither, never
-// both, because each WAL page's checksum covers all earlier pages.
+// successful flush. The first attempt's pages are therefore invisible to every connection,
+// and the retry overwrites them. After a crash, recovery finds at most one of the two
+// attempts, because each WAL page's checksum covers all earlier pages.
 //
 // There is no retry if the connection was discarded: a new connection might rebuild the
 // end marker from the file and recover the first attempt.
@@ -140,7 +141,7 @@ func (e *commitError) Unwrap() error { return e.err }
 // SQLite writes the commit record to the WAL last and then flushes. A write error therefore
 // means that the record is missing or incomplete, and nothing was committed. This relies on
 // SQLite's "powersafe overwrite" option, which is on by default. Without the option, SQLite
-// would write padding after the record.
+// would write padding after the record, so a write could fail with the record complete.
 //
 // Any other error may come from the flush. The outcome is then unknown until another
 // transaction overwrites the record or a restart recovers it.
@@ -148,12 +149,12 @@ func classifyCommitIOError(err error) *commitError {
 	return &commitError{err: err, outcomeUnknown: extendedCode(err) != sqlite3.SQLITE_IOERR_WRITE}
 }
 
-// writeError maps a transaction's SQLite error to a backlog error. Other errors are
+// mapWriteError maps a transaction's SQLite error to a backlog error. Other errors are
 // returned unchanged.
 //
 // SQLITE_FULL occurs before the commit record is complete, so nothing was stored. File size
 // limits and quotas appear as generic I/O errors and become ErrUnavailable.
-func writeError(op string, err error) error {
+func mapWriteError(op string, err error) error {
 	var commitErr *commitError
 	if errors.As(err, &commitErr) && commitErr.outcomeUnknown {
 		return fmt.Errorf("%w: %s: %w", backlog.ErrOutcomeUnknown, op, err)

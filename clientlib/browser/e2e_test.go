@@ -34,7 +34,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// Frames published between rendering and subscribing must arrive exactly once.
+// The server embeds the stream's position in the page. Frames published after the page is
+// rendered but before it subscribes must arrive exactly once.
 func TestSubscribe_AfterServerRenderedPosition(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
@@ -227,22 +228,22 @@ func TestSubscribe_ReportsGapAndClose(t *testing.T) {
 	first := f.publish("one")
 	f.publish("two")
 	closeStream(t, f)
-	reopened := f.publish("reopened")
-	epochStart := clientlib.Position{Epoch: reopened.Epoch}
+	reopenedPosition := f.publish("reopened")
+	epochStart := clientlib.Position{Epoch: reopenedPosition.Epoch}
 	page := openPage(t, f.url)
 	page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q})", lobbyJS, first))
 	require.Equal(t, []string{"reopened"}, awaitPayloadsThrough(page, "reopened"))
 	page.Wait("catch-up", `events.at(-1).startsWith("caughtup")`, "events")
-	require.Equal(t, []string{"connecting", "open", "gap EPOCH_CHANGED " + epochStart.String(), "frame reopened", "caughtup " + reopened.String()}, browsertest.Eval[[]string](page, "events"))
+	require.Equal(t, []string{"connecting", "open", "gap EPOCH_CHANGED " + epochStart.String(), "frame reopened", "caughtup " + reopenedPosition.String()}, browsertest.Eval[[]string](page, "events"))
 
 	closeStream(t, f)
 	page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
-	require.Equal(t, []string{"closed " + reopened.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
+	require.Equal(t, []string{"closed " + reopenedPosition.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
 
 	for _, transport := range []string{"undefined", `"fetch"`} {
-		page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q, transport: %s})", lobbyJS, reopened, transport))
+		page.Run(fmt.Sprintf("subscribeWithClient(%s, {after: %q, transport: %s})", lobbyJS, reopenedPosition, transport))
 		page.Wait("the subscription to end", `subscription.status.state === "ended"`, "events")
-		require.Equal(t, []string{"closed " + reopened.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
+		require.Equal(t, []string{"closed " + reopenedPosition.String(), "ended"}, browsertest.Eval[[]string](page, "events.slice(-2)"))
 	}
 }
 
@@ -337,8 +338,8 @@ func TestSubscribe_FailsOverWhenReplicaIsKilled(t *testing.T) {
 	}
 }
 
-// openHidden opens a page, subscribes, and hides the page after the first frame.
-func openHidden(f *fixture, options string) *browsertest.Page {
+// subscribeAndHide opens a page, subscribes, and hides the page after the first frame.
+func subscribeAndHide(f *fixture, options string) *browsertest.Page {
 	f.t.Helper()
 	page := openPage(f.t, f.url)
 	page.Run("subscribeWithClient(" + lobbyJS + ", " + options + ")")
@@ -351,7 +352,7 @@ func openHidden(f *fixture, options string) *browsertest.Page {
 func TestSubscribe_PausesWhenHidden(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	page := openHidden(f, "{pauseWhenHidden: 100}")
+	page := subscribeAndHide(f, "{pauseWhenHidden: 100}")
 	page.Wait("the pause", `subscription.status.state === "paused"`, "events")
 	f.awaitConnections(0)
 	f.publish("hidden 1", "hidden 2")
@@ -364,7 +365,7 @@ func TestSubscribe_PausesWhenHidden(t *testing.T) {
 func TestSubscribe_StaysConnectedWhenHiddenByDefault(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	page := openHidden(f, "{}")
+	page := subscribeAndHide(f, "{}")
 	f.publish("hidden")
 	awaitPayloadsThrough(page, "hidden")
 	require.Equal(t, []string{"connecting", "open"}, subscriptionStates(page))
@@ -378,14 +379,14 @@ func TestSubscribe_ResumesFromBackForwardCache(t *testing.T) {
 		fmt.Fprint(w, `<!doctype html><link rel="icon" href="data:,">`)
 	})
 	page := openPage(t, f.url)
-	page.Run("saved = true; subscribeWithClient(" + lobbyJS + ")")
+	page.Run("loadedBeforeNavigation = true; subscribeWithClient(" + lobbyJS + ")")
 	f.publish("before")
 	awaitPayloadsThrough(page, "before")
 	page.Navigate(f.url + "/elsewhere")
 	f.awaitConnections(0)
 	f.publish("while disconnected")
 	page.Back()
-	page.Wait("the cached page", "window.saved")
+	page.Wait("the cached page", "window.loadedBeforeNavigation")
 	require.Equal(t, []string{"before", "while disconnected"}, awaitPayloadsThrough(page, "while disconnected"))
 	require.Equal(t, []string{"connecting", "open", "paused", "connecting", "open"}, subscriptionStates(page))
 }
@@ -457,13 +458,13 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 func TestSubscribe_ResumesAfterDrain(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	second := sse.New(f.client, sse.Config{})
-	t.Cleanup(second.Close)
+	replacementHandler := sse.New(f.client, sse.Config{})
+	t.Cleanup(replacementHandler.Close)
 	f.publish("before drain")
 	page := openPage(t, f.url)
 	page.Run("subscribeWithClient(" + lobbyJS + `, {transport: "fetch"})`)
 	awaitPayloadsThrough(page, "before drain")
-	f.activeHandler.Store(second)
+	f.activeHandler.Store(replacementHandler)
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	defer cancel()
 	f.sseHandler.Drain(ctx)
@@ -607,8 +608,8 @@ func TestSubscribe_RenewsSignedURLBeforeExpiry(t *testing.T) {
 	require.Equal(t, http.StatusUnauthorized, browsertest.Eval[int](page, "subscription.status.error.status"))
 }
 
-// Reconnecting is part of the test because CORS must also allow the Last-Event-ID
-// header.
+// The test includes a reconnect, because reconnecting adds the Last-Event-ID header, which
+// CORS must also allow.
 func TestSubscribe_CrossOrigin(t *testing.T) {
 	t.Parallel()
 	newOrigin := func() string {
@@ -669,11 +670,11 @@ func TestEventSource_ThirtyStreamsOverHTTP2(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, func(o *options) { o.tls = true })
 	page := openPage(t, f.url)
-	page.Run(openEventSources(30))
+	page.Run(eventSourcesScript(30))
 	page.Wait("all streams", `sources.every((source) => source.readyState === EventSource.OPEN)`, "sources.map((source) => source.readyState)")
 	require.Equal(t, "h2", browsertest.Eval[string](page, `fetch("/").then(() => performance.getEntriesByType("navigation")[0].nextHopProtocol)`))
 	for n := range 30 {
-		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: numberedStream(n), Payload: fmt.Append(nil, n)})
 	}
 	page.Wait("one frame per stream", `received.filter(Boolean).length === 30 && received.every((n, i) => n === String(i))`, "received")
 }
@@ -684,13 +685,14 @@ func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
 	page := openPage(t, f.url)
-	page.Run(openEventSources(7))
+	page.Run(eventSourcesScript(7))
 	page.Wait("six streams", `sources.filter((source) => source.readyState === EventSource.OPEN).length === 6`)
 	f.awaitConnections(6)
 	page.Run(`fetched = false; fetch("/").then(() => fetched = true); 0`)
-	// These round trips give a seventh connection time to open if the browser allows it.
+	// Deliver a frame on each open stream. If the browser allowed a seventh connection, that
+	// connection would open in the meantime.
 	for n := range 6 {
-		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: numberedStream(n), Payload: fmt.Append(nil, n)})
 	}
 	page.Wait("one frame per stream", `received.filter(Boolean).length === 6`, "received")
 	require.False(t, browsertest.Eval[bool](page, "fetched || received[6] !== undefined"), "a seventh connection was opened")
@@ -705,19 +707,19 @@ func TestEventSource_SixConnectionLimitOverHTTP1(t *testing.T) {
 	page.Run("subscribeWithClient({streams: [" + strings.Join(streams, ",") + "]}, {from: 'live'})")
 	page.Wait("all streams", `events.filter((line) => line.startsWith("caughtup")).length === 30`, "events")
 	for n := range 30 {
-		publishFrame(t, f.client, clientlib.FrameInput{Stream: tabStream(n), Payload: fmt.Append(nil, n)})
+		publishFrame(t, f.client, clientlib.FrameInput{Stream: numberedStream(n), Payload: fmt.Append(nil, n)})
 	}
 	page.Wait("one frame per stream", `new Set(frameTexts).size === 30`, "frameTexts")
 	f.awaitConnections(1)
 	require.Len(t, strings.Split(browsertest.Eval[string](page, "subscription.position"), ","), 30)
 }
 
-func tabStream(n int) clientlib.Stream {
+func numberedStream(n int) clientlib.Stream {
 	return clientlib.Stream{Channel: "tabs", Scope: fmt.Sprint(n)}
 }
 
-// openEventSources returns a script that opens an EventSource for each of n streams.
-func openEventSources(n int) string {
+// eventSourcesScript returns a script that opens an EventSource for each of n streams.
+func eventSourcesScript(n int) string {
 	return fmt.Sprintf(`received = []; sources = Array.from({length: %d}, (_, i) => {
 		const source = new EventSource("/v1/streams/tabs/" + i);
 		source.onmessage = ({data}) => received[i] = data;

@@ -196,10 +196,10 @@ func appendRetry(b []byte, retry time.Duration) []byte {
 	return append(strconv.AppendInt(append(b, "retry: "...), retry.Milliseconds(), 10), '\n')
 }
 
-// sealedSuffix is appended to a stream's position in event IDs, starting with the
-// fanfare.closed event that reports the stream as sealed. When a client reconnects, the
-// suffix shows that it received that event. The position alone would be the same for a
-// client that was disconnected right after the last frame.
+// sealedSuffix marks a sealed stream's position in event IDs. It first appears in the ID of
+// the stream's fanfare.closed event. When a client reconnects, the suffix tells the server
+// that the client received that event. The position alone cannot show this, because the
+// last frame has the same position.
 const sealedSuffix = ".sealed"
 
 // streamProgress is one stream's part of an event ID.
@@ -209,8 +209,8 @@ type streamProgress struct {
 }
 
 // insertID adds an id field before the blank line at the end of b. The field comes last
-// because some clients store an ID as soon as they parse it, and would skip an event that
-// was cut off after its ID.
+// because some clients store an ID as soon as they parse it. If the ID came first and the
+// connection broke before the data arrived, such a client would resume without the event.
 func insertID(b []byte, id []streamProgress) []byte {
 	b = append(b[:len(b)-1], "id: "...)
 	for i, p := range id {

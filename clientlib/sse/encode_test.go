@@ -98,7 +98,7 @@ func checkEncoding(t testing.TB, f clientlib.Frame) {
 		for i, want := range []*clientlib.Frame{&before, &f, &after} {
 			got, err := decodeFrame(events[i], asJSON)
 			require.NoError(t, err)
-			if !asJSON && want.EventType == "message" { // indistinguishable from the default type
+			if !asJSON && want.EventType == "message" { // "message" is SSE's default type, which decodeFrame returns as ""
 				got.EventType = "message"
 			}
 			payload := string(want.Payload)

@@ -52,7 +52,7 @@ type appServer struct {
 	pool *pgxpool.Pool
 	// name is recorded with each message that this server stores.
 	name string
-	// demo adds controls to the page that kill Fanfare replicas, to demonstrate failover.
+	// demo makes the page show buttons for killing Fanfare replicas, to demonstrate failover.
 	demo   bool
 	logger *slog.Logger
 }

@@ -307,7 +307,7 @@ func markAuthenticated(r *http.Request, caller limits.Caller) {
 		request.authenticated.Store(true)
 	}
 	if c := asClientConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
-		c.listener.limiter.Promote(c)
+		c.listener.limiter.RemoveAuthenticated(c)
 		c.listener.remove(c)
 		for request := range c.earlyRequests.Range {
 			request.(*meteredRequest).charge()

@@ -32,8 +32,8 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 				for range attack.conns {
 					dialRaw(t, f.url, attack.data)
 				}
-				// Eviction goes by age, so make the attacking connections older than the
-				// requests below.
+				// The oldest connection is evicted first. Wait, so that the attacker's
+				// connections are older than the connections opened below.
 				time.Sleep(100 * time.Millisecond)
 				f.awaitLog(t, "limit=http_anonymous_"+attack.wantLimit)
 				require.NoError(t, oldestConn.SetDeadline(time.Now().Add(time.Millisecond)))
@@ -46,9 +46,9 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 	}
 }
 
-// Each anonymous request counts as requestCost bytes against maxAnonymousMemory. This
-// test makes enough sequential requests to exceed that limit unless completed requests
-// stop counting.
+// Each anonymous request counts as requestCost bytes against maxAnonymousMemory. A request
+// must stop counting once it completes. Otherwise the sequential requests in this test would
+// exceed the limit.
 func TestAnonymousListener_ReleasesCompletedRequests(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -120,7 +120,7 @@ func TestHub_KeepsUnusedStreamForLingerPeriod(t *testing.T) {
 		newSub := fx.subscribe(orders, Oldest())
 		newSub.expectCaughtUp()
 		expectPayloads(t, newSub.durable, durablePayloads(0, 6))
-		require.Equal(t, 5, fx.store.loadedFrames, "the idle tail must be reused")
+		require.Equal(t, 5, fx.store.loadedFrames, "the frames must be served from memory, not loaded again")
 		time.Sleep(9 * time.Second)
 		newSub.sub.Close()
 		time.Sleep(9 * time.Second)
@@ -140,9 +140,9 @@ func TestHub_LimitsBytesPerTail(t *testing.T) {
 	withHub(t, Config{TailBytes: 100 << 10}, func(t *testing.T, fx *fixture) {
 		s := fx.subscribe(orders, Live())
 		s.expectCaughtUp()
-		big := strings.Repeat("x", 30<<10)
+		largePayload := strings.Repeat("x", 30<<10)
 		for range 20 {
-			fx.bus.publish(orders, big)
+			fx.bus.publish(orders, largePayload)
 		}
 		require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(100<<10))
 		s.readFrames(20)
@@ -159,7 +159,8 @@ func TestHub_LimitsBytesPerTail(t *testing.T) {
 	})
 }
 
-// Subscriptions whose tail was emptied read from the store instead and miss nothing.
+// When the total size of all tails exceeds Config.MaxTailBytes, the hub empties some tails.
+// The affected subscriptions must read from the store instead and miss nothing.
 func TestHub_LimitsTotalTailBytes(t *testing.T) {
 	const limit = 1 << 20
 	fx := newFixture(t, Config{MaxTailBytes: limit, MaxPageBytes: 128 << 10, PageBytes: 32 << 10})
@@ -221,7 +222,7 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 		n := countWarningsDuring(time.Minute)
 		// There are three distinct warnings. Each is logged at most once per logInterval (10 s).
 		require.GreaterOrEqual(t, n, 3)
-		require.LessOrEqual(t, n, 21)
+		require.LessOrEqual(t, n, 3*7, "each warning may be logged at most 7 times in a minute")
 		require.Contains(t, log.String(), "suppressed=")
 		fx.store.setReadError(nil)
 		for _, s := range subs[:longStreams] {
@@ -233,7 +234,7 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 		time.Sleep(logInterval)
 		before := len(log.String())
 		fx.store.setReadError(errors.New("second failure"))
-		fx.bus.resync()
+		fx.bus.resync() // makes the hub reread every stream from the store
 		synctest.Wait()
 		got := log.String()[before:]
 		require.Equal(t, 1, strings.Count(got, "\n"))

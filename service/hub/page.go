@@ -47,7 +47,8 @@ type page struct {
 	bytes   int
 }
 
-// errPageNotContiguous makes the page's readers resolve their positions again.
+// errPageNotContiguous means that the store did not return the expected frames. The
+// subscriptions that wanted the page must then check their positions against the store again.
 var errPageNotContiguous = errors.New("page is not contiguous with the requested position")
 
 // acquirePageLocked returns the page after a position and queues a read if necessary.
@@ -75,8 +76,8 @@ func (s *stream) addPageLocked(t *tail, after backlog.Position) *page {
 	return p
 }
 
-// releasePageLocked removes a reader. The last reader frees the page and its prefetched
-// successor.
+// releasePageLocked removes a reader. After the last reader is removed, the page and its
+// prefetched successor are freed, unless something else still refers to them.
 func (h *Hub) releasePageLocked(p *page) {
 	p.readers--
 	if p.readers > 0 {
@@ -300,8 +301,9 @@ func (q *pageQueue) poll() *page {
 	return p
 }
 
-// pageCache limits the total size of pages by LRU eviction. It evicts even pages in use,
-// so a stalled subscription cannot pin memory and instead rereads its page later.
+// pageCache limits the total size of pages by LRU eviction. Even pages in use can be
+// evicted, so that a stalled subscription cannot hold on to memory. Such a subscription
+// rereads its page when it continues.
 type pageCache struct {
 	mu    sync.Mutex
 	limit int
@@ -413,8 +415,8 @@ func (h *Hub) prefetchLocked(p *page, lastPos backlog.Position) {
 	next.prefetchRefs++
 }
 
-// maxQueuedPrefetches caps the prefetch queue. With a store slow enough to fill it,
-// prefetching gains nothing.
+// maxQueuedPrefetches caps the prefetch queue. If the queue fills up, the store is too slow
+// for further prefetching to help.
 const maxQueuedPrefetches = 16
 
 // pushPrefetch queues p at low priority. It returns false if regular reads are queued or

@@ -15,16 +15,17 @@ const (
 	evictionPollInterval = 2 * time.Millisecond
 	// maxEvictionCandidates limits how many connections are examined per eviction.
 	maxEvictionCandidates = 256
-	// Up to 1/protectedDivisor of the connections keep the longer ConnConfig.LongGrace period
-	// even during a connection flood. Otherwise, slow clients that retry could evict each
-	// other forever, and none of them would finish connecting.
+	// At most one in protectedDivisor connections is marked as protected. A protected
+	// connection is not evicted until it has been idle for ConnConfig.LongGrace, even during a
+	// connection flood. Without this, slow clients that retry could evict each other forever,
+	// and none of them would finish connecting.
 	protectedDivisor = 8
 	// The wait budget (see ConnConfig.LongGrace) regains one second every waitRefillDivisor
-	// seconds. The slow refill keeps repeated floods from stalling Add often enough to fail
-	// consecutive health probes.
+	// seconds. With a faster refill, repeated floods could block Add so often that several
+	// health probes in a row would fail.
 	waitRefillDivisor = 60
-	// handshakesPerCPU is the number of TLS handshakes per second and CPU that anonymous clients
-	// may start. A handshake takes roughly 1 ms of CPU time, depending on the server's key.
+	// handshakesPerCPU is how many TLS handshakes anonymous clients may start per second, for
+	// each CPU. A handshake takes roughly 1 ms of CPU time, depending on the server's key.
 	handshakesPerCPU = 100
 )
 
@@ -32,8 +33,8 @@ const (
 type ConnConfig struct {
 	// MaxConns limits the connections. It must be greater than MaxPins.
 	MaxConns int
-	// MaxPins limits the unreleased [ConnLimiter.Pin] calls across all connections. A pinned
-	// connection cannot be evicted.
+	// MaxPins limits the total number of pins held at once. A pin protects a connection from
+	// eviction; see [ConnLimiter.Pin].
 	MaxPins int
 	// Grace is how long a connection is protected from eviction after its last activity. During
 	// a flood, the limiter therefore accepts at most MaxConns connections per Grace.
@@ -42,14 +43,14 @@ type ConnConfig struct {
 	// of legitimate clients waits instead of causing evictions.
 	//
 	// The limiter switches to Grace once Add has blocked for a total of LongGrace. This
-	// allowance is called the wait budget. Each client that authenticates (see Promote)
+	// allowance is called the wait budget. Each call to RemoveAuthenticated
 	// restores 1/MaxConns of the budget. Apart from that, the budget refills slowly, so a flood
 	// of clients that never authenticate causes long waits only at its start.
 	LongGrace time.Duration
-	// HandshakeInterval is the average time between the TLS handshakes that
-	// [ConnLimiter.WaitHandshake] allows, after a burst of twice MaxConns. A handshake stops
-	// counting when its client authenticates, so the limit does not slow down a burst of
-	// legitimate clients. Zero means no limit.
+	// HandshakeInterval limits the rate of TLS handshakes. [ConnLimiter.WaitHandshake] allows a
+	// burst of 2*MaxConns handshakes, and then one per interval. Once a client authenticates,
+	// its handshake no longer counts toward the limit, so legitimate clients are not slowed
+	// down. Zero means no limit.
 	HandshakeInterval time.Duration
 	// OnEvict, if not nil, is called after an evicted connection has been closed.
 	OnEvict func(net.Conn)
@@ -190,7 +191,7 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 
 func (l *ConnLimiter) mayEvictLocked(c *trackedConn) bool {
 	now, idle := time.Now(), time.Since(c.lastActive)
-	l.refillLocked(now.Sub(l.lastRefill) / waitRefillDivisor)
+	l.refillWaitBudgetLocked(now.Sub(l.lastRefill) / waitRefillDivisor)
 	l.lastRefill = now
 	if l.config.LongGrace-l.waitBudgetUsed >= evictionPollInterval {
 		return idle >= max(l.config.Grace, l.config.LongGrace)
@@ -198,7 +199,9 @@ func (l *ConnLimiter) mayEvictLocked(c *trackedConn) bool {
 	return idle >= l.config.Grace
 }
 
-func (l *ConnLimiter) refillLocked(d time.Duration) { l.waitBudgetUsed = max(l.waitBudgetUsed-d, 0) }
+func (l *ConnLimiter) refillWaitBudgetLocked(d time.Duration) {
+	l.waitBudgetUsed = max(l.waitBudgetUsed-d, 0)
+}
 
 func (l *ConnLimiter) unprotectLocked(c *trackedConn) {
 	if c.protected {
@@ -251,16 +254,17 @@ func (l *ConnLimiter) Remove(conn net.Conn) {
 	l.removeLocked(conn)
 }
 
-// Promote unregisters a connection that has authenticated. It refunds the connection's
-// handshake and restores part of the wait budget described at [ConnConfig.LongGrace].
-func (l *ConnLimiter) Promote(conn net.Conn) {
+// RemoveAuthenticated unregisters a connection that has authenticated. The connection's
+// handshake stops counting toward the rate limit, and part of the wait budget is restored
+// (see [ConnConfig.LongGrace]).
+func (l *ConnLimiter) RemoveAuthenticated(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if c := l.conns[conn]; c != nil && c.tookHandshakeToken {
 		l.handshakeBucketFullAt = l.handshakeBucketFullAt.Add(-l.config.HandshakeInterval)
 	}
 	l.removeLocked(conn)
-	l.refillLocked(l.config.LongGrace / time.Duration(l.config.MaxConns))
+	l.refillWaitBudgetLocked(l.config.LongGrace / time.Duration(l.config.MaxConns))
 }
 
 func (l *ConnLimiter) removeLocked(conn net.Conn) {

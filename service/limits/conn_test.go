@@ -133,7 +133,7 @@ func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
 				conn := &fakeConn{}
 				limiter.Add(conn)
 				// Each client authenticates after 1.5 s, which is within the long grace period.
-				time.AfterFunc(1500*time.Millisecond, func() { limiter.Promote(conn) })
+				time.AfterFunc(1500*time.Millisecond, func() { limiter.RemoveAuthenticated(conn) })
 			}
 			time.Sleep(5 * time.Second)
 		}

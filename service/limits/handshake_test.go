@@ -31,7 +31,7 @@ func runHandshakes(t *testing.T, limiter *ConnLimiter, n int, end func(net.Conn)
 func TestWaitHandshake_CountsOnlyAnonymousClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limiter := NewConnLimiter(handshakeConfig)
-		require.Zero(t, runHandshakes(t, limiter, 1000, limiter.Promote))
+		require.Zero(t, runHandshakes(t, limiter, 1000, limiter.RemoveAuthenticated))
 		require.Zero(t, runHandshakes(t, limiter, 20, limiter.Remove), "the burst must not wait")
 		require.Equal(t, 5*time.Second, runHandshakes(t, limiter, 5, limiter.Remove))
 		require.Empty(t, limiter.sources)

@@ -13,9 +13,10 @@ import (
 
 // rpcMetrics counts and times RPCs. It uses the metric names and labels of
 // go-grpc-middleware's Prometheus provider. The provider itself is not used, because it
-// looks up labels for every streamed message. Clients cannot add label values by
-// inventing method names, because grpc-go rejects unknown methods before interceptors
-// run.
+// does a costly label lookup for every streamed message.
+//
+// The number of label values is bounded, because grpc-go rejects calls to unknown methods
+// before interceptors run.
 type rpcMetrics struct {
 	started, handled *prometheus.CounterVec
 	duration         *prometheus.HistogramVec

@@ -37,11 +37,11 @@ const (
 
 // Config configures a replica. The zero value selects the defaults.
 type Config struct {
-	// Hub configures the hub. Start enables status notices and takes the polling settings
-	// from the store.
+	// Hub configures the hub. [Start] always enables Hub.StatusNotices, and copies the
+	// polling settings from the store.
 	Hub hub.Config
-	// Service configures the gRPC service. Start takes the frame size limit and the bus
-	// kind from the store, and disables ephemeral frames in poll mode.
+	// Service configures the gRPC service. [Start] copies MaxFrameBytes and BusKind from
+	// the store. It also disables ephemeral frames if the store polls instead of using LISTEN.
 	Service service.Config
 	// Work configures the delivery of tasks to workers. Start sets Work.Listen from the store.
 	Work work.Config

@@ -72,7 +72,7 @@ for (const [name, ending] of Object.entries({ LF: '\n', CR: '\r', CRLF: '\r\n' }
 }
 
 test('drops only a leading byte-order mark', () => {
-  const bytes = utf8('\uFEFFdata: \uFEFFfirst\n\n\uFEFFdata: ignored: the BOM is chunk of the field name\n\ndata: last\n\n');
+  const bytes = utf8('\uFEFFdata: \uFEFFfirst\n\n\uFEFFdata: ignored: the BOM is part of the field name\n\ndata: last\n\n');
   for (const chunks of splits(bytes)) {
     assert.deepEqual(
       parse(chunks).filter(({ type }) => type),
@@ -141,7 +141,7 @@ function referenceParse(text) {
   return events;
 }
 
-test('matches the reference on random input and splits', () => {
+test('matches the reference parser on random input split at random offsets', () => {
   let seed = 20260102;
   const random = (n) => {
     // A seeded xorshift generator keeps failures reproducible.

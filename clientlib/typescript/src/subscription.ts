@@ -26,12 +26,12 @@ export interface SubscribeOptions {
   signal?: AbortSignal | undefined;
 }
 
-/** Makes one Subscribe call. Iteration throws the call's error. */
-export type Open = (request: SubscribeRequest, signal: AbortSignal) => AsyncIterable<SubscribeResponse>;
+/** Makes one Subscribe call. If the call fails, iterating over the result throws the error. */
+export type OpenCall = (request: SubscribeRequest, signal: AbortSignal) => AsyncIterable<SubscribeResponse>;
 
 /** The client functions that a subscription depends on. */
 export interface SubscriptionDeps {
-  open: Open;
+  open: OpenCall;
   /** Reports whether to retry with a new token. */
   tryRefresh: (error: FanfareError) => boolean;
   backoff: BackoffOptions | undefined;
@@ -47,9 +47,9 @@ const maxSequenceErrors = 5;
  * An async iterator of a stream's events. It reconnects automatically and yields each
  * durable frame once, in order.
  *
- * It connects on the first `next` and buffers only a few messages. It ends after the
- * `closed` event, on `break`, {@link close} or abort, or by throwing a permanent
- * {@link FanfareError}.
+ * It connects on the first `next` and buffers only a few messages. Iteration ends after
+ * the `closed` event, or when the caller breaks out of the loop, calls {@link close} or
+ * aborts the signal. A permanent failure is thrown as a {@link FanfareError}.
  *
  * ```ts
  * for await (const event of client.subscribe({ channel: 'chat/messages', scope: 'lobby' })) {
@@ -222,7 +222,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
   #handleFrame(wireFrame: WireFrame): Frame | undefined {
     const frame = frameFromProto(wireFrame);
     if (this.#subscribedAt === undefined) {
-      throw this.#sequenceError('received a frame before Subscribed');
+      throw this.#recordSequenceError('received a frame before Subscribed');
     }
     if (frame.ephemeral) {
       this.#sawEphemeral = true;
@@ -233,7 +233,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
       }
       // The epoch may change without a gap as long as the sequence is contiguous.
       if (this.#expectsGap || frame.position.sequence !== last.sequence + 1n) {
-        throw this.#sequenceError(`received frame ${frame.position} after ${last} without a gap`);
+        throw this.#recordSequenceError(`received frame ${frame.position} after ${last} without a gap`);
       }
       this.#moveTo(frame.position, frame.position);
       this.#sequenceErrors = 0;
@@ -306,7 +306,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     }
   }
 
-  /** Sets the position. 0-0 means delivery starts with the stream's next epoch. */
+  /** Sets the position. At position 0-0, the subscription waits for the stream to be created or reopened. */
   #moveTo(position: Position, head: Position): void {
     this.#position = position;
     this.#closedHead = position.equals(Position.zero) ? head : Position.zero;
@@ -331,12 +331,12 @@ export class Subscription implements AsyncIterableIterator<Event> {
   #checkNotAhead(position: Position): void {
     const last = this.#position ?? Position.zero;
     if (position.sequence > last.sequence) {
-      throw this.#sequenceError(`server position ${position} is ahead of ${last}`);
+      throw this.#recordSequenceError(`server position ${position} is ahead of ${last}`);
     }
   }
 
   /** Counts a sequence error and returns the error that triggers a reconnect. */
-  #sequenceError(message: string): FanfareError {
+  #recordSequenceError(message: string): FanfareError {
     this.#sequenceErrors++;
     return new FanfareError('DATA_LOSS', message);
   }

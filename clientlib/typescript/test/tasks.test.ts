@@ -83,7 +83,7 @@ test('does not resend an enqueue whose outcome is unknown', async (t) => {
   await rejected;
 });
 
-test('claims only as many tasks as it has free handlers', async (t) => {
+test('a worker claims no more tasks than its concurrency limit', async (t) => {
   const { enqueue, work, waitForHandlers, states, unblockHandlers, waitForStates } = await setUp(t);
   await Promise.all(Array.from({ length: 8 }, () => enqueue()));
   void work({ concurrency: 3 });

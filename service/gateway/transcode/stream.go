@@ -15,8 +15,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// serveStream serves a server-streaming RPC. Reading the request and each write have a
-// deadline; the call as a whole does not.
+// serveStream serves a server-streaming RPC. There is a deadline for reading the request
+// and for each write, but not for the call as a whole.
 func (h *Handler) serveStream(w http.ResponseWriter, r *http.Request, method Method) {
 	if !isEnveloped(r) {
 		Reject(w, http.StatusUnsupportedMediaType, "unsupported Content-Type for a streaming RPC; use application/connect+json, application/connect+proto, gRPC-Web or gRPC")
@@ -113,7 +113,7 @@ func (h *Handler) decodeStreamRequest(r *http.Request, body []byte) ([]byte, err
 }
 
 // removeGzipHeader reports whether the request declares gzip message encoding. It removes
-// that header, because vanguard receives the message already decompressed.
+// that header, because the message is decompressed before it is passed to the transcoder.
 func removeGzipHeader(r *http.Request) bool {
 	name := "Grpc-Encoding"
 	if strings.HasPrefix(r.Header.Get("Content-Type"), "application/connect+") {
@@ -278,8 +278,8 @@ func (w *jsonStreamWriter) finishMessage() error {
 	w.envelope, w.message = nil, bytes.Buffer{}
 	defer w.reservation.shrink(0)
 	if drop {
-		// Cancel only at a message boundary, where vanguard can still write the final
-		// status.
+		// Cancel the call now rather than in startMessage, because vanguard can write the
+		// final status only between messages.
 		w.cancel()
 		return nil
 	}

@@ -233,7 +233,7 @@ func (m *meteredConn) admit(identity string, maxConns int) bool {
 		return done
 	}
 	l.admittedConns.Add(m.raw)
-	l.anonymousConns.Promote(m.raw)
+	l.anonymousConns.RemoveAuthenticated(m.raw)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {

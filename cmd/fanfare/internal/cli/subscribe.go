@@ -25,8 +25,8 @@ import (
 // Buffering saves a system call per frame during a replay.
 const flushDelay = time.Millisecond
 
-// exitFlushTimeout is how long the command waits for a blocked write to standard output
-// after it has been interrupted.
+// exitFlushTimeout is how long an interrupted command waits for a blocked write to standard
+// output before it exits.
 const exitFlushTimeout = time.Second
 
 var errFlushDue = errors.New("output flush is due")
@@ -271,7 +271,8 @@ func (p *eventPrinter) printNotice(n *notice) error {
 	if p.json != nil {
 		return p.json.Encode(n.object)
 	}
-	// Keep frames and notices in order when they share a terminal.
+	// Flush the buffered frames first, so that frames and notices appear in order when standard
+	// output and standard error go to the same terminal.
 	if err := p.out.Flush(); err != nil {
 		return err
 	}

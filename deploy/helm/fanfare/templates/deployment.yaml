@@ -28,7 +28,7 @@ spec:
         {{- include "fanfare.selector" . | nindent 8 }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
-      # The server exits within 20 seconds after the drain delay. Allow 5 more as a margin.
+      # The server exits within 20 seconds after the drain delay. Add a 5-second margin.
       terminationGracePeriodSeconds: {{ add .Values.drainDelaySeconds 25 }}
       automountServiceAccountToken: false
       # Service links would add FANFARE_* environment variables, and the server uses that prefix
