@@ -240,6 +240,28 @@ func TestSequencer_BulkSend(t *testing.T) {
 	require.Zero(t, fx.stats())
 }
 
+func TestSequencer_GroupsRowsByStreamWhenBehind(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	locker := pgtest.Dial(t, fx.url)
+	lockStreams(t, locker, "60")
+	// Send 10 frames to each of 150 streams, in round-robin order.
+	fx.execute(t, "select fanfare.send('c', (i % 150)::text, (i / 150)::text) from generate_series(0, 1499) i")
+
+	// The first 512 frames are all those of streams 0 to 50, and two of stream 51.
+	require.Equal(t, sequencerMoreRows, fx.runRound())
+	require.Equal(t, numberedPayloads(10), storedPayloads(t, fx.conn, "50"))
+	require.Equal(t, numberedPayloads(2), storedPayloads(t, fx.conn, "51"))
+
+	fx.runUntil(sequencerWaiting)
+	require.EqualValues(t, 10, fx.stats().Pending, "only the locked stream's frames remain")
+	pgtest.Exec(t, locker, "rollback")
+	fx.runUntil(sequencerIdle)
+	for stream := range 150 {
+		require.Equal(t, numberedPayloads(10), storedPayloads(t, fx.conn, strconv.Itoa(stream)), "stream %d", stream)
+	}
+}
+
 func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
@@ -262,6 +284,22 @@ func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 // Restoring a dump can insert rows into a part of the outbox that the sequencer has already
 // scanned. The sequencer must find these rows when the origin (a number that identifies the
 // database's history) changes, or otherwise at its next periodic rescan.
+// An old snapshot prevents PostgreSQL from removing the earlier versions of a stream's row.
+func TestSequencer_DoesNotScanOldStreamVersions(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	mustPublish(t, fx.Store, publication("a", "first"))
+	fx.execute(t, "alter table fanfare.streams set (autovacuum_enabled = false)")
+	fx.begin("repeatable read")
+	fx.execute(t, "do $$ begin for i in 1 .. 500 loop update fanfare.streams set updated = now(); end loop; end $$")
+
+	fx.send(fx.conn, "a", "second")
+	conn := fx.begin("read committed")
+	pgtest.Exec(t, conn, "select fanfare._sequence(null, 0, 0)")
+	require.Equal(t, 1, pgtest.Query[int](t, conn, "select pg_stat_get_xact_tuples_returned('fanfare.streams_pkey'::regclass)"), "index entries read")
+	require.Equal(t, []string{"first", "second"}, storedPayloads(t, conn, "a"))
+}
+
 func TestSequencer_FindsRestoredRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))

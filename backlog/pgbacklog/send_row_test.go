@@ -57,6 +57,7 @@ func TestSendRow_Frames(t *testing.T) {
 			"[a] insert null {id: 1} {table: t, truncated: true}", "[a] update {id: 1} {id: 1} {table: t, truncated: true}", "[a] delete {id: 1} null {table: t, truncated: true}"}},
 		{"jsonb rejects a value in the column list", tableWithJSON, "c, '', id, 'J'", `insert into t values (1, 'a', '"\ud800"')`, []string{"[] insert null {id: 1} {table: t, truncated: true}"}},
 		{"jsonb rejects the scope column, which is not sent", tableWithJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"[1e999999] insert null {s: a, id: 1} {table: t}"}},
+		{"longest valid scope", plainTable, "c, s, id", "insert into t values (1, repeat('x', 255))", []string{"[" + strings.Repeat("x", 255) + "] insert null {id: 1} {table: t}"}},
 		{"long scope", plainTable, "c, s", "insert into t values (1, repeat('x', 256))", []string{"fanfare: scope has 256 bytes, the limit is 255"}},
 		{"update from an invalid scope to a valid scope", plainTable, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
 			"[a] insert null {id: 1} {table: t}", "fanfare: scope contains a control character", "fanfare: scope contains a control character"}},

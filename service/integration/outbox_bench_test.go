@@ -47,9 +47,12 @@ func newSendBench(b *testing.B, flushDelay time.Duration) *sendBench {
 	return s
 }
 
-// awaitOutboxPublished waits until the newest outbox row has been published.
+// awaitOutboxPublished waits until the newest 10,000 outbox rows have been published, which
+// covers one benchmark iteration. Checking the whole table would also scan every deleted row.
 func (s *sendBench) awaitOutboxPublished() {
-	for pgtest.Query[bool](s, s.conn, "select exists (select from fanfare.outbox where id = (select last_value from fanfare.outbox_id_seq))", pgx.QueryExecModeExec) {
+	const pendingSQL = `select max(id) is not null from fanfare.outbox
+		where id between (select last_value - 9999 from fanfare.outbox_id_seq) and (select last_value from fanfare.outbox_id_seq)`
+	for pgtest.Query[bool](s, s.conn, pendingSQL, pgx.QueryExecModeExec) {
 		time.Sleep(5 * time.Millisecond)
 	}
 }

@@ -64,6 +64,11 @@ end $$;
 -- frame_stream[i] is the index in "rows" of the stream that frame i belongs to. Unless
 -- p_wait is true, a stream that another transaction has locked is skipped, and its frames
 -- have a null index.
+--
+-- While an old snapshot exists, every update of a stream's row leaves a version that VACUUM
+-- cannot remove. The current version is usually the last one in the index, so the lookup scans
+-- the index backward and stops at the first visible row. It uses BETWEEN because the planner
+-- ignores ORDER BY on a column that is compared with "=".
 create or replace function _lock_streams(p_channel text[], p_scope text[], p_wait boolean, p_origin bigint,
   out rows streams[], out tids tid[], out frame_stream int[])
 language plpgsql volatile as $$
@@ -84,7 +89,8 @@ begin
         from (select f.channel collate "C", f.scope collate "C", array_agg(f.i::int) as frames
                 from unnest(p_channel, p_scope, frame_stream) with ordinality f(channel, scope, stream, i)
                where f.stream is null group by 1, 2) s
-       cross join lateral (select t as r, t.ctid from streams t where t.channel = s.channel and t.scope = s.scope for no key update skip locked) l
+       cross join lateral (select t as r, t.ctid from streams t where t.channel = s.channel and t.scope between s.scope and s.scope
+                            order by t.scope desc limit 1 for no key update skip locked) l
     loop
       n := n + 1;
       rows[n] := v_locked.r;

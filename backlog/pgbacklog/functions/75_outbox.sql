@@ -64,27 +64,32 @@ end $$;
 
 -- Implements send. Row-level triggers call it once per row, so it must be fast: the usual
 -- call executes one statement, and _check_frame runs only if the arguments fail a quick
--- test. A payload over the size limit raises an error, or returns false if p_only_if_fits
--- is set. If p_by_pointer is set, the frame's NOTIFY omits the payload.
+-- test. If p_by_pointer is set, the frame's NOTIFY omits the payload.
+--
+-- Invalid arguments normally raise an error. If p_fast_path_only is set, the function instead
+-- returns false, without sending, when the quick test fails or the payload is too large.
 create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb, p_by_pointer boolean,
-  p_seal boolean default false, p_only_if_fits boolean default false) returns boolean language plpgsql volatile as $$
+  p_seal boolean default false, p_fast_path_only boolean default false) returns boolean language plpgsql volatile as $$
 declare
   v_names   text collate "C" := p_channel || p_scope || p_content_type || p_event_type;
   v_row     tid;
   v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
-  if (p_headers is null and not p_seal and octet_length(p_channel) > 0 and octet_length(v_names) <= 255 and v_names !~ '[^ -~]'
-      and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
+  if (p_headers is null and not p_seal and octet_length(p_channel) > 0 and octet_length(v_names) <= 255
+      and v_names !~ E'[\\x01-\\x1f\\x7f-\\u009f]' and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
+    if p_fast_path_only then return false; end if;
     v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers, null, null, null);
     if p_seal is not false then v_ignored := _check_seal(p_seal); end if;
   end if;
   loop
-    insert into outbox (xid, created, by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
-    select pg_current_xact_id(), clock_timestamp(), p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
+    -- The xid and created columns use their defaults, because volatile functions in this
+    -- select list would add a step to the query plan.
+    insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
+    select p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
       from settings g where octet_length(p_payload) <= g.max_frame_bytes
     returning ctid into v_row;
     exit when found;
-    if p_only_if_fits then return false; end if;
+    if p_fast_path_only then return false; end if;
     -- Raise the error for the payload. If the size limit has just been increased, there is
     -- no error and the loop retries the insert.
     v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
@@ -115,7 +120,7 @@ create or replace function send(channel text, scope text, payload text, content_
   headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_ignored text;
+  v_ignored boolean;
 begin
   v_ignored := _send(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, false, seal);
 end $$;
@@ -124,7 +129,7 @@ create or replace function send_json(channel text, scope text, payload jsonb, co
   headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_ignored text;
+  v_ignored boolean;
 begin
   v_ignored := _send(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, false, seal);
 end $$;
@@ -133,7 +138,7 @@ create or replace function send_bytes(channel text, scope text, payload bytea, c
   headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
-  v_ignored text;
+  v_ignored boolean;
 begin
   v_ignored := _send(channel, scope, payload, content_type, event_type, headers, false, seal);
 end $$;
@@ -255,7 +260,11 @@ end $$;
 -- Returns the IDs of the next batch of outbox rows. The arguments are the fields of a
 -- cursor (see _sequence). The function also returns new values for the cursor's "snapshot"
 -- and "locked" fields. It is STABLE so that all its statements use the same snapshot.
-create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, inout locked jsonb, out snapshot pg_snapshot, out ids bigint[])
+--
+-- A batch normally consists of the oldest rows. Otherwise, first_postponed is the lowest ID
+-- that was left for a later batch.
+create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, inout locked jsonb, out snapshot pg_snapshot, out ids bigint[],
+  out first_postponed bigint)
 language plpgsql stable as $$
 begin
   snapshot := pg_current_snapshot();
@@ -271,6 +280,21 @@ begin
     select coalesce(jsonb_object_agg(l.key, l.value), '{}') into locked from jsonb_each(locked) l where l.value::bigint < p_next;
   end if;
   ids := array(select id from outbox where id >= p_next and not locked ? (channel || E'\t' || scope) order by id limit _outbox_batch_rows());
+  if cardinality(ids) < _outbox_batch_rows() then return; end if;
+
+  -- The sequencer is behind. A batch updates one row of the streams table per stream, and those
+  -- updates keep getting slower while an old snapshot exists. If the batch has many streams,
+  -- choose more rows from fewer streams instead: read 8 batches ahead, and take the rows stream
+  -- by stream, starting with the stream that has waited longest. Each stream keeps its order.
+  -- OFFSET 0 keeps the planner from scanning all of outbox_stream to find the distinct streams.
+  if (select count(*) from (select distinct * from (select scope, channel from outbox where id = any (ids) offset 0) o) s) > 64 then
+    ids := array(select o.id
+                   from (select id, scope, channel from outbox where id >= p_next and not locked ? (channel || E'\t' || scope)
+                          order by id limit 8 * _outbox_batch_rows()) o
+                  order by min(o.id) over (partition by o.scope, o.channel), o.id);
+    first_postponed := (select min(id) from unnest(ids[_outbox_batch_rows() + 1:]) id);
+    ids := array(select id from unnest(ids[:_outbox_batch_rows()]) id order by id);
+  end if;
 end $$;
 
 -- Runs one round of the sequencer. The call must be the only statement in a READ COMMITTED
@@ -334,7 +358,7 @@ begin
     v_scan.locked := v_scan.locked || coalesce(v_result.locked, '{}');
     if cardinality(v_scan.ids) = _outbox_batch_rows() or v_result.last_id < v_scan.ids[cardinality(v_scan.ids)] then
       state := 'more';
-      v_next := v_result.last_id + 1;
+      v_next := least(v_result.last_id + 1, v_scan.first_postponed);
     end if;
   end if;
   if p_notify_ms > 0 then

@@ -28,8 +28,8 @@ declare
   v_key      text[];
 begin
   -- Fast path: a change with a valid scope and size is sent without a costly exception block.
-  if not v_truncate and octet_length(scope) <= 255 and scope collate "C" !~ E'[\\x01-\\x1f\\x7f-\\u009f]' then
-    if _send(channel, scope, v_payload, 'application/json', '', null, true, p_only_if_fits => true) then return; end if;
+  if not v_truncate then
+    if _send(channel, scope, v_payload, 'application/json', '', null, true, p_fast_path_only => true) then return; end if;
   end if;
   perform _check_text('channel', channel, 1, 255);
   if v_truncate or octet_length(v_payload) > (select g.max_frame_bytes from settings g) then

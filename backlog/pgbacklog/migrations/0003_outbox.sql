@@ -7,8 +7,8 @@
 -- Truncation by VACUUM is off because its exclusive lock would block senders.
 create table outbox (
   id           bigint  generated always as identity (cache 1) primary key,
-  xid          xid8    not null, -- the sender's top-level transaction
-  created      timestamptz not null,
+  xid          xid8    not null default pg_current_xact_id(), -- the sender's top-level transaction
+  created      timestamptz not null default clock_timestamp(),
   by_pointer   boolean not null, -- if true, NOTIFY carries a reference instead of the payload
   seal         boolean not null default false,
   channel      text    collate "C" not null,
