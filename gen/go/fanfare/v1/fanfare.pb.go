@@ -460,9 +460,9 @@ type FrameInput struct {
 	// the head, and is never replayed. Like a durable frame, it reopens a closed stream.
 	// Publishing succeeds even if there are no subscribers.
 	//
-	// After a successful publish, every subscription acknowledged before the request was
-	// sent either receives the frame once, receives a Gap with reason
-	// EPHEMERAL_MAYBE_MISSED, or ends with an error status.
+	// After a successful publish, each existing subscription receives the frame once,
+	// receives a Gap with reason EPHEMERAL_MAYBE_MISSED, or ends with an error status. This
+	// applies to subscriptions that received Subscribed before the publish was sent.
 	//
 	// Cannot be combined with idempotency_key, expected_sequence, expected_epoch or seal. A
 	// retry may deliver the frame twice.
@@ -1460,8 +1460,8 @@ func (x *Subscribed) GetSealed() bool {
 }
 
 // CaughtUp reports that all frames stored before the subscription started have been
-// sent. It is sent once after Subscribed, and after a Gap whose reason is not
-// EPHEMERAL_MAYBE_MISSED.
+// sent. The server sends it once after Subscribed, and again after each Gap whose reason
+// is not EPHEMERAL_MAYBE_MISSED.
 type CaughtUp struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The last position sent, or the starting position if no frames were sent.
@@ -1926,8 +1926,8 @@ type SessionSubscribe struct {
 	// reason.
 	Request *SubscribeRequest `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
 	// Initial flow-control credit, in bytes of encoded frames. Unset means unlimited. The
-	// server sends frames while the credit is positive, so the last message can overdraw
-	// it by up to 16 KiB or one frame. Notices are sent even without credit.
+	// server sends frames while the credit is positive, so the last message can exceed the
+	// credit by up to 16 KiB or one frame. Notices are sent even without credit.
 	Credit        *uint64 `protobuf:"varint,3,opt,name=credit,proto3,oneof" json:"credit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2341,7 +2341,8 @@ type SessionResponse_Closed struct {
 }
 
 type SessionResponse_Closing struct {
-	// The server is about to end the call. It has no subscription IDs and no position.
+	// The server is about to end the call. This notice has no subscription IDs and no
+	// position.
 	Closing *Closing `protobuf:"bytes,8,opt,name=closing,proto3,oneof"`
 }
 
@@ -2356,7 +2357,7 @@ type SessionResponse_Ended struct {
 }
 
 type SessionResponse_Authenticated struct {
-	// The new token is in effect. It has no subscription IDs.
+	// The new token is in effect. This notice has no subscription IDs.
 	Authenticated *Authenticated `protobuf:"bytes,11,opt,name=authenticated,proto3,oneof"`
 }
 

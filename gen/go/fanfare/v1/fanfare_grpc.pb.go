@@ -139,7 +139,7 @@ type FanfareServiceClient interface {
 	//
 	// Errors that end the call:
 	//   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
-	//     already in use. Client and server no longer agree on the session's state.
+	//     already in use. This means that client and server disagree on the session's state.
 	//   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -165,7 +165,7 @@ type FanfareServiceClient interface {
 	CloseStream(ctx context.Context, in *CloseStreamRequest, opts ...grpc.CallOption) (*CloseStreamResponse, error)
 	// SealStream marks a stream as complete and keeps its backlog. Current and future
 	// subscribers receive the retained frames and then Closed with sealed = true. Publishes
-	// fail with STREAM_SEALED, except for retries under a known idempotency key.
+	// fail with STREAM_SEALED, unless they repeat an earlier publish and its idempotency key.
 	//
 	// The policy's backlog and retention_age limits still apply. Once the stream has been
 	// sealed for the policy's stream_retention period, the stream and its frames are
@@ -453,7 +453,7 @@ type FanfareServiceServer interface {
 	//
 	// Errors that end the call:
 	//   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
-	//     already in use. Client and server no longer agree on the session's state.
+	//     already in use. This means that client and server disagree on the session's state.
 	//   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -479,7 +479,7 @@ type FanfareServiceServer interface {
 	CloseStream(context.Context, *CloseStreamRequest) (*CloseStreamResponse, error)
 	// SealStream marks a stream as complete and keeps its backlog. Current and future
 	// subscribers receive the retained frames and then Closed with sealed = true. Publishes
-	// fail with STREAM_SEALED, except for retries under a known idempotency key.
+	// fail with STREAM_SEALED, unless they repeat an earlier publish and its idempotency key.
 	//
 	// The policy's backlog and retention_age limits still apply. Once the stream has been
 	// sealed for the policy's stream_retention period, the stream and its frames are

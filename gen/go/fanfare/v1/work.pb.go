@@ -107,7 +107,7 @@ type Task struct {
 	UniqueKey string `protobuf:"bytes,7,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
 	// The current state.
 	State TaskState `protobuf:"varint,8,opt,name=state,proto3,enum=fanfare.v1.TaskState" json:"state,omitempty"`
-	// The number of attempts started: 1 during the first claim.
+	// The number of attempts started so far, including the current one.
 	Attempt uint32 `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// The number of attempts after which the task becomes dead.
 	MaxAttempts uint32 `protobuf:"varint,10,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
@@ -256,7 +256,7 @@ type TaskClaim struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task.
 	Task *Task `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
-	// The fencing token to pass to Complete, Fail, Extend or the SQL function complete_task.
+	// The token to pass to Complete, Fail, Extend or the SQL function complete_task.
 	LeaseToken    string `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -323,8 +323,8 @@ type EnqueueRequest struct {
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
 	// The maximum number of attempts: 1 to 1,000. Zero means 10.
 	MaxAttempts uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
-	// If the group has a waiting or running task with this key, nothing is stored. 0 to 255
-	// bytes of UTF-8 without control characters; empty means no key.
+	// If the group has a waiting or running task with this key, nothing is stored. The key is
+	// 0 to 255 bytes of UTF-8 without control characters; empty means no key.
 	UniqueKey     string `protobuf:"bytes,8,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -611,7 +611,7 @@ func (*WorkRequest_Fail) isWorkRequest_Action() {}
 
 func (*WorkRequest_Extend) isWorkRequest_Action() {}
 
-// WorkStart opens a work subscription.
+// WorkStart selects the tasks that a Work call delivers.
 type WorkStart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The channel to take tasks from.
@@ -1745,7 +1745,7 @@ type GroupStats struct {
 	Dead uint64 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The number of canceled tasks that are still retained.
 	Canceled uint64 `protobuf:"varint,7,opt,name=canceled,proto3" json:"canceled,omitempty"`
-	// The waiting task that has been due the longest, or 0 if none is due.
+	// The ID of the waiting task that has been due the longest, or 0 if none is due.
 	OldestWaitingId int64 `protobuf:"varint,8,opt,name=oldest_waiting_id,json=oldestWaitingId,proto3" json:"oldest_waiting_id,omitempty"`
 	// How long that task has been due.
 	OldestWaitingAge *durationpb.Duration `protobuf:"bytes,9,opt,name=oldest_waiting_age,json=oldestWaitingAge,proto3" json:"oldest_waiting_age,omitempty"`

@@ -55,9 +55,10 @@ type WorkServiceClient interface {
 	// Work delivers a group's tasks to a worker. It needs the work permission.
 	//
 	// The first request must set the start field. The worker grants credits (see
-	// WorkRequest.credits), and the server sends one claimed task per credit, beginning
-	// with the task that has been due the longest. The server also sends one result for
-	// each complete, fail or extend request. A failed request does not end the call.
+	// WorkRequest.credits), and the server sends one claimed task per credit, beginning with
+	// the task that has been due the longest. The server also sends one result for each
+	// complete, fail or extend request. An error in one of these requests does not end the
+	// call.
 	//
 	// When the worker closes its side, the server stops claiming, sends the remaining
 	// results and ends the call with OK. Leases outlive the call: a worker that reconnects
@@ -224,9 +225,10 @@ type WorkServiceServer interface {
 	// Work delivers a group's tasks to a worker. It needs the work permission.
 	//
 	// The first request must set the start field. The worker grants credits (see
-	// WorkRequest.credits), and the server sends one claimed task per credit, beginning
-	// with the task that has been due the longest. The server also sends one result for
-	// each complete, fail or extend request. A failed request does not end the call.
+	// WorkRequest.credits), and the server sends one claimed task per credit, beginning with
+	// the task that has been due the longest. The server also sends one result for each
+	// complete, fail or extend request. An error in one of these requests does not end the
+	// call.
 	//
 	// When the worker closes its side, the server stops claiming, sends the remaining
 	// results and ends the call with OK. Leases outlive the call: a worker that reconnects

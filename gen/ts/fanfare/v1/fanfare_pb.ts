@@ -200,9 +200,9 @@ export type FrameInput = Message<"fanfare.v1.FrameInput"> & {
    * the head, and is never replayed. Like a durable frame, it reopens a closed stream.
    * Publishing succeeds even if there are no subscribers.
    *
-   * After a successful publish, every subscription acknowledged before the request was
-   * sent either receives the frame once, receives a Gap with reason
-   * EPHEMERAL_MAYBE_MISSED, or ends with an error status.
+   * After a successful publish, each existing subscription receives the frame once,
+   * receives a Gap with reason EPHEMERAL_MAYBE_MISSED, or ends with an error status. This
+   * applies to subscriptions that received Subscribed before the publish was sent.
    *
    * Cannot be combined with idempotency_key, expected_sequence, expected_epoch or seal. A
    * retry may deliver the frame twice.
@@ -683,8 +683,8 @@ export const SubscribedSchema: GenMessage<Subscribed> = /*@__PURE__*/
 
 /**
  * CaughtUp reports that all frames stored before the subscription started have been
- * sent. It is sent once after Subscribed, and after a Gap whose reason is not
- * EPHEMERAL_MAYBE_MISSED.
+ * sent. The server sends it once after Subscribed, and again after each Gap whose reason
+ * is not EPHEMERAL_MAYBE_MISSED.
  *
  * @generated from message fanfare.v1.CaughtUp
  */
@@ -932,8 +932,8 @@ export type SessionSubscribe = Message<"fanfare.v1.SessionSubscribe"> & {
 
   /**
    * Initial flow-control credit, in bytes of encoded frames. Unset means unlimited. The
-   * server sends frames while the credit is positive, so the last message can overdraw
-   * it by up to 16 KiB or one frame. Notices are sent even without credit.
+   * server sends frames while the credit is positive, so the last message can exceed the
+   * credit by up to 16 KiB or one frame. Notices are sent even without credit.
    *
    * @generated from field: optional uint64 credit = 3;
    */
@@ -1092,7 +1092,8 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "closed";
   } | {
     /**
-     * The server is about to end the call. It has no subscription IDs and no position.
+     * The server is about to end the call. This notice has no subscription IDs and no
+     * position.
      *
      * @generated from field: fanfare.v1.Closing closing = 8;
      */
@@ -1116,7 +1117,7 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "ended";
   } | {
     /**
-     * The new token is in effect. It has no subscription IDs.
+     * The new token is in effect. This notice has no subscription IDs.
      *
      * @generated from field: fanfare.v1.Authenticated authenticated = 11;
      */
@@ -2259,7 +2260,7 @@ export const FanfareService: GenService<{
    *
    * Errors that end the call:
    *   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
-   *     already in use. Client and server no longer agree on the session's state.
+   *     already in use. This means that client and server disagree on the session's state.
    *   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
    *   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
    *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -2325,7 +2326,7 @@ export const FanfareService: GenService<{
   /**
    * SealStream marks a stream as complete and keeps its backlog. Current and future
    * subscribers receive the retained frames and then Closed with sealed = true. Publishes
-   * fail with STREAM_SEALED, except for retries under a known idempotency key.
+   * fail with STREAM_SEALED, unless they repeat an earlier publish and its idempotency key.
    *
    * The policy's backlog and retention_age limits still apply. Once the stream has been
    * sealed for the policy's stream_retention period, the stream and its frames are

@@ -79,7 +79,7 @@ export type Task = Message<"fanfare.v1.Task"> & {
   state: TaskState;
 
   /**
-   * The number of attempts started: 1 during the first claim.
+   * The number of attempts started so far, including the current one.
    *
    * @generated from field: uint32 attempt = 9;
    */
@@ -142,7 +142,7 @@ export type TaskClaim = Message<"fanfare.v1.TaskClaim"> & {
   task?: Task | undefined;
 
   /**
-   * The fencing token to pass to Complete, Fail, Extend or the SQL function complete_task.
+   * The token to pass to Complete, Fail, Extend or the SQL function complete_task.
    *
    * @generated from field: string lease_token = 2;
    */
@@ -212,8 +212,8 @@ export type EnqueueRequest = Message<"fanfare.v1.EnqueueRequest"> & {
   maxAttempts: number;
 
   /**
-   * If the group has a waiting or running task with this key, nothing is stored. 0 to 255
-   * bytes of UTF-8 without control characters; empty means no key.
+   * If the group has a waiting or running task with this key, nothing is stored. The key is
+   * 0 to 255 bytes of UTF-8 without control characters; empty means no key.
    *
    * @generated from field: string unique_key = 8;
    */
@@ -324,7 +324,7 @@ export const WorkRequestSchema: GenMessage<WorkRequest> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_work, 4);
 
 /**
- * WorkStart opens a work subscription.
+ * WorkStart selects the tasks that a Work call delivers.
  *
  * @generated from message fanfare.v1.WorkStart
  */
@@ -947,7 +947,7 @@ export type GroupStats = Message<"fanfare.v1.GroupStats"> & {
   canceled: bigint;
 
   /**
-   * The waiting task that has been due the longest, or 0 if none is due.
+   * The ID of the waiting task that has been due the longest, or 0 if none is due.
    *
    * @generated from field: int64 oldest_waiting_id = 8;
    */
@@ -1140,9 +1140,10 @@ export const WorkService: GenService<{
    * Work delivers a group's tasks to a worker. It needs the work permission.
    *
    * The first request must set the start field. The worker grants credits (see
-   * WorkRequest.credits), and the server sends one claimed task per credit, beginning
-   * with the task that has been due the longest. The server also sends one result for
-   * each complete, fail or extend request. A failed request does not end the call.
+   * WorkRequest.credits), and the server sends one claimed task per credit, beginning with
+   * the task that has been due the longest. The server also sends one result for each
+   * complete, fail or extend request. An error in one of these requests does not end the
+   * call.
    *
    * When the worker closes its side, the server stops claiming, sends the remaining
    * results and ends the call with OK. Leases outlive the call: a worker that reconnects
