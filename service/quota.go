@@ -48,7 +48,7 @@ func (s *Server) acquireQuota(ctx context.Context, method string) (context.Conte
 	if m.Streaming && m.action == auth.Subscribe {
 		limit = limits.QuotaSubscriptions
 	}
-	account, err := s.cfg.Quotas.Acquire(auth.FromContext(ctx).Caller(), limit)
+	account, err := s.cfg.Quotas.Acquire(auth.FromContext(ctx).QuotaOwner(), limit)
 	if err != nil {
 		return ctx, toRPCError(err)
 	}

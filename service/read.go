@@ -108,7 +108,7 @@ func (s *Server) readFramesOnce(ctx context.Context, r readFramesParams) (*fanfa
 	loaded := result.Streams[0]
 	resolved := hub.ResolveStart(r.start, loaded)
 	response := newPageResponse(loaded.State, resolved)
-	if resolved.WaitsForEpoch || resolved.After == loaded.State.Head {
+	if resolved.WaitsForOpen || resolved.After == loaded.State.Head {
 		return response, nil
 	}
 	page, err := s.store.ReadPage(ctx, result.Origin, backlog.PageRequest{
@@ -138,7 +138,7 @@ func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfa
 	}
 	if resolved.Gap != nil {
 		response.Gap = gapProto(*resolved.Gap)
-	} else if resolved.WaitsForEpoch {
+	} else if resolved.WaitsForOpen {
 		// The stream is closed or does not exist. Return its last position as Next. If a closed
 		// stream later reopens, a client that continues from that position gets a Gap.
 		response.Next = response.GetHead()

@@ -142,8 +142,8 @@ func (c *committer) nextRowLockTimeout(opItem *item) time.Duration {
 
 // runInLane runs an operation from a lane. It locks the lane's stream first, so that it
 // holds no other locks during the long wait.
-func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, opItem *item, limit time.Duration) error {
-	timeouts := lockTimeouts{limit: limit, rowLock: c.laneLockTimeout()}
+func (c *committer) runInLane(ctx context.Context, conn *pgxpool.Conn, opItem *item, maxWait time.Duration) error {
+	timeouts := lockTimeouts{maxWait: maxWait, rowLock: c.laneLockTimeout()}
 	if len(opItem.op.streams) > 1 {
 		stream := opItem.lane.stream
 		timeouts.firstStream, timeouts.firstRowLock, timeouts.rowLock = &stream, timeouts.rowLock, c.nextRowLockTimeout(opItem)
@@ -183,7 +183,7 @@ func (c *committer) identifyLockedStream(ctx context.Context, conn *pgxpool.Conn
 	}
 	var lockedIndex int // 1-based index into op.streams, or 0 if no stream is locked
 	// An error is safe to ignore: the operation is retried and this query runs again.
-	if c.transact(ctx, conn, lockTimeouts{limit: timeouts.limit}, []any{&lockedIndex}, c.firstLockedSQL, channels, scopes) != nil || lockedIndex == 0 {
+	if c.transact(ctx, conn, lockTimeouts{maxWait: timeouts.maxWait}, []any{&lockedIndex}, c.firstLockedSQL, channels, scopes) != nil || lockedIndex == 0 {
 		return nil
 	}
 	return &op.streams[lockedIndex-1]
@@ -328,7 +328,7 @@ func (c *committer) attempt(ctx context.Context, minRemaining time.Duration, run
 	}
 	var timeouts lockTimeouts
 	if hasDeadline {
-		timeouts.limit = waitBudget(time.Until(deadline))
+		timeouts.maxWait = waitBudget(time.Until(deadline))
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.TxTimeout)
 	defer cancel()

@@ -134,7 +134,7 @@ func (c *committer) runPublish(ctx context.Context, mode string, dequeue func() 
 	if items[0].op != nil {
 		return nil, c.runInLane(ctx, conn, items[0], limit)
 	}
-	timeouts := lockTimeouts{limit: limit}
+	timeouts := lockTimeouts{maxWait: limit}
 	if mode == modeLane {
 		timeouts.rowLock = c.laneLockTimeout()
 	}
@@ -179,8 +179,8 @@ func (c *committer) initLockTimeout(ctx context.Context, conn *pgxpool.Conn) err
 // lockTimeouts shortens a transaction's lock timeouts. Zero durations leave
 // committer.lockTimeout in effect.
 type lockTimeouts struct {
-	// limit applies to each statement and each lock.
-	limit time.Duration
+	// maxWait applies to each statement and each lock.
+	maxWait time.Duration
 	// rowLock applies to each stream's row lock.
 	rowLock time.Duration
 	// firstStream, if set, is locked before any other stream.
@@ -200,10 +200,10 @@ func (c *committer) lockTimeoutMillis(limit time.Duration) int32 {
 
 // rowLockTimeoutMillis returns the lock_timeout setting for stream row locks.
 func (c *committer) rowLockTimeoutMillis(timeouts lockTimeouts) int32 {
-	if timeouts.rowLock > 0 && (timeouts.limit == 0 || timeouts.rowLock < timeouts.limit) {
+	if timeouts.rowLock > 0 && (timeouts.maxWait == 0 || timeouts.rowLock < timeouts.maxWait) {
 		return c.lockTimeoutMillis(timeouts.rowLock)
 	}
-	return c.lockTimeoutMillis(timeouts.limit)
+	return c.lockTimeoutMillis(timeouts.maxWait)
 }
 
 // publish runs one transaction with items.
@@ -342,11 +342,11 @@ var errNoRow = errors.New("query returned no row")
 // transact runs a single-row statement between BEGIN and COMMIT in one round trip, and
 // scans the row into dest. A nil error means that the transaction committed.
 //
-// If timeouts.limit expires, transact returns errStatementTimeout. It does not enforce
+// If timeouts.maxWait expires, transact returns errStatementTimeout. It does not enforce
 // timeouts.rowLock; the caller must pass that timeout to the statement in args.
 func (c *committer) transact(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, dest []any, sql string, args ...any) error {
 	err := c.withConnRecovery(ctx, conn, func() error { return c.transactOnce(ctx, conn, timeouts, dest, sql, args) })
-	if timeouts.limit > 0 && hasCode(err, codeQueryCanceled) {
+	if timeouts.maxWait > 0 && hasCode(err, codeQueryCanceled) {
 		return fmt.Errorf("%w: %w", errStatementTimeout, err)
 	}
 	return err
@@ -371,20 +371,20 @@ func (c *committer) withConnRecovery(ctx context.Context, conn *pgxpool.Conn, ru
 
 func (c *committer) transactOnce(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts, dest []any, sql string, args []any) error {
 	if timeouts.firstStream != nil {
-		timeouts.limit /= 2 // split between awaitStreamSQL and the main statement
+		timeouts.maxWait /= 2 // split between awaitStreamSQL and the main statement
 	}
 	var batch pgx.Batch
 	batch.Queue(beginSQL)
-	if timeouts.limit > 0 {
-		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(timeouts.limit.Milliseconds(), 1), 10)) // 0 would be no limit
+	if timeouts.maxWait > 0 {
+		batch.Queue(statementTimeoutSQL, strconv.FormatInt(max(timeouts.maxWait.Milliseconds(), 1), 10)) // 0 would be no limit
 	}
 	if timeouts.firstStream != nil {
-		batch.Queue(c.awaitStreamSQL, timeouts.firstStream.Channel, timeouts.firstStream.Scope, c.rowLockTimeoutMillis(lockTimeouts{limit: timeouts.limit, rowLock: timeouts.firstRowLock}))
+		batch.Queue(c.awaitStreamSQL, timeouts.firstStream.Channel, timeouts.firstStream.Scope, c.rowLockTimeoutMillis(lockTimeouts{maxWait: timeouts.maxWait, rowLock: timeouts.firstRowLock}))
 	}
 	setupCount := batch.Len()
 	batch.Queue(sql, args...)
 	if timeouts.rowLock > 0 {
-		batch.Queue(commitLockTimeoutSQL, strconv.Itoa(int(c.lockTimeoutMillis(timeouts.limit))))
+		batch.Queue(commitLockTimeoutSQL, strconv.Itoa(int(c.lockTimeoutMillis(timeouts.maxWait))))
 	}
 	batch.Queue("commit")
 	results := conn.SendBatch(ctx, &batch)

@@ -35,8 +35,8 @@ func (c *fakeClock) advance(d time.Duration) {
 	c.elapsed += d
 }
 
-// step makes the wall clock jump by d and leaves monotonic time unchanged.
-func (c *fakeClock) step(d time.Duration) {
+// jumpWallClock moves the wall clock by d and leaves monotonic time unchanged.
+func (c *fakeClock) jumpWallClock(d time.Duration) {
 	c.now() // the clock detects a jump by comparing with its previous reading
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,7 +79,7 @@ func TestClock_Steps(t *testing.T) {
 			// 250.
 			for minute := range 10 * 60 {
 				if minute%100 == 50 && minute/100 < len(tt.steps) {
-					c.step(tt.steps[minute/100])
+					c.jumpWallClock(tt.steps[minute/100])
 				}
 				rowTimes = append(rowTimes, c.timestamp())
 				cutoff := c.cutoff(maxAge)
@@ -104,7 +104,7 @@ func TestClock_ManySteps(t *testing.T) {
 	c := newFakeClock()
 	var rowTimes []timestamp
 	for n := range 10 * maxSteps {
-		c.step(time.Duration(n%7-2) * time.Minute) // from -2 to +4 minutes
+		c.jumpWallClock(time.Duration(n%7-2) * time.Minute) // from -2 to +4 minutes
 		c.advance(time.Second)
 		rowTimes = append(rowTimes, c.timestamp())
 		cutoff := c.cutoff(time.Hour)
@@ -147,7 +147,7 @@ func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
 				publish(t, s, "a", "before")
 			}
 			expectReplay(t, h, "a", 5)
-			testClock.step(jump)
+			testClock.jumpWallClock(jump)
 			// Subscribing to a new stream makes the hub read the store. That read returns a
 			// retention cutoff that was computed after the step.
 			expectReplay(t, h, "another", 0)

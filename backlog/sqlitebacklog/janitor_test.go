@@ -253,7 +253,7 @@ func TestJanitor_ClockJumps(t *testing.T) {
 			publish()
 			testClock.advance(grace - 5*time.Second)
 			publish()
-			testClock.step(jump)
+			testClock.jumpWallClock(jump)
 			expect("after the jump", [2]int{2, 2})
 			publish()
 			states, err := s.ListStreams(t.Context(), "age-limited", backlog.StreamName{}, 1)

@@ -165,7 +165,7 @@ func (r *modelRun) step() {
 	case n < 88:
 		r.store = r.store.reopen(r.T)
 	case n < 90:
-		r.clock.step(time.Duration(r.random.IntN(10)) * time.Hour)
+		r.clock.jumpWallClock(time.Duration(r.random.IntN(10)) * time.Hour)
 		r.clock.now() // makes the store's clock observe the jump
 	case n < 98:
 		r.clock.advance(time.Duration(r.random.IntN(40)) * time.Second)

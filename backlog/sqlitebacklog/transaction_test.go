@@ -395,9 +395,9 @@ func TestEphemeral_TimestampsAfterClockStep(t *testing.T) {
 	testClock.advance(time.Minute)
 	publish(t, s, "a", "1")
 	durableCreated := s.loadOne(t, allFrames(backlog.StreamName{Channel: "a"})).Frames[0].Created
-	testClock.step(-time.Hour)
+	testClock.jumpWallClock(-time.Hour)
 	publishEphemeral(t, s, "a", "x")
-	testClock.step(2 * time.Hour)
+	testClock.jumpWallClock(2 * time.Hour)
 	publishEphemeral(t, s, "a", "x")
 	var got []time.Duration
 	for _, a := range drain() {

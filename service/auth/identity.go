@@ -65,9 +65,9 @@ type Identity struct {
 	callerID    string // empty for trusted callers
 }
 
-// Caller returns the ID under which the identity's usage is counted, and the identity's
+// QuotaOwner returns the ID under which the identity's usage is counted, and its
 // quota. A nil or [Trusted] identity has an empty ID, which is exempt from quotas.
-func (i *Identity) Caller() limits.Caller {
+func (i *Identity) QuotaOwner() limits.Caller {
 	if i == nil {
 		return limits.Caller{}
 	}

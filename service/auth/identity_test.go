@@ -93,10 +93,10 @@ func TestIdentity_Deadline(t *testing.T) {
 	}
 }
 
-func TestIdentity_Caller(t *testing.T) {
+func TestIdentity_QuotaOwner(t *testing.T) {
 	t.Parallel()
-	callerID := func(fields string) string { return must(signAndVerifyClaims(t, Config{}, fields)).Caller().ID }
-	require.Zero(t, Trusted().Caller())
+	callerID := func(fields string) string { return must(signAndVerifyClaims(t, Config{}, fields)).QuotaOwner().ID }
+	require.Zero(t, Trusted().QuotaOwner())
 	require.Equal(t, callerID(`"sub": "a"`), callerID(`"sub": "a", "fanfare": {"admin": true}`))
 	// Each set of claims must produce a distinct, non-empty caller ID.
 	seenIDs := []string{""}

@@ -106,7 +106,7 @@ func TestRules_RaiseQuota(t *testing.T) {
 	t.Parallel()
 	config := Config{Rules: must(ParseRules([]byte(`[{"quota": {"calls": 5, "subscriptions": 5}}, {"when": {"a": 1}, "quota": {"calls": 99}}]`)))}
 	identity := must(signAndVerifyClaims(t, config, `"fanfare": {"quota": {"calls": 1, "subscriptions": 7, "publish_rate": 9}}`))
-	require.Equal(t, limits.Quota{Subscriptions: 7, Calls: 5, PublishRate: 9}, identity.Caller().Quota)
+	require.Equal(t, limits.Quota{Subscriptions: 7, Calls: 5, PublishRate: 9}, identity.QuotaOwner().Quota)
 }
 
 func TestRules_ExpansionLimit(t *testing.T) {

@@ -67,7 +67,7 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	if err != nil {
 		return grant, caller, err
 	}
-	return sse.Grant{Expires: identity.Deadline()}, identity.Caller(), checkSubscribe(identity, streams)
+	return sse.Grant{Expires: identity.Deadline()}, identity.QuotaOwner(), checkSubscribe(identity, streams)
 }
 
 // signedURLCaller returns the caller whose quota applies to a verified URL. A URL without
@@ -94,7 +94,7 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 	for _, token := range tokens {
 		identity, err := a.verify(r.Context(), token)
 		if err == nil {
-			markAuthenticated(r, identity.Caller())
+			markAuthenticated(r, identity.QuotaOwner())
 			return identity, nil
 		}
 		// If all tokens fail, prefer to report an error that the client can recover from: a
@@ -188,7 +188,7 @@ func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
 		routes.events.Reject(w, r, err)
 		return
 	}
-	caller := identity.Caller()
+	caller := identity.QuotaOwner()
 	account, err := routes.quotas.Acquire(caller, limits.QuotaCalls)
 	if err != nil {
 		transcode.RejectLimit(w, transcode.RecordLimit(routes.rejections, r, caller, err), err)
@@ -212,7 +212,7 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 	if deadline := identity.Deadline(); !deadline.IsZero() && deadline.Before(expires) {
 		expires = deadline
 	}
-	signedURL, err := routes.access.signer.Sign(request.url(identity.Caller()), expires)
+	signedURL, err := routes.access.signer.Sign(request.url(identity.QuotaOwner()), expires)
 	if err != nil {
 		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
 		return

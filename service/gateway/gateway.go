@@ -396,9 +396,9 @@ func (g *Gateway) AttachServer(backend Backend) error {
 		Authorize: func(r *http.Request) (limits.Caller, error) {
 			identity, err := backend.Service.Authenticate(r.Context(), r.Header.Values("Authorization")...)
 			if err == nil {
-				markAuthenticated(r, identity.Caller())
+				markAuthenticated(r, identity.QuotaOwner())
 			}
-			return identity.Caller(), err
+			return identity.QuotaOwner(), err
 		},
 	})
 	if err != nil {

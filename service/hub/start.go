@@ -78,10 +78,10 @@ type StartResult struct {
 	Gap *Gap
 	// Resumed is true if the start was a position and delivery continues from it.
 	Resumed bool
-	// WaitsForEpoch is true if delivery begins only when the stream is created or
+	// WaitsForOpen is true if delivery begins only when the stream is created or
 	// reopened. That is the case if the stream does not exist, or if it is closed and the
 	// start is not a position in the closed epoch. After is then zero.
-	WaitsForEpoch bool
+	WaitsForOpen bool
 	// UnverifiedSequence is nonzero if delivery should begin after this sequence, but the
 	// load did not return that frame's epoch. The caller must add the sequence to
 	// LoadRequest.Verify and load again. This happens only for [Last].
@@ -104,7 +104,7 @@ func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	}
 	state := loaded.State
 	if !state.Exists || state.Closed {
-		return StartResult{WaitsForEpoch: true}
+		return StartResult{WaitsForOpen: true}
 	}
 	switch start.kind {
 	case startLive:
@@ -149,7 +149,7 @@ func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 func resolveZeroPosition(state backlog.StreamState) StartResult {
 	switch {
 	case !state.Exists:
-		return StartResult{WaitsForEpoch: true, Resumed: true}
+		return StartResult{WaitsForOpen: true, Resumed: true}
 	case state.EverClosed || state.Closed:
 		return gapResult(GapEpochChanged, backlog.Position{}, state, state.Closed)
 	case state.Base.Sequence > 0:
@@ -183,16 +183,16 @@ func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 }
 
 // gapResult returns a StartResult with a Gap. Delivery continues at the start of the
-// backlog or, if waitsForEpoch is true, with the next stream epoch.
-func gapResult(reason GapReason, requested backlog.Position, state backlog.StreamState, waitsForEpoch bool) StartResult {
-	result := StartResult{WaitsForEpoch: waitsForEpoch}
-	if !waitsForEpoch {
+// backlog or, if waitsForOpen is true, with the next stream epoch.
+func gapResult(reason GapReason, requested backlog.Position, state backlog.StreamState, waitsForOpen bool) StartResult {
+	result := StartResult{WaitsForOpen: waitsForOpen}
+	if !waitsForOpen {
 		result.After = state.Base
 	}
 	result.Gap = &Gap{
 		Reason:      reason,
 		Requested:   requested,
-		Oldest:      oldestReplayable(state, waitsForEpoch),
+		Oldest:      oldestReplayable(state, waitsForOpen),
 		Head:        state.Head,
 		ResumeAfter: result.After,
 	}
@@ -201,8 +201,8 @@ func gapResult(reason GapReason, requested backlog.Position, state backlog.Strea
 
 // oldestReplayable returns the oldest sequence that a subscription may replay. A
 // subscription that waits for the next stream epoch replays nothing.
-func oldestReplayable(state backlog.StreamState, waitsForEpoch bool) uint64 {
-	if waitsForEpoch {
+func oldestReplayable(state backlog.StreamState, waitsForOpen bool) uint64 {
+	if waitsForOpen {
 		return state.Head.Sequence + 1
 	}
 	return state.Base.Sequence + 1
@@ -266,12 +266,12 @@ type placement struct {
 // produced res must already have been applied to the stream.
 func (s *stream) placementForLocked(res StartResult, state backlog.StreamState) placement {
 	target := placement{tail: s.current, after: res.After, gap: res.Gap}
-	if state.Closed && !res.WaitsForEpoch && s.closedTail != nil {
+	if state.Closed && !res.WaitsForOpen && s.closedTail != nil {
 		target.tail = s.closedTail
 	}
 	target.subscribed = Subscribed{
 		Head:        state.Head,
-		Oldest:      oldestReplayable(state, res.WaitsForEpoch),
+		Oldest:      oldestReplayable(state, res.WaitsForOpen),
 		ResumeAfter: res.After,
 		Resumed:     res.Resumed,
 		Closed:      state.Closed,

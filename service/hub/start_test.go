@@ -61,27 +61,27 @@ func TestResolveStart(t *testing.T) {
 	zero := backlog.Position{}
 
 	tests := []struct {
-		name              string
-		state             func(*backlog.StreamState)
-		start             Start
-		wantAfter         backlog.Position
-		wantGap           GapReason
-		wantResumed       bool
-		wantWaitsForEpoch bool
-		wantUnverified    uint64
+		name             string
+		state            func(*backlog.StreamState)
+		start            Start
+		wantAfter        backlog.Position
+		wantGap          GapReason
+		wantResumed      bool
+		wantWaitsForOpen bool
+		wantUnverified   uint64
 	}{
 		{name: "oldest", start: Oldest(), wantAfter: pos(firstOrigin, 5)},
 		{name: "zero Start value behaves like Oldest", start: Start{}, wantAfter: pos(firstOrigin, 5)},
 		{name: "oldest, nothing to replay", state: emptyBacklog, start: Oldest(), wantAfter: pos(laterOrigin, 20)},
-		{name: "oldest, missing stream", state: missing, start: Oldest(), wantWaitsForEpoch: true},
-		{name: "oldest, closed", state: closed, start: Oldest(), wantWaitsForEpoch: true},
+		{name: "oldest, missing stream", state: missing, start: Oldest(), wantWaitsForOpen: true},
+		{name: "oldest, closed", state: closed, start: Oldest(), wantWaitsForOpen: true},
 		{name: "live", start: Live(), wantAfter: pos(laterOrigin, 20)},
-		{name: "live, missing stream", state: missing, start: Live(), wantWaitsForEpoch: true},
+		{name: "live, missing stream", state: missing, start: Live(), wantWaitsForOpen: true},
 		{name: "Last(0) behaves like Live", start: Last(0), wantAfter: pos(laterOrigin, 20)},
 		{name: "last, starting frame was not loaded", start: Last(4), wantUnverified: 16},
 		{name: "last, more than the backlog", start: Last(100), wantAfter: pos(firstOrigin, 5)},
 		{name: "last, exactly the backlog", start: Last(15), wantAfter: pos(firstOrigin, 5)},
-		{name: "last, closed", state: closed, start: Last(3), wantWaitsForEpoch: true},
+		{name: "last, closed", state: closed, start: Last(3), wantWaitsForOpen: true},
 		{name: "after sequence, verified", start: afterSequence(16), wantAfter: pos(laterOrigin, 16)},
 		{name: "after sequence, trimmed", start: afterSequence(2), wantAfter: pos(firstOrigin, 5)},
 		{name: "head", start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
@@ -99,11 +99,11 @@ func TestResolveStart(t *testing.T) {
 		{name: "largest position", start: After(backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}), wantGap: GapAhead},
 		{name: "zero position, trimmed", start: After(zero), wantGap: GapTrimmed},
 		{name: "zero position, untrimmed", state: untrimmed, start: After(zero), wantAfter: pos(firstOrigin, 0), wantResumed: true},
-		{name: "zero position, missing stream", state: missing, start: After(zero), wantWaitsForEpoch: true, wantResumed: true},
+		{name: "zero position, missing stream", state: missing, start: After(zero), wantWaitsForOpen: true, wantResumed: true},
 		{name: "zero position, reopened", state: reopened, start: After(zero), wantGap: GapEpochChanged},
-		{name: "zero position, closed", state: closed, start: After(zero), wantGap: GapEpochChanged, wantWaitsForEpoch: true},
-		{name: "missing stream", state: missing, start: After(otherEpoch(4)), wantGap: GapAhead, wantWaitsForEpoch: true},
-		{name: "missing stream, zero sequence", state: missing, start: After(otherEpoch(0)), wantGap: GapEpochChanged, wantWaitsForEpoch: true},
+		{name: "zero position, closed", state: closed, start: After(zero), wantGap: GapEpochChanged, wantWaitsForOpen: true},
+		{name: "missing stream", state: missing, start: After(otherEpoch(4)), wantGap: GapAhead, wantWaitsForOpen: true},
+		{name: "missing stream, zero sequence", state: missing, start: After(otherEpoch(0)), wantGap: GapEpochChanged, wantWaitsForOpen: true},
 		{name: "closed, within the backlog", state: closed, start: After(pos(laterOrigin, 18)), wantAfter: pos(laterOrigin, 18), wantResumed: true},
 		{name: "closed, head", state: closed, start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
 		{name: "closed, below base", state: closed, start: After(pos(firstOrigin, 4)), wantGap: GapTrimmed},
@@ -126,12 +126,12 @@ func TestResolveStart(t *testing.T) {
 			}
 			result := ResolveStart(tt.start, l)
 			after := tt.wantAfter
-			if tt.wantGap != 0 && !tt.wantWaitsForEpoch {
+			if tt.wantGap != 0 && !tt.wantWaitsForOpen {
 				after = l.State.Base
 			}
 			require.Equal(t, after, result.After)
 			require.Equal(t, tt.wantResumed, result.Resumed)
-			require.Equal(t, tt.wantWaitsForEpoch, result.WaitsForEpoch)
+			require.Equal(t, tt.wantWaitsForOpen, result.WaitsForOpen)
 			require.Equal(t, tt.wantUnverified, result.UnverifiedSequence)
 			checkGap(t, result, tt.wantGap, tt.start, l.State)
 		})
@@ -146,7 +146,7 @@ func checkGap(t *testing.T, result StartResult, reason GapReason, start Start, s
 	}
 	require.NotNil(t, result.Gap)
 	want := Gap{Reason: reason, Requested: start.position, Oldest: state.Base.Sequence + 1, Head: state.Head, ResumeAfter: result.After}
-	if result.WaitsForEpoch {
+	if result.WaitsForOpen {
 		want.Oldest = state.Head.Sequence + 1
 	}
 	require.Equal(t, want, *result.Gap)
