@@ -108,7 +108,7 @@ test-deploy: $(DEPLOY_TOOLS) ## Check the Docker, Compose, Helm, systemd and GoR
 
 chaos: ## Inject faults for TIME (default 10m) and check the delivery guarantees; set SEED to reproduce a run
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \
-		$(GO_TEST) -tags e2e -count 1 -v -run '^TestChaosCampaign$$' -timeout 0 ./cmd/fanfare/e2e
+		$(GO_TEST) -tags e2e -count 1 -v -run '^TestStreamChaos$$' -timeout 0 ./cmd/fanfare/e2e
 
 chaos-tasks: ## Run 100,000 tasks while killing workers, replicas and PostgreSQL
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 -v -run '^TestTaskChaos$$' -timeout 30m ./cmd/fanfare/e2e

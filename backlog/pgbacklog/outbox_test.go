@@ -281,9 +281,6 @@ func TestSequencer_DoesNotRescanDeadRows(t *testing.T) {
 		"select sum(pg_stat_get_xact_tuples_returned(oid))::int from pg_class where relname like 'outbox%'"), 9, "rows and index entries read")
 }
 
-// Restoring a dump can insert rows into a part of the outbox that the sequencer has already
-// scanned. The sequencer must find these rows when the origin (a number that identifies the
-// database's history) changes, or otherwise at its next periodic rescan.
 // An old snapshot prevents PostgreSQL from removing the earlier versions of a stream's row.
 func TestSequencer_DoesNotScanOldStreamVersions(t *testing.T) {
 	t.Parallel()
@@ -300,6 +297,9 @@ func TestSequencer_DoesNotScanOldStreamVersions(t *testing.T) {
 	require.Equal(t, []string{"first", "second"}, storedPayloads(t, conn, "a"))
 }
 
+// Restoring a dump can insert rows into a part of the outbox that the sequencer has already
+// scanned. The sequencer must find these rows when the origin (a number that identifies the
+// database's history) changes, or otherwise at its next periodic rescan.
 func TestSequencer_FindsRestoredRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))

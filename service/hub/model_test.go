@@ -520,9 +520,9 @@ type orderState struct {
 }
 
 // checkOrder verifies that durable and ephemeral frames arrive in publish order. It skips
-// frames that were published before a Gap. It also skips streams that lost commits. An
-// ephemeral frame is delivered after the durable frame with a given sequence number, and
-// in such a stream a newer frame may have reused that number.
+// frames that were published before a Gap. It also skips streams that lost commits, because
+// they reuse sequence numbers. The hub orders an ephemeral frame by the sequence number of
+// the preceding durable frame, so a reused number can place it after a newer frame.
 func (c *modelClient) checkOrder(order *orderState, d Delivery) error {
 	if _, ok := d.Notice.(Gap); ok {
 		order.lastBeforeGap, order.latest = int(c.payloadCounter.Load()), 0

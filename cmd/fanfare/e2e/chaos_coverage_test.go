@@ -18,7 +18,7 @@ import (
 // run to produce certain events and publish outcomes. Random faults produce some of these
 // only by chance, so causeRequiredEvents causes them deliberately. The other required
 // events come from closeStream, closeWhileHealthy, shrinkBacklog and publishFiniteStream.
-func (c *campaign) causeRequiredEvents() {
+func (c *chaosRun) causeRequiredEvents() {
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
 	// awaitRecovery publishes marker frames and waits for the subscribers (followers) to
@@ -59,7 +59,7 @@ func (c *campaign) causeRequiredEvents() {
 }
 
 // awaitPublishCode publishes new frames until the server responds with the given code.
-func (c *campaign) awaitPublishCode(p *chaosPublisher, ephemeral bool, code codes.Code) {
+func (c *chaosRun) awaitPublishCode(p *chaosPublisher, ephemeral bool, code codes.Code) {
 	require.NoError(c.t, c.await("a publish with the code "+code.String(), func() bool {
 		_, err := p.Publish(c.ctx, p.frame(chaosStream("chat", 0), ephemeral))
 		fromServer := err == nil || len(status.Convert(err).Details()) > 0
@@ -71,7 +71,7 @@ func (c *campaign) awaitPublishCode(p *chaosPublisher, ephemeral bool, code code
 // receiving ephemeral frames, and waits for f to receive a gap. The rounds of random
 // faults cannot guarantee this gap: a subscription gets it only by staying open
 // throughout the outage, and another fault may end every subscription first.
-func (c *campaign) causeEphemeralGap(ctx context.Context, f *chaosFollower) {
+func (c *chaosRun) causeEphemeralGap(ctx context.Context, f *chaosFollower) {
 	awaitFrame := f.Expect("an ephemeral frame", func(e servicetest.Event) bool { return e.Kind == servicetest.EventEphemeral })
 	require.NoError(c.t, awaitFrame(ctx))
 	awaitGap := f.Expect("an ephemeral gap", func(e servicetest.Event) bool {
@@ -83,7 +83,7 @@ func (c *campaign) causeEphemeralGap(ctx context.Context, f *chaosFollower) {
 }
 
 // causeUnknownOutcome publishes to r and cancels the call while the proxy holds the response.
-func (c *campaign) causeUnknownOutcome(ctx context.Context, p *chaosPublisher, r *chaosReplica, ephemeral bool) {
+func (c *chaosRun) causeUnknownOutcome(ctx context.Context, p *chaosPublisher, r *chaosReplica, ephemeral bool) {
 	f := p.frame(chaosStream("chat", 0), ephemeral)
 	// The proxy recognizes the request by its payload. Remove the padding, because a long
 	// payload would be split across HTTP/2 frames and would not match.

@@ -28,7 +28,7 @@ type faultKind struct {
 	name string
 	// The duration range is zero for instantaneous faults.
 	minDuration, maxDuration time.Duration
-	inject                   func(c *campaign, f chaosFault) error
+	inject                   func(c *chaosRun, f chaosFault) error
 	// resources lists the shared resources that the fault needs exclusively.
 	resources []string
 	// replicaResources lists the parts of the targeted replica, such as its connection
@@ -60,7 +60,7 @@ func (f chaosFault) String() string {
 	return fmt.Sprintf("%s at %s, replica %d, for %s", f.kind.name, f.offset.Round(time.Millisecond), f.replica, f.duration.Round(time.Millisecond))
 }
 
-// chaosRound is one round of a chaos test run (a campaign), and has two phases. In the
+// chaosRound is one round of a chaos test run, and has two phases. In the
 // first phase, faults of every kind overlap. The second phase, called the isolation
 // window, injects only faults that target one stream or subscriber. All other streams and
 // subscribers must be unaffected.
@@ -147,21 +147,21 @@ func faultKinds() []faultKind {
 	databaseOnly := []string{resourceDatabase}
 	databaseAndReplicas := []string{resourceDatabase, replicaResource(resourceProcess, 0), replicaResource(resourceProcess, 1)}
 	kinds := []faultKind{
-		{name: "listener backend killed", resources: databaseOnly, inject: (*campaign).killListenerBackend},
-		{name: "pool backends killed", resources: databaseOnly, inject: (*campaign).killPoolBackends},
-		{name: "all backends killed", resources: databaseOnly, inject: (*campaign).killAllBackends},
+		{name: "listener backend killed", resources: databaseOnly, inject: (*chaosRun).killListenerBackend},
+		{name: "pool backends killed", resources: databaseOnly, inject: (*chaosRun).killPoolBackends},
+		{name: "all backends killed", resources: databaseOnly, inject: (*chaosRun).killAllBackends},
 		{name: "PostgreSQL restarted, fast", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartPostgres("fast")},
 		{name: "PostgreSQL restarted, immediate", minDuration: shortestOutage, maxDuration: 2 * time.Second, resources: databaseOnly, inject: restartPostgres("immediate")},
-		{name: "backend crashed", resources: databaseOnly, inject: (*campaign).crashBackend},
-		{name: "commit response lost", minDuration: shortestOutage, maxDuration: time.Second, replicaResources: []string{resourcePool}, inject: (*campaign).dropCommitResponse},
-		{name: "replica killed", minDuration: shortestOutage, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).killReplica},
-		{name: "replica drained", minDuration: shortestOutage, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).drainReplica},
-		{name: "replica suspended", minDuration: time.Second, maxDuration: 6 * time.Second, replicaResources: []string{resourceProcess}, inject: (*campaign).suspendReplica},
-		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, resources: databaseOnly, inject: (*campaign).holdNotifyLock},
-		{name: "stream closed", resources: []string{"closing"}, inject: (*campaign).closeStream},
-		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, resources: []string{"policy"}, inject: (*campaign).shrinkBacklog},
-		{name: "database clock stepped", resources: databaseAndReplicas, inject: (*campaign).stepClock},
-		{name: "sequencing replica killed", minDuration: shortestOutage, maxDuration: time.Second, resources: databaseAndReplicas, inject: (*campaign).killSequencer},
+		{name: "backend crashed", resources: databaseOnly, inject: (*chaosRun).crashBackend},
+		{name: "commit response lost", minDuration: shortestOutage, maxDuration: time.Second, replicaResources: []string{resourcePool}, inject: (*chaosRun).dropCommitResponse},
+		{name: "replica killed", minDuration: shortestOutage, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*chaosRun).killReplica},
+		{name: "replica drained", minDuration: shortestOutage, maxDuration: 2 * time.Second, replicaResources: []string{resourceProcess}, inject: (*chaosRun).drainReplica},
+		{name: "replica suspended", minDuration: time.Second, maxDuration: 6 * time.Second, replicaResources: []string{resourceProcess}, inject: (*chaosRun).suspendReplica},
+		{name: "notify lock held", minDuration: time.Second, maxDuration: 4 * time.Second, resources: databaseOnly, inject: (*chaosRun).holdNotifyLock},
+		{name: "stream closed", resources: []string{"closing"}, inject: (*chaosRun).closeStream},
+		{name: "policy changed", minDuration: time.Second, maxDuration: 4 * time.Second, resources: []string{"policy"}, inject: (*chaosRun).shrinkBacklog},
+		{name: "database clock stepped", resources: databaseAndReplicas, inject: (*chaosRun).stepClock},
+		{name: "sequencing replica killed", minDuration: shortestOutage, maxDuration: time.Second, resources: databaseAndReplicas, inject: (*chaosRun).killSequencer},
 	}
 	kinds = append(kinds, isolationFaultKinds()...)
 	for _, p := range []struct{ name, part string }{
@@ -170,7 +170,7 @@ func faultKinds() []faultKind {
 		parts := []string{p.part}
 		for _, fault := range networkFaults {
 			kinds = append(kinds, faultKind{name: p.name + " " + fault.name, replicaResources: parts, minDuration: fault.minDuration, maxDuration: fault.maxDuration,
-				inject: func(c *campaign, f chaosFault) error { return c.breakNetwork(f, p.part, fault) }})
+				inject: func(c *chaosRun, f chaosFault) error { return c.breakNetwork(f, p.part, fault) }})
 		}
 	}
 	return kinds
@@ -179,9 +179,9 @@ func faultKinds() []faultKind {
 // isolationFaultKinds returns the faults that must not affect other streams or subscribers.
 func isolationFaultKinds() []faultKind {
 	return []faultKind{
-		{name: "stream locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStreamLock},
-		{name: "stream creation locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*campaign).holdStreamCreationLock},
-		{name: "subscriber stalled", minDuration: time.Second, maxDuration: 8 * time.Second, inject: (*campaign).stallSubscriber},
+		{name: "stream locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*chaosRun).holdStreamLock},
+		{name: "stream creation locked", minDuration: time.Second, maxDuration: 4 * time.Second, inject: (*chaosRun).holdStreamCreationLock},
+		{name: "subscriber stalled", minDuration: time.Second, maxDuration: 8 * time.Second, inject: (*chaosRun).stallSubscriber},
 	}
 }
 
@@ -210,7 +210,7 @@ func blackhole(direction pgtest.Direction) func(p *pgtest.ProxyServer) {
 
 // breakNetwork applies a fault to a proxy's open connections. When the fault ends, a random
 // choice decides whether the data that the proxy held back is delivered or lost.
-func (c *campaign) breakNetwork(f chaosFault, part string, fault networkFault) error {
+func (c *chaosRun) breakNetwork(f chaosFault, part string, fault networkFault) error {
 	r := c.replicas[f.replica]
 	p := map[string]*pgtest.ProxyServer{resourceListener: r.listenProxy, resourcePool: r.poolProxy, resourceClients: r.clientProxy}[part]
 	if err := c.await("connections to break", func() bool { return p.Connections() > 0 }); err != nil {
@@ -226,7 +226,7 @@ func (c *campaign) breakNetwork(f chaosFault, part string, fault networkFault) e
 }
 
 // dropCommitResponse lets a publish reach PostgreSQL and drops the response.
-func (c *campaign) dropCommitResponse(f chaosFault) error {
+func (c *chaosRun) dropCommitResponse(f chaosFault) error {
 	p := c.replicas[f.replica].poolProxy
 	select {
 	case <-p.HoldReply(unaryPayloadPrefix):
@@ -242,23 +242,23 @@ func (c *campaign) dropCommitResponse(f chaosFault) error {
 	return nil
 }
 
-func (c *campaign) killListenerBackend(f chaosFault) error {
+func (c *chaosRun) killListenerBackend(f chaosFault) error {
 	_, err := c.db.KillBackends(c.ctx, "^fanfare-listen/"+c.replicas[f.replica].name+"-")
 	return err
 }
 
-func (c *campaign) killPoolBackends(f chaosFault) error {
+func (c *chaosRun) killPoolBackends(f chaosFault) error {
 	_, err := c.db.KillBackends(c.ctx, "^fanfare-(?!listen)[a-z]+/"+c.replicas[f.replica].name+"-")
 	return err
 }
 
-func (c *campaign) killAllBackends(chaosFault) error {
+func (c *chaosRun) killAllBackends(chaosFault) error {
 	_, err := c.db.KillBackends(c.ctx, "")
 	return err
 }
 
-func restartPostgres(mode string) func(*campaign, chaosFault) error {
-	return func(c *campaign, f chaosFault) error {
+func restartPostgres(mode string) func(*chaosRun, chaosFault) error {
+	return func(c *chaosRun, f chaosFault) error {
 		c.db.Server.Stop(mode)
 		c.sleep(f.duration)
 		c.db.Server.StartAgain()
@@ -266,9 +266,9 @@ func restartPostgres(mode string) func(*campaign, chaosFault) error {
 	}
 }
 
-func (c *campaign) crashBackend(chaosFault) error { return c.db.CrashBackend(c.ctx) }
+func (c *chaosRun) crashBackend(chaosFault) error { return c.db.CrashBackend(c.ctx) }
 
-func (c *campaign) killReplica(f chaosFault) error {
+func (c *chaosRun) killReplica(f chaosFault) error {
 	r := c.replicas[f.replica]
 	r.kill(c.t)
 	c.sleep(f.duration)
@@ -278,7 +278,7 @@ func (c *campaign) killReplica(f chaosFault) error {
 // killSequencer kills the replica that runs the sequencer, which moves outbox rows into
 // streams. It first blocks the sequencer with a table lock, so that the replica dies in
 // the middle of a transaction.
-func (c *campaign) killSequencer(f chaosFault) error {
+func (c *chaosRun) killSequencer(f chaosFault) error {
 	const blockedSQL = `select application_name from pg_stat_activity where wait_event_type = 'Lock' and query ~ '\._sequence\('`
 	var victim *chaosReplica
 	attempt := func(ctx context.Context, conn *pgx.Conn) error {
@@ -308,7 +308,7 @@ func (c *campaign) killSequencer(f chaosFault) error {
 	return victim.start(c.ctx, c.t)
 }
 
-func (c *campaign) drainReplica(f chaosFault) error {
+func (c *chaosRun) drainReplica(f chaosFault) error {
 	r := c.replicas[f.replica]
 	err := r.drain(c.ctx, c.t)
 	if err != nil {
@@ -318,7 +318,7 @@ func (c *campaign) drainReplica(f chaosFault) error {
 	return errors.Join(err, r.start(c.ctx, c.t))
 }
 
-func (c *campaign) suspendReplica(f chaosFault) error {
+func (c *chaosRun) suspendReplica(f chaosFault) error {
 	p := c.replicas[f.replica].process()
 	if err := p.Signal(syscall.SIGSTOP); err != nil {
 		return err
@@ -327,7 +327,7 @@ func (c *campaign) suspendReplica(f chaosFault) error {
 	return p.Signal(syscall.SIGCONT)
 }
 
-func (c *campaign) holdNotifyLock(f chaosFault) error {
+func (c *chaosRun) holdNotifyLock(f chaosFault) error {
 	release, err := c.db.HoldNotifyLock(c.ctx)
 	if err != nil {
 		return err
@@ -336,18 +336,18 @@ func (c *campaign) holdNotifyLock(f chaosFault) error {
 	return release()
 }
 
-func (c *campaign) holdStreamLock(f chaosFault) error {
+func (c *chaosRun) holdStreamLock(f chaosFault) error {
 	return c.withLock(f, func() (func(), error) { return c.db.LockStream(c.ctx, c.lockedStream(f)) })
 }
 
 // lockedStream returns the existing stream that f locks.
-func (c *campaign) lockedStream(f chaosFault) backlog.StreamName {
+func (c *chaosRun) lockedStream(f chaosFault) backlog.StreamName {
 	return chaosStream("locked", int(f.random%lockedStreams))
 }
 
 // holdStreamCreationLock creates a stream in an open transaction, publishes to the stream
 // concurrently, and then rolls the transaction back.
-func (c *campaign) holdStreamCreationLock(f chaosFault) error {
+func (c *chaosRun) holdStreamCreationLock(f chaosFault) error {
 	s := streamCreatedBy(f)
 	return c.withLock(f, func() (func(), error) {
 		release, err := c.db.CreateStreamUncommitted(c.ctx, s)
@@ -364,7 +364,7 @@ func streamCreatedBy(f chaosFault) backlog.StreamName {
 
 // withLock holds a database lock for the duration of f. It retries acquire, because other
 // faults may kill the database session.
-func (c *campaign) withLock(f chaosFault, acquire func() (release func(), err error)) error {
+func (c *chaosRun) withLock(f chaosFault, acquire func() (release func(), err error)) error {
 	var release func()
 	var lastErr error
 	err := c.await("a lock", func() bool {
@@ -379,7 +379,7 @@ func (c *campaign) withLock(f chaosFault, acquire func() (release func(), err er
 	return nil
 }
 
-func (c *campaign) stallSubscriber(f chaosFault) error {
+func (c *chaosRun) stallSubscriber(f chaosFault) error {
 	resume := c.followerToStall(f).Stall()
 	c.sleep(f.duration)
 	resume()
@@ -388,7 +388,7 @@ func (c *campaign) stallSubscriber(f chaosFault) error {
 
 // closeStream closes a stream and waits until publishers have reopened it and a follower
 // (a test subscriber that reconnects automatically) has seen the new epoch.
-func (c *campaign) closeStream(f chaosFault) error {
+func (c *chaosRun) closeStream(f chaosFault) error {
 	s := chaosStream("closing", int(f.random%closingStreams))
 	awaitEpochChange := c.followerOf(s, "steady").Expect("an epoch change", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_EPOCH_CHANGED
@@ -398,7 +398,7 @@ func (c *campaign) closeStream(f chaosFault) error {
 
 // closeWhileHealthy closes a stream while no fault is active, so that a follower is
 // certain to see the Closed event. A disconnected follower sees only the epoch change.
-func (c *campaign) closeWhileHealthy(i int) error {
+func (c *chaosRun) closeWhileHealthy(i int) error {
 	s := chaosStream("closing", i%closingStreams)
 	awaitClosed := c.followerOf(s, "steady").Expect("a Closed event", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.EventClosed
@@ -406,7 +406,7 @@ func (c *campaign) closeWhileHealthy(i int) error {
 	return c.closeAndAwait(s, i%len(c.replicas), awaitClosed)
 }
 
-func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, awaitEvent func(context.Context) error) error {
+func (c *chaosRun) closeAndAwait(s backlog.StreamName, replica int, awaitEvent func(context.Context) error) error {
 	err := c.callWithRetry("close a stream", replica, func(ctx context.Context, client fanfarev1.FanfareServiceClient) error {
 		response, err := client.CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: s.Channel, Scope: s.Scope})
 		if err == nil && response.GetAlreadyClosed() {
@@ -425,7 +425,7 @@ func (c *campaign) closeAndAwait(s backlog.StreamName, replica int, awaitEvent f
 // shrinkBacklog lowers a channel's backlog limit, waits for a follower to see a gap, and
 // then restores the limit. It uses the "intermittent" follower, which disconnects
 // periodically and therefore falls behind.
-func (c *campaign) shrinkBacklog(f chaosFault) error {
+func (c *chaosRun) shrinkBacklog(f chaosFault) error {
 	follower := c.followerOf(chaosStream("shrinking", int(f.random>>8%shrinkingStreams)), "intermittent")
 	awaitGap := follower.Expect("a gap", func(e servicetest.Event) bool {
 		return e.Kind == servicetest.EventGap && e.Reason == fanfarev1.GapReason_GAP_REASON_TRIMMED
@@ -448,7 +448,7 @@ func (c *campaign) shrinkBacklog(f chaosFault) error {
 
 // stepClock moves the database clock forward or backward by up to ten minutes while both
 // replicas are down.
-func (c *campaign) stepClock(f chaosFault) error {
+func (c *chaosRun) stepClock(f chaosFault) error {
 	step := time.Duration(f.random%600+1) * time.Second
 	if f.random>>32%2 == 0 {
 		step = -step

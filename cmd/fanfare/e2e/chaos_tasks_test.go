@@ -35,10 +35,10 @@ import (
 // the same transaction, and the other half are completed through the Work RPC.
 // "make chaos-tasks" runs the test at full size.
 func TestTaskChaos(t *testing.T) {
-	c := newTaskCampaign(t)
+	c := newTaskChaosRun(t)
 	faults := []func(chaosFault) error{
 		c.killWorker, c.killReplica, c.killListenerBackend, c.suspendWorker,
-		func(f chaosFault) error { return restartPostgres("immediate")(c.campaign, f) },
+		func(f chaosFault) error { return restartPostgres("immediate")(c.chaosRun, f) },
 	}
 	tasks, rounds := testenv.Scale(2_000, 100_000), testenv.Scale(1, 4)*len(faults)
 	perRound := tasks / rounds
@@ -68,10 +68,10 @@ const (
 	completeViaRPC = "stream"
 )
 
-// taskCampaign is the state of one TestTaskChaos run. It embeds campaign, the state of the
+// taskChaosRun is the state of one TestTaskChaos run. It embeds chaosRun, the state of the
 // stream chaos test, to reuse its replicas and fault injection.
-type taskCampaign struct {
-	*campaign
+type taskChaosRun struct {
+	*chaosRun
 	addresses   []string
 	client      fanfarev1.WorkServiceClient
 	pool        *pgxpool.Pool
@@ -82,9 +82,9 @@ type taskCampaign struct {
 	ackedPayloads [][]byte // payloads of acknowledged tasks
 }
 
-func newTaskCampaign(t *testing.T) *taskCampaign {
-	c := &taskCampaign{
-		campaign: &campaign{t: t, ctx: t.Context(), db: servicetest.NewPostgreSQL(t)},
+func newTaskChaosRun(t *testing.T) *taskChaosRun {
+	c := &taskChaosRun{
+		chaosRun: &chaosRun{t: t, ctx: t.Context(), db: servicetest.NewPostgreSQL(t)},
 		workers:  map[int]*servicetest.Process{},
 	}
 	c.startReplicas()
@@ -101,7 +101,7 @@ func newTaskCampaign(t *testing.T) *taskCampaign {
 	return c
 }
 
-func (c *taskCampaign) startWorker() {
+func (c *taskChaosRun) startWorker() {
 	cmd, err := testBinaryCommand(c.t, roleWorker, append([]string{c.db.URL}, c.addresses...)...)
 	require.NoError(c.t, err)
 	p := servicetest.Launch(c.t, cmd)
@@ -109,7 +109,7 @@ func (c *taskCampaign) startWorker() {
 }
 
 // startProducers enqueues n tasks in the background.
-func (c *taskCampaign) startProducers(n int) *errgroup.Group {
+func (c *taskChaosRun) startProducers(n int) *errgroup.Group {
 	const producers = 16
 	var group errgroup.Group
 	for first := range producers {
@@ -125,7 +125,7 @@ func (c *taskCampaign) startProducers(n int) *errgroup.Group {
 
 // enqueue calls Enqueue until it succeeds. Each attempt uses a new payload, because a
 // failed attempt may still have stored its task.
-func (c *taskCampaign) enqueue(contentType string) error {
+func (c *taskChaosRun) enqueue(contentType string) error {
 	return c.await("a successful Enqueue", func() bool {
 		payload := strconv.AppendInt(nil, c.lastPayload.Add(1), 10)
 		_, err := c.client.Enqueue(c.ctx, &fanfarev1.EnqueueRequest{
@@ -143,7 +143,7 @@ func (c *taskCampaign) enqueue(contentType string) error {
 
 // awaitSQL waits until a query returns true. It retries after errors, because the database
 // may be restarting.
-func (c *taskCampaign) awaitSQL(query string, args ...any) {
+func (c *taskChaosRun) awaitSQL(query string, args ...any) {
 	var lastErr error
 	err := c.await(query, func() (ok bool) {
 		lastErr = c.pool.QueryRow(c.ctx, query, args...).Scan(&ok)
@@ -152,13 +152,13 @@ func (c *taskCampaign) awaitSQL(query string, args ...any) {
 	require.NoError(c.t, err, "last query error: %v", lastErr)
 }
 
-func (c *taskCampaign) awaitFinished() {
+func (c *taskChaosRun) awaitFinished() {
 	c.awaitSQL("select not exists (select from fanfare.tasks where state in ('waiting', 'running'))")
 }
 
 // signalBusyWorker signals a worker that is between starting a transaction and calling
 // complete_task. A table lock holds the worker at that point.
-func (c *taskCampaign) signalBusyWorker(signal syscall.Signal) *servicetest.Process {
+func (c *taskChaosRun) signalBusyWorker(signal syscall.Signal) *servicetest.Process {
 	conn := pgtest.Dial(c.t, c.db.URL)
 	pgtest.Exec(c.t, conn, "begin; lock table effects")
 	defer pgtest.Exec(c.t, conn, "rollback")
@@ -181,7 +181,7 @@ func (c *taskCampaign) signalBusyWorker(signal syscall.Signal) *servicetest.Proc
 	return c.workers[pid]
 }
 
-func (c *taskCampaign) killWorker(chaosFault) error {
+func (c *taskChaosRun) killWorker(chaosFault) error {
 	c.signalBusyWorker(syscall.SIGKILL)
 	c.startWorker()
 	return nil
@@ -189,7 +189,7 @@ func (c *taskCampaign) killWorker(chaosFault) error {
 
 // suspendWorker stops a worker until other workers have finished its tasks. The resumed
 // worker then tries to commit with a stale lease token.
-func (c *taskCampaign) suspendWorker(chaosFault) error {
+func (c *taskChaosRun) suspendWorker(chaosFault) error {
 	p := c.signalBusyWorker(syscall.SIGSTOP)
 	c.awaitFinished()
 	require.NoError(c.t, p.Signal(syscall.SIGCONT))
@@ -197,7 +197,7 @@ func (c *taskCampaign) suspendWorker(chaosFault) error {
 	return err
 }
 
-func (c *taskCampaign) checkTasks() {
+func (c *taskChaosRun) checkTasks() {
 	t, conn := c.t, pgtest.Dial(c.t, c.db.URL)
 	count := func(query string, args ...any) int {
 		return pgtest.Query[int](t, conn, "select count(*) from ("+query+") found", args...)

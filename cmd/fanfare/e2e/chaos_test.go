@@ -32,16 +32,16 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-// TestChaosCampaign runs two replicas on one PostgreSQL server under mixed traffic,
+// TestStreamChaos runs two replicas on one PostgreSQL server under mixed traffic,
 // injects every fault listed in docs/operations/reliability.md, and checks the recorded
 // run against the guarantees. FANFARE_CHAOS_SEED and FANFARE_CHAOS_TIME determine the
 // fault schedule; "make chaos" sets both.
-func TestChaosCampaign(t *testing.T) {
+func TestStreamChaos(t *testing.T) {
 	// This test is not parallel, because load from other tests could delay deliveries enough
 	// to fail the check of the Isolated guarantee (a stalled subscriber or locked stream
 	// must not delay other subscribers or streams).
 	seed, length := chaosSettings(t)
-	c := newCampaign(t, seed, length)
+	c := newChaosRun(t, seed, length)
 	c.causeRequiredEvents()
 	for i, round := range planChaos(seed, length) {
 		c.runRound(i, round)
@@ -54,7 +54,7 @@ func TestChaosCampaign(t *testing.T) {
 	c.checkCoverage(run)
 }
 
-// chaosSettings defaults to a short campaign with a fixed seed. If FANFARE_CHAOS_TIME is
+// chaosSettings defaults to a short run with a fixed seed. If FANFARE_CHAOS_TIME is
 // set and FANFARE_CHAOS_SEED is not, the seed is random.
 func chaosSettings(t *testing.T) (seed uint64, length time.Duration) {
 	t.Helper()
@@ -72,9 +72,9 @@ func chaosSettings(t *testing.T) (seed uint64, length time.Duration) {
 	return seed, length
 }
 
-// campaign is the state of one chaos test run. Its followers are test subscribers that
+// chaosRun is the state of one chaos test run. Its followers are test subscribers that
 // reconnect automatically and record the events they receive.
-type campaign struct {
+type chaosRun struct {
 	t        *testing.T
 	ctx      context.Context
 	seed     uint64
@@ -103,7 +103,7 @@ type campaign struct {
 const chaosTimeout = 3 * time.Minute
 
 // memoryBound returns the limit on a replica's resident memory. The limit can be low,
-// because the campaign's streams are far too small to fill the replica's cache of recent
+// because the run's streams are far too small to fill the replica's cache of recent
 // frames.
 func memoryBound() int64 {
 	if raceEnabled() {
@@ -117,11 +117,11 @@ func raceEnabled() bool {
 	return ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
-func newCampaign(t *testing.T, seed uint64, length time.Duration) *campaign {
+func newChaosRun(t *testing.T, seed uint64, length time.Duration) *chaosRun {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*length+5*time.Minute)
 	t.Cleanup(cancel)
-	c := &campaign{
+	c := &chaosRun{
 		t: t, ctx: ctx, seed: seed, length: length,
 		db:            servicetest.NewPostgreSQL(t),
 		recorder:      servicetest.NewRecorder(),
@@ -137,7 +137,7 @@ func newCampaign(t *testing.T, seed uint64, length time.Duration) *campaign {
 	return c
 }
 
-func (c *campaign) startReplicas() {
+func (c *chaosRun) startReplicas() {
 	for i, name := range []string{"a", "b"} {
 		c.replicas[i] = newChaosReplica(c.t, name, c.db)
 		require.NoError(c.t, c.replicas[i].start(c.ctx, c.t))
@@ -145,7 +145,7 @@ func (c *campaign) startReplicas() {
 }
 
 // stop ends all publishers and followers. It also runs after a failure.
-func (c *campaign) stop() {
+func (c *chaosRun) stop() {
 	c.stopTraffic()
 	c.stopFollowing()
 	_ = c.traffic.Wait() // errors are reported by the finish method
@@ -154,7 +154,7 @@ func (c *campaign) stop() {
 
 // runRound injects the round's scheduled faults and waits for recovery. It then closes a
 // stream and calls runIsolationWindow.
-func (c *campaign) runRound(i int, r chaosRound) {
+func (c *chaosRun) runRound(i int, r chaosRound) {
 	start := time.Now()
 	var wg sync.WaitGroup
 	for _, f := range r.faults {
@@ -174,7 +174,7 @@ func (c *campaign) runRound(i int, r chaosRound) {
 
 // runIsolationWindow injects only the faults that must not affect other streams or
 // subscribers, and records that period for the check of the Isolated guarantee.
-func (c *campaign) runIsolationWindow(r chaosRound) {
+func (c *chaosRun) runIsolationWindow(r chaosRound) {
 	w := servicetest.IsolationWindow{From: c.recorder.Elapsed()}
 	var wg sync.WaitGroup
 	for _, f := range r.isolationFaults {
@@ -193,7 +193,7 @@ func (c *campaign) runIsolationWindow(r chaosRound) {
 }
 
 // inject runs a fault once the resources that it uses are free.
-func (c *campaign) inject(f chaosFault) {
+func (c *chaosRun) inject(f chaosFault) {
 	resourceNames := slices.Clone(f.kind.resources)
 	for _, p := range f.kind.replicaResources {
 		resourceNames = append(resourceNames, replicaResource(p, f.replica))
@@ -215,7 +215,7 @@ func (c *campaign) inject(f chaosFault) {
 	c.t.Logf("%8.3f to %8.3f s: %s", start.Seconds(), c.recorder.Elapsed().Seconds(), f)
 }
 
-func (c *campaign) resourceLock(name string) *sync.Mutex {
+func (c *chaosRun) resourceLock(name string) *sync.Mutex {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.resourceLocks[name] == nil {
@@ -228,7 +228,7 @@ func (c *campaign) resourceLock(name string) *sync.Mutex {
 // every subscriber that stays connected and reads promptly. It then records the number of
 // LISTEN connections per replica. An earlier count could include a dead connection that
 // PostgreSQL still holds because of a network fault.
-func (c *campaign) awaitRecovery(marker string) error {
+func (c *chaosRun) awaitRecovery(marker string) error {
 	ctx, cancel := context.WithTimeout(c.ctx, testenv.Timeout)
 	defer cancel()
 	for _, s := range chaosStreams() {
@@ -254,7 +254,7 @@ func (c *campaign) awaitRecovery(marker string) error {
 // finish stops the publishers and waits until every follower has the last frame of its
 // stream. For each stream, it also starts a new follower, which replays the stream from
 // the beginning.
-func (c *campaign) finish() {
+func (c *chaosRun) finish() {
 	c.stopTraffic()
 	if err := c.traffic.Wait(); err != nil {
 		c.t.Errorf("publish: %v", err)
@@ -286,7 +286,7 @@ func (c *campaign) finish() {
 }
 
 // sampleMemory records the replicas' memory use until publishing stops.
-func (c *campaign) sampleMemory() error {
+func (c *chaosRun) sampleMemory() error {
 	for c.trafficCtx.Err() == nil {
 		c.recordMemory()
 		sleepContext(c.trafficCtx, 500*time.Millisecond)
@@ -294,7 +294,7 @@ func (c *campaign) sampleMemory() error {
 	return nil
 }
 
-func (c *campaign) recordMemory() {
+func (c *chaosRun) recordMemory() {
 	for _, r := range c.replicas {
 		if bytes, err := r.process().ResidentBytes(); err == nil { // fails while the replica is down
 			c.recorder.RecordMemory(r.name, bytes, memoryBound())
@@ -302,7 +302,7 @@ func (c *campaign) recordMemory() {
 	}
 }
 
-func (c *campaign) sleep(d time.Duration) { sleepContext(c.ctx, d) }
+func (c *chaosRun) sleep(d time.Duration) { sleepContext(c.ctx, d) }
 
 func sleepContext(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
@@ -315,7 +315,7 @@ func sleepContext(ctx context.Context, d time.Duration) {
 
 // await is like testenv.Eventually but returns an error instead of failing the test.
 // Faults run in their own goroutines, which must not call t.FailNow.
-func (c *campaign) await(description string, condition func() bool) error {
+func (c *chaosRun) await(description string, condition func() bool) error {
 	ctx, cancel := context.WithTimeout(c.ctx, chaosTimeout)
 	defer cancel()
 	for !condition() {
@@ -327,7 +327,7 @@ func (c *campaign) await(description string, condition func() bool) error {
 }
 
 // callWithRetry retries an RPC on one replica until it succeeds.
-func (c *campaign) callWithRetry(description string, replica int, call func(ctx context.Context, client fanfarev1.FanfareServiceClient) error) error {
+func (c *chaosRun) callWithRetry(description string, replica int, call func(ctx context.Context, client fanfarev1.FanfareServiceClient) error) error {
 	var lastErr error
 	err := c.await(description, func() bool {
 		ctx, cancel := context.WithTimeout(c.ctx, 10*time.Second)
@@ -436,7 +436,7 @@ func newChaosReplica(t *testing.T, name string, db servicetest.Database) *chaosR
 
 // start launches a process and routes clients to it once it is ready. A process must not
 // exit during startup, even if the database is down. If it does, start marks the test as
-// failed and launches another process, so that the campaign can continue.
+// failed and launches another process, so that the run can continue.
 func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 	ctx, cancel := context.WithTimeout(ctx, chaosTimeout)
 	defer cancel()
@@ -537,8 +537,8 @@ func (t *tally) add(name string, n int) {
 	t.counts[name] += n
 }
 
-// printReport logs the campaign's statistics and the command that reproduces it.
-func (c *campaign) printReport(run servicetest.Run, results []servicetest.CheckResult) {
+// printReport logs the run's statistics and the command that reproduces it.
+func (c *chaosRun) printReport(run servicetest.Run, results []servicetest.CheckResult) {
 	var text strings.Builder
 	w := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
 	table := func(title string, rows tally) {
@@ -560,7 +560,7 @@ func (c *campaign) printReport(run servicetest.Run, results []servicetest.CheckR
 	}
 	table("violations", violations)
 	_ = w.Flush()
-	c.t.Logf("campaign of %s, seed %d; to reproduce: make chaos TIME=%s SEED=%d\n%s", c.length, c.seed, c.length, c.seed, text.String())
+	c.t.Logf("chaos run of %s, seed %d; to reproduce: make chaos TIME=%s SEED=%d\n%s", c.length, c.seed, c.length, c.seed, text.String())
 }
 
 func sentTally(run servicetest.Run) (rows tally) {
@@ -612,7 +612,7 @@ func seenTally(run servicetest.Run) (rows tally) {
 	return rows
 }
 
-func (c *campaign) replicaTally(run servicetest.Run) (rows tally) {
+func (c *chaosRun) replicaTally(run servicetest.Run) (rows tally) {
 	var peak int64
 	for _, m := range run.Memory {
 		peak = max(peak, m.Bytes)
@@ -636,10 +636,10 @@ func (c *campaign) replicaTally(run servicetest.Run) (rows tally) {
 	return rows
 }
 
-// checkCoverage fails the test if the campaign missed a kind of fault, event or publish
+// checkCoverage fails the test if the run missed a kind of fault, event or publish
 // outcome, or if a replica crashed. These checks must pass with any random fault schedule,
 // so causeRequiredEvents deliberately causes the events that a schedule might not produce.
-func (c *campaign) checkCoverage(run servicetest.Run) {
+func (c *chaosRun) checkCoverage(run servicetest.Run) {
 	for _, kind := range faultKinds() {
 		if c.faults[kind.name] == 0 {
 			c.t.Errorf("fault %q was never injected", kind.name)
@@ -663,7 +663,7 @@ func (c *campaign) checkCoverage(run servicetest.Run) {
 }
 
 // checkReplicaLogs fails the test if a replica crashed or reported a data race.
-func (c *campaign) checkReplicaLogs() {
+func (c *chaosRun) checkReplicaLogs() {
 	for _, r := range c.replicas {
 		for i, log := range r.logs() {
 			for _, crashText := range []string{"DATA RACE", "panic:", "fatal error:"} {

@@ -67,7 +67,7 @@ type chaosFollower struct {
 }
 
 // startTraffic starts subscribers and publishers of all kinds.
-func (c *campaign) startTraffic() {
+func (c *chaosRun) startTraffic() {
 	for i, s := range chaosStreams() {
 		c.startFollower("steady", s, servicetest.FollowerConfig{})
 		c.startFollower("reconnecting", s, servicetest.FollowerConfig{ReconnectEvery: 700 * time.Millisecond})
@@ -97,7 +97,7 @@ func (c *campaign) startTraffic() {
 	c.startPublisher("reader", 0, (*chaosPublisher).readBulk)
 }
 
-func (c *campaign) startFollower(kind string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
+func (c *chaosRun) startFollower(kind string, s backlog.StreamName, cfg servicetest.FollowerConfig) *chaosFollower {
 	connIndex := len(c.followers) % connsPerReplica
 	cfg.Client = func() fanfarev1.FanfareServiceClient { return c.replicas[rand.N(2)].stubs[connIndex] }
 	if s.Channel == "closing" {
@@ -114,7 +114,7 @@ func (c *campaign) startFollower(kind string, s backlog.StreamName, cfg servicet
 }
 
 // followerToStall picks one of the steady followers, using the fault's random number.
-func (c *campaign) followerToStall(fault chaosFault) *chaosFollower {
+func (c *chaosRun) followerToStall(fault chaosFault) *chaosFollower {
 	var candidates []*chaosFollower
 	for _, f := range c.followers {
 		if f.steady {
@@ -125,22 +125,22 @@ func (c *campaign) followerToStall(fault chaosFault) *chaosFollower {
 }
 
 // followerOf returns the follower of s with the given kind.
-func (c *campaign) followerOf(s backlog.StreamName, kind string) *chaosFollower {
+func (c *chaosRun) followerOf(s backlog.StreamName, kind string) *chaosFollower {
 	i := slices.IndexFunc(c.followers, func(f *chaosFollower) bool { return f.Stream() == s && f.kind == kind })
 	return c.followers[i]
 }
 
 type chaosPublisher struct {
 	servicetest.Publisher
-	campaign *campaign
+	chaosRun *chaosRun
 	rng      *rand.Rand
 	sent     int
 	conn     *pgx.Conn
 }
 
-func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
+func (c *chaosRun) newPublisher(name string, i int) *chaosPublisher {
 	return &chaosPublisher{
-		campaign: c,
+		chaosRun: c,
 		rng:      rand.New(rand.NewPCG(c.seed, rand.Uint64())),
 		Publisher: servicetest.Publisher{
 			Name: fmt.Sprint(name, " ", i), Recorder: c.recorder, Timeout: 20 * time.Second,
@@ -151,7 +151,7 @@ func (c *campaign) newPublisher(name string, i int) *chaosPublisher {
 
 // startPublisher starts a publisher that calls step repeatedly until traffic stops. It
 // calls step at least once.
-func (c *campaign) startPublisher(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
+func (c *chaosRun) startPublisher(name string, i int, step func(p *chaosPublisher, ctx context.Context) error) {
 	p := c.newPublisher(name, i)
 	c.traffic.Go(func() error {
 		defer p.disconnect()
@@ -293,7 +293,7 @@ func (p *chaosPublisher) sendSQL(ctx context.Context) error {
 func (p *chaosPublisher) connect(ctx context.Context) bool {
 	var err error
 	if p.conn == nil || p.conn.IsClosed() {
-		p.conn, err = pgx.Connect(ctx, p.campaign.db.URL)
+		p.conn, err = pgx.Connect(ctx, p.chaosRun.db.URL)
 	}
 	return err == nil
 }
@@ -369,7 +369,7 @@ func (p *chaosPublisher) publishNewStream(ctx context.Context) error {
 // ends, so that a follower that misses the seal fails with a timeout instead of being
 // canceled.
 func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
-	ctx, cancel := context.WithTimeout(p.campaign.ctx, chaosTimeout)
+	ctx, cancel := context.WithTimeout(p.chaosRun.ctx, chaosTimeout)
 	defer cancel()
 	s := chaosStream("finite", p.sent)
 	err := p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error {
@@ -381,7 +381,7 @@ func (p *chaosPublisher) publishFiniteStream(trafficCtx context.Context) error {
 	if err == nil {
 		err = p.withFollower(ctx, s, nil, func(f *servicetest.Follower) error { return f.AwaitClosed(ctx) })
 	}
-	assert.NoError(p.campaign.t, err, s) // startPublisher ignores errors after the end of traffic
+	assert.NoError(p.chaosRun.t, err, s) // startPublisher ignores errors after the end of traffic
 	sleepContext(trafficCtx, p.randomDelay(300*time.Millisecond))
 	return err
 }
@@ -402,13 +402,13 @@ func (p *chaosPublisher) publishAndSeal(ctx context.Context, s backlog.StreamNam
 	return err
 }
 
-func (c *campaign) publishFirstFrame(s backlog.StreamName) error {
+func (c *chaosRun) publishFirstFrame(s backlog.StreamName) error {
 	_, err := c.publishMarker(c.ctx, s, "first")
 	return err
 }
 
 // publishMarker publishes a unique frame, retrying until it is confirmed.
-func (c *campaign) publishMarker(ctx context.Context, s backlog.StreamName, marker string) (servicetest.Content, error) {
+func (c *chaosRun) publishMarker(ctx context.Context, s backlog.StreamName, marker string) (servicetest.Content, error) {
 	f := &fanfarev1.FrameInput{Channel: s.Channel, Scope: s.Scope, Payload: fmt.Appendf(nil, "%s of %s", marker, s), IdempotencyKey: marker}
 	_, err := c.newPublisher("marker", 0).PublishWithRetry(ctx, f)
 	return servicetest.ContentOf(f), err
