@@ -168,8 +168,8 @@ type LoadRequest struct {
 	// MaxFrames and MaxBytes (of payload) limit the result to the newest frames. The
 	// newest frame is returned even if it exceeds MaxBytes, unless MaxFrames is 0.
 	MaxFrames, MaxBytes int
-	// Verify lists sequences to look up. Their positions are returned in Loaded.Verified.
-	Verify []uint64
+	// LookupSequences lists the sequences whose positions to return in Loaded.LookupResults.
+	LookupSequences []uint64
 }
 
 // Loaded is the result of a LoadRequest.
@@ -185,9 +185,9 @@ type Loaded struct {
 	Before Position
 	// Frames are contiguous, ascending, and end at State.Head.
 	Frames []Frame
-	// Verified has a position for each sequence in Verify. An epoch of 0 means unknown. The
-	// epoch is known only for stored frames, State.Head and State.Floor.
-	Verified []Position
+	// LookupResults has a position for each sequence in LookupSequences. An epoch of 0 means
+	// unknown. The epoch is known only for stored frames, State.Head and State.Floor.
+	LookupResults []Position
 }
 
 // LoadResult is the result of Load.

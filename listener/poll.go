@@ -168,12 +168,12 @@ func (p *Poll) handleSuccess(sink backlog.Sink, origin uint64) {
 	session := backlog.ListenSession{ID: p.lastSessionID, Origin: origin}
 	sink.OnListen(session)
 	p.setSession(session, nil)
-	p.logSampler.Log(context.Background(), p.logger, slog.LevelInfo, "channel poll", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
+	p.logSampler.Log(context.Background(), p.logger, slog.LevelInfo, "database polling started", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
 }
 
 func (p *Poll) handleFailure(sink backlog.Sink, err error, wait time.Duration) {
 	p.endSession(sink, err)
-	p.logSampler.Log(context.Background(), p.logger, slog.LevelWarn, "channel poll failed", "error", err, "retry_in", wait)
+	p.logSampler.Log(context.Background(), p.logger, slog.LevelWarn, "database poll failed", "error", err, "retry_in", wait)
 }
 
 // endSession clears the session before it calls OnDisconnect, so that Current never returns

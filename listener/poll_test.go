@@ -105,7 +105,7 @@ func TestPoll_BacksOff(t *testing.T) {
 		n := o.takeCalls()
 		require.GreaterOrEqual(t, n, 20)
 		require.LessOrEqual(t, n, 50, "backoff must reduce the usual 600 queries per minute")
-		n = len(logs.Lines("channel poll failed"))
+		n = len(logs.Lines("database poll failed"))
 		require.GreaterOrEqual(t, n, 20)
 		require.LessOrEqual(t, n, 65)
 		require.Len(t, logs.Lines("connection refused"), n)

@@ -134,8 +134,8 @@ func (s *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 	head := l.State.Head.Sequence
 	afterSequence := max(r.After, head-min(head, uint64(r.MaxFrames)))
 	l.Before, l.Frames = s.positionLocked(r.Stream, afterSequence), s.framesLocked(r.Stream, afterSequence, head)
-	for _, sequence := range r.Verify {
-		l.Verified = append(l.Verified, s.positionLocked(r.Stream, sequence))
+	for _, sequence := range r.LookupSequences {
+		l.LookupResults = append(l.LookupResults, s.positionLocked(r.Stream, sequence))
 	}
 	return l
 }

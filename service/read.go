@@ -44,7 +44,7 @@ func (s *Server) ReadFrames(ctx context.Context, req *fanfarev1.ReadFramesReques
 			return nil, toRPCError(err)
 		}
 		r.start = hub.After(after)
-		r.load.Verify = []uint64{after.Sequence}
+		r.load.LookupSequences = []uint64{after.Sequence}
 	}
 	response, err := s.readFrames(ctx, r)
 	if err != nil {

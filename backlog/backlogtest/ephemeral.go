@@ -57,7 +57,7 @@ func (h *harness) states(streams ...backlog.StreamName) []backlog.StreamState {
 // frames, and returns its state.
 func (h *harness) expectOnlyEphemeral(stream backlog.StreamName) backlog.StreamState {
 	h.Helper()
-	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{0, 1}})
+	l := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, LookupSequences: []uint64{0, 1}})
 	s := l.State
 	equal(h, "exists, ephemeral, closed", [3]bool{s.Exists, s.Ephemeral, s.Closed}, [3]bool{true, true, false})
 	start := backlog.Position{Epoch: s.StreamEpoch ^ h.origin()}
@@ -66,7 +66,7 @@ func (h *harness) expectOnlyEphemeral(stream backlog.StreamName) backlog.StreamS
 	equal(h, "position before the loaded frames", l.Before, start)
 	equal(h, "floor", s.Floor, 0)
 	equal(h, "frames", len(l.Frames), 0)
-	equalAll(h, "verified positions", l.Verified, []backlog.Position{start, {Sequence: 1}})
+	equalAll(h, "lookup results", l.LookupResults, []backlog.Position{start, {Sequence: 1}})
 	equal(h, "frames of a page", len(h.page(pageRequestAfter(stream, start)).Frames), 0)
 	return s
 }

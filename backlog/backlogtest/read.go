@@ -17,7 +17,7 @@ var loadTests = []test{
 	{"ManyStreams", testLoadMany},
 	{"KeepsNewestWithinSizeLimits", testLoadSizeLimits},
 	{"OversizedFrame", testLoadOversizedFrame},
-	{"ReturnsPositionsToVerify", testLoadVerifiedPositions},
+	{"LooksUpPositions", testLoadLooksUpPositions},
 	{"ReadsConsistentSnapshot", testLoadSnapshot},
 	{"OriginMismatch", testOriginMismatch},
 	{"Ping", testPing},
@@ -31,7 +31,7 @@ func testLoadMany(h *harness) {
 		if i%5 != 0 {
 			h.publishMany(stream, i)
 		}
-		requests = append(requests, allFramesRequest(stream), backlog.LoadRequest{Stream: stream, MaxFrames: 1, MaxBytes: 100, Verify: []uint64{uint64(i), 0}})
+		requests = append(requests, allFramesRequest(stream), backlog.LoadRequest{Stream: stream, MaxFrames: 1, MaxBytes: 100, LookupSequences: []uint64{uint64(i), 0}})
 	}
 	result, err := h.Load(h.context(), 0, requests)
 	require.NoError(h, err)
@@ -45,13 +45,13 @@ func testLoadMany(h *harness) {
 			equal(h, "exists", all.State.Exists, false)
 			equal(h, "frames", len(all.Frames)+len(newest.Frames), 0)
 			equal(h, "before", all.Before, backlog.Position{})
-			equalAll(h, "verified", newest.Verified, []backlog.Position{{Sequence: uint64(i)}, {}})
+			equalAll(h, "lookup results", newest.LookupResults, []backlog.Position{{Sequence: uint64(i)}, {}})
 			continue
 		}
 		equal(h, "frames", len(all.Frames), i)
 		expectContiguous(h, all.Frames, 1)
 		equalAll(h, "newest", framePositions(newest.Frames), []backlog.Position{all.State.Head})
-		equalAll(h, "verified", newest.Verified, []backlog.Position{all.State.Head, all.Before})
+		equalAll(h, "lookup results", newest.LookupResults, []backlog.Position{all.State.Head, all.Before})
 	}
 }
 
@@ -106,13 +106,13 @@ func testLoadOversizedFrame(h *harness) {
 	equal(h, "frames", len(h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 5, MaxBytes: 1000}).Frames), 1)
 }
 
-// Load returns the full position of each sequence number in LoadRequest.Verify. The epoch
+// Load returns the full position of each sequence number in LoadRequest.LookupSequences. The epoch
 // is zero if the stream has not reached that sequence number.
-func testLoadVerifiedPositions(h *harness) {
+func testLoadLooksUpPositions(h *harness) {
 	stream := streamName("verify")
 	positions := h.publishMany(stream, 3)
-	loaded := h.load(backlog.LoadRequest{Stream: stream, Verify: []uint64{3, 0, 1, 4, 2, 2, 1<<64 - 1}})
-	equalAll(h, "verified", loaded.Verified, []backlog.Position{
+	loaded := h.load(backlog.LoadRequest{Stream: stream, LookupSequences: []uint64{3, 0, 1, 4, 2, 2, 1<<64 - 1}})
+	equalAll(h, "lookup results", loaded.LookupResults, []backlog.Position{
 		positions[2], h.startPosition(stream), positions[0], {Sequence: 4}, positions[1], positions[1], {Sequence: 1<<64 - 1},
 	})
 	equal(h, "frames", len(loaded.Frames), 0)

@@ -60,9 +60,9 @@ func testNoBacklog(h *harness) {
 	equal(h, "head", state.Head, positions[2])
 	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageRequestAfter(stream, positions[0]), state.StreamEpoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
-	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3}})
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, LookupSequences: []uint64{3}})
 	equal(h, "frames after the grace period", len(loaded.Frames), 0)
-	equalAll(h, "verified head", loaded.Verified, positions[2:])
+	equalAll(h, "lookup of the head", loaded.LookupResults, positions[2:])
 	equal(h, "next sequence", h.publish(durable(stream, "x")).Sequence, 4)
 }
 
@@ -106,12 +106,12 @@ func testTrim(h *harness) {
 	epoch := h.state(stream).StreamEpoch
 	equalAll(h, "frames within the grace period", framePositions(h.page(forEstablishedSubscription(pageRequestAfter(stream, positions[0]), epoch)).Frames), positions[1:])
 	h.hooks.Sweep(h.T, h.Store)
-	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, Verify: []uint64{100, 189, 190, 191, 200, 201}})
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 1000, MaxBytes: 1 << 20, LookupSequences: []uint64{100, 189, 190, 191, 200, 201}})
 	equal(h, "floor", loaded.State.Floor, 190)
 	equal(h, "base", loaded.State.Base, positions[189])
 	equal(h, "position before the loaded frames", loaded.Before, positions[189])
 	equalAll(h, "frames", framePositions(loaded.Frames), positions[190:])
-	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{{Sequence: 100}, {Sequence: 189}, positions[189], positions[190], positions[199], {Sequence: 201}})
+	equalAll(h, "lookup results", loaded.LookupResults, []backlog.Position{{Sequence: 100}, {Sequence: 189}, positions[189], positions[190], positions[199], {Sequence: 201}})
 	for _, established := range []bool{false, true} {
 		request := pageRequestAfter(stream, positions[188])
 		request.SubscriptionEstablished = established
@@ -185,12 +185,12 @@ func testClose(h *harness) {
 	equal(h, "head", state.Head, positions[2])
 	equal(h, "second outcome", h.close(stream), backlog.CloseOutcome{Last: positions[2], AlreadyClosed: true})
 	h.hooks.Sweep(h.T, h.Store)
-	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{3, 2}})
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, LookupSequences: []uint64{3, 2}})
 	equal(h, "head after the grace period", loaded.State.Head, positions[2])
 	equal(h, "base after the grace period", loaded.State.Base, positions[2])
 	equal(h, "frames after the grace period", len(loaded.Frames), 0)
 	equal(h, "position before the loaded frames", loaded.Before, positions[2])
-	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{positions[2], {Sequence: 2}})
+	equalAll(h, "lookup results", loaded.LookupResults, []backlog.Position{positions[2], {Sequence: 2}})
 	equal(h, "page at the head", len(h.page(pageRequestAfter(stream, positions[2])).Frames), 0)
 }
 
@@ -227,7 +227,7 @@ func testReopening(h *harness) {
 	h.close(stream)
 	position := h.publish(durable(stream, "new"))
 	equal(h, "sequence", position.Sequence, 1)
-	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, Verify: []uint64{1, 5}})
+	loaded := h.load(backlog.LoadRequest{Stream: stream, MaxFrames: 10, MaxBytes: 100, LookupSequences: []uint64{1, 5}})
 	if loaded.State.StreamEpoch == oldEpoch || position.Epoch == oldPositions[0].Epoch {
 		h.Error("the reopened stream reused its epoch")
 	}
@@ -235,7 +235,7 @@ func testReopening(h *harness) {
 	equal(h, "ever closed", loaded.State.EverClosed, true)
 	equal(h, "previous stream epoch", loaded.State.PreviousStreamEpoch, oldEpoch)
 	equalAll(h, "payloads", payloads(loaded.Frames), []string{"new"})
-	equalAll(h, "verified positions", loaded.Verified, []backlog.Position{position, {Sequence: 5}})
+	equalAll(h, "lookup results", loaded.LookupResults, []backlog.Position{position, {Sequence: 5}})
 	for _, after := range []backlog.Position{oldPositions[0], oldPositions[4], {}, {Sequence: 1}} {
 		_, err := h.ReadPage(h.context(), 0, pageRequestAfter(stream, after))
 		require.ErrorIs(h, err, backlog.ErrEpochGone, "page after "+after.String())

@@ -27,10 +27,10 @@ func (s *testStore) publishPayloads(t *testing.T, payloads ...string) []backlog.
 
 // loadAll loads testStream and returns it with the origin, a number that changes when the
 // database restarts, fails over or is restored. It also looks up the position of each given
-// sequence number and returns those positions in Loaded.Verified.
+// sequence number and returns those positions in Loaded.LookupResults.
 func (s *testStore) loadAll(t *testing.T, sequences ...uint64) (backlog.Loaded, uint64) {
 	t.Helper()
-	request := backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, Verify: sequences}
+	request := backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, LookupSequences: sequences}
 	result, err := s.Load(t.Context(), 0, []backlog.LoadRequest{request})
 	require.NoError(t, err)
 	return result.Streams[0], result.Origin
@@ -71,7 +71,7 @@ func TestFailover_RestartKeepsPositions(t *testing.T) {
 
 	loaded, newOrigin := s.loadAll(t, 1, 2, 3)
 	require.NotEqual(t, origin, newOrigin)
-	require.Equal(t, fmt.Sprint(oldPositions), fmt.Sprint(loaded.Verified))
+	require.Equal(t, fmt.Sprint(oldPositions), fmt.Sprint(loaded.LookupResults))
 	require.Equal(t, oldPositions[2], loaded.State.Head)
 	_, err := s.Load(t.Context(), origin, nil)
 	assert.ErrorIs(t, err, backlog.ErrOriginMismatch)
@@ -123,10 +123,10 @@ func TestFailover_DetectsLostFrames(t *testing.T) {
 	newPositions := newStore.publishPayloads(t, "other 4", "other 5", "6")
 	require.Equal(t, lostPositions[0].Sequence, newPositions[0].Sequence)
 	loaded, _ := newStore.loadAll(t, 3, 4, 5)
-	require.Equal(t, keptPositions[2], loaded.Verified[0])
+	require.Equal(t, keptPositions[2], loaded.LookupResults[0])
 	for i, p := range lostPositions {
-		require.NotEqual(t, p, loaded.Verified[i+1])
-		require.NotZero(t, loaded.Verified[i+1].Epoch)
+		require.NotEqual(t, p, loaded.LookupResults[i+1])
+		require.NotZero(t, loaded.LookupResults[i+1].Epoch)
 		requirePageError(t, newStore, p, backlog.ErrEpochGone)
 	}
 	requirePage(t, newStore, keptPositions[2], "other 4", "other 5", "6")

@@ -79,7 +79,7 @@ func (s *testStore) runRecurringQueries(t *testing.T) {
 	first := mustPublish(t, s.Store, withIdempotencyKey(p, fmt.Sprint(time.Now().UnixNano())))
 	mustPublish(t, s.Store, p)
 	mustPublish(t, s.Store, ephemeral(p))
-	loaded, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 10, MaxBytes: 1, Verify: []uint64{1}}})
+	loaded, err := s.Load(ctx, 0, []backlog.LoadRequest{{Stream: p.Stream, MaxFrames: 10, MaxBytes: 1, LookupSequences: []uint64{1}}})
 	require.NoError(t, err)
 	_, err = s.Changed(ctx, 0, []backlog.StreamState{loaded.Streams[0].State})
 	require.NoError(t, err)

@@ -40,7 +40,7 @@ const serverRowSQL = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::
 //
 // $1 to $7 have one element per request: channel, scope, exclusive starting sequence,
 // maximum frames, maximum bytes, and the first and last index (1-based) of the request's
-// part of $8. $8 is the concatenation of every request's LoadRequest.Verify.
+// part of $8. $8 is the concatenation of every request's LoadRequest.LookupSequences.
 const loadSQL = `
 with stream as materialized (
   select r.ord, s.*, least(s.head, case when s.stored_bytes <= r.max_bytes then greatest(r.after, s.floor, s.head - r.max_frames)
@@ -205,7 +205,7 @@ func loadArguments(requests []backlog.LoadRequest) []any {
 		after[i] = clampToBigint(r.After)
 		maxFrames[i], maxBytes[i] = int64(max(r.MaxFrames, 0)), int64(max(r.MaxBytes, 0))
 		verifyFirst[i] = int64(len(verify) + 1)
-		for _, sequence := range r.Verify {
+		for _, sequence := range r.LookupSequences {
 			verify = append(verify, clampToBigint(sequence))
 		}
 		verifyLast[i] = int64(len(verify))
@@ -224,9 +224,9 @@ func collectLoad(rows pgx.Rows, requests []backlog.LoadRequest) (serverIdentity,
 	for i, r := range requests {
 		loaded := &result.Streams[i]
 		loaded.State.Stream = r.Stream
-		loaded.Verified = make([]backlog.Position, len(r.Verify))
-		for j, sequence := range r.Verify {
-			loaded.Verified[j].Sequence = sequence
+		loaded.LookupResults = make([]backlog.Position, len(r.LookupSequences))
+		for j, sequence := range r.LookupSequences {
+			loaded.LookupResults[j].Sequence = sequence
 		}
 	}
 	err := eachRow(rows, func(r *row) {
@@ -267,8 +267,8 @@ func (r *row) decodeLoaded(l *backlog.Loaded) {
 	l.Before = r.startPosition(l.State.StreamEpoch)
 	var array [4]pgtype.Int8
 	for i, origin := range r.bigintArray(columnVerified, array[:0]) {
-		if origin.Valid && i < len(l.Verified) {
-			l.Verified[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
+		if origin.Valid && i < len(l.LookupResults) {
+			l.LookupResults[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
 		}
 	}
 	l.Frames = growFrames(l.Frames, l.State.Head.Sequence-l.Before.Sequence)

@@ -43,7 +43,7 @@ func TestRow_BinaryMatchesText(t *testing.T) {
 	}) {
 		t.Helper()
 		request := func(scope string, frames int, verify ...uint64) backlog.LoadRequest {
-			return backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: scope}, MaxFrames: frames, MaxBytes: 1 << 20, Verify: verify}
+			return backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: scope}, MaxFrames: frames, MaxBytes: 1 << 20, LookupSequences: verify}
 		}
 		var err error
 		results.Load, err = s.Load(t.Context(), 0, []backlog.LoadRequest{

@@ -205,7 +205,7 @@ func BenchmarkLoad(b *testing.B) {
 	requests := make([]backlog.LoadRequest, backlog.MaxLoadRequests)
 	for i := range requests {
 		stream := backlog.StreamName{Channel: "bench", Scope: fmt.Sprint(i)}
-		requests[i] = backlog.LoadRequest{Stream: stream, MaxBytes: 1 << 20, Verify: []uint64{50}}
+		requests[i] = backlog.LoadRequest{Stream: stream, MaxBytes: 1 << 20, LookupSequences: []uint64{50}}
 		batch := make([]backlog.Publication, 100)
 		for j := range batch {
 			batch[j] = backlog.Publication{Stream: stream, Payload: make([]byte, 100)}

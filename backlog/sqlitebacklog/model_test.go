@@ -408,8 +408,8 @@ func (r *modelRun) compare() {
 
 func (r *modelRun) compareStream(s *modelStream, listedState backlog.StreamState) {
 	r.Helper()
-	sequenceToVerify := uint64(r.random.IntN(len(s.frames) + 1))
-	loaded := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, Verify: []uint64{sequenceToVerify}})
+	lookupSequence := uint64(r.random.IntN(len(s.frames) + 1))
+	loaded := r.store.loadOne(r.T, backlog.LoadRequest{Stream: s.name, MaxFrames: 1 << 20, MaxBytes: 1 << 30, LookupSequences: []uint64{lookupSequence}})
 	state := loaded.State
 	require.Equal(r, listedState, state, "Load and ListStreams must agree")
 	if state.Floor < s.floor || state.Floor > s.deletableUpTo {
@@ -429,12 +429,12 @@ func (r *modelRun) compareStream(s *modelStream, listedState backlog.StreamState
 		r.Fatalf("the base is %v, want %v", state.Base, s.position(base))
 	}
 	r.compareFrames("Load returned", loaded.Frames, s.frames[s.floor:])
-	wantVerified := backlog.Position{Sequence: sequenceToVerify}
-	if sequenceToVerify >= s.floor {
-		wantVerified = s.position(sequenceToVerify)
+	wantLookup := backlog.Position{Sequence: lookupSequence}
+	if lookupSequence >= s.floor {
+		wantLookup = s.position(lookupSequence)
 	}
-	if loaded.Verified[0] != wantVerified {
-		r.Fatalf("verified %v, want %v", loaded.Verified[0], wantVerified)
+	if loaded.LookupResults[0] != wantLookup {
+		r.Fatalf("lookup returned %v, want %v", loaded.LookupResults[0], wantLookup)
 	}
 	r.comparePage(s.modelEpoch)
 }

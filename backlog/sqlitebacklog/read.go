@@ -91,10 +91,10 @@ func (s *Store) load(ctx context.Context, snap *snapshot, requests []backlog.Loa
 			return result, err
 		}
 		lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.Before})
-		loaded.Verified = make([]backlog.Position, len(requests[i].Verify))
-		for j, sequence := range requests[i].Verify {
-			loaded.Verified[j].Sequence = sequence
-			lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.Verified[j]})
+		loaded.LookupResults = make([]backlog.Position, len(requests[i].LookupSequences))
+		for j, sequence := range requests[i].LookupSequences {
+			loaded.LookupResults[j].Sequence = sequence
+			lookups = append(lookups, positionLookup{row: &rows[i], position: &loaded.LookupResults[j]})
 		}
 		ranges = append(ranges, frameRange{row: &rows[i], after: int64(loaded.Before.Sequence), last: rows[i].head, frames: &loaded.Frames})
 	}

@@ -129,10 +129,10 @@ func TestRead_SkipsUnneededPayloads(t *testing.T) {
 	if n := corruptPages(t, s.path, 'x'); n < 7*len(largePayload)/4096-50 {
 		t.Fatalf("only %d overflow pages were corrupted", n)
 	}
-	loaded := s.loadOne(t, backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, Verify: []uint64{3}})
+	loaded := s.loadOne(t, backlog.LoadRequest{Stream: testStream, MaxFrames: 100, MaxBytes: 1000, LookupSequences: []uint64{3}})
 	require.Len(t, loaded.Frames, 1)
 	require.Equal(t, positions[7], loaded.Before)
-	require.Equal(t, positions[2], loaded.Verified[0])
+	require.Equal(t, positions[2], loaded.LookupResults[0])
 	page, err := s.ReadPage(t.Context(), 0, backlog.PageRequest{Stream: testStream, After: positions[5], MaxFrames: 100, MaxBytes: 1000})
 	require.NoError(t, err)
 	require.Len(t, page.Frames, 1)

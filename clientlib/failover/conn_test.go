@@ -204,7 +204,7 @@ func TestConn_SlowSubscriber(t *testing.T) {
 	for reason, unreadTimeout := range map[failover.Reason]time.Duration{failover.Evicted: time.Hour, failover.Lost: time.Second} {
 		t.Run(string(reason), func(t *testing.T) {
 			fx := newFixture(t)
-			hub := fx.startHub(func(c *servicetest.Config) {
+			hostHub := fx.startHub(func(c *servicetest.Config) {
 				c.Service.WriteTimeout, c.Service.UnreadTimeout = 2*time.Second, unreadTimeout
 			})
 			slowWorker, healthyWorker := fx.newWorker(failover.Config{}), fx.newWorker(failover.Config{})
@@ -215,7 +215,7 @@ func TestConn_SlowSubscriber(t *testing.T) {
 				activeSub.requirePayloads(largePayload)
 				healthySub.requirePayloads(largePayload)
 			}
-			testenv.Eventually(t, "the eviction", func() bool { return hub.Hub.Stats().Subscribers <= 2 })
+			testenv.Eventually(t, "the eviction", func() bool { return hostHub.Hub.Stats().Subscribers <= 2 })
 			if reason == failover.Evicted {
 				requireCode(t, stalledSub.readToEnd(), codes.ResourceExhausted)
 			}

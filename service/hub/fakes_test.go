@@ -321,12 +321,12 @@ func (f *fakeStore) loadLocked(r backlog.LoadRequest) backlog.Loaded {
 	if loaded.State.Exists {
 		epoch = f.streams[r.Stream].current
 	}
-	for _, sequence := range r.Verify {
+	for _, sequence := range r.LookupSequences {
 		p := backlog.Position{Sequence: sequence}
 		if epoch != nil {
 			p = epoch.position(sequence)
 		}
-		loaded.Verified = append(loaded.Verified, p)
+		loaded.LookupResults = append(loaded.LookupResults, p)
 	}
 	if epoch == nil {
 		return loaded

@@ -243,18 +243,18 @@ func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog
 		r.After, r.MaxFrames = initialRange(starts, s.hub.cfg.TailFrames)
 	} else {
 		r.After, r.MaxFrames = s.loadAfterLocked(starts), s.hub.cfg.TailFrames
-		r.Verify = append(r.Verify, t.head.Sequence)
+		r.LookupSequences = append(r.LookupSequences, t.head.Sequence)
 		if announced := t.maxAnnouncedSequence(); s.hasEphemerals && announced > t.head.Sequence {
-			r.Verify = append(r.Verify, announced)
+			r.LookupSequences = append(r.LookupSequences, announced)
 		}
 	}
 	for _, p := range starts {
-		if sequence, ok := p.start.sequenceToVerify(); ok {
-			r.Verify = append(r.Verify, sequence)
+		if sequence, ok := p.start.lookupSequence(); ok {
+			r.LookupSequences = append(r.LookupSequences, sequence)
 		}
 	}
-	slices.Sort(r.Verify)
-	r.Verify = slices.Compact(r.Verify)
+	slices.Sort(r.LookupSequences)
+	r.LookupSequences = slices.Compact(r.LookupSequences)
 	return r
 }
 
@@ -269,7 +269,7 @@ func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames 
 		case startLast:
 			n = int(min(p.start.countOrSequence+extraLoadFrames, uint64(tailFrames)))
 		case startAfter, startAfterSequence:
-			sequence, _ := p.start.sequenceToVerify()
+			sequence, _ := p.start.lookupSequence()
 			from = saturatingSub(sequence, extraLoadFrames)
 		}
 		after, frames = min(after, from), max(frames, min(n, tailFrames))
@@ -292,7 +292,7 @@ func (s *stream) loadAfterLocked(starts []*pendingStart) uint64 {
 		case startLive:
 			continue
 		case startAfter, startAfterSequence:
-			requiredAfter, _ = p.start.sequenceToVerify()
+			requiredAfter, _ = p.start.lookupSequence()
 			floor = 0
 		case startLast:
 			requiredAfter = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence))

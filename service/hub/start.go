@@ -58,8 +58,8 @@ func afterSequence(sequence uint64) Start {
 	return Start{kind: startAfterSequence, countOrSequence: sequence}
 }
 
-// sequenceToVerify returns the sequence whose position a load must look up, if any.
-func (s Start) sequenceToVerify() (uint64, bool) {
+// lookupSequence returns the sequence whose position a load must look up, if any.
+func (s Start) lookupSequence() (uint64, bool) {
 	switch s.kind {
 	case startAfter:
 		return s.position.Sequence, true
@@ -84,13 +84,13 @@ type StartResult struct {
 	WaitsForOpen bool
 	// UnverifiedSequence is nonzero if delivery should begin after this sequence, but the
 	// load did not return that frame's epoch. The caller must add the sequence to
-	// LoadRequest.Verify and load again. This happens only for [Last].
+	// LoadRequest.LookupSequences and load again. This happens only for [Last].
 	UnverifiedSequence uint64
 }
 
 // ResolveStart decides where delivery begins. The load must have started after the
 // subscriber's request. If start is a position, its sequence must have been included in
-// LoadRequest.Verify.
+// LoadRequest.LookupSequences.
 //
 // A position is valid if the stored frame with that sequence has the same epoch. If no
 // such frame is stored, there is no way to tell whether the position belongs to the
@@ -220,8 +220,8 @@ func positionIn(loaded backlog.Loaded, sequence uint64) backlog.Position {
 	if n := uint64(len(loaded.Frames)); sequence >= first && sequence-first < n {
 		return loaded.Frames[sequence-first].Position
 	}
-	verified := loaded.Verified
-	// Verified has the order of LoadRequest.Verify. The hub sorts that list, so try a
+	verified := loaded.LookupResults
+	// LookupResults has the order of LoadRequest.LookupSequences. The hub sorts that list, so try a
 	// binary search first. Fall back to a linear search for other callers of
 	// ResolveStart.
 	if i := sort.Search(len(verified), func(i int) bool { return verified[i].Sequence >= sequence }); i < len(verified) && verified[i].Sequence == sequence {

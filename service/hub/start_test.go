@@ -28,7 +28,7 @@ func pos(origin, sequence uint64) backlog.Position {
 //   - Frames 4 and 5 are stored but too old to replay, so Base is 5.
 //   - The origin changes after frame 10, as it does when the database restarts.
 //
-// If change is not nil, it modifies this state. The result's Verified field holds a
+// If change is not nil, it modifies this state. The result's LookupResults field holds a
 // position for each sequence number in verify.
 func sampleLoad(change func(*backlog.StreamState), verify ...uint64) backlog.Loaded {
 	l := backlog.Loaded{State: backlog.StreamState{
@@ -46,7 +46,7 @@ func sampleLoad(change func(*backlog.StreamState), verify ...uint64) backlog.Loa
 		case sequence > 10 && sequence <= 20:
 			p = pos(laterOrigin, sequence)
 		}
-		l.Verified = append(l.Verified, p)
+		l.LookupResults = append(l.LookupResults, p)
 	}
 	return l
 }
@@ -117,12 +117,12 @@ func TestResolveStart(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			var verify []uint64
-			if sequence, ok := tt.start.sequenceToVerify(); ok {
+			if sequence, ok := tt.start.lookupSequence(); ok {
 				verify = append(verify, sequence)
 			}
 			l := sampleLoad(tt.state, verify...)
 			if !l.State.Exists {
-				l.Verified = nil
+				l.LookupResults = nil
 			}
 			result := ResolveStart(tt.start, l)
 			after := tt.wantAfter

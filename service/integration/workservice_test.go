@@ -94,6 +94,7 @@ func TestWorkService_TaskLifecycle(t *testing.T) {
 		otherClaim, err := client.Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: otherID})
 		require.NoError(t, err)
 		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, otherClaim.GetClaim().GetLeaseToken()).GetReason())
+		// TASK_NOT_OPEN means that the task has finished or is not leased to the caller.
 		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, complete(id, staleToken).GetReason())
 		require.Equal(t, "lease_token", complete(id, "").GetField())
 		require.Nil(t, complete(id, token))

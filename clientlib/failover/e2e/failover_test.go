@@ -193,17 +193,17 @@ func TestHub_Frozen(t *testing.T) {
 func TestWorker_Frozen(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	hub := servicetest.Start(t, h.db.URL, func(c *servicetest.Config) {
+	hostHub := servicetest.Start(t, h.db.URL, func(c *servicetest.Config) {
 		c.Backlog = new(int64(1 << 40))
 		c.Service.Keepalive, c.Service.KeepaliveTimeout = time.Second, 4*time.Second
 	})
 	lis, err := net.Listen("unix", h.socket)
 	require.NoError(t, err)
-	hub.Serve(lis)
+	hostHub.Serve(lis)
 	healthyWorkers, frozenWorker := h.startWorkers(2, workerConfig{Publishes: true}), h.startWorkers(1, workerConfig{})[0]
 
 	require.NoError(t, frozenWorker.Signal(syscall.SIGSTOP))
-	testenv.Eventually(t, "the hub to disconnect the worker", func() bool { return hub.Hub.Subscribers(workerStream(0)) == len(healthyWorkers) })
+	testenv.Eventually(t, "the hub to disconnect the worker", func() bool { return hostHub.Hub.Subscribers(workerStream(0)) == len(healthyWorkers) })
 	awaitProgress(healthyWorkers...)
 	require.NoError(t, frozenWorker.Signal(syscall.SIGCONT))
 	h.finish()

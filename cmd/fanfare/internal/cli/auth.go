@@ -318,7 +318,7 @@ trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
   # An edge (a relay for browsers) serves many users, so it needs higher quotas:
   fanfare token --jwt-secret-file secret --subject edge --subscribe '*' --quota-subscriptions 50000`,
 		Args: requireNoArgs,
-		RunE: markRunErrors(func(*cobra.Command, []string) error {
+		RunE: withFailureExitCode(func(*cobra.Command, []string) error {
 			token, err := o.sign()
 			if err != nil {
 				return err

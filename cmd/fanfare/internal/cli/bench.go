@@ -86,7 +86,7 @@ only to a case's default workload, and a missed target does not fail the command
   fanfare bench replay --self --json | jq .value`,
 		Args:              validateBenchArgs,
 		ValidArgsFunction: completeBench,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			if err := o.check(onCommandLine(cmd.Flags(), tokenFileFlag)); err != nil {
 				return err
 			}

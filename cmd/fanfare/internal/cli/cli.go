@@ -134,7 +134,7 @@ Exit codes: 0 success, 1 failure, 2 usage error.`,
 		PersistentPreRunE:  func(cmd *cobra.Command, _ []string) error { return p.applyEnvironment(cmd) },
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if showVersion {
-				return markRunErrors(p.printVersion)(cmd, nil)
+				return withFailureExitCode(p.printVersion)(cmd, nil)
 			}
 			cmd.SetOut(p.stderr)
 			if err := cmd.Help(); err != nil {
@@ -182,7 +182,7 @@ func (p *program) versionCommand() *cobra.Command {
 		Short:   "Print the version",
 		Example: "  fanfare version",
 		Args:    requireNoArgs,
-		RunE:    markRunErrors(p.printVersion),
+		RunE:    withFailureExitCode(p.printVersion),
 	}
 }
 
@@ -215,9 +215,9 @@ type runError struct{ err error }
 func (e *runError) Error() string { return e.err.Error() }
 func (e *runError) Unwrap() error { return e.err }
 
-// markRunErrors wraps a RunE function so that its errors become runErrors, except for
-// usageErrors.
-func markRunErrors(fn func(cmd *cobra.Command, args []string) error) func(*cobra.Command, []string) error {
+// withFailureExitCode wraps a RunE function so that its errors become runErrors, which
+// exit with code 1. A usageError is returned unchanged and exits with code 2.
+func withFailureExitCode(fn func(cmd *cobra.Command, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		err := fn(cmd, args)
 		var usage *usageError

@@ -123,7 +123,7 @@ requires the bash-completion package.`
   fanfare completion fish | source          # in ~/.config/fish/config.fish
   fanfare completion powershell | Out-String | Invoke-Expression`
 	// Without RunE, an unknown shell name would print the help instead of an error.
-	completion.RunE = markRunErrors(func(cmd *cobra.Command, _ []string) error { return cmd.Help() })
+	completion.RunE = withFailureExitCode(func(cmd *cobra.Command, _ []string) error { return cmd.Help() })
 	for _, shell := range completion.Commands() {
 		for line := range strings.Lines(completion.Example) {
 			if strings.Contains(line, "completion "+shell.Name()) {

@@ -44,7 +44,7 @@ if there is a problem. The exit code is 1 if any check fails.`,
 		Example: `  fanfare doctor --store postgres://localhost/app
   fanfare doctor --store postgres://localhost/app --replicas 3 --strict --json`,
 		Args: requireNoArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			if err := o.check(p.env, cmd.Flags()); err != nil {
 				return err
 			}

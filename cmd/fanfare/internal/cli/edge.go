@@ -62,7 +62,7 @@ edge exits immediately.`,
   fanfare edge --server 10.0.0.1:7420 --server 10.0.0.2:7420 --http 0.0.0.0:7480 --jwt-jwks-url https://id.example.com/keys
   fanfare edge --server dns:///fanfare:7420 --token-file /run/secrets/token --signed-url-key-file /run/secrets/urls`,
 		Args: requireNoArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			if err := o.check(cmd.Context(), cmd.Flags()); err != nil {
 				return err
 			}

@@ -36,7 +36,7 @@ long as the process runs.`,
 			}
 			return nil
 		},
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			service := ""
 			if len(args) == 1 {
 				service = args[0]

@@ -82,7 +82,7 @@ With --json, inherited limits are null, a retention age of 0 means unlimited, an
 		Example: `  fanfare policy list
   fanfare policy list --json | jq -r 'select(.prefix) | .channel'`,
 		Args: requireNoArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			response, err := c.listPolicies(cmd.Context())
 			if err != nil {
 				return err
@@ -212,7 +212,7 @@ more specific policy.`,
   fanfare policy get chat/ --prefix
   fanfare policy get --default
   fanfare policy get chat/messages --json | jq .effective.backlog`,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			target, err := o.target(args)
 			if err != nil {
 				return err
@@ -341,7 +341,7 @@ same policy can overwrite each other.`,
   fanfare policy set chat/messages --backlog inherit
   fanfare policy set audit/ --prefix --backlog 1000000 --retention-age any --stream-retention 365d
   fanfare policy set --default --retention-age 24h`,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			target, err := o.target(args)
 			if err != nil {
 				return err
@@ -392,7 +392,7 @@ an error.`,
 		Example: `  fanfare policy remove chat/messages
   fanfare policy remove metrics/ --prefix
   fanfare policy remove --default`,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			target, err := o.target(args)
 			if err != nil {
 				return err

@@ -108,7 +108,7 @@ resume from, and exits with code 0. On a second signal, it exits immediately.`,
   # Poll if no direct connection is available:
   fanfare serve --store postgres://pooler:6432/app --migrate off --poll-interval 1s`,
 		Args: requireNoArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			if err := o.check(cmd.Context(), p.env, cmd.Flags()); err != nil {
 				return err
 			}

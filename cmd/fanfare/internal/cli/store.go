@@ -191,7 +191,7 @@ is only useful to try an upgrade in advance.`,
   fanfare migrate --print > fanfare.sql
   fanfare migrate --store sqlite:/var/lib/fanfare/fanfare.db`,
 		Args: requireNoArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			if printSQL {
 				return o.printMigration(p.stdout)
 			}
@@ -267,7 +267,7 @@ and reads wait while the table of streams is rewritten. The command fails if it
 cannot lock that table within 2 seconds. A SQLite store does not need this command.`,
 		Example: `  fanfare rotate-origin --store postgres://owner@localhost/app`,
 		Args:    requireNoArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			if o.isSQLite() {
 				return usagef("--store or FANFARE_STORE must have the form %s", postgresURLSyntax)
 			}

@@ -33,7 +33,7 @@ replayed. The table truncates long names; --json prints them in full.`,
   fanfare streams --channel chat/messages
   fanfare streams --json | jq -r 'select(.closed) | .scope'`,
 		Args: requireNoArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, _ []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, _ []string) error {
 			if channel != "" {
 				if err := usageErrorFromLimitError(backlog.StreamName{Channel: channel}.Validate(), map[string]string{"channel": "channel"}); err != nil {
 					return err
@@ -174,7 +174,7 @@ Sealing a sealed stream is not an error. A stream that is closed or does not exi
 becomes an empty sealed stream.`,
 		Example: `  fanfare seal builds/log 42`,
 		Args:    validateStreamArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			response, err := c.sealStream(cmd.Context(), streamFromArgs(args))
 			if err != nil {
 				return withRetryAdvice(err, "the stream may have been sealed; it is safe to retry")
@@ -217,7 +217,7 @@ stream and keep its frames, use "fanfare seal".
 Closing a stream that is already closed or does not exist is not an error.`,
 		Example: `  fanfare close orders 4711`,
 		Args:    validateStreamArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			stream := streamFromArgs(args)
 			err := c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) error {
 				response, err := fanfarev1.NewFanfareServiceClient(conn).CloseStream(ctx, &fanfarev1.CloseStreamRequest{Channel: stream.Channel, Scope: stream.Scope})

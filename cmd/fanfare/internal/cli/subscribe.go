@@ -88,7 +88,7 @@ When its token expires, it rereads --token-file.`,
   fanfare subscribe orders 4711 --last 10 --count 10 --json
   fanfare subscribe orders 4711 --from 6121518418436913241-17    # resume after this position`,
 		Args: validateStreamArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			start, err := o.parseStart(cmd)
 			if err != nil {
 				return err

@@ -78,7 +78,7 @@ func (p *program) workEnqueueCommand() *cobra.Command {
 		Example: `  fanfare work enqueue mail senders --data ann@example.com
   fanfare work enqueue mail reminders --data ann@example.com --delay 2d --unique-key ann`,
 		Args: validateGroupArgs,
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			request, err := o.buildRequest(args[0], args[1])
 			if err != nil {
 				return err
@@ -161,7 +161,7 @@ long names and errors; --json prints them in full, with the payload.`,
 		Example: `  fanfare work list
   fanfare work list mail senders --state dead --json`,
 		Args: cobra.MaximumNArgs(2),
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			args = append(args, "", "") // CHANNEL and GROUP default to empty, which matches all tasks
 			filter := backlog.TaskFilter{Channel: args[0], Group: args[1], State: backlog.TaskState(state), Limit: backlog.MaxListedTasks}
 			if err := usageErrorFromLimitError(filter.Validate(), fieldFlags); err != nil {
@@ -318,7 +318,7 @@ func (p *program) taskUpdateCommand(cmd *cobra.Command, update func(context.Cont
 	c.addFlags(cmd)
 	c.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
 	asJSON := cmd.Flags().Bool("json", false, "print the task as a JSON object")
-	cmd.RunE = markRunErrors(func(cmd *cobra.Command, args []string) error {
+	cmd.RunE = withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 		if len(args) != 1 {
 			return usagef("expected one task ID, got %s", pluralize(len(args), "argument"))
 		}

@@ -76,7 +76,7 @@ when their leases expire.`,
 			}
 			return validateGroupArgs(cmd, args[:dash])
 		},
-		RunE: markRunErrors(func(cmd *cobra.Command, args []string) error {
+		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			if err := o.validate(); err != nil {
 				return err
 			}
