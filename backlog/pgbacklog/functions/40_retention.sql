@@ -57,8 +57,8 @@ begin
   end if;
   return null;
 end $$;
--- The trigger fires on every durable publish and every close by an application, because both
--- assign to streams.closed, even if the value does not change.
+-- The trigger fires on every durable publish and every close, because both assign to
+-- streams.closed, even if the value does not change.
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'streams'::regclass and tgname = 'fanfare_late_commit') then
     create constraint trigger fanfare_late_commit after update of closed on streams initially deferred for each row

@@ -250,16 +250,10 @@ begin
     end if;
     insert into channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, headers, origin, created)
     values (s.stream_id, sequence, _frame_id(s.stream_id, sequence), p_payload, octet_length(p_payload), p_content_type, p_event_type, p_headers::jsonb, v_origin, v_now);
-    -- Assigning to "closed" does not change it, but fires the fanfare_late_commit trigger, which
-    -- only applications need. They never use 'batch' mode, so that mode omits the assignment to
-    -- save the cost of evaluating the trigger's WHEN condition.
-    if p_mode = 'batch' then
-      update streams t set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = v_now
-       where t.ctid = v_locked.row_tid;
-    else
-      update streams t set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = v_now, closed = false
-       where t.ctid = v_locked.row_tid;
-    end if;
+    update streams t
+       set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = v_now,
+           closed = false -- unchanged, but assigning to this column fires the fanfare_late_commit trigger
+     where t.ctid = v_locked.row_tid;
     if not found then perform _raise_row_not_updated(); end if;
     if _trim_is_due(s.head, sequence) then perform _trim(p_channel, p_scope); end if;
 
