@@ -657,10 +657,10 @@ function watchKeyExpiry(env, abort) {
   return { check, stop };
 }
 
-// Returns the error to throw after the last attempt. KEY_CONFLICT or EXPECTATION_FAILED
-// proves that no earlier attempt stored the frame either.
+// Returns the error to throw after the last attempt. KEY_CONFLICT, EXPECTATION_FAILED or
+// STREAM_SEALED proves that no earlier attempt stored the frame either.
 function finalError(failure, maybePublished, timedOut) {
-  if (maybePublished && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
+  if (maybePublished && !['KEY_CONFLICT', 'EXPECTATION_FAILED', 'STREAM_SEALED', 'OUTCOME_UNKNOWN'].includes(failure.reason)) {
     const problem = timedOut && failure.cause?.name === 'AbortError' ? `publish timed out; ${requestLimitHint}` : failure.message;
     const message = `${problem}; the frame may or may not have been published`;
     return new FanfareError(message, { status: failure.status, code: 'UNKNOWN', reason: 'OUTCOME_UNKNOWN', cause: failure });

@@ -112,6 +112,7 @@ test('throws permanent errors with their details', async () => {
 test('after a lost response, reports OUTCOME_UNKNOWN unless the retry proves that nothing was stored', async () => {
   for (const [body, reason] of [
     [{ code: 'aborted', message: 'the head is 7-3', reason: 'EXPECTATION_FAILED' }, 'EXPECTATION_FAILED'],
+    [{ code: 'failed_precondition', message: 'the stream is sealed', reason: 'STREAM_SEALED' }, 'STREAM_SEALED'],
     [{ code: 'permission_denied', message: 'access revoked', reason: 'PERMISSION_DENIED' }, 'OUTCOME_UNKNOWN'],
   ]) {
     const { env, outcome } = await startPublish(frame);
