@@ -17,8 +17,9 @@ var ErrSlowSubscriber = errors.New("slow subscriber: unread ephemeral frames wer
 
 // Subscription is a cursor into one stream. It reads recent frames from the stream's tail,
 // which is an in-memory window of the newest frames. It reads older frames from pages,
-// which are ranges of frames loaded from the store. A stream gets a new tail when its
-// history breaks, for example when the database loses commits.
+// which are ranges of frames loaded from the store. A stream gets a new tail when the
+// stored frames no longer continue from the current tail's last frame, for example because
+// the database lost commits.
 //
 // Only one goroutine at a time may call TryNext, TryNotice or Next. The other methods are
 // safe for concurrent use.

@@ -199,7 +199,7 @@ func (c *Conn) Call(ctx context.Context, method string, request []byte) ([]byte,
 		if c.cancelStream(s.id) != nil {
 			return nil, ctx.Err()
 		}
-		// cancel found no open stream, so the read goroutine is already finishing the call.
+		// cancelStream found no open stream, so the read goroutine is already finishing the call.
 		<-u.done
 	}
 	return u.response, u.err
