@@ -62,6 +62,8 @@ func (r *taskRow) size() int {
 	return n
 }
 
+// notOpenError returns the error for a task that has finished or is not leased to the
+// caller.
 func (r *taskRow) notOpenError() error { return &backlog.TaskNotOpenError{ID: r.ID, State: r.State} }
 
 func (r *taskRow) schedule(due time.Time) {

@@ -405,5 +405,5 @@ func portHint(server string) string {
 	if server != "" && strings.Trim(server, "0123456789") == "" {
 		return "did you mean " + net.JoinHostPort(host, server) + "?"
 	}
-	return "the port defaults to 443; did you mean " + net.JoinHostPort(strings.Trim(server, "[]"), port) + "?"
+	return "the address has no port; did you mean " + net.JoinHostPort(strings.Trim(server, "[]"), port) + "?"
 }
