@@ -36,7 +36,7 @@ func TestRetryBackoff_BoundsAndJitter(t *testing.T) {
 	require.Greater(t, lastDelaySum/clients, 2*time.Second, "mean last delay")
 }
 
-func TestRetryBackoff_AddsJitterToServerDelay(t *testing.T) {
+func TestRetryBackoff_AddsJitterToSuggestedRetryDelay(t *testing.T) {
 	c := newConfig([]Option{WithBackoff(10*time.Millisecond, time.Second)})
 	distinctDelays := map[time.Duration]bool{}
 	for range 200 {

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestHeaderTimeout_RecordsOnlyPartialHeaders(t *testing.T) {
+func TestHeaderTimeout_IsLoggedOnlyForIncompleteHeaders(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newAuthFixtureOn(t, listenInMemory(t))

@@ -258,7 +258,7 @@ class ResumptionTest(unittest.TestCase):
             delays = [self.delay_after_error(resumption, disconnect_error()) for _ in range(8)]
         self.assertEqual(delays, [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0])
 
-    def test_adds_jitter_to_server_delay(self) -> None:
+    def test_adds_jitter_to_suggested_retry_delay(self) -> None:
         resumption = self.subscribed_resumption()
         resumption.handle(pb.SubscribeResponse(closing=pb.Closing(resume_after=position(0), retry_in={"seconds": 2})))
         interrupted = resumption.handle_end(FanfareError(UNAVAILABLE, "", reason="DRAINING", retry_in=9.0))

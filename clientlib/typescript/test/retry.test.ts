@@ -14,7 +14,7 @@ test('backoff doubles up to the maximum', () => {
   assert.deepEqual([minJitter.next(), minJitter.next()], [0, 0]);
 });
 
-test('backoff adds the server delay', () => {
+test('backoff adds the retry delay suggested by the server', () => {
   assert.equal(new Backoff({ min: 100 }, () => 0.5).next(2000), 2050);
 });
 

@@ -165,7 +165,7 @@ func (c *Case) prepare(r *Run) error {
 	}
 	if r.External() && c.NeedsFreshServer {
 		r.Rounds = 1
-		r.Notef("%s %s: a running server is not restarted; measuring one round only", r.Scenario, r.Case)
+		r.Notef("%s %s: measuring only one round, because each round needs a fresh server and the benchmark cannot restart the one at --server", r.Scenario, r.Case)
 	}
 	return nil
 }
