@@ -73,10 +73,10 @@ func BenchmarkPublishers(b *testing.B) {
 				ratiosToBatchInsert = append(ratiosToBatchInsert, iterationRates[0]/iterationRates[2])
 			}
 			b.ReportMetric(median(rates[0]), "publishes/s")
-			b.ReportMetric(median(rates[1]), "row-and-notify/s")
-			b.ReportMetric(median(rates[2]), "rows/s")
-			b.ReportMetric(median(ratiosToSingleInsert), "ratio-to-row-and-notify")
-			b.ReportMetric(median(ratiosToBatchInsert), "ratio-to-rows")
+			b.ReportMetric(median(rates[1]), "single-insert-rows/s")
+			b.ReportMetric(median(rates[2]), "batch-insert-rows/s")
+			b.ReportMetric(median(ratiosToSingleInsert), "ratio-to-single-insert")
+			b.ReportMetric(median(ratiosToBatchInsert), "ratio-to-batch-insert")
 			b.ReportMetric(0, "ns/op")
 		})
 	}

@@ -52,16 +52,16 @@ with stream as materialized (
                   where c.bytes <= r.max_bytes or c.count = 1) end) as start_after,
          array(select case v.sequence when s.head then s.head_origin when s.floor then s.floor_origin
                  else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = v.sequence) end
-                 from (select ($8::bigint[])[i] as sequence from generate_series(r.verify_first, r.verify_last) i) v) as verified
+                 from (select ($8::bigint[])[i] as sequence from generate_series(r.lookup_first, r.lookup_last) i) v) as lookup_origins
     from unnest($1::text[], $2::text[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) with ordinality
-           as r(channel, scope, after, max_frames, max_bytes, verify_first, verify_last, ord)
+           as r(channel, scope, after, max_frames, max_bytes, lookup_first, lookup_last, ord)
     cross join lateral (select * from fanfare.stream_states s where s.channel = r.channel and s.scope = r.scope offset 0) s)
 ` + serverRowSQL + `, null::bigint[]
 union all
 select 1, s.ord, s.start_after,
        case s.start_after when s.head then s.head_origin when s.floor then s.floor_origin
          else (select f.origin from fanfare.channel_frames f where f.stream_id = s.stream_id and f.sequence = s.start_after) end,
-       null, null, ` + stateColumns + `, s.verified
+       null, null, ` + stateColumns + `, s.lookup_origins
   from stream s
 union all
 select 2, s.ord, f.sequence, s.epoch # f.origin, f.payload, f.headers, f.content_type, f.event_type, f.created, null, null, null
@@ -90,9 +90,9 @@ const (
 	columnContentType = columnState
 	columnEventType   = columnState + 1
 	columnCreated     = columnState + 2
-	// columnVerified holds the origin of each sequence to verify, or null if unknown. The
+	// columnLookupOrigins holds the origin of each looked-up sequence, or null if unknown. The
 	// column is set only in the rowState rows of loadSQL.
-	columnVerified = columnState + 5
+	columnLookupOrigins = columnState + 5
 )
 
 // Values of columnKind.
@@ -199,18 +199,18 @@ func loadArguments(requests []backlog.LoadRequest) []any {
 	n := len(requests)
 	channels, scopes := make([]string, n), make([]string, n)
 	after, maxFrames, maxBytes := make([]int64, n), make([]int64, n), make([]int64, n)
-	verifyFirst, verifyLast, verify := make([]int64, n), make([]int64, n), []int64{}
+	lookupFirst, lookupLast, lookups := make([]int64, n), make([]int64, n), []int64{}
 	for i, r := range requests {
 		channels[i], scopes[i] = r.Stream.Channel, r.Stream.Scope
 		after[i] = clampToBigint(r.After)
 		maxFrames[i], maxBytes[i] = int64(max(r.MaxFrames, 0)), int64(max(r.MaxBytes, 0))
-		verifyFirst[i] = int64(len(verify) + 1)
+		lookupFirst[i] = int64(len(lookups) + 1)
 		for _, sequence := range r.LookupSequences {
-			verify = append(verify, clampToBigint(sequence))
+			lookups = append(lookups, clampToBigint(sequence))
 		}
-		verifyLast[i] = int64(len(verify))
+		lookupLast[i] = int64(len(lookups))
 	}
-	return []any{channels, scopes, after, maxFrames, maxBytes, verifyFirst, verifyLast, verify}
+	return []any{channels, scopes, after, maxFrames, maxBytes, lookupFirst, lookupLast, lookups}
 }
 
 // clampToBigint clamps n to PostgreSQL's bigint range, which no sequence exceeds.
@@ -266,7 +266,7 @@ func (r *row) decodeLoaded(l *backlog.Loaded) {
 	l.State = r.state(columnState)
 	l.Before = r.startPosition(l.State.StreamEpoch)
 	var array [4]pgtype.Int8
-	for i, origin := range r.bigintArray(columnVerified, array[:0]) {
+	for i, origin := range r.bigintArray(columnLookupOrigins, array[:0]) {
 		if origin.Valid && i < len(l.LookupResults) {
 			l.LookupResults[i].Epoch = l.State.StreamEpoch ^ uint64(origin.Int64)
 		}

@@ -42,8 +42,8 @@ func TestRow_BinaryMatchesText(t *testing.T) {
 		States []backlog.StreamState
 	}) {
 		t.Helper()
-		request := func(scope string, frames int, verify ...uint64) backlog.LoadRequest {
-			return backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: scope}, MaxFrames: frames, MaxBytes: 1 << 20, LookupSequences: verify}
+		request := func(scope string, frames int, lookups ...uint64) backlog.LoadRequest {
+			return backlog.LoadRequest{Stream: backlog.StreamName{Channel: "c", Scope: scope}, MaxFrames: frames, MaxBytes: 1 << 20, LookupSequences: lookups}
 		}
 		var err error
 		results.Load, err = s.Load(t.Context(), 0, []backlog.LoadRequest{

@@ -30,6 +30,8 @@ const (
 	// lifetime.
 	insertKeySQL = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, created)
 		values (?1, ?2, ?3, ?4, ?5, ?6, ?7 + coalesce(?8 - (select idempotency_window from settings), 0))`
+	// insertRetiredSQL records the previous epoch of a reopened stream, whose frames are kept
+	// until the grace period ends.
 	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 )

@@ -235,7 +235,7 @@ func (s *stream) beginRefresh(session backlog.ListenSession, maxBytes int) (stre
 }
 
 // loadRequestLocked builds a request for the frames after the tail's head and the
-// positions to verify. It also requests older frames if the subscriptions in starts need
+// sequences to look up. It also requests older frames if the subscriptions in starts need
 // them and the tail has capacity.
 func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog.LoadRequest {
 	r := backlog.LoadRequest{Stream: s.name, MaxBytes: min(maxBytes, s.hub.cfg.TailBytes)}

@@ -82,10 +82,10 @@ type StartResult struct {
 	// reopened. That is the case if the stream does not exist, or if it is closed and the
 	// start is not a position in the closed epoch. After is then zero.
 	WaitsForOpen bool
-	// UnverifiedSequence is nonzero if delivery should begin after this sequence, but the
+	// SequenceToLookUp is nonzero if delivery should begin after this sequence, but the
 	// load did not return that frame's epoch. The caller must add the sequence to
 	// LoadRequest.LookupSequences and load again. This happens only for [Last].
-	UnverifiedSequence uint64
+	SequenceToLookUp uint64
 }
 
 // ResolveStart decides where delivery begins. The load must have started after the
@@ -130,7 +130,7 @@ func resolveLast(n uint64, loaded backlog.Loaded) StartResult {
 	if p := positionIn(loaded, sequence); p.Epoch != 0 {
 		return StartResult{After: p}
 	}
-	return StartResult{UnverifiedSequence: sequence}
+	return StartResult{SequenceToLookUp: sequence}
 }
 
 func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
@@ -220,14 +220,14 @@ func positionIn(loaded backlog.Loaded, sequence uint64) backlog.Position {
 	if n := uint64(len(loaded.Frames)); sequence >= first && sequence-first < n {
 		return loaded.Frames[sequence-first].Position
 	}
-	verified := loaded.LookupResults
+	results := loaded.LookupResults
 	// LookupResults has the order of LoadRequest.LookupSequences. The hub sorts that list, so try a
 	// binary search first. Fall back to a linear search for other callers of
 	// ResolveStart.
-	if i := sort.Search(len(verified), func(i int) bool { return verified[i].Sequence >= sequence }); i < len(verified) && verified[i].Sequence == sequence {
-		return verified[i]
+	if i := sort.Search(len(results), func(i int) bool { return results[i].Sequence >= sequence }); i < len(results) && results[i].Sequence == sequence {
+		return results[i]
 	}
-	for _, p := range verified {
+	for _, p := range results {
 		if p.Sequence == sequence {
 			return p
 		}
@@ -294,11 +294,11 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Load
 	canDefer := tailIsBehind && !s.hub.disconnected.Load()
 	for _, p := range starts {
 		res := ResolveStart(p.start, loaded)
-		if res.UnverifiedSequence != 0 {
+		if res.SequenceToLookUp != 0 {
 			// The load omits the frames that are already in the tail, so search the tail.
-			after, ok := s.current.positionAt(res.UnverifiedSequence)
+			after, ok := s.current.positionAt(res.SequenceToLookUp)
 			if !ok {
-				p.start = afterSequence(res.UnverifiedSequence)
+				p.start = afterSequence(res.SequenceToLookUp)
 				s.pending = append(s.pending, p)
 				continue
 			}

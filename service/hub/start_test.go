@@ -29,8 +29,8 @@ func pos(origin, sequence uint64) backlog.Position {
 //   - The origin changes after frame 10, as it does when the database restarts.
 //
 // If change is not nil, it modifies this state. The result's LookupResults field holds a
-// position for each sequence number in verify.
-func sampleLoad(change func(*backlog.StreamState), verify ...uint64) backlog.Loaded {
+// position for each sequence number in lookups.
+func sampleLoad(change func(*backlog.StreamState), lookups ...uint64) backlog.Loaded {
 	l := backlog.Loaded{State: backlog.StreamState{
 		Exists: true, StreamEpoch: sampleEpoch, Head: pos(laterOrigin, 20), Base: pos(firstOrigin, 5), Floor: 3, Backlog: 15,
 	}}
@@ -38,7 +38,7 @@ func sampleLoad(change func(*backlog.StreamState), verify ...uint64) backlog.Loa
 		change(&l.State)
 	}
 	l.Before = l.State.Head
-	for _, sequence := range verify {
+	for _, sequence := range lookups {
 		p := backlog.Position{Sequence: sequence}
 		switch {
 		case sequence >= 3 && sequence <= 10:
@@ -68,7 +68,7 @@ func TestResolveStart(t *testing.T) {
 		wantGap          GapReason
 		wantResumed      bool
 		wantWaitsForOpen bool
-		wantUnverified   uint64
+		wantLookup       uint64
 	}{
 		{name: "oldest", start: Oldest(), wantAfter: pos(firstOrigin, 5)},
 		{name: "zero Start value behaves like Oldest", start: Start{}, wantAfter: pos(firstOrigin, 5)},
@@ -78,11 +78,11 @@ func TestResolveStart(t *testing.T) {
 		{name: "live", start: Live(), wantAfter: pos(laterOrigin, 20)},
 		{name: "live, missing stream", state: missing, start: Live(), wantWaitsForOpen: true},
 		{name: "Last(0) behaves like Live", start: Last(0), wantAfter: pos(laterOrigin, 20)},
-		{name: "last, starting frame was not loaded", start: Last(4), wantUnverified: 16},
+		{name: "last, starting frame was not loaded", start: Last(4), wantLookup: 16},
 		{name: "last, more than the backlog", start: Last(100), wantAfter: pos(firstOrigin, 5)},
 		{name: "last, exactly the backlog", start: Last(15), wantAfter: pos(firstOrigin, 5)},
 		{name: "last, closed", state: closed, start: Last(3), wantWaitsForOpen: true},
-		{name: "after sequence, verified", start: afterSequence(16), wantAfter: pos(laterOrigin, 16)},
+		{name: "after sequence, epoch was looked up", start: afterSequence(16), wantAfter: pos(laterOrigin, 16)},
 		{name: "after sequence, trimmed", start: afterSequence(2), wantAfter: pos(firstOrigin, 5)},
 		{name: "head", start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
 		{name: "within the backlog, older origin", start: After(pos(firstOrigin, 10)), wantAfter: pos(firstOrigin, 10), wantResumed: true},
@@ -116,11 +116,11 @@ func TestResolveStart(t *testing.T) {
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			var verify []uint64
+			var lookups []uint64
 			if sequence, ok := tt.start.lookupSequence(); ok {
-				verify = append(verify, sequence)
+				lookups = append(lookups, sequence)
 			}
-			l := sampleLoad(tt.state, verify...)
+			l := sampleLoad(tt.state, lookups...)
 			if !l.State.Exists {
 				l.LookupResults = nil
 			}
@@ -132,7 +132,7 @@ func TestResolveStart(t *testing.T) {
 			require.Equal(t, after, result.After)
 			require.Equal(t, tt.wantResumed, result.Resumed)
 			require.Equal(t, tt.wantWaitsForOpen, result.WaitsForOpen)
-			require.Equal(t, tt.wantUnverified, result.UnverifiedSequence)
+			require.Equal(t, tt.wantLookup, result.SequenceToLookUp)
 			checkGap(t, result, tt.wantGap, tt.start, l.State)
 		})
 	}
@@ -161,7 +161,7 @@ func TestResolveStart_LastUsesLoadedFrames(t *testing.T) {
 	for n, want := range map[uint64]uint64{1: 19, 3: 17, 4: 16} {
 		result := ResolveStart(Last(n), l)
 		require.Equal(t, pos(laterOrigin, want), result.After)
-		require.Zero(t, result.UnverifiedSequence)
+		require.Zero(t, result.SequenceToLookUp)
 	}
 }
 
