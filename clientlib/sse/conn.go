@@ -208,13 +208,13 @@ func (c *conn) open() bool {
 	retry := c.handler.retryDelay()
 	b := appendRetry(nil, retry)
 	for i, cursor := range c.cursors {
-		b = append(b, subscribedBlock(cursor.relay.stream, cursor.resumed(), cursor.trimmed)...)
+		b = append(b, encodeSubscribed(cursor.relay.stream, cursor.resumed(), cursor.trimmed)...)
 		if i == 0 {
 			b = insertID(b, c.id)
 		}
 	}
 	if c.request.heartbeatEvents {
-		c.heartbeat = heartbeatBlock(c.handler.config.Heartbeat, retry)
+		c.heartbeat = encodeHeartbeat(c.handler.config.Heartbeat, retry)
 		b = append(b, c.heartbeat...)
 		c.lastHeartbeat = time.Now()
 	}
@@ -372,13 +372,13 @@ func (c *conn) writeBatch(b *batch) bool {
 		case outGap, outEphemeralGap:
 			c.handler.gaps.Add(1)
 		}
-		if len(o.block) > batchBytes { // write large events without copying
-			if !c.write(b.buf) || !c.write(o.block[:len(o.block)-1]) {
+		if len(o.encoded) > batchBytes { // write large events without copying
+			if !c.write(b.buf) || !c.write(o.encoded[:len(o.encoded)-1]) {
 				return false
 			}
 			b.buf = append(b.buf[:0], '\n')
 		} else {
-			b.buf = append(b.buf, o.block...)
+			b.buf = append(b.buf, o.encoded...)
 		}
 		if o.kind == outFrame || o.kind == outGap || o.kind == outSealed {
 			b.buf = insertID(b.buf, c.id)
@@ -474,8 +474,8 @@ type outEvent struct {
 	kind   outEventKind
 	stream int
 	// after is the stream's position after the event.
-	after clientlib.Position
-	block []byte
+	after   clientlib.Position
+	encoded []byte
 }
 
 // batch collects the events for one write and flush.
@@ -531,7 +531,7 @@ func (b *batch) release() {
 
 func (b *batch) hasSpace() bool { return b.bytes < batchBytes }
 
-func (b *batch) add(c *cursor, kind outEventKind, block []byte) {
-	b.events = append(b.events, outEvent{kind, c.index, c.position, block})
-	b.bytes += len(block)
+func (b *batch) add(c *cursor, kind outEventKind, encoded []byte) {
+	b.events = append(b.events, outEvent{kind, c.index, c.position, encoded})
+	b.bytes += len(encoded)
 }

@@ -222,7 +222,7 @@ func (c *cursor) advance(b *batch) {
 		switch {
 		case c.ephemeralGapDue && c.attached:
 			c.ephemeralGapDue = false
-			b.add(c, outEphemeralGap, c.ephemeralGapBlock())
+			b.add(c, outEphemeralGap, c.encodeEphemeralGap())
 		case c.page != nil:
 			c.emitPage(b)
 		case c.pendingRead != nil:
@@ -235,17 +235,17 @@ func (c *cursor) advance(b *batch) {
 	}
 }
 
-func (c *cursor) ephemeralGapBlock() []byte {
+func (c *cursor) encodeEphemeralGap() []byte {
 	c.relay.mu.RLock()
 	defer c.relay.mu.RUnlock()
-	return c.ephemeralGapBlockLocked()
+	return c.encodeEphemeralGapLocked()
 }
 
-// ephemeralGapBlockLocked encodes an EPHEMERAL_MAYBE_MISSED gap at the cursor's
+// encodeEphemeralGapLocked encodes an EPHEMERAL_MAYBE_MISSED gap at the cursor's
 // position.
-func (c *cursor) ephemeralGapBlockLocked() []byte {
+func (c *cursor) encodeEphemeralGapLocked() []byte {
 	r := c.relay
-	return gapBlock(r.stream, &clientlib.Gap{
+	return encodeGap(r.stream, &clientlib.Gap{
 		Reason: clientlib.EphemeralMaybeMissed, Requested: c.position, Oldest: r.oldest, Head: r.position, ResumeAfter: c.position,
 	})
 }
@@ -265,7 +265,7 @@ func (c *cursor) emitPage(b *batch) {
 	c.awaitingRelay, c.awaitDeadline = c.page.caughtUp || c.page.aheadOfRelay, time.Time{}
 	if c.page.caughtUp && !c.caughtUp {
 		c.caughtUp = true
-		b.add(c, outNotice, caughtUpBlock(c.relay.stream, c.position))
+		b.add(c, outNotice, encodeCaughtUp(c.relay.stream, c.position))
 	}
 	b.finishedPages, c.page = append(b.finishedPages, c.page), nil
 }
@@ -275,22 +275,22 @@ func (c *cursor) emit(b *batch, e *entry) {
 	switch e.kind {
 	case kindDurable:
 		c.position = e.position
-		b.add(c, outFrame, e.blocks[c.format])
+		b.add(c, outFrame, e.encoded[c.format])
 	case kindGap:
 		c.position, c.caughtUp = e.position, false
-		b.add(c, outGap, e.blocks[c.format])
+		b.add(c, outGap, e.encoded[c.format])
 	case kindSealed:
 		c.position, c.done = e.position, true
-		b.add(c, outSealed, e.blocks[c.format])
+		b.add(c, outSealed, e.encoded[c.format])
 	case kindClosed:
 		c.done = true
-		b.add(c, outNotice, e.blocks[c.format])
+		b.add(c, outNotice, e.encoded[c.format])
 	case kindEphemeral:
-		b.add(c, outEphemeral, e.blocks[c.format])
+		b.add(c, outEphemeral, e.encoded[c.format])
 	case kindEphemeralGap:
-		b.add(c, outEphemeralGap, c.ephemeralGapBlockLocked()) // encoded per cursor, because it includes the position
+		b.add(c, outEphemeralGap, c.encodeEphemeralGapLocked()) // encoded per cursor, because it includes the position
 	case kindStatus:
-		b.add(c, outNotice, e.blocks[c.format])
+		b.add(c, outNotice, e.encoded[c.format])
 	}
 }
 
@@ -320,7 +320,7 @@ func (c *cursor) emitRing(b *batch) bool {
 			c.nextIndex++
 			continue
 		}
-		if len(e.blocks[c.format]) > batchBytes && !b.pin(&r.handler.budget, e) {
+		if len(e.encoded[c.format]) > batchBytes && !b.pin(&r.handler.budget, e) {
 			r.handler.wakeOnCapacity(r)
 			return false
 		}
@@ -332,7 +332,7 @@ func (c *cursor) emitRing(b *batch) bool {
 	}
 	if !c.caughtUp && r.caughtUp && c.nextIndex >= c.caughtUpIndex && b.hasSpace() {
 		c.caughtUp = true
-		b.add(c, outNotice, caughtUpBlock(r.stream, c.position))
+		b.add(c, outNotice, encodeCaughtUp(r.stream, c.position))
 	}
 	if c.nextIndex < r.ring.end || !r.ended && !r.sealedLocked() || !b.hasSpace() {
 		return false

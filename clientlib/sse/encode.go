@@ -34,9 +34,9 @@ const (
 	reservedEventPrefix = "fanfare."
 )
 
-// frameBlock encodes a frame as an event without an id. A block is the wire form of an
-// event: its field lines followed by a blank line.
-func frameBlock(stream clientlib.Stream, f *clientlib.Frame, encoding format) []byte {
+// encodeFrame encodes a frame as an event without an id. An encoded event consists of
+// its field lines followed by a blank line.
+func encodeFrame(stream clientlib.Stream, f *clientlib.Frame, encoding format) []byte {
 	switch {
 	case encoding == formatJSON:
 		return encodeEvent("", frameJSON(stream, f))
@@ -135,7 +135,7 @@ func jsonLine(v any) []byte {
 	return bytes.TrimSuffix(b.Bytes(), []byte{'\n'})
 }
 
-func subscribedBlock(stream clientlib.Stream, resumed, trimmed bool) []byte {
+func encodeSubscribed(stream clientlib.Stream, resumed, trimmed bool) []byte {
 	return encodeEvent(eventSubscribed, jsonLine(struct {
 		Stream  streamJSON `json:"stream"`
 		Resumed bool       `json:"resumed"`
@@ -143,7 +143,7 @@ func subscribedBlock(stream clientlib.Stream, resumed, trimmed bool) []byte {
 	}{streamJSON(stream), resumed, trimmed}))
 }
 
-func gapBlock(stream clientlib.Stream, g *clientlib.Gap) []byte {
+func encodeGap(stream clientlib.Stream, g *clientlib.Gap) []byte {
 	return encodeEvent(eventGap, jsonLine(struct {
 		Stream      streamJSON         `json:"stream"`
 		Reason      string             `json:"reason"`
@@ -154,21 +154,21 @@ func gapBlock(stream clientlib.Stream, g *clientlib.Gap) []byte {
 	}{streamJSON(stream), g.Reason.String(), g.Requested, g.Oldest, g.Head, g.ResumeAfter}))
 }
 
-func caughtUpBlock(stream clientlib.Stream, p clientlib.Position) []byte {
+func encodeCaughtUp(stream clientlib.Stream, p clientlib.Position) []byte {
 	return encodeEvent(eventCaughtUp, jsonLine(struct {
 		Stream   streamJSON         `json:"stream"`
 		Position clientlib.Position `json:"position"`
 	}{streamJSON(stream), p}))
 }
 
-func statusBlock(stream clientlib.Stream, listening bool) []byte {
+func encodeStatus(stream clientlib.Stream, listening bool) []byte {
 	return encodeEvent(eventStatus, jsonLine(struct {
 		Stream    streamJSON `json:"stream"`
 		Listening bool       `json:"listening"`
 	}{streamJSON(stream), listening}))
 }
 
-func closedBlock(stream clientlib.Stream, closed *clientlib.Closed) []byte {
+func encodeClosed(stream clientlib.Stream, closed *clientlib.Closed) []byte {
 	return encodeEvent(eventClosed, jsonLine(struct {
 		Stream streamJSON         `json:"stream"`
 		Last   clientlib.Position `json:"last"`
@@ -176,7 +176,7 @@ func closedBlock(stream clientlib.Stream, closed *clientlib.Closed) []byte {
 	}{streamJSON(stream), closed.Last, closed.Sealed}))
 }
 
-func heartbeatBlock(interval, retry time.Duration) []byte {
+func encodeHeartbeat(interval, retry time.Duration) []byte {
 	return encodeEvent(eventHeartbeat, jsonLine(struct {
 		Interval int64 `json:"interval_ms"`
 		Retry    int64 `json:"retry_in_ms"`

@@ -87,7 +87,7 @@ func checkEncoding(t testing.TB, f clientlib.Frame) {
 	for _, asJSON := range []bool{false, true} {
 		var text []byte
 		for _, frame := range []*clientlib.Frame{&before, &f, &after} {
-			text = append(text, sse.FrameBlock(s, frame, asJSON)...)
+			text = append(text, sse.EncodeFrame(s, frame, asJSON)...)
 		}
 		events, err := parseStrict(bytes.NewReader(text))
 		require.NoError(t, err, "%.300q", text)
@@ -158,7 +158,7 @@ func FuzzEncode(f *testing.F) {
 
 func TestEncode_CarriageReturnsKeepEventType(t *testing.T) {
 	frame := &clientlib.Frame{Payload: []byte("a\r\nb\rc"), EventType: "comment", Ephemeral: true}
-	require.Equal(t, "event: comment\ndata: a\ndata: b\ndata: c\n\n", string(sse.FrameBlock(clientlib.Stream{}, frame, false)))
+	require.Equal(t, "event: comment\ndata: a\ndata: b\ndata: c\n\n", string(sse.EncodeFrame(clientlib.Stream{}, frame, false)))
 }
 
 func TestEncode_JSONFields(t *testing.T) {
@@ -167,12 +167,12 @@ func TestEncode_JSONFields(t *testing.T) {
 		Position: clientlib.Position{Epoch: 1<<63 - 1, Sequence: 1<<63 - 2}, Payload: []byte("<p>\r\n"), ContentType: "text/html", EventType: "a",
 		Headers: map[string]string{"n": "v\r\n"}, Created: created,
 	}
-	block := sse.FrameBlock(clientlib.Stream{Channel: "o", Scope: "1"}, &want, true)
+	encoded := sse.EncodeFrame(clientlib.Stream{Channel: "o", Scope: "1"}, &want, true)
 	const text = `data: {"stream":{"channel":"o","scope":"1"},"position":"9223372036854775807-9223372036854775806","payload":"<p>\r\n",` +
 		`"content_type":"text/html","event_type":"a","headers":{"n":"v\r\n"},"created":"2026-01-02T15:04:05.123456Z"}` +
 		"\nid: 9223372036854775807-9223372036854775806\n\n"
-	require.Equal(t, text, string(block))
-	ephemeral := sse.FrameBlock(clientlib.Stream{Channel: "o"}, &clientlib.Frame{Payload: []byte{0xff}, Ephemeral: true}, true)
+	require.Equal(t, text, string(encoded))
+	ephemeral := sse.EncodeFrame(clientlib.Stream{Channel: "o"}, &clientlib.Frame{Payload: []byte{0xff}, Ephemeral: true}, true)
 	require.Equal(t, `data: {"stream":{"channel":"o","scope":""},"payload_base64":"/w==","ephemeral":true}`+"\n\n", string(ephemeral))
 }
 

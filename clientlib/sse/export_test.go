@@ -2,15 +2,15 @@ package sse
 
 import "github.com/fanfare-io/fanfare/clientlib"
 
-// FrameBlock encodes a frame as a complete event, including its id.
-func FrameBlock(s clientlib.Stream, f *clientlib.Frame, json bool) []byte {
+// EncodeFrame encodes a frame as a complete event, including its id.
+func EncodeFrame(s clientlib.Stream, f *clientlib.Frame, json bool) []byte {
 	encoding := formatPlain
 	if json {
 		encoding = formatJSON
 	}
-	block := frameBlock(s, f, encoding)
+	encoded := encodeFrame(s, f, encoding)
 	if f.Ephemeral {
-		return block
+		return encoded
 	}
-	return insertID(block, []streamProgress{{position: f.Position}})
+	return insertID(encoded, []streamProgress{{position: f.Position}})
 }

@@ -248,7 +248,7 @@ func (p *pageBuilder) handle(event clientlib.Event) (complete bool) {
 		if e.Reason != clientlib.EphemeralMaybeMissed {
 			p.page.resumesInClosedStream = !e.ResumeAfter.IsZero() && r.closedAt(e.Head)
 			p.expectsClosedEvent = p.page.resumesInClosedStream
-			p.add(newControlEntry(kindGap, e.ResumeAfter, gapBlock(r.stream, e)))
+			p.add(newControlEntry(kindGap, e.ResumeAfter, encodeGap(r.stream, e)))
 		}
 	case *clientlib.Closed:
 		p.add(newClosedEntry(r.stream, e))

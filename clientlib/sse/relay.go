@@ -207,7 +207,7 @@ func (r *relay) handleGapLocked(g *clientlib.Gap) {
 		return
 	}
 	r.caughtUp = false
-	r.addLocked(newControlEntry(kindGap, g.ResumeAfter, gapBlock(r.stream, g)))
+	r.addLocked(newControlEntry(kindGap, g.ResumeAfter, encodeGap(r.stream, g)))
 	r.startSegmentLocked(g.ResumeAfter, g.Head)
 }
 
@@ -231,7 +231,7 @@ func (r *relay) setListeningLocked(listening bool) {
 	}
 	r.listening = listening
 	if r.ring.end > 0 || !listening {
-		r.addLocked(newControlEntry(kindStatus, r.position, statusBlock(r.stream, listening)))
+		r.addLocked(newControlEntry(kindStatus, r.position, encodeStatus(r.stream, listening)))
 	}
 }
 

@@ -38,9 +38,9 @@ type entry struct {
 	position clientlib.Position
 	// frame is nil for control events.
 	frame *clientlib.Frame
-	// blocks holds the encoded event in each requested format.
-	blocks [numFormats][]byte
-	size   int
+	// encoded holds the event's bytes in each requested format.
+	encoded [numFormats][]byte
+	size    int
 	// refs is the number of connections that are writing this entry to a client. It is
 	// tracked only for entries too large for a normal write batch. budget.mu guards it.
 	refs int
@@ -67,8 +67,8 @@ func newEntry(stream clientlib.Stream, f *clientlib.Frame, position clientlib.Po
 }
 
 // newControlEntry returns an entry for a control event, which is the same in all formats.
-func newControlEntry(k entryKind, position clientlib.Position, block []byte) *entry {
-	return &entry{kind: k, position: position, blocks: [numFormats][]byte{block, block}, size: entryOverhead + len(block)}
+func newControlEntry(k entryKind, position clientlib.Position, encoded []byte) *entry {
+	return &entry{kind: k, position: position, encoded: [numFormats][]byte{encoded, encoded}, size: entryOverhead + len(encoded)}
 }
 
 func newClosedEntry(stream clientlib.Stream, closed *clientlib.Closed) *entry {
@@ -76,18 +76,18 @@ func newClosedEntry(stream clientlib.Stream, closed *clientlib.Closed) *entry {
 	if closed.Sealed {
 		kind = kindSealed
 	}
-	return newControlEntry(kind, closed.Last, closedBlock(stream, closed))
+	return newControlEntry(kind, closed.Last, encodeClosed(stream, closed))
 }
 
 // encode encodes the entry in the given format, unless it already has that format. It
 // returns the number of bytes by which the entry grew.
 func (e *entry) encode(stream clientlib.Stream, encoding format) int {
-	if e.frame == nil || e.blocks[encoding] != nil {
+	if e.frame == nil || e.encoded[encoding] != nil {
 		return 0
 	}
-	e.blocks[encoding] = frameBlock(stream, e.frame, encoding)
-	e.size += len(e.blocks[encoding])
-	return len(e.blocks[encoding])
+	e.encoded[encoding] = encodeFrame(stream, e.frame, encoding)
+	e.size += len(e.encoded[encoding])
+	return len(e.encoded[encoding])
 }
 
 func (e *entry) isEphemeral() bool { return e.kind == kindEphemeral || e.kind == kindEphemeralGap }
