@@ -61,7 +61,7 @@ func (c *call) end() {
 	}
 }
 
-// retire rejects new calls and cancels the streaming calls. Unary calls may closeAsync
+// retire rejects new calls and cancels the streaming calls. Unary calls may finish
 // unless force is set. retire does not wait for calls to end. It may be called again with
 // force set to cancel the remaining unary calls.
 func (r *route) retire(cause error, force bool) {
