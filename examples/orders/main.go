@@ -38,7 +38,7 @@ func main() {
 	flag.StringVar(&cfg.database, "database", "", "PostgreSQL URL (env FANFARE_STORE)")
 	flag.StringVar(&cfg.binary, "fanfare", "bin/fanfare", "path to the fanfare binary")
 	flag.IntVar(&cfg.port, "port", 7490, "port of the dashboard on 127.0.0.1")
-	flag.DurationVar(&cfg.interval, "interval", 700*time.Millisecond, "time between simulated changes; 0 disables the simulation")
+	flag.DurationVar(&cfg.interval, "interval", 700*time.Millisecond, "time between simulated changes; 0 creates only the initial orders")
 	flag.Parse()
 	if cfg.database = cmp.Or(cfg.database, os.Getenv("FANFARE_STORE")); cfg.database == "" {
 		log.Fatal("--database or FANFARE_STORE is required")
@@ -86,9 +86,7 @@ func run(ctx context.Context, cfg config, out io.Writer) error {
 		}
 		group.Go(func() error { return launch.ServeHTTP(ctx, lis, newHandler(pool, fanfareURL)) })
 		fmt.Fprintf(out, "The dashboard is at %s\nPress Ctrl-C to stop.\n", pageURL)
-		if cfg.interval > 0 {
-			simulate(ctx, pool, cfg.interval)
-		}
+		simulate(ctx, pool, cfg.interval)
 		return nil
 	})
 	return group.Wait()

@@ -8,7 +8,6 @@ import (
 	"regexp"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -27,7 +26,7 @@ type postgresMain struct{ m *testing.M }
 func (p postgresMain) Run() int { return pgtest.Run(p.m) }
 
 func TestDashboard_MatchesTable(t *testing.T) {
-	cfg := config{database: pgtest.NewDatabase(t), binary: testenv.Build(t, "cmd/fanfare"), interval: time.Hour}
+	cfg := config{database: pgtest.NewDatabase(t), binary: testenv.Build(t, "cmd/fanfare"), interval: 0}
 	var out testenv.Logs
 	var wg sync.WaitGroup
 	wg.Go(func() { assert.NoError(t, run(t.Context(), cfg, &out)) })

@@ -25,12 +25,16 @@ var shopSteps = []string{
 const initialRounds = 12
 
 // simulate cycles through shopSteps, one statement per interval, until ctx is canceled.
+// If interval is not positive, it returns after the initial rounds.
 func simulate(ctx context.Context, pool *pgxpool.Pool, interval time.Duration) {
 	for i := 0; ctx.Err() == nil; i++ {
 		if _, err := pool.Exec(ctx, shopSteps[i%len(shopSteps)]); err != nil && ctx.Err() == nil {
 			log.Printf("change orders: %v", err)
 		}
 		if i+1 >= initialRounds*len(shopSteps) {
+			if interval <= 0 {
+				return
+			}
 			select {
 			case <-time.After(interval):
 			case <-ctx.Done():
