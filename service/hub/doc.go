@@ -93,7 +93,7 @@
 //	active    frames of one stream epoch are being appended
 //	sealed    subscriptions end at the head, and new subscriptions are still allowed
 //	closing   a read found that the epoch ended; the close is not announced yet
-//	draining  the epoch was replaced; its remaining rows are being read
+//	draining  the epoch was replaced; its remaining frames are being read
 //	closed    subscriptions get the remaining frames, Closed and io.EOF
 //	diverged  subscriptions get the remaining frames and a Gap, then move on
 //	          to the next tail

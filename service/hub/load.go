@@ -234,9 +234,10 @@ func (s *stream) beginRefresh(session backlog.ListenSession, maxBytes int) (stre
 	return streamLoad{stream: s, snapshot: s.snapshotLocked(), request: s.loadRequestLocked(nil, maxBytes)}, true
 }
 
-// loadRequestLocked builds a request for the frames after the tail's head and the
-// sequences to look up. It also requests older frames if the subscriptions in starts need
-// them and the tail has capacity.
+// loadRequestLocked builds a request for the frames after the tail's head. It includes older
+// frames if the subscriptions in starts need them and the tail has capacity. It also asks
+// for the stored positions of some sequence numbers, such as the head and each
+// subscription's resume point, so that the hub can check their epochs.
 func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog.LoadRequest {
 	r := backlog.LoadRequest{Stream: s.name, MaxBytes: min(maxBytes, s.hub.cfg.TailBytes)}
 	if t := s.current; t == nil {

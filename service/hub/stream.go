@@ -128,7 +128,7 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arriva
 }
 
 // finishingTailLocked returns the tail of an ended stream epoch if that tail is still
-// closing (waiting for the close announcement) or draining (reading its remaining rows).
+// closing (waiting for the close announcement) or draining (reading its remaining frames).
 // Otherwise it returns nil.
 func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
 	for _, t := range s.formerTails {
@@ -599,7 +599,7 @@ func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, 
 }
 
 // retireTailLocked ends a tail whose stream epoch was replaced. If the tail has readers, it
-// first drains: its remaining rows are read from the store and delivered. Ephemeral
+// first drains: its remaining frames are read from the store and delivered. Ephemeral
 // frames may belong among those rows, so draining waits for the close announcement
 // unless an outage was reported.
 func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks) {

@@ -25,7 +25,7 @@ func (e *entry) bytes() int { return len(e.frame[0]) }
 type tailEnd uint8
 
 const (
-	// endedClosed means that the stream was closed after the tail's head.
+	// endedClosed means that the stream was closed, and head is its final position.
 	endedClosed tailEnd = iota + 1
 	// endedDiverged means that the frames in the store no longer follow on from the tail's
 	// head, because commits were lost or the stream was replaced. Subscriptions move to the
@@ -89,7 +89,7 @@ type tail struct {
 	draining bool
 	// closesWhenDrained is true if the epoch was replaced while the hub was receiving
 	// announcements. In that case the close announcement is probably in transit, so
-	// subscriptions get Closed instead of a Gap after the remaining rows.
+	// subscriptions get Closed instead of a Gap after the remaining frames.
 	closesWhenDrained bool
 	// epochMissedAt is when a read first showed that an entire stream epoch began and ended,
 	// unannounced, while this tail was waiting.
