@@ -11,7 +11,7 @@ import (
 )
 
 // An authenticated event stream shares an HTTP/2 connection with unauthenticated requests
-// whose responses are not read. Half of those requests start before the event stream.
+// whose responses are not read. Some of those requests start before the event stream.
 func TestMeteredRequest_EvictionKeepsConnectionOpen(t *testing.T) {
 	t.Parallel()
 	for name, path := range map[string]string{"small response": "/livez", "large response": "/openapi.json"} {
@@ -30,7 +30,7 @@ func TestMeteredRequest_EvictionKeepsConnectionOpen(t *testing.T) {
 				events := openEventStream(t, client, f.url+"/v1/streams/c/room-1", withToken(f.readerToken))
 				fillHalfOfLimit()
 				f.awaitLog(t, "limit=http_anonymous_memory")
-				fillHalfOfLimit() // evicts the rest of the first group
+				fillHalfOfLimit() // evicts the remaining requests that started before the event stream
 				synctest.Wait()
 
 				_, err := io.ReadAll(responses[0].Body)

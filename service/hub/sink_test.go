@@ -358,8 +358,8 @@ func TestOutage_GapSurvivesFrameEviction(t *testing.T) {
 	})
 }
 
-// The hub holds no current frames for a closed stream. The Gap for an outage must therefore
-// report the positions from before the close, as the Subscribed notice does.
+// On a closed stream, the Gap for an outage must report the stream's last head and an empty
+// backlog, as the Subscribed notice does.
 func TestOutage_OnClosedStream(t *testing.T) {
 	requireGapMatchesSubscribed := func(t *testing.T, s *subscriber, g Gap) {
 		t.Helper()
