@@ -78,7 +78,7 @@ type ack struct {
 
 // sendAcks is the call's sendLoop. It returns once the pipeline has stopped accepting
 // requests and has acknowledged every request that it accepted.
-func (p *publishPipeline) sendAcks(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
+func (p *publishPipeline) sendAcks(ctx context.Context, w *responseSender, closeCtx context.Context) error {
 	// Requests that arrive while the call is closing are neither published nor
 	// acknowledged.
 	receiveResult := make(chan error, 1)
@@ -225,13 +225,13 @@ func (p *publishPipeline) stopAdmitting() int {
 	return p.admitted
 }
 
-// errCallEnded is returned by ackWriter.send after the handler has returned.
+// errCallEnded is returned by responseSender.send after the handler has returned.
 var errCallEnded = errors.New("the call has ended")
 
-// ackWriter sends the responses of one PublishStream or Work call. The send loop calls the
+// responseSender sends the responses of one PublishStream or Work call. The send loop calls the
 // send method, which may block. Meanwhile, the RPC handler's goroutine checks how long the
 // send has been blocked, and may end the call at any time.
-type ackWriter struct {
+type responseSender struct {
 	stream  grpc.ServerStream
 	tracker *grpcsend.Tracker
 	// out is reused for every message.
@@ -246,7 +246,7 @@ type ackWriter struct {
 
 // send sends a message. If the client has stopped reading, send blocks until the client
 // reads again or the call ends.
-func (w *ackWriter) send(message proto.Message) error {
+func (w *responseSender) send(message proto.Message) error {
 	w.mu.Lock()
 	if w.ended {
 		w.mu.Unlock()
@@ -266,7 +266,7 @@ func (w *ackWriter) send(message proto.Message) error {
 }
 
 // blockedFor returns how long the current send has been running, or 0 if there is none.
-func (w *ackWriter) blockedFor() time.Duration {
+func (w *responseSender) blockedFor() time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.sendStart.IsZero() {
@@ -275,7 +275,7 @@ func (w *ackWriter) blockedFor() time.Duration {
 	return time.Since(w.sendStart)
 }
 
-func (w *ackWriter) end() {
+func (w *responseSender) end() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.ended = true
@@ -284,7 +284,7 @@ func (w *ackWriter) end() {
 // sendLoop sends all responses of a call and returns its final status. When closeCtx is
 // canceled, the loop should finish its outstanding work and return closeCause(closeCtx).
 // When ctx, the parent of closeCtx, is canceled, the loop must return immediately.
-type sendLoop func(ctx context.Context, w *ackWriter, closeCtx context.Context) error
+type sendLoop func(ctx context.Context, w *responseSender, closeCtx context.Context) error
 
 // closeCause returns the status with which the server is closing the call, or nil if the
 // server has not asked it to close.
@@ -301,7 +301,7 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, timeoutErr
 	if err != nil {
 		return err
 	}
-	w := &ackWriter{stream: stream, tracker: grpcsend.NewTracker(conn)}
+	w := &responseSender{stream: stream, tracker: grpcsend.NewTracker(conn)}
 	defer s.releaseCall(stream.Context(), w.tracker)
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
@@ -318,7 +318,7 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, timeoutErr
 
 // superviseSendLoop waits for the loop's result and enforces the write timeout. It calls
 // requestClose when the call reaches MaxStreamAge, its token expires or the server drains.
-func (s *Server) superviseSendLoop(w *ackWriter, done <-chan error, requestClose context.CancelCauseFunc, timeoutErr error) error {
+func (s *Server) superviseSendLoop(w *responseSender, done <-chan error, requestClose context.CancelCauseFunc, timeoutErr error) error {
 	timeout := s.cfg.WriteTimeout
 	stallTimer := time.NewTimer(timeout)
 	defer stallTimer.Stop()

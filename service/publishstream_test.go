@@ -313,11 +313,11 @@ func runOnStalledStream(ctx context.Context, s *Server, loop sendLoop) error {
 	return s.runSendLoop(&stalledStream{ctx: ctx}, loop, unreadAcksError())
 }
 
-func sendOnce(_ context.Context, w *ackWriter, _ context.Context) error {
+func sendOnce(_ context.Context, w *responseSender, _ context.Context) error {
 	return w.send(&fanfarev1.PublishStreamResponse{})
 }
 
-func waitForCancel(ctx context.Context, _ *ackWriter, _ context.Context) error {
+func waitForCancel(ctx context.Context, _ *responseSender, _ context.Context) error {
 	<-ctx.Done()
 	return toRPCError(ctx.Err())
 }
@@ -358,20 +358,20 @@ func TestSendLoop_BlockedSendDoesNotDelayDrain(t *testing.T) {
 	})
 }
 
-func TestAckWriter_SendAfterHandlerReturned(t *testing.T) {
+func TestResponseSender_SendAfterHandlerReturned(t *testing.T) {
 	t.Parallel()
-	w := &ackWriter{stream: &stalledStream{ctx: t.Context()}}
+	w := &responseSender{stream: &stalledStream{ctx: t.Context()}}
 	w.end()
 	require.ErrorIs(t, w.send(&fanfarev1.PublishStreamResponse{}), errCallEnded)
 }
 
 func TestSendLoop_RecoversPanic(t *testing.T) {
 	t.Parallel()
-	err := runOnStalledStream(t.Context(), testServer(nil), func(context.Context, *ackWriter, context.Context) error { panic("a bug") })
+	err := runOnStalledStream(t.Context(), testServer(nil), func(context.Context, *responseSender, context.Context) error { panic("a bug") })
 	requireReason(t, err, "INTERNAL")
 }
 
-func waitForClosing(_ context.Context, _ *ackWriter, closeCtx context.Context) error {
+func waitForClosing(_ context.Context, _ *responseSender, closeCtx context.Context) error {
 	<-closeCtx.Done()
 	return context.Cause(closeCtx)
 }

@@ -241,9 +241,9 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 		var mu sync.Mutex // guards running and peak
 		var running, peak int
 		loops := []sendLoop{
-			func(context.Context, *ackWriter, context.Context) error { return nil },
-			func(context.Context, *ackWriter, context.Context) error { return io.ErrUnexpectedEOF },
-			func(context.Context, *ackWriter, context.Context) error { panic("a bug") },
+			func(context.Context, *responseSender, context.Context) error { return nil },
+			func(context.Context, *responseSender, context.Context) error { return io.ErrUnexpectedEOF },
+			func(context.Context, *responseSender, context.Context) error { panic("a bug") },
 			waitForClosing,
 			sendOnce, // blocked until the write timeout
 			waitForCancel,
@@ -251,7 +251,7 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 		call := func(loop sendLoop) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 45*time.Second)
 			defer cancel()
-			return runOnStalledStream(ctx, s, func(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
+			return runOnStalledStream(ctx, s, func(ctx context.Context, w *responseSender, closeCtx context.Context) error {
 				mu.Lock()
 				running++
 				peak = max(peak, running)

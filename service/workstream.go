@@ -41,7 +41,7 @@ func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
 type workCall struct {
 	server *Server
 	stream fanfarev1.WorkService_WorkServer
-	writer *ackWriter
+	sender *responseSender
 
 	// requests is closed after receiveErr is set. receiveErr is io.EOF if the client has
 	// finished sending.
@@ -63,8 +63,8 @@ type workCall struct {
 // run sends the call's responses and returns its final status. When closeCtx is canceled,
 // run stops accepting requests, answers the pending requests and returns. When ctx is
 // canceled, it returns immediately.
-func (c *workCall) run(ctx context.Context, w *ackWriter, closeCtx context.Context) error {
-	c.writer = w
+func (c *workCall) run(ctx context.Context, w *responseSender, closeCtx context.Context) error {
+	c.sender = w
 	c.server.goroutines.Go(func() {
 		defer close(c.requests)
 		c.receiveErr = catchPanic(func() error { return c.receive(closeCtx) })
@@ -124,7 +124,7 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 		case <-c.claimsReady:
 			err = c.sendClaims(ctx)
 		case <-c.heartbeatDue:
-			err = c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Heartbeat{Heartbeat: &fanfarev1.WorkHeartbeat{}}})
+			err = c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Heartbeat{Heartbeat: &fanfarev1.WorkHeartbeat{}}})
 		case <-ctx.Done():
 		}
 	}
@@ -168,7 +168,7 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 	}
 	c.group, c.lease, c.sub, c.claimsReady = group, lease, sub, sub.Ready()
 	c.heartbeatDue = time.Tick(c.server.cfg.Heartbeat)
-	return c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
+	return c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Started{Started: &fanfarev1.WorkStarted{
 		Lease:        durationpb.New(lease),
 		PollInterval: durationpb.New(sub.PollInterval()),
 	}}})
@@ -198,7 +198,7 @@ func (c *workCall) submit(ctx context.Context, requestID uint64, update backlog.
 
 func (c *workCall) sendResult(result *fanfarev1.WorkResult) error {
 	c.pending--
-	return c.writer.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: result}})
+	return c.sender.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: result}})
 }
 
 func (c *workCall) sendClaims(ctx context.Context) error {
@@ -215,7 +215,7 @@ func (c *workCall) sendClaims(ctx context.Context) error {
 		default:
 			return nil
 		}
-		if err := c.writer.send(response); err != nil {
+		if err := c.sender.send(response); err != nil {
 			if claim != nil {
 				c.sub.Release(claim)
 			}

@@ -304,22 +304,22 @@ func TestEphemeral_EvictionDoesNotEndLaterSubscribers(t *testing.T) {
 		fx.publishMany(orders, 3, 2)
 		fx.bus.resync()
 		earlierSub.readFrames(2) // read from the store before their announcements
-		pausedSub, readingSub, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
-		for _, s := range []*subscriber{pausedSub, readingSub, stalledSub} {
+		noticeOnlySub, readingSub, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+		for _, s := range []*subscriber{noticeOnlySub, readingSub, stalledSub} {
 			s.expectCaughtUp()
 		}
 		fx.publishMany(orders, 5, 1)
 		fx.bus.resync()
 		readingSub.readUntil("a Gap notice", func() bool { return readingSub.gapCount() == 1 })
-		d, ok, err := pausedSub.sub.TryNotice()
+		d, ok, err := noticeOnlySub.sub.TryNotice()
 		require.NoError(t, err)
 		require.True(t, ok)
-		require.NoError(t, pausedSub.record(d))
-		require.Equal(t, 1, pausedSub.gapCount())
-		expectNoNotice(t, pausedSub.sub)
+		require.NoError(t, noticeOnlySub.record(d))
+		require.Equal(t, 1, noticeOnlySub.gapCount())
+		expectNoNotice(t, noticeOnlySub.sub)
 		fx.bus.release(false /* shuffled */)
-		expectNoNotice(t, pausedSub.sub)
-		for _, s := range []*subscriber{pausedSub, readingSub} {
+		expectNoNotice(t, noticeOnlySub.sub)
+		for _, s := range []*subscriber{noticeOnlySub, readingSub} {
 			expectPayloads(t, s.readFrames(1), durablePayloads(5, 1))
 			s.expectIdle()
 		}
@@ -330,9 +330,9 @@ func TestEphemeral_EvictionDoesNotEndLaterSubscribers(t *testing.T) {
 		require.ErrorIs(t, err, ErrSlowSubscriber)
 		// The next ephemeral frames are published after the two remaining subscriptions started,
 		// so evicting these frames must end both subscriptions.
-		expectNoNotice(t, pausedSub.sub)
+		expectNoNotice(t, noticeOnlySub.sub)
 		fx.publishEphemerals(orders, 8, 8)
-		for _, s := range []*subscriber{pausedSub, readingSub} {
+		for _, s := range []*subscriber{noticeOnlySub, readingSub} {
 			_, _, err := s.sub.TryNotice()
 			require.ErrorIs(t, err, ErrSlowSubscriber)
 		}

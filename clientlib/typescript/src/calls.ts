@@ -10,7 +10,7 @@ import { onAbort } from './signals.js';
 const idleGraceMs = 1_000;
 
 /** Appended to the error message when a call times out without any response. */
-export const streamLimitHint = "the connection may have reached a proxy's limit on concurrent HTTP/2 streams; allow at least 100";
+export const http2StreamLimitHint = "the connection may have reached a proxy's limit on concurrent HTTP/2 streams; allow at least 100";
 
 /** The serializer for requests, which are already encoded. */
 const passThrough = (bytes: Buffer): Buffer => bytes;
@@ -106,7 +106,7 @@ async function* readResponses<T>(call: ClientReadableStream<T>, signal: AbortSig
   call.on('error', () => {});
   const removeAbortListener = onAbort(signal, cancel);
   let timedOut = false;
-  let hint = `; ${streamLimitHint}`;
+  let hint = `; ${http2StreamLimitHint}`;
   try {
     const responses = call[Symbol.asyncIterator]() as AsyncIterator<T>;
     for (let first = true; ; first = false) {

@@ -2,7 +2,7 @@ import { create, type DescMessage, type DescMethodUnary, type MessageInitShape, 
 import { credentials as grpcCredentials, type ChannelCredentials, type ChannelOptions } from '@grpc/grpc-js';
 
 import { AuthState, TokenCache, type TokenSource } from './auth.js';
-import { callBidiStreaming, callServerStreaming, callUnary, encode, streamLimitHint, type CallOptions } from './calls.js';
+import { callBidiStreaming, callServerStreaming, callUnary, encode, http2StreamLimitHint, type CallOptions } from './calls.js';
 import { toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
 import { FanfareService, SubscribeRequestSchema, type FrameInput as WireFrameInput } from './gen/fanfare/v1/fanfare_pb.js';
@@ -258,7 +258,7 @@ export class Client {
    * Runs a group's tasks. A task may run more than once. Handlers keep running while the
    * worker reconnects.
    *
-   * Aborting `options.signal` stops the worker gracefully. Calling {@link close} instead
+   * Aborting `options.signal` stops the worker gracefully. In contrast, {@link close}
    * aborts the handlers and lets their leases expire. The promise resolves in both cases. It
    * rejects on invalid options or a permanent error, such as `PERMISSION_DENIED`.
    */
@@ -311,7 +311,7 @@ export class Client {
         const error = this.#recordFailure(group, replica, thrown, affinity);
         const canceled = options.signal?.aborted || this.#closed.signal.aborted;
         const timedOut = error.code === 'DEADLINE_EXCEEDED' || (error.code === 'CANCELLED' && signal.aborted && !canceled);
-        throw timedOut && group.subscriptions > 0 ? new FanfareError(error.code, `${error.message}; ${streamLimitHint}`, { cause: error }) : error;
+        throw timedOut && group.subscriptions > 0 ? new FanfareError(error.code, `${error.message}; ${http2StreamLimitHint}`, { cause: error }) : error;
       });
     };
     return withRetries(attempt, {
