@@ -47,7 +47,7 @@ type Handler struct {
 	// drained is closed when conns becomes empty. It is nil if there are no waiters.
 	drained chan struct{}
 
-	// evictMu ensures that only one goroutine at a time evicts cached events in evictRings.
+	// evictMu ensures that only one goroutine at a time runs evictCachedEvents.
 	evictMu sync.Mutex
 
 	drainStarted atomic.Bool

@@ -102,7 +102,7 @@ func (r *relay) run(ctx context.Context) {
 		}
 		r.handle(e)
 		r.wake()
-		r.handler.evictRings()
+		r.handler.evictCachedEvents()
 		if closed, ok := e.(*clientlib.Closed); ok && closed.Sealed {
 			<-ctx.Done()
 			r.end(ctx, io.EOF)
@@ -262,7 +262,7 @@ func (r *relay) clear() int64 {
 // enableFormat encodes cached and future entries in the given format.
 func (r *relay) enableFormat(encoding format) {
 	if r.addFormat(encoding) {
-		r.handler.evictRings()
+		r.handler.evictCachedEvents()
 	}
 }
 
@@ -408,10 +408,10 @@ func (h *Handler) retire(r *relay) (unused bool) {
 	return r.refs == 0
 }
 
-// evictRings enforces MaxRelayBytes by clearing the least recently updated rings. It
+// evictCachedEvents enforces MaxRelayBytes by clearing the least recently updated rings. It
 // continues until usage is at most 7/8 of the limit, so that the next event does not
 // trigger another eviction.
-func (h *Handler) evictRings() {
+func (h *Handler) evictCachedEvents() {
 	limit := int64(h.config.MaxRelayBytes)
 	if h.relayBytes.Load() <= limit || !h.evictMu.TryLock() {
 		return

@@ -174,12 +174,12 @@ func (h *heldQueue) capOutageCount(count uint64) uint64 {
 	return count
 }
 
-// reconcileHeldLocked processes the held announcements after a read. If a frame was
+// reconcileHeldAnnouncementsLocked processes the held announcements after a read. If a frame was
 // announced before the read started (as recorded in snap) and the read did not find it,
 // the frame does not exist. Later announcements are handled as if they had just arrived.
 // Each ephemeral frame goes to the tail of its stream epoch. Ephemeral frames and outages
 // are passed on to subscribers in the order in which they occurred.
-func (s *stream) reconcileHeldLocked(snap readSnapshot, loaded backlog.Loaded, origin uint64, hooks *wakeHooks) {
+func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.lossUnreported {
 		s.held.lossUnreported, s.hasEphemerals = false, true
 		s.reportOutageToAllLocked(hooks)

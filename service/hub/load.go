@@ -338,7 +338,7 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	s.lastUsed = time.Now()
 	s.resolveStartsLocked(load.starts, loaded, session.ID, hooks)
 	s.endOverdueTailsLocked(session.ID, hooks)
-	s.reconcileHeldLocked(load.snapshot, loaded, s.hub.origin.Load(), hooks)
+	s.reconcileHeldAnnouncementsLocked(load.snapshot, loaded, s.hub.origin.Load(), hooks)
 	s.completeDeferredStartsLocked(hooks)
 	if len(s.pending) > 0 {
 		s.queueLoadLocked()
