@@ -434,5 +434,5 @@ func (r *recording) finish() {
 	}
 	r.cancel()
 	assert.NoError(t, r.followerGroup.Wait())
-	servicetest.Check(t, r.Run(), servicetest.Gapless)
+	servicetest.Check(t, r.History(), servicetest.Gapless)
 }

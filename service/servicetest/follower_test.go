@@ -75,7 +75,7 @@ func TestFollower_Stall(t *testing.T) {
 	require.LessOrEqual(t, responses()-before, 1, "a stalled follower must read at most one more response")
 	resumeSecond()
 	require.NoError(t, stalledFollower.AwaitFinalFrame(ctx, lastFrame))
-	Check(t, fx.recorder.Run(), Gapless)
+	Check(t, fx.recorder.History(), Gapless)
 }
 
 func TestFollower_ResubscribeAfterClose(t *testing.T) {
@@ -89,6 +89,6 @@ func TestFollower_ResubscribeAfterClose(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, awaitClosed(ctx))
 	require.NoError(t, f.AwaitFinalFrame(ctx, fx.publish("second epoch")))
-	require.NotEmpty(t, Gapless.Validate(fx.recorder.Run()), "the epoch change must cause a gap")
-	Check(t, fx.recorder.Run(), GaplessExcept(func(s backlog.StreamName) bool { return s == testStream }))
+	require.NotEmpty(t, Gapless.Validate(fx.recorder.History()), "the epoch change must cause a gap")
+	Check(t, fx.recorder.History(), GaplessExcept(func(s backlog.StreamName) bool { return s == testStream }))
 }

@@ -280,8 +280,8 @@ func (r *Recorder) RecordIsolationWindow(w IsolationWindow) {
 	r.windows = append(r.windows, w)
 }
 
-// Run returns the recorded history. Stop all publishers and subscribers first.
-func (r *Recorder) Run() Run {
+// History returns everything recorded during the run. Stop all publishers and subscribers first.
+func (r *Recorder) History() Run {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	run := Run{Seals: maps.Clone(r.seals), ListenerSamples: r.listenerSamples, IsolationWindows: r.windows, Memory: r.memory}

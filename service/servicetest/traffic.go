@@ -161,7 +161,7 @@ func (tr *Traffic) Finish() {
 	cancel()
 	assert.NoError(tr.t, tr.followerGroup.Wait())
 	assert.Positive(tr.t, tr.Acknowledged())
-	Check(tr.t, tr.recorder.Run(), Gapless)
+	Check(tr.t, tr.recorder.History(), Gapless)
 }
 
 // deliverFinalFrame publishes the final frame of stream i and waits until the stream's

@@ -47,7 +47,7 @@ func TestStreamChaos(t *testing.T) {
 		c.runRound(i, round)
 	}
 	c.finish()
-	run := c.recorder.Run()
+	run := c.recorder.History()
 	results := servicetest.Validate(run, servicetest.GaplessExcept(mayHaveGaps))
 	c.printReport(run, results)
 	servicetest.Report(t, results)

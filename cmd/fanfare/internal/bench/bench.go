@@ -201,10 +201,10 @@ type Run struct {
 // own.
 func (r *Run) External() bool { return r.Server != "" }
 
-// checkSQLReference reports whether the PostgreSQL-based reference implementations can run,
+// canRunSQLBaseline reports whether the PostgreSQL-based reference implementations can run,
 // which requires both --reference and --database. If only --database is missing, it also
 // tells the user how to include these implementations.
-func (r *Run) checkSQLReference() bool {
+func (r *Run) canRunSQLBaseline() bool {
 	if r.Reference != "" && r.Database == "" {
 		r.Notef("%s: the reference implementations require PostgreSQL; pass --database to include them", r.Scenario)
 	}

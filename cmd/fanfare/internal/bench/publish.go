@@ -139,7 +139,7 @@ func measurePublishRounds(ctx context.Context, r *Run, withBatch bool) (*Results
 		return nil, err
 	}
 	variants := []Variant[publishResult]{{Name: Fanfare, Measure: func(ctx context.Context) (publishResult, error) { return p.run(ctx, r.Time) }}}
-	if r.checkSQLReference() {
+	if r.canRunSQLBaseline() {
 		variants = append(variants, r.publishReferenceVariant(notifyReference, "row-notify"))
 		if withBatch {
 			variants = append(variants, r.publishReferenceVariant(batchReference, "rows"))

@@ -65,7 +65,7 @@ func runReplay(ctx context.Context, r *Run) error {
 		}
 		return best, nil
 	}}}
-	if r.checkSQLReference() {
+	if r.canRunSQLBaseline() {
 		variants = append(variants, Variant[replayResult]{sqlBaselineLabel, func(ctx context.Context) (best replayResult, err error) {
 			scope := strconv.Itoa(referenceRound * replaysPerRound)
 			referenceRound++
