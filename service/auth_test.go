@@ -784,12 +784,12 @@ func TestReauthenticate_Backpressure(t *testing.T) {
 		fx := newTokenFixture(t, "chat")
 		s := fx.startSession(newConn())
 		token := signToken(t, subscribeGrant("alice", "chat"))
-		const tokens = 3 * maxControlWeight
+		const tokens = 3 * maxControlQueueSize
 		for range tokens {
 			s.authenticate(token)
 		}
 		synctest.Wait()
-		require.LessOrEqual(t, tokens-len(s.requests), maxControlWeight+2*grpcsend.MaxInFlight)
+		require.LessOrEqual(t, tokens-len(s.requests), maxControlQueueSize+2*grpcsend.MaxInFlight)
 		require.Len(t, s.readAll(), tokens)
 	})
 }

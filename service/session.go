@@ -24,9 +24,9 @@ const (
 	// fits in grpcsend.MaxSuffixBytes. If a frame is for more subscriptions than this, it
 	// is repeated in several responses.
 	maxIDsPerMessage = 1024
-	// maxControlWeight limits the size of the session.control queue, as measured by
+	// maxControlQueueSize limits the size of the session.control queue, as measured by
 	// responseWeight. At the limit, the session stops reading requests.
-	maxControlWeight = 1024
+	maxControlQueueSize = 1024
 )
 
 // session holds the state of a Session call, which carries many subscriptions. Each
@@ -48,10 +48,10 @@ type session struct {
 	members shrinkingMap[uint32, *member]
 	// joinable holds, for each stream, the group that other groups may merge into.
 	joinable shrinkingMap[backlog.StreamName, *subscriptionGroup]
-	// control holds the control responses that are waiting to be sent. controlWeight is
+	// control holds the control responses that are waiting to be sent. controlQueueSize is
 	// the sum of their weights; see responseWeight.
-	control       []*fanfarev1.SessionResponse
-	controlWeight int
+	control          []*fanfarev1.SessionResponse
+	controlQueueSize int
 	// current is the delivery that has been fetched from the hub but not yet sent. If
 	// there is no such delivery, current.group is nil.
 	current groupDelivery
@@ -169,7 +169,7 @@ func (s *session) awaitControlCapacity(ctx context.Context) error {
 func (s *session) controlQueueFull() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.controlWeight >= maxControlWeight
+	return s.controlQueueSize >= maxControlQueueSize
 }
 
 // prepareNextLocked chooses the next message to send. It discards its previous choice
@@ -261,7 +261,7 @@ func (s *session) shouldSendStatusLocked(status hub.Status) bool {
 func (s *session) onSentLocked() bool {
 	switch s.pendingKind {
 	case kindControl:
-		s.controlWeight -= responseWeight(s.control[0])
+		s.controlQueueSize -= responseWeight(s.control[0])
 		s.control[0] = nil
 		if s.control = s.control[1:]; len(s.control) == 0 {
 			s.control = nil
@@ -327,7 +327,7 @@ func (s *session) finalStatus(err error) error {
 // queueControlLocked queues a response ahead of all frames. Consecutive Unsubscribed
 // responses are merged.
 func (s *session) queueControlLocked(response *fanfarev1.SessionResponse) {
-	s.controlWeight += responseWeight(response)
+	s.controlQueueSize += responseWeight(response)
 	if n := len(s.control); n > 0 && response.GetUnsubscribed() != nil {
 		last := s.control[n-1]
 		if last.GetUnsubscribed() != nil && len(last.GetSubscriptionIds()) < maxIDsPerMessage {

@@ -203,7 +203,7 @@ func TestSession_HalfClose(t *testing.T) {
 func TestSession_RequestBackpressure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const rounds = 4 * maxControlWeight
+		const rounds = 4 * maxControlQueueSize
 		fx := newFixture(t, func(c *Config) { c.WriteTimeout = time.Hour })
 		name := backlog.StreamName{Channel: "c"}
 		s := fx.startSession(newConn())
@@ -222,7 +222,7 @@ func TestSession_RequestBackpressure(t *testing.T) {
 		// The loop sent three requests for every two rounds. Requests that the server has
 		// not read are still in s.requests.
 		requestsRead := rounds*3/2 - len(s.requests)
-		require.LessOrEqual(t, requestsRead, 2*maxControlWeight, "the server must stop reading requests when its response queue is full")
+		require.LessOrEqual(t, requestsRead, 2*maxControlQueueSize, "the server must stop reading requests when its response queue is full")
 		acked := 0
 		for len(s.requests) > 0 || s.inFlight() > 0 {
 			for _, message := range s.stream.write(1) {

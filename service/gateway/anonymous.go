@@ -187,9 +187,9 @@ type clientConn struct {
 	authenticated, closed atomic.Bool
 	handshakePending      atomic.Bool   // true until the first Read of a TLS connection
 	done                  chan struct{} // closed by Close
-	// earlyRequests is the set of unauthenticated *meteredRequest values that count as part of
+	// unauthenticatedRequests is the set of *meteredRequest values that count as part of
 	// this connection while it is anonymous. They count individually once it authenticates.
-	earlyRequests sync.Map
+	unauthenticatedRequests sync.Map
 }
 
 // asClientConn returns the clientConn under conn, or nil if authentication is disabled.
@@ -309,7 +309,7 @@ func markAuthenticated(r *http.Request, caller limits.Caller) {
 	if c := asClientConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
 		c.listener.limiter.RemoveAuthenticated(c)
 		c.listener.remove(c)
-		for request := range c.earlyRequests.Range {
+		for request := range c.unauthenticatedRequests.Range {
 			request.(*meteredRequest).charge()
 		}
 	}

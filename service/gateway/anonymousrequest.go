@@ -53,7 +53,7 @@ func (m *meteredRequest) charge() {
 	if !m.charged && !m.finished {
 		// Store the request before checking the connection, so that a concurrent
 		// markAuthenticated cannot miss the request.
-		m.conn.earlyRequests.Store(m, nil)
+		m.conn.unauthenticatedRequests.Store(m, nil)
 		if m.charged = m.conn.authenticated.Load(); m.charged {
 			m.conn.listener.add(m)
 		}
@@ -66,7 +66,7 @@ func (m *meteredRequest) finish() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.finished = true
-	m.conn.earlyRequests.Delete(m)
+	m.conn.unauthenticatedRequests.Delete(m)
 	if m.charged {
 		m.conn.listener.remove(m)
 	}
