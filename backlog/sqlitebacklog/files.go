@@ -37,21 +37,21 @@ type files struct {
 type openedFile struct {
 	path string
 	info os.FileInfo
-	// advice is the remedy to report if the file goes missing.
-	advice string
+	// remedy tells the operator what to do if the file goes missing.
+	remedy string
 }
 
-func (f *files) add(path string, info os.FileInfo, advice string) {
+func (f *files) add(path string, info os.FileInfo, remedy string) {
 	// Windows loads a file's identity lazily, on the first comparison. Compare the file with
 	// itself to load the identity now, before the file can be replaced.
 	os.SameFile(info, info)
-	f.opened = append(f.opened, openedFile{path: path, info: info, advice: advice})
+	f.opened = append(f.opened, openedFile{path: path, info: info, remedy: remedy})
 }
 
 const (
-	databaseAdvice = "stop the server, restore the database and its WAL, and start it again; frames remain readable until the server stops"
-	walAdvice      = "stop the server gracefully, which checkpoints the open WAL into the database, and start it again; do not kill it"
-	lockAdvice     = "stop the server and start it again; do not remove the lock file while it runs"
+	missingDatabaseRemedy = "stop the server, restore the database and its WAL, and start it again; frames remain readable until the server stops"
+	missingWALRemedy      = "stop the server gracefully, which checkpoints the open WAL into the database, and start it again; do not kill it"
+	missingLockFileRemedy = "stop the server and start it again; do not remove the lock file while it runs"
 )
 
 // checkFiles fails if any of the store's files has been removed, moved or replaced,
@@ -80,7 +80,7 @@ func (s *Store) checkFiles() error {
 // recordReplacedFile records and logs that f was removed or replaced. If such an error has
 // already been recorded, it only returns the earlier error.
 func (s *Store) recordReplacedFile(f *openedFile) error {
-	replacedErr := fmt.Errorf("%q: %w; %s", f.path, errFileReplaced, f.advice)
+	replacedErr := fmt.Errorf("%q: %w; %s", f.path, errFileReplaced, f.remedy)
 	if s.files.replacedErr.CompareAndSwap(nil, &replacedErr) {
 		s.logger.Error("database file was removed or replaced; writes and readiness checks will fail",
 			"file", f.path, "error", replacedErr)
@@ -131,7 +131,7 @@ func (s *Store) lockDatabaseFile() error {
 		openDatabases.files = map[*Store]os.FileInfo{}
 	}
 	openDatabases.files[s] = info
-	s.files.add(s.path, info, databaseAdvice)
+	s.files.add(s.path, info, missingDatabaseRemedy)
 	s.header, err = readHeader(s.path, file)
 	return err
 }
@@ -176,7 +176,7 @@ func (s *Store) trackWAL() error {
 	if err != nil {
 		return fmt.Errorf("stat WAL of %q: %w", s.path, err)
 	}
-	s.files.add(s.path+walSuffix, info, walAdvice)
+	s.files.add(s.path+walSuffix, info, missingWALRemedy)
 	return s.checkFiles()
 }
 

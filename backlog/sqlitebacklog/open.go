@@ -115,7 +115,7 @@ func (s *Store) validateAndLockFile() (err error) {
 	if err := s.lockDatabaseFile(); err != nil {
 		return err
 	}
-	s.files.add(s.lock.Path(), info, lockAdvice)
+	s.files.add(s.lock.Path(), info, missingLockFileRemedy)
 	return nil
 }
 
