@@ -162,9 +162,9 @@ func (e *recentEpochs) add(streamEpoch uint64) {
 
 func (e *recentEpochs) has(streamEpoch uint64) bool { return slices.Contains(e.epochs[:], streamEpoch) }
 
-// capOutageCount limits count to the hub's outage count at the time the first held
-// ephemeral frame arrived. This keeps a later outage from being reported before that frame
-// is delivered.
+// capOutageCount returns how many of the hub's outages may be reported to subscribers now,
+// up to count. Outages that occurred after the oldest held ephemeral frame arrived are
+// excluded, because that frame must be delivered first.
 func (h *heldQueue) capOutageCount(count uint64) uint64 {
 	for i := range h.list {
 		if a := &h.list[i]; a.ephemeralFrame != nil {
@@ -204,9 +204,10 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 	}
 }
 
-// applyHeldLocked applies a held announcement that is still needed after a read: an
-// ephemeral frame, or the close or seal that a tail is waiting for.
-// It reports whether it applied an ephemeral frame.
+// applyHeldLocked applies a held announcement after a store read. It skips durable frames,
+// which come from the store. It applies ephemeral frames, and it applies a close or seal
+// announcement if the tail is waiting for that announcement before it ends its
+// subscriptions. It reports whether it applied an ephemeral frame.
 func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
 		s.applyToFinishingTailLocked(t, &a.Announcement, a.ephemeralFrame, at, hooks)
