@@ -148,10 +148,10 @@ func (t *tail) clearEphemerals() {
 
 // handleEphemeralLocked queues an announced ephemeral frame in t. frame is nil if it
 // has not been encoded yet.
-func (s *stream) handleEphemeralLocked(t *tail, a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
+func (s *stream) handleEphemeralLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
 	s.hasEphemerals, s.lastUsed = true, time.Now()
 	// Earlier outages must be delivered before this frame.
-	s.syncOutagesLocked(at.outages, hooks)
+	s.syncOutagesLocked(atArrival.outages, hooks)
 	if t == s.current {
 		s.refreshIfMissingLocked(t, a.Frame.Position.Sequence)
 	}

@@ -54,7 +54,7 @@ func (h heldSize) wouldOverflow(bytes, maxCount, maxBytes int) bool {
 // addDurable holds a durable announcement. On overflow it evicts all older durable
 // announcements. That is safe because reading the newest frame from the store also finds
 // the earlier frames.
-func (h *heldQueue) addDurable(a *backlog.Announcement, at arrival) {
+func (h *heldQueue) addDurable(a *backlog.Announcement, atArrival arrivalState) {
 	announcement := *a
 	if len(announcement.Frame.Payload) > maxHeldBytes/4 {
 		// Keep only the position and read the payload from the store.
@@ -65,19 +65,19 @@ func (h *heldQueue) addDurable(a *backlog.Announcement, at arrival) {
 	if h.durable.wouldOverflow(bytes, maxHeldCount, maxHeldBytes) {
 		h.evict(&h.durable, func(a *heldAnnouncement) bool { return a.ephemeralFrame == nil })
 	}
-	h.append(&h.durable, bytes, heldAnnouncement{outages: at.outages, Announcement: announcement})
+	h.append(&h.durable, bytes, heldAnnouncement{outages: atArrival.outages, Announcement: announcement})
 }
 
 // addEphemeral holds an ephemeral frame. On overflow it evicts all older ephemeral frames
 // and returns how many it evicted.
-func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, at arrival, maxFrames, maxBytes int) (evictedCount int) {
+func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, atArrival arrivalState, maxFrames, maxBytes int) (evictedCount int) {
 	announcement := *a
 	announcement.Frame = backlog.Frame{Position: a.Frame.Position}
 	bytes := frame.bytes() + entryOverhead
 	if h.ephemeral.wouldOverflow(bytes, maxFrames, maxBytes) {
 		evictedCount = h.evictEphemerals()
 	}
-	h.append(&h.ephemeral, bytes, heldAnnouncement{outages: at.outages, Announcement: announcement, ephemeralFrame: frame})
+	h.append(&h.ephemeral, bytes, heldAnnouncement{outages: atArrival.outages, Announcement: announcement, ephemeralFrame: frame})
 	return evictedCount
 }
 
@@ -194,13 +194,13 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 			break
 		}
 		list = list[1:]
-		if !s.applyHeldLocked(a, arrival{origin, a.outages}, hooks) {
+		if !s.applyHeldLocked(a, arrivalState{origin, a.outages}, hooks) {
 			s.logDroppedLocked(&a.Announcement)
 		}
 	}
 	s.syncOutagesLocked(snap.outages, hooks)
 	for i := range list {
-		s.announceLocked(&list[i].Announcement, list[i].ephemeralFrame, arrival{origin, list[i].outages}, hooks)
+		s.announceLocked(&list[i].Announcement, list[i].ephemeralFrame, arrivalState{origin, list[i].outages}, hooks)
 	}
 }
 
@@ -208,9 +208,9 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 // which come from the store. It applies ephemeral frames, and it applies a close or seal
 // announcement if the tail is waiting for that announcement before it ends its
 // subscriptions. It reports whether it applied an ephemeral frame.
-func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHooks) bool {
+func (s *stream) applyHeldLocked(a *heldAnnouncement, atArrival arrivalState, hooks *wakeHooks) bool {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
-		s.applyToFinishingTailLocked(t, &a.Announcement, a.ephemeralFrame, at, hooks)
+		s.applyToFinishingTailLocked(t, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
 		return a.ephemeralFrame != nil
 	}
 	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.seal.readAt.IsZero() {
@@ -219,7 +219,7 @@ func (s *stream) applyHeldLocked(a *heldAnnouncement, at arrival, hooks *wakeHoo
 	if a.ephemeralFrame == nil || s.current.streamEpoch == 0 || s.current.streamEpoch != a.StreamEpoch {
 		return false
 	}
-	s.handleEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, at, hooks)
+	s.handleEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
 	return true
 }
 

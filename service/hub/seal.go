@@ -31,12 +31,12 @@ func (t *tail) sealAt(last backlog.Position, hooks *wakeHooks) {
 // tail has every frame and subscribers have been told of all earlier outages (periods in which
 // announcements may have been lost). Otherwise it buffers the announcement until the stream
 // has been read from the store again.
-func (s *stream) handleSealedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
-	if t := s.current; a.Frame.Position == t.head && s.outages >= at.outages {
+func (s *stream) handleSealedLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
+	if t := s.current; a.Frame.Position == t.head && s.outages >= atArrival.outages {
 		t.sealAt(t.head, hooks)
 		return
 	}
-	s.holdAndRefreshLocked(a, nil, at)
+	s.holdAndRefreshLocked(a, nil, atArrival)
 }
 
 // applySealLocked updates the current tail's seal from a store read. snap describes the tail

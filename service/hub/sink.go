@@ -51,11 +51,11 @@ func (h *Hub) IsResident(stream backlog.StreamName) bool { return h.lookupStream
 
 // Announce implements [backlog.Sink].
 func (h *Hub) Announce(announcements []backlog.Announcement) {
-	arrivalInfo := arrival{origin: h.origin.Load(), outages: h.outages.Load()}
+	atArrival := arrivalState{origin: h.origin.Load(), outages: h.outages.Load()}
 	for i := range announcements {
 		a := &announcements[i]
 		if s := h.lookupStream(a.Stream); s != nil {
-			s.announce(a, arrivalInfo, &h.announceWakeHooks)
+			s.announce(a, atArrival, &h.announceWakeHooks)
 		}
 	}
 	// Wake subscriptions only after the whole batch, so that they receive all of the

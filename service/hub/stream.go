@@ -72,58 +72,58 @@ type stream struct {
 	subscribers subscriberSet
 }
 
-// arrival records the hub's origin and outage count at the time an announcement arrived.
-type arrival struct {
+// arrivalState records the hub's origin and outage count at the time an announcement arrived.
+type arrivalState struct {
 	origin  uint64
 	outages uint64
 }
 
-func (s *stream) announce(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
+func (s *stream) announce(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed {
 		return
 	}
-	s.announceLocked(a, nil, at, hooks)
+	s.announceLocked(a, nil, atArrival, hooks)
 }
 
 // announceLocked applies an announcement, ignores it, or holds it until the next read
 // from the store. frame is the encoded form of a previously held ephemeral frame, and nil
 // otherwise.
-func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
+func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
 	t, p := s.current, a.Frame.Position
 	if t != nil {
 		t.recordAnnouncement(a)
 	}
 	switch {
 	case t == nil:
-		s.holdLocked(a, frame, at)
+		s.holdLocked(a, frame, atArrival)
 	case a.StreamEpoch != t.streamEpoch && s.finishingTailLocked(a.StreamEpoch) != nil:
-		s.applyToFinishingTailLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, at, hooks)
+		s.applyToFinishingTailLocked(s.finishingTailLocked(a.StreamEpoch), a, frame, atArrival, hooks)
 	case a.StreamEpoch != 0 && a.StreamEpoch != t.streamEpoch && s.endedEpochs.has(a.StreamEpoch) && s.state.Exists:
 		// Ignore a late announcement for a stream epoch that has ended. This case does not
 		// apply if the last read found no stream: a database restore may have brought the
 		// epoch back, so the next case checks with a refresh.
 	case t.streamEpoch == 0 || a.StreamEpoch != t.streamEpoch:
-		s.holdAndRefreshLocked(a, frame, at)
-	case s.origin != at.origin:
+		s.holdAndRefreshLocked(a, frame, atArrival)
+	case s.origin != atArrival.origin:
 		// The tail was read from a different server. Append nothing until a read has
 		// shown that no commits were lost.
-		s.holdAndRefreshLocked(a, frame, at)
+		s.holdAndRefreshLocked(a, frame, atArrival)
 	case a.Kind == backlog.AnnounceClosed:
-		s.handleClosedLocked(a, at, hooks)
+		s.handleClosedLocked(a, atArrival, hooks)
 	case a.Kind == backlog.AnnounceSealed:
-		s.handleSealedLocked(a, at, hooks)
+		s.handleSealedLocked(a, atArrival, hooks)
 	case a.Kind == backlog.AnnounceEphemeral:
-		s.handleEphemeralLocked(t, a, frame, at, hooks)
-	case a.Origin != at.origin:
-		s.holdAndRefreshLocked(a, nil, at)
+		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
+	case a.Origin != atArrival.origin:
+		s.holdAndRefreshLocked(a, nil, atArrival)
 	case p.Sequence <= t.head.Sequence:
 		// A duplicate.
-	case a.Kind == backlog.AnnounceFrame && p == backlog.Position{Epoch: t.streamEpoch ^ at.origin, Sequence: t.head.Sequence + 1}:
+	case a.Kind == backlog.AnnounceFrame && p == backlog.Position{Epoch: t.streamEpoch ^ atArrival.origin, Sequence: t.head.Sequence + 1}:
 		s.appendLocked(t, a, hooks)
 	default:
-		s.holdAndRefreshLocked(a, nil, at)
+		s.holdAndRefreshLocked(a, nil, atArrival)
 	}
 }
 
@@ -141,11 +141,11 @@ func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
 
 // applyToFinishingTailLocked applies an announcement to a closing or draining tail.
 // It ignores durable frames, which such a tail reads from the store.
-func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, frame *entry, at arrival, hooks *wakeHooks) {
-	s.syncOutagesLocked(at.outages, hooks)
+func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
+	s.syncOutagesLocked(atArrival.outages, hooks)
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
-		s.handleEphemeralLocked(t, a, frame, at, hooks)
+		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
 	case a.Kind != backlog.AnnounceClosed:
 	case t.draining:
 		t.closePosition = a.Frame.Position
@@ -171,39 +171,39 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 
 // handleClosedLocked closes the current tail if it has every frame and all outages
 // have been reported. Otherwise it holds the announcement.
-func (s *stream) handleClosedLocked(a *backlog.Announcement, at arrival, hooks *wakeHooks) {
+func (s *stream) handleClosedLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
 	t, last := s.current, a.Frame.Position
-	if last == t.head && s.outages >= at.outages {
+	if last == t.head && s.outages >= atArrival.outages {
 		s.closeLocked(t, true, hooks)
 		return
 	}
 	if last.Sequence > t.head.Sequence {
 		t.closePosition = last
 	}
-	s.holdAndRefreshLocked(a, nil, at)
+	s.holdAndRefreshLocked(a, nil, atArrival)
 }
 
 // holdAndRefreshLocked holds an announcement and queues a refresh to check it against
 // the store.
-func (s *stream) holdAndRefreshLocked(a *backlog.Announcement, frame *entry, at arrival) {
+func (s *stream) holdAndRefreshLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState) {
 	if t := s.current; t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch {
 		t.maxHeldSequence = max(t.maxHeldSequence, a.Frame.Position.Sequence)
 	}
-	s.holdLocked(a, frame, at)
+	s.holdLocked(a, frame, atArrival)
 	s.queueRefreshLocked()
 }
 
 // holdLocked holds an announcement until the next read.
-func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, at arrival) {
+func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState) {
 	if a.Kind != backlog.AnnounceEphemeral {
-		s.held.addDurable(a, at)
+		s.held.addDurable(a, atArrival)
 		return
 	}
 	if frame == nil {
 		frame = s.hub.newEntry(a.Frame)
 	}
 	s.lastUsed = time.Now()
-	missed := s.held.addEphemeral(a, frame, at, s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
+	missed := s.held.addEphemeral(a, frame, atArrival, s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
 	s.hub.counters.missed.Add(uint64(missed))
 	s.accountHeldLocked()
 }
