@@ -60,16 +60,16 @@ func requireCode(t *testing.T, err error, code codes.Code) {
 
 // fixture is an in-memory replica with two clients.
 type fixture struct {
-	replica *servicetest.Replica
-	proxy   *pgtest.ProxyServer
-	client  *clientlib.Client // connects through proxy
-	direct  *clientlib.Client // bypasses proxy
+	replica      *servicetest.Replica
+	proxy        *pgtest.ProxyServer
+	client       *clientlib.Client // connects through proxy
+	directClient *clientlib.Client // bypasses proxy
 }
 
 func newFixture(t *testing.T, options ...clientlib.Option) *fixture {
 	r := servicetest.Start(t, clienttest.MemoryStore)
 	proxy := pgtest.Proxy(t, r.Addr)
-	return &fixture{replica: r, proxy: proxy, client: clienttest.New(t, proxy.Addr(), options...), direct: clienttest.New(t, r.Addr)}
+	return &fixture{replica: r, proxy: proxy, client: clienttest.New(t, proxy.Addr(), options...), directClient: clienttest.New(t, r.Addr)}
 }
 
 // modes holds the client options for the two ways to subscribe: one Subscribe RPC per

@@ -144,7 +144,7 @@ func TestPublish_LostResponseStoresOnce(t *testing.T) {
 				got, err = f.client.Publish(t.Context(), frame("s", "1"))
 				result <- err
 			}()
-			stored := await[*clientlib.Frame](subscribe(t, f.direct, "s", clientlib.Oldest()))
+			stored := await[*clientlib.Frame](subscribe(t, f.directClient, "s", clientlib.Oldest()))
 			f.proxy.Reset()
 			f.proxy.Restore()
 			if name == "no key" {
@@ -153,7 +153,7 @@ func TestPublish_LostResponseStoresOnce(t *testing.T) {
 				require.NoError(t, <-result)
 				require.Equal(t, clientlib.Published{Position: stored.Position}, got)
 			}
-			require.EqualValues(t, 2, publish(t, f.direct, "s", "marker").Sequence)
+			require.EqualValues(t, 2, publish(t, f.directClient, "s", "marker").Sequence)
 		})
 	}
 }

@@ -293,7 +293,7 @@ func TestPublisher_ReconnectsAfterIdleTimeout(t *testing.T) {
 // once and in order, even if they have no idempotency key.
 func TestPublisher_IsolatesOversizedFrame(t *testing.T) {
 	t.Parallel()
-	c := newFixture(t).direct
+	c := newFixture(t).directClient
 	sub := subscribe(t, c, "s", clientlib.Oldest())
 	await[*clientlib.CaughtUp](sub)
 	p := c.NewPublisher(clienttest.Context(t))

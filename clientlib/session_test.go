@@ -131,7 +131,7 @@ func TestSession_SlowConsumerDoesNotBlockOthers(t *testing.T) {
 	for i := range payloads {
 		payloads[i] += strings.Repeat("x", 4000)
 	}
-	p := f.direct.NewPublisher(t.Context())
+	p := f.directClient.NewPublisher(t.Context())
 	enqueue(t, p, "slow", payloads...)
 	enqueue(t, p, "fast", payloads...)
 	require.NoError(t, p.Close())

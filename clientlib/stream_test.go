@@ -15,7 +15,7 @@ import (
 
 func TestStreamCalls_Errors(t *testing.T) {
 	t.Parallel()
-	c, ctx, stream := newFixture(t).direct, clienttest.Context(t), clienttest.Stream("s")
+	c, ctx, stream := newFixture(t).directClient, clienttest.Context(t), clienttest.Stream("s")
 	_, err := c.GetStream(ctx, stream)
 	require.ErrorIs(t, err, clientlib.ErrStreamNotFound)
 	lastPosition, err := c.SealStream(ctx, stream)

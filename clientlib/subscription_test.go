@@ -44,8 +44,8 @@ func (s *fakeServer) acceptSubscribe(sequences ...uint64) *subscribeCall {
 // a frame is written as "SEQUENCE PAYLOAD".
 func TestSubscription_StartOptions(t *testing.T) {
 	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
-		secondPosition := publish(t, f.direct, "s", "a", "b")
-		publish(t, f.direct, "s", "c", "d")
+		secondPosition := publish(t, f.directClient, "s", "a", "b")
+		publish(t, f.directClient, "s", "c", "d")
 		oldestReader := subscribe(t, f.client, "s", clientlib.Oldest())
 		oldestReader.expect("subscribed after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
 		afterReader := subscribe(t, f.client, "s", clientlib.After(secondPosition))
@@ -58,7 +58,7 @@ func TestSubscription_StartOptions(t *testing.T) {
 		aheadReader := subscribe(t, f.client, "s", clientlib.After(clientlib.Position{Epoch: secondPosition.Epoch, Sequence: 1000}))
 		aheadReader.expect("subscribed after 1000", "gap AHEAD after 0", "1 a", "2 b", "3 c", "4 d", "caught up at 4")
 
-		publish(t, f.direct, "s", "e")
+		publish(t, f.directClient, "s", "e")
 		for _, r := range []*reader{oldestReader, afterReader, lastReader, liveReader, aheadReader} {
 			r.expect("5 e")
 		}
@@ -69,7 +69,7 @@ func TestSubscription_PreservesFrameFields(t *testing.T) {
 	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
 		in := frame("s", "\x00\xff\n")
 		in.ContentType, in.EventType, in.Headers = "application/octet-stream", "paid", map[string]string{"a": "1", "b": ""}
-		position := clienttest.PublishFrame(t, f.direct, in)
+		position := clienttest.PublishFrame(t, f.directClient, in)
 		got := await[*clientlib.Frame](subscribe(t, f.client, "s", clientlib.Oldest()))
 		require.NotZero(t, got.Created)
 		require.Equal(t, &clientlib.Frame{
@@ -83,7 +83,7 @@ func TestSubscription_MissesNothingAfterSubscribed(t *testing.T) {
 		for _, payload := range numbers(1, testenv.Scale(30, 100)) {
 			r := subscribe(t, f.client, "s", clientlib.Live())
 			await[*clientlib.Subscribed](r)
-			publish(t, f.direct, "s", payload)
+			publish(t, f.directClient, "s", payload)
 			r.expectFrames(payload)
 			// Also close a subscription before its Subscribed event arrives. The check after the loop
 			// verifies that neither subscription leaks on the server.
@@ -96,7 +96,7 @@ func TestSubscription_MissesNothingAfterSubscribed(t *testing.T) {
 
 func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
 	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
-		last := publish(t, f.direct, "s", "a")
+		last := publish(t, f.directClient, "s", "a")
 		r := subscribe(t, f.client, "s", clientlib.Oldest())
 		await[*clientlib.CaughtUp](r)
 		clienttest.CloseStream(t, f.replica, "s")
@@ -113,7 +113,7 @@ func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
 		f.proxy.Reset()
 		await[*clientlib.Subscribed](newReader)
 		newReader.expect("caught up at 0")
-		publish(t, f.direct, "s", "b", "c")
+		publish(t, f.directClient, "s", "b", "c")
 		newReader.expect("1 b", "2 c")
 		subscribe(t, f.client, "s", clientlib.After(last)).expect("subscribed after 1", "gap EPOCH_CHANGED after 0", "1 b", "2 c", "caught up at 2")
 	})
@@ -121,14 +121,14 @@ func TestSubscription_ClosedAndReopenedStream(t *testing.T) {
 
 func TestSubscription_ResumesAfterOutage(t *testing.T) {
 	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
-		publish(t, f.direct, "s", "a")
+		publish(t, f.directClient, "s", "a")
 		// The subscription that starts with Live receives no durable frame before the outage. It
 		// must still resume from the position at which it started.
 		readers := []*reader{subscribe(t, f.client, "s", clientlib.Oldest()), subscribe(t, f.client, "s", clientlib.Live())}
 		for _, r := range readers {
 			await[*clientlib.CaughtUp](r)
 		}
-		clienttest.PublishFrame(t, f.direct, ephemeral("s", "e"))
+		clienttest.PublishFrame(t, f.directClient, ephemeral("s", "e"))
 		for _, r := range readers {
 			r.expect("ephemeral e")
 		}
@@ -139,7 +139,7 @@ func TestSubscription_ResumesAfterOutage(t *testing.T) {
 			require.Error(t, interrupted.Err)
 			require.Positive(t, interrupted.RetryIn)
 		}
-		publish(t, f.direct, "s", "b")
+		publish(t, f.directClient, "s", "b")
 		f.proxy.Restore()
 		for _, r := range readers {
 			require.True(t, await[*clientlib.Subscribed](r).Resumed)
@@ -150,7 +150,7 @@ func TestSubscription_ResumesAfterOutage(t *testing.T) {
 
 func TestSubscription_ReconnectsDuringReplay(t *testing.T) {
 	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
-		publish(t, f.direct, "s", numbers(1, 50)...)
+		publish(t, f.directClient, "s", numbers(1, 50)...)
 		r := subscribe(t, f.client, "s", clientlib.Oldest(), clientlib.WithReadAhead(100))
 		for i, payload := range numbers(1, 50) {
 			if i%5 == 4 {
@@ -159,7 +159,7 @@ func TestSubscription_ReconnectsDuringReplay(t *testing.T) {
 			r.expectFrames(payload)
 			require.EqualValues(t, i+1, r.Position().Sequence)
 		}
-		publish(t, f.direct, "s", "marker")
+		publish(t, f.directClient, "s", "marker")
 		r.expectFrames("marker")
 	})
 }
@@ -173,7 +173,7 @@ func TestSubscription_RepeatedReconnects(t *testing.T) {
 			await[*clientlib.Interrupted](r)
 			await[*clientlib.Subscribed](r)
 		}
-		publish(t, f.direct, "s", "a", "b", "c")
+		publish(t, f.directClient, "s", "a", "b", "c")
 		r.expectFrames("a", "b", "c")
 		f.awaitSubscribers(t, 1)
 
@@ -201,7 +201,7 @@ func TestSubscription_ManyResumeTogether(t *testing.T) {
 		}
 		f.proxy.Reset()
 		for _, scope := range scopes {
-			publish(t, f.direct, scope, scope)
+			publish(t, f.directClient, scope, scope)
 		}
 		for i, r := range readers {
 			r.expectFrames(scopes[i%len(scopes)])
@@ -221,7 +221,7 @@ func TestSubscription_CanceledNextLosesNoEvent(t *testing.T) {
 			var err error
 			var wg sync.WaitGroup
 			wg.Go(func() { event, err = r.Next(ctx) })
-			publish(t, f.direct, "s", payload)
+			publish(t, f.directClient, "s", payload)
 			cancel() // races with the frame's arrival
 			wg.Wait()
 			if err != nil {
@@ -237,7 +237,7 @@ func TestSubscription_CanceledNextLosesNoEvent(t *testing.T) {
 
 func TestSubscription_CloseDiscardsBufferedFrames(t *testing.T) {
 	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
-		publish(t, f.direct, "s", numbers(1, 10)...)
+		publish(t, f.directClient, "s", numbers(1, 10)...)
 		r := subscribe(t, f.client, "s", clientlib.Oldest())
 		r.expectFrames(numbers(1, 3)...)
 		require.NoError(t, r.Close())

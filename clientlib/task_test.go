@@ -16,7 +16,7 @@ import (
 
 func TestTask_UnaryCalls(t *testing.T) {
 	t.Parallel()
-	c, ctx := newFixture(t).direct, t.Context()
+	c, ctx := newFixture(t).directClient, t.Context()
 	options := clientlib.EnqueueOptions{ContentType: "text/plain", Headers: map[string]string{"a": "b"}, MaxAttempts: 3, UniqueKey: "k"}
 	enqueued, err := c.Enqueue(ctx, "c", "g", []byte("x"), options)
 	require.NoError(t, err)

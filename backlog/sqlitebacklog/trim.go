@@ -17,7 +17,7 @@ func (b *trimBudget) exhausted() bool { return b.frames <= 0 || b.bytes <= 0 }
 var publishTrimBudget = trimBudget{frames: 2048, bytes: 256 << 20}
 
 const (
-	trimStreamSQL = `select s.stream_id, s.head, s.floor, s.closed_at, s.stored_bytes, g.grace, g.grace_rows, g.grace_bytes
+	selectTrimStateSQL = `select s.stream_id, s.head, s.floor, s.closed_at, s.stored_bytes, g.grace, g.grace_rows, g.grace_bytes
 		from streams s, settings g where s.channel = ?1 and s.scope = ?2`
 	// firstUnexpiredSQL finds the first frame in a range created at or after a cutoff.
 	// Timestamps never decrease within a stream.
@@ -109,7 +109,7 @@ func (t *trimmer) trim(ctx context.Context, channel, scope string) (deleted int6
 // read loads the stream's row and the grace settings.
 func (t *trimmer) read(ctx context.Context, channel, scope string) (found bool, err error) {
 	const columns = 8
-	row, err := t.statements.queryRowSQL(ctx, trimStreamSQL, columns, channel, scope)
+	row, err := t.statements.queryRowSQL(ctx, selectTrimStateSQL, columns, channel, scope)
 	if err != nil || row == nil {
 		return false, err
 	}

@@ -247,8 +247,8 @@ func saturatingSub(a, b uint64) uint64 {
 type pendingStart struct {
 	start Start
 	sub   *Subscription
-	// isNew is false for an established subscription that is being repositioned after a page
-	// read failed.
+	// isNew is false for an established subscription that needs a new position because its
+	// next frames can no longer be read from the store.
 	isNew bool
 	// deadline is when a new subscription stops retrying ErrOriginMismatch.
 	deadline time.Time

@@ -47,7 +47,7 @@ type Subscription struct {
 	// head when the subscription starts, and again whenever a Gap moves the cursor.
 	replayEnd uint64
 	caughtUp  bool
-	// repositioning is true after a page read failed, while the hub reloads the stream
+	// repositioning is true after a read of stored frames failed, while the hub reloads the stream
 	// from the store to find where delivery can continue.
 	repositioning bool
 	closed        bool
