@@ -65,12 +65,12 @@ type Bus struct {
 
 	// Only Run's goroutine uses these fields, with one exception: while that goroutine is
 	// idle, the fastPath method uses authenticator and assembler with inbox.mu held.
-	authenticator  *Authenticator
-	assembler      *assembler
-	logSampler     logsample.Sampler
-	lastReload     time.Time
-	resyncSchedule callSchedule // for Sink.Resync
-	missedSchedule callSchedule // for Sink.OnMissed
+	authenticator    *Authenticator
+	assembler        *assembler
+	logSampler       logsample.Sampler
+	lastReload       time.Time
+	resyncSchedule   callSchedule // for Sink.Resync
+	onMissedSchedule callSchedule // for Sink.OnMissed
 
 	// mu guards the fields below.
 	mu sync.Mutex
@@ -200,7 +200,7 @@ func (b *Bus) dispatch(ctx context.Context, sink backlog.Sink, items []item) {
 			continue
 		}
 		announcements := b.verify(ctx, sink, i)
-		if b.missedSchedule.isDue() {
+		if b.onMissedSchedule.isDue() {
 			flush()
 			b.reportMissed(sink)
 		}
@@ -215,7 +215,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 	switch i.kind {
 	case itemListen:
 		b.authenticator.OnConnect(i.connected)
-		b.missedSchedule.pending = false // OnListen itself tells the sink that frames may have been missed
+		b.onMissedSchedule.pending = false // OnListen itself tells the sink that frames may have been missed
 		sink.OnListen(i.connected.Session)
 		b.setSession(i.connected.Session)
 		if !b.authenticator.HasKeys() {
@@ -232,7 +232,7 @@ func (b *Bus) dispatchEvent(ctx context.Context, sink backlog.Sink, i item) {
 		b.log("notification buffer overflow; resyncing streams from the database")
 		b.recordBrokenEntries(b.assembler.discardPartial())
 		b.scheduleOnMissed()
-		if b.missedSchedule.isDue() {
+		if b.onMissedSchedule.isDue() {
 			b.reportMissed(sink) // must precede later announcements
 		}
 	}
@@ -312,7 +312,7 @@ func (b *Bus) recordBrokenEntries(entries int) {
 	b.log("dropped an incomplete or malformed split announcement")
 }
 
-func (b *Bus) scheduleOnMissed() { b.missedSchedule.pending = true }
+func (b *Bus) scheduleOnMissed() { b.onMissedSchedule.pending = true }
 
 // reloadKeys loads the keys, at most once per reloadInterval, and reports whether it did.
 // Notifications queue in the inbox meanwhile.
@@ -364,7 +364,7 @@ func (b *Bus) log(message string, attributes ...any) {
 // runDueCallbacks makes the OnMissed and Resync calls that are due. It returns the time
 // until the next deadline, or 0 if there is none.
 func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
-	if b.missedSchedule.isDue() {
+	if b.onMissedSchedule.isDue() {
 		b.reportMissed(sink)
 	}
 	if b.resyncSchedule.isDue() {
@@ -378,7 +378,7 @@ func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 			wait = d
 		}
 	}
-	for _, c := range []*callSchedule{&b.missedSchedule, &b.resyncSchedule} {
+	for _, c := range []*callSchedule{&b.onMissedSchedule, &b.resyncSchedule} {
 		if c.pending {
 			wakeWithin(c.timeUntilDue())
 		}
@@ -392,7 +392,7 @@ func (b *Bus) runDueCallbacks(sink backlog.Sink) time.Duration {
 // reportMissed calls Sink.OnMissed. It also cancels any pending Sink.Resync call, because
 // OnMissed does everything that Resync does.
 func (b *Bus) reportMissed(sink backlog.Sink) {
-	b.missedSchedule.markRun()
+	b.onMissedSchedule.markRun()
 	b.resyncSchedule.markRun()
 	b.counters.missed.Add(1)
 	sink.OnMissed()

@@ -304,7 +304,7 @@ type candidate struct {
 // scanCandidates reads the next page of streams and selects which to trim or remove.
 func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) (streamPage, error) {
 	var page streamPage
-	err := j.store.read(ctx, j.store.reads.limits.pages, "find expired streams", func(snap *snapshot) error {
+	err := j.store.read(ctx, j.store.reads.limits.bulkReads, "find expired streams", func(snap *snapshot) error {
 		var grace, window int64
 		err := snap.forEachRow(ctx, snap.statements.sweepSettings, nil, []any{&grace, &window}, func() error { return nil })
 		if err != nil {

@@ -33,7 +33,7 @@ func (s *Store) Load(ctx context.Context, origin uint64, requests []backlog.Load
 		return backlog.LoadResult{}, err
 	}
 	var result backlog.LoadResult
-	err := s.read(ctx, s.reads.limits.loads, "load", func(snap *snapshot) (err error) {
+	err := s.read(ctx, s.reads.limits.shortReads, "load", func(snap *snapshot) (err error) {
 		result, err = s.load(ctx, snap, requests)
 		if isCorruption(err) {
 			s.recordCorruption(err)
@@ -222,7 +222,7 @@ func (s *Store) ReadPage(ctx context.Context, origin uint64, request backlog.Pag
 	}
 	var page backlog.Page
 	after := backlog.Position{Sequence: request.After.Sequence} // resolveEpochs fills in the stored epoch
-	err := s.read(ctx, s.reads.limits.pages, "read a page", func(snap *snapshot) error {
+	err := s.read(ctx, s.reads.limits.bulkReads, "read a page", func(snap *snapshot) error {
 		row, lookups, err := s.findEpoch(ctx, snap, &request)
 		if err != nil {
 			return err
@@ -295,7 +295,7 @@ func (s *Store) Changed(ctx context.Context, origin uint64, known []backlog.Stre
 		names[i] = known[i].Stream
 	}
 	var changed []int
-	err := s.read(ctx, s.reads.limits.loads, "check for changes", func(snap *snapshot) error {
+	err := s.read(ctx, s.reads.limits.shortReads, "check for changes", func(snap *snapshot) error {
 		rows, err := snap.readStreams(ctx, names)
 		changed = nil
 		for i := range rows {
@@ -329,7 +329,7 @@ func (s *Store) ListStreams(ctx context.Context, channel string, after backlog.S
 		return nil, nil
 	}
 	var states []backlog.StreamState
-	err := s.read(ctx, s.reads.limits.loads, "list streams", func(snap *snapshot) (err error) {
+	err := s.read(ctx, s.reads.limits.shortReads, "list streams", func(snap *snapshot) (err error) {
 		statement, args := snap.statements.listAll, []any{after.Channel, after.Scope, limit}
 		if channel != "" {
 			// If "after" is in an earlier channel, the third argument disables the scope

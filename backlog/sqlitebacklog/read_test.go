@@ -203,13 +203,13 @@ func TestRead_WaitHonorsContext(t *testing.T) {
 		conn.Close()
 	}
 	limits := s.reads.limits
-	for _, slots := range []semaphore{limits.pages, limits.loads, limits.pings} {
+	for _, slots := range []semaphore{limits.bulkReads, limits.shortReads, limits.pings} {
 		for range cap(slots) {
 			slots <- struct{}{}
 		}
 	}
 	expectTimeouts("a slot")
-	for _, slots := range []semaphore{limits.pages, limits.loads, limits.pings} {
+	for _, slots := range []semaphore{limits.bulkReads, limits.shortReads, limits.pings} {
 		for range cap(slots) {
 			slots.release()
 		}
@@ -229,7 +229,7 @@ func TestRead_CancelInterruptsQuery(t *testing.T) {
 		require.NoError(t, err)
 		for range 10 {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
-			err = s.read(ctx, s.reads.limits.pages, "count", func(snap *snapshot) error {
+			err = s.read(ctx, s.reads.limits.bulkReads, "count", func(snap *snapshot) error {
 				return snap.forEachRow(ctx, endlessQuery, nil, nil, func() error { return nil })
 			})
 			cancel()
@@ -282,7 +282,7 @@ func TestReadLimits_PageReadsDoNotBlockOtherOperations(t *testing.T) {
 
 			// Take every slot of the semaphore that limits ReadPage calls. With a file database, also
 			// take one reader connection per slot, as a real call would.
-			pages := s.reads.limits.pages
+			pages := s.reads.limits.bulkReads
 			for range cap(pages) {
 				require.NoError(t, pages.acquire(ctx))
 				if !cfg.inMemory() {

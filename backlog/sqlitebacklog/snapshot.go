@@ -148,30 +148,30 @@ func (s *Store) checkOrigin(origin uint64) error {
 }
 
 // readLimits caps concurrent reads by kind, so that heavy replay cannot delay new
-// subscriptions (loads) or health checks (pings).
+// subscriptions or health checks.
 //
 // An in-memory database has one connection, which database/sql hands to waiters in random
 // order. For such a database, each of the three limits is 1, so that a write competes with
 // at most three reads for the connection.
 type readLimits struct {
-	pages semaphore // ReadPage, task lists and the scan for expired data
-	loads semaphore // Load, Changed, ListStreams and TaskGroup
-	pings semaphore
+	bulkReads  semaphore // ReadPage, task lists and the scan for expired data
+	shortReads semaphore // Load, Changed, ListStreams and TaskGroup
+	pings      semaphore
 }
 
-// maxConcurrentLoads can be small: the server loads many streams in each call, and one
+// maxShortReads can be small: the server loads many streams in each call, and one
 // connection reads hundreds of streams in a few milliseconds.
-const maxConcurrentLoads = 2
+const maxShortReads = 2
 
 func newReadLimits(cfg *Config) readLimits {
 	if cfg.inMemory() {
-		return readLimits{pages: make(semaphore, 1), loads: make(semaphore, 1), pings: make(semaphore, 1)}
+		return readLimits{bulkReads: make(semaphore, 1), shortReads: make(semaphore, 1), pings: make(semaphore, 1)}
 	}
-	return readLimits{pages: make(semaphore, cfg.ReadConns), loads: make(semaphore, maxConcurrentLoads), pings: make(semaphore, 1)}
+	return readLimits{bulkReads: make(semaphore, cfg.ReadConns), shortReads: make(semaphore, maxShortReads), pings: make(semaphore, 1)}
 }
 
 // conns returns the number of read connections needed.
-func (l *readLimits) conns() int { return cap(l.pages) + cap(l.loads) + cap(l.pings) }
+func (l *readLimits) conns() int { return cap(l.bulkReads) + cap(l.shortReads) + cap(l.pings) }
 
 // semaphore admits waiters in FIFO order.
 type semaphore chan struct{}

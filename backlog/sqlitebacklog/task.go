@@ -166,7 +166,7 @@ func (s *Store) TaskGroup(ctx context.Context, id int64) (group backlog.GroupNam
 	if err := backlog.ValidateTaskID(id); err != nil {
 		return group, err
 	}
-	err = s.read(ctx, s.reads.limits.loads, "find task", func(snap *snapshot) error {
+	err = s.read(ctx, s.reads.limits.shortReads, "find task", func(snap *snapshot) error {
 		return snap.forEachRow(ctx, snap.statements.taskGroup, []any{id}, []any{&group.Channel, &group.Group}, func() error { return nil })
 	})
 	if err == nil && group.Channel == "" {
@@ -191,7 +191,7 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 		dest[i] = (*any)(&values[i])
 	}
 	bytes := 0
-	err = s.read(ctx, s.reads.limits.pages, "list tasks", func(snap *snapshot) error {
+	err = s.read(ctx, s.reads.limits.bulkReads, "list tasks", func(snap *snapshot) error {
 		return snap.forEachRow(ctx, statement, []any{filter.Channel, filter.Group, filter.State, filter.AfterID}, dest, func() error {
 			if more = len(tasks) == filter.Limit || bytes >= backlog.MaxClaimBytes; more {
 				return errPageFull
@@ -210,7 +210,7 @@ func (s *Store) ListTasks(ctx context.Context, filter backlog.TaskFilter) (tasks
 
 // TaskSummary implements backlog.TaskStore.
 func (s *Store) TaskSummary(ctx context.Context) (summary backlog.TaskSummary, err error) {
-	err = s.read(ctx, s.reads.limits.pages, "summarize tasks", func(snap *snapshot) error {
+	err = s.read(ctx, s.reads.limits.bulkReads, "summarize tasks", func(snap *snapshot) error {
 		var channel, group string
 		var due, finished int64
 		now := s.clock.now().UnixMicro()
@@ -241,7 +241,7 @@ func (s *Store) ListGroups(ctx context.Context, channel string, after backlog.Gr
 		after = backlog.GroupName{Channel: channel}
 	}
 	var groups []backlog.GroupStats
-	err := s.read(ctx, s.reads.limits.pages, "list groups", func(snap *snapshot) error {
+	err := s.read(ctx, s.reads.limits.bulkReads, "list groups", func(snap *snapshot) error {
 		var g backlog.GroupStats
 		var age int64
 		args := []any{after.Channel, after.Group, cmp.Or(channel, afterAllChannels), limit, s.clock.now().UnixMicro()}

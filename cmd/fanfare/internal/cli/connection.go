@@ -41,7 +41,7 @@ type connection struct {
 	timeout         time.Duration
 	progress        callProgress
 	tls             clientTLS
-	// transport holds the TLS credentials, which dialWith loads. It is nil for plaintext.
+	// transport holds the TLS credentials, which dialWithoutToken loads. It is nil for plaintext.
 	transport credentials.TransportCredentials
 }
 
@@ -69,17 +69,17 @@ func (c *connection) addTimeoutFlag(cmd *cobra.Command, timeout time.Duration, u
 	cmd.Flags().DurationVar(&c.timeout, "timeout", timeout, usage+"; 0 disables it")
 }
 
-// dial is like dialWith, but the connection also sends the token with each RPC.
+// dial is like dialWithoutToken, but the connection also sends the token with each RPC.
 func (c *connection) dial() (*grpc.ClientConn, error) {
 	if token := c.token.credentials(); token != nil {
-		return c.dialWith(grpc.WithPerRPCCredentials(token))
+		return c.dialWithoutToken(grpc.WithPerRPCCredentials(token))
 	}
-	return c.dialWith()
+	return c.dialWithoutToken()
 }
 
-// dialWith validates the flags and returns a ClientConn, which connects on its first RPC.
-// Unlike dial, it does not add the token to RPCs.
-func (c *connection) dialWith(options ...grpc.DialOption) (*grpc.ClientConn, error) {
+// dialWithoutToken validates the flags and returns a ClientConn, which connects on its
+// first RPC.
+func (c *connection) dialWithoutToken(options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	if c.timeout < 0 {
 		return nil, usagef("--timeout must not be negative")
 	}

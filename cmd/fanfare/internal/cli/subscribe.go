@@ -126,7 +126,7 @@ func (o *subscribeOptions) parseStart(cmd *cobra.Command) (clientlib.Start, erro
 }
 
 func (p *program) subscribe(ctx context.Context, o *subscribeOptions, stream clientlib.Stream, start clientlib.Start) error {
-	conn, err := o.dialWith() // no credentials here: clientlib sends and renews the token
+	conn, err := o.dialWithoutToken() // clientlib sends and renews the token
 	if err != nil {
 		return err
 	}

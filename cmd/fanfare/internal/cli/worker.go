@@ -128,7 +128,7 @@ func (c *connection) checkReachable(ctx context.Context) error {
 }
 
 func (p *program) runWorker(ctx context.Context, o *workerOptions, channel, group string, command []string) error {
-	conn, err := o.dialWith() // no credentials here: clientlib sends and renews the token
+	conn, err := o.dialWithoutToken() // clientlib sends and renews the token
 	if err != nil {
 		return err
 	}
