@@ -805,7 +805,7 @@ class PositionTracker {
     }
     // The epoch may change after a database restart, but the sequence stays contiguous.
     if (previous && position.sequence !== previous.sequence + 1n) {
-      throw new FanfareError(`received frame ${position.text} after ${previous.text} without a gap`);
+      throw new FanfareError(`received frame ${position.text} after ${previous.text} without a gap notice`);
     }
     stream.position = position;
     return true;

@@ -195,10 +195,10 @@ func TestConn_SealedStream(t *testing.T) {
 	requireSealed(w.subscribe(nil))
 }
 
-// The hub evicts a subscriber that stops reading. The worker receives the eviction error
-// only if it resumes reading. Otherwise the hub closes the connection. Either way, all of
-// the worker's subscriptions move to its local server, while other workers stay on the
-// hub.
+// The host hub evicts a subscriber that stops reading. The worker receives the eviction
+// error only if it resumes reading. Otherwise the host hub closes the connection. Either
+// way, all of the worker's subscriptions move to its local server, while other workers stay
+// on the host hub.
 func TestConn_SlowSubscriber(t *testing.T) {
 	t.Parallel()
 	for reason, unreadTimeout := range map[failover.Reason]time.Duration{failover.Evicted: time.Hour, failover.Lost: time.Second} {
@@ -324,7 +324,7 @@ func TestConn_RejectedCallsDoNotFailOver(t *testing.T) {
 	w.requireOnHub()
 }
 
-// A worker detects that the hub is draining when a subscription ends with DRAINING or
+// A worker detects that the host hub is draining when a subscription ends with DRAINING or
 // when the socket is removed.
 func TestConn_WaitsForHubRestart(t *testing.T) {
 	t.Parallel()

@@ -187,7 +187,7 @@ func (b *modelBrowser) checkEphemeral(e event, ephemeralsBeforeConnect int, awai
 	case !*awaitingFirstEphemeral && number <= b.lastEphemeral:
 		b.errorf("ephemeral frame %d came after %d", number, b.lastEphemeral)
 	case !*awaitingFirstEphemeral && number > b.lastEphemeral+1 && !b.sawGap:
-		b.errorf("ephemeral frame %d came after %d without a gap", number, b.lastEphemeral)
+		b.errorf("ephemeral frame %d came after %d without a gap notice", number, b.lastEphemeral)
 	}
 	b.lastEphemeral, b.sawGap, *awaitingFirstEphemeral = number, false, false
 }

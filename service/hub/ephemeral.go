@@ -201,10 +201,10 @@ func (s *stream) losesEphemeralsLocked() bool { return s.hasEphemerals && s.hub.
 // increased and the stream has ephemeral frames, it reports the outage to the subscriptions
 // and returns true.
 func (s *stream) syncOutagesLocked(count uint64, hooks *wakeHooks) bool {
-	if s.outages >= count {
+	if s.handledOutages >= count {
 		return false
 	}
-	s.outages = count
+	s.handledOutages = count
 	if !s.hasEphemerals {
 		return false
 	}

@@ -32,7 +32,7 @@ func (t *tail) sealAt(last backlog.Position, hooks *wakeHooks) {
 // announcements may have been lost). Otherwise it buffers the announcement until the stream
 // has been read from the store again.
 func (s *stream) handleSealedLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
-	if t := s.current; a.Frame.Position == t.head && s.outages >= atArrival.outages {
+	if t := s.current; a.Frame.Position == t.head && s.handledOutages >= atArrival.outages {
 		t.sealAt(t.head, hooks)
 		return
 	}

@@ -41,9 +41,9 @@ type stream struct {
 	verifiedSession, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
-	// outages counts the outages (possible losses of announcements) that this stream has
-	// handled. It is less than Hub.outages while any are unhandled.
-	outages uint64
+	// handledOutages counts the outages (possible losses of announcements) that this stream
+	// has handled. It is less than Hub.outages while any are unhandled.
+	handledOutages uint64
 	// lastReadID identifies the most recently started read.
 	lastReadID uint64
 	// appliedReadID is the highest ID among the reads applied so far.
@@ -173,7 +173,7 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 // have been reported. Otherwise it holds the announcement.
 func (s *stream) handleClosedLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
 	t, last := s.current, a.Frame.Position
-	if last == t.head && s.outages >= atArrival.outages {
+	if last == t.head && s.handledOutages >= atArrival.outages {
 		s.closeLocked(t, true, hooks)
 		return
 	}
@@ -430,7 +430,7 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 	if t == nil {
 		// Use the outage count from the start of the read, so that an outage during the read
 		// is still reported.
-		s.outages = snap.outages
+		s.handledOutages = snap.outages
 		s.openLocked(loaded, newEntries, hooks)
 		s.setStateLocked(loaded)
 		s.applySealLocked(snap, loaded.State, false, hooks)

@@ -67,7 +67,7 @@ test('resubscribes after a skipped frame', async () => {
   const { env, subscription, drainEvents } = await subscribe(stream, viaFetch);
   await env.lastRequest(1).open(sseBlock.id('7-0') + sseBlock.frame('7-1') + sseBlock.frame('7-3') + sseBlock.frame('7-4'));
   assert.deepEqual(drainEvents(), ['connecting', 'open', 'frame 7-1 payload 7-1', 'waiting']);
-  assert.match(subscription.status.error.message, /7-3 after 7-1 without a gap/);
+  assert.match(subscription.status.error.message, /7-3 after 7-1 without a gap notice/);
   await env.advance(subscription.status.retryIn);
   assert.equal(env.lastRequest(2).headers['Last-Event-ID'], '7-1');
   await env.lastRequest().open(sseBlock.frame('7-2') + sseBlock.frame('7-3'));

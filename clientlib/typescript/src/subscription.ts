@@ -231,9 +231,9 @@ export class Subscription implements AsyncIterableIterator<Event> {
       if (frame.position.epoch === last.epoch && frame.position.sequence <= last.sequence) {
         return undefined;
       }
-      // The epoch may change without a gap as long as the sequence is contiguous.
+      // The epoch may change without a gap notice as long as the sequence is contiguous.
       if (this.#expectsGap || frame.position.sequence !== last.sequence + 1n) {
-        throw this.#recordSequenceError(`received frame ${frame.position} after ${last} without a gap`);
+        throw this.#recordSequenceError(`received frame ${frame.position} after ${last} without a gap notice`);
       }
       this.#moveTo(frame.position, frame.position);
       this.#sequenceErrors = 0;

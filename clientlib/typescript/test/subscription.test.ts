@@ -87,7 +87,7 @@ test('drops duplicate frames', async () => {
 
 for (const [name, invalidResponse] of [
   ['a frame is missing', frames('7-3')],
-  ['the sequence restarts without a gap', frames('8-1')],
+  ['the sequence restarts without a gap notice', frames('8-1')],
   ['the replay ends too early', caughtUp('7-2')],
   ['the stream is closed too early', closed('7-2')],
   ['a heartbeat is ahead of the last frame', progress('7-2')],
