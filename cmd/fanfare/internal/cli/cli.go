@@ -14,6 +14,7 @@ import (
 	"runtime/debug"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -44,11 +45,26 @@ func Main(version string) int {
 func watchSignals(cancel context.CancelFunc) {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
-	<-signals
+	first := <-signals
 	cancel()
-	<-signals
+	awaitSecondSignal(signals, first)
 	fmt.Fprintln(os.Stderr, "fanfare: second signal received; exiting immediately")
 	os.Exit(exitFailed)
+}
+
+// duplicateSignalWindow is how long repeats of the first signal are ignored. Programs such
+// as timeout(1) signal both the process and its process group, so one request to stop can
+// arrive twice.
+const duplicateSignalWindow = 100 * time.Millisecond
+
+// awaitSecondSignal blocks until it receives a signal that is not a duplicate of first.
+func awaitSecondSignal(signals <-chan os.Signal, first os.Signal) {
+	start := time.Now()
+	for next := range signals {
+		if next != first || time.Since(start) >= duplicateSignalWindow {
+			return
+		}
+	}
 }
 
 // run executes args and returns the exit code. Canceling ctx starts a graceful shutdown.

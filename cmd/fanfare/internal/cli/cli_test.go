@@ -6,7 +6,10 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/stretchr/testify/require"
@@ -163,4 +166,22 @@ func TestOutputError_ReportsOutcome(t *testing.T) {
 	} {
 		require.Regexp(t, tc.want, sh.withInput("a\n").run(tc.command).expectError(exitFailed, "writing to standard output").stderr)
 	}
+}
+
+func TestAwaitSecondSignal_IgnoresImmediateDuplicate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		signals := make(chan os.Signal)
+		var returned atomic.Bool
+		go func() {
+			awaitSecondSignal(signals, os.Interrupt)
+			returned.Store(true)
+		}()
+		signals <- os.Interrupt
+		time.Sleep(duplicateSignalWindow)
+		require.False(t, returned.Load())
+
+		signals <- os.Interrupt
+		synctest.Wait()
+		require.True(t, returned.Load())
+	})
 }
