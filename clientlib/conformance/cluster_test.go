@@ -98,9 +98,9 @@ func (c *cluster) selectReplicas(t *testing.T, step replicaStep, channel string)
 	// opens temporary subscriptions of its own (see runner.awaitReplicas), so poll until
 	// only one replica reports a subscriber.
 	var servingReplicas []*replica
-	testenv.Eventually(t, "exactly one replica to serve scope "+step.Serving, func() bool {
+	testenv.Eventually(t, "exactly one replica to serve scope "+step.ReplicaServing, func() bool {
 		servingReplicas = slices.DeleteFunc(c.running(), func(r *replica) bool {
-			response, err := r.client.GetStream(clienttest.Context(t), &fanfarev1.GetStreamRequest{Channel: channel, Scope: step.Serving}, grpc.WaitForReady(true))
+			response, err := r.client.GetStream(clienttest.Context(t), &fanfarev1.GetStreamRequest{Channel: channel, Scope: step.ReplicaServing}, grpc.WaitForReady(true))
 			require.NoError(t, err)
 			return response.GetStream().GetSubscribers() == 0
 		})

@@ -132,20 +132,20 @@ type testCase struct {
 
 // step is one action of a test case. Exactly one field is set.
 type step struct {
-	Publish      *publishStep   `json:"publish,omitempty"`
-	PublishBatch *batchStep     `json:"publish_batch,omitempty"`
-	Pipeline     *pipelineStep  `json:"pipeline,omitempty"`
-	Call         *callStep      `json:"call,omitempty"`
-	Load         *loadStep      `json:"load,omitempty"`
-	AwaitLoad    bool           `json:"await_load,omitempty"`
-	Close        *scopeStep     `json:"close,omitempty"`
-	Backlog      *backlogStep   `json:"backlog,omitempty"`
-	Subscribe    *subscribeStep `json:"subscribe,omitempty"`
-	Unsubscribe  *string        `json:"unsubscribe,omitempty"`
-	Expect       *expectStep    `json:"expect,omitempty"`
-	Kill         *replicaStep   `json:"kill,omitempty"`
-	Drain        *replicaStep   `json:"drain,omitempty"`
-	Start        bool           `json:"start,omitempty"`
+	Publish         *publishStep   `json:"publish,omitempty"`
+	PublishBatch    *batchStep     `json:"publish_batch,omitempty"`
+	Pipeline        *pipelineStep  `json:"pipeline,omitempty"`
+	Call            *callStep      `json:"call,omitempty"`
+	Generate        *generateStep  `json:"generate,omitempty"`
+	AwaitGenerate   bool           `json:"await_generate,omitempty"`
+	Close           *scopeStep     `json:"close,omitempty"`
+	LimitBacklog    *backlogStep   `json:"limit_backlog,omitempty"`
+	Subscribe       *subscribeStep `json:"subscribe,omitempty"`
+	Unsubscribe     *string        `json:"unsubscribe,omitempty"`
+	Expect          *expectStep    `json:"expect,omitempty"`
+	Kill            *replicaStep   `json:"kill,omitempty"`
+	Drain           *replicaStep   `json:"drain,omitempty"`
+	RestartReplicas bool           `json:"restart_replicas,omitempty"`
 }
 
 // publishStep publishes one frame through the agent.
@@ -192,8 +192,8 @@ type callStep struct {
 	Error  string         `json:"error"`
 }
 
-// loadStep publishes frames directly to a replica, bypassing the client under test.
-type loadStep struct {
+// generateStep publishes frames directly to a replica, bypassing the client under test.
+type generateStep struct {
 	Scope      string   `json:"scope"`
 	Frames     int      `json:"frames"`
 	Bytes      int      `json:"bytes"`
@@ -217,19 +217,19 @@ type subscribeStep struct {
 }
 
 // replicaStep selects all replicas, or the replica that serves the subscription to the
-// scope named in Serving.
+// scope named in ReplicaServing.
 type replicaStep struct {
-	Serving string `json:"serving"`
-	All     bool   `json:"all"`
+	ReplicaServing string `json:"replica_serving"`
+	All            bool   `json:"all_replicas"`
 }
 
 // expectStep lists a subscription's next events.
 type expectStep struct {
 	ID string `json:"id"`
-	// If Resumed is true, the step also waits until the subscription has been interrupted and
+	// If AwaitReconnect is true, the step also waits until the subscription has been interrupted and
 	// has caught up again.
-	Resumed bool          `json:"resumed"`
-	Events  []expectation `json:"events"`
+	AwaitReconnect bool          `json:"await_reconnect"`
+	Events         []expectation `json:"events"`
 }
 
 // expectation describes an expected subscription event. Exactly one field is set.

@@ -42,7 +42,7 @@ type runner struct {
 	channel    string
 	mu         sync.Mutex               // guards published and closed
 	published  map[string][]frameRecord // by scope; frame N is at index N-1
-	publishers sync.WaitGroup           // load steps running in the background
+	publishers sync.WaitGroup           // generate steps running in the background
 	// renewsWithoutReconnect is true if the client renews its token on the open RPC.
 	renewsWithoutReconnect bool
 	scopes                 map[string]string // by subscription ID
@@ -63,9 +63,9 @@ func (r *runner) runStep(s step) {
 		r.pipeline(*s.Pipeline)
 	case s.Call != nil:
 		r.call(*s.Call)
-	case s.Load != nil:
-		r.generateLoad(*s.Load)
-	case s.AwaitLoad:
+	case s.Generate != nil:
+		r.generateFrames(*s.Generate)
+	case s.AwaitGenerate:
 		r.publishers.Wait()
 	case s.Close != nil:
 		r.callReplica(func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
@@ -73,8 +73,8 @@ func (r *runner) runStep(s step) {
 			return err
 		})
 		r.markClosed(s.Close.Scope)
-	case s.Backlog != nil:
-		r.setBacklog(s.Backlog.Frames)
+	case s.LimitBacklog != nil:
+		r.setBacklog(s.LimitBacklog.Frames)
 	case s.Subscribe != nil:
 		r.subscribe(*s.Subscribe)
 	case s.Unsubscribe != nil:
@@ -85,7 +85,7 @@ func (r *runner) runStep(s step) {
 		r.cluster.kill(r.cluster.selectReplicas(r.t, *s.Kill, r.channel))
 	case s.Drain != nil:
 		r.cluster.drain(r.t, r.cluster.selectReplicas(r.t, *s.Drain, r.channel))
-	case s.Start:
+	case s.RestartReplicas:
 		r.cluster.start(r.t)
 	default:
 		r.t.Fatal("empty step")
@@ -286,33 +286,33 @@ func (r *runner) publishedFrame(scope string, number int) frameRecord {
 	return r.published[scope][number-1]
 }
 
-// generateLoad publishes frames in order, retrying across replica failures.
-func (r *runner) generateLoad(l loadStep) {
+// generateFrames publishes frames in order, retrying across replica failures.
+func (r *runner) generateFrames(g generateStep) {
 	r.t.Helper()
 	publish := func() {
-		ticker := time.NewTicker(max(time.Duration(l.Every), 1))
+		ticker := time.NewTicker(max(time.Duration(g.Every), 1))
 		defer ticker.Stop()
-		for i := range l.Frames {
+		for i := range g.Frames {
 			<-ticker.C
-			if err := r.publishLoadFrame(l, i); err != nil {
-				r.t.Errorf("load of scope %q: %v", l.Scope, err)
+			if err := r.publishGeneratedFrame(g, i); err != nil {
+				r.t.Errorf("generate frames for scope %q: %v", g.Scope, err)
 				return
 			}
 		}
 	}
-	if !l.Background {
+	if !g.Background {
 		publish()
 		return
 	}
 	r.publishers.Go(publish)
 }
 
-func (r *runner) publishLoadFrame(l loadStep, i int) error {
+func (r *runner) publishGeneratedFrame(g generateStep, i int) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.t.Context()), testenv.Timeout)
 	defer cancel()
-	body := generatePayload(max(l.Bytes, 1), i)
+	body := generatePayload(max(g.Bytes, 1), i)
 	request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
-		Channel: r.channel, Scope: l.Scope, Payload: body,
+		Channel: r.channel, Scope: g.Scope, Payload: body,
 		IdempotencyKey: fmt.Sprintf("load-%d-%p", i, &body[0]),
 	}}
 	attempt := -1
@@ -325,7 +325,7 @@ func (r *runner) publishLoadFrame(l loadStep, i int) error {
 			return err
 		}
 		p := response.GetPosition()
-		r.addPublishedFrame(l.Scope, frameRecord{position: fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()), payload: body})
+		r.addPublishedFrame(g.Scope, frameRecord{position: fmt.Sprintf("%d-%d", p.GetEpoch(), p.GetSequence()), payload: body})
 		return nil
 	})
 }
@@ -414,7 +414,7 @@ func (r *runner) resolvePosition(scope, text string) string {
 // expect checks a subscription's next events.
 func (r *runner) expect(e expectStep) {
 	r.t.Helper()
-	m := &matcher{runner: r, id: e.ID, scope: r.scopes[e.ID], expectResume: e.Resumed && !r.renewsWithoutReconnect}
+	m := &matcher{runner: r, id: e.ID, scope: r.scopes[e.ID], expectResume: e.AwaitReconnect && !r.renewsWithoutReconnect}
 	for _, want := range e.Events {
 		m.expect(want)
 	}

@@ -27,35 +27,36 @@ const (
 	// a TLS handshake and a typical header.
 	anonymousInputRate = 1 << 20
 	unthrottledBytes   = 7 << 10
-	// A read that contains more than unthrottledLines newlines is always throttled, because
+	// A read that contains more than maxUnthrottledLines newlines is always throttled, because
 	// parsing many tiny header fields allocates memory faster than the garbage collector
 	// frees it.
-	unthrottledLines = 100
-	// Once a connection has unthrottledRequests concurrent requests, each further request
-	// counts as throttledRequestBytes of input. Counting the actual bytes is not enough,
-	// because HTTP/2 compresses a request to a few bytes.
-	unthrottledRequests   = 8
-	throttledRequestBytes = 2 << 10
+	maxUnthrottledLines = 100
+	// HTTP/2 can compress a request to a few bytes, so limiting the input rate alone would
+	// allow too many requests. Once a connection has maxUnthrottledRequests concurrent
+	// requests, each further request therefore counts as inputBytesPerExtraRequest of input.
+	maxUnthrottledRequests    = 8
+	inputBytesPerExtraRequest = 2 << 10
 
-	// The remaining constants estimate the memory that net/http holds for a client, which
-	// a handler can neither measure nor free.
+	// The remaining constants estimate the memory that net/http holds for a client. Estimates
+	// are needed because a handler cannot measure that memory.
 
-	// requestCost covers a request's goroutines, its decompressed HTTP/2 header and a
-	// response that the client does not read.
-	requestCost = 128 << 10
-	// Input of up to unchargedInputBytes, enough for a TLS handshake or a health probe,
-	// does not count toward maxAnonymousMemory. The total is still bounded, because there
-	// are at most maxAnonymousConns connections.
-	unchargedInputBytes = 2500
+	// memoryPerRequest is the memory for one request. It includes the request's goroutines,
+	// its decompressed HTTP/2 header and a response that the client does not read.
+	memoryPerRequest = 128 << 10
+	// A connection's input counts toward maxAnonymousMemory only if it exceeds
+	// maxUncountedInputBytes, which is enough for a TLS handshake or a health probe. The
+	// uncounted memory is still bounded, because there are at most maxAnonymousConns
+	// connections.
+	maxUncountedInputBytes = 2500
 	// headerExpansionFactor is the number of bytes that net/http allocates for each byte of
 	// an HTTP/1.1 header with many tiny fields.
 	headerExpansionFactor = 40
 )
 
-// anonymousListener limits the number and the memory of connections that have not yet
-// presented a valid credential. When either limit is reached, it closes an existing
-// anonymous connection. It does not reject new connections, because health probes and new
-// clients are also anonymous.
+// anonymousListener limits anonymous connections, which are connections that have not yet
+// presented a valid credential. It limits both their number and their memory use. When
+// either limit is reached, it closes an existing anonymous connection. It does not reject
+// new connections, because health probes and new clients are also anonymous.
 type anonymousListener struct {
 	net.Listener
 	limiter    *limits.ConnLimiter
@@ -63,27 +64,28 @@ type anonymousListener struct {
 	inputRate  *rate.Limiter
 	usesTLS    bool
 
-	mu     sync.Mutex // guards the fields below
-	usage  map[memoryHolder]*anonymousUsage
-	memory int
+	mu          sync.Mutex // guards the fields below
+	usage       map[memoryHolder]*anonymousUsage
+	totalMemory int
 }
 
-// memoryHolder is an anonymous *clientConn or an unauthenticated *meteredRequest. Closing
+// memoryHolder is an anonymous *meteredConn or an unauthenticated *meteredRequest. Closing
 // a holder frees its memory.
 type memoryHolder interface {
 	io.Closer
 	RemoteAddr() net.Addr
 }
 
-// anonymousUsage is a memoryHolder's activity since it was last idle.
+// anonymousUsage counts the requests and input that a memoryHolder has received since it was
+// last idle. The holder's memory use is estimated from these counts.
 type anonymousUsage struct {
-	since                               time.Time
+	heldSince                           time.Time
 	requests, inputBytes, lastReadBytes int
 }
 
-func (u *anonymousUsage) memory() int {
-	memory := u.requests * requestCost
-	if u.inputBytes > unchargedInputBytes {
+func (u *anonymousUsage) estimatedMemory() int {
+	memory := u.requests * memoryPerRequest
+	if u.inputBytes > maxUncountedInputBytes {
 		memory += u.inputBytes + min(u.inputBytes, maxHeaderBytes)*headerExpansionFactor
 	}
 	return memory
@@ -109,7 +111,7 @@ func (l *anonymousListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &clientConn{Conn: conn, listener: l, done: make(chan struct{})}
+	c := &meteredConn{Conn: conn, listener: l, done: make(chan struct{})}
 	c.handshakePending.Store(l.usesTLS)
 	l.limiter.Add(c)
 	l.add(c)
@@ -139,13 +141,13 @@ func (l *anonymousListener) updateUsageLocked(holder memoryHolder, change func(*
 	if usage == nil {
 		return nil
 	}
-	before := usage.memory()
+	before := usage.estimatedMemory()
 	if before == 0 {
-		usage.since = time.Now()
+		usage.heldSince = time.Now()
 	}
 	change(usage)
-	l.memory += usage.memory() - before
-	for l.memory > maxAnonymousMemory {
+	l.totalMemory += usage.estimatedMemory() - before
+	for l.totalMemory > maxAnonymousMemory {
 		victim := l.costliestLocked()
 		l.removeLocked(victim)
 		evicted = append(evicted, victim)
@@ -153,14 +155,15 @@ func (l *anonymousListener) updateUsageLocked(holder memoryHolder, change func(*
 	return evicted
 }
 
-// costliestLocked returns the holder with the largest product of memory and age. To
-// exhaust the memory limit, an attacker's connections must either use a lot of memory or
-// hold it for a long time. They therefore tend to have a larger product than legitimate
-// connections. The age is padded by 0.1 s so that a new connection has a nonzero cost.
+// costliestLocked returns the holder with the highest cost, which is its memory use
+// multiplied by the age of that memory. To exhaust the memory limit, an attacker's
+// connections must either use a lot of memory or hold it for a long time, so they tend to
+// cost more than legitimate connections. The age is padded by 0.1 s so that a new connection
+// has a nonzero cost.
 func (l *anonymousListener) costliestLocked() (costliest memoryHolder) {
 	now, highest := time.Now(), 0.0
 	for holder, usage := range l.usage {
-		if cost := float64(usage.memory()) * (now.Sub(usage.since).Seconds() + 0.1); cost > highest {
+		if cost := float64(usage.estimatedMemory()) * (now.Sub(usage.heldSince).Seconds() + 0.1); cost > highest {
 			costliest, highest = holder, cost
 		}
 	}
@@ -175,27 +178,31 @@ func (l *anonymousListener) remove(holder memoryHolder) {
 
 func (l *anonymousListener) removeLocked(holder memoryHolder) {
 	if usage := l.usage[holder]; usage != nil {
-		l.memory -= usage.memory()
+		l.totalMemory -= usage.estimatedMemory()
 		delete(l.usage, holder)
 	}
 }
 
-// clientConn is a connection accepted by an anonymousListener. It is below the TLS layer.
-type clientConn struct {
+// meteredConn is a connection accepted by an anonymousListener. With TLS, the tls.Conn wraps
+// this connection, so Read sees encrypted bytes.
+type meteredConn struct {
 	net.Conn
 	listener              *anonymousListener
 	authenticated, closed atomic.Bool
 	handshakePending      atomic.Bool   // true until the first Read of a TLS connection
 	done                  chan struct{} // closed by Close
-	// unauthenticatedRequests is the set of *meteredRequest values that count as part of
-	// this connection while it is anonymous. They count individually once it authenticates.
+	// unauthenticatedRequests is the set of requests (*meteredRequest) in progress that have
+	// no valid credential. While the connection is anonymous, its memory estimate includes
+	// these requests. When the connection authenticates, markAuthenticated uses this set to
+	// start tracking each request separately.
 	unauthenticatedRequests sync.Map
 }
 
-// asClientConn returns the clientConn under conn, or nil if authentication is disabled.
-func asClientConn(conn net.Conn) (c *clientConn) {
+// asMeteredConn returns the meteredConn that conn wraps, or nil if authentication is
+// disabled.
+func asMeteredConn(conn net.Conn) (c *meteredConn) {
 	if outer := asHeaderTimeoutConn(conn); outer != nil {
-		c, _ = outer.Conn.(*clientConn)
+		c, _ = outer.Conn.(*meteredConn)
 	}
 	return c
 }
@@ -203,7 +210,7 @@ func asClientConn(conn net.Conn) (c *clientConn) {
 // withAnonymousLimits counts unauthenticated requests toward the anonymous memory limit.
 func withAnonymousLimits(next http.HandlerFunc) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		c := asClientConn(requestConn(r))
+		c := asMeteredConn(requestConn(r))
 		if c == nil {
 			next(w, r)
 			return
@@ -216,7 +223,7 @@ func withAnonymousLimits(next http.HandlerFunc) http.Handler {
 	})
 }
 
-func (c *clientConn) Read(p []byte) (int, error) {
+func (c *meteredConn) Read(p []byte) (int, error) {
 	if c.handshakePending.Swap(false) {
 		throttled, err := c.listener.limiter.WaitHandshake(c)
 		if throttled {
@@ -235,7 +242,7 @@ func (c *clientConn) Read(p []byte) (int, error) {
 		u.inputBytes, u.lastReadBytes = u.inputBytes+n, n
 		throttled = u.inputBytes > unthrottledBytes
 	})
-	if throttled || bytes.Count(p[:n], []byte("\n")) > unthrottledLines {
+	if throttled || bytes.Count(p[:n], []byte("\n")) > maxUnthrottledLines {
 		c.throttle(n)
 	}
 	if c.closed.Load() {
@@ -244,10 +251,10 @@ func (c *clientConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// throttle waits until the input rate allows n bytes or c is no longer anonymous. It
-// polls the rate limiter instead of reserving tokens, so that a connection that is
-// evicted while it waits consumes no tokens.
-func (c *clientConn) throttle(n int) {
+// throttle waits until the input rate allows n bytes or c is authenticated or closed. It
+// polls the rate limiter instead of reserving tokens, so that a connection that is evicted
+// while it waits consumes no tokens.
+func (c *meteredConn) throttle(n int) {
 	for !c.closed.Load() && !c.authenticated.Load() && !c.listener.inputRate.AllowN(time.Now(), n) {
 		select {
 		case <-time.After(10 * time.Millisecond):
@@ -258,7 +265,7 @@ func (c *clientConn) throttle(n int) {
 	}
 }
 
-func (c *clientConn) Close() error {
+func (c *meteredConn) Close() error {
 	if !c.closed.Swap(true) {
 		close(c.done)
 	}
@@ -270,14 +277,14 @@ func (c *clientConn) Close() error {
 // onRequest adds a request to c's memory estimate. The request counts until the connection
 // is idle, because net/http waits for the client to read the response even after the handler
 // has returned.
-func (c *clientConn) onRequest() {
+func (c *meteredConn) onRequest() {
 	var throttled bool
 	c.listener.updateUsage(c, func(u *anonymousUsage) {
 		u.requests++
-		throttled = u.requests > unthrottledRequests
+		throttled = u.requests > maxUnthrottledRequests
 	})
 	if throttled {
-		c.throttle(throttledRequestBytes)
+		c.throttle(inputBytesPerExtraRequest)
 	}
 	if c.closed.Load() {
 		// net/http runs handlers for buffered requests even after the connection has been
@@ -288,14 +295,14 @@ func (c *clientConn) onRequest() {
 
 // onIdle resets c's memory estimate. The bytes of the last read still count, because they
 // may contain the next request.
-func (c *clientConn) onIdle() {
-	c.listener.updateUsage(c, func(u *anonymousUsage) { u.requests, u.inputBytes, u.since = 0, u.lastReadBytes, time.Now() })
+func (c *meteredConn) onIdle() {
+	c.listener.updateUsage(c, func(u *anonymousUsage) { u.requests, u.inputBytes, u.heldSince = 0, u.lastReadBytes, time.Now() })
 }
 
 // markAuthenticated exempts r and its connection from the anonymous limits. The connection's
-// exemption is permanent because a proxy shares a connection among many users, and one
-// unauthenticated user must not get that connection closed. The connection's other requests
-// are still limited individually; see meteredRequest.
+// exemption is permanent. A proxy may share one connection among many users, and closing it
+// because of one unauthenticated user would disconnect them all. The connection's other
+// requests are still limited individually; see meteredRequest.
 //
 // markAuthenticated also applies caller's connection limit, which may set a response header,
 // so call it before writing the response.
@@ -306,7 +313,7 @@ func markAuthenticated(r *http.Request, caller limits.Caller) {
 	if request, ok := r.Context().Value(meteredRequestKey{}).(*meteredRequest); ok {
 		request.authenticated.Store(true)
 	}
-	if c := asClientConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
+	if c := asMeteredConn(requestConn(r)); c != nil && !c.authenticated.Swap(true) {
 		c.listener.limiter.RemoveAuthenticated(c)
 		c.listener.remove(c)
 		for request := range c.unauthenticatedRequests.Range {

@@ -21,7 +21,7 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 	}{
 		"idle":           {"", "connections", maxAnonymousConns},
 		"partial header": {http1PartialHeader + strings.Repeat("x", maxHeaderBytes), "memory", 100},
-		"partial body":   {rawPostHeader("/v1/publish", "application/json", 100), "memory", maxAnonymousMemory / requestCost},
+		"partial body":   {rawPostHeader("/v1/publish", "application/json", 100), "memory", maxAnonymousMemory / memoryPerRequest},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -32,8 +32,9 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 				for range attack.conns {
 					dialRaw(t, f.url, attack.data)
 				}
-				// The oldest connection is evicted first. Wait, so that the attacker's
-				// connections are older than the connections opened below.
+				// The health check and the publish below open new connections. Let the
+				// attacker's connections age first, so that the gateway evicts them and not the
+				// new connections.
 				time.Sleep(100 * time.Millisecond)
 				f.awaitLog(t, "limit=http_anonymous_"+attack.wantLimit)
 				require.NoError(t, oldestConn.SetDeadline(time.Now().Add(time.Millisecond)))
@@ -46,7 +47,7 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 	}
 }
 
-// Each anonymous request counts as requestCost bytes against maxAnonymousMemory. A request
+// Each anonymous request counts as memoryPerRequest bytes against maxAnonymousMemory. A request
 // must stop counting once it completes. Otherwise the sequential requests in this test would
 // exceed the limit.
 func TestAnonymousListener_ReleasesCompletedRequests(t *testing.T) {
@@ -54,7 +55,7 @@ func TestAnonymousListener_ReleasesCompletedRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newAuthFixtureOn(t, listenInMemory(t))
 		for _, client := range []*http.Client{{Transport: &http.Transport{DialContext: dialListener}}, newHTTP2Client(t)} {
-			for range maxAnonymousMemory/requestCost + 1 {
+			for range maxAnonymousMemory/memoryPerRequest + 1 {
 				_, err := io.Copy(io.Discard, roundTrip(t, client, f.url+"/livez", "").Body)
 				require.NoError(t, err)
 				synctest.Wait()

@@ -10,16 +10,18 @@ import (
 	"time"
 )
 
-// meteredRequest applies the anonymous memory limit to one request once its connection has
-// authenticated. A proxy may share that connection among many users, so eviction
-// aborts only the request.
+// meteredRequest counts one request toward the memory limit for unauthenticated clients
+// (maxAnonymousMemory). That limit normally applies to whole connections, but a connection
+// becomes exempt once any of its requests has a valid credential. A proxy may still send
+// other users' unauthenticated requests on the same connection. These requests are counted
+// individually, and can be aborted without affecting other requests.
 //
-// The request starts to count toward the limit when its handler reads the body or writes the
-// response without having verified a credential, because from then on the client can stall
-// the handler. Handlers verify credentials first, so authenticated requests never count.
+// A slow client can block a handler that is reading the body or writing the response. An
+// unauthenticated request therefore starts to count at its handler's first read or write.
+// Handlers verify credentials first, so authenticated requests never count.
 type meteredRequest struct {
 	http.ResponseWriter
-	conn                     *clientConn
+	conn                     *meteredConn
 	http2                    bool
 	authenticated, wroteBody atomic.Bool
 
@@ -27,15 +29,17 @@ type meteredRequest struct {
 	charged, finished bool
 }
 
-// serve calls next with a response writer and a request body that report their use to m.
+// serve calls next. It wraps the request body and the response writer so that every read and
+// write calls m.charge.
 func (m *meteredRequest) serve(next http.Handler, r *http.Request) {
 	defer m.finish()
 	r = r.WithContext(context.WithValue(r.Context(), meteredRequestKey{}, m))
 	r.Body = meteredBody{r.Body, m}
 	next.ServeHTTP(m, r)
 	if m.http2 && m.wroteBody.Load() && !m.authenticated.Load() {
-		// Wait for flow control here. Otherwise net/http would wait after the handler has
-		// returned, when the request can no longer be aborted.
+		// Sending the buffered response blocks if the client is not reading. Flush now, while
+		// Close can still abort the request. Otherwise net/http would flush after the handler
+		// has returned, when the request can no longer be aborted.
 		m.Flush()
 	}
 }
@@ -44,7 +48,9 @@ func (m *meteredRequest) serve(next http.Handler, r *http.Request) {
 type meteredRequestKey struct{}
 
 // charge counts the request toward the memory limit, unless the request is authenticated or
-// has already been counted.
+// has already been counted. If the connection has not authenticated, the request is already
+// included in the connection's usage. In that case, charge only registers the request, and
+// markAuthenticated calls charge again when the connection authenticates.
 func (m *meteredRequest) charge() {
 	if m.authenticated.Load() {
 		return
@@ -72,8 +78,9 @@ func (m *meteredRequest) finish() {
 	}
 }
 
-// Close aborts the request. On HTTP/2, an expired write deadline resets only the request's
-// stream.
+// Close aborts the request. On HTTP/2, it sets a write deadline in the past, which makes
+// net/http reset the request's stream and keep the connection open. On HTTP/1.1, it closes
+// the connection.
 func (m *meteredRequest) Close() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

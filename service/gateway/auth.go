@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	// defaultSignedURLLifetime is short because a browser requests a new URL for each
+	// defaultSignedURLLifetime can be short because a browser requests a new URL for each
 	// connection.
 	defaultSignedURLLifetime = time.Minute
 	maxSignedURLStreams      = 50
@@ -60,14 +60,14 @@ func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (gra
 	}
 	identity, err := a.authenticate(r)
 	if errors.Is(err, auth.ErrUnknownKey) {
-		// The signing key may be new and not fetched yet. Return a retryable error, because an
-		// EventSource never reconnects after a 401.
+		// The token may be signed with a new key that the verifier has not fetched yet. Return
+		// a retryable error, because an EventSource never reconnects after a 401.
 		return grant, caller, auth.ErrUnknownKey
 	}
 	if err != nil {
 		return grant, caller, err
 	}
-	return sse.Grant{Expires: identity.Deadline()}, identity.QuotaOwner(), checkSubscribe(identity, streams)
+	return sse.Grant{Expires: identity.Deadline()}, identity.QuotaOwner(), checkSubscribePermission(identity, streams)
 }
 
 // signedURLCaller returns the caller whose quota applies to a verified URL. A URL without
@@ -90,21 +90,21 @@ func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	var bestErr error
+	var errToReport error
 	for _, token := range tokens {
 		identity, err := a.verify(r.Context(), token)
 		if err == nil {
 			markAuthenticated(r, identity.QuotaOwner())
 			return identity, nil
 		}
-		// If all tokens fail, prefer to report an error that the client can recover from: a
-		// transient failure or an expired token. Any error other than a Rejection is
-		// transient. A Rejection has a Reason only if the token has expired.
-		if rejection := (*sse.Rejection)(nil); bestErr == nil || !errors.As(err, &rejection) || rejection.Reason != "" {
-			bestErr = err
+		// If all tokens fail, prefer to report an error that the client can recover from.
+		var rejection *sse.Rejection
+		isTransient := !errors.As(err, &rejection)
+		if errToReport == nil || isTransient || rejection.Reason == reasonTokenExpired {
+			errToReport = err
 		}
 	}
-	return nil, bestErr
+	return nil, errToReport
 }
 
 func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, error) {
@@ -149,7 +149,7 @@ func (a *authorizer) extractTokens(r *http.Request) (tokens []string, err error)
 	return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "missing token"}
 }
 
-func checkSubscribe(identity *auth.Identity, streams []clientlib.Stream) error {
+func checkSubscribePermission(identity *auth.Identity, streams []clientlib.Stream) error {
 	for _, s := range streams {
 		if !identity.Allows(auth.Subscribe, s.Channel, s.Scope) {
 			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"subscribe\" on %s", s)}
@@ -204,7 +204,7 @@ func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *
 		transcode.RejectField(w, field, message)
 		return
 	}
-	if err := checkSubscribe(identity, request.streams()); err != nil {
+	if err := checkSubscribePermission(identity, request.streams()); err != nil {
 		routes.events.Reject(w, r, err)
 		return
 	}

@@ -30,11 +30,11 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-const signBody = `{"streams": [{"channel": "c", "scope": "room-1"}]}`
+const signRequestBody = `{"streams": [{"channel": "c", "scope": "room-1"}]}`
 
 var (
-	canSubscribe = auth.Permissions{Subscribe: []auth.Permission{{Channel: "c", Scope: "room-1"}}}
-	canPublish   = auth.Permissions{Publish: canSubscribe.Subscribe}
+	subscribePermissions = auth.Permissions{Subscribe: []auth.Permission{{Channel: "c", Scope: "room-1"}}}
+	publishPermissions   = auth.Permissions{Publish: subscribePermissions.Subscribe}
 )
 
 // authFixture accepts bearer tokens, the cookie "session" and signed URLs.
@@ -61,7 +61,7 @@ func newAuthFixtureOn(t *testing.T, lis net.Listener) *authFixture {
 	require.NoError(t, err)
 	config := Config{Verifier: verifier, Signer: signer, Cookie: "session", Quotas: limits.NewQuotas(limits.Quota{Subscriptions: 20, Calls: 20})}
 	f := &authFixture{fixture: newFixtureOn(t, lis, sqlitebacklog.MemoryPath, config), key: key}
-	f.readerToken, f.writerToken = f.newToken(t, time.Hour, canSubscribe), f.newToken(t, time.Hour, canPublish)
+	f.readerToken, f.writerToken = f.newToken(t, time.Hour, subscribePermissions), f.newToken(t, time.Hour, publishPermissions)
 	return f
 }
 
@@ -89,7 +89,7 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 	f.publishAsWriter(t, "hello")
 	const room1, room2 = "/v1/streams/c/room-1", "/v1/streams/c/room-2"
 	reader, writer, cookie := withToken(f.readerToken), withToken(f.writerToken), withCookies(f.readerToken)
-	signResponse := send(t, f.url+signPath, signBody, cookie)
+	signResponse := send(t, f.url+signPath, signRequestBody, cookie)
 	signedURL := signResponse.field(t, "url").(string)
 	require.Contains(t, signResponse.body, signedURL, "the URL must not be escaped")
 	require.NotContains(t, signedURL, f.readerToken)
@@ -114,9 +114,9 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 		{"one of two streams forbidden", "/v1/streams?stream=c/room-1&stream=c/room-2", "", reader, 403},
 		{"signed URL with changed stream", strings.Replace(signedURL, "room-1", "room-2", 1), "", nil, 401},
 		{"signed URL with changed expiry", strings.Replace(signedURL, "expires=", "expires=1", 1), "", nil, 401},
-		{"first cookie valid", signPath, signBody, withCookies(f.readerToken, "bad"), 200},
-		{"last cookie valid", signPath, signBody, withCookies("bad", f.readerToken), 200},
-		{"no cookie valid", signPath, signBody, withCookies("bad", "worse"), 401},
+		{"first cookie valid", signPath, signRequestBody, withCookies(f.readerToken, "bad"), 200},
+		{"last cookie valid", signPath, signRequestBody, withCookies("bad", f.readerToken), 200},
+		{"no cookie valid", signPath, signRequestBody, withCookies("bad", "worse"), 401},
 		{"publish without token", "/v1/publish", frame, nil, 401},
 		{"publish as reader", "/v1/publish", frame, reader, 403},
 		{"RPCs ignore cookies", "/v1/publish", frame, withCookies(f.writerToken), 401},
@@ -150,7 +150,7 @@ func TestAuth_RejectsMultipleAuthorizationHeaders(t *testing.T) {
 	for path, body := range map[string]string{
 		"/v1/frames?channel=c&scope=room-1": "",
 		"/v1/streams/c/room-1":              "",
-		signPath:                            signBody,
+		signPath:                            signRequestBody,
 		getStreamMethod:                     `{"channel": "c", "scope": "room-1"}`,
 	} {
 		assert.Equal(t, 200, roundTrip(t, http1Client, f.url+path, body, token).StatusCode, path)
@@ -162,11 +162,11 @@ func TestSignedURL_Errors(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
 	url, reader := f.url+signPath, withToken(f.readerToken)
-	send(t, url, signBody).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	send(t, url, signRequestBody).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	f.awaitLog(t, "reason=UNAUTHENTICATED")
-	send(t, url, signBody, withToken(corruptSignature(f.readerToken))).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	send(t, url, signRequestBody, withToken(corruptSignature(f.readerToken))).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 	f.awaitLog(t, jwt.ErrSignatureInvalid.Error())
-	send(t, url, strings.Replace(signBody, "room-1", "room-2", 1), reader).requireJSONError(t, 403, "permission_denied", "PERMISSION_DENIED")
+	send(t, url, strings.Replace(signRequestBody, "room-1", "room-2", 1), reader).requireJSONError(t, 403, "permission_denied", "PERMISSION_DENIED")
 	f.awaitLog(t, "reason=PERMISSION_DENIED", "room-2")
 
 	const stream = `{"channel": "c", "scope": "room-1"}`
@@ -183,7 +183,8 @@ func TestSignedURL_Errors(t *testing.T) {
 
 func TestAuth_StreamsEndWhenTokenExpires(t *testing.T) {
 	t.Parallel()
-	// In virtual time, the token cannot expire while the streams are still opening.
+	// Use synctest's fake clock, so that the token cannot expire while the streams are still
+	// opening.
 	synctest.Test(t, testStreamsEndWhenTokenExpires)
 }
 
@@ -192,8 +193,8 @@ func testStreamsEndWhenTokenExpires(t *testing.T) {
 	f.publishAsWriter(t, "before")
 	url := f.url + "/v1/streams/c/room-1"
 	const lifetime = 5 * time.Second
-	token := f.newToken(t, lifetime, canSubscribe)
-	signResponse := send(t, f.url+signPath, signBody, withToken(token))
+	token := f.newToken(t, lifetime, subscribePermissions)
+	signResponse := send(t, f.url+signPath, signRequestBody, withToken(token))
 	expires, err := time.Parse(time.RFC3339, signResponse.field(t, "expires").(string))
 	require.NoError(t, err)
 	require.LessOrEqual(t, time.Until(expires), lifetime, "a signed URL must not outlive its token")
@@ -231,7 +232,7 @@ func testStreamsEndWhenTokenExpires(t *testing.T) {
 
 	// The reason tells the client whether refreshing the token will help.
 	get(t, url, withToken(token)).requireJSONError(t, 401, "unauthenticated", "TOKEN_EXPIRED")
-	send(t, f.url+signPath, signBody, withToken(token)).requireJSONError(t, 401, "unauthenticated", "TOKEN_EXPIRED")
+	send(t, f.url+signPath, signRequestBody, withToken(token)).requireJSONError(t, 401, "unauthenticated", "TOKEN_EXPIRED")
 	get(t, url, withToken(corruptSignature(f.readerToken))).requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
 
 	f.publishAsWriter(t, "after")
@@ -244,7 +245,7 @@ func TestSignedURL_KeepsProxyPrefix(t *testing.T) {
 	f := newAuthFixture(t)
 	f.publishAsWriter(t, "hello")
 	for header, want := range map[string]string{"/live": "/live", "/a/b/": "/a/b", "//evil.example": "/evil.example", `/\evil.example`: "/%5Cevil.example"} {
-		signedURL := send(t, f.url+signPath, signBody, withToken(f.readerToken), withHeader("X-Forwarded-Prefix", header)).field(t, "url").(string)
+		signedURL := send(t, f.url+signPath, signRequestBody, withToken(f.readerToken), withHeader("X-Forwarded-Prefix", header)).field(t, "url").(string)
 		unprefixedURL, found := strings.CutPrefix(signedURL, want)
 		require.True(t, found, signedURL)
 		require.Equal(t, "hello", openEventStream(t, http1Client, f.url+unprefixedURL).nextFrame())
@@ -272,7 +273,7 @@ func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 
 	var rejection *sse.Rejection
 	_, _, err = a.authorize(r, streams)
-	require.ErrorAs(t, err, &rejection, "the first request refreshes the JWKS, so its failure is final")
+	require.ErrorAs(t, err, &rejection, "the first request refreshes the JWKS, so the key is known to be invalid and the error must not be retryable")
 	_, _, err = a.authorize(r, streams)
 	require.ErrorIs(t, err, auth.ErrUnknownKey)
 	require.NotErrorAs(t, err, &rejection)
@@ -290,7 +291,7 @@ func TestGateway_CredentialsOfOneIdentityShareQuota(t *testing.T) {
 		return openEventStream(t, http1Client, target, option)
 	}
 	openSigned := func() *eventStream {
-		return openEventStream(t, http1Client, f.url+send(t, f.url+signPath, signBody, withToken(token)).field(t, "url").(string))
+		return openEventStream(t, http1Client, f.url+send(t, f.url+signPath, signRequestBody, withToken(token)).field(t, "url").(string))
 	}
 	cookie := withHeader("Cookie", "session="+token)
 	firstResponse := open(27, withToken(token))

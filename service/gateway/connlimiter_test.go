@@ -28,8 +28,9 @@ func TestGateway_EventStreamsAndRPCsShareStreamLimit(t *testing.T) {
 	}
 }
 
-// Stalled clients occupy every connection that the gateway allows. Read timeouts are
-// disabled, so the gateway can serve a new client only by evicting a stalled connection.
+// Stalled clients occupy every connection that the gateway allows. The read timeouts are too
+// long to expire during the test, so the gateway can serve a new client only by evicting a
+// stalled connection.
 func TestGateway_ServesDuringConnectionFlood(t *testing.T) {
 	testenv.Integration(t)
 	config := Config{MaxConnections: 10, timeouts: longTimeouts}

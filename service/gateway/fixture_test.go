@@ -38,7 +38,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// fixture is a gateway in front of an in-process replica on SQLite.
+// fixture is a gateway in front of an in-process Fanfare server (a replica) that uses
+// SQLite.
 type fixture struct {
 	url  string
 	logs testenv.Logs
@@ -90,7 +91,8 @@ func newFixtureOn(t *testing.T, lis net.Listener, path string, config Config) *f
 	return f
 }
 
-// startEdge starts an edge gateway in front of the fixture's replica and returns its URL.
+// startEdge starts a second gateway that only relays event streams from the fixture's
+// replica, as "fanfare edge" does. It returns that gateway's URL.
 func (f *fixture) startEdge(t *testing.T, config Config) string {
 	lifecycle := replica.NewLifecycle()
 	t.Cleanup(lifecycle.Stop)
@@ -375,6 +377,7 @@ func dialRaw(t *testing.T, url, data string) net.Conn {
 func subscribeRaw(t *testing.T, url, channel string) net.Conn {
 	t.Helper()
 	message := fmt.Sprintf(`{"channel": %q, "scope": "s"}`, channel)
+	// Connect prefixes each streamed message with a flags byte and a 4-byte length.
 	body := string(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message)))) + message
 	conn := dialRaw(t, url, rawPostHeader(subscribeMethod, "application/connect+json", len(body))+body)
 	require.NoError(t, readUntil(conn, "subscribed"))

@@ -47,7 +47,8 @@ type serverTimeouts struct {
 	// which includes reading the request body.
 	write time.Duration
 	// idle limits the time between requests. It exceeds the keep-alive time of common
-	// proxies, so that they never send a request on a connection that is being closed.
+	// proxies, so that a proxy does not send a request on a connection that the server is
+	// closing.
 	idle time.Duration
 	// shutdown limits how long Run waits for in-flight responses.
 	shutdown time.Duration
@@ -57,7 +58,8 @@ const (
 	maxHeaderBytes = 16 << 10
 	// maxHTTP2Streams caps concurrent requests on one HTTP/2 connection.
 	maxHTTP2Streams = 250
-	// http2WindowBytes limits the unread body of an HTTP/2 request.
+	// http2WindowBytes is the flow-control window of an HTTP/2 request. It limits how much of
+	// the body is buffered before the handler reads it.
 	http2WindowBytes = 64 << 10
 	// maxHTTP2FrameBytes limits the size of incoming HTTP/2 frames. It is set to the lowest
 	// value that HTTP/2 allows, because net/http allocates a buffer of a frame's declared
@@ -131,10 +133,10 @@ type Gateway struct {
 	health http.Handler
 	events *sse.Handler
 	// Set by AttachServer only.
-	inProcess  *bufconn.Listener
-	conn       *grpc.ClientConn
-	client     *clientlib.Client
-	transcoder *transcode.Handler
+	inProcessListener *bufconn.Listener
+	conn              *grpc.ClientConn
+	client            *clientlib.Client
+	transcoder        *transcode.Handler
 }
 
 // New returns a gateway that serves on lis once Run is called.
@@ -142,20 +144,20 @@ func New(lis net.Listener, config Config) *Gateway {
 	config.MaxConnections = cmp.Or(config.MaxConnections, DefaultMaxConnections)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	config.timeouts = cmp.Or(config.timeouts, defaultTimeouts)
-	connections, timeouts, logger := config.MaxConnections, config.timeouts, config.Logger
+	maxStreams, timeouts, logger := config.MaxConnections, config.timeouts, config.Logger
 	g := &Gateway{
 		// Accept one connection beyond the limiter's capacity, because the limiter evicts an
 		// idle connection only when a new connection arrives.
-		lis: netutil.LimitListener(userTimeoutListener{lis}, connections+reservedConns+1),
+		lis: netutil.LimitListener(userTimeoutListener{lis}, maxStreams+reservedConns+1),
 		limiter: limits.NewConnLimiter(limits.ConnConfig{
-			MaxConns: connections + reservedConns, MaxPins: connections, Grace: evictionGrace,
+			MaxConns: maxStreams + reservedConns, MaxPins: maxStreams, Grace: evictionGrace,
 			OnEvict: func(conn net.Conn) {
-				recordEviction(config.Rejections, limitConns, connections+reservedConns, conn.RemoteAddr())
+				recordEviction(config.Rejections, limitConns, maxStreams+reservedConns, conn.RemoteAddr())
 			},
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreams, limitRelays, limitHeaderTimeout)
+	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreams, limitUpstreamSubscriptions, limitHeaderTimeout)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
 	}
@@ -175,16 +177,17 @@ func New(lis net.Listener, config Config) *Gateway {
 				config.Metrics.ServeHTTP(response, request)
 				return
 			}
-			(*g.handler.Load()).ServeHTTP(response, g.withKeepAliveLimit(response, request))
+			(*g.handler.Load()).ServeHTTP(response, g.withIdentityConnLimit(response, request))
 		}), logger),
 		Protocols: &protocols,
 		HTTP2: &http.HTTP2Config{
 			MaxConcurrentStreams: maxHTTP2Streams, SendPingTimeout: deadPeerTimeout, WriteByteTimeout: timeouts.write,
 			MaxReadFrameSize: maxHTTP2FrameBytes, MaxReceiveBufferPerStream: http2WindowBytes,
-			// The connection's flow-control window must fit the windows of all its
-			// requests. Otherwise there could be a deadlock: requests that are waiting for
-			// buffer memory would fill the window with unread data, and the requests that
-			// hold the memory could not receive the rest of their bodies.
+			// The connection's flow-control window must fit the windows of all its requests. A
+			// smaller window could cause a deadlock, because RPC handlers reserve memory from a
+			// shared budget to read a body. The unread bodies of requests that are waiting for
+			// memory could fill the window. Requests that already have memory could then never
+			// receive their bodies and release that memory.
 			MaxReceiveBufferPerConnection: maxHTTP2Streams * http2WindowBytes,
 		},
 		ReadHeaderTimeout: timeouts.header,
@@ -213,6 +216,7 @@ type userTimeoutListener struct{ net.Listener }
 func (l userTimeoutListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err == nil {
+		// ConnContext sets the socket option as a side effect. The returned context is not needed.
 		sse.ConnContext(deadPeerTimeout)(context.Background(), conn)
 	}
 	return conn, err
@@ -227,9 +231,9 @@ const (
 	// which leaves capacity for health probes.
 	reservedConns = 64
 
-	limitConns   limits.Limit = "http_connections"
-	limitStreams limits.Limit = "http_streams"
-	limitRelays  limits.Limit = "sse_upstream_subscriptions"
+	limitConns                 limits.Limit = "http_connections"
+	limitStreams               limits.Limit = "http_streams"
+	limitUpstreamSubscriptions limits.Limit = "sse_upstream_subscriptions"
 )
 
 // onConnState implements [http.Server.ConnState].
@@ -241,7 +245,7 @@ func (g *Gateway) onConnState(conn net.Conn, state http.ConnState) {
 	case http.StateActive, http.StateIdle:
 		g.limiter.Touch(conn)
 		asHeaderTimeoutConn(conn).setActive(state == http.StateActive)
-		if c := asClientConn(conn); c != nil && !c.authenticated.Load() && state == http.StateIdle {
+		if c := asMeteredConn(conn); c != nil && !c.authenticated.Load() && state == http.StateIdle {
 			c.onIdle()
 		}
 	case http.StateClosed, http.StateHijacked:
@@ -258,9 +262,9 @@ func requestConn(r *http.Request) net.Conn {
 	return conn
 }
 
-// acquireStream takes one of the Config.MaxConnections slots for streaming responses and
+// acquireStreamSlot takes one of the Config.MaxConnections slots for streaming responses and
 // protects the request's connection from eviction.
-func (g *Gateway) acquireStream(r *http.Request) (release func(), err error) {
+func (g *Gateway) acquireStreamSlot(r *http.Request) (release func(), err error) {
 	if release, ok := g.limiter.Pin(requestConn(r)); ok {
 		return release, nil
 	}
@@ -268,19 +272,19 @@ func (g *Gateway) acquireStream(r *http.Request) (release func(), err error) {
 		"HTTP stream limit reached (%d); retry later, or raise --http-max-connections on the server", g.config.MaxConnections)}
 }
 
-// acquireRPCStream is like acquireStream, except for public methods such as the health
-// service's Watch. When authentication is enabled, those methods run without a slot, so
-// that anonymous clients cannot use up the slots.
-func (g *Gateway) acquireRPCStream(r *http.Request, method transcode.Method) (release func(), err error) {
+// acquireRPCStreamSlot calls acquireStreamSlot for a streaming RPC. When authentication is
+// enabled, methods that need no token, such as the health service's Watch, take no slot.
+// Otherwise anonymous clients could use up all the slots.
+func (g *Gateway) acquireRPCStreamSlot(r *http.Request, method transcode.Method) (release func(), err error) {
 	if method.Public && g.config.Verifier != nil {
 		return func() {}, nil
 	}
-	return g.acquireStream(r)
+	return g.acquireStreamSlot(r)
 }
 
-// beginEventStream takes one slot for the streaming response. It also counts each requested
-// stream toward the caller's subscription quota.
-func (g *Gateway) beginEventStream(r *http.Request, caller limits.Caller, streams int) (end func(), err error) {
+// beginEventStream takes one streaming slot for an SSE response. The response delivers
+// streamCount Fanfare streams, each of which counts toward the caller's subscription quota.
+func (g *Gateway) beginEventStream(r *http.Request, caller limits.Caller, streamCount int) (end func(), err error) {
 	var accounts []*limits.Account
 	releaseQuota := func() {
 		for _, account := range accounts {
@@ -293,14 +297,14 @@ func (g *Gateway) beginEventStream(r *http.Request, caller limits.Caller, stream
 			transcode.RecordLimit(g.config.Rejections, r, caller, err)
 		}
 	}()
-	for range streams {
+	for range streamCount {
 		account, err := g.config.Quotas.Acquire(caller, limits.QuotaSubscriptions)
 		if err != nil {
 			return nil, err
 		}
 		accounts = append(accounts, account)
 	}
-	releaseSlot, err := g.acquireStream(r)
+	releaseSlot, err := g.acquireStreamSlot(r)
 	if err != nil {
 		return nil, err
 	}
@@ -348,19 +352,19 @@ var errDraining = newDrainingError()
 
 func newDrainingError() error {
 	st := status.New(codes.Unavailable, drainingMessage+"; the request was not processed")
-	detailed, err := st.WithDetails(
+	statusWithDetails, err := st.WithDetails(
 		&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: clientlib.ReasonDraining},
 		&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Second)})
 	if err != nil {
 		return st.Err()
 	}
-	return detailed.Err()
+	return statusWithDetails.Err()
 }
 
-// Backend is a replica in the same process.
+// Backend describes the in-process Fanfare server to which the gateway forwards requests.
 type Backend struct {
 	Service *service.Server
-	// Serve starts serving Service's gRPC server on a listener, in the background.
+	// Serve makes Service accept gRPC connections from a listener. It must not block.
 	Serve func(net.Listener)
 	// MaxFrameBytes is the store's payload limit.
 	MaxFrameBytes int
@@ -372,9 +376,9 @@ type Backend struct {
 
 // AttachServer starts serving event streams, RPCs and the console from backend.
 func (g *Gateway) AttachServer(backend Backend) error {
-	g.inProcess = bufconn.Listen(inProcessBufferBytes)
+	g.inProcessListener = bufconn.Listen(inProcessBufferBytes)
 	dial := func(ctx context.Context) (net.Conn, error) {
-		conn, err := g.inProcess.DialContext(ctx)
+		conn, err := g.inProcessListener.DialContext(ctx)
 		if err != nil && ctx.Err() == nil {
 			err = errDraining // only a drain closes the listener
 		}
@@ -389,7 +393,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	var err error
 	g.transcoder, err = transcode.New(transcode.Config{
 		Dial: dial, Rules: openapi.Rules, Methods: transcodeMethods(), MaxFrameBytes: backend.MaxFrameBytes,
-		AcquireStream: g.acquireRPCStream, Quotas: g.config.Quotas, Rejections: g.config.Rejections, Logger: g.config.Logger,
+		AcquireStream: g.acquireRPCStreamSlot, Quotas: g.config.Quotas, Rejections: g.config.Rejections, Logger: g.config.Logger,
 		// These timeouts must expire before the HTTP server's write timeout, which would
 		// truncate the response.
 		UnaryTimeout: g.config.timeouts.write * 2 / 3, WriteTimeout: g.config.timeouts.write * 2 / 3,
@@ -417,7 +421,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 		options = append(options, clientlib.WithTokenSource(func(context.Context, bool) (string, error) { return verifier.InternalToken(), nil }))
 	}
 	g.client = clientlib.New(g.conn, options...)
-	backend.Serve(g.inProcess)
+	backend.Serve(g.inProcessListener)
 	g.attach(g.client, backend.MaxRelays, backend.Service.HTTPHandler())
 	attached = true
 	return nil
@@ -431,9 +435,10 @@ func transcodeMethods() map[string]transcode.Method {
 	return methods
 }
 
-// AttachEdge starts serving event streams, which client reads from remote replicas. An edge
-// serves no RPCs. The health handler serves /healthz and /livez and may call Stats. The
-// caller closes client after Detach.
+// AttachEdge makes the gateway an edge: a relay that uses client to subscribe to remote
+// Fanfare servers and serves the frames as event streams. An edge serves no RPCs. The health
+// handler serves /healthz and /livez and may call Stats. The caller closes client after
+// Detach.
 func (g *Gateway) AttachEdge(client *clientlib.Client, health http.Handler) {
 	g.attach(client, 0, health)
 }
@@ -449,7 +454,9 @@ func (g *Gateway) attach(client *clientlib.Client, maxRelays int, health http.Ha
 	}
 	config.MaxConnections = math.MaxInt // beginEventStream enforces the limit
 	config.MaxRelays = maxRelays
-	config.OnMaxRelays = func(ctx context.Context, limit int) { g.config.Rejections.Record(ctx, limitRelays, "value", limit) }
+	config.OnMaxRelays = func(ctx context.Context, limit int) {
+		g.config.Rejections.Record(ctx, limitUpstreamSubscriptions, "value", limit)
+	}
 	g.events, g.health = sse.New(client, config), health
 	routes := &router{
 		health: health, events: g.events, transcoder: g.transcoder, access: access, origins: g.config.AllowedOrigins,
@@ -465,14 +472,15 @@ func (g *Gateway) sseConfig() sse.Config {
 // Stats returns the event stream counters of an attached gateway.
 func (g *Gateway) Stats() sse.Stats { return g.events.Stats() }
 
-// SetUnavailable serves /healthz and /livez from health and rejects every other request
-// as retryable, with the given error reason (such as "STORE_UNAVAILABLE") and message.
+// SetUnavailable makes the gateway reject requests with a retryable error that has the given
+// reason (such as "STORE_UNAVAILABLE") and message. Requests for /healthz and /livez go to
+// the health handler instead.
 func (g *Gateway) SetUnavailable(health http.Handler, reason, message string) {
 	g.setHandler(unavailableHandler(health, g.sseConfig(), transcode.Problem{Reason: reason, Message: message}))
 }
 
-// Drain asks all event streams to reconnect elsewhere and waits up to five seconds for
-// them to end.
+// Drain tells SSE clients to reconnect to another server, and waits up to five seconds for
+// their event streams to end.
 func (g *Gateway) Drain(ctx context.Context) {
 	if g.transcoder != nil {
 		// Unlike grpc-go, the transcoder's HTTP/2 client keeps idle connections open
@@ -495,8 +503,8 @@ func (g *Gateway) Detach() {
 	}
 }
 
-// closeConnections closes the in-process connections, including after a failed
-// AttachServer.
+// closeConnections closes the in-process connections. It is safe to call even if
+// AttachServer failed before creating all of them.
 func (g *Gateway) closeConnections() {
 	if g.conn != nil {
 		_ = g.conn.Close()
@@ -504,7 +512,7 @@ func (g *Gateway) closeConnections() {
 	if g.transcoder != nil {
 		g.transcoder.Close()
 	}
-	_ = g.inProcess.Close()
+	_ = g.inProcessListener.Close()
 }
 
 // errorLog receives the messages of http.Server, which has no other hook for failed TLS
@@ -517,8 +525,8 @@ type errorLog struct {
 
 func (l *errorLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
-	details, handshake := strings.CutPrefix(text, "http: TLS handshake error from ")
-	if handshake && strings.Contains(details, "tls: ") { // excludes plain network errors, which TCP health probes cause
+	details, isHandshakeError := strings.CutPrefix(text, "http: TLS handshake error from ")
+	if isHandshakeError && strings.Contains(details, "tls: ") { // excludes plain network errors, which TCP health probes cause
 		address, cause, _ := strings.Cut(details, ": ")
 		l.sampler.Log(context.Background(), l.logger, slog.LevelWarn, "TLS handshake failed", "peer.address", address, "error", cause)
 	} else {

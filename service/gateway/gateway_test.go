@@ -80,9 +80,9 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 	}
 	wg.Wait()
 
-	// The three subscriptions were opened before the connections that have just timed out, and
-	// must still deliver frames. The payload is large because an in-memory connection checks
-	// its write deadline only when its buffer is full.
+	// The three subscriptions have now been open for longer than the timeouts, and must still
+	// deliver frames. An in-memory connection checks its write deadline only when its buffer
+	// is full, so a large payload is needed to detect an expired deadline.
 	payload := strings.Repeat("x", 60_000) + "marker"
 	f.publish(t, "c", "s", payload)
 	synctest.Wait()
@@ -96,12 +96,12 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	t.Parallel()
 	testenv.Integration(t)
-	clients, total := testenv.Scale(5, 20), testenv.Scale(60, 300)
+	clientCount, frameCount := testenv.Scale(5, 20), testenv.Scale(60, 300)
 	path := filepath.Join(t.TempDir(), "fanfare.db")
 	firstServer := newFixtureWithDB(t, path, Config{})
 	firstServer.publishLargeBacklog(t)
 	var streams []*eventStream
-	for range clients {
+	for range clientCount {
 		stream := openEventStream(t, http1Client, firstServer.url+"/v1/streams/c/s")
 		stream.skipTo("fanfare.caught_up")
 		streams = append(streams, stream)
@@ -109,18 +109,18 @@ func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	// A client that has stopped reading must not block the drain.
 	require.NoError(t, readUntil(dialRaw(t, firstServer.url, rawGet("/v1/streams/large/s")), "xxxx"))
 	call := subscribeRaw(t, firstServer.url, "c")
-	firstServer.publishNumbers(t, 0, total/2)
+	firstServer.publishNumbers(t, 0, frameCount/2)
 	require.NoError(t, firstServer.drain())
 	firstServer.stop()
 	require.NoError(t, readUntil(call, "DRAINING"))
 
 	secondServer := newFixtureWithDB(t, path, Config{})
-	secondServer.publishNumbers(t, total/2, total)
+	secondServer.publishNumbers(t, frameCount/2, frameCount)
 	for _, stream := range streams {
 		frames := stream.readToEnd()
-		resumed := openEventStream(t, http1Client, secondServer.url+"/v1/streams/c/s", withHeader("Last-Event-ID", stream.last.LastEventID))
-		for len(frames) < total {
-			frames = append(frames, resumed.nextFrame())
+		resumedStream := openEventStream(t, http1Client, secondServer.url+"/v1/streams/c/s", withHeader("Last-Event-ID", stream.last.LastEventID))
+		for len(frames) < frameCount {
+			frames = append(frames, resumedStream.nextFrame())
 		}
 		for i, frame := range frames {
 			require.Equal(t, fmt.Sprint(i), frame)

@@ -31,11 +31,13 @@ type headerTimeoutConn struct {
 	onTimeout func(net.Conn)
 	// active is true from the end of a request header until the connection is idle.
 	active atomic.Bool
-	// headerStarted distinguishes a header timeout from an idle timeout.
+	// headerStarted is true if part of the next request or TLS handshake has arrived. A read
+	// timeout is then a header timeout rather than an idle timeout.
 	headerStarted atomic.Bool
 }
 
-// asHeaderTimeoutConn returns the headerTimeoutConn under conn, or nil if there is none.
+// asHeaderTimeoutConn returns conn as a *headerTimeoutConn, after unwrapping any TLS layer.
+// It returns nil for other connection types.
 func asHeaderTimeoutConn(conn net.Conn) *headerTimeoutConn {
 	if tlsConn, ok := conn.(*tls.Conn); ok {
 		conn = tlsConn.NetConn()

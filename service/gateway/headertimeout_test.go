@@ -12,6 +12,7 @@ func TestHeaderTimeout_IsLoggedOnlyForIncompleteHeaders(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newAuthFixtureOn(t, listenInMemory(t))
+		// Each of these clients stalls, but not in the middle of a request header.
 		for _, data := range []string{"", rawGet("/livez"), http2Preface + http2Settings, rawPostHeader("/livez", "text/plain", 10)} {
 			dialRaw(t, f.url, data)
 		}

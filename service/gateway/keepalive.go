@@ -11,9 +11,9 @@ import (
 
 const limitIdentityConns limits.Limit = "http_identity_connections"
 
-// identityConns counts the open HTTP connections of each authenticated identity. If
-// several identities share a connection, it counts only toward the first identity
-// assigned to it. The zero value is ready to use.
+// identityConns counts the open HTTP connections of each authenticated identity. If several
+// identities share a connection, the connection counts only toward the first identity that
+// used it. The zero value is ready to use.
 type identityConns struct {
 	mu sync.Mutex
 	// owners maps each open connection to its identity, or to "" before assign is called.
@@ -61,12 +61,12 @@ func (c *identityConns) remove(conn net.Conn) {
 // connection limit. markAuthenticated calls that function once the caller is known.
 type connLimitFuncKey struct{}
 
-// withKeepAliveLimit returns a copy of r whose context holds a function that applies the
+// withIdentityConnLimit returns a copy of r whose context holds a function that applies the
 // per-identity connection limit. If the authenticated caller has too many connections,
 // that function arranges for the connection to close after the response. The request is
 // still served, because a caller behind a proxy does not control which connection is used.
 // On HTTP/2, net/http sends GOAWAY and lets the connection's other requests finish.
-func (g *Gateway) withKeepAliveLimit(w http.ResponseWriter, r *http.Request) *http.Request {
+func (g *Gateway) withIdentityConnLimit(w http.ResponseWriter, r *http.Request) *http.Request {
 	return r.WithContext(context.WithValue(r.Context(), connLimitFuncKey{}, func(caller limits.Caller) {
 		maxConns := g.config.Quotas.MaxConns(caller, g.config.MaxConnections)
 		if !g.identityConns.assign(requestConn(r), caller.ID, maxConns) {

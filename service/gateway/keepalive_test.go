@@ -14,7 +14,8 @@ func TestKeepAlive_LimitsConnectionsPerIdentity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newAuthFixtureOn(t, listenInMemory(t))
 		newClient := func() *http.Client { return &http.Client{Transport: &http.Transport{DialContext: dialListener}} }
-		// publishKeepsConnOpen publishes a frame and reports whether the server left the connection open.
+		// publishKeepsConnOpen publishes a frame and reports whether the server left the
+		// connection open.
 		publishKeepsConnOpen := func(client *http.Client) bool {
 			r := roundTrip(t, client, f.url+"/v1/publish", publishBody("c", "room-1", "x"), withToken(f.writerToken))
 			require.Equal(t, http.StatusOK, r.StatusCode)

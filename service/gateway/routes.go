@@ -40,7 +40,7 @@ func (routes *router) handler() http.Handler {
 	mux.Handle("/healthz", routes.health)
 	mux.Handle("/livez", routes.health)
 	mux.Handle("/fanfare.js", browser.Handler())
-	handleStreams(mux, routes.events, routes.rawPublishHandler())
+	registerStreamRoutes(mux, routes.events, routes.rawPublishHandler())
 	mux.Handle(signPath, corsMiddleware(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
 	notFoundMessage := "path not found; an edge serves only event streams, so use the HTTP port of \"fanfare serve\" for other requests"
 	if routes.transcoder != nil {
@@ -60,9 +60,9 @@ func (routes *router) handler() http.Handler {
 	return mux
 }
 
-// handleStreams registers the stream URLs on mux. POST requests and their CORS preflights
+// registerStreamRoutes registers the stream URLs on mux. POST requests and their CORS preflights
 // go to the publish handler, and all other requests go to the events handler.
-func handleStreams(mux *http.ServeMux, events, publish http.Handler) {
+func registerStreamRoutes(mux *http.ServeMux, events, publish http.Handler) {
 	route := func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost || r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") == http.MethodPost {
 			publish.ServeHTTP(w, r)
@@ -74,6 +74,8 @@ func handleStreams(mux *http.ServeMux, events, publish http.Handler) {
 	mux.HandleFunc(streamsPath+"/", route)
 }
 
+// rawPublishHandler returns the handler for a POST to a stream's URL, which publishes the
+// request body unchanged.
 func (routes *router) rawPublishHandler() http.Handler {
 	if routes.transcoder == nil {
 		return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -97,8 +99,9 @@ func requireMethod(method string, next http.HandlerFunc) http.Handler {
 	})
 }
 
-// redirectToConsole uses a relative Location, because a proxy may serve the gateway
-// under a path prefix. http.Redirect would make the path absolute.
+// redirectToConsole redirects to the web console. It uses a relative Location header,
+// because a proxy may serve the gateway under a path prefix. http.Redirect would make the
+// path absolute.
 func redirectToConsole(w http.ResponseWriter, _ *http.Request) {
 	w.Header().Set("Location", strings.TrimPrefix(webconsole.Path, "/"))
 	w.WriteHeader(http.StatusFound)
@@ -136,6 +139,6 @@ func unavailableHandler(health http.Handler, sseConfig sse.Config, problem trans
 	}))
 	mux.Handle("/", reject)
 	// An SSE handler with a nil Fanfare client tells each subscriber to reconnect later.
-	handleStreams(mux, sse.New(nil, sseConfig), reject)
+	registerStreamRoutes(mux, sse.New(nil, sseConfig), reject)
 	return mux
 }

@@ -34,7 +34,7 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Equal(t, true, send(t, api+"/close", closeBody).field(t, "alreadyClosed"))
 
 	publishResponse := send(t, api+"/publish", publishBody("c", "s", "one"), withHeader("Content-Type", "application/json; charset=UTF-8"))
-	require.Equal(t, "1", publishResponse.field(t, "position", "sequence"), "64-bit integers are strings")
+	require.Equal(t, "1", publishResponse.field(t, "position", "sequence"), "64-bit integers must be encoded as JSON strings")
 	batch := send(t, api+"/publish-batch", `{"frames": [{"channel": "c", "scope": "s", "payload": "dHdv"}, {"channel": "d"}]}`)
 	require.Len(t, batch.field(t, "results"), 2)
 	for _, after := range []string{"&after=%s-1", "&after.epoch=%s&after.sequence=1"} {
@@ -90,7 +90,7 @@ func TestRawPublish_RequiresBearerToken(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
 	url, withWriterToken := f.url+"/v1/streams/c/room-1", withToken(f.writerToken)
-	signedPath := send(t, f.url+signPath, signBody, withToken(f.readerToken)).field(t, "url").(string)
+	signedPath := send(t, f.url+signPath, signRequestBody, withToken(f.readerToken)).field(t, "url").(string)
 	assert.Equal(t, 401, send(t, f.url+signedPath, "x").status)
 	assert.Equal(t, 401, send(t, url, "x", withCookies(f.writerToken)).status)
 	assert.Equal(t, 403, send(t, url, "x", withToken(f.readerToken)).status)
@@ -153,14 +153,14 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"truncated JSON", "/v1/publish", `{"frame":`, "", ""},
 		{"trailing data", "/v1/publish", publishBody("c", "s", "x") + " extra", "", "extra"},
 		{"invalid Base64", "/v1/publish", `{"frame": {"channel": "c", "payload": "?"}}`, "", "Base64"},
-		{"duration in minutes", "/v1/tasks/enqueue", `{"delay": "5m"}`, "", "in seconds"},
+		{"duration in minutes instead of seconds", "/v1/tasks/enqueue", `{"delay": "5m"}`, "", "in seconds"},
 		{"unknown parameter", "/v1/stream?bogus=c", "", "bogus", "bogus"},
 		{"malformed position", "/v1/frames?channel=c&after=7", "", "after", ""},
 		{"empty position", "/v1/frames?channel=c&after=", "", "after", ""},
 		{"duplicate position", "/v1/frames?channel=c&after=1-1&after=1-2", "", "after", ""},
 		{"position as both after and after.epoch", "/v1/frames?channel=c&after=1-1&after.epoch=1&after.sequence=1", "", "after", ""},
 		{"position without epoch", "/v1/frames?channel=c&after.sequence=1", "", "after", ""},
-		{"unexpected position", "/v1/stream?channel=c&after=1-1", "", "after", "after"},
+		{"position on an endpoint that takes none", "/v1/stream?channel=c&after=1-1", "", "after", "after"},
 		{"duplicate parameter", "/v1/frames?channel=c&limit=1&limit=2", "", "limit", ""},
 		{"parameter in both snake case and camel case", "/v1/list-streams?page_size=1&pageSize=2", "", "page_size", ""},
 		{"invalid escape", "/v1/stream?channel=c%zz", "", "", "%zz"},
@@ -185,25 +185,25 @@ func TestREST_InvalidFields(t *testing.T) {
 func TestRouter_ProtocolErrorsAreJSON(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
-	withType := func(value string) requestOption { return withHeader("Content-Type", value) }
+	withContentType := func(value string) requestOption { return withHeader("Content-Type", value) }
 	for _, tc := range []struct {
 		name, path          string
 		option              requestOption
 		status              int
 		code, wantInMessage string
 	}{
-		{"REST without content type", "/v1/publish", withType(""), 415, "invalid_argument", "Content-Type"},
-		{"REST as plain text", "/v1/publish", withType("text/plain"), 415, "invalid_argument", "Content-Type"},
-		{"RPC as plain text", publishMethod, withType("text/plain"), 415, "invalid_argument", "Content-Type"},
-		{"wrong charset", "/v1/publish", withType("application/json; charset=latin1"), 415, "invalid_argument", "UTF-8"},
-		{"unary RPC as stream", publishMethod, withType("application/connect+json"), 415, "invalid_argument", "stream"},
-		{"gRPC-Web text", publishMethod, withType("application/grpc-web-text"), 415, "invalid_argument", "gRPC-Web"},
+		{"REST without content type", "/v1/publish", withContentType(""), 415, "invalid_argument", "Content-Type"},
+		{"REST as plain text", "/v1/publish", withContentType("text/plain"), 415, "invalid_argument", "Content-Type"},
+		{"RPC as plain text", publishMethod, withContentType("text/plain"), 415, "invalid_argument", "Content-Type"},
+		{"wrong charset", "/v1/publish", withContentType("application/json; charset=latin1"), 415, "invalid_argument", "UTF-8"},
+		{"unary RPC with a streaming content type", publishMethod, withContentType("application/connect+json"), 415, "invalid_argument", "stream"},
+		{"gRPC-Web text", publishMethod, withContentType("application/grpc-web-text"), 415, "invalid_argument", "gRPC-Web"},
 		{"unknown encoding", getStreamMethod, withHeader("Content-Encoding", "br"), 415, "invalid_argument", "br"},
 		{"malformed timeout", getStreamMethod, withHeader("Connect-Timeout-Ms", "soon"), 400, "invalid_argument", "soon"},
-		{"gRPC over HTTP1", publishMethod, withType("application/grpc"), 505, "unimplemented", "HTTP/2"},
-		{"GET", "/v1/publish", withMethod(http.MethodGet), 405, "unimplemented", " POST"},
-		{"DELETE", "/v1/close", withMethod(http.MethodDelete), 405, "unimplemented", " POST"},
-		{"OPTIONS", "/v1/frames", withMethod(http.MethodOptions), 405, "unimplemented", " GET"},
+		{"gRPC over HTTP1", publishMethod, withContentType("application/grpc"), 505, "unimplemented", "HTTP/2"},
+		{"GET of a POST endpoint", "/v1/publish", withMethod(http.MethodGet), 405, "unimplemented", " POST"},
+		{"DELETE of a POST endpoint", "/v1/close", withMethod(http.MethodDelete), 405, "unimplemented", " POST"},
+		{"OPTIONS without a CORS preflight", "/v1/frames", withMethod(http.MethodOptions), 405, "unimplemented", " GET"},
 		{"PUT to an RPC", publishMethod, withMethod(http.MethodPut), 405, "unimplemented", " POST"},
 		{"GET of the signing endpoint", signPath, withMethod(http.MethodGet), 405, "unimplemented", " POST"},
 		{"unknown REST path", "/v1/bogus", nil, 404, "unimplemented", "openapi.json"},
@@ -256,9 +256,9 @@ func TestRPC_ServesTasks(t *testing.T) {
 	f := newFixture(t, Config{})
 	for name, protocol := range rpcProtocols {
 		client := newRPCClient[fanfarev1.EnqueueRequest, fanfarev1.EnqueueResponse](t, protocol, f.url+fanfarev1.WorkService_Enqueue_FullMethodName)
-		enqueued, err := client.CallUnary(t.Context(), connect.NewRequest(&fanfarev1.EnqueueRequest{Channel: "c", Group: "g"}))
+		enqueueResponse, err := client.CallUnary(t.Context(), connect.NewRequest(&fanfarev1.EnqueueRequest{Channel: "c", Group: "g"}))
 		require.NoError(t, err, name)
-		require.Positive(t, enqueued.Msg.GetTaskId(), name)
+		require.Positive(t, enqueueResponse.Msg.GetTaskId(), name)
 	}
 }
 
@@ -289,7 +289,7 @@ func TestRPC_ClientStreamingNeedsGRPCPort(t *testing.T) {
 		fanfarev1.WorkService_Work_FullMethodName,
 		"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 	} {
-		// The error arrives while the request stream is still open.
+		// The server must return the error without waiting for the client to finish sending.
 		call, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 		require.NoError(t, err)
 		err = call.RecvMsg(new(fanfarev1.SessionResponse))
@@ -408,6 +408,7 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 	t.Run("every documented operation is routed", func(t *testing.T) {
 		for path, operations := range doc.Paths {
 			for method := range operations {
+				// The body is invalid JSON, because only the routing matters here.
 				r := roundTrip(t, http1Client, f.url+path, "{", token, withMethod(strings.ToUpper(method)))
 				assert.NotContains(t, []int{401, 404, 405}, r.StatusCode, "%s %s", method, path)
 			}
@@ -417,7 +418,7 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 		require.Contains(t, doc.queryParameters("/v1/frames"), "after")
 		require.NotContains(t, doc.queryParameters("/v1/frames"), "after.epoch")
 	})
-	t.Run("event stream parameters", func(t *testing.T) {
+	t.Run("documented event stream parameters match the accepted parameters", func(t *testing.T) {
 		// The error for an unknown parameter ends with a list of the valid ones.
 		problem := get(t, f.url+"/v1/streams?channel=c&bogus=1", token).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 		validNames := strings.Split(regexp.MustCompile(`(\w+, )+\w+$`).FindString(problem.Message), ", ")

@@ -15,14 +15,15 @@ const (
 	evictionPollInterval = 2 * time.Millisecond
 	// maxEvictionCandidates limits how many connections are examined per eviction.
 	maxEvictionCandidates = 256
-	// At most one in protectedDivisor connections is marked as protected. A protected
-	// connection is not evicted until it has been idle for ConnConfig.LongGrace, even during a
-	// connection flood. Without this, slow clients that retry could evict each other forever,
-	// and none of them would finish connecting.
+	// protectedDivisor sets the fraction of connections (at most 1/8) that are marked as
+	// protected. A protected connection is not evicted until it has been idle for
+	// ConnConfig.LongGrace, even during a connection flood. Without this protection, slow
+	// clients that retry could evict each other forever, and none of them would finish
+	// connecting.
 	protectedDivisor = 8
-	// The wait budget (see ConnConfig.LongGrace) regains one second every waitRefillDivisor
-	// seconds. With a faster refill, repeated floods could block Add so often that several
-	// health probes in a row would fail.
+	// waitRefillDivisor sets how fast the wait budget (see ConnConfig.LongGrace) refills: by
+	// 1/60 of the elapsed time, or one second per minute. With a faster refill, repeated
+	// floods could block Add so often that several health probes in a row would fail.
 	waitRefillDivisor = 60
 	// handshakesPerCPU is how many TLS handshakes anonymous clients may start per second, for
 	// each CPU. A handshake takes roughly 1 ms of CPU time, depending on the server's key.
@@ -31,7 +32,7 @@ const (
 
 // ConnConfig configures a [ConnLimiter].
 type ConnConfig struct {
-	// MaxConns limits the connections. It must be greater than MaxPins.
+	// MaxConns limits the number of connections. It must be greater than MaxPins.
 	MaxConns int
 	// MaxPins limits the total number of pins held at once. A pin protects a connection from
 	// eviction; see [ConnLimiter.Pin].
@@ -42,10 +43,11 @@ type ConnConfig struct {
 	// LongGrace is used instead of Grace when the cap is first reached, so that a short burst
 	// of legitimate clients waits instead of causing evictions.
 	//
-	// The limiter switches to Grace once Add has blocked for a total of LongGrace. This
-	// allowance is called the wait budget. Each call to RemoveAuthenticated
-	// restores 1/MaxConns of the budget. Apart from that, the budget refills slowly, so a flood
-	// of clients that never authenticate causes long waits only at its start.
+	// LongGrace is also the size of the wait budget, which is the total time that Add may
+	// spend blocked before the limiter switches to Grace. Legitimate clients keep the budget
+	// from running out, because each call to RemoveAuthenticated restores 1/MaxConns of it. A
+	// flood of clients that never authenticate uses the budget up. The budget then refills
+	// only slowly, so Add blocks for a long time only at the start of a flood.
 	LongGrace time.Duration
 	// HandshakeInterval limits the rate of TLS handshakes. [ConnLimiter.WaitHandshake] allows a
 	// burst of 2*MaxConns handshakes, and then one per interval. Once a client authenticates,
@@ -56,11 +58,11 @@ type ConnConfig struct {
 	OnEvict func(net.Conn)
 }
 
-// AnonymousConnConfig returns the settings for maxConns connections that have not presented
-// a token. Grace is short enough that, during a sustained flood, a health probe gets through
-// Linux's accept queue of 4,096 connections within a second. LongGrace is longer with TLS,
-// because a burst of handshakes can take seconds of CPU time before the first client
-// authenticates.
+// AnonymousConnConfig returns the settings for a limiter that allows up to maxConns
+// unauthenticated connections. During a flood, a health probe may wait behind 4,096 other
+// connections in Linux's accept queue. Grace is short enough for the limiter to accept all
+// of those connections within a second. LongGrace is longer with TLS, because a burst of
+// handshakes can take seconds of CPU time before the first client authenticates.
 func AnonymousConnConfig(maxConns int, usesTLS bool, onEvict func(net.Conn)) ConnConfig {
 	const floodConnsPerSecond, minGrace = 6400, 40 * time.Millisecond
 	config := ConnConfig{
@@ -117,7 +119,7 @@ type trackedConn struct {
 	element *list.Element
 }
 
-// NewConnLimiter returns a limiter without connections.
+// NewConnLimiter returns an empty ConnLimiter.
 func NewConnLimiter(config ConnConfig) *ConnLimiter {
 	return &ConnLimiter{
 		config: config, handshakeLock: make(chan struct{}, 1),
@@ -130,20 +132,20 @@ func NewConnLimiter(config ConnConfig) *ConnLimiter {
 // the kernel's queue.
 func (l *ConnLimiter) Add(conn net.Conn) {
 	c := &trackedConn{conn: conn, removed: make(chan struct{})}
-	evicted, added := l.tryAdd(c)
-	for ; !added; evicted, added = l.tryAdd(c) {
+	evictedConn, added := l.tryAdd(c)
+	for ; !added; evictedConn, added = l.tryAdd(c) {
 		l.wait()
 	}
-	if evicted == nil {
+	if evictedConn == nil {
 		return
 	}
-	raw := evicted
+	raw := evictedConn
 	if tlsConn, ok := raw.(*tls.Conn); ok {
 		raw = tlsConn.NetConn() // a TLS close writes an alert, which can block for seconds
 	}
 	_ = raw.Close()
 	if l.config.OnEvict != nil {
-		l.config.OnEvict(evicted)
+		l.config.OnEvict(evictedConn)
 	}
 }
 
@@ -156,23 +158,24 @@ func (l *ConnLimiter) wait() {
 	l.waitBudgetUsed = min(l.waitBudgetUsed+time.Since(start), l.config.LongGrace)
 }
 
-// sourceOf returns the client's IPv4 address or IPv6 /64 network, if it has one.
+// sourceOf returns the client's IPv4 address or IPv6 /64 network. It returns the zero Prefix
+// if conn is not a TCP connection.
 func sourceOf(conn net.Conn) netip.Prefix {
 	tcp, _ := conn.RemoteAddr().(*net.TCPAddr)
 	address := tcp.AddrPort().Addr().Unmap()
 	return netip.PrefixFrom(address, min(address.BitLen(), 64)).Masked()
 }
 
-func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
+func (l *ConnLimiter) tryAdd(c *trackedConn) (evictedConn net.Conn, added bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if len(l.conns) >= l.config.MaxConns {
-		victim := l.victimLocked()
+		victim := l.chooseVictimLocked()
 		if !l.mayEvictLocked(victim) {
 			return nil, false
 		}
-		evicted = victim.conn
-		l.removeLocked(evicted)
+		evictedConn = victim.conn
+		l.removeLocked(evictedConn)
 	}
 	if l.config.LongGrace > 0 && l.protectedCount < min(l.config.MaxConns-l.config.MaxPins, maxEvictionCandidates)/protectedDivisor {
 		c.protected = true
@@ -186,7 +189,7 @@ func (l *ConnLimiter) tryAdd(c *trackedConn) (evicted net.Conn, added bool) {
 	c.source.conns++
 	l.conns[c.conn] = c
 	l.addEvictableLocked(c)
-	return evicted, true
+	return evictedConn, true
 }
 
 func (l *ConnLimiter) mayEvictLocked(c *trackedConn) bool {
@@ -210,9 +213,9 @@ func (l *ConnLimiter) unprotectLocked(c *trackedConn) {
 	}
 }
 
-// victimLocked returns the next connection to evict. At the cap, at least one connection is
+// chooseVictimLocked returns the next connection to evict. At the cap, at least one connection is
 // unpinned, because MaxPins < MaxConns.
-func (l *ConnLimiter) victimLocked() (victim *trackedConn) {
+func (l *ConnLimiter) chooseVictimLocked() (victim *trackedConn) {
 	maxCount := 0
 	for i, e := 0, l.evictable.Front(); i < maxEvictionCandidates && e != nil; i, e = i+1, e.Next() {
 		c := e.Value.(*trackedConn)
@@ -247,7 +250,8 @@ func (l *ConnLimiter) Touch(conn net.Conn) {
 	}
 }
 
-// Remove unregisters a closed connection. Its pins must still be released.
+// Remove unregisters a closed connection. The caller must still call any release functions
+// that Pin returned for the connection.
 func (l *ConnLimiter) Remove(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -40,6 +40,7 @@ func TestConnLimiter_EvictsLongestIdle(t *testing.T) {
 		limiter.Touch(conns[2])
 		time.Sleep(time.Second)
 
+		// Connections 1 and 3 were not touched, so they are evicted before 0 and 2.
 		for _, i := range []int{1, 3, 0, 2} {
 			require.False(t, conns[i].closed, "connection %d", i)
 			require.Zero(t, add())
@@ -106,24 +107,25 @@ func TestConnLimiter_NeverEvictsPinned(t *testing.T) {
 
 func TestConnLimiter_EvictsFromBusiestSource(t *testing.T) {
 	// The limiter groups connections by source, which is an IPv4 address or an IPv6 /64
-	// network. All addresses built from one format have the same source. In the IPv4 format,
-	// %.0s discards the argument.
-	for _, format := range []string{"192.0.2.%.0s1", "2001:db8::%s"} {
+	// network. Each function below returns addresses that belong to a single source.
+	sameIPv4Address := func(int) string { return "192.0.2.1" }
+	sameIPv6Network := func(i int) string { return fmt.Sprintf("2001:db8::%d", i) }
+	for _, busySourceIP := range []func(int) string{sameIPv4Address, sameIPv6Network} {
 		evictions := 0
 		limiter := NewConnLimiter(ConnConfig{MaxConns: 3, OnEvict: func(net.Conn) { evictions++ }})
-		other := &fakeConn{ip: "192.0.2.2"}
-		limiter.Add(other)
+		otherSourceConn := &fakeConn{ip: "192.0.2.2"}
+		limiter.Add(otherSourceConn)
 		for i := range 10 {
-			limiter.Add(&fakeConn{ip: fmt.Sprintf(format, fmt.Sprint(i))})
+			limiter.Add(&fakeConn{ip: busySourceIP(i)})
 		}
-		require.False(t, other.closed)
+		require.False(t, otherSourceConn.closed)
 		require.Equal(t, 8, evictions)
 	}
 }
 
 var anonymousConfig = AnonymousConnConfig(256, false, nil)
 
-func TestConnLimiter_LegitimateBurstWaits(t *testing.T) {
+func TestConnLimiter_LegitimateBurstCausesNoEvictions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		config := anonymousConfig
 		config.OnEvict = func(net.Conn) { t.Fatal("a legitimate client was evicted") }
@@ -150,7 +152,7 @@ func flood(limiter *ConnLimiter) time.Duration {
 	return time.Since(start)
 }
 
-func TestConnLimiter_RepeatedFloodsStallOnlyOnce(t *testing.T) {
+func TestConnLimiter_OnlyFirstFloodCausesLongWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		limiter := NewConnLimiter(anonymousConfig)
 		require.Less(t, flood(limiter), 3*time.Second)
@@ -158,6 +160,7 @@ func TestConnLimiter_RepeatedFloodsStallOnlyOnce(t *testing.T) {
 			time.Sleep(pause)
 			require.Less(t, flood(limiter), time.Second)
 		}
+		// Add may block for only a limited total time. Sleep until that allowance is restored.
 		time.Sleep(waitRefillDivisor * anonymousConfig.LongGrace)
 		require.Greater(t, flood(limiter), anonymousConfig.LongGrace, "LongGrace must apply again after a quiet period")
 	})

@@ -9,8 +9,8 @@ import (
 // handshake. It reports whether the rate limit was reached, and returns net.ErrClosed if conn
 // is evicted or removed while it waits. Call it once per connection, outside the accept loop.
 //
-// Client addresses take turns, so a flood from one address delays a client at another
-// address by only one handshake.
+// Waiting connections are served in round-robin order by client address, so a flood from one
+// address delays a client at another address by only one handshake.
 func (l *ConnLimiter) WaitHandshake(conn net.Conn) (throttled bool, err error) {
 	l.mu.Lock()
 	c := l.conns[conn]
@@ -18,8 +18,9 @@ func (l *ConnLimiter) WaitHandshake(conn net.Conn) (throttled bool, err error) {
 	if c == nil {
 		return false, nil // an evicted connection is closed, so its handshake fails at once
 	}
-	// Both locks are granted in FIFO order. The first lock ensures that each address has at
-	// most one connection in the queue for the second.
+	// Take the lock for the client's address, and then the limiter-wide lock. Each address
+	// thus has at most one connection waiting for the limiter-wide lock. Both locks are
+	// granted in FIFO order, which results in round-robin order.
 	for _, lock := range []chan struct{}{c.source.handshakeLock, l.handshakeLock} {
 		select {
 		case lock <- struct{}{}:
@@ -28,7 +29,7 @@ func (l *ConnLimiter) WaitHandshake(conn net.Conn) (throttled bool, err error) {
 			return false, net.ErrClosed
 		}
 	}
-	for delay := l.tryHandshake(c); delay > 0; delay = l.tryHandshake(c) {
+	for delay := l.tryTakeHandshakeToken(c); delay > 0; delay = l.tryTakeHandshakeToken(c) {
 		throttled = true
 		select {
 		case <-time.After(delay):
@@ -40,12 +41,15 @@ func (l *ConnLimiter) WaitHandshake(conn net.Conn) (throttled bool, err error) {
 	return throttled, nil
 }
 
-// tryHandshake takes a token from the handshake token bucket and returns zero. If the bucket
-// is empty, it returns the time until the next token. The bucket is not a rate.Limiter,
-// because that type cannot refund a token that has been used.
-func (l *ConnLimiter) tryHandshake(c *trackedConn) time.Duration {
+// tryTakeHandshakeToken takes a token from the handshake token bucket and returns zero. If
+// the bucket is empty, it returns the time until the next token. The bucket is not a
+// rate.Limiter, because that type cannot refund a token that has been used.
+func (l *ConnLimiter) tryTakeHandshakeToken(c *trackedConn) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	// The bucket is stored as the time at which it will be full again, and taking a token
+	// postpones that time by one interval. An empty bucket takes burst*interval to refill,
+	// so a longer refillTime means that no token is available yet.
 	interval, burst := l.config.HandshakeInterval, time.Duration(2*l.config.MaxConns)
 	refillTime := max(time.Until(l.handshakeBucketFullAt), 0) + interval
 	if delay := refillTime - burst*interval; delay > 0 {

@@ -29,15 +29,15 @@ const (
 	readLimitDivisor   = 128
 	uploadLimitDivisor = 64
 	minConcurrency     = 2
-	// minPublishBytes is the minimum charge for a request, because small frames cost the
-	// store more than their size suggests.
+	// Every request counts as at least minPublishBytes toward the publish rate,
+	// because small frames cost the store more than their size suggests.
 	minPublishBytes = 256
-	// The requests waiting in Account.BeginPublish may total baseQueueLimitBytes or
+	// The requests waiting in Account.BeginPublish may total minQueueCapacityBytes or
 	// Quota.PublishRate bytes, whichever is larger.
-	baseQueueLimitBytes = 64 << 20
-	// minSweepSize is the number of accounts that must exist before idle accounts are
+	minQueueCapacityBytes = 64 << 20
+	// minSweepThreshold is the number of accounts that must exist before idle accounts are
 	// removed.
-	minSweepSize = 1024
+	minSweepThreshold = 1024
 )
 
 // Quota holds the resource limits of one identity in one process.
@@ -47,8 +47,9 @@ type Quota struct {
 	Subscriptions int `json:"subscriptions,omitempty"`
 	// Calls limits all other concurrent calls, whether unary or streaming.
 	Calls int `json:"calls,omitempty"`
-	// PublishRate limits published frames and enqueued tasks, in bytes per second. It is
-	// also the burst size and the limit on uncommitted bytes.
+	// PublishRate limits published frames and enqueued tasks, in bytes per second. It is also
+	// the burst size and the maximum number of bytes that may be waiting for a database
+	// commit.
 	PublishRate int `json:"publish_rate,omitempty"`
 }
 
@@ -61,8 +62,8 @@ func (q Quota) Max(other Quota) Quota {
 type Caller struct {
 	// ID names the identity. It appears in logs, so it must not be a secret.
 	ID string
-	// Quota overrides the server's default limits, but only in the fields where it is
-	// higher. Callers with the same ID and the same effective limits share an [Account].
+	// Quota can raise the server's default limits. Fields that are lower than the default are
+	// ignored. Callers with the same ID and the same effective limits share an [Account].
 	Quota Quota
 }
 
@@ -87,12 +88,12 @@ func (e *Error) Error() string {
 // Quotas tracks the usage of all identities. It is safe for concurrent use. A nil Quotas
 // exempts every caller.
 type Quotas struct {
-	defaults  Quota
-	throttled atomic.Uint64
+	defaults       Quota
+	throttledCount atomic.Uint64
 
-	mu        sync.Mutex
-	accounts  map[Caller]*Account
-	sweepSize int // number of accounts that triggers the next sweep
+	mu             sync.Mutex
+	accounts       map[Caller]*Account
+	sweepThreshold int // number of accounts that triggers the next sweep
 }
 
 // NewQuotas returns Quotas with the given defaults. Zero fields select the package's
@@ -134,7 +135,7 @@ func (q *Quotas) Throttled() uint64 {
 	if q == nil {
 		return 0
 	}
-	return q.throttled.Load()
+	return q.throttledCount.Load()
 }
 
 // MaxConns returns how many of a server's total connections the caller may hold: one for
@@ -155,17 +156,17 @@ func (q *Quotas) MaxConns(caller Caller, total int) int {
 // sweep. An account is kept until its token bucket has refilled, so that a client
 // cannot reset its rate limit by reconnecting.
 func (q *Quotas) sweepLocked() {
-	if len(q.accounts) < q.sweepSize {
+	if len(q.accounts) < q.sweepThreshold {
 		return
 	}
 	maps.DeleteFunc(q.accounts, func(_ Caller, a *Account) bool {
 		return a.subscriptions.Load() == 0 && a.calls.Load() == 0 && a.rate.Tokens() >= float64(a.rate.Burst())
 	})
-	q.sweepSize = max(minSweepSize, 2*len(q.accounts))
+	q.sweepThreshold = max(minSweepThreshold, 2*len(q.accounts))
 }
 
-// Account is the usage of one identity. It is safe for concurrent use. A nil Account has
-// no limits.
+// Account tracks the resource usage of one identity. It is safe for concurrent use. A nil
+// Account has no limits.
 //
 // Methods that wait return ctx's error if ctx ends first. If a Begin method succeeds, the
 // caller must call the returned done function exactly once.
@@ -174,13 +175,13 @@ type Account struct {
 	subscriptions, calls, waitingBytes atomic.Int64
 	reads, uploads, uncommittedBytes   *semaphore.Weighted
 	rate                               *rate.Limiter
-	throttled                          *atomic.Uint64 // shared by all accounts
+	throttledCount                     *atomic.Uint64 // shared by all accounts
 }
 
 func (q *Quotas) newAccount(caller Caller) *Account {
 	quota := caller.Quota
 	return &Account{
-		throttled:        &q.throttled,
+		throttledCount:   &q.throttledCount,
 		caller:           caller,
 		reads:            semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/readLimitDivisor))),
 		uploads:          semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/uploadLimitDivisor))),
@@ -247,20 +248,21 @@ func (a *Account) BeginPublish(ctx context.Context, size int) (done func(), err 
 		return func() {}, nil
 	}
 	size = max(size, minPublishBytes)
-	perSecond := a.caller.Quota.PublishRate
+	bytesPerSecond := a.caller.Quota.PublishRate
 	bytesAlreadyWaiting := a.waitingBytes.Add(int64(size)) - int64(size)
 	defer a.waitingBytes.Add(-int64(size))
-	if bytesAlreadyWaiting >= int64(max(baseQueueLimitBytes, perSecond)) {
-		return nil, &Error{Limit: QuotaPublishRate, Value: perSecond, Identity: a.caller.ID}
+	if bytesAlreadyWaiting >= int64(max(minQueueCapacityBytes, bytesPerSecond)) {
+		return nil, &Error{Limit: QuotaPublishRate, Value: bytesPerSecond, Identity: a.caller.ID}
 	}
 	if err := a.waitForRate(ctx, size); err != nil {
 		return nil, err
 	}
-	return acquire(ctx, a.uncommittedBytes, int64(min(size, perSecond)))
+	return acquire(ctx, a.uncommittedBytes, int64(min(size, bytesPerSecond)))
 }
 
-// waitForRate charges size bytes and waits until the rate limit allows them. The server has
-// already received the bytes, so canceling ctx does not refund them.
+// waitForRate counts size bytes against the publish rate and waits until the rate allows
+// them. The bytes count even if ctx is canceled, because the server has already received
+// them.
 func (a *Account) waitForRate(ctx context.Context, size int) error {
 	now, burst := time.Now(), a.caller.Quota.PublishRate
 	var delay time.Duration
@@ -270,12 +272,13 @@ func (a *Account) waitForRate(ctx context.Context, size int) error {
 	if delay == 0 {
 		return nil
 	}
-	a.throttled.Add(1)
+	a.throttledCount.Add(1)
 	return sleep(ctx, delay)
 }
 
-// WaitUnthrottled waits until the rate-limit delay of all earlier requests, including
-// canceled ones, has passed. Call it before reading the first request of a streaming call.
+// WaitUnthrottled waits until the identity is no longer over its publish rate. All earlier
+// requests count toward that rate, even if they were canceled. Call it before reading the
+// first request of a streaming call.
 func (a *Account) WaitUnthrottled(ctx context.Context) error {
 	if a == nil {
 		return nil

@@ -10,14 +10,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func openAccount(t *testing.T, q *Quotas, id string) *Account {
+func acquireAccount(t *testing.T, q *Quotas, id string) *Account {
 	t.Helper()
 	a, err := q.Acquire(Caller{ID: id}, QuotaCalls)
 	require.NoError(t, err)
 	return a
 }
 
-func publish(t *testing.T, a *Account, size int) (done func()) {
+func beginPublish(t *testing.T, a *Account, size int) (done func()) {
 	t.Helper()
 	done, err := a.BeginPublish(t.Context(), size)
 	require.NoError(t, err)
@@ -57,16 +57,16 @@ func TestQuotas_RemovesOnlyIdleAccounts(t *testing.T) {
 		q := NewQuotas(Quota{})
 		// Neither account is idle: the first has a call in progress, and the second has published
 		// so recently that its token bucket has not refilled.
-		activeAccount, recentAccount := openAccount(t, q, "active"), openAccount(t, q, "recent")
-		publish(t, recentAccount, 1)()
+		activeAccount, recentAccount := acquireAccount(t, q, "active"), acquireAccount(t, q, "recent")
+		beginPublish(t, recentAccount, 1)()
 		recentAccount.Release(QuotaCalls)
 		// Create enough idle accounts to trigger their removal.
-		for i := range 3 * minSweepSize {
-			openAccount(t, q, strconv.Itoa(i)).Release(QuotaCalls)
+		for i := range 3 * minSweepThreshold {
+			acquireAccount(t, q, strconv.Itoa(i)).Release(QuotaCalls)
 		}
-		require.LessOrEqual(t, len(q.accounts), minSweepSize)
-		require.Same(t, activeAccount, openAccount(t, q, "active"))
-		require.Same(t, recentAccount, openAccount(t, q, "recent"))
+		require.LessOrEqual(t, len(q.accounts), minSweepThreshold)
+		require.Same(t, activeAccount, acquireAccount(t, q, "active"))
+		require.Same(t, recentAccount, acquireAccount(t, q, "recent"))
 	})
 }
 
@@ -74,10 +74,11 @@ func TestAccount_Publish(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		q := NewQuotas(Quota{})
-		a, start := openAccount(t, q, "a"), time.Now()
-		publish(t, a, DefaultPublishRate)()
+		a, start := acquireAccount(t, q, "a"), time.Now()
+		beginPublish(t, a, DefaultPublishRate)()
 		require.Zero(t, time.Since(start))
-		commit := publish(t, a, 3*DefaultPublishRate)
+		// The first request used the whole burst allowance, so this request is delayed.
+		commit := beginPublish(t, a, 3*DefaultPublishRate)
 		require.Equal(t, 3*time.Second, time.Since(start))
 		require.EqualValues(t, 1, q.Throttled())
 
@@ -87,7 +88,7 @@ func TestAccount_Publish(t *testing.T) {
 
 		// Fill the queue of throttled requests with one large request. Further requests must be
 		// rejected.
-		go func() { _, _ = a.BeginPublish(withTimeout(t, time.Second), baseQueueLimitBytes) }()
+		go func() { _, _ = a.BeginPublish(withTimeout(t, time.Second), minQueueCapacityBytes) }()
 		synctest.Wait()
 		_, err = a.BeginPublish(t.Context(), 1)
 		require.Equal(t, &Error{QuotaPublishRate, DefaultPublishRate, "a"}, err)

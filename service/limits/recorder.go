@@ -14,7 +14,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
-// Limit names a limit in logs and metrics. It must not come from client input.
+// Limit names a limit in logs and metrics. The name is used as a metric label, so it must
+// not come from client input.
 type Limit string
 
 // Limits that apply to each identity.
