@@ -7,8 +7,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// maxClockExtrapolation is the longest time that a stream with age-based retention goes
-// without being reread. Between reads, the hub estimates the store's time from the local
+// maxClockExtrapolation is the maximum time between two store reads of a stream whose
+// frames expire by age. Between reads, the hub estimates the store's time from the local
 // clock, and that estimate can drift.
 const maxClockExtrapolation = 10 * time.Minute
 
@@ -30,12 +30,12 @@ func (c *checkSchedule) next(listStreams func() []*stream) ([]*stream, time.Dura
 		c.delay = c.interval / time.Duration(chunks)
 	}
 	n := min(c.chunkSize, len(c.remaining))
-	due := c.remaining[:n]
+	dueStreams := c.remaining[:n]
 	c.remaining = c.remaining[n:]
 	if len(c.remaining) == 0 {
 		c.remaining = nil
 	}
-	return due, c.delay
+	return dueStreams, c.delay
 }
 
 // queueCheck passes streams to runChecker. If runChecker is busy, queueCheck skips the
@@ -49,8 +49,8 @@ func (h *Hub) queueCheck(streams []*stream) {
 }
 
 // runChecker refreshes the streams whose stored state differs from their cached state. It
-// checks first because most streams are unchanged, and a check is much cheaper than a
-// refresh.
+// compares the states before refreshing because most streams are unchanged, and a check is
+// much cheaper than a refresh.
 func (h *Hub) runChecker(ctx context.Context) error {
 	for {
 		select {
@@ -109,7 +109,7 @@ func (s *stream) cachedState(sessionID uint64) (state backlog.StreamState, ok bo
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	t := s.current
-	if s.removed || t == nil || s.verifiedSession != sessionID || s.refreshQueued || s.refreshDueLocked() ||
+	if s.removed || t == nil || s.lastReadSessionID != sessionID || s.refreshQueued || s.refreshDueLocked() ||
 		s.state.RetentionAge > 0 && time.Since(s.stateReadAt) > maxClockExtrapolation {
 		return state, false
 	}

@@ -17,31 +17,31 @@ import (
 // store and refreshes (rereads) the streams that changed. The default interval is 30
 // seconds, so sleeping for 31 seconds lets one check run.
 
-// mutateStore edits the orders stream in the fake store without notifying the hub.
+// mutateStore edits ordersStream in the fake store without notifying the hub.
 func (fx *fixture) mutateStore(change func(s *fakeStream, epoch *fakeEpoch)) {
 	fx.store.mu.Lock()
 	defer fx.store.mu.Unlock()
-	s := fx.store.streams[orders]
+	s := fx.store.streams[ordersStream]
 	change(s, s.current)
 }
 
 func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 	for name, change := range map[string]func(fx *fixture){
-		"durable frame":         func(fx *fixture) { fx.publishMany(orders, 5, 1) },
-		"first ephemeral frame": func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
-		"stream closed":         func(fx *fixture) { fx.bus.close(orders) },
+		"durable frame":         func(fx *fixture) { fx.publishDurables(ordersStream, 5, 1) },
+		"first ephemeral frame": func(fx *fixture) { fx.bus.publishEphemeral(ordersStream, "e") },
+		"stream closed":         func(fx *fixture) { fx.bus.close(ordersStream) },
 		"stream reopened": func(fx *fixture) {
-			fx.bus.close(orders)
-			fx.publishMany(orders, 5, 5)
+			fx.bus.close(ordersStream)
+			fx.publishDurables(ordersStream, 5, 5)
 		},
-		"stream removed":                         func(fx *fixture) { fx.store.remove(orders) },
+		"stream removed":                         func(fx *fixture) { fx.store.remove(ordersStream) },
 		"newest frame replaced after a failover": func(fx *fixture) { fx.mutateStore(func(_ *fakeStream, epoch *fakeEpoch) { epoch.headOrigin ^= 1 }) },
 		"newest frame lost": func(fx *fixture) {
 			fx.mutateStore(func(_ *fakeStream, epoch *fakeEpoch) {
 				epoch.head, epoch.rows = epoch.head-1, epoch.rows[:len(epoch.rows)-1]
 			})
 		},
-		"rows deleted externally": func(fx *fixture) { fx.store.trim(orders, 2) },
+		"rows deleted externally": func(fx *fixture) { fx.store.trim(ordersStream, 2) },
 		"backlog limit lowered": func(fx *fixture) {
 			fx.store.mu.Lock()
 			defer fx.store.mu.Unlock()
@@ -55,8 +55,8 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, 5)
-				fx.subscribe(orders, Oldest()).expectCaughtUp()
+				fx.publishDurables(ordersStream, 0, 5)
+				fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 				// Drop the announcements silently. If the bus reported the loss, the hub would
 				// refresh the stream before the periodic check runs.
 				fx.bus.setDropAll(true)
@@ -68,11 +68,11 @@ func TestCheck_FindsUnannouncedChanges(t *testing.T) {
 				loadsAfterRefresh := fx.store.loadCount()
 				time.Sleep(2 * time.Minute)
 				require.LessOrEqual(t, fx.store.loadCount()-loadsAfterRefresh, 1) // a stream with ephemeral frames may need a second read
-				newSub, _, err := subscribe(t.Context(), fx.hub, orders, Live())
+				newSub, _, err := subscribe(t.Context(), fx.hub, ordersStream, Live())
 				require.NoError(t, err)
 				defer newSub.Close()
 				if name != "stream closed" && name != "stream removed" {
-					require.Equal(t, fx.store.head(orders), newSub.Position())
+					require.Equal(t, fx.store.head(ordersStream), newSub.Position())
 				}
 			})
 		})
@@ -83,27 +83,27 @@ func TestCheck_SkipsUpToDateStreams(t *testing.T) {
 	for name, change := range map[string]func(fx *fixture){
 		"no change": func(*fixture) {},
 		"first durable frame": func(fx *fixture) {
-			fx.store.remove(orders)
+			fx.store.remove(ordersStream)
 			time.Sleep(time.Minute)
-			fx.publishMany(orders, 0, 1)
+			fx.publishDurables(ordersStream, 0, 1)
 		},
-		"durable frames":               func(fx *fixture) { fx.publishMany(orders, 2, 20) },
-		"trimmed to the backlog limit": func(fx *fixture) { fx.publishMany(orders, 2, 20); fx.store.trim(orders, 10) },
-		"ephemeral frame":              func(fx *fixture) { fx.bus.publishEphemeral(orders, "e") },
+		"durable frames":               func(fx *fixture) { fx.publishDurables(ordersStream, 2, 20) },
+		"trimmed to the backlog limit": func(fx *fixture) { fx.publishDurables(ordersStream, 2, 20); fx.store.trim(ordersStream, 10) },
+		"ephemeral frame":              func(fx *fixture) { fx.bus.publishEphemeral(ordersStream, "e") },
 		"stream closed": func(fx *fixture) {
-			fx.publishMany(orders, 2, 3)
-			fx.bus.close(orders)
+			fx.publishDurables(ordersStream, 2, 3)
+			fx.bus.close(ordersStream)
 		},
 		"stream reopened": func(fx *fixture) {
-			fx.bus.close(orders)
-			fx.publishMany(orders, 2, 3)
+			fx.bus.close(ordersStream)
+			fx.publishDurables(ordersStream, 2, 3)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				fx.store.backlogLimit = 10
-				fx.publishMany(orders, 0, 2)
-				fx.subscribe(orders, Live()).expectCaughtUp()
+				fx.publishDurables(ordersStream, 0, 2)
+				fx.subscribe(ordersStream, Live()).expectCaughtUp()
 				change(fx)
 				time.Sleep(5 * time.Second)
 				loads, checks := fx.store.loadCount(), fx.hub.Stats().Checks
@@ -120,8 +120,8 @@ func TestCheck_SkipsUpToDateStreams(t *testing.T) {
 func TestCheck_RereadsStoreClock(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.retentionAge = time.Hour
-		fx.publishMany(orders, 0, 1)
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.publishDurables(ordersStream, 0, 1)
+		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 		loadsBefore := fx.store.loadCount()
 		time.Sleep(maxClockExtrapolation)
 		require.Zero(t, fx.store.loadCount()-loadsBefore)
@@ -138,20 +138,20 @@ func TestCheck_RereadsStoreClock(t *testing.T) {
 func TestCheck_FallsBackToRefresh(t *testing.T) {
 	t.Run("check fails", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			s := fx.subscribe(orders, Oldest())
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
-			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 0, 3) })
 			fx.store.setReadError(backlog.ErrUnavailable)
 			time.Sleep(40 * time.Second)
 			fx.store.setReadError(nil)
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
+			expectPayloads(t, s.readDurables(3), durablePayloads(0, 3))
 			require.LessOrEqual(t, time.Since(startedAt), 10*time.Second)
 		})
 	})
 	t.Run("check hangs", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			s := fx.subscribe(orders, Oldest())
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			unblock := make(chan struct{})
 			defer close(unblock)
@@ -161,9 +161,9 @@ func TestCheck_FallsBackToRefresh(t *testing.T) {
 				}
 			})
 			time.Sleep(31 * time.Second)
-			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 0, 3) })
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
+			expectPayloads(t, s.readDurables(3), durablePayloads(0, 3))
 			require.LessOrEqual(t, time.Since(startedAt), 2*30*time.Second)
 		})
 	})
@@ -175,8 +175,8 @@ func TestCheck_LogsTimeout(t *testing.T) {
 	var log testenv.Logs
 	cfg := Config{Logger: log.Logger(), ReadTimeout: time.Second}
 	withHub(t, cfg, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1)
-		fx.subscribe(orders, Live()).expectCaughtUp()
+		fx.publishDurables(ordersStream, 0, 1)
+		fx.subscribe(ordersStream, Live()).expectCaughtUp()
 		fx.store.setBeforeRead(func(op string) {
 			if op == "check" {
 				time.Sleep(2 * time.Second)
@@ -231,10 +231,10 @@ func TestPollOnly_DeliversWithinInterval(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
 		withPollingHub(t, func(t *testing.T, fx *fixture) {
 			if hasEphemerals {
-				fx.publishEphemerals(orders, 0, 1)
+				fx.publishEphemerals(ordersStream, 0, 1)
 			}
-			fx.publishMany(orders, 0, 3)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 3)
+			s := fx.subscribe(ordersStream, Oldest())
 			if hasEphemerals {
 				s.expectGap(GapEphemeralMaybeMissed)
 			}
@@ -242,13 +242,13 @@ func TestPollOnly_DeliversWithinInterval(t *testing.T) {
 			expectPayloads(t, s.durable, durablePayloads(0, 3))
 			for i := range 20 {
 				startedAt := time.Now()
-				fx.publishMany(orders, 3+i, 1)
-				s.readFrames(4 + i)
+				fx.publishDurables(ordersStream, 3+i, 1)
+				s.readDurables(4 + i)
 				require.LessOrEqual(t, time.Since(startedAt), time.Second)
 				time.Sleep(time.Duration(i) * 77 * time.Millisecond) // vary the offset within the poll interval
 			}
 			startedAt := time.Now()
-			last := fx.bus.close(orders)
+			last := fx.bus.close(ordersStream)
 			require.Equal(t, last, s.expectClosed())
 			require.LessOrEqual(t, time.Since(startedAt), time.Second)
 		})
@@ -260,14 +260,14 @@ func TestPollOnly_DeliversWithinInterval(t *testing.T) {
 func TestPollOnly_EphemeralStreamStartsWithGap(t *testing.T) {
 	withPollingHub(t, func(t *testing.T, fx *fixture) {
 		durableStream := streamName(7)
-		fx.publishMany(durableStream, 0, 3)
-		fx.publishMany(orders, 0, 3)
-		fx.publishEphemerals(orders, 0, 1)
-		head := fx.store.head(orders)
+		fx.publishDurables(durableStream, 0, 3)
+		fx.publishDurables(ordersStream, 0, 3)
+		fx.publishEphemerals(ordersStream, 0, 1)
+		head := fx.store.head(ordersStream)
 		var subscribers []*subscriber
 		for range 2 { // the first pass loads the stream; the second finds it in memory
 			for _, start := range []Start{Oldest(), Live(), Last(1), After(head)} {
-				s := fx.subscribe(orders, start)
+				s := fx.subscribe(ordersStream, start)
 				gap := s.expectGap(GapEphemeralMaybeMissed)
 				resumeAfter := s.subscribed.ResumeAfter
 				require.Equal(t, resumeAfter, gap.ResumeAfter)
@@ -277,7 +277,7 @@ func TestPollOnly_EphemeralStreamStartsWithGap(t *testing.T) {
 				s.expectCaughtUp()
 				subscribers = append(subscribers, s)
 			}
-			aheadSub := fx.subscribe(orders, After(backlog.Position{Epoch: head.Epoch, Sequence: head.Sequence + 1}))
+			aheadSub := fx.subscribe(ordersStream, After(backlog.Position{Epoch: head.Epoch, Sequence: head.Sequence + 1}))
 			aheadSub.expectGap(GapEphemeralMaybeMissed)
 			aheadSub.expectGap(GapAhead)
 			aheadSub.expectCaughtUp()
@@ -285,8 +285,8 @@ func TestPollOnly_EphemeralStreamStartsWithGap(t *testing.T) {
 		}
 		durableSub := fx.subscribe(durableStream, Oldest())
 		durableSub.expectCaughtUp()
-		fx.publishMany(orders, 3, 2)
-		fx.publishMany(durableStream, 3, 2)
+		fx.publishDurables(ordersStream, 3, 2)
+		fx.publishDurables(durableStream, 3, 2)
 		time.Sleep(5 * time.Second)
 		for _, s := range append(subscribers, durableSub) {
 			s.readUntil("the last published frame", func() bool { return len(s.durable) >= 2 && s.durable[len(s.durable)-1] == "4" })
@@ -299,20 +299,20 @@ func TestPollOnly_FirstEphemeralFrameYieldsGap(t *testing.T) {
 	for _, streamExists := range []bool{true, false} {
 		withPollingHub(t, func(t *testing.T, fx *fixture) {
 			if streamExists {
-				fx.publishMany(orders, 0, 1)
+				fx.publishDurables(ordersStream, 0, 1)
 			}
-			s := fx.subscribe(orders, Live())
+			s := fx.subscribe(ordersStream, Live())
 			s.expectCaughtUp()
 			time.Sleep(3 * time.Second)
 			s.expectIdle()
-			fx.publishEphemerals(orders, 0, 1)
-			fx.publishMany(orders, 1, 1)
+			fx.publishEphemerals(ordersStream, 0, 1)
+			fx.publishDurables(ordersStream, 1, 1)
 			s.expectGap(GapEphemeralMaybeMissed)
-			expectPayloads(t, s.readFrames(1), durablePayloads(1, 1))
-			fx.publishEphemerals(orders, 1, 1)
+			expectPayloads(t, s.readDurables(1), durablePayloads(1, 1))
+			fx.publishEphemerals(ordersStream, 1, 1)
 			time.Sleep(5 * time.Second)
 			s.expectIdle()
-			newSub := fx.subscribe(orders, Live())
+			newSub := fx.subscribe(ordersStream, Live())
 			newSub.expectGap(GapEphemeralMaybeMissed)
 			newSub.expectCaughtUp()
 			newSub.expectIdle()
@@ -321,13 +321,13 @@ func TestPollOnly_FirstEphemeralFrameYieldsGap(t *testing.T) {
 	}
 }
 
-func TestPollOnly_LoadReportsGapOnce(t *testing.T) {
+func TestPollOnly_EachSubscriberGetsOneEphemeralGap(t *testing.T) {
 	withPollingHub(t, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		existingSub := fx.subscribe(orders, Live())
+		fx.publishDurables(ordersStream, 0, 3)
+		existingSub := fx.subscribe(ordersStream, Live())
 		existingSub.expectCaughtUp()
-		fx.publishEphemerals(orders, 0, 1)
-		s := fx.subscribe(orders, After(backlog.Position{Epoch: 1, Sequence: 77}))
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, After(backlog.Position{Epoch: 1, Sequence: 77}))
 		existingSub.expectGap(GapEphemeralMaybeMissed)
 		s.expectGap(GapEphemeralMaybeMissed)
 		s.expectGap(GapAhead)

@@ -26,8 +26,8 @@ type Subscribed struct {
 	// Head is the stream's newest position when the subscription starts. It is zero if the
 	// stream does not exist, and the final position if the stream is closed.
 	Head backlog.Position
-	// Oldest is the oldest sequence that a new subscription could replay;
-	// Head.Sequence + 1 if there is none.
+	// Oldest is the oldest sequence that a new subscription could replay. If there is nothing
+	// to replay, it is Head.Sequence + 1.
 	Oldest uint64
 	// ResumeAfter is the position after which delivery begins. If a Gap follows, ResumeAfter
 	// is the position that the client requested. A client that reconnects before it receives
@@ -49,7 +49,8 @@ type GapReason uint8
 const (
 	// GapTrimmed means that retention removed frames after the subscriber's position.
 	GapTrimmed GapReason = iota + 1
-	// GapEpochChanged means that the position belongs to a different epoch.
+	// GapEpochChanged means that the position belongs to a different epoch, for example
+	// because the stream has since been closed and reopened.
 	GapEpochChanged
 	// GapAhead means that the position is beyond the stream's head.
 	GapAhead
@@ -89,8 +90,8 @@ type Gap struct {
 }
 
 // CaughtUp marks the end of replay. A replay starts after Subscribed and after each Gap
-// other than GapEphemeralMaybeMissed. It ends once all the durable frames that were stored
-// at its start have been delivered.
+// other than GapEphemeralMaybeMissed. CaughtUp is sent once the subscriber has received
+// every durable frame that existed when the replay started.
 type CaughtUp struct {
 	// Position is the subscriber's current position.
 	Position backlog.Position

@@ -16,40 +16,41 @@
 // A stream is resident (in memory) while it has subscriptions, and for [Config.Linger]
 // afterward. A resident stream has a tail: a bounded window of its newest frames. A
 // subscription is a cursor into the tail, not a queue, so it costs a few hundred bytes
-// however far it falls behind. [Subscription.TryNext] depends only on where the cursor
-// is:
+// however far it falls behind. The behavior of [Subscription.TryNext] depends only on where
+// the cursor is (the head is the newest frame):
 //
 //	before the window  read a page from the store, shared between subscriptions
 //	inside the window  return the encoded frames
 //	at the head        return CaughtUp once, then wait or report that the stream ended
 //
 // Replay and live delivery run the same code, so there is no handover in which a frame
-// could be lost or repeated. Placing a subscription means resolving its [Start] and
-// putting its cursor there.
+// could be lost or repeated. A new subscription's [Start] determines only where its cursor
+// begins.
 //
 // # Invariants
 //
 //  1. The store is the source of truth. An announced durable frame is appended only if
 //     it directly follows the tail's head, in the same stream epoch and from the same
-//     origin. Duplicates are ignored. Otherwise the announcement is held until it can be
-//     checked against a store read that started after the announcement arrived.
-//  2. A stream becomes resident before it is first read, and a load or refresh (see
-//     Reads below) is applied only if the listen session in which it started is still
-//     active. Every commit is therefore visible to that read or announced afterward.
-//  3. Every load or refresh verifies the position at the tail's head. A mismatch means
+//     origin. Duplicates are ignored. Any other announcement is held (buffered) until it
+//     can be checked against a store read that started after the announcement arrived.
+//  2. A stream becomes resident, and so receives announcements, before it is first read.
+//     A load or refresh (see Reads below) is applied only if the listen session stayed
+//     active throughout the read. Every commit is therefore either visible to that read
+//     or announced afterward.
+//  3. Every load or refresh compares the tail's head with the store. A mismatch means
 //     that the database lost commits or the stream was replaced, and subscribers get a
-//     [Gap]. After a change of origin nothing is appended until the head is verified,
-//     because a new frame that happened to have the next sequence would hide any lost
-//     commits.
+//     [Gap]. After a change of origin, nothing is appended until this comparison is done.
+//     Otherwise a frame from the new origin could become the head, and the comparison
+//     would succeed even if earlier frames had been lost.
 //  4. A subscription's start position is resolved by a load that began after the call
 //     to Subscribe. The tail may lag the store, so it is used only as a source of frames.
 //     The load determines where the head is, whether a position is valid, and whether
 //     the stream is closed or sealed.
 //  5. Ephemeral frames are never lost silently. The subscriber gets a [Gap] or
 //     [ErrSlowSubscriber].
-//  6. Memory for frames is bounded whatever clients do. There are limits on each tail,
-//     each stream's held announcements, each load, all tails together and all pages
-//     together; see [Config].
+//  6. Memory for frames is bounded whatever clients do. The hub limits the size of each
+//     tail, each load and each stream's held announcements. It also limits the total
+//     size of all tails and of all pages; see [Config].
 //
 // # Reads
 //
@@ -66,21 +67,23 @@
 //
 // # Ephemeral frames
 //
-// An ephemeral frame exists only in its announcement, which names the durable frame that
-// it follows. The tail queues ephemeral frames separately from the window, and a
-// subscription receives each one once its cursor has reached that durable frame.
-// Ephemeral frames never advance the position. A subscription skips ephemeral frames that
-// were committed before it started. If the tail must evict an ephemeral frame that a
-// subscription still needs, the subscription ends with [ErrSlowSubscriber].
+// An ephemeral frame is not stored and exists only in its announcement. The announcement
+// also identifies the frame's predecessor, which is the last durable frame published before
+// it. The tail queues ephemeral frames separately from the window. A subscription receives
+// an ephemeral frame when the cursor reaches that frame's predecessor. Ephemeral frames
+// never advance the position. A subscription skips ephemeral frames that were committed
+// before it started. If the tail must evict an ephemeral frame that a subscription still
+// needs, the subscription ends with [ErrSlowSubscriber].
 //
-// An outage is any event in which announcements may have been lost: a new listen session
-// or a call to [Hub.OnMissed]. The refresh that follows an outage shows whether the
-// stream has ever carried an ephemeral frame. If so, the outage is queued among the
+// An outage is any event in which announcements may have been lost: a new listen session or
+// a call to [Hub.OnMissed]. The refresh that follows an outage shows whether the stream has
+// ever carried an ephemeral frame. If so, a marker for the outage is queued among the
 // ephemeral frames and delivered as a Gap with the reason [GapEphemeralMaybeMissed].
 //
 // A read can return a durable frame before the announcement of an earlier ephemeral frame
-// has arrived. To preserve commit order, a stream with ephemeral frames withholds
-// unannounced frames, closes and seals until they are announced. If the announcements do
+// has arrived. To preserve commit order, the hub withholds the durable frame from
+// subscribers until that frame is announced too. Closes and seals are withheld in the same
+// way. This applies only to streams that carry ephemeral frames. If the announcements do
 // not arrive within about a second, or the listen session changes, the hub reports an
 // outage and delivers everything that it withheld.
 //
@@ -93,10 +96,10 @@
 //	active    frames of one stream epoch are being appended
 //	sealed    subscriptions end at the head, and new subscriptions are still allowed
 //	closing   a read found that the epoch ended; the close is not announced yet
-//	draining  the epoch was replaced; its remaining frames are being read
+//	draining  a new epoch has begun; the old epoch's last frames are being read
 //	closed    subscriptions get the remaining frames, Closed and io.EOF
-//	diverged  subscriptions get the remaining frames and a Gap, then move on
-//	          to the next tail
+//	diverged  the store no longer matches the tail; subscriptions get the remaining
+//	          frames and a Gap, then move on to the next tail
 //
 // # Concurrency
 //
@@ -111,8 +114,9 @@
 // At most one of these locks is held at a time. The mutexes of streamQueue, pageQueue and
 // pageCache are leaf locks: they may be acquired under stream.mu, but no other lock is
 // acquired under them. The bus, the store and [Subscription.SetWake] callbacks are never
-// called with a lock held. A method whose name ends in Locked requires stream.mu, unless
-// it belongs to one of those three types.
+// called with a lock held. A method whose name ends in Locked requires the caller to hold
+// stream.mu. If the method belongs to a queue or to pageCache, it requires that type's own
+// mutex instead.
 //
 // # Non-goals
 //

@@ -8,8 +8,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// maxReusedQueueCapacity is the largest capacity that an emptied ephemeralQueue keeps for
-// reuse.
+// maxReusedQueueCapacity limits the memory that an empty ephemeralQueue retains. A slice
+// with a larger capacity is freed instead of reused.
 const maxReusedQueueCapacity = 64
 
 // ephemeralQueue holds the ephemeral frames and outage markers of a tail (a stream's
@@ -20,11 +20,11 @@ const maxReusedQueueCapacity = 64
 // durable frame published before the item. The queue is guarded by stream.mu.
 type ephemeralQueue struct {
 	list []ephemeralItem
-	// frames counts the items that are not outages.
-	frames int
+	// frameCount is the number of ephemeral frames in list, excluding outage markers.
+	frameCount int
 	// lastID is the ID of the newest item ever added.
 	lastID uint64
-	// The next three fields decide whether a subscription missed an evicted item.
+	// The next three fields are used to detect whether a subscription missed an evicted item.
 	evictedFrameID        uint64 // ID of the last evicted frame
 	evictedPredecessorSeq uint64 // highest predecessorSeq of an evicted frame
 	evictedOutageID       uint64 // ID of the last evicted outage
@@ -39,13 +39,13 @@ type ephemeralItem struct {
 	id uint64
 	// predecessorSeq is the sequence of the durable frame that precedes the item.
 	predecessorSeq uint64
-	// entry is nil for an outage.
+	// entry is nil for an outage marker.
 	entry *entry
 }
 
 func (e *ephemeralQueue) add(frame *entry) {
 	e.append(frame.position.Sequence, frame)
-	e.frames++
+	e.frameCount++
 }
 
 // addOutage queues an outage marker. If the last item is also an outage marker, the new
@@ -98,7 +98,7 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 		}
 		bytes += item.entry.bytes() + entryOverhead
 		e.evictedFrameID, e.evictedPredecessorSeq = item.id, max(e.evictedPredecessorSeq, item.predecessorSeq)
-		e.frames--
+		e.frameCount--
 	}
 	clear(e.list[:n]) // the backing array would keep the frames alive
 	switch {
@@ -112,8 +112,9 @@ func (e *ephemeralQueue) drop(n int) (bytes int) {
 	return bytes
 }
 
-// addEphemeral queues an ephemeral frame. allDelivered means that every subscription has
-// received all deliverable items. In that case, those items are freed first.
+// addEphemeral queues an ephemeral frame. The caller sets allDelivered if every
+// subscription has received all deliverable items. Those items are then no longer needed,
+// so they are removed from the queue.
 func (t *tail) addEphemeral(frame *entry, allDelivered bool) {
 	if allDelivered {
 		t.dropEphemerals(t.countDeliverableEphemerals())
@@ -151,7 +152,7 @@ func (t *tail) clearEphemerals() {
 func (s *stream) handleEphemeralLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
 	s.hasEphemerals, s.lastUsed = true, time.Now()
 	// Earlier outages must be delivered before this frame.
-	s.syncOutagesLocked(atArrival.outages, hooks)
+	s.reportNewOutagesLocked(atArrival.outages, hooks)
 	if t == s.current {
 		s.refreshIfMissingLocked(t, a.Frame.Position.Sequence)
 	}
@@ -163,7 +164,7 @@ func (s *stream) handleEphemeralLocked(t *tail, a *backlog.Announcement, frame *
 	}
 	t.addEphemeral(frame, len(t.headWaiters.list) == t.readers && len(s.formerTails) == 0)
 	s.enforceLimitsLocked(t, hooks)
-	s.hub.counters.ephemeral.Add(1)
+	s.hub.counters.ephemeralFrames.Add(1)
 	t.headWaiters.wake(hooks)
 }
 
@@ -180,31 +181,33 @@ func (s *stream) refreshIfMissingLocked(t *tail, sequence uint64) {
 // after finishing an earlier tail of the stream.
 func (s *stream) hasReadersLocked(t *tail) bool { return t.readers > 0 || len(s.formerTails) > 0 }
 
-// markHasEphemeralsLocked records that the stream carries ephemeral frames, unless
-// ephemeral is false. A hub that polls the store cannot receive such frames, so it sends
-// each subscription one Gap instead.
-func (s *stream) markHasEphemeralsLocked(ephemeral bool, hooks *wakeHooks) {
-	if s.hasEphemerals || !ephemeral {
+// markHasEphemeralsLocked sets s.hasEphemerals if a store read found that the stream
+// carries ephemeral frames. A hub that polls the store cannot receive such frames, so it
+// sends each subscription one Gap instead.
+func (s *stream) markHasEphemeralsLocked(hasEphemerals bool, hooks *wakeHooks) {
+	if s.hasEphemerals || !hasEphemerals {
 		return
 	}
 	s.hasEphemerals = true
-	if s.current != nil && s.losesEphemeralsLocked() {
+	if s.current != nil && s.hasUndeliverableEphemeralsLocked() {
 		s.reportOutageLocked(s.current, hooks)
 	}
 }
 
-// losesEphemeralsLocked reports whether the stream carries ephemeral frames that cannot
-// be delivered because the hub is in poll mode.
-func (s *stream) losesEphemeralsLocked() bool { return s.hasEphemerals && s.hub.cfg.PollOnly }
+// hasUndeliverableEphemeralsLocked reports whether the stream carries ephemeral frames that
+// cannot be delivered because the hub is in poll mode.
+func (s *stream) hasUndeliverableEphemeralsLocked() bool {
+	return s.hasEphemerals && s.hub.cfg.PollOnly
+}
 
-// syncOutagesLocked updates the stream's copy of the hub's outage count. If the count has
+// reportNewOutagesLocked updates the stream's copy of the hub's outage count. If the count has
 // increased and the stream has ephemeral frames, it reports the outage to the subscriptions
 // and returns true.
-func (s *stream) syncOutagesLocked(count uint64, hooks *wakeHooks) bool {
-	if s.handledOutages >= count {
+func (s *stream) reportNewOutagesLocked(hubOutageCount uint64, hooks *wakeHooks) bool {
+	if s.handledOutages >= hubOutageCount {
 		return false
 	}
-	s.handledOutages = count
+	s.handledOutages = hubOutageCount
 	if !s.hasEphemerals {
 		return false
 	}
@@ -212,7 +215,7 @@ func (s *stream) syncOutagesLocked(count uint64, hooks *wakeHooks) bool {
 	return true
 }
 
-// reportOutageToAllLocked queues an outage in every tail that can still receive
+// reportOutageToAllLocked queues an outage marker in every tail that can still receive
 // ephemeral frames.
 func (s *stream) reportOutageToAllLocked(hooks *wakeHooks) {
 	s.reportOutageLocked(s.current, hooks)
@@ -223,7 +226,8 @@ func (s *stream) reportOutageToAllLocked(hooks *wakeHooks) {
 	}
 }
 
-// reportOutageLocked queues an outage after t's head.
+// reportOutageLocked queues an outage marker, to be delivered after t's newest durable
+// frame.
 func (s *stream) reportOutageLocked(t *tail, hooks *wakeHooks) {
 	if s.hasReadersLocked(t) {
 		t.ephemerals.addOutage(t.head.Sequence)

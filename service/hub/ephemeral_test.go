@@ -17,16 +17,16 @@ import (
 
 // A reconnecting client relies on Subscribed.Ephemeral to learn that it may have missed
 // ephemeral frames.
-func TestEphemeral_FlagInSubscribed(t *testing.T) {
+func TestEphemeral_ReportedInSubscribedNotice(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		firstSub := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		firstSub := fx.subscribe(ordersStream, Oldest())
 		firstSub.expectCaughtUp()
 		require.False(t, firstSub.subscribed.Ephemeral)
-		fx.publishEphemerals(orders, 0, 1)
+		fx.publishEphemerals(ordersStream, 0, 1)
 		firstSub.readEphemerals(1)
 		for _, start := range []Start{Live(), After(firstSub.position)} {
-			laterSub := fx.subscribe(orders, start)
+			laterSub := fx.subscribe(ordersStream, start)
 			laterSub.expectCaughtUp()
 			require.True(t, laterSub.subscribed.Ephemeral)
 		}
@@ -35,21 +35,21 @@ func TestEphemeral_FlagInSubscribed(t *testing.T) {
 
 func TestEphemeral_OnlyForCurrentSubscribers(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		fx.publishEphemerals(orders, 0, 1)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		s.expectIdle()
-		fx.publishEphemerals(orders, 1, 2)
+		fx.publishEphemerals(ordersStream, 1, 2)
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(1, 2))
-		require.Equal(t, fx.store.head(orders), s.sub.Position())
-		liveSub := fx.subscribe(orders, Live())
+		require.Equal(t, fx.store.head(ordersStream), s.sub.Position())
+		liveSub := fx.subscribe(ordersStream, Live())
 		liveSub.expectCaughtUp()
 		liveSub.expectIdle()
-		resumedSub := fx.subscribe(orders, After(s.position))
+		resumedSub := fx.subscribe(ordersStream, After(s.position))
 		resumedSub.expectCaughtUp()
 		resumedSub.expectIdle()
-		fx.publishMany(orders, 3, 1)
+		fx.publishDurables(ordersStream, 3, 1)
 		for _, s := range []*subscriber{s, liveSub, resumedSub} {
 			s.readUntil("the frame", func() bool { return len(s.durable) > 0 && s.durable[len(s.durable)-1] == "3" })
 			s.expectIdle()
@@ -59,9 +59,9 @@ func TestEphemeral_OnlyForCurrentSubscribers(t *testing.T) {
 
 func TestEphemeral_NotDeduplicated(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		for range 5 {
-			fx.bus.publishEphemeral(orders, "same")
+			fx.bus.publishEphemeral(ordersStream, "same")
 		}
 		expectPayloads(t, s.readEphemerals(5), []string{"same", "same", "same", "same", "same"})
 		s.expectCaughtUpAndIdle()
@@ -70,11 +70,11 @@ func TestEphemeral_NotDeduplicated(t *testing.T) {
 
 func TestEphemeral_KeepsPublishOrder(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		var want []string
 		for i := range 40 {
-			want = append(want, fx.publishMixed(orders, 25*i, 25)...)
+			want = append(want, fx.publishMixed(ordersStream, 25*i, 25)...)
 			if i%2 == 0 {
 				s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
 			}
@@ -91,14 +91,14 @@ func TestEphemeral_WaitsForReplay(t *testing.T) {
 		"replay from the store":                {PageFrames: 64, TailFrames: 400},
 		"replay from the store in small pages": {PageFrames: 7, TailFrames: 400},
 	} {
-		for _, maxBytes := range []int{1, 300, messageBytes} {
+		for _, maxBytes := range []int{1, 300, maxDeliveryBytes} {
 			t.Run(fmt.Sprintf("%s/maxBytes=%d", name, maxBytes), func(t *testing.T) {
 				withHub(t, cfg, func(t *testing.T, fx *fixture) {
 					fx.store.backlogLimit = 10000
-					fx.publishMany(orders, 0, 1000)
-					fx.store.trim(orders, 900)
-					s := fx.subscribe(orders, Oldest())
-					want := append(durablePayloads(100, 900), fx.publishMixed(orders, 1000, 300)...)
+					fx.publishDurables(ordersStream, 0, 1000)
+					fx.store.trim(ordersStream, 900)
+					s := fx.subscribe(ordersStream, Oldest())
+					want := append(durablePayloads(100, 900), fx.publishMixed(ordersStream, 1000, 300)...)
 					for len(s.all) < len(want) {
 						d, err := s.sub.Next(t.Context(), maxBytes)
 						require.NoError(t, err)
@@ -116,9 +116,9 @@ func TestEphemeral_WaitsForReplay(t *testing.T) {
 
 func TestEphemeral_FollowsCaughtUp(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 10)
-		s := fx.subscribe(orders, Oldest())
-		fx.publishEphemerals(orders, 0, 1)
+		fx.publishDurables(ordersStream, 0, 10)
+		s := fx.subscribe(ordersStream, Oldest())
+		fx.publishEphemerals(ordersStream, 0, 1)
 		s.expectCaughtUp()
 		expectPayloads(t, s.all, durablePayloads(0, 10))
 		expectPayloads(t, s.readEphemerals(1), ephemeralPayloads(0, 1))
@@ -172,20 +172,20 @@ func TestEphemeral_RacesWithSubscribe(t *testing.T) {
 func TestEphemeral_DuringFirstLoad(t *testing.T) {
 	for _, storedCount := range []int{0, 5} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, storedCount)
+			fx.publishDurables(ordersStream, 0, storedCount)
 			fx.store.setBeforeRead(func(string) {
 				fx.store.setBeforeRead(nil)
-				fx.publishEphemerals(orders, 0, 1) // skipped, because the next frame becomes the loaded head
-				fx.publishMany(orders, storedCount, 1)
-				fx.publishEphemerals(orders, 1, 1)
+				fx.publishEphemerals(ordersStream, 0, 1) // skipped, because the next frame becomes the loaded head
+				fx.publishDurables(ordersStream, storedCount, 1)
+				fx.publishEphemerals(ordersStream, 1, 1)
 			})
 			fx.store.afterRead = func(string) {
 				fx.store.afterRead = nil
-				fx.publishEphemerals(orders, 2, 1)
-				fx.publishMany(orders, storedCount+1, 1)
-				fx.publishEphemerals(orders, 3, 1)
+				fx.publishEphemerals(ordersStream, 2, 1)
+				fx.publishDurables(ordersStream, storedCount+1, 1)
+				fx.publishEphemerals(ordersStream, 3, 1)
 			}
-			s := fx.subscribe(orders, Live())
+			s := fx.subscribe(ordersStream, Live())
 			require.Equal(t, uint64(storedCount)+1, s.subscribed.Head.Sequence)
 			s.readEphemerals(3)
 			expectPayloads(t, s.all, []string{"e1", "e2", fmt.Sprint(storedCount + 1), "e3"})
@@ -195,20 +195,20 @@ func TestEphemeral_DuringFirstLoad(t *testing.T) {
 }
 
 // An ephemeral frame can reach the hub after newer durable frames. It is still delivered,
-// except to subscriptions that started at one of those newer frames.
+// but not to subscriptions that started after those durable frames were published.
 func TestEphemeral_LateArrival(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		fx.bus.hold()
-		fx.publishEphemerals(orders, 0, 1)
-		fx.publishMany(orders, 3, 2)
-		fx.publishEphemerals(orders, 1, 1)
-		fx.bus.resync() // makes the hub reread the stream from the store
-		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
-		laterSub := fx.subscribe(orders, Live())
-		fx.bus.release(false /* shuffled */)
+		fx.bus.pause()
+		fx.publishEphemerals(ordersStream, 0, 1)
+		fx.publishDurables(ordersStream, 3, 2)
+		fx.publishEphemerals(ordersStream, 1, 1)
+		fx.bus.requestRefresh() // makes the hub reread the stream from the store
+		expectPayloads(t, s.readDurables(5), durablePayloads(0, 5))
+		laterSub := fx.subscribe(ordersStream, Live())
+		fx.bus.resume()
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
 		expectPayloads(t, laterSub.readEphemerals(1), ephemeralPayloads(1, 1))
 		s.expectIdle()
@@ -218,14 +218,14 @@ func TestEphemeral_LateArrival(t *testing.T) {
 
 func TestEphemeral_TriggersReadOfMissedDurableFrames(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.bus.setDropAll(true)
-		fx.publishMany(orders, 3, 2)
+		fx.publishDurables(ordersStream, 3, 2)
 		fx.bus.setDropAll(false)
 		startedAt := time.Now()
-		fx.publishEphemerals(orders, 0, 1)
+		fx.publishEphemerals(ordersStream, 0, 1)
 		s.readEphemerals(1)
 		expectPayloads(t, s.all, append(durablePayloads(0, 5), "e0"))
 		require.Zero(t, time.Since(startedAt))
@@ -237,17 +237,17 @@ func TestEphemeral_TriggersReadOfMissedDurableFrames(t *testing.T) {
 // and must not keep rereading the store.
 func TestEphemeral_MissingPredecessor(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		s.allowMissingPredecessor = true
 		before := fx.store.loadCount()
-		a := fx.store.publishEphemeral(orders, "e0")
+		a := fx.store.publishEphemeral(ordersStream, "e0")
 		a.Frame.Position.Sequence = 77 // beyond the head
-		fx.bus.forge(a)
-		fx.publishEphemerals(orders, 1, 1)
+		fx.bus.injectAnnouncement(a)
+		fx.publishEphemerals(ordersStream, 1, 1)
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
-		fx.publishMixed(orders, 3, 20)
+		fx.publishMixed(ordersStream, 3, 20)
 		s.readUntil("all frames", func() bool { return len(s.all) == 3+2+20 })
 		require.LessOrEqual(t, fx.store.loadCount()-before, 8)
 	})
@@ -263,28 +263,28 @@ func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, cfg, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, 5)
-				fastSub, slowSub, durableOnlySub := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Oldest()), fx.subscribe(streamName(7), Live())
-				slowSub.readFrames(5)
-				fx.publishMany(streamName(7), 0, 500)
+				fx.publishDurables(ordersStream, 0, 5)
+				fastSub, slowSub, durableOnlySub := fx.subscribe(ordersStream, Oldest()), fx.subscribe(ordersStream, Oldest()), fx.subscribe(streamName(7), Live())
+				slowSub.readDurables(5)
+				fx.publishDurables(streamName(7), 0, 500)
 				want := durablePayloads(0, 5)
 				for i := range 50 {
-					want = append(want, fx.publishMixed(orders, 5+10*i, 10)...)
+					want = append(want, fx.publishMixed(ordersStream, 5+10*i, 10)...)
 					fastSub.readUntil("all frames", func() bool { return len(fastSub.all) == len(want) })
 				}
 				expectPayloads(t, fastSub.all, want)
 				require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(2*50*(entryOverhead+smallFrameBytes))) // two streams
 				slowSub.expectCaughtUp()
 				for range 2 {
-					_, _, err := slowSub.sub.TryNext(messageBytes)
+					_, _, err := slowSub.sub.TryNext(maxDeliveryBytes)
 					require.ErrorIs(t, err, ErrSlowSubscriber)
 				}
-				newSub := fx.subscribe(orders, After(slowSub.sub.Position()))
+				newSub := fx.subscribe(ordersStream, After(slowSub.sub.Position()))
 				require.True(t, newSub.subscribed.Resumed)
 				newSub.expectCaughtUp()
 				expectPayloads(t, newSub.durable, durableOnly(want)[5:])
 				// Without ephemeral frames, a slow subscription catches up by reading the store.
-				expectPayloads(t, durableOnlySub.readFrames(500), durablePayloads(0, 500))
+				expectPayloads(t, durableOnlySub.readDurables(500), durablePayloads(0, 500))
 				require.Equal(t, uint64(1), fx.hub.Stats().Slow)
 			})
 		})
@@ -292,24 +292,25 @@ func TestEphemeral_EvictionEndsSlowSubscriber(t *testing.T) {
 }
 
 // Evicting an unread ephemeral frame from memory normally ends a subscription with
-// ErrSlowSubscriber. Here the frames reach the hub late. A subscription that started after
-// they were committed would not have received them anyway, so it must keep running.
+// ErrSlowSubscriber. In this test, ephemeral frames are published before some subscriptions
+// start, but reach the hub afterward. Those subscriptions are not meant to receive the
+// frames, so the eviction alone must not end them.
 func TestEphemeral_EvictionDoesNotEndLaterSubscribers(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		earlierSub := fx.subscribe(orders, Live())
+		fx.publishDurables(ordersStream, 0, 3)
+		earlierSub := fx.subscribe(ordersStream, Live())
 		earlierSub.expectCaughtUp()
-		fx.bus.hold()
-		fx.publishEphemerals(orders, 0, 8)
-		fx.publishMany(orders, 3, 2)
-		fx.bus.resync()
-		earlierSub.readFrames(2) // read from the store before their announcements
-		noticeOnlySub, readingSub, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+		fx.bus.pause()
+		fx.publishEphemerals(ordersStream, 0, 8)
+		fx.publishDurables(ordersStream, 3, 2)
+		fx.bus.requestRefresh()
+		earlierSub.readDurables(2) // read from the store before their announcements
+		noticeOnlySub, readingSub, stalledSub := fx.subscribe(ordersStream, Live()), fx.subscribe(ordersStream, Live()), fx.subscribe(ordersStream, Live())
 		for _, s := range []*subscriber{noticeOnlySub, readingSub, stalledSub} {
 			s.expectCaughtUp()
 		}
-		fx.publishMany(orders, 5, 1)
-		fx.bus.resync()
+		fx.publishDurables(ordersStream, 5, 1)
+		fx.bus.requestRefresh()
 		readingSub.readUntil("a Gap notice", func() bool { return readingSub.gapCount() == 1 })
 		d, ok, err := noticeOnlySub.sub.TryNotice()
 		require.NoError(t, err)
@@ -317,21 +318,21 @@ func TestEphemeral_EvictionDoesNotEndLaterSubscribers(t *testing.T) {
 		require.NoError(t, noticeOnlySub.record(d))
 		require.Equal(t, 1, noticeOnlySub.gapCount())
 		expectNoNotice(t, noticeOnlySub.sub)
-		fx.bus.release(false /* shuffled */)
+		fx.bus.resume()
 		expectNoNotice(t, noticeOnlySub.sub)
 		for _, s := range []*subscriber{noticeOnlySub, readingSub} {
-			expectPayloads(t, s.readFrames(1), durablePayloads(5, 1))
+			expectPayloads(t, s.readDurables(1), durablePayloads(5, 1))
 			s.expectIdle()
 		}
-		_, _, err = earlierSub.sub.TryNext(messageBytes)
+		_, _, err = earlierSub.sub.TryNext(maxDeliveryBytes)
 		require.ErrorIs(t, err, ErrSlowSubscriber)
-		// This subscription had not read the Gap, which was evicted with the frames.
-		_, _, err = stalledSub.sub.TryNext(messageBytes)
+		// stalledSub fails because its unread Gap notice was evicted together with the frames.
+		_, _, err = stalledSub.sub.TryNext(maxDeliveryBytes)
 		require.ErrorIs(t, err, ErrSlowSubscriber)
 		// The next ephemeral frames are published after the two remaining subscriptions started,
 		// so evicting these frames must end both subscriptions.
 		expectNoNotice(t, noticeOnlySub.sub)
-		fx.publishEphemerals(orders, 8, 8)
+		fx.publishEphemerals(ordersStream, 8, 8)
 		for _, s := range []*subscriber{noticeOnlySub, readingSub} {
 			_, _, err := s.sub.TryNotice()
 			require.ErrorIs(t, err, ErrSlowSubscriber)
@@ -341,16 +342,16 @@ func TestEphemeral_EvictionDoesNotEndLaterSubscribers(t *testing.T) {
 
 func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 	withHub(t, Config{TailFrames: 64}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 20)
+		fx.publishDurables(ordersStream, 0, 20)
 		var subscribers []*subscriber
 		for range 3 {
-			s := fx.subscribe(orders, Oldest())
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			subscribers = append(subscribers, s)
 		}
 		before := fx.hub.Stats().TailBytes
 		for i := range 1000 {
-			fx.publishEphemerals(orders, i, 1)
+			fx.publishEphemerals(ordersStream, i, 1)
 			for _, s := range subscribers {
 				s.readEphemerals(i + 1)
 				s.expectIdle()
@@ -358,7 +359,7 @@ func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 		}
 		require.LessOrEqual(t, fx.hub.Stats().TailBytes-before, int64(2*(entryOverhead+smallFrameBytes)))
 		pages := fx.store.pageCount()
-		newSub := fx.subscribe(orders, Oldest())
+		newSub := fx.subscribe(ordersStream, Oldest())
 		newSub.expectCaughtUp()
 		expectPayloads(t, newSub.durable, durablePayloads(0, 20))
 		require.Equal(t, pages, fx.store.pageCount(), "durable frames must be served from memory")
@@ -367,7 +368,7 @@ func TestEphemeral_FreedOnceDelivered(t *testing.T) {
 			s.sub.Close()
 		}
 		before = fx.hub.Stats().TailBytes
-		fx.publishEphemerals(orders, 0, 100)
+		fx.publishEphemerals(ordersStream, 0, 100)
 		require.Equal(t, before, fx.hub.Stats().TailBytes)
 	})
 }
@@ -381,14 +382,14 @@ func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 			s.expectCaughtUp()
 			stalledSubs = append(stalledSubs, s)
 		}
-		fastSub := fx.subscribe(orders, Live())
+		fastSub := fx.subscribe(ordersStream, Live())
 		payload := strings.Repeat("x", 1000)
 		for n := range 100 {
 			for i := range 20 {
 				fx.bus.publishEphemeral(streamName(100+i), fmt.Sprint(n, payload))
 			}
-			time.Sleep(time.Millisecond) // makes orders the most recently used stream
-			fx.bus.publishEphemeral(orders, fmt.Sprint(n))
+			time.Sleep(time.Millisecond) // makes ordersStream the most recently used stream
+			fx.bus.publishEphemeral(ordersStream, fmt.Sprint(n))
 			fastSub.readEphemerals(n + 1)
 			synctest.Wait()
 			require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(limit))
@@ -396,7 +397,7 @@ func TestEphemeral_CountsTowardMaxTailBytes(t *testing.T) {
 		slowCount := 0
 		for _, s := range stalledSubs {
 			for s.sub.err == nil {
-				d, ok, err := s.sub.TryNext(messageBytes)
+				d, ok, err := s.sub.TryNext(maxDeliveryBytes)
 				switch {
 				case errors.Is(err, ErrSlowSubscriber):
 					slowCount++
@@ -419,30 +420,30 @@ func TestEphemeral_PrecedesClosed(t *testing.T) {
 		for _, atHead := range []bool{true, false} {
 			t.Run(fmt.Sprintf("%s/atHead=%t", name, atHead), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-					fx.publishMany(orders, 0, 3)
-					s := fx.subscribe(orders, Oldest())
+					fx.publishDurables(ordersStream, 0, 3)
+					s := fx.subscribe(ordersStream, Oldest())
 					if atHead {
 						s.expectCaughtUp()
 						s.expectIdle()
 					}
-					fx.publishEphemerals(orders, 0, 1)
+					fx.publishEphemerals(ordersStream, 0, 1)
 					if name != "announced" {
-						fx.bus.hold()
+						fx.bus.pause()
 					}
 					want := append(durablePayloads(0, 3), "e0")
-					want = append(want, fx.publishMixed(orders, 3, 20)...)
-					last := fx.bus.close(orders)
+					want = append(want, fx.publishMixed(ordersStream, 3, 20)...)
+					last := fx.bus.close(ordersStream)
 					switch name {
 					case "close found by rereading the store":
-						fx.bus.resync()
+						fx.bus.requestRefresh()
 						synctest.Wait()
 					case "close found by a new subscription":
 						// Subscribe blocks until the bus has announced the frames that the hub loaded from the
 						// store, so release the announcements from a timer.
-						time.AfterFunc(announceGracePeriod/2, func() { fx.bus.release(false /* shuffled */) })
-						fx.subscribe(orders, After(backlog.Position{Epoch: last.Epoch, Sequence: 77})).expectGap(GapAhead)
+						time.AfterFunc(announceGracePeriod/2, func() { fx.bus.resume() })
+						fx.subscribe(ordersStream, After(backlog.Position{Epoch: last.Epoch, Sequence: 77})).expectGap(GapAhead)
 					}
-					fx.bus.release(false /* shuffled */)
+					fx.bus.resume()
 					s.expectCaughtUpThenClosed(last)
 					require.ElementsMatch(t, want, s.all)
 				})
@@ -455,53 +456,53 @@ func TestEphemeral_OpensStream(t *testing.T) {
 	for _, closed := range []bool{false, true} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			if closed {
-				fx.publishMany(orders, 0, 3)
-				fx.bus.close(orders)
+				fx.publishDurables(ordersStream, 0, 3)
+				fx.bus.close(ordersStream)
 			}
-			s := fx.subscribe(orders, Oldest())
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			s.expectIdle()
-			predecessor := fx.bus.publishEphemeral(orders, "e0")
+			predecessor := fx.bus.publishEphemeral(ordersStream, "e0")
 			require.Zero(t, predecessor.Sequence)
 			require.NotZero(t, predecessor.Epoch)
 			expectPayloads(t, s.readEphemerals(1), ephemeralPayloads(0, 1))
 			require.True(t, s.sub.Position().IsZero())
-			fx.publishEphemerals(orders, 1, 1)
-			fx.publishMany(orders, 10, 2)
-			fx.publishEphemerals(orders, 2, 1)
+			fx.publishEphemerals(ordersStream, 1, 1)
+			fx.publishDurables(ordersStream, 10, 2)
+			fx.publishEphemerals(ordersStream, 2, 1)
 			s.readEphemerals(3)
 			expectPayloads(t, s.all, []string{"e0", "e1", "10", "11", "e2"})
-			last := fx.bus.close(orders)
+			last := fx.bus.close(ordersStream)
 			require.Equal(t, last, s.expectClosed())
 		})
 	}
 }
 
-func TestEphemeral_EpochAnnouncedLate(t *testing.T) {
+func TestEphemeral_DeliveredWhenAnnouncedAfterStreamCloses(t *testing.T) {
 	for _, durableCount := range []int{0, 2} {
 		for _, reopened := range []bool{false, true} {
 			t.Run(fmt.Sprintf("durable=%d/reopened=%t", durableCount, reopened), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-					s := fx.subscribe(orders, Oldest())
+					s := fx.subscribe(ordersStream, Oldest())
 					s.expectCaughtUp()
-					fx.bus.hold()
-					fx.publishEphemerals(orders, 0, 2)
-					fx.publishMany(orders, 0, durableCount)
-					fx.publishEphemerals(orders, 2, 2)
-					last := fx.bus.close(orders)
+					fx.bus.pause()
+					fx.publishEphemerals(ordersStream, 0, 2)
+					fx.publishDurables(ordersStream, 0, durableCount)
+					fx.publishEphemerals(ordersStream, 2, 2)
+					last := fx.bus.close(ordersStream)
 					if reopened {
-						fx.publishEphemerals(orders, 100, 2)
-						fx.publishMany(orders, 100, 2)
+						fx.publishEphemerals(ordersStream, 100, 2)
+						fx.publishDurables(ordersStream, 100, 2)
 					}
-					fx.bus.release(false /* shuffled */)
+					fx.bus.resume()
 					expectPayloads(t, s.readEphemerals(4), ephemeralPayloads(0, 4))
 					expectPayloads(t, s.durable, durablePayloads(0, durableCount))
 					require.Equal(t, last, s.expectClosed())
 					require.Equal(t, last, s.sub.Position())
-					newSub := fx.subscribe(orders, After(last))
+					newSub := fx.subscribe(ordersStream, After(last))
 					if reopened {
 						newSub.expectGap(GapEpochChanged)
-						expectPayloads(t, newSub.readFrames(2), durablePayloads(100, 2))
+						expectPayloads(t, newSub.readDurables(2), durablePayloads(100, 2))
 						expectPayloads(t, newSub.ephemeral, nil)
 					} else {
 						newSub.expectCaughtUpThenClosed(last)
@@ -514,35 +515,35 @@ func TestEphemeral_EpochAnnouncedLate(t *testing.T) {
 
 func TestEphemeral_RepeatedReopening(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		for i := range 50 {
 			s.expectCaughtUp()
 			if i%2 == 0 {
-				fx.publishEphemerals(orders, 3*i, 3)
-				fx.publishMany(orders, i, 1)
+				fx.publishEphemerals(ordersStream, 3*i, 3)
+				fx.publishDurables(ordersStream, i, 1)
 			} else {
-				fx.publishMany(orders, i, 1)
-				fx.publishEphemerals(orders, 3*i, 3)
+				fx.publishDurables(ordersStream, i, 1)
+				fx.publishEphemerals(ordersStream, 3*i, 3)
 			}
-			fx.bus.close(orders)
+			fx.bus.close(ordersStream)
 			expectPayloads(t, s.readEphemerals(3), ephemeralPayloads(3*i, 3))
-			expectPayloads(t, s.readFrames(1), durablePayloads(i, 1))
+			expectPayloads(t, s.readDurables(1), durablePayloads(i, 1))
 			s.expectClosed()
 			s.sub.Close()
-			s = fx.subscribe(orders, Oldest())
+			s = fx.subscribe(ordersStream, Oldest())
 		}
 	})
 }
 
 func TestEphemeral_DeliveredBeforeGapFromLostCommits(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		s := fx.subscribe(orders, Oldest())
-		fx.publishEphemerals(orders, 0, 2)
-		fx.publishMany(orders, 3, 2)
-		fx.publishEphemerals(orders, 2, 1)
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
+		fx.publishEphemerals(ordersStream, 0, 2)
+		fx.publishDurables(ordersStream, 3, 2)
+		fx.publishEphemerals(ordersStream, 2, 1)
 		fx.bus.disconnect()
-		fx.store.loseCommits(orders, 4)
+		fx.store.loseCommits(ordersStream, 4)
 		fx.bus.listen()
 		synctest.Wait()
 		s.expectCaughtUp()
@@ -550,7 +551,7 @@ func TestEphemeral_DeliveredBeforeGapFromLostCommits(t *testing.T) {
 		expectPayloads(t, s.all, []string{"0", "1", "2", "e0", "e1", "3", "4", "e2"})
 		s.expectGap(GapAhead)
 		s.expectCaughtUp()
-		fx.publishEphemerals(orders, 3, 1)
+		fx.publishEphemerals(ordersStream, 3, 1)
 		expectPayloads(t, s.readEphemerals(4), ephemeralPayloads(0, 4))
 		expectPayloads(t, s.durable[5:], durablePayloads(0, 1))
 		s.expectIdle()
@@ -559,19 +560,19 @@ func TestEphemeral_DeliveredBeforeGapFromLostCommits(t *testing.T) {
 
 func TestEphemeral_DeliveredBeforeGapFromDeletedFrames(t *testing.T) {
 	withHub(t, Config{TailFrames: 100}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		s.allowMissingPredecessor = true
-		fx.publishMany(orders, 3, 60)
-		fx.publishEphemerals(orders, 0, 3)
-		fx.hub.evictDurable(orders)
-		fx.store.trim(orders, 0)
-		fx.bus.close(orders)
-		fx.store.remove(orders)
-		fx.publishMany(orders, 100, 2)
-		fx.publishEphemerals(orders, 3, 1)
-		fx.subscribe(orders, Live()).expectCaughtUp()
+		fx.publishDurables(ordersStream, 3, 60)
+		fx.publishEphemerals(ordersStream, 0, 3)
+		fx.hub.evictDurable(ordersStream)
+		fx.store.trim(ordersStream, 0)
+		fx.bus.close(ordersStream)
+		fx.store.remove(ordersStream)
+		fx.publishDurables(ordersStream, 100, 2)
+		fx.publishEphemerals(ordersStream, 3, 1)
+		fx.subscribe(ordersStream, Live()).expectCaughtUp()
 		expectPayloads(t, s.readEphemerals(3), ephemeralPayloads(0, 3))
 		g, _ := s.readUntilGap()
 		require.NotEqual(t, GapEphemeralMaybeMissed, g.Reason)
@@ -588,5 +589,5 @@ func (h *Hub) evictDurable(name backlog.StreamName) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.current.clearWindow()
-	s.accountTailLocked(s.current)
+	s.updateTailBytesLocked(s.current)
 }

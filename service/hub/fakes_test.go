@@ -12,7 +12,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// fakeStore is a simple in-memory Reader that also serves as the tests' reference model.
+// fakeStore is a simple in-memory Reader that also records every durable frame, so that
+// tests can verify deliveries. Its origin identifies the database history, and changes on a
+// simulated restart or failover.
 type fakeStore struct {
 	mu           sync.Mutex
 	origin       uint64
@@ -33,7 +35,7 @@ type fakeStore struct {
 type fakeStream struct {
 	name       backlog.StreamName
 	current    *fakeEpoch
-	retired    []*fakeEpoch
+	pastEpochs []*fakeEpoch
 	everClosed bool
 	ephemeral  bool
 }
@@ -73,7 +75,7 @@ func (f *fakeStore) openLocked(name backlog.StreamName) (*fakeStream, *fakeEpoch
 	}
 	if epoch := s.current; epoch == nil || epoch.closed {
 		if epoch != nil {
-			s.retired = append(s.retired, epoch)
+			s.pastEpochs = append(s.pastEpochs, epoch)
 		}
 		s.current = &fakeEpoch{streamEpoch: randomID(), floorOrigin: f.origin, headOrigin: f.origin}
 	}
@@ -109,8 +111,8 @@ func (f *fakeStore) publishEphemeral(name backlog.StreamName, payload string) ba
 	}
 }
 
-// pointerTo converts a frame announcement to one that only refers to the stored row.
-func pointerTo(a backlog.Announcement) backlog.Announcement {
+// toPointerAnnouncement converts a frame announcement to one that only refers to the stored row.
+func toPointerAnnouncement(a backlog.Announcement) backlog.Announcement {
 	a.Kind = backlog.AnnouncePointer
 	a.RowID = "row-" + a.Frame.Position.String()
 	a.Frame = backlog.Frame{Position: a.Frame.Position}
@@ -168,8 +170,7 @@ func (f *fakeStore) remove(name backlog.StreamName) {
 	delete(f.streams, name)
 }
 
-// restart simulates a database restart: the origin (the ID of the database history)
-// changes, but no commits are lost.
+// restart simulates a database restart: the origin changes, but no commits are lost.
 func (f *fakeStore) restart() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -247,16 +248,16 @@ func (f *fakeStore) stateLocked(name backlog.StreamName) backlog.StreamState {
 }
 
 func (s *fakeStream) previousEpoch() uint64 {
-	if n := len(s.retired); n > 0 {
-		return s.retired[n-1].streamEpoch
+	if n := len(s.pastEpochs); n > 0 {
+		return s.pastEpochs[n-1].streamEpoch
 	}
 	return 0
 }
 
-func (f *fakeStore) setBeforeRead(do func(op string)) {
+func (f *fakeStore) setBeforeRead(hook func(op string)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.beforeRead = do
+	f.beforeRead = hook
 }
 
 // beginRead runs the beforeRead hook and locks the store. The caller must call end to unlock
@@ -382,7 +383,7 @@ func (f *fakeStore) epochLocked(name backlog.StreamName, streamEpoch uint64) *fa
 	if s == nil {
 		return nil
 	}
-	for _, epoch := range append(slices.Clone(s.retired), s.current) {
+	for _, epoch := range append(slices.Clone(s.pastEpochs), s.current) {
 		if epoch.streamEpoch == streamEpoch {
 			return epoch
 		}
@@ -439,11 +440,11 @@ type fakeBus struct {
 	session backlog.ListenSession
 	lastID  uint64
 	changed chan struct{}
-	holding bool
+	paused  bool
 	queued  []backlog.Announcement
-	// filter, if set, returns how many copies of an announcement to deliver. Ephemeral
-	// frames are never duplicated, and dropping one calls OnMissed.
-	filter func() int
+	// copiesToDeliver, if set, returns how many copies of an announcement to deliver.
+	// Ephemeral frames are never duplicated, and dropping one calls OnMissed.
+	copiesToDeliver func() int
 	// silentLoss makes the bus drop ephemeral frames without calling OnMissed.
 	silentLoss bool
 	// outages counts the events that may have lost ephemeral frames.
@@ -523,8 +524,8 @@ func (b *fakeBus) announceLocked(a backlog.Announcement) {
 		return
 	}
 	copies := 1
-	if b.filter != nil {
-		copies = b.filter()
+	if b.copiesToDeliver != nil {
+		copies = b.copiesToDeliver()
 	}
 	if a.Kind == backlog.AnnounceEphemeral {
 		if copies == 0 && !b.silentLoss {
@@ -536,13 +537,13 @@ func (b *fakeBus) announceLocked(a backlog.Announcement) {
 	for range copies {
 		b.queued = append(b.queued, a)
 	}
-	if !b.holding {
+	if !b.paused {
 		b.flushLocked()
 	}
 }
 
-// releaseFirst delivers the first n queued announcements.
-func (b *fakeBus) releaseFirst(n int) {
+// deliverQueued delivers the first n queued announcements.
+func (b *fakeBus) deliverQueued(n int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	first := b.queued[:n:n]
@@ -557,35 +558,40 @@ func (b *fakeBus) flushLocked() {
 	}
 }
 
-// hold queues announcements until release.
-func (b *fakeBus) hold() {
+// pause makes the bus queue announcements until resume or resumeShuffled is called.
+func (b *fakeBus) pause() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.holding = true
+	b.paused = true
 }
 
-// release delivers the queued announcements, optionally in random order.
-func (b *fakeBus) release(shuffled bool) {
+// resume ends a pause and delivers the queued announcements in order.
+func (b *fakeBus) resume() { b.endPause(false) }
+
+// resumeShuffled is like resume, but delivers the announcements in random order.
+func (b *fakeBus) resumeShuffled() { b.endPause(true) }
+
+func (b *fakeBus) endPause(shuffled bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.holding = false
+	b.paused = false
 	if shuffled {
 		rand.Shuffle(len(b.queued), func(i, j int) { b.queued[i], b.queued[j] = b.queued[j], b.queued[i] })
 	}
 	b.flushLocked()
 }
 
-// forge delivers an announcement without changing the store.
-func (b *fakeBus) forge(a backlog.Announcement) {
+// injectAnnouncement delivers an announcement without changing the store.
+func (b *fakeBus) injectAnnouncement(a backlog.Announcement) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.sink.Announce([]backlog.Announcement{a})
 }
 
-func (b *fakeBus) setFilter(filter func() int) {
+func (b *fakeBus) setCopiesToDeliver(copiesToDeliver func() int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.filter = filter
+	b.copiesToDeliver = copiesToDeliver
 }
 
 func (b *fakeBus) publish(name backlog.StreamName, payload string) backlog.Position {
@@ -612,7 +618,7 @@ func (b *fakeBus) publishEphemeral(name backlog.StreamName, payload string) back
 // publishByReference stores a frame and announces it without its payload.
 func (b *fakeBus) publishByReference(name backlog.StreamName, payload string) {
 	b.commit(func() []backlog.Announcement {
-		return []backlog.Announcement{pointerTo(b.store.publish(name, payload))}
+		return []backlog.Announcement{toPointerAnnouncement(b.store.publish(name, payload))}
 	})
 }
 
@@ -634,12 +640,14 @@ func (b *fakeBus) seal(name backlog.StreamName) backlog.Position {
 	return b.store.head(name)
 }
 
-func (b *fakeBus) resync() {
+// requestRefresh asks the hub to reread all its streams from the store.
+func (b *fakeBus) requestRefresh() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.sink.Resync()
 }
 
+// reportMissed tells the hub that announcements may have been lost.
 func (b *fakeBus) reportMissed() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -664,12 +672,12 @@ func (b *fakeBus) reportMissedThenAnnounce(a backlog.Announcement) {
 }
 
 // setDropAll starts or stops dropping all announcements without notifying the sink.
-func (b *fakeBus) setDropAll(all bool) {
+func (b *fakeBus) setDropAll(drop bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.filter, b.silentLoss = nil, all
-	if all {
-		b.filter = func() int { return 0 }
+	b.copiesToDeliver, b.silentLoss = nil, drop
+	if drop {
+		b.copiesToDeliver = func() int { return 0 }
 	}
 }
 

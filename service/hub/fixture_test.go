@@ -28,8 +28,8 @@ type fixture struct {
 	hub   *Hub
 }
 
-// messageBytes is the size limit that tests normally pass to Next and TryNext.
-const messageBytes = 64 << 10
+// maxDeliveryBytes is the size limit that tests normally pass to Next and TryNext.
+const maxDeliveryBytes = 64 << 10
 
 // ephemeralPrefix marks an ephemeral frame in the output of encodeForTest.
 const ephemeralPrefix = "ephemeral "
@@ -44,10 +44,10 @@ func encodeForTest(f backlog.Frame) []byte {
 // newFixture starts a connected hub and stops it at cleanup.
 func newFixture(t testing.TB, cfg Config) *fixture {
 	t.Helper()
-	return newFixtureOn(t, newFakeStore(), cfg)
+	return newFixtureWithStore(t, newFakeStore(), cfg)
 }
 
-func newFixtureOn(t testing.TB, store *fakeStore, cfg Config) *fixture {
+func newFixtureWithStore(t testing.TB, store *fakeStore, cfg Config) *fixture {
 	t.Helper()
 	fx := &fixture{t: t, store: store}
 	fx.bus = newFakeBus(fx.store)
@@ -62,9 +62,9 @@ func newFixtureOn(t testing.TB, store *fakeStore, cfg Config) *fixture {
 		assert.NoError(t, <-done)
 	})
 	// Starting to listen makes the hub reread all its streams. Wait for that to finish, so
-	// that it does not affect query counts. Under synctest, the sleep is enough, because it
-	// returns only when all of the hub's goroutines are idle. Outside synctest, the test can
-	// only wait until the hub has taken the request from listenSignal and begun to reread.
+	// that it does not affect query counts. Under synctest, the sleep returns only when the
+	// hub is idle. In real time, the sleep guarantees nothing, so also wait until the hub has
+	// at least received listenSignal.
 	time.Sleep(time.Millisecond)
 	testenv.Eventually(t, "the scheduler handles OnListen", func() bool { return len(fx.hub.listenSignal) == 0 })
 	return fx
@@ -138,7 +138,7 @@ type subscriber struct {
 
 // next reads and records one delivery.
 func (s *subscriber) next(ctx context.Context) (Delivery, error) {
-	d, err := s.sub.Next(ctx, messageBytes)
+	d, err := s.sub.Next(ctx, maxDeliveryBytes)
 	if err != nil {
 		return d, err
 	}
@@ -210,8 +210,8 @@ func (s *subscriber) readUntil(description string, done func() bool) {
 	}
 }
 
-// readFrames reads until at least n durable frames have arrived in total.
-func (s *subscriber) readFrames(n int) []string {
+// readDurables reads until at least n durable frames have arrived in total.
+func (s *subscriber) readDurables(n int) []string {
 	s.t.Helper()
 	s.readUntil(fmt.Sprintf("%d frames", n), func() bool { return len(s.durable) >= n })
 	return s.durable
@@ -246,7 +246,7 @@ func (s *subscriber) expectClosed() backlog.Position {
 	s.t.Helper()
 	n := s.nextNotice()
 	require.IsType(s.t, Closed{}, n)
-	_, _, err := s.sub.TryNext(messageBytes)
+	_, _, err := s.sub.TryNext(maxDeliveryBytes)
 	require.ErrorIs(s.t, err, io.EOF)
 	return n.(Closed).Last
 }
@@ -254,7 +254,7 @@ func (s *subscriber) expectClosed() backlog.Position {
 // expectIdle requires that no delivery is available.
 func (s *subscriber) expectIdle() {
 	s.t.Helper()
-	d, ok, err := s.sub.TryNext(messageBytes)
+	d, ok, err := s.sub.TryNext(maxDeliveryBytes)
 	require.NoError(s.t, err)
 	require.False(s.t, ok, "unexpected delivery %+v", d)
 }
@@ -266,13 +266,15 @@ func expectNoNotice(t *testing.T, sub *Subscription) {
 	require.False(t, ok, "unexpected delivery %+v", d)
 }
 
-func (fx *fixture) publishMany(name backlog.StreamName, from, n int) {
+// publishDurables publishes n durable frames whose payloads are consecutive numbers. The from
+// parameter is the first number.
+func (fx *fixture) publishDurables(name backlog.StreamName, from, n int) {
 	for i := range n {
 		fx.bus.publish(name, fmt.Sprint(from+i))
 	}
 }
 
-// durablePayloads returns the payloads that publishMany uses.
+// durablePayloads returns the payloads that publishDurables uses.
 func durablePayloads(from, n int) []string {
 	list := make([]string, n)
 	for i := range list {
@@ -281,7 +283,8 @@ func durablePayloads(from, n int) []string {
 	return list
 }
 
-var orders = backlog.StreamName{Channel: "orders", Scope: "1"}
+// ordersStream is the stream that most tests use.
+var ordersStream = backlog.StreamName{Channel: "orders", Scope: "1"}
 
 func streamName(i int) backlog.StreamName {
 	return backlog.StreamName{Channel: "orders", Scope: fmt.Sprint(i)}
@@ -337,9 +340,9 @@ func durableOnly(payloads []string) []string {
 
 // withoutAnnouncements runs change and drops its announcements.
 func (fx *fixture) withoutAnnouncements(change func()) {
-	fx.bus.setFilter(func() int { return 0 }) // deliver zero copies of each announcement
+	fx.bus.setCopiesToDeliver(func() int { return 0 }) // deliver zero copies of each announcement
 	change()
-	fx.bus.setFilter(nil)
+	fx.bus.setCopiesToDeliver(nil)
 }
 
 // readOneByOne reads n frames one at a time and lets the hub go idle after each.
@@ -428,7 +431,7 @@ func (s *subscriber) expectCaughtUpAndIdle() {
 // that no other delivery is available.
 func (s *subscriber) skipCaughtUpAndExpectIdle() {
 	s.t.Helper()
-	d, ok, err := s.sub.TryNext(messageBytes)
+	d, ok, err := s.sub.TryNext(maxDeliveryBytes)
 	require.NoError(s.t, err)
 	if ok {
 		require.IsType(s.t, CaughtUp{}, d.Notice)

@@ -7,18 +7,20 @@ import (
 )
 
 // An announcement that cannot be applied yet is held (buffered) until the stream is next
-// read from the store. These constants limit the durable announcements held per stream.
-// Holding them is only an optimization. If they were discarded, the frames announced
-// during one read would need another read, and a busy stream would be read continuously.
-// Ephemeral frames cannot be read from the store, so they are held up to the larger limits
-// of the tail (the stream's in-memory window of recent frames).
+// read from the store. These constants limit the announcements of durable frames held per
+// stream. Holding these announcements is only an optimization. If they were discarded, the
+// frames announced during one read would need another read, and a busy stream would be read
+// continuously.
+//
+// Ephemeral frames cannot be read from the store, so larger limits apply to them:
+// Config.TailFrames and Config.TailBytes.
 const (
 	maxHeldCount = 128
 	maxHeldBytes = 256 << 10
 )
 
-// heldQueue holds the announcements that could not be applied to a stream's tail, in
-// arrival order, until the next read. It is guarded by stream.mu.
+// heldQueue holds announcements, in arrival order, that cannot yet be applied to a stream's
+// tail (its in-memory window of recent frames). It is guarded by stream.mu.
 type heldQueue struct {
 	list []heldAnnouncement
 	// Durable announcements and ephemeral frames have separate limits.
@@ -52,8 +54,8 @@ func (h heldSize) wouldOverflow(bytes, maxCount, maxBytes int) bool {
 }
 
 // addDurable holds a durable announcement. On overflow it evicts all older durable
-// announcements. That is safe because reading the newest frame from the store also finds
-// the earlier frames.
+// announcements. That is safe because the new announcement still causes a store read, which
+// also finds the frames of the evicted announcements.
 func (h *heldQueue) addDurable(a *backlog.Announcement, atArrival arrivalState) {
 	announcement := *a
 	if len(announcement.Frame.Payload) > maxHeldBytes/4 {
@@ -114,8 +116,10 @@ func (h *heldQueue) takeAll() []heldAnnouncement {
 func (h *heldQueue) isEmpty() bool { return len(h.list) == 0 && !h.lossUnreported }
 
 // findEpochStart returns the earliest announcement that starts a stream epoch, or nil if
-// there is none. It considers only the epochs for which match returns true. An epoch
-// starts with frame 1, or with an ephemeral frame or a seal at sequence 0.
+// there is none. It considers only the epochs for which match returns true.
+//
+// An epoch lasts from the stream's creation or reopening until its close. It starts with
+// frame 1, or with an ephemeral frame or a seal at sequence 0.
 func (h *heldQueue) findEpochStart(match func(streamEpoch uint64) bool) *backlog.Announcement {
 	for i := range h.list {
 		a := &h.list[i]
@@ -148,8 +152,8 @@ func (h *heldQueue) closePosition(streamEpoch uint64) backlog.Position {
 	return backlog.Position{}
 }
 
-// recentEpochs is a ring of the most recently ended stream epochs, used to ignore their
-// late announcements.
+// recentEpochs is a ring buffer of the most recently ended stream epochs. The hub ignores
+// announcements that arrive late for these epochs.
 type recentEpochs struct {
 	epochs [8]uint64
 	next   int
@@ -162,10 +166,10 @@ func (e *recentEpochs) add(streamEpoch uint64) {
 
 func (e *recentEpochs) has(streamEpoch uint64) bool { return slices.Contains(e.epochs[:], streamEpoch) }
 
-// capOutageCount returns how many of the hub's outages may be reported to subscribers now,
+// reportableOutageCount returns how many of the hub's outages may be reported to subscribers now,
 // up to count. Outages that occurred after the oldest held ephemeral frame arrived are
 // excluded, because that frame must be delivered first.
-func (h *heldQueue) capOutageCount(count uint64) uint64 {
+func (h *heldQueue) reportableOutageCount(count uint64) uint64 {
 	for i := range h.list {
 		if a := &h.list[i]; a.ephemeralFrame != nil {
 			return min(a.outages, count)
@@ -174,18 +178,19 @@ func (h *heldQueue) capOutageCount(count uint64) uint64 {
 	return count
 }
 
-// reconcileHeldAnnouncementsLocked processes the held announcements after a read. If a frame was
-// announced before the read started (as recorded in snap) and the read did not find it,
-// the frame does not exist. Later announcements are handled as if they had just arrived.
-// Each ephemeral frame goes to the tail of its stream epoch. Ephemeral frames and outages
-// are passed on to subscribers in the order in which they occurred.
+// reconcileHeldAnnouncementsLocked processes the held announcements after a read. If a
+// frame was announced before the read started (as recorded in snap) and the read did not
+// find it, the frame does not exist and its announcement is dropped. Announcements that
+// arrived during the read are handled as if they had just arrived. Each ephemeral frame
+// goes to the tail of its stream epoch. Ephemeral frames and outages are passed on to
+// subscribers in the order in which they occurred.
 func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded backlog.Loaded, origin uint64, hooks *wakeHooks) {
 	if s.held.lossUnreported {
 		s.held.lossUnreported, s.hasEphemerals = false, true
 		s.reportOutageToAllLocked(hooks)
 	}
 	list := s.held.takeAll()
-	s.accountHeldLocked()
+	s.updateHeldBytesLocked()
 	for len(list) > 0 && list[0].id <= snap.lastHeldID {
 		a := &list[0]
 		if s.isWithheldLocked(a, loaded) {
@@ -195,12 +200,12 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 		}
 		list = list[1:]
 		if !s.applyHeldLocked(a, arrivalState{origin, a.outages}, hooks) {
-			s.logDroppedLocked(&a.Announcement)
+			s.recordIfDroppedLocked(&a.Announcement)
 		}
 	}
-	s.syncOutagesLocked(snap.outages, hooks)
+	s.reportNewOutagesLocked(snap.outages, hooks)
 	for i := range list {
-		s.announceLocked(&list[i].Announcement, list[i].ephemeralFrame, arrivalState{origin, list[i].outages}, hooks)
+		s.handleAnnouncementLocked(&list[i].Announcement, list[i].ephemeralFrame, arrivalState{origin, list[i].outages}, hooks)
 	}
 }
 
@@ -223,9 +228,10 @@ func (s *stream) applyHeldLocked(a *heldAnnouncement, atArrival arrivalState, ho
 	return true
 }
 
-// logDroppedLocked logs an announced frame that the store does not have. Announcements
-// of other stream epochs may just be late, and are not logged.
-func (s *stream) logDroppedLocked(a *backlog.Announcement) {
+// recordIfDroppedLocked counts and logs an announcement as dropped if the store does not have
+// the announced frame. It ignores announcements for other stream epochs, which may just be
+// late.
+func (s *stream) recordIfDroppedLocked(a *backlog.Announcement) {
 	t := s.current
 	isCurrentEpoch := a.StreamEpoch == t.streamEpoch || (t.streamEpoch == 0 && !s.isPastEpochLocked(a.StreamEpoch))
 	if a.Kind == backlog.AnnounceClosed || a.Kind == backlog.AnnounceSealed || !isCurrentEpoch || a.Frame.Position.Sequence <= t.head.Sequence {
@@ -237,7 +243,7 @@ func (s *stream) logDroppedLocked(a *backlog.Announcement) {
 	if id == "" {
 		id = a.Frame.Position.String()
 	}
-	s.hub.counters.dropped.Add(1)
+	s.hub.counters.droppedAnnouncements.Add(1)
 	s.hub.log.Warn("channel dropped "+id, "channel", s.name.Channel, "scope", s.name.Scope, "position", a.Frame.Position.String())
 }
 

@@ -17,30 +17,30 @@ import (
 // the stream's state from the store, the hub holds (buffers) the announcement until that
 // read completes.
 
-func TestHeld_LargeFrameIsReadFromStore(t *testing.T) {
+func TestHeldAnnouncements_LargeFrameIsReadFromStore(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		large := strings.Repeat("x", 200<<10)
-		fx.bus.publish(orders, "first")
+		largePayload := strings.Repeat("x", 200<<10)
+		fx.bus.publish(ordersStream, "first")
 		fx.store.afterRead = func(string) {
 			fx.store.afterRead = nil
-			fx.bus.publish(orders, "small")
-			fx.bus.publish(orders, large)
-			fx.bus.publish(orders, "small too")
+			fx.bus.publish(ordersStream, "small")
+			fx.bus.publish(ordersStream, largePayload)
+			fx.bus.publish(ordersStream, "small too")
 		}
-		s := fx.subscribe(orders, Oldest())
-		expectPayloads(t, s.readFrames(4), []string{"first", "small", large, "small too"})
+		s := fx.subscribe(ordersStream, Oldest())
+		expectPayloads(t, s.readDurables(4), []string{"first", "small", largePayload, "small too"})
 	})
 }
 
-func TestHeld_DurableOverflowIsReadFromStore(t *testing.T) {
+func TestHeldAnnouncements_DurableOverflowIsReadFromStore(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
+		fx.publishDurables(ordersStream, 0, 3)
 		fx.store.afterRead = func(string) {
 			fx.store.afterRead = nil
-			fx.publishMany(orders, 3, 10*maxHeldCount+1)
+			fx.publishDurables(ordersStream, 3, 10*maxHeldCount+1)
 		}
-		s := fx.subscribe(orders, Oldest())
-		expectPayloads(t, s.readFrames(10*maxHeldCount+4), durablePayloads(0, 10*maxHeldCount+4))
+		s := fx.subscribe(ordersStream, Oldest())
+		expectPayloads(t, s.readDurables(10*maxHeldCount+4), durablePayloads(0, 10*maxHeldCount+4))
 		s.expectIdle()
 	})
 }
@@ -48,31 +48,31 @@ func TestHeld_DurableOverflowIsReadFromStore(t *testing.T) {
 // When a new stream begins with a burst of ephemeral frames, the hub holds the frames until
 // it has read the stream from the store. No frame may be lost as long as the burst is within
 // the TailFrames and TailBytes limits.
-func TestHeld_EphemeralBurst(t *testing.T) {
+func TestHeldAnnouncements_EphemeralBurst(t *testing.T) {
 	for _, n := range []int{900, 4000} {
-		for name, trigger := range map[string]func(fx *fixture, burst func()){
-			"before the stream exists": func(fx *fixture, burst func()) {
-				fx.bus.hold()
-				burst()
-				fx.bus.release(false)
+		for name, runBurst := range map[string]func(fx *fixture, publishBurst func()){
+			"before the stream exists": func(fx *fixture, publishBurst func()) {
+				fx.bus.pause()
+				publishBurst()
+				fx.bus.resume()
 			},
-			"during the first store read": func(fx *fixture, burst func()) {
+			"during the first store read": func(fx *fixture, publishBurst func()) {
 				fx.store.setBeforeRead(func(string) {
 					fx.store.setBeforeRead(nil)
-					burst()
+					publishBurst()
 				})
-				fx.bus.publishEphemeral(orders, "first")
+				fx.bus.publishEphemeral(ordersStream, "first")
 			},
 		} {
 			t.Run(fmt.Sprintf("%s/frames=%d", name, n), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-					s := fx.subscribe(orders, Live())
+					s := fx.subscribe(ordersStream, Live())
 					s.expectCaughtUp()
 					s.expectIdle()
-					trigger(fx, func() { fx.publishEphemerals(orders, 0, n) })
+					runBurst(fx, func() { fx.publishEphemerals(ordersStream, 0, n) })
 					synctest.Wait()
-					fx.publishMany(orders, 0, 1)
-					s.readFrames(1)
+					fx.publishDurables(ordersStream, 0, 1)
+					s.readDurables(1)
 					want := append(ephemeralPayloads(0, n), "0")
 					expectPayloads(t, s.all[max(0, len(s.all)-len(want)):], want)
 					require.Len(t, s.notices, 1)
@@ -85,30 +85,30 @@ func TestHeld_EphemeralBurst(t *testing.T) {
 
 // If the held ephemeral frames exceed TailFrames or TailBytes, the hub drops frames.
 // Subscriptions that were waiting for the store read get a Gap; later subscriptions do not.
-func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
-	for name, flood := range map[string]func(fx *fixture){
-		"too many frames": func(fx *fixture) { fx.publishEphemerals(orders, 0, 201) },
+func TestHeldAnnouncements_EphemeralOverflowYieldsGap(t *testing.T) {
+	for name, exceedLimit := range map[string]func(fx *fixture){
+		"too many frames": func(fx *fixture) { fx.publishEphemerals(ordersStream, 0, 201) },
 		"too many bytes": func(fx *fixture) {
 			for range 5 {
-				fx.bus.publishEphemeral(orders, strings.Repeat("x", 60<<10))
+				fx.bus.publishEphemeral(ordersStream, strings.Repeat("x", 60<<10))
 			}
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, Config{TailFrames: 200, TailBytes: 256 << 10}, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, 3)
+				fx.publishDurables(ordersStream, 0, 3)
 				fx.store.afterRead = func(string) {
 					fx.store.afterRead = nil
-					flood(fx)
+					exceedLimit(fx)
 					assert.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(256<<10))
 				}
-				s := fx.subscribe(orders, Live())
+				s := fx.subscribe(ordersStream, Live())
 				s.expectCaughtUp()
 				s.expectGap(GapEphemeralMaybeMissed)
 				expectPayloads(t, s.all, nil)
 				s.readEphemerals(1)
 				s.expectIdle()
-				lateSubscriber := fx.subscribe(orders, Live())
+				lateSubscriber := fx.subscribe(ordersStream, Live())
 				lateSubscriber.expectCaughtUp()
 				lateSubscriber.expectIdle()
 			})
@@ -119,17 +119,17 @@ func TestHeld_EphemeralOverflowYieldsGap(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.afterRead = func(string) {
 			fx.store.afterRead = nil
-			fx.publishEphemerals(orders, 0, 1)
-			fx.publishMany(orders, 0, 3*maxHeldCount)
-			fx.publishEphemerals(orders, 1, 1)
+			fx.publishEphemerals(ordersStream, 0, 1)
+			fx.publishDurables(ordersStream, 0, 3*maxHeldCount)
+			fx.publishEphemerals(ordersStream, 1, 1)
 		}
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(0, 2))
 		s.expectCaughtUpAndIdle()
 	})
 }
 
-func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
+func TestHeldAnnouncements_CountsTowardMaxTailBytes(t *testing.T) {
 	const limit, streams = 256 << 10, 40
 	withHub(t, Config{MaxTailBytes: limit}, func(t *testing.T, fx *fixture) {
 		var subscribers []*subscriber
@@ -164,14 +164,14 @@ func TestHeld_CountsTowardMaxTailBytes(t *testing.T) {
 	})
 }
 
-func TestHeld_FreedWithStream(t *testing.T) {
+func TestHeldAnnouncements_FreedWithStream(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
-		_, _, err := subscribe(ctx, fx.hub, orders, Live())
+		_, _, err := subscribe(ctx, fx.hub, ordersStream, Live())
 		require.Error(t, err)
-		fx.publishEphemerals(orders, 0, 100)
+		fx.publishEphemerals(ordersStream, 0, 100)
 		require.GreaterOrEqual(t, fx.hub.Stats().TailBytes, int64(100*entryOverhead))
 		time.Sleep(11 * time.Second) // the hub drops an unused stream after Config.Linger, 10 s by default
 		stats := fx.hub.Stats()

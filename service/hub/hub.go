@@ -27,9 +27,9 @@ var ErrStopped = errors.New("hub stopped")
 // streams. It is the LISTEN connection on PostgreSQL, or an in-process queue on SQLite. A
 // listen session is one uninterrupted connection of the bus.
 type Bus interface {
-	// Ensure blocks until a listen session is active or ctx ends. A transaction that
-	// commits after Ensure returns is announced to the sink, unless that session ends
-	// first.
+	// Ensure blocks until a listen session is active or ctx ends. Every transaction that
+	// commits between the return of Ensure and the end of that session is announced to the
+	// hub.
 	Ensure(ctx context.Context) (backlog.ListenSession, error)
 
 	// Current returns the active listen session without blocking. Its ID is 0 if there
@@ -47,22 +47,22 @@ type Reader interface {
 // Config holds the hub's limits and timeouts. A zero field selects its default.
 type Config struct {
 	// TailFrames and TailBytes limit each tail, which is a stream's in-memory window of
-	// recent durable and ephemeral frames. A frame counts as its encoded size plus 128
-	// bytes. The newest frame is kept regardless of size. Defaults: 4096 and 4 MiB.
+	// recent durable and ephemeral frames. A frame counts as its encoded size plus 128 bytes
+	// of overhead. The newest frame is kept regardless of size. Defaults: 4096 and 4 MiB.
 	TailFrames, TailBytes int
-	// MaxTailBytes limits all tails together. Above it, the least recently used tails
-	// are emptied. Default: 256 MiB.
+	// MaxTailBytes limits the total size of all tails. When the limit is exceeded, the least
+	// recently used tails are emptied. Default: 256 MiB.
 	MaxTailBytes int64
-	// PageFrames and PageBytes limit one page of frames older than the tail. Defaults:
-	// 2048 and 1 MiB.
+	// PageFrames and PageBytes limit each page. A page is a batch of frames that are too old
+	// to be in the tail and are read from the store. Defaults: 2048 and 1 MiB.
 	PageFrames, PageBytes int
-	// MaxPageBytes limits all cached pages together. Default: 64 MiB.
+	// MaxPageBytes limits the total size of all cached pages. Default: 64 MiB.
 	MaxPageBytes int
 	// PageReaders is the number of concurrent page reads. Default: 4.
 	PageReaders int
-	// BatchStreams and BatchBytes limit one call to Reader.Load, which reads many streams
-	// at once. Defaults: [backlog.MaxLoadRequests], which is also the maximum, and 64
-	// MiB.
+	// BatchStreams and BatchBytes limit one call to Reader.Load, which reads many streams at
+	// once. BatchStreams defaults to its maximum, [backlog.MaxLoadRequests]. BatchBytes
+	// defaults to 64 MiB.
 	BatchStreams, BatchBytes int
 	// MaxLoadDelay limits how long a load is delayed so that a burst of new subscriptions
 	// can share it. A negative value disables the delay. Default: 250ms.
@@ -135,7 +135,8 @@ type Hub struct {
 	subscribers int
 	idle        []idleStream
 
-	// sessionID and origin describe the latest listen session.
+	// sessionID identifies the latest listen session. origin identifies the database history
+	// seen by that session, and changes after a restart, failover or restore.
 	sessionID, origin atomic.Uint64
 	// disconnected is true once that session has ended.
 	disconnected atomic.Bool
@@ -233,9 +234,10 @@ func (h *Hub) Run(ctx context.Context) error {
 // Subscribe subscribes to a stream, which need not exist yet. It does not block. The
 // caller must close the subscription.
 //
-// The first delivery is [Subscribed]. It reflects every commit that preceded the call.
-// The subscription receives every frame committed after that notice. If the subscription
-// cannot start, reading it returns [ErrNotListening] or the store's error instead.
+// The first delivery is [Subscribed]. The stream state in that notice includes every commit
+// made before Subscribe was called. The subscription receives every frame committed after
+// that notice. If the subscription cannot start, reading it returns [ErrNotListening] or
+// the store's error instead.
 func (h *Hub) Subscribe(name backlog.StreamName, start Start) *Subscription {
 	sub := &Subscription{hub: h, stream: h.acquire(name)}
 	p := &pendingStart{start: start, sub: sub, isNew: true, deadline: time.Now().Add(h.cfg.ListenTimeout)}
@@ -332,8 +334,8 @@ func (h *Hub) release(s *stream, n int) {
 	}
 }
 
-// idleStream records when a stream lost its last reference. The record is stale if the
-// stream has been acquired since.
+// idleStream records when a stream lost its last reference. The record is ignored if the
+// stream is acquired again later.
 type idleStream struct {
 	stream *stream
 	since  time.Time
@@ -370,20 +372,20 @@ func (h *Hub) runSweeper(ctx context.Context) error {
 		case <-h.idleSignal:
 		case <-timer.C:
 		}
-		expired, next := h.removeExpired(time.Now())
+		expired, nextDelay := h.removeExpired(time.Now())
 		for _, s := range expired {
 			s.remove()
 		}
-		timer.Reset(next)
+		timer.Reset(nextDelay)
 	}
 }
 
 // removeExpired removes the streams that have been idle for Config.Linger. It returns
 // them and the delay until the next expiry.
-func (h *Hub) removeExpired(now time.Time) (expired []*stream, next time.Duration) {
+func (h *Hub) removeExpired(now time.Time) (expired []*stream, nextDelay time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// The list is in expiry order, because all streams linger equally long.
+	// The list is in expiry order, because Config.Linger is the same for all streams.
 	for len(h.idle) > 0 {
 		first := h.idle[0]
 		if remaining := first.since.Add(h.cfg.Linger).Sub(now); remaining > 0 {
@@ -397,7 +399,8 @@ func (h *Hub) removeExpired(now time.Time) (expired []*stream, next time.Duratio
 		}
 	}
 	h.idle = nil
-	// Nothing is idle. The next release wakes the sweeper.
+	// No stream is idle, so any long delay will do. Hub.release wakes runSweeper when a
+	// stream becomes idle.
 	return expired, time.Hour
 }
 
@@ -412,7 +415,7 @@ func (h *Hub) addTailBytes(delta int) {
 // evictLRUTails empties the least recently used tails until the total size is at most 7/8
 // of MaxTailBytes. The headroom prevents every new frame from triggering another eviction.
 func (h *Hub) evictLRUTails() {
-	goal := h.cfg.MaxTailBytes - h.cfg.MaxTailBytes/8
+	targetBytes := h.cfg.MaxTailBytes - h.cfg.MaxTailBytes/8
 	streams := h.residentStreams()
 	lastUsed := make(map[*stream]time.Time, len(streams))
 	for _, s := range streams {
@@ -422,18 +425,21 @@ func (h *Hub) evictLRUTails() {
 	}
 	sort.Slice(streams, func(i, j int) bool { return lastUsed[streams[i]].Before(lastUsed[streams[j]]) })
 	for _, s := range streams {
-		if h.tailBytes.Load() <= goal {
+		if h.tailBytes.Load() <= targetBytes {
 			return
 		}
-		if s.shrink() > 0 {
+		if s.evictAllFrames() > 0 {
 			h.counters.tailEvictions.Add(1)
 		}
 	}
 }
 
-// counters backs the cumulative fields of Stats.
+// counters holds the running totals that Stats reports.
 type counters struct {
-	loads, refreshes, checks, pages, appended, read, ephemeral, missed, dropped, resyncs, tailEvictions, slow atomic.Uint64
+	loads, refreshes, checks, pages               atomic.Uint64
+	appendedFrames, loadedFrames, ephemeralFrames atomic.Uint64
+	missedEphemerals, droppedAnnouncements        atomic.Uint64
+	resyncs, tailEvictions, slowSubscribers       atomic.Uint64
 
 	delivered atomic.Uint64
 	gaps      [GapEphemeralMaybeMissed + 1]atomic.Uint64
@@ -468,7 +474,8 @@ type Stats struct {
 	Resyncs uint64
 	// TailEvictions counts streams whose tails were emptied to enforce MaxTailBytes.
 	TailEvictions uint64
-	// Delivered counts the frames that subscriptions have read, once for each subscription.
+	// Delivered counts the frames that subscriptions have read. A frame that is read by n
+	// subscriptions counts n times.
 	Delivered uint64
 	// Gaps counts the gaps that subscriptions have read. It is indexed by GapReason.
 	Gaps [GapEphemeralMaybeMissed + 1]uint64
@@ -488,12 +495,12 @@ func (h *Hub) Stats() Stats {
 		Refreshes:     h.counters.refreshes.Load(),
 		Checks:        h.counters.checks.Load(),
 		Pages:         h.counters.pages.Load(),
-		Appended:      h.counters.appended.Load(),
-		Read:          h.counters.read.Load(),
-		Ephemeral:     h.counters.ephemeral.Load(),
-		Slow:          h.counters.slow.Load(),
-		Missed:        h.counters.missed.Load(),
-		Dropped:       h.counters.dropped.Load(),
+		Appended:      h.counters.appendedFrames.Load(),
+		Read:          h.counters.loadedFrames.Load(),
+		Ephemeral:     h.counters.ephemeralFrames.Load(),
+		Slow:          h.counters.slowSubscribers.Load(),
+		Missed:        h.counters.missedEphemerals.Load(),
+		Dropped:       h.counters.droppedAnnouncements.Load(),
 		Resyncs:       h.counters.resyncs.Load(),
 		TailEvictions: h.counters.tailEvictions.Load(),
 		Delivered:     h.counters.delivered.Load(),

@@ -22,26 +22,26 @@ func TestHub_SubscribeErrors(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		readErr := errors.New("broken")
 		fx.store.setReadError(readErr)
-		_, _, err := subscribe(t.Context(), fx.hub, orders, Oldest())
+		_, _, err := subscribe(t.Context(), fx.hub, ordersStream, Oldest())
 		require.ErrorIs(t, err, readErr)
 		fx.store.setReadError(backlog.ErrOriginMismatch)
 		startedAt := time.Now()
-		_, _, err = subscribe(t.Context(), fx.hub, orders, Oldest())
+		_, _, err = subscribe(t.Context(), fx.hub, ordersStream, Oldest())
 		require.ErrorIs(t, err, backlog.ErrOriginMismatch)
 		require.GreaterOrEqual(t, time.Since(startedAt), 5*time.Second)
 		fx.store.setReadError(nil)
 		fx.bus.disconnect()
 		startedAt = time.Now()
-		_, _, err = subscribe(t.Context(), fx.hub, orders, Oldest())
+		_, _, err = subscribe(t.Context(), fx.hub, ordersStream, Oldest())
 		require.ErrorIs(t, err, ErrNotListening)
 		require.Equal(t, 5*time.Second, time.Since(startedAt))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, _, err = subscribe(ctx, fx.hub, orders, Oldest())
+		_, _, err = subscribe(ctx, fx.hub, ordersStream, Oldest())
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Zero(t, fx.hub.Subscribers(orders))
+		require.Zero(t, fx.hub.Subscribers(ordersStream))
 		fx.bus.listen()
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 	})
 }
 
@@ -54,9 +54,9 @@ func TestHub_Stop(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- h.Run(ctx) }()
-	sub, _, err := subscribe(t.Context(), h, orders, Live())
+	sub, _, err := subscribe(t.Context(), h, ordersStream, Live())
 	require.NoError(t, err)
-	closedSub, _, err := subscribe(t.Context(), h, orders, Live())
+	closedSub, _, err := subscribe(t.Context(), h, ordersStream, Live())
 	require.NoError(t, err)
 	closedSub.Close()
 	closedSub.Close()
@@ -77,7 +77,7 @@ func TestHub_LoadsAndEncodesOnce(t *testing.T) {
 	const frames = 20
 	clients := testenv.Scale(1000, 10000)
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 10)
+		fx.publishDurables(ordersStream, 0, 10)
 		var mu sync.Mutex
 		encodeCounts := make(map[string]int)
 		encode := fx.hub.encode
@@ -89,21 +89,21 @@ func TestHub_LoadsAndEncodesOnce(t *testing.T) {
 		}
 		subs := make([]*subscriber, clients)
 		for i := range subs {
-			subs[i] = fx.subscribe(orders, Oldest())
+			subs[i] = fx.subscribe(ordersStream, Oldest())
 		}
 		for _, s := range subs {
 			s.expectCaughtUp()
 			s.expectIdle()
 		}
-		fx.publishMany(orders, 10, frames)
+		fx.publishDurables(ordersStream, 10, frames)
 		for _, s := range subs {
-			expectPayloads(t, s.readFrames(10+frames), durablePayloads(0, 10+frames))
+			expectPayloads(t, s.readDurables(10+frames), durablePayloads(0, 10+frames))
 		}
 		require.Equal(t, 10, fx.store.loadedFrames)
 		for _, n := range encodeCounts {
 			require.Equal(t, 1, n)
 		}
-		require.Equal(t, clients, fx.hub.Subscribers(orders))
+		require.Equal(t, clients, fx.hub.Subscribers(ordersStream))
 	})
 }
 
@@ -111,13 +111,13 @@ func TestHub_LoadsAndEncodesOnce(t *testing.T) {
 // closes.
 func TestHub_KeepsUnusedStreamForLingerPeriod(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 5)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 5)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		s.sub.Close()
 		time.Sleep(9 * time.Second)
-		fx.bus.publish(orders, "5")
-		newSub := fx.subscribe(orders, Oldest())
+		fx.bus.publish(ordersStream, "5")
+		newSub := fx.subscribe(ordersStream, Oldest())
 		newSub.expectCaughtUp()
 		expectPayloads(t, newSub.durable, durablePayloads(0, 6))
 		require.Equal(t, 5, fx.store.loadedFrames, "the frames must be served from memory, not loaded again")
@@ -138,23 +138,23 @@ func TestHub_KeepsUnusedStreamForLingerPeriod(t *testing.T) {
 // A tail is a stream's in-memory window of recent frames. Config.TailBytes limits each tail.
 func TestHub_LimitsBytesPerTail(t *testing.T) {
 	withHub(t, Config{TailBytes: 100 << 10}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		largePayload := strings.Repeat("x", 30<<10)
 		for range 20 {
-			fx.bus.publish(orders, largePayload)
+			fx.bus.publish(ordersStream, largePayload)
 		}
 		require.LessOrEqual(t, fx.hub.Stats().TailBytes, int64(100<<10))
-		s.readFrames(20)
-		fx.bus.publish(orders, strings.Repeat("y", 300<<10))
-		s.readFrames(21)
+		s.readDurables(20)
+		fx.bus.publish(ordersStream, strings.Repeat("y", 300<<10))
+		s.readDurables(21)
 		s.expectIdle()
 		pages := fx.store.pageCount()
 		tailBytes := fx.hub.Stats().TailBytes
 		require.GreaterOrEqual(t, tailBytes, int64(300<<10))
 		require.LessOrEqual(t, tailBytes, int64(310<<10))
-		newSub := fx.subscribe(orders, Last(1))
-		newSub.readFrames(1)
+		newSub := fx.subscribe(ordersStream, Last(1))
+		newSub.readDurables(1)
 		require.Equal(t, pages, fx.store.pageCount(), "an oversized newest frame must stay in the tail")
 	})
 }
@@ -181,12 +181,12 @@ func TestHub_LimitsTotalTailBytes(t *testing.T) {
 	// tails may not have reached the limit yet.
 	testenv.Eventually(t, "a tail is emptied", func() bool { return fx.hub.Stats().TailEvictions > 0 })
 	for _, s := range subs {
-		s.readFrames(100)
+		s.readDurables(100)
 		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(128<<10))
 	}
 }
 
-func TestHub_SamplesRepeatedWarnings(t *testing.T) {
+func TestHub_RateLimitsRepeatedWarnings(t *testing.T) {
 	var log testenv.Logs
 	cfg := Config{TailFrames: 10, ResyncInterval: time.Second, Logger: log.Logger()}
 	withHub(t, cfg, func(t *testing.T, fx *fixture) {
@@ -198,7 +198,7 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 			if i < longStreams {
 				n = 50
 			}
-			fx.publishMany(streamName(i), 0, n)
+			fx.publishDurables(streamName(i), 0, n)
 			subs = append(subs, fx.subscribe(streamName(i), Oldest()))
 		}
 		countWarningsDuring := func(d time.Duration) int {
@@ -222,11 +222,11 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 		n := countWarningsDuring(time.Minute)
 		// There are three distinct warnings. Each is logged at most once per logInterval (10 s).
 		require.GreaterOrEqual(t, n, 3)
-		require.LessOrEqual(t, n, 3*7, "each warning may be logged at most 7 times in a minute")
+		require.LessOrEqual(t, n, 3*7, "each warning may be logged once at the start and 6 more times in a minute")
 		require.Contains(t, log.String(), "suppressed=")
 		fx.store.setReadError(nil)
 		for _, s := range subs[:longStreams] {
-			expectPayloads(t, s.readFrames(50), durablePayloads(0, 50))
+			expectPayloads(t, s.readDurables(50), durablePayloads(0, 50))
 			s.expectCaughtUpAndIdle()
 		}
 		synctest.Wait()
@@ -234,7 +234,7 @@ func TestHub_SamplesRepeatedWarnings(t *testing.T) {
 		time.Sleep(logInterval)
 		before := len(log.String())
 		fx.store.setReadError(errors.New("second failure"))
-		fx.bus.resync() // makes the hub reread every stream from the store
+		fx.bus.requestRefresh() // makes the hub reread every stream from the store
 		synctest.Wait()
 		got := log.String()[before:]
 		require.Equal(t, 1, strings.Count(got, "\n"))
@@ -252,18 +252,18 @@ func BenchmarkFanOutEphemeral(b *testing.B) { benchmarkFanOut(b, (*fakeStore).pu
 func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, string) backlog.Announcement) {
 	const subscribers = 1000
 	fx := newFixture(b, Config{})
-	fx.bus.publish(orders, "first")
+	fx.bus.publish(ordersStream, "first")
 	subs := make([]*Subscription, subscribers)
 	woken := make([]atomic.Bool, subscribers)
 	for i := range subs {
-		subs[i] = fx.subscribe(orders, Live()).sub
+		subs[i] = fx.subscribe(ordersStream, Live()).sub
 		subs[i].SetWake(func() { woken[i].Store(true) })
 		drain(b, subs[i])
 	}
 	announcements := make([]backlog.Announcement, b.N)
 	payload := strings.Repeat("x", 200)
 	for i := range announcements {
-		announcements[i] = publish(fx.store, orders, payload)
+		announcements[i] = publish(fx.store, ordersStream, payload)
 	}
 	b.ReportAllocs()
 	b.ResetTimer()
@@ -278,7 +278,7 @@ func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, 
 	b.StopTimer()
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/subscribers, "ns/delivery")
 	for _, sub := range subs {
-		if got := sub.Position(); got != fx.store.head(orders) {
+		if got := sub.Position(); got != fx.store.head(ordersStream) {
 			b.Fatalf("subscription stopped at %s, before the head", got)
 		}
 	}
@@ -286,7 +286,7 @@ func benchmarkFanOut(b *testing.B, publish func(*fakeStore, backlog.StreamName, 
 
 func drain(b *testing.B, sub *Subscription) {
 	for {
-		if _, ok, err := sub.TryNext(messageBytes); err != nil {
+		if _, ok, err := sub.TryNext(maxDeliveryBytes); err != nil {
 			b.Fatal(err)
 		} else if !ok {
 			return
@@ -297,11 +297,11 @@ func drain(b *testing.B, sub *Subscription) {
 // BenchmarkSubscribe opens and closes a subscription that is served from the tail.
 func BenchmarkSubscribe(b *testing.B) {
 	fx := newFixture(b, Config{})
-	fx.publishMany(orders, 0, 100)
-	drain(b, fx.subscribe(orders, Oldest()).sub)
+	fx.publishDurables(ordersStream, 0, 100)
+	drain(b, fx.subscribe(ordersStream, Oldest()).sub)
 	b.ReportAllocs()
 	for b.Loop() {
-		sub, _, err := subscribe(b.Context(), fx.hub, orders, Oldest())
+		sub, _, err := subscribe(b.Context(), fx.hub, ordersStream, Oldest())
 		if err != nil {
 			b.Fatal(err)
 		}

@@ -57,8 +57,9 @@ const (
 )
 
 // A batch of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, and never
-// by more than Config.MaxLoadDelay. Each subscription extends the delay by 1 ms, so the
-// delay keeps growing only if at least 1,000 subscriptions arrive per second.
+// by more than Config.MaxLoadDelay. Each new subscription moves this deadline later by 1 ms.
+// If fewer than 1,000 subscriptions arrive per second, the deadline moves more slowly than
+// the clock and is soon reached.
 const (
 	burstDelay     = 20 * time.Millisecond
 	burstDelayStep = time.Millisecond
@@ -73,12 +74,12 @@ func (h *Hub) awaitBurstEnd(ctx context.Context, previousCount int64, batchStrea
 		return
 	}
 	start := time.Now()
-	waiting, lastArrival := h.newSubscriptions.Load(), start
+	waitingCount, lastArrival := h.newSubscriptions.Load(), start
 	for time.Since(start) < h.cfg.MaxLoadDelay && h.loads.len() < batchStreams && sleep(ctx, burstQuietTime/2) {
-		if n := h.newSubscriptions.Load(); n != waiting {
-			waiting, lastArrival = n, time.Now()
+		if n := h.newSubscriptions.Load(); n != waitingCount {
+			waitingCount, lastArrival = n, time.Now()
 		}
-		n := time.Duration(max(previousCount, waiting))
+		n := time.Duration(max(previousCount, waitingCount))
 		if time.Since(lastArrival) >= burstQuietTime+n*burstQuietTimeStep || time.Since(start) >= burstDelay+n*burstDelayStep {
 			return
 		}
@@ -90,7 +91,7 @@ func (h *Hub) loadBatch(ctx context.Context, streams []*stream, size *batchSize)
 	session, err := h.ensureSession(ctx)
 	var loads []streamLoad
 	for _, s := range streams {
-		if load, ok := s.beginLoad(size.bytesFor(len(streams))); ok {
+		if load, ok := s.beginLoad(size.bytesPerStream(len(streams))); ok {
 			loads = append(loads, load)
 		}
 	}
@@ -146,7 +147,7 @@ func (h *Hub) refreshBatch(ctx context.Context, streams []*stream, size *batchSi
 	session, err := h.bus.Ensure(ctx)
 	var loads []streamLoad
 	for _, s := range streams {
-		if load, ok := s.beginRefresh(session, size.bytesFor(len(streams))); ok {
+		if load, ok := s.beginRefresh(session, size.bytesPerStream(len(streams))); ok {
 			loads = append(loads, load)
 		}
 	}
@@ -234,19 +235,19 @@ func (s *stream) beginRefresh(session backlog.ListenSession, maxBytes int) (stre
 	return streamLoad{stream: s, snapshot: s.snapshotLocked(), request: s.loadRequestLocked(nil, maxBytes)}, true
 }
 
-// loadRequestLocked builds a request for the frames after the tail's head. It includes older
-// frames if the subscriptions in starts need them and the tail has capacity. It also asks
-// for the stored positions of some sequence numbers, such as the head and each
-// subscription's resume point, so that the hub can check their epochs.
+// loadRequestLocked builds a request for the frames after the tail's head. It includes
+// older frames if the subscriptions in starts need them and the tail has capacity. The
+// request also looks up the stored epoch at the head and at each subscription's resume
+// point, so that the hub can verify that these positions are still valid.
 func (s *stream) loadRequestLocked(starts []*pendingStart, maxBytes int) backlog.LoadRequest {
 	r := backlog.LoadRequest{Stream: s.name, MaxBytes: min(maxBytes, s.hub.cfg.TailBytes)}
 	if t := s.current; t == nil {
 		r.After, r.MaxFrames = initialRange(starts, s.hub.cfg.TailFrames)
 	} else {
-		r.After, r.MaxFrames = s.loadAfterLocked(starts), s.hub.cfg.TailFrames
+		r.After, r.MaxFrames = s.loadStartSequenceLocked(starts), s.hub.cfg.TailFrames
 		r.LookupSequences = append(r.LookupSequences, t.head.Sequence)
-		if announced := t.maxAnnouncedSequence(); s.hasEphemerals && announced > t.head.Sequence {
-			r.LookupSequences = append(r.LookupSequences, announced)
+		if announcedSeq := t.maxAnnouncedSequence(); s.hasEphemerals && announcedSeq > t.head.Sequence {
+			r.LookupSequences = append(r.LookupSequences, announcedSeq)
 		}
 	}
 	for _, p := range starts {
@@ -278,28 +279,28 @@ func initialRange(starts []*pendingStart, tailFrames int) (after uint64, frames 
 	return after, frames
 }
 
-// loadAfterLocked returns LoadRequest.After for a stream that has a tail. That is the head,
-// or an earlier sequence if the pending subscriptions need older frames and those frames
-// fit in the tail. If they do not fit, the subscriptions read them from the store later,
-// one page at a time.
-func (s *stream) loadAfterLocked(starts []*pendingStart) uint64 {
+// loadStartSequenceLocked returns LoadRequest.After for a stream that has a tail. That is
+// the head, or an earlier sequence if the pending subscriptions need older frames and those
+// frames fit in the tail. If they do not fit, the subscriptions read them from the store
+// later, one page at a time.
+func (s *stream) loadStartSequenceLocked(starts []*pendingStart) uint64 {
 	t := s.current
 	after := t.head.Sequence
-	capacity := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
+	freeSlots := uint64(max(0, s.hub.cfg.TailFrames-len(t.entries)))
 	replayBase := t.replayBase(s.state.Backlog, time.Time{})
 	for _, p := range starts {
-		requiredAfter, floor := replayBase, replayBase
+		requiredAfter, minAfter := replayBase, replayBase
 		switch p.start.kind {
 		case startLive:
 			continue
 		case startAfter, startAfterSequence:
 			requiredAfter, _ = p.start.lookupSequence()
-			floor = 0
+			minAfter = 0
 		case startLast:
 			requiredAfter = max(replayBase, saturatingSub(t.head.Sequence, p.start.countOrSequence))
 		}
-		prefetchAfter := max(floor, saturatingSub(requiredAfter, extraLoadFrames))
-		if requiredAfter < t.base.Sequence && t.base.Sequence-prefetchAfter <= capacity {
+		prefetchAfter := max(minAfter, saturatingSub(requiredAfter, extraLoadFrames))
+		if requiredAfter < t.base.Sequence && t.base.Sequence-prefetchAfter <= freeSlots {
 			after = min(after, prefetchAfter)
 		}
 	}
@@ -329,12 +330,12 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 		s.retryLoadLocked(load)
 		return
 	}
-	if t := s.current; s.verifiedSession != 0 && s.verifiedSession != session.ID {
+	if t := s.current; s.lastReadSessionID != 0 && s.lastReadSessionID != session.ID {
 		// Commits announced in the previous session may have been lost in a failover, so forget
 		// the sequences that were announced.
 		t.maxHeldSequence, t.announcedSequence = t.head.Sequence, 0
 	}
-	s.verifiedSession, s.origin = session.ID, session.Origin
+	s.lastReadSessionID, s.origin = session.ID, session.Origin
 	s.lastUsed = time.Now()
 	s.resolveStartsLocked(load.starts, loaded, session.ID, hooks)
 	s.endOverdueTailsLocked(session.ID, hooks)
@@ -366,9 +367,10 @@ func (s *stream) shouldAwaitMissedEpochLocked(state backlog.StreamState) bool {
 	return !isOverdue(t.epochMissedAt, time.Now())
 }
 
-// refreshIfStaleLocked queues a refresh if one was requested during the first load or if
-// reads finished out of order. An older read that finishes last may overwrite newer
-// retention limits.
+// refreshIfStaleLocked queues a refresh in two cases. Either a refresh was requested during
+// the stream's first load, when it could not be queued, or this read finished after a newer
+// read. In the second case, this read may have replaced the stream's retention limits with
+// outdated values.
 func (s *stream) refreshIfStaleLocked(readID uint64) {
 	if readID < s.appliedReadID {
 		s.refreshForced = true
@@ -417,7 +419,7 @@ func (h *Hub) newBatchSize() *batchSize {
 	return &batchSize{streams: h.cfg.BatchStreams, maxStreams: h.cfg.BatchStreams, maxBytes: h.cfg.BatchBytes}
 }
 
-func (b *batchSize) bytesFor(streams int) int { return max(1, b.maxBytes/max(1, streams)) }
+func (b *batchSize) bytesPerStream(streams int) int { return max(1, b.maxBytes/max(1, streams)) }
 
 // adapt halves the stream limit after an oversized batch and doubles it after a small
 // one.
@@ -436,8 +438,8 @@ func (b *batchSize) adapt(loaded []backlog.Loaded) {
 	}
 }
 
-// streamQueue is a FIFO of streams with a single consumer. Producers prevent duplicates
-// with a flag on the stream.
+// streamQueue is a FIFO of streams with a single consumer. It does not detect duplicates,
+// so producers check a flag such as stream.loadQueued before they push a stream.
 type streamQueue struct {
 	mu      sync.Mutex
 	streams []*stream

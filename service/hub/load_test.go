@@ -24,7 +24,7 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 		// replay the backlog from the store, but must share those reads.
 		maxPages int
 	}{
-		{"oldest", func(int, backlog.Position) Start { return Oldest() }, 0},
+		{"oldest frame", func(int, backlog.Position) Start { return Oldest() }, 0},
 		{"positions that can be resumed", func(i int, head backlog.Position) Start {
 			return After(backlog.Position{Epoch: head.Epoch, Sequence: uint64(20 + i%30)})
 		}, 0},
@@ -35,7 +35,7 @@ func TestLoad_BatchesSimultaneousSubscribers(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 				for i := range streams {
-					fx.publishMany(streamName(i), 0, 50)
+					fx.publishDurables(streamName(i), 0, 50)
 				}
 				// Simulate query latency.
 				fx.store.setBeforeRead(func(string) { time.Sleep(2 * time.Millisecond) })
@@ -70,20 +70,20 @@ func TestLoad_ConcurrentPublish(t *testing.T) {
 	for _, phase := range []string{"before the read", "after the read"} {
 		for _, initialFrames := range []int{0, 5} {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, initialFrames)
-				head := fx.store.head(orders)
+				fx.publishDurables(ordersStream, 0, initialFrames)
+				head := fx.store.head(ordersStream)
 				publish := func(op string) {
 					fx.store.setBeforeRead(nil)
 					fx.store.afterRead = nil
-					fx.publishMany(orders, initialFrames, 3)
+					fx.publishDurables(ordersStream, initialFrames, 3)
 				}
 				if phase == "before the read" {
 					fx.store.setBeforeRead(publish)
 				} else {
 					fx.store.afterRead = publish
 				}
-				s := fx.subscribe(orders, After(head))
-				expectPayloads(t, s.readFrames(3), durablePayloads(initialFrames, 3))
+				s := fx.subscribe(ordersStream, After(head))
+				expectPayloads(t, s.readDurables(3), durablePayloads(initialFrames, 3))
 				s.expectCaughtUpAndIdle()
 				require.LessOrEqual(t, fx.store.loadCount(), 2)
 			})
@@ -96,15 +96,15 @@ func TestLoad_ConcurrentPublish(t *testing.T) {
 // read, because a disconnected bus does not announce them.
 func TestLoad_DisconnectDuringRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 2)
+		fx.publishDurables(ordersStream, 0, 2)
 		fx.store.afterRead = func(string) {
 			fx.store.afterRead = nil
 			fx.bus.disconnect()
-			fx.bus.publish(orders, "2") // not announced
+			fx.bus.publish(ordersStream, "2") // not announced
 			time.AfterFunc(time.Second, fx.bus.listen)
 		}
 		startedAt := time.Now()
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		require.GreaterOrEqual(t, time.Since(startedAt), time.Second, "Subscribed must wait until the bus reconnects")
 		require.Equal(t, uint64(3), s.subscribed.Head.Sequence)
 		s.expectCaughtUp()
@@ -117,53 +117,53 @@ func TestLoad_DisconnectDuringRead(t *testing.T) {
 // must be retried to find the unannounced frame.
 func TestLoad_ReconnectBeforeApply(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1)
+		fx.publishDurables(ordersStream, 0, 1)
 		var once sync.Once
 		fx.hub.encode = func(f backlog.Frame) []byte {
 			once.Do(func() {
 				fx.bus.disconnect()
-				fx.bus.publish(orders, "1") // not announced
+				fx.bus.publish(ordersStream, "1") // not announced
 				fx.bus.listen()
 				synctest.Wait()
 			})
 			return encodeForTest(f)
 		}
 		startedAt := time.Now()
-		s := fx.subscribe(orders, Oldest())
-		expectPayloads(t, s.readFrames(2), durablePayloads(0, 2))
+		s := fx.subscribe(ordersStream, Oldest())
+		expectPayloads(t, s.readDurables(2), durablePayloads(0, 2))
 		require.LessOrEqual(t, time.Since(startedAt), time.Second)
 	})
 }
 
 func TestLoad_ReadsOnlyRequestedStream(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.bus.publish(orders, "0")
-		first := fx.store.head(orders)
+		fx.bus.publish(ordersStream, "0")
+		firstPosition := fx.store.head(ordersStream)
 		for i := range 1000 {
 			fx.bus.publish(streamName(100+i%10), "other")
 		}
-		fx.bus.publish(orders, "1")
-		s := fx.subscribe(orders, After(first))
-		expectPayloads(t, s.readFrames(1), durablePayloads(1, 1))
-		fx.bus.publish(orders, "2")
-		expectPayloads(t, s.readFrames(2), durablePayloads(1, 2))
+		fx.bus.publish(ordersStream, "1")
+		s := fx.subscribe(ordersStream, After(firstPosition))
+		expectPayloads(t, s.readDurables(1), durablePayloads(1, 1))
+		fx.bus.publish(ordersStream, "2")
+		expectPayloads(t, s.readDurables(2), durablePayloads(1, 2))
 		require.LessOrEqual(t, fx.store.loadedFrames, 2)
 	})
 }
 
 func TestLoad_RetriesOriginMismatch(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
+		fx.publishDurables(ordersStream, 0, 3)
 		fx.store.setReadError(backlog.ErrOriginMismatch)
 		time.AfterFunc(time.Second, func() { fx.store.setReadError(nil) })
-		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(3), durablePayloads(0, 3))
+		expectPayloads(t, fx.subscribe(ordersStream, Oldest()).readDurables(3), durablePayloads(0, 3))
 	})
 }
 
 func TestLoad_TimeoutIsUnavailable(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.setBeforeRead(func(string) { time.Sleep(20 * time.Second) })
-		_, _, err := subscribe(t.Context(), fx.hub, orders, Oldest())
+		_, _, err := subscribe(t.Context(), fx.hub, ordersStream, Oldest())
 		require.ErrorIs(t, err, backlog.ErrUnavailable)
 		require.NotErrorIs(t, err, context.DeadlineExceeded)
 	})
@@ -175,12 +175,12 @@ func TestLoad_SubscriberCancels(t *testing.T) {
 		fx.store.setBeforeRead(func(string) { <-unblockRead })
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, cancel)
-		_, _, err := subscribe(ctx, fx.hub, orders, Oldest())
+		_, _, err := subscribe(ctx, fx.hub, ordersStream, Oldest())
 		require.ErrorIs(t, err, context.Canceled)
 		close(unblockRead)
-		fx.bus.publish(orders, "0")
-		expectPayloads(t, fx.subscribe(orders, Oldest()).readFrames(1), durablePayloads(0, 1))
-		require.Equal(t, 1, fx.hub.Subscribers(orders))
+		fx.bus.publish(ordersStream, "0")
+		expectPayloads(t, fx.subscribe(ordersStream, Oldest()).readDurables(1), durablePayloads(0, 1))
+		require.Equal(t, 1, fx.hub.Subscribers(ordersStream))
 	})
 }
 
@@ -188,7 +188,7 @@ func TestLoad_SubscriberCancels(t *testing.T) {
 func TestLoad_PrunesClosedSubscriptions(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
-		fx.publishMany(name, 0, 3)
+		fx.publishDurables(name, 0, 3)
 		fx.bus.disconnect() // no load can finish while the bus is disconnected
 		h := fx.hub
 		s := h.acquire(name)
@@ -209,32 +209,32 @@ func TestLoad_PrunesClosedSubscriptions(t *testing.T) {
 
 func TestRefresh_RetriesUntilStoreRecovers(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.publishMany(orders, 0, 2)
+		fx.publishDurables(ordersStream, 0, 2)
 		fx.store.setReadError(backlog.ErrUnavailable)
 		fx.bus.listen()
 		time.AfterFunc(time.Second, func() { fx.store.setReadError(backlog.ErrOriginMismatch) })
 		time.AfterFunc(2*time.Second, func() { fx.store.setReadError(nil) })
-		expectPayloads(t, s.readFrames(2), durablePayloads(0, 2))
+		expectPayloads(t, s.readDurables(2), durablePayloads(0, 2))
 	})
 }
 
 func TestBatchSize_AdaptsToFrameSize(t *testing.T) {
 	h := New(nil, nil, nil, Config{BatchBytes: 1000})
 	size := h.newBatchSize()
-	loadBytes := func(bytes int) {
+	simulateLoad := func(bytes int) {
 		size.adapt([]backlog.Loaded{{Frames: []backlog.Frame{{Payload: make([]byte, bytes)}}}})
 	}
 	for range 20 {
-		loadBytes(2000)
+		simulateLoad(2000)
 	}
 	require.Equal(t, minBatchStreams, size.streams)
-	loadBytes(500)
+	simulateLoad(500)
 	require.Equal(t, minBatchStreams, size.streams)
 	for range 20 {
-		loadBytes(10)
+		simulateLoad(10)
 	}
 	require.Equal(t, backlog.MaxLoadRequests, size.streams)
 }

@@ -20,10 +20,10 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// modelRun applies random publishes and faults while clients verify their deliveries.
-// The first stream is never closed, trimmed or rolled back, so its clients must receive
-// every durable frame exactly once. The run ends by sealing all streams, and every client
-// must receive that seal.
+// modelRun is one run of a randomized test. It applies random publishes and faults while
+// clients verify their deliveries. The first stream is never closed, trimmed or rolled
+// back, so its clients must receive every durable frame exactly once. The run ends by
+// sealing all streams, and every client must receive that seal.
 type modelRun struct {
 	*fixture
 	random  *rand.Rand
@@ -42,7 +42,8 @@ type modelStream struct {
 	name                        backlog.StreamName
 	closes, trims, commitLosses atomic.Int64
 	log                         ephemeralLog
-	// sealed is true while the store would reject a publish. Clients must not read this field.
+	// sealed is true while the store would reject a publish. It has no lock, so the client
+	// goroutines must not read it.
 	sealed bool
 	// sealPositions is the set of positions at which the stream has been sealed. It is
 	// guarded by log.mu.
@@ -107,32 +108,32 @@ func newModelRun(t *testing.T, seed uint64, faults string) *modelRun {
 
 func (m *modelRun) addFaults(names string) {
 	faults := map[string]func(){
-		// A bus filter returns the number of times to deliver an announcement.
-		"drop":      func() { m.bus.setFilter(func() int { return rand.IntN(2) }) },
-		"duplicate": func() { m.bus.setFilter(func() int { return 1 + rand.IntN(2) }) },
-		"shuffle":   func() { m.bus.hold(); m.publishRandomFrames(); m.publishRandomFrames(); m.bus.release(true) },
+		// The callback returns the number of times to deliver an announcement.
+		"drop":      func() { m.bus.setCopiesToDeliver(func() int { return rand.IntN(2) }) },
+		"duplicate": func() { m.bus.setCopiesToDeliver(func() int { return 1 + rand.IntN(2) }) },
+		"shuffle":   func() { m.bus.pause(); m.publishRandomFrames(); m.publishRandomFrames(); m.bus.resumeShuffled() },
 		"lag": func() {
-			m.bus.hold()
+			m.bus.pause()
 			m.publishRandomFrames()
 			m.closeRandomStream()
 			m.randomDelay()
 			m.publishRandomFrames()
-			m.bus.release(false)
+			m.bus.resume()
 		},
-		"forge":      m.forge,
+		"forge":      m.announceUncommittedChange,
 		"disconnect": func() { m.bus.disconnect(); m.publishRandomFrames(); m.bus.listen() },
 		"restart":    func() { m.bus.disconnect(); m.store.restart(); m.publishRandomFrames(); m.bus.listen() },
 		"close":      m.closeRandomStream,
 		"seal":       func() { m.seal(m.randomStream(true)) },
 		"trim":       m.trim,
 		"failover":   m.failover,
-		"resync":     m.bus.resync, // makes the hub reread its streams from the store
+		"resync":     m.bus.requestRefresh, // makes the hub reread its streams from the store
 		"read-error": func() { m.store.setReadError(backlog.ErrUnavailable); m.randomDelay(); m.store.setReadError(nil) },
 	}
 	for name := range strings.FieldsSeq(names) {
 		m.ops = append(m.ops, faults[name])
 	}
-	m.ops = append(m.ops, func() { m.bus.setFilter(nil) })
+	m.ops = append(m.ops, func() { m.bus.setCopiesToDeliver(nil) })
 }
 
 // randomStream picks a stream at random. Faults that lose frames set excludeFirst, because
@@ -191,12 +192,14 @@ func (m *modelRun) failover() {
 	m.bus.listen()
 }
 
-// forge sends an announcement for a frame or a stream close that was never committed. If
-// the announcement only points to a stored frame, the hub reads the store and detects the
-// forgery, so the sequence number can be just past the head. For the other kinds of
-// announcement, the hub skips that read if the sequence number directly follows the head.
-// Those announcements therefore get a sequence number that the stream never reaches.
-func (m *modelRun) forge() {
+// announceUncommittedChange announces a frame or a stream close that was never committed.
+// The hub must not deliver it.
+//
+// An AnnouncePointer has no payload, so the hub always checks it against the store, and any
+// sequence number past the head will do. The hub trusts the other kinds of announcement if
+// they have the sequence number that it expects. They therefore get a number that the
+// stream never reaches.
+func (m *modelRun) announceUncommittedChange() {
 	s := m.randomStream(false)
 	head := m.store.head(s.name)
 	origin := m.bus.Current().Origin
@@ -206,7 +209,7 @@ func (m *modelRun) forge() {
 	if kind != backlog.AnnouncePointer {
 		sequence += 1 << 20
 	}
-	m.bus.forge(backlog.Announcement{
+	m.bus.injectAnnouncement(backlog.Announcement{
 		Kind: kind, Stream: s.name, StreamEpoch: streamEpoch, Origin: origin, RowID: "forged",
 		Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ origin, Sequence: sequence}, Payload: []byte("forged")},
 	})
@@ -221,7 +224,7 @@ func (m *modelRun) run(rounds int) {
 	for i := range 16 {
 		c := &modelClient{modelRun: m, stream: m.streams[i%len(m.streams)], random: rand.New(rand.NewPCG(m.random.Uint64(), uint64(i)))}
 		group.Go(func() error {
-			if err := c.follow(ctx); err != nil {
+			if err := c.readUntilFinalFrame(ctx); err != nil {
 				return fmt.Errorf("client %d of %v at %s, %d frames, last notices %v: %w", i, c.stream.name, c.position, c.frames, c.notices, err)
 			}
 			return nil
@@ -231,7 +234,7 @@ func (m *modelRun) run(rounds int) {
 		m.ops[m.random.IntN(len(m.ops))]()
 		m.randomDelay()
 	}
-	m.bus.setFilter(nil)
+	m.bus.setCopiesToDeliver(nil)
 	for _, s := range m.streams {
 		if s.sealed {
 			m.closeAndRecord(s) // allows the final publish to reopen the stream
@@ -254,7 +257,7 @@ type modelClient struct {
 	notices  []Notice
 }
 
-func (c *modelClient) follow(ctx context.Context) error {
+func (c *modelClient) readUntilFinalFrame(ctx context.Context) error {
 	start := After(backlog.Position{})
 	for {
 		sub, subscribed, err := subscribe(ctx, c.hub, c.stream.name, start)
@@ -264,20 +267,20 @@ func (c *modelClient) follow(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		final, err := c.read(ctx, sub, subscribed)
+		sawFinalFrame, err := c.readSubscription(ctx, sub, subscribed)
 		if errors.Is(err, ErrSlowSubscriber) {
 			c.slowSubscriberCount.Add(1)
 			c.position, err = sub.Position(), nil
 		}
 		sub.Close()
 		switch {
-		case errors.Is(err, io.EOF) && !final:
+		case errors.Is(err, io.EOF) && !sawFinalFrame:
 			c.stall() // avoids a busy loop while the stream is sealed
 			start = After(c.position)
 			if c.random.IntN(2) == 0 {
 				start, c.position = Oldest(), backlog.Position{}
 			}
-		case err != nil || final:
+		case err != nil || sawFinalFrame:
 			return err
 		default:
 			start = After(c.position)
@@ -285,9 +288,9 @@ func (c *modelClient) follow(ctx context.Context) error {
 	}
 }
 
-// read calls sub.Next a random number of times and verifies each delivery. It stops early
-// at the final frame.
-func (c *modelClient) read(ctx context.Context, sub *Subscription, subscribed Subscribed) (final bool, err error) {
+// readSubscription calls sub.Next a random number of times and verifies each delivery. It
+// stops early at the final frame.
+func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, subscribed Subscribed) (sawFinalFrame bool, err error) {
 	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowMissingPredecessor: c.shuffled || c.stream != c.streams[0]}
 	tracker, order := c.stream.log.newTracker(), &orderState{lastBeforeGap: -1}
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
@@ -426,7 +429,8 @@ type ephemeralTracker struct {
 	// start is the log's length when the subscription started. The subscription may or may
 	// not receive earlier frames, which can race with Subscribe.
 	start int
-	// gapReported is true after a Gap, which permits skipping frames once.
+	// gapReported is true from a Gap until the next ephemeral frame. Frames may be missing
+	// only during that time.
 	gapReported bool
 	received    map[int]bool
 	checked     int // number of the subscriber's ephemeral frames already checked
@@ -513,9 +517,9 @@ func payloadNumber(payload string) int {
 type orderState struct {
 	// latest is the number of the newest payload received.
 	latest int
-	// lastBeforeGap is the number of the newest payload that had been published when the
-	// last Gap arrived. It is -1 if no Gap has arrived, or if a newer payload has been
-	// received since.
+	// lastBeforeGap is the value of payloadCounter when the last Gap arrived. Payloads up to
+	// this number may arrive out of order. It is -1 before the first Gap, and is reset to -1
+	// when a newer payload arrives.
 	lastBeforeGap int
 }
 

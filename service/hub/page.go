@@ -19,19 +19,19 @@ type page struct {
 	tail   *tail
 	// after is the position before the first frame.
 	after backlog.Position
-	// drain is true if the page fetches the last frames of a previous stream epoch, that is,
-	// frames from before the stream was closed and reopened. Subscriptions do not read such
-	// a page directly. Its frames are appended to that epoch's tail.
-	drain bool
+	// forEndedEpoch is true if the page fetches the last frames of a previous stream epoch,
+	// that is, frames from before the stream was closed and reopened. Subscriptions do not
+	// read such a page directly. Its frames are appended to that epoch's tail.
+	forEndedEpoch bool
 
 	// The following are guarded by stream.mu.
 
 	// readers counts the subscriptions that are using or waiting for the page.
 	readers int
 	waiters waitList
-	// next is the prefetched successor.
+	// next is the following page, if it is being prefetched.
 	next *page
-	// prefetchRefs counts the pages that have this page as their successor.
+	// prefetchRefs counts the pages whose next field points to this page.
 	prefetchRefs int
 	started      bool         // the read has started
 	done         bool         // the read has completed or was abandoned
@@ -130,22 +130,22 @@ func (h *Hub) runPageReader(ctx context.Context) error {
 // readPage reads p. It returns only retryable errors. A permanent error is stored in
 // p.err for the subscriptions that are waiting for the page.
 func (h *Hub) readPage(ctx context.Context, p *page) error {
-	request, wanted := h.beginPage(p)
-	if !wanted {
+	request, needed := h.beginPage(p)
+	if !needed {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, h.cfg.ReadTimeout)
 	defer cancel()
 	h.counters.pages.Add(1)
-	got, err := h.reader.ReadPage(ctx, h.origin.Load(), request)
+	result, err := h.reader.ReadPage(ctx, h.origin.Load(), request)
 	switch {
 	case errors.Is(err, backlog.ErrTrimmed), errors.Is(err, backlog.ErrEpochGone):
 	case err != nil:
 		return fmt.Errorf("page after %s: %w", p.after, err)
 	default:
-		err = checkPage(p, got.Frames)
+		err = checkPage(p, result.Frames)
 	}
-	h.finishPage(p, h.newEntries(got.Frames), err)
+	h.finishPage(p, h.newEntries(result.Frames), err)
 	return nil
 }
 
@@ -153,7 +153,7 @@ func (h *Hub) readPage(ctx context.Context, p *page) error {
 func (h *Hub) retryPage(p *page) {
 	p.stream.mu.Lock()
 	defer p.stream.mu.Unlock()
-	if p.drain || p.readers > 0 {
+	if p.forEndedEpoch || p.readers > 0 {
 		p.started = false
 		h.pageQueue.push(p)
 		return
@@ -168,7 +168,7 @@ func (h *Hub) beginPage(p *page) (backlog.PageRequest, bool) {
 	s := p.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if p.drain {
+	if p.forEndedEpoch {
 		return h.newPageRequest(p, h.cfg.PageFrames), true
 	}
 	if p.started {
@@ -196,10 +196,10 @@ func (h *Hub) newPageRequest(p *page, frames int) backlog.PageRequest {
 }
 
 // checkPage verifies that frames directly follow the page's position. An empty result is
-// an error unless p.drain is set. A regular page is read only when the tail starts after
+// an error unless p.forEndedEpoch is set. A regular page is read only when the tail starts after
 // the page's position, so at least one frame must exist.
 func checkPage(p *page, frames []backlog.Frame) error {
-	if len(frames) == 0 && !p.drain {
+	if len(frames) == 0 && !p.forEndedEpoch {
 		return errPageNotContiguous
 	}
 	for i, f := range frames {
@@ -217,12 +217,12 @@ func (h *Hub) finishPage(p *page, entries []*entry, err error) {
 	s := p.stream
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if p.drain {
+	if p.forEndedEpoch {
 		if err != nil {
 			entries, p.tail.closesWhenDrained = nil, false
 		}
 		if s.applyDrainPageLocked(p.tail, entries, &hooks) {
-			h.pageQueue.push(&page{stream: s, tail: p.tail, after: p.tail.head, drain: true})
+			h.pageQueue.push(&page{stream: s, tail: p.tail, after: p.tail.head, forEndedEpoch: true})
 		}
 		return
 	}
@@ -314,8 +314,8 @@ type pageCache struct {
 
 func newPageCache(limit int) *pageCache { return &pageCache{limit: limit, order: list.New()} }
 
-// add caches a page. A prefetched page is first in line for eviction. The last remaining
-// page is kept even if it exceeds the limit.
+// add caches a page. Prefetched pages are evicted first. The last remaining page is kept
+// even if it exceeds the limit.
 func (c *pageCache) add(p *page, entries []*entry, prefetched bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -366,28 +366,28 @@ func (c *pageCache) totalBytes() int {
 	return c.bytes
 }
 
-// pageValidity captures the conditions under which a page was read. A prefetched page is
-// used only if those conditions have not changed.
+// pageValidity is a snapshot of the hub and stream state, taken when a page read starts. A
+// prefetched page is used only if the snapshot still matches the current state.
 type pageValidity struct {
 	// sessionID and disconnected describe the hub's LISTEN connection. The page is stale
 	// once that connection ends, because the database may have failed over to a server that
 	// lacks the page's rows.
 	sessionID    uint64
 	disconnected bool
-	// current is false once the tail's stream epoch has ended and its rows are due for
-	// deletion.
-	current bool
+	// tailIsCurrent is false once the stream has been closed or replaced, after which the
+	// page's rows may be deleted.
+	tailIsCurrent bool
 	// trimmed is true if rows of the page may have been deleted.
 	trimmed bool
 }
 
 func (s *stream) pageValidityLocked(p *page) pageValidity {
-	current := p.tail == s.current
+	tailIsCurrent := p.tail == s.current
 	return pageValidity{
-		sessionID:    s.hub.sessionID.Load(),
-		disconnected: s.hub.disconnected.Load(),
-		current:      current,
-		trimmed:      current && p.after.Sequence < s.state.Floor,
+		sessionID:     s.hub.sessionID.Load(),
+		disconnected:  s.hub.disconnected.Load(),
+		tailIsCurrent: tailIsCurrent,
+		trimmed:       tailIsCurrent && p.after.Sequence < s.state.Floor,
 	}
 }
 

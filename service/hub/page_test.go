@@ -31,7 +31,7 @@ func (fx *fixture) expectPageReads(n int) {
 
 func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 50, PageReaders: 2}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1000)
+		fx.publishDurables(ordersStream, 0, 1000)
 		var mu sync.Mutex
 		activeReads, maxActiveReads := 0, 0
 		addActiveReads := func(n int) {
@@ -50,7 +50,7 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 		var group errgroup.Group
 		for i := range 200 {
 			frames := 1000 - 200*(i%4) // four start positions
-			s := fx.subscribe(orders, Last(uint64(frames)))
+			s := fx.subscribe(ordersStream, Last(uint64(frames)))
 			group.Go(func() error {
 				for len(s.durable) < frames {
 					if _, err := s.next(t.Context()); err != nil {
@@ -72,16 +72,16 @@ func TestPage_SharedBetweenSubscriptions(t *testing.T) {
 
 func TestPage_FreedOnClose(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 50, PageReaders: 1}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1000)
-		a, b := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Last(500))
-		gate := make(chan struct{})
-		fx.store.setBeforeRead(func(string) { <-gate })
+		fx.publishDurables(ordersStream, 0, 1000)
+		a, b := fx.subscribe(ordersStream, Oldest()), fx.subscribe(ordersStream, Last(500))
+		readsUnblocked := make(chan struct{})
+		fx.store.setBeforeRead(func(string) { <-readsUnblocked })
 		a.expectIdle()
 		b.expectIdle()
 		synctest.Wait()
 		a.sub.Close()
 		b.sub.Close()
-		close(gate)
+		close(readsUnblocked)
 		synctest.Wait()
 		require.Equal(t, 1, fx.store.pageCount())
 		require.Zero(t, fx.hub.Stats().PageBytes)
@@ -90,26 +90,26 @@ func TestPage_FreedOnClose(t *testing.T) {
 
 func TestPage_RetriesFailedRead(t *testing.T) {
 	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
-		fx.publishMany(orders, 0, 50)
+		s := fx.subscribe(ordersStream, Oldest())
+		fx.publishDurables(ordersStream, 0, 50)
 		fx.store.setReadError(backlog.ErrUnavailable)
 		time.AfterFunc(3*time.Second, func() { fx.store.setReadError(nil) })
-		expectPayloads(t, s.readFrames(50), durablePayloads(0, 50))
+		expectPayloads(t, s.readDurables(50), durablePayloads(0, 50))
 	})
 }
 
 func TestPage_TrimmedRowsYieldGap(t *testing.T) {
 	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		fx.publishMany(orders, 0, 100)
-		fx.store.trim(orders, 20)
+		fx.publishDurables(ordersStream, 0, 100)
+		fx.store.trim(ordersStream, 20)
 		g := s.expectGap(GapTrimmed)
 		require.Equal(t, uint64(81), g.Oldest)
 		require.Equal(t, uint64(80), g.ResumeAfter.Sequence)
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable[len(s.durable)-20:], durablePayloads(80, 20))
-		fx.publishMany(orders, 100, 1)
+		fx.publishDurables(ordersStream, 100, 1)
 		s.readUntil("the live frame", func() bool { return s.durable[len(s.durable)-1] == "100" })
 	})
 }
@@ -119,11 +119,11 @@ func TestPage_TrimmedRowsYieldGap(t *testing.T) {
 func TestPage_ReadsBeyondBacklogLimit(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 8}, func(t *testing.T, fx *fixture) {
 		fx.store.backlogLimit = 5
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		fx.publishMany(orders, 0, 100)
-		expectPayloads(t, s.readFrames(100), durablePayloads(0, 100))
-		lateSubscriber := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 100)
+		expectPayloads(t, s.readDurables(100), durablePayloads(0, 100))
+		lateSubscriber := fx.subscribe(ordersStream, Oldest())
 		lateSubscriber.expectCaughtUp()
 		expectPayloads(t, lateSubscriber.durable, durablePayloads(95, 5))
 	})
@@ -134,19 +134,19 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 		withHub(t, Config{TailFrames: 20, PageFrames: 7}, func(t *testing.T, fx *fixture) {
 			const n = 2000
 			fx.store.backlogLimit = n
-			fx.publishMany(orders, 0, n)
+			fx.publishDurables(ordersStream, 0, n)
 			if hasEphemerals {
-				fx.publishEphemerals(orders, 0, 1)
+				fx.publishEphemerals(ordersStream, 0, 1)
 			}
 			var subscribers []*subscriber
 			for i := range 10 {
-				subscribers = append(subscribers, fx.subscribe(orders, Last(uint64(n-50*i))))
+				subscribers = append(subscribers, fx.subscribe(ordersStream, Last(uint64(n-50*i))))
 			}
 			var framesToKeep atomic.Int64
 			framesToKeep.Store(n)
 			fx.store.setBeforeRead(func(op string) {
 				if op == "page" {
-					fx.store.trim(orders, int(max(100, framesToKeep.Add(-5))))
+					fx.store.trim(ordersStream, int(max(100, framesToKeep.Add(-5))))
 				}
 			})
 			for step := 0; step < 100*n && slices.ContainsFunc(subscribers, func(s *subscriber) bool { return s.position.Sequence < n }); step++ {
@@ -166,7 +166,7 @@ func TestPage_ConcurrentTrim(t *testing.T) {
 			}
 			gaps := 0
 			fx.store.setBeforeRead(nil)
-			fx.publishMany(orders, n, 1)
+			fx.publishDurables(ordersStream, n, 1)
 			for i, s := range subscribers {
 				s.readUntil("the next frame", func() bool { return s.durable[len(s.durable)-1] == fmt.Sprint(n) })
 				for _, notice := range s.notices {
@@ -191,30 +191,30 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 		fx.store.backlogLimit = rounds * framesPerRound
 		var liveSubscribers, laggingSubscribers []*subscriber
 		for range liveCount {
-			s := fx.subscribe(orders, Live())
+			s := fx.subscribe(ordersStream, Live())
 			s.expectCaughtUp()
 			liveSubscribers = append(liveSubscribers, s)
 		}
 		for range laggingCount {
-			laggingSubscribers = append(laggingSubscribers, fx.subscribe(orders, Live()))
+			laggingSubscribers = append(laggingSubscribers, fx.subscribe(ordersStream, Live()))
 		}
-		fx.publishMany(orders, 0, 1) // the first frame makes the hub read the stream from the store
+		fx.publishDurables(ordersStream, 0, 1) // the first frame makes the hub read the stream from the store
 		for _, s := range liveSubscribers {
-			s.readFrames(1)
+			s.readDurables(1)
 		}
 		fx.store.setBeforeRead(func(op string) {
 			if op == "page" {
 				time.Sleep(time.Second)
 			}
 		})
-		published := 1
+		publishedCount := 1
 		for round := range rounds {
 			var readers errgroup.Group
 			for i, s := range laggingSubscribers {
 				// In each round, half of these subscribers read while the rest stall. They
 				// swap roles in the next round.
 				if (round+i)%2 == 0 {
-					n := published
+					n := publishedCount
 					readers.Go(func() error {
 						for len(s.durable) < n {
 							if _, err := s.next(t.Context()); err != nil {
@@ -227,10 +227,10 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 			}
 			for range framesPerRound {
 				startedAt := time.Now()
-				fx.publishMany(orders, published, 1)
-				published++
+				fx.publishDurables(ordersStream, publishedCount, 1)
+				publishedCount++
 				for _, s := range liveSubscribers {
-					s.readFrames(published)
+					s.readDurables(publishedCount)
 				}
 				require.Zero(t, time.Since(startedAt))
 				time.Sleep(10 * time.Millisecond)
@@ -238,7 +238,7 @@ func TestPage_DoesNotDelayLiveDelivery(t *testing.T) {
 			require.NoError(t, readers.Wait())
 		}
 		for _, s := range append(liveSubscribers, laggingSubscribers...) {
-			expectPayloads(t, s.readFrames(published), durablePayloads(0, published))
+			expectPayloads(t, s.readDurables(publishedCount), durablePayloads(0, publishedCount))
 		}
 		require.GreaterOrEqual(t, fx.store.pageCount(), rounds)
 	})
@@ -248,17 +248,17 @@ func TestPageCache_EvictsPagesOfStalledSubscribers(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 64, PageBytes: 32 << 10, MaxPageBytes: 64 << 10}, func(t *testing.T, fx *fixture) {
 		payload := strings.Repeat("x", 1000)
 		for range 900 {
-			fx.bus.publish(orders, payload)
+			fx.bus.publish(ordersStream, payload)
 		}
 		var subscribers []*subscriber
 		for i := range 20 {
-			s := fx.subscribe(orders, Last(uint64(100+40*i)))
+			s := fx.subscribe(ordersStream, Last(uint64(100+40*i)))
 			s.readOneByOne(1)
 			subscribers = append(subscribers, s)
 		}
 		require.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(64<<10))
 		for i, s := range subscribers {
-			s.readFrames(100 + 40*i)
+			s.readDurables(100 + 40*i)
 		}
 		require.Zero(t, fx.hub.Stats().PageBytes)
 	})
@@ -303,8 +303,8 @@ func TestPageQueue_PrefetchHasLowPriority(t *testing.T) {
 // stays one page ahead of the subscriber.
 func TestPrefetch_OnePageAhead(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1000)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 1000)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.readOneByOne(50)
 		fx.expectPageReads(1)
 		s.readOneByOne(2)
@@ -314,14 +314,14 @@ func TestPrefetch_OnePageAhead(t *testing.T) {
 		// From the second page on, reading a page's first frame starts the next prefetch.
 		s.readOneByOne(1)
 		fx.expectPageReads(3)
-		gate := make(chan struct{})
-		unblockReads := sync.OnceFunc(func() { close(gate) })
+		readsUnblocked := make(chan struct{})
+		unblockReads := sync.OnceFunc(func() { close(readsUnblocked) })
 		defer unblockReads()
-		fx.store.setBeforeRead(func(string) { <-gate })
+		fx.store.setBeforeRead(func(string) { <-readsUnblocked })
 		s.readOneByOne(199) // the rest of this page and the prefetched one
 		s.expectIdle()
 		unblockReads()
-		expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
+		expectPayloads(t, s.readDurables(1000), durablePayloads(0, 1000))
 		fx.expectPageReads(10)
 		s.sub.Close()
 		require.Zero(t, fx.hub.Stats().PageBytes)
@@ -330,10 +330,10 @@ func TestPrefetch_OnePageAhead(t *testing.T) {
 
 func TestPrefetch_SharedBetweenSubscriptions(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1000)
+		fx.publishDurables(ordersStream, 0, 1000)
 		var subscribers []*subscriber
 		for range 50 {
-			subscribers = append(subscribers, fx.subscribe(orders, Oldest()))
+			subscribers = append(subscribers, fx.subscribe(ordersStream, Oldest()))
 		}
 		for n := 75; n < 1000; n += 75 {
 			for i, s := range subscribers {
@@ -341,7 +341,7 @@ func TestPrefetch_SharedBetweenSubscriptions(t *testing.T) {
 			}
 		}
 		for _, s := range subscribers {
-			expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
+			expectPayloads(t, s.readDurables(1000), durablePayloads(0, 1000))
 		}
 		fx.expectPageReads(10)
 		require.Zero(t, fx.hub.Stats().PageBytes)
@@ -353,17 +353,17 @@ func TestPrefetch_EvictedFirst(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageBytes: 32 << 10, MaxPageBytes: limit}, func(t *testing.T, fx *fixture) {
 		payload := strings.Repeat("x", 1000)
 		for range 900 {
-			fx.bus.publish(orders, payload)
+			fx.bus.publish(ordersStream, payload)
 		}
 		expectReadsAndCacheLimit := func(pages int) {
 			t.Helper()
 			fx.expectPageReads(pages)
 			assert.LessOrEqual(t, fx.hub.Stats().PageBytes, int64(limit))
 		}
-		a := fx.subscribe(orders, Oldest())
+		a := fx.subscribe(ordersStream, Oldest())
 		a.readOneByOne(18) // the last read triggers a prefetch
 		expectReadsAndCacheLimit(2)
-		b := fx.subscribe(orders, Last(700))
+		b := fx.subscribe(ordersStream, Last(700))
 		b.readOneByOne(1)
 		expectReadsAndCacheLimit(3)
 		b.readOneByOne(25) // the cache is full, so nothing is prefetched
@@ -374,23 +374,23 @@ func TestPrefetch_EvictedFirst(t *testing.T) {
 		expectReadsAndCacheLimit(4)
 		b.readOneByOne(6)
 		expectReadsAndCacheLimit(4)
-		a.readFrames(900)
-		b.readFrames(700)
+		a.readDurables(900)
+		b.readDurables(700)
 	})
 }
 
-func TestPrefetch_OversizedPageIsDiscarded(t *testing.T) {
+func TestPrefetch_DiscardsPageThatOverflowsCache(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageBytes: 32 << 10, MaxPageBytes: 70 << 10}, func(t *testing.T, fx *fixture) {
 		payload := strings.Repeat("x", 1000)
 		for range 900 {
-			fx.bus.publish(orders, payload)
+			fx.bus.publish(ordersStream, payload)
 		}
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.readOneByOne(32)
 		fx.expectPageReads(2)
 		s.readOneByOne(1)
 		fx.expectPageReads(4) // the discarded page is read again, and the next page is prefetched
-		s.readFrames(900)
+		s.readDurables(900)
 	})
 }
 
@@ -401,34 +401,34 @@ func TestPrefetch_InvalidatedByStreamChange(t *testing.T) {
 		reason GapReason
 	}{
 		{"trimmed", func(fx *fixture) {
-			fx.store.trim(orders, 20)
+			fx.store.trim(ordersStream, 20)
 			fx.hub.Resync()
 		}, GapTrimmed},
 		{"closed and trimmed", func(fx *fixture) {
-			fx.bus.close(orders)
-			fx.store.trim(orders, 20)
+			fx.bus.close(ordersStream)
+			fx.store.trim(ordersStream, 20)
 		}, GapTrimmed},
 		{"closed and reopened", func(fx *fixture) {
-			fx.bus.close(orders)
-			fx.publishMany(orders, 0, 20)
+			fx.bus.close(ordersStream)
+			fx.publishDurables(ordersStream, 0, 20)
 			fx.store.mu.Lock()
-			fx.store.streams[orders].retired = nil // the old epoch's rows are deleted
+			fx.store.streams[ordersStream].pastEpochs = nil // the old epoch's rows are deleted
 			fx.store.mu.Unlock()
 		}, GapEpochChanged},
 		{"commits were lost", func(fx *fixture) {
 			fx.bus.disconnect()
-			fx.store.loseCommits(orders, 950)
+			fx.store.loseCommits(ordersStream, 950)
 			fx.bus.listen()
 		}, GapAhead},
 		{"trimmed while disconnected", func(fx *fixture) {
 			fx.bus.disconnect()
-			fx.store.trim(orders, 20)
+			fx.store.trim(ordersStream, 20)
 		}, GapTrimmed},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, 1000)
-				s := fx.subscribe(orders, Oldest())
+				fx.publishDurables(ordersStream, 0, 1000)
+				s := fx.subscribe(ordersStream, Oldest())
 				s.readOneByOne(60)
 				fx.expectPageReads(2)
 				tt.change(fx)
@@ -450,30 +450,30 @@ func TestPrefetch_InvalidatedByStreamChange(t *testing.T) {
 
 func TestPrefetch_NotRetried(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1000)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 1000)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.readOneByOne(40)
 		fx.store.setReadError(errors.New("store unavailable"))
 		s.readOneByOne(60)
 		fx.expectPageReads(2)
 		fx.store.setReadError(nil)
-		expectPayloads(t, s.readFrames(1000), durablePayloads(0, 1000))
+		expectPayloads(t, s.readDurables(1000), durablePayloads(0, 1000))
 		fx.expectPageReads(11)
 	})
 }
 
 func TestPrefetch_FreedOnClose(t *testing.T) {
 	withHub(t, pagingConfig, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1000)
-		a, b := fx.subscribe(orders, Oldest()), fx.subscribe(orders, Last(500))
+		fx.publishDurables(ordersStream, 0, 1000)
+		a, b := fx.subscribe(ordersStream, Oldest()), fx.subscribe(ordersStream, Last(500))
 		a.readOneByOne(60)
-		gate := make(chan struct{})
+		readsUnblocked := make(chan struct{})
 		b.readOneByOne(40)
-		fx.store.setBeforeRead(func(string) { <-gate })
+		fx.store.setBeforeRead(func(string) { <-readsUnblocked })
 		b.readOneByOne(20)
 		a.sub.Close()
 		b.sub.Close()
-		close(gate)
+		close(readsUnblocked)
 		synctest.Wait()
 		fx.expectPageReads(4)
 		require.Zero(t, fx.hub.Stats().PageBytes)

@@ -9,13 +9,13 @@ import (
 // sealState records whether a tail (a stream's in-memory window of frames) is sealed, which
 // means that the stream accepts no more frames. At most one field is set.
 //
-// Unlike a closed tail, a sealed tail stays in use, and new subscriptions still read from it.
-// The seal is removed if the stream is closed or if a failover loses the seal.
+// New subscriptions can still replay a sealed tail. The state is cleared if the stream is
+// closed, or if a database failover loses the commit that sealed the stream.
 type sealState struct {
 	// last is the position at which subscriptions end.
 	last backlog.Position
-	// readAt is when a store read found the seal. It is set only while the seal's announcement
-	// has not arrived.
+	// readAt is when a store read found the seal. It is set only while the hub waits for the
+	// seal's announcement (its NOTIFY message).
 	readAt time.Time
 }
 
@@ -27,11 +27,11 @@ func (t *tail) sealAt(last backlog.Position, hooks *wakeHooks) {
 	t.headWaiters.wake(hooks)
 }
 
-// handleSealedLocked handles the announcement of a seal. It seals the current tail if the
-// tail has every frame and subscribers have been told of all earlier outages (periods in which
-// announcements may have been lost). Otherwise it buffers the announcement until the stream
-// has been read from the store again.
-func (s *stream) handleSealedLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
+// handleSealAnnouncementLocked handles the announcement of a seal. It seals the current
+// tail if the tail has every frame and subscribers have been told of all earlier outages
+// (periods in which announcements may have been lost). Otherwise it buffers the
+// announcement until the stream has been read from the store again.
+func (s *stream) handleSealAnnouncementLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
 	if t := s.current; a.Frame.Position == t.head && s.handledOutages >= atArrival.outages {
 		t.sealAt(t.head, hooks)
 		return
@@ -49,10 +49,10 @@ func (s *stream) handleSealedLocked(a *backlog.Announcement, atArrival arrivalSt
 func (s *stream) applySealLocked(snap readSnapshot, state backlog.StreamState, outageReported bool, hooks *wakeHooks) {
 	switch t := s.current; {
 	case !state.Sealed:
-		// If the hub knew of a seal before the read started, the database has lost that
-		// seal. Clear the seal and request another read, because the stream may have been
-		// sealed again in the meantime. A seal that arrived during the read is kept,
-		// because the read may simply predate it.
+		// The read found no seal. If the hub knew of a seal before the read started, the
+		// database must have lost the commit that sealed the stream. Clear the seal and request
+		// another read, because the stream may have been sealed again in the meantime. A seal
+		// that arrived during the read is kept, because the read may simply predate it.
 		if snap.sealKnown && t == snap.tail {
 			t.seal, s.refreshForced = sealState{}, true
 		}

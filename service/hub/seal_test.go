@@ -19,7 +19,7 @@ func (s *subscriber) expectSealed(last backlog.Position) {
 
 func (fx *fixture) subscribeAndCatchUp(start Start) *subscriber {
 	fx.t.Helper()
-	s := fx.subscribe(orders, start)
+	s := fx.subscribe(ordersStream, start)
 	s.expectCaughtUp()
 	return s
 }
@@ -29,9 +29,9 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 		prepare func(fx *fixture)
 		want    []string
 	}{
-		"new stream":                   {func(*fixture) {}, nil},
-		"closed stream":                {func(fx *fixture) { fx.bus.publish(orders, "old"); fx.bus.close(orders) }, nil},
-		"backlog too large for memory": {func(fx *fixture) { fx.publishMany(orders, 0, 20) }, durablePayloads(0, 20)},
+		"new stream":                     {func(*fixture) {}, nil},
+		"closed stream":                  {func(fx *fixture) { fx.bus.publish(ordersStream, "old"); fx.bus.close(ordersStream) }, nil},
+		"backlog larger than TailFrames": {func(fx *fixture) { fx.publishDurables(ordersStream, 0, 20) }, durablePayloads(0, 20)},
 	} {
 		for _, mode := range []string{"announcements delivered", "announcements lost", "polling"} {
 			t.Run(name+"/"+mode, func(t *testing.T) {
@@ -39,11 +39,11 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 					fx.bus.setDropAll(mode != "announcements delivered")
 					c.prepare(fx)
 					liveSubscriber, sealedAt := fx.subscribeAndCatchUp(Live()), time.Now()
-					last := fx.bus.seal(orders)
+					last := fx.bus.seal(ordersStream)
 					liveSubscriber.expectSealed(last)
 					require.Equal(t, mode == "announcements delivered", time.Since(sealedAt) == 0, "the seal must arrive immediately if announced, and otherwise with the next periodic check of the store")
 
-					for _, replica := range []*fixture{fx, newFixtureOn(t, fx.store, Config{})} {
+					for _, replica := range []*fixture{fx, newFixtureWithStore(t, fx.store, Config{})} {
 						for start, want := range map[Start][]string{Oldest(): c.want, Live(): nil, After(last): nil} {
 							s := replica.subscribeAndCatchUp(start)
 							require.True(t, s.subscribed.Sealed)
@@ -63,7 +63,7 @@ func TestSeal_EndsCurrentAndLaterSubscriptions(t *testing.T) {
 // Subscribers must receive a seal after the ephemeral frames that were published before
 // it. The cases vary the kind of the last frame before the seal, and whether the bus's
 // announcements (notifications of frames and seals) arrive on time, late or never.
-func TestSeal_FollowsEphemeralFrames(t *testing.T) {
+func TestSeal_DeliveredAfterEphemeralFrames(t *testing.T) {
 	// publishMixed cycles through the kinds of frame, so the number of frames determines the
 	// kind of the last frame.
 	for name, frames := range map[string]int{
@@ -74,13 +74,13 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 		for _, mode := range []string{"announced on time", "announced late", "announcements lost", "disconnected"} {
 			t.Run(name+"/"+mode, func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-					fx.bus.publish(orders, "first")
+					fx.bus.publish(ordersStream, "first")
 					s := fx.subscribeAndCatchUp(Live())
-					fx.bus.hold()
-					want := fx.publishMixed(orders, 2, frames)
-					last := fx.bus.seal(orders)
+					fx.bus.pause()
+					want := fx.publishMixed(ordersStream, 2, frames)
+					last := fx.bus.seal(ordersStream)
 					if mode != "announced on time" {
-						fx.bus.resync() // makes the hub read the seal from the store before it is announced
+						fx.bus.requestRefresh() // makes the hub read the seal from the store before it is announced
 						synctest.Wait()
 						s.expectIdle()
 					}
@@ -89,7 +89,7 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 						fx.bus.listen()
 					}
 					if mode == "announced on time" || mode == "announced late" {
-						fx.bus.release(false)
+						fx.bus.resume()
 					} else {
 						s.expectGap(GapEphemeralMaybeMissed)
 						want = durableOnly(want)
@@ -105,13 +105,13 @@ func TestSeal_FollowsEphemeralFrames(t *testing.T) {
 // The result of a store read that began before the seal must not unseal the stream.
 func TestSeal_NotUndoneByStaleRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		last := fx.bus.publish(orders, "0")
+		last := fx.bus.publish(ordersStream, "0")
 		s := fx.subscribeAndCatchUp(Live())
 		fx.store.afterRead = func(string) {
-			fx.bus.seal(orders)
+			fx.bus.seal(ordersStream)
 			fx.store.setReadError(backlog.ErrUnavailable)
 		}
-		fx.bus.resync()
+		fx.bus.requestRefresh()
 		synctest.Wait()
 		s.expectSealed(last)
 	})
@@ -120,11 +120,11 @@ func TestSeal_NotUndoneByStaleRead(t *testing.T) {
 func TestSeal_LostInFailover(t *testing.T) {
 	for lostFrames := range 2 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 2)
+			fx.publishDurables(ordersStream, 0, 2)
 			slowSubscriber := fx.subscribeAndCatchUp(Oldest())
-			fx.bus.seal(orders)
+			fx.bus.seal(ordersStream)
 			fx.bus.disconnect()
-			fx.store.loseCommits(orders, lostFrames)
+			fx.store.loseCommits(ordersStream, lostFrames)
 			fx.bus.listen()
 
 			s := fx.subscribeAndCatchUp(Live())
@@ -135,8 +135,8 @@ func TestSeal_LostInFailover(t *testing.T) {
 				slowSubscriber.expectCaughtUp()
 			}
 			slowSubscriber.expectIdle()
-			fx.bus.publish(orders, "more")
-			last := fx.bus.seal(orders)
+			fx.bus.publish(ordersStream, "more")
+			last := fx.bus.seal(ordersStream)
 			s.expectSealed(last)
 			slowSubscriber.expectSealed(last)
 		})
@@ -146,16 +146,16 @@ func TestSeal_LostInFailover(t *testing.T) {
 func TestSeal_RemovedStreamCanBeRecreated(t *testing.T) {
 	for frames := range 3 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.bus.publish(orders, "old")
+			fx.bus.publish(ordersStream, "old")
 			slowSubscriber := fx.subscribeAndCatchUp(Oldest())
-			last := fx.bus.seal(orders)
-			fx.store.remove(orders)
-			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, frames) })
+			last := fx.bus.seal(ordersStream)
+			fx.store.remove(ordersStream)
+			fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 0, frames) })
 
 			s := fx.subscribeAndCatchUp(Oldest())
 			require.False(t, s.subscribed.Sealed)
-			fx.publishMany(orders, frames, 1)
-			require.Equal(t, durablePayloads(0, frames+1), s.readFrames(frames+1))
+			fx.publishDurables(ordersStream, frames, 1)
+			require.Equal(t, durablePayloads(0, frames+1), s.readDurables(frames+1))
 			synctest.Wait()
 			s.expectIdle()
 			slowSubscriber.expectSealed(last)
@@ -166,18 +166,18 @@ func TestSeal_RemovedStreamCanBeRecreated(t *testing.T) {
 func TestSeal_CloseLetsStreamReopen(t *testing.T) {
 	for _, dropCloseAnnouncement := range []bool{false, true} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.bus.publish(orders, "old")
-			last := fx.bus.seal(orders)
-			fx.subscribe(orders, Live()) // makes the hub keep the stream in memory
+			fx.bus.publish(ordersStream, "old")
+			last := fx.bus.seal(ordersStream)
+			fx.subscribe(ordersStream, Live()) // makes the hub keep the stream in memory
 			fx.bus.setDropAll(dropCloseAnnouncement)
-			fx.bus.close(orders)
+			fx.bus.close(ordersStream)
 			fx.bus.setDropAll(false)
 
 			require.Equal(t, Closed{Last: last}, fx.subscribeAndCatchUp(After(last)).nextNotice())
 			s := fx.subscribeAndCatchUp(Oldest())
 			require.Equal(t, Subscribed{Head: last, Oldest: 2, Closed: true}, s.subscribed)
-			fx.bus.publish(orders, "new")
-			require.Equal(t, []string{"new"}, s.readFrames(1))
+			fx.bus.publish(ordersStream, "new")
+			require.Equal(t, []string{"new"}, s.readDurables(1))
 			s.expectIdle()
 		})
 	}

@@ -19,8 +19,9 @@ const minResyncDelay = time.Second
 // OnListen implements [backlog.Sink]. It schedules a refresh (a reread from the store) of
 // every resident stream, that is, every stream that the hub holds in memory.
 func (h *Hub) OnListen(session backlog.ListenSession) {
-	// Announcements may have been lost before this session. Increment the outage count
-	// first, so that every store read in this session sees the new count.
+	// Announcements may have been lost while the bus was not listening. h.outages counts such
+	// events. Increment it first, so that every store read in this session sees the new
+	// count.
 	h.outages.Add(1)
 	// Set the session ID before scheduling refreshes, so that no concurrent stream load
 	// keeps stale data. A load that finishes after this point sees the new ID and retries.
@@ -37,8 +38,8 @@ func (h *Hub) OnListen(session backlog.ListenSession) {
 func (h *Hub) OnDisconnect(error) {
 	h.setStatus(false)
 	// Some subscriptions wait for announcements before they start, but no announcements
-	// arrive while disconnected. Set the flag first, so that no more subscriptions begin
-	// waiting. The scheduler then queues a store read for the subscriptions that are
+	// arrive while disconnected. Set h.disconnected first, so that no more subscriptions
+	// begin waiting. The scheduler then queues a store read for the subscriptions that are
 	// already waiting.
 	h.disconnected.Store(true)
 	signal(h.disconnectSignal)
@@ -55,7 +56,7 @@ func (h *Hub) Announce(announcements []backlog.Announcement) {
 	for i := range announcements {
 		a := &announcements[i]
 		if s := h.lookupStream(a.Stream); s != nil {
-			s.announce(a, atArrival, &h.announceWakeHooks)
+			s.handleAnnouncement(a, atArrival, &h.announceWakeHooks)
 		}
 	}
 	// Wake subscriptions only after the whole batch, so that they receive all of the
@@ -84,8 +85,8 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 	schedule := checkSchedule{interval: h.cfg.ResyncInterval, chunkSize: h.cfg.BatchStreams}
 	timer := time.NewTimer(schedule.interval)
 	defer timer.Stop()
-	resync := h.resyncSignal
-	var resyncAllowed, overdueCheck <-chan time.Time
+	resyncRequests := h.resyncSignal
+	var resyncCooldown, overdueCheck <-chan time.Time
 	var awaitingStreams []*stream
 	for {
 		select {
@@ -93,11 +94,11 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 			return nil
 		case <-h.listenSignal:
 			h.refreshAll()
-		case <-resync:
+		case <-resyncRequests:
 			h.refreshAll()
-			resync, resyncAllowed = nil, time.After(minResyncDelay)
-		case <-resyncAllowed:
-			resync, resyncAllowed = h.resyncSignal, nil
+			resyncRequests, resyncCooldown = nil, time.After(minResyncDelay)
+		case <-resyncCooldown:
+			resyncRequests, resyncCooldown = h.resyncSignal, nil
 		case <-h.statusSignal:
 			h.wakeAll()
 		case <-h.disconnectSignal:
@@ -117,25 +118,25 @@ func (h *Hub) runScheduler(ctx context.Context) error {
 			}
 			h.queueRefreshes(overdueStreams)
 		case <-timer.C:
-			streams, next := schedule.next(h.residentStreams)
+			streams, nextDelay := schedule.next(h.residentStreams)
 			h.queueCheck(streams)
-			timer.Reset(next)
+			timer.Reset(nextDelay)
 		}
 	}
 }
 
 func (h *Hub) refreshAll() { h.queueRefreshes(h.residentStreams()) }
 
-// queueRefreshes queues streams in one step, so that their refreshes are batched into few
-// queries.
+// queueRefreshes adds all the streams to the refresh queue at once, so that they can be
+// read with as few queries as possible.
 func (h *Hub) queueRefreshes(streams []*stream) {
-	var queued []*stream
+	var toQueue []*stream
 	for _, s := range streams {
 		if s.markForcedRefresh() {
-			queued = append(queued, s)
+			toQueue = append(toQueue, s)
 		}
 	}
-	h.refreshes.push(queued...)
+	h.refreshes.push(toQueue...)
 }
 
 // setStatus records whether the bus is listening. statusVersion increases with each
@@ -184,9 +185,9 @@ func (s *stream) wakeAll(hooks *wakeHooks) {
 	}
 }
 
-// wakeIfRepositioning wakes an established subscription whose position is being resolved
-// again after a failed read. A new subscription is not woken, because it must receive
-// Subscribed first.
+// wakeIfRepositioning wakes the subscription only if it has already started and is waiting
+// for a new position after a failed read. A new subscription is not woken, because it must
+// receive its Subscribed notice before any Status notice.
 func (p *pendingStart) wakeIfRepositioning(hooks *wakeHooks) {
 	if !p.isNew {
 		hooks.add(p.sub)

@@ -18,7 +18,7 @@ func TestOnListen_RefreshesAllStreamsInOneLoad(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		var subscribers []*subscriber
 		for i := range 20 {
-			fx.publishMany(streamName(i), 0, 3)
+			fx.publishDurables(streamName(i), 0, 3)
 			s := fx.subscribe(streamName(i), Oldest())
 			s.expectCaughtUp()
 			subscribers = append(subscribers, s)
@@ -26,14 +26,14 @@ func TestOnListen_RefreshesAllStreamsInOneLoad(t *testing.T) {
 		loads := fx.store.loadCount()
 		fx.bus.disconnect()
 		for i := range subscribers {
-			fx.publishMany(streamName(i), 3, 5)
+			fx.publishDurables(streamName(i), 3, 5)
 		}
 		fx.store.restart()
 		fx.bus.listen()
 		for i, s := range subscribers {
-			expectPayloads(t, s.readFrames(8), durablePayloads(0, 8))
-			fx.publishMany(streamName(i), 8, 1)
-			expectPayloads(t, s.readFrames(9), durablePayloads(0, 9))
+			expectPayloads(t, s.readDurables(8), durablePayloads(0, 8))
+			fx.publishDurables(streamName(i), 8, 1)
+			expectPayloads(t, s.readDurables(9), durablePayloads(0, 9))
 			s.expectIdle()
 		}
 		require.Equal(t, loads+1, fx.store.loadCount())
@@ -43,19 +43,19 @@ func TestOnListen_RefreshesAllStreamsInOneLoad(t *testing.T) {
 // A failover changes the origin (the ID of the database's history) and may lose commits.
 // The refresh detects the loss by checking whether the hub's newest frame is still in the
 // store. The hub must therefore not append frames from the new server before the refresh,
-// even if their sequence numbers continue the stream. An appended frame would be found in
-// the store, which would hide the loss.
+// even if their sequence numbers continue the stream. Such a frame would become the hub's
+// newest frame. The refresh would find it in the store and conclude that nothing was lost.
 func TestOnListen_NewOriginWaitsForRefresh(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 7)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 7)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.store.loseCommits(orders, 2)
-		fx.publishMany(orders, 100, 2)
+		fx.store.loseCommits(ordersStream, 2)
+		fx.publishDurables(ordersStream, 100, 2)
 		fx.bus.listenAndAnnounce(func() []backlog.Announcement {
 			return []backlog.Announcement{
-				fx.store.publishEphemeral(orders, "e0"), fx.store.publish(orders, "102"), fx.store.publishEphemeral(orders, "e1"),
+				fx.store.publishEphemeral(ordersStream, "e0"), fx.store.publish(ordersStream, "102"), fx.store.publishEphemeral(ordersStream, "e1"),
 			}
 		})
 		s.expectGap(GapEphemeralMaybeMissed)
@@ -71,14 +71,14 @@ func TestOnListen_NewOriginWaitsForRefresh(t *testing.T) {
 // refresh.
 func TestOnListen_SameOriginKeepsAppending(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		fx.bus.disconnect()
 		fx.bus.listen()
 		startedAt := time.Now()
-		fx.publishMixed(orders, 3, 10)
+		fx.publishMixed(ordersStream, 3, 10)
 		s.readUntil("all frames", func() bool { return len(s.all) == 3+10 })
 		// Allow for one store read, because some announcements only point to a stored
 		// frame.
@@ -89,10 +89,10 @@ func TestOnListen_SameOriginKeepsAppending(t *testing.T) {
 // A resync rereads the state of all streams from the store.
 func TestResync_RateLimited(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 		before := fx.store.loadCount()
 		for range 100 {
-			fx.bus.resync()
+			fx.bus.requestRefresh()
 			time.Sleep(50 * time.Millisecond)
 		}
 		after := fx.store.loadCount()
@@ -104,9 +104,9 @@ func TestResync_RateLimited(t *testing.T) {
 
 func TestStatus_ReachesEverySubscription(t *testing.T) {
 	withHub(t, Config{StatusNotices: true, TailFrames: 10}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 100)
+		fx.publishDurables(ordersStream, 0, 100)
 		var subscribers []*subscriber
-		for i, name := range []backlog.StreamName{orders, orders, streamName(2), streamName(3)} {
+		for i, name := range []backlog.StreamName{ordersStream, ordersStream, streamName(2), streamName(3)} {
 			s := fx.subscribe(name, Live())
 			if i != 1 { // one subscriber leaves its CaughtUp notice unread
 				s.expectCaughtUp()
@@ -114,14 +114,14 @@ func TestStatus_ReachesEverySubscription(t *testing.T) {
 			}
 			subscribers = append(subscribers, s)
 		}
-		replayingSub := fx.subscribe(orders, Oldest())
+		replayingSub := fx.subscribe(ordersStream, Oldest())
 		fx.store.setBeforeRead(func(op string) {
 			if op == "page" {
 				time.Sleep(10 * time.Second)
 			}
 		})
 		replayingSub.expectIdle() // starts a slow page read
-		stalledSub := fx.subscribe(orders, Live())
+		stalledSub := fx.subscribe(ordersStream, Live())
 		for range 3 {
 			fx.bus.disconnect()
 			for _, s := range append(subscribers, replayingSub) {
@@ -138,17 +138,17 @@ func TestStatus_ReachesEverySubscription(t *testing.T) {
 		stalledSub.expectStatus(true)
 		stalledSub.expectCaughtUp()
 		stalledSub.expectIdle()
-		newSub := fx.subscribe(orders, Live())
+		newSub := fx.subscribe(ordersStream, Live())
 		newSub.expectCaughtUp()
 		newSub.expectIdle()
 		fx.store.setBeforeRead(nil)
-		expectPayloads(t, replayingSub.readFrames(100), durablePayloads(0, 100))
+		expectPayloads(t, replayingSub.readDurables(100), durablePayloads(0, 100))
 	})
 }
 
 func TestStatus_DisabledByDefault(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
 		synctest.Wait()
@@ -159,28 +159,28 @@ func TestStatus_DisabledByDefault(t *testing.T) {
 	})
 }
 
-// An outage (a possible loss of announcements) yields one Gap, ordered between earlier
-// and later frames. There is no Gap for a stream without ephemeral frames, or for a
-// subscription that starts after the outage.
+// An outage (a possible loss of announcements) yields one Gap notice, which is delivered
+// between the frames from before and after the outage. There is no Gap for a stream without
+// ephemeral frames, or for a subscription that starts after the outage.
 func TestOutage_ReportedOnce(t *testing.T) {
 	outages := map[string]func(fx *fixture){
 		"reconnect": func(fx *fixture) {
 			fx.bus.disconnect()
-			fx.publishMany(orders, 5, 2)
-			fx.bus.publishEphemeral(orders, "missed")
+			fx.publishDurables(ordersStream, 5, 2)
+			fx.bus.publishEphemeral(ordersStream, "missed")
 			fx.bus.listen()
 		},
 		"restarted server": func(fx *fixture) {
 			fx.bus.disconnect()
-			fx.publishMany(orders, 5, 2)
+			fx.publishDurables(ordersStream, 5, 2)
 			fx.store.restart()
-			fx.bus.publishEphemeral(orders, "missed")
+			fx.bus.publishEphemeral(ordersStream, "missed")
 			fx.bus.listen()
 		},
 		"missed announcements": func(fx *fixture) {
 			fx.bus.setDropAll(true)
-			fx.publishMany(orders, 5, 2)
-			fx.bus.publishEphemeral(orders, "missed")
+			fx.publishDurables(ordersStream, 5, 2)
+			fx.bus.publishEphemeral(ordersStream, "missed")
 			fx.bus.setDropAll(false)
 			fx.bus.reportMissed()
 		},
@@ -191,15 +191,15 @@ func TestOutage_ReportedOnce(t *testing.T) {
 				t.Run(fmt.Sprintf("%s/firstEphemeralLost=%t/publishBeforeRefresh=%t", name, firstEphemeralLost, publishBeforeRefresh), func(t *testing.T) {
 					withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 						durableOnlyStream := streamName(7)
-						fx.publishMany(durableOnlyStream, 0, 1)
+						fx.publishDurables(durableOnlyStream, 0, 1)
 						durableSub := fx.subscribe(durableOnlyStream, Oldest())
-						durableSub.readFrames(1)
-						s, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+						durableSub.readDurables(1)
+						s, stalledSub := fx.subscribe(ordersStream, Live()), fx.subscribe(ordersStream, Live())
 						if !firstEphemeralLost {
-							fx.publishEphemerals(orders, 0, 1)
+							fx.publishEphemerals(ordersStream, 0, 1)
 						}
-						fx.publishMany(orders, 0, 5)
-						s.readFrames(5)
+						fx.publishDurables(ordersStream, 0, 5)
+						s.readDurables(5)
 						s.expectCaughtUpAndIdle()
 						for i := range 3 {
 							outage(fx)
@@ -207,7 +207,7 @@ func TestOutage_ReportedOnce(t *testing.T) {
 								time.Sleep(minResyncDelay)
 								synctest.Wait()
 							}
-							fx.publishEphemerals(orders, 1+i, 1)
+							fx.publishEphemerals(ordersStream, 1+i, 1)
 							g := s.readNthGap(1 + i)
 							require.Equal(t, GapEphemeralMaybeMissed, g.Reason)
 							require.Equal(t, g.ResumeAfter, g.Requested)
@@ -221,9 +221,9 @@ func TestOutage_ReportedOnce(t *testing.T) {
 							s.readUntil("the next frame", func() bool { return slices.Contains(s.ephemeral, fmt.Sprint("e", 1+i)) })
 							time.Sleep(minResyncDelay)
 							synctest.Wait()
-							s.readUntil("the durable frames", func() bool { return s.position == fx.store.head(orders) })
+							s.readUntil("the durable frames", func() bool { return s.position == fx.store.head(ordersStream) })
 							s.expectIdle()
-							laterSub := fx.subscribe(orders, Live())
+							laterSub := fx.subscribe(ordersStream, Live())
 							laterSub.expectCaughtUp()
 							laterSub.expectIdle()
 							laterSub.sub.Close()
@@ -242,15 +242,15 @@ func TestOutage_ReportedOnce(t *testing.T) {
 func TestOutage_DuringFirstLoad(t *testing.T) {
 	for _, storedFrames := range []int{0, 3} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, storedFrames)
+			fx.publishDurables(ordersStream, 0, storedFrames)
 			fx.store.afterRead = func(string) {
 				fx.store.afterRead = nil
 				fx.bus.setDropAll(true)
-				fx.publishEphemerals(orders, 0, 1)
+				fx.publishEphemerals(ordersStream, 0, 1)
 				fx.bus.setDropAll(false)
 				fx.bus.reportMissed()
 			}
-			s := fx.subscribe(orders, Live())
+			s := fx.subscribe(ordersStream, Live())
 			s.expectCaughtUp()
 			s.expectGap(GapEphemeralMaybeMissed)
 			time.Sleep(2 * minResyncDelay)
@@ -264,8 +264,8 @@ func TestOutage_DuringFirstLoad(t *testing.T) {
 // gets a single Gap.
 func TestOutage_ConsecutiveOutagesMerge(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishEphemerals(orders, 0, 1)
-		s, stalledSub := fx.subscribe(orders, Live()), fx.subscribe(orders, Live())
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s, stalledSub := fx.subscribe(ordersStream, Live()), fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		for i := range 200 {
 			fx.bus.disconnect()
@@ -274,7 +274,7 @@ func TestOutage_ConsecutiveOutagesMerge(t *testing.T) {
 			s.readNthGap(i + 1)
 			s.expectIdle()
 		}
-		require.Equal(t, 1, len(fx.hub.lookupStream(orders).current.ephemerals.list))
+		require.Equal(t, 1, len(fx.hub.lookupStream(ordersStream).current.ephemerals.list))
 		stalledSub.expectCaughtUp()
 		stalledSub.expectGap(GapEphemeralMaybeMissed)
 		stalledSub.expectIdle()
@@ -284,21 +284,21 @@ func TestOutage_ConsecutiveOutagesMerge(t *testing.T) {
 func TestOutage_BeforeFirstFrame(t *testing.T) {
 	for _, publishedDuringOutage := range []string{"nothing", "durable", "ephemeral"} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			s := fx.subscribe(orders, Live())
+			s := fx.subscribe(ordersStream, Live())
 			s.expectCaughtUp()
 			fx.bus.disconnect()
 			switch publishedDuringOutage {
 			case "durable":
-				fx.publishMany(orders, 0, 1)
+				fx.publishDurables(ordersStream, 0, 1)
 			case "ephemeral":
-				fx.publishEphemerals(orders, 0, 1)
+				fx.publishEphemerals(ordersStream, 0, 1)
 			}
 			fx.bus.listen()
 			synctest.Wait()
 			if publishedDuringOutage == "ephemeral" {
 				require.True(t, s.expectGap(GapEphemeralMaybeMissed).ResumeAfter.IsZero())
 			}
-			fx.publishMany(orders, 1, 1)
+			fx.publishDurables(ordersStream, 1, 1)
 			s.readUntil("the frame", func() bool { return len(s.durable) > 0 && s.durable[len(s.durable)-1] == "1" })
 			s.expectIdle()
 		})
@@ -309,18 +309,18 @@ func TestOutage_BeforeFirstFrame(t *testing.T) {
 // buffered while the hub waited for a store read.
 func TestOutage_BetweenBufferedFrames(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		fx.store.setBeforeRead(func(string) {
 			fx.store.setBeforeRead(nil)
-			fx.publishEphemerals(orders, 1, 1)
+			fx.publishEphemerals(ordersStream, 1, 1)
 			fx.bus.setDropAll(true)
-			fx.publishEphemerals(orders, 2, 1)
+			fx.publishEphemerals(ordersStream, 2, 1)
 			fx.bus.setDropAll(false)
 			fx.bus.reportMissed()
-			fx.publishEphemerals(orders, 3, 1)
+			fx.publishEphemerals(ordersStream, 3, 1)
 		})
-		fx.publishEphemerals(orders, 0, 1)
+		fx.publishEphemerals(ordersStream, 0, 1)
 		s.expectGap(GapEphemeralMaybeMissed)
 		expectPayloads(t, s.ephemeral, ephemeralPayloads(0, 2))
 		s.readEphemerals(3)
@@ -330,10 +330,10 @@ func TestOutage_BetweenBufferedFrames(t *testing.T) {
 	})
 	// Repeat the test with a store read that starts after the outage.
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
-		fx.bus.announceThenReportMissed(fx.store.publishEphemeral(orders, "e0"))
-		fx.publishEphemerals(orders, 1, 1)
+		fx.bus.announceThenReportMissed(fx.store.publishEphemeral(ordersStream, "e0"))
+		fx.publishEphemerals(ordersStream, 1, 1)
 		s.expectGap(GapEphemeralMaybeMissed)
 		expectPayloads(t, s.ephemeral, ephemeralPayloads(0, 1))
 		s.readEphemerals(2)
@@ -344,16 +344,16 @@ func TestOutage_BetweenBufferedFrames(t *testing.T) {
 
 func TestOutage_GapSurvivesFrameEviction(t *testing.T) {
 	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
-		fx.publishEphemerals(orders, 0, 1)
-		s := fx.subscribe(orders, Live())
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
 		fx.bus.listen()
 		synctest.Wait()
-		fx.publishMany(orders, 0, 500)
-		fx.hub.lookupStream(orders).shrink()
+		fx.publishDurables(ordersStream, 0, 500)
+		fx.hub.lookupStream(ordersStream).evictAllFrames()
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.readFrames(500), durablePayloads(0, 500))
+		expectPayloads(t, s.readDurables(500), durablePayloads(0, 500))
 		s.expectIdle()
 	})
 }
@@ -370,9 +370,9 @@ func TestOutage_OnClosedStream(t *testing.T) {
 		require.Equal(t, subscribed.ResumeAfter, g.ResumeAfter)
 	}
 	publishAndClose := func(fx *fixture) (last backlog.Position) {
-		fx.publishMany(orders, 0, 5)
-		fx.publishEphemerals(orders, 0, 2)
-		last = fx.bus.close(orders)
+		fx.publishDurables(ordersStream, 0, 5)
+		fx.publishEphemerals(ordersStream, 0, 2)
+		last = fx.bus.close(ordersStream)
 		return last
 	}
 	starts := map[string]func(last backlog.Position) Start{
@@ -386,7 +386,7 @@ func TestOutage_OnClosedStream(t *testing.T) {
 			withPollingHub(t, func(t *testing.T, fx *fixture) {
 				last := publishAndClose(fx)
 				for range 2 { // the first subscription starts from the store, the second from memory
-					s := fx.subscribe(orders, start(last))
+					s := fx.subscribe(ordersStream, start(last))
 					requireGapMatchesSubscribed(t, s, s.expectGap(GapEphemeralMaybeMissed))
 					require.Equal(t, last, s.subscribed.Head)
 					s.expectCaughtUp()
@@ -397,16 +397,16 @@ func TestOutage_OnClosedStream(t *testing.T) {
 			})
 		})
 	}
-	for _, resident := range []bool{true, false} {
-		t.Run(fmt.Sprint("reconnect/resident=", resident), func(t *testing.T) {
+	for _, inMemory := range []bool{true, false} {
+		t.Run(fmt.Sprint("reconnect/inMemory=", inMemory), func(t *testing.T) {
 			withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-				if resident { // load the stream into the hub, so that the hub processes the close announcement
-					fx.publishMany(orders, 100, 1)
-					fx.publishEphemerals(orders, 100, 1)
-					fx.subscribe(orders, Oldest()).expectCaughtUp()
+				if inMemory { // load the stream into the hub, so that the hub processes the close announcement
+					fx.publishDurables(ordersStream, 100, 1)
+					fx.publishEphemerals(ordersStream, 100, 1)
+					fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 				}
 				last := publishAndClose(fx)
-				s := fx.subscribe(orders, Oldest())
+				s := fx.subscribe(ordersStream, Oldest())
 				s.expectCaughtUp()
 				fx.bus.disconnect()
 				fx.bus.listen()
@@ -414,12 +414,12 @@ func TestOutage_OnClosedStream(t *testing.T) {
 				requireGapMatchesSubscribed(t, s, g)
 				require.Equal(t, last, g.Head)
 				// After reopening, the Gap describes the new epoch.
-				fx.publishMany(orders, 10, 3)
-				s.readFrames(3)
+				fx.publishDurables(ordersStream, 10, 3)
+				s.readDurables(3)
 				fx.bus.disconnect()
 				fx.bus.listen()
 				g = s.expectGap(GapEphemeralMaybeMissed)
-				require.Equal(t, fx.store.head(orders), g.Head)
+				require.Equal(t, fx.store.head(ordersStream), g.Head)
 				require.Equal(t, uint64(1), g.Oldest)
 			})
 		})
@@ -433,14 +433,14 @@ func TestOutage_CloseWhileDisconnected(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 			if hasEphemerals {
-				fx.publishEphemerals(orders, 0, 1)
+				fx.publishEphemerals(ordersStream, 0, 1)
 			}
-			fx.publishMany(orders, 0, 3)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 3)
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			fx.bus.disconnect()
-			fx.publishMany(orders, 3, 2)
-			last := fx.bus.close(orders)
+			fx.publishDurables(ordersStream, 3, 2)
+			last := fx.bus.close(ordersStream)
 			fx.bus.listen()
 			startedAt := time.Now()
 			if hasEphemerals {
@@ -458,13 +458,13 @@ func TestOutage_CloseWhileDisconnected(t *testing.T) {
 func TestOutage_PrecedesClosed(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 3)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 3)
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			if hasEphemerals {
-				fx.store.publishEphemeral(orders, "missed")
+				fx.store.publishEphemeral(ordersStream, "missed")
 			}
-			a, _ := fx.store.close(orders)
+			a, _ := fx.store.close(ordersStream)
 			fx.bus.reportMissedThenAnnounce(a)
 			startedAt := time.Now()
 			if hasEphemerals {
@@ -476,24 +476,25 @@ func TestOutage_PrecedesClosed(t *testing.T) {
 	}
 }
 
-// Announcements between a reconnect and its refresh are delivered after the Gap and
-// before Closed, even if the refresh already sees the close.
+// An ephemeral frame and a close are announced after a reconnect, but before the hub has
+// refreshed the stream. The subscriber must receive the Gap, the frame and Closed in that
+// order, even though the refresh finds the stream already closed.
 func TestOutage_AnnouncementsBeforeRefresh(t *testing.T) {
 	for _, restarted := range []bool{false, true} {
 		for _, streamMissing := range []bool{false, true} {
 			withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 				if !streamMissing {
-					fx.publishMany(orders, 0, 3)
+					fx.publishDurables(ordersStream, 0, 3)
 				}
-				s := fx.subscribe(orders, Oldest())
+				s := fx.subscribe(ordersStream, Oldest())
 				s.expectCaughtUp()
 				fx.bus.disconnect()
 				if restarted {
 					fx.store.restart()
 				}
 				fx.bus.listenAndAnnounce(func() []backlog.Announcement {
-					list := []backlog.Announcement{fx.store.publishEphemeral(orders, "e0")}
-					a, _ := fx.store.close(orders)
+					list := []backlog.Announcement{fx.store.publishEphemeral(ordersStream, "e0")}
+					a, _ := fx.store.close(ordersStream)
 					return append(list, a)
 				})
 				startedAt := time.Now()

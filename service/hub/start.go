@@ -10,7 +10,9 @@ import (
 )
 
 // In this file, a load is a call to Reader.Load, which reads a stream's state from the
-// store. A tail is a stream's in-memory window of recent frames.
+// store. A tail is a stream's in-memory window of recent frames. A position consists of an
+// epoch and a sequence number. The epoch distinguishes frames that reuse a sequence number,
+// for example after a stream is closed and reopened.
 
 // Start selects where a subscription begins. The zero value is [Oldest].
 type Start struct {
@@ -76,11 +78,13 @@ type StartResult struct {
 	After backlog.Position
 	// Gap is set if delivery cannot begin at the requested position.
 	Gap *Gap
-	// Resumed is true if the start was a position and delivery continues from it.
+	// Resumed is true if the subscriber used [After] and delivery continues from that
+	// position without a gap.
 	Resumed bool
-	// WaitsForOpen is true if delivery begins only when the stream is created or
-	// reopened. That is the case if the stream does not exist, or if it is closed and the
-	// start is not a position in the closed epoch. After is then zero.
+	// WaitsForOpen is true if delivery begins only when the stream is created or reopened.
+	// This applies to a stream that does not exist. It also applies to a closed stream,
+	// unless the subscriber asked to start after a nonzero position. If WaitsForOpen is true,
+	// After is zero.
 	WaitsForOpen bool
 	// SequenceToLookUp is nonzero if delivery should begin after this sequence, but the
 	// load did not return that frame's epoch. The caller must add the sequence to
@@ -92,12 +96,12 @@ type StartResult struct {
 // subscriber's request. If start is a position, its sequence must have been included in
 // LoadRequest.LookupSequences.
 //
-// A position is valid if the stored frame with that sequence has the same epoch. If no
-// such frame is stored, there is no way to tell whether the position belongs to the
-// current stream epoch, so the Gap's reason is a best guess. It is GapAhead for a
-// position beyond the head, and GapTrimmed for a position before the backlog. However, if
-// the stream was ever closed and the position's epoch matches neither end of the backlog,
-// the reason is GapEpochChanged.
+// A position is valid if the stored frame with that sequence has the same epoch. If no such
+// frame is stored, there is no way to tell whether the position belongs to the current
+// stream epoch, so the Gap's reason is a best guess. It is GapAhead for a position beyond
+// the head, and GapTrimmed for a position before the backlog. However, if the stream was
+// ever closed and the position's epoch differs from the epochs at both the start and the
+// end of the backlog, the reason is GapEpochChanged.
 func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	if start.kind == startAfter {
 		return resolvePosition(start.position, loaded)
@@ -112,7 +116,7 @@ func ResolveStart(start Start, loaded backlog.Loaded) StartResult {
 	case startLast:
 		return resolveLast(start.countOrSequence, loaded)
 	case startAfterSequence:
-		if p := positionIn(loaded, start.countOrSequence); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
+		if p := loadedPositionAt(loaded, start.countOrSequence); p.Epoch != 0 && p.Sequence > state.Base.Sequence {
 			return StartResult{After: p}
 		}
 		return StartResult{After: state.Base}
@@ -127,7 +131,7 @@ func resolveLast(n uint64, loaded backlog.Loaded) StartResult {
 	if sequence <= state.Base.Sequence {
 		return StartResult{After: state.Base}
 	}
-	if p := positionIn(loaded, sequence); p.Epoch != 0 {
+	if p := loadedPositionAt(loaded, sequence); p.Epoch != 0 {
 		return StartResult{After: p}
 	}
 	return StartResult{SequenceToLookUp: sequence}
@@ -144,8 +148,9 @@ func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 	return StartResult{After: p, Resumed: true}
 }
 
-// resolveZeroPosition resolves the zero position, which is valid only in a stream that
-// was never closed.
+// resolveZeroPosition handles a request to start after the zero position, that is, at the
+// very beginning of the stream. If the stream was ever closed, its first frames are gone,
+// so the result has a Gap.
 func resolveZeroPosition(state backlog.StreamState) StartResult {
 	switch {
 	case !state.Exists:
@@ -165,7 +170,7 @@ func gapReasonFor(p backlog.Position, loaded backlog.Loaded) (GapReason, bool) {
 	// If the stream was ever closed, an unknown epoch probably dates from before a close.
 	unknownEpoch := state.EverClosed && p.Epoch != state.Head.Epoch && p.Epoch != state.Base.Epoch
 	beforeBacklog := p.Sequence < state.Base.Sequence
-	storedPosition := positionIn(loaded, p.Sequence)
+	storedPosition := loadedPositionAt(loaded, p.Sequence)
 	switch {
 	case p.Sequence > state.Head.Sequence && unknownEpoch:
 		return GapEpochChanged, true
@@ -208,9 +213,9 @@ func oldestReplayable(state backlog.StreamState, waitsForOpen bool) uint64 {
 	return state.Base.Sequence + 1
 }
 
-// positionIn returns the position that a load found for a sequence. Its epoch is 0 if the
+// loadedPositionAt returns the position that a load found for a sequence. Its epoch is 0 if the
 // load does not include the sequence.
-func positionIn(loaded backlog.Loaded, sequence uint64) backlog.Position {
+func loadedPositionAt(loaded backlog.Loaded, sequence uint64) backlog.Position {
 	for _, p := range [...]backlog.Position{loaded.State.Head, loaded.State.Base, loaded.Before} {
 		if p.Sequence == sequence && p.Epoch != 0 {
 			return p
@@ -250,11 +255,13 @@ type pendingStart struct {
 	// isNew is false for an established subscription that needs a new position because its
 	// next frames can no longer be read from the store.
 	isNew bool
-	// deadline is when a new subscription stops retrying ErrOriginMismatch.
+	// deadline is when a new subscription stops retrying loads that fail with
+	// ErrOriginMismatch.
 	deadline time.Time
 }
 
-// placement is a resolved start: a position in a tail and the notices to deliver there.
+// placement describes where a subscription's cursor starts, and which notices the
+// subscription receives first.
 type placement struct {
 	tail       *tail
 	after      backlog.Position
@@ -319,8 +326,8 @@ func (s *stream) resolveStartsLocked(starts []*pendingStart, loaded backlog.Load
 // removes the closed ones. Otherwise a client that subscribes and cancels in a loop
 // could grow the list without bound while the store is slow.
 func (s *stream) prunePendingLocked() {
-	const minBatch = 64
-	if s.closedPendingCount++; s.closedPendingCount < max(minBatch, len(s.pending)/2) {
+	const minClosedToPrune = 64
+	if s.closedPendingCount++; s.closedPendingCount < max(minClosedToPrune, len(s.pending)/2) {
 		return
 	}
 	s.closedPendingCount = 0
@@ -336,10 +343,11 @@ func (p *pendingStart) placeLocked(target placement, hooks *wakeHooks) {
 	hooks.add(p.sub)
 }
 
-// retryOrFailStartsLocked handles the subscriptions whose load failed, and reports whether it
-// queued another load. Established subscriptions always retry. New subscriptions end with
-// err, unless err is ErrOriginMismatch. That error lasts only until the store reconnects,
-// so new subscriptions retry until their deadline.
+// retryOrFailStartsLocked handles the subscriptions whose load failed, and reports whether
+// it queued another load. Established subscriptions always retry. New subscriptions end
+// with err, unless err is ErrOriginMismatch. That error means that the database restarted
+// or failed over. It stops occurring once the store has reconnected, so new subscriptions
+// retry until their deadline.
 func (s *stream) retryOrFailStartsLocked(starts []*pendingStart, err error, hooks *wakeHooks) (willRetry bool) {
 	now := time.Now()
 	for _, p := range starts {

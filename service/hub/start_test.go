@@ -19,7 +19,7 @@ const (
 	laterOrigin = 2
 )
 
-func pos(origin, sequence uint64) backlog.Position {
+func samplePosition(origin, sequence uint64) backlog.Position {
 	return backlog.Position{Epoch: sampleEpoch ^ origin, Sequence: sequence}
 }
 
@@ -32,7 +32,7 @@ func pos(origin, sequence uint64) backlog.Position {
 // position for each sequence number in lookups.
 func sampleLoad(change func(*backlog.StreamState), lookups ...uint64) backlog.Loaded {
 	l := backlog.Loaded{State: backlog.StreamState{
-		Exists: true, StreamEpoch: sampleEpoch, Head: pos(laterOrigin, 20), Base: pos(firstOrigin, 5), Floor: 3, Backlog: 15,
+		Exists: true, StreamEpoch: sampleEpoch, Head: samplePosition(laterOrigin, 20), Base: samplePosition(firstOrigin, 5), Floor: 3, Backlog: 15,
 	}}
 	if change != nil {
 		change(&l.State)
@@ -42,9 +42,9 @@ func sampleLoad(change func(*backlog.StreamState), lookups ...uint64) backlog.Lo
 		p := backlog.Position{Sequence: sequence}
 		switch {
 		case sequence >= 3 && sequence <= 10:
-			p = pos(firstOrigin, sequence)
+			p = samplePosition(firstOrigin, sequence)
 		case sequence > 10 && sequence <= 20:
-			p = pos(laterOrigin, sequence)
+			p = samplePosition(laterOrigin, sequence)
 		}
 		l.LookupResults = append(l.LookupResults, p)
 	}
@@ -55,7 +55,7 @@ func TestResolveStart(t *testing.T) {
 	closed := func(s *backlog.StreamState) { s.Closed, s.EverClosed = true, true }
 	reopened := func(s *backlog.StreamState) { s.EverClosed = true }
 	missing := func(s *backlog.StreamState) { *s = backlog.StreamState{} }
-	untrimmed := func(s *backlog.StreamState) { s.Base, s.Floor = pos(firstOrigin, 0), 0 }
+	untrimmed := func(s *backlog.StreamState) { s.Base, s.Floor = samplePosition(firstOrigin, 0), 0 }
 	emptyBacklog := func(s *backlog.StreamState) { s.Base = s.Head }
 	otherEpoch := func(sequence uint64) backlog.Position { return backlog.Position{Epoch: 99, Sequence: sequence} }
 	zero := backlog.Position{}
@@ -70,49 +70,49 @@ func TestResolveStart(t *testing.T) {
 		wantWaitsForOpen bool
 		wantLookup       uint64
 	}{
-		{name: "oldest", start: Oldest(), wantAfter: pos(firstOrigin, 5)},
-		{name: "zero Start value behaves like Oldest", start: Start{}, wantAfter: pos(firstOrigin, 5)},
-		{name: "oldest, nothing to replay", state: emptyBacklog, start: Oldest(), wantAfter: pos(laterOrigin, 20)},
+		{name: "oldest", start: Oldest(), wantAfter: samplePosition(firstOrigin, 5)},
+		{name: "zero Start value behaves like Oldest", start: Start{}, wantAfter: samplePosition(firstOrigin, 5)},
+		{name: "oldest, nothing to replay", state: emptyBacklog, start: Oldest(), wantAfter: samplePosition(laterOrigin, 20)},
 		{name: "oldest, missing stream", state: missing, start: Oldest(), wantWaitsForOpen: true},
 		{name: "oldest, closed", state: closed, start: Oldest(), wantWaitsForOpen: true},
-		{name: "live", start: Live(), wantAfter: pos(laterOrigin, 20)},
+		{name: "live", start: Live(), wantAfter: samplePosition(laterOrigin, 20)},
 		{name: "live, missing stream", state: missing, start: Live(), wantWaitsForOpen: true},
-		{name: "Last(0) behaves like Live", start: Last(0), wantAfter: pos(laterOrigin, 20)},
+		{name: "Last(0) behaves like Live", start: Last(0), wantAfter: samplePosition(laterOrigin, 20)},
 		{name: "last, starting frame was not loaded", start: Last(4), wantLookup: 16},
-		{name: "last, more than the backlog", start: Last(100), wantAfter: pos(firstOrigin, 5)},
-		{name: "last, exactly the backlog", start: Last(15), wantAfter: pos(firstOrigin, 5)},
+		{name: "last, more than the backlog", start: Last(100), wantAfter: samplePosition(firstOrigin, 5)},
+		{name: "last, exactly the backlog", start: Last(15), wantAfter: samplePosition(firstOrigin, 5)},
 		{name: "last, closed", state: closed, start: Last(3), wantWaitsForOpen: true},
-		{name: "after sequence, epoch was looked up", start: afterSequence(16), wantAfter: pos(laterOrigin, 16)},
-		{name: "after sequence, trimmed", start: afterSequence(2), wantAfter: pos(firstOrigin, 5)},
-		{name: "head", start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
-		{name: "within the backlog, older origin", start: After(pos(firstOrigin, 10)), wantAfter: pos(firstOrigin, 10), wantResumed: true},
-		{name: "within the backlog, wrong origin", start: After(pos(laterOrigin, 10)), wantGap: GapEpochChanged},
-		{name: "base", start: After(pos(firstOrigin, 5)), wantAfter: pos(firstOrigin, 5), wantResumed: true},
-		{name: "below base, frame still stored", start: After(pos(firstOrigin, 4)), wantGap: GapTrimmed},
-		{name: "below base, wrong epoch", start: After(pos(laterOrigin, 4)), wantGap: GapEpochChanged},
-		{name: "below the floor, frame deleted", start: After(pos(firstOrigin, 1)), wantGap: GapTrimmed},
-		{name: "zero sequence of the current epoch, trimmed", start: After(pos(firstOrigin, 0)), wantGap: GapTrimmed},
-		{name: "zero sequence of the current epoch", state: untrimmed, start: After(pos(firstOrigin, 0)), wantAfter: pos(firstOrigin, 0), wantResumed: true},
-		{name: "zero sequence of another epoch", state: untrimmed, start: After(otherEpoch(0)), wantGap: GapEpochChanged},
-		{name: "above the head", start: After(pos(laterOrigin, 21)), wantGap: GapAhead},
-		{name: "above the head, unknown epoch", start: After(otherEpoch(21)), wantGap: GapAhead},
+		{name: "after sequence, epoch was looked up", start: afterSequence(16), wantAfter: samplePosition(laterOrigin, 16)},
+		{name: "after sequence, trimmed", start: afterSequence(2), wantAfter: samplePosition(firstOrigin, 5)},
+		{name: "at the head", start: After(samplePosition(laterOrigin, 20)), wantAfter: samplePosition(laterOrigin, 20), wantResumed: true},
+		{name: "within the backlog, older origin", start: After(samplePosition(firstOrigin, 10)), wantAfter: samplePosition(firstOrigin, 10), wantResumed: true},
+		{name: "within the backlog, wrong origin", start: After(samplePosition(laterOrigin, 10)), wantGap: GapEpochChanged},
+		{name: "at the start of the backlog", start: After(samplePosition(firstOrigin, 5)), wantAfter: samplePosition(firstOrigin, 5), wantResumed: true},
+		{name: "before the backlog, frame still stored", start: After(samplePosition(firstOrigin, 4)), wantGap: GapTrimmed},
+		{name: "before the backlog, wrong epoch", start: After(samplePosition(laterOrigin, 4)), wantGap: GapEpochChanged},
+		{name: "before the backlog, frame deleted", start: After(samplePosition(firstOrigin, 1)), wantGap: GapTrimmed},
+		{name: "sequence 0 of the current epoch, trimmed", start: After(samplePosition(firstOrigin, 0)), wantGap: GapTrimmed},
+		{name: "sequence 0 of the current epoch", state: untrimmed, start: After(samplePosition(firstOrigin, 0)), wantAfter: samplePosition(firstOrigin, 0), wantResumed: true},
+		{name: "sequence 0 of another epoch", state: untrimmed, start: After(otherEpoch(0)), wantGap: GapEpochChanged},
+		{name: "beyond the head", start: After(samplePosition(laterOrigin, 21)), wantGap: GapAhead},
+		{name: "beyond the head, unknown epoch", start: After(otherEpoch(21)), wantGap: GapAhead},
 		{name: "largest position", start: After(backlog.Position{Epoch: backlog.MaxPositionValue, Sequence: backlog.MaxPositionValue}), wantGap: GapAhead},
 		{name: "zero position, trimmed", start: After(zero), wantGap: GapTrimmed},
-		{name: "zero position, untrimmed", state: untrimmed, start: After(zero), wantAfter: pos(firstOrigin, 0), wantResumed: true},
+		{name: "zero position, untrimmed", state: untrimmed, start: After(zero), wantAfter: samplePosition(firstOrigin, 0), wantResumed: true},
 		{name: "zero position, missing stream", state: missing, start: After(zero), wantWaitsForOpen: true, wantResumed: true},
 		{name: "zero position, reopened", state: reopened, start: After(zero), wantGap: GapEpochChanged},
 		{name: "zero position, closed", state: closed, start: After(zero), wantGap: GapEpochChanged, wantWaitsForOpen: true},
 		{name: "missing stream", state: missing, start: After(otherEpoch(4)), wantGap: GapAhead, wantWaitsForOpen: true},
-		{name: "missing stream, zero sequence", state: missing, start: After(otherEpoch(0)), wantGap: GapEpochChanged, wantWaitsForOpen: true},
-		{name: "closed, within the backlog", state: closed, start: After(pos(laterOrigin, 18)), wantAfter: pos(laterOrigin, 18), wantResumed: true},
-		{name: "closed, head", state: closed, start: After(pos(laterOrigin, 20)), wantAfter: pos(laterOrigin, 20), wantResumed: true},
-		{name: "closed, below base", state: closed, start: After(pos(firstOrigin, 4)), wantGap: GapTrimmed},
+		{name: "missing stream, sequence 0", state: missing, start: After(otherEpoch(0)), wantGap: GapEpochChanged, wantWaitsForOpen: true},
+		{name: "closed, within the backlog", state: closed, start: After(samplePosition(laterOrigin, 18)), wantAfter: samplePosition(laterOrigin, 18), wantResumed: true},
+		{name: "closed, head", state: closed, start: After(samplePosition(laterOrigin, 20)), wantAfter: samplePosition(laterOrigin, 20), wantResumed: true},
+		{name: "closed, before the backlog", state: closed, start: After(samplePosition(firstOrigin, 4)), wantGap: GapTrimmed},
 		{name: "closed, other stream epoch", state: closed, start: After(otherEpoch(8)), wantGap: GapEpochChanged},
 		{name: "reopened, other stream epoch", state: reopened, start: After(otherEpoch(8)), wantGap: GapEpochChanged},
-		{name: "reopened, other stream epoch above the head", state: reopened, start: After(otherEpoch(30)), wantGap: GapEpochChanged},
-		{name: "reopened, other stream epoch below the floor", state: reopened, start: After(otherEpoch(1)), wantGap: GapEpochChanged},
-		{name: "reopened, same stream epoch above the head", state: reopened, start: After(pos(laterOrigin, 30)), wantGap: GapAhead},
-		{name: "reopened, same stream epoch below the floor", state: reopened, start: After(pos(firstOrigin, 1)), wantGap: GapTrimmed},
+		{name: "reopened, other stream epoch beyond the head", state: reopened, start: After(otherEpoch(30)), wantGap: GapEpochChanged},
+		{name: "reopened, other stream epoch, frame deleted", state: reopened, start: After(otherEpoch(1)), wantGap: GapEpochChanged},
+		{name: "reopened, same stream epoch beyond the head", state: reopened, start: After(samplePosition(laterOrigin, 30)), wantGap: GapAhead},
+		{name: "reopened, same stream epoch, frame deleted", state: reopened, start: After(samplePosition(firstOrigin, 1)), wantGap: GapTrimmed},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -154,23 +154,23 @@ func checkGap(t *testing.T, result StartResult, reason GapReason, start Start, s
 
 func TestResolveStart_LastUsesLoadedFrames(t *testing.T) {
 	l := sampleLoad(nil)
-	l.Before = pos(laterOrigin, 16)
+	l.Before = samplePosition(laterOrigin, 16)
 	for sequence := uint64(17); sequence <= 20; sequence++ {
-		l.Frames = append(l.Frames, backlog.Frame{Position: pos(laterOrigin, sequence)})
+		l.Frames = append(l.Frames, backlog.Frame{Position: samplePosition(laterOrigin, sequence)})
 	}
 	for n, want := range map[uint64]uint64{1: 19, 3: 17, 4: 16} {
 		result := ResolveStart(Last(n), l)
-		require.Equal(t, pos(laterOrigin, want), result.After)
+		require.Equal(t, samplePosition(laterOrigin, want), result.After)
 		require.Zero(t, result.SequenceToLookUp)
 	}
 }
 
 func TestStart_AllKinds(t *testing.T) {
-	for _, resident := range []bool{false, true} {
+	for _, inMemory := range []bool{false, true} {
 		for _, tt := range []struct {
-			name  string
-			start func(head backlog.Position) Start
-			first int
+			name             string
+			start            func(head backlog.Position) Start
+			wantFirstPayload int
 		}{
 			{"oldest", func(backlog.Position) Start { return Oldest() }, 20},
 			{"live", func(backlog.Position) Start { return Live() }, 100},
@@ -178,30 +178,30 @@ func TestStart_AllKinds(t *testing.T) {
 			{"last, more than the backlog", func(backlog.Position) Start { return Last(90) }, 20},
 			{"last 0", func(backlog.Position) Start { return Last(0) }, 100},
 			{"position", func(h backlog.Position) Start { return After(backlog.Position{Epoch: h.Epoch, Sequence: 50}) }, 50},
-			{"base", func(h backlog.Position) Start { return After(backlog.Position{Epoch: h.Epoch, Sequence: 20}) }, 20},
+			{"start of the backlog", func(h backlog.Position) Start { return After(backlog.Position{Epoch: h.Epoch, Sequence: 20}) }, 20},
 			{"head", func(h backlog.Position) Start { return After(h) }, 100},
 		} {
-			t.Run(fmt.Sprintf("%s/resident=%t", tt.name, resident), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s/inMemory=%t", tt.name, inMemory), func(t *testing.T) {
 				withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 					fx.store.backlogLimit = 80
-					fx.publishMany(orders, 0, 100)
-					if resident {
-						fx.subscribe(orders, Oldest()).expectCaughtUp()
+					fx.publishDurables(ordersStream, 0, 100)
+					if inMemory {
+						fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 					}
 					loads, frames := fx.store.loadCount(), fx.store.loadedFrames
-					s := fx.subscribe(orders, tt.start(fx.store.head(orders)))
-					if resident {
+					s := fx.subscribe(ordersStream, tt.start(fx.store.head(ordersStream)))
+					if inMemory {
 						require.Equal(t, loads+1, fx.store.loadCount())
 						require.Equal(t, frames, fx.store.loadedFrames, "frames must come from memory, not from the store")
 					}
 					got := s.subscribed
-					require.Equal(t, fx.store.head(orders), got.Head)
+					require.Equal(t, fx.store.head(ordersStream), got.Head)
 					require.Equal(t, uint64(21), got.Oldest)
-					require.Equal(t, uint64(tt.first), got.ResumeAfter.Sequence)
+					require.Equal(t, uint64(tt.wantFirstPayload), got.ResumeAfter.Sequence)
 					s.expectCaughtUp()
-					expectPayloads(t, s.durable, durablePayloads(tt.first, 100-tt.first))
-					fx.publishMany(orders, 100, 3)
-					expectPayloads(t, s.readFrames(103-tt.first), durablePayloads(tt.first, 103-tt.first))
+					expectPayloads(t, s.durable, durablePayloads(tt.wantFirstPayload, 100-tt.wantFirstPayload))
+					fx.publishDurables(ordersStream, 100, 3)
+					expectPayloads(t, s.readDurables(103-tt.wantFirstPayload), durablePayloads(tt.wantFirstPayload, 103-tt.wantFirstPayload))
 					s.expectIdle()
 				})
 			})
@@ -210,14 +210,14 @@ func TestStart_AllKinds(t *testing.T) {
 }
 
 func TestStart_InvalidPositionYieldsGap(t *testing.T) {
-	for _, resident := range []bool{false, true} {
+	for _, inMemory := range []bool{false, true} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 30)
-			fx.store.trim(orders, 20)
-			if resident {
-				fx.subscribe(orders, Oldest()).expectCaughtUp()
+			fx.publishDurables(ordersStream, 0, 30)
+			fx.store.trim(ordersStream, 20)
+			if inMemory {
+				fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 			}
-			head := fx.store.head(orders)
+			head := fx.store.head(ordersStream)
 			for _, tt := range []struct {
 				p      backlog.Position
 				reason GapReason
@@ -227,7 +227,7 @@ func TestStart_InvalidPositionYieldsGap(t *testing.T) {
 				{backlog.Position{Epoch: head.Epoch, Sequence: 9}, GapTrimmed},
 				{backlog.Position{}, GapTrimmed},
 			} {
-				s := fx.subscribe(orders, After(tt.p))
+				s := fx.subscribe(ordersStream, After(tt.p))
 				got := s.subscribed
 				require.False(t, got.Resumed)
 				require.Equal(t, tt.p, got.ResumeAfter)
@@ -246,7 +246,7 @@ func TestStart_WaitsForMissingStream(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		var subscribers []*subscriber
 		for _, start := range []Start{Oldest(), Live(), Last(3), After(backlog.Position{})} {
-			s := fx.subscribe(orders, start)
+			s := fx.subscribe(ordersStream, start)
 			got := s.subscribed
 			require.Zero(t, got.Head)
 			require.Equal(t, uint64(1), got.Oldest)
@@ -255,9 +255,9 @@ func TestStart_WaitsForMissingStream(t *testing.T) {
 			s.expectIdle()
 			subscribers = append(subscribers, s)
 		}
-		fx.publishMany(orders, 0, 5)
+		fx.publishDurables(ordersStream, 0, 5)
 		for _, s := range subscribers {
-			expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
+			expectPayloads(t, s.readDurables(5), durablePayloads(0, 5))
 		}
 	})
 }
@@ -268,11 +268,11 @@ func TestStart_LivePositionIsChosenWhenSubscribing(t *testing.T) {
 	for i := range 300 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			if i%2 == 0 {
-				fx.publishMany(orders, 0, 3)
+				fx.publishDurables(ordersStream, 0, 3)
 			}
-			s := fx.subscribe(orders, Live())
-			fx.bus.publish(orders, "after Subscribed")
-			expectPayloads(t, s.readFrames(1), []string{"after Subscribed"})
+			s := fx.subscribe(ordersStream, Live())
+			fx.bus.publish(ordersStream, "after Subscribed")
+			expectPayloads(t, s.readDurables(1), []string{"after Subscribed"})
 			s.expectCaughtUpAndIdle()
 		})
 	}
@@ -280,11 +280,11 @@ func TestStart_LivePositionIsChosenWhenSubscribing(t *testing.T) {
 
 func TestStart_LastExceedsCachedFrames(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, PageFrames: 7}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 100)
-		s := fx.subscribe(orders, Last(50))
+		fx.publishDurables(ordersStream, 0, 100)
+		s := fx.subscribe(ordersStream, Last(50))
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable, durablePayloads(50, 50))
-		newSub := fx.subscribe(orders, Last(60))
+		newSub := fx.subscribe(ordersStream, Last(60))
 		newSub.expectCaughtUp()
 		expectPayloads(t, newSub.durable, durablePayloads(40, 60))
 	})
@@ -292,13 +292,13 @@ func TestStart_LastExceedsCachedFrames(t *testing.T) {
 
 func TestStart_IgnoresStateCachedBeforeReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 5)
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.publishDurables(ordersStream, 0, 5)
+		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 		fx.bus.disconnect()
-		fx.publishMany(orders, 5, 3)
+		fx.publishDurables(ordersStream, 5, 3)
 		fx.store.setBeforeRead(func(string) { time.Sleep(time.Second) })
 		fx.bus.listen()
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		require.Equal(t, uint64(8), s.subscribed.Head.Sequence)
 	})
 }
@@ -306,19 +306,19 @@ func TestStart_IgnoresStateCachedBeforeReconnect(t *testing.T) {
 func TestRetention_AgeLimitAppliesOnlyToNewSubscriptions(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		fx.store.retentionAge = time.Minute
-		fx.publishMany(orders, 0, 10)
-		existingSub := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 10)
+		existingSub := fx.subscribe(ordersStream, Oldest())
 		time.Sleep(45 * time.Second)
-		fx.publishMany(orders, 10, 5)
+		fx.publishDurables(ordersStream, 10, 5)
 		time.Sleep(30 * time.Second)
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable, durablePayloads(10, 5))
-		resumedSub := fx.subscribe(orders, After(existingSub.position))
+		resumedSub := fx.subscribe(ordersStream, After(existingSub.position))
 		resumedSub.expectGap(GapTrimmed)
-		expectPayloads(t, existingSub.readFrames(15), durablePayloads(0, 15))
+		expectPayloads(t, existingSub.readDurables(15), durablePayloads(0, 15))
 		time.Sleep(time.Minute)
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 	})
 }
 
@@ -330,19 +330,19 @@ func TestRetention_BacklogLimitChanges(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, cfg, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, 20)
-				existingSub := fx.subscribe(orders, Oldest())
+				fx.publishDurables(ordersStream, 0, 20)
+				existingSub := fx.subscribe(ordersStream, Oldest())
 				existingSub.expectCaughtUp()
 				published := 20
 				for _, n := range []int{5, 20, 0, 12, 1000, 3, 4} {
 					fx.setRetention(uint64(n), 0)
-					fx.expectReplay(orders, published-min(n, published), published)
+					fx.expectReplay(ordersStream, published-min(n, published), published)
 					// The limit also applies as the stream grows.
-					fx.publishMany(orders, published, 2)
+					fx.publishDurables(ordersStream, published, 2)
 					published += 2
-					fx.expectReplay(orders, published-min(n, published), published)
+					fx.expectReplay(ordersStream, published-min(n, published), published)
 				}
-				expectPayloads(t, existingSub.readFrames(published), durablePayloads(0, published))
+				expectPayloads(t, existingSub.readDurables(published), durablePayloads(0, published))
 				existingSub.expectIdle()
 			})
 		})
@@ -357,15 +357,15 @@ func TestRetention_AgeLimitChanges(t *testing.T) {
 					if i > 0 {
 						time.Sleep(time.Hour)
 					}
-					fx.publishMany(orders, 5*i, 5)
+					fx.publishDurables(ordersStream, 5*i, 5)
 				}
-				fx.subscribe(orders, Oldest()).expectCaughtUp()
+				fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 				for _, c := range []struct {
 					age  time.Duration
 					base int
 				}{{90 * time.Minute, 10}, {0, 0}, {30 * time.Minute, 15}, {150 * time.Minute, 5}, {4 * time.Hour, 0}, {time.Minute, 15}} {
 					fx.setRetention(1000, c.age)
-					fx.expectReplay(orders, c.base, 20)
+					fx.expectReplay(ordersStream, c.base, 20)
 				}
 			})
 		})
@@ -374,18 +374,18 @@ func TestRetention_AgeLimitChanges(t *testing.T) {
 
 func TestRetention_ChangesOnClosedStream(t *testing.T) {
 	withHub(t, Config{Linger: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 20)
-		s := fx.subscribe(orders, Oldest())
-		s.readFrames(20)
-		last := fx.bus.close(orders)
+		fx.publishDurables(ordersStream, 0, 20)
+		s := fx.subscribe(ordersStream, Oldest())
+		s.readDurables(20)
+		last := fx.bus.close(ordersStream)
 		s.readUntil("Closed", func() bool { return len(s.notices) == 2 })
-		waitingSub := fx.subscribe(orders, Live())
+		waitingSub := fx.subscribe(ordersStream, Live())
 		for _, n := range []int{5, 20, 0, 12, 3} {
 			fx.setRetention(uint64(n), 0)
 			for sequence := range last.Sequence {
 				from := int(sequence) + 1
 				p := backlog.Position{Epoch: last.Epoch, Sequence: uint64(from)}
-				newSub := fx.subscribe(orders, After(p))
+				newSub := fx.subscribe(ordersStream, After(p))
 				base := 20 - n
 				if from < base {
 					newSub.expectGap(GapTrimmed)
@@ -393,7 +393,7 @@ func TestRetention_ChangesOnClosedStream(t *testing.T) {
 				}
 				require.True(t, newSub.subscribed.Resumed)
 				require.Equal(t, uint64(base)+1, newSub.subscribed.Oldest)
-				newSub.readFrames(20 - from)
+				newSub.readDurables(20 - from)
 				expectPayloads(t, newSub.durable, durablePayloads(from, 20-from))
 				newSub.readUntil("Closed", func() bool { return len(newSub.notices) == 2 })
 			}
@@ -407,33 +407,33 @@ func TestRetention_ChangesOnClosedStream(t *testing.T) {
 // read finishes last, it must not restore the old limits.
 func TestRetention_ReadsFinishOutOfOrder(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 20)
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
-		fx.store.trim(orders, 15)
+		fx.publishDurables(ordersStream, 0, 20)
+		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
+		fx.store.trim(ordersStream, 15)
 		var policyChanged atomic.Bool
 		fx.store.afterRead = func(string) {
 			if !policyChanged.Swap(true) { // change the policy once, before the hub applies the first read
 				fx.setRetention(3, 0)
 			}
 		}
-		fx.subscribe(orders, After(backlog.Position{Epoch: 1, Sequence: 2})).nextNotice()
+		fx.subscribe(ordersStream, After(backlog.Position{Epoch: 1, Sequence: 2})).nextNotice()
 		synctest.Wait()
-		fx.expectReplay(orders, 17, 20)
+		fx.expectReplay(ordersStream, 17, 20)
 	})
 }
 
 func TestRetention_ChangesDuringFirstLoad(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 20)
+		fx.publishDurables(ordersStream, 0, 20)
 		var policyChanged atomic.Bool
 		fx.store.afterRead = func(string) {
 			if !policyChanged.Swap(true) {
 				fx.setRetention(3, 0)
 			}
 		}
-		fx.subscribe(orders, Oldest()).expectCaughtUp()
+		fx.subscribe(ordersStream, Oldest()).expectCaughtUp()
 		synctest.Wait()
-		fx.expectReplay(orders, 17, 20)
+		fx.expectReplay(ordersStream, 17, 20)
 	})
 }
 
@@ -442,13 +442,13 @@ func TestRetention_ChangesDuringFirstLoad(t *testing.T) {
 func (fx *fixture) setRetention(backlogFrames uint64, age time.Duration) {
 	fx.t.Helper()
 	fx.store.setRetention(backlogFrames, age)
-	fx.bus.resync()
+	fx.bus.requestRefresh()
 	time.Sleep(minResyncDelay) // the hub limits how often it rereads streams
 	synctest.Wait()
 }
 
-// expectReplay checks every kind of start against a backlog that holds the sequence
-// numbers base+1 through head.
+// expectReplay subscribes with every kind of Start and checks the replayed frames. It
+// expects the backlog to hold the sequence numbers base+1 through head.
 func (fx *fixture) expectReplay(name backlog.StreamName, base, head int) {
 	fx.t.Helper()
 	newest := fx.store.head(name)
@@ -494,8 +494,8 @@ func (fx *fixture) expectResume(name backlog.StreamName, p backlog.Position, bas
 // in-memory frames (the tail) lag behind the store. A new subscription must still receive
 // the same events as on a hub with nothing cached.
 func TestStart_UnaffectedByLaggingTail(t *testing.T) {
-	publish := func(fx *fixture) { fx.publishMany(orders, 0, 3) }
-	closeStream := func(fx *fixture) { fx.bus.close(orders) }
+	publish := func(fx *fixture) { fx.publishDurables(ordersStream, 0, 3) }
+	closeStream := func(fx *fixture) { fx.bus.close(ordersStream) }
 	type steps []func(*fixture)
 	for name, tt := range map[string]struct{ announced, delayed steps }{
 		"created":             {nil, steps{publish}},
@@ -505,9 +505,9 @@ func TestStart_UnaffectedByLaggingTail(t *testing.T) {
 		"reopened":            {steps{publish, closeStream}, steps{publish}},
 		"closed and reopened": {steps{publish}, steps{closeStream, publish}},
 		"reopened and closed": {steps{publish, closeStream}, steps{publish, closeStream}},
-		"trimmed":             {steps{publish}, steps{publish, func(fx *fixture) { fx.store.trim(orders, 1) }}},
-		"removed":             {steps{publish}, steps{func(fx *fixture) { fx.store.remove(orders) }}},
-		"first ephemeral":     {steps{publish}, steps{func(fx *fixture) { fx.publishEphemerals(orders, 0, 1) }, publish}},
+		"trimmed":             {steps{publish}, steps{publish, func(fx *fixture) { fx.store.trim(ordersStream, 1) }}},
+		"removed":             {steps{publish}, steps{func(fx *fixture) { fx.store.remove(ordersStream) }}},
+		"first ephemeral":     {steps{publish}, steps{func(fx *fixture) { fx.publishEphemerals(ordersStream, 0, 1) }, publish}},
 	} {
 		for i, mode := range []string{"oldest", "live", "last", "after zero", "after old head", "after new head"} {
 			for _, poll := range []bool{false, true} {
@@ -517,15 +517,15 @@ func TestStart_UnaffectedByLaggingTail(t *testing.T) {
 						for _, step := range tt.announced {
 							step(fx)
 						}
-						oldHead := fx.subscribe(orders, Oldest()).subscribed.Head
-						fx.bus.hold()
+						oldHead := fx.subscribe(ordersStream, Oldest()).subscribed.Head
+						fx.bus.pause()
 						for _, step := range tt.delayed {
 							step(fx)
 						}
-						start := []Start{Oldest(), Live(), Last(2), After(backlog.Position{}), After(oldHead), After(fx.store.head(orders))}[i]
-						got := fx.subscribe(orders, start)
-						fx.bus.release(false)
-						want := newFixtureOn(t, fx.store, Config{PollOnly: poll}).subscribe(orders, start)
+						start := []Start{Oldest(), Live(), Last(2), After(backlog.Position{}), After(oldHead), After(fx.store.head(ordersStream))}[i]
+						got := fx.subscribe(ordersStream, start)
+						fx.bus.resume()
+						want := newFixtureWithStore(t, fx.store, Config{PollOnly: poll}).subscribe(ordersStream, start)
 						for _, s := range []*subscriber{got, want} {
 							ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 							defer cancel()
@@ -545,12 +545,12 @@ func TestStart_UnaffectedByLaggingTail(t *testing.T) {
 
 func TestStart_IgnoresLoadAlreadyInProgress(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.bus.hold()
+		fx.bus.pause()
 		fx.store.afterRead = func(string) { time.Sleep(time.Second) }
-		first := fx.subscribeAsync(orders, Live())
+		first := fx.subscribeAsync(ordersStream, Live())
 		synctest.Wait()
-		head := fx.bus.publish(orders, "after the first load")
-		require.Equal(t, head, fx.subscribe(orders, Live()).subscribed.Head)
+		head := fx.bus.publish(ordersStream, "after the first load")
+		require.Equal(t, head, fx.subscribe(ordersStream, Live()).subscribed.Head)
 		<-first
 	})
 }
@@ -559,7 +559,7 @@ func TestStart_ReconnectStormSharesLoads(t *testing.T) {
 	for _, streams := range []int{1, 10_000} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 			fx.store.setBeforeRead(func(string) { time.Sleep(time.Millisecond) })
-			for _, state := range []string{"not resident", "resident"} {
+			for _, state := range []string{"not in memory", "in memory"} {
 				loads := fx.store.loadCount()
 				for i := range 10_000 { // spread over five seconds
 					t.Cleanup(fx.hub.Subscribe(streamName(i%streams), Oldest()).Close)
@@ -584,16 +584,16 @@ func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-				fx.publishMany(orders, 0, tt.announced)
-				s := fx.subscribe(orders, Oldest())
+				fx.publishDurables(ordersStream, 0, tt.announced)
+				s := fx.subscribe(ordersStream, Oldest())
 				s.expectCaughtUp()
-				fx.bus.hold()
-				fx.publishMany(orders, tt.announced, 3)
-				last := fx.bus.close(orders)
-				head := fx.bus.publish(orders, "reopened")
-				newSub := fx.subscribeAsync(orders, Live())
+				fx.bus.pause()
+				fx.publishDurables(ordersStream, tt.announced, 3)
+				last := fx.bus.close(ordersStream)
+				head := fx.bus.publish(ordersStream, "reopened")
+				newSub := fx.subscribeAsync(ordersStream, Live())
 				time.Sleep(tt.lag)
-				fx.bus.release(false)
+				fx.bus.resume()
 				require.Equal(t, head, (<-newSub).subscribed.Head)
 				require.Equal(t, last, s.expectClosed())
 				expectPayloads(t, s.durable, durablePayloads(0, tt.announced+3))
@@ -606,13 +606,13 @@ func TestStart_DoesNotDisturbExistingSubscriptions(t *testing.T) {
 // stop waiting for the announcements and send the existing subscriber a gap.
 func TestStart_StopsWaitingForLostAnnouncements(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		fx.bus.hold()
-		fx.bus.publish(orders, "lost")
-		fx.bus.close(orders)
-		head := fx.bus.publish(orders, "reopened")
-		require.Equal(t, head, fx.subscribe(orders, Live()).subscribed.Head)
+		fx.bus.pause()
+		fx.bus.publish(ordersStream, "lost")
+		fx.bus.close(ordersStream)
+		head := fx.bus.publish(ordersStream, "reopened")
+		require.Equal(t, head, fx.subscribe(ordersStream, Live()).subscribed.Head)
 		s.expectGap(GapEpochChanged)
 	})
 }
@@ -623,11 +623,11 @@ func TestStart_SteadyArrivalsDoNotStallLoads(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		fx.store.setBeforeRead(func(string) { time.Sleep(5 * time.Millisecond) })
 		for i := range 1000 {
-			defer time.AfterFunc(time.Duration(i)*3*time.Millisecond, func() { fx.hub.Subscribe(orders, Live()).Close() }).Stop()
+			defer time.AfterFunc(time.Duration(i)*3*time.Millisecond, func() { fx.hub.Subscribe(ordersStream, Live()).Close() }).Stop()
 		}
 		for range 10 {
 			start := time.Now()
-			fx.subscribe(orders, Live())
+			fx.subscribe(ordersStream, Live())
 			require.Less(t, time.Since(start), 50*time.Millisecond)
 		}
 	})

@@ -8,9 +8,14 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 )
 
-// stream is the state of a stream that is resident (held in memory). Its newest frames
-// are kept in a window called a tail. Two kinds of store read update a stream: a load
-// finds where new subscriptions start, and a refresh brings an existing tail up to date.
+// stream is the state of a stream that is resident (held in memory). Its newest frames are
+// kept in a window called a tail. Two kinds of store read update a stream: a load finds
+// where new subscriptions start, and a refresh brings an existing tail up to date. Between
+// reads, announcements (normally NOTIFY messages) report new frames. An announcement that
+// cannot be applied yet is held (buffered) until the next read.
+//
+// A stream epoch lasts from the stream's creation or reopening until its close. Each epoch
+// gets a new tail.
 type stream struct {
 	hub  *Hub
 	name backlog.StreamName
@@ -27,18 +32,19 @@ type stream struct {
 	// not exist, it is an empty tail waiting for the next stream epoch. It is nil until
 	// the first load.
 	current *tail
-	// closedTail is the tail of the last stream epoch while the stream is closed.
+	// closedTail is set only while the stream is closed. It is the tail of the most recent
+	// stream epoch.
 	closedTail *tail
 	// formerTails holds earlier tails that still have entries or readers, including
 	// closedTail.
 	formerTails []*tail
 	state       backlog.StreamState // from the last read; a close also updates it
-	notBefore   time.Time           // age cutoff for replay at the last read
+	notBefore   time.Time           // older frames cannot be replayed, as of the last read
 	stateReadAt time.Time           // when the last read was applied
-	// verifiedSession is the ID of the listen session (one uninterrupted LISTEN connection)
+	// lastReadSessionID is the ID of the listen session (one uninterrupted LISTEN connection)
 	// in which the last read ran. origin identifies that session's database history, and
 	// changes after a restart, failover or restore.
-	verifiedSession, origin uint64
+	lastReadSessionID, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
 	// handledOutages counts the outages (possible losses of announcements) that this stream
@@ -52,8 +58,8 @@ type stream struct {
 	endedEpochs   recentEpochs
 	// pending holds the subscriptions that are waiting for a load.
 	pending []*pendingStart
-	// deferred holds the subscriptions that are waiting for the tail to reach the state
-	// that their load found in the store.
+	// deferred holds the subscriptions whose load returned frames that are not in the tail
+	// yet. These subscriptions start once the tail has caught up.
 	deferred []deferredStart
 	// closedPendingCount is an upper bound on the number of closed subscriptions in pending.
 	closedPendingCount int
@@ -78,19 +84,19 @@ type arrivalState struct {
 	outages uint64
 }
 
-func (s *stream) announce(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
+func (s *stream) handleAnnouncement(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.removed {
 		return
 	}
-	s.announceLocked(a, nil, atArrival, hooks)
+	s.handleAnnouncementLocked(a, nil, atArrival, hooks)
 }
 
-// announceLocked applies an announcement, ignores it, or holds it until the next read
-// from the store. frame is the encoded form of a previously held ephemeral frame, and nil
-// otherwise.
-func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
+// handleAnnouncementLocked applies an announcement, ignores it, or holds it until the next
+// read from the store. If the announcement is for an ephemeral frame that has already been
+// encoded, frame is that encoding. Otherwise frame is nil.
+func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
 	t, p := s.current, a.Frame.Position
 	if t != nil {
 		t.recordAnnouncement(a)
@@ -111,15 +117,15 @@ func (s *stream) announceLocked(a *backlog.Announcement, frame *entry, atArrival
 		// shown that no commits were lost.
 		s.holdAndRefreshLocked(a, frame, atArrival)
 	case a.Kind == backlog.AnnounceClosed:
-		s.handleClosedLocked(a, atArrival, hooks)
+		s.handleCloseAnnouncementLocked(a, atArrival, hooks)
 	case a.Kind == backlog.AnnounceSealed:
-		s.handleSealedLocked(a, atArrival, hooks)
+		s.handleSealAnnouncementLocked(a, atArrival, hooks)
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
 	case a.Origin != atArrival.origin:
 		s.holdAndRefreshLocked(a, nil, atArrival)
 	case p.Sequence <= t.head.Sequence:
-		// A duplicate.
+		// Ignore a frame that the tail has already received.
 	case a.Kind == backlog.AnnounceFrame && p == backlog.Position{Epoch: t.streamEpoch ^ atArrival.origin, Sequence: t.head.Sequence + 1}:
 		s.appendLocked(t, a, hooks)
 	default:
@@ -142,7 +148,7 @@ func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
 // applyToFinishingTailLocked applies an announcement to a closing or draining tail.
 // It ignores durable frames, which such a tail reads from the store.
 func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
-	s.syncOutagesLocked(atArrival.outages, hooks)
+	s.reportNewOutagesLocked(atArrival.outages, hooks)
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
@@ -164,14 +170,15 @@ func (s *stream) appendLocked(t *tail, a *backlog.Announcement, hooks *wakeHooks
 	t.add([]*entry{s.hub.newEntry(a.Frame)})
 	s.enforceLimitsLocked(t, hooks)
 	s.lastUsed = time.Now()
-	s.hub.counters.appended.Add(1)
+	s.hub.counters.appendedFrames.Add(1)
 	t.headWaiters.wake(hooks)
 	s.completeDeferredStartsLocked(hooks)
 }
 
-// handleClosedLocked closes the current tail if it has every frame and all outages
-// have been reported. Otherwise it holds the announcement.
-func (s *stream) handleClosedLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
+// handleCloseAnnouncementLocked handles the announcement of a close. It closes the current
+// tail if the tail has every frame and subscribers have been told of all earlier outages.
+// Otherwise it holds the announcement.
+func (s *stream) handleCloseAnnouncementLocked(a *backlog.Announcement, atArrival arrivalState, hooks *wakeHooks) {
 	t, last := s.current, a.Frame.Position
 	if last == t.head && s.handledOutages >= atArrival.outages {
 		s.closeLocked(t, true, hooks)
@@ -203,17 +210,18 @@ func (s *stream) holdLocked(a *backlog.Announcement, frame *entry, atArrival arr
 		frame = s.hub.newEntry(a.Frame)
 	}
 	s.lastUsed = time.Now()
-	missed := s.held.addEphemeral(a, frame, atArrival, s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
-	s.hub.counters.missed.Add(uint64(missed))
-	s.accountHeldLocked()
+	evictedCount := s.held.addEphemeral(a, frame, atArrival, s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
+	s.hub.counters.missedEphemerals.Add(uint64(evictedCount))
+	s.updateHeldBytesLocked()
 }
 
 // closeLocked replaces the current tail t with an empty tail that waits for the stream to
-// reopen. A store read can discover a close before the close is announced, while earlier
-// ephemeral frames are still in transit. If t's readers may be expecting such frames, t
-// does not end until the close is announced. The caller sets endNow to skip this wait,
-// either because no more ephemeral frames can arrive or because their possible loss was
-// just reported.
+// reopen.
+//
+// A store read can discover a close before the close is announced, while earlier ephemeral
+// frames are still in transit. If t's readers may be expecting such frames, t does not end
+// until the close is announced. The caller sets endNow to skip this wait, either because no
+// more ephemeral frames can arrive or because their possible loss was just reported.
 func (s *stream) closeLocked(t *tail, endNow bool, hooks *wakeHooks) {
 	s.state.Closed, s.state.EverClosed, s.state.Head = true, true, t.head
 	t.seal = sealState{}
@@ -239,10 +247,11 @@ func (s *stream) expectsEphemeralsLocked(t *tail) bool {
 // expectsAnnouncementsLocked reports whether the commits since the last applied read will
 // be announced in the current listen session.
 func (s *stream) expectsAnnouncementsLocked() bool {
-	return !s.hub.cfg.PollOnly && s.verifiedSession == s.hub.sessionID.Load()
+	return !s.hub.cfg.PollOnly && s.lastReadSessionID == s.hub.sessionID.Load()
 }
 
-// startCloseGracePeriodLocked starts the limited wait for the announcement of t's close.
+// startCloseGracePeriodLocked starts the grace period during which t waits for its close
+// announcement.
 func (s *stream) startCloseGracePeriodLocked(t *tail) {
 	t.closingSince, t.closingSession = time.Now(), s.hub.sessionID.Load()
 	if !t.closeReadAt.IsZero() {
@@ -251,8 +260,9 @@ func (s *stream) startCloseGracePeriodLocked(t *tail) {
 	s.scheduleOverdueCheckLocked()
 }
 
-// endOverdueTailsLocked stops waiting for close announcements whose grace period or listen
-// session has ended. It reports an outage, then drains or ends the tail.
+// endOverdueTailsLocked gives up on a tail's close announcement once the grace period has
+// expired or the listen session has ended. It reports an outage to the tail's readers, then
+// drains or ends the tail.
 func (s *stream) endOverdueTailsLocked(sessionID uint64, hooks *wakeHooks) {
 	for _, t := range slices.Clone(s.formerTails) {
 		if t.closingSince.IsZero() || (t.closingSession == sessionID && !isOverdue(t.closingSince, time.Now())) {
@@ -293,49 +303,49 @@ func (s *stream) freeIfUnusedLocked(t *tail) {
 	}
 	t.clearWindow()
 	t.clearEphemerals()
-	s.accountTailLocked(t)
+	s.updateTailBytesLocked(t)
 	if i := slices.Index(s.formerTails, t); i >= 0 {
 		s.formerTails = slices.Delete(s.formerTails, i, i+1)
 	}
 }
 
-// accountTailLocked updates Hub.tailBytes with t's current size.
-func (s *stream) accountTailLocked(t *tail) {
+// updateTailBytesLocked updates Hub.tailBytes with t's current size.
+func (s *stream) updateTailBytesLocked(t *tail) {
 	s.hub.addTailBytes(t.bytes - t.accountedBytes)
 	t.accountedBytes = t.bytes
 }
 
-// accountHeldLocked updates Hub.tailBytes with the size of the held ephemeral frames.
-func (s *stream) accountHeldLocked() {
+// updateHeldBytesLocked updates Hub.tailBytes with the size of the held ephemeral frames.
+func (s *stream) updateHeldBytesLocked() {
 	s.hub.addTailBytes(s.held.ephemeral.bytes - s.held.accountedBytes)
 	s.held.accountedBytes = s.held.ephemeral.bytes
 }
 
-// shrink empties the stream's tails, evicts its held ephemeral frames, and returns the
+// evictAllFrames empties the stream's tails, evicts its held ephemeral frames, and returns the
 // bytes freed.
-func (s *stream) shrink() int {
+func (s *stream) evictAllFrames() int {
 	var hooks wakeHooks
 	defer hooks.call()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.shrinkLocked(&hooks)
+	return s.evictAllFramesLocked(&hooks)
 }
 
-func (s *stream) shrinkLocked(hooks *wakeHooks) int {
-	freed := s.held.ephemeral.bytes
-	s.hub.counters.missed.Add(uint64(s.held.evictEphemerals()))
-	s.accountHeldLocked()
+func (s *stream) evictAllFramesLocked(hooks *wakeHooks) int {
+	freedBytes := s.held.ephemeral.bytes
+	s.hub.counters.missedEphemerals.Add(uint64(s.held.evictEphemerals()))
+	s.updateHeldBytesLocked()
 	for _, t := range append(slices.Clone(s.formerTails), s.current) {
 		if t == nil {
 			continue
 		}
-		freed += t.bytes
+		freedBytes += t.bytes
 		t.clearWindow()
 		t.clearEphemerals()
 		t.wakeSlowSubscribersLocked(hooks)
-		s.accountTailLocked(t)
+		s.updateTailBytesLocked(t)
 	}
-	return freed
+	return freedBytes
 }
 
 // remove frees a stream that is no longer resident.
@@ -344,7 +354,7 @@ func (s *stream) remove() {
 	defer s.mu.Unlock()
 	s.removed = true
 	s.held = heldQueue{accountedBytes: s.held.accountedBytes}
-	s.shrinkLocked(&wakeHooks{}) // there are no subscriptions to wake
+	s.evictAllFramesLocked(&wakeHooks{}) // there are no subscriptions to wake
 }
 
 func (s *stream) queueLoadLocked() {
@@ -374,7 +384,7 @@ func (s *stream) markRefreshQueuedLocked() bool {
 }
 
 // markForcedRefresh requests a refresh that runs even if the stream looks up to date. If
-// it returns true, the caller must push the stream to Hub.refreshes.
+// markForcedRefresh returns true, the caller must push the stream to Hub.refreshes.
 func (s *stream) markForcedRefresh() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -388,10 +398,10 @@ func (s *stream) refreshDueLocked() bool {
 	return s.refreshForced || !s.held.isEmpty() || (s.current != nil && s.current.ephemerals.maxPredecessorSeq > s.current.head.Sequence)
 }
 
-// readSnapshot is a stream's state at the start of a read. The stream may advance during
-// the read, so the read's result can be older than the current state. Comparing the two
-// could wrongly suggest that the store lost frames, so the result is compared with this
-// snapshot instead.
+// readSnapshot is a stream's state at the start of a read. The read's result is compared
+// with this snapshot instead of the current state. The current state may include frames
+// committed after the query ran, and their absence from the result would look like data
+// loss.
 type readSnapshot struct {
 	tail         *tail
 	streamEpoch  uint64
@@ -431,14 +441,14 @@ func (s *stream) applyLoadLocked(snap readSnapshot, loaded backlog.Loaded, newEn
 		// Use the outage count from the start of the read, so that an outage during the read
 		// is still reported.
 		s.handledOutages = snap.outages
-		s.openLocked(loaded, newEntries, hooks)
+		s.createTailsLocked(loaded, newEntries, hooks)
 		s.setStateLocked(loaded)
 		s.applySealLocked(snap, loaded.State, false, hooks)
 		return true
 	}
-	// Report outages before the loaded frames, because the missed ephemeral frames could
-	// belong anywhere among them.
-	outageReported := s.syncOutagesLocked(s.held.capOutageCount(snap.outages), hooks)
+	// Report outages before adding the loaded frames, because a lost ephemeral frame may have
+	// been published before any of those frames.
+	outageReported := s.reportNewOutagesLocked(s.held.reportableOutageCount(snap.outages), hooks)
 	l, newEntries, outageReported := s.withholdLocked(snap, loaded, newEntries, sessionID, outageReported, hooks)
 	outageReported = outageReported && s.held.ephemeral.count == 0
 	if t.streamEpoch == 0 {
@@ -463,18 +473,18 @@ func (s *stream) setStateLocked(l backlog.Loaded) {
 	}
 }
 
-// notBeforeLocked returns the age cutoff for replay on the store's clock, or zero if
-// there is none. It extrapolates from the last read using the monotonic clock, so clock
-// skew does not matter.
-func (s *stream) notBeforeLocked() time.Time {
+// replayCutoffLocked returns the creation time before which frames are too old to replay, or
+// zero if there is no age limit. It adds the time elapsed since the last read to the cutoff
+// that the store reported, so the hub's clock need not agree with the store's.
+func (s *stream) replayCutoffLocked() time.Time {
 	if s.notBefore.IsZero() {
 		return time.Time{}
 	}
 	return s.notBefore.Add(time.Since(s.stateReadAt))
 }
 
-// openLocked creates the stream's tails from a load.
-func (s *stream) openLocked(l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
+// createTailsLocked creates the stream's tails from a load.
+func (s *stream) createTailsLocked(l backlog.Loaded, newEntries []*entry, hooks *wakeHooks) {
 	if !l.State.Exists {
 		s.current = newWaitingTail(0)
 		return
@@ -509,13 +519,13 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 	}
 	s.releaseClosedTailLocked()
 	t.streamEpoch = l.State.StreamEpoch
-	t.epochAtSeqZero = positionIn(l, 0).Epoch
+	t.epochAtSeqZero = loadedPositionAt(l, 0).Epoch
 	t.base, t.head = l.Before, l.Before
 	t.maxHeldSequence = s.held.maxAnnouncedSequence(t.streamEpoch)
 	t.announcedSequence = t.maxHeldSequence
 	t.backlogBase = l.State.Base.Sequence
 	t.add(newEntries)
-	s.hub.counters.read.Add(t.head.Sequence - l.Before.Sequence)
+	s.hub.counters.loadedFrames.Add(t.head.Sequence - l.Before.Sequence)
 	s.enforceLimitsLocked(t, hooks)
 	t.headWaiters.wake(hooks)
 	if l.State.Closed {
@@ -523,19 +533,19 @@ func (s *stream) activateTailLocked(t *tail, l backlog.Loaded, newEntries []*ent
 	}
 }
 
-// recoverMissedEpochLocked handles a stream epoch that started, closed and was replaced
-// between two reads. It assigns the missed epoch to t, so that t delivers the epoch's
-// stored rows. It returns false and does nothing if t has no readers or no held
-// announcement identifies the epoch.
+// recoverMissedEpochLocked handles a stream that was opened, closed and reopened between
+// two reads, so that neither read saw the first of the two epochs. It assigns the missed
+// epoch to t, so that t delivers the epoch's stored rows. It returns false and does nothing
+// if t has no readers or no held announcement identifies the epoch.
 func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, outageReported bool, hooks *wakeHooks) bool {
-	first := s.held.findEpochStart(func(streamEpoch uint64) bool {
+	firstAnnouncement := s.held.findEpochStart(func(streamEpoch uint64) bool {
 		return streamEpoch != l.State.StreamEpoch && !s.endedEpochs.has(streamEpoch)
 	})
-	if first == nil || t.readers == 0 {
+	if firstAnnouncement == nil || t.readers == 0 {
 		return false
 	}
-	t.streamEpoch = first.StreamEpoch
-	t.epochAtSeqZero = first.Frame.Position.Epoch
+	t.streamEpoch = firstAnnouncement.StreamEpoch
+	t.epochAtSeqZero = firstAnnouncement.Frame.Position.Epoch
 	t.head = backlog.Position{Epoch: t.epochAtSeqZero}
 	t.closePosition = s.held.closePosition(t.streamEpoch)
 	s.replaceTailLocked(t, GapEpochChanged, l, hooks)
@@ -543,8 +553,8 @@ func (s *stream) recoverMissedEpochLocked(t *tail, l backlog.Loaded, outageRepor
 	return true
 }
 
-// advanceTailLocked extends the active tail t, or ends it if the load shows that its stream
-// epoch was replaced or lost commits.
+// advanceTailLocked extends the active tail t, or ends t if the load shows that the stream
+// epoch has changed or that the database lost commits.
 func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded, newEntries []*entry, outageReported bool, hooks *wakeHooks) {
 	state := l.State
 	if !state.Exists || state.StreamEpoch != t.streamEpoch {
@@ -560,7 +570,7 @@ func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded,
 	t.backlogBase = state.Base.Sequence
 	oldHead := t.head
 	t.merge(l.Before, newEntries)
-	s.hub.counters.read.Add(t.head.Sequence - oldHead.Sequence)
+	s.hub.counters.loadedFrames.Add(t.head.Sequence - oldHead.Sequence)
 	s.enforceLimitsLocked(t, hooks)
 	if t.ephemerals.clampPredecessors(snap.ephemeralID, t.head.Sequence) || t.head != oldHead {
 		t.headWaiters.wake(hooks)
@@ -570,20 +580,20 @@ func (s *stream) advanceTailLocked(t *tail, snap readSnapshot, l backlog.Loaded,
 	}
 }
 
-// checkDivergence reports whether a load contradicts a tail with the given head, and
-// why.
+// checkDivergence reports whether the store, as seen by load l, no longer matches a tail
+// that ends at head. If so, it also returns the reason to report in the Gap.
 func checkDivergence(head backlog.Position, l backlog.Loaded) (GapReason, bool) {
 	if l.State.Head.Sequence < head.Sequence {
 		return GapAhead, true
 	}
-	at := positionIn(l, head.Sequence)
-	if at.Epoch == 0 && head.Sequence < l.State.Floor {
+	storedPosition := loadedPositionAt(l, head.Sequence)
+	if storedPosition.Epoch == 0 && head.Sequence < l.State.Floor {
 		// The frame at head and some later frames were trimmed, so there is nothing to
 		// compare. A subscription that needs those frames gets a Gap when it tries to read
 		// them from the store.
 		return 0, false
 	}
-	return GapEpochChanged, at.Epoch != head.Epoch
+	return GapEpochChanged, storedPosition.Epoch != head.Epoch
 }
 
 // replaceTailLocked creates the successor of t from a load.
@@ -591,7 +601,7 @@ func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, 
 	s.releaseClosedTailLocked()
 	s.formerTails = append(s.formerTails, t)
 	// Encode all loaded frames, since none of t's entries can be reused.
-	s.openLocked(l, s.hub.newEntries(l.Frames), hooks)
+	s.createTailsLocked(l, s.hub.newEntries(l.Frames), hooks)
 	t.reason, t.next = reason, s.current
 	if s.closedTail != nil {
 		t.next = s.closedTail
@@ -600,8 +610,8 @@ func (s *stream) replaceTailLocked(t *tail, reason GapReason, l backlog.Loaded, 
 
 // retireTailLocked ends a tail whose stream epoch was replaced. If the tail has readers, it
 // first drains: its remaining frames are read from the store and delivered. Ephemeral
-// frames may belong among those rows, so draining waits for the close announcement
-// unless an outage was reported.
+// frames of the same epoch may still be in transit. To keep the order, draining starts only
+// after the close is announced, unless an outage was reported.
 func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks) {
 	if t.readers == 0 {
 		s.endTailLocked(t, endedDiverged, hooks)
@@ -616,7 +626,7 @@ func (s *stream) retireTailLocked(t *tail, outageReported bool, hooks *wakeHooks
 }
 
 func (s *stream) startDrainLocked(t *tail) {
-	s.hub.pageQueue.push(&page{stream: s, tail: t, after: t.pageStart(t.head), drain: true})
+	s.hub.pageQueue.push(&page{stream: s, tail: t, after: t.pageStart(t.head), forEndedEpoch: true})
 }
 
 // applyDrainPageLocked appends a page to a draining tail and reports whether to read
@@ -625,7 +635,7 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 	if len(entries) > 0 && t.readers > 0 {
 		oldHead := t.head
 		t.add(entries)
-		s.hub.counters.read.Add(t.head.Sequence - oldHead.Sequence)
+		s.hub.counters.loadedFrames.Add(t.head.Sequence - oldHead.Sequence)
 		s.enforceLimitsLocked(t, hooks)
 		t.headWaiters.wake(hooks)
 		return true
@@ -642,5 +652,5 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 func (s *stream) enforceLimitsLocked(t *tail, hooks *wakeHooks) {
 	t.trim(s.hub.cfg.TailFrames, s.hub.cfg.TailBytes)
 	t.wakeSlowSubscribersLocked(hooks)
-	s.accountTailLocked(t)
+	s.updateTailBytesLocked(t)
 }

@@ -17,15 +17,15 @@ import (
 // The hub must read such frames from the store and still deliver all frames in order.
 func TestAnnounce_PointersKeepOrder(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		for i := range 200 {
 			if i%3 == 0 {
-				fx.bus.publishByReference(orders, fmt.Sprint(i))
+				fx.bus.publishByReference(ordersStream, fmt.Sprint(i))
 			} else {
-				fx.bus.publish(orders, fmt.Sprint(i))
+				fx.bus.publish(ordersStream, fmt.Sprint(i))
 			}
 		}
-		expectPayloads(t, s.readFrames(200), durablePayloads(0, 200))
+		expectPayloads(t, s.readDurables(200), durablePayloads(0, 200))
 		s.expectCaughtUpAndIdle()
 	})
 }
@@ -33,11 +33,11 @@ func TestAnnounce_PointersKeepOrder(t *testing.T) {
 func TestAnnounce_OutOfOrder(t *testing.T) {
 	for range 20 {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			s := fx.subscribe(orders, Oldest())
-			fx.bus.hold()
-			fx.publishMany(orders, 0, 20)
-			fx.bus.release(true) // deliver in random order
-			expectPayloads(t, s.readFrames(20), durablePayloads(0, 20))
+			s := fx.subscribe(ordersStream, Oldest())
+			fx.bus.pause()
+			fx.publishDurables(ordersStream, 0, 20)
+			fx.bus.resumeShuffled()
+			expectPayloads(t, s.readDurables(20), durablePayloads(0, 20))
 			s.expectCaughtUpAndIdle()
 		})
 	}
@@ -45,52 +45,52 @@ func TestAnnounce_OutOfOrder(t *testing.T) {
 
 func TestAnnounce_IgnoresDuplicates(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
-		var first backlog.Announcement
+		s := fx.subscribe(ordersStream, Oldest())
+		var firstAnnouncement backlog.Announcement
 		fx.bus.commit(func() []backlog.Announcement {
-			first = fx.store.publish(orders, "0")
-			return []backlog.Announcement{first}
+			firstAnnouncement = fx.store.publish(ordersStream, "0")
+			return []backlog.Announcement{firstAnnouncement}
 		})
-		fx.publishMany(orders, 1, 4)
-		subAtHead := fx.subscribe(orders, After(fx.store.head(orders)))
+		fx.publishDurables(ordersStream, 1, 4)
+		subAtHead := fx.subscribe(ordersStream, After(fx.store.head(ordersStream)))
 		for range 5 {
-			fx.bus.forge(first)
-			fx.bus.forge(pointerTo(first))
+			fx.bus.injectAnnouncement(firstAnnouncement)
+			fx.bus.injectAnnouncement(toPointerAnnouncement(firstAnnouncement))
 		}
-		fx.bus.publish(orders, "5")
-		expectPayloads(t, s.readFrames(6), durablePayloads(0, 6))
-		expectPayloads(t, subAtHead.readFrames(1), durablePayloads(5, 1))
+		fx.bus.publish(ordersStream, "5")
+		expectPayloads(t, s.readDurables(6), durablePayloads(0, 6))
+		expectPayloads(t, subAtHead.readDurables(1), durablePayloads(5, 1))
 		s.expectIdle()
 	})
 }
 
-func TestAnnounce_LossIsRepaired(t *testing.T) {
+func TestAnnounce_UnannouncedFramesAreRecovered(t *testing.T) {
 	t.Run("by the next announcement", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			s := fx.subscribe(orders, Oldest())
-			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
-			fx.publishMany(orders, 3, 1)
-			expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
+			s := fx.subscribe(ordersStream, Oldest())
+			fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 0, 3) })
+			fx.publishDurables(ordersStream, 3, 1)
+			expectPayloads(t, s.readDurables(4), durablePayloads(0, 4))
 		})
 	})
 	t.Run("by the periodic check", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			s := fx.subscribe(orders, Oldest())
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
-			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
+			fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 0, 3) })
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
+			expectPayloads(t, s.readDurables(3), durablePayloads(0, 3))
 			require.LessOrEqual(t, time.Since(startedAt), 30*time.Second)
 		})
 	})
 	t.Run("when the bus asks the hub to reread its streams", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			s := fx.subscribe(orders, Oldest())
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
-			fx.withoutAnnouncements(func() { fx.publishMany(orders, 0, 3) })
-			fx.bus.resync()
+			fx.withoutAnnouncements(func() { fx.publishDurables(ordersStream, 0, 3) })
+			fx.bus.requestRefresh()
 			startedAt := time.Now()
-			expectPayloads(t, s.readFrames(3), durablePayloads(0, 3))
+			expectPayloads(t, s.readDurables(3), durablePayloads(0, 3))
 			require.Zero(t, time.Since(startedAt))
 		})
 	})
@@ -100,14 +100,14 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 	var log testenv.Logs
 	cfg := Config{Logger: log.Logger()}
 	withHub(t, cfg, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 5)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 5)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		head := fx.store.head(orders)
+		head := fx.store.head(ordersStream)
 		streamEpoch := head.Epoch ^ fx.store.origin
 		announcement := func(kind backlog.AnnouncementKind, streamEpoch, origin, sequence uint64) backlog.Announcement {
 			return backlog.Announcement{
-				Kind: kind, Stream: orders, StreamEpoch: streamEpoch, Origin: origin, RowID: fmt.Sprint("row", sequence),
+				Kind: kind, Stream: ordersStream, StreamEpoch: streamEpoch, Origin: origin, RowID: fmt.Sprint("row", sequence),
 				Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ origin, Sequence: sequence}, Payload: []byte("forged")},
 			}
 		}
@@ -131,12 +131,12 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 			announcement(0, streamEpoch, origin, 6),    // unset kind
 			announcement(77, streamEpoch+1, origin, 6), // unknown kind
 		} {
-			fx.bus.forge(a)
+			fx.bus.injectAnnouncement(a)
 			synctest.Wait()
 			s.expectIdle()
 		}
-		fx.publishMany(orders, 5, 2)
-		expectPayloads(t, s.readFrames(7), durablePayloads(0, 7))
+		fx.publishDurables(ordersStream, 5, 2)
+		expectPayloads(t, s.readDurables(7), durablePayloads(0, 7))
 		s.expectIdle()
 		for _, want := range []string{"channel dropped row6", "channel dropped row7", fmt.Sprint("channel dropped row", uint64(backlog.MaxPositionValue))} {
 			require.Contains(t, log.String(), want)
@@ -149,56 +149,56 @@ func TestAnnounce_InvalidAnnouncementsDeliverNothing(t *testing.T) {
 // frames are published during every read.
 func TestAnnounce_BusyStreamReturnsToFastPath(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		var mu sync.Mutex
-		next := 0
+		publishedCount := 0
 		publish := func(string) {
 			mu.Lock()
 			defer mu.Unlock()
-			fx.publishMany(orders, next, 10)
-			next += 10
+			fx.publishDurables(ordersStream, publishedCount, 10)
+			publishedCount += 10
 		}
 		fx.store.setBeforeRead(publish)
 		fx.store.afterRead = publish
 		loadsBefore := fx.store.loadCount()
-		fx.bus.setFilter(func() int { return 0 }) // drop all announcements
+		fx.bus.setCopiesToDeliver(func() int { return 0 }) // drop all announcements
 		publish("")
-		fx.bus.setFilter(nil)
+		fx.bus.setCopiesToDeliver(nil)
 		for range 100 {
 			publish("")
 			synctest.Wait()
 		}
-		expectPayloads(t, s.readFrames(next), durablePayloads(0, next))
+		expectPayloads(t, s.readDurables(publishedCount), durablePayloads(0, publishedCount))
 		require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, 2, "too many store reads")
 	})
 }
 
 func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
 	for _, hasEphemerals := range []bool{false, true} {
-		for _, remaining := range []int{0, 2} {
-			t.Run(fmt.Sprintf("ephemeral=%t/remaining=%d", hasEphemerals, remaining), func(t *testing.T) {
+		for _, remainingRows := range []int{0, 2} {
+			t.Run(fmt.Sprintf("ephemeral=%t/remaining=%d", hasEphemerals, remainingRows), func(t *testing.T) {
 				withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-					fx.publishMany(orders, 0, 5)
+					fx.publishDurables(ordersStream, 0, 5)
 					if hasEphemerals {
-						fx.publishEphemerals(orders, 0, 1)
+						fx.publishEphemerals(ordersStream, 0, 1)
 					}
-					s := fx.subscribe(orders, Oldest())
+					s := fx.subscribe(ordersStream, Oldest())
 					s.expectCaughtUp()
-					fx.bus.hold()
+					fx.bus.pause()
 					for i := range 4 {
-						fx.bus.publishByReference(orders, fmt.Sprint(5+i))
+						fx.bus.publishByReference(ordersStream, fmt.Sprint(5+i))
 					}
-					fx.store.trim(orders, remaining)
+					fx.store.trim(ordersStream, remainingRows)
 					loads, pages := fx.store.loadCount(), fx.store.pageCount()
-					fx.bus.release(false) // deliver in the original order
+					fx.bus.resume()
 					g := s.expectGap(GapTrimmed)
-					require.Equal(t, uint64(9-remaining), g.ResumeAfter.Sequence)
-					require.Equal(t, uint64(10-remaining), g.Oldest)
+					require.Equal(t, uint64(9-remainingRows), g.ResumeAfter.Sequence)
+					require.Equal(t, uint64(10-remainingRows), g.Oldest)
 					s.expectCaughtUp()
-					fx.publishMany(orders, 9, 1)
-					want := append(durablePayloads(0, 5), durablePayloads(9-remaining, remaining+1)...)
-					expectPayloads(t, s.readFrames(len(want)), want)
+					fx.publishDurables(ordersStream, 9, 1)
+					want := append(durablePayloads(0, 5), durablePayloads(9-remainingRows, remainingRows+1)...)
+					expectPayloads(t, s.readDurables(len(want)), want)
 					s.expectIdle()
 					require.LessOrEqual(t, fx.store.loadCount()-loads+fx.store.pageCount()-pages, 6, "too many store reads")
 				})
@@ -210,11 +210,11 @@ func TestAnnounce_PointerToTrimmedRow(t *testing.T) {
 func TestStream_LostCommits(t *testing.T) {
 	t.Run("subscriber is ahead of the store", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 7)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 7)
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			fx.bus.disconnect()
-			fx.store.loseCommits(orders, 2)
+			fx.store.loseCommits(ordersStream, 2)
 			fx.bus.listen()
 			g := s.expectGap(GapAhead)
 			require.Equal(t, uint64(7), g.Requested.Sequence)
@@ -222,19 +222,19 @@ func TestStream_LostCommits(t *testing.T) {
 			require.Zero(t, g.ResumeAfter.Sequence)
 			require.Equal(t, uint64(1), g.Oldest)
 			s.expectCaughtUp()
-			fx.publishMany(orders, 5, 1)
-			expectPayloads(t, s.readFrames(13)[7:], durablePayloads(0, 6))
+			fx.publishDurables(ordersStream, 5, 1)
+			expectPayloads(t, s.readDurables(13)[7:], durablePayloads(0, 6))
 		})
 	})
 	t.Run("sequences reused", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 7)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 7)
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
-			slowSub := fx.subscribe(orders, Oldest())
+			slowSub := fx.subscribe(ordersStream, Oldest())
 			fx.bus.disconnect()
-			fx.store.loseCommits(orders, 2)
-			fx.publishMany(orders, 100, 5)
+			fx.store.loseCommits(ordersStream, 2)
+			fx.publishDurables(ordersStream, 100, 5)
 			fx.bus.listen()
 			s.expectGap(GapEpochChanged)
 			s.expectCaughtUp()
@@ -249,41 +249,41 @@ func TestStream_LostCommits(t *testing.T) {
 	})
 	t.Run("a restart loses nothing", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 3)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 3)
+			s := fx.subscribe(ordersStream, Oldest())
 			fx.bus.disconnect()
 			fx.store.restart()
 			fx.bus.listen()
-			fx.publishMany(orders, 3, 3)
-			expectPayloads(t, s.readFrames(6), durablePayloads(0, 6))
-			resumedSub := fx.subscribe(orders, After(backlog.Position{}))
-			expectPayloads(t, resumedSub.readFrames(6), durablePayloads(0, 6))
+			fx.publishDurables(ordersStream, 3, 3)
+			expectPayloads(t, s.readDurables(6), durablePayloads(0, 6))
+			resumedSub := fx.subscribe(ordersStream, After(backlog.Position{}))
+			expectPayloads(t, resumedSub.readDurables(6), durablePayloads(0, 6))
 		})
 	})
 	t.Run("entire stream lost", func(t *testing.T) {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 3)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 3)
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			fx.bus.disconnect()
-			fx.store.remove(orders)
+			fx.store.remove(ordersStream)
 			fx.bus.listen()
 			g := s.expectGap(GapEpochChanged)
 			require.Zero(t, g.ResumeAfter)
 			require.Equal(t, uint64(1), g.Oldest)
 			s.expectCaughtUp()
-			fx.publishMany(orders, 10, 2)
-			expectPayloads(t, s.readFrames(5)[3:], durablePayloads(10, 2))
+			fx.publishDurables(ordersStream, 10, 2)
+			expectPayloads(t, s.readDurables(5)[3:], durablePayloads(10, 2))
 		})
 	})
 }
 
 func TestStream_CloseAndReopen(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
-		fx.publishMany(orders, 0, 5)
-		last := fx.bus.close(orders)
-		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
+		s := fx.subscribe(ordersStream, Oldest())
+		fx.publishDurables(ordersStream, 0, 5)
+		last := fx.bus.close(ordersStream)
+		expectPayloads(t, s.readDurables(5), durablePayloads(0, 5))
 		s.expectCaughtUpThenClosed(last)
 
 		// While the stream is closed, resuming from a position yields the remaining
@@ -296,7 +296,7 @@ func TestStream_CloseAndReopen(t *testing.T) {
 				time.Sleep(11 * time.Second) // longer than the default Config.Linger
 				require.Zero(t, fx.hub.Stats().Streams)
 			}
-			newSub := fx.subscribe(orders, After(middlePosition))
+			newSub := fx.subscribe(ordersStream, After(middlePosition))
 			got := newSub.subscribed
 			require.True(t, got.Resumed)
 			require.Equal(t, last, got.Head)
@@ -305,21 +305,21 @@ func TestStream_CloseAndReopen(t *testing.T) {
 			expectPayloads(t, newSub.durable, durablePayloads(3, 2))
 			newSub.sub.Close()
 		}
-		waitingSub := fx.subscribe(orders, Oldest())
+		waitingSub := fx.subscribe(ordersStream, Oldest())
 		got := waitingSub.subscribed
 		require.Equal(t, last, got.Head)
 		require.Zero(t, got.ResumeAfter)
 		require.Equal(t, uint64(6), got.Oldest)
-		subFromZero := fx.subscribe(orders, After(backlog.Position{}))
+		subFromZero := fx.subscribe(ordersStream, After(backlog.Position{}))
 		require.Zero(t, subFromZero.expectGap(GapEpochChanged).ResumeAfter)
 		subFromZero.expectCaughtUp()
 
-		fx.publishMany(orders, 100, 3)
-		expectPayloads(t, waitingSub.readFrames(3), durablePayloads(100, 3))
-		expectPayloads(t, subFromZero.readFrames(3), durablePayloads(100, 3))
-		lateSub := fx.subscribe(orders, After(middlePosition))
+		fx.publishDurables(ordersStream, 100, 3)
+		expectPayloads(t, waitingSub.readDurables(3), durablePayloads(100, 3))
+		expectPayloads(t, subFromZero.readDurables(3), durablePayloads(100, 3))
+		lateSub := fx.subscribe(ordersStream, After(middlePosition))
 		lateSub.expectGap(GapEpochChanged)
-		expectPayloads(t, lateSub.readFrames(3), durablePayloads(100, 3))
+		expectPayloads(t, lateSub.readDurables(3), durablePayloads(100, 3))
 	})
 }
 
@@ -330,17 +330,21 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 		// The shuffled case is repeated to cover several random orders.
 		for _, order := range []string{"in order", "shuffled", "shuffled", "shuffled"} {
 			withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-				s := fx.subscribe(orders, Oldest())
+				s := fx.subscribe(ordersStream, Oldest())
 				s.expectCaughtUp()
-				fx.bus.hold()
-				fx.bus.publish(orders, "0")
-				fx.bus.publishByReference(orders, "1")
-				fx.bus.publishByReference(orders, "2")
-				last := fx.bus.close(orders)
+				fx.bus.pause()
+				fx.bus.publish(ordersStream, "0")
+				fx.bus.publishByReference(ordersStream, "1")
+				fx.bus.publishByReference(ordersStream, "2")
+				last := fx.bus.close(ordersStream)
 				if reopened {
-					fx.publishMany(orders, 100, 2)
+					fx.publishDurables(ordersStream, 100, 2)
 				}
-				fx.bus.release(order == "shuffled")
+				if order == "shuffled" {
+					fx.bus.resumeShuffled()
+				} else {
+					fx.bus.resume()
+				}
 				s.readUntil("the first epoch's frames", func() bool { return len(s.durable) == 3 })
 				expectPayloads(t, s.durable, durablePayloads(0, 3))
 				switch n := s.nextNotice().(type) {
@@ -350,7 +354,7 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 					require.True(t, reopened)
 					require.Equal(t, GapEpochChanged, n.Reason)
 					require.Equal(t, last, n.Requested)
-					expectPayloads(t, s.readFrames(5)[3:], durablePayloads(100, 2))
+					expectPayloads(t, s.readDurables(5)[3:], durablePayloads(100, 2))
 				default:
 					t.Errorf("unexpected notice %+v", n)
 				}
@@ -364,36 +368,36 @@ func TestStream_CloseFollowsUnreadFrames(t *testing.T) {
 func TestStream_ReopenedWhileDisconnected(t *testing.T) {
 	for _, atHead := range []bool{true, false} {
 		withHub(t, Config{TailFrames: 8, PageFrames: 5}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 20)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 20)
+			s := fx.subscribe(ordersStream, Oldest())
 			if atHead {
 				s.expectCaughtUp()
 			}
 			fx.bus.disconnect()
-			fx.publishMany(orders, 20, 30)
-			last := fx.bus.close(orders)
-			fx.publishMany(orders, 100, 20)
+			fx.publishDurables(ordersStream, 20, 30)
+			last := fx.bus.close(ordersStream)
+			fx.publishDurables(ordersStream, 100, 20)
 			fx.bus.listen()
-			expectPayloads(t, s.readFrames(50), durablePayloads(0, 50))
+			expectPayloads(t, s.readDurables(50), durablePayloads(0, 50))
 			g, ok := s.readUntilGap()
 			require.True(t, ok)
 			require.Equal(t, GapEpochChanged, g.Reason)
 			require.Equal(t, last, g.Requested)
 			require.Zero(t, g.ResumeAfter.Sequence)
-			expectPayloads(t, s.readFrames(70)[50:], durablePayloads(100, 20))
+			expectPayloads(t, s.readDurables(70)[50:], durablePayloads(100, 20))
 		})
 	}
 }
 
 func TestStream_RecreatedWhileDisconnected(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 5)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 5)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.publishMany(orders, 5, 5)
-		fx.store.remove(orders)
-		fx.publishMany(orders, 100, 2)
+		fx.publishDurables(ordersStream, 5, 5)
+		fx.store.remove(ordersStream)
+		fx.publishDurables(ordersStream, 100, 2)
 		fx.bus.listen()
 		s.expectGap(GapEpochChanged)
 		s.expectCaughtUp()
@@ -403,27 +407,27 @@ func TestStream_RecreatedWhileDisconnected(t *testing.T) {
 
 func TestStream_ClosedWhileDisconnected(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.bus.close(orders)
-		fx.publishMany(orders, 10, 3)
-		last := fx.bus.close(orders)
+		fx.bus.close(ordersStream)
+		fx.publishDurables(ordersStream, 10, 3)
+		last := fx.bus.close(ordersStream)
 		fx.bus.listen()
 		s.expectGap(GapEpochChanged)
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable[3:], durablePayloads(10, 3))
 		require.Equal(t, last, s.expectClosed())
-		waitingSub := fx.subscribe(orders, Oldest())
+		waitingSub := fx.subscribe(ordersStream, Oldest())
 		waitingSub.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.publishMany(orders, 20, 2)
-		fx.bus.close(orders)
+		fx.publishDurables(ordersStream, 20, 2)
+		fx.bus.close(ordersStream)
 		fx.bus.listen()
 		// The stream reopened only once while the bus was disconnected, so the waiting
-		// subscription has not missed an epoch and receives no Gap.
-		expectPayloads(t, waitingSub.readFrames(2), durablePayloads(20, 2))
+		// subscription can still read every frame and receives no Gap.
+		expectPayloads(t, waitingSub.readDurables(2), durablePayloads(20, 2))
 		waitingSub.expectClosed()
 	})
 }
@@ -432,49 +436,49 @@ func TestStream_ClosedWhileDisconnected(t *testing.T) {
 // two tests, a whole epoch passes while the bus is disconnected.
 func TestStream_MissedEpochYieldsGap(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.publishMany(orders, 0, 3)
-		fx.bus.close(orders)
-		fx.publishMany(orders, 100, 2)
+		fx.publishDurables(ordersStream, 0, 3)
+		fx.bus.close(ordersStream)
+		fx.publishDurables(ordersStream, 100, 2)
 		fx.bus.listen()
 		g := s.expectGap(GapEpochChanged)
 		require.Zero(t, g.Requested)
 		require.Zero(t, g.ResumeAfter.Sequence)
-		require.Equal(t, fx.store.head(orders), g.Head)
+		require.Equal(t, fx.store.head(ordersStream), g.Head)
 		s.expectCaughtUp()
-		expectPayloads(t, s.readFrames(2), durablePayloads(100, 2))
+		expectPayloads(t, s.readDurables(2), durablePayloads(100, 2))
 	})
 }
 
 func TestStream_MissedEpochThenClosedAgain(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.publishMany(orders, 0, 3)
-		fx.bus.close(orders)
-		fx.publishMany(orders, 100, 2)
-		fx.bus.close(orders)
+		fx.publishDurables(ordersStream, 0, 3)
+		fx.bus.close(ordersStream)
+		fx.publishDurables(ordersStream, 100, 2)
+		fx.bus.close(ordersStream)
 		fx.bus.listen()
 		s.expectGap(GapEpochChanged)
 		s.expectCaughtUp()
-		expectPayloads(t, s.readFrames(2), durablePayloads(100, 2))
+		expectPayloads(t, s.readDurables(2), durablePayloads(100, 2))
 		s.expectClosed()
 	})
 }
 
-func TestStream_RecoversEpochAnnouncedLate(t *testing.T) {
+func TestStream_DeliversOldFramesAnnouncedAfterReopen(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		fx.bus.hold()
-		fx.publishMany(orders, 0, 30)
-		last := fx.bus.close(orders)
-		fx.publishMany(orders, 100, 2)
-		fx.bus.release(false) // deliver in the original order
-		expectPayloads(t, s.readFrames(30), durablePayloads(0, 30))
+		fx.bus.pause()
+		fx.publishDurables(ordersStream, 0, 30)
+		last := fx.bus.close(ordersStream)
+		fx.publishDurables(ordersStream, 100, 2)
+		fx.bus.resume()
+		expectPayloads(t, s.readDurables(30), durablePayloads(0, 30))
 		require.Equal(t, last, s.expectClosed())
 	})
 }
@@ -483,36 +487,36 @@ func TestStream_RecoversEpochAnnouncedLate(t *testing.T) {
 // must not make the hub treat the stream as open again.
 func TestStream_CloseDuringRead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 5)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 5)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
 		fx.store.afterRead = func(string) {
 			fx.store.afterRead = nil
-			fx.bus.close(orders)
+			fx.bus.close(ordersStream)
 		}
-		fx.bus.resync()
+		fx.bus.requestRefresh()
 		s.expectClosed()
 		synctest.Wait()
-		waitingSub := fx.subscribe(orders, Oldest())
+		waitingSub := fx.subscribe(ordersStream, Oldest())
 		waitingSub.expectCaughtUp()
 		waitingSub.expectIdle()
-		fx.publishMany(orders, 100, 2)
-		expectPayloads(t, waitingSub.readFrames(2), durablePayloads(100, 2))
+		fx.publishDurables(ordersStream, 100, 2)
+		expectPayloads(t, waitingSub.readDurables(2), durablePayloads(100, 2))
 	})
 }
 
 func TestStream_DeletedWhileSubscriptionWaits(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 3)
-		fx.bus.close(orders)
-		s := fx.subscribe(orders, Oldest())
+		fx.publishDurables(ordersStream, 0, 3)
+		fx.bus.close(ordersStream)
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		fx.store.remove(orders)
+		fx.store.remove(ordersStream)
 		time.Sleep(31 * time.Second) // longer than the default Config.ResyncInterval
 		synctest.Wait()
-		fx.publishMany(orders, 10, 2)
-		expectPayloads(t, s.readFrames(2), durablePayloads(10, 2))
-		newSub := fx.subscribe(orders, After(backlog.Position{}))
+		fx.publishDurables(ordersStream, 10, 2)
+		expectPayloads(t, s.readDurables(2), durablePayloads(10, 2))
+		newSub := fx.subscribe(ordersStream, After(backlog.Position{}))
 		require.True(t, newSub.subscribed.Resumed, "resuming from the zero position must succeed in a recreated stream")
 	})
 }
@@ -521,29 +525,29 @@ func TestStream_DeletedWhileSubscriptionWaits(t *testing.T) {
 // in-memory buffer of recent frames. All of them must still be delivered.
 func TestStream_FirstBurstExceedsTail(t *testing.T) {
 	withHub(t, Config{TailFrames: 10}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
-		fx.bus.hold()
-		fx.publishMany(orders, 0, 200)
-		fx.bus.release(false) // deliver in the original order
-		expectPayloads(t, s.readFrames(200), durablePayloads(0, 200))
+		fx.bus.pause()
+		fx.publishDurables(ordersStream, 0, 200)
+		fx.bus.resume()
+		expectPayloads(t, s.readDurables(200), durablePayloads(0, 200))
 	})
 }
 
 func TestStream_RepeatedReopening(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		for i := range 50 {
 			s.expectCaughtUp()
 			for j := range 3 {
-				fx.bus.publish(orders, fmt.Sprint(i*3+j))
+				fx.bus.publish(ordersStream, fmt.Sprint(i*3+j))
 			}
-			fx.bus.close(orders)
-			expectPayloads(t, s.readFrames(3), durablePayloads(i*3, 3))
+			fx.bus.close(ordersStream)
+			expectPayloads(t, s.readDurables(3), durablePayloads(i*3, 3))
 			s.expectClosed()
 			s.sub.Close()
-			s = fx.subscribe(orders, Oldest())
+			s = fx.subscribe(ordersStream, Oldest())
 		}
-		require.Equal(t, 1, fx.hub.Subscribers(orders))
+		require.Equal(t, 1, fx.hub.Subscribers(ordersStream))
 	})
 }

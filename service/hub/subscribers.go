@@ -20,8 +20,8 @@ func (w *waitList) add(s *Subscription) {
 // remove deletes s, which must be in w.
 func (w *waitList) remove(s *Subscription) {
 	last := len(w.list) - 1
-	moved := w.list[last]
-	w.list[s.waitIndex], moved.waitIndex = moved, s.waitIndex
+	lastSub := w.list[last]
+	w.list[s.waitIndex], lastSub.waitIndex = lastSub, s.waitIndex
 	w.list[last] = nil
 	w.list = w.list[:last]
 	s.waitList = nil
@@ -44,8 +44,8 @@ type wakeHooks struct {
 }
 
 func (h *wakeHooks) add(s *Subscription) {
-	if s.hook != nil {
-		h.list = append(h.list, s.hook)
+	if s.wakeHook != nil {
+		h.list = append(h.list, s.wakeHook)
 	}
 }
 
@@ -64,9 +64,9 @@ func (h *wakeHooks) call() {
 // delivered yet. The set is guarded by stream.mu.
 type pausedSet struct {
 	waitList
-	// Every subscription in the set has delivered or skipped all ephemeral frames with IDs
-	// up to minEphemeralID. When such a frame is evicted, wakeSlowSubscribersLocked
-	// therefore need not scan the set.
+	// Every subscription in the set has delivered or skipped all ephemeral frames with IDs up
+	// to minEphemeralID. wakeSlowSubscribersLocked skips its scan of the set if only those
+	// frames have been evicted.
 	minEphemeralID uint64
 }
 
@@ -132,8 +132,8 @@ func (set *subscriberSet) remove(s *Subscription) {
 		return
 	}
 	last := len(set.list) - 1
-	moved := set.list[last]
-	set.list[s.subscriberIndex-1], moved.subscriberIndex = moved, s.subscriberIndex
+	lastSub := set.list[last]
+	set.list[s.subscriberIndex-1], lastSub.subscriberIndex = lastSub, s.subscriberIndex
 	set.list[last] = nil
 	set.list = set.list[:last]
 	s.subscriberIndex = 0

@@ -23,17 +23,17 @@ func TestMaxLag_ReportsSlowestSubscription(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
 		fx.expectLag(name, 0, "unknown stream")
-		fx.publishMany(name, 0, 10)
+		fx.publishDurables(name, 0, 10)
 		fx.expectLag(name, 0, "a stream without subscriptions")
 		slowSub := fx.subscribe(name, Oldest())
 		fx.expectLag(name, 10, "nothing read yet")
 		fastSub := fx.subscribe(name, Live())
 		fastSub.expectCaughtUp()
-		slowSub.readFrames(10)
+		slowSub.readDurables(10)
 		slowSub.expectCaughtUp()
 		fx.expectLag(name, 0, "both caught up")
-		fx.publishMany(name, 10, 5)
-		fastSub.readFrames(5)
+		fx.publishDurables(name, 10, 5)
+		fastSub.readDurables(5)
 		fx.expectLag(name, 5, "only the fast subscription is caught up")
 		fx.bus.publishEphemeral(name, "e")
 		fx.expectLag(name, 5, "ephemeral frames do not count")
@@ -50,18 +50,18 @@ func TestMaxLag_IncludesUnannouncedFrames(t *testing.T) {
 		name := backlog.StreamName{Channel: "c"}
 		sub := fx.subscribe(name, Live())
 		sub.expectCaughtUp()
-		fx.bus.hold()
+		fx.bus.pause()
 		fx.bus.publish(name, "0")
 		fx.expectLag(name, 1, "the first frame is not announced")
-		fx.bus.release(false /* shuffled */)
-		sub.readFrames(1)
+		fx.bus.resume()
+		sub.readDurables(1)
 		fx.expectLag(name, 0, "after the announcement")
-		fx.bus.hold()
+		fx.bus.pause()
 		fx.bus.publish(name, "1")
 		fx.bus.publish(name, "2")
 		fx.expectLag(name, 2, "two unannounced frames")
-		fx.bus.release(false /* shuffled */)
-		sub.readFrames(3)
+		fx.bus.resume()
+		sub.readDurables(3)
 		fx.expectLag(name, 0, "after the announcements")
 	})
 }
@@ -70,13 +70,13 @@ func TestMaxLag_ExcludesGaps(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
 		start := After(fx.bus.publish(name, "0"))
-		fx.publishMany(name, 1, 9)
+		fx.publishDurables(name, 1, 9)
 		fx.store.trim(name, 3)
 		sub := fx.subscribe(name, start)
 		fx.expectLag(name, 3, "before the Gap")
 		sub.expectGap(GapTrimmed)
 		fx.expectLag(name, 3, "after the Gap")
-		sub.readFrames(3)
+		sub.readDurables(3)
 		sub.expectCaughtUp()
 		fx.expectLag(name, 0, "caught up")
 	})
@@ -85,19 +85,19 @@ func TestMaxLag_ExcludesGaps(t *testing.T) {
 func TestMaxLag_AcrossClose(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
-		fx.publishMany(name, 0, 4)
+		fx.publishDurables(name, 0, 4)
 		slowSub := fx.subscribe(name, Oldest())
 		fx.bus.close(name)
 		fx.expectLag(name, 4, "frames before the close")
-		newEpochSub := fx.subscribe(name, Live())
-		newEpochSub.expectCaughtUp()
-		fx.publishMany(name, 4, 3)
-		fx.expectLag(name, 4, "the closed epoch's subscription is slowest")
-		slowSub.readFrames(4)
+		reopenedStreamSub := fx.subscribe(name, Live())
+		reopenedStreamSub.expectCaughtUp()
+		fx.publishDurables(name, 4, 3)
+		fx.expectLag(name, 4, "the subscription from before the close is slowest")
+		slowSub.readDurables(4)
 		slowSub.expectCaughtUp()
 		slowSub.expectClosed()
-		fx.expectLag(name, 3, "the new epoch's subscription is slowest")
-		newEpochSub.readFrames(3)
+		fx.expectLag(name, 3, "the subscription to the reopened stream is slowest")
+		reopenedStreamSub.readDurables(3)
 		fx.expectLag(name, 0, "caught up")
 	})
 }
@@ -108,25 +108,25 @@ func TestMaxLag_AcrossClose(t *testing.T) {
 func TestMaxLag_AcrossLostCommits(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
-		fx.publishMany(name, 0, 4)
+		fx.publishDurables(name, 0, 4)
 		sub, otherSub := fx.subscribe(name, Oldest()), fx.subscribe(name, Oldest())
-		otherSub.readFrames(4)
+		otherSub.readDurables(4)
 		otherSub.expectCaughtUp()
 		fx.bus.disconnect()
 		fx.store.loseCommits(name, 2)
 		fx.store.restart()
 		// Publish before the bus reconnects. Otherwise the hub would find the stream's
 		// head below sequence 4 and report GapAhead instead of GapEpochChanged.
-		fx.publishMany(name, 10, 3)
+		fx.publishDurables(name, 10, 3)
 		fx.bus.listen()
 		gap := otherSub.expectGap(GapEpochChanged)
 		framesAfterGap := fx.store.head(name).Sequence - gap.ResumeAfter.Sequence
 		fx.expectLag(name, 4+framesAfterGap, "nothing read yet")
-		sub.readFrames(4)
+		sub.readDurables(4)
 		sub.expectCaughtUp()
 		sub.expectGap(GapEpochChanged)
-		sub.readFrames(4 + int(framesAfterGap))
-		otherSub.readFrames(4 + int(framesAfterGap))
+		sub.readDurables(4 + int(framesAfterGap))
+		otherSub.readDurables(4 + int(framesAfterGap))
 		fx.expectLag(name, 0, "both caught up")
 	})
 }
@@ -143,7 +143,7 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 				case operation == 0 || len(subs) == 0:
 					subs = append(subs, fx.subscribe(name, Oldest()))
 				case operation == 1:
-					fx.publishMany(name, published, 3)
+					fx.publishDurables(name, published, 3)
 					published += 3
 				case operation == 2:
 					i := random.IntN(len(subs))
@@ -175,21 +175,21 @@ func TestMaxLag_RandomOperations(t *testing.T) {
 
 func TestWake_OnlyWaitingSubscriptions(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		atHeadSub := fx.subscribe(orders, Live())
-		behindSub := fx.subscribe(orders, Live())
+		atHeadSub := fx.subscribe(ordersStream, Live())
+		laggingSub := fx.subscribe(ordersStream, Live())
 		wakes := map[string]int{}
 		atHeadSub.sub.SetWake(func() { wakes["atHead"]++ })
-		behindSub.sub.SetWake(func() { wakes["behind"]++ })
+		laggingSub.sub.SetWake(func() { wakes["behind"]++ })
 		_, ok, _ := atHeadSub.sub.TryNext(1)
 		require.True(t, ok)
 		atHeadSub.expectIdle()
-		fx.bus.hold()
-		fx.publishMany(orders, 0, 10)
-		fx.bus.release(false /* shuffled */)
+		fx.bus.pause()
+		fx.publishDurables(ordersStream, 0, 10)
+		fx.bus.resume()
 		synctest.Wait()
 		require.Equal(t, 1, wakes["atHead"])
 		require.Zero(t, wakes["behind"])
-		fx.publishMany(orders, 10, 10)
+		fx.publishDurables(ordersStream, 10, 10)
 		synctest.Wait()
 		require.Equal(t, 1, wakes["atHead"])
 	})
@@ -203,16 +203,16 @@ func BenchmarkMaxLag(b *testing.B) {
 	for _, caughtUp := range []bool{true, false} {
 		b.Run(fmt.Sprintf("caughtUp=%t", caughtUp), func(b *testing.B) {
 			fx := newFixture(b, Config{})
-			fx.bus.publish(orders, "first")
+			fx.bus.publish(ordersStream, "first")
 			for range subscribers {
-				drain(b, fx.subscribe(orders, Live()).sub)
+				drain(b, fx.subscribe(ordersStream, Live()).sub)
 			}
 			want := uint64(0)
 			if !caughtUp {
-				fx.bus.publish(orders, "second")
+				fx.bus.publish(ordersStream, "second")
 				want = 1
 			}
-			state := fx.store.stateLocked(orders)
+			state := fx.store.stateLocked(ordersStream)
 			chunks := 0
 			b.ResetTimer()
 			for range b.N {

@@ -24,7 +24,7 @@ var ErrSlowSubscriber = errors.New("slow subscriber: unread ephemeral frames wer
 // Only one goroutine at a time may call TryNext, TryNotice or Next. The other methods are
 // safe for concurrent use.
 type Subscription struct {
-	// Fields used by every read come first, so that they occupy as few CPU cache lines as
+	// The fields used by every read come first, so that they occupy as few CPU cache lines as
 	// possible. Each extra line costs one cache miss per subscriber per frame.
 
 	hub    *Hub
@@ -64,7 +64,7 @@ type Subscription struct {
 	page *page
 	// err is the terminal error returned by all further reads.
 	err       error
-	hook      func()
+	wakeHook  func()
 	waitList  *waitList
 	waitIndex int32
 	// subscriberIndex is the 1-based index in stream.subscribers, or 0 if absent.
@@ -75,10 +75,9 @@ type Subscription struct {
 
 	// wakeup is created by the first call to Next.
 	wakeup chan struct{}
-	// startSequence is the stream's head sequence when the subscription started. It is
-	// reset to 0 when the subscription moves to another tail. An ephemeral frame that was
-	// published before the durable frame with this sequence predates the subscription and
-	// is skipped.
+	// startSequence is the stream's head sequence when the subscription started. It is reset
+	// to 0 when the subscription moves to another tail. The subscription skips ephemeral
+	// frames that precede this sequence, because they were published before it started.
 	startSequence uint64
 	// extraMembers is the number of subscriptions merged into this one by Join.
 	extraMembers int
@@ -98,14 +97,14 @@ func (s *Subscription) Position() backlog.Position {
 // SetWake sets the hook that signals when to call TryNext again. Call it before the
 // first TryNext, and do not combine it with Next, which installs its own hook.
 //
-// The hook is armed when TryNext returns false or returns a delivery with AtEnd set. The
-// hook is then called once, when another delivery may be available. Calls may be spurious
-// and may race with Close. The hook runs on an arbitrary goroutine with no hub lock held,
-// and must not block.
+// The hook is armed (enabled for one call) when TryNext returns false or returns a delivery
+// with AtEnd set. It is then called as soon as another delivery may be available. Calls may
+// be spurious and may race with Close. The hook runs on an arbitrary goroutine with no hub
+// lock held, and must not block.
 func (s *Subscription) SetWake(hook func()) {
 	s.stream.mu.Lock()
 	defer s.stream.mu.Unlock()
-	s.hook = hook
+	s.wakeHook = hook
 }
 
 // TryNext returns the next delivery without blocking and advances the cursor. A delivery
@@ -169,12 +168,13 @@ func (s *Subscription) ensureWakeupChannel() chan struct{} {
 	defer s.stream.mu.Unlock()
 	if s.wakeup == nil {
 		wakeup := make(chan struct{}, 1)
-		s.wakeup, s.hook = wakeup, func() { signal(wakeup) }
+		s.wakeup, s.wakeHook = wakeup, func() { signal(wakeup) }
 	}
 	return s.wakeup
 }
 
-// Close ends the subscription, including all joined members. It is idempotent.
+// Close ends the subscription, including all subscriptions merged into it by
+// [Subscription.Join]. It is idempotent.
 func (s *Subscription) Close() {
 	if n := s.close(); n > 0 {
 		s.hub.release(s.stream, n)
@@ -266,7 +266,7 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 		s.caughtUp = true
 		return Delivery{Last: s.cursor, Notice: CaughtUp{Position: s.cursor}}, stepDelivered
 	case s.ephemeralID < t.ephemerals.lastID:
-		if d, result := s.interleaveLocked(maxBytes); result != stepContinue {
+		if d, result := s.deliverWithEphemeralsLocked(maxBytes); result != stepContinue {
 			return d, result
 		}
 	}
@@ -280,16 +280,16 @@ func (s *Subscription) stepLocked(maxBytes int) (Delivery, stepResult) {
 		s.page = s.hub.acquirePageLocked(s.stream, t, t.pageStart(s.cursor))
 		return Delivery{}, stepContinue
 	case s.cursor.Sequence < t.head.Sequence:
-		frames, last := t.framesAfter(s.cursor.Sequence, s.batchLimit(), maxBytes)
+		frames, last := t.framesAfter(s.cursor.Sequence, s.maxBatchSequence(), maxBytes)
 		return s.deliverFramesLocked(frames, last), stepDelivered
 	default:
 		return s.handleEndOfTailLocked()
 	}
 }
 
-// batchLimit returns the highest sequence that the next batch may include. A batch must
+// maxBatchSequence returns the highest sequence that the next batch may include. A batch must
 // end where a CaughtUp notice or an ephemeral item is due.
-func (s *Subscription) batchLimit() uint64 {
+func (s *Subscription) maxBatchSequence() uint64 {
 	limit := uint64(backlog.MaxPositionValue)
 	if !s.caughtUp {
 		limit = s.replayEnd
@@ -326,11 +326,12 @@ func (s *Subscription) deliverFromPageLocked(maxBytes int) (Delivery, stepResult
 		s.nextPageLocked()
 		return Delivery{}, stepContinue
 	}
-	// Prefetch only for subscriptions that are making progress.
+	// Prefetch only after the subscription has read more than half a page, so that a client
+	// that never reads causes no extra query.
 	if s.finishedPage || from > uint64(len(entries)/2) {
 		s.hub.prefetchLocked(p, entries[len(entries)-1].position)
 	}
-	frames, last := collectFrames(entries[from:], s.batchLimit(), maxBytes)
+	frames, last := collectFrames(entries[from:], s.maxBatchSequence(), maxBytes)
 	return s.deliverFramesLocked(frames, last), stepDelivered
 }
 
@@ -395,8 +396,9 @@ type pendingGap struct {
 	gap   Gap
 	tail  *tail
 	after backlog.Position
-	// needsEphemeralGap is true if a GapEphemeralMaybeMissed must be delivered first,
-	// because poll mode cannot deliver the stream's ephemeral frames.
+	// needsEphemeralGap is true if a GapEphemeralMaybeMissed must be delivered first, because
+	// a hub that only polls the store (Config.PollOnly) cannot deliver the stream's ephemeral
+	// frames.
 	needsEphemeralGap bool
 }
 
@@ -414,8 +416,8 @@ func (s *Subscription) queueDivergenceGapLocked() {
 	}}
 }
 
-// deliverGapLocked delivers the old tail's remaining ephemeral frames, then returns the
-// Gap and moves the cursor in one step.
+// deliverGapLocked returns the pending Gap and moves the cursor past the gap. If the Gap
+// leads to another tail, the current tail's remaining ephemeral frames are delivered first.
 func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 	pending := s.pendingGap
 	if pending.needsEphemeralGap {
@@ -423,7 +425,7 @@ func (s *Subscription) deliverGapLocked(maxBytes int) (Delivery, stepResult) {
 		return s.outageGapLocked(), stepDelivered
 	}
 	if pending.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID {
-		if d, result := s.interleaveLocked(maxBytes); result != stepContinue {
+		if d, result := s.deliverWithEphemeralsLocked(maxBytes); result != stepContinue {
 			return d, result
 		}
 	}
@@ -454,13 +456,13 @@ func (s *Subscription) placeLocked(target placement, isNew bool) {
 		s.pendingGap = &pendingGap{gap: *target.gap, tail: target.tail, after: target.after}
 	case target.tail != s.tail && s.ephemeralID < s.tail.ephemerals.lastID:
 		s.pendingGap = &pendingGap{tail: target.tail, after: target.after}
-	case isNew && s.stream.losesEphemeralsLocked():
+	case isNew && s.stream.hasUndeliverableEphemeralsLocked():
 		s.pendingGap = &pendingGap{tail: target.tail, after: target.after}
 	default:
 		s.enterTailLocked(target.tail, target.after)
 	}
 	if s.pendingGap != nil {
-		s.pendingGap.needsEphemeralGap = isNew && s.stream.losesEphemeralsLocked()
+		s.pendingGap.needsEphemeralGap = isNew && s.stream.hasUndeliverableEphemeralsLocked()
 	}
 }
 
@@ -508,10 +510,10 @@ func (s *Subscription) joinWaitListLocked(w *waitList) {
 	w.add(s)
 }
 
-// interleaveLocked delivers the ephemeral frames that are due, merged in order with the
-// tail's durable frames. If an outage marker is due first, it delivers a Gap instead. It
-// returns stepContinue if it has nothing to deliver.
-func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
+// deliverWithEphemeralsLocked delivers the ephemeral frames that are due, merged in order
+// with the tail's durable frames. If an outage marker is due first, it delivers a Gap
+// instead. It returns stepContinue if it has nothing to deliver.
+func (s *Subscription) deliverWithEphemeralsLocked(maxBytes int) (Delivery, stepResult) {
 	if s.missedEphemeralLocked() {
 		return s.failSlowSubscriberLocked()
 	}
@@ -547,8 +549,8 @@ func (s *Subscription) interleaveLocked(maxBytes int) (Delivery, stepResult) {
 	return s.deliverFramesLocked(c.collected(), position), stepDelivered
 }
 
-// missedEphemeralLocked reports whether an item that s still needed was evicted. It
-// skips evicted frames that predate s.
+// missedEphemeralLocked reports whether an item that s still needed was evicted. Frames
+// published before s started are not needed, so it advances s.ephemeralID past them.
 func (s *Subscription) missedEphemeralLocked() bool {
 	e := &s.tail.ephemerals
 	switch {
@@ -562,8 +564,9 @@ func (s *Subscription) missedEphemeralLocked() bool {
 	}
 }
 
-// pendingEphemeralsLocked returns the undelivered ephemeral items, after skipping
-// leading frames that predate s.
+// pendingEphemeralsLocked returns the undelivered ephemeral items, after advancing
+// s.ephemeralID past any frames at the front of the queue that were published before s
+// started.
 func (s *Subscription) pendingEphemeralsLocked() []ephemeralItem {
 	next := s.tail.ephemerals.after(s.ephemeralID)
 	for len(next) > 0 && next[0].entry != nil && next[0].predecessorSeq < s.startSequence {
@@ -605,7 +608,7 @@ func (s *Subscription) nextInWindowLocked(position backlog.Position) *entry {
 // outageGapLocked returns the Gap for an outage. It does not move the cursor.
 func (s *Subscription) outageGapLocked() Delivery {
 	t, state := s.tail, &s.stream.state
-	head, oldest := t.head, t.replayBase(state.Backlog, s.stream.notBeforeLocked())+1
+	head, oldest := t.head, t.replayBase(state.Backlog, s.stream.replayCutoffLocked())+1
 	if t.streamEpoch == 0 {
 		// The stream is closed or does not exist yet. Report its last head and an empty
 		// backlog, as the Subscribed notice does.
@@ -621,7 +624,7 @@ func (s *Subscription) outageGapLocked() Delivery {
 }
 
 func (s *Subscription) failSlowSubscriberLocked() (Delivery, stepResult) {
-	s.hub.counters.slow.Add(1)
+	s.hub.counters.slowSubscribers.Add(1)
 	s.err = ErrSlowSubscriber
 	s.pendingGap = nil
 	s.leavePageLocked()
@@ -665,8 +668,8 @@ func (c *frameCollector) collected() [][]byte {
 // cursor. The merged subscriptions are called members, and each still counts as a
 // subscriber of the stream.
 //
-// On success other is closed without a call to its wake hook. The caller must already
-// have forwarded all earlier deliveries of s.
+// On success other is closed without a call to its wake hook. Before calling Join, the
+// caller must have sent all earlier deliveries of s to its existing members.
 func (s *Subscription) Join(other *Subscription) bool {
 	if s == other || s.stream != other.stream {
 		return false
@@ -696,11 +699,12 @@ func (s *Subscription) canJoinLocked(other *Subscription) bool {
 		return true
 	default:
 		// The subscriptions started at different sequences. An ephemeral frame committed
-		// between the two starts must reach only the earlier subscription, so they can
-		// merge only if no such frame is queued or still on its way to the hub.
-		// Announcements arrive in commit order, so no such frame is on its way once the
-		// later start sequence has been announced. t.head cannot replace
-		// t.announcedSequence here, because reads from the store also advance t.head.
+		// between the two starts must reach only the earlier subscription, so they can merge
+		// only if no such frame is queued or still on its way to the hub.
+		//
+		// Announcements arrive in commit order. Once the later start sequence has been
+		// announced, all such frames have therefore arrived. Checking t.head would not prove
+		// this, because reads from the store also advance t.head.
 		return s.ephemeralID == t.ephemerals.lastID && t.announcedSequence >= max(s.startSequence, other.startSequence)
 	}
 }

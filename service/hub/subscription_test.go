@@ -59,12 +59,12 @@ func TestSubscription_PublishRacesWithSubscribe(t *testing.T) {
 
 func TestSubscription_CaughtUpAtInitialHead(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 100)
-		s := fx.subscribe(orders, Oldest())
-		fx.publishMany(orders, 100, 50)
+		fx.publishDurables(ordersStream, 0, 100)
+		s := fx.subscribe(ordersStream, Oldest())
+		fx.publishDurables(ordersStream, 100, 50)
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable, durablePayloads(0, 100))
-		expectPayloads(t, s.readFrames(150), durablePayloads(0, 150))
+		expectPayloads(t, s.readDurables(150), durablePayloads(0, 150))
 		s.expectIdle()
 	})
 }
@@ -72,17 +72,17 @@ func TestSubscription_CaughtUpAtInitialHead(t *testing.T) {
 func TestSubscription_PublishDuringReplay(t *testing.T) {
 	withHub(t, Config{TailFrames: 100, PageFrames: 64}, func(t *testing.T, fx *fixture) {
 		fx.store.backlogLimit = 10000
-		fx.publishMany(orders, 0, 2000)
-		s := fx.subscribe(orders, Oldest())
-		s.readFrames(100)
-		fx.publishMany(orders, 2000, 50)
+		fx.publishDurables(ordersStream, 0, 2000)
+		s := fx.subscribe(ordersStream, Oldest())
+		s.readDurables(100)
+		fx.publishDurables(ordersStream, 2000, 50)
 		for i := range 500 {
-			fx.bus.publish(orders, fmt.Sprint(2050+i))
-			s.readFrames(min(len(s.durable)+1, 2000))
+			fx.bus.publish(ordersStream, fmt.Sprint(2050+i))
+			s.readDurables(min(len(s.durable)+1, 2000))
 		}
 		s.expectCaughtUp()
 		expectPayloads(t, s.durable, durablePayloads(0, 2000))
-		expectPayloads(t, s.readFrames(2550), durablePayloads(0, 2550))
+		expectPayloads(t, s.readDurables(2550), durablePayloads(0, 2550))
 		s.expectIdle()
 	})
 }
@@ -91,14 +91,14 @@ func TestSubscription_CatchesUpAfterStall(t *testing.T) {
 	withHub(t, Config{TailFrames: 256, PageFrames: 100}, func(t *testing.T, fx *fixture) {
 		n := testenv.Scale(3000, 20000)
 		fx.store.backlogLimit = uint64(n)
-		s := fx.subscribe(orders, Oldest())
+		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		fx.publishMany(orders, 0, n)
-		s.readFrames(n / 3)
-		resumedSub := fx.subscribe(orders, After(s.position))
+		fx.publishDurables(ordersStream, 0, n)
+		s.readDurables(n / 3)
+		resumedSub := fx.subscribe(ordersStream, After(s.position))
 		readCount := len(s.durable)
-		expectPayloads(t, resumedSub.readFrames(n-readCount), durablePayloads(readCount, n-readCount))
-		expectPayloads(t, s.readFrames(n), durablePayloads(0, n))
+		expectPayloads(t, resumedSub.readDurables(n-readCount), durablePayloads(readCount, n-readCount))
+		expectPayloads(t, s.readDurables(n), durablePayloads(0, n))
 		s.expectIdle()
 	})
 }
@@ -108,15 +108,15 @@ func TestSubscription_LiveMatchesReplay(t *testing.T) {
 	fx.store.backlogLimit = 3000
 	var liveSubs []*subscriber
 	for range 7 {
-		liveSubs = append(liveSubs, fx.subscribe(orders, Live()))
+		liveSubs = append(liveSubs, fx.subscribe(ordersStream, Live()))
 	}
-	go fx.publishMany(orders, 0, 3000)
+	go fx.publishDurables(ordersStream, 0, 3000)
 	for _, s := range liveSubs {
-		expectPayloads(t, s.readFrames(3000), durablePayloads(0, 3000))
+		expectPayloads(t, s.readDurables(3000), durablePayloads(0, 3000))
 	}
 	for range 2 {
-		s := fx.subscribe(orders, Oldest())
-		expectPayloads(t, s.readFrames(3000), durablePayloads(0, 3000))
+		s := fx.subscribe(ordersStream, Oldest())
+		expectPayloads(t, s.readDurables(3000), durablePayloads(0, 3000))
 	}
 }
 
@@ -125,21 +125,21 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 	const rounds, subsPerRound = 100, 10
 	fx := newFixture(t, Config{TailFrames: 64, Linger: time.Millisecond})
 	fx.store.backlogLimit = 1 << 20
-	longLivedSub := fx.subscribe(orders, Live())
+	longLivedSub := fx.subscribe(ordersStream, Live())
 	publishedCount, checkedCount := 0, 0
 	for range rounds {
 		var group errgroup.Group
 		var wakes atomic.Int64
 		var subs []*Subscription
 		for i := range subsPerRound {
-			sub := fx.subscribe(orders, []Start{Live(), Last(10), Last(200)}[i%3]).sub
+			sub := fx.subscribe(ordersStream, []Start{Live(), Last(10), Last(200)}[i%3]).sub
 			sub.SetWake(func() { wakes.Add(1) })
 			subs = append(subs, sub)
 		}
 		for i, sub := range subs {
 			group.Go(func() error {
 				for {
-					_, ok, err := sub.TryNext(messageBytes)
+					_, ok, err := sub.TryNext(maxDeliveryBytes)
 					if errors.Is(err, ErrSubscriptionClosed) {
 						return nil
 					}
@@ -160,18 +160,18 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 		}
 		for i := range 20 {
 			if i%5 == 4 {
-				fx.bus.publishEphemeral(orders, "e")
+				fx.bus.publishEphemeral(ordersStream, "e")
 				continue
 			}
-			fx.publishMany(orders, publishedCount, 1)
+			fx.publishDurables(ordersStream, publishedCount, 1)
 			publishedCount++
 		}
 		require.NoError(t, group.Wait())
-		expectPayloads(t, longLivedSub.readFrames(publishedCount)[checkedCount:], durablePayloads(checkedCount, publishedCount-checkedCount))
+		expectPayloads(t, longLivedSub.readDurables(publishedCount)[checkedCount:], durablePayloads(checkedCount, publishedCount-checkedCount))
 		checkedCount = publishedCount
 	}
-	require.Equal(t, 1, fx.hub.Subscribers(orders))
-	s := fx.hub.lookupStream(orders)
+	require.Equal(t, 1, fx.hub.Subscribers(ordersStream))
+	s := fx.hub.lookupStream(ordersStream)
 	// Poll, because a page read for a closed subscription may still be in flight.
 	testenv.Eventually(t, "only the open subscription remains", func() bool {
 		s.mu.Lock()
@@ -185,7 +185,7 @@ func TestSubscription_ConcurrentClose(t *testing.T) {
 func TestSubscription_TryNotice(t *testing.T) {
 	withHub(t, Config{TailFrames: 4}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
-		fx.publishMany(name, 0, 3)
+		fx.publishDurables(name, 0, 3)
 		var wakes atomic.Int64
 		wakeCount := func() int64 { return wakes.Load() }
 		sub := fx.hub.Subscribe(name, Live())
@@ -237,33 +237,33 @@ func TestSubscription_TryNotice(t *testing.T) {
 func TestJoin_SplitAndLeave(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
 		name := backlog.StreamName{Channel: "c"}
-		fx.publishMany(name, 0, 10)
+		fx.publishDurables(name, 0, 10)
 		a, b := fx.subscribe(name, Oldest()), fx.subscribe(name, Oldest())
 		require.False(t, a.sub.Join(a.sub))
-		a.readFrames(10)
-		require.False(t, a.sub.Join(b.sub), "positions differ")
-		require.False(t, b.sub.Join(a.sub), "positions differ")
+		a.readDurables(10)
+		require.False(t, a.sub.Join(b.sub), "Join must fail because positions differ")
+		require.False(t, b.sub.Join(a.sub), "Join must fail because positions differ")
 		a.expectCaughtUp()
-		b.readFrames(10)
-		require.False(t, a.sub.Join(b.sub), "b has not received CaughtUp")
+		b.readDurables(10)
+		require.False(t, a.sub.Join(b.sub), "Join must fail because b has not received CaughtUp")
 		b.expectCaughtUp()
 		require.True(t, a.sub.Join(b.sub))
 		_, _, err := b.sub.TryNext(1)
 		require.ErrorIs(t, err, ErrSubscriptionClosed)
 		require.Equal(t, 2, fx.hub.Subscribers(name))
-		fx.publishMany(name, 10, 5)
-		a.readFrames(15)
+		fx.publishDurables(name, 10, 5)
+		a.readDurables(15)
 		splitSub := &subscriber{fixture: fx, name: name, sub: a.sub.Split(1), position: a.position}
-		fx.publishMany(name, 15, 5)
-		a.readFrames(20)
-		splitSub.readFrames(5)
+		fx.publishDurables(name, 15, 5)
+		a.readDurables(20)
+		splitSub.readDurables(5)
 		splitSub.expectIdle()
 		require.Equal(t, 2, fx.hub.Subscribers(name))
 		require.True(t, splitSub.sub.Join(a.sub))
 		splitSub.sub.Leave()
 		require.Equal(t, 1, fx.hub.Subscribers(name))
-		fx.publishMany(name, 20, 1)
-		splitSub.readFrames(6)
+		fx.publishDurables(name, 20, 1)
+		splitSub.readDurables(6)
 		splitSub.sub.Close()
 		splitSub.sub.Close()
 		require.Zero(t, fx.hub.Stats().Subscribers)
@@ -272,21 +272,21 @@ func TestJoin_SplitAndLeave(t *testing.T) {
 
 func TestJoin_DifferentStarts(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishMany(orders, 0, 1)
-		a := fx.subscribe(orders, Live())
+		fx.publishDurables(ordersStream, 0, 1)
+		a := fx.subscribe(ordersStream, Live())
 		a.expectCaughtUp()
-		fx.publishMany(orders, 1, 1)
-		a.readFrames(1)
-		fx.publishEphemerals(orders, 0, 1)
-		b := fx.subscribe(orders, Live())
+		fx.publishDurables(ordersStream, 1, 1)
+		a.readDurables(1)
+		fx.publishEphemerals(ordersStream, 0, 1)
+		b := fx.subscribe(ordersStream, Live())
 		b.expectCaughtUp()
-		require.False(t, a.sub.Join(b.sub), "a has an unread ephemeral frame")
+		require.False(t, a.sub.Join(b.sub), "Join must fail because a has an unread ephemeral frame")
 		a.readEphemerals(1)
 		a.expectIdle()
 		require.True(t, a.sub.Join(b.sub))
-		fx.publishMany(orders, 2, 1)
-		fx.publishEphemerals(orders, 1, 1)
-		a.readFrames(2)
+		fx.publishDurables(ordersStream, 2, 1)
+		fx.publishEphemerals(ordersStream, 1, 1)
+		a.readDurables(2)
 		a.readEphemerals(2)
 	})
 }
@@ -298,23 +298,23 @@ func TestJoin_DifferentStarts(t *testing.T) {
 func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 	for _, joinTarget := range []string{"earlier", "later"} {
 		withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 1)
-			earlierSub := fx.subscribe(orders, Live())
+			fx.publishDurables(ordersStream, 0, 1)
+			earlierSub := fx.subscribe(ordersStream, Live())
 			earlierSub.expectCaughtUp()
-			streamEpoch := fx.store.head(orders).Epoch ^ fx.store.origin
+			streamEpoch := fx.store.head(ordersStream).Epoch ^ fx.store.origin
 			// Announce sequence 100, which is not in the store. The hub must not conclude
 			// that all announcements up to that sequence have arrived.
-			fx.bus.forge(backlog.Announcement{
-				Kind: backlog.AnnouncePointer, Stream: orders, StreamEpoch: streamEpoch, Origin: fx.store.origin,
+			fx.bus.injectAnnouncement(backlog.Announcement{
+				Kind: backlog.AnnouncePointer, Stream: ordersStream, StreamEpoch: streamEpoch, Origin: fx.store.origin,
 				Frame: backlog.Frame{Position: backlog.Position{Epoch: streamEpoch ^ fx.store.origin, Sequence: 100}},
 			})
 			synctest.Wait()
-			fx.bus.hold()
-			fx.publishEphemerals(orders, 0, 1)
-			fx.publishMany(orders, 1, 1)
-			fx.bus.resync() // makes the hub reread the stream from the store
-			earlierSub.readFrames(1)
-			laterSub := fx.subscribe(orders, Live())
+			fx.bus.pause()
+			fx.publishEphemerals(ordersStream, 0, 1)
+			fx.publishDurables(ordersStream, 1, 1)
+			fx.bus.requestRefresh() // makes the hub reread the stream from the store
+			earlierSub.readDurables(1)
+			laterSub := fx.subscribe(ordersStream, Live())
 			laterSub.expectCaughtUp()
 			tryJoin := func() bool {
 				earlierSub.expectIdle()
@@ -324,15 +324,15 @@ func TestJoin_WaitsForLateEphemeralFrames(t *testing.T) {
 				}
 				return earlierSub.sub.Join(laterSub.sub)
 			}
-			require.False(t, tryJoin(), "join into the %s subscription before any announcement", joinTarget)
-			fx.publishMany(orders, 2, 1)
-			fx.bus.resync()
-			earlierSub.readFrames(2)
-			laterSub.readFrames(1)
-			require.False(t, tryJoin(), "join into the %s subscription after another unannounced frame", joinTarget)
-			fx.bus.release(false)
+			require.False(t, tryJoin(), "Join on the %s subscription must fail before any announcement arrives", joinTarget)
+			fx.publishDurables(ordersStream, 2, 1)
+			fx.bus.requestRefresh()
+			earlierSub.readDurables(2)
+			laterSub.readDurables(1)
+			require.False(t, tryJoin(), "Join on the %s subscription must still fail after another unannounced frame", joinTarget)
+			fx.bus.resume()
 			expectPayloads(t, earlierSub.readEphemerals(1), ephemeralPayloads(0, 1))
-			require.True(t, tryJoin(), "join into the %s subscription after all announcements", joinTarget)
+			require.True(t, tryJoin(), "Join on the %s subscription must succeed once all announcements have arrived", joinTarget)
 		})
 	}
 }
@@ -345,7 +345,7 @@ func TestJoin_RandomJoinsAndSplits(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
 			name := backlog.StreamName{Channel: "c"}
 			publishedCount := random.IntN(10)
-			fx.publishMany(name, 0, publishedCount)
+			fx.publishDurables(name, 0, publishedCount)
 			// Each group shares one Subscription.
 			var groups [][]*subscriber
 			subscriberCount := 0
@@ -357,7 +357,7 @@ func TestJoin_RandomJoinsAndSplits(t *testing.T) {
 						groups = append(groups, []*subscriber{fx.subscribe(name, Oldest())})
 					}
 				case 1:
-					fx.publishMany(name, publishedCount, 1)
+					fx.publishDurables(name, publishedCount, 1)
 					publishedCount++
 				case 2:
 					if len(groups) > 1 {

@@ -15,7 +15,8 @@ const entryOverhead = 128
 type entry struct {
 	position backlog.Position
 	created  time.Time
-	// frame is an array so that a single-frame delivery can slice it without allocating.
+	// frame holds the encoded bytes. It is a one-element array so that frame[:] can be used
+	// as Delivery.Frames without allocating.
 	frame [1][]byte
 }
 
@@ -41,12 +42,13 @@ type tail struct {
 	// streamEpoch is 0 while the tail is waiting for the stream to be created or
 	// reopened.
 	streamEpoch uint64
-	// previousEpoch is the stream epoch that had been closed when this tail started waiting,
-	// or 0 if there was none.
+	// previousEpoch is set if this tail was created to wait for a closed stream to reopen. It
+	// is the stream's epoch before the close.
 	previousEpoch uint64
-	// epochAtSeqZero is the epoch of the position before sequence 1, or 0 if unknown. A
-	// subscription that started before the stream was created or reopened has no epoch in
-	// its position, so it uses this value to read frames from the store.
+	// epochAtSeqZero is the Position.Epoch of the stream's starting point (sequence 0), or 0
+	// if unknown. Reading frames from the store requires an epoch. A subscription that
+	// started before the stream was created or reopened has no epoch yet, so it uses this
+	// value.
 	epochAtSeqZero uint64
 
 	// base is the position before entries[0]; its epoch is 0 if not known. The
@@ -64,8 +66,8 @@ type tail struct {
 	// start is the position at which subscriptions enter this tail after their previous
 	// tail has diverged.
 	start backlog.Position
-	// backlogBase is the highest sequence that new subscriptions cannot replay, as of the
-	// last read from the store.
+	// backlogBase is the sequence just before the oldest frame that a new subscription can
+	// replay, as of the last read from the store.
 	backlogBase uint64
 
 	// maxHeldSequence is the highest sequence among announcements that were held for later,
@@ -77,9 +79,9 @@ type tail struct {
 	// closeReadAt is when a read first found the stream closed while frames were still
 	// being withheld.
 	closeReadAt time.Time
-	// announcedSequence is the highest sequence announced on the current LISTEN connection. Reads
-	// from the store do not advance it. Ephemeral frames committed before that sequence have
-	// arrived or are lost.
+	// announcedSequence is the highest sequence announced on the current LISTEN connection.
+	// Reads from the store do not advance it. Announcements arrive in commit order, so no
+	// ephemeral frame committed before that sequence is still in transit.
 	announcedSequence uint64
 	// closePosition is the position at which the stream was closed, if known. The close
 	// takes effect only once head reaches this position.
@@ -91,8 +93,9 @@ type tail struct {
 	// announcements. In that case the close announcement is probably in transit, so
 	// subscriptions get Closed instead of a Gap after the remaining frames.
 	closesWhenDrained bool
-	// epochMissedAt is when a read first showed that an entire stream epoch began and ended,
-	// unannounced, while this tail was waiting.
+	// epochMissedAt is set if the stream was opened, closed and reopened while this tail was
+	// waiting, and no announcement has arrived. It is the time at which a read first showed
+	// this.
 	epochMissedAt time.Time
 	// closingSince and closingSession record when, and on which LISTEN connection, the tail
 	// started waiting for its close announcement; see closeLocked and retireTailLocked.
@@ -148,8 +151,9 @@ func (t *tail) add(entries []*entry) {
 	}
 }
 
-// merge adds loaded entries, which start right after loadBase. They replace the window
-// if they start beyond its head, and otherwise extend it in either direction.
+// merge adds loaded entries, which start right after loadBase. If frames are missing
+// between the head and these entries, the entries replace the window. Otherwise they extend
+// the window at either end.
 func (t *tail) merge(loadBase backlog.Position, newEntries []*entry) {
 	switch {
 	case loadBase.Sequence > t.head.Sequence:
@@ -185,20 +189,20 @@ func (t *tail) prepend(loadBase backlog.Position, newEntries []*entry) {
 // limits or has one frame left. An outage marker, which records a possible loss of
 // ephemeral frames, is evicted only together with a later ephemeral frame.
 func (t *tail) trim(maxFrames, maxBytes int) {
-	frames, bytes := len(t.entries)+t.ephemerals.frames, t.bytes
-	list := t.ephemerals.list
+	frames, bytes := len(t.entries)+t.ephemerals.frameCount, t.bytes
+	ephemeralItems := t.ephemerals.list
 	// nextDurable and nextEphemeral index the next candidates for eviction. ephemeralsToDrop
 	// is updated only when an ephemeral frame is evicted, so that outage markers after the
 	// last evicted frame are kept.
 	nextDurable, nextEphemeral, ephemeralsToDrop := 0, 0, 0
 	for frames > 1 && (frames > maxFrames || bytes > maxBytes) {
 		var oldest *entry
-		if nextEphemeral == len(list) ||
-			nextDurable < len(t.entries) && t.entries[nextDurable].position.Sequence <= list[nextEphemeral].predecessorSeq {
+		if nextEphemeral == len(ephemeralItems) ||
+			nextDurable < len(t.entries) && t.entries[nextDurable].position.Sequence <= ephemeralItems[nextEphemeral].predecessorSeq {
 			oldest = t.entries[nextDurable]
 			nextDurable++
 		} else {
-			oldest = list[nextEphemeral].entry
+			oldest = ephemeralItems[nextEphemeral].entry
 			nextEphemeral++
 			if oldest == nil {
 				continue
@@ -244,9 +248,10 @@ func (t *tail) positionAt(sequence uint64) (p backlog.Position, ok bool) {
 	}
 }
 
-// replayBase returns the sequence after which a new subscription may replay. If that
-// sequence is older than the frames in memory, the result is only a lower bound, because
-// the creation times of older frames are unknown.
+// replayBase returns the sequence after which a new subscription may replay. Replay is
+// limited to the newest backlogFrames frames, and excludes frames created before notBefore.
+// The age limit can be checked only for frames in memory, so the result may be too low if
+// the backlog also has older frames.
 func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
 	replayBase := max(t.backlogBase, saturatingSub(t.head.Sequence, backlogFrames))
 	if notBefore.IsZero() {
@@ -254,11 +259,11 @@ func (t *tail) replayBase(backlogFrames uint64, notBefore time.Time) uint64 {
 	}
 	// The binary search assumes that creation times increase with the sequence. If the
 	// server's clock was set back, the cutoff can be wrong by the size of that adjustment.
-	expired := sort.Search(len(t.entries), func(i int) bool { return !t.entries[i].created.Before(notBefore) })
-	if expired == 0 {
+	expiredCount := sort.Search(len(t.entries), func(i int) bool { return !t.entries[i].created.Before(notBefore) })
+	if expiredCount == 0 {
 		return replayBase
 	}
-	return max(replayBase, t.base.Sequence+uint64(expired))
+	return max(replayBase, t.base.Sequence+uint64(expiredCount))
 }
 
 // framesAfter returns one batch of the frames that follow the given sequence, which must

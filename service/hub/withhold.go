@@ -26,8 +26,9 @@ type unannouncedRange struct {
 // unannouncedRanges is in increasing order of both sequence and read time.
 type unannouncedRanges []unannouncedRange
 
-// overdueCheckInterval is the interval between checks for overdue announcements. Ranges closer
-// together than this are merged, which bounds their number.
+// overdueCheckInterval is the interval between checks for overdue announcements.
+// Unannounced ranges that are read within one interval are merged, which limits the length
+// of an unannouncedRanges list.
 const overdueCheckInterval = announceGracePeriod / 8
 
 func (l *unannouncedRanges) add(upTo uint64, now time.Time) {
@@ -42,8 +43,8 @@ func (l *unannouncedRanges) add(upTo uint64, now time.Time) {
 }
 
 // prune removes the ranges that have been announced.
-func (l *unannouncedRanges) prune(announced uint64) {
-	for len(*l) > 0 && (*l)[0].upTo <= announced {
+func (l *unannouncedRanges) prune(announcedSeq uint64) {
+	for len(*l) > 0 && (*l)[0].upTo <= announcedSeq {
 		*l = (*l)[1:]
 	}
 	if len(*l) == 0 {
@@ -52,14 +53,14 @@ func (l *unannouncedRanges) prune(announced uint64) {
 }
 
 // overdue reports whether the oldest range's grace period has expired.
-func (l unannouncedRanges) overdue(at time.Time) bool {
-	return len(l) > 0 && isOverdue(l[0].readAt, at)
+func (l unannouncedRanges) overdue(now time.Time) bool {
+	return len(l) > 0 && isOverdue(l[0].readAt, now)
 }
 
 // isOverdue reports whether the grace period that began at readAt has expired. It
 // returns false if readAt is zero.
-func isOverdue(readAt, at time.Time) bool {
-	return !readAt.IsZero() && at.Sub(readAt) >= announceGracePeriod+overdueCheckInterval
+func isOverdue(readAt, now time.Time) bool {
+	return !readAt.IsZero() && now.Sub(readAt) >= announceGracePeriod+overdueCheckInterval
 }
 
 // maxAnnouncedSequence returns the highest sequence that is in the tail or was named by an
@@ -68,9 +69,9 @@ func (t *tail) maxAnnouncedSequence() uint64 {
 	return max(t.head.Sequence, t.maxHeldSequence, t.ephemerals.maxPredecessorSeq)
 }
 
-// recordAnnouncement advances announcedSequence, the highest sequence announced in this listen
-// session. Ephemeral frames are ignored, because they only repeat the sequence of the
-// preceding durable frame.
+// recordAnnouncement advances announcedSequence, the highest sequence announced on the
+// current LISTEN connection. Ephemeral frames are ignored, because they have no sequence of
+// their own and carry that of the preceding durable frame.
 func (t *tail) recordAnnouncement(a *backlog.Announcement) {
 	if t.streamEpoch != 0 && t.streamEpoch == a.StreamEpoch && a.Kind != backlog.AnnounceEphemeral {
 		t.announcedSequence = max(t.announcedSequence, a.Frame.Position.Sequence)
@@ -102,7 +103,7 @@ func (s *stream) withholdLocked(snap readSnapshot, l backlog.Loaded, newEntries 
 	case !truncate:
 		t.unannounced = nil
 		return l, newEntries, outageReported
-	case outageReported, t.streamEpoch != 0 && t.unannounced.overdue(snap.startedAt), s.verifiedSession != sessionID:
+	case outageReported, t.streamEpoch != 0 && t.unannounced.overdue(snap.startedAt), s.lastReadSessionID != sessionID:
 		if !outageReported {
 			s.reportOutageLocked(t, hooks)
 		}
@@ -121,10 +122,10 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 	if !l.State.Exists || !s.expectsEphemeralsLocked(t) || (t.streamEpoch == 0 && t.previousEpoch == l.State.StreamEpoch) {
 		return upTo, false
 	}
-	// Prefer to truncate at candidates[0], the highest sequence announced so far. That
-	// requires the sequence's epoch, which the load may not include. In that case, fall
-	// back to candidates[1], whose epoch was either requested with the load or is known
-	// from the tail.
+	// Truncating requires a full position: a sequence and its epoch. The first candidate is
+	// the highest sequence announced so far, but the load may not include its epoch. The
+	// second candidate is a fallback. It may be older, but its epoch was requested with the
+	// load or is known from the tail.
 	candidates := [2]uint64{s.held.maxAnnouncedSequence(l.State.StreamEpoch), 0}
 	if t.streamEpoch == l.State.StreamEpoch {
 		candidates = [2]uint64{t.maxAnnouncedSequence(), max(snap.announcedSeq, t.head.Sequence)}
@@ -137,7 +138,7 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 		return upTo, false
 	}
 	for _, sequence := range candidates {
-		upTo = positionIn(l, sequence)
+		upTo = loadedPositionAt(l, sequence)
 		if upTo.Epoch == 0 && t.streamEpoch == l.State.StreamEpoch && sequence == t.head.Sequence {
 			upTo = t.head
 		}
@@ -145,7 +146,8 @@ func (s *stream) truncationPointLocked(snap readSnapshot, l backlog.Loaded) (upT
 			return upTo, true
 		}
 	}
-	return upTo, false // the frame to truncate at was trimmed, and possibly later frames too
+	// Neither candidate's epoch is known, because retention has deleted those frames.
+	return upTo, false
 }
 
 // truncateLoad returns the load as it would have been when head was the newest position.
@@ -230,10 +232,10 @@ func splitOverdue(streams []*stream) (overdue, remaining []*stream) {
 	return overdue, remaining
 }
 
-// deferredStart is a subscription whose start position was resolved by a load that
-// included unannounced frames. The subscription starts once those frames are in the tail.
-// The result is valid only in the listen session in which the load ran, because a later
-// session may be connected to a database server that lost those frames in a failover.
+// deferredStart is a subscription whose start position was resolved by a load that included
+// unannounced frames. The subscription starts once those frames are in the tail. The
+// resolved position is valid only in the listen session in which the load ran, because a
+// later session may be connected to a database server that lost those frames in a failover.
 type deferredStart struct {
 	*pendingStart
 	result    StartResult

@@ -19,11 +19,11 @@ import (
 // earlier ephemeral frame, which is not stored and arrives only on the bus.
 
 // readTriggers lists ways to make the hub read frames from the store before their
-// announcements arrive. In a resync, the bus asks the hub to reread its streams from the
-// store. Each trigger returns a cleanup function to call before the test ends.
+// announcements arrive. Each trigger returns a cleanup function to call before the test
+// ends.
 var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanup func()){
-	"resync": func(fx *fixture, _ backlog.StreamName) func() {
-		fx.bus.resync()
+	"refresh requested by the bus": func(fx *fixture, _ backlog.StreamName) func() {
+		fx.bus.requestRefresh()
 		return func() {}
 	},
 	"periodic check": func(*fixture, backlog.StreamName) func() {
@@ -31,9 +31,9 @@ var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanu
 		return func() {}
 	},
 	"new subscription": func(fx *fixture, name backlog.StreamName) func() {
-		done := fx.subscribeAsync(name, After(backlog.Position{Epoch: 1, Sequence: 7777}))
+		subscribeResult := fx.subscribeAsync(name, After(backlog.Position{Epoch: 1, Sequence: 7777}))
 		return func() {
-			for s := range done {
+			for s := range subscribeResult {
 				s.nextNotice()
 			}
 		}
@@ -45,32 +45,32 @@ var readTriggers = map[string]func(fx *fixture, name backlog.StreamName) (cleanu
 func TestWithhold_PreservesCommitOrder(t *testing.T) {
 	for name, triggerRead := range readTriggers {
 		for _, streamExists := range []bool{true, false} {
-			for _, releaseOneByOne := range []bool{false, true} {
+			for _, announceOneByOne := range []bool{false, true} {
 				for _, closed := range []bool{false, true} {
-					t.Run(fmt.Sprintf("%s/streamExists=%t/releaseOneByOne=%t/closed=%t", name, streamExists, releaseOneByOne, closed), func(t *testing.T) {
+					t.Run(fmt.Sprintf("%s/streamExists=%t/announceOneByOne=%t/closed=%t", name, streamExists, announceOneByOne, closed), func(t *testing.T) {
 						withHub(t, Config{ResyncInterval: 10 * time.Second}, func(t *testing.T, fx *fixture) {
 							if streamExists {
-								fx.publishMany(orders, 1000, 3)
-								fx.publishEphemerals(orders, 1000, 1)
+								fx.publishDurables(ordersStream, 1000, 3)
+								fx.publishEphemerals(ordersStream, 1000, 1)
 							}
-							s := fx.subscribe(orders, Live())
+							s := fx.subscribe(ordersStream, Live())
 							s.expectCaughtUp()
 							s.expectIdle()
-							fx.bus.hold()
-							fx.publishEphemerals(orders, 1, 1)
-							want := append([]string{"e1"}, fx.publishMixed(orders, 0, 25)...)
+							fx.bus.pause()
+							fx.publishEphemerals(ordersStream, 1, 1)
+							want := append([]string{"e1"}, fx.publishMixed(ordersStream, 0, 25)...)
 							if closed {
-								fx.bus.close(orders)
+								fx.bus.close(ordersStream)
 							}
-							cleanup := triggerRead(fx, orders)
+							cleanup := triggerRead(fx, ordersStream)
 							synctest.Wait()
 							s.expectIdle()
 							startedAt := time.Now()
-							for i := 0; releaseOneByOne && i < 20; i++ {
-								fx.bus.releaseFirst(1)
+							for i := 0; announceOneByOne && i < 20; i++ {
+								fx.bus.deliverQueued(1)
 								synctest.Wait()
 							}
-							fx.bus.release(false)
+							fx.bus.resume()
 							s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
 							expectPayloads(t, s.all, want)
 							if closed {
@@ -97,39 +97,39 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 			t.Run(fmt.Sprintf("ephemeral=%t/streamExists=%t", hasEphemerals, streamExists), func(t *testing.T) {
 				withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 					if streamExists {
-						fx.publishMany(orders, 0, 1)
+						fx.publishDurables(ordersStream, 0, 1)
 						if hasEphemerals {
-							fx.publishEphemerals(orders, 0, 1)
+							fx.publishEphemerals(ordersStream, 0, 1)
 						}
 					}
-					s := fx.subscribe(orders, Live())
+					s := fx.subscribe(ordersStream, Live())
 					s.expectCaughtUp()
-					from := int(fx.store.head(orders).Sequence)
+					from := int(fx.store.head(ordersStream).Sequence)
 					fx.bus.setDropAll(true)
 					if hasEphemerals {
-						fx.publishEphemerals(orders, 1, 1)
+						fx.publishEphemerals(ordersStream, 1, 1)
 					}
-					fx.publishMany(orders, from, 5)
+					fx.publishDurables(ordersStream, from, 5)
 					fx.bus.setDropAll(false)
 					loadsBefore := fx.store.loadCount()
 					startedAt := time.Now()
-					fx.bus.resync()
+					fx.bus.requestRefresh()
 					synctest.Wait()
-					reads := 1
+					wantReads := 1
 					if hasEphemerals {
 						s.expectIdle()
 						s.expectGap(GapEphemeralMaybeMissed)
-						reads = 2
+						wantReads = 2
 					}
-					expectPayloads(t, s.readFrames(5), durablePayloads(from, 5))
+					expectPayloads(t, s.readDurables(5), durablePayloads(from, 5))
 					elapsed := time.Since(startedAt)
 					require.Equal(t, elapsed >= announceGracePeriod, hasEphemerals)
 					require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
-					fx.publishMixed(orders, 10, 10)
+					fx.publishMixed(ordersStream, 10, 10)
 					s.readUntil("the announced frames", func() bool { return len(s.all) == 15 })
 					time.Sleep(time.Minute)
 					s.expectIdle()
-					require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, reads+2) // publishMixed announced two frames without their payloads, and each may need a read
+					require.LessOrEqual(t, fx.store.loadCount()-loadsBefore, wantReads+2) // publishMixed announced two frames without their payloads, and each may need a read
 				})
 			})
 		}
@@ -142,23 +142,23 @@ func TestWithhold_EndsAfterGracePeriod(t *testing.T) {
 func TestWithhold_UnannouncedClose(t *testing.T) {
 	for _, reopened := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: 10 * time.Second}, func(t *testing.T, fx *fixture) {
-			fx.publishEphemerals(orders, 0, 1)
-			fx.publishMany(orders, 0, 3)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishEphemerals(ordersStream, 0, 1)
+			fx.publishDurables(ordersStream, 0, 3)
+			s := fx.subscribe(ordersStream, Oldest())
 			s.expectCaughtUp()
 			fx.bus.setDropAll(true)
-			fx.publishMany(orders, 3, 1)
-			last := fx.bus.close(orders)
+			fx.publishDurables(ordersStream, 3, 1)
+			last := fx.bus.close(ordersStream)
 			fx.bus.setDropAll(false)
-			fx.bus.resync()
+			fx.bus.requestRefresh()
 			synctest.Wait()
 			s.expectIdle()
 			if reopened {
-				fx.publishMany(orders, 100, 2)
+				fx.publishDurables(ordersStream, 100, 2)
 			}
 			startedAt := time.Now()
 			s.expectGap(GapEphemeralMaybeMissed)
-			expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
+			expectPayloads(t, s.readDurables(4), durablePayloads(0, 4))
 			require.Equal(t, last, s.expectClosed())
 			require.LessOrEqual(t, time.Since(startedAt), announceGracePeriod+500*time.Millisecond)
 			if !reopened {
@@ -170,18 +170,18 @@ func TestWithhold_UnannouncedClose(t *testing.T) {
 
 func TestWithhold_CloseSharesGracePeriodWithFrames(t *testing.T) {
 	withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		fx.publishEphemerals(orders, 0, 1)
-		s := fx.subscribe(orders, Live())
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
-		fx.bus.hold()
-		fx.publishMany(orders, 0, 5)
-		fx.bus.close(orders)
-		fx.bus.resync()
+		fx.bus.pause()
+		fx.publishDurables(ordersStream, 0, 5)
+		fx.bus.close(ordersStream)
+		fx.bus.requestRefresh()
 		synctest.Wait()
 		startedAt := time.Now()
-		fx.bus.releaseFirst(5)
-		fx.bus.queued = nil
-		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
+		fx.bus.deliverQueued(5)
+		fx.bus.queued = nil // drop the undelivered announcements
+		expectPayloads(t, s.readDurables(5), durablePayloads(0, 5))
 		s.expectIdle()
 		s.expectGap(GapEphemeralMaybeMissed)
 		s.expectClosed()
@@ -195,20 +195,20 @@ func TestWithhold_CloseSharesGracePeriodWithFrames(t *testing.T) {
 // not extend.
 func TestWithhold_DeadlinePerRead(t *testing.T) {
 	withHub(t, Config{ResyncInterval: 50 * time.Millisecond}, func(t *testing.T, fx *fixture) {
-		fx.publishEphemerals(orders, 0, 1)
-		s := fx.subscribe(orders, Live())
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		startedAt := time.Now()
 		publishedAt := make(map[string]time.Duration)
 		next := 0
-		fx.bus.hold()
+		fx.bus.pause()
 		for i := range 60 {
 			publishedAt[fmt.Sprint(next)] = time.Since(startedAt)
-			fx.publishMany(orders, next, 1)
+			fx.publishDurables(ordersStream, next, 1)
 			next++
 			time.Sleep(49 * time.Millisecond)
 			if i == 10 {
-				fx.bus.releaseFirst(10)
+				fx.bus.deliverQueued(10)
 				fx.bus.queued = nil // drop the remaining announcements
 			}
 			for {
@@ -229,15 +229,15 @@ func TestWithhold_DeadlinePerRead(t *testing.T) {
 
 func TestWithhold_SkippedAfterReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishEphemerals(orders, 0, 1)
-		s := fx.subscribe(orders, Live())
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		fx.bus.disconnect()
-		fx.publishMany(orders, 0, 5)
+		fx.publishDurables(ordersStream, 0, 5)
 		fx.bus.listen()
 		startedAt := time.Now()
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.readFrames(5), durablePayloads(0, 5))
+		expectPayloads(t, s.readDurables(5), durablePayloads(0, 5))
 		require.Zero(t, time.Since(startedAt))
 	})
 }
@@ -248,23 +248,23 @@ func TestWithhold_SkippedAfterReconnect(t *testing.T) {
 // frame, so the subscriber must get a second Gap.
 func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
-		fx.publishEphemerals(orders, 0, 1)
-		s := fx.subscribe(orders, Live())
+		fx.publishEphemerals(ordersStream, 0, 1)
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
 		fx.store.setBeforeRead(func(string) { time.Sleep(100 * time.Millisecond) })
 		fx.bus.disconnect()
 		fx.bus.listen()
-		fx.publishEphemerals(orders, 1, 1)
+		fx.publishEphemerals(ordersStream, 1, 1)
 		s.expectGap(GapEphemeralMaybeMissed)
 		expectPayloads(t, s.readEphemerals(1), ephemeralPayloads(1, 1))
-		fx.bus.hold()
-		fx.publishEphemerals(orders, 2, 1)
-		fx.publishMany(orders, 0, 1)
+		fx.bus.pause()
+		fx.publishEphemerals(ordersStream, 2, 1)
+		fx.publishDurables(ordersStream, 0, 1)
 		startedAt := time.Now()
 		s.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, s.readFrames(1), durablePayloads(0, 1))
+		expectPayloads(t, s.readDurables(1), durablePayloads(0, 1))
 		require.LessOrEqual(t, time.Since(startedAt), 100*time.Millisecond)
-		fx.bus.release(false)
+		fx.bus.resume()
 		expectPayloads(t, s.readEphemerals(2), ephemeralPayloads(1, 2))
 	})
 }
@@ -272,28 +272,28 @@ func TestWithhold_SecondGapAfterReconnect(t *testing.T) {
 // When the hub loads a stream, the store returns only the newest frames, and all of them
 // may have to be withheld. As the older frames are announced, the hub must fetch them
 // with separate page reads and still deliver them in commit order.
-func TestWithhold_AllLoadedFrames(t *testing.T) {
+func TestWithhold_EveryLoadedFrameIsUnannounced(t *testing.T) {
 	for _, streamExists := range []bool{true, false} {
 		withHub(t, Config{TailBytes: 16 << 10}, func(t *testing.T, fx *fixture) {
 			if streamExists {
-				fx.publishEphemerals(orders, 0, 1)
+				fx.publishEphemerals(ordersStream, 0, 1)
 			}
-			s := fx.subscribe(orders, Live())
+			s := fx.subscribe(ordersStream, Live())
 			s.expectCaughtUp()
-			fx.bus.hold()
+			fx.bus.pause()
 			var want []string
 			for i := range 40 {
 				payload := fmt.Sprint(i, strings.Repeat("x", 3000))
-				fx.bus.publishEphemeral(orders, fmt.Sprint("e", i))
-				fx.bus.publishByReference(orders, payload)
+				fx.bus.publishEphemeral(ordersStream, fmt.Sprint("e", i))
+				fx.bus.publishByReference(ordersStream, payload)
 				want = append(want, fmt.Sprint("e", i), payload)
 			}
 			loadsBefore := fx.store.loadCount()
-			fx.bus.resync()
+			fx.bus.requestRefresh()
 			synctest.Wait()
 			s.expectIdle()
 			for n := 4; n <= len(want); n += 4 {
-				fx.bus.releaseFirst(4)
+				fx.bus.deliverQueued(4)
 				s.readUntil("the announced frames", func() bool { return len(s.all) >= n })
 				expectPayloads(t, s.all, want[:n])
 				s.expectIdle()
@@ -304,22 +304,22 @@ func TestWithhold_AllLoadedFrames(t *testing.T) {
 	}
 }
 
-func TestWithhold_AllLoadedFramesOfNewStream(t *testing.T) {
+func TestWithhold_EveryLoadedFrameOfNewStreamIsUnannounced(t *testing.T) {
 	withHub(t, Config{TailBytes: 16 << 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-		s := fx.subscribe(orders, Live())
+		s := fx.subscribe(ordersStream, Live())
 		s.expectCaughtUp()
-		fx.bus.hold()
-		fx.publishEphemerals(orders, 0, 1)
+		fx.bus.pause()
+		fx.publishEphemerals(ordersStream, 0, 1)
 		for i := range 40 {
-			fx.bus.publishByReference(orders, fmt.Sprint(i, strings.Repeat("x", 3000)))
+			fx.bus.publishByReference(ordersStream, fmt.Sprint(i, strings.Repeat("x", 3000)))
 		}
 		startedAt := time.Now()
-		fx.bus.releaseFirst(3)
-		s.readFrames(2)
+		fx.bus.deliverQueued(3)
+		s.readDurables(2)
 		s.expectIdle()
 		require.Zero(t, time.Since(startedAt))
-		fx.bus.release(false)
-		s.readFrames(40)
+		fx.bus.resume()
+		s.readDurables(40)
 		require.Len(t, s.all, 41)
 		require.Equal(t, "e0", s.all[0])
 		require.Zero(t, s.gapCount())
@@ -332,8 +332,8 @@ func TestWithhold_BusyStream(t *testing.T) {
 	for _, payloadBytes := range []int{10, 3000} {
 		t.Run(fmt.Sprint(payloadBytes), func(t *testing.T) {
 			withHub(t, Config{TailBytes: 64 << 10}, func(t *testing.T, fx *fixture) {
-				fx.publishEphemerals(orders, 0, 1)
-				s := fx.subscribe(orders, Live())
+				fx.publishEphemerals(ordersStream, 0, 1)
+				s := fx.subscribe(ordersStream, Live())
 				s.expectCaughtUp()
 				var next atomic.Int64
 				var want []string
@@ -341,25 +341,25 @@ func TestWithhold_BusyStream(t *testing.T) {
 					for range n {
 						i := next.Add(1)
 						payload := fmt.Sprint(i, strings.Repeat("x", payloadBytes))
-						fx.bus.publishEphemeral(orders, fmt.Sprint("e", i))
-						fx.bus.publishByReference(orders, payload)
+						fx.bus.publishEphemeral(ordersStream, fmt.Sprint("e", i))
+						fx.bus.publishByReference(ordersStream, payload)
 						want = append(want, fmt.Sprint("e", i), payload)
 					}
 				}
 				// Keep the newest 10 announcements queued, so that the store is always ahead.
-				fx.bus.hold()
+				fx.bus.pause()
 				loadsBefore, pagesBefore := fx.store.loadCount(), fx.store.pageCount()
 				const rounds = 300
 				for i := range rounds {
 					publish(2)
 					if i%20 == 0 {
-						fx.bus.resync()
+						fx.bus.requestRefresh()
 					}
 					time.Sleep(10 * time.Millisecond)
-					fx.bus.releaseFirst(max(0, len(fx.bus.queued)-10))
+					fx.bus.deliverQueued(max(0, len(fx.bus.queued)-10))
 					synctest.Wait()
 					for {
-						d, ok, err := s.sub.TryNext(messageBytes)
+						d, ok, err := s.sub.TryNext(maxDeliveryBytes)
 						require.NoError(t, err)
 						if !ok {
 							break
@@ -368,7 +368,7 @@ func TestWithhold_BusyStream(t *testing.T) {
 					}
 				}
 				require.LessOrEqual(t, len(want)-len(s.all), 10)
-				fx.bus.release(false)
+				fx.bus.resume()
 				s.readUntil("all frames", func() bool { return len(s.all) == len(want) })
 				expectPayloads(t, s.all, want)
 				loads, pages := fx.store.loadCount(), fx.store.pageCount()
@@ -388,31 +388,31 @@ func TestWithhold_BusyStream(t *testing.T) {
 func TestWithhold_ReopenedStream(t *testing.T) {
 	for _, announcementsLost := range []bool{false, true} {
 		withHub(t, Config{ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-			fx.publishMany(orders, 0, 2)
-			fx.publishEphemerals(orders, 0, 1)
-			s := fx.subscribe(orders, Oldest())
+			fx.publishDurables(ordersStream, 0, 2)
+			fx.publishEphemerals(ordersStream, 0, 1)
+			s := fx.subscribe(ordersStream, Oldest())
 			s.ephemeral, s.all = nil, nil
 			s.expectCaughtUp()
-			fx.bus.hold()
-			fx.publishEphemerals(orders, 1, 1)
-			fx.publishMany(orders, 2, 2)
-			last := fx.bus.close(orders)
-			fx.publishMany(orders, 100, 2)
-			fx.bus.resync()
+			fx.bus.pause()
+			fx.publishEphemerals(ordersStream, 1, 1)
+			fx.publishDurables(ordersStream, 2, 2)
+			last := fx.bus.close(ordersStream)
+			fx.publishDurables(ordersStream, 100, 2)
+			fx.bus.requestRefresh()
 			synctest.Wait()
 			s.expectIdle()
 			startedAt := time.Now()
 			if announcementsLost {
-				fx.bus.queued = nil
+				fx.bus.queued = nil // drop the undelivered announcements
 				s.expectGap(GapEphemeralMaybeMissed)
-				expectPayloads(t, s.readFrames(4), durablePayloads(0, 4))
+				expectPayloads(t, s.readDurables(4), durablePayloads(0, 4))
 				require.Equal(t, last, s.expectClosed())
 				elapsed := time.Since(startedAt)
 				require.GreaterOrEqual(t, elapsed, announceGracePeriod)
 				require.LessOrEqual(t, elapsed, announceGracePeriod+2*overdueCheckInterval)
 				return
 			}
-			fx.bus.release(false)
+			fx.bus.resume()
 			require.Equal(t, last, s.expectClosed())
 			expectPayloads(t, s.all, append(durablePayloads(0, 2), "e1", "2", "3"))
 			require.Zero(t, time.Since(startedAt))
@@ -438,22 +438,22 @@ func TestDeferredStart_WaitsForAnnouncements(t *testing.T) {
 		for _, announcementsLost := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s/lost=%t", name, announcementsLost), func(t *testing.T) {
 				withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
-					fx.publishMany(orders, 0, 40)
-					fx.publishEphemerals(orders, 0, 1)
-					existingSub := fx.subscribe(orders, Live())
+					fx.publishDurables(ordersStream, 0, 40)
+					fx.publishEphemerals(ordersStream, 0, 1)
+					existingSub := fx.subscribe(ordersStream, Live())
 					existingSub.expectCaughtUp()
-					fx.bus.hold()
-					fx.publishEphemerals(orders, 1, 1)
-					fx.publishMany(orders, 40, 5)
+					fx.bus.pause()
+					fx.publishEphemerals(ordersStream, 1, 1)
+					fx.publishDurables(ordersStream, 40, 5)
 					startedAt := time.Now()
-					result := fx.subscribeAsync(orders, c.start(fx.store.head(orders)))
+					result := fx.subscribeAsync(ordersStream, c.start(fx.store.head(ordersStream)))
 					synctest.Wait()
 					existingSub.expectIdle()
 					require.Empty(t, result, "the subscription must wait for the announcements")
 					if announcementsLost {
-						fx.bus.queued = nil
+						fx.bus.queued = nil // drop the undelivered announcements
 					}
-					fx.bus.release(false)
+					fx.bus.resume()
 					s := <-result
 					require.NotNil(t, s)
 					elapsed := time.Since(startedAt)
@@ -465,8 +465,8 @@ func TestDeferredStart_WaitsForAnnouncements(t *testing.T) {
 						require.Equal(t, uint64(c.from), s.subscribed.ResumeAfter.Sequence)
 						require.Equal(t, uint64(45), s.subscribed.Head.Sequence)
 					}
-					fx.bus.publish(orders, "45")
-					expectPayloads(t, s.readFrames(46-c.from), durablePayloads(c.from, 46-c.from))
+					fx.bus.publish(ordersStream, "45")
+					expectPayloads(t, s.readDurables(46-c.from), durablePayloads(c.from, 46-c.from))
 					existingSub.readUntil("all frames", func() bool { return len(existingSub.durable) == 6 })
 					if !announcementsLost {
 						expectPayloads(t, existingSub.all, append([]string{"e1"}, durablePayloads(40, 6)...))
@@ -483,28 +483,28 @@ func TestDeferredStart_WaitsForAnnouncements(t *testing.T) {
 // subscribeErr.
 func (fx *fixture) startBlockedSubscribe(t *testing.T) (existingSub *subscriber, subscribeErr chan error, newSubscriber func() *subscriber) {
 	t.Helper()
-	fx.publishMany(orders, 0, 40)
-	fx.publishEphemerals(orders, 0, 1)
-	existingSub = fx.subscribe(orders, Live())
+	fx.publishDurables(ordersStream, 0, 40)
+	fx.publishEphemerals(ordersStream, 0, 1)
+	existingSub = fx.subscribe(ordersStream, Live())
 	existingSub.expectCaughtUp()
-	fx.bus.hold()
-	fx.publishEphemerals(orders, 1, 1)
-	fx.publishMany(orders, 40, 5)
-	position := fx.store.head(orders)
+	fx.bus.pause()
+	fx.publishEphemerals(ordersStream, 1, 1)
+	fx.publishDurables(ordersStream, 40, 5)
+	position := fx.store.head(ordersStream)
 	position.Sequence = 43
 	subscribeErr = make(chan error, 1)
 	var got *Subscription
-	var ack Subscribed
+	var subscribed Subscribed
 	go func() {
 		var err error
-		got, ack, err = subscribe(t.Context(), fx.hub, orders, After(position))
+		got, subscribed, err = subscribe(t.Context(), fx.hub, ordersStream, After(position))
 		subscribeErr <- err
 	}()
 	synctest.Wait()
 	require.Empty(t, subscribeErr, "the subscription must wait for the announcements")
 	return existingSub, subscribeErr, func() *subscriber {
 		fx.t.Cleanup(got.Close)
-		return &subscriber{fixture: fx, name: orders, sub: got, subscribed: ack, position: ack.ResumeAfter}
+		return &subscriber{fixture: fx, name: ordersStream, sub: got, subscribed: subscribed, position: subscribed.ResumeAfter}
 	}
 }
 
@@ -513,14 +513,14 @@ func (fx *fixture) startBlockedSubscribe(t *testing.T) (existingSub *subscriber,
 func TestDeferredStart_Failover(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		_, subscribeErr, newSubscriber := fx.startBlockedSubscribe(t)
-		fx.bus.queued = nil
+		fx.bus.queued = nil // drop the undelivered announcements
 		fx.bus.disconnect()
 		fx.store.restart()
-		fx.store.loseCommits(orders, 5)
-		fx.bus.release(false)
+		fx.store.loseCommits(ordersStream, 5)
+		fx.bus.resume()
 		fx.bus.listen()
 		require.NoError(t, <-subscribeErr)
-		fx.publishMany(orders, 100, 5)
+		fx.publishDurables(ordersStream, 100, 5)
 		s := newSubscriber()
 		require.False(t, s.subscribed.Resumed)
 		s.expectGap(GapAhead)
@@ -530,30 +530,30 @@ func TestDeferredStart_Failover(t *testing.T) {
 func TestDeferredStart_TimesOutWhileDisconnected(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		existingSub, subscribeErr, _ := fx.startBlockedSubscribe(t)
-		fx.bus.queued = nil
+		fx.bus.queued = nil // drop the undelivered announcements
 		startedAt := time.Now()
 		fx.bus.disconnect()
 		require.ErrorIs(t, <-subscribeErr, ErrNotListening)
 		require.LessOrEqual(t, time.Since(startedAt), 6*time.Second)
-		fx.bus.release(false)
+		fx.bus.resume()
 		fx.bus.listen()
 		existingSub.expectGap(GapEphemeralMaybeMissed)
-		expectPayloads(t, existingSub.readFrames(5), durablePayloads(40, 5))
+		expectPayloads(t, existingSub.readDurables(5), durablePayloads(40, 5))
 	})
 }
 
 func TestDeferredStart_SurvivesReconnect(t *testing.T) {
 	withHub(t, Config{TailFrames: 10, ResyncInterval: time.Hour}, func(t *testing.T, fx *fixture) {
 		_, subscribeErr, newSubscriber := fx.startBlockedSubscribe(t)
-		fx.bus.queued = nil
+		fx.bus.queued = nil // drop the undelivered announcements
 		fx.bus.disconnect()
-		fx.bus.release(false)
+		fx.bus.resume()
 		fx.bus.listen()
 		require.NoError(t, <-subscribeErr)
 		s := newSubscriber()
 		got := s.subscribed
 		require.True(t, got.Resumed)
 		require.Equal(t, uint64(43), got.ResumeAfter.Sequence)
-		expectPayloads(t, s.readFrames(2), durablePayloads(43, 2))
+		expectPayloads(t, s.readDurables(2), durablePayloads(43, 2))
 	})
 }
