@@ -240,7 +240,7 @@ func TestEphemeral_MissingPredecessor(t *testing.T) {
 		fx.publishDurables(ordersStream, 0, 3)
 		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		s.allowMissingPredecessor = true
+		s.allowEarlyEphemeralFrames = true
 		before := fx.store.loadCount()
 		a := fx.store.publishEphemeral(ordersStream, "e0")
 		a.Frame.Position.Sequence = 77 // beyond the head
@@ -563,7 +563,7 @@ func TestEphemeral_DeliveredBeforeGapFromDeletedFrames(t *testing.T) {
 		fx.publishDurables(ordersStream, 0, 3)
 		s := fx.subscribe(ordersStream, Oldest())
 		s.expectCaughtUp()
-		s.allowMissingPredecessor = true
+		s.allowEarlyEphemeralFrames = true
 		fx.publishDurables(ordersStream, 3, 60)
 		fx.publishEphemerals(ordersStream, 0, 3)
 		fx.hub.evictDurable(ordersStream)

@@ -131,9 +131,9 @@ type subscriber struct {
 	// durable and the ephemeral payloads.
 	durable, ephemeral, all []string
 	notices                 []Notice
-	// allowMissingPredecessor accepts an ephemeral frame even if the durable frame
+	// allowEarlyEphemeralFrames accepts an ephemeral frame even if the durable frame
 	// published before it was not delivered.
-	allowMissingPredecessor bool
+	allowEarlyEphemeralFrames bool
 }
 
 // next reads and records one delivery.
@@ -159,7 +159,7 @@ func (s *subscriber) record(d Delivery) error {
 		}
 		s.all = append(s.all, payload)
 		if ephemeral {
-			if p.Sequence > s.position.Sequence && !s.allowMissingPredecessor {
+			if p.Sequence > s.position.Sequence && !s.allowEarlyEphemeralFrames {
 				return fmt.Errorf("ephemeral frame %q was published after position %s but delivered at position %s", payload, p, s.position)
 			}
 			s.ephemeral = append(s.ephemeral, payload)

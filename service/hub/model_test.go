@@ -291,7 +291,7 @@ func (c *modelClient) readUntilFinalFrame(ctx context.Context) error {
 // readSubscription calls sub.Next a random number of times and verifies each delivery. It
 // stops early at the final frame.
 func (c *modelClient) readSubscription(ctx context.Context, sub *Subscription, subscribed Subscribed) (sawFinalFrame bool, err error) {
-	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowMissingPredecessor: c.shuffled || c.stream != c.streams[0]}
+	s := &subscriber{fixture: c.fixture, name: c.stream.name, sub: sub, subscribed: subscribed, position: subscribed.ResumeAfter, allowEarlyEphemeralFrames: c.shuffled || c.stream != c.streams[0]}
 	tracker, order := c.stream.log.newTracker(), &orderState{lastBeforeGap: -1}
 	if subscribed.Resumed && s.position.Sequence != c.position.Sequence {
 		return false, fmt.Errorf("resumed after %s, asked for %s", s.position, c.position)
