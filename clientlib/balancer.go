@@ -31,7 +31,7 @@ import (
 // reconnects. It does not wait if no other replica is connected.
 const BalancerName = "fanfare_publish_affinity"
 
-// replicaCooldown is how long publishes avoid a replica after a failure.
+// replicaCooldown is how long publish calls avoid a replica after a failure.
 const replicaCooldown = 30 * time.Second
 
 // Bounds on the delay before reconnecting to a replica that keeps closing the connection.

@@ -17,7 +17,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// replicaCooldown is how long publishes avoid a replica after a failure.
+// replicaCooldown is how long publish calls avoid a replica after a failure.
 const replicaCooldown = 30 * time.Second
 
 // fakeCluster has replicas at the addresses "a", "b" and "c". All other addresses are

@@ -182,7 +182,7 @@ func wrapMigrationError(schema string, err error) error {
 	var pgErr *pgconn.PgError
 	switch {
 	case hasCode(err, codeInsufficientPrivilege):
-		return fmt.Errorf("permission denied to create or change the schema; migrate as its owner, or run as the database's owner: "+
+		return fmt.Errorf("permission denied to create or change the schema; migrate as its owner, or have the database's owner run: "+
 			"CREATE SCHEMA %s AUTHORIZATION <role>: %w", pgx.Identifier{schema}.Sanitize(), err)
 	case hasCode(err, codeLockNotAvailable):
 		return fmt.Errorf("schema is locked by another migration or transaction; end it and retry: %w", err)

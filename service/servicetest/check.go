@@ -30,7 +30,7 @@ var Checks = []Guarantee{
 	{"Explicit", "A Gap precedes every jump in position, and every call ends with a reason.", checkExplicit},
 	{"Kept", "An active subscription receives each confirmed ephemeral frame once and in the publisher's order, unless it receives a Gap.", checkKept},
 	{"Sent", "Every frame from a committed fanfare.send call is delivered. It arrives after the frames sent earlier in the same transaction, and after the frames of any send that committed before the call began.", checkSent},
-	{"Sealed", "A sealed stream accepts no more frames, and its subscriptions end with the seal after the last frame.", checkSealed},
+	{"Sealed", "A sealed stream accepts no more frames. Each subscription receives the last frame, then ends with a notice that the stream is sealed.", checkSealed},
 	{"Isolated", "While other streams are locked and other subscribers are stalled, publishes complete within 5 s and reach caught-up subscribers within 5 s.", checkIsolated},
 	{"Bounded", "No replica exceeds its memory limit.", checkBounded},
 	{"Frugal", "No replica has more than one LISTEN connection.", checkFrugal},

@@ -48,7 +48,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
 # HTTP/2 streams for publishes.
 MAX_SUBSCRIPTIONS_PER_CONNECTION = 90
 
-# How long publishes avoid a target after a failure.
+# How long publish calls avoid a target after a failure.
 COOLDOWN_SECONDS = 30.0
 
 Connection = TypeVar("Connection")

@@ -9,7 +9,7 @@ export interface Replica {
   readonly client: Client;
 }
 
-/** How long publishes avoid a target after a failure. */
+/** How long publish calls avoid a target after a failure. */
 const cooldownMs = 30_000;
 
 /**

@@ -24,9 +24,9 @@ import (
 const (
 	chatStreams      = 4 // durable frames; even-numbered streams also get ephemeral ones
 	presenceStreams  = 2 // ephemeral frames
-	closingStreams   = 2 // closed and reopened by faults
-	shrinkingStreams = 2 // backlog reduced by faults
-	lockedStreams    = 2 // locked by faults; has dedicated publishers, so that the other publishers never block
+	closingStreams   = 2 // closed and reopened by fault injection
+	shrinkingStreams = 2 // backlog reduced by fault injection
+	lockedStreams    = 2 // locked by fault injection; has dedicated publishers, so that the other publishers never block
 	bulkStreams      = 1 // large frames that overflow the server's in-memory buffer and force paged reads
 )
 
@@ -49,7 +49,7 @@ func chaosStreams() (streams []backlog.StreamName) {
 	return streams
 }
 
-// mayHaveGaps reports whether faults legitimately discard durable frames of s.
+// mayHaveGaps reports whether fault injection is expected to discard durable frames of s.
 func mayHaveGaps(s backlog.StreamName) bool {
 	return s.Channel == "closing" || s.Channel == "shrinking"
 }
