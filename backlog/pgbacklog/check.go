@@ -107,7 +107,7 @@ func (e *migrationNeededError) Error() string {
 
 // checkSchema returns an error unless this binary and role can use the schema as it is.
 func checkSchema(ctx context.Context, q querier, schema string) error {
-	version, oldestBinary, err := readVersion(ctx, q, schema)
+	version, minBinaryVersion, err := readVersion(ctx, q, schema)
 	switch {
 	case err != nil:
 		return err
@@ -115,9 +115,9 @@ func checkSchema(ctx context.Context, q querier, schema string) error {
 		return &migrationNeededError{schema, "is not migrated"}
 	case version < schemaVersion:
 		return &migrationNeededError{schema, fmt.Sprintf("has version %d, this binary needs version %d", version, schemaVersion)}
-	case oldestBinary > schemaVersion:
+	case minBinaryVersion > schemaVersion:
 		return fmt.Errorf("schema %q has version %d and requires a binary built for schema version %d or newer; this binary was built for version %d, so upgrade Fanfare",
-			schema, version, oldestBinary, schemaVersion)
+			schema, version, minBinaryVersion, schemaVersion)
 	}
 	if err := checkObjects(ctx, q, schema); err != nil {
 		return err
@@ -148,7 +148,7 @@ func schemaFlag(schema string) string {
 
 // readVersion reads the fanfare_version view. version is 0 if Fanfare is not installed in
 // the schema.
-func readVersion(ctx context.Context, q querier, schema string) (version, oldestBinary int, err error) {
+func readVersion(ctx context.Context, q querier, schema string) (version, minBinaryVersion int, err error) {
 	var canUseSchema, hasVersionView, canReadVersion, hasTables bool
 	err = q.QueryRow(ctx, `
 		select has_schema_privilege(n.oid, 'usage'), v.oid is not null, coalesce(has_table_privilege(v.oid, 'select'), false),
@@ -169,11 +169,11 @@ func readVersion(ctx context.Context, q querier, schema string) (version, oldest
 	case !canReadVersion:
 		return 0, 0, privilegeError(ctx, q, schema, []string{"select on fanfare_version"})
 	}
-	err = q.QueryRow(ctx, qualify(schema, `select version, oldest_binary from fanfare.fanfare_version`)).Scan(&version, &oldestBinary)
+	err = q.QueryRow(ctx, qualify(schema, `select version, oldest_binary from fanfare.fanfare_version`)).Scan(&version, &minBinaryVersion)
 	if err != nil {
 		return 0, 0, fmt.Errorf("read the version of schema %q: %w", schema, err)
 	}
-	return version, oldestBinary, nil
+	return version, minBinaryVersion, nil
 }
 
 // checkPrivileges reports all missing privileges at startup, rather than one at a time

@@ -217,15 +217,17 @@ func TestOpen_PartiallyCreated(t *testing.T) {
 	}
 }
 
+// A binary can open a newer schema only if its own schemaVersion is at least the version in
+// the settings.oldest_binary column.
 func TestOpen_NewerSchema(t *testing.T) {
 	t.Parallel()
 	path := createSmallDatabase(t, realTempDir(t))
-	simulateNewerMigration := func(version, oldestBinary int) {
+	simulateNewerMigration := func(version, minBinaryVersion int) {
 		t.Helper()
 		db, err := sql.Open("sqlite", path)
 		require.NoError(t, err)
 		defer db.Close()
-		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column future_column text`, version, oldestBinary)
+		_, err = db.Exec(`update settings set schema_version = ?, oldest_binary = ?; alter table streams add column future_column text`, version, minBinaryVersion)
 		require.NoError(t, err)
 	}
 	simulateNewerMigration(schemaVersion+3, schemaVersion+1)

@@ -460,11 +460,11 @@ func TestSeal_LocksOutOlderBinaries(t *testing.T) {
 	t.Parallel()
 	s := openRunning(t, Config{Path: MemoryPath})
 	for _, tt := range []struct {
-		seal         bool
-		oldestBinary int
+		seal             bool
+		minBinaryVersion int
 	}{{false, 1}, {true, 3}} {
 		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "c"}, Seal: tt.seal})
 		require.NoError(t, err)
-		require.Equal(t, tt.oldestBinary, query[int](t, s, "select oldest_binary from settings"))
+		require.Equal(t, tt.minBinaryVersion, query[int](t, s, "select oldest_binary from settings"))
 	}
 }

@@ -58,7 +58,8 @@ type conn struct {
 	batchIsCharged bool
 	// writingSince is when the current write started, in Unix nanoseconds. evictStalled
 	// reads it from other goroutines to find stalled connections. It is zero between
-	// writes, and also if the connection is neither using nor waiting for budgeted memory.
+	// writes. It is set only if batchIsCharged is true or a cursor is replaying the backlog,
+	// because other connections do not use the memory budget.
 	writingSince atomic.Int64
 }
 
