@@ -253,8 +253,8 @@ func (s *Server) admitCall(ctx context.Context) (*grpcsend.Conn, error) {
 // releaseCall frees a finished call's slot once grpc-go no longer holds its messages.
 // Freeing it earlier would let a client that never reads fill memory with finished calls.
 func (s *Server) releaseCall(ctx context.Context, tracker *grpcsend.Tracker) {
-	awaitFlush := tracker.Finish(ctx, s.cfg.UnreadTimeout)
-	if awaitFlush == nil {
+	awaitWrites := tracker.Finish(ctx, s.cfg.UnreadTimeout)
+	if awaitWrites == nil {
 		s.usedSlots.Add(-1)
 		return
 	}
@@ -262,7 +262,7 @@ func (s *Server) releaseCall(ctx context.Context, tracker *grpcsend.Tracker) {
 	s.goroutines.Go(func() {
 		defer release()
 		defer s.usedSlots.Add(-1)
-		awaitFlush()
+		awaitWrites()
 	})
 }
 

@@ -439,14 +439,14 @@ func TestSubscribe_DetectsSilentlyDroppedConnection(t *testing.T) {
 			page.Run(`heartbeats = 0; heartbeatSource = new EventSource("` + lobbyURL + `&heartbeat=event"); heartbeatSource.addEventListener("fanfare.heartbeat", () => heartbeats++); 0`)
 			page.Wait("more than 30 heartbeats", "heartbeats > 30", "heartbeats")
 			page.Run("heartbeatSource.close()")
-			require.Empty(t, browsertest.Eval[[]string](page, "messages"))
+			require.Empty(t, browsertest.Eval[[]string](page, "errorMessages"))
 
 			proxy.Blackhole(pgtest.BothWays)
 			f.publish("missed")
-			page.Wait("the idle timeout", `messages.at(-1)?.startsWith("no data received for ")`, "messages")
+			page.Wait("the idle timeout", `errorMessages.at(-1)?.startsWith("no data received for ")`, "errorMessages")
 			// The message gives the timeout in milliseconds. If the client had ignored the
 			// server's heartbeat interval, the timeout would be at least 30 seconds.
-			require.Less(t, browsertest.Eval[int](page, `Number(messages.at(-1).match(/\d+/))`), 30_000)
+			require.Less(t, browsertest.Eval[int](page, `Number(errorMessages.at(-1).match(/\d+/))`), 30_000)
 			// Cut the stalled connections so that only a new one can deliver the frame.
 			proxy.Cut()
 			proxy.Restore()

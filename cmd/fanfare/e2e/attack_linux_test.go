@@ -137,7 +137,7 @@ func (a attack) measure(b *testing.B, d *deployment) {
 	b.ReportMetric(d.memoryMiB("VmHWM")-baselineMiB, "added-MiB")
 	b.ReportMetric(idleMillis, "idle-p50-ms")
 	b.ReportMetric(underAttackMillis, "p50-ms")
-	b.ReportMetric(underAttackMillis/idleMillis, "x-idle")
+	b.ReportMetric(underAttackMillis/idleMillis, "p50-slowdown-factor")
 	b.ReportMetric(float64(d.retries), "retries")
 }
 

@@ -67,9 +67,9 @@ type Conn struct {
 	transport io.Closer
 	closed    chan struct{}
 	closeOnce sync.Once
-	// flushes is incremented whenever grpc-go has written or dropped all of a call's pending
+	// writeProgress is incremented whenever grpc-go has written or dropped all of a call's pending
 	// messages. If the counter advances, the client is still reading.
-	flushes atomic.Uint64
+	writeProgress atomic.Uint64
 	// unreadCalls counts calls that have finished but whose messages are still buffered,
 	// because the client has not read them.
 	unreadCalls   atomic.Int64
@@ -116,7 +116,7 @@ func (c *Conn) LimitUnread(ctx context.Context, req any, handler grpc.UnaryHandl
 		return nil, err
 	}
 	tracker := NewTracker(c)
-	tracker.onFlushed.Store(&release)
+	tracker.onWritesDone.Store(&release)
 	// grpc-go may drop the message without freeing it, and an outer interceptor may
 	// discard the message before it is encoded. To avoid leaking the slot in those cases,
 	// also release the slot when the tracker is garbage collected.

@@ -60,7 +60,7 @@ type Stream struct {
 // Open registers the stream with conn. It must be called before any other method.
 func (s *Stream) Open(pool *Pool, conn *Conn, flusher Flusher) {
 	s.pool, s.flusher, s.tracker = pool, flusher, NewTracker(conn)
-	s.tracker.onFlushed.Store(new(s.onFlushed))
+	s.tracker.onWritesDone.Store(new(s.onWritesDone))
 
 	q := &conn.queue
 	q.mu.Lock()
@@ -134,7 +134,7 @@ func (s *Stream) Send(stream grpc.ServerStream, m *Message, size int) error {
 	return stream.SendMsg(m)
 }
 
-func (s *Stream) onFlushed() {
+func (s *Stream) onWritesDone() {
 	if s.blocked.Load() && s.blocked.Swap(false) {
 		s.Wake()
 	}

@@ -34,8 +34,8 @@ type Tracker struct {
 type trackerState struct {
 	conn *Conn
 	refs atomic.Int64
-	// onFlushed is called whenever refs drops to zero. It must not block.
-	onFlushed atomic.Pointer[func()]
+	// onWritesDone is called whenever refs drops to zero. It must not block.
+	onWritesDone atomic.Pointer[func()]
 }
 
 // NewTracker returns a Tracker for one call on conn.
@@ -53,14 +53,14 @@ func (t *Tracker) Ref() { t.refs.Add(1) }
 // Free implements mem.Buffer.
 func (t *Tracker) Free() {
 	if t.refs.Add(-1) == 0 {
-		t.conn.flushes.Add(1)
+		t.conn.writeProgress.Add(1)
 		t.notify()
 	}
 }
 
 func (s *trackerState) notify() {
-	if onFlushed := s.onFlushed.Load(); onFlushed != nil {
-		(*onFlushed)()
+	if onWritesDone := s.onWritesDone.Load(); onWritesDone != nil {
+		(*onWritesDone)()
 	}
 }
 
@@ -77,16 +77,16 @@ func (t *Tracker) Finish(ctx context.Context, timeout time.Duration) (wait func(
 	if state.refs.Load() == 0 || errors.Is(ctx.Err(), context.Canceled) {
 		return nil
 	}
-	flushed := make(chan struct{}, 1)
+	writesDone := make(chan struct{}, 1)
 	signal := func() {
 		select {
-		case flushed <- struct{}{}:
+		case writesDone <- struct{}{}:
 		default:
 		}
 	}
-	state.onFlushed.Store(&signal)
+	state.onWritesDone.Store(&signal)
 	runtime.AddCleanup(t, (*trackerState).releaseAll, state)
-	return func() { state.awaitFlush(flushed, timeout) }
+	return func() { state.awaitWrites(writesDone, timeout) }
 }
 
 // releaseAll accounts for messages that grpc-go dropped without freeing them.
@@ -96,19 +96,19 @@ func (s *trackerState) releaseAll() {
 	}
 }
 
-func (s *trackerState) awaitFlush(flushed <-chan struct{}, timeout time.Duration) {
+func (s *trackerState) awaitWrites(writesDone <-chan struct{}, timeout time.Duration) {
 	c := s.conn
 	c.unreadCalls.Add(1)
 	defer c.unreadCalls.Add(-1)
 	ticker := time.NewTicker(timeout)
 	defer ticker.Stop()
-	for previous := c.flushes.Load(); s.refs.Load() > 0; {
+	for previous := c.writeProgress.Load(); s.refs.Load() > 0; {
 		select {
-		case <-flushed:
+		case <-writesDone:
 		case <-c.Done():
 			return
 		case <-ticker.C:
-			current := c.flushes.Load()
+			current := c.writeProgress.Load()
 			if current == previous || c.unreadCalls.Load() > maxUnreadCalls {
 				_ = c.Close()
 				return
