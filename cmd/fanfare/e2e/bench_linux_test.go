@@ -18,13 +18,13 @@ import (
 
 // runBench runs one round of a benchmark and returns its results. It also checks that the
 // benchmark removes its temporary files.
-func runBench(t *testing.T, args string, flags ...string) (results []bench.Line) {
+func runBench(t *testing.T, args string, flags ...string) (results []bench.Result) {
 	t.Helper()
 	cmd := command(t, "bench --json --rounds 1 --time 100ms "+args, flags...)
 	tempDir := t.TempDir()
 	cmd.Env = append(cmd.Env, "TMPDIR="+tempDir)
 	for text := range strings.Lines(output(t, cmd)) {
-		var result bench.Line
+		var result bench.Result
 		require.NoError(t, json.Unmarshal([]byte(text), &result))
 		require.Nil(t, result.Target, "a run with a custom workload must not report a performance target: %s", text)
 		if result.Unit != "" {
@@ -41,7 +41,7 @@ func runBench(t *testing.T, args string, flags ...string) (results []bench.Line)
 
 // countBaselines returns the number of distinct baselines in results. A baseline is the
 // measurement that a result is compared with, such as that of a reference server.
-func countBaselines(results []bench.Line) int {
+func countBaselines(results []bench.Result) int {
 	names := map[string]bool{}
 	for _, result := range results {
 		if result.Ratio != nil && result.Ratio.Median > 0 {
@@ -71,7 +71,7 @@ func TestBench_SQLite(t *testing.T) {
 func TestBench_PostgreSQL(t *testing.T) {
 	t.Parallel()
 	database := pgtest.Start(t, "shared_preload_libraries=pg_stat_statements").NewDatabase(t)
-	var allResults []bench.Line
+	var allResults []bench.Result
 	for args, minBaselines := range map[string]int{
 		"publish 512-callers one-caller --callers 4 --connections 2": 2,
 		"replay --frames 300": 1,
@@ -84,7 +84,7 @@ func TestBench_PostgreSQL(t *testing.T) {
 		require.GreaterOrEqual(t, countBaselines(results), minBaselines, "%+v", results)
 		allResults = append(allResults, results...)
 	}
-	queryMetricIndex := slices.IndexFunc(allResults, func(result bench.Line) bool { return strings.Contains(result.Metric, "queries") })
+	queryMetricIndex := slices.IndexFunc(allResults, func(result bench.Result) bool { return strings.Contains(result.Metric, "queries") })
 	require.NotEqual(t, -1, queryMetricIndex, "the reconnect storm benchmark should report its number of database queries")
 	require.Positive(t, allResults[queryMetricIndex].Value)
 	require.LessOrEqual(t, allResults[queryMetricIndex].Value, 40.0, "expected at most one query for each of the 40 subscribers")

@@ -23,10 +23,10 @@ const uploadThresholdBytes = 3 * 32 << 10
 // memoryLimiter caps the buffer memory of all requests. One client may use at most half of
 // the limit, so that it cannot starve other clients.
 //
-// An authenticated client is identified by its token's identity. An anonymous client is
-// identified by its IPv4 address or IPv6 /64 network, so all anonymous requests through one
-// proxy count as one client. All anonymous peers without an IP address also count as one
-// client.
+// An authenticated client is identified by the ID under which its quota usage is counted,
+// normally derived from the JWT subject. An anonymous client is identified by its IPv4
+// address or IPv6 /64 network, so all anonymous requests through one proxy count as one
+// client. All anonymous peers without an IP address also count as one client.
 type memoryLimiter struct {
 	limit  int64
 	total  *semaphore.Weighted

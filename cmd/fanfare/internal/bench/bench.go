@@ -100,7 +100,7 @@ type Config struct {
 	// default.
 	NoIdempotencyKeys bool
 	// Report, if set, receives each result.
-	Report func(Line)
+	Report func(Result)
 	// Note, if set, receives caveats about the results.
 	Note func(text string)
 	// Progress, if set, receives a description of the current step.

@@ -12,14 +12,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// newRun returns a run and a pointer to the lines that it reports.
-func newRun(sizes Sizes, rounds int) (*Run, *[]Line) {
-	var lines []Line
+// newRun returns a run and a pointer to the results that it reports.
+func newRun(sizes Sizes, rounds int) (*Run, *[]Result) {
+	var results []Result
 	r := &Run{
-		Config:   Config{Report: func(l Line) { lines = append(lines, l) }},
+		Config:   Config{Report: func(result Result) { results = append(results, result) }},
 		Scenario: "scenario", Case: "case", Sizes: sizes, Rounds: rounds, defaults: sizes,
 	}
-	return r, &lines
+	return r, &results
 }
 
 func TestMeasureRounds_AlternatesOrder(t *testing.T) {
@@ -57,23 +57,23 @@ func TestMeasureRounds_StopsOnError(t *testing.T) {
 // Ratios are computed per round. Dividing one median by another could compare values from
 // different rounds, measured under different machine load.
 func TestReportMetric_UsesMedianOfRatios(t *testing.T) {
-	r, lines := newRun(Sizes{Bytes: 200}, 3)
+	r, results := newRun(Sizes{Bytes: 200}, 3)
 	err := r.ReportMetric(Metric{
 		Name: "latency", Unit: "ms", Values: []float64{10, 40, 100}, ComparedWith: "other", References: []float64{20, 20, 100},
 		Target: AtMost(1.5),
 	})
 	require.NoError(t, err)
-	require.Len(t, *lines, 1)
-	l := (*lines)[0]
-	require.Equal(t, Spread{Median: 1, Min: 0.5, Max: 2, Q1: 0.75, Q3: 1.5}, *l.Ratio)
-	require.Equal(t, float64(40), l.Value)
-	require.Equal(t, float64(20), *l.Reference)
-	require.True(t, *l.Met)
-	require.Equal(t, 1.5, *l.Target)
-	require.False(t, l.AtLeast)
-	require.Equal(t, 3, l.Rounds)
+	require.Len(t, *results, 1)
+	result := (*results)[0]
+	require.Equal(t, Spread{Median: 1, Min: 0.5, Max: 2, Q1: 0.75, Q3: 1.5}, *result.Ratio)
+	require.Equal(t, float64(40), result.Value)
+	require.Equal(t, float64(20), *result.Reference)
+	require.True(t, *result.Met)
+	require.Equal(t, 1.5, *result.Target)
+	require.False(t, result.AtLeast)
+	require.Equal(t, 3, result.Rounds)
 	want := map[string]any{"bytes": 200, "seconds": 0.0, "store": "sqlite"}
-	require.Equal(t, want, l.Parameters)
+	require.Equal(t, want, result.Parameters)
 }
 
 func TestReportMetric_Targets(t *testing.T) {
@@ -94,15 +94,15 @@ func TestReportMetric_Targets(t *testing.T) {
 		{"non-default sizes", Metric{Target: AtMost(12)}, Sizes{Bytes: 7}, "none"},
 		{"no target", Metric{}, Sizes{}, "none"},
 	} {
-		r, lines := newRun(Sizes{}, 1)
+		r, results := newRun(Sizes{}, 1)
 		r.Sizes = c.sizes
 		c.metric.Name, c.metric.Values = "latency", []float64{12}
 		require.NoError(t, r.ReportMetric(c.metric))
 		got := "none"
-		if l := (*lines)[0]; l.Met != nil {
-			got = map[bool]string{true: "met", false: "missed"}[*l.Met]
+		if result := (*results)[0]; result.Met != nil {
+			got = map[bool]string{true: "met", false: "missed"}[*result.Met]
 		} else {
-			require.Nil(t, l.Target, c.name)
+			require.Nil(t, result.Target, c.name)
 		}
 		require.Equal(t, c.want, got, c.name)
 	}
@@ -116,9 +116,9 @@ func TestReportMetric_RejectsInvalidValues(t *testing.T) {
 		{Values: []float64{1}, ComparedWith: "other", References: []float64{0}},
 		{Values: []float64{1}, ComparedWith: "other", References: []float64{math.NaN()}},
 	} {
-		r, lines := newRun(Sizes{}, 1)
+		r, results := newRun(Sizes{}, 1)
 		require.ErrorIs(t, r.ReportMetric(metric), errInvalidMeasurement)
-		require.Empty(t, *lines)
+		require.Empty(t, *results)
 	}
 }
 

@@ -20,21 +20,21 @@ import (
 
 // measureReplica runs the named case of a benchmark scenario against an in-process
 // replica and returns its results, keyed by metric name.
-func measureReplica(t *testing.T, scenario, name string, sizes Sizes) map[string]Line {
+func measureReplica(t *testing.T, scenario, name string, sizes Sizes) map[string]Result {
 	t.Helper()
 	replica := servicetest.Start(t, "sqlite::memory:")
-	lines := map[string]Line{}
+	results := map[string]Result{}
 	config := Config{
 		Server: replica.Addr, PID: os.Getpid(), Rounds: 2, Time: 100 * time.Millisecond, Sizes: sizes,
-		Report: func(l Line) { lines[l.Metric] = l },
+		Report: func(result Result) { results[result.Metric] = result },
 	}
 	s := Find(scenario)
 	require.NoError(t, s.Measure(t.Context(), config, s.Find(name)))
-	for metricName, l := range lines {
-		require.Equal(t, 2, l.Rounds, metricName)
-		require.Positive(t, l.Value, metricName)
+	for metricName, result := range results {
+		require.Equal(t, 2, result.Rounds, metricName)
+		require.Positive(t, result.Value, metricName)
 	}
-	return lines
+	return results
 }
 
 func TestFanout_ReportsMetrics(t *testing.T) {
@@ -52,12 +52,12 @@ func TestFanout_ReportsMetrics(t *testing.T) {
 	} {
 		t.Run(c.scenario+" "+c.name, func(t *testing.T) {
 			t.Parallel()
-			lines := measureReplica(t, c.scenario, c.name, c.sizes)
+			results := measureReplica(t, c.scenario, c.name, c.sizes)
 			for _, metricName := range c.want {
-				require.Contains(t, lines, metricName)
+				require.Contains(t, results, metricName)
 			}
 			if c.name == "lagging-subscribers" {
-				require.GreaterOrEqual(t, lines["frames per message"].Value, 2.0)
+				require.GreaterOrEqual(t, results["frames per message"].Value, 2.0)
 			}
 		})
 	}
@@ -66,11 +66,11 @@ func TestFanout_ReportsMetrics(t *testing.T) {
 func TestSlowScenario_ComparesWithBaseline(t *testing.T) {
 	// With 5000-byte payloads, a subscriber that stops reading fills its HTTP/2 flow-control
 	// window after a few frames, and stalls.
-	lines := measureReplica(t, "slow", "10-percent-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
-	l, ok := lines["publish to receive with 10% stalled, p99"]
+	results := measureReplica(t, "slow", "10-percent-stalled", Sizes{Subscribers: 20, Connections: 2, Bytes: 5000})
+	result, ok := results["publish to receive with 10% stalled, p99"]
 	require.True(t, ok)
-	require.Equal(t, noStallLabel, l.ComparedWith)
-	require.NotNil(t, l.Ratio)
+	require.Equal(t, noStallLabel, result.ComparedWith)
+	require.NotNil(t, result.Ratio)
 }
 
 func TestSlowScenario_FailsIfNoSubscriberStalls(t *testing.T) {

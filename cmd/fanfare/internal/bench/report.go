@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// Line is one row of the benchmark report. "fanfare bench --json" prints each Line as a
+// Result is one row of the benchmark report. "fanfare bench --json" prints each Result as a
 // JSON object.
-type Line struct {
+type Result struct {
 	Scenario string `json:"scenario"`
 	Case     string `json:"case"`
 	Metric   string `json:"metric"`
@@ -51,7 +51,7 @@ func AtLeast(bound float64) Target { return Target{bound, true, true} }
 // AtMost returns an upper bound.
 func AtMost(bound float64) Target { return Target{bound, false, true} }
 
-// Metric holds the raw measurements behind a Line.
+// Metric holds the raw measurements behind a Result.
 type Metric struct {
 	// Name and Unit are display strings, such as "deliveries" and "/s".
 	Name, Unit string
@@ -73,7 +73,7 @@ func (r *Run) ReportMetric(m Metric) error {
 		return fmt.Errorf("%s: %w: %v", m.Name, errInvalidMeasurement, m.Values)
 	}
 	values := spreadOf(m.Values)
-	line := Line{
+	result := Result{
 		Scenario: r.Scenario, Case: r.Case, Metric: m.Name, Unit: m.Unit,
 		Value: values.Median, Values: values,
 		Rounds: len(m.Values), Parameters: r.parameters(),
@@ -85,19 +85,19 @@ func (r *Run) ReportMetric(m Metric) error {
 			return fmt.Errorf("%s of %s: %w: %v", m.Name, m.ComparedWith, errInvalidMeasurement, m.References)
 		}
 		references, ratio := spreadOf(m.References), spreadOf(roundRatios)
-		line.ComparedWith, line.Reference, line.References, line.Ratio = m.ComparedWith, &references.Median, &references, &ratio
+		result.ComparedWith, result.Reference, result.References, result.Ratio = m.ComparedWith, &references.Median, &references, &ratio
 		actual = ratio.Median
 	}
 	// Targets apply only to the default workload sizes. A target for a ratio also requires
 	// that the baseline was measured.
 	canCheckTarget := m.ComparedWith == "" || m.References != nil
 	if m.Target.set && canCheckTarget && r.Sizes == r.defaults {
-		line.Target, line.AtLeast = &m.Target.bound, m.Target.atLeast
+		result.Target, result.AtLeast = &m.Target.bound, m.Target.atLeast
 		met := m.Target.isMetBy(actual)
-		line.Met = &met
+		result.Met = &met
 	}
 	if r.Report != nil {
-		r.Report(line)
+		r.Report(result)
 	}
 	return nil
 }

@@ -213,7 +213,7 @@ func (o *benchOptions) check(hasTokenFile bool) error {
 	return nil
 }
 
-func (o *benchOptions) config(ctx context.Context, report func(bench.Line)) (bench.Config, error) {
+func (o *benchOptions) config(ctx context.Context, report func(bench.Result)) (bench.Config, error) {
 	config := bench.Config{
 		Database: o.database, Reference: o.reference, Rounds: o.rounds, Time: o.time, Sizes: o.sizes,
 		NoIdempotencyKeys: o.unkeyed, Report: report,
@@ -309,13 +309,13 @@ func (p *program) newBenchReport(asJSON bool) *benchReport {
 	return r
 }
 
-func (r *benchReport) add(line bench.Line) {
+func (r *benchReport) add(result bench.Result) {
 	r.empty = false
 	if r.encoder == nil {
-		r.table.Row(benchCells(line)...)
+		r.table.Row(benchCells(result)...)
 		return
 	}
-	err := r.encoder.Encode(line)
+	err := r.encoder.Encode(result)
 	if err == nil {
 		err = r.out.Flush()
 	}
@@ -337,31 +337,31 @@ func (r *benchReport) flush() error {
 // emptyCell is a placeholder that keeps the number of columns constant for scripts.
 const emptyCell = "-"
 
-func benchCells(line bench.Line) []term.Cell {
-	comparedWith, reference, ratio, spread, target := emptyCell, emptyCell, emptyCell, line.Values, emptyCell
+func benchCells(result bench.Result) []term.Cell {
+	comparedWith, reference, ratio, spread, target := emptyCell, emptyCell, emptyCell, result.Values, emptyCell
 	met := term.Cell{Text: emptyCell, Style: term.Dim}
-	if line.Ratio != nil {
-		comparedWith, reference = line.ComparedWith, withUnit(*line.Reference, line.Unit)
-		ratio, spread = formatNumber(line.Ratio.Median)+"×", *line.Ratio
+	if result.Ratio != nil {
+		comparedWith, reference = result.ComparedWith, withUnit(*result.Reference, result.Unit)
+		ratio, spread = formatNumber(result.Ratio.Median)+"×", *result.Ratio
 	}
-	if line.Target != nil {
+	if result.Target != nil {
 		sign := "≤ "
-		if line.AtLeast {
+		if result.AtLeast {
 			sign = "≥ "
 		}
-		target = sign + strconv.FormatFloat(*line.Target, 'f', -1, 64)
-		if line.Ratio != nil {
+		target = sign + strconv.FormatFloat(*result.Target, 'f', -1, 64)
+		if result.Ratio != nil {
 			target += "×"
 		}
 		met = term.Cell{Text: "no", Style: term.Warning}
-		if *line.Met {
+		if *result.Met {
 			met = term.Cell{Text: "yes", Style: term.Success}
 		}
 	}
 	return []term.Cell{
-		{Text: line.Scenario + " " + line.Case},
-		{Text: line.Metric},
-		{Text: withUnit(line.Value, line.Unit)},
+		{Text: result.Scenario + " " + result.Case},
+		{Text: result.Metric},
+		{Text: withUnit(result.Value, result.Unit)},
 		{Text: comparedWith, Style: term.Dim},
 		{Text: reference},
 		{Text: ratio, Style: term.Bold},

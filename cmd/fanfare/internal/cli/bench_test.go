@@ -73,12 +73,12 @@ func TestBenchReport_Table(t *testing.T) {
 	t.Parallel()
 	var out strings.Builder
 	report := newProgram(nil, nil, &out, nil).newBenchReport(false)
-	report.add(bench.Line{
+	report.add(bench.Result{
 		Scenario: "publish", Case: "64-callers", Metric: "durable publishes", Unit: "/s", Value: 12345.6, ComparedWith: "rows", Reference: new(999.6),
 		Ratio: &bench.Spread{Median: 12.34, Min: 9.876, Max: 14.0}, Target: new(12.0), AtLeast: true, Met: new(true),
 	})
-	report.add(bench.Line{Scenario: "storm", Case: "one", Metric: "queries", Value: 4, Values: bench.Spread{Min: 0, Max: 5}, Target: new(3.0), Met: new(false)})
-	report.add(bench.Line{Scenario: "idle", Case: "one", Metric: "memory", Unit: "KiB", Value: -2.5, Values: bench.Spread{Min: 0.0123, Max: 99.96}})
+	report.add(bench.Result{Scenario: "storm", Case: "one", Metric: "queries", Value: 4, Values: bench.Spread{Min: 0, Max: 5}, Target: new(3.0), Met: new(false)})
+	report.add(bench.Result{Scenario: "idle", Case: "one", Metric: "memory", Unit: "KiB", Value: -2.5, Values: bench.Spread{Min: 0.0123, Max: 99.96}})
 	require.NoError(t, report.flush())
 	require.Equal(t, `CASE                METRIC             MEASURED   COMPARED WITH  REFERENCE  RATIO  SPREAD        TARGET  MET
 publish 64-callers  durable publishes  12346/s    rows           1000/s     12.3×  9.88–14.0     ≥ 12×   yes
