@@ -106,7 +106,7 @@ func TestCommitter_CancelWhileQueued(t *testing.T) {
 func openWithFullBus(t *testing.T, cfg Config) (s *runningStore, unblock func()) {
 	t.Helper()
 	cfg.Path = tempPath(t)
-	cfg.MaxAnnouncedBytes = 1
+	cfg.MaxBusQueueBytes = 1
 	s = openRunning(t, cfg)
 	sink := &recordingSink{hold: make(chan struct{})}
 	unblock = sync.OnceFunc(func() { close(sink.hold) })

@@ -56,7 +56,7 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 	s := &Store{cfg: cfg, logger: cfg.Logger, clock: clock, origin: newOrigin(), checkpoints: checkpointSchedule{threshold: checkpointPages}}
 	s.reads.limits = newReadLimits(&cfg)
 	s.committer = newCommitter(s)
-	s.bus = newBus(s.origin, cfg.MaxAnnouncedBytes)
+	s.bus = newBus(s.origin, cfg.MaxBusQueueBytes)
 	defer func() {
 		if err != nil {
 			s.Close()

@@ -23,17 +23,17 @@ func TestOpen_InvalidConfig(t *testing.T) {
 	t.Parallel()
 	negative := int64(-1)
 	for wantText, cfg := range map[string]Config{
-		"path":              {},
-		"NUL":               {Path: "a\x00b"},
-		"MaxFrameBytes":     {Path: MemoryPath, MaxFrameBytes: backlog.MaxBatchBytes + 1},
-		"MaxBatchFrames":    {Path: MemoryPath, MaxBatchFrames: -1},
-		"MaxBatchBytes":     {Path: MemoryPath, MaxBatchBytes: -1},
-		"MaxQueuedFrames":   {Path: MemoryPath, MaxQueuedFrames: -1},
-		"MaxQueuedBytes":    {Path: MemoryPath, MaxQueuedBytes: -1},
-		"MaxAnnouncedBytes": {Path: MemoryPath, MaxAnnouncedBytes: -1},
-		"ReadConns":         {Path: MemoryPath, ReadConns: -1},
-		"JanitorInterval":   {Path: MemoryPath, JanitorInterval: -time.Second},
-		"backlog":           {Path: MemoryPath, Backlog: &negative},
+		"path":             {},
+		"NUL":              {Path: "a\x00b"},
+		"MaxFrameBytes":    {Path: MemoryPath, MaxFrameBytes: backlog.MaxBatchBytes + 1},
+		"MaxBatchFrames":   {Path: MemoryPath, MaxBatchFrames: -1},
+		"MaxBatchBytes":    {Path: MemoryPath, MaxBatchBytes: -1},
+		"MaxQueuedFrames":  {Path: MemoryPath, MaxQueuedFrames: -1},
+		"MaxQueuedBytes":   {Path: MemoryPath, MaxQueuedBytes: -1},
+		"MaxBusQueueBytes": {Path: MemoryPath, MaxBusQueueBytes: -1},
+		"ReadConns":        {Path: MemoryPath, ReadConns: -1},
+		"JanitorInterval":  {Path: MemoryPath, JanitorInterval: -time.Second},
+		"backlog":          {Path: MemoryPath, Backlog: &negative},
 	} {
 		s, err := Open(t.Context(), cfg)
 		if err == nil {

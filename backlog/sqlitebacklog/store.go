@@ -133,9 +133,9 @@ type Config struct {
 	// a request of any size. Defaults: 10,000 frames, 64 MiB.
 	MaxQueuedFrames int
 	MaxQueuedBytes  int64
-	// MaxAnnouncedBytes limits the total size of committed frames that the Bus has yet to
+	// MaxBusQueueBytes limits the total size of committed frames that the Bus has yet to
 	// deliver. Commits block at the limit. Default 16 MiB.
-	MaxAnnouncedBytes int64
+	MaxBusQueueBytes int64
 	// ReadConns limits concurrent ReadPage calls. Other reads use separate connections.
 	// It is ignored for an in-memory database, which has one connection. Default 4.
 	ReadConns int
@@ -157,7 +157,7 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxBatchBytes, 1<<20)
 	setDefault(&c.MaxQueuedFrames, 10_000)
 	setDefault(&c.MaxQueuedBytes, 64<<20)
-	setDefault(&c.MaxAnnouncedBytes, 16<<20)
+	setDefault(&c.MaxBusQueueBytes, 16<<20)
 	setDefault(&c.ReadConns, 4)
 	setDefault(&c.JanitorInterval, 30*time.Second)
 	setDefault(&c.TaskRetention, backlog.DefaultTaskRetention)
@@ -188,7 +188,7 @@ func (c Config) validate() error {
 		value int64
 	}{
 		{"MaxFrameBytes", int64(c.MaxFrameBytes)}, {"MaxBatchFrames", int64(c.MaxBatchFrames)}, {"MaxBatchBytes", c.MaxBatchBytes},
-		{"MaxQueuedFrames", int64(c.MaxQueuedFrames)}, {"MaxQueuedBytes", c.MaxQueuedBytes}, {"MaxAnnouncedBytes", c.MaxAnnouncedBytes},
+		{"MaxQueuedFrames", int64(c.MaxQueuedFrames)}, {"MaxQueuedBytes", c.MaxQueuedBytes}, {"MaxBusQueueBytes", c.MaxBusQueueBytes},
 		{"ReadConns", int64(c.ReadConns)}, {"JanitorInterval", int64(c.JanitorInterval)},
 		{"TaskRetention", int64(c.TaskRetention)}, {"DeadTaskRetention", int64(c.DeadTaskRetention)},
 	} {

@@ -338,7 +338,7 @@ func (s *stream) finishLoad(load *streamLoad, session backlog.ListenSession, loa
 	s.lastReadSessionID, s.origin = session.ID, session.Origin
 	s.lastUsed = time.Now()
 	s.resolveStartsLocked(load.starts, loaded, session.ID, hooks)
-	s.endOverdueTailsLocked(session.ID, hooks)
+	s.timeOutCloseAnnouncementsLocked(session.ID, hooks)
 	s.reconcileHeldAnnouncementsLocked(load.snapshot, loaded, s.hub.origin.Load(), hooks)
 	s.completeDeferredStartsLocked(hooks)
 	if len(s.pending) > 0 {

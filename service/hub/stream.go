@@ -260,10 +260,10 @@ func (s *stream) startCloseGracePeriodLocked(t *tail) {
 	s.scheduleOverdueCheckLocked()
 }
 
-// endOverdueTailsLocked gives up on a tail's close announcement once the grace period has
-// expired or the listen session has ended. It reports an outage to the tail's readers, then
-// drains or ends the tail.
-func (s *stream) endOverdueTailsLocked(sessionID uint64, hooks *wakeHooks) {
+// timeOutCloseAnnouncementsLocked stops waiting for a tail's close announcement once the
+// grace period has expired or the listen session has ended. It reports an outage to the
+// tail's readers, then drains or ends the tail.
+func (s *stream) timeOutCloseAnnouncementsLocked(sessionID uint64, hooks *wakeHooks) {
 	for _, t := range slices.Clone(s.formerTails) {
 		if t.closingSince.IsZero() || (t.closingSession == sessionID && !isOverdue(t.closingSince, time.Now())) {
 			continue
