@@ -303,6 +303,7 @@ func TestSequencer_DoesNotScanOldStreamVersions(t *testing.T) {
 func TestSequencer_FindsRestoredRows(t *testing.T) {
 	t.Parallel()
 	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	// by_pointer is false, so the frame's NOTIFY may include the payload.
 	const insertRestoredRowSQL = `insert into fanfare.outbox (id, xid, created, by_pointer, channel, scope, content_type, event_type, payload)
 		overriding system value values (1, $1::text::xid8, now(), false, 'c', 'a', '', '', $2)`
 	fx.send(fx.conn, "a", "sent")

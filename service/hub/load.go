@@ -57,9 +57,8 @@ const (
 )
 
 // A batch of n subscriptions is delayed by at most burstDelay + n*burstDelayStep, and never
-// by more than Config.MaxLoadDelay. Each new subscription moves this deadline later by 1 ms.
-// If fewer than 1,000 subscriptions arrive per second, the deadline moves more slowly than
-// the clock and is soon reached.
+// by more than Config.MaxLoadDelay. Each new subscription extends the wait by only 1 ms, so
+// the wait stays short unless about 1,000 or more subscriptions arrive per second.
 const (
 	burstDelay     = 20 * time.Millisecond
 	burstDelayStep = time.Millisecond

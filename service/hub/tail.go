@@ -93,9 +93,9 @@ type tail struct {
 	// announcements. In that case the close announcement is probably in transit, so
 	// subscriptions get Closed instead of a Gap after the remaining frames.
 	closesWhenDrained bool
-	// epochMissedAt is set if the stream was opened, closed and reopened while this tail was
-	// waiting, and no announcement has arrived. It is the time at which a read first showed
-	// this.
+	// epochMissedAt is when a store read first showed that the hub had missed a whole stream
+	// epoch: the stream was opened, closed and reopened before any announcement arrived. It
+	// is set only on a tail that is waiting for the stream to open.
 	epochMissedAt time.Time
 	// closingSince and closingSession record when, and on which LISTEN connection, the tail
 	// started waiting for its close announcement; see closeLocked and retireTailLocked.

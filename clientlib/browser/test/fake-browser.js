@@ -84,7 +84,7 @@ export class FakeBrowser {
   }
 
   /** Advances the clock without firing timers, as if the page were frozen. */
-  suspend(milliseconds) {
+  freeze(milliseconds) {
     this.time += milliseconds;
   }
 

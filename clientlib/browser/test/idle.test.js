@@ -242,14 +242,14 @@ test('ignores invalid intervals and delays', async () => {
 // When a frozen or paused page resumes, its timers fire before pending data is delivered.
 test('a suspended page processes pending data before timing out', async () => {
   const { env, subscription, drainEvents, source, sendHeartbeat } = await connectEventSource();
-  env.suspend(600_000);
+  env.freeze(600_000);
   await env.advance(1);
   await source.emit('message', { stream, position: '7-2', payload: 'pending' }, '7-2');
   await sendHeartbeat();
   await env.advance(2900);
   assert.deepEqual(drainEvents(), ['frame 7-2 pending']);
   assert.equal(env.requests.length, 1);
-  env.suspend(600_000);
+  env.freeze(600_000);
   await env.advance(1 + gracePeriod);
   assert.deepEqual(drainEvents(), ['waiting'], 'must time out if no data was pending');
   subscription.close();

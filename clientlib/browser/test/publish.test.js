@@ -248,7 +248,7 @@ test('uses the path prefix of the server URL and the credentials option', async 
 });
 
 test('does not retry with a generated idempotency key after 10 minutes of system sleep or page freeze', async () => {
-  for (const pause of ['sleep', 'suspend']) {
+  for (const pause of ['sleep', 'freeze']) {
     for (const [reason, code] of [['STORE_UNAVAILABLE', 'DEADLINE_EXCEEDED'], ['', 'UNKNOWN']]) {
       const { env, outcome } = await startPublish(frame, { timeout: Infinity });
       await env.lastRequest(1).respond(503, { code: 'unavailable', message: 'unavailable', reason });
