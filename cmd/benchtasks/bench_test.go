@@ -75,7 +75,7 @@ func BenchmarkBacklog(b *testing.B) {
 		store, err := pgbacklog.Open(b.Context(), pgbacklog.Config{URL: url})
 		require.NoError(b, err)
 		b.Cleanup(func() { store.Close() })
-		queues[i], stores[i], memory[i] = q, store, server.Memory
+		queues[i], stores[i], memory[i] = q, store, server.ResidentBytes
 	}
 	b.Run("claim", func(b *testing.B) {
 		compare(b, [2]string{"million-p50-µs", "thousand-p50-µs"}, func(i int) float64 { return measureClaimLatency(b, queues[i], stores[i]) })
