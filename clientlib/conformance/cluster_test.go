@@ -119,6 +119,11 @@ func (c *cluster) running() (running []*replica) {
 }
 
 func (c *cluster) kill(replicas []*replica) {
+	// Suspend every replica first. Otherwise a client could reconnect to a replica that is
+	// about to be killed, and be interrupted twice.
+	for _, r := range replicas {
+		_ = r.process.Signal(syscall.SIGSTOP) // fails only if the process has already exited
+	}
 	for _, r := range replicas {
 		r.process.Kill()
 		r.process = nil
