@@ -83,8 +83,8 @@ test-python-versions: $(GRPCIO_TOOLS)/installed ## Test the Python client with t
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
 .PHONY: test-upgrade
-test-upgrade: ## Test a rolling upgrade from the git ref FROM (default: the commit before the newest migration)
-	FANFARE_TEST_UPGRADE_FROM='$(FROM)' $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
+test-upgrade: ## Test a rolling upgrade to a build with one more migration
+	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
 test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions ## Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
 	clientlib/typescript/setup.sh

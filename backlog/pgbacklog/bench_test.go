@@ -253,7 +253,7 @@ func BenchmarkSweepKeys(b *testing.B) {
 	for b.Loop() {
 		url := newMigratedDatabase(b)
 		pgtest.Exec(b, pgtest.Dial(b, url), `insert into fanfare.idempotency_keys
-			select 'bench', i % 1000, upper(md5(i::text)), sha256(''), 1, i, clock_timestamp() - (i <= $2::int)::int * interval '2 days'
+			select 'bench', i % 1000, upper(md5(i::text)), sha256(''), 1, i, clock_timestamp() + interval '1 day' - (i <= $2::int)::int * interval '2 days'
 			  from generate_series(1, $1::int) i`, keys, expiredKeys)
 		s := startStore(b, url)
 		sweepDuration := make(chan time.Duration, 1)

@@ -16,7 +16,7 @@ import (
 
 // schemaVersion is the number of the newest embedded migration. This binary can use a
 // newer schema if fanfare_version.oldest_binary does not exceed schemaVersion.
-const schemaVersion = 3
+var schemaVersion = embeddedSchema.version
 
 // oldestCompatibleBinary is the lowest schemaVersion that a Fanfare binary needs in order
 // to use the newest schema. Migrations that only add objects leave it unchanged.
@@ -163,15 +163,21 @@ func readVersion(ctx context.Context, q querier, schema string) (version, minBin
 	case !canUseSchema:
 		return 0, 0, privilegeError(ctx, q, schema, []string{"usage of the schema"})
 	case !hasVersionView && hasTables:
-		return 0, 0, incompatibleSchemaError(schema, []string{"view fanfare_version"})
+		return 0, 0, incompatibleSchemaError(schema, "missing view fanfare_version")
 	case !hasVersionView:
 		return 0, 0, nil
 	case !canReadVersion:
 		return 0, 0, privilegeError(ctx, q, schema, []string{"select on fanfare_version"})
 	}
-	err = q.QueryRow(ctx, qualify(schema, `select version, oldest_binary from fanfare.fanfare_version`)).Scan(&version, &minBinaryVersion)
-	if err != nil {
+	// to_jsonb tolerates the views of development builds that have no checksum column.
+	var checksum string
+	err = q.QueryRow(ctx, qualify(schema, `select version, oldest_binary, coalesce(to_jsonb(v)->>'checksum', '') from fanfare.fanfare_version v`)).
+		Scan(&version, &minBinaryVersion, &checksum)
+	switch {
+	case err != nil:
 		return 0, 0, fmt.Errorf("read the version of schema %q: %w", schema, err)
+	case checksum == "", version == schemaVersion && checksum != embeddedSchema.checksum:
+		return 0, 0, incompatibleSchemaError(schema, fmt.Sprintf("its checksum is %q, this binary needs %q", checksum, embeddedSchema.checksum))
 	}
 	return version, minBinaryVersion, nil
 }
@@ -192,9 +198,8 @@ func checkPrivileges(ctx context.Context, q querier, schema string) error {
 	return nil
 }
 
-// checkObjects reports missing tables, views and functions. The version number is not
-// enough: pre-release builds created differing schemas that all claim version 1, and
-// objects can be dropped by hand.
+// checkObjects reports missing tables, views and functions. The checksum is not enough,
+// because objects can be dropped by hand.
 func checkObjects(ctx context.Context, q querier, schema string) error {
 	missing, err := queryNames(ctx, q, objectsSQL+`
 		select 'table or view ' || o.name from object o where o.oid is null
@@ -204,15 +209,15 @@ func checkObjects(ctx context.Context, q querier, schema string) error {
 		return err
 	}
 	if len(missing) > 0 {
-		return incompatibleSchemaError(schema, missing)
+		return incompatibleSchemaError(schema, "missing "+strings.Join(missing, ", "))
 	}
 	return nil
 }
 
-func incompatibleSchemaError(schema string, missing []string) error {
-	return fmt.Errorf("incompatible schema %q: missing %s; it was created by a pre-release build or modified by hand; "+
+func incompatibleSchemaError(schema, problem string) error {
+	return fmt.Errorf("incompatible schema %q: %s; it was created by a pre-release build or modified by hand; "+
 		"choose another --schema, or recreate this one, which deletes all frames and anything else in it: as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
-		schema, strings.Join(missing, ", "), pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
+		schema, problem, pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
 }
 
 // objectsSQL lists the relations, privileges and functions that the store needs in

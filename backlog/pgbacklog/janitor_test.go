@@ -55,7 +55,7 @@ func TestJanitor_SweepsInBatches(t *testing.T) {
 	s.fillStreams(t, "many", streams, 2)
 	s.fillStreams(t, "long", 1, 5000) // more rows than one trim deletes
 	execute(t, s.url, `insert into fanfare.idempotency_keys select 'c', '', n::text, '', 1, n, now() - interval '2 days' from generate_series(1, $1::int) n`, 2*sweepDeleteBatch+5)
-	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'fresh', '', 1, 1, now())`)
+	execute(t, s.url, `insert into fanfare.idempotency_keys values ('c', '', 'fresh', '', 1, 1, now() + interval '1 day')`)
 
 	// Closing and reopening a stream moves its previous epoch to retired_streams.
 	for _, name := range []backlog.StreamName{{Channel: "long", Scope: "0"}, {Channel: "many", Scope: "7"}} {
@@ -229,15 +229,4 @@ func TestTrim_KeepsFramesOfLongTransaction(t *testing.T) {
 			require.Zero(t, s.countRows(t, "late_commits"))
 		})
 	}
-}
-
-func TestJanitor_ShorterIdempotencyWindowKeepsGeneratedKeys(t *testing.T) {
-	t.Parallel()
-	s := openStoreOn(t, Config{URL: newMigratedDatabase(t)})
-	p := withIdempotencyKey(publication("s", "x"), "key")
-	p.GeneratedKey = true
-	mustPublish(t, s.Store, p)
-	s.execute(t, `update fanfare.settings set idempotency_window = '1 hour'`)
-	s.sweepWithoutGrace(t)
-	require.True(t, mustPublish(t, s.Store, p).Duplicate)
 }

@@ -2,15 +2,14 @@ package pgbacklog
 
 import (
 	"context"
+	"crypto/sha256"
 	"embed"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log/slog"
-	"maps"
 	"path"
-	"slices"
-	"strconv"
 	"strings"
 	"text/template"
 	"time"
@@ -109,58 +108,62 @@ func migrateIfNeeded(ctx context.Context, tx pgx.Tx, cfg Config) error {
 // is one idempotent statement that works inside or outside a transaction and leaves the
 // session's settings unchanged. An invalid or empty schema name is an error.
 func MigrationSQL(schema string) (string, error) {
-	return migrationSQL(migrationFiles, schema)
+	return embeddedSchema.script(schema)
 }
 
-func migrationSQL(files fs.FS, schema string) (string, error) {
+// embeddedSchema is the schema that this binary installs.
+var embeddedSchema = readSchemaSource(migrationFiles)
+
+// schemaSource is the SQL that defines one version of the schema.
+type schemaSource struct {
+	version    int            // the number of the newest migration
+	checksum   string         // tells apart the schemas of development builds that have the same version
+	migrations map[int]string // by version
+	functions  string
+}
+
+// readSchemaSource reads the files named NUMBER_topic.sql in the directories migrations and
+// functions. It panics on an error, because the files are part of the binary.
+func readSchemaSource(files fs.FS) schemaSource {
+	source := schemaSource{migrations: map[int]string{}}
+	hash := sha256.New()
+	names, _ := fs.Glob(files, "*/[0-9]*.sql") // the pattern is valid
+	for _, name := range names {
+		text, err := fs.ReadFile(files, name)
+		if err != nil {
+			panic(err)
+		}
+		hash.Write(text)
+		if path.Dir(name) == "functions" {
+			source.functions += string(text) + "\n"
+		} else {
+			source.version++
+			source.migrations[source.version] = string(text)
+		}
+	}
+	source.checksum = hex.EncodeToString(hash.Sum(nil)[:8])
+	return source
+}
+
+func (s schemaSource) script(schema string) (string, error) {
 	if err := validateSchema(schema); err != nil {
 		return "", err
 	}
-	migrations, err := readNumberedFiles(files, "migrations")
-	if err != nil {
-		return "", err
-	}
-	functions, err := readNumberedFiles(files, "functions")
-	if err != nil {
-		return "", err
-	}
-	script, err := template.ParseFS(files, "migrations/migrate.sql.tmpl")
+	script, err := template.ParseFS(migrationFiles, "migrations/migrate.sql.tmpl")
 	if err != nil {
 		return "", err
 	}
 	var out strings.Builder
 	err = script.Execute(&out, map[string]any{
 		"Schema":       quoteLiteral(schema),
-		"Version":      slices.Max(slices.Collect(maps.Keys(migrations))),
+		"Version":      s.version,
+		"Checksum":     s.checksum,
 		"OldestBinary": oldestCompatibleBinary,
-		"Migrations":   migrations,
-		"Functions":    functions,
+		"Migrations":   s.migrations,
+		"Functions":    s.functions,
 		"Repairs":      strings.ReplaceAll(repairsSQL, "fanfare.", ""), // the script sets search_path
 	})
 	return out.String(), err
-}
-
-// readNumberedFiles returns the contents of the files named dir/NUMBER_topic.sql, keyed by
-// NUMBER. Files that share a number are concatenated in name order.
-func readNumberedFiles(files fs.FS, dir string) (map[int]string, error) {
-	names, err := fs.Glob(files, dir+"/[0-9]*")
-	if err != nil {
-		return nil, err
-	}
-	contents := map[int]string{}
-	for _, name := range names {
-		prefix, _, _ := strings.Cut(path.Base(name), "_")
-		number, err := strconv.Atoi(prefix)
-		if err != nil {
-			return nil, fmt.Errorf("invalid file name %s: %w", name, err)
-		}
-		text, err := fs.ReadFile(files, name)
-		if err != nil {
-			return nil, err
-		}
-		contents[number] += string(text)
-	}
-	return contents, nil
 }
 
 // quoteLiteral returns an SQL string literal that is safe inside dollar quotes and does

@@ -44,7 +44,7 @@ func futureMigrationScript(t *testing.T, migrations ...string) string {
 	for i, sql := range migrations {
 		files[fmt.Sprintf("migrations/%04d_future.sql", schemaVersion+1+i)] = &fstest.MapFile{Data: []byte(sql)}
 	}
-	script, err := migrationSQL(files, DefaultSchema)
+	script, err := readSchemaSource(files).script(DefaultSchema)
 	require.NoError(t, err)
 	return script
 }
@@ -359,8 +359,7 @@ func TestMigrate_RepairsTruncatedTables(t *testing.T) {
 			for _, call := range []string{
 				"publish('c', 's', 'x')", "publish('c', 's', 'x', idempotency_key => 'k')", "publish_ephemeral('c', 's', 'x')",
 				"close_stream('c', 's')", "set_policy('c', backlog => 1)",
-				`_batch_frames('{c}', '{s}', '{1}', '{1}', array[gen_random_uuid()], '{1}', '{1}', array[gen_random_uuid()],
-					'{c}', '{s}', '{x}', '{""}', '{""}', '{null}', 0)`,
+				"publish_batch('{c,c}', '{s,s}', '{x,y}')",
 			} {
 				_, err := conn.Exec(t.Context(), "select fanfare."+call)
 				assert.ErrorContains(t, err, "run fanfare migrate", call)

@@ -254,7 +254,8 @@ func TestOpen_MissingPrivileges(t *testing.T) {
 	require.NoError(t, err)
 	_, err = backlog.Publish(t.Context(), s, backlog.Publication{Stream: stream, IdempotencyKey: "k"})
 	require.NoError(t, err)
-	execute(t, u, `update fanfare.settings set grace = '0', idempotency_window = '0'; select fanfare.set_policy('', true, 0, null, '1 microsecond')`)
+	execute(t, u, `update fanfare.settings set grace = '0'; update fanfare.idempotency_keys set expires = now();
+		select fanfare.set_policy('', true, 0, null, '1 microsecond')`)
 	for range 2 { // the first sweep empties the stream, and the second removes it
 		require.NoError(t, s.janitor.sweep(t.Context()))
 	}
@@ -273,7 +274,7 @@ func TestOpen_SchemaVersions(t *testing.T) {
 	migrate(t, u, "")
 	setVersions := func(version, oldest int) {
 		execute(t, u, fmt.Sprintf(`create or replace view fanfare.fanfare_version as
-			select %d as version, %d as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions`, version, oldest))
+			select %d as version, %d as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions, 'other' as checksum`, version, oldest))
 	}
 	setVersions(schemaVersion+7, schemaVersion+1)
 	for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger)} {
@@ -284,8 +285,22 @@ func TestOpen_SchemaVersions(t *testing.T) {
 	migrate(t, u, "")
 }
 
-// Open must check that the schema's objects exist. The version number is not enough,
-// because pre-release builds created different schemas that all have version 1.
+func TestOpen_RefusesSchemaOfOtherDevelopmentBuild(t *testing.T) {
+	t.Parallel()
+	u := newMigratedDatabase(t)
+	script, err := MigrationSQL(DefaultSchema)
+	require.NoError(t, err)
+	// Builds without a checksum used the versions 1 to 3.
+	for _, columns := range []string{"1 as version, 'other' as checksum", "3 as version"} {
+		execute(t, u, `drop view fanfare.fanfare_version; create view fanfare.fanfare_version as
+			select 1 as oldest_binary, '{}'::text[] as relations, '{}'::text[] as functions, `+columns)
+		_, scriptErr := pgtest.Dial(t, u).Exec(t.Context(), script)
+		for _, err := range []error{openError(t, Config{URL: u}), Migrate(t.Context(), u, "", discardLogger), scriptErr} {
+			requireErrorContains(t, err, "incompatible schema", "pre-release build")
+		}
+	}
+}
+
 func TestOpen_MissingSchemaObjects(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct {

@@ -237,11 +237,11 @@ func BenchmarkSweepKeys(b *testing.B) {
 	const keys, expiredKeys = 500_000, 100_000
 	for b.Loop() {
 		s := startStore(b, Config{Path: filepath.Join(b.TempDir(), "fanfare.db"), JanitorInterval: time.Hour})
-		// The last column is the creation time: 1970 for the first expiredKeys rows, and about
-		// now for the rest.
+		// The last column is the expiry time: 1970 for the first expiredKeys rows, and an
+		// hour from now for the rest.
 		_, err := s.writer.ExecContext(b.Context(), `insert into idempotency_keys
 			with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
-			select 'bench', i % 1000, hex(randomblob(13)), zeroblob(32), 1, i, i + (i > ?2) * ?3 from n order by 2, 3`, keys, expiredKeys, time.Now().UnixMicro())
+			select 'bench', i % 1000, hex(randomblob(13)), zeroblob(32), 1, i, i + (i > ?2) * ?3 from n order by 2, 3`, keys, expiredKeys, time.Now().Add(time.Hour).UnixMicro())
 		require.NoError(b, err)
 		sweepDuration := make(chan time.Duration, 1)
 		go func() {

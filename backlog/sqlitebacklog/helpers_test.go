@@ -169,7 +169,7 @@ func (s *runningStore) backdate(t *testing.T, stream backlog.StreamName, d time.
 		micros, stream.Channel, stream.Scope)
 	s.execute(t, `update streams set created = created - ?1, updated = updated - ?1, closed_at = closed_at - ?1 where channel = ?2 and scope = ?3`,
 		micros, stream.Channel, stream.Scope)
-	s.execute(t, `update idempotency_keys set created = created - ? where channel = ? and scope = ?`, micros, stream.Channel, stream.Scope)
+	s.execute(t, `update idempotency_keys set expires = expires - ? where channel = ? and scope = ?`, micros, stream.Channel, stream.Scope)
 }
 
 // setHead deletes a stream's frames and sets its newest sequence number. It implements

@@ -28,11 +28,11 @@ var sweepBudget = trimBudget{frames: 256, bytes: 8 << 20}
 const throttleFactor = 20
 
 const (
-	// sweepKeysSQL deletes the oldest expired keys, using the idempotency_keys_created
+	// sweepKeysSQL deletes the oldest expired keys, using the idempotency_keys_expires
 	// index.
 	sweepKeysSQL = `delete from idempotency_keys where (channel, scope, key) in (
-		select k.channel, k.scope, k.key from idempotency_keys k where k.created < ?1 order by k.created limit ?2)`
-	sweepSettingsSQL = `select grace, idempotency_window from settings`
+		select k.channel, k.scope, k.key from idempotency_keys k where k.expires < ?1 order by k.expires limit ?2)`
+	selectGraceSQL = `select grace from settings`
 
 	// sweepTasksSQL deletes up to ?3 expired tasks, using the tasks_finished index. It stops
 	// once their payloads total ?4 bytes.
@@ -148,12 +148,11 @@ func (j *janitor) runBatches(ctx context.Context, fn func(context.Context, *sql.
 	return nil
 }
 
-// cutoffs returns two times in Unix microseconds. Idempotency keys older than keyCutoff
-// have expired, and anything older than graceCutoff is past the grace period.
-func (j *janitor) cutoffs(ctx context.Context, conn *sql.Conn) (keyCutoff, graceCutoff int64, err error) {
-	var window, graceMicroseconds int64
-	err = conn.QueryRowContext(ctx, sweepSettingsSQL).Scan(&graceMicroseconds, &window)
-	return j.store.clock.cutoff(durationFromMicros(window)), j.store.clock.cutoff(durationFromMicros(graceMicroseconds)), err
+// graceCutoff returns a time in Unix microseconds. Anything older is past the grace period.
+func (j *janitor) graceCutoff(ctx context.Context, conn *sql.Conn) (int64, error) {
+	var graceMicroseconds int64
+	err := conn.QueryRowContext(ctx, selectGraceSQL).Scan(&graceMicroseconds)
+	return j.store.clock.cutoff(durationFromMicros(graceMicroseconds)), err
 }
 
 // sweepKeys deletes expired idempotency keys. It must keep up with the publishers that
@@ -164,12 +163,8 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 	j.store.keysAdded.Store(0)
 	for more := true; more; {
 		err := j.store.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
-			cutoff, _, err := j.cutoffs(ctx, conn)
-			if err != nil {
-				return err
-			}
 			limit := minKeyBatchSize + 2*j.store.keysAdded.Swap(0)
-			result, err := conn.ExecContext(ctx, sweepKeysSQL, cutoff, limit)
+			result, err := conn.ExecContext(ctx, sweepKeysSQL, j.store.clock.cutoff(0), limit)
 			if err != nil {
 				return err
 			}
@@ -202,7 +197,7 @@ func (j *janitor) sweepTasks(ctx context.Context) error {
 // sweepRetired deletes retired epochs whose grace period has ended, oldest frames first.
 func (j *janitor) sweepRetired(ctx context.Context) error {
 	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (more bool, err error) {
-		_, cutoff, err := j.cutoffs(ctx, conn)
+		cutoff, err := j.graceCutoff(ctx, conn)
 		if err != nil {
 			return false, err
 		}
@@ -305,8 +300,8 @@ type candidate struct {
 func (j *janitor) scanCandidates(ctx context.Context, after backlog.StreamName) (streamPage, error) {
 	var page streamPage
 	err := j.store.read(ctx, j.store.reads.limits.bulkReads, "find expired streams", func(snap *snapshot) error {
-		var grace, window int64
-		err := snap.forEachRow(ctx, snap.statements.sweepSettings, nil, []any{&grace, &window}, func() error { return nil })
+		var grace int64
+		err := snap.forEachRow(ctx, snap.statements.grace, nil, []any{&grace}, func() error { return nil })
 		if err != nil {
 			return err
 		}

@@ -53,7 +53,7 @@ func TestJanitor_MultipleBatches(t *testing.T) {
 	now := time.Now().UnixMicro()
 	s.execute(t, `insert into idempotency_keys with recursive n(i) as (select 1 union all select i + 1 from n where i < ?1)
 		select 'c', '', i, x'', 1, i, ?2 from n`, 2*minKeyBatchSize+5, now-(48*time.Hour).Microseconds())
-	s.execute(t, `insert into idempotency_keys values ('c', '', 'fresh', x'', 1, 1, ?)`, now)
+	s.execute(t, `insert into idempotency_keys values ('c', '', 'fresh', x'', 1, 1, ?)`, now+time.Hour.Microseconds())
 
 	// Closing and reopening a stream adds its old epoch to retired_streams. The old epoch of
 	// "long" has so many frames that deleting them takes several transactions.

@@ -8,6 +8,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"io/fs"
 	"math/rand/v2"
@@ -18,7 +19,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pressly/goose/v3"
 	"modernc.org/sqlite"
 	sqlite3 "modernc.org/sqlite/lib"
 )
@@ -450,15 +450,38 @@ func (s *Store) checkVersion(ctx context.Context, db *sql.DB) error {
 		return fmt.Errorf("%q has schema version %d and requires support for version %d or later, but this binary supports version %d; use a newer fanfare or another path",
 			s.path, version, minBinaryVersion, schemaVersion)
 	}
+	var checksum int32
+	if err := db.QueryRowContext(ctx, "pragma user_version").Scan(&checksum); err != nil {
+		return err
+	}
+	if checksum == 0 || version == schemaVersion && checksum != schemaChecksum {
+		return fmt.Errorf("incompatible schema in %q: it was created by another pre-release build; delete the file and its -wal and -shm files, or use another path", s.path)
+	}
 	return nil
 }
 
 //go:embed migrations/*.sql
 var migrationFiles embed.FS
 
-// schemaVersion is the version that this binary creates. The binary can also use a newer
-// schema, provided that the settings.oldest_binary column is at most schemaVersion.
-const schemaVersion = 3
+var (
+	// migrations holds the SQL of each schema version, starting with version 1. schemaChecksum
+	// tells apart the schemas of development builds that have the same version. It is stored in
+	// the file's user_version.
+	migrations, schemaChecksum = readMigrations()
+	// schemaVersion is the version that this binary creates. The binary can also use a newer
+	// schema, provided that the settings.oldest_binary column is at most schemaVersion.
+	schemaVersion = len(migrations)
+)
+
+func readMigrations() (scripts []string, checksum int32) {
+	// Reading embedded files cannot fail.
+	names, _ := fs.Glob(migrationFiles, "migrations/*.sql")
+	for _, name := range names {
+		text, _ := migrationFiles.ReadFile(name)
+		scripts = append(scripts, string(text))
+	}
+	return scripts, int32(crc32.ChecksumIEEE([]byte(strings.Join(scripts, ""))))
+}
 
 // migrate creates or upgrades the schema. A compatible newer schema is left unchanged.
 func (s *Store) migrate(ctx context.Context) error {
@@ -472,9 +495,10 @@ func (s *Store) migrate(ctx context.Context) error {
 		return err
 	}
 	if version < schemaVersion {
-		if err := s.runMigrations(ctx); err != nil {
-			return err
+		if err := s.runMigrations(ctx, version); err != nil {
+			return fmt.Errorf("migrate: %w", err)
 		}
+		s.logger.Info("migrated", "file", s.Path(), "version", schemaVersion)
 	}
 	row := s.writer.QueryRowContext(ctx, "select max_frame_bytes from settings")
 	if err := row.Scan(&s.maxFrameBytes); err != nil {
@@ -498,23 +522,16 @@ func readVersion(ctx context.Context, db *sql.DB) (version, minBinaryVersion int
 	return version, minBinaryVersion, err
 }
 
-func (s *Store) runMigrations(ctx context.Context) error {
-	files, err := fs.Sub(migrationFiles, "migrations")
+// runMigrations applies the migrations after the given version in one transaction.
+func (s *Store) runMigrations(ctx context.Context, version int) error {
+	tx, err := s.writer.BeginTx(ctx, nil)
 	if err != nil {
 		return err
 	}
-	provider, err := goose.NewProvider(goose.DialectSQLite3, s.writer, files, goose.WithDisableGlobalRegistry(true))
-	if err != nil {
+	defer func() { _ = tx.Rollback() }()
+	record := fmt.Sprintf("update settings set schema_version = %d; pragma user_version = %d", schemaVersion, schemaChecksum)
+	if _, err := tx.ExecContext(ctx, strings.Join(migrations[version:], "")+record); err != nil {
 		return err
 	}
-	results, err := provider.Up(ctx)
-	for _, r := range results {
-		if r.Error == nil {
-			s.logger.Info("migrated", "file", s.Path(), "version", r.Source.Version, "duration", r.Duration)
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("migrate: %w", err)
-	}
-	return nil
+	return tx.Commit()
 }

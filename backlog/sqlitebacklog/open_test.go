@@ -202,7 +202,6 @@ func TestOpen_PartiallyCreated(t *testing.T) {
 		"application ID":         fmt.Sprintf("pragma application_id = %d", applicationID),
 		"application ID and WAL": fmt.Sprintf("pragma application_id = %d; pragma journal_mode = wal", applicationID),
 		"WAL only":               "pragma journal_mode = wal",
-		"migration table only":   fmt.Sprintf("pragma application_id = %d; create table goose_db_version (id integer primary key autoincrement, version_id integer not null, is_applied integer not null, tstamp timestamp default (datetime('now'))); insert into goose_db_version (version_id, is_applied) values (0, 1)", applicationID),
 	} {
 		t.Run(label, func(t *testing.T) {
 			path := tempPath(t)
@@ -241,6 +240,20 @@ func TestOpen_NewerSchema(t *testing.T) {
 	require.EqualValues(t, 2, publish(t, s, "a", "y").Sequence)
 	publish(t, s, "b", "z")
 	require.Equal(t, schemaVersion+3, query[int](t, s, "select schema_version from settings"))
+}
+
+func TestOpen_RefusesSchemaOfOtherDevelopmentBuild(t *testing.T) {
+	t.Parallel()
+	path := createSmallDatabase(t, realTempDir(t))
+	// Builds without a checksum used the versions 1 to 3.
+	for _, statements := range []string{"pragma user_version = 1", "pragma user_version = 0; update settings set schema_version = 3"} {
+		db, err := sql.Open("sqlite", path)
+		require.NoError(t, err)
+		_, err = db.Exec(statements)
+		require.NoError(t, err)
+		require.NoError(t, db.Close())
+		requireContains(t, requireOpenError(t, path), "incompatible schema", "pre-release build")
+	}
 }
 
 func TestStore_Restart(t *testing.T) {

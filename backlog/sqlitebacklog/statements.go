@@ -15,21 +15,16 @@ const (
 		stored_bytes, created, updated, closed_at, sealed, channel, scope) values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`
 	updateStreamSQL = `update streams set stream_id = ?, epoch = ?, previous_epoch = ?, head = ?, head_origin = ?, floor = ?, floor_origin = ?,
 		closed = ?, ever_closed = ?, ephemeral = ?, stored_bytes = ?, created = ?, updated = ?, closed_at = ?, sealed = ? where channel = ? and scope = ?`
-	// requireSealSupportSQL prevents binaries older than schema version 3 from opening the
-	// database. Those binaries do not support sealing and would publish to sealed streams.
-	requireSealSupportSQL = `update settings set oldest_binary = 3 where oldest_binary < 3`
 	// advanceStreamSQL replaces updateStreamSQL in the common case where a transaction only
 	// appends frames.
 	advanceStreamSQL = `update streams set head = ?, head_origin = ?, stored_bytes = ?, updated = ? where channel = ? and scope = ?`
 	insertFrameSQL   = `insert into channel_frames (stream_id, sequence, size, origin, created, content_type, event_type, headers, payload)
 		values (?, ?, ?, ?, ?, ?, ?, ?, ?)`
 	selectKeySQL = `select digest, epoch, sequence from idempotency_keys where channel = ? and scope = ? and key = ?`
-	// insertKeySQL stores an idempotency key. Every key expires idempotency_window after the
-	// time in its "created" column, so a single index finds all expired keys. If the key has
-	// a custom lifetime (?8), that time is shifted so that the key expires at the end of that
-	// lifetime.
-	insertKeySQL = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, created)
-		values (?1, ?2, ?3, ?4, ?5, ?6, ?7 + coalesce(?8 - (select idempotency_window from settings), 0))`
+	// insertKeySQL stores an idempotency key at time ?7. Its lifetime is ?8, or
+	// idempotency_window if ?8 is null.
+	insertKeySQL = `insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
+		values (?1, ?2, ?3, ?4, ?5, ?6, ?7 + coalesce(?8, (select idempotency_window from settings)))`
 	// insertRetiredSQL records the previous epoch of a reopened stream, whose frames are kept
 	// until the grace period ends.
 	insertRetiredSQL = `insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)

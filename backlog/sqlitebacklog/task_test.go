@@ -11,18 +11,11 @@ import (
 
 var testTask = backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "g"}}
 
-func TestTasks_UpgradeAndConfiguredRetention(t *testing.T) {
+func TestTasks_ConfiguredRetention(t *testing.T) {
 	t.Parallel()
 	cfg := fileConfig(t)
 	cfg.TaskRetention = time.Microsecond
 	s := openRunning(t, cfg)
-	publish(t, s, "c", "from version 1")
-	// Revert the file to schema version 1, which has no task tables, so that reopening upgrades
-	// it.
-	s.execute(t, `drop table tasks; drop table task_contents; delete from goose_db_version where version_id >= 2; alter table streams drop column sealed; update settings set schema_version = 1`)
-	s = s.reopen(t)
-	require.Equal(t, []string{"from version 1"}, storedPayloads(t, s, "c"))
-
 	task, err := s.Enqueue(t.Context(), testTask)
 	require.NoError(t, err)
 	_, err = s.CancelTask(t.Context(), task.ID)

@@ -465,11 +465,6 @@ func (r *streamRow) write(ctx context.Context, s *statements) error {
 	if r.stored && !r.fullUpdate {
 		return s.exec(ctx, s.advanceStream, r.head, r.headOrigin, r.storedBytes, r.updated, r.name.Channel, r.name.Scope)
 	}
-	if r.sealed {
-		if _, err := s.execSQL(ctx, requireSealSupportSQL); err != nil {
-			return err
-		}
-	}
 	statement := s.updateStream
 	if !r.stored {
 		statement = s.insertStream

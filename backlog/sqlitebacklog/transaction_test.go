@@ -453,18 +453,3 @@ func TestEphemeral_HubDelivery(t *testing.T) {
 	}
 	expectReplay(t, h, "a", 3)
 }
-
-// Binaries that predate schema version 3 do not recognize sealed streams. The first seal
-// therefore sets oldest_binary to 3, which stops those binaries from opening the database.
-func TestSeal_LocksOutOlderBinaries(t *testing.T) {
-	t.Parallel()
-	s := openRunning(t, Config{Path: MemoryPath})
-	for _, tt := range []struct {
-		seal             bool
-		minBinaryVersion int
-	}{{false, 1}, {true, 3}} {
-		_, err := backlog.Publish(t.Context(), s, backlog.Publication{Stream: backlog.StreamName{Channel: "c"}, Seal: tt.seal})
-		require.NoError(t, err)
-		require.Equal(t, tt.minBinaryVersion, query[int](t, s, "select oldest_binary from settings"))
-	}
-}

@@ -3,7 +3,7 @@
 package compat
 
 import (
-	"fmt"
+	"encoding/json"
 	"math/rand/v2"
 	"os"
 	"os/exec"
@@ -17,9 +17,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -28,17 +26,15 @@ import (
 )
 
 // TestRollingUpgrade follows the upgrade steps in docs/operations/deployment.md under load.
-// The old binary is built from the git history.
 func TestRollingUpgrade(t *testing.T) {
 	const framesPerStep = 40
-	newBinary := testenv.Build(t, "cmd/fanfare")
+	oldBinary, newBinary := testenv.Build(t, "cmd/fanfare"), buildNextVersion(t)
 	server := pgtest.Start(t)
 	freshURL, upgradedURL := server.NewDatabase(t), server.NewDatabase(t)
 	pgtest.Exec(t, pgtest.Dial(t, freshURL), "create role shop") // an application role that does not own the schema
 	installSchema(t, newBinary, freshURL)
-	oldBinary := buildRevision(t, oldRevision(t, schemaVersion(t, freshURL)))
 	installSchema(t, oldBinary, upgradedURL)
-	require.Less(t, schemaVersion(t, upgradedURL), schemaVersion(t, freshURL), "FANFARE_TEST_UPGRADE_FROM must predate the newest migration")
+	require.Less(t, schemaVersion(t, upgradedURL), schemaVersion(t, freshURL))
 
 	replicas := &replicaPair{t: t, url: upgradedURL}
 	replicas.replace(0, oldBinary)
@@ -58,7 +54,6 @@ func TestRollingUpgrade(t *testing.T) {
 		{"migrate", func() { commandOutput(t, fanfareCommand(newBinary, "migrate", "--store", upgradedURL)) }},
 		{"upgrade the first replica", func() { replicas.replace(0, newBinary) }},
 		{"restart the old binary on the new schema", func() { replicas.replace(1, oldBinary) }},
-		{"publish to a sealed stream through the old binary", func() { replicas.requireSealEnforced(1) }},
 		{"upgrade the second replica", func() { replicas.replace(1, newBinary) }},
 	} {
 		t.Logf("after %d frames: %s", traffic.Acknowledged(), step.name)
@@ -71,35 +66,28 @@ func TestRollingUpgrade(t *testing.T) {
 	require.Equal(t, dumpSchema(t, server, freshURL), dumpSchema(t, server, upgradedURL))
 }
 
-// oldRevision returns FANFARE_TEST_UPGRADE_FROM, or else the last commit without the
-// migration to the given version.
-func oldRevision(t *testing.T, version int) string {
-	if revision := os.Getenv("FANFARE_TEST_UPGRADE_FROM"); revision != "" {
-		return revision
+// buildNextVersion returns the path of a fanfare binary whose schema has one more migration.
+// That version adds a table, a column to streams and a parameter to fanfare.publish.
+func buildNextVersion(t *testing.T) string {
+	dir, sqlDir := t.TempDir(), filepath.Join(testenv.Root(t), "backlog", "pgbacklog")
+	const apiFile = "functions/70_stream_api.sql"
+	api, err := os.ReadFile(filepath.Join(sqlDir, apiFile))
+	require.NoError(t, err)
+	replacements := map[string]string{}
+	for name, text := range map[string][]byte{
+		"migrations/9999_next.sql": []byte("alter table streams add column next int; create table next (id int);"),
+		apiFile:                    regexp.MustCompile(`function publish\([^)]*`).ReplaceAll(api, []byte("$0, next int default 0")),
+	} {
+		file := filepath.Join(dir, filepath.Base(name))
+		require.NoError(t, os.WriteFile(file, text, 0o600))
+		replacements[filepath.Join(sqlDir, name)] = file
 	}
-	require.Equal(t, "false", git(t, "rev-parse", "--is-shallow-repository"), "the history is incomplete; run git fetch --unshallow")
-	commits := strings.Fields(git(t, "rev-list", "--reverse", "HEAD", "--", fmt.Sprintf("backlog/pgbacklog/migrations/%04d*", version)))
-	if len(commits) == 0 {
-		return "HEAD" // The migration has not been committed yet.
-	}
-	return commits[0] + "^"
-}
-
-// buildRevision returns the path of a fanfare binary built from a git revision.
-func buildRevision(t *testing.T, revision string) string {
-	t.Log("upgrading from", git(t, "log", "-1", "--oneline", revision, "--"))
-	dir := t.TempDir()
-	archive, binary := filepath.Join(dir, "source.tar"), filepath.Join(dir, "fanfare-old")
-	git(t, "archive", "--output", archive, revision)
-	commandOutput(t, exec.Command("tar", "-xf", archive, "-C", dir))
-	// -trimpath lets the build reuse cached packages even though dir differs on every run.
-	commandOutput(t, exec.Command("go", "build", "-C", dir, "-trimpath", "-ldflags=-s -w", "-o", binary, "./cmd/fanfare"))
+	overlay, err := json.Marshal(map[string]any{"Replace": replacements})
+	require.NoError(t, err)
+	overlayFile, binary := filepath.Join(dir, "overlay.json"), filepath.Join(dir, "fanfare-next")
+	require.NoError(t, os.WriteFile(overlayFile, overlay, 0o600))
+	commandOutput(t, exec.Command("go", "build", "-C", testenv.Root(t), "-overlay", overlayFile, "-o", binary, "./cmd/fanfare"))
 	return binary
-}
-
-func git(t *testing.T, args ...string) string {
-	t.Helper()
-	return commandOutput(t, exec.Command("git", append([]string{"-C", testenv.Root(t)}, args...)...))
 }
 
 func commandOutput(t *testing.T, cmd *exec.Cmd) string {
@@ -173,19 +161,6 @@ func (r *replicaPair) replace(i int, binary string) {
 	require.NoError(r.t, err)
 	r.t.Cleanup(func() { conn.Close() })
 	r.conns[i].Store(conn)
-}
-
-// requireSealEnforced checks that replica i rejects publishes to a sealed stream.
-func (r *replicaPair) requireSealEnforced(i int) {
-	pgtest.Exec(r.t, pgtest.Dial(r.t, r.url), "select fanfare.seal_stream('sealed', '')")
-	client := fanfarev1.NewFanfareServiceClient(r.conns[i].Load())
-	wantCodes := []codes.Code{codes.Aborted, codes.FailedPrecondition}
-	for _, frame := range []*fanfarev1.FrameInput{{Channel: "sealed"}, {Channel: "sealed", IdempotencyKey: "key"}} {
-		_, err := client.Publish(r.t.Context(), &fanfarev1.PublishRequest{Frame: frame})
-		require.Contains(r.t, wantCodes, status.Code(err), err)
-		_, err = client.PublishBatch(r.t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame}})
-		require.Contains(r.t, wantCodes, status.Code(err), err)
-	}
 }
 
 // stop drains replica i and checks that it logged no errors.

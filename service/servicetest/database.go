@@ -202,7 +202,7 @@ func clockShiftStatements(expr string) (statements []string) {
 		"channel_frames":   {"created"},
 		"streams":          {"created", "updated", "closed_at"},
 		"retired_streams":  {"created", "retired"},
-		"idempotency_keys": {"created"},
+		"idempotency_keys": {"expires"},
 	} {
 		set := make([]string, len(columns))
 		for i, c := range columns {

@@ -10,10 +10,12 @@ language sql stable as $$
     nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}'), case when p_seal then E'\nseal' end), 'UTF8'))
 $$;
 
--- Returns the expiry time for a key that a client library generated automatically.
--- Returns null for a key that the application supplied.
-create or replace function _keep_until(p_generated boolean, p_now timestamptz) returns timestamptz language sql stable as $$
-  select case when p_generated then p_now + interval '15 minutes' end
+-- Returns a new key's expiry time. A key that a client library generated only has to outlive
+-- that library's retries. p_window is settings.idempotency_window. It is null if the settings
+-- are missing, which the caller reports when it announces the frame.
+create or replace function _key_expiry(p_generated boolean, p_now timestamptz, p_window interval) returns timestamptz
+language sql stable as $$
+  select p_now + case when p_generated or p_window is null then interval '15 minutes' else p_window end
 $$;
 
 -- Looks up the idempotency keys of a batch. All arrays have one element per frame, and

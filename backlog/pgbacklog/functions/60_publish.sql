@@ -100,11 +100,9 @@ begin
          p_payload[i], octet_length(p_payload[i]), p_content_type[i], p_event_type[i], p_headers[i]::jsonb, v_origin, v_now
     from generate_subscripts(status, 1) i where status[i] = 0;
   if v_digest is not null then
-    -- For a generated key, "created" is backdated so that the periodic cleanup, which
-    -- deletes keys older than idempotency_window, removes the key at keep_until.
-    insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, keep_until, created)
-    select p_channel[i], p_scope[i], p_key[i], v_digest[i], epoch[i], sequence[i], _keep_until(p_generated_key[i], v_now),
-           coalesce(_keep_until(p_generated_key[i], v_now) - (select idempotency_window from settings where only_row), v_now)
+    insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
+    select p_channel[i], p_scope[i], p_key[i], v_digest[i], epoch[i], sequence[i],
+           _key_expiry(p_generated_key[i], v_now, (select idempotency_window from settings where only_row))
       from generate_subscripts(status, 1) i where status[i] = 0 and p_key[i] is not null;
   end if;
   v_ignored := _save_streams(v_locked.rows, v_rows, v_locked.tids, r.changed, v_now);
@@ -242,9 +240,9 @@ begin
     epoch := s.epoch # v_origin;
     sequence := s.head + 1;
     if p_key is not null then
-      insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, keep_until, created)
-      values (p_channel, p_scope, p_key, _digest(p_payload, p_content_type, p_event_type, p_headers, false), epoch, sequence, _keep_until(p_generated_key, v_now),
-              coalesce(_keep_until(p_generated_key, v_now) - (select idempotency_window from settings), v_now))
+      insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
+      values (p_channel, p_scope, p_key, _digest(p_payload, p_content_type, p_event_type, p_headers, false), epoch, sequence,
+              _key_expiry(p_generated_key, v_now, (select idempotency_window from settings)))
       on conflict do nothing;
       exit fast_path when not found;
     end if;

@@ -1,4 +1,4 @@
--- Version 1 stores streams and their frames.
+-- Version 1 stores streams and their frames, tasks and the outbox.
 --
 -- A frame's position consists of an epoch and a sequence. The epoch is the XOR (# in SQL)
 -- of two numbers: the stream epoch and the origin. The stream epoch changes when a closed
@@ -62,6 +62,7 @@ create table streams (
   created      timestamptz not null,
   updated      timestamptz not null,
   closed_at    timestamptz,
+  sealed       boolean not null default false, -- never true together with closed; "updated" is then the time of the seal
   primary key (channel, scope)
 ) with (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
 
@@ -123,14 +124,14 @@ create index late_commits_committed on late_commits (committed) where started <>
 create table idempotency_keys (
   channel  text   collate "C" not null,
   scope    text   collate "C" not null,
-  key      text   collate "C" not null check (octet_length(key) between 1 and 255),
+  key      text   collate "C" not null,
   digest   bytea  not null,
   epoch    bigint not null,
   sequence bigint not null,
-  created  timestamptz not null,
+  expires  timestamptz not null,
   primary key (channel, scope, key)
 );
-create index idempotency_keys_created on idempotency_keys (created);
+create index idempotency_keys_expires on idempotency_keys (expires);
 
 -- Denormalized data that a publish needs for its announcement, in one row. Triggers on
 -- settings and announcement_keys maintain it.
@@ -142,3 +143,81 @@ create table announcement_config (
   inner_prefix   bytea       not null,             -- the key's inner pad and the prefix
   outer_pad      bytea       not null
 );
+
+create table tasks (
+  id           bigint generated always as identity (sequence name task_ids) primary key,
+  created      timestamptz not null default clock_timestamp(),
+  -- When a waiting task can be claimed, or a running task's lease expires.
+  due          timestamptz not null default clock_timestamp(),
+  finished     timestamptz,
+  attempt      int not null default 0,
+  max_attempts int not null default 10,
+  lease_token  uuid, -- null unless the task is running
+  state        text collate "C" not null default 'waiting',
+  channel      text collate "C" not null,
+  group_name   text collate "C" not null,
+  unique_key   text collate "C",
+  content_type text collate "C" not null default '',
+  last_error   text not null default '',
+  headers      jsonb,
+  payload      bytea not null default ''
+) with (
+  -- Each claim leaves a dead index entry that later claims must scan until VACUUM
+  -- removes it. Autovacuum therefore runs after a fixed number of dead rows, whatever
+  -- the table's size. vacuum_truncate is off because truncating empty pages would lock
+  -- the table.
+  autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, vacuum_index_cleanup = on, vacuum_truncate = off,
+  toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 10000);
+
+-- tasks_due and tasks_unique_key both cover unfinished tasks, but their predicates
+-- deliberately test different columns. Each query then matches only one of the two
+-- indexes, so the planner cannot choose the wrong one.
+create index tasks_due on tasks (channel, group_name, due, id) where state in ('waiting', 'running');
+create unique index tasks_unique_key on tasks (channel, group_name, unique_key) where unique_key is not null and finished is null;
+create index tasks_finished on tasks (state, finished) where state in ('completed', 'dead', 'canceled');
+
+-- The outbox holds frames from fanfare.send until they are moved into their streams. The
+-- id column uses "cache 1" so that IDs follow the order of calls across sessions. With a
+-- larger cache, each session would reserve its own range of IDs.
+--
+-- Truncation by VACUUM is off because its exclusive lock would block senders.
+create table outbox (
+  id           bigint  generated always as identity (cache 1) primary key,
+  xid          xid8    not null default pg_current_xact_id(), -- the sender's top-level transaction
+  created      timestamptz not null default clock_timestamp(),
+  by_pointer   boolean not null, -- if true, NOTIFY carries a reference instead of the payload
+  seal         boolean not null default false,
+  channel      text    collate "C" not null,
+  scope        text    collate "C" not null,
+  content_type text    collate "C" not null,
+  event_type   text    collate "C" not null,
+  headers      jsonb,
+  payload      bytea   not null
+) with (vacuum_truncate = false, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000,
+        toast.vacuum_truncate = false, toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 2000);
+alter table outbox alter column payload set storage external;
+create index outbox_xid on outbox (xid);               -- for _scan_outbox
+create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
+
+-- This sequence stores a deadline in Unix seconds. Until the deadline, fanfare.send issues
+-- a NOTIFY to wake the replicas that read the outbox. A sequence is used instead of a row
+-- because its current value is visible to every transaction, and updates leave no dead
+-- tuples.
+create unlogged sequence outbox_notify_until minvalue 0;
+
+-- Outbox rows that could not be published.
+create table dead_letters (
+  id           bigint  generated always as identity primary key,
+  created      timestamptz not null,
+  rejected     timestamptz not null,
+  reason       text    not null,
+  by_pointer   boolean not null,
+  seal         boolean not null default false,
+  channel      text    collate "C" not null,
+  scope        text    collate "C" not null,
+  content_type text    collate "C" not null,
+  event_type   text    collate "C" not null,
+  headers      jsonb,
+  payload      bytea   not null
+);
+create index dead_letters_rejected on dead_letters (rejected);

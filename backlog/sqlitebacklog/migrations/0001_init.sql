@@ -1,14 +1,12 @@
 -- SQLite schema, version 1, mirroring the PostgreSQL schema. Timestamps are Unix
 -- microseconds, durations are microseconds, and text compares bytewise.
 
--- +goose Up
-
 -- Store-wide settings, in a single row. A frame that has left the backlog is kept until it
 -- is older than the grace period, so that slow subscribers can still read it. grace_rows
 -- and grace_bytes limit how much of this extra data a stream may keep.
 create table settings (
   only_row           integer primary key check (only_row = 1),
-  schema_version     integer not null,
+  schema_version     integer not null default 0,
   oldest_binary      integer not null, -- oldest schemaVersion of a binary that may use this file
   max_frame_bytes    integer not null default 1048576,
   grace              integer not null default 30000000, -- minimum age of a frame before it is trimmed
@@ -16,7 +14,7 @@ create table settings (
   grace_bytes        integer not null default 67108864, -- maximum bytes kept per stream beyond the backlog
   idempotency_window integer not null default 86400000000
 ) strict;
-insert into settings (only_row, schema_version, oldest_binary) values (1, 1, 1);
+insert into settings (only_row, oldest_binary) values (1, 1);
 
 -- Retention policies; see backlog.Policy. A NULL setting is inherited from a more general
 -- policy or from the defaults.
@@ -50,6 +48,7 @@ create table streams (
   created        integer not null,
   updated        integer not null,
   closed_at      integer,
+  sealed         integer not null default 0, -- never 1 together with closed; "updated" is then the time of the seal
   primary key (channel, scope)
 ) strict, without rowid;
 
@@ -94,7 +93,38 @@ create table idempotency_keys (
   digest   blob    not null,
   epoch    integer not null,
   sequence integer not null,
-  created  integer not null,
+  expires  integer not null,
   primary key (channel, scope, key)
 ) strict, without rowid;
-create index idempotency_keys_created on idempotency_keys (created);
+create index idempotency_keys_expires on idempotency_keys (expires);
+
+create table tasks (
+  id           integer primary key autoincrement, -- never reused, even after the task is deleted
+  channel      text    not null,
+  group_name   text    not null,
+  unique_key   text    not null, -- empty if the task has no unique key
+  state        text    not null default 'waiting',
+  attempt      integer not null default 0,
+  max_attempts integer not null,
+  created      integer not null,
+  due          integer not null, -- when the task can be claimed; if running, when its lease expires
+  finished     integer,          -- null while waiting or running
+  lease_token  text    not null default '',
+  last_error   text    not null default ''
+) strict;
+create index tasks_due on tasks (channel, group_name, due) where finished is null;
+create unique index tasks_unique_key on tasks (channel, group_name, unique_key) where finished is null and unique_key <> '';
+create index tasks_state on tasks (channel, group_name, state);
+create index tasks_finished on tasks (state, finished) where finished is not null;
+
+-- SQLite rewrites a whole row on update, so the immutable content has its own table.
+create table task_contents (
+  id           integer primary key,
+  content_type text    not null,
+  headers      text    not null, -- a JSON object, or empty if there are no headers
+  payload      blob    not null
+) strict;
+
+create trigger tasks_delete after delete on tasks begin
+  delete from task_contents where id = old.id;
+end;
