@@ -228,11 +228,11 @@ const objectsSQL = `
 	    from (values ('streams', 'select update delete'), ('channel_frames', 'select delete'), ('retired_streams', 'select insert update delete'),
 	                 ('idempotency_keys', 'select delete'), ('late_commits', 'select delete'), ('policies', 'select'), ('settings', 'select'),
 	                 ('announcement_keys', 'select'), ('announcement_config', 'select'), ('stream_states', 'select'),
-	                 ('tasks', 'select update delete'), ('outbox', 'select'), ('dead_letters', 'select update delete')) v(name, privileges)
+	                 ('tasks', 'select update delete'), ('outbox', 'select'), ('dead_letters', 'select update delete'), ('janitor_lock', 'update')) v(name, privileges)
 	    left join pg_class c on c.relname = v.name and c.relnamespace = (select oid from pg_namespace where nspname = $1)),
 	func as (
 	  select to_regprocedure(quote_ident($1) || '.' || signature)::oid as oid, signature
-	    from unnest(array['_origin()', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int,boolean[],boolean[],boolean[])',
+	    from unnest(array['_origin()', '_try_lock(regclass)', '_publish(text[],text[],bytea[],text[],text[],text[],text[],bigint[],bigint[],boolean[],text,int,boolean[],boolean[],boolean[])',
 	                      '_publish_one(text,text,bytea,text,text,text,text,bigint,bigint,boolean,text,int,boolean,boolean)', '_seal(text,text,int)',
 	                      '_close(text,text,bigint,int)', '_await_stream(text,text,int)', '_first_locked_stream(text[],text[])', '_trim(text,text)', '_earliest_recent_tx_start(text,text,timestamptz)', '_policy(text)', '_last_used_update_interval()',
 	                      '_set_policy(text,boolean,bigint,interval,interval,int)', '_set_default_backlog(bigint,int)', '_sequence(jsonb,bigint,int)',

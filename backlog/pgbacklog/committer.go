@@ -115,8 +115,8 @@ type committer struct {
 	// policySlot limits concurrent policy changes. It is separate from operationSlots
 	// because one open set_policy transaction blocks all policy changes.
 	policySlot slots
-	// lockWaitMicros is the time that the last group commit waited for the schema lock, an
-	// advisory lock that makes the replicas commit their batches one at a time.
+	// lockWaitMicros is the time that the last group commit waited for the schema lock
+	// (batch_lock), which makes the replicas commit their batches one at a time.
 	lockWaitMicros atomic.Int64
 	// sequencerRan is set after each transaction of this replica's sequencer, the
 	// background job that publishes frames from the outbox table. nextBatchDelayLocked

@@ -33,9 +33,8 @@ type janitorStatements struct {
 	lock, keys, lateCommits, retired, candidates, trim, removeStreams, tasks, deadLetters string
 }
 
-// janitorLockSQL allows one janitor per schema at a time. The seed 3 distinguishes this
-// lock from the schema's other advisory locks.
-const janitorLockSQL = `select pg_try_advisory_xact_lock(hashtextextended($1::text, 3))`
+// janitorLockSQL allows one janitor per schema at a time.
+const janitorLockSQL = `select fanfare._try_lock(format('%I.janitor_lock', $1::text)::regclass)`
 
 // sweepKeysSQL deletes up to $1 idempotency keys that expired at or after $2. It
 // returns the number deleted and the value of $2 for the next batch. That lower bound lets

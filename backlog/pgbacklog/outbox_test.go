@@ -368,12 +368,12 @@ func TestClose_FlushesOutbox(t *testing.T) {
 	require.Equal(t, []string{"1"}, storedPayloads(t, fx.conn, "rpc"))
 	require.Zero(t, fx.stats())
 
-	// A sequencer round reads an outbox row and then waits for the advisory lock that
+	// A sequencer round reads an outbox row and then waits for the lock that
 	// serializes batches. Meanwhile close_stream publishes the same row, so the round must
 	// fail instead of publishing it again.
 	fx.send(fx.conn, "race", "1")
 	closer, conn := fx.begin("read committed"), pgtest.Dial(t, fx.url)
-	pgtest.Exec(t, closer, "select pg_advisory_xact_lock(hashtextextended('fanfare', 0))")
+	pgtest.Exec(t, closer, "lock table fanfare.batch_lock in share update exclusive mode")
 	pid := conn.PgConn().PID()
 	roundErr := runConcurrently(1, func(int) error {
 		_, err := conn.Exec(t.Context(), "select fanfare._sequence(null, 0, 0)")
@@ -383,4 +383,16 @@ func TestClose_FlushesOutbox(t *testing.T) {
 	pgtest.Exec(t, closer, "select fanfare.close_stream('c', 'race'); commit")
 	requireCode(t, <-roundErr, codeSerializationFailure)
 	require.Equal(t, 3, pgtest.Query[int](t, fx.conn, "select count(*) from fanfare.streams where closed"))
+}
+
+func TestSequencer_OneRoundAtATime(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	otherReplica := fx.begin("read committed")
+	pgtest.Exec(t, otherReplica, "select fanfare._sequence(null, 0, 0)")
+	fx.send(fx.conn, "a", "1")
+	require.Equal(t, sequencerIdle, fx.runRound())
+	require.Empty(t, storedPayloads(t, fx.conn, "a"))
+	pgtest.Exec(t, otherReplica, "commit")
+	fx.runUntilStored("a", "1")
 }

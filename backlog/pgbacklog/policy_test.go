@@ -321,7 +321,7 @@ func TestSetPolicy_DoesNotBlockPublishing(t *testing.T) {
 			done <- s.SetPolicy(context.Background(), backlog.Policy{Channel: fmt.Sprint("c", i), Backlog: new(uint64(1))})
 		}()
 	}
-	const countLockWaitersSQL = "select count(*) from pg_locks where locktype = 'advisory' and not granted and database = (select oid from pg_database where datname = current_database())"
+	const countLockWaitersSQL = "select count(*) from pg_locks where relation = 'fanfare.policy_lock'::regclass and not granted and database = (select oid from pg_database where datname = current_database())"
 	testenv.Eventually(t, "SetPolicy to block", func() bool { return query[int](t, s.url, countLockWaitersSQL) > 0 })
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

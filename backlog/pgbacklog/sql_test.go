@@ -168,6 +168,30 @@ func TestSQL_RequiresPrivileges(t *testing.T) {
 	}
 }
 
+func TestSQL_UnprivilegedLocksDoNotBlock(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	attacker := dialAsApp(t, fx.testStore)
+	pgtest.Exec(t, attacker, "select pg_advisory_lock(hashtextextended('fanfare', seed)) from generate_series(0, 15) seed")
+	views := []string{"batch_lock", "sequencer_lock", "janitor_lock", "policy_lock"}
+	for _, view := range views {
+		_, err := attacker.Exec(t.Context(), "do $$ begin lock table fanfare."+view+" in share update exclusive mode; end $$")
+		requireCode(t, err, codeInsufficientPrivilege)
+	}
+	// PREPARE takes a weaker lock, and does so without checking privileges.
+	pgtest.Exec(t, attacker, "begin")
+	for _, view := range views {
+		pgtest.Exec(t, attacker, fmt.Sprintf("prepare %[1]s as select from fanfare.%[1]s for update", view))
+	}
+
+	mustPublish(t, fx.Store, publication("a", "published"))
+	fx.send(fx.conn, "a", "sent")
+	fx.runUntilStored("a", "published", "sent")
+	require.NoError(t, fx.SetPolicy(t.Context(), backlog.Policy{Channel: "c", Backlog: new(uint64(0))}))
+	fx.sweepWithoutGrace(t)
+	require.Empty(t, storedPayloads(t, fx.conn, "a"))
+}
+
 // SECURITY DEFINER functions must ignore the caller's search_path and temporary objects.
 func TestSQL_SearchPathAttack(t *testing.T) {
 	t.Parallel()

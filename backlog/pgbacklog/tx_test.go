@@ -61,8 +61,8 @@ func TestGroupCommit_ReportsLockWait(t *testing.T) {
 			_, err := c.publish(t.Context(), conn, modeBatch, slices.Repeat([]*item{newItem(publication("s", "x"), nil)}, frames), lockTimeouts{})
 			return err
 		}
-		// Hold the advisory lock that makes batches run one at a time.
-		pgtest.Exec(t, lockHolder, `begin; select pg_advisory_xact_lock(hashtextextended('fanfare', 0))`)
+		// Hold the lock that makes batches run one at a time.
+		pgtest.Exec(t, lockHolder, `begin; lock table fanfare.batch_lock in share update exclusive mode`)
 		done := runConcurrently(1, publish)
 		testenv.Eventually(t, "the batch to wait for the lock", func() bool {
 			return query[bool](t, url, `select pg_blocking_pids($1) @> array[$2::int]`, conn.Conn().PgConn().PID(), lockHolder.PgConn().PID())

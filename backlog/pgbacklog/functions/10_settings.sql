@@ -1,4 +1,4 @@
--- Signing keys and the cached notification settings.
+-- Signing keys, the cached notification settings and schema-wide locks.
 
 -- Adds a random key, which signs all later announcements (NOTIFY payloads). It also
 -- precomputes the inner and outer pads of HMAC-SHA256 (RFC 2104): the key is padded to 64
@@ -48,4 +48,14 @@ create or replace function _raise_needs_repair() returns void language plpgsql s
 begin
   raise exception using errcode = '55000', message = format(
     'fanfare: settings or announcement key missing, as after a schema-only dump or TRUNCATE; run fanfare migrate --schema %I', current_schema());
+end $$;
+
+-- Locks one of the views named *_lock until the transaction ends. Returns false, without
+-- waiting, if another transaction holds the lock.
+create or replace function _try_lock(p_view regclass) returns boolean language plpgsql volatile as $$
+begin
+  execute format('lock table %s in share update exclusive mode nowait', p_view);
+  return true;
+exception when lock_not_available then
+  return false;
 end $$;

@@ -162,9 +162,8 @@ declare
   c_max_policies constant int := 1000;
 begin
   perform _pin_settings(p_lock_timeout_ms);
-  -- Serialize changes, so that concurrent inserts cannot exceed the limit. The hash seed
-  -- 4 distinguishes this lock from the schema's other advisory locks.
-  perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4));
+  -- Serialize changes, so that concurrent inserts cannot exceed the limit.
+  lock table policy_lock in share update exclusive mode;
   if num_nonnulls(p_backlog, p_retention_age, p_stream_retention) = 0 then
     delete from policies p where p.channel = p_channel and p.prefix = p_prefix;
     if not found then return false; end if;
@@ -195,7 +194,7 @@ declare
 begin
   if exists (select from policies q where q.channel = '' and q.prefix and q.backlog = p_backlog) then return false; end if;
   perform _pin_settings(p_lock_timeout_ms);
-  perform pg_advisory_xact_lock(hashtextextended(current_schema(), 4)); -- lock before reading the other fields
+  lock table policy_lock in share update exclusive mode; -- lock before reading the other fields
   select * into p from policies q where q.channel = '' and q.prefix;
   return _set_policy('', true, p_backlog, p.retention_age, p.stream_retention, null);
 end $$;

@@ -283,9 +283,9 @@ begin
   end if;
   -- Run one batch at a time per schema. Otherwise a batch would find streams locked by
   -- another replica's batch and skip them.
-  if pg_try_advisory_xact_lock(hashtextextended(current_schema(), 0)) then return; end if;
+  if _try_lock('batch_lock') then return; end if;
   v_start := clock_timestamp();
-  v_ignored := pg_advisory_xact_lock(hashtextextended(current_schema(), 0));
+  lock table batch_lock in share update exclusive mode;
   v_ignored := set_config('fanfare.lock_wait', (_micros(clock_timestamp()) - _micros(v_start))::text, true);
 end $$;
 

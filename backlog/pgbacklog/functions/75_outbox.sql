@@ -327,7 +327,7 @@ declare
   v_ignored     text;
 begin
   state := 'idle';
-  if not pg_try_advisory_xact_lock(hashtextextended(current_schema(), 10)) then return; end if;
+  if not _try_lock('sequencer_lock') then return; end if;
   v_ignored := set_config('lock_timeout', p_lock_timeout_ms::text, true);
   lock table outbox in access share mode; -- wait for any database restore to finish
   v_origin := _server_origin();

@@ -221,3 +221,11 @@ create table dead_letters (
   payload      bytea   not null
 );
 create index dead_letters_rejected on dead_letters (rejected);
+
+-- These views exist only to be locked, in SHARE UPDATE EXCLUSIVE mode. Any role could take an
+-- advisory lock, but locking a view needs privileges on it. Unlike a row lock, the lock writes
+-- no WAL, and unlike a table, a view is never locked by VACUUM or ANALYZE.
+create view batch_lock as select;     -- one group commit at a time; see _begin_publish
+create view sequencer_lock as select; -- one sequencer round at a time
+create view janitor_lock as select;   -- one cleanup transaction at a time
+create view policy_lock as select;    -- one policy change at a time
