@@ -367,8 +367,13 @@ func TestMigrate_RepairsTruncatedTables(t *testing.T) {
 			_, err := backlog.Publish(t.Context(), s, publication("s", "x"))
 			requireErrorContains(t, err, "run fanfare migrate")
 			requireErrorContains(t, openError(t, Config{URL: s.url}), "run fanfare migrate")
+			// These writes announce nothing, so they must not fail the application's transaction.
+			pgtest.Exec(t, conn, "create table t (id int);"+sendRowTrigger("c")+`insert into t values (1);
+				select fanfare.send('c', 'sent', 'x', headers => '{"a": "b"}'), fanfare.enqueue('c', 'g', 'x')`)
 
 			migrate(t, s.url, "")
+			pgtest.Exec(t, conn, "select fanfare._sequence(null, 0, 0)")
+			require.Equal(t, []string{"x"}, storedPayloads(t, conn, "sent"))
 			mustPublish(t, s.Store, publication("s", "after"))
 			require.Equal(t, []string{"before", "after"}, storedPayloads(t, conn, "s"))
 		})

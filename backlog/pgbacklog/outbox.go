@@ -22,8 +22,9 @@ const (
 	// maxWaitingDelay limits the backoff while the sequencer waits for another transaction.
 	maxWaitingDelay = 100 * time.Millisecond
 	// When the sequencer runs out of work, it asks senders to wake it with NOTIFY. That
-	// request expires after notifyRequestIntervals poll intervals.
-	notifyRequestIntervals = 3
+	// request expires after notifyRequestIntervals poll intervals. Renewing it writes WAL,
+	// so it lasts long enough to keep an idle database quiet.
+	notifyRequestIntervals = 60
 
 	// The sequencer periodically discards its cursor (its position in the outbox) and
 	// rescans the whole outbox, in case an undetected database restore has put rows behind

@@ -76,9 +76,14 @@ func (fx *outboxFixture) sendTriggersNotify() bool {
 	conn := pgtest.Dial(fx.t, fx.url)
 	pgtest.Exec(fx.t, conn, "listen "+fx.OutboxNotifyChannel())
 	fx.send(conn, "wake", "x")
-	pgtest.Exec(fx.t, conn, "notify "+fx.OutboxNotifyChannel()+", 'marker'")
-	n, err := conn.WaitForNotification(fx.t.Context())
-	require.NoError(fx.t, err)
+	return notifiedBeforeMarker(fx.t, conn, fx.OutboxNotifyChannel())
+}
+
+// notifiedBeforeMarker reports whether conn, which listens on the channel, has a notification.
+func notifiedBeforeMarker(t *testing.T, conn *pgx.Conn, notifyChannel string) bool {
+	pgtest.Exec(t, conn, "notify "+notifyChannel+", 'marker'")
+	n, err := conn.WaitForNotification(t.Context())
+	require.NoError(t, err)
 	return n.Payload != "marker"
 }
 
@@ -149,6 +154,74 @@ func TestSend_NotifiesOnlyAnIdleSequencer(t *testing.T) {
 		return !pgtest.Query[bool](t, fx.conn, "select last_value > extract(epoch from now()) from fanfare.outbox_notify_until")
 	})
 	require.False(t, fx.sendTriggersNotify())
+}
+
+// The sequencer becomes idle after a sender has found no request for notifications, but before
+// the sender takes the sender lock.
+func TestSend_NotifiesSequencerThatJustBecameIdle(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	// Pause the sender between the two steps, until the test releases advisory lock 1.
+	pgtest.Exec(t, fx.conn, `select pg_advisory_lock(1);
+		create or replace function fanfare._sender_lock() returns bigint language plpgsql as $$ begin
+		  if current_query() like '%paused%' then perform pg_advisory_xact_lock(1); end if;
+		  return 2;
+		end $$`)
+	sender := pgtest.Dial(t, fx.url)
+	pid := sender.PgConn().PID()
+	pgtest.Exec(t, fx.conn, "listen "+fx.OutboxNotifyChannel())
+	done := runConcurrently(1, func(int) error {
+		_, err := sender.Exec(t.Context(), "select fanfare.send('c', 'a', 'paused')")
+		return err
+	})
+	testenv.Eventually(t, "the sender to pause", func() bool { return pgtest.Query[bool](t, fx.conn, "select pg_blocking_pids($1) <> '{}'", pid) })
+	fx.runUntil(sequencerIdle)
+	pgtest.Exec(t, fx.conn, "select pg_advisory_unlock(1)")
+	require.NoError(t, <-done)
+	require.True(t, notifiedBeforeMarker(t, fx.conn, fx.OutboxNotifyChannel()))
+}
+
+// A full notification queue fails every transaction that has used NOTIFY. The queue holds 8 GB
+// on PostgreSQL 15, so the test replaces the function that reports its usage.
+func TestSend_SkipsNotifyWhileQueueIsFilling(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.runUntil(sequencerIdle)
+	pgtest.Exec(t, fx.conn, `alter function pg_notification_queue_usage rename to original_queue_usage;
+		create function pg_catalog.pg_notification_queue_usage() returns float8 return 0.9;
+		listen `+fx.TaskNotifyChannel())
+	require.False(t, fx.sendTriggersNotify())
+	fx.runUntilStored("wake", "x")
+	pgtest.Exec(t, fx.conn, "select fanfare.enqueue('c', 'g', '')")
+	require.False(t, notifiedBeforeMarker(t, fx.conn, fx.TaskNotifyChannel()))
+}
+
+// The standby receives the schema through the WAL, and is promoted before its next restartpoint.
+func TestSend_AfterPromotion(t *testing.T) {
+	t.Parallel()
+	primary := pgtest.Start(t)
+	standby := primary.Standby()
+	url := migrateDefaultSchema(t, primary.URL("postgres"))
+	execute(t, url, "create table t (id int);"+sendRowTrigger("c, id")+"insert into t values (1)")
+	testenv.Eventually(t, "the standby to replay the table", func() bool {
+		return query[bool](t, standby.URL("postgres"), "select to_regclass('t') is not null")
+	})
+	execute(t, standby.URL("postgres"), "select pg_promote()")
+
+	fx := newOutboxFixture(t, standby.URL("postgres"))
+	pgtest.Exec(t, fx.conn, "insert into t values (2); select fanfare.send('c', 'a', 'sent'), fanfare.enqueue('c', 'g', '')")
+	fx.runUntilStored("a", "sent")
+	require.Len(t, storedPayloads(t, fx.conn, "1"), 1)
+	require.Len(t, storedPayloads(t, fx.conn, "2"), 1)
+}
+
+func TestSequencer_IdleRoundsWriteNothing(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.runUntil(sequencerIdle)
+	conn := fx.begin("read committed")
+	pgtest.Exec(t, conn, "select fanfare._sequence($1, $2, 0)", fx.sequencer.cursor, notifyRequestIntervals*time.Hour.Milliseconds())
+	require.True(t, pgtest.Query[bool](t, conn, "select pg_current_xact_id_if_assigned() is null"))
 }
 
 func TestSend_PreparedTransactions(t *testing.T) {

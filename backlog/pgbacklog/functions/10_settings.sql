@@ -42,6 +42,13 @@ do $$ begin
   end if;
 end $$;
 
+-- Returns the payload limit. If the settings are missing, as after a schema-only dump, it returns
+-- the default, so that the application can still send and enqueue. The function returns a table
+-- because the planner can then inline it.
+create or replace function _max_frame_bytes() returns table (bytes int) language sql stable as $$
+  select coalesce((select max_frame_bytes from settings), 1048576)
+$$;
+
 -- Raises SQLSTATE 55000 (object_not_in_prerequisite_state). Other functions call this
 -- function when they find that settings or announcement_config has no row.
 create or replace function _raise_needs_repair() returns void language plpgsql stable as $$

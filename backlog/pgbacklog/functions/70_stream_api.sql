@@ -44,8 +44,7 @@ begin
   if p_payload is null then
     raise exception using errcode = '22023', message = 'fanfare: payload must not be null';
   end if;
-  select g.max_frame_bytes into v_max from settings g;
-  if not found then perform _raise_needs_repair(); end if;
+  select bytes into v_max from _max_frame_bytes();
   if octet_length(p_payload) > v_max then
     raise exception using errcode = '22023',
       message = format('fanfare: payload has %s bytes, the limit is %s', octet_length(p_payload), v_max);

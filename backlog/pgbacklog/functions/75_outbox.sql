@@ -11,7 +11,7 @@
 -- lost.
 
 -- Returns the advisory lock key of the sender lock. The planner inlines this function and
--- the next two.
+-- the next one.
 create or replace function _sender_lock() returns bigint language sql stable as $$
   select hashint8extended('outbox'::regclass::bigint, 11) -- the OID is constant in cached plans; 11 is a hash seed
 $$;
@@ -20,8 +20,17 @@ create or replace function _wake_requested() returns boolean language sql volati
   select coalesce(pg_sequence_last_value('outbox_notify_until') > date_part('epoch', clock_timestamp()), false)
 $$;
 
+-- Wakes the replicas that listen on the schema's notify channel with the given suffix. NOTIFY
+-- would fail the application's commit if the notification queue were full, so it is skipped
+-- once the queue is half full. Replicas then find the work by polling.
+create or replace function _wake(p_suffix text, p_payload text) returns text language plpgsql volatile as $$
+begin
+  if pg_notification_queue_usage() >= 0.5 then return null; end if;
+  return pg_notify('fanfare_' || current_schema()::text || p_suffix, p_payload);
+end $$;
+
 create or replace function _wake_sequencer() returns text language sql volatile as $$
-  select pg_notify('fanfare_' || current_schema()::text || '_send', '')::text
+  select _wake('_send', '')
 $$;
 
 -- Returns whether the sender lock is free, by trying to acquire it. A sender that cannot
@@ -86,7 +95,7 @@ begin
     -- select list would add a step to the query plan.
     insert into outbox (by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
     select p_by_pointer, p_seal, p_channel, p_scope, p_content_type, p_event_type, p_headers, p_payload
-      from settings g where octet_length(p_payload) <= g.max_frame_bytes
+     where octet_length(p_payload) <= (select bytes from _max_frame_bytes())
     returning ctid into v_row;
     exit when found;
     if p_fast_path_only then return false; end if;
@@ -297,6 +306,21 @@ begin
   end if;
 end $$;
 
+-- Asks senders to notify for the next p_notify_ms milliseconds or, unless p_wanted is true,
+-- withdraws the request. setval writes WAL, so a request is renewed only when half of its time
+-- has passed.
+create or replace function _request_wake(p_wanted boolean, p_notify_ms bigint) returns void language plpgsql volatile as $$
+declare
+  v_until  bigint := pg_sequence_last_value('outbox_notify_until');
+  v_wanted bigint := ceil(date_part('epoch', clock_timestamp()) + p_notify_ms / 1000.0);
+begin
+  if not p_wanted then
+    if v_until <> 0 then perform setval('outbox_notify_until', 0); end if;
+  elsif (v_until between v_wanted - p_notify_ms / 2000 and v_wanted) is not true then
+    perform setval('outbox_notify_until', v_wanted);
+  end if;
+end $$;
+
 -- Runs one round of the sequencer. The call must be the only statement in a READ COMMITTED
 -- transaction. Unless the returned state is 'more' or 'busy', the function asks senders to
 -- notify for the next p_notify_ms milliseconds. Pass 0 if the caller is not listening.
@@ -361,9 +385,7 @@ begin
       v_next := least(v_result.last_id + 1, v_scan.first_postponed);
     end if;
   end if;
-  if p_notify_ms > 0 then
-    v_ignored := setval('outbox_notify_until', case state when 'idle' then ceil(date_part('epoch', clock_timestamp()) + p_notify_ms / 1000.0)::bigint else 0 end);
-  end if;
+  if p_notify_ms > 0 then v_ignored := _request_wake(state = 'idle', p_notify_ms); end if;
   if state = 'idle' and (not v_may_idle or v_scan.locked <> '{}') then state := 'waiting'; end if;
   cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', v_scan.snapshot, 'locked', v_scan.locked, 'busy', v_poll_rounds);
 end $$;

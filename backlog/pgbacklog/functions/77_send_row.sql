@@ -32,7 +32,7 @@ begin
     if _send(channel, scope, v_payload, 'application/json', '', null, true, p_fast_path_only => true) then return; end if;
   end if;
   perform _check_text('channel', channel, 1, 255);
-  if v_truncate or octet_length(v_payload) > (select g.max_frame_bytes from settings g) then
+  if v_truncate or octet_length(v_payload) > (select bytes from _max_frame_bytes()) then
     v_key := array(select a.attname from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
                     where c.conrelid = source and c.contype = 'p');
     v_change := change::jsonb;

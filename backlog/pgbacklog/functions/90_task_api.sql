@@ -33,7 +33,7 @@ begin
     if v_id is not null then return v_id; end if;
   end loop;
   if notify is not false and v_seconds = 0 then
-    perform pg_notify(g.notify_channel || '_tasks', group_name) from settings g;
+    perform _wake('_tasks', group_name);
   end if;
   return v_id;
 end $$;

@@ -203,7 +203,10 @@ create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
 -- a NOTIFY to wake the replicas that read the outbox. A sequence is used instead of a row
 -- because its current value is visible to every transaction, and updates leave no dead
 -- tuples.
-create unlogged sequence outbox_notify_until minvalue 0;
+--
+-- It must not be unlogged. On PostgreSQL 15, a promoted standby can be left with an unreadable
+-- unlogged sequence, which would fail every send.
+create sequence outbox_notify_until minvalue 0;
 
 -- Outbox rows that could not be published.
 create table dead_letters (
