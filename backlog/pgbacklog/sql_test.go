@@ -151,6 +151,43 @@ func TestSQLPublish_RepeatableRead(t *testing.T) {
 	}
 }
 
+func TestSQL_AcceptsAnyCollation(t *testing.T) {
+	t.Parallel()
+	conn := pgtest.Dial(t, newMigratedDatabase(t))
+	pgtest.Exec(t, conn, `create collation case_insensitive (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+		set search_path = fanfare, public`)
+	// s is a column with the collation under test. Each call is repeated, to reach the code for
+	// existing streams and duplicate keys.
+	calls := []string{
+		"publish(s, s, s, s, s, idempotency_key => s)", "publish_json(s, s, '1', s, s)", "publish_bytes(s, s, '', s, s)",
+		"publish_ephemeral(s, s, s, s, s)", "publish_ephemeral_bytes(s, s, '', s, s)",
+		"publish_batch(array[s], array[s], array[s], idempotency_keys => array[s || 2])", "publish_batch_bytes(array[s], array[s], '{x}')",
+		`send(s, s, s, s, s, '{"a": "b"}')`, `send_json(s, s, '1', s, s, '{"a": "b"}')`, `send_bytes(s, s, '', s, s, '{"a": "b"}')`,
+		`send_change(s, s, '{"truncated": true}', 0)`, "head(s, s)", "close_stream(s, s)", "seal_stream(s, s)", "set_policy(s, backlog => 1)",
+		"enqueue(s, s, s, s, unique_key => s)", "enqueue_json(s, s, '1', s, unique_key => s)", "enqueue_bytes(s, s, '', s, unique_key => s)",
+		"complete_task((task).id, left(s, 0) || (task).lease_token)",
+	}
+	var names []string
+	for _, call := range calls {
+		name, _, _ := strings.Cut(call, "(")
+		names = append(names, name)
+	}
+	require.ElementsMatch(t, names, pgtest.Query[[]string](t, conn, `select array_agg(proname) from pg_proc
+		where pronamespace = 'fanfare'::regnamespace and proname !~ '^_' and oidvectortypes(proargtypes) ~ 'text'`), "every public function must be covered")
+
+	for _, collation := range []string{`"en-x-icu"`, `"POSIX"`, "case_insensitive"} {
+		pgtest.Exec(t, conn, "begin; create table public.t (s text collate "+collation+");"+sendRowTrigger("c, s")+"insert into t values ('Name')")
+		for _, call := range calls {
+			from := "generate_series(1, 2)"
+			if strings.HasPrefix(call, "complete_task") {
+				from = "_claim_tasks('Name', 'Name', 1, 1, '1 hour')"
+			}
+			require.NotEmpty(t, pgtest.Query[int](t, conn, "with calls as materialized (select "+call+" from t, "+from+") select count(*) from calls"))
+		}
+		pgtest.Exec(t, conn, "rollback")
+	}
+}
+
 func TestSQL_RequiresPrivileges(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

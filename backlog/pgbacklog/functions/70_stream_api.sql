@@ -1,4 +1,8 @@
 -- The functions that applications call, and the validation of their arguments.
+--
+-- In PL/pgSQL, all text parameters take the collation of the call's arguments. That collation
+-- may conflict with the "C" collation of the tables, or be nondeterministic. Entry points
+-- therefore pass one argument with COLLATE "C", which then applies to every nested call.
 
 -- Raises 22023 (invalid_parameter_value) for text that the gRPC API would reject.
 create or replace function _check_text(p_field text, p_value text, p_min int, p_max int) returns void
@@ -98,11 +102,11 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   r record;
 begin
-  perform _check_frame(channel, scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+  perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
   if seal is not false then perform _check_seal(seal); end if;
   -- In 'lane' mode, _publish_one waits for the stream's lock. It returns status 0 for a stored
   -- frame, 1 for a duplicate, and a higher status for a rejected frame.
-  r := _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text,
+  r := _publish_one(channel collate "C", scope, payload, content_type, event_type, nullif(headers, '{}')::text,
     idempotency_key, expected_sequence, expected_epoch, false, 'lane', null, false, seal);
   epoch := r.epoch;
   sequence := r.sequence;
@@ -121,8 +125,8 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   r record;
 begin
-  perform _check_frame(channel, scope, payload, content_type, event_type, headers, null, null, null);
-  r := _publish_one(channel, scope, payload, content_type, event_type, nullif(headers, '{}')::text, null, null, null, true, 'lane', null, false, false);
+  perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers, null, null, null);
+  r := _publish_one(channel collate "C", scope, payload, content_type, event_type, nullif(headers, '{}')::text, null, null, null, true, 'lane', null, false, false);
   if r.status <> 6 then -- status 6 means that the ephemeral frame was announced
     perform _raise_status(0, r.status, r.epoch, r.sequence);
   end if;
@@ -168,7 +172,7 @@ begin
   expected_epochs := coalesce(expected_epochs, array_fill(null::bigint, array[v_frame_count]));
   for i in 1 .. v_frame_count loop
     begin
-      perform _check_frame(channels[i], scopes[i], payloads[i], content_types[i], event_types[i], headers[i],
+      perform _check_frame(channels[i] collate "C", scopes[i], payloads[i], content_types[i], event_types[i], headers[i],
         idempotency_keys[i], expected_sequences[i], expected_epochs[i]);
     exception when invalid_parameter_value then
       raise exception using errcode = '22023', message = sqlerrm, detail = format('frame %s of the batch, counted from 0', i - 1);
@@ -180,7 +184,7 @@ begin
   end if;
   select array_agg(nullif(h.h, '{}')::text order by h.n) into v_headers from unnest(headers) with ordinality h(h, n);
   select * into strict r
-    from _publish(channels, scopes, payloads, content_types, event_types, v_headers,
+    from _publish(channels collate "C", scopes, payloads, content_types, event_types, v_headers,
       idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null, null, null, seals);
   return query
     select u.epoch, u.sequence, u.status = 1
@@ -240,7 +244,7 @@ begin
   perform _check_text('channel', channel, 1, 255);
   perform _check_text('scope', scope, 0, 255);
   -- The outcome is 0 (closed), 1 (already closed or nonexistent) or 3 (epoch mismatch).
-  select * into strict r from _close(channel, scope, expected_epoch, null);
+  select * into strict r from _close(channel collate "C", scope, expected_epoch, null);
   epoch := r.epoch;
   sequence := r.sequence;
   already_closed := r.outcome = 1;
@@ -256,7 +260,7 @@ create or replace function seal_stream(channel text, scope text, out epoch bigin
 language plpgsql volatile security definer set search_path from current as $$
 begin
   perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
-  select * into epoch, sequence, already_sealed from _seal(channel, scope, null);
+  select * into epoch, sequence, already_sealed from _seal(channel collate "C", scope, null);
 end $$;
 
 -- Raises 22023 for an interval outside the range that policies allow.
@@ -292,5 +296,5 @@ begin
   if extract(epoch from stream_retention) = 0 then
     raise exception using errcode = '22023', message = 'fanfare: stream_retention must not be 0';
   end if;
-  perform _set_policy(channel, prefix, backlog, retention_age, stream_retention, null);
+  perform _set_policy(channel collate "C", prefix, backlog, retention_age, stream_retention, null);
 end $$;

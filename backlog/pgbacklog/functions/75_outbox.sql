@@ -131,7 +131,7 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored boolean;
 begin
-  v_ignored := _send(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, false, seal);
+  v_ignored := _send(channel collate "C", scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, false, seal);
 end $$;
 
 create or replace function send_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
@@ -140,7 +140,7 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored boolean;
 begin
-  v_ignored := _send(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, false, seal);
+  v_ignored := _send(channel collate "C", scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, false, seal);
 end $$;
 
 create or replace function send_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
@@ -149,7 +149,7 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored boolean;
 begin
-  v_ignored := _send(channel, scope, payload, content_type, event_type, headers, false, seal);
+  v_ignored := _send(channel collate "C", scope, payload, content_type, event_type, headers, false, seal);
 end $$;
 
 -- Moves a dead letter (a frame that could not be published) to the end of the outbox.

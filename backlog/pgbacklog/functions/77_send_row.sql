@@ -29,7 +29,7 @@ declare
 begin
   -- Fast path: a change with a valid scope and size is sent without a costly exception block.
   if not v_truncate then
-    if _send(channel, scope, v_payload, 'application/json', '', null, true, p_fast_path_only => true) then return; end if;
+    if _send(channel collate "C", scope, v_payload, 'application/json', '', null, true, p_fast_path_only => true) then return; end if;
   end if;
   perform _check_text('channel', channel, 1, 255);
   if v_truncate or octet_length(v_payload) > (select bytes from _max_frame_bytes()) then
@@ -40,7 +40,7 @@ begin
     v_payload := convert_to(v_change::text, 'UTF8');
   end if;
   begin
-    perform _check_frame(channel, scope, v_payload, '', '', null, null, null, null);
+    perform _check_frame(channel collate "C", scope, v_payload, '', '', null, null, null, null);
   exception when invalid_parameter_value then
     insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
     values (clock_timestamp(), clock_timestamp(), sqlerrm, true, channel, scope, 'application/json', '', v_payload);
@@ -48,7 +48,7 @@ begin
   end;
   -- This call is outside the block above, because a write in that block would consume a
   -- subtransaction ID for each row.
-  perform _send(channel, scope, v_payload, 'application/json', '', null, true);
+  perform _send(channel collate "C", scope, v_payload, 'application/json', '', null, true);
 end $$;
 
 -- An AFTER ROW trigger function with the arguments (channel [, scope_column [, column ...]]).

@@ -12,7 +12,7 @@ declare
   v_seconds numeric := coalesce(extract(epoch from delay), 0);
   v_id      bigint;
 begin
-  perform _check_frame(channel, '', payload, content_type, '', headers, null, null, null),
+  perform _check_frame(channel collate "C", '', payload, content_type, '', headers, null, null, null),
           _check_text('group_name', group_name, 1, 255), _check_text('unique_key', coalesce(unique_key, ''), 0, 255);
   if v_seconds not between 0 and 365 * 86400 then
     raise exception using errcode = '22023', message = format('fanfare: delay is %s, it must be 0 to 365 days', delay);
@@ -25,11 +25,11 @@ begin
   loop
     insert into tasks (channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key)
     values (channel, group_name, payload, content_type, nullif(headers, '{}'), v_now, v_now + make_interval(secs => v_seconds),
-            coalesce(max_attempts, 10), nullif(unique_key, ''))
+            coalesce(max_attempts, 10), nullif(unique_key collate "C", ''))
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing
     returning id into v_id;
     exit when found;
-    v_id := _task_by_key(channel, group_name, unique_key);
+    v_id := _task_by_key(channel collate "C", group_name, unique_key);
     if v_id is not null then return v_id; end if;
   end loop;
   if notify is not false and v_seconds = 0 then
@@ -62,7 +62,7 @@ begin
     raise exception using errcode = '22023', message = 'fanfare: task_id and lease_token must not be null';
   end if;
   update tasks t set state = 'completed', lease_token = null, finished = clock_timestamp()
-   where t.id = task_id and t.lease_token::text = complete_task.lease_token;
+   where t.id = task_id and t.lease_token::text = complete_task.lease_token collate "C";
   if not found then
     raise exception using errcode = 'FN006', message = format('fanfare: TASK_NOT_OPEN: task %s %s', task_id, coalesce(
       (select case t.state when 'running' then 'is leased to another worker' else 'is ' || t.state end from tasks t where t.id = task_id),
