@@ -2,10 +2,16 @@ package pgbacklog
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
+	"strings"
+	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/fanfare-io/fanfare/backlog"
 )
 
 // DefaultOutboxPollInterval is the default of [SequencerConfig.PollInterval].
@@ -33,6 +39,13 @@ const (
 	// the duration of the last one, and at least minRescanInterval.
 	minRescanInterval    = time.Minute
 	rescanIntervalFactor = 1000
+
+	// A stream that the sequencer has skipped for flushInterval is flushed: a separate
+	// transaction waits for the stream's lock, for at most flushTimeout. The timeout gives other
+	// streams a turn if more than maxFlushes streams stay locked.
+	flushInterval = 100 * time.Millisecond
+	flushTimeout  = 5 * time.Second
+	maxFlushes    = 32
 )
 
 // States that the SQL function _sequence returns.
@@ -48,6 +61,8 @@ const (
 // network connection.
 const sequenceSQL = `set transaction isolation level read committed; set local statement_timeout = %d;
 select cursor, state from %s._sequence(nullif(%s, '')::jsonb, %d, %d)`
+
+const flushStreamSQL = `select fanfare._flush_stream($1::text, $2::text, $3::int)`
 
 // SequencerConfig configures [Store.RunSequencer].
 type SequencerConfig struct {
@@ -69,12 +84,15 @@ func (s *Store) OutboxNotifyChannel() string { return s.notifyChannel + "_send" 
 func (s *Store) RunSequencer(ctx context.Context, cfg SequencerConfig) error {
 	setDefault(&cfg.PollInterval, DefaultOutboxPollInterval)
 	q := sequencer{store: s, cfg: cfg}
+	flusher := outboxFlusher{store: s, slots: make(slots, maxFlushes)}
+	defer flusher.wg.Wait()
 	for ctx.Err() == nil {
 		state, err := q.round(ctx)
 		if ctx.Err() != nil {
 			break
 		}
 		q.logFailure(err)
+		flusher.flushSkipped(ctx, q.cursor)
 		wake := cfg.Wake
 		if state == sequencerBusy || err != nil {
 			wake = nil // notifications must not shorten these delays
@@ -162,13 +180,68 @@ func (q *sequencer) delayAfter(state string) time.Duration {
 }
 
 // logFailure logs the first error of an outage. A serialization failure is not an outage: it
-// means that closing or sealing a stream published the same rows first.
+// means that closing, sealing or flushing a stream published the same rows first.
 func (q *sequencer) logFailure(err error) {
 	failing := err != nil && !hasCode(err, codeSerializationFailure)
 	if failing && !q.failing {
 		q.store.logger.Warn("failed to publish frames from the outbox; will retry", "schema", q.store.cfg.Schema, "error", err)
 	}
 	q.failing = failing
+}
+
+// outboxFlusher publishes the outbox rows of streams that the sequencer keeps skipping
+// because other transactions have locked them.
+type outboxFlusher struct {
+	store     *Store
+	checkedAt time.Time
+	skipped   map[string]int64 // the cursor's locked streams at checkedAt, as "CHANNEL\tSCOPE"
+
+	slots   slots
+	running sync.Map // has the same keys as skipped
+	wg      sync.WaitGroup
+}
+
+// flushSkipped starts a flush for each stream that is locked according to cursor, and was
+// already locked at the previous check.
+func (f *outboxFlusher) flushSkipped(ctx context.Context, cursor string) {
+	var current struct{ Locked map[string]int64 }
+	// The cursor is empty until a round has succeeded.
+	if time.Since(f.checkedAt) < flushInterval || json.Unmarshal([]byte(cursor), &current) != nil {
+		return
+	}
+	previous := f.skipped
+	f.checkedAt, f.skipped = time.Now(), current.Locked
+	for key := range current.Locked {
+		if _, ok := previous[key]; !ok || len(f.slots) == cap(f.slots) {
+			continue
+		}
+		if _, running := f.running.LoadOrStore(key, nil); running {
+			continue
+		}
+		f.slots <- struct{}{}
+		f.wg.Go(func() {
+			channel, scope, _ := strings.Cut(key, "\t")
+			// A failed flush needs no handling, because its rows stay in the outbox.
+			_ = f.flush(ctx, backlog.StreamName{Channel: channel, Scope: scope})
+			f.running.Delete(key)
+			<-f.slots
+		})
+	}
+}
+
+// flush runs as an operation, so it waits in the stream's lane if the lock is held for long.
+func (f *outboxFlusher) flush(ctx context.Context, stream backlog.StreamName) error {
+	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
+	defer cancel()
+	c := f.store.committer
+	return c.runOperation(ctx, &operation{
+		streams: []backlog.StreamName{stream},
+		size:    itemOverheadBytes,
+		run: func(ctx context.Context, conn *pgxpool.Conn, timeouts lockTimeouts) error {
+			return c.transact(ctx, conn, timeouts, []any{new(bool)}, qualify(c.cfg.Schema, flushStreamSQL),
+				stream.Channel, stream.Scope, c.rowLockTimeoutMillis(timeouts))
+		},
+	})
 }
 
 // OutboxStats describes a schema's outbox. All replicas report the same values.

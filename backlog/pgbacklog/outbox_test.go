@@ -1,7 +1,9 @@
 package pgbacklog
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -288,6 +290,55 @@ func TestSequencer_SkipsLockedStreams(t *testing.T) {
 	// "external" is the frame that lockStreams published to take the lock.
 	fx.runUntilStored("existing", append([]string{"old", "external", "late"}, numberedPayloads(600)...)...)
 	fx.runUntil(sequencerIdle)
+}
+
+// Each session queues for the stream's lock before the other one commits, so the lock is never
+// free.
+func TestSequencer_JoinsLockQueueOfContendedStream(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	mustPublish(t, fx.Store, publication("a", "first"))
+	holder, waiter := pgtest.Dial(t, fx.url), pgtest.Dial(t, fx.url)
+	lockStreams(t, holder, "a")
+	fx.send(fx.conn, "a", "sent")
+	ctx, cancel := context.WithCancel(t.Context())
+	stopped := runConcurrently(1, func(int) error { return fx.RunSequencer(ctx, SequencerConfig{}) })
+	defer func() { cancel(); require.NoError(t, <-stopped) }()
+
+	waitsFor := func(condition string, args ...any) bool {
+		return pgtest.Query[bool](t, fx.conn, `select exists (select from pg_stat_activity
+			where datname = current_database() and pg_blocking_pids(pid) <> '{}' and `+condition+")", args...)
+	}
+	testenv.Eventually(t, "the sent frame", func() bool {
+		testenv.Eventually(t, "a flush to wait for the lock", func() bool { return waitsFor("query like '%_flush_stream%'") || fx.stats().Pending == 0 })
+		pid := waiter.PgConn().PID()
+		locked := runConcurrently(1, func(int) error {
+			_, err := waiter.Exec(t.Context(), "begin; select fanfare.publish('c', 'a', 'external')")
+			return err
+		})
+		testenv.Eventually(t, "the next session to wait for the lock", func() bool { return waitsFor("pid = $1", pid) })
+		pgtest.Exec(t, holder, "commit")
+		require.NoError(t, <-locked)
+		holder, waiter = waiter, holder
+		return slices.Contains(storedPayloads(t, fx.conn, "a"), "sent")
+	})
+}
+
+// A lock on an outbox row stands in for a flush that takes long.
+func TestSeal_FlushDoesNotDelayOtherStreams(t *testing.T) {
+	t.Parallel()
+	fx := newOutboxFixture(t, newMigratedDatabase(t))
+	fx.send(fx.conn, "a", "sent")
+	blocker := fx.begin("read committed")
+	pgtest.Exec(t, blocker, "select from fanfare.outbox for update")
+	last := publication("a", "last")
+	last.Seal = true
+	sealed := submit(t.Context(), fx.Store, last)
+	mustPublish(t, fx.Store, publication("other", "x"))
+	require.True(t, sealed.isPending())
+	pgtest.Exec(t, blocker, "commit")
+	sealed.requireSuccess(t)
+	require.Equal(t, []string{"sent", "last"}, storedPayloads(t, fx.conn, "a"))
 }
 
 // A bulk send is split into rounds so that other publishers can run in between. Its frames

@@ -252,7 +252,7 @@ language plpgsql volatile as $$
 declare
   v record := _lock_stream(p_channel, p_scope, _lock_origin());
 begin
-  if _flush_outbox(p_channel, p_scope, p_lock_timeout_ms) then
+  if _flush_outbox(p_channel, p_scope, null, p_lock_timeout_ms) then
     v := _lock_stream(p_channel, p_scope, _server_origin());
   end if;
   r := v.r;
@@ -260,18 +260,26 @@ begin
 end $$;
 
 -- For each locked stream that a batch will seal, publishes the frames that are still in
--- the outbox. The first three parameters are the results of _lock_streams, and are
--- returned with their new values.
-create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[], p_seal boolean[], p_lock_timeout_ms int)
+-- the outbox. That can take long, and a 'batch' holds a lock that all other batches need. In
+-- 'batch' mode, such a stream is therefore skipped as if another transaction had locked it.
+-- The first three parameters are the results of _lock_streams, and are returned with their
+-- new values.
+create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[], p_seal boolean[],
+  p_mode text, p_lock_timeout_ms int)
 language plpgsql volatile as $$
 declare
   v record;
   n int;
 begin
   for n in select distinct f.stream from unnest(frame_stream, p_seal) f(stream, seal) where f.seal and f.stream is not null loop
-    v := _lock_and_flush(rows[n].channel, rows[n].scope, p_lock_timeout_ms);
-    rows[n] := v.r;
-    tids[n] := v.row_tid;
+    continue when not _has_outbox_rows(rows[n].channel, rows[n].scope);
+    if p_mode = 'batch' then
+      frame_stream := array_replace(frame_stream, n, null);
+    else
+      v := _lock_and_flush(rows[n].channel, rows[n].scope, p_lock_timeout_ms);
+      rows[n] := v.r;
+      tids[n] := v.row_tid;
+    end if;
   end loop;
 end $$;
 

@@ -64,7 +64,8 @@ begin
   -- Before sealing a stream, publish its pending outbox frames. This is unnecessary if
   -- the batch itself comes from the outbox, which publishes its rows in order.
   if true = any (p_seal) and p_by_pointer is null then
-    v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_stream, p_seal, p_lock_timeout_ms);
+    v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_stream, p_seal, p_mode, p_lock_timeout_ms);
+    v_stream := v_locked.frame_stream;
     v_now := clock_timestamp();
     v_micros := _micros(v_now);
   end if;
@@ -80,7 +81,7 @@ begin
   sequence := r.sequence;
   v_rows := r.rows;
 
-  if status && '{1,2,3,4,7}' then -- at least one frame is a duplicate or was rejected
+  if status && '{1,2,3,4,5,7}' then -- at least one frame is a duplicate, or was rejected or skipped
     if p_mode = 'atomic' then
       if (select bool_and(f.code = 1) from unnest(status, p_ephemeral) f(code, ephemeral) where f.ephemeral is not true) then
         -- Every durable frame is a duplicate, so this is a retry, and the first attempt

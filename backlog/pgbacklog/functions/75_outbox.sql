@@ -248,9 +248,15 @@ begin
   end if;
 end $$;
 
+create or replace function _has_outbox_rows(p_channel text, p_scope text) returns boolean language plpgsql volatile as $$
+begin
+  return exists (select from outbox where channel = p_channel and scope = p_scope);
+end $$;
+
 -- Publishes a stream's outbox rows that are visible to the caller, and returns whether
--- there were any. The caller must have locked the stream.
-create or replace function _flush_outbox(p_channel text, p_scope text, p_lock_timeout_ms int) returns boolean
+-- there were any. Unless p_max_rows is null, it publishes only that many, oldest first. The
+-- caller must have locked the stream.
+create or replace function _flush_outbox(p_channel text, p_scope text, p_max_rows int, p_lock_timeout_ms int) returns boolean
 language plpgsql volatile as $$
 declare
   v_ids   bigint[];
@@ -258,12 +264,24 @@ declare
   v_next  int := 1;
 begin
   -- OFFSET 0 keeps the planner from scanning the whole primary key to avoid the sort.
-  v_ids := array(select o.id from (select id from outbox where channel = p_channel and scope = p_scope offset 0) o order by o.id);
+  v_ids := array(select o.id from (select id from outbox where channel = p_channel and scope = p_scope offset 0) o order by o.id limit p_max_rows);
   while v_next <= cardinality(v_ids) loop
     v_batch := v_ids[v_next:v_next + _outbox_batch_rows() - 1];
     v_next := v_next + array_position(v_batch, (_publish_outbox(v_batch, 'lane', p_lock_timeout_ms)).last_id);
   end loop;
   return v_next > 1;
+end $$;
+
+-- Waits for a stream's lock and publishes up to 8 batches of its outbox rows. The sequencer
+-- never waits for a lock, so it could skip a stream for as long as other transactions keep
+-- handing the lock to each other. Returns whether there were any rows.
+create or replace function _flush_stream(p_channel text, p_scope text, p_lock_timeout_ms int) returns boolean
+language plpgsql volatile security definer set search_path from current
+  set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
+begin
+  if not _has_outbox_rows(p_channel, p_scope) then return false; end if;
+  perform _await_stream(p_channel, p_scope, p_lock_timeout_ms);
+  return _flush_outbox(p_channel, p_scope, 8 * _outbox_batch_rows(), p_lock_timeout_ms);
 end $$;
 
 -- Returns the IDs of the next batch of outbox rows. The arguments are the fields of a
