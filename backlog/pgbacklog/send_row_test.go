@@ -20,6 +20,10 @@ func sendRowTrigger(arguments string) string {
 	return "create trigger send after insert or update or delete on t for each row execute function fanfare.send_row(" + arguments + ");"
 }
 
+func sendTruncateTrigger(arguments string) string {
+	return "create trigger send_truncate before truncate on t execute function fanfare.send_row(" + arguments + ");"
+}
+
 func TestSendRow_Frames(t *testing.T) {
 	t.Parallel()
 	conn := pgtest.Dial(t, newMigratedDatabase(t))
@@ -36,10 +40,11 @@ func TestSendRow_Frames(t *testing.T) {
 			 where by_pointer and channel = 'c' and content_type = 'application/json' order by id)
 			|| array(select reason from fanfare.dead_letters order by id)`
 	)
-	for _, tt := range []struct {
+	type testCase struct {
 		name, table, arguments, sql string
 		want                        []string
-	}{
+	}
+	cases := []testCase{
 		{"whole table", plainTable, "c", "insert into t values (1, 'a'); update t set s = null; delete from t", []string{
 			"[] insert null {s: a, id: 1} {table: t}", "[] update {s: a, id: 1} {s: null, id: 1} {table: t}", "[] delete {s: null, id: 1} null {table: t}"}},
 		{"columns without a scope", plainTable, "c, '', s", "insert into t values (1, null)", []string{"[] insert null {s: null} {table: t}"}},
@@ -56,12 +61,36 @@ func TestSendRow_Frames(t *testing.T) {
 		{"values that jsonb rejects", tableWithJSON, "c, s", `insert into t values (1, 'a', '"\u0000"'); update t set "J" = '1e999999'; delete from t`, []string{
 			"[a] insert null {id: 1} {table: t, truncated: true}", "[a] update {id: 1} {id: 1} {table: t, truncated: true}", "[a] delete {id: 1} null {table: t, truncated: true}"}},
 		{"jsonb rejects a value in the column list", tableWithJSON, "c, '', id, 'J'", `insert into t values (1, 'a', '"\ud800"')`, []string{"[] insert null {id: 1} {table: t, truncated: true}"}},
-		{"jsonb rejects the scope column, which is not sent", tableWithJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"[1e999999] insert null {s: a, id: 1} {table: t}"}},
+		{"jsonb rejects the scope column, which is not sent", tableWithJSON, "c, 'J', id, s", `insert into t values (1, 'a', '1e999999')`, []string{"fanfare: scope contains a control character"}},
+		{"value over the size limit of jsonb", "(id int primary key, b bytea compression lz4)", "c", "insert into t values (1, repeat(repeat('x', 1 << 13), 1 << 14)::bytea)", []string{
+			"[] insert null {id: 1} {table: t, truncated: true}"}},
+		{"update of an unlisted column", "(id int primary key, s text, n numeric)", "c, '', id, n",
+			"insert into t values (1, 'a', 1.0); update t set s = 'b'; update t set n = 1.00", []string{
+				"[] insert null {n: 1.0, id: 1} {table: t}", "[] update {n: 1.0, id: 1} {n: 1.00, id: 1} {table: t}"}},
+		{"update that changes nothing", plainTable, "c", "insert into t values (1, 'a'); update t set s = s", []string{"[] insert null {s: a, id: 1} {table: t}"}},
+		{"primary key and scope as a change signal", "(id int primary key, s text, n int)", "c, s, id, s", "insert into t values (1, 'a'); update t set n = 1", []string{
+			"[a] insert null {s: a, id: 1} {table: t}", "[a] update {s: a, id: 1} {s: a, id: 1} {table: t}"}},
+		{"truncate", partitionedTable + "; insert into t values (1, 'a'), (2, 'a'), (3, null)", "c, s", sendTruncateTrigger("c, s") + "truncate t; truncate t", []string{
+			"[] truncate null null {table: t}", "[a] truncate null null {table: t}"}},
+		{"truncate without a scope column", plainTable, "c", sendTruncateTrigger("c") + "truncate t", []string{"[] truncate null null {table: t}"}},
 		{"longest valid scope", plainTable, "c, s, id", "insert into t values (1, repeat('x', 255))", []string{"[" + strings.Repeat("x", 255) + "] insert null {id: 1} {table: t}"}},
 		{"long scope", plainTable, "c, s", "insert into t values (1, repeat('x', 256))", []string{"fanfare: scope has 256 bytes, the limit is 255"}},
 		{"update from an invalid scope to a valid scope", plainTable, "c, s, id", `insert into t values (1, E'a\n'); update t set s = 'a'`, []string{
 			"[a] insert null {id: 1} {table: t}", "fanfare: scope contains a control character", "fanfare: scope contains a control character"}},
-	} {
+	}
+	if pgtest.Query[bool](t, conn, "select current_setting('server_version_num')::int >= 180000") {
+		const virtual = "(id int primary key, v numeric(5, 1) generated always as (10.0 / id) virtual, o bool generated always as (tableoid <> 0))"
+		cases = append(cases, []testCase{
+			{"virtual columns", virtual, "c", "insert into t values (3); update t set id = 2; delete from t", []string{
+				"[] insert null {o: true, v: 3.3, id: 3} {table: t}", "[] update {o: true, v: 3.3, id: 3} {o: true, v: 5.0, id: 2} {table: t}",
+				"[] delete {o: true, v: 5.0, id: 2} null {table: t}"}},
+			{"virtual scope", virtual, "c, v, id", "insert into t values (2);" + sendTruncateTrigger("c, v") + "truncate t", []string{
+				"[5.0] insert null {id: 2} {table: t}", "[5.0] truncate null null {table: t}"}},
+			{"virtual column that raises an error", virtual, "c", "insert into t values (0)", []string{"[] insert null {id: 0} {table: t, truncated: true}"}},
+			{"virtual scope that raises an error", virtual, "c, v, id", "insert into t values (0)", []string{"fanfare: scope contains a control character"}},
+		}...)
+	}
+	for _, tt := range cases {
 		pgtest.Exec(t, conn, "begin; create table t "+tt.table+";"+sendRowTrigger(tt.arguments)+tt.sql)
 		var got []string
 		require.NoError(t, conn.QueryRow(t.Context(), framesSQL).Scan(&got))
@@ -107,6 +136,23 @@ func TestSendRow_RunsWithCallerPrivileges(t *testing.T) {
 	s.execute(t, "revoke usage on schema fanfare from "+role)
 	_, err = app.Exec(t.Context(), insert)
 	requireCode(t, err, codeInsufficientPrivilege)
+}
+
+func TestSendRow_TruncateOfHiddenRows(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	app := dialAsApp(t, s)
+	role := app.Config().User
+	s.execute(t, "create table t (s text);"+sendRowTrigger("c, s")+sendTruncateTrigger("c, s")+`
+		select fanfare.publish('c', 'published', ''), fanfare.seal_stream('c', 'sealed'), fanfare.publish('other', 'other', '');
+		grant execute on function fanfare.send_change to `+role+"; grant truncate on t to "+role)
+	// The role first lacks SELECT, and then sees no rows.
+	for _, setup := range []string{"", "alter table t enable row level security; grant select on t to " + role} {
+		s.execute(t, "delete from fanfare.outbox; insert into t values ('pending');"+setup)
+		pgtest.Exec(t, app, "truncate t")
+		require.ElementsMatch(t, []string{"published", "pending"},
+			query[[]string](t, s.url, `select array_agg(scope) from fanfare.outbox where payload like '%"truncate"%'`))
+	}
 }
 
 func TestHead(t *testing.T) {

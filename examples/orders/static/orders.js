@@ -15,8 +15,9 @@ async function load() {
     onframe(frame) {
       const change = frame.json();
       // A change that was too large for a frame is truncated to its primary key and cannot be
-      // applied. Close the subscription, so that onstatus below loads a new snapshot.
-      if (change.truncated) return subscription.close();
+      // applied. Close the subscription, so that onstatus below loads a new snapshot. Do the same
+      // after a TRUNCATE of the table.
+      if (change.truncated || change.op === 'truncate') return subscription.close();
       // The snapshot may already contain this change. Applying it again is harmless.
       if (change.old) orders.delete(change.old.id);
       if (change.new) orders.set(change.new.id, change.new);
