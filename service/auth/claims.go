@@ -10,6 +10,7 @@ import (
 	"net/url"
 	"reflect"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/golang-jwt/jwt/v5"
@@ -32,7 +33,7 @@ const defaultPermissionsClaim = "fanfare"
 func (c *claims) decode(text []byte, permissionsClaim string) error {
 	*c = claims{}
 	_, err := decodeObject(text, map[string]any{
-		"iss": &c.Issuer, "sub": &c.Subject, "aud": &c.Audience,
+		"iss": (*textDecoder)(&c.Issuer), "sub": (*textDecoder)(&c.Subject), "aud": (*audienceDecoder)(&c.Audience),
 		"exp": &dateDecoder{&c.ExpiresAt}, "nbf": &dateDecoder{&c.NotBefore}, "iat": &dateDecoder{&c.IssuedAt},
 	})
 	if err != nil {
@@ -40,11 +41,52 @@ func (c *claims) decode(text []byte, permissionsClaim string) error {
 	}
 	permissions, err := findClaim(text, permissionsClaim)
 	if err == nil && permissions != nil {
-		err = c.Fanfare.UnmarshalJSON(permissions)
+		err = json.Unmarshal(normalizeObject(permissions), &c.Fanfare)
 	}
 	if err != nil {
 		return fmt.Errorf("%q: %w", permissionsClaim, err)
 	}
+	return nil
+}
+
+// normalizeObject converts the forms in which issuers write a JSON object. Issuers whose
+// custom claims can hold only text, such as Amazon Cognito, encode the object as a string,
+// which is empty if the claim is unset. PHP encodes an empty object as an empty array. Other
+// values are returned unchanged.
+func normalizeObject(value []byte) []byte {
+	var encoded string
+	if json.Unmarshal(value, &encoded) == nil { // also succeeds for null
+		value = []byte(encoded)
+	}
+	if len(value) == 0 || string(value) == "[]" {
+		return []byte("{}")
+	}
+	return value
+}
+
+// textDecoder decodes a nullable name or ID. It accepts a number as well as a string, and
+// keeps the number as written, so that large IDs are not rounded.
+type textDecoder string
+
+// UnmarshalJSON implements json.Unmarshaler. It rejects NUL, which no stream name contains,
+// and U+FFFD. JSON libraries put U+FFFD in place of invalid UTF-8 and unpaired surrogates, so
+// text that contains it can stand for several different names.
+func (d *textDecoder) UnmarshalJSON(text []byte) error {
+	if json.Unmarshal(text, (*string)(d)) != nil {
+		return json.Unmarshal(text, (*json.Number)(d))
+	}
+	if strings.ContainsAny(string(*d), "\x00\ufffd") {
+		return errors.New("invalid text: contains invalid UTF-8, an unpaired surrogate, U+FFFD or NUL")
+	}
+	return nil
+}
+
+// audienceDecoder decodes one audience or an array of them (RFC 7519, section 4.1.3).
+type audienceDecoder jwt.ClaimStrings
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (d *audienceDecoder) UnmarshalJSON(text []byte) error {
+	*d = scalarTexts(text)
 	return nil
 }
 
@@ -115,7 +157,7 @@ func (q *quotaDecoder) UnmarshalJSON(text []byte) error {
 // UnmarshalJSON implements json.Unmarshaler. It rejects unknown fields.
 func (p *Permission) UnmarshalJSON(text []byte) error {
 	*p = Permission{}
-	return decodeObjectStrict(text, map[string]any{"channel": &p.Channel, "scope": &p.Scope})
+	return decodeObjectStrict(text, map[string]any{"channel": (*textDecoder)(&p.Channel), "scope": (*textDecoder)(&p.Scope)})
 }
 
 // decodeObjectStrict is like decodeObject but rejects unknown fields.

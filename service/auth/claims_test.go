@@ -113,6 +113,30 @@ func TestClaims_TimestampRange(t *testing.T) {
 	}
 }
 
+// 9007199254740993 is 2^53+1, which a float64 would round.
+func TestClaims_NumbersAreReadAsText(t *testing.T) {
+	t.Parallel()
+	const id = "9007199254740993"
+	for _, audience := range []string{`2`, `[2, "x"]`} {
+		identity, err := signAndVerifyClaims(t, Config{Issuer: "1", Audience: "2"},
+			`"iss": 1, "aud": `+audience+`, "sub": `+id+`, "fanfare": {"subscribe": [{"channel": "inbox", "scope": `+id+`}]}`)
+		require.NoError(t, err)
+		require.Equal(t, id, identity.Subject)
+		require.True(t, identity.Allows(Subscribe, "inbox", id))
+	}
+}
+
+// Different unpaired surrogates decode to the same text, so their subjects would share a
+// quota and could take over each other's sessions.
+func TestClaims_InvalidSubject(t *testing.T) {
+	t.Parallel()
+	for _, subject := range []string{`"\ud800"`, "\"\xff\"", `"\u0000"`, `true`, `["a"]`} {
+		_, err := signAndVerifyClaims(t, Config{}, `"sub": `+subject)
+		assert.ErrorIs(t, err, ErrInvalid, subject)
+		assert.ErrorContains(t, err, `"sub"`)
+	}
+}
+
 // If the JSON decodes into a claims struct without error, the result must match a
 // case-sensitive decoding of the same JSON.
 func FuzzClaims(f *testing.F) {
@@ -140,10 +164,8 @@ func FuzzClaims(f *testing.F) {
 				require.InDelta(t, *want, date.Unix(), 1, "claim %q", name)
 			}
 		}
-		var subject, issuer string
-		_, _ = json.Unmarshal(rawClaims["sub"], &subject), json.Unmarshal(rawClaims["iss"], &issuer)
-		require.Equal(t, subject, c.Subject)
-		require.Equal(t, issuer, c.Issuer)
+		require.Equal(t, scalarText(rawClaims["sub"]), c.Subject)
+		require.Equal(t, scalarText(rawClaims["iss"]), c.Issuer)
 		if rawClaims["fanfare"] == nil {
 			require.Zero(t, c.Fanfare, "a token without a fanfare claim must have no permissions")
 		}

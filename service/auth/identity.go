@@ -55,7 +55,7 @@ func allPermissions() Permissions {
 // Identity is an authenticated caller and its permissions. It must not be modified. A
 // nil Identity has no permissions.
 type Identity struct {
-	// Subject is the "sub" claim, if any.
+	// Subject is the "sub" claim, if any. A numeric claim is kept as written.
 	Subject string
 	// Expires is the "exp" claim. Zero means the identity never expires.
 	Expires time.Time

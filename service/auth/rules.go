@@ -19,6 +19,9 @@ const maxExpansions = 256
 type Rule struct {
 	when  map[string]string
 	grant Permissions
+	// separators maps each claim, as a JSON Pointer, to the characters that its values must
+	// not contain. The rules from one call to ParseRules share the map.
+	separators map[string]string
 }
 
 // ParseRules parses a JSON array of rules. A rule has the fields of [Permissions] and an
@@ -29,10 +32,11 @@ type Rule struct {
 //
 // Claims are named as in [Config.PermissionsClaim]. In a channel or scope, {CLAIM} stands
 // for the claim's value, or for each element of an array. A trailing "*" in the claim's
-// value is not a wildcard. The permission is not granted if the value is missing, is empty
-// or contains the character that follows the placeholder. For example, "{tenant}/*" grants
-// nothing to the tenant "a/b", which could otherwise reach streams that belong to the
-// tenant "a".
+// value is not a wildcard. A value grants nothing if it is empty, is not valid text, or
+// contains a separator that follows the claim in any of the rules. For example, if one rule
+// has "{tenant}/*", then neither that pattern nor "{tenant}" grants anything to the tenant
+// "a/b", which could otherwise reach streams that belong to the tenant "a". Claims that
+// appear at the same place in different patterns share their separators.
 func ParseRules(text []byte) ([]Rule, error) {
 	var elements []json.RawMessage
 	if err := json.Unmarshal(text, &elements); err != nil {
@@ -44,12 +48,51 @@ func ParseRules(text []byte) ([]Rule, error) {
 			return nil, fmt.Errorf("rule %d: %w", i+1, err)
 		}
 	}
+	separators := separatorsByClaim(rules)
+	for i := range rules {
+		rules[i].separators = separators
+	}
 	return rules, nil
+}
+
+// separatorsByClaim computes Rule.separators.
+func separatorsByClaim(rules []Rule) map[string]string {
+	// A place is the text before a placeholder, without the names of earlier claims. In
+	// "orgs/{member_of}" and "orgs/{admin_of}/*", both claims are at the place "orgs/".
+	separatorsByPlace, placesByClaim := make(map[string]string), make(map[string][]string)
+	for _, r := range rules {
+		for _, template := range r.templates() {
+			var place string
+			for _, text := range []string{template.Channel, template.Scope} {
+				literals := placeholderPattern.Split(text, -1)
+				for i, match := range placeholderPattern.FindAllStringSubmatch(text, -1) {
+					claim, separator := claimPointer(match[1]), match[2]
+					place += literals[i]
+					separatorsByPlace[place] += separator
+					placesByClaim[claim] = append(placesByClaim[claim], place)
+					place += "{}" + separator
+				}
+				place += literals[len(literals)-1] + "\x00" // a scope's places include its channel
+			}
+		}
+	}
+	separators := make(map[string]string)
+	for claim, places := range placesByClaim {
+		for _, place := range places {
+			separators[claim] += separatorsByPlace[place]
+		}
+	}
+	return separators
+}
+
+func (r *Rule) templates() []Permission {
+	return slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Seal, r.grant.Work)
 }
 
 var (
 	// placeholderPattern captures a placeholder's claim and the separator after it, if any.
 	placeholderPattern   = regexp.MustCompile(`\{([^{}]+)\}([^{}*]|$)`)
+	jsonPointerEscaper   = strings.NewReplacer("/", "~1", "~", "~0")
 	jsonPointerUnescaper = strings.NewReplacer("~1", "/", "~0", "~")
 )
 
@@ -60,7 +103,7 @@ func (r *Rule) parse(text []byte) error {
 	if err := decodeObjectStrict(text, fields); err != nil {
 		return err
 	}
-	for _, p := range slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Seal, r.grant.Work) {
+	for _, p := range r.templates() {
 		if p.Channel == "" {
 			return errors.New(`"channel" is required`)
 		}
@@ -99,7 +142,7 @@ func (r *Rule) apply(payload []byte, permissions *Permissions) error {
 	permissions.Quota = permissions.Quota.Max(r.grant.Quota)
 	for dest, templates := range map[*[]Permission][]Permission{&permissions.Subscribe: r.grant.Subscribe, &permissions.Publish: r.grant.Publish, &permissions.Seal: r.grant.Seal, &permissions.Work: r.grant.Work} {
 		for _, template := range templates {
-			granted, err := expand(template, payload)
+			granted, err := r.expand(template, payload)
 			if err != nil {
 				return err
 			}
@@ -111,9 +154,14 @@ func (r *Rule) apply(payload []byte, permissions *Permissions) error {
 
 // expand replaces the placeholders in template with claim values from payload. If any of
 // the claims are arrays, it returns one permission for each combination of their elements.
-func expand(template Permission, payload []byte) ([]Permission, error) {
+func (r *Rule) expand(template Permission, payload []byte) ([]Permission, error) {
 	combinations := []map[string]string{{}}
-	for name, separators := range separatorsByClaim(template) {
+	for _, match := range slices.Concat(placeholderPattern.FindAllStringSubmatch(template.Channel, -1), placeholderPattern.FindAllStringSubmatch(template.Scope, -1)) {
+		name := match[1]
+		if _, repeated := combinations[0][name]; repeated {
+			continue
+		}
+		separators := r.separators[claimPointer(name)]
 		values := slices.DeleteFunc(claimValues(payload, name), func(v string) bool { return v == "" || strings.ContainsAny(v, separators) })
 		if len(values) == 0 {
 			return nil, nil
@@ -131,17 +179,6 @@ func expand(template Permission, payload []byte) ([]Permission, error) {
 		})
 	}
 	return granted, nil
-}
-
-// separatorsByClaim maps each claim in template to the separators that follow it.
-func separatorsByClaim(template Permission) map[string]string {
-	separators := make(map[string]string)
-	for _, text := range []string{template.Channel, template.Scope} {
-		for _, match := range placeholderPattern.FindAllStringSubmatch(text, -1) {
-			separators[match[1]] += match[2]
-		}
-	}
-	return separators
 }
 
 // extendCombinations adds the named claim to the existing combinations of claim values. It
@@ -166,19 +203,23 @@ func substitute(template string, values map[string]string) string {
 	})
 }
 
-// findClaim returns the named claim, or nil if it is absent. name is a top-level claim
-// name or, if it starts with "/", a JSON Pointer. Every value on the path to the claim
-// must be null or an object without duplicate fields; otherwise findClaim returns an
-// error.
-func findClaim(payload []byte, name string) (value json.RawMessage, err error) {
-	pointer, ok := strings.CutPrefix(name, "/")
-	if !ok {
-		return objectField(payload, name)
+// claimPointer returns the JSON Pointer of a claim. name is a top-level claim name or, if it
+// starts with "/", already a JSON Pointer.
+func claimPointer(name string) string {
+	if strings.HasPrefix(name, "/") {
+		return name
 	}
+	return "/" + jsonPointerEscaper.Replace(name)
+}
+
+// findClaim returns the named claim, or nil if it is absent. Every value on the path to the
+// claim must be an object (see normalizeObject) without duplicate fields; otherwise findClaim
+// returns an error.
+func findClaim(payload []byte, name string) (value json.RawMessage, err error) {
 	value = payload
-	for field := range strings.SplitSeq(pointer, "/") {
-		value, err = objectField(value, jsonPointerUnescaper.Replace(field))
-		if err != nil || value == nil || string(value) == "null" {
+	for field := range strings.SplitSeq(claimPointer(name)[1:], "/") {
+		value, err = objectField(normalizeObject(value), jsonPointerUnescaper.Replace(field))
+		if err != nil || value == nil {
 			return nil, err
 		}
 	}
@@ -191,37 +232,40 @@ func objectField(object []byte, name string) (value json.RawMessage, err error) 
 }
 
 // claimValues returns the text of a claim, or of each element if it is an array. The
-// "scope" claim is a space-separated list (RFC 8693, section 4.2).
-func claimValues(payload []byte, name string) (values []string) {
+// "scope" claim is a space-separated list (RFC 8693, section 4.2), which Microsoft Entra ID
+// names "scp".
+func claimValues(payload []byte, name string) []string {
 	claim, err := findClaim(payload, name)
 	if err != nil {
 		return nil
 	}
-	var elements []json.RawMessage
-	switch {
-	case json.Unmarshal(claim, &elements) == nil:
-		for _, element := range elements {
-			values = append(values, scalarText(element))
-		}
-		return values
-	case name == "scope" || name == "/scope":
+	if pointer := claimPointer(name); (pointer == "/scope" || pointer == "/scp") && scalarText(claim) != "" {
 		return strings.Split(scalarText(claim), " ")
-	default:
-		return []string{scalarText(claim)}
 	}
+	return scalarTexts(claim)
 }
 
-// scalarText converts a JSON string, number or boolean to text. Numbers are returned as
-// written, so that large IDs are not rounded. It returns "" for anything else.
+// scalarTexts applies scalarText to a JSON value, or to each element if it is an array.
+func scalarTexts(text json.RawMessage) (values []string) {
+	var elements []json.RawMessage
+	if json.Unmarshal(text, &elements) != nil {
+		return []string{scalarText(text)}
+	}
+	for _, element := range elements {
+		values = append(values, scalarText(element))
+	}
+	return values
+}
+
+// scalarText converts a JSON string, number or boolean to text. It returns "" for other
+// values and for strings that textDecoder rejects.
 func scalarText(text json.RawMessage) string {
-	var value any
-	_ = json.Unmarshal(text, &value) // an absent claim leaves value nil
-	switch value := value.(type) {
-	case string:
-		return value
-	case float64, bool:
+	if string(text) == "true" || string(text) == "false" {
 		return string(text)
-	default:
+	}
+	var value textDecoder
+	if value.UnmarshalJSON(text) != nil {
 		return ""
 	}
+	return string(value)
 }

@@ -37,6 +37,15 @@ func TestPermissionsClaim(t *testing.T) {
 		{"/a/b", `"a": null`, false, nil},
 		{"/a/b", `"a": {"b": {}, "b": {"admin": true}}`, false, ErrInvalid},
 		{"/a/b", `"a": {"b": ["admin"]}`, false, ErrInvalid},
+		{"custom:fanfare", `"custom:fanfare": "{\"admin\": true}"`, true, nil},
+		{"/a/b", `"a": "{\"b\": {\"admin\": true}}"`, true, nil},
+		{"a", `"a": ""`, false, nil},
+		{"a", `"a": []`, false, nil},
+		{"a", `"a": "admin"`, false, ErrInvalid},
+		{"a", `"a": "{\"admin\": true"`, false, ErrInvalid},
+		{"a", `"a": "{\"admin\": true} {}"`, false, ErrInvalid},
+		{"a", `"a": "{\"admin\": true, \"unless\": 1}"`, false, ErrInvalid},
+		{"a", `"a": {"work": [{"channel": "\ud800"}]}`, false, ErrInvalid},
 	} {
 		identity, err := signAndVerifyClaims(t, Config{PermissionsClaim: c.location}, c.fields)
 		assert.ErrorIs(t, err, c.err, c.fields)
@@ -58,6 +67,11 @@ func TestRules_Substitution(t *testing.T) {
 		{"inbox", "{a}", `"a": ["", null, {}, ["x"]]`, "", "inbox="},
 		// 2^53+1 would be rounded if the claim were decoded as a float64.
 		{"inbox", "{a}", `"a": 9007199254740993`, "inbox=9007199254740993", "inbox=9007199254740992"},
+		{"inbox", "{sub}", `"sub": 9007199254740993`, "inbox=9007199254740993", "inbox=9007199254740992"},
+		// encoding/json decodes unpaired surrogates and invalid UTF-8 as U+FFFD.
+		{"inbox", "{a}", `"a": ["\ud800", "\udc00", "\ufffd", "\u0000", "` + "\xff" + `"]`, "", "inbox=\ufffd inbox=\x00"},
+		{"inbox", "{a}", `"a": "\ud83c\udfba"`, "inbox=\U0001f3ba", ""},
+		{"inbox", "{a}", `"a": "[\"x\"]"`, `inbox=["x"]`, "inbox=x"},
 		{"{/app/tenant}/*", "*", `"app": {"tenant": "a"}`, "a/b=c", "ab/c=d"},
 		{"{tenant}/*", "*", `"tenant": "a/b"`, "", "a/b/c=d"},
 		{"{a}", "{a}:{b}", `"a": ["x", "y"], "b": [1, 2]`, "x=x:1 x=x:2 y=y:1 y=y:2", "x=y:1"},
@@ -79,11 +93,32 @@ func TestRules_Substitution(t *testing.T) {
 	}
 }
 
+// A claim value is checked against the separators of all rules, even rules that do not match
+// the token.
+func TestRules_SeparatorsOfOtherRules(t *testing.T) {
+	t.Parallel()
+	for otherPermission, wantAllowed := range map[string]bool{
+		`{"channel": "tenants/{tenant}/*"}`:               false,
+		`{"channel": "files", "scope": "{tenant}/*"}`:     false,
+		`{"channel": "files/{/tenant}/*"}`:                false, // the same claim as a JSON Pointer
+		`{"channel": "tenants/{admin_of}/*"}`:             false, // another claim in the same place
+		`{"channel": "files/{admin_of}/*"}`:               true,
+		`{"channel": "tenants/", "scope": "{sub}/*"}`:     true,
+		`{"channel": "tenants/{tenant}:*", "scope": "*"}`: true,
+	} {
+		rules := must(ParseRules(fmt.Appendf(nil, `[{"subscribe": [{"channel": "tenants/{tenant}"}]}, {"when": {"a": 1}, "publish": [%s]}]`, otherPermission)))
+		identity := must(signAndVerifyClaims(t, Config{Rules: rules}, `"tenant": ["a/orders", "b"]`))
+		assert.Equal(t, wantAllowed, identity.Allows(Subscribe, "tenants/a/orders", ""), otherPermission)
+		assert.True(t, identity.Allows(Subscribe, "tenants/b", ""), otherPermission)
+	}
+}
+
 func TestRules_Conditions(t *testing.T) {
 	t.Parallel()
 	rules := must(ParseRules([]byte(`[
 		{"when": {"/realm_access/roles": "ops"}, "admin": true},
 		{"when": {"scope": "manage"}, "admin": true},
+		{"when": {"scp": "manage"}, "admin": true},
 		{"when": {"role": "authenticated", "is_anonymous": false}, "admin": true},
 		{"admin": false}]`)))
 	for fields, want := range map[string]bool{
@@ -91,6 +126,7 @@ func TestRules_Conditions(t *testing.T) {
 		`"realm_access": {"roles": ["dev ops"]}`:         false,
 		`"realm_access": "ops"`:                          false,
 		`"scope": "openid manage"`:                       true,
+		`"scp": "openid manage"`:                         true,
 		`"scope": "manager"`:                             false,
 		`"role": "authenticated", "is_anonymous": false`: true,
 		`"role": "authenticated", "is_anonymous": true`:  false,

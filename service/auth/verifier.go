@@ -51,6 +51,7 @@ type Config struct {
 	Audience string
 	// PermissionsClaim locates a token's [Permissions]: a top-level claim name or, if it
 	// starts with "/", a JSON Pointer (RFC 6901) through nested objects. Empty means "fanfare".
+	// The claim, and each object on the path to it, may be encoded as a JSON string.
 	PermissionsClaim string
 	// Rules grant permissions in addition to those in the token.
 	Rules []Rule
