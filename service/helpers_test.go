@@ -333,9 +333,9 @@ func serveInMemory(t *testing.T, s *Server, clientCreds credentials.TransportCre
 	return dialInMemory(t, listener, clientCreds)
 }
 
-func dialInMemory(t *testing.T, listener *bufconn.Listener, creds credentials.TransportCredentials) *grpc.ClientConn {
-	return dial(t, "passthrough:///example.com", grpc.WithTransportCredentials(creds),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+func dialInMemory(t *testing.T, listener *bufconn.Listener, creds credentials.TransportCredentials, opts ...grpc.DialOption) *grpc.ClientConn {
+	return dial(t, "passthrough:///example.com", append(opts, grpc.WithTransportCredentials(creds),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))...)
 }
 
 func serveOn(t testing.TB, s *Server, listener net.Listener, extraOptions ...grpc.ServerOption) *grpc.Server {

@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"fmt"
 	"net"
 	"slices"
 	"time"
@@ -10,12 +11,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding"
-	_ "google.golang.org/grpc/encoding/gzip" // accept compressed requests
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -27,12 +29,15 @@ const (
 	// maxBatchOverheadBytes is an upper bound on the protobuf overhead of a batch: the tags and
 	// lengths of 1,000 frames with 32 headers each.
 	maxBatchOverheadBytes = 1 << 20
+	// maxQueryBytes bounds the requests of methods with large responses. A valid one has only
+	// a few names and a position.
+	maxQueryBytes = 16 << 10
 )
 
 // ServerOptions returns the required options for the grpc.Server that serves s:
 // credentials, codec, limits, keepalive and interceptors.
 //
-// Callers may append options, except for a codec, window and buffer sizes,
+// Callers may append options, except for a codec, a decompressor, window and buffer sizes,
 // grpc.InTapHandle and grpc.Creds (use [Config.Credentials]). Appended interceptor chains
 // run after authentication. Pass each listener through [Server.LimitListener].
 func (s *Server) ServerOptions() []grpc.ServerOption {
@@ -51,7 +56,7 @@ func (s *Server) LimitListener(lis net.Listener) net.Listener { return s.limiter
 // but uses neither the store nor the hub.
 func (s *Server) NewHealthOnlyServer(health grpc_health_v1.HealthServer, reject grpc.StreamHandler) *grpc.Server {
 	g := grpc.NewServer(append(s.transportOptions(),
-		grpc.ChainUnaryInterceptor(grpcsend.LimitUnary, grpcsend.ReadRequest, disableCompressionUnary),
+		grpc.ChainUnaryInterceptor(grpcsend.LimitUnary, grpcsend.ReadRequest(waitUnthrottled), disableCompressionUnary),
 		grpc.ChainStreamInterceptor(grpcsend.LimitStream, disableCompressionStream),
 		grpc.UnknownServiceHandler(reject),
 	)...)
@@ -110,12 +115,12 @@ func maxRequestBytes(maxFrameBytes int) int {
 //  4. Authentication and quotas, if enabled.
 //  5. Streaming only: ending the call when the server drains or the token expires. This
 //     step needs the verified token from step 4.
-//  6. Unary only: the limit on unread responses. This limit is per connection, and
-//     several identities can share a connection. Quotas run first so that a call that is
-//     waiting for its own quota does not block the calls of other identities.
-//  7. Unary only: reading the request. Earlier interceptors see an empty message, and
-//     can delay or reject a call before the client has sent most of a large request.
-//  8. Unary only: the publish rate limit.
+//  6. Unary only: reading the request. Earlier interceptors see an empty message, and
+//     can reject a call before the client has sent most of a large request.
+//  7. Unary only: the connection's limit on unread responses.
+//  8. Unary only: the identity's limits on large queries and on the publish rate. All of
+//     the identity's connections share these limits, so they follow steps 6 and 7, in
+//     which a stalled client can keep a call waiting.
 //  9. Disabling response compression.
 func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
@@ -126,7 +131,7 @@ func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
 	if s.cfg.Verifier != nil {
 		interceptors = append(interceptors, s.authenticateUnary)
 	}
-	return append(interceptors, limitUnreadResponses, grpcsend.ReadRequest, throttlePublishes, disableCompressionUnary)
+	return append(interceptors, grpcsend.ReadRequest(waitUnthrottled), limitUnreadResponses, throttle, disableCompressionUnary)
 }
 
 func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
@@ -153,7 +158,11 @@ func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerIn
 	if err != nil {
 		return nil, err
 	}
-	return conn.LimitUnread(ctx, req, handler, retainQuota(ctx))
+	// The decoded request stays in memory while the call waits.
+	if size := proto.Size(req.(proto.Message)); size > maxQueryBytes {
+		return nil, toRPCError(&backlog.LimitError{Field: "request", Message: fmt.Sprintf("is %d bytes; the limit is %d", size, maxQueryBytes)})
+	}
+	return conn.LimitUnread(ctx, auth.FromContext(ctx).QuotaOwner().ID, req, handler, retainQuota(ctx))
 }
 
 func disableCompressionUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {

@@ -18,10 +18,6 @@ import (
 type callQuota struct {
 	account *limits.Account
 	limit   limits.Limit
-	// semaphoreDone releases the semaphore that the call holds, or is nil if it holds none.
-	// Each identity has two semaphores: one limits concurrent large queries, and the other
-	// limits the publish requests that the server is receiving.
-	semaphoreDone func()
 }
 
 type callQuotaKey struct{}
@@ -36,13 +32,8 @@ func quotaFromContext(ctx context.Context) *callQuota {
 	return &exemptQuota
 }
 
-// acquireQuota counts an authenticated call against its identity's quota and waits until
-// the call may proceed. On success, the caller must pass the returned context to
-// releaseQuota.
-//
-// acquireQuota runs before the request is read. While a call waits, HTTP/2 flow control
-// therefore stops the client from sending most of a large request, which saves server
-// memory.
+// acquireQuota counts an authenticated call against its identity's quota. On success, the
+// caller must pass the returned context to releaseQuota.
 func (s *Server) acquireQuota(ctx context.Context, method string) (context.Context, error) {
 	m, limit := methods[method], limits.QuotaCalls
 	if m.Streaming && m.action == auth.Subscribe {
@@ -55,31 +46,12 @@ func (s *Server) acquireQuota(ctx context.Context, method string) (context.Conte
 	if account == nil {
 		return ctx, nil
 	}
-	q := &callQuota{account: account, limit: limit}
-	switch {
-	case m.largeResponse:
-		q.semaphoreDone, err = account.BeginRead(ctx)
-	case m.Publishes && !m.Streaming:
-		q.semaphoreDone, err = account.BeginUpload(ctx)
-	}
-	if err != nil {
-		account.Release(limit)
-		return ctx, toRPCError(err)
-	}
-	return context.WithValue(ctx, callQuotaKey{}, q), nil
+	return context.WithValue(ctx, callQuotaKey{}, &callQuota{account: account, limit: limit}), nil
 }
 
 func releaseQuota(ctx context.Context) {
 	q := quotaFromContext(ctx)
-	q.releaseSemaphore()
 	q.account.Release(q.limit)
-}
-
-func (q *callQuota) releaseSemaphore() {
-	if q.semaphoreDone != nil {
-		q.semaphoreDone()
-		q.semaphoreDone = nil
-	}
 }
 
 // retainQuota keeps counting a call against its quota, even after releaseQuota, until
@@ -91,19 +63,32 @@ func retainQuota(ctx context.Context) (release func()) {
 	return func() { q.account.Release(q.limit) }
 }
 
-// throttlePublishes applies the identity's publish rate limit to unary calls. Invalid
-// requests also count toward the limit.
-func throttlePublishes(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	q := quotaFromContext(ctx)
-	if q.account == nil || !methods[info.FullMethod].Publishes {
-		return handler(ctx, req)
+// waitUnthrottled delays reading a unary publish request while the identity is over its
+// publish rate, so that the request waits in the client's memory instead of the server's.
+func waitUnthrottled(ctx context.Context, method string) error {
+	if !methods[method].Publishes {
+		return nil
 	}
-	done, err := q.waitToPublish(ctx, req.(proto.Message))
+	if err := quotaFromContext(ctx).account.WaitUnthrottled(ctx); err != nil {
+		return toRPCError(err)
+	}
+	return nil
+}
+
+// throttle applies the identity's limits on large queries and on the publish rate to unary
+// calls. Invalid requests also count toward the limits.
+func throttle(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (_ any, err error) {
+	q, done := quotaFromContext(ctx), func() {}
+	switch m := methods[info.FullMethod]; {
+	case m.largeResponse:
+		done, err = q.account.BeginRead(ctx)
+	case m.Publishes:
+		done, err = q.waitToPublish(ctx, req.(proto.Message))
+	}
 	if err != nil {
 		return nil, toRPCError(err)
 	}
 	defer done()
-	q.releaseSemaphore()
 	return handler(ctx, req)
 }
 

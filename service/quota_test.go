@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -9,10 +10,16 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 	"github.com/fanfare-io/fanfare/service/limits"
 )
 
@@ -61,6 +68,52 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 			synctest.Wait()
 			require.Equal(t, "ok", fx.callOutcome(t, aliceCtx, method), method)
 		}
+	})
+}
+
+// Backend instances often share a subject, so a frozen instance must not delay the others.
+func TestQuota_StalledCallsDoNotDelayIdentity(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newQuotaFixture(t, limits.Quota{})
+		for method := range methods {
+			ctx, cancel := context.WithCancel(tenantContext(t, "alice"))
+			for range grpcsend.MaxUnreadResponses {
+				_, err := fx.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true}, method) // never sends a request
+				require.NoError(t, err)
+			}
+			synctest.Wait()
+			assert.Equal(t, "ok", fx.callOutcome(t, ctx, method), method)
+			cancel()
+		}
+	})
+}
+
+// A client that reads no responses delays only its own identity's calls on its own connection.
+func TestQuota_UnreadResponsesDoNotDelayOthers(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const method = fanfarev1.FanfareService_ReadFrames_FullMethodName
+		fx, aliceCtx := newQuotaFixture(t, limits.Quota{}), tenantContext(t, "alice")
+		listener, otherConn := bufconn.Listen(64<<10), fx.conn
+		serveOn(t, fx.Server, listener)
+		fx.conn = dialInMemory(t, listener, insecure.NewCredentials(), grpc.WithStaticStreamWindowSize(64<<10))
+		fx.store.size = 100 << 10 // more than the flow-control window
+		for range 2 * grpcsend.MaxUnreadResponses {
+			stream, err := fx.conn.NewStream(aliceCtx, &grpc.StreamDesc{}, method)
+			require.NoError(t, err)
+			require.NoError(t, stream.SendMsg(validRequests[method]))
+		}
+		synctest.Wait()
+		ctx, cancel := context.WithTimeout(aliceCtx, time.Second)
+		defer cancel()
+		_, err := fx.call(ctx, method, validRequests[method])
+		require.Equal(t, codes.DeadlineExceeded, status.Code(err))
+		assert.Equal(t, "ok", fx.callOutcome(t, tenantContext(t, "bob"), method), "another identity")
+		// A call that would wait must not keep a large request in memory.
+		assert.Equal(t, "INVALID_FIELD", fx.requestOutcome(t, tenantContext(t, "alice"), method, &fanfarev1.ReadFramesRequest{Channel: strings.Repeat("x", 1<<20)}))
+		fx.conn = otherConn
+		assert.Equal(t, "ok", fx.callOutcome(t, tenantContext(t, "alice"), method), "another connection")
 	})
 }
 

@@ -22,13 +22,10 @@ const (
 )
 
 const (
-	// Two concurrency limits are derived from an identity's call quota. The limit on large
-	// queries (Account.BeginRead) is Quota.Calls divided by readLimitDivisor. The limit on
-	// publish requests being received (Account.BeginUpload) is Quota.Calls divided by
-	// uploadLimitDivisor. Both limits are at least minConcurrency.
-	readLimitDivisor   = 128
-	uploadLimitDivisor = 64
-	minConcurrency     = 2
+	// An identity may run Quota.Calls divided by readLimitDivisor large queries at a time
+	// (see Account.BeginRead), but at least minReads.
+	readLimitDivisor = 128
+	minReads         = 2
 	// Every request counts as at least minPublishBytes toward the publish rate,
 	// because small frames cost the store more than their size suggests.
 	minPublishBytes = 256
@@ -173,7 +170,7 @@ func (q *Quotas) sweepLocked() {
 type Account struct {
 	caller                             Caller
 	subscriptions, calls, waitingBytes atomic.Int64
-	reads, uploads, uncommittedBytes   *semaphore.Weighted
+	reads, uncommittedBytes            *semaphore.Weighted
 	rate                               *rate.Limiter
 	throttledCount                     *atomic.Uint64 // shared by all accounts
 }
@@ -183,8 +180,7 @@ func (q *Quotas) newAccount(caller Caller) *Account {
 	return &Account{
 		throttledCount:   &q.throttledCount,
 		caller:           caller,
-		reads:            semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/readLimitDivisor))),
-		uploads:          semaphore.NewWeighted(int64(max(minConcurrency, quota.Calls/uploadLimitDivisor))),
+		reads:            semaphore.NewWeighted(int64(max(minReads, quota.Calls/readLimitDivisor))),
 		uncommittedBytes: semaphore.NewWeighted(int64(quota.PublishRate)),
 		rate:             rate.NewLimiter(rate.Limit(quota.PublishRate), quota.PublishRate),
 	}
@@ -224,23 +220,6 @@ func (a *Account) BeginRead(ctx context.Context) (done func(), err error) {
 	return acquire(ctx, a.reads, 1)
 }
 
-// BeginUpload waits until the server may read another publish request from the identity.
-// Call done after BeginPublish has returned, so that the server does not buffer more requests
-// while the identity is being throttled.
-func (a *Account) BeginUpload(ctx context.Context) (done func(), err error) {
-	if a == nil {
-		return func() {}, nil
-	}
-	if done, err = acquire(ctx, a.uploads, 1); err != nil {
-		return nil, err
-	}
-	if err := a.WaitUnthrottled(ctx); err != nil {
-		done()
-		return nil, err
-	}
-	return done, nil
-}
-
 // BeginPublish waits until the identity may store size more bytes. Call done when the store
 // has finished. BeginPublish returns an [*Error] if too many bytes are already waiting.
 func (a *Account) BeginPublish(ctx context.Context, size int) (done func(), err error) {
@@ -277,8 +256,8 @@ func (a *Account) waitForRate(ctx context.Context, size int) error {
 }
 
 // WaitUnthrottled waits until the identity is no longer over its publish rate. All earlier
-// requests count toward that rate, even if they were canceled. Call it before reading the
-// first request of a streaming call.
+// requests count toward that rate, even if they were canceled. Call it before reading a
+// call's first request.
 func (a *Account) WaitUnthrottled(ctx context.Context) error {
 	if a == nil {
 		return nil

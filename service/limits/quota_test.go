@@ -98,8 +98,7 @@ func TestAccount_Publish(t *testing.T) {
 		// MiB/s, so 5 seconds remain after this sleep.
 		time.Sleep(2 * time.Second)
 		start = time.Now()
-		_, err = a.BeginUpload(t.Context())
-		require.NoError(t, err)
+		require.NoError(t, a.WaitUnthrottled(t.Context()))
 		require.Equal(t, 5*time.Second, time.Since(start), "a canceled request must still count against the rate limit")
 	})
 }

@@ -149,7 +149,7 @@ func (a attack) run(d *deployment, size int) {
 		awaitOutput(d.t, d.target, `limit reached.*limit\W+`+a.limit)
 		d.awaitMetric(`fanfare_rejections_total{limit="` + a.limit + `"}`)
 	} else if size == a.fullSize { // on a busy CI machine, a smaller attack may stay below the rate limit
-		d.awaitMetric(`fanfare_(throttled_publishes_total|rejections_total{limit="http_uploads"})`)
+		d.awaitMetric(`fanfare_(throttled_publishes_total|rejections_total{limit="http_buffer_memory"})`)
 	}
 	d.retry("probes succeed", d.probe)
 	d.retry("another tenant publishes and subscribes", func() error {

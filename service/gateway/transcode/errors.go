@@ -150,7 +150,6 @@ func (e *LimitError) Error() string { return e.Message }
 var (
 	errMemoryLimit = &LimitError{"http_buffer_memory", fmt.Sprintf("HTTP buffer limit reached (%d MiB in total; one client may use half); retry later or use the gRPC port", bufferMemoryBytes>>20)}
 	errCallLimit   = &LimitError{"http_calls", fmt.Sprintf("concurrent HTTP call limit reached (%d in total; one identity may use half); retry later or use the gRPC port", maxUnaryCalls)}
-	errUploadLimit = &LimitError{"http_uploads", fmt.Sprintf("large request waited %s for other large requests from the same identity to finish; retry later, or raise quota.publish_rate and quota.calls in the token", acquireTimeout)}
 )
 
 const limitBodyTimeout limits.Limit = "http_body_timeout"

@@ -11,14 +11,12 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
-
-	"github.com/fanfare-io/fanfare/service/limits"
 )
 
-// uploadThresholdBytes is the reservation size above which a request counts toward the
-// caller's limit on concurrent uploads. It corresponds to a 32 KiB body, because readAll
-// reserves three times the body's size.
-const uploadThresholdBytes = 3 * 32 << 10
+// maxUnreservedBodyBytes is the size up to which a request body needs no reservation, so that
+// small requests never wait for large ones. Such a body takes about as much memory as the
+// connection, headers and goroutines of its request.
+const maxUnreservedBodyBytes = 32 << 10
 
 // memoryLimiter caps the buffer memory of all requests. One client may use at most half of
 // the limit, so that it cannot starve other clients.
@@ -84,28 +82,31 @@ func clientPrefix(address string) netip.Prefix {
 // reservation is the memory that one request holds from a memoryLimiter. It is not safe
 // for concurrent use.
 type reservation struct {
-	limiter   *memoryLimiter
-	client    string
-	account   *limits.Account // nil unless uploads are limited
-	endUpload func()          // nil unless an upload slot is held
-	share     *clientShare
-	timeout   time.Duration
-	size      int64
+	limiter *memoryLimiter
+	client  string
+	share   *clientShare
+	timeout time.Duration
+	size    int64
 }
 
-// readAll is like io.ReadAll, but grows the reservation as data arrives.
-func (r *reservation) readAll(ctx context.Context, in io.Reader) ([]byte, error) {
+// readAll is like io.ReadAll, but grows the reservation as data arrives. Once a body needs a
+// reservation, readAll reserves enough for expectedBytes, which may be negative if the size is
+// unknown. Otherwise concurrent requests could each get part of the memory that they need,
+// and then wait for each other.
+func (r *reservation) readAll(ctx context.Context, in io.Reader, expectedBytes int64) ([]byte, error) {
 	var body bytes.Buffer
 	for {
-		// Reserve three times the current size: when the buffer grows, the old array and a
-		// new array of twice the size are both in memory.
-		if err := r.grow(ctx, 3*int64(max(body.Len(), bytes.MinRead))); err != nil {
-			return nil, err
-		}
 		body.Grow(bytes.MinRead)
 		spare := body.AvailableBuffer()
 		n, err := in.Read(spare[:cap(spare)])
 		body.Write(spare[:n])
+		if body.Len() > maxUnreservedBodyBytes {
+			// Reserve three times the size: when the buffer grows, the old array and a new
+			// array of twice the size are both in memory.
+			if err := r.grow(ctx, 3*max(int64(body.Len()), expectedBytes)); err != nil {
+				return nil, err
+			}
+		}
 		switch {
 		case errors.Is(err, io.EOF):
 			return body.Bytes(), nil
@@ -116,7 +117,7 @@ func (r *reservation) readAll(ctx context.Context, in io.Reader) ([]byte, error)
 }
 
 // grow raises the reservation to at least size bytes, waiting for memory if necessary. It
-// returns errMemoryLimit or errUploadLimit on timeout.
+// returns errMemoryLimit on timeout.
 func (r *reservation) grow(ctx context.Context, size int64) error {
 	delta := size - r.size
 	if delta <= 0 {
@@ -124,12 +125,6 @@ func (r *reservation) grow(ctx context.Context, size int64) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.timeout)
 	defer cancel()
-	if size > uploadThresholdBytes && r.endUpload == nil {
-		var err error
-		if r.endUpload, err = r.account.BeginUpload(ctx); err != nil {
-			return errUploadLimit
-		}
-	}
 	if r.share.Acquire(ctx, delta) != nil {
 		return errMemoryLimit
 	}
@@ -153,9 +148,6 @@ func (r *reservation) shrink(size int64) {
 // close releases the reservation. It must be called exactly once.
 func (r *reservation) close() {
 	r.shrink(0)
-	if r.endUpload != nil {
-		r.endUpload()
-	}
 	r.limiter.mu.Lock()
 	defer r.limiter.mu.Unlock()
 	if r.share.reservations--; r.share.reservations == 0 {

@@ -42,20 +42,14 @@ func TestMemoryLimiter_EnforcesClientAndTotalLimits(t *testing.T) {
 
 func TestMemoryLimiter_SeparatesIdentitiesBehindOneAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ctx, m, quotas := t.Context(), newMemoryLimiter(8<<20), limits.NewQuotas(limits.Quota{Calls: 10})
+		ctx, m := t.Context(), newMemoryLimiter(8<<20)
 		newUserReservation := func(id string) *reservation {
-			caller := limits.Caller{ID: id}
-			r := m.newReservation(new(http.Request).WithContext(context.WithValue(ctx, callerKey{}, caller)), time.Second)
-			var err error
-			r.account, err = quotas.Acquire(caller, limits.QuotaCalls)
-			require.NoError(t, err)
-			return r
+			return m.newReservation(new(http.Request).WithContext(context.WithValue(ctx, callerKey{}, limits.Caller{ID: id})), time.Second)
 		}
 		annReservation := newUserReservation("ann")
 		require.NoError(t, annReservation.grow(ctx, 2<<20))
 		require.NoError(t, newUserReservation("ann").grow(ctx, 2<<20))
 		require.ErrorIs(t, newUserReservation("ann").grow(ctx, 1), errMemoryLimit, "ann has used her half of the memory")
-		require.ErrorIs(t, newUserReservation("ann").grow(ctx, 1<<20), errUploadLimit, "ann may upload only two large requests at a time")
 		require.False(t, annReservation.share.unarySlots.TryAcquire(maxUnaryCalls), "one identity must not be able to take every call slot")
 		require.NoError(t, newUserReservation("bob").grow(ctx, 4<<20))
 		annReservation.close()

@@ -154,7 +154,7 @@ func New(config Config) (*Handler, error) {
 	}
 	config.UnaryTimeout = orDefault(config.UnaryTimeout, defaultUnaryTimeout)
 	config.WriteTimeout = orDefault(config.WriteTimeout, defaultWriteTimeout)
-	config.Rejections.Declare(errMemoryLimit.Limit, errCallLimit.Limit, errUploadLimit.Limit, limitBodyTimeout)
+	config.Rejections.Declare(errMemoryLimit.Limit, errCallLimit.Limit, limitBodyTimeout)
 	h := &Handler{
 		config:             config,
 		rpcErrors:          connect.NewErrorWriter(),
@@ -307,7 +307,7 @@ func (h *Handler) serveCall(w http.ResponseWriter, r *http.Request, method Metho
 	if method.Streaming {
 		h.serveStream(w, r, method)
 	} else {
-		h.serveUnary(w, r, account, next)
+		h.serveUnary(w, r, next)
 	}
 }
 
@@ -403,11 +403,10 @@ var authErrorStatuses = map[codes.Code]int{
 // occupy a slot. A single deadline covers reading the request, waiting for a slot and the
 // call itself, because all three count against http.Server.WriteTimeout. Otherwise, a
 // publish could commit when its response can no longer be written.
-func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, account *limits.Account, next http.Handler) {
+func (h *Handler) serveUnary(w http.ResponseWriter, r *http.Request, next http.Handler) {
 	ctx, cancel := context.WithTimeout(r.Context(), h.config.UnaryTimeout)
 	defer cancel()
 	memory := h.requestMemory.newReservation(r, acquireTimeout)
-	memory.account = account
 	defer memory.close()
 	body, err := h.readBody(ctx, memory, w, r)
 	if err != nil {
@@ -466,7 +465,7 @@ func (h *Handler) readBody(ctx context.Context, memory *reservation, w http.Resp
 		in = &gzipBody{ReadCloser: in, limit: limit}
 		r.Header.Del("Content-Encoding")
 	}
-	body, err := memory.readAll(ctx, in)
+	body, err := memory.readAll(ctx, in, min(r.ContentLength, limit))
 	if err != nil {
 		return nil, err
 	}
@@ -489,7 +488,7 @@ func (h *Handler) rejectBody(w http.ResponseWriter, r *http.Request, err error) 
 	switch {
 	case errors.As(err, &tooLarge):
 		rejectTooLarge(w, tooLarge.Limit)
-	case r.Context().Err() == nil && (errors.Is(err, errMemoryLimit) || errors.Is(err, errUploadLimit)):
+	case r.Context().Err() == nil && errors.Is(err, errMemoryLimit):
 		h.rejectLimit(w, r, err)
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		h.config.Rejections.Record(r.Context(), limitBodyTimeout, "value", h.config.UnaryTimeout, "identity", callerFrom(r).ID, "peer.address", r.RemoteAddr)

@@ -13,6 +13,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -292,6 +293,53 @@ func TestHandler_LimitsRequestMemory(t *testing.T) {
 		require.Positive(t, r.RetryIn)
 		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errMemoryLimit.Limit])
 		requireMemoryReleased(t, memory)
+	})
+}
+
+func TestHandler_StalledBodiesDoNotDelayIdentity(t *testing.T) {
+	t.Parallel()
+	// Eight stalled bodies of 6 MiB use up the identity's memory, so only a small body fits.
+	for stalledBytes, bodyBytes := range map[int]int{200 << 10: 1 << 20, 6 << 20: 30 << 10} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newMemoryFixture(t, fakeServer{}, Config{
+				Authorize: func(*http.Request) (limits.Caller, error) { return limits.Caller{ID: "ann"}, nil },
+				Quotas:    limits.NewQuotas(limits.Quota{}),
+			})
+			for range 8 {
+				rest, sender := io.Pipe()
+				defer sender.CloseWithError(io.ErrUnexpectedEOF)
+				r := f.newRequest(t, "/v1/publish", "application/json", io.MultiReader(strings.NewReader(paddedJSON(stalledBytes)), rest))
+				r.ContentLength = int64(stalledBytes + 1)
+				go f.handler.ServeHTTP(httptest.NewRecorder(), r)
+			}
+			synctest.Wait()
+			start := time.Now()
+			assert.Equal(t, 200, f.postJSON(t, "/v1/publish", paddedJSON(bodyBytes)).status)
+			assert.Zero(t, time.Since(start), "body of %d bytes", bodyBytes)
+			time.Sleep(acquireTimeout) // lets the requests that are waiting for memory end
+		})
+	}
+}
+
+// The memory fits one body at a time. If the two bodies shared it, neither could finish.
+func TestHandler_LargeBodiesTakeTurns(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const size = 200 << 10
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		f.handler.requestMemory = newMemoryLimiter(2 * 3 * size)
+		var requests sync.WaitGroup
+		for range 2 {
+			requests.Go(func() {
+				body, w := paddedJSON(size), httptest.NewRecorder()
+				pause := readerFunc(func([]byte) (int, error) { time.Sleep(time.Second); return 0, io.EOF })
+				r := f.newRequest(t, "/v1/publish", "application/json", io.MultiReader(strings.NewReader(body[:size/2]), pause, strings.NewReader(body[size/2:])))
+				r.ContentLength = size
+				f.handler.ServeHTTP(w, r)
+				assert.Equal(t, 200, w.Code)
+			})
+		}
+		requests.Wait()
 	})
 }
 

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/proto"
@@ -312,7 +312,8 @@ func (c *call) startRequestTimer() *time.Timer {
 }
 
 // receive calls recv, which is grpc-go's RecvMsg, subject to size, time and concurrency limits.
-func (c *call) receive(ctx context.Context, request any, recv func(any) error) error {
+// It calls wait just before recv; see [ReadRequest].
+func (c *call) receive(ctx context.Context, request any, wait func() error, recv func(any) error) error {
 	large, err := c.awaitRequest(ctx)
 	if err != nil {
 		return err
@@ -320,7 +321,17 @@ func (c *call) receive(ctx context.Context, request any, recv func(any) error) e
 	if large && c.public {
 		return c.abortOversizedPublicRequest()
 	}
-	if err := c.withSlots(ctx, large, func() error { return recv(request) }); err != nil {
+	if large {
+		release, err := c.conn.uploads.acquire(ctx, c.identity)
+		if err != nil {
+			return err
+		}
+		defer release()
+	}
+	if err := wait(); err != nil {
+		return err
+	}
+	if err := c.read(ctx, large, func() error { return recv(request) }); err != nil {
 		return err
 	}
 	if c.public && proto.Size(request.(proto.Message)) > maxPublicRequestBytes {
@@ -342,39 +353,27 @@ func (c *call) abortOversizedPublicRequest() error {
 	return c.abort(limitAnonymousMemory, fmt.Sprintf("request exceeds the limit of %d bytes for methods that need no token", maxPublicRequestBytes))
 }
 
-// withSlots calls read while holding the semaphores that limit concurrent large uploads and
-// decompressions.
-func (c *call) withSlots(ctx context.Context, large bool, read func() error) error {
-	l, upload := c.conn.limiter, func() error { return c.upload(read) }
-	compressed := cmp.Or(c.stream.RecvCompress(), encoding.Identity) != encoding.Identity
+// read calls recv, and aborts the call if a large request stalls for requestTimeout.
+func (c *call) read(ctx context.Context, large bool, recv func() error) error {
 	switch {
-	case large && compressed:
-		owner := slotOwner{identity: c.identity}
-		if c.identity == "" {
-			owner.conn = c.conn
-		}
-		return l.identityCompressedUploads.run(ctx, owner, func() error { return l.compressedUploads.run(ctx, slotOwner{}, upload) })
 	case large:
-		return l.uploads.run(ctx, slotOwner{c.conn, c.identity}, upload)
-	case compressed:
-		return l.decompressions.run(ctx, slotOwner{}, read)
-	default:
-		return read()
-	}
-}
-
-// upload calls read, and aborts the call if the request stalls for requestTimeout.
-func (c *call) upload(read func() error) error {
-	c.conn.mu.Lock()
-	c.uploadTimer = c.startRequestTimer()
-	c.conn.mu.Unlock()
-	defer func() {
 		c.conn.mu.Lock()
-		defer c.conn.mu.Unlock()
-		c.uploadTimer.Stop()
-		c.uploadTimer = nil
-	}()
-	return read()
+		c.uploadTimer = c.startRequestTimer()
+		c.conn.mu.Unlock()
+		defer func() {
+			c.conn.mu.Lock()
+			defer c.conn.mu.Unlock()
+			c.uploadTimer.Stop()
+			c.uploadTimer = nil
+		}()
+	case c.public && c.stream.RecvCompress() == gzip.Name:
+		lock := c.conn.limiter.publicDecompressionLock
+		if err := lock.Acquire(ctx, 1); err != nil {
+			return status.FromContextError(err).Err()
+		}
+		defer lock.Release(1)
+	}
+	return recv()
 }
 
 // awaitRequest waits until RecvMsg would not block, or until the next request turns out to
@@ -408,7 +407,7 @@ func (c *call) pollRequest() (large, partial bool, dataArrived <-chan struct{}) 
 	defer c.conn.mu.Unlock()
 	q, streaming := &c.requests, c.kind == clientStreamingCall
 	switch {
-	case c.public && (q.size > maxPublicRequestBytes || len(q.completeMessageBytes) > 1):
+	case c.public && (q.size > maxPublicRequestBytes || q.hasSecondMessage()):
 		return true, false, nil
 	case q.ended || streaming && len(q.completeMessageBytes) > 0:
 		return false, false, nil
@@ -466,6 +465,12 @@ func (q *requestQueue) consume(data []byte) []byte {
 	body := min(q.missingBytes, len(data)-n)
 	q.missingBytes -= body
 	return data[n+body:]
+}
+
+// hasSecondMessage reports whether any part of a second message has arrived, in which case
+// q.size may no longer be the size of the first.
+func (q *requestQueue) hasSecondMessage() bool {
+	return len(q.completeMessageBytes)+min(q.prefixBytesRead, 1) > 1
 }
 
 func (q *requestQueue) pop() {

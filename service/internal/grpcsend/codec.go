@@ -2,9 +2,11 @@ package grpcsend
 
 import (
 	"fmt"
+	"io"
 	"unicode/utf8"
 
 	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/encoding/gzip"
 	grpcproto "google.golang.org/grpc/encoding/proto"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -124,6 +126,31 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		return err
 	}
 	return proto.Unmarshal(sanitizedData, message)
+}
+
+// decompressor limits concurrent gzip decompressions. grpc-go calls it only after the whole
+// message has arrived, so a stalled client cannot hold a slot.
+type decompressor struct {
+	slots    chan struct{}
+	maxBytes int
+}
+
+// Type implements grpc.Decompressor.
+func (decompressor) Type() string { return gzip.Name }
+
+// Do implements grpc.Decompressor. It returns at most one byte more than maxBytes, which
+// makes grpc-go reject the message.
+func (d decompressor) Do(compressed io.Reader) ([]byte, error) {
+	d.slots <- struct{}{}
+	defer func() { <-d.slots }()
+	r, err := encoding.GetCompressor(gzip.Name).Decompress(compressed)
+	if err != nil {
+		return nil, err
+	}
+	if closer, ok := r.(io.Closer); ok {
+		defer closer.Close() // returns the reader to its pool
+	}
+	return io.ReadAll(io.LimitReader(r, int64(d.maxBytes)+1))
 }
 
 // maxRequestFields limits the number of fields in a request. A size limit alone does

@@ -11,7 +11,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -23,8 +22,8 @@ import (
 )
 
 // MaxUnreadResponses is the number of unread unary responses that [Conn.LimitUnread]
-// allows per connection. grpc-go buffers each one in full for as long as the client does
-// not read.
+// allows per identity on a connection. grpc-go buffers each one in full for as long as the
+// client does not read.
 const MaxUnreadResponses = 32
 
 const (
@@ -52,6 +51,7 @@ func ServerOptions(creds credentials.TransportCredentials, limiter *Limiter) []g
 	return []grpc.ServerOption{
 		grpc.Creds(trackingCredentials{creds, limiter}),
 		grpc.MaxRecvMsgSize(limiter.config.MaxRequestBytes),
+		grpc.RPCDecompressor(limiter.decompressor), //nolint:staticcheck // the replacement, encoding.RegisterCompressor, affects the whole process
 		grpc.StaticStreamWindowSize(streamWindow),
 		grpc.StaticConnWindowSize(connectionWindow),
 		grpc.ReadBufferSize(0), // ServerHandshake adds a buffer
@@ -73,14 +73,14 @@ type Conn struct {
 	// unreadCalls counts calls that have finished but whose messages are still buffered,
 	// because the client has not read them.
 	unreadCalls   atomic.Int64
-	responseSlots *semaphore.Weighted
+	responseSlots slots
 	queue         writeQueue
 }
 
 // NewConn returns a Conn whose Close method closes transport. Servers built with
 // [ServerOptions] create a Conn for each connection.
 func NewConn(transport io.Closer) *Conn {
-	return &Conn{transport: transport, closed: make(chan struct{}), responseSlots: semaphore.NewWeighted(MaxUnreadResponses)}
+	return &Conn{transport: transport, closed: make(chan struct{}), responseSlots: slots{size: MaxUnreadResponses}}
 }
 
 // Close closes the connection, which ends all its calls.
@@ -92,18 +92,19 @@ func (c *Conn) Close() error {
 // Done returns a channel that is closed when the connection is closed.
 func (c *Conn) Done() <-chan struct{} { return c.closed }
 
-// LimitUnread waits for one of the connection's [MaxUnreadResponses] slots, then runs a
+// LimitUnread waits for one of identity's [MaxUnreadResponses] slots, then runs a
 // unary handler. It returns the response as a *[Message], which holds the slot until
 // grpc-go has written or dropped the message. It returns an error if the handler fails or
 // if ctx ends before a slot is free. In every case, onRelease is called once, when the
 // call no longer holds or awaits a slot.
-func (c *Conn) LimitUnread(ctx context.Context, req any, handler grpc.UnaryHandler, onRelease func()) (message any, err error) {
-	if err := c.responseSlots.Acquire(ctx, 1); err != nil {
+func (c *Conn) LimitUnread(ctx context.Context, identity string, req any, handler grpc.UnaryHandler, onRelease func()) (message any, err error) {
+	releaseSlot, err := c.responseSlots.acquire(ctx, identity)
+	if err != nil {
 		onRelease()
-		return nil, status.FromContextError(err).Err()
+		return nil, err
 	}
 	release := sync.OnceFunc(func() {
-		c.responseSlots.Release(1)
+		releaseSlot()
 		onRelease()
 	})
 	defer func() {

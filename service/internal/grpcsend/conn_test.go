@@ -32,7 +32,7 @@ func isClosed(c *Conn) bool {
 
 // encodedResponse runs a unary call through LimitUnread and returns the encoded response.
 func encodedResponse(ctx context.Context, c *Conn, text string) (mem.BufferSlice, error) {
-	response, err := c.LimitUnread(ctx, nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil }, func() {})
+	response, err := c.LimitUnread(ctx, "a", nil, func(context.Context, any) (any, error) { return wrapperspb.String(text), nil }, func() {})
 	if err != nil {
 		return nil, err
 	}
@@ -69,9 +69,9 @@ func TestConn_LimitUnreadReleasesSlot(t *testing.T) {
 	}
 	_, err := encodedResponse(t.Context(), c, "\xff")
 	require.Error(t, err, "invalid UTF-8 cannot be encoded")
-	_, err = c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return nil, assert.AnError }, func() {})
+	_, err = c.LimitUnread(t.Context(), "a", nil, func(context.Context, any) (any, error) { return nil, assert.AnError }, func() {})
 	require.ErrorIs(t, err, assert.AnError)
-	require.True(t, c.responseSlots.TryAcquire(MaxUnreadResponses))
+	require.Empty(t, c.responseSlots.identities)
 }
 
 func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
@@ -80,13 +80,13 @@ func TestConn_LimitUnreadReleasesDroppedResponses(t *testing.T) {
 	_, err := encodedResponse(t.Context(), c, "x")
 	require.NoError(t, err)
 	// Simulate an outer interceptor that inspects a response and then discards it.
-	response, err := c.LimitUnread(t.Context(), nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil }, func() {})
+	response, err := c.LimitUnread(t.Context(), "a", nil, func(context.Context, any) (any, error) { return wrapperspb.String("x"), nil }, func() {})
 	require.NoError(t, err)
 	require.True(t, proto.Equal(wrapperspb.String("x"), response.(proto.Message)))
 
 	testenv.Eventually(t, "all slots are released", func() bool {
 		runtime.GC()
-		return c.responseSlots.TryAcquire(MaxUnreadResponses)
+		return c.responseSlots.addRefs("a", 0).TryAcquire(MaxUnreadResponses)
 	})
 }
 

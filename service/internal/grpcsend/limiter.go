@@ -53,11 +53,6 @@ const (
 	// maxUploads limits the large requests that one identity sends on one connection at a time.
 	// Further requests wait, and the server buffers at most one flow-control window for each.
 	maxUploads = 16
-	// maxCompressedUploads limits the large compressed requests that the server receives at
-	// a time. A request holds its slot until its upload ends.
-	// maxCompressedUploadsPerIdentity keeps one slow client from holding all the slots.
-	maxCompressedUploads            = 32
-	maxCompressedUploadsPerIdentity = 4
 )
 
 // LimiterConfig configures a [Limiter]. All fields are required.
@@ -91,8 +86,12 @@ type Limiter struct {
 	// from admittedConns while it has authenticated calls.
 	anonymousConns, admittedConns *limits.ConnLimiter
 
-	anonymousBudget, requestBudget, responseBudget                        budget
-	decompressions, compressedUploads, identityCompressedUploads, uploads slots
+	anonymousBudget, requestBudget, responseBudget budget
+	decompressor                                   decompressor
+	// publicDecompressionLock admits one request to a public method at a time to the
+	// decompressor. A wait in the decompressor cannot be canceled, and no quota limits these
+	// calls, so a client that cancels them could otherwise build up an unbounded queue.
+	publicDecompressionLock *semaphore.Weighted
 
 	// anonymousRateLock lets only one connection at a time wait on anonymousRate. With several
 	// waiters, a canceled wait would not return all of its reserved tokens.
@@ -113,17 +112,15 @@ func NewLimiter(config LimiterConfig) *Limiter {
 		limitHandshakeRate, limitHandshakeTimeout, limitRequestMemory, limitResponseMemory, limitRequestTimeout)
 	budgetBytes := max(minBudgetBytes, 8*int64(config.MaxRequestBytes))
 	l := &Limiter{
-		config:                    config,
-		anonymousBudget:           budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
-		requestBudget:             budget{limit: limitRequestMemory, size: budgetBytes},
-		responseBudget:            budget{limit: limitResponseMemory, size: budgetBytes},
-		decompressions:            slots{size: maxDecompressions},
-		compressedUploads:         slots{size: maxCompressedUploads},
-		identityCompressedUploads: slots{size: maxCompressedUploadsPerIdentity},
-		uploads:                   slots{size: maxUploads},
-		anonymousRateLock:         semaphore.NewWeighted(1),
-		anonymousRate:             rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
-		identityConns:             make(map[string]int),
+		config:                  config,
+		anonymousBudget:         budget{limit: limitAnonymousMemory, size: anonymousBudgetBytes},
+		requestBudget:           budget{limit: limitRequestMemory, size: budgetBytes},
+		responseBudget:          budget{limit: limitResponseMemory, size: budgetBytes},
+		decompressor:            decompressor{make(chan struct{}, maxDecompressions), config.MaxRequestBytes},
+		publicDecompressionLock: semaphore.NewWeighted(1),
+		anonymousRateLock:       semaphore.NewWeighted(1),
+		anonymousRate:           rate.NewLimiter(anonymousReadRate, anonymousReadRate/8),
+		identityConns:           make(map[string]int),
 	}
 	anonymousCap := min(maxAnonymousConns, config.MaxConns/4)
 	anonymousConfig := limits.AnonymousConnConfig(anonymousCap, config.TLS, func(conn net.Conn) {
@@ -271,5 +268,5 @@ type limitedStream struct {
 }
 
 func (s *limitedStream) RecvMsg(m any) error {
-	return s.call.receive(s.Context(), m, s.ServerStream.RecvMsg)
+	return s.call.receive(s.Context(), m, func() error { return nil }, s.ServerStream.RecvMsg)
 }

@@ -8,10 +8,12 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -23,7 +25,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	_ "google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/health"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
@@ -71,6 +72,7 @@ type limitedServer struct {
 	*Limiter
 	t        *testing.T
 	listener *bufconn.Listener
+	reads    atomic.Int64 // calls of ReadRequest's wait function
 }
 
 // authenticate accepts any token as an identity. For two special tokens, it blocks until
@@ -94,7 +96,7 @@ func authenticate(ctx context.Context) error {
 // connections.
 func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &limitedServer{newTestLimiter(8), t, bufconn.Listen(4 << 10)}
+		s := &limitedServer{Limiter: newTestLimiter(8), t: t, listener: bufconn.Listen(4 << 10)}
 		s.anonymousBudget.size, s.requestBudget.size, s.responseBudget.size = 128<<10, 1<<20, 1<<20
 		server := grpc.NewServer(append(ServerOptions(insecure.NewCredentials(), s.Limiter),
 			grpc.ChainUnaryInterceptor(LimitUnary, func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
@@ -102,7 +104,10 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 					return nil, err
 				}
 				return handler(ctx, req)
-			}, ReadRequest),
+			}, ReadRequest(func(context.Context, string) error {
+				s.reads.Add(1)
+				return nil
+			})),
 			grpc.StreamInterceptor(LimitStream),
 			grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) (err error) {
 				for err = authenticate(stream.Context()); err == nil; {
@@ -118,8 +123,6 @@ func withLimitedServer(t *testing.T, test func(*testing.T, *limitedServer)) {
 		synctest.Wait()
 		require.Zero(t, s.chargedBytes())
 		require.Empty(t, s.identityConns)
-		require.Empty(t, s.uploads.owners)
-		require.Empty(t, s.identityCompressedUploads.owners)
 	})
 }
 
@@ -296,27 +299,25 @@ func TestLimiter_SlowUploadSucceeds(t *testing.T) {
 	})
 }
 
-func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
-	for compression, slots := range map[string]int{"identity": maxUploads, "gzip": maxCompressedUploadsPerIdentity} {
+func TestLimiter_LargeRequestsWait(t *testing.T) {
+	for _, compression := range []string{"identity", "gzip"} {
 		withLimitedServer(t, func(t *testing.T, s *limitedServer) {
-			c, prefix := s.dial("a"), request(1 << 20)[:grpcHeaderBytes]
-			// The server extends a call's flow-control window when the call gets an upload slot. No
-			// slot is left for the last call.
-			var last uint32
-			for i := range slots + 1 {
-				last = c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)
-				require.Equal(t, i < slots, c.windowExtended(last))
+			// The server extends a call's flow-control window when the call gets an upload slot.
+			startUpload := func(c *rawClient) uint32 {
+				return c.send(c.open(unaryMethod, "grpc-encoding", compression), request(1 << 20)[:grpcHeaderBytes], false)
 			}
-			c.token = "b"
-			require.True(t, c.windowExtended(c.send(c.open(unaryMethod, "grpc-encoding", compression), prefix, false)), "another identity must not wait")
+			c, otherConn := s.dial("a"), s.dial("a")
+			for range maxUploads {
+				require.True(t, c.windowExtended(startUpload(c)))
+			}
+			last := startUpload(c)
+			require.False(t, c.windowExtended(last))
+			require.EqualValues(t, maxUploads, s.reads.Load(), "the wait function must run after the wait for a slot")
 
-			// A small compressed request waits while all decompression slots are taken.
-			decompressions := s.decompressions.addRefs(slotOwner{}, 1)
-			require.True(t, decompressions.TryAcquire(maxDecompressions))
-			smallCall := c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)
-			require.Equal(t, stillOpen, c.result(smallCall))
-			decompressions.Release(1)
-			require.Equal(t, codes.OK, c.result(smallCall))
+			require.Equal(t, codes.OK, c.result(c.send(c.open(unaryMethod, "grpc-encoding", "gzip"), compressedRequest(10), true)), "a small request must not wait")
+			require.True(t, otherConn.windowExtended(startUpload(otherConn)), "another connection must not wait")
+			c.token = "b"
+			require.True(t, c.windowExtended(startUpload(c)), "another identity must not wait")
 
 			// Canceling the first call frees its upload slot for the waiting call.
 			require.NoError(t, c.framer.WriteRSTStream(1, http2.ErrCodeCancel))
@@ -326,10 +327,38 @@ func TestLimiter_LargeAndCompressedRequestsWait(t *testing.T) {
 	}
 }
 
+func TestLimiter_Decompression(t *testing.T) {
+	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
+		c, data := s.dial("a"), compressedRequest(10)
+		call := func(method string) uint32 { return c.send(c.open(method, "grpc-encoding", "gzip"), data, true) }
+
+		for range maxDecompressions {
+			s.decompressor.slots <- struct{}{}
+		}
+		waiting := call(unaryMethod)
+		require.Equal(t, stillOpen, c.result(waiting))
+		// Canceled calls that need no token must not stay queued for a slot.
+		before := runtime.NumGoroutine()
+		for range 100 {
+			require.NoError(t, c.framer.WriteRSTStream(call(checkMethod), http2.ErrCodeCancel))
+		}
+		synctest.Wait()
+		require.Less(t, runtime.NumGoroutine(), before+50)
+		<-s.decompressor.slots
+		require.Equal(t, codes.OK, c.result(waiting))
+	})
+}
+
+func TestDecompressor_StopsAfterSizeLimit(t *testing.T) {
+	data, err := decompressor{make(chan struct{}, 1), 100}.Do(bytes.NewReader(compressedRequest(1000)[grpcHeaderBytes:]))
+	require.NoError(t, err)
+	require.Len(t, data, 101)
+}
+
 func TestLimiter_PublicRequestSize(t *testing.T) {
 	withLimitedServer(t, func(t *testing.T, s *limitedServer) {
 		c := s.dial("")
-		for _, data := range [][]byte{request(1000)[:10], compressedRequest(100_000), append(request(0), request(0)...)} {
+		for _, data := range [][]byte{request(1000)[:10], compressedRequest(100_000), append(request(0), request(0)...), append(request(0), request(1)[:grpcHeaderBytes]...)} {
 			require.Equal(t, codes.ResourceExhausted, c.result(c.send(c.open(watchMethod, "grpc-encoding", "gzip"), data, true)))
 		}
 	})

@@ -46,6 +46,7 @@ type meteredConn struct {
 	net.Conn // carries plaintext; wraps raw if TLS is enabled
 	raw      net.Conn
 	limiter  *Limiter
+	uploads  slots // see maxUploads
 	// ctx ends when the connection is released.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -89,7 +90,7 @@ type meteredConn struct {
 
 func newMeteredConn(l *Limiter, raw, secured net.Conn) *meteredConn {
 	m := &meteredConn{
-		Conn: secured, raw: raw, limiter: l,
+		Conn: secured, raw: raw, limiter: l, uploads: slots{size: maxUploads},
 		reader:      bufio.NewReaderSize(secured, readBufferBytes),
 		unreadBytes: len(http2.ClientPreface),
 		trusted:     !l.config.Authenticates || raw.LocalAddr().Network() == "unix",

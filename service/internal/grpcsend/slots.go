@@ -8,20 +8,17 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// slots limits the number of concurrent operations per owner. An owner is a connection, an
-// authenticated identity or the whole server. An owner's semaphore is created on demand and
-// deleted when no goroutine holds or awaits it.
+// slots limits the number of concurrent operations per identity on one connection. A client
+// that stalls while it holds slots therefore delays neither the other connections of its
+// identity nor the other identities that share the connection through a proxy.
+//
+// An identity's semaphore is created on demand and deleted when no goroutine holds or
+// awaits it.
 type slots struct {
-	size int64 // maximum concurrent operations per owner
+	size int64 // maximum concurrent operations per identity
 
-	mu     sync.Mutex
-	owners map[slotOwner]*refCountedSemaphore
-}
-
-// slotOwner selects a semaphore. The zero value stands for the whole server.
-type slotOwner struct {
-	conn     *meteredConn
-	identity string
+	mu         sync.Mutex
+	identities map[string]*refCountedSemaphore
 }
 
 type refCountedSemaphore struct {
@@ -29,31 +26,33 @@ type refCountedSemaphore struct {
 	refs int // goroutines holding or awaiting a slot
 }
 
-// run calls fn while holding one of owner's slots. It returns a gRPC error if ctx ends first.
-func (s *slots) run(ctx context.Context, owner slotOwner, fn func() error) error {
-	sem := s.addRefs(owner, 1)
-	defer s.addRefs(owner, -1)
+// acquire waits for one of identity's slots. It returns a gRPC error if ctx ends first.
+func (s *slots) acquire(ctx context.Context, identity string) (release func(), err error) {
+	sem := s.addRefs(identity, 1)
 	if err := sem.Acquire(ctx, 1); err != nil {
-		return status.FromContextError(err).Err()
+		s.addRefs(identity, -1)
+		return nil, status.FromContextError(err).Err()
 	}
-	defer sem.Release(1)
-	return fn()
+	return func() {
+		sem.Release(1)
+		s.addRefs(identity, -1)
+	}, nil
 }
 
-// addRefs adds n to the reference count of owner's semaphore and returns the semaphore.
-func (s *slots) addRefs(owner slotOwner, n int) *refCountedSemaphore {
+// addRefs adds n to the reference count of identity's semaphore and returns the semaphore.
+func (s *slots) addRefs(identity string, n int) *refCountedSemaphore {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.owners == nil {
-		s.owners = make(map[slotOwner]*refCountedSemaphore)
+	if s.identities == nil {
+		s.identities = make(map[string]*refCountedSemaphore)
 	}
-	sem := s.owners[owner]
+	sem := s.identities[identity]
 	if sem == nil {
 		sem = &refCountedSemaphore{Weighted: semaphore.NewWeighted(s.size)}
-		s.owners[owner] = sem
+		s.identities[identity] = sem
 	}
 	if sem.refs += n; sem.refs == 0 {
-		delete(s.owners, owner)
+		delete(s.identities, identity)
 	}
 	return sem
 }

@@ -34,22 +34,26 @@ func (r deferringRegistrar) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	r.ServiceRegistrar.RegisterService(&wrappedDesc, impl)
 }
 
-// ReadRequest is the interceptor that reads the request of a method registered through
+// ReadRequest returns the interceptor that reads the request of a method registered through
 // [DeferReads]. For any other method, grpc-go has already read the request, so
 // ReadRequest does not decode it again.
-func ReadRequest(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	decode, ok := ctx.Value(decodeKey{}).(func(any) error)
-	if !ok {
-		decode = func(any) error { return nil }
+//
+// The interceptor calls wait just before it reads, after any waiting of its own. While wait
+// blocks, HTTP/2 flow control stops the client from sending most of a large request.
+func ReadRequest(wait func(ctx context.Context, method string) error) grpc.UnaryServerInterceptor {
+	return func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (_ any, err error) {
+		decode, ok := ctx.Value(decodeKey{}).(func(any) error)
+		if !ok {
+			decode = func(any) error { return nil }
+		}
+		if c := callFromContext(ctx); c != nil {
+			err = c.receive(ctx, req, func() error { return wait(ctx, info.FullMethod) }, decode)
+		} else if err = wait(ctx, info.FullMethod); err == nil {
+			err = decode(req)
+		}
+		if err != nil {
+			return nil, err
+		}
+		return handler(ctx, req)
 	}
-	var err error
-	if c := callFromContext(ctx); c != nil {
-		err = c.receive(ctx, req, decode)
-	} else {
-		err = decode(req)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return handler(ctx, req)
 }
