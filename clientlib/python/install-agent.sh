@@ -6,11 +6,15 @@
 set -euo pipefail
 install_dir=$(cd "${1:?usage: install-agent.sh DIRECTORY}" && pwd)
 cd "$(dirname "${BASH_SOURCE[0]}")"
-pip=(./python.sh -I -m pip --quiet --disable-pip-version-check)
+# Keep the source directory off the module path, where python.sh would put it. pip would
+# take an egg-info directory from an earlier build for an installed client and skip the wheel.
+python=$(./python.sh -c 'import sys; print(sys.executable)')
+unset PYTHONPATH
+pip=("$python" -I -m pip --quiet --disable-pip-version-check)
 # Build from a copy, because setuptools reuses stale files in the source directory.
 mkdir "$install_dir/source"
 cp -RL fanfare pyproject.toml README.md LICENSE "$install_dir/source"
 "${pip[@]}" wheel --no-deps --no-build-isolation --wheel-dir "$install_dir" "$install_dir/source"
-./python.sh -m venv --without-pip "$install_dir"
+"$python" -m venv --without-pip "$install_dir"
 "${pip[@]}" --python "$install_dir/bin/python" install --constraint requirements-test.txt "$install_dir"/fanfare_client-*.whl
 cp conformance_agent.py "$install_dir"

@@ -1,4 +1,4 @@
-"""Runs the README snippets and example.py."""
+"""Runs the README snippets, example.py and the installation."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import io
 import os
 import pathlib
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from fanfare import Client, Position
+from fanfare import Client, Position, __version__
 
 from .helpers import TIMEOUT, Server, eventually
 
@@ -99,6 +100,25 @@ class ReadmeTest(unittest.TestCase):
 
     def test_credentials(self) -> None:
         self.assertEqual(self.capture_snippet_output("backoff="), "")
+
+
+class InstallTest(unittest.TestCase):
+    def test_install_agent_ignores_leftovers_of_pip_install(self) -> None:
+        def run(*command: Any, **env: str) -> str:
+            return subprocess.check_output(command, env={**os.environ, **env}, text=True).strip()
+
+        # Only the default virtualenv has the tools that build the wheel.
+        python = run(PACKAGE_DIR / "python.sh", "-c", "import sys; print(sys.executable)", FANFARE_TEST_PYTHON="")
+        with tempfile.TemporaryDirectory() as directory:
+            source = shutil.copytree(PACKAGE_DIR, pathlib.Path(directory, "checkout"))
+            metadata = f"Metadata-Version: 2.4\nName: fanfare-client\nVersion: {__version__}\n"
+            for name, text in ("fanfare_client.egg-info/PKG-INFO", metadata), ("build/lib/fanfare/deleted.py", ""):
+                (source / name).parent.mkdir(parents=True, exist_ok=True)
+                (source / name).write_text(text)
+            run(source / "install-agent.sh", directory, FANFARE_TEST_PYTHON=python, PIP_NO_DEPS="1")
+            installed = {path.name for path in pathlib.Path(directory).glob("lib/*/site-packages/fanfare/*")}
+        self.assertIn("client.py", installed)
+        self.assertNotIn("deleted.py", installed)
 
 
 class ExampleTest(unittest.TestCase):
