@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
@@ -52,14 +53,14 @@ func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 	}
 }
 
-// openShortLeaseWorker opens a Work call on replica B with the shortest lease and poll interval.
-func (fx *fixture) openShortLeaseWorker(ctx context.Context, credits uint32) (fanfarev1.WorkService_WorkClient, error) {
+// openWorker opens a Work call on replica B with one credit and the shortest poll interval.
+func (fx *fixture) openWorker(ctx context.Context, lease time.Duration) (fanfarev1.WorkService_WorkClient, error) {
 	stream, err := fx.replicaB.WorkClient.Work(ctx)
 	if err != nil {
 		return nil, err
 	}
-	_ = stream.Send(&fanfarev1.WorkRequest{Credits: credits, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{
-		Channel: "jobs", Group: "emails", Lease: durationpb.New(backlog.MinLease), PollInterval: durationpb.New(work.MinPollInterval),
+	_ = stream.Send(&fanfarev1.WorkRequest{Credits: 1, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{
+		Channel: "jobs", Group: "emails", Lease: durationpb.New(lease), PollInterval: durationpb.New(work.MinPollInterval),
 	}}})
 	_, err = stream.Recv() // if Send failed, Recv returns the cause
 	return stream, err
@@ -85,7 +86,7 @@ func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
 	proxy.HoldReply("emails")
 	ctx, cancel := context.WithCancel(fx.ctx)
 	defer cancel()
-	_, err := fx.openShortLeaseWorker(ctx, 1)
+	_, err := fx.openWorker(ctx, backlog.MinLease)
 	require.NoError(t, err)
 	testenv.Eventually(t, "the claim to commit", func() bool {
 		return pgtest.Query[bool](t, conn, `select attempt > 0 from fanfare.tasks`)
@@ -94,7 +95,7 @@ func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
 	proxy.Refuse()
 	proxy.Cut()
 
-	stream, err := fx.openShortLeaseWorker(fx.ctx, 1)
+	stream, err := fx.openWorker(fx.ctx, backlog.MinLease)
 	require.NoError(t, err)
 	require.EqualValues(t, codes.Unavailable, nextWorkResponse(t, stream).GetError().GetCode())
 	proxy.Restore()
@@ -104,6 +105,32 @@ func TestWork_RecoversFromLostClaimResponseAndOutage(t *testing.T) {
 }
 
 func TestWork_CanceledCallsReleaseTasksAndSubscriptions(t *testing.T) {
+	parallel(t)
+	fx := newFixture(t, postgres(t))
+	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
+	id := fx.enqueueInGroup("emails")
+	// Withhold the claim query's response until the call has ended. The lease lasts an hour,
+	// so only a release can make the task available again.
+	proxy.HoldReply("emails")
+	ctx, cancel := context.WithCancel(fx.ctx)
+	defer cancel()
+	_, err := fx.openWorker(ctx, time.Hour)
+	require.NoError(t, err)
+	testenv.Eventually(t, "the claim to commit", func() bool {
+		return pgtest.Query[bool](t, conn, `select attempt > 0 from fanfare.tasks`)
+	})
+	cancel()
+	testenv.Eventually(t, "the subscription to close", func() bool { return fx.replicaB.Tasks.Stats().Subscriptions == 0 })
+	proxy.Restore()
+	testenv.Eventually(t, "the task to be released without counting the attempt", func() bool {
+		return pgtest.Query[bool](t, conn, `select state = 'waiting' and attempt = 0 from fanfare.tasks`)
+	})
+	receiveClaim(t, fx.openIdleWorker(work.MinPollInterval), id)
+}
+
+// A task that is sent just before its call is canceled returns only when its lease expires,
+// so this test needs short leases and cannot tell a release from an expiry.
+func TestWork_CancellationRacesLoseNoTasks(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		const callers = 5
@@ -111,7 +138,7 @@ func TestWork_CanceledCallsReleaseTasksAndSubscriptions(t *testing.T) {
 		concurrently(t, callers, func(int) (err error) {
 			for i := 0; i < rounds && err == nil; i++ {
 				ctx, cancel := context.WithCancel(fx.ctx)
-				if _, err = fx.openShortLeaseWorker(ctx, 1); err == nil {
+				if _, err = fx.openWorker(ctx, backlog.MinLease); err == nil {
 					_, err = fx.replicaA.WorkClient.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", MaxAttempts: backlog.MaxAttempts})
 				}
 				cancel() // races with replica B noticing and claiming the new task
