@@ -72,6 +72,9 @@ var (
 	ErrStreamNotFound = errors.New("stream not found")
 	// ErrTaskNotOpen means that a task has finished or is not leased to the caller.
 	ErrTaskNotOpen = errors.New("task not open")
+	// ErrHandlerTimeout is the context.Cause of a task handler's context when the handler has
+	// run for [WorkOptions.HandlerTimeout].
+	ErrHandlerTimeout = errors.New("handler timed out")
 	// ErrLeaseLost is the context.Cause of a task handler's context when the task's lease
 	// could not be extended. Another worker may be running the task.
 	ErrLeaseLost = errors.New("task lease lost")

@@ -11,6 +11,7 @@ import (
 	"math"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -29,13 +30,19 @@ const (
 
 	// flushTimeout limits how long a stopping worker tries to report its last results.
 	flushTimeout = 10 * time.Second
+	// abandonTimeout is how long the worker waits for a canceled handler to return.
+	abandonTimeout = 10 * time.Second
+	// maxTimerLag is how late a timer may fire in a process that is running normally.
+	maxTimerLag = 100 * time.Millisecond
 )
 
 // Handler runs one attempt of a task. Returning nil completes the task. An error or a panic
 // fails the attempt; see also [Permanent] and [RetryAfter].
 //
 // A handler must return soon after ctx is canceled. context.Cause then matches
-// [ErrLeaseLost] or [ErrWorkerStopped].
+// [ErrHandlerTimeout], [ErrLeaseLost] or [ErrWorkerStopped]. A handler that is still running
+// 10 s later is abandoned: the worker logs it and proceeds as if it had returned an error.
+// Its goroutine keeps running, but no longer counts toward the concurrency limit.
 //
 // A handler may instead complete its task by calling the SQL function complete_task in
 // its own transaction, and then return nil. Committing that transaction ends the lease,
@@ -49,6 +56,9 @@ type WorkOptions struct {
 	// Lease is how long a task stays claimed after its worker dies: 100 ms to 24 hours; 0
 	// means 30 s. It does not limit how long a handler may run.
 	Lease time.Duration
+	// HandlerTimeout is how long a handler may run before its context is canceled. The error
+	// that it then returns fails the attempt. Zero means no limit; it must not be negative.
+	HandlerTimeout time.Duration
 	// PollInterval is how often the server polls the store for due tasks: 50 ms to 1
 	// hour; 0 means the server's default, normally 1 s.
 	PollInterval time.Duration
@@ -59,18 +69,19 @@ type WorkOptions struct {
 
 // Work runs handler for the tasks of a group, each in its own goroutine, until ctx is done.
 // It extends leases while handlers run, and reconnects after transient errors without
-// interrupting the handlers. Use [WithLogger] to see those errors and failed attempts.
+// interrupting the handlers. Use [WithLogger] to see those errors, failed attempts, lost
+// leases and abandoned handlers.
 //
 // When ctx is done, Work stops taking tasks and waits for the handlers. A handler's
 // context carries ctx's values, but is not canceled with ctx. Work cancels the handlers
 // after StopTimeout. If a canceled handler returns an error, its task is released without
 // counting the attempt.
 //
-// Work returns after all handlers have returned. The result is nil after a graceful stop,
-// unless the last results could not be reported within 10 s. A permanent *[Error], such as
-// PERMISSION_DENIED, cancels the handlers at once and is returned. [Client.Close] also
-// cancels the handlers at once, and Work then returns [ErrClosed]. Do not call Close from a
-// handler.
+// Work returns after all handlers have returned or been abandoned. The result is nil after a
+// graceful stop, unless the last results could not be reported within 10 s. A permanent
+// *[Error], such as PERMISSION_DENIED, cancels the handlers at once and is returned.
+// [Client.Close] also cancels the handlers at once, and Work then returns [ErrClosed]. Do
+// not call Close from a handler.
 func (c *Client) Work(ctx context.Context, channel, group string, handler Handler, options WorkOptions) error {
 	if e := validateUTF8("", stringField{"channel", channel}, stringField{"group", group}); e != nil {
 		return e
@@ -81,11 +92,18 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler Handle
 			Message: fmt.Sprintf("concurrency must be 1 to %d, got %d", MaxConcurrency, n),
 		}
 	}
+	if options.HandlerTimeout < 0 {
+		return &Error{
+			Code: codes.InvalidArgument, Reason: ReasonInvalidField, Field: "handler_timeout",
+			Message: fmt.Sprintf("handler_timeout must not be negative, got %s", options.HandlerTimeout),
+		}
+	}
 	if handler == nil {
 		return errors.New("handler must not be nil")
 	}
 	w := &worker{
-		client: c, handler: handler, callerContext: ctx, baseContext: context.WithoutCancel(ctx),
+		client: c, handler: handler, handlerTimeout: options.HandlerTimeout,
+		callerContext: ctx, baseContext: context.WithoutCancel(ctx),
 		logger: c.logger.With("channel", channel, "group", group),
 		start:  &fanfarev1.WorkStart{Channel: channel, Group: group, Lease: durationpb.New(options.Lease), PollInterval: durationpb.New(options.PollInterval)},
 		wake:   make(chan struct{}, 1), claims: map[uint64]*claim{}, freeSlots: max(options.Concurrency, 1),
@@ -100,14 +118,15 @@ func (c *Client) Work(ctx context.Context, channel, group string, handler Handle
 // worker is the state of one Client.Work call. The state is kept across reconnects, each
 // of which starts a new Work RPC.
 type worker struct {
-	client        *Client
-	handler       Handler
-	callerContext context.Context
-	baseContext   context.Context // callerContext without cancellation
-	logger        *slog.Logger
-	start         *fanfarev1.WorkStart
-	handlers      sync.WaitGroup
-	wake          chan struct{} // signals the sending goroutine
+	client         *Client
+	handler        Handler
+	handlerTimeout time.Duration
+	callerContext  context.Context
+	baseContext    context.Context // callerContext without cancellation
+	logger         *slog.Logger
+	start          *fanfarev1.WorkStart
+	handlers       sync.WaitGroup
+	wake           chan struct{} // signals the sending goroutine
 
 	mu sync.Mutex // guards the fields below and the mutable fields of each claim
 	// claims holds each task until the server confirms its result. The key is
@@ -131,6 +150,8 @@ type claim struct {
 	// the lease expires.
 	timer   *time.Timer
 	expires time.Time
+	// lost is true once the lease has expired or the server has rejected its token.
+	lost bool
 	// requestID changes with each request, so that responses to earlier requests are ignored.
 	requestID uint64
 	// queuedAt is when the latest request was queued. It is zero if no request is awaiting a
@@ -211,6 +232,7 @@ func (w *worker) abandonClaims() error {
 	if len(w.claims) == 0 {
 		return nil
 	}
+	defer clear(w.claims) // a timer that has already fired must not restart itself
 	for _, c := range w.claims {
 		c.timer.Stop()
 	}
@@ -348,10 +370,8 @@ func (w *worker) receive(call fanfarev1.WorkService_WorkClient, retry *retryPoli
 			w.handleClaim(taskFromProto(item.Claim))
 		case *fanfarev1.WorkResponse_Result:
 			retry.onProgress()
-			// TASK_NOT_OPEN is not logged. It is expected if the handler completed the task in
-			// SQL, or if the worker resent a result that the server had already applied.
-			if e := w.handleResult(item.Result); e != nil && e.Reason != ReasonTaskNotOpen {
-				w.logger.Warn("task update failed", "task", item.Result.GetTaskId(), "error", e)
+			if err := w.handleResult(item.Result); err != nil {
+				w.logUpdateError(item.Result.GetTaskId(), err)
 			}
 		case *fanfarev1.WorkResponse_Error:
 			w.logger.Warn("claim failed; the server will retry", "error", errorFromProto(item.Error))
@@ -365,7 +385,11 @@ func (w *worker) handleClaim(task *Task) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	c := &claim{taskID: task.ID, leaseToken: task.LeaseToken, cancel: cancel, expires: time.Now().Add(w.lease)}
-	c.timer = time.AfterFunc(w.lease/3, func() { w.handleTimer(c) })
+	c.timer = time.AfterFunc(w.lease/3, func() {
+		if err := w.handleTimer(c); err != nil {
+			w.logUpdateError(c.taskID, err)
+		}
+	})
 	w.assignRequestIDLocked(c)
 	w.credits--
 	w.freeSlots--
@@ -380,38 +404,72 @@ func (c *claim) releaseRequest() *fanfarev1.FailRequest {
 	return &fanfarev1.FailRequest{TaskId: c.taskID, LeaseToken: c.leaseToken, Retry: &fanfarev1.FailRequest_Release{Release: true}}
 }
 
-var errHandlerExited = errors.New("handler called runtime.Goexit")
+var (
+	errHandlerExited    = errors.New("handler called runtime.Goexit")
+	errHandlerAbandoned = fmt.Errorf("still running %s after cancellation", abandonTimeout)
+)
 
+// runHandler runs one attempt and queues its result.
 func (w *worker) runHandler(ctx context.Context, c *claim, task *Task) {
-	err := errHandlerExited
-	defer func() {
-		if value := recover(); value != nil {
-			err = fmt.Errorf("panic: %v\n\n%s", value, debug.Stack())
+	if w.handlerTimeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeoutCause(ctx, w.handlerTimeout, fmt.Errorf("%w after %s", ErrHandlerTimeout, w.handlerTimeout))
+		defer cancel()
+	}
+	logAttrs := []any{"task", c.taskID, "attempt", task.Attempt}
+	err := w.callHandler(ctx, task)
+	cause := context.Cause(ctx)
+	if errors.Is(err, errHandlerAbandoned) {
+		w.logger.Error("abandoned a handler that ignored cancellation", append(logAttrs, "cause", cause)...)
+	}
+	var failure *fanfarev1.FailRequest
+	switch {
+	case err == nil:
+	case errors.Is(cause, ErrWorkerStopped):
+		failure = c.releaseRequest()
+	default:
+		if cause != nil {
+			err = fmt.Errorf("%w; handler: %w", cause, err)
 		}
-		var failure *fanfarev1.FailRequest
-		switch cause := context.Cause(ctx); {
-		case err == nil:
-		case errors.Is(cause, ErrWorkerStopped):
-			failure = c.releaseRequest()
-		default:
-			if cause != nil {
-				err = fmt.Errorf("%w; handler returned: %w", cause, err)
+		w.logger.Warn("task attempt failed", append(logAttrs, "error", err)...)
+		failure = newFailRequest(c.taskID, c.leaseToken, err)
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.finishLocked(c, failure)
+}
+
+// callHandler returns the handler's error, or errHandlerAbandoned if the handler is still
+// running abandonTimeout after ctx is canceled.
+func (w *worker) callHandler(ctx context.Context, task *Task) error {
+	result := make(chan error, 1)
+	go func() {
+		err := errHandlerExited
+		defer func() {
+			if value := recover(); value != nil {
+				err = fmt.Errorf("panic: %v\n\n%s", value, debug.Stack())
 			}
-			w.logger.Warn("task attempt failed", "task", c.taskID, "attempt", task.Attempt, "error", err)
-			failure = newFailRequest(c.taskID, c.leaseToken, err)
-		}
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		w.finishLocked(c, failure)
+			result <- err
+		}()
+		err = w.handler(w.client.telemetry.extract(ctx, task.Headers), task)
 	}()
-	err = w.handler(w.client.telemetry.extract(ctx, task.Headers), task)
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+	}
+	select {
+	case err := <-result:
+		return err
+	case <-time.After(abandonTimeout):
+		return errHandlerAbandoned
+	}
 }
 
 // finishLocked frees the claim's slot and queues its result. It does so even after the
 // lease has expired, because the token stays valid until the task is claimed again.
 func (w *worker) finishLocked(c *claim, failure *fanfarev1.FailRequest) {
 	c.cancel(nil)
-	c.timer.Stop()
 	c.finished, c.failure = true, failure
 	w.freeSlots++
 	w.queueRequestLocked(c)
@@ -442,56 +500,109 @@ func (w *worker) queueRequestLocked(c *claim) {
 	signal(w.wake)
 }
 
-// handleTimer cancels the handler if its lease has expired. Otherwise it extends the
-// lease or resends the result, unless a request is already awaiting a response.
-func (w *worker) handleTimer(c *claim) {
+// handleTimer cancels the handler if its lease has expired, and returns the cause. It
+// extends a valid lease or resends the result, unless a request is already awaiting a
+// response.
+func (w *worker) handleTimer(c *claim) (err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !c.finished {
-		remaining := time.Until(c.expires)
-		if remaining <= 0 {
-			c.cancel(fmt.Errorf("%w: no extension was confirmed within %s", ErrLeaseLost, w.lease))
-			return
-		}
-		c.timer.Reset(remaining)
+	if w.claims[c.requestID] != c {
+		return nil
 	}
-	if c.queuedAt.IsZero() && w.claims[c.requestID] == c {
+	remaining := time.Until(c.expires)
+	if remaining > 0 {
+		c.timer.Reset(remaining)
+	} else {
+		err = c.loseLease(w.expiryCause(-remaining))
+	}
+	if c.queuedAt.IsZero() && (remaining > 0 || c.finished) {
 		w.queueRequestLocked(c)
 	}
+	return err
 }
 
-// handleResult applies the response to a claim's latest request and returns its error.
-func (w *worker) handleResult(result *fanfarev1.WorkResult) (e *Error) {
+// expiryCause names the likely reason why a lease expired. A claim's timer fires at the
+// expiry, so the worker notices it late only if the process was not running.
+func (w *worker) expiryCause(noticedAfter time.Duration) error {
+	if noticedAfter > maxTimerLag {
+		return fmt.Errorf("the %s lease expired, probably because the process was paused or short of CPU", w.lease)
+	}
+	return fmt.Errorf("the %s lease expired, probably because the server or its database was unreachable or slow", w.lease)
+}
+
+// loseLease cancels the handler. It returns the error to log, or nil if the lease was
+// already lost. The caller must hold worker.mu.
+func (c *claim) loseLease(cause error) error {
+	if c.lost {
+		return nil
+	}
+	c.lost = true
+	err := fmt.Errorf("%w: %w", ErrLeaseLost, cause)
+	c.cancel(err)
+	return err
+}
+
+func (w *worker) logUpdateError(taskID int64, err error) {
+	message := "task update failed"
+	if errors.Is(err, ErrLeaseLost) {
+		message = "task lease lost"
+	}
+	w.logger.Warn(message, "task", taskID, "error", err)
+}
+
+// handleResult applies the response to a claim's latest request. It returns an error if
+// there is one to log.
+func (w *worker) handleResult(result *fanfarev1.WorkResult) (err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	c := w.claims[result.GetRequestId()]
 	if c == nil {
 		return nil
 	}
+	queuedAt := c.queuedAt
+	c.queuedAt = time.Time{}
 	if result.GetError() != nil {
-		e = errorFromProto(result.GetError())
-	}
-	switch {
-	case e != nil && !e.isPermanent():
-		delay := time.Second
-		if remaining := time.Until(c.expires); remaining > 0 {
-			delay = min(delay, w.lease/6, remaining)
+		e := errorFromProto(result.GetError())
+		if !e.isPermanent() {
+			delay := time.Second
+			if remaining := time.Until(c.expires); remaining > 0 {
+				delay = min(delay, w.lease/6, remaining)
+			}
+			c.timer.Reset(delay)
+			return e
 		}
-		c.timer.Reset(delay)
-	case c.finished:
+		c.timer.Stop()
+		err = w.handleRejectionLocked(c, e)
+	} else if !c.finished {
+		// The lease was extended at some time after queuedAt, so counting from queuedAt never
+		// overestimates the expiry.
+		c.expires = queuedAt.Add(w.lease)
+		c.timer.Reset(w.lease/3 - time.Since(queuedAt))
+	}
+	if c.finished {
+		c.timer.Stop()
 		delete(w.claims, c.requestID)
 		if w.stopping {
 			signal(w.wake)
 		}
-	case e != nil:
-		c.timer.Stop()
-		c.cancel(fmt.Errorf("%w: %w", ErrLeaseLost, e))
-	default:
-		// The lease was extended at some time after queuedAt, so counting from queuedAt never
-		// overestimates the expiry.
-		c.expires = c.queuedAt.Add(w.lease)
-		c.timer.Reset(w.lease/3 - time.Since(c.queuedAt))
 	}
-	c.queuedAt = time.Time{}
-	return e
+	return err
+}
+
+// handleRejectionLocked ends a lease after a permanent error. It returns an error if there
+// is one to log.
+func (w *worker) handleRejectionLocked(c *claim, e *Error) error {
+	if c.finished && e.Reason != ReasonTaskNotOpen && e.Code != codes.NotFound {
+		return e // the server rejected the result, not the token
+	}
+	if overdue := time.Since(c.expires); overdue >= 0 {
+		return c.loseLease(w.expiryCause(overdue))
+	}
+	err := c.loseLease(e)
+	// While the lease is valid, TASK_NOT_OPEN is expected if the handler completed the task
+	// in SQL, or if the worker resent a result that the server had already applied.
+	if e.Reason == ReasonTaskNotOpen && (c.failure != nil || strings.HasSuffix(e.Message, " is completed")) {
+		return nil
+	}
+	return err
 }

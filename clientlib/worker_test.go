@@ -15,16 +15,25 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-const fakeLease = 30 * time.Second
-
-var (
-	taskNotOpen      = &fanfarev1.Error{Code: int32(codes.FailedPrecondition), Reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN}
-	storeUnavailable = &fanfarev1.Error{Code: int32(codes.Unavailable)}
+const (
+	fakeLease      = 30 * time.Second
+	handlerTimeout = 10*fakeLease + time.Second
 )
+
+var storeUnavailable = &fanfarev1.Error{Code: int32(codes.Unavailable)}
+
+func taskNotOpen(state backlog.TaskState) *fanfarev1.Error {
+	return &fanfarev1.Error{
+		Code: int32(codes.FailedPrecondition), Reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN,
+		Message: (&backlog.TaskNotOpenError{ID: 1, State: state}).Error(),
+	}
+}
 
 type workCall struct {
 	fakeCall
@@ -46,6 +55,7 @@ type workerFixture struct {
 	actions      chan func() error // a running handler receives one function, calls it and returns its error
 	cancelCauses chan error        // why handlers were canceled
 	workErr      chan error        // the result of Work
+	logs         testenv.Logs
 }
 
 // runWorkerTest runs test in virtual time, with a worker that has just started task 1.
@@ -53,9 +63,9 @@ func runWorkerTest(t *testing.T, name string, test func(*testing.T, *workerFixtu
 	runSynctest(t, name, func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		f := &workerFixture{stop: stop, actions: make(chan func() error), cancelCauses: make(chan error, 2), workErr: make(chan error, 1)}
-		f.client = f.server.client(t)
+		f.client = f.server.client(t, clientlib.WithLogger(f.logs.Logger()))
 		go func() {
-			f.workErr <- f.client.Work(ctx, "c", "g", f.handle, clientlib.WorkOptions{Concurrency: 2, StopTimeout: fakeLease / 2})
+			f.workErr <- f.client.Work(ctx, "c", "g", f.handle, clientlib.WorkOptions{Concurrency: 2, HandlerTimeout: handlerTimeout, StopTimeout: fakeLease / 2})
 		}()
 		f.acceptWorkCall(2)
 		f.assignTask(1)
@@ -74,6 +84,20 @@ func (f *workerFixture) handle(ctx context.Context, _ *clientlib.Task) error {
 }
 
 func (f *workerFixture) finishHandler(err error) { f.actions <- func() error { return err } }
+
+// blockHandler makes a running handler ignore cancellation until the test ends.
+func (f *workerFixture) blockHandler() {
+	f.actions <- func() error { <-f.t.Context().Done(); return nil }
+}
+
+// requireLostLease asserts that the worker has logged exactly one lost lease, with the given cause.
+func (f *workerFixture) requireLostLease(cause string) {
+	f.t.Helper()
+	synctest.Wait()
+	lines := f.logs.Lines(`msg="task lease lost"`)
+	require.Len(f.t, lines, 1, f.logs.String())
+	require.Contains(f.t, lines[0], cause)
+}
 
 func (f *workerFixture) send(response *fanfarev1.WorkResponse) {
 	require.NoError(f.t, f.stream.Send(response))
@@ -135,7 +159,8 @@ func TestWork_Results(t *testing.T) {
 		f.expect("complete", 0)
 		f.end(plainError(codes.Unavailable))
 		f.acceptWorkCall(2)
-		f.respondTo(f.expect("complete", 0), taskNotOpen)
+		f.respondTo(f.expect("complete", 0), taskNotOpen(backlog.TaskCompleted))
+		require.NotContains(t, f.logs.String(), "lease lost")
 		f.stop()
 		f.expectEOF()
 		f.end(nil)
@@ -155,10 +180,29 @@ func TestWork_Lease(t *testing.T) {
 		require.Empty(t, f.cancelCauses)
 	})
 	runWorkerTest(t, "extension rejected", func(t *testing.T, f *workerFixture) {
-		f.respondTo(f.expect("extend", 0), taskNotOpen)
+		f.respondTo(f.expect("extend", 0), taskNotOpen(backlog.TaskCanceled))
 		require.Len(t, f.cancelCauses, 1)
 		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrLeaseLost)
+		f.respondTo(f.expect("fail", 1), taskNotOpen(backlog.TaskCanceled))
+		f.requireLostLease("is canceled")
+	})
+	runWorkerTest(t, "completion rejected", func(_ *testing.T, f *workerFixture) {
+		f.finishHandler(nil)
+		f.respondTo(f.expect("complete", 1), taskNotOpen(backlog.TaskCanceled))
+		f.requireLostLease("is canceled")
+	})
+	runWorkerTest(t, "expires before the completion is confirmed", func(_ *testing.T, f *workerFixture) {
+		f.finishHandler(nil)
+		request := f.expect("complete", 1)
+		time.Sleep(2 * fakeLease)
+		f.respondTo(request, taskNotOpen(backlog.TaskCompleted))
+		f.requireLostLease("unreachable")
+	})
+	runWorkerTest(t, "a handler that ignores the loss is abandoned", func(t *testing.T, f *workerFixture) {
+		f.blockHandler()
+		f.respondTo(f.expect("extend", 0), taskNotOpen(backlog.TaskRunning))
 		f.expect("fail", 1)
+		require.Contains(t, f.logs.String(), "abandoned")
 	})
 	runWorkerTest(t, "expires one lease duration after the last confirmed extension was sent", func(t *testing.T, f *workerFixture) {
 		start := time.Now()
@@ -168,6 +212,28 @@ func TestWork_Lease(t *testing.T) {
 		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrLeaseLost)
 		// The worker sent the extension a third of the way through the first lease.
 		require.Equal(t, fakeLease/3+fakeLease, time.Since(start))
+		f.requireLostLease("unreachable")
+	})
+}
+
+func TestWork_HandlerTimeout(t *testing.T) {
+	extend := func(f *workerFixture, times int) {
+		for range times {
+			f.respondTo(f.expect("extend", 0), nil)
+		}
+	}
+	const extensions = int(handlerTimeout / (fakeLease / 3))
+	runWorkerTest(t, "cancels the handler and fails the attempt", func(t *testing.T, f *workerFixture) {
+		extend(f, extensions)
+		require.Contains(t, f.expect("fail", 1).GetFail().GetError(), "timed out after 5m1s")
+		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrHandlerTimeout)
+		require.NotContains(t, f.logs.String(), "abandoned")
+	})
+	runWorkerTest(t, "abandons a handler that ignores cancellation", func(t *testing.T, f *workerFixture) {
+		f.blockHandler()
+		extend(f, extensions+1) // the lease is kept while the worker waits for the handler
+		require.Contains(t, f.expect("fail", 1).GetFail().GetError(), "timed out after 5m1s")
+		require.Contains(t, f.logs.String(), "abandoned")
 	})
 }
 
@@ -193,6 +259,17 @@ func TestWork_Stop(t *testing.T) {
 		f.expectEOF()
 		f.end(nil)
 		require.NoError(t, <-f.workErr)
+	})
+	runWorkerTest(t, "abandons a handler that ignores cancellation", func(t *testing.T, f *workerFixture) {
+		f.blockHandler()
+		f.stop()
+		f.respondTo(f.expect("extend", 0), nil)
+		f.respondTo(f.expect("extend", 0), nil)
+		f.respondTo(f.expect("release", 0), nil)
+		f.expectEOF()
+		f.end(nil)
+		require.NoError(t, <-f.workErr)
+		require.Contains(t, f.logs.String(), "abandoned")
 	})
 	runWorkerTest(t, "permanent error", func(t *testing.T, f *workerFixture) {
 		f.end(plainError(codes.PermissionDenied))

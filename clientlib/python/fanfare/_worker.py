@@ -24,6 +24,12 @@ from .v1 import work_pb2 as work
 # The server's limit on unused credits. Each credit lets the server send one task.
 MAX_CONCURRENCY = 10_000
 
+# How long the worker waits for a canceled handler to exit.
+ABANDON_SECONDS = 10.0
+
+# How late a timer may fire in a process that is running normally.
+MAX_TIMER_LAG_SECONDS = 0.1
+
 # Queues a request on a Work call. None closes the worker's side of the call.
 Send = Callable[[Optional[work.WorkRequest]], None]
 
@@ -37,6 +43,10 @@ class Lease:
     # When to send the next request. That request reports the task's result if there is one,
     # and otherwise extends the lease.
     send_at: float
+    # When to cancel the handler or, once it is canceled, when to abandon it.
+    handler_deadline: float
+    # True once the worker has logged that the lease expired.
+    expired: bool = False
     result: Optional[work.WorkRequest] = None
     # The ID of the unanswered request on the current call, or 0.
     request_id: int = 0
@@ -51,14 +61,27 @@ class WorkerBase(abc.ABC):
     another thread.
     """
 
-    def __init__(self, client: ClientBase[Any], start: work.WorkStart, concurrency: int, stop_timeout: float) -> None:
+    # The likely reason why the worker could not run for a while.
+    _STALL_CAUSE = "the process was paused, or a handler held the global interpreter lock"
+
+    def __init__(
+        self,
+        client: ClientBase[Any],
+        start: work.WorkStart,
+        concurrency: int,
+        handler_timeout: Optional[float],
+        stop_timeout: float,
+    ) -> None:
         if not isinstance(concurrency, int) or not 1 <= concurrency <= MAX_CONCURRENCY:
             raise ValueError(f"concurrency must be an int from 1 to {MAX_CONCURRENCY}, got {concurrency!r}")
+        if handler_timeout is not None and not handler_timeout > 0:
+            raise ValueError(f"handler_timeout must be positive or None, got {handler_timeout}")
         if not stop_timeout >= 0:
             raise ValueError(f"stop_timeout must not be negative, got {stop_timeout}")
         self._start_request = work.WorkRequest(start=start)
         self._name = f"worker for channel {start.channel!r}, group {start.group!r}"
         self._concurrency = concurrency
+        self._handler_timeout = handler_timeout or math.inf
         self._stop_timeout = stop_timeout
         self._release_timeout = client._attempt_timeout
         self._targets = client._targets
@@ -68,9 +91,11 @@ class WorkerBase(abc.ABC):
         self._backoff = Backoff(*client._backoff)
         self._leases: set[Lease] = set()
         # The leases whose handlers are still running. A canceled handler counts toward
-        # the concurrency limit until it exits, even after its lease is removed from
-        # _leases.
+        # the concurrency limit until it exits or is abandoned, even after its lease is
+        # removed from _leases.
         self._running: set[Lease] = set()
+        # The leases whose handlers were abandoned and have not exited yet.
+        self._abandoned: set[Lease] = set()
         self._lease_seconds = 0.0
         self._stopping = False
         self._closed = False
@@ -91,6 +116,12 @@ class WorkerBase(abc.ABC):
 
     def _cancel_handler(self, lease: Lease) -> None:
         lease.task.canceled.set()
+        lease.handler_deadline = time.monotonic() + ABANDON_SECONDS
+
+    def _abandon_handler(self, lease: Lease) -> None:
+        logger.error("%s: abandoned the handler of task %d, which ignored cancellation", self._name, lease.task.id)
+        self._running.remove(lease)
+        self._abandoned.add(lease)
 
     def _handle_stop(self) -> None:
         if not self._stopping:
@@ -121,7 +152,12 @@ class WorkerBase(abc.ABC):
 
     def _handle_claim(self, task: Task) -> None:
         now = time.monotonic()
-        lease = Lease(task, expires_at=now + self._lease_seconds, send_at=now + self._lease_seconds / 3)
+        lease = Lease(
+            task,
+            expires_at=now + self._lease_seconds,
+            send_at=now + self._lease_seconds / 3,
+            handler_deadline=now + self._handler_timeout,
+        )
         self._credits -= 1
         self._leases.add(lease)
         if self._stopping or self._closed:
@@ -137,15 +173,18 @@ class WorkerBase(abc.ABC):
             # complete or fail the task.
             return
         lease.request_id = 0
+        now = time.monotonic()
         if result.error.reason in (pb.ERROR_REASON_TASK_NOT_OPEN, pb.ERROR_REASON_TASK_NOT_FOUND):
-            # The task is already finished. This is expected if the worker sent its result
-            # twice, or if the handler called the SQL function complete_task.
+            # While the lease is valid, this is expected if the handler called the SQL function
+            # complete_task, or if the worker resent a result that the server had already applied.
+            failed = lease.result is not None and lease.result.HasField("fail")
+            if not (self._check_expiry(lease, now) or failed or result.error.message.endswith(" is completed")):
+                self._log_lost_lease(lease, result.error.message)
             self._drop_lease(lease)
         elif result.HasField("error"):
             logger.warning("%s: update of task %d failed: %s", self._name, lease.task.id, result.error.message)
-            now = time.monotonic()
             lease.send_at = now + min(1.0, self._lease_seconds / 10)
-            if now >= lease.expires_at:
+            if self._check_expiry(lease, now):
                 self._drop_lease(lease)
         elif lease.result is not None:
             self._drop_lease(lease)
@@ -154,19 +193,39 @@ class WorkerBase(abc.ABC):
             lease.send_at = lease.sent_at + self._lease_seconds / 3
 
     def _handle_handler_exit(self, lease: Lease, error: Optional[BaseException]) -> None:
-        self._running.remove(lease)
+        self._running.discard(lease)
+        self._abandoned.discard(lease)
         task = lease.task
         if task.canceled.is_set():
             return  # report no result, because a canceled handler may not have finished its work
         if error is None:
             _set_result(lease, work.WorkRequest(complete=complete_request(task.id, task.lease_token)))
-            return
+        else:
+            self._fail(lease, error)
+
+    def _fail(self, lease: Lease, error: BaseException) -> None:
+        task = lease.task
         retry_after = error.seconds if isinstance(error, RetryAfter) else None
         if retry_after is None:
             logger.warning("%s: task %d failed (attempt %d)", self._name, task.id, task.attempt, exc_info=error)
         text = "".join(traceback.format_exception_only(type(error), error)).strip()
         request = fail_request(task.id, task.lease_token, text, retry_after, isinstance(error, PermanentFailure))
         _set_result(lease, work.WorkRequest(fail=request))
+
+    def _check_expiry(self, lease: Lease, now: float) -> bool:
+        """Reports whether the lease has expired. The first time, it logs the likely cause."""
+        if now >= lease.expires_at and not lease.expired:
+            lease.expired = True
+            # _step is due at the expiry, so it is late only if the worker could not run.
+            if now - lease.expires_at > MAX_TIMER_LAG_SECONDS:
+                cause = self._STALL_CAUSE
+            else:
+                cause = "the server or its database was unreachable or slow"
+            self._log_lost_lease(lease, f"the {self._lease_seconds:g} s lease expired, probably because {cause}")
+        return lease.expired
+
+    def _log_lost_lease(self, lease: Lease, cause: str) -> None:
+        logger.warning("%s: lease lost for task %d: %s", self._name, lease.task.id, cause)
 
     def _drop_lease(self, lease: Lease) -> None:
         self._leases.discard(lease)
@@ -176,7 +235,7 @@ class WorkerBase(abc.ABC):
     def _step(self) -> Optional[float]:
         """Handles timeouts and sends due requests. Returns the seconds to wait, or None to exit."""
         now = time.monotonic()
-        self._cancel_overdue_handlers(now)
+        self._handle_deadlines(now)
         drained = self._stopping and not (self._leases or self._running or self._credits)
         if drained or self._closed or now >= self._exit_at:
             return None
@@ -187,22 +246,31 @@ class WorkerBase(abc.ABC):
             self._send = None
         if self._send is not None:
             self._send_due_requests(self._send, now)
-        wake_at = min(self._exit_at, now + 3600)
+        wake_at = min(self._exit_at, now + 3600, *(lease.handler_deadline for lease in self._running))
         for lease in self._leases:
+            if not lease.expired:
+                wake_at = min(wake_at, lease.expires_at)
             if lease.result is None:
-                wake_at = min(wake_at, lease.expires_at, self._cancel_at)
+                wake_at = min(wake_at, self._cancel_at)
             if self._send is not None and not lease.request_id:
                 wake_at = min(wake_at, lease.send_at)
         return wake_at - now
 
-    def _cancel_overdue_handlers(self, now: float) -> None:
-        for lease in [lease for lease in self._leases if lease.result is None]:
+    def _handle_deadlines(self, now: float) -> None:
+        for lease in list(self._leases):
+            expired = self._check_expiry(lease, now)
+            if lease.result is not None:
+                continue  # the token stays valid until the task is claimed again, so still send the result
             if now >= self._cancel_at:
                 self._cancel_handler(lease)
                 _release(lease)
-            elif now >= lease.expires_at:
-                logger.warning("%s: lease of task %d expired; canceling its handler", self._name, lease.task.id)
+            elif now >= lease.handler_deadline:
+                self._cancel_handler(lease)
+                self._fail(lease, TimeoutError(f"handler timed out after {self._handler_timeout:g} s"))
+            elif expired:
                 self._drop_lease(lease)
+        for lease in [lease for lease in self._running if now >= lease.handler_deadline]:
+            self._abandon_handler(lease)
 
     def _send_due_requests(self, send: Send, now: float) -> None:
         credits = 0 if self._stopping else self._concurrency - len(self._running) - self._credits
@@ -224,6 +292,8 @@ class WorkerBase(abc.ABC):
 
     def _clean_up(self) -> None:
         self._targets.leave(self, self._connection_group)
+        for lease in [lease for lease in self._running if lease.task.canceled.is_set()]:
+            self._abandon_handler(lease)
         if self._leases:
             logger.warning("%s: exited with %d unfinished tasks, which may run again", self._name, len(self._leases))
         for lease in list(self._leases):

@@ -258,6 +258,7 @@ class Client(ClientBase[_Connection]):
         concurrency: int = 1,
         lease: float = 30.0,
         poll_interval: Optional[float] = None,
+        handler_timeout: Optional[float] = None,
         stop_timeout: float = 30.0,
     ) -> Worker:
         """Starts a background worker that runs a group's tasks. See `fanfare.Client.work`."""
@@ -266,7 +267,7 @@ class Client(ClientBase[_Connection]):
             raise TypeError("handler must be a coroutine function")
         if self._closed:
             raise ClientClosed
-        worker = Worker(self, start, handler, concurrency, stop_timeout)
+        worker = Worker(self, start, handler, concurrency, handler_timeout, stop_timeout)
         self._consumers.add(worker)
         return worker
 
@@ -532,13 +533,21 @@ class Worker(WorkerBase):
     """A running worker. See `fanfare.Worker`.
 
     Each handler runs in an asyncio task, which is canceled when `Task.canceled` is set. A
-    handler that blocks the event loop also blocks lease extensions.
+    handler that blocks the event loop also blocks lease extensions and ``handler_timeout``.
     """
 
+    _STALL_CAUSE = "the event loop was blocked or the process was paused"
+
     def __init__(
-        self, client: Client, start: WorkStart, handler: Callable[[Task], object], concurrency: int, stop_timeout: float
+        self,
+        client: Client,
+        start: WorkStart,
+        handler: Callable[[Task], object],
+        concurrency: int,
+        handler_timeout: Optional[float],
+        stop_timeout: float,
     ) -> None:
-        super().__init__(client, start, concurrency, stop_timeout)
+        super().__init__(client, start, concurrency, handler_timeout, stop_timeout)
         self._client = client
         self._handler = handler
         self._handlers: dict[Lease, asyncio.Task[None]] = {}

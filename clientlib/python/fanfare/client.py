@@ -331,6 +331,7 @@ class Client(ClientBase[_Connection]):
         concurrency: int = 1,
         lease: float = 30.0,
         poll_interval: Optional[float] = None,
+        handler_timeout: Optional[float] = None,
         stop_timeout: float = 30.0,
     ) -> Worker:
         """Starts a background worker that runs a group's tasks.
@@ -344,12 +345,14 @@ class Client(ClientBase[_Connection]):
                 worker extends the lease while the handler runs.
             poll_interval: Seconds between the server's polls for due tasks, 0.05 to
                 3,600. None selects the server's default.
+            handler_timeout: Seconds after which a handler is canceled and its attempt
+                fails. It must be positive; None means no limit.
             stop_timeout: Seconds that handlers may keep running after `Worker.stop`.
         """
         start = work_start(channel, group, lease, poll_interval)
         if not callable(handler) or inspect.iscoroutinefunction(handler):
             raise TypeError("handler must be a regular function; use fanfare.aio for coroutine functions")
-        worker = Worker(self, start, handler, concurrency, stop_timeout)
+        worker = Worker(self, start, handler, concurrency, handler_timeout, stop_timeout)
         with self._lock:
             if self._closing.is_set():
                 raise ClientClosed
@@ -570,9 +573,15 @@ class Worker(WorkerBase):
     """
 
     def __init__(
-        self, client: Client, start: WorkStart, handler: Callable[[Task], object], concurrency: int, stop_timeout: float
+        self,
+        client: Client,
+        start: WorkStart,
+        handler: Callable[[Task], object],
+        concurrency: int,
+        handler_timeout: Optional[float],
+        stop_timeout: float,
     ) -> None:
-        super().__init__(client, start, concurrency, stop_timeout)
+        super().__init__(client, start, concurrency, handler_timeout, stop_timeout)
         self._client = client
         self._handler = handler
         # Other threads change the worker's state only through this queue.
@@ -632,7 +641,7 @@ class Worker(WorkerBase):
                 self._call.cancel()
 
     def _start_handler(self, lease: Lease) -> None:
-        if self._handler_thread_count < len(self._running):
+        if self._handler_thread_count < len(self._running) + len(self._abandoned):
             _start_thread("fanfare-handler", self._handler_loop)
             self._handler_thread_count += 1
         self._pending_leases.put(lease)

@@ -32,8 +32,9 @@ class Task:
         created: When the task was enqueued, in UTC.
         lease_token: Proves that the caller holds the task's current lease. Pass it to
             `complete`, `fail`, `extend` or the SQL function ``complete_task``.
-        canceled: Set when a worker loses the lease or stops waiting for the handler. The
-            handler should then exit; its result is ignored.
+        canceled: Set when the handler times out, or the worker loses the lease or stops waiting
+            for the handler. The handler should then exit; its result is ignored. If it is
+            still running 10 s later, the worker logs it and gives its slot to another task.
     """
 
     id: int

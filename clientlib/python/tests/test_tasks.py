@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
+import io
+import logging
 import queue
+import re
 import threading
 import time
 import unittest
@@ -60,6 +64,25 @@ class ThreadedTest(unittest.TestCase):
         self.started_tasks.put(task)
         eventually("the handler may return", lambda: self.finish.is_set() or task.canceled.is_set())
 
+    def stuck_handler(self, task: Task) -> None:
+        """Ignores cancellation."""
+        self.started_tasks.put(task)
+        self.finish.wait()
+
+    def capture_logs(self) -> Callable[[str], None]:
+        """Returns a function that waits for a log message that matches a regular expression."""
+        self.logs = io.StringIO()
+        logger, handler = logging.getLogger("fanfare"), logging.StreamHandler(self.logs)
+        logger.addHandler(handler)
+        self.addCleanup(logger.removeHandler, handler)
+        return lambda pattern: eventually(
+            f"{pattern} is logged", lambda: bool(re.search(pattern, self.logs.getvalue()))
+        )
+
+    def cancel(self, task: Task) -> None:
+        with grpc.insecure_channel(self.server.target) as channel:
+            WorkServiceStub(channel).Cancel(pb.CancelRequest(task_id=task.id))
+
     def stored_tasks(self) -> list[pb.Task]:
         with grpc.insecure_channel(self.server.target) as channel:
             request = pb.ListTasksRequest(channel="c", group=self.group)
@@ -93,6 +116,7 @@ class ThreadedTest(unittest.TestCase):
         self.assertRaisesRegex(InvalidField, "delay", self.enqueue, delay=float("nan"))
         self.assertRaisesRegex(InvalidField, "retry", self.client.fail, 1, "token", permanent=True, release=True)
         self.assertRaisesRegex(ValueError, "concurrency", self.start_worker, self.blocking_handler, concurrency=0)
+        self.assertRaisesRegex(ValueError, "handler_timeout", self.start_worker, print, handler_timeout=0)
         self.assertRaisesRegex(InvalidField, "group", self.client.work("c", "", self.blocking_handler).wait)
 
     def test_enqueue_is_not_resent(self) -> None:
@@ -135,7 +159,7 @@ class ThreadedTest(unittest.TestCase):
         self.start_worker(lambda task: task.canceled.wait(0.7), lease=0.3)
         eventually("the slow task has completed", lambda: self.stored_tasks()[0].state == pb.TASK_STATE_COMPLETED)
 
-    def test_lost_lease_cancels_handler_without_warnings(self) -> None:
+    def test_completion_outside_worker_cancels_handler_without_warnings(self) -> None:
         self.enqueue()
         with mock.patch("fanfare._worker.logger") as logger:
             self.start_worker(self.blocking_handler, lease=9)
@@ -147,13 +171,57 @@ class ThreadedTest(unittest.TestCase):
         self.enqueue()
         self.wait_for_states("COMPLETED 1", "COMPLETED 1")
 
+    def test_canceled_task_is_logged_at_completion(self) -> None:
+        wait_for_log = self.capture_logs()
+        self.enqueue()
+        self.start_worker(self.blocking_handler)
+        self.cancel(self.started_tasks.get(timeout=TIMEOUT))
+        self.finish.set()
+        wait_for_log("lease lost.*is canceled")
+
+    def test_handler_timeout_fails_attempt(self) -> None:
+        self.capture_logs()
+        self.enqueue(max_attempts=1)
+        self.enqueue(max_attempts=1)
+        self.start_worker(self.blocking_handler, handler_timeout=0.05)
+        self.wait_for_states("DEAD 1", "DEAD 1")
+        self.assertIn("timed out after 0.05 s", self.stored_tasks()[0].last_error)
+        self.assertNotIn("abandoned", self.logs.getvalue())
+
+    @mock.patch("fanfare._worker.ABANDON_SECONDS", 0.05)
+    def test_stuck_handler_is_abandoned_after_timeout(self) -> None:
+        wait_for_log = self.capture_logs()
+        self.enqueue(max_attempts=1)
+        self.enqueue(max_attempts=1)
+        self.start_worker(self.stuck_handler, handler_timeout=0.05)
+        eventually("the second handler has started", lambda: self.started_tasks.qsize() == 2)
+        wait_for_log("abandoned")
+        self.wait_for_states("DEAD 1", "DEAD 1")
+
+    @mock.patch("fanfare._worker.ABANDON_SECONDS", 0.05)
+    def test_stuck_handler_is_abandoned_after_lost_lease_and_stop(self) -> None:
+        wait_for_log = self.capture_logs()
+        self.enqueue()
+        worker = self.start_worker(self.stuck_handler, lease=1, stop_timeout=0)
+        first = self.started_tasks.get(timeout=TIMEOUT)
+        self.cancel(first)
+        wait_for_log(f"(?s)lease lost.*abandoned the handler of task {first.id},")
+        self.enqueue()
+        second = self.started_tasks.get(timeout=TIMEOUT)
+        worker.stop()
+        worker.wait()
+        wait_for_log(f"abandoned the handler of task {second.id},")
+
+    @mock.patch("fanfare._worker.MAX_TIMER_LAG_SECONDS", TIMEOUT)  # a busy machine must not look paused
     def test_unconfirmed_extension_cancels_handler(self) -> None:
+        wait_for_log = self.capture_logs()
         self.enqueue(max_attempts=1000)
         self.start_worker(self.blocking_handler, lease=0.2)
         task = self.started_tasks.get(timeout=TIMEOUT)
         self.proxy.drop_responses = True
         self.assertTrue(task.canceled.wait(TIMEOUT))
         eventually("the task is claimed again", lambda: self.stored_tasks()[0].attempt > task.attempt)
+        wait_for_log("lease lost.*unreachable")
 
     def test_graceful_stop(self) -> None:
         self.enqueue()
@@ -246,7 +314,23 @@ class AsyncioTest(ThreadedTest):
         return BlockingAdapter(aio.Client(self.proxy.target, backoff=(0.01, 0.1)), self.loop)
 
     def adapt_handler(self, handler: Callable[[Task], object]) -> Any:
-        return lambda task: asyncio.to_thread(handler, task)
+        async def run(task: Task) -> None:
+            # Like a thread, the coroutine ends only when the handler returns.
+            thread = asyncio.ensure_future(asyncio.to_thread(handler, task))
+            while not thread.done():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.wait((thread,))
+            thread.result()
+
+        return run
+
+    def test_blocked_event_loop_is_logged(self) -> None:
+        wait_for_log = self.capture_logs()
+        self.enqueue(max_attempts=1)
+        worker = self.client.work("c", self.group, lambda task: time.sleep(0.5), lease=0.2)
+        wait_for_log("lease lost.*event loop")
+        worker.close()
+        worker.wait()
 
     def test_stop_cancels_coroutine(self) -> None:
         async def handler(task: Task) -> None:

@@ -15,9 +15,11 @@ import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto,
  * Runs one task. Returning or resolving completes the task, and throwing fails the
  * attempt; see {@link PermanentFailure} and {@link RetryAfter}.
  *
- * `signal` is aborted when the worker loses the lease or stops waiting for the handler.
- * The handler should then exit; its result is ignored. A handler that blocks the event
- * loop also blocks lease extensions.
+ * `signal` is aborted when the handler times out, or the worker loses the lease or stops
+ * waiting for the handler. The handler should then exit; its result is ignored. If it is
+ * still running 10 s later, the worker reports it and gives its slot to another task.
+ *
+ * A handler that blocks the event loop also blocks lease extensions and `handlerTimeout`.
  */
 export type TaskHandler = (task: Task, signal: AbortSignal) => unknown;
 
@@ -35,6 +37,11 @@ export interface WorkOptions {
    * Default: the server's setting.
    */
   pollInterval?: number | undefined;
+  /**
+   * Milliseconds after which a handler is aborted and its attempt fails. It must be
+   * positive. Default: no limit.
+   */
+  handlerTimeout?: number | undefined;
   /** Starts a graceful stop: the worker takes no new tasks and waits for its handlers. */
   signal?: AbortSignal | undefined;
   /**
@@ -43,8 +50,9 @@ export interface WorkOptions {
    */
   stopTimeout?: number | undefined;
   /**
-   * Called when a handler throws, a lease expires or the worker retries after a failure. It
-   * must not throw. Default: logs with `console.warn`.
+   * Called when a handler throws, times out or is abandoned, when a lease is lost, and when
+   * the worker retries after a failure. It must not throw. Default: logs with
+   * `console.warn`.
    */
   onError?: ((error: unknown, task?: Task) => void) | undefined;
 }
@@ -67,6 +75,10 @@ interface Lease {
   readonly task: Task;
   readonly controller: AbortController;
   expiresAt: number;
+  /** Set once the worker has reported that the lease expired. */
+  expiryError?: FanfareError;
+  /** When to abort the handler or, once it is aborted, when to abandon it. */
+  handlerDeadline: number;
   /** When to send the next request, which reports `result` if it is set and otherwise extends the lease. */
   sendAt: number;
   result?: Action;
@@ -78,6 +90,10 @@ interface Lease {
 // server accepts at most this many unused credits, which therefore also limits
 // concurrency.
 const maxConcurrency = 10_000;
+// How long the worker waits for an aborted handler to exit.
+const abandonMs = 10_000;
+// How late a timer may fire in a process that is running normally.
+const maxTimerLagMs = 100;
 
 /**
  * Tracks leases, handlers and credits across reconnects. Server responses, finished
@@ -88,13 +104,17 @@ export class Worker {
   readonly #startRequest: Buffer;
   readonly #handler: TaskHandler;
   readonly #concurrency: number;
+  readonly #handlerTimeout: number;
   readonly #stopTimeout: number;
   readonly #onError: NonNullable<WorkOptions['onError']>;
   readonly #deps: WorkerDeps;
   readonly #exitController = new AbortController();
   readonly #leases = new Set<Lease>();
-  /** Includes aborted handlers, which count toward the concurrency limit until they exit. */
-  #runningHandlers = 0;
+  /**
+   * The leases whose handlers are running. An aborted handler counts toward the concurrency
+   * limit until it exits or is abandoned.
+   */
+  readonly #running = new Set<Lease>();
   #leaseMs = 0;
   #stopping = false;
   #abortHandlersAt = Infinity;
@@ -107,12 +127,15 @@ export class Worker {
   readonly #leasesByRequestId = new Map<bigint, Lease>();
 
   constructor(channel: string, group: string, handler: TaskHandler, options: WorkOptions, deps: WorkerDeps) {
-    const { concurrency = 1, stopTimeout = 30_000 } = options;
+    const { concurrency = 1, handlerTimeout = Infinity, stopTimeout = 30_000 } = options;
     if (typeof handler !== 'function') {
       throw new TypeError('handler must be a function');
     }
     if (!Number.isInteger(concurrency) || concurrency < 1 || concurrency > maxConcurrency) {
       throw new RangeError(`concurrency must be an integer from 1 to ${maxConcurrency}, got ${concurrency}`);
+    }
+    if (typeof handlerTimeout !== 'number' || !(handlerTimeout > 0)) {
+      throw new RangeError(`handlerTimeout must be a positive number of milliseconds, got ${inspect(handlerTimeout)}`);
     }
     if (!(stopTimeout >= 0)) {
       throw new RangeError(`stopTimeout must not be negative, got ${stopTimeout}`);
@@ -123,6 +146,7 @@ export class Worker {
     this.#startRequest = encodeRequest({ action: { case: 'start', value: start } });
     this.#handler = handler;
     this.#concurrency = concurrency;
+    this.#handlerTimeout = handlerTimeout;
     this.#stopTimeout = stopTimeout;
     this.#deps = deps;
     this.#onError = options.onError ?? ((error, task) => {
@@ -139,6 +163,11 @@ export class Worker {
       this.#exitController.abort();
       clearTimeout(this.#timer);
       cleanups.forEach((unregister) => unregister());
+      for (const lease of this.#running) {
+        if (lease.controller.signal.aborted) {
+          this.#abandonHandler(lease);
+        }
+      }
       for (const lease of this.#leases) {
         const error = new FanfareError('CANCELLED', 'the worker exited with an unfinished task, which may run again');
         this.#abandonLease(lease, error);
@@ -205,7 +234,13 @@ export class Worker {
 
   #handleClaim(task: Task): void {
     const now = performance.now();
-    const lease = { task, controller: new AbortController(), expiresAt: now + this.#leaseMs, sendAt: now + this.#leaseMs / 3 };
+    const lease = {
+      task,
+      controller: new AbortController(),
+      expiresAt: now + this.#leaseMs,
+      sendAt: now + this.#leaseMs / 3,
+      handlerDeadline: now + this.#handlerTimeout,
+    };
     this.#unusedCredits--;
     this.#leases.add(lease);
     if (this.#stopping || this.#exitController.signal.aborted) {
@@ -217,7 +252,7 @@ export class Worker {
 
   async #runHandler(lease: Lease): Promise<void> {
     const { task, controller: { signal } } = lease;
-    this.#runningHandlers++;
+    this.#running.add(lease);
     try {
       await this.#handler(task, signal);
       signal.throwIfAborted(); // the handler may have returned without finishing its work
@@ -231,7 +266,7 @@ export class Worker {
         this.#onError(thrown, task);
       }
     } finally {
-      this.#runningHandlers--;
+      this.#running.delete(lease);
       this.#scheduleStep();
     }
   }
@@ -245,16 +280,19 @@ export class Worker {
     const { sentAt } = lease.request;
     lease.request = undefined;
     const error = result.error && errorFromProto(result.error);
+    const now = performance.now();
     if (error?.reason === 'TASK_NOT_OPEN' || error?.reason === 'TASK_NOT_FOUND') {
-      // The task has finished or is no longer leased to this worker. That is normal if the
-      // result was sent twice or the handler called the SQL function complete_task, so
-      // onError is not called.
+      // While the lease is valid, this is expected if the handler called the SQL function
+      // complete_task, or if the worker resent a result that the server had already applied.
+      const expected = lease.result?.case === 'fail' || error.message.endsWith(' is completed');
+      if (!this.#checkExpiry(lease, now) && !expected) {
+        this.#onError(new FanfareError(error.code, `lease lost: ${error.message}`, { reason: error.reason, cause: error }), lease.task);
+      }
       this.#abandonLease(lease, error);
     } else if (error) {
       this.#onError(error, lease.task);
-      const now = performance.now();
       lease.sendAt = now + Math.min(1_000, this.#leaseMs / 10);
-      if (now >= lease.expiresAt) {
+      if (this.#checkExpiry(lease, now)) {
         this.#abandonLease(lease, error);
       }
     } else if (lease.result) {
@@ -268,8 +306,27 @@ export class Worker {
   #abandonLease(lease: Lease, reason: FanfareError): void {
     this.#leases.delete(lease);
     if (!lease.result) {
-      lease.controller.abort(reason);
+      abortHandler(lease, reason);
     }
+  }
+
+  #abandonHandler(lease: Lease): void {
+    this.#running.delete(lease);
+    const cause: unknown = lease.controller.signal.reason;
+    this.#onError(new FanfareError('DEADLINE_EXCEEDED', 'abandoned a handler that ignored its abort signal', { cause }), lease.task);
+  }
+
+  /** Returns an error if the lease has expired. The first time, it passes the error to onError. */
+  #checkExpiry(lease: Lease, now: number): FanfareError | undefined {
+    if (now >= lease.expiresAt && !lease.expiryError) {
+      // #step is due at the expiry, so it is late only if the worker could not run.
+      const cause = now - lease.expiresAt > maxTimerLagMs
+        ? 'the event loop was blocked or the process was paused'
+        : 'the server or its database was unreachable or slow';
+      lease.expiryError = new FanfareError('DEADLINE_EXCEEDED', `lease lost: the ${this.#leaseMs} ms lease expired, probably because ${cause}`);
+      this.#onError(lease.expiryError, lease.task);
+    }
+    return lease.expiryError;
   }
 
   /** Schedules #step. Calls in the same event loop iteration share a single run. */
@@ -284,9 +341,9 @@ export class Worker {
     this.#stepScheduled = false;
     clearTimeout(this.#timer);
     const now = performance.now();
-    this.#abortOverdue(now);
+    this.#handleDeadlines(now);
     const exitAt = this.#abortHandlersAt + this.#deps.releaseTimeout;
-    const drained = this.#stopping && this.#leases.size + this.#runningHandlers + this.#unusedCredits === 0;
+    const drained = this.#stopping && this.#leases.size + this.#running.size + this.#unusedCredits === 0;
     if (drained || now >= exitAt || this.#exitController.signal.aborted) {
       this.#exitController.abort();
       return;
@@ -301,9 +358,15 @@ export class Worker {
       this.#sendDue(this.#requests, now);
     }
     let wakeAt = exitAt;
+    for (const lease of this.#running) {
+      wakeAt = Math.min(wakeAt, lease.handlerDeadline);
+    }
     for (const lease of this.#leases) {
+      if (!lease.expiryError) {
+        wakeAt = Math.min(wakeAt, lease.expiresAt);
+      }
       if (!lease.result) {
-        wakeAt = Math.min(wakeAt, lease.expiresAt, this.#abortHandlersAt);
+        wakeAt = Math.min(wakeAt, this.#abortHandlersAt);
       }
       if (this.#requests && !lease.request) {
         wakeAt = Math.min(wakeAt, lease.sendAt);
@@ -312,24 +375,33 @@ export class Worker {
     this.#timer = setTimeout(() => this.#scheduleStep(), Math.min(wakeAt - now, maxTimerMs));
   }
 
-  #abortOverdue(now: number): void {
+  #handleDeadlines(now: number): void {
     for (const lease of this.#leases) {
+      const expiryError = this.#checkExpiry(lease, now);
       if (lease.result) {
-        continue;
+        continue; // the token stays valid until the task is claimed again, so still send the result
       }
       if (now >= this.#abortHandlersAt) {
-        lease.controller.abort(new FanfareError('CANCELLED', 'the worker is stopping'));
+        abortHandler(lease, new FanfareError('CANCELLED', 'the worker is stopping'));
         release(lease);
-      } else if (now >= lease.expiresAt) {
-        const error = new FanfareError('DEADLINE_EXCEEDED', 'the lease expired before it could be extended');
-        this.#abandonLease(lease, error);
+      } else if (now >= lease.handlerDeadline) {
+        const error = new FanfareError('DEADLINE_EXCEEDED', `handler timed out after ${this.#handlerTimeout} ms`);
+        abortHandler(lease, error);
+        setResult(lease, failAction(lease.task, error));
         this.#onError(error, lease.task);
+      } else if (expiryError) {
+        this.#abandonLease(lease, expiryError);
+      }
+    }
+    for (const lease of this.#running) {
+      if (now >= lease.handlerDeadline) {
+        this.#abandonHandler(lease);
       }
     }
   }
 
   #sendDue(requests: Writable, now: number): void {
-    let credits = this.#stopping ? 0 : this.#concurrency - this.#runningHandlers - this.#unusedCredits;
+    let credits = this.#stopping ? 0 : this.#concurrency - this.#running.size - this.#unusedCredits;
     this.#unusedCredits += credits;
     for (const lease of this.#leases) {
       if (lease.request || now < lease.sendAt) {
@@ -349,6 +421,11 @@ export class Worker {
 
 function encodeRequest(request: Request): Buffer {
   return encode(WorkRequestSchema, create(WorkRequestSchema, request));
+}
+
+function abortHandler(lease: Lease, reason: FanfareError): void {
+  lease.handlerDeadline = performance.now() + abandonMs;
+  lease.controller.abort(reason);
 }
 
 function setResult(lease: Lease, result: Action): void {

@@ -8,7 +8,7 @@ import { isDeepStrictEqual, promisify } from 'node:util';
 
 import { create } from '@bufbuild/protobuf';
 import { PermanentFailure, RetryAfter, type EnqueueOptions, type FanfareError, type Task, type TaskHandler, type WorkOptions } from '@fanfare/client';
-import { ListTasksRequestSchema, TaskState, workServiceDefinition, type ListTasksResponse } from '@fanfare/client/protocol';
+import { CancelRequestSchema, ListTasksRequestSchema, TaskState, workServiceDefinition, type ListTasksResponse } from '@fanfare/client/protocol';
 import { credentials, makeGenericClientConstructor } from '@grpc/grpc-js';
 
 import { Proxy } from './proxy.js';
@@ -30,11 +30,11 @@ async function setUp(t: TestContext) {
     handlerCalls.push({ task, signal });
     return Promise.race([handlersUnblocked, once(signal, 'abort')]);
   };
-  const listTasks = async () => {
+  const callRpc = (method: string, request: unknown) => {
     const stub = new Stub(server.address, credentials.createInsecure(), { 'grpc.enable_http_proxy': 0 });
-    const response: ListTasksResponse = await promisify(stub.listTasks!).call(stub, create(ListTasksRequestSchema)).finally(() => stub.close());
-    return response.tasks;
+    return promisify(stub[method]!).call(stub, request).finally(() => stub.close());
   };
+  const listTasks = async () => ((await callRpc('listTasks', create(ListTasksRequestSchema))) as ListTasksResponse).tasks;
   // Describes each task by its state and attempt count, such as 'RUNNING 1'.
   const states = async () => (await listTasks()).map(({ state, attempt }) => `${TaskState[state]} ${attempt}`);
   return {
@@ -42,6 +42,8 @@ async function setUp(t: TestContext) {
     enqueue: (options?: EnqueueOptions) => client.enqueue('c', 'g', 'p', options),
     work: (options?: WorkOptions, handler = blockingHandler) =>
       client.work('c', 'g', handler, { lease: hour, pollInterval: 50, signal: stop.signal, onError: (error) => errors.push(error), ...options }),
+    cancel: (task: Task) => callRpc('cancel', create(CancelRequestSchema, { taskId: task.id })),
+    waitForError: (pattern: RegExp) => waitUntil(`onError gets ${pattern}`, () => errors.some((error) => pattern.test(String(error)))),
     waitForHandlers: (count = 1) => waitUntil('the handlers run', () => handlerCalls.length >= count).then(() => handlerCalls[0]!),
     waitForStates: (...want: string[]) => waitUntil(`the tasks are ${want}`, async () => isDeepStrictEqual(await states(), want)),
     hoursUntilDue: async (index = 0) => Math.round((Number((await listTasks())[index]!.due!.seconds) * 1000 - Date.now()) / hour),
@@ -70,6 +72,7 @@ test('rejects invalid options', async (t) => {
   const { enqueue, work } = await setUp(t);
   await assert.rejects(enqueue({ delay: NaN }), { field: 'delay' });
   await assert.rejects(work({ concurrency: 0 }), RangeError);
+  await assert.rejects(work({ handlerTimeout: 0 }), RangeError);
   await assert.rejects(work({ lease: 1 }), { reason: 'INVALID_FIELD' });
 });
 
@@ -116,7 +119,7 @@ test('extends the lease of a slow handler', async (t) => {
   await waitUntil('the slow handler completes the task', async () => (await listTasks())[0]!.state === TaskState.COMPLETED);
 });
 
-test('a lost lease aborts the handler without reporting an error', async (t) => {
+test('a completion outside the worker aborts the handler without reporting an error', async (t) => {
   const { client, enqueue, work, waitForHandlers, errors } = await setUp(t);
   await enqueue();
   await enqueue();
@@ -128,13 +131,56 @@ test('a lost lease aborts the handler without reporting an error', async (t) => 
   assert.deepEqual(errors, []);
 });
 
+test('reports a lease that is lost because a handler blocks the event loop', async (t) => {
+  const { enqueue, work, waitForError } = await setUp(t);
+  await enqueue({ maxAttempts: 3 });
+  // With a second slot, the server claims the task again while the handler is blocking.
+  void work({ lease: 200, concurrency: 2 }, () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 500));
+  await waitForError(/lease lost.*event loop/);
+});
+
+test('reports a cancellation that is discovered at completion', async (t) => {
+  const { enqueue, work, waitForHandlers, cancel, unblockHandlers, waitForError } = await setUp(t);
+  await enqueue();
+  void work();
+  await cancel((await waitForHandlers()).task);
+  unblockHandlers();
+  await waitForError(/lease lost.*is canceled/);
+});
+
+test('the handler timeout aborts the handler and fails the attempt', async (t) => {
+  const { enqueue, work, waitForHandlers, waitForStates, listTasks, errors } = await setUp(t);
+  await enqueue({ maxAttempts: 1 });
+  await enqueue({ maxAttempts: 1 });
+  void work({ handlerTimeout: 50 });
+  await waitForStates('DEAD 1', 'DEAD 1');
+  assert.equal((await waitForHandlers()).signal.reason.code, 'DEADLINE_EXCEEDED');
+  assert.match((await listTasks())[0]!.lastError, /timed out after 50 ms/);
+  assert.equal(errors.length, 2);
+});
+
+test('abandons a handler that ignores its signal, and frees its slot', async (t) => {
+  const { proxy, enqueue, work, waitForStates, waitForError } = await setUp(t);
+  await enqueue({ maxAttempts: 1 });
+  await enqueue({ maxAttempts: 1 });
+  void work({ handlerTimeout: 50 }, () => new Promise(() => {}));
+  await waitForStates('DEAD 1', 'WAITING 0');
+  // Skip the 10 s wait. The disconnect makes the worker look at the clock.
+  const now = performance.now.bind(performance);
+  t.mock.method(performance, 'now', () => now() + 10_000);
+  proxy.cut();
+  await waitForError(/abandoned/);
+  await waitForStates('DEAD 1', 'DEAD 1');
+});
+
 test('aborts the handler if the server does not confirm a lease extension', async (t) => {
-  const { proxy, enqueue, work, waitForHandlers, listTasks } = await setUp(t);
+  const { proxy, enqueue, work, waitForHandlers, listTasks, waitForError } = await setUp(t);
   await enqueue({ maxAttempts: 1000 });
   void work({ lease: 200 });
   const { task, signal } = await waitForHandlers();
   proxy.dropResponses();
   await waitUntil('the task is claimed again', async () => (await listTasks())[0]!.attempt > task.attempt);
+  await waitForError(/lease lost.*expired/);
   assert.ok(signal.aborted);
 });
 

@@ -24,7 +24,8 @@ import (
 
 const (
 	taskEnvPrefix = environmentPrefix + "TASK_"
-	// killDelay is how long a canceled command has between SIGTERM and SIGKILL.
+	// killDelay is how long a canceled command has between SIGTERM and SIGKILL. It is shorter
+	// than the 10 s after which clientlib abandons a handler.
 	killDelay = 5 * time.Second
 	// stderrTailBytes is how much of a failed command's standard error is stored.
 	stderrTailBytes = 1 << 10
@@ -58,10 +59,10 @@ The command inherits the environment, with these additions:
   FANFARE_TASK_LEASE_TOKEN
 
 The worker holds a lease (a time-limited claim) on each running task. It extends
-its leases and reconnects to the server automatically. If a lease is lost or the
-task is canceled, the command's process group gets SIGTERM, then SIGKILL within
-5s. Background processes in that process group are killed when the task ends. On
-Windows, only the command itself is killed.
+its leases and reconnects to the server automatically. If a lease is lost, the
+task is canceled or --command-timeout passes, the command's process group gets
+SIGTERM, then SIGKILL within 5s. Background processes in that process group are
+killed when the task ends. On Windows, only the command itself is killed.
 
 On Ctrl-C or SIGTERM, the worker takes no new tasks and waits for running
 commands. After --stop-timeout, it stops the commands and returns their tasks to
@@ -100,6 +101,7 @@ when their leases expire.`,
 	f := cmd.Flags()
 	f.IntVar(&o.Concurrency, "concurrency", 1, "run up to `N` commands at once")
 	f.DurationVar(&o.Lease, "lease", backlog.DefaultLease, "lease duration, from 100ms to 24h; if this worker crashes, its tasks stay claimed for up to this long")
+	f.DurationVar(&o.HandlerTimeout, "command-timeout", 0, "stop a command that runs for this long and fail its attempt; 0 means no limit")
 	f.DurationVar(&o.StopTimeout, "stop-timeout", clientlib.DefaultStopTimeout, "how long to wait for running commands after a signal; 0 stops them at once")
 	f.BoolVar(&o.json, "json", false, "write the worker's log to standard error as JSON lines")
 	return cmd
@@ -108,6 +110,9 @@ when their leases expire.`,
 func (o *workerOptions) validate() error {
 	if o.Concurrency < 1 || o.Concurrency > clientlib.MaxConcurrency {
 		return usagef("--concurrency must be 1 to %d, got %d", clientlib.MaxConcurrency, o.Concurrency)
+	}
+	if o.HandlerTimeout < 0 {
+		return usagef("--command-timeout must not be negative")
 	}
 	if o.StopTimeout < 0 {
 		return usagef("--stop-timeout must not be negative")
@@ -170,7 +175,8 @@ func (p *program) runTask(ctx context.Context, command []string, task *clientlib
 		return cmp.Or(ctx.Err(), fmt.Errorf("%w: %w", errCommandStart, err))
 	}
 	err := cmd.Wait()
-	if cmd.ProcessState != nil && cmd.ProcessState.Success() && !errors.Is(err, context.Canceled) {
+	interrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
+	if cmd.ProcessState != nil && cmd.ProcessState.Success() && !interrupted {
 		return nil // ignore the error that Wait returns if a background process kept a pipe open
 	}
 	if text := bytes.TrimSpace(tail); len(text) > 0 {

@@ -59,6 +59,18 @@ func TestWorkRun_CancellationKillsProcessGroup(t *testing.T) {
 	require.Subset(t, decodeLines(t, sh.mustRun("work list --json"))[0], object{"state": "waiting", "attempt": 0.0})
 }
 
+func TestWorkRun_CommandTimeoutFailsAttempt(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	s.run("work run c g --command-timeout -1s -- cat").expectError(exitUsage, "--command-timeout")
+	s.mustRun("work enqueue c g --max-attempts 1")
+	// Exit status 0 after SIGTERM must not complete the task.
+	worker := s.start("work run c g --command-timeout 200ms -- sh -c", `trap 'exit 0' TERM; sleep 600 & wait`)
+	testenv.Eventually(t, "the task to die", func() bool { return s.mustRun("work list --state dead --json") != "" })
+	worker.stop().expect(exitOK)
+	require.Contains(t, decodeLines(t, s.mustRun("work list --json"))[0]["last_error"], "timed out after 200ms")
+}
+
 func TestWorkRun_StartupErrors(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
