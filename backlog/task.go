@@ -136,6 +136,9 @@ type NewTask struct {
 	MaxAttempts int
 	// UniqueKey (optional, up to 255 bytes) is unique among the group's unfinished tasks.
 	UniqueKey string
+	// ReleaseKeyOnClaim makes the first claim clear the task's UniqueKey, which must be set.
+	// Retries and requeues of the task therefore never conflict with a newer task.
+	ReleaseKeyOnClaim bool
 }
 
 // Enqueued is the result of Enqueue.

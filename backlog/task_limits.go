@@ -16,6 +16,9 @@ func (n GroupName) Validate() error {
 // Validate checks a task against every limit, using maxFrameBytes as the payload limit
 // (0 means DefaultMaxFrameBytes). The error is a *LimitError.
 func (t *NewTask) Validate(maxFrameBytes int) error {
+	if t.ReleaseKeyOnClaim && t.UniqueKey == "" {
+		return &LimitError{"release_key_on_claim", "requires a unique key"}
+	}
 	content := t.publication()
 	return cmp.Or(
 		t.Group.Validate(),

@@ -30,6 +30,9 @@ type EnqueueOptions struct {
 	// UniqueKey, if not empty, prevents the task from being stored while the group has a
 	// waiting or running task with the same key. It is at most 255 bytes.
 	UniqueKey string
+	// ReleaseKeyOnClaim frees UniqueKey, which must be set, when the task is first claimed. A
+	// later enqueue then stores a new task, which can run at the same time as this one.
+	ReleaseKeyOnClaim bool
 }
 
 // Enqueued is the result of [Client.Enqueue].
@@ -45,7 +48,8 @@ type Task struct {
 	// ID is unique across channels and groups.
 	ID             int64
 	Channel, Group string
-	// Payload, ContentType, Headers and UniqueKey are exactly as enqueued.
+	// Payload, ContentType, Headers and UniqueKey are exactly as enqueued, except that
+	// UniqueKey is empty if the task was enqueued with ReleaseKeyOnClaim.
 	Payload     []byte
 	ContentType string
 	Headers     map[string]string
@@ -76,8 +80,8 @@ func taskFromProto(claim *fanfarev1.TaskClaim) *Task {
 //
 // Transient errors are retried until ctx is done, but only if the task was definitely not
 // stored. If the task may have been stored, the error matches [ErrOutcomeUnknown]. A unique
-// key does not make a retry safe, because the stored task could finish and free the key
-// before the retry arrives.
+// key does not make a retry safe, because the stored task could free the key before the
+// retry arrives, by finishing or, with ReleaseKeyOnClaim, by being claimed.
 func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []byte, options EnqueueOptions) (Enqueued, error) {
 	fields := []stringField{{"channel", channel}, {"group", group}, {"content_type", options.ContentType}, {"unique_key", options.UniqueKey}}
 	for name, value := range options.Headers {
@@ -88,7 +92,7 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 	}
 	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Enqueue, &fanfarev1.EnqueueRequest{
 		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, options.Headers, ""),
-		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey,
+		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey, ReleaseKeyOnClaim: options.ReleaseKeyOnClaim,
 	})
 	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err
 }

@@ -39,6 +39,13 @@ func TestTask_UnaryCalls(t *testing.T) {
 	}, secondAttempt)
 	require.ErrorIs(t, c.Complete(ctx, firstAttempt.ID, firstAttempt.LeaseToken), clientlib.ErrTaskNotOpen)
 	require.NoError(t, c.Complete(ctx, secondAttempt.ID, secondAttempt.LeaseToken))
+
+	options.ReleaseKeyOnClaim = true
+	enqueued, err = c.Enqueue(ctx, "c", "g", nil, options)
+	require.NoError(t, err)
+	released, err := c.Claim(ctx, enqueued.ID, 0)
+	require.NoError(t, err)
+	require.Empty(t, released.UniqueKey)
 }
 
 // Enqueue delegates to the fake server's Publish method. Tests can therefore set the

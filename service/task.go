@@ -243,6 +243,8 @@ func parseEnqueue(req *fanfarev1.EnqueueRequest) (backlog.NewTask, error) {
 		Delay:       delay,
 		MaxAttempts: int(req.GetMaxAttempts()),
 		UniqueKey:   req.GetUniqueKey(),
+
+		ReleaseKeyOnClaim: req.GetReleaseKeyOnClaim(),
 	}, cmp.Or(groupErr, delayErr, textErr)
 }
 

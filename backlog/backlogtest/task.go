@@ -26,6 +26,7 @@ func RunTasks(t *testing.T, open func(t *testing.T) backlog.Store, hooks Hooks) 
 		{"backoff", testBackoff},
 		{"claim, requeue and cancel in each state", testTaskStates},
 		{"unique keys", testUniqueKeys},
+		{"unique key released on claim", testReleaseKeyOnClaim},
 		{"concurrent workers", testConcurrentWorkers},
 		{"listing tasks and groups", testTaskLists},
 		{"summary", testTaskSummary},
@@ -217,6 +218,29 @@ func testUniqueKeys(h *harness) {
 	assert.Equal(h, map[backlog.Enqueued]int{{ID: results[0].ID}: 1, {ID: results[0].ID, Duplicate: true}: 19}, counts)
 }
 
+func testReleaseKeyOnClaim(h *harness) {
+	task := backlog.NewTask{Group: emailsGroup, UniqueKey: "k", ReleaseKeyOnClaim: true}
+	expectDuplicateOf := func(id int64) {
+		result, err := h.tasks().Enqueue(h.context(), task)
+		require.NoError(h, err)
+		assert.Equal(h, backlog.Enqueued{ID: id, Duplicate: true}, result)
+	}
+	firstID := h.enqueue(task)
+	expectDuplicateOf(firstID)
+	first := h.expectClaims(emailsGroup, 10, false, firstID)[0]
+	assert.Empty(h, first.UniqueKey)
+	second := h.claimTask(h.enqueue(task))
+
+	// Neither a retry nor a requeue takes the key back from a newer task.
+	thirdID := h.enqueue(backlog.NewTask{Group: emailsGroup, UniqueKey: "k"})
+	h.updateClaim(first, backlog.ActionFail, 0)
+	h.updateClaim(second, backlog.ActionFailPermanently, 0)
+	require.NoError(h, errorOf(h.tasks().RequeueTask(h.context(), second.ID)))
+	expectDuplicateOf(thirdID)
+	// The duplicate did not change the existing task's setting.
+	assert.Equal(h, "k", h.claimTask(thirdID).UniqueKey)
+}
+
 func testConcurrentWorkers(h *harness) {
 	ids := inParallel(40, func(i int) int64 {
 		result, err := h.tasks().Enqueue(h.context(), backlog.NewTask{Group: emailsGroup, Payload: []byte{byte(i)}})
@@ -358,6 +382,8 @@ func testRejectedTaskCalls(h *harness) {
 		"state":        {stateErr},
 		"page_size":    {errorOf(s.ListGroups(ctx, "", backlog.GroupName{}, 0))},
 		"page_token":   {errorOf(s.ListGroups(ctx, "", backlog.GroupName{Channel: "\xff"}, 1))},
+
+		"release_key_on_claim": {enqueue(backlog.NewTask{ReleaseKeyOnClaim: true})},
 	} {
 		for _, err := range errs {
 			assert.Equal(h, field, requireErrorAs[*backlog.LimitError](h, field, err).Field)

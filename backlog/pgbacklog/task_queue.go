@@ -22,7 +22,7 @@ import (
 
 const (
 	enqueueTasksSQL = `select task_id, duplicate from fanfare._enqueue_tasks(
-	$1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::interval[], $7::int[], $8::text[])`
+	$1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::interval[], $7::int[], $8::text[], $9::boolean[])`
 	updateClaimsSQL = `select status, state, due from fanfare._update_claims(
 	$1::bigint[], $2::text[], $3::text[], $4::text[], $5::text[], $6::interval[], $7::text[])`
 	notifyGroupsSQL = `select pg_notify($1::text, g) from unnest($2::text[]) g`
@@ -120,17 +120,17 @@ func (s *Store) Enqueue(ctx context.Context, task backlog.NewTask) (result backl
 func (s *Store) commitEnqueues(ctx context.Context, conn *pgxpool.Conn, batch []*enqueueRequest) error {
 	n := len(batch)
 	channels, groups, contentTypes, headers, keys := make([]string, n), make([]string, n), make([]string, n), make([]string, n), make([]string, n)
-	payloads, delays, attempts := make([][]byte, n), make([]time.Duration, n), make([]int32, n)
+	payloads, delays, attempts, releaseKeys := make([][]byte, n), make([]time.Duration, n), make([]int32, n), make([]bool, n)
 	for i, r := range batch {
 		t := &r.input
-		channels[i], groups[i], contentTypes[i], keys[i] = t.Group.Channel, t.Group.Group, t.ContentType, t.UniqueKey
+		channels[i], groups[i], contentTypes[i], keys[i], releaseKeys[i] = t.Group.Channel, t.Group.Group, t.ContentType, t.UniqueKey, t.ReleaseKeyOnClaim
 		payloads[i], delays[i], attempts[i] = t.Payload, t.Delay, int32(cmp.Or(t.MaxAttempts, backlog.DefaultMaxAttempts))
 		if len(t.Headers) > 0 {
 			text, _ := json.Marshal(t.Headers) // Maps of strings always marshal.
 			headers[i] = string(text)
 		}
 	}
-	args := []any{channels, groups, payloads, contentTypes, headers, delays, attempts, keys}
+	args := []any{channels, groups, payloads, contentTypes, headers, delays, attempts, keys, releaseKeys}
 	err := s.runTaskTransaction(ctx, conn, enqueueTasksSQL, args, scanEach(func(i int, row pgx.Row) error {
 		r := batch[i]
 		err := row.Scan((*zeronull.Int8)(&r.output.ID), &r.output.Duplicate)

@@ -63,7 +63,8 @@ func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
 	s := openStore(t)
 	appConn := dialAsApp(t, s)
 	s.execute(t, fmt.Sprintf(`grant execute on function fanfare.enqueue, fanfare.enqueue_json, fanfare.enqueue_bytes, fanfare.complete_task to %[1]s;
-		grant insert on fanfare.tasks to %[1]s`, appConn.Config().User))
+		grant insert (channel, group_name, payload, content_type, headers, due, max_attempts, unique_key, release_key_on_claim)
+		on fanfare.tasks to %[1]s`, appConn.Config().User))
 	pgtest.Exec(t, appConn, `begin; select fanfare.enqueue('c', 'g', 'rolled back'); rollback`)
 	for _, tt := range []struct{ sql, payload, contentType string }{
 		{`select fanfare.enqueue('c', 'g', '\x41é')`, `\x41é`, ""},
@@ -86,6 +87,14 @@ func TestTaskSQL_EnqueueAndComplete(t *testing.T) {
 		require.ErrorContains(t, complete(claim.ID, claim.LeaseToken), "TASK_NOT_OPEN")
 	}
 
+	for _, sql := range []string{
+		`select fanfare.enqueue_json('c', 'g', '1', unique_key => 'k', release_key_on_claim => true)`,
+		`insert into fanfare.tasks (channel, group_name, unique_key, release_key_on_claim) values ('c', 'g', 'k', true) on conflict do nothing`,
+	} {
+		pgtest.Exec(t, appConn, sql+";"+sql)
+		assert.Empty(t, s.claimOne(t).UniqueKey)
+	}
+
 	const enqueueWithOptionsSQL = `select fanfare.enqueue('c', 'g', '', headers => '{"a":"b"}', delay => '1 day', max_attempts => 3, unique_key => 'k')`
 	id := pgtest.Query[int64](t, appConn, enqueueWithOptionsSQL)
 	require.Equal(t, id, pgtest.Query[int64](t, appConn, enqueueWithOptionsSQL))
@@ -104,6 +113,7 @@ func TestTaskSQL_RejectsInvalidTasks(t *testing.T) {
 		{"channel", `'', 'g', ''`}, {"group_name", `'c', null, ''`}, {"payload", `'c', 'g', repeat('x', 1048577)`},
 		{"headers", `'c', 'g', '', headers => '[]'`}, {"delay", `'c', 'g', '', delay => '-1s'`}, {"delay", `'c', 'g', '', delay => '366 days'`},
 		{"max_attempts", `'c', 'g', '', max_attempts => 1001`}, {"unique_key", `'c', 'g', '', unique_key => chr(10)`},
+		{"release_key_on_claim", `'c', 'g', '', unique_key => '', release_key_on_claim => true`},
 	} {
 		_, err := conn.Exec(t.Context(), "select fanfare.enqueue("+tt.args+")")
 		requireErrorContains(t, err, "22023", tt.field) // invalid_parameter_value
@@ -115,18 +125,106 @@ func TestTaskSQL_RejectsInvalidTasks(t *testing.T) {
 		"unique_key":   {`''`},
 		"content_type": {`chr(133)`},
 		"payload":      {`repeat('x', 4194305)::bytea`},
-		"headers":      {`'null'`, `'[]'`, `'{"a":1}'`, `'{"a":null}'`, `'{"a":["b"]}'`, `jsonb_build_object('a', repeat('x', 65536))`},
+		"headers":      {`'null'`, `'[]'`, `'{"a":1}'`, `'{"a":null}'`, `'{"a":["b"]}'`, `jsonb_build_object('a', repeat('x', 8192))`},
 		"due":          {`'infinity'`, `'-infinity'`, `'10000-01-02'`},
 		"created":      {`'infinity'`},
 		"state":        {`'other'`, `'dead'`},
 		"attempt":      {`-1`},
 		"max_attempts": {`0`, `1001`},
+
+		"release_key_on_claim": {`true`},
 	} {
 		for _, value := range values {
 			_, err := conn.Exec(t.Context(), "update fanfare.tasks set "+column+" = "+value)
 			assert.ErrorContains(t, err, "fanfare: "+column+" must", value)
 		}
 	}
+}
+
+// Even a role with INSERT on every column can store only what fanfare.enqueue would store.
+func TestTaskSQL_InsertCannotHarmOtherTasks(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	appConn := dialAsApp(t, s)
+	s.execute(t, fmt.Sprintf(`grant insert on fanfare.tasks to %[1]s; create schema evil authorization %[1]s`, appConn.Config().User))
+	pgtest.Exec(t, appConn, `create function evil.jsonb_typeof(jsonb) returns text language sql as $$ select 'object' $$;
+		set search_path = evil, pg_catalog`)
+	copyTasks := func(columns, rows string) error {
+		_, err := appConn.PgConn().CopyFrom(t.Context(), strings.NewReader(rows), "copy fanfare.tasks (channel, group_name, "+columns+") from stdin csv")
+		return err
+	}
+	assert.ErrorContains(t, copyTasks("id", "c,g,1000"), "fanfare: id must", "before the session has generated an ID")
+	require.NoError(t, copyTasks("payload", "c,g,a\nc,g,b"))
+	pgtest.Exec(t, appConn, `insert into fanfare.tasks (channel, group_name) select 'c', 'g' from generate_series(1, 2) n order by -n`)
+	for _, tt := range []struct{ columns, values, field string }{
+		{"headers", `'[]'`, "headers"},
+		{"headers", `jsonb_build_object('a', repeat('<', 8192))`, "headers"},
+		{"payload", `repeat('x', 1048577)::bytea`, "payload"},
+		{"id", `1001`, "id"}, {"id", `0`, "id"},
+		{"state", `'running'`, "state"}, {"state, finished", `'dead', '9000-01-01'`, "state"},
+		{"lease_token", `gen_random_uuid()`, "lease_token"}, {"attempt", `1`, "attempt"}, {"last_error", `'x'`, "last_error"},
+	} {
+		_, err := appConn.Exec(t.Context(), "insert into fanfare.tasks (channel, group_name, "+tt.columns+") overriding system value values ('c', 'g', "+tt.values+")")
+		assert.ErrorContains(t, err, "fanfare: "+tt.field+" ", tt.values)
+	}
+	claims, _, err := s.ClaimTasks(t.Context(), testGroup, 10, time.Hour)
+	require.NoError(t, err)
+	require.Len(t, claims, 4)
+
+	// A data-only restore sets every column.
+	s.execute(t, `insert into fanfare.tasks (id, channel, group_name, state, finished) overriding system value values (2000, 'c', 'g', 'dead', now())`)
+	assert.Empty(t, query[[]string](t, s.url, `select array(select proname from pg_proc where pronamespace = 'fanfare'::regnamespace
+		and (prorettype = 'trigger'::regtype or prosecdef or proname !~ '^_') and (proconfig::text ~ 'search_path') is not true)`),
+		"these entry points use the caller's search_path")
+}
+
+// A task that absorbs an enqueue must not start before the enqueuing transaction commits.
+func TestTaskSQL_DuplicateDefersClaim(t *testing.T) {
+	t.Parallel()
+	s, ctx := openStore(t), t.Context()
+	const enqueueSQL = `select fanfare.enqueue('c', 'g', '', delay => '1 hour', unique_key => 'k')`
+	id := query[int64](t, s.url, `select fanfare.enqueue('c', 'g', '', unique_key => 'k')`)
+	appConn := pgtest.Dial(t, s.url)
+	pgtest.Exec(t, appConn, "listen fanfare_fanfare_tasks")
+	pgtest.Exec(t, appConn, "begin")
+	require.Equal(t, id, pgtest.Query[int64](t, appConn, enqueueSQL))
+	require.Equal(t, id, query[int64](t, s.url, `select fanfare.enqueue('c', 'g', '', unique_key => 'k', notify => false)`), "duplicates must not wait for each other")
+	claims, _, err := s.ClaimTasks(ctx, testGroup, 1, time.Hour)
+	require.NoError(t, err)
+	require.Empty(t, claims)
+	_, err = pgtest.Dial(t, s.url).Exec(ctx, `select fanfare._change_task($1, 'claim', '1 hour')`, id)
+	requireCode(t, err, "55P03") // lock_not_available
+
+	// The commit wakes the workers that skipped the task.
+	pgtest.Exec(t, appConn, "notify fanfare_fanfare_tasks, 'marker'; commit")
+	notification, err := appConn.WaitForNotification(ctx)
+	require.NoError(t, err)
+	require.Equal(t, "g", notification.Payload)
+
+	// A duplicate of a running task does not delay the worker.
+	claim := s.claimOne(t)
+	pgtest.Exec(t, appConn, "begin")
+	require.Equal(t, id, pgtest.Query[int64](t, appConn, enqueueSQL))
+	require.NoError(t, <-s.startUpdate(ctx, claim, backlog.ActionExtend))
+	require.NoError(t, <-s.startUpdate(ctx, claim, backlog.ActionComplete))
+}
+
+// If a claim releases the key after an enqueue has found it in use, the enqueue stores a task.
+func TestTaskSQL_EnqueueDuringClaim(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	const enqueueSQL = `select fanfare.enqueue('c', 'g', '', unique_key => 'k', release_key_on_claim => true)`
+	s.execute(t, enqueueSQL)
+	replicaConn, appConn := pgtest.Dial(t, s.url), pgtest.Dial(t, s.url)
+	pgtest.Exec(t, replicaConn, "begin; select from fanfare.tasks for update") // a claim's first step
+	var id int64
+	enqueueDone := runConcurrently(1, func(int) error { return appConn.QueryRow(t.Context(), enqueueSQL).Scan(&id) })
+	testenv.Eventually(t, "the enqueue to wait for the claim", func() bool {
+		return query[bool](t, s.url, `select pg_blocking_pids($1) <> '{}'`, appConn.PgConn().PID())
+	})
+	pgtest.Exec(t, replicaConn, `select fanfare._claim_tasks('c', 'g', 1, 1, '1 hour'); commit`)
+	require.NoError(t, <-enqueueDone)
+	require.Equal(t, id, s.claimOne(t).ID)
 }
 
 func TestTasks_OpenTransactionDelaysOnlyItsTasks(t *testing.T) {

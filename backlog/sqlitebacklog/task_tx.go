@@ -26,9 +26,10 @@ const (
 	nextDueTaskSQL = selectTasksSQL + `where channel = ? and group_name = ? and finished is null and due <= ? order by due, tasks.id limit 1`
 	taskByKeySQL   = `select id from tasks where channel = ? and group_name = ? and unique_key = ? and finished is null and unique_key <> ''`
 
-	insertTaskSQL    = `insert into tasks (channel, group_name, unique_key, max_attempts, created, due) values (?, ?, ?, ?, ?, ?)`
+	insertTaskSQL    = `insert into tasks (channel, group_name, unique_key, release_key_on_claim, max_attempts, created, due) values (?, ?, ?, ?, ?, ?, ?)`
 	insertContentSQL = `insert into task_contents (id, content_type, headers, payload) values (?, ?, ?, ?)`
 	updateTaskSQL    = `update tasks set state = ?, attempt = ?, due = ?, finished = ?, lease_token = ?, last_error = ? where id = ?`
+	releaseKeySQL    = `update tasks set unique_key = '' where id = ? and release_key_on_claim`
 )
 
 // taskRow is a stored task. Its lease token is empty unless the task is running.
@@ -89,7 +90,7 @@ func (tx taskTx) enqueue(ctx context.Context, task *backlog.NewTask, headers str
 	if id, err := tx.findByKey(ctx, task.Group, task.UniqueKey); err != nil || id != 0 {
 		return backlog.Enqueued{ID: id, Duplicate: true}, err
 	}
-	result, err := tx.statements.execSQL(ctx, insertTaskSQL, task.Group.Channel, task.Group.Group, task.UniqueKey,
+	result, err := tx.statements.execSQL(ctx, insertTaskSQL, task.Group.Channel, task.Group.Group, task.UniqueKey, task.ReleaseKeyOnClaim,
 		int64(cmp.Or(task.MaxAttempts, backlog.DefaultMaxAttempts)), tx.now.UnixMicro(), tx.now.Add(task.Delay).UnixMicro())
 	if err != nil {
 		return backlog.Enqueued{}, err
@@ -145,6 +146,15 @@ func (tx taskTx) claim(ctx context.Context, row *taskRow, lease time.Duration) (
 	}
 	if row.State != backlog.TaskWaiting {
 		return row.notOpenError(), nil
+	}
+	if row.UniqueKey != "" {
+		result, err := tx.statements.execSQL(ctx, releaseKeySQL, row.ID)
+		if err != nil {
+			return nil, err
+		}
+		if released, _ := result.RowsAffected(); released > 0 { // never fails in SQLite
+			row.UniqueKey = ""
+		}
 	}
 	row.Attempt++
 	row.State, row.Due, row.LeaseToken = backlog.TaskRunning, tx.now.Add(lease), cryptorand.Text()

@@ -17,7 +17,7 @@ end $$;
 -- Stores validated tasks and returns one row for each, in order. task_id is null if another
 -- transaction is using the task's unique key, and the caller must retry.
 create or replace function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[], p_headers text[],
-  p_delay interval[], p_max_attempts int[], p_key text[]) returns table (task_id bigint, duplicate boolean)
+  p_delay interval[], p_max_attempts int[], p_key text[], p_release_key boolean[]) returns table (task_id bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
@@ -30,11 +30,12 @@ begin
     v_ids[i] := nextval('task_ids');
   end loop;
   begin
-    insert into tasks (id, channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key) overriding system value
+    insert into tasks (id, channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key, release_key_on_claim)
+    overriding system value
     select u.id, u.channel, u.group_name, coalesce(u.payload, ''), u.content_type, nullif(u.headers, '')::jsonb,
-           v_now, v_now + u.delay, u.max_attempts, nullif(u.key, '')
-      from unnest(v_ids, p_channel, p_group, p_payload, p_content_type, p_headers, p_delay, p_max_attempts, p_key)
-           u(id, channel, group_name, payload, content_type, headers, delay, max_attempts, key)
+           v_now, v_now + u.delay, u.max_attempts, nullif(u.key, ''), u.release_key
+      from unnest(v_ids, p_channel, p_group, p_payload, p_content_type, p_headers, p_delay, p_max_attempts, p_key, p_release_key)
+           u(id, channel, group_name, payload, content_type, headers, delay, max_attempts, key, release_key)
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing;
   exception when lock_not_available then
     if v_half = 0 then
@@ -43,9 +44,9 @@ begin
       -- Retry each half of the batch separately. This finds the blocked tasks with far
       -- fewer subtransactions than inserting the tasks one at a time.
       return query select * from _enqueue_tasks(p_channel[:v_half], p_group[:v_half], p_payload[:v_half], p_content_type[:v_half],
-        p_headers[:v_half], p_delay[:v_half], p_max_attempts[:v_half], p_key[:v_half]);
+        p_headers[:v_half], p_delay[:v_half], p_max_attempts[:v_half], p_key[:v_half], p_release_key[:v_half]);
       return query select * from _enqueue_tasks(p_channel[v_half + 1:], p_group[v_half + 1:], p_payload[v_half + 1:], p_content_type[v_half + 1:],
-        p_headers[v_half + 1:], p_delay[v_half + 1:], p_max_attempts[v_half + 1:], p_key[v_half + 1:]);
+        p_headers[v_half + 1:], p_delay[v_half + 1:], p_max_attempts[v_half + 1:], p_key[v_half + 1:], p_release_key[v_half + 1:]);
     end if;
     return;
   end;
@@ -63,8 +64,19 @@ begin
   return (select t.id from tasks t where t.channel = p_channel and t.group_name = p_group and t.unique_key = p_key and t.finished is null);
 end $$;
 
--- Leases tasks that the caller has locked, and returns them in the given order. A task
--- with no attempts left is marked dead instead.
+-- Like _task_by_key, but also prevents claims of the task until the caller's transaction ends.
+-- Otherwise a worker could run the task before the caller's changes are visible. FOR KEY SHARE
+-- conflicts with FOR UPDATE, which claims use, but not with the FOR NO KEY UPDATE of
+-- _update_claims. It therefore never delays a worker that is already running the task.
+create or replace function _lock_task_by_key(p_channel text, p_group text, p_key text, out id bigint, out due timestamptz)
+language plpgsql volatile set enable_seqscan = off set enable_bitmapscan = off as $$
+begin
+  select t.id, t.due into id, due from tasks t
+   where t.channel = p_channel and t.group_name = p_group and t.unique_key = p_key and t.finished is null for key share;
+end $$;
+
+-- Leases tasks that the caller has locked FOR UPDATE, and returns them in the given order. A
+-- task with no attempts left is marked dead instead.
 create or replace function _lease_tasks(p_ids bigint[], p_lease interval) returns setof tasks
 language plpgsql volatile set enable_sort = on as $$
 declare
@@ -78,7 +90,9 @@ begin
            due         = case when t.attempt < t.max_attempts then v_now + p_lease else t.due end,
            lease_token = case when t.attempt < t.max_attempts then gen_random_uuid() end,
            finished    = case when t.attempt >= t.max_attempts then v_now end,
-           last_error  = case when t.state = 'running' then 'lease expired' else t.last_error end
+           last_error  = case when t.state = 'running' then 'lease expired' else t.last_error end,
+           unique_key  = case when not t.release_key_on_claim then t.unique_key end,
+           release_key_on_claim = false
      where t.id = any (p_ids) returning t.*)
   select * from leased l order by array_position(p_ids, l.id);
 end $$;
@@ -101,7 +115,7 @@ begin
   for v_id, v_size in
     select t.id, octet_length(t.payload) + octet_length(t.last_error) + coalesce(_header_bytes(t.headers), 0) from tasks t
      where t.channel = p_channel and t.group_name = p_group and t.state in ('waiting', 'running') and t.due <= v_now
-     order by t.due, t.id limit p_limit for no key update skip locked
+     order by t.due, t.id limit p_limit for update skip locked
   loop
     v_ids := array_append(v_ids, v_id);
     v_bytes := v_bytes + v_size;
@@ -187,7 +201,7 @@ declare
   v_ignored text := _pin_settings(1);
   v_now     timestamptz := clock_timestamp();
 begin
-  select * into task from tasks t where t.id = p_id for no key update nowait;
+  select * into task from tasks t where t.id = p_id for update nowait;
   if not found then return; end if;
   changed := true;
   if p_action = 'claim' and (task.state = 'waiting' or task.state = 'running' and task.due <= v_now) then
@@ -212,19 +226,18 @@ end $$;
 -- replica could not claim or deliver. A trigger is cheaper than CHECK constraints, which
 -- would be parsed again for each statement and evaluated on each claim and completion.
 create or replace function _check_task() returns trigger
-language plpgsql volatile as $$
+language plpgsql volatile security definer set search_path from current as $$
 declare
   v_problem text := case
     when octet_length(new.channel) > 255 or new.channel ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'channel must be 1 to 255 bytes without control characters'
     when octet_length(new.group_name) > 255 or new.group_name ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'group_name must be 1 to 255 bytes without control characters'
     when octet_length(new.unique_key) > 255 or new.unique_key ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'unique_key must be 1 to 255 bytes without control characters'
+    when new.release_key_on_claim and new.unique_key is null then 'release_key_on_claim must not be set without a unique key'
     when octet_length(new.content_type) > 255 or new.content_type ~ E'[\\x01-\\x1f\\x7f-\\x9f]' then 'content_type must be 0 to 255 bytes without control characters'
     when octet_length(new.payload) > 4194304 then 'payload must be at most 4 MiB'
     when octet_length(new.last_error) > 4096 then 'last_error must be at most 4 KiB'
-    -- The API limits headers to 8 KiB, but JSON escaping can make them six times as
-    -- large, so the limit here is higher.
-    when jsonb_typeof(new.headers) <> 'object' or new.headers @? 'strict $.* ? (@.type() != "string")' or octet_length(new.headers::text) > 65536
-      then 'headers must be an object of strings, at most 64 KiB as text'
+    when jsonb_typeof(new.headers) <> 'object' or new.headers @? 'strict $.* ? (@.type() != "string")' or _header_bytes(new.headers) > 8192
+      then 'headers must be an object of strings, with at most 8 KiB of names and values'
     when new.created not between '1970-01-01Z' and '9999-01-01Z' then 'created must be in the years 1970 to 9998'
     when new.due not between '1970-01-01Z' and '9999-01-01Z' then 'due must be in the years 1970 to 9998'
     when new.finished not between '1970-01-01Z' and '9999-01-01Z' then 'finished must be in the years 1970 to 9998'
@@ -240,11 +253,45 @@ begin
   return new;
 end $$;
 
+-- Restricts a role that can insert but not update tasks to the rows that enqueue could store. A
+-- chosen ID would make a later enqueue fail, and an oversized payload could exceed a worker's
+-- message size limit. Roles that can update tasks are exempt, because _enqueue_tasks and
+-- data-only restores set IDs.
+create or replace function _check_new_task() returns trigger
+language plpgsql volatile security definer set search_path from current as $$
+declare
+  v_max_bytes int := (select bytes from _max_frame_bytes());
+  v_last_id   bigint;
+  v_problem   text;
+begin
+  begin
+    v_last_id := currval('task_ids');
+  exception when object_not_in_prerequisite_state then -- the session has generated no ID
+  end;
+  v_problem := case
+    when new.id is distinct from v_last_id then 'id must not be set'
+    when new.state <> 'waiting' then 'state must not be set'
+    when new.attempt <> 0 then 'attempt must not be set'
+    when new.lease_token is not null then 'lease_token must not be set'
+    when new.last_error <> '' then 'last_error must not be set'
+    when octet_length(new.payload) > v_max_bytes then format('payload must be at most %s bytes', v_max_bytes)
+  end;
+  if v_problem is not null then
+    raise exception using errcode = '23514', message = 'fanfare: ' || v_problem;
+  end if;
+  return new;
+end $$;
+
 -- The update trigger skips updates that change the lease token. Those updates come from
 -- operations such as claiming or completing a task, which always write valid rows.
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'tasks'::regclass and tgname = 'fanfare_check_insert') then
     create trigger fanfare_check_insert before insert on tasks for each row execute function _check_task();
+  end if;
+  if not exists (select from pg_trigger where tgrelid = 'tasks'::regclass and tgname = 'fanfare_check_new') then
+    -- Unlike the function, the WHEN condition runs as the inserting role.
+    create trigger fanfare_check_new before insert on tasks for each row
+      when (not has_table_privilege('tasks'::regclass, 'update')) execute function _check_new_task();
   end if;
   if not exists (select from pg_trigger where tgrelid = 'tasks'::regclass and tgname = 'fanfare_check_update') then
     create trigger fanfare_check_update after update on tasks for each row

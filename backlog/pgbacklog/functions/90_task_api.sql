@@ -1,16 +1,18 @@
 -- The task functions that applications call.
 
 -- Enqueues a task in the caller's transaction and returns the task's ID. If the group already
--- has an unfinished task with the same unique key, returns that task's ID instead. Raises
--- SQLSTATE 22023 for an invalid argument.
+-- has an unfinished task with the same unique key, returns that task's ID instead, and that task
+-- cannot be claimed until the transaction ends. Raises SQLSTATE 22023 for an invalid argument.
 create or replace function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '', headers jsonb default null,
-  delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
+  delay interval default '0', max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
+  notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 #variable_conflict use_column
 declare
   v_now     timestamptz := clock_timestamp();
   v_seconds numeric := coalesce(extract(epoch from delay), 0);
   v_id      bigint;
+  v_due     timestamptz;
 begin
   perform _check_frame(channel collate "C", '', payload, content_type, '', headers, null, null, null),
           _check_text('group_name', group_name, 1, 255), _check_text('unique_key', coalesce(unique_key, ''), 0, 255);
@@ -20,36 +22,42 @@ begin
   if max_attempts not between 1 and 1000 then
     raise exception using errcode = '22023', message = format('fanfare: max_attempts is %s, it must be 1 to 1000', max_attempts);
   end if;
+  if release_key_on_claim and coalesce(octet_length(unique_key), 0) = 0 then
+    raise exception using errcode = '22023', message = 'fanfare: release_key_on_claim requires a unique key';
+  end if;
   -- If the insert conflicts on the unique key, look up the existing task. That task may finish
-  -- before the lookup, in which case the loop retries the insert.
+  -- or release its key before the lookup, in which case the loop retries the insert.
   loop
-    insert into tasks (channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key)
+    insert into tasks (channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key, release_key_on_claim)
     values (channel, group_name, payload, content_type, nullif(headers, '{}'), v_now, v_now + make_interval(secs => v_seconds),
-            coalesce(max_attempts, 10), nullif(unique_key collate "C", ''))
+            coalesce(max_attempts, 10), nullif(unique_key collate "C", ''), coalesce(release_key_on_claim, false))
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing
-    returning id into v_id;
+    returning id, due into v_id, v_due;
     exit when found;
-    v_id := _task_by_key(channel collate "C", group_name, unique_key);
-    if v_id is not null then return v_id; end if;
+    select t.id, t.due into v_id, v_due from _lock_task_by_key(channel collate "C", group_name, unique_key) t;
+    exit when v_id is not null;
   end loop;
-  if notify is not false and v_seconds = 0 then
+  -- A duplicate needs a notification too, because claims skip the task while it is locked.
+  if notify is not false and v_due <= clock_timestamp() then
     perform _wake('_tasks', group_name);
   end if;
   return v_id;
 end $$;
 
 create or replace function enqueue(channel text, group_name text, payload text, content_type text default '', headers jsonb default null,
-  delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
+  delay interval default '0', max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
+  notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  return enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, notify);
+  return enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, release_key_on_claim, notify);
 end $$;
 
 create or replace function enqueue_json(channel text, group_name text, payload jsonb, content_type text default 'application/json', headers jsonb default null,
-  delay interval default '0', max_attempts int default 10, unique_key text default null, notify boolean default true) returns bigint
+  delay interval default '0', max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
+  notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, notify);
+  return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, release_key_on_claim, notify);
 end $$;
 
 -- Completes a task in the caller's transaction. Raises SQLSTATE FN006 if the lease token is

@@ -153,6 +153,7 @@ create table tasks (
   attempt      int not null default 0,
   max_attempts int not null default 10,
   lease_token  uuid, -- null unless the task is running
+  release_key_on_claim boolean not null default false, -- if true, a claim clears this and unique_key
   state        text collate "C" not null default 'waiting',
   channel      text collate "C" not null,
   group_name   text collate "C" not null,

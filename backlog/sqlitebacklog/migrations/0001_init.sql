@@ -103,6 +103,7 @@ create table tasks (
   channel      text    not null,
   group_name   text    not null,
   unique_key   text    not null, -- empty if the task has no unique key
+  release_key_on_claim integer not null default 0, -- if 1, a claim clears unique_key
   state        text    not null default 'waiting',
   attempt      integer not null default 0,
   max_attempts integer not null,

@@ -175,7 +175,12 @@ def batch_from_proto(response: pb.PublishBatchResponse) -> list[Published]:
 
 
 def enqueue_request(
-    payload: Payload, headers: Optional[Mapping[str, str]], delay: float, max_attempts: int, **text_fields: str
+    payload: Payload,
+    headers: Optional[Mapping[str, str]],
+    delay: float,
+    max_attempts: int,
+    release_key_on_claim: bool,
+    **text_fields: str,
 ) -> work.EnqueueRequest:
     for name, value in text_fields.items():
         _check_text(name, value)
@@ -187,6 +192,7 @@ def enqueue_request(
         headers=headers,
         delay=_duration("delay", delay),
         max_attempts=max_attempts,
+        release_key_on_claim=release_key_on_claim,
         **text_fields,
     )
 

@@ -198,6 +198,7 @@ class Client(ClientBase[_Connection]):
         delay: float = 0.0,
         max_attempts: int = 10,
         unique_key: str = "",
+        release_key_on_claim: bool = False,
         timeout: Optional[float] = None,
     ) -> Enqueued:
         """Stores a task for one worker of a group. See `fanfare.Client.enqueue`."""
@@ -206,6 +207,7 @@ class Client(ClientBase[_Connection]):
             headers,
             delay,
             max_attempts,
+            release_key_on_claim,
             channel=channel,
             group=group,
             content_type=content_type,

@@ -254,13 +254,15 @@ class Client(ClientBase[_Connection]):
         delay: float = 0.0,
         max_attempts: int = 10,
         unique_key: str = "",
+        release_key_on_claim: bool = False,
         timeout: Optional[float] = None,
     ) -> Enqueued:
         """Stores a task for one worker of a group.
 
         The task is due after ``delay`` seconds (up to 365 days), and becomes dead after
         ``max_attempts`` failures (1 to 1,000). Nothing is stored if the group has a waiting
-        or running task with the same ``unique_key``.
+        or running task with the same ``unique_key``. With ``release_key_on_claim``, the first
+        claim removes the key from the task, so that a later enqueue stores a new task.
 
         The call is retried only if it definitely had no effect. Otherwise it raises
         `OutcomeUnknown`, as do `claim`, `complete` and `fail`.
@@ -270,6 +272,7 @@ class Client(ClientBase[_Connection]):
             headers,
             delay,
             max_attempts,
+            release_key_on_claim,
             channel=channel,
             group=group,
             content_type=content_type,

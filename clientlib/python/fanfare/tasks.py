@@ -27,6 +27,7 @@ class Task:
     """A claimed task.
 
     Attributes:
+        unique_key: Empty if the task was enqueued with ``release_key_on_claim``.
         attempt: The number of this attempt, starting at 1.
         last_error: The error of the most recent failed attempt, or empty.
         created: When the task was enqueued, in UTC.

@@ -110,6 +110,8 @@ class ThreadedTest(unittest.TestCase):
         self.assertRaises(TaskNotOpen, self.client.complete, task_id, first.lease_token)
         self.client.complete(task_id, second.lease_token)
         self.assertEqual(self.states(), ["COMPLETED 2"])
+        task_id = self.enqueue(unique_key="k", release_key_on_claim=True).task_id
+        self.assertEqual(self.client.claim(task_id).unique_key, "")
 
     def test_invalid_arguments(self) -> None:
         self.assertRaisesRegex(TypeError, "payload", self.enqueue, 7)

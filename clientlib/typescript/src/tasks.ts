@@ -25,6 +25,7 @@ export interface Task extends TaskLease {
   readonly payload: Uint8Array;
   readonly contentType: string;
   readonly headers: Readonly<Record<string, string>>;
+  /** Empty if the task was enqueued with `releaseKeyOnClaim`. */
   readonly uniqueKey: string;
   readonly maxAttempts: number;
   /** The number of this attempt, starting at 1. */
@@ -47,6 +48,8 @@ export interface EnqueueOptions extends PublishOptions {
   maxAttempts?: number | undefined;
   /** Prevents duplicates: the task is not enqueued if the group has a waiting or running task with this key. */
   uniqueKey?: string | undefined;
+  /** Frees `uniqueKey`, which must be set, when the task is first claimed, so that a later enqueue stores a new task. Default false. */
+  releaseKeyOnClaim?: boolean | undefined;
 }
 
 /** The result of `Client.enqueue`. */
@@ -100,14 +103,14 @@ export function toDuration(field: string, milliseconds = 0): Duration {
 }
 
 export function enqueueRequest(channel: string, group: string, payload: Uint8Array | string, options: EnqueueOptions): EnqueueRequest {
-  const { contentType = '', headers, uniqueKey = '', maxAttempts = 0 } = options;
+  const { contentType = '', headers, uniqueKey = '', releaseKeyOnClaim = false, maxAttempts = 0 } = options;
   checkText('channel', channel);
   checkText('group', group);
   checkText('content_type', contentType);
   checkText('unique_key', uniqueKey);
   checkHeaders('headers', headers);
   return create(EnqueueRequestSchema, {
-    channel, group, contentType, uniqueKey, maxAttempts,
+    channel, group, contentType, uniqueKey, releaseKeyOnClaim, maxAttempts,
     payload: toBytes(payload, 'payload'),
     headers: { ...headers },
     delay: toDuration('delay', options.delay),

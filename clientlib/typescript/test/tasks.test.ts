@@ -66,6 +66,8 @@ test('claims, extends, fails and completes a task by ID', async (t) => {
   await assert.rejects(client.complete(first), { reason: 'TASK_NOT_OPEN' });
   await client.complete(second);
   assert.deepEqual(await states(), ['COMPLETED 2']);
+  const released = await enqueue({ uniqueKey: 'k', releaseKeyOnClaim: true });
+  assert.equal((await client.claim(released.taskId)).uniqueKey, '');
 });
 
 test('rejects invalid options', async (t) => {

@@ -146,6 +146,8 @@ var fieldFlags = map[string]string{
 	"unique_key":        "unique-key",
 	"lease":             "lease",
 	"state":             "state",
+
+	"release_key_on_claim": "release-key-on-claim",
 }
 
 // checkFrame checks frame against the protocol's fixed limits. It does not check the

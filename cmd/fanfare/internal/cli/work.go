@@ -99,6 +99,7 @@ func (p *program) workEnqueueCommand() *cobra.Command {
 	f.StringVar(&o.delay, "delay", "", "postpone the first attempt by `DURATION`, up to 365d")
 	f.IntVar(&o.task.MaxAttempts, "max-attempts", backlog.DefaultMaxAttempts, "number of attempts before the task fails permanently, up to 1000")
 	f.StringVar(&o.task.UniqueKey, "unique-key", "", "if a waiting or running task of the group has this `KEY`, store nothing and print that task's ID")
+	f.BoolVar(&o.task.ReleaseKeyOnClaim, "release-key-on-claim", false, "free the unique key when the task is claimed, so that a later enqueue stores a new task")
 	f.BoolVar(&o.json, "json", false, "print the result as a JSON object")
 	return cmd
 }
@@ -118,7 +119,7 @@ func (o *enqueueOptions) buildRequest(channel, group string) (_ *fanfarev1.Enque
 	}
 	return &fanfarev1.EnqueueRequest{
 		Channel: channel, Group: group, ContentType: t.ContentType, Headers: t.Headers,
-		Delay: durationpb.New(t.Delay), MaxAttempts: uint32(t.MaxAttempts), UniqueKey: t.UniqueKey,
+		Delay: durationpb.New(t.Delay), MaxAttempts: uint32(t.MaxAttempts), UniqueKey: t.UniqueKey, ReleaseKeyOnClaim: t.ReleaseKeyOnClaim,
 	}, usageErrorFromLimitError(t.Validate(math.MaxInt), fieldFlags)
 }
 

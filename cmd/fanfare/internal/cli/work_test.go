@@ -20,4 +20,5 @@ func TestWork_ManageTasks(t *testing.T) {
 	require.Subset(t, decodeLines(t, s.mustRun("work requeue 2 --json"))[0], object{"state": "waiting", "data_base64": "/w=="})
 	s.run("work requeue 2").expectError(exitFailed, "TASK_NOT_REQUEUEABLE")
 	s.run("work cancel 99").expectError(exitFailed, "TASK_NOT_FOUND")
+	s.run("work enqueue jobs emails --release-key-on-claim").expectError(exitUsage, "--release-key-on-claim requires a unique key")
 }

@@ -103,7 +103,8 @@ type Task struct {
 	ContentType string `protobuf:"bytes,5,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	// The headers set by the producer.
 	Headers map[string]string `protobuf:"bytes,6,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The unique key set by the producer, if any.
+	// The unique key set by the producer, if any. Empty once the task has been claimed, if it
+	// was enqueued with release_key_on_claim.
 	UniqueKey string `protobuf:"bytes,7,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
 	// The current state.
 	State TaskState `protobuf:"varint,8,opt,name=state,proto3,enum=fanfare.v1.TaskState" json:"state,omitempty"`
@@ -325,9 +326,13 @@ type EnqueueRequest struct {
 	MaxAttempts uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
 	// If the group has a waiting or running task with this key, nothing is stored. The key is
 	// 0 to 255 bytes of UTF-8 without control characters; empty means no key.
-	UniqueKey     string `protobuf:"bytes,8,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	UniqueKey string `protobuf:"bytes,8,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
+	// If true, the first claim removes unique_key from this task, so that a later enqueue with
+	// that key stores a new task. The two tasks can run at the same time. Requires unique_key.
+	// Ignored for a duplicate: the existing task keeps its own setting.
+	ReleaseKeyOnClaim bool `protobuf:"varint,9,opt,name=release_key_on_claim,json=releaseKeyOnClaim,proto3" json:"release_key_on_claim,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *EnqueueRequest) Reset() {
@@ -414,6 +419,13 @@ func (x *EnqueueRequest) GetUniqueKey() string {
 		return x.UniqueKey
 	}
 	return ""
+}
+
+func (x *EnqueueRequest) GetReleaseKeyOnClaim() bool {
+	if x != nil {
+		return x.ReleaseKeyOnClaim
+	}
+	return false
 }
 
 // EnqueueResponse is the response from Enqueue.
@@ -2060,7 +2072,7 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"\tTaskClaim\x12$\n" +
 	"\x04task\x18\x01 \x01(\v2\x10.fanfare.v1.TaskR\x04task\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\tR\n" +
-	"leaseToken\"\xef\x02\n" +
+	"leaseToken\"\xa0\x03\n" +
 	"\x0eEnqueueRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x18\n" +
@@ -2070,7 +2082,8 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"\x05delay\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12!\n" +
 	"\fmax_attempts\x18\a \x01(\rR\vmaxAttempts\x12\x1d\n" +
 	"\n" +
-	"unique_key\x18\b \x01(\tR\tuniqueKey\x1a:\n" +
+	"unique_key\x18\b \x01(\tR\tuniqueKey\x12/\n" +
+	"\x14release_key_on_claim\x18\t \x01(\bR\x11releaseKeyOnClaim\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"H\n" +
