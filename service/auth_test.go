@@ -42,10 +42,11 @@ import (
 // it.
 type authFixture struct {
 	*Server
-	verifier *auth.Verifier
-	store    *payloadStore
-	conn     *grpc.ClientConn
-	log      *testenv.Logs
+	taskStore *fakeTaskStore
+	verifier  *auth.Verifier
+	store     *payloadStore
+	conn      *grpc.ClientConn
+	log       *testenv.Logs
 }
 
 func newAuthFixture(t *testing.T) *authFixture {
@@ -55,7 +56,7 @@ func newAuthFixture(t *testing.T) *authFixture {
 		c.Verifier = fx.verifier
 		c.Logger = fx.log.Logger()
 	})
-	fx.Server, fx.store = base.server, base.store
+	fx.Server, fx.store, fx.taskStore = base.server, base.store, &base.taskStore
 	fx.store.streams = []backlog.StreamState{
 		{Stream: backlog.StreamName{Channel: "chat", Scope: "kitchen"}, Exists: true},
 		{Stream: chatLobby, Exists: true},

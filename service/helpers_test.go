@@ -82,14 +82,20 @@ func (s *fakeStore) submissions() []backlog.Publication {
 	return append([]backlog.Publication(nil), s.submitted...)
 }
 
-func (s *fakeStore) PublishBatch(_ context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
+func (s *fakeStore) PublishBatch(ctx context.Context, batch []backlog.Publication) ([]backlog.Outcome, error) {
 	if s.err != nil {
 		return nil, s.err
 	}
 	out := make([]backlog.Outcome, len(batch))
+	var pending sync.WaitGroup
+	pending.Add(len(batch))
 	for i, p := range batch {
-		out[i] = s.assignPosition(p)
+		s.Submit(ctx, p, func(o backlog.Outcome, _ error) {
+			out[i] = o
+			pending.Done()
+		})
 	}
+	pending.Wait()
 	return out, nil
 }
 

@@ -98,7 +98,11 @@ func (q *callQuota) waitToPublish(ctx context.Context, request proto.Message) (d
 	if q.account == nil {
 		return func() {}, nil
 	}
-	return q.account.BeginPublish(ctx, proto.Size(request))
+	count := 1
+	if batch, ok := request.(*fanfarev1.PublishBatchRequest); ok {
+		count = len(batch.GetFrames())
+	}
+	return q.account.BeginPublish(ctx, count, proto.Size(request))
 }
 
 // quotaError converts a [*limits.Error] to an RPC error. It returns nil for other errors.

@@ -2,6 +2,8 @@ package service
 
 import (
 	"context"
+	"path"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -17,6 +19,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
@@ -145,6 +148,54 @@ func TestQuota_PublishRate(t *testing.T) {
 			assert.Zero(t, time.Since(start), method)
 			calls.Wait()
 			requireBetween(t, time.Since(start), 7*time.Second, 8*time.Second)
+		})
+	}
+}
+
+// Alice floods a store that commits nothing. However many calls she opens, and even if she
+// abandons them, she fills only her share of the store's queue. Bob's write still gets in.
+func TestQuota_LimitsQueuedWrites(t *testing.T) {
+	t.Parallel()
+	const calls, share = 8, 8 * 8
+	for method, requests := range map[string][]proto.Message{
+		fanfarev1.FanfareService_PublishStream_FullMethodName: slices.Repeat([]proto.Message{publishRequest(1, "chat")}, share),
+		fanfarev1.FanfareService_PublishBatch_FullMethodName:  {&fanfarev1.PublishBatchRequest{Frames: slices.Repeat([]*fanfarev1.FrameInput{newLobbyFrame()}, share/2)}},
+		fanfarev1.WorkService_Work_FullMethodName:             append([]proto.Message{workStartRequest(0)}, slices.Repeat([]proto.Message{completeTaskRequest}, share)...),
+		fanfarev1.WorkService_Complete_FullMethodName:         {completeTaskRequest.GetComplete()},
+	} {
+		t.Run(path.Base(method), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				fx := newQuotaFixture(t, limits.Quota{Calls: calls})
+				const latency = time.Second
+				fx.taskStore.latency = latency
+				fx.store.onSubmit = func(_ context.Context, _ backlog.Publication, done func(backlog.Outcome, error)) {
+					time.AfterFunc(latency, func() { done(backlog.Outcome{}, nil) })
+				}
+				sendAndAbandon := func(subject string) (totalWrites int) {
+					ctx, cancel := context.WithCancel(tenantContext(t, subject))
+					stream, err := fx.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
+					require.NoError(t, err)
+					for _, request := range requests {
+						require.NoError(t, stream.SendMsg(request))
+					}
+					if !methods[method].Streaming {
+						require.NoError(t, stream.CloseSend())
+					}
+					synctest.Wait()
+					cancel()
+					synctest.Wait()
+					return len(fx.store.submissions()) + int(fx.taskStore.updateCount.Load())
+				}
+				for range share {
+					sendAndAbandon("alice")
+				}
+				require.Equal(t, share, sendAndAbandon("alice"))
+				withBob := sendAndAbandon("bob")
+				require.Greater(t, withBob, share)
+				time.Sleep(2 * latency)
+				require.Greater(t, sendAndAbandon("alice"), withBob, "finished writes must not count")
+				time.Sleep(2 * latency)
+			})
 		})
 	}
 }

@@ -96,9 +96,14 @@ func (s *Server) updateClaim(ctx context.Context, update backlog.ClaimUpdate) (b
 		return backlog.ClaimResult{}, err
 	}
 	update.Group = group
+	releaseQuota, err := quotaFromContext(ctx).account.BeginUpdate(ctx)
+	if err != nil {
+		return backlog.ClaimResult{}, err
+	}
 	var result backlog.ClaimResult
 	done := make(chan error, 1)
 	s.tasks.UpdateClaim(ctx, update, func(r backlog.ClaimResult, err error) {
+		releaseQuota()
 		result = r
 		done <- err
 	})

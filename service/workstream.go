@@ -13,6 +13,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/work"
 )
 
@@ -25,7 +26,8 @@ func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
 	c := &workCall{
 		server:   s,
 		stream:   stream,
-		requests: make(chan *fanfarev1.WorkRequest),
+		account:  quotaFromContext(stream.Context()).account,
+		requests: make(chan workRequest),
 		results:  make(chan *fanfarev1.WorkResult, maxPendingRequests),
 	}
 	return s.runSendLoop(stream, c.run, &rpcError{
@@ -39,13 +41,14 @@ func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
 // workCall is the state of one Work call. One goroutine reads requests in the receive
 // method. A second goroutine handles them and sends all responses in the run method.
 type workCall struct {
-	server *Server
-	stream fanfarev1.WorkService_WorkServer
-	sender *responseSender
+	server  *Server
+	stream  fanfarev1.WorkService_WorkServer
+	sender  *responseSender
+	account *limits.Account
 
 	// requests is closed after receiveErr is set. receiveErr is io.EOF if the client has
 	// finished sending.
-	requests   chan *fanfarev1.WorkRequest
+	requests   chan workRequest
 	receiveErr error
 	// pending counts unanswered requests. It never exceeds the capacity of results, so the
 	// store's callback never blocks.
@@ -58,6 +61,13 @@ type workCall struct {
 	sub          *work.Subscription
 	claimsReady  <-chan struct{}
 	heartbeatDue <-chan time.Time
+}
+
+// workRequest is a request that counts toward its identity's limit on queued task updates
+// until releaseQuota is called.
+type workRequest struct {
+	*fanfarev1.WorkRequest
+	releaseQuota func()
 }
 
 // run sends the call's responses and returns its final status. When closeCtx is canceled,
@@ -92,9 +102,15 @@ func (c *workCall) receive(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		// Wait here rather than in submit, so that the call keeps sending responses.
+		releaseQuota, err := c.account.BeginUpdate(ctx)
+		if err != nil {
+			return context.Cause(ctx)
+		}
 		select {
-		case c.requests <- request:
+		case c.requests <- workRequest{request, releaseQuota}:
 		case <-ctx.Done():
+			releaseQuota()
 			return context.Cause(ctx)
 		}
 	}
@@ -132,25 +148,29 @@ func (c *workCall) serve(ctx context.Context) (err error) {
 }
 
 // handle processes one request. An error ends the call.
-func (c *workCall) handle(ctx context.Context, request *fanfarev1.WorkRequest) error {
+func (c *workCall) handle(ctx context.Context, request workRequest) error {
 	hasStart, isFirst := request.GetStart() != nil, c.sub == nil
 	if hasStart != isFirst {
+		request.releaseQuota()
 		return &backlog.LimitError{Field: "start", Message: "must be set in the first request and in no other"}
 	}
 	switch action := request.GetAction().(type) {
 	case *fanfarev1.WorkRequest_Start:
+		request.releaseQuota()
 		if err := c.start(ctx, action.Start); err != nil {
 			return prefixField("start", err)
 		}
 	case *fanfarev1.WorkRequest_Complete:
 		update, err := parseUpdate(action.Complete, backlog.ActionComplete)
-		c.submit(ctx, request.GetRequestId(), update, err)
+		c.submit(ctx, request, update, err)
 	case *fanfarev1.WorkRequest_Fail:
 		update, err := parseFail(action.Fail)
-		c.submit(ctx, request.GetRequestId(), update, err)
+		c.submit(ctx, request, update, err)
 	case *fanfarev1.WorkRequest_Extend:
 		update, err := parseExtend(action.Extend, c.lease)
-		c.submit(ctx, request.GetRequestId(), update, err)
+		c.submit(ctx, request, update, err)
+	default:
+		request.releaseQuota()
 	}
 	return c.sub.AddCredits(request.GetCredits())
 }
@@ -162,7 +182,7 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 	if err := cmp.Or(groupErr, leaseErr, intervalErr, c.server.authorizeGroup(ctx, auth.Work, group)); err != nil {
 		return err
 	}
-	sub, err := c.server.tasks.Subscribe(group, lease, interval)
+	sub, err := c.server.tasks.Subscribe(group, lease, interval, c.account)
 	if err != nil {
 		return err
 	}
@@ -176,10 +196,11 @@ func (c *workCall) start(ctx context.Context, start *fanfarev1.WorkStart) error 
 
 // submit passes a task update (complete, fail or extend) to the store, or rejects the
 // update if parseErr is not nil. In both cases, the response is queued on c.results.
-func (c *workCall) submit(ctx context.Context, requestID uint64, update backlog.ClaimUpdate, parseErr error) {
+func (c *workCall) submit(ctx context.Context, request workRequest, update backlog.ClaimUpdate, parseErr error) {
 	c.pending++
-	result := &fanfarev1.WorkResult{RequestId: requestID, TaskId: update.ID}
+	result := &fanfarev1.WorkResult{RequestId: request.GetRequestId(), TaskId: update.ID}
 	done := func(_ backlog.ClaimResult, err error) {
+		request.releaseQuota()
 		if err != nil {
 			rpcErr := toTaskError(err)
 			c.server.callLog.logInBandError(ctx, "Work request rejected", rpcErr)

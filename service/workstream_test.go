@@ -14,6 +14,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // fakeTaskStore is a task store that never runs out of tasks. All tasks belong to channel
@@ -212,5 +213,17 @@ func TestWork_LimitsPendingRequests(t *testing.T) {
 		responses, err := readAllWorkResponses(stream)
 		require.ErrorIs(t, err, io.EOF)
 		require.Len(t, responses, 1+maxPendingRequests+10)
+	})
+}
+
+func TestWork_RequestsWithoutUpdateReturnTheirQuota(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		fx := newFixture(t, func(c *Config) { c.Verifier, c.Quotas = testVerifier(t), limits.NewQuotas(limits.Quota{Calls: 1}) })
+		for range 10 { // more than the identity's limit of 8 queued updates
+			_, err := readAllWorkResponses(fx.openWorkCall(workStartRequest(0), &fanfarev1.WorkRequest{}, workStartRequest(0)))
+			require.Equal(t, "INVALID_FIELD", reasonOf(err))
+			synctest.Wait()
+		}
 	})
 }

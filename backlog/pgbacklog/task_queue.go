@@ -168,10 +168,9 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 	go func() {
 		defer finish()
 		if previous != nil {
-			select {
-			case <-previous:
-			case <-ctx.Done(): // updates.do below fails because ctx is done.
-			}
+			// Wait even if ctx ends, so that the next update cannot start early, and so that
+			// the caller keeps counting this update while it is queued.
+			<-previous
 		}
 		var result backlog.ClaimResult
 		err := s.retryWhileLocked(ctx, start, func() (err error) {
@@ -198,9 +197,6 @@ func (q *taskQueues) serializeUpdate(key claimKey, limit int) (previous <-chan s
 	q.lastUpdateDone[key] = finished
 	q.pendingUpdates++
 	return previous, func() {
-		if previous != nil {
-			<-previous // A canceled update must not let its successor start early.
-		}
 		q.mu.Lock()
 		defer q.mu.Unlock()
 		if q.lastUpdateDone[key] == finished {

@@ -288,6 +288,25 @@ func TestUpdateClaim_LimitsQueuedUpdatesOfSameClaim(t *testing.T) {
 	require.NoError(t, <-completeDone)
 }
 
+// The server counts an update against its caller's quota until done is called. An update that
+// stayed queued after that would count against the shared limit only.
+func TestUpdateClaim_CanceledUpdateIsNotDoneWhileQueued(t *testing.T) {
+	t.Parallel()
+	s := openStore(t)
+	s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+	claim, appConn := s.claimOne(t), pgtest.Dial(t, s.url)
+	pgtest.Exec(t, appConn, `begin; select from fanfare.tasks for update`)
+	canceled, cancel := context.WithCancel(t.Context())
+	cancel()
+	firstDone, canceledDone := s.startUpdate(t.Context(), claim, backlog.ActionExtend), s.startUpdate(canceled, claim, backlog.ActionExtend)
+	claim.Group.Group = "other"
+	require.ErrorIs(t, <-s.startUpdate(t.Context(), claim, backlog.ActionExtend), backlog.ErrTaskNotFound) // a marker
+	require.Empty(t, canceledDone)
+	pgtest.Exec(t, appConn, "rollback")
+	require.NoError(t, <-firstDone)
+	require.ErrorIs(t, <-canceledDone, context.Canceled)
+}
+
 func TestUpdateClaim_BatchAppliesOnlyCurrentToken(t *testing.T) {
 	t.Parallel()
 	s := openStore(t)

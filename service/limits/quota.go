@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -26,6 +27,10 @@ const (
 	// (see Account.BeginRead), but at least minReads.
 	readLimitDivisor = 128
 	minReads         = 2
+	// An identity may have Quota.Calls times queuedWritesPerCall frames and tasks in the
+	// store's commit queues, and as many task updates. By default, that is a fifth of a queue.
+	// The call quota alone is not enough, because one call can carry thousands of writes.
+	queuedWritesPerCall = 8
 	// Every request counts as at least minPublishBytes toward the publish rate,
 	// because small frames cost the store more than their size suggests.
 	minPublishBytes = 256
@@ -48,6 +53,10 @@ type Quota struct {
 	// the burst size and the maximum number of bytes that may be waiting for a database
 	// commit.
 	PublishRate int `json:"publish_rate,omitempty"`
+}
+
+func (q Quota) maxQueuedWrites() int {
+	return min(q.Calls, math.MaxInt/queuedWritesPerCall) * queuedWritesPerCall
 }
 
 // Max returns the larger value of each field.
@@ -170,7 +179,7 @@ func (q *Quotas) sweepLocked() {
 type Account struct {
 	caller                             Caller
 	subscriptions, calls, waitingBytes atomic.Int64
-	reads, uncommittedBytes            *semaphore.Weighted
+	reads, updates, uncommittedBytes   *semaphore.Weighted
 	rate                               *rate.Limiter
 	throttledCount                     *atomic.Uint64 // shared by all accounts
 }
@@ -182,6 +191,7 @@ func (q *Quotas) newAccount(caller Caller) *Account {
 		caller:           caller,
 		reads:            semaphore.NewWeighted(int64(max(minReads, quota.Calls/readLimitDivisor))),
 		uncommittedBytes: semaphore.NewWeighted(int64(quota.PublishRate)),
+		updates:          semaphore.NewWeighted(int64(quota.maxQueuedWrites())),
 		rate:             rate.NewLimiter(rate.Limit(quota.PublishRate), quota.PublishRate),
 	}
 }
@@ -194,8 +204,8 @@ func (a *Account) usage(limit Limit) (used *atomic.Int64, size int) {
 }
 
 // Retain reserves one more unit of limit, even if that exceeds the quota. Use it to
-// keep counting a call that has ended but still holds memory. Each Retain must be
-// matched by a Release.
+// keep counting a call that has ended but still holds memory or has work in progress. Each
+// Retain must be matched by a Release.
 func (a *Account) Retain(limit Limit) {
 	if a != nil {
 		used, _ := a.usage(limit)
@@ -220,9 +230,10 @@ func (a *Account) BeginRead(ctx context.Context) (done func(), err error) {
 	return acquire(ctx, a.reads, 1)
 }
 
-// BeginPublish waits until the identity may store size more bytes. Call done when the store
-// has finished. BeginPublish returns an [*Error] if too many bytes are already waiting.
-func (a *Account) BeginPublish(ctx context.Context, size int) (done func(), err error) {
+// BeginPublish waits until the identity may store count more frames or tasks, which total
+// size bytes. Call done when the store has finished. BeginPublish returns an [*Error] if too
+// many bytes are already waiting.
+func (a *Account) BeginPublish(ctx context.Context, count, size int) (done func(), err error) {
 	if a == nil {
 		return func() {}, nil
 	}
@@ -236,7 +247,20 @@ func (a *Account) BeginPublish(ctx context.Context, size int) (done func(), err 
 	if err := a.waitForRate(ctx, size); err != nil {
 		return nil, err
 	}
-	return acquire(ctx, a.uncommittedBytes, int64(min(size, bytesPerSecond)))
+	// Give each write a minimum weight, so that the semaphore limits their number too.
+	maxWrites := a.caller.Quota.maxQueuedWrites()
+	weight := max(size, min(count, maxWrites)*(bytesPerSecond/maxWrites))
+	return acquire(ctx, a.uncommittedBytes, int64(min(weight, bytesPerSecond)))
+}
+
+// BeginUpdate waits until the identity may queue another update of a claimed task. Call done
+// when the store has finished, even if the call has ended by then. Updates do not wait for
+// publishes, so that a throttled publisher can still extend its leases.
+func (a *Account) BeginUpdate(ctx context.Context) (done func(), err error) {
+	if a == nil {
+		return func() {}, nil
+	}
+	return acquire(ctx, a.updates, 1)
 }
 
 // waitForRate counts size bytes against the publish rate and waits until the rate allows

@@ -19,7 +19,7 @@ func acquireAccount(t *testing.T, q *Quotas, id string) *Account {
 
 func beginPublish(t *testing.T, a *Account, size int) (done func()) {
 	t.Helper()
-	done, err := a.BeginPublish(t.Context(), size)
+	done, err := a.BeginPublish(t.Context(), 1, size)
 	require.NoError(t, err)
 	return done
 }
@@ -82,15 +82,15 @@ func TestAccount_Publish(t *testing.T) {
 		require.Equal(t, 3*time.Second, time.Since(start))
 		require.EqualValues(t, 1, q.Throttled())
 
-		_, err := a.BeginPublish(withTimeout(t, time.Hour), 1)
+		_, err := a.BeginPublish(withTimeout(t, time.Hour), 1, 1)
 		require.ErrorIs(t, err, context.DeadlineExceeded, "BeginPublish must block while too many bytes are uncommitted")
 		commit()
 
 		// Fill the queue of throttled requests with one large request. Further requests must be
 		// rejected.
-		go func() { _, _ = a.BeginPublish(withTimeout(t, time.Second), minQueueCapacityBytes) }()
+		go func() { _, _ = a.BeginPublish(withTimeout(t, time.Second), 1, minQueueCapacityBytes) }()
 		synctest.Wait()
-		_, err = a.BeginPublish(t.Context(), 1)
+		_, err = a.BeginPublish(t.Context(), 1, 1)
 		require.Equal(t, &Error{QuotaPublishRate, DefaultPublishRate, "a"}, err)
 
 		// The large request times out, but still counts against the rate limit. Its size is 64

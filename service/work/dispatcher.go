@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/limits"
 	"github.com/fanfare-io/fanfare/service/logsample"
 )
 
@@ -125,7 +126,10 @@ func (d *Dispatcher) Stats() Stats {
 // Subscribe opens a subscription, which starts with no credits. The caller must validate the
 // arguments and eventually close the subscription. A zero pollInterval selects
 // Config.PollInterval; a group polls at the shortest interval of its subscriptions.
-func (d *Dispatcher) Subscribe(name backlog.GroupName, lease, pollInterval time.Duration) (*Subscription, error) {
+//
+// Claim queries and releases can outlive the subscription that caused them. They then count
+// as calls of account, which may be nil.
+func (d *Dispatcher) Subscribe(name backlog.GroupName, lease, pollInterval time.Duration, account *limits.Account) (*Subscription, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.closed {
@@ -144,7 +148,7 @@ func (d *Dispatcher) Subscribe(name backlog.GroupName, lease, pollInterval time.
 		d.wg.Go(g.run)
 	}
 	d.subscriptions.Add(1)
-	return g.add(lease, cmp.Or(pollInterval, d.cfg.PollInterval)), nil
+	return g.add(lease, cmp.Or(pollInterval, d.cfg.PollInterval), account), nil
 }
 
 func (d *Dispatcher) unsubscribe(s *Subscription) {
@@ -246,14 +250,20 @@ func (d *Dispatcher) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate
 // release gives up the claims on tasks that were never sent to a worker. It works
 // in the background. Call it only while the group's goroutine is running; otherwise Close
 // may return without waiting for the release.
-func (d *Dispatcher) release(claims []backlog.Claim) {
+func (d *Dispatcher) release(claims []backlog.Claim, account *limits.Account) {
 	if len(claims) == 0 {
 		return
 	}
+	account.Retain(limits.QuotaCalls)
 	// Use a new goroutine, because callers hold locks that the UpdateClaim callback may need.
 	d.wg.Go(func() {
-		d.wg.Add(len(claims))
+		defer account.Release(limits.QuotaCalls)
 		for _, c := range claims {
+			releaseQuota, err := account.BeginUpdate(d.ctx)
+			if err != nil {
+				return // Close has timed out. The remaining leases will expire.
+			}
+			d.wg.Add(1)
 			update := backlog.ClaimUpdate{ID: c.ID, Group: c.Group, LeaseToken: c.LeaseToken, Action: backlog.ActionRelease}
 			finish := sync.OnceFunc(d.wg.Done)
 			// Stop waiting when d.ctx is canceled. The store might not run the callback until
@@ -263,6 +273,7 @@ func (d *Dispatcher) release(claims []backlog.Claim) {
 				if err != nil {
 					d.logs.Log(d.ctx, d.cfg.Logger, slog.LevelWarn, "failed to release an unsent task", "task", update.ID, "error", err)
 				}
+				releaseQuota()
 				stop()
 				finish()
 			})

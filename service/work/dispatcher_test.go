@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 var emailGroup = backlog.GroupName{Channel: "jobs", Group: "emails"}
@@ -72,6 +73,8 @@ type fixture struct {
 	*Dispatcher
 	t     *testing.T
 	store *fakeStore
+	// account is passed to new subscriptions.
+	account *limits.Account
 }
 
 func withDispatcher(t *testing.T, test func(t *testing.T, fx *fixture)) {
@@ -79,14 +82,14 @@ func withDispatcher(t *testing.T, test func(t *testing.T, fx *fixture)) {
 		store := &fakeStore{}
 		d := New(store, Config{Logger: slog.New(slog.DiscardHandler)})
 		t.Cleanup(d.Close)
-		test(t, &fixture{d, t, store})
+		test(t, &fixture{Dispatcher: d, t: t, store: store})
 	})
 }
 
 // subscribeTo opens a subscription and grants it credits. Each credit lets the subscription
 // receive one task.
 func (fx *fixture) subscribeTo(name backlog.GroupName, credits uint32, lease, interval time.Duration) *Subscription {
-	s, err := fx.Subscribe(name, lease, interval)
+	s, err := fx.Subscribe(name, lease, interval, fx.account)
 	require.NoError(fx.t, err)
 	fx.t.Cleanup(s.Close)
 	require.NoError(fx.t, s.AddCredits(credits))
@@ -314,8 +317,38 @@ func TestClose_WithClaimInProgress(t *testing.T) {
 			fx.Close()
 			require.Equal(t, wantReleased, fx.store.due.Load())
 			require.Empty(t, fx.groups)
-			_, err := fx.Subscribe(emailGroup, time.Minute, 0)
+			_, err := fx.Subscribe(emailGroup, time.Minute, 0, nil)
 			require.ErrorIs(t, err, backlog.ErrUnavailable)
 		})
 	}
+}
+
+func TestSubscription_CountsAsCallUntilItsWorkIsDone(t *testing.T) {
+	withDispatcher(t, func(t *testing.T, fx *fixture) {
+		quotas, caller := limits.NewQuotas(limits.Quota{Calls: 1}), limits.Caller{ID: "alice"}
+		beginCall := func() (err error) {
+			synctest.Wait()
+			fx.account, err = quotas.Acquire(caller, limits.QuotaCalls)
+			return err
+		}
+		require.NoError(t, beginCall())
+		// Use up the identity's share of the store's update queue, so that releases must wait.
+		var updates []func()
+		for range 8 {
+			done, err := fx.account.BeginUpdate(t.Context())
+			require.NoError(t, err)
+			updates = append(updates, done)
+		}
+		fx.store.latency = time.Second
+		fx.store.due.Store(20)
+		fx.subscribe(20).Close()
+		fx.account.Release(limits.QuotaCalls)
+		require.Error(t, beginCall(), "the claim query is still running")
+		time.Sleep(fx.store.latency)
+		require.Error(t, beginCall(), "the claimed tasks have not been released")
+		require.Zero(t, fx.store.due.Load())
+		updates[0]()
+		require.NoError(t, beginCall())
+		require.EqualValues(t, 20, fx.store.due.Load())
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 const (
@@ -36,6 +37,8 @@ type group struct {
 	// pollIntervals counts the subscriptions by poll interval.
 	pollIntervals map[time.Duration]int
 	timers        map[time.Time]*time.Timer
+	// lastAccount belongs to the subscription that closed last. It is set before done is closed.
+	lastAccount *limits.Account
 }
 
 func newGroup(d *Dispatcher, name backlog.GroupName, listenWaitDone <-chan struct{}) *group {
@@ -51,12 +54,12 @@ func newGroup(d *Dispatcher, name backlog.GroupName, listenWaitDone <-chan struc
 	}
 }
 
-func (g *group) add(lease, pollInterval time.Duration) *Subscription {
+func (g *group) add(lease, pollInterval time.Duration, account *limits.Account) *Subscription {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.pollIntervals[pollInterval]++
 	signal(g.wake)
-	return &Subscription{group: g, lease: lease, pollInterval: pollInterval, ready: make(chan struct{}, 1)}
+	return &Subscription{group: g, account: account, lease: lease, pollInterval: pollInterval, ready: make(chan struct{}, 1)}
 }
 
 // remove releases a subscription's unsent claims, and stops the group if it is now empty.
@@ -75,18 +78,22 @@ func (g *group) remove(s *Subscription) (empty bool) {
 	for _, timer := range g.timers {
 		timer.Stop()
 	}
+	// A claim query may still be waiting for the store. Count it as a call until run returns,
+	// or a client that keeps reconnecting could queue any number of queries.
+	g.lastAccount = s.account
+	g.lastAccount.Retain(limits.QuotaCalls)
 	close(g.done)
 	return true
 }
 
 func (g *group) run() {
 	for running := g.wait(g.listenWaitDone, nil); running; {
-		limit, lease := g.nextClaimParams()
+		limit, lease, account := g.nextClaimParams()
 		if limit == 0 {
 			running = g.wait(g.waiterAdded, nil)
 			continue
 		}
-		more, err := g.claim(limit, lease)
+		more, err := g.claim(limit, lease, account)
 		switch {
 		case err != nil:
 			g.reportError(err)
@@ -95,6 +102,7 @@ func (g *group) run() {
 			running = g.wait(g.wake, time.After(g.pollInterval()))
 		}
 	}
+	g.lastAccount.Release(limits.QuotaCalls)
 }
 
 // wait blocks until either channel is ready. It returns false if the group has stopped.
@@ -109,20 +117,24 @@ func (g *group) wait(event <-chan struct{}, timeout <-chan time.Time) bool {
 }
 
 // nextClaimParams returns the parameters of the next claim query. A query has a single lease
-// duration, so lease is taken from the subscription that has waited longest. limit is the
-// number of tasks that the waiting subscriptions with that duration can accept.
-func (g *group) nextClaimParams() (limit int, lease time.Duration) {
+// duration, so lease is taken from the subscription that has waited longest, and so is
+// account. limit is the number of tasks that the waiting subscriptions with that duration can
+// accept.
+func (g *group) nextClaimParams() (limit int, lease time.Duration, account *limits.Account) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for e := g.waiting.Front(); e != nil && limit < backlog.MaxClaimTasks; e = e.Next() {
-		if s := e.Value.(*Subscription); limit == 0 || s.lease == lease {
-			limit, lease = limit+s.credits, s.lease
+		switch s := e.Value.(*Subscription); {
+		case limit == 0:
+			limit, lease, account = s.credits, s.lease, s.account
+		case s.lease == lease:
+			limit += s.credits
 		}
 	}
-	return min(limit, backlog.MaxClaimTasks), lease
+	return min(limit, backlog.MaxClaimTasks), lease, account
 }
 
-func (g *group) claim(limit int, lease time.Duration) (more bool, err error) {
+func (g *group) claim(limit int, lease time.Duration, account *limits.Account) (more bool, err error) {
 	// Discard any pending wake-up, because this query will see every task that is already due.
 	// A wake-up that arrives during the query stays pending and triggers another query.
 	select {
@@ -133,7 +145,7 @@ func (g *group) claim(limit int, lease time.Duration) (more bool, err error) {
 	claims, more, err := d.ClaimTasks(d.ctx, g.name, limit, lease)
 	d.claimQueries.Add(1)
 	d.claimed.Add(uint64(len(claims)))
-	d.release(g.distribute(claims, lease))
+	d.release(g.distribute(claims, lease), account)
 	return more, err
 }
 

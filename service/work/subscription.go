@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/limits"
 )
 
 // sendTimeout is how long claimed tasks stay queued for a slow worker before they are
@@ -18,6 +19,7 @@ const sendTimeout = time.Second
 // has returned (nil, nil). A Subscription is not safe for concurrent use.
 type Subscription struct {
 	group               *group
+	account             *limits.Account
 	lease, pollInterval time.Duration
 	ready               chan struct{}
 	closed              bool
@@ -75,7 +77,7 @@ func (s *Subscription) Next() (claim *backlog.Claim, err error) {
 // Release makes a task available again if Next returned its claim but the caller could
 // not send it. It must not be called after Close.
 func (s *Subscription) Release(claim *backlog.Claim) {
-	s.group.dispatcher.release([]backlog.Claim{*claim})
+	s.group.dispatcher.release([]backlog.Claim{*claim}, s.account)
 }
 
 // Close ends the subscription and releases the claims that Next has not returned. It does
@@ -103,7 +105,7 @@ func (s *Subscription) pushLocked(claim backlog.Claim) {
 }
 
 func (s *Subscription) releaseQueueLocked() {
-	s.group.dispatcher.release(s.queue)
+	s.group.dispatcher.release(s.queue, s.account)
 	s.queue = nil
 }
 
