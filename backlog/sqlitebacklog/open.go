@@ -55,6 +55,7 @@ func open(ctx context.Context, cfg Config, clock *clock) (_ *Store, err error) {
 	}
 	s := &Store{cfg: cfg, logger: cfg.Logger, clock: clock, origin: newOrigin(), checkpoints: checkpointSchedule{threshold: checkpointPages}}
 	s.reads.limits = newReadLimits(&cfg)
+	s.taskTxSlot = make(semaphore, 1)
 	s.committer = newCommitter(s)
 	s.bus = newBus(s.origin, cfg.MaxBusQueueBytes)
 	defer func() {

@@ -33,7 +33,10 @@ type Store struct {
 	// connection. For an in-memory database, reader is the same pool, because a second
 	// connection would see a separate database.
 	writer, reader *sql.DB
-	bus            *Bus
+	// taskTxSlot lets one claim or other task transaction at a time wait for writer.
+	// database/sql picks a random waiter, so many claims would otherwise starve the committer.
+	taskTxSlot semaphore
+	bus        *Bus
 	// origin is a random number chosen by Open. It is mixed into the epoch (the first part
 	// of a frame's position), so that new frames can be told from frames written before a
 	// restart or restore.

@@ -63,6 +63,10 @@ func (s *Store) UpdateClaim(ctx context.Context, update backlog.ClaimUpdate, don
 // Unlike submitAndWait, it returns the result even if ctx ends during the transaction.
 // Otherwise, a task could be leased to a caller that never learns of the lease.
 func (s *Store) withTaskTx(ctx context.Context, fn taskFunc) error {
+	if err := s.taskTxSlot.acquire(ctx); err != nil {
+		return err
+	}
+	defer s.taskTxSlot.release()
 	var rejection error
 	err := s.withWriteTx(ctx, func(ctx context.Context, conn *sql.Conn) error {
 		return s.withStatements(ctx, conn, func(prepared *statements) (err error) {

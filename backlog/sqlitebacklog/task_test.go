@@ -2,9 +2,11 @@ package sqlitebacklog
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
 )
@@ -63,4 +65,29 @@ func TestTasks_UpdateClaimSucceedsWhilePublishQueueIsFull(t *testing.T) {
 	require.NoError(t, conn.Close())
 	require.ErrorIs(t, enqueueErr, backlog.ErrPublishQueueFull)
 	require.NoError(t, <-done)
+}
+
+// database/sql gives a free connection to a random waiter, so a commit that competed with
+// every claim would wait longer the more groups a client polls.
+func TestTasks_ClaimsDoNotCrowdOutCommits(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := openRunning(t, Config{Path: MemoryPath})
+		synctest.Wait()
+		conn, err := s.writer.Conn(t.Context())
+		require.NoError(t, err)
+		waitsBefore := s.writer.Stats().WaitCount
+		var claims errgroup.Group
+		for range 20 {
+			claims.Go(func() error {
+				_, _, err := s.ClaimTasks(t.Context(), testTask.Group, 1, time.Hour)
+				return err
+			})
+		}
+		synctest.Wait()
+		waiters := s.writer.Stats().WaitCount - waitsBefore
+		require.NoError(t, conn.Close())
+		require.NoError(t, claims.Wait())
+		require.EqualValues(t, 1, waiters)
+	})
 }
