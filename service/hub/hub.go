@@ -68,7 +68,7 @@ type Config struct {
 	// can share it. A negative value disables the delay. Default: 250ms.
 	MaxLoadDelay time.Duration
 	// Linger is how long a stream stays resident (held in memory) after its last
-	// subscription closes. Default: 10s.
+	// subscription closes. Only the 10,000 most recently used such streams stay. Default: 10s.
 	Linger time.Duration
 	// ResyncInterval is how often each resident stream is compared with the store. It
 	// bounds the delay caused by a lost announcement. Default: 30s.
@@ -334,6 +334,10 @@ func (h *Hub) release(s *stream, n int) {
 	}
 }
 
+// maxIdleStreams limits the length of Hub.idle. Idle streams count against no quota, so a
+// client could otherwise fill the memory by subscribing to one stream after another.
+const maxIdleStreams = 10_000
+
 // idleStream records when a stream lost its last reference. The record is ignored if the
 // stream is acquired again later.
 type idleStream struct {
@@ -380,15 +384,15 @@ func (h *Hub) runSweeper(ctx context.Context) error {
 	}
 }
 
-// removeExpired removes the streams that have been idle for Config.Linger. It returns
-// them and the delay until the next expiry.
+// removeExpired removes the streams that have been idle for Config.Linger, and the oldest
+// ones beyond maxIdleStreams. It returns them and the delay until the next expiry.
 func (h *Hub) removeExpired(now time.Time) (expired []*stream, nextDelay time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	// The list is in expiry order, because Config.Linger is the same for all streams.
 	for len(h.idle) > 0 {
 		first := h.idle[0]
-		if remaining := first.since.Add(h.cfg.Linger).Sub(now); remaining > 0 {
+		if remaining := first.since.Add(h.cfg.Linger).Sub(now); remaining > 0 && len(h.idle) <= maxIdleStreams {
 			return expired, remaining
 		}
 		h.idle = h.idle[1:]

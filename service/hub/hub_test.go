@@ -135,6 +135,19 @@ func TestHub_KeepsUnusedStreamForLingerPeriod(t *testing.T) {
 	})
 }
 
+// Unused streams count against no quota, so a client that subscribes to one stream after
+// another must not be able to accumulate them.
+func TestHub_LimitsUnusedStreams(t *testing.T) {
+	withHub(t, Config{}, func(t *testing.T, fx *fixture) {
+		for i := range maxIdleStreams + 100 {
+			fx.hub.Subscribe(streamName(i), Live()).Close()
+		}
+		synctest.Wait()
+		require.Equal(t, maxIdleStreams, fx.hub.Stats().Streams)
+		require.Nil(t, fx.hub.lookupStream(streamName(0)), "the oldest streams must be removed first")
+	})
+}
+
 // A tail is a stream's in-memory window of recent frames. Config.TailBytes limits each tail.
 func TestHub_LimitsBytesPerTail(t *testing.T) {
 	withHub(t, Config{TailBytes: 100 << 10}, func(t *testing.T, fx *fixture) {
