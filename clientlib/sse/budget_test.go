@@ -110,7 +110,7 @@ func TestBudget_StalledHeartbeat(t *testing.T) {
 				f, server := newFakeFixture(t, sse.Config{Heartbeat: time.Second, MaxReplayBytes: 1, RelayBytes: 1, WriteTimeout: time.Hour})
 				server.publishPadded(c.largeFrames, 20<<10) // each frame is large enough to be written as its own batch
 				server.publish(c.smallFrames)
-				f.openCaughtUp(streamPath + "?from=live").disconnect() // leaves only the newest frame in the ring
+				f.openCaughtUp(streamPath + "?from=live") // leaves only the newest frame in the ring
 
 				conn := f.rawGet(streamPath+"?heartbeat=event", "HTTP/1.1")
 				readThrough(t, conn, "xxx")      // the start of the first frame's padding

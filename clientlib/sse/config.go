@@ -15,7 +15,6 @@ const (
 	defaultWriteTimeout     = 30 * time.Second
 	defaultSubscribeTimeout = 10 * time.Second
 	defaultRetry            = 2 * time.Second
-	defaultLinger           = 10 * time.Second
 	defaultMaxConnections   = 20_000
 	defaultMaxStreams       = 50
 	defaultMaxRelays        = 50_000
@@ -59,9 +58,6 @@ type Config struct {
 	// Retry is the minimum reconnect delay sent to clients. Each client gets a random delay
 	// between Retry and 3*Retry. Default: 2 s.
 	Retry time.Duration
-	// Linger is how long an upstream subscription stays open after its last client
-	// disconnects. Default: 10 s.
-	Linger time.Duration
 	// MaxConnections limits concurrent event streams. Further clients are told to
 	// reconnect later. Default: 20,000.
 	MaxConnections int
@@ -138,7 +134,6 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.WriteTimeout, defaultWriteTimeout)
 	setDefault(&c.SubscribeTimeout, defaultSubscribeTimeout)
 	setDefault(&c.Retry, defaultRetry)
-	setDefault(&c.Linger, defaultLinger)
 	setDefault(&c.MaxConnections, defaultMaxConnections)
 	setDefault(&c.MaxStreams, defaultMaxStreams)
 	setDefault(&c.MaxRelays, defaultMaxRelays)

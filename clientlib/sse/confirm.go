@@ -30,11 +30,12 @@ func (r *relay) confirmUpToDate(c *cursor) bool {
 		return true
 	}
 	if r.unconfirmed == nil {
-		if _, ok := r.handler.startTask(r.runConfirmations); !ok {
+		cancel, ok := r.handler.startTask(r.runConfirmations)
+		if !ok {
 			c.fail(errHandlerClosed)
 			return false
 		}
-		r.unconfirmed = map[*cursor]struct{}{}
+		r.unconfirmed, r.cancelConfirmations = map[*cursor]struct{}{}, cancel
 	}
 	r.unconfirmed[c] = struct{}{}
 	return false
@@ -44,6 +45,15 @@ func (r *relay) abandonConfirmation(c *cursor) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	delete(r.unconfirmed, c)
+}
+
+// stopConfirmations aborts a running confirmation. The relay must have no cursors left.
+func (r *relay) stopConfirmations() {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	if r.cancelConfirmations != nil {
+		r.cancelConfirmations()
+	}
 }
 
 // runConfirmations performs one confirmation after another until no cursor is waiting.

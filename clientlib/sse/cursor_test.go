@@ -206,6 +206,7 @@ func TestCursor_EphemeralGapAfterClientReconnects(t *testing.T) {
 	f.publishEphemeral("1", "x")
 	b.expect("x")
 	require.Equal(t, head.String(), b.lastEventID(), "ephemeral frames must not change the id")
+	f.openCaughtUp(streamPath) // keeps the relay running
 	b.disconnect()
 
 	// The second handler's relay has never seen an ephemeral frame.

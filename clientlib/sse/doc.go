@@ -120,12 +120,12 @@
 // # Implementation
 //
 // For each stream, the handler keeps a relay: one upstream subscription that all of the
-// stream's clients share. The relay encodes each event once and caches recent events
-// in a ring buffer. Each client has a cursor into the ring rather than its own
-// queue. A client whose position is not in the ring first reads the backlog in chunks
-// called replay pages. Each page is fetched by a short-lived subscription and shared by
-// clients at the same position. [Config] limits the memory used by rings and pages, and
-// how long a stalled client may hold that memory.
+// stream's clients share, and that ends when the last of them disconnects. The relay encodes
+// each event once and caches recent events in a ring buffer. Each client has a cursor into
+// the ring rather than its own queue. A client whose position is not in the ring first reads
+// the backlog in chunks called replay pages. Each page is fetched by a short-lived
+// subscription and shared by clients at the same position. [Config] limits the memory used
+// by rings and pages, and how long a stalled client may hold that memory.
 //
 // A relay can lag behind the stream. Before a request uses an existing relay, the handler
 // asks a server for the stream's newest position and waits until the relay has caught up

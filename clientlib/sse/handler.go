@@ -36,8 +36,6 @@ type Handler struct {
 	mu sync.Mutex // guards the fields below
 	// relays holds each stream's shared upstream subscription and event cache.
 	relays map[clientlib.Stream]*relay
-	// lingering holds the relays that are still subscribed but have no clients.
-	lingering map[*relay]struct{}
 	// retired holds the relays that have ended but whose event caches are still in use.
 	retired map[*relay]struct{}
 	conns   map[*conn]struct{}
@@ -80,7 +78,7 @@ type counters struct {
 func New(client *clientlib.Client, config Config) *Handler {
 	h := &Handler{
 		client: client, config: config.withDefaults(),
-		relays: map[clientlib.Stream]*relay{}, lingering: map[*relay]struct{}{}, retired: map[*relay]struct{}{},
+		relays: map[clientlib.Stream]*relay{}, retired: map[*relay]struct{}{},
 		conns: map[*conn]struct{}{}, cancels: map[uint64]context.CancelFunc{},
 	}
 	h.budget.limit = h.config.MaxReplayBytes
@@ -116,9 +114,6 @@ func (h *Handler) Close() {
 	h.mu.Lock()
 	for _, cancel := range h.cancels {
 		cancel()
-	}
-	for _, r := range h.relays {
-		r.stopLinger()
 	}
 	h.mu.Unlock()
 	h.tasks.Wait()

@@ -237,7 +237,6 @@ func TestHandler_Model(t *testing.T) {
 func runModel(t *testing.T, random *rand.Rand, operations int) sse.Stats {
 	f, u := newFakeFixture(t, sse.Config{
 		RelayBytes: 256 * (2 + random.IntN(20)),
-		Linger:     time.Duration(random.IntN(20))*time.Millisecond + 1,
 		Retry:      time.Millisecond,
 		MaxReplays: 2,
 	})

@@ -28,10 +28,9 @@ type relay struct {
 	handler *Handler
 	stream  clientlib.Stream
 
-	// refs, lingerTimer and cancel are guarded by Handler.mu.
-	refs        int
-	lingerTimer *time.Timer
-	cancel      context.CancelFunc
+	// refs and cancel are guarded by Handler.mu.
+	refs   int
+	cancel context.CancelFunc
 
 	// queued is true while the relay is in the handler's waitQueue, waiting for memory. This
 	// field is guarded by the waitQueue's mutex.
@@ -81,6 +80,8 @@ type relay struct {
 	// unconfirmed holds the cursors that are waiting for their requests to be confirmed. It is
 	// nil unless runConfirmations is running.
 	unconfirmed map[*cursor]struct{}
+	// cancelConfirmations stops runConfirmations. It is nil until that first starts.
+	cancelConfirmations context.CancelFunc
 
 	// watchersMu guards watchers. It is separate from mu so that woken cursors can read
 	// the ring while the rest are being woken.
@@ -89,8 +90,8 @@ type relay struct {
 }
 
 // run feeds the ring until the subscription ends or ctx is done. If the stream is sealed
-// (complete), run keeps the relay alive until ctx is done, so that later clients can
-// still use its cache.
+// (complete), run keeps the relay alive until ctx is done, so that clients that arrive
+// in the meantime can still use its cache.
 func (r *relay) run(ctx context.Context) {
 	s := r.handler.client.Subscribe(ctx, r.stream, clientlib.Last(relayPreloadFrames), clientlib.WithReadAhead(relayReadAhead))
 	defer func() { _ = s.Close() }()
@@ -127,9 +128,7 @@ func (r *relay) expireIfUnsealed(state *clientlib.Subscribed) bool {
 	h := r.handler
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.relays[r.stream] == r {
-		h.expireLocked(r)
-	}
+	h.stopLocked(r)
 	return true
 }
 
@@ -327,10 +326,9 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	defer h.mu.Unlock()
 	if r := h.relays[s]; r != nil {
 		r.refs++
-		r.stopLinger()
 		return r, nil
 	}
-	if len(h.relays) >= h.config.MaxRelays && !h.evictLingeringLocked() {
+	if len(h.relays) >= h.config.MaxRelays {
 		return nil, errTooManyRelays
 	}
 	r := &relay{handler: h, stream: s, refs: 1, confirmedThrough: h.requests.Load()}
@@ -342,55 +340,28 @@ func (h *Handler) acquire(s clientlib.Stream) (*relay, error) {
 	return r, nil
 }
 
-// evictLingeringLocked stops one unused relay, if there is any.
-func (h *Handler) evictLingeringLocked() bool {
-	for r := range h.lingering {
-		h.expireLocked(r)
-		return true
-	}
-	return false
-}
-
-// stopLinger cancels the relay's idle expiry. The caller must hold Handler.mu.
-func (r *relay) stopLinger() {
-	delete(r.handler.lingering, r)
-	if r.lingerTimer != nil {
-		r.lingerTimer.Stop()
-		r.lingerTimer = nil
-	}
-}
-
-// release drops a reference. An unused relay keeps running for Config.Linger, so that a
-// browser can reuse it after a page reload.
+// release drops a reference, and stops the relay if that was the last one. An unused relay
+// would hold a subscription that counts against no client's quota.
 func (h *Handler) release(r *relay) {
 	h.mu.Lock()
 	r.refs--
-	unused, ended := r.refs == 0, h.relays[r.stream] != r
+	unused := r.refs == 0
 	if unused {
 		delete(h.retired, r)
-	}
-	if unused && !ended {
-		h.lingering[r] = struct{}{}
-		r.lingerTimer = time.AfterFunc(h.config.Linger, func() { h.expire(r) })
+		h.stopLocked(r)
 	}
 	h.mu.Unlock()
-	if unused && ended {
+	if unused {
+		r.stopConfirmations()
 		r.clear()
 	}
 }
 
-// expire stops a relay if it is still unused.
-func (h *Handler) expire(r *relay) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if r.refs == 0 && h.relays[r.stream] == r {
-		h.expireLocked(r)
+// stopLocked unregisters r and cancels its subscription. It is idempotent.
+func (h *Handler) stopLocked(r *relay) {
+	if h.relays[r.stream] == r {
+		delete(h.relays, r.stream)
 	}
-}
-
-func (h *Handler) expireLocked(r *relay) {
-	delete(h.relays, r.stream)
-	r.stopLinger()
 	r.cancel()
 }
 
@@ -398,10 +369,7 @@ func (h *Handler) expireLocked(r *relay) {
 func (h *Handler) retire(r *relay) (unused bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.relays[r.stream] == r {
-		delete(h.relays, r.stream)
-	}
-	r.stopLinger()
+	h.stopLocked(r)
 	if r.refs > 0 {
 		h.retired[r] = struct{}{}
 	}

@@ -15,7 +15,7 @@ func (u *upstream) subscriptions() int {
 	synctest.Wait()
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return len(u.calls)
+	return len(u.calls) + u.held
 }
 
 // All clients of a stream share one relay: an upstream subscription with a cache of
@@ -43,23 +43,25 @@ func TestRelay_SharesOneSubscription(t *testing.T) {
 	})
 }
 
-func TestRelay_StaysOpenForLingerPeriod(t *testing.T) {
+// Only connections count against a caller's quota, so no subscription may outlive them.
+func TestRelay_StopsWithLastClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, u := newFakeFixture(t, sse.Config{Linger: 3 * time.Second})
+		f, u := newFakeFixture(t, sse.Config{})
 		u.publish(1)
-		for range 3 {
-			f.openCaughtUp(streamPath).disconnect()
-			time.Sleep(2 * time.Second)
-			require.Equal(t, 1, u.subscriptions())
-		}
-		time.Sleep(time.Second)
+		first := f.openCaughtUp(streamPath)
+		u.holdSubscribes(true)
+		second := f.rawGet(streamPath, "HTTP/1.1")
+		require.Equal(t, 2, u.subscriptions(), "the relay and the second client's confirmation")
+		first.disconnect()
+		require.Equal(t, 2, u.subscriptions())
+		require.NoError(t, second.Close())
 		require.Zero(t, u.subscriptions())
 		require.Zero(t, f.Stats().Streams)
 		require.Zero(t, f.Stats().RelayBytes)
 	})
 }
 
-func TestRelay_MaxRelaysEvictsOnlyUnused(t *testing.T) {
+func TestRelay_MaxRelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxRelays: 2})
 		u.publish(1)
@@ -68,10 +70,9 @@ func TestRelay_MaxRelaysEvictsOnlyUnused(t *testing.T) {
 		require.EqualValues(t, 1, f.Stats().ToldToReconnect)
 		oneStreamClient := f.openCaughtUp(streamPath)
 		twoStreamClient.disconnect()
-		require.Equal(t, 2, u.subscriptions())
+		require.Equal(t, 1, u.subscriptions())
 
-		f.open("/v1/streams/orders/3").expect("1-1") // evicts the relay of orders/2, which has no clients
-		require.Equal(t, 2, u.subscriptions())
+		f.open("/v1/streams/orders/3").expect("1-1")
 		u.publish(1)
 		oneStreamClient.expect("1-2")
 	})
@@ -145,7 +146,7 @@ func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 					for _, step := range tt.beforePause {
 						step(u)
 					}
-					f.openCaughtUp(streamPath).disconnect()
+					earlierClient := f.openCaughtUp(streamPath) // keeps the relay running
 					u.setDeliveryPaused(true)
 					for _, step := range tt.duringPause {
 						step(u)
@@ -161,7 +162,9 @@ func TestRelay_LagDoesNotAffectNewRequests(t *testing.T) {
 						return events
 					}
 					got := transcript()
-					time.Sleep(time.Hour) // the relay expires
+					earlierClient.disconnect()
+					time.Sleep(time.Hour)
+					require.Zero(t, f.Stats().Streams)
 					require.Equal(t, transcript(), got)
 				})
 			})
@@ -178,7 +181,7 @@ func TestRelay_ResumesInStreamReopenedByEphemeralFrame(t *testing.T) {
 		u.publishEphemeral()
 		u.publish(1)
 		u.closeStream()
-		f.openCaughtUp(streamPath).disconnect()
+		f.openCaughtUp(streamPath) // keeps the relay running
 		u.setDeliveryPaused(true)
 		u.publishEphemeral()
 		f.open(streamPath + "?after=2-0").await("fanfare.caught_up")

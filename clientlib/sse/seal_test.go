@@ -5,7 +5,6 @@ import (
 	"net/http"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -47,6 +46,7 @@ func TestSeal_EndsResponseForEveryStartPosition(t *testing.T) {
 		first := f.publish("1", "a")
 		f.publish("1", "b", "c")
 		last := f.seal("1")
+		f.holdSealedRelay()
 		liveBrowser.expectSealed(last, "a", "b", "c")
 		for query, want := range map[string][]string{
 			"":                              {"a", "b", "c"},
@@ -69,6 +69,7 @@ func TestSeal_EmptyStream(t *testing.T) {
 	for range 2 { // the first iteration seals a nonexistent stream, and the second seals a closed stream
 		waitingBrowser := f.openCaughtUp(streamPath)
 		last := f.seal("1")
+		f.holdSealedRelay()
 		waitingBrowser.expectSealed(last)
 		for _, query := range []string{"", "?from=live", "?last=1", "?after=0-0", "?after=1-1", "?after=" + last.String()} {
 			f.open(streamPath + query).expectSealed(last)
@@ -99,15 +100,23 @@ func TestSeal_MultipleStreams(t *testing.T) {
 	require.Equal(t, http.StatusNoContent, f.status(target, "Last-Event-ID", b.lastEventID()))
 }
 
+// holdSealedRelay keeps the relay of the sealed stream orders/1 running until the test ends.
+// The second stream keeps the connection open.
+func (f *fixture) holdSealedRelay() {
+	f.t.Helper()
+	f.open("/v1/streams?stream=orders/1&stream=orders/2&from=live").await(`"sealed":true`)
+}
+
 func TestSeal_CacheIsSharedUntilStreamIsClosed(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, sse.Config{Linger: time.Hour})
+	f := newFixture(t, sse.Config{})
 	for _, payload := range []string{"old", "new"} {
 		f.publish("1", payload)
 		last := f.seal("1")
+		f.holdSealedRelay()
 		for range 2 {
 			f.open(streamPath).expectSealed(last, payload)
-			require.Equal(t, 1, f.Stats().Streams)
+			require.Equal(t, 2, f.Stats().Streams)
 		}
 		clienttest.CloseStream(t, f.replica, "1")
 	}
@@ -120,7 +129,8 @@ func TestSeal_StreamIsReplacedDuringReplay(t *testing.T) {
 	tinyCacheServer := serveOn(t, newPipeListener(), f.client, sse.Config{RelayBytes: 1})
 	largePayload := strings.Repeat("x", 64<<10)
 	f.publish("1", largePayload, largePayload, largePayload, largePayload)
-	tinyCacheServer.open(streamPath + "?from=live").expectSealed(f.seal("1"))
+	f.seal("1")
+	tinyCacheServer.holdSealedRelay()
 	stalledBrowser := tinyCacheServer.open(streamPath)
 	clienttest.CloseStream(t, f.replica, "1")
 	f.publish("1", "new")

@@ -18,7 +18,7 @@ import (
 // connection when sent data stays unacknowledged.
 func TestConnContext_ClosesUnreachableConnection(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t, sse.Config{Heartbeat: 100 * time.Millisecond, Linger: time.Millisecond}, func(s *http.Server) {
+	f := newFixture(t, sse.Config{Heartbeat: 100 * time.Millisecond}, func(s *http.Server) {
 		s.ConnContext = sse.ConnContext(500 * time.Millisecond)
 	})
 	conn := f.rawGet(streamPath, "HTTP/1.1")

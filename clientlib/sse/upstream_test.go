@@ -36,6 +36,8 @@ type upstream struct {
 	calls                      map[*upstreamCall]bool
 	// shouldHold, if not nil, selects the Subscribe requests to delay.
 	shouldHold func(*fanfarev1.SubscribeRequest) bool
+	// held counts the requests that are being delayed.
+	held int
 	// holdChanged is closed and replaced whenever shouldHold changes.
 	holdChanged chan struct{}
 	// lastEpoch is the most recently allocated epoch.
@@ -101,13 +103,18 @@ func (u *upstream) Subscribe(r *fanfarev1.SubscribeRequest, s fanfarev1.FanfareS
 	u.mu.Lock()
 	for u.shouldHold != nil && u.shouldHold(r) {
 		holdChanged := u.holdChanged
+		u.held++
 		u.mu.Unlock()
 		select {
 		case <-holdChanged:
 		case <-s.Context().Done():
-			return s.Context().Err()
 		}
 		u.mu.Lock()
+		u.held--
+		if err := s.Context().Err(); err != nil {
+			u.mu.Unlock()
+			return err
+		}
 	}
 	if u.listenerDown {
 		u.mu.Unlock()
