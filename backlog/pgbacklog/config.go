@@ -1,7 +1,6 @@
 package pgbacklog
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -205,19 +204,6 @@ func (c Config) poolConfig(purpose string, conns int) (*pgxpool.Config, error) {
 	}
 	pinEncoding(p.ConnConfig)
 	return p, nil
-}
-
-// reloadCredentials parses the URL again for a new connection. pgx reads the password file,
-// the connection service file and the certificates only while parsing, and these files may
-// have been rotated.
-func (c Config) reloadCredentials(_ context.Context, config *pgx.ConnConfig) error {
-	current, err := pgx.ParseConfig(c.URL)
-	if err != nil {
-		return unavailable(urlError(c.URL, err))
-	}
-	config.User, config.Password, config.TLSConfig = current.User, current.Password, current.TLSConfig
-	config.Host, config.Port, config.Database, config.Fallbacks = current.Host, current.Port, current.Database, current.Fallbacks
-	return nil
 }
 
 // pinEncoding overrides any client_encoding from the role or URL. pgx always sends

@@ -91,13 +91,22 @@ func (s *Store) openPools(ctx context.Context) error {
 			s.Close()
 			return err
 		}
-		config.BeforeConnect = func(ctx context.Context, conn *pgx.ConnConfig) error {
+		// Parse the URL again for each connection. pgx reads the password file, the connection
+		// service file and the certificates only while parsing, and these files may have been
+		// rotated. Replace the whole config, because pgx keeps part of the TLS settings in
+		// unexported fields.
+		config.BeforeConnect = func(_ context.Context, conn *pgx.ConnConfig) error {
+			current, err := s.cfg.poolConfig(p.purpose, p.conns)
+			if err != nil {
+				return unavailable(err)
+			}
+			*conn = *current.ConnConfig
+			conn.DialFunc = dialWithLifetime(lifetime, conn.DialFunc)
 			if s.behindPooler.Load() {
 				conn.DefaultQueryExecMode = poolerExecMode
 			}
-			return s.cfg.reloadCredentials(ctx, conn)
+			return nil
 		}
-		config.ConnConfig.DialFunc = dialWithLifetime(lifetime, config.ConnConfig.DialFunc)
 		if *p.pool, err = pgxpool.NewWithConfig(ctx, config); err != nil {
 			s.Close()
 			return fmt.Errorf("open connection pool: %w", err)

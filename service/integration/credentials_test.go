@@ -13,6 +13,7 @@ import (
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
 // A replica rereads the credentials file whenever it opens a database connection, so the
@@ -49,6 +50,42 @@ func TestCredentials_ReadForEachConnection(t *testing.T) {
 			sub := fx.subscribe(live(testStream))
 
 			fx.forceReconnect(func() { rotatePassword("new") })
+			fx.publishWithRetry(durable(testStream, "rotated"))
+			sub.requirePayloads("rotated")
+		})
+	}
+}
+
+// Rotation replaces the CA too, so the old certificate and the old CA both stop working.
+func TestCredentials_ClientCertificate(t *testing.T) {
+	parallel(t)
+	for name, otherHosts := range map[string]string{"first host": "", "fallback host": "127.0.0.1:1,"} {
+		t.Run(name, func(t *testing.T) {
+			parallel(t)
+			db, certs := servicetest.NewPostgreSQL(t, "ssl_ca_file=ca.crt", "ssl_cert_file=tls.crt", "ssl_key_file=tls.key"), tlstest.New(t)
+			admin := pgtest.Dial(t, db.URL)
+			pgtest.Exec(t, admin, `create role "tls.crt" superuser login`) // the certificate's common name
+			pgtest.Exec(t, admin, "alter system set ssl = on")
+			require.NoError(t, os.WriteFile(pgtest.Query[string](t, admin, "show hba_file"), []byte("hostssl all all all cert\n"), 0o600))
+			db.URL = strings.NewReplacer("postgres@", "tls.crt@"+otherHosts, "sslmode=disable",
+				"sslmode=verify-full&sslrootcert="+certs.CA+"&sslcert="+certs.Cert+"&sslkey="+certs.Key).Replace(db.URL)
+			rotateCertificates := func() {
+				certs.Rotate(t)
+				for _, file := range []string{certs.CA, certs.Cert, certs.Key} {
+					db.Server.CopyFile(file)
+				}
+				pgtest.Exec(t, admin, "select pg_reload_conf()")
+				testenv.Eventually(t, "the server to accept the new certificate", func() bool {
+					conn, err := pgx.Connect(t.Context(), db.URL)
+					return err == nil && conn.Close(t.Context()) == nil
+				})
+				pgtest.Exec(t, admin, "select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'tls.crt'")
+			}
+			rotateCertificates()
+			fx := newFixture(t, db, noPeriodicResync)
+			sub := fx.subscribe(live(testStream))
+
+			fx.forceReconnect(rotateCertificates)
 			fx.publishWithRetry(durable(testStream, "rotated"))
 			sub.requirePayloads("rotated")
 		})

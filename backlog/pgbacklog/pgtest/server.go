@@ -103,6 +103,15 @@ func (s *Server) StartAgain() {
 	require.NoError(s.t, s.start())
 }
 
+// CopyFile copies a file into the data directory, with the owner and mode that PostgreSQL
+// requires of a private key. The copy has the same base name.
+func (s *Server) CopyFile(path string) {
+	s.t.Helper()
+	content, err := os.ReadFile(path)
+	require.NoError(s.t, err)
+	require.NoError(s.t, s.dir.writeDataFile(filepath.Base(path), string(content)))
+}
+
 // PID returns the process id of the postmaster.
 func (s *Server) PID() int { return s.process.Process.Pid }
 
