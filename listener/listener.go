@@ -1,6 +1,7 @@
 package listener
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -140,8 +141,9 @@ func (l *Listener) Run(ctx context.Context) error {
 	if started {
 		return errors.New("listener already started")
 	}
-	defer l.stop()
-	return l.keepConnected(ctx)
+	err := l.keepConnected(ctx)
+	l.stop(cmp.Or(err, errStopped))
+	return err
 }
 
 // Ensure adds a reference to a notify channel and waits until LISTEN is active and the
@@ -312,7 +314,7 @@ func (l *Listener) awaitSession(ctx context.Context, getSession func() (backlog.
 		case active.ID != 0:
 			return active, nil
 		case stopped:
-			return backlog.ListenSession{}, fmt.Errorf("%w: %w", ErrNotListening, errStopped)
+			return backlog.ListenSession{}, fmt.Errorf("%w: %w", ErrNotListening, l.State().Err)
 		}
 		select {
 		case <-changed:
@@ -381,8 +383,9 @@ func (l *Listener) markDown(err error) {
 	l.broadcastLocked()
 }
 
-func (l *Listener) stop() {
-	l.markDown(errStopped)
+// stop makes waiting and later callers of Ensure fail with cause.
+func (l *Listener) stop(cause error) {
+	l.markDown(cause)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.stopped = true

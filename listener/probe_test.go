@@ -40,7 +40,9 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 	require.ErrorAs(t, err, &probeErr)
 	require.ErrorContains(t, err, "pooler in transaction mode")
 	require.ErrorContains(t, err, "--listen-database-url")
-	require.ErrorIs(t, <-ensureErr, ErrNotListening)
+	err = <-ensureErr
+	require.ErrorIs(t, err, ErrNotListening)
+	require.ErrorIs(t, err, probeErr)
 	db := pgtest.Dial(t, url)
 	testenv.Eventually(t, "the connection to end", func() bool { return countListeners(t, db) == 0 })
 }

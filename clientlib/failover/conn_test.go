@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"log/slog"
 	"net"
 	"net/url"
 	"path/filepath"
@@ -23,6 +24,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/failover"
@@ -97,6 +99,18 @@ func TestConn_LocalOnly(t *testing.T) {
 	require.Error(t, w.ReturnToHub(fx.ctx))
 	require.NoError(t, w.Close())
 	testenv.Eventually(t, "connections to close", func() bool { return countConnections() == 0 })
+}
+
+// Notifications do not reach another database, just as they do not pass through a
+// transaction pooler.
+func TestConn_ReportsWhyListenFails(t *testing.T) {
+	fx := newFixture(t)
+	otherDatabase := pgtest.NewDatabase(t)
+	require.NoError(t, pgbacklog.Migrate(fx.ctx, otherDatabase, "", slog.New(slog.DiscardHandler)))
+	err := <-fx.newWorker(failover.Config{ListenDatabase: otherDatabase}).publishAsync("a")
+	requireCode(t, err, codes.Unavailable)
+	require.ErrorContains(t, err, "LISTEN does not work")
+	require.ErrorContains(t, err, "ListenDatabase")
 }
 
 func TestConn_HubAndDatabaseUnavailable(t *testing.T) {

@@ -82,7 +82,8 @@ func openLocal(ctx context.Context, cfg *Config) (*localServer, error) {
 		return nil, errors.Join(fmt.Errorf("connect to local server: %w", err), local.stop())
 	}
 	if _, err := store.Bus.Ensure(ctx); err != nil {
-		return nil, errors.Join(fmt.Errorf("listen: %w", err), local.stop())
+		// The listener's remedies name the server's flag.
+		return nil, errors.Join(fmt.Errorf("listen on Config.ListenDatabase (the equivalent of --listen-database-url): %w", err), local.stop())
 	}
 	return local, nil
 }
