@@ -2,7 +2,6 @@ package listener
 
 import (
 	"context"
-	"crypto/tls"
 	"fmt"
 	"runtime"
 	"strings"
@@ -11,12 +10,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgproto3"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/service/logsample"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
 
 func TestListener_DeliversToAllConsumers(t *testing.T) {
@@ -74,7 +75,16 @@ func TestListener_Release(t *testing.T) {
 	t.Parallel()
 	url := pgtest.NewDatabase(t)
 	db := pgtest.Dial(t, url)
-	l, _ := startListener(t, Config{URL: url})
+	// The listener discards notifications that have no consumer, so only the connection
+	// shows whether it has executed UNLISTEN.
+	proxy, onConnection := newWireProxy(t, url), &recorder{}
+	proxy.setHooks(nil, func(m pgproto3.BackendMessage) pgproto3.BackendMessage {
+		if n, ok := m.(*pgproto3.NotificationResponse); ok {
+			onConnection.OnNotify(Notification{Payload: n.Payload})
+		}
+		return m
+	})
+	l, _ := startListener(t, Config{URL: proxy.url(url)})
 	ensureListening(t, l, "kept")
 	ensureListening(t, l, "released")
 	ensureListening(t, l, "released")
@@ -108,12 +118,10 @@ func TestListener_Release(t *testing.T) {
 
 	// Notifications arrive in order. If "unwanted" has not arrived by the time "marker"
 	// does, it was never delivered.
-	keptConsumer := attachRecorder(t, l, "kept")
-	ensureListening(t, l, "kept")
 	notify(t, db, "released", "unwanted")
 	notify(t, db, "kept", "marker")
-	testenv.Eventually(t, "the marker", func() bool { return keptConsumer.has("marker") })
-	require.False(t, r.has("unwanted"))
+	testenv.Eventually(t, "the marker", func() bool { return onConnection.has("marker") })
+	require.False(t, onConnection.has("unwanted"))
 }
 
 func TestListener_ReconnectsAfterTermination(t *testing.T) {
@@ -411,13 +419,22 @@ func TestListener_CanceledEnsureReleasesReference(t *testing.T) {
 
 func TestListener_HonorsSSLMode(t *testing.T) {
 	t.Parallel()
-	url := strings.Replace(pgtest.NewDatabase(t), "sslmode=disable", "sslmode=require", 1)
-	l, _ := startListener(t, Config{URL: url, EnsureTimeout: 200 * time.Millisecond})
-	require.ErrorIs(t, awaitEnsureError(t, l, "a", "tls"), ErrNotListening)
-	parsed, err := l.config.connConfig()
-	require.NoError(t, err)
-	require.NotNil(t, parsed.TLSConfig)
-	require.LessOrEqual(t, parsed.TLSConfig.MinVersion, uint16(tls.VersionTLS13))
+	server, certs := pgtest.Start(t, "ssl_cert_file=tls.crt", "ssl_key_file=tls.key"), tlstest.New(t)
+	start := func(sslMode string) *Listener {
+		url := strings.Replace(server.URL("postgres"), "sslmode=disable", "sslmode="+sslMode, 1)
+		l, _ := startListener(t, Config{URL: url, EnsureTimeout: 200 * time.Millisecond})
+		return l
+	}
+	require.ErrorIs(t, awaitEnsureError(t, start("require"), "a", "refused tls"), ErrNotListening)
+
+	server.CopyFile(certs.Cert)
+	server.CopyFile(certs.Key)
+	pgtest.Exec(t, pgtest.Dial(t, server.URL("postgres")), "alter system set ssl = on")
+	server.Restart("fast")
+	require.ErrorIs(t, awaitEnsureError(t, start("verify-full&sslrootcert="+tlstest.New(t).CA), "a", "unknown authority"), ErrNotListening)
+	l := start("verify-full&sslrootcert=" + certs.CA)
+	testenv.Eventually(t, "a session", func() bool { return l.Current().ID != 0 })
+	require.True(t, pgtest.Query[bool](t, pgtest.Dial(t, server.URL("postgres")), "select ssl from pg_stat_ssl where pid = $1", l.State().BackendPID))
 }
 
 func TestNew_ParsesURL(t *testing.T) {
