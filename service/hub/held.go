@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/fanfare-io/fanfare/backlog"
@@ -53,9 +54,10 @@ func (h heldSize) wouldOverflow(bytes, maxCount, maxBytes int) bool {
 	return h.count >= maxCount || (h.count > 0 && h.bytes+bytes > maxBytes)
 }
 
-// addDurable holds a durable announcement. On overflow it evicts all older durable
+// addDurable holds a durable announcement. On overflow it evicts the older durable
 // announcements. That is safe because the new announcement still causes a store read, which
-// also finds the frames of the evicted announcements.
+// also finds the frames of the evicted announcements. The oldest one is kept so that a loss
+// is always logged, since retention deletes that frame first.
 func (h *heldQueue) addDurable(a *backlog.Announcement, atArrival arrivalState) {
 	announcement := *a
 	if len(announcement.Frame.Payload) > maxHeldBytes/4 {
@@ -65,7 +67,10 @@ func (h *heldQueue) addDurable(a *backlog.Announcement, atArrival arrivalState) 
 	}
 	bytes := len(announcement.Frame.Payload)
 	if h.durable.wouldOverflow(bytes, maxHeldCount, maxHeldBytes) {
-		h.evict(&h.durable, func(a *heldAnnouncement) bool { return a.ephemeralFrame == nil })
+		isDurable := func(a heldAnnouncement) bool { return a.ephemeralFrame == nil }
+		oldest := h.list[slices.IndexFunc(h.list, isDurable)]
+		h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return isDurable(a) && a.id != oldest.id })
+		h.durable = heldSize{count: 1, bytes: len(oldest.Frame.Payload)}
 	}
 	h.append(&h.durable, bytes, heldAnnouncement{outages: atArrival.outages, Announcement: announcement})
 }
@@ -87,14 +92,10 @@ func (h *heldQueue) addEphemeral(a *backlog.Announcement, frame *entry, atArriva
 func (h *heldQueue) evictEphemerals() (evictedCount int) {
 	if evictedCount = h.ephemeral.count; evictedCount > 0 {
 		h.lossUnreported = true
-		h.evict(&h.ephemeral, func(a *heldAnnouncement) bool { return a.ephemeralFrame != nil })
+		h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return a.ephemeralFrame != nil })
+		h.ephemeral = heldSize{}
 	}
 	return evictedCount
-}
-
-func (h *heldQueue) evict(size *heldSize, match func(*heldAnnouncement) bool) {
-	h.list = slices.DeleteFunc(h.list, func(a heldAnnouncement) bool { return match(&a) })
-	*size = heldSize{}
 }
 
 func (h *heldQueue) append(size *heldSize, bytes int, a heldAnnouncement) {
@@ -199,9 +200,8 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 			break
 		}
 		list = list[1:]
-		if !s.applyHeldLocked(a, arrivalState{origin, a.outages}, hooks) {
-			s.recordIfDroppedLocked(&a.Announcement)
-		}
+		s.applyHeldLocked(a, arrivalState{origin, a.outages}, hooks)
+		s.recordIfDroppedLocked(&a.Announcement)
 	}
 	s.reportNewOutagesLocked(snap.outages, hooks)
 	for i := range list {
@@ -212,39 +212,54 @@ func (s *stream) reconcileHeldAnnouncementsLocked(snap readSnapshot, loaded back
 // applyHeldLocked applies a held announcement after a store read. It skips durable frames,
 // which come from the store. It applies ephemeral frames, and it applies a close or seal
 // announcement if the tail is waiting for that announcement before it ends its
-// subscriptions. It reports whether it applied an ephemeral frame.
-func (s *stream) applyHeldLocked(a *heldAnnouncement, atArrival arrivalState, hooks *wakeHooks) bool {
+// subscriptions.
+func (s *stream) applyHeldLocked(a *heldAnnouncement, atArrival arrivalState, hooks *wakeHooks) {
 	if t := s.finishingTailLocked(a.StreamEpoch); t != nil {
 		s.applyToFinishingTailLocked(t, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
-		return a.ephemeralFrame != nil
+		return
 	}
 	if t := s.current; a.Kind == backlog.AnnounceSealed && a.Frame.Position == t.head && !t.seal.readAt.IsZero() {
 		t.sealAt(t.head, hooks)
 	}
-	if a.ephemeralFrame == nil || s.current.streamEpoch == 0 || s.current.streamEpoch != a.StreamEpoch {
-		return false
+	if a.ephemeralFrame != nil && s.current.streamEpoch != 0 && s.current.streamEpoch == a.StreamEpoch {
+		s.handleEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
 	}
-	s.handleEphemeralLocked(s.current, &a.Announcement, a.ephemeralFrame, atArrival, hooks)
-	return true
 }
 
-// recordIfDroppedLocked counts and logs an announcement as dropped if the store does not have
-// the announced frame. It ignores announcements for other stream epochs, which may just be
-// late.
+// recordIfDroppedLocked records an announcement as dropped if neither the tail nor the store
+// has the announced frame. The last read must have been recent enough to see the frame's
+// commit. Announcements for other stream epochs are ignored, because they may just be late.
 func (s *stream) recordIfDroppedLocked(a *backlog.Announcement) {
-	t := s.current
+	t, p := s.current, a.Frame.Position
+	if s.closedTail != nil && s.closedTail.streamEpoch == a.StreamEpoch {
+		t = s.closedTail
+	}
 	isCurrentEpoch := a.StreamEpoch == t.streamEpoch || (t.streamEpoch == 0 && !s.isPastEpochLocked(a.StreamEpoch))
-	if a.Kind == backlog.AnnounceClosed || a.Kind == backlog.AnnounceSealed || !isCurrentEpoch || a.Frame.Position.Sequence <= t.head.Sequence {
+	if !announcesRow(a) || !isCurrentEpoch {
 		return
 	}
-	// Forget the highest announced sequence, which may come from this invalid announcement.
-	t.announcedSequence = 0
-	id := a.RowID
-	if id == "" {
-		id = a.Frame.Position.String()
+	switch known, ok := t.positionAt(p.Sequence); {
+	case p.Sequence > t.head.Sequence:
+		// Forget the highest announced sequence, which may come from this invalid announcement.
+		t.announcedSequence = 0
+	case p.Sequence <= min(t.base.Sequence, s.state.Floor): // retention deleted the row
+	case ok && known != p: // a failover lost the row, and another frame has its sequence
+	default:
+		return
 	}
+	s.recordDropped(a)
+}
+
+// announcesRow reports whether a announces a durable frame.
+func announcesRow(a *backlog.Announcement) bool {
+	return a.Kind == backlog.AnnounceFrame || a.Kind == backlog.AnnouncePointer
+}
+
+// recordDropped counts and logs an announced frame that has no row.
+func (s *stream) recordDropped(a *backlog.Announcement) {
+	position := a.Frame.Position.String()
 	s.hub.counters.droppedAnnouncements.Add(1)
-	s.hub.log.Warn("channel dropped "+id, "channel", s.name.Channel, "scope", s.name.Scope, "position", a.Frame.Position.String())
+	s.hub.log.Warn("channel dropped "+cmp.Or(a.RowID, position), "channel", s.name.Channel, "scope", s.name.Scope, "position", position)
 }
 
 // isPastEpochLocked reports whether a stream epoch has ended or is ending.

@@ -11,6 +11,9 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // These tests cover held announcements. If an announcement arrives before the hub has read
@@ -178,4 +181,61 @@ func TestHeldAnnouncements_FreedWithStream(t *testing.T) {
 		require.Zero(t, stats.TailBytes)
 		require.Zero(t, stats.Streams)
 	})
+}
+
+// In each case the hub cannot read the store between the announcement of a frame and the
+// deletion of its row.
+func TestHeldAnnouncements_LogsFrameWithoutRow(t *testing.T) {
+	trim := func(fx *fixture) { fx.store.trim(ordersStream, 1) }
+	for _, tt := range []struct {
+		name string
+		// laterFrames is the number of frames published after the frame that is lost.
+		laterFrames int
+		// announcedLate delays the announcements until the hub has read the store.
+		announcedLate bool
+		deleteRow     func(*fixture)
+	}{
+		{"trimmed", 4, false, trim},
+		{"trimmed after the queue overflowed", 2 * maxHeldCount, false, func(fx *fixture) { fx.store.trim(ordersStream, 2*maxHeldCount) }},
+		{"trimmed before the announcement", 4, true, trim},
+		{"closed", 4, false, func(fx *fixture) { fx.bus.close(ordersStream); trim(fx) }},
+		{"closed before the announcement", 4, true, func(fx *fixture) { fx.bus.close(ordersStream); trim(fx) }},
+		{"reopened", 4, false, func(fx *fixture) { trim(fx); fx.bus.close(ordersStream); fx.bus.publish(ordersStream, "new") }},
+		{"removed", 0, false, func(fx *fixture) { fx.store.remove(ordersStream) }},
+		{"replaced in a failover", 0, false, func(fx *fixture) {
+			fx.bus.disconnect()
+			fx.store.loseCommits(ordersStream, 1)
+			fx.bus.publish(ordersStream, "same sequence")
+			fx.bus.listen()
+		}},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			var log testenv.Logs
+			withHub(t, Config{Logger: log.Logger()}, func(t *testing.T, fx *fixture) {
+				fx.bus.publish(ordersStream, "first")
+				fx.subscribe(ordersStream, Live()).expectCaughtUp()
+				fx.store.setReadError(backlog.ErrUnavailable)
+				if tt.announcedLate {
+					fx.bus.pause()
+				}
+				fx.bus.publishByReference(ordersStream, "lost")
+				lost := fx.store.head(ordersStream)
+				for range tt.laterFrames {
+					fx.bus.publishByReference(ordersStream, "later")
+				}
+				last := fx.store.head(ordersStream)
+				tt.deleteRow(fx)
+				fx.store.setReadError(nil)
+				fx.bus.requestRefresh()
+				time.Sleep(10 * time.Second) // longer than the delay between failed reads
+				fx.bus.resume()
+				synctest.Wait()
+
+				require.Len(t, log.Lines("channel dropped row-"+lost.String()+`"`), 1)
+				if last != lost && tt.name != "reopened" {
+					require.Empty(t, log.Lines("channel dropped row-"+last.String()), "the last frame has a row")
+				}
+			})
+		})
+	}
 }

@@ -110,6 +110,7 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 		// Ignore a late announcement for a stream epoch that has ended. This case does not
 		// apply if the last read found no stream: a database restore may have brought the
 		// epoch back, so the next case checks with a refresh.
+		s.recordIfDroppedLocked(a)
 	case t.streamEpoch == 0 || a.StreamEpoch != t.streamEpoch:
 		s.holdAndRefreshLocked(a, frame, atArrival)
 	case s.origin != atArrival.origin:
@@ -125,7 +126,8 @@ func (s *stream) handleAnnouncementLocked(a *backlog.Announcement, frame *entry,
 	case a.Origin != atArrival.origin:
 		s.holdAndRefreshLocked(a, nil, atArrival)
 	case p.Sequence <= t.head.Sequence:
-		// Ignore a frame that the tail has already received.
+		// A read has already passed this frame, but may not have found its row.
+		s.recordIfDroppedLocked(a)
 	case a.Kind == backlog.AnnounceFrame && p == backlog.Position{Epoch: t.streamEpoch ^ atArrival.origin, Sequence: t.head.Sequence + 1}:
 		s.appendLocked(t, a, hooks)
 	default:
@@ -146,12 +148,14 @@ func (s *stream) finishingTailLocked(streamEpoch uint64) *tail {
 }
 
 // applyToFinishingTailLocked applies an announcement to a closing or draining tail.
-// It ignores durable frames, which such a tail reads from the store.
+// Such a tail reads durable frames from the store instead.
 func (s *stream) applyToFinishingTailLocked(t *tail, a *backlog.Announcement, frame *entry, atArrival arrivalState, hooks *wakeHooks) {
 	s.reportNewOutagesLocked(atArrival.outages, hooks)
 	switch {
 	case a.Kind == backlog.AnnounceEphemeral:
 		s.handleEphemeralLocked(t, a, frame, atArrival, hooks)
+	case announcesRow(a) && t.draining && a.Frame.Position.Sequence > t.head.Sequence && len(t.awaited) < maxHeldCount:
+		t.awaited = append(t.awaited, backlog.Announcement{RowID: a.RowID, Frame: backlog.Frame{Position: a.Frame.Position}})
 	case a.Kind != backlog.AnnounceClosed:
 	case t.draining:
 		t.closePosition = a.Frame.Position
@@ -639,6 +643,11 @@ func (s *stream) applyDrainPageLocked(t *tail, entries []*entry, hooks *wakeHook
 		s.enforceLimitsLocked(t, hooks)
 		t.headWaiters.wake(hooks)
 		return true
+	}
+	for i := range t.awaited {
+		if a := &t.awaited[i]; len(entries) == 0 && a.Frame.Position.Sequence > t.head.Sequence {
+			s.recordDropped(a)
+		}
 	}
 	end := endedDiverged
 	if t.closesWhenDrained || t.isSealed() || (t.head == t.closePosition && t.streamEpoch != 0) {

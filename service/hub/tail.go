@@ -89,6 +89,9 @@ type tail struct {
 	// draining is true if this tail's stream epoch has been replaced, but its last frames
 	// must still be read from the store.
 	draining bool
+	// awaited identifies the announced frames that a draining tail has yet to read, so that
+	// those without a row can be logged.
+	awaited []backlog.Announcement
 	// closesWhenDrained is true if the epoch was replaced while the hub was receiving
 	// announcements. In that case the close announcement is probably in transit, so
 	// subscriptions get Closed instead of a Gap after the remaining frames.

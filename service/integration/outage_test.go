@@ -175,6 +175,28 @@ func TestOutage_PoolsCannotReachDatabase(t *testing.T) {
 	fx.subscribe(fromOldest(testStream)).requirePayloads("before", "after")
 }
 
+func TestOutage_LogsFramesTrimmedWhilePoolIsDown(t *testing.T) {
+	parallel(t)
+	var logs testenv.Logs
+	fx := newFixture(t, postgres(t), func(c *servicetest.Config) {
+		c.Logger, c.Backlog, c.JanitorInterval = logs.Logger(), new(int64(1)), 10*time.Millisecond
+	})
+	proxy, conn := fx.startWithPoolProxy(), fx.dialSQL()
+	sub := fx.subscribe(live(testStream))
+	fx.publish(durable(testStream, "before"))
+	sub.requirePayloads("before")
+
+	proxy.Refuse()
+	proxy.Cut()
+	fx.publishN(testStream, 5, 9000)
+	pgtest.Exec(t, conn, "update fanfare.settings set grace = '0'")
+	testenv.Eventually(t, "the trim", func() bool {
+		return pgtest.Query[int](t, conn, "select count(*) from fanfare.channel_frames") == 1
+	})
+	proxy.Restore()
+	testenv.Eventually(t, "four dropped frames", func() bool { return len(logs.Lines("channel dropped ")) == 4 })
+}
+
 func TestOutage_NotReadyWhilePoolConnectionsHang(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
