@@ -25,6 +25,14 @@ type Position struct {
 	Sequence uint64
 }
 
+// ReopenPosition returns the position between the close of a stream epoch and the first
+// frame of the next one. Its sequence is 0. Its epoch is the stream epoch with bit 62
+// cleared, so it differs from every other position, in which that bit is set. The SQL
+// function head computes the same value.
+func ReopenPosition(closedStreamEpoch uint64) Position {
+	return Position{Epoch: closedStreamEpoch ^ 1<<62}
+}
+
 // IsZero reports whether p is 0-0.
 func (p Position) IsZero() bool { return p == Position{} }
 

@@ -49,7 +49,8 @@ func (c *Client) CloseStream(ctx context.Context, stream Stream, options CloseOp
 
 // StreamState describes a stream.
 type StreamState struct {
-	// Head is the stream's newest position.
+	// Head is the stream's newest position. For a closed stream, it comes after the close and
+	// has sequence 0. A subscription that starts there waits for the stream to reopen.
 	Head Position
 	// Oldest is the oldest sequence available for replay, or Head.Sequence+1 if the
 	// backlog is empty.

@@ -138,9 +138,10 @@ func newPageResponse(state backlog.StreamState, resolved hub.StartResult) *fanfa
 	}
 	if resolved.Gap != nil {
 		response.Gap = gapProto(*resolved.Gap)
-	} else if resolved.WaitsForOpen {
-		// The stream is closed or does not exist. Return its last position as Next. If a closed
-		// stream later reopens, a client that continues from that position gets a Gap.
+	}
+	if resolved.WaitsForOpen && state.Closed {
+		// A client that continues from this position gets the frames of the reopened stream.
+		response.Head = positionProto(backlog.ReopenPosition(state.StreamEpoch))
 		response.Next = response.GetHead()
 	}
 	return response

@@ -41,16 +41,15 @@ func frameProto(f backlog.Frame) *fanfarev1.Frame {
 }
 
 func (s *Server) streamProto(state backlog.StreamState) *fanfarev1.Stream {
-	oldest := state.Base.Sequence + 1
+	head, oldest := state.Head, state.Base.Sequence+1
 	if state.Closed {
-		// A closed stream has no backlog. Setting Oldest to one past the head sequence
-		// tells the client that there is nothing to replay.
-		oldest = state.Head.Sequence + 1
+		// A closed stream has no backlog, and its next frame has sequence 1.
+		head, oldest = backlog.ReopenPosition(state.StreamEpoch), 1
 	}
 	return &fanfarev1.Stream{
 		Channel:     state.Stream.Channel,
 		Scope:       state.Stream.Scope,
-		Head:        positionProto(state.Head),
+		Head:        positionProto(head),
 		Oldest:      oldest,
 		Closed:      state.Closed,
 		Sealed:      state.Sealed,

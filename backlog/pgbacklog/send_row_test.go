@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 )
 
@@ -167,9 +168,8 @@ func TestHead(t *testing.T) {
 	require.Equal(t, first, head())
 	require.Equal(t, first, query[string](t, s.url, "select fanfare.head('c', 's') from fanfare.publish('c', 's', 'after the snapshot')"))
 
-	last := mustPublish(t, s.Store, publication("s", "x")).Position.String()
 	require.NoError(t, closeStream(t.Context(), s.Store, "s"))
-	require.Equal(t, last, head())
+	require.Equal(t, backlog.ReopenPosition(query[uint64](t, s.url, "select epoch from fanfare.streams")).String(), head())
 	reopened := mustPublish(t, s.Store, publication("s", "x")).Position.String()
 	require.Equal(t, reopened, head())
 

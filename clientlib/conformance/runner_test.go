@@ -4,6 +4,7 @@ package conformance_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/base64"
 	"fmt"
@@ -49,7 +50,7 @@ type runner struct {
 	closed                 map[string]bool   // scopes that were closed after their newest frame
 	disconnected           map[string]bool   // by subscription ID; while true, repeated "interrupted" events are ignored
 	lastCommandID          int
-	lastPosition           string // the position in the "last" field of the latest call step's result
+	lastPosition           string // the position in the "last" or "head" field of the latest call step's result
 }
 
 func (r *runner) runStep(s step) {
@@ -226,7 +227,7 @@ func (r *runner) call(c callStep) {
 	m := &matcher{runner: r, id: c.Op, scope: c.Scope}
 	m.checkFields(response, c.Result)
 	m.checkPage(response, c.Frames)
-	r.lastPosition = response.text("last")
+	r.lastPosition = cmp.Or(response.text("last"), response.text("head"))
 	if c.Op == "close_stream" {
 		r.markClosed(c.Scope)
 	}

@@ -437,11 +437,11 @@ func (c *cursor) finishRead() bool {
 		return false
 	}
 	if !c.started {
-		c.started, c.position, c.trimmed = true, result.resumeAfter, result.trimmed
-		if c.start.kind == fromAfter {
-			c.position = c.start.position
-		}
+		c.started, c.trimmed = true, result.trimmed
 	}
+	// This may change the epoch of a position with sequence 0, if the stream has opened since
+	// the position was issued. The ring knows only the new epoch.
+	c.position = result.resumeAfter
 	// If a gap moved the position into a closed stream's backlog, leave the position
 	// unverified. The ring does not hold that backlog, but ring.find can match a verified
 	// position with sequence 0 to the start of the ring. The cursor would then join the ring

@@ -72,6 +72,39 @@ func TestCursor_ReplaysClosedStreamAfterGap(t *testing.T) {
 	}
 }
 
+func TestCursor_HeadOfClosedStreamWaitsForReopen(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, sse.Config{})
+	// The handler's subscription to scope 1 starts before the stream reopens, and its
+	// subscription to scope 2 starts afterward.
+	heads := map[string]clientlib.Position{}
+	for _, scope := range []string{"1", "2"} {
+		f.publish(scope, "old")
+		clienttest.CloseStream(t, f.replica, scope)
+		state, err := f.client.GetStream(t.Context(), clienttest.Stream(scope))
+		require.NoError(t, err)
+		heads[scope] = state.Head
+	}
+	waiting := f.open(streamPath + "?after=" + heads["1"].String())
+	waiting.expect(caughtUpEvent(heads["1"]))
+	reconnected := f.open(streamPath, "Last-Event-ID", waiting.lastEventID())
+	reconnected.expect(caughtUpEvent(heads["1"]))
+
+	for scope, head := range heads {
+		target := "/v1/streams/orders/" + scope + "?after=" + head.String()
+		f.publish(scope, "a", "b")
+		late := f.open(target)
+		late.expect("a", "b")
+		clienttest.CloseStream(t, f.replica, scope)
+		late.await("fanfare.closed")
+		closedAgain := f.open(target)
+		closedAgain.expect("a", "b")
+		closedAgain.await("fanfare.closed")
+	}
+	waiting.expect("a", "b")
+	reconnected.expect("a", "b")
+}
+
 // After the database loses commits, the stream reuses sequence numbers in a new epoch. The
 // handler's event cache then holds each number twice, so a lookup must also match the
 // epoch.

@@ -282,7 +282,10 @@ func (p *pageBuilder) handleSubscribed(e *clientlib.Subscribed) (complete bool) 
 	p.relay.expireIfUnsealed(e)
 	p.page.resumeAfter, p.page.trimmed = e.ResumeAfter, e.Trimmed
 	startsWithoutGap := p.from.kind != fromAfter || e.Resumed
-	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && p.relay.closedAt(e.Head)
+	// A subscription that has nothing to replay, yet is not at the head, started after the
+	// close and waits for the stream to reopen.
+	awaitsReopen := e.Oldest > e.Head.Sequence && e.ResumeAfter != e.Head
+	p.expectsClosedEvent = p.from.kind == fromAfter && e.Resumed && !awaitsReopen && p.relay.closedAt(e.Head)
 	// No frames need to be replayed if the client can continue from the ring.
 	return startsWithoutGap && !p.expectsClosedEvent && p.relay.contains(e.ResumeAfter)
 }

@@ -83,8 +83,8 @@ type StartResult struct {
 	Resumed bool
 	// WaitsForOpen is true if delivery begins only when the stream is created or reopened.
 	// This applies to a stream that does not exist. It also applies to a closed stream,
-	// unless the subscriber asked to start after a nonzero position. If WaitsForOpen is true,
-	// After is zero.
+	// unless the subscriber asked to start after a position from before the close. If
+	// WaitsForOpen is true, After is zero or the requested [backlog.ReopenPosition].
 	WaitsForOpen bool
 	// SequenceToLookUp is nonzero if delivery should begin after this sequence, but the
 	// load did not return that frame's epoch. The caller must add the sequence to
@@ -139,8 +139,13 @@ func resolveLast(n uint64, loaded backlog.Loaded) StartResult {
 
 func resolvePosition(p backlog.Position, loaded backlog.Loaded) StartResult {
 	state := loaded.State
-	if p.IsZero() {
+	switch {
+	case p.IsZero():
 		return resolveZeroPosition(state)
+	case state.Closed && p == backlog.ReopenPosition(state.StreamEpoch):
+		return StartResult{After: p, WaitsForOpen: true, Resumed: true}
+	case state.PreviousStreamEpoch != 0 && p == backlog.ReopenPosition(state.PreviousStreamEpoch):
+		return resolveEpochStart(p, state)
 	}
 	if reason, ok := gapReasonFor(p, loaded); ok {
 		return gapResult(reason, p, state, !state.Exists)
@@ -157,11 +162,17 @@ func resolveZeroPosition(state backlog.StreamState) StartResult {
 		return StartResult{WaitsForOpen: true, Resumed: true}
 	case state.EverClosed || state.Closed:
 		return gapResult(GapEpochChanged, backlog.Position{}, state, state.Closed)
-	case state.Base.Sequence > 0:
-		return gapResult(GapTrimmed, backlog.Position{}, state, false)
 	default:
-		return StartResult{After: state.Base, Resumed: true}
+		return resolveEpochStart(backlog.Position{}, state)
 	}
+}
+
+// resolveEpochStart handles a position p that precedes the current stream epoch's first frame.
+func resolveEpochStart(p backlog.Position, state backlog.StreamState) StartResult {
+	if state.Base.Sequence > 0 {
+		return gapResult(GapTrimmed, p, state, false)
+	}
+	return StartResult{After: state.Base, Resumed: true}
 }
 
 // gapReasonFor reports whether resuming after p requires a Gap, and why.

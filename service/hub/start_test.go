@@ -58,7 +58,7 @@ func TestResolveStart(t *testing.T) {
 	untrimmed := func(s *backlog.StreamState) { s.Base, s.Floor = samplePosition(firstOrigin, 0), 0 }
 	emptyBacklog := func(s *backlog.StreamState) { s.Base = s.Head }
 	otherEpoch := func(sequence uint64) backlog.Position { return backlog.Position{Epoch: 99, Sequence: sequence} }
-	zero := backlog.Position{}
+	zero, reopen := backlog.Position{}, backlog.ReopenPosition(sampleEpoch)
 
 	tests := []struct {
 		name             string
@@ -108,6 +108,10 @@ func TestResolveStart(t *testing.T) {
 		{name: "closed, head", state: closed, start: After(samplePosition(laterOrigin, 20)), wantAfter: samplePosition(laterOrigin, 20), wantResumed: true},
 		{name: "closed, before the backlog", state: closed, start: After(samplePosition(firstOrigin, 4)), wantGap: GapTrimmed},
 		{name: "closed, other stream epoch", state: closed, start: After(otherEpoch(8)), wantGap: GapEpochChanged},
+		{name: "reopen position, closed", state: closed, start: After(reopen), wantAfter: reopen, wantResumed: true, wantWaitsForOpen: true},
+		{name: "reopen position, close was lost", state: untrimmed, start: After(reopen), wantGap: GapEpochChanged},
+		{name: "reopen position, missing stream", state: missing, start: After(reopen), wantGap: GapEpochChanged, wantWaitsForOpen: true},
+		{name: "reopen position, trimmed", state: func(s *backlog.StreamState) { s.PreviousStreamEpoch = sampleEpoch }, start: After(reopen), wantGap: GapTrimmed},
 		{name: "reopened, other stream epoch", state: reopened, start: After(otherEpoch(8)), wantGap: GapEpochChanged},
 		{name: "reopened, other stream epoch beyond the head", state: reopened, start: After(otherEpoch(30)), wantGap: GapEpochChanged},
 		{name: "reopened, other stream epoch, frame deleted", state: reopened, start: After(otherEpoch(1)), wantGap: GapEpochChanged},

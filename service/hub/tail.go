@@ -297,9 +297,10 @@ func collectFrames(entries []*entry, maxSequence uint64, maxBytes int) ([][]byte
 }
 
 // pageStart returns the position after which to read from the store for a subscription at
-// cursor. The zero position is replaced with sequence 0 of the tail's epoch.
+// cursor. A cursor that was waiting for the stream to open is replaced with sequence 0 of the
+// tail's epoch.
 func (t *tail) pageStart(cursor backlog.Position) backlog.Position {
-	if cursor.IsZero() {
+	if cursor.Sequence == 0 && t.epochAtSeqZero != 0 {
 		return backlog.Position{Epoch: t.epochAtSeqZero}
 	}
 	return cursor

@@ -32,6 +32,38 @@ func TestCloseStream_ReachesLiveAndReplayingSubscribers(t *testing.T) {
 	})
 }
 
+func TestCloseStream_HeadWaitsForReopen(t *testing.T) {
+	onEachStore(t, func(t *testing.T, db servicetest.Database) {
+		// The frames exceed the tail, so the subscriptions read the first ones from the store.
+		fx := newCluster(t, db, smallTail)
+		const frames = 100
+		fx.publishN(testStream, 3, 0)
+		require.NoError(t, fx.closeStream(testStream))
+		head := fx.getStream(testStream).GetHead()
+		for _, p := range []*fanfarev1.Position{
+			fx.listStreams(testStream.Channel)[0].GetHead(), fx.readFrames(testStream, nil).GetHead(),
+			fx.readFrames(testStream, nil).GetNext(), fx.readFrames(testStream, head).GetNext(),
+		} {
+			require.Equal(t, toPosition(head), toPosition(p))
+		}
+		waiting := fx.resume(testStream, toPosition(head))
+		require.Equal(t, toPosition(head), waiting.position, "the position to reconnect with")
+
+		last := fx.publishN(testStream, frames, 4000)[frames-1]
+		subs := []*subscription{waiting, fx.resume(testStream, toPosition(head))}
+		require.Len(t, fx.readFrames(testStream, head).GetFrames(), frames)
+		require.NoError(t, fx.closeStream(testStream))
+		for _, sub := range append(subs, fx.resume(testStream, toPosition(head))) {
+			sub.requireSequences(1, frames)
+			sub.requireClosed(last)
+			require.Empty(t, sub.gaps())
+		}
+
+		fx.publish(durable(testStream, "reopened twice"))
+		fx.subscribe(after(testStream, toPosition(head))).requireGap(gapEpochChanged)
+	})
+}
+
 func TestCloseStream_PublishReopensWithNewEpoch(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)

@@ -196,10 +196,15 @@ end $$;
 
 -- Returns a stream's newest position, which is 0-0 if the stream does not exist. STABLE makes
 -- it use the snapshot of the calling statement. Error: 22023 invalid argument.
+--
+-- For a closed stream, it returns the position between the close and the reopening: the stream
+-- epoch with bit 62 cleared, and sequence 0. See backlog.ReopenPosition.
 create or replace function head(channel text, scope text) returns text
 language plpgsql stable security definer set search_path from current set enable_seqscan = off as $$
 begin
   perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
-  return coalesce((select format('%s-%s', s.epoch # s.head_origin, s.head) from streams s
+  return coalesce((select case when s.closed then format('%s-0', s.epoch # (1::bigint << 62))
+                               else format('%s-%s', s.epoch # s.head_origin, s.head) end
+                     from streams s
                     where s.channel = head.channel collate "C" and s.scope = head.scope collate "C"), '0-0');
 end $$;

@@ -20,7 +20,8 @@ class StreamState:
     keeps its frames and rejects publishes. A stream is never both closed and sealed.
 
     Attributes:
-        head: The stream's newest position.
+        head: The stream's newest position. For a closed stream, it comes after the close and has
+            sequence 0. A subscription that starts there waits for the stream to reopen.
         oldest: The sequence of the oldest retained frame, or ``head.sequence + 1`` if no frames
             are retained.
         created: When the stream was created, by the database's clock.

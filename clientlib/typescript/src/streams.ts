@@ -15,7 +15,10 @@ export interface StreamName {
 
 /** The state of a stream. A stream is never both closed and sealed. */
 export interface StreamState {
-  /** The stream's newest position. */
+  /**
+   * The stream's newest position. For a closed stream, it comes after the close and has sequence 0. A
+   * subscription that starts there waits for the stream to reopen.
+   */
   readonly head: Position;
   /** The oldest sequence number that can be replayed, or `head.sequence + 1` if no frames are retained. */
   readonly oldest: bigint;

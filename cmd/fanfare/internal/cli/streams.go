@@ -28,7 +28,8 @@ func (p *program) streamsCommand() *cobra.Command {
 		Short: "List streams",
 		Long: `List streams, sorted by channel and scope in byte order. The HEAD column is the
 stream's newest position, and OLDEST is the oldest sequence number that can be
-replayed. The table truncates long names; --json prints them in full.`,
+replayed. A closed stream's HEAD comes after the close and has sequence 0. The
+table truncates long names; --json prints them in full.`,
 		Example: `  fanfare streams
   fanfare streams --channel chat/messages
   fanfare streams --json | jq -r 'select(.closed) | .scope'`,

@@ -23,7 +23,8 @@ func TestStreams_ListAndClose(t *testing.T) {
 	require.Regexp(t, `^CHANNEL.*\na .* open .*Z\nb .* open .*Z\nb .* closed .*Z\n$`, s.mustRun("streams"))
 	streams := decodeLines(t, s.mustRun("streams --json --channel b"))
 	require.Equal(t, []any{"10", "2"}, fieldValues(streams, "scope"))
-	require.Subset(t, streams[1], object{"closed": true, "head": strings.TrimSpace(lastPosition)})
+	require.Subset(t, streams[1], object{"closed": true})
+	require.Regexp(t, `^[1-9]\d*-0$`, streams[1]["head"])
 }
 
 func TestSeal(t *testing.T) {

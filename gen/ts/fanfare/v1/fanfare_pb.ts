@@ -622,7 +622,8 @@ export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE_
  */
 export type Subscribed = Message<"fanfare.v1.Subscribed"> & {
   /**
-   * The stream's newest position; 0-0 if it does not exist.
+   * The stream's newest position; 0-0 if it does not exist. For a closed stream, this is
+   * the last position before the close.
    *
    * @generated from field: fanfare.v1.Position head = 1;
    */
@@ -1271,7 +1272,8 @@ export type ReadFramesResponse = Message<"fanfare.v1.ReadFramesResponse"> & {
   next?: Position | undefined;
 
   /**
-   * The stream's newest position; 0-0 if it does not exist.
+   * The stream's newest position; 0-0 if it does not exist. For a closed stream, this is
+   * Stream.head, unless `after` is a position from before the close.
    *
    * @generated from field: fanfare.v1.Position head = 4;
    */
@@ -1369,7 +1371,8 @@ export type Stream = Message<"fanfare.v1.Stream"> & {
   scope: string;
 
   /**
-   * The stream's newest position.
+   * The stream's newest position. For a closed stream, it comes after the close and has
+   * sequence 0. A subscription that starts there waits for the stream to reopen.
    *
    * @generated from field: fanfare.v1.Position head = 3;
    */
