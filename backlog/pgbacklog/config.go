@@ -55,8 +55,9 @@ type Config struct {
 	// policy. The value is stored in the database and affects all replicas and SQL
 	// publishers. Nil keeps the stored value.
 	Backlog *int64
-	// MaxFrameBytes bounds a payload; 0 means the schema's setting, which is
-	// backlog.DefaultMaxFrameBytes in a new schema.
+	// MaxFrameBytes bounds a payload. Like Backlog, it is stored in the database, where it
+	// applies to SQL publishers and to stores that are opened later. Zero keeps the stored
+	// value, initially backlog.DefaultMaxFrameBytes.
 	MaxFrameBytes int
 
 	// MaxQueuedFrames and MaxQueuedBytes limit unfinished writes. Writes beyond either
@@ -83,10 +84,10 @@ type Config struct {
 	// JanitorInterval is the minimum time between cleanup sweeps; default 5 s.
 	JanitorInterval time.Duration
 
-	// TaskRetention is how long completed and canceled tasks are kept; default 24 hours.
-	// If replicas disagree, the shortest retention applies.
-	TaskRetention time.Duration
-	// DeadTaskRetention is how long dead tasks are kept; default 14 days.
+	// TaskRetention is how long completed and canceled tasks are kept, and
+	// DeadTaskRetention is how long dead tasks are kept. They are stored in the database and
+	// affect all replicas. Zero keeps the stored value, initially 24 hours and 14 days.
+	TaskRetention     time.Duration
 	DeadTaskRetention time.Duration
 	// DisableTaskNotify turns off the store's notifications on TaskNotifyChannel, so that
 	// other replicas find tasks by polling. It does not affect the SQL function enqueue.
@@ -105,8 +106,6 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.PageConns, 4)
 	setDefault(&c.ConnectTimeout, 5*time.Second)
 	setDefault(&c.JanitorInterval, 5*time.Second)
-	setDefault(&c.TaskRetention, backlog.DefaultTaskRetention)
-	setDefault(&c.DeadTaskRetention, backlog.DefaultDeadTaskRetention)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}

@@ -143,13 +143,14 @@ with removed as (
 insert into fanfare.retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
 select stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, now() from removed where floor < head`
 
-// sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than $3. The
-// redundant IN condition lets the planner use a partial index.
+// sweepTasksSQL deletes up to $1 tasks that have been in state $2 for longer than their
+// retention. The redundant IN condition lets the planner use a partial index.
 const sweepTasksSQL = `
 delete from fanfare.tasks
  where ctid = any (array(
    select t.ctid from fanfare.tasks t
-    where t.state in ('completed', 'dead', 'canceled') and t.state = $2::text and t.finished < now() - $3::interval
+    where t.state in ('completed', 'dead', 'canceled') and t.state = $2::text
+      and t.finished < now() - (select case $2 when 'dead' then dead_task_retention else task_retention end from fanfare.settings)
     order by t.finished limit $1::int for update skip locked))`
 
 // sweepDeadLettersSQL deletes up to $1 expired dead letters (outbox frames that could not
@@ -170,17 +171,10 @@ type janitor struct {
 	schema   string
 	interval time.Duration
 	logger   *slog.Logger
-
-	taskRetention map[backlog.TaskState]time.Duration
 }
 
 func newJanitor(pool *pgxpool.Pool, sql statements, cfg Config) *janitor {
-	return &janitor{
-		pool: pool, sql: sql.janitor, schema: cfg.Schema, interval: cfg.JanitorInterval, logger: cfg.Logger,
-		taskRetention: map[backlog.TaskState]time.Duration{
-			backlog.TaskCompleted: cfg.TaskRetention, backlog.TaskCanceled: cfg.TaskRetention, backlog.TaskDead: cfg.DeadTaskRetention,
-		},
-	}
+	return &janitor{pool: pool, sql: sql.janitor, schema: cfg.Schema, interval: cfg.JanitorInterval, logger: cfg.Logger}
 }
 
 // run sweeps until ctx ends and then returns nil. A failed sweep is logged and retried.
@@ -265,8 +259,8 @@ func (j *janitor) deleteInBatches(ctx context.Context, sql string, args ...any) 
 }
 
 func (j *janitor) sweepTasks(ctx context.Context) error {
-	for state, retention := range j.taskRetention {
-		if err := j.deleteInBatches(ctx, j.sql.tasks, state, retention); err != nil {
+	for _, state := range []backlog.TaskState{backlog.TaskCompleted, backlog.TaskCanceled, backlog.TaskDead} {
+		if err := j.deleteInBatches(ctx, j.sql.tasks, state); err != nil {
 			return err
 		}
 	}

@@ -144,7 +144,7 @@ func detectPooler(ctx context.Context, pool *pgxpool.Pool) (bool, error) {
 	return behindPooler, err
 }
 
-// prepare validates the server and schema and applies Config.Backlog.
+// prepare validates the server and schema and saves the configured settings.
 func (s *Store) prepare(ctx context.Context) error {
 	if err := s.adaptToPooler(ctx); err != nil {
 		return err
@@ -163,12 +163,36 @@ func (s *Store) prepare(ctx context.Context) error {
 	if err := checkSchema(ctx, conn, s.cfg.Schema); err != nil {
 		return err
 	}
+	if err := s.saveSettings(ctx, conn); err != nil {
+		return fmt.Errorf("save the settings of schema %q: %w", s.cfg.Schema, err)
+	}
 	if s.maxFrameBytes = s.cfg.MaxFrameBytes; s.maxFrameBytes == 0 {
 		if err := conn.QueryRow(ctx, qualify(s.cfg.Schema, `select max_frame_bytes from fanfare.settings`)).Scan(&s.maxFrameBytes); err != nil {
 			return fmt.Errorf("read the settings of schema %q: %w", s.cfg.Schema, err)
 		}
 	}
 	return s.setDefaultBacklog(ctx, conn)
+}
+
+// saveSettingsSQL leaves a setting unchanged if its parameter is zero.
+const saveSettingsSQL = `
+update fanfare.settings
+   set max_frame_bytes = coalesce(nullif($1::int, 0), max_frame_bytes),
+       task_retention = coalesce(nullif($2::interval, '0'), task_retention),
+       dead_task_retention = coalesce(nullif($3::interval, '0'), dead_task_retention)`
+
+// saveSettings stores the limits that the Config sets, so that stores without limits of
+// their own, such as the failover client's, follow the operator's choice.
+func (s *Store) saveSettings(ctx context.Context, conn *pgxpool.Conn) error {
+	c := s.cfg
+	if c.MaxFrameBytes == 0 && c.TaskRetention == 0 && c.DeadTaskRetention == 0 {
+		return nil
+	}
+	// READ COMMITTED lets replicas that start together update the row one after another.
+	return pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
+		_, err := tx.Exec(ctx, qualify(c.Schema, saveSettingsSQL), c.MaxFrameBytes, c.TaskRetention, c.DeadTaskRetention)
+		return err
+	})
 }
 
 // NotifyChannel is the notify channel on which all frames of the schema are

@@ -324,13 +324,30 @@ func TestOpen_MissingSchemaObjects(t *testing.T) {
 	}
 }
 
+// A store without settings of its own, like the failover client's, follows the operator's.
+func TestOpen_SavesSettings(t *testing.T) {
+	t.Parallel()
+	u := newMigratedDatabase(t)
+	s := openStoreOn(t, Config{URL: u})
+	openStoreOn(t, Config{URL: u, TaskRetention: 72 * time.Hour, MaxFrameBytes: 2 << 20})
+	openStoreOn(t, Config{URL: u, DeadTaskRetention: 30 * 24 * time.Hour})
+	assert.Equal(t, 2<<20, openStoreOn(t, Config{URL: u}).MaxFrameBytes())
+	for _, task := range []struct{ state, age string }{
+		{"completed", "2 days"}, {"canceled", "2 days"}, {"dead", "20 days"}, {"completed", "4 days"}, {"dead", "31 days"},
+	} {
+		id := s.mustEnqueue(t, backlog.NewTask{Group: testGroup})
+		s.execute(t, `update fanfare.tasks set state = $2, finished = now() - $3::text::interval where id = $1`, id, task.state, task.age)
+	}
+	s.sweepWithoutGrace(t)
+	require.Equal(t, []int64{1, 2, 3}, query[[]int64](t, u, "select array_agg(id order by id) from fanfare.tasks"))
+}
+
 func TestStore_MaxFrameBytes(t *testing.T) {
 	t.Parallel()
 	u := pgtest.NewDatabase(t)
 	migrate(t, u, "")
 	execute(t, u, `update fanfare.settings set max_frame_bytes = 10`)
-	for limit, cfg := range map[int]Config{10: {URL: u}, 20: {URL: u, MaxFrameBytes: 20}} {
-		s := openStoreOn(t, cfg)
+	for limit, s := range map[int]*testStore{10: openStoreOn(t, Config{URL: u}), 20: openStoreOn(t, Config{URL: u, MaxFrameBytes: 20})} {
 		p := backlog.Publication{Stream: backlog.StreamName{Channel: "limit"}, Payload: make([]byte, limit)}
 		_, err := backlog.Publish(t.Context(), s, p)
 		assert.NoError(t, err)

@@ -32,7 +32,8 @@ const (
 	// index.
 	sweepKeysSQL = `delete from idempotency_keys where (channel, scope, key) in (
 		select k.channel, k.scope, k.key from idempotency_keys k where k.expires < ?1 order by k.expires limit ?2)`
-	selectGraceSQL = `select grace from settings`
+	selectGraceSQL         = `select grace from settings`
+	selectTaskRetentionSQL = `select task_retention, dead_task_retention from settings`
 
 	// sweepTasksSQL deletes up to ?3 expired tasks, using the tasks_finished index. It stops
 	// once their payloads total ?4 bytes.
@@ -183,7 +184,11 @@ func (j *janitor) sweepKeys(ctx context.Context) error {
 // once, so that the sweep ends even if more tasks keep expiring.
 func (j *janitor) sweepTasks(ctx context.Context) error {
 	s := j.store
-	cutoff, deadCutoff := s.clock.cutoff(s.cfg.TaskRetention), s.clock.cutoff(s.cfg.DeadTaskRetention)
+	var retention, deadRetention int64
+	if err := s.reader.QueryRowContext(ctx, selectTaskRetentionSQL).Scan(&retention, &deadRetention); err != nil {
+		return err
+	}
+	cutoff, deadCutoff := s.clock.cutoff(durationFromMicros(retention)), s.clock.cutoff(durationFromMicros(deadRetention))
 	return j.runBatches(ctx, func(ctx context.Context, conn *sql.Conn) (bool, error) {
 		result, err := conn.ExecContext(ctx, sweepTasksSQL, cutoff, deadCutoff, taskBatchSize, sweepBudget.bytes)
 		if err != nil {

@@ -501,15 +501,18 @@ func (s *Store) migrate(ctx context.Context) error {
 		}
 		s.logger.Info("migrated", "file", s.Path(), "version", schemaVersion)
 	}
-	row := s.writer.QueryRowContext(ctx, "select max_frame_bytes from settings")
-	if err := row.Scan(&s.maxFrameBytes); err != nil {
-		return err
+	_, err = s.writer.ExecContext(ctx, saveSettingsSQL, s.cfg.MaxFrameBytes, s.cfg.TaskRetention.Microseconds(), s.cfg.DeadTaskRetention.Microseconds())
+	if err != nil {
+		return fmt.Errorf("save settings: %w", err)
 	}
-	if s.cfg.MaxFrameBytes > 0 {
-		s.maxFrameBytes = s.cfg.MaxFrameBytes
-	}
-	return nil
+	return s.writer.QueryRowContext(ctx, "select max_frame_bytes from settings").Scan(&s.maxFrameBytes)
 }
+
+// saveSettingsSQL leaves a setting unchanged if its parameter is zero. It writes nothing if
+// no value changes, so the store can start on a full disk.
+const saveSettingsSQL = `update settings
+	   set max_frame_bytes = iif(?1, ?1, max_frame_bytes), task_retention = iif(?2, ?2, task_retention), dead_task_retention = iif(?3, ?3, dead_task_retention)
+	 where ?1 not in (0, max_frame_bytes) or ?2 not in (0, task_retention) or ?3 not in (0, dead_task_retention)`
 
 // readVersion returns the schema version (0 for an empty database) and the lowest
 // schemaVersion that a binary needs in order to use the database.

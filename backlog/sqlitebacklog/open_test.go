@@ -285,7 +285,8 @@ func TestOpen_Settings(t *testing.T) {
 	s = s.reopen(t)
 	require.Equal(t, 100, s.MaxFrameBytes())
 	s.stop()
-	s = openRunning(t, Config{Path: path, MaxFrameBytes: 10})
+	openRunning(t, Config{Path: path, MaxFrameBytes: 10}).stop()
+	s = openRunning(t, Config{Path: path})
 	require.Equal(t, 10, s.MaxFrameBytes())
 	for pragma, want := range map[string]int{"synchronous": 2, "fullfsync": 1, "checkpoint_fullfsync": 1, "wal_autocheckpoint": 0, "query_only": 0} {
 		conn, err := s.writer.Conn(t.Context())

@@ -124,8 +124,8 @@ type Config struct {
 	// Backlog, if not nil, is the number of frames that each stream keeps for replay. It is
 	// saved in the default retention policy.
 	Backlog *int64
-	// MaxFrameBytes limits the payload size, up to backlog.MaxBatchBytes. The default
-	// comes from the settings table: 1 MiB in a new database.
+	// MaxFrameBytes limits the payload size, up to backlog.MaxBatchBytes. It is saved in
+	// the settings table. Zero keeps the saved value, initially 1 MiB.
 	MaxFrameBytes int
 	// MaxBatchFrames and MaxBatchBytes limit the size of a transaction. A transaction
 	// always includes at least one request. Defaults: 512 frames, 1 MiB.
@@ -144,9 +144,10 @@ type Config struct {
 	ReadConns int
 	// JanitorInterval is the delay between retention sweeps. Default 30 s.
 	JanitorInterval time.Duration
-	// TaskRetention is how long completed and canceled tasks are kept. Default 24 hours.
-	TaskRetention time.Duration
-	// DeadTaskRetention is how long dead tasks are kept. Default 14 days.
+	// TaskRetention is how long completed and canceled tasks are kept, and
+	// DeadTaskRetention is how long dead tasks are kept. They are saved in the settings table.
+	// Zero keeps the saved value, initially 24 hours and 14 days.
+	TaskRetention     time.Duration
 	DeadTaskRetention time.Duration
 	// Logger receives operational events. Nil disables logging.
 	Logger *slog.Logger
@@ -163,8 +164,6 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxBusQueueBytes, 16<<20)
 	setDefault(&c.ReadConns, 4)
 	setDefault(&c.JanitorInterval, 30*time.Second)
-	setDefault(&c.TaskRetention, backlog.DefaultTaskRetention)
-	setDefault(&c.DeadTaskRetention, backlog.DefaultDeadTaskRetention)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

@@ -16,8 +16,8 @@ var testTask = backlog.NewTask{Group: backlog.GroupName{Channel: "c", Group: "g"
 func TestTasks_ConfiguredRetention(t *testing.T) {
 	t.Parallel()
 	cfg := fileConfig(t)
-	cfg.TaskRetention = time.Microsecond
-	s := openRunning(t, cfg)
+	openRunning(t, Config{Path: cfg.Path, TaskRetention: time.Microsecond}).stop()
+	s := openRunning(t, cfg) // uses the saved retention
 	task, err := s.Enqueue(t.Context(), testTask)
 	require.NoError(t, err)
 	_, err = s.CancelTask(t.Context(), task.ID)

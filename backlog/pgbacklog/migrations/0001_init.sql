@@ -15,7 +15,9 @@ create table settings (
   grace              interval not null default '30 seconds', -- minimum age of a frame before it is trimmed
   grace_rows         int      not null default 16384,    -- maximum rows per stream kept beyond the backlog during the grace period
   grace_bytes        bigint   not null default 67108864, -- maximum bytes per stream kept beyond the backlog during the grace period
-  idempotency_window interval not null default '24 hours'
+  idempotency_window interval not null default '24 hours',
+  task_retention      interval not null default '24 hours', -- of completed and canceled tasks
+  dead_task_retention interval not null default '14 days'
 );
 
 -- Retention policies by channel or channel prefix, written by set_policy. Null fields are

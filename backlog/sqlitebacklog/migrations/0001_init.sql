@@ -12,7 +12,9 @@ create table settings (
   grace              integer not null default 30000000, -- minimum age of a frame before it is trimmed
   grace_rows         integer not null default 16384,    -- maximum rows kept per stream beyond the backlog
   grace_bytes        integer not null default 67108864, -- maximum bytes kept per stream beyond the backlog
-  idempotency_window integer not null default 86400000000
+  idempotency_window integer not null default 86400000000,
+  task_retention      integer not null default 86400000000, -- of completed and canceled tasks
+  dead_task_retention integer not null default 1209600000000
 ) strict;
 insert into settings (only_row, oldest_binary) values (1, 1);
 

@@ -129,7 +129,7 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH for a Unix socket with file mode 0600")
 	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT, unix:///PATH, or \"off\" to disable HTTP")
 	f.Int64Var(&o.backlog, "backlog", 1000, "number of frames kept for replay per stream; if set, the value is saved in the database as the default for all channels")
-	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes (default: the limit saved in the database, initially 1 MiB)")
+	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes; if set, the value is saved in the database (default: the saved value, initially 1 MiB)")
 	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
 	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
@@ -138,8 +138,8 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", limits.DefaultPublishRate, "`BYTES` per second that each user (JWT subject) may publish and enqueue, unless the user's token allows more")
 	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
 	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks enqueued through other servers or SQL are found by polling (PostgreSQL only)")
-	f.DurationVar(&o.taskRetention, "task-retention", backlog.DefaultTaskRetention, "how long to keep completed and canceled tasks")
-	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", backlog.DefaultDeadTaskRetention, "how long to keep dead (permanently failed) tasks")
+	f.DurationVar(&o.taskRetention, "task-retention", 0, "how long to keep completed and canceled tasks; if set, the value is saved in the database (default: the saved value, initially 24h)")
+	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", 0, "how long to keep dead (permanently failed) tasks; if set, the value is saved in the database (default: the saved value, initially 336h)")
 	f.StringVar(&o.instance, "instance", "", "server name in logs and pg_stat_activity (default: HOSTNAME-PID)")
 }
 
@@ -181,7 +181,7 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 	if o.isSQLite() {
 		checkStore = o.checkSQLite
 	}
-	if err := cmp.Or(checkStore(), o.checkTasks()); err != nil {
+	if err := cmp.Or(checkStore(), o.checkTasks(flags)); err != nil {
 		return err
 	}
 	if o.instance == "" {
@@ -190,13 +190,13 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 	return o.checkAddresses(ctx)
 }
 
-func (o *serveOptions) checkTasks() error {
+func (o *serveOptions) checkTasks(flags *pflag.FlagSet) error {
 	switch {
 	case o.taskPollInterval < work.MinPollInterval || o.taskPollInterval > work.MaxPollInterval:
 		return usagef("--task-poll-interval must be between %s and %s", work.MinPollInterval, formatDuration(work.MaxPollInterval))
-	case o.taskRetention < time.Second:
+	case flags.Changed("task-retention") && o.taskRetention < time.Second:
 		return usagef("--task-retention must be at least 1s")
-	case o.deadTaskRetention < time.Second:
+	case flags.Changed("dead-task-retention") && o.deadTaskRetention < time.Second:
 		return usagef("--dead-task-retention must be at least 1s")
 	}
 	return nil

@@ -198,7 +198,7 @@ func TestServe_PostgreSQLReplicas(t *testing.T) {
 		u.User = url.UserPassword(u.User.Username(), "hunter2")
 	}
 	database := u.String()
-	a := startServer(t, "--store", database, "--backlog", "2", "--replicas", "1000")
+	a := startServer(t, "--store", database, "--backlog", "2", "--task-retention", "72h", "--replicas", "1000")
 	a.await(`level=WARN.*replicas`)
 	require.Contains(t, a.out.String(), "data in postgres://"+u.Host+u.Path+", schema fanfare\n")
 	require.NotContains(t, a.out.String()+a.err.String(), "hunter2")
@@ -214,6 +214,7 @@ func TestServe_PostgreSQLReplicas(t *testing.T) {
 	// first server saved in the database still applies.
 	b.mustRun("publish c s --data last")
 	require.Equal(t, "sql\nlast\n", b.mustRun("subscribe c s --count 2"))
+	require.Equal(t, "72:00:00", pgtest.Query[string](t, pgtest.Dial(t, database), "select task_retention::text from fanfare.settings"))
 }
 
 func TestMigrate_Print(t *testing.T) {
