@@ -86,7 +86,7 @@ test-python-versions: $(GRPCIO_TOOLS)/installed ## Test the Python client with t
 test-upgrade: ## Test a rolling upgrade to a build with one more migration
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
-test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions ## Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, PgBouncer, failover, and PostgreSQL 15 and 18
+test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions ## Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, migration tools, PgBouncer, failover, and PostgreSQL 15 and 18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -skip '^TestRollingUpgrade$$' ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \

@@ -148,6 +148,16 @@ $(FANFARE_TEST_SSE_CLIENTS)/installed:
 	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(SSE_NPM)
 	deploy/venv.sh '$(@D)' $(SSE_PYPI)
 
+# The migration tools in docs/operations/deployment.md. The directory name is a checksum of the versions.
+MIGRATION_NPM := knex@3.3.0 sequelize@6.37.8 node-pg-migrate@9.0.0 typeorm@1.1.4 pg@8.23.1
+MIGRATION_PYPI := alembic==1.20.1 django==5.2.20 psycopg==3.3.10 psycopg-binary==3.3.10
+export FANFARE_TEST_MIGRATION_TOOLS := $(TOOLS)/migration-tools-$(firstword $(shell echo $(MIGRATION_NPM) $(MIGRATION_PYPI) | cksum))
+COMPAT_TOOLS += $(FANFARE_TEST_MIGRATION_TOOLS)/installed
+
+$(FANFARE_TEST_MIGRATION_TOOLS)/installed:
+	npm install --silent --no-audit --no-fund --prefix '$(@D)' $(MIGRATION_NPM)
+	deploy/venv.sh '$(@D)' --no-compile $(MIGRATION_PYPI)
+
 DEPLOY_TOOLS = $(HELM) $(COMPOSE) $(GORELEASER) $(call prebuilt,caddy,caddy) $(call prebuilt,openssl,openssl)
 HELM := $(call prebuilt,kubernetes-helm,helm)
 COMPOSE := $(call prebuilt,docker-compose,docker-compose)

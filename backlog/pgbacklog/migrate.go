@@ -106,7 +106,8 @@ func migrateIfNeeded(ctx context.Context, tx pgx.Tx, cfg Config) error {
 
 // MigrationSQL returns the SQL that Migrate runs, for use with another migration tool. It
 // is one idempotent statement that works inside or outside a transaction and leaves the
-// session's settings unchanged. An invalid or empty schema name is an error.
+// session's settings unchanged. It contains no :name or ? that a tool could take for a
+// placeholder. An invalid or empty schema name is an error.
 func MigrationSQL(schema string) (string, error) {
 	return embeddedSchema.script(schema)
 }
@@ -166,12 +167,12 @@ func (s schemaSource) script(schema string) (string, error) {
 	return out.String(), err
 }
 
-// quoteLiteral returns an SQL string literal that is safe inside dollar quotes and does
-// not depend on client_encoding or standard_conforming_strings.
+// quoteLiteral returns an SQL string literal that is safe inside dollar quotes, has no
+// placeholders and does not depend on client_encoding or standard_conforming_strings.
 func quoteLiteral(s string) string {
 	var escaped strings.Builder
 	for _, r := range s {
-		if r < ' ' || r > '~' || strings.ContainsRune(`'\$`, r) {
+		if r < ' ' || r > '~' || strings.ContainsRune(`'\$:?`, r) {
 			fmt.Fprintf(&escaped, `\U%08X`, r)
 		} else {
 			escaped.WriteRune(r)

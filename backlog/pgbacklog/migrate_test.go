@@ -406,6 +406,15 @@ func TestMigrate_RepairsPrivilegesOnlyOnFanfareObjects(t *testing.T) {
 	require.Contains(t, publicObjects(t, s.url), "close_stream")
 }
 
+// SQLAlchemy takes :name for a parameter and unescapes \:, and Knex replaces every question
+// mark. Neither skips comments or string literals.
+func TestMigrationSQL_HasNoPlaceholders(t *testing.T) {
+	t.Parallel()
+	script, err := MigrationSQL("a :name?")
+	require.NoError(t, err)
+	require.Empty(t, regexp.MustCompile(`.*([^:]:\w|\\:|\?).*`).FindAllString(script, -1))
+}
+
 func TestMigrationSQL(t *testing.T) {
 	t.Parallel()
 	const schema = `é $fanfare$ \'":x`

@@ -173,7 +173,7 @@ begin
     perform from streams t where t.channel = p_channel[i] and t.scope = p_scope[i] for share skip locked;
     continue when found;
     begin
-      if (_create_streams(p_channel[i:i], p_scope[i:i], 0)).new_rows is null then return i; end if;
+      if (_create_streams(p_channel[i : i], p_scope[i : i], 0)).new_rows is null then return i; end if;
       raise no_data_found; -- rolls back the new row
     exception when no_data_found then null;
     end;
@@ -208,7 +208,7 @@ begin
         -- _random is slow, so each subquery calls it once for the whole statement. XOR with the
         -- row number then gives each stream a different value.
         select m.channel, m.scope, (select _random()) # m.i, ((select _random()) # m.i) | 4611686018427387904, p_origin, p_origin, v_now, v_now
-          from unnest(p_channel[:v_count], p_scope[:v_count]) with ordinality m(channel, scope, i)
+          from unnest(p_channel[1 : v_count], p_scope[1 : v_count]) with ordinality m(channel, scope, i)
         returning streams as r, streams.ctid as row_tid)
       select array_agg(n.r), array_agg(n.row_tid) into v_rows, v_tids from n;
     exception when lock_not_available or unique_violation then

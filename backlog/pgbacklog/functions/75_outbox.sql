@@ -214,7 +214,7 @@ begin
         perform _dead_letter(last_id, format('%s (SQLSTATE %s)', sqlerrm, sqlstate));
         return;
       end if;
-      p_ids := b.id[:cardinality(b.id) / 2];
+      p_ids := b.id[1 : cardinality(b.id) / 2];
     end;
   end loop;
 
@@ -266,7 +266,7 @@ begin
   -- OFFSET 0 keeps the planner from scanning the whole primary key to avoid the sort.
   v_ids := array(select o.id from (select id from outbox where channel = p_channel and scope = p_scope offset 0) o order by o.id limit p_max_rows);
   while v_next <= cardinality(v_ids) loop
-    v_batch := v_ids[v_next:v_next + _outbox_batch_rows() - 1];
+    v_batch := v_ids[v_next : v_next + _outbox_batch_rows() - 1];
     v_next := v_next + array_position(v_batch, (_publish_outbox(v_batch, 'lane', p_lock_timeout_ms)).last_id);
   end loop;
   return v_next > 1;
@@ -306,7 +306,7 @@ begin
     -- Stop skipping a locked stream if the scan starts at or before its first remaining row.
     select coalesce(jsonb_object_agg(l.key, l.value), '{}') into locked from jsonb_each(locked) l where l.value::bigint < p_next;
   end if;
-  ids := array(select id from outbox where id >= p_next and not locked ? (channel || E'\t' || scope) order by id limit _outbox_batch_rows());
+  ids := array(select id from outbox where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope) order by id limit _outbox_batch_rows());
   if cardinality(ids) < _outbox_batch_rows() then return; end if;
 
   -- The sequencer is behind. A batch updates one row of the streams table per stream, and those
@@ -316,11 +316,11 @@ begin
   -- OFFSET 0 keeps the planner from scanning all of outbox_stream to find the distinct streams.
   if (select count(*) from (select distinct * from (select scope, channel from outbox where id = any (ids) offset 0) o) s) > 64 then
     ids := array(select o.id
-                   from (select id, scope, channel from outbox where id >= p_next and not locked ? (channel || E'\t' || scope)
+                   from (select id, scope, channel from outbox where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope)
                           order by id limit 8 * _outbox_batch_rows()) o
                   order by min(o.id) over (partition by o.scope, o.channel), o.id);
     first_postponed := (select min(id) from unnest(ids[_outbox_batch_rows() + 1:]) id);
-    ids := array(select id from unnest(ids[:_outbox_batch_rows()]) id order by id);
+    ids := array(select id from unnest(ids[1 : _outbox_batch_rows()]) id order by id);
   end if;
 end $$;
 

@@ -160,14 +160,14 @@ begin
 
   -- tg_argv[1] is the scope column, and later arguments list the columns to send.
   for i in (case when v_scope_column is null then 2 else 1 end) .. tg_nargs - 1 loop
-    if not coalesce(v_new, v_old) ? tg_argv[i] then
+    if not jsonb_exists(coalesce(v_new, v_old), tg_argv[i]) then
       raise exception using errcode = '42703', message = format('fanfare: trigger %I on %I names column "%s", which does not exist', tg_name, tg_table_name, tg_argv[i]);
     end if;
     continue when i = 1;
     -- An INSERT has no old row and a DELETE has no new row. The missing row stays null, because
     -- jsonb_set returns null when given a null value.
-    v_selected_new := jsonb_set(coalesce(v_selected_new, '{}'), tg_argv[i:i], v_new->tg_argv[i]);
-    v_selected_old := jsonb_set(coalesce(v_selected_old, '{}'), tg_argv[i:i], v_old->tg_argv[i]);
+    v_selected_new := jsonb_set(coalesce(v_selected_new, '{}'), tg_argv[i : i], v_new->tg_argv[i]);
+    v_selected_old := jsonb_set(coalesce(v_selected_old, '{}'), tg_argv[i : i], v_old->tg_argv[i]);
   end loop;
   if tg_nargs > 2 then
     v_new := v_selected_new;
@@ -179,7 +179,7 @@ begin
     -- columns and the scope column, which makes every frame a signal to read the row. jsonb
     -- treats 1.0 and 1.00 as equal, so the text is compared too.
     if v_new = v_old and not v_truncated and v_new::text = v_old::text then
-      if tg_nargs <= 2 or not tg_argv[2:] <@ (tg_argv[1:1] || array(
+      if tg_nargs <= 2 or not tg_argv[2:] <@ (tg_argv[1 : 1] || array(
            select a.attname::text collate "default" from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
             where c.conrelid = tg_relid and c.contype = 'p')) then
         return null;

@@ -43,8 +43,8 @@ begin
     else
       -- Retry each half of the batch separately. This finds the blocked tasks with far
       -- fewer subtransactions than inserting the tasks one at a time.
-      return query select * from _enqueue_tasks(p_channel[:v_half], p_group[:v_half], p_payload[:v_half], p_content_type[:v_half],
-        p_headers[:v_half], p_delay[:v_half], p_max_attempts[:v_half], p_key[:v_half], p_release_key[:v_half]);
+      return query select * from _enqueue_tasks(p_channel[1 : v_half], p_group[1 : v_half], p_payload[1 : v_half], p_content_type[1 : v_half],
+        p_headers[1 : v_half], p_delay[1 : v_half], p_max_attempts[1 : v_half], p_key[1 : v_half], p_release_key[1 : v_half]);
       return query select * from _enqueue_tasks(p_channel[v_half + 1:], p_group[v_half + 1:], p_payload[v_half + 1:], p_content_type[v_half + 1:],
         p_headers[v_half + 1:], p_delay[v_half + 1:], p_max_attempts[v_half + 1:], p_key[v_half + 1:], p_release_key[v_half + 1:]);
     end if;
@@ -236,7 +236,7 @@ declare
     when octet_length(new.content_type) > 255 or new.content_type ~ E'[\\x01-\\x1f\\x7f-\\x9f]' then 'content_type must be 0 to 255 bytes without control characters'
     when octet_length(new.payload) > 4194304 then 'payload must be at most 4 MiB'
     when octet_length(new.last_error) > 4096 then 'last_error must be at most 4 KiB'
-    when jsonb_typeof(new.headers) <> 'object' or new.headers @? 'strict $.* ? (@.type() != "string")' or _header_bytes(new.headers) > 8192
+    when jsonb_typeof(new.headers) <> 'object' or new.headers @@ 'strict $.*.type() != "string"' or _header_bytes(new.headers) > 8192
       then 'headers must be an object of strings, with at most 8 KiB of names and values'
     when new.created not between '1970-01-01Z' and '9999-01-01Z' then 'created must be in the years 1970 to 9998'
     when new.due not between '1970-01-01Z' and '9999-01-01Z' then 'due must be in the years 1970 to 9998'
