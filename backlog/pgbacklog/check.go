@@ -216,7 +216,8 @@ func checkObjects(ctx context.Context, q querier, schema string) error {
 
 func incompatibleSchemaError(schema, problem string) error {
 	return fmt.Errorf("incompatible schema %q: %s; it was created by a pre-release build or modified by hand; "+
-		"choose another --schema, or recreate this one, which deletes all frames and anything else in it: as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
+		"choose another --schema, or recreate this one, which deletes all frames and tasks, and drops the send_row triggers and views that use it: "+
+		"as the schema's owner run DROP SCHEMA %s CASCADE, then fanfare migrate%s",
 		schema, problem, pgx.Identifier{schema}.Sanitize(), schemaFlag(schema))
 }
 

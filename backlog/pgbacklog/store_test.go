@@ -319,7 +319,7 @@ func TestOpen_MissingSchemaObjects(t *testing.T) {
 		migrate(t, u, "Odd name")
 		execute(t, u, strings.ReplaceAll(test.change, "fanfare.", `"Odd name".`))
 		for _, err := range []error{openError(t, Config{URL: u, Schema: "Odd name"}), Migrate(t.Context(), u, "Odd name", discardLogger)} {
-			requireErrorContains(t, err, test.want, `schema "Odd name"`, `DROP SCHEMA "Odd name" CASCADE`, `fanfare migrate --schema "Odd name"`)
+			requireErrorContains(t, err, test.want, `schema "Odd name"`, `DROP SCHEMA "Odd name" CASCADE`, "send_row triggers", `fanfare migrate --schema "Odd name"`)
 		}
 	}
 }

@@ -3,17 +3,23 @@ package integration
 import (
 	"fmt"
 	"net"
+	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
 
+	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+	"github.com/fanfare-io/fanfare/service/work"
 )
 
 const (
@@ -96,6 +102,75 @@ func TestFailover_RestoreReportsGap(t *testing.T) {
 			})
 		}
 	}
+}
+
+// application writes through a send_row trigger, fanfare.send and fanfare.enqueue.
+type application struct {
+	t      *testing.T
+	sub    *subscription
+	worker fanfarev1.WorkService_WorkClient
+}
+
+var applicationStream = backlog.StreamName{Channel: "app"}
+
+func (fx *fixture) startApplication(primaryURL string) *application {
+	pgtest.Exec(fx.t, pgtest.Dial(fx.t, primaryURL), `create table t (s text);
+		create trigger send after insert on t for each row execute function fanfare.send_row('app')`)
+	return &application{fx.t, fx.subscribe(live(applicationStream)), fx.openIdleWorker(work.MinPollInterval)}
+}
+
+// write commits a row, a frame and a task, and waits until all three are delivered. It returns
+// the statement that completes the task.
+func (a *application) write(primaryURL, value string) (completeSQL string) {
+	a.t.Helper()
+	id := pgtest.Query[int64](a.t, pgtest.Dial(a.t, primaryURL), `with i as (insert into t values ($1))
+		select fanfare.enqueue('jobs', 'emails', $1) from fanfare.send('app', '', $1)`, value)
+	a.sub.requirePayloads(value, fmt.Sprintf(`{"op": "insert", "table": "t", "old": null, "new": {"s": %q}}`, value))
+	require.Empty(a.t, a.sub.gaps())
+	for { // skip the errors that the worker received during an outage
+		if claim := nextWorkResponse(a.t, a.worker).GetClaim(); claim != nil {
+			require.Equal(a.t, id, claim.GetTask().GetId())
+			return fmt.Sprintf("select fanfare.complete_task(%d, '%s')", id, claim.GetLeaseToken())
+		}
+	}
+}
+
+// This test runs the backup and restore commands of the deployment guide.
+func TestFailover_DocumentedRestoreKeepsTriggers(t *testing.T) {
+	parallel(t)
+	guide, err := os.ReadFile(filepath.Join(testenv.Root(t), "docs/operations/deployment.md"))
+	require.NoError(t, err)
+	scripts := regexp.MustCompile("(?s)```sh\n(pg_.*?)```").FindAllStringSubmatch(string(guide), -1)
+	require.Len(t, scripts, 3)
+	dump, restoreRows, restoreSchema := scripts[0][1], scripts[1][1], scripts[2][1]
+	fx, dir := newFixture(t, servicetest.NewPostgreSQL(t), noPeriodicResync, noJanitor), t.TempDir()
+	run := func(script, url string) {
+		cmd := exec.CommandContext(fx.ctx, "sh", "-ec", strings.ReplaceAll(script, "postgres://owner@db/app", `"$0"`), url)
+		cmd.Dir, cmd.Env = dir, append(os.Environ(), "PATH="+fx.db.Server.BinDir())
+		output, err := cmd.CombinedOutput()
+		require.NoError(t, err, "%s", output)
+	}
+
+	app, conn := fx.startApplication(fx.db.URL), fx.dialSQL()
+	completeSQL := app.write(fx.db.URL, "kept")
+	keptPosition := app.sub.position
+	run(dump, fx.db.URL)
+	app.write(fx.db.URL, "lost")
+	lostPosition := app.sub.position
+	const tablesSQL = " from pg_class where relnamespace = 'fanfare'::regnamespace and relkind = 'r'"
+	files := pgtest.Query[[]uint32](t, conn, "select array_agg(relfilenode)"+tablesSQL)
+	run(restoreRows, fx.db.URL)
+	require.Empty(t, pgtest.Query[[]string](t, conn, "select array_agg(relname::text)"+tablesSQL+" and relfilenode = any ($1)", files), "the guide must truncate every table")
+
+	app.sub.awaitGap()
+	app.sub = fx.resume(applicationStream, keptPosition)
+	app.write(fx.db.URL, "new")
+	fx.subscribe(after(applicationStream, lostPosition)).requireGap(gapEpochChanged)
+	pgtest.Exec(t, conn, completeSQL)
+
+	emptyURL := fx.db.Server.NewDatabase(t)
+	run(restoreSchema, emptyURL)
+	require.Equal(t, keptPosition.String(), pgtest.Query[string](t, pgtest.Dial(t, emptyURL), "select fanfare.head('app', '')"))
 }
 
 // If a restore spans several transactions, a running replica sees the stream disappear and
@@ -207,6 +282,8 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 		subs = append(subs, fx.subscribeVia(r.Client, live(testStream)))
 	}
 	fx.publishAndExpectMarker(testStream, subs...)
+	app := fx.startApplication(url)
+	completeSQL := app.write(url, "before")
 
 	switchOver(t, primary, standby)
 	proxy.SetTarget(t, standby.URL("postgres"))
@@ -221,6 +298,8 @@ func TestFailover_OldPrimaryKeepsSessions(t *testing.T) {
 		require.Empty(t, sub.gaps())
 	}
 	t.Log("delivery resumed after", time.Since(publishedAt))
+	app.write(url, "after")
+	pgtest.Exec(t, fx.dialSQL(), completeSQL)
 }
 
 // A replica must not be ready while its listener and its connection pools reach different
@@ -263,6 +342,8 @@ func TestFailover_SkipsStandbyUntilPromoted(t *testing.T) {
 	sub := fx.subscribeAndPublishEphemeral()
 	positions := fx.publishN(testStream, 10, 0)
 	sub.requireSequences(1, 10)
+	app := fx.startApplication(primary.URL("postgres"))
+	completeSQL := app.write(primary.URL("postgres"), "before")
 
 	primary.Stop("fast") // sends all remaining WAL to the standby
 	fx.awaitReadiness(false)
@@ -275,4 +356,6 @@ func TestFailover_SkipsStandbyUntilPromoted(t *testing.T) {
 	sub.requirePayloads("after promotion")
 	fx.requireRecovered(sub)
 	fx.resume(testStream, positions[4]).requireSequences(6, 12)
+	app.write(standby.URL("postgres"), "after")
+	pgtest.Exec(t, pgtest.Dial(t, standby.URL("postgres")), completeSQL)
 }

@@ -296,6 +296,9 @@ func freePort() (int, error) {
 	return 0, errors.New("no free loopback port")
 }
 
+// BinDir returns the directory of the server's programs.
+func (s *Server) BinDir() string { return s.dir.binDir }
+
 // RunClient runs a program from the server's installation, such as pg_dump or psql, and
 // fails the test if the program fails.
 func (s *Server) RunClient(t testing.TB, program string, args ...string) {
