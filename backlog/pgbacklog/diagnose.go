@@ -1,6 +1,7 @@
 package pgbacklog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,7 +22,7 @@ type Verdict string
 const (
 	VerdictOK   Verdict = "ok"
 	VerdictWarn Verdict = "warn" // Fanfare can run, but the problem needs attention
-	VerdictFail Verdict = "fail" // Fanfare cannot run, or the check could not finish
+	VerdictFail Verdict = "fail" // Fanfare cannot run, the application's writes fail, or the check could not finish
 	VerdictSkip Verdict = "skip" // the check does not apply, or depends on a check that failed
 )
 
@@ -123,8 +124,12 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"connectivity", "", d.checkConnectivity},
 		{"version", "connectivity", d.checkVersion},
 		{"primary", "connectivity", d.checkPrimary},
+		{"locks", "connectivity", d.checkLocks},
 		{"schema", "connectivity", d.checkSchema},
 		{"privileges", "schema", d.checkPrivileges},
+		{"writes", "privileges", d.checkWrites},
+		{"triggers", "privileges", d.checkTriggers},
+		{"trigger-privileges", "privileges", d.checkTriggerPrivileges},
 		{"pooler", "connectivity", d.checkPooler},
 		{"notify", "primary", d.checkNotify},
 		{"listeners", "primary", d.checkListeners},
@@ -135,6 +140,7 @@ func (d *diagnosis) run(ctx context.Context) []Finding {
 		{"outbox", "privileges", d.checkOutbox},
 		{"dead-letters", "privileges", d.checkDeadLetters},
 		{"payload-visibility", "privileges", d.checkPayloadVisibility},
+		{"announcement-key", "privileges", d.checkAnnouncementKey},
 	} {
 		var f Finding
 		if cause := blockedBy[check.requires]; cause != "" {
@@ -153,7 +159,8 @@ func (d *diagnosis) runCheck(ctx context.Context, check func(context.Context) (F
 	defer cancel()
 	f, err := check(ctx)
 	if err != nil {
-		return newFinding("the check could not finish: %v", err).fail("look for errors and lock waits in the PostgreSQL log, or raise --timeout")
+		return newFinding("the check could not finish: %v", cmp.Or(ctx.Err(), err)).
+			fail("see the locks check, look for errors in the PostgreSQL log, or raise --timeout")
 	}
 	return f
 }
@@ -249,6 +256,52 @@ func (d *diagnosis) checkPrimary(ctx context.Context) (Finding, error) {
 	return newFinding("the server is a writable primary; replication connections: %d", standbys), err
 }
 
+// blockingLocksSQL lists the locks in schema $1 that someone waits for, and those that stall
+// Fanfare even without a visible waiter, because replicas skip what is locked. It reads only
+// catalogs, so those locks cannot block it. The column holder identifies the holder across calls.
+//
+// pg_locks omits row locks. Their holder has a RowShareLock or RowExclusiveLock on the table, and
+// their first waiter has a tuple lock. A prepared transaction has no pid, which pg_blocking_pids
+// reports as 0.
+const blockingLocksSQL = `
+with locks as (select * from pg_locks),
+held as (select * from locks where granted and database = (select oid from pg_database where datname = current_database())),
+awaited as materialized (select relation, pg_blocking_pids(pid) as blockers from locks where not granted or locktype = 'tuple'),
+blocking as (
+  select l.pid, l.virtualtransaction, l.virtualtransaction as holder,
+         case when l.mode ~ '^Row' then 'rows of ' else '' end || c.relname as object
+    from held l join pg_class c on c.oid = l.relation join pg_namespace n on n.oid = c.relnamespace
+   where n.nspname = $1 and l.locktype = 'relation' and c.relkind in ('r', 'v')
+     and (l.mode in ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+          or l.mode = 'ShareUpdateExclusiveLock' and c.relkind = 'v'
+          or l.mode ~ '^Row' and c.relname = 'streams'
+          or exists (select from awaited w where w.relation = l.relation and coalesce(l.pid, 0) = any (w.blockers)))
+  union
+  select pid, virtualtransaction, coalesce(pid::text, virtualtransaction), 'the advisory lock for migrations'
+    from held where locktype = 'advisory' and objsubid = 1 and (classid::bigint << 32 | objid::bigint) = hashtextextended($1::text, 2))
+select b.holder, format('%s holds %s', coalesce(
+         (select format('session %s of role %s (application %L)', pid, usename, application_name) from pg_stat_activity where pid = b.pid),
+         (select format('prepared transaction %L', gid) from pg_prepared_xacts join locks on transactionid = transaction
+           where virtualtransaction = b.virtualtransaction and granted)), string_agg(b.object, ' and ' order by b.object)) as description
+  from blocking b group by b.holder, b.pid, b.virtualtransaction`
+
+// checkLocks reports the holders that appear in two samples, a second apart. Reading the age of
+// another role's transaction instead would need pg_read_all_stats.
+func (d *diagnosis) checkLocks(ctx context.Context) (Finding, error) {
+	schema := d.cfg.Store.Schema
+	var holders []string
+	var locks string
+	err := d.pool.QueryRow(ctx, `select holders from (select array_agg(holder) from (`+blockingLocksSQL+`) l) h(holders),
+		pg_sleep(case when holders is null then 0 else 1 end)`, schema).Scan(&holders)
+	if err == nil {
+		locks, err = d.queryCommaSeparated(ctx, `select description from (`+blockingLocksSQL+`) l where holder = any ($2) order by 1`, schema, holders)
+	}
+	if locks == "" {
+		return newFinding("no blocking lock was held for more than a second"), err
+	}
+	return newFinding("%s", locks).warn("unless this is a migration, a restore or a bulk write, end the holder with pg_terminate_backend or ROLLBACK PREPARED"), err
+}
+
 func (d *diagnosis) checkSchema(ctx context.Context) (Finding, error) {
 	schema := d.cfg.Store.Schema
 	switch d.schemaErr = checkSchema(ctx, d.pool, schema); {
@@ -267,6 +320,81 @@ func (d *diagnosis) checkPrivileges(context.Context) (Finding, error) {
 		return findingFromStartupError(d.schemaErr)
 	}
 	return newFinding("the role can use the tables and functions for streams and tasks"), nil
+}
+
+func (d *diagnosis) checkWrites(ctx context.Context) (Finding, error) {
+	if d.server.checkWritable() != nil {
+		return skippedFinding("the primary check failed"), nil
+	}
+	// After an error the transaction is still open, so the pool discards the connection.
+	_, err := d.pool.Exec(ctx, qualify(d.cfg.Store.Schema, `begin; set local lock_timeout = '2s';
+		select fanfare.send('fanfare-doctor', '', ''), fanfare.enqueue('fanfare-doctor', 'fanfare-doctor', ''); rollback`))
+	if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok {
+		return newFinding("send or enqueue failed: %v", pgErr).
+			fail("see the locks check after a lock timeout; otherwise grant this role EXECUTE on both functions, or repair the object that the error names"), nil
+	}
+	return newFinding("send and enqueue succeeded and were rolled back"), err
+}
+
+// invalidTriggersSQL lists the triggers that send_row ($1) would reject. In tgtype, 1 is FOR EACH
+// ROW, 2 is BEFORE, 32 is TRUNCATE and 64 is INSTEAD OF. Each argument in tgargs ends with a zero
+// byte. A TRUNCATE trigger ignores the arguments after the scope column.
+const invalidTriggersSQL = `
+select format('%I on %s %s', tgname, tgrelid::regclass, problem)
+  from pg_trigger,
+       lateral (select array(select convert_from(decode(m[1], 'hex'), 'UTF8') from regexp_matches(encode(tgargs, 'hex'), '((?:..)*?)00', 'g') m)) a(args),
+       lateral (select 'is neither AFTER ... FOR EACH ROW nor BEFORE TRUNCATE' where tgtype & 67 <> 1 and tgtype <> 34
+                union all
+                select 'needs a channel of 1 to 255 bytes without control characters'
+                 where (octet_length(args[1]) <= 255 and args[1] !~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]') is not true
+                union all
+                select format('names the missing column "%s"', name) from unnest(args) with ordinality c(name, i)
+                 where (i = 2 and name <> '' or i > 2 and tgtype <> 34)
+                   and not exists (select from pg_attribute where attrelid = tgrelid and attname::text = name and attnum > 0)) p(problem)
+ where tgfoid = $1::text::regproc and tgparentid = 0 order by 1`
+
+func (d *diagnosis) checkTriggers(ctx context.Context) (Finding, error) {
+	problems, err := d.queryCommaSeparated(ctx, invalidTriggersSQL, qualify(d.cfg.Store.Schema, "fanfare.send_row"))
+	if problems == "" {
+		return newFinding("no send_row trigger has the wrong kind or invalid arguments"), err
+	}
+	return newFinding("invalid send_row triggers: %s", problems).fail("correct them with CREATE OR REPLACE TRIGGER; writes to these tables fail until then"), err
+}
+
+// unprivilegedWritersSQL returns the roles that can fire a send_row trigger of schema $1 but
+// cannot call send_change, and the triggers' tables. A path says that an event on the source
+// causes an event on the target. From PostgreSQL 18, the triggers of a foreign key action run as
+// the owner of the target, who is a direct writer.
+const unprivilegedWritersSQL = `
+with recursive event(name, bit) as (values ('insert', 4), ('delete', 8), ('update', 16), ('truncate', 32)),
+path(source, source_event, target, target_event) as (
+  select confrelid, a.event, conrelid, case a.action when 'c' then a.event else 'update' end
+    from pg_constraint, lateral (values ('delete', confdeltype), ('update', confupdtype)) a(event, action)
+   where contype = 'f' and a.action in ('c', 'n', 'd') and current_setting('server_version_num')::int < 180000
+  union all
+  select inhparent, name, inhrelid, name from pg_inherits, event
+  union all
+  select ev_class, name, refobjid, name from pg_rewrite r join pg_depend d on d.classid = 'pg_rewrite'::regclass and d.objid = r.oid, event
+   where refclassid = 'pg_class'::regclass and refobjid <> ev_class and pg_relation_is_updatable(ev_class, true) & bit <> 0),
+write(streamed, relation, event) as (
+  select tgrelid, tgrelid, name from pg_trigger, event where tgfoid = format('%I.send_row', $1::text)::regproc and tgtype & bit <> 0 and tgenabled <> 'D'
+  union
+  select streamed, source, source_event from write join path on target = relation and target_event = event)
+select string_agg(distinct quote_ident(rolname), ', '), string_agg(distinct coalesce(pg_partition_root(streamed), streamed)::regclass::text, ', ')
+  from pg_roles r, write
+ where not starts_with(rolname, 'pg_')
+   and not (has_schema_privilege(r.oid, $1::text, 'usage') and has_function_privilege(r.oid, format('%I.send_change', $1::text)::regproc, 'execute'))
+   and case when event in ('insert', 'update') then has_any_column_privilege(r.oid, relation, event) else has_table_privilege(r.oid, relation, event) end`
+
+func (d *diagnosis) checkTriggerPrivileges(ctx context.Context) (Finding, error) {
+	var roles, tables *string
+	err := d.pool.QueryRow(ctx, unprivilegedWritersSQL, d.cfg.Store.Schema).Scan(&roles, &tables)
+	if err != nil || roles == nil {
+		return newFinding("every role that can write to a streamed table can run send_row"), err
+	}
+	return newFinding("these roles cannot run send_row, so their writes fail if they reach %s: %s", *tables, *roles).
+		warn(fmt.Sprintf("as the schema's owner run: GRANT USAGE ON SCHEMA %[1]s TO %[2]s; GRANT EXECUTE ON FUNCTION %[1]s.send_change TO %[2]s",
+			pgx.Identifier{d.cfg.Store.Schema}.Sanitize(), *roles)), nil
 }
 
 func (d *diagnosis) checkPooler(ctx context.Context) (Finding, error) {
@@ -488,4 +616,29 @@ func (d *diagnosis) checkPayloadVisibility(ctx context.Context) (Finding, error)
 		return newFinding("these roles can read ephemeral payloads through LISTEN: %s", roles).warn(revokeRemedy + ", or publish only durable frames"), err
 	}
 	return newFinding("inline_bytes is 0 and no stream has ephemeral frames, so these roles see stream names but no payloads: %s", roles), err
+}
+
+// keyReadersSQL lists the login roles that can read the announcement key or its pads, themselves
+// or after SET ROLE. It omits the members of the owner and of the current role, which stands for
+// the replicas. A superuser is a member of every role.
+const keyReadersSQL = `
+with reader as materialized (
+  select r.oid, c.relowner from pg_roles r, pg_class c join pg_attribute a on a.attrelid = c.oid
+   where c.relnamespace = quote_ident($1)::regnamespace and c.relname in ('announcement_keys', 'announcement_config')
+     and a.attname in ('key', 'inner_pad', 'outer_pad', 'inner_prefix')
+     and has_schema_privilege(r.oid, c.relnamespace, 'usage') and has_column_privilege(r.oid, c.oid, a.attnum, 'select'))
+select distinct quote_ident(rolname) from pg_roles r join reader on pg_has_role(r.oid, reader.oid, 'member')
+ where rolcanlogin and has_database_privilege(r.oid, current_database(), 'connect')
+   and not pg_has_role(r.oid, relowner, 'member') and not pg_has_role(r.oid, current_user, 'member')
+ order by 1`
+
+func (d *diagnosis) checkAnnouncementKey(ctx context.Context) (Finding, error) {
+	schema := d.cfg.Store.Schema
+	roles, err := d.queryCommaSeparated(ctx, keyReadersSQL, schema)
+	if roles == "" {
+		return newFinding("only superusers, the schema's owner and this role can read the announcement key"), err
+	}
+	return newFinding("these roles can read the announcement key, and so forge frames with NOTIFY: %s", roles).
+		warn(qualify(schema, "unless replicas use them, revoke their SELECT on fanfare.announcement_keys and fanfare.announcement_config, ") +
+			"which may come from a group role or pg_read_all_data, and replace the key (see docs/reference/sql.md)"), err
 }

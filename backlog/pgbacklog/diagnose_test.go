@@ -2,7 +2,10 @@ package pgbacklog
 
 import (
 	"fmt"
+	"os"
+	"regexp"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -12,7 +15,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func requireFinding(t *testing.T, cfg DiagnoseConfig, check string, verdict Verdict, evidence string) {
+func requireFinding(t *testing.T, cfg DiagnoseConfig, check string, verdict Verdict, evidence string) Finding {
 	t.Helper()
 	cfg.Timeout = testenv.Timeout
 	findings, err := Diagnose(t.Context(), cfg)
@@ -21,6 +24,7 @@ func requireFinding(t *testing.T, cfg DiagnoseConfig, check string, verdict Verd
 	require.Equal(t, verdict, f.Verdict, "%+v", f)
 	require.Contains(t, f.Evidence, evidence)
 	require.Equal(t, verdict == VerdictWarn || verdict == VerdictFail, f.Remedy != "", "a finding must have a remedy if and only if it is a warning or failure: %+v", f)
+	return f
 }
 
 // Roles and transactions are cluster-wide, so this test has its own server. Package
@@ -43,6 +47,18 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 		{"grant usage on schema fanfare to server; grant execute on all functions in schema fanfare to server;" +
 			"grant all on all tables in schema fanfare to server; revoke update on fanfare.tasks from server", "privileges", VerdictFail, "update on tasks"},
 		{"grant update on fanfare.tasks to server; create role analyst login", "payload-visibility", VerdictWarn, "4096 bytes, through LISTEN: analyst"},
+		{"grant select on all tables in schema fanfare to analyst", "announcement-key", VerdictOK, "only superusers"},
+		{"grant usage on schema fanfare to analyst", "announcement-key", VerdictWarn, "NOTIFY: analyst"},
+		{"revoke select on all tables in schema fanfare from analyst; grant select (inner_prefix, outer_pad) on fanfare.announcement_config to analyst;" +
+			"create role backup login noinherit in role pg_read_all_data; create role deploy login in role postgres", "announcement-key", VerdictWarn, "NOTIFY: analyst, backup"},
+		{"drop role backup, deploy", "writes", VerdictOK, "rolled back"},
+		{"alter sequence fanfare.outbox_notify_until rename to broken", "writes", VerdictFail, "outbox_notify_until"},
+		{"alter sequence fanfare.broken rename to outbox_notify_until; alter table fanfare.tasks add constraint broken check (false)", "writes", VerdictFail, "broken"},
+		{`alter table fanfare.tasks drop constraint broken; create table t (id int, "é 0" text);` + sendRowTrigger("c, '', id, 'é 0'") + sendTruncateTrigger("c, id"),
+			"triggers", VerdictOK, "no send_row trigger"},
+		{"alter table t drop id", "triggers", VerdictFail, `send on t names the missing column "id", send_truncate on t names the missing column "id"`},
+		{"drop table t; create table t ();" + sendRowTrigger("") + strings.Replace(sendTruncateTrigger("c"), "before", "after", 1),
+			"triggers", VerdictFail, "send on t needs a channel of 1 to 255 bytes without control characters, send_truncate on t is neither"},
 		{"update fanfare.settings set inline_bytes = 0", "payload-visibility", VerdictOK, "analyst"},
 		{"select fanfare.publish_ephemeral('c', '', 'x')", "payload-visibility", VerdictWarn, "ephemeral"},
 		{"revoke connect on database postgres from public; grant connect on database postgres to server", "payload-visibility", VerdictOK, "only roles"},
@@ -57,6 +73,79 @@ func TestDiagnose_Misconfigurations(t *testing.T) {
 	} {
 		pgtest.Exec(t, admin, step.sql)
 		requireFinding(t, cfg, step.check, step.verdict, step.evidence)
+	}
+}
+
+func TestDiagnose_NamesLockHolders(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t, "max_prepared_transactions=1")
+	url := migrateDefaultSchema(t, server.URL("postgres"))
+	execute(t, url, "create role limited login; select fanfare.enqueue('c', 'g', '')")
+	var want []string
+	for _, holder := range []struct{ sql, object string }{
+		{"select fanfare.send('c', '', ''), fanfare.enqueue('c', 'g', '')", ""}, // blocks nothing
+		{"select pg_advisory_lock(hashtextextended('fanfare', 2))", "the advisory lock for migrations"},
+		{"lock fanfare.sequencer_lock in share update exclusive mode", "sequencer_lock"},
+		{"select fanfare.publish('c', 's', '')", "rows of streams"},
+		{"select from fanfare.tasks for update", "rows of tasks"},
+		{"lock fanfare.dead_letters", "dead_letters"},
+	} {
+		conn := pgtest.Dial(t, url)
+		pgtest.Exec(t, conn, "begin;"+holder.sql)
+		if holder.object != "" {
+			want = append(want, fmt.Sprintf("session %d of role postgres (application '') holds %s", conn.PgConn().PID(), holder.object))
+		}
+	}
+	execute(t, url, "begin; lock fanfare.janitor_lock in share update exclusive mode; prepare transaction 'forgotten'")
+	want = append(want, "prepared transaction 'forgotten' holds janitor_lock")
+	// A locked task is reported only if a session waits for it.
+	waiter := pgtest.Dial(t, url).PgConn()
+	waiter.Exec(t.Context(), "update fanfare.tasks set attempt = 1")
+	testenv.Eventually(t, "the update to wait", func() bool { return query[bool](t, url, "select pg_blocking_pids($1) <> '{}'", waiter.PID()) })
+
+	f := requireFinding(t, DiagnoseConfig{Store: Config{URL: withUser(t, url, "limited", "x")}}, "locks", VerdictWarn, "")
+	require.ElementsMatch(t, want, strings.Split(f.Evidence, ", "))
+}
+
+// The grants in the SQL reference and the remedy of the check must each let every writer through.
+func TestDiagnose_TriggerPrivileges(t *testing.T) {
+	t.Parallel()
+	server := pgtest.Start(t)
+	execute(t, server.URL("postgres"), "create role shop; create role shop_owner; create role support; create role reader")
+	doc, err := os.ReadFile("../../docs/reference/sql.md")
+	require.NoError(t, err)
+	for _, source := range []string{"reference", "remedy"} {
+		url := migrateDefaultSchema(t, server.NewDatabase(t))
+		conn, cfg := pgtest.Dial(t, url), DiagnoseConfig{Store: Config{URL: url}}
+		pgtest.Exec(t, conn, `
+			create table users (id int primary key); insert into users values (1);
+			create table carts (id int primary key references users on delete cascade); insert into carts values (1);
+			create table t (id int references carts on delete set null); insert into t values (1);`+sendRowTrigger("c")+`
+			create view writable as select * from t; create view totals as select count(id) from t;
+			alter table t owner to shop_owner; grant delete on users to support; grant insert (id) on writable to shop;
+			grant select, insert on users, carts to reader; grant all on totals to reader`)
+		writes := []string{"set role support; delete from users", "set role shop; insert into writable values (null)"}
+		for _, sql := range writes {
+			_, err := conn.Exec(t.Context(), sql)
+			requireCode(t, err, codeInsufficientPrivilege)
+		}
+		roles, triggerRole := "shop, shop_owner, support", "role support "
+		if pgtest.Query[bool](t, conn, "select current_setting('server_version_num')::int >= 180000") {
+			roles, triggerRole = "shop, shop_owner", "role shop_owner "
+		}
+		_, err := conn.Exec(t.Context(), writes[0])
+		require.ErrorContains(t, err, triggerRole)
+		f := requireFinding(t, cfg, "trigger-privileges", VerdictWarn, "reach t: ")
+		require.Regexp(t, ": "+roles+"$", f.Evidence)
+
+		_, grants, _ := strings.Cut(f.Remedy, "run: ")
+		if source == "reference" {
+			grants = regexp.MustCompile("create role fanfare_writer[^`]*").FindString(string(doc))
+		}
+		pgtest.Exec(t, conn, grants)
+		requireFinding(t, cfg, "trigger-privileges", VerdictOK, "every role")
+		pgtest.Exec(t, conn, strings.Join(writes, ";")+"; reset role")
+		require.Equal(t, 2, pgtest.Query[int](t, conn, "select count(*) from fanfare.outbox"), "Diagnose must roll back its own frames")
 	}
 }
 
