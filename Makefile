@@ -6,7 +6,7 @@ MAKEFLAGS += --no-builtin-rules --no-print-directory
 BIN := bin
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null)
 BUILD := CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X main.version=$(VERSION)'
-CONSOLE := service/gateway/console/web
+CONSOLE := service/internal/gateway/console/web
 
 .PHONY: help
 help: ## List the targets

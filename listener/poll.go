@@ -12,7 +12,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/service/logsample"
+	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // DefaultPollInterval is the default of PollConfig.Interval.

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/limits"
-	"github.com/fanfare-io/fanfare/service/logsample"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // errorLogBurst is the number of similar ERROR records logged per sampling interval.

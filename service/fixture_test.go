@@ -25,9 +25,9 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/hub"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
-	"github.com/fanfare-io/fanfare/service/work"
+	"github.com/fanfare-io/fanfare/service/internal/hub"
+	"github.com/fanfare-io/fanfare/service/internal/work"
 )
 
 const maxTestPayload = 1 << 20

@@ -18,8 +18,8 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/hub"
-	"github.com/fanfare-io/fanfare/service/work"
+	"github.com/fanfare-io/fanfare/service/internal/hub"
+	"github.com/fanfare-io/fanfare/service/internal/work"
 )
 
 // LivenessService is the gRPC health service name that reports SERVING for as long as

@@ -21,7 +21,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/hub"
+	"github.com/fanfare-io/fanfare/service/internal/hub"
 )
 
 // healthFixture is a healthService that runs under synctest with a fake store and bus.

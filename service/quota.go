@@ -10,7 +10,7 @@ import (
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/limits"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 // callQuota records what one call has acquired from the quota of its identity (the

@@ -13,8 +13,8 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/limits"
-	"github.com/fanfare-io/fanfare/service/work"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/work"
 )
 
 // maxPendingRequests limits the unanswered requests of one Work call. At the limit, the

@@ -18,7 +18,7 @@ import (
 	"github.com/rs/cors"
 
 	"github.com/fanfare-io/fanfare/clientlib"
-	"github.com/fanfare-io/fanfare/service/logsample"
+	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // Handler serves event streams. Create one with [New]. It is safe for concurrent use.

@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
-	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
 	"github.com/fanfare-io/fanfare/examples/internal/launch"
+	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 

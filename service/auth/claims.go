@@ -15,7 +15,7 @@ import (
 
 	"github.com/golang-jwt/jwt/v5"
 
-	"github.com/fanfare-io/fanfare/service/limits"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 // claims holds the JWT claims that Fanfare uses.

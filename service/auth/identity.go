@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/fanfare-io/fanfare/service/limits"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 // Action is an operation that a token can permit. The zero value is never permitted.

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/fanfare-io/fanfare/service/limits"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 // signAndVerifyClaims signs and then verifies a token that expires in an hour. fields

@@ -20,7 +20,7 @@ const (
 	stores       = "./backlog/pgbacklog/... ./backlog/sqlitebacklog/... "
 	grpcAndProto = "google.golang.org/... ./gen/... "
 	cobra        = "github.com/spf13/... "
-	testOnly     = "./cmd/benchref ./backlog/backlogtest ./backlog/pgbacklog/pgtest ./backlog/pgbacklog/sqltest ./service/servicetest/... ./clientlib/browser/browsertest "
+	testOnly     = "./cmd/benchref ./backlog/backlogtest ./backlog/pgbacklog/pgtest ./backlog/pgbacklog/sqltest ./service/servicetest/... ./service/servicetest/browsertest "
 )
 
 var importBans = []struct {
@@ -35,12 +35,12 @@ var importBans = []struct {
 }{
 	{
 		reason:    "the backlog and logsample packages are imported everywhere, so they may use only the standard library",
-		packages:  "./backlog ./service/logsample",
+		packages:  "./backlog ./service/internal/logsample",
 		forbidden: "./... google.golang.org/... github.com/...",
 	},
 	{
 		reason:    "the hub and the task dispatcher are independent of gRPC and SQL",
-		packages:  "./service/hub ./service/work",
+		packages:  "./service/internal/hub ./service/internal/work",
 		forbidden: grpcAndProto + drivers + stores + "./listener",
 	},
 	{
@@ -55,12 +55,12 @@ var importBans = []struct {
 	},
 	{
 		reason:    "the transcoder reaches the server only through gRPC",
-		packages:  "./service/gateway/transcode",
+		packages:  "./service/internal/gateway/transcode",
 		forbidden: drivers + stores + "./service/... ./listener",
 	},
 	{
 		reason:    "token verification and limits are independent of the transport and the store",
-		packages:  "./service/auth ./service/limits",
+		packages:  "./service/auth ./service/internal/limits",
 		forbidden: grpcAndProto + drivers + "./backlog/... ./clientlib/...",
 	},
 	{
@@ -80,13 +80,13 @@ var importBans = []struct {
 	},
 	{
 		reason:    "applications that embed a replica must not link SQLite",
-		packages:  "./service/replica ./clientlib/failover",
+		packages:  "./service/internal/replica ./service/failover",
 		forbidden: "modernc.org/... ./backlog/sqlitebacklog/...",
 	},
 	{
-		reason:    "libraries expose statistics, and only service/metrics exports them to Prometheus",
+		reason:    "libraries expose statistics, and only service/internal/metrics exports them to Prometheus",
 		packages:  "./backlog/... ./listener ./service/... ./clientlib/...",
-		except:    "./service/metrics",
+		except:    "./service/internal/metrics",
 		forbidden: "github.com/prometheus/...",
 	},
 	{
@@ -96,12 +96,12 @@ var importBans = []struct {
 	},
 	{
 		reason:    "only the CLI parses flags",
-		packages:  "./service/... ./clientlib/... ./cmd/fanfare/internal/app/...",
+		packages:  "./service/... ./clientlib/... ./service/app/...",
 		forbidden: cobra,
 	},
 	{
 		reason:     "only the stores and the listener use database drivers",
-		packages:   "./cmd/... ./service/replica ./clientlib/failover",
+		packages:   "./cmd/... ./service/internal/replica ./service/failover",
 		except:     testOnly,
 		forbidden:  drivers,
 		directOnly: true,
@@ -146,7 +146,7 @@ func TestImportBans(t *testing.T) {
 			}
 			for _, dependency := range dependencies {
 				// Any package may use logsample, and the transcoder may use limits.
-				allowed := dependency == "./service/logsample" || pkg == "./service/gateway/transcode" && dependency == "./service/limits"
+				allowed := dependency == "./service/internal/logsample" || pkg == "./service/internal/gateway/transcode" && dependency == "./service/internal/limits"
 				if !allowed && matchesAny(ban.forbidden, dependency) {
 					t.Errorf("%s depends on %s: %s", pkg, dependency, ban.reason)
 				}

@@ -12,9 +12,9 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/internal/work"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
-	"github.com/fanfare-io/fanfare/service/work"
 )
 
 // insertTaskSQL adds a task without sending the notification that fanfare.enqueue sends.

@@ -23,10 +23,10 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/listener"
 	"github.com/fanfare-io/fanfare/service"
-	"github.com/fanfare-io/fanfare/service/hub"
-	"github.com/fanfare-io/fanfare/service/replica"
+	"github.com/fanfare-io/fanfare/service/internal/hub"
+	"github.com/fanfare-io/fanfare/service/internal/replica"
+	"github.com/fanfare-io/fanfare/service/internal/work"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
-	"github.com/fanfare-io/fanfare/service/work"
 )
 
 const sqlitePrefix = "sqlite:"

@@ -25,8 +25,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
-	"github.com/fanfare-io/fanfare/clientlib/browser/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/fanfare-io/fanfare/service/limits"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 // budget limits the memory that grpc-go holds for clients. Each call or connection

@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/pflag"
 	"google.golang.org/grpc"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/app"
 )
 
 const (

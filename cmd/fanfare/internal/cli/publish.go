@@ -18,9 +18,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/app"
 )
 
 // publishOptions are the flags of fanfare publish.

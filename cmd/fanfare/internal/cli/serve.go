@@ -17,13 +17,13 @@ import (
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/sqlitebacklog"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
 	"github.com/fanfare-io/fanfare/listener"
 	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/app"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/limits"
-	"github.com/fanfare-io/fanfare/service/replica"
-	"github.com/fanfare-io/fanfare/service/work"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/replica"
+	"github.com/fanfare-io/fanfare/service/internal/work"
 )
 
 // serveOptions are the flags of fanfare serve.

@@ -19,7 +19,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	"github.com/fanfare-io/fanfare/service/app"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	"github.com/fanfare-io/fanfare/service/app"
 )
 
 // serverTLS holds the flags that enable TLS on the ports of "fanfare serve" and "fanfare

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/app"
+	"github.com/fanfare-io/fanfare/service/app"
 )
 
 // traceProtocol returns the OTLP protocol that the environment selects, or "" if tracing

@@ -1,0 +1,315 @@
+package app
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
+	_ "google.golang.org/grpc/health" // enables client-side health checking
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/internal/gateway"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/internal/metrics"
+	"github.com/fanfare-io/fanfare/service/internal/replica"
+)
+
+// EdgeConfig configures [Edge].
+type EdgeConfig struct {
+	// Servers are the replicas to subscribe to; see [Dial].
+	Servers []string
+	// Credentials secures the connections to Servers. Nil means plaintext.
+	Credentials credentials.TransportCredentials
+	// Token supplies the edge's own bearer token. If it is nil, no token is sent.
+	Token clientlib.TokenSource
+	// HTTPAddress is HOST:PORT or unix:///PATH.
+	HTTPAddress string
+	Gateway     gateway.Config
+	Monitoring  MonitoringConfig
+	// Quota is the default quota of each authenticated identity.
+	Quota limits.Quota
+	// DrainDelay is how long to keep serving after shutdown begins. Zero means no delay.
+	DrainDelay time.Duration
+	// Version is reported by /healthz.
+	Version string
+
+	// Logger is required.
+	Logger *slog.Logger
+	// OnReady is called once, when the first ready replica is connected. It is required.
+	OnReady func(Addresses)
+}
+
+const (
+	// edgeServiceConfig is a gRPC service config that skips replicas that are
+	// draining or have lost their LISTEN connection. Unlike gRPC's round_robin policy, the
+	// client library's policy backs off when a replica keeps closing an unused connection.
+	edgeServiceConfig = `{"loadBalancingConfig": [{"` + clientlib.BalancerName + `": {}}], "healthCheckConfig": {"serviceName": ""}}`
+
+	tokenCheckInterval = 2 * time.Second
+	tokenCheckTimeout  = 5 * time.Second
+
+	noReadyServerMessage = "no ready server is connected"
+)
+
+// Edge relays streams from remote replicas to browsers until ctx is canceled, and then
+// drains. It returns nil after a clean shutdown.
+// Shutdown takes at most DrainDelay plus 20 s.
+func Edge(ctx context.Context, cfg EdgeConfig) error {
+	return runWithShutdownDeadline(ctx, cfg.DrainDelay, func() error { return runEdge(ctx, cfg) })
+}
+
+func runEdge(ctx context.Context, cfg EdgeConfig) error {
+	lifecycle := replica.NewLifecycle()
+	defer lifecycle.Stop()
+
+	// The connection must never go idle, because /healthz reports its state.
+	conn, err := Dial(cfg.Servers, cfg.Credentials, grpc.WithDefaultServiceConfig(edgeServiceConfig), grpc.WithIdleTimeout(0))
+	if err != nil {
+		return fmt.Errorf("connect to %s: %w", strings.Join(cfg.Servers, ", "), err)
+	}
+	lifecycle.OnStop(func() { _ = conn.Close() })
+	conn.Connect()
+	lis, err := listen(ctx, "http", cfg.HTTPAddress, cfg.Logger)
+	if err != nil {
+		return err
+	}
+
+	registry := metrics.NewRegistry("edge", cfg.Version)
+	cfg.Gateway.Quotas, cfg.Gateway.Rejections = limits.NewQuotas(cfg.Quota), newRejectionRecorder(cfg.Logger)
+	registry.AddRejections(cfg.Gateway.Rejections)
+	cfg.Gateway.Metrics = cfg.Monitoring.publicHandler(registry)
+	now := time.Now()
+	e := &edge{cfg: cfg, conn: conn, gateway: newGateway(lis, cfg.Gateway, cfg.Logger), startedAt: now, changedAt: now}
+	client := clientlib.New(conn, clientlib.WithTokenSource(cfg.Token), clientlib.WithSession(), clientlib.WithLogger(cfg.Logger))
+	lifecycle.OnStop(func() { _ = client.Close() })
+	e.gateway.AttachEdge(client, e.healthHandler())
+	registry.AddReadiness(func() bool { return len(e.readiness().Reasons) == 0 })
+	registry.AddEventStreams(e.gateway.Stats)
+	lifecycle.Start("http", e.gateway.Run)
+	lifecycle.OnStop(e.gateway.Detach)
+	if err := cfg.Monitoring.start(ctx, lifecycle, registry, e.healthHandler(), cfg.Logger); err != nil {
+		return err
+	}
+	connected := make(chan struct{})
+	lifecycle.Start("servers", func(ctx context.Context) error {
+		e.watchConnection(ctx, sync.OnceFunc(func() { close(connected) }))
+		return nil
+	})
+	lifecycle.Start("token", e.watchToken)
+
+	startupWarning := time.After(time.Second)
+	for {
+		select {
+		case <-connected:
+			cfg.OnReady(Addresses{HTTP: dialAddress(lis)})
+			return e.awaitShutdown(ctx, lifecycle.Failed())
+		case <-startupWarning:
+			cfg.Logger.Warn("waiting for a ready server; browsers will retry", "servers", cfg.Servers)
+		case <-ctx.Done():
+			return nil
+		case err := <-lifecycle.Failed():
+			return err
+		}
+	}
+}
+
+type edge struct {
+	cfg       EdgeConfig
+	conn      *grpc.ClientConn
+	gateway   *gateway.Gateway
+	startedAt time.Time
+
+	mu        sync.Mutex // guards the fields below
+	state     edgeState
+	changedAt time.Time
+}
+
+// edgeState determines the edge's readiness.
+type edgeState struct {
+	connected    bool
+	tokenProblem string // empty if the servers accept the token
+	draining     bool
+}
+
+// updateState modifies the state and reports whether it changed.
+func (e *edge) updateState(modify func(*edgeState)) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	before := e.state
+	modify(&e.state)
+	if e.state == before {
+		return false
+	}
+	e.changedAt = time.Now()
+	return true
+}
+
+// awaitShutdown waits until ctx is canceled and then drains the edge. It returns early if a
+// component fails.
+func (e *edge) awaitShutdown(ctx context.Context, failed <-chan error) error {
+	select {
+	case <-ctx.Done():
+	case err := <-failed:
+		return err
+	}
+	e.cfg.Logger.Info(shutdownMessage)
+	e.updateState(func(s *edgeState) { s.draining = true })
+	e.cfg.Logger.Info("draining", "delay", e.cfg.DrainDelay)
+	select {
+	case <-time.After(e.cfg.DrainDelay):
+	case err := <-failed:
+		return err
+	}
+	e.gateway.Drain(context.WithoutCancel(ctx))
+	return nil
+}
+
+// watchConnection tracks whether a ready server is connected, until ctx is canceled.
+func (e *edge) watchConnection(ctx context.Context, onConnect func()) {
+	for {
+		state := e.conn.GetState()
+		connected := state == connectivity.Ready
+		if e.updateState(func(s *edgeState) { s.connected = connected }) {
+			if connected {
+				e.cfg.Logger.Info("connected to a server")
+				onConnect()
+			} else {
+				e.cfg.Logger.Warn(noReadyServerMessage)
+			}
+		}
+		if !e.conn.WaitForStateChange(ctx, state) {
+			return
+		}
+	}
+}
+
+// watchToken periodically checks that the servers accept the edge's token. Otherwise an
+// idle edge with an expired token would report ready until a browser connected.
+func (e *edge) watchToken(ctx context.Context) error {
+	ticker := time.NewTicker(tokenCheckInterval)
+	defer ticker.Stop()
+	lastCheckCompleted := true
+	for {
+		problem, err := e.checkToken(ctx)
+		checkCompleted := err == nil || problem != ""
+		if lastCheckCompleted && !checkCompleted && ctx.Err() == nil {
+			// The RPC error says why the connection failed, for example an untrusted
+			// certificate. Log it here, because watchConnection sees only the connection state.
+			e.cfg.Logger.Warn("cannot reach a server", "error", err)
+		}
+		lastCheckCompleted = checkCompleted
+		if checkCompleted && ctx.Err() == nil && e.updateState(func(s *edgeState) { s.tokenProblem = problem }) {
+			if err != nil {
+				e.cfg.Logger.Warn("edge token is unusable; cannot serve streams", "reason", problem, "error", err)
+			} else {
+				e.cfg.Logger.Info("edge token accepted")
+			}
+		}
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// checkToken tests the token with a Session RPC that subscribes to nothing and so is cheap.
+// If the token is unusable, problem is a description that is safe to expose in /healthz.
+// If err is not nil but problem is empty, no server was reachable.
+func (e *edge) checkToken(ctx context.Context) (problem string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, tokenCheckTimeout)
+	defer cancel()
+	if e.cfg.Token != nil {
+		token, err := e.cfg.Token(ctx, false)
+		if err != nil {
+			return "cannot read edge token; see the log", err
+		}
+		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+	}
+	session, err := fanfarev1.NewFanfareServiceClient(e.conn).Session(ctx)
+	if err == nil {
+		_ = session.CloseSend() // Recv reports any failure
+	}
+	for err == nil {
+		_, err = session.Recv()
+	}
+	switch code := status.Code(err); {
+	case errors.Is(err, io.EOF), code == codes.Unimplemented: // the server checks the token before it returns Unimplemented
+		return "", nil
+	case code == codes.Unauthenticated, code == codes.PermissionDenied:
+		return "edge token rejected: " + status.Convert(err).Message(), err
+	default:
+		return "", err
+	}
+}
+
+// edgeHealth is the body of an edge's /healthz response.
+type edgeHealth struct {
+	service.Readiness
+	Events struct {
+		Connections int `json:"connections"`
+		Streams     int `json:"streams"`
+	} `json:"events"`
+	Version string    `json:"version,omitempty"`
+	Started time.Time `json:"started"`
+	Now     time.Time `json:"now"`
+}
+
+func (e *edge) readiness() service.Readiness {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	var reasons []string
+	if !e.state.connected {
+		reasons = append(reasons, noReadyServerMessage)
+	}
+	if e.state.tokenProblem != "" {
+		reasons = append(reasons, e.state.tokenProblem)
+	}
+	if e.state.draining {
+		reasons = append(reasons, "edge is draining")
+	}
+	return service.NewReadiness(e.changedAt, e.state.draining, reasons)
+}
+
+func (e *edge) healthHandler() http.Handler {
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
+		body := edgeHealth{
+			Readiness: e.readiness(),
+			Version:   e.cfg.Version,
+			Started:   e.startedAt.UTC().Truncate(time.Millisecond),
+			Now:       time.Now().UTC().Truncate(time.Millisecond),
+		}
+		stats := e.gateway.Stats()
+		body.Events.Connections, body.Events.Streams = stats.Connections, stats.Streams
+		writeJSON(w, body.HTTPStatus(), body)
+	})
+	mux.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, http.StatusOK, map[string]string{"status": "alive"})
+	})
+	return mux
+}
+
+func writeJSON(w http.ResponseWriter, code int, body any) {
+	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Cache-Control", "no-store")
+	w.WriteHeader(code)
+	encoder := json.NewEncoder(w)
+	encoder.SetIndent("", "  ")
+	_ = encoder.Encode(body) // fails only if the client disconnected
+}

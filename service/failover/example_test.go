@@ -1,0 +1,102 @@
+package failover_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"os"
+	"os/signal"
+	"syscall"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/failover"
+)
+
+func Example() {
+	conn, err := failover.New(failover.Config{
+		Hub:      "unix:///run/fanfare/fanfare.sock",
+		Database: "postgres://app@db.internal/app",
+		OnFailover: func(reason failover.Reason, err error) {
+			log.Printf("failed over to a local server (%s): %v", reason, err)
+		},
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer conn.Close()
+	client := clientlib.New(conn)
+	defer client.Close()
+
+	ctx := context.Background()
+	lobby := clientlib.Stream{Channel: "example/messages", Scope: "lobby"}
+	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: lobby, Payload: []byte("hello")}); err != nil {
+		log.Fatal(err)
+	}
+	subscription := client.Subscribe(ctx, lobby, clientlib.Oldest())
+	defer subscription.Close()
+	for event, err := range subscription.All(ctx) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		if frame, ok := event.(*clientlib.Frame); ok {
+			fmt.Printf("got %s\n", frame.Payload)
+			break
+		}
+	}
+}
+
+// The hub is a Fanfare server that the worker processes on a host share. Use HubOnly for
+// workers without database access, and LocalOnly on hosts without a hub.
+func ExampleMode() {
+	for _, cfg := range []failover.Config{
+		{Hub: "unix:///run/fanfare/fanfare.sock", Mode: failover.HubOnly},
+		{Database: "postgres://app@db.internal/app", Mode: failover.LocalOnly},
+	} {
+		conn, err := failover.New(cfg)
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println(cfg.Mode, conn.UsesHub())
+		conn.Close()
+	}
+	// Output:
+	// hub only true
+	// local only false
+}
+
+// State is useful for health endpoints.
+func ExampleConn_State() {
+	conn, err := failover.New(failover.Config{
+		Hub:      "unix:///run/fanfare/fanfare.sock",
+		Database: "postgres://app@db.internal/app",
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer conn.Close()
+	if state := conn.State(); state.Hub {
+		fmt.Println("using the hub")
+	} else {
+		fmt.Printf("using a local server since %s (%s): %v\n", state.Since, state.Reason, state.Err)
+	}
+	// Output: using the hub
+}
+
+// After a failover, this program switches back to the hub when an operator sends SIGHUP.
+func ExampleConn_ReturnToHub() {
+	conn, err := failover.New(failover.Config{
+		Hub:      "unix:///run/fanfare/fanfare.sock",
+		Database: "postgres://app@db.internal/app",
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer conn.Close()
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGHUP)
+	for range signals {
+		if err := conn.ReturnToHub(context.Background()); err != nil {
+			log.Print(err)
+		}
+	}
+}

@@ -1,0 +1,290 @@
+package failover
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/listener"
+	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/internal/hub"
+	"github.com/fanfare-io/fanfare/service/internal/replica"
+)
+
+const (
+	// startTimeout limits the startup of the local server.
+	startTimeout = 20 * time.Second
+	// pipeBytes is the buffer size of the in-process connection, per direction.
+	pipeBytes = 256 << 10
+	// localTailBytes limits the frames cached in memory. It is below the default because
+	// a single worker uses few streams.
+	localTailBytes = 64 << 20
+)
+
+// localServer is an in-process replica and the connection to it.
+type localServer struct {
+	replica *replica.Replica
+	conn    *grpc.ClientConn
+}
+
+// startLocal starts a local server and waits until LISTEN is active. When the host's
+// shared server (the hub) fails, all worker processes start local servers at once.
+// pgbacklog.Admit therefore lets a server start only if PostgreSQL has connections to
+// spare.
+func startLocal(ctx context.Context, cfg *Config) (*localServer, error) {
+	if cfg.Mode == LocalOnly {
+		return openLocal(ctx, cfg)
+	}
+	var local *localServer
+	err := pgbacklog.Admit(ctx, cfg.storeConfig(cfg.Database), func(ctx context.Context) (err error) {
+		local, err = openLocal(ctx, cfg)
+		return err
+	})
+	return local, err
+}
+
+func openLocal(ctx context.Context, cfg *Config) (*localServer, error) {
+	store, err := replica.NewPostgreSQLStore(ctx, replica.PostgreSQLConfig{
+		Store:    cfg.storeConfig(cfg.Database),
+		Listener: listener.Config{URL: cfg.ListenDatabase},
+	})
+	if err != nil {
+		return nil, err
+	}
+	local := &localServer{replica: replica.Start(store, replica.Config{
+		Logger: cfg.Logger,
+		Hub:    hub.Config{MaxTailBytes: localTailBytes, PageReaders: 2},
+		Service: service.Config{
+			Instance:   cfg.Instance,
+			DrainDelay: -1, // no delay
+			// All calls in the process share one connection, so do not limit its streams.
+			MaxConcurrentStreams: math.MaxUint32,
+		},
+	})}
+	pipe := bufconn.Listen(pipeBytes)
+	local.replica.Serve(pipe)
+	options := append(commonOptions(cfg), grpc.WithIdleTimeout(0),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return pipe.DialContext(ctx) }))
+	if local.conn, err = grpc.NewClient("passthrough:///local", append(options, cfg.DialOptions...)...); err != nil {
+		return nil, errors.Join(fmt.Errorf("connect to local server: %w", err), local.stop())
+	}
+	if _, err := store.Bus.Ensure(ctx); err != nil {
+		// The listener's remedies name the server's flag.
+		return nil, errors.Join(fmt.Errorf("listen on Config.ListenDatabase (the equivalent of --listen-database-url): %w", err), local.stop())
+	}
+	return local, nil
+}
+
+// stop stops the server without a grace period.
+func (local *localServer) stop() error {
+	if local.conn != nil {
+		_ = local.conn.Close()
+	}
+	canceledCtx, cancel := context.WithCancel(context.Background())
+	cancel()
+	err := local.replica.Drain(canceledCtx)
+	local.replica.Stop()
+	return err
+}
+
+// startup is one attempt to start the local server. New calls wait for it.
+type startup struct {
+	cancel context.CancelFunc
+	done   chan struct{} // closed when the attempt has finished
+	// err is the status for waiting calls if the attempt failed. It is set before done
+	// is closed.
+	err error
+}
+
+func (s *startup) wait(ctx context.Context) error {
+	select {
+	case <-s.done:
+		return s.err
+	case <-ctx.Done():
+		return status.FromContextError(ctx.Err()).Err()
+	}
+}
+
+// localRestartDelay is the time between attempts to replace a failed local server.
+const localRestartDelay = time.Second
+
+// startBackoff limits the rate of startup attempts. Without it, every worker process on
+// every host would retry continuously while the database is unavailable.
+type startBackoff struct {
+	retries *backoff.ExponentialBackOff
+	// Calls before retryAt fail with err.
+	retryAt time.Time
+	err     error
+}
+
+func newStartBackoff() startBackoff {
+	return startBackoff{retries: &backoff.ExponentialBackOff{
+		InitialInterval:     200 * time.Millisecond,
+		RandomizationFactor: 0.5,
+		Multiplier:          2,
+		MaxInterval:         5 * time.Second,
+	}}
+}
+
+// failOver starts a local server if r is the connection currently in use and is connected
+// to the hub. It returns the startup in progress, or nil.
+func (c *Conn) failOver(r *route, reason Reason, cause error) *startup {
+	if !c.canFailOver(r) {
+		return nil
+	}
+	return c.replaceRoute(r, reason, cause)
+}
+
+// replaceRoute starts a local server to replace r, if r is still the current route.
+func (c *Conn) replaceRoute(r *route, reason Reason, cause error) *startup {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.route == r && c.startup == nil && !c.closed {
+		c.beginStartupLocked(r, reason, cause)
+	}
+	return c.startup
+}
+
+// beginStartupLocked starts a local server in the background to replace oldRoute, which may be
+// nil. During the backoff after a failure, the startup fails with the previous error.
+func (c *Conn) beginStartupLocked(oldRoute *route, reason Reason, cause error) *startup {
+	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
+	s := &startup{cancel: cancel, done: make(chan struct{})}
+	c.startup = s
+	remainingBackoff := time.Until(c.backoff.retryAt)
+	c.goroutines.Go(func() {
+		defer cancel()
+		local, err := c.tryStart(ctx, remainingBackoff)
+		c.finishStartup(s, local, err, oldRoute, reason, cause)
+	})
+	return s
+}
+
+func (c *Conn) tryStart(ctx context.Context, remainingBackoff time.Duration) (*localServer, error) {
+	if remainingBackoff > 0 {
+		return nil, errBackingOff
+	}
+	local, err := startLocal(ctx, &c.cfg)
+	if err != nil && !errors.Is(ctx.Err(), context.Canceled) { // do not log if Conn.Close canceled the startup
+		c.cfg.Logger.Warn("local server failed to start; will retry", "error", err)
+	}
+	return local, err
+}
+
+var errBackingOff = errors.New("backing off after a failed start")
+
+// finishStartup switches to the new local server or records the failure.
+func (c *Conn) finishStartup(s *startup, local *localServer, err error, oldRoute *route, reason Reason, cause error) {
+	defer close(s.done)
+	if err != nil {
+		s.err = c.recordStartupFailure(err, cause)
+		return
+	}
+	r := c.localRoute(local)
+	c.mu.Lock()
+	c.startup, c.backoff = nil, newStartBackoff()
+	c.setRouteLocked(r)
+	c.since, c.reason, c.cause = time.Now(), reason, cause
+	closed := c.closed
+	c.mu.Unlock()
+	if closed {
+		r.retire(errClosed, true)
+		return
+	}
+	if oldRoute == nil {
+		return
+	}
+	if oldRoute.hub != nil {
+		c.reportFailover(reason, cause)
+	}
+	// If the hub has stopped responding, cancel its unary calls too instead of letting
+	// them finish.
+	oldRoute.retire(errSwitched, reason == NotAcknowledged)
+}
+
+func (c *Conn) reportFailover(reason Reason, cause error) {
+	c.cfg.Logger.Warn("failed over from the hub to a local server", "hub", c.cfg.Hub, "reason", string(reason), "error", cause)
+	if c.cfg.OnFailover != nil {
+		c.cfg.OnFailover(reason, cause)
+	}
+}
+
+// recordStartupFailure advances the backoff and returns the status for waiting calls.
+func (c *Conn) recordStartupFailure(err, cause error) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.startup = nil
+	if errors.Is(err, errBackingOff) {
+		return c.backoff.err
+	}
+	wait := c.backoff.retries.NextBackOff()
+	c.backoff.retryAt, c.backoff.err = time.Now().Add(wait), unavailableError(err, cause, wait)
+	return c.backoff.err
+}
+
+// unavailableError combines the local server's startup error with the cause of the
+// failover, which may be nil.
+func unavailableError(err, cause error, retryIn time.Duration) error {
+	message := fmt.Sprintf("local server failed to start: %v", err)
+	if cause != nil {
+		message = fmt.Sprintf("hub unavailable: %v; %s", cause, message)
+	}
+	// STORE_UNAVAILABLE tells clients that nothing was stored, so a retry is safe.
+	st, detailErr := status.New(codes.Unavailable, message).WithDetails(
+		&errdetails.ErrorInfo{Domain: service.ErrorDomain, Reason: reasonName(fanfarev1.ErrorReason_ERROR_REASON_STORE_UNAVAILABLE)},
+		&errdetails.RetryInfo{RetryDelay: durationpb.New(retryIn)})
+	if detailErr != nil {
+		return status.Error(codes.Unavailable, message)
+	}
+	return st.Err()
+}
+
+// localRoute returns a route to a local server. It also starts a goroutine that replaces
+// the server if the server fails.
+func (c *Conn) localRoute(local *localServer) *route {
+	stopping := make(chan struct{})
+	r := newRoute(local.conn, nil, func() {
+		close(stopping)
+		if err := local.stop(); err != nil {
+			c.cfg.Logger.Error("local server did not stop cleanly", "error", err)
+		}
+	})
+	c.goroutines.Go(func() {
+		select {
+		case <-stopping:
+		case err := <-local.replica.Failed():
+			c.restartLocal(r, stopping, err)
+		}
+	})
+	return r
+}
+
+// restartLocal replaces a local server after one of its components stopped unexpectedly.
+func (c *Conn) restartLocal(r *route, stopping <-chan struct{}, err error) {
+	c.cfg.Logger.Error("local server failed; restarting", "error", err)
+	for {
+		s := c.replaceRoute(r, c.State().Reason, c.State().Err)
+		if s == nil {
+			return // r was already replaced, or the Conn is closed
+		}
+		<-s.done
+		select {
+		case <-stopping:
+			return
+		case <-time.After(localRestartDelay):
+		}
+	}
+}

@@ -1,0 +1,284 @@
+package gateway
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"mime"
+	"net/http"
+	"net/url"
+	"path"
+	"strings"
+	"time"
+
+	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/sse"
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/service/auth"
+	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+)
+
+const (
+	// defaultSignedURLLifetime can be short because a browser requests a new URL for each
+	// connection.
+	defaultSignedURLLifetime = time.Minute
+	maxSignedURLStreams      = 50
+	// maxSignRequestBytes is large enough for 50 streams with fully escaped 255-byte names.
+	maxSignRequestBytes = 256 << 10
+	// quotaFormat encodes the fields of a limits.Quota in a signed URL.
+	quotaFormat = "%d-%d-%d"
+)
+
+var reasonTokenExpired = clientlib.ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED)
+
+// authorizer controls access to event streams and signed URLs.
+type authorizer struct {
+	// verifier is nil if tokens are not required.
+	verifier *auth.Verifier
+	// cookieName names the cookie that may carry a token. Empty disables cookies.
+	cookieName string
+	// signer is nil if URLs are not signed.
+	signer *sse.Signer
+}
+
+// authorize is like [sse.Config.Authorize], but also returns the caller whose quota the
+// request counts against.
+func (a *authorizer) authorize(r *http.Request, streams []clientlib.Stream) (grant sse.Grant, caller limits.Caller, err error) {
+	switch {
+	case a.verifier == nil && a.signer == nil:
+		return grant, caller, nil
+	case a.signer != nil && (a.verifier == nil || r.URL.Query().Has("signature")):
+		if grant, err = a.signer.Verify(r, streams); err != nil {
+			return grant, caller, err
+		}
+		caller = signedURLCaller(r.URL.Query())
+		markAuthenticated(r, caller)
+		return grant, caller, nil
+	}
+	identity, err := a.authenticate(r)
+	if errors.Is(err, auth.ErrUnknownKey) {
+		// The token may be signed with a new key that the verifier has not fetched yet. Return
+		// a retryable error, because an EventSource never reconnects after a 401.
+		return grant, caller, auth.ErrUnknownKey
+	}
+	if err != nil {
+		return grant, caller, err
+	}
+	return sse.Grant{Expires: identity.Deadline()}, identity.QuotaOwner(), checkSubscribePermission(identity, streams)
+}
+
+// signedURLCaller returns the caller whose quota applies to a verified URL. A URL without
+// an identity parameter is treated as a separate caller, with its own quota.
+func signedURLCaller(query url.Values) limits.Caller {
+	caller := limits.Caller{ID: query.Get("identity")}
+	if caller.ID == "" {
+		// Hash the signature, because it is a secret and the ID appears in logs.
+		caller.ID = fmt.Sprintf("url:%.16x", sha256.Sum256([]byte(query.Get("signature"))))
+	}
+	quota := &caller.Quota
+	_, _ = fmt.Sscanf(query.Get("quota"), quotaFormat, &quota.Subscriptions, &quota.Calls, &quota.PublishRate) // missing values select the defaults
+	return caller
+}
+
+// authenticate verifies the request's token. It requires a verifier. Permanent failures
+// are returned as a *sse.Rejection.
+func (a *authorizer) authenticate(r *http.Request) (*auth.Identity, error) {
+	tokens, err := a.extractTokens(r)
+	if err != nil {
+		return nil, err
+	}
+	var errToReport error
+	for _, token := range tokens {
+		identity, err := a.verify(r.Context(), token)
+		if err == nil {
+			markAuthenticated(r, identity.QuotaOwner())
+			return identity, nil
+		}
+		// If all tokens fail, prefer to report an error that the client can recover from.
+		var rejection *sse.Rejection
+		isTransient := !errors.As(err, &rejection)
+		if errToReport == nil || isTransient || rejection.Reason == reasonTokenExpired {
+			errToReport = err
+		}
+	}
+	return nil, errToReport
+}
+
+func (a *authorizer) verify(ctx context.Context, token string) (*auth.Identity, error) {
+	identity, err := a.verifier.Verify(ctx, token)
+	switch {
+	case err == nil:
+		return identity, nil
+	case errors.Is(err, auth.ErrExpired):
+		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Reason: reasonTokenExpired, Message: "token expired", Cause: err}
+	case errors.Is(err, auth.ErrInvalid):
+		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "invalid token; see the server log for details", Cause: err}
+	default:
+		return nil, err
+	}
+}
+
+// extractTokens returns the token in the Authorization header or, without that header,
+// the values of all matching cookies. Several cookies can match, because a sibling domain
+// can set a cookie with the same name. extractTokens fails if the request has no token.
+func (a *authorizer) extractTokens(r *http.Request) (tokens []string, err error) {
+	headers := r.Header.Values("Authorization")
+	if len(headers) > 1 {
+		return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: fmt.Sprintf("multiple Authorization headers (%d); send only one", len(headers))}
+	}
+	if header := strings.Join(headers, ""); header != "" {
+		scheme, token, _ := strings.Cut(header, " ")
+		if !strings.EqualFold(scheme, "Bearer") || token == "" {
+			return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "malformed Authorization header; expected \"Bearer <token>\""}
+		}
+		return []string{strings.TrimSpace(token)}, nil
+	}
+	if a.cookieName != "" {
+		for _, cookie := range r.CookiesNamed(a.cookieName) {
+			if cookie.Value != "" {
+				tokens = append(tokens, cookie.Value)
+			}
+		}
+	}
+	if len(tokens) > 0 {
+		return tokens, nil
+	}
+	return nil, &sse.Rejection{Status: http.StatusUnauthorized, Message: "missing token"}
+}
+
+func checkSubscribePermission(identity *auth.Identity, streams []clientlib.Stream) error {
+	for _, s := range streams {
+		if !identity.Allows(auth.Subscribe, s.Channel, s.Scope) {
+			return &sse.Rejection{Status: http.StatusForbidden, Message: fmt.Sprintf("permission denied: token lacks \"subscribe\" on %s", s)}
+		}
+	}
+	return nil
+}
+
+// signRequest is the body of POST /v1/signed-url.
+type signRequest struct {
+	Streams []signedStream `json:"streams"`
+	// Seconds is the URL's lifetime. Zero means one minute.
+	Seconds int `json:"seconds"`
+}
+
+type signedStream struct {
+	Channel string `json:"channel"`
+	Scope   string `json:"scope"`
+}
+
+// serveSignedURL handles POST /v1/signed-url. A signed URL must not grant more access than
+// the caller's token does, so the endpoint requires token authentication.
+func (routes *router) serveSignedURL(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Cache-Control", "no-store")
+	access := routes.access
+	if access.signer == nil {
+		transcode.Reject(w, http.StatusNotFound, "signed URLs are disabled; start the server with --signed-url-key-file")
+		return
+	}
+	if access.verifier == nil {
+		routes.events.Reject(w, r, &sse.Rejection{Status: http.StatusForbidden, Message: "cannot sign URLs without token authentication; sign them in your application with the same key"})
+		return
+	}
+	identity, err := access.authenticate(r)
+	if err != nil {
+		routes.events.Reject(w, r, err)
+		return
+	}
+	caller := identity.QuotaOwner()
+	account, err := routes.quotas.Acquire(caller, limits.QuotaCalls)
+	if err != nil {
+		transcode.RejectLimit(w, transcode.RecordLimit(routes.rejections, r, caller, err), err)
+		return
+	}
+	defer account.Release(limits.QuotaCalls)
+	routes.signURL(w, r, identity)
+}
+
+func (routes *router) signURL(w http.ResponseWriter, r *http.Request, identity *auth.Identity) {
+	request, field, message := readSignRequest(w, r)
+	if request == nil {
+		transcode.RejectField(w, field, message)
+		return
+	}
+	if err := checkSubscribePermission(identity, request.streams()); err != nil {
+		routes.events.Reject(w, r, err)
+		return
+	}
+	expires := time.Now().Add(request.lifetime())
+	if deadline := identity.Deadline(); !deadline.IsZero() && deadline.Before(expires) {
+		expires = deadline
+	}
+	signedURL, err := routes.access.signer.Sign(request.url(identity.QuotaOwner()), expires)
+	if err != nil {
+		transcode.RejectField(w, "streams", strings.TrimPrefix(err.Error(), "sse: "))
+		return
+	}
+	// A forged X-Forwarded-Prefix header is harmless, because it affects only the caller's
+	// own response. Join collapses leading slashes, so the URL cannot name another host.
+	signedURL.Path = path.Join("/", r.Header.Get("X-Forwarded-Prefix"), signedURL.Path)
+	w.Header().Set("Content-Type", "application/json")
+	encoder := json.NewEncoder(w)
+	encoder.SetEscapeHTML(false) // keep & literal, so that the URL can be copied
+	_ = encoder.Encode(struct {
+		URL     string    `json:"url"`
+		Expires time.Time `json:"expires"`
+	}{signedURL.String(), expires.UTC().Truncate(time.Second)})
+}
+
+// readSignRequest decodes and validates the body. On failure it returns a nil request,
+// the invalid field and a message.
+func readSignRequest(w http.ResponseWriter, r *http.Request) (request *signRequest, field, message string) {
+	if media, _, err := mime.ParseMediaType(r.Header.Get("Content-Type")); err != nil || media != "application/json" {
+		return nil, "Content-Type", "Content-Type must be application/json"
+	}
+	decoder := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxSignRequestBytes))
+	decoder.DisallowUnknownFields()
+	request = new(signRequest)
+	if err := decoder.Decode(request); err != nil {
+		return nil, "body", fmt.Sprintf("invalid JSON body: %v", err)
+	}
+	if n := len(request.Streams); n < 1 || n > maxSignedURLStreams {
+		return nil, "streams", fmt.Sprintf("streams must have 1 to %d entries, got %d", maxSignedURLStreams, n)
+	}
+	if maxSeconds := int(sse.MaxSignedURLLifetime / time.Second); request.Seconds < 0 || request.Seconds > maxSeconds {
+		return nil, "seconds", fmt.Sprintf("seconds must be from 1 to %d, or 0 for the default of %d", maxSeconds, defaultSignedURLLifetime/time.Second)
+	}
+	return request, "", ""
+}
+
+func (r *signRequest) streams() []clientlib.Stream {
+	names := make([]clientlib.Stream, len(r.Streams))
+	for i, s := range r.Streams {
+		names[i] = clientlib.Stream{Channel: s.Channel, Scope: s.Scope}
+	}
+	return names
+}
+
+func (r *signRequest) lifetime() time.Duration {
+	if r.Seconds == 0 {
+		return defaultSignedURLLifetime
+	}
+	return time.Duration(r.Seconds) * time.Second
+}
+
+// url returns the unsigned event stream URL. The URL includes the caller's ID, so that
+// all URLs issued to one caller share one quota.
+func (r *signRequest) url(caller limits.Caller) *url.URL {
+	query := url.Values{"identity": {caller.ID}}
+	if quota := caller.Quota; quota != (limits.Quota{}) {
+		query.Set("quota", fmt.Sprintf(quotaFormat, quota.Subscriptions, quota.Calls, quota.PublishRate))
+	}
+	if len(r.Streams) == 1 {
+		query.Set("channel", r.Streams[0].Channel)
+		query.Set("scope", r.Streams[0].Scope)
+	} else {
+		for _, s := range r.Streams {
+			query.Add("stream", url.PathEscape(s.Channel)+"/"+url.PathEscape(s.Scope))
+		}
+	}
+	return &url.URL{Path: "/v1/streams", RawQuery: query.Encode()}
+}

@@ -1,0 +1,178 @@
+package gateway
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"regexp"
+	"runtime/debug"
+	"slices"
+	"strings"
+
+	"github.com/rs/cors"
+
+	"github.com/fanfare-io/fanfare/service/internal/gateway/transcode"
+)
+
+// withSecurityAndRecovery adds security headers and recovers from panics. It logs
+// nothing about the request, because the URL and headers may contain credentials.
+func withSecurityAndRecovery(next http.Handler, logger *slog.Logger) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		header := w.Header()
+		header.Set("X-Content-Type-Options", "nosniff")
+		// Keep signed URLs out of Referer headers.
+		header.Set("Referrer-Policy", "no-referrer")
+		// The web console's handler replaces this Content-Security-Policy with its own.
+		header.Set("Content-Security-Policy", "default-src 'none'; frame-ancestors 'none'")
+		header.Set("Cross-Origin-Resource-Policy", "same-origin")
+		tracker := &trackingWriter{ResponseWriter: w}
+		defer func() {
+			p := recover()
+			if p == nil {
+				return
+			}
+			if err, ok := p.(error); ok && errors.Is(err, http.ErrAbortHandler) {
+				panic(p)
+			}
+			logger.Error("panic in HTTP handler", "panic", p, "stack", string(debug.Stack()))
+			// Always abort, so that a partial response cannot look complete. If nothing
+			// has been written, send a 500 first and flush it, because aborting discards
+			// buffered data. Event streams get no 500: an EventSource reconnects after a
+			// broken connection but never after an error status.
+			if !tracker.started && !isEventStream(r) {
+				transcode.Reject(w, http.StatusInternalServerError, "internal error; see the server log for details")
+				_ = http.NewResponseController(w).Flush()
+			}
+			panic(http.ErrAbortHandler)
+		}()
+		next.ServeHTTP(tracker, r)
+	})
+}
+
+func isEventStream(r *http.Request) bool {
+	return r.Method != http.MethodPost && (r.URL.Path == streamsPath || strings.HasPrefix(r.URL.Path, streamsPath+"/"))
+}
+
+// trackingWriter records whether the response has started.
+type trackingWriter struct {
+	http.ResponseWriter
+	started bool
+}
+
+func (w *trackingWriter) WriteHeader(status int) {
+	w.started = w.started || status >= http.StatusOK
+	w.ResponseWriter.WriteHeader(status)
+}
+
+func (w *trackingWriter) Write(p []byte) (int, error) {
+	w.started = true
+	return w.ResponseWriter.Write(p)
+}
+
+// Flush implements http.Flusher.
+func (w *trackingWriter) Flush() { _ = w.FlushError() }
+
+// FlushError supports [http.ResponseController].
+func (w *trackingWriter) FlushError() error {
+	w.started = true
+	return http.NewResponseController(w.ResponseWriter).Flush()
+}
+
+// Unwrap supports [http.ResponseController].
+func (w *trackingWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
+
+// originMatcher returns a function that matches an origin against the allowed patterns,
+// or nil if allowed is empty.
+func originMatcher(allowed []string) func(origin string) bool {
+	if len(allowed) == 0 {
+		return nil
+	}
+	patterns := make([]*regexp.Regexp, len(allowed))
+	for i, origin := range allowed {
+		patterns[i] = regexp.MustCompile("^(?i:" + strings.Replace(regexp.QuoteMeta(origin), `\*`, ".*", 1) + ")$")
+	}
+	return func(origin string) bool {
+		return slices.ContainsFunc(patterns, func(p *regexp.Regexp) bool { return p.MatchString(origin) })
+	}
+}
+
+// corsMiddleware returns CORS middleware for the allowed origins. If allowCookies is
+// true, cross-origin requests may include cookies, unless all origins are allowed.
+func corsMiddleware(allowed []string, allowCookies bool) func(http.Handler) http.Handler {
+	if len(allowed) == 0 {
+		// Bypass the cors package, which treats an empty list as allowing every origin.
+		return func(next http.Handler) http.Handler { return next }
+	}
+	return cors.New(cors.Options{
+		AllowedOrigins: allowed,
+		AllowedMethods: []string{http.MethodGet, http.MethodPost, http.MethodPut},
+		AllowedHeaders: []string{
+			"Authorization", "Content-Type", "Content-Encoding", "Idempotency-Key", "X-Server-Timeout", "Traceparent", "Tracestate",
+			"Connect-Protocol-Version", "Connect-Timeout-Ms", "Connect-Content-Encoding", "Connect-Accept-Encoding",
+			"Grpc-Timeout", "X-Grpc-Web", "X-User-Agent",
+		},
+		ExposedHeaders:   []string{"Grpc-Status", "Grpc-Message", "Grpc-Status-Details-Bin", "Retry-After"},
+		AllowCredentials: allowCookies && !slices.Contains(allowed, "*"),
+		MaxAge:           600, // seconds
+	}).Handler
+}
+
+// rejectUnlistedOrigins rejects cross-origin writes by browsers unless the origin is
+// allowed. CORS is not enough, because browsers submit cross-origin forms without first
+// sending a CORS preflight request.
+func rejectUnlistedOrigins(next http.Handler, allowed []string) http.Handler {
+	protection, isAllowed := http.NewCrossOriginProtection(), originMatcher(allowed)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if origin := r.Header.Get("Origin"); protection.Check(r) != nil && (isAllowed == nil || !isAllowed(origin)) {
+			transcode.Reject(w, http.StatusForbidden, fmt.Sprintf("forbidden cross-origin request from %.100q; allow the origin with --http-allowed-origin", origin))
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// LoopbackOnly protects an unauthenticated loopback server from remote web pages by
+// rejecting their requests with 403. In a DNS rebinding attack, a remote page's host name
+// resolves to 127.0.0.1, so the browser treats the page's requests as same-origin. Only
+// the Host header distinguishes these requests from local requests.
+//
+// Host must be localhost or a loopback address, with an optional port. A missing Host
+// header, which HTTP/1.0 permits, is accepted because browsers always send the header.
+// An Origin header, if present, must either name localhost or a loopback address, or be
+// accepted by isAllowedOrigin. isAllowedOrigin may be nil.
+func LoopbackOnly(next http.Handler, isAllowedOrigin func(origin string) bool) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Host != "" && !isLoopback(r.Host) {
+			transcode.Reject(w, http.StatusForbidden, "forbidden Host header: this server accepts only localhost or a loopback address")
+			return
+		}
+		for _, origin := range r.Header.Values("Origin") {
+			if isAllowedOrigin != nil && isAllowedOrigin(origin) {
+				continue
+			}
+			if u, err := url.Parse(origin); err != nil || !isLoopback(u.Host) {
+				transcode.Reject(w, http.StatusForbidden, "forbidden Origin header: this server accepts only loopback and explicitly allowed origins")
+				return
+			}
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// isLoopback reports whether a host, with an optional port, is localhost or a loopback
+// address. It does not resolve names.
+func isLoopback(hostport string) bool {
+	host, _, err := net.SplitHostPort(hostport)
+	if err != nil {
+		host = strings.TrimSuffix(strings.TrimPrefix(hostport, "["), "]")
+	}
+	if strings.EqualFold(host, "localhost") {
+		return true
+	}
+	address, err := netip.ParseAddr(host)
+	return err == nil && address.Unmap().IsLoopback()
+}

@@ -1,0 +1,459 @@
+package transcode
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"connectrpc.com/connect"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
+	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
+	"github.com/fanfare-io/fanfare/gen/openapi"
+	"github.com/fanfare-io/fanfare/service/internal/limits"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
+)
+
+const (
+	publishMethod   = fanfarev1.FanfareService_Publish_FullMethodName
+	getStreamMethod = fanfarev1.FanfareService_GetStream_FullMethodName
+	subscribeMethod = fanfarev1.FanfareService_Subscribe_FullMethodName
+	healthMethod    = grpc_health_v1.Health_Check_FullMethodName
+)
+
+var browserProtocols = map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC-Web": connect.WithGRPCWeb()}
+
+// fakeServer implements Publish, GetStream and Subscribe. By default, each succeeds at once.
+type fakeServer struct {
+	fanfarev1.UnimplementedFanfareServiceServer
+	// responses are sent to each subscriber.
+	responses []*fanfarev1.SubscribeResponse
+	// beforeReturn, if set, runs at the end of each call.
+	beforeReturn func(context.Context)
+}
+
+func blockUntilDone(ctx context.Context) { <-ctx.Done() }
+
+func (s fakeServer) finish(ctx context.Context) error {
+	if s.beforeReturn != nil {
+		s.beforeReturn(ctx)
+	}
+	return status.FromContextError(ctx.Err()).Err()
+}
+
+func (s fakeServer) Publish(ctx context.Context, _ *fanfarev1.PublishRequest) (*fanfarev1.PublishResponse, error) {
+	return &fanfarev1.PublishResponse{}, s.finish(ctx)
+}
+
+func (s fakeServer) GetStream(ctx context.Context, _ *fanfarev1.GetStreamRequest) (*fanfarev1.GetStreamResponse, error) {
+	return &fanfarev1.GetStreamResponse{}, s.finish(ctx)
+}
+
+func (s fakeServer) Subscribe(_ *fanfarev1.SubscribeRequest, stream fanfarev1.FanfareService_SubscribeServer) error {
+	for _, response := range s.responses {
+		if err := stream.Send(response); err != nil {
+			return err
+		}
+	}
+	return s.finish(stream.Context())
+}
+
+// fixture is a Handler in front of a fakeServer.
+type fixture struct {
+	handler       *Handler
+	url           string
+	client        *http.Client
+	upstreamConns chan net.Conn
+}
+
+func newFixture(t *testing.T, server fakeServer, config Config) *fixture {
+	t.Helper()
+	f := newUnstartedFixture(t, server, config)
+	httpServer := httptest.NewServer(f.handler)
+	t.Cleanup(httpServer.Close)
+	f.url, f.client = httpServer.URL, httpServer.Client()
+	f.client.Timeout = testenv.Timeout
+	return f
+}
+
+// newMemoryFixture is like newFixture but uses no sockets, so it works under synctest. It
+// does not reuse connections, because a bufconn deadline can still fire after it has been
+// cleared, which would fail the connection's next request.
+func newMemoryFixture(t *testing.T, server fakeServer, config Config) *fixture {
+	t.Helper()
+	f, lis := newUnstartedFixture(t, server, config), bufconn.Listen(1<<20)
+	httpServer := &httptest.Server{Listener: lis, Config: &http.Server{Handler: f.handler}}
+	httpServer.Start()
+	t.Cleanup(httpServer.Close)
+	f.url, f.client = httpServer.URL, &http.Client{Timeout: testenv.Timeout, Transport: &http.Transport{
+		DialContext:       func(ctx context.Context, _, _ string) (net.Conn, error) { return lis.DialContext(ctx) },
+		DisableKeepAlives: true,
+	}}
+	return f
+}
+
+func newUnstartedFixture(t *testing.T, server fakeServer, config Config) *fixture {
+	t.Helper()
+	f := &fixture{upstreamConns: make(chan net.Conn, 100)}
+	lis := bufconn.Listen(64 << 10)
+	grpcServer := grpc.NewServer()
+	fanfarev1.RegisterFanfareServiceServer(grpcServer, server)
+	go func() { _ = grpcServer.Serve(lis) }()
+	t.Cleanup(grpcServer.Stop)
+	if config.Dial == nil {
+		config.Dial = func(ctx context.Context) (net.Conn, error) {
+			conn, err := lis.DialContext(ctx)
+			if err == nil {
+				f.upstreamConns <- conn
+			}
+			return conn, err
+		}
+	}
+	config.Rejections = limits.NewRecorder(slog.New(slog.DiscardHandler))
+	config.Rules, config.Logger = openapi.Rules, slog.New(slog.DiscardHandler)
+	config.Methods = map[string]Method{
+		publishMethod: {Publishes: true}, getStreamMethod: {}, subscribeMethod: {Streaming: true}, healthMethod: {Public: true},
+	}
+	var err error
+	f.handler, err = New(config)
+	require.NoError(t, err)
+	t.Cleanup(f.handler.Close)
+	return f
+}
+
+// newRequest returns a POST request. headers alternates names and values.
+func (f *fixture) newRequest(t *testing.T, path, contentType string, body io.Reader, headers ...string) *http.Request {
+	t.Helper()
+	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, f.url+path, body)
+	require.NoError(t, err)
+	r.Header.Set("Content-Type", contentType)
+	for pair := range slices.Chunk(headers, 2) {
+		r.Header.Set(pair[0], pair[1])
+	}
+	return r
+}
+
+// result is a complete HTTP response. Problem is set if the body is a JSON error.
+type result struct {
+	Problem
+	status int
+	header http.Header
+	body   string
+}
+
+func (f *fixture) post(t *testing.T, path, contentType string, body io.Reader, headers ...string) result {
+	t.Helper()
+	response, err := f.client.Do(f.newRequest(t, path, contentType, body, headers...))
+	require.NoError(t, err)
+	defer response.Body.Close()
+	data, err := io.ReadAll(response.Body)
+	require.NoError(t, err)
+	r := result{status: response.StatusCode, header: response.Header, body: string(data)}
+	if response.Header.Get("Content-Type") == "application/json" {
+		require.NoError(t, json.Unmarshal(data, &r.Problem))
+	}
+	return r
+}
+
+func (f *fixture) postJSON(t *testing.T, path, body string, headers ...string) result {
+	t.Helper()
+	return f.post(t, path, "application/json", strings.NewReader(body), headers...)
+}
+
+func (r result) requireJSONError(t *testing.T, httpStatus int, code, reason string) {
+	t.Helper()
+	require.Equal(t, []any{httpStatus, code, reason}, []any{r.status, r.Code, r.Reason}, r.body)
+}
+
+// requireCode checks the error code of a response in any protocol.
+func (r result) requireCode(t *testing.T, code connect.Code) {
+	t.Helper()
+	pattern := fmt.Sprintf(`(?i)"code":"%s"|grpc-status: %d\b`, code, code)
+	require.Regexp(t, pattern, r.body+"grpc-status: "+r.header.Get("Grpc-Status"))
+}
+
+func (f *fixture) subscribe(t *testing.T, options ...connect.ClientOption) *connect.ServerStreamForClient[fanfarev1.SubscribeResponse] {
+	t.Helper()
+	client := connect.NewClient[fanfarev1.SubscribeRequest, fanfarev1.SubscribeResponse](f.client, f.url+subscribeMethod, options...)
+	stream, err := client.CallServerStream(t.Context(), connect.NewRequest(&fanfarev1.SubscribeRequest{Channel: "c"}))
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = stream.Close() })
+	return stream
+}
+
+func requireRPCError(t *testing.T, err error, code connect.Code, reason string) {
+	t.Helper()
+	var rpcErr *connect.Error
+	require.ErrorAs(t, err, &rpcErr)
+	require.Equal(t, code, rpcErr.Code(), rpcErr.Message())
+	require.NotEmpty(t, rpcErr.Details())
+	detail, err := rpcErr.Details()[0].Value()
+	require.NoError(t, err)
+	require.Equal(t, reason, detail.(*errdetails.ErrorInfo).GetReason())
+}
+
+// acquireAllMemory waits until all of the limiter's memory is free, and then acquires it.
+func acquireAllMemory(t *testing.T, m *memoryLimiter) {
+	t.Helper()
+	testenv.Eventually(t, "all memory is released", func() bool { return m.total.TryAcquire(m.limit) })
+}
+
+// requireMemoryReleased fails the test if a request has leaked its reservation.
+func requireMemoryReleased(t *testing.T, m *memoryLimiter) {
+	t.Helper()
+	acquireAllMemory(t, m)
+	m.total.Release(m.limit)
+}
+
+type readerFunc func([]byte) (int, error)
+
+func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
+
+// requireRejectedBeforeBodyRead checks that a request fails without its body being read.
+func (f *fixture) requireRejectedBeforeBodyRead(t *testing.T, path, contentType string, httpStatus int) {
+	t.Helper()
+	w := httptest.NewRecorder()
+	f.handler.ServeHTTP(w, f.newRequest(t, path, contentType, readerFunc(func([]byte) (int, error) {
+		t.Error("the request body was read")
+		return 0, io.EOF
+	})))
+	require.Equal(t, httpStatus, w.Code)
+}
+
+func compress(t *testing.T, text string) []byte {
+	t.Helper()
+	var buf bytes.Buffer
+	w := gzip.NewWriter(&buf)
+	_, err := io.WriteString(w, text)
+	require.NoError(t, err)
+	require.NoError(t, w.Close())
+	return buf.Bytes()
+}
+
+// paddedJSON returns an empty JSON object of the given size.
+func paddedJSON(size int) string { return "{" + strings.Repeat(" ", size-2) + "}" }
+
+// If the body were read first, slow unauthenticated clients could exhaust the request
+// memory.
+func TestHandler_AuthorizesBeforeReadingBody(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{Authorize: func(r *http.Request) (limits.Caller, error) {
+		if r.Header.Get("Authorization") == "" {
+			return limits.Caller{}, statusWithReason(codes.Unauthenticated, "UNAUTHENTICATED", "missing token").Err()
+		}
+		return limits.Caller{}, nil
+	}})
+	f.requireRejectedBeforeBodyRead(t, "/v1/publish", "application/json", 401)
+	f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 401, "unauthenticated", "UNAUTHENTICATED")
+	require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}", "Authorization", "Bearer token").status)
+	for _, protocol := range browserProtocols {
+		client := connect.NewClient[fanfarev1.PublishRequest, fanfarev1.PublishResponse](f.client, f.url+publishMethod, protocol)
+		_, err := client.CallUnary(t.Context(), connect.NewRequest(&fanfarev1.PublishRequest{}))
+		requireRPCError(t, err, connect.CodeUnauthenticated, "UNAUTHENTICATED")
+		stream := f.subscribe(t, protocol)
+		require.False(t, stream.Receive())
+		requireRPCError(t, stream.Err(), connect.CodeUnauthenticated, "UNAUTHENTICATED")
+	}
+
+	// The health check is a public method, which needs no token. The request therefore
+	// reaches the fake server, which has no health service. Public methods also have a
+	// lower request size limit than other methods.
+	f.postJSON(t, healthMethod, "{}").requireJSONError(t, 501, "unimplemented", "")
+	require.Equal(t, 413, f.postJSON(t, healthMethod, paddedJSON(maxPublicBodyBytes+1)).status)
+}
+
+func TestHandler_LimitsRequestMemory(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		memory := newMemoryLimiter(64 << 10)
+		f.handler.requestMemory = memory
+		r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
+		r.requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
+		require.Positive(t, r.RetryIn)
+		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errMemoryLimit.Limit])
+		requireMemoryReleased(t, memory)
+	})
+}
+
+func TestHandler_StalledBodiesDoNotDelayIdentity(t *testing.T) {
+	t.Parallel()
+	// Eight stalled bodies of 6 MiB use up the identity's memory, so only a small body fits.
+	for stalledBytes, bodyBytes := range map[int]int{200 << 10: 1 << 20, 6 << 20: 30 << 10} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newMemoryFixture(t, fakeServer{}, Config{
+				Authorize: func(*http.Request) (limits.Caller, error) { return limits.Caller{ID: "ann"}, nil },
+				Quotas:    limits.NewQuotas(limits.Quota{}),
+			})
+			for range 8 {
+				rest, sender := io.Pipe()
+				defer sender.CloseWithError(io.ErrUnexpectedEOF)
+				r := f.newRequest(t, "/v1/publish", "application/json", io.MultiReader(strings.NewReader(paddedJSON(stalledBytes)), rest))
+				r.ContentLength = int64(stalledBytes + 1)
+				go f.handler.ServeHTTP(httptest.NewRecorder(), r)
+			}
+			synctest.Wait()
+			start := time.Now()
+			assert.Equal(t, 200, f.postJSON(t, "/v1/publish", paddedJSON(bodyBytes)).status)
+			assert.Zero(t, time.Since(start), "body of %d bytes", bodyBytes)
+			time.Sleep(acquireTimeout) // lets the requests that are waiting for memory end
+		})
+	}
+}
+
+// The memory fits one body at a time. If the two bodies shared it, neither could finish.
+func TestHandler_LargeBodiesTakeTurns(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const size = 200 << 10
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		f.handler.requestMemory = newMemoryLimiter(2 * 3 * size)
+		var requests sync.WaitGroup
+		for range 2 {
+			requests.Go(func() {
+				body, w := paddedJSON(size), httptest.NewRecorder()
+				pause := readerFunc(func([]byte) (int, error) { time.Sleep(time.Second); return 0, io.EOF })
+				r := f.newRequest(t, "/v1/publish", "application/json", io.MultiReader(strings.NewReader(body[:size/2]), pause, strings.NewReader(body[size/2:])))
+				r.ContentLength = size
+				f.handler.ServeHTTP(w, r)
+				assert.Equal(t, 200, w.Code)
+			})
+		}
+		requests.Wait()
+	})
+}
+
+func TestHandler_LimitsConcurrentUnaryCalls(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := newMemoryFixture(t, fakeServer{}, Config{})
+		require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
+		f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
+		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errCallLimit.Limit])
+		require.Equal(t, 501, f.postJSON(t, healthMethod, "{}").status, "public methods are exempt from the concurrency limit")
+		f.handler.unarySlots.Release(1)
+		for range 2 {
+			require.Equal(t, 200, f.postJSON(t, "/v1/publish", "{}").status)
+		}
+	})
+}
+
+func TestHandler_LimitsDecompressedSize(t *testing.T) {
+	t.Parallel()
+	testenv.Integration(t)
+	f := newFixture(t, fakeServer{}, Config{})
+	oversizedBody := paddedJSON(int(f.handler.maxBodyBytes) + 1)
+	// Build a gzip body that expands beyond the limit. The gzip format allows compressed
+	// chunks to be concatenated, and repeating one chunk is faster than compressing the
+	// whole body.
+	const chunkSize = 64 << 10
+	compressed := slices.Concat(compress(t, "{}"), bytes.Repeat(compress(t, strings.Repeat(" ", chunkSize)), len(oversizedBody)/chunkSize+1))
+	for _, path := range []string{"/v1/publish", publishMethod} {
+		f.postJSON(t, path, oversizedBody).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
+		f.postJSON(t, path, string(compressed), "Content-Encoding", "gzip").requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
+	}
+	body := bytes.NewReader(withEnvelope(flagCompressed, compressed))
+	f.post(t, publishMethod, "application/grpc-web+json", body, "Grpc-Encoding", "gzip").requireCode(t, connect.CodeInvalidArgument)
+	requireMemoryReleased(t, f.handler.requestMemory)
+}
+
+func TestHandler_RejectsInvalidGzip(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	validGzip := string(compress(t, paddedJSON(1000)))
+	for _, path := range []string{"/v1/publish", publishMethod} {
+		require.Equal(t, 200, f.postJSON(t, path, validGzip, "Content-Encoding", "gzip").status)
+		for _, body := range []string{"{}", paddedJSON(100), validGzip[:len(validGzip)/2]} {
+			f.postJSON(t, path, body, "Content-Encoding", "gzip").requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
+		}
+	}
+}
+
+func TestHandler_RejectsMalformedMessages(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, fakeServer{}, Config{})
+	require.Equal(t, 200, f.post(t, publishMethod, "application/proto", http.NoBody).status, "an empty message is valid")
+	for contentType, body := range map[string]string{"application/proto": "\xff\xff\xff", "application/json": "{} x"} {
+		r := f.post(t, publishMethod, contentType, strings.NewReader(body))
+		require.Equal(t, 400, r.status, contentType)
+		require.Contains(t, r.body, "INVALID_FIELD", contentType)
+	}
+
+	r := f.postJSON(t, "/v1/publish", `{"frame": {"expectedSequence": "`+strings.Repeat("9", 100_000)+`"}}`)
+	r.requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
+	require.Less(t, len(r.Message), 1024, "the error message must truncate the invalid value")
+	for name := range r.header {
+		require.NotContains(t, name, "Grpc-", "REST errors must not carry gRPC headers")
+	}
+}
+
+func TestHandler_UnaryTimeout(t *testing.T) {
+	t.Parallel()
+	config := Config{UnaryTimeout: time.Second}
+	for name, call := range map[string]struct{ path, contentType string }{
+		"reading a unary request":     {"/v1/publish", "application/json"},
+		"reading a streaming request": {subscribeMethod, "application/connect+json"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			f := newFixture(t, fakeServer{}, config)
+			stalledBody, w := io.Pipe()
+			defer w.Close()
+			f.post(t, call.path, call.contentType, stalledBody).requireJSONError(t, 408, "deadline_exceeded", "")
+		})
+	}
+	t.Run("waiting at the concurrency limit", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			f := newMemoryFixture(t, fakeServer{}, config)
+			require.True(t, f.handler.unarySlots.TryAcquire(maxUnaryCalls))
+			f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
+		})
+	})
+	t.Run("waiting for the server", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			f := newMemoryFixture(t, fakeServer{beforeReturn: blockUntilDone}, config)
+			f.postJSON(t, "/v1/publish", "{}").requireJSONError(t, 504, "deadline_exceeded", "")
+		})
+	})
+}
+
+// If the deadline ignored the time spent reading the request, a publish could commit
+// after the HTTP write timeout and lose its response.
+func TestHandler_ServerDeadlineAccountsForReadTime(t *testing.T) {
+	t.Parallel()
+	const readTime = 200 * time.Millisecond
+	remaining := make(chan time.Duration, 1)
+	f := newFixture(t, fakeServer{beforeReturn: func(ctx context.Context) {
+		deadline, ok := ctx.Deadline()
+		assert.True(t, ok, "the server must receive a deadline")
+		remaining <- time.Until(deadline)
+	}}, Config{})
+	w := httptest.NewRecorder()
+	f.handler.ServeHTTP(w, f.newRequest(t, publishMethod, "application/json", readerFunc(func(p []byte) (int, error) {
+		time.Sleep(readTime)
+		return copy(p, "{}"), io.EOF
+	})))
+	require.Equal(t, 200, w.Code)
+	// Grpc-Timeout is rounded up to the next millisecond.
+	require.LessOrEqual(t, <-remaining, defaultUnaryTimeout-readTime+time.Millisecond)
+}

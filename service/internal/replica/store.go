@@ -1,0 +1,157 @@
+package replica
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/fanfare-io/fanfare/backlog"
+	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
+	"github.com/fanfare-io/fanfare/listener"
+	"github.com/fanfare-io/fanfare/service"
+	"github.com/fanfare-io/fanfare/service/internal/hub"
+)
+
+// Backend is a storage engine, such as *pgbacklog.Store or *sqlitebacklog.Store.
+type Backend interface {
+	backlog.Store
+	backlog.TaskStore
+	// Run does the backend's background work until ctx is canceled.
+	Run(ctx context.Context) error
+	// MaxFrameBytes returns the maximum payload size.
+	MaxFrameBytes() int
+}
+
+// Bus reports a backend's commits to the hub, which fans frames out to subscribers.
+type Bus interface {
+	hub.Bus
+	// Run delivers events to sink until ctx is canceled.
+	Run(ctx context.Context, sink backlog.Sink) error
+}
+
+// Store is an open backend and its bus. Either pass it to [Start] or close it.
+type Store struct {
+	Backend
+	Bus Bus
+	// Listener manages the LISTEN connection. It is nil for embedded stores and in poll
+	// mode.
+	Listener *listener.Listener
+
+	busKind      string
+	pollInterval time.Duration
+	// listenForTasks is nil unless the store uses task notifications.
+	listenForTasks func(wake func(group string)) (stop func(), err error)
+	// runSequencer runs the sequencer, which moves frames from the outbox table into their
+	// streams. It is nil for embedded stores, which have no outbox.
+	runSequencer func(context.Context) error
+}
+
+// NewEmbeddedStore returns the Store for a backend with an in-process bus, such as SQLite.
+func NewEmbeddedStore(backend Backend, bus Bus) *Store {
+	return &Store{Backend: backend, Bus: bus, busKind: service.BusInProcess}
+}
+
+// PostgreSQLConfig configures [NewPostgreSQLStore].
+type PostgreSQLConfig struct {
+	// Store configures the backend. Its URL may point to a transaction pooler.
+	Store pgbacklog.Config
+	// Listener configures the LISTEN connection. Its URL defaults to Store.URL and must
+	// point directly to PostgreSQL. NewPostgreSQLStore overwrites its Instance, Logger,
+	// OriginSQL and Probe fields.
+	Listener listener.Config
+	// PollInterval, if positive, selects poll mode, for databases where LISTEN is
+	// unavailable. Streams are then reread at this interval and Listener is ignored.
+	PollInterval time.Duration
+	// OutboxPollInterval is the time between checks of an empty outbox. The default is
+	// PollInterval in poll mode, and otherwise 1 s.
+	OutboxPollInterval time.Duration
+}
+
+// NewPostgreSQLStore opens a Store on a schema that has already been migrated. The error
+// wraps [backlog.ErrUnavailable] if the database is unreachable.
+func NewPostgreSQLStore(ctx context.Context, cfg PostgreSQLConfig) (*Store, error) {
+	backend, err := pgbacklog.Open(ctx, cfg.Store)
+	if err != nil {
+		return nil, err
+	}
+	logger := cfg.Store.Logger
+	if cfg.PollInterval > 0 {
+		poll := listener.NewPoll(listener.PollConfig{Origin: originLoader(backend), Interval: cfg.PollInterval, Logger: logger})
+		backend.SetListener(poll)
+		runSequencer := func(ctx context.Context) error {
+			return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{PollInterval: cmp.Or(cfg.OutboxPollInterval, cfg.PollInterval)})
+		}
+		return &Store{Backend: backend, Bus: poll, busKind: service.BusPoll, pollInterval: cfg.PollInterval, runSequencer: runSequencer}, nil
+	}
+	cfg.Listener.URL = cmp.Or(cfg.Listener.URL, cfg.Store.URL)
+	cfg.Listener.Instance, cfg.Listener.Logger = cfg.Store.Instance, logger
+	cfg.Listener.OriginSQL, cfg.Listener.Probe = backend.OriginSQL(), backend.Notify
+	l, err := listener.New(cfg.Listener)
+	if err != nil {
+		backend.Close()
+		return nil, err
+	}
+	backend.SetListener(l)
+	bus := listener.NewBus(l, backend.NotifyChannel(), keyLoader(backend), logger)
+	store := &Store{Backend: backend, Bus: bus, Listener: l, busKind: service.BusPostgreSQL}
+	store.runSequencer = func(ctx context.Context) error { return runListeningSequencer(ctx, backend, l, cfg.OutboxPollInterval) }
+	if !cfg.Store.DisableTaskNotify {
+		store.listenForTasks = func(wake func(string)) (func(), error) {
+			return l.Attach(backend.TaskNotifyChannel(), wakeConsumer(wake))
+		}
+	}
+	return store, nil
+}
+
+// runListeningSequencer runs the outbox sequencer and wakes it whenever l receives an
+// outbox notification.
+func runListeningSequencer(ctx context.Context, backend *pgbacklog.Store, l *listener.Listener, pollInterval time.Duration) error {
+	wake := make(chan struct{}, 1)
+	detach, err := l.Attach(backend.OutboxNotifyChannel(), wakeConsumer(func(string) {
+		select {
+		case wake <- struct{}{}:
+		default:
+		}
+	}))
+	if err != nil {
+		return err
+	}
+	defer detach()
+	return backend.RunSequencer(ctx, pgbacklog.SequencerConfig{Wake: wake, PollInterval: pollInterval})
+}
+
+// wakeConsumer is a function that is called for each task or outbox notification, and
+// whenever listening starts. Unlike frame notifications, task and outbox notifications are
+// not signed, because a forged notification would only cause an extra query.
+type wakeConsumer func(payload string)
+
+func (wake wakeConsumer) OnListen(listener.Connected)      { wake("") }
+func (wake wakeConsumer) OnNotify(n listener.Notification) { wake(n.Payload) }
+func (wakeConsumer) OnDisconnect(error)                    {}
+
+// originLoader returns a function that reads the primary server's origin, an ID that
+// changes when the database restarts, fails over or is restored.
+func originLoader(store backlog.Store) func(context.Context) (uint64, error) {
+	// The stream name is arbitrary: Load reports the origin even if the stream does not exist.
+	request := []backlog.LoadRequest{{Stream: backlog.StreamName{Channel: "fanfare"}}}
+	return func(ctx context.Context) (uint64, error) {
+		result, err := store.Load(ctx, 0, request)
+		return result.Origin, err
+	}
+}
+
+// keyLoader returns a function that reads the keys used to verify the signatures of
+// announcements (NOTIFY payloads).
+func keyLoader(store *pgbacklog.Store) func(context.Context) ([]listener.Key, error) {
+	return func(ctx context.Context) ([]listener.Key, error) {
+		stored, err := store.AnnouncementKeys(ctx)
+		if err != nil {
+			return nil, err
+		}
+		keys := make([]listener.Key, len(stored))
+		for i, key := range stored {
+			keys[i] = listener.Key{ID: key.ID, Secret: key.Secret}
+		}
+		return keys, nil
+	}
+}
