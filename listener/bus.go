@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 const (
@@ -59,7 +58,7 @@ type Bus struct {
 	listener      *Listener
 	notifyChannel string
 	loadKeys      func(context.Context) ([]Key, error)
-	logger        *slog.Logger
+	logs          *sampledLogger
 	inbox         *inbox
 	counters      busCounters
 
@@ -67,7 +66,6 @@ type Bus struct {
 	// idle, the fastPath method uses authenticator and assembler with inbox.mu held.
 	authenticator    *Authenticator
 	assembler        *assembler
-	logSampler       logsample.Sampler
 	lastReload       time.Time
 	resyncSchedule   callSchedule // for Sink.Resync
 	onMissedSchedule callSchedule // for Sink.OnMissed
@@ -96,7 +94,7 @@ func NewBus(l *Listener, notifyChannel string, loadKeys func(context.Context) ([
 		listener:       l,
 		notifyChannel:  notifyChannel,
 		loadKeys:       loadKeys,
-		logger:         logger,
+		logs:           newSampledLogger(logger, 1),
 		inbox:          newInbox(),
 		authenticator:  NewAuthenticator(),
 		assembler:      newAssembler(),
@@ -358,7 +356,7 @@ func (b *Bus) reject(n Notification, err error) {
 }
 
 func (b *Bus) log(message string, attributes ...any) {
-	b.logSampler.Log(context.Background(), b.logger, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
+	b.logs.log(message, slog.LevelWarn, message, append(attributes, "notify_channel", b.notifyChannel)...)
 }
 
 // runDueCallbacks makes the OnMissed and Resync calls that are due. It returns the time

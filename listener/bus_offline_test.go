@@ -14,7 +14,6 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -583,7 +582,7 @@ func TestBus_SamplesOverflowLogs(t *testing.T) {
 		bus.log("rejected notification")
 		overflow(5)
 		require.Equal(t, 1, len(logs.Lines(text)))
-		time.Sleep(logsample.DefaultInterval)
+		time.Sleep(logInterval)
 		overflow(1)
 		lines := logs.Lines()
 		last := lines[len(lines)-1]

@@ -14,7 +14,6 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // ErrNotListening means that LISTEN is not active on the notify channel. It is returned
@@ -79,7 +78,7 @@ type State struct {
 type Listener struct {
 	config Config
 	logger *slog.Logger
-	logs   logsample.Sampler
+	logs   *sampledLogger
 
 	// mu guards the fields below. Nothing blocks while it is held.
 	mu       sync.Mutex
@@ -124,7 +123,7 @@ func New(config Config) (*Listener, error) {
 	return &Listener{
 		config:   config,
 		logger:   config.Logger,
-		logs:     logsample.Sampler{Burst: logBurst},
+		logs:     newSampledLogger(config.Logger, logBurst),
 		channels: map[string]*registration{},
 		changed:  make(chan struct{}),
 	}, nil
@@ -539,11 +538,8 @@ func (l *Listener) logConnected(s *session, lastOutage *outage) {
 	}
 }
 
-// logBurst is the number of connection events of each kind logged per sampling interval.
-const logBurst = 4
-
 // log writes a rate-limited log record. The limit applies per level rather than per
 // message, because messages contain channel names.
 func (l *Listener) log(level slog.Level, message string, attributes ...any) {
-	l.logs.LogKey(context.Background(), l.logger, level, level.String(), message, attributes...)
+	l.logs.log(level.String(), level, message, attributes...)
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
 )
@@ -313,7 +312,7 @@ func TestListener_ServerUnavailable(t *testing.T) {
 	}
 	lines := logs.Lines("channel reconnect")
 	require.NotEmpty(t, lines)
-	require.LessOrEqual(t, len(lines), logBurst*(1+int(time.Since(startTime)/logsample.DefaultInterval)))
+	require.LessOrEqual(t, len(lines), logBurst+int(logBurst*time.Since(startTime)/logInterval))
 	proxy.Restore()
 	testenv.Eventually(t, "recovery", func() bool { return l.Current().ID > 1 })
 	for _, name := range []string{"new", "old"} {

@@ -12,7 +12,6 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // DefaultPollInterval is the default of PollConfig.Interval.
@@ -47,11 +46,10 @@ type PollConfig struct {
 // frames. Poll's methods are safe for concurrent use.
 type Poll struct {
 	config PollConfig
-	logger *slog.Logger
+	logs   *sampledLogger
 	wake   chan struct{} // ends the wait between two queries
 
 	// Owned by Run's goroutine.
-	logSampler    logsample.Sampler
 	lastSessionID uint64
 
 	// mu guards the fields below. Nothing blocks while it is held.
@@ -70,7 +68,7 @@ func NewPoll(cfg PollConfig) *Poll {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	return &Poll{config: cfg, logger: cfg.Logger, wake: make(chan struct{}, 1), logSampler: logsample.Sampler{Burst: logBurst}, changed: make(chan struct{})}
+	return &Poll{config: cfg, logs: newSampledLogger(cfg.Logger, logBurst), wake: make(chan struct{}, 1), changed: make(chan struct{})}
 }
 
 // Run polls until ctx ends and then returns nil. It reports a new session to sink after
@@ -168,12 +166,12 @@ func (p *Poll) handleSuccess(sink backlog.Sink, origin uint64) {
 	session := backlog.ListenSession{ID: p.lastSessionID, Origin: origin}
 	sink.OnListen(session)
 	p.setSession(session, nil)
-	p.logSampler.Log(context.Background(), p.logger, slog.LevelInfo, "database polling started", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
+	p.logs.log("started", slog.LevelInfo, "database polling started", "session", session.ID, "origin", session.Origin, "interval", p.config.Interval)
 }
 
 func (p *Poll) handleFailure(sink backlog.Sink, err error, wait time.Duration) {
 	p.endSession(sink, err)
-	p.logSampler.Log(context.Background(), p.logger, slog.LevelWarn, "database poll failed", "error", err, "retry_in", wait)
+	p.logs.log("failed", slog.LevelWarn, "database poll failed", "error", err, "retry_in", wait)
 }
 
 // endSession clears the session before it calls OnDisconnect, so that Current never returns

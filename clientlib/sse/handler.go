@@ -18,15 +18,15 @@ import (
 	"github.com/rs/cors"
 
 	"github.com/fanfare-io/fanfare/clientlib"
-	"github.com/fanfare-io/fanfare/service/internal/logsample"
 )
 
 // Handler serves event streams. Create one with [New]. It is safe for concurrent use.
 type Handler struct {
-	client  *clientlib.Client
-	config  Config
-	cors    http.Handler
-	sampler logsample.Sampler
+	client *clientlib.Client
+	config Config
+	cors   http.Handler
+	// logSamplers maps the keys passed to log to their *logSampler.
+	logSamplers sync.Map
 	// replaySlots is a semaphore that limits concurrent reads of replay pages (chunks of
 	// the backlog).
 	replaySlots chan struct{}
@@ -305,7 +305,7 @@ func (h *Handler) logAuthorizeError(r *http.Request, err error) {
 // ignored.
 func (h *Handler) logError(ctx context.Context, level slog.Level, msg string, err error, args ...any) {
 	if ctx.Err() == nil && !errors.Is(err, context.Canceled) {
-		h.sampler.Log(ctx, h.config.Logger, level, msg, append(args, "error", err)...)
+		h.log(ctx, level, msg, msg, append(args, "error", err)...)
 	}
 }
 
@@ -330,7 +330,7 @@ func (h *Handler) writeRejection(w http.ResponseWriter, r *http.Request, rejecti
 		key, err = key+" with cause", rejection.Cause
 	}
 	if ctx := r.Context(); ctx.Err() == nil && !errors.Is(err, context.Canceled) {
-		h.sampler.LogKey(ctx, h.config.Logger, level, key, "SSE request rejected", "peer.address", r.RemoteAddr, "reason", body.Reason, "error", err)
+		h.log(ctx, level, key, "SSE request rejected", "peer.address", r.RemoteAddr, "reason", body.Reason, "error", err)
 	}
 	h.writeError(w, status, body)
 }
