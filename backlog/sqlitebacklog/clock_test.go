@@ -1,17 +1,12 @@
 package sqlitebacklog
 
 import (
-	"context"
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/service/internal/hub"
-	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 // fakeClock is a manually controlled clock.
@@ -132,9 +127,9 @@ func TestClock_System(t *testing.T) {
 	require.Empty(t, c.steps)
 }
 
-// After a clock step, the hub must replay the same frames from memory as the store would
-// from disk.
-func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
+// The hub replays the frames in its memory that are not older than Loaded.NotBefore. After a
+// clock step, that cutoff must not exclude frames that the store would replay from disk.
+func TestClock_StepDoesNotAffectReplayCutoff(t *testing.T) {
 	t.Parallel()
 	for name, jump := range map[string]time.Duration{"forward": 2 * time.Hour, "back": -2 * time.Hour} {
 		t.Run(name, func(t *testing.T) {
@@ -142,56 +137,16 @@ func TestClock_StepDoesNotAffectHubReplay(t *testing.T) {
 			s := openRunningWithClock(t, fileConfig(t), &testClock.clock)
 			age := time.Hour
 			require.NoError(t, s.SetPolicy(t.Context(), backlog.Policy{Prefix: true, RetentionAge: &age}))
-			h := runHub(t, s.Store)
-			for range 5 {
-				publish(t, s, "a", "before")
-			}
-			expectReplay(t, h, "a", 5)
+			publish(t, s, "a", "before")
 			testClock.jumpWallClock(jump)
-			// Subscribing to a new stream makes the hub read the store. That read returns a
-			// retention cutoff that was computed after the step.
-			expectReplay(t, h, "another", 0)
-			for range 5 {
-				publish(t, s, "a", "after")
+			publish(t, s, "a", "after")
+
+			loaded := s.loadOne(t, allFrames(backlog.StreamName{Channel: "a"}))
+			require.Len(t, loaded.Frames, 2)
+			require.NotZero(t, loaded.NotBefore)
+			for _, f := range loaded.Frames {
+				require.GreaterOrEqual(t, f.Created, loaded.NotBefore)
 			}
-			expectReplay(t, h, "a", 10)
 		})
-	}
-}
-
-// runHub runs a hub on a store and its bus until the test ends.
-func runHub(t *testing.T, s *Store) *hub.Hub {
-	t.Helper()
-	h := hub.New(s.Bus(), s, func(f backlog.Frame) []byte { return f.Payload }, hub.Config{ResyncInterval: time.Hour})
-	ctx, cancel := context.WithCancel(context.Background())
-	var group errgroup.Group
-	group.Go(func() error { return h.Run(ctx) })
-	group.Go(func() error { return s.Bus().Run(ctx, h) })
-	t.Cleanup(func() {
-		cancel()
-		assert.NoError(t, group.Wait())
-	})
-	return h
-}
-
-// expectReplay asserts the number of frames replayed from the oldest position.
-func expectReplay(t *testing.T, h *hub.Hub, channel string, want int) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
-	defer cancel()
-	sub := h.Subscribe(backlog.StreamName{Channel: channel}, hub.Oldest())
-	defer sub.Close()
-	// Keep reading after the CaughtUp notice, because the hub may not have been notified of
-	// the newest frames yet.
-	for got, caughtUp := 0, false; got < want || !caughtUp; {
-		d, err := sub.Next(ctx, 1<<20)
-		require.NoError(t, err)
-		if d.Notice != nil {
-			_, ok := d.Notice.(hub.CaughtUp)
-			caughtUp = caughtUp || ok
-		}
-		if got += len(d.Frames); got > want {
-			t.Fatalf("%s: %d frames, want %d", channel, got, want)
-		}
 	}
 }

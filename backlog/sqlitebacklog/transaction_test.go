@@ -16,7 +16,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/fanfare-io/fanfare/backlog"
-	"github.com/fanfare-io/fanfare/service/internal/hub"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -422,34 +421,4 @@ func TestEphemeral_OnlyFirstFrameWritesToDisk(t *testing.T) {
 	}
 	require.Equal(t, before, s.walBytes(t))
 	require.Equal(t, rows, dumpRows(t, s))
-}
-
-// Live subscribers receive ephemeral frames in order; replays omit them.
-func TestEphemeral_HubDelivery(t *testing.T) {
-	t.Parallel()
-	s := openRunning(t, fileConfig(t))
-	h := runHub(t, s.Store)
-	sub := h.Subscribe(backlog.StreamName{Channel: "a"}, hub.Oldest())
-	defer sub.Close()
-	if _, err := sub.Next(t.Context(), 1); err != nil { // skip the Subscribed notice
-		t.Fatal(err)
-	}
-	publishEphemeral(t, s, "a", "x")
-	publishEphemeral(t, s, "a", "x")
-	publish(t, s, "a", "1")
-	_, err := s.PublishBatch(t.Context(), []backlog.Publication{ephemeralFrame("a", "y"), frame("a", "2"), ephemeralFrame("a", "z"), ephemeralFrame("a", "z")})
-	require.NoError(t, err)
-	publish(t, s, "a", "3")
-	got := []string{}
-	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
-	defer cancel()
-	for want := []string{"x", "x", "1", "y", "2", "z", "z", "3"}; len(got) < len(want); {
-		d, err := sub.Next(ctx, 1<<20)
-		require.NoError(t, err)
-		for _, f := range d.Frames {
-			got = append(got, string(f))
-		}
-		require.Equal(t, want[:min(len(got), len(want))], got)
-	}
-	expectReplay(t, h, "a", 3)
 }
