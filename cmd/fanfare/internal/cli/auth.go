@@ -21,8 +21,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/service/app"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 // maxSmallFileBytes limits the size of key, rules and token files, in case a flag points to a
@@ -295,7 +295,7 @@ type tokenOptions struct {
 	subject                        string
 	issuer, audience               string
 	expiresIn                      time.Duration
-	quota                          limits.Quota
+	quota                          app.Quota
 }
 
 func (p *program) tokenCommand() *cobra.Command {

@@ -21,9 +21,6 @@ import (
 	"github.com/fanfare-io/fanfare/service"
 	"github.com/fanfare-io/fanfare/service/app"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/internal/limits"
-	"github.com/fanfare-io/fanfare/service/internal/replica"
-	"github.com/fanfare-io/fanfare/service/internal/work"
 )
 
 // serveOptions are the flags of fanfare serve.
@@ -134,9 +131,9 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
 	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions in one Session RPC, the gRPC call that carries many subscriptions at once")
-	f.IntVar(&o.quota.Calls, "quota-calls", limits.DefaultCalls, "maximum concurrent calls, other than subscriptions, per user (JWT subject), unless the user's token allows more")
-	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", limits.DefaultPublishRate, "`BYTES` per second that each user (JWT subject) may publish and enqueue, unless the user's token allows more")
-	f.DurationVar(&o.taskPollInterval, "task-poll-interval", work.DefaultPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
+	f.IntVar(&o.quota.Calls, "quota-calls", app.DefaultQuotaCalls, "maximum concurrent calls, other than subscriptions, per user (JWT subject), unless the user's token allows more")
+	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", app.DefaultQuotaPublishRate, "`BYTES` per second that each user (JWT subject) may publish and enqueue, unless the user's token allows more")
+	f.DurationVar(&o.taskPollInterval, "task-poll-interval", app.DefaultTaskPollInterval, "how often to poll the store for due tasks, unless the worker sets its own interval")
 	f.BoolVar(&o.taskNotify, "task-notify", true, "use LISTEN and NOTIFY to wake workers; with --task-notify=false, tasks enqueued through other servers or SQL are found by polling (PostgreSQL only)")
 	f.DurationVar(&o.taskRetention, "task-retention", 0, "how long to keep completed and canceled tasks; if set, the value is saved in the database (default: the saved value, initially 24h)")
 	f.DurationVar(&o.deadTaskRetention, "dead-task-retention", 0, "how long to keep dead (permanently failed) tasks; if set, the value is saved in the database (default: the saved value, initially 336h)")
@@ -192,8 +189,8 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 
 func (o *serveOptions) checkTasks(flags *pflag.FlagSet) error {
 	switch {
-	case o.taskPollInterval < work.MinPollInterval || o.taskPollInterval > work.MaxPollInterval:
-		return usagef("--task-poll-interval must be between %s and %s", work.MinPollInterval, formatDuration(work.MaxPollInterval))
+	case o.taskPollInterval < app.MinTaskPollInterval || o.taskPollInterval > app.MaxTaskPollInterval:
+		return usagef("--task-poll-interval must be between %s and %s", app.MinTaskPollInterval, formatDuration(app.MaxTaskPollInterval))
 	case flags.Changed("task-retention") && o.taskRetention < time.Second:
 		return usagef("--task-retention must be at least 1s")
 	case flags.Changed("dead-task-retention") && o.deadTaskRetention < time.Second:
@@ -290,7 +287,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 			MaxSessionSubscriptions: o.maxSessionSubscriptions,
 			Instance:                o.instance,
 		},
-		Work:    work.Config{PollInterval: o.taskPollInterval},
+		Work:    app.WorkConfig{PollInterval: o.taskPollInterval},
 		Gateway: o.gatewayConfig(verifier),
 		Logger:  logger,
 	}
@@ -311,7 +308,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		}
 		return cfg
 	}
-	cfg.PostgreSQL = replica.PostgreSQLConfig{
+	cfg.PostgreSQL = app.PostgreSQLConfig{
 		Store: pgbacklog.Config{
 			URL:               o.store,
 			Schema:            o.schema,

@@ -20,8 +20,6 @@ import (
 	"github.com/fanfare-io/fanfare/clientlib/sse"
 	"github.com/fanfare-io/fanfare/service/app"
 	"github.com/fanfare-io/fanfare/service/auth"
-	"github.com/fanfare-io/fanfare/service/internal/gateway"
-	"github.com/fanfare-io/fanfare/service/internal/limits"
 )
 
 const (
@@ -51,7 +49,7 @@ type serverOptions struct {
 	logLevel        string
 	logFormat       string
 	monitoring      app.MonitoringConfig
-	quota           limits.Quota
+	quota           app.Quota
 
 	// The check method sets the fields below.
 	signer                     *sse.Signer // nil without signingKeyFiles
@@ -63,12 +61,12 @@ func (o *serverOptions) addFlags(cmd *cobra.Command) {
 	o.auth.addFlags(cmd)
 	f := cmd.Flags()
 	o.tls.addFlags(f)
-	f.IntVar(&o.maxConnections, "http-max-connections", gateway.DefaultMaxConnections, "maximum concurrent SSE connections and streaming RPCs over HTTP; capped at half the open file limit")
+	f.IntVar(&o.maxConnections, "http-max-connections", app.DefaultHTTPConnections, "maximum concurrent SSE connections and streaming RPCs over HTTP; capped at half the open file limit")
 	f.StringArrayVar(&o.allowedOrigins, "http-allowed-origin", nil, "allow CORS requests from `ORIGIN`: https://app.example.com, https://*.example.com, or \"*\" to allow any origin but no cookies (repeatable)")
 	f.DurationVar(&o.retry, "http-retry", defaultHTTPRetry, "minimum delay before a browser reopens an SSE connection; the actual delay is random, up to 3 times this value")
 	f.StringVar(&o.cookie, "http-cookie", "", "`NAME` of a cookie that can carry the JWT in Server-Sent Events (SSE) requests")
 	f.StringArrayVar(&o.signingKeyFiles, "signed-url-key-file", nil, "accept SSE URLs signed with the key at `PATH` (32 bytes or more) in place of a JWT; if repeated, every key is accepted and the first key signs new URLs")
-	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", limits.DefaultSubscriptions, "maximum subscriptions, including SSE, per user (JWT subject), unless the user's token allows more")
+	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", app.DefaultQuotaSubscriptions, "maximum subscriptions, including SSE, per user (JWT subject), unless the user's token allows more")
 	f.BoolVar(&o.allowRemote, "insecure-allow-remote", false, "allow listening on non-loopback addresses without authentication, exposing all streams to the network")
 	f.DurationVar(&o.drainDelay, "drain-delay", 5*time.Second, "time to keep serving after a shutdown signal, so that load balancers can move traffic away")
 	f.StringVar(&o.monitoring.Address, "metrics-addr", "", "serve /metrics on `ADDRESS` (HOST:PORT or unix:///PATH) instead of the HTTP port; this address also serves /healthz and /livez, and has no TLS or authentication")
@@ -117,8 +115,8 @@ func (o *serverOptions) authRequired() bool { return o.auth.configured() || o.si
 
 func (o *serverOptions) remoteAllowed() bool { return o.allowRemote || o.authRequired() }
 
-func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) gateway.Config {
-	cfg := gateway.Config{
+func (o *serverOptions) gatewayConfig(verifier *auth.Verifier) app.GatewayConfig {
+	cfg := app.GatewayConfig{
 		AllowedOrigins: o.allowedOrigins,
 		// --insecure-allow-remote applies only to an explicit --http address. A user may pass
 		// the flag just to allow remote gRPC clients, and the default HTTP port must then
