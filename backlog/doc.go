@@ -1,6 +1,8 @@
 // Package backlog defines Fanfare's data model (streams, frames, positions and limits)
 // and the [Store] interface.
 //
+// This package is not part of the supported Go API and may change in any release.
+//
 // It depends on no database driver or wire format. Packages pgbacklog and sqlitebacklog
 // implement Store, and backlogtest is their conformance suite.
 //

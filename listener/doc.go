@@ -3,6 +3,8 @@
 // [Listener] owns the connection, [Bus] verifies and decodes notifications, and [Poll]
 // replaces both where LISTEN is unavailable.
 //
+// This package is not part of the supported Go API and may change in any release.
+//
 // # Concurrency
 //
 // Only the goroutine of [Listener.Run] uses the connection. The connection is never

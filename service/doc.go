@@ -2,6 +2,8 @@
 // publishes to a [backlog.Store], delivers frames from a [hub.Hub], reports readiness,
 // and drains connections on shutdown.
 //
+// This package is not part of the supported Go API and may change in any release.
+//
 // # Lifecycle
 //
 // [New] starts no goroutines, and the package opens no sockets. Build a grpc.Server with

@@ -1,5 +1,7 @@
 // Package pgbacklog implements [backlog.Store] on PostgreSQL 15 and later.
 //
+// This package is not part of the supported Go API and may change in any release.
+//
 // Publishing is implemented by SQL functions (see the functions directory), which
 // applications can also call in their own transactions. A frame's row, sequence number
 // and NOTIFY commit together. Package listener receives the notifications.

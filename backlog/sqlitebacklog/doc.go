@@ -1,6 +1,8 @@
 // Package sqlitebacklog implements [backlog.Store] and [backlog.TaskStore] on an embedded
 // SQLite database, for single-process deployments.
 //
+// This package is not part of the supported Go API and may change in any release.
+//
 // # Durability
 //
 // The database uses a write-ahead log (WAL) with synchronous=FULL. Every commit is

@@ -1,6 +1,8 @@
 // Package app runs the two server processes, [Serve] and [Edge]: it opens their sockets
 // and stores, connects the components and shuts them down in order. It is configured by
 // structs and knows nothing about flags or environment variables.
+//
+// This package is not part of the supported Go API and may change in any release.
 package app
 
 import (

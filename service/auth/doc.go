@@ -1,5 +1,7 @@
 // Package auth verifies bearer tokens and evaluates their permissions.
 //
+// This package is not part of the supported Go API and may change in any release.
+//
 // Tokens are externally issued JSON Web Tokens (RFC 7519). The "exp" claim is required;
 // "nbf", "iat", "iss", "aud" and "sub" are supported. The "fanfare" claim lists
 // permissions:

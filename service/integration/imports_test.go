@@ -20,7 +20,10 @@ const (
 	stores       = "./backlog/pgbacklog/... ./backlog/sqlitebacklog/... "
 	grpcAndProto = "google.golang.org/... ./gen/... "
 	cobra        = "github.com/spf13/... "
-	testOnly     = "./cmd/benchref ./backlog/backlogtest ./backlog/pgbacklog/pgtest ./backlog/pgbacklog/sqltest ./service/servicetest/... ./service/servicetest/browsertest "
+	testOnly     = "./cmd/benchref ./backlog/backlogtest ./backlog/pgbacklog/pgtest ./backlog/pgbacklog/sqltest ./service/servicetest/... "
+	// assembly holds the packages that build on package service.
+	assembly    = "./service/internal/replica ./service/internal/gateway/... ./service/internal/metrics ./service/internal/tracing " + entryPoints
+	entryPoints = "./service/app ./service/failover "
 )
 
 var importBans = []struct {
@@ -39,6 +42,23 @@ var importBans = []struct {
 		forbidden: "./... google.golang.org/... github.com/...",
 	},
 	{
+		reason:    "storage and notifications are the lowest layer",
+		packages:  "./backlog/... ./listener",
+		except:    testOnly,
+		forbidden: "./service/... ./clientlib/...",
+	},
+	{
+		reason:    "the RPC handlers and their components do not depend on the code that assembles them",
+		packages:  "./service/...",
+		except:    assembly + testOnly,
+		forbidden: assembly + "./clientlib/...",
+	},
+	{
+		reason:    "only commands and applications start a server",
+		packages:  "./service/...",
+		forbidden: entryPoints,
+	},
+	{
 		reason:    "the hub and the task dispatcher are independent of gRPC and SQL",
 		packages:  "./service/internal/hub ./service/internal/work",
 		forbidden: grpcAndProto + drivers + stores + "./listener",
@@ -50,13 +70,13 @@ var importBans = []struct {
 	},
 	{
 		reason:    "client libraries must not link drivers or server code",
-		packages:  "./clientlib ./clientlib/sse ./clientlib/browser",
+		packages:  "./clientlib/... ./gen/...",
 		forbidden: drivers + "./service/... ./listener ./backlog/...",
 	},
 	{
 		reason:    "the transcoder reaches the server only through gRPC",
 		packages:  "./service/internal/gateway/transcode",
-		forbidden: drivers + stores + "./service/... ./listener",
+		forbidden: drivers + stores + "./service ./service/auth ./service/internal/hub ./service/internal/work ./service/internal/grpcsend ./listener",
 	},
 	{
 		reason:    "token verification and limits are independent of the transport and the store",
@@ -86,22 +106,23 @@ var importBans = []struct {
 	{
 		reason:    "libraries expose statistics, and only service/internal/metrics exports them to Prometheus",
 		packages:  "./backlog/... ./listener ./service/... ./clientlib/...",
-		except:    "./service/internal/metrics",
+		except:    "./service/internal/metrics ./service/app",
 		forbidden: "github.com/prometheus/...",
 	},
 	{
 		reason:    "libraries use the OpenTelemetry API, and only the binary links exporters",
 		packages:  "./backlog/... ./listener ./service/... ./clientlib/...",
+		except:    "./service/app",
 		forbidden: "go.opentelemetry.io/otel/exporters/...",
 	},
 	{
 		reason:    "only the CLI parses flags",
-		packages:  "./service/... ./clientlib/... ./service/app/...",
+		packages:  "./service/... ./clientlib/...",
 		forbidden: cobra,
 	},
 	{
 		reason:     "only the stores and the listener use database drivers",
-		packages:   "./cmd/... ./service/internal/replica ./service/failover",
+		packages:   "./cmd/... ./service/internal/replica " + entryPoints,
 		except:     testOnly,
 		forbidden:  drivers,
 		directOnly: true,
@@ -145,9 +166,7 @@ func TestImportBans(t *testing.T) {
 				continue
 			}
 			for _, dependency := range dependencies {
-				// Any package may use logsample, and the transcoder may use limits.
-				allowed := dependency == "./service/internal/logsample" || pkg == "./service/internal/gateway/transcode" && dependency == "./service/internal/limits"
-				if !allowed && matchesAny(ban.forbidden, dependency) {
+				if matchesAny(ban.forbidden, dependency) {
 					t.Errorf("%s depends on %s: %s", pkg, dependency, ban.reason)
 				}
 			}

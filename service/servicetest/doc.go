@@ -1,6 +1,8 @@
 // Package servicetest starts Fanfare servers for tests and checks the delivery
 // guarantees against recorded traffic.
 //
+// This package is not part of the supported Go API and may change in any release.
+//
 // A typical test runs on every store ([OnEachStore]), starts replicas ([Start]), records
 // publishes and [Follower] subscriptions in a [Recorder], and passes the resulting [Run]
 // to [Check].
