@@ -1,23 +1,16 @@
 package service
 
 import (
-	"context"
-	"fmt"
 	"net"
-	"slices"
 	"time"
 
-	"github.com/grpc-ecosystem/go-grpc-middleware/v2/interceptors/recovery"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/auth"
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
@@ -103,123 +96,4 @@ func (s *Server) transportOptions() []grpc.ServerOption {
 // naming the field instead of a transport error.
 func maxRequestBytes(maxFrameBytes int) int {
 	return max(2*backlog.MaxBatchBytes, maxFrameBytes) + maxBatchOverheadBytes
-}
-
-// unaryInterceptors and streamInterceptors return the chains in this order, outermost
-// first:
-//
-//  1. Interceptors from Config, which see every call, including rejected ones.
-//  2. Transport limits, then logging. Logging wraps the next two steps so that it records
-//     recovered panics and authentication failures.
-//  3. Panic recovery.
-//  4. Authentication and quotas, if enabled.
-//  5. Streaming only: ending the call when the server drains or the token expires. This
-//     step needs the verified token from step 4.
-//  6. Unary only: reading the request. Earlier interceptors see an empty message, and
-//     can reject a call before the client has sent most of a large request.
-//  7. Unary only: the connection's limit on unread responses.
-//  8. Unary only: the identity's limits on large queries and on the publish rate. All of
-//     the identity's connections share these limits, so they follow steps 6 and 7, in
-//     which a stalled client can keep a call waiting.
-//  9. Disabling response compression.
-func (s *Server) unaryInterceptors() []grpc.UnaryServerInterceptor {
-	interceptors := append(slices.Clone(s.cfg.UnaryInterceptors),
-		grpcsend.LimitUnary,
-		s.callLog.interceptUnary,
-		recovery.UnaryServerInterceptor(recovery.WithRecoveryHandler(handlePanic)),
-	)
-	if s.cfg.Verifier != nil {
-		interceptors = append(interceptors, s.authenticateUnary)
-	}
-	return append(interceptors, grpcsend.ReadRequest(waitUnthrottled), limitUnreadResponses, throttle, disableCompressionUnary)
-}
-
-func (s *Server) streamInterceptors() []grpc.StreamServerInterceptor {
-	interceptors := append(slices.Clone(s.cfg.StreamInterceptors),
-		grpcsend.LimitStream,
-		s.callLog.interceptStream,
-		recovery.StreamServerInterceptor(recovery.WithRecoveryHandler(handlePanic)),
-	)
-	if s.cfg.Verifier != nil {
-		interceptors = append(interceptors, s.authenticateStream)
-	}
-	return append(interceptors, s.closeOnDrainOrExpiry, disableCompressionStream)
-}
-
-func handlePanic(p any) error { return panicError(p) }
-
-// limitUnreadResponses bounds the memory that a client can pin by requesting large
-// responses without reading them. Calls beyond the connection's limit wait.
-func limitUnreadResponses(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if !methods[info.FullMethod].largeResponse {
-		return handler(ctx, req)
-	}
-	conn, err := grpcsend.FromContext(ctx)
-	if err != nil {
-		return nil, err
-	}
-	// The decoded request stays in memory while the call waits.
-	if size := proto.Size(req.(proto.Message)); size > maxQueryBytes {
-		return nil, toRPCError(&backlog.LimitError{Field: "request", Message: fmt.Sprintf("is %d bytes; the limit is %d", size, maxQueryBytes)})
-	}
-	return conn.LimitUnread(ctx, auth.FromContext(ctx).QuotaOwner().ID, req, handler, retainQuota(ctx))
-}
-
-func disableCompressionUnary(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if err := disableCompression(ctx); err != nil {
-		return nil, err
-	}
-	return handler(ctx, req)
-}
-
-func disableCompressionStream(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	if err := disableCompression(stream.Context()); err != nil {
-		return err
-	}
-	return handler(srv, stream)
-}
-
-// disableCompression disables response compression. grpc-go would otherwise compress
-// responses whenever the client compresses its requests. A message would be compressed
-// again for each subscriber, which costs about twenty times as much as sending it.
-// Compression also prevents grpcsend from detecting when a message has been written.
-func disableCompression(ctx context.Context) error {
-	err := grpc.SetSendCompressor(ctx, encoding.Identity)
-	switch {
-	case err == nil:
-		return nil
-	case ctx.Err() != nil:
-		// grpc-go returns a generic error for a canceled call, which would map to INTERNAL.
-		return toRPCError(ctx.Err())
-	default:
-		return toRPCError(err)
-	}
-}
-
-// closeOnDrainOrExpiry ends a streaming call when the server drains or the caller's token
-// expires. It applies to handlers that do not watch for these events, such as health
-// watches and reflection. Such calls would otherwise delay GracefulStop and outlive their
-// tokens.
-func (s *Server) closeOnDrainOrExpiry(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	if methods[info.FullMethod].handlesDrainAndExpiry {
-		return handler(srv, stream)
-	}
-	return s.runUntilDrainOrExpiry(srv, stream, handler)
-}
-
-func (s *Server) runUntilDrainOrExpiry(srv any, stream grpc.ServerStream, handler grpc.StreamHandler) error {
-	expired := s.tokenExpiry(stream.Context())
-	done := make(chan error, 1)
-	// When this function returns, grpc-go cancels the stream, which stops the handler.
-	s.goroutines.Go(func() {
-		done <- catchPanic(func() error { return handler(srv, stream) })
-	})
-	select {
-	case err := <-done:
-		return err
-	case <-expired:
-		return tokenExpiredError()
-	case <-s.closing:
-		return drainingError(reconnectDelay())
-	}
 }

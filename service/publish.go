@@ -6,7 +6,6 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
-	"github.com/fanfare-io/fanfare/service/auth"
 )
 
 // Publish implements FanfareService.
@@ -62,47 +61,6 @@ func (s *Server) recordPublishError(err error, publications ...backlog.Publicati
 		}
 	}
 	return rpcErr
-}
-
-// CloseStream implements FanfareService.
-func (s *Server) CloseStream(ctx context.Context, req *fanfarev1.CloseStreamRequest) (*fanfarev1.CloseStreamResponse, error) {
-	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
-	if err != nil {
-		return nil, toRPCError(err)
-	}
-	if err := backlog.ValidateClose(stream, req.ExpectedEpoch); err != nil {
-		return nil, toRPCError(err)
-	}
-	outcome, err := s.store.CloseStream(ctx, stream, req.ExpectedEpoch)
-	if err != nil {
-		return nil, toCloseError(err)
-	}
-	return &fanfarev1.CloseStreamResponse{
-		Last:          positionProto(outcome.Last),
-		AlreadyClosed: outcome.AlreadyClosed,
-	}, nil
-}
-
-func toCloseError(err error) *rpcError {
-	return toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
-		"outcome unknown: the stream may or may not have been closed; retrying with expected_epoch is safe")
-}
-
-// SealStream implements FanfareService.
-func (s *Server) SealStream(ctx context.Context, req *fanfarev1.SealStreamRequest) (*fanfarev1.SealStreamResponse, error) {
-	stream, err := parseStreamName(req.GetChannel(), req.GetScope())
-	if err != nil {
-		return nil, toRPCError(err)
-	}
-	if err := s.authorize(ctx, auth.Seal, stream); err != nil {
-		return nil, err
-	}
-	outcome, err := s.store.SealStream(ctx, stream)
-	if err != nil {
-		return nil, toRPCError(err).withMessageIfReason(fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN,
-			"outcome unknown: the stream may or may not have been sealed; retrying is safe")
-	}
-	return &fanfarev1.SealStreamResponse{Last: positionProto(outcome.Last), AlreadySealed: outcome.AlreadySealed}, nil
 }
 
 // recordPublish counts a successful publish and returns its response. A zero o.Position

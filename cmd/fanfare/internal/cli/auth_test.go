@@ -44,37 +44,6 @@ func TestAuthOptions_JWKSRequiresTLSOrLoopback(t *testing.T) {
 	}
 }
 
-func TestToken_GrantsPermissions(t *testing.T) {
-	t.Parallel()
-	sh := newShell(t).withEnv("FANFARE_JWT_SECRET_FILE=dev="+tempFile(t, testSecret), "FANFARE_JWT_AUDIENCE=fanfare")
-	s := sh.serve("--store", "sqlite::memory:", "--log-level", "debug")
-	s.mustRun("health")
-	for _, command := range []string{"streams", "subscribe c s"} {
-		s.run(command).expectError(exitFailed, "UNAUTHENTICATED", "--token-file or FANFARE_TOKEN")
-	}
-	s.withToken(signToken(t, "--admin --jwt-audience other")).run("policy").expectError(exitFailed, "(UNAUTHENTICATED)", "replace the token in FANFARE_TOKEN")
-
-	token := sh.mustRun("token --subscribe chat/* --publish chat/x=lobby")
-	user := s.withEnv("FANFARE_TOKEN_FILE=" + tempFile(t, token))
-	user.mustRun("publish chat/x lobby --data a")
-	user.withInput("b\n").mustRun("publish chat/x lobby --lines")
-	require.Equal(t, "a\nb\n", user.mustRun("subscribe chat/x lobby --count 2"))
-	require.Contains(t, user.mustRun("streams"), "lobby")
-	for _, command := range []string{"publish chat/x other", "publish chat/x other --lines", "subscribe orders 1", "close chat/x lobby", "policy"} {
-		user.withInput("x\n").run(command).expectError(exitFailed, "(PERMISSION_DENIED)")
-	}
-
-	admin := s.withToken(strings.TrimSpace(sh.mustRun("token --admin")))
-	admin.mustRun("policy")
-	admin.mustRun("close chat/x lobby")
-	admin.run("streams").expectError(exitFailed, "(PERMISSION_DENIED)")
-
-	result := s.stop()
-	for _, secret := range append(strings.Split(token, "."), testSecret) {
-		require.NotContains(t, result.stdout+result.stderr, secret[:16])
-	}
-}
-
 // The server reads permissions from a claim that the token does not have. It therefore
 // ignores the token's "--publish *" permission, and only the rules file grants access.
 func TestAuthOptions_PermissionsClaimAndRulesFile(t *testing.T) {
@@ -86,12 +55,4 @@ func TestAuthOptions_PermissionsClaimAndRulesFile(t *testing.T) {
 	alice.run("publish inbox bob --data x").expectError(exitFailed, "PERMISSION_DENIED")
 	s.run("edge --jwt-rules-file", rules).expectError(exitUsage, "require --jwt-secret-file")
 	s.run("edge --jwt-secret-file", secret, "--jwt-rules-file", tempFile(t, "[1]")).expectError(exitUsage, "--jwt-rules-file", "rule 1")
-}
-
-func TestToken_RaisesQuota(t *testing.T) {
-	t.Parallel()
-	// At 1 byte per second, a publish fails unless the token raises the quota.
-	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret), "--quota-publish-rate", "1")
-	s.withToken(signToken(t, "--publish *")).run("publish c s --data x --timeout 200ms").expectError(exitFailed)
-	s.withToken(signToken(t, "--publish * --quota-publish-rate 1000")).mustRun("publish c s --data x")
 }

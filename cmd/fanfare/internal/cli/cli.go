@@ -10,7 +10,6 @@ import (
 	"io"
 	"os"
 	"os/signal"
-	"runtime"
 	"runtime/debug"
 	"strings"
 	"syscall"
@@ -190,23 +189,6 @@ func (p *program) addCommands(root *cobra.Command) {
 	root.InitDefaultHelpCmd()
 	root.InitDefaultCompletionCmd()
 	p.addCompletion(root)
-}
-
-func (p *program) versionCommand() *cobra.Command {
-	return &cobra.Command{
-		Use:     "version",
-		Short:   "Print the version",
-		Example: "  fanfare version",
-		Args:    requireNoArgs,
-		RunE:    withFailureExitCode(p.printVersion),
-	}
-}
-
-func (p *program) printVersion(*cobra.Command, []string) error {
-	if _, err := fmt.Fprintf(p.stdout, "fanfare %s %s %s/%s\n", p.version, runtime.Version(), runtime.GOOS, runtime.GOARCH); err != nil {
-		return &outputError{err}
-	}
-	return nil
 }
 
 func requireNoArgs(_ *cobra.Command, args []string) error {

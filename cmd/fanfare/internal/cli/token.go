@@ -1,0 +1,125 @@
+package cli
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/fanfare-io/fanfare/service/app"
+	"github.com/fanfare-io/fanfare/service/auth"
+)
+
+// tokenOptions are the flags of fanfare token.
+type tokenOptions struct {
+	secretFiles                    []string
+	subscribe, publish, seal, work []string
+	admin                          bool
+	subject                        string
+	issuer, audience               string
+	expiresIn                      time.Duration
+	quota                          app.Quota
+}
+
+func (p *program) tokenCommand() *cobra.Command {
+	var o tokenOptions
+	cmd := &cobra.Command{
+		Use:   "token",
+		Short: "Sign a JWT for development and testing",
+		Long: `Sign a JWT and print it. Pass the same --jwt-secret-file that the server uses.
+The token grants the permissions given by the flags until it expires. In
+production, issue tokens with the same claims from your own identity service.
+
+--subscribe, --publish and --seal accept CHANNEL=SCOPE, or CHANNEL for all
+scopes. For tasks, --publish and --work accept CHANNEL=GROUP in the same way. A
+trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
+		Example: `  head -c 32 /dev/urandom | base64 > secret
+  fanfare serve --jwt-secret-file secret
+  fanfare token --jwt-secret-file secret --subscribe 'chat/*' --publish chat/messages=lobby > token
+  fanfare publish chat/messages lobby --data hello --token-file token
+
+  # An edge (a relay for browsers) serves many users, so it needs higher quotas:
+  fanfare token --jwt-secret-file secret --subject edge --subscribe '*' --quota-subscriptions 50000`,
+		Args: requireNoArgs,
+		RunE: withFailureExitCode(func(*cobra.Command, []string) error {
+			token, err := o.sign()
+			if err != nil {
+				return err
+			}
+			if _, err := fmt.Fprintln(p.stdout, token); err != nil {
+				return &outputError{err}
+			}
+			return nil
+		}),
+	}
+	f := cmd.Flags()
+	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID; if repeated, only the first file is used")
+	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing and enqueuing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.seal, "seal", nil, "allow sealing `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.work, "work", nil, "allow claiming and completing the tasks of `CHANNEL[=GROUP]` (repeatable)")
+	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies and tasks")
+	f.StringVar(&o.subject, "subject", "", "value of the \"sub\" claim")
+	f.StringVar(&o.issuer, "jwt-issuer", "", "value of the \"iss\" claim")
+	f.StringVar(&o.audience, "jwt-audience", "", "value of the \"aud\" claim")
+	f.DurationVar(&o.expiresIn, "expires-in", time.Hour, "token lifetime")
+	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions, including Server-Sent Events, to `N`")
+	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of concurrent non-subscription calls to `N`")
+	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", 0, "raise the quota for publishing and enqueuing to `BYTES` per second")
+	markCommandLineOnly(cmd, "subscribe", "publish", "seal", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
+	return cmd
+}
+
+func (o *tokenOptions) sign() (string, error) {
+	if len(o.secretFiles) == 0 {
+		return "", usagef("--jwt-secret-file is required; use the same file as the server")
+	}
+	if o.expiresIn < time.Second {
+		return "", usagef("--expires-in must be at least 1s")
+	}
+	if min(o.quota.Subscriptions, o.quota.Calls, o.quota.PublishRate) < 0 {
+		return "", usagef("--quota-subscriptions, --quota-calls and --quota-publish-rate must not be negative")
+	}
+	permissions := auth.Permissions{Admin: o.admin, Quota: o.quota}
+	for _, grant := range []struct {
+		flag     string
+		patterns []string
+		dest     *[]auth.Permission
+	}{
+		{"subscribe", o.subscribe, &permissions.Subscribe}, {"publish", o.publish, &permissions.Publish},
+		{"seal", o.seal, &permissions.Seal}, {"work", o.work, &permissions.Work},
+	} {
+		var err error
+		if *grant.dest, err = parsePermissions(grant.flag, grant.patterns); err != nil {
+			return "", err
+		}
+	}
+	var key auth.Key
+	err := readKeyFile("jwt-secret-file", o.secretFiles[0], func(id string, text []byte) (err error) {
+		key, err = auth.ParseSecret(id, text)
+		return err
+	})
+	if err != nil {
+		return "", err
+	}
+	return auth.Sign(key, auth.Grant{
+		Subject: o.subject, Issuer: o.issuer, Audience: o.audience, Lifetime: o.expiresIn, Permissions: permissions,
+	})
+}
+
+// parsePermissions parses flag values of the form CHANNEL[=SCOPE].
+func parsePermissions(flag string, patterns []string) ([]auth.Permission, error) {
+	var permissions []auth.Permission
+	for _, pattern := range patterns {
+		channel, scope, hasScope := strings.Cut(pattern, "=")
+		if strings.Contains(scope, "=") {
+			return nil, usagef("--%s %q is ambiguous because it contains more than one =; use a JWT library for such names", flag, pattern)
+		}
+		if !hasScope {
+			scope = "*"
+		}
+		permissions = append(permissions, auth.Permission{Channel: channel, Scope: scope})
+	}
+	return permissions, nil
+}
