@@ -150,7 +150,7 @@ func (a *affinity) preferred() (readyReplica, bool) {
 // recordError starts the replica's cooldown if the publish that failed with e might have
 // succeeded on another replica.
 func (r readyReplica) recordError(e *Error) {
-	unavailable := e.Code == codes.Unavailable && e.Reason != ReasonMaxStreamAge
+	unavailable := e.Code == codes.Unavailable && e.Reason != ReasonMaxCallAge
 	if unavailable || e.mayHaveStored() && e.Code != codes.Canceled || e.Reason == ReasonPublishQueueFull {
 		r.affinity.mu.Lock()
 		defer r.affinity.mu.Unlock()
@@ -167,7 +167,7 @@ func (p *affinityPicker) Pick(info balancer.PickInfo) (balancer.PickResult, erro
 	switch info.FullMethodName {
 	case fanfarev1.FanfareService_Publish_FullMethodName,
 		fanfarev1.FanfareService_PublishBatch_FullMethodName,
-		fanfarev1.FanfareService_PublishStream_FullMethodName:
+		fanfarev1.FanfareService_PublishPipeline_FullMethodName:
 		if replica, ok := p.affinity.preferred(); ok {
 			return replica.pick(info)
 		}

@@ -130,10 +130,10 @@ func TestBalancer_PublisherKeepsOrderWhenSwitchingReplicas(t *testing.T) {
 		var f fakeCluster
 		p := f.newClient(t, []string{"c", "b", "a"}).NewPublisher(t.Context())
 		pending := enqueue(t, p, "s", "1")
-		call := f.a.acceptPublishStream()
+		call := f.a.acceptPublishPipeline()
 		call.expect("1")
 		call.reject("1", queueFull)
-		call = f.b.acceptPublishStream()
+		call = f.b.acceptPublishPipeline()
 		call.expect("1")
 
 		time.Sleep(replicaCooldown)
@@ -141,7 +141,7 @@ func TestBalancer_PublisherKeepsOrderWhenSwitchingReplicas(t *testing.T) {
 		synctest.Wait()
 		require.Empty(t, f.a.calls, "the publisher switched replicas with a frame in flight")
 		call.ack("1")
-		f.a.acceptPublishStream().expectAndAck("2")
+		f.a.acceptPublishPipeline().expectAndAck("2")
 		requirePublished(t, pending...)
 	})
 }

@@ -23,7 +23,7 @@ type Client struct {
 	config
 	conn       grpc.ClientConnInterface
 	stub       fanfarev1.FanfareServiceClient
-	workStub   fanfarev1.WorkServiceClient
+	taskStub   fanfarev1.TaskServiceClient
 	tokenCache tokenCache
 	telemetry  telemetry
 	session    *session // nil without WithSession
@@ -44,7 +44,7 @@ type Client struct {
 func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 	c := &Client{
 		config: newConfig(options), conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
-		workStub: fanfarev1.NewWorkServiceClient(conn),
+		taskStub: fanfarev1.NewTaskServiceClient(conn),
 		closing:  make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
 	c.tokenCache, c.telemetry = newTokenCache(c.tokenSource), c.newTelemetry()
@@ -114,8 +114,8 @@ func (c *Client) removeCancel(id uint64) {
 	delete(c.cancels, id)
 }
 
-// streamWaitTimeout limits how long a streaming RPC waits for a free HTTP/2 stream.
-const streamWaitTimeout = 5 * time.Second
+// callWaitTimeout limits how long a streaming RPC waits for a free HTTP/2 stream.
+const callWaitTimeout = 5 * time.Second
 
 // isConnected reports whether the connection is known to be ready. Callers use it to
 // detect the server's limit on HTTP/2 streams: if a call has not been sent although the
@@ -125,12 +125,12 @@ func (c *Client) isConnected() bool {
 	return ok && conn.GetState() == connectivity.Ready
 }
 
-// openStream calls open, which starts a streaming RPC under ctx. If the RPC gets no
-// HTTP/2 stream in time, openStream cancels ctx and returns ErrStreamLimit.
-func openStream[T any](ctx context.Context, cancel context.CancelCauseFunc, c *Client, open func() (T, error)) (T, error) {
-	timer := time.AfterFunc(streamWaitTimeout, func() {
+// openCall calls open, which starts a streaming RPC under ctx. If the RPC gets no
+// HTTP/2 stream in time, openCall cancels ctx and returns ErrCallLimit.
+func openCall[T any](ctx context.Context, cancel context.CancelCauseFunc, c *Client, open func() (T, error)) (T, error) {
+	timer := time.AfterFunc(callWaitTimeout, func() {
 		if c.isConnected() {
-			cancel(ErrStreamLimit)
+			cancel(ErrCallLimit)
 		}
 	})
 	defer timer.Stop()
@@ -138,15 +138,15 @@ func openStream[T any](ctx context.Context, cancel context.CancelCauseFunc, c *C
 	switch {
 	case err == nil:
 		return call, nil
-	case errors.Is(context.Cause(ctx), ErrStreamLimit):
-		return call, streamLimitError()
+	case errors.Is(context.Cause(ctx), ErrCallLimit):
+		return call, callLimitError()
 	default:
 		return call, recvError(ctx, err)
 	}
 }
 
-func streamLimitError() *Error {
-	return &Error{Code: codes.Unavailable, Message: ErrStreamLimit.Error(), cause: ErrStreamLimit, unsent: true}
+func callLimitError() *Error {
+	return &Error{Code: codes.Unavailable, Message: ErrCallLimit.Error(), cause: ErrCallLimit, unsent: true}
 }
 
 const (

@@ -328,8 +328,8 @@ func verifySequence(ctx context.Context, sub *clientlib.Subscription, interrupti
 }
 
 // grpc-go silently queues calls beyond the peer's limit on concurrent HTTP/2 streams. The
-// client must report ErrStreamLimit instead of hanging.
-func TestClient_ReportsStreamLimit(t *testing.T) {
+// client must report ErrCallLimit instead of hanging.
+func TestClient_ReportsCallLimit(t *testing.T) {
 	t.Parallel()
 	const limit = 100
 	synctest.Test(t, func(t *testing.T) {
@@ -342,23 +342,23 @@ func TestClient_ReportsStreamLimit(t *testing.T) {
 		synctest.Wait()
 
 		extraSub := subscribe(t, c, "s", clientlib.Live())
-		require.ErrorIs(t, await[*clientlib.Interrupted](extraSub).Err, clientlib.ErrStreamLimit)
+		require.ErrorIs(t, await[*clientlib.Interrupted](extraSub).Err, clientlib.ErrCallLimit)
 		require.NoError(t, extraSub.Close())
 
 		shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		for _, ctx := range []context.Context{shortCtx, t.Context()} {
 			_, err := c.Publish(ctx, frame("s", "x"))
-			require.ErrorIs(t, err, clientlib.ErrStreamLimit)
+			require.ErrorIs(t, err, clientlib.ErrCallLimit)
 			require.NotErrorIs(t, err, clientlib.ErrOutcomeUnknown)
 		}
 		_, err := c.Publish(t.Context(), ephemeral("s", "x"))
-		require.ErrorIs(t, err, clientlib.ErrStreamLimit, "publish without a key or a deadline")
+		require.ErrorIs(t, err, clientlib.ErrCallLimit, "publish without a key or a deadline")
 
 		pending, err := c.NewPublisher(t.Context()).Publish(t.Context(), frame("s", "x"))
 		require.NoError(t, err)
 		_, err = pending.Wait(t.Context())
-		require.ErrorIs(t, err, clientlib.ErrStreamLimit)
+		require.ErrorIs(t, err, clientlib.ErrCallLimit)
 		require.Empty(t, server.frames())
 
 		require.NoError(t, lastSub.Close())

@@ -36,7 +36,7 @@
 // [Client.Enqueue] stores a task, which is delivered to one of the workers in a named
 // group. [Client.Work] runs a worker. A task may run more than once, but only one
 // completion is accepted. To list, requeue or cancel tasks, use the generated
-// WorkServiceClient.
+// TaskServiceClient.
 //
 // # Goroutines and memory
 //

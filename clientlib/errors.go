@@ -28,7 +28,7 @@ var (
 	ReasonSlowSubscriber    = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_SLOW_SUBSCRIBER)
 	ReasonDraining          = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_DRAINING)
 	ReasonLimitReached      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_LIMIT_REACHED)
-	ReasonMaxStreamAge      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE)
+	ReasonMaxCallAge        = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_MAX_CALL_AGE)
 	ReasonStreamSealed      = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_STREAM_SEALED)
 	ReasonStreamNotFound    = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_STREAM_NOT_FOUND)
 	ReasonTaskNotOpen       = ReasonName(fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN)
@@ -48,14 +48,14 @@ var (
 	ErrOutcomeUnknown = errors.New("outcome unknown")
 	// ErrNotContiguous means that the server skipped frames without sending a [Gap].
 	ErrNotContiguous = errors.New("received frames are not contiguous")
-	// ErrStreamLimit means that a call was not sent because the connection has reached
+	// ErrCallLimit means that a call was not sent because the connection has reached
 	// the peer's limit on concurrent HTTP/2 streams, which is often 100 at a proxy. Each
 	// subscription occupies an HTTP/2 stream unless the client uses [WithSession].
 	//
 	// Subscriptions report this error in an [Interrupted] event after 5 s and retry.
 	// [Client.Publish] returns it when an attempt times out. A [Publisher] retries once and
 	// then stops with this error.
-	ErrStreamLimit = errors.New("HTTP/2 concurrent stream limit reached on the connection; use clientlib.WithSession, or raise the limit of the proxy or server")
+	ErrCallLimit = errors.New("concurrent call limit reached on the connection; use clientlib.WithSession, or raise the HTTP/2 stream limit of the proxy or server")
 	// ErrRetryTimeout means that a frame with a generated idempotency key was not
 	// acknowledged within 10 minutes, including any time that the system was suspended.
 	// The error also matches [ErrOutcomeUnknown] if an attempt may have stored the frame.
@@ -242,8 +242,8 @@ func (e *Error) mayHaveStored() bool {
 	}
 }
 
-// mayBeCausedByOneFrame reports whether a single frame may have aborted a PublishStream call,
-// for example by exceeding the gRPC message size limit.
+// mayBeCausedByOneFrame reports whether a single frame may have aborted a PublishPipeline
+// call, for example by exceeding the gRPC message size limit.
 func (e *Error) mayBeCausedByOneFrame() bool {
 	return e.Code != codes.Unauthenticated && !e.unsent && !e.retryableWithoutKey() && !e.mayHaveStored()
 }

@@ -471,7 +471,7 @@ func ExampleInterrupted() {
 			return true
 		}
 		switch e.Reason {
-		case clientlib.ReasonDraining, clientlib.ReasonMaxStreamAge:
+		case clientlib.ReasonDraining, clientlib.ReasonMaxCallAge:
 			return false // routine server behavior
 		case clientlib.ReasonSlowSubscriber:
 			return true // the consumer is too slow

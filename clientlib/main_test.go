@@ -179,11 +179,11 @@ func (r *reader) drain() error {
 // fakeServer simulates behavior that tests cannot trigger in a real server. It uses
 // in-memory connections, so it works inside synctest.
 //
-// Streaming RPCs are driven by the test, which accepts them with acceptPublishStream,
+// Streaming RPCs are driven by the test, which accepts them with acceptPublishPipeline,
 // acceptSubscribe or acceptSession.
 type fakeServer struct {
 	fanfarev1.UnimplementedFanfareServiceServer
-	fanfarev1.UnimplementedWorkServiceServer
+	fanfarev1.UnimplementedTaskServiceServer
 	// onPublish, if set, decides whether a Publish, PublishBatch or Enqueue attempt fails.
 	// Attempts are numbered from 1.
 	onPublish     func(ctx context.Context, attempt int) error
@@ -203,7 +203,7 @@ func (s *fakeServer) start(t *testing.T) *bufconn.Listener {
 	listener := bufconn.Listen(64 << 10)
 	server := grpc.NewServer(s.serverOptions...)
 	fanfarev1.RegisterFanfareServiceServer(server, s)
-	fanfarev1.RegisterWorkServiceServer(server, s)
+	fanfarev1.RegisterTaskServiceServer(server, s)
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
 	return listener

@@ -233,7 +233,7 @@ func (c *Client) retry(ctx context.Context, kind callKind, try func(context.Cont
 		delay := time.Duration(0)
 		switch {
 		case ctx.Err() != nil, auth.requestRefresh(rpcErr):
-		case errors.Is(rpcErr, ErrStreamLimit):
+		case errors.Is(rpcErr, ErrCallLimit):
 			return lastErr
 		case rpcErr.retryableWithoutKey(), idempotent && (rpcErr.mayHaveStored() || rpcErr.unsent):
 			delay = backoff.next(rpcErr.RetryIn)
@@ -277,7 +277,7 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 		defer cancel(nil)
 		timer := time.AfterFunc(c.attemptTimeout, func() {
 			if c.isConnected() {
-				cancel(ErrStreamLimit)
+				cancel(ErrCallLimit)
 			}
 		})
 		defer timer.Stop()
@@ -291,8 +291,8 @@ func (c *Client) attempt(ctx context.Context, idempotent bool, auth *authState, 
 	}
 	rpcErr = c.publishError(err, server)
 	timedOutWaiting := rpcErr.Code == codes.DeadlineExceeded && time.Since(start) >= minStreamWait && wasConnected && c.isConnected()
-	if rpcErr.unsent && (timedOutWaiting || errors.Is(context.Cause(ctx), ErrStreamLimit)) {
-		return streamLimitError(), nil
+	if rpcErr.unsent && (timedOutWaiting || errors.Is(context.Cause(ctx), ErrCallLimit)) {
+		return callLimitError(), nil
 	}
 	return rpcErr, nil
 }
@@ -320,7 +320,7 @@ func (c hookCodec) Marshal(v any) (mem.BufferSlice, error) {
 }
 
 // minStreamWait applies to calls that time out before they are sent. Such a call fails with
-// ErrStreamLimit only if it waited at least this long for an HTTP/2 stream. A shorter
+// ErrCallLimit only if it waited at least this long for an HTTP/2 stream. A shorter
 // deadline may simply have left no time to send the call.
 const minStreamWait = 100 * time.Millisecond
 

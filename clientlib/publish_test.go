@@ -236,7 +236,7 @@ func TestPublish_OverridesReceiveLimit(t *testing.T) {
 		require.Len(t, server.frames(), 2)
 
 		pending := enqueueFrame(t, c.NewPublisher(t.Context()), ephemeral("s", "3"))
-		server.acceptPublishStream().expectAndAck("3")
+		server.acceptPublishPipeline().expectAndAck("3")
 		requirePublished(t, pending)
 	})
 }
@@ -306,17 +306,17 @@ var publishMethods = map[string]func(context.Context, *clientlib.Client, clientl
 	},
 }
 
-// publishViaUnary is a stream interceptor that passes the first request of a PublishStream
+// publishViaUnary is a stream interceptor that passes the first request of a PublishPipeline
 // RPC to the server's unary Publish method. An error ends the RPC.
 func (s *fakeServer) publishViaUnary(_ any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, _ grpc.StreamHandler) error {
-	var r fanfarev1.PublishStreamRequest
+	var r fanfarev1.PublishPipelineRequest
 	if err := stream.RecvMsg(&r); err != nil {
 		return err
 	}
 	if _, err := s.Publish(stream.Context(), &fanfarev1.PublishRequest{Frame: r.GetFrame()}); err != nil {
 		return err
 	}
-	return stream.SendMsg(&fanfarev1.PublishStreamResponse{RequestId: r.GetRequestId()})
+	return stream.SendMsg(&fanfarev1.PublishPipelineResponse{RequestId: r.GetRequestId()})
 }
 
 // The client retries a frame with a generated idempotency key for at most 10 minutes. The

@@ -180,7 +180,7 @@ func (p *Pending) Frame() FrameInput {
 	return f
 }
 
-// run keeps a PublishStream RPC open while frames are unresolved (have no result yet),
+// run keeps a PublishPipeline RPC open while frames are unresolved (have no result yet),
 // until the publisher stops.
 func (p *Publisher) run(ctx context.Context) {
 	defer close(p.done)
@@ -199,10 +199,10 @@ func (p *Publisher) run(ctx context.Context) {
 			continue
 		}
 		delay, permanent := r.onFailure(e)
-		// Stop on ErrStreamLimit unless this is the first failure. Unlike a subscription, a
+		// Stop on ErrCallLimit unless this is the first failure. Unlike a subscription, a
 		// publisher cannot report an Interrupted event, so retrying forever would hide the
 		// problem from the caller.
-		if permanent || errors.Is(e, ErrStreamLimit) && r.failures > 1 {
+		if permanent || errors.Is(e, ErrCallLimit) && r.failures > 1 {
 			p.failAll(e)
 			return
 		}
@@ -231,7 +231,7 @@ func (p *Publisher) awaitWork(ctx context.Context) bool {
 	return false
 }
 
-// runCall runs one PublishStream RPC. It returns nil if the publisher is closed and
+// runCall runs one PublishPipeline RPC. It returns nil if the publisher is closed and
 // drained, or if it should continue on another replica.
 func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -241,8 +241,8 @@ func (p *Publisher) runCall(ctx context.Context, r *retryPolicy) *Error {
 		return unsentError(err)
 	}
 	server := &peer.Peer{}
-	call, err := openStream(ctx, cancel, p.client, func() (fanfarev1.FanfareService_PublishStreamClient, error) {
-		return p.client.stub.PublishStream(context.WithValue(ctx, routeKey{}, &p.route), publishCallOptions(server)...)
+	call, err := openCall(ctx, cancel, p.client, func() (fanfarev1.FanfareService_PublishPipelineClient, error) {
+		return p.client.stub.PublishPipeline(context.WithValue(ctx, routeKey{}, &p.route), publishCallOptions(server)...)
 	})
 	if err != nil {
 		return p.client.publishError(err, server)
@@ -298,7 +298,7 @@ func unsentError(err error) *Error {
 
 // send sends queued frames until the publisher is drained or the RPC ends. It returns
 // only client-side errors; receive reports the RPC's status.
-func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]) *Error {
+func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse]) *Error {
 	for {
 		if p.route.isStale() {
 			return p.drainBeforeReplicaChange(ctx)
@@ -309,7 +309,7 @@ func (p *Publisher) send(ctx context.Context, call grpc.BidiStreamingClient[fanf
 			_ = call.CloseSend() // receive reports any failure
 			return nil
 		case f != nil:
-			err := call.Send(&fanfarev1.PublishStreamRequest{RequestId: f.id, Frame: f.frame})
+			err := call.Send(&fanfarev1.PublishPipelineRequest{RequestId: f.id, Frame: f.frame})
 			if errors.Is(err, io.EOF) {
 				return nil
 			}
@@ -346,7 +346,7 @@ func (p *Publisher) hasInFlight() bool {
 	return len(p.inFlight) > 0
 }
 
-func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse], r *retryPolicy) error {
+func (p *Publisher) receive(call grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse], r *retryPolicy) error {
 	for {
 		response, err := call.Recv()
 		if err != nil {
@@ -573,7 +573,7 @@ func (p *Publisher) finished() bool {
 }
 
 // handleResponse resolves an in-flight frame or holds it for a retry.
-func (p *Publisher) handleResponse(r *fanfarev1.PublishStreamResponse) {
+func (p *Publisher) handleResponse(r *fanfarev1.PublishPipelineResponse) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	f := p.inFlight[r.GetRequestId()]

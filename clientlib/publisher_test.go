@@ -23,20 +23,20 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
-// publishCall is the server side of a PublishStream RPC. It identifies frames by payload.
+// publishCall is the server side of a PublishPipeline RPC. It identifies frames by payload.
 type publishCall struct {
 	fakeCall
-	stream     fanfarev1.FanfareService_PublishStreamServer
+	stream     fanfarev1.FanfareService_PublishPipelineServer
 	requestIDs map[string]uint64 // by payload
 }
 
-func (s *fakeServer) PublishStream(stream fanfarev1.FanfareService_PublishStreamServer) error {
+func (s *fakeServer) PublishPipeline(stream fanfarev1.FanfareService_PublishPipelineServer) error {
 	call := &publishCall{s.newCall(stream), stream, map[string]uint64{}}
 	s.calls <- call
 	return call.wait()
 }
 
-func (s *fakeServer) acceptPublishStream() *publishCall { return accept[*publishCall](s) }
+func (s *fakeServer) acceptPublishPipeline() *publishCall { return accept[*publishCall](s) }
 
 // expect asserts the payloads of the next requests.
 func (c *publishCall) expect(payloads ...string) {
@@ -50,17 +50,17 @@ func (c *publishCall) expect(payloads ...string) {
 }
 
 func (c *publishCall) ack(payload string) {
-	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishStreamResponse_Published{
+	c.respond(&fanfarev1.PublishPipelineResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishPipelineResponse_Published{
 		Published: &fanfarev1.PublishResponse{Position: fakePosition(c.requestIDs[payload])},
 	}})
 }
 
 func (c *publishCall) reject(payload string, e *fanfarev1.Error) {
-	c.respond(&fanfarev1.PublishStreamResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishStreamResponse_Error{Error: e}})
+	c.respond(&fanfarev1.PublishPipelineResponse{RequestId: c.requestIDs[payload], Outcome: &fanfarev1.PublishPipelineResponse_Error{Error: e}})
 }
 
 // respond sends r and waits until the client has processed it.
-func (c *publishCall) respond(r *fanfarev1.PublishStreamResponse) {
+func (c *publishCall) respond(r *fanfarev1.PublishPipelineResponse) {
 	require.NoError(c.t, c.stream.Send(r))
 	synctest.Wait()
 }
@@ -156,7 +156,7 @@ func TestPublisher_RetriesRejectedFramesUnlessOvertaken(t *testing.T) {
 			server, p := newFakePublisher(t)
 			payloads := numbers(1, 3)
 			pending := enqueue(t, p, "s", payloads...)
-			call := server.acceptPublishStream()
+			call := server.acceptPublishPipeline()
 			call.expect(payloads...)
 			for _, payload := range payloads {
 				if slices.Contains(test.rejected, payload) {
@@ -181,7 +181,7 @@ func TestPublisher_RejectionBlocksOnlyItsStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, p := newFakePublisher(t)
 		enqueue(t, p, "a", "a1")
-		call := server.acceptPublishStream()
+		call := server.acceptPublishPipeline()
 		call.expect("a1")
 		call.reject("a1", queueFull)
 		enqueue(t, p, "a", "a2")
@@ -194,7 +194,7 @@ func TestPublisher_SendsUnblockedFramesBeforeNewOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, p := newFakePublisher(t)
 		pending := enqueue(t, p, "s", "1", "2", "3")
-		call := server.acceptPublishStream()
+		call := server.acceptPublishPipeline()
 		call.expect("1", "2", "3")
 		call.reject("1", queueFull)
 		pending = append(pending, enqueue(t, p, "s", "4")...) // frame 4 waits for the retry of frame 1
@@ -217,7 +217,7 @@ func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
 			ctx, cancel := context.WithCancel(t.Context())
 			server := &fakeServer{}
 			pending := enqueue(t, server.client(t).NewPublisher(ctx), "s", "1")
-			call := server.acceptPublishStream()
+			call := server.acceptPublishPipeline()
 			call.expect("1")
 			call.reject("1", ambiguousErr)
 			call.expect("1")
@@ -228,7 +228,7 @@ func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
 		runSynctest(t, name+" then overtaken", func(t *testing.T) {
 			server, p := newFakePublisher(t)
 			pending := enqueue(t, p, "s", "1", "2")
-			call := server.acceptPublishStream()
+			call := server.acceptPublishPipeline()
 			call.expect("1", "2")
 			call.reject("1", ambiguousErr)
 			call.ack("2")
@@ -238,7 +238,7 @@ func TestPublisher_RemembersUnknownOutcome(t *testing.T) {
 	runSynctest(t, "disconnected then rejected locally", func(t *testing.T) {
 		server, p := newFakePublisher(t, failNthSend(2, codes.InvalidArgument))
 		pending := enqueue(t, p, "s", "1")
-		call := server.acceptPublishStream()
+		call := server.acceptPublishPipeline()
 		call.expect("1")
 		call.end(plainError(codes.Unavailable))
 		require.ErrorIs(t, waitErr(t, pending[0]), clientlib.ErrOutcomeUnknown)
@@ -251,10 +251,10 @@ func TestPublisher_ResendsOnlyKeyedFrames(t *testing.T) {
 		frameWithoutKey, frameWithKey := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
 		require.Empty(t, frameWithoutKey.Frame().IdempotencyKey)
 		require.NotEmpty(t, frameWithKey.Frame().IdempotencyKey)
-		call := server.acceptPublishStream()
+		call := server.acceptPublishPipeline()
 		call.expect("1", "2")
 		call.end(plainError(codes.Unavailable))
-		server.acceptPublishStream().expectAndAck("2")
+		server.acceptPublishPipeline().expectAndAck("2")
 		require.ErrorIs(t, waitErr(t, frameWithoutKey), clientlib.ErrOutcomeUnknown)
 		requirePublished(t, frameWithKey)
 	})
@@ -268,7 +268,7 @@ func TestPublisher_ResendsInOrder(t *testing.T) {
 			enqueue(t, p, strconv.Itoa(i%2), payload)
 		}
 		for ; len(payloads) > 0; payloads = payloads[10:] {
-			call := server.acceptPublishStream()
+			call := server.acceptPublishPipeline()
 			call.expectAndAck(payloads[:10]...)
 			call.expect(payloads[10:]...)
 			call.end(plainError(codes.Unavailable))
@@ -283,8 +283,8 @@ func TestPublisher_ReconnectsAfterIdleTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{}
 		pending := enqueue(t, server.client(t, clientlib.WithIdleTimeout(time.Second)).NewPublisher(t.Context()), "s", "1", "2")
-		server.acceptPublishStream().expect("1", "2")
-		server.acceptPublishStream().expectAndAck("1", "2")
+		server.acceptPublishPipeline().expect("1", "2")
+		server.acceptPublishPipeline().expectAndAck("1", "2")
 		requirePublished(t, pending...)
 	})
 }
@@ -323,11 +323,11 @@ func TestPublisher_SurvivesBriefProxyRejections(t *testing.T) {
 		server, p := newFakePublisher(t)
 		pending := enqueue(t, p, "s", numbers(1, 5)...)
 		for range 5 {
-			call := server.acceptPublishStream()
+			call := server.acceptPublishPipeline()
 			call.expect("1")
 			call.end(plainError(codes.ResourceExhausted))
 		}
-		server.acceptPublishStream().expectAndAck(numbers(1, 5)...)
+		server.acceptPublishPipeline().expectAndAck(numbers(1, 5)...)
 		requirePublished(t, pending...)
 	})
 }
@@ -404,10 +404,10 @@ func TestPublisher_ClientSideRejection(t *testing.T) {
 		runSynctest(t, name, func(t *testing.T) {
 			server, p := newFakePublisher(t, test.option)
 			frameWithoutKey, frameWithKey := enqueueFrame(t, p, ephemeral("s", "1")), enqueueFrame(t, p, frame("s", "2"))
-			server.acceptPublishStream().expect("1", "2")
+			server.acceptPublishPipeline().expect("1", "2")
 			rejectedFrame := enqueueFrame(t, p, ephemeral("s", strings.Repeat("x", 2*sendLimit)))
 			laterFrame := enqueueFrame(t, p, ephemeral("s", "3"))
-			server.acceptPublishStream().expectAndAck("2", "3")
+			server.acceptPublishPipeline().expectAndAck("2", "3")
 
 			require.NotErrorIs(t, requireClientError(t, waitErr(t, rejectedFrame), test.code), clientlib.ErrOutcomeUnknown)
 			require.ErrorIs(t, waitErr(t, frameWithoutKey), clientlib.ErrOutcomeUnknown)
@@ -421,9 +421,9 @@ func TestPublisher_RetriesTransientSendError(t *testing.T) {
 		runSynctest(t, code.String(), func(t *testing.T) {
 			server, p := newFakePublisher(t, failNthSend(2, code))
 			enqueue(t, p, "s", "1")
-			server.acceptPublishStream().expectAndAck("1")
+			server.acceptPublishPipeline().expectAndAck("1")
 			pending := enqueue(t, p, "s", "2")
-			server.acceptPublishStream().expectAndAck("2")
+			server.acceptPublishPipeline().expectAndAck("2")
 			requirePublished(t, pending...)
 		})
 	}
@@ -441,7 +441,7 @@ func TestPublisher_BlocksWhileWindowIsFull(t *testing.T) {
 			defer cancel()
 			_, err := p.Publish(ctx, frame("s", "ccc"))
 			require.ErrorIs(t, err, context.DeadlineExceeded)
-			server.acceptPublishStream().expectAndAck("aaa")
+			server.acceptPublishPipeline().expectAndAck("aaa")
 			enqueue(t, p, "s", "ccc")
 		})
 	}
@@ -451,7 +451,7 @@ func TestPublisher_Shutdown(t *testing.T) {
 	runSynctest(t, "permanent error", func(t *testing.T) {
 		server, p := newFakePublisher(t)
 		pending := enqueue(t, p, "s", "1")
-		server.acceptPublishStream().end(plainError(codes.PermissionDenied))
+		server.acceptPublishPipeline().end(plainError(codes.PermissionDenied))
 		permissionErr := requireClientError(t, p.Close(), codes.PermissionDenied)
 		require.ErrorIs(t, waitErr(t, pending[0]), permissionErr)
 		_, err := p.Publish(t.Context(), frame("s", "2"))
@@ -487,7 +487,7 @@ func TestPublisher_SealWaitsForEarlierFrames(t *testing.T) {
 		server, p := newFakePublisher(t)
 		last := sealingFrame("a", "last")
 		pending := append(enqueue(t, p, "a", "first"), enqueueFrame(t, p, last), enqueueFrame(t, p, frame("b", "other")))
-		call := server.acceptPublishStream()
+		call := server.acceptPublishPipeline()
 		call.expect("first")
 		call.expectAndAck("other")
 		call.reject("first", queueFull)
@@ -512,7 +512,7 @@ func TestPublisher_DoesNotSealIncompleteStream(t *testing.T) {
 				server, p := newFakePublisher(t)
 				enqueue(t, p, "a", "1", "2")
 				seal := enqueueFrame(t, p, sealingFrame("a", "last"))
-				call := server.acceptPublishStream()
+				call := server.acceptPublishPipeline()
 				call.expect("1", "2")
 				call.reject("1", rejection)
 				call.ack("2")

@@ -21,10 +21,10 @@ type subscriptionResponse interface {
 	GetSubscribed() *fanfarev1.Subscribed
 	GetCaughtUp() *fanfarev1.CaughtUp
 	GetGap() *fanfarev1.Gap
-	GetProgress() *fanfarev1.Progress
+	GetHeartbeat() *fanfarev1.Heartbeat
 	GetStatus() *fanfarev1.Status
 	GetClosed() *fanfarev1.Closed
-	GetClosing() *fanfarev1.Closing
+	GetReconnect() *fanfarev1.Reconnect
 }
 
 // bufferedEvent is an event that the application has not read yet.
@@ -63,7 +63,7 @@ type resumeState struct {
 	subscribed, closed bool
 	// expectGap is true if the server could not resume and has not yet sent the Gap.
 	expectGap bool
-	// retryIn is the delay requested by a Closing notice.
+	// retryIn is the delay requested by a Reconnect notice.
 	retryIn time.Duration
 
 	// items is the buffer that handle reuses for its result.
@@ -132,8 +132,8 @@ func (s *resumeState) handleNotice(r subscriptionResponse) error {
 	switch {
 	case r.GetSubscribed() != nil:
 		return s.handleSubscribed(r.GetSubscribed())
-	case r.GetClosing() != nil:
-		s.retryIn = r.GetClosing().GetRetryIn().AsDuration()
+	case r.GetReconnect() != nil:
+		s.retryIn = r.GetReconnect().GetRetryIn().AsDuration()
 	case r.GetStatus() != nil:
 		s.add(&Status{Listening: r.GetStatus().GetListening()})
 	case r.GetGap() != nil:
@@ -143,8 +143,8 @@ func (s *resumeState) handleNotice(r subscriptionResponse) error {
 			return err
 		}
 		s.add(&CaughtUp{Position: s.position})
-	case r.GetProgress() != nil:
-		return s.checkNotAhead("Progress", r.GetProgress().GetPosition())
+	case r.GetHeartbeat() != nil:
+		return s.checkNotAhead("Heartbeat", r.GetHeartbeat().GetPosition())
 	case r.GetClosed() != nil:
 		if err := s.checkNotAhead("Closed", r.GetClosed().GetLast()); err != nil {
 			return err

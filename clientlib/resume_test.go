@@ -43,8 +43,8 @@ func closedMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
 	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closed{Closed: &fanfarev1.Closed{Last: p}}}
 }
 
-func progressMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
-	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{Progress: &fanfarev1.Progress{Position: p}}}
+func heartbeatMsg(p *fanfarev1.Position) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Heartbeat{Heartbeat: &fanfarev1.Heartbeat{Position: p}}}
 }
 
 // summarizeItems formats each item as a short string for comparison. A frame appears as
@@ -158,8 +158,8 @@ func TestResumeState_VerifiesOrder(t *testing.T) {
 			start: After(Position{7, 2}), responses: responses{subscribed, closedMsg(pos(7, 3))},
 			want: []string{"Subscribed"}, wantOrderError: true,
 		},
-		"Progress ahead of received frames": {
-			start: After(Position{7, 2}), responses: responses{subscribed, progressMsg(pos(7, 3))},
+		"Heartbeat ahead of received frames": {
+			start: After(Position{7, 2}), responses: responses{subscribed, heartbeatMsg(pos(7, 3))},
 			want: []string{"Subscribed"}, wantOrderError: true,
 		},
 		"unknown notice is ignored": {

@@ -107,7 +107,7 @@ func (r *retryPolicy) logFailure(msg string, e *Error, delay time.Duration, args
 		return
 	}
 	level := slog.LevelWarn
-	if e.Reason == ReasonDraining || e.Reason == ReasonMaxStreamAge {
+	if e.Reason == ReasonDraining || e.Reason == ReasonMaxCallAge {
 		level = slog.LevelInfo // routine server behavior
 	}
 	args = append(args, "error", e, "retry_in", delay, "failures", r.failures)

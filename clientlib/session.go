@@ -54,7 +54,7 @@ type session struct {
 	unsubscribes []uint32
 	credits      []*member
 	subscribes   []*member
-	// retryIn is the delay requested by a Closing notice.
+	// retryIn is the delay requested by a Reconnect notice.
 	retryIn time.Duration
 	// pendingToken, if not empty, is a new token to send to the server.
 	pendingToken string
@@ -400,7 +400,7 @@ func (s *session) runCall(ctx context.Context, r *retryPolicy) *Error {
 	}
 	idle := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idle.stop()
-	call, err := openStream(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SessionClient, error) {
+	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SessionClient, error) {
 		return s.client.stub.Session(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
 	if err != nil {
@@ -452,10 +452,10 @@ func (s *session) dispatch(response *fanfarev1.SessionResponse, r *retryPolicy) 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch {
-	case response.GetClosing() != nil:
-		s.retryIn = response.GetClosing().GetRetryIn().AsDuration()
+	case response.GetReconnect() != nil:
+		s.retryIn = response.GetReconnect().GetRetryIn().AsDuration()
 		return nil
-	case response.GetProgress() != nil:
+	case response.GetHeartbeat() != nil:
 		return nil
 	case response.GetAuthenticated() != nil:
 		s.handleAuthenticatedLocked(response.GetAuthenticated().GetExpires())

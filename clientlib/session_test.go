@@ -201,8 +201,9 @@ func TestSession_ResubscribesAfterSkippedFrame(t *testing.T) {
 	})
 }
 
-// The retry delay in the server's Closing notice applies only to the first reconnect attempt.
-func TestSession_HonorsClosingDelayOnce(t *testing.T) {
+// The retry delay in the server's Reconnect notice applies only to the first reconnect
+// attempt.
+func TestSession_HonorsReconnectDelayOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		attempts := 0
 		server, c := newFakeSession(t, clientlib.WithTokenSource(func(context.Context, bool) (string, error) {
@@ -215,7 +216,7 @@ func TestSession_HonorsClosingDelayOnce(t *testing.T) {
 		call := server.acceptSession()
 		call.acceptSubscribe(1)
 		start := time.Now()
-		call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Closing{Closing: &fanfarev1.Closing{RetryIn: durationpb.New(10 * time.Second)}}})
+		call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Reconnect{Reconnect: &fanfarev1.Reconnect{RetryIn: durationpb.New(10 * time.Second)}}})
 		call.end(serverError(codes.Unavailable, "DRAINING", 0))
 		server.acceptSession().acceptSubscribe(2)
 		require.GreaterOrEqual(t, time.Since(start), 10*time.Second)
@@ -232,7 +233,7 @@ func TestSession_ReconnectsWhenHeartbeatsStop(t *testing.T) {
 		call.acceptSubscribe(1)
 		for range 5 {
 			time.Sleep(2 * time.Second)
-			call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Progress{Progress: &fanfarev1.Progress{}}})
+			call.send(&fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Heartbeat{Heartbeat: &fanfarev1.Heartbeat{}}})
 		}
 		require.Empty(t, server.calls, "the client must not reconnect while heartbeats arrive")
 		server.acceptSession().acceptSubscribe(2)

@@ -191,7 +191,7 @@ func (s *Subscription) runCall(ctx context.Context, retry *retryPolicy) error {
 	}
 	idleTimer := newWatchdog(s.client.idleTimeout, func() { cancel(errIdle) })
 	defer idleTimer.stop()
-	call, err := openStream(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
+	call, err := openCall(ctx, cancel, s.client, func() (fanfarev1.FanfareService_SubscribeClient, error) {
 		return s.client.stub.Subscribe(ctx, s.resume.beginCall(), grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
 	if err != nil {

@@ -287,7 +287,7 @@ func TestSubscription_RetriesTransientErrors(t *testing.T) {
 			{plainError(codes.OutOfRange), 0},
 			{serverError(codes.Internal, "INTERNAL", 0), 0},
 			{serverError(codes.ResourceExhausted, "SLOW_SUBSCRIBER", time.Second), time.Second},
-			{serverError(codes.Unavailable, "MAX_STREAM_AGE", time.Second), time.Second},
+			{serverError(codes.Unavailable, "MAX_CALL_AGE", time.Second), time.Second},
 			{nil, 0}, // the server ends the RPC with OK
 		} {
 			start := time.Now()
@@ -303,7 +303,7 @@ func TestSubscription_RetriesTransientErrors(t *testing.T) {
 	})
 }
 
-func TestSubscription_ProgressResetsBackoff(t *testing.T) {
+func TestSubscription_HeartbeatResetsBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := &fakeServer{}
 		r := subscribe(t, server.client(t, clientlib.WithBackoff(time.Second, time.Minute)), "s", clientlib.Oldest())
@@ -340,7 +340,7 @@ func TestSubscription_ReconnectsWhenHeartbeatsStop(t *testing.T) {
 		call := server.acceptSubscribe(1)
 		for range 5 {
 			time.Sleep(2 * time.Second)
-			require.NoError(t, call.stream.Send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{Progress: &fanfarev1.Progress{}}}))
+			require.NoError(t, call.stream.Send(&fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Heartbeat{Heartbeat: &fanfarev1.Heartbeat{}}}))
 		}
 		require.Empty(t, server.calls)
 		requireCode(t, await[*clientlib.Interrupted](r).Err, codes.Unavailable)

@@ -60,8 +60,8 @@ type Task struct {
 	LastError string
 	// Created is when the task was enqueued, by the store's clock.
 	Created time.Time
-	// LeaseToken identifies this claim. Pass it to [Client.Complete], [Client.Fail],
-	// [Client.Extend] or the SQL function complete_task.
+	// LeaseToken identifies this claim. Pass it to [Client.CompleteTask], [Client.FailTask],
+	// [Client.ExtendTask] or the SQL function complete_task.
 	LeaseToken string
 }
 
@@ -90,45 +90,45 @@ func (c *Client) Enqueue(ctx context.Context, channel, group string, payload []b
 	if e := validateUTF8("", fields...); e != nil {
 		return Enqueued{}, e
 	}
-	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Enqueue, &fanfarev1.EnqueueRequest{
+	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.Enqueue, &fanfarev1.EnqueueRequest{
 		Channel: channel, Group: group, Payload: payload, ContentType: options.ContentType, Headers: c.telemetry.inject(ctx, options.Headers, ""),
 		Delay: durationpb.New(options.Delay), MaxAttempts: options.MaxAttempts, UniqueKey: options.UniqueKey, ReleaseKeyOnClaim: options.ReleaseKeyOnClaim,
 	})
 	return Enqueued{ID: response.GetTaskId(), Duplicate: response.GetDuplicate()}, err
 }
 
-// Claim leases one task by ID, even if the task is not yet due. The lease duration is 100 ms
-// to 24 hours; 0 means 30 s. The lease is not extended automatically. The error matches
-// [ErrTaskNotOpen] if the task has finished or has an unexpired lease. Retries work as in
-// [Client.Enqueue].
-func (c *Client) Claim(ctx context.Context, id int64, lease time.Duration) (*Task, error) {
-	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Claim, &fanfarev1.ClaimRequest{TaskId: id, Lease: durationpb.New(lease)})
+// ClaimTask leases one task by ID, even if the task is not yet due. The lease duration is
+// 100 ms to 24 hours; 0 means 30 s. The lease is not extended automatically. The error
+// matches [ErrTaskNotOpen] if the task has finished or has an unexpired lease. Retries
+// work as in [Client.Enqueue].
+func (c *Client) ClaimTask(ctx context.Context, id int64, lease time.Duration) (*Task, error) {
+	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.ClaimTask, &fanfarev1.ClaimTaskRequest{TaskId: id, Lease: durationpb.New(lease)})
 	if err != nil {
 		return nil, err
 	}
 	return taskFromProto(response.GetClaim()), nil
 }
 
-// Complete marks a claimed task as completed. The error matches [ErrTaskNotOpen] if the
+// CompleteTask marks a claimed task as completed. The error matches [ErrTaskNotOpen] if the
 // lease token is stale. Retries work as in [Client.Enqueue].
-func (c *Client) Complete(ctx context.Context, id int64, leaseToken string) error {
-	_, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Complete, &fanfarev1.CompleteRequest{TaskId: id, LeaseToken: leaseToken})
+func (c *Client) CompleteTask(ctx context.Context, id int64, leaseToken string) error {
+	_, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.CompleteTask, &fanfarev1.CompleteTaskRequest{TaskId: id, LeaseToken: leaseToken})
 	return err
 }
 
-// Fail ends an attempt and records cause as the task's last error. The task is retried
-// with backoff unless cause comes from [Permanent] or [RetryAfter]. The Fail call itself
-// returns the same errors as [Client.Complete] and is retried in the same way.
-func (c *Client) Fail(ctx context.Context, id int64, leaseToken string, cause error) error {
-	_, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Fail, newFailRequest(id, leaseToken, cause))
+// FailTask ends an attempt and records cause as the task's last error. The task is retried
+// with backoff unless cause comes from [Permanent] or [RetryAfter]. The FailTask call itself
+// returns the same errors as [Client.CompleteTask] and is retried in the same way.
+func (c *Client) FailTask(ctx context.Context, id int64, leaseToken string, cause error) error {
+	_, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.FailTask, newFailRequest(id, leaseToken, cause))
 	return err
 }
 
-// Extend renews a lease and returns the new expiry time according to the store's clock. The
-// lease duration counts from now and is 100 ms to 24 hours; 0 means 30 s. Errors and
-// retries work as in [Client.Complete].
-func (c *Client) Extend(ctx context.Context, id int64, leaseToken string, lease time.Duration) (time.Time, error) {
-	response, err := callUnary(ctx, c, nonIdempotentCall, c.workStub.Extend, &fanfarev1.ExtendRequest{TaskId: id, LeaseToken: leaseToken, Lease: durationpb.New(lease)})
+// ExtendTask renews a lease and returns the new expiry time according to the store's
+// clock. The lease duration counts from now and is 100 ms to 24 hours; 0 means 30 s.
+// Errors and retries work as in [Client.CompleteTask].
+func (c *Client) ExtendTask(ctx context.Context, id int64, leaseToken string, lease time.Duration) (time.Time, error) {
+	response, err := callUnary(ctx, c, nonIdempotentCall, c.taskStub.ExtendTask, &fanfarev1.ExtendTaskRequest{TaskId: id, LeaseToken: leaseToken, Lease: durationpb.New(lease)})
 	if err != nil {
 		return time.Time{}, err
 	}
@@ -162,17 +162,17 @@ type retryOverrideError struct {
 
 func (e *retryOverrideError) Unwrap() error { return e.error }
 
-func newFailRequest(id int64, leaseToken string, cause error) *fanfarev1.FailRequest {
+func newFailRequest(id int64, leaseToken string, cause error) *fanfarev1.FailTaskRequest {
 	// Truncate and sanitize the error text. Workers send this request on the streaming Work
 	// RPC, and an oversized message or invalid UTF-8 would abort that RPC. Unlike
 	// cause.Error, fmt.Sprint tolerates a nil cause and an Error method that panics.
 	text := fmt.Sprint(cause)
 	text = strings.ToValidUTF8(text[:min(len(text), maxTaskErrorBytes)], "\uFFFD")
-	request := &fanfarev1.FailRequest{TaskId: id, LeaseToken: leaseToken, Error: text}
+	request := &fanfarev1.FailTaskRequest{TaskId: id, LeaseToken: leaseToken, Error: text}
 	if retry, ok := errors.AsType[*retryOverrideError](cause); ok && retry.permanent {
-		request.Retry = &fanfarev1.FailRequest_Permanent{Permanent: true}
+		request.Retry = &fanfarev1.FailTaskRequest_Permanent{Permanent: true}
 	} else if ok {
-		request.Retry = &fanfarev1.FailRequest_RetryAfter{RetryAfter: durationpb.New(retry.delay)}
+		request.Retry = &fanfarev1.FailTaskRequest_RetryAfter{RetryAfter: durationpb.New(retry.delay)}
 	}
 	return request
 }

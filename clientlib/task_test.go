@@ -24,26 +24,26 @@ func TestTask_UnaryCalls(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, clientlib.Enqueued{ID: enqueued.ID, Duplicate: true}, duplicate)
 
-	firstAttempt, err := c.Claim(ctx, enqueued.ID, 0)
+	firstAttempt, err := c.ClaimTask(ctx, enqueued.ID, 0)
 	require.NoError(t, err)
-	leaseExpiry, err := c.Extend(ctx, firstAttempt.ID, firstAttempt.LeaseToken, 2*time.Hour)
+	leaseExpiry, err := c.ExtendTask(ctx, firstAttempt.ID, firstAttempt.LeaseToken, 2*time.Hour)
 	require.NoError(t, err)
 	require.Greater(t, leaseExpiry.Sub(firstAttempt.Created), time.Hour)
-	require.NoError(t, c.Fail(ctx, firstAttempt.ID, firstAttempt.LeaseToken, errors.New("broken")))
+	require.NoError(t, c.FailTask(ctx, firstAttempt.ID, firstAttempt.LeaseToken, errors.New("broken")))
 
-	secondAttempt, err := c.Claim(ctx, enqueued.ID, 0)
+	secondAttempt, err := c.ClaimTask(ctx, enqueued.ID, 0)
 	require.NoError(t, err)
 	require.Equal(t, &clientlib.Task{
 		ID: enqueued.ID, Channel: "c", Group: "g", Payload: []byte("x"), ContentType: "text/plain", Headers: options.Headers,
 		UniqueKey: "k", Attempt: 2, MaxAttempts: 3, LastError: "broken", Created: firstAttempt.Created, LeaseToken: secondAttempt.LeaseToken,
 	}, secondAttempt)
-	require.ErrorIs(t, c.Complete(ctx, firstAttempt.ID, firstAttempt.LeaseToken), clientlib.ErrTaskNotOpen)
-	require.NoError(t, c.Complete(ctx, secondAttempt.ID, secondAttempt.LeaseToken))
+	require.ErrorIs(t, c.CompleteTask(ctx, firstAttempt.ID, firstAttempt.LeaseToken), clientlib.ErrTaskNotOpen)
+	require.NoError(t, c.CompleteTask(ctx, secondAttempt.ID, secondAttempt.LeaseToken))
 
 	options.ReleaseKeyOnClaim = true
 	enqueued, err = c.Enqueue(ctx, "c", "g", nil, options)
 	require.NoError(t, err)
-	released, err := c.Claim(ctx, enqueued.ID, 0)
+	released, err := c.ClaimTask(ctx, enqueued.ID, 0)
 	require.NoError(t, err)
 	require.Empty(t, released.UniqueKey)
 }

@@ -159,7 +159,7 @@ type claim struct {
 	queuedAt time.Time
 	// finished is true once the result is known. failure is nil if the task succeeded.
 	finished bool
-	failure  *fanfarev1.FailRequest
+	failure  *fanfarev1.FailTaskRequest
 }
 
 func (w *worker) run(ctx context.Context, stopTimeout time.Duration) error {
@@ -273,8 +273,8 @@ func (w *worker) runCall(ctx context.Context, retry *retryPolicy) error {
 	if err != nil {
 		return err
 	}
-	call, err := openStream(ctx, cancel, w.client, func() (fanfarev1.WorkService_WorkClient, error) {
-		return w.client.workStub.Work(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
+	call, err := openCall(ctx, cancel, w.client, func() (fanfarev1.TaskService_WorkClient, error) {
+		return w.client.taskStub.Work(ctx, grpc.MaxCallRecvMsgSize(maxMessageBytes))
 	})
 	if err != nil {
 		return err
@@ -320,7 +320,7 @@ func (w *worker) endCall() time.Duration {
 }
 
 // send sends queued requests until the RPC ends. It reports whether it closed the stream.
-func (w *worker) send(ctx context.Context, call fanfarev1.WorkService_WorkClient) (closed bool) {
+func (w *worker) send(ctx context.Context, call fanfarev1.TaskService_WorkClient) (closed bool) {
 	for {
 		requests, last := w.takeRequests()
 		for _, request := range requests {
@@ -353,7 +353,7 @@ func (w *worker) takeRequests() (requests []*fanfarev1.WorkRequest, last bool) {
 	return requests, w.stopping && len(w.claims) == 0
 }
 
-func (w *worker) receive(call fanfarev1.WorkService_WorkClient, retry *retryPolicy) error {
+func (w *worker) receive(call fanfarev1.TaskService_WorkClient, retry *retryPolicy) error {
 	for {
 		response, err := call.Recv()
 		if err != nil {
@@ -400,8 +400,8 @@ func (w *worker) handleClaim(task *Task) {
 	w.handlers.Go(func() { w.runHandler(ctx, c, task) })
 }
 
-func (c *claim) releaseRequest() *fanfarev1.FailRequest {
-	return &fanfarev1.FailRequest{TaskId: c.taskID, LeaseToken: c.leaseToken, Retry: &fanfarev1.FailRequest_Release{Release: true}}
+func (c *claim) releaseRequest() *fanfarev1.FailTaskRequest {
+	return &fanfarev1.FailTaskRequest{TaskId: c.taskID, LeaseToken: c.leaseToken, Retry: &fanfarev1.FailTaskRequest_Release{Release: true}}
 }
 
 var (
@@ -422,7 +422,7 @@ func (w *worker) runHandler(ctx context.Context, c *claim, task *Task) {
 	if errors.Is(err, errHandlerAbandoned) {
 		w.logger.Error("abandoned a handler that ignored cancellation", append(logAttrs, "cause", cause)...)
 	}
-	var failure *fanfarev1.FailRequest
+	var failure *fanfarev1.FailTaskRequest
 	switch {
 	case err == nil:
 	case errors.Is(cause, ErrWorkerStopped):
@@ -468,7 +468,7 @@ func (w *worker) callHandler(ctx context.Context, task *Task) error {
 
 // finishLocked frees the claim's slot and queues its result. It does so even after the
 // lease has expired, because the token stays valid until the task is claimed again.
-func (w *worker) finishLocked(c *claim, failure *fanfarev1.FailRequest) {
+func (w *worker) finishLocked(c *claim, failure *fanfarev1.FailTaskRequest) {
 	c.cancel(nil)
 	c.finished, c.failure = true, failure
 	w.freeSlots++
@@ -490,11 +490,11 @@ func (w *worker) queueRequestLocked(c *claim) {
 	request := &fanfarev1.WorkRequest{RequestId: c.requestID}
 	switch {
 	case !c.finished:
-		request.Action = &fanfarev1.WorkRequest_Extend{Extend: &fanfarev1.ExtendRequest{TaskId: c.taskID, LeaseToken: c.leaseToken}}
+		request.Action = &fanfarev1.WorkRequest_Extend{Extend: &fanfarev1.ExtendTaskRequest{TaskId: c.taskID, LeaseToken: c.leaseToken}}
 	case c.failure != nil:
 		request.Action = &fanfarev1.WorkRequest_Fail{Fail: c.failure}
 	default:
-		request.Action = &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: c.taskID, LeaseToken: c.leaseToken}}
+		request.Action = &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteTaskRequest{TaskId: c.taskID, LeaseToken: c.leaseToken}}
 	}
 	w.sendQueue = append(w.sendQueue, request)
 	signal(w.wake)

@@ -37,10 +37,10 @@ func taskNotOpen(state backlog.TaskState) *fanfarev1.Error {
 
 type workCall struct {
 	fakeCall
-	stream fanfarev1.WorkService_WorkServer
+	stream fanfarev1.TaskService_WorkServer
 }
 
-func (s *fakeServer) Work(stream fanfarev1.WorkService_WorkServer) error {
+func (s *fakeServer) Work(stream fanfarev1.TaskService_WorkServer) error {
 	call := workCall{s.newCall(stream), stream}
 	s.calls <- call
 	return call.wait()
@@ -141,7 +141,7 @@ func (f *workerFixture) expectEOF() {
 
 func TestWork_Results(t *testing.T) {
 	runWorkerTest(t, "handler errors and panics fail the task", func(t *testing.T, f *workerFixture) {
-		fail := func(action func() error) *fanfarev1.FailRequest {
+		fail := func(action func() error) *fanfarev1.FailTaskRequest {
 			f.actions <- action
 			defer f.assignTask(1)
 			return f.expect("fail", 1).GetFail()

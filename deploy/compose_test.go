@@ -40,7 +40,7 @@ func TestCompose(t *testing.T) {
 	run(t, proxy.command(publishArgs...))
 	stopAndCheckLog(t, servers[0])
 	require.Contains(t, run(t, proxy.command("subscribe", "news", "sport", "--count", "1")), "hello")
-	run(t, proxy.command("work", "enqueue", "mail", "senders", "--data", "hello"))
+	run(t, proxy.command("task", "enqueue", "mail", "senders", "--data", "hello"))
 
 	// With every replica down, the proxy itself responds with an event stream that tells
 	// EventSource to retry in 3 s.

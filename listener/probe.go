@@ -198,12 +198,12 @@ func (s *session) diagnose(ctx context.Context) error {
 		return &ProbeError{
 			Cause: fmt.Sprintf("The connection appears to use a pooler in transaction mode, which does not support LISTEN "+
 				"(handshake PID %s, backend PID %s)", handshakePID, pid),
-			Remedy: "Set --listen-database-url to a URL that reaches PostgreSQL directly, or a pooler in session mode",
+			Remedy: "Set --listen-store to a URL that reaches PostgreSQL directly, or a pooler in session mode",
 		}
 	}
 	return &ProbeError{
 		Cause:  fmt.Sprintf("The publish URL and the listen URL (database %q) appear to point to different databases or servers", row[1]),
-		Remedy: "Set --listen-database-url to a URL of the same database on the same server, or omit it",
+		Remedy: "Set --listen-store to a URL of the same database on the same server, or omit it",
 	}
 }
 

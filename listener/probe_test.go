@@ -39,7 +39,7 @@ func TestProbe_DetectsTransactionPooler(t *testing.T) {
 	err = l.Run(t.Context())
 	require.ErrorAs(t, err, &probeErr)
 	require.ErrorContains(t, err, "pooler in transaction mode")
-	require.ErrorContains(t, err, "--listen-database-url")
+	require.ErrorContains(t, err, "--listen-store")
 	err = <-ensureErr
 	require.ErrorIs(t, err, ErrNotListening)
 	require.ErrorIs(t, err, probeErr)
@@ -81,7 +81,7 @@ func TestProbe_DetectsWrongDatabase(t *testing.T) {
 	err = l.Run(t.Context())
 	require.ErrorAs(t, err, &probeErr)
 	require.ErrorContains(t, err, "different databases")
-	require.ErrorContains(t, err, "--listen-database-url")
+	require.ErrorContains(t, err, "--listen-store")
 }
 
 // If the probe's NOTIFY cannot be committed, LISTEN may still work, so the listener starts

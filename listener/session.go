@@ -543,10 +543,10 @@ func withAdvice(err error) error {
 
 func adviceFor(err error) string {
 	if errors.Is(err, errServerInRecovery) {
-		return "point --listen-database-url at the primary"
+		return "point --listen-store at the primary"
 	}
 	if errors.Is(err, pgconn.ErrReadOnlyConnection) {
-		return "point --listen-database-url at the writable primary, or add target_session_attrs=primary if only its role is read-only"
+		return "point --listen-store at the writable primary, or add target_session_attrs=primary if only its role is read-only"
 	}
 	var pgErr *pgconn.PgError
 	if !errors.As(err, &pgErr) {
@@ -557,18 +557,18 @@ func adviceFor(err error) string {
 		return "known PostgreSQL bug before 15.17, 16.13, 17.9 and 18.3; retrying after notification queue cleanup"
 	case codeProtocolViolation:
 		if strings.Contains(pgErr.Message, "startup parameter") {
-			return "this is a pooler; set --listen-database-url to a URL that reaches PostgreSQL directly"
+			return "this is a pooler; set --listen-store to a URL that reaches PostgreSQL directly"
 		}
 	case codeInvalidAuthorization, codeInvalidPassword:
-		return "check user and password of --listen-database-url and the server's pg_hba.conf"
+		return "check user and password of --listen-store and the server's pg_hba.conf"
 	case codeInvalidCatalogName:
-		return "check the database of --listen-database-url"
+		return "check the database of --listen-store"
 	case codeInsufficientPrivilege:
-		return "grant the role of --listen-database-url CONNECT on the database and USAGE on the schema"
+		return "grant the role of --listen-store CONNECT on the database and USAGE on the schema"
 	case codeTooManyConnections:
 		return "raise max_connections or close other sessions; a replica needs one connection to listen"
 	case codeUndefinedFunction, codeInvalidSchemaName:
-		return "check that the schema has been migrated in the database of --listen-database-url"
+		return "check that the schema has been migrated in the database of --listen-store"
 	}
 	return ""
 }

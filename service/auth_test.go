@@ -77,10 +77,10 @@ func withAuthorization(ctx context.Context, values ...string) context.Context {
 // validRequests holds a valid request for each method. Requests that name a stream use
 // chatLobby.
 var validRequests = map[string]proto.Message{
-	fanfarev1.FanfareService_Publish_FullMethodName:       &fanfarev1.PublishRequest{Frame: newLobbyFrame()},
-	fanfarev1.FanfareService_PublishBatch_FullMethodName:  &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame()}},
-	fanfarev1.FanfareService_PublishStream_FullMethodName: &fanfarev1.PublishStreamRequest{RequestId: 1, Frame: newLobbyFrame()},
-	fanfarev1.FanfareService_Subscribe_FullMethodName:     &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"},
+	fanfarev1.FanfareService_Publish_FullMethodName:         &fanfarev1.PublishRequest{Frame: newLobbyFrame()},
+	fanfarev1.FanfareService_PublishBatch_FullMethodName:    &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame()}},
+	fanfarev1.FanfareService_PublishPipeline_FullMethodName: &fanfarev1.PublishPipelineRequest{RequestId: 1, Frame: newLobbyFrame()},
+	fanfarev1.FanfareService_Subscribe_FullMethodName:       &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"},
 	fanfarev1.FanfareService_Session_FullMethodName: &fanfarev1.SessionRequest{Request: &fanfarev1.SessionRequest_Subscribe{
 		Subscribe: &fanfarev1.SessionSubscribe{SubscriptionId: 1, Request: &fanfarev1.SubscribeRequest{Channel: "chat", Scope: "lobby"}},
 	}},
@@ -92,16 +92,16 @@ var validRequests = map[string]proto.Message{
 	fanfarev1.FanfareService_GetPolicy_FullMethodName:    &fanfarev1.GetPolicyRequest{Channel: "chat"},
 	fanfarev1.FanfareService_ListPolicies_FullMethodName: &fanfarev1.ListPoliciesRequest{},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:    &fanfarev1.SetPolicyRequest{Policy: &fanfarev1.Policy{Channel: "chat"}},
-	fanfarev1.WorkService_Work_FullMethodName:            workStartRequest(0),
-	fanfarev1.WorkService_Enqueue_FullMethodName:         &fanfarev1.EnqueueRequest{Channel: "chat", Group: "lobby"},
-	fanfarev1.WorkService_ListTasks_FullMethodName:       &fanfarev1.ListTasksRequest{},
-	fanfarev1.WorkService_ListGroups_FullMethodName:      &fanfarev1.ListGroupsRequest{},
-	fanfarev1.WorkService_Claim_FullMethodName:           &fanfarev1.ClaimRequest{TaskId: 1},
-	fanfarev1.WorkService_Requeue_FullMethodName:         &fanfarev1.RequeueRequest{TaskId: 1},
-	fanfarev1.WorkService_Cancel_FullMethodName:          &fanfarev1.CancelRequest{TaskId: 1},
-	fanfarev1.WorkService_Complete_FullMethodName:        &fanfarev1.CompleteRequest{TaskId: 1, LeaseToken: "token"},
-	fanfarev1.WorkService_Fail_FullMethodName:            &fanfarev1.FailRequest{TaskId: 1, LeaseToken: "token"},
-	fanfarev1.WorkService_Extend_FullMethodName:          &fanfarev1.ExtendRequest{TaskId: 1, LeaseToken: "token"},
+	fanfarev1.TaskService_Work_FullMethodName:            workStartRequest(0),
+	fanfarev1.TaskService_Enqueue_FullMethodName:         &fanfarev1.EnqueueRequest{Channel: "chat", Group: "lobby"},
+	fanfarev1.TaskService_ListTasks_FullMethodName:       &fanfarev1.ListTasksRequest{},
+	fanfarev1.TaskService_ListGroups_FullMethodName:      &fanfarev1.ListGroupsRequest{},
+	fanfarev1.TaskService_ClaimTask_FullMethodName:       &fanfarev1.ClaimTaskRequest{TaskId: 1},
+	fanfarev1.TaskService_RequeueTask_FullMethodName:     &fanfarev1.RequeueTaskRequest{TaskId: 1},
+	fanfarev1.TaskService_CancelTask_FullMethodName:      &fanfarev1.CancelTaskRequest{TaskId: 1},
+	fanfarev1.TaskService_CompleteTask_FullMethodName:    &fanfarev1.CompleteTaskRequest{TaskId: 1, LeaseToken: "token"},
+	fanfarev1.TaskService_FailTask_FullMethodName:        &fanfarev1.FailTaskRequest{TaskId: 1, LeaseToken: "token"},
+	fanfarev1.TaskService_ExtendTask_FullMethodName:      &fanfarev1.ExtendTaskRequest{TaskId: 1, LeaseToken: "token"},
 	grpc_health_v1.Health_Check_FullMethodName:           &grpc_health_v1.HealthCheckRequest{},
 	grpc_health_v1.Health_List_FullMethodName:            &grpc_health_v1.HealthListRequest{},
 	grpc_health_v1.Health_Watch_FullMethodName:           &grpc_health_v1.HealthCheckRequest{},
@@ -129,7 +129,7 @@ func (fx *authFixture) call(ctx context.Context, method string, request proto.Me
 		return nil, err
 	}
 	switch method {
-	case fanfarev1.FanfareService_Session_FullMethodName, fanfarev1.FanfareService_PublishStream_FullMethodName:
+	case fanfarev1.FanfareService_Session_FullMethodName, fanfarev1.FanfareService_PublishPipeline_FullMethodName:
 		// Do not call CloseSend, because it would end these calls.
 	default:
 		if err := stream.CloseSend(); err != nil {
@@ -157,8 +157,8 @@ func (fx *authFixture) requestOutcome(t *testing.T, ctx context.Context, method 
 		return reasonOf(err)
 	}
 	switch method {
-	case fanfarev1.FanfareService_PublishStream_FullMethodName:
-		return inBandOutcome(t, response, &fanfarev1.PublishStreamResponse{}, (*fanfarev1.PublishStreamResponse).GetError)
+	case fanfarev1.FanfareService_PublishPipeline_FullMethodName:
+		return inBandOutcome(t, response, &fanfarev1.PublishPipelineResponse{}, (*fanfarev1.PublishPipelineResponse).GetError)
 	case fanfarev1.FanfareService_Session_FullMethodName:
 		return inBandOutcome(t, response, &fanfarev1.SessionResponse{}, func(r *fanfarev1.SessionResponse) *fanfarev1.Error { return r.GetEnded().GetError() })
 	}
@@ -241,10 +241,10 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 	// that table fails this test.
 	kinds := map[string]string{
 		"Check": "public", "List": "public", "Watch": "public", "ServerReflectionInfo": "any token",
-		"Publish": "publish", "PublishBatch": "publish", "PublishStream": "publish",
+		"Publish": "publish", "PublishBatch": "publish", "PublishPipeline": "publish",
 		"Subscribe": "read", "Session": "read", "ReadFrames": "read", "GetStream": "read",
 		"ListStreams": "list", "SealStream": "seal",
-		"Enqueue": "publish", "Work": "work", "Claim": "work", "Complete": "work", "Fail": "work", "Extend": "work",
+		"Enqueue": "publish", "Work": "work", "ClaimTask": "work", "CompleteTask": "work", "FailTask": "work", "ExtendTask": "work",
 	}
 	permit := func(channel, scope string) []auth.Permission {
 		return []auth.Permission{{Channel: channel, Scope: scope}}
@@ -302,9 +302,9 @@ func TestAuth_SealingFrameNeedsBothPermissions(t *testing.T) {
 			Publish: []auth.Permission{{Channel: "chat", Scope: c.publish}}, Seal: []auth.Permission{{Channel: "chat", Scope: c.seal}},
 		}}))
 		for method, request := range map[string]proto.Message{
-			fanfarev1.FanfareService_Publish_FullMethodName:       &fanfarev1.PublishRequest{Frame: frame},
-			fanfarev1.FanfareService_PublishBatch_FullMethodName:  &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), frame}},
-			fanfarev1.FanfareService_PublishStream_FullMethodName: &fanfarev1.PublishStreamRequest{Frame: frame},
+			fanfarev1.FanfareService_Publish_FullMethodName:         &fanfarev1.PublishRequest{Frame: frame},
+			fanfarev1.FanfareService_PublishBatch_FullMethodName:    &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{newLobbyFrame(), frame}},
+			fanfarev1.FanfareService_PublishPipeline_FullMethodName: &fanfarev1.PublishPipelineRequest{Frame: frame},
 		} {
 			assert.Equal(t, c.want, fx.requestOutcome(t, ctx, method, request), "%s: %+v", method, c)
 		}
@@ -435,18 +435,18 @@ func TestAuth_PublishBatchChecksEveryFrame(t *testing.T) {
 	assert.NoError(t, err)
 }
 
-func TestAuth_PublishStreamChecksEveryFrame(t *testing.T) {
+func TestAuth_PublishPipelineChecksEveryFrame(t *testing.T) {
 	t.Parallel()
 	fx := newAuthFixture(t)
 	ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, lobbyPublishGrant))
-	call, err := fanfarev1.NewFanfareServiceClient(fx.conn).PublishStream(ctx)
+	call, err := fanfarev1.NewFanfareServiceClient(fx.conn).PublishPipeline(ctx)
 	require.NoError(t, err)
 	for i := range 10 {
 		f := newLobbyFrame()
 		if i%2 == 1 {
 			f.Scope = "kitchen"
 		}
-		require.NoError(t, call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: f}))
+		require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{RequestId: uint64(i), Frame: f}))
 	}
 	require.NoError(t, call.CloseSend())
 	for range 10 {
@@ -461,19 +461,19 @@ func TestAuth_PublishStreamChecksEveryFrame(t *testing.T) {
 }
 
 // Every stored frame must be acknowledged before the call ends.
-func TestTokenExpiry_EndsPublishStream(t *testing.T) {
+func TestTokenExpiry_EndsPublishPipeline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newAuthFixture(t)
 		start := time.Now()
 		ctx := withAuthorization(t.Context(), "Bearer "+signToken(t, lobbyPublishGrant))
 		client := fanfarev1.NewFanfareServiceClient(fx.conn)
-		idleCall, err := client.PublishStream(ctx)
+		idleCall, err := client.PublishPipeline(ctx)
 		require.NoError(t, err)
-		busyCall, err := client.PublishStream(ctx)
+		busyCall, err := client.PublishPipeline(ctx)
 		require.NoError(t, err)
 		for acked := 0; ; acked++ {
-			_ = busyCall.Send(&fanfarev1.PublishStreamRequest{Frame: newLobbyFrame()}) // Recv reports the error
+			_ = busyCall.Send(&fanfarev1.PublishPipelineRequest{Frame: newLobbyFrame()}) // Recv reports the error
 			response, err := busyCall.Recv()
 			if err != nil {
 				require.Equal(t, "TOKEN_EXPIRED", reasonOf(err))
@@ -562,7 +562,7 @@ func TestTokenExpiry_EndsSubscribe(t *testing.T) {
 		fx.publish(chatLobby, 1)
 		call.readAll()
 		call.requireFrames(4)
-		call.requireClosing(4, 0)
+		call.requireReconnect(4, 0)
 	})
 }
 
@@ -620,7 +620,7 @@ func TestTokenExpiry_EndsSession(t *testing.T) {
 		fx.publish(chatLobby, 1)
 		s.readAll()
 		s.requireFrames(1, 4)
-		require.NotNil(t, s.received[len(s.received)-1].GetClosing())
+		require.NotNil(t, s.received[len(s.received)-1].GetReconnect())
 	})
 }
 

@@ -128,7 +128,7 @@ func (l *callLog) write(ctx context.Context, level slog.Level, key, message stri
 // are DEBUG, so that they do not fill the log of a busy server.
 func logLevelForStatus(code codes.Code, reason fanfarev1.ErrorReason) slog.Level {
 	switch reason {
-	case fanfarev1.ErrorReason_ERROR_REASON_DRAINING, fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE,
+	case fanfarev1.ErrorReason_ERROR_REASON_DRAINING, fanfarev1.ErrorReason_ERROR_REASON_MAX_CALL_AGE,
 		fanfarev1.ErrorReason_ERROR_REASON_TOKEN_EXPIRED:
 		return slog.LevelDebug
 	}

@@ -192,7 +192,7 @@ func TestCallLog_RejectedFrames(t *testing.T) {
 	} {
 		s, log := serverWithLogs(nil)
 		ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 1, 2, 3), Port: 4567}})
-		stream := &grpc.GenericServerStream[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]{ServerStream: &stalledStream{ctx: ctx}}
+		stream := &grpc.GenericServerStream[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse]{ServerStream: &stalledStream{ctx: ctx}}
 		p := &publishPipeline{server: s, stream: stream}
 		p.reject(1, 0, tt.err)
 		require.Len(t, log.Lines("level="+tt.level, tt.text, "peer.address=10.1.2.3:4567"), 1, log.String())

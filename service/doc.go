@@ -14,10 +14,10 @@
 //
 // The Subscribe and Session handlers do not send frames themselves; they wait for the call
 // to end. A shared pool of goroutines sends the messages without ever blocking (see
-// streamWriter and package grpcsend), so a stalled client does not delay other clients. For
+// callWriter and package grpcsend), so a stalled client does not delay other clients. For
 // a stalled client, the server keeps only a stream position and a few buffered messages.
 //
-// PublishStream has its own sending goroutine, which blocks while the client does not
+// PublishPipeline has its own sending goroutine, which blocks while the client does not
 // read. If a send stays blocked for longer than the write timeout, the handler returns,
 // which makes grpc-go abort the send.
 //

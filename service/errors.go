@@ -349,7 +349,7 @@ func transportError(err error) *rpcError {
 	case errors.Is(err, context.DeadlineExceeded):
 		return &rpcError{code: codes.DeadlineExceeded, message: "deadline exceeded"}
 	}
-	// Errors from a gRPC stream's SendMsg and RecvMsg already have a status, so keep it.
+	// Errors from a gRPC call's SendMsg and RecvMsg already have a status, so keep it.
 	if st, ok := status.FromError(err); ok && st.Code() != codes.Unknown {
 		return &rpcError{code: st.Code(), message: st.Message()}
 	}
@@ -368,8 +368,8 @@ func drainingError(retryIn time.Duration) *rpcError {
 func maxAgeError(retryIn time.Duration) *rpcError {
 	return &rpcError{
 		code:    codes.Unavailable,
-		reason:  fanfarev1.ErrorReason_ERROR_REASON_MAX_STREAM_AGE,
-		message: "maximum RPC lifetime reached (--max-stream-age)",
+		reason:  fanfarev1.ErrorReason_ERROR_REASON_MAX_CALL_AGE,
+		message: "maximum RPC lifetime reached (--max-call-age)",
 		retryIn: retryIn,
 	}
 }

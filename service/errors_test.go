@@ -146,7 +146,7 @@ func TestPublish_UnknownOutcome(t *testing.T) {
 		done(backlog.Outcome{}, backlog.ErrOutcomeUnknown)
 	}
 	s := testServer(store)
-	stream := openPublishStream(t, store)
+	stream := openPublishPipeline(t, store)
 	for name, c := range map[string]struct {
 		frame *fanfarev1.FrameInput
 		want  string
@@ -157,7 +157,7 @@ func TestPublish_UnknownOutcome(t *testing.T) {
 	} {
 		_, publishErr := s.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: c.frame})
 		_, batchErr := s.PublishBatch(t.Context(), &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{{Channel: "a", IdempotencyKey: "other"}, c.frame}})
-		mustSend(t, stream, &fanfarev1.PublishStreamRequest{Frame: c.frame})
+		mustSend(t, stream, &fanfarev1.PublishPipelineRequest{Frame: c.frame})
 		response, err := stream.Recv()
 		require.NoError(t, err)
 		require.Contains(t, status.Convert(publishErr).Message(), c.want, name)

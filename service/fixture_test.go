@@ -436,22 +436,22 @@ func (c *fakeCall) requireFrames(n int) {
 	require.NotNil(t, c.responses[0].GetSubscribed())
 }
 
-// heartbeats returns the position of each Progress notice.
+// heartbeats returns the position of each Heartbeat notice.
 func (c *fakeCall) heartbeats() (positions []*fanfarev1.Position) {
 	for _, r := range c.responses {
-		if p := r.GetProgress(); p != nil {
+		if p := r.GetHeartbeat(); p != nil {
 			positions = append(positions, p.GetPosition())
 		}
 	}
 	return positions
 }
 
-// requireClosing checks that the last message was Closing with the given values.
-func (c *fakeCall) requireClosing(sequence uint64, retryIn time.Duration) {
+// requireReconnect checks that the last message was Reconnect with the given values.
+func (c *fakeCall) requireReconnect(sequence uint64, retryIn time.Duration) {
 	c.fixture.t.Helper()
 	t := c.fixture.t
 	require.NotEmpty(t, c.responses)
-	last := c.responses[len(c.responses)-1].GetClosing()
+	last := c.responses[len(c.responses)-1].GetReconnect()
 	require.NotNil(t, last)
 	require.Equal(t, sequence, last.GetResumeAfter().GetSequence())
 	require.Equal(t, retryIn, last.GetRetryIn().AsDuration())
@@ -579,7 +579,7 @@ func summarize(r *fanfarev1.SessionResponse) string {
 func (s *fakeSession) check(r *fanfarev1.SessionResponse) error {
 	if len(r.GetSubscriptionIds()) == 0 {
 		switch r.GetNotice().(type) {
-		case *fanfarev1.SessionResponse_Progress, *fanfarev1.SessionResponse_Status, *fanfarev1.SessionResponse_Closing,
+		case *fanfarev1.SessionResponse_Heartbeat, *fanfarev1.SessionResponse_Status, *fanfarev1.SessionResponse_Reconnect,
 			*fanfarev1.SessionResponse_Authenticated:
 			return nil
 		}

@@ -55,7 +55,7 @@ const (
 
 // healthService computes readiness for both grpc.health.v1 and /healthz. Over gRPC, it
 // reports readiness under the empty service name and the names of FanfareService and
-// WorkService. It reports liveness under LivenessService.
+// TaskService. It reports liveness under LivenessService.
 type healthService struct {
 	*health.Server
 
@@ -277,7 +277,7 @@ func (h *healthService) setGRPCStatusLocked() {
 	}
 	h.SetServingStatus("", status)
 	h.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, status)
-	h.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, status)
+	h.SetServingStatus(fanfarev1.TaskService_ServiceDesc.ServiceName, status)
 }
 
 // reasons describes the unhealthy dependencies, omitting the database driver's error text.

@@ -54,7 +54,7 @@ func (fx *healthFixture) whileRunning(f func()) {
 
 func (fx *healthFixture) requireReady(ready bool) {
 	fx.t.Helper()
-	for _, name := range []string{"", fanfarev1.FanfareService_ServiceDesc.ServiceName, fanfarev1.WorkService_ServiceDesc.ServiceName} {
+	for _, name := range []string{"", fanfarev1.FanfareService_ServiceDesc.ServiceName, fanfarev1.TaskService_ServiceDesc.ServiceName} {
 		require.Equal(fx.t, ready, fx.isServing(name), "readiness of %q", name)
 	}
 	require.True(fx.t, fx.isServing(LivenessService))

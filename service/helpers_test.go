@@ -374,7 +374,7 @@ var reasonCodes = map[string]codes.Code{
 	"INTERNAL":              codes.Internal,
 	"INVALID_FIELD":         codes.InvalidArgument,
 	"LIMIT_REACHED":         codes.ResourceExhausted,
-	"MAX_STREAM_AGE":        codes.Unavailable,
+	"MAX_CALL_AGE":          codes.Unavailable,
 	"OUTCOME_UNKNOWN":       codes.Unknown,
 	"PERMISSION_DENIED":     codes.PermissionDenied,
 	"SLOW_SUBSCRIBER":       codes.ResourceExhausted,

@@ -36,7 +36,7 @@ func TestMethods_MatchServiceDescriptors(t *testing.T) {
 			isFanfare := strings.HasPrefix(service, "fanfare.")
 			assert.Equal(t, isFanfare && m.Streaming, m.handlesDrainAndExpiry, "%s: handlesDrainAndExpiry", name)
 			isPaginated := strings.HasPrefix(desc.Name, "List") || strings.HasPrefix(desc.Name, "Read")
-			returnsTask := desc.Name == "Claim" || desc.Name == "Requeue" || desc.Name == "Cancel"
+			returnsTask := desc.Name == "ClaimTask" || desc.Name == "RequeueTask" || desc.Name == "CancelTask"
 			assert.Equal(t, isFanfare && isPaginated || returnsTask, m.largeResponse, "%s: largeResponse", name)
 		}
 	}

@@ -78,7 +78,7 @@ func (s *Server) newLimiter() *grpcsend.Limiter {
 
 func (s *Server) transportOptions() []grpc.ServerOption {
 	return append(grpcsend.ServerOptions(s.cfg.Credentials, s.limiter),
-		grpc.MaxConcurrentStreams(s.cfg.MaxConcurrentStreams),
+		grpc.MaxConcurrentStreams(s.cfg.MaxConcurrentCalls),
 		grpc.MaxHeaderListSize(maxHeaderListBytes),
 		grpc.ConnectionTimeout(connectionTimeout),
 		// Pings detect clients that disappeared without closing their connection.

@@ -61,9 +61,9 @@ func TestServerOptions_ResponsesAreNotCompressed(t *testing.T) {
 	frame := &fanfarev1.FrameInput{Channel: "c", Payload: make([]byte, 10_000)}
 	_, err := client.Publish(t.Context(), &fanfarev1.PublishRequest{Frame: frame})
 	require.NoError(t, err)
-	stream, err := client.PublishStream(t.Context())
+	stream, err := client.PublishPipeline(t.Context())
 	require.NoError(t, err)
-	mustSend(t, stream, &fanfarev1.PublishStreamRequest{Frame: frame})
+	mustSend(t, stream, &fanfarev1.PublishPipelineRequest{Frame: frame})
 	_, err = stream.Recv()
 	require.NoError(t, err)
 	recorder.mu.Lock()
@@ -99,7 +99,7 @@ func TestDisableCompression_CanceledCall(t *testing.T) {
 	expiredCtx, cancelExpired := context.WithDeadline(t.Context(), time.Unix(0, 0))
 	defer cancelExpired()
 	for want, ctx := range map[codes.Code]context.Context{codes.Canceled: canceledCtx, codes.DeadlineExceeded: expiredCtx, codes.Internal: t.Context()} {
-		// These contexts have no gRPC stream, so SetSendCompressor always fails.
+		// These contexts have no gRPC call, so SetSendCompressor always fails.
 		_, err := disableCompressionUnary(ctx, nil, nil, nil)
 		require.Equal(t, want, status.Code(err))
 		require.Equal(t, want, status.Code(disableCompressionStream(nil, &stalledStream{ctx: ctx}, nil, nil)))

@@ -48,9 +48,9 @@ func TestQuota_CoversEveryMethod(t *testing.T) {
 		aliceCtx, bobCtx := tenantContext(t, "alice"), tenantContext(t, "bob")
 		ctx, cancel := context.WithCancel(aliceCtx)
 		defer cancel()
-		// Use up Alice's quotas. PublishStream counts as her one call. The Session call and the
+		// Use up Alice's quotas. PublishPipeline counts as her one call. The Session call and the
 		// subscription within it count as her two subscriptions.
-		_, err := client.PublishStream(ctx)
+		_, err := client.PublishPipeline(ctx)
 		require.NoError(t, err)
 		session, err := client.Session(ctx)
 		require.NoError(t, err)
@@ -128,10 +128,10 @@ func TestQuota_PublishRate(t *testing.T) {
 	frame := newLobbyFrame()
 	frame.Payload = make([]byte, rate)
 	for method, request := range map[string]proto.Message{
-		fanfarev1.FanfareService_Publish_FullMethodName:       &fanfarev1.PublishRequest{Frame: frame},
-		fanfarev1.FanfareService_PublishBatch_FullMethodName:  &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame}},
-		fanfarev1.FanfareService_PublishStream_FullMethodName: &fanfarev1.PublishStreamRequest{RequestId: 1, Frame: frame},
-		fanfarev1.WorkService_Enqueue_FullMethodName:          &fanfarev1.EnqueueRequest{Channel: "chat", Group: "lobby", Payload: frame.Payload},
+		fanfarev1.FanfareService_Publish_FullMethodName:         &fanfarev1.PublishRequest{Frame: frame},
+		fanfarev1.FanfareService_PublishBatch_FullMethodName:    &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame}},
+		fanfarev1.FanfareService_PublishPipeline_FullMethodName: &fanfarev1.PublishPipelineRequest{RequestId: 1, Frame: frame},
+		fanfarev1.TaskService_Enqueue_FullMethodName:            &fanfarev1.EnqueueRequest{Channel: "chat", Group: "lobby", Payload: frame.Payload},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			fx := newQuotaFixture(t, limits.Quota{PublishRate: rate})
@@ -158,10 +158,10 @@ func TestQuota_LimitsQueuedWrites(t *testing.T) {
 	t.Parallel()
 	const calls, share = 8, 8 * 8
 	for method, requests := range map[string][]proto.Message{
-		fanfarev1.FanfareService_PublishStream_FullMethodName: slices.Repeat([]proto.Message{publishRequest(1, "chat")}, share),
-		fanfarev1.FanfareService_PublishBatch_FullMethodName:  {&fanfarev1.PublishBatchRequest{Frames: slices.Repeat([]*fanfarev1.FrameInput{newLobbyFrame()}, share/2)}},
-		fanfarev1.WorkService_Work_FullMethodName:             append([]proto.Message{workStartRequest(0)}, slices.Repeat([]proto.Message{completeTaskRequest}, share)...),
-		fanfarev1.WorkService_Complete_FullMethodName:         {completeTaskRequest.GetComplete()},
+		fanfarev1.FanfareService_PublishPipeline_FullMethodName: slices.Repeat([]proto.Message{publishRequest(1, "chat")}, share),
+		fanfarev1.FanfareService_PublishBatch_FullMethodName:    {&fanfarev1.PublishBatchRequest{Frames: slices.Repeat([]*fanfarev1.FrameInput{newLobbyFrame()}, share/2)}},
+		fanfarev1.TaskService_Work_FullMethodName:               append([]proto.Message{workStartRequest(0)}, slices.Repeat([]proto.Message{completeTaskRequest}, share)...),
+		fanfarev1.TaskService_CompleteTask_FullMethodName:       {completeTaskRequest.GetComplete()},
 	} {
 		t.Run(path.Base(method), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -193,10 +193,10 @@ func TestPublish_RejectEphemeral(t *testing.T) {
 	requireInvalidField(t, err, "frame.channel")
 	require.Empty(t, store.submissions())
 
-	stream, err := client.PublishStream(t.Context())
+	stream, err := client.PublishPipeline(t.Context())
 	require.NoError(t, err)
 	for id, frame := range []*fanfarev1.FrameInput{ephemeral, durable} {
-		require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(id), Frame: frame}))
+		require.NoError(t, stream.Send(&fanfarev1.PublishPipelineRequest{RequestId: uint64(id), Frame: frame}))
 		response, err := stream.Recv()
 		require.NoError(t, err)
 		require.EqualValues(t, id, response.GetRequestId())
@@ -231,7 +231,7 @@ func TestPublish_InvalidUTF8(t *testing.T) {
 		"header value":    {&fanfarev1.FrameInput{Channel: "c", Headers: map[string]string{"n": "@@"}}, "frame.headers"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			request := &fanfarev1.PublishStreamRequest{RequestId: 9, Frame: test.frame}
+			request := &fanfarev1.PublishPipelineRequest{RequestId: 9, Frame: test.frame}
 			decodeInvalidUTF8(t, request)
 			require.EqualValues(t, 9, request.GetRequestId())
 			_, err := testServer(nil).parseFrame("frame", request.GetFrame())

@@ -98,14 +98,14 @@ func subscribedProto(n hub.Subscribed) *fanfarev1.SubscribeResponse {
 	}}}
 }
 
-func progressProto(p backlog.Position) *fanfarev1.SubscribeResponse {
-	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Progress{
-		Progress: &fanfarev1.Progress{Position: positionProto(p)},
+func heartbeatProto(p backlog.Position) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Heartbeat{
+		Heartbeat: &fanfarev1.Heartbeat{Position: positionProto(p)},
 	}}
 }
 
-func closingProto(last backlog.Position, retryIn time.Duration) *fanfarev1.SubscribeResponse {
-	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Closing{Closing: &fanfarev1.Closing{
+func reconnectProto(last backlog.Position, retryIn time.Duration) *fanfarev1.SubscribeResponse {
+	return &fanfarev1.SubscribeResponse{Notice: &fanfarev1.SubscribeResponse_Reconnect{Reconnect: &fanfarev1.Reconnect{
 		ResumeAfter: positionProto(last),
 		RetryIn:     durationpb.New(retryIn),
 	}}}
@@ -138,14 +138,14 @@ func gapReason(r hub.GapReason) fanfarev1.GapReason {
 	}
 }
 
-func sessionClosingProto(retryIn time.Duration) *fanfarev1.SessionResponse {
-	return &fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Closing{
-		Closing: &fanfarev1.Closing{RetryIn: durationpb.New(retryIn)},
+func sessionReconnectProto(retryIn time.Duration) *fanfarev1.SessionResponse {
+	return &fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Reconnect{
+		Reconnect: &fanfarev1.Reconnect{RetryIn: durationpb.New(retryIn)},
 	}}
 }
 
-func sessionProgressProto() *fanfarev1.SessionResponse {
-	return &fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Progress{Progress: &fanfarev1.Progress{}}}
+func sessionHeartbeatProto() *fanfarev1.SessionResponse {
+	return &fanfarev1.SessionResponse{Notice: &fanfarev1.SessionResponse_Heartbeat{Heartbeat: &fanfarev1.Heartbeat{}}}
 }
 
 func authenticatedProto(caller *auth.Identity) *fanfarev1.SessionResponse {

@@ -39,7 +39,7 @@ type Config struct {
 	// MaxFrameBytes is the maximum payload size. It must match the store's limit.
 	// Default: 1 MiB.
 	MaxFrameBytes int
-	// Heartbeat is how long a subscription may be idle before it receives a Progress
+	// Heartbeat is how long a subscription may be idle before it receives a Heartbeat
 	// message. It is also the interval between the heartbeats of a Work call. Default: 15s.
 	Heartbeat time.Duration
 	// WriteTimeout ends a streaming call whose client reads nothing for this long while
@@ -50,14 +50,14 @@ type Config struct {
 	// that time, or if more than 100 ended calls on the connection have unread messages.
 	// Otherwise the timeout restarts. Default: twice WriteTimeout.
 	UnreadTimeout time.Duration
-	// MaxConcurrentStreams limits the concurrent calls per connection. gRPC clients
+	// MaxConcurrentCalls limits the concurrent calls per connection. gRPC clients
 	// silently queue additional calls. Default: 10,000.
-	MaxConcurrentStreams uint32
+	MaxConcurrentCalls uint32
 	// MaxConnections limits the connections on all listeners, except in-process ones. Keep
 	// it below the process's open file limit. At the limit, new connections replace idle
 	// ones. Default: MaxSubscriptions plus [SpareConnections].
 	MaxConnections int
-	// MaxSubscriptions limits the number of streaming calls (Subscribe, PublishStream, Work
+	// MaxSubscriptions limits the number of streaming calls (Subscribe, PublishPipeline, Work
 	// and Session) on the server. Each subscription within a Session call also counts.
 	// Requests over the limit fail with LIMIT_REACHED. Health checks do not count. Default:
 	// 100,000.
@@ -65,13 +65,13 @@ type Config struct {
 	// MaxSessionSubscriptions limits the subscriptions per session. Additional ones fail
 	// with LIMIT_REACHED, and the session continues. Default: 100,000.
 	MaxSessionSubscriptions int
-	// MaxStreamAge limits the duration of a streaming call. Each call ends with
-	// MAX_STREAM_AGE at a random 90-100% of this value, so that clients do not all reconnect
+	// MaxCallAge limits the duration of a streaming call. Each call ends with
+	// MAX_CALL_AGE at a random 90-100% of this value, so that clients do not all reconnect
 	// together. A call can outlive the limit in two cases. If its client has stopped
 	// reading, the call ends when the client reads again, or after WriteTimeout. And while
 	// the server is not receiving notifications from the database, subscriptions stay open,
 	// because their clients could not resubscribe. Default: no limit.
-	MaxStreamAge time.Duration
+	MaxCallAge time.Duration
 	// RejectEphemeral makes ephemeral publishes fail with EPHEMERAL_UNAVAILABLE. Set it
 	// if the server polls the database, because ephemeral frames are delivered only through
 	// notifications.
@@ -135,7 +135,7 @@ func (c Config) withDefaults() Config {
 	c.Heartbeat = cmp.Or(c.Heartbeat, 15*time.Second)
 	c.WriteTimeout = cmp.Or(c.WriteTimeout, 30*time.Second)
 	c.UnreadTimeout = cmp.Or(c.UnreadTimeout, 2*c.WriteTimeout)
-	c.MaxConcurrentStreams = cmp.Or(c.MaxConcurrentStreams, 10_000)
+	c.MaxConcurrentCalls = cmp.Or(c.MaxConcurrentCalls, 10_000)
 	c.Keepalive = cmp.Or(c.Keepalive, 30*time.Second)
 	c.KeepaliveTimeout = cmp.Or(c.KeepaliveTimeout, 10*time.Second)
 	c.MaxSubscriptions = cmp.Or(c.MaxSubscriptions, 100_000)
@@ -153,10 +153,10 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Server implements FanfareService and WorkService. It is safe for concurrent use.
+// Server implements FanfareService and TaskService. It is safe for concurrent use.
 type Server struct {
 	fanfarev1.UnimplementedFanfareServiceServer
-	fanfarev1.UnimplementedWorkServiceServer
+	fanfarev1.UnimplementedTaskServiceServer
 
 	store   backlog.Store
 	hub     *hub.Hub
@@ -214,7 +214,7 @@ func New(store backlog.Store, h *hub.Hub, bus hub.Bus, tasks *work.Dispatcher, c
 func (s *Server) Register(g reflection.GRPCServer) {
 	registrar := grpcsend.DeferReads(g)
 	fanfarev1.RegisterFanfareServiceServer(registrar, s)
-	fanfarev1.RegisterWorkServiceServer(registrar, s)
+	fanfarev1.RegisterTaskServiceServer(registrar, s)
 	grpc_health_v1.RegisterHealthServer(registrar, s.health)
 	reflection.Register(g)
 }
@@ -280,10 +280,10 @@ func (s *Server) tryAcquireSlot() bool {
 	}
 }
 
-// jitteredMaxAge returns a random 90-100% of MaxStreamAge. 0 means no limit.
+// jitteredMaxAge returns a random 90-100% of MaxCallAge. 0 means no limit.
 func (s *Server) jitteredMaxAge() time.Duration {
-	tenth := s.cfg.MaxStreamAge / 10
-	return s.cfg.MaxStreamAge - rand.N(tenth+1)
+	tenth := s.cfg.MaxCallAge / 10
+	return s.cfg.MaxCallAge - rand.N(tenth+1)
 }
 
 // reconnectDelay returns a jittered retry delay for a call that the server closes.
@@ -304,7 +304,7 @@ var ErrDrainIncomplete = errors.New("drain incomplete: calls are still running a
 //  1. Readiness changes to NOT_SERVING. Calls are still accepted for DrainDelay, so that
 //     probes and load balancers notice before any call is rejected.
 //  2. GracefulStop closes the listeners and sends GOAWAY. Streaming calls then receive
-//     a Closing notice and end, at random times within DrainGrace. They must end after
+//     a Reconnect notice and end, at random times within DrainGrace. They must end after
 //     the GOAWAY, or their clients would reconnect to this server. The server has to end
 //     them itself, because GracefulStop would otherwise wait forever.
 //  3. After DrainGrace, the remaining connections are closed.

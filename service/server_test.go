@@ -101,7 +101,7 @@ func TestDrain_Jitter(t *testing.T) {
 }
 
 // Frames keep flowing until the drain jitter has passed.
-func TestDrain_SendsClosing(t *testing.T) {
+func TestDrain_SendsReconnect(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
@@ -117,7 +117,7 @@ func TestDrain_SendsClosing(t *testing.T) {
 		require.Equal(t, minDrainCloseDelay, time.Since(start))
 		call.readAll()
 		call.requireFrames(3)
-		call.requireClosing(3, rpcErr.retryIn)
+		call.requireReconnect(3, rpcErr.retryIn)
 	})
 }
 
@@ -125,7 +125,7 @@ func TestDrain_SendsClosing(t *testing.T) {
 // then ends the call. It does not matter when the client stopped reading.
 func TestDrain_StalledSubscriber(t *testing.T) {
 	t.Parallel()
-	for name, blockedBeforeDrain := range map[string]bool{"blocked on a frame": true, "blocked on Closing": false} {
+	for name, blockedBeforeDrain := range map[string]bool{"blocked on a frame": true, "blocked on Reconnect": false} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				fx := newFixture(t, nil)
@@ -146,7 +146,7 @@ func TestDrain_StalledSubscriber(t *testing.T) {
 	}
 }
 
-func TestDrain_LateReaderReceivesClosing(t *testing.T) {
+func TestDrain_LateReaderReceivesReconnect(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
@@ -159,7 +159,7 @@ func TestDrain_LateReaderReceivesClosing(t *testing.T) {
 		call.readAll()
 		rpcErr := requireRPCError(t, call.wait(), "DRAINING")
 		call.readAll()
-		call.requireClosing(grpcsend.MaxInFlight, rpcErr.retryIn)
+		call.requireReconnect(grpcsend.MaxInFlight, rpcErr.retryIn)
 	})
 }
 
@@ -177,18 +177,18 @@ func TestDrain_BeforeSubscribed(t *testing.T) {
 	})
 }
 
-// A call that has exceeded MaxStreamAge but is blocked on a write must end like any other
+// A call that has exceeded MaxCallAge but is blocked on a write must end like any other
 // drained call. In particular it must wait for the drain jitter, which gives the server
 // time to send the HTTP/2 GOAWAY frame first.
 func TestDrain_OverridesMaxAge(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = 10 * time.Second; c.Heartbeat = time.Hour })
+		fx := newFixture(t, func(c *Config) { c.MaxCallAge = 10 * time.Second; c.Heartbeat = time.Hour })
 		s := backlog.StreamName{Channel: "age"}
 		call := fx.subscribe(s, newConn())
 		call.readAll()
 		fx.publishEach(s, grpcsend.MaxInFlight+1)
-		time.Sleep(15 * time.Second) // past the maximum age, but the Closing notice cannot be sent
+		time.Sleep(15 * time.Second) // past the maximum age, but the Reconnect notice cannot be sent
 		close(fx.server.closing)
 		requireReason(t, call.requireEndsAfter(minDrainCloseDelay+drainWriteTimeout), "DRAINING")
 	})
@@ -236,7 +236,7 @@ func TestSlots_ReleasedExactlyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit, clients, rounds = 10, 40, 50
 		s := testServer(nil)
-		s.cfg.MaxSubscriptions, s.cfg.MaxStreamAge = limit, time.Minute
+		s.cfg.MaxSubscriptions, s.cfg.MaxCallAge = limit, time.Minute
 		var rejected atomic.Int64
 		var mu sync.Mutex // guards running and peak
 		var running, peak int

@@ -34,16 +34,16 @@ const (
 // stream form a subscriptionGroup and share their responses.
 //
 // One goroutine handles the client's requests. The session implements messageSource to
-// supply the streamWriter with responses. Control responses (Unsubscribed, Ended and
+// supply the callWriter with responses. Control responses (Unsubscribed, Ended and
 // Authenticated) go first, followed by one message per group in round-robin order.
 type session struct {
-	streamWriter
+	callWriter
 	requests grpc.BidiStreamingServer[fanfarev1.SessionRequest, fanfarev1.SessionResponse]
 	ready    groupQueue
 	// controlSent wakes the request goroutine after a control response is sent.
 	controlSent chan struct{}
 
-	// streamWriter.mu guards the fields below.
+	// callWriter.mu guards the fields below.
 
 	members shrinkingMap[uint32, *member]
 	// joinable holds, for each stream, the group that other groups may merge into.
@@ -68,7 +68,7 @@ type session struct {
 type messageKind uint8
 
 const (
-	kindSessionNotice messageKind = iota // Progress or Closing
+	kindSessionNotice messageKind = iota // Heartbeat or Reconnect
 	kindControl
 	kindDelivery
 )
@@ -187,14 +187,14 @@ func (s *session) prepareNextLocked() bool {
 			s.setDeliveryLocked()
 			return true
 		case s.closeErr != nil:
-			s.setNoticeLocked(sessionClosingProto(s.closeErr.retryIn))
+			s.setNoticeLocked(sessionReconnectProto(s.closeErr.retryIn))
 			s.pendingIsFinal = true
 			return true
 		case s.halfClosed:
 			s.endLocked(nil)
 			return false
 		case s.heartbeatDue:
-			s.setNoticeLocked(sessionProgressProto())
+			s.setNoticeLocked(sessionHeartbeatProto())
 			return true
 		}
 		g := s.ready.pop()

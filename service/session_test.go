@@ -775,7 +775,7 @@ func TestSession_Heartbeat(t *testing.T) {
 				require.Empty(t, s.readAll())
 				time.Sleep(time.Nanosecond)
 				heartbeat := s.readExactlyOne()
-				requireProtoEqual(t, &fanfarev1.Progress{}, heartbeat.GetProgress())
+				requireProtoEqual(t, &fanfarev1.Heartbeat{}, heartbeat.GetHeartbeat())
 				require.Empty(t, heartbeat.GetSubscriptionIds())
 			}
 			if subscribeAfterward {
@@ -792,7 +792,7 @@ func TestSession_MaxAgeAndDrain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const age = 5 * time.Minute
-		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
+		fx := newFixture(t, func(c *Config) { c.MaxCallAge = age })
 		name := backlog.StreamName{Channel: "closing"}
 		oldSession := fx.startSession(newConn())
 		start := time.Now()
@@ -810,7 +810,7 @@ func TestSession_MaxAgeAndDrain(t *testing.T) {
 			newerSession.readAll()
 		}
 		requireBetween(t, time.Since(start), age*9/10, age+time.Second)
-		requireSessionClosed(t, oldSession, "MAX_STREAM_AGE")
+		requireSessionClosed(t, oldSession, "MAX_CALL_AGE")
 		newerSession.requireRunning()
 		close(fx.server.closing)
 		time.Sleep(time.Second)
@@ -823,6 +823,6 @@ func requireSessionClosed(t *testing.T, s *fakeSession, reason string) {
 	t.Helper()
 	rpcErr := requireRPCError(t, s.wait(), reason)
 	last := s.received[len(s.received)-1]
-	requireProtoEqual(t, &fanfarev1.Closing{RetryIn: durationpb.New(rpcErr.retryIn)}, last.GetClosing())
+	requireProtoEqual(t, &fanfarev1.Reconnect{RetryIn: durationpb.New(rpcErr.retryIn)}, last.GetReconnect())
 	require.Empty(t, last.GetSubscriptionIds())
 }

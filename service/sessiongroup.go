@@ -241,7 +241,7 @@ type groupQueue struct {
 	mu    sync.Mutex // guards woken
 	woken []*subscriptionGroup
 	// round[next:] holds the groups still to be polled in the current round.
-	// streamWriter.mu guards both fields.
+	// callWriter.mu guards both fields.
 	round []*subscriptionGroup
 	next  int
 }

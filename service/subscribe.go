@@ -37,20 +37,20 @@ func (s *Server) Subscribe(req *fanfarev1.SubscribeRequest, stream fanfarev1.Fan
 	return err
 }
 
-// subscribeCall implements messageSource: it supplies the messages that streamWriter sends
+// subscribeCall implements messageSource: it supplies the messages that callWriter sends
 // on a Subscribe call. The hub subscription returns replayed and live frames in the same
 // way, so this type does not distinguish them.
 type subscribeCall struct {
-	streamWriter
+	callWriter
 	sub *hub.Subscription
 
-	// streamWriter.mu guards the fields below. The pending message is the next message to
+	// callWriter.mu guards the fields below. The pending message is the next message to
 	// send.
 
 	// subscribedSent is true once the initial Subscribed message has been sent.
 	subscribedSent bool
 	// atEnd is true if the pending message was the last message available from the hub.
-	// streamWriter can then stop after sending that message, without asking the hub again.
+	// callWriter can then stop after sending that message, without asking the hub again.
 	atEnd bool
 	// pendingPosition is the client's position after the pending message.
 	pendingPosition backlog.Position
@@ -64,7 +64,7 @@ func (c *subscribeCall) prepareNextLocked() bool {
 		c.atEnd = false // the hub may have new messages since the previous flush
 		return true
 	case c.closeErr != nil:
-		return c.queueClosingLocked()
+		return c.queueReconnectLocked()
 	}
 	next, ok, err := c.sub.TryNext(grpcsend.MaxMessageBytes)
 	if err != nil {
@@ -88,14 +88,15 @@ func (c *subscribeCall) setNoticeLocked(notice *fanfarev1.SubscribeResponse, las
 	c.pendingPosition, c.atEnd = last, false
 }
 
-// queueClosingLocked queues a Closing notice, which tells the client where to resume, and
-// returns true. If Subscribed was never sent, it ends the call and returns false instead.
-func (c *subscribeCall) queueClosingLocked() bool {
+// queueReconnectLocked queues a Reconnect notice, which tells the client where to resume,
+// and returns true. If Subscribed was never sent, it ends the call and returns false
+// instead.
+func (c *subscribeCall) queueReconnectLocked() bool {
 	if !c.subscribedSent {
 		c.endLocked(c.closeErr)
 		return false
 	}
-	c.setNoticeLocked(closingProto(c.sentPosition, c.closeErr.retryIn), c.sentPosition)
+	c.setNoticeLocked(reconnectProto(c.sentPosition, c.closeErr.retryIn), c.sentPosition)
 	c.pendingIsFinal = true
 	return true
 }
@@ -112,7 +113,7 @@ func (c *subscribeCall) discardLocked() {}
 
 func (c *subscribeCall) queueHeartbeatLocked() {
 	position := c.sub.Position()
-	c.setNoticeLocked(progressProto(position), position)
+	c.setNoticeLocked(heartbeatProto(position), position)
 }
 
 func (c *subscribeCall) writeTimeoutErrorLocked() *rpcError {

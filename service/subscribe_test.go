@@ -43,7 +43,7 @@ func TestSubscribe_SendsNeverBlock(t *testing.T) {
 					synctest.Wait()
 				}
 				if random.IntN(20) == 0 {
-					time.Sleep(fx.server.cfg.Heartbeat) // makes the server send a Progress notice
+					time.Sleep(fx.server.cfg.Heartbeat) // makes the server send a Heartbeat notice
 				}
 			}
 			call.requireFrames(frames)

@@ -14,7 +14,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/auth"
 )
 
-// Enqueue implements WorkService.
+// Enqueue implements TaskService.
 func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*fanfarev1.EnqueueResponse, error) {
 	task, err := parseEnqueue(req)
 	if err != nil {
@@ -31,8 +31,8 @@ func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*f
 	return &fanfarev1.EnqueueResponse{TaskId: result.ID, Duplicate: result.Duplicate}, nil
 }
 
-// Claim implements WorkService.
-func (s *Server) Claim(ctx context.Context, req *fanfarev1.ClaimRequest) (*fanfarev1.ClaimResponse, error) {
+// ClaimTask implements TaskService.
+func (s *Server) ClaimTask(ctx context.Context, req *fanfarev1.ClaimTaskRequest) (*fanfarev1.ClaimTaskResponse, error) {
 	lease, err := parseLease(req.GetLease(), backlog.DefaultLease)
 	if err != nil {
 		return nil, toRPCError(err)
@@ -44,11 +44,11 @@ func (s *Server) Claim(ctx context.Context, req *fanfarev1.ClaimRequest) (*fanfa
 	if err != nil {
 		return nil, toTaskError(err)
 	}
-	return &fanfarev1.ClaimResponse{Claim: claimProto(&claim)}, nil
+	return &fanfarev1.ClaimTaskResponse{Claim: claimProto(&claim)}, nil
 }
 
-// Complete implements WorkService.
-func (s *Server) Complete(ctx context.Context, req *fanfarev1.CompleteRequest) (*fanfarev1.CompleteResponse, error) {
+// CompleteTask implements TaskService.
+func (s *Server) CompleteTask(ctx context.Context, req *fanfarev1.CompleteTaskRequest) (*fanfarev1.CompleteTaskResponse, error) {
 	update, err := parseUpdate(req, backlog.ActionComplete)
 	if err != nil {
 		return nil, toRPCError(err)
@@ -56,11 +56,11 @@ func (s *Server) Complete(ctx context.Context, req *fanfarev1.CompleteRequest) (
 	if _, err := s.updateClaim(ctx, update); err != nil {
 		return nil, toTaskError(err)
 	}
-	return &fanfarev1.CompleteResponse{}, nil
+	return &fanfarev1.CompleteTaskResponse{}, nil
 }
 
-// Fail implements WorkService.
-func (s *Server) Fail(ctx context.Context, req *fanfarev1.FailRequest) (*fanfarev1.FailResponse, error) {
+// FailTask implements TaskService.
+func (s *Server) FailTask(ctx context.Context, req *fanfarev1.FailTaskRequest) (*fanfarev1.FailTaskResponse, error) {
 	update, err := parseFail(req)
 	if err != nil {
 		return nil, toRPCError(err)
@@ -69,15 +69,15 @@ func (s *Server) Fail(ctx context.Context, req *fanfarev1.FailRequest) (*fanfare
 	if err != nil {
 		return nil, toTaskError(err)
 	}
-	response := &fanfarev1.FailResponse{State: taskStateToProto[result.State]}
+	response := &fanfarev1.FailTaskResponse{State: taskStateToProto[result.State]}
 	if result.State == backlog.TaskWaiting {
 		response.Due = timestampProto(result.Due)
 	}
 	return response, nil
 }
 
-// Extend implements WorkService.
-func (s *Server) Extend(ctx context.Context, req *fanfarev1.ExtendRequest) (*fanfarev1.ExtendResponse, error) {
+// ExtendTask implements TaskService.
+func (s *Server) ExtendTask(ctx context.Context, req *fanfarev1.ExtendTaskRequest) (*fanfarev1.ExtendTaskResponse, error) {
 	update, err := parseExtend(req, backlog.DefaultLease)
 	if err != nil {
 		return nil, toRPCError(err)
@@ -86,7 +86,7 @@ func (s *Server) Extend(ctx context.Context, req *fanfarev1.ExtendRequest) (*fan
 	if err != nil {
 		return nil, toTaskError(err)
 	}
-	return &fanfarev1.ExtendResponse{Expires: timestampProto(result.Due)}, nil
+	return &fanfarev1.ExtendTaskResponse{Expires: timestampProto(result.Due)}, nil
 }
 
 // updateClaim authorizes an update to a claimed task, submits it and waits for the result.
@@ -115,25 +115,25 @@ func (s *Server) updateClaim(ctx context.Context, update backlog.ClaimUpdate) (b
 	}
 }
 
-// Requeue implements WorkService.
-func (s *Server) Requeue(ctx context.Context, req *fanfarev1.RequeueRequest) (*fanfarev1.RequeueResponse, error) {
+// RequeueTask implements TaskService.
+func (s *Server) RequeueTask(ctx context.Context, req *fanfarev1.RequeueTaskRequest) (*fanfarev1.RequeueTaskResponse, error) {
 	task, err := s.tasks.RequeueTask(ctx, req.GetTaskId())
 	if err != nil {
 		return nil, toTaskError(err)
 	}
-	return &fanfarev1.RequeueResponse{Task: taskProto(&task)}, nil
+	return &fanfarev1.RequeueTaskResponse{Task: taskProto(&task)}, nil
 }
 
-// Cancel implements WorkService.
-func (s *Server) Cancel(ctx context.Context, req *fanfarev1.CancelRequest) (*fanfarev1.CancelResponse, error) {
+// CancelTask implements TaskService.
+func (s *Server) CancelTask(ctx context.Context, req *fanfarev1.CancelTaskRequest) (*fanfarev1.CancelTaskResponse, error) {
 	task, err := s.tasks.CancelTask(ctx, req.GetTaskId())
 	if err != nil {
 		return nil, toTaskError(err)
 	}
-	return &fanfarev1.CancelResponse{Task: taskProto(&task)}, nil
+	return &fanfarev1.CancelTaskResponse{Task: taskProto(&task)}, nil
 }
 
-// ListTasks implements WorkService.
+// ListTasks implements TaskService.
 func (s *Server) ListTasks(ctx context.Context, req *fanfarev1.ListTasksRequest) (*fanfarev1.ListTasksResponse, error) {
 	filter, err := parseTaskFilter(req)
 	if err != nil {
@@ -153,7 +153,7 @@ func (s *Server) ListTasks(ctx context.Context, req *fanfarev1.ListTasksRequest)
 	return response, nil
 }
 
-// ListGroups implements WorkService. It reuses the page tokens and request parsing of
+// ListGroups implements TaskService. It reuses the page tokens and request parsing of
 // ListStreams by treating a group's name as a stream's scope.
 func (s *Server) ListGroups(ctx context.Context, req *fanfarev1.ListGroupsRequest) (*fanfarev1.ListGroupsResponse, error) {
 	channel := req.GetChannel()
@@ -264,7 +264,7 @@ func parseUpdate(req updateRequest, action backlog.ClaimAction) (backlog.ClaimUp
 	return update, checkUTF8(textField{"lease_token", update.LeaseToken})
 }
 
-func parseExtend(req *fanfarev1.ExtendRequest, defaultLease time.Duration) (backlog.ClaimUpdate, error) {
+func parseExtend(req *fanfarev1.ExtendTaskRequest, defaultLease time.Duration) (backlog.ClaimUpdate, error) {
 	update, err := parseUpdate(req, backlog.ActionExtend)
 	if err == nil {
 		update.Duration, err = parseLease(req.GetLease(), defaultLease)
@@ -272,7 +272,7 @@ func parseExtend(req *fanfarev1.ExtendRequest, defaultLease time.Duration) (back
 	return update, err
 }
 
-func parseFail(req *fanfarev1.FailRequest) (backlog.ClaimUpdate, error) {
+func parseFail(req *fanfarev1.FailTaskRequest) (backlog.ClaimUpdate, error) {
 	update, err := parseUpdate(req, backlog.ActionFail)
 	update.Error = req.GetError()
 	update.Error = update.StoredError() // truncate now, so that a queued update holds little memory

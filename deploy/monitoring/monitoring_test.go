@@ -56,9 +56,9 @@ func TestQueriesReturnData(t *testing.T) {
 
 	servicetest.Launch(t, command("bench fanout 1000-fixed-rate --subscribers 100 --rate 20 --time 1m"))
 	// The worker runs each payload as a shell script, so one task succeeds and one fails.
-	servicetest.Launch(t, command("work run c g -- sh"))
-	run(t, command("work enqueue c g --data true"))
-	run(t, command("work enqueue c g --data false --max-attempts 1"))
+	servicetest.Launch(t, command("task run c g -- sh"))
+	run(t, command("task enqueue c g --data true"))
+	run(t, command("task enqueue c g --data false --max-attempts 1"))
 	get(t, "http://"+edgeHTTP+"/v1/streams?channel=c&scope=s")
 
 	queries := append(findAll(t, "alerts.yml", `(fanfare_\w+(?:\{.*?\})?)`),
@@ -78,7 +78,7 @@ func TestQueriesReturnData(t *testing.T) {
 				return true
 			}
 			_ = command("publish c s --data x").Run()
-			_ = command("work cancel 99").Run() // fails on purpose, so that the dashboard's error panel has data
+			_ = command("task cancel 99").Run() // fails on purpose, so that the dashboard's error panel has data
 			return false
 		})
 	}

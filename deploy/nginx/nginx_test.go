@@ -524,12 +524,12 @@ func TestGRPC_UnaryAndStreamingCalls(t *testing.T) {
 	require.NoError(t, err)
 	_, err = subscription.Recv()
 	require.NoError(t, err)
-	publishStream, err := client.PublishStream(ctx)
+	pipeline, err := client.PublishPipeline(ctx)
 	require.NoError(t, err)
 	// The total size of the payloads exceeds nginx's default 1 MiB body limit. Waiting for
 	// each frame before publishing the next detects proxy buffering.
 	for n, payload := range []string{"a", "b", strings.Repeat("c", 1<<20), strings.Repeat("d", 1<<20), strings.Repeat("e", 1<<20)} {
-		publish(t, publishStream, uint64(n+1), payload)
+		publish(t, pipeline, uint64(n+1), payload)
 		require.Equal(t, payload, string(nextFrame(t, subscription).GetPayload()))
 	}
 }
@@ -558,24 +558,24 @@ func TestGRPC_WorkerCompletesTask(t *testing.T) {
 		return nil
 	}
 	require.NoError(t, client.Work(ctx, "jobs", "emails", handler, clientlib.WorkOptions{}))
-	_, err = client.Claim(testContext(t), task.ID, 0)
+	_, err = client.ClaimTask(testContext(t), task.ID, 0)
 	require.ErrorContains(t, err, "completed")
 }
 
-// An idle PublishStream call must stay open with this directory's configuration. As a
+// An idle PublishPipeline call must stay open with this directory's configuration. As a
 // control, a second idle call goes through an nginx with short timeouts and must be closed.
 // If FANFARE_LONG is set, the first call stays idle for longer than nginx's default timeout
 // of 60 s.
-func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
+func TestGRPC_IdlePublishPipelineStaysOpen(t *testing.T) {
 	t.Parallel()
 	replica := newReplica(t)
 	shippedProxy := startNginx(t, upstreams{grpc: []string{replica.Addr}})
 	shortTimeoutProxy := startNginx(t, upstreams{grpc: []string{replica.Addr}},
 		"grpc_read_timeout 1d;", "grpc_read_timeout 5s;",
 		"client_body_timeout 1d;", "client_body_timeout 5s;")
-	open := func(p *proxy) grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse] {
+	open := func(p *proxy) grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse] {
 		t.Helper()
-		stream, err := fanfarev1.NewFanfareServiceClient(dial(t, p.grpc)).PublishStream(t.Context())
+		stream, err := fanfarev1.NewFanfareServiceClient(dial(t, p.grpc)).PublishPipeline(t.Context())
 		require.NoError(t, err)
 		publish(t, stream, 1, "first")
 		return stream
@@ -590,10 +590,10 @@ func TestGRPC_IdlePublishStreamStaysOpen(t *testing.T) {
 }
 
 // publish sends a frame and waits for its ack.
-func publish(t *testing.T, stream grpc.BidiStreamingClient[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse], requestID uint64, payload string) {
+func publish(t *testing.T, stream grpc.BidiStreamingClient[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse], requestID uint64, payload string) {
 	t.Helper()
 	frame := &fanfarev1.FrameInput{Channel: "orders", Payload: []byte(payload)}
-	require.NoError(t, stream.Send(&fanfarev1.PublishStreamRequest{RequestId: requestID, Frame: frame}))
+	require.NoError(t, stream.Send(&fanfarev1.PublishPipelineRequest{RequestId: requestID, Frame: frame}))
 	ack, err := stream.Recv()
 	require.NoError(t, err)
 	require.NotNil(t, ack.GetPublished())

@@ -80,9 +80,10 @@ func (s *server) approve(ctx context.Context, taskID int64, approver string) (pr
 	}
 	e.ApprovedBy = append(e.ApprovedBy, approver)
 
-	// Claim leases the task, so if several requests approve it at once, only one succeeds. If
-	// the transaction below does not commit, the task can be claimed again when the lease expires.
-	task, err := s.client.Claim(ctx, taskID, 30*time.Second)
+	// ClaimTask leases the task, so if several requests approve it at once, only one
+	// succeeds. If the transaction below does not commit, the task can be claimed again when
+	// the lease expires.
+	task, err := s.client.ClaimTask(ctx, taskID, 30*time.Second)
 	if err != nil {
 		return "", err
 	}
@@ -134,8 +135,8 @@ func formHandler(field string, action func(*http.Request, string) (string, error
 	}
 }
 
-// isTaskNotOpen reports whether err is a TASK_NOT_OPEN error from Client.Claim or from the SQL
-// function fanfare.complete_task.
+// isTaskNotOpen reports whether err is a TASK_NOT_OPEN error from Client.ClaimTask or from
+// the SQL function fanfare.complete_task.
 func isTaskNotOpen(err error) bool {
 	var pgErr *pgconn.PgError
 	return errors.Is(err, clientlib.ErrTaskNotOpen) || errors.As(err, &pgErr) && strings.Contains(pgErr.Message, "TASK_NOT_OPEN")

@@ -4,7 +4,7 @@ info:
   title: Fanfare over HTTP
   version: v1
   description: |
-    REST endpoints for FanfareService and WorkService, and Server-Sent Events for subscribers.
+    REST endpoints for FanfareService and TaskService, and Server-Sent Events for subscribers.
 
     Bodies use the protobuf JSON mapping: field names are lowerCamelCase, bytes (such as a
     frame's payload) are Base64, and 64-bit integers (epochs, sequence numbers and task IDs) are
@@ -14,7 +14,7 @@ info:
 
     The same port serves the Connect protocol and gRPC-Web at
     /fanfare.v1.SERVICE/METHOD, and gRPC over cleartext HTTP/2.
-    The client-streaming RPCs, PublishStream, Session and Work, need the gRPC port.
+    The client-streaming RPCs, PublishPipeline, Session and Work, need the gRPC port.
   license:
     name: Apache 2.0
     url: https://www.apache.org/licenses/LICENSE-2.0
@@ -312,7 +312,7 @@ components:
           description: A human-readable description.
         reason:
           type: string
-          description: The name of an ErrorReason enum value, without the ERROR_REASON_ prefix. Absent if the error did not come from FanfareService or WorkService.
+          description: The name of an ErrorReason enum value, without the ERROR_REASON_ prefix. Absent if the error did not come from FanfareService or TaskService.
           example: INVALID_FIELD
         field:
           type: string

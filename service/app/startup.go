@@ -32,7 +32,7 @@ func serveStartup(lis socket, placeholder *service.Server) *startupServer {
 	healthServer := health.NewServer()
 	healthServer.SetServingStatus("", healthgrpc.HealthCheckResponse_NOT_SERVING)
 	healthServer.SetServingStatus(fanfarev1.FanfareService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
-	healthServer.SetServingStatus(fanfarev1.WorkService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
+	healthServer.SetServingStatus(fanfarev1.TaskService_ServiceDesc.ServiceName, healthgrpc.HealthCheckResponse_NOT_SERVING)
 	healthServer.SetServingStatus(service.LivenessService, healthgrpc.HealthCheckResponse_SERVING)
 	s := &startupServer{
 		grpc: placeholder.NewHealthOnlyServer(healthServer, rejectDuringStartup),

@@ -43,9 +43,9 @@ func TestPgBouncer_DocumentedSetups(t *testing.T) {
 		needsNewVersion   bool
 	}{
 		{"session", "session", "--store POOLER", false},
-		{"transaction", "transaction", "--store POOLER --listen-database-url DIRECT", false},
+		{"transaction", "transaction", "--store POOLER --listen-store DIRECT", false},
 		{"poll", "transaction", "--store POOLER --poll-interval 100ms", false},
-		{"prepared statements", "transaction", "--store POOLER&default_query_exec_mode=cache_statement --listen-database-url DIRECT", true},
+		{"prepared statements", "transaction", "--store POOLER&default_query_exec_mode=cache_statement --listen-store DIRECT", true},
 	} {
 		for _, version := range []string{"OLD", "NEW"} {
 			if tt.needsNewVersion && version == "OLD" {

@@ -175,7 +175,7 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 		return nil, err
 	}
 	timer := c.ackTimerFor(call, method)
-	// NewStream blocks while the connection is at the hub's concurrent stream limit, so the
+	// NewStream blocks while the connection is at the hub's concurrent call limit, so the
 	// acknowledgment timeout must cover this wait too.
 	timer.setWaiting(true)
 	s, err := call.route.conn.NewStream(ctx, desc, method, c.callOptions(call.route, opts)...)

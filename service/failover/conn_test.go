@@ -265,7 +265,7 @@ func TestConn_AckTimeoutOnWorkCallFailsOver(t *testing.T) {
 	fx.startHungHub(nil)
 	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
 	startWorkCall := func() error {
-		stream, err := fanfarev1.NewWorkServiceClient(w).Work(t.Context())
+		stream, err := fanfarev1.NewTaskServiceClient(w).Work(t.Context())
 		if err != nil {
 			return err
 		}
@@ -294,13 +294,13 @@ func TestConn_AckTimeoutInSession(t *testing.T) {
 	w.requireFailover(failover.NotAcknowledged)
 }
 
-// grpc-go silently queues calls beyond the server's concurrent stream limit. A queued
+// grpc-go silently queues calls beyond the server's concurrent call limit. A queued
 // subscription is never acknowledged, so it must cause a failover.
-func TestConn_AckTimeoutAtStreamLimit(t *testing.T) {
+func TestConn_AckTimeoutAtCallLimit(t *testing.T) {
 	fx := newFixture(t)
-	fx.startHub(func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = 1 })
+	fx.startHub(func(c *servicetest.Config) { c.Service.MaxConcurrentCalls = 1 })
 	w := fx.newWorker(failover.Config{AckTimeout: 100 * time.Millisecond})
-	first, err := w.PublishStream(fx.ctx)
+	first, err := w.PublishPipeline(fx.ctx)
 	require.NoError(t, err)
 	requireCode(t, w.subscribeError("c"), codes.Unavailable)
 	w.requireFailover(failover.NotAcknowledged)
@@ -310,9 +310,9 @@ func TestConn_AckTimeoutAtStreamLimit(t *testing.T) {
 	w.subscribe(nil).requirePayloads("a")
 }
 
-func TestConn_MaxStreamAgeDoesNotFailOver(t *testing.T) {
+func TestConn_MaxCallAgeDoesNotFailOver(t *testing.T) {
 	fx := newFixture(t)
-	fx.startHub(func(c *servicetest.Config) { c.Service.MaxStreamAge = 100 * time.Millisecond })
+	fx.startHub(func(c *servicetest.Config) { c.Service.MaxCallAge = 100 * time.Millisecond })
 	w := fx.newWorker(failover.Config{})
 	call, err := w.Subscribe(fx.ctx, &fanfarev1.SubscribeRequest{Channel: "c"})
 	for err == nil {

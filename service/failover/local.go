@@ -71,7 +71,7 @@ func openLocal(ctx context.Context, cfg *Config) (*localServer, error) {
 			Instance:   cfg.Instance,
 			DrainDelay: -1, // no delay
 			// All calls in the process share one connection, so do not limit its streams.
-			MaxConcurrentStreams: math.MaxUint32,
+			MaxConcurrentCalls: math.MaxUint32,
 		},
 	})}
 	pipe := bufconn.Listen(pipeBytes)
@@ -83,7 +83,7 @@ func openLocal(ctx context.Context, cfg *Config) (*localServer, error) {
 	}
 	if _, err := store.Bus.Ensure(ctx); err != nil {
 		// The listener's remedies name the server's flag.
-		return nil, errors.Join(fmt.Errorf("listen on Config.ListenDatabase (the equivalent of --listen-database-url): %w", err), local.stop())
+		return nil, errors.Join(fmt.Errorf("listen on Config.ListenDatabase (the equivalent of --listen-store): %w", err), local.stop())
 	}
 	return local, nil
 }

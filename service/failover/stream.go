@@ -122,7 +122,7 @@ type ackTimer struct {
 func newAckTimer(method string, timeout time.Duration, onTimeout func()) *ackTimer {
 	a := &ackTimer{timeout: timeout, onTimeout: onTimeout, pending: map[uint32]struct{}{}}
 	switch method {
-	case fanfarev1.FanfareService_Subscribe_FullMethodName, fanfarev1.WorkService_Work_FullMethodName:
+	case fanfarev1.FanfareService_Subscribe_FullMethodName, fanfarev1.TaskService_Work_FullMethodName:
 		a.pending[0] = struct{}{}
 	case fanfarev1.FanfareService_Session_FullMethodName:
 		a.isSessionRPC = true

@@ -73,11 +73,11 @@ func TestAckTimer_TracksEachSessionSubscription(t *testing.T) {
 		timer.onSend(subscribeRequest(2))
 		advance(ackTimeout - time.Second)
 		timer.onReceive(subscribedResponse(1))
-		timer.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{2}, Notice: &fanfarev1.SessionResponse_Progress{}})
+		timer.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{2}, Notice: &fanfarev1.SessionResponse_Heartbeat{}})
 		advance(ackTimeout - time.Second)
 		require.False(t, expired.Load(), "acknowledging subscription 1 must restart the timeout")
 		advance(2 * time.Second)
-		require.True(t, expired.Load(), "a Progress notice must not acknowledge subscription 2")
+		require.True(t, expired.Load(), "a Heartbeat notice must not acknowledge subscription 2")
 	})
 }
 
@@ -106,8 +106,8 @@ func TestAckTimer_ReportsSlowSubscriberEviction(t *testing.T) {
 	require.True(t, timer.onReceive(&fanfarev1.SessionResponse{SubscriptionIds: []uint32{1}, Notice: &fanfarev1.SessionResponse_Ended{Ended: ended}}))
 }
 
-func TestAckTimer_IsNilAndDoesNothingForPublishStream(t *testing.T) {
-	timer, _ := newTestTimer(fanfarev1.FanfareService_PublishStream_FullMethodName)
+func TestAckTimer_IsNilAndDoesNothingForPublishPipeline(t *testing.T) {
+	timer, _ := newTestTimer(fanfarev1.FanfareService_PublishPipeline_FullMethodName)
 	require.Nil(t, timer)
 	timer.onSend(subscribeRequest(1))
 	timer.setWaiting(true)

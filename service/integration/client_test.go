@@ -62,7 +62,7 @@ type subscription struct {
 	subscribed *fanfarev1.Subscribed
 	position   backlog.Position               // the resume position after all responses read so far
 	frames     []*fanfarev1.Frame             // read but not yet consumed
-	notices    []*fanfarev1.SubscribeResponse // excluding Subscribed and Progress
+	notices    []*fanfarev1.SubscribeResponse // excluding Subscribed and Heartbeat
 	heartbeats int
 }
 
@@ -155,9 +155,9 @@ func (s *subscription) recv() error {
 	case nil:
 	case *fanfarev1.SubscribeResponse_Subscribed:
 		s.subscribed, s.position = notice.Subscribed, toPosition(notice.Subscribed.GetResumeAfter())
-	case *fanfarev1.SubscribeResponse_Progress:
+	case *fanfarev1.SubscribeResponse_Heartbeat:
 		s.heartbeats++
-		if p := notice.Progress.GetPosition(); p.GetSequence() != s.position.Sequence {
+		if p := notice.Heartbeat.GetPosition(); p.GetSequence() != s.position.Sequence {
 			return fmt.Errorf("heartbeat has position %v, want %s", p, s.position)
 		}
 	case *fanfarev1.SubscribeResponse_Gap:
@@ -277,16 +277,16 @@ func (s *subscription) requireClosed(last backlog.Position) {
 	require.Equal(s.t, last, s.position)
 }
 
-// requireClosing checks that the server asks the client to reconnect. The server must send
-// a Closing notice with the resume position, and then end the call with UNAVAILABLE.
-func (s *subscription) requireClosing(reason string) {
+// requireReconnect checks that the server asks the client to reconnect. The server must send
+// a Reconnect notice with the resume position, and then end the call with UNAVAILABLE.
+func (s *subscription) requireReconnect(reason string) {
 	s.t.Helper()
 	err := s.readToEnd()
 	requireStatus(s.t, err, codes.Unavailable, reason)
-	closing := s.requireFinalNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetClosing() != nil }).GetClosing()
-	require.Equal(s.t, s.position, toPosition(closing.GetResumeAfter()))
+	reconnect := s.requireFinalNotice(func(r *fanfarev1.SubscribeResponse) bool { return r.GetReconnect() != nil }).GetReconnect()
+	require.Equal(s.t, s.position, toPosition(reconnect.GetResumeAfter()))
 	_, retryIn := statusDetails(err)
-	require.Equal(s.t, retryIn, closing.GetRetryIn().AsDuration())
+	require.Equal(s.t, retryIn, reconnect.GetRetryIn().AsDuration())
 	require.Positive(s.t, retryIn)
 	require.LessOrEqual(s.t, retryIn, time.Second)
 }
@@ -363,8 +363,8 @@ type rawState struct {
 	pings     int
 	succeeded int // calls that ended with status OK
 	goAways   []http2.ErrCode
-	// Closing notices, counted before and after the first GOAWAY.
-	closingsBeforeGoAway, closingsAfterGoAway int
+	// Reconnect notices, counted before and after the first GOAWAY.
+	reconnectsBeforeGoAway, reconnectsAfterGoAway int
 }
 
 func dialRaw(t *testing.T, addr string) *rawClient {
@@ -412,15 +412,15 @@ func (c *rawClient) handle(frame http2.Frame, err error) {
 		}
 	case *http2.DataFrame:
 		const (
-			prefixBytes = 5        // length of the gRPC message header
-			closingTag  = 8<<3 | 2 // protobuf tag of SubscribeResponse.closing: field 8, length-delimited
+			prefixBytes  = 5        // length of the gRPC message header
+			reconnectTag = 8<<3 | 2 // protobuf tag of SubscribeResponse.reconnect: field 8, length-delimited
 		)
 		switch data := f.Data(); {
-		case len(data) <= prefixBytes || data[prefixBytes] != closingTag:
+		case len(data) <= prefixBytes || data[prefixBytes] != reconnectTag:
 		case len(c.state.goAways) == 0:
-			c.state.closingsBeforeGoAway++
+			c.state.reconnectsBeforeGoAway++
 		default:
-			c.state.closingsAfterGoAway++
+			c.state.reconnectsAfterGoAway++
 		}
 	}
 }

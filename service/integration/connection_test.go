@@ -109,10 +109,10 @@ func TestConnection_IncompleteHandshakeTimesOut(t *testing.T) {
 	fx.publishAndExpectMarker(testStream, sub)
 }
 
-func TestConnection_MaxConcurrentStreams(t *testing.T) {
+func TestConnection_MaxConcurrentCalls(t *testing.T) {
 	parallel(t)
 	const limit = 10
-	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = limit })
+	fx := newFixture(t, sqlite(t), func(c *servicetest.Config) { c.Service.MaxConcurrentCalls = limit })
 	saturatedClient := dial(t, fx.replicaB.Addr)
 	subs := fx.subscribeN(saturatedClient, limit, live(testStream))
 

@@ -58,17 +58,17 @@ func TestDrain_SubscribersResumeOnOtherReplica(t *testing.T) {
 	fx.replicaB = fx.replicaA // fx.resume subscribes through replicaB
 	lastPositions := fx.publishToStreams(streams, "last")
 	for i, sub := range subs {
-		sub.requireClosing("DRAINING")
+		sub.requireReconnect("DRAINING")
 		require.NoError(t, fx.resume(nthStream(i%streams), sub.position).skipTo(lastPositions[i%streams].Sequence))
 	}
 }
 
 // A draining server should send the HTTP/2 GOAWAY frame before it sends subscribers the
-// Closing notice. Otherwise clients would retry on the same connection. grpc-go does not
-// report when GOAWAY is sent, so the server can only delay the Closing notices briefly.
+// Reconnect notice. Otherwise clients would retry on the same connection. grpc-go does not
+// report when GOAWAY is sent, so the server can only delay the Reconnect notices briefly.
 // Because the order depends on timing, the test does not run in parallel and tolerates some
 // early notices.
-func TestDrain_SendsGoAwayBeforeClosing(t *testing.T) {
+func TestDrain_SendsGoAwayBeforeReconnect(t *testing.T) {
 	fx := newFixture(t, sqlite(t), drainGrace(testenv.Timeout))
 	const calls = 400
 	client := dialRaw(t, fx.replicaB.Addr)
@@ -77,7 +77,7 @@ func TestDrain_SendsGoAwayBeforeClosing(t *testing.T) {
 	fx.subscribe(live(testStream)).awaitCaughtUp()
 	require.NoError(t, fx.replicaB.Drain(fx.ctx))
 	state := client.awaitClosed()
-	require.Greater(t, state.closingsAfterGoAway, state.closingsBeforeGoAway)
+	require.Greater(t, state.reconnectsAfterGoAway, state.reconnectsBeforeGoAway)
 }
 
 // Stalled calls must not block shutdown, and the store must stay open until the calls
@@ -109,33 +109,33 @@ func TestDrain_EndsStalledAndReplayingCalls(t *testing.T) {
 	})
 }
 
-func maxStreamAge(age time.Duration) option {
-	return func(c *servicetest.Config) { c.Service.MaxStreamAge = age }
+func maxCallAge(age time.Duration) option {
+	return func(c *servicetest.Config) { c.Service.MaxCallAge = age }
 }
 
-func TestMaxStreamAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
+func TestMaxCallAge_EndsIdleAndStalledSubscriptions(t *testing.T) {
 	parallel(t)
 	const age, frames = 2 * time.Second, 200
-	fx := newFixture(t, postgres(t), maxStreamAge(age))
+	fx := newFixture(t, postgres(t), maxCallAge(age))
 	fx.publishN(testStream, frames, 4000)
 	stalledSub := fx.subscribeVia(dial(t, fx.replicaB.Addr), fromOldest(testStream))
-	// MaxStreamAge is jittered, so a newer subscription may expire before stalledSub does.
+	// MaxCallAge is jittered, so a newer subscription may expire before stalledSub does.
 	// Waiting for two subscriptions in a row to expire guarantees that stalledSub has
 	// expired too.
 	for range 2 {
 		start := time.Now()
-		fx.subscribe(live(testStream)).requireClosing("MAX_STREAM_AGE")
+		fx.subscribe(live(testStream)).requireReconnect("MAX_CALL_AGE")
 		require.GreaterOrEqual(t, time.Since(start), age*9/10)
 	}
-	stalledSub.requireClosing("MAX_STREAM_AGE")
+	stalledSub.requireReconnect("MAX_CALL_AGE")
 	require.Less(t, len(stalledSub.frames), frames)
-	fx.replicaB = fx.startReplica(fx.db.URL, maxStreamAge(0))
+	fx.replicaB = fx.startReplica(fx.db.URL, maxCallAge(0))
 	require.NoError(t, fx.resume(testStream, stalledSub.position).skipTo(frames))
 }
 
-func TestMaxStreamAge_ResumingSubscribersLoseNothing(t *testing.T) {
+func TestMaxCallAge_ResumingSubscribersLoseNothing(t *testing.T) {
 	parallel(t)
-	fx := newCluster(t, postgres(t), smallTail, maxStreamAge(100*time.Millisecond))
+	fx := newCluster(t, postgres(t), smallTail, maxCallAge(100*time.Millisecond))
 	rec := fx.startRecording()
 	sent := 0
 	publish := func(n int) {
@@ -159,22 +159,22 @@ func TestMaxStreamAge_ResumingSubscribersLoseNothing(t *testing.T) {
 	rec.finish()
 }
 
-// When the server ends a PublishStream call, exactly the acknowledged frames are stored,
+// When the server ends a PublishPipeline call, exactly the acknowledged frames are stored,
 // so the client can resend the rest without creating duplicates.
-func TestMaxStreamAge_PublishStreamAcknowledgesAllStoredFrames(t *testing.T) {
+func TestMaxCallAge_PublishPipelineAcknowledgesAllStoredFrames(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
-		fx := newFixture(t, db, maxStreamAge(50*time.Millisecond))
+		fx := newFixture(t, db, maxCallAge(50*time.Millisecond))
 		var acked uint64
 		for calls := 0; calls < 6 || acked < 100; calls++ {
-			call, err := fx.replicaA.Client.PublishStream(fx.ctx)
+			call, err := fx.replicaA.Client.PublishPipeline(fx.ctx)
 			require.NoError(t, err)
 			for sent := acked; ; acked++ {
 				for ; sent < acked+20; sent++ {
-					_ = call.Send(&fanfarev1.PublishStreamRequest{RequestId: sent, Frame: durable(testStream, "x")}) // Recv reports errors
+					_ = call.Send(&fanfarev1.PublishPipelineRequest{RequestId: sent, Frame: durable(testStream, "x")}) // Recv reports errors
 				}
 				ack, err := call.Recv()
 				if err != nil {
-					requireStatus(t, err, codes.Unavailable, "MAX_STREAM_AGE")
+					requireStatus(t, err, codes.Unavailable, "MAX_CALL_AGE")
 					break
 				}
 				require.Equal(t, acked, ack.GetRequestId())
@@ -200,10 +200,10 @@ func TestDrain_DatabaseUnresponsive(t *testing.T) {
 			_, err := c.PublishBatch(ctx, &fanfarev1.PublishBatchRequest{Frames: []*fanfarev1.FrameInput{frame, frame}})
 			return err
 		},
-		"PublishStream": func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
-			stream, err := c.PublishStream(ctx)
+		"PublishPipeline": func(ctx context.Context, c fanfarev1.FanfareServiceClient) error {
+			stream, err := c.PublishPipeline(ctx)
 			if err == nil {
-				err = stream.Send(&fanfarev1.PublishStreamRequest{RequestId: 1, Frame: frame})
+				err = stream.Send(&fanfarev1.PublishPipelineRequest{RequestId: 1, Frame: frame})
 			}
 			for err == nil {
 				_, err = stream.Recv()

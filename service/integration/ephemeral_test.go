@@ -35,17 +35,17 @@ func TestEphemeral_DeliveredLiveButNeverReplayed(t *testing.T) {
 	})
 }
 
-func TestEphemeral_PublishStreamPreservesOrder(t *testing.T) {
+func TestEphemeral_PublishPipelinePreservesOrder(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
 		sub := fx.subscribe(live(testStream))
-		call, err := fx.replicaA.Client.PublishStream(fx.ctx)
+		call, err := fx.replicaA.Client.PublishPipeline(fx.ctx)
 		require.NoError(t, err)
 		const frames = 150
 		for i := range frames {
 			frame := durable(testStream, strconv.Itoa(i))
 			frame.Ephemeral = i%3 != 0
-			require.NoError(t, call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: frame}))
+			require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{RequestId: uint64(i), Frame: frame}))
 		}
 		for range frames {
 			ack, err := call.Recv()
@@ -61,7 +61,7 @@ func TestEphemeral_PublishStreamPreservesOrder(t *testing.T) {
 
 		keyedFrame := ephemeral(testStream, "x")
 		keyedFrame.IdempotencyKey = "key"
-		require.NoError(t, call.Send(&fanfarev1.PublishStreamRequest{RequestId: frames, Frame: keyedFrame}))
+		require.NoError(t, call.Send(&fanfarev1.PublishPipelineRequest{RequestId: frames, Frame: keyedFrame}))
 		ack, err := call.Recv()
 		require.NoError(t, err)
 		require.Equal(t, "frame.idempotency_key", ack.GetError().GetField())

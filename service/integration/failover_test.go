@@ -108,7 +108,7 @@ func TestFailover_RestoreReportsGap(t *testing.T) {
 type application struct {
 	t      *testing.T
 	sub    *subscription
-	worker fanfarev1.WorkService_WorkClient
+	worker fanfarev1.TaskService_WorkClient
 }
 
 var applicationStream = backlog.StreamName{Channel: "app"}

@@ -41,7 +41,7 @@ func (fx *fixture) requireFreeSlots(n int) {
 		})
 	}
 	requireLimitReached(fx.t, fx.subscribeError(live(testStream)))
-	call, err := fx.replicaB.Client.PublishStream(fx.ctx)
+	call, err := fx.replicaB.Client.PublishPipeline(fx.ctx)
 	require.NoError(fx.t, err)
 	_, err = call.Recv()
 	requireLimitReached(fx.t, err)

@@ -28,7 +28,7 @@ type sessionCall struct {
 	call   fanfarev1.FanfareService_SessionClient
 	cancel context.CancelFunc
 	// frames and notices are keyed by subscription ID. Session-wide notices have ID 0.
-	// Progress notices are omitted.
+	// Heartbeat notices are omitted.
 	frames  map[int][]*fanfarev1.Frame
 	notices map[int][]*fanfarev1.SessionResponse
 	// frameMessages counts the responses that carried frames.
@@ -74,7 +74,7 @@ func (s *sessionCall) recv() error {
 	}
 	for _, id := range ids {
 		s.frames[int(id)] = append(s.frames[int(id)], response.GetFrames()...)
-		if response.GetNotice() != nil && response.GetProgress() == nil {
+		if response.GetNotice() != nil && response.GetHeartbeat() == nil {
 			s.notices[int(id)] = append(s.notices[int(id)], response)
 		}
 	}
@@ -252,8 +252,8 @@ func TestSession_ResumesAfterDrain(t *testing.T) {
 	requireStatus(t, session.readToEnd(), codes.Unavailable, "DRAINING")
 	require.NoError(t, <-drainResult)
 	require.Len(t, session.notices[0], 1)
-	closing := session.notices[0][0].GetClosing()
-	require.Positive(t, closing.GetRetryIn().AsDuration())
-	require.Nil(t, closing.GetResumeAfter())
+	reconnect := session.notices[0][0].GetReconnect()
+	require.Positive(t, reconnect.GetRetryIn().AsDuration())
+	require.Nil(t, reconnect.GetResumeAfter())
 	fx.requireSessionResumes(session, streams, frames)
 }

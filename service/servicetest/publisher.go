@@ -88,12 +88,12 @@ func (p *Publisher) beginAttempts(frames []*fanfarev1.FrameInput) []*Attempt {
 	return attempts
 }
 
-// PublishBurst pipelines frames through one PublishStream call. Unacknowledged frames are
+// PublishBurst pipelines frames through one PublishPipeline call. Unacknowledged frames are
 // recorded with the outcome [Unknown].
 func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameInput) error {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeout)
 	defer cancel()
-	call, err := p.Client().PublishStream(ctx)
+	call, err := p.Client().PublishPipeline(ctx)
 	if err != nil {
 		return err
 	}
@@ -101,7 +101,7 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameI
 	for i, f := range frames {
 		attempts[i] = p.Recorder.BeginPublish(p.Name, f)
 		// Recv reports the cause if Send fails.
-		_ = call.Send(&fanfarev1.PublishStreamRequest{RequestId: uint64(i), Frame: f})
+		_ = call.Send(&fanfarev1.PublishPipelineRequest{RequestId: uint64(i), Frame: f})
 	}
 	_ = call.CloseSend()
 	for range attempts {
@@ -116,7 +116,7 @@ func (p *Publisher) PublishBurst(ctx context.Context, frames []*fanfarev1.FrameI
 	return nil
 }
 
-func (p *Publisher) recordAck(a *Attempt, response *fanfarev1.PublishStreamResponse) error {
+func (p *Publisher) recordAck(a *Attempt, response *fanfarev1.PublishPipelineResponse) error {
 	if published := response.GetPublished(); published != nil {
 		p.confirm(a, published)
 		return nil

@@ -70,10 +70,10 @@ type Replica struct {
 	// Listener and ListenerBus are nil unless the replica uses LISTEN.
 	Listener    *listener.Listener
 	ListenerBus *listener.Bus
-	// Conn is the connection that Client and WorkClient use.
+	// Conn is the connection that Client and TaskClient use.
 	Conn       *grpc.ClientConn
 	Client     fanfarev1.FanfareServiceClient
-	WorkClient fanfarev1.WorkServiceClient
+	TaskClient fanfarev1.TaskServiceClient
 
 	stopOnce sync.Once
 }
@@ -97,7 +97,7 @@ func Start(t testing.TB, storeURL string, options ...func(*Config)) *Replica {
 	r.Conn, err = r.Connect()
 	require.NoError(t, err)
 	r.Client = fanfarev1.NewFanfareServiceClient(r.Conn)
-	r.WorkClient = fanfarev1.NewWorkServiceClient(r.Conn)
+	r.TaskClient = fanfarev1.NewTaskServiceClient(r.Conn)
 
 	store, err := openStore(ctx, storeURL, r.Instance, cfg)
 	require.NoError(t, err, "open store")

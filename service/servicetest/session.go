@@ -234,7 +234,7 @@ func statusError(e *fanfarev1.Error) error {
 	return st.Err()
 }
 
-// sessionStream presents one subscription of a session as a Subscribe stream.
+// sessionStream presents one subscription of a session as a Subscribe call.
 type sessionStream struct {
 	grpc.ClientStream // always nil, so methods not defined below panic
 	// done and ctxErr come from the context passed to Subscribe.

@@ -23,13 +23,13 @@ import (
 const (
 	trafficStreams    = 4
 	publishersPerKind = 4  // the kinds are unary and pipelined
-	framesPerBurst    = 64 // frames per PublishStream call
+	framesPerBurst    = 64 // frames per PublishPipeline call
 )
 
 // Traffic generates client load on a few streams while a test injects faults.
 //
 // Half of its publishers retry unary calls with idempotency keys. The other half send
-// durable and ephemeral frames through PublishStream, without retries. Each stream has
+// durable and ephemeral frames through PublishPipeline, without retries. Each stream has
 // two subscribers (see [Follower]): one stays connected and one keeps reconnecting.
 type Traffic struct {
 	t        testing.TB
@@ -216,7 +216,7 @@ func (p *trafficPublisher) publishWithKey(ctx context.Context) error {
 	return err
 }
 
-// publishPipelined publishes frames through one PublishStream call, without retries.
+// publishPipelined publishes frames through one PublishPipeline call, without retries.
 func (p *trafficPublisher) publishPipelined(ctx context.Context) error {
 	frames := make([]*fanfarev1.FrameInput, framesPerBurst)
 	for i := range frames {

@@ -22,7 +22,7 @@ from .events import Event
 from .frames import Position, Start
 from .v1 import fanfare_pb2 as pb
 from .v1.fanfare_pb2_grpc import FanfareServiceStub
-from .v1.work_pb2_grpc import WorkServiceStub
+from .v1.task_pb2_grpc import TaskServiceStub
 
 # Keepalives detect a dead connection within 20 s, before the default publish timeout.
 # The server allows one ping per 10 s. Connection attempts time out after 5 s.
@@ -54,12 +54,12 @@ COOLDOWN_SECONDS = 30.0
 Connection = TypeVar("Connection")
 
 
-class Stub(FanfareServiceStub, WorkServiceStub):
-    """The FanfareService and WorkService RPCs, plus a health check used to open the connection."""
+class Stub(FanfareServiceStub, TaskServiceStub):
+    """The FanfareService and TaskService RPCs, plus a health check used to open the connection."""
 
     def __init__(self, channel: Any) -> None:
         FanfareServiceStub.__init__(self, channel)
-        WorkServiceStub.__init__(self, channel)
+        TaskServiceStub.__init__(self, channel)
         self.check_health = channel.unary_unary("/grpc.health.v1.Health/Check")
         # The blocking client calls Subscribe as a bidirectional RPC with one request, which is
         # the same on the wire. OpenTelemetry's gRPC instrumentation would wrap a blocking

@@ -14,7 +14,7 @@ from .errors import InvalidField
 from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
 from .tasks import MAX_DELAY_SECONDS, Task
 from .v1 import fanfare_pb2 as pb
-from .v1 import work_pb2 as work
+from .v1 import task_pb2
 
 # The server truncates a task's error message to this many bytes.
 _MAX_ERROR_BYTES = 4096
@@ -181,13 +181,13 @@ def enqueue_request(
     max_attempts: int,
     release_key_on_claim: bool,
     **text_fields: str,
-) -> work.EnqueueRequest:
+) -> task_pb2.EnqueueRequest:
     for name, value in text_fields.items():
         _check_text(name, value)
     _check_headers("", headers or {})
     if not isinstance(max_attempts, int) or not 1 <= max_attempts <= 1000:
         raise _invalid_field("max_attempts", f"must be an int from 1 to 1000, got {max_attempts!r}")
-    return work.EnqueueRequest(
+    return task_pb2.EnqueueRequest(
         payload=_encode_payload("payload", payload),
         headers=headers,
         delay=_duration("delay", delay),
@@ -197,10 +197,10 @@ def enqueue_request(
     )
 
 
-def work_start(channel: str, group: str, lease: float, poll_interval: Optional[float]) -> work.WorkStart:
+def work_start(channel: str, group: str, lease: float, poll_interval: Optional[float]) -> task_pb2.WorkStart:
     _check_text("channel", channel)
     _check_text("group", group)
-    return work.WorkStart(
+    return task_pb2.WorkStart(
         channel=channel,
         group=group,
         lease=_duration("lease", lease),
@@ -208,19 +208,19 @@ def work_start(channel: str, group: str, lease: float, poll_interval: Optional[f
     )
 
 
-def claim_request(task_id: int, lease: float) -> work.ClaimRequest:
+def claim_request(task_id: int, lease: float) -> task_pb2.ClaimTaskRequest:
     _check_number("task_id", task_id)
-    return work.ClaimRequest(task_id=task_id, lease=_duration("lease", lease))
+    return task_pb2.ClaimTaskRequest(task_id=task_id, lease=_duration("lease", lease))
 
 
-def complete_request(task_id: int, lease_token: str) -> work.CompleteRequest:
+def complete_request(task_id: int, lease_token: str) -> task_pb2.CompleteTaskRequest:
     _check_claim(task_id, lease_token)
-    return work.CompleteRequest(task_id=task_id, lease_token=lease_token)
+    return task_pb2.CompleteTaskRequest(task_id=task_id, lease_token=lease_token)
 
 
-def extend_request(task_id: int, lease_token: str, lease: Optional[float]) -> work.ExtendRequest:
+def extend_request(task_id: int, lease_token: str, lease: Optional[float]) -> task_pb2.ExtendTaskRequest:
     _check_claim(task_id, lease_token)
-    return work.ExtendRequest(task_id=task_id, lease_token=lease_token, lease=_duration("lease", lease))
+    return task_pb2.ExtendTaskRequest(task_id=task_id, lease_token=lease_token, lease=_duration("lease", lease))
 
 
 def fail_request(
@@ -230,14 +230,14 @@ def fail_request(
     retry_after: Optional[float] = None,
     permanent: bool = False,
     release: bool = False,
-) -> work.FailRequest:
+) -> task_pb2.FailTaskRequest:
     _check_claim(task_id, lease_token)
     if (retry_after is not None) + permanent + release > 1:
         raise _invalid_field("retry", "allows only one of retry_after, permanent and release")
     # An oversized or malformed error message must not prevent the failure from being recorded.
     text = str(error).encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")
     delay = _duration("retry_after", retry_after)
-    request = work.FailRequest(task_id=task_id, lease_token=lease_token, error=text, retry_after=delay)
+    request = task_pb2.FailTaskRequest(task_id=task_id, lease_token=lease_token, error=text, retry_after=delay)
     if permanent:
         request.permanent = True
     if release:
@@ -262,7 +262,7 @@ def _duration(path: str, seconds: Optional[float]) -> Optional[Duration]:
     return duration
 
 
-def task_from_proto(claim: work.TaskClaim) -> Task:
+def task_from_proto(claim: task_pb2.TaskClaim) -> Task:
     task = claim.task
     return Task(
         id=task.id,

@@ -131,17 +131,17 @@ class Resumption:
         elif kind == "caught_up":
             self._check_server_not_ahead(response.caught_up.position, received)
             event = CaughtUp(self.position)
-        elif kind == "progress":
-            self._check_server_not_ahead(response.progress.position, received)
+        elif kind == "heartbeat":
+            self._check_server_not_ahead(response.heartbeat.position, received)
         elif kind == "status":
             event = Status(response.status.listening)
         elif kind == "closed":
             self._check_server_not_ahead(response.closed.last, received)
             self._closed = True
             event = Closed(position_from_proto(response.closed.last), response.closed.sealed)
-        elif kind == "closing":
-            # The Closing notice repeats the current position, so only the delay is needed.
-            self._retry_in = _to_seconds(response.closing.retry_in)
+        elif kind == "reconnect":
+            # The Reconnect notice repeats the current position, so only the delay is needed.
+            self._retry_in = _to_seconds(response.reconnect.retry_in)
         received.append(BufferedEvent(event, self.position))
 
     def _check_server_not_ahead(self, server_position: pb.Position, received: list[BufferedEvent]) -> None:

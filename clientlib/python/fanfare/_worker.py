@@ -19,7 +19,7 @@ from ._retry import Backoff
 from .errors import FanfareError, is_permanent, should_fail_over
 from .tasks import PermanentFailure, RetryAfter, Task
 from .v1 import fanfare_pb2 as pb
-from .v1 import work_pb2 as work
+from .v1 import task_pb2
 
 # The server's limit on unused credits. Each credit lets the server send one task.
 MAX_CONCURRENCY = 10_000
@@ -31,7 +31,7 @@ ABANDON_SECONDS = 10.0
 MAX_TIMER_LAG_SECONDS = 0.1
 
 # Queues a request on a Work call. None closes the worker's side of the call.
-Send = Callable[[Optional[work.WorkRequest]], None]
+Send = Callable[[Optional[task_pb2.WorkRequest]], None]
 
 
 @dataclass(eq=False)
@@ -47,7 +47,7 @@ class Lease:
     handler_deadline: float
     # True once the worker has logged that the lease expired.
     expired: bool = False
-    result: Optional[work.WorkRequest] = None
+    result: Optional[task_pb2.WorkRequest] = None
     # The ID of the unanswered request on the current call, or 0.
     request_id: int = 0
     sent_at: float = 0.0
@@ -67,7 +67,7 @@ class WorkerBase(abc.ABC):
     def __init__(
         self,
         client: ClientBase[Any],
-        start: work.WorkStart,
+        start: task_pb2.WorkStart,
         concurrency: int,
         handler_timeout: Optional[float],
         stop_timeout: float,
@@ -78,7 +78,7 @@ class WorkerBase(abc.ABC):
             raise ValueError(f"handler_timeout must be positive or None, got {handler_timeout}")
         if not stop_timeout >= 0:
             raise ValueError(f"stop_timeout must not be negative, got {stop_timeout}")
-        self._start_request = work.WorkRequest(start=start)
+        self._start_request = task_pb2.WorkRequest(start=start)
         self._name = f"worker for channel {start.channel!r}, group {start.group!r}"
         self._concurrency = concurrency
         self._handler_timeout = handler_timeout or math.inf
@@ -139,7 +139,7 @@ class WorkerBase(abc.ABC):
         for lease in self._leases:
             lease.request_id = 0
 
-    def _handle_response(self, response: work.WorkResponse, send: Send) -> None:
+    def _handle_response(self, response: task_pb2.WorkResponse, send: Send) -> None:
         kind = response.WhichOneof("item")
         if kind == "started":
             self._send, self._lease_seconds = send, response.started.lease.ToNanoseconds() / 1e9
@@ -166,7 +166,7 @@ class WorkerBase(abc.ABC):
             self._running.add(lease)
             self._start_handler(lease)
 
-    def _handle_result(self, result: work.WorkResult) -> None:
+    def _handle_result(self, result: task_pb2.WorkResult) -> None:
         lease = self._unanswered.pop(result.request_id, None)
         if lease is None or lease.request_id != result.request_id:
             # Ignore the response to a lease extension that was superseded by a request to
@@ -199,7 +199,7 @@ class WorkerBase(abc.ABC):
         if task.canceled.is_set():
             return  # report no result, because a canceled handler may not have finished its work
         if error is None:
-            _set_result(lease, work.WorkRequest(complete=complete_request(task.id, task.lease_token)))
+            _set_result(lease, task_pb2.WorkRequest(complete=complete_request(task.id, task.lease_token)))
         else:
             self._fail(lease, error)
 
@@ -210,7 +210,7 @@ class WorkerBase(abc.ABC):
             logger.warning("%s: task %d failed (attempt %d)", self._name, task.id, task.attempt, exc_info=error)
         text = "".join(traceback.format_exception_only(type(error), error)).strip()
         request = fail_request(task.id, task.lease_token, text, retry_after, isinstance(error, PermanentFailure))
-        _set_result(lease, work.WorkRequest(fail=request))
+        _set_result(lease, task_pb2.WorkRequest(fail=request))
 
     def _check_expiry(self, lease: Lease, now: float) -> bool:
         """Reports whether the lease has expired. The first time, it logs the likely cause."""
@@ -280,7 +280,7 @@ class WorkerBase(abc.ABC):
                 continue
             lease.request_id, lease.sent_at = next(self._request_ids), now
             self._unanswered[lease.request_id] = lease
-            request = work.WorkRequest(request_id=lease.request_id, credits=credits)
+            request = task_pb2.WorkRequest(request_id=lease.request_id, credits=credits)
             if lease.result is None:
                 request.extend.CopyFrom(extend_request(lease.task.id, lease.task.lease_token, None))
             else:
@@ -288,7 +288,7 @@ class WorkerBase(abc.ABC):
             send(request)
             credits = 0
         if credits:
-            send(work.WorkRequest(credits=credits))
+            send(task_pb2.WorkRequest(credits=credits))
 
     def _clean_up(self) -> None:
         self._targets.leave(self, self._connection_group)
@@ -316,15 +316,15 @@ class WorkerBase(abc.ABC):
         delay = self._backoff.next(error.retry_in)
         if any(lease.expires_at > time.monotonic() for lease in self._leases.copy()):
             delay = min(delay, self._lease_seconds / 6)  # reconnect in time to extend the leases
-        log = logger.info if error.reason in ("DRAINING", "MAX_STREAM_AGE") else logger.warning
+        log = logger.info if error.reason in ("DRAINING", "MAX_CALL_AGE") else logger.warning
         log("%s: %s; reconnecting in %.1f s", self._name, error, delay)
         return delay
 
 
-def _set_result(lease: Lease, result: work.WorkRequest) -> None:
+def _set_result(lease: Lease, result: task_pb2.WorkRequest) -> None:
     lease.result, lease.request_id, lease.send_at = result, 0, -math.inf
 
 
 def _release(lease: Lease) -> None:
     """Schedules a request that gives the task back to the server for another worker to claim."""
-    _set_result(lease, work.WorkRequest(fail=fail_request(lease.task.id, lease.task.lease_token, release=True)))
+    _set_result(lease, task_pb2.WorkRequest(fail=fail_request(lease.task.id, lease.task.lease_token, release=True)))

@@ -55,7 +55,7 @@ from .events import Event
 from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
 from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
-from .v1.work_pb2 import WorkRequest, WorkStart
+from .v1.task_pb2 import WorkRequest, WorkStart
 
 
 class _Connection(NamedTuple):
@@ -216,16 +216,16 @@ class Client(ClientBase[_Connection]):
         response = await self._call("Enqueue", request, False, timeout)
         return Enqueued(response.task_id, response.duplicate)
 
-    async def claim(self, task_id: int, *, lease: float = 30.0, timeout: Optional[float] = None) -> Task:
-        """Leases one task by ID, even if it is not yet due. See `fanfare.Client.claim`."""
-        response = await self._call("Claim", claim_request(task_id, lease), False, timeout)
+    async def claim_task(self, task_id: int, *, lease: float = 30.0, timeout: Optional[float] = None) -> Task:
+        """Leases one task by ID, even if it is not yet due. See `fanfare.Client.claim_task`."""
+        response = await self._call("ClaimTask", claim_request(task_id, lease), False, timeout)
         return task_from_proto(response.claim)
 
-    async def complete(self, task_id: int, lease_token: str, *, timeout: Optional[float] = None) -> None:
-        """Completes a claimed task. See `fanfare.Client.complete`."""
-        await self._call("Complete", complete_request(task_id, lease_token), False, timeout)
+    async def complete_task(self, task_id: int, lease_token: str, *, timeout: Optional[float] = None) -> None:
+        """Completes a claimed task. See `fanfare.Client.complete_task`."""
+        await self._call("CompleteTask", complete_request(task_id, lease_token), False, timeout)
 
-    async def fail(
+    async def fail_task(
         self,
         task_id: int,
         lease_token: str,
@@ -236,11 +236,11 @@ class Client(ClientBase[_Connection]):
         release: bool = False,
         timeout: Optional[float] = None,
     ) -> None:
-        """Ends an attempt at a claimed task without completing the task. See `fanfare.Client.fail`."""
+        """Ends an attempt at a claimed task without completing the task. See `fanfare.Client.fail_task`."""
         request = fail_request(task_id, lease_token, error, retry_after, permanent, release)
-        await self._call("Fail", request, False, timeout)
+        await self._call("FailTask", request, False, timeout)
 
-    async def extend(
+    async def extend_task(
         self,
         task_id: int,
         lease_token: str,
@@ -248,8 +248,8 @@ class Client(ClientBase[_Connection]):
         lease: float = 30.0,
         timeout: Optional[float] = None,
     ) -> None:
-        """Renews a lease for ``lease`` seconds. See `fanfare.Client.extend`."""
-        await self._call("Extend", extend_request(task_id, lease_token, lease), True, timeout)
+        """Renews a lease for ``lease`` seconds. See `fanfare.Client.extend_task`."""
+        await self._call("ExtendTask", extend_request(task_id, lease_token, lease), True, timeout)
 
     def work(
         self,

@@ -42,7 +42,7 @@ from .events import Event
 from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
 from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
-from .v1.work_pb2 import WorkRequest, WorkStart
+from .v1.task_pb2 import WorkRequest, WorkStart
 
 
 class _Connection(NamedTuple):
@@ -265,7 +265,7 @@ class Client(ClientBase[_Connection]):
         claim removes the key from the task, so that a later enqueue stores a new task.
 
         The call is retried only if it definitely had no effect. Otherwise it raises
-        `OutcomeUnknown`, as do `claim`, `complete` and `fail`.
+        `OutcomeUnknown`, as do `claim_task`, `complete_task` and `fail_task`.
         """
         request = enqueue_request(
             payload,
@@ -281,20 +281,20 @@ class Client(ClientBase[_Connection]):
         response = self._call("Enqueue", request, False, timeout)
         return Enqueued(response.task_id, response.duplicate)
 
-    def claim(self, task_id: int, *, lease: float = 30.0, timeout: Optional[float] = None) -> Task:
+    def claim_task(self, task_id: int, *, lease: float = 30.0, timeout: Optional[float] = None) -> Task:
         """Leases one task by ID, even if it is not yet due.
 
         The lease lasts ``lease`` seconds (0.1 to 86,400) and is not extended automatically.
         Raises `TaskNotOpen` if the task has finished or is already leased.
         """
-        response = self._call("Claim", claim_request(task_id, lease), False, timeout)
+        response = self._call("ClaimTask", claim_request(task_id, lease), False, timeout)
         return task_from_proto(response.claim)
 
-    def complete(self, task_id: int, lease_token: str, *, timeout: Optional[float] = None) -> None:
+    def complete_task(self, task_id: int, lease_token: str, *, timeout: Optional[float] = None) -> None:
         """Completes a claimed task. Raises `TaskNotOpen` if the lease token is stale."""
-        self._call("Complete", complete_request(task_id, lease_token), False, timeout)
+        self._call("CompleteTask", complete_request(task_id, lease_token), False, timeout)
 
-    def fail(
+    def fail_task(
         self,
         task_id: int,
         lease_token: str,
@@ -312,9 +312,9 @@ class Client(ClientBase[_Connection]):
         at once without counting the attempt.
         """
         request = fail_request(task_id, lease_token, error, retry_after, permanent, release)
-        self._call("Fail", request, False, timeout)
+        self._call("FailTask", request, False, timeout)
 
-    def extend(
+    def extend_task(
         self,
         task_id: int,
         lease_token: str,
@@ -323,7 +323,7 @@ class Client(ClientBase[_Connection]):
         timeout: Optional[float] = None,
     ) -> None:
         """Renews a lease for ``lease`` seconds. Raises `TaskNotOpen` if the lease token is stale."""
-        self._call("Extend", extend_request(task_id, lease_token, lease), True, timeout)
+        self._call("ExtendTask", extend_request(task_id, lease_token, lease), True, timeout)
 
     def work(
         self,

@@ -141,7 +141,7 @@ def never_sent(error: FanfareError) -> bool:
 def should_fail_over(error: FanfareError) -> bool:
     """Reports whether the call might succeed on another replica."""
     if error.code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
-        return error.reason != "MAX_STREAM_AGE"
+        return error.reason != "MAX_CALL_AGE"
     if error.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return error.reason in ("LIMIT_REACHED", "PUBLISH_QUEUE_FULL")
     return not error.reason and error.code in (

@@ -32,7 +32,7 @@ class Task:
         last_error: The error of the most recent failed attempt, or empty.
         created: When the task was enqueued, in UTC.
         lease_token: Proves that the caller holds the task's current lease. Pass it to
-            `complete`, `fail`, `extend` or the SQL function ``complete_task``.
+            `complete_task`, `fail_task`, `extend_task` or the SQL function ``complete_task``.
         canceled: Set when the handler times out, or the worker loses the lease or stops waiting
             for the handler. The handler should then exit; its result is ignored. If it is
             still running 10 s later, the worker logs it and gives its slot to another task.

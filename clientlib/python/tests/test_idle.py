@@ -48,7 +48,7 @@ class StallingService(rpc.FanfareServiceServicer):
         yield frames(after + 1)
         for _ in range(12):
             self.stop.wait(IDLE_TIMEOUT / 10)
-            yield pb.SubscribeResponse(progress=pb.Progress(position=pb.Position(epoch=7, sequence=after + 1)))
+            yield pb.SubscribeResponse(heartbeat=pb.Heartbeat(position=pb.Position(epoch=7, sequence=after + 1)))
         yield frames(after + 2)
         self.stop.wait(TIMEOUT)
 

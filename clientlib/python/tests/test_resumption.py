@@ -95,7 +95,7 @@ class ResumptionTest(unittest.TestCase):
 
     def test_rejects_position_beyond_last_received_frame(self) -> None:
         for notice in (
-            pb.SubscribeResponse(progress=pb.Progress(position=position(4))),
+            pb.SubscribeResponse(heartbeat=pb.Heartbeat(position=position(4))),
             pb.SubscribeResponse(caught_up=pb.CaughtUp(position=position(4))),
             pb.SubscribeResponse(closed=pb.Closed(last=position(4))),
         ):
@@ -260,10 +260,12 @@ class ResumptionTest(unittest.TestCase):
 
     def test_adds_jitter_to_suggested_retry_delay(self) -> None:
         resumption = self.subscribed_resumption()
-        resumption.handle(pb.SubscribeResponse(closing=pb.Closing(resume_after=position(0), retry_in={"seconds": 2})))
+        resumption.handle(
+            pb.SubscribeResponse(reconnect=pb.Reconnect(resume_after=position(0), retry_in={"seconds": 2}))
+        )
         interrupted = resumption.handle_end(FanfareError(UNAVAILABLE, "", reason="DRAINING", retry_in=9.0))
         assert interrupted is not None
-        self.assertAlmostEqual(interrupted.retry_in, 2.1)  # 2 s from the Closing notice plus 0.1 s of jitter
+        self.assertAlmostEqual(interrupted.retry_in, 2.1)  # 2 s from the Reconnect notice plus 0.1 s of jitter
         with self.assertLogs("fanfare", "WARNING"):
             self.assertEqual(self.delay_after_error(resumption, FanfareError(UNAVAILABLE, "", retry_in=3.0)), 3.2)
 

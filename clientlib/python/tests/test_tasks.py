@@ -19,8 +19,8 @@ import grpc
 
 from fanfare import Client, Enqueued, InvalidField, OutcomeUnknown, PermanentFailure, RetryAfter, Task, TaskNotOpen, aio
 from fanfare.errors import FanfareError
-from fanfare.v1 import work_pb2 as pb
-from fanfare.v1.work_pb2_grpc import WorkServiceStub
+from fanfare.v1 import task_pb2 as pb
+from fanfare.v1.task_pb2_grpc import TaskServiceStub
 
 from .helpers import TIMEOUT, Proxy, Server, eventually
 
@@ -81,12 +81,12 @@ class ThreadedTest(unittest.TestCase):
 
     def cancel(self, task: Task) -> None:
         with grpc.insecure_channel(self.server.target) as channel:
-            WorkServiceStub(channel).Cancel(pb.CancelRequest(task_id=task.id))
+            TaskServiceStub(channel).CancelTask(pb.CancelTaskRequest(task_id=task.id))
 
     def stored_tasks(self) -> list[pb.Task]:
         with grpc.insecure_channel(self.server.target) as channel:
             request = pb.ListTasksRequest(channel="c", group=self.group)
-            return list(WorkServiceStub(channel).ListTasks(request).tasks)
+            return list(TaskServiceStub(channel).ListTasks(request).tasks)
 
     def states(self) -> list[str]:
         """Returns each task's state and attempt count, such as "RUNNING 1"."""
@@ -100,23 +100,23 @@ class ThreadedTest(unittest.TestCase):
         task_id = self.enqueue(b"\xff", delay=3600, **options).task_id
         self.assertGreater(self.stored_tasks()[0].due.seconds, time.time() + 3000)
         self.assertEqual(self.enqueue(unique_key="k"), Enqueued(task_id, True))
-        first = self.client.claim(task_id)
+        first = self.client.claim_task(task_id)
         self.assertEqual({name: getattr(first, name) for name in options}, options)
-        self.client.extend(task_id, first.lease_token, lease=7200)
+        self.client.extend_task(task_id, first.lease_token, lease=7200)
         self.assertGreater(self.stored_tasks()[0].due.seconds, time.time() + 6000)
-        self.client.fail(task_id, first.lease_token, "failed")
-        second = self.client.claim(task_id)
+        self.client.fail_task(task_id, first.lease_token, "failed")
+        second = self.client.claim_task(task_id)
         self.assertEqual((second.payload, second.attempt, second.last_error), (b"\xff", 2, "failed"))
-        self.assertRaises(TaskNotOpen, self.client.complete, task_id, first.lease_token)
-        self.client.complete(task_id, second.lease_token)
+        self.assertRaises(TaskNotOpen, self.client.complete_task, task_id, first.lease_token)
+        self.client.complete_task(task_id, second.lease_token)
         self.assertEqual(self.states(), ["COMPLETED 2"])
         task_id = self.enqueue(unique_key="k", release_key_on_claim=True).task_id
-        self.assertEqual(self.client.claim(task_id).unique_key, "")
+        self.assertEqual(self.client.claim_task(task_id).unique_key, "")
 
     def test_invalid_arguments(self) -> None:
         self.assertRaisesRegex(TypeError, "payload", self.enqueue, 7)
         self.assertRaisesRegex(InvalidField, "delay", self.enqueue, delay=float("nan"))
-        self.assertRaisesRegex(InvalidField, "retry", self.client.fail, 1, "token", permanent=True, release=True)
+        self.assertRaisesRegex(InvalidField, "retry", self.client.fail_task, 1, "token", permanent=True, release=True)
         self.assertRaisesRegex(ValueError, "concurrency", self.start_worker, self.blocking_handler, concurrency=0)
         self.assertRaisesRegex(ValueError, "handler_timeout", self.start_worker, print, handler_timeout=0)
         self.assertRaisesRegex(InvalidField, "group", self.client.work("c", "", self.blocking_handler).wait)
@@ -166,7 +166,7 @@ class ThreadedTest(unittest.TestCase):
         with mock.patch("fanfare._worker.logger") as logger:
             self.start_worker(self.blocking_handler, lease=9)
             task = self.started_tasks.get(timeout=TIMEOUT)
-            self.client.complete(task.id, task.lease_token)
+            self.client.complete_task(task.id, task.lease_token)
             self.assertTrue(task.canceled.wait(TIMEOUT))
         logger.warning.assert_not_called()
         self.finish.set()

@@ -6,7 +6,7 @@ import { callBidiStreaming, callServerStreaming, callUnary, encode, http2StreamL
 import { toFanfareError, FanfareError } from './errors.js';
 import { positionFromProto } from './events.js';
 import { FanfareService, SubscribeRequestSchema, type FrameInput as WireFrameInput } from './gen/fanfare/v1/fanfare_pb.js';
-import { WorkService } from './gen/fanfare/v1/work_pb.js';
+import { TaskService } from './gen/fanfare/v1/task_pb.js';
 import { Position } from './position.js';
 import { isIdempotent, frameToProto, publishedFromProto, type FrameInput, type Published, type PublishOptions } from './publish.js';
 import { Publisher } from './publisher.js';
@@ -220,11 +220,11 @@ export class Client {
    * Stores a task for one worker of a group. Text is stored as UTF-8.
    *
    * The call is retried only if it definitely had no effect. Otherwise it rejects with
-   * `OUTCOME_UNKNOWN`, as do {@link claim}, {@link complete} and {@link fail}.
+   * `OUTCOME_UNKNOWN`, as do {@link claimTask}, {@link completeTask} and {@link failTask}.
    */
   async enqueue(channel: string, group: string, payload: Uint8Array | string = '', options: EnqueueOptions = {}): Promise<Enqueued> {
     const request = enqueueRequest(channel, group, payload, options);
-    const { taskId, duplicate } = await this.#callWithRetries(WorkService.method.enqueue, request, false, options);
+    const { taskId, duplicate } = await this.#callWithRetries(TaskService.method.enqueue, request, false, options);
     return { taskId, duplicate };
   }
 
@@ -232,26 +232,26 @@ export class Client {
    * Leases one task by ID, even if it is not yet due. The lease is not extended
    * automatically. Rejects with `TASK_NOT_OPEN` if the task has finished or is leased.
    */
-  async claim(taskId: bigint, options: LeaseOptions = {}): Promise<Task> {
+  async claimTask(taskId: bigint, options: LeaseOptions = {}): Promise<Task> {
     const request = { taskId, lease: toDuration('lease', options.lease) };
-    const { claim } = await this.#callWithRetries(WorkService.method.claim, request, false, options);
+    const { claim } = await this.#callWithRetries(TaskService.method.claimTask, request, false, options);
     return taskFromProto(claim!);
   }
 
   /** Completes a claimed task. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
-  async complete(task: TaskLease, options: PublishOptions = {}): Promise<void> {
-    await this.#callWithRetries(WorkService.method.complete, leaseToProto(task), false, options);
+  async completeTask(task: TaskLease, options: PublishOptions = {}): Promise<void> {
+    await this.#callWithRetries(TaskService.method.completeTask, leaseToProto(task), false, options);
   }
 
   /** Marks a claimed task's attempt as failed. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
-  async fail(task: TaskLease, error = '', options: FailOptions = {}): Promise<void> {
-    await this.#callWithRetries(WorkService.method.fail, failRequest(task, error, options.retry), false, options);
+  async failTask(task: TaskLease, error = '', options: FailOptions = {}): Promise<void> {
+    await this.#callWithRetries(TaskService.method.failTask, failRequest(task, error, options.retry), false, options);
   }
 
   /** Renews a lease, starting now. Rejects with `TASK_NOT_OPEN` if the lease token is stale. */
-  async extend(task: TaskLease, options: LeaseOptions = {}): Promise<void> {
+  async extendTask(task: TaskLease, options: LeaseOptions = {}): Promise<void> {
     const request = { ...leaseToProto(task), lease: toDuration('lease', options.lease) };
-    await this.#callWithRetries(WorkService.method.extend, request, true, options);
+    await this.#callWithRetries(TaskService.method.extendTask, request, true, options);
   }
 
   /**
@@ -267,7 +267,7 @@ export class Client {
     const auth = new AuthState(this.#tokens);
     const worker = new Worker(channel, group, handler, options, {
       open: (requests, signal) => this.#openStreamingCall(signal, auth, ({ client }, call) =>
-        callBidiStreaming(client, WorkService.method.work, requests, call, this.#idleTimeout)),
+        callBidiStreaming(client, TaskService.method.work, requests, call, this.#idleTimeout)),
       tryRefresh: (error) => auth.tryRefresh(error),
       backoff: new Backoff(this.#backoff),
       releaseTimeout: this.#attemptTimeout,

@@ -11,16 +11,16 @@ import { fromBinary, toBinary, type DescMessage, type DescService } from '@bufbu
 import type { MethodDefinition, ServiceDefinition } from '@grpc/grpc-js';
 
 import { FanfareService } from './gen/fanfare/v1/fanfare_pb.js';
-import { WorkService } from './gen/fanfare/v1/work_pb.js';
+import { TaskService } from './gen/fanfare/v1/task_pb.js';
 
 export * from './gen/fanfare/v1/fanfare_pb.js';
-export * from './gen/fanfare/v1/work_pb.js';
+export * from './gen/fanfare/v1/task_pb.js';
 
 /** The `@grpc/grpc-js` definition of FanfareService. */
 export const fanfareServiceDefinition: ServiceDefinition = toGrpcDefinition(FanfareService);
 
-/** The `@grpc/grpc-js` definition of WorkService. */
-export const workServiceDefinition: ServiceDefinition = toGrpcDefinition(WorkService);
+/** The `@grpc/grpc-js` definition of TaskService. */
+export const taskServiceDefinition: ServiceDefinition = toGrpcDefinition(TaskService);
 
 function toGrpcDefinition(service: DescService): ServiceDefinition {
   return Object.fromEntries(service.methods.map((method): [string, MethodDefinition<any, any>] => [

@@ -78,8 +78,8 @@ export class Subscription implements AsyncIterableIterator<Event> {
   // The stream's last position if the stream is closed and the subscription is waiting for
   // it to reopen. Otherwise zero.
   #closedHead = Position.zero;
-  /** The reconnect delay from the server's Closing notice. */
-  #closingDelay: number | undefined;
+  /** The reconnect delay from the server's Reconnect notice. */
+  #requestedDelay: number | undefined;
   /** The time of the current call's Subscribed notice, or undefined until it arrives. */
   #subscribedAt: number | undefined;
   /** True if the server could not resume from our position and has yet to send the gap notice. */
@@ -152,7 +152,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     try {
       while (!signal.aborted) {
         let failure = new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly');
-        this.#closingDelay = undefined;
+        this.#requestedDelay = undefined;
         this.#subscribedAt = undefined;
         this.#expectsGap = false;
         try {
@@ -187,7 +187,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
     if (this.#subscribedAt !== undefined && performance.now() - this.#subscribedAt > backoffResetMs) {
       this.#backoff.reset();
     }
-    return this.#backoff.next(failure.retryIn ?? this.#closingDelay);
+    return this.#backoff.next(failure.retryIn ?? this.#requestedDelay);
   }
 
   /**
@@ -268,7 +268,7 @@ export class Subscription implements AsyncIterableIterator<Event> {
         }
         break;
       }
-      case 'progress':
+      case 'heartbeat':
         this.#checkNotAhead(positionFromProto(notice.value.position));
         break;
       case 'status':
@@ -280,8 +280,8 @@ export class Subscription implements AsyncIterableIterator<Event> {
         yield { type: 'closed', last, sealed: notice.value.sealed };
         break;
       }
-      case 'closing':
-        this.#closingDelay = notice.value.retryIn && durationMs(notice.value.retryIn);
+      case 'reconnect':
+        this.#requestedDelay = notice.value.retryIn && durationMs(notice.value.retryIn);
         break;
       default: // ignore notices added by newer servers
     }

@@ -2,7 +2,7 @@ import { create } from '@bufbuild/protobuf';
 import { durationFromMs, timestampDate, type Duration } from '@bufbuild/protobuf/wkt';
 
 import { checkText, invalidField } from './errors.js';
-import { EnqueueRequestSchema, FailRequestSchema, type EnqueueRequest, type FailRequest, type TaskClaim } from './gen/fanfare/v1/work_pb.js';
+import { EnqueueRequestSchema, FailTaskRequestSchema, type EnqueueRequest, type FailTaskRequest, type TaskClaim } from './gen/fanfare/v1/task_pb.js';
 import { checkHeaders, toBytes, type PublishOptions } from './publish.js';
 
 const maxDelayMs = 365 * 24 * 3_600_000;
@@ -60,13 +60,13 @@ export interface Enqueued {
   readonly duplicate: boolean;
 }
 
-/** Options of `Client.claim` and `Client.extend`. */
+/** Options of `Client.claimTask` and `Client.extendTask`. */
 export interface LeaseOptions extends PublishOptions {
   /** The lease's duration in milliseconds, from 100 ms to 24 hours. Default 30,000. */
   lease?: number | undefined;
 }
 
-/** Options of `Client.fail`. */
+/** Options of `Client.failTask`. */
 export interface FailOptions extends PublishOptions {
   /**
    * Overrides the default backoff. A number is the delay in milliseconds, up to 365 days.
@@ -121,8 +121,8 @@ export function leaseToProto({ id, leaseToken }: TaskLease): { taskId: bigint; l
   return { taskId: id, leaseToken };
 }
 
-export function failRequest(task: TaskLease, error: string, retry: FailOptions['retry']): FailRequest {
-  const request = create(FailRequestSchema, { ...leaseToProto(task), error: String(error).slice(0, maxErrorLength) });
+export function failRequest(task: TaskLease, error: string, retry: FailOptions['retry']): FailTaskRequest {
+  const request = create(FailTaskRequestSchema, { ...leaseToProto(task), error: String(error).slice(0, maxErrorLength) });
   if (retry === 'permanent' || retry === 'release') {
     request.retry = { case: retry, value: true };
   } else if (retry !== undefined) {

@@ -6,7 +6,7 @@ import { durationMs } from '@bufbuild/protobuf/wkt';
 
 import { encode } from './calls.js';
 import { checkText, errorFromProto, toFanfareError, FanfareError } from './errors.js';
-import { WorkRequestSchema, type WorkResponse, type WorkResult } from './gen/fanfare/v1/work_pb.js';
+import { WorkRequestSchema, type WorkResponse, type WorkResult } from './gen/fanfare/v1/task_pb.js';
 import { backoffResetMs, isPermanent, maxTimerMs, sleep, type Backoff } from './retry.js';
 import { onAbort } from './signals.js';
 import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto, toDuration, type Task } from './tasks.js';
@@ -196,7 +196,7 @@ export class Worker {
       if (performance.now() - startedAt > backoffResetMs) {
         backoff.reset();
       }
-      if (error?.reason !== 'DRAINING' && error?.reason !== 'MAX_STREAM_AGE') {
+      if (error?.reason !== 'DRAINING' && error?.reason !== 'MAX_CALL_AGE') {
         this.#onError(error ?? new FanfareError('UNAVAILABLE', 'the server ended the call unexpectedly'));
       }
       // While any lease is still valid, cap the delay at a sixth of the lease duration.

@@ -86,8 +86,8 @@ export function caughtUp(position: string): SubscribeResponse {
   return notice({ case: 'caughtUp', value: { position: wirePosition(position) } });
 }
 
-export function progress(position: string): SubscribeResponse {
-  return notice({ case: 'progress', value: { position: wirePosition(position) } });
+export function heartbeat(position: string): SubscribeResponse {
+  return notice({ case: 'heartbeat', value: { position: wirePosition(position) } });
 }
 
 export function closed(last: string): SubscribeResponse {

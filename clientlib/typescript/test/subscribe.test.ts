@@ -238,7 +238,7 @@ test('fails over after the idle timeout', async (t) => {
 });
 
 test('resumes without loss after the maximum RPC lifetime', async (t) => {
-  const server = await Server.start(t, '--max-stream-age', '1s');
+  const server = await Server.start(t, '--max-call-age', '1s');
   const client = newClient(t, server.address);
   const subscription = client.subscribe(stream);
   let sequence = 0;
@@ -247,7 +247,7 @@ test('resumes without loss after the maximum RPC lifetime', async (t) => {
     for (;;) {
       const { value } = await subscription.next();
       if (value?.type === 'interrupted') {
-        assert.equal(value.error.reason, 'MAX_STREAM_AGE');
+        assert.equal(value.error.reason, 'MAX_CALL_AGE');
         interruptions++;
       } else if (value?.type === 'frame') {
         assert.equal(Buffer.from(value.payload).toString(), String(++sequence));

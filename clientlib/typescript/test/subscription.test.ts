@@ -5,7 +5,7 @@ import { FanfareError, type Code } from '../src/errors.js';
 import { GapReason } from '../src/gen/fanfare/v1/fanfare_pb.js';
 import { Position } from '../src/position.js';
 import type { Start } from '../src/subscription.js';
-import { collect, caughtUp, closed, ScriptedServer, frames, gap, notice, progress, subscribed, summarize } from './scripted-server.js';
+import { collect, caughtUp, closed, ScriptedServer, frames, gap, notice, heartbeat, subscribed, summarize } from './scripted-server.js';
 
 // Positions are written EPOCH-SEQUENCE, so '7-2' is frame 2 in epoch 7. Each array passed to
 // ScriptedServer holds the responses to one call. The most common responses are built by
@@ -90,7 +90,7 @@ for (const [name, invalidResponse] of [
   ['the sequence restarts without a gap notice', frames('8-1')],
   ['the replay ends too early', caughtUp('7-2')],
   ['the stream is closed too early', closed('7-2')],
-  ['a heartbeat is ahead of the last frame', progress('7-2')],
+  ['a heartbeat is ahead of the last frame', heartbeat('7-2')],
   // A database restart changes the epoch but keeps the sequence.
   ['the replay ends too early, in another epoch', caughtUp('8-2')],
   ['the stream is closed too early, in another epoch', closed('8-2')],
@@ -176,7 +176,7 @@ test('reports an EPHEMERAL_MAYBE_MISSED gap after each reconnect', async () => {
 });
 
 test('heartbeats and unknown responses yield no event', async () => {
-  const heartbeat = notice({ case: 'progress', value: {} });
+  const heartbeat = notice({ case: 'heartbeat', value: {} });
   const server = new ScriptedServer([subscribed('7-0'), heartbeat, frames(), notice({ case: 'status', value: { listening: false } }), closed('7-0')]);
   assert.deepEqual(await collect(server.subscribe()), ['subscribed after 7-0', 'not listening', 'closed at 7-0']);
 });
@@ -186,11 +186,11 @@ test('resumes after an unexpected OK status', async () => {
   assert.equal((await collect(server.subscribe()))[1], 'interrupted UNAVAILABLE');
 });
 
-test('honors the retry delay from the status or the Closing notice', async () => {
-  const closing = notice({ case: 'closing', value: { retryIn: { seconds: 0n, nanos: 30_000_000 } } });
+test('honors the retry delay from the status or the Reconnect notice', async () => {
+  const reconnect = notice({ case: 'reconnect', value: { retryIn: { seconds: 0n, nanos: 30_000_000 } } });
   const server = new ScriptedServer(
     [subscribed('7-0'), new FanfareError('UNAVAILABLE', '', { reason: 'DRAINING', retryIn: 20 })],
-    [subscribed('7-0'), closing, disconnected],
+    [subscribed('7-0'), reconnect, disconnected],
     [subscribed('7-0'), disconnected],
     [subscribed('7-0'), closed('7-0')],
   );

@@ -8,13 +8,13 @@ import { isDeepStrictEqual, promisify } from 'node:util';
 
 import { create } from '@bufbuild/protobuf';
 import { PermanentFailure, RetryAfter, type EnqueueOptions, type FanfareError, type Task, type TaskHandler, type WorkOptions } from '@fanfare/client';
-import { CancelRequestSchema, ListTasksRequestSchema, TaskState, workServiceDefinition, type ListTasksResponse } from '@fanfare/client/protocol';
+import { CancelTaskRequestSchema, ListTasksRequestSchema, TaskState, taskServiceDefinition, type ListTasksResponse } from '@fanfare/client/protocol';
 import { credentials, makeGenericClientConstructor } from '@grpc/grpc-js';
 
 import { Proxy } from './proxy.js';
 import { newClient, Server, waitUntil } from './server.js';
 
-const Stub = makeGenericClientConstructor(workServiceDefinition, 'WorkService');
+const Stub = makeGenericClientConstructor(taskServiceDefinition, 'TaskService');
 const hour = 3_600_000;
 
 async function setUp(t: TestContext) {
@@ -42,7 +42,7 @@ async function setUp(t: TestContext) {
     enqueue: (options?: EnqueueOptions) => client.enqueue('c', 'g', 'p', options),
     work: (options?: WorkOptions, handler = blockingHandler) =>
       client.work('c', 'g', handler, { lease: hour, pollInterval: 50, signal: stop.signal, onError: (error) => errors.push(error), ...options }),
-    cancel: (task: Task) => callRpc('cancel', create(CancelRequestSchema, { taskId: task.id })),
+    cancel: (task: Task) => callRpc('cancel', create(CancelTaskRequestSchema, { taskId: task.id })),
     waitForError: (pattern: RegExp) => waitUntil(`onError gets ${pattern}`, () => errors.some((error) => pattern.test(String(error)))),
     waitForHandlers: (count = 1) => waitUntil('the handlers run', () => handlerCalls.length >= count).then(() => handlerCalls[0]!),
     waitForStates: (...want: string[]) => waitUntil(`the tasks are ${want}`, async () => isDeepStrictEqual(await states(), want)),
@@ -56,18 +56,18 @@ test('claims, extends, fails and completes a task by ID', async (t) => {
   const { taskId } = await enqueue({ ...options, delay: hour });
   assert.equal(await hoursUntilDue(), 1);
   assert.deepEqual(await enqueue(options), { taskId, duplicate: true });
-  const first = await client.claim(taskId);
+  const first = await client.claimTask(taskId);
   assert.deepEqual(first, { ...first, ...options, payload: new TextEncoder().encode('p') });
-  await client.extend(first, { lease: 2 * hour });
+  await client.extendTask(first, { lease: 2 * hour });
   assert.equal(await hoursUntilDue(), 2);
-  await client.fail(first, 'failed');
-  const second = await client.claim(taskId);
+  await client.failTask(first, 'failed');
+  const second = await client.claimTask(taskId);
   assert.equal(second.lastError, 'failed');
-  await assert.rejects(client.complete(first), { reason: 'TASK_NOT_OPEN' });
-  await client.complete(second);
+  await assert.rejects(client.completeTask(first), { reason: 'TASK_NOT_OPEN' });
+  await client.completeTask(second);
   assert.deepEqual(await states(), ['COMPLETED 2']);
   const released = await enqueue({ uniqueKey: 'k', releaseKeyOnClaim: true });
-  assert.equal((await client.claim(released.taskId)).uniqueKey, '');
+  assert.equal((await client.claimTask(released.taskId)).uniqueKey, '');
 });
 
 test('rejects invalid options', async (t) => {
@@ -127,7 +127,7 @@ test('a completion outside the worker aborts the handler without reporting an er
   await enqueue();
   void work({ lease: 9_000 });
   const { task, signal } = await waitForHandlers();
-  await client.complete(task);
+  await client.completeTask(task);
   await waitForHandlers(2);
   assert.equal(signal.reason.reason, 'TASK_NOT_OPEN');
   assert.deepEqual(errors, []);

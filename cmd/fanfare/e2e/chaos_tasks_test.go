@@ -73,7 +73,7 @@ const (
 type taskChaosRun struct {
 	*chaosRun
 	addresses   []string
-	client      fanfarev1.WorkServiceClient
+	client      fanfarev1.TaskServiceClient
 	pool        *pgxpool.Pool
 	workers     map[int]*servicetest.Process // by process ID
 	lastPayload atomic.Int64
@@ -89,7 +89,7 @@ func newTaskChaosRun(t *testing.T) *taskChaosRun {
 	}
 	c.startReplicas()
 	c.addresses = []string{c.replicas[0].clientProxy.Addr(), c.replicas[1].clientProxy.Addr()}
-	c.client = fanfarev1.NewWorkServiceClient(clienttest.Connect(t, c.addresses))
+	c.client = fanfarev1.NewTaskServiceClient(clienttest.Connect(t, c.addresses))
 	pgtest.Exec(t, pgtest.Dial(t, c.db.URL), taskAuditSQL)
 	var err error
 	c.pool, err = pgxpool.New(c.ctx, c.db.URL)

@@ -462,7 +462,7 @@ func (r *chaosReplica) start(ctx context.Context, t *testing.T) error {
 }
 
 func (r *chaosReplica) launch(t *testing.T) (*servicetest.Process, error) {
-	command, err := testBinaryCommand(t, roleFanfare, "serve", "--store", r.poolProxy.URL(r.url), "--listen-database-url", r.listenProxy.URL(r.url),
+	command, err := testBinaryCommand(t, roleFanfare, "serve", "--store", r.poolProxy.URL(r.url), "--listen-store", r.listenProxy.URL(r.url),
 		"--grpc", "127.0.0.1:0", "--http", "off", "--drain-delay", "200ms", "--replicas", "2",
 		"--backlog", "1000000000", "--instance", r.nextInstanceName())
 	if err != nil {

@@ -124,7 +124,7 @@ func TestServe_GRPCHealthProbe(t *testing.T) {
 	require.NoError(t, err, "grpc-health-probe not found; install it with make test-e2e, or set FANFARE_TEST_HEALTH_PROBE")
 	database := pgtest.NewDatabase(t)
 	proxy := pgtest.Proxy(t, database)
-	server, address := servicetest.Serve(t, "--store", database, "--listen-database-url", proxy.URL(database), "--drain-delay", "1h")
+	server, address := servicetest.Serve(t, "--store", database, "--listen-store", proxy.URL(database), "--drain-delay", "1h")
 	const serving, notServing = 0, 4 // the probe's exit codes
 	awaitProbe := func(service string, want int) {
 		testenv.Eventually(t, fmt.Sprint("probe exits with code ", want), func() bool {

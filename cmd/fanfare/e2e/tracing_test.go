@@ -189,7 +189,7 @@ func TestTracing_Tasks(t *testing.T) {
 		require.Contains(t, traceparent(i+1), got.String())
 	}
 	receiver.awaitDescendant(t, traceparent(1), "grpc store task")
-	receiver.awaitDescendant(t, traceparent(2), "grpc fanfare.v1.WorkService/Enqueue", "grpc store task")
+	receiver.awaitDescendant(t, traceparent(2), "grpc fanfare.v1.TaskService/Enqueue", "grpc store task")
 }
 
 func TestTracing_LogsExportFailure(t *testing.T) {

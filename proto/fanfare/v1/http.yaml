@@ -30,28 +30,28 @@ http:
     - selector: fanfare.v1.FanfareService.SetPolicy
       put: /v1/policy
       body: "*"
-    - selector: fanfare.v1.WorkService.Enqueue
+    - selector: fanfare.v1.TaskService.Enqueue
       post: /v1/tasks/enqueue
       body: "*"
-    - selector: fanfare.v1.WorkService.Claim
+    - selector: fanfare.v1.TaskService.ClaimTask
       post: /v1/tasks/claim
       body: "*"
-    - selector: fanfare.v1.WorkService.Complete
+    - selector: fanfare.v1.TaskService.CompleteTask
       post: /v1/tasks/complete
       body: "*"
-    - selector: fanfare.v1.WorkService.Fail
+    - selector: fanfare.v1.TaskService.FailTask
       post: /v1/tasks/fail
       body: "*"
-    - selector: fanfare.v1.WorkService.Extend
+    - selector: fanfare.v1.TaskService.ExtendTask
       post: /v1/tasks/extend
       body: "*"
-    - selector: fanfare.v1.WorkService.Requeue
+    - selector: fanfare.v1.TaskService.RequeueTask
       post: /v1/tasks/requeue
       body: "*"
-    - selector: fanfare.v1.WorkService.Cancel
+    - selector: fanfare.v1.TaskService.CancelTask
       post: /v1/tasks/cancel
       body: "*"
-    - selector: fanfare.v1.WorkService.ListTasks
+    - selector: fanfare.v1.TaskService.ListTasks
       get: /v1/tasks
-    - selector: fanfare.v1.WorkService.ListGroups
+    - selector: fanfare.v1.TaskService.ListGroups
       get: /v1/task-groups

@@ -215,7 +215,7 @@ func testStreamsEndWhenTokenExpires(t *testing.T) {
 			for call.Receive() {
 				last = call.Msg()
 			}
-			assert.NotNil(t, last.GetClosing(), name)
+			assert.NotNil(t, last.GetReconnect(), name)
 			assert.False(t, time.Now().Before(expires), "%s ended early", name)
 		})
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestGateway_EventStreamsAndRPCsShareStreamLimit(t *testing.T) {
+func TestGateway_EventStreamsAndRPCsShareStreamingCallLimit(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{MaxConnections: 2})
 	open := func() *eventStream { return openEventStream(t, http1Client, f.url+"/v1/streams/c/s") }

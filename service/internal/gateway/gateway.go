@@ -157,7 +157,7 @@ func New(lis net.Listener, config Config) *Gateway {
 		}),
 		config: config,
 	}
-	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreams, limitUpstreamSubscriptions, limitHeaderTimeout)
+	config.Rejections.Declare(limitConns, limitIdentityConns, limitStreamingCalls, limitUpstreamSubscriptions, limitHeaderTimeout)
 	if config.Verifier != nil || config.Signer != nil {
 		g.lis = newAnonymousListener(g.lis, config.TLS != nil, config.Rejections)
 	}
@@ -232,7 +232,7 @@ const (
 	reservedConns = 64
 
 	limitConns                 limits.Limit = "http_connections"
-	limitStreams               limits.Limit = "http_streams"
+	limitStreamingCalls        limits.Limit = "http_streaming_calls"
 	limitUpstreamSubscriptions limits.Limit = "sse_upstream_subscriptions"
 )
 
@@ -262,24 +262,24 @@ func requestConn(r *http.Request) net.Conn {
 	return conn
 }
 
-// acquireStreamSlot takes one of the Config.MaxConnections slots for streaming responses and
-// protects the request's connection from eviction.
-func (g *Gateway) acquireStreamSlot(r *http.Request) (release func(), err error) {
+// acquireStreamingSlot takes one of the Config.MaxConnections slots for streaming
+// responses and protects the request's connection from eviction.
+func (g *Gateway) acquireStreamingSlot(r *http.Request) (release func(), err error) {
 	if release, ok := g.limiter.Pin(requestConn(r)); ok {
 		return release, nil
 	}
-	return nil, &transcode.LimitError{Limit: limitStreams, Message: fmt.Sprintf(
-		"HTTP stream limit reached (%d); retry later, or raise --http-max-connections on the server", g.config.MaxConnections)}
+	return nil, &transcode.LimitError{Limit: limitStreamingCalls, Message: fmt.Sprintf(
+		"HTTP streaming call limit reached (%d); retry later, or raise --http-max-connections on the server", g.config.MaxConnections)}
 }
 
-// acquireRPCStreamSlot calls acquireStreamSlot for a streaming RPC. When authentication is
-// enabled, methods that need no token, such as the health service's Watch, take no slot.
-// Otherwise anonymous clients could use up all the slots.
-func (g *Gateway) acquireRPCStreamSlot(r *http.Request, method transcode.Method) (release func(), err error) {
+// acquireRPCStreamingSlot calls acquireStreamingSlot for a streaming RPC. When
+// authentication is enabled, methods that need no token, such as the health service's
+// Watch, take no slot. Otherwise anonymous clients could use up all the slots.
+func (g *Gateway) acquireRPCStreamingSlot(r *http.Request, method transcode.Method) (release func(), err error) {
 	if method.Public && g.config.Verifier != nil {
 		return func() {}, nil
 	}
-	return g.acquireStreamSlot(r)
+	return g.acquireStreamingSlot(r)
 }
 
 // beginEventStream takes one streaming slot for an SSE response. The response delivers
@@ -304,7 +304,7 @@ func (g *Gateway) beginEventStream(r *http.Request, caller limits.Caller, stream
 		}
 		accounts = append(accounts, account)
 	}
-	releaseSlot, err := g.acquireStreamSlot(r)
+	releaseSlot, err := g.acquireStreamingSlot(r)
 	if err != nil {
 		return nil, err
 	}
@@ -393,7 +393,7 @@ func (g *Gateway) AttachServer(backend Backend) error {
 	var err error
 	g.transcoder, err = transcode.New(transcode.Config{
 		Dial: dial, Rules: openapi.Rules, Methods: transcodeMethods(), MaxFrameBytes: backend.MaxFrameBytes,
-		AcquireStream: g.acquireRPCStreamSlot, Quotas: g.config.Quotas, Rejections: g.config.Rejections, Logger: g.config.Logger,
+		AcquireStream: g.acquireRPCStreamingSlot, Quotas: g.config.Quotas, Rejections: g.config.Rejections, Logger: g.config.Logger,
 		// These timeouts must expire before the HTTP server's write timeout, which would
 		// truncate the response.
 		UnaryTimeout: g.config.timeouts.write * 2 / 3, WriteTimeout: g.config.timeouts.write * 2 / 3,

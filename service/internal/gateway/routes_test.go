@@ -255,7 +255,7 @@ func TestRPC_ServesTasks(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
 	for name, protocol := range rpcProtocols {
-		client := newRPCClient[fanfarev1.EnqueueRequest, fanfarev1.EnqueueResponse](t, protocol, f.url+fanfarev1.WorkService_Enqueue_FullMethodName)
+		client := newRPCClient[fanfarev1.EnqueueRequest, fanfarev1.EnqueueResponse](t, protocol, f.url+fanfarev1.TaskService_Enqueue_FullMethodName)
 		enqueueResponse, err := client.CallUnary(t.Context(), connect.NewRequest(&fanfarev1.EnqueueRequest{Channel: "c", Group: "g"}))
 		require.NoError(t, err, name)
 		require.Positive(t, enqueueResponse.Msg.GetTaskId(), name)
@@ -284,9 +284,9 @@ func TestRPC_ClientStreamingNeedsGRPCPort(t *testing.T) {
 	require.NoError(t, err)
 	defer conn.Close()
 	for _, method := range []string{
-		fanfarev1.FanfareService_PublishStream_FullMethodName,
+		fanfarev1.FanfareService_PublishPipeline_FullMethodName,
 		fanfarev1.FanfareService_Session_FullMethodName,
-		fanfarev1.WorkService_Work_FullMethodName,
+		fanfarev1.TaskService_Work_FullMethodName,
 		"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 	} {
 		// The server must return the error without waiting for the client to finish sending.

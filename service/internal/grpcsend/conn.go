@@ -30,7 +30,7 @@ const (
 	// The HTTP/2 receive windows have fixed sizes, because grpc-go's dynamic windows grow
 	// to 16 MiB per stream and cost a ping round trip for nearly every request. A request
 	// that is larger than the window can still be received. The drawback is lower
-	// throughput: at a round-trip time of 100 ms, a PublishStream call is limited to 2.5
+	// throughput: at a round-trip time of 100 ms, a PublishPipeline call is limited to 2.5
 	// MB/s.
 	streamWindow     = 256 << 10
 	connectionWindow = 1 << 20

@@ -1,4 +1,4 @@
-// Package grpcsend sends messages on many gRPC streams without blocking, and reports when
+// Package grpcsend sends messages on many gRPC calls without blocking, and reports when
 // grpc-go has written them. It is the only package that depends on undocumented or
 // experimental behavior of grpc-go's transport.
 //

@@ -75,7 +75,7 @@ func (b *tracedBackend) Enqueue(ctx context.Context, task backlog.NewTask) (back
 }
 
 // startSpan begins a span whose parent is the RPC's span. If the RPC has no span, the
-// parent is the trace context in headers. For example, a PublishStream call has no span
+// parent is the trace context in headers. For example, a PublishPipeline call has no span
 // because it can last for days; its frames are traced individually instead.
 func (b *tracedBackend) startSpan(ctx context.Context, name string, headers map[string]string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
 	if !trace.SpanContextFromContext(ctx).IsValid() {

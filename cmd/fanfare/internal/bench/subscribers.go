@@ -93,7 +93,7 @@ func (cfg poolConfig) open(ctx context.Context, server *Server, limiter *publish
 		conns: make([]*poolConn, cfg.connections), limiter: limiter,
 		ready: make(chan struct{}), failed: make(chan error, 1),
 	}
-	if cfg.subscribers+cfg.stalled > cfg.connections*maxStreamsPerConnection {
+	if cfg.subscribers+cfg.stalled > cfg.connections*maxCallsPerConnection {
 		return pool, errTooFewConnections
 	}
 	pool.remaining.Store(int64(cfg.subscribers + cfg.stalled))
@@ -335,7 +335,7 @@ const maxConcurrentDials = 64
 
 var errTooFewConnections = errors.New("too many subscriptions per connection (limit 10,000); increase --connections")
 
-const maxStreamsPerConnection = 10_000
+const maxCallsPerConnection = 10_000
 
 // subscribeAll opens n subscriptions and waits until each has received the given number
 // of frames, followed by CaughtUp. The caller must close the group, even after an error.
@@ -344,7 +344,7 @@ func subscribeAll(ctx context.Context, server *Server, connections, n int, frame
 		conns: make([]*load.Conn, min(connections, n)), members: make([]replayMember, n), frames: frames,
 		done: make(chan struct{}), failed: make(chan error, 1),
 	}
-	if n > len(g.conns)*maxStreamsPerConnection {
+	if n > len(g.conns)*maxCallsPerConnection {
 		return g, errTooFewConnections
 	}
 	g.remaining.Store(int64(n))

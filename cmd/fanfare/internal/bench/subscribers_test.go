@@ -163,6 +163,6 @@ func TestReplayGroup_VerifiesDeliveries(t *testing.T) {
 }
 
 func TestReplayGroup_TooFewConnections(t *testing.T) {
-	_, err := subscribeAll(t.Context(), &Server{Address: "127.0.0.1:1"}, 2, 2*maxStreamsPerConnection+1, 0, liveRequests("c", 1))
+	_, err := subscribeAll(t.Context(), &Server{Address: "127.0.0.1:1"}, 2, 2*maxCallsPerConnection+1, 0, liveRequests("c", 1))
 	assert.ErrorIs(t, err, errTooFewConnections)
 }

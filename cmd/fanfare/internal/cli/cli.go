@@ -173,7 +173,7 @@ func (p *program) addCommands(root *cobra.Command) {
 		commands  []*cobra.Command
 	}{
 		{streamGroup, "Publish and subscribe:", []*cobra.Command{p.publishCommand(), p.subscribeCommand(), p.streamsCommand(), p.sealCommand(), p.closeCommand()}},
-		{taskGroup, "Run tasks:", []*cobra.Command{p.workCommand()}},
+		{taskGroup, "Run tasks:", []*cobra.Command{p.taskCommand()}},
 		{retentionGroup, "Manage retention:", []*cobra.Command{p.policyCommand()}},
 		{serverGroup, "Run a server:", []*cobra.Command{p.serveCommand(), p.edgeCommand(), p.healthCommand(), p.doctorCommand(), p.migrateCommand(), p.rotateOriginCommand(), p.benchCommand()}},
 		{otherGroup, "Other commands:", []*cobra.Command{p.tokenCommand(), p.versionCommand()}},

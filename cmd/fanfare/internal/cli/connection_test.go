@@ -85,11 +85,11 @@ func TestConnection_DoesNotRetryRejections(t *testing.T) {
 func TestConnection_LostAfterRequest(t *testing.T) {
 	t.Parallel()
 	for line, want := range map[string]string{
-		"publish c s":              "a retry could store it twice",
-		"publish c s --key k":      "safe to retry with the same --key",
-		"publish c s --ephemeral":  "a retry could deliver it twice",
-		"close c s":                "may have been closed",
-		"policy set c --backlog 1": "may have been changed",
+		"publish c s":                     "a retry could store it twice",
+		"publish c s --idempotency-key k": "safe to retry with the same --idempotency-key",
+		"publish c s --ephemeral":         "a retry could deliver it twice",
+		"close c s":                       "may have been closed",
+		"policy set c --backlog 1":        "may have been changed",
 	} {
 		s := startFake(t, func(call *fakeCall) error {
 			if call.method == fanfarev1.FanfareService_ListPolicies_FullMethodName {

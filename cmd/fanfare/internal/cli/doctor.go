@@ -55,7 +55,7 @@ if there is a problem. The exit code is 1 if any check fails.`,
 	f := cmd.Flags()
 	f.StringVar(&o.serve.store, "store", "", "store `URL`: "+postgresURLSyntax+" (required)")
 	f.StringVar(&o.serve.schema, "schema", pgbacklog.DefaultSchema, "schema for Fanfare's tables and functions")
-	f.StringVar(&o.serve.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a connection pooler")
+	f.StringVar(&o.serve.listenURL, "listen-store", "", "direct database `URL` for LISTEN, if --store points to a connection pooler")
 	f.DurationVar(&o.serve.pollInterval, "poll-interval", 0, "the --poll-interval that your servers use; if set, NOTIFY delivery is not checked")
 	f.IntVar(&o.serve.replicas, "replicas", 1, "number of Fanfare servers that share the database")
 	f.IntVar(&o.config.Workers, "failover-workers", 0, "number of application processes that connect directly to the database when their local Fanfare server fails (see docs/guides/host-hub.md)")
@@ -122,7 +122,7 @@ func (o *doctorOptions) checkListen(ctx context.Context, originSQL string, notif
 	return pgbacklog.Finding{
 		Verdict:  pgbacklog.VerdictFail,
 		Evidence: err.Error(),
-		Remedy:   "fix any other failed checks, and make sure that --listen-database-url points directly to the store's database on the primary",
+		Remedy:   "fix any other failed checks, and make sure that --listen-store points directly to the store's database on the primary",
 	}
 }
 

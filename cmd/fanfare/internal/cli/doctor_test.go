@@ -20,7 +20,7 @@ func TestDoctor_OutputAndExitCodes(t *testing.T) {
 	r := sh.run("doctor --replicas 10000 --poll-interval 1s --strict --json").expect(exitFailed, "connections")
 	require.Contains(t, decodeLines(t, r.stdout), object{"check": "notify", "verdict": "skip", "evidence": "polling mode does not use LISTEN", "remedy": ""})
 
-	for flag, failingCheck := range map[string]string{"--store": "connectivity", "--listen-database-url": "notify"} {
+	for flag, failingCheck := range map[string]string{"--store": "connectivity", "--listen-store": "notify"} {
 		r := sh.run("doctor", flag, "postgres://app:hunter2@"+deadAddress+"/app").expect(exitFailed, "did not pass: "+failingCheck+"\n")
 		require.NotContains(t, r.stdout, "hunter2", "the password must not be printed")
 	}

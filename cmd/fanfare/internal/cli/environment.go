@@ -14,15 +14,15 @@ const environmentPrefix = "FANFARE_"
 
 // ignoredPrefixes lists the prefixes of variables that warnUnknownVariables ignores.
 // Kubernetes sets FANFARE_SERVICE_* and FANFARE_PORT* for a Service named "fanfare". The
-// tests use FANFARE_TEST_*. "fanfare work run" passes variables that begin with
+// tests use FANFARE_TEST_*. "fanfare task run" passes variables that begin with
 // taskEnvPrefix to its child processes.
 var ignoredPrefixes = []string{environmentPrefix + "SERVICE_", environmentPrefix + "PORT", environmentPrefix + "TEST_", taskEnvPrefix}
 
 // exclusiveFlags lists pairs of mutually exclusive flags.
 var exclusiveFlags = [][2]string{
 	{"data", "file"}, {"data", "lines"}, {"file", "lines"},
-	{"lines", "key"}, {"lines", "expected"},
-	{"ephemeral", "key"}, {"ephemeral", "expected"}, {"ephemeral", "seal"},
+	{"lines", "idempotency-key"}, {"lines", "expected-sequence"},
+	{"ephemeral", "idempotency-key"}, {"ephemeral", "expected-sequence"}, {"ephemeral", "seal"},
 	{"from", "last"},
 	{"prefix", "default"},
 	{"self", "server"}, {"database", "server"},

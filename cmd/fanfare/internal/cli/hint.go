@@ -99,7 +99,7 @@ var synonyms = map[string]string{
 	"serve":     "daemon run server start",
 	"streams":   "channels list ls topics",
 	"policy":    "policies retention",
-	"work":      "enqueue job jobs queue task tasks",
+	"task":      "enqueue job jobs queue tasks work",
 	"requeue":   "retry",
 	"health":    "ping ready status",
 	"get":       "show",

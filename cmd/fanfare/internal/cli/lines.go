@@ -34,9 +34,9 @@ var (
 )
 
 // linePublisher implements publish --lines. It sends and receives concurrently on one
-// PublishStream call.
+// PublishPipeline call.
 type linePublisher struct {
-	call     fanfarev1.FanfareService_PublishStreamClient
+	call     fanfarev1.FanfareService_PublishPipelineClient
 	template *fanfarev1.FrameInput
 	// window limits the lines in flight. It holds the size in bytes of each line that is
 	// sent but not yet settled. A line is settled once it and all earlier lines have an
@@ -66,7 +66,7 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 	defer conn.Close()
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	call, err := fanfarev1.NewFanfareServiceClient(conn).PublishStream(ctx)
+	call, err := fanfarev1.NewFanfareServiceClient(conn).PublishPipeline(ctx)
 	if err != nil {
 		return o.explainError(ctx, err)
 	}
@@ -192,7 +192,7 @@ func (r *linePublisher) send(ctx context.Context, input io.Reader) (sent sendRes
 		}
 		frame := proto.CloneOf(r.template)
 		frame.Payload = line
-		if r.call.Send(&fanfarev1.PublishStreamRequest{RequestId: sent.count + 1, Frame: frame}) != nil {
+		if r.call.Send(&fanfarev1.PublishPipelineRequest{RequestId: sent.count + 1, Frame: frame}) != nil {
 			return sent // Recv reports the status
 		}
 		sent.count++
@@ -302,7 +302,7 @@ func (r *linePublisher) releaseSlots(lines int) bool {
 }
 
 // print prints the positions of the successful lines.
-func (r *linePublisher) print(settled []*fanfarev1.PublishStreamResponse) error {
+func (r *linePublisher) print(settled []*fanfarev1.PublishPipelineResponse) error {
 	for _, response := range settled {
 		if response.GetError() != nil {
 			continue
@@ -355,7 +355,7 @@ type lineOutcomes struct {
 	next uint64
 	// pending holds the responses that arrived before the response to an earlier line. It
 	// has at most maxLinesInFlight entries.
-	pending map[uint64]*fanfarev1.PublishStreamResponse
+	pending map[uint64]*fanfarev1.PublishPipelineResponse
 	// firstFailure is the first line whose response was an error. It is reported
 	// separately and is in none of the sets below.
 	firstFailure *failedLine
@@ -368,12 +368,12 @@ type lineOutcomes struct {
 }
 
 func newLineOutcomes(verb string) *lineOutcomes {
-	return &lineOutcomes{verb: verb, next: 1, pending: map[uint64]*fanfarev1.PublishStreamResponse{}}
+	return &lineOutcomes{verb: verb, next: 1, pending: map[uint64]*fanfarev1.PublishPipelineResponse{}}
 }
 
 // add records a response and returns the responses that it settles, in line order. It
 // fails if the response is a duplicate or its line number is outside the window.
-func (o *lineOutcomes) add(response *fanfarev1.PublishStreamResponse) (settled []*fanfarev1.PublishStreamResponse, err error) {
+func (o *lineOutcomes) add(response *fanfarev1.PublishPipelineResponse) (settled []*fanfarev1.PublishPipelineResponse, err error) {
 	line := response.GetRequestId()
 	if line < o.next || line-o.next >= maxLinesInFlight || o.pending[line] != nil {
 		return nil, errUnexpectedResponse
@@ -386,7 +386,7 @@ func (o *lineOutcomes) add(response *fanfarev1.PublishStreamResponse) (settled [
 	return settled, nil
 }
 
-func (o *lineOutcomes) settle(line uint64) *fanfarev1.PublishStreamResponse {
+func (o *lineOutcomes) settle(line uint64) *fanfarev1.PublishPipelineResponse {
 	response := o.pending[line]
 	delete(o.pending, line)
 	lineErr := response.GetError()
@@ -409,7 +409,7 @@ func (o *lineOutcomes) settle(line uint64) *fanfarev1.PublishStreamResponse {
 // settleRemaining settles all lines up to lastLine after the call has ended, and returns
 // their responses. A line without a response counts as rejected if assumeRejected is
 // true, and as unknown otherwise.
-func (o *lineOutcomes) settleRemaining(lastLine uint64, assumeRejected bool) (settled []*fanfarev1.PublishStreamResponse) {
+func (o *lineOutcomes) settleRemaining(lastLine uint64, assumeRejected bool) (settled []*fanfarev1.PublishPipelineResponse) {
 	for ; o.next <= lastLine; o.next++ {
 		if o.pending[o.next] != nil {
 			settled = append(settled, o.settle(o.next))

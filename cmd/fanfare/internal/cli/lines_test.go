@@ -54,14 +54,14 @@ func TestPublishLines_StopsWhileInputIsOpen(t *testing.T) {
 	}
 }
 
-func storedResponse(line uint64) *fanfarev1.PublishStreamResponse {
-	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Published{
+func storedResponse(line uint64) *fanfarev1.PublishPipelineResponse {
+	return &fanfarev1.PublishPipelineResponse{RequestId: line, Outcome: &fanfarev1.PublishPipelineResponse_Published{
 		Published: &fanfarev1.PublishResponse{Position: positionAt(line)},
 	}}
 }
 
-func failedResponse(line uint64, code codes.Code) *fanfarev1.PublishStreamResponse {
-	return &fanfarev1.PublishStreamResponse{RequestId: line, Outcome: &fanfarev1.PublishStreamResponse_Error{
+func failedResponse(line uint64, code codes.Code) *fanfarev1.PublishPipelineResponse {
+	return &fanfarev1.PublishPipelineResponse{RequestId: line, Outcome: &fanfarev1.PublishPipelineResponse_Error{
 		Error: &fanfarev1.Error{Code: int32(code), Message: "failure"},
 	}}
 }
@@ -71,7 +71,7 @@ func unknownOutcomeResponse(line uint64) proto.Message { return failedResponse(l
 
 // recvLines receives up to limit requests and returns how many it received.
 func (c *fakeCall) recvLines(limit int) (n int) {
-	for n < limit && c.RecvMsg(new(fanfarev1.PublishStreamRequest)) == nil {
+	for n < limit && c.RecvMsg(new(fanfarev1.PublishPipelineRequest)) == nil {
 		n++
 	}
 	return n

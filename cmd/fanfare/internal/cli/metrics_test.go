@@ -41,14 +41,14 @@ func TestMetrics_CountActivity(t *testing.T) {
 			s.withInput("1\n2\n").mustRun("publish private-channel s --lines")
 			s.mustRun("publish private-channel s --data 3")
 			s.withInput("more than 10 bytes\n").run("publish private-channel s --lines").expect(exitFailed)
-			s.run("work cancel 99").expect(exitFailed)
+			s.run("task cancel 99").expect(exitFailed)
 			s.mustRun("subscribe private-channel s --from 1-1 --count 3")
-			s.mustRun("work enqueue private-channel g")
+			s.mustRun("task enqueue private-channel g")
 			body := awaitMetrics(t, s.url(),
 				"fanfare_ready 1", "fanfare_published_frames_total 3", "fanfare_publish_duration_seconds_count 3",
 				"fanfare_delivered_frames_total 3", `fanfare_gaps_total{reason="EPOCH_CHANGED"} 1`,
 				`fanfare_errors_total{reason="INVALID_FIELD"} 1`, `fanfare_errors_total{reason="TASK_NOT_FOUND"} 1`,
-				`grpc_server_handled_total{grpc_code="NotFound",grpc_method="Cancel",grpc_service="fanfare.v1.WorkService",grpc_type="unary"} 1`,
+				`grpc_server_handled_total{grpc_code="NotFound",grpc_method="CancelTask",grpc_service="fanfare.v1.TaskService",grpc_type="unary"} 1`,
 				`grpc_server_started_total{grpc_method="Subscribe",grpc_service="fanfare.v1.FanfareService",grpc_type="server_stream"} 1`,
 				`fanfare_task_events_total{event="enqueued"} 1`, "fanfare_task_last_dead_timestamp_seconds 0")
 			require.NotContains(t, body, "private-channel", "metrics must not reveal channel names")

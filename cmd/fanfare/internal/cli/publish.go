@@ -74,9 +74,9 @@ It has no position, so none is printed (null with --json).`,
   fanfare publish import run-12 --lines < rows.jsonl > positions
   jq -c '.[]' rows.json | fanfare publish import run-12 --lines
   make 2>&1 | fanfare publish builds/log 42 --lines --seal
-  fanfare publish orders 4711 --data paid --key payment-99       # safe to retry
-  fanfare publish orders 4711 --data paid --expected 3           # fails unless the newest sequence number is 3
-  fanfare publish chat/typing lobby --data ann --ephemeral       # not stored`,
+  fanfare publish orders 4711 --data paid --idempotency-key payment-99  # safe to retry
+  fanfare publish orders 4711 --data paid --expected-sequence 3         # fails unless the newest sequence number is 3
+  fanfare publish chat/typing lobby --data ann --ephemeral              # not stored`,
 		Args: validateStreamArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			frame, err := o.buildFrame(cmd, args)
@@ -100,13 +100,13 @@ It has no position, so none is printed (null with --json).`,
 	f := cmd.Flags()
 	f.StringVar(&o.data, "data", "", "use this text as the payload")
 	f.StringVar(&o.file, "file", "", "read the payload from `PATH`")
-	f.BoolVar(&o.lines, "lines", false, "publish each input line as a frame (not with --key or --expected)")
+	f.BoolVar(&o.lines, "lines", false, "publish each input line as a frame (not with --idempotency-key or --expected-sequence)")
 	f.StringVar(&o.eventType, "event-type", "", "application-defined event type")
 	f.StringVar(&o.contentType, "content-type", "", "media type of the payload, such as application/json")
 	f.StringArrayVar(&o.headers, "header", nil, "add the header `NAME=VALUE` (repeatable)")
-	f.StringVar(&o.key, "key", "", "idempotency key; a retry with the same key stores nothing and prints the original position")
-	f.Uint64Var(&o.expectedSequence, "expected", 0, "publish only if the stream's newest sequence number is `N` (0 for an empty stream)")
-	f.BoolVar(&o.ephemeral, "ephemeral", false, "deliver without storing (not with --key or --expected)")
+	f.StringVar(&o.key, "idempotency-key", "", "idempotency key; a retry with the same key stores nothing and prints the original position")
+	f.Uint64Var(&o.expectedSequence, "expected-sequence", 0, "publish only if the stream's newest sequence number is `N` (0 for an empty stream)")
+	f.BoolVar(&o.ephemeral, "ephemeral", false, "deliver without storing (not with --idempotency-key or --expected-sequence)")
 	f.BoolVar(&o.seal, "seal", false, "seal the stream after the last frame (not with --ephemeral)")
 	f.BoolVar(&o.json, "json", false, "print one JSON object per published frame")
 	return cmd
@@ -124,7 +124,7 @@ func (o *publishOptions) buildFrame(cmd *cobra.Command, args []string) (*fanfare
 		Ephemeral:      o.ephemeral,
 		Seal:           o.seal && !o.lines,
 	}
-	if cmd.Flags().Changed("expected") {
+	if cmd.Flags().Changed("expected-sequence") {
 		frame.ExpectedSequence = &o.expectedSequence
 	}
 	var err error
@@ -139,8 +139,8 @@ var fieldFlags = map[string]string{
 	"content_type":      "content-type",
 	"event_type":        "event-type",
 	"headers":           "header",
-	"idempotency_key":   "key",
-	"expected_sequence": "expected",
+	"idempotency_key":   "idempotency-key",
+	"expected_sequence": "expected-sequence",
 	"delay":             "delay",
 	"max_attempts":      "max-attempts",
 	"unique_key":        "unique-key",
@@ -212,9 +212,9 @@ func (p *program) publishOne(ctx context.Context, o *publishOptions, cmd *cobra.
 	case o.ephemeral:
 		return withRetryAdvice(err, "the frame may have been published; a retry could deliver it twice")
 	case o.key == "":
-		return withRetryAdvice(err, "the frame may have been stored; a retry could store it twice (use --key to make retries safe)")
+		return withRetryAdvice(err, "the frame may have been stored; a retry could store it twice (use --idempotency-key to make retries safe)")
 	default:
-		return withRetryAdvice(err, "the frame may have been stored; it is safe to retry with the same --key")
+		return withRetryAdvice(err, "the frame may have been stored; it is safe to retry with the same --idempotency-key")
 	}
 }
 

@@ -39,13 +39,13 @@ func TestPublish_Metadata(t *testing.T) {
 func TestPublish_IdempotencyKeyAndExpectedSequence(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
-	const command = "publish c s --data x --key k"
+	const command = "publish c s --data x --idempotency-key k"
 	position := s.mustRun(command)
 	require.Equal(t, position, s.run(command).expect(exitOK, "duplicate key").stdout)
 	require.Equal(t, []object{{"type": "published", "position": strings.TrimSpace(position), "duplicate": true}}, decodeLines(t, s.mustRun(command, "--json")))
-	s.run("publish c s --data y --key k").expectError(exitFailed, "KEY_CONFLICT")
-	s.run("publish c s --expected 0").expectError(exitFailed, "EXPECTATION_FAILED")
-	s.mustRun("publish c s --expected 1")
+	s.run("publish c s --data y --idempotency-key k").expectError(exitFailed, "KEY_CONFLICT")
+	s.run("publish c s --expected-sequence 0").expectError(exitFailed, "EXPECTATION_FAILED")
+	s.mustRun("publish c s --expected-sequence 1")
 }
 
 func TestPublish_Ephemeral(t *testing.T) {

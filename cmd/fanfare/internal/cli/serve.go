@@ -33,7 +33,7 @@ type serveOptions struct {
 	grpc                    string
 	instance                string
 	pollInterval            time.Duration
-	maxStreamAge            time.Duration
+	maxCallAge              time.Duration
 	maxSubscriptions        int
 	maxSessionSubscriptions int
 	maxFrameBytes           int
@@ -51,9 +51,9 @@ const (
 	// maxSubscriptionLimit is the largest value that the subscription limit flags accept.
 	// It is well above the capacity of one machine.
 	maxSubscriptionLimit = 10_000_000
-	// minStreamAge is the smallest nonzero --max-stream-age. With a shorter limit, clients
+	// minCallAge is the smallest nonzero --max-call-age. With a shorter limit, clients
 	// would spend all their time reconnecting.
-	minStreamAge = time.Second
+	minCallAge = time.Second
 	// These are the bounds of --poll-interval. A shorter interval adds database load, and a
 	// longer interval delays delivery.
 	minPollInterval = 100 * time.Millisecond
@@ -100,7 +100,7 @@ resume from, and exits with code 0. On a second signal, it exits immediately.`,
   FANFARE_STORE=postgres://fanfare:secret@db/app fanfare serve --migrate off --replicas 3
 
   # Query through a transaction pooler, and LISTEN on a direct connection:
-  fanfare serve --store postgres://pooler:6432/app --listen-database-url postgres://db:5432/app
+  fanfare serve --store postgres://pooler:6432/app --listen-store postgres://db:5432/app
 
   # Poll if no direct connection is available:
   fanfare serve --store postgres://pooler:6432/app --migrate off --poll-interval 1s`,
@@ -121,14 +121,14 @@ func (o *serveOptions) addFlags(cmd *cobra.Command) {
 	o.serverOptions.addFlags(cmd)
 	f := cmd.Flags()
 	f.IntVar(&o.replicas, "replicas", 1, "number of servers sharing the database, used to check its connection limit at startup (PostgreSQL only)")
-	f.StringVar(&o.listenURL, "listen-database-url", "", "direct database `URL` for LISTEN, if --store points to a connection pooler (PostgreSQL only)")
+	f.StringVar(&o.listenURL, "listen-store", "", "direct database `URL` for LISTEN, if --store points to a connection pooler (PostgreSQL only)")
 	f.StringVar(&o.migrate, "migrate", "auto", "schema migration `MODE`: \"auto\" migrates at startup; with \"off\", run \"fanfare migrate\" yourself first (PostgreSQL only)")
 	f.StringVar(&o.grpc, "grpc", defaultAddress, "gRPC listen `ADDRESS`: HOST:PORT or unix:///PATH for a Unix socket with file mode 0600")
 	f.StringVar(&o.http, "http", defaultHTTPAddress, "HTTP listen `ADDRESS`: HOST:PORT, unix:///PATH, or \"off\" to disable HTTP")
 	f.Int64Var(&o.backlog, "backlog", 1000, "number of frames kept for replay per stream; if set, the value is saved in the database as the default for all channels")
 	f.IntVar(&o.maxFrameBytes, "max-frame-bytes", 0, "maximum payload size in bytes; if set, the value is saved in the database (default: the saved value, initially 1 MiB)")
 	f.DurationVar(&o.pollInterval, "poll-interval", 0, "poll for new frames at this interval instead of using LISTEN (PostgreSQL only)")
-	f.DurationVar(&o.maxStreamAge, "max-stream-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
+	f.DurationVar(&o.maxCallAge, "max-call-age", 0, "maximum lifetime of a streaming RPC (unrelated to frame retention); each RPC ends after 90-100% of this time, and its client can reconnect and resume (default: no limit)")
 	f.IntVar(&o.maxSubscriptions, "max-subscriptions", defaultMaxSubscriptions, "maximum open streaming RPCs on this server; each subscription in a Session RPC also counts toward the limit")
 	f.IntVar(&o.maxSessionSubscriptions, "max-session-subscriptions", defaultMaxSessionSubscriptions, "maximum subscriptions in one Session RPC, the gRPC call that carries many subscriptions at once")
 	f.IntVar(&o.quota.Calls, "quota-calls", app.DefaultQuotaCalls, "maximum concurrent calls, other than subscriptions, per user (JWT subject), unless the user's token allows more")
@@ -167,8 +167,8 @@ func (o *serveOptions) check(ctx context.Context, env map[string]string, flags *
 		return usagef("--backlog must not be negative")
 	case o.maxFrameBytes < 0 || o.maxFrameBytes > backlog.MaxBatchBytes:
 		return usagef("--max-frame-bytes must be between 0 and %d", backlog.MaxBatchBytes)
-	case o.maxStreamAge != 0 && o.maxStreamAge < minStreamAge:
-		return usagef("--max-stream-age must be at least %s, or 0 for no limit", minStreamAge)
+	case o.maxCallAge != 0 && o.maxCallAge < minCallAge:
+		return usagef("--max-call-age must be at least %s, or 0 for no limit", minCallAge)
 	case o.maxSubscriptions < 1 || o.maxSubscriptions > maxSubscriptionLimit:
 		return usagef("--max-subscriptions must be between 1 and %d", maxSubscriptionLimit)
 	case o.maxSessionSubscriptions < 1 || o.maxSessionSubscriptions > maxSubscriptionLimit:
@@ -207,7 +207,7 @@ func (o *serveOptions) checkPostgreSQL() error {
 		o.listenURL = o.store
 	}
 	if err := (pgbacklog.Config{URL: o.listenURL}).Check(); err != nil {
-		return usagef("--listen-database-url: %v", err)
+		return usagef("--listen-store: %v", err)
 	}
 	return nil
 }
@@ -219,7 +219,7 @@ func (o *serveOptions) checkSQLite() error {
 	case o.replicas > 1:
 		return o.requiresPostgreSQLError(fmt.Sprintf("--replicas %d", o.replicas))
 	case o.listenURL != "":
-		return o.requiresPostgreSQLError("--listen-database-url")
+		return o.requiresPostgreSQLError("--listen-store")
 	case o.migrate == "off":
 		return o.requiresPostgreSQLError("--migrate off")
 	case o.pollInterval != 0:
@@ -282,7 +282,7 @@ func (o *serveOptions) config(logger *slog.Logger, verifier *auth.Verifier) app.
 		Quota:        o.quota,
 		Service: service.Config{
 			Verifier:                verifier,
-			MaxStreamAge:            o.maxStreamAge,
+			MaxCallAge:              o.maxCallAge,
 			MaxSubscriptions:        o.maxSubscriptions,
 			MaxSessionSubscriptions: o.maxSessionSubscriptions,
 			Instance:                o.instance,

@@ -79,13 +79,13 @@ func TestSubscribe_SurvivesRestart(t *testing.T) {
 	require.NotContains(t, r.stderr, "gap")
 }
 
-func TestSubscribe_ResumesAfterMaxStreamAge(t *testing.T) {
+func TestSubscribe_ResumesAfterMaxCallAge(t *testing.T) {
 	testenv.Integration(t)
 	t.Parallel()
-	s := startServer(t, "--max-stream-age", "1s")
+	s := startServer(t, "--max-call-age", "1s")
 	s.mustRun("publish c s --data before")
 	subscriber := s.start("subscribe c s --count 2")
-	subscriber.await("MAX_STREAM_AGE")
+	subscriber.await("MAX_CALL_AGE")
 	s.mustRun("publish c s --data after")
 	require.Equal(t, "before\nafter\n", subscriber.wait().expect(exitOK).stdout)
 }

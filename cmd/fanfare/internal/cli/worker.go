@@ -33,14 +33,14 @@ const (
 
 var errCommandStart = errors.New("cannot start the command")
 
-// workerOptions are the flags of fanfare work run.
+// workerOptions are the flags of fanfare task run.
 type workerOptions struct {
 	connection
 	clientlib.WorkOptions
 	json bool
 }
 
-func (p *program) workRunCommand() *cobra.Command {
+func (p *program) taskRunCommand() *cobra.Command {
 	var o workerOptions
 	cmd := &cobra.Command{
 		Use:   "run CHANNEL GROUP [flags] -- COMMAND [ARG...]",
@@ -68,8 +68,8 @@ On Ctrl-C or SIGTERM, the worker takes no new tasks and waits for running
 commands. After --stop-timeout, it stops the commands and returns their tasks to
 the queue. On a second signal, the worker exits at once, and the tasks run again
 when their leases expire.`,
-		Example: `  fanfare work run mail senders -- cat
-  fanfare work run mail senders --concurrency 4 -- sh -c 'echo "task $FANFARE_TASK_ID: $(cat)"'`,
+		Example: `  fanfare task run mail senders -- cat
+  fanfare task run mail senders --concurrency 4 -- sh -c 'echo "task $FANFARE_TASK_ID: $(cat)"'`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			dash := cmd.ArgsLenAtDash()
 			if dash < 0 || dash == len(args) {

@@ -86,7 +86,7 @@ spec:
             - name: FANFARE_STORE
               valueFrom:
                 secretKeyRef: { name: {{ $secret }}, key: url }
-            - name: FANFARE_LISTEN_DATABASE_URL
+            - name: FANFARE_LISTEN_STORE
               valueFrom:
                 secretKeyRef: { name: {{ $secret }}, key: listen-url, optional: true }
             {{- end }}

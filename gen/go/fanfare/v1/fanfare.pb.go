@@ -85,7 +85,7 @@ const (
 	ErrorReason_ERROR_REASON_DISK_FULL ErrorReason = 16
 	// UNAVAILABLE: the call reached the server's maximum RPC lifetime. This is routine.
 	// After the RetryInfo delay, resume from the last position on any replica.
-	ErrorReason_ERROR_REASON_MAX_STREAM_AGE ErrorReason = 17
+	ErrorReason_ERROR_REASON_MAX_CALL_AGE ErrorReason = 17
 	// FAILED_PRECONDITION: the server polls its database and therefore cannot deliver
 	// ephemeral frames. Nothing was published. Publish a durable frame, or configure the
 	// server to use LISTEN.
@@ -131,7 +131,7 @@ var (
 		14: "ERROR_REASON_INTERNAL",
 		15: "ERROR_REASON_LIMIT_REACHED",
 		16: "ERROR_REASON_DISK_FULL",
-		17: "ERROR_REASON_MAX_STREAM_AGE",
+		17: "ERROR_REASON_MAX_CALL_AGE",
 		18: "ERROR_REASON_EPHEMERAL_UNAVAILABLE",
 		19: "ERROR_REASON_UNAUTHENTICATED",
 		20: "ERROR_REASON_TOKEN_EXPIRED",
@@ -159,7 +159,7 @@ var (
 		"ERROR_REASON_INTERNAL":                14,
 		"ERROR_REASON_LIMIT_REACHED":           15,
 		"ERROR_REASON_DISK_FULL":               16,
-		"ERROR_REASON_MAX_STREAM_AGE":          17,
+		"ERROR_REASON_MAX_CALL_AGE":            17,
 		"ERROR_REASON_EPHEMERAL_UNAVAILABLE":   18,
 		"ERROR_REASON_UNAUTHENTICATED":         19,
 		"ERROR_REASON_TOKEN_EXPIRED":           20,
@@ -787,8 +787,8 @@ func (x *PublishBatchResponse) GetResults() []*PublishResponse {
 	return nil
 }
 
-// PublishStreamRequest publishes one frame on a PublishStream call.
-type PublishStreamRequest struct {
+// PublishPipelineRequest publishes one frame on a PublishPipeline call.
+type PublishPipelineRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Chosen by the client and echoed in the response. It need not be unique or ascending.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -798,20 +798,20 @@ type PublishStreamRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PublishStreamRequest) Reset() {
-	*x = PublishStreamRequest{}
+func (x *PublishPipelineRequest) Reset() {
+	*x = PublishPipelineRequest{}
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PublishStreamRequest) String() string {
+func (x *PublishPipelineRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PublishStreamRequest) ProtoMessage() {}
+func (*PublishPipelineRequest) ProtoMessage() {}
 
-func (x *PublishStreamRequest) ProtoReflect() protoreflect.Message {
+func (x *PublishPipelineRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -823,27 +823,27 @@ func (x *PublishStreamRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PublishStreamRequest.ProtoReflect.Descriptor instead.
-func (*PublishStreamRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use PublishPipelineRequest.ProtoReflect.Descriptor instead.
+func (*PublishPipelineRequest) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *PublishStreamRequest) GetRequestId() uint64 {
+func (x *PublishPipelineRequest) GetRequestId() uint64 {
 	if x != nil {
 		return x.RequestId
 	}
 	return 0
 }
 
-func (x *PublishStreamRequest) GetFrame() *FrameInput {
+func (x *PublishPipelineRequest) GetFrame() *FrameInput {
 	if x != nil {
 		return x.Frame
 	}
 	return nil
 }
 
-// PublishStreamResponse is the result of one PublishStreamRequest.
-type PublishStreamResponse struct {
+// PublishPipelineResponse is the result of one PublishPipelineRequest.
+type PublishPipelineResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the corresponding request.
 	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -851,27 +851,27 @@ type PublishStreamResponse struct {
 	//
 	// Types that are valid to be assigned to Outcome:
 	//
-	//	*PublishStreamResponse_Published
-	//	*PublishStreamResponse_Error
-	Outcome       isPublishStreamResponse_Outcome `protobuf_oneof:"outcome"`
+	//	*PublishPipelineResponse_Published
+	//	*PublishPipelineResponse_Error
+	Outcome       isPublishPipelineResponse_Outcome `protobuf_oneof:"outcome"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PublishStreamResponse) Reset() {
-	*x = PublishStreamResponse{}
+func (x *PublishPipelineResponse) Reset() {
+	*x = PublishPipelineResponse{}
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PublishStreamResponse) String() string {
+func (x *PublishPipelineResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PublishStreamResponse) ProtoMessage() {}
+func (*PublishPipelineResponse) ProtoMessage() {}
 
-func (x *PublishStreamResponse) ProtoReflect() protoreflect.Message {
+func (x *PublishPipelineResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -883,60 +883,60 @@ func (x *PublishStreamResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PublishStreamResponse.ProtoReflect.Descriptor instead.
-func (*PublishStreamResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use PublishPipelineResponse.ProtoReflect.Descriptor instead.
+func (*PublishPipelineResponse) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *PublishStreamResponse) GetRequestId() uint64 {
+func (x *PublishPipelineResponse) GetRequestId() uint64 {
 	if x != nil {
 		return x.RequestId
 	}
 	return 0
 }
 
-func (x *PublishStreamResponse) GetOutcome() isPublishStreamResponse_Outcome {
+func (x *PublishPipelineResponse) GetOutcome() isPublishPipelineResponse_Outcome {
 	if x != nil {
 		return x.Outcome
 	}
 	return nil
 }
 
-func (x *PublishStreamResponse) GetPublished() *PublishResponse {
+func (x *PublishPipelineResponse) GetPublished() *PublishResponse {
 	if x != nil {
-		if x, ok := x.Outcome.(*PublishStreamResponse_Published); ok {
+		if x, ok := x.Outcome.(*PublishPipelineResponse_Published); ok {
 			return x.Published
 		}
 	}
 	return nil
 }
 
-func (x *PublishStreamResponse) GetError() *Error {
+func (x *PublishPipelineResponse) GetError() *Error {
 	if x != nil {
-		if x, ok := x.Outcome.(*PublishStreamResponse_Error); ok {
+		if x, ok := x.Outcome.(*PublishPipelineResponse_Error); ok {
 			return x.Error
 		}
 	}
 	return nil
 }
 
-type isPublishStreamResponse_Outcome interface {
-	isPublishStreamResponse_Outcome()
+type isPublishPipelineResponse_Outcome interface {
+	isPublishPipelineResponse_Outcome()
 }
 
-type PublishStreamResponse_Published struct {
+type PublishPipelineResponse_Published struct {
 	// The frame was published or was a duplicate.
 	Published *PublishResponse `protobuf:"bytes,2,opt,name=published,proto3,oneof"`
 }
 
-type PublishStreamResponse_Error struct {
+type PublishPipelineResponse_Error struct {
 	// The frame was rejected, or the outcome is unknown.
 	Error *Error `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
 }
 
-func (*PublishStreamResponse_Published) isPublishStreamResponse_Outcome() {}
+func (*PublishPipelineResponse_Published) isPublishPipelineResponse_Outcome() {}
 
-func (*PublishStreamResponse_Error) isPublishStreamResponse_Outcome() {}
+func (*PublishPipelineResponse_Error) isPublishPipelineResponse_Outcome() {}
 
 // Error reports the failure of one frame or subscription within a streaming call. It
 // carries the same information as a gRPC status and its details.
@@ -1186,10 +1186,10 @@ type SubscribeResponse struct {
 	//	*SubscribeResponse_Subscribed
 	//	*SubscribeResponse_CaughtUp
 	//	*SubscribeResponse_Gap
-	//	*SubscribeResponse_Progress
+	//	*SubscribeResponse_Heartbeat
 	//	*SubscribeResponse_Status
 	//	*SubscribeResponse_Closed
-	//	*SubscribeResponse_Closing
+	//	*SubscribeResponse_Reconnect
 	Notice        isSubscribeResponse_Notice `protobuf_oneof:"notice"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1266,10 +1266,10 @@ func (x *SubscribeResponse) GetGap() *Gap {
 	return nil
 }
 
-func (x *SubscribeResponse) GetProgress() *Progress {
+func (x *SubscribeResponse) GetHeartbeat() *Heartbeat {
 	if x != nil {
-		if x, ok := x.Notice.(*SubscribeResponse_Progress); ok {
-			return x.Progress
+		if x, ok := x.Notice.(*SubscribeResponse_Heartbeat); ok {
+			return x.Heartbeat
 		}
 	}
 	return nil
@@ -1293,10 +1293,10 @@ func (x *SubscribeResponse) GetClosed() *Closed {
 	return nil
 }
 
-func (x *SubscribeResponse) GetClosing() *Closing {
+func (x *SubscribeResponse) GetReconnect() *Reconnect {
 	if x != nil {
-		if x, ok := x.Notice.(*SubscribeResponse_Closing); ok {
-			return x.Closing
+		if x, ok := x.Notice.(*SubscribeResponse_Reconnect); ok {
+			return x.Reconnect
 		}
 	}
 	return nil
@@ -1321,9 +1321,9 @@ type SubscribeResponse_Gap struct {
 	Gap *Gap `protobuf:"bytes,4,opt,name=gap,proto3,oneof"`
 }
 
-type SubscribeResponse_Progress struct {
-	// Heartbeat, sent while the subscription is idle.
-	Progress *Progress `protobuf:"bytes,5,opt,name=progress,proto3,oneof"`
+type SubscribeResponse_Heartbeat struct {
+	// Sent while the subscription is idle.
+	Heartbeat *Heartbeat `protobuf:"bytes,5,opt,name=heartbeat,proto3,oneof"`
 }
 
 type SubscribeResponse_Status struct {
@@ -1336,9 +1336,9 @@ type SubscribeResponse_Closed struct {
 	Closed *Closed `protobuf:"bytes,7,opt,name=closed,proto3,oneof"`
 }
 
-type SubscribeResponse_Closing struct {
+type SubscribeResponse_Reconnect struct {
 	// The server is about to end the call. The status gives the reason.
-	Closing *Closing `protobuf:"bytes,8,opt,name=closing,proto3,oneof"`
+	Reconnect *Reconnect `protobuf:"bytes,8,opt,name=reconnect,proto3,oneof"`
 }
 
 func (*SubscribeResponse_Subscribed) isSubscribeResponse_Notice() {}
@@ -1347,13 +1347,13 @@ func (*SubscribeResponse_CaughtUp) isSubscribeResponse_Notice() {}
 
 func (*SubscribeResponse_Gap) isSubscribeResponse_Notice() {}
 
-func (*SubscribeResponse_Progress) isSubscribeResponse_Notice() {}
+func (*SubscribeResponse_Heartbeat) isSubscribeResponse_Notice() {}
 
 func (*SubscribeResponse_Status) isSubscribeResponse_Notice() {}
 
 func (*SubscribeResponse_Closed) isSubscribeResponse_Notice() {}
 
-func (*SubscribeResponse_Closing) isSubscribeResponse_Notice() {}
+func (*SubscribeResponse_Reconnect) isSubscribeResponse_Notice() {}
 
 // Subscribed acknowledges a subscription. Every frame that commits after the server sends
 // this notice will be delivered.
@@ -1592,8 +1592,8 @@ func (x *Gap) GetResumeAfter() *Position {
 	return nil
 }
 
-// Progress is a heartbeat on an idle subscription.
-type Progress struct {
+// Heartbeat shows that an idle subscription is still connected.
+type Heartbeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The client's position.
 	Position      *Position `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
@@ -1601,20 +1601,20 @@ type Progress struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Progress) Reset() {
-	*x = Progress{}
+func (x *Heartbeat) Reset() {
+	*x = Heartbeat{}
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Progress) String() string {
+func (x *Heartbeat) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Progress) ProtoMessage() {}
+func (*Heartbeat) ProtoMessage() {}
 
-func (x *Progress) ProtoReflect() protoreflect.Message {
+func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1626,12 +1626,12 @@ func (x *Progress) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Progress.ProtoReflect.Descriptor instead.
-func (*Progress) Descriptor() ([]byte, []int) {
+// Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
+func (*Heartbeat) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{15}
 }
 
-func (x *Progress) GetPosition() *Position {
+func (x *Heartbeat) GetPosition() *Position {
 	if x != nil {
 		return x.Position
 	}
@@ -1740,9 +1740,9 @@ func (x *Closed) GetSealed() bool {
 	return false
 }
 
-// Closing warns that the server is about to end the call. The gRPC status that follows
+// Reconnect warns that the server is about to end the call. The gRPC status that follows
 // gives the reason.
-type Closing struct {
+type Reconnect struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The position to resume from. All frames up to it have been sent.
 	ResumeAfter *Position `protobuf:"bytes,1,opt,name=resume_after,json=resumeAfter,proto3" json:"resume_after,omitempty"`
@@ -1752,20 +1752,20 @@ type Closing struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Closing) Reset() {
-	*x = Closing{}
+func (x *Reconnect) Reset() {
+	*x = Reconnect{}
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Closing) String() string {
+func (x *Reconnect) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Closing) ProtoMessage() {}
+func (*Reconnect) ProtoMessage() {}
 
-func (x *Closing) ProtoReflect() protoreflect.Message {
+func (x *Reconnect) ProtoReflect() protoreflect.Message {
 	mi := &file_fanfare_v1_fanfare_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1777,19 +1777,19 @@ func (x *Closing) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Closing.ProtoReflect.Descriptor instead.
-func (*Closing) Descriptor() ([]byte, []int) {
+// Deprecated: Use Reconnect.ProtoReflect.Descriptor instead.
+func (*Reconnect) Descriptor() ([]byte, []int) {
 	return file_fanfare_v1_fanfare_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *Closing) GetResumeAfter() *Position {
+func (x *Reconnect) GetResumeAfter() *Position {
 	if x != nil {
 		return x.ResumeAfter
 	}
 	return nil
 }
 
-func (x *Closing) GetRetryIn() *durationpb.Duration {
+func (x *Reconnect) GetRetryIn() *durationpb.Duration {
 	if x != nil {
 		return x.RetryIn
 	}
@@ -2149,10 +2149,10 @@ type SessionResponse struct {
 	//	*SessionResponse_Subscribed
 	//	*SessionResponse_CaughtUp
 	//	*SessionResponse_Gap
-	//	*SessionResponse_Progress
+	//	*SessionResponse_Heartbeat
 	//	*SessionResponse_Status
 	//	*SessionResponse_Closed
-	//	*SessionResponse_Closing
+	//	*SessionResponse_Reconnect
 	//	*SessionResponse_Unsubscribed
 	//	*SessionResponse_Ended
 	//	*SessionResponse_Authenticated
@@ -2235,10 +2235,10 @@ func (x *SessionResponse) GetGap() *Gap {
 	return nil
 }
 
-func (x *SessionResponse) GetProgress() *Progress {
+func (x *SessionResponse) GetHeartbeat() *Heartbeat {
 	if x != nil {
-		if x, ok := x.Notice.(*SessionResponse_Progress); ok {
-			return x.Progress
+		if x, ok := x.Notice.(*SessionResponse_Heartbeat); ok {
+			return x.Heartbeat
 		}
 	}
 	return nil
@@ -2262,10 +2262,10 @@ func (x *SessionResponse) GetClosed() *Closed {
 	return nil
 }
 
-func (x *SessionResponse) GetClosing() *Closing {
+func (x *SessionResponse) GetReconnect() *Reconnect {
 	if x != nil {
-		if x, ok := x.Notice.(*SessionResponse_Closing); ok {
-			return x.Closing
+		if x, ok := x.Notice.(*SessionResponse_Reconnect); ok {
+			return x.Reconnect
 		}
 	}
 	return nil
@@ -2325,10 +2325,9 @@ type SessionResponse_Gap struct {
 	Gap *Gap `protobuf:"bytes,4,opt,name=gap,proto3,oneof"`
 }
 
-type SessionResponse_Progress struct {
-	// Heartbeat, sent while the session is idle. It has no subscription IDs and no
-	// position.
-	Progress *Progress `protobuf:"bytes,5,opt,name=progress,proto3,oneof"`
+type SessionResponse_Heartbeat struct {
+	// Sent while the session is idle. It has no subscription IDs and no position.
+	Heartbeat *Heartbeat `protobuf:"bytes,5,opt,name=heartbeat,proto3,oneof"`
 }
 
 type SessionResponse_Status struct {
@@ -2341,10 +2340,10 @@ type SessionResponse_Closed struct {
 	Closed *Closed `protobuf:"bytes,7,opt,name=closed,proto3,oneof"`
 }
 
-type SessionResponse_Closing struct {
+type SessionResponse_Reconnect struct {
 	// The server is about to end the call. This notice has no subscription IDs and no
 	// position.
-	Closing *Closing `protobuf:"bytes,8,opt,name=closing,proto3,oneof"`
+	Reconnect *Reconnect `protobuf:"bytes,8,opt,name=reconnect,proto3,oneof"`
 }
 
 type SessionResponse_Unsubscribed struct {
@@ -2368,13 +2367,13 @@ func (*SessionResponse_CaughtUp) isSessionResponse_Notice() {}
 
 func (*SessionResponse_Gap) isSessionResponse_Notice() {}
 
-func (*SessionResponse_Progress) isSessionResponse_Notice() {}
+func (*SessionResponse_Heartbeat) isSessionResponse_Notice() {}
 
 func (*SessionResponse_Status) isSessionResponse_Notice() {}
 
 func (*SessionResponse_Closed) isSessionResponse_Notice() {}
 
-func (*SessionResponse_Closing) isSessionResponse_Notice() {}
+func (*SessionResponse_Reconnect) isSessionResponse_Notice() {}
 
 func (*SessionResponse_Unsubscribed) isSessionResponse_Notice() {}
 
@@ -3759,12 +3758,12 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x13PublishBatchRequest\x12.\n" +
 	"\x06frames\x18\x01 \x03(\v2\x16.fanfare.v1.FrameInputR\x06frames\"M\n" +
 	"\x14PublishBatchResponse\x125\n" +
-	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"c\n" +
-	"\x14PublishStreamRequest\x12\x1d\n" +
+	"\aresults\x18\x01 \x03(\v2\x1b.fanfare.v1.PublishResponseR\aresults\"e\n" +
+	"\x16PublishPipelineRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12,\n" +
-	"\x05frame\x18\x02 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\"\xa9\x01\n" +
-	"\x15PublishStreamResponse\x12\x1d\n" +
+	"\x05frame\x18\x02 \x01(\v2\x16.fanfare.v1.FrameInputR\x05frame\"\xab\x01\n" +
+	"\x17PublishPipelineResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12;\n" +
 	"\tpublished\x18\x02 \x01(\v2\x1b.fanfare.v1.PublishResponseH\x00R\tpublished\x12)\n" +
@@ -3784,19 +3783,19 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x04live\x18\x04 \x01(\bH\x00R\x04live\x12,\n" +
 	"\x05after\x18\x05 \x01(\v2\x14.fanfare.v1.PositionH\x00R\x05after\x12\x14\n" +
 	"\x04last\x18\x06 \x01(\x04H\x00R\x04lastB\a\n" +
-	"\x05start\"\x9d\x03\n" +
+	"\x05start\"\xb2\x03\n" +
 	"\x11SubscribeResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
 	"subscribed\x18\x02 \x01(\v2\x16.fanfare.v1.SubscribedH\x00R\n" +
 	"subscribed\x123\n" +
 	"\tcaught_up\x18\x03 \x01(\v2\x14.fanfare.v1.CaughtUpH\x00R\bcaughtUp\x12#\n" +
-	"\x03gap\x18\x04 \x01(\v2\x0f.fanfare.v1.GapH\x00R\x03gap\x122\n" +
-	"\bprogress\x18\x05 \x01(\v2\x14.fanfare.v1.ProgressH\x00R\bprogress\x12,\n" +
+	"\x03gap\x18\x04 \x01(\v2\x0f.fanfare.v1.GapH\x00R\x03gap\x125\n" +
+	"\theartbeat\x18\x05 \x01(\v2\x15.fanfare.v1.HeartbeatH\x00R\theartbeat\x12,\n" +
 	"\x06status\x18\x06 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06status\x12,\n" +
-	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x12/\n" +
-	"\aclosing\x18\b \x01(\v2\x13.fanfare.v1.ClosingH\x00R\aclosingB\b\n" +
-	"\x06notice\"\xef\x01\n" +
+	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x125\n" +
+	"\treconnect\x18\b \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnectB\b\n" +
+	"\x06noticeJ\x04\b\t\x10\fJ\x04\b\x0f\x10\x10\"\xef\x01\n" +
 	"\n" +
 	"Subscribed\x12(\n" +
 	"\x04head\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04head\x12\x16\n" +
@@ -3813,15 +3812,15 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\trequested\x18\x02 \x01(\v2\x14.fanfare.v1.PositionR\trequested\x12\x16\n" +
 	"\x06oldest\x18\x03 \x01(\x04R\x06oldest\x12(\n" +
 	"\x04head\x18\x04 \x01(\v2\x14.fanfare.v1.PositionR\x04head\x127\n" +
-	"\fresume_after\x18\x05 \x01(\v2\x14.fanfare.v1.PositionR\vresumeAfter\"<\n" +
-	"\bProgress\x120\n" +
+	"\fresume_after\x18\x05 \x01(\v2\x14.fanfare.v1.PositionR\vresumeAfter\"=\n" +
+	"\tHeartbeat\x120\n" +
 	"\bposition\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\bposition\"&\n" +
 	"\x06Status\x12\x1c\n" +
 	"\tlistening\x18\x01 \x01(\bR\tlistening\"J\n" +
 	"\x06Closed\x12(\n" +
 	"\x04last\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\x04last\x12\x16\n" +
-	"\x06sealed\x18\x02 \x01(\bR\x06sealed\"x\n" +
-	"\aClosing\x127\n" +
+	"\x06sealed\x18\x02 \x01(\bR\x06sealed\"z\n" +
+	"\tReconnect\x127\n" +
 	"\fresume_after\x18\x01 \x01(\v2\x14.fanfare.v1.PositionR\vresumeAfter\x124\n" +
 	"\bretry_in\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aretryIn\"\x99\x02\n" +
 	"\x0eSessionRequest\x12<\n" +
@@ -3841,18 +3840,18 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x0fsubscription_id\x18\x01 \x01(\rR\x0esubscriptionId\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"+\n" +
 	"\x13SessionAuthenticate\x12\x14\n" +
-	"\x05token\x18\x01 \x01(\tR\x05token\"\xf4\x04\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"\xfd\x04\n" +
 	"\x0fSessionResponse\x12)\n" +
 	"\x06frames\x18\x01 \x03(\v2\x11.fanfare.v1.FrameR\x06frames\x128\n" +
 	"\n" +
 	"subscribed\x18\x02 \x01(\v2\x16.fanfare.v1.SubscribedH\x00R\n" +
 	"subscribed\x123\n" +
 	"\tcaught_up\x18\x03 \x01(\v2\x14.fanfare.v1.CaughtUpH\x00R\bcaughtUp\x12#\n" +
-	"\x03gap\x18\x04 \x01(\v2\x0f.fanfare.v1.GapH\x00R\x03gap\x122\n" +
-	"\bprogress\x18\x05 \x01(\v2\x14.fanfare.v1.ProgressH\x00R\bprogress\x12,\n" +
+	"\x03gap\x18\x04 \x01(\v2\x0f.fanfare.v1.GapH\x00R\x03gap\x125\n" +
+	"\theartbeat\x18\x05 \x01(\v2\x15.fanfare.v1.HeartbeatH\x00R\theartbeat\x12,\n" +
 	"\x06status\x18\x06 \x01(\v2\x12.fanfare.v1.StatusH\x00R\x06status\x12,\n" +
-	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x12/\n" +
-	"\aclosing\x18\b \x01(\v2\x13.fanfare.v1.ClosingH\x00R\aclosing\x12>\n" +
+	"\x06closed\x18\a \x01(\v2\x12.fanfare.v1.ClosedH\x00R\x06closed\x125\n" +
+	"\treconnect\x18\b \x01(\v2\x15.fanfare.v1.ReconnectH\x00R\treconnect\x12>\n" +
 	"\funsubscribed\x18\t \x01(\v2\x18.fanfare.v1.UnsubscribedH\x00R\funsubscribed\x12)\n" +
 	"\x05ended\x18\n" +
 	" \x01(\v2\x11.fanfare.v1.EndedH\x00R\x05ended\x12A\n" +
@@ -3940,7 +3939,7 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x10SetPolicyRequest\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.fanfare.v1.PolicyR\x06policy\"E\n" +
 	"\x11SetPolicyResponse\x120\n" +
-	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xfa\x06\n" +
+	"\teffective\x18\x01 \x01(\v2\x12.fanfare.v1.BoundsR\teffective*\xf8\x06\n" +
 	"\vErrorReason\x12\x1c\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aERROR_REASON_INVALID_FIELD\x10\x01\x12\x1d\n" +
@@ -3959,8 +3958,8 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x1fERROR_REASON_SEQUENCE_EXHAUSTED\x10\r\x12\x19\n" +
 	"\x15ERROR_REASON_INTERNAL\x10\x0e\x12\x1e\n" +
 	"\x1aERROR_REASON_LIMIT_REACHED\x10\x0f\x12\x1a\n" +
-	"\x16ERROR_REASON_DISK_FULL\x10\x10\x12\x1f\n" +
-	"\x1bERROR_REASON_MAX_STREAM_AGE\x10\x11\x12&\n" +
+	"\x16ERROR_REASON_DISK_FULL\x10\x10\x12\x1d\n" +
+	"\x19ERROR_REASON_MAX_CALL_AGE\x10\x11\x12&\n" +
 	"\"ERROR_REASON_EPHEMERAL_UNAVAILABLE\x10\x12\x12 \n" +
 	"\x1cERROR_REASON_UNAUTHENTICATED\x10\x13\x12\x1e\n" +
 	"\x1aERROR_REASON_TOKEN_EXPIRED\x10\x14\x12\"\n" +
@@ -3974,11 +3973,11 @@ const file_fanfare_v1_fanfare_proto_rawDesc = "" +
 	"\x12GAP_REASON_TRIMMED\x10\x01\x12\x1c\n" +
 	"\x18GAP_REASON_EPOCH_CHANGED\x10\x02\x12\x14\n" +
 	"\x10GAP_REASON_AHEAD\x10\x03\x12%\n" +
-	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\x80\b\n" +
+	"!GAP_REASON_EPHEMERAL_MAYBE_MISSED\x10\x042\x86\b\n" +
 	"\x0eFanfareService\x12B\n" +
 	"\aPublish\x12\x1a.fanfare.v1.PublishRequest\x1a\x1b.fanfare.v1.PublishResponse\x12Q\n" +
-	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12X\n" +
-	"\rPublishStream\x12 .fanfare.v1.PublishStreamRequest\x1a!.fanfare.v1.PublishStreamResponse(\x010\x01\x12J\n" +
+	"\fPublishBatch\x12\x1f.fanfare.v1.PublishBatchRequest\x1a .fanfare.v1.PublishBatchResponse\x12^\n" +
+	"\x0fPublishPipeline\x12\".fanfare.v1.PublishPipelineRequest\x1a#.fanfare.v1.PublishPipelineResponse(\x010\x01\x12J\n" +
 	"\tSubscribe\x12\x1c.fanfare.v1.SubscribeRequest\x1a\x1d.fanfare.v1.SubscribeResponse0\x01\x12F\n" +
 	"\aSession\x12\x1a.fanfare.v1.SessionRequest\x1a\x1b.fanfare.v1.SessionResponse(\x010\x01\x12K\n" +
 	"\n" +
@@ -4009,59 +4008,59 @@ func file_fanfare_v1_fanfare_proto_rawDescGZIP() []byte {
 var file_fanfare_v1_fanfare_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
 var file_fanfare_v1_fanfare_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_fanfare_v1_fanfare_proto_goTypes = []any{
-	(ErrorReason)(0),              // 0: fanfare.v1.ErrorReason
-	(GapReason)(0),                // 1: fanfare.v1.GapReason
-	(*Position)(nil),              // 2: fanfare.v1.Position
-	(*Frame)(nil),                 // 3: fanfare.v1.Frame
-	(*FrameInput)(nil),            // 4: fanfare.v1.FrameInput
-	(*PublishRequest)(nil),        // 5: fanfare.v1.PublishRequest
-	(*PublishResponse)(nil),       // 6: fanfare.v1.PublishResponse
-	(*PublishBatchRequest)(nil),   // 7: fanfare.v1.PublishBatchRequest
-	(*PublishBatchResponse)(nil),  // 8: fanfare.v1.PublishBatchResponse
-	(*PublishStreamRequest)(nil),  // 9: fanfare.v1.PublishStreamRequest
-	(*PublishStreamResponse)(nil), // 10: fanfare.v1.PublishStreamResponse
-	(*Error)(nil),                 // 11: fanfare.v1.Error
-	(*SubscribeRequest)(nil),      // 12: fanfare.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),     // 13: fanfare.v1.SubscribeResponse
-	(*Subscribed)(nil),            // 14: fanfare.v1.Subscribed
-	(*CaughtUp)(nil),              // 15: fanfare.v1.CaughtUp
-	(*Gap)(nil),                   // 16: fanfare.v1.Gap
-	(*Progress)(nil),              // 17: fanfare.v1.Progress
-	(*Status)(nil),                // 18: fanfare.v1.Status
-	(*Closed)(nil),                // 19: fanfare.v1.Closed
-	(*Closing)(nil),               // 20: fanfare.v1.Closing
-	(*SessionRequest)(nil),        // 21: fanfare.v1.SessionRequest
-	(*SessionSubscribe)(nil),      // 22: fanfare.v1.SessionSubscribe
-	(*SessionUnsubscribe)(nil),    // 23: fanfare.v1.SessionUnsubscribe
-	(*SessionCredit)(nil),         // 24: fanfare.v1.SessionCredit
-	(*SessionAuthenticate)(nil),   // 25: fanfare.v1.SessionAuthenticate
-	(*SessionResponse)(nil),       // 26: fanfare.v1.SessionResponse
-	(*Unsubscribed)(nil),          // 27: fanfare.v1.Unsubscribed
-	(*Authenticated)(nil),         // 28: fanfare.v1.Authenticated
-	(*Ended)(nil),                 // 29: fanfare.v1.Ended
-	(*ReadFramesRequest)(nil),     // 30: fanfare.v1.ReadFramesRequest
-	(*ReadFramesResponse)(nil),    // 31: fanfare.v1.ReadFramesResponse
-	(*GetStreamRequest)(nil),      // 32: fanfare.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),     // 33: fanfare.v1.GetStreamResponse
-	(*Stream)(nil),                // 34: fanfare.v1.Stream
-	(*ListStreamsRequest)(nil),    // 35: fanfare.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),   // 36: fanfare.v1.ListStreamsResponse
-	(*CloseStreamRequest)(nil),    // 37: fanfare.v1.CloseStreamRequest
-	(*CloseStreamResponse)(nil),   // 38: fanfare.v1.CloseStreamResponse
-	(*SealStreamRequest)(nil),     // 39: fanfare.v1.SealStreamRequest
-	(*SealStreamResponse)(nil),    // 40: fanfare.v1.SealStreamResponse
-	(*Policy)(nil),                // 41: fanfare.v1.Policy
-	(*Bounds)(nil),                // 42: fanfare.v1.Bounds
-	(*GetPolicyRequest)(nil),      // 43: fanfare.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),     // 44: fanfare.v1.GetPolicyResponse
-	(*ListPoliciesRequest)(nil),   // 45: fanfare.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),  // 46: fanfare.v1.ListPoliciesResponse
-	(*SetPolicyRequest)(nil),      // 47: fanfare.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),     // 48: fanfare.v1.SetPolicyResponse
-	nil,                           // 49: fanfare.v1.Frame.HeadersEntry
-	nil,                           // 50: fanfare.v1.FrameInput.HeadersEntry
-	(*timestamppb.Timestamp)(nil), // 51: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 52: google.protobuf.Duration
+	(ErrorReason)(0),                // 0: fanfare.v1.ErrorReason
+	(GapReason)(0),                  // 1: fanfare.v1.GapReason
+	(*Position)(nil),                // 2: fanfare.v1.Position
+	(*Frame)(nil),                   // 3: fanfare.v1.Frame
+	(*FrameInput)(nil),              // 4: fanfare.v1.FrameInput
+	(*PublishRequest)(nil),          // 5: fanfare.v1.PublishRequest
+	(*PublishResponse)(nil),         // 6: fanfare.v1.PublishResponse
+	(*PublishBatchRequest)(nil),     // 7: fanfare.v1.PublishBatchRequest
+	(*PublishBatchResponse)(nil),    // 8: fanfare.v1.PublishBatchResponse
+	(*PublishPipelineRequest)(nil),  // 9: fanfare.v1.PublishPipelineRequest
+	(*PublishPipelineResponse)(nil), // 10: fanfare.v1.PublishPipelineResponse
+	(*Error)(nil),                   // 11: fanfare.v1.Error
+	(*SubscribeRequest)(nil),        // 12: fanfare.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),       // 13: fanfare.v1.SubscribeResponse
+	(*Subscribed)(nil),              // 14: fanfare.v1.Subscribed
+	(*CaughtUp)(nil),                // 15: fanfare.v1.CaughtUp
+	(*Gap)(nil),                     // 16: fanfare.v1.Gap
+	(*Heartbeat)(nil),               // 17: fanfare.v1.Heartbeat
+	(*Status)(nil),                  // 18: fanfare.v1.Status
+	(*Closed)(nil),                  // 19: fanfare.v1.Closed
+	(*Reconnect)(nil),               // 20: fanfare.v1.Reconnect
+	(*SessionRequest)(nil),          // 21: fanfare.v1.SessionRequest
+	(*SessionSubscribe)(nil),        // 22: fanfare.v1.SessionSubscribe
+	(*SessionUnsubscribe)(nil),      // 23: fanfare.v1.SessionUnsubscribe
+	(*SessionCredit)(nil),           // 24: fanfare.v1.SessionCredit
+	(*SessionAuthenticate)(nil),     // 25: fanfare.v1.SessionAuthenticate
+	(*SessionResponse)(nil),         // 26: fanfare.v1.SessionResponse
+	(*Unsubscribed)(nil),            // 27: fanfare.v1.Unsubscribed
+	(*Authenticated)(nil),           // 28: fanfare.v1.Authenticated
+	(*Ended)(nil),                   // 29: fanfare.v1.Ended
+	(*ReadFramesRequest)(nil),       // 30: fanfare.v1.ReadFramesRequest
+	(*ReadFramesResponse)(nil),      // 31: fanfare.v1.ReadFramesResponse
+	(*GetStreamRequest)(nil),        // 32: fanfare.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),       // 33: fanfare.v1.GetStreamResponse
+	(*Stream)(nil),                  // 34: fanfare.v1.Stream
+	(*ListStreamsRequest)(nil),      // 35: fanfare.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),     // 36: fanfare.v1.ListStreamsResponse
+	(*CloseStreamRequest)(nil),      // 37: fanfare.v1.CloseStreamRequest
+	(*CloseStreamResponse)(nil),     // 38: fanfare.v1.CloseStreamResponse
+	(*SealStreamRequest)(nil),       // 39: fanfare.v1.SealStreamRequest
+	(*SealStreamResponse)(nil),      // 40: fanfare.v1.SealStreamResponse
+	(*Policy)(nil),                  // 41: fanfare.v1.Policy
+	(*Bounds)(nil),                  // 42: fanfare.v1.Bounds
+	(*GetPolicyRequest)(nil),        // 43: fanfare.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),       // 44: fanfare.v1.GetPolicyResponse
+	(*ListPoliciesRequest)(nil),     // 45: fanfare.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),    // 46: fanfare.v1.ListPoliciesResponse
+	(*SetPolicyRequest)(nil),        // 47: fanfare.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),       // 48: fanfare.v1.SetPolicyResponse
+	nil,                             // 49: fanfare.v1.Frame.HeadersEntry
+	nil,                             // 50: fanfare.v1.FrameInput.HeadersEntry
+	(*timestamppb.Timestamp)(nil),   // 51: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 52: google.protobuf.Duration
 }
 var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 0: fanfare.v1.Frame.position:type_name -> fanfare.v1.Position
@@ -4072,9 +4071,9 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 5: fanfare.v1.PublishResponse.position:type_name -> fanfare.v1.Position
 	4,  // 6: fanfare.v1.PublishBatchRequest.frames:type_name -> fanfare.v1.FrameInput
 	6,  // 7: fanfare.v1.PublishBatchResponse.results:type_name -> fanfare.v1.PublishResponse
-	4,  // 8: fanfare.v1.PublishStreamRequest.frame:type_name -> fanfare.v1.FrameInput
-	6,  // 9: fanfare.v1.PublishStreamResponse.published:type_name -> fanfare.v1.PublishResponse
-	11, // 10: fanfare.v1.PublishStreamResponse.error:type_name -> fanfare.v1.Error
+	4,  // 8: fanfare.v1.PublishPipelineRequest.frame:type_name -> fanfare.v1.FrameInput
+	6,  // 9: fanfare.v1.PublishPipelineResponse.published:type_name -> fanfare.v1.PublishResponse
+	11, // 10: fanfare.v1.PublishPipelineResponse.error:type_name -> fanfare.v1.Error
 	0,  // 11: fanfare.v1.Error.reason:type_name -> fanfare.v1.ErrorReason
 	2,  // 12: fanfare.v1.Error.position:type_name -> fanfare.v1.Position
 	52, // 13: fanfare.v1.Error.retry_in:type_name -> google.protobuf.Duration
@@ -4083,10 +4082,10 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	14, // 16: fanfare.v1.SubscribeResponse.subscribed:type_name -> fanfare.v1.Subscribed
 	15, // 17: fanfare.v1.SubscribeResponse.caught_up:type_name -> fanfare.v1.CaughtUp
 	16, // 18: fanfare.v1.SubscribeResponse.gap:type_name -> fanfare.v1.Gap
-	17, // 19: fanfare.v1.SubscribeResponse.progress:type_name -> fanfare.v1.Progress
+	17, // 19: fanfare.v1.SubscribeResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
 	18, // 20: fanfare.v1.SubscribeResponse.status:type_name -> fanfare.v1.Status
 	19, // 21: fanfare.v1.SubscribeResponse.closed:type_name -> fanfare.v1.Closed
-	20, // 22: fanfare.v1.SubscribeResponse.closing:type_name -> fanfare.v1.Closing
+	20, // 22: fanfare.v1.SubscribeResponse.reconnect:type_name -> fanfare.v1.Reconnect
 	2,  // 23: fanfare.v1.Subscribed.head:type_name -> fanfare.v1.Position
 	2,  // 24: fanfare.v1.Subscribed.resume_after:type_name -> fanfare.v1.Position
 	2,  // 25: fanfare.v1.CaughtUp.position:type_name -> fanfare.v1.Position
@@ -4094,10 +4093,10 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	2,  // 27: fanfare.v1.Gap.requested:type_name -> fanfare.v1.Position
 	2,  // 28: fanfare.v1.Gap.head:type_name -> fanfare.v1.Position
 	2,  // 29: fanfare.v1.Gap.resume_after:type_name -> fanfare.v1.Position
-	2,  // 30: fanfare.v1.Progress.position:type_name -> fanfare.v1.Position
+	2,  // 30: fanfare.v1.Heartbeat.position:type_name -> fanfare.v1.Position
 	2,  // 31: fanfare.v1.Closed.last:type_name -> fanfare.v1.Position
-	2,  // 32: fanfare.v1.Closing.resume_after:type_name -> fanfare.v1.Position
-	52, // 33: fanfare.v1.Closing.retry_in:type_name -> google.protobuf.Duration
+	2,  // 32: fanfare.v1.Reconnect.resume_after:type_name -> fanfare.v1.Position
+	52, // 33: fanfare.v1.Reconnect.retry_in:type_name -> google.protobuf.Duration
 	22, // 34: fanfare.v1.SessionRequest.subscribe:type_name -> fanfare.v1.SessionSubscribe
 	23, // 35: fanfare.v1.SessionRequest.unsubscribe:type_name -> fanfare.v1.SessionUnsubscribe
 	24, // 36: fanfare.v1.SessionRequest.credit:type_name -> fanfare.v1.SessionCredit
@@ -4107,10 +4106,10 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	14, // 40: fanfare.v1.SessionResponse.subscribed:type_name -> fanfare.v1.Subscribed
 	15, // 41: fanfare.v1.SessionResponse.caught_up:type_name -> fanfare.v1.CaughtUp
 	16, // 42: fanfare.v1.SessionResponse.gap:type_name -> fanfare.v1.Gap
-	17, // 43: fanfare.v1.SessionResponse.progress:type_name -> fanfare.v1.Progress
+	17, // 43: fanfare.v1.SessionResponse.heartbeat:type_name -> fanfare.v1.Heartbeat
 	18, // 44: fanfare.v1.SessionResponse.status:type_name -> fanfare.v1.Status
 	19, // 45: fanfare.v1.SessionResponse.closed:type_name -> fanfare.v1.Closed
-	20, // 46: fanfare.v1.SessionResponse.closing:type_name -> fanfare.v1.Closing
+	20, // 46: fanfare.v1.SessionResponse.reconnect:type_name -> fanfare.v1.Reconnect
 	27, // 47: fanfare.v1.SessionResponse.unsubscribed:type_name -> fanfare.v1.Unsubscribed
 	29, // 48: fanfare.v1.SessionResponse.ended:type_name -> fanfare.v1.Ended
 	28, // 49: fanfare.v1.SessionResponse.authenticated:type_name -> fanfare.v1.Authenticated
@@ -4140,7 +4139,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	42, // 73: fanfare.v1.SetPolicyResponse.effective:type_name -> fanfare.v1.Bounds
 	5,  // 74: fanfare.v1.FanfareService.Publish:input_type -> fanfare.v1.PublishRequest
 	7,  // 75: fanfare.v1.FanfareService.PublishBatch:input_type -> fanfare.v1.PublishBatchRequest
-	9,  // 76: fanfare.v1.FanfareService.PublishStream:input_type -> fanfare.v1.PublishStreamRequest
+	9,  // 76: fanfare.v1.FanfareService.PublishPipeline:input_type -> fanfare.v1.PublishPipelineRequest
 	12, // 77: fanfare.v1.FanfareService.Subscribe:input_type -> fanfare.v1.SubscribeRequest
 	21, // 78: fanfare.v1.FanfareService.Session:input_type -> fanfare.v1.SessionRequest
 	30, // 79: fanfare.v1.FanfareService.ReadFrames:input_type -> fanfare.v1.ReadFramesRequest
@@ -4153,7 +4152,7 @@ var file_fanfare_v1_fanfare_proto_depIdxs = []int32{
 	47, // 86: fanfare.v1.FanfareService.SetPolicy:input_type -> fanfare.v1.SetPolicyRequest
 	6,  // 87: fanfare.v1.FanfareService.Publish:output_type -> fanfare.v1.PublishResponse
 	8,  // 88: fanfare.v1.FanfareService.PublishBatch:output_type -> fanfare.v1.PublishBatchResponse
-	10, // 89: fanfare.v1.FanfareService.PublishStream:output_type -> fanfare.v1.PublishStreamResponse
+	10, // 89: fanfare.v1.FanfareService.PublishPipeline:output_type -> fanfare.v1.PublishPipelineResponse
 	13, // 90: fanfare.v1.FanfareService.Subscribe:output_type -> fanfare.v1.SubscribeResponse
 	26, // 91: fanfare.v1.FanfareService.Session:output_type -> fanfare.v1.SessionResponse
 	31, // 92: fanfare.v1.FanfareService.ReadFrames:output_type -> fanfare.v1.ReadFramesResponse
@@ -4178,8 +4177,8 @@ func file_fanfare_v1_fanfare_proto_init() {
 	}
 	file_fanfare_v1_fanfare_proto_msgTypes[2].OneofWrappers = []any{}
 	file_fanfare_v1_fanfare_proto_msgTypes[8].OneofWrappers = []any{
-		(*PublishStreamResponse_Published)(nil),
-		(*PublishStreamResponse_Error)(nil),
+		(*PublishPipelineResponse_Published)(nil),
+		(*PublishPipelineResponse_Error)(nil),
 	}
 	file_fanfare_v1_fanfare_proto_msgTypes[10].OneofWrappers = []any{
 		(*SubscribeRequest_Oldest)(nil),
@@ -4191,10 +4190,10 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SubscribeResponse_Subscribed)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Gap)(nil),
-		(*SubscribeResponse_Progress)(nil),
+		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Status)(nil),
 		(*SubscribeResponse_Closed)(nil),
-		(*SubscribeResponse_Closing)(nil),
+		(*SubscribeResponse_Reconnect)(nil),
 	}
 	file_fanfare_v1_fanfare_proto_msgTypes[19].OneofWrappers = []any{
 		(*SessionRequest_Subscribe)(nil),
@@ -4207,10 +4206,10 @@ func file_fanfare_v1_fanfare_proto_init() {
 		(*SessionResponse_Subscribed)(nil),
 		(*SessionResponse_CaughtUp)(nil),
 		(*SessionResponse_Gap)(nil),
-		(*SessionResponse_Progress)(nil),
+		(*SessionResponse_Heartbeat)(nil),
 		(*SessionResponse_Status)(nil),
 		(*SessionResponse_Closed)(nil),
-		(*SessionResponse_Closing)(nil),
+		(*SessionResponse_Reconnect)(nil),
 		(*SessionResponse_Unsubscribed)(nil),
 		(*SessionResponse_Ended)(nil),
 		(*SessionResponse_Authenticated)(nil),

@@ -22,19 +22,19 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	FanfareService_Publish_FullMethodName       = "/fanfare.v1.FanfareService/Publish"
-	FanfareService_PublishBatch_FullMethodName  = "/fanfare.v1.FanfareService/PublishBatch"
-	FanfareService_PublishStream_FullMethodName = "/fanfare.v1.FanfareService/PublishStream"
-	FanfareService_Subscribe_FullMethodName     = "/fanfare.v1.FanfareService/Subscribe"
-	FanfareService_Session_FullMethodName       = "/fanfare.v1.FanfareService/Session"
-	FanfareService_ReadFrames_FullMethodName    = "/fanfare.v1.FanfareService/ReadFrames"
-	FanfareService_GetStream_FullMethodName     = "/fanfare.v1.FanfareService/GetStream"
-	FanfareService_ListStreams_FullMethodName   = "/fanfare.v1.FanfareService/ListStreams"
-	FanfareService_CloseStream_FullMethodName   = "/fanfare.v1.FanfareService/CloseStream"
-	FanfareService_SealStream_FullMethodName    = "/fanfare.v1.FanfareService/SealStream"
-	FanfareService_GetPolicy_FullMethodName     = "/fanfare.v1.FanfareService/GetPolicy"
-	FanfareService_ListPolicies_FullMethodName  = "/fanfare.v1.FanfareService/ListPolicies"
-	FanfareService_SetPolicy_FullMethodName     = "/fanfare.v1.FanfareService/SetPolicy"
+	FanfareService_Publish_FullMethodName         = "/fanfare.v1.FanfareService/Publish"
+	FanfareService_PublishBatch_FullMethodName    = "/fanfare.v1.FanfareService/PublishBatch"
+	FanfareService_PublishPipeline_FullMethodName = "/fanfare.v1.FanfareService/PublishPipeline"
+	FanfareService_Subscribe_FullMethodName       = "/fanfare.v1.FanfareService/Subscribe"
+	FanfareService_Session_FullMethodName         = "/fanfare.v1.FanfareService/Session"
+	FanfareService_ReadFrames_FullMethodName      = "/fanfare.v1.FanfareService/ReadFrames"
+	FanfareService_GetStream_FullMethodName       = "/fanfare.v1.FanfareService/GetStream"
+	FanfareService_ListStreams_FullMethodName     = "/fanfare.v1.FanfareService/ListStreams"
+	FanfareService_CloseStream_FullMethodName     = "/fanfare.v1.FanfareService/CloseStream"
+	FanfareService_SealStream_FullMethodName      = "/fanfare.v1.FanfareService/SealStream"
+	FanfareService_GetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/GetPolicy"
+	FanfareService_ListPolicies_FullMethodName    = "/fanfare.v1.FanfareService/ListPolicies"
+	FanfareService_SetPolicy_FullMethodName       = "/fanfare.v1.FanfareService/SetPolicy"
 )
 
 // FanfareServiceClient is the client API for FanfareService service.
@@ -86,19 +86,19 @@ type FanfareServiceClient interface {
 	// if only some of the durable frames are duplicates. If all are duplicates, the batch
 	// counts as a retry and its ephemeral frames are skipped too.
 	PublishBatch(ctx context.Context, in *PublishBatchRequest, opts ...grpc.CallOption) (*PublishBatchResponse, error)
-	// PublishStream pipelines publishes. Each request gets one response with the same
+	// PublishPipeline pipelines publishes. Each request gets one response with the same
 	// request_id. Frames of the same stream are published in request order; responses for
 	// different streams may arrive in any order. A rejected frame is reported in its
 	// response and does not end the call. After the client half-closes, the server sends
 	// the remaining responses and ends the call with OK.
 	//
 	// Errors that end the call:
-	//   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): every accepted request has received
+	//   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
 	//     its response. Requests without a response were not published.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	//   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
 	//     without a response may have been published.
-	PublishStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishStreamRequest, PublishStreamResponse], error)
+	PublishPipeline(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishPipelineRequest, PublishPipelineResponse], error)
 	// Subscribe replays a stream's backlog from the requested start, then delivers frames
 	// as they commit, in order and exactly once. Ephemeral frames that commit during
 	// replay are delivered after it.
@@ -108,7 +108,7 @@ type FanfareServiceClient interface {
 	// sealed (Closed, then status OK), or the server ends it with an error status.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
-	// (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
+	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
 	// reading may get only the status. Wait for retry_in, then subscribe on any replica
 	// with `after` set to the last position received. No durable frame is lost or
 	// repeated.
@@ -119,7 +119,7 @@ type FanfareServiceClient interface {
 	// Errors:
 	//   - INVALID_ARGUMENT: a field is invalid.
 	//   - UNAVAILABLE: the listener or the store is unavailable, or the reason is DRAINING
-	//     or MAX_STREAM_AGE.
+	//     or MAX_CALL_AGE.
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading, or fell so far
 	//     behind that ephemeral frames were dropped.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -134,13 +134,13 @@ type FanfareServiceClient interface {
 	// credit pauses while the others continue. When the client half-closes, all
 	// subscriptions end and the call ends with OK.
 	//
-	// On shutdown or at the maximum age, the server sends one Closing for the entire
+	// On shutdown or at the maximum age, the server sends one Reconnect for the entire
 	// session. Resume each subscription from its last position.
 	//
 	// Errors that end the call:
 	//   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
 	//     already in use. This means that client and server disagree on the session's state.
-	//   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
+	//   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): as for Subscribe.
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	Session(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SessionRequest, SessionResponse], error)
@@ -226,18 +226,18 @@ func (c *fanfareServiceClient) PublishBatch(ctx context.Context, in *PublishBatc
 	return out, nil
 }
 
-func (c *fanfareServiceClient) PublishStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishStreamRequest, PublishStreamResponse], error) {
+func (c *fanfareServiceClient) PublishPipeline(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PublishPipelineRequest, PublishPipelineResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &FanfareService_ServiceDesc.Streams[0], FanfareService_PublishStream_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &FanfareService_ServiceDesc.Streams[0], FanfareService_PublishPipeline_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[PublishStreamRequest, PublishStreamResponse]{ClientStream: stream}
+	x := &grpc.GenericClientStream[PublishPipelineRequest, PublishPipelineResponse]{ClientStream: stream}
 	return x, nil
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type FanfareService_PublishStreamClient = grpc.BidiStreamingClient[PublishStreamRequest, PublishStreamResponse]
+type FanfareService_PublishPipelineClient = grpc.BidiStreamingClient[PublishPipelineRequest, PublishPipelineResponse]
 
 func (c *fanfareServiceClient) Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -400,19 +400,19 @@ type FanfareServiceServer interface {
 	// if only some of the durable frames are duplicates. If all are duplicates, the batch
 	// counts as a retry and its ephemeral frames are skipped too.
 	PublishBatch(context.Context, *PublishBatchRequest) (*PublishBatchResponse, error)
-	// PublishStream pipelines publishes. Each request gets one response with the same
+	// PublishPipeline pipelines publishes. Each request gets one response with the same
 	// request_id. Frames of the same stream are published in request order; responses for
 	// different streams may arrive in any order. A rejected frame is reported in its
 	// response and does not end the call. After the client half-closes, the server sends
 	// the remaining responses and ends the call with OK.
 	//
 	// Errors that end the call:
-	//   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): every accepted request has received
+	//   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
 	//     its response. Requests without a response were not published.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	//   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
 	//     without a response may have been published.
-	PublishStream(grpc.BidiStreamingServer[PublishStreamRequest, PublishStreamResponse]) error
+	PublishPipeline(grpc.BidiStreamingServer[PublishPipelineRequest, PublishPipelineResponse]) error
 	// Subscribe replays a stream's backlog from the requested start, then delivers frames
 	// as they commit, in order and exactly once. Ephemeral frames that commit during
 	// replay are delivered after it.
@@ -422,7 +422,7 @@ type FanfareServiceServer interface {
 	// sealed (Closed, then status OK), or the server ends it with an error status.
 	//
 	// When the server shuts down (DRAINING) or the call reaches its maximum age
-	// (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
+	// (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
 	// reading may get only the status. Wait for retry_in, then subscribe on any replica
 	// with `after` set to the last position received. No durable frame is lost or
 	// repeated.
@@ -433,7 +433,7 @@ type FanfareServiceServer interface {
 	// Errors:
 	//   - INVALID_ARGUMENT: a field is invalid.
 	//   - UNAVAILABLE: the listener or the store is unavailable, or the reason is DRAINING
-	//     or MAX_STREAM_AGE.
+	//     or MAX_CALL_AGE.
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading, or fell so far
 	//     behind that ephemeral frames were dropped.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -448,13 +448,13 @@ type FanfareServiceServer interface {
 	// credit pauses while the others continue. When the client half-closes, all
 	// subscriptions end and the call ends with OK.
 	//
-	// On shutdown or at the maximum age, the server sends one Closing for the entire
+	// On shutdown or at the maximum age, the server sends one Reconnect for the entire
 	// session. Resume each subscription from its last position.
 	//
 	// Errors that end the call:
 	//   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
 	//     already in use. This means that client and server disagree on the session's state.
-	//   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
+	//   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): as for Subscribe.
 	//   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
 	//   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
 	Session(grpc.BidiStreamingServer[SessionRequest, SessionResponse]) error
@@ -526,8 +526,8 @@ func (UnimplementedFanfareServiceServer) Publish(context.Context, *PublishReques
 func (UnimplementedFanfareServiceServer) PublishBatch(context.Context, *PublishBatchRequest) (*PublishBatchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PublishBatch not implemented")
 }
-func (UnimplementedFanfareServiceServer) PublishStream(grpc.BidiStreamingServer[PublishStreamRequest, PublishStreamResponse]) error {
-	return status.Error(codes.Unimplemented, "method PublishStream not implemented")
+func (UnimplementedFanfareServiceServer) PublishPipeline(grpc.BidiStreamingServer[PublishPipelineRequest, PublishPipelineResponse]) error {
+	return status.Error(codes.Unimplemented, "method PublishPipeline not implemented")
 }
 func (UnimplementedFanfareServiceServer) Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error {
 	return status.Error(codes.Unimplemented, "method Subscribe not implemented")
@@ -616,12 +616,12 @@ func _FanfareService_PublishBatch_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _FanfareService_PublishStream_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(FanfareServiceServer).PublishStream(&grpc.GenericServerStream[PublishStreamRequest, PublishStreamResponse]{ServerStream: stream})
+func _FanfareService_PublishPipeline_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(FanfareServiceServer).PublishPipeline(&grpc.GenericServerStream[PublishPipelineRequest, PublishPipelineResponse]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type FanfareService_PublishStreamServer = grpc.BidiStreamingServer[PublishStreamRequest, PublishStreamResponse]
+type FanfareService_PublishPipelineServer = grpc.BidiStreamingServer[PublishPipelineRequest, PublishPipelineResponse]
 
 func _FanfareService_Subscribe_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(SubscribeRequest)
@@ -835,8 +835,8 @@ var FanfareService_ServiceDesc = grpc.ServiceDesc{
 	},
 	Streams: []grpc.StreamDesc{
 		{
-			StreamName:    "PublishStream",
-			Handler:       _FanfareService_PublishStream_Handler,
+			StreamName:    "PublishPipeline",
+			Handler:       _FanfareService_PublishPipeline_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
 		},

@@ -30,7 +30,7 @@ class ErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_REASON_INTERNAL: _ClassVar[ErrorReason]
     ERROR_REASON_LIMIT_REACHED: _ClassVar[ErrorReason]
     ERROR_REASON_DISK_FULL: _ClassVar[ErrorReason]
-    ERROR_REASON_MAX_STREAM_AGE: _ClassVar[ErrorReason]
+    ERROR_REASON_MAX_CALL_AGE: _ClassVar[ErrorReason]
     ERROR_REASON_EPHEMERAL_UNAVAILABLE: _ClassVar[ErrorReason]
     ERROR_REASON_UNAUTHENTICATED: _ClassVar[ErrorReason]
     ERROR_REASON_TOKEN_EXPIRED: _ClassVar[ErrorReason]
@@ -64,7 +64,7 @@ ERROR_REASON_SEQUENCE_EXHAUSTED: ErrorReason
 ERROR_REASON_INTERNAL: ErrorReason
 ERROR_REASON_LIMIT_REACHED: ErrorReason
 ERROR_REASON_DISK_FULL: ErrorReason
-ERROR_REASON_MAX_STREAM_AGE: ErrorReason
+ERROR_REASON_MAX_CALL_AGE: ErrorReason
 ERROR_REASON_EPHEMERAL_UNAVAILABLE: ErrorReason
 ERROR_REASON_UNAUTHENTICATED: ErrorReason
 ERROR_REASON_TOKEN_EXPIRED: ErrorReason
@@ -173,7 +173,7 @@ class PublishBatchResponse(_message.Message):
     results: _containers.RepeatedCompositeFieldContainer[PublishResponse]
     def __init__(self, results: _Optional[_Iterable[_Union[PublishResponse, _Mapping]]] = ...) -> None: ...
 
-class PublishStreamRequest(_message.Message):
+class PublishPipelineRequest(_message.Message):
     __slots__ = ("request_id", "frame")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
@@ -181,7 +181,7 @@ class PublishStreamRequest(_message.Message):
     frame: FrameInput
     def __init__(self, request_id: _Optional[int] = ..., frame: _Optional[_Union[FrameInput, _Mapping]] = ...) -> None: ...
 
-class PublishStreamResponse(_message.Message):
+class PublishPipelineResponse(_message.Message):
     __slots__ = ("request_id", "published", "error")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     PUBLISHED_FIELD_NUMBER: _ClassVar[int]
@@ -224,24 +224,24 @@ class SubscribeRequest(_message.Message):
     def __init__(self, channel: _Optional[str] = ..., scope: _Optional[str] = ..., oldest: bool = ..., live: bool = ..., after: _Optional[_Union[Position, _Mapping]] = ..., last: _Optional[int] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("frames", "subscribed", "caught_up", "gap", "progress", "status", "closed", "closing")
+    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect")
     FRAMES_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
     GAP_FIELD_NUMBER: _ClassVar[int]
-    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
-    CLOSING_FIELD_NUMBER: _ClassVar[int]
+    RECONNECT_FIELD_NUMBER: _ClassVar[int]
     frames: _containers.RepeatedCompositeFieldContainer[Frame]
     subscribed: Subscribed
     caught_up: CaughtUp
     gap: Gap
-    progress: Progress
+    heartbeat: Heartbeat
     status: Status
     closed: Closed
-    closing: Closing
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., closing: _Optional[_Union[Closing, _Mapping]] = ...) -> None: ...
+    reconnect: Reconnect
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ...) -> None: ...
 
 class Subscribed(_message.Message):
     __slots__ = ("head", "oldest", "resume_after", "resumed", "ephemeral", "closed", "sealed")
@@ -281,7 +281,7 @@ class Gap(_message.Message):
     resume_after: Position
     def __init__(self, reason: _Optional[_Union[GapReason, str]] = ..., requested: _Optional[_Union[Position, _Mapping]] = ..., oldest: _Optional[int] = ..., head: _Optional[_Union[Position, _Mapping]] = ..., resume_after: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
-class Progress(_message.Message):
+class Heartbeat(_message.Message):
     __slots__ = ("position",)
     POSITION_FIELD_NUMBER: _ClassVar[int]
     position: Position
@@ -301,7 +301,7 @@ class Closed(_message.Message):
     sealed: bool
     def __init__(self, last: _Optional[_Union[Position, _Mapping]] = ..., sealed: bool = ...) -> None: ...
 
-class Closing(_message.Message):
+class Reconnect(_message.Message):
     __slots__ = ("resume_after", "retry_in")
     RESUME_AFTER_FIELD_NUMBER: _ClassVar[int]
     RETRY_IN_FIELD_NUMBER: _ClassVar[int]
@@ -352,15 +352,15 @@ class SessionAuthenticate(_message.Message):
     def __init__(self, token: _Optional[str] = ...) -> None: ...
 
 class SessionResponse(_message.Message):
-    __slots__ = ("frames", "subscribed", "caught_up", "gap", "progress", "status", "closed", "closing", "unsubscribed", "ended", "authenticated", "subscription_ids")
+    __slots__ = ("frames", "subscribed", "caught_up", "gap", "heartbeat", "status", "closed", "reconnect", "unsubscribed", "ended", "authenticated", "subscription_ids")
     FRAMES_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
     CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
     GAP_FIELD_NUMBER: _ClassVar[int]
-    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
-    CLOSING_FIELD_NUMBER: _ClassVar[int]
+    RECONNECT_FIELD_NUMBER: _ClassVar[int]
     UNSUBSCRIBED_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     AUTHENTICATED_FIELD_NUMBER: _ClassVar[int]
@@ -369,15 +369,15 @@ class SessionResponse(_message.Message):
     subscribed: Subscribed
     caught_up: CaughtUp
     gap: Gap
-    progress: Progress
+    heartbeat: Heartbeat
     status: Status
     closed: Closed
-    closing: Closing
+    reconnect: Reconnect
     unsubscribed: Unsubscribed
     ended: Ended
     authenticated: Authenticated
     subscription_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., closing: _Optional[_Union[Closing, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., subscription_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, frames: _Optional[_Iterable[_Union[Frame, _Mapping]]] = ..., subscribed: _Optional[_Union[Subscribed, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., gap: _Optional[_Union[Gap, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., closed: _Optional[_Union[Closed, _Mapping]] = ..., reconnect: _Optional[_Union[Reconnect, _Mapping]] = ..., unsubscribed: _Optional[_Union[Unsubscribed, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., authenticated: _Optional[_Union[Authenticated, _Mapping]] = ..., subscription_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Unsubscribed(_message.Message):
     __slots__ = ()

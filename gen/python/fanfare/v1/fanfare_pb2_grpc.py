@@ -66,10 +66,10 @@ class FanfareServiceStub(object):
                 request_serializer=fanfare_dot_v1_dot_fanfare__pb2.PublishBatchRequest.SerializeToString,
                 response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.PublishBatchResponse.FromString,
                 _registered_method=True)
-        self.PublishStream = channel.stream_stream(
-                '/fanfare.v1.FanfareService/PublishStream',
-                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.PublishStreamRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.PublishStreamResponse.FromString,
+        self.PublishPipeline = channel.stream_stream(
+                '/fanfare.v1.FanfareService/PublishPipeline',
+                request_serializer=fanfare_dot_v1_dot_fanfare__pb2.PublishPipelineRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_fanfare__pb2.PublishPipelineResponse.FromString,
                 _registered_method=True)
         self.Subscribe = channel.unary_stream(
                 '/fanfare.v1.FanfareService/Subscribe',
@@ -180,15 +180,15 @@ class FanfareServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def PublishStream(self, request_iterator, context):
-        """PublishStream pipelines publishes. Each request gets one response with the same
+    def PublishPipeline(self, request_iterator, context):
+        """PublishPipeline pipelines publishes. Each request gets one response with the same
         request_id. Frames of the same stream are published in request order; responses for
         different streams may arrive in any order. A rejected frame is reported in its
         response and does not end the call. After the client half-closes, the server sends
         the remaining responses and ends the call with OK.
 
         Errors that end the call:
-        - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): every accepted request has received
+        - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
         its response. Requests without a response were not published.
         - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
         - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
@@ -208,7 +208,7 @@ class FanfareServiceServicer(object):
         sealed (Closed, then status OK), or the server ends it with an error status.
 
         When the server shuts down (DRAINING) or the call reaches its maximum age
-        (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
+        (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
         reading may get only the status. Wait for retry_in, then subscribe on any replica
         with `after` set to the last position received. No durable frame is lost or
         repeated.
@@ -219,7 +219,7 @@ class FanfareServiceServicer(object):
         Errors:
         - INVALID_ARGUMENT: a field is invalid.
         - UNAVAILABLE: the listener or the store is unavailable, or the reason is DRAINING
-        or MAX_STREAM_AGE.
+        or MAX_CALL_AGE.
         - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading, or fell so far
         behind that ephemeral frames were dropped.
         - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -239,13 +239,13 @@ class FanfareServiceServicer(object):
         credit pauses while the others continue. When the client half-closes, all
         subscriptions end and the call ends with OK.
 
-        On shutdown or at the maximum age, the server sends one Closing for the entire
+        On shutdown or at the maximum age, the server sends one Reconnect for the entire
         session. Resume each subscription from its last position.
 
         Errors that end the call:
         - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
         already in use. This means that client and server disagree on the session's state.
-        - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
+        - UNAVAILABLE (DRAINING or MAX_CALL_AGE): as for Subscribe.
         - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
         - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
         """
@@ -358,10 +358,10 @@ def add_FanfareServiceServicer_to_server(servicer, server):
                     request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.PublishBatchRequest.FromString,
                     response_serializer=fanfare_dot_v1_dot_fanfare__pb2.PublishBatchResponse.SerializeToString,
             ),
-            'PublishStream': grpc.stream_stream_rpc_method_handler(
-                    servicer.PublishStream,
-                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.PublishStreamRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.PublishStreamResponse.SerializeToString,
+            'PublishPipeline': grpc.stream_stream_rpc_method_handler(
+                    servicer.PublishPipeline,
+                    request_deserializer=fanfare_dot_v1_dot_fanfare__pb2.PublishPipelineRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_fanfare__pb2.PublishPipelineResponse.SerializeToString,
             ),
             'Subscribe': grpc.unary_stream_rpc_method_handler(
                     servicer.Subscribe,
@@ -501,7 +501,7 @@ class FanfareService(object):
             _registered_method=True)
 
     @staticmethod
-    def PublishStream(request_iterator,
+    def PublishPipeline(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -514,9 +514,9 @@ class FanfareService(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/fanfare.v1.FanfareService/PublishStream',
-            fanfare_dot_v1_dot_fanfare__pb2.PublishStreamRequest.SerializeToString,
-            fanfare_dot_v1_dot_fanfare__pb2.PublishStreamResponse.FromString,
+            '/fanfare.v1.FanfareService/PublishPipeline',
+            fanfare_dot_v1_dot_fanfare__pb2.PublishPipelineRequest.SerializeToString,
+            fanfare_dot_v1_dot_fanfare__pb2.PublishPipelineResponse.FromString,
             options,
             channel_credentials,
             insecure,

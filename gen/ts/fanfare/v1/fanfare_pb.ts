@@ -15,7 +15,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file fanfare/v1/fanfare.proto.
  */
 export const file_fanfare_v1_fanfare: GenFile = /*@__PURE__*/
-  fileDesc("ChhmYW5mYXJlL3YxL2ZhbmZhcmUucHJvdG8SCmZhbmZhcmUudjEiKwoIUG9zaXRpb24SDQoFZXBvY2gYASABKAYSEAoIc2VxdWVuY2UYAiABKAQiiwIKBUZyYW1lEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdwYXlsb2FkGAIgASgMEhQKDGNvbnRlbnRfdHlwZRgDIAEoCRISCgpldmVudF90eXBlGAQgASgJEi8KB2hlYWRlcnMYBSADKAsyHi5mYW5mYXJlLnYxLkZyYW1lLkhlYWRlcnNFbnRyeRIrCgdjcmVhdGVkGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCgllcGhlbWVyYWwYByABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEihAMKCkZyYW1lSW5wdXQSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRISCgpldmVudF90eXBlGAUgASgJEjQKB2hlYWRlcnMYBiADKAsyIy5mYW5mYXJlLnYxLkZyYW1lSW5wdXQuSGVhZGVyc0VudHJ5EhcKD2lkZW1wb3RlbmN5X2tleRgHIAEoCRIeChFleHBlY3RlZF9zZXF1ZW5jZRgIIAEoBEgAiAEBEhsKDmV4cGVjdGVkX2Vwb2NoGAkgASgGSAGIAQESEQoJZXBoZW1lcmFsGAogASgIEhUKDWdlbmVyYXRlZF9rZXkYCyABKAgSDAoEc2VhbBgMIAEoCBouCgxIZWFkZXJzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4AUIUChJfZXhwZWN0ZWRfc2VxdWVuY2VCEQoPX2V4cGVjdGVkX2Vwb2NoIjcKDlB1Ymxpc2hSZXF1ZXN0EiUKBWZyYW1lGAEgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkwKD1B1Ymxpc2hSZXNwb25zZRImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SEQoJZHVwbGljYXRlGAIgASgIIj0KE1B1Ymxpc2hCYXRjaFJlcXVlc3QSJgoGZnJhbWVzGAEgAygLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkQKFFB1Ymxpc2hCYXRjaFJlc3BvbnNlEiwKB3Jlc3VsdHMYASADKAsyGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZSJRChRQdWJsaXNoU3RyZWFtUmVxdWVzdBISCgpyZXF1ZXN0X2lkGAEgASgEEiUKBWZyYW1lGAIgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IowBChVQdWJsaXNoU3RyZWFtUmVzcG9uc2USEgoKcmVxdWVzdF9pZBgBIAEoBBIwCglwdWJsaXNoZWQYAiABKAsyGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZUgAEiIKBWVycm9yGAMgASgLMhEuZmFuZmFyZS52MS5FcnJvckgAQgkKB291dGNvbWUiswEKBUVycm9yEgwKBGNvZGUYASABKAUSDwoHbWVzc2FnZRgCIAEoCRInCgZyZWFzb24YAyABKA4yFy5mYW5mYXJlLnYxLkVycm9yUmVhc29uEg0KBWZpZWxkGAQgASgJEiYKCHBvc2l0aW9uGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiKUAQoQU3Vic2NyaWJlUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEhAKBm9sZGVzdBgDIAEoCEgAEg4KBGxpdmUYBCABKAhIABIlCgVhZnRlchgFIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb25IABIOCgRsYXN0GAYgASgESABCBwoFc3RhcnQi1wIKEVN1YnNjcmliZVJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEigKCHByb2dyZXNzGAUgASgLMhQuZmFuZmFyZS52MS5Qcm9ncmVzc0gAEiQKBnN0YXR1cxgGIAEoCzISLmZhbmZhcmUudjEuU3RhdHVzSAASJAoGY2xvc2VkGAcgASgLMhIuZmFuZmFyZS52MS5DbG9zZWRIABImCgdjbG9zaW5nGAggASgLMhMuZmFuZmFyZS52MS5DbG9zaW5nSABCCAoGbm90aWNlIrABCgpTdWJzY3JpYmVkEiIKBGhlYWQYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBm9sZGVzdBgCIAEoBBIqCgxyZXN1bWVfYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg8KB3Jlc3VtZWQYBCABKAgSEQoJZXBoZW1lcmFsGAUgASgIEg4KBmNsb3NlZBgGIAEoCBIOCgZzZWFsZWQYByABKAgiMgoIQ2F1Z2h0VXASJgoIcG9zaXRpb24YASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uIrUBCgNHYXASJQoGcmVhc29uGAEgASgOMhUuZmFuZmFyZS52MS5HYXBSZWFzb24SJwoJcmVxdWVzdGVkGAIgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZvbGRlc3QYAyABKAQSIgoEaGVhZBgEIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKgoMcmVzdW1lX2FmdGVyGAUgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiIyCghQcm9ncmVzcxImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24iGwoGU3RhdHVzEhEKCWxpc3RlbmluZxgBIAEoCCI8CgZDbG9zZWQSIgoEbGFzdBgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGc2VhbGVkGAIgASgIImIKB0Nsb3NpbmcSKgoMcmVzdW1lX2FmdGVyGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIrCghyZXRyeV9pbhgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiLrAQoOU2Vzc2lvblJlcXVlc3QSMQoJc3Vic2NyaWJlGAEgASgLMhwuZmFuZmFyZS52MS5TZXNzaW9uU3Vic2NyaWJlSAASNQoLdW5zdWJzY3JpYmUYAiABKAsyHi5mYW5mYXJlLnYxLlNlc3Npb25VbnN1YnNjcmliZUgAEisKBmNyZWRpdBgDIAEoCzIZLmZhbmZhcmUudjEuU2Vzc2lvbkNyZWRpdEgAEjcKDGF1dGhlbnRpY2F0ZRgEIAEoCzIfLmZhbmZhcmUudjEuU2Vzc2lvbkF1dGhlbnRpY2F0ZUgAQgkKB3JlcXVlc3QiegoQU2Vzc2lvblN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SLQoHcmVxdWVzdBgCIAEoCzIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBITCgZjcmVkaXQYAyABKARIAIgBAUIJCgdfY3JlZGl0Ii0KElNlc3Npb25VbnN1YnNjcmliZRIXCg9zdWJzY3JpcHRpb25faWQYASABKA0iNwoNU2Vzc2lvbkNyZWRpdBIXCg9zdWJzY3JpcHRpb25faWQYASABKA0SDQoFYnl0ZXMYAiABKAQiJAoTU2Vzc2lvbkF1dGhlbnRpY2F0ZRINCgV0b2tlbhgBIAEoCSL5AwoPU2Vzc2lvblJlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSLAoKc3Vic2NyaWJlZBgCIAEoCzIWLmZhbmZhcmUudjEuU3Vic2NyaWJlZEgAEikKCWNhdWdodF91cBgDIAEoCzIULmZhbmZhcmUudjEuQ2F1Z2h0VXBIABIeCgNnYXAYBCABKAsyDy5mYW5mYXJlLnYxLkdhcEgAEigKCHByb2dyZXNzGAUgASgLMhQuZmFuZmFyZS52MS5Qcm9ncmVzc0gAEiQKBnN0YXR1cxgGIAEoCzISLmZhbmZhcmUudjEuU3RhdHVzSAASJAoGY2xvc2VkGAcgASgLMhIuZmFuZmFyZS52MS5DbG9zZWRIABImCgdjbG9zaW5nGAggASgLMhMuZmFuZmFyZS52MS5DbG9zaW5nSAASMAoMdW5zdWJzY3JpYmVkGAkgASgLMhguZmFuZmFyZS52MS5VbnN1YnNjcmliZWRIABIiCgVlbmRlZBgKIAEoCzIRLmZhbmZhcmUudjEuRW5kZWRIABIyCg1hdXRoZW50aWNhdGVkGAsgASgLMhkuZmFuZmFyZS52MS5BdXRoZW50aWNhdGVkSAASGAoQc3Vic2NyaXB0aW9uX2lkcxgPIAMoDUIICgZub3RpY2UiDgoMVW5zdWJzY3JpYmVkIjwKDUF1dGhlbnRpY2F0ZWQSKwoHZXhwaXJlcxgBIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiKQoFRW5kZWQSIAoFZXJyb3IYASABKAsyES5mYW5mYXJlLnYxLkVycm9yImcKEVJlYWRGcmFtZXNSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIwoFYWZ0ZXIYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg0KBWxpbWl0GAQgASgNIr0BChJSZWFkRnJhbWVzUmVzcG9uc2USIQoGZnJhbWVzGAEgAygLMhEuZmFuZmFyZS52MS5GcmFtZRIcCgNnYXAYAiABKAsyDy5mYW5mYXJlLnYxLkdhcBIiCgRuZXh0GAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIiCgRoZWFkGAQgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZjbG9zZWQYBSABKAgSDgoGc2VhbGVkGAYgASgIIjIKEEdldFN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCSI3ChFHZXRTdHJlYW1SZXNwb25zZRIiCgZzdHJlYW0YASABKAsyEi5mYW5mYXJlLnYxLlN0cmVhbSL7AQoGU3RyZWFtEg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSIgoEaGVhZBgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGb2xkZXN0GAQgASgEEg4KBmNsb3NlZBgFIAEoCBITCgtzdWJzY3JpYmVycxgGIAEoDRIrCgdjcmVhdGVkGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIrCgd1cGRhdGVkGAggASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIOCgZiZWhpbmQYCSABKAQSDgoGc2VhbGVkGAogASgIIkwKEkxpc3RTdHJlYW1zUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEhEKCXBhZ2Vfc2l6ZRgCIAEoDRISCgpwYWdlX3Rva2VuGAMgASgJIlMKE0xpc3RTdHJlYW1zUmVzcG9uc2USIwoHc3RyZWFtcxgBIAMoCzISLmZhbmZhcmUudjEuU3RyZWFtEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJkChJDbG9zZVN0cmVhbVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIbCg5leHBlY3RlZF9lcG9jaBgDIAEoBkgAiAEBQhEKD19leHBlY3RlZF9lcG9jaCJRChNDbG9zZVN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfY2xvc2VkGAIgASgIIjMKEVNlYWxTdHJlYW1SZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkiUAoSU2VhbFN0cmVhbVJlc3BvbnNlEiIKBGxhc3QYASABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEhYKDmFscmVhZHlfc2VhbGVkGAIgASgIIrIBCgZQb2xpY3kSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgSFAoHYmFja2xvZxgDIAEoBEgAiAEBEjAKDXJldGVudGlvbl9hZ2UYBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMwoQc3RyZWFtX3JldGVudGlvbhgFIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbkIKCghfYmFja2xvZyKAAQoGQm91bmRzEg8KB2JhY2tsb2cYASABKAQSMAoNcmV0ZW50aW9uX2FnZRgCIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIzChBzdHJlYW1fcmV0ZW50aW9uGAMgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uIjMKEEdldFBvbGljeVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRIOCgZwcmVmaXgYAiABKAgiXgoRR2V0UG9saWN5UmVzcG9uc2USIgoGcG9saWN5GAEgASgLMhIuZmFuZmFyZS52MS5Qb2xpY3kSJQoJZWZmZWN0aXZlGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiFQoTTGlzdFBvbGljaWVzUmVxdWVzdCJiChRMaXN0UG9saWNpZXNSZXNwb25zZRIkCghwb2xpY2llcxgBIAMoCzISLmZhbmZhcmUudjEuUG9saWN5EiQKCGJ1aWx0X2luGAIgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMiNgoQU2V0UG9saWN5UmVxdWVzdBIiCgZwb2xpY3kYASABKAsyEi5mYW5mYXJlLnYxLlBvbGljeSI6ChFTZXRQb2xpY3lSZXNwb25zZRIlCgllZmZlY3RpdmUYASABKAsyEi5mYW5mYXJlLnYxLkJvdW5kcyr6BgoLRXJyb3JSZWFzb24SHAoYRVJST1JfUkVBU09OX1VOU1BFQ0lGSUVEEAASHgoaRVJST1JfUkVBU09OX0lOVkFMSURfRklFTEQQARIdChlFUlJPUl9SRUFTT05fS0VZX0NPTkZMSUNUEAISIwofRVJST1JfUkVBU09OX0VYUEVDVEFUSU9OX0ZBSUxFRBADEiAKHEVSUk9SX1JFQVNPTl9PVVRDT01FX1VOS05PV04QBBIiCh5FUlJPUl9SRUFTT05fU1RPUkVfVU5BVkFJTEFCTEUQBRIeChpFUlJPUl9SRUFTT05fTk9UX0xJU1RFTklORxAGEiMKH0VSUk9SX1JFQVNPTl9QVUJMSVNIX1FVRVVFX0ZVTEwQBxIoCiRFUlJPUl9SRUFTT05fTk9USUZJQ0FUSU9OX1FVRVVFX0ZVTEwQCBIhCh1FUlJPUl9SRUFTT05fUEFSVExZX0RVUExJQ0FURRAJEiAKHEVSUk9SX1JFQVNPTl9TTE9XX1NVQlNDUklCRVIQChIZChVFUlJPUl9SRUFTT05fRFJBSU5JTkcQCxIhCh1FUlJPUl9SRUFTT05fU1RSRUFNX05PVF9GT1VORBAMEiMKH0VSUk9SX1JFQVNPTl9TRVFVRU5DRV9FWEhBVVNURUQQDRIZChVFUlJPUl9SRUFTT05fSU5URVJOQUwQDhIeChpFUlJPUl9SRUFTT05fTElNSVRfUkVBQ0hFRBAPEhoKFkVSUk9SX1JFQVNPTl9ESVNLX0ZVTEwQEBIfChtFUlJPUl9SRUFTT05fTUFYX1NUUkVBTV9BR0UQERImCiJFUlJPUl9SRUFTT05fRVBIRU1FUkFMX1VOQVZBSUxBQkxFEBISIAocRVJST1JfUkVBU09OX1VOQVVUSEVOVElDQVRFRBATEh4KGkVSUk9SX1JFQVNPTl9UT0tFTl9FWFBJUkVEEBQSIgoeRVJST1JfUkVBU09OX1BFUk1JU1NJT05fREVOSUVEEBUSHgoaRVJST1JfUkVBU09OX1RBU0tfTk9UX09QRU4QFhIfChtFUlJPUl9SRUFTT05fVEFTS19OT1RfRk9VTkQQFxIlCiFFUlJPUl9SRUFTT05fVEFTS19OT1RfUkVRVUVVRUFCTEUQGBIeChpFUlJPUl9SRUFTT05fU1RSRUFNX1NFQUxFRBAZKpoBCglHYXBSZWFzb24SGgoWR0FQX1JFQVNPTl9VTlNQRUNJRklFRBAAEhYKEkdBUF9SRUFTT05fVFJJTU1FRBABEhwKGEdBUF9SRUFTT05fRVBPQ0hfQ0hBTkdFRBACEhQKEEdBUF9SRUFTT05fQUhFQUQQAxIlCiFHQVBfUkVBU09OX0VQSEVNRVJBTF9NQVlCRV9NSVNTRUQQBDKACAoORmFuZmFyZVNlcnZpY2USQgoHUHVibGlzaBIaLmZhbmZhcmUudjEuUHVibGlzaFJlcXVlc3QaGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZRJRCgxQdWJsaXNoQmF0Y2gSHy5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlcXVlc3QaIC5mYW5mYXJlLnYxLlB1Ymxpc2hCYXRjaFJlc3BvbnNlElgKDVB1Ymxpc2hTdHJlYW0SIC5mYW5mYXJlLnYxLlB1Ymxpc2hTdHJlYW1SZXF1ZXN0GiEuZmFuZmFyZS52MS5QdWJsaXNoU3RyZWFtUmVzcG9uc2UoATABEkoKCVN1YnNjcmliZRIcLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVxdWVzdBodLmZhbmZhcmUudjEuU3Vic2NyaWJlUmVzcG9uc2UwARJGCgdTZXNzaW9uEhouZmFuZmFyZS52MS5TZXNzaW9uUmVxdWVzdBobLmZhbmZhcmUudjEuU2Vzc2lvblJlc3BvbnNlKAEwARJLCgpSZWFkRnJhbWVzEh0uZmFuZmFyZS52MS5SZWFkRnJhbWVzUmVxdWVzdBoeLmZhbmZhcmUudjEuUmVhZEZyYW1lc1Jlc3BvbnNlEkgKCUdldFN0cmVhbRIcLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVxdWVzdBodLmZhbmZhcmUudjEuR2V0U3RyZWFtUmVzcG9uc2USTgoLTGlzdFN0cmVhbXMSHi5mYW5mYXJlLnYxLkxpc3RTdHJlYW1zUmVxdWVzdBofLmZhbmZhcmUudjEuTGlzdFN0cmVhbXNSZXNwb25zZRJOCgtDbG9zZVN0cmVhbRIeLmZhbmZhcmUudjEuQ2xvc2VTdHJlYW1SZXF1ZXN0Gh8uZmFuZmFyZS52MS5DbG9zZVN0cmVhbVJlc3BvbnNlEksKClNlYWxTdHJlYW0SHS5mYW5mYXJlLnYxLlNlYWxTdHJlYW1SZXF1ZXN0Gh4uZmFuZmFyZS52MS5TZWFsU3RyZWFtUmVzcG9uc2USSAoJR2V0UG9saWN5EhwuZmFuZmFyZS52MS5HZXRQb2xpY3lSZXF1ZXN0Gh0uZmFuZmFyZS52MS5HZXRQb2xpY3lSZXNwb25zZRJRCgxMaXN0UG9saWNpZXMSHy5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1JlcXVlc3QaIC5mYW5mYXJlLnYxLkxpc3RQb2xpY2llc1Jlc3BvbnNlEkgKCVNldFBvbGljeRIcLmZhbmZhcmUudjEuU2V0UG9saWN5UmVxdWVzdBodLmZhbmZhcmUudjEuU2V0UG9saWN5UmVzcG9uc2VCZwoNaW8uZmFuZmFyZS52MUIMRmFuZmFyZVByb3RvUAFaOWdpdGh1Yi5jb20vZmFuZmFyZS1pby9mYW5mYXJlL2dlbi9nby9mYW5mYXJlL3YxO2ZhbmZhcmV2MaoCCkZhbmZhcmUuVjFiBnByb3RvMw", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChhmYW5mYXJlL3YxL2ZhbmZhcmUucHJvdG8SCmZhbmZhcmUudjEiKwoIUG9zaXRpb24SDQoFZXBvY2gYASABKAYSEAoIc2VxdWVuY2UYAiABKAQiiwIKBUZyYW1lEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdwYXlsb2FkGAIgASgMEhQKDGNvbnRlbnRfdHlwZRgDIAEoCRISCgpldmVudF90eXBlGAQgASgJEi8KB2hlYWRlcnMYBSADKAsyHi5mYW5mYXJlLnYxLkZyYW1lLkhlYWRlcnNFbnRyeRIrCgdjcmVhdGVkGAYgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCgllcGhlbWVyYWwYByABKAgaLgoMSGVhZGVyc0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoCToCOAEihAMKCkZyYW1lSW5wdXQSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIPCgdwYXlsb2FkGAMgASgMEhQKDGNvbnRlbnRfdHlwZRgEIAEoCRISCgpldmVudF90eXBlGAUgASgJEjQKB2hlYWRlcnMYBiADKAsyIy5mYW5mYXJlLnYxLkZyYW1lSW5wdXQuSGVhZGVyc0VudHJ5EhcKD2lkZW1wb3RlbmN5X2tleRgHIAEoCRIeChFleHBlY3RlZF9zZXF1ZW5jZRgIIAEoBEgAiAEBEhsKDmV4cGVjdGVkX2Vwb2NoGAkgASgGSAGIAQESEQoJZXBoZW1lcmFsGAogASgIEhUKDWdlbmVyYXRlZF9rZXkYCyABKAgSDAoEc2VhbBgMIAEoCBouCgxIZWFkZXJzRW50cnkSCwoDa2V5GAEgASgJEg0KBXZhbHVlGAIgASgJOgI4AUIUChJfZXhwZWN0ZWRfc2VxdWVuY2VCEQoPX2V4cGVjdGVkX2Vwb2NoIjcKDlB1Ymxpc2hSZXF1ZXN0EiUKBWZyYW1lGAEgASgLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkwKD1B1Ymxpc2hSZXNwb25zZRImCghwb3NpdGlvbhgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SEQoJZHVwbGljYXRlGAIgASgIIj0KE1B1Ymxpc2hCYXRjaFJlcXVlc3QSJgoGZnJhbWVzGAEgAygLMhYuZmFuZmFyZS52MS5GcmFtZUlucHV0IkQKFFB1Ymxpc2hCYXRjaFJlc3BvbnNlEiwKB3Jlc3VsdHMYASADKAsyGy5mYW5mYXJlLnYxLlB1Ymxpc2hSZXNwb25zZSJTChZQdWJsaXNoUGlwZWxpbmVSZXF1ZXN0EhIKCnJlcXVlc3RfaWQYASABKAQSJQoFZnJhbWUYAiABKAsyFi5mYW5mYXJlLnYxLkZyYW1lSW5wdXQijgEKF1B1Ymxpc2hQaXBlbGluZVJlc3BvbnNlEhIKCnJlcXVlc3RfaWQYASABKAQSMAoJcHVibGlzaGVkGAIgASgLMhsuZmFuZmFyZS52MS5QdWJsaXNoUmVzcG9uc2VIABIiCgVlcnJvchgDIAEoCzIRLmZhbmZhcmUudjEuRXJyb3JIAEIJCgdvdXRjb21lIrMBCgVFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSJwoGcmVhc29uGAMgASgOMhcuZmFuZmFyZS52MS5FcnJvclJlYXNvbhINCgVmaWVsZBgEIAEoCRImCghwb3NpdGlvbhgFIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKwoIcmV0cnlfaW4YBiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24ilAEKEFN1YnNjcmliZVJlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRINCgVzY29wZRgCIAEoCRIQCgZvbGRlc3QYAyABKAhIABIOCgRsaXZlGAQgASgISAASJQoFYWZ0ZXIYBSABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uSAASDgoEbGFzdBgGIAEoBEgAQgcKBXN0YXJ0IukCChFTdWJzY3JpYmVSZXNwb25zZRIhCgZmcmFtZXMYASADKAsyES5mYW5mYXJlLnYxLkZyYW1lEiwKCnN1YnNjcmliZWQYAiABKAsyFi5mYW5mYXJlLnYxLlN1YnNjcmliZWRIABIpCgljYXVnaHRfdXAYAyABKAsyFC5mYW5mYXJlLnYxLkNhdWdodFVwSAASHgoDZ2FwGAQgASgLMg8uZmFuZmFyZS52MS5HYXBIABIqCgloZWFydGJlYXQYBSABKAsyFS5mYW5mYXJlLnYxLkhlYXJ0YmVhdEgAEiQKBnN0YXR1cxgGIAEoCzISLmZhbmZhcmUudjEuU3RhdHVzSAASJAoGY2xvc2VkGAcgASgLMhIuZmFuZmFyZS52MS5DbG9zZWRIABIqCglyZWNvbm5lY3QYCCABKAsyFS5mYW5mYXJlLnYxLlJlY29ubmVjdEgAQggKBm5vdGljZUoECAkQDEoECA8QECKwAQoKU3Vic2NyaWJlZBIiCgRoZWFkGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZvbGRlc3QYAiABKAQSKgoMcmVzdW1lX2FmdGVyGAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIPCgdyZXN1bWVkGAQgASgIEhEKCWVwaGVtZXJhbBgFIAEoCBIOCgZjbG9zZWQYBiABKAgSDgoGc2VhbGVkGAcgASgIIjIKCENhdWdodFVwEiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiK1AQoDR2FwEiUKBnJlYXNvbhgBIAEoDjIVLmZhbmZhcmUudjEuR2FwUmVhc29uEicKCXJlcXVlc3RlZBgCIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGb2xkZXN0GAMgASgEEiIKBGhlYWQYBCABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEioKDHJlc3VtZV9hZnRlchgFIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24iMwoJSGVhcnRiZWF0EiYKCHBvc2l0aW9uGAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbiIbCgZTdGF0dXMSEQoJbGlzdGVuaW5nGAEgASgIIjwKBkNsb3NlZBIiCgRsYXN0GAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIOCgZzZWFsZWQYAiABKAgiZAoJUmVjb25uZWN0EioKDHJlc3VtZV9hZnRlchgBIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SKwoIcmV0cnlfaW4YAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24i6wEKDlNlc3Npb25SZXF1ZXN0EjEKCXN1YnNjcmliZRgBIAEoCzIcLmZhbmZhcmUudjEuU2Vzc2lvblN1YnNjcmliZUgAEjUKC3Vuc3Vic2NyaWJlGAIgASgLMh4uZmFuZmFyZS52MS5TZXNzaW9uVW5zdWJzY3JpYmVIABIrCgZjcmVkaXQYAyABKAsyGS5mYW5mYXJlLnYxLlNlc3Npb25DcmVkaXRIABI3CgxhdXRoZW50aWNhdGUYBCABKAsyHy5mYW5mYXJlLnYxLlNlc3Npb25BdXRoZW50aWNhdGVIAEIJCgdyZXF1ZXN0InoKEFNlc3Npb25TdWJzY3JpYmUSFwoPc3Vic2NyaXB0aW9uX2lkGAEgASgNEi0KB3JlcXVlc3QYAiABKAsyHC5mYW5mYXJlLnYxLlN1YnNjcmliZVJlcXVlc3QSEwoGY3JlZGl0GAMgASgESACIAQFCCQoHX2NyZWRpdCItChJTZXNzaW9uVW5zdWJzY3JpYmUSFwoPc3Vic2NyaXB0aW9uX2lkGAEgASgNIjcKDVNlc3Npb25DcmVkaXQSFwoPc3Vic2NyaXB0aW9uX2lkGAEgASgNEg0KBWJ5dGVzGAIgASgEIiQKE1Nlc3Npb25BdXRoZW50aWNhdGUSDQoFdG9rZW4YASABKAki/wMKD1Nlc3Npb25SZXNwb25zZRIhCgZmcmFtZXMYASADKAsyES5mYW5mYXJlLnYxLkZyYW1lEiwKCnN1YnNjcmliZWQYAiABKAsyFi5mYW5mYXJlLnYxLlN1YnNjcmliZWRIABIpCgljYXVnaHRfdXAYAyABKAsyFC5mYW5mYXJlLnYxLkNhdWdodFVwSAASHgoDZ2FwGAQgASgLMg8uZmFuZmFyZS52MS5HYXBIABIqCgloZWFydGJlYXQYBSABKAsyFS5mYW5mYXJlLnYxLkhlYXJ0YmVhdEgAEiQKBnN0YXR1cxgGIAEoCzISLmZhbmZhcmUudjEuU3RhdHVzSAASJAoGY2xvc2VkGAcgASgLMhIuZmFuZmFyZS52MS5DbG9zZWRIABIqCglyZWNvbm5lY3QYCCABKAsyFS5mYW5mYXJlLnYxLlJlY29ubmVjdEgAEjAKDHVuc3Vic2NyaWJlZBgJIAEoCzIYLmZhbmZhcmUudjEuVW5zdWJzY3JpYmVkSAASIgoFZW5kZWQYCiABKAsyES5mYW5mYXJlLnYxLkVuZGVkSAASMgoNYXV0aGVudGljYXRlZBgLIAEoCzIZLmZhbmZhcmUudjEuQXV0aGVudGljYXRlZEgAEhgKEHN1YnNjcmlwdGlvbl9pZHMYDyADKA1CCAoGbm90aWNlIg4KDFVuc3Vic2NyaWJlZCI8Cg1BdXRoZW50aWNhdGVkEisKB2V4cGlyZXMYASABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIikKBUVuZGVkEiAKBWVycm9yGAEgASgLMhEuZmFuZmFyZS52MS5FcnJvciJnChFSZWFkRnJhbWVzUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEiMKBWFmdGVyGAMgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhINCgVsaW1pdBgEIAEoDSK9AQoSUmVhZEZyYW1lc1Jlc3BvbnNlEiEKBmZyYW1lcxgBIAMoCzIRLmZhbmZhcmUudjEuRnJhbWUSHAoDZ2FwGAIgASgLMg8uZmFuZmFyZS52MS5HYXASIgoEbmV4dBgDIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SIgoEaGVhZBgEIAEoCzIULmZhbmZhcmUudjEuUG9zaXRpb24SDgoGY2xvc2VkGAUgASgIEg4KBnNlYWxlZBgGIAEoCCIyChBHZXRTdHJlYW1SZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkiNwoRR2V0U3RyZWFtUmVzcG9uc2USIgoGc3RyZWFtGAEgASgLMhIuZmFuZmFyZS52MS5TdHJlYW0i+wEKBlN0cmVhbRIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJEiIKBGhlYWQYAyABKAsyFC5mYW5mYXJlLnYxLlBvc2l0aW9uEg4KBm9sZGVzdBgEIAEoBBIOCgZjbG9zZWQYBSABKAgSEwoLc3Vic2NyaWJlcnMYBiABKA0SKwoHY3JlYXRlZBgHIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASKwoHdXBkYXRlZBgIIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASDgoGYmVoaW5kGAkgASgEEg4KBnNlYWxlZBgKIAEoCCJMChJMaXN0U3RyZWFtc1JlcXVlc3QSDwoHY2hhbm5lbBgBIAEoCRIRCglwYWdlX3NpemUYAiABKA0SEgoKcGFnZV90b2tlbhgDIAEoCSJTChNMaXN0U3RyZWFtc1Jlc3BvbnNlEiMKB3N0cmVhbXMYASADKAsyEi5mYW5mYXJlLnYxLlN0cmVhbRIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiZAoSQ2xvc2VTdHJlYW1SZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDQoFc2NvcGUYAiABKAkSGwoOZXhwZWN0ZWRfZXBvY2gYAyABKAZIAIgBAUIRCg9fZXhwZWN0ZWRfZXBvY2giUQoTQ2xvc2VTdHJlYW1SZXNwb25zZRIiCgRsYXN0GAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIWCg5hbHJlYWR5X2Nsb3NlZBgCIAEoCCIzChFTZWFsU3RyZWFtUmVxdWVzdBIPCgdjaGFubmVsGAEgASgJEg0KBXNjb3BlGAIgASgJIlAKElNlYWxTdHJlYW1SZXNwb25zZRIiCgRsYXN0GAEgASgLMhQuZmFuZmFyZS52MS5Qb3NpdGlvbhIWCg5hbHJlYWR5X3NlYWxlZBgCIAEoCCKyAQoGUG9saWN5Eg8KB2NoYW5uZWwYASABKAkSDgoGcHJlZml4GAIgASgIEhQKB2JhY2tsb2cYAyABKARIAIgBARIwCg1yZXRlbnRpb25fYWdlGAQgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjMKEHN0cmVhbV9yZXRlbnRpb24YBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb25CCgoIX2JhY2tsb2cigAEKBkJvdW5kcxIPCgdiYWNrbG9nGAEgASgEEjAKDXJldGVudGlvbl9hZ2UYAiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMwoQc3RyZWFtX3JldGVudGlvbhgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiIzChBHZXRQb2xpY3lSZXF1ZXN0Eg8KB2NoYW5uZWwYASABKAkSDgoGcHJlZml4GAIgASgIIl4KEUdldFBvbGljeVJlc3BvbnNlEiIKBnBvbGljeRgBIAEoCzISLmZhbmZhcmUudjEuUG9saWN5EiUKCWVmZmVjdGl2ZRgCIAEoCzISLmZhbmZhcmUudjEuQm91bmRzIhUKE0xpc3RQb2xpY2llc1JlcXVlc3QiYgoUTGlzdFBvbGljaWVzUmVzcG9uc2USJAoIcG9saWNpZXMYASADKAsyEi5mYW5mYXJlLnYxLlBvbGljeRIkCghidWlsdF9pbhgCIAEoCzISLmZhbmZhcmUudjEuQm91bmRzIjYKEFNldFBvbGljeVJlcXVlc3QSIgoGcG9saWN5GAEgASgLMhIuZmFuZmFyZS52MS5Qb2xpY3kiOgoRU2V0UG9saWN5UmVzcG9uc2USJQoJZWZmZWN0aXZlGAEgASgLMhIuZmFuZmFyZS52MS5Cb3VuZHMq+AYKC0Vycm9yUmVhc29uEhwKGEVSUk9SX1JFQVNPTl9VTlNQRUNJRklFRBAAEh4KGkVSUk9SX1JFQVNPTl9JTlZBTElEX0ZJRUxEEAESHQoZRVJST1JfUkVBU09OX0tFWV9DT05GTElDVBACEiMKH0VSUk9SX1JFQVNPTl9FWFBFQ1RBVElPTl9GQUlMRUQQAxIgChxFUlJPUl9SRUFTT05fT1VUQ09NRV9VTktOT1dOEAQSIgoeRVJST1JfUkVBU09OX1NUT1JFX1VOQVZBSUxBQkxFEAUSHgoaRVJST1JfUkVBU09OX05PVF9MSVNURU5JTkcQBhIjCh9FUlJPUl9SRUFTT05fUFVCTElTSF9RVUVVRV9GVUxMEAcSKAokRVJST1JfUkVBU09OX05PVElGSUNBVElPTl9RVUVVRV9GVUxMEAgSIQodRVJST1JfUkVBU09OX1BBUlRMWV9EVVBMSUNBVEUQCRIgChxFUlJPUl9SRUFTT05fU0xPV19TVUJTQ1JJQkVSEAoSGQoVRVJST1JfUkVBU09OX0RSQUlOSU5HEAsSIQodRVJST1JfUkVBU09OX1NUUkVBTV9OT1RfRk9VTkQQDBIjCh9FUlJPUl9SRUFTT05fU0VRVUVOQ0VfRVhIQVVTVEVEEA0SGQoVRVJST1JfUkVBU09OX0lOVEVSTkFMEA4SHgoaRVJST1JfUkVBU09OX0xJTUlUX1JFQUNIRUQQDxIaChZFUlJPUl9SRUFTT05fRElTS19GVUxMEBASHQoZRVJST1JfUkVBU09OX01BWF9DQUxMX0FHRRAREiYKIkVSUk9SX1JFQVNPTl9FUEhFTUVSQUxfVU5BVkFJTEFCTEUQEhIgChxFUlJPUl9SRUFTT05fVU5BVVRIRU5USUNBVEVEEBMSHgoaRVJST1JfUkVBU09OX1RPS0VOX0VYUElSRUQQFBIiCh5FUlJPUl9SRUFTT05fUEVSTUlTU0lPTl9ERU5JRUQQFRIeChpFUlJPUl9SRUFTT05fVEFTS19OT1RfT1BFThAWEh8KG0VSUk9SX1JFQVNPTl9UQVNLX05PVF9GT1VORBAXEiUKIUVSUk9SX1JFQVNPTl9UQVNLX05PVF9SRVFVRVVFQUJMRRAYEh4KGkVSUk9SX1JFQVNPTl9TVFJFQU1fU0VBTEVEEBkqmgEKCUdhcFJlYXNvbhIaChZHQVBfUkVBU09OX1VOU1BFQ0lGSUVEEAASFgoSR0FQX1JFQVNPTl9UUklNTUVEEAESHAoYR0FQX1JFQVNPTl9FUE9DSF9DSEFOR0VEEAISFAoQR0FQX1JFQVNPTl9BSEVBRBADEiUKIUdBUF9SRUFTT05fRVBIRU1FUkFMX01BWUJFX01JU1NFRBAEMoYICg5GYW5mYXJlU2VydmljZRJCCgdQdWJsaXNoEhouZmFuZmFyZS52MS5QdWJsaXNoUmVxdWVzdBobLmZhbmZhcmUudjEuUHVibGlzaFJlc3BvbnNlElEKDFB1Ymxpc2hCYXRjaBIfLmZhbmZhcmUudjEuUHVibGlzaEJhdGNoUmVxdWVzdBogLmZhbmZhcmUudjEuUHVibGlzaEJhdGNoUmVzcG9uc2USXgoPUHVibGlzaFBpcGVsaW5lEiIuZmFuZmFyZS52MS5QdWJsaXNoUGlwZWxpbmVSZXF1ZXN0GiMuZmFuZmFyZS52MS5QdWJsaXNoUGlwZWxpbmVSZXNwb25zZSgBMAESSgoJU3Vic2NyaWJlEhwuZmFuZmFyZS52MS5TdWJzY3JpYmVSZXF1ZXN0Gh0uZmFuZmFyZS52MS5TdWJzY3JpYmVSZXNwb25zZTABEkYKB1Nlc3Npb24SGi5mYW5mYXJlLnYxLlNlc3Npb25SZXF1ZXN0GhsuZmFuZmFyZS52MS5TZXNzaW9uUmVzcG9uc2UoATABEksKClJlYWRGcmFtZXMSHS5mYW5mYXJlLnYxLlJlYWRGcmFtZXNSZXF1ZXN0Gh4uZmFuZmFyZS52MS5SZWFkRnJhbWVzUmVzcG9uc2USSAoJR2V0U3RyZWFtEhwuZmFuZmFyZS52MS5HZXRTdHJlYW1SZXF1ZXN0Gh0uZmFuZmFyZS52MS5HZXRTdHJlYW1SZXNwb25zZRJOCgtMaXN0U3RyZWFtcxIeLmZhbmZhcmUudjEuTGlzdFN0cmVhbXNSZXF1ZXN0Gh8uZmFuZmFyZS52MS5MaXN0U3RyZWFtc1Jlc3BvbnNlEk4KC0Nsb3NlU3RyZWFtEh4uZmFuZmFyZS52MS5DbG9zZVN0cmVhbVJlcXVlc3QaHy5mYW5mYXJlLnYxLkNsb3NlU3RyZWFtUmVzcG9uc2USSwoKU2VhbFN0cmVhbRIdLmZhbmZhcmUudjEuU2VhbFN0cmVhbVJlcXVlc3QaHi5mYW5mYXJlLnYxLlNlYWxTdHJlYW1SZXNwb25zZRJICglHZXRQb2xpY3kSHC5mYW5mYXJlLnYxLkdldFBvbGljeVJlcXVlc3QaHS5mYW5mYXJlLnYxLkdldFBvbGljeVJlc3BvbnNlElEKDExpc3RQb2xpY2llcxIfLmZhbmZhcmUudjEuTGlzdFBvbGljaWVzUmVxdWVzdBogLmZhbmZhcmUudjEuTGlzdFBvbGljaWVzUmVzcG9uc2USSAoJU2V0UG9saWN5EhwuZmFuZmFyZS52MS5TZXRQb2xpY3lSZXF1ZXN0Gh0uZmFuZmFyZS52MS5TZXRQb2xpY3lSZXNwb25zZUJnCg1pby5mYW5mYXJlLnYxQgxGYW5mYXJlUHJvdG9QAVo5Z2l0aHViLmNvbS9mYW5mYXJlLWlvL2ZhbmZhcmUvZ2VuL2dvL2ZhbmZhcmUvdjE7ZmFuZmFyZXYxqgIKRmFuZmFyZS5WMWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * Position identifies a point in a stream. Resuming from a position starts with the next
@@ -330,11 +330,11 @@ export const PublishBatchResponseSchema: GenMessage<PublishBatchResponse> = /*@_
   messageDesc(file_fanfare_v1_fanfare, 6);
 
 /**
- * PublishStreamRequest publishes one frame on a PublishStream call.
+ * PublishPipelineRequest publishes one frame on a PublishPipeline call.
  *
- * @generated from message fanfare.v1.PublishStreamRequest
+ * @generated from message fanfare.v1.PublishPipelineRequest
  */
-export type PublishStreamRequest = Message<"fanfare.v1.PublishStreamRequest"> & {
+export type PublishPipelineRequest = Message<"fanfare.v1.PublishPipelineRequest"> & {
   /**
    * Chosen by the client and echoed in the response. It need not be unique or ascending.
    *
@@ -351,18 +351,18 @@ export type PublishStreamRequest = Message<"fanfare.v1.PublishStreamRequest"> & 
 };
 
 /**
- * Describes the message fanfare.v1.PublishStreamRequest.
- * Use `create(PublishStreamRequestSchema)` to create a new message.
+ * Describes the message fanfare.v1.PublishPipelineRequest.
+ * Use `create(PublishPipelineRequestSchema)` to create a new message.
  */
-export const PublishStreamRequestSchema: GenMessage<PublishStreamRequest> = /*@__PURE__*/
+export const PublishPipelineRequestSchema: GenMessage<PublishPipelineRequest> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 7);
 
 /**
- * PublishStreamResponse is the result of one PublishStreamRequest.
+ * PublishPipelineResponse is the result of one PublishPipelineRequest.
  *
- * @generated from message fanfare.v1.PublishStreamResponse
+ * @generated from message fanfare.v1.PublishPipelineResponse
  */
-export type PublishStreamResponse = Message<"fanfare.v1.PublishStreamResponse"> & {
+export type PublishPipelineResponse = Message<"fanfare.v1.PublishPipelineResponse"> & {
   /**
    * The ID of the corresponding request.
    *
@@ -373,7 +373,7 @@ export type PublishStreamResponse = Message<"fanfare.v1.PublishStreamResponse"> 
   /**
    * The result of the publish.
    *
-   * @generated from oneof fanfare.v1.PublishStreamResponse.outcome
+   * @generated from oneof fanfare.v1.PublishPipelineResponse.outcome
    */
   outcome: {
     /**
@@ -395,10 +395,10 @@ export type PublishStreamResponse = Message<"fanfare.v1.PublishStreamResponse"> 
 };
 
 /**
- * Describes the message fanfare.v1.PublishStreamResponse.
- * Use `create(PublishStreamResponseSchema)` to create a new message.
+ * Describes the message fanfare.v1.PublishPipelineResponse.
+ * Use `create(PublishPipelineResponseSchema)` to create a new message.
  */
-export const PublishStreamResponseSchema: GenMessage<PublishStreamResponse> = /*@__PURE__*/
+export const PublishPipelineResponseSchema: GenMessage<PublishPipelineResponse> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 8);
 
 /**
@@ -574,12 +574,12 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     case: "gap";
   } | {
     /**
-     * Heartbeat, sent while the subscription is idle.
+     * Sent while the subscription is idle.
      *
-     * @generated from field: fanfare.v1.Progress progress = 5;
+     * @generated from field: fanfare.v1.Heartbeat heartbeat = 5;
      */
-    value: Progress;
-    case: "progress";
+    value: Heartbeat;
+    case: "heartbeat";
   } | {
     /**
      * The server's listener disconnected or reconnected.
@@ -600,10 +600,10 @@ export type SubscribeResponse = Message<"fanfare.v1.SubscribeResponse"> & {
     /**
      * The server is about to end the call. The status gives the reason.
      *
-     * @generated from field: fanfare.v1.Closing closing = 8;
+     * @generated from field: fanfare.v1.Reconnect reconnect = 8;
      */
-    value: Closing;
-    case: "closing";
+    value: Reconnect;
+    case: "reconnect";
   } | { case: undefined; value?: undefined };
 };
 
@@ -757,11 +757,11 @@ export const GapSchema: GenMessage<Gap> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 14);
 
 /**
- * Progress is a heartbeat on an idle subscription.
+ * Heartbeat shows that an idle subscription is still connected.
  *
- * @generated from message fanfare.v1.Progress
+ * @generated from message fanfare.v1.Heartbeat
  */
-export type Progress = Message<"fanfare.v1.Progress"> & {
+export type Heartbeat = Message<"fanfare.v1.Heartbeat"> & {
   /**
    * The client's position.
    *
@@ -771,10 +771,10 @@ export type Progress = Message<"fanfare.v1.Progress"> & {
 };
 
 /**
- * Describes the message fanfare.v1.Progress.
- * Use `create(ProgressSchema)` to create a new message.
+ * Describes the message fanfare.v1.Heartbeat.
+ * Use `create(HeartbeatSchema)` to create a new message.
  */
-export const ProgressSchema: GenMessage<Progress> = /*@__PURE__*/
+export const HeartbeatSchema: GenMessage<Heartbeat> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 15);
 
 /**
@@ -828,12 +828,12 @@ export const ClosedSchema: GenMessage<Closed> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 17);
 
 /**
- * Closing warns that the server is about to end the call. The gRPC status that follows
+ * Reconnect warns that the server is about to end the call. The gRPC status that follows
  * gives the reason.
  *
- * @generated from message fanfare.v1.Closing
+ * @generated from message fanfare.v1.Reconnect
  */
-export type Closing = Message<"fanfare.v1.Closing"> & {
+export type Reconnect = Message<"fanfare.v1.Reconnect"> & {
   /**
    * The position to resume from. All frames up to it have been sent.
    *
@@ -850,10 +850,10 @@ export type Closing = Message<"fanfare.v1.Closing"> & {
 };
 
 /**
- * Describes the message fanfare.v1.Closing.
- * Use `create(ClosingSchema)` to create a new message.
+ * Describes the message fanfare.v1.Reconnect.
+ * Use `create(ReconnectSchema)` to create a new message.
  */
-export const ClosingSchema: GenMessage<Closing> = /*@__PURE__*/
+export const ReconnectSchema: GenMessage<Reconnect> = /*@__PURE__*/
   messageDesc(file_fanfare_v1_fanfare, 18);
 
 /**
@@ -1068,13 +1068,12 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
     case: "gap";
   } | {
     /**
-     * Heartbeat, sent while the session is idle. It has no subscription IDs and no
-     * position.
+     * Sent while the session is idle. It has no subscription IDs and no position.
      *
-     * @generated from field: fanfare.v1.Progress progress = 5;
+     * @generated from field: fanfare.v1.Heartbeat heartbeat = 5;
      */
-    value: Progress;
-    case: "progress";
+    value: Heartbeat;
+    case: "heartbeat";
   } | {
     /**
      * The server's listener disconnected or reconnected.
@@ -1096,10 +1095,10 @@ export type SessionResponse = Message<"fanfare.v1.SessionResponse"> & {
      * The server is about to end the call. This notice has no subscription IDs and no
      * position.
      *
-     * @generated from field: fanfare.v1.Closing closing = 8;
+     * @generated from field: fanfare.v1.Reconnect reconnect = 8;
      */
-    value: Closing;
-    case: "closing";
+    value: Reconnect;
+    case: "reconnect";
   } | {
     /**
      * The subscription ended at the client's request.
@@ -2003,9 +2002,9 @@ export enum ErrorReason {
    * UNAVAILABLE: the call reached the server's maximum RPC lifetime. This is routine.
    * After the RetryInfo delay, resume from the last position on any replica.
    *
-   * @generated from enum value: ERROR_REASON_MAX_STREAM_AGE = 17;
+   * @generated from enum value: ERROR_REASON_MAX_CALL_AGE = 17;
    */
-  MAX_STREAM_AGE = 17,
+  MAX_CALL_AGE = 17,
 
   /**
    * FAILED_PRECONDITION: the server polls its database and therefore cannot deliver
@@ -2194,25 +2193,25 @@ export const FanfareService: GenService<{
     output: typeof PublishBatchResponseSchema;
   },
   /**
-   * PublishStream pipelines publishes. Each request gets one response with the same
+   * PublishPipeline pipelines publishes. Each request gets one response with the same
    * request_id. Frames of the same stream are published in request order; responses for
    * different streams may arrive in any order. A rejected frame is reported in its
    * response and does not end the call. After the client half-closes, the server sends
    * the remaining responses and ends the call with OK.
    *
    * Errors that end the call:
-   *   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): every accepted request has received
+   *   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): every accepted request has received
    *     its response. Requests without a response were not published.
    *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
    *   - UNKNOWN (OUTCOME_UNKNOWN): the client stopped reading responses. Requests
    *     without a response may have been published.
    *
-   * @generated from rpc fanfare.v1.FanfareService.PublishStream
+   * @generated from rpc fanfare.v1.FanfareService.PublishPipeline
    */
-  publishStream: {
+  publishPipeline: {
     methodKind: "bidi_streaming";
-    input: typeof PublishStreamRequestSchema;
-    output: typeof PublishStreamResponseSchema;
+    input: typeof PublishPipelineRequestSchema;
+    output: typeof PublishPipelineResponseSchema;
   },
   /**
    * Subscribe replays a stream's backlog from the requested start, then delivers frames
@@ -2224,7 +2223,7 @@ export const FanfareService: GenService<{
    * sealed (Closed, then status OK), or the server ends it with an error status.
    *
    * When the server shuts down (DRAINING) or the call reaches its maximum age
-   * (MAX_STREAM_AGE), the server sends Closing before the status. A client that is not
+   * (MAX_CALL_AGE), the server sends Reconnect before the status. A client that is not
    * reading may get only the status. Wait for retry_in, then subscribe on any replica
    * with `after` set to the last position received. No durable frame is lost or
    * repeated.
@@ -2235,7 +2234,7 @@ export const FanfareService: GenService<{
    * Errors:
    *   - INVALID_ARGUMENT: a field is invalid.
    *   - UNAVAILABLE: the listener or the store is unavailable, or the reason is DRAINING
-   *     or MAX_STREAM_AGE.
+   *     or MAX_CALL_AGE.
    *   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading, or fell so far
    *     behind that ephemeral frames were dropped.
    *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
@@ -2258,13 +2257,13 @@ export const FanfareService: GenService<{
    * credit pauses while the others continue. When the client half-closes, all
    * subscriptions end and the call ends with OK.
    *
-   * On shutdown or at the maximum age, the server sends one Closing for the entire
+   * On shutdown or at the maximum age, the server sends one Reconnect for the entire
    * session. Resume each subscription from its last position.
    *
    * Errors that end the call:
    *   - INVALID_ARGUMENT: the request type is unknown, or the subscription ID is zero or
    *     already in use. This means that client and server disagree on the session's state.
-   *   - UNAVAILABLE (DRAINING or MAX_STREAM_AGE): as for Subscribe.
+   *   - UNAVAILABLE (DRAINING or MAX_CALL_AGE): as for Subscribe.
    *   - RESOURCE_EXHAUSTED (SLOW_SUBSCRIBER): the client stopped reading.
    *   - RESOURCE_EXHAUSTED (LIMIT_REACHED): the server has too many streaming calls.
    *

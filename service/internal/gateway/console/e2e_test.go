@@ -238,7 +238,7 @@ func TestTasks_ListsAndRequeuesDeadTasks(t *testing.T) {
 	t.Parallel()
 	s := serve(t, memoryStore)
 	page := s.openConsole(browsertest.Start(t), "#/tasks")
-	page.Wait("the empty state", hasText("main", "fanfare work enqueue"))
+	page.Wait("the empty state", hasText("main", "fanfare task enqueue"))
 
 	id := s.addDeadTask("email", "receipts", "order 4711", "<b>mailbox full</b>")
 	s.addDeadTask("images", "resize", "\xff\xd8", "unsupported format")

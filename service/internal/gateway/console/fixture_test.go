@@ -42,7 +42,7 @@ type server struct {
 	// url is the HTTP origin, without a trailing slash.
 	url    string
 	client *clientlib.Client
-	work   fanfarev1.WorkServiceClient
+	tasks  fanfarev1.TaskServiceClient
 }
 
 func serve(t testing.TB, store string, flags ...string) *server {
@@ -52,7 +52,7 @@ func serve(t testing.TB, store string, flags ...string) *server {
 	require.NoError(t, err)
 	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
-	s := &server{t: t, process: process, url: banner[1], client: clientlib.New(conn, clientlib.WithSession()), work: fanfarev1.NewWorkServiceClient(conn)}
+	s := &server{t: t, process: process, url: banner[1], client: clientlib.New(conn, clientlib.WithSession()), work: fanfarev1.NewTaskServiceClient(conn)}
 	t.Cleanup(func() {
 		_ = s.client.Close()
 		_ = conn.Close()
@@ -70,12 +70,12 @@ func (s *server) publish(frame clientlib.FrameInput) {
 func (s *server) addDeadTask(channel, group, payload, message string) int64 {
 	s.t.Helper()
 	ctx := s.t.Context()
-	enqueued, err := s.work.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: channel, Group: group, Payload: []byte(payload), MaxAttempts: 1})
+	enqueued, err := s.tasks.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: channel, Group: group, Payload: []byte(payload), MaxAttempts: 1})
 	require.NoError(s.t, err)
 	id := enqueued.GetTaskId()
-	claimed, err := s.work.Claim(ctx, &fanfarev1.ClaimRequest{TaskId: id})
+	claimed, err := s.tasks.ClaimTask(ctx, &fanfarev1.ClaimTaskRequest{TaskId: id})
 	require.NoError(s.t, err)
-	_, err = s.work.Fail(ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: claimed.GetClaim().GetLeaseToken(), Error: message})
+	_, err = s.tasks.FailTask(ctx, &fanfarev1.FailTaskRequest{TaskId: id, LeaseToken: claimed.GetClaim().GetLeaseToken(), Error: message})
 	require.NoError(s.t, err)
 	return id
 }

@@ -35,7 +35,7 @@ func annotateServices(rulesJSON []byte) ([]protoreflect.ServiceDescriptor, error
 	// Each file defines one service.
 	files := []*descriptorpb.FileDescriptorProto{
 		protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_fanfare_proto),
-		protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_work_proto),
+		protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_task_proto),
 	}
 	methods := map[string]*descriptorpb.MethodDescriptorProto{}
 	for _, file := range files {

@@ -48,9 +48,9 @@ const (
 // ErrClosed is the error of calls interrupted by, or started after, [Conn.Close].
 var ErrClosed = errors.New("connection closed by client")
 
-// ErrStreamLimit is returned when a call would exceed the server's concurrent stream
+// ErrCallLimit is returned when a call would exceed the server's concurrent call
 // limit or the connection has run out of stream IDs.
-var ErrStreamLimit = errors.New("connection stream limit reached")
+var ErrCallLimit = errors.New("connection call limit reached")
 
 // Options tune a connection. The zero value is the default.
 type Options struct {

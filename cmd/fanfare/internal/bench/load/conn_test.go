@@ -249,7 +249,7 @@ func TestSubscribe_EndedByServer(t *testing.T) {
 	defer cancel()
 	require.NoError(t, replica.Drain(drainCtx))
 	require.Equal(t, codes.Unavailable, status.Code(drainedHandler.awaitEnd(t)))
-	require.Equal(t, Closing, drainedHandler.notices[len(drainedHandler.notices)-1])
+	require.Equal(t, Reconnect, drainedHandler.notices[len(drainedHandler.notices)-1])
 	require.Equal(t, codes.Unavailable, status.Code(c.Subscribe(liveRequest("drained"), newTestHandler())))
 }
 
@@ -263,15 +263,15 @@ func TestCall_Canceled(t *testing.T) {
 	publish(t, c, &fanfarev1.FrameInput{Channel: "next", Payload: make([]byte, 500<<10)})
 }
 
-func TestConn_StreamLimit(t *testing.T) {
-	replica := startReplica(t, func(c *servicetest.Config) { c.Service.MaxConcurrentStreams = 2 })
+func TestConn_CallLimit(t *testing.T) {
+	replica := startReplica(t, func(c *servicetest.Config) { c.Service.MaxConcurrentCalls = 2 })
 	c := connect(t, replica.Addr, Options{})
 	first, second := newTestHandler(), newTestHandler()
 	err := c.Subscribe(liveRequest("orders"), first)
 	require.NoError(t, err)
 	err = c.Subscribe(liveRequest("orders"), second)
 	require.NoError(t, err)
-	require.ErrorIs(t, c.Subscribe(liveRequest("orders"), newTestHandler()), ErrStreamLimit)
+	require.ErrorIs(t, c.Subscribe(liveRequest("orders"), newTestHandler()), ErrCallLimit)
 }
 
 func TestConn_Close(t *testing.T) {

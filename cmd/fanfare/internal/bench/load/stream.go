@@ -108,7 +108,7 @@ func (c *Conn) open(method string, request []byte, r receiver, stalled bool) (*s
 	case c.goAwayErr != nil:
 		return nil, c.goAwayErr
 	case uint32(len(c.streams)) >= c.maxStreams, c.nextID > maxStreamID:
-		return nil, ErrStreamLimit
+		return nil, ErrCallLimit
 	}
 	s := &stream{id: c.nextID, receiver: r, window: c.streamWindow, unsent: unsent}
 	c.nextID += 2
@@ -186,7 +186,7 @@ func (c *Conn) sendBlockedLocked() {
 }
 
 // Call makes a unary call with an encoded request and returns the encoded response.
-// Concurrent calls beyond the server's stream limit fail with [ErrStreamLimit].
+// Concurrent calls beyond the server's call limit fail with [ErrCallLimit].
 func (c *Conn) Call(ctx context.Context, method string, request []byte) ([]byte, error) {
 	u := unaryReceiver{done: make(chan struct{})}
 	s, err := c.open(method, request, &u, false)

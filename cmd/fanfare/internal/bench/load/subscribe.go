@@ -30,16 +30,16 @@ type NoticeKind int
 const (
 	CaughtUp NoticeKind = iota + 3
 	Gap
-	Progress
+	Heartbeat
 	Status
 	Closed
-	Closing
+	Reconnect
 )
 
 // String returns the notice's name.
 func (k NoticeKind) String() string {
-	names := [...]string{"CaughtUp", "Gap", "Progress", "Status", "Closed", "Closing"}
-	if k < CaughtUp || k > Closing {
+	names := [...]string{"CaughtUp", "Gap", "Heartbeat", "Status", "Closed", "Reconnect"}
+	if k < CaughtUp || k > Reconnect {
 		return "unknown notice"
 	}
 	return names[k-CaughtUp]
@@ -142,7 +142,7 @@ func (s subscription) handleNotice(number protowire.Number, value []byte, at tim
 			return errMalformed
 		}
 		s.Subscribed(subscribed.GetResumeAfter().GetSequence(), at)
-	case kind >= CaughtUp && kind <= Closing:
+	case kind >= CaughtUp && kind <= Reconnect:
 		s.Notice(kind, at)
 	}
 	return nil

@@ -102,11 +102,11 @@ func TestSubscription_Notices(t *testing.T) {
 		require.NoError(t, (subscription{&got}).handleMessage(encodeNotice(field, position(41)), time.Time{}))
 	}
 	require.Equal(t, uint64(41), got.after)
-	require.Equal(t, []NoticeKind{CaughtUp, Gap, Progress, Status, Closed, Closing}, got.notices)
+	require.Equal(t, []NoticeKind{CaughtUp, Gap, Heartbeat, Status, Closed, Reconnect}, got.notices)
 	// The constants must match the proto's field numbers.
 	fields := (&fanfarev1.SubscribeResponse{}).ProtoReflect().Descriptor().Fields()
 	for kind, name := range map[NoticeKind]string{
-		CaughtUp: "caught_up", Gap: "gap", Progress: "progress", Status: "status", Closed: "closed", Closing: "closing",
+		CaughtUp: "caught_up", Gap: "gap", Heartbeat: "heartbeat", Status: "status", Closed: "closed", Reconnect: "reconnect",
 	} {
 		require.Equal(t, name, string(fields.ByNumber(protowire.Number(kind)).Name()))
 	}

@@ -68,7 +68,7 @@ export function TasksView() {
             groups.length > 0 ? (
               <GroupTable groups={groups} />
             ) : (
-              <Command label="No tasks found. Enqueue one:" text="fanfare work enqueue email receipts --data hello" />
+              <Command label="No tasks found. Enqueue one:" text="fanfare task enqueue email receipts --data hello" />
             )
           }
         </PagedList>

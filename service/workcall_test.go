@@ -74,12 +74,12 @@ func workStartRequest(credits uint32) *fanfarev1.WorkRequest {
 	return &fanfarev1.WorkRequest{Credits: credits, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{Channel: "chat", Group: "lobby"}}}
 }
 
-var completeTaskRequest = &fanfarev1.WorkRequest{RequestId: 7, Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: 1, LeaseToken: "token"}}}
+var completeTaskRequest = &fanfarev1.WorkRequest{RequestId: 7, Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteTaskRequest{TaskId: 1, LeaseToken: "token"}}}
 
 // openWorkCall opens a Work call and sends requests. It must be called inside synctest.Test.
-func (fx *fixture) openWorkCall(requests ...*fanfarev1.WorkRequest) fanfarev1.WorkService_WorkClient {
+func (fx *fixture) openWorkCall(requests ...*fanfarev1.WorkRequest) fanfarev1.TaskService_WorkClient {
 	token := signToken(fx.t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{Work: []auth.Permission{{Channel: "chat", Scope: "*"}}}})
-	client := fanfarev1.NewWorkServiceClient(serveInMemory(fx.t, fx.server, insecure.NewCredentials()))
+	client := fanfarev1.NewTaskServiceClient(serveInMemory(fx.t, fx.server, insecure.NewCredentials()))
 	stream, err := client.Work(withAuthorization(fx.t.Context(), "Bearer "+token))
 	require.NoError(fx.t, err)
 	for _, request := range requests {
@@ -92,7 +92,7 @@ func (fx *fixture) openWorkCall(requests ...*fanfarev1.WorkRequest) fanfarev1.Wo
 // readAllWorkResponses returns a call's responses, except for heartbeats, and its final
 // status. If the call started successfully, the first response acknowledges the start
 // request.
-func readAllWorkResponses(stream fanfarev1.WorkService_WorkClient) (responses []*fanfarev1.WorkResponse, err error) {
+func readAllWorkResponses(stream fanfarev1.TaskService_WorkClient) (responses []*fanfarev1.WorkResponse, err error) {
 	for {
 		response, err := stream.Recv()
 		if err != nil {
@@ -127,9 +127,9 @@ func TestWork_SendsHeartbeatsAfterStart(t *testing.T) {
 func TestWork_SendsPendingResultsBeforeClosing(t *testing.T) {
 	t.Parallel()
 	for reason, configure := range map[string]func(*Config){
-		"DRAINING":       nil,
-		"MAX_STREAM_AGE": func(c *Config) { c.MaxStreamAge = time.Second },
-		"TOKEN_EXPIRED":  func(c *Config) { c.Verifier = testVerifier(t) },
+		"DRAINING":      nil,
+		"MAX_CALL_AGE":  func(c *Config) { c.MaxCallAge = time.Second },
+		"TOKEN_EXPIRED": func(c *Config) { c.Verifier = testVerifier(t) },
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			fx := newFixture(t, configure)

@@ -25,9 +25,9 @@ import (
 
 const taskStatePrefix = "TASK_STATE_"
 
-func (p *program) workCommand() *cobra.Command {
+func (p *program) taskCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "work",
+		Use:   "task",
 		Short: "Enqueue, run and manage tasks",
 		Long: `A task is a background job that belongs to a channel and a group of workers. Only
 one worker at a time holds a lease (a time-limited claim) on the task and runs
@@ -35,9 +35,9 @@ it. A task may run more than once if its worker crashes.
 
 A failed task is retried with backoff. If its last attempt fails, the task is
 marked as dead and is not retried again.`,
-		Example: `  fanfare work enqueue mail senders --data ann@example.com
-  fanfare work run mail senders -- cat
-  fanfare work list mail senders`,
+		Example: `  fanfare task enqueue mail senders --data ann@example.com
+  fanfare task run mail senders -- cat
+  fanfare task list mail senders`,
 		// Unknown flags probably belong to a misspelled subcommand, so ignore them and let
 		// RunE report the unknown subcommand.
 		FParseErrWhitelist: cobra.FParseErrWhitelist{UnknownFlags: true},
@@ -48,7 +48,7 @@ marked as dead and is not retried again.`,
 			return usagef("expected a subcommand (%s)", strings.Join(commandNames(cmd), ", "))
 		},
 	}
-	cmd.AddCommand(p.workEnqueueCommand(), p.workRunCommand(), p.workListCommand(), p.workRequeueCommand(), p.workCancelCommand())
+	cmd.AddCommand(p.taskEnqueueCommand(), p.taskRunCommand(), p.taskListCommand(), p.taskRequeueCommand(), p.taskCancelCommand())
 	return cmd
 }
 
@@ -59,7 +59,7 @@ func validateGroupArgs(_ *cobra.Command, args []string) error {
 	return usageErrorFromLimitError(backlog.GroupName{Channel: args[0], Group: args[1]}.Validate(), nil)
 }
 
-// enqueueOptions are the flags of fanfare work enqueue.
+// enqueueOptions are the flags of fanfare task enqueue.
 type enqueueOptions struct {
 	connection
 	task              backlog.NewTask
@@ -68,15 +68,15 @@ type enqueueOptions struct {
 	json              bool
 }
 
-func (p *program) workEnqueueCommand() *cobra.Command {
+func (p *program) taskEnqueueCommand() *cobra.Command {
 	var o enqueueOptions
 	cmd := &cobra.Command{
 		Use:   "enqueue CHANNEL GROUP",
 		Short: "Enqueue a task",
 		Long: `Enqueue a task and print its ID once it is committed. The payload comes from
 --data, --file or standard input.`,
-		Example: `  fanfare work enqueue mail senders --data ann@example.com
-  fanfare work enqueue mail reminders --data ann@example.com --delay 2d --unique-key ann`,
+		Example: `  fanfare task enqueue mail senders --data ann@example.com
+  fanfare task enqueue mail reminders --data ann@example.com --delay 2d --unique-key ann`,
 		Args: validateGroupArgs,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			request, err := o.buildRequest(args[0], args[1])
@@ -126,11 +126,11 @@ func (o *enqueueOptions) buildRequest(channel, group string) (_ *fanfarev1.Enque
 func (p *program) enqueue(ctx context.Context, o *enqueueOptions, request *fanfarev1.EnqueueRequest) error {
 	var response *fanfarev1.EnqueueResponse
 	err := o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-		response, err = fanfarev1.NewWorkServiceClient(conn).Enqueue(ctx, request)
+		response, err = fanfarev1.NewTaskServiceClient(conn).Enqueue(ctx, request)
 		return err
 	})
 	if err != nil {
-		return withRetryAdvice(err, "the task may have been stored; check fanfare work list before retrying")
+		return withRetryAdvice(err, "the task may have been stored; check fanfare task list before retrying")
 	}
 	// If standard output is a closed pipe, SIGPIPE would kill the process before it could
 	// report the stored task's ID on standard error.
@@ -149,7 +149,7 @@ func (p *program) enqueue(ctx context.Context, o *enqueueOptions, request *fanfa
 	return nil
 }
 
-func (p *program) workListCommand() *cobra.Command {
+func (p *program) taskListCommand() *cobra.Command {
 	var c connection
 	var state string
 	var asJSON bool
@@ -159,8 +159,8 @@ func (p *program) workListCommand() *cobra.Command {
 		Long: `List tasks in ID order. For a waiting task, the DUE column shows when the task
 can run. For a running task, it shows when the lease expires. The table truncates
 long names and errors; --json prints them in full, with the payload.`,
-		Example: `  fanfare work list
-  fanfare work list mail senders --state dead --json`,
+		Example: `  fanfare task list
+  fanfare task list mail senders --state dead --json`,
 		Args: cobra.MaximumNArgs(2),
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
 			args = append(args, "", "") // CHANNEL and GROUP default to empty, which matches all tasks
@@ -188,7 +188,7 @@ func (c *connection) listTasks(ctx context.Context, filter backlog.TaskFilter, p
 	for {
 		var page *fanfarev1.ListTasksResponse
 		err := c.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-			page, err = fanfarev1.NewWorkServiceClient(conn).ListTasks(ctx, request)
+			page, err = fanfarev1.NewTaskServiceClient(conn).ListTasks(ctx, request)
 			return err
 		})
 		if err != nil {
@@ -248,7 +248,7 @@ func taskCells(t *fanfarev1.Task, d term.Display) []term.Cell {
 	}
 }
 
-// taskJSON is one line of work list --json.
+// taskJSON is one line of task list --json.
 type taskJSON struct {
 	ID          int64             `json:"id"`
 	Channel     string            `json:"channel"`
@@ -286,35 +286,35 @@ func newTaskJSON(t *fanfarev1.Task) taskJSON {
 	return object
 }
 
-func (p *program) workRequeueCommand() *cobra.Command {
+func (p *program) taskRequeueCommand() *cobra.Command {
 	return p.taskUpdateCommand(&cobra.Command{
 		Use:   "requeue ID",
 		Short: "Run a dead or canceled task again",
 		Long: `Schedule a dead (permanently failed) or canceled task to run now, reset its
 attempt count, and print the task.`,
-		Example: "  fanfare work requeue 17",
-	}, func(ctx context.Context, client fanfarev1.WorkServiceClient, id int64) (*fanfarev1.Task, error) {
-		response, err := client.Requeue(ctx, &fanfarev1.RequeueRequest{TaskId: id})
+		Example: "  fanfare task requeue 17",
+	}, func(ctx context.Context, client fanfarev1.TaskServiceClient, id int64) (*fanfarev1.Task, error) {
+		response, err := client.RequeueTask(ctx, &fanfarev1.RequeueTaskRequest{TaskId: id})
 		return response.GetTask(), err
 	})
 }
 
-func (p *program) workCancelCommand() *cobra.Command {
+func (p *program) taskCancelCommand() *cobra.Command {
 	return p.taskUpdateCommand(&cobra.Command{
 		Use:   "cancel ID",
 		Short: "Cancel a task",
 		Long: `Cancel a waiting, running or dead (permanently failed) task and print it. If the
 task is running, its worker stops it the next time the worker tries to extend the
 task's lease. Canceling twice is not an error.`,
-		Example: "  fanfare work cancel 17",
-	}, func(ctx context.Context, client fanfarev1.WorkServiceClient, id int64) (*fanfarev1.Task, error) {
-		response, err := client.Cancel(ctx, &fanfarev1.CancelRequest{TaskId: id})
+		Example: "  fanfare task cancel 17",
+	}, func(ctx context.Context, client fanfarev1.TaskServiceClient, id int64) (*fanfarev1.Task, error) {
+		response, err := client.CancelTask(ctx, &fanfarev1.CancelTaskRequest{TaskId: id})
 		return response.GetTask(), err
 	})
 }
 
 // taskUpdateCommand sets up cmd to call update with its ID argument and print the task.
-func (p *program) taskUpdateCommand(cmd *cobra.Command, update func(context.Context, fanfarev1.WorkServiceClient, int64) (*fanfarev1.Task, error)) *cobra.Command {
+func (p *program) taskUpdateCommand(cmd *cobra.Command, update func(context.Context, fanfarev1.TaskServiceClient, int64) (*fanfarev1.Task, error)) *cobra.Command {
 	var c connection
 	c.addFlags(cmd)
 	c.addTimeoutFlag(cmd, defaultTimeout, "request timeout")
@@ -329,11 +329,11 @@ func (p *program) taskUpdateCommand(cmd *cobra.Command, update func(context.Cont
 		}
 		var task *fanfarev1.Task
 		err = c.call(cmd.Context(), func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-			task, err = update(ctx, fanfarev1.NewWorkServiceClient(conn), id)
+			task, err = update(ctx, fanfarev1.NewTaskServiceClient(conn), id)
 			return err
 		})
 		if err != nil {
-			return withRetryAdvice(err, "the task may have been changed; check fanfare work list")
+			return withRetryAdvice(err, "the task may have been changed; check fanfare task list")
 		}
 		if err := newTaskPrinter(p.stdout, p.display(p.stdout), *asJSON)([]*fanfarev1.Task{task}); err != nil {
 			return fmt.Errorf("%w; task %d is now %s", &outputError{err}, id, taskState(task))

@@ -17,15 +17,15 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
-// Limits on the unacknowledged requests of one PublishStream. At either limit, the
+// Limits on the unacknowledged requests of one PublishPipeline. At either limit, the
 // server stops reading requests.
 const (
 	maxPipelinedFrames = 1024
 	maxPipelinedBytes  = 8 << 20
 )
 
-// PublishStream implements FanfareService.
-func (s *Server) PublishStream(stream fanfarev1.FanfareService_PublishStreamServer) error {
+// PublishPipeline implements FanfareService.
+func (s *Server) PublishPipeline(stream fanfarev1.FanfareService_PublishPipelineServer) error {
 	p := &publishPipeline{
 		server:     s,
 		stream:     stream,
@@ -48,7 +48,7 @@ func unreadAcksError() *rpcError {
 	}
 }
 
-// publishPipeline is the state of one PublishStream. One goroutine reads requests and
+// publishPipeline is the state of one PublishPipeline. One goroutine reads requests and
 // submits them to the store in order. Another goroutine, the send loop, sends an ack as
 // each request completes.
 //
@@ -57,7 +57,7 @@ func unreadAcksError() *rpcError {
 // when it adds an ack.
 type publishPipeline struct {
 	server     *Server
-	stream     fanfarev1.FanfareService_PublishStreamServer
+	stream     fanfarev1.FanfareService_PublishPipelineServer
 	quota      *callQuota
 	slots      chan struct{}
 	byteBudget *semaphore.Weighted
@@ -71,7 +71,7 @@ type publishPipeline struct {
 }
 
 type ack struct {
-	response *fanfarev1.PublishStreamResponse
+	response *fanfarev1.PublishPipelineResponse
 	// weight is the request's share of publishPipeline.byteBudget.
 	weight int64
 }
@@ -149,7 +149,7 @@ func (p *publishPipeline) receive(ctx context.Context) error {
 
 // submit waits for capacity, or for ctx to be canceled, and passes one request to the
 // store. The store may discard the frame if publishCtx is canceled.
-func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.PublishStreamRequest) error {
+func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfarev1.PublishPipelineRequest) error {
 	id := request.GetRequestId()
 	publication, rejectErr := p.server.parseFrame("frame", request.GetFrame())
 	caller := p.server.caller(p.stream.Context())
@@ -188,9 +188,9 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 			p.acks <- p.reject(id, weight, p.server.recordPublishError(err, publication))
 			return
 		}
-		p.acks <- ack{weight: weight, response: &fanfarev1.PublishStreamResponse{
+		p.acks <- ack{weight: weight, response: &fanfarev1.PublishPipelineResponse{
 			RequestId: id,
-			Outcome:   &fanfarev1.PublishStreamResponse_Published{Published: p.server.recordPublish(o)},
+			Outcome:   &fanfarev1.PublishPipelineResponse_Published{Published: p.server.recordPublish(o)},
 		}}
 	})
 	return nil
@@ -198,10 +198,10 @@ func (p *publishPipeline) submit(ctx, publishCtx context.Context, request *fanfa
 
 func (p *publishPipeline) reject(id uint64, weight int64, err error) ack {
 	rpcErr := toRPCError(err)
-	p.server.callLog.logInBandError(p.stream.Context(), "PublishStream frame rejected", rpcErr)
-	return ack{weight: weight, response: &fanfarev1.PublishStreamResponse{
+	p.server.callLog.logInBandError(p.stream.Context(), "PublishPipeline frame rejected", rpcErr)
+	return ack{weight: weight, response: &fanfarev1.PublishPipelineResponse{
 		RequestId: id,
-		Outcome:   &fanfarev1.PublishStreamResponse_Error{Error: rpcErr.toProto()},
+		Outcome:   &fanfarev1.PublishPipelineResponse_Error{Error: rpcErr.toProto()},
 	}}
 }
 
@@ -228,9 +228,9 @@ func (p *publishPipeline) stopAdmitting() int {
 // errCallEnded is returned by responseSender.send after the handler has returned.
 var errCallEnded = errors.New("the call has ended")
 
-// responseSender sends the responses of one PublishStream or Work call. The send loop calls the
-// send method, which may block. Meanwhile, the RPC handler's goroutine checks how long the
-// send has been blocked, and may end the call at any time.
+// responseSender sends the responses of one PublishPipeline or Work call. The send loop
+// calls the send method, which may block. Meanwhile, the RPC handler's goroutine checks
+// how long the send has been blocked, and may end the call at any time.
 type responseSender struct {
 	stream  grpc.ServerStream
 	tracker *grpcsend.Tracker
@@ -317,7 +317,7 @@ func (s *Server) runSendLoop(stream grpc.ServerStream, loop sendLoop, timeoutErr
 }
 
 // superviseSendLoop waits for the loop's result and enforces the write timeout. It calls
-// requestClose when the call reaches MaxStreamAge, its token expires or the server drains.
+// requestClose when the call reaches MaxCallAge, its token expires or the server drains.
 func (s *Server) superviseSendLoop(w *responseSender, done <-chan error, requestClose context.CancelCauseFunc, timeoutErr error) error {
 	timeout := s.cfg.WriteTimeout
 	stallTimer := time.NewTimer(timeout)
@@ -337,7 +337,7 @@ func (s *Server) superviseSendLoop(w *responseSender, done <-chan error, request
 			}
 			stallTimer.Reset(timeout - blockedFor)
 		case <-maxAgeTimer:
-			// Unlike a drain, reaching MaxStreamAge is not urgent, so the full write timeout
+			// Unlike a drain, reaching MaxCallAge is not urgent, so the full write timeout
 			// still applies.
 			requestClose(maxAgeError(reconnectDelay()))
 		case <-tokenExpired:

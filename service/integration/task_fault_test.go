@@ -21,7 +21,7 @@ import (
 func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 	parallel(t)
 	fx := newCluster(t, postgres(t))
-	clients := []fanfarev1.WorkServiceClient{fx.replicaA.WorkClient, fx.replicaB.WorkClient}
+	clients := []fanfarev1.TaskServiceClient{fx.replicaA.TaskClient, fx.replicaB.TaskClient}
 	// In each race, both replicas try to complete the same task. A replica writes
 	// concurrent completions in one batch. Run several races at once, so that the test
 	// also covers conflicts between batches of several tasks.
@@ -33,13 +33,13 @@ func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			claimResponse, err := clients[1].Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: enqueueResponse.GetTaskId()})
+			claimResponse, err := clients[1].ClaimTask(fx.ctx, &fanfarev1.ClaimTaskRequest{TaskId: enqueueResponse.GetTaskId()})
 			if err != nil {
 				return err
 			}
 			completions := makeSlice(2, func(replica int) <-chan error {
 				return async(func() error {
-					_, err := clients[replica].Complete(fx.ctx, &fanfarev1.CompleteRequest{TaskId: enqueueResponse.GetTaskId(), LeaseToken: claimResponse.GetClaim().GetLeaseToken()})
+					_, err := clients[replica].CompleteTask(fx.ctx, &fanfarev1.CompleteTaskRequest{TaskId: enqueueResponse.GetTaskId(), LeaseToken: claimResponse.GetClaim().GetLeaseToken()})
 					return err
 				})
 			})
@@ -54,8 +54,8 @@ func TestComplete_RaceAcrossReplicasHasOneWinner(t *testing.T) {
 }
 
 // openWorker opens a Work call on replica B with one credit and the shortest poll interval.
-func (fx *fixture) openWorker(ctx context.Context, lease time.Duration) (fanfarev1.WorkService_WorkClient, error) {
-	stream, err := fx.replicaB.WorkClient.Work(ctx)
+func (fx *fixture) openWorker(ctx context.Context, lease time.Duration) (fanfarev1.TaskService_WorkClient, error) {
+	stream, err := fx.replicaB.TaskClient.Work(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -67,7 +67,7 @@ func (fx *fixture) openWorker(ctx context.Context, lease time.Duration) (fanfare
 }
 
 // awaitTask skips error responses and returns the next claimed task.
-func awaitTask(t *testing.T, stream fanfarev1.WorkService_WorkClient) *fanfarev1.Task {
+func awaitTask(t *testing.T, stream fanfarev1.TaskService_WorkClient) *fanfarev1.Task {
 	t.Helper()
 	for {
 		if claim := nextWorkResponse(t, stream).GetClaim(); claim != nil {
@@ -139,7 +139,7 @@ func TestWork_CancellationRacesLoseNoTasks(t *testing.T) {
 			for i := 0; i < rounds && err == nil; i++ {
 				ctx, cancel := context.WithCancel(fx.ctx)
 				if _, err = fx.openWorker(ctx, backlog.MinLease); err == nil {
-					_, err = fx.replicaA.WorkClient.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", MaxAttempts: backlog.MaxAttempts})
+					_, err = fx.replicaA.TaskClient.Enqueue(ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: "emails", MaxAttempts: backlog.MaxAttempts})
 				}
 				cancel() // races with replica B noticing and claiming the new task
 			}

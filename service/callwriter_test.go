@@ -78,10 +78,10 @@ func TestHeartbeat_BatchedPerConnection(t *testing.T) {
 	})
 }
 
-func TestStreamWriter_NoTimerForDistantDeadline(t *testing.T) {
+func TestCallWriter_NoTimerForDistantDeadline(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
-	w := &streamWriter{server: testServer(nil), closeAt: now.Add(time.Hour)}
+	w := &callWriter{server: testServer(nil), closeAt: now.Add(time.Hour)}
 	w.setTimerLocked(now)
 	require.Nil(t, w.timer)
 }
@@ -270,7 +270,7 @@ func TestWriteTimeout_ResetByPartialRead(t *testing.T) {
 func TestWriteTimeout_NotExtendedByMaxAge(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = 20 * time.Second })
+		fx := newFixture(t, func(c *Config) { c.MaxCallAge = 20 * time.Second })
 		s := backlog.StreamName{Channel: "age"}
 		call := fx.subscribe(s, newConn())
 		call.readAll()
@@ -300,30 +300,30 @@ func TestWriteTimeout_ReadJustBeforeDeadline(t *testing.T) {
 	})
 }
 
-func TestMaxAge_SendsClosing(t *testing.T) {
+func TestMaxAge_SendsReconnect(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const age = time.Hour
-		fx := newFixture(t, func(c *Config) { c.MaxStreamAge, c.Heartbeat = age, 2*age })
+		fx := newFixture(t, func(c *Config) { c.MaxCallAge, c.Heartbeat = age, 2*age })
 		s := backlog.StreamName{Channel: "age"}
 		start := time.Now()
 		call := fx.subscribe(s, newConn())
 		fx.publish(s, 3)
-		rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
+		rpcErr := requireRPCError(t, call.wait(), "MAX_CALL_AGE")
 		requireBetween(t, time.Since(start), age*9/10, age)
 		call.readAll()
 		call.requireFrames(3)
-		call.requireClosing(3, rpcErr.retryIn)
+		call.requireReconnect(3, rpcErr.retryIn)
 	})
 }
 
 // Clients cannot resubscribe while the database listener is down, so calls that reach
-// MaxStreamAge stay open until the listener reconnects.
+// MaxCallAge stay open until the listener reconnects.
 func TestMaxAge_PostponedWhileListenerIsDown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const age = time.Minute
-		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
+		fx := newFixture(t, func(c *Config) { c.MaxCallAge = age })
 		s := backlog.StreamName{Channel: "age"}
 		subscribedCall := fx.subscribe(s, newConn())
 		subscribedCall.readAll()
@@ -340,10 +340,10 @@ func TestMaxAge_PostponedWhileListenerIsDown(t *testing.T) {
 		fx.listen(2) // reconnect, with listen session ID 2
 		reconnectedAt := time.Now()
 		for _, call := range []*fakeCall{subscribedCall, pendingCall} {
-			rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
+			rpcErr := requireRPCError(t, call.wait(), "MAX_CALL_AGE")
 			require.LessOrEqual(t, time.Since(reconnectedAt), time.Second+age/10)
 			call.readAll()
-			call.requireClosing(0, rpcErr.retryIn)
+			call.requireReconnect(0, rpcErr.retryIn)
 		}
 		require.NotNil(t, pendingCall.responses[0].GetSubscribed())
 	})
@@ -353,23 +353,23 @@ func TestMaxAge_PostponedUntilSubscribed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const age = time.Minute
-		fx := newFixture(t, func(c *Config) { c.MaxStreamAge = age })
+		fx := newFixture(t, func(c *Config) { c.MaxCallAge = age })
 		fx.store.loadGate = make(chan struct{})
 		call := fx.subscribe(backlog.StreamName{Channel: "age"}, newConn())
 		time.Sleep(3 * age)
 		call.requireRunning()
 		close(fx.store.loadGate)
-		rpcErr := requireRPCError(t, call.wait(), "MAX_STREAM_AGE")
+		rpcErr := requireRPCError(t, call.wait(), "MAX_CALL_AGE")
 		call.readAll()
 		call.requireFrames(0)
-		call.requireClosing(0, rpcErr.retryIn)
+		call.requireReconnect(0, rpcErr.retryIn)
 	})
 }
 
 // The calls on a connection are flushed one after another, as a batch. A call's deadline
 // can pass while earlier calls are being flushed. If Flush compared the deadline with the
 // batch's start time, it would see the deadline as not yet reached and never close the call.
-func TestStreamWriter_TimerFiresDuringBatch(t *testing.T) {
+func TestCallWriter_TimerFiresDuringBatch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		fx := newFixture(t, nil)
@@ -391,7 +391,7 @@ func TestStreamWriter_TimerFiresDuringBatch(t *testing.T) {
 			rpcErr := requireRPCError(t, call.wait(), "DRAINING")
 			require.LessOrEqual(t, time.Since(start), time.Second)
 			call.readAll()
-			call.requireClosing(uint64(call.frameCount), rpcErr.retryIn)
+			call.requireReconnect(uint64(call.frameCount), rpcErr.retryIn)
 		}
 	})
 }

@@ -21,8 +21,8 @@ import (
 // server stops reading requests.
 const maxPendingRequests = 2048
 
-// Work implements WorkService.
-func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
+// Work implements TaskService.
+func (s *Server) Work(stream fanfarev1.TaskService_WorkServer) error {
 	c := &workCall{
 		server:   s,
 		stream:   stream,
@@ -42,7 +42,7 @@ func (s *Server) Work(stream fanfarev1.WorkService_WorkServer) error {
 // method. A second goroutine handles them and sends all responses in the run method.
 type workCall struct {
 	server  *Server
-	stream  fanfarev1.WorkService_WorkServer
+	stream  fanfarev1.TaskService_WorkServer
 	sender  *responseSender
 	account *limits.Account
 

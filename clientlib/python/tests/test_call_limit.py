@@ -29,15 +29,15 @@ class NoFramesService(rpc.FanfareServiceServicer):
         return pb.PublishResponse()
 
 
-class StreamLimitTest(unittest.IsolatedAsyncioTestCase):
-    def test_works_beyond_100_streams(self) -> None:
+class CallLimitTest(unittest.IsolatedAsyncioTestCase):
+    def test_works_beyond_100_calls(self) -> None:
         with Client(serve(self, NoFramesService(), max_streams=100), idle_timeout=15) as client:
             subscriptions = [client.subscribe("c") for _ in range(101)]
             for subscription in subscriptions:
                 self.assertIsInstance(next(subscription), Subscribed)
             client.publish("c")
 
-    async def test_works_beyond_100_streams_with_asyncio(self) -> None:
+    async def test_works_beyond_100_calls_with_asyncio(self) -> None:
         async with aio.Client(serve(self, NoFramesService(), max_streams=100), idle_timeout=15) as client:
             subscriptions = [client.subscribe("c") for _ in range(101)]
             for subscription in subscriptions:

@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from fanfare.v1 import work_pb2 as fanfare_dot_v1_dot_work__pb2
+from fanfare.v1 import task_pb2 as fanfare_dot_v1_dot_task__pb2
 
 GRPC_GENERATED_VERSION = '1.80.0'
 GRPC_VERSION = grpc.__version__
@@ -18,15 +18,15 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in fanfare/v1/work_pb2_grpc.py depends on'
+        + ' but the generated code in fanfare/v1/task_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class WorkServiceStub(object):
-    """WorkService is a task queue. A task belongs to a channel and a group, and is leased to
+class TaskServiceStub(object):
+    """TaskService is a task queue. A task belongs to a channel and a group, and is leased to
     one worker of that group at a time, on any replica. A task may run more than once, but
     only one completion is accepted.
 
@@ -47,59 +47,59 @@ class WorkServiceStub(object):
             channel: A grpc.Channel.
         """
         self.Enqueue = channel.unary_unary(
-                '/fanfare.v1.WorkService/Enqueue',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.EnqueueRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.EnqueueResponse.FromString,
+                '/fanfare.v1.TaskService/Enqueue',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.EnqueueRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.EnqueueResponse.FromString,
                 _registered_method=True)
         self.Work = channel.stream_stream(
-                '/fanfare.v1.WorkService/Work',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.WorkRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.WorkResponse.FromString,
+                '/fanfare.v1.TaskService/Work',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.WorkRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.WorkResponse.FromString,
                 _registered_method=True)
-        self.Claim = channel.unary_unary(
-                '/fanfare.v1.WorkService/Claim',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.ClaimRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.ClaimResponse.FromString,
+        self.ClaimTask = channel.unary_unary(
+                '/fanfare.v1.TaskService/ClaimTask',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.ClaimTaskRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.ClaimTaskResponse.FromString,
                 _registered_method=True)
-        self.Complete = channel.unary_unary(
-                '/fanfare.v1.WorkService/Complete',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.CompleteRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.CompleteResponse.FromString,
+        self.CompleteTask = channel.unary_unary(
+                '/fanfare.v1.TaskService/CompleteTask',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.CompleteTaskRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.CompleteTaskResponse.FromString,
                 _registered_method=True)
-        self.Fail = channel.unary_unary(
-                '/fanfare.v1.WorkService/Fail',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.FailRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.FailResponse.FromString,
+        self.FailTask = channel.unary_unary(
+                '/fanfare.v1.TaskService/FailTask',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.FailTaskRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.FailTaskResponse.FromString,
                 _registered_method=True)
-        self.Extend = channel.unary_unary(
-                '/fanfare.v1.WorkService/Extend',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.ExtendRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.ExtendResponse.FromString,
+        self.ExtendTask = channel.unary_unary(
+                '/fanfare.v1.TaskService/ExtendTask',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.ExtendTaskRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.ExtendTaskResponse.FromString,
                 _registered_method=True)
         self.ListTasks = channel.unary_unary(
-                '/fanfare.v1.WorkService/ListTasks',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.ListTasksRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.ListTasksResponse.FromString,
+                '/fanfare.v1.TaskService/ListTasks',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.ListTasksRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.ListTasksResponse.FromString,
                 _registered_method=True)
         self.ListGroups = channel.unary_unary(
-                '/fanfare.v1.WorkService/ListGroups',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.ListGroupsRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.ListGroupsResponse.FromString,
+                '/fanfare.v1.TaskService/ListGroups',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.ListGroupsRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.ListGroupsResponse.FromString,
                 _registered_method=True)
-        self.Requeue = channel.unary_unary(
-                '/fanfare.v1.WorkService/Requeue',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.RequeueRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.RequeueResponse.FromString,
+        self.RequeueTask = channel.unary_unary(
+                '/fanfare.v1.TaskService/RequeueTask',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.RequeueTaskRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.RequeueTaskResponse.FromString,
                 _registered_method=True)
-        self.Cancel = channel.unary_unary(
-                '/fanfare.v1.WorkService/Cancel',
-                request_serializer=fanfare_dot_v1_dot_work__pb2.CancelRequest.SerializeToString,
-                response_deserializer=fanfare_dot_v1_dot_work__pb2.CancelResponse.FromString,
+        self.CancelTask = channel.unary_unary(
+                '/fanfare.v1.TaskService/CancelTask',
+                request_serializer=fanfare_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
+                response_deserializer=fanfare_dot_v1_dot_task__pb2.CancelTaskResponse.FromString,
                 _registered_method=True)
 
 
-class WorkServiceServicer(object):
-    """WorkService is a task queue. A task belongs to a channel and a group, and is leased to
+class TaskServiceServicer(object):
+    """TaskService is a task queue. A task belongs to a channel and a group, and is leased to
     one worker of that group at a time, on any replica. A task may run more than once, but
     only one completion is accepted.
 
@@ -139,32 +139,32 @@ class WorkServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Claim(self, request, context):
-        """Claim leases one task by ID, even if its delay has not passed. It fails with
+    def ClaimTask(self, request, context):
+        """ClaimTask leases one task by ID, even if its delay has not passed. It fails with
         TASK_NOT_OPEN if the task has finished or has an unexpired lease. It needs the work
-        permission, as do Complete, Fail and Extend.
+        permission, as do CompleteTask, FailTask and ExtendTask.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Complete(self, request, context):
-        """Complete marks a claimed task as completed.
+    def CompleteTask(self, request, context):
+        """CompleteTask marks a claimed task as completed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Fail(self, request, context):
-        """Fail ends an attempt. The task is retried after a delay, or becomes dead if it has no
-        attempts left.
+    def FailTask(self, request, context):
+        """FailTask ends an attempt. The task is retried after a delay, or becomes dead if it has
+        no attempts left.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Extend(self, request, context):
-        """Extend renews a lease.
+    def ExtendTask(self, request, context):
+        """ExtendTask renews a lease.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -172,7 +172,7 @@ class WorkServiceServicer(object):
 
     def ListTasks(self, request, context):
         """ListTasks returns tasks in ID order. It needs the admin permission, as do ListGroups,
-        Requeue and Cancel.
+        RequeueTask and CancelTask.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -185,8 +185,8 @@ class WorkServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Requeue(self, request, context):
-        """Requeue makes a dead or canceled task due now and resets its attempt count. It fails
+    def RequeueTask(self, request, context):
+        """RequeueTask makes a dead or canceled task due now and resets its attempt count. It fails
         with FAILED_PRECONDITION (TASK_NOT_REQUEUEABLE) in any other state, or if an
         unfinished task has the same unique key.
         """
@@ -194,9 +194,9 @@ class WorkServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Cancel(self, request, context):
-        """Cancel marks a waiting, running or dead task as canceled. A worker that is running it
-        gets TASK_NOT_OPEN on its next request. Canceling twice succeeds; canceling a
+    def CancelTask(self, request, context):
+        """CancelTask marks a waiting, running or dead task as canceled. A worker that is running
+        it gets TASK_NOT_OPEN on its next request. Canceling twice succeeds; canceling a
         completed task fails with TASK_NOT_OPEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -204,68 +204,68 @@ class WorkServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
 
-def add_WorkServiceServicer_to_server(servicer, server):
+def add_TaskServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Enqueue': grpc.unary_unary_rpc_method_handler(
                     servicer.Enqueue,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.EnqueueRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.EnqueueResponse.SerializeToString,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.EnqueueRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.EnqueueResponse.SerializeToString,
             ),
             'Work': grpc.stream_stream_rpc_method_handler(
                     servicer.Work,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.WorkRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.WorkResponse.SerializeToString,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.WorkRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.WorkResponse.SerializeToString,
             ),
-            'Claim': grpc.unary_unary_rpc_method_handler(
-                    servicer.Claim,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.ClaimRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.ClaimResponse.SerializeToString,
+            'ClaimTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClaimTask,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.ClaimTaskRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.ClaimTaskResponse.SerializeToString,
             ),
-            'Complete': grpc.unary_unary_rpc_method_handler(
-                    servicer.Complete,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.CompleteRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.CompleteResponse.SerializeToString,
+            'CompleteTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.CompleteTask,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.CompleteTaskRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.CompleteTaskResponse.SerializeToString,
             ),
-            'Fail': grpc.unary_unary_rpc_method_handler(
-                    servicer.Fail,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.FailRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.FailResponse.SerializeToString,
+            'FailTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.FailTask,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.FailTaskRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.FailTaskResponse.SerializeToString,
             ),
-            'Extend': grpc.unary_unary_rpc_method_handler(
-                    servicer.Extend,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.ExtendRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.ExtendResponse.SerializeToString,
+            'ExtendTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExtendTask,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.ExtendTaskRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.ExtendTaskResponse.SerializeToString,
             ),
             'ListTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTasks,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.ListTasksRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.ListTasksResponse.SerializeToString,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.ListTasksRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.ListTasksResponse.SerializeToString,
             ),
             'ListGroups': grpc.unary_unary_rpc_method_handler(
                     servicer.ListGroups,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.ListGroupsRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.ListGroupsResponse.SerializeToString,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.ListGroupsRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.ListGroupsResponse.SerializeToString,
             ),
-            'Requeue': grpc.unary_unary_rpc_method_handler(
-                    servicer.Requeue,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.RequeueRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.RequeueResponse.SerializeToString,
+            'RequeueTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.RequeueTask,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.RequeueTaskRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.RequeueTaskResponse.SerializeToString,
             ),
-            'Cancel': grpc.unary_unary_rpc_method_handler(
-                    servicer.Cancel,
-                    request_deserializer=fanfare_dot_v1_dot_work__pb2.CancelRequest.FromString,
-                    response_serializer=fanfare_dot_v1_dot_work__pb2.CancelResponse.SerializeToString,
+            'CancelTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelTask,
+                    request_deserializer=fanfare_dot_v1_dot_task__pb2.CancelTaskRequest.FromString,
+                    response_serializer=fanfare_dot_v1_dot_task__pb2.CancelTaskResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'fanfare.v1.WorkService', rpc_method_handlers)
+            'fanfare.v1.TaskService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('fanfare.v1.WorkService', rpc_method_handlers)
+    server.add_registered_method_handlers('fanfare.v1.TaskService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
-class WorkService(object):
-    """WorkService is a task queue. A task belongs to a channel and a group, and is leased to
+class TaskService(object):
+    """TaskService is a task queue. A task belongs to a channel and a group, and is leased to
     one worker of that group at a time, on any replica. A task may run more than once, but
     only one completion is accepted.
 
@@ -293,9 +293,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/Enqueue',
-            fanfare_dot_v1_dot_work__pb2.EnqueueRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.EnqueueResponse.FromString,
+            '/fanfare.v1.TaskService/Enqueue',
+            fanfare_dot_v1_dot_task__pb2.EnqueueRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.EnqueueResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -320,9 +320,9 @@ class WorkService(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/fanfare.v1.WorkService/Work',
-            fanfare_dot_v1_dot_work__pb2.WorkRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.WorkResponse.FromString,
+            '/fanfare.v1.TaskService/Work',
+            fanfare_dot_v1_dot_task__pb2.WorkRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.WorkResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -334,7 +334,7 @@ class WorkService(object):
             _registered_method=True)
 
     @staticmethod
-    def Claim(request,
+    def ClaimTask(request,
             target,
             options=(),
             channel_credentials=None,
@@ -347,9 +347,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/Claim',
-            fanfare_dot_v1_dot_work__pb2.ClaimRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.ClaimResponse.FromString,
+            '/fanfare.v1.TaskService/ClaimTask',
+            fanfare_dot_v1_dot_task__pb2.ClaimTaskRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.ClaimTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -361,7 +361,7 @@ class WorkService(object):
             _registered_method=True)
 
     @staticmethod
-    def Complete(request,
+    def CompleteTask(request,
             target,
             options=(),
             channel_credentials=None,
@@ -374,9 +374,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/Complete',
-            fanfare_dot_v1_dot_work__pb2.CompleteRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.CompleteResponse.FromString,
+            '/fanfare.v1.TaskService/CompleteTask',
+            fanfare_dot_v1_dot_task__pb2.CompleteTaskRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.CompleteTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -388,7 +388,7 @@ class WorkService(object):
             _registered_method=True)
 
     @staticmethod
-    def Fail(request,
+    def FailTask(request,
             target,
             options=(),
             channel_credentials=None,
@@ -401,9 +401,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/Fail',
-            fanfare_dot_v1_dot_work__pb2.FailRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.FailResponse.FromString,
+            '/fanfare.v1.TaskService/FailTask',
+            fanfare_dot_v1_dot_task__pb2.FailTaskRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.FailTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -415,7 +415,7 @@ class WorkService(object):
             _registered_method=True)
 
     @staticmethod
-    def Extend(request,
+    def ExtendTask(request,
             target,
             options=(),
             channel_credentials=None,
@@ -428,9 +428,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/Extend',
-            fanfare_dot_v1_dot_work__pb2.ExtendRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.ExtendResponse.FromString,
+            '/fanfare.v1.TaskService/ExtendTask',
+            fanfare_dot_v1_dot_task__pb2.ExtendTaskRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.ExtendTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -455,9 +455,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/ListTasks',
-            fanfare_dot_v1_dot_work__pb2.ListTasksRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.ListTasksResponse.FromString,
+            '/fanfare.v1.TaskService/ListTasks',
+            fanfare_dot_v1_dot_task__pb2.ListTasksRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.ListTasksResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -482,9 +482,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/ListGroups',
-            fanfare_dot_v1_dot_work__pb2.ListGroupsRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.ListGroupsResponse.FromString,
+            '/fanfare.v1.TaskService/ListGroups',
+            fanfare_dot_v1_dot_task__pb2.ListGroupsRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.ListGroupsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -496,7 +496,7 @@ class WorkService(object):
             _registered_method=True)
 
     @staticmethod
-    def Requeue(request,
+    def RequeueTask(request,
             target,
             options=(),
             channel_credentials=None,
@@ -509,9 +509,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/Requeue',
-            fanfare_dot_v1_dot_work__pb2.RequeueRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.RequeueResponse.FromString,
+            '/fanfare.v1.TaskService/RequeueTask',
+            fanfare_dot_v1_dot_task__pb2.RequeueTaskRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.RequeueTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -523,7 +523,7 @@ class WorkService(object):
             _registered_method=True)
 
     @staticmethod
-    def Cancel(request,
+    def CancelTask(request,
             target,
             options=(),
             channel_credentials=None,
@@ -536,9 +536,9 @@ class WorkService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/fanfare.v1.WorkService/Cancel',
-            fanfare_dot_v1_dot_work__pb2.CancelRequest.SerializeToString,
-            fanfare_dot_v1_dot_work__pb2.CancelResponse.FromString,
+            '/fanfare.v1.TaskService/CancelTask',
+            fanfare_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
+            fanfare_dot_v1_dot_task__pb2.CancelTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -13,8 +13,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/internal/grpcsend"
 )
 
-// messageSource supplies the messages of a streamWriter. All methods are called with
-// streamWriter.mu held.
+// messageSource supplies the messages of a callWriter. All methods are called with
+// callWriter.mu held.
 type messageSource interface {
 	// prepareNextLocked sets the writer's pending message and reports whether there is one.
 	// It is called even when the writer cannot send, for two reasons: the write timeout runs
@@ -23,10 +23,10 @@ type messageSource interface {
 	// onSentLocked is called after the pending message was passed to grpc-go. It reports
 	// whether more messages may be ready.
 	onSentLocked() bool
-	// startedLocked reports whether the call may send Progress and Closing messages. A
+	// startedLocked reports whether the call may send Heartbeat and Reconnect messages. A
 	// Subscribe call must send its Subscribed message first.
 	startedLocked() bool
-	// queueHeartbeatLocked schedules a Progress notice.
+	// queueHeartbeatLocked schedules a Heartbeat notice.
 	queueHeartbeatLocked()
 	// writeTimeoutErrorLocked returns the status for a client that has stopped reading.
 	writeTimeoutErrorLocked() *rpcError
@@ -36,11 +36,11 @@ type messageSource interface {
 	discardLocked()
 }
 
-// streamWriter is the sending side of a Subscribe or Session call. It handles heartbeats,
+// callWriter is the sending side of a Subscribe or Session call. It handles heartbeats,
 // the write timeout, the maximum call age, token expiry and draining (closing calls during
 // a graceful shutdown). It has no goroutine of its own. A shared pool of goroutines calls
 // Flush when the source has new messages, a write completes or a timer fires.
-type streamWriter struct {
+type callWriter struct {
 	server *Server
 	stream grpc.ServerStream
 	source messageSource
@@ -64,7 +64,7 @@ type streamWriter struct {
 	// blockedInFlight is the number of messages that were in flight at blockedAt.
 	blockedInFlight int64
 	// closeAt is when to start closing the call, or zero for never. It is initially derived
-	// from MaxStreamAge. When the server starts to shut down, drainAfter overwrites closeAt
+	// from MaxCallAge. When the server starts to shut down, drainAfter overwrites closeAt
 	// and sets draining.
 	closeAt  time.Time
 	draining bool
@@ -85,7 +85,7 @@ type streamWriter struct {
 
 // open initializes the writer. responseType is a nil pointer to the RPC's response
 // message.
-func (w *streamWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerStream, source messageSource, responseType proto.Message) {
+func (w *callWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerStream, source messageSource, responseType proto.Message) {
 	now := time.Now()
 	w.server, w.stream, w.source = s, stream, source
 	w.done = make(chan error, 1)
@@ -104,7 +104,7 @@ func (w *streamWriter) open(s *Server, conn *grpcsend.Conn, stream grpc.ServerSt
 }
 
 // wait blocks until the call ends and returns its status.
-func (w *streamWriter) wait() error {
+func (w *callWriter) wait() error {
 	serverClosing := w.server.closing
 	for {
 		select {
@@ -120,22 +120,22 @@ func (w *streamWriter) wait() error {
 }
 
 // close ends the call if it is still running. Nothing is sent after close returns.
-func (w *streamWriter) close() {
+func (w *callWriter) close() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.endLocked(nil)
 }
 
-func (w *streamWriter) wake() { w.sender.Wake() }
+func (w *callWriter) wake() { w.sender.Wake() }
 
-func (w *streamWriter) onTimer() {
+func (w *callWriter) onTimer() {
 	w.deadlineCheckDue.Store(true)
 	w.wake()
 }
 
 // drainAfter schedules the call to close with DRAINING after delay, overriding the
 // maximum age.
-func (w *streamWriter) drainAfter(delay time.Duration) {
+func (w *callWriter) drainAfter(delay time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.ended {
@@ -147,7 +147,7 @@ func (w *streamWriter) drainAfter(delay time.Duration) {
 }
 
 // Flush implements grpcsend.Flusher.
-func (w *streamWriter) Flush(now time.Time) {
+func (w *callWriter) Flush(now time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	defer func() {
@@ -172,13 +172,13 @@ func (w *streamWriter) Flush(now time.Time) {
 	}
 }
 
-func (w *streamWriter) setMessageLocked(message proto.Message) {
+func (w *callWriter) setMessageLocked(message proto.Message) {
 	w.pending.Encoded, w.pending.Proto, w.pending.Suffix, w.pendingBytes = nil, message, nil, 0
 	w.hasPending = true
 }
 
 // setFramesLocked sets the pending message to a batch of frames encoded by EncodeFrame.
-func (w *streamWriter) setFramesLocked(frames [][]byte) {
+func (w *callWriter) setFramesLocked(frames [][]byte) {
 	w.setMessageLocked(nil)
 	w.pending.Encoded = frames
 	for _, f := range frames {
@@ -186,13 +186,13 @@ func (w *streamWriter) setFramesLocked(frames [][]byte) {
 	}
 }
 
-func (w *streamWriter) clearPendingLocked() {
+func (w *callWriter) clearPendingLocked() {
 	w.hasPending, w.pending.Encoded, w.pending.Proto, w.pending.Suffix = false, nil, nil, nil
 }
 
 // canSendLocked reports whether the pending message can be sent without blocking. If
 // not, it starts the write timeout.
-func (w *streamWriter) canSendLocked(now time.Time) bool {
+func (w *callWriter) canSendLocked(now time.Time) bool {
 	ok, inFlight := w.sender.CanSend(w.pendingBytes)
 	if !ok && w.blockedAt.IsZero() {
 		w.blockedAt, w.blockedInFlight = now, inFlight
@@ -202,7 +202,7 @@ func (w *streamWriter) canSendLocked(now time.Time) bool {
 }
 
 // sendLocked sends the pending message and reports whether more may be ready.
-func (w *streamWriter) sendLocked(now time.Time) bool {
+func (w *callWriter) sendLocked(now time.Time) bool {
 	err := w.sender.Send(w.stream, &w.pending, w.pendingBytes)
 	w.clearPendingLocked()
 	switch {
@@ -219,7 +219,7 @@ func (w *streamWriter) sendLocked(now time.Time) bool {
 
 // checkDeadlinesLocked handles expired deadlines. The caller must have read the clock
 // after the timer fired.
-func (w *streamWriter) checkDeadlinesLocked(now time.Time) {
+func (w *callWriter) checkDeadlinesLocked(now time.Time) {
 	if inFlight := w.sender.Tracker().InFlight(); inFlight < w.blockedInFlight {
 		w.blockedAt, w.blockedInFlight = now, inFlight // the client has read something
 	}
@@ -237,13 +237,13 @@ func (w *streamWriter) checkDeadlinesLocked(now time.Time) {
 	w.setTimerLocked(now)
 }
 
-// startClosingLocked sets closeErr, which makes the source send a Closing message. A close
-// due to MaxStreamAge is postponed if the call has not started yet. It is also postponed
+// startClosingLocked sets closeErr, which makes the source send a Reconnect message. A close
+// due to MaxCallAge is postponed if the call has not started yet. It is also postponed
 // while the server is not receiving database notifications, because the client would be
 // unable to resubscribe.
-func (w *streamWriter) startClosingLocked(now time.Time) {
+func (w *callWriter) startClosingLocked(now time.Time) {
 	if !w.draining && (!w.source.startedLocked() || w.server.bus.Current().ID == 0) {
-		w.closeAt = now.Add(time.Second + rand.N(w.server.cfg.MaxStreamAge/10+1))
+		w.closeAt = now.Add(time.Second + rand.N(w.server.cfg.MaxCallAge/10+1))
 		return
 	}
 	w.closeAt = time.Time{}
@@ -258,9 +258,9 @@ func (w *streamWriter) startClosingLocked(now time.Time) {
 }
 
 // handleTokenExpiryLocked ends a call whose token has expired, without sending more
-// frames. The client receives a Closing message only if that message can be sent
+// frames. The client receives a Reconnect message only if that message can be sent
 // immediately.
-func (w *streamWriter) handleTokenExpiryLocked(now time.Time) {
+func (w *callWriter) handleTokenExpiryLocked(now time.Time) {
 	if w.ended || w.pendingIsFinal {
 		return
 	}
@@ -273,7 +273,7 @@ func (w *streamWriter) handleTokenExpiryLocked(now time.Time) {
 	}
 }
 
-func (w *streamWriter) writeTimeout() time.Duration {
+func (w *callWriter) writeTimeout() time.Duration {
 	if w.closingForDrain {
 		return min(w.server.cfg.WriteTimeout, drainWriteTimeout)
 	}
@@ -281,7 +281,7 @@ func (w *streamWriter) writeTimeout() time.Duration {
 }
 
 // stallError returns the status for a call that exceeded its write timeout.
-func (w *streamWriter) stallError() error {
+func (w *callWriter) stallError() error {
 	if w.closingForDrain {
 		return w.closeErr
 	}
@@ -289,7 +289,7 @@ func (w *streamWriter) stallError() error {
 }
 
 // heartbeatDueLocked reports whether a heartbeat is due.
-func (w *streamWriter) heartbeatDueLocked(now time.Time) bool {
+func (w *callWriter) heartbeatDueLocked(now time.Time) bool {
 	return now.Sub(w.sentAt) >= w.server.cfg.Heartbeat-w.server.heartbeatSlack()
 }
 
@@ -299,7 +299,7 @@ func (s *Server) heartbeatSlack() time.Duration { return s.cfg.Heartbeat / 8 }
 
 // CheckIdle implements grpcsend.Flusher. It also starts the timer if a deadline is less
 // than one heartbeat interval away.
-func (w *streamWriter) CheckIdle(now time.Time) (due bool, next time.Time) {
+func (w *callWriter) CheckIdle(now time.Time) (due bool, next time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	next = now.Add(w.server.cfg.Heartbeat)
@@ -317,7 +317,7 @@ func (w *streamWriter) CheckIdle(now time.Time) (due bool, next time.Time) {
 // setTimerLocked arms the timer for the earliest deadline within the next heartbeat
 // interval. Later deadlines need no timer yet, because CheckIdle calls this method again
 // in every interval.
-func (w *streamWriter) setTimerLocked(now time.Time) {
+func (w *callWriter) setTimerLocked(now time.Time) {
 	earliestDeadline := now.Add(w.server.cfg.Heartbeat)
 	hasDeadline := false
 	addDeadline := func(t time.Time) {
@@ -345,7 +345,7 @@ func (w *streamWriter) setTimerLocked(now time.Time) {
 }
 
 // endLocked makes the handler return err. Only the first call has an effect.
-func (w *streamWriter) endLocked(err error) {
+func (w *callWriter) endLocked(err error) {
 	if w.ended {
 		return
 	}

@@ -54,28 +54,28 @@ func (s *manualStore) complete(i int, sequence uint64) {
 	done(backlog.Outcome{Position: backlog.Position{Epoch: 1, Sequence: sequence}}, nil)
 }
 
-func publishRequest(id uint64, channel string) *fanfarev1.PublishStreamRequest {
-	return &fanfarev1.PublishStreamRequest{RequestId: id, Frame: &fanfarev1.FrameInput{Channel: channel}}
+func publishRequest(id uint64, channel string) *fanfarev1.PublishPipelineRequest {
+	return &fanfarev1.PublishPipelineRequest{RequestId: id, Frame: &fanfarev1.FrameInput{Channel: channel}}
 }
 
-func openPublishStream(t *testing.T, store backlog.Store) fanfarev1.FanfareService_PublishStreamClient {
+func openPublishPipeline(t *testing.T, store backlog.Store) fanfarev1.FanfareService_PublishPipelineClient {
 	t.Helper()
 	client, _, _ := serve(t, testServer(store))
-	stream, err := client.PublishStream(t.Context())
+	stream, err := client.PublishPipeline(t.Context())
 	require.NoError(t, err)
 	return stream
 }
 
-func mustSend(t *testing.T, stream fanfarev1.FanfareService_PublishStreamClient, request *fanfarev1.PublishStreamRequest) {
+func mustSend(t *testing.T, stream fanfarev1.FanfareService_PublishPipelineClient, request *fanfarev1.PublishPipelineRequest) {
 	t.Helper()
 	require.NoError(t, stream.Send(request))
 }
 
-func TestPublishStream_PreservesOrder(t *testing.T) {
+func TestPublishPipeline_PreservesOrder(t *testing.T) {
 	t.Parallel()
 	const n = 5000
 	store := &fakeStore{}
-	stream := openPublishStream(t, store)
+	stream := openPublishPipeline(t, store)
 	go func() {
 		for i := range uint64(n) {
 			if stream.Send(publishRequest(i, []string{"a", "b", "c"}[i%3])) != nil {
@@ -100,13 +100,13 @@ func TestPublishStream_PreservesOrder(t *testing.T) {
 }
 
 // Invalid frames do not end the call, and a slow publish does not delay other acks.
-func TestPublishStream_AcksOutOfOrder(t *testing.T) {
+func TestPublishPipeline_AcksOutOfOrder(t *testing.T) {
 	t.Parallel()
 	store := newManualStore()
-	stream := openPublishStream(t, store)
+	stream := openPublishPipeline(t, store)
 	mustSend(t, stream, publishRequest(1, "a"))
 	mustSend(t, stream, publishRequest(2, "b"))
-	mustSend(t, stream, &fanfarev1.PublishStreamRequest{RequestId: 3})
+	mustSend(t, stream, &fanfarev1.PublishPipelineRequest{RequestId: 3})
 	mustSend(t, stream, publishRequest(4, "a\n"))
 	expect := func(id uint64, invalidField string) {
 		t.Helper()
@@ -126,7 +126,7 @@ func TestPublishStream_AcksOutOfOrder(t *testing.T) {
 	require.ErrorIs(t, err, io.EOF)
 }
 
-func TestPublishStream_Backpressure(t *testing.T) {
+func TestPublishPipeline_Backpressure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		store := newManualStore()
@@ -142,7 +142,7 @@ func TestPublishStream_Backpressure(t *testing.T) {
 	})
 }
 
-func TestPublishStream_PropagatesCancellation(t *testing.T) {
+func TestPublishPipeline_PropagatesCancellation(t *testing.T) {
 	t.Parallel()
 	store := &fakeStore{}
 	canceled := make(chan struct{})
@@ -154,7 +154,7 @@ func TestPublishStream_PropagatesCancellation(t *testing.T) {
 	}
 	client, _, _ := serve(t, testServer(store))
 	ctx, cancel := context.WithCancel(t.Context())
-	stream, err := client.PublishStream(ctx)
+	stream, err := client.PublishPipeline(ctx)
 	require.NoError(t, err)
 	mustSend(t, stream, publishRequest(1, "a"))
 	testenv.Eventually(t, "the frame is submitted", func() bool { return len(store.submissions()) == 1 })
@@ -166,14 +166,14 @@ func TestPublishStream_PropagatesCancellation(t *testing.T) {
 	}
 }
 
-// fakePublishCall is a PublishStream call for synctest. Its client reads every response
+// fakePublishCall is a PublishPipeline call for synctest. Its client reads every response
 // immediately.
 type fakePublishCall struct {
 	grpc.ServerStream
 	t         *testing.T
 	ctx       context.Context
-	requests  chan *fanfarev1.PublishStreamRequest
-	responses chan *fanfarev1.PublishStreamResponse
+	requests  chan *fanfarev1.PublishPipelineRequest
+	responses chan *fanfarev1.PublishPipelineResponse
 	ended     chan error
 }
 
@@ -181,12 +181,12 @@ func startFakePublishCall(t *testing.T, s *Server) *fakePublishCall {
 	ctx, cancel := context.WithCancel(grpcsend.NewContext(t.Context(), newConn()))
 	c := &fakePublishCall{
 		t: t, ctx: ctx, ended: make(chan error, 1),
-		requests:  make(chan *fanfarev1.PublishStreamRequest, 2*maxPipelinedFrames),
-		responses: make(chan *fanfarev1.PublishStreamResponse, 2*maxPipelinedFrames),
+		requests:  make(chan *fanfarev1.PublishPipelineRequest, 2*maxPipelinedFrames),
+		responses: make(chan *fanfarev1.PublishPipelineResponse, 2*maxPipelinedFrames),
 	}
 	go func() {
 		defer cancel() // like grpc-go when the handler returns
-		c.ended <- s.PublishStream(&grpc.GenericServerStream[fanfarev1.PublishStreamRequest, fanfarev1.PublishStreamResponse]{ServerStream: c})
+		c.ended <- s.PublishPipeline(&grpc.GenericServerStream[fanfarev1.PublishPipelineRequest, fanfarev1.PublishPipelineResponse]{ServerStream: c})
 	}()
 	t.Cleanup(func() {
 		cancel()
@@ -214,7 +214,7 @@ func (c *fakePublishCall) SendMsg(message any) error {
 		return err
 	}
 	defer data.Free()
-	response := &fanfarev1.PublishStreamResponse{}
+	response := &fanfarev1.PublishPipelineResponse{}
 	assert.NoError(c.t, proto.Unmarshal(data.Materialize(), response))
 	c.responses <- response
 	return nil
@@ -241,15 +241,15 @@ func (c *fakePublishCall) requireOpenWithNoResponse() {
 
 // Before the server closes a call, it acknowledges every frame already submitted to the
 // store, however long the commit takes. Frames that arrive later are not published.
-func TestPublishStream_AcksBeforeClosing(t *testing.T) {
+func TestPublishPipeline_AcksBeforeClosing(t *testing.T) {
 	t.Parallel()
 	for reason, startClosing := range map[string]func(*Server){
-		"DRAINING":       func(s *Server) { close(s.closing) },
-		"MAX_STREAM_AGE": func(s *Server) { time.Sleep(s.cfg.MaxStreamAge) },
+		"DRAINING":     func(s *Server) { close(s.closing) },
+		"MAX_CALL_AGE": func(s *Server) { time.Sleep(s.cfg.MaxCallAge) },
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			store := newManualStore()
-			s := configuredServer(store, Config{MaxStreamAge: time.Hour})
+			s := configuredServer(store, Config{MaxCallAge: time.Hour})
 			call := startFakePublishCall(t, s)
 			call.send(1)
 			startClosing(s)
@@ -268,7 +268,7 @@ func TestPublishStream_AcksBeforeClosing(t *testing.T) {
 
 // The server submits at most maxPipelinedFrames requests at a time. Requests that are
 // still waiting to be submitted when a drain starts must not be published.
-func TestPublishStream_DrainWithFullPipeline(t *testing.T) {
+func TestPublishPipeline_DrainWithFullPipeline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		store := newManualStore()
@@ -314,7 +314,7 @@ func runOnStalledStream(ctx context.Context, s *Server, loop sendLoop) error {
 }
 
 func sendOnce(_ context.Context, w *responseSender, _ context.Context) error {
-	return w.send(&fanfarev1.PublishStreamResponse{})
+	return w.send(&fanfarev1.PublishPipelineResponse{})
 }
 
 func waitForCancel(ctx context.Context, _ *responseSender, _ context.Context) error {
@@ -322,12 +322,12 @@ func waitForCancel(ctx context.Context, _ *responseSender, _ context.Context) er
 	return toRPCError(ctx.Err())
 }
 
-// Reaching MaxStreamAge neither shortens nor extends the write timeout.
+// Reaching MaxCallAge neither shortens nor extends the write timeout.
 func TestSendLoop_WriteTimeout(t *testing.T) {
 	t.Parallel()
 	for _, maxAge := range []time.Duration{0, 15 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			s := configuredServer(nil, Config{MaxStreamAge: maxAge})
+			s := configuredServer(nil, Config{MaxCallAge: maxAge})
 			start := time.Now()
 			requireReason(t, runOnStalledStream(t.Context(), s, sendOnce), "OUTCOME_UNKNOWN")
 			require.Equal(t, s.cfg.WriteTimeout, time.Since(start))
@@ -362,7 +362,7 @@ func TestResponseSender_SendAfterHandlerReturned(t *testing.T) {
 	t.Parallel()
 	w := &responseSender{stream: &stalledStream{ctx: t.Context()}}
 	w.end()
-	require.ErrorIs(t, w.send(&fanfarev1.PublishStreamResponse{}), errCallEnded)
+	require.ErrorIs(t, w.send(&fanfarev1.PublishPipelineResponse{}), errCallEnded)
 }
 
 func TestSendLoop_RecoversPanic(t *testing.T) {
@@ -376,20 +376,20 @@ func waitForClosing(_ context.Context, _ *responseSender, closeCtx context.Conte
 	return context.Cause(closeCtx)
 }
 
-// Without jitter, clients that connected together would reach MaxStreamAge and reconnect
+// Without jitter, clients that connected together would reach MaxCallAge and reconnect
 // at the same time, again and again. The calls' end times must be spread evenly over the
-// last tenth of MaxStreamAge.
+// last tenth of MaxCallAge.
 func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const n, age = 1000, time.Hour
 		s := testServer(nil)
-		s.cfg.MaxStreamAge, s.cfg.WriteTimeout = age, age
+		s.cfg.MaxCallAge, s.cfg.WriteTimeout = age, age
 		start := time.Now()
 		ended := make(chan time.Duration, n)
 		for range n {
 			go func() {
-				assert.Equal(t, "MAX_STREAM_AGE", reasonOf(runOnStalledStream(t.Context(), s, waitForClosing)))
+				assert.Equal(t, "MAX_CALL_AGE", reasonOf(runOnStalledStream(t.Context(), s, waitForClosing)))
 				ended <- time.Since(start)
 			}()
 		}
@@ -406,20 +406,20 @@ func TestSendLoop_MaxAgeIsJittered(t *testing.T) {
 	})
 }
 
-// Once a drain has started, MaxStreamAge must no longer end a call. If the call ended before
+// Once a drain has started, MaxCallAge must no longer end a call. If the call ended before
 // the server sent the HTTP/2 GOAWAY frame, the client would reconnect to the draining server.
 func TestSendLoop_DrainOverridesMaxAge(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := testServer(nil)
-		s.cfg.MaxStreamAge = time.Hour
+		s.cfg.MaxCallAge = time.Hour
 		ended := make(chan error, 1)
 		go func() { ended <- runOnStalledStream(t.Context(), s, waitForClosing) }()
-		// Jitter can end the call as early as 90% of MaxStreamAge. Sleep until just before then.
-		time.Sleep(s.cfg.MaxStreamAge*9/10 - time.Nanosecond)
-		s.cfg.DrainGrace = 10 * s.cfg.MaxStreamAge
+		// Jitter can end the call as early as 90% of MaxCallAge. Sleep until just before then.
+		time.Sleep(s.cfg.MaxCallAge*9/10 - time.Nanosecond)
+		s.cfg.DrainGrace = 10 * s.cfg.MaxCallAge
 		// Simulate many open calls. The server then spreads their closing over most of
-		// DrainGrace, so this call is likely to be still open at MaxStreamAge.
+		// DrainGrace, so this call is likely to be still open at MaxCallAge.
 		s.usedSlots.Store(1e9)
 		close(s.closing)
 		requireReason(t, <-ended, "DRAINING")

@@ -122,10 +122,10 @@ class WorkRequest(_message.Message):
     request_id: int
     credits: int
     start: WorkStart
-    complete: CompleteRequest
-    fail: FailRequest
-    extend: ExtendRequest
-    def __init__(self, request_id: _Optional[int] = ..., credits: _Optional[int] = ..., start: _Optional[_Union[WorkStart, _Mapping]] = ..., complete: _Optional[_Union[CompleteRequest, _Mapping]] = ..., fail: _Optional[_Union[FailRequest, _Mapping]] = ..., extend: _Optional[_Union[ExtendRequest, _Mapping]] = ...) -> None: ...
+    complete: CompleteTaskRequest
+    fail: FailTaskRequest
+    extend: ExtendTaskRequest
+    def __init__(self, request_id: _Optional[int] = ..., credits: _Optional[int] = ..., start: _Optional[_Union[WorkStart, _Mapping]] = ..., complete: _Optional[_Union[CompleteTaskRequest, _Mapping]] = ..., fail: _Optional[_Union[FailTaskRequest, _Mapping]] = ..., extend: _Optional[_Union[ExtendTaskRequest, _Mapping]] = ...) -> None: ...
 
 class WorkStart(_message.Message):
     __slots__ = ("channel", "group", "lease", "poll_interval")
@@ -175,7 +175,7 @@ class WorkResult(_message.Message):
     error: _fanfare_pb2.Error
     def __init__(self, request_id: _Optional[int] = ..., task_id: _Optional[int] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ...) -> None: ...
 
-class ClaimRequest(_message.Message):
+class ClaimTaskRequest(_message.Message):
     __slots__ = ("task_id", "lease")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
@@ -183,13 +183,13 @@ class ClaimRequest(_message.Message):
     lease: _duration_pb2.Duration
     def __init__(self, task_id: _Optional[int] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
-class ClaimResponse(_message.Message):
+class ClaimTaskResponse(_message.Message):
     __slots__ = ("claim",)
     CLAIM_FIELD_NUMBER: _ClassVar[int]
     claim: TaskClaim
     def __init__(self, claim: _Optional[_Union[TaskClaim, _Mapping]] = ...) -> None: ...
 
-class CompleteRequest(_message.Message):
+class CompleteTaskRequest(_message.Message):
     __slots__ = ("task_id", "lease_token")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -197,11 +197,11 @@ class CompleteRequest(_message.Message):
     lease_token: str
     def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ...) -> None: ...
 
-class CompleteResponse(_message.Message):
+class CompleteTaskResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class FailRequest(_message.Message):
+class FailTaskRequest(_message.Message):
     __slots__ = ("task_id", "lease_token", "error", "retry_after", "permanent", "release")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -217,7 +217,7 @@ class FailRequest(_message.Message):
     release: bool
     def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., error: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., permanent: bool = ..., release: bool = ...) -> None: ...
 
-class FailResponse(_message.Message):
+class FailTaskResponse(_message.Message):
     __slots__ = ("state", "due")
     STATE_FIELD_NUMBER: _ClassVar[int]
     DUE_FIELD_NUMBER: _ClassVar[int]
@@ -225,7 +225,7 @@ class FailResponse(_message.Message):
     due: _timestamp_pb2.Timestamp
     def __init__(self, state: _Optional[_Union[TaskState, str]] = ..., due: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
-class ExtendRequest(_message.Message):
+class ExtendTaskRequest(_message.Message):
     __slots__ = ("task_id", "lease_token", "lease")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -235,7 +235,7 @@ class ExtendRequest(_message.Message):
     lease: _duration_pb2.Duration
     def __init__(self, task_id: _Optional[int] = ..., lease_token: _Optional[str] = ..., lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
-class ExtendResponse(_message.Message):
+class ExtendTaskResponse(_message.Message):
     __slots__ = ("expires",)
     EXPIRES_FIELD_NUMBER: _ClassVar[int]
     expires: _timestamp_pb2.Timestamp
@@ -303,25 +303,25 @@ class GroupStats(_message.Message):
     oldest_waiting_age: _duration_pb2.Duration
     def __init__(self, channel: _Optional[str] = ..., group: _Optional[str] = ..., waiting: _Optional[int] = ..., running: _Optional[int] = ..., completed: _Optional[int] = ..., dead: _Optional[int] = ..., canceled: _Optional[int] = ..., oldest_waiting_id: _Optional[int] = ..., oldest_waiting_age: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
-class RequeueRequest(_message.Message):
+class RequeueTaskRequest(_message.Message):
     __slots__ = ("task_id",)
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     task_id: int
     def __init__(self, task_id: _Optional[int] = ...) -> None: ...
 
-class RequeueResponse(_message.Message):
+class RequeueTaskResponse(_message.Message):
     __slots__ = ("task",)
     TASK_FIELD_NUMBER: _ClassVar[int]
     task: Task
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ...) -> None: ...
 
-class CancelRequest(_message.Message):
+class CancelTaskRequest(_message.Message):
     __slots__ = ("task_id",)
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     task_id: int
     def __init__(self, task_id: _Optional[int] = ...) -> None: ...
 
-class CancelResponse(_message.Message):
+class CancelTaskResponse(_message.Message):
     __slots__ = ("task",)
     TASK_FIELD_NUMBER: _ClassVar[int]
     task: Task

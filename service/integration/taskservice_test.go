@@ -22,10 +22,10 @@ const insertTaskSQL = `insert into fanfare.tasks (channel, group_name, payload) 
 
 // openIdleWorker opens a Work call on replica B and waits until the replica has queried
 // the store for tasks once.
-func (fx *fixture) openIdleWorker(pollInterval time.Duration) fanfarev1.WorkService_WorkClient {
+func (fx *fixture) openIdleWorker(pollInterval time.Duration) fanfarev1.TaskService_WorkClient {
 	fx.t.Helper()
 	queriesBefore := fx.replicaB.Tasks.Stats().ClaimQueries
-	stream, err := fx.replicaB.WorkClient.Work(fx.ctx)
+	stream, err := fx.replicaB.TaskClient.Work(fx.ctx)
 	require.NoError(fx.t, err)
 	require.NoError(fx.t, stream.Send(&fanfarev1.WorkRequest{Credits: 100, Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{
 		Channel: "jobs", Group: "emails", Lease: durationpb.New(time.Hour), PollInterval: durationpb.New(pollInterval),
@@ -39,13 +39,13 @@ func (fx *fixture) openIdleWorker(pollInterval time.Duration) fanfarev1.WorkServ
 
 func (fx *fixture) enqueueInGroup(group string) int64 {
 	fx.t.Helper()
-	response, err := fx.replicaA.WorkClient.Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: group})
+	response, err := fx.replicaA.TaskClient.Enqueue(fx.ctx, &fanfarev1.EnqueueRequest{Channel: "jobs", Group: group})
 	require.NoError(fx.t, err)
 	return response.GetTaskId()
 }
 
 // nextWorkResponse returns the next response that is not a heartbeat.
-func nextWorkResponse(t *testing.T, stream fanfarev1.WorkService_WorkClient) *fanfarev1.WorkResponse {
+func nextWorkResponse(t *testing.T, stream fanfarev1.TaskService_WorkClient) *fanfarev1.WorkResponse {
 	t.Helper()
 	for {
 		response, err := stream.Recv()
@@ -58,7 +58,7 @@ func nextWorkResponse(t *testing.T, stream fanfarev1.WorkService_WorkClient) *fa
 
 // receiveClaim asserts that the next response assigns task id to the worker, and returns
 // the lease token.
-func receiveClaim(t *testing.T, stream fanfarev1.WorkService_WorkClient, id int64) string {
+func receiveClaim(t *testing.T, stream fanfarev1.TaskService_WorkClient, id int64) string {
 	t.Helper()
 	response := nextWorkResponse(t, stream)
 	require.Equal(t, id, response.GetClaim().GetTask().GetId(), "%v", response)
@@ -67,43 +67,43 @@ func receiveClaim(t *testing.T, stream fanfarev1.WorkService_WorkClient, id int6
 
 // The worker's poll interval is an hour, so it receives a task only if a notification wakes
 // it. On PostgreSQL, the worker is on replica B and the notifications come from replica A.
-func TestWorkService_TaskLifecycle(t *testing.T) {
+func TestTaskService_TaskLifecycle(t *testing.T) {
 	onEachStore(t, func(t *testing.T, db servicetest.Database) {
 		fx := newCluster(t, db)
-		client, stream := fx.replicaA.WorkClient, fx.openIdleWorker(time.Hour)
+		client, stream := fx.replicaA.TaskClient, fx.openIdleWorker(time.Hour)
 		id := fx.enqueueInGroup("emails")
 		staleToken := receiveClaim(t, stream, id)
-		_, err := client.Requeue(fx.ctx, &fanfarev1.RequeueRequest{TaskId: id})
+		_, err := client.RequeueTask(fx.ctx, &fanfarev1.RequeueTaskRequest{TaskId: id})
 		requireStatus(t, err, codes.FailedPrecondition, "TASK_NOT_REQUEUEABLE")
-		_, err = client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: staleToken, Retry: &fanfarev1.FailRequest_Release{Release: true}})
+		_, err = client.FailTask(fx.ctx, &fanfarev1.FailTaskRequest{TaskId: id, LeaseToken: staleToken, Retry: &fanfarev1.FailTaskRequest_Release{Release: true}})
 		require.NoError(t, err)
-		failResponse, err := client.Fail(fx.ctx, &fanfarev1.FailRequest{TaskId: id, LeaseToken: receiveClaim(t, stream, id), Retry: &fanfarev1.FailRequest_Permanent{Permanent: true}})
+		failResponse, err := client.FailTask(fx.ctx, &fanfarev1.FailTaskRequest{TaskId: id, LeaseToken: receiveClaim(t, stream, id), Retry: &fanfarev1.FailTaskRequest_Permanent{Permanent: true}})
 		require.NoError(t, err)
 		require.Equal(t, fanfarev1.TaskState_TASK_STATE_DEAD, failResponse.GetState())
-		_, err = client.Requeue(fx.ctx, &fanfarev1.RequeueRequest{TaskId: id})
+		_, err = client.RequeueTask(fx.ctx, &fanfarev1.RequeueTaskRequest{TaskId: id})
 		require.NoError(t, err)
 		token := receiveClaim(t, stream, id)
 
 		complete := func(id int64, token string) *fanfarev1.Error {
-			require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteRequest{TaskId: id, LeaseToken: token}}}))
+			require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteTaskRequest{TaskId: id, LeaseToken: token}}}))
 			response := nextWorkResponse(t, stream)
 			require.Equal(t, id, response.GetResult().GetTaskId())
 			return response.GetResult().GetError()
 		}
 		otherID := fx.enqueueInGroup("reports")
-		otherClaim, err := client.Claim(fx.ctx, &fanfarev1.ClaimRequest{TaskId: otherID})
+		otherClaim, err := client.ClaimTask(fx.ctx, &fanfarev1.ClaimTaskRequest{TaskId: otherID})
 		require.NoError(t, err)
 		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, otherClaim.GetClaim().GetLeaseToken()).GetReason())
 		// TASK_NOT_OPEN means that the task has finished or is not leased to the caller.
 		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, complete(id, staleToken).GetReason())
 		require.Equal(t, "lease_token", complete(id, "").GetField())
 		require.Nil(t, complete(id, token))
-		_, err = client.Cancel(fx.ctx, &fanfarev1.CancelRequest{TaskId: id})
+		_, err = client.CancelTask(fx.ctx, &fanfarev1.CancelTaskRequest{TaskId: id})
 		requireStatus(t, err, codes.FailedPrecondition, "TASK_NOT_OPEN")
 	})
 }
 
-func TestWorkService_NotificationsShareListenConnection(t *testing.T) {
+func TestTaskService_NotificationsShareListenConnection(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t))
 	conn, stream := fx.dialSQL(), fx.openIdleWorker(time.Hour)
@@ -124,7 +124,7 @@ func TestWorkService_NotificationsShareListenConnection(t *testing.T) {
 	}
 }
 
-func TestWorkService_PollsWithoutNotifications(t *testing.T) {
+func TestTaskService_PollsWithoutNotifications(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, postgres(t), func(c *servicetest.Config) { c.PostgreSQL.DisableTaskNotify = true })
 	conn := fx.dialSQL()
@@ -142,17 +142,17 @@ func TestWorkService_PollsWithoutNotifications(t *testing.T) {
 	requirePolling()
 }
 
-func TestWorkService_Pagination(t *testing.T) {
+func TestTaskService_Pagination(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))
 	fx.enqueueInGroup("a")
 	fx.enqueueInGroup("b")
 	var taskToken, groupToken string
 	for _, want := range []string{"a", "b"} {
-		tasks, err := fx.replicaA.WorkClient.ListTasks(fx.ctx, &fanfarev1.ListTasksRequest{PageSize: 1, PageToken: taskToken})
+		tasks, err := fx.replicaA.TaskClient.ListTasks(fx.ctx, &fanfarev1.ListTasksRequest{PageSize: 1, PageToken: taskToken})
 		require.NoError(t, err)
 		require.Equal(t, want, tasks.GetTasks()[0].GetGroup())
-		groups, err := fx.replicaA.WorkClient.ListGroups(fx.ctx, &fanfarev1.ListGroupsRequest{PageSize: 1, PageToken: groupToken})
+		groups, err := fx.replicaA.TaskClient.ListGroups(fx.ctx, &fanfarev1.ListGroupsRequest{PageSize: 1, PageToken: groupToken})
 		require.NoError(t, err)
 		require.Equal(t, want, groups.GetGroups()[0].GetGroup())
 		taskToken, groupToken = tasks.GetNextPageToken(), groups.GetNextPageToken()
@@ -160,7 +160,7 @@ func TestWorkService_Pagination(t *testing.T) {
 	require.Empty(t, taskToken+groupToken)
 }
 
-func TestWorkService_InvalidFields(t *testing.T) {
+func TestTaskService_InvalidFields(t *testing.T) {
 	parallel(t)
 	fx := newFixture(t, sqlite(t))
 	short, negative := durationpb.New(time.Millisecond), durationpb.New(-1)
@@ -172,15 +172,15 @@ func TestWorkService_InvalidFields(t *testing.T) {
 		{"Enqueue", "delay", &fanfarev1.EnqueueRequest{Channel: "a", Group: "b", Delay: &durationpb.Duration{Seconds: 1, Nanos: -1}}},
 		{"Enqueue", "max_attempts", &fanfarev1.EnqueueRequest{Channel: "a", Group: "b", MaxAttempts: 1001}},
 		{"Work", "start.poll_interval", &fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Start{Start: &fanfarev1.WorkStart{Channel: "a", Group: "b", PollInterval: short}}}},
-		{"Claim", "lease", &fanfarev1.ClaimRequest{TaskId: 1, Lease: short}},
-		{"Complete", "task_id", &fanfarev1.CompleteRequest{}},
-		{"Extend", "lease", &fanfarev1.ExtendRequest{TaskId: 1, Lease: negative}},
-		{"Fail", "retry_after", &fanfarev1.FailRequest{TaskId: 1, Retry: &fanfarev1.FailRequest_RetryAfter{RetryAfter: negative}}},
+		{"ClaimTask", "lease", &fanfarev1.ClaimTaskRequest{TaskId: 1, Lease: short}},
+		{"CompleteTask", "task_id", &fanfarev1.CompleteTaskRequest{}},
+		{"ExtendTask", "lease", &fanfarev1.ExtendTaskRequest{TaskId: 1, Lease: negative}},
+		{"FailTask", "retry_after", &fanfarev1.FailTaskRequest{TaskId: 1, Retry: &fanfarev1.FailTaskRequest_RetryAfter{RetryAfter: negative}}},
 		{"ListTasks", "state", &fanfarev1.ListTasksRequest{State: 99}},
 		{"ListTasks", "page_token", &fanfarev1.ListTasksRequest{PageToken: "-1"}},
 		{"ListGroups", "page_size", &fanfarev1.ListGroupsRequest{PageSize: 1001}},
 	} {
-		err := fx.replicaA.Conn.Invoke(fx.ctx, "/fanfare.v1.WorkService/"+c.method, c.request, &emptypb.Empty{})
+		err := fx.replicaA.Conn.Invoke(fx.ctx, "/fanfare.v1.TaskService/"+c.method, c.request, &emptypb.Empty{})
 		requireStatus(t, err, codes.InvalidArgument, "INVALID_FIELD")
 		require.ErrorContains(t, err, c.field)
 	}

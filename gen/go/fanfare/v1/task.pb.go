@@ -2,7 +2,7 @@
 // versions:
 // 	protoc-gen-go v1.36.12
 // 	protoc        (unknown)
-// source: fanfare/v1/work.proto
+// source: fanfare/v1/task.proto
 
 package fanfarev1
 
@@ -72,11 +72,11 @@ func (x TaskState) String() string {
 }
 
 func (TaskState) Descriptor() protoreflect.EnumDescriptor {
-	return file_fanfare_v1_work_proto_enumTypes[0].Descriptor()
+	return file_fanfare_v1_task_proto_enumTypes[0].Descriptor()
 }
 
 func (TaskState) Type() protoreflect.EnumType {
-	return &file_fanfare_v1_work_proto_enumTypes[0]
+	return &file_fanfare_v1_task_proto_enumTypes[0]
 }
 
 func (x TaskState) Number() protoreflect.EnumNumber {
@@ -85,7 +85,7 @@ func (x TaskState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TaskState.Descriptor instead.
 func (TaskState) EnumDescriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{0}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{0}
 }
 
 // Task is a stored unit of work.
@@ -126,7 +126,7 @@ type Task struct {
 
 func (x *Task) Reset() {
 	*x = Task{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[0]
+	mi := &file_fanfare_v1_task_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -138,7 +138,7 @@ func (x *Task) String() string {
 func (*Task) ProtoMessage() {}
 
 func (x *Task) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[0]
+	mi := &file_fanfare_v1_task_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -151,7 +151,7 @@ func (x *Task) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Task.ProtoReflect.Descriptor instead.
 func (*Task) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{0}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *Task) GetId() int64 {
@@ -257,7 +257,8 @@ type TaskClaim struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task.
 	Task *Task `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
-	// The token to pass to Complete, Fail, Extend or the SQL function complete_task.
+	// The token to pass to CompleteTask, FailTask, ExtendTask or the SQL function
+	// complete_task.
 	LeaseToken    string `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -265,7 +266,7 @@ type TaskClaim struct {
 
 func (x *TaskClaim) Reset() {
 	*x = TaskClaim{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[1]
+	mi := &file_fanfare_v1_task_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -277,7 +278,7 @@ func (x *TaskClaim) String() string {
 func (*TaskClaim) ProtoMessage() {}
 
 func (x *TaskClaim) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[1]
+	mi := &file_fanfare_v1_task_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -290,7 +291,7 @@ func (x *TaskClaim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskClaim.ProtoReflect.Descriptor instead.
 func (*TaskClaim) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{1}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *TaskClaim) GetTask() *Task {
@@ -337,7 +338,7 @@ type EnqueueRequest struct {
 
 func (x *EnqueueRequest) Reset() {
 	*x = EnqueueRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[2]
+	mi := &file_fanfare_v1_task_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -349,7 +350,7 @@ func (x *EnqueueRequest) String() string {
 func (*EnqueueRequest) ProtoMessage() {}
 
 func (x *EnqueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[2]
+	mi := &file_fanfare_v1_task_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -362,7 +363,7 @@ func (x *EnqueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnqueueRequest.ProtoReflect.Descriptor instead.
 func (*EnqueueRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{2}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *EnqueueRequest) GetChannel() string {
@@ -441,7 +442,7 @@ type EnqueueResponse struct {
 
 func (x *EnqueueResponse) Reset() {
 	*x = EnqueueResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[3]
+	mi := &file_fanfare_v1_task_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -453,7 +454,7 @@ func (x *EnqueueResponse) String() string {
 func (*EnqueueResponse) ProtoMessage() {}
 
 func (x *EnqueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[3]
+	mi := &file_fanfare_v1_task_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -466,7 +467,7 @@ func (x *EnqueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnqueueResponse.ProtoReflect.Descriptor instead.
 func (*EnqueueResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{3}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *EnqueueResponse) GetTaskId() int64 {
@@ -506,7 +507,7 @@ type WorkRequest struct {
 
 func (x *WorkRequest) Reset() {
 	*x = WorkRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[4]
+	mi := &file_fanfare_v1_task_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -518,7 +519,7 @@ func (x *WorkRequest) String() string {
 func (*WorkRequest) ProtoMessage() {}
 
 func (x *WorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[4]
+	mi := &file_fanfare_v1_task_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -531,7 +532,7 @@ func (x *WorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkRequest.ProtoReflect.Descriptor instead.
 func (*WorkRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{4}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *WorkRequest) GetRequestId() uint64 {
@@ -564,7 +565,7 @@ func (x *WorkRequest) GetStart() *WorkStart {
 	return nil
 }
 
-func (x *WorkRequest) GetComplete() *CompleteRequest {
+func (x *WorkRequest) GetComplete() *CompleteTaskRequest {
 	if x != nil {
 		if x, ok := x.Action.(*WorkRequest_Complete); ok {
 			return x.Complete
@@ -573,7 +574,7 @@ func (x *WorkRequest) GetComplete() *CompleteRequest {
 	return nil
 }
 
-func (x *WorkRequest) GetFail() *FailRequest {
+func (x *WorkRequest) GetFail() *FailTaskRequest {
 	if x != nil {
 		if x, ok := x.Action.(*WorkRequest_Fail); ok {
 			return x.Fail
@@ -582,7 +583,7 @@ func (x *WorkRequest) GetFail() *FailRequest {
 	return nil
 }
 
-func (x *WorkRequest) GetExtend() *ExtendRequest {
+func (x *WorkRequest) GetExtend() *ExtendTaskRequest {
 	if x != nil {
 		if x, ok := x.Action.(*WorkRequest_Extend); ok {
 			return x.Extend
@@ -602,17 +603,17 @@ type WorkRequest_Start struct {
 
 type WorkRequest_Complete struct {
 	// Completes a task.
-	Complete *CompleteRequest `protobuf:"bytes,4,opt,name=complete,proto3,oneof"`
+	Complete *CompleteTaskRequest `protobuf:"bytes,4,opt,name=complete,proto3,oneof"`
 }
 
 type WorkRequest_Fail struct {
 	// Ends an attempt.
-	Fail *FailRequest `protobuf:"bytes,5,opt,name=fail,proto3,oneof"`
+	Fail *FailTaskRequest `protobuf:"bytes,5,opt,name=fail,proto3,oneof"`
 }
 
 type WorkRequest_Extend struct {
 	// Renews a lease.
-	Extend *ExtendRequest `protobuf:"bytes,6,opt,name=extend,proto3,oneof"`
+	Extend *ExtendTaskRequest `protobuf:"bytes,6,opt,name=extend,proto3,oneof"`
 }
 
 func (*WorkRequest_Start) isWorkRequest_Action() {}
@@ -641,7 +642,7 @@ type WorkStart struct {
 
 func (x *WorkStart) Reset() {
 	*x = WorkStart{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[5]
+	mi := &file_fanfare_v1_task_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -653,7 +654,7 @@ func (x *WorkStart) String() string {
 func (*WorkStart) ProtoMessage() {}
 
 func (x *WorkStart) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[5]
+	mi := &file_fanfare_v1_task_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -666,7 +667,7 @@ func (x *WorkStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkStart.ProtoReflect.Descriptor instead.
 func (*WorkStart) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{5}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *WorkStart) GetChannel() string {
@@ -716,7 +717,7 @@ type WorkResponse struct {
 
 func (x *WorkResponse) Reset() {
 	*x = WorkResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[6]
+	mi := &file_fanfare_v1_task_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -728,7 +729,7 @@ func (x *WorkResponse) String() string {
 func (*WorkResponse) ProtoMessage() {}
 
 func (x *WorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[6]
+	mi := &file_fanfare_v1_task_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -741,7 +742,7 @@ func (x *WorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkResponse.ProtoReflect.Descriptor instead.
 func (*WorkResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{6}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *WorkResponse) GetItem() isWorkResponse_Item {
@@ -844,7 +845,7 @@ type WorkHeartbeat struct {
 
 func (x *WorkHeartbeat) Reset() {
 	*x = WorkHeartbeat{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[7]
+	mi := &file_fanfare_v1_task_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -856,7 +857,7 @@ func (x *WorkHeartbeat) String() string {
 func (*WorkHeartbeat) ProtoMessage() {}
 
 func (x *WorkHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[7]
+	mi := &file_fanfare_v1_task_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -869,7 +870,7 @@ func (x *WorkHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkHeartbeat.ProtoReflect.Descriptor instead.
 func (*WorkHeartbeat) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{7}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{7}
 }
 
 // WorkStarted acknowledges WorkStart.
@@ -885,7 +886,7 @@ type WorkStarted struct {
 
 func (x *WorkStarted) Reset() {
 	*x = WorkStarted{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[8]
+	mi := &file_fanfare_v1_task_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -897,7 +898,7 @@ func (x *WorkStarted) String() string {
 func (*WorkStarted) ProtoMessage() {}
 
 func (x *WorkStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[8]
+	mi := &file_fanfare_v1_task_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -910,7 +911,7 @@ func (x *WorkStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkStarted.ProtoReflect.Descriptor instead.
 func (*WorkStarted) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{8}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WorkStarted) GetLease() *durationpb.Duration {
@@ -942,7 +943,7 @@ type WorkResult struct {
 
 func (x *WorkResult) Reset() {
 	*x = WorkResult{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[9]
+	mi := &file_fanfare_v1_task_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -954,7 +955,7 @@ func (x *WorkResult) String() string {
 func (*WorkResult) ProtoMessage() {}
 
 func (x *WorkResult) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[9]
+	mi := &file_fanfare_v1_task_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -967,7 +968,7 @@ func (x *WorkResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkResult.ProtoReflect.Descriptor instead.
 func (*WorkResult) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{9}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WorkResult) GetRequestId() uint64 {
@@ -991,8 +992,8 @@ func (x *WorkResult) GetError() *Error {
 	return nil
 }
 
-// ClaimRequest is the request for Claim.
-type ClaimRequest struct {
+// ClaimTaskRequest is the request for ClaimTask.
+type ClaimTaskRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task to claim.
 	TaskId int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -1002,21 +1003,21 @@ type ClaimRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ClaimRequest) Reset() {
-	*x = ClaimRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[10]
+func (x *ClaimTaskRequest) Reset() {
+	*x = ClaimTaskRequest{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ClaimRequest) String() string {
+func (x *ClaimTaskRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ClaimRequest) ProtoMessage() {}
+func (*ClaimTaskRequest) ProtoMessage() {}
 
-func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[10]
+func (x *ClaimTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1027,27 +1028,27 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
-func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{10}
+// Deprecated: Use ClaimTaskRequest.ProtoReflect.Descriptor instead.
+func (*ClaimTaskRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *ClaimRequest) GetTaskId() int64 {
+func (x *ClaimTaskRequest) GetTaskId() int64 {
 	if x != nil {
 		return x.TaskId
 	}
 	return 0
 }
 
-func (x *ClaimRequest) GetLease() *durationpb.Duration {
+func (x *ClaimTaskRequest) GetLease() *durationpb.Duration {
 	if x != nil {
 		return x.Lease
 	}
 	return nil
 }
 
-// ClaimResponse is the response from Claim.
-type ClaimResponse struct {
+// ClaimTaskResponse is the response from ClaimTask.
+type ClaimTaskResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task and its lease token.
 	Claim         *TaskClaim `protobuf:"bytes,1,opt,name=claim,proto3" json:"claim,omitempty"`
@@ -1055,21 +1056,21 @@ type ClaimResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ClaimResponse) Reset() {
-	*x = ClaimResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[11]
+func (x *ClaimTaskResponse) Reset() {
+	*x = ClaimTaskResponse{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ClaimResponse) String() string {
+func (x *ClaimTaskResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ClaimResponse) ProtoMessage() {}
+func (*ClaimTaskResponse) ProtoMessage() {}
 
-func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[11]
+func (x *ClaimTaskResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1080,20 +1081,20 @@ func (x *ClaimResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ClaimResponse.ProtoReflect.Descriptor instead.
-func (*ClaimResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{11}
+// Deprecated: Use ClaimTaskResponse.ProtoReflect.Descriptor instead.
+func (*ClaimTaskResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *ClaimResponse) GetClaim() *TaskClaim {
+func (x *ClaimTaskResponse) GetClaim() *TaskClaim {
 	if x != nil {
 		return x.Claim
 	}
 	return nil
 }
 
-// CompleteRequest is the request for Complete.
-type CompleteRequest struct {
+// CompleteTaskRequest is the request for CompleteTask.
+type CompleteTaskRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The claimed task.
 	TaskId int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -1103,21 +1104,21 @@ type CompleteRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CompleteRequest) Reset() {
-	*x = CompleteRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[12]
+func (x *CompleteTaskRequest) Reset() {
+	*x = CompleteTaskRequest{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CompleteRequest) String() string {
+func (x *CompleteTaskRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CompleteRequest) ProtoMessage() {}
+func (*CompleteTaskRequest) ProtoMessage() {}
 
-func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[12]
+func (x *CompleteTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1128,47 +1129,47 @@ func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CompleteRequest.ProtoReflect.Descriptor instead.
-func (*CompleteRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{12}
+// Deprecated: Use CompleteTaskRequest.ProtoReflect.Descriptor instead.
+func (*CompleteTaskRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *CompleteRequest) GetTaskId() int64 {
+func (x *CompleteTaskRequest) GetTaskId() int64 {
 	if x != nil {
 		return x.TaskId
 	}
 	return 0
 }
 
-func (x *CompleteRequest) GetLeaseToken() string {
+func (x *CompleteTaskRequest) GetLeaseToken() string {
 	if x != nil {
 		return x.LeaseToken
 	}
 	return ""
 }
 
-// CompleteResponse is the response from Complete.
-type CompleteResponse struct {
+// CompleteTaskResponse is the response from CompleteTask.
+type CompleteTaskResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CompleteResponse) Reset() {
-	*x = CompleteResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[13]
+func (x *CompleteTaskResponse) Reset() {
+	*x = CompleteTaskResponse{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CompleteResponse) String() string {
+func (x *CompleteTaskResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CompleteResponse) ProtoMessage() {}
+func (*CompleteTaskResponse) ProtoMessage() {}
 
-func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[13]
+func (x *CompleteTaskResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1179,13 +1180,13 @@ func (x *CompleteResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CompleteResponse.ProtoReflect.Descriptor instead.
-func (*CompleteResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{13}
+// Deprecated: Use CompleteTaskResponse.ProtoReflect.Descriptor instead.
+func (*CompleteTaskResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{13}
 }
 
-// FailRequest is the request for Fail.
-type FailRequest struct {
+// FailTaskRequest is the request for FailTask.
+type FailTaskRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The claimed task.
 	TaskId int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -1198,29 +1199,29 @@ type FailRequest struct {
 	//
 	// Types that are valid to be assigned to Retry:
 	//
-	//	*FailRequest_RetryAfter
-	//	*FailRequest_Permanent
-	//	*FailRequest_Release
-	Retry         isFailRequest_Retry `protobuf_oneof:"retry"`
+	//	*FailTaskRequest_RetryAfter
+	//	*FailTaskRequest_Permanent
+	//	*FailTaskRequest_Release
+	Retry         isFailTaskRequest_Retry `protobuf_oneof:"retry"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FailRequest) Reset() {
-	*x = FailRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[14]
+func (x *FailTaskRequest) Reset() {
+	*x = FailTaskRequest{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FailRequest) String() string {
+func (x *FailTaskRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FailRequest) ProtoMessage() {}
+func (*FailTaskRequest) ProtoMessage() {}
 
-func (x *FailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[14]
+func (x *FailTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1231,94 +1232,94 @@ func (x *FailRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FailRequest.ProtoReflect.Descriptor instead.
-func (*FailRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{14}
+// Deprecated: Use FailTaskRequest.ProtoReflect.Descriptor instead.
+func (*FailTaskRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *FailRequest) GetTaskId() int64 {
+func (x *FailTaskRequest) GetTaskId() int64 {
 	if x != nil {
 		return x.TaskId
 	}
 	return 0
 }
 
-func (x *FailRequest) GetLeaseToken() string {
+func (x *FailTaskRequest) GetLeaseToken() string {
 	if x != nil {
 		return x.LeaseToken
 	}
 	return ""
 }
 
-func (x *FailRequest) GetError() string {
+func (x *FailTaskRequest) GetError() string {
 	if x != nil {
 		return x.Error
 	}
 	return ""
 }
 
-func (x *FailRequest) GetRetry() isFailRequest_Retry {
+func (x *FailTaskRequest) GetRetry() isFailTaskRequest_Retry {
 	if x != nil {
 		return x.Retry
 	}
 	return nil
 }
 
-func (x *FailRequest) GetRetryAfter() *durationpb.Duration {
+func (x *FailTaskRequest) GetRetryAfter() *durationpb.Duration {
 	if x != nil {
-		if x, ok := x.Retry.(*FailRequest_RetryAfter); ok {
+		if x, ok := x.Retry.(*FailTaskRequest_RetryAfter); ok {
 			return x.RetryAfter
 		}
 	}
 	return nil
 }
 
-func (x *FailRequest) GetPermanent() bool {
+func (x *FailTaskRequest) GetPermanent() bool {
 	if x != nil {
-		if x, ok := x.Retry.(*FailRequest_Permanent); ok {
+		if x, ok := x.Retry.(*FailTaskRequest_Permanent); ok {
 			return x.Permanent
 		}
 	}
 	return false
 }
 
-func (x *FailRequest) GetRelease() bool {
+func (x *FailTaskRequest) GetRelease() bool {
 	if x != nil {
-		if x, ok := x.Retry.(*FailRequest_Release); ok {
+		if x, ok := x.Retry.(*FailTaskRequest_Release); ok {
 			return x.Release
 		}
 	}
 	return false
 }
 
-type isFailRequest_Retry interface {
-	isFailRequest_Retry()
+type isFailTaskRequest_Retry interface {
+	isFailTaskRequest_Retry()
 }
 
-type FailRequest_RetryAfter struct {
+type FailTaskRequest_RetryAfter struct {
 	// The delay before the next attempt: 0 to 365 days.
 	RetryAfter *durationpb.Duration `protobuf:"bytes,4,opt,name=retry_after,json=retryAfter,proto3,oneof"`
 }
 
-type FailRequest_Permanent struct {
+type FailTaskRequest_Permanent struct {
 	// If true, the task becomes dead even if it has attempts left.
 	Permanent bool `protobuf:"varint,5,opt,name=permanent,proto3,oneof"`
 }
 
-type FailRequest_Release struct {
+type FailTaskRequest_Release struct {
 	// If true, the task is due again at once and the attempt is not counted. Workers use
 	// this to return tasks when they shut down.
 	Release bool `protobuf:"varint,6,opt,name=release,proto3,oneof"`
 }
 
-func (*FailRequest_RetryAfter) isFailRequest_Retry() {}
+func (*FailTaskRequest_RetryAfter) isFailTaskRequest_Retry() {}
 
-func (*FailRequest_Permanent) isFailRequest_Retry() {}
+func (*FailTaskRequest_Permanent) isFailTaskRequest_Retry() {}
 
-func (*FailRequest_Release) isFailRequest_Retry() {}
+func (*FailTaskRequest_Release) isFailTaskRequest_Retry() {}
 
-// FailResponse is the response from Fail.
-type FailResponse struct {
+// FailTaskResponse is the response from FailTask.
+type FailTaskResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task's new state: waiting or dead.
 	State TaskState `protobuf:"varint,1,opt,name=state,proto3,enum=fanfare.v1.TaskState" json:"state,omitempty"`
@@ -1328,21 +1329,21 @@ type FailResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FailResponse) Reset() {
-	*x = FailResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[15]
+func (x *FailTaskResponse) Reset() {
+	*x = FailTaskResponse{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FailResponse) String() string {
+func (x *FailTaskResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FailResponse) ProtoMessage() {}
+func (*FailTaskResponse) ProtoMessage() {}
 
-func (x *FailResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[15]
+func (x *FailTaskResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1353,27 +1354,27 @@ func (x *FailResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FailResponse.ProtoReflect.Descriptor instead.
-func (*FailResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{15}
+// Deprecated: Use FailTaskResponse.ProtoReflect.Descriptor instead.
+func (*FailTaskResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{15}
 }
 
-func (x *FailResponse) GetState() TaskState {
+func (x *FailTaskResponse) GetState() TaskState {
 	if x != nil {
 		return x.State
 	}
 	return TaskState_TASK_STATE_UNSPECIFIED
 }
 
-func (x *FailResponse) GetDue() *timestamppb.Timestamp {
+func (x *FailTaskResponse) GetDue() *timestamppb.Timestamp {
 	if x != nil {
 		return x.Due
 	}
 	return nil
 }
 
-// ExtendRequest is the request for Extend.
-type ExtendRequest struct {
+// ExtendTaskRequest is the request for ExtendTask.
+type ExtendTaskRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The claimed task.
 	TaskId int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -1386,21 +1387,21 @@ type ExtendRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ExtendRequest) Reset() {
-	*x = ExtendRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[16]
+func (x *ExtendTaskRequest) Reset() {
+	*x = ExtendTaskRequest{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ExtendRequest) String() string {
+func (x *ExtendTaskRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ExtendRequest) ProtoMessage() {}
+func (*ExtendTaskRequest) ProtoMessage() {}
 
-func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[16]
+func (x *ExtendTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,34 +1412,34 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
-func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{16}
+// Deprecated: Use ExtendTaskRequest.ProtoReflect.Descriptor instead.
+func (*ExtendTaskRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{16}
 }
 
-func (x *ExtendRequest) GetTaskId() int64 {
+func (x *ExtendTaskRequest) GetTaskId() int64 {
 	if x != nil {
 		return x.TaskId
 	}
 	return 0
 }
 
-func (x *ExtendRequest) GetLeaseToken() string {
+func (x *ExtendTaskRequest) GetLeaseToken() string {
 	if x != nil {
 		return x.LeaseToken
 	}
 	return ""
 }
 
-func (x *ExtendRequest) GetLease() *durationpb.Duration {
+func (x *ExtendTaskRequest) GetLease() *durationpb.Duration {
 	if x != nil {
 		return x.Lease
 	}
 	return nil
 }
 
-// ExtendResponse is the response from Extend.
-type ExtendResponse struct {
+// ExtendTaskResponse is the response from ExtendTask.
+type ExtendTaskResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// When the lease now expires.
 	Expires       *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=expires,proto3" json:"expires,omitempty"`
@@ -1446,21 +1447,21 @@ type ExtendResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *ExtendResponse) Reset() {
-	*x = ExtendResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[17]
+func (x *ExtendTaskResponse) Reset() {
+	*x = ExtendTaskResponse{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *ExtendResponse) String() string {
+func (x *ExtendTaskResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*ExtendResponse) ProtoMessage() {}
+func (*ExtendTaskResponse) ProtoMessage() {}
 
-func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[17]
+func (x *ExtendTaskResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1471,12 +1472,12 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
-func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{17}
+// Deprecated: Use ExtendTaskResponse.ProtoReflect.Descriptor instead.
+func (*ExtendTaskResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{17}
 }
 
-func (x *ExtendResponse) GetExpires() *timestamppb.Timestamp {
+func (x *ExtendTaskResponse) GetExpires() *timestamppb.Timestamp {
 	if x != nil {
 		return x.Expires
 	}
@@ -1503,7 +1504,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[18]
+	mi := &file_fanfare_v1_task_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1515,7 +1516,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[18]
+	mi := &file_fanfare_v1_task_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1528,7 +1529,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{18}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListTasksRequest) GetChannel() string {
@@ -1579,7 +1580,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[19]
+	mi := &file_fanfare_v1_task_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1591,7 +1592,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[19]
+	mi := &file_fanfare_v1_task_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1604,7 +1605,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{19}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListTasksResponse) GetTasks() []*Task {
@@ -1636,7 +1637,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[20]
+	mi := &file_fanfare_v1_task_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1648,7 +1649,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[20]
+	mi := &file_fanfare_v1_task_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1661,7 +1662,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{20}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListGroupsRequest) GetChannel() string {
@@ -1698,7 +1699,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[21]
+	mi := &file_fanfare_v1_task_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1710,7 +1711,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[21]
+	mi := &file_fanfare_v1_task_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1723,7 +1724,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{21}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupStats {
@@ -1767,7 +1768,7 @@ type GroupStats struct {
 
 func (x *GroupStats) Reset() {
 	*x = GroupStats{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[22]
+	mi := &file_fanfare_v1_task_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1779,7 +1780,7 @@ func (x *GroupStats) String() string {
 func (*GroupStats) ProtoMessage() {}
 
 func (x *GroupStats) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[22]
+	mi := &file_fanfare_v1_task_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1792,7 +1793,7 @@ func (x *GroupStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStats.ProtoReflect.Descriptor instead.
 func (*GroupStats) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{22}
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GroupStats) GetChannel() string {
@@ -1858,8 +1859,8 @@ func (x *GroupStats) GetOldestWaitingAge() *durationpb.Duration {
 	return nil
 }
 
-// RequeueRequest is the request for Requeue.
-type RequeueRequest struct {
+// RequeueTaskRequest is the request for RequeueTask.
+type RequeueTaskRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The dead or canceled task.
 	TaskId        int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -1867,21 +1868,21 @@ type RequeueRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RequeueRequest) Reset() {
-	*x = RequeueRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[23]
+func (x *RequeueTaskRequest) Reset() {
+	*x = RequeueTaskRequest{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RequeueRequest) String() string {
+func (x *RequeueTaskRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RequeueRequest) ProtoMessage() {}
+func (*RequeueTaskRequest) ProtoMessage() {}
 
-func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[23]
+func (x *RequeueTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1892,20 +1893,20 @@ func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RequeueRequest.ProtoReflect.Descriptor instead.
-func (*RequeueRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{23}
+// Deprecated: Use RequeueTaskRequest.ProtoReflect.Descriptor instead.
+func (*RequeueTaskRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{23}
 }
 
-func (x *RequeueRequest) GetTaskId() int64 {
+func (x *RequeueTaskRequest) GetTaskId() int64 {
 	if x != nil {
 		return x.TaskId
 	}
 	return 0
 }
 
-// RequeueResponse is the response from Requeue.
-type RequeueResponse struct {
+// RequeueTaskResponse is the response from RequeueTask.
+type RequeueTaskResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task after the change.
 	Task          *Task `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
@@ -1913,21 +1914,21 @@ type RequeueResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RequeueResponse) Reset() {
-	*x = RequeueResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[24]
+func (x *RequeueTaskResponse) Reset() {
+	*x = RequeueTaskResponse{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RequeueResponse) String() string {
+func (x *RequeueTaskResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RequeueResponse) ProtoMessage() {}
+func (*RequeueTaskResponse) ProtoMessage() {}
 
-func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[24]
+func (x *RequeueTaskResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1938,20 +1939,20 @@ func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RequeueResponse.ProtoReflect.Descriptor instead.
-func (*RequeueResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{24}
+// Deprecated: Use RequeueTaskResponse.ProtoReflect.Descriptor instead.
+func (*RequeueTaskResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{24}
 }
 
-func (x *RequeueResponse) GetTask() *Task {
+func (x *RequeueTaskResponse) GetTask() *Task {
 	if x != nil {
 		return x.Task
 	}
 	return nil
 }
 
-// CancelRequest is the request for Cancel.
-type CancelRequest struct {
+// CancelTaskRequest is the request for CancelTask.
+type CancelTaskRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task to cancel.
 	TaskId        int64 `protobuf:"varint,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -1959,21 +1960,21 @@ type CancelRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CancelRequest) Reset() {
-	*x = CancelRequest{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[25]
+func (x *CancelTaskRequest) Reset() {
+	*x = CancelTaskRequest{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CancelRequest) String() string {
+func (x *CancelTaskRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CancelRequest) ProtoMessage() {}
+func (*CancelTaskRequest) ProtoMessage() {}
 
-func (x *CancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[25]
+func (x *CancelTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1984,20 +1985,20 @@ func (x *CancelRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CancelRequest.ProtoReflect.Descriptor instead.
-func (*CancelRequest) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{25}
+// Deprecated: Use CancelTaskRequest.ProtoReflect.Descriptor instead.
+func (*CancelTaskRequest) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{25}
 }
 
-func (x *CancelRequest) GetTaskId() int64 {
+func (x *CancelTaskRequest) GetTaskId() int64 {
 	if x != nil {
 		return x.TaskId
 	}
 	return 0
 }
 
-// CancelResponse is the response from Cancel.
-type CancelResponse struct {
+// CancelTaskResponse is the response from CancelTask.
+type CancelTaskResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The task after the change.
 	Task          *Task `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
@@ -2005,21 +2006,21 @@ type CancelResponse struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CancelResponse) Reset() {
-	*x = CancelResponse{}
-	mi := &file_fanfare_v1_work_proto_msgTypes[26]
+func (x *CancelTaskResponse) Reset() {
+	*x = CancelTaskResponse{}
+	mi := &file_fanfare_v1_task_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CancelResponse) String() string {
+func (x *CancelTaskResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CancelResponse) ProtoMessage() {}
+func (*CancelTaskResponse) ProtoMessage() {}
 
-func (x *CancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_fanfare_v1_work_proto_msgTypes[26]
+func (x *CancelTaskResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_fanfare_v1_task_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2030,23 +2031,23 @@ func (x *CancelResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CancelResponse.ProtoReflect.Descriptor instead.
-func (*CancelResponse) Descriptor() ([]byte, []int) {
-	return file_fanfare_v1_work_proto_rawDescGZIP(), []int{26}
+// Deprecated: Use CancelTaskResponse.ProtoReflect.Descriptor instead.
+func (*CancelTaskResponse) Descriptor() ([]byte, []int) {
+	return file_fanfare_v1_task_proto_rawDescGZIP(), []int{26}
 }
 
-func (x *CancelResponse) GetTask() *Task {
+func (x *CancelTaskResponse) GetTask() *Task {
 	if x != nil {
 		return x.Task
 	}
 	return nil
 }
 
-var File_fanfare_v1_work_proto protoreflect.FileDescriptor
+var File_fanfare_v1_task_proto protoreflect.FileDescriptor
 
-const file_fanfare_v1_work_proto_rawDesc = "" +
+const file_fanfare_v1_task_proto_rawDesc = "" +
 	"\n" +
-	"\x15fanfare/v1/work.proto\x12\n" +
+	"\x15fanfare/v1/task.proto\x12\n" +
 	"fanfare.v1\x1a\x18fanfare/v1/fanfare.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xbc\x04\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x18\n" +
@@ -2089,15 +2090,15 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"H\n" +
 	"\x0fEnqueueResponse\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\x03R\x06taskId\x12\x1c\n" +
-	"\tduplicate\x18\x02 \x01(\bR\tduplicate\"\x9e\x02\n" +
+	"\tduplicate\x18\x02 \x01(\bR\tduplicate\"\xaa\x02\n" +
 	"\vWorkRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12\x18\n" +
 	"\acredits\x18\x02 \x01(\rR\acredits\x12-\n" +
-	"\x05start\x18\x03 \x01(\v2\x15.fanfare.v1.WorkStartH\x00R\x05start\x129\n" +
-	"\bcomplete\x18\x04 \x01(\v2\x1b.fanfare.v1.CompleteRequestH\x00R\bcomplete\x12-\n" +
-	"\x04fail\x18\x05 \x01(\v2\x17.fanfare.v1.FailRequestH\x00R\x04fail\x123\n" +
-	"\x06extend\x18\x06 \x01(\v2\x19.fanfare.v1.ExtendRequestH\x00R\x06extendB\b\n" +
+	"\x05start\x18\x03 \x01(\v2\x15.fanfare.v1.WorkStartH\x00R\x05start\x12=\n" +
+	"\bcomplete\x18\x04 \x01(\v2\x1f.fanfare.v1.CompleteTaskRequestH\x00R\bcomplete\x121\n" +
+	"\x04fail\x18\x05 \x01(\v2\x1b.fanfare.v1.FailTaskRequestH\x00R\x04fail\x127\n" +
+	"\x06extend\x18\x06 \x01(\v2\x1d.fanfare.v1.ExtendTaskRequestH\x00R\x06extendB\b\n" +
 	"\x06action\"\xac\x01\n" +
 	"\tWorkStart\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
@@ -2120,18 +2121,18 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12\x17\n" +
 	"\atask_id\x18\x02 \x01(\x03R\x06taskId\x12'\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\"X\n" +
-	"\fClaimRequest\x12\x17\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\"\\\n" +
+	"\x10ClaimTaskRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\x03R\x06taskId\x12/\n" +
-	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\"<\n" +
-	"\rClaimResponse\x12+\n" +
-	"\x05claim\x18\x01 \x01(\v2\x15.fanfare.v1.TaskClaimR\x05claim\"K\n" +
-	"\x0fCompleteRequest\x12\x17\n" +
+	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\"@\n" +
+	"\x11ClaimTaskResponse\x12+\n" +
+	"\x05claim\x18\x01 \x01(\v2\x15.fanfare.v1.TaskClaimR\x05claim\"O\n" +
+	"\x13CompleteTaskRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\x03R\x06taskId\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\tR\n" +
-	"leaseToken\"\x12\n" +
-	"\x10CompleteResponse\"\xe0\x01\n" +
-	"\vFailRequest\x12\x17\n" +
+	"leaseToken\"\x16\n" +
+	"\x14CompleteTaskResponse\"\xe4\x01\n" +
+	"\x0fFailTaskRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\x03R\x06taskId\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\tR\n" +
 	"leaseToken\x12\x14\n" +
@@ -2140,16 +2141,16 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"retryAfter\x12\x1e\n" +
 	"\tpermanent\x18\x05 \x01(\bH\x00R\tpermanent\x12\x1a\n" +
 	"\arelease\x18\x06 \x01(\bH\x00R\areleaseB\a\n" +
-	"\x05retry\"i\n" +
-	"\fFailResponse\x12+\n" +
+	"\x05retry\"m\n" +
+	"\x10FailTaskResponse\x12+\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x15.fanfare.v1.TaskStateR\x05state\x12,\n" +
-	"\x03due\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x03due\"z\n" +
-	"\rExtendRequest\x12\x17\n" +
+	"\x03due\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x03due\"~\n" +
+	"\x11ExtendTaskRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\x03R\x06taskId\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\tR\n" +
 	"leaseToken\x12/\n" +
-	"\x05lease\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05lease\"F\n" +
-	"\x0eExtendResponse\x124\n" +
+	"\x05lease\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x05lease\"J\n" +
+	"\x12ExtendTaskResponse\x124\n" +
 	"\aexpires\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\"\xab\x01\n" +
 	"\x10ListTasksRequest\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
@@ -2179,14 +2180,14 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"\x04dead\x18\x06 \x01(\x04R\x04dead\x12\x1a\n" +
 	"\bcanceled\x18\a \x01(\x04R\bcanceled\x12*\n" +
 	"\x11oldest_waiting_id\x18\b \x01(\x03R\x0foldestWaitingId\x12G\n" +
-	"\x12oldest_waiting_age\x18\t \x01(\v2\x19.google.protobuf.DurationR\x10oldestWaitingAge\")\n" +
-	"\x0eRequeueRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\x03R\x06taskId\"7\n" +
-	"\x0fRequeueResponse\x12$\n" +
-	"\x04task\x18\x01 \x01(\v2\x10.fanfare.v1.TaskR\x04task\"(\n" +
-	"\rCancelRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\x03R\x06taskId\"6\n" +
-	"\x0eCancelResponse\x12$\n" +
+	"\x12oldest_waiting_age\x18\t \x01(\v2\x19.google.protobuf.DurationR\x10oldestWaitingAge\"-\n" +
+	"\x12RequeueTaskRequest\x12\x17\n" +
+	"\atask_id\x18\x01 \x01(\x03R\x06taskId\";\n" +
+	"\x13RequeueTaskResponse\x12$\n" +
+	"\x04task\x18\x01 \x01(\v2\x10.fanfare.v1.TaskR\x04task\",\n" +
+	"\x11CancelTaskRequest\x12\x17\n" +
+	"\atask_id\x18\x01 \x01(\x03R\x06taskId\":\n" +
+	"\x12CancelTaskResponse\x12$\n" +
 	"\x04task\x18\x01 \x01(\v2\x10.fanfare.v1.TaskR\x04task*\x9f\x01\n" +
 	"\tTaskState\x12\x1a\n" +
 	"\x16TASK_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
@@ -2194,37 +2195,39 @@ const file_fanfare_v1_work_proto_rawDesc = "" +
 	"\x12TASK_STATE_RUNNING\x10\x02\x12\x18\n" +
 	"\x14TASK_STATE_COMPLETED\x10\x03\x12\x13\n" +
 	"\x0fTASK_STATE_DEAD\x10\x04\x12\x17\n" +
-	"\x13TASK_STATE_CANCELED\x10\x052\xad\x05\n" +
-	"\vWorkService\x12B\n" +
+	"\x13TASK_STATE_CANCELED\x10\x052\xf5\x05\n" +
+	"\vTaskService\x12B\n" +
 	"\aEnqueue\x12\x1a.fanfare.v1.EnqueueRequest\x1a\x1b.fanfare.v1.EnqueueResponse\x12=\n" +
-	"\x04Work\x12\x17.fanfare.v1.WorkRequest\x1a\x18.fanfare.v1.WorkResponse(\x010\x01\x12<\n" +
-	"\x05Claim\x12\x18.fanfare.v1.ClaimRequest\x1a\x19.fanfare.v1.ClaimResponse\x12E\n" +
-	"\bComplete\x12\x1b.fanfare.v1.CompleteRequest\x1a\x1c.fanfare.v1.CompleteResponse\x129\n" +
-	"\x04Fail\x12\x17.fanfare.v1.FailRequest\x1a\x18.fanfare.v1.FailResponse\x12?\n" +
-	"\x06Extend\x12\x19.fanfare.v1.ExtendRequest\x1a\x1a.fanfare.v1.ExtendResponse\x12H\n" +
+	"\x04Work\x12\x17.fanfare.v1.WorkRequest\x1a\x18.fanfare.v1.WorkResponse(\x010\x01\x12H\n" +
+	"\tClaimTask\x12\x1c.fanfare.v1.ClaimTaskRequest\x1a\x1d.fanfare.v1.ClaimTaskResponse\x12Q\n" +
+	"\fCompleteTask\x12\x1f.fanfare.v1.CompleteTaskRequest\x1a .fanfare.v1.CompleteTaskResponse\x12E\n" +
+	"\bFailTask\x12\x1b.fanfare.v1.FailTaskRequest\x1a\x1c.fanfare.v1.FailTaskResponse\x12K\n" +
+	"\n" +
+	"ExtendTask\x12\x1d.fanfare.v1.ExtendTaskRequest\x1a\x1e.fanfare.v1.ExtendTaskResponse\x12H\n" +
 	"\tListTasks\x12\x1c.fanfare.v1.ListTasksRequest\x1a\x1d.fanfare.v1.ListTasksResponse\x12K\n" +
 	"\n" +
-	"ListGroups\x12\x1d.fanfare.v1.ListGroupsRequest\x1a\x1e.fanfare.v1.ListGroupsResponse\x12B\n" +
-	"\aRequeue\x12\x1a.fanfare.v1.RequeueRequest\x1a\x1b.fanfare.v1.RequeueResponse\x12?\n" +
-	"\x06Cancel\x12\x19.fanfare.v1.CancelRequest\x1a\x1a.fanfare.v1.CancelResponseBd\n" +
-	"\rio.fanfare.v1B\tWorkProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\n" +
+	"ListGroups\x12\x1d.fanfare.v1.ListGroupsRequest\x1a\x1e.fanfare.v1.ListGroupsResponse\x12N\n" +
+	"\vRequeueTask\x12\x1e.fanfare.v1.RequeueTaskRequest\x1a\x1f.fanfare.v1.RequeueTaskResponse\x12K\n" +
+	"\n" +
+	"CancelTask\x12\x1d.fanfare.v1.CancelTaskRequest\x1a\x1e.fanfare.v1.CancelTaskResponseBd\n" +
+	"\rio.fanfare.v1B\tTaskProtoP\x01Z9github.com/fanfare-io/fanfare/gen/go/fanfare/v1;fanfarev1\xaa\x02\n" +
 	"Fanfare.V1b\x06proto3"
 
 var (
-	file_fanfare_v1_work_proto_rawDescOnce sync.Once
-	file_fanfare_v1_work_proto_rawDescData []byte
+	file_fanfare_v1_task_proto_rawDescOnce sync.Once
+	file_fanfare_v1_task_proto_rawDescData []byte
 )
 
-func file_fanfare_v1_work_proto_rawDescGZIP() []byte {
-	file_fanfare_v1_work_proto_rawDescOnce.Do(func() {
-		file_fanfare_v1_work_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_fanfare_v1_work_proto_rawDesc), len(file_fanfare_v1_work_proto_rawDesc)))
+func file_fanfare_v1_task_proto_rawDescGZIP() []byte {
+	file_fanfare_v1_task_proto_rawDescOnce.Do(func() {
+		file_fanfare_v1_task_proto_rawDescData = protoimpl.X.CompressGZIP(unsafe.Slice(unsafe.StringData(file_fanfare_v1_task_proto_rawDesc), len(file_fanfare_v1_task_proto_rawDesc)))
 	})
-	return file_fanfare_v1_work_proto_rawDescData
+	return file_fanfare_v1_task_proto_rawDescData
 }
 
-var file_fanfare_v1_work_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_fanfare_v1_work_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
-var file_fanfare_v1_work_proto_goTypes = []any{
+var file_fanfare_v1_task_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_fanfare_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_fanfare_v1_task_proto_goTypes = []any{
 	(TaskState)(0),                // 0: fanfare.v1.TaskState
 	(*Task)(nil),                  // 1: fanfare.v1.Task
 	(*TaskClaim)(nil),             // 2: fanfare.v1.TaskClaim
@@ -2236,30 +2239,30 @@ var file_fanfare_v1_work_proto_goTypes = []any{
 	(*WorkHeartbeat)(nil),         // 8: fanfare.v1.WorkHeartbeat
 	(*WorkStarted)(nil),           // 9: fanfare.v1.WorkStarted
 	(*WorkResult)(nil),            // 10: fanfare.v1.WorkResult
-	(*ClaimRequest)(nil),          // 11: fanfare.v1.ClaimRequest
-	(*ClaimResponse)(nil),         // 12: fanfare.v1.ClaimResponse
-	(*CompleteRequest)(nil),       // 13: fanfare.v1.CompleteRequest
-	(*CompleteResponse)(nil),      // 14: fanfare.v1.CompleteResponse
-	(*FailRequest)(nil),           // 15: fanfare.v1.FailRequest
-	(*FailResponse)(nil),          // 16: fanfare.v1.FailResponse
-	(*ExtendRequest)(nil),         // 17: fanfare.v1.ExtendRequest
-	(*ExtendResponse)(nil),        // 18: fanfare.v1.ExtendResponse
+	(*ClaimTaskRequest)(nil),      // 11: fanfare.v1.ClaimTaskRequest
+	(*ClaimTaskResponse)(nil),     // 12: fanfare.v1.ClaimTaskResponse
+	(*CompleteTaskRequest)(nil),   // 13: fanfare.v1.CompleteTaskRequest
+	(*CompleteTaskResponse)(nil),  // 14: fanfare.v1.CompleteTaskResponse
+	(*FailTaskRequest)(nil),       // 15: fanfare.v1.FailTaskRequest
+	(*FailTaskResponse)(nil),      // 16: fanfare.v1.FailTaskResponse
+	(*ExtendTaskRequest)(nil),     // 17: fanfare.v1.ExtendTaskRequest
+	(*ExtendTaskResponse)(nil),    // 18: fanfare.v1.ExtendTaskResponse
 	(*ListTasksRequest)(nil),      // 19: fanfare.v1.ListTasksRequest
 	(*ListTasksResponse)(nil),     // 20: fanfare.v1.ListTasksResponse
 	(*ListGroupsRequest)(nil),     // 21: fanfare.v1.ListGroupsRequest
 	(*ListGroupsResponse)(nil),    // 22: fanfare.v1.ListGroupsResponse
 	(*GroupStats)(nil),            // 23: fanfare.v1.GroupStats
-	(*RequeueRequest)(nil),        // 24: fanfare.v1.RequeueRequest
-	(*RequeueResponse)(nil),       // 25: fanfare.v1.RequeueResponse
-	(*CancelRequest)(nil),         // 26: fanfare.v1.CancelRequest
-	(*CancelResponse)(nil),        // 27: fanfare.v1.CancelResponse
+	(*RequeueTaskRequest)(nil),    // 24: fanfare.v1.RequeueTaskRequest
+	(*RequeueTaskResponse)(nil),   // 25: fanfare.v1.RequeueTaskResponse
+	(*CancelTaskRequest)(nil),     // 26: fanfare.v1.CancelTaskRequest
+	(*CancelTaskResponse)(nil),    // 27: fanfare.v1.CancelTaskResponse
 	nil,                           // 28: fanfare.v1.Task.HeadersEntry
 	nil,                           // 29: fanfare.v1.EnqueueRequest.HeadersEntry
 	(*timestamppb.Timestamp)(nil), // 30: google.protobuf.Timestamp
 	(*durationpb.Duration)(nil),   // 31: google.protobuf.Duration
 	(*Error)(nil),                 // 32: fanfare.v1.Error
 }
-var file_fanfare_v1_work_proto_depIdxs = []int32{
+var file_fanfare_v1_task_proto_depIdxs = []int32{
 	28, // 0: fanfare.v1.Task.headers:type_name -> fanfare.v1.Task.HeadersEntry
 	0,  // 1: fanfare.v1.Task.state:type_name -> fanfare.v1.TaskState
 	30, // 2: fanfare.v1.Task.created:type_name -> google.protobuf.Timestamp
@@ -2269,9 +2272,9 @@ var file_fanfare_v1_work_proto_depIdxs = []int32{
 	29, // 6: fanfare.v1.EnqueueRequest.headers:type_name -> fanfare.v1.EnqueueRequest.HeadersEntry
 	31, // 7: fanfare.v1.EnqueueRequest.delay:type_name -> google.protobuf.Duration
 	6,  // 8: fanfare.v1.WorkRequest.start:type_name -> fanfare.v1.WorkStart
-	13, // 9: fanfare.v1.WorkRequest.complete:type_name -> fanfare.v1.CompleteRequest
-	15, // 10: fanfare.v1.WorkRequest.fail:type_name -> fanfare.v1.FailRequest
-	17, // 11: fanfare.v1.WorkRequest.extend:type_name -> fanfare.v1.ExtendRequest
+	13, // 9: fanfare.v1.WorkRequest.complete:type_name -> fanfare.v1.CompleteTaskRequest
+	15, // 10: fanfare.v1.WorkRequest.fail:type_name -> fanfare.v1.FailTaskRequest
+	17, // 11: fanfare.v1.WorkRequest.extend:type_name -> fanfare.v1.ExtendTaskRequest
 	31, // 12: fanfare.v1.WorkStart.lease:type_name -> google.protobuf.Duration
 	31, // 13: fanfare.v1.WorkStart.poll_interval:type_name -> google.protobuf.Duration
 	9,  // 14: fanfare.v1.WorkResponse.started:type_name -> fanfare.v1.WorkStarted
@@ -2282,39 +2285,39 @@ var file_fanfare_v1_work_proto_depIdxs = []int32{
 	31, // 19: fanfare.v1.WorkStarted.lease:type_name -> google.protobuf.Duration
 	31, // 20: fanfare.v1.WorkStarted.poll_interval:type_name -> google.protobuf.Duration
 	32, // 21: fanfare.v1.WorkResult.error:type_name -> fanfare.v1.Error
-	31, // 22: fanfare.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
-	2,  // 23: fanfare.v1.ClaimResponse.claim:type_name -> fanfare.v1.TaskClaim
-	31, // 24: fanfare.v1.FailRequest.retry_after:type_name -> google.protobuf.Duration
-	0,  // 25: fanfare.v1.FailResponse.state:type_name -> fanfare.v1.TaskState
-	30, // 26: fanfare.v1.FailResponse.due:type_name -> google.protobuf.Timestamp
-	31, // 27: fanfare.v1.ExtendRequest.lease:type_name -> google.protobuf.Duration
-	30, // 28: fanfare.v1.ExtendResponse.expires:type_name -> google.protobuf.Timestamp
+	31, // 22: fanfare.v1.ClaimTaskRequest.lease:type_name -> google.protobuf.Duration
+	2,  // 23: fanfare.v1.ClaimTaskResponse.claim:type_name -> fanfare.v1.TaskClaim
+	31, // 24: fanfare.v1.FailTaskRequest.retry_after:type_name -> google.protobuf.Duration
+	0,  // 25: fanfare.v1.FailTaskResponse.state:type_name -> fanfare.v1.TaskState
+	30, // 26: fanfare.v1.FailTaskResponse.due:type_name -> google.protobuf.Timestamp
+	31, // 27: fanfare.v1.ExtendTaskRequest.lease:type_name -> google.protobuf.Duration
+	30, // 28: fanfare.v1.ExtendTaskResponse.expires:type_name -> google.protobuf.Timestamp
 	0,  // 29: fanfare.v1.ListTasksRequest.state:type_name -> fanfare.v1.TaskState
 	1,  // 30: fanfare.v1.ListTasksResponse.tasks:type_name -> fanfare.v1.Task
 	23, // 31: fanfare.v1.ListGroupsResponse.groups:type_name -> fanfare.v1.GroupStats
 	31, // 32: fanfare.v1.GroupStats.oldest_waiting_age:type_name -> google.protobuf.Duration
-	1,  // 33: fanfare.v1.RequeueResponse.task:type_name -> fanfare.v1.Task
-	1,  // 34: fanfare.v1.CancelResponse.task:type_name -> fanfare.v1.Task
-	3,  // 35: fanfare.v1.WorkService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
-	5,  // 36: fanfare.v1.WorkService.Work:input_type -> fanfare.v1.WorkRequest
-	11, // 37: fanfare.v1.WorkService.Claim:input_type -> fanfare.v1.ClaimRequest
-	13, // 38: fanfare.v1.WorkService.Complete:input_type -> fanfare.v1.CompleteRequest
-	15, // 39: fanfare.v1.WorkService.Fail:input_type -> fanfare.v1.FailRequest
-	17, // 40: fanfare.v1.WorkService.Extend:input_type -> fanfare.v1.ExtendRequest
-	19, // 41: fanfare.v1.WorkService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
-	21, // 42: fanfare.v1.WorkService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
-	24, // 43: fanfare.v1.WorkService.Requeue:input_type -> fanfare.v1.RequeueRequest
-	26, // 44: fanfare.v1.WorkService.Cancel:input_type -> fanfare.v1.CancelRequest
-	4,  // 45: fanfare.v1.WorkService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
-	7,  // 46: fanfare.v1.WorkService.Work:output_type -> fanfare.v1.WorkResponse
-	12, // 47: fanfare.v1.WorkService.Claim:output_type -> fanfare.v1.ClaimResponse
-	14, // 48: fanfare.v1.WorkService.Complete:output_type -> fanfare.v1.CompleteResponse
-	16, // 49: fanfare.v1.WorkService.Fail:output_type -> fanfare.v1.FailResponse
-	18, // 50: fanfare.v1.WorkService.Extend:output_type -> fanfare.v1.ExtendResponse
-	20, // 51: fanfare.v1.WorkService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
-	22, // 52: fanfare.v1.WorkService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
-	25, // 53: fanfare.v1.WorkService.Requeue:output_type -> fanfare.v1.RequeueResponse
-	27, // 54: fanfare.v1.WorkService.Cancel:output_type -> fanfare.v1.CancelResponse
+	1,  // 33: fanfare.v1.RequeueTaskResponse.task:type_name -> fanfare.v1.Task
+	1,  // 34: fanfare.v1.CancelTaskResponse.task:type_name -> fanfare.v1.Task
+	3,  // 35: fanfare.v1.TaskService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
+	5,  // 36: fanfare.v1.TaskService.Work:input_type -> fanfare.v1.WorkRequest
+	11, // 37: fanfare.v1.TaskService.ClaimTask:input_type -> fanfare.v1.ClaimTaskRequest
+	13, // 38: fanfare.v1.TaskService.CompleteTask:input_type -> fanfare.v1.CompleteTaskRequest
+	15, // 39: fanfare.v1.TaskService.FailTask:input_type -> fanfare.v1.FailTaskRequest
+	17, // 40: fanfare.v1.TaskService.ExtendTask:input_type -> fanfare.v1.ExtendTaskRequest
+	19, // 41: fanfare.v1.TaskService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
+	21, // 42: fanfare.v1.TaskService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
+	24, // 43: fanfare.v1.TaskService.RequeueTask:input_type -> fanfare.v1.RequeueTaskRequest
+	26, // 44: fanfare.v1.TaskService.CancelTask:input_type -> fanfare.v1.CancelTaskRequest
+	4,  // 45: fanfare.v1.TaskService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
+	7,  // 46: fanfare.v1.TaskService.Work:output_type -> fanfare.v1.WorkResponse
+	12, // 47: fanfare.v1.TaskService.ClaimTask:output_type -> fanfare.v1.ClaimTaskResponse
+	14, // 48: fanfare.v1.TaskService.CompleteTask:output_type -> fanfare.v1.CompleteTaskResponse
+	16, // 49: fanfare.v1.TaskService.FailTask:output_type -> fanfare.v1.FailTaskResponse
+	18, // 50: fanfare.v1.TaskService.ExtendTask:output_type -> fanfare.v1.ExtendTaskResponse
+	20, // 51: fanfare.v1.TaskService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
+	22, // 52: fanfare.v1.TaskService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
+	25, // 53: fanfare.v1.TaskService.RequeueTask:output_type -> fanfare.v1.RequeueTaskResponse
+	27, // 54: fanfare.v1.TaskService.CancelTask:output_type -> fanfare.v1.CancelTaskResponse
 	45, // [45:55] is the sub-list for method output_type
 	35, // [35:45] is the sub-list for method input_type
 	35, // [35:35] is the sub-list for extension type_name
@@ -2322,46 +2325,46 @@ var file_fanfare_v1_work_proto_depIdxs = []int32{
 	0,  // [0:35] is the sub-list for field type_name
 }
 
-func init() { file_fanfare_v1_work_proto_init() }
-func file_fanfare_v1_work_proto_init() {
-	if File_fanfare_v1_work_proto != nil {
+func init() { file_fanfare_v1_task_proto_init() }
+func file_fanfare_v1_task_proto_init() {
+	if File_fanfare_v1_task_proto != nil {
 		return
 	}
 	file_fanfare_v1_fanfare_proto_init()
-	file_fanfare_v1_work_proto_msgTypes[4].OneofWrappers = []any{
+	file_fanfare_v1_task_proto_msgTypes[4].OneofWrappers = []any{
 		(*WorkRequest_Start)(nil),
 		(*WorkRequest_Complete)(nil),
 		(*WorkRequest_Fail)(nil),
 		(*WorkRequest_Extend)(nil),
 	}
-	file_fanfare_v1_work_proto_msgTypes[6].OneofWrappers = []any{
+	file_fanfare_v1_task_proto_msgTypes[6].OneofWrappers = []any{
 		(*WorkResponse_Started)(nil),
 		(*WorkResponse_Claim)(nil),
 		(*WorkResponse_Result)(nil),
 		(*WorkResponse_Error)(nil),
 		(*WorkResponse_Heartbeat)(nil),
 	}
-	file_fanfare_v1_work_proto_msgTypes[14].OneofWrappers = []any{
-		(*FailRequest_RetryAfter)(nil),
-		(*FailRequest_Permanent)(nil),
-		(*FailRequest_Release)(nil),
+	file_fanfare_v1_task_proto_msgTypes[14].OneofWrappers = []any{
+		(*FailTaskRequest_RetryAfter)(nil),
+		(*FailTaskRequest_Permanent)(nil),
+		(*FailTaskRequest_Release)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
-			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_work_proto_rawDesc), len(file_fanfare_v1_work_proto_rawDesc)),
+			RawDescriptor: unsafe.Slice(unsafe.StringData(file_fanfare_v1_task_proto_rawDesc), len(file_fanfare_v1_task_proto_rawDesc)),
 			NumEnums:      1,
 			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
-		GoTypes:           file_fanfare_v1_work_proto_goTypes,
-		DependencyIndexes: file_fanfare_v1_work_proto_depIdxs,
-		EnumInfos:         file_fanfare_v1_work_proto_enumTypes,
-		MessageInfos:      file_fanfare_v1_work_proto_msgTypes,
+		GoTypes:           file_fanfare_v1_task_proto_goTypes,
+		DependencyIndexes: file_fanfare_v1_task_proto_depIdxs,
+		EnumInfos:         file_fanfare_v1_task_proto_enumTypes,
+		MessageInfos:      file_fanfare_v1_task_proto_msgTypes,
 	}.Build()
-	File_fanfare_v1_work_proto = out.File
-	file_fanfare_v1_work_proto_goTypes = nil
-	file_fanfare_v1_work_proto_depIdxs = nil
+	File_fanfare_v1_task_proto = out.File
+	file_fanfare_v1_task_proto_goTypes = nil
+	file_fanfare_v1_task_proto_depIdxs = nil
 }
