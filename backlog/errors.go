@@ -36,8 +36,7 @@ var (
 	// MaxPositionValue.
 	ErrSequenceExhausted = errors.New("stream sequence numbers exhausted; close the stream to start a new epoch")
 	// ErrOriginMismatch means a read reached a database server that is in recovery or has
-	// an unexpected origin. (The origin identifies the database's history, and changes on a
-	// restart, failover or restore.) The result of the read was discarded.
+	// an unexpected origin. The result of the read was discarded.
 	ErrOriginMismatch = errors.New("origin mismatch: the connection pool and the listener see different database histories")
 	// ErrEpochGone means the requested position is not part of the stream's current
 	// history. Either the stream has since been reopened or removed, or the frame with that

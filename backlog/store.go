@@ -72,7 +72,6 @@ type Reader interface {
 	// Load returns the state and newest frames of up to MaxLoadRequests streams, in
 	// request order. Each stream is read in one snapshot.
 	//
-	// A database's origin is a number that changes after a restart, failover or restore.
 	// Pass the expected origin, or 0 to skip the check. If the database has a different
 	// origin or is in recovery, Load resets its connections and returns ErrOriginMismatch.
 	Load(ctx context.Context, origin uint64, requests []LoadRequest) (LoadResult, error)

@@ -82,8 +82,7 @@ func (a *Authenticator) SetKeys(keys []Key) {
 // HasKeys reports whether there is any key.
 func (a *Authenticator) HasKeys() bool { return len(a.signers) > 0 }
 
-// OnConnect prepares for a new connection. The session's origin is a number that changes
-// when the database restarts or fails over. If the origin has changed or is unknown,
+// OnConnect prepares for a new connection. If the session's origin has changed or is unknown,
 // OnConnect discards the recorded transaction IDs, because a promoted standby may issue
 // lower IDs.
 func (a *Authenticator) OnConnect(c Connected) {

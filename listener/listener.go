@@ -218,7 +218,6 @@ func (l *Listener) Current() backlog.ListenSession {
 const minRefreshInterval = time.Second
 
 // RefreshOrigin reconnects in the background if the active session has the given origin.
-// An origin identifies a database history and changes on restart, failover or restore.
 // Call RefreshOrigin when another connection reports a different origin: the database may
 // have been restored, or the session may be on a former primary. Repeated calls with the
 // same origin cause at most one reconnect per second.

@@ -29,9 +29,9 @@ var errOriginChanged = errors.New("database origin changed")
 
 // PollConfig configures a Poll. Origin is required.
 type PollConfig struct {
-	// Origin queries the database's origin, a number that changes when the database restarts,
-	// fails over or is restored. The query must fail if PostgreSQL is in recovery, because
-	// it may then return older data than Fanfare has already read.
+	// Origin queries the database's origin (see [Config.OriginSQL]). The query must fail if
+	// PostgreSQL is in recovery, because it may then return older data than Fanfare has
+	// already read.
 	Origin func(ctx context.Context) (origin uint64, err error)
 	// Interval is the time between successful queries. Default 1 s.
 	Interval time.Duration

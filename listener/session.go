@@ -135,9 +135,8 @@ func (s *session) execute(ctx context.Context, sql string) ([]*pgconn.Result, er
 	return s.conn.Exec(ctx, sql).ReadAll()
 }
 
-// initialListen reads the server's origin (an ID that changes on a restart, failover or
-// restore) and executes the initial LISTENs. It uses one round trip to keep reconnects
-// short.
+// initialListen reads the server's origin and executes the initial LISTENs. It uses one
+// round trip to keep reconnects short.
 func (s *session) initialListen(ctx context.Context) error {
 	changes := s.diffChannels()
 	originSQL := s.listener.config.OriginSQL

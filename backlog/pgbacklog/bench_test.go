@@ -172,7 +172,7 @@ func BenchmarkSubmit(b *testing.B) {
 	c := newCommitter(nil, committerConfig{}, nil)
 	c.runTx = func(_ context.Context, _ string, dequeue func() ([]*item, time.Duration)) ([]result, error) {
 		items, _ := dequeue()
-		return make([]result, len(items)), nil
+		return storedResults(len(items)), nil
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	stopped := make(chan struct{})

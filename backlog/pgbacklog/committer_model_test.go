@@ -90,7 +90,7 @@ func (m *modelDatabase) store(mode string, items []*item) []result {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	busy := make(map[string]bool)
-	results := make([]result, len(items))
+	results := storedResults(len(items))
 	for i, it := range items {
 		scope, key := it.publication.Stream.Scope, it.publication.IdempotencyKey
 		if _, ok := busy[scope]; !ok {

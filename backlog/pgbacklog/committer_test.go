@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -406,7 +407,7 @@ func (tx *fakeTransaction) expect(t *testing.T, want string) *fakeTransaction {
 // commit completes the transaction successfully. Items in busyScopes get statusBusy, as if
 // another transaction had locked their streams.
 func (tx *fakeTransaction) commit(busyScopes ...string) {
-	results := make([]result, len(tx.items))
+	results := storedResults(len(tx.items))
 	for i, it := range tx.items {
 		for _, scope := range busyScopes {
 			if it.publication.Stream.Scope == scope {
@@ -514,3 +515,5 @@ func numberedNames(prefix string, first, last int) []string {
 	}
 	return s
 }
+
+func storedResults(n int) []result { return slices.Repeat([]result{{status: statusStored}}, n) }

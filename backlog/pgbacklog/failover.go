@@ -40,10 +40,8 @@ type Listener interface {
 }
 
 // SetListener makes the store check that its connection pools and the listener see the
-// same origin. The origin identifies the database history, and changes after a restart,
-// failover or restore. If the two origins differ, either may be stale, so the pools and
-// the listener both reconnect. Ping fails with backlog.ErrOriginMismatch until the origins
-// match.
+// same origin. If the two origins differ, either may be stale, so the pools and the listener
+// both reconnect. Ping fails with backlog.ErrOriginMismatch until the origins match.
 //
 // Call SetListener before using the store.
 func (s *Store) SetListener(l Listener) { s.listener = l }

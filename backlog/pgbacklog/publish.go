@@ -138,7 +138,7 @@ func convertBatchError(err error) error {
 	case codeKeyConflict, codeExpectationFailed, codeSequenceExhausted, codeSealed:
 		var detail struct {
 			Index    int
-			Status   int16
+			Status   string
 			Epoch    int64 // 0 if the field is absent or null
 			Sequence int64
 		}
@@ -154,11 +154,11 @@ func compareStreams(a, b backlog.StreamName) int {
 	return cmp.Or(strings.Compare(a.Channel, b.Channel), strings.Compare(a.Scope, b.Scope))
 }
 
-// Result codes of the SQL function _close.
+// Outcomes of the SQL function _close.
 const (
-	closeDone          = 0
-	closeNoop          = 1 // already closed, or does not exist
-	closeEpochMismatch = 3
+	closeDone          = "closed"
+	closeNoop          = "already_closed" // or the stream does not exist
+	closeEpochMismatch = "epoch_mismatch"
 )
 
 // closeStream closes a stream. It does not retry after an unknown outcome, because a
@@ -169,7 +169,7 @@ func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, 
 		e := int64(*epoch)
 		expectedEpoch = &e
 	}
-	var outcome int16
+	var outcome string
 	var headEpoch, headSequence int64
 	err := c.runOperation(ctx, &operation{
 		streams: []backlog.StreamName{stream},
@@ -189,6 +189,6 @@ func (c *committer) closeStream(ctx context.Context, stream backlog.StreamName, 
 	case closeEpochMismatch:
 		return backlog.CloseOutcome{}, &backlog.ExpectationError{Head: last}
 	default:
-		return backlog.CloseOutcome{}, fmt.Errorf("unexpected outcome %d from _close", outcome)
+		return backlog.CloseOutcome{}, fmt.Errorf("unexpected outcome %q from _close", outcome)
 	}
 }

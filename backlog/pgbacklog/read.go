@@ -21,9 +21,7 @@ const stateColumns = `s.channel, s.scope, s.created, s.updated, array[s.epoch, s
 	s.previous_epoch, s.ephemeral::int, s.backlog, (extract(epoch from s.retention_age) * 1000000)::bigint, s.base, s.base_origin, s.sealed::int]`
 
 // serverRowSQL selects the server's origin, recovery state and clock. It is part of each
-// read statement, so it describes the server that returned the data. The origin is a
-// number that identifies the database history; it changes after a restart, failover or
-// restore.
+// read statement, so it describes the server that returned the data.
 const serverRowSQL = `select 0::bigint, null::bigint, pg_is_in_recovery()::int::bigint, fanfare._origin(), null::bytea, null::jsonb, ` +
 	`null::text, null::text, clock_timestamp(), null::timestamptz, null::bigint[]`
 

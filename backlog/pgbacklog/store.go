@@ -310,8 +310,7 @@ func (s *Store) resetPools() {
 	}
 }
 
-// serverIdentity identifies the server that executed a read. The origin is an ID that
-// changes when the database restarts, fails over or is restored.
+// serverIdentity identifies the server that executed a read.
 type serverIdentity struct {
 	origin   int64
 	recovery bool

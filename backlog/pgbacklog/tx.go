@@ -22,20 +22,28 @@ const (
 	modeAtomic = "atomic" // wait for locked streams, and store all frames or none
 )
 
+// publishCall and publishOneCall take the same arguments, as arrays and as single values.
+const (
+	publishCall = `._publish($1::text, $2::int, $3::text[], $4::text[], $5::bytea[], $6::text[], $7::text[], $8::text[],
+	p_key => $9::text[], p_generated_key => $10::boolean[], p_expected => $11::bigint[], p_expected_epoch => $12::bigint[],
+	p_ephemeral => $13::boolean[], p_seal => $14::boolean[])`
+	publishOneCall = `._publish_one($1::text, $2::int, $3::text, $4::text, $5::bytea, $6::text, $7::text, $8::text,
+	p_key => $9::text, p_generated_key => $10::boolean, p_expected => $11::bigint, p_expected_epoch => $12::bigint,
+	p_ephemeral => $13::boolean, p_seal => $14::boolean)`
+)
+
 // SQL function calls. The schema name is prepended to each.
 const (
-	publishCall     = "._publish($1::text[], $2::text[], $3::bytea[], $4::text[], $5::text[], $6::text[], $7::text[], $8::bigint[], $9::bigint[], $10::boolean[], $11::text, $12::int, $13::boolean[], null, $14::boolean[])"
-	publishOneCall  = "._publish_one($1::text, $2::text, $3::bytea, $4::text, $5::text, $6::text, $7::text, $8::bigint, $9::bigint, $10::boolean, $11::text, $12::int, $13::boolean, $14::boolean)"
 	closeCall       = "._close($1::text, $2::text, $3::bigint, $4::int)"
 	sealCall        = "._seal($1::text, $2::text, $3::int)"
 	awaitStreamCall = "._await_stream($1::text, $2::text, $3::int)"
 	firstLockedCall = "._first_locked_stream($1::text[], $2::text[])"
 )
 
-// publishSelect is the select list for publishCall and publishOneCall. The last column is
+// publishColumns follows the status in the select list of a publish. The last column is
 // the number of microseconds that the call waited for another batch to finish, or null if
 // it did not wait. The SQL function _begin_publish sets that value.
-const publishSelect = "select status, epoch, sequence, nullif(current_setting('fanfare.lock_wait', true), '')::bigint from "
+const publishColumns = "epoch, sequence, nullif(current_setting('fanfare.lock_wait', true), '')::bigint from "
 
 // beginSQL pins the isolation level that the SQL functions rely on, whatever the
 // role's default is.
@@ -71,21 +79,21 @@ const lockWaitLimitSQL = `select min(setting::bigint / case name when 'deadlock_
 // returns the items, possibly none, and their maximum lock wait (0 for no limit).
 type txFunc func(ctx context.Context, mode string, dequeue func() ([]*item, time.Duration)) ([]result, error)
 
-// Statuses of an item, as _publish returns them.
+// The values of the SQL type publish_status.
 const (
-	statusStored            = 0
-	statusDuplicate         = 1
-	statusConflict          = 2 // idempotency key reused with different content
-	statusExpectationFailed = 3
-	statusExhausted         = 4 // no sequence numbers left
-	statusBusy              = 5 // another transaction has locked the stream
-	statusEphemeral         = 6
-	statusSealed            = 7
+	statusStored            = "stored"
+	statusEphemeral         = "announced"
+	statusDuplicate         = "duplicate"
+	statusConflict          = "key_conflict"
+	statusExpectationFailed = "expectation_failed"
+	statusExhausted         = "exhausted"
+	statusSealed            = "sealed"
+	statusBusy              = "locked"
 )
 
 // result is one item's result from a committed transaction.
 type result struct {
-	status   int16
+	status   string
 	position backlog.Position
 }
 
@@ -100,7 +108,7 @@ func (r result) outcome() (backlog.Outcome, error) {
 }
 
 // statusError returns the error for a status, or nil for success.
-func statusError(status int16, position backlog.Position) error {
+func statusError(status string, position backlog.Position) error {
 	switch status {
 	case statusStored, statusDuplicate, statusEphemeral:
 		return nil
@@ -113,7 +121,7 @@ func statusError(status int16, position backlog.Position) error {
 	case statusExhausted:
 		return backlog.ErrSequenceExhausted
 	default:
-		return fmt.Errorf("unexpected publish status %d", status)
+		return fmt.Errorf("unexpected publish status %q", status)
 	}
 }
 
@@ -212,11 +220,11 @@ func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string
 		return c.publishOne(ctx, conn, mode, items[0], timeouts)
 	}
 	p := newPublishParams(items)
-	var status []int16
+	var status []string
 	var epoch, sequence []pgtype.Int8 // null for items without a position
 	err := c.commitPublish(ctx, conn, mode, timeouts, []any{&status, &epoch, &sequence}, c.publishSQL,
-		p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers, p.key, p.expected, p.expectedEpoch, p.ephemeral,
-		mode, c.rowLockTimeoutMillis(timeouts), p.generatedKey, p.seal)
+		mode, c.rowLockTimeoutMillis(timeouts), p.channel, p.scope, p.payload, p.contentType, p.eventType, p.headers,
+		p.key, p.generatedKey, p.expected, p.expectedEpoch, p.ephemeral, p.seal)
 	if err != nil {
 		return nil, err
 	}
@@ -233,11 +241,11 @@ func (c *committer) publish(ctx context.Context, conn *pgxpool.Conn, mode string
 // publishOne is the fast path of publish for a single item.
 func (c *committer) publishOne(ctx context.Context, conn *pgxpool.Conn, mode string, it *item, timeouts lockTimeouts) ([]result, error) {
 	p := &it.publication
-	var status int16
+	var status string
 	var epoch, sequence pgtype.Int8
 	err := c.commitPublish(ctx, conn, mode, timeouts, []any{&status, &epoch, &sequence}, c.publishOneSQL,
-		p.Stream.Channel, p.Stream.Scope, it.payload(), p.ContentType, p.EventType, it.headers, it.key(), it.expected, it.expectedEpoch, p.Ephemeral,
-		mode, c.rowLockTimeoutMillis(timeouts), p.GeneratedKey, p.Seal)
+		mode, c.rowLockTimeoutMillis(timeouts), p.Stream.Channel, p.Stream.Scope, it.payload(), p.ContentType, p.EventType, it.headers,
+		it.key(), p.GeneratedKey, it.expected, it.expectedEpoch, p.Ephemeral, p.Seal)
 	if err != nil {
 		return nil, err
 	}

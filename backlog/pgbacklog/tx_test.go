@@ -100,7 +100,7 @@ func TestGroupCommit_MixedStreamStates(t *testing.T) {
 		publication("plain", "plain 2"), publication("closed", "closed 2"), publication("new", "new 2"), publication("locked", "locked 2"))
 	const maxSequence = math.MaxInt64
 	want := map[string]struct {
-		status   int16
+		status   string
 		sequence uint64
 	}{
 		"plain 1": {statusStored, 2}, string(large.Payload): {statusStored, 3}, "plain 2": {statusStored, 4},
@@ -148,7 +148,7 @@ func TestGroupCommit_KeysAndExpectations(t *testing.T) {
 	cases := []struct {
 		scope, key, payload string
 		expected            *backlog.Expectation
-		status              int16
+		status              string
 		sequence            uint64
 	}{
 		{"a", "new", "x", &backlog.Expectation{Sequence: 7}, statusExpectationFailed, 1},
@@ -202,7 +202,7 @@ func TestGroupCommit_SingleFrame(t *testing.T) {
 	for _, c := range []struct {
 		scope    string
 		payload  string
-		status   int16
+		status   string
 		sequence uint64
 	}{
 		{"plain", "1", statusStored, 2},

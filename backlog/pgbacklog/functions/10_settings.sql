@@ -35,10 +35,13 @@ begin
 end $$;
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'settings'::regclass and tgname = 'announcement_config') then
-    create trigger announcement_config after insert or update or delete or truncate on settings for each statement execute function _refresh_announcement_config();
+    create trigger announcement_config after insert or update or delete or truncate on settings
+      for each statement execute function _refresh_announcement_config();
   end if;
-  if not exists (select from pg_trigger where tgrelid = 'announcement_keys'::regclass and tgname = 'announcement_config') then
-    create trigger announcement_config after insert or update or delete or truncate on announcement_keys for each statement execute function _refresh_announcement_config();
+  if not exists (select from pg_trigger
+                  where tgrelid = 'announcement_keys'::regclass and tgname = 'announcement_config') then
+    create trigger announcement_config after insert or update or delete or truncate on announcement_keys
+      for each statement execute function _refresh_announcement_config();
   end if;
 end $$;
 
@@ -54,7 +57,8 @@ $$;
 create or replace function _raise_needs_repair() returns void language plpgsql stable as $$
 begin
   raise exception using errcode = '55000', message = format(
-    'fanfare: settings or announcement key missing, as after a schema-only dump or TRUNCATE; run fanfare migrate --schema %I', current_schema());
+    'fanfare: settings or announcement key missing, as after a schema-only dump or TRUNCATE; '
+    'run fanfare migrate --schema %I', current_schema());
 end $$;
 
 -- Locks one of the views named *_lock until the transaction ends. Returns false, without

@@ -19,7 +19,8 @@
 --
 -- The planner inlines this function.
 create or replace function _server_origin() returns bigint language sql stable as $$
-  select hashtextextended(pg_relation_filepath('streams'), (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint)
+  select hashtextextended(pg_relation_filepath('streams'),
+                          (date_part('epoch', pg_postmaster_start_time()) * 1000000)::bigint)
          & 4611686018427387903
 $$;
 
@@ -34,7 +35,8 @@ end $$;
 
 -- Returns the origin to callers outside the schema. Unlike _lock_origin, it takes no lock, so
 -- health checks do not wait for VACUUM FULL.
-create or replace function _origin() returns bigint language plpgsql stable security definer set search_path from current as $$
+create or replace function _origin() returns bigint
+language plpgsql stable security definer set search_path from current as $$
 begin
   return _server_origin();
 end $$;
@@ -52,5 +54,7 @@ begin
   -- Keep the table out of later database-wide CLUSTER commands.
   alter table streams set without cluster;
 exception when lock_not_available then
-  raise lock_not_available using message = 'fanfare: cannot lock the streams table within 2 seconds; retry after open transactions and dumps have finished';
+  raise lock_not_available using
+    message = 'fanfare: cannot lock the streams table within 2 seconds; '
+              'retry after open transactions and dumps have finished';
 end $$;

@@ -1,7 +1,6 @@
 -- Announcements tell replicas that a frame was published, or that a stream was closed or
 -- sealed. An entry is one announcement encoded as a line, whose first letter identifies its
--- kind. An envelope is a signed NOTIFY payload that holds entries. The origin is a number that
--- changes when the database restarts, fails over or is restored.
+-- kind. An envelope is a signed NOTIFY payload that holds entries.
 
 -- Returns the number of envelopes that this transaction has sent.
 create or replace function _envelope_count() returns bigint language sql volatile as $$
@@ -19,7 +18,8 @@ declare
   v_ignored text; -- assigning a result is cheaper than PERFORM
 begin
   v_ignored := pg_notify(c.notify_channel,
-    c.prefix || encode(sha256(c.outer_pad || sha256(c.inner_prefix || convert_to(v_body, 'UTF8'))), 'hex') || E'\t' || v_body);
+    c.prefix || encode(sha256(c.outer_pad || sha256(c.inner_prefix || convert_to(v_body, 'UTF8'))), 'hex') || E'\t'
+      || v_body);
 end $$;
 
 -- Packs entries into envelopes and sends them in order. Oversized entries are split.
@@ -77,7 +77,8 @@ begin
     v_from := v_to;
   end loop;
   for i in 1 .. cardinality(v_parts) loop
-    perform _announce(array[E'S\t' || p_index || E'\t' || i || E'\t' || cardinality(v_parts) || E'\t' || v_parts[i]], p_origin);
+    perform _announce(array[E'S\t' || p_index || E'\t' || i || E'\t' || cardinality(v_parts) || E'\t' || v_parts[i]],
+                      p_origin);
   end loop;
   return cardinality(v_parts);
 end $$;
@@ -87,13 +88,15 @@ end $$;
 -- fields and separators, and 4 / 3 accounts for base64. p_micros is the frame's creation time in
 -- Unix microseconds. The planner inlines this function.
 create or replace function _entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_micros bigint,
-  p_content_type text, p_event_type text, p_headers text, p_payload bytea, p_inline_bytes int) returns text language sql stable as $$
+  p_content_type text, p_event_type text, p_headers text, p_payload bytea,
+  p_inline_bytes int) returns text language sql stable as $$
   select case
     when octet_length(p_payload) <= p_inline_bytes
-     and octet_length(p_payload) * 4 / 3 + octet_length(p_channel) + octet_length(p_scope) + octet_length(p_content_type)
+     and octet_length(p_payload) * 4 / 3 + octet_length(p_channel) + octet_length(p_scope)
+       + octet_length(p_content_type)
        + octet_length(p_event_type) + coalesce(octet_length(p_headers), 0) <= 7600
-    then concat_ws(E'\t', 'D', p_channel, p_scope, p_epoch, p_sequence, p_micros, p_content_type, p_event_type, coalesce(p_headers, ''),
-           replace(encode(p_payload, 'base64'), E'\n', '')) end
+    then concat_ws(E'\t', 'D', p_channel, p_scope, p_epoch, p_sequence, p_micros, p_content_type, p_event_type,
+                   coalesce(p_headers, ''), replace(encode(p_payload, 'base64'), E'\n', '')) end
 $$;
 
 -- Returns a time in Unix microseconds.
@@ -109,7 +112,8 @@ $$;
 
 -- Returns an entry that only identifies a stored frame. Replicas read the frame's content from
 -- the table.
-create or replace function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint, p_sequence bigint) returns text
+create or replace function _pointer(p_channel text, p_scope text, p_epoch bigint, p_stream bigint,
+  p_sequence bigint) returns text
 language sql stable as $$
   select concat_ws(E'\t', 'P', p_channel, p_scope, p_epoch, p_sequence, _frame_id(p_stream, p_sequence))
 $$;
@@ -117,10 +121,12 @@ $$;
 -- Returns the entry for an ephemeral frame. It always includes the payload, which is
 -- stored nowhere else. p_epoch is the stream epoch; p_sequence and p_head_origin
 -- identify the stream's newest durable frame. The planner inlines this function.
-create or replace function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint, p_head_origin bigint, p_micros bigint,
-  p_content_type text, p_event_type text, p_headers text, p_payload bytea) returns text language sql stable as $$
-  select concat_ws(E'\t', 'E', p_channel, p_scope, p_epoch, p_sequence, p_head_origin, p_micros, p_content_type, p_event_type, coalesce(p_headers, ''),
-           replace(encode(p_payload, 'base64'), E'\n', ''))
+create or replace function _ephemeral_entry(p_channel text, p_scope text, p_epoch bigint, p_sequence bigint,
+  p_head_origin bigint, p_micros bigint, p_content_type text, p_event_type text, p_headers text,
+  p_payload bytea) returns text
+language sql stable as $$
+  select concat_ws(E'\t', 'E', p_channel, p_scope, p_epoch, p_sequence, p_head_origin, p_micros, p_content_type,
+                   p_event_type, coalesce(p_headers, ''), replace(encode(p_payload, 'base64'), E'\n', ''))
 $$;
 
 -- Returns the entry that announces a stream's seal.

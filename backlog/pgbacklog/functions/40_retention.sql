@@ -7,16 +7,19 @@
 -- Ephemeral publishes update the column streams.updated at most once per this interval, so
 -- that they do not write the stream's row every time. The column can therefore be out of
 -- date by this interval, and streams with ephemeral frames are retained that much longer.
-create or replace function _last_used_update_interval() returns interval language sql immutable as $$ select interval '1 minute' $$;
+create or replace function _last_used_update_interval() returns interval
+language sql immutable as $$ select interval '1 minute' $$;
 
 -- Reports whether an ephemeral frame requires an update of an open stream's row.
-create or replace function _must_record_ephemeral(s streams, p_now timestamptz) returns boolean language sql stable as $$
+create or replace function _must_record_ephemeral(s streams, p_now timestamptz) returns boolean
+language sql stable as $$
   select not s.ephemeral or s.updated < p_now - _last_used_update_interval()
 $$;
 
 -- Publishers trim a stream once per 64 frames. Trimming on every publish would keep
 -- rescanning recently deleted index entries.
-create or replace function _trim_is_due(p_old_head bigint, p_new_head bigint) returns boolean language sql immutable as $$
+create or replace function _trim_is_due(p_old_head bigint, p_new_head bigint) returns boolean
+language sql immutable as $$
   select p_old_head / 64 <> p_new_head / 64
 $$;
 
@@ -29,11 +32,15 @@ $$;
 --
 -- BEGIN ATOMIC resolves table names at creation, so the function works under any
 -- search_path without a SET clause and can be inlined.
-create or replace function _policy(p_channel text) returns table (backlog bigint, retention_age interval, stream_retention interval)
+create or replace function _policy(p_channel text)
+returns table (backlog bigint, retention_age interval, stream_retention interval)
 language sql stable begin atomic
-  select coalesce((array_agg(p.backlog order by p.prefix, octet_length(p.channel) desc) filter (where p.backlog is not null))[1], 1000),
-         nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc) filter (where p.retention_age is not null))[1], '0'),
-         coalesce((array_agg(p.stream_retention order by p.prefix, octet_length(p.channel) desc) filter (where p.stream_retention is not null))[1], '7 days')
+  select coalesce((array_agg(p.backlog order by p.prefix, octet_length(p.channel) desc)
+                   filter (where p.backlog is not null))[1], 1000),
+         nullif((array_agg(p.retention_age order by p.prefix, octet_length(p.channel) desc)
+                 filter (where p.retention_age is not null))[1], '0'),
+         coalesce((array_agg(p.stream_retention order by p.prefix, octet_length(p.channel) desc)
+                   filter (where p.stream_retention is not null))[1], '7 days')
     from (select p_channel as channel, false as prefix
           union all
           select left(p_channel, l.n), true
@@ -71,10 +78,12 @@ end $$;
 -- that committed to the stream since p_cutoff. Frames written from that time on may have
 -- only just become visible, so they must be kept regardless of their age. Likewise, a
 -- stream that was closed at or after that time is still within its grace period.
-create or replace function _earliest_recent_tx_start(p_channel text, p_scope text, p_cutoff timestamptz) returns timestamptz
+create or replace function _earliest_recent_tx_start(p_channel text, p_scope text,
+  p_cutoff timestamptz) returns timestamptz
 language plpgsql stable set search_path from current as $$
 begin
-  return least(now(), (select min(l.started) from late_commits l where l.channel = p_channel and l.scope = p_scope and l.committed >= p_cutoff));
+  return least(now(), (select min(l.started) from late_commits l
+                        where l.channel = p_channel and l.scope = p_scope and l.committed >= p_cutoff));
 end $$;
 
 -- Deletes a stream's frames that are outside both the backlog and the grace period, and
@@ -108,13 +117,15 @@ begin
     v_last_expired := s.head;
   elsif p.retention_age is not null then
     select f.sequence into v_sequence from channel_frames f
-     where f.stream_id = s.stream_id and f.sequence > greatest(s.floor, v_last_expired) and f.created >= v_now - p.retention_age
+     where f.stream_id = s.stream_id and f.sequence > greatest(s.floor, v_last_expired)
+       and f.created >= v_now - p.retention_age
      order by f.sequence limit 1;
     v_last_expired := greatest(v_last_expired, coalesce(v_sequence - 1, s.head));
   end if;
   if v_last_expired <= s.floor then return 0; end if;
   select f.sequence into v_sequence from channel_frames f
-   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_last_expired and f.created >= v_grace_cutoff
+   where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_last_expired
+     and f.created >= v_grace_cutoff
    order by f.sequence limit 1;
   -- Keep the frames that are within the grace period, up to grace_rows and grace_bytes.
   v_new_floor := greatest(coalesce(v_sequence - 1, v_last_expired), v_last_expired - v_settings.grace_rows);
@@ -149,14 +160,15 @@ begin
      where f.stream_id = s.stream_id and f.sequence > s.floor and f.sequence <= v_new_floor
     returning f.size)
   select coalesce(sum(size), 0) into v_bytes from deleted;
-  update streams set floor = v_new_floor, floor_origin = coalesce(v_origin, s.floor_origin), stored_bytes = stored_bytes - v_bytes
+  update streams set floor = v_new_floor, floor_origin = coalesce(v_origin, s.floor_origin),
+                     stored_bytes = stored_bytes - v_bytes
    where channel = p_channel and scope = p_scope;
   return v_new_floor - s.floor;
 end $$;
 
 -- Implements set_policy for validated arguments. Returns whether anything changed.
-create or replace function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval, p_stream_retention interval, p_lock_timeout_ms int)
-returns boolean
+create or replace function _set_policy(p_channel text, p_prefix boolean, p_backlog bigint, p_retention_age interval,
+  p_stream_retention interval, p_lock_timeout_ms int) returns boolean
 language plpgsql volatile security definer set search_path from current as $$
 declare
   c_max_policies constant int := 1000;
@@ -174,8 +186,10 @@ begin
             make_interval(secs => extract(epoch from p_retention_age)::double precision),
             make_interval(secs => extract(epoch from p_stream_retention)::double precision))
     on conflict (channel, prefix) do update
-      set backlog = excluded.backlog, retention_age = excluded.retention_age, stream_retention = excluded.stream_retention
-      where (p.backlog, p.retention_age, p.stream_retention) is distinct from (excluded.backlog, excluded.retention_age, excluded.stream_retention);
+      set backlog = excluded.backlog, retention_age = excluded.retention_age,
+          stream_retention = excluded.stream_retention
+      where (p.backlog, p.retention_age, p.stream_retention)
+        is distinct from (excluded.backlog, excluded.retention_age, excluded.stream_retention);
     if not found then return false; end if;
     if (select count(*) from policies) > c_max_policies then
       raise exception using errcode = 'FN005',
@@ -192,7 +206,9 @@ language plpgsql volatile security definer set search_path from current as $$
 declare
   p policies;
 begin
-  if exists (select from policies q where q.channel = '' and q.prefix and q.backlog = p_backlog) then return false; end if;
+  if exists (select from policies q where q.channel = '' and q.prefix and q.backlog = p_backlog) then
+    return false;
+  end if;
   perform _pin_settings(p_lock_timeout_ms);
   lock table policy_lock in share update exclusive mode; -- lock before reading the other fields
   select * into p from policies q where q.channel = '' and q.prefix;
@@ -202,11 +218,13 @@ end $$;
 -- Streams with their effective policy. base is the sequence just before the oldest
 -- replayable frame.
 create or replace view stream_states as
-select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed, s.ever_closed, s.previous_epoch, s.ephemeral,
-       s.stored_bytes, s.created, s.updated, p.backlog, p.retention_age, b.base,
+select s.channel, s.scope, s.stream_id, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.closed,
+       s.ever_closed, s.previous_epoch, s.ephemeral, s.stored_bytes, s.created, s.updated,
+       p.backlog, p.retention_age, b.base,
        case when b.base = s.head then s.head_origin
             when b.base = s.floor then s.floor_origin
-            else (select f.origin from channel_frames f where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin,
+            else (select f.origin from channel_frames f
+                   where f.stream_id = s.stream_id and f.sequence = b.base) end as base_origin,
        s.sealed
   from streams s
   cross join lateral _policy(s.channel) p

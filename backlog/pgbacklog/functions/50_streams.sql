@@ -1,8 +1,6 @@
 -- Locking, creating, reopening, closing and sealing streams. A stream's head is its newest
--- sequence number, and its floor is the highest sequence number that has been trimmed. The
--- origin is a number that changes when the database restarts, fails over or is restored.
--- The epoch in a position is the stream's epoch XOR (#) the origin. A stream's epoch is
--- random, but always has bit 62 (4611686018427387904) set.
+-- sequence number, and its floor is the highest sequence number that has been trimmed. A
+-- stream's epoch is random, but always has bit 62 (4611686018427387904) set; see 20_origin.sql.
 
 -- Returns 62 random bits. The planner inlines this function.
 create or replace function _random() returns bigint language sql volatile as $$
@@ -47,10 +45,12 @@ declare
   v record;
 begin
   loop
-    select t as r, t.ctid as row_tid into v from streams t where t.channel = p_channel and t.scope = p_scope for no key update;
+    select t as r, t.ctid as row_tid into v from streams t
+     where t.channel = p_channel and t.scope = p_scope for no key update;
     exit when found;
     insert into streams as t (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
-    select p_channel, p_scope, _random(), _random() | 4611686018427387904, p_origin, p_origin, clock_timestamp(), clock_timestamp()
+    select p_channel, p_scope, _random(), _random() | 4611686018427387904, p_origin, p_origin,
+           clock_timestamp(), clock_timestamp()
      where not exists (select from streams t where t.channel = p_channel and t.scope = p_scope)
     on conflict do nothing -- under REPEATABLE READ, a concurrent insert then raises 40001 instead of 23505
     returning t as r, t.ctid as row_tid into v;
@@ -80,7 +80,8 @@ begin
   if p_wait then
     -- Locking in sorted order prevents deadlocks.
     perform _lock_stream(s.channel, s.scope, p_origin)
-       from (select distinct f.channel collate "C", f.scope collate "C" from unnest(p_channel, p_scope) f(channel, scope) order by 1, 2) s;
+       from (select distinct f.channel collate "C", f.scope collate "C"
+               from unnest(p_channel, p_scope) f(channel, scope) order by 1, 2) s;
   end if;
   frame_stream := array_fill(null::int, array[cardinality(p_channel)]);
   for v_pass in 1 .. 2 loop -- the second pass finds the new streams
@@ -89,7 +90,8 @@ begin
         from (select f.channel collate "C", f.scope collate "C", array_agg(f.i::int) as frames
                 from unnest(p_channel, p_scope, frame_stream) with ordinality f(channel, scope, stream, i)
                where f.stream is null group by 1, 2) s
-       cross join lateral (select t as r, t.ctid from streams t where t.channel = s.channel and t.scope between s.scope and s.scope
+       cross join lateral (select t as r, t.ctid from streams t
+                            where t.channel = s.channel and t.scope between s.scope and s.scope
                             order by t.scope desc limit 1 for no key update skip locked) l
     loop
       n := n + 1;
@@ -105,7 +107,8 @@ end $$;
 -- Writes the changed rows of a batch's locked streams, records the previous epoch of each
 -- reopened stream in retired_streams, and trims old frames when a trim is due. The arrays
 -- have one element per stream.
-create or replace function _save_streams(p_old streams[], p_new streams[], p_tids tid[], p_changed boolean[], p_now timestamptz) returns void
+create or replace function _save_streams(p_old streams[], p_new streams[], p_tids tid[], p_changed boolean[],
+  p_now timestamptz) returns void
 language plpgsql volatile as $$
 declare
   v_changed int[] := array_positions(p_changed, true);
@@ -113,9 +116,9 @@ declare
   n         int;
 begin
   update streams t
-     set stream_id = s.stream_id, epoch = s.epoch, previous_epoch = s.previous_epoch, head = s.head, head_origin = s.head_origin,
-         floor = s.floor, floor_origin = s.floor_origin, stored_bytes = s.stored_bytes, ephemeral = s.ephemeral,
-         updated = p_now, sealed = s.sealed, closed = false, closed_at = null
+     set stream_id = s.stream_id, epoch = s.epoch, previous_epoch = s.previous_epoch, head = s.head,
+         head_origin = s.head_origin, floor = s.floor, floor_origin = s.floor_origin, stored_bytes = s.stored_bytes,
+         ephemeral = s.ephemeral, updated = p_now, sealed = s.sealed, closed = false, closed_at = null
     from unnest(p_new) with ordinality s
    where p_changed[s.ordinality] and t.ctid = p_tids[s.ordinality];
   get diagnostics v_updated = row_count;
@@ -123,11 +126,13 @@ begin
 
   foreach n in array v_changed loop
     if p_old[n].closed then
-      insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor, floor_origin, created, retired)
+      insert into retired_streams (stream_id, channel, scope, epoch, head, head_origin, floor,
+                                   floor_origin, created, retired)
       select s.stream_id, s.channel, s.scope, s.epoch, s.head, s.head_origin, s.floor, s.floor_origin, s.created, p_now
         from unnest(array[p_old[n]]) s;
     elsif _trim_is_due(p_old[n].head, p_new[n].head) then
-      perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel) p where p_new[n].head - p.backlog > p_new[n].floor;
+      perform _trim(p_new[n].channel, p_new[n].scope) from _policy(p_new[n].channel) p
+        where p_new[n].head - p.backlog > p_new[n].floor;
     end if;
   end loop;
 end $$;
@@ -138,9 +143,11 @@ create or replace function _is_unused(s streams) returns boolean language sql im
 $$;
 
 -- Undoes the creation of streams whose frames were all rejected.
-create or replace function _delete_unused_streams(p_rows streams[], p_tids tid[]) returns void language plpgsql volatile as $$
+create or replace function _delete_unused_streams(p_rows streams[], p_tids tid[]) returns void
+language plpgsql volatile as $$
 begin
-  delete from streams where ctid = any (array(select p_tids[n] from generate_subscripts(p_tids, 1) n where _is_unused(p_rows[n])));
+  delete from streams
+   where ctid = any (array(select p_tids[n] from generate_subscripts(p_tids, 1) n where _is_unused(p_rows[n])));
 end $$;
 
 -- Raises XX000 when an update by ctid matched no row. Continuing would store a frame
@@ -189,7 +196,8 @@ end $$;
 -- stream. After 32 conflicts it skips all remaining streams, to avoid delaying the other
 -- frames in the transaction. The replica then retries each skipped stream in a separate
 -- transaction.
-create or replace function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out new_rows streams[], out tids tid[])
+create or replace function _create_streams(p_channel text[], p_scope text[], p_origin bigint, out new_rows streams[],
+  out tids tid[])
 language plpgsql volatile set lock_timeout = '1ms' as $$
 declare
   v_now       timestamptz := clock_timestamp();
@@ -207,7 +215,8 @@ begin
         insert into streams (channel, scope, stream_id, epoch, head_origin, floor_origin, created, updated)
         -- _random is slow, so each subquery calls it once for the whole statement. XOR with the
         -- row number then gives each stream a different value.
-        select m.channel, m.scope, (select _random()) # m.i, ((select _random()) # m.i) | 4611686018427387904, p_origin, p_origin, v_now, v_now
+        select m.channel, m.scope, (select _random()) # m.i, ((select _random()) # m.i) | 4611686018427387904,
+               p_origin, p_origin, v_now, v_now
           from unnest(p_channel[1 : v_count], p_scope[1 : v_count]) with ordinality m(channel, scope, i)
         returning streams as r, streams.ctid as row_tid)
       select array_agg(n.r), array_agg(n.row_tid) into v_rows, v_tids from n;
@@ -247,7 +256,8 @@ end $$;
 
 -- Like _lock_stream, but also publishes the stream's frames from the outbox. Those frames
 -- must be published before the stream is closed or sealed.
-create or replace function _lock_and_flush(p_channel text, p_scope text, p_lock_timeout_ms int, out r streams, out row_tid tid)
+create or replace function _lock_and_flush(p_channel text, p_scope text, p_lock_timeout_ms int, out r streams,
+  out row_tid tid)
 language plpgsql volatile as $$
 declare
   v record := _lock_stream(p_channel, p_scope, _lock_origin());
@@ -264,14 +274,15 @@ end $$;
 -- 'batch' mode, such a stream is therefore skipped as if another transaction had locked it.
 -- The first three parameters are the results of _lock_streams, and are returned with their
 -- new values.
-create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[], p_seal boolean[],
-  p_mode text, p_lock_timeout_ms int)
+create or replace function _flush_before_seals(inout rows streams[], inout tids tid[], inout frame_stream int[],
+  p_seal boolean[], p_mode text, p_lock_timeout_ms int)
 language plpgsql volatile as $$
 declare
   v record;
   n int;
 begin
-  for n in select distinct f.stream from unnest(frame_stream, p_seal) f(stream, seal) where f.seal and f.stream is not null loop
+  for n in select distinct f.stream from unnest(frame_stream, p_seal) f(stream, seal)
+            where f.seal and f.stream is not null loop
     continue when not _has_outbox_rows(rows[n].channel, rows[n].scope);
     if p_mode = 'batch' then
       frame_stream := array_replace(frame_stream, n, null);
@@ -284,7 +295,8 @@ begin
 end $$;
 
 -- Seals a stream, creating or reopening it as needed, and returns its head position.
-create or replace function _seal(p_channel text, p_scope text, p_lock_timeout_ms int, out epoch bigint, out sequence bigint, out already_sealed boolean)
+create or replace function _seal(p_channel text, p_scope text, p_lock_timeout_ms int, out epoch bigint,
+  out sequence bigint, out already_sealed boolean)
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
@@ -305,10 +317,10 @@ begin
   sequence := s.head;
 end $$;
 
--- Closes a stream. outcome is 0 (closed), 1 (already closed or nonexistent) or 3 (epoch
--- mismatch). epoch and sequence are the head position, or 0 for a nonexistent stream.
+-- Closes a stream. outcome is 'closed', 'already_closed' (also for a nonexistent stream) or
+-- 'epoch_mismatch'. epoch and sequence are the head position, or 0 for a nonexistent stream.
 create or replace function _close(p_channel text, p_scope text, p_expected_epoch bigint, p_lock_timeout_ms int,
-  out outcome smallint, out epoch bigint, out sequence bigint)
+  out outcome text, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
@@ -320,7 +332,7 @@ begin
   if _is_unused(s) then
     -- The row was inserted only to wait for any transaction that is creating the stream.
     delete from streams t where t.channel = p_channel and t.scope = p_scope;
-    outcome := 1;
+    outcome := 'already_closed';
     epoch := 0;
     sequence := 0;
     return;
@@ -328,14 +340,15 @@ begin
   epoch := s.epoch # s.head_origin;
   sequence := s.head;
   if p_expected_epoch <> epoch then
-    outcome := 3;
+    outcome := 'epoch_mismatch';
   elsif s.closed then
-    outcome := 1;
+    outcome := 'already_closed';
   else
-    outcome := 0;
+    outcome := 'closed';
     v_now := clock_timestamp();
     update streams t set closed = true, sealed = false, ever_closed = true, closed_at = v_now, updated = v_now
      where t.channel = p_channel and t.scope = p_scope;
-    perform _announce(array[concat_ws(E'\t', 'C', p_channel, p_scope, s.epoch, s.head, s.head_origin)], _server_origin());
+    perform _announce(array[concat_ws(E'\t', 'C', p_channel, p_scope, s.epoch, s.head, s.head_origin)],
+                      _server_origin());
   end if;
 end $$;

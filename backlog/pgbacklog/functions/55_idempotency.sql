@@ -4,10 +4,12 @@
 -- Returns a digest of a frame's content. When an idempotency key is used again, the digest
 -- shows whether the publish is a retry or a different frame. The W3C trace headers are
 -- excluded, because a retry may belong to another trace.
-create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text, p_seal boolean) returns bytea
+create or replace function _digest(p_payload bytea, p_content_type text, p_event_type text, p_headers text,
+  p_seal boolean) returns bytea
 language sql stable as $$
   select sha256(sha256(p_payload) || convert_to(concat(p_content_type, E'\n', p_event_type, E'\n',
-    nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}'), case when p_seal then E'\nseal' end), 'UTF8'))
+    nullif(p_headers::jsonb - '{traceparent,tracestate,baggage}'::text[], '{}'),
+    case when p_seal then E'\nseal' end), 'UTF8'))
 $$;
 
 -- Returns a new key's expiry time. A key that a client library generated only has to outlive
@@ -27,7 +29,8 @@ create or replace function _find_keys(p_channel text[], p_scope text[], p_key te
   out known idempotency_keys[], out last_use int[])
 language plpgsql volatile as $$
 begin
-  select array_agg((select k from idempotency_keys k where k.channel = p_channel[i] and k.scope = p_scope[i] and k.key = p_key[i])),
+  select array_agg((select k from idempotency_keys k
+                     where k.channel = p_channel[i] and k.scope = p_scope[i] and k.key = p_key[i])),
          array_agg(f.last_use)
     into known, last_use
     from (select i, max(i) over (partition by p_stream[i], p_key[i] collate "C") as last_use

@@ -5,47 +5,36 @@
 -- Later statements see the previous lock holder's changes, because each takes a new
 -- snapshot (READ COMMITTED, VOLATILE).
 --
--- The origin identifies the database history, and changes after a restart, failover or
--- restore. The epoch in a position is the stream's epoch XOR (#) the origin.
---
 -- Some calls assign an unused result to v_ignored instead of using PERFORM. The
 -- assignment is faster, because PL/pgSQL evaluates it without starting the query
 -- executor.
 
--- Publishes frames that the caller has validated. Each array has one element per frame.
--- p_headers and the arrays after it may be null.
+-- Publishes frames that the caller has validated, and returns a publish_status and a position
+-- for each. Each array has one element per frame.
 --
 -- Ephemeral frames have no idempotency key or expected position. They create or reopen a
 -- stream and are ordered like durable frames, but are not stored and do not advance the
 -- head. If p_by_pointer is true, a durable frame's announcement (its NOTIFY) carries a
--- reference to the row instead of the content. p_by_pointer is null unless the frames come
--- from the outbox. If p_seal is true for a durable frame, the stream is sealed after that
--- frame.
+-- reference to the row instead of the content. If p_seal is true for a durable frame, the
+-- stream is sealed after that frame. p_from_outbox means that the frames are outbox rows.
 --
 -- p_mode is one of:
---   - 'batch': skip locked streams, returning status 5 for their frames
+--   - 'batch': skip locked streams, giving their frames the status 'locked'
 --   - 'lane': wait for locks (used to retry a stream that 'batch' skipped)
 --   - 'atomic': wait for locks, and raise an error if any frame is rejected
---
--- Each frame gets one of these statuses. The position named in parentheses is returned in
--- the epoch and sequence arrays.
---   0 stored (its position)
---   1 duplicate (the original's position)
---   2 key reused with different content (the original's position)
---   3 expected position mismatch (the head)
---   4 sequence numbers exhausted
---   5 stream locked by another transaction
---   6 ephemeral: announced now, or earlier if the batch is a duplicate (the head)
---   7 stream sealed (the head)
 --
 -- The planner settings force index lookups. Otherwise a sequential scan planned while a
 -- table was small would stay cached until the next ANALYZE. Generic plans are forced
 -- because a custom plan would turn the arrays into constants, and accessing an element of
 -- a constant array takes linear time.
 create or replace function _publish(
+  p_mode text, p_lock_timeout_ms int,
   p_channel text[], p_scope text[], p_payload bytea[], p_content_type text[], p_event_type text[], p_headers text[],
-  p_key text[], p_expected bigint[], p_expected_epoch bigint[], p_ephemeral boolean[], p_mode text, p_lock_timeout_ms int,
-  p_generated_key boolean[], p_by_pointer boolean[], p_seal boolean[], out status smallint[], out epoch bigint[], out sequence bigint[])
+  p_key text[] default null, p_generated_key boolean[] default null,
+  p_expected bigint[] default null, p_expected_epoch bigint[] default null,
+  p_ephemeral boolean[] default null, p_seal boolean[] default null,
+  p_by_pointer boolean[] default null, p_from_outbox boolean default false,
+  out status publish_status[], out epoch bigint[], out sequence bigint[])
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
 declare
@@ -63,7 +52,7 @@ declare
 begin
   -- Before sealing a stream, publish its pending outbox frames. This is unnecessary if
   -- the batch itself comes from the outbox, which publishes its rows in order.
-  if true = any (p_seal) and p_by_pointer is null then
+  if true = any (p_seal) and not p_from_outbox then
     v_locked := _flush_before_seals(v_locked.rows, v_locked.tids, v_stream, p_seal, p_mode, p_lock_timeout_ms);
     v_stream := v_locked.frame_stream;
     v_now := clock_timestamp();
@@ -71,23 +60,26 @@ begin
   end if;
   if array_remove(p_key, null) <> '{}' then
     select k.known, k.last_use,
-           array(select case when p_key[i] is not null then _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i], p_seal[i]) end
+           array(select case when p_key[i] is not null
+                          then _digest(p_payload[i], p_content_type[i], p_event_type[i], p_headers[i], p_seal[i]) end
                    from generate_subscripts(p_key, 1) i)
       into v_known, v_last_use, v_digest from _find_keys(p_channel, p_scope, p_key, v_stream) k;
   end if;
-  r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_seal, p_expected, p_expected_epoch, v_digest, v_known, v_last_use, v_origin, v_now);
+  r := _number_frames(v_locked.rows, v_stream, p_payload, p_ephemeral, p_seal, p_expected, p_expected_epoch, v_digest,
+                      v_known, v_last_use, v_origin, v_now);
   status := r.status;
   epoch := r.epoch;
   sequence := r.sequence;
   v_rows := r.rows;
 
-  if status && '{1,2,3,4,5,7}' then -- at least one frame is a duplicate, or was rejected or skipped
+  if not status <@ '{stored,announced}' then
     if p_mode = 'atomic' then
-      if (select bool_and(f.code = 1) from unnest(status, p_ephemeral) f(code, ephemeral) where f.ephemeral is not true) then
+      if (select bool_and(f.code = 'duplicate') from unnest(status, p_ephemeral) f(code, ephemeral)
+           where f.ephemeral is not true) then
         -- Every durable frame is a duplicate, so this is a retry, and the first attempt
-        -- already announced the ephemeral frames. Report them as announced (6) even if
-        -- the stream is now sealed (7).
-        status := array_replace(status, 7::smallint, 6::smallint);
+        -- already announced the ephemeral frames. Report them as announced even if the
+        -- stream is now sealed.
+        status := array_replace(status, 'sealed', 'announced');
       end if;
       perform _raise_if_rejected(status, epoch, sequence);
       perform _delete_unused_streams(v_locked.rows, v_locked.tids);
@@ -96,15 +88,17 @@ begin
     perform _delete_unused_streams(v_rows, v_locked.tids);
   end if;
 
-  insert into channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, headers, origin, created)
+  insert into channel_frames (stream_id, sequence, id, payload, size, content_type,
+                              event_type, headers, origin, created)
   select v_rows[v_stream[i]].stream_id, sequence[i], _frame_id(v_rows[v_stream[i]].stream_id, sequence[i]),
-         p_payload[i], octet_length(p_payload[i]), p_content_type[i], p_event_type[i], p_headers[i]::jsonb, v_origin, v_now
-    from generate_subscripts(status, 1) i where status[i] = 0;
+         p_payload[i], octet_length(p_payload[i]), p_content_type[i], p_event_type[i],
+         p_headers[i]::jsonb, v_origin, v_now
+    from generate_subscripts(status, 1) i where status[i] = 'stored';
   if v_digest is not null then
     insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
     select p_channel[i], p_scope[i], p_key[i], v_digest[i], epoch[i], sequence[i],
            _key_expiry(p_generated_key[i], v_now, (select idempotency_window from settings where only_row))
-      from generate_subscripts(status, 1) i where status[i] = 0 and p_key[i] is not null;
+      from generate_subscripts(status, 1) i where status[i] = 'stored' and p_key[i] is not null;
   end if;
   v_ignored := _save_streams(v_locked.rows, v_rows, v_locked.tids, r.changed, v_now);
 
@@ -112,15 +106,19 @@ begin
   -- limit, and otherwise with a reference to its row (_pointer). A limit of -1 forces a
   -- reference.
   perform _announce(array_agg(case status[i]
-      when 0 then coalesce(
-        _entry(p_channel[i], p_scope[i], epoch[i] # v_origin, sequence[i], v_micros, p_content_type[i], p_event_type[i], p_headers[i], p_payload[i],
-               case when p_by_pointer[i] then -1 else (select inline_bytes from announcement_config where only_row) end),
+      when 'stored' then coalesce(
+        _entry(p_channel[i], p_scope[i], epoch[i] # v_origin, sequence[i], v_micros, p_content_type[i],
+               p_event_type[i], p_headers[i], p_payload[i],
+               case when p_by_pointer[i] then -1
+                    else (select inline_bytes from announcement_config where only_row) end),
         _pointer(p_channel[i], p_scope[i], epoch[i] # v_origin, v_rows[v_stream[i]].stream_id, sequence[i]))
-      else _ephemeral_entry(p_channel[i], p_scope[i], v_rows[v_stream[i]].epoch, sequence[i], v_rows[v_stream[i]].epoch # epoch[i], v_micros,
-                            p_content_type[i], p_event_type[i], p_headers[i], p_payload[i]) end), v_origin)
-     from generate_subscripts(status, 1) i where status[i] in (0, 6);
+      else _ephemeral_entry(p_channel[i], p_scope[i], v_rows[v_stream[i]].epoch, sequence[i],
+        v_rows[v_stream[i]].epoch # epoch[i], v_micros, p_content_type[i], p_event_type[i], p_headers[i],
+        p_payload[i]) end), v_origin)
+     from generate_subscripts(status, 1) i where status[i] in ('stored', 'announced');
   if true = any (p_seal) then
-    perform _announce(array_agg(_seal_entry(v_rows[v_stream[i]])), v_origin) from generate_subscripts(status, 1) i where status[i] = 0 and p_seal[i];
+    perform _announce(array_agg(_seal_entry(v_rows[v_stream[i]])), v_origin) from generate_subscripts(status, 1) i
+      where status[i] = 'stored' and p_seal[i];
   end if;
 end $$;
 
@@ -129,28 +127,29 @@ end $$;
 -- if rows[n] must be saved. For frame i, p_stream[i] is the index of its stream in
 -- "rows", p_known[i] is the stored row of its idempotency key, if any, and p_last_use[i]
 -- is the index of the last frame in the batch with the same stream and key.
-create or replace function _number_frames(inout rows streams[], p_stream int[], p_payload bytea[], p_ephemeral boolean[], p_seal boolean[],
-  p_expected bigint[], p_expected_epoch bigint[], p_digest bytea[], p_known idempotency_keys[], p_last_use int[], p_origin bigint, p_now timestamptz,
-  out changed boolean[], out status smallint[], out epoch bigint[], out sequence bigint[])
+create or replace function _number_frames(inout rows streams[], p_stream int[], p_payload bytea[],
+  p_ephemeral boolean[], p_seal boolean[], p_expected bigint[], p_expected_epoch bigint[], p_digest bytea[],
+  p_known idempotency_keys[], p_last_use int[], p_origin bigint, p_now timestamptz, out changed boolean[],
+  out status publish_status[], out epoch bigint[], out sequence bigint[])
 language plpgsql volatile as $$
 declare
   s streams;
   k idempotency_keys;
 begin
   changed := array_fill(false, array[coalesce(cardinality(rows), 0)]);
-  status := array_fill(0::smallint, array[cardinality(p_stream)]);
+  status := array_fill('stored'::publish_status, array[cardinality(p_stream)]);
   epoch := array_fill(null::bigint, array[cardinality(p_stream)]);
   sequence := epoch;
   for i in 1 .. cardinality(p_stream) loop
     if p_stream[i] is null then
-      status[i] := 5;
+      status[i] := 'locked';
       continue;
     end if;
     -- The idempotency key is checked first, so that a retry gets its original result even
     -- after a close or seal.
     if p_known[p_last_use[i]].digest is not null then
       k := p_known[p_last_use[i]];
-      status[i] := case when k.digest = p_digest[i] then 1 else 2 end;
+      status[i] := case when k.digest = p_digest[i] then 'duplicate' else 'key_conflict' end::publish_status;
       epoch[i] := k.epoch;
       sequence[i] := k.sequence;
       continue;
@@ -161,7 +160,7 @@ begin
       epoch[i] := case when s.closed or _is_unused(s) then 0 else s.epoch # s.head_origin end;
       sequence[i] := case when s.closed then 0 else s.head end;
       if s.sealed or p_expected[i] <> sequence[i] or p_expected_epoch[i] <> epoch[i] then
-        status[i] := case when s.sealed then 7 else 3 end;
+        status[i] := case when s.sealed then 'sealed' else 'expectation_failed' end::publish_status;
         continue;
       end if;
     end if;
@@ -171,11 +170,11 @@ begin
     end if;
 
     if p_ephemeral[i] then
-      status[i] := 6;
+      status[i] := 'announced';
       changed[p_stream[i]] := changed[p_stream[i]] or _must_record_ephemeral(s, p_now);
       s.ephemeral := true;
     elsif s.head = 9223372036854775807 then
-      status[i] := 4;
+      status[i] := 'exhausted';
       continue;
     else
       changed[p_stream[i]] := true;
@@ -202,9 +201,12 @@ end $$;
 -- handles the common case with single-row statements. It leaves all other cases to
 -- _publish.
 create or replace function _publish_one(
+  p_mode text, p_lock_timeout_ms int,
   p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers text,
-  p_key text, p_expected bigint, p_expected_epoch bigint, p_ephemeral boolean, p_mode text, p_lock_timeout_ms int,
-  p_generated_key boolean, p_seal boolean, out status smallint, out epoch bigint, out sequence bigint)
+  p_key text default null, p_generated_key boolean default false,
+  p_expected bigint default null, p_expected_epoch bigint default null,
+  p_ephemeral boolean default false, p_seal boolean default false,
+  out status publish_status, out epoch bigint, out sequence bigint)
 language plpgsql volatile security definer set search_path from current
   set random_page_cost = 0 set enable_seqscan = off set jit = off as $$
 declare
@@ -216,7 +218,8 @@ declare
   s         streams;
 begin
   if p_mode = 'batch' then
-    select t as r, t.ctid as row_tid into v_locked from streams t where t.channel = p_channel and t.scope = p_scope for no key update skip locked;
+    select t as r, t.ctid as row_tid into v_locked from streams t
+     where t.channel = p_channel and t.scope = p_scope for no key update skip locked;
   else
     v_locked := _lock_stream(p_channel, p_scope, _lock_origin());
   end if;
@@ -226,10 +229,11 @@ begin
 
   <<fast_path>>
   begin
-    exit fast_path when s.closed is not false or s.sealed or p_seal or s.head = 9223372036854775807 or p_expected is not null;
+    exit fast_path when s.closed is not false or s.sealed or p_seal
+       or s.head = 9223372036854775807 or p_expected is not null;
     if p_ephemeral then
       exit fast_path when _must_record_ephemeral(s, v_now);
-      status := 6;
+      status := 'announced';
       epoch := s.epoch # s.head_origin;
       sequence := s.head;
       v_ignored := _announce(array[_ephemeral_entry(p_channel, p_scope, s.epoch, s.head, s.head_origin, _micros(v_now),
@@ -237,20 +241,23 @@ begin
       return;
     end if;
 
-    status := 0;
+    status := 'stored';
     epoch := s.epoch # v_origin;
     sequence := s.head + 1;
     if p_key is not null then
       insert into idempotency_keys (channel, scope, key, digest, epoch, sequence, expires)
-      values (p_channel, p_scope, p_key, _digest(p_payload, p_content_type, p_event_type, p_headers, false), epoch, sequence,
-              _key_expiry(p_generated_key, v_now, (select idempotency_window from settings)))
+      values (p_channel, p_scope, p_key, _digest(p_payload, p_content_type, p_event_type, p_headers, false),
+              epoch, sequence, _key_expiry(p_generated_key, v_now, (select idempotency_window from settings)))
       on conflict do nothing;
       exit fast_path when not found;
     end if;
-    insert into channel_frames (stream_id, sequence, id, payload, size, content_type, event_type, headers, origin, created)
-    values (s.stream_id, sequence, _frame_id(s.stream_id, sequence), p_payload, octet_length(p_payload), p_content_type, p_event_type, p_headers::jsonb, v_origin, v_now);
+    insert into channel_frames (stream_id, sequence, id, payload, size, content_type,
+                                event_type, headers, origin, created)
+    values (s.stream_id, sequence, _frame_id(s.stream_id, sequence), p_payload, octet_length(p_payload), p_content_type,
+            p_event_type, p_headers::jsonb, v_origin, v_now);
     update streams t
-       set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload), updated = v_now,
+       set head = sequence, head_origin = v_origin, stored_bytes = t.stored_bytes + octet_length(p_payload),
+           updated = v_now,
            closed = false -- unchanged, but assigning to this column fires the fanfare_late_commit trigger
      where t.ctid = v_locked.row_tid;
     if not found then perform _raise_row_not_updated(); end if;
@@ -259,21 +266,26 @@ begin
     select * into v_config from announcement_config;
     if not found then perform _raise_needs_repair(); end if;
     v_ignored := _send_envelope(v_config, v_origin, coalesce(
-      _entry(p_channel, p_scope, s.epoch, sequence, _micros(v_now), p_content_type, p_event_type, p_headers, p_payload, v_config.inline_bytes),
+      _entry(p_channel, p_scope, s.epoch, sequence, _micros(v_now), p_content_type, p_event_type, p_headers,
+             p_payload, v_config.inline_bytes),
       _pointer(p_channel, p_scope, s.epoch, s.stream_id, sequence)));
     return;
   end;
 
   select r.status[1], r.epoch[1], r.sequence[1] into status, epoch, sequence
-    from _publish(array[p_channel], array[p_scope], array[p_payload], array[p_content_type], array[p_event_type], array[p_headers],
-      array[p_key], array[p_expected], array[p_expected_epoch], array[p_ephemeral], p_mode, p_lock_timeout_ms, array[p_generated_key], null, array[p_seal]) r;
+    from _publish(p_mode, p_lock_timeout_ms,
+      array[p_channel], array[p_scope], array[p_payload], array[p_content_type], array[p_event_type], array[p_headers],
+      p_key => array[p_key], p_generated_key => array[p_generated_key],
+      p_expected => array[p_expected], p_expected_epoch => array[p_expected_epoch],
+      p_ephemeral => array[p_ephemeral], p_seal => array[p_seal]) r;
 end $$;
 
 -- Prepares the transaction for a publish. In 'batch' mode, it raises serialization_failure
 -- (40001) unless the isolation level is READ COMMITTED. If the function has to wait for
 -- another batch, it sets fanfare.lock_wait to the length of the wait in microseconds. The
 -- replica uses that value to decide when to send its next batch.
-create or replace function _begin_publish(p_mode text, p_lock_timeout_ms int) returns void language plpgsql volatile as $$
+create or replace function _begin_publish(p_mode text, p_lock_timeout_ms int) returns void
+language plpgsql volatile as $$
 declare
   v_ignored text := _pin_settings(p_lock_timeout_ms);
   v_start   timestamptz;
@@ -292,34 +304,37 @@ end $$;
 
 -- Raises FN001, FN002, FN004 or FN007 for a rejected frame's status. DETAIL is a JSON object
 -- with the frame's 0-based index, the status and the position.
-create or replace function _raise_status(p_index int, p_status smallint, p_epoch bigint, p_sequence bigint) returns void
+create or replace function _raise_status(p_index int, p_status publish_status, p_epoch bigint,
+  p_sequence bigint) returns void
 language plpgsql immutable as $$
 declare
   v_detail text := json_build_object('index', p_index, 'status', p_status, 'epoch', p_epoch, 'sequence', p_sequence);
 begin
   case p_status
-    when 2 then raise exception using errcode = 'FN001', detail = v_detail,
-      message = format('fanfare: idempotency key conflict: different content was published at %s-%s', p_epoch, p_sequence);
-    when 3 then raise exception using errcode = 'FN002', detail = v_detail,
+    when 'key_conflict' then raise exception using errcode = 'FN001', detail = v_detail,
+      message = format('fanfare: idempotency key conflict: different content was published at %s-%s', p_epoch,
+                       p_sequence);
+    when 'expectation_failed' then raise exception using errcode = 'FN002', detail = v_detail,
       message = format('fanfare: expected position mismatch: stream head is %s-%s', p_epoch, p_sequence);
-    when 4 then raise exception using errcode = 'FN004', detail = v_detail,
+    when 'exhausted' then raise exception using errcode = 'FN004', detail = v_detail,
       message = 'fanfare: sequence numbers exhausted; close the stream to start a new epoch';
-    when 7 then raise exception using errcode = 'FN007', detail = v_detail,
+    when 'sealed' then raise exception using errcode = 'FN007', detail = v_detail,
       message = format('fanfare: stream is sealed at %s-%s and accepts no more frames', p_epoch, p_sequence);
   end case;
 end $$;
 
 -- Raises an error if a frame of an atomic batch was rejected, or if only some of its
 -- durable frames are duplicates.
-create or replace function _raise_if_rejected(p_status smallint[], p_epoch bigint[], p_sequence bigint[]) returns void
+create or replace function _raise_if_rejected(p_status publish_status[], p_epoch bigint[],
+  p_sequence bigint[]) returns void
 language plpgsql immutable as $$
 begin
   for i in 1 .. cardinality(p_status) loop
-    if p_status[i] in (2, 3, 4, 7) then
+    if p_status[i] in ('key_conflict', 'expectation_failed', 'exhausted', 'sealed') then
       perform _raise_status(i - 1, p_status[i], p_epoch[i], p_sequence[i]);
     end if;
   end loop;
-  if 1 = any (p_status) and 0 = any (p_status) then
+  if 'duplicate' = any (p_status) and 'stored' = any (p_status) then
     raise exception using errcode = 'FN003',
       message = 'fanfare: batch mixes duplicate and new frames';
   end if;

@@ -20,8 +20,9 @@ begin
   end if;
 end $$;
 
-create or replace function _check_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb,
-  p_key text, p_expected bigint, p_expected_epoch bigint) returns void
+create or replace function _check_frame(p_channel text, p_scope text, p_payload bytea, p_content_type text,
+  p_event_type text, p_headers jsonb, p_key text default null, p_expected bigint default null,
+  p_expected_epoch bigint default null) returns void
 language plpgsql stable as $$
 declare
   v_max     int;
@@ -34,7 +35,8 @@ begin
   v_ignored := _check_text('content_type', p_content_type, 0, 255);
   v_ignored := _check_text('event_type', p_event_type, 0, 255);
   if starts_with(p_event_type, 'fanfare.') then
-    raise exception using errcode = '22023', message = 'fanfare: event_type must not begin with "fanfare.", which is reserved';
+    raise exception using errcode = '22023',
+      message = 'fanfare: event_type must not begin with "fanfare.", which is reserved';
   end if;
   if p_key is not null then
     v_ignored := _check_text('idempotency_key', p_key, 1, 255);
@@ -43,7 +45,8 @@ begin
     raise exception using errcode = '22023', message = 'fanfare: expected_sequence must not be negative';
   end if;
   if p_expected_epoch is not null and (p_expected is null or p_expected_epoch < 0) then
-    raise exception using errcode = '22023', message = 'fanfare: expected_epoch requires expected_sequence and must not be negative';
+    raise exception using errcode = '22023',
+      message = 'fanfare: expected_epoch requires expected_sequence and must not be negative';
   end if;
   if p_payload is null then
     raise exception using errcode = '22023', message = 'fanfare: payload must not be null';
@@ -61,12 +64,15 @@ begin
     raise exception using errcode = '22023', message = 'fanfare: headers must be a JSON object of strings';
   end if;
   perform _check_text('headers', h.key, 1, 8192) from jsonb_each(p_headers) h;
-  select count(*), sum(octet_length(h.key) + octet_length(h.value)) into v_count, v_bytes from jsonb_each_text(p_headers) h;
+  select count(*), sum(octet_length(h.key) + octet_length(h.value))
+    into v_count, v_bytes from jsonb_each_text(p_headers) h;
   if v_count > 32 then
-    raise exception using errcode = '22023', message = format('fanfare: headers has %s entries, the limit is 32', v_count);
+    raise exception using errcode = '22023',
+      message = format('fanfare: headers has %s entries, the limit is 32', v_count);
   end if;
   if v_bytes > 8192 then
-    raise exception using errcode = '22023', message = format('fanfare: headers has %s bytes, the limit is 8192', v_bytes);
+    raise exception using errcode = '22023',
+      message = format('fanfare: headers has %s bytes, the limit is 8192', v_bytes);
   end if;
 end $$;
 
@@ -83,7 +89,9 @@ begin
   if p_seal is null then
     raise exception using errcode = '22023', message = 'fanfare: seal must not be null';
   elsif not has_function_privilege(v_role, 'seal_stream(text, text)', 'execute') then
-    raise exception using errcode = '42501', message = format('fanfare: permission denied: role %I needs EXECUTE on seal_stream to use the seal option', v_role),
+    raise exception using errcode = '42501',
+      message = format('fanfare: permission denied: role %I needs EXECUTE on seal_stream to use the seal option',
+                       v_role),
       hint = 'In a SECURITY DEFINER function, call seal_stream instead.';
   end if;
 end $$;
@@ -95,23 +103,24 @@ end $$;
 -- Errors: 22023 invalid argument, FN001 idempotency key conflict, FN002 expected
 -- position mismatch, FN004 sequence numbers exhausted, FN007 stream sealed, 42501 not
 -- allowed to seal.
-create or replace function publish_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
-  headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
-  seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
+create or replace function publish_bytes(channel text, scope text, payload bytea, content_type text default '',
+  event_type text default '', headers jsonb default null, idempotency_key text default null,
+  expected_sequence bigint default null, expected_epoch bigint default null, seal boolean default false,
+  out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 declare
   r record;
 begin
-  perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch);
+  perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers, idempotency_key,
+                       expected_sequence, expected_epoch);
   if seal is not false then perform _check_seal(seal); end if;
-  -- In 'lane' mode, _publish_one waits for the stream's lock. It returns status 0 for a stored
-  -- frame, 1 for a duplicate, and a higher status for a rejected frame.
-  r := _publish_one(channel collate "C", scope, payload, content_type, event_type, nullif(headers, '{}')::text,
-    idempotency_key, expected_sequence, expected_epoch, false, 'lane', null, false, seal);
+  r := _publish_one('lane', null, channel collate "C", scope, payload, content_type, event_type,
+    nullif(headers, '{}')::text, p_key => idempotency_key, p_expected => expected_sequence,
+    p_expected_epoch => expected_epoch, p_seal => seal);
   epoch := r.epoch;
   sequence := r.sequence;
-  duplicate := r.status = 1;
-  if r.status > 1 then
+  duplicate := r.status = 'duplicate';
+  if r.status not in ('stored', 'duplicate') then
     perform _raise_status(0, r.status, epoch, sequence);
   end if;
 end $$;
@@ -119,15 +128,16 @@ end $$;
 -- Like publish_bytes, for an ephemeral frame. The frame is sent to current subscribers at
 -- commit, in order with the stream's other frames, but is neither numbered nor stored.
 -- Errors: 22023 invalid argument, FN007 stream sealed.
-create or replace function publish_ephemeral_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
-  headers jsonb default null) returns void
+create or replace function publish_ephemeral_bytes(channel text, scope text, payload bytea,
+  content_type text default '', event_type text default '', headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
   r record;
 begin
-  perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers, null, null, null);
-  r := _publish_one(channel collate "C", scope, payload, content_type, event_type, nullif(headers, '{}')::text, null, null, null, true, 'lane', null, false, false);
-  if r.status <> 6 then -- status 6 means that the ephemeral frame was announced
+  perform _check_frame(channel collate "C", scope, payload, content_type, event_type, headers);
+  r := _publish_one('lane', null, channel collate "C", scope, payload, content_type, event_type,
+    nullif(headers, '{}')::text, p_ephemeral => true);
+  if r.status <> 'announced' then
     perform _raise_status(0, r.status, r.epoch, r.sequence);
   end if;
 end $$;
@@ -137,8 +147,9 @@ end $$;
 -- frame; optional arrays may be null. It raises the same errors as publish_bytes, with the
 -- 0-based frame index in DETAIL. It also raises FN003 if some frames are duplicates and
 -- others are not.
-create or replace function publish_batch_bytes(channels text[], scopes text[], payloads bytea[], content_types text[] default null, event_types text[] default null,
-  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
+create or replace function publish_batch_bytes(channels text[], scopes text[], payloads bytea[],
+  content_types text[] default null, event_types text[] default null, headers jsonb[] default null,
+  idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
   seals boolean[] default null)
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -149,19 +160,23 @@ declare
   r             record;
 begin
   if v_frame_count = 0 or v_frame_count > 1000 then
-    raise exception using errcode = '22023', message = format('fanfare: channels has %s entries, the limit is 1 to 1000', v_frame_count);
+    raise exception using errcode = '22023',
+      message = format('fanfare: channels has %s entries, the limit is 1 to 1000', v_frame_count);
   end if;
   if cardinality(scopes) is distinct from v_frame_count or cardinality(payloads) is distinct from v_frame_count
-     or cardinality(content_types) <> v_frame_count or cardinality(event_types) <> v_frame_count or cardinality(headers) <> v_frame_count
-     or cardinality(idempotency_keys) <> v_frame_count or cardinality(expected_sequences) <> v_frame_count or cardinality(expected_epochs) <> v_frame_count
-     or cardinality(seals) <> v_frame_count then
+     or v_frame_count <> any (array[
+       cardinality(content_types), cardinality(event_types), cardinality(headers), cardinality(idempotency_keys),
+       cardinality(expected_sequences), cardinality(expected_epochs), cardinality(seals)]) then
     raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must have the same length';
   end if;
   -- The arrays are read at subscripts 1 to v_frame_count. If an array had other bounds, its
   -- elements would be ignored or applied to the wrong frames.
-  if format('[1:%s]', v_frame_count) <> any (array[array_dims(channels), array_dims(scopes), array_dims(payloads), array_dims(content_types), array_dims(event_types),
-       array_dims(headers), array_dims(idempotency_keys), array_dims(expected_sequences), array_dims(expected_epochs), array_dims(seals)]) then
-    raise exception using errcode = '22023', message = 'fanfare: the arrays of a batch must be one-dimensional and start at subscript 1';
+  if format('[1:%s]', v_frame_count) <> any (array[
+       array_dims(channels), array_dims(scopes), array_dims(payloads), array_dims(content_types),
+       array_dims(event_types), array_dims(headers), array_dims(idempotency_keys), array_dims(expected_sequences),
+       array_dims(expected_epochs), array_dims(seals)]) then
+    raise exception using errcode = '22023',
+      message = 'fanfare: the arrays of a batch must be one-dimensional and start at subscript 1';
   end if;
   if true = any (seals) then perform _check_seal(true); end if;
   content_types := coalesce(content_types, array_fill(''::text, array[v_frame_count]));
@@ -172,22 +187,25 @@ begin
   expected_epochs := coalesce(expected_epochs, array_fill(null::bigint, array[v_frame_count]));
   for i in 1 .. v_frame_count loop
     begin
-      perform _check_frame(channels[i] collate "C", scopes[i], payloads[i], content_types[i], event_types[i], headers[i],
-        idempotency_keys[i], expected_sequences[i], expected_epochs[i]);
+      perform _check_frame(channels[i] collate "C", scopes[i], payloads[i], content_types[i], event_types[i],
+                           headers[i], idempotency_keys[i], expected_sequences[i], expected_epochs[i]);
     exception when invalid_parameter_value then
-      raise exception using errcode = '22023', message = sqlerrm, detail = format('frame %s of the batch, counted from 0', i - 1);
+      raise exception using errcode = '22023',
+        message = sqlerrm, detail = format('frame %s of the batch, counted from 0', i - 1);
     end;
     v_bytes := v_bytes + octet_length(payloads[i]);
   end loop;
   if v_bytes > 4194304 then
-    raise exception using errcode = '22023', message = format('fanfare: payloads has %s bytes, the limit of a batch is 4194304', v_bytes);
+    raise exception using errcode = '22023',
+      message = format('fanfare: payloads has %s bytes, the limit of a batch is 4194304', v_bytes);
   end if;
   select array_agg(nullif(h.h, '{}')::text order by h.n) into v_headers from unnest(headers) with ordinality h(h, n);
   select * into strict r
-    from _publish(channels collate "C", scopes, payloads, content_types, event_types, v_headers,
-      idempotency_keys, expected_sequences, expected_epochs, null, 'atomic', null, null, null, seals);
+    from _publish('atomic', null, channels collate "C", scopes, payloads, content_types, event_types, v_headers,
+      p_key => idempotency_keys, p_expected => expected_sequences, p_expected_epoch => expected_epochs,
+      p_seal => seals);
   return query
-    select u.epoch, u.sequence, u.status = 1
+    select u.epoch, u.sequence, u.status = 'duplicate'
       from unnest(r.epoch, r.sequence, r.status) u(epoch, sequence, status);
 end $$;
 
@@ -196,33 +214,38 @@ end $$;
 -- versions have separate names, because overloading would make calls with string literals and
 -- GRANT statements ambiguous. The wrappers are SECURITY DEFINER so that a role can use them
 -- without EXECUTE on the bytea versions.
-create or replace function publish(channel text, scope text, payload text, content_type text default '', event_type text default '',
-  headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
+create or replace function publish(channel text, scope text, payload text, content_type text default '',
+  event_type text default '', headers jsonb default null, idempotency_key text default null,
+  expected_sequence bigint default null, expected_epoch bigint default null, seal boolean default false,
+  out epoch bigint, out sequence bigint, out duplicate boolean)
+language plpgsql volatile security definer set search_path from current as $$
+begin
+  select * into epoch, sequence, duplicate
+    from publish_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, idempotency_key,
+                       expected_sequence, expected_epoch, seal);
+end $$;
+
+create or replace function publish_json(channel text, scope text, payload jsonb,
+  content_type text default 'application/json', event_type text default '', headers jsonb default null,
+  idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
   seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   select * into epoch, sequence, duplicate
-    from publish_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch, seal);
+    from publish_bytes(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers,
+                       idempotency_key, expected_sequence, expected_epoch, seal);
 end $$;
 
-create or replace function publish_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
-  headers jsonb default null, idempotency_key text default null, expected_sequence bigint default null, expected_epoch bigint default null,
-  seal boolean default false, out epoch bigint, out sequence bigint, out duplicate boolean)
-language plpgsql volatile security definer set search_path from current as $$
-begin
-  select * into epoch, sequence, duplicate
-    from publish_bytes(channel, scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, idempotency_key, expected_sequence, expected_epoch, seal);
-end $$;
-
-create or replace function publish_ephemeral(channel text, scope text, payload text, content_type text default '', event_type text default '',
-  headers jsonb default null) returns void
+create or replace function publish_ephemeral(channel text, scope text, payload text, content_type text default '',
+  event_type text default '', headers jsonb default null) returns void
 language plpgsql volatile security definer set search_path from current as $$
 begin
   perform publish_ephemeral_bytes(channel, scope, convert_to(payload, 'UTF8'), content_type, event_type, headers);
 end $$;
 
-create or replace function publish_batch(channels text[], scopes text[], payloads text[], content_types text[] default null, event_types text[] default null,
-  headers jsonb[] default null, idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
+create or replace function publish_batch(channels text[], scopes text[], payloads text[],
+  content_types text[] default null, event_types text[] default null, headers jsonb[] default null,
+  idempotency_keys text[] default null, expected_sequences bigint[] default null, expected_epochs bigint[] default null,
   seals boolean[] default null)
 returns table (epoch bigint, sequence bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current as $$
@@ -243,20 +266,21 @@ declare
 begin
   perform _check_text('channel', channel, 1, 255);
   perform _check_text('scope', scope, 0, 255);
-  -- The outcome is 0 (closed), 1 (already closed or nonexistent) or 3 (epoch mismatch).
   select * into strict r from _close(channel collate "C", scope, expected_epoch, null);
   epoch := r.epoch;
   sequence := r.sequence;
-  already_closed := r.outcome = 1;
-  if r.outcome = 3 then
-    raise exception using errcode = 'FN002', message = format('fanfare: expected epoch mismatch: stream head is %s-%s', epoch, sequence);
+  already_closed := r.outcome = 'already_closed';
+  if r.outcome = 'epoch_mismatch' then
+    raise exception using errcode = 'FN002',
+      message = format('fanfare: expected epoch mismatch: stream head is %s-%s', epoch, sequence);
   end if;
 end $$;
 
 -- Seals a stream in the caller's transaction. Frames that fanfare.send has queued for the
 -- stream are published first. The stream keeps its frames and accepts no more. Returns the
 -- last position. Error: 22023 invalid argument.
-create or replace function seal_stream(channel text, scope text, out epoch bigint, out sequence bigint, out already_sealed boolean)
+create or replace function seal_stream(channel text, scope text, out epoch bigint, out sequence bigint,
+  out already_sealed boolean)
 language plpgsql volatile security definer set search_path from current as $$
 begin
   perform _check_text('channel', channel, 1, 255), _check_text('scope', scope, 0, 255);
@@ -270,7 +294,8 @@ begin
   if extract(epoch from p_age) < 0 then
     raise exception using errcode = '22023', message = format('fanfare: %s must not be negative', p_field);
   elsif extract(epoch from p_age) > 876000 * 3600::numeric then
-    raise exception using errcode = '22023', message = format('fanfare: %s must be at most 876000 hours, 100 years', p_field);
+    raise exception using errcode = '22023',
+      message = format('fanfare: %s must be at most 876000 hours, 100 years', p_field);
   end if;
 end $$;
 

@@ -56,7 +56,8 @@ begin
 end $$;
 do $$ begin
   if not exists (select from pg_trigger where tgrelid = 'outbox'::regclass and tgname = 'fanfare_wake') then
-    create constraint trigger fanfare_wake after update on outbox initially deferred for each row execute function _wake_unless_preparing();
+    create constraint trigger fanfare_wake after update on outbox initially deferred
+      for each row execute function _wake_unless_preparing();
     alter table outbox enable always trigger fanfare_wake;
   end if;
 end $$;
@@ -77,17 +78,20 @@ end $$;
 --
 -- Invalid arguments normally raise an error. If p_fast_path_only is set, the function instead
 -- returns false, without sending, when the quick test fails or the payload is too large.
-create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text, p_headers jsonb, p_by_pointer boolean,
-  p_seal boolean default false, p_fast_path_only boolean default false) returns boolean language plpgsql volatile as $$
+create or replace function _send(p_channel text, p_scope text, p_payload bytea, p_content_type text, p_event_type text,
+  p_headers jsonb, p_by_pointer boolean default false, p_seal boolean default false,
+  p_fast_path_only boolean default false) returns boolean
+language plpgsql volatile as $$
 declare
   v_names   text collate "C" := p_channel || p_scope || p_content_type || p_event_type;
   v_row     tid;
   v_ignored text; -- assignment is cheaper than PERFORM, which starts an executor
 begin
   if (p_headers is null and not p_seal and octet_length(p_channel) > 0 and octet_length(v_names) <= 255
-      and v_names !~ E'[\\x01-\\x1f\\x7f-\\u009f]' and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
+      and v_names !~ E'[\\x01-\\x1f\\x7f-\\u009f]'
+      and not starts_with(p_event_type collate "C", 'fanfare.')) is not true then
     if p_fast_path_only then return false; end if;
-    v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers, null, null, null);
+    v_ignored := _check_frame(p_channel, p_scope, '', p_content_type, p_event_type, p_headers);
     if p_seal is not false then v_ignored := _check_seal(p_seal); end if;
   end if;
   loop
@@ -101,7 +105,7 @@ begin
     if p_fast_path_only then return false; end if;
     -- Raise the error for the payload. If the size limit has just been increased, there is
     -- no error and the loop retries the insert.
-    v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers, null, null, null);
+    v_ignored := _check_frame(p_channel, p_scope, p_payload, p_content_type, p_event_type, p_headers);
   end loop;
   -- One notification per transaction and schema is enough. The setting
   -- fanfare.wake_scheduled records the search_path at the time of the last notification,
@@ -111,7 +115,9 @@ begin
   -- Notify if the sequencer requested it or the sender lock is unavailable. The second
   -- call to _wake_requested detects a sequencer that became idle just before the lock was
   -- taken.
-  if (case when _wake_requested() then true when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested() else true end) then
+  if (case when _wake_requested() then true
+           when pg_try_advisory_xact_lock_shared(_sender_lock()) then _wake_requested()
+           else true end) then
     if current_setting('max_prepared_transactions') = '0' then
       v_ignored := _wake_sequencer();
     else
@@ -125,31 +131,34 @@ end $$;
 -- Queues a durable frame, which a replica publishes after the caller's transaction commits.
 -- It never waits for another transaction. Errors: 22023 invalid argument, 42501 not allowed
 -- to seal.
-create or replace function send(channel text, scope text, payload text, content_type text default '', event_type text default '',
-  headers jsonb default null, seal boolean default false) returns void
+create or replace function send(channel text, scope text, payload text, content_type text default '',
+  event_type text default '', headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored boolean;
 begin
-  v_ignored := _send(channel collate "C", scope, convert_to(payload, 'UTF8'), content_type, event_type, headers, false, seal);
+  v_ignored := _send(channel collate "C", scope, convert_to(payload, 'UTF8'), content_type,
+                     event_type, headers, p_seal => seal);
 end $$;
 
-create or replace function send_json(channel text, scope text, payload jsonb, content_type text default 'application/json', event_type text default '',
-  headers jsonb default null, seal boolean default false) returns void
+create or replace function send_json(channel text, scope text, payload jsonb,
+  content_type text default 'application/json', event_type text default '', headers jsonb default null,
+  seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored boolean;
 begin
-  v_ignored := _send(channel collate "C", scope, convert_to(payload::text, 'UTF8'), content_type, event_type, headers, false, seal);
+  v_ignored := _send(channel collate "C", scope, convert_to(payload::text, 'UTF8'), content_type,
+                     event_type, headers, p_seal => seal);
 end $$;
 
-create or replace function send_bytes(channel text, scope text, payload bytea, content_type text default '', event_type text default '',
-  headers jsonb default null, seal boolean default false) returns void
+create or replace function send_bytes(channel text, scope text, payload bytea, content_type text default '',
+  event_type text default '', headers jsonb default null, seal boolean default false) returns void
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_ignored boolean;
 begin
-  v_ignored := _send(channel collate "C", scope, payload, content_type, event_type, headers, false, seal);
+  v_ignored := _send(channel collate "C", scope, payload, content_type, event_type, headers, p_seal => seal);
 end $$;
 
 -- Moves a dead letter (a frame that could not be published) to the end of the outbox.
@@ -161,7 +170,8 @@ declare
 begin
   delete from dead_letters where id = dead_letter_id returning * into d;
   if not found then
-    raise exception using errcode = '22023', message = format('fanfare: dead letter %s does not exist', coalesce(dead_letter_id::text, 'null'));
+    raise exception using errcode = '22023',
+      message = format('fanfare: dead letter %s does not exist', coalesce(dead_letter_id::text, 'null'));
   end if;
   perform _send(d.channel, d.scope, d.payload, d.content_type, d.event_type, d.headers, d.by_pointer, d.seal);
 end $$;
@@ -175,8 +185,10 @@ create or replace function _dead_letter(p_id bigint, p_reason text) returns void
 language plpgsql volatile as $$
 begin
   with o as (delete from outbox where id = p_id returning *)
-  insert into dead_letters (created, rejected, reason, by_pointer, seal, channel, scope, content_type, event_type, headers, payload)
-  select created, clock_timestamp(), p_reason, by_pointer, seal, channel, scope, content_type, event_type, headers, payload from o;
+  insert into dead_letters (created, rejected, reason, by_pointer, seal, channel, scope, content_type,
+                            event_type, headers, payload)
+  select created, clock_timestamp(), p_reason, by_pointer, seal, channel, scope, content_type,
+         event_type, headers, payload from o;
 end $$;
 
 -- Publishes and deletes outbox rows from the start of p_ids, which must be in ascending
@@ -189,25 +201,30 @@ end $$;
 -- until the batch succeeds or only the bad row remains. That row is moved to
 -- dead_letters. Errors unrelated to content, such as lock timeouts, propagate to the
 -- caller.
-create or replace function _publish_outbox(p_ids bigint[], p_mode text, p_lock_timeout_ms int, out last_id bigint, out locked jsonb)
+create or replace function _publish_outbox(p_ids bigint[], p_mode text, p_lock_timeout_ms int, out last_id bigint,
+  out locked jsonb)
 language plpgsql volatile as $$
 declare
   b         record;
-  v_status  smallint[];
+  v_status  publish_status[];
   v_deleted int;
 begin
   loop
-    select array_agg(o.id) as id, array_agg(o.channel) as channel, array_agg(o.scope) as scope, array_agg(o.payload) as payload,
-           array_agg(o.content_type) as content_type, array_agg(o.event_type) as event_type,
-           array_agg(nullif(o.headers, '{}')::text) as headers, array_agg(o.by_pointer) as by_pointer, array_agg(o.seal) as seal
+    select array_agg(o.id) as id, array_agg(o.channel) as channel, array_agg(o.scope) as scope,
+           array_agg(o.payload) as payload, array_agg(o.content_type) as content_type,
+           array_agg(o.event_type) as event_type, array_agg(nullif(o.headers, '{}')::text) as headers,
+           array_agg(o.by_pointer) as by_pointer, array_agg(o.seal) as seal
       into b
-      from (select *, sum(octet_length(payload)) over (order by id rows unbounded preceding) - octet_length(payload) as preceding_bytes
+      from (select *, sum(octet_length(payload)) over (order by id rows unbounded preceding)
+                      - octet_length(payload) as preceding_bytes
               from outbox where id = any (p_ids) order by id) o
      where o.preceding_bytes < 1048576;
     last_id := coalesce(b.id[cardinality(b.id)], p_ids[cardinality(p_ids)]);
     if b.id is null then return; end if;
     begin
-      v_status := (_publish(b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers, null, null, null, null, p_mode, p_lock_timeout_ms, null, b.by_pointer, b.seal)).status;
+      v_status := (_publish(p_mode, p_lock_timeout_ms,
+        b.channel, b.scope, b.payload, b.content_type, b.event_type, b.headers,
+        p_seal => b.seal, p_by_pointer => b.by_pointer, p_from_outbox => true)).status;
       exit;
     exception when data_exception or integrity_constraint_violation or raise_exception then
       if cardinality(b.id) = 1 then
@@ -218,15 +235,16 @@ begin
     end;
   end loop;
 
-  -- Statuses from _publish: 0 stored, 4 no sequence numbers left, 5 stream locked, 7
-  -- sealed.
-  if 0 <> any (v_status) then
-    perform _dead_letter(u.id, case u.status when 4 then 'sequence numbers exhausted' when 7 then 'stream is sealed' else 'publish status ' || u.status end)
-       from unnest(b.id, v_status) u(id, status) where u.status not in (0, 5);
+  if 'stored' <> any (v_status) then
+    perform _dead_letter(u.id, case u.status when 'exhausted' then 'sequence numbers exhausted'
+                                             when 'sealed' then 'stream is sealed'
+                                             else 'publish status ' || u.status end)
+       from unnest(b.id, v_status) u(id, status) where u.status not in ('stored', 'locked');
     select jsonb_object_agg(s.name, s.id) into locked
       from (select u.channel || E'\t' || u.scope as name, min(u.id) as id
-              from unnest(b.id, b.channel, b.scope, v_status) u(id, channel, scope, status) where u.status = 5 group by 1) s;
-    b.id := array(select u.id from unnest(b.id, v_status) u(id, status) where u.status = 0);
+              from unnest(b.id, b.channel, b.scope, v_status) u(id, channel, scope, status)
+             where u.status = 'locked' group by 1) s;
+    b.id := array(select u.id from unnest(b.id, v_status) u(id, status) where u.status = 'stored');
   end if;
   if cardinality(p_ids) >= _outbox_batch_rows() or last_id < p_ids[cardinality(p_ids)] then
     -- The batch is full, so frames may be published faster than subscribers can read
@@ -235,7 +253,7 @@ begin
     -- batch grow slowly and need no exemption.
     insert into late_commits (channel, scope, committed, started)
     select u.channel, u.scope, date_trunc('second', now()) + '1 second', date_trunc('second', now())
-      from unnest(b.channel, b.scope, v_status) u(channel, scope, status) where u.status = 0
+      from unnest(b.channel, b.scope, v_status) u(channel, scope, status) where u.status = 'stored'
      group by 1, 2 having count(*) * 64 >= cardinality(v_status)
     on conflict do nothing;
   end if;
@@ -248,7 +266,8 @@ begin
   end if;
 end $$;
 
-create or replace function _has_outbox_rows(p_channel text, p_scope text) returns boolean language plpgsql volatile as $$
+create or replace function _has_outbox_rows(p_channel text, p_scope text) returns boolean
+language plpgsql volatile as $$
 begin
   return exists (select from outbox where channel = p_channel and scope = p_scope);
 end $$;
@@ -256,7 +275,8 @@ end $$;
 -- Publishes a stream's outbox rows that are visible to the caller, and returns whether
 -- there were any. Unless p_max_rows is null, it publishes only that many, oldest first. The
 -- caller must have locked the stream.
-create or replace function _flush_outbox(p_channel text, p_scope text, p_max_rows int, p_lock_timeout_ms int) returns boolean
+create or replace function _flush_outbox(p_channel text, p_scope text, p_max_rows int,
+  p_lock_timeout_ms int) returns boolean
 language plpgsql volatile as $$
 declare
   v_ids   bigint[];
@@ -264,7 +284,8 @@ declare
   v_next  int := 1;
 begin
   -- OFFSET 0 keeps the planner from scanning the whole primary key to avoid the sort.
-  v_ids := array(select o.id from (select id from outbox where channel = p_channel and scope = p_scope offset 0) o order by o.id limit p_max_rows);
+  v_ids := array(select o.id from (select id from outbox where channel = p_channel and scope = p_scope offset 0) o
+                  order by o.id limit p_max_rows);
   while v_next <= cardinality(v_ids) loop
     v_batch := v_ids[v_next : v_next + _outbox_batch_rows() - 1];
     v_next := v_next + array_position(v_batch, (_publish_outbox(v_batch, 'lane', p_lock_timeout_ms)).last_id);
@@ -290,8 +311,8 @@ end $$;
 --
 -- A batch normally consists of the oldest rows. Otherwise, first_postponed is the lowest ID
 -- that was left for a later batch.
-create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, inout locked jsonb, out snapshot pg_snapshot, out ids bigint[],
-  out first_postponed bigint)
+create or replace function _scan_outbox(p_next bigint, p_snapshot pg_snapshot, inout locked jsonb,
+  out snapshot pg_snapshot, out ids bigint[], out first_postponed bigint)
 language plpgsql stable as $$
 begin
   snapshot := pg_current_snapshot();
@@ -301,12 +322,16 @@ begin
   select least(p_next, min(o.id + 0)) into p_next
     from (select id from outbox where xid >= pg_snapshot_xmax(p_snapshot) and xid < pg_snapshot_xmax(snapshot)
           union all
-          select id from outbox where xid = any (array(select x from pg_snapshot_xip(p_snapshot) x where pg_visible_in_snapshot(x, snapshot)))) o;
+          select id from outbox
+           where xid = any (array(select x from pg_snapshot_xip(p_snapshot) x
+                                   where pg_visible_in_snapshot(x, snapshot)))) o;
   if locked <> '{}' then
     -- Stop skipping a locked stream if the scan starts at or before its first remaining row.
-    select coalesce(jsonb_object_agg(l.key, l.value), '{}') into locked from jsonb_each(locked) l where l.value::bigint < p_next;
+    select coalesce(jsonb_object_agg(l.key, l.value), '{}') into locked from jsonb_each(locked) l
+     where l.value::bigint < p_next;
   end if;
-  ids := array(select id from outbox where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope) order by id limit _outbox_batch_rows());
+  ids := array(select id from outbox where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope)
+                order by id limit _outbox_batch_rows());
   if cardinality(ids) < _outbox_batch_rows() then return; end if;
 
   -- The sequencer is behind. A batch updates one row of the streams table per stream, and those
@@ -314,9 +339,11 @@ begin
   -- choose more rows from fewer streams instead: read 8 batches ahead, and take the rows stream
   -- by stream, starting with the stream that has waited longest. Each stream keeps its order.
   -- OFFSET 0 keeps the planner from scanning all of outbox_stream to find the distinct streams.
-  if (select count(*) from (select distinct * from (select scope, channel from outbox where id = any (ids) offset 0) o) s) > 64 then
+  if (select count(*)
+        from (select distinct * from (select scope, channel from outbox where id = any (ids) offset 0) o) s) > 64 then
     ids := array(select o.id
-                   from (select id, scope, channel from outbox where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope)
+                   from (select id, scope, channel from outbox
+                          where id >= p_next and not jsonb_exists(locked, channel || E'\t' || scope)
                           order by id limit 8 * _outbox_batch_rows()) o
                   order by min(o.id) over (partition by o.scope, o.channel), o.id);
     first_postponed := (select min(id) from unnest(ids[_outbox_batch_rows() + 1:]) id);
@@ -327,7 +354,8 @@ end $$;
 -- Asks senders to notify for the next p_notify_ms milliseconds or, unless p_wanted is true,
 -- withdraws the request. setval writes WAL, so a request is renewed only when half of its time
 -- has passed.
-create or replace function _request_wake(p_wanted boolean, p_notify_ms bigint) returns void language plpgsql volatile as $$
+create or replace function _request_wake(p_wanted boolean, p_notify_ms bigint) returns void
+language plpgsql volatile as $$
 declare
   v_until  bigint := pg_sequence_last_value('outbox_notify_until');
   v_wanted bigint := ceil(date_part('epoch', clock_timestamp()) + p_notify_ms / 1000.0);
@@ -358,7 +386,8 @@ end $$;
 --   - Its ID is at least its stream's entry in cursor.locked.
 create or replace function _sequence(inout cursor jsonb, p_notify_ms bigint, p_lock_timeout_ms int, out state text)
 language plpgsql volatile security definer set search_path from current
-  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+  set random_page_cost = 0 set enable_seqscan = off set enable_bitmapscan = off set jit = off
+  set plan_cache_mode = force_generic_plan as $$
 declare
   v_origin      bigint;
   v_next        bigint;
@@ -393,7 +422,8 @@ begin
   -- every sender notify. Activity is measured as the number of IDs allocated since the
   -- batch's first row, which includes uncommitted rows. Poll for one round per 4 IDs, up
   -- to 20 rounds.
-  v_poll_rounds := greatest((cursor->'busy')::int - 1, least(coalesce(ceil((v_next - 1 - v_scan.ids[1]) / 4.0), 0), 20));
+  v_poll_rounds := greatest((cursor->'busy')::int - 1,
+                            least(coalesce(ceil((v_next - 1 - v_scan.ids[1]) / 4.0), 0), 20));
   if v_poll_rounds > 0 then state := 'busy'; end if;
   if v_scan.ids <> '{}' then
     v_result := _publish_outbox(v_scan.ids, 'batch', p_lock_timeout_ms);
@@ -405,5 +435,6 @@ begin
   end if;
   if p_notify_ms > 0 then v_ignored := _request_wake(state = 'idle', p_notify_ms); end if;
   if state = 'idle' and (not v_may_idle or v_scan.locked <> '{}') then state := 'waiting'; end if;
-  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', v_scan.snapshot, 'locked', v_scan.locked, 'busy', v_poll_rounds);
+  cursor := jsonb_build_object('origin', v_origin, 'next', v_next, 'snapshot', v_scan.snapshot,
+                               'locked', v_scan.locked, 'busy', v_poll_rounds);
 end $$;

@@ -30,26 +30,32 @@ declare
 begin
   -- Fast path: a change with a valid scope and size is sent without a costly exception block.
   if not v_truncate then
-    if _send(channel collate "C", scope, v_payload, 'application/json', '', null, true, p_fast_path_only => true) then return; end if;
+    if _send(channel collate "C", scope, v_payload, 'application/json', '', null, p_by_pointer => true,
+             p_fast_path_only => true) then
+      return;
+    end if;
   end if;
   perform _check_text('channel', channel, 1, 255);
   if scope is null then
     perform send_change(channel, n.scope, change, source)
-       from (select s.scope from streams s where s.channel = send_change.channel collate "C" and not s.closed and not s.sealed
+       from (select s.scope from streams s
+              where s.channel = send_change.channel collate "C" and not s.closed and not s.sealed
              union
              select o.scope from outbox o where o.channel = send_change.channel collate "C") n;
     return;
   end if;
   if v_truncate or octet_length(v_payload) > (select bytes from _max_frame_bytes()) then
-    v_key := array(select a.attname from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
+    v_key := array(select a.attname
+                     from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
                     where c.conrelid = source and c.contype = 'p');
     -- The rows are converted separately, because together they may exceed the size limit of jsonb.
-    select jsonb_object_agg(f.key, case when f.key in ('old', 'new') then _pick_keys(f.value::jsonb, v_key) else f.value::jsonb end)
+    select jsonb_object_agg(f.key,
+      case when f.key in ('old', 'new') then _pick_keys(f.value::jsonb, v_key) else f.value::jsonb end)
       into v_change from json_each(change::json) f;
     v_payload := convert_to((v_change || '{"truncated": true}')::text, 'UTF8');
   end if;
   begin
-    perform _check_frame(channel collate "C", scope, v_payload, '', '', null, null, null, null);
+    perform _check_frame(channel collate "C", scope, v_payload, '', '', null);
   exception when invalid_parameter_value then
     insert into dead_letters (created, rejected, reason, by_pointer, channel, scope, content_type, event_type, payload)
     values (clock_timestamp(), clock_timestamp(), sqlerrm, true, channel, scope, 'application/json', '', v_payload);
@@ -57,7 +63,7 @@ begin
   end;
   -- This call is outside the block above, because a write in that block would consume a
   -- subtransaction ID for each row.
-  perform _send(channel collate "C", scope, v_payload, 'application/json', '', null, true);
+  perform _send(channel collate "C", scope, v_payload, 'application/json', '', null, p_by_pointer => true);
 end $$;
 
 -- A function for AFTER ROW and BEFORE TRUNCATE triggers, with the arguments
@@ -87,13 +93,16 @@ declare
 begin
   if (case tg_op when 'TRUNCATE' then tg_when <> 'BEFORE' else tg_when <> 'AFTER' or tg_level <> 'ROW' end) then
     raise exception using errcode = '39P01', message = format(
-      'fanfare: trigger %I on %I must be AFTER ... FOR EACH ROW or BEFORE TRUNCATE to use send_row', tg_name, tg_table_name);
+      'fanfare: trigger %I on %I must be AFTER ... FOR EACH ROW or BEFORE TRUNCATE to use send_row',
+      tg_name, tg_table_name);
   elsif tg_nargs = 0 then
-    raise exception using errcode = '22023', message = format('fanfare: trigger %I on %I must pass a channel to send_row', tg_name, tg_table_name);
+    raise exception using errcode = '22023',
+      message = format('fanfare: trigger %I on %I must pass a channel to send_row', tg_name, tg_table_name);
   elsif to_regproc('send_change') is null then
     -- send_change is invisible if the role lacks USAGE on its schema. Report that cause, because
     -- PostgreSQL would only say that the function does not exist.
-    raise exception using errcode = '42501', message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
+    raise exception using errcode = '42501',
+      message = format('fanfare: permission denied: role %I needs USAGE on the schema of send_row', current_user);
   end if;
   if pg_partition_root(tg_relid) is not null then
     v_table := (pg_identify_object_as_address('pg_class'::regclass, pg_partition_root(tg_relid), 0)).object_names[2];
@@ -103,9 +112,11 @@ begin
     v_scopes := case when v_scope_column is null then '{""}' else '{}' end;
     begin
       if v_scope_column is not null then
-        execute format($q$select array(select distinct coalesce(to_jsonb(%I) #>> '{}', '') collate "C" from %s order by 1)$q$,
-                       v_scope_column, tg_relid::regclass) into v_scopes;
-        if row_security_active(tg_relid) then raise insufficient_privilege using message = 'row-level security applies'; end if;
+        execute format($q$select array(select distinct coalesce(to_jsonb(%I) #>> '{}', '') collate "C"
+                                         from %s order by 1)$q$, v_scope_column, tg_relid::regclass) into v_scopes;
+        if row_security_active(tg_relid) then
+          raise insufficient_privilege using message = 'row-level security applies';
+        end if;
       end if;
     exception when insufficient_privilege or data_exception then
       raise warning 'fanfare: cannot read all scopes of %, so the TRUNCATE is sent to all streams of channel "%": %',
@@ -132,7 +143,8 @@ begin
     for v_column in
       select a.attname as name,
              case a.attgenerated
-               when 'v' then (select format('(%s)::%s', pg_get_expr(d.adbin, d.adrelid), format_type(a.atttypid, a.atttypmod))
+               when 'v' then (select format('(%s)::%s', pg_get_expr(d.adbin, d.adrelid),
+                                            format_type(a.atttypid, a.atttypmod))
                                 from pg_attrdef d where d.adrelid = a.attrelid and d.adnum = a.attnum)
                else quote_ident(a.attname) end as expression
         from pg_attribute a
@@ -140,8 +152,10 @@ begin
     loop
       continue when tg_nargs > 2 and v_column.name <> all (tg_argv[1:]);
       begin
-        execute format('select (select $1 || jsonb_build_object(%1$L, %2$s) from (select ($2).*, $5 as tableoid) r where $1 is not null),
-                               (select $3 || jsonb_build_object(%1$L, %2$s) from (select ($4).*, $5 as tableoid) r where $3 is not null)',
+        execute format('select (select $1 || jsonb_build_object(%1$L, %2$s)
+                                  from (select ($2).*, $5 as tableoid) r where $1 is not null),
+                               (select $3 || jsonb_build_object(%1$L, %2$s)
+                                  from (select ($4).*, $5 as tableoid) r where $3 is not null)',
                        v_column.name, v_column.expression)
            into v_new, v_old using v_new, new, v_old, old, tg_relid;
       exception when data_exception or program_limit_exceeded then
@@ -161,7 +175,9 @@ begin
   -- tg_argv[1] is the scope column, and later arguments list the columns to send.
   for i in (case when v_scope_column is null then 2 else 1 end) .. tg_nargs - 1 loop
     if not jsonb_exists(coalesce(v_new, v_old), tg_argv[i]) then
-      raise exception using errcode = '42703', message = format('fanfare: trigger %I on %I names column "%s", which does not exist', tg_name, tg_table_name, tg_argv[i]);
+      raise exception using errcode = '42703',
+        message = format('fanfare: trigger %I on %I names column "%s", which does not exist',
+                         tg_name, tg_table_name, tg_argv[i]);
     end if;
     continue when i = 1;
     -- An INSERT has no old row and a DELETE has no new row. The missing row stays null, because
@@ -180,16 +196,20 @@ begin
     -- treats 1.0 and 1.00 as equal, so the text is compared too.
     if v_new = v_old and not v_truncated and v_new::text = v_old::text then
       if tg_nargs <= 2 or not tg_argv[2:] <@ (tg_argv[1 : 1] || array(
-           select a.attname::text collate "default" from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
+           select a.attname::text collate "default"
+             from pg_constraint c join pg_attribute a on a.attrelid = c.conrelid and a.attnum = any (c.conkey)
             where c.conrelid = tg_relid and c.contype = 'p')) then
         return null;
       end if;
     end if;
     v_ignored := send_change(tg_argv[0], v_new_scope,
-      format(v_template, lower(tg_op collate "C"), to_json(v_table), coalesce(v_old, 'null'), coalesce(v_new, 'null')), tg_relid);
+      format(v_template, lower(tg_op collate "C"), to_json(v_table), coalesce(v_old, 'null'), coalesce(v_new, 'null')),
+      tg_relid);
   else
-    v_ignored := send_change(tg_argv[0], v_old_scope, format(v_template, 'delete', to_json(v_table), v_old, 'null'), tg_relid);
-    v_ignored := send_change(tg_argv[0], v_new_scope, format(v_template, 'insert', to_json(v_table), 'null', v_new), tg_relid);
+    v_ignored := send_change(tg_argv[0], v_old_scope, format(v_template, 'delete', to_json(v_table), v_old, 'null'),
+                             tg_relid);
+    v_ignored := send_change(tg_argv[0], v_new_scope, format(v_template, 'insert', to_json(v_table), 'null', v_new),
+                             tg_relid);
   end if;
   return null;
 end $$;

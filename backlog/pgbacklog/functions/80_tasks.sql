@@ -16,8 +16,9 @@ end $$;
 
 -- Stores validated tasks and returns one row for each, in order. task_id is null if another
 -- transaction is using the task's unique key, and the caller must retry.
-create or replace function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[], p_headers text[],
-  p_delay interval[], p_max_attempts int[], p_key text[], p_release_key boolean[]) returns table (task_id bigint, duplicate boolean)
+create or replace function _enqueue_tasks(p_channel text[], p_group text[], p_payload bytea[], p_content_type text[],
+  p_headers text[], p_delay interval[], p_max_attempts int[], p_key text[], p_release_key boolean[])
+returns table (task_id bigint, duplicate boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
@@ -30,11 +31,13 @@ begin
     v_ids[i] := nextval('task_ids');
   end loop;
   begin
-    insert into tasks (id, channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key, release_key_on_claim)
+    insert into tasks (id, channel, group_name, payload, content_type, headers, created, due, max_attempts,
+                       unique_key, release_key_on_claim)
     overriding system value
     select u.id, u.channel, u.group_name, coalesce(u.payload, ''), u.content_type, nullif(u.headers, '')::jsonb,
            v_now, v_now + u.delay, u.max_attempts, nullif(u.key, ''), u.release_key
-      from unnest(v_ids, p_channel, p_group, p_payload, p_content_type, p_headers, p_delay, p_max_attempts, p_key, p_release_key)
+      from unnest(v_ids, p_channel, p_group, p_payload, p_content_type, p_headers, p_delay,
+                  p_max_attempts, p_key, p_release_key)
            u(id, channel, group_name, payload, content_type, headers, delay, max_attempts, key, release_key)
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing;
   exception when lock_not_available then
@@ -43,10 +46,14 @@ begin
     else
       -- Retry each half of the batch separately. This finds the blocked tasks with far
       -- fewer subtransactions than inserting the tasks one at a time.
-      return query select * from _enqueue_tasks(p_channel[1 : v_half], p_group[1 : v_half], p_payload[1 : v_half], p_content_type[1 : v_half],
-        p_headers[1 : v_half], p_delay[1 : v_half], p_max_attempts[1 : v_half], p_key[1 : v_half], p_release_key[1 : v_half]);
-      return query select * from _enqueue_tasks(p_channel[v_half + 1:], p_group[v_half + 1:], p_payload[v_half + 1:], p_content_type[v_half + 1:],
-        p_headers[v_half + 1:], p_delay[v_half + 1:], p_max_attempts[v_half + 1:], p_key[v_half + 1:], p_release_key[v_half + 1:]);
+      return query select * from _enqueue_tasks(
+        p_channel[1 : v_half], p_group[1 : v_half], p_payload[1 : v_half], p_content_type[1 : v_half],
+        p_headers[1 : v_half], p_delay[1 : v_half], p_max_attempts[1 : v_half], p_key[1 : v_half],
+        p_release_key[1 : v_half]);
+      return query select * from _enqueue_tasks(
+        p_channel[v_half + 1:], p_group[v_half + 1:], p_payload[v_half + 1:], p_content_type[v_half + 1:],
+        p_headers[v_half + 1:], p_delay[v_half + 1:], p_max_attempts[v_half + 1:], p_key[v_half + 1:],
+        p_release_key[v_half + 1:]);
     end if;
     return;
   end;
@@ -61,14 +68,16 @@ end $$;
 create or replace function _task_by_key(p_channel text, p_group text, p_key text) returns bigint
 language plpgsql volatile set enable_seqscan = off set enable_bitmapscan = off as $$
 begin
-  return (select t.id from tasks t where t.channel = p_channel and t.group_name = p_group and t.unique_key = p_key and t.finished is null);
+  return (select t.id from tasks t
+           where t.channel = p_channel and t.group_name = p_group and t.unique_key = p_key and t.finished is null);
 end $$;
 
 -- Like _task_by_key, but also prevents claims of the task until the caller's transaction ends.
 -- Otherwise a worker could run the task before the caller's changes are visible. FOR KEY SHARE
 -- conflicts with FOR UPDATE, which claims use, but not with the FOR NO KEY UPDATE of
 -- _update_claims. It therefore never delays a worker that is already running the task.
-create or replace function _lock_task_by_key(p_channel text, p_group text, p_key text, out id bigint, out due timestamptz)
+create or replace function _lock_task_by_key(p_channel text, p_group text, p_key text, out id bigint,
+  out due timestamptz)
 language plpgsql volatile set enable_seqscan = off set enable_bitmapscan = off as $$
 begin
   select t.id, t.due into id, due from tasks t
@@ -103,7 +112,8 @@ end $$;
 create or replace function _claim_tasks(p_channel text, p_group text, p_limit int, p_max_bytes int, p_lease interval)
 returns table (task tasks, more boolean)
 language plpgsql volatile security definer set search_path from current
-  set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+  set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off
+  set enable_sort = off set jit = off as $$
 declare
   v_ignored text := _pin_settings(500);
   v_now     timestamptz := clock_timestamp();
@@ -113,7 +123,8 @@ declare
   v_bytes   bigint := 0;
 begin
   for v_id, v_size in
-    select t.id, octet_length(t.payload) + octet_length(t.last_error) + coalesce(_header_bytes(t.headers), 0) from tasks t
+    select t.id, octet_length(t.payload) + octet_length(t.last_error) + coalesce(_header_bytes(t.headers), 0)
+      from tasks t
      where t.channel = p_channel and t.group_name = p_group and t.state in ('waiting', 'running') and t.due <= v_now
      order by t.due, t.id limit p_limit for update skip locked
   loop
@@ -130,7 +141,8 @@ end $$;
 -- a lease token). Returns one row per claim, in input order. The claims must be distinct.
 -- status is 'updated', 'not_found', 'not_open' (the lease token is stale) or 'locked' (the
 -- caller must retry).
-create or replace function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[], p_action text[], p_duration interval[], p_error text[])
+create or replace function _update_claims(p_id bigint[], p_channel text[], p_group text[], p_token text[],
+  p_action text[], p_duration interval[], p_error text[])
 returns table (status text, state text, due timestamptz)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
@@ -149,7 +161,8 @@ begin
   -- so the IDs in v_locked are unique.
   v_locked := array(
     select (select t.id from tasks t
-             where t.id = u.id and t.channel = u.channel and t.group_name = u.group_name and t.lease_token::text = u.token
+             where t.id = u.id and t.channel = u.channel and t.group_name = u.group_name
+               and t.lease_token::text = u.token
                for no key update skip locked)
       from unnest(p_id, p_channel, p_group, p_token) u(id, channel, group_name, token));
 
@@ -160,13 +173,15 @@ begin
       select s.state,
              case when s.state in ('completed', 'dead') then t.due
                   when u.action = 'release' then v_now
-                  when u.action = 'fail' then v_now + make_interval(secs => least(2 ^ (t.attempt - 1), 3600) * (1 + random() / 4))
+                  when u.action = 'fail'
+                    then v_now + make_interval(secs => least(2 ^ (t.attempt - 1), 3600) * (1 + random() / 4))
                   else v_now + p_duration[u.i] end,
              case when s.state in ('completed', 'dead') then v_now end,
              case when u.action = 'release' then greatest(t.attempt - 1, 0) else t.attempt end,
              case when u.action = 'extend' then t.lease_token end,
              case when u.action in ('complete', 'extend', 'release') then t.last_error else p_error[u.i] end
-        from (select a.i, p_action[a.i] as action from (select array_position(v_locked, t.id) as i offset 0) a offset 0) u,
+        from (select a.i, p_action[a.i] as action
+                from (select array_position(v_locked, t.id) as i offset 0) a offset 0) u,
              lateral (select case when u.action = 'complete' then 'completed'
                                   when u.action = 'extend' then 'running'
                                   when u.action = 'release' then 'waiting'
@@ -182,7 +197,8 @@ begin
       state := v_states[v_index];
       due := v_dues[v_index];
     else
-      select case when t.lease_token::text = p_token[i] then 'locked' else 'not_open' end, t.state, t.due into status, state, due
+      select case when t.lease_token::text = p_token[i] then 'locked' else 'not_open' end, t.state, t.due
+        into status, state, due
         from tasks t where t.id = p_id[i] and t.channel = p_channel[i] and t.group_name = p_group[i];
       status := coalesce(status, 'not_found');
     end if;
@@ -194,7 +210,8 @@ end $$;
 -- "changed" is false if the action is not allowed in the task's current state. It raises
 -- lock_not_available (55P03) if the task or its unique key is locked, and unique_violation
 -- (23505) if an unfinished task has the same unique key.
-create or replace function _change_task(p_id bigint, p_action text, p_lease interval) returns table (task tasks, changed boolean)
+create or replace function _change_task(p_id bigint, p_action text, p_lease interval)
+returns table (task tasks, changed boolean)
 language plpgsql volatile security definer set search_path from current
   set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
@@ -207,7 +224,8 @@ begin
   if p_action = 'claim' and (task.state = 'waiting' or task.state = 'running' and task.due <= v_now) then
     select * into task from _lease_tasks(array[p_id], p_lease);
   elsif p_action = 'requeue' and task.state in ('dead', 'canceled') then
-    update tasks t set state = 'waiting', attempt = 0, due = v_now, finished = null where t.id = p_id returning * into task;
+    update tasks t set state = 'waiting', attempt = 0, due = v_now, finished = null
+     where t.id = p_id returning * into task;
   elsif p_action = 'cancel' and task.state in ('waiting', 'running', 'dead') then
     update tasks t set state = 'canceled', lease_token = null, finished = v_now where t.id = p_id returning * into task;
   else
@@ -229,21 +247,28 @@ create or replace function _check_task() returns trigger
 language plpgsql volatile security definer set search_path from current as $$
 declare
   v_problem text := case
-    when octet_length(new.channel) > 255 or new.channel ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'channel must be 1 to 255 bytes without control characters'
-    when octet_length(new.group_name) > 255 or new.group_name ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'group_name must be 1 to 255 bytes without control characters'
-    when octet_length(new.unique_key) > 255 or new.unique_key ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]' then 'unique_key must be 1 to 255 bytes without control characters'
-    when new.release_key_on_claim and new.unique_key is null then 'release_key_on_claim must not be set without a unique key'
-    when octet_length(new.content_type) > 255 or new.content_type ~ E'[\\x01-\\x1f\\x7f-\\x9f]' then 'content_type must be 0 to 255 bytes without control characters'
+    when octet_length(new.channel) > 255 or new.channel ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
+      then 'channel must be 1 to 255 bytes without control characters'
+    when octet_length(new.group_name) > 255 or new.group_name ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
+      then 'group_name must be 1 to 255 bytes without control characters'
+    when octet_length(new.unique_key) > 255 or new.unique_key ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
+      then 'unique_key must be 1 to 255 bytes without control characters'
+    when new.release_key_on_claim and new.unique_key is null
+      then 'release_key_on_claim must not be set without a unique key'
+    when octet_length(new.content_type) > 255 or new.content_type ~ E'[\\x01-\\x1f\\x7f-\\x9f]'
+      then 'content_type must be 0 to 255 bytes without control characters'
     when octet_length(new.payload) > 4194304 then 'payload must be at most 4 MiB'
     when octet_length(new.last_error) > 4096 then 'last_error must be at most 4 KiB'
-    when jsonb_typeof(new.headers) <> 'object' or new.headers @@ 'strict $.*.type() != "string"' or _header_bytes(new.headers) > 8192
+    when jsonb_typeof(new.headers) <> 'object' or new.headers @@ 'strict $.*.type() != "string"'
+       or _header_bytes(new.headers) > 8192
       then 'headers must be an object of strings, with at most 8 KiB of names and values'
     when new.created not between '1970-01-01Z' and '9999-01-01Z' then 'created must be in the years 1970 to 9998'
     when new.due not between '1970-01-01Z' and '9999-01-01Z' then 'due must be in the years 1970 to 9998'
     when new.finished not between '1970-01-01Z' and '9999-01-01Z' then 'finished must be in the years 1970 to 9998'
     when new.attempt < 0 then 'attempt must not be negative'
     when new.max_attempts not between 1 and 1000 then 'max_attempts must be 1 to 1000'
-    when new.state <> all (case when new.finished is null then '{waiting,running}'::text[] else '{completed,dead,canceled}' end)
+    when new.state <> all (case when new.finished is null then '{waiting,running}'::text[]
+                                else '{completed,dead,canceled}' end)
       then 'state must be waiting or running or, if finished is set, completed, dead or canceled'
   end;
 begin

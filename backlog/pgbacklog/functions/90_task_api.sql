@@ -3,9 +3,9 @@
 -- Enqueues a task in the caller's transaction and returns the task's ID. If the group already
 -- has an unfinished task with the same unique key, returns that task's ID instead, and that task
 -- cannot be claimed until the transaction ends. Raises SQLSTATE 22023 for an invalid argument.
-create or replace function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '', headers jsonb default null,
-  delay interval default '0', max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
-  notify boolean default true) returns bigint
+create or replace function enqueue_bytes(channel text, group_name text, payload bytea, content_type text default '',
+  headers jsonb default null, delay interval default '0', max_attempts int default 10, unique_key text default null,
+  release_key_on_claim boolean default false, notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 #variable_conflict use_column
 declare
@@ -14,13 +14,14 @@ declare
   v_id      bigint;
   v_due     timestamptz;
 begin
-  perform _check_frame(channel collate "C", '', payload, content_type, '', headers, null, null, null),
+  perform _check_frame(channel collate "C", '', payload, content_type, '', headers),
           _check_text('group_name', group_name, 1, 255), _check_text('unique_key', coalesce(unique_key, ''), 0, 255);
   if v_seconds not between 0 and 365 * 86400 then
     raise exception using errcode = '22023', message = format('fanfare: delay is %s, it must be 0 to 365 days', delay);
   end if;
   if max_attempts not between 1 and 1000 then
-    raise exception using errcode = '22023', message = format('fanfare: max_attempts is %s, it must be 1 to 1000', max_attempts);
+    raise exception using errcode = '22023',
+      message = format('fanfare: max_attempts is %s, it must be 1 to 1000', max_attempts);
   end if;
   if release_key_on_claim and coalesce(octet_length(unique_key), 0) = 0 then
     raise exception using errcode = '22023', message = 'fanfare: release_key_on_claim requires a unique key';
@@ -28,9 +29,11 @@ begin
   -- If the insert conflicts on the unique key, look up the existing task. That task may finish
   -- or release its key before the lookup, in which case the loop retries the insert.
   loop
-    insert into tasks (channel, group_name, payload, content_type, headers, created, due, max_attempts, unique_key, release_key_on_claim)
-    values (channel, group_name, payload, content_type, nullif(headers, '{}'), v_now, v_now + make_interval(secs => v_seconds),
-            coalesce(max_attempts, 10), nullif(unique_key collate "C", ''), coalesce(release_key_on_claim, false))
+    insert into tasks (channel, group_name, payload, content_type, headers, created, due, max_attempts,
+                       unique_key, release_key_on_claim)
+    values (channel, group_name, payload, content_type, nullif(headers, '{}'), v_now,
+      v_now + make_interval(secs => v_seconds), coalesce(max_attempts, 10), nullif(unique_key collate "C", ''),
+      coalesce(release_key_on_claim, false))
     on conflict (channel, group_name, unique_key) where unique_key is not null and finished is null do nothing
     returning id, due into v_id, v_due;
     exit when found;
@@ -44,20 +47,23 @@ begin
   return v_id;
 end $$;
 
-create or replace function enqueue(channel text, group_name text, payload text, content_type text default '', headers jsonb default null,
-  delay interval default '0', max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
-  notify boolean default true) returns bigint
+create or replace function enqueue(channel text, group_name text, payload text, content_type text default '',
+  headers jsonb default null, delay interval default '0', max_attempts int default 10, unique_key text default null,
+  release_key_on_claim boolean default false, notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  return enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, release_key_on_claim, notify);
+  return enqueue_bytes(channel, group_name, convert_to(payload, 'UTF8'), content_type, headers, delay, max_attempts,
+                       unique_key, release_key_on_claim, notify);
 end $$;
 
-create or replace function enqueue_json(channel text, group_name text, payload jsonb, content_type text default 'application/json', headers jsonb default null,
-  delay interval default '0', max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
+create or replace function enqueue_json(channel text, group_name text, payload jsonb,
+  content_type text default 'application/json', headers jsonb default null, delay interval default '0',
+  max_attempts int default 10, unique_key text default null, release_key_on_claim boolean default false,
   notify boolean default true) returns bigint
 language plpgsql volatile security definer set search_path from current as $$
 begin
-  return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay, max_attempts, unique_key, release_key_on_claim, notify);
+  return enqueue_bytes(channel, group_name, convert_to(payload::text, 'UTF8'), content_type, headers, delay,
+                       max_attempts, unique_key, release_key_on_claim, notify);
 end $$;
 
 -- Completes a task in the caller's transaction. Raises SQLSTATE FN006 if the lease token is
@@ -73,7 +79,7 @@ begin
    where t.id = task_id and t.lease_token::text = complete_task.lease_token collate "C";
   if not found then
     raise exception using errcode = 'FN006', message = format('fanfare: TASK_NOT_OPEN: task %s %s', task_id, coalesce(
-      (select case t.state when 'running' then 'is leased to another worker' else 'is ' || t.state end from tasks t where t.id = task_id),
-      'does not exist'));
+      (select case t.state when 'running' then 'is leased to another worker' else 'is ' || t.state end from tasks t
+        where t.id = task_id), 'does not exist'));
   end if;
 end $$;

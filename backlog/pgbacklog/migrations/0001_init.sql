@@ -10,11 +10,14 @@ create table settings (
   only_row           boolean  primary key default true check (only_row),
   envelope_version   int      not null default 1,
   notify_channel     text     collate "C" not null,
-  inline_bytes       int      not null default 4096,     -- largest payload sent inside a NOTIFY; larger payloads are read from the table
+  -- Largest payload sent inside a NOTIFY; larger payloads are read from the table.
+  inline_bytes       int      not null default 4096,
   max_frame_bytes    int      not null default 1048576,
   grace              interval not null default '30 seconds', -- minimum age of a frame before it is trimmed
-  grace_rows         int      not null default 16384,    -- maximum rows per stream kept beyond the backlog during the grace period
-  grace_bytes        bigint   not null default 67108864, -- maximum bytes per stream kept beyond the backlog during the grace period
+  -- Maximum rows per stream kept beyond the backlog during the grace period.
+  grace_rows         int      not null default 16384,
+  -- Maximum bytes per stream kept beyond the backlog during the grace period.
+  grace_bytes        bigint   not null default 67108864,
   idempotency_window interval not null default '24 hours',
   task_retention      interval not null default '24 hours', -- of completed and canceled tasks
   dead_task_retention interval not null default '14 days'
@@ -64,7 +67,8 @@ create table streams (
   created      timestamptz not null,
   updated      timestamptz not null,
   closed_at    timestamptz,
-  sealed       boolean not null default false, -- never true together with closed; "updated" is then the time of the seal
+  -- Never true together with closed; "updated" is then the time of the seal.
+  sealed       boolean not null default false,
   primary key (channel, scope)
 ) with (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
 
@@ -169,14 +173,15 @@ create table tasks (
   -- removes it. Autovacuum therefore runs after a fixed number of dead rows, whatever
   -- the table's size. vacuum_truncate is off because truncating empty pages would lock
   -- the table.
-  autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, vacuum_index_cleanup = on, vacuum_truncate = off,
-  toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 10000);
+  autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, vacuum_index_cleanup = on,
+  vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 10000);
 
 -- tasks_due and tasks_unique_key both cover unfinished tasks, but their predicates
 -- deliberately test different columns. Each query then matches only one of the two
 -- indexes, so the planner cannot choose the wrong one.
 create index tasks_due on tasks (channel, group_name, due, id) where state in ('waiting', 'running');
-create unique index tasks_unique_key on tasks (channel, group_name, unique_key) where unique_key is not null and finished is null;
+create unique index tasks_unique_key on tasks (channel, group_name, unique_key)
+  where unique_key is not null and finished is null;
 create index tasks_finished on tasks (state, finished) where state in ('completed', 'dead', 'canceled');
 
 -- The outbox holds frames from fanfare.send until they are moved into their streams. The
@@ -197,7 +202,8 @@ create table outbox (
   headers      jsonb,
   payload      bytea   not null
 ) with (vacuum_truncate = false, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000,
-        toast.vacuum_truncate = false, toast.autovacuum_vacuum_scale_factor = 0, toast.autovacuum_vacuum_threshold = 2000);
+        toast.vacuum_truncate = false, toast.autovacuum_vacuum_scale_factor = 0,
+        toast.autovacuum_vacuum_threshold = 2000);
 alter table outbox alter column payload set storage external;
 create index outbox_xid on outbox (xid);               -- for _scan_outbox
 create index outbox_stream on outbox (scope, channel); -- for _flush_outbox
@@ -235,3 +241,15 @@ create view batch_lock as select;     -- one group commit at a time; see _begin_
 create view sequencer_lock as select; -- one sequencer round at a time
 create view janitor_lock as select;   -- one cleanup transaction at a time
 create view policy_lock as select;    -- one policy change at a time
+
+-- The result of publishing one frame. The position that is returned with it is in parentheses.
+create type publish_status as enum (
+  'stored',             -- (the frame's position)
+  'announced',          -- an ephemeral frame was announced, now or by the original of a duplicate batch (the head)
+  'duplicate',          -- (the original's position)
+  'key_conflict',       -- the idempotency key was used with different content (the original's position)
+  'expectation_failed', -- the head is not the expected position (the head)
+  'exhausted',          -- no sequence numbers are left
+  'sealed',             -- (the head)
+  'locked'              -- another transaction has locked the stream
+);

@@ -3,21 +3,26 @@
 -- problem. Run the statements in the order returned. They also set up the initial rows
 -- and privileges of a new schema.
 with relations as (
-  select c.oid, exists (select from aclexplode(c.relacl) a where a.grantee = 0) as granted_to_public -- grantee 0 is PUBLIC
+  -- Grantee 0 is PUBLIC.
+  select c.oid, exists (select from aclexplode(c.relacl) a where a.grantee = 0) as granted_to_public
     from pg_class c, fanfare.fanfare_version v
    where c.relnamespace = quote_ident($1)::regnamespace and c.relname = any (v.relations)),
 functions as (
   select p.oid, p.proname, p.proconfig, has_function_privilege('public', p.oid, 'execute') as granted_to_public
     from pg_proc p, fanfare.fanfare_version v
    where p.pronamespace = quote_ident($1)::regnamespace
-     and p.proname || '(' || replace(replace(oidvectortypes(p.proargtypes), quote_ident($1) || '.', ''), '"', '') || ')' = any (v.functions))
+     and p.proname || '(' || replace(replace(oidvectortypes(p.proargtypes), quote_ident($1) || '.', ''), '"', '')
+       || ')' = any (v.functions))
 select r.problem, r.statement from (
-  select 1, 'functions refer to another schema name', format('alter function %s set search_path from current', f.oid::regprocedure)
+  select 1, 'functions refer to another schema name',
+         format('alter function %s set search_path from current', f.oid::regprocedure)
     from functions f, unnest(f.proconfig) c(setting)
-   where starts_with(c.setting, 'search_path=') and replace(c.setting, '"', '') <> replace('search_path=' || $1 || ', pg_temp', '"', '')
+   where starts_with(c.setting, 'search_path=')
+     and replace(c.setting, '"', '') <> replace('search_path=' || $1 || ', pg_temp', '"', '')
   union all
   select 2, 'the settings are missing or name another notify channel',
-         format('insert into settings (notify_channel) values (%L) on conflict (only_row) do update set notify_channel = excluded.notify_channel', 'fanfare_' || $1)
+         format('insert into settings (notify_channel) values (%L) '
+                'on conflict (only_row) do update set notify_channel = excluded.notify_channel', 'fanfare_' || $1)
    where not exists (select from fanfare.settings g where g.notify_channel = 'fanfare_' || $1)
   union all
   select 3, 'the notification signing key is missing', 'select _add_announcement_key()'
@@ -27,14 +32,18 @@ select r.problem, r.statement from (
   -- outer_pad column is derived from the key, so a mismatch means that the key has changed.
   -- The repair is a no-op update, which fires the trigger that rebuilds the cache.
   select 4, 'the cached notification settings are out of date', 'update settings set notify_channel = notify_channel'
-   where not exists (select from fanfare.announcement_config a join fanfare.settings g using (notify_channel, inline_bytes)
-                      where a.outer_pad = (select k.outer_pad from fanfare.announcement_keys k order by k.key_id desc limit 1))
+   where not exists (
+     select from fanfare.announcement_config a join fanfare.settings g using (notify_channel, inline_bytes)
+      where a.outer_pad = (select k.outer_pad from fanfare.announcement_keys k order by k.key_id desc limit 1))
   union all
-  select 5, 'PUBLIC can access tables', format('revoke all on %s from public', t.oid::regclass) from relations t where t.granted_to_public
+  select 5, 'PUBLIC can access tables', format('revoke all on %s from public', t.oid::regclass) from relations t
+   where t.granted_to_public
   union all
   -- PostgreSQL's default lets PUBLIC execute every function. If PUBLIC cannot execute any
   -- internal function (named with a leading underscore), that default was already
   -- revoked. Any remaining grants are then deliberate and are kept.
-  select 6, 'PUBLIC can execute internal functions', format('revoke all on function %s from public', f.oid::regprocedure)
-    from functions f where f.granted_to_public and exists (select from functions i where i.granted_to_public and starts_with(i.proname, '_'))
+  select 6, 'PUBLIC can execute internal functions',
+         format('revoke all on function %s from public', f.oid::regprocedure)
+    from functions f where f.granted_to_public
+     and exists (select from functions i where i.granted_to_public and starts_with(i.proname, '_'))
 ) r(step, problem, statement) order by r.step

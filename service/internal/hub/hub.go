@@ -135,8 +135,7 @@ type Hub struct {
 	subscribers int
 	idle        []idleStream
 
-	// sessionID identifies the latest listen session. origin identifies the database history
-	// seen by that session, and changes after a restart, failover or restore.
+	// sessionID identifies the latest listen session, and origin is that session's origin.
 	sessionID, origin atomic.Uint64
 	// disconnected is true once that session has ended.
 	disconnected atomic.Bool

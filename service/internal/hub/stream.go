@@ -42,8 +42,7 @@ type stream struct {
 	notBefore   time.Time           // older frames cannot be replayed, as of the last read
 	stateReadAt time.Time           // when the last read was applied
 	// lastReadSessionID is the ID of the listen session (one uninterrupted LISTEN connection)
-	// in which the last read ran. origin identifies that session's database history, and
-	// changes after a restart, failover or restore.
+	// in which the last read ran, and origin is that session's origin.
 	lastReadSessionID, origin uint64
 	// hasEphemerals is true if the stream has ever carried an ephemeral frame.
 	hasEphemerals bool
