@@ -52,7 +52,7 @@ func serve(t testing.TB, store string, flags ...string) *server {
 	require.NoError(t, err)
 	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
-	s := &server{t: t, process: process, url: banner[1], client: clientlib.New(conn, clientlib.WithSession()), work: fanfarev1.NewTaskServiceClient(conn)}
+	s := &server{t: t, process: process, url: banner[1], client: clientlib.New(conn, clientlib.WithSession()), tasks: fanfarev1.NewTaskServiceClient(conn)}
 	t.Cleanup(func() {
 		_ = s.client.Close()
 		_ = conn.Close()
