@@ -68,6 +68,8 @@ func TestSendRow_Frames(t *testing.T) {
 		{"update of an unlisted column", "(id int primary key, s text, n numeric)", "c, '', id, n",
 			"insert into t values (1, 'a', 1.0); update t set s = 'b'; update t set n = 1.00", []string{
 				"[] insert null {n: 1.0, id: 1} {table: t}", "[] update {n: 1.0, id: 1} {n: 1.00, id: 1} {table: t}"}},
+		{"session that rounds floats", "(x float8); insert into t values (1)", "c", "set local extra_float_digits = 0; update t set x = 1.0000000000000002", []string{
+			"[] update {x: 1} {x: 1.0000000000000002} {table: t}"}},
 		{"update that changes nothing", plainTable, "c", "insert into t values (1, 'a'); update t set s = s", []string{"[] insert null {s: a, id: 1} {table: t}"}},
 		{"primary key and scope as a change signal", "(id int primary key, s text, n int)", "c, s, id, s", "insert into t values (1, 'a'); update t set n = 1", []string{
 			"[a] insert null {s: a, id: 1} {table: t}", "[a] update {s: a, id: 1} {s: a, id: 1} {table: t}"}},

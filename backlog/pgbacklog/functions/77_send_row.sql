@@ -73,8 +73,10 @@ end $$;
 -- It must not be SECURITY DEFINER, because to_jsonb runs casts that the table's owner defines.
 -- Those casts would get the schema owner's privileges. Since send_row runs as the calling role,
 -- it cannot call internal functions.
+--
+-- A session with a lower extra_float_digits would send rounded values, and skip small changes.
 create or replace function send_row() returns trigger
-language plpgsql volatile security invoker set search_path from current as $$
+language plpgsql volatile security invoker set search_path from current set extra_float_digits = 1 as $$
 declare
   v_template     text := '{"op": "%s", "table": %s, "old": %s, "new": %s}'; -- faster than building jsonb
   v_scope_column text := nullif(tg_argv[1], '');
@@ -119,7 +121,8 @@ begin
         end if;
       end if;
     exception when insufficient_privilege or data_exception then
-      raise warning 'fanfare: cannot read all scopes of %, so the TRUNCATE is sent to all streams of channel "%": %',
+      raise warning 'fanfare: cannot read all scopes of %, so the TRUNCATE goes to the existing streams '
+                    'of channel "%", and misses scopes that have never had a frame: %',
         tg_relid::regclass, tg_argv[0], sqlerrm;
       v_scopes := array_append(v_scopes, null);
     end;
