@@ -114,7 +114,6 @@ chaos-tasks: ## Run 100,000 tasks while killing workers, replicas and PostgreSQL
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 -v -run '^TestTaskChaos$$' -timeout 30m ./cmd/fanfare/e2e
 
 bench: build ## Run the system benchmarks described in docs/benchmarks
-	$(BUILD) -o '$(BIN)/benchref' ./cmd/benchref
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
 
 bench-tasks: ## Compare the task queue with River; see docs/benchmarks/tasks.md

@@ -54,7 +54,7 @@ func TestQueriesReturnData(t *testing.T) {
 	tlsServer, _ := servicetest.Serve(t, append(tlstest.New(t).ServerFlags(), "--store", "sqlite::memory:", "--metrics-addr", "127.0.0.1:0")...)
 	prometheusAddr := startPrometheus(t, serverHTTP, edgeHTTP, awaitOutput(t, tlsServer, `"serving metrics" address=(\S+) `))
 
-	servicetest.Launch(t, command("bench fanout 1000-fixed-rate --subscribers 100 --rate 20 --time 1m"))
+	servicetest.Launch(t, command("bench fanout --subscribers 100 --rate 20 --time 1m"))
 	// The worker runs each payload as a shell script, so one task succeeds and one fails.
 	servicetest.Launch(t, command("task run c g -- sh"))
 	run(t, command("task enqueue c g --data true"))

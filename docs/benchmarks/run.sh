@@ -1,41 +1,51 @@
 #!/usr/bin/env bash
-# Runs the benchmarks and writes a report. "make bench" builds bin/fanfare and
-# bin/benchref and then calls this script. See README.md in this directory.
+# Runs every case of "fanfare bench" against a new server and writes a report. "make bench"
+# builds bin/fanfare and then calls this script. See README.md in this directory.
 #
 # Usage: run.sh [sqlite] [postgresql] [postgresql-slow-disk]   (default: all three)
 #
-#   BENCH_ROUNDS  rounds per case (default 7)
-#   BENCH_TIME    duration of each measurement (default 2s)
+#   BENCH_TIME    duration of each measurement (default 5s)
 #   BENCH_FLAGS   extra flags for "fanfare bench", such as --json
 #   BENCH_REPORT  output file, relative to the repository (default bin/bench-report.txt)
 #   TMPDIR        location of the databases; use a real disk, not tmpfs
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-rounds=${BENCH_ROUNDS:-7}
-duration=${BENCH_TIME:-2s}
 report=${BENCH_REPORT:-bin/bench-report.txt}
-read -ra flags <<<"--reference bin/benchref --rounds $rounds --time $duration ${BENCH_FLAGS:-}"
+read -ra flags <<<"--time ${BENCH_TIME:-5s} ${BENCH_FLAGS:-}"
 status=0
 
-# measure STORE_FLAG SCENARIO... runs each scenario and continues after a failure.
-measure() {
-	local store_flag=$1 scenario
-	shift
-	for scenario in "$@"; do
-		printf '\n## %s\n\n' "$scenario"
-		bin/fanfare bench "$scenario" "$store_flag" "${flags[@]}" || status=1
+# measure CASE starts a server on FANFARE_STORE, or else on SQLite, and runs one case.
+measure() (
+	dir=$(mktemp -d)
+	bin/fanfare serve --store "${FANFARE_STORE:-sqlite:$dir/fanfare.db}" --grpc 127.0.0.1:0 --http off \
+		--drain-delay 0 --log-level warn >"$dir/banner" &
+	pid=$!
+	trap 'kill "$pid" 2>/dev/null; wait "$pid"; rm -rf "$dir"' EXIT
+	until [[ $(cat "$dir/banner" 2>/dev/null) =~ serving\ on\ ([^;]+)\; ]]; do
+		kill -0 "$pid" 2>/dev/null || exit 1
+		sleep 0.1
+	done
+	bin/fanfare bench "$1" --server "${BASH_REMATCH[1]}" --pid "$pid" "${flags[@]}"
+)
+
+# measure_all runs each case and continues after a failure.
+measure_all() {
+	local name
+	for name in publish latency fanout subscribe storm; do
+		printf '\n## %s\n\n' "$name"
+		measure "$name" || status=1
 	done
 }
 
-# "benchref postgres" starts a server and calls this script again with FANFARE_STORE set.
+# deploy/postgres.sh starts PostgreSQL and calls this script again with FANFARE_STORE set.
+# The second argument holds extra URL parameters.
 if [ "${1:-}" = --on-postgres ]; then
-	shift
-	printf '\nSingle-row commits without Fanfare: '
-	bin/benchref publish --mode rows --callers 1 --time "$duration" --database "$FANFARE_STORE"
-	measure "--database=$FANFARE_STORE" "$@"
+	FANFARE_STORE+=${2:-}
+	measure_all
 	exit "$status"
 fi
+unset FANFARE_STORE
 
 [ $# -gt 0 ] || set -- sqlite postgresql postgresql-slow-disk
 for store in "$@"; do
@@ -57,18 +67,19 @@ done
 		printf '\n# %s\n' "$store"
 		case $store in
 		sqlite)
-			measure --self fanout sse slow idle storm replay latency publish
+			measure_all
 			;;
 		postgresql)
-			bin/benchref postgres -- docs/benchmarks/run.sh --on-postgres publish latency replay storm || status=1
+			deploy/postgres.sh run docs/benchmarks/run.sh --on-postgres || status=1
 			;;
 		postgresql-slow-disk)
-			# Cloud block storage typically takes 1 to 3 ms per flush.
-			bin/benchref postgres --flush 2ms -- docs/benchmarks/run.sh --on-postgres publish latency || status=1
+			# Cloud block storage typically takes 1 to 3 ms per flush. commit_delay adds 2 ms, and
+			# commit_siblings=0 applies the delay even without concurrent transactions.
+			deploy/postgres.sh run docs/benchmarks/run.sh --on-postgres '&commit_delay=2000&commit_siblings=0' || status=1
 			;;
 		esac
 	done
-	[ "$status" = 0 ] || printf '\nSome scenarios failed; this report is incomplete.\n'
+	[ "$status" = 0 ] || printf '\nSome cases failed; this report is incomplete.\n'
 	exit "$status"
 } 2>&1 | tee "$report" || status=1
 echo "Report written to $report"

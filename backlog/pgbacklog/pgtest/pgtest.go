@@ -64,11 +64,10 @@ func Run(m *testing.M) int {
 	return code
 }
 
-// isTest reports whether t belongs to a test. It returns false for benchmarks, and for
-// standalone benchmark programs that supply their own testing.TB.
+// isTest reports whether t belongs to a test instead of a benchmark.
 func isTest(t testing.TB) bool {
 	_, isBenchmark := t.(*testing.B)
-	return testing.Testing() && !isBenchmark
+	return !isBenchmark
 }
 
 // NewDatabase creates an empty database on the shared server and returns its URL.

@@ -51,9 +51,7 @@ type Server struct {
 // When t ends, the server is stopped and its data is deleted.
 func Start(t testing.TB, settings ...string) *Server {
 	t.Helper()
-	if isTest(t) {
-		testenv.Integration(t)
-	}
+	testenv.Integration(t)
 	s, err := launch(append(defaultSettings(t), settings...))
 	require.NoError(t, err)
 	s.bindToTest(t)

@@ -1,22 +1,21 @@
 package cli
 
 import (
-	"bufio"
 	"context"
-	"encoding/json"
 	"fmt"
+	"io"
 	"math"
-	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/fanfare-io/fanfare/backlog/pgbacklog"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/bench"
 	"github.com/fanfare-io/fanfare/cmd/fanfare/internal/term"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
@@ -25,21 +24,14 @@ import (
 // benchOptions are the flags of fanfare bench.
 type benchOptions struct {
 	connection
-	self      bool
-	pid       int
-	database  string
-	reference string
-	rounds    int
-	time      time.Duration
-	sizes     bench.Sizes
-	unkeyed   bool
-	json      bool
+	pid      int
+	time     time.Duration
+	workload bench.Workload
+	json     bool
 }
 
 const (
-	defaultRounds    = 7
-	defaultBenchTime = 3 * time.Second
-	maxRounds        = 1000
+	defaultBenchTime = 5 * time.Second
 	minBenchTime     = 10 * time.Millisecond
 	maxBenchTime     = time.Hour
 	// maxWorkloadSize is the largest value accepted by flags such as --subscribers and
@@ -50,116 +42,92 @@ const (
 func (p *program) benchCommand() *cobra.Command {
 	var o benchOptions
 	cmd := &cobra.Command{
-		Use:   "bench SCENARIO [CASE]...",
+		Use:   "bench CASE",
 		Short: "Benchmark a server",
-		Long: `Measure a server's throughput, latency, CPU time and memory, and verify that
-every frame arrives once and in order. SCENARIO selects what to measure, and each
-CASE is one workload of that scenario. The scenarios and cases are listed below.
+		Long: `Measure a running server's throughput and latency with the Go client. The
+command fails if a subscriber misses a frame.
 
-Choose the server with one of these flags:
+On Linux, pass the --pid of a local server to also measure its CPU time and
+memory. Measure memory on a new server, because a process reuses freed memory.
 
-  --server     use a server that is already running (the default)
-  --self       start a temporary server on SQLite
-  --database   start a temporary server on PostgreSQL, in schema ` + bench.Schema + `
+The benchmark uses only channels whose names start with "` + bench.ChannelPrefix + `", and
+closes their streams afterward. If the server requires a token, the token needs
+the "admin" permission, plus "publish" and "subscribe" on those channels. The
+token's quotas must be high enough for the workload (see "fanfare token --help").
 
-With --server, the benchmark uses only channels whose names start with
-"` + bench.ChannelPrefix + `", and closes their streams afterward. If the server requires a
-token, the token needs the "admin" permission, plus "publish" and "subscribe" on
-those channels. The token's quotas must be high enough for the workload (see
-"fanfare token --help"). On Linux, pass --pid to measure that server's CPU time
-and memory.
-
-Each case runs several times (see --rounds), and the median is reported. With
---reference, each round also measures a minimal reference implementation as a
-baseline, and the report adds the ratio of Fanfare's result to that baseline. On
-a busy machine, rely on these ratios instead of the absolute numbers.
-
-The TARGET column shows Fanfare's performance goal for a result. Targets apply
-only to a case's default workload, and a missed target does not fail the command.
-
-` + scenarioHelp(),
-		Example: `  fanfare bench publish --self
-  fanfare bench storm many-streams --self --subscribers 1000 --streams 1000
-  fanfare bench idle --server 127.0.0.1:7420 --pid 4711
-  fanfare bench fanout --server 127.0.0.1:7420 --token-file token
-  fanfare bench publish 64-callers --database postgres://localhost/bench --reference bin/benchref
-  fanfare bench replay --self --json | jq .value`,
+` + benchCaseHelp(),
+		Example: `  fanfare bench publish --callers 512
+  fanfare bench fanout --pid 4711
+  fanfare bench storm --streams 1 --frames 1000 --server 10.0.0.1:7420 --token-file token
+  fanfare bench latency --json | jq .value`,
 		Args:              validateBenchArgs,
 		ValidArgsFunction: completeBench,
 		RunE: withFailureExitCode(func(cmd *cobra.Command, args []string) error {
-			if err := o.check(onCommandLine(cmd.Flags(), tokenFileFlag)); err != nil {
+			c := bench.Cases[slices.Index(benchCaseNames(), args[0])]
+			if err := o.check(c, cmd.Flags()); err != nil {
 				return err
 			}
-			return p.runBench(cmd.Context(), cmd, &o, args)
+			return p.runBench(cmd.Context(), &o, c)
 		}),
 	}
 	o.addFlags(cmd)
 	f := cmd.Flags()
-	f.BoolVar(&o.self, "self", false, "start a server on a temporary SQLite file")
 	f.IntVar(&o.pid, "pid", 0, "process ID of the local server at --server, for CPU and memory measurements")
-	f.StringVar(&o.database, "database", "", "start a temporary server that uses the PostgreSQL database at `URL`")
-	f.StringVar(&o.reference, "reference", "", "`PATH` of the reference implementation's binary, built from cmd/benchref")
-	f.IntVar(&o.rounds, "rounds", defaultRounds, "number of times to measure each case")
-	f.DurationVar(&o.time, "time", defaultBenchTime, "duration of each measurement in a round")
-	for _, flag := range o.workloadFlags() {
+	f.DurationVar(&o.time, "time", defaultBenchTime, "duration of the publish, latency and fanout cases, excluding a warm-up of a quarter of this time")
+	f.DurationVar(&o.timeout, "timeout", defaultTimeout, "time limit for each call, and for the subscribers to catch up")
+	for _, flag := range workloadFlags(&o.workload) {
 		f.IntVar(flag.value, flag.name, 0, flag.usage+" (default: set by the case)")
 	}
-	f.BoolVar(&o.unkeyed, "unkeyed", false, "publish without the idempotency keys that client libraries generate by default")
-	f.BoolVar(&o.json, "json", false, "print one JSON object per result")
+	f.BoolVar(&o.json, "json", false, "print one JSON object per result, with the fields case, metric, value and unit")
 	return cmd
 }
 
 // workloadFlag is an integer flag that overrides one parameter of a case's workload.
 type workloadFlag struct {
 	name, usage string
+	minimum     int
 	value       *int
 }
 
-func (o *benchOptions) workloadFlags() []workloadFlag {
+func workloadFlags(w *bench.Workload) []workloadFlag {
 	return []workloadFlag{
-		{"callers", "number of concurrent publishers", &o.sizes.Callers},
-		{"streams", "number of streams", &o.sizes.Streams},
-		{"subscribers", "number of subscriptions", &o.sizes.Subscribers},
-		{"connections", "number of client connections", &o.sizes.Connections},
-		{"frames", "frames to replay per stream", &o.sizes.Frames},
-		{"bytes", "payload size in bytes", &o.sizes.Bytes},
-		{"rate", "frames published per second", &o.sizes.Rate},
+		{"callers", "number of concurrent publishers", 1, &w.Callers},
+		{"subscribers", "number of subscriptions", 1, &w.Subscribers},
+		{"connections", "number of connections that the publishers or subscriptions share", 1, &w.Connections},
+		{"streams", "number of streams", 1, &w.Streams},
+		{"frames", "frames to replay per subscription", 1, &w.Frames},
+		{"rate", "frames published per second", 1, &w.Rate},
+		{"bytes", "payload size in bytes", bench.MinBytes, &w.Bytes},
 	}
 }
 
-func scenarioHelp() string {
-	var text strings.Builder
-	text.WriteString("Scenarios and their cases (all cases run if CASE is omitted):\n")
-	for _, s := range bench.Scenarios() {
-		fmt.Fprintf(&text, "\n  %-9s %s\n", s.Name, s.Short)
-		for _, c := range s.Cases {
-			fmt.Fprintf(&text, "    %-21s %s\n", c.Name, c.Short)
+func benchCaseHelp() string {
+	text := "The cases and their default workloads are:\n"
+	for _, c := range bench.Cases {
+		text += fmt.Sprintf("\n  %-10s %s\n%12s", c.Name, c.Short, "")
+		for _, flag := range workloadFlags(&c.Defaults) {
+			if *flag.value != 0 {
+				text += fmt.Sprintf(" --%s %d", flag.name, *flag.value)
+			}
 		}
 	}
-	return strings.TrimRight(text.String(), "\n")
+	return text
 }
 
-// validateBenchArgs validates SCENARIO [CASE]... arguments.
-func validateBenchArgs(_ *cobra.Command, args []string) error {
-	var names []string
-	for _, s := range bench.Scenarios() {
-		names = append(names, s.Name)
-	}
-	if len(args) == 0 {
-		return usagef("SCENARIO is required; choose from %s", strings.Join(names, ", "))
-	}
-	scenario := bench.Find(args[0])
-	if scenario == nil {
-		return &usageError{fmt.Sprintf("unknown scenario %q; choose from %s", args[0], strings.Join(names, ", ")), didYouMean(closestMatches(args[0], names))}
-	}
-	names = nil
-	for _, c := range scenario.Cases {
+func benchCaseNames() (names []string) {
+	for _, c := range bench.Cases {
 		names = append(names, c.Name)
 	}
-	for _, name := range args[1:] {
-		if scenario.Find(name) == nil {
-			return &usageError{fmt.Sprintf("unknown %s case %q; choose from %s", scenario.Name, name, strings.Join(names, ", ")), didYouMean(closestMatches(name, names))}
-		}
+	return names
+}
+
+func validateBenchArgs(_ *cobra.Command, args []string) error {
+	names := benchCaseNames()
+	if len(args) != 1 {
+		return usagef("expected one CASE, got %s; choose from %s", pluralize(len(args), "argument"), strings.Join(names, ", "))
+	}
+	if !slices.Contains(names, args[0]) {
+		return &usageError{fmt.Sprintf("unknown case %q; choose from %s", args[0], strings.Join(names, ", ")), didYouMean(closestMatches(args[0], names))}
 	}
 	return nil
 }
@@ -167,74 +135,56 @@ func validateBenchArgs(_ *cobra.Command, args []string) error {
 func completeBench(_ *cobra.Command, args []string, _ string) ([]cobra.Completion, cobra.ShellCompDirective) {
 	var completions []cobra.Completion
 	if len(args) == 0 {
-		for _, s := range bench.Scenarios() {
-			completions = append(completions, cobra.CompletionWithDesc(s.Name, s.Short))
-		}
-	} else if scenario := bench.Find(args[0]); scenario != nil {
-		for _, c := range scenario.Cases {
+		for _, c := range bench.Cases {
 			completions = append(completions, cobra.CompletionWithDesc(c.Name, c.Short))
 		}
 	}
 	return completions, cobra.ShellCompDirectiveNoFileComp
 }
 
-func (o *benchOptions) startsServer() bool { return o.self || o.database != "" }
-
-// check validates the flags. hasTokenFile reports whether --token-file is on the command
-// line.
-func (o *benchOptions) check(hasTokenFile bool) error {
+// check validates the flags and fills in the case's default workload.
+func (o *benchOptions) check(c bench.Case, flags *pflag.FlagSet) error {
 	switch {
-	case hasTokenFile && o.startsServer():
-		return usagef("--%s applies only to a running server, not to --self or --database", tokenFileFlag)
-	case o.rounds < 1 || o.rounds > maxRounds:
-		return usagef("--rounds must be between 1 and %d", maxRounds)
 	case o.time < minBenchTime || o.time > maxBenchTime:
 		return usagef("--time must be between %s and %s", minBenchTime, formatDuration(maxBenchTime))
+	case o.timeout <= 0:
+		return usagef("--timeout must be positive")
 	case o.pid < 0:
 		return usagef("--pid must not be negative")
-	case o.pid > 0 && o.startsServer():
-		return usagef("--pid applies only to a running server, not to --self or --database")
 	}
-	for _, flag := range o.workloadFlags() {
-		if *flag.value < 0 || *flag.value > maxWorkloadSize {
-			return usagef("--%s must be between 0 and %d", flag.name, maxWorkloadSize)
+	defaults := workloadFlags(&c.Defaults)
+	for i, flag := range workloadFlags(&o.workload) {
+		switch {
+		case !flags.Changed(flag.name):
+			*flag.value = *defaults[i].value
+		case *defaults[i].value == 0:
+			return usagef("--%s does not apply to the %s case", flag.name, c.Name)
+		case *flag.value < flag.minimum || *flag.value > maxWorkloadSize:
+			return usagef("--%s must be between %d and %d", flag.name, flag.minimum, maxWorkloadSize)
 		}
-	}
-	if o.database == "" {
-		return nil
-	}
-	if !strings.HasPrefix(o.database, "postgres://") && !strings.HasPrefix(o.database, "postgresql://") {
-		// Do not echo the URL, which may contain a password.
-		return usagef("--database must have the form %s", postgresURLSyntax)
-	}
-	if err := (pgbacklog.Config{URL: o.database}).Check(); err != nil {
-		return usagef("--database: %v", err)
 	}
 	return nil
 }
 
-func (o *benchOptions) config(ctx context.Context, report func(bench.Result)) (bench.Config, error) {
-	config := bench.Config{
-		Database: o.database, Reference: o.reference, Rounds: o.rounds, Time: o.time, Sizes: o.sizes,
-		NoIdempotencyKeys: o.unkeyed, Report: report,
-	}
-	if o.startsServer() {
-		var err error
-		config.Executable, err = os.Executable()
-		return config, err
-	}
-	// Make one RPC first, to report connection and permission problems clearly.
-	o.timeout = healthTimeout
+func (p *program) runBench(ctx context.Context, o *benchOptions, c bench.Case) error {
+	// Make one RPC first, to report connection problems clearly. The RPC needs the "admin"
+	// permission, without which the benchmark could not close its streams.
 	err := o.call(ctx, func(ctx context.Context, conn *grpc.ClientConn) error {
 		_, err := fanfarev1.NewFanfareServiceClient(conn).ListPolicies(ctx, &fanfarev1.ListPoliciesRequest{})
 		return withPermissionHint(err)
 	})
-	config.Server, config.PID, config.Credentials = o.server, o.pid, o.token.credentials()
-	config.TLS = o.transport
-	if err == nil && o.pid != 0 {
-		_, err = bench.ReadUsage(o.pid)
+	if err != nil {
+		return err
 	}
-	return config, err
+	progress := &term.StatusLine{Out: p.stderr, Display: p.display(p.stderr)}
+	results, err := c.Run(ctx, bench.Config{Workload: o.workload, Dial: o.dial, PID: o.pid, Time: o.time, Timeout: o.timeout, Progress: progress.Show})
+	progress.Clear()
+	if len(results) > 0 {
+		if err := p.writeOutput(func(out io.Writer) error { return printBenchResults(out, p.display(p.stdout), results, o.json) }); err != nil {
+			return err
+		}
+	}
+	return withPermissionHint(err)
 }
 
 // withPermissionHint lists the required permissions in a PERMISSION_DENIED error. It
@@ -247,143 +197,33 @@ func withPermissionHint(err error) error {
 	return fmt.Errorf("%s; the token must grant \"admin\", plus \"publish\" and \"subscribe\" on %s*", err.Error(), bench.ChannelPrefix)
 }
 
-func (p *program) runBench(ctx context.Context, cmd *cobra.Command, o *benchOptions, args []string) error {
-	report := p.newBenchReport(o.json)
-	config, err := o.config(ctx, report.add)
-	if err != nil {
-		return err
-	}
-	progress := &term.StatusLine{Out: p.stderr, Display: p.display(p.stderr)}
-	config.Progress = progress.Show
-	printed := map[string]bool{}
-	config.Note = func(text string) {
-		if !printed[text] { // several cases may emit the same note
-			printed[text] = true
-			progress.Clear()
-			p.warn(cmd, text)
-		}
-	}
-	scenario := bench.Find(args[0])
-	cases := args[1:]
-	if len(cases) == 0 {
-		for _, c := range scenario.Cases {
-			cases = append(cases, c.Name)
-		}
-	}
-	for _, name := range cases {
-		if err = scenario.Measure(ctx, config, scenario.Find(name)); err != nil || report.err != nil {
-			break
-		}
-	}
-	progress.Clear()
-	// Print partial results even after an error.
-	if flushErr := report.flush(); flushErr != nil {
-		return flushErr
-	}
-	if ctx.Err() != nil {
-		return errInterrupted
-	}
-	return withPermissionHint(err)
-}
-
-// benchReport prints benchmark results, either immediately as JSON lines or as a table
-// on flush.
-type benchReport struct {
-	out     *bufio.Writer
-	encoder *json.Encoder
-	table   *term.Table
-	empty   bool
-	// err is the first write error.
-	err error
-}
-
-func (p *program) newBenchReport(asJSON bool) *benchReport {
-	r := &benchReport{out: bufio.NewWriter(p.stdout), empty: true}
+func printBenchResults(out io.Writer, d term.Display, results []bench.Result, asJSON bool) error {
 	if asJSON {
-		r.encoder = p.display(p.stdout).JSONEncoder(r.out)
-		return r
-	}
-	r.table = term.NewTable(r.out, p.display(p.stdout), term.Column{Title: "CASE"}, term.Column{Title: "METRIC"}, term.Column{Title: "MEASURED", Numeric: true},
-		term.Column{Title: "COMPARED WITH"}, term.Column{Title: "REFERENCE", Numeric: true}, term.Column{Title: "RATIO", Numeric: true}, term.Column{Title: "SPREAD"},
-		term.Column{Title: "TARGET", Numeric: true}, term.Column{Title: "MET"})
-	return r
-}
-
-func (r *benchReport) add(result bench.Result) {
-	r.empty = false
-	if r.encoder == nil {
-		r.table.Row(benchCells(result)...)
-		return
-	}
-	err := r.encoder.Encode(result)
-	if err == nil {
-		err = r.out.Flush()
-	}
-	if err != nil && r.err == nil {
-		r.err = &outputError{err}
-	}
-}
-
-func (r *benchReport) flush() error {
-	if r.err != nil || r.table == nil || r.empty {
-		return r.err
-	}
-	if err := r.table.Flush(); err != nil {
-		return &outputError{err}
-	}
-	return flush(r.out)
-}
-
-// emptyCell is a placeholder that keeps the number of columns constant for scripts.
-const emptyCell = "-"
-
-func benchCells(result bench.Result) []term.Cell {
-	comparedWith, reference, ratio, spread, target := emptyCell, emptyCell, emptyCell, result.Values, emptyCell
-	met := term.Cell{Text: emptyCell, Style: term.Dim}
-	if result.Ratio != nil {
-		comparedWith, reference = result.ComparedWith, withUnit(*result.Reference, result.Unit)
-		ratio, spread = formatNumber(result.Ratio.Median)+"×", *result.Ratio
-	}
-	if result.Target != nil {
-		sign := "≤ "
-		if result.AtLeast {
-			sign = "≥ "
+		encoder := d.JSONEncoder(out)
+		for _, result := range results {
+			if err := encoder.Encode(result); err != nil {
+				return err
+			}
 		}
-		target = sign + strconv.FormatFloat(*result.Target, 'f', -1, 64)
-		if result.Ratio != nil {
-			target += "×"
-		}
-		met = term.Cell{Text: "no", Style: term.Warning}
-		if *result.Met {
-			met = term.Cell{Text: "yes", Style: term.Success}
-		}
+		return nil
 	}
-	return []term.Cell{
-		{Text: result.Scenario + " " + result.Case},
-		{Text: result.Metric},
-		{Text: withUnit(result.Value, result.Unit)},
-		{Text: comparedWith, Style: term.Dim},
-		{Text: reference},
-		{Text: ratio, Style: term.Bold},
-		{Text: formatNumber(spread.Min) + "–" + formatNumber(spread.Max), Style: term.Dim},
-		{Text: target},
-		met,
+	table := term.NewTable(out, d, term.Column{Title: "METRIC"}, term.Column{Title: "MEASURED", Numeric: true})
+	for _, result := range results {
+		table.Row(term.Cell{Text: result.Metric}, term.Cell{Text: withUnit(result.Value, result.Unit)})
 	}
+	return table.Flush()
 }
 
-// withUnit formats a value and its unit, as in "12.0 ms" or "12.0/s".
+// withUnit formats a value and its unit, as in "12.0 ms" or "12.0/s". It rounds to three
+// significant digits, but keeps all integer digits. A value without a unit is a count.
 func withUnit(value float64, unit string) string {
-	if unit == "" || unit[0] == '/' {
-		return formatNumber(value) + unit
+	decimals := 0
+	if value != 0 && unit != "" {
+		integerDigits := int(math.Floor(math.Log10(math.Abs(value)))) + 1
+		decimals = max(0, min(6, 3-integerDigits))
 	}
-	return formatNumber(value) + " " + unit
-}
-
-// formatNumber rounds to three significant digits, but keeps all integer digits.
-func formatNumber(value float64) string {
-	if value == 0 {
-		return "0"
+	if unit != "" && unit[0] != '/' {
+		unit = " " + unit
 	}
-	integerDigits := int(math.Floor(math.Log10(math.Abs(value)))) + 1
-	return strconv.FormatFloat(value, 'f', max(0, min(6, 3-integerDigits)), 64)
+	return strconv.FormatFloat(value, 'f', decimals, 64) + unit
 }

@@ -108,10 +108,8 @@ func TestUsageErrors_NameTheInvalidValue(t *testing.T) {
 		{"serve --grpc", "nosuchhost.invalid:1", "cannot resolve nosuchhost.invalid"},
 		{"serve --grpc", "unix:///run/" + longText, "too long"},
 		{"serve --grpc", "unix:///run/" + longText[:100] + "/f", "too long"},
-		{"bench publish --database", badURL, "--database"},
-		{"bench", "--json", "SCENARIO is required"},
+		{"bench", "--json", "expected one CASE"},
 		{"bench", "publihs", "did you mean publish?"},
-		{"bench publish", "one-caler", "did you mean one-caller?"},
 	} {
 		sh.run(tc.command, tc.value).expectError(exitUsage, tc.want)
 	}

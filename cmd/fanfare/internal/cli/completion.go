@@ -39,17 +39,16 @@ var flagValues = map[string][]cobra.Completion{
 	"grpc":             {defaultAddress, app.UnixPrefix + "/"},
 	"server":           {defaultAddress, app.UnixPrefix + "/"},
 	"store":            {"sqlite:", "postgres://"},
-	"database":         {"postgres://"},
 }
 
 // prefixFlags are flags whose suggestions may be only the start of a value, such as
 // "postgres://", so the shell must not append a space.
-var prefixFlags = []string{"grpc", "server", "store", "database"}
+var prefixFlags = []string{"grpc", "server", "store"}
 
 // Flags for which the shell suggests file or directory paths.
 var (
 	fileFlags = []string{
-		"file", "reference", tokenFileFlag, "jwt-secret-file", "jwt-public-key-file", "jwt-rules-file", "signed-url-key-file",
+		"file", tokenFileFlag, "jwt-secret-file", "jwt-public-key-file", "jwt-rules-file", "signed-url-key-file",
 		"tls-cert-file", "tls-key-file", "tls-client-ca-file", "tls-ca-file", "tls-client-cert-file", "tls-client-key-file",
 	}
 	directoryFlags = []string{"data-dir"}

@@ -84,7 +84,6 @@ func TestCompletion_StaticValues(t *testing.T) {
 		require.Equal(t, want, sh.complete(line), line)
 	}
 	require.Contains(t, sh.complete("bench "), "storm")
-	require.Contains(t, sh.complete("bench publish "), "one-caller")
 }
 
 func TestCompletion_CoversEveryFlag(t *testing.T) {

@@ -25,7 +25,6 @@ var exclusiveFlags = [][2]string{
 	{"ephemeral", "idempotency-key"}, {"ephemeral", "expected-sequence"}, {"ephemeral", "seal"},
 	{"from", "last"},
 	{"prefix", "default"},
-	{"self", "server"}, {"database", "server"},
 	{tokenFlag, tokenFileFlag},
 }
 

@@ -90,7 +90,7 @@ func TestTLS_VerifiesClients(t *testing.T) {
 	require.Equal(t, "x\n", sh.mustRun("subscribe chat s --count 1"))
 	sh.mustRun("task enqueue c g --data x")
 	testenv.Eventually(t, "completion lists the channel", func() bool { return strings.Contains(sh.mustRun("__complete subscribe c"), "chat\n") })
-	sh.start("bench publish one-caller --time 1h")
+	sh.start("bench latency --time 1h")
 	testenv.Eventually(t, "the benchmark publishes", func() bool { return strings.Contains(sh.mustRun("streams --json"), "bench") })
 }
 
