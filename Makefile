@@ -9,8 +9,9 @@ BUILD := CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X main.version=$(VERS
 CONSOLE := service/internal/gateway/console/web
 
 .PHONY: help
-help: ## List the targets
+help: # List the main targets, whose comments start with two number signs
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-14s %s\n", $$1, $$2 }' Makefile
+	@echo 'See CONTRIBUTING.md and the Makefile for more targets.'
 
 include deploy/tools.mk
 
@@ -26,15 +27,15 @@ chat: build $(filter $(TOOLS)/%,$(FANFARE_TEST_NGINX)) ## Run examples/chat on t
 	$(BUILD) -o '$(BIN)/chat' ./examples/chat
 	@deploy/postgres.sh run '$(BIN)/chat' demo --fanfare '$(BIN)/fanfare' $(CHAT)
 
-orders: build ## Run examples/orders, a dashboard that shows live changes to a database table; pass flags in FLAGS
+orders: build # Run examples/orders, a dashboard that shows live changes to a database table; pass flags in FLAGS
 	$(BUILD) -o '$(BIN)/orders' ./examples/orders
 	@deploy/postgres.sh run '$(BIN)/orders' --fanfare '$(BIN)/fanfare' $(FLAGS)
 
-approvals: build ## Run examples/approvals on three replicas
+approvals: build # Run examples/approvals on three replicas
 	$(BUILD) -o '$(BIN)/approvals' ./examples/approvals
 	@deploy/postgres.sh run '$(BIN)/approvals' --fanfare '$(BIN)/fanfare'
 
-llm-stream: build ## Run examples/llm-stream, which streams generated text from Python to a page
+llm-stream: build # Run examples/llm-stream, which streams generated text from Python to a page
 	@examples/llm-stream/run.sh '$(BIN)/fanfare'
 
 clean: ## Remove binaries and downloaded tools
@@ -57,36 +58,36 @@ test: ## Run the unit and PostgreSQL integration tests; pass go test flags in TE
 test-e2e: $(E2E_TOOLS) test-clients ## Run the browser, proxy, client and short chaos tests
 	$(WITH_POSTGRES) $(GO_TEST) -tags e2e $(E2E_PACKAGES)
 
-test-clients: build ## Run the Python, TypeScript and fanfare.js tests
+test-clients: build # Run the Python, TypeScript and fanfare.js tests
 	FANFARE_BIN='$(abspath $(BIN))/fanfare' clientlib/python/test.sh
 	FANFARE_BIN='$(abspath $(BIN))/fanfare' clientlib/typescript/test.sh
 	cd clientlib/browser && node --test --test-reporter="$${FANFARE_TEST_REPORTER:-dot}" test/*.test.js
 
 .PHONY: test-java
-test-java: $(MAVEN) ## Build examples/java and run it against a server
+test-java: $(MAVEN) # Build examples/java and run it against a server
 	'$(MAVEN)' --batch-mode --quiet --file examples/java package
 	$(GO_TEST) -tags compat -count 1 ./examples/java
 
 .PHONY: test-metrics
-test-metrics: $(WITH_PROMETHEUS) ## Test the metrics, alert rules and dashboard with Prometheus
+test-metrics: $(WITH_PROMETHEUS) # Test the metrics, alert rules and dashboard with Prometheus
 	$(WITH_PROMETHEUS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 ./deploy/monitoring
 
 .PHONY: test-sse-clients
-test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) ## Test third-party SSE clients over interrupted connections
+test-sse-clients: $(FANFARE_TEST_SSE_CLIENTS)/installed $(filter $(TOOLS)/%,$(FANFARE_TEST_CHROMIUM)) # Test third-party SSE clients over interrupted connections
 	$(GO_TEST) -tags e2e,compat -count 1 -run '^TestThirdPartyClients$$' ./clientlib/browser
 
 .PHONY: test-python-versions
-test-python-versions: $(GRPCIO_TOOLS)/installed ## Test the Python client with the oldest supported and newest grpcio and protobuf
+test-python-versions: $(GRPCIO_TOOLS)/installed # Test the Python client with the oldest supported and newest grpcio and protobuf
 	FANFARE_TEST_PYTHON='$(GRPCIO_TOOLS)/bin/python' clientlib/python/test.sh
 	rm -rf '$(TOOLS)/python-newest'
 	deploy/venv.sh '$(TOOLS)/python-newest' grpcio protobuf
 	FANFARE_TEST_PYTHON='$(TOOLS)/python-newest/bin/python' clientlib/python/test.sh
 
 .PHONY: test-upgrade
-test-upgrade: ## Test a rolling upgrade to a build with one more migration
+test-upgrade: # Test a rolling upgrade to a build with one more migration
 	$(WITH_POSTGRES) $(GO_TEST) -tags compat -count 1 -v -run '^TestRollingUpgrade$$' ./service/compat
 
-test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions ## Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, migration tools, PgBouncer, failover, and PostgreSQL 15 and 18
+test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-java test-python-versions # Test upgrades, Prometheus, SSE clients, Java, Python, SQL drivers, migration tools, PgBouncer, failover, and PostgreSQL 15 and 18
 	clientlib/typescript/setup.sh
 	$(WITH_COMPAT_TOOLS) $(WITH_POSTGRES) $(GO_TEST) -tags compat -skip '^TestRollingUpgrade$$' ./service/compat
 	unset FANFARE_TEST_DATABASE_URL; for version in 15 18; do \
@@ -95,60 +96,60 @@ test-compat: $(COMPAT_TOOLS) test-upgrade test-metrics test-sse-clients test-jav
 		$(WITH_POSTGRES) $(GO_TEST) -count 1 -run '^TestFailover_' ./service/integration; \
 	done
 
-test-long: $(E2E_TOOLS) ## Run all Go tests with full-size load and chaos (up to an hour)
+test-long: $(E2E_TOOLS) # Run all Go tests with full-size load and chaos (up to an hour)
 	FANFARE_LONG=1 $(WITH_POSTGRES) go test $(TESTFLAGS) -tags e2e -timeout 120m ./...
 
-test-caddy: $(CADDY) ## Build Caddy and test deploy/caddy with it
+test-caddy: $(CADDY) # Build Caddy and test deploy/caddy with it
 	FANFARE_TEST_CADDY='$(CADDY)' $(WITH_POSTGRES) $(GO_TEST) -tags caddy ./deploy/caddy
 
 # The subst call joins the directories of the prerequisite tools with colons, for use in
 # PATH.
-test-deploy: $(DEPLOY_TOOLS) ## Check the Docker, Compose, Helm, systemd and GoReleaser files (needs systemd-analyze)
+test-deploy: $(DEPLOY_TOOLS) # Check the Docker, Compose, Helm, systemd and GoReleaser files (needs systemd-analyze)
 	PATH="$$PATH":'$(subst $() ,:,$(^D))' $(WITH_POSTGRES) $(GO_TEST) -tags deploy -count 1 ./deploy
 
 chaos: ## Inject faults for TIME (default 10m) and check the delivery guarantees; set SEED to reproduce a run
 	FANFARE_CHAOS_TIME='$(TIME)' FANFARE_CHAOS_SEED='$(SEED)' $(WITH_POSTGRES) \
 		$(GO_TEST) -tags e2e -count 1 -v -run '^TestStreamChaos$$' -timeout 0 ./cmd/fanfare/e2e
 
-chaos-tasks: ## Run 100,000 tasks while killing workers, replicas and PostgreSQL
+chaos-tasks: # Run 100,000 tasks while killing workers, replicas and PostgreSQL
 	FANFARE_LONG=1 $(WITH_POSTGRES) $(GO_TEST) -tags e2e -count 1 -v -run '^TestTaskChaos$$' -timeout 30m ./cmd/fanfare/e2e
 
 bench: build ## Run the system benchmarks described in docs/benchmarks
 	$(WITH_POSTGRES) docs/benchmarks/run.sh
 
-bench-tasks: ## Compare the task queue with River; see docs/benchmarks/tasks.md
+bench-tasks: # Compare the task queue with River; see docs/benchmarks/tasks.md
 	$(WITH_POSTGRES) go test -C cmd/benchtasks -v -bench . -benchtime 1x $(TESTFLAGS)
 
-bench-go: ## Run the Go benchmarks
+bench-go: # Run the Go benchmarks
 	$(WITH_POSTGRES) go test -p 1 -run '^$$' -bench . -benchmem -timeout 60m ./...
 
 .PHONY: lint lint-go lint-docs lint-proto lint-python lint-console lint-actions generate console docs
 
 lint: lint-go lint-docs lint-proto lint-python lint-console lint-actions ## Run all linters
 
-lint-go: $(GOLANGCI_LINT) ## Run golangci-lint, and go vet on the task benchmark
+lint-go: $(GOLANGCI_LINT) # Run golangci-lint, and go vet on the task benchmark
 	$(GOLANGCI_LINT) run
 	cd proto/openapi && $(GOLANGCI_LINT) run
 	go vet -C cmd/benchtasks
 
-lint-docs: ## Check links, flags and error reasons in the documentation
+lint-docs: # Check links, flags and error reasons in the documentation
 	go test -tags lint ./docs
 
-lint-proto: $(GENERATORS) ## Lint the protobuf files and check that gen/ is up to date
+lint-proto: $(GENERATORS) # Lint the protobuf files and check that gen/ is up to date
 	$(BUF) lint
 	$(BUF) format --diff --exit-code
 	@$(MAKE) --silent generate OUT='$(abspath $(BIN))/_generated'
 	@diff -r -x __pycache__ '$(BIN)/_generated/gen' gen || { echo 'gen/ is out of date: run make generate'; exit 1; }
 
-lint-python: $(PYTHON_LINT)/installed ## Check the Python client and examples/llm-stream with ruff and mypy
+lint-python: $(PYTHON_LINT)/installed # Check the Python client and examples/llm-stream with ruff and mypy
 	cd clientlib/python && export PATH='$(PYTHON_LINT)/bin':"$$PATH" && \
 		ruff check . ../../examples/llm-stream && ruff format --diff . ../../examples/llm-stream && python -m mypy
 
-lint-console: ## Type-check the web console and check that its bundle is up to date
+lint-console: # Type-check the web console and check that its bundle is up to date
 	@$(CONSOLE)/setup.sh
 	cd $(CONSOLE) && npm run --silent check
 
-lint-actions: $(ACTIONLINT) ## Lint the GitHub Actions workflow
+lint-actions: $(ACTIONLINT) # Lint the GitHub Actions workflow
 	$(ACTIONLINT)
 
 OUT := $(CURDIR)
@@ -160,7 +161,7 @@ generate: $(GENERATORS) ## Regenerate gen/ from proto/
 	$(BUF_GENERATE) --template proto/buf.gen.openapi.yaml --output '$(BIN)/openapi'
 	go run -C proto/openapi . ../fanfare/v1/http.yaml document.yaml '$(abspath $(BIN))/openapi/fanfare.swagger.json' '$(OUT)/gen/openapi'
 
-console: ## Rebuild the web console's bundle
+console: # Rebuild the web console's bundle
 	@$(CONSOLE)/setup.sh
 	cd $(CONSOLE) && node build.mjs
 

@@ -290,16 +290,7 @@ func (f *Follower) AwaitClosed(ctx context.Context) error {
 
 // AwaitFrame waits for a durable frame.
 func (f *Follower) AwaitFrame(ctx context.Context, c Content) error {
-	return f.awaitContent(ctx, "a durable frame", EventFrame, c)
-}
-
-// AwaitEphemeral waits for an ephemeral frame.
-func (f *Follower) AwaitEphemeral(ctx context.Context, c Content) error {
-	return f.awaitContent(ctx, "an ephemeral frame", EventEphemeral, c)
-}
-
-func (f *Follower) awaitContent(ctx context.Context, description string, kind EventKind, c Content) error {
-	return f.Await(ctx, description, func(e Event) bool { return e.Kind == kind && e.Content == c })
+	return f.Await(ctx, "a durable frame", func(e Event) bool { return e.Kind == EventFrame && e.Content == c })
 }
 
 // awaitFrom waits for a matching event at or after the given index.

@@ -14,6 +14,8 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
+func unlimitedBacklog(c *Config) { c.Backlog = new(int64(1 << 40)) }
+
 // followerFixture is an in-memory replica and a publisher whose calls are recorded.
 type followerFixture struct {
 	t         *testing.T

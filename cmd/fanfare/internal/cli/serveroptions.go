@@ -58,6 +58,7 @@ type serverOptions struct {
 
 // addFlags registers all shared flags except --http, whose help differs by command.
 func (o *serverOptions) addFlags(cmd *cobra.Command) {
+	cmd.SetUsageFunc(printServerUsage)
 	o.auth.addFlags(cmd)
 	f := cmd.Flags()
 	o.tls.addFlags(f)
