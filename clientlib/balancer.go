@@ -41,8 +41,8 @@ const (
 )
 
 // WithoutPublishAffinity balances publishes round-robin like all other calls. Pass it to
-// [Connect] or append it to [DialOptions]. It helps only if one replica's CPU or network,
-// rather than the database, limits publishing.
+// [WithDialOptions] or append it to [DialOptions]. It helps only if one replica's CPU or
+// network, rather than the database, limits publishing.
 func WithoutPublishAffinity() grpc.DialOption { return withBalancer(roundrobin.Name) }
 
 func withBalancer(name string) grpc.DialOption {

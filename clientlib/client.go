@@ -7,12 +7,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/resolver"
-	"google.golang.org/grpc/resolver/manual"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
@@ -22,10 +18,10 @@ import (
 type Client struct {
 	config
 	conn       grpc.ClientConnInterface
+	ownedConn  *grpc.ClientConn // nil unless Dial created conn
 	stub       fanfarev1.FanfareServiceClient
 	taskStub   fanfarev1.TaskServiceClient
 	tokenCache tokenCache
-	telemetry  telemetry
 	session    *session // nil without WithSession
 
 	// goroutines tracks the goroutines that Close waits for.
@@ -39,15 +35,26 @@ type Client struct {
 	lastCancelID uint64
 }
 
-// New returns a client that uses conn, usually a *grpc.ClientConn from [Connect] or one
-// created with [DialOptions]. The caller owns conn and closes it after the client.
+// New returns a client that uses an existing connection, such as a failover.Conn or one
+// created with [DialOptions]. The caller owns conn and closes it after the client. Most
+// programs use [Dial] instead.
+//
+// New panics if given [WithTLS] or [WithDialOptions], which cannot change conn.
 func New(conn grpc.ClientConnInterface, options ...Option) *Client {
+	cfg := newConfig(options)
+	if len(cfg.dialOptions) > 0 {
+		panic("clientlib: WithTLS and WithDialOptions apply only to Dial, not to New")
+	}
+	return newClient(conn, cfg)
+}
+
+func newClient(conn grpc.ClientConnInterface, cfg config) *Client {
 	c := &Client{
-		config: newConfig(options), conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
+		config: cfg, conn: conn, stub: fanfarev1.NewFanfareServiceClient(conn),
 		taskStub: fanfarev1.NewTaskServiceClient(conn),
 		closing:  make(chan struct{}), cancels: map[uint64]context.CancelCauseFunc{},
 	}
-	c.tokenCache, c.telemetry = newTokenCache(c.tokenSource), c.newTelemetry()
+	c.tokenCache = newTokenCache(c.tokenSource)
 	if c.multiplexed {
 		c.session = newSession(c)
 	}
@@ -59,11 +66,14 @@ func New(conn grpc.ClientConnInterface, options ...Option) *Client {
 // acknowledged may or may not have been stored.
 //
 // Later calls to [Client.Publish] and [Client.PublishBatch] return [ErrClosed]. Calls in
-// progress stop retrying, but Close does not wait for them. The connection stays open.
-// Close is idempotent and always returns nil.
+// progress stop retrying, but Close does not wait for them. Close closes the connection
+// if [Dial] created it, which interrupts those calls. Close is idempotent and always returns nil.
 func (c *Client) Close() error {
 	c.cancelAll()
 	c.goroutines.Wait()
+	if c.ownedConn != nil {
+		_ = c.ownedConn.Close() // fails only if it is already closed
+	}
 	return nil
 }
 
@@ -147,59 +157,4 @@ func openCall[T any](ctx context.Context, cancel context.CancelCauseFunc, c *Cli
 
 func callLimitError() *Error {
 	return &Error{Code: codes.Unavailable, Message: ErrCallLimit.Error(), cause: ErrCallLimit, unsent: true}
-}
-
-const (
-	// keepaliveTime must exceed the server's minimum ping interval of 10 s.
-	keepaliveTime    = 20 * time.Second
-	keepaliveTimeout = 10 * time.Second
-	// Fixed window sizes turn off grpc-go's dynamic flow control, which wastes server CPU.
-	// With dynamic flow control, a client on a quiet connection sends a ping and a window
-	// update after nearly every message.
-	streamWindowBytes = 1 << 20
-	connWindowBytes   = 16 << 20
-)
-
-// DialOptions returns the recommended options for a [Client]'s connection, without
-// transport credentials:
-//
-//   - Keepalive pings detect a dead connection within 30 s. Servers disconnect clients
-//     that ping more often than every 10 s.
-//   - Publishes prefer one of the target's addresses, and other calls are balanced
-//     round-robin; see [BalancerName] and [WithoutPublishAffinity].
-//   - Flow-control windows are static, which saves server CPU. Each RPC receives at most
-//     1 MiB per round trip; raise that with grpc.WithStaticStreamWindowSize.
-//   - Reconnects back off from 100 ms to 5 s.
-//
-// Options appended to the result take precedence.
-func DialOptions() []grpc.DialOption {
-	return []grpc.DialOption{
-		withBalancer(BalancerName),
-		grpc.WithStaticStreamWindowSize(streamWindowBytes),
-		grpc.WithStaticConnWindowSize(connWindowBytes),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout, PermitWithoutStream: true}),
-		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: defaultMinBackoff, Multiplier: 1.6, Jitter: 0.5, MaxDelay: defaultMaxBackoff},
-			MinConnectTimeout: 5 * time.Second,
-		}),
-	}
-}
-
-// Connect returns a connection that balances calls across the replicas at addresses
-// (each HOST:PORT), skipping unavailable ones. It dials lazily with [DialOptions]
-// followed by options, which must include transport credentials. The caller closes the
-// connection.
-//
-// Each replica's TLS certificate must be valid for the host in its address. Each address
-// counts as one replica. If one DNS name resolves to all replicas, pass that name and
-// [DialOptions] to grpc.NewClient instead.
-func Connect(addresses []string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
-	var replicas resolver.State
-	for _, a := range addresses {
-		replicas.Endpoints = append(replicas.Endpoints, resolver.Endpoint{Addresses: []resolver.Address{{Addr: a, ServerName: a}}})
-	}
-	staticResolver := manual.NewBuilderWithScheme("fanfare")
-	staticResolver.InitialState(replicas)
-	defaults := append(DialOptions(), grpc.WithResolvers(staticResolver))
-	return grpc.NewClient("fanfare:///replicas", append(defaults, options...)...)
 }

@@ -202,7 +202,7 @@ func TestClient_TokenExpiry(t *testing.T) {
 
 // The TLS server name and :authority must be the replica's own host, not the resolver's
 // target, or certificate checks and host-based routing fail.
-func TestConnect_UsesReplicaHostName(t *testing.T) {
+func TestDial_SendsTokenOverTLSToReplicaHostName(t *testing.T) {
 	t.Parallel()
 	publicKey, privateKey, err := ed25519.GenerateKey(rand.Reader)
 	require.NoError(t, err)
@@ -216,12 +216,12 @@ func TestConnect_UsesReplicaHostName(t *testing.T) {
 
 	listener, err := net.Listen("tcp", "localhost:0")
 	require.NoError(t, err)
-	authorities := make(chan []string, 1)
+	headers := make(chan []string, 1)
 	server := grpc.NewServer(
 		grpc.Creds(credentials.NewServerTLSFromCert(&tls.Certificate{Certificate: [][]byte{der}, PrivateKey: privateKey})),
 		grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
 			md, _ := metadata.FromIncomingContext(call.Context())
-			authorities <- md.Get(":authority")
+			headers <- append(md.Get(":authority"), md.Get("authorization")...)
 			return status.Error(codes.NotFound, "injected error")
 		}),
 	)
@@ -231,12 +231,38 @@ func TestConnect_UsesReplicaHostName(t *testing.T) {
 	_, port, err := net.SplitHostPort(listener.Addr().String())
 	require.NoError(t, err)
 	address := net.JoinHostPort("localhost", port)
-	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(credentials.NewClientTLSFromCert(rootCAs, "")))
-	require.NoError(t, err)
-	defer conn.Close()
-	_, err = clienttest.FromConn(t, conn).Publish(clienttest.Context(t), frame("s", ""))
-	requireCode(t, err, codes.NotFound)
-	require.Equal(t, []string{address}, <-authorities)
+	for _, target := range []string{address, "127.0.0.1:1, " + address, "dns:///" + address} {
+		c, err := clientlib.Dial(target, clientlib.WithTLS(&tls.Config{RootCAs: rootCAs}), clientlib.WithToken("secret"))
+		require.NoError(t, err)
+		defer c.Close()
+		_, err = c.Publish(clienttest.Context(t), frame("s", ""))
+		requireCode(t, err, codes.NotFound)
+		require.Equal(t, []string{address, "Bearer secret"}, <-headers, target)
+	}
+}
+
+func TestDial_RejectsMalformedTarget(t *testing.T) {
+	t.Parallel()
+	for _, target := range []string{"", "localhost", "7420", "http://localhost", "http://localhost:7420", "a:1,", "a:1,b", "a:65536"} {
+		_, err := clientlib.Dial(target)
+		require.ErrorContains(t, err, "want HOST:PORT", target)
+	}
+}
+
+// If Close left the connection open, synctest would report its goroutines as blocked.
+func TestDial_CloseClosesConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, err := clientlib.Dial("passthrough:///fake", clientlib.WithDialOptions(clienttest.InMemory(new(fakeServer).start(t))...))
+		require.NoError(t, err)
+		publish(t, c, "s", "a")
+		require.NoError(t, c.Close())
+		require.NoError(t, c.Close())
+	})
+}
+
+func TestNew_RejectsTLS(t *testing.T) {
+	t.Parallel()
+	require.Panics(t, func() { clientlib.New(nil, clientlib.WithTLS(nil)) })
 }
 
 // Two replicas suffer network faults, drains and crashes while frames are published.

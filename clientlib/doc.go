@@ -1,6 +1,6 @@
 // Package clientlib publishes frames (messages) to Fanfare servers and subscribes to streams.
 //
-// A [Client] uses one gRPC connection, owned by the caller, and handles all retries:
+// [Dial] returns a [Client], which handles all retries:
 //
 //   - A publish is retried if the frame was definitely not stored, or if an idempotency
 //     key makes the retry safe. Durable frames get a key by default.
@@ -15,6 +15,9 @@
 // reconnects. If frames were lost, a [Gap] reports the loss and where delivery
 // continues. The client enforces this guarantee itself: it discards duplicates, and
 // resubscribes if the server skips a sequence number without sending a Gap.
+//
+// [Subscription.Frames] yields only frames, and fails with a [GapError] if durable frames
+// were lost. [Subscription.All] yields every [Event] and continues after a gap.
 //
 // Ephemeral frames are not stored, so a subscription receives them only while it is
 // connected, that is, from [Subscribed] until [Interrupted]. They are never delivered
@@ -47,19 +50,6 @@
 //
 // # Telemetry
 //
-// [WithTracerProvider] records a producer span for each publish, including its retries.
-// [WithPropagator] adds the trace context to the headers of frames and tasks. Task handlers
-// receive the trace context in their ctx argument. Subscribers extract it from a frame with
-// [Client.FrameContext].
-//
-// [WithMeterProvider] enables these instruments:
-//
-//   - messaging.client.operation.duration: histogram of publish latency in seconds.
-//     The error.type attribute is the error reason or the gRPC code.
-//   - messaging.client.consumed.messages: frames received by subscriptions.
-//   - fanfare.client.interruptions: streaming RPCs that failed and were retried, with
-//     the error.type attribute.
-//   - fanfare.client.gaps: gaps received, with the fanfare.gap.reason attribute.
-//
-// Telemetry is off by default. The global OpenTelemetry providers are never used.
+// Telemetry is off by default, and this package does not depend on OpenTelemetry. For traces
+// and metrics, use [github.com/fanfare-io/fanfare/clientlib/otelclient].
 package clientlib

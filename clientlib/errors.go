@@ -82,6 +82,15 @@ var (
 	ErrWorkerStopped = errors.New("worker stopped")
 )
 
+// GapError is the error of [Subscription.Frames] when durable frames are missing. To
+// continue, reload the application's state and subscribe [After] Gap.ResumeAfter.
+type GapError struct{ Gap Gap }
+
+// Error formats the gap's position and reason.
+func (e *GapError) Error() string {
+	return fmt.Sprintf("frames are missing after position %s (%s); to skip them, subscribe after %s", e.Gap.Requested, e.Gap.Reason, e.Gap.ResumeAfter)
+}
+
 // Error is an error from the server or the transport.
 type Error struct {
 	// Code is the gRPC status code.

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/otelclient"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
@@ -77,15 +78,13 @@ func ExampleNew() {
 }
 
 // Connect to several replicas. Unavailable ones are skipped.
-func ExampleConnect() {
+func ExampleDial() {
 	address, _, stop := serve()
 	defer stop()
-	conn, err := clientlib.Connect([]string{"127.0.0.1:1", address}, withoutTLS)
+	client, err := clientlib.Dial("127.0.0.1:1," + address)
 	if err != nil {
 		log.Panic(err)
 	}
-	defer conn.Close()
-	client := clientlib.New(conn)
 	defer client.Close()
 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -340,11 +339,11 @@ func ExampleWithTokenSource() {
 // Continue the publisher's trace in a subscriber.
 func ExampleClient_FrameContext() {
 	tracerProvider, meterProvider := sdktrace.NewTracerProvider(), sdkmetric.NewMeterProvider()
-	_, client, stop := serve(
-		clientlib.WithTracerProvider(tracerProvider),
-		clientlib.WithMeterProvider(meterProvider),
-		clientlib.WithPropagator(propagation.TraceContext{}),
-	)
+	_, client, stop := serve(otelclient.WithTelemetry(otelclient.Config{
+		TracerProvider: tracerProvider,
+		MeterProvider:  meterProvider,
+		Propagator:     propagation.TraceContext{},
+	}))
 	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()

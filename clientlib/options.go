@@ -5,11 +5,7 @@ import (
 	"log/slog"
 	"time"
 
-	"go.opentelemetry.io/otel/metric"
-	metricnoop "go.opentelemetry.io/otel/metric/noop"
-	"go.opentelemetry.io/otel/propagation"
-	"go.opentelemetry.io/otel/trace"
-	tracenoop "go.opentelemetry.io/otel/trace/noop"
+	"google.golang.org/grpc"
 )
 
 // Defaults of a [Client].
@@ -52,9 +48,8 @@ type config struct {
 	idleTimeout       time.Duration
 	noIdempotencyKeys bool
 	tokenSource       TokenSource
-	tracers           trace.TracerProvider
-	meters            metric.MeterProvider
-	propagator        propagation.TextMapPropagator
+	telemetry         telemetry
+	dialOptions       []grpc.DialOption
 	logger            *slog.Logger
 	wallClock         func() time.Time
 }
@@ -65,8 +60,6 @@ func newConfig(options []Option) config {
 		maxBackoff:     defaultMaxBackoff,
 		attemptTimeout: defaultAttemptTimeout,
 		idleTimeout:    defaultIdleTimeout,
-		tracers:        tracenoop.NewTracerProvider(),
-		meters:         metricnoop.NewMeterProvider(),
 		logger:         slog.New(slog.DiscardHandler),
 		wallClock:      time.Now,
 	}
@@ -120,34 +113,10 @@ func WithoutIdempotencyKeys() Option { return func(c *config) { c.noIdempotencyK
 // connection is encrypted.
 func WithTokenSource(source TokenSource) Option { return func(c *config) { c.tokenSource = source } }
 
-// WithTracerProvider records a span for each publish. A nil provider is ignored.
-func WithTracerProvider(p trace.TracerProvider) Option {
-	return func(c *config) {
-		if p != nil {
-			c.tracers = p
-		}
-	}
-}
-
-// WithMeterProvider enables the metrics listed in the package documentation. A nil
-// provider is ignored.
-func WithMeterProvider(p metric.MeterProvider) Option {
-	return func(c *config) {
-		if p != nil {
-			c.meters = p
-		}
-	}
-}
-
-// WithPropagator adds the trace context to the headers of frames and tasks, and passes a
-// task's trace context to its handler. The trace context is omitted if adding it would
-// exceed the header limits. By default no context is propagated.
-//
-// If the caller supplies a frame's idempotency key, only the traceparent, tracestate and
-// baggage headers are added, because the server requires all other headers to be identical
-// on every retry.
-func WithPropagator(p propagation.TextMapPropagator) Option {
-	return func(c *config) { c.propagator = p }
+// WithToken sends a fixed bearer token with each RPC. For tokens that expire, use
+// [WithTokenSource].
+func WithToken(token string) Option {
+	return WithTokenSource(func(context.Context, bool) (string, error) { return token, nil })
 }
 
 // WithLogger logs interruptions and recoveries. Repeated failures are logged with

@@ -32,7 +32,7 @@ import (
 // Permanent server errors (*[Error]) and token source errors are returned immediately.
 // If the error matches [ErrOutcomeUnknown], the frame may have been published.
 func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, error) {
-	ctx, span := c.telemetry.startPublish(ctx, []FrameInput{frame})
+	ctx, endSpan := c.telemetry.startPublish(ctx, []FrameInput{frame})
 	var result Published
 	p, err := c.prepare(ctx, "frame", frame)
 	if err == nil {
@@ -42,7 +42,7 @@ func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, erro
 			return err
 		})
 	}
-	span.end(ctx, err)
+	endSpan(err)
 	if err != nil {
 		return Published{}, err
 	}
@@ -54,9 +54,9 @@ func (c *Client) Publish(ctx context.Context, frame FrameInput) (Published, erro
 // errors work as in [Client.Publish]. If only some of the keys were already used, the
 // batch fails with FAILED_PRECONDITION and the reason PARTLY_DUPLICATE.
 func (c *Client) PublishBatch(ctx context.Context, frames []FrameInput) ([]Published, error) {
-	ctx, span := c.telemetry.startPublish(ctx, frames)
+	ctx, endSpan := c.telemetry.startPublish(ctx, frames)
 	results, err := c.sendBatch(ctx, frames)
-	span.end(ctx, err)
+	endSpan(err)
 	return results, err
 }
 

@@ -90,13 +90,13 @@ func (p *Publisher) Publish(ctx context.Context, frame FrameInput) (*Pending, er
 		return nil, err
 	}
 	pending.input = frame
-	ctx, pending.span = p.client.telemetry.startPublish(ctx, []FrameInput{frame})
+	ctx, pending.endSpan = p.client.telemetry.startPublish(ctx, []FrameInput{frame})
 	prepared, validationErr := p.client.prepare(ctx, "frame", frame)
 	pending.preparedFrame = prepared
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if err := p.addLocked(pending, validationErr); err != nil {
-		pending.span.end(ctx, err)
+		pending.endSpan(err)
 		p.release(pending.size)
 		return nil, err
 	}
@@ -140,9 +140,9 @@ func (p *Publisher) Close() error {
 type Pending struct {
 	input FrameInput
 	preparedFrame
-	id   uint64
-	size int64
-	span publishSpan
+	id      uint64
+	size    int64
+	endSpan func(error)
 	// rejection is the server's most recent transient error.
 	rejection *Error
 	// maybeStored is true if an earlier attempt may have stored the frame.
@@ -786,7 +786,7 @@ func (p *Publisher) resolveLocked(f *Pending, result Published, err error) {
 		p.recordFailureLocked(f)
 	}
 	close(f.done)
-	f.span.end(context.Background(), err)
+	f.endSpan(err)
 	p.release(f.size)
 	if p.unresolved--; p.unresolved == 0 {
 		signal(p.wake)

@@ -105,6 +105,16 @@ func (q *queue) abort(err error) {
 	signal(q.writable)
 }
 
+// abortAt discards the buffered items, moves the position back and ends the queue with err,
+// which replaces any earlier error.
+func (q *queue) abortAt(position Position, err error) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.items, q.bytes, q.position, q.err = nil, 0, position, err
+	signal(q.readable)
+	signal(q.writable)
+}
+
 // pop blocks for the next event. If ctx is done, it consumes nothing.
 func (q *queue) pop(ctx context.Context) (Event, error) {
 	for {

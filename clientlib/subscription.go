@@ -118,6 +118,31 @@ func (s *Subscription) All(ctx context.Context) iter.Seq2[Event, error] {
 	}
 }
 
+// Frames iterates over the subscription's frames, both durable and ephemeral, and skips
+// other events. It stops and reports errors as [Subscription.All] does.
+//
+// If durable frames are missing, Frames ends the subscription with a *[GapError], and
+// [Subscription.Position] stays before the gap. Missed ephemeral frames are not an error.
+// Neither are frames that were trimmed before a subscription began with [Oldest].
+func (s *Subscription) Frames(ctx context.Context) iter.Seq2[*Frame, error] {
+	return func(yield func(*Frame, error) bool) {
+		for event, err := range s.All(ctx) {
+			if gap, ok := event.(*Gap); ok && gap.Reason != EphemeralMaybeMissed {
+				err = &GapError{Gap: *gap}
+				s.queue.abortAt(gap.Requested, err)
+				_ = s.Close()
+			}
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			if frame, ok := event.(*Frame); ok && !yield(frame, nil) {
+				return
+			}
+		}
+	}
+}
+
 // Position returns the position after the last event returned by Next; buffered events
 // do not count. Pass it to [After] to resume. Save it only after processing the event,
 // or a crash could skip that event.

@@ -361,3 +361,41 @@ func TestSubscription_DoesNotSendDeadline(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 	})
 }
+
+func TestSubscription_FramesFailsOnDurableGap(t *testing.T) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
+		ctx := clienttest.Context(t)
+		stale := publish(t, f.directClient, "s", "a")
+		stale.Sequence += 10
+		sub := subscribe(t, f.client, "s", clientlib.After(stale))
+		var gapErr *clientlib.GapError
+		for frame, err := range sub.Frames(ctx) {
+			require.Nil(t, frame)
+			require.ErrorAs(t, err, &gapErr)
+		}
+		require.Equal(t, clientlib.Ahead, gapErr.Gap.Reason)
+		require.Equal(t, stale, sub.Position())
+		require.ErrorIs(t, sub.drain(), gapErr)
+		f.awaitSubscribers(t, 0)
+		subscribe(t, f.client, "s", clientlib.After(gapErr.Gap.ResumeAfter)).expect("resumed after 0", "1 a")
+	})
+}
+
+func TestSubscription_FramesSkipsEphemeralGap(t *testing.T) {
+	forEachSubscribeMode(t, func(t *testing.T, f *fixture) {
+		ctx := clienttest.Context(t)
+		publish(t, f.directClient, "s", "a")
+		var got []string
+		for frame, err := range subscribe(t, f.client, "s", clientlib.Oldest()).Frames(ctx) {
+			require.NoError(t, err)
+			switch got = append(got, summarize(frame)); len(got) {
+			case 1:
+				clienttest.PublishFrame(t, f.directClient, ephemeral("s", "b"))
+			case 2:
+				f.proxy.Reset()
+				clienttest.PublishFrame(t, f.directClient, clientlib.FrameInput{Stream: clienttest.Stream("s"), Payload: []byte("c"), Seal: true})
+			}
+		}
+		require.Equal(t, []string{"1 a", "ephemeral b", "2 c"}, got)
+	})
+}

@@ -3,118 +3,46 @@ package clientlib
 import (
 	"context"
 	"maps"
-	"time"
-
-	"go.opentelemetry.io/otel/attribute"
-	otelcodes "go.opentelemetry.io/otel/codes"
-	"go.opentelemetry.io/otel/metric"
-	"go.opentelemetry.io/otel/propagation"
-	semconv "go.opentelemetry.io/otel/semconv/v1.43.0"
-	"go.opentelemetry.io/otel/trace"
 )
 
+// Telemetry observes a [Client] and propagates trace contexts. Package
+// [github.com/fanfare-io/fanfare/clientlib/otelclient] implements it for OpenTelemetry. Its
+// methods are called concurrently. They must not block or call the client.
+type Telemetry interface {
+	// StartPublish is called once for each frame or batch, before the first attempt. The
+	// client publishes with the returned context, and calls end with the final result.
+	StartPublish(ctx context.Context, frames []FrameInput) (_ context.Context, end func(error))
+	// Inject adds the trace context of ctx to headers, which is empty.
+	Inject(ctx context.Context, headers map[string]string)
+	// Extract returns ctx with the trace context from the headers of a frame or task.
+	Extract(ctx context.Context, headers map[string]string) context.Context
+	// RecordInterruption reports a streaming RPC that failed and will be retried.
+	RecordInterruption(err *Error)
+	// RecordFrames reports that a subscription received count frames.
+	RecordFrames(count int)
+	// RecordGap reports that a subscription received a gap.
+	RecordGap(gap *Gap)
+}
+
+// WithTelemetry reports the client's activity to t. By default, or if t is nil, nothing is
+// reported and no trace context is propagated.
+func WithTelemetry(t Telemetry) Option { return func(c *config) { c.telemetry.hooks = t } }
+
+// The server's limits on a frame's headers. Injected trace headers count toward these
+// limits.
 const (
-	// instrumentationScope identifies this library to OpenTelemetry.
-	instrumentationScope = "github.com/fanfare-io/fanfare/clientlib"
-
-	publishOperation = "publish"
-
-	// The server's limits on a frame's headers. Injected trace headers count toward these
-	// limits.
 	maxHeaders     = 32
 	maxHeaderBytes = 8 << 10
 )
 
-var messagingSystem = semconv.MessagingSystemKey.String("fanfare")
+// telemetry calls a client's Telemetry, if it has one.
+type telemetry struct{ hooks Telemetry }
 
-// telemetry holds a client's OpenTelemetry instruments. Stream names appear only in
-// spans; as metric attributes they would have unbounded cardinality.
-type telemetry struct {
-	tracer     trace.Tracer
-	propagator propagation.TextMapPropagator // may be nil
-
-	duration       metric.Float64Histogram
-	consumedFrames metric.Int64Counter
-	interruptions  metric.Int64Counter
-	gaps           metric.Int64Counter
-}
-
-func (c *config) newTelemetry() telemetry {
-	meter := c.meters.Meter(instrumentationScope, metric.WithSchemaURL(semconv.SchemaURL))
-	counter := func(name, unit, description string) metric.Int64Counter {
-		i, err := meter.Int64Counter(name, metric.WithUnit(unit), metric.WithDescription(description))
-		c.logInstrumentError(err)
-		return i
+func (t *telemetry) startPublish(ctx context.Context, frames []FrameInput) (_ context.Context, end func(error)) {
+	if t.hooks == nil {
+		return ctx, func(error) {}
 	}
-	duration, err := meter.Float64Histogram("messaging.client.operation.duration",
-		metric.WithUnit("s"), metric.WithDescription("Publish latency, including retries."),
-		metric.WithExplicitBucketBoundaries(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10))
-	c.logInstrumentError(err)
-	return telemetry{
-		tracer:         c.tracers.Tracer(instrumentationScope, trace.WithSchemaURL(semconv.SchemaURL)),
-		propagator:     c.propagator,
-		duration:       duration,
-		consumedFrames: counter("messaging.client.consumed.messages", "{message}", "Frames received by subscriptions."),
-		interruptions:  counter("fanfare.client.interruptions", "{interruption}", "Streaming RPCs that failed and were retried."),
-		gaps:           counter("fanfare.client.gaps", "{gap}", "Gaps reported to subscriptions."),
-	}
-}
-
-// logInstrumentError logs err, if any. The client works without the instrument.
-func (c *config) logInstrumentError(err error) {
-	if err != nil {
-		c.logger.Warn("failed to create metric instrument", "error", err)
-	}
-}
-
-// publishSpan traces and times one publish.
-type publishSpan struct {
-	telemetry *telemetry
-	span      trace.Span
-	start     time.Time
-}
-
-func (t *telemetry) startPublish(ctx context.Context, frames []FrameInput) (context.Context, publishSpan) {
-	attributes := []attribute.KeyValue{
-		messagingSystem,
-		semconv.MessagingOperationName(publishOperation),
-		semconv.MessagingOperationTypeSend,
-	}
-	name := publishOperation
-	if len(frames) == 1 {
-		f := &frames[0]
-		name += " " + f.Channel
-		attributes = append(attributes,
-			semconv.MessagingDestinationName(f.Channel),
-			attribute.String("fanfare.scope", f.Scope),
-			semconv.MessagingMessageBodySize(len(f.Payload)))
-	} else {
-		attributes = append(attributes, semconv.MessagingBatchMessageCount(len(frames)))
-	}
-	ctx, span := t.tracer.Start(ctx, name, trace.WithSpanKind(trace.SpanKindProducer), trace.WithAttributes(attributes...))
-	return ctx, publishSpan{telemetry: t, span: span, start: time.Now()}
-}
-
-// end records the publish's final result.
-func (p publishSpan) end(ctx context.Context, err error) {
-	attributes := []attribute.KeyValue{messagingSystem, semconv.MessagingOperationName(publishOperation)}
-	if err != nil {
-		errorAttr := semconv.ErrorTypeKey.String(errorType(err))
-		attributes = append(attributes, errorAttr)
-		p.span.SetAttributes(errorAttr)
-		p.span.SetStatus(otelcodes.Error, err.Error())
-	}
-	p.telemetry.duration.Record(ctx, time.Since(p.start).Seconds(), metric.WithAttributes(attributes...))
-	p.span.End()
-}
-
-// errorType returns a low-cardinality label: the error's reason, or else its code.
-func errorType(err error) string {
-	e := toError(err)
-	if e.Reason != "" {
-		return e.Reason
-	}
-	return e.Code.String()
+	return t.hooks.StartPublish(ctx, frames)
 }
 
 // inject returns a copy of headers with the trace context added. It returns headers
@@ -123,11 +51,11 @@ func errorType(err error) string {
 // headers. The server rejects a retry that differs from the original frame, and the W3C
 // headers are the only headers that it ignores in that comparison.
 func (t *telemetry) inject(ctx context.Context, headers map[string]string, idempotencyKey string) map[string]string {
-	if t.propagator == nil {
+	if t.hooks == nil {
 		return headers
 	}
-	traceHeaders := propagation.MapCarrier{}
-	t.propagator.Inject(ctx, traceHeaders)
+	traceHeaders := map[string]string{}
+	t.hooks.Inject(ctx, traceHeaders)
 	if idempotencyKey != "" {
 		maps.DeleteFunc(traceHeaders, func(name, _ string) bool { return name != "traceparent" && name != "tracestate" && name != "baggage" })
 	}
@@ -149,33 +77,38 @@ func (t *telemetry) inject(ctx context.Context, headers map[string]string, idemp
 }
 
 func (t *telemetry) extract(ctx context.Context, headers map[string]string) context.Context {
-	if t.propagator == nil {
+	if t.hooks == nil {
 		return ctx
 	}
-	return t.propagator.Extract(ctx, propagation.MapCarrier(headers))
+	return t.hooks.Extract(ctx, headers)
 }
 
 // FrameContext returns ctx with the publisher's trace context, extracted from the
-// frame's headers. Without [WithPropagator] it returns ctx unchanged.
+// frame's headers. Without [WithTelemetry] it returns ctx unchanged.
 func (c *Client) FrameContext(ctx context.Context, frame *Frame) context.Context {
 	return c.telemetry.extract(ctx, frame.Headers)
 }
 
 func (t *telemetry) recordInterruption(e *Error) {
-	t.interruptions.Add(context.Background(), 1, metric.WithAttributes(messagingSystem, semconv.ErrorTypeKey.String(errorType(e))))
+	if t.hooks != nil {
+		t.hooks.RecordInterruption(e)
+	}
 }
 
 func (t *telemetry) recordReceived(items []bufferedEvent) {
-	frames := int64(0)
+	if t.hooks == nil {
+		return
+	}
+	frames := 0
 	for _, i := range items {
 		switch e := i.event.(type) {
 		case *Frame:
 			frames++
 		case *Gap:
-			t.gaps.Add(context.Background(), 1, metric.WithAttributes(messagingSystem, attribute.String("fanfare.gap.reason", e.Reason.String())))
+			t.hooks.RecordGap(e)
 		}
 	}
 	if frames > 0 {
-		t.consumedFrames.Add(context.Background(), frames, metric.WithAttributes(messagingSystem, semconv.MessagingOperationName("subscribe")))
+		t.hooks.RecordFrames(frames)
 	}
 }

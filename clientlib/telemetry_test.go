@@ -20,6 +20,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/otelclient"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
@@ -29,7 +30,7 @@ func TestTelemetry_PublishSpans(t *testing.T) {
 	r := servicetest.Start(t, clienttest.MemoryStore)
 	spans := tracetest.NewSpanRecorder()
 	tracerProvider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
-	c := clienttest.New(t, r.Addr, clientlib.WithTracerProvider(tracerProvider), clientlib.WithPropagator(propagation.TraceContext{}))
+	c := clienttest.New(t, r.Addr, otelclient.WithTelemetry(otelclient.Config{TracerProvider: tracerProvider, Propagator: propagation.TraceContext{}}))
 	ctx, parent := tracerProvider.Tracer("test").Start(t.Context(), "parent")
 	_, err := c.Publish(ctx, frame("s", "12345"))
 	require.NoError(t, err)
@@ -77,7 +78,7 @@ func TestTelemetry_HeaderInjection(t *testing.T) {
 	t.Parallel()
 	server := &fakeServer{}
 	tracerProvider := sdktrace.NewTracerProvider()
-	c := server.client(t, clientlib.WithPropagator(propagation.TraceContext{}))
+	c := server.client(t, otelclient.WithTelemetry(otelclient.Config{Propagator: propagation.TraceContext{}}))
 	ctx, span := tracerProvider.Tracer("test").Start(t.Context(), "parent")
 	defer span.End()
 	maxCountHeaders := map[string]string{}
@@ -125,7 +126,7 @@ func (vendorPropagator) Inject(_ context.Context, carrier propagation.TextMapCar
 func TestTelemetry_CallerKeyOmitsVendorHeaders(t *testing.T) {
 	t.Parallel()
 	server := &fakeServer{}
-	c, f := server.client(t, clientlib.WithPropagator(vendorPropagator{})), frame("s", "")
+	c, f := server.client(t, otelclient.WithTelemetry(otelclient.Config{Propagator: vendorPropagator{}})), frame("s", "")
 	for _, f.IdempotencyKey = range []string{"", "caller-key"} {
 		_, err := c.Publish(t.Context(), f)
 		require.NoError(t, err)
@@ -139,7 +140,7 @@ func TestTelemetry_Metrics(t *testing.T) {
 	r := servicetest.Start(t, clienttest.MemoryStore)
 	proxy := pgtest.Proxy(t, r.Addr)
 	metrics := sdkmetric.NewManualReader()
-	c := clienttest.New(t, proxy.Addr(), clientlib.WithMeterProvider(sdkmetric.NewMeterProvider(sdkmetric.WithReader(metrics))))
+	c := clienttest.New(t, proxy.Addr(), otelclient.WithTelemetry(otelclient.Config{MeterProvider: sdkmetric.NewMeterProvider(sdkmetric.WithReader(metrics))}))
 	head := publish(t, c, "s", "1", "2")
 	_, err := c.Publish(t.Context(), clientlib.FrameInput{})
 	require.Error(t, err)
@@ -192,7 +193,7 @@ func TestTelemetry_IgnoresGlobalProviders(t *testing.T) {
 	otel.SetTextMapPropagator(propagation.TraceContext{})
 	defer otel.SetTracerProvider(previousProvider)
 	server := &fakeServer{}
-	c := server.client(t)
+	c := server.client(t, otelclient.WithTelemetry(otelclient.Config{}))
 	ctx, span := otel.Tracer("test").Start(t.Context(), "parent")
 	_, err := c.Publish(ctx, frame("s", ""))
 	require.NoError(t, err)

@@ -18,8 +18,6 @@ import (
 
 	"github.com/jackc/pgx/v5/pgxpool"
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/examples/internal/launch"
@@ -96,12 +94,10 @@ The console is at http://%s/console/#/tasks. Press Ctrl-C to stop.
 // until ctx is canceled.
 func serve(ctx context.Context, lis net.Listener, replicaAddr string, s *server) error {
 	defer lis.Close()
-	conn, err := clientlib.Connect([]string{replicaAddr}, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
+	var err error
+	if s.client, err = clientlib.Dial(replicaAddr); err != nil {
 		return err
 	}
-	defer conn.Close()
-	s.client = clientlib.New(conn)
 	defer s.client.Close()
 	return launch.ServeHTTP(ctx, lis, s.handler())
 }

@@ -12,6 +12,8 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/url"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -37,10 +39,11 @@ func Dial(targets []string, creds credentials.TransportCredentials, options ...g
 		grpc.WithTransportCredentials(creds),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxMessageBytes)),
 	}, options...)
+	target := "fanfare:///" + url.PathEscape(strings.Join(targets, ","))
 	if len(targets) == 1 {
-		return grpc.NewClient(targets[0], append(clientlib.DialOptions(), options...)...)
+		target = targets[0]
 	}
-	return clientlib.Connect(targets, options...)
+	return grpc.NewClient(target, append(clientlib.DialOptions(), options...)...)
 }
 
 // Addresses are the bound addresses of a process, as HOST:PORT or unix:///PATH. An

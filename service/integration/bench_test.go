@@ -15,12 +15,12 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
 const (
@@ -121,17 +121,10 @@ func startCluster(b *testing.B, url string, replicas int) (addresses []string) {
 // A publishFunc publishes one frame. caller is the index of the calling goroutine.
 type publishFunc func(ctx context.Context, caller int, scope string) error
 
-func dialCluster(b *testing.B, addresses []string, options ...grpc.DialOption) *grpc.ClientConn {
-	conn, err := clientlib.Connect(addresses, append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
-	require.NoError(b, err)
-	b.Cleanup(func() { _ = conn.Close() })
-	return conn
-}
-
 func newRoundRobinPublisher(b *testing.B, addresses []string) publishFunc {
 	var stubs [benchClients]fanfarev1.FanfareServiceClient
 	for i := range stubs {
-		stubs[i] = fanfarev1.NewFanfareServiceClient(dialCluster(b, addresses, grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`)))
+		stubs[i] = fanfarev1.NewFanfareServiceClient(clienttest.Connect(b, addresses, grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`)))
 	}
 	return func(ctx context.Context, caller int, scope string) error {
 		_, err := stubs[caller%benchClients].Publish(ctx, &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: "rpc", Scope: scope, Payload: benchPayload}})
@@ -148,7 +141,7 @@ func newClientPublisherWithOptions(b *testing.B, addresses []string, options ...
 	for i := range clients {
 		// Simulate DNS, which gives each client the addresses in a different order.
 		rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
-		clients[i] = clientlib.New(dialCluster(b, addresses), options...)
+		clients[i] = clientlib.New(clienttest.Connect(b, addresses), options...)
 		b.Cleanup(func() { clients[i].Close() })
 	}
 	return func(ctx context.Context, caller int, scope string) error {

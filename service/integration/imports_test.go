@@ -74,6 +74,12 @@ var importBans = []struct {
 		forbidden: drivers + "./service/... ./listener ./backlog/...",
 	},
 	{
+		reason:    "applications opt in to OpenTelemetry",
+		packages:  "./clientlib/...",
+		except:    "./clientlib/otelclient",
+		forbidden: "go.opentelemetry.io/...",
+	},
+	{
 		reason:    "the transcoder reaches the server only through gRPC",
 		packages:  "./service/internal/gateway/transcode",
 		forbidden: drivers + stores + "./service ./service/auth ./service/internal/hub ./service/internal/work ./service/internal/grpcsend ./listener",

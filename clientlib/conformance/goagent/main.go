@@ -12,12 +12,11 @@ import (
 	"maps"
 	"os"
 	"strconv"
+	"strings"
 	"sync"
 
 	"google.golang.org/genproto/googleapis/rpc/code"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -42,7 +41,6 @@ func run(ctx context.Context, stdin io.Reader, stdout, stderr io.Writer) int {
 }
 
 type agent struct {
-	conn       *grpc.ClientConn
 	client     *clientlib.Client
 	publisher  *clientlib.Publisher
 	goroutines sync.WaitGroup
@@ -118,10 +116,6 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 	if a.client != nil {
 		return errors.New("already connected")
 	}
-	a.conn, err = clientlib.Connect(c.Targets, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		return err
-	}
 	var options []clientlib.Option
 	if c.Session {
 		options = append(options, clientlib.WithSession())
@@ -129,7 +123,9 @@ func (a *agent) connect(ctx context.Context, c command) (err error) {
 	if c.Tokens.enabled {
 		options = append(options, clientlib.WithTokenSource(a.token))
 	}
-	a.client = clientlib.New(a.conn, options...)
+	if a.client, err = clientlib.Dial(strings.Join(c.Targets, ","), options...); err != nil {
+		return err
+	}
 	a.publisher = a.client.NewPublisher(ctx)
 	a.emit(map[string]any{"event": "connected", "language": "go", "features": []string{"session"}})
 	return nil
@@ -155,7 +151,6 @@ func (a *agent) close() {
 	}
 	_ = a.client.Close()
 	a.goroutines.Wait()
-	_ = a.conn.Close()
 }
 
 func (a *agent) publish(ctx context.Context, c command) {

@@ -18,7 +18,7 @@ from ._requests import check_stream, frames_in_request
 from ._resumption import BufferedEvent, Resumption, SequenceError
 from ._retry import Backoff, RetryState
 from .errors import FanfareError, should_fail_over
-from .events import Event
+from .events import Event, Gap, GapError, GapReason
 from .frames import Position, Start
 from .v1 import fanfare_pb2 as pb
 from .v1.fanfare_pb2_grpc import FanfareServiceStub
@@ -254,6 +254,17 @@ class SubscriptionBase(Generic[Connection]):
     def position(self) -> Position:
         """The position after the last yielded event. Save it to resume with `Start.after`."""
         return self._position
+
+    def close(self) -> None:
+        """Ends the subscription."""
+        raise NotImplementedError
+
+    def _fail_on_durable_gap(self, event: Event) -> None:
+        """Ends the subscription before the gap, if event reports missing durable frames."""
+        if isinstance(event, Gap) and event.reason is not GapReason.EPHEMERAL_MAYBE_MISSED:
+            self._position = event.requested
+            self.close()
+            raise GapError(event)
 
     def _pop_event(self) -> Optional[Event]:
         """Returns the next buffered event, or None.

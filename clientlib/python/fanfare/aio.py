@@ -52,7 +52,7 @@ from ._resumption import Resumption
 from ._worker import Lease, WorkerBase
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
-from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
+from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
 from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.task_pb2 import WorkRequest, WorkStart
@@ -416,6 +416,20 @@ def _wrap_result(result: Future[Published]) -> asyncio.Future[Published]:
     return future
 
 
+class _Frames(AsyncIterator[Frame]):
+    """Not an asynchronous generator, because canceling a wait would end a generator."""
+
+    def __init__(self, subscription: Subscription) -> None:
+        self._subscription = subscription
+
+    async def __anext__(self) -> Frame:
+        async for event in self._subscription:
+            self._subscription._fail_on_durable_gap(event)
+            if isinstance(event, Frame):
+                return event
+        raise StopAsyncIteration
+
+
 class Subscription(SubscriptionBase[_Connection]):
     """An asynchronous iterator of a stream's events. See `fanfare.Subscription`.
 
@@ -440,6 +454,13 @@ class Subscription(SubscriptionBase[_Connection]):
         self._closing.set()
         if self._call is not None:
             self._call.cancel()
+
+    def frames(self) -> AsyncIterator[Frame]:
+        """Iterates over the frames, and raises `GapError` if durable frames are missing.
+
+        See `fanfare.Subscription.frames`. Canceling a wait loses no frames.
+        """
+        return _Frames(self)
 
     def __aiter__(self) -> AsyncIterator[Event]:
         return self

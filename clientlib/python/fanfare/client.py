@@ -39,7 +39,7 @@ from ._resumption import Resumption
 from ._worker import Lease, WorkerBase
 from .errors import FanfareError, from_rpc_error, should_fail_over
 from .events import Event
-from .frames import FrameInput, Payload, Position, Published, Start, position_from_proto
+from .frames import Frame, FrameInput, Payload, Position, Published, Start, position_from_proto
 from .streams import Page, StreamState, page_from_proto, state_from_proto
 from .tasks import Enqueued, Task
 from .v1.task_pb2 import WorkRequest, WorkStart
@@ -510,6 +510,18 @@ class Subscription(SubscriptionBase[_Connection]):
             call = self._call
         if call is not None:
             call.cancel()
+
+    def frames(self) -> Iterator[Frame]:
+        """Iterates over the frames, both durable and ephemeral, and skips other events.
+
+        If durable frames are missing, closes the subscription and raises `GapError`;
+        `position` stays before the gap. Missed ephemeral frames are not an error. Neither are
+        frames that were trimmed before a subscription began with `Start.oldest`.
+        """
+        for event in self:
+            self._fail_on_durable_gap(event)
+            if isinstance(event, Frame):
+                yield event
 
     def __iter__(self) -> Iterator[Event]:
         return self

@@ -6,6 +6,8 @@ import enum
 from dataclasses import dataclass
 from typing import Union
 
+import grpc
+
 from .errors import FanfareError
 from .frames import Frame, Position, position_from_proto
 from .v1 import fanfare_pb2 as pb
@@ -79,6 +81,22 @@ class Gap:
     oldest: int
     head: Position
     resume_after: Position
+
+
+class GapError(FanfareError):
+    """Durable frames are missing. Raised by `Subscription.frames`, with the code DATA_LOSS.
+
+    To continue, reload the application's state and subscribe after ``gap.resume_after``.
+    """
+
+    def __init__(self, gap: Gap) -> None:
+        super().__init__(
+            grpc.StatusCode.DATA_LOSS,
+            f"frames are missing after position {gap.requested}; to skip them, subscribe after {gap.resume_after}",
+            reason=gap.reason.name,
+            position=gap.requested,
+        )
+        self.gap = gap
 
 
 @dataclass(frozen=True)

@@ -14,9 +14,11 @@ from fanfare import (
     ExpectationFailed,
     Frame,
     FrameInput,
+    GapError,
     Interrupted,
     InvalidField,
     OutcomeUnknown,
+    Position,
     Start,
     Subscribed,
 )
@@ -66,6 +68,20 @@ class AioTest(unittest.IsolatedAsyncioTestCase):
 
     async def publish(self, *payloads: bytes) -> None:
         await self.client.publish_batch(FrameInput("c", "s", payload) for payload in payloads)
+
+    async def test_frames_survives_canceled_wait(self) -> None:
+        frames = self.client.subscribe("c", "s").frames()
+        with self.assertRaises(asyncio.TimeoutError):
+            await asyncio.wait_for(frames.__anext__(), 0.01)
+        await self.client.publish("c", "s", b"1", seal=True)
+        self.assertEqual([frame.payload async for frame in frames], [b"1"])
+
+    async def test_frames_fails_on_durable_gap(self) -> None:
+        await self.publish(b"1")
+        subscription = self.client.subscribe("c", "s", Start.after(Position(1, 1)))
+        with self.assertRaises(GapError):
+            await asyncio.wait_for(subscription.frames().__anext__(), TIMEOUT)
+        self.assertEqual((subscription.position, await remaining_events(subscription)), (Position(1, 1), []))
 
     async def test_publish_and_subscribe(self) -> None:
         published = await self.client.publish("c", "s", b"1", headers={"k": "v"})

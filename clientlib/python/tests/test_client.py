@@ -21,6 +21,7 @@ from fanfare import (
     Frame,
     FrameInput,
     Gap,
+    GapError,
     GapReason,
     Interrupted,
     InvalidField,
@@ -190,6 +191,29 @@ class ClientTest(unittest.TestCase):
         # The server keeps the newest 500 of the 601 frames, so the oldest is frame 102.
         self.assertEqual((gap.reason, gap.requested, gap.oldest), (GapReason.TRIMMED, first, 102))
         self.assertEqual(next_event(subscription, Frame).payload, b"102")
+
+    def test_frames_fails_on_durable_gap(self) -> None:
+        client = self.new_client()
+        first = client.publish("c", self.scope, b"first").position
+        assert first is not None
+        self.publish(*numbered_payloads(2, 601))
+        subscription = client.subscribe("c", self.scope, Start.after(first))
+        with fail_on_timeout(subscription), self.assertRaises(GapError) as caught:
+            next(subscription.frames())
+        self.assertEqual((caught.exception.gap.reason, subscription.position), (GapReason.TRIMMED, first))
+        self.assertEqual(remaining_events(subscription), [])
+
+    def test_frames_skips_ephemeral_gap(self) -> None:
+        proxy, publisher = self.new_proxy(), self.new_client()
+        subscription = self.new_client(proxy.target).subscribe("c", self.scope)
+        next_event(subscription, CaughtUp)
+        frames = subscription.frames()
+        with fail_on_timeout(subscription):
+            publisher.publish("c", self.scope, b"typing", ephemeral=True)
+            self.assertEqual(next(frames).payload, b"typing")
+            proxy.cut()
+            publisher.publish("c", self.scope, b"last", seal=True)
+            self.assertEqual([frame.payload for frame in frames], [b"last"])
 
     def test_resumes_without_loss_or_duplicates(self) -> None:
         proxy = self.new_proxy()

@@ -2,6 +2,7 @@ import { BinaryReader } from '@bufbuild/protobuf/wire';
 import { durationMs } from '@bufbuild/protobuf/wkt';
 import { status, type ServiceError } from '@grpc/grpc-js';
 
+import type { Gap } from './events.js';
 import { Position } from './position.js';
 import { ErrorReason, type Error as WireError } from './gen/fanfare/v1/fanfare_pb.js';
 
@@ -65,6 +66,21 @@ export class FanfareError extends Error {
 }
 // Define `name` on the prototype so that it is not printed among an instance's fields.
 Object.defineProperty(FanfareError.prototype, 'name', { value: 'FanfareError', configurable: true, writable: true });
+
+/**
+ * Durable frames are missing. Thrown by {@link Subscription.frames}, with the code `DATA_LOSS`.
+ * To continue, reload the application's state and subscribe after `gap.resumeAfter`.
+ */
+export class GapError extends FanfareError {
+  /** The gap that ended the subscription. */
+  readonly gap: Gap;
+
+  constructor(gap: Gap) {
+    super('DATA_LOSS', `frames are missing after position ${gap.requested} (${gap.reason}); to skip them, subscribe after ${gap.resumeAfter}`, { reason: gap.reason });
+    this.gap = gap;
+  }
+}
+Object.defineProperty(GapError.prototype, 'name', { value: 'GapError', configurable: true, writable: true });
 
 // Matches an unpaired UTF-16 surrogate. Strings that contain one are rejected, because
 // UTF-8 encoding would silently replace the surrogate with U+FFFD.

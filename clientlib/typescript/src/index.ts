@@ -5,7 +5,7 @@
  */
 export type { TokenSource } from './auth.js';
 export { Client, type ClientOptions } from './client.js';
-export { FanfareError, type Code, type ErrorDetails, type Reason } from './errors.js';
+export { FanfareError, GapError, type Code, type ErrorDetails, type Reason } from './errors.js';
 export type { CaughtUp, Closed, DurableFrame, EphemeralFrame, Event, Frame, FrameContent, Gap, GapReason, Interrupted, Status, Subscribed } from './events.js';
 export { Position } from './position.js';
 export type { FrameInput, Published, PublishOptions } from './publish.js';

@@ -1,7 +1,7 @@
 import { create } from '@bufbuild/protobuf';
 import { durationMs } from '@bufbuild/protobuf/wkt';
 
-import { checkText, toFanfareError, FanfareError } from './errors.js';
+import { checkText, toFanfareError, FanfareError, GapError } from './errors.js';
 import { frameFromProto, gapFromProto, positionFromProto, subscribedFromProto, type Event, type Frame, type Gap, type Subscribed } from './events.js';
 import { SubscribeRequestSchema, type Frame as WireFrame, type SubscribeRequest, type SubscribeResponse } from './gen/fanfare/v1/fanfare_pb.js';
 import { Position } from './position.js';
@@ -108,6 +108,25 @@ export class Subscription implements AsyncIterableIterator<Event> {
    */
   get position(): Position | undefined {
     return this.#position;
+  }
+
+  /**
+   * Iterates over the frames, both durable and ephemeral, and skips other events. Leaving the
+   * loop ends the subscription.
+   *
+   * @throws GapError if durable frames are missing; {@link position} then stays before the gap.
+   * Missed ephemeral frames are not an error. Neither are frames that were trimmed before a
+   * subscription began at `'oldest'`.
+   */
+  async *frames(): AsyncGenerator<Frame, void, undefined> {
+    for await (const event of this) {
+      if (event.type === 'frame') {
+        yield event;
+      } else if (event.type === 'gap' && event.reason !== 'EPHEMERAL_MAYBE_MISSED') {
+        this.#position = event.requested;
+        throw new GapError(event);
+      }
+    }
   }
 
   /** Waits for the next event. */

@@ -4,7 +4,7 @@ import { getEventListeners } from 'node:events';
 import { test } from 'node:test';
 
 import { create } from '@bufbuild/protobuf';
-import type { Client, Event, Start, Subscription } from '@fanfare/client';
+import { GapError, type Client, type Event, type Start, type Subscription } from '@fanfare/client';
 import { CloseStreamRequestSchema, GetStreamRequestSchema, type GetStreamResponse } from '@fanfare/client/protocol';
 
 import { Proxy } from './proxy.js';
@@ -140,6 +140,34 @@ test('reports trimmed frames as a gap and continues', async (t) => {
   assert.deepEqual([gap.oldest, gap.head.sequence, gap.resumeAfter.sequence], [4n, 5n, 3n]);
   assert.ok(subscription.position!.equals(gap.resumeAfter));
   assert.deepEqual(await nextPayloads(subscription, 2), ['4', '5']);
+});
+
+test('frames() throws on a durable gap and ends the subscription before it', async (t) => {
+  const client = newClient(t, (await Server.start(t, '--backlog', '2')).address);
+  const { position } = await client.publish({ ...stream, payload: '1' });
+  await publishRange(client, 2, 5);
+  const subscription = client.subscribe({ ...stream, start: { after: position! } });
+  await assert.rejects(subscription.frames().next(), (error) => error instanceof GapError && error.gap.reason === 'TRIMMED');
+  assert.ok(subscription.position!.equals(position!));
+  assert.equal((await subscription.next()).done, true);
+});
+
+test('frames() skips an ephemeral gap and other events', async (t) => {
+  const server = await Server.start(t);
+  const proxy = await Proxy.start(t, server.address);
+  const publisher = newClient(t, server.address);
+  await publishRange(publisher, 1, 1);
+  const got: string[] = [];
+  for await (const frame of newClient(t, proxy.address).subscribe(stream).frames()) {
+    got.push(Buffer.from(frame.payload).toString());
+    if (got.length === 1) {
+      await publisher.publish({ ...stream, payload: 'typing', ephemeral: true });
+    } else if (got.length === 2) {
+      proxy.cut();
+      await publisher.publish({ ...stream, payload: '2', seal: true });
+    }
+  }
+  assert.deepEqual(got, ['1', 'typing', '2']);
 });
 
 test('throws a permanent error and then ends the iteration', async (t) => {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -18,8 +19,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
@@ -232,7 +231,7 @@ func runChaosWorker(ctx context.Context, databaseURL string, addresses []string)
 	if err != nil {
 		return err
 	}
-	conn, err := clientlib.Connect(addresses, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	client, err := clientlib.Dial(strings.Join(addresses, ","))
 	if err != nil {
 		return err
 	}
@@ -255,5 +254,5 @@ func runChaosWorker(ctx context.Context, databaseURL string, addresses []string)
 		}
 		return nil
 	}
-	return clientlib.New(conn).Work(ctx, "chaos", "workers", handler, clientlib.WorkOptions{Concurrency: 8, Lease: time.Second})
+	return client.Work(ctx, "chaos", "workers", handler, clientlib.WorkOptions{Concurrency: 8, Lease: time.Second})
 }

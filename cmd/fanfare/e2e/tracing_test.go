@@ -24,6 +24,7 @@ import (
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
+	"github.com/fanfare-io/fanfare/clientlib/otelclient"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
@@ -156,7 +157,7 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 	awaitDelivery(traceparent(4))
 
 	// Publish through the client library's Publisher.
-	publisher := clienttest.New(t, firstAddress, clientlib.WithPropagator(propagation.TraceContext{})).NewPublisher(t.Context())
+	publisher := clienttest.New(t, firstAddress, otelclient.WithTelemetry(otelclient.Config{Propagator: propagation.TraceContext{}})).NewPublisher(t.Context())
 	_, err = publisher.Publish(withTrace(t.Context(), 5), clientlib.FrameInput{Stream: clientlib.Stream{Channel: "c", Scope: "s"}})
 	require.NoError(t, err)
 	require.NoError(t, publisher.Close())
@@ -172,7 +173,7 @@ func TestTracing_Tasks(t *testing.T) {
 	t.Parallel()
 	receiver := startOTLPReceiver(t)
 	_, address := serveWithTracing(t, "sqlite::memory:", receiver.url, "grpc")
-	client := clienttest.New(t, address, clientlib.WithPropagator(propagation.TraceContext{}))
+	client := clienttest.New(t, address, otelclient.WithTelemetry(otelclient.Config{Propagator: propagation.TraceContext{}}))
 	// The client library stores the trace context in the first task's headers. For the second
 	// task, the server takes the trace context from the gRPC metadata.
 	for i, enqueueCtx := range []context.Context{withTrace(t.Context(), 1), metadata.AppendToOutgoingContext(t.Context(), "traceparent", traceparent(2))} {

@@ -6,6 +6,7 @@ import (
 	"log"
 	"net"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -43,7 +44,8 @@ func Context(t testing.TB) context.Context {
 // Connect returns a plaintext connection that is closed when the test ends.
 func Connect(t testing.TB, addresses []string, options ...grpc.DialOption) *grpc.ClientConn {
 	t.Helper()
-	conn, err := clientlib.Connect(addresses, append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	defaults := append(clientlib.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient("fanfare:///"+strings.Join(addresses, ","), append(defaults, options...)...)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
 	return conn

@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
-	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 	"github.com/fanfare-io/fanfare/service/servicetest/tlstest"
@@ -129,7 +128,7 @@ func TestTLS_RotationKeepsStreamsAndLimits(t *testing.T) {
 	defer cancel()
 	var streams []fanfarev1.FanfareService_SubscribeClient
 	for range 10 {
-		conn, err := clientlib.Connect([]string{s.address}, grpc.WithTransportCredentials(credentials.NewTLS(oldConfig)))
+		conn, err := grpc.NewClient(s.address, grpc.WithTransportCredentials(credentials.NewTLS(oldConfig)))
 		require.NoError(t, err)
 		defer conn.Close()
 		for range 100 {

@@ -12,14 +12,13 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/fanfare-io/fanfare/backlog/pgbacklog/pgtest"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
 	"github.com/fanfare-io/fanfare/service/servicetest/browsertest"
+	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
@@ -50,13 +49,9 @@ func serve(t testing.TB, store string, flags ...string) *server {
 	process, address := servicetest.Serve(t, append([]string{"--store", store}, flags...)...)
 	banner, err := process.AwaitOutput(t.Context(), `console on (http://[^/]+)/`)
 	require.NoError(t, err)
-	conn, err := clientlib.Connect([]string{address}, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	require.NoError(t, err)
+	conn := clienttest.Connect(t, []string{address})
 	s := &server{t: t, process: process, url: banner[1], client: clientlib.New(conn, clientlib.WithSession()), tasks: fanfarev1.NewTaskServiceClient(conn)}
-	t.Cleanup(func() {
-		_ = s.client.Close()
-		_ = conn.Close()
-	})
+	t.Cleanup(func() { _ = s.client.Close() })
 	return s
 }
 
