@@ -1,5 +1,38 @@
 // Package clientlib publishes frames (messages) to Fanfare servers and subscribes to streams.
 //
+// This program connects to a local "fanfare serve", publishes a frame, and prints the stream's
+// stored frames followed by each new one:
+//
+//	package main
+//
+//	import (
+//		"context"
+//		"fmt"
+//		"log"
+//
+//		"github.com/fanfare-io/fanfare/clientlib"
+//	)
+//
+//	func main() {
+//		client, err := clientlib.Dial("127.0.0.1:7420")
+//		if err != nil {
+//			log.Fatal(err)
+//		}
+//		defer client.Close()
+//
+//		ctx := context.Background()
+//		lobby := clientlib.Stream{Channel: "chat/messages", Scope: "lobby"}
+//		if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: lobby, Payload: []byte("hello")}); err != nil {
+//			log.Fatal(err)
+//		}
+//		for frame, err := range client.Subscribe(ctx, lobby, clientlib.Oldest()).Frames(ctx) {
+//			if err != nil {
+//				log.Fatal(err)
+//			}
+//			fmt.Println(frame.Position, string(frame.Payload))
+//		}
+//	}
+//
 // [Dial] returns a [Client], which handles all retries:
 //
 //   - A publish is retried if the frame was definitely not stored, or if an idempotency

@@ -1,6 +1,7 @@
 package clientlib_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,14 +20,15 @@ import (
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/otelclient"
-	"github.com/fanfare-io/fanfare/service/servicetest"
-	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
 
 // Publish a frame, then replay the stream.
 func Example() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -39,12 +41,12 @@ func Example() {
 
 	subscription := client.Subscribe(ctx, order, clientlib.Oldest())
 	defer subscription.Close()
-	for event, err := range subscription.All(ctx) {
+	for frame, err := range subscription.Frames(ctx) {
 		if err != nil {
 			log.Panic(err)
 		}
-		if frame, ok := event.(*clientlib.Frame); ok {
-			fmt.Println(frame.Position.Sequence, string(frame.Payload))
+		fmt.Println(frame.Position.Sequence, string(frame.Payload))
+		if frame.Position == published.Position {
 			break
 		}
 	}
@@ -53,43 +55,36 @@ func Example() {
 	// 1 paid
 }
 
-// Connect through one DNS name or load balancer, with custom timeouts and logging.
+// Connect to several replicas over TLS, with a token, custom timeouts and logging.
+func ExampleDial() {
+	client, err := clientlib.Dial("fanfare-1.example.com:7420,fanfare-2.example.com:7420",
+		clientlib.WithTLS(nil), // trust the system's root CAs
+		clientlib.WithToken(os.Getenv("FANFARE_TOKEN")),
+		clientlib.WithBackoff(200*time.Millisecond, 10*time.Second),
+		clientlib.WithAttemptTimeout(10*time.Second),
+		clientlib.WithIdleTimeout(time.Minute),
+		clientlib.WithLogger(slog.Default()),
+	)
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
+}
+
+// Use a connection that the application owns, for example to share it with generated stubs.
 func ExampleNew() {
-	address, _, stop := serve()
-	defer stop()
-	conn, err := grpc.NewClient(address, append(clientlib.DialOptions(), withoutTLS)...)
+	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
+	conn, err := grpc.NewClient(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), append(clientlib.DialOptions(), plaintext)...)
 	if err != nil {
 		log.Panic(err)
 	}
 	defer conn.Close()
-	client := clientlib.New(conn,
-		clientlib.WithBackoff(200*time.Millisecond, 10*time.Second),
-		clientlib.WithAttemptTimeout(10*time.Second),
-		clientlib.WithIdleTimeout(time.Minute),
-		clientlib.WithLogger(slog.New(slog.NewTextHandler(os.Stderr, nil))),
-	)
+	client := clientlib.New(conn)
 	defer client.Close()
 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
-	fmt.Println(err)
-	// Output: <nil>
-}
-
-// Connect to several replicas. Unavailable ones are skipped.
-func ExampleDial() {
-	address, _, stop := serve()
-	defer stop()
-	client, err := clientlib.Dial("127.0.0.1:1," + address)
-	if err != nil {
-		log.Panic(err)
-	}
-	defer client.Close()
-
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
+	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "greetings"}, Payload: []byte("hello")})
 	fmt.Println(err)
 	// Output: <nil>
 }
@@ -97,8 +92,11 @@ func ExampleDial() {
 // Optimistic concurrency: store a frame only if the stream's head (its newest position)
 // has not changed.
 func ExampleClient_Publish_expected() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -122,8 +120,11 @@ func ExampleClient_Publish_expected() {
 // A caller-supplied idempotency key prevents duplicates across restarts of the
 // publisher.
 func ExampleClient_Publish_key() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -139,12 +140,15 @@ func ExampleClient_Publish_key() {
 
 // Without an idempotency key, the caller must handle an unknown outcome.
 func ExampleWithoutIdempotencyKeys() {
-	_, client, stop := serve(clientlib.WithoutIdempotencyKeys())
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), clientlib.WithoutIdempotencyKeys())
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	_, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "cursors"}, Payload: []byte("3,4"), Ephemeral: true})
+	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "cursors"}, Payload: []byte("3,4"), Ephemeral: true})
 	if errors.Is(err, clientlib.ErrOutcomeUnknown) {
 		err = nil // the next cursor update supersedes this one
 	}
@@ -154,8 +158,11 @@ func ExampleWithoutIdempotencyKeys() {
 
 // Publish to several streams atomically.
 func ExampleClient_PublishBatch() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -169,8 +176,11 @@ func ExampleClient_PublishBatch() {
 
 // Publish many frames without waiting for each acknowledgment.
 func ExampleClient_NewPublisher() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -198,8 +208,11 @@ func ExampleClient_NewPublisher() {
 
 // Handle every event type.
 func ExampleClient_Subscribe() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	room := clientlib.Stream{Channel: "chat", Scope: "lobby"}
@@ -246,8 +259,11 @@ func ExampleClient_Subscribe() {
 
 // Save the position after each frame to resume after a restart.
 func ExampleSubscription_Position() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	jobs := clientlib.Stream{Channel: "jobs"}
@@ -269,16 +285,14 @@ func ExampleSubscription_Position() {
 		}
 		subscription := client.Subscribe(ctx, jobs, start)
 		defer subscription.Close()
-		for event, err := range subscription.All(ctx) {
+		for frame, err := range subscription.Frames(ctx) {
 			if err != nil {
 				log.Panic(err)
 			}
-			if frame, ok := event.(*clientlib.Frame); ok {
-				fmt.Println(string(frame.Payload))
-				savedPosition = subscription.Position().String()
-				if count--; count == 0 {
-					return
-				}
+			fmt.Println(string(frame.Payload))
+			savedPosition = subscription.Position().String()
+			if count--; count == 0 {
+				return
 			}
 		}
 	}
@@ -296,8 +310,11 @@ func ExampleSubscription_Position() {
 
 // Multiplex many subscriptions over one RPC.
 func ExampleWithSession() {
-	_, client, stop := serve(clientlib.WithSession())
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), clientlib.WithSession())
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -327,11 +344,14 @@ func ExampleWithTokenSource() {
 		}
 		return token, nil
 	}
-	_, client, stop := serve(clientlib.WithTokenSource(source))
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), clientlib.WithTokenSource(source))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	_, err := client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
+	_, err = client.Publish(ctx, clientlib.FrameInput{Stream: clientlib.Stream{Channel: "news"}, Payload: []byte("hello")})
 	fmt.Println(err)
 	// Output: <nil>
 }
@@ -339,38 +359,41 @@ func ExampleWithTokenSource() {
 // Continue the publisher's trace in a subscriber.
 func ExampleClient_FrameContext() {
 	tracerProvider, meterProvider := sdktrace.NewTracerProvider(), sdkmetric.NewMeterProvider()
-	_, client, stop := serve(otelclient.WithTelemetry(otelclient.Config{
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), otelclient.WithTelemetry(otelclient.Config{
 		TracerProvider: tracerProvider,
 		MeterProvider:  meterProvider,
 		Propagator:     propagation.TraceContext{},
 	}))
-	defer stop()
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
 	ctx, span := tracerProvider.Tracer("example").Start(ctx, "request")
-	news := clientlib.Stream{Channel: "news"}
-	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news, Payload: []byte("hello")}); err != nil {
+	news := clientlib.Stream{Channel: "news", Scope: "traced"}
+	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news, Payload: []byte("hello"), Seal: true}); err != nil {
 		log.Panic(err)
 	}
 	span.End()
-	for event, err := range client.Subscribe(ctx, news, clientlib.Oldest()).All(ctx) {
+	for frame, err := range client.Subscribe(ctx, news, clientlib.Oldest()).Frames(ctx) {
 		if err != nil {
 			log.Panic(err)
 		}
-		if frame, ok := event.(*clientlib.Frame); ok {
-			frameCtx := client.FrameContext(context.Background(), frame)
-			fmt.Println(trace.SpanContextFromContext(frameCtx).TraceID() == span.SpanContext().TraceID())
-			break
-		}
+		frameCtx := client.FrameContext(context.Background(), frame)
+		fmt.Println(trace.SpanContextFromContext(frameCtx).TraceID() == span.SpanContext().TraceID())
 	}
 	// Output: true
 }
 
 // Classify a failed publish.
 func ExampleError() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -399,7 +422,7 @@ func ExampleError() {
 			return "unexpected error"
 		}
 	}
-	news := clientlib.Stream{Channel: "news"}
+	news := clientlib.Stream{Channel: "news", Scope: "errors"}
 	for _, frame := range []clientlib.FrameInput{
 		{Stream: news, IdempotencyKey: "first"},
 		{Stream: news, IdempotencyKey: "first", Payload: []byte("another")},
@@ -410,7 +433,7 @@ func ExampleError() {
 		fmt.Println(adviceFor(err))
 	}
 	client.Close()
-	_, err := client.Subscribe(ctx, news, clientlib.Live()).Next(ctx)
+	_, err = client.Subscribe(ctx, news, clientlib.Live()).Next(ctx)
 	fmt.Println(adviceFor(err))
 	// Output:
 	// published
@@ -423,11 +446,14 @@ func ExampleError() {
 // After a gap, an application that depends on every frame must reload its state from
 // another source.
 func ExampleGap() {
-	_, client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"))
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	news := clientlib.Stream{Channel: "news"}
+	news := clientlib.Stream{Channel: "news", Scope: "gaps"}
 	if _, err := client.Publish(ctx, clientlib.FrameInput{Stream: news, Payload: []byte("hello")}); err != nil {
 		log.Panic(err)
 	}
@@ -483,14 +509,4 @@ func ExampleInterrupted() {
 	// Output:
 	// false
 	// true
-}
-
-// withoutTLS is suitable only for a local server. Use TLS otherwise.
-var withoutTLS = grpc.WithTransportCredentials(insecure.NewCredentials())
-
-// serve starts an in-memory server and a client for an example. stop shuts down both.
-func serve(options ...clientlib.Option) (address string, client *clientlib.Client, stop func()) {
-	t := &clienttest.ExampleTB{}
-	address = servicetest.Start(t, clienttest.MemoryStore).Addr
-	return address, clienttest.New(t, address, options...), t.Close
 }

@@ -27,7 +27,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestMain(m *testing.M) { clienttest.Main(m) }
+func TestMain(m *testing.M) { clienttest.MainWithExamples(m) }
 
 var (
 	frame     = clienttest.Frame

@@ -3,31 +3,28 @@ package sse_test
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"log"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"os"
 	"strings"
 	"time"
 
 	"github.com/fanfare-io/fanfare/clientlib"
 	"github.com/fanfare-io/fanfare/clientlib/sse"
-	"github.com/fanfare-io/fanfare/service/servicetest"
-	"github.com/fanfare-io/fanfare/service/servicetest/clienttest"
 )
-
-// serve starts an in-memory server and a client for an example. stop shuts down both.
-func serve() (client *clientlib.Client, stop func()) {
-	t := &clienttest.ExampleTB{}
-	return clienttest.New(t, servicetest.Start(t, clienttest.MemoryStore).Addr, clientlib.WithSession()), t.Close
-}
 
 // Serve event streams from an application's own HTTP server, and drain the streams at shutdown.
 func Example() {
-	client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), clientlib.WithSession())
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	handler := sse.New(client, sse.Config{AllowedOrigins: []string{"https://app.example.com"}})
 	defer handler.Close()
 	mux := http.NewServeMux()
@@ -98,8 +95,11 @@ func ExampleSigner() {
 
 // Authorize requests with the application's session cookie.
 func ExampleConfig() {
-	client, stop := serve()
-	defer stop()
+	client, err := clientlib.Dial(cmp.Or(os.Getenv("FANFARE_SERVER"), "127.0.0.1:7420"), clientlib.WithSession())
+	if err != nil {
+		log.Panic(err)
+	}
+	defer client.Close()
 	handler := sse.New(client, sse.Config{Authorize: func(r *http.Request, streams []clientlib.Stream) (sse.Grant, error) {
 		cookie, err := r.Cookie("session")
 		switch {

@@ -23,7 +23,7 @@ import (
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
-func TestMain(m *testing.M) { clienttest.Main(m) }
+func TestMain(m *testing.M) { clienttest.MainWithExamples(m) }
 
 // streamPath is the URL path of clienttest.Stream("1").
 const streamPath = "/v1/streams/orders/1"

@@ -34,14 +34,11 @@ func Example() {
 	}
 	subscription := client.Subscribe(ctx, lobby, clientlib.Oldest())
 	defer subscription.Close()
-	for event, err := range subscription.All(ctx) {
+	for frame, err := range subscription.Frames(ctx) {
 		if err != nil {
 			log.Fatal(err)
 		}
-		if frame, ok := event.(*clientlib.Frame); ok {
-			fmt.Printf("got %s\n", frame.Payload)
-			break
-		}
+		fmt.Printf("got %s\n", frame.Payload)
 	}
 }
 

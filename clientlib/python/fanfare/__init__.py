@@ -1,15 +1,12 @@
 """Publish and subscribe to Fanfare streams, and enqueue and run tasks.
 
-    from fanfare import Client, Frame, Gap
+    from fanfare import Client
 
     with Client("127.0.0.1:7420") as client:
         client.publish("chat/messages", "room-1", b"hello")
         with client.subscribe("chat/messages", "room-1") as subscription:
-            for event in subscription:
-                if isinstance(event, Frame):
-                    print(event.payload, subscription.position)
-                elif isinstance(event, Gap):
-                    print("missed", event.reason)
+            for frame in subscription.frames():
+                print(frame.position, frame.payload)
 
 A stream is identified by a channel and a scope. Subscriptions reconnect automatically and
 yield each durable frame once, in order. `fanfare.aio` provides the same API for asyncio.

@@ -3,8 +3,8 @@
 async with fanfare.aio.Client("127.0.0.1:7420") as client:
     await client.publish("chat/messages", "room-1", b"hello")
     async with client.subscribe("chat/messages", "room-1") as subscription:
-        async for event in subscription:
-            ...
+        async for frame in subscription.frames():
+            print(frame.position, frame.payload)
 """
 
 from __future__ import annotations

@@ -5,6 +5,6 @@ import { Client } from '@fanfare/client';
 
 const client = new Client({ targets: ['127.0.0.1:7420', '127.0.0.1:7421'] });
 await client.publish({ channel: 'chat/messages', scope: 'lobby', payload: 'hello' });
-for await (const event of client.subscribe({ channel: 'chat/messages', scope: 'lobby' })) {
-  if (event.type === 'frame') console.log(String(event.position), Buffer.from(event.payload).toString());
+for await (const frame of client.subscribe({ channel: 'chat/messages', scope: 'lobby' }).frames()) {
+  console.log(String(frame.position), Buffer.from(frame.payload).toString());
 }

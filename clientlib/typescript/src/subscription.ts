@@ -52,10 +52,8 @@ const maxSequenceErrors = 5;
  * aborts the signal. A permanent failure is thrown as a {@link FanfareError}.
  *
  * ```ts
- * for await (const event of client.subscribe({ channel: 'chat/messages', scope: 'lobby' })) {
- *   if (event.type === 'frame') {
- *     console.log(String(event.position), Buffer.from(event.payload).toString());
- *   }
+ * for await (const frame of client.subscribe({ channel: 'chat/messages', scope: 'lobby' }).frames()) {
+ *   console.log(String(frame.position), Buffer.from(frame.payload).toString());
  * }
  * ```
  */

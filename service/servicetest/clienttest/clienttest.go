@@ -5,6 +5,7 @@ import (
 	"context"
 	"log"
 	"net"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -33,6 +34,20 @@ func Main(m *testing.M) { goleak.VerifyTestMain(pgRunner{m}) }
 type pgRunner struct{ m *testing.M }
 
 func (r pgRunner) Run() int { return pgtest.Run(r.m) }
+
+// MainWithExamples is like [Main], and also runs an in-memory server for the package's
+// examples, which find its address in FANFARE_SERVER. The examples share the server, so each
+// needs its own streams.
+func MainWithExamples(m *testing.M) { goleak.VerifyTestMain(exampleRunner{m}) }
+
+type exampleRunner struct{ m *testing.M }
+
+func (r exampleRunner) Run() int {
+	t := &exampleTB{}
+	defer t.Close()
+	require.NoError(t, os.Setenv("FANFARE_SERVER", servicetest.Start(t, MemoryStore).Addr))
+	return pgtest.Run(r.m)
+}
 
 // Context returns a context that ends with the test or after [testenv.Timeout].
 func Context(t testing.TB) context.Context {
@@ -166,33 +181,33 @@ func (c *Cluster) Drain(i int) {
 	c.Proxies[i].Restore()
 }
 
-// ExampleTB implements enough of testing.TB for an example to start a server and a
-// client. Failures panic.
-type ExampleTB struct {
+// exampleTB implements enough of testing.TB to start a server outside a test.
+// Failures panic.
+type exampleTB struct {
 	testing.TB
 	cleanups []func()
 }
 
 // Helper does nothing.
-func (*ExampleTB) Helper() {}
+func (*exampleTB) Helper() {}
 
 // Name returns "Example".
-func (*ExampleTB) Name() string { return "Example" }
+func (*exampleTB) Name() string { return "Example" }
 
 // Context returns context.Background().
-func (*ExampleTB) Context() context.Context { return context.Background() }
+func (*exampleTB) Context() context.Context { return context.Background() }
 
 // Fatalf panics.
-func (*ExampleTB) Fatalf(format string, args ...any) { log.Panicf(format, args...) }
+func (*exampleTB) Fatalf(format string, args ...any) { log.Panicf(format, args...) }
 
 // Errorf panics.
-func (*ExampleTB) Errorf(format string, args ...any) { log.Panicf(format, args...) }
+func (*exampleTB) Errorf(format string, args ...any) { log.Panicf(format, args...) }
 
 // Cleanup registers f to be called by Close.
-func (t *ExampleTB) Cleanup(f func()) { t.cleanups = append(t.cleanups, f) }
+func (t *exampleTB) Cleanup(f func()) { t.cleanups = append(t.cleanups, f) }
 
 // Close calls the registered cleanups in reverse order.
-func (t *ExampleTB) Close() {
+func (t *exampleTB) Close() {
 	for _, f := range slices.Backward(t.cleanups) {
 		f()
 	}
