@@ -171,6 +171,9 @@ func (p *Pending) Wait(ctx context.Context) (Published, error) {
 	}
 }
 
+// Done returns a channel that is closed once the frame has a result.
+func (p *Pending) Done() <-chan struct{} { return p.done }
+
 // Frame returns the frame with its final headers and idempotency key, so that the caller
 // can safely republish it after a failure. A generated key protects against duplicates
 // only for 15 minutes after [Publisher.Publish].
@@ -203,6 +206,9 @@ func (p *Publisher) run(ctx context.Context) {
 		// publisher cannot report an Interrupted event, so retrying forever would hide the
 		// problem from the caller.
 		if permanent || errors.Is(e, ErrCallLimit) && r.failures > 1 {
+			if e.Code == codes.Unimplemented {
+				p.handleCallError(e) // no handler saw the frames in flight, so this RPC did not store them
+			}
 			p.failAll(e)
 			return
 		}
@@ -739,7 +745,8 @@ func (p *Publisher) failUnsent(f *Pending, e *Error) {
 	p.resolveLocked(f, Published{}, f.abortError(e))
 }
 
-// failAll stops the publisher and fails all unresolved frames.
+// failAll stops the publisher and fails all unresolved frames. If err is a cancellation, the
+// error of a frame that was being retried also wraps the reason for the retries.
 func (p *Publisher) failAll(err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -748,9 +755,14 @@ func (p *Publisher) failAll(err error) {
 	for _, state := range p.streams {
 		remaining = slices.Concat(remaining, state.rejected, state.blocked)
 	}
+	_, fromRPC := errors.AsType[*Error](err)
 	for _, f := range remaining {
 		f.maybeStored = f.maybeStored || p.inFlight[f.id] != nil
-		p.resolveLocked(f, Published{}, f.abortError(err))
+		if lastErr := cmp.Or(p.callError, f.rejection); lastErr != nil && !fromRPC {
+			p.resolveLocked(f, Published{}, withLastError(err, f.abortError(lastErr)))
+		} else {
+			p.resolveLocked(f, Published{}, f.abortError(err))
+		}
 	}
 	p.queue = nil
 	clear(p.inFlight)

@@ -39,11 +39,13 @@ func TestPublishLines_LargeRoundTrip(t *testing.T) {
 func TestPublishLines_ServerKilled(t *testing.T) {
 	t.Parallel()
 	server, address := serveInMemory(t)
-	publisher := servicetest.Launch(t, endlessPublisher(t, address))
+	cmd := endlessPublisher(t, address)
+	cmd.Args = append(cmd.Args, "--timeout=2s")
+	publisher := servicetest.Launch(t, cmd)
 	awaitOutput(t, publisher, `-3\n`) // the position of the third frame
 	server.Kill()
 	require.EqualError(t, publisher.AwaitExit(t.Context()), "exit status 1")
-	require.Regexp(t, `connection to \S+ lost; lines 1-\d+ were stored; .*input after line \d+ was not sent`, publisher.Stderr.String())
+	require.Regexp(t, `line \d+ .*: timed out .*; last error: .*; lines 1-\d+.* were stored; .*input after line \d+ was not sent`, publisher.Stderr.String())
 }
 
 // When standard output is a closed pipe, "fanfare publish" must survive SIGPIPE so that it

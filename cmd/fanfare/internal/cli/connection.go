@@ -155,7 +155,7 @@ func (c *connection) explainError(ctx context.Context, err error) error {
 		reason = clientErr.Reason
 	}
 	switch {
-	case st.Code() == codes.Unavailable && c.progress.responseLost():
+	case st.Code() == codes.Unavailable && reason == "" && c.progress.responseLost():
 		return &noResponseError{fmt.Sprintf("connection to %s lost", c.server)}
 	case st.Code() == codes.Unavailable && reason == "" && !c.progress.sent.Load():
 		return c.connectError(ctx, transportCause(st.Message()))

@@ -10,12 +10,12 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
@@ -24,82 +24,66 @@ import (
 	"github.com/fanfare-io/fanfare/service/app"
 )
 
-// maxLinesInFlight limits unacknowledged lines. It is large enough to fill the server's
-// batches, and bounds how many lines can be stored after a failed one.
+// maxLinesInFlight limits the lines that are sent but not yet reported. It is large enough
+// to fill the server's batches, and bounds how many lines can be stored after a failed one.
 const maxLinesInFlight = 512
 
-var (
-	errAckTimeout         = errors.New("timed out waiting for acknowledgments")
-	errUnexpectedResponse = errors.New("server responded to a line that is not in flight")
-)
+var errAckTimeout = status.Error(codes.DeadlineExceeded, "timed out waiting for an acknowledgment")
 
-// linePublisher implements publish --lines. It sends and receives concurrently on one
-// PublishPipeline call.
+// linePublisher implements publish --lines. One goroutine passes lines to a
+// clientlib.Publisher, and another reports their results in input order.
 type linePublisher struct {
-	call     fanfarev1.FanfareService_PublishPipelineClient
-	template *fanfarev1.FrameInput
-	// window limits the lines in flight. It holds the size in bytes of each line that is
-	// sent but not yet settled. A line is settled once it and all earlier lines have an
-	// outcome.
-	window chan int64
-	// failed is closed to stop sending, after a rejected line or an output error.
-	failed   chan struct{}
-	outcomes *lineOutcomes
-	out      *bufio.Writer
-	printer  positionPrinter
+	options *publishOptions
+	// sent holds the lines that await reporting. It is closed when sending stops.
+	sent chan *clientlib.Pending
+	// stopSending lets the lines in flight finish, whereas abort fails them.
+	stopSending context.CancelFunc
+	abort       context.CancelCauseFunc
+	out         *bufio.Writer
 	// outputErr is the first error from writing the output.
 	outputErr error
-	// bar shows progress as settledBytes if progressInBytes is set, and otherwise as the
-	// number of settled lines.
-	bar             *term.ProgressBar
-	progressInBytes bool
-	settledBytes    int64
+	outcomes  lineOutcomes
 }
 
 // publishLines publishes one frame per input line, taking all fields except the payload
 // from template. It prints the positions in input order.
-func (p *program) publishLines(ctx context.Context, o *publishOptions, template *fanfarev1.FrameInput) error {
-	conn, err := o.dial()
+func (p *program) publishLines(parent context.Context, o *publishOptions, template *fanfarev1.FrameInput) error {
+	ctx, abort := context.WithCancelCause(context.WithoutCancel(parent))
+	defer abort(nil)
+	defer context.AfterFunc(parent, func() { abort(errInterrupted) })()
+	conn, err := o.dialWithoutToken(abortIfUnreachable(abort)) // clientlib sends and renews the token
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	call, err := fanfarev1.NewFanfareServiceClient(conn).PublishPipeline(ctx)
-	if err != nil {
-		return o.explainError(ctx, err)
-	}
+	client := clientlib.New(conn, clientlib.WithTokenSource(o.token.source()))
+	defer client.Close()
+	publisher := client.NewPublisher(ctx)
+
 	bar := p.progressBar(p.stdin)
-	// The buffer has room for maxLinesInFlight positions, so a flush never splits an
-	// output line.
-	out := bufio.NewWriterSize(bar.Wrap(p.stdout), 64<<10)
-	publisher := &linePublisher{
-		call:     call,
-		template: template,
-		window:   make(chan int64, maxLinesInFlight),
-		failed:   make(chan struct{}),
-		outcomes: newLineOutcomes(o.successVerb()),
-		out:      out,
-		printer:  positionPrinter{out, o.json},
-		bar:      bar,
+	progressInBytes := startProgress(bar, p.stdin)
+	sendCtx, stopSending := context.WithCancel(ctx)
+	defer stopSending()
+	r := &linePublisher{
+		options:     o,
+		sent:        make(chan *clientlib.Pending, maxLinesInFlight-2), // each goroutine holds one more line
+		stopSending: stopSending,
+		abort:       abort,
+		out:         bufio.NewWriterSize(bar.Wrap(p.stdout), 64<<10),
+		outcomes:    lineOutcomes{verb: o.successVerb()},
 	}
-	publisher.progressInBytes = startProgress(bar, p.stdin)
 	start := time.Now()
 	var sent sendResult
-	var sender sync.WaitGroup
-	sender.Go(func() {
-		sent = publisher.send(ctx, p.stdin)
-		cancelAfter(ctx, o.timeout, cancel)
+	go func() {
+		defer close(r.sent)
+		sent = r.send(sendCtx, publisher, template, p.stdin)
+	}()
+	err = bar.Run(ctx, func() error {
+		r.report(bar, progressInBytes)
+		// A publisher that stopped early has failed a line or ended send, so finish reports it.
+		_ = publisher.Close()
+		return r.finish(ctx, sent)
 	})
-	err = bar.Run(ctx, func() error { return publisher.receive(ctx) })
-	timedOut := errors.Is(context.Cause(ctx), errAckTimeout)
-	cancel(nil)
-	sender.Wait()
-	if timedOut {
-		err = o.timeoutError()
-	}
-	err = publisher.finish(ctx, err, sent, o)
 	if err == nil && o.ephemeral && !o.json && sent.count > 0 {
 		p.confirmEphemeral(pluralize(int(sent.count), "line") + " ")
 	}
@@ -107,6 +91,19 @@ func (p *program) publishLines(ctx context.Context, o *publishOptions, template 
 		fmt.Fprintf(p.stderr, "%s published in %s (%.0f/s)\n", pluralize(int(sent.count), "line"), elapsed.Round(10*time.Millisecond), float64(sent.count)/elapsed.Seconds())
 	}
 	return err
+}
+
+// abortIfUnreachable calls abort if the first call cannot be started. A wrong address then
+// fails at once, as in other commands, while later outages are retried.
+func abortIfUnreachable(abort context.CancelCauseFunc) grpc.DialOption {
+	var reached atomic.Bool
+	return grpc.WithStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+		call, err := open(ctx, desc, conn, method, options...)
+		if !reached.Swap(true) && err != nil {
+			abort(err)
+		}
+		return call, err
+	})
 }
 
 // publishLinesAndSeal publishes the input and then seals the stream in a separate call.
@@ -150,21 +147,6 @@ func bytesLeft(input io.Reader) int64 {
 	return info.Size() - offset
 }
 
-// cancelAfter waits for timeout and then calls cancel with errAckTimeout, unless ctx is
-// done first. If timeout is zero, it does nothing.
-func cancelAfter(ctx context.Context, timeout time.Duration, cancel context.CancelCauseFunc) {
-	if timeout == 0 {
-		return
-	}
-	timer := time.NewTimer(timeout)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		cancel(errAckTimeout)
-	case <-ctx.Done():
-	}
-}
-
 // sendResult is the result of linePublisher.send.
 type sendResult struct {
 	// count is the number of lines sent.
@@ -175,52 +157,42 @@ type sendResult struct {
 	err error
 }
 
-// send sends lines until the input ends, a line fails or the call ends. It reads in a
-// separate goroutine because reads cannot be interrupted.
-func (r *linePublisher) send(ctx context.Context, input io.Reader) (sent sendResult) {
+// send publishes lines until the input ends or ctx is done. It reads in a separate
+// goroutine because reads cannot be interrupted.
+func (r *linePublisher) send(ctx context.Context, publisher *clientlib.Publisher, template *fanfarev1.FrameInput, input io.Reader) (sent sendResult) {
+	frame := clientlib.FrameInput{
+		Stream:      clientlib.Stream{Channel: template.GetChannel(), Scope: template.GetScope()},
+		ContentType: template.GetContentType(),
+		EventType:   template.GetEventType(),
+		Headers:     template.GetHeaders(),
+		Ephemeral:   template.GetEphemeral(),
+	}
 	reader := bufio.NewReaderSize(input, 64<<10)
 	lines := receiveAsync(func() ([]byte, error) { return readLine(reader) }, ctx.Done())
 	for {
-		line, err := r.nextLine(ctx, lines)
-		if err != nil || line == nil {
-			if sent.reachedEOF = errors.Is(err, io.EOF); !sent.reachedEOF {
-				sent.err = err
-			}
-			// Ignore the error, because Recv reports any failure of the call.
-			_ = r.call.CloseSend()
+		var line readResult[[]byte]
+		select {
+		case line = <-lines:
+		case <-ctx.Done():
+		}
+		switch {
+		case errors.Is(line.err, io.EOF):
+			sent.reachedEOF = true
+			return sent
+		case line.err != nil || ctx.Err() != nil:
+			sent.err = line.err
 			return sent
 		}
-		frame := proto.CloneOf(r.template)
-		frame.Payload = line
-		if r.call.Send(&fanfarev1.PublishPipelineRequest{RequestId: sent.count + 1, Frame: frame}) != nil {
-			return sent // Recv reports the status
+		frame.Payload = line.message
+		pending, err := publisher.Publish(ctx, frame)
+		if err != nil {
+			if ctx.Err() == nil {
+				r.abort(err) // records why the publisher has stopped
+			}
+			return sent
 		}
 		sent.count++
-	}
-}
-
-// nextLine waits for a line and a free slot in the window. It returns nil if sending
-// should stop.
-func (r *linePublisher) nextLine(ctx context.Context, lines <-chan readResult[[]byte]) ([]byte, error) {
-	var line []byte
-	select {
-	case next, open := <-lines:
-		if !open || next.err != nil {
-			return nil, next.err
-		}
-		line = next.message
-	case <-r.failed:
-		return nil, nil
-	case <-ctx.Done():
-		return nil, nil
-	}
-	select {
-	case r.window <- int64(len(line)) + 1: // includes the line feed
-		return line, nil
-	case <-r.failed:
-		return nil, nil
-	case <-ctx.Done():
-		return nil, nil
+		r.sent <- pending
 	}
 }
 
@@ -244,185 +216,140 @@ func readLine(r *bufio.Reader) ([]byte, error) {
 	}
 }
 
-// receive prints positions until the call ends, and returns io.EOF if it ended normally.
-// It continues after an output error, to learn the outcome of the lines in flight.
-func (r *linePublisher) receive(ctx context.Context) error {
-	responses := receiveAsync(r.call.Recv, ctx.Done())
-	stop := sync.OnceFunc(func() { close(r.failed) })
-	for {
-		response, err := receiveWithFlush(responses, r.out)
-		if output := (*outputError)(nil); errors.As(err, &output) {
-			r.discardOutput(err)
-			stop()
-			continue
-		}
+// report prints the position of each sent line. It continues after a failure, to learn the
+// outcome of the lines in flight. Output is batched under load, but is flushed before
+// waiting.
+func (r *linePublisher) report(bar *term.ProgressBar, progressInBytes bool) {
+	var line uint64
+	var progress int64
+	for pending := range r.sent {
+		line++
+		published, err := r.await(pending)
+		r.outcomes.add(line, err)
 		if err != nil {
-			return err
+			r.stopSending()
+		} else {
+			r.print(published, line)
 		}
-		settled, err := r.outcomes.add(response)
-		if err != nil {
-			return err
+		if progress++; progressInBytes { // a line, or its line feed
+			progress += int64(len(pending.Frame().Payload))
 		}
-		if response.GetError() != nil {
-			stop()
-		}
-		if !r.releaseSlots(len(settled)) {
-			return errUnexpectedResponse
-		}
-		if err := r.print(settled); err != nil {
-			r.discardOutput(err)
-			stop()
+		bar.Set(progress)
+		// Also flush a nearly full buffer, because the writer would split an output line.
+		if len(r.sent) == 0 || r.out.Available() < r.out.Size()/2 {
+			r.checkOutput(flush(r.out))
 		}
 	}
 }
 
-// discardOutput records an output error and drops all further output.
-func (r *linePublisher) discardOutput(err error) {
-	r.outputErr = cmp.Or(r.outputErr, err)
-	r.out.Reset(io.Discard)
-}
-
-// releaseSlots frees the window slots of settled lines. It returns false if it is asked to
-// free more slots than are in use.
-func (r *linePublisher) releaseSlots(lines int) bool {
-	for range lines {
-		select {
-		case size := <-r.window:
-			r.settledBytes += size
-		default:
-			return false
+// await returns a line's result, and aborts the publisher if that takes longer than
+// --timeout.
+func (r *linePublisher) await(pending *clientlib.Pending) (clientlib.Published, error) {
+	select {
+	case <-pending.Done():
+	default:
+		r.checkOutput(flush(r.out))
+		if r.options.timeout > 0 {
+			defer time.AfterFunc(r.options.timeout, func() { r.abort(errAckTimeout) }).Stop()
 		}
 	}
-	if r.progressInBytes {
-		r.bar.Set(r.settledBytes)
-	} else {
-		r.bar.Set(int64(r.outcomes.next - 1))
-	}
-	return true
+	return pending.Wait(context.Background()) // an abort gives every line a result
 }
 
-// print prints the positions of the successful lines.
-func (r *linePublisher) print(settled []*fanfarev1.PublishPipelineResponse) error {
-	for _, response := range settled {
-		if response.GetError() != nil {
-			continue
-		}
-		if err := r.printer.print(response.GetPublished(), response.GetRequestId()); err != nil {
-			return err
-		}
+func (r *linePublisher) print(published clientlib.Published, line uint64) {
+	response := &fanfarev1.PublishResponse{}
+	if !r.options.ephemeral {
+		response.Position = &fanfarev1.Position{Epoch: published.Position.Epoch, Sequence: published.Position.Sequence}
 	}
-	return nil
+	r.checkOutput(positionPrinter{r.out, r.options.json}.print(response, line))
 }
 
-// finish prints the positions that were held back because an earlier line got no
-// response. Unless every line was published, it returns an error that states the outcome
-// of each line.
-func (r *linePublisher) finish(ctx context.Context, callErr error, sent sendResult, o *publishOptions) error {
-	// A draining server responds to every request that it accepted, so lines without a
-	// response were not stored. The same is true if the server does not implement the RPC.
-	// After any other failure, the outcome of those lines is unknown.
-	assumeRejected := errorReason(status.Convert(callErr)) == clientlib.ReasonDraining || status.Code(callErr) == codes.Unimplemented
-	rest := r.outcomes.settleRemaining(sent.count, assumeRejected)
-	if err := cmp.Or(r.print(rest), flush(r.out)); err != nil {
-		r.discardOutput(err)
+// checkOutput records an output error, if any, stops sending and drops all further output.
+func (r *linePublisher) checkOutput(err error) {
+	if err != nil {
+		r.outputErr = cmp.Or(r.outputErr, err)
+		r.out.Reset(io.Discard)
+		r.stopSending()
+	}
+}
+
+// finish returns an error that states the outcome of each line, unless every line was
+// published.
+func (r *linePublisher) finish(ctx context.Context, sent sendResult) error {
+	o := &r.outcomes
+	if sent.reachedEOF && o.firstErr == nil && r.outputErr == nil {
+		return nil
 	}
 	var causes []string
 	if r.outputErr != nil {
 		causes = append(causes, r.outputErr.Error())
 	}
-	if first := r.outcomes.firstFailure; first != nil {
-		causes = append(causes, first.text())
+	if o.firstErr != nil {
+		outcome := "was not"
+		if o.firstUncertain() {
+			outcome = "may have been"
+		}
+		causes = append(causes, fmt.Sprintf("line %d %s %s: %s", o.firstFailed, outcome, o.verb, r.explain(ctx, o.firstErr)))
 	}
-	if !errors.Is(callErr, io.EOF) {
-		causes = append(causes, o.explainError(ctx, callErr).Error())
-	} else if len(causes) == 0 && (!r.outcomes.unanswered.empty() || !sent.reachedEOF && sent.err == nil) {
-		causes = append(causes, fmt.Sprintf("server at %s ended the call early", o.server))
+	if cause := context.Cause(ctx); cause != nil && !errors.Is(o.firstErr, cause) {
+		causes = append(causes, r.explain(ctx, cause))
 	}
 	if sent.err != nil {
 		causes = append(causes, fmt.Sprintf("line %d was not sent: %v", sent.count+1, sent.err))
 	}
-	if len(causes) == 0 {
-		return nil
-	}
-	return errors.New(strings.Join(slices.Concat(causes, r.outcomes.summary(sent), r.outcomes.resumeHint(sent)), "; "))
+	return errors.New(strings.Join(slices.Concat(causes, o.summary(sent), o.resumeHint(sent)), "; "))
 }
 
-// lineOutcomes tracks the outcome of each line. Responses arrive in any order. A line is
-// settled once it and all earlier lines have an outcome, so that positions can be
-// printed in input order.
+// explain describes why a line failed, without repeating its outcome.
+func (r *linePublisher) explain(ctx context.Context, err error) string {
+	// ErrOutcomeUnknown wraps the error of the last attempt.
+	last, isClientError := errors.AsType[*clientlib.Error](err)
+	if isClientError {
+		if wrapped, ok := errors.AsType[*clientlib.Error](last.Unwrap()); ok {
+			last = wrapped
+		}
+	}
+	switch cause := context.Cause(ctx); {
+	case errors.Is(err, cause) && isClientError && !errors.Is(last, cause):
+		return fmt.Sprintf("%v; last error: %s %s", r.options.explainError(ctx, cause), transportCause(last.Message), formatCode(last.Code, last.Reason))
+	case errors.Is(err, cause):
+		err = cause
+	case isClientError:
+		err = last
+	}
+	return r.options.explainError(ctx, err).Error()
+}
+
+// lineOutcomes tracks the outcome of each line.
 type lineOutcomes struct {
-	// next is the number of the first unsettled line.
-	next uint64
-	// pending holds the responses that arrived before the response to an earlier line. It
-	// has at most maxLinesInFlight entries.
-	pending map[uint64]*fanfarev1.PublishPipelineResponse
-	// firstFailure is the first line whose response was an error. It is reported
-	// separately and is in none of the sets below.
-	firstFailure *failedLine
-	stored       lineSet // lines that were acknowledged
-	rejected     lineSet // lines that were definitely not stored
-	unknown      lineSet // lines that may have been stored
-	unanswered   lineSet // rejected or unknown lines that got no response
+	// firstFailed is the first line that was not confirmed, and firstErr is its error. The
+	// line is reported separately and is in none of the sets below.
+	firstFailed uint64
+	firstErr    error
+	stored      lineSet // lines that were acknowledged
+	rejected    lineSet // lines that were definitely not stored
+	unknown     lineSet // lines that may have been stored
 	// verb is the word that messages use for success: "stored", or "published" for ephemeral frames.
 	verb string
 }
 
-func newLineOutcomes(verb string) *lineOutcomes {
-	return &lineOutcomes{verb: verb, next: 1, pending: map[uint64]*fanfarev1.PublishPipelineResponse{}}
-}
-
-// add records a response and returns the responses that it settles, in line order. It
-// fails if the response is a duplicate or its line number is outside the window.
-func (o *lineOutcomes) add(response *fanfarev1.PublishPipelineResponse) (settled []*fanfarev1.PublishPipelineResponse, err error) {
-	line := response.GetRequestId()
-	if line < o.next || line-o.next >= maxLinesInFlight || o.pending[line] != nil {
-		return nil, errUnexpectedResponse
-	}
-	o.pending[line] = response
-	for o.pending[o.next] != nil {
-		settled = append(settled, o.settle(o.next))
-		o.next++
-	}
-	return settled, nil
-}
-
-func (o *lineOutcomes) settle(line uint64) *fanfarev1.PublishPipelineResponse {
-	response := o.pending[line]
-	delete(o.pending, line)
-	lineErr := response.GetError()
-	if lineErr == nil {
-		o.stored.add(line)
-		return response
-	}
-	f := &failedLine{line, lineErr, o.verb}
+// add records the result of a line. Lines must be added in ascending order.
+func (o *lineOutcomes) add(line uint64, err error) {
 	switch {
-	case o.firstFailure == nil:
-		o.firstFailure = f // reported separately, with its error
-	case f.uncertain():
+	case err == nil:
+		o.stored.add(line)
+	case o.firstErr == nil:
+		o.firstFailed, o.firstErr = line, err
+	case errors.Is(err, clientlib.ErrOutcomeUnknown):
 		o.unknown.add(line)
 	default:
 		o.rejected.add(line)
 	}
-	return response
 }
 
-// settleRemaining settles all lines up to lastLine after the call has ended, and returns
-// their responses. A line without a response counts as rejected if assumeRejected is
-// true, and as unknown otherwise.
-func (o *lineOutcomes) settleRemaining(lastLine uint64, assumeRejected bool) (settled []*fanfarev1.PublishPipelineResponse) {
-	for ; o.next <= lastLine; o.next++ {
-		if o.pending[o.next] != nil {
-			settled = append(settled, o.settle(o.next))
-			continue
-		}
-		o.unanswered.add(o.next)
-		if assumeRejected {
-			o.rejected.add(o.next)
-		} else {
-			o.unknown.add(o.next)
-		}
-	}
-	return settled
+// firstUncertain reports whether the first failed line may have been stored.
+func (o *lineOutcomes) firstUncertain() bool {
+	return errors.Is(o.firstErr, clientlib.ErrOutcomeUnknown)
 }
 
 // summary describes which lines were stored, which were rejected, and which have an
@@ -434,7 +361,7 @@ func (o *lineOutcomes) summary(sent sendResult) []string {
 	var summary []string
 	if !o.rejected.empty() {
 		suffix := ""
-		if o.firstFailure != nil && !o.firstFailure.uncertain() {
+		if !o.firstUncertain() {
 			suffix = " either"
 		}
 		summary = append(summary, o.rejected.subjectAndVerb()+" not "+o.verb+suffix)
@@ -442,7 +369,7 @@ func (o *lineOutcomes) summary(sent sendResult) []string {
 	switch {
 	case !o.stored.empty():
 		summary = append(summary, o.stored.subjectAndVerb()+" "+o.verb)
-	case o.unknown.empty() && (o.firstFailure == nil || !o.firstFailure.uncertain()):
+	case o.unknown.empty() && !o.firstUncertain():
 		summary = append(summary, "no line was "+o.verb)
 	default:
 		summary = append(summary, "no line is known to be "+o.verb)
@@ -459,38 +386,12 @@ func (o *lineOutcomes) summary(sent sendResult) []string {
 // resumeHint suggests how to publish the remaining input. That is safe only if the
 // stored lines are a prefix of the input and no outcome is unknown.
 func (o *lineOutcomes) resumeHint(sent sendResult) []string {
-	uncertain := !o.unknown.empty() || o.firstFailure != nil && o.firstFailure.uncertain()
+	uncertain := !o.unknown.empty() || o.firstUncertain()
 	stored := o.stored.ranges
 	if uncertain || len(stored) != 1 || stored[0].first != 1 || sent.reachedEOF && stored[0].last == sent.count {
 		return nil
 	}
 	return []string{fmt.Sprintf("to resume: tail -n +%d FILE | fanfare publish ...", stored[0].last+1)}
-}
-
-// failedLine is a line whose response was an error.
-type failedLine struct {
-	line uint64
-	err  *fanfarev1.Error
-	verb string
-}
-
-// uncertain reports whether the line may have been stored despite the error.
-func (f *failedLine) uncertain() bool {
-	code := codes.Code(f.err.GetCode())
-	return code == codes.Unknown || code == codes.Internal
-}
-
-func (f *failedLine) text() string {
-	reason := ""
-	if r := f.err.GetReason(); r != fanfarev1.ErrorReason_ERROR_REASON_UNSPECIFIED {
-		reason = clientlib.ReasonName(r)
-	}
-	outcome := "was not "
-	if f.uncertain() {
-		outcome = "may have been "
-	}
-	outcome += f.verb
-	return fmt.Sprintf("line %d %s: %s %s", f.line, outcome, f.err.GetMessage(), formatCode(codes.Code(f.err.GetCode()), reason))
 }
 
 // lineSet stores line numbers as ranges. They must be added in ascending order.

@@ -6,20 +6,20 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/app"
+	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
 )
 
 func TestPublishLines_RoundTrip(t *testing.T) {
@@ -60,14 +60,19 @@ func storedResponse(line uint64) *fanfarev1.PublishPipelineResponse {
 	}}
 }
 
-func failedResponse(line uint64, code codes.Code) *fanfarev1.PublishPipelineResponse {
+func failedResponse(line uint64, code codes.Code, reason fanfarev1.ErrorReason) proto.Message {
 	return &fanfarev1.PublishPipelineResponse{RequestId: line, Outcome: &fanfarev1.PublishPipelineResponse_Error{
-		Error: &fanfarev1.Error{Code: int32(code), Message: "failure"},
+		Error: &fanfarev1.Error{Code: int32(code), Reason: reason, Message: "failure"},
 	}}
 }
 
-func rejectedResponse(line uint64) proto.Message       { return failedResponse(line, codes.Unavailable) }
-func unknownOutcomeResponse(line uint64) proto.Message { return failedResponse(line, codes.Unknown) }
+func rejectedResponse(line uint64) proto.Message {
+	return failedResponse(line, codes.InvalidArgument, 0)
+}
+
+func unknownOutcomeResponse(line uint64) proto.Message {
+	return failedResponse(line, codes.Unknown, fanfarev1.ErrorReason_ERROR_REASON_OUTCOME_UNKNOWN)
+}
 
 // recvLines receives up to limit requests and returns how many it received.
 func (c *fakeCall) recvLines(limit int) (n int) {
@@ -79,65 +84,58 @@ func (c *fakeCall) recvLines(limit int) (n int) {
 
 func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 	t.Parallel()
-	drainingStatus, err := status.New(codes.Unavailable, "draining").WithDetails(&errdetails.ErrorInfo{Reason: clientlib.ReasonDraining})
-	require.NoError(t, err)
 	type responses = []proto.Message
 	for name, tc := range map[string]struct {
 		flags         string
 		responses     responses             // the server's responses to the four input lines
-		end           func(*fakeCall) error // how the server ends the call; nil means OK
+		end           func(*fakeCall) error // how the server ends the call; nil means OK, once the client is done
 		wantPositions string                // on standard output
 		wantError     string
 	}{
 		"responses out of order": {responses: responses{storedResponse(3), storedResponse(2), storedResponse(4), storedResponse(1)}, wantPositions: "7-1 7-2 7-3 7-4"},
 		"one rejected": {
 			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(3), storedResponse(4)}, wantPositions: "7-1 7-3 7-4",
-			wantError: "line 2 was not stored: failure (Unavailable); lines 1 and 3-4 were stored",
+			wantError: "line 2 was not stored: failure (InvalidArgument); lines 1 and 3-4 were stored",
 		},
 		"last two rejected": {
 			responses: responses{storedResponse(1), storedResponse(2), rejectedResponse(3), rejectedResponse(4)}, wantPositions: "7-1 7-2",
-			wantError: "line 3 was not stored: failure (Unavailable); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
+			wantError: "line 3 was not stored: failure (InvalidArgument); line 4 was not stored either; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
 		},
 		"all rejected, ephemeral": {
 			flags: "--ephemeral", responses: responses{rejectedResponse(1), rejectedResponse(2), rejectedResponse(3), rejectedResponse(4)},
-			wantError: "line 1 was not published: failure (Unavailable); lines 2-4 were not published either; no line was published",
+			wantError: "line 1 was not published: failure (InvalidArgument); lines 2-4 were not published either; no line was published",
 		},
+		// Ephemeral lines have no idempotency key, so an unknown outcome is final.
 		"earliest failed line has an unknown outcome": {
-			responses: responses{rejectedResponse(4), rejectedResponse(3), unknownOutcomeResponse(2), storedResponse(1)}, wantPositions: "7-1",
-			wantError: "line 2 may have been stored: failure (Unknown); lines 3-4 were not stored; line 1 was stored",
+			flags: "--ephemeral", responses: responses{rejectedResponse(4), rejectedResponse(3), unknownOutcomeResponse(2), storedResponse(1)},
+			wantError: "line 2 may have been published: failure (Unknown, OUTCOME_UNKNOWN); lines 3-4 were not published; line 1 was published",
 		},
 		"several lines have unknown outcomes": {
-			responses: responses{storedResponse(1), unknownOutcomeResponse(2), storedResponse(3), unknownOutcomeResponse(4)}, wantPositions: "7-1 7-3",
-			wantError: "line 2 may have been stored: failure (Unknown); lines 1 and 3 were stored; line 4 may have been stored",
+			flags: "--ephemeral", responses: responses{storedResponse(1), unknownOutcomeResponse(2), storedResponse(3), unknownOutcomeResponse(4)},
+			wantError: "line 2 may have been published: failure (Unknown, OUTCOME_UNKNOWN); lines 1 and 3 were published; line 4 may have been published",
 		},
 		"disconnect": {
-			responses: responses{storedResponse(1), rejectedResponse(2), storedResponse(4)}, end: (*fakeCall).disconnect, wantPositions: "7-1 7-4",
-			wantError: "line 2 was not stored: failure (Unavailable); connection to ADDRESS lost; lines 1 and 4 were stored; line 3 may have been stored",
+			flags: "--ephemeral", responses: responses{storedResponse(1), storedResponse(4)}, end: (*fakeCall).disconnect,
+			wantError: "line 2 may have been published: connection to ADDRESS lost; lines 1 and 4 were published; line 3 may have been published",
 		},
 		"disconnect before any response": {
-			end:       (*fakeCall).disconnect,
-			wantError: "connection to ADDRESS lost; no line is known to be stored; lines 1-4 may have been stored",
+			flags: "--ephemeral", end: (*fakeCall).disconnect,
+			wantError: "line 1 may have been published: connection to ADDRESS lost; no line is known to be published; lines 2-4 may have been published",
 		},
-		"server drains": {
-			responses: responses{storedResponse(1), storedResponse(2)}, end: func(*fakeCall) error { return drainingStatus.Err() }, wantPositions: "7-1 7-2",
-			wantError: "draining (Unavailable, DRAINING); lines 3-4 were not stored; lines 1-2 were stored; to resume: tail -n +3 FILE | fanfare publish ...",
-		},
-		"call ends early": {
-			responses: responses{storedResponse(1)}, wantPositions: "7-1",
-			wantError: "server at ADDRESS ended the call early; line 1 was stored; lines 2-4 may have been stored",
-		},
-		"response to an unsent line": {
-			responses: responses{storedResponse(1), storedResponse(2), storedResponse(3), storedResponse(4), unknownOutcomeResponse(5)}, wantPositions: "7-1 7-2 7-3 7-4",
-			wantError: "line 5 may have been stored: failure (Unknown); server responded to a line that is not in flight; lines 1-4 were stored",
+		"call is not implemented": {
+			end:       func(*fakeCall) error { return status.Error(codes.Unimplemented, "failure") },
+			wantError: "line 1 was not stored: server at ADDRESS does not support this request: failure; lines 2-4 were not stored either; no line was stored",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := startFake(t, func(call *fakeCall) error {
-				assert.Equal(t, 4, call.recvLines(math.MaxInt))
-				if err := call.send(tc.responses...); err != nil || tc.end == nil {
-					return err
+				assert.Equal(t, 4, call.recvLines(4))
+				assert.NoError(t, call.send(tc.responses...))
+				if tc.end != nil {
+					return tc.end(call)
 				}
-				return tc.end(call)
+				assert.Zero(t, call.recvLines(math.MaxInt))
+				return nil
 			})
 			r := s.withInput("a\nb\nc\nd\n").run("publish c s --lines " + tc.flags)
 			require.Equal(t, tc.wantPositions, oneLine(r.stdout))
@@ -150,37 +148,45 @@ func TestPublishLines_ReportsEveryOutcome(t *testing.T) {
 	}
 }
 
-func TestPublishLines_StopsSendingAfterFailure(t *testing.T) {
+func TestPublishLines_BoundsLinesAfterUnconfirmedLine(t *testing.T) {
 	t.Parallel()
-	linesReceived := make(chan int, 1)
 	s := startFake(t, func(call *fakeCall) error {
 		n := call.recvLines(3)
 		assert.NoError(t, call.send(storedResponse(3), rejectedResponse(2))) // line 1 never gets a response
-		linesReceived <- n + call.recvLines(math.MaxInt)
-		return call.hang()
+		call.recvLines(maxLinesInFlight - n)
+		return status.Error(codes.PermissionDenied, "failure")
 	})
-	r := s.withInput(strings.Repeat("x\n", 10*maxLinesInFlight)).run("publish c s --lines --json --timeout 50ms")
-	r.expect(exitFailed, "line 2 was not stored", "timed out waiting for a response", "line 3 was stored", "may have been stored; input after line")
+	r := s.withInput(strings.Repeat("x\n", 10*maxLinesInFlight)).run("publish c s --lines --json")
+	r.expect(exitFailed, "fanfare publish: line 1 may have been stored: failure (PermissionDenied); line 2 was not stored; line 3 was stored; "+
+		"lines 4-512 may have been stored; input after line 512 was not sent\n")
 	require.Equal(t, `{"type":"published","position":"7-3","duplicate":false,"line":3}`+"\n", r.stdout)
-	require.LessOrEqual(t, <-linesReceived, maxLinesInFlight)
 }
 
-func TestLineOutcomes_BoundsPendingResponses(t *testing.T) {
+func TestPublishLines_SurvivesServerRestart(t *testing.T) {
 	t.Parallel()
-	o := newLineOutcomes("stored")
-	for line := uint64(2); line <= maxLinesInFlight; line++ {
-		readyResponses, err := o.add(storedResponse(line))
-		require.NoError(t, err)
-		require.Empty(t, readyResponses)
-	}
-	_, err := o.add(storedResponse(maxLinesInFlight + 1))
-	require.ErrorIs(t, err, errUnexpectedResponse)
-	readyResponses, err := o.add(storedResponse(1))
-	require.NoError(t, err)
-	require.Len(t, readyResponses, maxLinesInFlight)
-	require.Empty(t, o.pending)
-	_, err = o.add(storedResponse(1))
-	require.ErrorIs(t, err, errUnexpectedResponse)
+	flags := []string{"--store", "sqlite:" + filepath.Join(t.TempDir(), "db"), "--grpc", socketAddress(t)}
+	s := startServer(t, flags...)
+	stdin, writer := io.Pipe()
+	defer writer.Close()
+	publisher := s.withStdin(stdin).start("publish c s --lines")
+	fmt.Fprintln(writer, "a")
+	publisher.await(`-1\n`)
+	s.stop().expect(exitOK)
+	fmt.Fprintln(writer, "b")
+	s = startServer(t, flags...)
+	require.NoError(t, writer.Close())
+	publisher.wait().expect(exitOK)
+	require.Equal(t, "a\nb\n", s.mustRun("subscribe c s --count 2"))
+}
+
+func TestPublishLines_TimeoutReportsLastError(t *testing.T) {
+	t.Parallel()
+	s := startFake(t, func(*fakeCall) error { return status.Error(codes.Unavailable, "no healthy upstream") })
+	// On a busy machine, the timeout can expire before the first attempt fails.
+	testenv.Eventually(t, "the error names the reason for the retries", func() bool {
+		r := s.withInput("a\n").run("publish c s --lines --timeout 200ms").expectError(exitFailed, "line 1 ", "timed out")
+		return strings.Contains(r.stderr, "; last error: no healthy upstream (Unavailable);")
+	})
 }
 
 func TestReadLine_TooLong(t *testing.T) {

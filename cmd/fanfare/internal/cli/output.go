@@ -3,7 +3,6 @@ package cli
 import (
 	"bufio"
 	"cmp"
-	"context"
 	"errors"
 	"io"
 
@@ -103,26 +102,6 @@ func receiveAsync[T any](recv func() (T, error), stopped <-chan struct{}) <-chan
 		}
 	}()
 	return c
-}
-
-// receiveWithFlush returns the next value from c, and flushes the writer first if no
-// value is ready. Output is therefore batched under load, but never stays in the buffer
-// while the command waits.
-func receiveWithFlush[T any](c <-chan readResult[T], out *bufio.Writer) (T, error) {
-	var r readResult[T]
-	var open bool
-	select {
-	case r, open = <-c:
-	default:
-		if err := out.Flush(); err != nil {
-			return r.message, &outputError{err}
-		}
-		r, open = <-c
-	}
-	if !open {
-		return r.message, context.Canceled
-	}
-	return r.message, r.err
 }
 
 // outputError is a failed write to standard output.

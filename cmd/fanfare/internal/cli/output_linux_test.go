@@ -111,7 +111,7 @@ func TestTerminal_EscapesUntrustedText(t *testing.T) {
 	payloadShell := startServer(t).shell
 	payloadShell.withInput(hostileText).mustRun("publish c s")
 	streamNameShell := startFake(t, listStreamsHandler(hostileText)).shell
-	errorShell := startFake(t, func(*fakeCall) error { return status.Error(codes.Internal, hostileText) }).shell
+	errorShell := startFake(t, func(*fakeCall) error { return status.Error(codes.FailedPrecondition, hostileText) }).shell
 	noticeShell := startFake(t, func(call *fakeCall) error {
 		var request fanfarev1.SubscribeRequest
 		if call.RecvMsg(&request) == nil && request.GetAfter() == nil {
@@ -123,10 +123,10 @@ func TestTerminal_EscapesUntrustedText(t *testing.T) {
 		"subscribe c s --count 1": payloadShell, "subscribe c s --count 1 --json": payloadShell, "subscribe c s": noticeShell,
 		"streams": streamNameShell, "streams --json": streamNameShell, "close c s": errorShell, "publish c s --lines": errorShell,
 	} {
-		output := sh.withEnv("TERM=dumb").runOnTerminal(line)
+		output := sh.withEnv("TERM=dumb").withInput("x\n").runOnTerminal(line)
 		require.Contains(t, output, `\u202e`, line)
 		require.NotRegexp(t, `[^\n -~]`, output, line)
-		r := sh.run(line)
+		r := sh.withInput("x\n").run(line)
 		require.Contains(t, r.stdout+r.stderr, "\u202e", line)
 	}
 }
@@ -155,7 +155,7 @@ func TestProgress_PublishLines(t *testing.T) {
 		"stdin is a file":  {wantBar: `60% \[=+>\.+\] \(6\.0/10 kB`, wantScreen: positions + summary},
 		"stdin is a pipe":  {stdinIsPipe: true, wantBar: `lines \(60, `, wantScreen: positions + summary},
 		"stdout is a pipe": {stdoutIsPipe: true, wantBar: `60%`, wantScreen: summary, wantStdout: positions},
-		"interrupted":      {interrupt: true, wantBar: `60%`, wantScreen: `(7-\d+\n)+fanfare publish: interrupted; lines 1-60 were stored.*\n$`},
+		"interrupted":      {interrupt: true, wantBar: `60%`, wantScreen: `(7-\d+\n)+fanfare publish: line 61 may have been stored: interrupted; lines 1-60 were stored.*\n$`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

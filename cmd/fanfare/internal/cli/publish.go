@@ -59,9 +59,10 @@ for example after the stream is closed and reopened.
 
 With --lines, each line of standard input becomes a frame, including empty lines.
 Only the trailing line feed is removed. Positions are printed in input order.
-Sending stops at the first failure, but lines already in flight may still be
-stored. The error lists which lines were stored, which were not, and which have
-an unknown outcome.
+Temporary errors, such as a server restart, are retried without storing a line
+twice. Sending stops at the first failure, but lines already in flight may still
+be stored. The error lists which lines were stored, which were not, and which
+have an unknown outcome.
 
 With --seal, the stream is marked as complete after this frame; see
 "fanfare seal". With both --seal and --lines, the stream is sealed at the end of
@@ -96,7 +97,7 @@ It has no position, so none is printed (null with --json).`,
 		}),
 	}
 	o.addFlags(cmd)
-	o.addTimeoutFlag(cmd, defaultTimeout, "request timeout; with --lines, it starts after the last line is sent")
+	o.addTimeoutFlag(cmd, defaultTimeout, "request timeout; with --lines, it limits the wait for each line, including retries")
 	f := cmd.Flags()
 	f.StringVar(&o.data, "data", "", "use this text as the payload")
 	f.StringVar(&o.file, "file", "", "read the payload from `PATH`")
