@@ -42,7 +42,7 @@ async function setUp(t: TestContext) {
     enqueue: (options?: EnqueueOptions) => client.enqueue('c', 'g', 'p', options),
     work: (options?: WorkOptions, handler = blockingHandler) =>
       client.work('c', 'g', handler, { lease: hour, pollInterval: 50, signal: stop.signal, onError: (error) => errors.push(error), ...options }),
-    cancel: (task: Task) => callRpc('cancel', create(CancelTaskRequestSchema, { taskId: task.id })),
+    cancel: (task: Task) => callRpc('cancelTask', create(CancelTaskRequestSchema, { taskId: task.id })),
     waitForError: (pattern: RegExp) => waitUntil(`onError gets ${pattern}`, () => errors.some((error) => pattern.test(String(error)))),
     waitForHandlers: (count = 1) => waitUntil('the handlers run', () => handlerCalls.length >= count).then(() => handlerCalls[0]!),
     waitForStates: (...want: string[]) => waitUntil(`the tasks are ${want}`, async () => isDeepStrictEqual(await states(), want)),
