@@ -47,7 +47,7 @@ func TestCompose(t *testing.T) {
 	for _, server := range servers {
 		server.Kill()
 	}
-	body, ok := httpGet("http://" + proxy.ip + ":7480/v1/streams?channel=news")
+	body, ok := httpGet("http://" + proxy.ip + ":7480/v1/events?channel=news")
 	require.True(t, ok)
 	require.Equal(t, "retry: 3000\n", body)
 }

@@ -27,7 +27,7 @@ import (
 )
 
 const (
-	newsPath = "/v1/streams/news/sport"
+	newsPath = "/v1/events/news/sport"
 	newsText = "one\ntwo\nlines\nthree\nfour\n"
 )
 

@@ -202,8 +202,8 @@ func TestSubscribe_MaximumPayloadSize(t *testing.T) {
 func TestSubscribe_FollowsRedirects(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, nil)
-	f.mux.HandleFunc("/old/v1/streams", func(w http.ResponseWriter, r *http.Request) {
-		http.Redirect(w, r, "/v1/streams?"+r.URL.RawQuery, http.StatusTemporaryRedirect)
+	f.mux.HandleFunc("/old/v1/events", func(w http.ResponseWriter, r *http.Request) {
+		http.Redirect(w, r, "/v1/events?"+r.URL.RawQuery, http.StatusTemporaryRedirect)
 	})
 	chromium := browsertest.Start(t)
 	for _, transport := range []string{"undefined", `"fetch"`} {
@@ -721,7 +721,7 @@ func numberedStream(n int) clientlib.Stream {
 // eventSourcesScript returns a script that opens an EventSource for each of n streams.
 func eventSourcesScript(n int) string {
 	return fmt.Sprintf(`received = []; sources = Array.from({length: %d}, (_, i) => {
-		const source = new EventSource("/v1/streams/tabs/" + i);
+		const source = new EventSource("/v1/events/tabs/" + i);
 		source.onmessage = ({data}) => received[i] = data;
 		return source;
 	})`, n)

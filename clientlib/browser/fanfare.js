@@ -1007,16 +1007,16 @@ function normalizeSource(source, options, env) {
   if (typeof source?.url === 'function') {
     return { start, renewable: true, url: async (request) => resolve(await source.url(request)) };
   }
-  const href = resolve(typeof source === 'string' || source instanceof URL ? source : streamsPath(source));
+  const href = resolve(typeof source === 'string' || source instanceof URL ? source : eventsPath(source));
   parseStreams(href); // throws if a stream name is malformed
   return { start, renewable: false, url: () => href };
 }
 
 // Resolves an absolute path against the server, and any other address against the page. A
 // server behind a proxy may not know its path prefix, so the prefix is added to signed
-// URLs that start with /v1/streams.
+// URLs that start with /v1/events.
 function resolveURL(address, server = '', base) {
-  if (address.startsWith('/v1/streams')) {
+  if (address.startsWith('/v1/events')) {
     return new URL(joinURL(server, address), base).href;
   }
   return new URL(address, address.startsWith('/') ? new URL(server, base) : base).href;
@@ -1027,7 +1027,7 @@ function joinURL(server = '', path) {
   return String(server).replace(/\/$/, '') + path;
 }
 
-function streamsPath(source) {
+function eventsPath(source) {
   const streams = source?.streams ?? [source];
   const names = streams.map((stream) => {
     if (typeof stream?.channel !== 'string' || typeof (stream.scope ?? '') !== 'string') {
@@ -1035,7 +1035,7 @@ function streamsPath(source) {
     }
     return `${encodeURIComponent(stream.channel)}/${encodeURIComponent(stream.scope ?? '')}`;
   });
-  return `/v1/streams?${names.map((name) => `stream=${encodeURIComponent(name)}`).join('&')}`;
+  return `/v1/events?${names.map((name) => `stream=${encodeURIComponent(name)}`).join('&')}`;
 }
 
 function queryParams(url) {
@@ -1048,7 +1048,7 @@ function parseStreams(url) {
     const [channel, scope = ''] = text.split('/').map(decodeURIComponent);
     return { channel, scope };
   };
-  const path = /\/v1\/streams\/([^/]+\/[^/]*)$/.exec(new URL(url).pathname);
+  const path = /\/v1\/events\/([^/]+\/[^/]*)$/.exec(new URL(url).pathname);
   if (path) {
     return [parseName(path[1])];
   }

@@ -42,7 +42,7 @@ var lobby = clientlib.Stream{Channel: "chat/messages", Scope: "lobby"}
 
 const (
 	lobbyJS  = `{channel: "chat/messages", scope: "lobby"}`
-	lobbyURL = "/v1/streams?channel=chat/messages&scope=lobby"
+	lobbyURL = "/v1/events?channel=chat/messages&scope=lobby"
 )
 
 //go:embed testdata/page.html
@@ -79,8 +79,8 @@ func newFixture(t testing.TB, configure func(*options)) *fixture {
 	f.sseHandler = sse.New(f.client, o.sseConfig)
 	f.activeHandler.Store(f.sseHandler)
 	serveStreams := func(w http.ResponseWriter, r *http.Request) { f.activeHandler.Load().ServeHTTP(w, r) }
-	f.mux.HandleFunc("/v1/streams", serveStreams)
-	f.mux.HandleFunc("/v1/streams/", serveStreams)
+	f.mux.HandleFunc("/v1/events", serveStreams)
+	f.mux.HandleFunc("/v1/events/", serveStreams)
 	f.mux.Handle("/fanfare.js", browser.Handler())
 	f.mux.HandleFunc("/{$}", servePage)
 	f.server = httptest.NewUnstartedServer(f.mux)

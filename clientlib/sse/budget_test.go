@@ -57,7 +57,7 @@ func TestBudget_BoundsRingEntriesOfStalledClients(t *testing.T) {
 		const clients, size, limit = 6, 90 << 10, 200 << 10
 		f, server := newFakeFixture(t, sse.Config{MaxReplayBytes: limit, WriteTimeout: time.Hour})
 		for i := range clients {
-			f.openCaughtUp(fmt.Sprint("/v1/streams/stalled/", i))
+			f.openCaughtUp(fmt.Sprint("/v1/events/stalled/", i))
 		}
 		server.publishPadded(1, size)
 		testenv.Eventually(t, "stalled clients to be evicted", func() bool {

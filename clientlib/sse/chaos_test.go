@@ -138,7 +138,7 @@ func (a *sseAdapter) Subscribe(ctx context.Context, request *fanfarev1.Subscribe
 	case *fanfarev1.SubscribeRequest_Last:
 		query.Set("last", fmt.Sprint(start.Last))
 	}
-	r, err := http.NewRequestWithContext(ctx, http.MethodGet, a.url+"/v1/streams?"+query.Encode(), nil)
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, a.url+"/v1/events?"+query.Encode(), nil)
 	if err != nil {
 		return nil, err
 	}

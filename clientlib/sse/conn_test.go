@@ -82,7 +82,7 @@ func TestConn_HTTP2SharesOneConnection(t *testing.T) {
 	f.http.Transport = &http.Transport{Protocols: protocols(false, true)}
 	var browsers []*browser
 	for i := range 30 {
-		browsers = append(browsers, f.openCaughtUp(fmt.Sprint("/v1/streams/orders/", i)))
+		browsers = append(browsers, f.openCaughtUp(fmt.Sprint("/v1/events/orders/", i)))
 	}
 	for i, b := range browsers {
 		f.publish(strconv.Itoa(i), "a")
@@ -102,7 +102,7 @@ func TestConn_MultipleStreams(t *testing.T) {
 		positions = append(positions, f.publish(scope, "first").String())
 		query.Add("stream", "orders/"+url.PathEscape(scope))
 	}
-	target := "/v1/streams?" + query.Encode()
+	target := "/v1/events?" + query.Encode()
 	b := f.open(target)
 	for range 100 { // one frame and one caught_up per stream
 		b.next()

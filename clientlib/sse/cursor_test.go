@@ -91,7 +91,7 @@ func TestCursor_HeadOfClosedStreamWaitsForReopen(t *testing.T) {
 	reconnected.expect(caughtUpEvent(heads["1"]))
 
 	for scope, head := range heads {
-		target := "/v1/streams/orders/" + scope + "?after=" + head.String()
+		target := "/v1/events/orders/" + scope + "?after=" + head.String()
 		f.publish(scope, "a", "b")
 		late := f.open(target)
 		late.expect("a", "b")

@@ -4,9 +4,9 @@
 //
 // # Requests
 //
-//	GET /v1/streams/{channel}/{scope}            percent-encoded; write a slash as %2F
-//	GET /v1/streams?channel=CHANNEL&scope=SCOPE  scope defaults to the empty scope
-//	GET /v1/streams?stream=S&stream=S&…          up to 50 distinct streams
+//	GET /v1/events/{channel}/{scope}            percent-encoded; write a slash as %2F
+//	GET /v1/events?channel=CHANNEL&scope=SCOPE  scope defaults to the empty scope
+//	GET /v1/events?stream=S&stream=S&…          up to 50 distinct streams
 //
 // S is CHANNEL/SCOPE. Percent-encode each name, then encode the result as a query value:
 //

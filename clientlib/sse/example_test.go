@@ -28,8 +28,8 @@ func Example() {
 	handler := sse.New(client, sse.Config{AllowedOrigins: []string{"https://app.example.com"}})
 	defer handler.Close()
 	mux := http.NewServeMux()
-	mux.Handle("/v1/streams", handler)
-	mux.Handle("/v1/streams/", handler)
+	mux.Handle("/v1/events", handler)
+	mux.Handle("/v1/events/", handler)
 	server := httptest.NewServer(mux)
 	defer server.Close()
 
@@ -38,8 +38,8 @@ func Example() {
 		log.Panic(err)
 	}
 
-	// In a browser: new EventSource('/v1/streams/chat/room-1').addEventListener('chat', …)
-	response, err := http.Get(server.URL + "/v1/streams/chat/room-1")
+	// In a browser: new EventSource('/v1/events/chat/room-1').addEventListener('chat', …)
+	response, err := http.Get(server.URL + "/v1/events/chat/room-1")
 	if err != nil {
 		log.Panic(err)
 	}
@@ -75,7 +75,7 @@ func ExampleSigner() {
 	if err != nil {
 		log.Panic(err)
 	}
-	u, err := url.Parse("/v1/streams/chat/room-1")
+	u, err := url.Parse("/v1/events/chat/room-1")
 	if err != nil {
 		log.Panic(err)
 	}
@@ -112,7 +112,7 @@ func ExampleConfig() {
 	}})
 	defer handler.Close()
 	for _, cookie := range []string{"", "guest", "member"} {
-		request := httptest.NewRequest(http.MethodHead, "/v1/streams/chat/room-1", nil)
+		request := httptest.NewRequest(http.MethodHead, "/v1/events/chat/room-1", nil)
 		if cookie != "" {
 			request.AddCookie(&http.Cookie{Name: "session", Value: cookie})
 		}

@@ -66,7 +66,7 @@ type counters struct {
 // Requests are authorized separately by [Config.Authorize]. For many streams, create the
 // client with [clientlib.WithSession].
 //
-// Mount the handler at /v1/streams and /v1/streams/, and close the handler before closing
+// Mount the handler at /v1/events and /v1/events/, and close the handler before closing
 // the client. The handler starts no goroutines until the first request. The http.Server's
 // ReadTimeout and WriteTimeout do not end its streams.
 //

@@ -82,7 +82,7 @@ func TestHandler_AuthorizeErrors(t *testing.T) {
 	// transient error with a reconnect event. Other endpoints, which call Reject, respond
 	// with 503.
 	authErr = assert.AnError
-	f.open("/v1/streams?stream=a/1&stream=b/2", "Last-Event-ID", "1-2,3-4").expectReconnect("UNAVAILABLE", "1-2,3-4")
+	f.open("/v1/events?stream=a/1&stream=b/2", "Last-Event-ID", "1-2,3-4").expectReconnect("UNAVAILABLE", "1-2,3-4")
 	w := recordResponse(rejectHandler, http.MethodPost, "/v1/signed-url")
 	require.Equal(t, http.StatusServiceUnavailable, w.Code)
 	require.Equal(t, "UNAVAILABLE", decodeError(t, w).Reason)

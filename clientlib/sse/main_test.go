@@ -26,7 +26,7 @@ import (
 func TestMain(m *testing.M) { clienttest.MainWithExamples(m) }
 
 // streamPath is the URL path of clienttest.Stream("1").
-const streamPath = "/v1/streams/orders/1"
+const streamPath = "/v1/events/orders/1"
 
 // fixture is a Handler behind an HTTP server.
 type fixture struct {

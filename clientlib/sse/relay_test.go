@@ -65,14 +65,14 @@ func TestRelay_MaxRelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, u := newFakeFixture(t, sse.Config{MaxRelays: 2})
 		u.publish(1)
-		twoStreamClient := f.openCaughtUp("/v1/streams?stream=orders/1&stream=orders/2")
-		f.open("/v1/streams/orders/3", "Last-Event-ID", "1-1").expectReconnect("LIMIT_REACHED", "1-1")
+		twoStreamClient := f.openCaughtUp("/v1/events?stream=orders/1&stream=orders/2")
+		f.open("/v1/events/orders/3", "Last-Event-ID", "1-1").expectReconnect("LIMIT_REACHED", "1-1")
 		require.EqualValues(t, 1, f.Stats().ToldToReconnect)
 		oneStreamClient := f.openCaughtUp(streamPath)
 		twoStreamClient.disconnect()
 		require.Equal(t, 1, u.subscriptions())
 
-		f.open("/v1/streams/orders/3").expect("1-1")
+		f.open("/v1/events/orders/3").expect("1-1")
 		u.publish(1)
 		oneStreamClient.expect("1-2")
 	})

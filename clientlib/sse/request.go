@@ -15,7 +15,7 @@ import (
 )
 
 // basePath is the handler's base path. The caller must strip any prefix.
-const basePath = "/v1/streams"
+const basePath = "/v1/events"
 
 // maxNameBytes is the maximum length of a channel or scope.
 const maxNameBytes = 255

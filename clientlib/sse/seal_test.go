@@ -81,7 +81,7 @@ func TestSeal_EmptyStream(t *testing.T) {
 
 func TestSeal_MultipleStreams(t *testing.T) {
 	t.Parallel()
-	const target = "/v1/streams?stream=orders/1&stream=orders/2"
+	const target = "/v1/events?stream=orders/1&stream=orders/2"
 	f := newFixture(t, sse.Config{})
 	first := f.seal("1")
 	b := f.open(target)
@@ -104,7 +104,7 @@ func TestSeal_MultipleStreams(t *testing.T) {
 // The second stream keeps the connection open.
 func (f *fixture) holdSealedRelay() {
 	f.t.Helper()
-	f.open("/v1/streams?stream=orders/1&stream=orders/2&from=live").await(`"sealed":true`)
+	f.open("/v1/events?stream=orders/1&stream=orders/2&from=live").await(`"sealed":true`)
 }
 
 func TestSeal_CacheIsSharedUntilStreamIsClosed(t *testing.T) {

@@ -73,7 +73,7 @@ func NewSigner(keys ...[]byte) (*Signer, error) {
 }
 
 // Sign returns a copy of u with the query parameters "expires" and "signature". The URL
-// must address a [Handler] and may have a prefix before /v1/streams. The expiry time is
+// must address a [Handler] and may have a prefix before /v1/events. The expiry time is
 // truncated to seconds and must be between now and [MaxSignedURLLifetime] from now.
 func (s *Signer) Sign(u *url.URL, expires time.Time) (*url.URL, error) {
 	lifetime := time.Until(expires)

@@ -43,14 +43,14 @@ func sign(t testing.TB, s *sse.Signer, target string) string {
 func TestSigner_Verify(t *testing.T) {
 	s := newSigner(t, key1)
 	h, _ := newFakeFixture(t, sse.Config{Authorize: s.Verify})
-	twoStreams := sign(t, s, "/v1/streams?stream=orders/1&stream=orders/2")
+	twoStreams := sign(t, s, "/v1/events?stream=orders/1&stream=orders/2")
 	for _, c := range []struct {
 		name, target string
 		want         int
 	}{
 		{"unchanged", sign(t, s, streamPath), 200},
 		{"unsigned from, format and heartbeat parameters added", sign(t, s, streamPath) + "&from=live&format=json&heartbeat=event", 200},
-		{"stream moved from path to query", strings.Replace(sign(t, s, streamPath), streamPath+"?", "/v1/streams?channel=orders&scope=1&", 1), 200},
+		{"stream moved from path to query", strings.Replace(sign(t, s, streamPath), streamPath+"?", "/v1/events?channel=orders&scope=1&", 1), 200},
 		{"reordered streams", strings.Replace(twoStreams, "stream=orders%2F1&stream=orders%2F2", "stream=orders%2F2&stream=orders%2F1", 1), 200},
 		{"path prefix stripped by a proxy", strings.TrimPrefix(sign(t, s, "/api"+streamPath), "/api"), 200},
 		{"stream replaced", strings.Replace(sign(t, s, streamPath), "orders/1", "orders/2", 1), 401},
@@ -72,7 +72,7 @@ func TestSigner_Verify(t *testing.T) {
 		// signature.
 		{"with a flipped padding bit", flipPaddingBit(sign(t, s, streamPath)), 401},
 		{"with a line break in its signature", strings.Replace(sign(t, s, streamPath), "signature=", "signature=%0A", 1), 401},
-		{"character moved from channel to scope", strings.NewReplacer("channel=ab", "channel=a", "scope=c", "scope=bc").Replace(sign(t, s, "/v1/streams?channel=ab&scope=c")), 401},
+		{"character moved from channel to scope", strings.NewReplacer("channel=ab", "channel=a", "scope=c", "scope=bc").Replace(sign(t, s, "/v1/events?channel=ab&scope=c")), 401},
 	} {
 		require.Equal(t, c.want, h.status(c.target), c.name)
 	}
@@ -108,8 +108,8 @@ func TestSigner_RejectsInvalidInput(t *testing.T) {
 		require.Error(t, err, lifetime)
 	}
 	for _, target := range []string{
-		"/other", "/v1/streams", "/v1/streams?stream=%zz",
-		"/v1/streamsfoo?channel=a", "/v1/streams2/orders/1", "/v1/streams/orders/1/v1/streamsfoo",
+		"/other", "/v1/events", "/v1/events?stream=%zz",
+		"/v1/streamsfoo?channel=a", "/v1/streams2/orders/1", "/v1/events/orders/1/v1/streamsfoo",
 	} {
 		_, err := signWithLifetime(t, s, target, time.Minute)
 		require.Error(t, err, target)
@@ -117,12 +117,12 @@ func TestSigner_RejectsInvalidInput(t *testing.T) {
 }
 
 // A signed URL stays valid after a proxy strips its path prefix, even if the prefix looks
-// like the /v1/streams route.
+// like the /v1/events route.
 func TestSigner_PrefixResemblingRoute(t *testing.T) {
 	s := newSigner(t, key1)
 	h, _ := newFakeFixture(t, sse.Config{Authorize: s.Verify})
 	for prefix, target := range map[string]string{
-		"/v1/streams": streamPath, "/v1/streams/api": streamPath, "/v1/streamsfoo": streamPath, "/a/v1/streams/b/c": "/v1/streams?channel=v1&scope=streams", "": "/v1/streams/v1/streams",
+		"/v1/events": streamPath, "/v1/events/api": streamPath, "/v1/streamsfoo": streamPath, "/a/v1/events/b/c": "/v1/events?channel=v1&scope=streams", "": "/v1/events/v1/events",
 	} {
 		stripped := strings.TrimPrefix(sign(t, s, prefix+target), prefix)
 		require.Equal(t, http.StatusOK, recordResponse(h, http.MethodHead, stripped).Code, prefix)
@@ -130,7 +130,7 @@ func TestSigner_PrefixResemblingRoute(t *testing.T) {
 }
 
 func TestSigner_MaxStreams(t *testing.T) {
-	target := "/v1/streams?stream=orders/0"
+	target := "/v1/events?stream=orders/0"
 	for i := range 60 {
 		target += fmt.Sprintf("&stream=orders/%d", i+1)
 	}

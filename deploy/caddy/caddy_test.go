@@ -144,7 +144,7 @@ func (p *proxy) openStream(lastEventID string) *eventStream {
 	p.t.Helper()
 	ctx, cancel := context.WithCancel(p.t.Context())
 	p.t.Cleanup(cancel)
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+p.address+"/v1/streams?channel=orders&scope=1", nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+p.address+"/v1/events?channel=orders&scope=1", nil)
 	require.NoError(p.t, err)
 	if lastEventID != "" {
 		request.Header.Set("Last-Event-ID", lastEventID)
@@ -313,13 +313,13 @@ func TestCaddy_AllReplicasDown(t *testing.T) {
 		}
 	}
 	require.Greater(t, len(retryLines), 1, "retry delay is not randomized")
-	status, _ := p.request(http.MethodPost, "/v1/streams/orders/1", "x")
+	status, _ := p.request(http.MethodPost, "/v1/events/orders/1", "x")
 	require.GreaterOrEqual(t, status, http.StatusBadGateway, "a failed publish must not look successful")
 	for path, want := range map[string]int{
-		"/v1/stream?channel=orders": http.StatusBadGateway,
-		"/healthz":                  http.StatusNotFound,
-		"/console/":                 http.StatusNotFound,
-		"/":                         http.StatusNotFound,
+		"/v1/streams/get?channel=orders": http.StatusBadGateway,
+		"/healthz":                       http.StatusNotFound,
+		"/console/":                      http.StatusNotFound,
+		"/":                              http.StatusNotFound,
 	} {
 		status, text := p.request(http.MethodGet, path, "")
 		require.Equal(t, want, status, "%s: %s", path, text)

@@ -59,7 +59,7 @@ func TestQueriesReturnData(t *testing.T) {
 	servicetest.Launch(t, command("task run c g -- sh"))
 	run(t, command("task enqueue c g --data true"))
 	run(t, command("task enqueue c g --data false --max-attempts 1"))
-	get(t, "http://"+edgeHTTP+"/v1/streams?channel=c&scope=s")
+	get(t, "http://"+edgeHTTP+"/v1/events?channel=c&scope=s")
 
 	queries := append(findAll(t, "alerts.yml", `(fanfare_\w+(?:\{.*?\})?)`),
 		"fanfare_outbox_pending_frames == 2", "fanfare_outbox_lag_seconds > 0", "fanfare_outbox_dead_letters == 1",

@@ -71,7 +71,7 @@ func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 	}
 	replacements = append(replacements, edits...)
 	text := map[string]string{}
-	for _, name := range []string{"fanfare.conf", "fanfare-locations.conf", "fanfare-streams.conf"} {
+	for _, name := range []string{"fanfare.conf", "fanfare-locations.conf", "fanfare-events.conf"} {
 		text[name] = readFile(t, name)
 	}
 	for i := 0; i < len(replacements); i += 2 {
@@ -85,7 +85,7 @@ func startNginx(t *testing.T, replicas upstreams, edits ...string) *proxy {
 	p.run(t, map[string]string{
 		"conf.d/fanfare.conf":             text["fanfare.conf"],
 		"snippets/fanfare-locations.conf": text["fanfare-locations.conf"],
-		"snippets/fanfare-streams.conf":   text["fanfare-streams.conf"],
+		"snippets/fanfare-events.conf":    text["fanfare-events.conf"],
 	})
 	return p
 }
@@ -216,7 +216,7 @@ func openStream(t *testing.T, address, scope string) *eventStream {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testenv.Timeout)
 	t.Cleanup(cancel)
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v1/streams?channel=orders&scope="+scope, nil)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/v1/events?channel=orders&scope="+scope, nil)
 	require.NoError(t, err)
 	response, err := new(http.Transport).RoundTrip(request)
 	require.NoError(t, err)
@@ -312,7 +312,7 @@ func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
 		retries[string(body)] = true
 	}
 	require.Greater(t, len(retries), 1, "retry delay is not randomized")
-	crossOriginRequest, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/streams/orders", nil)
+	crossOriginRequest, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/events/orders", nil)
 	require.NoError(t, err)
 	crossOriginRequest.Header.Set("Origin", "https://app.example.com")
 	response, err := httpClient.Do(crossOriginRequest)
@@ -323,13 +323,13 @@ func TestSSE_SendsRetryWhenAllReplicasAreDown(t *testing.T) {
 	require.Equal(t, "true", response.Header.Get("Access-Control-Allow-Credentials"))
 
 	// The JSON API still reports the failure.
-	response, err = httpClient.Get("http://" + nginx.http + "/v1/stream?channel=orders")
+	response, err = httpClient.Get("http://" + nginx.http + "/v1/streams/get?channel=orders")
 	require.NoError(t, err)
 	response.Body.Close()
 	require.Equal(t, http.StatusBadGateway, response.StatusCode)
 }
 
-func TestProxy_RawPublish(t *testing.T) {
+func TestProxy_RawPublishAndReadOnlyAccess(t *testing.T) {
 	t.Parallel()
 	replica := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		size, _ := io.Copy(io.Discard, r.Body)
@@ -338,8 +338,8 @@ func TestProxy_RawPublish(t *testing.T) {
 	defer replica.Close()
 	replicas := upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}}
 	readWriteProxy, proxyWithoutReplicas := startNginx(t, replicas), startNginx(t, upstreams{})
-	readOnlyProxy := startNginx(t, replicas, "snippets/fanfare-locations.conf;", "snippets/fanfare-streams.conf;")
-	for _, path := range []string{"/v1/streams/a%2Fb/s?seal=true", "/v1/streams?channel=c"} {
+	readOnlyProxy := startNginx(t, replicas, "snippets/fanfare-locations.conf;", "snippets/fanfare-events.conf;")
+	for _, path := range []string{"/v1/events/a%2Fb/s?seal=true", "/v1/events?channel=c"} {
 		post := func(nginx *proxy) *http.Response {
 			response, err := httpClient.Post("http://"+nginx.http+path, "text/plain", strings.NewReader("hello"))
 			require.NoError(t, err)
@@ -349,6 +349,15 @@ func TestProxy_RawPublish(t *testing.T) {
 		require.Equal(t, "POST "+path+" 5", post(readWriteProxy).Header.Get("Received"))
 		require.Equal(t, http.StatusBadGateway, post(proxyWithoutReplicas).StatusCode)
 		require.Equal(t, http.StatusForbidden, post(readOnlyProxy).StatusCode)
+	}
+	// The read-only proxy must not expose the routes that list, close and seal streams.
+	for _, path := range []string{"/v1/streams", "/v1/streams/get", "/v1/streams/close", "/v1/streams/seal", "/v1/events/../streams"} {
+		for nginx, wantForwarded := range map[*proxy]bool{readWriteProxy: true, readOnlyProxy: false} {
+			response, err := httpClient.Get("http://" + nginx.http + path)
+			require.NoError(t, err)
+			response.Body.Close()
+			require.Equal(t, wantForwarded, response.Header.Get("Received") != "", path)
+		}
 	}
 }
 
@@ -370,7 +379,7 @@ func TestProxy_OverwritesForwardedHeaders(t *testing.T) {
 	}))
 	defer replica.Close()
 	nginx := startNginx(t, upstreams{http: []string{strings.TrimPrefix(replica.URL, "http://")}})
-	request, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/streams", nil)
+	request, err := http.NewRequestWithContext(testContext(t), http.MethodGet, "http://"+nginx.http+"/v1/events", nil)
 	require.NoError(t, err)
 	request.Header.Set("X-Forwarded-For", "203.0.113.7")
 	response, err := httpClient.Do(request)
@@ -485,7 +494,7 @@ func abortRequest(t *testing.T, address string) {
 	conn, err := net.Dial("tcp", address)
 	require.NoError(t, err)
 	defer conn.Close()
-	_, err = fmt.Fprintf(conn, "GET /v1/streams?channel=orders&scope=slots HTTP/1.1\r\nHost: %s\r\n\r\n", address)
+	_, err = fmt.Fprintf(conn, "GET /v1/events?channel=orders&scope=slots HTTP/1.1\r\nHost: %s\r\n\r\n", address)
 	require.NoError(t, err)
 }
 

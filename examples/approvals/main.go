@@ -85,7 +85,7 @@ const instructions = `Ready. Run these commands in another terminal:
   curl $B/tasks/1/approve -d by=Ann
   curl $C/tasks/1/approve -d by=Ben
   curl $C/tasks/2/approve -d by=Cleo
-  curl -N $FANFARE/v1/streams/expenses/progress
+  curl -N $FANFARE/v1/events/expenses/progress
 
 The console is at http://%s/console/#/tasks. Press Ctrl-C to stop.
 `

@@ -61,7 +61,7 @@ func demoCommand() *cobra.Command {
 	flags.StringVar(&d.siteAddr, "site", "127.0.0.1:8080", "address for nginx to listen on; port 0 picks a free port")
 	flags.StringVar(&d.fanfareBinary, "fanfare", "bin/fanfare", "path to the fanfare binary")
 	flags.StringVar(&d.nginxBinary, "nginx", cmp.Or(os.Getenv("FANFARE_TEST_NGINX"), "nginx"), "path to the nginx binary (env FANFARE_TEST_NGINX)")
-	flags.StringVar(&d.nginxConfigDir, "nginx-config", "deploy/nginx", "directory that contains fanfare-streams.conf")
+	flags.StringVar(&d.nginxConfigDir, "nginx-config", "deploy/nginx", "directory that contains fanfare-events.conf")
 	flags.DurationVar(&d.restartDelay, "restart", 5*time.Second, "delay before restarting a replica that exited")
 	return command
 }
@@ -77,11 +77,11 @@ func (d *demo) configure(dir string, log io.Writer) error {
 			return err
 		}
 	}
-	streamsConfPath, err := filepath.Abs(filepath.Join(d.nginxConfigDir, "fanfare-streams.conf"))
+	eventsConfPath, err := filepath.Abs(filepath.Join(d.nginxConfigDir, "fanfare-events.conf"))
 	if err != nil {
 		return err
 	}
-	if _, err := os.Stat(streamsConfPath); err != nil {
+	if _, err := os.Stat(eventsConfPath); err != nil {
 		return err
 	}
 	// Each replica needs two addresses. The two application servers, nginx and the
@@ -102,7 +102,7 @@ func (d *demo) configure(dir string, log io.Writer) error {
 	if err != nil {
 		return fmt.Errorf("--site: %w", err)
 	}
-	config := proxyConfig{Dir: dir, SiteAddr: d.siteAddr, Host: host, StreamsConfPath: streamsConfPath, ControlAddr: nextAddress()}
+	config := proxyConfig{Dir: dir, SiteAddr: d.siteAddr, Host: host, EventsConfPath: eventsConfPath, ControlAddr: nextAddress()}
 	env := launch.Environment(d.database)
 	for _, name := range []string{"A", "B", "C"} {
 		replica := proxyReplica{Name: name, HTTPAddr: nextAddress()}
@@ -267,13 +267,13 @@ var nginxConf string
 
 // proxyConfig is the input to the nginx.conf template.
 type proxyConfig struct {
-	Dir             string // nginx's working directory
-	StreamsConfPath string // path to fanfare-streams.conf
-	SiteAddr        string // listen address
-	Host            string // SiteAddr without the port
-	ControlAddr     string // address of the API that kills replicas
-	Replicas        []proxyReplica
-	Servers         []string // addresses of the application servers
+	Dir            string // nginx's working directory
+	EventsConfPath string // path to fanfare-events.conf
+	SiteAddr       string // listen address
+	Host           string // SiteAddr without the port
+	ControlAddr    string // address of the API that kills replicas
+	Replicas       []proxyReplica
+	Servers        []string // addresses of the application servers
 }
 
 type proxyReplica struct{ Name, HTTPAddr string }

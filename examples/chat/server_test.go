@@ -108,7 +108,7 @@ func TestCommand_InvalidArguments(t *testing.T) {
 		{[]string{"demo", "extra"}, "extra"},
 		{[]string{"demo", "--database", "postgres://x", "--fanfare", "/missing/fanfare"}, "/missing/fanfare"},
 		{[]string{"demo", "--database", "postgres://x", "--fanfare", "/bin/sh", "--nginx", "/bin/sh", "--nginx-config", "../../deploy/nginx", "--site", "no-port"}, "--site"},
-		{[]string{"demo", "--database", "postgres://x", "--fanfare", "/bin/sh", "--nginx", "/bin/sh", "--nginx-config", "/missing"}, "/missing/fanfare-streams.conf"},
+		{[]string{"demo", "--database", "postgres://x", "--fanfare", "/bin/sh", "--nginx", "/bin/sh", "--nginx-config", "/missing"}, "/missing/fanfare-events.conf"},
 	} {
 		command := newCommand()
 		command.SetArgs(test.args)

@@ -84,7 +84,7 @@ func TestExample_PublishesSubscribesAndResumes(t *testing.T) {
 	kill()
 	serve(t, store, httpAddr, grpcAddr)
 
-	response, err := http.Post("http://"+httpAddr+"/v1/seal", "application/json", strings.NewReader(`{"channel":"orders","scope":"4711"}`))
+	response, err := http.Post("http://"+httpAddr+"/v1/streams/seal", "application/json", strings.NewReader(`{"channel":"orders","scope":"4711"}`))
 	require.NoError(t, err)
 	defer response.Body.Close()
 	require.Equal(t, http.StatusOK, response.StatusCode)

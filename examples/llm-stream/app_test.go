@@ -177,7 +177,7 @@ func (d *demo) requireNoReconnect(page *browsertest.Page) {
 		window.seen = { text: '', opens: 0, stateChanges: 0 };
 		new MutationObserver(() => seen.stateChanges++).observe(document.body, { attributeFilter: ['data-connection'] });
 		dispatchEvent(new Event('online'));
-		window.source = new EventSource('http://%s/v1/streams?channel=answers&scope=' + new URLSearchParams(location.search).get('answer'));
+		window.source = new EventSource('http://%s/v1/events?channel=answers&scope=' + new URLSearchParams(location.search).get('answer'));
 		source.addEventListener('open', () => seen.opens++);
 		source.addEventListener('token', (event) => seen.text += event.data);
 	}`, d.httpAddr))

@@ -28,7 +28,7 @@ security:
   - {}
   - bearer: []
 paths:
-  /v1/streams/{channel}/{scope}:
+  /v1/events/{channel}/{scope}:
     get:
       operationId: SubscribeEvents
       tags: [Event streams]
@@ -42,12 +42,12 @@ paths:
         - name: channel
           in: path
           required: true
-          description: The channel. For a name that contains a slash, use /v1/streams.
+          description: The channel. For a name that contains a slash, use /v1/events.
           schema: {type: string}
         - name: scope
           in: path
           required: true
-          description: The scope. For an empty scope, use /v1/streams.
+          description: The scope. For an empty scope, use /v1/events.
           schema: {type: string}
         - $ref: '#/components/parameters/after'
         - $ref: '#/components/parameters/last'
@@ -104,13 +104,13 @@ paths:
                     description: True if the idempotency key was already used and nothing was stored.
         default:
           $ref: '#/components/responses/Problem'
-  /v1/streams:
+  /v1/events:
     get:
       operationId: SubscribeManyEvents
       tags: [Event streams]
       summary: Subscribes to one or more streams.
       description: |
-        Like /v1/streams/{channel}/{scope}, but supports names with slashes, empty scopes,
+        Like /v1/events/{channel}/{scope}, but supports names with slashes, empty scopes,
         and up to 50 streams per connection. With several streams, each event ID lists all
         their positions in URL order.
       parameters:

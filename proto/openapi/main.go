@@ -133,7 +133,7 @@ func mergeOperations(doc, rpcDoc *openapi3.T) error {
 			operation.Responses.Set("default", &openapi3.ResponseRef{Ref: "#/components/responses/Problem"})
 			operation.Responses.Value("200").Value.Description = openapi3.Ptr("Success.")
 			mergePositionParams(operation)
-			if path == "/v1/stream" || path == "/v1/frames" {
+			if path == "/v1/streams/get" || path == "/v1/frames" {
 				markChannelRequired(operation)
 			}
 		}

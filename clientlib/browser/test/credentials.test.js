@@ -115,7 +115,7 @@ test('renews a signed URL before expiry while the old connection stays open', as
     refreshFlags.push(refresh);
     return new Promise((resolve, reject) => (pendingUrl = { resolve, reject }));
   };
-  const urlExpiringIn = (seconds) => `/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + seconds}&signature=s${refreshFlags.length}`;
+  const urlExpiringIn = (seconds) => `/v1/events?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + seconds}&signature=s${refreshFlags.length}`;
   const { subscription, drainEvents } = await subscribe({ url }, { maxSilence: Infinity }, env);
   assert.equal(env.requests.length, 0);
   pendingUrl.resolve(urlExpiringIn(100));
@@ -161,7 +161,7 @@ test('retries a hanging signed URL renewal while the old connection stays open',
   env.randomValue = 0;
   const resolvers = [];
   const { subscription, drainEvents } = await subscribe({ url: () => new Promise((resolve) => resolvers.push(resolve)) }, { maxSilence: 3000 }, env);
-  const resolveUrlCall = (n) => resolvers[n](`/v1/streams?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + 100}&signature=s${n}`);
+  const resolveUrlCall = (n) => resolvers[n](`/v1/events?stream=${encodeURIComponent('chat%2Fmessages/lobby')}&expires=${env.time / 1000 + 100}&signature=s${n}`);
   resolveUrlCall(0);
   await env.settle();
   await env.lastRequest(1).open(sseBlock.id('7-1') + sseBlock.heartbeat(60_000));

@@ -13,7 +13,7 @@ const viaFetch = { transport: 'fetch' };
 test('delivers each durable frame once, in order', async () => {
   const { env, subscription, events, drainEvents } = await subscribe(stream, { ...viaFetch, last: 2 });
   const request = env.lastRequest(1);
-  assert.equal(request.url.href, 'https://page.example/v1/streams?stream=chat%252Fmessages%2Flobby&format=json&heartbeat=event&last=2');
+  assert.equal(request.url.href, 'https://page.example/v1/events?stream=chat%252Fmessages%2Flobby&format=json&heartbeat=event&last=2');
   assert.deepEqual(request.headers, {});
   assert.equal(subscription.position, undefined);
   await request.open(sseBlock.id('7-1') + sseBlock.frame('7-2', 'two') + sseBlock.frame('7-2', 'two') + sseBlock.ephemeral('typing'));
@@ -334,8 +334,8 @@ test('multiplexes and resumes several streams', async () => {
 
 test('preserves the encoding of query parameters that the client does not set', async () => {
   const env = new FakeBrowser();
-  const { subscription } = await subscribe('/prefix/v1/streams/chat%2Fmessages/lobby?a=%41+b&format=plain&last=3#here', { ...viaFetch, after: '7-1' }, env);
-  assert.equal(env.lastRequest(1).url.href, 'https://page.example/prefix/v1/streams/chat%2Fmessages/lobby?a=%41+b&format=json&heartbeat=event&after=7-1#here');
+  const { subscription } = await subscribe('/prefix/v1/events/chat%2Fmessages/lobby?a=%41+b&format=plain&last=3#here', { ...viaFetch, after: '7-1' }, env);
+  assert.equal(env.lastRequest(1).url.href, 'https://page.example/prefix/v1/events/chat%2Fmessages/lobby?a=%41+b&format=json&heartbeat=event&after=7-1#here');
   await env.lastRequest().open(sseBlock.frame('7-2'));
   assert.equal(subscription.position, '7-2');
   subscription.close();
@@ -355,7 +355,7 @@ test('treats a null or empty position as unset', async () => {
 test('accepts a server URL with a trailing slash', async () => {
   for (const server of ['https://edge.example/events', 'https://edge.example/events/', new URL('https://edge.example/events/')]) {
     const { env, subscription } = await subscribe(stream, { server });
-    assert.equal(env.lastRequest(1).url.pathname, '/events/v1/streams');
+    assert.equal(env.lastRequest(1).url.pathname, '/events/v1/events');
     subscription.close();
   }
 });

@@ -247,7 +247,7 @@ func (d *deployment) subscribeGRPC(channel string) (receive func() (isFrame bool
 }
 
 func (d *deployment) subscribeSSE(channel string) (receive func() (isFrame bool, err error), err error) {
-	response, err := d.request(d.newHTTPClient(), "/v1/streams?channel="+channel, d.victimToken, nil)
+	response, err := d.request(d.newHTTPClient(), "/v1/events?channel="+channel, d.victimToken, nil)
 	if err != nil {
 		return nil, err
 	}

@@ -266,7 +266,7 @@ func stallRequests(method, path string) func(*deployment, int) {
 // valid token.
 func stallRequestsAfterToken(d *deployment, n int) {
 	data, framer := startHTTP2()
-	d.writePartialRequest(framer, 1, "GET", "/v1/streams?channel=attacker", d.attackerToken)
+	d.writePartialRequest(framer, 1, "GET", "/v1/events?channel=attacker", d.attackerToken)
 	for i := range uint32(100) {
 		d.writePartialRequest(framer, 2*i+3, "GET", "/metrics", "")
 	}
@@ -343,7 +343,7 @@ func openEventStreams(d *deployment, n int) {
 		for j := range streamsPerRequest {
 			fmt.Fprintf(&query, "&stream=attacker/%d-%d", i, j)
 		}
-		d.holdConns(1, fmt.Appendf(nil, "GET /v1/streams?from=live%s HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\n\r\n", &query, d.attackerToken))
+		d.holdConns(1, fmt.Appendf(nil, "GET /v1/events?from=live%s HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\n\r\n", &query, d.attackerToken))
 	}
 }
 

@@ -99,7 +99,7 @@ func TestDrainDelay_ServesUntilSecondSignal(t *testing.T) {
 			return re.MatchString(output(t, exec.Command("curl", "-si", httpURL(t, p)+path)))
 		})
 	}
-	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, edge)+"/v1/streams/c/s"))
+	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, edge)+"/v1/events/c/s"))
 	awaitOutput(t, browser, "caught_up")
 
 	for _, p := range []*servicetest.Process{edge, server} {

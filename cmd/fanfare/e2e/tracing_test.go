@@ -128,7 +128,7 @@ func TestTracing_AcrossReplicas(t *testing.T) {
 	_, firstAddress := serveWithTracing(t, store, receiver.url, "grpc")
 	secondReplica, secondAddress := serveWithTracing(t, store, receiver.url, "http/protobuf")
 	subscriber := servicetest.Launch(t, command(t, "subscribe c s --json --server", secondAddress))
-	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, secondReplica)+"/v1/streams/c/s?format=json"))
+	browser := servicetest.Launch(t, exec.Command("curl", "-sN", httpURL(t, secondReplica)+"/v1/events/c/s?format=json"))
 	awaitOutput(t, browser, "caught_up")
 	awaitDelivery := func(header string) {
 		awaitOutput(t, subscriber, header)

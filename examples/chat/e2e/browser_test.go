@@ -200,7 +200,7 @@ func TestChat_NativeEventSourceFailsOver(t *testing.T) {
 	page := d.open(t, "kitchen", "Ann")
 	page.Run(`
 		window.seen = [];
-		window.source = new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=kitchen&from=live");
+		window.source = new EventSource("/window/native/v1/events?channel=chat%2Fmessages&scope=kitchen&from=live");
 		const record = ({ type, data, lastEventId }) => seen.push({ type, id: lastEventId, body: JSON.parse(data).body });
 		source.addEventListener("message", record);
 		source.addEventListener("activity", record);
@@ -253,7 +253,7 @@ func TestChat_NotLiveWhileAllReplicasAreDown(t *testing.T) {
 	// page's own subscription has also had time to retry.
 	page.Run(`
 		window.openCount = 0;
-		new EventSource("/window/native/v1/streams?channel=chat%2Fmessages&scope=lobby&from=live").addEventListener("open", () => openCount++)`)
+		new EventSource("/window/native/v1/events?channel=chat%2Fmessages&scope=lobby&from=live").addEventListener("open", () => openCount++)`)
 	page.Wait("another EventSource is connected", "openCount === 1")
 	// Kill the page's replica last, so that the page cannot fail over between the kills.
 	pageReplica := connectedReplica(page)

@@ -193,7 +193,8 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 	// The replicas run without authentication, so nginx must not expose publishing.
 	publishBody := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "e30="}}`
 	for _, path := range []string{
-		"/v1/publish", "/v1/streams/../publish", "/v1/streams%2f..%2fpublish", "/v1/close", "/fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check",
+		"/v1/publish", "/v1/events/../publish", "/v1/events%2f..%2fpublish", "/v1/streams", "/v1/streams/close",
+		"/fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check",
 	} {
 		for _, method := range []string{http.MethodPost, http.MethodGet} {
 			status, body := d.request(t, method, path, publishBody, "Content-Type", "application/json")
@@ -201,7 +202,7 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 			require.NotContains(t, body, `"code"`, "%s %s reached a replica", method, path)
 		}
 	}
-	for path, want := range map[string]string{"/fanfare.js": "EventSource", "/v1/streams?channel=": "INVALID_FIELD"} {
+	for path, want := range map[string]string{"/fanfare.js": "EventSource", "/v1/events?channel=": "INVALID_FIELD"} {
 		_, body := d.request(t, http.MethodGet, path, "")
 		require.Contains(t, body, want, path)
 	}

@@ -14,14 +14,14 @@ http:
     - selector: fanfare.v1.FanfareService.ReadFrames
       get: /v1/frames
     - selector: fanfare.v1.FanfareService.GetStream
-      get: /v1/stream
+      get: /v1/streams/get
     - selector: fanfare.v1.FanfareService.ListStreams
-      get: /v1/list-streams
+      get: /v1/streams
     - selector: fanfare.v1.FanfareService.CloseStream
-      post: /v1/close
+      post: /v1/streams/close
       body: "*"
     - selector: fanfare.v1.FanfareService.SealStream
-      post: /v1/seal
+      post: /v1/streams/seal
       body: "*"
     - selector: fanfare.v1.FanfareService.GetPolicy
       get: /v1/policy

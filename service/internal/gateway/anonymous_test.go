@@ -26,7 +26,7 @@ func TestAnonymousListener_EvictsOnlyAnonymousConnections(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newAuthFixtureOn(t, listenInMemory(t))
-				authenticatedStream := openEventStream(t, http1Client, f.url+"/v1/streams/c/room-1", withToken(f.readerToken))
+				authenticatedStream := openEventStream(t, http1Client, f.url+"/v1/events/c/room-1", withToken(f.readerToken))
 				oldestConn := dialRaw(t, f.url, attack.data)
 				time.Sleep(2 * time.Second) // new connections are protected from eviction for this long
 				for range attack.conns {

@@ -280,5 +280,5 @@ func (r *signRequest) url(caller limits.Caller) *url.URL {
 			query.Add("stream", url.PathEscape(s.Channel)+"/"+url.PathEscape(s.Scope))
 		}
 	}
-	return &url.URL{Path: "/v1/streams", RawQuery: query.Encode()}
+	return &url.URL{Path: "/v1/events", RawQuery: query.Encode()}
 }

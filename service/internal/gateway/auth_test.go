@@ -87,7 +87,7 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
 	f.publishAsWriter(t, "hello")
-	const room1, room2 = "/v1/streams/c/room-1", "/v1/streams/c/room-2"
+	const room1, room2 = "/v1/events/c/room-1", "/v1/events/c/room-2"
 	reader, writer, cookie := withToken(f.readerToken), withToken(f.writerToken), withCookies(f.readerToken)
 	signResponse := send(t, f.url+signPath, signRequestBody, cookie)
 	signedURL := signResponse.field(t, "url").(string)
@@ -111,7 +111,7 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 		{"wrong scope", room2, "", reader, 403},
 		{"wrong scope with cookie", room2, "", cookie, 403},
 		{"wrong permission", room1, "", writer, 403},
-		{"one of two streams forbidden", "/v1/streams?stream=c/room-1&stream=c/room-2", "", reader, 403},
+		{"one of two streams forbidden", "/v1/events?stream=c/room-1&stream=c/room-2", "", reader, 403},
 		{"signed URL with changed stream", strings.Replace(signedURL, "room-1", "room-2", 1), "", nil, 401},
 		{"signed URL with changed expiry", strings.Replace(signedURL, "expires=", "expires=1", 1), "", nil, 401},
 		{"first cookie valid", signPath, signRequestBody, withCookies(f.readerToken, "bad"), 200},
@@ -121,7 +121,7 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 		{"publish as reader", "/v1/publish", frame, reader, 403},
 		{"RPCs ignore cookies", "/v1/publish", frame, withCookies(f.writerToken), 401},
 		{"Connect without token", publishMethod, frame, nil, 401},
-		{"close as writer", "/v1/close", `{"channel": "c", "scope": "room-1"}`, writer, 403},
+		{"close as writer", "/v1/streams/close", `{"channel": "c", "scope": "room-1"}`, writer, 403},
 		{"read wrong scope", "/v1/frames?channel=c&scope=room-2", "", reader, 403},
 		{"health endpoint is public", "/healthz", "", nil, 200},
 		{"health RPC is public", grpc_health_v1.Health_Check_FullMethodName, "{}", nil, 200},
@@ -130,7 +130,7 @@ func TestAuth_EnforcesPermissions(t *testing.T) {
 		assert.Equal(t, tc.status, send(t, f.url+tc.path, tc.body, tc.option).status, tc.name)
 	}
 	// Without LoopbackOnly, any Host is accepted.
-	require.Len(t, get(t, f.url+"/v1/list-streams", reader, withHost("fanfare.example")).field(t, "streams"), 1)
+	require.Len(t, get(t, f.url+"/v1/streams", reader, withHost("fanfare.example")).field(t, "streams"), 1)
 
 	require.NoError(t, f.drain())
 	logs := f.logs.String()
@@ -149,7 +149,7 @@ func TestAuth_RejectsMultipleAuthorizationHeaders(t *testing.T) {
 	token := withToken(f.readerToken)
 	for path, body := range map[string]string{
 		"/v1/frames?channel=c&scope=room-1": "",
-		"/v1/streams/c/room-1":              "",
+		"/v1/events/c/room-1":               "",
 		signPath:                            signRequestBody,
 		getStreamMethod:                     `{"channel": "c", "scope": "room-1"}`,
 	} {
@@ -191,7 +191,7 @@ func TestAuth_StreamsEndWhenTokenExpires(t *testing.T) {
 func testStreamsEndWhenTokenExpires(t *testing.T) {
 	f := newAuthFixtureOn(t, listenInMemory(t))
 	f.publishAsWriter(t, "before")
-	url := f.url + "/v1/streams/c/room-1"
+	url := f.url + "/v1/events/c/room-1"
 	const lifetime = 5 * time.Second
 	token := f.newToken(t, lifetime, subscribePermissions)
 	signResponse := send(t, f.url+signPath, signRequestBody, withToken(token))
@@ -267,7 +267,7 @@ func TestAuthorizer_UnknownKeyIsRetryableUntilJWKSRefresh(t *testing.T) {
 	require.NoError(t, err)
 	token, err := jwt.NewWithClaims(jwt.SigningMethodEdDSA, jwt.MapClaims{"exp": time.Now().Add(time.Hour).Unix()}).SignedString(key)
 	require.NoError(t, err)
-	r := httptest.NewRequest(http.MethodGet, "/v1/streams?channel=c", nil)
+	r := httptest.NewRequest(http.MethodGet, "/v1/events?channel=c", nil)
 	withToken(token)(r)
 	a, streams := &authorizer{verifier: verifier}, []clientlib.Stream{{Channel: "c"}}
 
@@ -284,7 +284,7 @@ func TestGateway_CredentialsOfOneIdentityShareQuota(t *testing.T) {
 	f := newAuthFixture(t)
 	token := f.newToken(t, time.Hour, auth.Permissions{Subscribe: []auth.Permission{{Channel: "c", Scope: "*"}}, Quota: limits.Quota{Subscriptions: 30}})
 	open := func(streamCount int, option requestOption) *eventStream {
-		target := f.url + "/v1/streams?from=live"
+		target := f.url + "/v1/events?from=live"
 		for i := range streamCount {
 			target += fmt.Sprint("&stream=c/", i)
 		}

@@ -18,7 +18,7 @@ import (
 func TestGateway_EventStreamsAndRPCsShareStreamingCallLimit(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{MaxConnections: 2})
-	open := func() *eventStream { return openEventStream(t, http1Client, f.url+"/v1/streams/c/s") }
+	open := func() *eventStream { return openEventStream(t, http1Client, f.url+"/v1/events/c/s") }
 	rpcConn, events := subscribeRaw(t, f.url, "c"), open()
 	for _, freeSlot := range []func(){func() { _ = rpcConn.Close() }, events.close} {
 		require.Contains(t, open().skipTo("fanfare.reconnect").Data, "LIMIT_REACHED")
@@ -48,7 +48,7 @@ func TestGateway_ServesDuringConnectionFlood(t *testing.T) {
 				if mode == "edge" {
 					url = f.startEdge(t, config)
 				}
-				existingStream := openEventStream(t, http1Client, url+"/v1/streams/c/s")
+				existingStream := openEventStream(t, http1Client, url+"/v1/events/c/s")
 				existingStream.skipTo("fanfare.caught_up")
 				flood(t, url, capacity, data)
 
@@ -59,7 +59,7 @@ func TestGateway_ServesDuringConnectionFlood(t *testing.T) {
 				})
 				var newConn net.Conn
 				testenv.Eventually(t, "a new event stream opens", func() bool {
-					newConn = dialRaw(t, url, rawGet("/v1/streams/c/s"))
+					newConn = dialRaw(t, url, rawGet("/v1/events/c/s"))
 					return readUntil(newConn, "caught_up") == nil
 				})
 				f.publish(t, "c", "s", "marker")

@@ -52,7 +52,7 @@ func testTimeoutsCloseSlowClientsButNotStreams(t *testing.T) {
 	timeouts := serverTimeouts{header: timeout, read: timeout, write: timeout, idle: timeout, shutdown: timeout}
 	f := newFixtureOn(t, listenInMemory(t), sqlitebacklog.MemoryPath, Config{timeouts: timeouts})
 	f.publish(t, "large", "", strings.Repeat("x", 256<<10))
-	events := openEventStream(t, http1Client, f.url+"/v1/streams/c/s")
+	events := openEventStream(t, http1Client, f.url+"/v1/events/c/s")
 	http1Call := subscribeRaw(t, f.url, "c")
 	http2Call := f.subscribe(t, rpcProtocols["gRPC"], "c", "s", "")
 	require.True(t, http2Call.Receive())
@@ -102,12 +102,12 @@ func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	firstServer.publishLargeBacklog(t)
 	var streams []*eventStream
 	for range clientCount {
-		stream := openEventStream(t, http1Client, firstServer.url+"/v1/streams/c/s")
+		stream := openEventStream(t, http1Client, firstServer.url+"/v1/events/c/s")
 		stream.skipTo("fanfare.caught_up")
 		streams = append(streams, stream)
 	}
 	// A client that has stopped reading must not block the drain.
-	require.NoError(t, readUntil(dialRaw(t, firstServer.url, rawGet("/v1/streams/large/s")), "xxxx"))
+	require.NoError(t, readUntil(dialRaw(t, firstServer.url, rawGet("/v1/events/large/s")), "xxxx"))
 	call := subscribeRaw(t, firstServer.url, "c")
 	firstServer.publishNumbers(t, 0, frameCount/2)
 	require.NoError(t, firstServer.drain())
@@ -118,7 +118,7 @@ func TestGateway_DrainedStreamsResumeWithoutLoss(t *testing.T) {
 	secondServer.publishNumbers(t, frameCount/2, frameCount)
 	for _, stream := range streams {
 		frames := stream.readToEnd()
-		resumedStream := openEventStream(t, http1Client, secondServer.url+"/v1/streams/c/s", withHeader("Last-Event-ID", stream.last.LastEventID))
+		resumedStream := openEventStream(t, http1Client, secondServer.url+"/v1/events/c/s", withHeader("Last-Event-ID", stream.last.LastEventID))
 		for len(frames) < frameCount {
 			frames = append(frames, resumedStream.nextFrame())
 		}
@@ -160,7 +160,7 @@ func TestGateway_SendsJitteredRetryDelay(t *testing.T) {
 	for name, url := range map[string]string{"server": f.url, "edge": f.startEdge(t, config)} {
 		delays := map[int]bool{}
 		for range 5 {
-			lines := bufio.NewScanner(dialRaw(t, url, rawGet("/v1/streams/c/s")))
+			lines := bufio.NewScanner(dialRaw(t, url, rawGet("/v1/events/c/s")))
 			var millis int
 			for millis == 0 && lines.Scan() {
 				_, _ = fmt.Sscanf(lines.Text(), "retry: %d", &millis)

@@ -54,7 +54,7 @@ func withSecurityAndRecovery(next http.Handler, logger *slog.Logger) http.Handle
 }
 
 func isEventStream(r *http.Request) bool {
-	return r.Method != http.MethodPost && (r.URL.Path == streamsPath || strings.HasPrefix(r.URL.Path, streamsPath+"/"))
+	return r.Method != http.MethodPost && (r.URL.Path == eventsPath || strings.HasPrefix(r.URL.Path, eventsPath+"/"))
 }
 
 // trackingWriter records whether the response has started.

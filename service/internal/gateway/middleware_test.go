@@ -39,7 +39,7 @@ func TestWithSecurityAndRecovery_RecoversFromPanics(t *testing.T) {
 		require.Error(t, err, "a partial response must not look complete")
 		require.Equal(t, "partial", string(body))
 
-		for _, path := range []string{"/v1/streams?channel=c", "/v1/streams/c/s"} {
+		for _, path := range []string{"/v1/events?channel=c", "/v1/events/c/s"} {
 			_, err := client.Get(server.URL + path)
 			require.Error(t, err, "the request must be aborted, because an error status would stop an EventSource from reconnecting")
 		}
@@ -119,11 +119,11 @@ func TestLoopbackOnly_CoversAllRoutes(t *testing.T) {
 	const allowedOrigin, attackerOrigin = "https://app.allowed.example", "https://attacker.example"
 	f := newFixture(t, Config{LoopbackOnly: true, AllowedOrigins: []string{"https://*.allowed.example"}})
 	for path, body := range map[string]string{
-		"/v1/publish":      publishBody("c", "s", "x"),
-		publishMethod:      publishBody("c", "s", "x"),
-		"/v1/list-streams": "",
-		"/console/":        "",
-		"/v1/streams/c/s":  "",
+		"/v1/publish":    publishBody("c", "s", "x"),
+		publishMethod:    publishBody("c", "s", "x"),
+		"/v1/streams":    "",
+		"/console/":      "",
+		"/v1/events/c/s": "",
 	} {
 		send(t, f.url+path, body, withHost("attacker.example:7480")).requireJSONError(t, 403, "permission_denied", "")
 		send(t, f.url+path, body, withHeader("Origin", attackerOrigin)).requireJSONError(t, 403, "permission_denied", "")

@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	streamsPath = "/v1/streams"
-	signPath    = "/v1/signed-url"
+	eventsPath = "/v1/events"
+	signPath   = "/v1/signed-url"
 )
 
 // router maps URL paths to handlers while the gateway is connected to its backend. At other
@@ -40,7 +40,7 @@ func (routes *router) handler() http.Handler {
 	mux.Handle("/healthz", routes.health)
 	mux.Handle("/livez", routes.health)
 	mux.Handle("/fanfare.js", browser.Handler())
-	registerStreamRoutes(mux, routes.events, routes.rawPublishHandler())
+	registerEventRoutes(mux, routes.events, routes.rawPublishHandler())
 	mux.Handle(signPath, corsMiddleware(routes.origins, true)(requireMethod(http.MethodPost, routes.serveSignedURL)))
 	notFoundMessage := "path not found; an edge serves only event streams, so use the HTTP port of \"fanfare serve\" for other requests"
 	if routes.transcoder != nil {
@@ -60,9 +60,9 @@ func (routes *router) handler() http.Handler {
 	return mux
 }
 
-// registerStreamRoutes registers the stream URLs on mux. POST requests and their CORS preflights
+// registerEventRoutes registers /v1/events on mux. POST requests and their CORS preflights
 // go to the publish handler, and all other requests go to the events handler.
-func registerStreamRoutes(mux *http.ServeMux, events, publish http.Handler) {
+func registerEventRoutes(mux *http.ServeMux, events, publish http.Handler) {
 	route := func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost || r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") == http.MethodPost {
 			publish.ServeHTTP(w, r)
@@ -70,8 +70,8 @@ func registerStreamRoutes(mux *http.ServeMux, events, publish http.Handler) {
 			events.ServeHTTP(w, r)
 		}
 	}
-	mux.HandleFunc(streamsPath, route)
-	mux.HandleFunc(streamsPath+"/", route)
+	mux.HandleFunc(eventsPath, route)
+	mux.HandleFunc(eventsPath+"/", route)
 }
 
 // rawPublishHandler returns the handler for a POST to a stream's URL, which publishes the
@@ -139,6 +139,6 @@ func unavailableHandler(health http.Handler, sseConfig sse.Config, problem trans
 	}))
 	mux.Handle("/", reject)
 	// An SSE handler with a nil Fanfare client tells each subscriber to reconnect later.
-	registerStreamRoutes(mux, sse.New(nil, sseConfig), reject)
+	registerEventRoutes(mux, sse.New(nil, sseConfig), reject)
 	return mux
 }

@@ -29,9 +29,9 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	t.Parallel()
 	api := newFixture(t, Config{}).url + "/v1"
 	const query, closeBody = "?channel=c&scope=s", `{"channel": "c", "scope": "s"}`
-	get(t, api+"/stream"+query).requireJSONError(t, 404, "not_found", "STREAM_NOT_FOUND")
+	get(t, api+"/streams/get"+query).requireJSONError(t, 404, "not_found", "STREAM_NOT_FOUND")
 	require.Empty(t, get(t, api+"/frames"+query).field(t, "frames"))
-	require.Equal(t, true, send(t, api+"/close", closeBody).field(t, "alreadyClosed"))
+	require.Equal(t, true, send(t, api+"/streams/close", closeBody).field(t, "alreadyClosed"))
 
 	publishResponse := send(t, api+"/publish", publishBody("c", "s", "one"), withHeader("Content-Type", "application/json; charset=UTF-8"))
 	require.Equal(t, "1", publishResponse.field(t, "position", "sequence"), "64-bit integers must be encoded as JSON strings")
@@ -42,17 +42,17 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 		require.Len(t, r.field(t, "frames"), 1, after)
 		require.Contains(t, r.body, `"payload":"dHdv"`, after)
 	}
-	stream := get(t, api+"/stream"+query)
+	stream := get(t, api+"/streams/get"+query)
 	require.Equal(t, "2", stream.field(t, "stream", "head", "sequence"))
 	require.Equal(t, 0.0, stream.field(t, "stream", "subscribers"))
-	require.Len(t, get(t, api+"/list-streams?page_size=1").field(t, "streams"), 1)
+	require.Len(t, get(t, api+"/streams?page_size=1").field(t, "streams"), 1)
 
 	require.Equal(t, 200, send(t, api+"/policy", `{"policy": {"channel": "c", "backlog": "7"}}`, withMethod(http.MethodPut)).status)
 	require.Equal(t, "7", get(t, api+"/policy?channel=c").field(t, "effective", "backlog"))
 	require.Len(t, get(t, api+"/policies").field(t, "policies"), 1)
 
 	send(t, api+"/publish", `{"frame": {"channel": "c", "scope": "s", "expectedSequence": "7"}}`).requireJSONError(t, 409, "aborted", "EXPECTATION_FAILED")
-	closeResponse := send(t, api+"/close", closeBody)
+	closeResponse := send(t, api+"/streams/close", closeBody)
 	require.Equal(t, false, closeResponse.field(t, "alreadyClosed"))
 	require.Equal(t, "2", closeResponse.field(t, "last", "sequence"))
 }
@@ -62,7 +62,7 @@ func TestRawPublish_StoresBodyUnchanged(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
 	const payload = "scope=other&a+b%\r\n\xff\x00"
-	pathURL, queryURL := f.url+"/v1/streams/a%2Fb/", f.url+"/v1/streams?channel=a/b"
+	pathURL, queryURL := f.url+"/v1/events/a%2Fb/", f.url+"/v1/events?channel=a/b"
 	for i, contentType := range []string{"application/x-www-form-urlencoded", "text/plain; charset=latin1", "application/json", "application/grpc", ""} {
 		options := []requestOption{withHeader("Content-Type", contentType), withHeader("Idempotency-Key", fmt.Sprint(i))}
 		first, retry := send(t, pathURL+"?event_type=e", payload, options...), send(t, queryURL+"&event_type=e", payload, options...)
@@ -80,7 +80,7 @@ func TestRawPublish_StoresBodyUnchanged(t *testing.T) {
 	require.Equal(t, 200, send(t, pathURL, strings.Repeat("x", 1<<20)).status)
 	send(t, pathURL, strings.Repeat("x", 1<<20+1)).requireJSONError(t, 413, "invalid_argument", "INVALID_FIELD")
 	send(t, pathURL, "x", withHeader("Content-Encoding", "br")).requireJSONError(t, 415, "invalid_argument", "INVALID_FIELD")
-	send(t, f.startEdge(t, Config{})+"/v1/streams/c/s", "x").requireJSONError(t, 405, "unimplemented", "")
+	send(t, f.startEdge(t, Config{})+"/v1/events/c/s", "x").requireJSONError(t, 405, "unimplemented", "")
 	// Six durable frames were published above, so the sealing frame has sequence 7.
 	require.Regexp(t, "-7$", send(t, pathURL+"?seal=true", "", withMethod(http.MethodPost)).field(t, "position"))
 	send(t, pathURL, "x").requireJSONError(t, 400, "failed_precondition", "STREAM_SEALED")
@@ -89,7 +89,7 @@ func TestRawPublish_StoresBodyUnchanged(t *testing.T) {
 func TestRawPublish_RequiresBearerToken(t *testing.T) {
 	t.Parallel()
 	f := newAuthFixture(t)
-	url, withWriterToken := f.url+"/v1/streams/c/room-1", withToken(f.writerToken)
+	url, withWriterToken := f.url+"/v1/events/c/room-1", withToken(f.writerToken)
 	signedPath := send(t, f.url+signPath, signRequestBody, withToken(f.readerToken)).field(t, "url").(string)
 	assert.Equal(t, 401, send(t, f.url+signedPath, "x").status)
 	assert.Equal(t, 401, send(t, url, "x", withCookies(f.writerToken)).status)
@@ -114,7 +114,7 @@ func TestRawPublish_RejectsUnlistedOrigins(t *testing.T) {
 		{"null", "", 403},
 		{"", "cross-site", 403},
 	} {
-		r := send(t, f.url+"/v1/streams/c/s", "x", withHeader("Origin", tc.origin), withHeader("Sec-Fetch-Site", tc.secFetchSite))
+		r := send(t, f.url+"/v1/events/c/s", "x", withHeader("Origin", tc.origin), withHeader("Sec-Fetch-Site", tc.secFetchSite))
 		assert.Equal(t, tc.status, r.status, "%+v", tc)
 	}
 }
@@ -154,23 +154,23 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"trailing data", "/v1/publish", publishBody("c", "s", "x") + " extra", "", "extra"},
 		{"invalid Base64", "/v1/publish", `{"frame": {"channel": "c", "payload": "?"}}`, "", "Base64"},
 		{"duration in minutes instead of seconds", "/v1/tasks/enqueue", `{"delay": "5m"}`, "", "in seconds"},
-		{"unknown parameter", "/v1/stream?bogus=c", "", "bogus", "bogus"},
+		{"unknown parameter", "/v1/streams/get?bogus=c", "", "bogus", "bogus"},
 		{"malformed position", "/v1/frames?channel=c&after=7", "", "after", ""},
 		{"empty position", "/v1/frames?channel=c&after=", "", "after", ""},
 		{"duplicate position", "/v1/frames?channel=c&after=1-1&after=1-2", "", "after", ""},
 		{"position as both after and after.epoch", "/v1/frames?channel=c&after=1-1&after.epoch=1&after.sequence=1", "", "after", ""},
 		{"position without epoch", "/v1/frames?channel=c&after.sequence=1", "", "after", ""},
-		{"position on an endpoint that takes none", "/v1/stream?channel=c&after=1-1", "", "after", "after"},
+		{"position on an endpoint that takes none", "/v1/streams/get?channel=c&after=1-1", "", "after", "after"},
 		{"duplicate parameter", "/v1/frames?channel=c&limit=1&limit=2", "", "limit", ""},
-		{"parameter in both snake case and camel case", "/v1/list-streams?page_size=1&pageSize=2", "", "page_size", ""},
-		{"invalid escape", "/v1/stream?channel=c%zz", "", "", "%zz"},
-		{"raw publish without channel", "/v1/streams", "x", "frame.channel", ""},
-		{"raw publish without scope", "/v1/streams/c", "x", "path", "CHANNEL/SCOPE"},
-		{"raw publish with scope in both path and query", "/v1/streams/c/s?scope=t", "x", "scope", "not both"},
-		{"raw publish with unknown parameter", "/v1/streams/c/s?event=e", "x", "event", "event_type"},
-		{"raw publish with duplicate parameter", "/v1/streams?channel=c&channel=d", "x", "channel", ""},
-		{"raw publish with invalid boolean", "/v1/streams/c/s?seal", "x", "seal", "true or false"},
-		{"raw publish with invalid UTF-8", "/v1/streams/c/%ff", "x", "", "scope"},
+		{"parameter in both snake case and camel case", "/v1/streams?page_size=1&pageSize=2", "", "page_size", ""},
+		{"invalid escape", "/v1/streams/get?channel=c%zz", "", "", "%zz"},
+		{"raw publish without channel", "/v1/events", "x", "frame.channel", ""},
+		{"raw publish without scope", "/v1/events/c", "x", "path", "CHANNEL/SCOPE"},
+		{"raw publish with scope in both path and query", "/v1/events/c/s?scope=t", "x", "scope", "not both"},
+		{"raw publish with unknown parameter", "/v1/events/c/s?event=e", "x", "event", "event_type"},
+		{"raw publish with duplicate parameter", "/v1/events?channel=c&channel=d", "x", "channel", ""},
+		{"raw publish with invalid boolean", "/v1/events/c/s?seal", "x", "seal", "true or false"},
+		{"raw publish with invalid UTF-8", "/v1/events/c/%ff", "x", "", "scope"},
 		{"invalid enum", "/v1/tasks?state=dead", "", "state", "TASK_STATE_DEAD"},
 		{"invalid number", "/v1/frames?channel=c&limit=many", "", "limit", "limit"},
 	} {
@@ -202,7 +202,7 @@ func TestRouter_ProtocolErrorsAreJSON(t *testing.T) {
 		{"malformed timeout", getStreamMethod, withHeader("Connect-Timeout-Ms", "soon"), 400, "invalid_argument", "soon"},
 		{"gRPC over HTTP1", publishMethod, withContentType("application/grpc"), 505, "unimplemented", "HTTP/2"},
 		{"GET of a POST endpoint", "/v1/publish", withMethod(http.MethodGet), 405, "unimplemented", " POST"},
-		{"DELETE of a POST endpoint", "/v1/close", withMethod(http.MethodDelete), 405, "unimplemented", " POST"},
+		{"DELETE of a POST endpoint", "/v1/streams/close", withMethod(http.MethodDelete), 405, "unimplemented", " POST"},
 		{"OPTIONS without a CORS preflight", "/v1/frames", withMethod(http.MethodOptions), 405, "unimplemented", " GET"},
 		{"PUT to an RPC", publishMethod, withMethod(http.MethodPut), 405, "unimplemented", " POST"},
 		{"GET of the signing endpoint", signPath, withMethod(http.MethodGet), 405, "unimplemented", " POST"},
@@ -314,7 +314,7 @@ func TestRPC_LogsRealPeerAddress(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
 	spoofedHeader := withHeader("X-Forwarded-For", "192.0.2.1")
-	get(t, f.url+"/v1/stream?channel=missing", spoofedHeader)
+	get(t, f.url+"/v1/streams/get?channel=missing", spoofedHeader)
 	send(t, f.url+fanfarev1.FanfareService_CloseStream_FullMethodName, "{}", spoofedHeader)
 	for _, method := range []string{"GetStream", "CloseStream"} {
 		f.awaitLog(t, "grpc.method="+method, "peer.address=127.0.0.1:", "peer.via=http")
@@ -326,7 +326,7 @@ func TestRPC_LogsRealPeerAddress(t *testing.T) {
 func TestRouter_ServesEventStreamsOverHTTP1AndHTTP2(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, Config{})
-	url, http2Client := f.url+"/v1/streams/chat%2Fmessages/lobby", newHTTP2Client(t)
+	url, http2Client := f.url+"/v1/events/chat%2Fmessages/lobby", newHTTP2Client(t)
 	streams := []*eventStream{openEventStream(t, http1Client, url)}
 	for range 30 {
 		streams = append(streams, openEventStream(t, http2Client, url))
@@ -420,10 +420,10 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 	})
 	t.Run("documented event stream parameters match the accepted parameters", func(t *testing.T) {
 		// The error for an unknown parameter ends with a list of the valid ones.
-		problem := get(t, f.url+"/v1/streams?channel=c&bogus=1", token).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
+		problem := get(t, f.url+"/v1/events?channel=c&bogus=1", token).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 		validNames := strings.Split(regexp.MustCompile(`(\w+, )+\w+$`).FindString(problem.Message), ", ")
-		require.ElementsMatch(t, validNames, doc.queryParameters("/v1/streams"))
-		require.ElementsMatch(t, validNames, append(doc.queryParameters("/v1/streams/{channel}/{scope}"), "channel", "scope", "stream"))
+		require.ElementsMatch(t, validNames, doc.queryParameters("/v1/events"))
+		require.ElementsMatch(t, validNames, append(doc.queryParameters("/v1/events/{channel}/{scope}"), "channel", "scope", "stream"))
 		require.Contains(t, servedDocument, "fanfare.heartbeat")
 	})
 }
@@ -441,10 +441,10 @@ func TestUnavailableHandler(t *testing.T) {
 		require.Equal(t, "starting", problem.Message)
 		require.Equal(t, 1.0, problem.RetryIn)
 		require.Equal(t, "1", r.header.Get("Retry-After"))
-		send(t, server.URL+"/v1/streams/c/s", "x").requireJSONError(t, 503, "unavailable", "STORE_UNAVAILABLE")
+		send(t, server.URL+"/v1/events/c/s", "x").requireJSONError(t, 503, "unavailable", "STORE_UNAVAILABLE")
 	})
 	t.Run("event streams reconnect at the same position", func(t *testing.T) {
-		r := get(t, server.URL+"/v1/streams?channel=c", withHeader("Last-Event-ID", "1-7"))
+		r := get(t, server.URL+"/v1/events?channel=c", withHeader("Last-Event-ID", "1-7"))
 		require.Equal(t, 200, r.status)
 		require.Equal(t, "text/event-stream", r.header.Get("Content-Type"))
 		require.Contains(t, r.body, "retry: ")
@@ -454,7 +454,7 @@ func TestUnavailableHandler(t *testing.T) {
 		}
 	})
 	t.Run("responses carry CORS headers", func(t *testing.T) {
-		for _, path := range []string{"/v1/streams?channel=c", "/v1/streams/c/s", "/v1/publish"} {
+		for _, path := range []string{"/v1/events?channel=c", "/v1/events/c/s", "/v1/publish"} {
 			url := server.URL + path
 			header := get(t, url, withHeader("Origin", allowedOrigin)).header
 			require.Equal(t, allowedOrigin, header.Get("Access-Control-Allow-Origin"), path)

@@ -36,7 +36,7 @@ can run as many edges as you need.
 --tls-cert-file and --tls-key-file enable HTTPS for browsers. --tls or
 --tls-ca-file enables TLS on the connections to the servers.
 
-An edge is read-only. It serves /v1/streams, /v1/signed-url, /fanfare.js, /metrics,
+An edge is read-only. It serves /v1/events, /v1/signed-url, /fanfare.js, /metrics,
 /healthz and /livez. To publish over HTTP, use the HTTP port of "fanfare serve".
 /healthz returns 200 while the edge is connected to a server that is ready and
 accepts the edge's token.
@@ -119,7 +119,7 @@ func (p *program) runEdge(ctx context.Context, o *edgeOptions) error {
 			Logger:      logger,
 			OnReady: func(addresses app.Addresses) {
 				fmt.Fprintf(p.stdout, "relaying streams from %s\nhealth on %s\nserving on %s\n",
-					strings.Join(o.servers, ", "), httpURL(addresses.HTTP, "/healthz", o.tls.config != nil), httpURL(addresses.HTTP, "/v1/streams", o.tls.config != nil))
+					strings.Join(o.servers, ", "), httpURL(addresses.HTTP, "/healthz", o.tls.config != nil), httpURL(addresses.HTTP, "/v1/events", o.tls.config != nil))
 			},
 		})
 	})

@@ -67,13 +67,13 @@ func TestEdge_ServesOnlyEventStreams(t *testing.T) {
 	s := startServer(t)
 	edge := s.start(edgeOnFreePort)
 	for path, want := range map[string]int{
-		"/healthz": 200, "/livez": 200, "/fanfare.js": 200, "/v1/streams?channel=": 400,
-		"/": 404, "/console/": 404, "/v1/list-streams": 404, "/openapi.json": 404, "/v1/publish": 404, "/fanfare.v1.FanfareService/Publish": 404,
+		"/healthz": 200, "/livez": 200, "/fanfare.js": 200, "/v1/events?channel=": 400,
+		"/": 404, "/console/": 404, "/v1/streams": 404, "/openapi.json": 404, "/v1/publish": 404, "/fanfare.v1.FanfareService/Publish": 404,
 	} {
 		require.Equal(t, want, httpStatus(t, edge.url()+path), path)
 	}
-	require.Equal(t, http.StatusForbidden, httpStatus(t, edge.url()+"/v1/streams/c/s", "Host", "attacker.example"))
-	events := openEvents(t, edge.url()+"/v1/streams/c/s")
+	require.Equal(t, http.StatusForbidden, httpStatus(t, edge.url()+"/v1/events/c/s", "Host", "attacker.example"))
+	events := openEvents(t, edge.url()+"/v1/events/c/s")
 	s.mustRun("publish c s --data x")
 	events.await("^data: x$")
 	edge.stop().expect(exitOK)
@@ -93,7 +93,7 @@ func TestEdge_FailsOver(t *testing.T) {
 	servers := []*server{startServer(t, "--store", database), startServer(t, "--store", database)}
 	proxies := []*pgtest.ProxyServer{pgtest.Proxy(t, servers[0].address), pgtest.Proxy(t, servers[1].address)}
 	url := newShell(t).start(edgeOnFreePort, "--server", proxies[0].Addr(), "--server", proxies[1].Addr()).url()
-	browsers := []eventStream{openEvents(t, url+"/v1/streams/c/s"), openEvents(t, url+"/v1/streams/c/s")}
+	browsers := []eventStream{openEvents(t, url+"/v1/events/c/s"), openEvents(t, url+"/v1/events/c/s")}
 	publishAndReceive := func(first, last int) {
 		servers[0].withInput(numberedLines("%d", first, last)).mustRun("publish c s --lines")
 		for _, browser := range browsers {
@@ -122,7 +122,7 @@ func TestEdge_AuthorizesBrowsersAndRenewsToken(t *testing.T) {
 	s := startServer(t, "--jwt-secret-file", secretFile, "--jwt-leeway", "0s")
 	shortLivedToken := signToken(t, "--subscribe c --expires-in 3s")
 	tokenFile := tempFile(t, shortLivedToken)
-	url := s.start(edgeOnFreePort, "--token-file", tokenFile, "--jwt-secret-file", secretFile).url() + "/v1/streams/c/"
+	url := s.start(edgeOnFreePort, "--token-file", tokenFile, "--jwt-secret-file", secretFile).url() + "/v1/events/c/"
 	token := signToken(t, "--subscribe c=s --publish c")
 	require.Equal(t, http.StatusUnauthorized, httpStatus(t, url+"s"))
 	require.Equal(t, http.StatusForbidden, httpStatus(t, url+"other", "Authorization", "Bearer "+token))
@@ -156,11 +156,11 @@ func TestEdge_ReportsUnusableToken(t *testing.T) {
 
 	// A token with more permissions must take effect even though the edge has already
 	// opened a session with the old token.
-	openEvents(t, url+"/v1/streams/other/s").await("fanfare.caught_up")
-	openEvents(t, url+"/v1/streams/c/s").await("fanfare.reconnect")
+	openEvents(t, url+"/v1/events/other/s").await("fanfare.caught_up")
+	openEvents(t, url+"/v1/events/c/s").await("fanfare.reconnect")
 	replaceFile(t, tokenFile, signToken(t, "--subscribe *"))
 	testenv.Eventually(t, "edge uses the new token", func() bool {
-		return openEvents(t, url+"/v1/streams/c/s").await("^event: ") != "event: fanfare.reconnect"
+		return openEvents(t, url+"/v1/events/c/s").await("^event: ") != "event: fanfare.reconnect"
 	})
 }
 
@@ -169,10 +169,10 @@ func TestEdge_SigningKeyWithoutJWT(t *testing.T) {
 	t.Parallel()
 	base := startServer(t).start(edgeOnFreePort, "--signed-url-key-file", tempFile(t, testSecret)).url()
 	require.Equal(t, http.StatusForbidden, httpDo(t, http.MethodPost, base+"/v1/signed-url").StatusCode)
-	require.Equal(t, http.StatusUnauthorized, httpStatus(t, base+"/v1/streams/c/s"))
+	require.Equal(t, http.StatusUnauthorized, httpStatus(t, base+"/v1/events/c/s"))
 	signer, err := sse.NewSigner([]byte(testSecret))
 	require.NoError(t, err)
-	signed, err := signer.Sign(&url.URL{Path: "/v1/streams", RawQuery: "channel=c&scope=s"}, time.Now().Add(time.Minute))
+	signed, err := signer.Sign(&url.URL{Path: "/v1/events", RawQuery: "channel=c&scope=s"}, time.Now().Add(time.Minute))
 	require.NoError(t, err)
 	openEvents(t, base+signed.String()).await("fanfare.caught_up")
 }

@@ -69,7 +69,7 @@ func TestMetrics_ServedOnSeparateAddress(t *testing.T) {
 	for j, pprofStatus := range map[*job]int{s.job: 200, edge: 404} {
 		for url, want := range map[string]int{
 			j.url() + "/metrics": 404, j.url() + "/debug/pprof/heap": 404, j.url() + "/livez": 200,
-			j.metricsURL() + "/metrics": 200, j.metricsURL() + "/livez": 200, j.metricsURL() + "/v1/streams": 404,
+			j.metricsURL() + "/metrics": 200, j.metricsURL() + "/livez": 200, j.metricsURL() + "/v1/events": 404,
 			j.metricsURL() + "/debug/pprof/heap": pprofStatus, j.metricsURL() + "/debug/pprof/cmdline": 404,
 		} {
 			require.Equal(t, want, httpStatus(t, url), url)

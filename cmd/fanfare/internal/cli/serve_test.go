@@ -169,7 +169,7 @@ func TestServe_HTTPFlagsReachGateway(t *testing.T) {
 	const origin = "https://app.example.com"
 	s := startServer(t, "--jwt-secret-file", tempFile(t, testSecret), "--http-cookie", "session",
 		"--http-allowed-origin", origin, "--http-retry", "20m", "--http-max-connections", "1")
-	url, cookie := s.url()+"/v1/streams/c/s", "session="+signToken(t, "--subscribe c")
+	url, cookie := s.url()+"/v1/events/c/s", "session="+signToken(t, "--subscribe c")
 	unauthorizedResponse := httpDo(t, http.MethodGet, url, "Origin", origin)
 	require.Equal(t, http.StatusUnauthorized, unauthorizedResponse.StatusCode)
 	require.Equal(t, origin, unauthorizedResponse.Header.Get("Access-Control-Allow-Origin"))

@@ -37,7 +37,7 @@ func httpsGet(t *testing.T, config *tls.Config, httpVersion int, url string) (*h
 }
 
 func openHTTPSEventStream(t *testing.T, config *tls.Config, httpVersion int, base string) eventStream {
-	response, err := httpsGet(t, config, httpVersion, base+"/v1/streams/c/s")
+	response, err := httpsGet(t, config, httpVersion, base+"/v1/events/c/s")
 	require.NoError(t, err)
 	events := eventStream{t, bufio.NewScanner(response.Body)}
 	events.await("fanfare.caught_up")
@@ -80,7 +80,7 @@ func TestTLS_VerifiesClients(t *testing.T) {
 		_, err := httpsGet(t, config, 1, s.url()+"/healthz")
 		require.Error(t, err)
 	}
-	response, err := httpsGet(t, certs.ClientConfig(t), 2, s.url()+"/v1/list-streams")
+	response, err := httpsGet(t, certs.ClientConfig(t), 2, s.url()+"/v1/streams")
 	require.NoError(t, err)
 	require.Equal(t, http.StatusOK, response.StatusCode)
 
@@ -165,7 +165,7 @@ func TestTLS_RotationKeepsStreamsAndLimits(t *testing.T) {
 	_, err := httpsGet(t, &tls.Config{RootCAs: newConfig.RootCAs, Certificates: oldConfig.Certificates}, 1, s.url()+"/livez")
 	require.Error(t, err, "a client certificate from the old CA must be rejected")
 	// The two event streams opened before the rotation still count against --http-max-connections.
-	response, err := httpsGet(t, newConfig, 2, s.url()+"/v1/streams/c/s")
+	response, err := httpsGet(t, newConfig, 2, s.url()+"/v1/events/c/s")
 	require.NoError(t, err)
 	eventStream{t, bufio.NewScanner(response.Body)}.await("LIMIT_REACHED")
 }

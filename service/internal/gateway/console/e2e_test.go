@@ -59,7 +59,7 @@ func TestConsole_PublishAndWatchFirstStream(t *testing.T) {
 	page := s.openConsole(browser, "")
 	page.Wait("the ready state", hasText(".state", "ready"))
 	page.Wait("the welcome screen", hasText(".welcome", "No streams yet"))
-	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/streams?", "curl -N '" + s.url + "/v1/streams?"} {
+	for _, command := range []string{"fanfare publish chat/messages lobby", "fanfare subscribe chat/messages lobby", "curl '" + s.url + "/v1/events?", "curl -N '" + s.url + "/v1/events?"} {
 		page.Wait("the example command", hasText(".welcome", command), "document.querySelector('.welcome').innerText")
 	}
 	fill(page, "[name=payload]", "hello from the form")
@@ -355,7 +355,7 @@ func TestConsole_StopsPollingWhileHidden(t *testing.T) {
 	// Wait until a second, visible page has polled several times. If the hidden page were
 	// still polling, it would have sent a request by then.
 	visiblePage := s.openConsole(browser, "#/streams")
-	visiblePage.Wait("a full poll interval in a visible page", requestCount("/v1/list-streams")+" >= 3")
+	visiblePage.Wait("a full poll interval in a visible page", requestCount("/v1/streams")+" >= 3")
 	visiblePage.Close()
 	require.Zero(t, browsertest.Eval[int](page, "fetches"))
 	page.Show()

@@ -18,14 +18,14 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
-const streamsPath = "/v1/streams"
+const eventsPath = "/v1/events"
 
 // rawParameters lists the query parameters of a raw publish, which is a POST whose body is
 // the frame's payload. Each parameter sets the FrameInput field of the same name.
 var rawParameters = []string{"channel", "scope", "event_type", "seal", "ephemeral"}
 
 // ServeRawPublish publishes the request body as a frame. It serves POST requests for
-// /v1/streams/CHANNEL/SCOPE and /v1/streams?channel=CHANNEL&scope=SCOPE. Authentication,
+// /v1/events/CHANNEL/SCOPE and /v1/events?channel=CHANNEL&scope=SCOPE. Authentication,
 // limits and errors are the same as for the Publish RPC.
 //
 // Any Content-Type is accepted, so a form on another site could send such a request. The
@@ -83,7 +83,7 @@ func parseRawURL(u *url.URL) (query url.Values, field string, err error) {
 			return nil, name, err
 		}
 	}
-	streamPath, inPath := strings.CutPrefix(u.EscapedPath(), streamsPath+"/")
+	streamPath, inPath := strings.CutPrefix(u.EscapedPath(), eventsPath+"/")
 	if !inPath {
 		return query, "", nil
 	}

@@ -457,7 +457,7 @@ func (h *Handler) readBody(ctx context.Context, memory *reservation, w http.Resp
 		limit = maxPublicBodyBytes
 	} else if method.Streaming {
 		limit = maxStreamingRequestBytes
-	} else if strings.HasPrefix(r.URL.Path, streamsPath) {
+	} else if strings.HasPrefix(r.URL.Path, eventsPath) {
 		limit = int64(h.config.MaxFrameBytes) // the body is the payload
 	}
 	in := http.MaxBytesReader(w, r.Body, limit)

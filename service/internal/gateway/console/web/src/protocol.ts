@@ -87,7 +87,7 @@ export async function listStreams(
   signal?: AbortSignal,
 ): Promise<Page> {
   const response = await get<{ streams?: Stream[]; nextPageToken?: string }>(
-    'v1/list-streams',
+    'v1/streams',
     { channel: query.channel, pageSize: query.size, pageToken: query.token },
     signal,
   );
@@ -95,7 +95,7 @@ export async function listStreams(
 }
 
 export async function getStream(name: StreamName, signal?: AbortSignal): Promise<Stream> {
-  const response = await get<{ stream: Stream }>('v1/stream', { ...name }, signal);
+  const response = await get<{ stream: Stream }>('v1/streams/get', { ...name }, signal);
   return response.stream;
 }
 
@@ -105,16 +105,16 @@ export function publish(frame: FrameInput): Promise<Published> {
 
 /** Closes the stream only if it still has the given epoch, which changes when a stream reopens. */
 export function closeStream(name: StreamName, epoch: string): Promise<{ last?: Position; alreadyClosed?: boolean }> {
-  return post('v1/close', { ...name, expectedEpoch: epoch });
+  return post('v1/streams/close', { ...name, expectedEpoch: epoch });
 }
 
 export function sealStream(name: StreamName): Promise<{ last?: Position; alreadySealed?: boolean }> {
-  return post('v1/seal', { ...name });
+  return post('v1/streams/seal', { ...name });
 }
 
 export function eventsUrl(name: StreamName): string {
   // apiUrl omits empty parameters, so an empty scope is appended here.
-  return apiUrl('v1/streams', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
+  return apiUrl('v1/events', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
 }
 
 export function formatPosition(p: Position | undefined): string {

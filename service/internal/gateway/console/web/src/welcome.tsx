@@ -26,11 +26,11 @@ export function Welcome() {
         <h2>Or use a terminal</h2>
         <p>Subscribe in one terminal and publish from another. The stream will appear on this page.</p>
         <Command label="Subscribe with the CLI" text="fanfare subscribe chat/messages lobby" />
-        <Command label="Subscribe with curl" text={`curl -N '${apiUrl('v1/streams', { ...exampleStream })}'`} />
+        <Command label="Subscribe with curl" text={`curl -N '${apiUrl('v1/events', { ...exampleStream })}'`} />
         <Command label="Publish with the CLI" text="fanfare publish chat/messages lobby --data 'hello, world'" />
         <Command
           label="Publish with curl"
-          text={`curl '${apiUrl('v1/streams', { ...exampleStream })}' -d 'hello, world'`}
+          text={`curl '${apiUrl('v1/events', { ...exampleStream })}' -d 'hello, world'`}
         />
       </section>
     </div>
