@@ -6,6 +6,7 @@ plugins:
     strategy: all
     opt:
       - grpc_api_configuration=proto/fanfare/v1/http.yaml
+      - json_names_for_fields=false
       - allow_merge=true
       - merge_file_name=fanfare
       - generate_unbound_methods=false

@@ -747,7 +747,7 @@ func TestREADME_ExamplesRun(t *testing.T) {
 		var request struct {
 			Frame struct {
 				Channel, Scope string
-				Payload        []byte
+				Payload        []byte `json:"payload_base64"`
 			}
 		}
 		if err := json.NewDecoder(r.Body).Decode(&request); err != nil {
@@ -756,7 +756,7 @@ func TestREADME_ExamplesRun(t *testing.T) {
 		}
 		frame := request.Frame
 		p := publishFrame(t, f.client, clientlib.FrameInput{Stream: clientlib.Stream{Channel: frame.Channel, Scope: frame.Scope}, Payload: frame.Payload})
-		fmt.Fprintf(w, `{"position": {"epoch": "%d", "sequence": "%d"}}`, p.Epoch, p.Sequence)
+		fmt.Fprintf(w, `{"position": "%s"}`, p)
 	})
 	examples := codeBlocks.FindAllStringSubmatch(string(readme), -1)
 	require.GreaterOrEqual(t, len(examples), 6)

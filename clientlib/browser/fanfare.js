@@ -592,7 +592,7 @@ export async function publish(frame, options = {}, env = browser) {
   const controller = new AbortController();
   const abort = () => controller.abort();
   const timer = env.setTimeout(abort, Math.min(timeout, maxTimerMs));
-  const keyExpiry = body.frame.generatedKey && watchKeyExpiry(env, abort);
+  const keyExpiry = body.frame.generated_key && watchKeyExpiry(env, abort);
   signal?.addEventListener('abort', abort, { once: true });
   if (signal?.aborted) {
     abort();
@@ -614,15 +614,10 @@ export async function publish(frame, options = {}, env = browser) {
       } catch (error) {
         failure = FanfareError.from(error);
       }
-      if (body.frame.generatedKey && failure.status === 400 && failure.message.includes('generatedKey')) {
-        // Older servers reject the field, and may still be running during an upgrade.
-        delete body.frame.generatedKey;
-        continue;
-      }
       const shouldRefreshToken = failure.status === 401 && token && !refresh;
       // An error with any reason other than these three guarantees that nothing was stored.
       maybePublished ||= sent && !failure.final && ['', 'OUTCOME_UNKNOWN', 'INTERNAL'].includes(failure.reason);
-      const permanent = failure.final || (maybePublished && !body.frame.idempotencyKey);
+      const permanent = failure.final || (maybePublished && !body.frame.idempotency_key);
       if (!shouldRefreshToken && !permanent && !controller.signal.aborted) {
         await sleep(env, (failure.retryIn ?? 0) + env.random() * bound, controller.signal);
       }
@@ -686,7 +681,7 @@ async function post(env, body, token, { server = env.server, credentials = 'same
   if (!position && !body.frame.ephemeral) {
     throw new FanfareError('invalid publish response: no position; is this a Fanfare server?', { status: 200 });
   }
-  return { position: position ? `${position.epoch}-${position.sequence}` : undefined, duplicate: Boolean(duplicate) };
+  return { position, duplicate: Boolean(duplicate) };
 }
 
 function buildPublishRequest({ channel, scope = '', payload, json, contentType, eventType, headers, ephemeral = false, seal, idempotencyKey, expected }) {
@@ -705,15 +700,15 @@ function buildPublishRequest({ channel, scope = '', payload, json, contentType, 
   } else if (!(bytes instanceof Uint8Array)) {
     throw new TypeError('payload must be a string, Uint8Array or ArrayBuffer; use the "json" field for other values');
   }
-  const frame = { channel, scope, payload: encodeBase64(bytes), contentType, eventType, headers, ephemeral, seal: seal || undefined };
-  frame.idempotencyKey = idempotencyKey ?? undefined;
-  if (frame.idempotencyKey === undefined && !ephemeral) {
-    frame.idempotencyKey = randomKey();
-    frame.generatedKey = true;
+  const frame = { channel, scope, payload_base64: encodeBase64(bytes), content_type: contentType, event_type: eventType, headers, ephemeral, seal: seal || undefined };
+  frame.idempotency_key = idempotencyKey ?? undefined;
+  if (frame.idempotency_key === undefined && !ephemeral) {
+    frame.idempotency_key = randomKey();
+    frame.generated_key = true;
   }
   if (expected !== undefined) {
-    frame.expectedSequence = String(expected.sequence);
-    frame.expectedEpoch = expected.epoch === undefined ? undefined : String(expected.epoch);
+    frame.expected_sequence = String(expected.sequence);
+    frame.expected_epoch = expected.epoch === undefined ? undefined : String(expected.epoch);
   }
   return { frame };
 }
@@ -951,13 +946,13 @@ async function errorFromResponse(response) {
   } catch {
     // Fall back to the HTTP status.
   }
-  const seconds = details.retryIn ?? Number(response.headers.get('Retry-After') || NaN);
+  const retryIn = details.retry_in_ms ?? 1000 * Number(response.headers.get('Retry-After') || NaN);
   return new FanfareError(details.message ?? `HTTP ${response.status} ${response.statusText}`.trim(), {
     status: response.status,
     code: details.code?.toUpperCase() ?? grpcCodeByStatus[response.status] ?? 'UNKNOWN',
     reason: details.reason,
     field: details.field,
-    retryIn: seconds >= 0 ? Math.round(seconds * 1000) : undefined,
+    retryIn: retryIn >= 0 ? Math.round(retryIn) : undefined,
   });
 }
 

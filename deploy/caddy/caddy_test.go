@@ -129,7 +129,7 @@ func (p *proxy) request(method, path, body string) (int, string) {
 
 func (p *proxy) publish(payload string) {
 	p.t.Helper()
-	frame := fmt.Sprintf(`{"frame": {"channel": "orders", "scope": "1", "payload": "%s"}}`, base64.StdEncoding.EncodeToString([]byte(payload)))
+	frame := fmt.Sprintf(`{"frame": {"channel": "orders", "scope": "1", "payload_base64": "%s"}}`, base64.StdEncoding.EncodeToString([]byte(payload)))
 	status, text := p.request(http.MethodPost, "/v1/publish", frame)
 	require.Equal(p.t, http.StatusOK, status, text)
 }

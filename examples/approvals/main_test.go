@@ -76,11 +76,11 @@ func TestApprovals_ResumeOnAnyReplicaAfterRestart(t *testing.T) {
 	response, err := http.Get(urls["FANFARE"] + "/v1/frames?channel=expenses&scope=progress")
 	require.NoError(t, err)
 	defer response.Body.Close()
-	var page struct{ Frames []struct{ Payload []byte } }
+	var page struct{ Frames []struct{ Payload string } }
 	require.NoError(t, json.NewDecoder(response.Body).Decode(&page))
 	var progress []string
 	for _, frame := range page.Frames {
-		progress = append(progress, string(frame.Payload))
+		progress = append(progress, frame.Payload)
 	}
 	require.Equal(t, []string{
 		"[A] Laptop: waiting for manager (task 1)",

@@ -6,11 +6,11 @@ info:
   description: |
     REST endpoints for FanfareService and TaskService, and Server-Sent Events for subscribers.
 
-    Bodies use the protobuf JSON mapping: field names are lowerCamelCase, bytes (such as a
-    frame's payload) are Base64, and 64-bit integers (epochs, sequence numbers and task IDs) are
-    strings. Requests may also use the snake_case proto names. Unknown fields are rejected.
-    RPC requests with a body need Content-Type: application/json. In a query string, write
-    positions as EPOCH-SEQUENCE and pass each RPC parameter at most once.
+    Field names are snake_case, and positions are EPOCH-SEQUENCE strings. A payload is text in
+    `payload` if it is UTF-8, and Base64 in `payload_base64` otherwise. Other values follow the
+    protobuf JSON mapping, so 64-bit integers (such as task IDs) are strings. Unknown fields are
+    rejected. RPC requests with a body need Content-Type: application/json. In a query string,
+    pass each RPC parameter at most once.
 
     The same port serves the Connect protocol and gRPC-Web at
     /fanfare.v1.SERVICE/METHOD, and gRPC over cleartext HTTP/2.
@@ -92,16 +92,7 @@ paths:
           description: The frame was published.
           content:
             application/json:
-              schema:
-                type: object
-                required: [duplicate]
-                properties:
-                  position:
-                    type: string
-                    description: EPOCH-SEQUENCE. Absent for an ephemeral frame.
-                  duplicate:
-                    type: boolean
-                    description: True if the idempotency key was already used and nothing was stored.
+              schema: {$ref: '#/components/schemas/PublishResponse'}
         default:
           $ref: '#/components/responses/Problem'
   /v1/events:
@@ -321,9 +312,9 @@ components:
           type: object
           description: Additional values, depending on the reason.
           additionalProperties: {type: string}
-        retryIn:
-          type: number
-          description: Seconds to wait before retrying. Absent if a retry would not help.
+        retry_in_ms:
+          type: integer
+          description: Milliseconds to wait before retrying. Absent if a retry would not help.
   securitySchemes:
     bearer:
       type: http

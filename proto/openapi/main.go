@@ -99,13 +99,10 @@ func buildDocument(documentPath, swaggerPath string) (*openapi3.T, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", swaggerPath, err)
 	}
-	text, err := os.ReadFile(documentPath)
-	if err != nil {
+	// The document refers to generated schemas, so its references are resolved after the merge.
+	doc := new(openapi3.T)
+	if err := readYAML(documentPath, doc); err != nil {
 		return nil, err
-	}
-	doc, err := openapi3.NewLoader().LoadFromData(text)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", documentPath, err)
 	}
 	if err := mergeOperations(doc, rpcDoc); err != nil {
 		return nil, err
@@ -143,10 +140,32 @@ func mergeOperations(doc, rpcDoc *openapi3.T) error {
 		if doc.Components.Schemas[name] != nil {
 			return fmt.Errorf("schema %s is defined in both the proto file and the document", name)
 		}
+		applyRESTMapping(name, schema.Value)
 		doc.Components.Schemas[name] = schema
 	}
 	doc.Tags = append(rpcDoc.Tags, doc.Tags...)
 	return nil
+}
+
+func positionSchema() *openapi3.Schema {
+	return openapi3.NewStringSchema().WithPattern("^(0|[1-9][0-9]*)-(0|[1-9][0-9]*)$")
+}
+
+// applyRESTMapping changes a message's schema from the standard protobuf JSON mapping to that
+// of the gateway's REST codec, in which positions and UTF-8 payloads are text.
+func applyRESTMapping(name string, schema *openapi3.Schema) {
+	if name == "Position" {
+		description := schema.Description
+		*schema = *positionSchema()
+		schema.Description = description
+	}
+	if payload := schema.Properties["payload"]; payload != nil {
+		payload.Value.Format = ""
+		payload.Value.Description += "\n\nWritten as text. A payload that is not UTF-8 is in payload_base64 instead."
+		encoded := openapi3.NewBytesSchema()
+		encoded.Description = "The payload in Base64. It cannot be combined with payload."
+		schema.WithProperty("payload_base64", encoded)
+	}
 }
 
 // mergePositionParams replaces each generated NAME.epoch and NAME.sequence parameter pair
@@ -157,9 +176,9 @@ func mergePositionParams(operation *openapi3.Operation) {
 		name, isEpoch := strings.CutSuffix(ref.Value.Name, ".epoch")
 		switch {
 		case isEpoch:
-			schema := openapi3.NewStringSchema().WithPattern("^(0|[1-9][0-9]*)-(0|[1-9][0-9]*)$")
+			schema := positionSchema()
 			params = append(params, &openapi3.ParameterRef{Value: openapi3.NewQueryParameter(name).WithSchema(schema).WithDescription(
-				"Start after this position, written as EPOCH-SEQUENCE like an SSE event ID. Defaults to the oldest frame. It can also be passed as two parameters, " + name + ".epoch and " + name + ".sequence.",
+				"Start after this position, written as EPOCH-SEQUENCE like an SSE event ID. Defaults to the oldest frame.",
 			)})
 		case strings.HasSuffix(ref.Value.Name, ".sequence"):
 		default:

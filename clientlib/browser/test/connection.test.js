@@ -316,7 +316,7 @@ test('rounds retry delays to whole milliseconds', async () => {
   await env.lastRequest(1).fail();
   assert.equal(subscription.status.retryIn, 33);
   await env.advance(33);
-  await env.lastRequest(2).respond(503, { message: 'busy', retryIn: 0.0015 });
+  await env.lastRequest(2).respond(503, { message: 'busy', retry_in_ms: 1.5 });
   assert.equal(subscription.status.error.retryIn, 2);
   subscription.close();
 });

@@ -7,7 +7,7 @@ import { FakeBrowser } from './fake-browser.js';
 
 const frame = { channel: 'chat/messages', scope: 'lobby', json: { text: 'hello' } };
 // The numbers exceed Number.MAX_SAFE_INTEGER, to detect a loss of precision.
-const successBody = { position: { epoch: '9007199254740993', sequence: '9007199254740994' }, duplicate: false };
+const successBody = { position: '9007199254740993-9007199254740994', duplicate: false };
 
 /**
  * Starts a publish. The returned outcome() gives { value } or { error }, and fails the
@@ -30,19 +30,19 @@ test('posts the frame and returns its exact position', async () => {
   const { env, outcome } = await startPublish({ ...frame, eventType: 'said', headers: { by: 'ann' }, expected: { sequence: 9007199254740993n, epoch: 7n } });
   const request = env.lastRequest(1);
   assert.deepEqual([request.method, request.url.href, request.headers], ['POST', 'https://page.example/v1/publish', { 'Content-Type': 'application/json' }]);
-  const { idempotencyKey, ...rest } = sentFrame(request);
+  const { idempotency_key: idempotencyKey, ...rest } = sentFrame(request);
   assert.match(idempotencyKey, /^[0-9a-f]{32}$/);
   assert.deepEqual(rest, {
     channel: 'chat/messages',
     scope: 'lobby',
-    payload: btoa('{"text":"hello"}'),
-    contentType: 'application/json',
-    eventType: 'said',
+    payload_base64: btoa('{"text":"hello"}'),
+    content_type: 'application/json',
+    event_type: 'said',
     headers: { by: 'ann' },
     ephemeral: false,
-    generatedKey: true,
-    expectedSequence: '9007199254740993',
-    expectedEpoch: '7',
+    generated_key: true,
+    expected_sequence: '9007199254740993',
+    expected_epoch: '7',
   });
   await request.respond(200, successBody);
   assert.deepEqual(outcome().value, { position: '9007199254740993-9007199254740994', duplicate: false });
@@ -58,7 +58,7 @@ test('encodes every payload type', async () => {
     [undefined, new Uint8Array()],
   ]) {
     const { env } = await startPublish({ channel: 'c', payload });
-    assert.deepEqual(Buffer.from(sentFrame(env.lastRequest(1)).payload, 'base64'), Buffer.from(want));
+    assert.deepEqual(Buffer.from(sentFrame(env.lastRequest(1)).payload_base64, 'base64'), Buffer.from(want));
     await env.lastRequest().respond(200, successBody);
   }
   for (const invalid of [{ payload: { text: 'hello' } }, { payload: 'a', json: 'a' }]) {
@@ -69,14 +69,14 @@ test('encodes every payload type', async () => {
 
 test('retries with the same idempotency key', async () => {
   const { env, outcome, isPending } = await startPublish(frame);
-  const key = sentFrame(env.lastRequest(1)).idempotencyKey;
+  const key = sentFrame(env.lastRequest(1)).idempotency_key;
   await env.lastRequest().fail();
   await env.advance(100);
-  await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retryIn: 1 });
-  await env.advance(1199); // 1 ms less than retryIn (1 s) plus the 200 ms backoff
+  await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retry_in_ms: 1000 });
+  await env.advance(1199); // 1 ms less than retry_in_ms plus the 200 ms backoff
   assert.ok(isPending());
   await env.advance(1);
-  assert.equal(sentFrame(env.lastRequest(3)).idempotencyKey, key);
+  assert.equal(sentFrame(env.lastRequest(3)).idempotency_key, key);
   await env.lastRequest().respond(200, { ...successBody, duplicate: true });
   assert.equal(outcome().value.duplicate, true);
 });
@@ -84,7 +84,7 @@ test('retries with the same idempotency key', async () => {
 test('without an idempotency key, retries only if the frame was not published', async () => {
   for (const frameWithoutKey of [{ ...frame, ephemeral: true }, { ...frame, idempotencyKey: '' }]) {
     const { env, outcome } = await startPublish(frameWithoutKey);
-    assert.ok(!sentFrame(env.lastRequest(1)).idempotencyKey);
+    assert.ok(!sentFrame(env.lastRequest(1)).idempotency_key);
     await env.lastRequest().respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE' });
     await env.advance(100);
     await env.lastRequest(2).fail();
@@ -198,9 +198,9 @@ test('does not leak abort listeners when it retries', async () => {
 test('a 503 with an error reason is not reported as OUTCOME_UNKNOWN', async () => {
   for (const reason of ['STORE_UNAVAILABLE', 'DRAINING', 'LIMIT_REACHED', 'NOT_READY']) {
     const { env, outcome } = await startPublish({ ...frame, ephemeral: true }, { timeout: 2000 });
-    await env.lastRequest(1).respond(503, { code: 'unavailable', message: 'try again later', reason, retryIn: 1 });
+    await env.lastRequest(1).respond(503, { code: 'unavailable', message: 'try again later', reason, retry_in_ms: 1000 });
     await env.advance(1100);
-    await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'try again later', reason, retryIn: 60 });
+    await env.lastRequest(2).respond(503, { code: 'unavailable', message: 'try again later', reason, retry_in_ms: 60000 });
     await env.advance(900);
     assert.deepEqual([outcome().error.reason, outcome().error.status], [reason, 503]);
   }
@@ -222,7 +222,7 @@ test('reports the outcome on timeout and abort', async () => {
   assert.deepEqual([aborted.outcome().error.code, aborted.env.requests.length], ['CANCELLED', 0]);
 
   const unavailable = await startPublish(frame, { timeout: 2000 });
-  await unavailable.env.lastRequest(1).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retryIn: 5 });
+  await unavailable.env.lastRequest(1).respond(503, { code: 'unavailable', message: 'database unavailable', reason: 'STORE_UNAVAILABLE', retry_in_ms: 5000 });
   await unavailable.env.advance(2000);
   assert.equal(unavailable.outcome().error.reason, 'STORE_UNAVAILABLE', 'the frame was definitely not stored');
 });
@@ -268,13 +268,4 @@ test('aborts a pending request after 10 minutes only if its key is generated', a
     await env.advance(1000);
     assert.equal(isPending(), idempotencyKey === 'k');
   }
-});
-
-test('retries without the generatedKey field if an older server rejects it', async () => {
-  const { env, outcome } = await startPublish(frame);
-  const { generatedKey, ...otherFields } = sentFrame(env.lastRequest(1));
-  await env.lastRequest().respond(400, { code: 'invalid_argument', message: 'unknown field "generatedKey"' });
-  assert.deepEqual(sentFrame(env.lastRequest(2)), otherFields);
-  await env.lastRequest().respond(200, successBody);
-  assert.ok(outcome().value);
 });

@@ -8,6 +8,7 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/tls"
+	"encoding/base64"
 	"fmt"
 	"io"
 	"net/http"
@@ -25,7 +26,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	healthgrpc "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/encoding/protojson"
 
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest"
@@ -206,7 +206,7 @@ func (d *deployment) probe() error {
 func (d *deployment) newPublisher(token, channel string, payload []byte) (publish func() error) {
 	request := &fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{Channel: channel, Payload: payload}}
 	if d.port == httpPort {
-		client, body := d.newHTTPClient(), []byte(protojson.Format(request))
+		client, body := d.newHTTPClient(), fmt.Appendf(nil, `{"frame": {"channel": %q, "payload_base64": %q}}`, channel, base64.StdEncoding.EncodeToString(payload))
 		return func() error {
 			_, err := readBody(d.request(client, "/v1/publish", token, body))
 			return err

@@ -191,7 +191,7 @@ func TestDemo_RestrictsAccess(t *testing.T) {
 	require.Equal(t, http.StatusForbidden, status)
 
 	// The replicas run without authentication, so nginx must not expose publishing.
-	publishBody := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "e30="}}`
+	publishBody := `{"frame": {"channel": "chat/messages", "scope": "lobby", "payload": "{}"}}`
 	for _, path := range []string{
 		"/v1/publish", "/v1/events/../publish", "/v1/events%2f..%2fpublish", "/v1/streams", "/v1/streams/close",
 		"/fanfare.v1.FanfareService/Publish", "/grpc.health.v1.Health/Check",

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
-	"encoding/base64"
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
@@ -265,7 +264,7 @@ func (r response) requireJSONError(t *testing.T, httpStatus int, code, reason st
 }
 
 func publishBody(channel, scope, payload string) string {
-	return fmt.Sprintf(`{"frame": {"channel": %q, "scope": %q, "payload": %q}}`, channel, scope, base64.StdEncoding.EncodeToString([]byte(payload)))
+	return fmt.Sprintf(`{"frame": {"channel": %q, "scope": %q, "payload": %q}}`, channel, scope, payload)
 }
 
 // eventStream is an SSE client that does not reconnect.

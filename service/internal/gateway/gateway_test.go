@@ -143,8 +143,8 @@ func TestGateway_RejectsRPCsWhileDraining(t *testing.T) {
 		r = send(t, f.url+"/v1/publish", publishBody("c", "s", "x"))
 		return r.status != http.StatusOK
 	})
-	require.Positive(t, r.requireJSONError(t, 503, "unavailable", "DRAINING").RetryIn)
-	r = send(t, f.url+publishMethod, publishBody("c", "s", "x"))
+	require.Positive(t, r.requireJSONError(t, 503, "unavailable", "DRAINING").RetryInMillis)
+	r = send(t, f.url+publishMethod, `{"frame": {"channel": "c"}}`)
 	require.Equal(t, 503, r.status)
 	require.Contains(t, r.body, "DRAINING")
 

@@ -120,7 +120,7 @@ func TestLoopbackOnly_CoversAllRoutes(t *testing.T) {
 	f := newFixture(t, Config{LoopbackOnly: true, AllowedOrigins: []string{"https://*.allowed.example"}})
 	for path, body := range map[string]string{
 		"/v1/publish":    publishBody("c", "s", "x"),
-		publishMethod:    publishBody("c", "s", "x"),
+		publishMethod:    `{"frame": {"channel": "c"}}`,
 		"/v1/streams":    "",
 		"/console/":      "",
 		"/v1/events/c/s": "",

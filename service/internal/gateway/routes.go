@@ -120,10 +120,10 @@ func serveOpenAPI(w http.ResponseWriter, _ *http.Request) {
 // The rejections carry CORS headers, because an EventSource never reconnects after a CORS
 // failure.
 func unavailableHandler(health http.Handler, sseConfig sse.Config, problem transcode.Problem) http.Handler {
-	problem.Code, problem.RetryIn = connect.CodeUnavailable.String(), 1
+	problem.Code, problem.RetryInMillis = connect.CodeUnavailable.String(), 1000
 	body, err := json.Marshal(problem)
 	if err != nil {
-		panic(err) // unreachable: a Problem holds only strings and a finite number
+		panic(err) // unreachable: a Problem holds only strings and an integer
 	}
 	body = append(body, '\n')
 	mux := http.NewServeMux()

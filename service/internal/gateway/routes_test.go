@@ -31,19 +31,20 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	const query, closeBody = "?channel=c&scope=s", `{"channel": "c", "scope": "s"}`
 	get(t, api+"/streams/get"+query).requireJSONError(t, 404, "not_found", "STREAM_NOT_FOUND")
 	require.Empty(t, get(t, api+"/frames"+query).field(t, "frames"))
-	require.Equal(t, true, send(t, api+"/streams/close", closeBody).field(t, "alreadyClosed"))
+	require.Equal(t, true, send(t, api+"/streams/close", closeBody).field(t, "already_closed"))
 
 	publishResponse := send(t, api+"/publish", publishBody("c", "s", "one"), withHeader("Content-Type", "application/json; charset=UTF-8"))
-	require.Equal(t, "1", publishResponse.field(t, "position", "sequence"), "64-bit integers must be encoded as JSON strings")
-	batch := send(t, api+"/publish-batch", `{"frames": [{"channel": "c", "scope": "s", "payload": "dHdv"}, {"channel": "d"}]}`)
+	first := publishResponse.field(t, "position").(string)
+	require.Regexp(t, `^\d+-1$`, first)
+	second := strings.TrimSuffix(first, "1") + "2"
+	batch := send(t, api+"/publish-batch", `{"frames": [{"channel": "c", "scope": "s", "payload": "two"}, {"channel": "d"}]}`)
 	require.Len(t, batch.field(t, "results"), 2)
-	for _, after := range []string{"&after=%s-1", "&after.epoch=%s&after.sequence=1"} {
-		r := get(t, api+"/frames"+query+fmt.Sprintf(after, publishResponse.field(t, "position", "epoch")))
-		require.Len(t, r.field(t, "frames"), 1, after)
-		require.Contains(t, r.body, `"payload":"dHdv"`, after)
-	}
+	page := get(t, api+"/frames"+query+"&after="+first)
+	require.Len(t, page.field(t, "frames"), 1)
+	require.Contains(t, page.body, `{"position":"`+second+`","payload":"two","content_type":""`)
 	stream := get(t, api+"/streams/get"+query)
-	require.Equal(t, "2", stream.field(t, "stream", "head", "sequence"))
+	require.Equal(t, second, stream.field(t, "stream", "head"))
+	require.Equal(t, "1", stream.field(t, "stream", "oldest"), "64-bit integers must be encoded as JSON strings")
 	require.Equal(t, 0.0, stream.field(t, "stream", "subscribers"))
 	require.Len(t, get(t, api+"/streams?page_size=1").field(t, "streams"), 1)
 
@@ -51,10 +52,37 @@ func TestREST_ServesUnaryRPCs(t *testing.T) {
 	require.Equal(t, "7", get(t, api+"/policy?channel=c").field(t, "effective", "backlog"))
 	require.Len(t, get(t, api+"/policies").field(t, "policies"), 1)
 
-	send(t, api+"/publish", `{"frame": {"channel": "c", "scope": "s", "expectedSequence": "7"}}`).requireJSONError(t, 409, "aborted", "EXPECTATION_FAILED")
+	send(t, api+"/publish", `{"frame": {"channel": "c", "scope": "s", "expected_sequence": "7"}}`).requireJSONError(t, 409, "aborted", "EXPECTATION_FAILED")
 	closeResponse := send(t, api+"/streams/close", closeBody)
-	require.Equal(t, false, closeResponse.field(t, "alreadyClosed"))
-	require.Equal(t, "2", closeResponse.field(t, "last", "sequence"))
+	require.Equal(t, false, closeResponse.field(t, "already_closed"))
+	require.Equal(t, second, closeResponse.field(t, "last"))
+}
+
+// REST and SSE encode a payload in the same way, while Connect keeps the standard mapping.
+func TestREST_PayloadIsTextOrBase64(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, Config{})
+	for i, tc := range []struct{ sent, received, connect string }{
+		{`"payload": "dHdv"`, `"payload":"dHdv"`, "ZEhkdg=="},
+		{`"payload": "é\n\u0000"`, `"payload":"é\n\u0000"`, "w6kKAA=="},
+		{`"payload_base64": "dHdv"`, `"payload":"two"`, "dHdv"},
+		{`"payload_base64": "/wA="`, `"payload_base64":"/wA="`, "/wA="},
+		{`"payload": null`, `"payload":""`, ""},
+	} {
+		name, query := fmt.Sprintf(`"channel": "c%d"`, i), fmt.Sprintf("?channel=c%d", i)
+		send(t, f.url+"/v1/publish", `{"frame": {`+name+`, `+tc.sent+`}}`).field(t, "position")
+		send(t, f.url+"/v1/tasks/enqueue", `{`+name+`, "group": "g", `+tc.sent+`}`).field(t, "task_id")
+		for _, body := range []string{
+			get(t, f.url+"/v1/frames"+query).body,
+			get(t, f.url+"/v1/tasks"+query).body,
+			openEventStream(t, http1Client, f.url+"/v1/events"+query+"&format=json").nextFrame(),
+		} {
+			assert.Contains(t, body, tc.received)
+			assert.Equal(t, 1, strings.Count(body, `"payload`), body)
+		}
+		body := send(t, f.url+fanfarev1.FanfareService_ReadFrames_FullMethodName, "{"+name+"}").body
+		assert.Contains(t, body, `"sequence":"1"},"payload":"`+tc.connect+`","contentType":""`)
+	}
 }
 
 // A raw publish is a POST to a stream's URL, with the request body as the payload.
@@ -122,17 +150,17 @@ func TestRawPublish_RejectsUnlistedOrigins(t *testing.T) {
 func TestREST_ServesTasks(t *testing.T) {
 	t.Parallel()
 	api := newFixture(t, Config{}).url + "/v1"
-	id := send(t, api+"/tasks/enqueue", `{"channel": "c", "group": "g", "payload": "b25l"}`).field(t, "taskId")
+	id := send(t, api+"/tasks/enqueue", `{"channel": "c", "group": "g", "payload": "one"}`).field(t, "task_id")
 	call := func(action, fields string) response {
-		return send(t, api+"/tasks/"+action, fmt.Sprintf(`{"taskId": %q%s}`, id, fields))
+		return send(t, api+"/tasks/"+action, fmt.Sprintf(`{"task_id": %q%s}`, id, fields))
 	}
 	claim := func() string {
-		return fmt.Sprintf(`, "leaseToken": %q`, call("claim", `, "lease": "3600s"`).field(t, "claim", "leaseToken"))
+		return fmt.Sprintf(`, "lease_token": %q`, call("claim", `, "lease": "3600s"`).field(t, "claim", "lease_token"))
 	}
 	leaseTokenField := claim()
 	require.NotEmpty(t, call("extend", leaseTokenField).field(t, "expires"))
 	require.Equal(t, "TASK_STATE_DEAD", call("fail", leaseTokenField+`, "permanent": true`).field(t, "state"))
-	require.Contains(t, get(t, api+"/tasks?state=TASK_STATE_DEAD").body, `"payload":"b25l"`)
+	require.Contains(t, get(t, api+"/tasks?state=TASK_STATE_DEAD").body, `"payload":"one"`)
 	require.Empty(t, get(t, api+"/tasks?state=1").field(t, "tasks"))
 	require.Contains(t, get(t, api+"/task-groups").body, `"dead":"1"`)
 	require.Equal(t, "TASK_STATE_CANCELED", call("cancel", "").field(t, "task", "state"))
@@ -152,17 +180,20 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"duplicate field", "/v1/publish", `{"frame": {"channel": "c", "channel": "d"}}`, "", "channel"},
 		{"truncated JSON", "/v1/publish", `{"frame":`, "", ""},
 		{"trailing data", "/v1/publish", publishBody("c", "s", "x") + " extra", "", "extra"},
-		{"invalid Base64", "/v1/publish", `{"frame": {"channel": "c", "payload": "?"}}`, "", "Base64"},
+		{"invalid Base64", "/v1/publish", `{"frame": {"channel": "c", "payload_base64": "?"}}`, "", "Base64"},
+		{"payload in both forms", "/v1/publish", `{"frame": {"channel": "c", "payload": "", "payload_base64": ""}}`, "", "payload_base64"},
+		{"payload with invalid UTF-8", "/v1/publish", `{"frame": {"channel": "c", "payload": "` + "\xff" + `"}}`, "", "UTF-8"},
+		{"payload that is not a string", "/v1/publish", `{"frame": {"channel": "c", "payload": {}}}`, "", "payload"},
+		{"field in camel case", "/v1/publish", `{"frame": {"channel": "c", "eventType": "e"}}`, "", "eventType"},
 		{"duration in minutes instead of seconds", "/v1/tasks/enqueue", `{"delay": "5m"}`, "", "in seconds"},
 		{"unknown parameter", "/v1/streams/get?bogus=c", "", "bogus", "bogus"},
 		{"malformed position", "/v1/frames?channel=c&after=7", "", "after", ""},
 		{"empty position", "/v1/frames?channel=c&after=", "", "after", ""},
 		{"duplicate position", "/v1/frames?channel=c&after=1-1&after=1-2", "", "after", ""},
-		{"position as both after and after.epoch", "/v1/frames?channel=c&after=1-1&after.epoch=1&after.sequence=1", "", "after", ""},
-		{"position without epoch", "/v1/frames?channel=c&after.sequence=1", "", "after", ""},
+		{"part of a position", "/v1/frames?channel=c&after.sequence=1", "", "after.sequence", "unknown"},
 		{"position on an endpoint that takes none", "/v1/streams/get?channel=c&after=1-1", "", "after", "after"},
 		{"duplicate parameter", "/v1/frames?channel=c&limit=1&limit=2", "", "limit", ""},
-		{"parameter in both snake case and camel case", "/v1/streams?page_size=1&pageSize=2", "", "page_size", ""},
+		{"parameter in camel case", "/v1/streams?pageSize=2", "", "pageSize", "unknown"},
 		{"invalid escape", "/v1/streams/get?channel=c%zz", "", "", "%zz"},
 		{"raw publish without channel", "/v1/events", "x", "frame.channel", ""},
 		{"raw publish without scope", "/v1/events/c", "x", "path", "CHANNEL/SCOPE"},
@@ -170,7 +201,7 @@ func TestREST_InvalidFields(t *testing.T) {
 		{"raw publish with unknown parameter", "/v1/events/c/s?event=e", "x", "event", "event_type"},
 		{"raw publish with duplicate parameter", "/v1/events?channel=c&channel=d", "x", "channel", ""},
 		{"raw publish with invalid boolean", "/v1/events/c/s?seal", "x", "seal", "true or false"},
-		{"raw publish with invalid UTF-8", "/v1/events/c/%ff", "x", "", "scope"},
+		{"raw publish with invalid UTF-8", "/v1/events/c/%ff", "x", "scope", "UTF-8"},
 		{"invalid enum", "/v1/tasks?state=dead", "", "state", "TASK_STATE_DEAD"},
 		{"invalid number", "/v1/frames?channel=c&limit=many", "", "limit", "limit"},
 	} {
@@ -367,7 +398,13 @@ type openAPIParameter struct {
 
 type openAPIDocument struct {
 	Paths      map[string]map[string]struct{ Parameters []openAPIParameter }
-	Components struct{ Parameters map[string]openAPIParameter }
+	Components struct {
+		Parameters map[string]openAPIParameter
+		Schemas    map[string]struct {
+			Type       string
+			Properties map[string]any
+		}
+	}
 }
 
 func (d openAPIDocument) queryParameters(path string) (names []string) {
@@ -418,6 +455,15 @@ func TestOpenAPI_MatchesRoutes(t *testing.T) {
 		require.Contains(t, doc.queryParameters("/v1/frames"), "after")
 		require.NotContains(t, doc.queryParameters("/v1/frames"), "after.epoch")
 	})
+	t.Run("schemas use the JSON mapping of the REST API", func(t *testing.T) {
+		require.Equal(t, "string", doc.Components.Schemas["Position"].Type)
+		for name, schema := range doc.Components.Schemas {
+			assert.Equal(t, schema.Properties["payload"] != nil, schema.Properties["payload_base64"] != nil, name)
+			for property := range schema.Properties {
+				assert.Equal(t, strings.ToLower(property), property, name)
+			}
+		}
+	})
 	t.Run("documented event stream parameters match the accepted parameters", func(t *testing.T) {
 		// The error for an unknown parameter ends with a list of the valid ones.
 		problem := get(t, f.url+"/v1/events?channel=c&bogus=1", token).requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
@@ -439,7 +485,7 @@ func TestUnavailableHandler(t *testing.T) {
 		r := send(t, server.URL+"/v1/publish", "{}")
 		problem := r.requireJSONError(t, 503, "unavailable", "STORE_UNAVAILABLE")
 		require.Equal(t, "starting", problem.Message)
-		require.Equal(t, 1.0, problem.RetryIn)
+		require.EqualValues(t, 1000, problem.RetryInMillis)
 		require.Equal(t, "1", r.header.Get("Retry-After"))
 		send(t, server.URL+"/v1/events/c/s", "x").requireJSONError(t, 503, "unavailable", "STORE_UNAVAILABLE")
 	})

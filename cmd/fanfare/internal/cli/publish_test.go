@@ -32,7 +32,7 @@ func TestPublish_Metadata(t *testing.T) {
 	s := startServer(t)
 	s.mustRun("publish c s --data x --event-type paid --content-type text/plain --header a=1=2 --header b=")
 	frame := decodeLines(t, s.mustRun("subscribe c s --json --count 1"))[1]
-	require.Subset(t, frame, object{"data": "x", "event_type": "paid", "content_type": "text/plain", "headers": object{"a": "1=2", "b": ""}})
+	require.Subset(t, frame, object{"payload": "x", "event_type": "paid", "content_type": "text/plain", "headers": object{"a": "1=2", "b": ""}})
 	require.Contains(t, frame, "created")
 }
 
@@ -65,7 +65,7 @@ func TestPublish_Ephemeral(t *testing.T) {
 	}
 	s.mustRun("publish c s --data last")
 	events := decodeLines(t, subscriber.wait().expect(exitOK).stdout)
-	require.Equal(t, []any{"first", "e", "e", "e", "e", "last"}, fieldValues(events, "data"))
+	require.Equal(t, []any{"first", "e", "e", "e", "e", "last"}, fieldValues(events, "payload"))
 	firstEphemeral := events[3] // after subscribed, caught_up and the frame "first"
 	require.Equal(t, true, firstEphemeral["ephemeral"])
 	require.NotContains(t, firstEphemeral, "position")

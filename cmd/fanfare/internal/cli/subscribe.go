@@ -65,7 +65,7 @@ position. These are the values of "type", each with its additional fields:
   subscribed   The server accepted the subscription.
                Fields: head, oldest, resumed, trimmed, closed, sealed
   frame        A frame arrived.
-               Fields: data (or data_base64 if not UTF-8), created
+               Fields: payload (or payload_base64 if not UTF-8), created
                Optional fields: content_type, event_type, headers, ephemeral
   caught_up    The stored frames have been replayed, and new frames follow.
   gap          Frames after the requested position may have been missed.
@@ -294,12 +294,15 @@ type (
 		Type     string `json:"type"`
 		Position string `json:"position,omitempty"`
 	}
-	// frameJSON has Data if the payload is valid UTF-8, and DataBase64 otherwise.
+	// payloadJSON has Text if the payload is valid UTF-8, and Base64 otherwise.
+	payloadJSON struct {
+		Text   *string `json:"payload,omitempty"`
+		Base64 []byte  `json:"payload_base64,omitempty"`
+	}
 	frameJSON struct {
 		eventJSON
-		Ephemeral   bool              `json:"ephemeral,omitempty"`
-		Data        *string           `json:"data,omitempty"`
-		DataBase64  []byte            `json:"data_base64,omitempty"`
+		Ephemeral bool `json:"ephemeral,omitempty"`
+		payloadJSON
 		ContentType string            `json:"content_type,omitempty"`
 		EventType   string            `json:"event_type,omitempty"`
 		Headers     map[string]string `json:"headers,omitempty"`
@@ -340,6 +343,7 @@ func newFrameJSON(frame *clientlib.Frame) frameJSON {
 	object := frameJSON{
 		eventJSON:   eventJSON{Type: "frame"},
 		Ephemeral:   frame.Ephemeral,
+		payloadJSON: newPayloadJSON(frame.Payload),
 		ContentType: frame.ContentType,
 		EventType:   frame.EventType,
 		Headers:     frame.Headers,
@@ -348,12 +352,14 @@ func newFrameJSON(frame *clientlib.Frame) frameJSON {
 	if !frame.Ephemeral {
 		object.Position = frame.Position.String()
 	}
-	if utf8.Valid(frame.Payload) {
-		object.Data = new(string(frame.Payload))
-	} else {
-		object.DataBase64 = frame.Payload
-	}
 	return object
+}
+
+func newPayloadJSON(payload []byte) payloadJSON {
+	if utf8.Valid(payload) {
+		return payloadJSON{Text: new(string(payload))}
+	}
+	return payloadJSON{Base64: payload}
 }
 
 // notice is the printable form of an event other than a frame.

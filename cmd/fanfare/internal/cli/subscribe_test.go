@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net/http"
 	"os"
 	"strings"
 	"testing"
@@ -36,6 +37,68 @@ func TestSubscribe_StartPoints(t *testing.T) {
 	subscriber.stop().expect(exitOK)
 }
 
+func TestSubscribe_ResumesFromEveryRESTPosition(t *testing.T) {
+	t.Parallel()
+	s := startServer(t)
+	api := s.url() + "/v1"
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: testenv.Timeout}
+	call := func(path, body string) object {
+		request, err := http.NewRequestWithContext(t.Context(), http.MethodPost, api+path, strings.NewReader(body))
+		require.NoError(t, err)
+		if body == "" {
+			request.Method = http.MethodGet
+		}
+		request.Header.Set("Content-Type", "application/json")
+		response, err := client.Do(request)
+		require.NoError(t, err)
+		defer response.Body.Close()
+		var result object
+		require.NoError(t, json.NewDecoder(response.Body).Decode(&result))
+		return result
+	}
+	// Each row produces the position of frame "a", the only frame in channel $C. That frame
+	// already exists, so a publish with its idempotency key is a duplicate or a conflict.
+	const frame = `{"channel": "$C", "scope": "s", "payload": "a", "idempotency_key": "k"}`
+	for i, tc := range []struct{ path, body, field string }{
+		{"/publish", `{"frame": ` + frame + `}`, "position"},
+		{"/publish-batch", `{"frames": [` + frame + `]}`, "results.0.position"},
+		{"/publish", `{"frame": {"channel": "$C", "scope": "s", "idempotency_key": "k"}}`, "metadata.position"},
+		{"/publish", `{"frame": {"channel": "$C", "scope": "s", "expected_sequence": 7}}`, "metadata.head"},
+		{"/frames?channel=$C&scope=s", "", "frames.0.position"},
+		{"/frames?channel=$C&scope=s", "", "next"},
+		{"/frames?channel=$C&scope=s", "", "head"},
+		{"/frames?channel=$C&scope=s&after=1-9", "", "gap.head"},
+		{"/streams?channel=$C", "", "streams.0.head"},
+		{"/streams/get?channel=$C&scope=s", "", "stream.head"},
+	} {
+		channel := fmt.Sprint("c", i)
+		expand := strings.NewReplacer("$C", channel).Replace
+		published := strings.TrimSpace(s.mustRun("publish " + channel + " s --data a --idempotency-key k"))
+		var value any = call(expand(tc.path), expand(tc.body))
+		for key := range strings.SplitSeq(tc.field, ".") {
+			if list, ok := value.([]any); ok {
+				value = list[0]
+			} else {
+				require.Contains(t, value, key, "%+v", tc)
+				value = value.(object)[key]
+			}
+		}
+		require.Equal(t, published, value, "%+v", tc)
+
+		position := value.(string)
+		next := call("/events/"+channel+"/s", "b")["position"]
+		require.Equal(t, "b\n", s.mustRun("subscribe "+channel+" s --count 1 --from", position))
+		require.Equal(t, "data: b", openEvents(t, api+"/events/"+channel+"/s?after="+position).await("^data: [ab]$"))
+		require.Equal(t, "data: b", openEvents(t, api+"/events/"+channel+"/s", "Last-Event-ID", position).await("^data: [ab]$"))
+		frames := call("/frames?scope=s&channel="+channel+"&after="+position, "")["frames"].([]any)
+		require.Len(t, frames, 1)
+		require.Subset(t, frames[0], object{"position": next, "payload": "b"})
+		for _, action := range []string{"seal", "close"} {
+			require.Equal(t, next, call("/streams/"+action, expand(`{"channel": "$C", "scope": "s"}`))["last"], action)
+		}
+	}
+}
+
 func TestSubscribe_JSON(t *testing.T) {
 	t.Parallel()
 	s := startServer(t)
@@ -49,8 +112,8 @@ func TestSubscribe_JSON(t *testing.T) {
 	require.Empty(t, r.stderr)
 	events := decodeLines(t, r.stdout)
 	require.Equal(t, []any{"subscribed", "frame", "frame", "frame", "caught_up", "closed"}, fieldValues(events, "type"))
-	require.Equal(t, []any{"<&>\n\u2028", ""}, fieldValues(events, "data"))
-	require.Equal(t, []any{"/wA="}, fieldValues(events, "data_base64"))
+	require.Equal(t, []any{"<&>\n\u2028", ""}, fieldValues(events, "payload"))
+	require.Equal(t, []any{"/wA="}, fieldValues(events, "payload_base64"))
 	require.Len(t, fieldValues(events, "position"), len(events))
 }
 

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"syscall"
 	"time"
-	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -250,15 +249,14 @@ func taskCells(t *fanfarev1.Task, d term.Display) []term.Cell {
 
 // taskJSON is one line of task list --json.
 type taskJSON struct {
-	ID          int64             `json:"id"`
-	Channel     string            `json:"channel"`
-	Group       string            `json:"group"`
-	State       string            `json:"state"`
-	Attempt     uint32            `json:"attempt"`
-	MaxAttempts uint32            `json:"max_attempts"`
-	LastError   string            `json:"last_error,omitempty"`
-	Data        *string           `json:"data,omitempty"`
-	DataBase64  []byte            `json:"data_base64,omitempty"`
+	ID          int64  `json:"id"`
+	Channel     string `json:"channel"`
+	Group       string `json:"group"`
+	State       string `json:"state"`
+	Attempt     uint32 `json:"attempt"`
+	MaxAttempts uint32 `json:"max_attempts"`
+	LastError   string `json:"last_error,omitempty"`
+	payloadJSON
 	ContentType string            `json:"content_type,omitempty"`
 	Headers     map[string]string `json:"headers,omitempty"`
 	UniqueKey   string            `json:"unique_key,omitempty"`
@@ -270,13 +268,8 @@ type taskJSON struct {
 func newTaskJSON(t *fanfarev1.Task) taskJSON {
 	object := taskJSON{
 		ID: t.GetId(), Channel: t.GetChannel(), Group: t.GetGroup(), State: taskState(t),
-		Attempt: t.GetAttempt(), MaxAttempts: t.GetMaxAttempts(), LastError: t.GetLastError(),
+		Attempt: t.GetAttempt(), MaxAttempts: t.GetMaxAttempts(), LastError: t.GetLastError(), payloadJSON: newPayloadJSON(t.GetPayload()),
 		ContentType: t.GetContentType(), Headers: t.GetHeaders(), UniqueKey: t.GetUniqueKey(), Created: t.GetCreated().AsTime(),
-	}
-	if utf8.Valid(t.GetPayload()) {
-		object.Data = new(string(t.GetPayload()))
-	} else {
-		object.DataBase64 = t.GetPayload()
 	}
 	if t.GetFinished() == nil {
 		object.Due = t.GetDue().AsTime()

@@ -17,7 +17,7 @@ func TestTask_ManageTasks(t *testing.T) {
 	require.Contains(t, s.mustRun("task cancel 2"), "canceled")
 	require.Equal(t, []any{2.0}, fieldValues(decodeLines(t, s.mustRun("task list --state canceled --json")), "id"))
 	// Task 2's payload, the byte 0xff, is not valid UTF-8, so it is printed as base64.
-	require.Subset(t, decodeLines(t, s.mustRun("task requeue 2 --json"))[0], object{"state": "waiting", "data_base64": "/w=="})
+	require.Subset(t, decodeLines(t, s.mustRun("task requeue 2 --json"))[0], object{"state": "waiting", "payload_base64": "/w=="})
 	s.run("task requeue 2").expectError(exitFailed, "TASK_NOT_REQUEUEABLE")
 	s.run("task cancel 99").expectError(exitFailed, "TASK_NOT_FOUND")
 	s.run("task enqueue jobs emails --release-key-on-claim").expectError(exitUsage, "--release-key-on-claim requires a unique key")

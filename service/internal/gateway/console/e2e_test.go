@@ -159,20 +159,21 @@ func TestPublishForm_ValidatesAndSubmits(t *testing.T) {
 	requireError("", "sealed")
 	var frames struct {
 		Frames []struct {
-			Payload     []byte
-			ContentType string
-			EventType   string
+			Payload     string
+			Binary      []byte `json:"payload_base64"`
+			ContentType string `json:"content_type"`
+			EventType   string `json:"event_type"`
 			Headers     map[string]string
 		}
 	}
 	s.getJSON("/v1/frames?channel=c&scope=s", &frames)
 	last := frames.Frames[len(frames.Frames)-1]
-	require.Len(t, last.Payload, 256)
-	require.EqualValues(t, 255, last.Payload[255])
+	require.Len(t, last.Binary, 256)
+	require.EqualValues(t, 255, last.Binary[255])
 	require.Equal(t, "image/x-bytes", last.ContentType)
 	require.Equal(t, "greeting", last.EventType)
 	first := frames.Frames[0]
-	require.Equal(t, "kept", string(first.Payload), "errors must not clear the form")
+	require.Equal(t, "kept", first.Payload, "errors must not clear the form")
 	require.Equal(t, "text/plain", first.ContentType)
 	require.Equal(t, map[string]string{"trace": "7:8", "by": "form"}, first.Headers)
 }

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math"
 	"net/http"
 	"strconv"
 	"strings"
@@ -38,9 +37,9 @@ type Problem struct {
 	Field string `json:"field,omitempty"`
 	// Metadata holds reason-specific values, such as the stream's head position.
 	Metadata map[string]string `json:"metadata,omitempty"`
-	// RetryIn is the suggested retry delay in seconds, or 0 if there is none. The
-	// Retry-After header has the same value, rounded up.
-	RetryIn float64 `json:"retryIn,omitempty"`
+	// RetryInMillis is the suggested retry delay in milliseconds, or 0 if there is none. The
+	// Retry-After header has the same delay, rounded up to seconds.
+	RetryInMillis int64 `json:"retry_in_ms,omitempty"`
 }
 
 const (
@@ -199,8 +198,8 @@ func writeProblem(w http.ResponseWriter, httpStatus int, p Problem) {
 		body = []byte(`{"code":"internal","message":"cannot encode the error"}`)
 	}
 	header := w.Header()
-	if p.RetryIn > 0 {
-		header.Set("Retry-After", strconv.Itoa(int(math.Ceil(p.RetryIn))))
+	if p.RetryInMillis > 0 {
+		header.Set("Retry-After", strconv.FormatInt((p.RetryInMillis+999)/1000, 10))
 	}
 	header.Set("Content-Type", "application/json")
 	header.Set("X-Content-Type-Options", "nosniff")
@@ -310,7 +309,7 @@ func problemFromStatus(st *statuspb.Status) Problem {
 		case *errdetails.ErrorInfo:
 			p.Reason, p.Metadata = d.Reason, d.Metadata
 		case *errdetails.RetryInfo:
-			p.RetryIn = d.RetryDelay.AsDuration().Seconds()
+			p.RetryInMillis = (d.RetryDelay.AsDuration() + time.Millisecond - 1).Milliseconds() // round up, because 0 means no retry
 		case *errdetails.BadRequest:
 			for _, violation := range d.FieldViolations {
 				p.Field = violation.Field

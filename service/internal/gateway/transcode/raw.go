@@ -11,10 +11,8 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
-	"google.golang.org/protobuf/encoding/protojson"
-
-	"github.com/fanfare-io/fanfare/backlog"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
@@ -44,26 +42,26 @@ func (h *Handler) publishRaw(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	payload, _ := io.ReadAll(r.Body) // cannot fail, because the body is in memory
-	body, err := protojson.Marshal(&fanfarev1.PublishRequest{Frame: &fanfarev1.FrameInput{
-		Channel: query.Get("channel"), Scope: query.Get("scope"), Payload: payload,
-		ContentType: r.Header.Get("Content-Type"), IdempotencyKey: r.Header.Get("Idempotency-Key"),
-		EventType: query.Get("event_type"), Seal: query.Get("seal") == "true", Ephemeral: query.Get("ephemeral") == "true",
-	}})
-	if err != nil {
-		// Marshal fails if a string field is not valid UTF-8. The error message names that field.
-		RejectField(w, "", malformedRequestStatus(err).Message())
-		return
+	frame := map[string]any{"payload_base64": payload, "seal": query.Get("seal") == "true", "ephemeral": query.Get("ephemeral") == "true"}
+	for name, value := range map[string]string{
+		"channel": query.Get("channel"), "scope": query.Get("scope"), "event_type": query.Get("event_type"),
+		"content_type": r.Header.Get("Content-Type"), "idempotency_key": r.Header.Get("Idempotency-Key"),
+	} {
+		// json.Marshal would silently replace the invalid bytes.
+		if !utf8.ValidString(value) {
+			RejectField(w, name, name+" is not valid UTF-8")
+			return
+		}
+		frame[name] = value
 	}
+	body, _ := json.Marshal(map[string]any{"frame": frame}) // cannot fail for these types
 	r = r.Clone(r.Context())
 	r.URL = &url.URL{Path: "/v1/publish"}
 	r.Body, r.ContentLength = io.NopCloser(bytes.NewReader(body)), int64(len(body))
 	r.Header.Set("Content-Type", "application/json")
-	r.Header.Del("Accept-Encoding")
 	r.Header.Del("Connect-Protocol-Version")
 	callStateFrom(r.Context()).needsValidation = false // only binary protobuf bodies need validation
-	response := &bufferedResponse{header: w.Header(), status: http.StatusOK}
-	h.rest.ServeHTTP(response, r)
-	writeRawResponse(w, response)
+	h.rest.ServeHTTP(w, r)
 }
 
 // parseRawURL returns the query, including any channel and scope from the path. On failure
@@ -100,33 +98,3 @@ func parseRawURL(u *url.URL) (query url.Values, field string, err error) {
 	}
 	return query, "", nil
 }
-
-// writeRawResponse writes the Publish response as JSON, with the position formatted as an
-// EPOCH-SEQUENCE string. Error responses are passed through unchanged.
-func writeRawResponse(w http.ResponseWriter, response *bufferedResponse) {
-	var published fanfarev1.PublishResponse
-	if response.status != http.StatusOK || protojson.Unmarshal(response.Bytes(), &published) != nil {
-		w.WriteHeader(response.status)
-		_, _ = response.WriteTo(w)
-		return
-	}
-	var position string
-	if p := published.GetPosition(); p != nil {
-		position = backlog.Position{Epoch: p.GetEpoch(), Sequence: p.GetSequence()}.String()
-	}
-	w.Header().Del("Content-Length")
-	_ = json.NewEncoder(w).Encode(struct {
-		Position  string `json:"position,omitempty"`
-		Duplicate bool   `json:"duplicate"`
-	}{position, published.GetDuplicate()})
-}
-
-// bufferedResponse is an http.ResponseWriter that keeps the response in memory.
-type bufferedResponse struct {
-	bytes.Buffer
-	header http.Header
-	status int
-}
-
-func (b *bufferedResponse) Header() http.Header    { return b.header }
-func (b *bufferedResponse) WriteHeader(status int) { b.status = status }

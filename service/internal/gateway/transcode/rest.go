@@ -1,7 +1,6 @@
 package transcode
 
 import (
-	"cmp"
 	"encoding/binary"
 	"fmt"
 	"maps"
@@ -23,6 +22,9 @@ import (
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 )
 
+// apiFiles lists the protobuf files of the API. Each file defines one service.
+var apiFiles = []protoreflect.FileDescriptor{fanfarev1.File_fanfare_v1_fanfare_proto, fanfarev1.File_fanfare_v1_task_proto}
+
 // annotateServices returns the service descriptors with the HTTP rules attached as
 // method options. The vanguard transcoding library also accepts rules through WithRules,
 // but that option matches method names by prefix, so it would apply the rule for Publish
@@ -32,10 +34,9 @@ func annotateServices(rulesJSON []byte) ([]protoreflect.ServiceDescriptor, error
 	if err := protojson.Unmarshal(rulesJSON, &rules); err != nil {
 		return nil, fmt.Errorf("parse HTTP rules: %w", err)
 	}
-	// Each file defines one service.
-	files := []*descriptorpb.FileDescriptorProto{
-		protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_fanfare_proto),
-		protodesc.ToFileDescriptorProto(fanfarev1.File_fanfare_v1_task_proto),
+	var files []*descriptorpb.FileDescriptorProto
+	for _, file := range apiFiles {
+		files = append(files, protodesc.ToFileDescriptorProto(file))
 	}
 	methods := map[string]*descriptorpb.MethodDescriptorProto{}
 	for _, file := range files {
@@ -78,28 +79,12 @@ func requestTypesByPath(desc protoreflect.ServiceDescriptor) map[string]protoref
 	return messages
 }
 
-// positionFields returns the names of the request's Position fields.
-func positionFields(request protoreflect.MessageDescriptor) (names []string) {
-	for i := range request.Fields().Len() {
-		if field := request.Fields().Get(i); field.Message() != nil && field.Message().FullName() == proto.MessageName(&fanfarev1.Position{}) {
-			names = append(names, field.TextName())
-		}
-	}
-	return names
-}
-
 // checkParameter rejects an unknown query parameter or a malformed number, boolean or enum.
 // vanguard also rejects such parameters, but its errors do not identify the field.
 func checkParameter(message protoreflect.MessageDescriptor, name, value string) error {
-	var field protoreflect.FieldDescriptor
-	for part := range strings.SplitSeq(name, ".") {
-		if message != nil {
-			field = cmp.Or(message.Fields().ByTextName(part), message.Fields().ByJSONName(part))
-		}
-		if message == nil || field == nil {
-			return fmt.Errorf("unknown query parameter %.64q; see /openapi.json", name)
-		}
-		message = field.Message()
+	field := message.Fields().ByTextName(name)
+	if field == nil {
+		return fmt.Errorf("unknown query parameter %.64q; see /openapi.json", name)
 	}
 	switch defaultValue := field.Default().Interface(); defaultValue.(type) {
 	case uint32, uint64:
@@ -154,39 +139,28 @@ func (h *Handler) normalizeQuery(w http.ResponseWriter, r *http.Request) bool {
 			RejectField(w, name, err.Error())
 			return false
 		}
-	}
-	for _, name := range positionFields(request) {
-		epoch, sequence := name+".epoch", name+".sequence"
-		text, hasCombinedForm := query[name]
-		if query.Has(epoch) != query.Has(sequence) || hasCombinedForm && query.Has(epoch) {
-			RejectField(w, name, fmt.Sprintf("invalid position; use either %s=EPOCH-SEQUENCE, or both %s and %s", name, epoch, sequence))
-			return false
-		}
-		if !hasCombinedForm {
+		if !hasType(request.Fields().ByTextName(name), positionType) {
 			continue
 		}
-		position, err := backlog.ParsePosition(text[0])
+		position, err := backlog.ParsePosition(query.Get(name))
 		if err != nil {
 			RejectField(w, name, fmt.Sprintf("%s: %s", name, err))
 			return false
 		}
 		query.Del(name)
-		query.Set(epoch, strconv.FormatUint(position.Epoch, 10))
-		query.Set(sequence, strconv.FormatUint(position.Sequence, 10))
+		query.Set(name+".epoch", strconv.FormatUint(position.Epoch, 10))
+		query.Set(name+".sequence", strconv.FormatUint(position.Sequence, 10))
 		r.URL.RawQuery = query.Encode()
 	}
 	return true
 }
 
 // findDuplicate looks for a parameter that appears more than once. It returns the
-// parameter's name and an error message, or empty strings if there is no duplicate. The
-// snake_case and lowerCamelCase spellings count as the same parameter.
+// parameter's name and an error message, or empty strings if there is no duplicate.
 func findDuplicate(query url.Values) (field, message string) {
-	counts := map[string]int{}
 	for _, name := range slices.Sorted(maps.Keys(query)) {
-		key := strings.ToLower(strings.ReplaceAll(name, "_", ""))
-		if counts[key] += len(query[name]); counts[key] > 1 {
-			return name, fmt.Sprintf("duplicate query parameter %.100s (%d values)", name, counts[key])
+		if n := len(query[name]); n > 1 {
+			return name, fmt.Sprintf("duplicate query parameter %.100s (%d values)", name, n)
 		}
 	}
 	return "", ""

@@ -62,8 +62,9 @@ const (
 	maxStreamingRequestBytes = 64 << 10
 	// batchOverheadBytes covers the names, types and headers in the largest batch.
 	batchOverheadBytes = 2 << 20
-	// maxResponseBytes exceeds the server's largest response: a 1 MiB page or one frame.
-	maxResponseBytes = 16 << 20
+	// maxResponseBytes exceeds the server's largest response: a 1 MiB page or one frame. In
+	// REST JSON, an escaped control character in a payload takes six bytes.
+	maxResponseBytes = 32 << 20
 
 	defaultUnaryTimeout = 25 * time.Second
 	defaultWriteTimeout = 20 * time.Second
@@ -141,7 +142,8 @@ type Handler struct {
 	unarySlots         *semaphore.Weighted
 	requestMemory      *memoryLimiter
 	responseMemory     *memoryLimiter
-	// json is the codec for streaming calls.
+	// json is the standard JSON codec, for all protocols except REST. Their requests come from
+	// generated clients, so an unknown field indicates a newer schema and is ignored.
 	json         vanguard.Codec
 	maxBodyBytes int64
 }
@@ -175,10 +177,11 @@ func New(config Config) (*Handler, error) {
 		restServices = append(restServices, vanguard.NewServiceWithSchema(desc, h.upstream))
 		maps.Copy(h.requestTypesByPath, requestTypesByPath(desc))
 	}
-	// REST requests are often written by hand, so an unknown field is probably a typo and is
-	// rejected. RPC requests come from generated clients, so an unknown field indicates a
-	// newer schema and is ignored.
-	rest, err := h.newTranscoder(false, restServices...)
+	restJSON, err := newRESTCodec()
+	if err != nil {
+		return nil, err
+	}
+	rest, err := h.newTranscoder(restJSON, restServices...)
 	if err != nil {
 		return nil, err
 	}
@@ -186,7 +189,7 @@ func New(config Config) (*Handler, error) {
 	for _, name := range h.serviceNames() {
 		services = append(services, vanguard.NewService(name, h.upstream))
 	}
-	rpc, err := h.newTranscoder(true, services...)
+	rpc, err := h.newTranscoder(h.json, services...)
 	if err != nil {
 		return nil, err
 	}
@@ -206,11 +209,9 @@ func maxBodyBytes(maxFrameBytes int) int64 {
 	return int64(max(backlog.MaxBatchBytes, maxFrameBytes)+batchOverheadBytes) * 4 / 3
 }
 
-func (h *Handler) newTranscoder(discardUnknown bool, services ...*vanguard.Service) (http.Handler, error) {
+func (h *Handler) newTranscoder(codec vanguard.Codec, services ...*vanguard.Service) (http.Handler, error) {
 	transcoder, err := vanguard.NewTranscoder(services,
-		vanguard.WithCodec(func(types vanguard.TypeResolver) vanguard.Codec {
-			return newJSONCodec(types, discardUnknown)
-		}),
+		vanguard.WithCodec(func(vanguard.TypeResolver) vanguard.Codec { return codec }),
 		vanguard.WithCompression(vanguard.CompressionGzip, newCompressor, newDecompressorFactory(h.maxBodyBytes)),
 		vanguard.WithDefaultServiceOptions(
 			vanguard.WithTargetProtocols(vanguard.ProtocolGRPC),

@@ -290,7 +290,7 @@ func TestHandler_LimitsRequestMemory(t *testing.T) {
 		f.handler.requestMemory = memory
 		r := f.postJSON(t, "/v1/publish", paddedJSON(64<<10))
 		r.requireJSONError(t, 429, "resource_exhausted", "LIMIT_REACHED")
-		require.Positive(t, r.RetryIn)
+		require.Positive(t, r.RetryInMillis)
 		require.EqualValues(t, 1, f.handler.config.Rejections.Counts()[errMemoryLimit.Limit])
 		requireMemoryReleased(t, memory)
 	})
@@ -399,7 +399,7 @@ func TestHandler_RejectsMalformedMessages(t *testing.T) {
 		require.Contains(t, r.body, "INVALID_FIELD", contentType)
 	}
 
-	r := f.postJSON(t, "/v1/publish", `{"frame": {"expectedSequence": "`+strings.Repeat("9", 100_000)+`"}}`)
+	r := f.postJSON(t, "/v1/publish", `{"frame": {"expected_sequence": "`+strings.Repeat("9", 100_000)+`"}}`)
 	r.requireJSONError(t, 400, "invalid_argument", "INVALID_FIELD")
 	require.Less(t, len(r.Message), 1024, "the error message must truncate the invalid value")
 	for name := range r.header {

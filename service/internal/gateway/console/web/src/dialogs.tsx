@@ -1,7 +1,7 @@
 import { useState } from 'preact/hooks';
 import { tokenDialogOpen, errorMessage, setToken, tokenPrompt } from './api';
 import { Dialog, Notice } from './components';
-import { closeStream, formatPosition, sealStream, streamName, type Stream } from './protocol';
+import { closeStream, epochOf, sealStream, streamName, type Stream } from './protocol';
 import { StreamText, Text } from './text';
 
 function closeTokenDialog() {
@@ -48,7 +48,7 @@ const endActions = {
     label: 'Close',
     busyLabel: 'Closing…',
     effect: 'The backlog can no longer be replayed, and the next publish reopens the stream at sequence 1.',
-    run: (stream: Stream) => closeStream(streamName(stream), stream.head?.epoch ?? '0'),
+    run: (stream: Stream) => closeStream(streamName(stream), epochOf(stream.head)),
   },
   seal: {
     label: 'Seal',
@@ -83,7 +83,7 @@ export function EndStreamDialog({ action, stream, onDone }: { action: EndAction;
       </p>
       <p>
         All subscriptions will end after receiving the remaining frames. {effect} The newest position is{' '}
-        <code class="position">{formatPosition(stream.head)}</code>.
+        <code class="position">{stream.head}</code>.
       </p>
       {error !== '' && (
         <Notice kind="bad">

@@ -2,10 +2,8 @@
 // zero-valued fields may be absent.
 import { apiUrl, get, post } from './api';
 
-export interface Position {
-  epoch?: string;
-  sequence?: string;
-}
+/** A position in the form EPOCH-SEQUENCE. */
+export type Position = string;
 
 export interface StreamName {
   channel: string;
@@ -16,7 +14,7 @@ export interface Stream {
   channel: string;
   scope?: string;
   /** The newest position. */
-  head?: Position;
+  head: Position;
   /** The oldest sequence number available for replay. */
   oldest?: string;
   closed?: boolean;
@@ -59,10 +57,10 @@ export interface Health {
 export interface FrameInput {
   channel: string;
   scope: string;
-  payload: string;
-  contentType?: string;
-  eventType?: string;
-  idempotencyKey?: string;
+  payload_base64: string;
+  content_type?: string;
+  event_type?: string;
+  idempotency_key?: string;
   headers?: Record<string, string>;
   ephemeral?: boolean;
   seal?: boolean;
@@ -79,19 +77,19 @@ export interface Page {
   next: string;
 }
 
-/** The server's limit on pageSize. */
+/** The server's limit on page_size. */
 export const maxPageSize = 1000;
 
 export async function listStreams(
   query: { channel?: string; size: number; token?: string },
   signal?: AbortSignal,
 ): Promise<Page> {
-  const response = await get<{ streams?: Stream[]; nextPageToken?: string }>(
+  const response = await get<{ streams?: Stream[]; next_page_token?: string }>(
     'v1/streams',
-    { channel: query.channel, pageSize: query.size, pageToken: query.token },
+    { channel: query.channel, page_size: query.size, page_token: query.token },
     signal,
   );
-  return { streams: response.streams ?? [], next: response.nextPageToken ?? '' };
+  return { streams: response.streams ?? [], next: response.next_page_token ?? '' };
 }
 
 export async function getStream(name: StreamName, signal?: AbortSignal): Promise<Stream> {
@@ -104,11 +102,11 @@ export function publish(frame: FrameInput): Promise<Published> {
 }
 
 /** Closes the stream only if it still has the given epoch, which changes when a stream reopens. */
-export function closeStream(name: StreamName, epoch: string): Promise<{ last?: Position; alreadyClosed?: boolean }> {
-  return post('v1/streams/close', { ...name, expectedEpoch: epoch });
+export function closeStream(name: StreamName, epoch: string): Promise<{ last?: Position; already_closed?: boolean }> {
+  return post('v1/streams/close', { ...name, expected_epoch: epoch });
 }
 
-export function sealStream(name: StreamName): Promise<{ last?: Position; alreadySealed?: boolean }> {
+export function sealStream(name: StreamName): Promise<{ last?: Position; already_sealed?: boolean }> {
   return post('v1/streams/seal', { ...name });
 }
 
@@ -117,12 +115,12 @@ export function eventsUrl(name: StreamName): string {
   return apiUrl('v1/events', { channel: name.channel, scope: name.scope }) + (name.scope === '' ? '&scope=' : '');
 }
 
-export function formatPosition(p: Position | undefined): string {
-  return `${p?.epoch ?? '0'}-${p?.sequence ?? '0'}`;
+export function epochOf(p: Position): string {
+  return p.split('-')[0]!;
 }
 
-export function sequenceOf(p: Position | undefined): bigint {
-  return BigInt(p?.sequence ?? 0);
+export function sequenceOf(p: Position): bigint {
+  return BigInt(p.split('-')[1]!);
 }
 
 /** How many frames a new subscription may replay. */

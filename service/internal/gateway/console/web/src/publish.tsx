@@ -4,7 +4,7 @@ import { ApiError, errorMessage } from './api';
 import { formatBytes } from './format';
 import { Notice } from './components';
 import { toBase64 } from './payload';
-import { formatPosition, publish, type FrameInput, type Published, type StreamName } from './protocol';
+import { publish, type FrameInput, type Published, type StreamName } from './protocol';
 import { streamLink } from './route';
 import { Text } from './text';
 
@@ -69,11 +69,11 @@ export function PublishForm({ stream, text = '', fixedStream = false, collapsed 
       const frame: FrameInput = {
         channel: fixedStream ? stream.channel : value('channel'),
         scope: fixedStream ? stream.scope : value('scope'),
-        payload: toBase64(payload),
-        contentType: value('content-type'),
-        eventType: value('event-type'),
+        payload_base64: toBase64(payload),
+        content_type: value('content-type'),
+        event_type: value('event-type'),
         headers,
-        idempotencyKey: ephemeral ? '' : value('key'),
+        idempotency_key: ephemeral ? '' : value('key'),
         ephemeral,
         seal: fields.has('seal-after'),
       };
@@ -254,7 +254,7 @@ function Outcome(props: {
       ) : (
         <>
           {response.duplicate ? 'Already published at ' : 'Published at '}
-          <code class="position">{formatPosition(response.position)}</code>
+          <code class="position">{response.position}</code>
           {frame.seal && ' and sealed.'}
         </>
       )}

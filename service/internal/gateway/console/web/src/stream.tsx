@@ -6,7 +6,7 @@ import { EndStreamDialog, type EndAction } from './dialogs';
 import { formatAgo, formatCount, formatDate, formatRate } from './format';
 import { Stat, Notice } from './components';
 import { usePoll } from './poll';
-import { backlogSize, getStream, formatPosition, sequenceOf, type Stream, type StreamName } from './protocol';
+import { backlogSize, epochOf, getStream, sequenceOf, type Stream, type StreamName } from './protocol';
 import { PublishForm } from './publish';
 import { chartWindow, Counter } from './rates';
 import { serverNow, connectionError } from './replica';
@@ -96,7 +96,7 @@ export function StreamView({ name }: { name: StreamName }) {
         <StreamStats stream={stream} counter={counter} />
       </section>
       <div class="columns">
-        <TailView name={name} epoch={stream?.head?.epoch} />
+        <TailView name={name} epoch={stream ? epochOf(stream.head) : undefined} />
         <div class="column">
           <section class="panel" aria-label="Charts">
             <Chart
@@ -130,7 +130,7 @@ function StreamStats({ stream, counter }: { stream: Stream | undefined; counter:
       <Stat name="Lag">{stream ? formatCount(BigInt(stream.behind ?? 0)) : '–'}</Stat>
       <Stat name="Backlog">{stream ? formatCount(backlogSize(stream)) : '–'}</Stat>
       <Stat name="Head" wide>
-        {stream ? <code class="position">{formatPosition(stream.head)}</code> : '–'}
+        {stream ? <code class="position">{stream.head}</code> : '–'}
       </Stat>
       <Stat name="Updated">
         {stream ? <span title={formatDate(stream.updated)}>{formatAgo(stream.updated, now)}</span> : '–'}

@@ -21,19 +21,20 @@ const states = [
 interface GroupStats extends Record<(typeof states)[number][0], string> {
   channel: string;
   group: string;
-  oldestWaitingId: string;
+  oldest_waiting_id: string;
   /** A duration in seconds, such as "1.5s". */
-  oldestWaitingAge?: string;
+  oldest_waiting_age?: string;
 }
 
 interface Task {
   id: string;
   channel: string;
   group: string;
-  /** The payload, encoded as base64. */
-  payload: string;
+  /** The payload, if it is UTF-8. Otherwise payload_base64 is set. */
+  payload?: string;
+  payload_base64?: string;
   attempt: number;
-  lastError: string;
+  last_error: string;
   finished: string;
 }
 
@@ -53,7 +54,7 @@ export function TasksView() {
   const [requeueResult, setRequeueResult] = useState<{ kind: 'good' | 'bad'; message: string }>();
   const requeue = async (taskId: string) => {
     try {
-      await post('v1/tasks/requeue', { taskId });
+      await post('v1/tasks/requeue', { task_id: taskId });
       setRequeueResult({ kind: 'good', message: `Task ${taskId} was requeued.` });
     } catch (err) {
       setRequeueResult({ kind: 'bad', message: `Could not requeue task ${taskId}: ${errorMessage(err)}` });
@@ -125,7 +126,7 @@ function PagedList<T>(props: {
   refreshKey: unknown;
   children: (page: T) => ComponentChildren;
 }) {
-  type Page = T & { nextPageToken: string };
+  type Page = T & { next_page_token: string };
   const [pageTokens, setPageTokens] = useState<string[]>([]);
   const [page, setPage] = useState<Page>();
   const [error, setError] = useState('');
@@ -134,7 +135,7 @@ function PagedList<T>(props: {
   const load = async (signal: AbortSignal) => {
     const start = performance.now();
     try {
-      setPage(await get<Page>(props.path, { ...props.query, pageSize, pageToken }, signal));
+      setPage(await get<Page>(props.path, { ...props.query, page_size: pageSize, page_token: pageToken }, signal));
       setError('');
     } catch (err) {
       if (!signal.aborted) {
@@ -160,7 +161,7 @@ function PagedList<T>(props: {
         </Notice>
       )}
       {page ? props.children(page) : error === '' && <p class="empty">Loading tasks…</p>}
-      <Pagination tokens={pageTokens} next={page?.nextPageToken ?? ''} onChange={changePage} />
+      <Pagination tokens={pageTokens} next={page?.next_page_token ?? ''} onChange={changePage} />
     </>
   );
 }
@@ -182,7 +183,7 @@ function GroupTable({ groups }: { groups: GroupStats[] }) {
         </tr>
       </thead>
       <tbody>
-        {groups.map(({ channel, group, oldestWaitingId, oldestWaitingAge = '0s', ...counts }) => (
+        {groups.map(({ channel, group, oldest_waiting_id, oldest_waiting_age = '0s', ...counts }) => (
           <tr key={`${channel}\0${group}`}>
             <th scope="row">
               <a href={link('tasks', { channel, group })} title="Show this group's dead tasks">
@@ -195,9 +196,9 @@ function GroupTable({ groups }: { groups: GroupStats[] }) {
               </td>
             ))}
             <td class="number" data-label="Oldest waiting">
-              {oldestWaitingId === '0'
+              {oldest_waiting_id === '0'
                 ? '–'
-                : `${formatDuration(parseFloat(oldestWaitingAge) * 1000)} (task ${oldestWaitingId})`}
+                : `${formatDuration(parseFloat(oldest_waiting_age) * 1000)} (task ${oldest_waiting_id})`}
             </td>
           </tr>
         ))}
@@ -214,7 +215,11 @@ function DeadTask({ task, onRequeue }: { task: Task; onRequeue: (id: string) => 
     setBusy(false);
   };
   // The preview needs only the start of the payload.
-  const preview = formatPreview(Uint8Array.from(atob(task.payload.slice(0, 1024)), (c) => c.charCodeAt(0)));
+  const preview = formatPreview(
+    task.payload_base64 === undefined
+      ? new TextEncoder().encode(task.payload?.slice(0, 1024))
+      : Uint8Array.from(atob(task.payload_base64.slice(0, 1024)), (c) => c.charCodeAt(0)),
+  );
   return (
     <li>
       <div class="panel-head">
@@ -229,7 +234,7 @@ function DeadTask({ task, onRequeue }: { task: Task; onRequeue: (id: string) => 
         </button>
       </div>
       <pre class="task-error">
-        <Text value={task.lastError || 'No error message'} unescapedChars={'\n\t'} />
+        <Text value={task.last_error || 'No error message'} unescapedChars={'\n\t'} />
       </pre>
       <code>
         <Text value={preview.text} />
