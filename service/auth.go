@@ -187,7 +187,9 @@ func tokenExpiredError() *rpcError {
 }
 
 // permissionNames holds each action's name in token claims.
-var permissionNames = map[auth.Action]string{auth.Subscribe: "subscribe", auth.Publish: "publish", auth.Seal: "seal", auth.Work: "work", auth.Admin: "admin"}
+var permissionNames = map[auth.Action]string{
+	auth.Subscribe: "subscribe", auth.Publish: "publish", auth.Seal: "seal", auth.Enqueue: "enqueue", auth.Work: "work", auth.Admin: "admin",
+}
 
 func streamDeniedError(action auth.Action, stream backlog.StreamName) *rpcError {
 	return permissionDeniedError(action, fmt.Sprintf("on channel %q, scope %q", stream.Channel, stream.Scope))

@@ -207,7 +207,7 @@ func TestAuth_RejectsBadCredentials(t *testing.T) {
 		"expired token":   {[]string{"Bearer " + expiredToken(t)}, "TOKEN_EXPIRED"},
 		"no permissions":  {[]string{"Bearer " + signToken(t, subscribeGrant("alice"))}, "PERMISSION_DENIED"},
 		"other streams only": {[]string{"Bearer " + signToken(t, auth.Grant{Lifetime: testLifetime, Permissions: auth.Permissions{
-			Subscribe: otherStreams, Publish: otherStreams, Seal: otherStreams, Work: otherStreams,
+			Subscribe: otherStreams, Publish: otherStreams, Seal: otherStreams, Enqueue: otherStreams, Work: otherStreams,
 		}})}, "PERMISSION_DENIED"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -244,7 +244,7 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"Publish": "publish", "PublishBatch": "publish", "PublishPipeline": "publish",
 		"Subscribe": "read", "Session": "read", "ReadFrames": "read", "GetStream": "read",
 		"ListStreams": "list", "SealStream": "seal",
-		"Enqueue": "publish", "Work": "work", "ClaimTask": "work", "CompleteTask": "work", "FailTask": "work", "ExtendTask": "work",
+		"Enqueue": "enqueue", "Work": "work", "ClaimTask": "work", "CompleteTask": "work", "FailTask": "work", "ExtendTask": "work",
 	}
 	permit := func(channel, scope string) []auth.Permission {
 		return []auth.Permission{{Channel: channel, Scope: scope}}
@@ -260,6 +260,8 @@ func TestAuth_PermissionMatrix(t *testing.T) {
 		"subscribe":                 {auth.Permissions{Subscribe: permit("chat", "lobby")}, "read list"},
 		"work":                      {auth.Permissions{Work: permit("chat", "lobby")}, "work"},
 		"seal":                      {auth.Permissions{Seal: permit("chat", "lobby")}, "seal"},
+		"enqueue":                   {auth.Permissions{Enqueue: permit("chat", "lobby")}, "enqueue"},
+		"enqueue on another group":  {auth.Permissions{Enqueue: permit("chat", "kitchen"), Publish: permit("*", "*")}, "publish"},
 		"work on every group":       {auth.Permissions{Work: permit("ch*", "*")}, "work"},
 		"work on another group":     {auth.Permissions{Work: permit("chat", "kitchen")}, ""},
 		"work on another channel":   {auth.Permissions{Work: permit("orders", "lobby")}, ""},

@@ -55,7 +55,7 @@ var methods = map[string]Method{
 	fanfarev1.FanfareService_ListPolicies_FullMethodName:    {action: auth.Admin, largeResponse: true},
 	fanfarev1.FanfareService_SetPolicy_FullMethodName:       {action: auth.Admin},
 
-	fanfarev1.TaskService_Enqueue_FullMethodName:      {action: auth.Publish, Publishes: true},
+	fanfarev1.TaskService_Enqueue_FullMethodName:      {action: auth.Enqueue, Publishes: true},
 	fanfarev1.TaskService_Work_FullMethodName:         {action: auth.Work, Streaming: true, GRPCOnly: true, handlesDrainAndExpiry: true},
 	fanfarev1.TaskService_ClaimTask_FullMethodName:    {action: auth.Work, largeResponse: true},
 	fanfarev1.TaskService_CompleteTask_FullMethodName: {action: auth.Work},

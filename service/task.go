@@ -20,7 +20,7 @@ func (s *Server) Enqueue(ctx context.Context, req *fanfarev1.EnqueueRequest) (*f
 	if err != nil {
 		return nil, toRPCError(err)
 	}
-	if err := s.authorizeGroup(ctx, auth.Publish, task.Group); err != nil {
+	if err := s.authorizeGroup(ctx, auth.Enqueue, task.Group); err != nil {
 		return nil, err
 	}
 	result, err := s.tasks.Enqueue(ctx, task)

@@ -97,7 +97,7 @@ func (c *claims) callerID() string {
 	id := "sub:" + url.PathEscape(c.Subject)
 	if c.Subject == "" {
 		var grants []string
-		for action, list := range [][]Permission{c.Fanfare.Subscribe, c.Fanfare.Publish, c.Fanfare.Work, c.Fanfare.Seal} {
+		for action, list := range [][]Permission{c.Fanfare.Subscribe, c.Fanfare.Publish, c.Fanfare.Work, c.Fanfare.Seal, c.Fanfare.Enqueue} {
 			for _, p := range list {
 				grants = append(grants, fmt.Sprintf("%d%q%q", action, p.Channel, p.Scope))
 			}
@@ -137,7 +137,10 @@ func (p *Permissions) UnmarshalJSON(text []byte) error {
 }
 
 func (p *Permissions) fields() map[string]any {
-	return map[string]any{"subscribe": &p.Subscribe, "publish": &p.Publish, "seal": &p.Seal, "work": &p.Work, "admin": &p.Admin, "quota": (*quotaDecoder)(&p.Quota)}
+	return map[string]any{
+		"subscribe": &p.Subscribe, "publish": &p.Publish, "seal": &p.Seal, "enqueue": &p.Enqueue, "work": &p.Work,
+		"admin": &p.Admin, "quota": (*quotaDecoder)(&p.Quota),
+	}
 }
 
 type quotaDecoder limits.Quota

@@ -6,7 +6,7 @@
 // "nbf", "iat", "iss", "aud" and "sub" are supported. The "fanfare" claim lists
 // permissions:
 //
-//	{"subscribe": [{"channel": "chat/*", "scope": "room-1"}], "publish": […], "seal": […], "work": […], "admin": true}
+//	{"subscribe": [{"channel": "chat/*", "scope": "room-1"}], "publish": […], "seal": […], "enqueue": […], "work": […], "admin": true}
 //
 // Each "channel" and "scope" value is an exact name or a prefix followed by "*"; "*"
 // alone matches every name. An empty or missing list grants nothing, and "admin" does

@@ -14,8 +14,10 @@ type Action uint8
 const (
 	// Subscribe permits listing a stream and reading its frames and state.
 	Subscribe Action = iota + 1
-	// Publish permits publishing frames and enqueuing tasks.
+	// Publish permits publishing frames.
 	Publish
+	// Enqueue permits enqueuing tasks.
+	Enqueue
 	// Work permits claiming, completing, failing and extending tasks.
 	Work
 	// Admin permits closing streams and managing policies and tasks.
@@ -41,6 +43,7 @@ type Permissions struct {
 	Subscribe []Permission `json:"subscribe,omitempty"`
 	Publish   []Permission `json:"publish,omitempty"`
 	Seal      []Permission `json:"seal,omitempty"`
+	Enqueue   []Permission `json:"enqueue,omitempty"`
 	Work      []Permission `json:"work,omitempty"`
 	Admin     bool         `json:"admin,omitempty"`
 	// Quota raises the server's default quotas.
@@ -49,7 +52,7 @@ type Permissions struct {
 
 func allPermissions() Permissions {
 	all := []Permission{{Channel: "*", Scope: "*"}}
-	return Permissions{Subscribe: all, Publish: all, Seal: all, Work: all, Admin: true}
+	return Permissions{Subscribe: all, Publish: all, Seal: all, Enqueue: all, Work: all, Admin: true}
 }
 
 // Identity is an authenticated caller and its permissions. It must not be modified. A
@@ -140,6 +143,8 @@ func (i *Identity) patternsFor(a Action) []Permission {
 		return i.permissions.Publish
 	case Seal:
 		return i.permissions.Seal
+	case Enqueue:
+		return i.permissions.Enqueue
 	case Work:
 		return i.permissions.Work
 	default:

@@ -29,7 +29,7 @@ func TestIdentity_Patterns(t *testing.T) {
 		{"%", "_", nil, [][2]string{{"chat", "a"}}},
 	} {
 		patterns := []Permission{{Channel: "other", Scope: "none"}, {Channel: c.channel, Scope: c.scope}}
-		for action, p := range map[Action]Permissions{Subscribe: {Subscribe: patterns}, Publish: {Publish: patterns}, Work: {Work: patterns}} {
+		for action, p := range map[Action]Permissions{Subscribe: {Subscribe: patterns}, Publish: {Publish: patterns}, Enqueue: {Enqueue: patterns}, Work: {Work: patterns}} {
 			identity := &Identity{permissions: p}
 			for _, s := range c.allowed {
 				require.True(t, identity.Allows(action, s[0], s[1]), "action %v: pattern %q must allow stream %q", action, patterns[1], s)
@@ -37,7 +37,7 @@ func TestIdentity_Patterns(t *testing.T) {
 			for _, s := range c.denied {
 				require.False(t, identity.Allows(action, s[0], s[1]), "action %v: pattern %q must deny stream %q", action, patterns[1], s)
 			}
-			for _, otherAction := range []Action{0, Subscribe, Publish, Work, Admin, Admin + 1} {
+			for _, otherAction := range []Action{0, Subscribe, Publish, Enqueue, Work, Admin, Admin + 1} {
 				if otherAction != action && (identity.Allows(otherAction, "other", "none") || identity.AllowsAny(otherAction) || identity.AllowsAll(otherAction)) {
 					t.Errorf("permission for action %v must not allow action %v", action, otherAction)
 				}
@@ -51,7 +51,7 @@ func TestIdentity_Patterns(t *testing.T) {
 func TestIdentity_DeniesByDefault(t *testing.T) {
 	t.Parallel()
 	for name, identity := range map[string]*Identity{"nil": nil, "without permissions": {}, "admin": {permissions: Permissions{Admin: true}}} {
-		for _, a := range []Action{0, Subscribe, Publish, Work, Admin, Admin + 1} {
+		for _, a := range []Action{0, Subscribe, Publish, Enqueue, Work, Admin, Admin + 1} {
 			want := a == Admin && name == "admin"
 			require.Equal(t, want, identity.Allows(a, "chat", ""), name)
 			require.Equal(t, want, identity.AllowsAny(a), name)

@@ -86,7 +86,7 @@ func separatorsByClaim(rules []Rule) map[string]string {
 }
 
 func (r *Rule) templates() []Permission {
-	return slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Seal, r.grant.Work)
+	return slices.Concat(r.grant.Subscribe, r.grant.Publish, r.grant.Seal, r.grant.Enqueue, r.grant.Work)
 }
 
 var (
@@ -140,7 +140,10 @@ func (r *Rule) apply(payload []byte, permissions *Permissions) error {
 	}
 	permissions.Admin = permissions.Admin || r.grant.Admin
 	permissions.Quota = permissions.Quota.Max(r.grant.Quota)
-	for dest, templates := range map[*[]Permission][]Permission{&permissions.Subscribe: r.grant.Subscribe, &permissions.Publish: r.grant.Publish, &permissions.Seal: r.grant.Seal, &permissions.Work: r.grant.Work} {
+	for dest, templates := range map[*[]Permission][]Permission{
+		&permissions.Subscribe: r.grant.Subscribe, &permissions.Publish: r.grant.Publish, &permissions.Seal: r.grant.Seal,
+		&permissions.Enqueue: r.grant.Enqueue, &permissions.Work: r.grant.Work,
+	} {
 		for _, template := range templates {
 			granted, err := r.expand(template, payload)
 			if err != nil {

@@ -76,7 +76,7 @@ func TestRules_Substitution(t *testing.T) {
 		{"{tenant}/*", "*", `"tenant": "a/b"`, "", "a/b/c=d"},
 		{"{a}", "{a}:{b}", `"a": ["x", "y"], "b": [1, 2]`, "x=x:1 x=x:2 y=y:1 y=y:2", "x=y:1"},
 	} {
-		for name, action := range map[string]Action{"subscribe": Subscribe, "publish": Publish, "seal": Seal, "work": Work} {
+		for name, action := range map[string]Action{"subscribe": Subscribe, "publish": Publish, "seal": Seal, "enqueue": Enqueue, "work": Work} {
 			rules := must(ParseRules(fmt.Appendf(nil, `[{%q: [{"channel": %q, "scope": %q}]}]`, name, c.channel, c.scope)))
 			identity := must(signAndVerifyClaims(t, Config{Rules: rules}, c.fields))
 			for want, streams := range map[bool]string{true: c.allowed, false: c.denied} {

@@ -13,13 +13,14 @@ import (
 
 // tokenOptions are the flags of fanfare token.
 type tokenOptions struct {
-	secretFiles                    []string
-	subscribe, publish, seal, work []string
-	admin                          bool
-	subject                        string
-	issuer, audience               string
-	expiresIn                      time.Duration
-	quota                          app.Quota
+	secretFiles              []string
+	subscribe, publish, seal []string
+	enqueue, work            []string
+	admin                    bool
+	subject                  string
+	issuer, audience         string
+	expiresIn                time.Duration
+	quota                    app.Quota
 }
 
 func (p *program) tokenCommand() *cobra.Command {
@@ -32,7 +33,7 @@ The token grants the permissions given by the flags until it expires. In
 production, issue tokens with the same claims from your own identity service.
 
 --subscribe, --publish and --seal accept CHANNEL=SCOPE, or CHANNEL for all
-scopes. For tasks, --publish and --work accept CHANNEL=GROUP in the same way. A
+scopes. For tasks, --enqueue and --work accept CHANNEL=GROUP in the same way. A
 trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
 		Example: `  head -c 32 /dev/urandom | base64 > secret
   fanfare serve --jwt-secret-file secret
@@ -56,8 +57,9 @@ trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
 	f := cmd.Flags()
 	f.StringArrayVar(&o.secretFiles, "jwt-secret-file", nil, "sign with the HMAC secret in a file, given as `[KID=]PATH` where KID is an optional key ID; if repeated, only the first file is used")
 	f.StringArrayVar(&o.subscribe, "subscribe", nil, "allow subscribing to `CHANNEL[=SCOPE]` (repeatable)")
-	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing and enqueuing to `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.publish, "publish", nil, "allow publishing to `CHANNEL[=SCOPE]` (repeatable)")
 	f.StringArrayVar(&o.seal, "seal", nil, "allow sealing `CHANNEL[=SCOPE]` (repeatable)")
+	f.StringArrayVar(&o.enqueue, "enqueue", nil, "allow enqueuing tasks for `CHANNEL[=GROUP]` (repeatable)")
 	f.StringArrayVar(&o.work, "work", nil, "allow claiming and completing the tasks of `CHANNEL[=GROUP]` (repeatable)")
 	f.BoolVar(&o.admin, "admin", false, "allow closing streams and managing policies and tasks")
 	f.StringVar(&o.subject, "subject", "", "value of the \"sub\" claim")
@@ -67,7 +69,7 @@ trailing "*" matches any suffix. Names in these flags cannot contain "=".`,
 	f.IntVar(&o.quota.Subscriptions, "quota-subscriptions", 0, "raise the quota of subscriptions, including Server-Sent Events, to `N`")
 	f.IntVar(&o.quota.Calls, "quota-calls", 0, "raise the quota of concurrent non-subscription calls to `N`")
 	f.IntVar(&o.quota.PublishRate, "quota-publish-rate", 0, "raise the quota for publishing and enqueuing to `BYTES` per second")
-	markCommandLineOnly(cmd, "subscribe", "publish", "seal", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
+	markCommandLineOnly(cmd, "subscribe", "publish", "seal", "enqueue", "work", "admin", "subject", "expires-in", "quota-subscriptions", "quota-calls", "quota-publish-rate")
 	return cmd
 }
 
@@ -88,7 +90,7 @@ func (o *tokenOptions) sign() (string, error) {
 		dest     *[]auth.Permission
 	}{
 		{"subscribe", o.subscribe, &permissions.Subscribe}, {"publish", o.publish, &permissions.Publish},
-		{"seal", o.seal, &permissions.Seal}, {"work", o.work, &permissions.Work},
+		{"seal", o.seal, &permissions.Seal}, {"enqueue", o.enqueue, &permissions.Enqueue}, {"work", o.work, &permissions.Work},
 	} {
 		var err error
 		if *grant.dest, err = parsePermissions(grant.flag, grant.patterns); err != nil {

@@ -23,9 +23,10 @@ func TestToken_GrantsPermissions(t *testing.T) {
 	user.withInput("b\n").mustRun("publish chat/x lobby --lines")
 	require.Equal(t, "a\nb\n", user.mustRun("subscribe chat/x lobby --count 2"))
 	require.Contains(t, user.mustRun("streams"), "lobby")
-	for _, command := range []string{"publish chat/x other", "publish chat/x other --lines", "subscribe orders 1", "close chat/x lobby", "policy"} {
+	for _, command := range []string{"publish chat/x other", "publish chat/x other --lines", "subscribe orders 1", "close chat/x lobby", "policy", "task enqueue chat/x lobby"} {
 		user.withInput("x\n").run(command).expectError(exitFailed, "(PERMISSION_DENIED)")
 	}
+	s.withToken(strings.TrimSpace(sh.mustRun("token --enqueue chat/x=lobby"))).mustRun("task enqueue chat/x lobby --data a")
 
 	admin := s.withToken(strings.TrimSpace(sh.mustRun("token --admin")))
 	admin.mustRun("policy")

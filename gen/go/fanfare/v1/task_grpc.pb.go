@@ -48,7 +48,7 @@ const (
 // place of the stream's scope. Calls that take a task ID are authorized against the
 // channel and group of the stored task.
 type TaskServiceClient interface {
-	// Enqueue stores a task and returns after the commit. It needs the publish permission.
+	// Enqueue stores a task and returns after the commit. It needs the enqueue permission.
 	// If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
 	// stored.
 	Enqueue(ctx context.Context, in *EnqueueRequest, opts ...grpc.CallOption) (*EnqueueResponse, error)
@@ -218,7 +218,7 @@ func (c *taskServiceClient) CancelTask(ctx context.Context, in *CancelTaskReques
 // place of the stream's scope. Calls that take a task ID are authorized against the
 // channel and group of the stored task.
 type TaskServiceServer interface {
-	// Enqueue stores a task and returns after the commit. It needs the publish permission.
+	// Enqueue stores a task and returns after the commit. It needs the enqueue permission.
 	// If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
 	// stored.
 	Enqueue(context.Context, *EnqueueRequest) (*EnqueueResponse, error)

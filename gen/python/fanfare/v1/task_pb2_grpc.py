@@ -114,7 +114,7 @@ class TaskServiceServicer(object):
     """
 
     def Enqueue(self, request, context):
-        """Enqueue stores a task and returns after the commit. It needs the publish permission.
+        """Enqueue stores a task and returns after the commit. It needs the enqueue permission.
         If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
         stored.
         """

@@ -1136,7 +1136,7 @@ export const TaskStateSchema: GenEnum<TaskState> = /*@__PURE__*/
  */
 export const TaskService: GenService<{
   /**
-   * Enqueue stores a task and returns after the commit. It needs the publish permission.
+   * Enqueue stores a task and returns after the commit. It needs the enqueue permission.
    * If the call fails with UNKNOWN (OUTCOME_UNKNOWN), the task may or may not have been
    * stored.
    *
