@@ -96,8 +96,6 @@ type TaskNotOpenError struct {
 	State TaskState
 }
 
-// Error names the task's state. Workers look for the suffix " is completed" to tell a task
-// that its handler completed in SQL from a lost lease.
 func (e *TaskNotOpenError) Error() string {
 	if e.State == TaskRunning {
 		return fmt.Sprintf("task not open: task %d is leased to another worker", e.ID)

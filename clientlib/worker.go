@@ -11,7 +11,6 @@ import (
 	"math"
 	"runtime/debug"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -572,7 +571,7 @@ func (w *worker) handleResult(result *fanfarev1.WorkResult) (err error) {
 			return e
 		}
 		c.timer.Stop()
-		err = w.handleRejectionLocked(c, e)
+		err = w.handleRejectionLocked(c, e, result.GetState())
 	} else if !c.finished {
 		// The lease was extended at some time after queuedAt, so counting from queuedAt never
 		// overestimates the expiry.
@@ -591,7 +590,7 @@ func (w *worker) handleResult(result *fanfarev1.WorkResult) (err error) {
 
 // handleRejectionLocked ends a lease after a permanent error. It returns an error if there
 // is one to log.
-func (w *worker) handleRejectionLocked(c *claim, e *Error) error {
+func (w *worker) handleRejectionLocked(c *claim, e *Error, state fanfarev1.TaskState) error {
 	if c.finished && e.Reason != ReasonTaskNotOpen && e.Code != codes.NotFound {
 		return e // the server rejected the result, not the token
 	}
@@ -601,7 +600,7 @@ func (w *worker) handleRejectionLocked(c *claim, e *Error) error {
 	err := c.loseLease(e)
 	// While the lease is valid, TASK_NOT_OPEN is expected if the handler completed the task
 	// in SQL, or if the worker resent a result that the server had already applied.
-	if e.Reason == ReasonTaskNotOpen && (c.failure != nil || strings.HasSuffix(e.Message, " is completed")) {
+	if e.Reason == ReasonTaskNotOpen && (c.failure != nil || state == fanfarev1.TaskState_TASK_STATE_COMPLETED) {
 		return nil
 	}
 	return err

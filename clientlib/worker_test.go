@@ -15,7 +15,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/fanfare-io/fanfare/backlog"
 	"github.com/fanfare-io/fanfare/clientlib"
 	fanfarev1 "github.com/fanfare-io/fanfare/gen/go/fanfare/v1"
 	"github.com/fanfare-io/fanfare/service/servicetest/testenv"
@@ -27,13 +26,6 @@ const (
 )
 
 var storeUnavailable = &fanfarev1.Error{Code: int32(codes.Unavailable)}
-
-func taskNotOpen(state backlog.TaskState) *fanfarev1.Error {
-	return &fanfarev1.Error{
-		Code: int32(codes.FailedPrecondition), Reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN,
-		Message: (&backlog.TaskNotOpenError{ID: 1, State: state}).Error(),
-	}
-}
 
 type workCall struct {
 	fakeCall
@@ -118,6 +110,15 @@ func (f *workerFixture) respondTo(request *fanfarev1.WorkRequest, e *fanfarev1.E
 	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: &fanfarev1.WorkResult{RequestId: request.GetRequestId(), Error: e}}})
 }
 
+// rejectAsNotOpen answers a request with TASK_NOT_OPEN. The message does not name the state,
+// because workers must not parse it.
+func (f *workerFixture) rejectAsNotOpen(request *fanfarev1.WorkRequest, state fanfarev1.TaskState) {
+	f.send(&fanfarev1.WorkResponse{Item: &fanfarev1.WorkResponse_Result{Result: &fanfarev1.WorkResult{
+		RequestId: request.GetRequestId(), State: state,
+		Error: &fanfarev1.Error{Code: int32(codes.FailedPrecondition), Reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, Message: "task not open"},
+	}}})
+}
+
 // expect receives the worker's next request and checks its action and credits. Credits
 // are the number of additional tasks that the worker asks for.
 func (f *workerFixture) expect(action string, credits uint32) *fanfarev1.WorkRequest {
@@ -159,7 +160,7 @@ func TestWork_Results(t *testing.T) {
 		f.expect("complete", 0)
 		f.end(plainError(codes.Unavailable))
 		f.acceptWorkCall(2)
-		f.respondTo(f.expect("complete", 0), taskNotOpen(backlog.TaskCompleted))
+		f.rejectAsNotOpen(f.expect("complete", 0), fanfarev1.TaskState_TASK_STATE_COMPLETED)
 		require.NotContains(t, f.logs.String(), "lease lost")
 		f.stop()
 		f.expectEOF()
@@ -180,27 +181,27 @@ func TestWork_Lease(t *testing.T) {
 		require.Empty(t, f.cancelCauses)
 	})
 	runWorkerTest(t, "extension rejected", func(t *testing.T, f *workerFixture) {
-		f.respondTo(f.expect("extend", 0), taskNotOpen(backlog.TaskCanceled))
+		f.rejectAsNotOpen(f.expect("extend", 0), fanfarev1.TaskState_TASK_STATE_CANCELED)
 		require.Len(t, f.cancelCauses, 1)
 		require.ErrorIs(t, <-f.cancelCauses, clientlib.ErrLeaseLost)
-		f.respondTo(f.expect("fail", 1), taskNotOpen(backlog.TaskCanceled))
-		f.requireLostLease("is canceled")
+		f.rejectAsNotOpen(f.expect("fail", 1), fanfarev1.TaskState_TASK_STATE_CANCELED)
+		f.requireLostLease("task not open")
 	})
 	runWorkerTest(t, "completion rejected", func(_ *testing.T, f *workerFixture) {
 		f.finishHandler(nil)
-		f.respondTo(f.expect("complete", 1), taskNotOpen(backlog.TaskCanceled))
-		f.requireLostLease("is canceled")
+		f.rejectAsNotOpen(f.expect("complete", 1), fanfarev1.TaskState_TASK_STATE_CANCELED)
+		f.requireLostLease("task not open")
 	})
 	runWorkerTest(t, "expires before the completion is confirmed", func(_ *testing.T, f *workerFixture) {
 		f.finishHandler(nil)
 		request := f.expect("complete", 1)
 		time.Sleep(2 * fakeLease)
-		f.respondTo(request, taskNotOpen(backlog.TaskCompleted))
+		f.rejectAsNotOpen(request, fanfarev1.TaskState_TASK_STATE_COMPLETED)
 		f.requireLostLease("unreachable")
 	})
 	runWorkerTest(t, "a handler that ignores the loss is abandoned", func(t *testing.T, f *workerFixture) {
 		f.blockHandler()
-		f.respondTo(f.expect("extend", 0), taskNotOpen(backlog.TaskRunning))
+		f.rejectAsNotOpen(f.expect("extend", 0), fanfarev1.TaskState_TASK_STATE_RUNNING)
 		f.expect("fail", 1)
 		require.Contains(t, f.logs.String(), "abandoned")
 	})

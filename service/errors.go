@@ -68,6 +68,8 @@ type rpcError struct {
 	// positionKey is empty.
 	position    backlog.Position
 	positionKey string
+	// taskState is reported in the ErrorInfo metadata under "state", unless it is empty.
+	taskState backlog.TaskState
 	// retryIn is 0 if retrying would not help.
 	retryIn time.Duration
 	cause   error
@@ -93,6 +95,9 @@ func (e *rpcError) GRPCStatus() *status.Status {
 	info := &errdetails.ErrorInfo{Domain: ErrorDomain, Reason: reasonName(e.reason)}
 	if e.positionKey != "" {
 		info.Metadata = map[string]string{e.positionKey: e.position.String()}
+	}
+	if e.taskState != "" {
+		info.Metadata = map[string]string{"state": string(e.taskState)}
 	}
 	details := []protoadapt.MessageV1{info}
 	if e.retryIn > 0 {
@@ -226,7 +231,7 @@ func requestError(err error) *rpcError {
 // taskStateError converts errors caused by a task's state. It returns nil for other errors.
 func taskStateError(err error) *rpcError {
 	if notOpen, ok := errors.AsType[*backlog.TaskNotOpenError](err); ok {
-		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, message: notOpen.Error()}
+		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, message: notOpen.Error(), taskState: notOpen.State}
 	}
 	if errors.Is(err, backlog.ErrTaskNotRequeueable) {
 		return &rpcError{code: codes.FailedPrecondition, reason: fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_REQUEUEABLE, message: err.Error()}

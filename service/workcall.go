@@ -204,7 +204,7 @@ func (c *workCall) submit(ctx context.Context, request workRequest, update backl
 		if err != nil {
 			rpcErr := toTaskError(err)
 			c.server.callLog.logInBandError(ctx, "Work request rejected", rpcErr)
-			result.Error = rpcErr.toProto()
+			result.Error, result.State = rpcErr.toProto(), taskStateToProto[rpcErr.taskState]
 		}
 		c.results <- result
 	}

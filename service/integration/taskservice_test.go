@@ -84,22 +84,25 @@ func TestTaskService_TaskLifecycle(t *testing.T) {
 		require.NoError(t, err)
 		token := receiveClaim(t, stream, id)
 
-		complete := func(id int64, token string) *fanfarev1.Error {
+		complete := func(id int64, token string) *fanfarev1.WorkResult {
 			require.NoError(t, stream.Send(&fanfarev1.WorkRequest{Action: &fanfarev1.WorkRequest_Complete{Complete: &fanfarev1.CompleteTaskRequest{TaskId: id, LeaseToken: token}}}))
 			response := nextWorkResponse(t, stream)
 			require.Equal(t, id, response.GetResult().GetTaskId())
-			return response.GetResult().GetError()
+			return response.GetResult()
 		}
 		otherID := fx.enqueueInGroup("reports")
 		otherClaim, err := client.ClaimTask(fx.ctx, &fanfarev1.ClaimTaskRequest{TaskId: otherID})
 		require.NoError(t, err)
-		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, otherClaim.GetClaim().GetLeaseToken()).GetReason())
+		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_FOUND, complete(otherID, otherClaim.GetClaim().GetLeaseToken()).GetError().GetReason())
 		// TASK_NOT_OPEN means that the task has finished or is not leased to the caller.
-		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, complete(id, staleToken).GetReason())
-		require.Equal(t, "lease_token", complete(id, "").GetField())
-		require.Nil(t, complete(id, token))
+		require.Equal(t, fanfarev1.ErrorReason_ERROR_REASON_TASK_NOT_OPEN, complete(id, staleToken).GetError().GetReason())
+		require.Equal(t, "lease_token", complete(id, "").GetError().GetField())
+		require.Nil(t, complete(id, token).GetError())
+		require.Equal(t, fanfarev1.TaskState_TASK_STATE_COMPLETED, complete(id, token).GetState())
 		_, err = client.CancelTask(fx.ctx, &fanfarev1.CancelTaskRequest{TaskId: id})
 		requireStatus(t, err, codes.FailedPrecondition, "TASK_NOT_OPEN")
+		info, _ := statusDetails(err)
+		require.Equal(t, "completed", info.GetMetadata()["state"])
 	})
 }
 

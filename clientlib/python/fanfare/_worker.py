@@ -178,7 +178,7 @@ class WorkerBase(abc.ABC):
             # While the lease is valid, this is expected if the handler called the SQL function
             # complete_task, or if the worker resent a result that the server had already applied.
             failed = lease.result is not None and lease.result.HasField("fail")
-            if not (self._check_expiry(lease, now) or failed or result.error.message.endswith(" is completed")):
+            if not (self._check_expiry(lease, now) or failed or result.state == task_pb2.TASK_STATE_COMPLETED):
                 self._log_lost_lease(lease, result.error.message)
             self._drop_lease(lease)
         elif result.HasField("error"):

@@ -6,7 +6,7 @@ import { durationMs } from '@bufbuild/protobuf/wkt';
 
 import { encode } from './calls.js';
 import { checkText, errorFromProto, toFanfareError, FanfareError } from './errors.js';
-import { WorkRequestSchema, type WorkResponse, type WorkResult } from './gen/fanfare/v1/task_pb.js';
+import { TaskState, WorkRequestSchema, type WorkResponse, type WorkResult } from './gen/fanfare/v1/task_pb.js';
 import { backoffResetMs, isPermanent, maxTimerMs, sleep, type Backoff } from './retry.js';
 import { onAbort } from './signals.js';
 import { failRequest, leaseToProto, PermanentFailure, RetryAfter, taskFromProto, toDuration, type Task } from './tasks.js';
@@ -284,7 +284,7 @@ export class Worker {
     if (error?.reason === 'TASK_NOT_OPEN' || error?.reason === 'TASK_NOT_FOUND') {
       // While the lease is valid, this is expected if the handler called the SQL function
       // complete_task, or if the worker resent a result that the server had already applied.
-      const expected = lease.result?.case === 'fail' || error.message.endsWith(' is completed');
+      const expected = lease.result?.case === 'fail' || result.state === TaskState.COMPLETED;
       if (!this.#checkExpiry(lease, now) && !expected) {
         this.#onError(new FanfareError(error.code, `lease lost: ${error.message}`, { reason: error.reason, cause: error }), lease.task);
       }

@@ -99,7 +99,8 @@ const (
 	ErrorReason_ERROR_REASON_TOKEN_EXPIRED ErrorReason = 20
 	// PERMISSION_DENIED: the credential is valid but lacks the required permission.
 	ErrorReason_ERROR_REASON_PERMISSION_DENIED ErrorReason = 21
-	// FAILED_PRECONDITION: the task has finished, or is not leased to the caller.
+	// FAILED_PRECONDITION: the task has finished, or is not leased to the caller. The
+	// ErrorInfo metadata entry "state" has the task's state, such as "completed".
 	ErrorReason_ERROR_REASON_TASK_NOT_OPEN ErrorReason = 22
 	// NOT_FOUND: the task never existed or has passed its retention period.
 	ErrorReason_ERROR_REASON_TASK_NOT_FOUND ErrorReason = 23

@@ -936,7 +936,9 @@ type WorkResult struct {
 	// The task that the request named.
 	TaskId int64 `protobuf:"varint,2,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
 	// The error that the unary RPC would have returned. Unset on success.
-	Error         *Error `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Error *Error `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	// The task's current state, if the error's reason is TASK_NOT_OPEN.
+	State         TaskState `protobuf:"varint,4,opt,name=state,proto3,enum=fanfare.v1.TaskState" json:"state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -990,6 +992,13 @@ func (x *WorkResult) GetError() *Error {
 		return x.Error
 	}
 	return nil
+}
+
+func (x *WorkResult) GetState() TaskState {
+	if x != nil {
+		return x.State
+	}
+	return TaskState_TASK_STATE_UNSPECIFIED
 }
 
 // ClaimTaskRequest is the request for ClaimTask.
@@ -2115,13 +2124,14 @@ const file_fanfare_v1_task_proto_rawDesc = "" +
 	"\rWorkHeartbeat\"~\n" +
 	"\vWorkStarted\x12/\n" +
 	"\x05lease\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x12>\n" +
-	"\rpoll_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\fpollInterval\"m\n" +
+	"\rpoll_interval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\fpollInterval\"\x9a\x01\n" +
 	"\n" +
 	"WorkResult\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12\x17\n" +
 	"\atask_id\x18\x02 \x01(\x03R\x06taskId\x12'\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\"\\\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.fanfare.v1.ErrorR\x05error\x12+\n" +
+	"\x05state\x18\x04 \x01(\x0e2\x15.fanfare.v1.TaskStateR\x05state\"\\\n" +
 	"\x10ClaimTaskRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\x03R\x06taskId\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\"@\n" +
@@ -2285,44 +2295,45 @@ var file_fanfare_v1_task_proto_depIdxs = []int32{
 	31, // 19: fanfare.v1.WorkStarted.lease:type_name -> google.protobuf.Duration
 	31, // 20: fanfare.v1.WorkStarted.poll_interval:type_name -> google.protobuf.Duration
 	32, // 21: fanfare.v1.WorkResult.error:type_name -> fanfare.v1.Error
-	31, // 22: fanfare.v1.ClaimTaskRequest.lease:type_name -> google.protobuf.Duration
-	2,  // 23: fanfare.v1.ClaimTaskResponse.claim:type_name -> fanfare.v1.TaskClaim
-	31, // 24: fanfare.v1.FailTaskRequest.retry_after:type_name -> google.protobuf.Duration
-	0,  // 25: fanfare.v1.FailTaskResponse.state:type_name -> fanfare.v1.TaskState
-	30, // 26: fanfare.v1.FailTaskResponse.due:type_name -> google.protobuf.Timestamp
-	31, // 27: fanfare.v1.ExtendTaskRequest.lease:type_name -> google.protobuf.Duration
-	30, // 28: fanfare.v1.ExtendTaskResponse.expires:type_name -> google.protobuf.Timestamp
-	0,  // 29: fanfare.v1.ListTasksRequest.state:type_name -> fanfare.v1.TaskState
-	1,  // 30: fanfare.v1.ListTasksResponse.tasks:type_name -> fanfare.v1.Task
-	23, // 31: fanfare.v1.ListGroupsResponse.groups:type_name -> fanfare.v1.GroupStats
-	31, // 32: fanfare.v1.GroupStats.oldest_waiting_age:type_name -> google.protobuf.Duration
-	1,  // 33: fanfare.v1.RequeueTaskResponse.task:type_name -> fanfare.v1.Task
-	1,  // 34: fanfare.v1.CancelTaskResponse.task:type_name -> fanfare.v1.Task
-	3,  // 35: fanfare.v1.TaskService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
-	5,  // 36: fanfare.v1.TaskService.Work:input_type -> fanfare.v1.WorkRequest
-	11, // 37: fanfare.v1.TaskService.ClaimTask:input_type -> fanfare.v1.ClaimTaskRequest
-	13, // 38: fanfare.v1.TaskService.CompleteTask:input_type -> fanfare.v1.CompleteTaskRequest
-	15, // 39: fanfare.v1.TaskService.FailTask:input_type -> fanfare.v1.FailTaskRequest
-	17, // 40: fanfare.v1.TaskService.ExtendTask:input_type -> fanfare.v1.ExtendTaskRequest
-	19, // 41: fanfare.v1.TaskService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
-	21, // 42: fanfare.v1.TaskService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
-	24, // 43: fanfare.v1.TaskService.RequeueTask:input_type -> fanfare.v1.RequeueTaskRequest
-	26, // 44: fanfare.v1.TaskService.CancelTask:input_type -> fanfare.v1.CancelTaskRequest
-	4,  // 45: fanfare.v1.TaskService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
-	7,  // 46: fanfare.v1.TaskService.Work:output_type -> fanfare.v1.WorkResponse
-	12, // 47: fanfare.v1.TaskService.ClaimTask:output_type -> fanfare.v1.ClaimTaskResponse
-	14, // 48: fanfare.v1.TaskService.CompleteTask:output_type -> fanfare.v1.CompleteTaskResponse
-	16, // 49: fanfare.v1.TaskService.FailTask:output_type -> fanfare.v1.FailTaskResponse
-	18, // 50: fanfare.v1.TaskService.ExtendTask:output_type -> fanfare.v1.ExtendTaskResponse
-	20, // 51: fanfare.v1.TaskService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
-	22, // 52: fanfare.v1.TaskService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
-	25, // 53: fanfare.v1.TaskService.RequeueTask:output_type -> fanfare.v1.RequeueTaskResponse
-	27, // 54: fanfare.v1.TaskService.CancelTask:output_type -> fanfare.v1.CancelTaskResponse
-	45, // [45:55] is the sub-list for method output_type
-	35, // [35:45] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	0,  // 22: fanfare.v1.WorkResult.state:type_name -> fanfare.v1.TaskState
+	31, // 23: fanfare.v1.ClaimTaskRequest.lease:type_name -> google.protobuf.Duration
+	2,  // 24: fanfare.v1.ClaimTaskResponse.claim:type_name -> fanfare.v1.TaskClaim
+	31, // 25: fanfare.v1.FailTaskRequest.retry_after:type_name -> google.protobuf.Duration
+	0,  // 26: fanfare.v1.FailTaskResponse.state:type_name -> fanfare.v1.TaskState
+	30, // 27: fanfare.v1.FailTaskResponse.due:type_name -> google.protobuf.Timestamp
+	31, // 28: fanfare.v1.ExtendTaskRequest.lease:type_name -> google.protobuf.Duration
+	30, // 29: fanfare.v1.ExtendTaskResponse.expires:type_name -> google.protobuf.Timestamp
+	0,  // 30: fanfare.v1.ListTasksRequest.state:type_name -> fanfare.v1.TaskState
+	1,  // 31: fanfare.v1.ListTasksResponse.tasks:type_name -> fanfare.v1.Task
+	23, // 32: fanfare.v1.ListGroupsResponse.groups:type_name -> fanfare.v1.GroupStats
+	31, // 33: fanfare.v1.GroupStats.oldest_waiting_age:type_name -> google.protobuf.Duration
+	1,  // 34: fanfare.v1.RequeueTaskResponse.task:type_name -> fanfare.v1.Task
+	1,  // 35: fanfare.v1.CancelTaskResponse.task:type_name -> fanfare.v1.Task
+	3,  // 36: fanfare.v1.TaskService.Enqueue:input_type -> fanfare.v1.EnqueueRequest
+	5,  // 37: fanfare.v1.TaskService.Work:input_type -> fanfare.v1.WorkRequest
+	11, // 38: fanfare.v1.TaskService.ClaimTask:input_type -> fanfare.v1.ClaimTaskRequest
+	13, // 39: fanfare.v1.TaskService.CompleteTask:input_type -> fanfare.v1.CompleteTaskRequest
+	15, // 40: fanfare.v1.TaskService.FailTask:input_type -> fanfare.v1.FailTaskRequest
+	17, // 41: fanfare.v1.TaskService.ExtendTask:input_type -> fanfare.v1.ExtendTaskRequest
+	19, // 42: fanfare.v1.TaskService.ListTasks:input_type -> fanfare.v1.ListTasksRequest
+	21, // 43: fanfare.v1.TaskService.ListGroups:input_type -> fanfare.v1.ListGroupsRequest
+	24, // 44: fanfare.v1.TaskService.RequeueTask:input_type -> fanfare.v1.RequeueTaskRequest
+	26, // 45: fanfare.v1.TaskService.CancelTask:input_type -> fanfare.v1.CancelTaskRequest
+	4,  // 46: fanfare.v1.TaskService.Enqueue:output_type -> fanfare.v1.EnqueueResponse
+	7,  // 47: fanfare.v1.TaskService.Work:output_type -> fanfare.v1.WorkResponse
+	12, // 48: fanfare.v1.TaskService.ClaimTask:output_type -> fanfare.v1.ClaimTaskResponse
+	14, // 49: fanfare.v1.TaskService.CompleteTask:output_type -> fanfare.v1.CompleteTaskResponse
+	16, // 50: fanfare.v1.TaskService.FailTask:output_type -> fanfare.v1.FailTaskResponse
+	18, // 51: fanfare.v1.TaskService.ExtendTask:output_type -> fanfare.v1.ExtendTaskResponse
+	20, // 52: fanfare.v1.TaskService.ListTasks:output_type -> fanfare.v1.ListTasksResponse
+	22, // 53: fanfare.v1.TaskService.ListGroups:output_type -> fanfare.v1.ListGroupsResponse
+	25, // 54: fanfare.v1.TaskService.RequeueTask:output_type -> fanfare.v1.RequeueTaskResponse
+	27, // 55: fanfare.v1.TaskService.CancelTask:output_type -> fanfare.v1.CancelTaskResponse
+	46, // [46:56] is the sub-list for method output_type
+	36, // [36:46] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_fanfare_v1_task_proto_init() }

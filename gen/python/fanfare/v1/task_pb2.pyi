@@ -166,14 +166,16 @@ class WorkStarted(_message.Message):
     def __init__(self, lease: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., poll_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class WorkResult(_message.Message):
-    __slots__ = ("request_id", "task_id", "error")
+    __slots__ = ("request_id", "task_id", "error", "state")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     task_id: int
     error: _fanfare_pb2.Error
-    def __init__(self, request_id: _Optional[int] = ..., task_id: _Optional[int] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ...) -> None: ...
+    state: TaskState
+    def __init__(self, request_id: _Optional[int] = ..., task_id: _Optional[int] = ..., error: _Optional[_Union[_fanfare_pb2.Error, _Mapping]] = ..., state: _Optional[_Union[TaskState, str]] = ...) -> None: ...
 
 class ClaimTaskRequest(_message.Message):
     __slots__ = ("task_id", "lease")

@@ -2040,7 +2040,8 @@ export enum ErrorReason {
   PERMISSION_DENIED = 21,
 
   /**
-   * FAILED_PRECONDITION: the task has finished, or is not leased to the caller.
+   * FAILED_PRECONDITION: the task has finished, or is not leased to the caller. The
+   * ErrorInfo metadata entry "state" has the task's state, such as "completed".
    *
    * @generated from enum value: ERROR_REASON_TASK_NOT_OPEN = 22;
    */
